@@ -125,8 +125,8 @@ func (g *Group) raftConfig(id string) *hraft.Config {
 	// The maximum, since heartbeats wait behind disk writes (see transport).
 	c.LeaderLeaseTimeout = g.cfg.HeartbeatTimeout
 	c.CommitTimeout = g.cfg.CommitTimeout
-	c.MaxAppendEntries = 16 // of up to 1 MiB each
-	c.BatchApplyCh = false  // its buffer breaks Apply's time-out
+	c.MaxAppendEntries = 4 // of up to 1 MiB each, which a follower has in memory several times. A leader writes one at a time, so who is behind comes nearer.
+	c.BatchApplyCh = false // its buffer breaks Apply's time-out
 	c.TrailingLogs = g.cfg.TrailingMax
 	c.SnapshotInterval = 24 * time.Hour // truncate.go does it, by bytes
 	c.SnapshotThreshold = 1 << 62

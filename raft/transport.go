@@ -122,11 +122,16 @@ func (t *transport) AppendEntriesPipeline(id hraft.ServerID, target hraft.Server
 	return newPipeline(p), nil
 }
 
-// InstallSnapshot first sees that the follower has the state, beside Raft, and then sends the ticket.
+// InstallSnapshot first sees that the follower has the state, beside Raft, and then sends the ticket. An error is returned when the replica
+// answers again, as AppendEntries does it.
 func (t *transport) InstallSnapshot(id hraft.ServerID, target hraft.ServerAddress, args *hraft.InstallSnapshotRequest, resp *hraft.InstallSnapshotResponse, data io.Reader) error {
-	return t.inst.group.outgoing.deliver(t.inst, string(id), args, func() error {
+	err := t.inst.group.outgoing.deliver(t.inst, string(id), args, func() error {
 		return t.NetworkTransport.InstallSnapshot(id, target, args, resp, data)
 	})
+	if err != nil {
+		t.awaitReturn(id, args.Term)
+	}
+	return err
 }
 
 // Close is called by Raft when its goroutines have ended, or after a failed start.
