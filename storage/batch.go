@@ -36,7 +36,9 @@ func (b *Batch) DeleteRange(lower, upper []byte) {
 	if upper != nil {
 		end = stateKey(b.st.group, stateUser, upper)
 	}
-	b.st.s.fail("batch cannot be built", b.batch().DeleteRange(stateKey(b.st.group, stateUser, lower), end, nil))
+	start := stateKey(b.st.group, stateUser, lower)
+	b.st.s.fail("batch cannot be built", b.batch().DeleteRange(start, end, nil))
+	b.st.s.deleted.add(start, end)
 }
 
 // Len is the size of the batch in bytes, Count its number of writes.

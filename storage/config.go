@@ -31,7 +31,7 @@ type Config struct {
 	Fatal func(msg string, err error)
 
 	LogMemory   int64 // one memtable of the log database; default 16 MiB (up to two, touched as they fill)
-	StateMemory int64 // one memtable of the state database; default 16 MiB (up to four, touched as they fill)
+	StateMemory int64 // one memtable of the state database; default 16 MiB (up to three, touched as they fill)
 	Cache       int64 // block cache shared by both databases; default 16 MiB
 	EntryCache  int64 // recent entries kept in memory, per group, in bytes; default 4 MiB
 

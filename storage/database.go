@@ -32,7 +32,15 @@ const (
 // for what is not flushed yet, and a stall of its commits holds back its group.
 const (
 	logMemtables   = 2
-	stateMemtables = 4
+	stateMemtables = 3
+)
+
+// firstLevel is what the first level of tables may have before it is merged into the next one, which rewrites that. Each flush adds a table
+// to it, and small ones should not have it merged more often; but a merge reads all of them at once, a block of each, and a block may be an entry of 1 MiB.
+const (
+	firstLevel      = 64 << 20
+	firstLevelLeast = 4 // tables on top of each other
+	firstLevelMost  = 8
 )
 
 // MemoryBudget is the most memory that the Store's caches and memtables take, in bytes: a number to count,
@@ -42,15 +50,19 @@ func (s *Store) MemoryBudget() int64 {
 	return s.cfg.Cache + (logMemtables+1)*s.cfg.LogMemory + (stateMemtables+1)*s.cfg.StateMemory
 }
 
-// databaseOptions is what both databases have in common.
-func (s *Store) databaseOptions(dir string) *pebble.Options {
+// databaseOptions is what both databases have in common; memtable is the size of one. Each adds how long the deletion of a range stays in
+// memory at most: its space comes back only after that.
+func (s *Store) databaseOptions(dir string, memtable int64) *pebble.Options {
+	tables := int(min(max(firstLevel/memtable, firstLevelLeast), firstLevelMost))
 	o := &pebble.Options{
+		MemTableSize:          uint64(memtable),
+		L0CompactionThreshold: tables,
+		L0StopWritesThreshold: 3 * tables,
 		FS:                    s.fs,
 		Cache:                 s.cache,
 		FormatMajorVersion:    format,
 		Logger:                databaseLogger{s: s, name: dir},
 		EventListener:         s.listener(dir),
-		FlushDelayDeleteRange: 10 * time.Second, // space comes back only after the range's deletion is flushed
 		MaxOpenFiles:          500,
 		ErrorIfNotExists:      true,
 	}
@@ -64,9 +76,9 @@ func (s *Store) databaseOptions(dir string) *pebble.Options {
 }
 
 func (s *Store) logOptions() *pebble.Options {
-	o := s.databaseOptions(disk.LogDir)
-	o.MemTableSize = uint64(s.cfg.LogMemory)
+	o := s.databaseOptions(disk.LogDir, s.cfg.LogMemory)
 	o.MemTableStopWritesThreshold = logMemtables
+	o.FlushDelayDeleteRange = 10 * time.Second // entries that wait are often gone before they are written a second time
 	for i := range o.Levels {
 		// Entries live shortly: the second copy is made fast rather than small.
 		o.Levels[i].Compression = func() *sstable.CompressionProfile { return sstable.NoCompression }
@@ -75,9 +87,9 @@ func (s *Store) logOptions() *pebble.Options {
 }
 
 func (s *Store) stateOptions() *pebble.Options {
-	o := s.databaseOptions(disk.StateDir)
-	o.MemTableSize = uint64(s.cfg.StateMemory)
+	o := s.databaseOptions(disk.StateDir, s.cfg.StateMemory)
 	o.MemTableStopWritesThreshold = stateMemtables
+	o.FlushDelayDeleteRange = 2 * time.Second
 	o.DisableWAL = true
 	for i := range o.Levels {
 		o.Levels[i].FilterPolicy = bloom.FilterPolicy(10)

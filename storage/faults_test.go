@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -234,10 +235,17 @@ func TestFullDiskIsWaitedFor(t *testing.T) {
 		}
 		done <- err
 	}()
-	until(t, "writes wait", func() bool { return s.Space().Waiting })
-	if sp := s.Space(); sp.Level != storage.SpaceFull {
+	var sp storage.Space
+	until(t, "writes wait", func() bool { sp = s.Space(); return sp.Waiting })
+	if sp.Level != storage.SpaceFull {
 		t.Fatalf("%+v", sp)
 	}
+	// Nobody makes room before the watcher has been told. Which levels it sees on the way up again is a matter of timing.
+	until(t, "the watcher knows that the disk is full", func() bool {
+		mu.Lock()
+		defer mu.Unlock()
+		return slices.Contains(seen, storage.SpaceFull)
+	})
 	// A little space at a time: every writer is turned away again and again.
 	for range 20 {
 		fs.SetFree(fs.Free() + 100<<10)
@@ -252,18 +260,12 @@ func TestFullDiskIsWaitedFor(t *testing.T) {
 	}
 	must(t, st.Flush(t.Context()))
 	until(t, "the level is ok again", func() bool { return s.Space().Level == storage.SpaceOK && !s.Space().Waiting })
-	until(t, "the watcher knows", func() bool {
+	until(t, "the watcher knows that too", func() bool {
 		mu.Lock()
 		defer mu.Unlock()
-		return len(seen) > 0 && seen[len(seen)-1] == storage.SpaceOK
+		return seen[len(seen)-1] == storage.SpaceOK
 	})
 	stop()
-	mu.Lock()
-	levels := fmt.Sprint(seen)
-	mu.Unlock()
-	if !strings.Contains(levels, "full ok") && !strings.Contains(levels, "full low ok") {
-		t.Errorf("levels %s", levels)
-	}
 	if !log.contain("disk is full") || !log.contain("there is space again") {
 		t.Error("the log does not say so")
 	}
@@ -293,8 +295,8 @@ func TestFlushWithoutSpaceDoesNotSpin(t *testing.T) {
 			until(t, "a few looks at the disk", func() bool { return fs.Struck()-before >= 3 })
 			begun, struck := time.Now(), fs.Struck()
 			time.Sleep(5 * cfg.SpaceInterval)
-			looks := int(time.Since(begun)/cfg.SpaceInterval) + 2
-			if n := fs.Struck() - struck; n > looks {
+			n := fs.Struck() - struck
+			if looks := int(time.Since(begun)/cfg.SpaceInterval) + 2; n > looks {
 				t.Errorf("%d attempts in the time of %d looks at the disk", n, looks)
 			}
 			if isDone(flushed) {

@@ -124,9 +124,10 @@ func (s *Store) open() error {
 		return c
 	}
 	s.dirty.Store(true)
-	s.wg.Add(2)
+	s.wg.Add(3)
 	go s.markLoop()
 	go s.exportLoop()
+	go s.tidyLoop()
 	if s.cfg.ScrubInterval > 0 {
 		s.wg.Add(1)
 		go s.scrubLoop()

@@ -52,7 +52,7 @@ func records() []record {
 	piece.Causes[CauseOperator] = 1
 	return []record{
 		&HeaderRecord{}, &HeaderRecord{LastSeq: math.MaxUint64, LastTopic: 2, LastLane: 3, Time: math.MaxInt64},
-		&TopicRecord{}, &TopicRecord{Address: "a/b", TailSeq: 12, Tail: t(4, 400)},
+		&TopicRecord{}, &TopicRecord{Address: "a/b", TailSeq: 12, Tail: t(4, 400)}, &TopicRecord{Address: "a/b", Selector: "x = 1"},
 		&MessageRecord{Time: 1, At: t(1, Overhead), Payload: []byte{}},
 		&MessageRecord{Time: 1763900000000, At: t(5, 1000), Payload: []byte("payload")},
 		&MessageRecord{Time: 1763900000000, At: t(5, 1000), Expires: math.MaxInt64, Payload: []byte("payload")},
@@ -232,6 +232,7 @@ func TestRecordsAreWrittenAsBefore(t *testing.T) {
 		"0100ffffffffffffffffff010203ffffffffffffffff7f", // *storage.HeaderRecord
 		"010000000000",                         // *storage.TopicRecord
 		"010003612f620c049003",                 // *storage.TopicRecord
+		"010103612f620000000578203d2031",       // *storage.TopicRecord
 		"0100010140",                           // *storage.MessageRecord
 		"0100808e8885ab3305e8077061796c6f6164", // *storage.MessageRecord
 		"0104808e8885ab3305e807ffffffffffffffff7f7061796c6f6164", // *storage.MessageRecord

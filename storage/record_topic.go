@@ -29,23 +29,40 @@ func (h *HeaderRecord) Decode(b []byte) error {
 // TopicRecord is a topic. Where it ends is not in it, so that a publish does not write it: the last message says so, or
 // the last hole, or the tail if there is neither.
 type TopicRecord struct {
-	Address string
-	TailSeq uint64 // up to here everything is deleted; where the topic began, at first
-	Tail    Totals // up to there
+	Address  string
+	Selector string // of what it has of the address; "": all
+	TailSeq  uint64 // up to here everything is deleted; where the topic began, at first
+	Tail     Totals // up to there
 }
+
+// featureSelector of a topic's record says that it has a Selector, which follows.
+const featureSelector = 1
 
 // Append appends the record.
 func (t *TopicRecord) Append(b []byte) []byte {
-	b = appendRecord(b)
+	features := byte(0)
+	if t.Selector != "" {
+		features = featureSelector
+	}
+	b = append(b, recordVersion, features)
 	b = AppendText(b, t.Address)
 	b = binary.AppendUvarint(b, t.TailSeq)
-	return AppendTotals(b, t.Tail)
+	b = AppendTotals(b, t.Tail)
+	if t.Selector != "" {
+		b = AppendText(b, t.Selector)
+	}
+	return b
 }
 
 // Decode reads the record.
 func (t *TopicRecord) Decode(b []byte) error {
-	f := openRecord(b)
+	f, features := openFeatures(b, featureSelector)
 	*t = TopicRecord{Address: f.Text(), TailSeq: f.Uint(), Tail: f.Totals()}
+	if features&featureSelector != 0 {
+		if t.Selector = f.Text(); t.Selector == "" {
+			f.Fail(errNumber)
+		}
+	}
 	return closeRecord(&f, "topic")
 }
 

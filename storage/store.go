@@ -25,6 +25,7 @@ type Store struct {
 	votes    *votes
 	logDB    *pebble.DB
 	stateDB  *pebble.DB
+	deleted  deletions // of stateDB
 
 	// gate is held shared by every call that uses a database, so that Close can wait for them.
 	gate    sync.RWMutex

@@ -1,0 +1,65 @@
+package storage
+
+import (
+	"context"
+	"fmt"
+	"testing"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+)
+
+// What is deleted leaves the disk, also when nothing is written any more, and nothing else does.
+func TestDeletedRangesLeaveTheDisk(t *testing.T) {
+	s := openTest(t, testConfig(vfs.NewMem(), "d"))
+	defer func() { must(t, s.Close()) }()
+	st := stateOf(t, s, 1)
+	b := st.NewBatch()
+	key := func(i int) []byte { return fmt.Appendf(nil, "m%03d", i) }
+	const queue = 12 // in two tables: the database leaves those alone
+	for i := range queue {
+		b.Set(key(i), bytesOf(32<<10, byte(i)))
+		b.Set([]byte("topic"), key(i)) // each table has something that stays
+		must(t, b.Commit(uint64(i)))
+		if i%6 == 5 {
+			must(t, st.Flush(context.Background()))
+		}
+	}
+	for i := range queue - 1 { // one after the other, as messages are confirmed
+		b.DeleteRange(key(i), key(i+1))
+	}
+	must(t, b.Commit(queue))
+	must(t, st.Flush(context.Background()))
+	used := func() int64 {
+		t.Helper()
+		n, err := s.stateDB.EstimateDiskUsage(stateKey(1, stateUser, key(0)), stateKey(1, stateUser, key(queue)))
+		must(t, err)
+		return int64(n)
+	}
+	if used() < s.cfg.StateMemory {
+		t.Fatalf("only %d bytes are left by themselves: the test shows nothing", used())
+	}
+	ranges := s.deleted.take()
+	if len(ranges) != 1 {
+		t.Errorf("%d ranges were deleted, not one", len(ranges))
+	}
+	must(t, s.tidy(context.Background(), ranges))
+	if n := used(); n > 64<<10 {
+		t.Errorf("%d bytes are still there", n)
+	}
+	if got := contents(t, st); len(got) != 2 || got["topic"] != string(key(queue-1)) || len(got[string(key(queue-1))]) != 32<<10 {
+		t.Errorf("%d keys are left", len(got))
+	}
+}
+
+// bytesOf gives n bytes that do not compress.
+func bytesOf(n int, seed byte) []byte {
+	b := make([]byte, n)
+	x := uint64(seed) + 0x9E3779B97F4A7C15
+	for i := range b {
+		x ^= x << 13
+		x ^= x >> 7
+		x ^= x << 17
+		b[i] = byte(x)
+	}
+	return b
+}
