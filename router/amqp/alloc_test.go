@@ -73,6 +73,7 @@ var hotPaths = []struct {
 		ok, err := new(Sections).ScanHead(hotMessage)
 		return ok && err == nil
 	}},
+	{"CheckMessage", func() bool { return CheckMessage(hotMessage, true) == nil }},
 	{"Header", func() bool {
 		_, err := hot.sections.Header()
 		return err == nil

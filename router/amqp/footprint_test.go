@@ -63,7 +63,7 @@ func TestFootprint(t *testing.T) {
 	} {
 		body := append([]byte{}, a.Append(nil)...)
 		var before, after runtime.MemStats
-		kept := make([]*Attach, 5)
+		kept := make([]*Attach, 5+1<<20/(len(body)*8)) // of small ones so many that what the runtime takes meanwhile is nothing beside it
 		runtime.GC()
 		runtime.ReadMemStats(&before)
 		for i := range kept {

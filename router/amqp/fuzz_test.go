@@ -167,9 +167,16 @@ func FuzzMessage(f *testing.F) {
 			}
 		}
 		lookEverywhere(t, &s)
+		sound := CheckMessage(in, true)
+		if err := CheckMessage(in[:min(int(cut), len(in))], false); err != nil && sound == nil {
+			t.Fatalf("the beginning of a sound message: %v", err)
+		}
 		m, err := DecodeMessage(in)
 		if err != nil {
 			return
+		}
+		if sound != nil {
+			t.Fatalf("what can be decoded is not sound: %v", sound)
 		}
 		once := m.Append(nil)
 		again, err := DecodeMessage(once)

@@ -48,7 +48,7 @@ func (m *MapReader) Err() error {
 // find goes to the first entry whose key is the given string or symbol.
 func (m *MapReader) find(key string) (Raw, error) {
 	for m.Next() {
-		if k, ok := m.key.Text(); ok && string(k) == key {
+		if m.key.Is(key) {
 			return m.value, nil
 		}
 	}

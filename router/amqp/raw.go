@@ -35,6 +35,18 @@ func (r Raw) Text() (b []byte, ok bool) {
 	return b, d.err == nil
 }
 
+// Is tells whether the value is a string or a symbol of these contents.
+func (r Raw) Is(text string) bool {
+	n := len(text)
+	switch {
+	case len(r) == 2+n && (r[0] == fcString8 || r[0] == fcSymbol8):
+		return int(r[1]) == n && string(r[2:]) == text
+	case len(r) == 5+n && (r[0] == fcString32 || r[0] == fcSymbol32):
+		return int(binary.BigEndian.Uint32(r[1:])) == n && string(r[5:]) == text
+	}
+	return false
+}
+
 // Binary is the contents of a binary, a slice of the payload.
 func (r Raw) Binary() (b []byte, ok bool) {
 	d := reader{b: r}
@@ -104,6 +116,22 @@ func (r *reader) signed() int64 {
 		return int64(binary.BigEndian.Uint64(d))
 	}
 	return 0
+}
+
+// Float64 is the value of a float or a double.
+func (r Raw) Float64() (v float64, ok bool) {
+	d := reader{b: r}
+	switch d.code() {
+	case fcFloat:
+		if b := d.fixed(4); b != nil {
+			return float64(math.Float32frombits(binary.BigEndian.Uint32(b))), true
+		}
+	case fcDouble:
+		if b := d.fixed(8); b != nil {
+			return math.Float64frombits(binary.BigEndian.Uint64(b)), true
+		}
+	}
+	return 0, false
 }
 
 // Timestamp is the value of a timestamp: milliseconds since the Unix epoch.

@@ -13,6 +13,7 @@ type reader struct {
 	typ, field string // what is being decoded, for errors
 	weightless int    // array elements without bytes, so far
 	short      bool   // the error is that the input ended
+	inside     int    // values whose items are read in place of the input (enter)
 }
 
 // maxWeightless bounds the array elements that take no bytes (an array of null, true, uint0, ...), all arrays of an input together:
@@ -28,7 +29,7 @@ func (r *reader) fail(condition Symbol, reason string) {
 
 func (r *reader) truncated() {
 	if r.err == nil {
-		r.short = true
+		r.short = r.inside == 0
 	}
 	r.fail(ErrCondDecodeError, "truncated")
 }

@@ -71,7 +71,7 @@ func (s *Sections) scan(payload []byte, whole bool) (complete bool, err error) {
 		r.typ = "message"
 		x, body := r.sectionKind()
 		if x < next && !s.repeats(body) {
-			r.fail(ErrCondDecodeError, "section comes twice or too late")
+			r.outOfOrder()
 		}
 		if r.err == nil && !whole && x >= SectionBody {
 			return true, nil
@@ -128,8 +128,16 @@ func (r *reader) sectionKind() (Section, BodyKind) {
 	return x, body
 }
 
+func (r *reader) outOfOrder() { r.fail(ErrCondDecodeError, "section comes twice or too late") }
+
 // sectionContent skips the value of a section, which must be of the section's type.
 func (r *reader) sectionContent(x Section, body BodyKind) {
+	if r.sectionType(x, body); r.err == nil {
+		r.skip(0)
+	}
+}
+
+func (r *reader) sectionType(x Section, body BodyKind) {
 	if r.err != nil {
 		return
 	}
@@ -146,9 +154,7 @@ func (r *reader) sectionContent(x Section, body BodyKind) {
 	}
 	if !ok {
 		r.wrongType(want)
-		return
 	}
-	r.skip(0)
 }
 
 // Span is the place of a section in the payload, with its descriptor.

@@ -339,6 +339,15 @@ func TestRaw(t *testing.T) {
 			t.Errorf("%T: %q, %v", v, b, ok)
 		}
 	}
+	long := strings.Repeat("x", 300)
+	for _, r := range []Raw{raw("text"), raw(Symbol("text")), {0xb1, 0, 0, 0, 4, 't', 'e', 'x', 't'}} {
+		if !r.Is("text") || r.Is("texts") || r.Is("tex") || r.Is("test") || r.Is("") {
+			t.Errorf("%x is not text, or something else", []byte(r))
+		}
+	}
+	if !raw(long).Is(long) || !raw(Symbol(long)).Is(long) || !raw("").Is("") || raw([]byte("text")).Is("text") || Raw(nil).Is("") || (Raw{0xa1, 9, 't'}).Is("t") {
+		t.Error("Is takes something for something else")
+	}
 	if b, ok := raw([]byte("b")).Binary(); !ok || string(b) != "b" {
 		t.Error(b, ok)
 	}
@@ -350,6 +359,16 @@ func TestRaw(t *testing.T) {
 	}
 	if ms, ok := raw(Timestamp(-5)).Timestamp(); !ok || ms != -5 {
 		t.Error(ms, ok)
+	}
+	for _, v := range []any{float32(-1.5), -1.5} {
+		if x, ok := raw(v).Float64(); !ok || x != -1.5 {
+			t.Errorf("%T: %v, %v", v, x, ok)
+		}
+	}
+	for _, r := range []Raw{nil, raw(nil), raw(int64(1)), {0x72, 0, 0, 0}, {0x82, 0, 0, 0, 0, 0, 0, 0}} {
+		if v, ok := r.Float64(); ok {
+			t.Errorf("%x: float64 %v", r, v)
+		}
 	}
 	// None of them takes another type, nothing, or the beginning of a value.
 	others := []Raw{nil, raw(nil), raw(1.5), raw([]any{}), {0x60, 1}, {0x70}, {0x80}, {0x81, 1}, {0xa1, 2, 'a'}, {0xb3}, {0xa0, 1}, {0x56}, {0x83}, {0x61}, {0xa1, 1, 0xff}}

@@ -1,0 +1,76 @@
+package amqp
+
+import (
+	"bytes"
+	"strings"
+	"testing"
+)
+
+// listsInside is a list in a list in a list.
+func listsInside(depth int) []byte {
+	b := []byte{fcList0}
+	for range depth {
+		b = appendSized([]byte{fcList32}, 1, b)
+	}
+	return b
+}
+
+// appendSized appends size and count of a list or map, and its items.
+func appendSized(b []byte, count byte, items []byte) []byte {
+	size := len(items) + 4
+	return append(append(b, byte(size>>24), byte(size>>16), byte(size>>8), byte(size), 0, 0, 0, count), items...)
+}
+
+func TestCheckMessage(t *testing.T) {
+	value := func(v string) []byte { return unhex(t, "00 53 77"+v) }
+	for name, payload := range map[string][]byte{
+		"nothing": nil, "no body": secProperties, "all sections": join(secHeader, secDelivery, secMessage, secProperties, secApp, secData, secData, secFooter),
+		"sequences": join(secSequence, secSequence), "a value": secValue, "an unknown type": value("00 a3 01 78 a1 01 78"), "deep": join(value(""), listsInside(maxCarried)),
+		"text that is no UTF-8":                     value("a1 01 ff"),
+		"an array":                                  value("e0 04 02 50 01 02"),
+		"an array of nothing":                       value("e0 01 00"),
+		"an array of lists":                         value("e0 08 02 c0 01 00 03 01 50 01"),
+		"an array of a described type":              value("e0 06 01 00 53 01 50 07"),
+		"more properties than there are":            unhex(t, "00 53 73 c0 0f 0e"+strings.Repeat("40", 14)),
+		"a string as content-type":                  unhex(t, "00 53 73 c0 0a 07 40 40 40 40 40 40 a1 01 78"),
+		"a symbol as key of application-properties": unhex(t, "00 53 74 c1 05 02 a3 01 78 40"),
+	} {
+		if err := CheckMessage(payload, true); err != nil {
+			t.Errorf("%s: %v", name, err)
+		}
+		for cut := range payload {
+			if err := CheckMessage(payload[:cut], false); err != nil {
+				t.Errorf("the first %d bytes of %s: %v", cut, name, err)
+				break
+			}
+		}
+	}
+	for reason, payload := range map[string][]byte{
+		"expected a described type":                  []byte("hello"),
+		"no section":                                 join(secValue, unhex(t, "00 53 79 40")),
+		"header: section comes twice or too late":    join(secData, secHeader),
+		"body: section comes twice or too late":      join(secData, secFooter, secData),
+		"expected binary":                            unhex(t, "00 53 75 a1 00"),
+		"properties.to: expected string, found int":  unhex(t, "00 53 73 c0 05 03 40 40 54 07"),
+		"properties.user-id: expected binary":        unhex(t, "00 53 73 c0 05 02 40 a1 01 78"),
+		"application-properties: expected string":    unhex(t, "00 53 74 c1 04 02 54 07 40"),
+		"string, found null":                         unhex(t, "00 53 74 c1 03 02 40 40"),
+		"unknown format code 0x07":                   value("c0 03 01 07 07"),
+		"map with an odd number of items":            value("c1 02 01 40"),
+		"bytes behind the last item":                 value("c0 03 01 40 40"),
+		"body: truncated":                            value("c0 04 01 a1 09 78"),
+		"nested deeper than 128":                     join(value(""), listsInside(maxCarried+1)),
+		"too many array elements without bytes":      value("f0 00000005 7fffffff 40"),
+		"array: more items claimed than there are b": value("c0 09 01 e0 06 09 50 01 02 03 04"),
+	} {
+		reason = strings.TrimPrefix(reason, "array: ")
+		for _, whole := range []bool{true, false} {
+			if err := CheckMessage(payload, whole); err == nil || !strings.Contains(err.Error(), reason) {
+				t.Errorf("whole: %t: got %v, want %q", whole, err, reason)
+			}
+		}
+	}
+	if err := CheckMessage(bytes.TrimSuffix(secData, secData[len(secData)-1:]), true); err == nil {
+		t.Error("a whole message ends in the middle of a section")
+	}
+}

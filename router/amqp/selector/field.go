@@ -1,0 +1,132 @@
+package selector
+
+import (
+	"strings"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// field is what a selector can ask of a message besides its application properties.
+type field uint8
+
+const (
+	durable field = iota
+	deliveryMode
+	priority
+	redelivered
+	jmsMessageID
+	jmsCorrelationID
+	messageID
+	correlationID
+	userID
+	to
+	subject
+	replyTo
+	expiry
+	creation
+	groupID
+	groupSequence
+)
+
+// names are those of JMS and of Qpid's brokers.
+var names = map[string]field{
+	"JMSMessageID":     jmsMessageID,
+	"JMSCorrelationID": jmsCorrelationID,
+	"JMSTimestamp":     creation,
+	"JMSPriority":      priority,
+	"JMSDeliveryMode":  deliveryMode,
+	"JMSType":          subject,
+	"JMSExpiration":    expiry,
+	"JMSRedelivered":   redelivered,
+	"JMSDestination":   to,
+	"JMSReplyTo":       replyTo,
+	"JMSXGroupID":      groupID,
+	"JMSXGroupSeq":     groupSequence,
+	"JMSXUserID":       userID,
+
+	"amqp.durable":              durable,
+	"amqp.delivery_mode":        deliveryMode,
+	"amqp.priority":             priority,
+	"amqp.redelivered":          redelivered,
+	"amqp.message_id":           messageID,
+	"amqp.correlation_id":       correlationID,
+	"amqp.to":                   to,
+	"amqp.subject":              subject,
+	"amqp.reply_to":             replyTo,
+	"amqp.absolute_expiry_time": expiry,
+	"amqp.creation_time":        creation,
+}
+
+// reserved tells whether a name can be no application property: JMS keeps its prefix, but for JMSX and JMS_.
+func reserved(name string) bool {
+	rest, jms := strings.CutPrefix(name, "JMS")
+	return strings.HasPrefix(name, "amqp.") || jms && rest != "" && 'A' <= rest[0] && rest[0] <= 'Z' && rest[0] != 'X'
+}
+
+var persistent, nonPersistent = []byte("PERSISTENT"), []byte("NON_PERSISTENT")
+
+func (m *message) field(f field) value {
+	switch f {
+	case durable, deliveryMode, priority:
+		return m.header(f)
+	case redelivered: // selected once, when it is published
+		return ofBool(false)
+	case jmsMessageID:
+		return jmsID(m.raw(amqp.PropertyMessageID), "ID:AMQP_NO_PREFIX:")
+	case jmsCorrelationID:
+		return jmsID(m.raw(amqp.PropertyCorrelationID), "")
+	case messageID:
+		return plainID(m.raw(amqp.PropertyMessageID))
+	case correlationID:
+		return plainID(m.raw(amqp.PropertyCorrelationID))
+	case userID:
+		return m.user()
+	case to:
+		return m.read(amqp.PropertyTo)
+	case subject:
+		return m.read(amqp.PropertySubject)
+	case replyTo:
+		return m.read(amqp.PropertyReplyTo)
+	case creation:
+		return m.read(amqp.PropertyCreationTime)
+	case groupID:
+		return m.read(amqp.PropertyGroupID)
+	case groupSequence:
+		return m.read(amqp.PropertyGroupSequence)
+	case expiry:
+		if v := m.read(amqp.PropertyAbsoluteExpiryTime); v.kind != null {
+			return v
+		}
+		return ofInt(0) // never, in JMS
+	}
+	return value{}
+}
+
+func (m *message) raw(f amqp.PropertyField) amqp.Raw {
+	r, _ := m.sections.Property(f)
+	return r
+}
+
+func (m *message) read(f amqp.PropertyField) value { return read(m.raw(f)) }
+
+func (m *message) header(f field) value {
+	h, err := m.sections.Header()
+	switch {
+	case err != nil:
+		return value{}
+	case f == durable:
+		return ofBool(h.Durable)
+	case f == priority:
+		return ofInt(int64(h.Priority))
+	case h.Durable:
+		return ofText(persistent)
+	}
+	return ofText(nonPersistent)
+}
+
+func (m *message) user() value {
+	if id, ok := m.raw(amqp.PropertyUserID).Binary(); ok && len(id) <= MaxLength {
+		return ofText(id)
+	}
+	return value{}
+}

@@ -1,0 +1,62 @@
+package selector
+
+import (
+	"errors"
+	"strconv"
+	"strings"
+)
+
+func digit(s string, at int) bool { return at < len(s) && '0' <= s[at] && s[at] <= '9' }
+
+func startsNumber(s string) bool { return digit(s, 0) || s[0] == '.' && digit(s, 1) }
+
+// numberLength takes in what directly follows the digits, so that it is refused and not read as something else.
+func numberLength(s string) int {
+	hex := strings.HasPrefix(s, "0x") || strings.HasPrefix(s, "0X")
+	for i := range len(s) {
+		c := s[i]
+		exponent := i > 0 && !hex && (s[i-1] == 'e' || s[i-1] == 'E') && (c == '+' || c == '-')
+		if !digit(s, i) && (c|0x20 < 'a' || c|0x20 > 'z') && c != '.' && c != '_' && !exponent {
+			return i
+		}
+	}
+	return len(s)
+}
+
+// parseNumber reads a literal as Java does: 10, 012, 0xA, 0b1010, 1_000, 10L, 1.5, .5, 1e3, 1.5f.
+func parseNumber(s string, negative bool) (value, error) {
+	s = strings.ToLower(s)
+	based := strings.HasPrefix(s, "0x") || strings.HasPrefix(s, "0b")
+	if !based && strings.ContainsAny(s, ".efd") {
+		x, err := strconv.ParseFloat(strings.TrimSuffix(strings.TrimSuffix(s, "f"), "d"), 64)
+		if negative {
+			x = -x
+		}
+		return ofFloat(x), err
+	}
+	s = strings.TrimSuffix(s, "l")
+	if based { // all 64 bits may be set
+		x, err := strconv.ParseUint(s, 0, 64)
+		if negative {
+			x = -x
+		}
+		return ofInt(int64(x)), err
+	}
+	if negative {
+		s = "-" + s
+	}
+	x, err := strconv.ParseInt(s, 0, 64)
+	return ofInt(x), err
+}
+
+// numberError says what is wrong with a literal.
+func numberError(s string, err error) string {
+	s = short(s)
+	switch {
+	case errors.Is(err, strconv.ErrRange):
+		return s + " is too large: numbers have 64 bits"
+	case s[0] == '0' && digit(s, 1):
+		return s + " is no number: a 0 in front makes it octal"
+	}
+	return s + " is no number; names that begin with a digit are written in double quotes"
+}

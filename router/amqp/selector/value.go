@@ -1,0 +1,148 @@
+package selector
+
+import (
+	"bytes"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+type kind uint8
+
+const (
+	null    kind = iota // not there, or not known
+	boolean             // n is 0 or 1
+	exact               // n
+	inexact             // x
+	text                // s
+	other               // what is there but can't be compared
+)
+
+// value is what an operand comes to.
+type value struct {
+	kind kind
+	n    int64
+	x    float64
+	s    []byte // of the payload, the selector or the message's ids
+}
+
+func ofInt(n int64) value     { return value{kind: exact, n: n} }
+func ofFloat(x float64) value { return value{kind: inexact, x: x} }
+func ofText(s []byte) value   { return value{kind: text, s: s} }
+
+func ofBool(is bool) value {
+	if is {
+		return value{kind: boolean, n: 1}
+	}
+	return value{kind: boolean}
+}
+
+func (k kind) number() bool { return k == exact || k == inexact }
+
+// like tells whether values of the two kinds can be compared.
+func (k kind) like(l kind) bool { return k == l && k != other || k.number() && l.number() }
+
+func (v *value) float() float64 {
+	if v.kind == exact {
+		return float64(v.n)
+	}
+	return v.x
+}
+
+// read takes a value out of the message. Timestamps count as integers, and so do unsigned ones that fit.
+func read(r amqp.Raw) value {
+	if r.IsNull() {
+		return value{}
+	}
+	if len(r) > MaxLength {
+		return value{kind: other}
+	}
+	if s, ok := r.Text(); ok {
+		return ofText(s)
+	}
+	if n, ok := r.Int64(); ok {
+		return ofInt(n)
+	}
+	if is, ok := r.Bool(); ok {
+		return ofBool(is)
+	}
+	if x, ok := r.Float64(); ok {
+		return ofFloat(x)
+	}
+	if ms, ok := r.Timestamp(); ok {
+		return ofInt(ms)
+	}
+	if n, ok := r.Uint64(); ok {
+		return ofFloat(float64(n))
+	}
+	return value{kind: other}
+}
+
+// compare is a comparison by JMS 2.0, 3.8.1.1.
+func compare(o op, a, b value) truth {
+	switch {
+	case a.kind == null || b.kind == null:
+		return unknown
+	case !a.kind.like(b.kind):
+		return no
+	case a.kind == exact && b.kind == exact:
+		return holds(o, a.n, b.n)
+	case a.kind.number():
+		return holds(o, a.float(), b.float())
+	}
+	// Strings and booleans have no order.
+	equal := a.n == b.n && bytes.Equal(a.s, b.s)
+	return truthOf(o == opEqual && equal || o == opUnequal && !equal)
+}
+
+func holds[N int64 | float64](o op, a, b N) truth {
+	is := false
+	switch o {
+	case opEqual:
+		is = a == b
+	case opUnequal:
+		is = a != b
+	case opLess:
+		is = a < b
+	case opLessOrEqual:
+		is = a <= b
+	case opGreater:
+		is = a > b
+	case opGreaterOrEqual:
+		is = a >= b
+	}
+	return truthOf(is)
+}
+
+// calculate is null for what has no result.
+func calculate(o op, a, b value) value {
+	switch {
+	case !a.kind.number() || !b.kind.number():
+		return value{}
+	case a.kind == exact && b.kind == exact:
+		return calculateExactly(o, a.n, b.n)
+	}
+	x, y := a.float(), b.float()
+	switch o {
+	case opAdd:
+		return ofFloat(x + y)
+	case opSubtract:
+		return ofFloat(x - y)
+	case opMultiply:
+		return ofFloat(x * y)
+	}
+	return ofFloat(x / y)
+}
+
+func calculateExactly(o op, a, b int64) value {
+	switch {
+	case o == opAdd:
+		return ofInt(a + b)
+	case o == opSubtract:
+		return ofInt(a - b)
+	case o == opMultiply:
+		return ofInt(a * b)
+	case b == 0:
+		return value{}
+	}
+	return ofInt(a / b)
+}
