@@ -130,6 +130,11 @@ func (c *Conn) handleRare(e *event) {
 		c.mu.Unlock()
 	case evEnded:
 		c.h.Ended(e.session, e.rare.err)
+		c.mu.Lock()
+		e.session.endTold = true
+		e.session.answerEndLocked()
+		c.owedLocked(&c.batch)
+		c.mu.Unlock()
 	case evStreamed:
 		c.handleStream(e)
 	case evResumed:

@@ -71,7 +71,9 @@ func (m *Message) releaseN(n int32) {
 	}
 	if class, ok := poolClass(cap(m.own)); ok && m.own != nil && cap(m.own) == 1<<class {
 		messagePools[class-minClass].Put(m)
+		return
 	}
+	m.own = nil // lists that are used again may still point to m
 }
 
 // The pools keep messages together with memory of a power of two, so that a small message costs one look into a pool. Larger than

@@ -206,7 +206,7 @@ func (r *Receiver) Settle(ref DeliveryRef, state amqp.DeliveryState, b *Batch) b
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := r.session
-	if d.gen != ref.gen || d.receiver != r || d.answered || r.detachSent || s.endOwed || s.endSent || c.closeSent {
+	if d.gen != ref.gen || d.receiver != r || d.answered || r.detachSent || s.overLocked() || c.closeSent {
 		r.lateLocked(ref, state)
 		return false
 	}

@@ -115,6 +115,9 @@ func (w *writer) sessionLocked(s *Session) bool {
 	if closing {
 		return true
 	}
+	if s.endRcvd && !s.endOwed {
+		return true // the answer is held
+	}
 	for s.dirtyLinks.len() > 0 && !s.endOwed {
 		if w.full() {
 			return false

@@ -218,7 +218,7 @@ func (s *Sender) Settle(ref SendRef, state amqp.DeliveryState, b *Batch) bool {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if d.gen != ref.gen || d.sender != s || !d.started || d.settled || s.detachSent || s.session.endOwed || s.session.endSent || c.closeSent {
+	if d.gen != ref.gen || d.sender != s || !d.started || d.settled || s.detachSent || s.session.overLocked() || c.closeSent {
 		return false
 	}
 	s.confirmLocked(d, state)

@@ -23,6 +23,8 @@ type Session struct {
 	endOwed   bool
 	endSent   bool
 	endRcvd   bool
+	endTold   bool        // the handler knows of the peer's end
+	endHolds  int         // calls of HoldEnd that wait for AnswerEnd
 	endErr    *amqp.Error // goes out with the end
 	told      bool        // Ended is told, or will be
 	dirty     bool        // on conn.dirty
@@ -89,6 +91,36 @@ func (s *Session) End(err *amqp.Error) {
 	s.endLocked(err)
 }
 
+// HoldEnd, called in Handler.Detached for a link that the peer's end has ended with its session, keeps the engine from answering that end until AnswerEnd
+// is called, once for each HoldEnd that has returned true. False: there is no end to be answered.
+func (s *Session) HoldEnd() bool {
+	s.conn.mu.Lock()
+	defer s.conn.mu.Unlock()
+	if !s.endRcvd || s.endOwed || s.endSent || s.conn.closedLocked() {
+		return false
+	}
+	s.endHolds++
+	return true
+}
+
+// AnswerEnd takes back one HoldEnd.
+func (s *Session) AnswerEnd() {
+	c := s.conn
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s.endHolds--
+	s.answerEndLocked()
+	c.owedLocked(nil)
+}
+
+// answerEndLocked answers the peer's end when the handler knows of it and does not hold it.
+func (s *Session) answerEndLocked() {
+	if s.endRcvd && s.endTold && s.endHolds == 0 && !s.endOwed && !s.endSent && !s.conn.closedLocked() {
+		s.endOwed = true
+		s.dirtyLocked()
+	}
+}
+
 func (s *Session) endLocked(err *amqp.Error) {
 	if s.endOwed || s.endSent || s.conn.closedLocked() {
 		return
@@ -127,9 +159,12 @@ func (s *Session) loseLocked(err *amqp.Error) {
 // closedLocked tells whether nothing but a close goes out any more.
 func (c *Conn) closedLocked() bool { return c.closeOwed || c.closeSent || c.dead }
 
+// overLocked tells whether either side has ended the session: nothing goes out any more but what was owed before, and our end.
+func (s *Session) overLocked() bool { return s.endOwed || s.endSent || s.endRcvd }
+
 // liveLocked tells whether the session may still send.
 func (s *Session) liveLocked() bool {
-	return !s.endOwed && !s.endSent && !s.endRcvd && !s.conn.closedLocked()
+	return !s.overLocked() && !s.conn.closedLocked()
 }
 
 // begunLocked takes in the peer's begin.
@@ -223,12 +258,10 @@ func (s *Session) endedLocked(err *amqp.Error) {
 	s.conn.in[s.channel] = nil
 	if s.told { // it was our error that counts
 		err = nil
+		s.endTold = true
 	}
 	s.loseLocked(err)
-	if !s.endOwed && !s.endSent {
-		s.endOwed = true
-		s.dirtyLocked()
-	}
+	s.answerEndLocked()
 	s.releaseLocked()
 }
 

@@ -241,7 +241,9 @@ func TestMessages(t *testing.T) {
 		if len(m.Bytes()) != size || cap(m.own) < size || cap(m.own) > max(256, 2*size) {
 			t.Errorf("%d bytes in %d", len(m.Bytes()), cap(m.own))
 		}
-		m.Release()
+		if m.Release(); size > 1<<maxClass && m.own != nil {
+			t.Errorf("%d bytes are held by a message that is over", size)
+		}
 	}
 }
 
