@@ -19,6 +19,7 @@ import (
 // Config is what New takes. All but Check, Logger and Patience are needed.
 type Config struct {
 	Router  string // this one's name
+	Start   uint64 // another one at each of its starts: of two routers with one name it is not the same
 	Network string // others' are refused
 
 	// Check says whether who is at the other end of a connection may call itself so; nil: everybody may.
@@ -63,6 +64,7 @@ type Carriers struct {
 // carrier is a connection to a neighbour.
 type carrier struct {
 	neighbour string
+	start     uint64 // of the neighbour
 	cost      uint32
 	session   *yamux.Session
 	nc        *counted
@@ -137,7 +139,7 @@ func (c *Carriers) begin(ctx context.Context, nc net.Conn, dialled bool, cost ui
 		c.cfg.Prepare(nc)
 	}
 	other, err := c.greet(nc, dialled, cost)
-	k := &carrier{neighbour: other.Router, cost: max(cost, other.Cost, 1), nc: &counted{Conn: nc}, cfg: &c.cfg, held: &c.held}
+	k := &carrier{neighbour: other.Router, start: other.Start, cost: max(cost, other.Cost, 1), nc: &counted{Conn: nc}, cfg: &c.cfg, held: &c.held}
 	k.nc.on = k
 	k.line.turn, k.line.most = make(chan struct{}), leastQueue
 	if err == nil {
@@ -194,7 +196,7 @@ func (c *Carriers) greet(nc net.Conn, dialled bool, cost uint32) (other greeting
 	if err := nc.SetDeadline(time.Now().Add(c.cfg.Patience)); err != nil {
 		return other, err
 	}
-	own := greeting{Router: c.cfg.Router, Network: c.cfg.Network, Version: version, Cost: cost}
+	own := greeting{Router: c.cfg.Router, Network: c.cfg.Network, Version: version, Cost: cost, Start: c.cfg.Start}
 	if dialled {
 		if _, err := io.WriteString(nc, Preface); err != nil {
 			return other, err
@@ -277,12 +279,13 @@ func (c *Carriers) Written(neighbour string) (bytes uint64) {
 	return bytes
 }
 
+// to finds the cheapest carrier to a neighbour. Of two routers that have its name the one that was there first counts.
 func (c *Carriers) to(neighbour string) *carrier {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	var best *carrier
 	for _, k := range c.all[neighbour] {
-		if !k.session.IsClosed() && (best == nil || k.cost < best.cost) {
+		if !k.session.IsClosed() && (best == nil || k.start == best.start && k.cost < best.cost) {
 			best = k
 		}
 	}

@@ -233,6 +233,19 @@ func TestStrangersAreRefused(t *testing.T) {
 	}
 }
 
+// Whoever has connected to the port of clients is told so.
+func TestClientsPort(t *testing.T) {
+	w := newWorld(t, "a")
+	near, far := w.pipe()
+	defer far.Close()
+	if _, err := io.WriteString(far, "AMQP\x00\x01\x00\x00"); err != nil {
+		t.Fatal(err)
+	}
+	if err := w.all["a"].Serve(w.ctx, near, true, 1); err == nil || !strings.Contains(err.Error(), "clients connect there") {
+		t.Errorf("%v", err)
+	}
+}
+
 // Who needs more streams than there may be is told what to do, and keeps those that he has.
 func TestTooManyStreams(t *testing.T) {
 	w := newWorld(t, "a", "b", "c")
@@ -401,6 +414,7 @@ func (w *world) mute(name, neighbour string) *carrier {
 		k.session.Close()
 		w.all[name].remove(k)
 	})
+	w.until(func() bool { return w.all[neighbour].Cost(name) > 0 })
 	return k
 }
 

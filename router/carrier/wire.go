@@ -3,6 +3,7 @@ package carrier
 import (
 	"encoding/binary"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 )
@@ -17,7 +18,8 @@ type greeting struct {
 	Router  string `json:"router"`
 	Network string `json:"network"`
 	Version int    `json:"version"`
-	Cost    uint32 `json:"cost,omitempty"` // as who has dialled has it
+	Cost    uint32 `json:"cost,omitempty"` // as this end has it
+	Start   uint64 `json:"start"`          // Config.Start
 }
 
 // request begins a stream.
@@ -49,6 +51,9 @@ func read(r io.Reader, v any) error {
 	var size [4]byte
 	if _, err := io.ReadFull(r, size[:]); err != nil {
 		return err
+	}
+	if string(size[:]) == "AMQP" {
+		return errors.New("clients connect there; nodes have another port")
 	}
 	n := binary.BigEndian.Uint32(size[:])
 	if n > maxWord {

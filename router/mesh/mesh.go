@@ -27,7 +27,8 @@ type Mesh struct {
 	links   map[Link]*link
 	routers map[string]*router // by name, this one included
 	own     *router
-	lives   int // see mostLives
+	lives   int       // see mostLives
+	lived   time.Time // when it took the last
 
 	pending map[string]uint64 // of Set, to be told by the next Take
 	out     []Send
@@ -123,7 +124,7 @@ func (m *Mesh) Hear(l Link, msg *Message, now time.Time) {
 		return
 	}
 	for i := range msg.States {
-		m.takeState(l, &msg.States[i])
+		m.takeState(l, &msg.States[i], now)
 	}
 	for i := range msg.Wants {
 		m.takeWants(l, &msg.Wants[i], now)
@@ -265,9 +266,9 @@ func (m *Mesh) neighbours() {
 const mostRouters = 10_000
 
 // takeState takes what a router says of its neighbours, and hands it on if it is new.
-func (m *Mesh) takeState(from Link, s *State) {
+func (m *Mesh) takeState(from Link, s *State, now time.Time) {
 	if s.Router == m.cfg.Router {
-		m.contradict(from, s.Version)
+		m.contradict(from, s.Version, now)
 		return
 	}
 	r := m.routers[s.Router]
@@ -288,16 +289,20 @@ func (m *Mesh) takeState(from Link, s *State) {
 }
 
 // mostLives is how often a router takes a higher number for its start, since that of an earlier one was higher: its clock was set back. Whoever goes on to have
-// a higher one lives, and has the same name.
+// a higher one lives, and has the same name. He may go: after Config.MissFor this one tries again.
 const mostLives = 3
 
 // contradict answers what somebody believes of this router: an earlier life is put right by the next Hello, unless it seems to be a later one.
-func (m *Mesh) contradict(from Link, v Version) {
+func (m *Mesh) contradict(from Link, v Version, now time.Time) {
+	if now.Sub(m.lived) >= m.cfg.MissFor {
+		m.lives = 0
+	}
 	switch own := &m.own.state; {
 	case v.Boot > own.Version.Boot && m.lives == mostLives:
 		m.news.Clashes = append(m.news.Clashes, m.links[from].peer)
 	case v.Boot > own.Version.Boot:
 		m.lives++
+		m.lived = now
 		own.Version = Version{Boot: v.Boot + 1, Seq: 1}
 		again := &Message{States: []State{*own}, Wants: m.own.wants.since(0)}
 		for i := range again.Wants {

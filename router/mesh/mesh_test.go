@@ -307,3 +307,53 @@ func TestRoutersAreForgotten(t *testing.T) {
 		t.Errorf("%d routers are known after an hour, and %d were forgotten", len(known), len(news.Forgotten))
 	}
 }
+
+// Somebody has started a router with another one's name, and stopped it again. The first one is found as before, soon after, and without its doing.
+func TestARouterOutlivesItsTwin(t *testing.T) {
+	now := time.Unix(1e9, 0)
+	const first, second = 1, 2 // of one name, and how b calls the connections to them
+	var all [3]*Mesh
+	for i, name := range []string{"b", "a", "a"} {
+		var err error
+		if all[i], err = New(Config{Router: name, Boot: uint64(i + 1)}, now); err != nil {
+			t.Fatal(err)
+		}
+	}
+	b, gone := all[0], false
+	talk := func() {
+		for range 100 {
+			for i, m := range all {
+				out, _ := m.Take()
+				for _, s := range out {
+					switch {
+					case m == b && !(gone && s.Link == second):
+						all[s.Link].Hear(1, s.Message, now)
+					case m != b && !(gone && i == second):
+						b.Hear(Link(i), s.Message, now)
+					}
+				}
+			}
+		}
+	}
+	pass := func(d time.Duration) {
+		for end := now.Add(d); now.Before(end); now = now.Add(time.Second) {
+			for _, m := range all {
+				m.Tick(now)
+			}
+			talk()
+		}
+	}
+	for _, i := range []Link{first, second} {
+		all[i].Up(1, 1, now)
+		b.Up(i, 1, now)
+		pass(time.Minute)
+	}
+	gone = true
+	b.Down(second, now)
+	pass(time.Minute)
+	all[first].Set("news", 1)
+	talk()
+	if !b.Table().Reaches("a") || b.routers["a"].wants.live["news"] != 1 {
+		t.Errorf("b knows of %+v", b.routers["a"])
+	}
+}

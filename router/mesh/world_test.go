@@ -23,6 +23,9 @@ type world struct {
 	order int
 	loss  float64
 
+	index map[string]int // of distances: a router's place
+	near  [][]uint64     // likewise: what connections cost
+
 	said, bytes int // messages between routers
 	slowest     time.Duration
 
@@ -276,9 +279,9 @@ func (w *world) between(a, b string) (best *wire) {
 // distances is what each way costs, as a plain look at all connections has it.
 func (w *world) distances() (names []string, d [][]uint64) {
 	names = slices.Sorted(maps.Keys(w.nodes))
-	index := map[string]int{}
+	w.index, w.near = map[string]int{}, nil
 	for i, name := range names {
-		index[name] = i
+		w.index[name] = i
 		d = append(d, make([]uint64, len(names)))
 		for j := range d[i] {
 			d[i][j] = 1 << 40
@@ -286,9 +289,12 @@ func (w *world) distances() (names []string, d [][]uint64) {
 		d[i][i] = 0
 	}
 	for _, x := range w.links {
-		i, j := index[x.ends[0]], index[x.ends[1]]
+		i, j := w.index[x.ends[0]], w.index[x.ends[1]]
 		d[i][j] = min(d[i][j], uint64(x.cost))
 		d[j][i] = d[i][j]
+	}
+	for i := range names {
+		w.near = append(w.near, slices.Clone(d[i]))
 	}
 	for k := range names {
 		for i := range names {
@@ -311,6 +317,8 @@ func (w *world) differs(names []string, d [][]uint64) string {
 				return fmt.Sprintf("%s reaches %s: %t", name, other, ok)
 			case ok && cost != d[i][j]:
 				return fmt.Sprintf("from %s to %s, by %s, costs %d and not %d", name, other, next, cost, d[i][j])
+			case ok && w.near[i][w.index[next]]+d[w.index[next]][j] != cost: // so whatever goes from one to the next arrives, and in no circle
+				return fmt.Sprintf("from %s to %s it goes by %s, which is not on the shortest way", name, other, next)
 			}
 			for address, value := range w.nodes[other].own {
 				if ok && n.wants[address][other] != value {
