@@ -243,6 +243,9 @@ func (u *uplink) Deduplication(address string) Deduplication {
 // LetThrough does nothing: there are no edges below an edge.
 func (u *uplink) LetThrough(LetThrough) {}
 
+// Unconfirmed is never asked: there are no edges below an edge.
+func (u *uplink) Unconfirmed() time.Duration { return 0 }
+
 // OnPolicy notes what is called when there are other policies.
 func (u *uplink) OnPolicy(f func()) { u.onPolicy = f }
 

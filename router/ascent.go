@@ -22,10 +22,12 @@ type ascent struct {
 	leave   chan struct{}     // closed when the node above has asked for that
 	resting atomic.Bool       // nothing more is published by it
 	gone    atomic.Bool       // it is closed
+	given   atomic.Bool       // it was given up before it was ready, since another one was, or time
 	session *endpoint.Session // of all links but those that have one each
 	name    string            // of the other node
 	around  atomic.Pointer[around]
-	twin    string // what it has said of another edge of this name; owned by the reader goroutine
+	cut     atomic.Int64 // since when the node above is cut off from the cluster, in Unix milliseconds; 0: it is not
+	twin    string       // what it has said of another edge of this name; owned by the reader goroutine
 
 	asking asking
 
@@ -44,7 +46,6 @@ func (a *ascent) Opened(c *endpoint.Conn, remote *amqp.Open) {
 		}
 	}
 	if err != nil {
-		r.cfg.Logger.Error("wrong node at the other end", "address", a.address, "error", err)
 		c.Close(err)
 		return
 	}
@@ -150,6 +151,7 @@ func (a *ascent) hear(d *endpoint.Delivery) error {
 	if msg.Around != nil {
 		a.around.Store(msg.Around)
 	}
+	a.severed(msg.Cut)
 	if msg.Policies != nil {
 		if err := u.police(msg.Policies); err != nil {
 			return err
@@ -178,6 +180,19 @@ func (a *ascent) hear(d *endpoint.Delivery) error {
 		u.onChange() // what has waited for that
 	}
 	return nil
+}
+
+// severed notes for how long the node above has been cut off from the cluster.
+func (a *ascent) severed(cut time.Duration) {
+	log := a.uplink.router.cfg.Logger
+	switch was := a.cut.Load() > 0; {
+	case cut > 0 && !was:
+		a.cut.Store(time.Now().Add(-cut).UnixMilli())
+		log.Warn("the node above is cut off from the cluster", "node", a.name)
+	case cut == 0 && was:
+		a.cut.Store(0)
+		log.Info("the node above has found the cluster again", "node", a.name)
+	}
 }
 
 // body hands a body to this node's waypoint.

@@ -19,7 +19,7 @@ import (
 func (m *nodes) newCarriers() *carrier.Carriers {
 	cfg := &m.router.cfg
 	return carrier.New(carrier.Config{
-		Router: cfg.Node, Network: cfg.Cluster, Patience: cfg.PeerIdleTimeout, Logger: cfg.Logger,
+		Router: cfg.Node, Start: m.start, Network: cfg.Cluster, Patience: cfg.PeerIdleTimeout, Logger: cfg.Logger,
 		Check: certified, Prepare: endpoint.Promptly, Confirmed: endpoint.Confirmed, Next: m.ways.next,
 		Connect: func(ctx context.Context, neighbour string) (net.Conn, bool, error) {
 			n := m.named(neighbour)
@@ -73,8 +73,8 @@ func (m *nodes) connector(ctx context.Context, c Connector) {
 	}
 }
 
-// accept serves what has come to the nodes' port: another node's connection to this one, a carrier, or an edge.
-func (m *nodes) accept(ctx context.Context, nc net.Conn) {
+// accept serves what has come to the nodes' port: another node's connection to this one, a carrier, which costs so much at least, or an edge.
+func (m *nodes) accept(ctx context.Context, nc net.Conn, cost uint32) {
 	stranger := m.strangers.add(func() { nc.Close() })
 	defer m.strangers.remove(stranger)
 	first, ok := m.preface(ctx, nc)
@@ -93,7 +93,7 @@ func (m *nodes) accept(ctx context.Context, nc net.Conn) {
 	}
 	known := time.AfterFunc(m.router.cfg.PeerIdleTimeout, func() { m.strangers.remove(stranger) }) // or it is over by then
 	defer known.Stop()
-	if err := m.carriers.Serve(ctx, nc, false, 0); err != nil && ctx.Err() == nil {
+	if err := m.carriers.Serve(ctx, nc, false, cost); err != nil && ctx.Err() == nil {
 		m.router.cfg.Logger.Info("a carrier has ended", "remote", nc.RemoteAddr().String(), "error", err)
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
@@ -194,9 +195,11 @@ func (h *clients) attachSubscriber(l *endpoint.Sender) *amqp.Error {
 		}
 		return h.attachShared(l, remote)
 	}
-	source := directSource(remote.Source)
+	source, selects, err := directSource(remote.Source)
+	if err != nil {
+		return err
+	}
 	if source.Dynamic {
-		var err *amqp.Error
 		if source.Address, source.DynamicNodeProperties, err = h.router.temporaries.create(l, source.Address, remote.Source.DynamicNodeProperties); err != nil {
 			return err
 		}
@@ -204,7 +207,7 @@ func (h *clients) attachSubscriber(l *endpoint.Sender) *amqp.Error {
 		return err
 	}
 	c := &consumer{outlet: outlet{router: h.router, sender: l, window: h.router.cfg.SubscriberWindow}, address: source.Address}
-	c.mode, c.fallback = remote.SndSettleMode, source.DefaultOutcome
+	c.mode, c.fallback, c.selects = remote.SndSettleMode, source.DefaultOutcome, selects
 	l.SetData(c)
 	answer := l.Answer()
 	answer.Source = source
@@ -212,7 +215,7 @@ func (h *clients) attachSubscriber(l *endpoint.Sender) *amqp.Error {
 	c.at = h.router.table.add(c.address, &c.outlet)
 	h.router.nodes.ways.settle()
 	if c.at.any.Load() != nil {
-		source.DistributionMode = amqp.DistributionMove
+		source.DistributionMode, source.Filter = amqp.DistributionMove, nil // who gets one of them is not for a selector to say
 	}
 	if !l.Accept(answer) {
 		h.router.table.remove(c.address, &c.outlet)
@@ -240,10 +243,21 @@ func isDurable(a *amqp.Attach) bool {
 }
 
 // directSource is the source that a link really has that outlives nothing (2.6.3: the sending end says what is in
-// force): each receiver gets a copy, unless its address is one of anycast.go; there are no filters yet, and no durability.
-func directSource(wished *amqp.Source) *amqp.Source {
+// force): each receiver gets a copy of what it selects, unless its address is one of anycast.go; there is no durability, and there are no other filters.
+func directSource(wished *amqp.Source) (source *amqp.Source, selects *selector.Selector, err *amqp.Error) {
 	s := *wished
-	s.Filter, s.Durable, s.Timeout, s.DynamicNodeProperties = nil, amqp.DurabilityNone, 0, nil
+	text, _, err := selector.Of(s.Filter)
+	if err == nil && text != "" {
+		var wrong error
+		if selects, wrong = selector.Parse(text); wrong != nil {
+			err = amqp.Errorf(amqp.ErrCondInvalidField, "the selector %q can't be read: %v", text, wrong)
+		}
+	}
+	if err != nil {
+		return nil, nil, err
+	}
+	s.Filter = selector.Filters(s.Filter, text)
+	s.Durable, s.Timeout, s.DynamicNodeProperties = amqp.DurabilityNone, 0, nil
 	switch s.DefaultOutcome.(type) {
 	case amqp.Accepted, amqp.Rejected, amqp.Released, amqp.Modified:
 	default:
@@ -251,7 +265,7 @@ func directSource(wished *amqp.Source) *amqp.Source {
 	}
 	s.DistributionMode, s.Capabilities = amqp.DistributionCopy, offered(wished.Capabilities)
 	s.Outcomes = slices.DeleteFunc(slices.Clone(wished.Outcomes), func(o amqp.Symbol) bool { return !slices.Contains(outcomes, o) })
-	return &s
+	return &s, selects, nil
 }
 
 // outcomes are those that a subscriber may choose (3.5.3).

@@ -26,7 +26,7 @@ func (u *uplink) run(ctx context.Context) {
 	const least, most = 50 * time.Millisecond, time.Second
 	for pause := least; ctx.Err() == nil; {
 		began := time.Now()
-		for a := u.find(ctx, ctx, len(u.cfg.Uplinks)); a != nil; {
+		for a := u.find(ctx, ctx, u.rungs(nil)); a != nil; {
 			u.begin(a)
 			a = u.stay(ctx, a)
 		}
@@ -43,7 +43,7 @@ func (u *uplink) run(ctx context.Context) {
 
 // stay returns when a connection has ended: with the one to a better node for which it was, or nil.
 func (u *uplink) stay(ctx context.Context, a *ascent) (better *ascent) {
-	most, every, leave := a.place, u.betterEvery, a.leave
+	every, leave := u.betterEvery, a.leave
 	for better == nil {
 		again := time.NewTimer(every/2 + rand.N(every))
 		select {
@@ -52,10 +52,14 @@ func (u *uplink) stay(ctx context.Context, a *ascent) (better *ascent) {
 			return nil
 		case <-leave:
 			again.Stop()
-			most, every, leave = len(u.cfg.Uplinks), 100*time.Millisecond, nil // any other will do, and this one does not let anybody in any more
+			every, leave = 100*time.Millisecond, nil // any other will do, and this one does not let anybody in any more
 		case <-again.C:
 		}
-		if most > 0 {
+		rungs := u.rungs(a)
+		if leave == nil {
+			rungs = u.rungs(nil)
+		}
+		if len(rungs) > 0 {
 			trying, stop := context.WithCancel(ctx)
 			u.climbs.Go(func() {
 				select {
@@ -64,7 +68,7 @@ func (u *uplink) stay(ctx context.Context, a *ascent) (better *ascent) {
 				case <-trying.Done():
 				}
 			})
-			better = u.find(ctx, trying, most)
+			better = u.find(ctx, trying, rungs)
 			stop()
 		}
 	}
@@ -105,22 +109,44 @@ func (u *uplink) expects() bool {
 	return busy
 }
 
-// find connects to the first node that is there of so many uplinks, the best ones. The connection lasts until ctx is done; trying bounds the search. nil: there is none.
-func (u *uplink) find(ctx, trying context.Context, most int) *ascent {
+// rung is an uplink that is tried.
+type rung struct {
+	place  int
+	choice bool // only a node that is in touch with the cluster will do
+}
+
+// rungs are the uplinks that are better than the one in use, the best first. If the node there is cut off from the cluster, any other that is not is better, too. nil: any will do.
+func (u *uplink) rungs(used *ascent) (all []rung) {
+	cut := used != nil && used.cut.Load() > 0
+	for i := range u.cfg.Uplinks {
+		switch {
+		case used == nil:
+			all = append(all, rung{place: i})
+		case i < used.place:
+			all = append(all, rung{i, !cut})
+		case i > used.place && cut:
+			all = append(all, rung{i, true})
+		}
+	}
+	return all
+}
+
+// find connects to the first node that is there at some of them. The connection lasts until ctx is done; trying bounds the search. nil: there is none.
+func (u *uplink) find(ctx, trying context.Context, rungs []rung) *ascent {
 	trying, stop := context.WithCancel(trying)
 	defer stop()
-	found := make(chan *ascent, most)
-	for place := range most {
+	found := make(chan *ascent, len(rungs))
+	for i, x := range rungs {
 		u.climbs.Go(func() {
 			select {
 			case <-trying.Done():
-			case <-time.After(time.Duration(place) * nextAfter):
+			case <-time.After(time.Duration(i) * nextAfter):
 			}
-			found <- u.climb(ctx, trying, place)
+			found <- u.climb(ctx, trying, x)
 		})
 	}
 	var first *ascent
-	for range most {
+	for range rungs {
 		a := <-found
 		switch {
 		case a == nil:
@@ -135,54 +161,80 @@ func (u *uplink) find(ctx, trying context.Context, most int) *ascent {
 }
 
 // climb connects to a node above, which is not in use before begin; see find.
-func (u *uplink) climb(ctx, trying context.Context, place int) *ascent {
+func (u *uplink) climb(ctx, trying context.Context, x rung) *ascent {
 	cfg := &u.router.cfg
-	trying, cancel := context.WithTimeout(trying, cfg.PeerIdleTimeout)
+	timed, cancel := context.WithTimeout(trying, cfg.PeerIdleTimeout)
 	defer cancel()
-	address := u.cfg.Uplinks[place]
-	nc, err := cfg.DialNode(trying, Peer{Address: address})
+	address := u.cfg.Uplinks[x.place]
+	nc, err := cfg.DialNode(timed, Peer{Address: address})
 	if err == nil {
 		if _, err = io.WriteString(nc, edgePreface); err != nil {
 			nc.Close()
 		}
 	}
 	if err != nil {
-		cfg.Logger.Debug("no connection to a node above", "address", address, "error", err)
+		if trying.Err() == nil {
+			u.failed(address, "", err)
+		}
 		return nil
 	}
-	a := &ascent{uplink: u, number: u.ascents.Add(1), address: address, place: place, ready: make(chan struct{}), over: make(chan struct{}), leave: make(chan struct{})}
+	a := &ascent{uplink: u, number: u.ascents.Add(1), address: address, place: x.place, ready: make(chan struct{}), over: make(chan struct{}), leave: make(chan struct{})}
 	c := edgeConfig(u.router)
 	c.Properties[propEdgeSince], c.Properties[propEdgeStart] = uint64(time.Now().UnixMicro()), u.cfg.Incarnation
+	if x.choice {
+		c.Properties[propEdgeChoice] = true
+	}
 	a.conn = endpoint.Client(nc, c, a)
 	u.climbs.Go(func() {
 		defer close(a.over)
 		err := a.conn.Run(ctx)
 		cfg.Logger.Debug("connection to a node above ended", "address", address, "error", err)
-		u.refusedBy(a, err)
+		if ctx.Err() == nil {
+			u.refusedBy(a, err)
+		}
 	})
 	select {
 	case <-a.ready:
+		u.mu.Lock()
+		delete(u.failures, address)
+		u.mu.Unlock()
 		return a
 	case <-a.over:
-	case <-trying.Done():
+	case <-timed.Done():
+		if trying.Err() == nil {
+			u.failed(address, "", errors.New("it does not answer as a node does"))
+		}
+		a.given.Store(true)
 		a.conn.Abort()
 		<-a.over
 	}
 	return nil
 }
 
-// refusedBy tells operators why a node does not take this edge, which is most likely theirs to mend: once, and not with each attempt.
+// refusedBy notes why there was no connection, if it was never ready.
 func (u *uplink) refusedBy(a *ascent, err error) {
-	var said *endpoint.PeerError
-	text := ""
-	if errors.As(err, &said) && a.tell == nil {
-		text = said.Error()
+	var theirs *endpoint.PeerError
+	var ours *endpoint.LocalError
+	select {
+	case <-a.ready:
+		return
+	default:
 	}
+	switch {
+	case errors.As(err, &theirs), errors.As(err, &ours):
+		u.failed(a.address, err.Error(), err)
+	case err != nil && !a.given.Load():
+		u.failed(a.address, "", err)
+	}
+}
+
+// failed tells operators why a node does not take this edge, which is most likely theirs to mend: once, and not with each attempt. Of what the network says, which is never twice the same, kind is "".
+func (u *uplink) failed(address, kind string, err error) {
 	u.mu.Lock()
-	before := u.refusals[a.address]
-	u.refusals[a.address] = text
+	before, again := u.failures[address]
+	u.failures[address] = kind
 	u.mu.Unlock()
-	if text != "" && text != before {
-		u.router.cfg.Logger.Warn("a node does not take this edge", "address", a.address, "error", err)
+	if !again || kind != "" && kind != before {
+		u.router.cfg.Logger.Warn("a node does not take this edge", "address", address, "error", err)
 	}
 }

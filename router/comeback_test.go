@@ -488,7 +488,13 @@ func TestANodeThatIsGoneLeavesPublishersTheirPast(t *testing.T) {
 	before.send(l, "1", false, "1")
 	receipt := waitFor(t, s.receipts, "the message")
 	cuts.set(routers[1], r, true)
-	eventually(t, "one is gone", func() bool { return !r.nodes.named("b").isThere() && !r.nodes.ways.table.Load().Reaches("b") })
+	b := r.nodes.named("b")
+	eventually(t, "one is gone, and was silent before", func() bool {
+		b.mu.Lock()
+		heard := b.source != nil
+		b.mu.Unlock()
+		return !heard && !b.isThere() && !r.nodes.ways.table.Load().Reaches("b")
+	})
 	before.socket.Close()
 	gone(t, r)
 	receipt.Answered(Answer{Kind: Kept})

@@ -30,7 +30,8 @@ type Config struct {
 	// Edge makes it an edge, which has neither Peers nor Connectors nor a Store. nil: it is none.
 	Edge *Edge
 	// MoreClients and MoreNodes are listeners like Clients and Nodes, Edges is one for edges alone. Closed by Run.
-	MoreClients, MoreNodes, Edges []net.Listener
+	MoreClients, Edges []net.Listener
+	MoreNodes          []Listener
 
 	// SecureClients is where clients connect whose TLS begins before AMQP: its connections are *tls.Conn. nil: nowhere. Closed by Run.
 	SecureClients net.Listener
@@ -79,10 +80,16 @@ type Peer struct {
 	Address string // host:port of its listener for nodes
 }
 
+// Listener is where connectors of other nodes come.
+type Listener struct {
+	net.Listener
+	Cost uint32 // what a way that comes here costs at least; 0: what its connector says
+}
+
 // Connector is a way to another node.
 type Connector struct {
 	Address string // host:port of its listener for nodes
-	Cost    uint32 // of using it, 1 or more: messages take the cheapest way
+	Cost    uint32 // of using it, 1 or more: messages take the cheapest way. If the listener there says more, that holds
 }
 
 // Window bounds the copies that may wait for one receiver of direct messages.

@@ -35,7 +35,8 @@ type delivery struct {
 	bare       []byte // what is not head, in msg's own bytes
 	remoteHead []byte // what other nodes get in front of behind, with remoteNote
 	remoteNote *amqp.Change
-	behind     []byte // what lies behind all annotations, likewise
+	behind     []byte         // what lies behind all annotations, likewise
+	sections   *amqp.Sections // see front
 
 	mu       sync.Mutex
 	open     int  // copies, the store and the distributor itself, that are not done
@@ -44,6 +45,7 @@ type delivery struct {
 	routed   bool // all copies have begun
 	decided  bool // no copy's outcome counts any more
 	answered bool
+	passed   bool // by somebody who does not select it
 	best     verdict
 	err      *amqp.Error
 	only     amqp.DeliveryState // what the one said who had any's copy; nil: nobody said anything
@@ -130,6 +132,24 @@ func (d *delivery) payload() []byte {
 		return d.bare
 	}
 	return append(d.head[:len(d.head):len(d.head)], d.bare...)
+}
+
+// front is what lies in front of the body, scanned; nothing, of a message that is not AMQP's. For the distributor, while it holds the bytes.
+func (d *delivery) front() *amqp.Sections {
+	if d.sections == nil {
+		d.sections = new(amqp.Sections)
+		if d.format == formatAMQP {
+			_, _ = d.sections.ScanHead(d.msg.Bytes()) // it was scanned before
+		}
+	}
+	return d.sections
+}
+
+// passesBy notes that somebody is there who does not select the message.
+func (d *delivery) passesBy() {
+	d.mu.Lock()
+	d.passed = true
+	d.mu.Unlock()
 }
 
 // begin adds a part that will be done later.
@@ -299,7 +319,7 @@ func (d *delivery) heading(s *amqp.Sections, notes ...amqp.Change) ([]byte, erro
 }
 
 // scanHead scans what is in front of the bare message, of a whole message, and finds all that is wrong with it: what is taken must be
-// sound where a router or a waypoint has to read or to change it later. The bare message is nobody's but the receivers'.
+// sound where a router or a waypoint has to read or to change it later. The bare message is checked where its publisher is (amqp.CheckMessage).
 func scanHead(s *amqp.Sections, payload []byte) error {
 	complete, err := s.ScanHead(payload)
 	if err == nil && !complete {

@@ -373,10 +373,13 @@ func (d *durable) detached(how endpoint.Detached) {
 	switch {
 	case how.Lost: // its session is gone, and perhaps the connection: that is told by Closed
 		ending = Ending{Mistaken: true, Event: SessionEnd}
+		answer := func(*amqp.Error) {}
 		if d.edge != nil {
 			ending.Event = LinkDetach // its client has lost nothing, as far as is known here: see below.Closed
+		} else if s := d.link.Session(); s.HoldEnd() { // the client leaves so: it is answered when its outcomes are safe, like a detach
+			answer = func(*amqp.Error) { s.AnswerEnd() }
 		}
-		sub.Detach(ending, func(*amqp.Error) {})
+		sub.Detach(ending, answer)
 	case how.Answer:
 		ending = Ending{Mistaken: true, Event: LinkDetach}
 		sub.Detach(ending, func(*amqp.Error) {})

@@ -242,11 +242,16 @@ func (h *below) forget(address string) {
 	}
 }
 
-// look tells edges what is not refused any more, or was not known when they asked: they send nothing there, by which that would be seen.
+// look tells edges whether this node is cut off from the cluster; and what is not refused any more, or was not known when they asked: they send nothing there, by which that would be seen.
 func (e *edges) look(store Store) {
+	cut := store.Unconfirmed() > 0
 	for _, h := range e.list() {
 		var due []string
 		h.mu.Lock()
+		if h.cut != cut {
+			h.cut = cut
+			h.flushLocked(nil)
+		}
 		for address, t := range h.told {
 			if t.Refusal != nil || t.waits {
 				due = append(due, address)

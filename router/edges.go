@@ -23,6 +23,9 @@ const linkEdge = "posthouse.edge"
 // propEdgeSince, in an edge's open, is when it came, by its own clock in microseconds: of two nodes that have an edge below them it is below the later one.
 const propEdgeSince amqp.Symbol = "posthouse:edge-since"
 
+// propEdgeChoice, in an edge's open, says that it has somewhere else to be: a node that is cut off from the cluster itself does not take it.
+const propEdgeChoice amqp.Symbol = "posthouse:edge-choice"
+
 // edgeHome begins an address that a node wants if an edge of that name is below it: so all others know the way to temporary addresses that were made there.
 const edgeHome = "$edge/"
 
@@ -43,6 +46,7 @@ type toEdge struct {
 	Linked   map[string]bool `json:"linked,omitempty"` // temporary addresses of its own, to which there are links elsewhere, or no longer
 	Leave    bool            `json:"leave,omitempty"`  // the node above stops
 	Twin     string          `json:"twin,omitempty"`   // another edge of this name is below these nodes
+	Cut      time.Duration   `json:"cut,omitempty"`    // the node above is itself cut off from the cluster, for so long
 }
 
 // around is what an edge knows of the network.
@@ -83,6 +87,8 @@ type below struct {
 	leave    bool             // likewise
 	words    map[string]word  // likewise
 	linked   map[string]bool  // likewise
+	cut      bool             // this node is cut off from the cluster
+	cutTold  bool
 	told     map[string]*toldOf
 	bodies   bodies
 
@@ -156,6 +162,10 @@ func (h *below) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	if err == nil && (name == h.router.cfg.Node || m.named(name) != nil) {
 		err = sameName(name)
 	}
+	if choice, _ := remote.Properties[propEdgeChoice].(bool); choice && err == nil && h.router.store.Unconfirmed() > 0 {
+		c.Close(errCutOff)
+		return
+	}
 	start, _ := remote.Properties[propEdgeStart].(uint64)
 	if err == nil {
 		err = h.router.edges.succeeded(name, start)
@@ -224,6 +234,8 @@ func (h *below) Attached(l endpoint.Link) {
 	h.clients.Attached(l)
 }
 
+var errCutOff = &amqp.Error{Condition: amqp.ErrCondNotAllowed, Description: "the node is cut off from the cluster itself"}
+
 // begin takes the edge in: it has all the links that it needs.
 func (h *below) begin(tell *endpoint.Sender) {
 	if h.out == nil {
@@ -237,7 +249,7 @@ func (h *below) begin(tell *endpoint.Sender) {
 	h.router.cfg.Logger.Info("an edge is connected", "edge", h.name)
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.tell, h.policies, h.around = tell, true, true
+	h.tell, h.policies, h.around, h.cut = tell, true, true, h.router.store.Unconfirmed() > 0
 	h.flushLocked(nil)
 }
 
@@ -394,8 +406,11 @@ func (h *below) Detached(l endpoint.Link, d endpoint.Detached) {
 // flushLocked tells the edge the state of the moment, as far as there is credit.
 func (h *below) flushLocked(b *endpoint.Batch) {
 	h.bodies.flush(h.router, b)
-	for h.tell != nil && (h.policies || h.around || h.leave || h.twin != h.twinTold || len(h.words) > 0 || len(h.linked) > 0) {
+	for h.tell != nil && (h.policies || h.around || h.leave || h.twin != h.twinTold || h.cut != h.cutTold || len(h.words) > 0 || len(h.linked) > 0) {
 		c := toEdge{Words: some(h.words, 500), Linked: some(h.linked, 500), Leave: h.leave, Twin: h.twin}
+		if h.cut {
+			c.Cut = max(h.router.store.Unconfirmed(), 1)
+		}
 		if h.policies {
 			c.Policies = append([]byte{}, h.router.store.Policies()...)
 		}
@@ -405,7 +420,7 @@ func (h *below) flushLocked(b *endpoint.Batch) {
 		if _, err := h.tell.Send(&endpoint.Outgoing{Tail: encode(&c), Settled: true}, b); err != nil {
 			return
 		}
-		h.policies, h.around, h.leave, h.twinTold = false, false, false, h.twin
+		h.policies, h.around, h.leave, h.twinTold, h.cutTold = false, false, false, h.twin, h.cut
 		for name := range c.Words {
 			delete(h.words, name)
 		}

@@ -149,6 +149,22 @@ func TestThroughANetwork(t *testing.T) {
 	}
 }
 
+// A way costs what the connector says, or the listener, if that says more: both ends go by the same.
+func TestAWayCostsWhatEitherEndSays(t *testing.T) {
+	for _, x := range []struct{ listener, connector, want uint32 }{{7, 3, 7}, {3, 7, 7}, {0, 3, 3}} {
+		l := listen(t)
+		routers := start(t, func(c *Config) { c.Peers, c.MoreNodes = nil, []Listener{{l, x.listener}} },
+			func(c *Config) { c.Peers, c.Connectors = nil, []Connector{{l.Addr().String(), x.connector}} })
+		for i, r := range routers {
+			other := routers[1-i].cfg.Node
+			eventually(t, "they are neighbours", func() bool { _, cost := r.Path(r.cfg.Node, other); return cost > 0 })
+			if _, cost := r.Path(r.cfg.Node, other); cost != uint64(x.want) {
+				t.Errorf("the listener says %d, the connector %d: from %s it costs %d", x.listener, x.connector, r.cfg.Node, cost)
+			}
+		}
+	}
+}
+
 // A ring has two ways to everybody. When one is cut the other is taken without anybody's doing, and what was on its way has an answer.
 func TestARingHeals(t *testing.T) {
 	release := map[string]bool{}

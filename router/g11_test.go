@@ -2,6 +2,7 @@ package router
 
 import (
 	"context"
+	"maps"
 	"net"
 	"testing"
 	"time"
@@ -90,7 +91,7 @@ func (r *rawSender) send(t *testing.T, payload []byte) amqp.DeliveryState {
 	return nil
 }
 
-// A message whose head can't be read is rejected with amqp:decode-error, where it is published and where a copy comes in from another
+// A message that can't be read is rejected with amqp:decode-error, where it is published and, for its head, where a copy comes in from another
 // node, whether it would be kept or not. It gets to nobody, and the link lives on.
 func TestG11MalformedMessages(t *testing.T) {
 	section := func(code byte, value ...byte) []byte { return append([]byte{0x00, 0x53, code}, value...) }
@@ -126,6 +127,13 @@ func TestG11MalformedMessages(t *testing.T) {
 		"annotations with a key of ours twice":  join(section(0x72, append([]byte{0xc1, byte(len(gaps) + 1), 4}, gaps...)...), data),
 		"annotations cut short":                 section(0x72, 0xd1, 0, 0, 1),
 	}
+	// What only its receivers read; another node has had it checked where it was published.
+	bare := map[string][]byte{
+		"properties with a number as address": join(section(0x73, 0xc0, 5, 3, 0x40, 0x40, 0x54, 7), data),
+		"a body cut short":                    section(0x77, 0xa1, 9, 'x'),
+		"a value of an unknown type":          section(0x77, 0xc0, 3, 1, 7, 7),
+		"an unknown section behind the body":  join(data, section(0x79, 0x40)),
+	}
 	good := join(header, delivery, annotations, data)
 	to := func(payload []byte) []byte { // as another node does
 		var s amqp.Sections
@@ -142,7 +150,11 @@ func TestG11MalformedMessages(t *testing.T) {
 	asItIs := func(payload []byte) []byte { return payload }
 	client := func(t *testing.T, r *Router) *rawSender { return sendRaw(t, r.cfg.Clients.Addr(), "a", nil) }
 	node := func(t *testing.T, r *Router) *rawSender {
-		return sendRaw(t, r.cfg.Nodes.Addr(), linkDirect, map[amqp.Symbol]any{"posthouse:cluster": "test", "posthouse:node": "b", "posthouse:mesh-version": uint32(meshVersion)})
+		b := r.nodes.named("b")
+		b.mu.Lock()
+		start := b.callers[0].start // or it would be another node of that name
+		b.mu.Unlock()
+		return sendRaw(t, r.cfg.Nodes.Addr(), linkDirect, map[amqp.Symbol]any{propCluster: "test", propNode: "b", propVersion: uint32(meshVersion), propStart: start})
 	}
 	for _, where := range []struct {
 		name   string
@@ -173,7 +185,11 @@ func TestG11MalformedMessages(t *testing.T) {
 					}
 				}()
 			}
-			for name, payload := range bad {
+			all := maps.Clone(bad)
+			if where.name != "from another node" {
+				maps.Copy(all, bare)
+			}
+			for name, payload := range all {
 				rejected, ok := s.send(t, where.made(payload)).(amqp.Rejected)
 				if !ok || rejected.Error == nil || rejected.Error.Condition != amqp.ErrCondDecodeError {
 					t.Errorf("%s: %+v", name, rejected)

@@ -125,7 +125,8 @@ func (n *node) calls(in *inbound) {
 }
 
 // behind takes a link into use when all is dealt with that has come on earlier connections, which the other node has given up: nothing is to overtake it. Those that
-// bring nothing for holdAtMost have nothing more to bring, though their end does not come either.
+// bring nothing for holdAtMost have nothing more to bring, though their end does not come either; but for those of another start of the node, whose end comes soon if
+// it is over, and else it is another node (twins.go).
 func (n *node) behind(in *inbound, accept func()) {
 	n.mu.Lock()
 	first := in.first
@@ -145,7 +146,12 @@ func (n *node) waitLocked(in *inbound, brought uint64) {
 	time.AfterFunc(holdAtMost, func() {
 		n.mu.Lock()
 		now := n.broughtLocked(in)
-		if len(in.then) > 0 && now != brought {
+		switch waits, twin := len(in.then) > 0, n.hasTwinLocked(in); {
+		case waits && twin && time.Since(in.came) >= n.nodes.twinAfter:
+			n.mu.Unlock()
+			in.refuseTwin()
+			return
+		case waits && (twin || now != brought):
 			n.waitLocked(in, now)
 			n.mu.Unlock()
 			return

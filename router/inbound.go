@@ -3,6 +3,7 @@ package router
 import (
 	"bytes"
 	"slices"
+	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
@@ -17,6 +18,8 @@ type inbound struct {
 	stranger *arrival // until it has said who it is
 	from     *node
 	conn     *endpoint.Conn
+	start    uint64    // of the node
+	came     time.Time // this connection
 
 	// Guarded by from.mu.
 	turn  uint64   // counts the connections from there
@@ -45,7 +48,8 @@ func (in *inbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 		return
 	}
 	in.nodes.strangers.remove(in.stranger)
-	in.from, in.conn = n, c
+	in.from, in.conn, in.came = n, c, time.Now()
+	in.start, _ = remote.Properties[propStart].(uint64)
 	n.calls(in)
 }
 
@@ -209,7 +213,11 @@ func (in *directIn) answer(d *delivery, v verdict, err *amqp.Error, b *endpoint.
 		return
 	}
 	if v == nothing {
-		in.link.Settle(d.ref, nil, b)
+		var state amqp.DeliveryState
+		if d.passed { // nobody changes it any more
+			state = notSelected
+		}
+		in.link.Settle(d.ref, state, b)
 		return
 	}
 	in.link.Settle(d.ref, d.outcome(v, err), b)

@@ -14,8 +14,8 @@ import (
 const (
 	// leastBeginning is what the beginning has at least.
 	leastBeginning = 64 << 10
-	// storeAhead is how far a streamed message may come in ahead of the store.
-	storeAhead = 1 << 20
+	// storeAhead is how far a streamed message may come in ahead of the store, which has some of it in its own memory.
+	storeAhead = 256 << 10
 )
 
 // keepLarge gives a large message to the store, and direct subscribers their copies. Until the store has answered, what comes on the same link to the address waits

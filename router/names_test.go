@@ -200,10 +200,11 @@ func TestNamelessClients(t *testing.T) {
 	}
 	reaches(t, routers[0], "news", 3) // two here, and the other node
 	reaches(t, routers[1], "news", 2)
-	if err := sender(t, routers[1], "news", nil).Send(background(t), goamqp.NewMessage([]byte("x")), nil); err != nil {
+	settled := &goamqp.SenderOptions{SettlementMode: goamqp.SenderSettleModeSettled.Ptr()}
+	if err := sender(t, routers[1], "news", settled).Send(background(t), goamqp.NewMessage([]byte("x")), nil); err != nil {
 		t.Error(err)
 	}
-	for _, w := range clients {
+	for _, w := range clients { // which settle nothing
 		next[*amqp.Transfer](w)
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/mesh"
 )
@@ -66,6 +67,7 @@ func (n *node) dial(ctx context.Context) {
 	const least, most = 50 * time.Millisecond, time.Second
 	var conns sync.WaitGroup
 	defer conns.Wait()
+	refusal := "" // as it was told last
 	for pause := least; ctx.Err() == nil; {
 		began := time.Now()
 		nc, cost, err := n.connect(ctx)
@@ -76,6 +78,10 @@ func (n *node) dial(ctx context.Context) {
 			return
 		}
 		n.nodes.router.cfg.Logger.Debug("connection to node ended", "node", n.peer.Name, "error", err)
+		if said := new(endpoint.PeerError); errors.As(err, &said) && said.Err.Condition == amqp.ErrCondNotAllowed && said.Error() != refusal {
+			refusal = said.Error()
+			n.nodes.router.cfg.Logger.Error("a node does not take this one", "node", n.peer.Name, "error", err)
+		}
 		if time.Since(began) > 5*time.Second {
 			pause = least
 		}

@@ -29,6 +29,7 @@ const (
 	propCluster amqp.Symbol = "posthouse:cluster"
 	propNode    amqp.Symbol = "posthouse:node"
 	propVersion amqp.Symbol = "posthouse:mesh-version"
+	propStart   amqp.Symbol = "posthouse:start" // when the node was started: of two with one name it is not the same
 )
 
 const meshVersion = 5
@@ -53,12 +54,14 @@ type control struct {
 
 // nodes is all that this node knows of the others, near and far.
 type nodes struct {
-	router   *Router
-	carriers *carrier.Carriers
-	ways     *ways
-	known    atomic.Pointer[map[string]*node] // replaced when one more is known, or one is forgotten
-	silences atomic.Uint64                    // how often one of them was not heard any more, or is heard again; counted with its mu
-	news     atomic.Uint64                    // ... or had another container
+	router    *Router
+	start     uint64 // of this node, in microseconds since 1970
+	carriers  *carrier.Carriers
+	ways      *ways
+	known     atomic.Pointer[map[string]*node] // replaced when one more is known, or one is forgotten
+	twinAfter time.Duration                    // set before run
+	silences  atomic.Uint64                    // how often one of them was not heard any more, or is heard again; counted with its mu
+	news      atomic.Uint64                    // ... or had another container
 	// strangers are connections at the nodes' port that have not said who they are. Anybody can make them.
 	strangers arrivals
 
@@ -74,7 +77,7 @@ type nodes struct {
 }
 
 func newNodes(r *Router) *nodes {
-	m := &nodes{router: r, strangers: arrivals{most: maxArriving}, serves: map[string]uint64{}, loopback: make(chan struct{}, 1)}
+	m := &nodes{router: r, start: uint64(time.Now().UnixMicro()), twinAfter: twinAfter, strangers: arrivals{most: maxArriving}, serves: map[string]uint64{}, loopback: make(chan struct{}, 1)}
 	known := map[string]*node{}
 	for _, p := range r.cfg.Peers {
 		known[p.Name] = newNode(m, p)
@@ -231,9 +234,9 @@ func (m *nodes) changed() {
 func (m *nodes) config() endpoint.Config {
 	cfg := m.router.cfg
 	return endpoint.Config{
-		ContainerID: cfg.Node, MaxFrameSize: 256 << 10, SessionWindow: 1 << 14, WindowBytes: windowBytes, MaxMessageSize: m.maxMessage(),
+		ContainerID: cfg.Node, MaxFrameSize: 256 << 10, SessionWindow: 1 << 14, WindowBytes: nodeWindow, MaxMessageSize: m.maxMessage(),
 		IdleTimeout: cfg.PeerIdleTimeout, HandshakeTimeout: cfg.PeerIdleTimeout, Budget: m.router.budget, Internal: true,
-		Properties: map[amqp.Symbol]any{propCluster: cfg.Cluster, propNode: cfg.Node, propVersion: uint32(meshVersion)},
+		Properties: map[amqp.Symbol]any{propCluster: cfg.Cluster, propNode: cfg.Node, propVersion: uint32(meshVersion), propStart: m.start},
 	}
 }
 

@@ -59,6 +59,10 @@ func (x *outbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 		c.Close(err)
 		return
 	}
+	if start, _ := remote.Properties[propStart].(uint64); !n.speaksAs(start) {
+		c.Close(hasTwin(n.peer.Name))
+		return
+	}
 	if err := x.attach(c); err != nil {
 		c.Abort()
 		return // Closed follows

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
@@ -26,6 +27,8 @@ type outlet struct {
 	of     *outlet             // which this is one of several links of; nil: it is the one that stands for all
 	// fallback is the outcome of what the receiver had and said nothing of (3.5.3: default-outcome); nil: it has none.
 	fallback amqp.DeliveryState
+	// selects is which messages a client wants; nil: all. The others are not for it, as if it were not there.
+	selects *selector.Selector
 
 	mu        sync.Mutex
 	gone      bool
@@ -71,6 +74,10 @@ func (o *outlet) stuckLocked() bool {
 
 // hand gives the outlet a copy that goes no further than there, or, at another node, than to that node's clients.
 func (o *outlet) hand(d *delivery, to *amqp.Change, b *endpoint.Batch) {
+	if o.selects != nil && !o.selects.Match(d.front()) {
+		d.passesBy()
+		return
+	}
 	var head []byte
 	if o.remote() {
 		if d.addressed(to, nil) != nil {
@@ -163,7 +170,9 @@ func (o *outlet) sendLocked(d *delivery, head []byte, b *endpoint.Batch) bool {
 	case err != nil:
 		return false
 	default:
-		o.router.metrics.direct.Inc()
+		if !d.mark {
+			o.router.metrics.direct.Inc()
+		}
 		if !o.stalled.IsZero() {
 			o.stalled = time.Time{}
 		}
@@ -332,6 +341,9 @@ func (o *outlet) outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 	case back:
 	case d.any != nil:
 		d.ended(state, b)
+	case o.remote() && isNotSelected(out.State):
+		d.passesBy()
+		d.done(nothing, nil, b)
 	default:
 		v, err := verdictOf(state)
 		d.done(v, shortened(err), b)
@@ -350,6 +362,14 @@ func (o *outlet) outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 	case d.any != nil:
 		d.any.finished(o.main(), d, b)
 	}
+}
+
+// notSelected is how a node settles a copy that none of its clients selects: to the publisher it is as if nobody were there, and not as if somebody had gone.
+var notSelected = amqp.Rejected{Error: &amqp.Error{Condition: "posthouse:not-selected"}}
+
+func isNotSelected(state amqp.DeliveryState) bool {
+	r, is := state.(amqp.Rejected)
+	return is && r.Error != nil && r.Error.Condition == notSelected.Error.Condition
 }
 
 // outcomeOf is how a copy ended.

@@ -55,6 +55,12 @@ func (p *publisher) delivered(in *endpoint.Delivery, b *endpoint.Batch) {
 		d.refuse(rejected, amqp.Errorf(amqp.ErrCondTransactionUnknownID, "there are no transactions here"), b)
 		return
 	}
+	if in.Format == formatAMQP && p.edge == nil { // what an edge sends it has checked
+		if err := amqp.CheckMessage(d.msg.Bytes(), d.stream == nil); err != nil {
+			d.unreadable(err, b)
+			return
+		}
+	}
 	var s amqp.Sections
 	if err := d.scan(&s); err != nil {
 		d.unreadable(err, b)

@@ -143,6 +143,9 @@ func (r *route) release() bool {
 
 func (r *route) send(d *delivery, admission Admission, b *endpoint.Batch) {
 	p := r.p
+	if admission.Refuses != nil && !d.again {
+		admission = d.selected(admission)
+	}
 	switch {
 	case admission.Kind == Refuse:
 		p.refused() // before its credit is given anew
@@ -162,6 +165,14 @@ func (r *route) send(d *delivery, admission Admission, b *endpoint.Batch) {
 	default:
 		r.distribute(d, b)
 	}
+}
+
+// selected is the admission of this very message, where the store refuses some. For who holds the bytes.
+func (d *delivery) selected(a Admission) Admission {
+	if err := a.Refuses(d.front()); err != nil {
+		return Admission{Kind: Refuse, Err: err}
+	}
+	return a
 }
 
 // distribute hands a copy to each direct subscriber, or the message to one.

@@ -110,9 +110,11 @@ func (r *Router) Run(ctx context.Context) error {
 	if r.uplink != nil {
 		inner.Go(func() { r.uplink.run(rest); r.uplink.climbs.Wait() })
 	}
-	for _, l := range append([]net.Listener{r.cfg.Nodes}, r.cfg.MoreNodes...) {
-		if l != nil {
-			inner.Go(func() { serve(rest, l, r.nodes.accept) })
+	for _, l := range append([]Listener{{Listener: r.cfg.Nodes}}, r.cfg.MoreNodes...) {
+		if l.Listener != nil {
+			inner.Go(func() {
+				serve(rest, l, func(ctx context.Context, nc net.Conn) { r.nodes.accept(ctx, nc, l.Cost) })
+			})
 		}
 	}
 	for _, l := range r.cfg.Edges {
@@ -206,7 +208,7 @@ func (r *Router) client(ctx context.Context, nc net.Conn, scheme string) {
 	silences := r.nodes.silences.Load()
 	cfg := endpoint.Config{
 		ContainerID: r.cfg.Node, MaxFrameSize: r.cfg.MaxFrameSize, ChannelMax: r.cfg.ChannelMax, HandleMax: r.cfg.HandleMax,
-		MaxMessageSize: uint64(r.cfg.MaxMessageSize), StreamAbove: r.cfg.StreamAbove, WindowBytes: windowBytes, IdleTimeout: r.cfg.IdleTimeout, Authenticate: r.cfg.Authenticate,
+		MaxMessageSize: uint64(r.cfg.MaxMessageSize), StreamAbove: r.cfg.StreamAbove, WindowBytes: clientWindow, IdleTimeout: r.cfg.IdleTimeout, Authenticate: r.cfg.Authenticate,
 		MaxLinks: int(r.cfg.HandleMax) + 1, Budget: r.budget, TLS: r.cfg.ClientTLS,
 		Offered:    []amqp.Symbol{CapabilityRelay},
 		Properties: r.openProperties(scheme),

@@ -35,13 +35,18 @@ func start(t testing.TB, change ...func(*Config)) []*Router {
 	return routers
 }
 
+// checked are the tests at whose end no goroutine may be left.
+var checked sync.Map
+
 // build makes routers that run is to run.
 func build(t testing.TB, change ...func(*Config)) []*Router {
 	t.Helper()
-	before := goleak.IgnoreCurrent()
+	if _, known := checked.LoadOrStore(t, true); !known { // of a test's routers the first are gone last; and those that are there when others come may still be starting
+		before := goleak.IgnoreCurrent()
+		t.Cleanup(func() { goleak.VerifyNone(t, before) })
+	}
 	var routers []*Router
 	t.Cleanup(func() { // behind all others: the test has left nothing
-		goleak.VerifyNone(t, before)
 		for _, r := range routers {
 			if n := r.budget.Used(); n != 0 {
 				t.Errorf("%d bytes are left in the budget of node %s", n, r.cfg.Node)

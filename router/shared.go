@@ -23,9 +23,12 @@ func (h *clients) attachShared(l *endpoint.Sender, remote *amqp.Attach) *amqp.Er
 		// 3.5.3: the source could answer `move`; but who means to look would take away.
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "%q can't be browsed: each message to it goes to one receiver (distribution-mode move)", address)
 	case len(remote.Source.Filter) > 0:
-		return amqp.Errorf(amqp.ErrCondNotImplemented, "there are no filters yet, and without one this receiver would take messages to %q that are others'", address)
+		return amqp.Errorf(amqp.ErrCondNotImplemented, "messages to %q go to whoever takes them next, and there are no filters for that: without one this receiver would take others' messages", address)
 	}
-	source := directSource(remote.Source)
+	source, _, err := directSource(remote.Source)
+	if err != nil {
+		return err
+	}
 	source.DistributionMode = amqp.DistributionMove
 	if slices.Contains(remote.Source.Capabilities, capabilityQueue) {
 		source.Capabilities = append(source.Capabilities, capabilityQueue)

@@ -42,6 +42,8 @@ type Store interface {
 	OnPolicy(func())
 	// Policies is all that edges need to answer like the store: what Edge.Policies reads.
 	Policies() []byte
+	// Unconfirmed is for how long the store has been cut off from those who decide with it what is kept; 0: it is in touch.
+	Unconfirmed() time.Duration
 	// LetThrough says what an edge has let pass while it was cut off, of which no durable subscription can have a copy.
 	LetThrough(l LetThrough)
 	// Subscribe finds or makes a durable subscription and attaches to it.
@@ -69,6 +71,8 @@ const (
 type Admission struct {
 	Kind AdmissionKind
 	Err  *amqp.Error // of Refuse
+	// Refuses says of Captured why this very message is refused all the same, nil if it is not, by what is in front of its body; nil if none is.
+	Refuses func(head *amqp.Sections) *amqp.Error
 }
 
 // Unrouted is the answer to a publish that nobody wanted.
@@ -323,6 +327,9 @@ func (NoStore) Policies() []byte { return nil }
 
 // LetThrough does nothing.
 func (NoStore) LetThrough(LetThrough) {}
+
+// Unconfirmed is never.
+func (NoStore) Unconfirmed() time.Duration { return 0 }
 
 // Priority is each message's own.
 func (NoStore) Priority(string) (uint8, bool) { return 0, false }

@@ -33,6 +33,15 @@ type fakeStore struct {
 	distribution map[string]Distribution
 	priority     map[string]uint8
 	policed      func()
+
+	cut atomic.Bool
+}
+
+func (s *fakeStore) Unconfirmed() time.Duration {
+	if s.cut.Load() {
+		return time.Minute
+	}
+	return 0
 }
 
 func (s *fakeStore) Pressure(string) Pressure {
@@ -480,7 +489,7 @@ func TestADurableLinksEnd(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			store, sub := durableStore()
-			sub.hold = name == "close the receiver"
+			sub.hold = true
 			r := start(t, withStore(store))[0]
 			s, rcv := durableReceiver(t, r, 5)
 			eventually(t, "credit is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
@@ -492,14 +501,12 @@ func TestADurableLinksEnd(t *testing.T) {
 			if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != "[15 <nil>]" {
 				t.Errorf("outcomes before the detach: %s", got)
 			}
-			if sub.hold {
-				select {
-				case err := <-left:
-					t.Errorf("the detach was answered too early: %v", err)
-				default:
-				}
-				sub.held(nil)
+			select {
+			case err := <-left:
+				t.Errorf("it was answered too early: %v", err)
+			case <-time.After(20 * time.Millisecond):
 			}
+			sub.held(nil)
 			if err := <-left; err != nil {
 				t.Error(err)
 			}

@@ -16,8 +16,9 @@ import (
 const (
 	// streamAhead is how far a streamed message may come in while a copy of it waits for credit: a quarter of a subscriber's usual window.
 	streamAhead = 4 << 20
-	// windowBytes bounds what may still come in of a message when it is held back.
-	windowBytes = 4 << 20
+	// clientWindow and nodeWindow bound what may still come in of a message when it is held back. Between nodes messages share a window, and the way may be long.
+	clientWindow = 1 << 20
+	nodeWindow   = 4 << 20
 )
 
 // stream is what a delivery has more that is not all in.

@@ -43,10 +43,15 @@ func (r *Router) Edges() (all []string) {
 	return all
 }
 
-// Alone is since when there is no node above this edge; zero: there is one, or it is no edge.
+// Alone is since when there is no node above this edge, or none that is in touch with the cluster; zero: there is one, or it is no edge.
 func (r *Router) Alone() time.Time {
 	if r.uplink == nil {
 		return time.Time{}
+	}
+	if a := r.uplink.above.Load(); a != nil {
+		if since := a.cut.Load(); since > 0 {
+			return time.UnixMilli(since)
+		}
 	}
 	x := &r.uplink.alone
 	x.mu.Lock()

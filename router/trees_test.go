@@ -54,6 +54,58 @@ func TestG05OneCopyALink(t *testing.T) {
 	}
 }
 
+// In a ring, and where each has a connection to each, there are many ways to everybody. Still there are as many copies of a message as there are others, and subscribers, whoever publishes it.
+func TestG05NoCopyTooManyWhereThereAreManyWays(t *testing.T) {
+	const size, count = 5, 20
+	ring, all := append(line(size), [2]int{0, size - 1}), [][2]int(nil)
+	for i := range size {
+		for j := range i {
+			all = append(all, [2]int{i, j})
+		}
+	}
+	for name, links := range map[string][][2]int{"a ring": ring, "a full mesh": all} {
+		t.Run(name, func(t *testing.T) {
+			routers, _ := network(t, size, links, plain)
+			var receivers []*goamqp.Receiver
+			for _, r := range routers {
+				receivers = append(receivers, receiver(t, r, "news", size*count))
+			}
+			for _, r := range routers {
+				reaches(t, r, "news", size)
+				eventually(t, "the network is whole", func() bool {
+					n := 0
+					for _, x := range r.Nodes() {
+						n += len(x.Neighbours)
+					}
+					return n == 2*len(links)
+				})
+			}
+			for i, r := range routers {
+				s := sender(t, r, "news", nil)
+				for n := range count {
+					if err := tell(s, fmt.Sprint(i, n), true); err != nil {
+						t.Fatal(err)
+					}
+				}
+				for n := range count {
+					for _, r := range receivers {
+						if m := receive(t, r); text(m) != fmt.Sprint(i, n) {
+							t.Fatalf("%s comes in place of %d %d", text(m), i, n)
+						}
+					}
+				}
+			}
+			copies := 0.0
+			for _, r := range routers {
+				copies += counter(t, r.metrics.direct)
+			}
+			if want := size * count * (size + size - 1); copies != float64(want) {
+				t.Errorf("there were %v copies, and %d are enough", copies, want)
+			}
+		})
+	}
+}
+
 // In full meshes of three and of five connections break and come back at random, under load. Nobody gets a message twice, or behind a
 // later one of its publisher, and what was accepted was accepted by a subscriber.
 func TestG05RedundantWaysNeverDuplicate(t *testing.T) {

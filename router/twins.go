@@ -8,17 +8,45 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Two edges of one name, both alive: mostly copies of one machine. Below one node only the one that was started last can stay, since all that leads to an edge goes by its name. Below
+// Two nodes of one name, both alive: mostly copies of one machine. The one that was there first stays, and the other is told why nobody speaks with it.
+//
+// Two edges are harder to tell from one. Below one node only the one that was started last can stay, since all that leads to an edge goes by its name. Below
 // two nodes both have their connections, but replies to temporary addresses, and questions to the edge, find only one of them. Nothing here can mend that, so it is said at all ends.
 
 // propEdgeStart, in an edge's open, is Edge.Incarnation.
 const propEdgeStart amqp.Symbol = "posthouse:edge-start"
 
-// twinAfter is how long an edge may be below two nodes. One that moves, or whose connection is lost without a word, is so for a few seconds.
+// twinAfter is how long a node may have connections from two of its starts, and an edge be below two nodes. One that moves, or whose connection is lost without a word, is so for a few seconds.
 const twinAfter = 15 * time.Second
 
 // remedy ends what is said about it.
 const remedy = "names must be unique in a network: give one of them another name (node), and start it again"
+
+// hasTwinLocked tells whether there is an earlier connection from another start of a node, or from another node of its name.
+func (n *node) hasTwinLocked(in *inbound) bool {
+	return slices.ContainsFunc(n.callers, func(x *inbound) bool { return x.turn < in.turn && x.start != in.start })
+}
+
+// speaksAs tells whether who has answered as another node is the one that is heard as it, if any is.
+func (n *node) speaksAs(start uint64) bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return len(n.callers) == 0 || n.callers[0].start == start
+}
+
+func hasTwin(node string) *amqp.Error {
+	return amqp.Errorf(amqp.ErrCondNotAllowed, "another node %q is connected: %s", node, remedy)
+}
+
+// refuseTwin ends a connection of the node that came later, and tells operators at both ends.
+func (in *inbound) refuseTwin() {
+	name := in.from.peer.Name
+	err := hasTwin(name)
+	if r := in.nodes.router; r.edges.refuses(err.Error(), time.Now()) {
+		r.cfg.Logger.Error("two nodes have one name: "+remedy, "node", name, "later", in.conn.NetConn().RemoteAddr().String())
+	}
+	in.conn.Close(err)
+}
 
 // succeeded says that an edge is not let in, since a younger one has its name; nil: there is none.
 func (e *edges) succeeded(name string, start uint64) *amqp.Error {

@@ -51,7 +51,7 @@ type uplink struct {
 	mu        sync.Mutex
 	wants     map[string]bool   // of all clients
 	news      map[string]bool   // of these, and of those no longer, what is to be told
-	refusals  map[string]string // what each uplink's node has said last, if it was no
+	failures  map[string]string // why each uplink does not do, as far as it was tried (uplink.failed)
 	later     map[key]Event
 	gone      map[string]map[string]bool // ascent.key -> temporary addresses that have ended, of which it is to be told
 	addresses map[string]*upward
@@ -65,7 +65,7 @@ func newUplink(r *Router) *uplink {
 	e := r.cfg.Edge
 	u := &uplink{router: r, cfg: e, producer: keyOf("edge", r.cfg.Node, fmt.Sprint(e.Incarnation)),
 		wants: map[string]bool{}, news: map[string]bool{}, later: map[key]Event{}, gone: map[string]map[string]bool{},
-		addresses: map[string]*upward{}, large: map[*upLarge]struct{}{}, refusals: map[string]string{}, subs: map[*upSubscription]struct{}{}, holders: map[key]*upSubscription{}}
+		addresses: map[string]*upward{}, large: map[*upLarge]struct{}{}, failures: map[string]string{}, subs: map[*upSubscription]struct{}{}, holders: map[key]*upSubscription{}}
 	u.alone.after = aloneAfter
 	u.alone.begin(time.Now())
 	u.betterEvery = betterEvery

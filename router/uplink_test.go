@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"strings"
 	"sync"
@@ -311,6 +312,60 @@ func TestAnEdgeGoesInOrder(t *testing.T) {
 	publishing.Wait()
 	stopOther()
 	sending.Wait()
+}
+
+// A node that is cut off from the cluster is of less use to an edge than one that is not, and while there is no other the edge says that it is cut off as well.
+func TestAnEdgeLeavesWhoIsCutOff(t *testing.T) {
+	stores := []*fakeStore{{}, {}}
+	routers := start(t, withStore(stores[0]), withStore(stores[1]))
+	e := buildEdge(t, "e", nil, routers...)
+	e.uplink.betterEvery = 50 * time.Millisecond
+	runEdge(t, e)
+	isBelow := func(name string, alone bool) {
+		t.Helper()
+		eventually(t, fmt.Sprintf("the edge is below %s, and cut off: %t", name, alone), func() bool { return e.Above() == name && !e.Alone().IsZero() == alone })
+	}
+	isBelow("a", false)
+	stores[0].cut.Store(true)
+	isBelow("b", false)
+	stores[1].cut.Store(true)
+	isBelow("a", true) // as it would rather be, since neither is better
+	if since := time.Since(e.Alone()); since < time.Minute || since > time.Minute+hangs {
+		t.Errorf("it is cut off for %v", since)
+	}
+	stores[1].cut.Store(false)
+	isBelow("b", false)
+	stores[0].cut.Store(false)
+	isBelow("a", false)
+}
+
+// Whoever has given an edge a wrong connector finds in its log what is wrong with it, once.
+func TestAnEdgeSaysWhyItHasNoNode(t *testing.T) {
+	a := start(t, plain)[0]
+	nobody := listen(t)
+	nobody.Close()
+	for name, x := range map[string]struct{ address, cluster, want string }{
+		"nobody there":      {nobody.Addr().String(), "test", "connection refused"},
+		"a port of clients": {a.cfg.Clients.Addr().String(), "test", "error="},
+		"another cluster":   {a.cfg.Nodes.Addr().String(), "other", "of cluster"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var log logged
+			e, err := New(Config{Node: "e", Cluster: x.cluster, Clients: listen(t), Edge: &Edge{Uplinks: []string{x.address}, Read: readPolicies}, Logger: slog.New(slog.NewTextHandler(&log, nil))})
+			if err != nil {
+				t.Fatal(err)
+			}
+			ctx, cancel := context.WithCancel(context.Background())
+			var running sync.WaitGroup
+			defer running.Wait()
+			defer cancel()
+			running.Go(func() { _ = e.Run(ctx) })
+			eventually(t, "it is cut off", func() bool { return strings.Contains(log.text(), "this edge is cut off") }) // by then it has tried often
+			if n := strings.Count(log.text(), "does not take this edge"); n != 1 || !strings.Contains(log.text(), x.want) || strings.Contains(log.text(), "ERROR") {
+				t.Errorf("it says so %d times:\n%s", n, log.text())
+			}
+		})
+	}
 }
 
 // Clients that take all places at a node do not keep edges out.

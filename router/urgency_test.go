@@ -102,3 +102,52 @@ func TestUrgentMessagesGoFirst(t *testing.T) {
 		t.Errorf("the last urgent one came in place %d, and the last usual one in place %d", last[9], last[4])
 	}
 }
+
+// So it is at each node on the way: what waits at one in the middle is overtaken there.
+func TestUrgentMessagesGoFirstOnTheWay(t *testing.T) {
+	var cable valve
+	routers, _ := network(t, 3, [][2]int{{0, 1}, {1, 2}}, func(c *Config) {
+		c.PeerIdleTimeout = time.Minute
+		if dial := c.DialNode; c.Node == "b" {
+			c.DialNode = func(ctx context.Context, p Peer) (net.Conn, error) {
+				nc, err := dial(ctx, p)
+				if err != nil {
+					return nil, err
+				}
+				return cable.between(nc), nil
+			}
+		}
+	})
+	r := receiver(t, routers[2], "news", 10_000)
+	reaches(t, routers[0], "news", 1)
+	s := sender(t, routers[0], "news", nil)
+	const bulk, few = 1000, 20
+	publish := func(priority uint8, size, count int) {
+		for range count {
+			m := goamqp.NewMessage(append(fmt.Appendf(nil, "%d ", priority), make([]byte, size)...))
+			m.Header = &goamqp.MessageHeader{Priority: priority}
+			if err := s.Send(background(t), m, &goamqp.SendOptions{Settled: true}); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	cable.shut.Store(true)
+	defer cable.shut.Store(false)
+	publish(1, 10_000, bulk)
+	publish(9, 10, few)
+	links := routers[1].nodes.named("c").direct.links()
+	eventually(t, "the urgent ones wait in the middle", func() bool {
+		urgent, _ := links[rank(endpoint.Urgent)].sender.Queued()
+		return urgent == few
+	})
+	cable.shut.Store(false)
+	last := 0
+	for n := range bulk + few {
+		if text(receive(t, r))[0] == '9' {
+			last = n
+		}
+	}
+	if last > bulk/2 {
+		t.Errorf("the last urgent one came in place %d", last)
+	}
+}

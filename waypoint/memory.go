@@ -24,7 +24,7 @@ func divide(memory int64, shards uint32) shares {
 	eighth := memory / 8
 	each := eighth / int64(shards)
 	s := shares{publishes: 3*eighth - eighth/2, held: 2 * eighth, known: each / 2, window: min(each, 8<<20), hot: min(each, 16<<20), reads: min(each, 16<<20)}
-	s.uploads = min(max(eighth/2, 1<<20), 8<<20)
+	s.uploads = min(max(eighth/2, 1<<20), 2<<20)
 	s.held -= s.uploads
 	s.heldByOne = min(s.held/8, 4<<20)
 	// All lanes of a small cluster's routers fit: publishers lose credit here before they are refused there.

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"os"
 
 	"github.com/spf13/cobra"
 
@@ -23,6 +24,9 @@ Exit codes: 0 it is good; 1 it is not.`,
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			cfg, err := config.Load(args[0], nil, nil)
+			if text, _ := os.ReadFile(args[0]); err != nil && isPolicy(args[0], text) {
+				return fmt.Errorf("%s is a policy, not a node's configuration: `posthouse policy apply -f %[1]s --dry-run` checks it", args[0])
+			}
 			if err != nil {
 				return err
 			}
@@ -37,4 +41,10 @@ Exit codes: 0 it is good; 1 it is not.`,
 		},
 	})
 	return c
+}
+
+// isPolicy says whether a file that is no node's configuration is one for `posthouse policy apply`.
+func isPolicy(name string, text []byte) bool {
+	_, err := config.ReadPolicy(name, text)
+	return err == nil
 }

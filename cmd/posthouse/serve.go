@@ -69,6 +69,7 @@ func serve(ctx, hurry context.Context, cfg *config.Config, log *slog.Logger) err
 		os.Exit(cli.ExitFatal) // nothing more may be written, not even in an orderly way
 	}
 	node.LimitMemory(cfg.Memory)
+	node.LimitGarbage()
 	n, err := node.Open(ctx, cfg, cli.Version, log, fatal)
 	if err != nil {
 		err = fmt.Errorf("start node %s: %w", cfg.Node, err)

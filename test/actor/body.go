@@ -2,6 +2,7 @@ package actor
 
 import (
 	"bytes"
+	"encoding/binary"
 	"fmt"
 
 	goamqp "github.com/Azure/go-amqp"
@@ -9,17 +10,20 @@ import (
 
 // body is the id, and as many bytes made from it as are wanted.
 func body(id string, size int) []byte {
-	b := make([]byte, 0, max(size, len(id)+1))
+	size = max(size, len(id)+1)
+	b := make([]byte, 0, size+7)
 	b = append(append(b, id...), '\n')
-	state := uint32(2166136261)
+	state := uint64(14695981039346656037)
 	for _, c := range []byte(id) {
-		state = (state ^ uint32(c)) * 16777619
+		state = (state ^ uint64(c)) * 1099511628211
 	}
-	for len(b) < size {
-		state = state*1664525 + 1013904223
-		b = append(b, byte(state>>24))
+	for state |= 1; len(b) < size; { // xorshift: as good as random to who compresses, and made at once
+		state ^= state << 13
+		state ^= state >> 7
+		state ^= state << 17
+		b = binary.LittleEndian.AppendUint64(b, state)
 	}
-	return b
+	return b[:size]
 }
 
 // message is one that carries its id twice, where routers look and where they don't.

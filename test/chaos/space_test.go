@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-var spaceMiB = flag.Int64("space", 192, "MiB that TestSpaceIsGivenBack publishes, and, if it is a lot, TestStuckDeliveriesPinThemselves")
+var spaceMiB = flag.Int64("space", 512, "MiB that TestSpaceIsGivenBack publishes, and, if it is a lot, TestStuckDeliveriesPinThemselves")
 
 // What is published and confirmed leaves the disks: however much it is, the log stays short and the state small. A node that
 // was away from the start is not waited for with the log: it catches up by a snapshot, under load, though it is killed twice

@@ -28,6 +28,7 @@ const patience = 60 * time.Second
 var shared = proc.Shared{Options: proc.Options{Config: "policies:\n  - {pattern: strict/#, allow-reject: true}\n"}}
 
 func TestMain(m *testing.M) {
+	proc.ManyAtOnce()
 	code := m.Run()
 	shared.End()
 	proc.RemoveBinaries()
@@ -112,6 +113,7 @@ func messages(t *testing.T, out string) (all []printed) {
 // A subscription's whole life from the command line: made by subscribing, filled, read in part at another node, narrowed, told what it has
 // lost, and deleted.
 func TestDurableSubscription(t *testing.T) {
+	t.Parallel()
 	nodes := shared.For(t).Nodes
 	a, b, c := nodes[0], nodes[1], nodes[2]
 	name, address := unique("billing"), unique("orders")
@@ -168,6 +170,7 @@ func TestDurableSubscription(t *testing.T) {
 
 // What the operator makes with `create` is continued with `sub --durable`, and removed with its backlog by `rm`.
 func TestCreateAndRemove(t *testing.T) {
+	t.Parallel()
 	nodes := shared.For(t).Nodes
 	a, b := nodes[0], nodes[1]
 	name, address := unique("audit"), unique("events")
@@ -185,6 +188,7 @@ func TestCreateAndRemove(t *testing.T) {
 
 // Exit codes: 3 where a message was refused, 2 for a wrong command line, 1 where there is no node; the message says what and why.
 func TestExitCodes(t *testing.T) {
+	t.Parallel()
 	a := shared.For(t).Nodes[0]
 	name, address := unique("strict"), unique("strict/orders")
 	run(t, a, "subscription", "create", name, address, "--max-messages", "2", "--overflow", "reject")
@@ -195,6 +199,7 @@ func TestExitCodes(t *testing.T) {
 	fails(t, a, cli.ExitUsage, []string{"--bogus", "--help"}, "sub", address, "--bogus")
 	fails(t, a, cli.ExitUsage, []string{"--max-age", "yesterday"}, "sub", address, "--durable", name, "--max-age", "yesterday")
 	fails(t, a, cli.ExitUsage, []string{"--durable"}, "sub", address, "--unsubscribe")
+	fails(t, a, cli.ExitFailed, []string{"posthouse: attach to $waypoint/1: amqp:not-found: "}, "sub", "$waypoint/1")
 	nobody := proc.Address(t)
 	fails(t, a, cli.ExitFailed, []string{"connect to amqp://" + nobody}, "pub", address, "x", "--url", "amqp://"+nobody, "--timeout", "5s")
 	fails(t, a, cli.ExitFailed, []string{nobody}, "cluster", "status", "--api", "http://"+nobody)
@@ -239,6 +244,7 @@ const inNamespace = "POSTHOUSE_TEST_IN_NAMESPACE"
 // `posthouse serve` without flags is a node that is useful at once, at the places that the README names. They are fixed, so the test has a
 // network of its own.
 func TestServeWithoutFlags(t *testing.T) {
+	t.Parallel()
 	if os.Getenv(inNamespace) != "" {
 		serveWithoutFlags(t)
 		return

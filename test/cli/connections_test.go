@@ -238,6 +238,7 @@ func unhex(s string) string {
 
 // `pub` and `sub` show what goes over their own wire, on standard error.
 func TestTraceOfTheCommandsThemselves(t *testing.T) {
+	t.Parallel()
 	a := shared.For(t).Nodes[0]
 	address := unique("shown")
 	frames := func(args ...string) string {

@@ -13,6 +13,7 @@ import (
 
 // Who presses Ctrl-C in `tail -f | posthouse pub --lines` wants the end of it, and to know what has been published.
 func TestPubEndsWhileItWaitsForALine(t *testing.T) {
+	t.Parallel()
 	n := shared.For(t).Nodes[0]
 	address, name := unique("cli.lines"), unique("lines")
 	run(t, n, "subscription", "create", name, address)

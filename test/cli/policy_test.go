@@ -45,7 +45,11 @@ func TestPolicy(t *testing.T) {
 	if s := show(t, a, name); s.Messages != 3 || s.Limits.MaxMessages != 100_000 {
 		t.Errorf("after a dry run: %+v", s)
 	}
-	wants(t, run(t, c, "policy", "apply", "-f", file), "+    max-messages: 2\n", "messages given up at once: 1", "policy applied, version ")
+	fails(t, c, 2, []string{"gives up 1 messages", "--yes"}, "policy", "apply", "-f", file)
+	if s := show(t, a, name); s.Messages != 3 {
+		t.Errorf("nobody has said yes: %+v", s)
+	}
+	wants(t, run(t, c, "policy", "apply", "-f", file, "--yes"), "+    max-messages: 2\n", "messages given up at once: 1", "policy applied, version ")
 	wants(t, run(t, a, "policy", "ls"), "PATTERN", address, "max-messages: 2", "strict/#")
 	wants(t, run(t, b, "policy", "explain", address), `the rule of "`+address+`" counts, the only one`, "max-messages", "rule", "built in", "max-messages 2,")
 	wants(t, run(t, b, "policy", "explain", "strict/x", "-o", "json"), `"rule": "strict/#"`, `"from": "rule"`)
@@ -67,6 +71,7 @@ func TestConfigCheck(t *testing.T) {
 		"node: x\namqp: {listen: \"127.0.0.1:5672\"}\n":                          "",
 		"amqp:\n  tls: {cert: nowhere.crt, key: nowhere.key}\n":                  "nowhere.crt",
 		"policies:\n  - {pattern: \"a/*\"}\n  - {pattern: \"*/b\"}\n":            `add a rule for "a/b"`,
+		"addresses:\n  - {pattern: jobs, kept: true}\n":                          "is a policy, not a node's configuration",
 		"node: x\ncluster: {nodes: [{name: a, raft: \"h:1\", router: \"h:2\"}]}": "not in cluster.nodes",
 	} {
 		if err := os.WriteFile(file, []byte(text), 0o600); err != nil {

@@ -10,6 +10,7 @@ import (
 
 // A producer's command may lose its connection, and may be run again, at another node: what it has published is there once.
 func TestPubAgain(t *testing.T) {
+	t.Parallel()
 	nodes := shared.For(t).Nodes
 	name, address := unique("billing"), unique("orders")
 	run(t, nodes[0], "subscription", "create", name, address)

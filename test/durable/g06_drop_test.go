@@ -82,6 +82,7 @@ func TestG06DropOldestByBytes(t *testing.T) {
 
 // What is in flight is given up last, and is then told so: it may have been processed. Its outcome is taken and changes nothing.
 func TestG06DropOldestInFlightLast(t *testing.T) {
+	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")

@@ -19,7 +19,7 @@ var backlogMiB = flag.Int("backlog", 128, "MiB that TestG07 publishes into backl
 // shipped: the race detector of the test has no part in it.
 var memoryMiB = flag.Int64("memory", 512, "MiB of memory that each node is configured to take")
 
-// Hundreds of MiB go into backlogs with limits, of consumers that never take credit, or take it and read nothing, or settle
+// Much goes into backlogs with limits, of consumers that never take credit, or take it and read nothing, or settle
 // nothing. A direct receiver never reads its socket. No node's memory grows with any of it.
 func TestG07BoundedMemory(t *testing.T) {
 	s := begin(t)

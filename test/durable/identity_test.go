@@ -19,6 +19,7 @@ import (
 // What Qpid JMS does: a durable subscriber leaves by a detach that does not close; unsubscribing is an attach by name, with a null
 // source, that is closed. Each may come to another node.
 func TestLookupAndUnsubscribeAsJMSDoes(t *testing.T) {
+	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders, container := s.Name("orders"), s.Name("client")
@@ -70,6 +71,7 @@ func TestLookupAndUnsubscribeAsJMSDoes(t *testing.T) {
 
 // A lookup that leaves without closing removes nothing.
 func TestLookupAlone(t *testing.T) {
+	t.Parallel()
 	s := begin(t)
 	name := s.Create(s.Cluster.Nodes[0], s.Name("billing"), s.Name("orders"), api.Limits{}).Name
 	c := dialRaw(t, s.Cluster.Nodes[1], s.Name("client"))
@@ -82,6 +84,7 @@ func TestLookupAlone(t *testing.T) {
 // How a link ends decides whether the subscription does: closed=true removes it, unless it is a mistake's, or the subscriber has
 // said that its closing is a leaving.
 func TestHowALinkEnds(t *testing.T) {
+	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	for _, test := range []struct {
@@ -126,6 +129,7 @@ func TestHowALinkEnds(t *testing.T) {
 // go-amqp at its defaults names a subscription by nothing but the link property. It takes one message and goes without a word: the
 // subscription that an operator made to last is there, with what was not confirmed, and so is one that such a link made.
 func TestNameAlone(t *testing.T) {
+	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
@@ -178,6 +182,7 @@ func TestNameAlone(t *testing.T) {
 // A timeout on a subscription that does not live for ever: it goes when that has passed after the event it is to be counted from, and no
 // earlier event starts it. Three, with the same timeout, lose their link, their session and their connection together.
 func TestExpiry(t *testing.T) {
+	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	container := s.Name("client")
@@ -216,6 +221,7 @@ func TestExpiry(t *testing.T) {
 
 // What expires with the connection outlives the end of a session, by which another one's time was up.
 func TestExpiryGoesByItsOwnEvent(t *testing.T) {
+	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	container, orders := s.Name("client"), s.Name("orders")
@@ -236,6 +242,7 @@ func TestExpiryGoesByItsOwnEvent(t *testing.T) {
 // A second link takes over at once, wherever it is: the first is told amqp:link:stolen. What the first held comes first, in
 // order, and says that it is seen again.
 func TestTakeover(t *testing.T) {
+	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
@@ -255,6 +262,7 @@ func TestTakeover(t *testing.T) {
 
 // Another user with the same names gets neither the subscription nor its backlog.
 func TestOwner(t *testing.T) {
+	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")

@@ -36,6 +36,7 @@ var cluster proc.Shared
 
 func TestMain(m *testing.M) {
 	flag.Parse()
+	proc.ManyAtOnce()
 	cluster.Options = proc.Options{Config: fmt.Sprintf(config, *memoryMiB), Env: map[string]string{"POSTHOUSE_AMQP_PLAIN_WITHOUT_TLS": "true", "POSTHOUSE_LIMITS_UNDELETE": "10m"}}
 	code := m.Run()
 	cluster.End()

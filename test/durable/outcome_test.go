@@ -14,6 +14,7 @@ import (
 // Each outcome does what 3.4 says: released and modified come again, in their place and before anything new, and say what has happened;
 // accepted and rejected never do, and rejected is counted as lost.
 func TestOutcomes(t *testing.T) {
+	t.Parallel()
 	ctx := context.Background()
 	type again struct {
 		comes, fresh bool // fresh: first-acquirer is true
@@ -116,6 +117,7 @@ func TestDeliveryCountLives(t *testing.T) {
 
 // Undeliverable here: the message does not come to this link again, and does to the next.
 func TestUndeliverableHere(t *testing.T) {
+	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
@@ -144,6 +146,7 @@ func TestUndeliverableHere(t *testing.T) {
 
 // A drain is answered: with what there is within the credit, or with nothing.
 func TestDrain(t *testing.T) {
+	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
@@ -180,6 +183,7 @@ func TestDrain(t *testing.T) {
 
 // go-amqp's own drain takes back its credit, too, so what comes before the answer is chance. It is answered, and nothing is lost.
 func TestDrainOfGoAMQP(t *testing.T) {
+	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
@@ -206,6 +210,7 @@ func TestDrainOfGoAMQP(t *testing.T) {
 
 // A subscriber that wants its messages settled gets them so, and they are confirmed by being sent.
 func TestPresettledSubscriber(t *testing.T) {
+	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
@@ -223,6 +228,7 @@ func TestPresettledSubscriber(t *testing.T) {
 
 // The source's default outcome is what a lost connection means for what was not settled. Who was not named one has it released.
 func TestDefaultOutcome(t *testing.T) {
+	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	for _, test := range []struct {

@@ -13,6 +13,7 @@ import (
 // Who a producer is: a user with a name, or, where the policy says so, with a container-id. What one sends again, at any node, is kept once, also if
 // it is large; the types of message-ids count, and nobody's message is taken for another's.
 func TestProducers(t *testing.T) {
+	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	named := map[string]any{"posthouse:producer": "shop"}

@@ -11,6 +11,7 @@ import (
 // 2.6.13: a subscriber that has lost its connection says at another node what it had made of its messages. What it had decided holds, though nobody
 // had heard of it; what it is still busy with goes on with its tag; the rest comes again.
 func TestG04SubscriberComesBackWithItsUnsettledMap(t *testing.T) {
+	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders, container := s.Name("orders"), s.Name("client")

@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/test/actor"
 )
 
-var rounds = flag.Int("rounds", 2, "how often all nodes are killed at once")
+var rounds = flag.Int("rounds", 3, "how often all nodes are killed at once")
 
 // Publishers at all three nodes, two subscriptions of which one is read all the time; all nodes are killed at once at a random
 // point, and started again, round after round: every accepted message is there, and what was told to be

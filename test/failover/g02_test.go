@@ -37,8 +37,8 @@ func TestG02SubscribedMeansFromNowOn(t *testing.T) {
 	for i, n := range s.Cluster.Others(still) {
 		s.Publish(fmt.Sprint("fresh", i), n, fresh, actor.Load{Window: 200, Every: time.Millisecond, MayBreak: true}).More(10)
 	}
-	// Slow enough that its windows last as long as the activation may take: its session begins with one of 64 transfers.
-	witness := s.Publish("witness", still, fresh, actor.Load{Window: 1000, Every: 100 * time.Millisecond, MayBreak: true})
+	// Slow enough that its windows last as long as the activation may take: that of its session is 64 transfers after the first 16.
+	witness := s.Publish("witness", still, fresh, actor.Load{Window: 1000, Every: 200 * time.Millisecond, MayBreak: true})
 	witness.More(20)
 	still.Stop()
 	across := s.Subscribe("across", meta, actor.Subscription{Address: fresh, Limits: roomy})

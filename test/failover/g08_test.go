@@ -8,13 +8,16 @@ import (
 	"github.com/posthouse/posthouse/test/actor"
 )
 
-// Each node in turn is killed, whatever it leads. Durable publishers and subscribers in every shard and a direct pair, all at the other two nodes,
+// A shard's leader is killed, and with -long each node in turn, whatever it leads. Durable publishers and subscribers in every shard and a direct pair, all at the other two nodes,
 // go on, on the connections and links that they have. How long that takes is for the benchmark to say.
 func TestG08OneNodeDownIsABlink(t *testing.T) {
-	for i := range 3 {
-		t.Run(fmt.Sprintf("node %c", 'a'+i), func(t *testing.T) {
+	for i := range some(3) {
+		t.Run(fmt.Sprint("case ", i+1), func(t *testing.T) {
 			s := begin(t)
 			lost := s.Cluster.Nodes[i]
+			if !*long {
+				lost = s.Cluster.Leader(1, actor.Patience) // of a shard
+			}
 			others := s.Cluster.Others(lost)
 
 			var publishers []*actor.Publisher

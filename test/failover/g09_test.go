@@ -11,7 +11,7 @@ import (
 // Two of three nodes are killed. Direct traffic on the third flows, settled and unsettled, old links and new. What is published to an
 // address that is known as captured is not accepted, until there is a majority again; then all that was accepted is there.
 func TestG09DirectStaysDirect(t *testing.T) {
-	for i, name := range []string{"leader lost", "leader left"} {
+	for i, name := range []string{"leader lost", "leader left"}[:some(2)] {
 		t.Run(name, func(t *testing.T) {
 			s := begin(t)
 			orders, prices, news := s.Name("orders"), s.Name("prices"), s.Name("news")

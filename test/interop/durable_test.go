@@ -105,6 +105,47 @@ func TestDurable(t *testing.T) {
 	})
 }
 
+// TestSelector: a durable subscription holds what its selector selects, also while nobody is attached; who selects otherwise next time has another subscription.
+func TestSelector(t *testing.T) {
+	a, b, c := cluster(t)
+	each(t, func(t *testing.T, l library) {
+		container, address := unique("selector"), unique("selector.topic")
+		p := l.start(t, container)
+		p.connect("pub", b)
+		p.sender("pub", "to", address)
+		p.connect("1", a)
+		p.receiver("1", "all", address, "durable=1")
+		const some = "amqp.message_id LIKE 'm_' OR amqp.message_id LIKE 'm2_'"
+		p.receiver("1", "some", address, "durable=1", "selector="+some)
+		p.publish("to", 1, 15)
+		p.new("some", 1, 9)
+		left := func() {
+			t.Helper()
+			p.detach("some")
+			until(t, a, container, "some", "nobody attached", func(s api.Subscription) bool { return s.Attached == "" }) // else what comes may have been seen
+		}
+		left()
+		p.publish("to", 16, 40)
+		until(t, c, container, "some", "10 messages for later", func(s api.Subscription) bool { return s.Selector == some && s.Messages == 10 && s.Captured == 19 })
+		p.connect("2", c)
+		p.receiver("2", "some", address, "durable=1", "selector="+some)
+		p.new("some", 20, 29)
+		until(t, a, container, "some", "19 messages confirmed", confirmed(19))
+		left()
+
+		p.receiver("2", "some", address, "durable=1", "selector=amqp.message_id LIKE 'm4_'")
+		p.publish("to", 41, 52)
+		p.new("some", 41, 49)
+		p.close("some")
+		p.new("all", 1, 52)
+		p.close("all")
+		for _, conn := range []string{"1", "2", "pub"} {
+			p.disconnect(conn)
+		}
+		p.finish()
+	})
+}
+
 // TestDurableAcrossLibraries: a subscription belongs to container-id and link name, whatever client has them.
 func TestDurableAcrossLibraries(t *testing.T) {
 	a, b, c := cluster(t)

@@ -25,6 +25,9 @@ func (g *gopher) receiver(args map[string]string) error {
 	if n, err := strconv.Atoi(args["timeout"]); err == nil {
 		o.SourceDurability, o.SourceExpiryPolicy, o.SourceExpiryTimeout = goamqp.DurabilityUnsettledState, goamqp.ExpiryPolicyLinkDetach, uint32(n)
 	}
+	if selector, ok := args["selector"]; ok {
+		o.Filters = []goamqp.LinkFilter{goamqp.NewSelectorFilter(selector)}
+	}
 	if _, ok := args["settled"]; ok {
 		o.RequestedSenderSettleMode = goamqp.SenderSettleModeSettled.Ptr()
 	}

@@ -44,6 +44,9 @@ func TestMain(m *testing.M) {
 		os.Exit(1)
 	}
 	shared.Options.Config = config + rules
+	proton.CPP.Prepare("testdata/peer.cpp")
+	proton.C.Prepare("testdata/peer.c", "testdata/rpc.c")
+	proc.ManyAtOnce()
 	code := m.Run()
 	shared.End()
 	proton.RemovePrograms()
@@ -51,9 +54,11 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-// cluster is the shared cluster, for this test.
+// cluster is the shared cluster, for this test and others at the same time: all leave it as it is.
 func cluster(t *testing.T) (a, b, c *proc.Node) {
 	t.Helper()
-	nodes := shared.For(t).Nodes
-	return nodes[0], nodes[1], nodes[2]
+	t.Parallel()
+	all := shared.For(t)
+	all.WaitBalanced(patience) // a new leader can't know of every message whether somebody has seen it, and says so
+	return all.Nodes[0], all.Nodes[1], all.Nodes[2]
 }

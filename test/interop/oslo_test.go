@@ -33,25 +33,51 @@ func TestOsloMessaging(t *testing.T) {
 	if err := osloIsThere(); err != nil {
 		t.Skip(err)
 	}
-	t.Run("legacy, at three nodes", func(t *testing.T) {
-		a, b, c := cluster(t)
-		useOslo(t, "legacy", []*proc.Node{a, b}, c, func() {})
-	})
-	t.Run("routable, over a network with an edge", func(t *testing.T) {
-		nodes := shared.For(t)
-		useOslo(t, "routable", []*proc.Node{nodes.Named("edge"), nodes.Named("a")}, nodes.Named("router"), func() {})
-		useOslo(t, "routable", []*proc.Node{nodes.Named("router"), nodes.Named("b")}, nodes.Named("edge"), func() {}) // neighbours: the nearer of two would have all calls
-	})
-	t.Run("legacy, over a network with an edge", func(t *testing.T) {
-		nodes := shared.For(t)
-		useOslo(t, "legacy", []*proc.Node{nodes.Named("edge"), nodes.Named("b")}, nodes.Named("edge"), func() {})
-	})
-	t.Run("routable, while a leader is killed", func(t *testing.T) {
-		nodes := shared.For(t)
-		leader := nodes.Leader(0, patience)
-		others := nodes.Others(leader)
-		useOslo(t, "routable", others, others[0], leader.Kill)
-	})
+	nodes := shared.For(t) // one after the other: casts are sent settled, and which server answers is a matter of who is busy
+	a, b, c, router, edge := nodes.Nodes[0], nodes.Nodes[1], nodes.Nodes[2], nodes.Named("router"), nodes.Named("edge")
+	if above(t, edge) != router.Name { // it has moved below c, if nothing was heard of the router for a while, and is too far from some now
+		edge.Kill()
+		edge.Restart()
+		nodes.WaitReady(patience)
+		if now := above(t, edge); now != router.Name {
+			t.Fatalf("the edge is below %q", now)
+		}
+	}
+	for _, x := range []struct {
+		name, addressing string
+		servers          []*proc.Node
+		client           *proc.Node
+	}{
+		{"at three nodes", "legacy", []*proc.Node{a, b}, c},
+		{"over a network with an edge", "routable", []*proc.Node{edge, a}, router},
+		{"at neighbours", "routable", []*proc.Node{router, b}, edge}, // the nearer of two would have all calls
+		{"from an edge to itself", "legacy", []*proc.Node{edge, b}, edge},
+	} {
+		t.Run(x.addressing+" "+x.name, func(t *testing.T) {
+			useOslo(t, x.addressing, x.servers, x.client, func() {})
+		})
+	}
+}
+
+// above is the node that an edge is below.
+func above(t *testing.T, edge *proc.Node) string {
+	t.Helper()
+	var n api.Node
+	if err := edge.Get(api.PathNode, &n); err != nil {
+		t.Fatal(err)
+	}
+	return n.Above
+}
+
+// TestOsloMessagingWithoutALeader: nobody who uses the library notices that a leader is killed.
+func TestOsloMessagingWithoutALeader(t *testing.T) {
+	if err := osloIsThere(); err != nil {
+		t.Skip(err)
+	}
+	nodes := shared.For(t)
+	leader := nodes.Leader(0, patience)
+	others := nodes.Others(leader)
+	useOslo(t, "routable", others, others[0], leader.Kill)
 }
 
 // useOslo has a client call and cast, and something else happen meanwhile.

@@ -9,6 +9,7 @@ import (
 // TestRing: clients of each library at different routers, of which one keeps messages and the others find it by each other, hear each other, settled and not, and answer
 // each other's requests.
 func TestRing(t *testing.T) {
+	t.Parallel()
 	c := proc.Start(t, proc.Options{Nodes: 1, Routers: []proc.Router{{Name: "b", To: []string{"a"}}, {Name: "c", To: []string{"b"}}, {Name: "d", To: []string{"c", "a"}}}})
 	at := map[string]*proc.Node{"python": c.Named("b"), "c": c.Named("a"), "cpp": c.Named("c"), "go-amqp": c.Named("d")}
 	libraries := present(t)

@@ -2,6 +2,7 @@ package interop
 
 import (
 	"bufio"
+	"encoding/json"
 	"errors"
 	"os"
 	"os/exec"
@@ -75,7 +76,7 @@ func (p *program) kill() {
 	}
 }
 
-// TestSnippets: what `posthouse sub --print` prints is a program that subscribes durably, with the limits that were
+// TestSnippets: what `posthouse sub --print` prints is a program that subscribes durably, with the limits and the selector that were
 // asked for, confirms, can be killed, and goes on where it was.
 func TestSnippets(t *testing.T) {
 	a, b, _ := cluster(t)
@@ -99,7 +100,8 @@ func TestSnippets(t *testing.T) {
 		t.Run(l.language, func(t *testing.T) {
 			name, address := unique("billing"), unique("orders")
 			language, _, _ := strings.Cut(l.language, " ")
-			source, err := a.Command("sub", address, "--url", l.url, "--durable", name, "--max-messages", "500", "--max-age", "36h", "--print", language)
+			const selector = `kind = 'order' AND "not-there" IS NULL`
+			source, err := a.Command("sub", address, "--url", l.url, "--durable", name, "--max-messages", "500", "--max-age", "36h", "--selector", selector, "--print", language)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -110,22 +112,22 @@ func TestSnippets(t *testing.T) {
 			command := l.run(t, path)
 			program := runProgram(t, command...)
 			s := attached(t, a, name)
-			if s.Address != address || s.Limits.MaxMessages != 500 || !sameDuration(s.Limits.MaxAge, 36*time.Hour) || s.Owner != owner(l.url) {
+			if s.Address != address || s.Limits.MaxMessages != 500 || !sameDuration(s.Limits.MaxAge, 36*time.Hour) || s.Owner != owner(l.url) || s.Selector != selector {
 				t.Errorf("the subscription is %+v", s)
 			}
-			goesOn(t, program, command, name, address, l.line)
+			b.Command("pub", address, "an invoice", "--property", "kind=invoice") // nobody wants it
+			goesOn(t, a, b, program, command, name, address, l.line)
 		})
 	}
 }
 
 // goesOn shows that a program that has attached confirms what it prints, can be killed, and started again goes on where it was.
-func goesOn(t *testing.T, program *program, command []string, name, address string, line func(body string) string) {
+func goesOn(t *testing.T, a, b *proc.Node, program *program, command []string, name, address string, line func(body string) string) {
 	t.Helper()
-	a, b, _ := cluster(t)
 	publish := func(from, through int) {
 		t.Helper()
 		for i := from; i <= through; i++ {
-			if out, err := b.Command("pub", address, "order "+strconv.Itoa(i)); err != nil {
+			if out, err := b.Command("pub", address, "order "+strconv.Itoa(i), "--property", "kind=order"); err != nil {
 				t.Fatalf("publish: %v %s", err, out)
 			}
 		}
@@ -145,6 +147,47 @@ func goesOn(t *testing.T, program *program, command []string, name, address stri
 	if s := find(t, a, name); s == nil || s.GivenUp != 0 {
 		t.Errorf("after the program was killed: %+v", s)
 	}
+}
+
+// A subscriber in Python connects again at once when its node has closed its connection, as it does when it stops, and not when its heart-beats fail: there are
+// none here while the test waits.
+func TestPythonConnectsAgain(t *testing.T) {
+	t.Parallel()
+	needPython(t)
+	n := proc.Start(t, proc.Options{Nodes: 1, Env: map[string]string{"POSTHOUSE_AMQP_IDLE_TIMEOUT": "1h"}}).Nodes[0]
+	source, err := n.Command("sub", "orders", "--durable", "billing", "--print", "python")
+	if err != nil {
+		t.Fatal(err)
+	}
+	path := filepath.Join(t.TempDir(), "subscribe.py")
+	if err := os.WriteFile(path, []byte(source), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	program := runProgram(t, python, "-u", path)
+	attached(t, n, "billing")
+	connection := func() string {
+		var all []api.Link
+		out, err := n.Command("link", "ls", "--rate", "0", "--output", "json")
+		if err == nil {
+			err = json.Unmarshal([]byte(out), &all)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		if len(all) == 0 {
+			return ""
+		}
+		return all[0].Connection
+	}
+	before := connection()
+	if _, err := n.Command("connection", "close", before); err != nil {
+		t.Fatal(err)
+	}
+	proc.Eventually(t, patience, func() bool { now := connection(); return now != "" && now != before }, func() string { return "the program does not connect again" })
+	if _, err := n.Command("pub", "orders", "order 1"); err != nil {
+		t.Fatal(err)
+	}
+	program.prints("b'order 1'")
 }
 
 // The README's examples are programs that do what it says.
@@ -171,7 +214,7 @@ func TestReadmeGo(t *testing.T) {
 // goes in front.
 func readme(t *testing.T, language, file, container string, complete func(source string) string, command func(t *testing.T, path string) []string, line func(body string) string) {
 	t.Helper()
-	a, _, _ := cluster(t)
+	a, b, _ := cluster(t)
 	text, err := os.ReadFile(filepath.Join(proc.Root(), "README.md"))
 	if err != nil {
 		t.Fatal(err)
@@ -193,7 +236,7 @@ func readme(t *testing.T, language, file, container string, complete func(source
 	if s := attached(t, a, name); s.Address != address {
 		t.Errorf("the subscription is %+v", s)
 	}
-	goesOn(t, program, run, name, address, line)
+	goesOn(t, a, b, program, run, name, address, line)
 }
 
 func owner(url string) string {

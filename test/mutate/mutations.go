@@ -17,7 +17,7 @@ var mutations = []mutation{
 	{
 		name: "log-without-fsync", promise: "G1",
 		edits: []edit{{"storage/log.go", `b.Commit(pebble.Sync)`, `b.Commit(pebble.NoSync)`}},
-		pkg:   "./test/sim", test: "TestG01PowerLossOfAllNodes",
+		pkg:   "./test/chrono", test: "TestG01PowerLossOfAllNodes",
 	},
 	{
 		name: "snapshot-index-above-the-flush", promise: "G1",
@@ -26,7 +26,7 @@ var mutations = []mutation{
 	}
 `, ``}, {"storage/state_record.go", `		OnlyReadGuaranteedDurable: true,
 `, ``}},
-		pkg: "./test/sim", test: "TestG01PowerLossOfAllNodes",
+		pkg: "./test/chrono", test: "TestG01PowerLossOfAllNodes",
 	},
 	{
 		name: "heartbeats-on-the-fast-path", promise: "G1",
@@ -37,7 +37,7 @@ var mutations = []mutation{
 	{
 		name: "not-opened-again", promise: "G1",
 		edits: []edit{{"raft/fsm.go", `if past || g.snapshotting.Load() {`, `if past && g.snapshotting.Load() {`}},
-		pkg:   "./test/sim", test: "TestDivergentFollowerGetsSnapshot",
+		pkg:   "./test/chrono", test: "TestDivergentFollowerGetsSnapshot",
 	},
 	{
 		name: "stands-without-proof", promise: "G10",
@@ -45,7 +45,7 @@ var mutations = []mutation{
 		err = g.prove()
 	}
 `, ``}},
-		pkg: "./test/sim", test: "TestG10FailedDiskStandsForNothing",
+		pkg: "./test/chrono", test: "TestG10FailedDiskStandsForNothing",
 	},
 	{
 		name: "lease-ignored", promise: "G2",
@@ -76,7 +76,7 @@ var mutations = []mutation{
 	{
 		name: "keeps-and-does-not-remember", promise: "G4",
 		edits: []edit{{"waypoint/shard/turn_lanes.go", `	if p.Key != nil {
-		t.remember(topic, p.Key)
+		t.remember(topic, p.Key, k.page)
 	}
 `, ``}},
 		pkg: "./waypoint/leader", test: "TestG04AProducersMessageIsKeptOnce",

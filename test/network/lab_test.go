@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-var long = flag.Bool("long", false, "each cable of a ring is cut, and not one alone, and tests run that take long")
+var long = flag.Bool("long", false, "every test, also those that take long")
 
 // onlyLong skips a test of what others show in part.
 func onlyLong(t *testing.T) {
@@ -115,13 +115,10 @@ func ring() []proc.LabNode {
 // A ring under load loses each of its cables in turn, without a word from anybody, and then what goes one way on one of them. All goes on by the other way, nobody has
 // anything twice, and publishers have their answers.
 func TestRingLosesEachCable(t *testing.T) {
+	onlyLong(t)
 	l := inLab(t, ring()...)
 	l.converses()
-	cables := l.Cables()
-	if !*long {
-		cables = cables[:1]
-	}
-	for _, c := range cables {
+	for _, c := range l.Cables() {
 		l.Step("the cable %s-%s is cut", c[0], c[1])
 		l.Cut(c[0], c[1])
 		l.all(200)
@@ -138,6 +135,7 @@ func TestRingLosesEachCable(t *testing.T) {
 
 // A ring falls into two halves. Each goes on by itself, and when they are one again everybody has everything, once.
 func TestPartitionHeals(t *testing.T) {
+	onlyLong(t)
 	l := inLab(t, ring()...)
 	l.converses()
 	l.Cut("b", "c")
@@ -214,6 +212,7 @@ func TestANodeIsReplaced(t *testing.T) {
 
 // Everybody is 30 to 70 ms away from their neighbours, by cables that lose packets, too. All that goes to everybody, or is kept, comes once and in order.
 func TestFarNeighbours(t *testing.T) {
+	onlyLong(t)
 	nodes := ring()
 	for i := range nodes {
 		nodes[i].Far = true

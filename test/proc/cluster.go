@@ -84,7 +84,13 @@ func Start(t testing.TB, o Options) *Cluster {
 	}
 	c.addRouters(base, binary, o)
 	t.Cleanup(c.stop)
-	for _, n := range slices.Concat(c.Nodes, c.Routers) {
+	for _, n := range c.Nodes {
+		n.Start()
+	}
+	for i, n := range c.Routers {
+		if o.Routers[i].Edge && !o.NoWait {
+			c.WaitReady(60 * time.Second) // it stays below the first node that takes it
+		}
 		n.Start()
 	}
 	if !o.NoWait {
@@ -230,6 +236,19 @@ func (c *Cluster) Leader(group uint32, timeout time.Duration) *Node {
 func (c *Cluster) Led(group uint32) bool {
 	leader := c.leader(group)
 	return leader != nil && leader.Running()
+}
+
+// WaitBalanced waits until each group is led by the node that is to lead it (raft/balance.go): until somebody is killed no leadership moves.
+func (c *Cluster) WaitBalanced(timeout time.Duration) {
+	c.t.Helper()
+	Eventually(c.t, timeout, func() bool {
+		for group := range uint32(4) {
+			if c.leader(group) != c.Nodes[int(group)%len(c.Nodes)] {
+				return false
+			}
+		}
+		return true
+	}, func() string { return "leaderships are not where they belong" })
 }
 
 func (c *Cluster) leader(group uint32) *Node {

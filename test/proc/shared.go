@@ -1,24 +1,28 @@
 package proc
 
 import (
+	"flag"
 	"os"
+	"sync"
 	"testing"
 	"time"
 )
 
-// Shared is a cluster that the tests of a package use one after the other. Each test finds all nodes running, all
-// connections whole and everybody ready; what earlier tests published and subscribed may still be there, so
-// addresses and names should be a test's own.
+// Shared is a cluster that the tests of a package use one after the other, or at the same time if they are parallel: these break
+// nothing. Each test finds all nodes running, all connections whole and everybody ready; what other tests publish and subscribe may
+// be there, so addresses and names should be a test's own.
 type Shared struct {
 	Options Options
 
+	mu      sync.Mutex // while the cluster is given to a test
 	life    *life
 	cluster *Cluster
+	failed  bool // the test that has ended last
 }
 
-// life is the testing.TB of what outlives a test: it fails the test that runs now, and cleans up in End.
+// life is the testing.TB of what outlives a test: it fails the test that has come last, and cleans up in End.
 type life struct {
-	testing.TB // the test that runs now
+	testing.TB // the test that has come last: the only one that runs, or one of those that break nothing
 	dir        string
 	cleanups   []func()
 }
@@ -26,14 +30,30 @@ type life struct {
 func (l *life) Cleanup(f func()) { l.cleanups = append(l.cleanups, f) }
 func (l *life) TempDir() string  { return l.dir }
 
+// ManyAtOnce lets more parallel tests of this process run at a time than there are processors, unless -parallel says how many: they
+// wait for a cluster most of the time. TestMain calls it.
+func ManyAtOnce() {
+	if !flag.Parsed() {
+		flag.Parse()
+	}
+	said := false
+	flag.Visit(func(f *flag.Flag) { said = said || f.Name == "test.parallel" })
+	if !said {
+		flag.Set("test.parallel", "6")
+	}
+}
+
 // For gives the cluster to a test, for as long as that runs. The first call starts it.
 func (s *Shared) For(t testing.TB) *Cluster {
 	t.Helper()
+	t.Cleanup(func() { s.ended(t) })
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	if s.cluster == nil {
 		s.start(t)
 	} else {
 		complain := t.Errorf
-		if s.life.Failed() {
+		if s.failed {
 			complain = t.Logf // it has been said once
 		}
 		s.life.TB = t
@@ -42,23 +62,32 @@ func (s *Shared) For(t testing.TB) *Cluster {
 			s.start(t)
 		}
 	}
+	c := *s.cluster
+	c.t = t
 	logs := map[*Node]int{}
-	for _, n := range s.cluster.Nodes {
+	for _, n := range c.Nodes {
 		logs[n] = len(n.Log())
 	}
 	t.Cleanup(func() {
-		for _, n := range s.cluster.Nodes {
+		for _, n := range c.Nodes {
 			if ended, err := n.endedByItself(); ended {
 				t.Errorf("node %s has ended by itself: %v", n.Name, err)
 			}
 		}
 		if t.Failed() {
-			for _, n := range s.cluster.Nodes {
+			for _, n := range c.Nodes {
 				t.Logf("node %s's log of this test ends:\n%s", n.Name, tail(n.Log()[logs[n]:], 60))
 			}
 		}
 	})
-	return s.cluster
+	return &c
+}
+
+// ended notes how a test has ended, while it can be asked.
+func (s *Shared) ended(t testing.TB) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.failed = t.Failed()
 }
 
 func (s *Shared) start(t testing.TB) {

@@ -4,6 +4,7 @@
 package proton
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"os/exec"
@@ -45,6 +46,8 @@ var (
 	mu       sync.Mutex
 	dir      string                // where the programs are; "" if there are none
 	programs = map[string]string{} // source -> program
+
+	ctx, stop = context.WithCancel(context.Background()) // ends what is still being compiled when nobody needs it any more
 )
 
 // Missing says why nothing can be compiled in the language here; nil if it can.
@@ -66,31 +69,54 @@ func (l *Language) Program(t testing.TB, source string) string {
 	if err := l.Missing(); err != nil {
 		t.Skip(err)
 	}
+	path, err := l.compile(source)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return path
+}
+
+// Prepare begins to compile what Program will be asked for, and does not wait: there is time while a package waits for its turn.
+func (l *Language) Prepare(sources ...string) {
+	go func() {
+		for _, source := range sources {
+			if l.Missing() == nil {
+				l.compile(source) // Program tries again what fails, and says why
+			}
+		}
+	}()
+}
+
+func (l *Language) compile(source string) (string, error) {
 	mu.Lock()
 	defer mu.Unlock()
 	if path := programs[source]; path != "" {
-		return path
+		return path, nil
+	}
+	if ctx.Err() != nil {
+		return "", ctx.Err()
 	}
 	if dir == "" {
 		var err error
 		if dir, err = os.MkdirTemp("", "posthouse-proton-"); err != nil {
-			t.Fatal(err)
+			return "", err
 		}
 	}
 	path := filepath.Join(dir, fmt.Sprint(len(programs), "-", filepath.Base(source)))
 	if out, err := l.command("-o", path, source, "-l"+l.library).CombinedOutput(); err != nil {
-		t.Fatalf("compile %s: %v\n%s", source, err, out)
+		return "", fmt.Errorf("compile %s: %w\n%s", source, err, out)
 	}
 	programs[source] = path
-	return path
+	return path, nil
 }
 
 func (l *Language) command(args ...string) *exec.Cmd {
-	return exec.Command(l.compiler[0], append(l.compiler[1:len(l.compiler):len(l.compiler)], args...)...)
+	return exec.CommandContext(ctx, l.compiler[0], append(l.compiler[1:len(l.compiler):len(l.compiler)], args...)...)
 }
 
 // RemovePrograms removes what was compiled. A package that uses Program calls it from TestMain.
 func RemovePrograms() {
+	stop()
 	mu.Lock()
 	defer mu.Unlock()
 	if dir != "" {

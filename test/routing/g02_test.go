@@ -97,27 +97,29 @@ func TestG02CutOff(t *testing.T) {
 }
 
 // Where the policy says `isolated: refuse`, the exception is none: a node that is cut off takes nothing for such an address, and says why,
-// so no subscription made meanwhile is passed by. Other addresses go on there.
+// so no subscription made meanwhile is passed by. Other addresses go on there. Nothing is refused at the others, also if the one that is cut off led meta.
 func TestG02CutOffAndStrict(t *testing.T) {
 	s := begin(t)
-	nodes := s.Cluster.Nodes
+	alone := s.Cluster.Leader(0, actor.Patience)
+	others := s.Cluster.Others(alone)
 	orders, prices := s.Name("refusing/orders"), s.Name("prices")
-	screen := s.Receive("screen", nodes[2], prices, 0)
-	shop := s.Publish("shop", nodes[2], orders, actor.Load{Window: 50, Every: 5 * time.Millisecond, MayBeRefused: true})
-	desk := s.Publish("desk", nodes[1], orders, actor.Load{Window: 50, Every: 5 * time.Millisecond})
-	ticker := s.Publish("ticker", nodes[2], prices, actor.Load{Window: 50, Every: 5 * time.Millisecond})
+	screen := s.Receive("screen", alone, prices, 0)
+	shop := s.Publish("shop", alone, orders, actor.Load{Window: 50, Every: 5 * time.Millisecond, MayBeRefused: true})
+	desk := s.Publish("desk", others[1], orders, actor.Load{Window: 50, Every: 5 * time.Millisecond})
+	ticker := s.Publish("ticker", alone, prices, actor.Load{Window: 50, Every: 5 * time.Millisecond})
 	shop.More(10)
 	desk.More(10)
 	screen.More(10)
 
-	s.Step("node c is cut off")
-	s.Cluster.Isolate(2)
-	s.Eventually(func() bool { return s.Isolated(nodes[2]) && shop.Refused() > 0 }, func() string { return "nothing is refused" })
+	s.Step("node %s, which leads meta, is cut off", alone.Name)
+	i := slices.Index(s.Cluster.Nodes, alone)
+	s.Cluster.Isolate(i)
+	s.Eventually(func() bool { return s.Isolated(alone) && shop.Refused() > 0 }, func() string { return "nothing is refused" })
 	if e := shop.Refusal(); e == nil || e.Info["reason"] != "isolated" {
 		t.Errorf("refused with %v, want the reason isolated", e)
 	}
 	accepted := shop.Accepted()
-	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: roomy})
+	billing := s.Subscribe("billing", others[0], actor.Subscription{Address: orders, Limits: roomy})
 	refused := shop.Refused()
 	s.Eventually(func() bool { return shop.Refused() > refused+100 }, func() string { return "nothing more is refused" })
 	if n := shop.Accepted() - accepted; n > 0 {
@@ -127,8 +129,8 @@ func TestG02CutOffAndStrict(t *testing.T) {
 	desk.More(100)
 	billing.More(100)
 
-	s.Step("node c is back")
-	s.Cluster.Rejoin(2)
+	s.Step("node %s is back", alone.Name)
+	s.Cluster.Rejoin(i)
 	s.Cluster.WaitReady(actor.Patience)
 	shop.More(200)
 	s.Eventually(func() bool { return isolatedOf(s, billing) == (api.Isolated{}) }, func() string {

@@ -45,36 +45,38 @@ func keepFilm(s *actor.Story, wg *sync.WaitGroup, n *proc.Node, name string, f f
 	return seen
 }
 
-// Four large messages at once, which are kept: one is received at its publisher's node, one by a slow receiver, one by a receiver that comes later, and one
-// is aborted when most of it is there. No node grows by what they have: it has as much memory as with smaller ones, which its stores and logs take whatever is
-// kept. And what nobody needs any more leaves the disks.
+// Large messages that are kept, on nodes that had nothing to do before. First a single one. Then four at once: one is received at its publisher's node, one by a
+// slow receiver, one by a receiver that comes later, and one is aborted when most of it is there. No node grows by what they have. And what nobody needs any
+// more leaves the disks.
 func TestG07LargeMessagesAreKept(t *testing.T) {
+	cluster.End() // what earlier tests had the nodes take would hide what these take
 	s := begin(t)
 	size := keptSize()
 	rate := size / 5
 	if *largeMiB >= 200 {
 		rate = 1 << 20
 	}
-	most := watchMemory(s.Cluster.Nodes)
-	keepFour(s, "small", 24<<20, 0)
-	before := most()
-	most = watchMemory(s.Cluster.Nodes)
-	keepFour(s, "large", size, rate)
-	grew(s, before, most())
+	nodes := s.Cluster.Nodes
+	before := memory(nodes)
+	most := watchMemory(nodes)
+	keepFilms(s, map[string]film{"single": {size}}, rate)
+	grew(s, before, most(), growthMost)
+	most = watchMemory(nodes)
+	keepFilms(s, map[string]film{"near": {size}, "slow": {size - 1}, "later": {size - 2}, "aborted": {size - 3}}, rate)
+	grew(s, before, most(), growthMost)
 	s.End()
 }
 
-func keepFour(s *actor.Story, when string, size, rate int64) {
+// keepFilms publishes films at the first node, all at once, and has them received as their names say.
+func keepFilms(s *actor.Story, films map[string]film, rate int64) {
 	nodes := s.Cluster.Nodes
-	films := map[string]film{"near": {size}, "slow": {size - 1}, "later": {size - 2}, "aborted": {size - 3}}
-	name := func(name string) string { return s.Name(when + "." + name) }
 	for x := range films {
-		s.Create(nodes[0], name(x), name(x), api.Limits{MaxBytes: 4 << 30})
+		s.Create(nodes[0], s.Name(x), s.Name(x), api.Limits{MaxBytes: 4 << 30})
 	}
 	disk := nodes[1].DiskUsage("state")
 	var sent, received sync.WaitGroup
 	for x, f := range films {
-		w, err := attachWire(nodes[0], amqp.RoleSender, name(x), 0)
+		w, err := attachWire(nodes[0], amqp.RoleSender, s.Name(x), 0)
 		if err != nil {
 			s.T.Fatal(err)
 		}
@@ -85,24 +87,28 @@ func keepFour(s *actor.Story, when string, size, rate int64) {
 		}
 		sent.Go(func() {
 			if state, err := w.shoot(f, -1, end, nil); err != nil || state != want {
-				s.T.Errorf("%s is answered %v, %v", name(x), state, err)
+				s.T.Errorf("%s is answered %v, %v", s.Name(x), state, err)
 				return
 			}
 			switch x { // while others are on their way
 			case "near":
-				keepFilm(s, &received, nodes[0], name(x), f, 0)
+				keepFilm(s, &received, nodes[0], s.Name(x), f, 0)
 			case "slow":
-				keepFilm(s, &received, nodes[1], name(x), f, rate)
+				keepFilm(s, &received, nodes[1], s.Name(x), f, rate)
 			}
 		})
 	}
 	sent.Wait()
 	s.Step("all are sent; the state of node %s has grown by %d MiB", nodes[1].Name, (nodes[1].DiskUsage("state")-disk)>>20)
-	keepFilm(s, &received, nodes[2], name("later"), films["later"], 0)
+	for _, x := range []string{"single", "later"} {
+		if f, ok := films[x]; ok {
+			keepFilm(s, &received, nodes[2], s.Name(x), f, 0)
+		}
+	}
 	received.Wait()
 	s.Step("all are received")
 	for x := range films {
-		s.Eventually(func() bool { return s.MustShow(nodes[0], name(x)).Messages == 0 }, func() string { return name(x) + " has a backlog" })
+		s.Eventually(func() bool { return s.MustShow(nodes[0], s.Name(x)).Messages == 0 }, func() string { return x + " has a backlog" })
 	}
 	s.Eventually(func() bool { return nodes[1].DiskUsage("state")-disk < stateMost }, func() string { return "what is confirmed or aborted stays on disk" })
 }

@@ -31,10 +31,7 @@ func TestG07LargeMessagesStream(t *testing.T) {
 	if *largeMiB >= 200 {
 		rate = 1 << 20
 	}
-	before := make([]int64, len(nodes))
-	for i, n := range nodes {
-		before[i] = n.RSS()
-	}
+	before := memory(nodes)
 	most := watchMemory(nodes)
 
 	var wg sync.WaitGroup
@@ -99,8 +96,17 @@ func TestG07LargeMessagesStream(t *testing.T) {
 	if !errors.As(err, &told) || told.Condition != amqp.ErrCondMessageSizeExceeded {
 		t.Errorf("it is answered %v", err)
 	}
-	grew(s, before, most())
+	grew(s, before, most(), growthMost)
 	s.End()
+}
+
+// memory is what nodes have now.
+func memory(nodes []*proc.Node) []int64 {
+	have := make([]int64, len(nodes))
+	for i, n := range nodes {
+		have[i] = n.RSS()
+	}
+	return have
 }
 
 // watchMemory notes the most memory that nodes have, until it is asked for.
@@ -126,13 +132,13 @@ func watchMemory(nodes []*proc.Node) (end func() []int64) {
 	}
 }
 
-// grew compares what nodes had with what they had before.
-func grew(s *actor.Story, before, most []int64) {
+// grew compares what nodes had with what they had before, and may have more.
+func grew(s *actor.Story, before, most []int64, more int64) {
 	s.T.Helper()
 	for i, n := range s.Cluster.Nodes {
 		growth := most[i] - before[i]
 		s.Step("node %s grew from %d to %d MiB", n.Name, before[i]>>20, most[i]>>20)
-		if before[i] == 0 || most[i] == 0 || growth > growthMost {
+		if before[i] == 0 || most[i] == 0 || growth > more {
 			s.T.Errorf("node %s grew by %d MiB", n.Name, growth>>20)
 		}
 	}

@@ -162,6 +162,9 @@ func (a *Agent) admit(address string, publish bool) Admission {
 			return t.shardOf(address).admit(address) // nobody is left to ask: the shard knows whether it is kept
 		}
 		if t.policy.For(address).Isolated == peer.IsolatedRefuse {
+			if int64(a.cfg.Clock()) < l.strict.Load() {
+				return Admission{Verdict: Withhold}
+			}
 			return Admission{Verdict: Refuse, Err: l.refused}
 		}
 		if !publish || l.through.pass(address) {
@@ -172,13 +175,15 @@ func (a *Agent) admit(address string, publish bool) Admission {
 
 // admit says whether there is room for a captured publish.
 func (s *shard) admit(address string) Admission {
+	var selected Selected
 	if r := s.refusing.Load(); r != nil {
 		if err := r.refuses(address); err != nil {
 			return Admission{Verdict: Refuse, Err: err}
 		}
+		selected = r.selected[address]
 	}
 	if !s.full.Load() {
-		return Admission{Verdict: Captured}
+		return Admission{Verdict: Captured, Selected: selected}
 	}
 	if s.leaderless.Load() {
 		return Admission{Verdict: Refuse, Err: s.noLeader}

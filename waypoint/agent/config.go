@@ -34,7 +34,7 @@ type Config struct {
 	LaneBytes    int64
 	// UploadBytes bounds what is in memory of the rests of large publishes, of all shards. Default 8 MiB.
 	UploadBytes int64
-	// WaitForLeader is how long a publish waits for a leader before it is refused. Default 5 s.
+	// WaitForLeader is how long a publish waits for a leader, of its shard or (isolated: refuse) of meta, before it is refused. Default 5 s.
 	WaitForLeader time.Duration
 	// UnknownAfter is how long a publish that was sent waits for its answer. Default 30 s.
 	UnknownAfter time.Duration

@@ -386,6 +386,18 @@ func TestRefusingTopics(t *testing.T) {
 		if a := w.agent.Admit("a"); a.Verdict != Captured || w.change.Load() == before {
 			t.Fatalf("%+v, %d changes", a, w.change.Load()-before)
 		}
+		// Some messages alone, and until it is said otherwise, whatever is said of whole addresses.
+		send(&peer.Selections{Address: "a", Refusing: []peer.SelectorRefusal{{Selector: "JMSPriority = 4", Refusal: peer.Refusal{Subscription: "s"}}}})
+		send(&peer.Topics{Cleared: []string{"b"}})
+		synctest.Wait()
+		if a := w.agent.Admit("a"); a.Verdict != Captured || a.Selected.Refuses(new(amqp.Sections)) == nil {
+			t.Fatalf("%+v", a)
+		}
+		send(&peer.Selections{Address: "a"})
+		synctest.Wait()
+		if a := w.agent.Admit("a"); a.Verdict != Captured || len(a.Selected) > 0 {
+			t.Fatalf("%+v", a)
+		}
 		// A new leader begins with none.
 		send(&peer.Topics{Refusing: []peer.TopicRefusal{{Address: "a"}}})
 		synctest.Wait()

@@ -49,6 +49,7 @@ type lease struct {
 	table  atomic.Pointer[table]
 	expiry atomic.Int64 // of the lease, by the clock; 0: never had one
 	mode   atomic.Int32
+	strict atomic.Int64 // by the clock: from then on a router that is isolated refuses what it is to refuse (isolated: refuse), which waits until then
 
 	mu        sync.Mutex
 	session   *peer.Session
@@ -125,7 +126,8 @@ func (l *lease) tick() {
 		l.renewLocked(now)
 	}
 	l.mu.Unlock()
-	if l.is() != before {
+	strict := time.Duration(l.strict.Load())
+	if l.is() != before || now-passed < strict && strict <= now {
 		l.agent.changed()
 	}
 }
@@ -160,6 +162,7 @@ func (l *lease) look(now time.Duration) {
 		return
 	}
 	l.through.begin()
+	l.strict.Store(int64(now + cfg.WaitForLeader)) // meta may only be changing its leader, which no publisher is to see
 	l.mode.Store(int32(isolated))
 	l.log.Warn("isolated: no lease from meta; publishes to addresses not known as captured follow the address's policy")
 }

@@ -170,8 +170,8 @@ func TestIsolation(t *testing.T) {
 		if v := w.verdict("a"); v != Captured {
 			t.Errorf("known as captured: %v", v)
 		}
-		if a := w.agent.Admit("strict/x"); a.Verdict != Refuse || a.Err.Info[infoReason] != "isolated" {
-			t.Errorf("%+v", a)
+		if v := w.verdict("strict/x"); v != Withhold {
+			t.Errorf("%v at once, though meta may only be changing its leader", v)
 		}
 		for _, address := range []string{"x", "y", "x", "z", "temp", "x"} {
 			if v := w.verdict(address); v != Direct {
@@ -185,6 +185,11 @@ func TestIsolation(t *testing.T) {
 		pass(time.Second)
 		if d := w.agent.Status().Unconfirmed; d != since+time.Second || w.agent.Policy("strict/x").Isolated != peer.IsolatedRefuse {
 			t.Errorf("policies are unconfirmed for %v, and a second before for %v; they are %+v", d, since, w.agent.Policies())
+		}
+		before := w.change.Load()
+		pass(w.agent.cfg.WaitForLeader)
+		if a := w.agent.Admit("strict/x"); a.Verdict != Refuse || a.Err.Info[infoReason] != "isolated" || w.change.Load() == before {
+			t.Errorf("%+v; told of %d changes", a, w.change.Load()-before)
 		}
 		w.meta.capture([]string{"x"}, nil) // it does not hear of it
 		if v := w.verdict("x"); v != Direct {

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/waypoint/peer"
 )
 
@@ -58,8 +59,12 @@ func (s *Subscription) openLink(ctx context.Context) error {
 	if address == "" {
 		address = src.Address
 	}
+	selects, said, err := selector.Of(src.Filter)
+	if err != nil {
+		return err
+	}
 	req := peer.OpenRequest{
-		Identity: s.identity(), Address: address,
+		Identity: s.identity(), Address: address, Selector: selects, KeepsSelector: !said && s.asked.name != "",
 		Terminus: peer.Terminus{Durable: uint32(src.Durable), ExpiryPolicy: string(src.ExpiryPolicy), Timeout: src.Timeout, Capabilities: symbolStrings(src.Capabilities)},
 		Limits:   s.asked.limits, Router: s.agent.cfg.Router, Boot: s.agent.cfg.Boot,
 	}
@@ -70,7 +75,7 @@ func (s *Subscription) openLink(ctx context.Context) error {
 	if len(r.Shards) != 1 {
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "a subscription in %d shards", len(r.Shards))
 	}
-	s.info = SubscriptionInfo{Name: r.Name, Source: sourceOf(src, r.Address, &r.Terminus), Limits: limitsOf(&r.Limits), Created: r.Created}
+	s.info = SubscriptionInfo{Name: r.Name, Source: sourceOf(src, r.Address, r.Selector, &r.Terminus), Limits: limitsOf(&r.Limits), Created: r.Created}
 	s.missed, s.heard = r.Missed, r.Heard
 	s.expires = r.Terminus.ExpiryPolicy != string(amqp.ExpireNever)
 	s.link = link{r.Sub, r.Gen}
@@ -112,7 +117,7 @@ func (s *Subscription) lookup(ctx context.Context) error {
 	s.link = link{sub: r.Sub}
 	limits := limitsOf(&r.Limits)
 	s.state, s.missed, s.heard = SubscriptionState{Limits: limits}, r.Missed, r.Heard
-	s.info = SubscriptionInfo{Name: r.Name, Source: sourceOf(&s.req.Source, r.Address, &r.Terminus), Limits: limits,
+	s.info = SubscriptionInfo{Name: r.Name, Source: sourceOf(&s.req.Source, r.Address, r.Selector, &r.Terminus), Limits: limits,
 		Properties: attachProperties(r.Name, limits, s.stateNow())}
 	gone := s.detached
 	if !gone {
@@ -190,11 +195,11 @@ func symbolStrings(list []amqp.Symbol) []string {
 // outcomes are those that a subscription supports.
 var outcomes = []amqp.Symbol{amqp.OutcomeAccepted, amqp.OutcomeRejected, amqp.OutcomeReleased, amqp.OutcomeModified}
 
-// sourceOf is the source that the link really has (3.5.3): no filters yet, so none are in it.
-func sourceOf(asked *amqp.Source, address string, t *peer.Terminus) amqp.Source {
+// sourceOf is the source that the link really has (3.5.3).
+func sourceOf(asked *amqp.Source, address, selects string, t *peer.Terminus) amqp.Source {
 	src := amqp.Source{
 		Address: address, Durable: amqp.Durability(t.Durable), ExpiryPolicy: amqp.ExpiryPolicy(t.ExpiryPolicy), Timeout: t.Timeout,
-		DistributionMode: amqp.DistributionCopy, DefaultOutcome: asked.DefaultOutcome, Outcomes: slices.Clone(outcomes),
+		Filter: selector.Filters(asked.Filter, selects), DistributionMode: amqp.DistributionCopy, DefaultOutcome: asked.DefaultOutcome, Outcomes: slices.Clone(outcomes),
 	}
 	for _, c := range t.Capabilities {
 		src.Capabilities = append(src.Capabilities, amqp.Symbol(c))

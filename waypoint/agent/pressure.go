@@ -5,6 +5,7 @@ import (
 	"sync/atomic"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/waypoint/peer"
 )
 
@@ -15,6 +16,26 @@ const pressureShare = 64
 type refusing struct {
 	all    *amqp.Error // everything, for this reason
 	topics map[string]*amqp.Error
+	// selected are the messages to an address that are refused, where others are not.
+	selected map[string]Selected
+}
+
+// Selected says why messages are refused that certain selectors select. It is never changed.
+type Selected []refusedSelection
+
+type refusedSelection struct {
+	by  *selector.Selector
+	err *amqp.Error
+}
+
+// Refuses says why a message is refused, nil if it is not. Its head has been scanned.
+func (s Selected) Refuses(head *amqp.Sections) *amqp.Error {
+	for _, x := range s {
+		if x.by.Match(head) {
+			return x.err
+		}
+	}
+	return nil
 }
 
 func (r *refusing) refuses(address string) *amqp.Error {
@@ -75,10 +96,7 @@ func (s *shard) bounds() (messages int, bytes int64) {
 func (s *shard) topics(m *peer.Topics) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	next := map[string]*amqp.Error{}
-	if old := s.refusing.Load(); old != nil {
-		maps.Copy(next, old.topics)
-	}
+	next, selected := s.refusedNow()
 	for _, address := range m.Cleared {
 		delete(next, address)
 	}
@@ -86,16 +104,47 @@ func (s *shard) topics(m *peer.Topics) {
 		t := &m.Refusing[i]
 		next[t.Address] = refusalError(s.id, &t.Refusal)
 	}
-	s.setRefusing(next, m.Pressure)
+	s.setRefusing(next, selected, m.Pressure)
+}
+
+// refusedNow copies what is refused for limits. The lock is held.
+func (s *shard) refusedNow() (topics map[string]*amqp.Error, selected map[string]Selected) {
+	topics, selected = map[string]*amqp.Error{}, map[string]Selected{}
+	if old := s.refusing.Load(); old != nil {
+		maps.Copy(topics, old.topics)
+		maps.Copy(selected, old.selected)
+	}
+	return topics, selected
+}
+
+// selections takes what is refused of an address, where not all is.
+func (s *shard) selections(m *peer.Selections) {
+	var list Selected
+	for i := range m.Refusing {
+		x := &m.Refusing[i]
+		by, err := selector.Parse(x.Selector)
+		if err != nil {
+			s.log.Error("a selector can't be read: the shard refuses its messages, and direct subscribers get a copy of each attempt", "address", m.Address, "selector", x.Selector, "error", err)
+			continue
+		}
+		list = append(list, refusedSelection{by, refusalError(s.id, &x.Refusal)})
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	topics, selected := s.refusedNow()
+	if selected[m.Address] = list; len(list) == 0 {
+		delete(selected, m.Address)
+	}
+	s.setRefusing(topics, selected, s.press)
 }
 
 // setRefusing exchanges what the shard refuses, and how much may wait for it. The lock is held; the router is told by the next turn.
-func (s *shard) setRefusing(topics map[string]*amqp.Error, p peer.Pressure) {
+func (s *shard) setRefusing(topics map[string]*amqp.Error, selected map[string]Selected, p peer.Pressure) {
 	var next *refusing
 	if p.Level >= peer.LevelFull {
-		next = &refusing{all: refusalError(s.id, &peer.Refusal{Reason: p.Reason, RetryAfterMS: p.RetryAfterMS}), topics: topics}
-	} else if len(topics) > 0 {
-		next = &refusing{topics: topics}
+		next = &refusing{all: refusalError(s.id, &peer.Refusal{Reason: p.Reason, RetryAfterMS: p.RetryAfterMS}), topics: topics, selected: selected}
+	} else if len(topics)+len(selected) > 0 {
+		next = &refusing{topics: topics, selected: selected}
 	}
 	if old := s.refusing.Swap(next); old != nil || next != nil {
 		s.changed = true

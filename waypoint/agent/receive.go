@@ -30,7 +30,7 @@ func (s *shard) Opened(session *peer.Session, w *peer.Welcome) {
 		}
 		// What an earlier generation has to tell goes before a later one's attach.
 		slices.SortFunc(s.dirty, func(a, b *Subscription) int { return a.link.compare(b.link) })
-		s.setRefusing(nil, w.Pressure)
+		s.setRefusing(nil, nil, w.Pressure)
 		if s.leaderless.Swap(false) {
 			s.changed = true
 		}
@@ -87,6 +87,8 @@ func (s *shard) receive(session *peer.Session, m peer.Message) error {
 		s.forgotten(session)
 	case *peer.Topics:
 		s.topics(m)
+	case *peer.Selections:
+		s.selections(m)
 	case *peer.Deliver:
 		s.mu.Lock()
 		s.window.received += uint64(len(m.Payload) + len(m.Notes))

@@ -54,6 +54,9 @@ func (a *Agent) Status() Status {
 	return st
 }
 
+// Unconfirmed is what Status says of it.
+func (a *Agent) Unconfirmed() time.Duration { return a.lease.unconfirmed() }
+
 // Keeper tells whether publishes to an address are kept, as far as this router knows, in which shard, and by whom that is led; "": it has no leader now.
 func (a *Agent) Keeper(address string) (shard uint32, leader string, kept bool) {
 	t := a.lease.table.Load()

@@ -27,6 +27,8 @@ func (v Verdict) String() string {
 type Admission struct {
 	Verdict Verdict
 	Err     *amqp.Error // of Refuse; shared, not to be changed
+	// Selected are, of Captured, those that are refused all the same; mostly none.
+	Selected Selected
 }
 
 // Publish is a captured publish.

@@ -38,7 +38,7 @@ type uploadPart struct {
 
 const (
 	// uploadParts is how many parts of one upload may wait to be kept.
-	uploadParts = 4
+	uploadParts = 8
 	// leastPart is what a part of a slow publisher has at least: each costs the shard an entry. While memory is scarce it may have less.
 	leastPart = 64 << 10
 )

@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"log/slog"
 	"slices"
 
 	"github.com/posthouse/posthouse/waypoint/peer"
@@ -45,19 +46,21 @@ func (j *rejector) refusal(size shard.Totals, retry uint32) *shard.Refusal {
 	return toShardRefusal(f)
 }
 
-// refusedBy says why a topic does not take a message of that size, for all or for one alone; nil if it does.
-func (r *reign) refusedBy(at *topicTurn, only uint64, size shard.Totals) *shard.Refusal {
-	if p := r.topics[at.address]; p != nil && len(p.refusing) > 0 {
-		f := p.refusal()
-		return toShardRefusal(f)
-	}
-	for _, j := range at.rejectors {
-		if only != 0 && only != j.cur.Sub {
-			continue
+// refusedBy says why topics don't take a message of that size, for all or for one alone; nil if they do.
+func (r *reign) refusedBy(into []*topicTurn, only uint64, size shard.Totals) *shard.Refusal {
+	for _, at := range into {
+		if p := r.topics[at.id]; p != nil && len(p.refusing) > 0 {
+			f := p.refusal()
+			return toShardRefusal(f)
 		}
-		if f := j.refusal(size, r.retryAfter()); f != nil {
-			j.refused = true
-			return f
+		for _, j := range at.rejectors {
+			if only != 0 && only != j.cur.Sub {
+				continue
+			}
+			if f := j.refusal(size, r.retryAfter()); f != nil {
+				j.refused = true
+				return f
+			}
 		}
 	}
 	return nil
@@ -77,7 +80,7 @@ func (r *reign) checkRefusing(t *turn) {
 	for _, at := range t.topics {
 		for _, j := range at.rejectors {
 			if j.refused {
-				r.mayRefuse(at.address, j.cur.Sub)
+				r.mayRefuse(at.id, j.cur.Sub)
 			}
 		}
 	}
@@ -105,14 +108,14 @@ func (r *reign) checkRefusing(t *turn) {
 func (r *reign) beginRefusing() {
 	for _, sub := range r.m.AtLimit() {
 		if cur, ok := r.m.Cursor(sub); ok {
-			r.mayRefuse(cur.Address, sub)
+			r.mayRefuse(cur.Topic, sub)
 		}
 	}
 }
 
 // mayRefuse has a topic refuse for a subscription, if it is above its low mark.
-func (r *reign) mayRefuse(address string, sub uint64) {
-	p := r.topic(address)
+func (r *reign) mayRefuse(topic, sub uint64) {
+	p := r.topic(topic)
 	f, refuses := r.refusesYet(sub)
 	if p == nil || !refuses || p.refusing[sub] != (peer.Refusal{}) {
 		return
@@ -148,21 +151,29 @@ func (r *reign) refusesYet(sub uint64) (peer.Refusal, bool) {
 
 // refusingChanged tells all agents whether a topic refuses now.
 func (r *reign) refusingChanged(p *topic) {
-	m := &peer.Topics{}
+	m, selector := &peer.Topics{}, slog.String("selector", p.view.Selector)
 	if len(p.refusing) > 0 {
 		f := p.refusal()
-		m.Refusing = []peer.TopicRefusal{{Address: p.address, Refusal: f}}
-		r.l.log.Warn("topic refuses publishes", "address", p.address, "subscription", f.Subscription, "limit", f.Limit, "used", f.Used)
+		m.Refusing = []peer.TopicRefusal{{Address: p.view.Address, Refusal: f}}
+		r.l.log.Warn("topic refuses publishes", "address", p.view.Address, selector, "subscription", f.Subscription, "limit", f.Limit, "used", f.Used)
 	} else {
-		m.Cleared = []string{p.address}
-		r.l.log.Info("topic takes publishes again", "address", p.address)
+		m.Cleared = []string{p.view.Address}
+		r.l.log.Info("topic takes publishes again", "address", p.view.Address, selector)
 	}
-	r.tellTopics(m)
+	if p.view.Selector == "" {
+		r.tellTopics(m)
+	} else {
+		r.tellAll(r.selections(p.view.Address))
+	}
 }
 
 // tellTopics tells all agents something about topics, and with it the pressure.
 func (r *reign) tellTopics(m *peer.Topics) {
 	m.Pressure = r.pressure
+	r.tellAll(m)
+}
+
+func (r *reign) tellAll(m peer.Message) {
 	for s := range r.sessions {
 		if s.lane != 0 {
 			s.say(m)
@@ -172,17 +183,24 @@ func (r *reign) tellTopics(m *peer.Topics) {
 
 // tellRefusing tells a new session all topics that refuse.
 func (r *reign) tellRefusing(s *session) {
-	if len(r.refusing) == 0 {
-		return
-	}
 	m, bytes := &peer.Topics{Pressure: r.pressure}, 0
+	selecting := map[string]bool{}
 	for _, p := range r.refusing {
-		f := peer.TopicRefusal{Address: p.address, Refusal: p.refusal()}
+		if p.view.Selector != "" {
+			if !selecting[p.view.Address] {
+				selecting[p.view.Address] = true
+				s.say(r.selections(p.view.Address))
+			}
+			continue
+		}
+		f := peer.TopicRefusal{Address: p.view.Address, Refusal: p.refusal()}
 		if bytes += len(f.Address) + refusalBytes(&f.Refusal); bytes > listBytes && len(m.Refusing) > 0 {
 			s.say(m)
 			m, bytes = &peer.Topics{Pressure: r.pressure}, len(f.Address)+refusalBytes(&f.Refusal)
 		}
 		m.Refusing = append(m.Refusing, f)
 	}
-	s.say(m)
+	if len(m.Refusing) > 0 {
+		s.say(m)
+	}
 }

@@ -228,6 +228,12 @@ func show(m peer.Message) string {
 			s += ")"
 		}
 		return s
+	case *peer.Selections:
+		s := "selections of " + m.Address
+		for _, f := range m.Refusing {
+			s += fmt.Sprintf(" refusing %s(%s %d/%d)", f.Selector, f.Refusal.Subscription, f.Refusal.Used, f.Refusal.Limit)
+		}
+		return s
 	case *peer.Topics:
 		s := "topics"
 		for _, f := range m.Refusing {

@@ -88,14 +88,14 @@ func (b *backlogs) Collect(ch chan<- prometheus.Metric) {
 	why := b.why.begin()
 	if b.leading() {
 		now := time.Now()
-		heads := map[string]shard.Topic{}
+		heads := map[uint64]shard.Topic{}
 		for _, t := range b.m.Topics() {
-			heads[t.Address] = t
+			heads[t.ID] = t
 		}
 		for _, cur := range b.m.Cursors() {
 			sum = sum.Add(cur.Backlog)
 			why.count(&cur)
-			x := backlog{Cursor: cur, pinned: pinned(heads[cur.Address], cur)}
+			x := backlog{Cursor: cur, pinned: pinned(heads[cur.Topic], cur)}
 			b.forecast(&x, now, b.m.Since(cur.Sub))
 			all = append(all, x)
 		}

@@ -172,7 +172,7 @@ func (r *reign) cursor(sub uint64) *cursor {
 	if !ok {
 		return nil
 	}
-	t := r.topic(cur.Address)
+	t := r.topic(cur.Topic)
 	if t == nil {
 		return nil
 	}

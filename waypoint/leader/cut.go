@@ -20,12 +20,6 @@ type resumed struct {
 	head uint64
 }
 
-// cutOff is a subscription that is cut off, and its topic.
-type cutOff struct {
-	address string
-	topic   uint64
-}
-
 // holdsOldest says whether a subscription at its limit keeps what it has, and not what comes.
 func holdsOldest(l shard.Limits) bool {
 	return l.Overflow == shard.DropNewest || l.Overflow == shard.Suspend
@@ -35,7 +29,7 @@ func holdsOldest(l shard.Limits) bool {
 func (r *reign) beginCuts() {
 	for _, sub := range r.m.CutOff() {
 		if cur, ok := r.m.Cursor(sub); ok {
-			r.cuts[sub] = cutOff{cur.Address, cur.Topic}
+			r.cuts[sub] = cur.Topic
 			r.mayGoOn(sub)
 		}
 	}
@@ -94,7 +88,7 @@ func (r *reign) cutsApplied(t *turn) {
 		if !ok || cur.Cut == 0 {
 			continue
 		}
-		r.cuts[x.Sub] = cutOff{cur.Address, cur.Topic}
+		r.cuts[x.Sub] = cur.Topic
 		r.atLimit(x.Sub)
 		if c := r.cursors[x.Sub]; c != nil {
 			c.until = cur.End.Seq
@@ -128,7 +122,7 @@ func (r *reign) mayGoOn(sub uint64) {
 func (r *reign) takeResumes(t *turn) {
 	for _, sub := range r.resuming {
 		cur, ok := r.m.Cursor(sub)
-		st, there := r.m.Topic(cur.Address)
+		st, there := r.m.Topic(cur.Topic)
 		if !ok || !there || cur.Cut == 0 || slices.Contains(t.cmd.Resume, sub) {
 			continue
 		}
@@ -142,20 +136,20 @@ func (r *reign) takeResumes(t *turn) {
 	r.resuming = r.resuming[:0]
 }
 
-// resuming adds the subscriptions on an address that go on in this command to others.
-func (t *turn) resuming(address string, subs []uint64) []uint64 {
+// resuming adds the subscriptions on a topic that go on in this command to others.
+func (t *turn) resuming(topic uint64, subs []uint64) []uint64 {
 	for i := range t.resumed {
-		if t.resumed[i].Address == address {
+		if t.resumed[i].Topic == topic {
 			subs = append(subs, t.resumed[i].Sub)
 		}
 	}
 	return subs
 }
 
-// cutOffOn lists who is cut off on an address, by id.
-func (r *reign) cutOffOn(address string) (subs []uint64) {
-	for sub, x := range r.cuts {
-		if x.address == address {
+// cutOffOn lists who is cut off on a topic, by id.
+func (r *reign) cutOffOn(topic uint64) (subs []uint64) {
+	for sub, on := range r.cuts {
+		if on == topic {
 			subs = append(subs, sub)
 		}
 	}
@@ -165,8 +159,8 @@ func (r *reign) cutOffOn(address string) (subs []uint64) {
 
 // freedByCuts has topics looked at for what may be deleted where nobody may settle anything: what comes is needed by nobody who is cut off.
 func (r *reign) freedByCuts() {
-	for _, x := range r.cuts {
-		r.freedIn(x.address, x.topic)
+	for _, topic := range r.cuts {
+		r.freedIn(topic)
 	}
 }
 

@@ -102,7 +102,7 @@ func TestG06Suspend(t *testing.T) {
 		p.publishN("news", 100, 10)
 		wantSeqs(t, c, "")
 		time.Sleep(10 * time.Second)
-		if st, _ := w.machine.Topic("news"); st.Kept.Messages != 0 {
+		if st, _ := w.machine.Find(shard.All("news")); st.Kept.Messages != 0 {
 			t.Fatalf("%v are on disk for nobody", st.Kept)
 		}
 		entries := w.raft.count()

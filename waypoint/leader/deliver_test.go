@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // seqs lists the positions of deliveries, flagged ones with '!', counts as 'xN'.
@@ -788,7 +789,8 @@ func TestIdleCursorsCostNothing(t *testing.T) {
 			t.Fatalf("a publish of one byte takes a command of %d bytes", n)
 		}
 		woken := make(chan int, 1)
-		w.leader.box.put(func() { woken <- len(w.leader.reign.topics["news"].tail) })
+		st, _ := w.machine.Find(shard.All("news"))
+		w.leader.box.put(func() { woken <- len(w.leader.reign.topics[st.ID].tail) })
 		if n := <-woken; n != 1 {
 			t.Fatalf("%d cursors wait for the next message", n)
 		}

@@ -303,7 +303,7 @@ func (r *reign) deliver(c *cursor, k *link, m message, it *item) {
 	d := &r.scratch
 	*d = peer.Deliver{
 		Sub: k.sub, Gen: k.gen, Seq: m.seq, Count: it.count, Redelivered: it.again,
-		Time: m.time, Address: c.topic.address, Payload: m.payload, Rest: m.rest,
+		Time: m.time, Address: c.topic.view.Address, Payload: m.payload, Rest: m.rest,
 	}
 	if m.notes != nil {
 		d.Notes = m.notes.bytes

@@ -93,9 +93,9 @@ func (r *reign) tellNews() {
 func (r *reign) lookWhoIsFull() {
 	for _, t := range r.news.grown {
 		t.grown = false
-		if st, ok := r.m.Topic(t.address); ok {
+		if st, ok := r.m.Topic(t.id); ok {
 			next := st.Head.Totals.Add(shard.Totals{Messages: 1, Bytes: st.Kept.Bytes / max(st.Kept.Messages, 1)})
-			for _, sub := range r.m.Overflowing(t.address, next) {
+			for _, sub := range r.m.Overflowing(t.id, next) {
 				r.atLimit(sub)
 			}
 		}

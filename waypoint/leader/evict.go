@@ -30,7 +30,7 @@ func (r *reign) newEviction(t *turn, cur shard.Cursor, end shard.Position, kept 
 		end, kept = cur.End, nil // it holds nothing behind
 	}
 	e := &eviction{r: r, cur: cur, c: r.cursors[cur.Sub], plan: t.plan(cur.Sub)}
-	e.look = finder{r: r, topic: cur.Topic, recent: r.recentOf(cur.Address), kept: kept, applied: end.Seq}
+	e.look = finder{r: r, topic: cur.Topic, recent: r.recentOf(cur.Topic), kept: kept, applied: end.Seq}
 	if len(kept) > 0 {
 		e.look.applied = kept[0].seq - 1
 	}

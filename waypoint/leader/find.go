@@ -35,9 +35,9 @@ type search struct {
 	goal                 goal
 }
 
-// recentOf is what is remembered of an address's topic, nil if nothing is.
-func (r *reign) recentOf(address string) *recent {
-	if t := r.topics[address]; t != nil {
+// recentOf is what is remembered of a topic, nil if nothing is.
+func (r *reign) recentOf(topic uint64) *recent {
+	if t := r.topics[topic]; t != nil {
 		return &t.recent
 	}
 	return nil

@@ -48,7 +48,7 @@ func TestFindAgainstWalking(t *testing.T) {
 					{messages: to.at.Messages, bytes: from.at.Bytes + 3000}}[rnd.IntN(5)]
 				f := &finder{r: r, topic: topic.ID, applied: topic.Head.Seq}
 				if rnd.IntN(2) == 0 {
-					f.recent = r.recentOf("news")
+					f.recent = r.recentOf(topic.ID)
 				}
 				got, ok := f.first(x, g)
 				want, is := message{}, false

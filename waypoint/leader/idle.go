@@ -20,9 +20,9 @@ type idling struct {
 const idleEvery = 5 * time.Second
 
 // isIdle says whether nothing is kept for a shared subscription and nobody is there.
-func isIdle(cur *shard.Cursor) bool {
-	return cur.Shared && cur.Backlog.Messages == 0 && len(cur.Holders) == 0
-}
+func isIdle(cur *shard.Cursor) bool { return cur.Shared && isEmpty(cur) && len(cur.Holders) == 0 }
+
+func isEmpty(cur *shard.Cursor) bool { return cur.Backlog.Messages == 0 }
 
 // lookForIdle tells meta of those that have been idle for as long as their limits allow.
 func (r *reign) lookForIdle() {
@@ -50,10 +50,10 @@ func (r *reign) lookForIdle() {
 	}
 }
 
-// endIdle adds to the command the ends that a request asks for if nobody is there: what it is applied to is the state as it is now.
-func (r *reign) endIdle(t *turn, q *request) {
-	for _, sub := range q.cursors.EndIdle {
-		if cur, ok := r.m.Cursor(sub); ok && !isIdle(&cur) {
+// endIf adds to the command the ends that a request asks for on a condition: it is tried on the state as it is now.
+func (r *reign) endIf(t *turn, q *request, subs []uint64, may func(*shard.Cursor) bool) {
+	for _, sub := range subs {
+		if cur, ok := r.m.Cursor(sub); ok && !may(&cur) {
 			q.busy = append(q.busy, sub)
 		} else {
 			t.cmd.End = append(t.cmd.End, sub)

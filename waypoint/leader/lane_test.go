@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // TestPublish shows a publisher's conversation: kept, and wanted by nobody.
@@ -385,7 +386,7 @@ func TestMalformedRequests(t *testing.T) {
 		if len(out.Refused) != 1 || out.Refused[0].Sub != sub {
 			t.Fatalf("refused %+v", out.Refused)
 		}
-		if _, ok := w.machine.Topic("other"); ok {
+		if _, ok := w.machine.Find(shard.All("other")); ok {
 			t.Error("a refused start made a topic")
 		}
 	})

@@ -54,7 +54,7 @@ func (r *reign) giveUpReached(t *turn) {
 	for _, c := range r.reached {
 		c.reached = false
 		cur, ok := r.m.Cursor(c.sub)
-		st, there := r.m.Topic(c.topic.address)
+		st, there := r.m.Topic(c.topic.id)
 		if !ok || !there || r.cursors[c.sub] != c || r.discardReached(t, c) {
 			continue
 		}
@@ -103,7 +103,7 @@ func (r *reign) expireLives(t *turn, now int64) {
 // expireLife does so for one of them, and says when it is to be looked at next.
 func (r *reign) expireLife(a *allowance, sub uint64, now int64) int64 {
 	cur, ok := r.m.Cursor(sub)
-	st, there := r.m.Topic(cur.Address)
+	st, there := r.m.Topic(cur.Topic)
 	if !ok || !there {
 		return now
 	}

@@ -71,7 +71,7 @@ func TestTTLActsAlone(t *testing.T) {
 			}
 			time.Sleep(time.Minute)
 			w.settle()
-			if st, _ := w.machine.Topic("news"); st.Kept.Messages != 1 {
+			if st, _ := w.machine.Find(shard.All("news")); st.Kept.Messages != 1 {
 				t.Fatalf("on disk are %v", st.Kept)
 			}
 			entries := w.raft.count()

@@ -24,20 +24,20 @@ func (r *reign) makeRoom(t *turn, at *topicTurn) {
 // recheckLimits gives up what limits no longer allow that were changed, or that an earlier leader left above its limit. And a topic
 // refuses whose next message would be refused: the leader before may have had no time to note that it did.
 func (r *reign) recheckLimits(t *turn) {
-	for _, address := range r.recheck {
-		st, ok := r.m.Topic(address)
+	for _, topic := range r.recheck {
+		st, ok := r.m.Topic(topic)
 		if !ok {
 			continue
 		}
 		next := st.Head.Totals.Add(shard.Totals{Messages: 1, Bytes: st.Kept.Bytes / max(st.Kept.Messages, 1)})
-		for _, sub := range append(r.m.Overflowing(address, next), r.cutOffOn(address)...) {
+		for _, sub := range append(r.m.Overflowing(topic, next), r.cutOffOn(topic)...) {
 			cur, ok := r.m.Cursor(sub)
 			if !ok {
 				continue
 			}
 			r.atLimit(sub)
 			if cur.Limits.Overflow == shard.Reject {
-				r.mayRefuse(address, sub) // it holds what it has taken, and takes no more
+				r.mayRefuse(topic, sub) // it holds what it has taken, and takes no more
 				continue
 			}
 			backlog := cur.Backlog
@@ -158,7 +158,7 @@ func (r *reign) expireAge(a *allowance, sub uint64, now int64) {
 	if !ok || cur.Limits.MaxAge <= 0 {
 		return
 	}
-	if st, ok := r.m.Topic(cur.Address); ok {
+	if st, ok := r.m.Topic(cur.Topic); ok {
 		e := r.newEviction(a.t, cur, st.Head, nil)
 		e.takeOlder(now - max(cur.Limits.MaxAge.Milliseconds(), 1))
 		a.spend(e.finish())

@@ -71,6 +71,9 @@ func (l *lot) carry(ctx context.Context, mover Mover) {
 
 func (l *lot) letter(p *parcel) (out Letter, err error) {
 	m, err := l.m.Message(l.cur.Topic, p.seq)
+	if err == nil {
+		err = rejoin(l.m, l.cur.Topic, &m)
+	}
 	if err != nil {
 		return out, err
 	}

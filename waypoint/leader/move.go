@@ -252,7 +252,7 @@ func (r *reign) leaves(t *turn, sub uint64, x shard.Range) {
 
 // movesMost says that as many messages of a cursor are on their way as may be because they have expired.
 func (r *reign) movesMost(c *cursor) bool {
-	return c.flight.in(moving) >= maxExpiring && r.l.cfg.Mover.DeadLetters(c.topic.address, shard.CauseExpired) != ""
+	return c.flight.in(moving) >= maxExpiring && r.l.cfg.Mover.DeadLetters(c.topic.view.Address, shard.CauseExpired) != ""
 }
 
 // moveExpired has messages of a stretch that have expired leave, as many as may be on their way at a time.

@@ -16,7 +16,7 @@ type keptFor struct {
 	at  shard.Range
 }
 
-// isFor is the subscription that a publish is for, 0 if it is for all; or why it is not kept for that one. Who shares a subscription on a kept address gets also what was
+// isFor is the subscription that a publish is for, 0 if it is for all; and why it is not kept for that one, if it is not. Who shares a subscription on a kept address gets also what was
 // for the one before it.
 func (r *reign) isFor(t *turn, x *take, size shard.Totals) (sub uint64, refusal *shard.Refusal) {
 	if x.item.Only == 0 {
@@ -31,7 +31,7 @@ func (r *reign) isFor(t *turn, x *take, size shard.Totals) (sub uint64, refusal 
 		return 0, &shard.Refusal{Condition: condGone, Reason: shard.Reason(peer.ReasonRemoved)}
 	}
 	if holdsOldest(cur.Limits) {
-		refusal = r.noRoom(t, x.topic, cur, size)
+		refusal = r.noRoom(t, x.topic.find(cur.Topic), cur, size)
 	}
 	return cur.Sub, refusal
 }
@@ -66,7 +66,7 @@ func (r *reign) leaveToOne(t *turn, at *topicTurn) {
 	for _, x := range t.cmd.Cut {
 		until[x.Sub] = x.At.Seq
 	}
-	for _, sub := range r.m.Subscribers(at.address) {
+	for _, sub := range r.m.Subscribers(at.id) {
 		if _, off := r.cuts[sub]; off && !slices.Contains(t.cmd.Resume, sub) {
 			continue
 		}

@@ -75,7 +75,7 @@ func (g *giveUp) answer(cur *shard.Cursor) any {
 }
 
 func (g *giveUp) take(r *reign, t *turn, cur *shard.Cursor) bool {
-	st, ok := r.m.Topic(cur.Address)
+	st, ok := r.m.Topic(cur.Topic)
 	if !ok {
 		return false
 	}

@@ -66,7 +66,7 @@ func (r *reign) settle(k *link, m *peer.Outcome) {
 		case o.State == peer.Accepted:
 			r.settles(c, it, confirm)
 		case o.State == peer.Rejected:
-			if r.l.cfg.Mover.DeadLetters(c.topic.address, shard.CauseRejected) != "" {
+			if r.l.cfg.Mover.DeadLetters(c.topic.view.Address, shard.CauseRejected) != "" {
 				r.note(c, o)
 			}
 			r.settles(c, it, reject)
@@ -176,7 +176,7 @@ func (r *reign) takeOutcomesOf(t *turn, c *cursor) {
 			heard = max(heard, it.told)
 			p.settled = p.settled.Add(it.rng().Totals())
 		case reject, exhaust:
-			if it.moves = r.l.cfg.Mover.DeadLetters(c.topic.address, it.verdict.cause()) != ""; it.moves {
+			if it.moves = r.l.cfg.Mover.DeadLetters(c.topic.view.Address, it.verdict.cause()) != ""; it.moves {
 				r.condemn(t, c, it)
 				r.takeNotes(t, c, it.seq) // they may say why
 				break

@@ -1,9 +1,9 @@
 package leader
 
 import (
+	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/peer"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -29,27 +29,43 @@ func (n *names) add(k *shard.Key) {
 }
 
 // passed says whether a later message of its producer's is kept than one that is not known, so that it would come out of order.
-func (r *reign) passed(at *topicTurn, k *shard.Key) bool {
+func (r *reign) passed(into []*topicTurn, k *shard.Key) bool {
 	n := shard.Ordinal(k.ID)
-	return n != 0 && (at.names[k.Producer] != nil && at.names[k.Producer].highest > n || r.m.Passed(at.address, k))
+	return n != 0 && slices.ContainsFunc(into, func(at *topicTurn) bool {
+		return at.names[k.Producer] != nil && at.names[k.Producer].highest > n || r.m.Passed(at.id, k)
+	})
 }
 
-// keyOf is what a message is known by, and says whether it is: whether it was kept before, or is by this command.
-func (r *reign) keyOf(t *turn, at *topicTurn, of *peer.Key) (key *shard.Key, known bool) {
-	key = &shard.Key{Producer: shard.Digest(of.Producer), ID: shard.Digest(of.ID)}
+// name has a publish say what it is known by, in each of the topics that would keep it, and says whether it is: whether one of them has kept it before, or does by this command.
+func (r *reign) name(t *turn, x *take, p *shard.Publish) (known bool) {
+	of := x.item.Key
+	p.Key = &shard.Key{Producer: shard.Digest(of.Producer), ID: shard.Digest(of.ID)}
+	also := p.Also
+	for _, at := range x.into {
+		page, before := r.pageIn(t, at, p.Key, shard.Window(of.Window))
+		if known = known || before; at == x.topic {
+			p.Key.Page = page
+		} else {
+			also[0].Page, also = page, also[1:]
+		}
+	}
+	return known
+}
+
+// pageIn is the window of the page that a message begins in a topic, the zero Window if it begins none; or says that it is known there.
+func (r *reign) pageIn(t *turn, at *topicTurn, key *shard.Key, window shard.Window) (begins shard.Window, known bool) {
 	var ids map[shard.Digest]struct{}
 	if x := at.names[key.Producer]; x != nil {
 		ids = x.ids
 	}
 	if _, known := ids[key.ID]; known {
-		return key, true
+		return begins, true
 	}
-	window := shard.Window(of.Window)
-	known, page := r.m.Known(at.address, key, window, r.l.cfg.Raft.Now(), t.cmd.Forget)
+	known, page := r.m.Known(at.id, key, window, r.l.cfg.Raft.Now(), t.cmd.Forget)
 	if !known && page == 0 && len(ids) == 0 {
-		key.Page = window
+		begins = window
 	}
-	return key, known
+	return begins, known
 }
 
 // pagesEvery is how often the leader looks for what need not be remembered any more.

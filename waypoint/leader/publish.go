@@ -14,22 +14,25 @@ const senderBytes = 64 << 10
 type take struct {
 	s     *session
 	item  peer.PublishItem
-	topic *topicTurn
-	whole bool // if it is a large one, all of it is kept
+	topic *topicTurn   // the address's own
+	into  []*topicTurn // that keep it
+	whole bool         // if it is a large one, all of it is kept
 }
 
 // topicTurn is what a turn does to one topic.
 type topicTurn struct {
-	address string
-	topic   *topic         // nil until something is kept
-	exists  bool           // somebody subscribes
-	decided bool           // what follows is known
-	most    shard.Totals   // what its publishes would add if all were kept
-	head    shard.Position // before the command
-	added   shard.Totals   // what is kept adds
-	kept    []message      // ... and where it lies
+	view  shard.View
+	id    uint64         // 0: nobody subscribes to that
+	topic *topic         // nil until something is kept
+	most  shard.Totals   // what its publishes would add if all were kept
+	head  shard.Position // before the command
+	added shard.Totals   // what is kept adds
+	kept  []message      // ... and where it lies
 
 	only []keptFor // of these, what is for one subscription alone
+
+	selecting []*topicTurn  // of an address's own topic: those with a selector
+	self      [1]*topicTurn // see itself
 
 	rejectors []*rejector    // may come to their limit in this turn
 	droppers  []shard.Cursor // may overflow in this turn
@@ -46,7 +49,7 @@ func (r *reign) takePublishes(t *turn) {
 		return
 	}
 	topics := map[string]*topicTurn{}
-	for r.senders.len() > 0 && t.bytes < r.l.cfg.CommandBytes {
+	for r.senders.len() > 0 && !r.full(t) {
 		s := r.senders.pop()
 		if r.takeFrom(t, s, topics); len(s.inbox) > 0 && !s.over {
 			r.senders.push(s)
@@ -59,10 +62,16 @@ func (r *reign) takePublishes(t *turn) {
 	}
 }
 
+// copiedBytes bounds what a command's publishes take on disk beyond the command itself, where selectors have many topics keep them: it is written at once, on every replica.
+const copiedBytes = 16 << 20
+
+// full says whether the command takes no more publishes.
+func (r *reign) full(t *turn) bool { return t.bytes >= r.l.cfg.CommandBytes || t.copied >= copiedBytes }
+
 // takeFrom takes publishes of one session, in the order of their numbers.
 func (r *reign) takeFrom(t *turn, s *session, topics map[string]*topicTurn) {
 	repeated, bytes, n := uint64(0), 0, 0
-	for n < len(s.inbox) && !s.over && bytes < senderBytes && t.bytes < r.l.cfg.CommandBytes {
+	for n < len(s.inbox) && !s.over && bytes < senderBytes && !r.full(t) {
 		item := &s.inbox[n]
 		n++
 		size := publishBytes(item)
@@ -82,16 +91,16 @@ func (r *reign) takeFrom(t *turn, s *session, topics map[string]*topicTurn) {
 		t.bytes += int(size)
 		at := topics[item.Address]
 		if at == nil {
-			at = &topicTurn{address: item.Address}
+			at = r.topicsOn(item.Address)
 			topics[item.Address] = at
-			t.topics = append(t.topics, at)
+			t.topics = append(append(t.topics, at), at.selecting...)
 		}
 		x := take{s: s, item: *item, topic: at, whole: r.whole(t, s, item)}
 		if !x.whole {
 			x.item.Rest = 0 // it may be anything
 		}
 		if !item.Void {
-			at.most = at.most.Add(shard.Size(len(item.Payload) + int(x.item.Rest)))
+			r.takersOf(t, &x)
 		}
 		t.takes = append(t.takes, x)
 	}
@@ -106,82 +115,100 @@ func (r *reign) decide(t *turn) {
 	f := r.m.Forecast()
 	r.lookAtPressure()
 	pressed := r.pressureRefusal()
+	for _, at := range t.topics {
+		r.lookAt(t, at)
+	}
 	for i := range t.takes {
-		x := &t.takes[i]
-		p := shard.Publish{Lane: x.s.lane, N: x.item.N, Address: x.item.Address, Payload: x.item.Payload,
-			Upload: x.item.Upload, Rest: x.item.Rest}
-		switch {
-		case x.item.Void:
-			p.Verdict, p.Payload = shard.Void, nil
-		default:
-			at := x.topic
-			if !at.decided {
-				r.lookAt(t, at, f)
-			}
-			size := p.Size()
-			only, refusal := r.isFor(t, x, size)
-			known := false
-			if x.item.Key != nil {
-				p.Key, known = r.keyOf(t, at, x.item.Key)
-			}
-			switch {
-			case x.item.Queued && !r.queued(t, at):
-				refusal = &shard.Refusal{Condition: condInternal, Reason: shard.Reason(peer.ReasonRemoved), RetryAfterMS: r.retryAfter()}
-			case !at.exists:
-				p.Verdict = shard.NoView
-			case known:
-				p.Verdict = shard.Known // also where it would be refused: it is kept
-			case p.Key != nil && r.passed(at, p.Key):
-				refusal = &shard.Refusal{Condition: condLimit, Reason: shard.Reason(peer.ReasonPassed)}
-			case refusal != nil:
-			case !x.whole:
-				r.l.log.Error("a publish says to have uploaded what is not kept", "router", x.s.router, "address", p.Address, "upload", p.Upload)
-				refusal = &shard.Refusal{Condition: condLimit, Reason: shard.ReasonVoid}
-			case p.Upload != 0:
-				// It was admitted with its first part.
-			case pressed != nil:
-				refusal = toShardRefusal(*pressed)
-			default:
-				refusal = r.refusedBy(at, only, size)
-			}
-			if refusal != nil {
-				p.Verdict, p.Refusal = shard.Refuse, refusal
-			}
-			if p.Verdict != shard.Keep {
-				p.Payload = nil
-				if !known {
-					p.Key = nil
-				}
-				break
-			}
-			if p.Key != nil {
-				at.names.add(p.Key)
-			}
-			p.Life = lifeOf(p.Payload)
-			pos, _ := f.Keep(p.Address, len(p.Payload)+int(p.Rest))
-			at.added = at.added.Add(size)
-			if at.kept == nil {
-				at.kept = make([]message, 0, at.most.Messages)
-			}
-			at.kept = append(at.kept, message{seq: pos.Seq, time: never64, before: pos.Totals.Sub(size), at: pos.Totals})
-			if only != 0 {
-				at.only = append(at.only, keptFor{only, shard.Range{From: pos.Seq, Through: pos.Seq, Before: pos.Totals.Sub(size), At: pos.Totals}})
-			}
-			for _, j := range at.rejectors {
-				if only == 0 || only == j.cur.Sub {
-					j.take(size)
-				}
-			}
-		}
-		t.cmd.Publish = append(t.cmd.Publish, p)
+		t.cmd.Publish = append(t.cmd.Publish, r.judge(t, &t.takes[i], f, pressed))
 	}
 	for _, at := range t.topics {
 		if len(at.kept) > 0 {
 			r.cut(t, at)
 			r.leaveToOne(t, at)
 			r.makeRoom(t, at)
-			at.topic = r.topic(at.address)
+			at.topic = r.topic(at.id)
 			r.markTail(t, at.topic, at.kept[len(at.kept)-1].seq)
+		}
+	}
+}
+
+// judge decides on one publish.
+func (r *reign) judge(t *turn, x *take, f *shard.Forecast, pressed *peer.Refusal) shard.Publish {
+	p := shard.Publish{Lane: x.s.lane, N: x.item.N, Address: x.item.Address, Payload: x.item.Payload, Upload: x.item.Upload, Rest: x.item.Rest}
+	if x.item.Void {
+		p.Verdict, p.Payload = shard.Void, nil
+		return p
+	}
+	only, refusal := r.isFor(t, x, p.Size())
+	if only != 0 {
+		id, _ := r.m.TopicOf(only)
+		x.into = []*topicTurn{x.topic.find(id)} // whatever that selects by now
+	}
+	p.Also = x.also()
+	known := x.item.Key != nil && r.name(t, x, &p)
+	switch {
+	case x.item.Queued && !r.queued(t, x.topic):
+		refusal = &shard.Refusal{Condition: condInternal, Reason: shard.Reason(peer.ReasonRemoved), RetryAfterMS: r.retryAfter()}
+	case refusal != nil && len(x.into) == 0:
+	case len(x.into) == 0:
+		p.Verdict = shard.NoView
+	case known:
+		p.Verdict = shard.Known // also where it would be refused: it is kept
+	case p.Key != nil && r.passed(x.into, p.Key):
+		refusal = &shard.Refusal{Condition: condLimit, Reason: shard.Reason(peer.ReasonPassed)}
+	case refusal != nil:
+	case !x.whole:
+		r.l.log.Error("a publish says to have uploaded what is not kept", "router", x.s.router, "address", p.Address, "upload", p.Upload)
+		refusal = &shard.Refusal{Condition: condLimit, Reason: shard.ReasonVoid}
+	case p.Upload != 0:
+		// It was admitted with its first part, but for those whose selectors had not seen its beginning then.
+		refusal = r.refusedBy(x.into[len(x.into)-len(p.Also):], only, p.Size())
+	case pressed != nil:
+		refusal = toShardRefusal(*pressed)
+	default:
+		refusal = r.refusedBy(x.into, only, p.Size())
+	}
+	if refusal != nil {
+		p.Verdict, p.Refusal = shard.Refuse, refusal
+	}
+	if p.Verdict != shard.Keep {
+		p.Payload, p.Also, x.into = nil, nil, nil
+		if !known {
+			p.Key = nil
+		}
+		return p
+	}
+	r.foresee(x, &p, only, f)
+	return p
+}
+
+// foresee notes where a message will lie that is kept, and what it adds.
+func (r *reign) foresee(x *take, p *shard.Publish, only uint64, f *shard.Forecast) {
+	if x.into[0] != x.topic {
+		p.Verdict = shard.Selected
+	}
+	if len(x.into) > 1 {
+		p.Apart = apart(p.Payload)
+	}
+	p.Life = lifeOf(p.Payload)
+	size := p.Size()
+	for _, at := range x.into {
+		if p.Key != nil {
+			at.names.add(p.Key)
+		}
+		pos, _ := f.Keep(at.view, len(p.Payload)+int(p.Rest))
+		at.added = at.added.Add(size)
+		if at.kept == nil {
+			at.kept = make([]message, 0, at.most.Messages)
+		}
+		at.kept = append(at.kept, message{seq: pos.Seq, time: never64, before: pos.Totals.Sub(size), at: pos.Totals})
+		if only != 0 {
+			at.only = append(at.only, keptFor{only, shard.Range{From: pos.Seq, Through: pos.Seq, Before: pos.Totals.Sub(size), At: pos.Totals}})
+		}
+		for _, j := range at.rejectors {
+			if only == 0 || only == j.cur.Sub {
+				j.take(size)
+			}
 		}
 	}
 }
@@ -189,7 +216,7 @@ func (r *reign) decide(t *turn) {
 // queued says whether a topic's messages are kept for whoever comes: by a cursor that links share, and that the command does not end.
 func (r *reign) queued(t *turn, at *topicTurn) bool {
 	if !at.looked {
-		sub, is := r.m.SharedOn(at.address)
+		sub, is := r.m.SharedOn(at.view.Address)
 		at.looked, at.queued = true, is && !slices.Contains(t.cmd.End, sub)
 	}
 	return at.queued
@@ -198,17 +225,27 @@ func (r *reign) queued(t *turn, at *topicTurn) bool {
 // never64 is a time that no age reaches.
 const never64 = int64(1<<63 - 1)
 
+// topicsOn finds the topics on an address.
+func (r *reign) topicsOn(address string) *topicTurn {
+	at := &topicTurn{view: shard.All(address)}
+	if st, is := r.m.Find(at.view); is {
+		at.id, at.head = st.ID, st.Head
+	}
+	for _, st := range r.m.Selecting(address) {
+		at.selecting = append(at.selecting, &topicTurn{view: st.View, id: st.ID, head: st.Head})
+	}
+	return at
+}
+
 // lookAt learns of a topic what decisions on its publishes need. Nothing here looks at subscriptions that are far from
 // their limits.
-func (r *reign) lookAt(t *turn, at *topicTurn, f *shard.Forecast) {
-	at.decided = true
-	at.head, at.exists = f.Topic(at.address)
-	if !at.exists {
+func (r *reign) lookAt(t *turn, at *topicTurn) {
+	if at.most == (shard.Totals{}) {
 		return
 	}
 	// One more than there is, so that who will be exactly at the limit is seen, too.
 	most := at.head.Totals.Add(at.most).Add(shard.Size(0))
-	subs := t.resuming(at.address, r.m.Overflowing(at.address, most))
+	subs := t.resuming(at.id, r.m.Overflowing(at.id, most))
 	at.droppers = make([]shard.Cursor, 0, len(subs)) // there may be thousands, and mostly they are all of this kind
 	for _, sub := range subs {
 		cur, ok := r.m.Cursor(sub)
@@ -270,16 +307,28 @@ func (r *reign) publishesApplied(t *turn, res *shard.Result) {
 	}
 }
 
+// keptApplied hands a message that is kept to the topics that have it now.
 func (r *reign) keptApplied(x *take, out shard.PublishResult, time int64, of *shard.Publish, a *arena) {
-	p := x.topic.topic
-	if p == nil {
-		return
+	size, selected := of.Size(), out.Also
+	var payload []byte
+	for _, at := range x.into {
+		place := out.Place
+		if at != x.topic {
+			place, selected = selected[0], selected[1:]
+		}
+		p := at.topic
+		if p == nil || place.Topic == 0 {
+			continue
+		}
+		m := message{seq: place.At.Seq, time: time, expires: of.Life.Expires(time), before: place.At.Totals.Sub(size), at: place.At.Totals, rest: of.Rest}
+		if p.links > 0 {
+			if payload == nil {
+				payload = a.copy(x.item.Payload)
+			}
+			m.payload = payload
+		}
+		r.append(p, m)
 	}
-	m := message{seq: out.At.Seq, time: time, expires: of.Life.Expires(time), before: out.At.Totals.Sub(of.Size()), at: out.At.Totals, rest: of.Rest}
-	if p.links > 0 {
-		m.payload = a.copy(x.item.Payload)
-	}
-	r.append(p, m)
 }
 
 func (r *reign) retryAfter() uint32 { return uint32(r.l.cfg.RetryAfter.Milliseconds()) }

@@ -89,19 +89,25 @@ func (x *rates) outlook(cur *shard.Cursor, now time.Time, oldest time.Duration) 
 		return peer.Rate{Messages: float64(t.Messages) / over.Seconds(), Bytes: float64(t.Bytes) / over.Seconds()}
 	}
 	o := &peer.Outlook{OverMS: uint64(over.Milliseconds()), In: rate(cur.Flow.In.Sub(since.In)), Out: rate(cur.Flow.Out.Sub(since.Out))}
-	if limit, left := nextLimit(cur, o, oldest); limit != 0 {
+	stuck := oldest >= over && cur.Flow.Through == since.Through
+	if limit, left := nextLimit(cur, o, oldest, stuck); limit != 0 {
 		o.Limit, o.LeftMS = limit.String(), uint64(left.Milliseconds())
 	}
 	return o
 }
 
-// nextLimit is the cause for which a backlog gives something up first, and how soon; 0: there is no limit, or none in sight.
-func nextLimit(cur *shard.Cursor, o *peer.Outlook, oldest time.Duration) (limit shard.Cause, left time.Duration) {
+// nextLimit is the cause for which a backlog gives something up first, and how soon; 0: there is no limit, or none in sight. The oldest message may be
+// stuck while others go.
+func nextLimit(cur *shard.Cursor, o *peer.Outlook, oldest time.Duration, stuck bool) (limit shard.Cause, left time.Duration) {
 	if cur.Cut != 0 {
 		return cur.Cut, 0
 	}
-	if o.Out.Messages > 0 && cur.Backlog.Messages <= uint64(cur.Limits.MaxInFlight) {
-		return 0, 0 // its subscriber keeps pace: all there is may be on its way, and that goes up and down
+	if l := cur.Limits.MaxAge; o.Out.Messages > 0 && cur.Backlog.Messages <= uint64(cur.Limits.MaxInFlight) {
+		// Its subscriber keeps pace: all there is may be on its way, and that goes up and down.
+		if stuck && l > 0 {
+			return shard.CauseAge, max(l-oldest, 0)
+		}
+		return 0, 0
 	}
 	best := farAway.Seconds()
 	reaches := func(cause shard.Cause, left, speed float64) {
@@ -117,7 +123,11 @@ func nextLimit(cur *shard.Cursor, o *peer.Outlook, oldest time.Duration) (limit 
 	}
 	if l := cur.Limits.MaxAge; l > 0 && oldest > 0 && cur.Backlog.Messages > 0 {
 		// The oldest message ages by a second each second, less by how much younger the one is that takes its place.
-		reaches(shard.CauseAge, (l - oldest).Seconds(), 1-o.Out.Messages*oldest.Seconds()/float64(cur.Backlog.Messages))
+		speed := 1 - o.Out.Messages*oldest.Seconds()/float64(cur.Backlog.Messages)
+		if stuck {
+			speed = 1
+		}
+		reaches(shard.CauseAge, (l - oldest).Seconds(), speed)
 	}
 	if limit == 0 {
 		return 0, 0

@@ -73,12 +73,34 @@ func TestABacklogHasAnOutlook(t *testing.T) {
 	})
 }
 
+// TestAStuckMessageHasAnOutlook: a subscriber that goes on and never settles one message loses that one to max-age, however fast it is.
+func TestAStuckMessageHasAnOutlook(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		sub := w.start("news", peer.Limits{MaxAgeMS: 3_600_000})
+		c.attach(sub, 1, 1_000_000)
+		p.publish("news", "stuck")
+		c.deliveries()
+		for range 120 {
+			time.Sleep(time.Second)
+			p.publishN("news", 10, 100)
+			c.accept(sub, 1, c.deliveries()...)
+			w.settle()
+		}
+		s := w.stats(sub)
+		if s.Messages != 1 || s.Outlook == nil || s.Outlook.Out.Messages < 9 || s.Outlook.Limit != "max-age" || s.Outlook.LeftMS+s.OldestMS != 3_600_000 {
+			t.Errorf("%d messages, the oldest %d ms old: %+v", s.Messages, s.OldestMS, s.Outlook)
+		}
+	})
+}
+
 func TestWhichLimitComesFirst(t *testing.T) {
 	limits := shard.Limits{MaxMessages: 1000, MaxBytes: 100_000, MaxAge: time.Hour, MaxInFlight: 100}
 	for name, test := range map[string]struct {
 		messages, bytes uint64
 		in, out         peer.Rate
 		oldest          time.Duration
+		stuck           bool
 		cut             shard.Cause
 		limit           shard.Cause
 		left            time.Duration
@@ -91,12 +113,14 @@ func TestWhichLimitComesFirst(t *testing.T) {
 		"age":                  {messages: 100, bytes: 1000, oldest: 20 * time.Minute, limit: shard.CauseAge, left: 40 * time.Minute},
 		"age, slowly":          {messages: 1200 / 2, bytes: 1000, in: peer.Rate{Messages: .2}, out: peer.Rate{Messages: .25}, oldest: 20 * time.Minute, limit: shard.CauseAge, left: 80 * time.Minute},
 		"age, never":           {messages: 600, bytes: 1000, in: peer.Rate{Messages: .5}, out: peer.Rate{Messages: .5}, oldest: 20 * time.Minute},
+		"age, stuck":           {messages: 600, bytes: 1000, in: peer.Rate{Messages: .5}, out: peer.Rate{Messages: .5}, oldest: 20 * time.Minute, stuck: true, limit: shard.CauseAge, left: 40 * time.Minute},
+		"age, the only one":    {messages: 1, bytes: 100, in: peer.Rate{Messages: 10}, out: peer.Rate{Messages: 10}, oldest: 20 * time.Minute, stuck: true, limit: shard.CauseAge, left: 40 * time.Minute},
 		"there already":        {messages: 1001, bytes: 1000, in: peer.Rate{Messages: 1}, limit: shard.CauseMessages},
 		"cut off":              {messages: 10, cut: shard.CauseSuspended, limit: shard.CauseSuspended},
 		"in a hundred years":   {messages: 10, in: peer.Rate{Messages: 1e-7}},
 	} {
 		cur := shard.Cursor{Limits: limits, Backlog: shard.Totals{Messages: test.messages, Bytes: test.bytes}, Cut: test.cut}
-		limit, left := nextLimit(&cur, &peer.Outlook{In: test.in, Out: test.out}, test.oldest)
+		limit, left := nextLimit(&cur, &peer.Outlook{In: test.in, Out: test.out}, test.oldest, test.stuck)
 		if limit != test.limit || (left-test.left).Abs() > time.Second {
 			t.Errorf("%s: %v in %v, want %v in %v", name, limit, left, test.limit, test.left)
 		}

@@ -308,12 +308,17 @@ func readPending(m *shard.Machine, sub, from uint64, n int) (list []message, who
 	}
 	var a arena
 	notes := readNotes(m, sub, from)
+	topic, _ := m.TopicOf(sub)
 	for len(list) < n && a.bytes < readBytes && err == nil {
 		if !w.Next() {
 			whole = true
 			break
 		}
-		x := a.keep(w.Message())
+		msg := w.Message()
+		if err = rejoin(m, topic, &msg); err != nil {
+			break
+		}
+		x := a.keep(msg)
 		x.notes, err = notes.of(x.seq)
 		a.bytes += x.size() - len(x.payload)
 		list = append(list, x)
@@ -342,6 +347,8 @@ func readSeqs(m *shard.Machine, sub, topic uint64, seqs []uint64, payloads bool)
 		}
 		if !payloads {
 			msg.Payload = nil
+		} else if err := rejoin(m, topic, &msg); err != nil {
+			return nil, err
 		}
 		x := a.keep(msg)
 		if x.notes, err = notes.of(seq); err != nil {

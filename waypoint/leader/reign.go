@@ -31,7 +31,7 @@ type reign struct {
 	byRouter map[string]*session
 	silent   map[uint64]time.Time // lanes without a session: since when
 	cursors  map[uint64]*cursor
-	topics   map[string]*topic
+	topics   map[uint64]*topic
 	hot      hot
 
 	// What waits for the next turn.
@@ -51,7 +51,7 @@ type reign struct {
 	uploads   ring[*upload]
 	keeping   []keeping
 	drops     []shard.DropUpload
-	recheck   []string // addresses
+	recheck   []uint64 // topics
 	requests  []*request
 	ends      []uint64
 	trims     []shard.Trim
@@ -86,9 +86,9 @@ type reign struct {
 
 	pressure    peer.Pressure // as all routers know it
 	refusing    []*topic
-	freeing     map[string]*freeing // by address
+	freeing     map[uint64]*freeing // by topic
 	untold      []*topic            // whose subscribers may want to know their state
-	cuts        map[uint64]cutOff   // by subscription
+	cuts        map[uint64]uint64   // by subscription: its topic
 	resuming    []uint64            // ... that go on in the next turn
 	attachedNow int
 	auditing    bool
@@ -113,18 +113,18 @@ func newReign(l *Leader, lead raft.Leadership) *reign {
 		byRouter: map[string]*session{},
 		silent:   map[uint64]time.Time{},
 		cursors:  map[uint64]*cursor{},
-		topics:   map[string]*topic{},
+		topics:   map[uint64]*topic{},
 		hot:      hot{limit: l.cfg.HotBytes},
 		buffered: map[*cursor]struct{}{},
 		found:    map[search]message{},
 		runs:     map[runSearch]run{},
 		starved:  map[*cursor]struct{}{},
-		freeing:  map[string]*freeing{},
+		freeing:  map[uint64]*freeing{},
 		awaited:  map[*cursor]struct{}{},
 		pauses:   map[*cursor]struct{}{},
 		resting:  map[*cursor]struct{}{},
 		idle:     map[uint64]idling{},
-		cuts:     map[uint64]cutOff{},
+		cuts:     map[uint64]uint64{},
 		requeues: map[*requeue]struct{}{},
 	}
 	r.ctx, r.cancel = context.WithCancel(context.Background())
@@ -134,8 +134,8 @@ func newReign(l *Leader, lead raft.Leadership) *reign {
 // begin takes the shard over: first whatever the limits no longer allow, then publishes.
 func (r *reign) begin() {
 	for _, t := range r.m.Topics() {
-		r.recheck = append(r.recheck, t.Address)
-		r.freedIn(t.Address, t.ID)
+		r.recheck = append(r.recheck, t.ID)
+		r.freedIn(t.ID)
 	}
 	r.m.LookAgain()
 	r.beginNews()

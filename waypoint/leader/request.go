@@ -20,7 +20,7 @@ type request struct {
 
 	reply  func(body []byte, err error)
 	starts int      // its first Start in the command
-	busy   []uint64 // of EndIdle: those that stay
+	busy   []uint64 // of EndIdle and EndEmpty: those that stay
 	// limited is the answer of a request whose limits are in the state.
 	limited *peer.CursorsResponse
 }
@@ -90,13 +90,14 @@ func (r *reign) takeRequests(t *turn) {
 		q.starts = len(t.cmd.Start)
 		for _, s := range q.cursors.Start {
 			t.cmd.Start = append(t.cmd.Start, shard.Start{
-				Sub: s.Sub, Address: s.Address, Limits: toShardLimits(s.Limits), Owner: s.Owner, Name: s.Name})
+				Sub: s.Sub, Address: s.Address, Limits: toShardLimits(s.Limits), Owner: s.Owner, Name: s.Name, Selector: s.Selector})
 			if cur, is := r.m.Cursor(s.Sub); s.Shared && (!is || cur.Shared) {
 				t.cmd.Share = append(t.cmd.Share, s.Sub)
 			}
 		}
 		t.cmd.End = append(t.cmd.End, q.cursors.End...)
-		r.endIdle(t, q)
+		r.endIf(t, q, q.cursors.EndIdle, isIdle)
+		r.endIf(t, q, q.cursors.EndEmpty, isEmpty)
 		for _, x := range q.cursors.Limits {
 			t.cmd.Limits = append(t.cmd.Limits, shard.SetLimits{Sub: x.Sub, Limits: r.limitsSaid(t, &x)})
 		}
@@ -107,11 +108,11 @@ func (r *reign) takeRequests(t *turn) {
 	r.requests = r.requests[:0]
 	t.cmd.End = append(t.cmd.End, r.ends...)
 	r.ends = r.ends[:0]
-	t.endsAt = r.addressesOf(t.cmd.End)
+	t.endsAt = r.cursorsOf(t.cmd.End)
 }
 
-// addressesOf lists the topics of subscriptions.
-func (r *reign) addressesOf(subs []uint64) (list []shard.Cursor) {
+// cursorsOf describes subscriptions, as they are.
+func (r *reign) cursorsOf(subs []uint64) (list []shard.Cursor) {
 	for _, sub := range subs {
 		if cur, ok := r.m.Cursor(sub); ok {
 			list = append(list, cur)
@@ -127,11 +128,11 @@ func (r *reign) requestsApplied(t *turn, res *shard.Result) {
 	}
 	for _, x := range t.cmd.Limits {
 		if cur, ok := r.m.Cursor(x.Sub); ok {
-			r.recheck = append(r.recheck, cur.Address)
+			r.recheck = append(r.recheck, cur.Topic)
 			r.doomed = append(r.doomed, x.Sub)
 			r.mayGoOn(x.Sub)
 			if _, full := r.news.size.full[x.Sub]; full {
-				r.mayRefuse(cur.Address, x.Sub) // its overflow may be `reject` only now: the next leader would go by that, too
+				r.mayRefuse(cur.Topic, x.Sub) // its overflow may be `reject` only now: the next leader would go by that, too
 			}
 			if c := r.cursors[x.Sub]; c != nil {
 				c.limits = cur.Limits
@@ -155,7 +156,7 @@ func (r *reign) requestsApplied(t *turn, res *shard.Result) {
 			r.l.rates.add(s.Sub, r.now)
 			if s.Refused {
 				out.Refused = append(out.Refused, peer.CursorRefused{Sub: s.Sub, Error: *peer.Errorf("amqp:precondition-failed",
-					"subscription %d has a cursor on another address, or was given none", s.Sub)})
+					"subscription %d has a cursor on another address or with another selector, or was given no address", s.Sub)})
 			}
 		}
 		for _, sub := range q.busy {
@@ -186,8 +187,8 @@ func (r *reign) cursorEnded(cur shard.Cursor) {
 		}
 		delete(r.cursors, cur.Sub)
 	}
-	r.dropTopic(cur.Address)
-	r.freedIn(cur.Address, cur.Topic)
+	r.dropTopic(cur.Topic)
+	r.freedIn(cur.Topic)
 }
 
 func answer(reply func([]byte, error), v any) {

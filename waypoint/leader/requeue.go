@@ -48,6 +48,7 @@ func requeuable(ctx context.Context, m *shard.Machine, in *peer.RequeueRequest) 
 		return nil, 0, err
 	}
 	most := min(max(in.Count, 1), peer.PeekMost)
+	topic, _ := m.TopicOf(in.Sub)
 	for looked := 0; ctx.Err() == nil && w.Next(); looked++ {
 		x := w.Message()
 		if in.Through != 0 && x.Seq > in.Through {
@@ -58,6 +59,9 @@ func requeuable(ctx context.Context, m *shard.Machine, in *peer.RequeueRequest) 
 			break
 		}
 		if in.Subscription != "" {
+			if err := rejoin(m, topic, &x); err != nil {
+				return nil, 0, errors.Join(err, w.Close())
+			}
 			if l, err := deadletter.Read(x.Payload); err != nil || l.Subscription != in.Subscription {
 				continue
 			}

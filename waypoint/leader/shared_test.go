@@ -524,7 +524,19 @@ func TestSharedIdle(t *testing.T) {
 		if len(out.Refused) != 1 || out.Refused[0].Sub != unused {
 			t.Errorf("refused are %+v, want what has a backlog now", out.Refused)
 		}
-		for sub, want := range map[uint64]bool{used: false, unused: true, backlog: true, forever: true} {
+		// An operator's removal asks only whether something is kept: whoever is there loses nothing.
+		a.attach(forever, 1, 1)
+		w.settle()
+		w.request(peer.OpCursors, peer.CursorsRequest{EndIdle: []uint64{forever}, EndEmpty: []uint64{backlog}}, &out)
+		if len(out.Refused) != 2 {
+			t.Errorf("refused are %+v, want what has a link, and what has a backlog", out.Refused)
+		}
+		out = peer.CursorsResponse{}
+		w.request(peer.OpCursors, peer.CursorsRequest{EndEmpty: []uint64{forever, 77}}, &out)
+		if len(out.Refused) != 0 {
+			t.Errorf("refused are %+v", out.Refused)
+		}
+		for sub, want := range map[uint64]bool{used: false, unused: true, backlog: true, forever: false} {
 			if _, is := w.machine.Cursor(sub); is != want {
 				t.Errorf("subscription %d is there: %v, want %v", sub, is, want)
 			}

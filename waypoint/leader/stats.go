@@ -88,7 +88,7 @@ func readStats(m *shard.Machine, rates *rates, s *peer.CursorStats, now int64) (
 			s.Causes[shard.Cause(cause).String()] = t.Messages
 		}
 	}
-	if t, ok := m.Topic(cur.Address); ok {
+	if t, ok := m.Topic(cur.Topic); ok {
 		s.Head = t.Head.Seq
 		s.Pinned = pinned(t, cur)
 	}

@@ -40,7 +40,7 @@ func (r *reign) tellStates() {
 	r.untold = nil
 	for _, t := range untold {
 		t.changed = false
-		for _, sub := range r.m.Subscribers(t.address) {
+		for _, sub := range r.m.Subscribers(t.id) {
 			c := r.cursors[sub]
 			if c == nil {
 				continue

@@ -1,19 +1,23 @@
 package leader
 
 import (
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/waypoint/peer"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // topic is what a reign knows of a topic beyond its state. There is one for each topic that something happened to.
 type topic struct {
-	id      uint64
-	address string
-	head    uint64 // its last message that is applied
-	recent  recent
-	links   int  // attached here: payloads are worth remembering
-	changed bool // its backlogs have changed since they were last told
-	grown   bool // in news.grown
+	id         uint64
+	view       shard.View
+	selector   *selector.Selector // see selectorOf
+	unreadable bool
+	passedBy   uint64 // messages to the address that it has not selected, in this reign
+	head       uint64 // its last message that is applied
+	recent     recent
+	links      int  // attached here: payloads are worth remembering
+	changed    bool // its backlogs have changed since they were last told
+	grown      bool // in news.grown
 
 	// tail are the cursors that have dispatched everything and have credit left: the next message wakes them, and only them.
 	tail    []*cursor
@@ -22,30 +26,30 @@ type topic struct {
 	refusing map[uint64]peer.Refusal // subscriptions that are at a limit with overflow `reject`
 }
 
-// topic returns the record of an address's topic, made from the state if need be; nil if it has none.
-func (r *reign) topic(address string) *topic {
-	if t := r.topics[address]; t != nil {
+// topic returns the record of a topic, made from the state if need be; nil if there is none.
+func (r *reign) topic(id uint64) *topic {
+	if t := r.topics[id]; t != nil {
 		return t
 	}
-	st, ok := r.m.Topic(address)
+	st, ok := r.m.Topic(id)
 	if !ok {
 		return nil
 	}
-	t := &topic{id: st.ID, address: address, head: st.Head.Seq, recent: recent{base: st.Head.Seq}}
-	r.topics[address] = t
+	t := &topic{id: id, view: st.View, head: st.Head.Seq, recent: recent{base: st.Head.Seq}}
+	r.topics[id] = t
 	return t
 }
 
 // dropTopic forgets a topic that is no more, if it is.
-func (r *reign) dropTopic(address string) {
-	t := r.topics[address]
+func (r *reign) dropTopic(id uint64) {
+	t := r.topics[id]
 	if t == nil {
 		return
 	}
-	if st, ok := r.m.Topic(address); ok && st.ID == t.id {
+	if _, ok := r.m.Topic(id); ok {
 		return
 	}
-	delete(r.topics, address)
+	delete(r.topics, id)
 	if len(t.refusing) > 0 {
 		t.refusing = nil
 		r.refusingChanged(t)

@@ -10,7 +10,6 @@ import (
 
 // freeing is a topic of which something may be deleted.
 type freeing struct {
-	id       uint64
 	bytes    uint64    // what could go at its old end when that was last looked at
 	since    time.Time // it changed last
 	inside   time.Time // its inside was last looked at
@@ -25,42 +24,40 @@ const insideEvery = 5 * time.Second
 
 // freed notes that something of a subscription's backlog was settled.
 func (r *reign) freed(sub uint64) {
-	if address, topic, ok := r.m.TopicOf(sub); ok {
-		r.freedIn(address, topic)
+	if topic, ok := r.m.TopicOf(sub); ok {
+		r.freedIn(topic)
 	}
 }
 
-func (r *reign) freedIn(address string, id uint64) {
-	f := r.freeing[address]
-	if f == nil || f.id != id {
-		f = &freeing{id: id, since: r.now, inside: r.now}
-		r.freeing[address] = f
+func (r *reign) freedIn(topic uint64) {
+	if r.freeing[topic] == nil {
+		r.freeing[topic] = &freeing{since: r.now, inside: r.now}
 	}
 }
 
 // lookForTrims finds what may be deleted: at a topic's old end when it is much, or when no more comes; and inside a topic that
 // holds more than twice what its cursors need, so that one old message does not pin the disk.
 func (r *reign) lookForTrims() {
-	for address, f := range r.freeing {
+	for topic, f := range r.freeing {
 		if len(r.trims) >= trimsAtOnce {
 			return
 		}
-		st, ok := r.m.Topic(address)
-		if !ok || st.ID != f.id {
-			delete(r.freeing, address)
+		st, ok := r.m.Topic(topic)
+		if !ok {
+			delete(r.freeing, topic)
 			continue
 		}
 		if f.deleting {
 			continue
 		}
-		front, some := r.m.TrimmableFront(f.id)
+		front, some := r.m.TrimmableFront(topic)
 		bytes := front.Totals().Bytes
 		if bytes != f.bytes {
 			f.bytes, f.since = bytes, r.now
 		}
 		idle := r.now.Sub(f.since) >= r.l.cfg.TrimIdle
 		if some && (idle || bytes >= uint64(r.l.cfg.TrimBytes)) {
-			r.addTrim(f, front)
+			r.addTrim(topic, front)
 			continue
 		}
 		if !idle && r.now.Sub(f.inside) < insideEvery {
@@ -68,14 +65,14 @@ func (r *reign) lookForTrims() {
 		}
 		f.inside = r.now
 		if r.holdsTooMuch(st) {
-			for _, x := range largestFirst(r.m.Trimmable(f.id)) {
+			for _, x := range largestFirst(r.m.Trimmable(topic)) {
 				if len(r.trims) < trimsAtOnce {
-					r.addTrim(f, x)
+					r.addTrim(topic, x)
 				}
 			}
 		}
 		if idle && !f.deleting {
-			delete(r.freeing, address) // nothing to do before something else is settled
+			delete(r.freeing, topic) // nothing to do before something else is settled
 		}
 	}
 }
@@ -90,7 +87,7 @@ func largestFirst(ranges []shard.Range) []shard.Range {
 // holdsTooMuch says whether a topic holds more than twice the bytes of its cursors' backlogs.
 func (r *reign) holdsTooMuch(st shard.Topic) bool {
 	needed := uint64(0)
-	for _, sub := range r.m.Subscribers(st.Address) {
+	for _, sub := range r.m.Subscribers(st.ID) {
 		b, _ := r.m.Backlog(sub)
 		if needed += b.Bytes; 2*needed >= st.Kept.Bytes {
 			return false
@@ -99,9 +96,9 @@ func (r *reign) holdsTooMuch(st shard.Topic) bool {
 	return st.Kept.Bytes > 0
 }
 
-func (r *reign) addTrim(f *freeing, x shard.Range) {
-	f.deleting = true
-	r.trims = append(r.trims, shard.Trim{Topic: f.id, Range: x})
+func (r *reign) addTrim(topic uint64, x shard.Range) {
+	r.freeing[topic].deleting = true
+	r.trims = append(r.trims, shard.Trim{Topic: topic, Range: x})
 }
 
 // takeTrims adds to the command what is to be deleted. A later command may do it as well as this one, so it never waits.
@@ -115,12 +112,8 @@ func (r *reign) trimsApplied(t *turn, res *shard.Result) {
 		return
 	}
 	r.l.metrics.trimmed.Add(float64(res.Trimmed.Bytes))
-	done := map[uint64]bool{}
 	for _, x := range t.cmd.Trim {
-		done[x.Topic] = true
-	}
-	for _, f := range r.freeing {
-		if done[f.id] {
+		if f := r.freeing[x.Topic]; f != nil {
 			f.deleting, f.since = false, r.now
 		}
 	}

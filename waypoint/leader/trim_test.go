@@ -15,7 +15,7 @@ import (
 
 func (w *world) topicOf(address string) shard.Topic {
 	w.t.Helper()
-	topic, ok := w.machine.Topic(address)
+	topic, ok := w.machine.Find(shard.All(address))
 	if !ok {
 		w.t.Fatalf("no topic %s", address)
 	}
@@ -182,7 +182,7 @@ func TestAuditDropsWhatMetaHasEnded(t *testing.T) {
 		if _, ok := w.machine.Cursor(b); ok {
 			t.Error("a cursor of a subscription that is over is still there")
 		}
-		if _, ok := w.machine.Topic("old"); ok {
+		if _, ok := w.machine.Find(shard.All("old")); ok {
 			t.Error("so is its topic")
 		}
 		if _, ok := w.machine.Cursor(a); !ok {

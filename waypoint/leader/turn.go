@@ -10,8 +10,9 @@ import (
 
 // turn is one command: under construction, and then on its way until it is applied. Its lists run parallel to the command's.
 type turn struct {
-	cmd   shard.Command
-	bytes int // about the command's size
+	cmd    shard.Command
+	bytes  int // about the command's size
+	copied int // what its publishes take on disk beyond that
 
 	opens    []*session
 	requests []*request

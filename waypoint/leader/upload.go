@@ -104,7 +104,7 @@ func (r *reign) whole(t *turn, s *session, item *peer.PublishItem) bool {
 	return t.endUpload(shard.DropUpload{Lane: s.lane, Upload: item.Upload}) && there == item.Rest && there > 0
 }
 
-// takeParts adds parts to the command, of all uploads in turns: one in any case, and up to half a command of them where publishes leave room.
+// takeParts adds parts to the command, of all uploads in turns: one in any case, and up to a quarter of a command of them where publishes leave room.
 // So neither waits for the other.
 func (r *reign) takeParts(t *turn) {
 	if r.uploads.len() == 0 {
@@ -112,7 +112,7 @@ func (r *reign) takeParts(t *turn) {
 	}
 	r.lookAtPressure()
 	most, bytes := r.l.cfg.CommandBytes, 0
-	for r.uploads.len() > 0 && (bytes == 0 || bytes < most/2 && t.bytes < most) {
+	for r.uploads.len() > 0 && (bytes == 0 || bytes < most/4 && t.bytes < most) {
 		u := r.uploads.pop()
 		if len(u.parts) == 0 {
 			continue // it was given up, or its session has ended
@@ -176,15 +176,16 @@ func (r *reign) refusesPart(t *turn, m *peer.Part, first bool) *peer.Refusal {
 		return &peer.Refusal{Condition: condLimit, Reason: peer.ReasonVoid}
 	}
 	// How large it becomes is not known: there must be room for what there is of it.
-	at := &topicTurn{address: m.Address, most: shard.Size(len(m.Payload))}
-	r.lookAt(t, at, r.m.Forecast())
-	refusal := r.refusedBy(at, 0, at.most)
+	at := r.topicsOn(m.Address) // its own: who selects has to see its beginning first
+	at.most = shard.Size(len(m.Payload))
+	r.lookAt(t, at)
+	refusal := r.refusedBy(at.itself(), 0, at.most)
 	if refusal == nil {
 		return nil
 	}
 	for _, j := range at.rejectors {
 		if j.refused {
-			r.mayRefuse(at.address, j.cur.Sub)
+			r.mayRefuse(at.id, j.cur.Sub)
 		}
 	}
 	f := toPeerRefusal(*refusal)

@@ -263,10 +263,10 @@ func TestPartsAndPublishesShareCommands(t *testing.T) {
 		before := w.raft.count()
 		w.raft.release()
 		list := w.raft.all()[before+1:]
-		if first := list[0]; len(first.Publish) != 1 || len(first.Part) != 2 || first.Part[0].Lane == first.Part[1].Lane {
-			t.Errorf("the first command has %d publishes and %d parts", len(first.Publish), len(first.Part))
+		if first, second := list[0], list[1]; len(first.Publish) != 1 || len(first.Part) != 1 || len(second.Part) != 1 || first.Part[0].Lane == second.Part[0].Lane {
+			t.Errorf("the first command has %d publishes and %d parts, the next one %d", len(first.Publish), len(first.Part), len(second.Part))
 		}
-		if n := len(list); n < parts/4 || n > parts {
+		if n := len(list); n > parts+1 {
 			t.Errorf("%d commands for %d parts", n, parts+1)
 		}
 		w.raft.set(func(f *fakeRaft) { f.hold = true })

@@ -16,7 +16,7 @@ const poisonFrom = 3
 func (r *reign) stalls(cur *shard.Cursor) (list []peer.Stall) {
 	c := r.cursors[cur.Sub]
 	if c == nil || !c.linked() {
-		list = idleStalls(r.m, cur, r.l.cfg.Raft.Now())
+		list = idleStalls(r.m, cur, r.l.cfg.Raft.Now(), r.passedBy(cur))
 	} else {
 		list = append(stoppedStalls(cur, r.l.cfg.Raft.Now()), failing(r.m, cur)...)
 		if s := r.stall(cur, c); s.Reason != "" {
@@ -28,7 +28,7 @@ func (r *reign) stalls(cur *shard.Cursor) (list []peer.Stall) {
 			list = slices.Insert(list, 0, s)
 		}
 	}
-	if t := r.topics[cur.Address]; t != nil {
+	if t := r.topics[cur.Topic]; t != nil {
 		if f, refuses := t.refusing[cur.Sub]; refuses {
 			list = append(list, peer.Stall{Reason: peer.StallRefuses, Count: f.Used, Limit: f.Limit})
 		}
@@ -66,20 +66,28 @@ func failing(m *shard.Machine, cur *shard.Cursor) []peer.Stall {
 }
 
 // idleStalls says why nothing flows to a subscription without a link. The state says all that there is to know.
-func idleStalls(m *shard.Machine, cur *shard.Cursor, now int64) []peer.Stall {
+func idleStalls(m *shard.Machine, cur *shard.Cursor, now int64, passedBy uint64) []peer.Stall {
 	list := stoppedStalls(cur, now)
 	if cur.Backlog.Messages == 0 {
-		return append(list, nothing(cur))
+		return append(list, nothing(cur, passedBy))
 	}
 	return append(append(list, failing(m, cur)...), peer.Stall{Reason: peer.StallNoLink})
 }
 
 // nothing tells a subscriber that has had everything from one whose selection has matched no message yet: its address may be misspelt.
-func nothing(cur *shard.Cursor) peer.Stall {
+// passedBy is how many messages have come to it lately that the subscription's selector does not select.
+func nothing(cur *shard.Cursor, passedBy uint64) peer.Stall {
 	if cur.Confirmed.Messages == 0 && cur.GivenUp.Messages == 0 {
-		return peer.Stall{Reason: peer.StallNoMatch}
+		return peer.Stall{Reason: peer.StallNoMatch, Count: passedBy}
 	}
 	return peer.Stall{Reason: peer.StallEmpty}
+}
+
+func (r *reign) passedBy(cur *shard.Cursor) uint64 {
+	if t := r.topics[cur.Topic]; t != nil {
+		return t.passedBy
+	}
+	return 0
 }
 
 // stoppedStalls says what waits for an operator, whoever is attached.
@@ -98,7 +106,7 @@ func (r *reign) stall(cur *shard.Cursor, c *cursor) peer.Stall {
 	k := c.taker()
 	switch {
 	case cur.Backlog.Messages == 0:
-		return nothing(cur)
+		return nothing(cur, r.passedBy(cur))
 	case k != nil && k.state != attached:
 		return peer.Stall{}
 	case (k == nil || k.stalled) && c.slow():

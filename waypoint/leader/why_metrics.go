@@ -54,7 +54,7 @@ func (s *stallMetrics) of(cur *shard.Cursor) []peer.Stall {
 			return list
 		}
 	}
-	return idleStalls(s.m, cur, time.Now().UnixMilli())
+	return idleStalls(s.m, cur, time.Now().UnixMilli(), 0)
 }
 
 func (s *stallMetrics) collect(ch chan<- prometheus.Metric) {

@@ -191,9 +191,15 @@ func (w *world) tryRequest(op string, in, out any) error {
 // start makes a cursor and returns its subscription's id.
 func (w *world) start(address string, limits peer.Limits) uint64 {
 	w.t.Helper()
+	return w.startSome(address, "", limits)
+}
+
+// startSome makes a cursor on what a selector selects.
+func (w *world) startSome(address, selector string, limits peer.Limits) uint64 {
+	w.t.Helper()
 	w.subs++
 	var out peer.CursorsResponse
-	w.request(peer.OpCursors, peer.CursorsRequest{Start: []peer.StartCursor{{Sub: w.subs, Address: address, Owner: "me",
+	w.request(peer.OpCursors, peer.CursorsRequest{Start: []peer.StartCursor{{Sub: w.subs, Address: address, Selector: selector, Owner: "me",
 		Name: fmt.Sprint("s", w.subs), Limits: limits}}}, &out)
 	if len(out.Refused) > 0 {
 		w.t.Fatalf("start: %+v", out)

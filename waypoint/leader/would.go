@@ -36,7 +36,7 @@ func (r *reign) wouldGiveUp(sub uint64, limits shard.Limits) (list []shard.GiveU
 	if !ok {
 		return nil
 	}
-	st, ok := r.m.Topic(cur.Address)
+	st, ok := r.m.Topic(cur.Topic)
 	if !ok {
 		return nil
 	}

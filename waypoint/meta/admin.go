@@ -35,8 +35,9 @@ type CreateRequest struct {
 	Owner    string        `json:"owner"`
 	Name     string        `json:"name"`
 	Address  string        `json:"address"`
-	Terminus peer.Terminus `json:"terminus"` // zero: for ever
-	Limits   peer.Limits   `json:"limits"`   // above a cap: refused
+	Selector string        `json:"selector,omitempty"` // "": all that comes to the address
+	Terminus peer.Terminus `json:"terminus"`           // zero: for ever
+	Limits   peer.Limits   `json:"limits"`             // above a cap: refused
 }
 
 // ListRequest asks for subscriptions with higher ids than After, at most Limit (default and most: 500).
@@ -83,6 +84,7 @@ type Info struct {
 	ContainerID string        `json:"container_id,omitempty"`
 	LinkName    string        `json:"link_name,omitempty"`
 	Address     string        `json:"address"`
+	Selector    string        `json:"selector,omitempty"`
 	Shard       uint32        `json:"shard"`
 	State       string        `json:"state"`
 	Reason      string        `json:"reason,omitempty"` // why it is being removed
@@ -106,6 +108,7 @@ type Info struct {
 	Stats      *peer.CursorStats `json:"stats,omitempty"`
 	StatsError string            `json:"stats_error,omitempty"` // why there are none
 	Kept       bool              `json:"kept,omitempty"`        // all receivers on its address share it (peer.AddressPolicy.Kept)
+	Unkept     bool              `json:"unkept,omitempty"`      // ... but the policy keeps it no longer: what is left is for nobody
 	ShardLost  bool              `json:"shard_lost,omitempty"`  // ... its leader can't be asked
 }
 

@@ -20,7 +20,7 @@ func (o *create) apply(a *application) Outcome {
 		return Outcome{Fit: Early}
 	}
 	s := &Subscription{
-		ID: SubscriptionID(a.index, a.made), Identity: o.identity, Address: o.address, Terminus: o.terminus,
+		ID: SubscriptionID(a.index, a.made), Identity: o.identity, Address: o.address, Selector: o.selector, Terminus: o.terminus,
 		Asked: o.asked, Named: o.named, Limits: o.limits, LimitsVersion: a.index,
 		State: Creating, Left: a.time, LeftBy: ConnectionClosed, Created: a.time, CreatedBy: o.by, Replaces: o.replaces,
 	}

@@ -50,6 +50,7 @@ const (
 	kindPolicyFrom opKind = 31
 	kindAdapt      opKind = 32
 	kindCreateKept opKind = 40 // kindCreateMore of a kept address
+	kindCreateSome opKind = 41 // kindCreateMore with a selector
 	kindShelve     opKind = 50
 	kindReplace    opKind = 51
 	kindUnshelve   opKind = 52
@@ -92,6 +93,7 @@ type (
 	create struct {
 		identity peer.Identity
 		address  string
+		selector string
 		terminus peer.Terminus
 		asked    peer.Limits
 		named    peer.Limits
@@ -154,7 +156,7 @@ func newOp(k opKind) op {
 		return new(forget)
 	case kindIsolated:
 		return new(isolated)
-	case kindCreate, kindCreateMore:
+	case kindCreate, kindCreateMore, kindCreateSome:
 		return new(create)
 	case kindCreateKept:
 		return &create{identity: peer.Identity{Kept: true}}

@@ -35,6 +35,8 @@ func (o *create) kind() opKind {
 	switch {
 	case o.identity.Kept:
 		return kindCreateKept
+	case o.selector != "":
+		return kindCreateSome
 	case hasLater(o.asked, o.named, o.limits):
 		return kindCreateMore
 	}
@@ -125,6 +127,9 @@ func (o *create) append(b []byte) []byte {
 	if o.kind() != kindCreate {
 		b = appendLater(b, o.asked, o.named, o.limits)
 	}
+	if o.selector != "" {
+		b = storage.AppendText(b, o.selector)
+	}
 	return b
 }
 
@@ -136,6 +141,9 @@ func (o *create) read(f *storage.Fields) {
 	o.by, o.replaces = f.Text(), f.Uint()
 	if f.Len() > 0 {
 		readLater(f, &o.asked, &o.named, &o.limits)
+	}
+	if f.Len() > 0 {
+		o.selector = f.Text()
 	}
 }
 

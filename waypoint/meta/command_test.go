@@ -26,6 +26,7 @@ var (
 		&leave{id: 5, gen: 6, event: SessionEnded}, &setLimits{id: 7, asked: someLimits, limits: someLimits},
 		&create{identity: someIdentity, address: "a", asked: someLimits, limits: laterLimits, by: "link"}, &setLimits{id: 7, named: laterLimits, limits: someLimits},
 		&setPolicy{policy: []byte("{}"), based: true, base: "12ab"}, &adapt{15, laterLimits},
+		&create{identity: someIdentity, address: "a", selector: "x = 1", by: "link"},
 		&create{identity: keptIdentity("a"), address: "a", asked: laterLimits, limits: someLimits, by: "policy"},
 		&limitsKept{8, 9}, &expire{10}, &remove{id: 11, gen: 12, reason: "because"}, &uncapture{13}, &deleteSub{14},
 		&shelve{id: 11, gen: 12, reason: "because", keep: 600_000}, &replace{id: 3, keep: 5}, &unshelve{id: 4, identity: someIdentity}, &discard{id: 5, early: "why"},
@@ -45,7 +46,7 @@ func TestCommandsComeBackAsTheyWere(t *testing.T) {
 	for _, o := range allOps {
 		kinds[o.kind()] = true
 	}
-	more := map[opKind]opKind{kindCreateMore: kindCreate, kindLimitsMore: kindLimits} // what they are while they say nothing more
+	more := map[opKind]opKind{kindCreateMore: kindCreate, kindLimitsMore: kindLimits, kindCreateSome: kindCreate} // what they are while they say nothing more
 	for k := opKind(0); k < 255; k++ {
 		if o := newOp(k); (o != nil) != kinds[k] || (o != nil && o.kind() != k && o.kind() != more[k]) {
 			t.Errorf("operation %d: not in this test, or not what it says", k)
@@ -108,7 +109,7 @@ func FuzzCommand(f *testing.F) {
 }
 
 func FuzzRecords(f *testing.F) {
-	s := &Subscription{ID: 1, Identity: someIdentity, Address: "a", Terminus: someTerminus, Asked: someLimits, Named: laterLimits, Limits: someLimits, LimitsVersion: 2,
+	s := &Subscription{ID: 1, Identity: someIdentity, Address: "a", Selector: "x = 1", Terminus: someTerminus, Asked: someLimits, Named: laterLimits, Limits: someLimits, LimitsVersion: 2,
 		LimitsKept: 1, State: Active, Captured: true, Epoch: 3, Activated: 4, Gen: 5, Holder: someHolder, Left: -1, LeftBy: RouterLost, Created: 6,
 		CreatedBy: "link", Replaces: 7, Reason: "why", Gaps: []IsolatedGap{{someHolder, true, 3}, {Holder{"x", 1}, false, 0}}, Heard: peer.Missed{AtMost: 3, Unknown: 1}, Deletion: Deletion{1, 1 << 50}}
 	r := &Router{Name: "r", Boot: 1, Registered: 2, Lost: 3, Seen: 4, Periods: 5, Messages: 6}

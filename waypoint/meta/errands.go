@@ -20,11 +20,12 @@ type errands struct {
 	notTill time.Time
 }
 
-// errand is one of start, end, idle (end it if nobody is there) and limits. done is called when the shard has it, or refuses it for good.
+// errand is one of start, end, idle (end it if nobody is there), empty (end it if nothing is kept) and limits. done is called when the shard has it, or refuses it for good.
 type errand struct {
 	start  *peer.StartCursor
 	end    uint64
 	idle   uint64
+	empty  uint64
 	limits *peer.CursorLimits
 	done   func(refusal *peer.Error)
 }
@@ -76,7 +77,7 @@ func (x *errand) sub() uint64 {
 	case x.limits != nil:
 		return x.limits.Sub
 	}
-	return x.end + x.idle
+	return x.end + x.idle + x.empty
 }
 
 // bytes is about what it takes in a request.
@@ -87,7 +88,7 @@ func (x *errand) bytes() int {
 	if x.start == nil {
 		return 128
 	}
-	return 256 + len(x.start.Address) + len(x.start.Owner) + len(x.start.Name)
+	return 256 + len(x.start.Address) + len(x.start.Selector) + len(x.start.Owner) + len(x.start.Name)
 }
 
 // runErrands calls the shards that have something to do, and says nothing of when: whoever is refused asks again by a timer of
@@ -113,6 +114,8 @@ func (r *reign) runErrand(e *errands) {
 			c.Limits = append(c.Limits, *x.limits)
 		case x.idle != 0:
 			c.EndIdle = append(c.EndIdle, x.idle)
+		case x.empty != 0:
+			c.EndEmpty = append(c.EndEmpty, x.empty)
 		default:
 			c.End = append(c.End, x.end)
 		}

@@ -29,11 +29,11 @@ func (r *reign) keep(q *request, address string, awaits uint64) {
 		r.refuse(q, err)
 		return
 	}
-	if err := checkSubscription(keptIdentity(address), address, peer.Terminus{}); err != nil {
+	if err := checkSubscription(keptIdentity(address), address, "", peer.Terminus{}); err != nil {
 		r.refuse(q, err)
 		return
 	}
-	if !r.keeps(address) {
+	if !r.m.keeps(address) {
 		r.refuse(q, refusal(amqp.ErrCondPreconditionFailed, "the address %q is not kept (any more), by its policy", address))
 		return
 	}
@@ -58,9 +58,22 @@ func (r *reign) keep(q *request, address string, awaits uint64) {
 }
 
 // keeps says whether the policy in force keeps an address.
-func (r *reign) keeps(address string) bool {
-	policy, _ := r.m.Policy()
+func (m *Machine) keeps(address string) bool {
+	policy, _ := m.Policy()
 	return policy.For(address).Kept
+}
+
+// unkept counts the addresses that were kept, and still have messages or receivers.
+func (m *Machine) unkept() (n int) {
+	policy, _ := m.Policy()
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	for _, s := range m.subs {
+		if s.retires() && !policy.For(s.Address).Kept {
+			n++
+		}
+	}
+	return n
 }
 
 // tooManyKept bounds the addresses that are made because somebody uses them: random ones must leave room for subscriptions.
@@ -72,8 +85,13 @@ func (r *reign) tooManyKept() *peer.Error {
 }
 
 func newKept(policy *peer.Policy, address string) *create {
+	return &create{identity: keptIdentity(address), address: address, terminus: peer.Terminus{Durable: 2, ExpiryPolicy: "never"}, limits: ResolveKept(policy, address), by: "policy"}
+}
+
+// ResolveKept is Resolve for what the policy keeps of an address, for all who share it.
+func ResolveKept(policy *peer.Policy, address string) peer.Limits {
 	limits, _ := resolveFor(policy, address, peer.Limits{}, true)
-	return &create{identity: keptIdentity(address), address: address, terminus: peer.Terminus{Durable: 2, ExpiryPolicy: "never"}, limits: limits, by: "policy"}
+	return limits
 }
 
 // resolveFor is Resolve for a subscription that may be a kept address: one that nobody uses goes, unless an operator has given it the limit `none`.
@@ -116,7 +134,7 @@ func (r *reign) retire(t *task, s *Subscription) {
 			case busy == nil:
 				r.log.Info("a kept address is removed, which nobody uses", "address", s.Address, "id", s.ID)
 				r.step(t, s.ID, &remove{id: s.ID, reason: "nobody used it"})
-			case r.keeps(s.Address):
+			case r.m.keeps(s.Address):
 				delete(r.left, s.ID)
 				r.step(t, s.ID, &capture{s.ID, s.LimitsKept})
 			default:
@@ -128,12 +146,47 @@ func (r *reign) retire(t *task, s *Subscription) {
 	})
 }
 
+// removeEmpty removes a kept address for an operator, unless something is kept of it, which could not come back. As in retire, it is out of the capture before the shard
+// looks: so what is accepted until then is found, and the address goes on.
+func (r *reign) removeEmpty(q *request, s *Subscription) {
+	if s.State == Creating || r.tasks[s.ID] != nil {
+		r.park(s.ID, q, func() {
+			if now := r.m.sub(s.ID); now == nil || now.State == Removing {
+				r.answerWhenGone(q, s.ID)
+			} else {
+				r.removeEmpty(q, now)
+			}
+		})
+		r.tend(s.ID)
+		return
+	}
+	t := &task{busy: true} // nobody else takes a step of it meanwhile
+	r.tasks[s.ID] = t
+	r.do(&uncapture{s.ID}, func(Outcome) {
+		r.whenConfirmed(r.m.Epoch(), func() {
+			r.errand(t, s, errand{empty: s.ID, done: func(full *peer.Error) { r.removedIfEmpty(q, t, s, full) }})
+		})
+	})
+}
+
+func (r *reign) removedIfEmpty(q *request, t *task, s *Subscription, full *peer.Error) {
+	if full != nil {
+		r.refuse(q, refusal(amqp.ErrCondPreconditionFailed,
+			"%q is kept for all receivers there, and can't come back once it is removed: its backlog would be gone for good; say now (--now) if that is meant", s.Address))
+		r.advance(s.ID) // it goes on, as retire has it
+		return
+	}
+	r.log.Info("a kept address is removed", "address", s.Address, "id", s.ID, "reason", removedByOperator)
+	r.answerWhenGone(q, s.ID)
+	r.step(t, s.ID, &remove{id: s.ID, reason: removedByOperator})
+}
+
 func (r *reign) logLeft(s *Subscription) {
 	if _, told := r.left[s.ID]; told {
 		return
 	}
 	r.left[s.ID] = struct{}{}
-	r.log.Warn("no policy keeps this address any more, and it has messages left, or receivers: remove it (posthouse subscription rm), or have it kept again",
+	r.log.Warn("no policy keeps this address any more, and it has messages left, or receivers: remove it (posthouse subscription rm --now), or have it kept again",
 		"address", s.Address, "id", s.ID)
 }
 

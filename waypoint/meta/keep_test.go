@@ -110,6 +110,42 @@ func TestAnIdleKeptAddressGoes(t *testing.T) {
 	})
 }
 
+// An operator who saw a kept address empty may be late: what was accepted since is not removed with it, and nothing is accepted any more when the shard looks.
+func TestAKeptAddressIsRemovedOnlyIfItIsEmpty(t *testing.T) {
+	inKeepingCluster(t, func(t *testing.T, c *cluster) {
+		id := c.keep("notify.a").Sub
+		looked := 0
+		c.shards.mu.Lock()
+		c.shards.onEmpty = func() {
+			looked++
+			c.capturing("notify.a", false)
+		}
+		c.shards.mu.Unlock()
+		c.shards.setBusy(id, true) // a message comes in
+		ref := Ref{Name: "notify.a", Owner: Operator}
+		wantRefused(t, c.meta.Drop(c.ctx, ref), amqp.ErrCondPreconditionFailed, "say now (--now)")
+		if again := c.keep("notify.a"); again.Sub != id {
+			t.Errorf("its backlog is lost: %d, was %d", again.Sub, id)
+		}
+		c.capturing("notify.a", true)
+		c.shards.setBusy(id, false)
+		if err := c.meta.Drop(c.ctx, ref); err != nil {
+			t.Fatal(err)
+		}
+		c.gone(id)
+		if again := c.keep("notify.a"); again.Sub == id {
+			t.Error("it is the one that was removed")
+		}
+		c.shards.setBusy(c.keep("notify.a").Sub, true)
+		if err := c.meta.DropNow(c.ctx, ref); err != nil {
+			t.Errorf("with its backlog: %v", err)
+		}
+		if looked < 2 {
+			t.Errorf("the shard was asked %d times", looked)
+		}
+	})
+}
+
 // What a policy does not keep any more takes nothing more from the moment that it is in force. What is left of it stays until it is removed, or kept again.
 func TestAPolicyEndsKeeping(t *testing.T) {
 	inKeepingCluster(t, func(t *testing.T, c *cluster) {

@@ -378,7 +378,7 @@ func TestLimitsOfLinksAndOperators(t *testing.T) {
 		_, err = c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "nobody", AnyOwner: true}})
 		wantRefused(t, err, amqp.ErrCondNotFound, "nobody")
 		_, err = c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "n", Address: "a", Limits: peer.Limits{MaxMessages: peer.Unlimited}})
-		wantRefused(t, err, amqp.ErrCondInvalidField, "unlimited is not allowed")
+		wantRefused(t, err, amqp.ErrCondInvalidField, "max-messages none is not allowed")
 	})
 }
 
@@ -808,6 +808,37 @@ func TestG07SubscriptionsAreCapped(t *testing.T) {
 		}
 		if taken != most || c.machine().count() != most {
 			t.Errorf("%d were taken, and %d are there", taken, c.machine().count())
+		}
+	})
+}
+
+// Nor are more selectors, and many subscriptions with one are no more than one.
+func TestSelectorsAreCapped(t *testing.T) {
+	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
+		ask := func(n int, selector func(i int) string) (taken int) {
+			errs := make(chan error, n)
+			for i := range n {
+				go func() {
+					in := attachRequest(fmt.Sprint("l", selector(i), i), "a", c.routers[0])
+					in.Selector = selector(i)
+					_, err := ask[peer.OpenResponse](c.sim, c.client, peer.OpOpen, in)
+					errs <- err
+				}()
+			}
+			for range n {
+				if err := <-errs; err == nil {
+					taken++
+				} else {
+					wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "different selectors")
+				}
+			}
+			return taken
+		}
+		if n := ask(maxSelectors+50, func(int) string { return "x = 0" }); n != maxSelectors+50 {
+			t.Errorf("%d subscriptions with one selector were taken", n)
+		}
+		if n := ask(maxSelectors+50, func(i int) string { return fmt.Sprint("x = ", i+1) }); n != maxSelectors-1 {
+			t.Errorf("%d more selectors were taken, want %d", n, maxSelectors-1)
 		}
 	})
 }

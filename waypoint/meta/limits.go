@@ -72,16 +72,16 @@ func Resolve(policy *peer.Policy, address string, asked peer.Limits) (peer.Limit
 	caps.MaxInFlight = min(caps.MaxInFlight, mostInFlight)
 	c := clamper{pattern: p.Pattern}
 	var l peer.Limits
-	l.MaxMessages = c.number("max-messages", asked.MaxMessages, def.MaxMessages, caps.MaxMessages, plain)
-	l.MaxBytes = c.number("max-bytes", asked.MaxBytes, def.MaxBytes, caps.MaxBytes, plain)
-	l.MaxAgeMS = c.number("max-age", asked.MaxAgeMS, def.MaxAgeMS, caps.MaxAgeMS, age)
+	l.MaxMessages = c.number("max-messages", asked.MaxMessages, def.MaxMessages, caps.MaxMessages, peer.Count)
+	l.MaxBytes = c.number("max-bytes", asked.MaxBytes, def.MaxBytes, caps.MaxBytes, peer.Size)
+	l.MaxAgeMS = c.number("max-age", asked.MaxAgeMS, def.MaxAgeMS, caps.MaxAgeMS, peer.Millis)
 	// Half of max-messages, so that a limit always finds something to give up that is not in flight.
 	inFlight := min(def.MaxInFlight, max(1, l.MaxMessages/2))
-	l.MaxInFlight = c.number("max-in-flight", asked.MaxInFlight, inFlight, caps.MaxInFlight, plain)
+	l.MaxInFlight = c.number("max-in-flight", asked.MaxInFlight, inFlight, caps.MaxInFlight, peer.Count)
 	l.Overflow = c.overflow(asked.Overflow, def.Overflow, p.AllowReject)
-	l.MaxDeliveries = c.number("max-deliveries", asked.MaxDeliveries, def.MaxDeliveries, caps.MaxDeliveries, plain)
-	l.AckTimeoutMS = c.number("ack-timeout", asked.AckTimeoutMS, def.AckTimeoutMS, caps.AckTimeoutMS, age)
-	l.ExpiresAfterMS = c.number("expires-after", asked.ExpiresAfterMS, def.ExpiresAfterMS, caps.ExpiresAfterMS, age)
+	l.MaxDeliveries = c.number("max-deliveries", asked.MaxDeliveries, def.MaxDeliveries, caps.MaxDeliveries, peer.Count)
+	l.AckTimeoutMS = c.number("ack-timeout", asked.AckTimeoutMS, def.AckTimeoutMS, caps.AckTimeoutMS, peer.Millis)
+	l.ExpiresAfterMS = c.number("expires-after", asked.ExpiresAfterMS, def.ExpiresAfterMS, caps.ExpiresAfterMS, peer.Millis)
 	return l, c.list
 }
 
@@ -111,12 +111,12 @@ type clamper struct {
 	list    []Adjustment
 }
 
-func (c *clamper) number(name string, asked, def, most uint64, text func(uint64) string) uint64 {
+func (c *clamper) number(name string, asked, def, most uint64, kind peer.Quantity) uint64 {
 	if asked == 0 {
 		return min(def, most)
 	}
 	if asked > most {
-		c.list = append(c.list, Adjustment{Limit: name, Asked: text(asked), Given: text(most), Cap: c.where() + " caps it at " + text(most)})
+		c.list = append(c.list, Adjustment{Limit: name, Asked: kind.Text(asked), Given: kind.Text(most), Cap: c.where() + " caps it at " + kind.Text(most)})
 		return most
 	}
 	return asked
@@ -138,18 +138,4 @@ func (c *clamper) where() string {
 		return "the default policy"
 	}
 	return fmt.Sprintf("the policy of %q", c.pattern)
-}
-
-func plain(v uint64) string {
-	if v == peer.Unlimited {
-		return "unlimited"
-	}
-	return fmt.Sprint(v)
-}
-
-func age(v uint64) string {
-	if v == peer.Unlimited || v > uint64(1<<63-1)/uint64(time.Millisecond) {
-		return "unlimited"
-	}
-	return (time.Duration(v) * time.Millisecond).String()
 }

@@ -85,13 +85,13 @@ func TestNoPolicyIsNoLicence(t *testing.T) {
 }
 
 func TestAnErrorNamesTheCap(t *testing.T) {
-	policy := &peer.Policy{Addresses: []peer.AddressPolicy{{Pattern: "a/*", Caps: peer.Limits{MaxMessages: 10, MaxAgeMS: 60_000}}}}
-	_, adjusted := Resolve(policy, "a/b", peer.Limits{MaxMessages: 11, MaxAgeMS: 61_000, Overflow: peer.OverflowReject})
+	policy := &peer.Policy{Addresses: []peer.AddressPolicy{{Pattern: "a/*", Caps: peer.Limits{MaxMessages: 10, MaxBytes: 1 << 30, MaxAgeMS: 60_000}}}}
+	_, adjusted := Resolve(policy, "a/b", peer.Limits{MaxMessages: 11, MaxBytes: 2 << 30, MaxAgeMS: peer.Unlimited, Overflow: peer.OverflowReject})
 	err := overCap(adjusted)
 	if err.Condition != string(amqp.ErrCondInvalidField) || err.Info["max-messages"] != "10" {
 		t.Errorf("%+v", err)
 	}
-	for _, want := range []string{`max-messages 11 is not allowed: the policy of "a/*" caps it at 10`, "max-age 1m1s", "1m0s", "overflow reject", "does not allow reject"} {
+	for _, want := range []string{`max-messages 11 is not allowed: the policy of "a/*" caps it at 10`, "max-bytes 2GiB is not allowed", "at 1GiB", "max-age none is not allowed", "at 1m;", "overflow reject", "does not allow reject"} {
 		if !strings.Contains(err.Description, want) {
 			t.Errorf("%q does not say %q", err.Description, want)
 		}

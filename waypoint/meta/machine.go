@@ -57,6 +57,7 @@ type Machine struct {
 	held       map[Holder]map[uint64]struct{} // subscriptions by Holder
 	gapsOf     map[Holder]map[uint64]struct{} // subscriptions made while a router was cut off
 	onAddress  map[string]map[uint64]struct{} // active subscriptions by address, and deleted ones
+	selecting  map[string]map[string]int      // by address, how many subscriptions have each selector
 	usage      map[string]usage               // by owner
 	changes    []captureChange                // of captures, oldest first
 	forgotten  uint64                         // changes up to and including this epoch are not known any more
@@ -92,6 +93,7 @@ func (m *Machine) clear() {
 	m.deleted = map[uint64]struct{}{}
 	m.held, m.gapsOf = map[Holder]map[uint64]struct{}{}, map[Holder]map[uint64]struct{}{}
 	m.onAddress = map[string]map[uint64]struct{}{}
+	m.selecting = map[string]map[string]int{}
 	m.usage = map[string]usage{}
 	m.changes, m.forgotten, m.policyAt = nil, 0, 0
 }
@@ -233,6 +235,7 @@ func (m *Machine) index(s *Subscription) {
 	if s.State == Active || s.State == Deleted {
 		enter(m.onAddress, s.Address, s.ID)
 	}
+	m.countSelector(s, 1)
 }
 
 func (m *Machine) unindex(s *Subscription) {
@@ -252,6 +255,7 @@ func (m *Machine) unindex(s *Subscription) {
 		leaveSet(m.gapsOf, g.Holder, s.ID)
 	}
 	leaveSet(m.onAddress, s.Address, s.ID)
+	m.countSelector(s, -1)
 }
 
 func enter[K comparable](sets map[K]map[uint64]struct{}, h K, id uint64) {

@@ -53,6 +53,7 @@ func newMetrics(r prometheus.Registerer, m *Machine) (*metrics, error) {
 				n, _ := m.missed()
 				return float64(n)
 			}),
+		gauge("unkept_addresses", "Addresses that the policy keeps no longer, and that have messages left, which nobody gets.", nil, func() float64 { return float64(m.unkept()) }),
 		gauge("gap_unknown", "Subscriptions that a router may have let messages past which has not reported yet.", nil, func() float64 {
 			_, n := m.missed()
 			return float64(n)

@@ -43,7 +43,7 @@ type opening struct {
 }
 
 func checkOpen(in *peer.OpenRequest) error {
-	if err := checkSubscription(in.Identity, in.Address, in.Terminus); err != nil {
+	if err := checkSubscription(in.Identity, in.Address, in.Selector, in.Terminus); err != nil {
 		return err
 	}
 	if in.Router == "" {
@@ -52,7 +52,7 @@ func checkOpen(in *peer.OpenRequest) error {
 	return nil
 }
 
-func checkSubscription(i peer.Identity, address string, t peer.Terminus) error {
+func checkSubscription(i peer.Identity, address, selector string, t peer.Terminus) error {
 	switch {
 	case i.Name == "" && i.LinkName == "":
 		return refusal(amqp.ErrCondInvalidField, "the subscription has no name")
@@ -65,6 +65,9 @@ func checkSubscription(i peer.Identity, address string, t peer.Terminus) error {
 		if len(text) > maxText {
 			return refusal(amqp.ErrCondInvalidField, "the %s has %d bytes; %d are allowed", what, len(text), maxText)
 		}
+	}
+	if err := checkSelector(selector); err != nil {
+		return err
 	}
 	if len(t.Capabilities) > maxCapabilities || slices.ContainsFunc(t.Capabilities, func(c string) bool { return len(c) > maxText }) {
 		return refusal(amqp.ErrCondInvalidField, "the source has too many capabilities, or too long ones")
@@ -107,8 +110,8 @@ func (r *reign) goOn(q *request, o *opening) {
 		r.create(q, o, 0)
 	case has.State == Creating:
 		r.await(q, o, has.ID)
-	case has.Address != o.in.Address:
-		// JMS: a durable subscription whose topic changes is another one; the old one is unsubscribed. Its backlog goes when
+	case has.Address != o.in.Address, has.Selector != o.in.Selector && !o.in.KeepsSelector:
+		// JMS: a durable subscription whose topic or selector changes is another one; the old one is unsubscribed. Its backlog goes when
 		// the new one is active, not before.
 		r.create(q, o, has.ID)
 	case !o.named && has.Named != o.in.Limits && o.in.Limits != (peer.Limits{}):
@@ -143,7 +146,7 @@ func (r *reign) room(q *request, again func()) bool {
 	switch n := r.m.count(); {
 	case n >= r.cfg.MaxSubscriptions:
 		r.refuse(q, r.tooMany())
-	case n+r.making >= r.cfg.MaxSubscriptions:
+	case n+len(r.making) >= r.cfg.MaxSubscriptions:
 		r.crowd = append(r.crowd, again)
 	default:
 		return true
@@ -165,9 +168,9 @@ func (r *reign) create(q *request, o *opening, replaces uint64) {
 	if saysNothing(terminus) {
 		terminus.Durable, terminus.ExpiryPolicy = 2, "never"
 	}
-	c := &create{identity: o.in.Identity, address: o.in.Address, terminus: terminus, asked: o.in.Limits, named: o.in.Limits,
+	c := &create{identity: o.in.Identity, address: o.in.Address, selector: o.in.Selector, terminus: terminus, asked: o.in.Limits, named: o.in.Limits,
 		limits: limits, by: "link", replaces: replaces}
-	if !r.cutNew(q, c, false, func() { r.goOn(q, o) }) {
+	if !r.selectable(q, c) || !r.cutNew(q, c, false, func() { r.goOn(q, o) }) {
 		return
 	}
 	r.make(c, func(out Outcome) {
@@ -181,10 +184,10 @@ func (r *reign) create(q *request, o *opening, replaces uint64) {
 // make commits a new subscription and goes to work at it.
 func (r *reign) make(c *create, done func(Outcome)) {
 	began := time.Now()
-	r.making++
+	r.making[c] = struct{}{}
 	over := r.pledge(c.identity.Owner, 1, c.limits.MaxBytes)
 	r.do(c, func(out Outcome) {
-		r.making--
+		delete(r.making, c)
 		defer r.uncrowd()
 		defer over()
 		if out.Fit == Done {
@@ -197,7 +200,7 @@ func (r *reign) make(c *create, done func(Outcome)) {
 
 // uncrowd has those look again that waited for room, when there is none or nobody else can take it.
 func (r *reign) uncrowd() {
-	if r.making > 0 && r.m.count() < r.cfg.MaxSubscriptions {
+	if len(r.making) > 0 && r.m.count() < r.cfg.MaxSubscriptions {
 		return
 	}
 	crowd := r.crowd
@@ -247,7 +250,7 @@ func (r *reign) attach(q *request, o *opening, s *Subscription) {
 			now = s
 		}
 		r.answer(q, peer.OpenResponse{
-			Sub: s.ID, Gen: out.Gen, Name: s.Name(), Address: s.Address, Terminus: now.Terminus, Limits: now.Limits,
+			Sub: s.ID, Gen: out.Gen, Name: s.Name(), Address: s.Address, Selector: s.Selector, Terminus: now.Terminus, Limits: now.Limits,
 			Shards: []uint32{r.m.shard(s.Address)}, Created: o.created, Missed: now.Missed(), Heard: now.Heard,
 		})
 	})
@@ -268,7 +271,7 @@ func (r *reign) lookup(q *request, in *peer.LookupRequest) {
 		r.park(has.ID, q, func() { r.lookup(q, in) })
 		r.tend(has.ID)
 	default:
-		r.answer(q, peer.LookupResponse{Sub: has.ID, Name: has.Name(), Address: has.Address, Terminus: has.Terminus, Limits: has.Limits,
+		r.answer(q, peer.LookupResponse{Sub: has.ID, Name: has.Name(), Address: has.Address, Selector: has.Selector, Terminus: has.Terminus, Limits: has.Limits,
 			Missed: has.Missed(), Heard: has.Heard})
 	}
 }
@@ -298,9 +301,22 @@ func (r *reign) commitRemoval(q *request, s *Subscription, how op, reason string
 			r.tellRemoved(s.ID, out, reason)
 		}
 		r.log.Info("a durable subscription is being removed", "subscription", s.Name(), "id", s.ID, "address", s.Address, "reason", reason)
-		r.answer(q, nil)
+		if s.Identity.Kept {
+			r.answerWhenGone(q, s.ID)
+		} else {
+			r.answer(q, nil)
+		}
 		r.advance(s.ID)
 	})
+}
+
+// answerWhenGone answers the removal of a kept address. Until its capture is out at all routers they keep for it what is published, which would go with it.
+func (r *reign) answerWhenGone(q *request, id uint64) {
+	if r.m.sub(id) == nil {
+		r.answer(q, nil)
+		return
+	}
+	r.park(id, q, func() { r.answerWhenGone(q, id) })
 }
 
 var events = map[string]Event{"link-detach": LinkDetached, "session-end": SessionEnded, "connection-close": ConnectionClosed}

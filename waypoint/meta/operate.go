@@ -24,7 +24,7 @@ func (r *reign) createSubscription(q *request, in *CreateRequest) {
 		r.refuse(q, refusal(amqp.ErrCondInvalidField, "the subscription has no name"))
 		return
 	}
-	if err := checkSubscription(i, in.Address, terminus); err != nil {
+	if err := checkSubscription(i, in.Address, in.Selector, terminus); err != nil {
 		r.refuse(q, err)
 		return
 	}
@@ -38,7 +38,7 @@ func (r *reign) createSubscription(q *request, in *CreateRequest) {
 		r.refuse(q, overCap(adjusted))
 		return
 	}
-	c := &create{identity: i, address: in.Address, terminus: terminus, asked: in.Limits, limits: limits, by: "operator"}
+	c := &create{identity: i, address: in.Address, selector: in.Selector, terminus: terminus, asked: in.Limits, limits: limits, by: "operator"}
 	r.goOnCreating(q, c, 0)
 }
 
@@ -57,13 +57,15 @@ func (r *reign) goOnCreating(q *request, c *create, awaits uint64) {
 	switch {
 	case has == nil:
 		again := func() { r.goOnCreating(q, c, awaits) }
-		if r.room(q, again) && r.cutNew(q, c, c.asked.MaxBytes != 0, again) {
+		if r.room(q, again) && r.selectable(q, c) && r.cutNew(q, c, c.asked.MaxBytes != 0, again) {
 			r.make(c, func(out Outcome) { r.goOnCreating(q, c, out.ID) })
 		}
 	case has.Identity.Owner != c.identity.Owner:
 		r.refuse(q, notYours(has))
 	case has.Address != c.address:
 		r.refuse(q, refusal(amqp.ErrCondPreconditionFailed, "the subscription %q is on the address %q already", has.Name(), has.Address))
+	case has.Selector != c.selector:
+		r.refuse(q, refusal(amqp.ErrCondPreconditionFailed, "the subscription %q has the selector %q already", has.Name(), has.Selector))
 	case has.State == Creating:
 		r.park(has.ID, q, func() { r.goOnCreating(q, c, has.ID) })
 		r.tend(has.ID)
@@ -188,6 +190,10 @@ func (r *reign) drop(q *request, in *DropRequest) {
 	s, err := r.resolve(in.Ref)
 	if err != nil {
 		r.refuse(q, err)
+		return
+	}
+	if s.Identity.Kept {
+		r.removeEmpty(q, s)
 		return
 	}
 	r.commitRemoval(q, s, r.removal(s.ID, 0, removedByOperator, false), removedByOperator)
@@ -333,9 +339,9 @@ func addStats(ctx context.Context, shards Shards, list []Info) {
 func (r *reign) info(s *Subscription) Info {
 	i := Info{
 		ID: s.ID, Name: s.Name(), Owner: s.Identity.Owner, ContainerID: s.Identity.ContainerID, LinkName: s.Identity.LinkName,
-		Address: s.Address, Shard: r.m.shard(s.Address), State: s.State.String(), Reason: s.Reason, Terminus: s.Terminus,
+		Address: s.Address, Selector: s.Selector, Shard: r.m.shard(s.Address), State: s.State.String(), Reason: s.Reason, Terminus: s.Terminus,
 		Limits: s.Limits, Asked: s.Asked, LimitsAt: s.LimitsKept == s.LimitsVersion, Generation: s.Gen, Left: s.away(),
-		Created: s.Created, CreatedBy: s.CreatedBy, Missed: s.Missed(), Heard: s.Heard, Kept: s.Identity.Kept,
+		Created: s.Created, CreatedBy: s.CreatedBy, Missed: s.Missed(), Heard: s.Heard, Kept: s.Identity.Kept, Unkept: s.retires() && !r.m.keeps(s.Address),
 		Deleted: s.Deletion.At, DeletedUntil: s.Deletion.Until,
 	}
 	if s.Left == 0 && !s.State.ended() {

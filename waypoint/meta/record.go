@@ -16,11 +16,12 @@ const recordVersion = 1
 
 // Features of a subscription: what follows its gaps, in this order.
 const (
-	featureHeard    = 1  // Heard
-	featureLimits   = 2  // the limits that came after the others, of Asked, Named and Limits
-	featureAway     = 4  // Away
-	featureDeletion = 16 // Deletion
-	featureKept     = 64 // nothing: it is a kept address
+	featureHeard    = 1   // Heard
+	featureLimits   = 2   // the limits that came after the others, of Asked, Named and Limits
+	featureAway     = 4   // Away
+	featureDeletion = 16  // Deletion
+	featureKept     = 64  // nothing: it is a kept address
+	featureSelector = 128 // Selector
 )
 
 // captureKept of a capture: Kept and KeptSince follow.
@@ -143,6 +144,9 @@ func (s *Subscription) append(b []byte) []byte {
 	if s.Deletion != (Deletion{}) {
 		features |= featureDeletion
 	}
+	if s.Selector != "" {
+		features |= featureSelector
+	}
 	b = appendUint(append(b, recordVersion), features)
 	b = appendUint(b, s.ID)
 	b = appendIdentity(b, s.Identity)
@@ -183,11 +187,14 @@ func (s *Subscription) append(b []byte) []byte {
 	if features&featureDeletion != 0 {
 		b = appendInt(appendInt(b, s.Deletion.At), s.Deletion.Until)
 	}
+	if features&featureSelector != 0 {
+		b = storage.AppendText(b, s.Selector)
+	}
 	return b
 }
 
 func parseSubscription(b []byte) (*Subscription, error) {
-	f, features := openFeatures(b, featureHeard|featureLimits|featureAway|featureDeletion|featureKept)
+	f, features := openFeatures(b, featureHeard|featureLimits|featureAway|featureDeletion|featureKept|featureSelector)
 	s := &Subscription{ID: f.Uint(), Identity: readIdentity(&f), Address: f.Text(), Terminus: readTerminus(&f)}
 	s.Asked, s.Named, s.Limits = readLimits(&f), readLimits(&f), readLimits(&f)
 	s.LimitsVersion, s.LimitsKept = f.Uint(), f.Uint()
@@ -213,6 +220,9 @@ func parseSubscription(b []byte) (*Subscription, error) {
 	s.Identity.Kept = features&featureKept != 0
 	if features&featureDeletion != 0 {
 		s.Deletion = Deletion{At: f.Int(), Until: f.Int()}
+	}
+	if features&featureSelector != 0 {
+		s.Selector = f.Text()
 	}
 	return s, f.Done()
 }

@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"math/rand/v2"
 	"os"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -295,6 +296,7 @@ type simShards struct {
 	fails   int               // one call in so many; 0: none
 	calls   int
 	down    bool
+	onEmpty func() // called before it looks whether something is empty
 }
 
 type cursor struct {
@@ -331,7 +333,10 @@ func (s *simShards) Change(ctx context.Context, shard uint32, c peer.CursorsRequ
 	for _, id := range c.End {
 		delete(s.cursors, id)
 	}
-	for _, id := range c.EndIdle {
+	if len(c.EndEmpty) > 0 && s.onEmpty != nil {
+		s.onEmpty()
+	}
+	for _, id := range slices.Concat(c.EndIdle, c.EndEmpty) {
 		if _, is := s.cursors[id]; is && s.busy[id] {
 			refused = append(refused, peer.CursorRefused{Sub: id, Error: peer.Error{Condition: "amqp:resource-locked"}})
 		} else {

@@ -26,7 +26,7 @@ type work struct {
 	expires map[uint64]struct{}    // being expired, or not to be looked at for a while
 	left    map[uint64]struct{}    // kept addresses that no policy keeps any more, with a backlog: told once
 	there   map[uint64]bool        // operators were told that it is there, or gone
-	making  int                    // commands on their way that make subscriptions
+	making  map[*create]struct{}   // on their way
 	crowd   []func()               // creations that wait for those: there may be room for them
 
 	promised map[string]*promises // by owner: what is on its way
@@ -40,7 +40,7 @@ func (r *reign) beginWork() {
 	r.tasks, r.errands, r.parked = map[uint64]*task{}, map[uint32]*errands{}, map[uint64][]parked{}
 	r.refused, r.begun = map[uint64]*peer.Error{}, map[uint64]time.Time{}
 	r.expires, r.left, r.there = map[uint64]struct{}{}, map[uint64]struct{}{}, map[uint64]bool{}
-	r.promised, r.changing = map[string]*promises{}, map[uint64]struct{}{}
+	r.promised, r.changing, r.making = map[string]*promises{}, map[uint64]struct{}{}, map[*create]struct{}{}
 }
 
 // advance takes the next step of a subscription, unless one is under way, and then lets those who wait for it look again.
@@ -76,7 +76,7 @@ func (r *reign) advance(id uint64) {
 		delete(r.tasks, id)
 	case s.retires():
 		r.retire(t, s)
-	case s.State == Active && s.Identity.Kept && !r.keeps(s.Address):
+	case s.State == Active && s.Identity.Kept && !r.m.keeps(s.Address):
 		r.step(t, id, &uncapture{id}) // the policy has changed while it was being made
 	case s.State == Active:
 		delete(r.tasks, id)
@@ -116,7 +116,7 @@ func (r *reign) whenAll(t *task, s *Subscription, fn func()) {
 
 func (r *reign) startCursor(t *task, s *Subscription) {
 	version := s.LimitsVersion
-	start := peer.StartCursor{Sub: s.ID, Address: s.Address, Owner: s.Identity.Owner, Name: s.Name(), Limits: s.Limits, Shared: s.Identity.Kept}
+	start := peer.StartCursor{Sub: s.ID, Address: s.Address, Selector: s.Selector, Owner: s.Identity.Owner, Name: s.Name(), Limits: s.Limits, Shared: s.Identity.Kept}
 	r.errand(t, s, errand{start: &start, done: func(refusal *peer.Error) {
 		if refusal != nil {
 			r.log.Warn("a shard refuses a new subscription", "subscription", s.Name(), "id", s.ID, "error", refusal)

@@ -43,6 +43,7 @@ type Subscription struct {
 	ID       uint64
 	Identity peer.Identity
 	Address  string
+	Selector string        // what it has of that; "": all
 	Terminus peer.Terminus // as attached last by a link that said something
 
 	Asked  peer.Limits // what subscriber and operator have named; 0: the policy's default

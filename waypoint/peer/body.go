@@ -123,6 +123,8 @@ func newMessage(k Kind) Message {
 		return new(Stored)
 	case KindUploads:
 		return new(Uploads)
+	case KindSelections:
+		return new(Selections)
 	case KindAttach:
 		return new(Attach)
 	case KindAttached:

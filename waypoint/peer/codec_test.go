@@ -22,6 +22,7 @@ func samples() []Message {
 			{N: 4, Address: "a", Payload: []byte("p"), Key: &Key{Producer: Digest{1}, ID: Digest{15: 2}, Window: KeyWindow{Millis: 3, Messages: 1 << 40}}}}},
 		&Answers{Through: 9, Except: []Exception{{N: 7, Refusal: &refusal}, {N: 8}}},
 		&AckRefusals{Through: 5},
+		&Selections{Address: "a", Refusing: []SelectorRefusal{{"x = 1", refusal}}},
 		&Topics{Refusing: []TopicRefusal{{"a", refusal}}, Cleared: []string{"b", "c"}, Pressure: pressure},
 		&Forgotten{},
 		&Part{Upload: 1, Offset: 2, Address: "a", Payload: []byte("p")},

@@ -4,6 +4,7 @@ func (*Publish) Kind() Kind     { return KindPublish }
 func (*Answers) Kind() Kind     { return KindAnswers }
 func (*AckRefusals) Kind() Kind { return KindAckRefusals }
 func (*Topics) Kind() Kind      { return KindTopics }
+func (*Selections) Kind() Kind  { return KindSelections }
 func (*Forgotten) Kind() Kind   { return KindForgotten }
 
 func (m *Publish) appendTo(b []byte) []byte {
@@ -148,6 +149,20 @@ func (m *Topics) decode(r *reader) {
 	})
 	m.Cleared = readList(r, 1, func(v *string) { *v = r.string() })
 	m.Pressure.decode(r)
+}
+
+func (m *Selections) appendTo(b []byte) []byte {
+	return appendList(appendString(b, m.Address), m.Refusing, func(b []byte, v *SelectorRefusal) []byte {
+		return v.Refusal.appendTo(appendString(b, v.Selector))
+	})
+}
+
+func (m *Selections) decode(r *reader) {
+	m.Address = r.string()
+	m.Refusing = readList(r, 1+refusalMin, func(v *SelectorRefusal) {
+		v.Selector = r.string()
+		v.Refusal.decode(r)
+	})
 }
 
 func (m *Forgotten) appendTo(b []byte) []byte { return b }

@@ -34,6 +34,7 @@ const (
 	KindPart        Kind = 21
 	KindStored      Kind = 22
 	KindUploads     Kind = 23
+	KindSelections  Kind = 24
 
 	KindAttach    Kind = 32
 	KindAttached  Kind = 33
@@ -64,7 +65,7 @@ const (
 var kindNames = map[Kind]string{
 	KindReset: "reset", KindPing: "ping", KindPong: "pong", KindHello: "hello", KindWelcome: "welcome", KindNotLeader: "not-leader",
 	KindPublish: "publish", KindAnswers: "answers", KindAckRefusals: "ack-refusals", KindTopics: "topics", KindForgotten: "forgotten",
-	KindPart: "part", KindStored: "stored", KindUploads: "uploads", KindFetch: "fetch", KindPiece: "piece",
+	KindPart: "part", KindStored: "stored", KindUploads: "uploads", KindSelections: "selections", KindFetch: "fetch", KindPiece: "piece",
 	KindAttach: "attach", KindAttached: "attached", KindCredit: "credit", KindDrained: "drained", KindDeliver: "deliver",
 	KindOutcome: "outcome", KindCommitted: "committed", KindLeave: "leave", KindLeft: "left", KindState: "state", KindEnded: "ended",
 	KindWindow: "window", KindHeld: "held", KindAllHeld: "all-held", KindRenew: "renew", KindLease: "lease", KindNotice: "notice", KindMissed: "missed", KindRequest: "request", KindResponse: "response",

@@ -84,7 +84,7 @@ func LimitFields() []LimitField { return limitFields }
 func (f *LimitField) Read(l *Limits, text string) error { return f.Kind.read(f.At(l), text, true) }
 
 // Text is what Read reads; "" for a limit that is not said.
-func (f *LimitField) Text(l *Limits) string { return f.Kind.text(*f.At(l)) }
+func (f *LimitField) Text(l *Limits) string { return f.Kind.Text(*f.At(l)) }
 
 func limits(prefix string, of func(*AddressPolicy) *Limits) (list []Field) {
 	for _, l := range limitFields {
@@ -97,7 +97,7 @@ func limits(prefix string, of func(*AddressPolicy) *Limits) (list []Field) {
 func number(name string, kind Quantity, orNone bool, at func(*AddressPolicy) *uint64) Field {
 	return Field{
 		Name: name,
-		say:  func(p *AddressPolicy) string { return kind.text(*at(p)) },
+		say:  func(p *AddressPolicy) string { return kind.Text(*at(p)) },
 		set:  func(p *AddressPolicy, text string) error { return kind.read(at(p), text, orNone) },
 		inherit: func(to, from *AddressPolicy) {
 			if *at(to) == 0 {

@@ -45,7 +45,7 @@ var userFields = []UserField{
 func UserFields() []UserField { return userFields }
 
 // Said is the cap as text that Set reads; "": none is said.
-func (f *UserField) Said(c *UserCaps) string { return f.kind.text(*f.at(c)) }
+func (f *UserField) Said(c *UserCaps) string { return f.kind.Text(*f.at(c)) }
 
 // Set reads a cap: a quantity above 0, or none.
 func (f *UserField) Set(c *UserCaps, text string) error { return f.kind.read(f.at(c), text, true) }

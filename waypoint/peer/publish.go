@@ -123,6 +123,19 @@ type TopicRefusal struct {
 	Refusal Refusal
 }
 
+// Selections tells which messages to an address are refused now, if not all: those that subscriptions select which are at a limit. It is the whole list; a session begins with
+// none (leader to agent).
+type Selections struct {
+	Address  string
+	Refusing []SelectorRefusal
+}
+
+// SelectorRefusal is a selector whose messages a limit refuses.
+type SelectorRefusal struct {
+	Selector string
+	Refusal  Refusal
+}
+
 // Forgotten tells that the session's lane is no longer known: what is unanswered in it is unknown (leader to agent). It may
 // come instead of Welcome. It ends the session; the agent opens the next one without a lane.
 type Forgotten struct{}

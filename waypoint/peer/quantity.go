@@ -120,8 +120,8 @@ func (q Quantity) read(to *uint64, text string, orNone bool) error {
 	return err
 }
 
-// text is what read reads; "" for 0, which says nothing.
-func (q Quantity) text(n uint64) string {
+// Text is what a policy says, which may be none; "" for 0, which says nothing.
+func (q Quantity) Text(n uint64) string {
 	switch n {
 	case 0:
 		return ""

@@ -49,11 +49,14 @@ type Terminus struct {
 // OpenRequest is the body of OpOpen.
 type OpenRequest struct {
 	Identity
-	Address  string   `json:"address"`
-	Terminus Terminus `json:"terminus"`
-	Limits   Limits   `json:"limits"` // what the subscriber named
-	Router   string   `json:"router"`
-	Boot     uint64   `json:"boot"`
+	Address  string `json:"address"`
+	Selector string `json:"selector,omitempty"` // what it has of that; "": all
+	// KeepsSelector: the link says nothing of it, and a subscription that is there stays as it is.
+	KeepsSelector bool     `json:"keeps_selector,omitempty"`
+	Terminus      Terminus `json:"terminus"`
+	Limits        Limits   `json:"limits"` // what the subscriber named
+	Router        string   `json:"router"`
+	Boot          uint64   `json:"boot"`
 }
 
 // OpenResponse is the answer to OpOpen.
@@ -62,6 +65,7 @@ type OpenResponse struct {
 	Gen      uint64   `json:"gen"`
 	Name     string   `json:"name"` // what log, metrics and the CLI call it
 	Address  string   `json:"address"`
+	Selector string   `json:"selector,omitempty"` // what it has of that; "": all
 	Terminus Terminus `json:"terminus"`
 	Limits   Limits   `json:"limits"` // in force: as adjusted to the policy's caps
 	Shards   []uint32 `json:"shards"` // where its cursors are
@@ -80,6 +84,7 @@ type LookupResponse struct {
 	Sub      uint64   `json:"sub"`
 	Name     string   `json:"name"`
 	Address  string   `json:"address"`
+	Selector string   `json:"selector,omitempty"` // what it has of that; "": all
 	Terminus Terminus `json:"terminus"`
 	Limits   Limits   `json:"limits"`
 	Missed   Missed   `json:"missed,omitzero"`

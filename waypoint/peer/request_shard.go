@@ -16,18 +16,21 @@ type CursorsRequest struct {
 	Limits []CursorLimits `json:"limits,omitempty"`
 	// EndIdle are shared subscriptions that end if nothing is kept for them and nobody is there; else they are refused.
 	EndIdle []uint64 `json:"end_idle,omitempty"`
+	// EndEmpty are subscriptions that end if nothing is kept for them, whoever is there; else they are refused.
+	EndEmpty []uint64 `json:"end_empty,omitempty"`
 	// Resume has subscriptions hold again what comes, which their limit has suspended.
 	Resume []uint64 `json:"resume,omitempty"`
 }
 
 // StartCursor asks for a cursor at the end of a topic.
 type StartCursor struct {
-	Sub     uint64 `json:"sub"`
-	Address string `json:"address"`
-	Owner   string `json:"owner"`
-	Name    string `json:"name"`
-	Limits  Limits `json:"limits"`
-	Shared  bool   `json:"shared,omitempty"` // several links compete for its messages
+	Sub      uint64 `json:"sub"`
+	Address  string `json:"address"`
+	Selector string `json:"selector,omitempty"` // of what it holds of the address; "": all
+	Owner    string `json:"owner"`
+	Name     string `json:"name"`
+	Limits   Limits `json:"limits"`
+	Shared   bool   `json:"shared,omitempty"` // several links compete for its messages
 }
 
 // CursorLimits asks for other limits, and says whether the subscription was removed and may come back: until then its link is over, and no

@@ -19,7 +19,7 @@ const (
 	StallSuspended   StallReason = "suspended"    // by its limit: Count messages were not held since
 	StallPoison      StallReason = "poison"       // Seq has failed Count times
 	StallEmpty       StallReason = "empty"        // there is nothing to deliver
-	StallNoMatch     StallReason = "no-match"     // nothing that it selects has ever come
+	StallNoMatch     StallReason = "no-match"     // nothing that it selects has ever come; of late its selector has not selected Count messages to its address
 	StallNoLink      StallReason = "no-link"      // nobody is attached
 	StallNoCredit    StallReason = "no-credit"    // the client gives none; it has Count unconfirmed, the oldest is Seq
 	StallUnconfirmed StallReason = "unconfirmed"  // all Count that there are, or that it may have (Limit), are delivered; the oldest is Seq
@@ -30,6 +30,7 @@ const (
 	StallRefuses     StallReason = "refuses"      // at its limit, and publishers are refused for it
 	StallDeadLetters StallReason = "dead-letters" // Count messages wait since Since to be with the dead letters, which take none: Detail says why
 	StallNoMajority  StallReason = "no-majority"  // its shard, or meta, has no leader
+	StallNotKept     StallReason = "not-kept"     // the policy no longer keeps its address, as meta knows
 )
 
 // StallReasons are those that a shard's leader gives.

@@ -16,9 +16,9 @@ func (m *Machine) Check() error {
 }
 
 func (m *Machine) check() error {
-	ids := map[uint64]struct{}{} // of parts
+	ids := map[uint64]int{} // of parts, and how many have them
 	for _, t := range m.topics {
-		if err := errors.Join(t.check(m.header), t.large.check(ids, m.header)); err != nil {
+		if err := errors.Join(t.check(m.header), t.large.check(ids, m.sharers, m.header)); err != nil {
 			return fmt.Errorf("%w: topic %d: %w", storage.ErrCorrupt, t.id, err)
 		}
 	}
@@ -31,8 +31,13 @@ func (m *Machine) check() error {
 		return fmt.Errorf("%w: producers: %w", storage.ErrCorrupt, err)
 	}
 	for _, l := range m.lanes {
-		if err := errors.Join(l.check(m.header), l.uploads.check(ids, m.header)); err != nil {
+		if err := errors.Join(l.check(m.header), l.uploads.check(ids, m.sharers, m.header)); err != nil {
 			return fmt.Errorf("%w: lane %d: %w", storage.ErrCorrupt, l.id, err)
+		}
+	}
+	for id, n := range m.sharers {
+		if n < 2 || ids[id] != n {
+			return fmt.Errorf("%w: parts %d are counted as those of %d messages and are of %d", storage.ErrCorrupt, id, n, ids[id])
 		}
 	}
 	return nil

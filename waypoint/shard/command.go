@@ -45,12 +45,15 @@ type LaneOpen struct {
 // Start makes a cursor at the end of a topic, and the topic if this is its first. If the subscription has a cursor,
 // nothing happens.
 type Start struct {
-	Sub     uint64 // the subscription's id, never used twice
-	Address string
-	Limits  Limits
-	Owner   string
-	Name    string
+	Sub      uint64 // the subscription's id, never used twice
+	Address  string
+	Limits   Limits
+	Owner    string
+	Name     string
+	Selector string // "": it has all that comes to the address
 }
+
+func (s *Start) view() View { return View{s.Address, s.Selector} }
 
 // SetLimits replaces the limits of a subscription. What they no longer allow stays until it is given up.
 type SetLimits struct {
@@ -164,11 +167,13 @@ type Verdict uint8
 
 // Verdicts. Numbers are part of the format.
 const (
-	Keep   Verdict = 0 // keep it, if its address still has a topic
+	Keep   Verdict = 0 // keep it, if its address still has a topic, and in those of Also
 	NoView Verdict = 1 // no subscription wants it
 	Refuse Verdict = 2 // Refusal says why
 	Void   Verdict = 3 // its router gave it up: a refusal with ReasonVoid
 	Known  Verdict = 4 // it was kept before, by its Key; if that is not so after all it is void
+
+	Selected Verdict = 5 // as Keep, but in the topics of Also alone
 )
 
 // Publish takes the next number of a lane.
@@ -187,6 +192,16 @@ type Publish struct {
 
 	// Key is what the message is known by: of Keep, if it comes again (nil: it is not to be known), of Known, since it came before.
 	Key *Key
+
+	// Also are the topics whose selectors select it, of Keep and Selected. If several keep it, the last Apart bytes of Payload lie apart from it, once for all.
+	Also  []Also
+	Apart uint64
+}
+
+// Also is a topic with a selector that keeps a publish. Page as in Key.
+type Also struct {
+	Topic uint64
+	Page  Window
 }
 
 // Key is what a producer calls a message.

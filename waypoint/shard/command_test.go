@@ -23,7 +23,7 @@ func fullCommand() Command {
 	c := Command{
 		LaneOpen:    []LaneOpen{{"router", 7}, {"", math.MaxUint64}},
 		LaneForget:  []uint64{1, math.MaxUint64},
-		Start:       []Start{{Sub: 1, Address: "a", Limits: limits, Owner: "o", Name: "n"}, {}},
+		Start:       []Start{{Sub: 1, Address: "a", Limits: limits, Owner: "o", Name: "n", Selector: "x = 1"}, {}},
 		End:         []uint64{0, 3},
 		Limits:      []SetLimits{{Sub: 4, Limits: limits}, {}},
 		Attach:      []Attach{{Sub: 5, Gen: 6, Router: "r", Boot: 7, Mark: 8}},
@@ -59,6 +59,8 @@ func fullCommand() Command {
 	c.Publish[19].Upload = 2
 	c.Publish[5].Key = &Key{Producer: Digest{1}, ID: Digest{15: 2}, Page: Window{Millis: 3, Messages: math.MaxUint64}}
 	c.Publish[19].Key = &Key{}
+	c.Publish[6].Verdict, c.Publish[6].Also, c.Publish[6].Apart = Selected, []Also{{Topic: 1, Page: Window{Millis: 2, Messages: 3}}, {Topic: math.MaxUint64}}, 1
+	c.Publish[19].Also = []Also{{}}
 	c.Publish = append(c.Publish, Publish{Lane: 1, N: math.MaxUint64, Verdict: Refuse, Refusal: &refusal, Address: "x"},
 		Publish{Verdict: NoView, Payload: []byte{}}, Publish{Verdict: Void, Payload: []byte{}})
 	return c
@@ -112,7 +114,7 @@ func TestCommandsOfNewerVersionsAreRefused(t *testing.T) {
 		"features": {commandVersion, 1},
 		"part":     {commandVersion, 0, tagQuit + 1, 1, 0},
 		"standing": {commandVersion, 0, tagStand, 1, 1, 0x40, 0},
-		"verdict":  {commandVersion, 0, tagAddresses, 1, 1, 'a', tagPublish, 1, 1, 1, byte(Known) + 1, 0, 0},
+		"verdict":  {commandVersion, 0, tagAddresses, 1, 1, 'a', tagPublish, 1, 1, 1, byte(Selected) + 1, 0, 0},
 		"cause":    {commandVersion, 0, tagGiveUp, 1, 1, byte(Causes), 0},
 	} {
 		var c Command
@@ -145,6 +147,9 @@ func TestMalformedCommands(t *testing.T) {
 		"rest of none":  {commandVersion, 0, tagAddresses, 1, 1, 'a', tagPublish, 1, 1, 1, 0, 0, 0, tagRest, 1, 1, 1, 1},
 		"no rest":       {commandVersion, 0, tagAddresses, 1, 1, 'a', tagPublish, 1, 1, 1, 0, 0, 0, tagRest, 1, 0, 0, 0},
 		"key of none":   {commandVersion, 0, tagAddresses, 1, 1, 'a', tagPublish, 1, 1, 1, 0, 0, 0, tagKey, 1, 1, 1, 1},
+		"no selector":   {commandVersion, 0, tagSelector, 1, 0, 0},
+		"also nobody":   {commandVersion, 0, tagAddresses, 1, 1, 'a', tagPublish, 1, 1, 1, 0, 0, 0, tagAlso, 1, 0, 0},
+		"apart of none": {commandVersion, 0, tagApart, 1, 0, 1},
 		"count":         {commandVersion, 0, tagEnd, 0xff, 0xff, 0xff, 0xff, 0x7f, 1},
 	} {
 		var c Command
@@ -208,4 +213,5 @@ const goldenCommand = "" +
 	"200201ffffffffffffffffff0121010100000000000000000000000000000000000000000000000000000000000000000000" +
 	"280201ffffffffffffffffff0129020507080172000000002a010507080172" +
 	"3002ffffffffffffffffff0101feffffffffffffffff010000310201016e0000" +
-	"3802" + "01ffffffffffffffffff013902010a02039003" + "0000000000"
+	"3802" + "01ffffffffffffffffff013902010a02039003" + "0000000000" +
+	"3a01000578203d20313b010101000000"

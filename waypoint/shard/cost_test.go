@@ -108,7 +108,7 @@ func benchmarkPublishes(b *testing.B, r *replica, lane uint64) {
 		b.StartTimer()
 		r.index++
 		r.apply(&to, Entry{Index: r.index, Time: r.now, Data: data})
-		if t := r.Overflowing("a", r.topics["a"].head.Totals); len(t) != 0 {
+		if t := r.Overflowing(r.topicID("a"), r.topics[All("a")].head.Totals); len(t) != 0 {
 			b.Fatal("limits are passed")
 		}
 	}

@@ -306,11 +306,11 @@ func TestStartIsIdempotentAndEndTakesAllAway(t *testing.T) {
 	if _, ok := r.Cursor(7); ok {
 		t.Error("the cursor is still there")
 	}
-	if topic, ok := r.Topic("a"); !ok || topic.Kept.Messages != 4 {
+	if topic, ok := r.Find(All("a")); !ok || topic.Kept.Messages != 4 {
 		t.Errorf("topic %+v %v: another cursor is on it", topic, ok)
 	}
 	r.fits(Command{End: []uint64{8}})
-	if _, ok := r.Topic("a"); ok {
+	if _, ok := r.Find(All("a")); ok {
 		t.Error("the topic is still there")
 	}
 	if status := r.do(Command{Publish: []Publish{{Lane: lane, N: 5, Address: "a"}}}).Publish[0].Status; status != StatusNoView {
@@ -334,10 +334,10 @@ func TestATopicsSecondLifeIsAnother(t *testing.T) {
 	lane := r.lane()
 	r.start(1, "a", Limits{})
 	r.publish(lane, "a", 1, 1)
-	first, _ := r.Topic("a")
+	first, _ := r.Find(All("a"))
 	r.fits(Command{End: []uint64{1}, Start: []Start{{Sub: 2, Address: "b"}}})
 	r.start(3, "a", Limits{})
-	second, _ := r.Topic("a")
+	second, _ := r.Find(All("a"))
 	if first.ID == second.ID || second.Head.Totals != totals(0, 0) || second.Kept != totals(0, 0) {
 		t.Errorf("first %+v, second %+v", first, second)
 	}

@@ -27,7 +27,7 @@ func TestCutOff(t *testing.T) {
 	if got := r.Trimmable(1); len(got) != 1 || got[0].Totals() != c.Missed {
 		t.Fatalf("to be deleted: %+v", got)
 	}
-	if got := r.Overflowing("a", c.End.Totals.Add(totals(1000, 1000))); len(got) != 0 {
+	if got := r.Overflowing(r.topicID("a"), c.End.Totals.Add(totals(1000, 1000))); len(got) != 0 {
 		t.Fatalf("%v overflow", got)
 	}
 	r.sameAfterRestore()
@@ -36,7 +36,7 @@ func TestCutOff(t *testing.T) {
 		t.Fatalf("nothing is needed, and to be deleted at the front is %+v", got)
 	}
 	r.fits(Command{Trim: []Trim{{Topic: 1, Range: over(held[0], missed[49])}}})
-	if st, _ := r.Topic("a"); st.Kept != (Totals{}) {
+	if st, _ := r.Find(All("a")); st.Kept != (Totals{}) {
 		t.Fatalf("on disk are %v", st.Kept)
 	}
 	r.sameAfterRestore()

@@ -52,13 +52,14 @@ type decoder struct {
 	ranges    []Range   // of all items; items hold parts of it
 	refusals  []Refusal // of all items
 	keys      []Key     // likewise
+	also      []Also    // likewise
 }
 
 func (d *decoder) decode(c *Command, data []byte, intern func([]byte) string) error {
 	c.Reset()
 	d.Fields = storage.ReadFields(data)
 	d.intern = intern
-	d.addresses, d.ranges, d.refusals, d.keys = d.addresses[:0], d.ranges[:0], d.refusals[:0], d.keys[:0]
+	d.addresses, d.ranges, d.refusals, d.keys, d.also = d.addresses[:0], d.ranges[:0], d.refusals[:0], d.keys[:0], d.also[:0]
 	if v := d.Byte(); d.Err() == nil && v != commandVersion {
 		d.Fail(fmt.Errorf("%w: version %d, known is %d", ErrNewer, v, commandVersion))
 	}
@@ -143,7 +144,7 @@ func (d *decoder) section(c *Command, tag byte) {
 	case tagForget:
 		c.Forget = items(d, c.Forget, 1, d.Uint)
 	case tagKey:
-		d.ofPublishes(c, func(p *Publish) bool {
+		ofItems(d, c.Publish, func(p *Publish) bool {
 			d.keys = append(d.keys, Key{Producer: d.Digest(), ID: d.Digest(), Page: d.Window()})
 			p.Key = &d.keys[len(d.keys)-1]
 			return true
@@ -163,6 +164,21 @@ func (d *decoder) section(c *Command, tag byte) {
 	case tagCut:
 		c.Cut = items(d, c.Cut, 5, func() Cut {
 			return Cut{Sub: d.Uint(), Cause: d.cause(), At: Position{Seq: d.Uint(), Totals: d.Totals()}}
+		})
+	case tagSelector:
+		ofItems(d, c.Start, func(s *Start) bool {
+			s.Selector = d.Text()
+			return s.Selector != ""
+		})
+	case tagAlso:
+		ofItems(d, c.Publish, func(p *Publish) bool {
+			p.Also = d.alsos()
+			return len(p.Also) > 0
+		})
+	case tagApart:
+		ofItems(d, c.Publish, func(p *Publish) bool {
+			p.Apart = d.Uint()
+			return p.Apart > 0
 		})
 	default:
 		d.Fail(fmt.Errorf("%w: part %d", ErrNewer, tag))
@@ -187,7 +203,7 @@ func items[T any](d *decoder, list []T, size int, one func() T) []T {
 
 // lives sets the Life of publishes, which have been read before.
 func (d *decoder) lives(c *Command) {
-	d.ofPublishes(c, func(p *Publish) bool {
+	ofItems(d, c.Publish, func(p *Publish) bool {
 		p.Life = Life{TTL: d.Uint32(), Until: int64(d.Uint())}
 		return p.Life.Until >= 0 && p.Life != Life{}
 	})
@@ -195,23 +211,35 @@ func (d *decoder) lives(c *Command) {
 
 // rests sets what of publishes was uploaded.
 func (d *decoder) rests(c *Command) {
-	d.ofPublishes(c, func(p *Publish) bool {
+	ofItems(d, c.Publish, func(p *Publish) bool {
 		p.Upload, p.Rest = d.Uint(), d.Uint()
 		return p.Upload != 0 || p.Rest != 0
 	})
 }
 
-// ofPublishes reads a section about some of the publishes, each of which takes at least three bytes and says something.
-func (d *decoder) ofPublishes(c *Command, one func(*Publish) bool) {
+func (d *decoder) alsos() []Also {
+	start := len(d.also)
+	for range d.Count(3) {
+		x := Also{Topic: d.Uint(), Page: d.Window()}
+		if d.Err() != nil {
+			break
+		}
+		d.also = append(d.also, x)
+	}
+	return d.also[start:len(d.also):len(d.also)]
+}
+
+// ofItems reads a section about some of the items of another one, each of which takes at least two bytes and says something.
+func ofItems[T any](d *decoder, of []T, one func(*T) bool) {
 	next := uint64(0)
-	n := d.Count(3)
+	n := d.Count(2)
 	if n == 0 {
 		d.Fail(errors.New("a section is empty"))
 	}
 	for range n {
 		i := d.Uint()
-		if d.Err() == nil && (i < next || i >= uint64(len(c.Publish)) || !one(&c.Publish[i])) {
-			d.Fail(errors.New("what is said of a publish is out of order or says nothing"))
+		if d.Err() == nil && (i < next || i >= uint64(len(of)) || !one(&of[i])) {
+			d.Fail(errors.New("what is said of an item is out of order or says nothing"))
 		}
 		if d.Err() != nil {
 			return
@@ -275,7 +303,7 @@ func (d *decoder) publish() Publish {
 		d.Fail(errors.New("an address is not in the command"))
 	}
 	switch p.Verdict {
-	case Keep, NoView, Void, Known:
+	case Keep, NoView, Void, Known, Selected:
 		p.Payload = d.Bytes()
 	case Refuse:
 		d.refusals = append(d.refusals, d.Refusal())

@@ -38,6 +38,10 @@
 // which its parts lie for good: the publish that names it hands this id to the message, and moves no byte. So parts belong to one upload or to
 // one message at any time, and are deleted with it, by one range. What belongs to whom is kept in memory.
 //
+// # Selectors
+//
+// What a selector selects of an address is a topic of its own (selecting.go). A command says which of them keep a publish; each has a seq and totals of its own.
+//
 // # Producers
 //
 // A publish may have a key: what its producer calls it. It is noted in the entry that keeps the message, so there is both or neither, wherever
@@ -53,5 +57,5 @@
 //
 // Commands, and all records but messages, have a version and features: a feature that is not known is refused, so a new field
 // is written only once all replicas know it, and is never lost. A message's record has a flag for a payload that lies
-// elsewhere. Ranges of a gap name their topic, for cursors over several. Views with a filter need a new kind of key and a feature of the cursor's record.
+// elsewhere. Ranges of a gap name their topic, for cursors over several.
 package shard

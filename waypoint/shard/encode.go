@@ -45,6 +45,9 @@ const (
 	tagRename      = 49
 	tagResume      = 56
 	tagCut         = 57
+	tagSelector    = 58 // of Start
+	tagAlso        = 59 // of publishes
+	tagApart       = 60 // of publishes
 )
 
 // Encode appends the command's bytes.
@@ -110,53 +113,61 @@ func (c *Command) Encode(b []byte) []byte {
 		return storage.AppendText(binary.AppendUvarint(b, x.Sub), x.Name)
 	})
 	b = appendSection(b, tagResume, c.Resume, appendNumber)
-	return appendSection(b, tagCut, c.Cut, func(b []byte, x *Cut) []byte {
+	b = appendSection(b, tagCut, c.Cut, func(b []byte, x *Cut) []byte {
 		b = append(binary.AppendUvarint(b, x.Sub), byte(x.Cause))
 		return storage.AppendTotals(binary.AppendUvarint(b, x.At.Seq), x.At.Totals)
 	})
+	b = appendOf(b, tagSelector, c.Start, func(s *Start) bool { return s.Selector != "" }, func(b []byte, s *Start) []byte {
+		return storage.AppendText(b, s.Selector)
+	})
+	b = appendOf(b, tagAlso, c.Publish, func(p *Publish) bool { return len(p.Also) > 0 }, func(b []byte, p *Publish) []byte {
+		b = binary.AppendUvarint(b, uint64(len(p.Also)))
+		for _, x := range p.Also {
+			b = storage.AppendWindow(binary.AppendUvarint(b, x.Topic), x.Page)
+		}
+		return b
+	})
+	return appendOf(b, tagApart, c.Publish, func(p *Publish) bool { return p.Apart > 0 }, func(b []byte, p *Publish) []byte {
+		return binary.AppendUvarint(b, p.Apart)
+	})
+}
+
+// appendOf writes something of those items that have it, which it names by their index: most commands have none.
+func appendOf[T any](b []byte, tag byte, items []T, has func(*T) bool, one func([]byte, *T) []byte) []byte {
+	n := 0
+	for i := range items {
+		if has(&items[i]) {
+			n++
+		}
+	}
+	if n == 0 {
+		return b
+	}
+	b = binary.AppendUvarint(append(b, tag), uint64(n))
+	for i := range items {
+		if has(&items[i]) {
+			b = one(binary.AppendUvarint(b, uint64(i)), &items[i])
+		}
+	}
+	return b
 }
 
 // appendKeys writes the keys of the publishes that have one.
 func (c *Command) appendKeys(b []byte) []byte {
-	n := 0
-	for i := range c.Publish {
-		if c.Publish[i].Key != nil {
-			n++
-		}
-	}
-	if n == 0 {
-		return b
-	}
-	b = binary.AppendUvarint(append(b, tagKey), uint64(n))
-	for i := range c.Publish {
-		if k := c.Publish[i].Key; k != nil {
-			b = binary.AppendUvarint(b, uint64(i))
-			b = append(append(b, k.Producer[:]...), k.ID[:]...)
-			b = storage.AppendWindow(b, k.Page)
-		}
-	}
-	return b
+	return appendOf(b, tagKey, c.Publish, func(p *Publish) bool { return p.Key != nil }, func(b []byte, p *Publish) []byte {
+		return storage.AppendWindow(append(append(b, p.Key.Producer[:]...), p.Key.ID[:]...), p.Key.Page)
+	})
 }
 
-// appendSome writes two numbers of the publishes that don't have both zero, which it names by their index: most commands have none.
+// appendSome writes two numbers of the publishes that don't have both zero.
 func (c *Command) appendSome(b []byte, tag byte, of func(*Publish) (uint64, uint64)) []byte {
-	n := 0
-	for i := range c.Publish {
-		if x, y := of(&c.Publish[i]); x != 0 || y != 0 {
-			n++
-		}
-	}
-	if n == 0 {
-		return b
-	}
-	b = append(b, tag)
-	b = binary.AppendUvarint(b, uint64(n))
-	for i := range c.Publish {
-		if x, y := of(&c.Publish[i]); x != 0 || y != 0 {
-			b = appendNumbers(b, uint64(i), x, y)
-		}
-	}
-	return b
+	return appendOf(b, tag, c.Publish, func(p *Publish) bool {
+		x, y := of(p)
+		return x != 0 || y != 0
+	}, func(b []byte, p *Publish) []byte {
+		x, y := of(p)
+		return appendNumbers(b, x, y)
+	})
 }
 
 // appendPublish names each address once: a command has many publishes to few addresses.

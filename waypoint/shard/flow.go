@@ -1,11 +1,14 @@
 package shard
 
 // Flow is what has come to a subscription since it was made, and what its subscriber has done with: messages that were lost to a limit, or that an operator
-// took out, are not in Out.
-type Flow struct{ In, Out Totals }
+// took out, are not in Out. Through is up to where nothing is left: while that stands still, so does the oldest message.
+type Flow struct {
+	In, Out Totals
+	Through uint64
+}
 
 func (c *cursor) flow() Flow {
-	f := Flow{In: c.topic.head.Totals.Sub(c.start.Totals).Sub(c.givenUp[CauseElsewhere]), Out: c.confirmed}
+	f := Flow{In: c.topic.head.Totals.Sub(c.start.Totals).Sub(c.givenUp[CauseElsewhere]), Out: c.confirmed, Through: c.floor.Seq}
 	for _, cause := range [...]Cause{CauseRejected, CauseDeliveries, CauseExpired, CauseRequeued} {
 		f.Out = f.Out.Add(c.givenUp[cause])
 	}

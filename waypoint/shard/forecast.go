@@ -6,8 +6,8 @@ package shard
 type Forecast struct {
 	m      *Machine
 	seq    uint64
-	topics map[string]*forecastTopic
-	subs   map[uint64]string // the address of each that was started, "" if ended
+	topics map[View]*forecastTopic
+	subs   map[uint64]View // where each is that was started, the zero View if it has ended
 }
 
 type forecastTopic struct {
@@ -17,56 +17,56 @@ type forecastTopic struct {
 
 // Forecast begins a forecast.
 func (m *Machine) Forecast() *Forecast {
-	return &Forecast{m: m, seq: m.Last(), topics: make(map[string]*forecastTopic), subs: make(map[uint64]string)}
+	return &Forecast{m: m, seq: m.Last(), topics: make(map[View]*forecastTopic), subs: make(map[uint64]View)}
 }
 
 // Start and End tell the command's Starts and Ends, in this order.
-func (f *Forecast) Start(sub uint64, address string) {
-	if f.address(sub) != "" {
+func (f *Forecast) Start(sub uint64, view View) {
+	if f.view(sub) != (View{}) {
 		return
 	}
-	f.subs[sub] = address
-	f.topic(address).cursors++
+	f.subs[sub] = view
+	f.topic(view).cursors++
 }
 
 func (f *Forecast) End(sub uint64) {
-	address := f.address(sub)
-	if address == "" {
+	view := f.view(sub)
+	if view == (View{}) {
 		return
 	}
-	f.subs[sub] = ""
-	f.topic(address).cursors--
+	f.subs[sub] = View{}
+	f.topic(view).cursors--
 }
 
-// address is where a subscription's cursor is, "" if it has none.
-func (f *Forecast) address(sub uint64) string {
-	if a, ok := f.subs[sub]; ok {
-		return a
+// view is where a subscription's cursor is, the zero View if it has none.
+func (f *Forecast) view(sub uint64) View {
+	if v, ok := f.subs[sub]; ok {
+		return v
 	}
 	f.m.mu.RLock()
 	defer f.m.mu.RUnlock()
 	if c := f.m.cursors[sub]; c != nil {
-		return c.topic.address
+		return c.topic.view
 	}
-	return ""
+	return View{}
 }
 
-func (f *Forecast) topic(address string) *forecastTopic {
-	t := f.topics[address]
+func (f *Forecast) topic(view View) *forecastTopic {
+	t := f.topics[view]
 	if t == nil {
 		t = &forecastTopic{head: Position{Seq: f.seq}}
-		if known, ok := f.m.Topic(address); ok {
+		if known, ok := f.m.Find(view); ok {
 			t.head, t.cursors = known.Head, known.Cursors
 		}
-		f.topics[address] = t
+		f.topics[view] = t
 	}
 	return t
 }
 
 // Keep tells a publish that is to be kept, of that many bytes with all its parts, and returns the position at which it will
-// lie; false if its address has no topic.
-func (f *Forecast) Keep(address string, bytes int) (Position, bool) {
-	t := f.topic(address)
+// lie; false if there is no such topic.
+func (f *Forecast) Keep(view View, bytes int) (Position, bool) {
+	t := f.topic(view)
 	if t.cursors == 0 {
 		return Position{}, false
 	}
@@ -76,7 +76,7 @@ func (f *Forecast) Keep(address string, bytes int) (Position, bool) {
 }
 
 // Topic is the topic's last position with what was kept so far; false if there is no topic.
-func (f *Forecast) Topic(address string) (Position, bool) {
-	t := f.topic(address)
+func (f *Forecast) Topic(view View) (Position, bool) {
+	t := f.topic(view)
 	return t.head, t.cursors > 0
 }

@@ -150,9 +150,9 @@ func TestReadersBesideApply(t *testing.T) {
 		return nil
 	})
 	read(func() error {
-		topic, _ := m.Topic("a")
+		topic, _ := m.Find(All("a"))
 		m.Trimmable(topic.ID)
-		m.Overflowing("a", topic.Head.Totals)
+		m.Overflowing(topic.ID, topic.Head.Totals)
 		m.NextAgeDeadline()
 		m.Lanes()
 		_, err := expiredAt(m, r.now+3_600_000, 2)

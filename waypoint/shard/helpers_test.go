@@ -137,8 +137,9 @@ func (r *replica) memory() string {
 	fmt.Fprintf(&b, "%+v\n", h)
 	for _, t := range r.Topics() {
 		t.Floor.Totals = Totals{} // not a part of the state
-		fmt.Fprintf(&b, "%+v holes %+v large %+v\n", t, r.topics[t.Address].holes, r.topics[t.Address].large)
+		fmt.Fprintf(&b, "%+v holes %+v large %+v\n", t, r.topics[t.View].holes, r.topics[t.View].large)
 	}
+	fmt.Fprintf(&b, "sharers %v\n", r.sharers)
 	for _, number := range slices.Sorted(maps.Keys(r.pages)) {
 		g := r.pages[number]
 		fmt.Fprintf(&b, "page %d of %x in topic %d: window %v, from %d to %d: %v\n", number, g.producer.id, g.producer.topic.id, g.window, g.first, g.last, g.known)
@@ -185,6 +186,12 @@ func difference(a, b string) string {
 func (r *replica) lane() uint64 {
 	r.t.Helper()
 	return r.fits(Command{LaneOpen: []LaneOpen{{Router: "router", Boot: 1}}}).Lanes[0].ID
+}
+
+// topicID is the id of an address's own topic, 0 if it has none.
+func (r *replica) topicID(address string) uint64 {
+	t, _ := r.Find(All(address))
+	return t.ID
 }
 
 func (r *replica) start(sub uint64, address string, limits Limits) {

@@ -2,12 +2,12 @@ package shard
 
 import "slices"
 
-// Overflowing lists the subscriptions on an address that would be above their max-messages or max-bytes if the topic's
+// Overflowing lists the subscriptions on a topic that would be above their max-messages or max-bytes if the topic's
 // totals were at, by id. It takes time only for those that it finds.
-func (m *Machine) Overflowing(address string, at Totals) []uint64 {
+func (m *Machine) Overflowing(topic uint64, at Totals) []uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	t := m.topics[address]
+	t := m.topicIDs[topic]
 	if t == nil {
 		return nil
 	}
@@ -19,11 +19,11 @@ func (m *Machine) Overflowing(address string, at Totals) []uint64 {
 	return slices.Compact(subs)
 }
 
-// SharedOn finds the subscription on an address that several links share; there is one at most.
+// SharedOn finds the subscription on an address that several links share; there is one at most, and it has no selector.
 func (m *Machine) SharedOn(address string) (sub uint64, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	if t := m.topics[address]; t != nil {
+	if t := m.topics[All(address)]; t != nil {
 		for _, c := range t.cursors {
 			if c.shared {
 				return c.sub, true

@@ -24,7 +24,7 @@ func TestOverflowingFindsWhoIsOverTheLimit(t *testing.T) {
 	}
 	check := func(at Totals, want ...uint64) {
 		t.Helper()
-		if got := r.Overflowing("a", at); !slices.Equal(got, want) {
+		if got := r.Overflowing(r.topicID("a"), at); !slices.Equal(got, want) {
 			t.Errorf("overflowing at %v: %v, want %v", at, got, want)
 		}
 	}
@@ -45,7 +45,7 @@ func TestOverflowingFindsWhoIsOverTheLimit(t *testing.T) {
 	check(head(), 1, 3)
 	r.sameAfterRestore()
 	check(head(), 1, 3)
-	if r.Overflowing("b", head()) != nil {
+	if r.Overflowing(r.topicID("b"), head()) != nil {
 		t.Error("an unknown topic overflows")
 	}
 	r.fits(Command{End: []uint64{1}})
@@ -181,7 +181,7 @@ func TestParkedCursorsMayEndAndChange(t *testing.T) {
 	}
 	r.now += 5_000
 	r.expired()
-	if n := len(r.topics["a"].parked); n != 4 {
+	if n := len(r.topics[All("a")].parked); n != 4 {
 		t.Fatalf("%d parked, want 4", n)
 	}
 	r.fits(Command{End: []uint64{2}, Limits: []SetLimits{{Sub: 3, Limits: Limits{MaxAge: 2 * time.Second}}, {Sub: 4}}})
@@ -208,7 +208,7 @@ func TestForecastIsWhatApplyDoes(t *testing.T) {
 	c := Command{Start: []Start{{Sub: 3, Address: "c"}, {Sub: 2, Address: "x"}, {Sub: 4, Address: "d"}}, End: []uint64{2, 4, 99}}
 	f := r.Forecast()
 	for _, x := range c.Start {
-		f.Start(x.Sub, x.Address)
+		f.Start(x.Sub, x.view())
 	}
 	for _, sub := range c.End {
 		f.End(sub)
@@ -220,7 +220,7 @@ func TestForecastIsWhatApplyDoes(t *testing.T) {
 	var want []kept
 	for i, address := range []string{"a", "b", "c", "a", "d", "c", "x", "none"} {
 		p := Publish{Lane: lane, N: last.Last + 1 + uint64(i), Address: address, Payload: make([]byte, 10*i)}
-		at, ok := f.Keep(p.Address, len(p.Payload))
+		at, ok := f.Keep(All(p.Address), len(p.Payload))
 		want = append(want, kept{at, ok})
 		c.Publish = append(c.Publish, p)
 	}
@@ -230,8 +230,8 @@ func TestForecastIsWhatApplyDoes(t *testing.T) {
 		}
 	}
 	for _, address := range []string{"a", "b", "c", "d", "x"} {
-		at, ok := f.Topic(address)
-		if topic, found := r.Topic(address); found != ok || found && topic.Head != at {
+		at, ok := f.Topic(All(address))
+		if topic, found := r.Find(All(address)); found != ok || found && topic.Head != at {
 			t.Errorf("topic %s: %+v %v, forecast %+v %v", address, topic, found, at, ok)
 		}
 	}
@@ -247,12 +247,12 @@ func TestEvictInTheSameCommand(t *testing.T) {
 	f := r.Forecast()
 	c := Command{}
 	for n := uint64(3); n <= 6; n++ {
-		at, _ := f.Keep("a", 5)
+		at, _ := f.Keep(All("a"), 5)
 		m = append(m, Single(at.Seq, at.Totals, 5))
 		c.Publish = append(c.Publish, Publish{Lane: lane, N: n, Address: "a", Payload: make([]byte, 5)})
 	}
-	at, _ := f.Topic("a")
-	if got := r.Overflowing("a", at.Totals); !slices.Equal(got, []uint64{1}) {
+	at, _ := f.Topic(All("a"))
+	if got := r.Overflowing(r.topicID("a"), at.Totals); !slices.Equal(got, []uint64{1}) {
 		t.Fatalf("overflowing %v", got)
 	}
 	c.Evict = []GiveUp{{Sub: 1, Cause: CauseMessages, Ranges: []Range{over(m[0], m[3])}}}
@@ -284,7 +284,7 @@ func TestEvictionsThatWereForeseenWrong(t *testing.T) {
 	}}
 	f := r.Forecast()
 	for _, p := range right.Publish {
-		at, _ := f.Keep(p.Address, len(p.Payload))
+		at, _ := f.Keep(All(p.Address), len(p.Payload))
 		m = append(m, Single(at.Seq, at.Totals, len(p.Payload)))
 	}
 	change := func(x Range, d uint64) Range {

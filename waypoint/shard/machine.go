@@ -30,22 +30,24 @@ type Entry struct {
 type Machine struct {
 	config Config
 
-	mu       sync.RWMutex // guards what follows; written by the group's goroutine alone, but for ages and expiries
-	header   storage.HeaderRecord
-	index    uint64 // of Applied
-	time     int64  // of the last command
-	topics   map[string]*topic
-	topicIDs map[uint64]*topic
-	cursors  map[uint64]*cursor
-	lanes    map[uint64]*lane
-	owners   map[laneOwner]*lane
-	pages    map[uint64]*page // of producers
-	known    int64            // bytes that these take, about
-	ages     heap
-	overdue  overdue  // not in ages: the oldest message has passed max-age
-	awake    []*topic // with parked cursors and a message since
-	expiries heap
-	roused   []*topic // with idle cursors and a message since that expires
+	mu        sync.RWMutex // guards what follows; written by the group's goroutine alone, but for ages and expiries
+	header    storage.HeaderRecord
+	index     uint64 // of Applied
+	time      int64  // of the last command
+	topics    map[View]*topic
+	topicIDs  map[uint64]*topic
+	selecting map[string][]*topic // by address, those with a selector, by id
+	sharers   map[uint64]int      // parts that several messages have, by id: how many
+	cursors   map[uint64]*cursor
+	lanes     map[uint64]*lane
+	owners    map[laneOwner]*lane
+	pages     map[uint64]*page // of producers
+	known     int64            // bytes that these take, about
+	ages      heap
+	overdue   overdue  // not in ages: the oldest message has passed max-age
+	awake     []*topic // with parked cursors and a message since
+	expiries  heap
+	roused    []*topic // with idle cursors and a message since that expires
 
 	// owned by the group's goroutine
 	decoder decoder
@@ -67,7 +69,9 @@ func New(config Config) *Machine {
 
 func (m *Machine) forget() {
 	m.header = storage.HeaderRecord{}
-	m.topics = make(map[string]*topic)
+	m.topics = make(map[View]*topic)
+	m.selecting = make(map[string][]*topic)
+	m.sharers = make(map[uint64]int)
 	m.topicIDs = make(map[uint64]*topic)
 	m.cursors = make(map[uint64]*cursor)
 	m.lanes = make(map[uint64]*lane)
@@ -121,8 +125,8 @@ func (m *Machine) Applied(index uint64) {
 
 // address is b as a string, without allocating if it is a topic's.
 func (m *Machine) address(b []byte) string {
-	if t, ok := m.topics[string(b)]; ok {
-		return t.address
+	if t, ok := m.topics[View{Address: string(b)}]; ok {
+		return t.view.Address
 	}
 	return string(b)
 }

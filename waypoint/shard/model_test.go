@@ -10,7 +10,7 @@ type model struct {
 	seq     uint64
 	topicID uint64
 	laneID  uint64
-	topics  map[string]*modelTopic
+	topics  map[View]*modelTopic
 	cursors map[uint64]*modelCursor
 	lanes   map[uint64]*modelLane
 	pages   map[uint64]*modelPage
@@ -18,7 +18,7 @@ type model struct {
 
 type modelTopic struct {
 	id       uint64
-	address  string
+	view     View
 	begin    uint64 // the shard's seq when it was made
 	messages []modelMessage
 }
@@ -91,7 +91,7 @@ func (u *modelUpload) bytes() (n int) {
 }
 
 func newModel() *model {
-	return &model{topics: make(map[string]*modelTopic), cursors: make(map[uint64]*modelCursor), lanes: make(map[uint64]*modelLane),
+	return &model{topics: make(map[View]*modelTopic), cursors: make(map[uint64]*modelCursor), lanes: make(map[uint64]*modelLane),
 		pages: make(map[uint64]*modelPage)}
 }
 
@@ -251,11 +251,11 @@ func (m *model) start(x Start) {
 	if m.cursors[x.Sub] != nil {
 		return
 	}
-	t := m.topics[x.Address]
+	t := m.topics[x.view()]
 	if t == nil {
 		m.topicID++
-		t = &modelTopic{id: m.topicID, address: x.Address, begin: m.seq}
-		m.topics[x.Address] = t
+		t = &modelTopic{id: m.topicID, view: x.view(), begin: m.seq}
+		m.topics[x.view()] = t
 	}
 	m.cursors[x.Sub] = &modelCursor{sub: x.Sub, topic: t, name: x.Name, limits: x.Limits, start: len(t.messages),
 		settled: make(map[uint64]Cause), failed: make(map[uint64]uint32), notes: make(map[uint64]modelNotes)}
@@ -268,7 +268,7 @@ func (m *model) end(sub uint64) {
 	}
 	delete(m.cursors, sub)
 	if len(m.on(k.topic)) == 0 {
-		delete(m.topics, k.topic.address)
+		delete(m.topics, k.topic.view)
 		maps.DeleteFunc(m.pages, func(_ uint64, g *modelPage) bool { return g.topic == k.topic })
 	}
 }
@@ -371,7 +371,7 @@ func (m *model) publish(p Publish, now int64) {
 	l.last++
 	u := l.uploads[p.Upload]
 	delete(l.uploads, p.Upload)
-	if p.Verdict == Keep && uint64(u.bytes()) != p.Rest {
+	if (p.Verdict == Keep || p.Verdict == Selected) && uint64(u.bytes()) != p.Rest {
 		p.Verdict = Void
 	}
 	switch p.Verdict {
@@ -380,17 +380,45 @@ func (m *model) publish(p Publish, now int64) {
 	case Void:
 		l.refused[p.N] = Refusal{Reason: ReasonVoid}
 	case Known:
-		if !m.knows(m.topics[p.Address], p.Key) {
+		if !slices.ContainsFunc(slices.Collect(maps.Values(m.topics)), func(t *modelTopic) bool { return t.view.Address == p.Address && m.knows(t, p.Key) }) {
 			l.refused[p.N] = Refusal{Reason: ReasonVoid}
 		}
-	case Keep:
-		if t := m.topics[p.Address]; t != nil {
+	case Keep, Selected:
+		keepers := m.keepers(p)
+		size := len(p.Payload) + u.bytes()
+		if u == nil && len(keepers) > 1 && p.Apart > 0 && p.Apart < uint64(size) {
+			u = &modelUpload{id: m.seq + 1, parts: []int{int(p.Apart)}}
+		}
+		for _, k := range keepers {
 			m.seq++
-			size := len(p.Payload) + u.bytes()
+			t := k.topic
 			t.messages = append(t.messages, modelMessage{seq: m.seq, time: now, expires: p.Life.Expires(now), size: size, parts: u, at: t.total().Add(Size(size))})
-			m.remember(t, p.Key, now)
+			m.remember(t, p.Key, k.page, now)
 		}
 	}
+}
+
+type modelKeeper struct {
+	topic *modelTopic
+	page  Window
+}
+
+// keepers lists the topics that keep a publish, in their order.
+func (m *model) keepers(p Publish) (list []modelKeeper) {
+	if t := m.topics[All(p.Address)]; t != nil && p.Verdict == Keep {
+		list = append(list, modelKeeper{topic: t})
+		if p.Key != nil {
+			list[0].page = p.Key.Page
+		}
+	}
+	for _, x := range p.Also {
+		for _, t := range m.topics {
+			if t.id == x.Topic && t.view.Address == p.Address && t.view.Selector != "" {
+				list = append(list, modelKeeper{t, x.Page})
+			}
+		}
+	}
+	return list
 }
 
 func (t *modelTopic) total() Totals {

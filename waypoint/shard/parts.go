@@ -12,7 +12,7 @@ import (
 
 // Large messages. What follows the beginning of a message lies in parts, under an id that the shard gives to an upload with its first part.
 // The publish that names the upload gives the id to the message: no byte moves. An id therefore belongs to one upload or to one message at
-// any time, and its parts go with that.
+// any time (to several if selectors select it, see selecting.go), and its parts go with that.
 
 // inParts is something that lies in parts.
 type inParts struct {
@@ -118,13 +118,13 @@ func partFrom(it *storage.Iter, offset uint64) ([]byte, error) {
 	return bytes.Clone(payload[offset-at:]), nil
 }
 
-// check: numbers rise, something is there, and no id belongs to two.
-func (l partsList) check(ids map[uint64]struct{}, h storage.HeaderRecord) error {
+// check: numbers rise, something is there, and no id belongs to more than are said to share it.
+func (l partsList) check(ids, sharers map[uint64]int, h storage.HeaderRecord) error {
 	for i, x := range l {
-		if _, twice := ids[x.ID]; twice || x.ID == 0 || x.ID > h.LastSeq || x.Bytes == 0 || i > 0 && l[i-1].number >= x.number {
+		if ids[x.ID] >= max(sharers[x.ID], 1) || x.ID == 0 || x.ID > h.LastSeq || x.Bytes == 0 || i > 0 && l[i-1].number >= x.number {
 			return fmt.Errorf("%d lies in parts %d of %d bytes, which are another's, or out of order, or not there", x.number, x.ID, x.Bytes)
 		}
-		ids[x.ID] = struct{}{}
+		ids[x.ID]++
 	}
 	return nil
 }

@@ -220,7 +220,7 @@ func TestPartsComeAfterWhatWasForeseen(t *testing.T) {
 	lane := r.lane()
 	r.start(1, "a", Limits{})
 	f := r.Forecast()
-	at, _ := f.Keep("a", 5)
+	at, _ := f.Keep(All("a"), 5)
 	r.fits(Command{
 		Part:    []Part{{Lane: lane, Upload: 1, Payload: []byte("part")}},
 		Publish: []Publish{{Lane: lane, N: 1, Address: "a", Payload: []byte("12345")}},
@@ -238,9 +238,9 @@ func TestCheckFindsPartsOfTwo(t *testing.T) {
 	r.large(lane, "a")
 	r.part(lane, 1, 0, "abc")
 	for name, damage := range map[string]func(){
-		"an upload that is a message's": func() { r.lanes[lane].uploads[0].ID = r.topics["a"].large[0].ID },
+		"an upload that is a message's": func() { r.lanes[lane].uploads[0].ID = r.topics[All("a")].large[0].ID },
 		"an upload of nothing":          func() { r.lanes[lane].uploads[0].Bytes = 0 },
-		"a message that is not there":   func() { r.topics["a"].large[0].number = 1000 },
+		"a message that is not there":   func() { r.topics[All("a")].large[0].number = 1000 },
 	} {
 		damage()
 		if err := r.Check(); !errors.Is(err, storage.ErrCorrupt) {

@@ -119,10 +119,10 @@ func (g *page) takes(window Window, now int64, all int) bool {
 
 // Known looks a message up that comes at now and is to be remembered for a window: whether the topic has kept it before, for a subscription that is still there; and if not, the page
 // that takes it, 0 if another must begin. Pages that are being forgotten, a sorted list, count no more.
-func (m *Machine) Known(address string, k *Key, window Window, now int64, forgotten []uint64) (known bool, page uint64) {
+func (m *Machine) Known(topic uint64, k *Key, window Window, now int64, forgotten []uint64) (known bool, page uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	t := m.topics[address]
+	t := m.topicIDs[topic]
 	if t == nil || t.producers[k.Producer] == nil {
 		return false, 0
 	}
@@ -145,14 +145,14 @@ func (m *Machine) Known(address string, k *Key, window Window, now int64, forgot
 
 // Passed says of a message that is not known whether the topic has kept a later one of its producer's, for a subscription that is still there: then it was refused, or nobody wanted
 // it, and to keep it now would change the order. That can be said only where IDs are numbers.
-func (m *Machine) Passed(address string, k *Key) bool {
+func (m *Machine) Passed(topic uint64, k *Key) bool {
 	n := Ordinal(k.ID)
 	if n == 0 {
 		return false
 	}
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	t := m.topics[address]
+	t := m.topicIDs[topic]
 	if t == nil || t.producers[k.Producer] == nil {
 		return false
 	}

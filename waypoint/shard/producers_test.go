@@ -18,7 +18,7 @@ func (r *replica) named(lane uint64, address, producer string, window Window, id
 	for _, id := range ids {
 		l, _ := r.Lane(lane)
 		p := Publish{Lane: lane, N: l.Last + 1, Address: address, Payload: []byte(id), Key: &Key{Producer: digest(producer), ID: digest(id)}}
-		switch known, page := r.Known(address, p.Key, window, r.now, nil); {
+		switch known, page := r.Known(r.topicID(address), p.Key, window, r.now, nil); {
 		case known:
 			p.Verdict, p.Payload = Known, nil
 		case page == 0:
@@ -158,7 +158,7 @@ func TestAWindowEndsByTime(t *testing.T) {
 	}
 	// At 15 minutes: what came less than 10 before is known, and not what came more than 10 and a page before.
 	for i := range 16 {
-		known, _ := r.Known("a", &Key{Producer: digest("p"), ID: digest(fmt.Sprint("m", i))}, tenMinutes, r.now, nil)
+		known, _ := r.Known(r.topicID("a"), &Key{Producer: digest("p"), ID: digest(fmt.Sprint("m", i))}, tenMinutes, r.now, nil)
 		if age := 15 - i; age < 10 && !known || age > 12 && known {
 			t.Errorf("after %d minutes: known %v", age, known)
 		}
@@ -262,7 +262,7 @@ func TestNobodyLosesWhatItHasJustSent(t *testing.T) {
 		}
 		for i := range producers {
 			for _, id := range ids(rounds*step-s.kept, rounds*step) {
-				if known, _ := r.Known("a", &Key{Producer: digest(fmt.Sprint("p", i)), ID: digest(id)}, window, r.now, nil); !known {
+				if known, _ := r.Known(r.topicID("a"), &Key{Producer: digest(fmt.Sprint("p", i)), ID: digest(id)}, window, r.now, nil); !known {
 					t.Fatalf("%s of p%d, which is one of its last %d, was forgotten with room for %d bytes", id, i, s.kept, s.most)
 				}
 			}
@@ -277,9 +277,9 @@ func TestPagesGrow(t *testing.T) {
 	window, key := Window{Millis: 600_000, Messages: 100_000}, Key{Producer: digest("p")}
 	for n := range uint64(window.Messages) {
 		binary.BigEndian.PutUint64(key.ID[:], n)
-		_, page := r.Known("a", &key, window, r.now, nil)
+		_, page := r.Known(r.topicID("a"), &key, window, r.now, nil)
 		if page == 0 {
-			page = r.addPage(r.topics["a"], n+1, key.Producer, window).number
+			page = r.addPage(r.topics[All("a")], n+1, key.Producer, window).number
 		}
 		r.addKnown(r.pages[page], key.ID, n+1, r.now)
 	}
@@ -308,7 +308,7 @@ type modelPage struct {
 	ids      map[Digest]uint64 // their seqs
 }
 
-func (m *model) remember(t *modelTopic, k *Key, now int64) {
+func (m *model) remember(t *modelTopic, k *Key, window Window, now int64) {
 	if k == nil {
 		return
 	}
@@ -318,8 +318,8 @@ func (m *model) remember(t *modelTopic, k *Key, now int64) {
 			into = g
 		}
 	}
-	if into == nil || k.Page != (Window{}) {
-		into = &modelPage{topic: t, producer: k.Producer, window: k.Page, ids: make(map[Digest]uint64)}
+	if into == nil || window != (Window{}) {
+		into = &modelPage{topic: t, producer: k.Producer, window: window, ids: make(map[Digest]uint64)}
 		m.pages[m.seq] = into
 	}
 	into.ids[k.ID] = m.seq
@@ -367,9 +367,9 @@ func (h *history) compareProducers() {
 	for _, g := range h.model.pages {
 		n += len(g.ids)
 		for id, seq := range g.ids {
-			known, _ := h.a.Known(g.topic.address, &Key{Producer: g.producer, ID: id}, g.window, h.a.now, nil)
+			known, _ := h.a.Known(g.topic.id, &Key{Producer: g.producer, ID: id}, g.window, h.a.now, nil)
 			if over := h.a.now-g.last >= int64(g.window.Millis); !known && !over && h.model.has(g.topic, seq) {
-				h.t.Fatalf("message %x of producer %x is not known in %s", id, g.producer, g.topic.address)
+				h.t.Fatalf("message %x of producer %x is not known in %v", id, g.producer, g.topic.view)
 			}
 		}
 	}

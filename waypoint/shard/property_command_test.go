@@ -130,10 +130,27 @@ func (h *history) start(c *Command) {
 	if k := h.model.cursors[sub]; k == nil && sub != h.subs {
 		return // ended: never used again
 	}
-	c.Start = append(c.Start, Start{Sub: sub, Address: h.address(), Limits: h.limits(), Owner: "o", Name: fmt.Sprint("n", sub)})
+	c.Start = append(c.Start, Start{Sub: sub, Address: h.address(), Selector: h.selector(), Limits: h.limits(), Owner: "o", Name: fmt.Sprint("n", sub)})
 }
 
 func (h *history) address() string { return fmt.Sprint("t", h.rng.IntN(3)) }
+
+func (h *history) selector() string { return [...]string{"", "", "x = 1", "y = 2"}[h.rng.IntN(4)] }
+
+// select has topics with a selector keep a publish, too, and now and then one that can't.
+func (h *history) sel(p *Publish) {
+	for _, t := range h.a.Selecting(p.Address) {
+		if h.rng.IntN(2) == 0 {
+			p.Also = append(p.Also, Also{Topic: t.ID})
+		}
+	}
+	if h.rng.IntN(20) == 0 {
+		p.Also = append(p.Also, Also{Topic: 1 + h.rng.Uint64N(h.model.topicID+3)})
+	}
+	if h.rng.IntN(3) == 0 {
+		p.Apart = h.rng.Uint64N(150)
+	}
+}
 
 // spans picks ranges of a subscription's topic: single messages mostly, in no order, near its floor.
 func (h *history) spans(sub uint64) []Range {
@@ -204,7 +221,7 @@ func (h *history) positions(sub uint64) []uint64 {
 
 // trim asks for what may be deleted, or for anything.
 func (h *history) trim(c *Command) {
-	t := h.model.topics[h.address()]
+	t := h.model.topics[View{h.address(), h.selector()}]
 	if t == nil || len(t.messages) == 0 {
 		return
 	}
@@ -225,7 +242,7 @@ func (h *history) trim(c *Command) {
 func (h *history) publish(c *Command) {
 	f := h.a.Forecast()
 	for _, x := range c.Start {
-		f.Start(x.Sub, x.Address)
+		f.Start(x.Sub, x.view())
 	}
 	for _, sub := range c.End {
 		f.End(sub)
@@ -235,7 +252,7 @@ func (h *history) publish(c *Command) {
 	for _, id := range c.LaneForget {
 		gone[id] = true
 	}
-	kept := make(map[string][]Range)
+	kept := make(map[View][]Range)
 	for range h.rng.IntN(6) {
 		lane := h.anyLane()
 		if lane > h.model.laneID && len(c.LaneOpen) > 0 {
@@ -266,24 +283,40 @@ func (h *history) publish(c *Command) {
 			p.Verdict = Void
 		case 3:
 			p.Verdict = Known
+		case 4:
+			p.Verdict = Selected
 		}
 		h.name(&p)
+		h.sel(&p)
 		whole := h.upload(c, &p)
 		c.Publish = append(c.Publish, p)
-		if size := len(p.Payload) + int(p.Rest); right && p.Verdict == Keep && whole {
-			if at, ok := f.Keep(p.Address, size); ok {
-				kept[p.Address] = append(kept[p.Address], Single(at.Seq, at.Totals, size))
+		if size := len(p.Payload) + int(p.Rest); right && (p.Verdict == Keep || p.Verdict == Selected) && whole {
+			views := []View{All(p.Address)}
+			if p.Verdict == Selected {
+				views = nil
+			}
+			for _, x := range p.Also {
+				for v, t := range h.model.topics {
+					if t.id == x.Topic && v.Address == p.Address && v.Selector != "" {
+						views = append(views, v)
+					}
+				}
+			}
+			for _, v := range views {
+				if at, ok := f.Keep(v, size); ok {
+					kept[v] = append(kept[v], Single(at.Seq, at.Totals, size))
+				}
 			}
 		}
 	}
 	for _, k := range h.model.cursors {
-		if list := kept[k.topic.address]; len(list) > 0 && h.rng.IntN(4) == 0 && !slices.Contains(c.End, k.sub) {
+		if list := kept[k.topic.view]; len(list) > 0 && h.rng.IntN(4) == 0 && !slices.Contains(c.End, k.sub) {
 			c.Evict = append(c.Evict, GiveUp{Sub: k.sub, Cause: CauseMessages, Ranges: []Range{over(list[0], list[h.rng.IntN(len(list))])}})
 		}
 	}
 	for _, sub := range slices.Sorted(maps.Keys(h.model.cursors)) {
 		if h.rng.IntN(12) == 0 {
-			h.cut(c, h.model.cursors[sub], kept[h.model.cursors[sub].topic.address])
+			h.cut(c, h.model.cursors[sub], kept[h.model.cursors[sub].topic.view])
 		}
 	}
 }

@@ -209,7 +209,7 @@ func (h *history) compareParts() {
 func (h *history) compareTopic(t *modelTopic) {
 	h.t.Helper()
 	r := h.a
-	got, ok := r.Topic(t.address)
+	got, ok := r.Find(t.view)
 	if !ok || got.ID != t.id || got.Head != (Position{t.head(), t.total()}) || got.Cursors != len(h.model.on(t)) {
 		h.t.Fatalf("topic %+v %v, want %+v", got, ok, t)
 	}
@@ -229,10 +229,10 @@ func (h *history) compareTopic(t *modelTopic) {
 		}
 	}
 	if got.Kept != kept {
-		h.t.Fatalf("topic %s keeps %v, want %v", t.address, got.Kept, kept)
+		h.t.Fatalf("topic %v keeps %v, want %v", t.view, got.Kept, kept)
 	}
-	if got := r.stored(t.address); !slices.Equal(got, stored) {
-		h.t.Fatalf("topic %s has %v on disk, want %v", t.address, got, stored)
+	if got := r.stored(t.view); !slices.Equal(got, stored) {
+		h.t.Fatalf("topic %v has %v on disk, want %v", t.view, got, stored)
 	}
 	var over []uint64
 	at := got.Head.Totals.Add(totals(h.rng.Uint64N(20), h.rng.Uint64N(2000)))
@@ -243,8 +243,8 @@ func (h *history) compareTopic(t *modelTopic) {
 			over = append(over, k.sub)
 		}
 	}
-	if got := r.Overflowing(t.address, at); !slices.Equal(got, over) {
-		h.t.Fatalf("topic %s: overflowing %v, want %v", t.address, got, over)
+	if got := r.Overflowing(t.id, at); !slices.Equal(got, over) {
+		h.t.Fatalf("topic %v: overflowing %v, want %v", t.view, got, over)
 	}
 	h.compareTrimmable(t)
 }
@@ -275,7 +275,7 @@ func (h *history) compareTrimmable(t *modelTopic) {
 		}
 	}
 	if !slices.Equal(got, want) {
-		h.t.Fatalf("topic %s: trimmable %v, want %v", t.address, got, want)
+		h.t.Fatalf("topic %v: trimmable %v, want %v", t.view, got, want)
 	}
 }
 
@@ -286,7 +286,7 @@ func (h *history) compareCursor(k *modelCursor) {
 	by, backlog := k.counts()
 	confirmed := by[0]
 	by[0] = Totals{}
-	if !ok || c.Address != k.topic.address || c.Limits != k.limits || c.Gen != k.gen || c.Mark != k.mark || c.Shared != k.shared || !sameHolders(c.Holders, k.holders) ||
+	if !ok || c.View != k.topic.view || c.Limits != k.limits || c.Gen != k.gen || c.Mark != k.mark || c.Shared != k.shared || !sameHolders(c.Holders, k.holders) ||
 		c.Standing != k.stands || c.Name != k.name {
 		h.t.Fatalf("cursor %+v %v, want %+v", c, ok, k)
 	}

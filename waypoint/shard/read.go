@@ -25,11 +25,20 @@ func (m *Machine) Last() uint64 {
 	return m.header.LastSeq
 }
 
-// Topic finds a topic by its address. Topics lists all, by address, each as it is when it is its turn: a command may come in between.
-func (m *Machine) Topic(address string) (Topic, bool) {
+// Topic finds a topic by its id, Find by what it has. Topics lists all, by address and selector, each as it is when it is its turn: a command may come in between.
+func (m *Machine) Topic(id uint64) (Topic, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	t := m.topics[address]
+	return m.topicIDs[id].told()
+}
+
+func (m *Machine) Find(view View) (Topic, bool) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return m.topics[view].told()
+}
+
+func (t *topic) told() (Topic, bool) {
 	if t == nil {
 		return Topic{}, false
 	}
@@ -38,12 +47,12 @@ func (m *Machine) Topic(address string) (Topic, bool) {
 
 func (m *Machine) Topics() []Topic {
 	m.mu.RLock()
-	addresses := slices.Collect(maps.Keys(m.topics))
+	views := slices.Collect(maps.Keys(m.topics))
 	m.mu.RUnlock()
-	slices.Sort(addresses)
-	list := make([]Topic, 0, len(addresses))
-	m.inSlices(len(addresses), func(i int) {
-		if t := m.topics[addresses[i]]; t != nil {
+	slices.SortFunc(views, View.compare)
+	list := make([]Topic, 0, len(views))
+	m.inSlices(len(views), func(i int) {
+		if t := m.topics[views[i]]; t != nil {
 			list = append(list, t.describe())
 		}
 	}, nil)
@@ -68,7 +77,7 @@ func (m *Machine) inSlices(n int, one func(i int), between func()) {
 }
 
 func (t *topic) describe() Topic {
-	return Topic{ID: t.id, Address: t.address, Head: t.head, Tail: t.tail, Floor: t.floor(), Kept: t.kept(),
+	return Topic{ID: t.id, View: t.view, Head: t.head, Tail: t.tail, Floor: t.floor(), Kept: t.kept(),
 		Cursors: len(t.cursors)}
 }
 
@@ -90,15 +99,15 @@ func (m *Machine) Cursors() []Cursor {
 	return list
 }
 
-// TopicOf is the address that a subscription is on, and the topic there. It is for what is asked with every message: a Cursor is much to copy.
-func (m *Machine) TopicOf(sub uint64) (address string, topic uint64, ok bool) {
+// TopicOf is the topic that a subscription is on. It is for what is asked with every message: a Cursor is much to copy.
+func (m *Machine) TopicOf(sub uint64) (topic uint64, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	c := m.cursors[sub]
 	if c == nil {
-		return "", 0, false
+		return 0, false
 	}
-	return c.topic.address, c.topic.id, true
+	return c.topic.id, true
 }
 
 // Subs lists the subscriptions that have a cursor, by id.
@@ -124,7 +133,7 @@ func (m *Machine) eachCursor(subs []uint64, fn func([]Cursor)) {
 }
 
 func (c *cursor) describe() Cursor {
-	d := Cursor{Sub: c.sub, Topic: c.topic.id, Address: c.topic.address, Owner: c.owner, Name: c.name, Limits: c.limits,
+	d := Cursor{Sub: c.sub, Topic: c.topic.id, View: c.topic.view, Owner: c.owner, Name: c.name, Limits: c.limits,
 		Gen: c.gen, Shared: c.shared, Holders: slices.Clone(c.holders), Mark: c.mark, Start: c.start, Floor: c.floor, Ranges: len(c.ranges),
 		Backlog: c.backlog(), Confirmed: c.confirmed, ByCause: c.givenUp, Gap: c.gap.told(), LostSince: c.lostSince, Standing: c.standing,
 		Flow: c.flow(), End: c.end(), Cut: c.cut.cause, CutTime: c.cut.time, Missed: c.missed()}
@@ -184,11 +193,11 @@ func (m *Machine) standing(so func(*Standing) bool) (subs []uint64) {
 	return subs
 }
 
-// Subscribers lists the subscriptions with a cursor on an address, by id.
-func (m *Machine) Subscribers(address string) []uint64 {
+// Subscribers lists the subscriptions on a topic, by id.
+func (m *Machine) Subscribers(topic uint64) []uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	t := m.topics[address]
+	t := m.topicIDs[topic]
 	if t == nil {
 		return nil
 	}

@@ -12,7 +12,7 @@ func (m *Machine) Restore() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.forget()
-	r := restorer{m: m}
+	r := restorer{m: m, parts: make(map[uint64]int)}
 	if err := r.run(); err != nil {
 		m.forget()
 		return fmt.Errorf("read the shard's state: %w", err)
@@ -25,7 +25,8 @@ func (m *Machine) Restore() error {
 // restorer rebuilds a Machine's memory. Each step needs those before it.
 type restorer struct {
 	m       *Machine
-	cursors []*cursor // by sub
+	cursors []*cursor      // by sub
+	parts   map[uint64]int // how many messages have them
 }
 
 func (r *restorer) run() error {
@@ -108,12 +109,12 @@ func (r *restorer) topic(id, _ uint64, value []byte) error {
 	if err := record.Decode(value); err != nil {
 		return err
 	}
-	if r.m.topics[record.Address] != nil {
-		return fmt.Errorf("%w: two topics have the same address", storage.ErrCorrupt)
+	view := View{record.Address, record.Selector}
+	if r.m.topics[view] != nil {
+		return fmt.Errorf("%w: two topics have the same", storage.ErrCorrupt)
 	}
-	t := newTopic(id, record.Address, Position{Seq: record.TailSeq, Totals: record.Tail})
-	r.m.topics[t.address] = t
-	r.m.topicIDs[id] = t
+	t := newTopic(id, view, Position{Seq: record.TailSeq, Totals: record.Tail})
+	r.m.enter(t)
 	return nil
 }
 
@@ -141,6 +142,9 @@ func (r *restorer) large(id, seq uint64, value []byte) error {
 		return err
 	}
 	t.large = append(t.large, x)
+	if r.parts[x.ID]++; r.parts[x.ID] > 1 {
+		r.m.sharers[x.ID] = r.parts[x.ID]
+	}
 	return nil
 }
 

@@ -43,8 +43,14 @@ const (
 // PublishResult is what became of a publish: if it was kept, where.
 type PublishResult struct {
 	Status Status
-	Topic  uint64
-	At     Position
+	Place          // in the address's own topic
+	Also   []Place // for each Also of the publish
+}
+
+// Place is where a message is kept; zero if it is not.
+type Place struct {
+	Topic uint64
+	At    Position
 }
 
 // Fault names a part of a command that was left out because it can't be right.

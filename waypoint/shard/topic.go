@@ -10,7 +10,7 @@ import (
 // topic is what is kept in memory of a topic.
 type topic struct {
 	id      uint64
-	address string
+	view    View
 	head    Position
 	tail    Position
 	holes   spans     // beyond tail, all with cause zero
@@ -36,8 +36,8 @@ type topic struct {
 	holesDirty  bool
 }
 
-func newTopic(id uint64, address string, begin Position) *topic {
-	t := &topic{id: id, address: address, head: begin, tail: begin}
+func newTopic(id uint64, view View, begin Position) *topic {
+	t := &topic{id: id, view: view, head: begin, tail: begin}
 	for o := range t.heaps {
 		t.heaps[o].order = order(o)
 	}
@@ -117,7 +117,7 @@ func (t *topic) floor() Position {
 func (t *topic) kept() Totals { return t.head.Totals.Sub(t.tail.Totals).Sub(t.holes.totals()) }
 
 func (t *topic) record() storage.TopicRecord {
-	return storage.TopicRecord{Address: t.address, TailSeq: t.tail.Seq, Tail: t.tail.Totals}
+	return storage.TopicRecord{Address: t.view.Address, Selector: t.view.Selector, TailSeq: t.tail.Seq, Tail: t.tail.Totals}
 }
 
 // touchHoles remembers the holes as they are stored, before the first change by a command.

@@ -9,9 +9,9 @@ import (
 )
 
 // stored lists the seqs of a topic's messages on disk.
-func (r *replica) stored(address string) []uint64 {
+func (r *replica) stored(view View) []uint64 {
 	r.t.Helper()
-	topic, _ := r.Topic(address)
+	topic, _ := r.Find(view)
 	w, err := r.Messages(topic.ID, 0)
 	if err != nil {
 		r.t.Fatal(err)
@@ -28,7 +28,7 @@ func (r *replica) stored(address string) []uint64 {
 
 func (r *replica) topic(address string) Topic {
 	r.t.Helper()
-	topic, ok := r.Topic(address)
+	topic, ok := r.Find(All(address))
 	if !ok {
 		r.t.Fatalf("no topic %s", address)
 	}
@@ -67,7 +67,7 @@ func TestTrimAtTheFront(t *testing.T) {
 	if got := r.trim("a", over(m[0], m[4])); got != front.Totals() {
 		t.Errorf("trimmed %v, want %v", got, front.Totals())
 	}
-	if got := r.stored("a"); !slices.Equal(got, seqs(m[2:]...)) {
+	if got := r.stored(All("a")); !slices.Equal(got, seqs(m[2:]...)) {
 		t.Errorf("stored %v, want %v", got, seqs(m[2:]...))
 	}
 	if topic := r.topic("a"); topic.Tail.Totals != m[1].At || topic.Kept.Messages != 3 || topic.Floor.Totals != m[1].At {
@@ -113,7 +113,7 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 	}
 	check := func(kept ...Range) {
 		t.Helper()
-		if got := r.stored("a"); !slices.Equal(got, seqs(kept...)) {
+		if got := r.stored(All("a")); !slices.Equal(got, seqs(kept...)) {
 			t.Errorf("stored %v, want %v", got, seqs(kept...))
 		}
 		if topic := r.topic("a"); topic.Kept.Messages != uint64(len(kept)) {
@@ -149,7 +149,7 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 		t.Errorf("trimmed %v", got)
 	}
 	check(m[0], m[1], m[6], m[7])
-	if n := len(r.topics["a"].holes); n != 1 {
+	if n := len(r.topics[All("a")].holes); n != 1 {
 		t.Errorf("%d holes, want 1", n)
 	}
 	r.confirm(1, m[0])
@@ -158,8 +158,8 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 		t.Errorf("trimmed %v, want the 2 that were on disk", got)
 	}
 	check(m[6], m[7])
-	if topic := r.topic("a"); len(r.topics["a"].holes) != 0 || topic.Tail.Totals != m[5].At {
-		t.Errorf("topic %+v, holes %v", topic, r.topics["a"].holes)
+	if topic := r.topic("a"); len(r.topics[All("a")].holes) != 0 || topic.Tail.Totals != m[5].At {
+		t.Errorf("topic %+v, holes %v", topic, r.topics[All("a")].holes)
 	}
 	if _, err := r.TotalsAt(1, m[2].From); !errors.Is(err, storage.ErrNotFound) {
 		t.Errorf("totals below the tail: %v", err)

@@ -16,6 +16,7 @@ type turn struct {
 	topics  []*topic             // changed
 	lanes   []*lane              // changed
 	kept    []keptMessage        // by seq
+	keepers []keeper             // of the publish that is applied
 
 	// memory that is used again
 	key, upper, value []byte
@@ -134,6 +135,7 @@ func (t *turn) end() {
 		t.lanes[i] = nil
 	}
 	clear(t.kept)
+	clear(t.keepers)
 	t.cursors, t.topics, t.lanes, t.kept = t.cursors[:0], t.topics[:0], t.lanes[:0], t.kept[:0]
 	if t.m.header != t.header {
 		t.m.header.Time = t.m.time

@@ -12,7 +12,7 @@ func (t *turn) start(i int, x *Start) {
 	m := t.m
 	if c := m.cursors[x.Sub]; c != nil {
 		t.result.Started = append(t.result.Started, Started{Sub: x.Sub, Topic: c.topic.id, Found: true, Start: c.start,
-			Refused: c.topic.address != x.Address})
+			Refused: c.topic.view != x.view()})
 		return
 	}
 	if x.Sub == 0 || x.Address == "" {
@@ -20,7 +20,7 @@ func (t *turn) start(i int, x *Start) {
 		t.result.Started = append(t.result.Started, Started{Sub: x.Sub, Refused: true})
 		return
 	}
-	topic := t.needTopic(x.Address)
+	topic := t.needTopic(x.view())
 	c := &cursor{sub: x.Sub, topic: topic, owner: x.Owner, name: x.Name, limits: x.Limits, start: topic.head,
 		floor: topic.head, done: topic.head.Totals}
 	m.cursors[x.Sub] = c
@@ -32,16 +32,15 @@ func (t *turn) start(i int, x *Start) {
 }
 
 // needTopic finds the topic, or begins it at the shard's last seq.
-func (t *turn) needTopic(address string) *topic {
+func (t *turn) needTopic(view View) *topic {
 	m := t.m
-	if topic := m.topics[address]; topic != nil {
+	if topic := m.topics[view]; topic != nil {
 		return topic
 	}
 	m.header.LastTopic++
-	topic := newTopic(m.header.LastTopic, address, Position{Seq: m.header.LastSeq})
+	topic := newTopic(m.header.LastTopic, view, Position{Seq: m.header.LastSeq})
 	topic.tailChanged = true
-	m.topics[address] = topic
-	m.topicIDs[topic.id] = topic
+	m.enter(topic)
 	t.topics = append(t.topics, topic)
 	return topic
 }
@@ -81,8 +80,7 @@ func (t *turn) endCursor(sub uint64) {
 }
 
 func (t *turn) removeTopic(topic *topic) {
-	delete(t.m.topics, topic.address)
-	delete(t.m.topicIDs, topic.id)
+	t.m.leave(topic)
 	t.delete(storage.KeyTopic, topic.id)
 	if len(topic.holes) > 0 {
 		t.deleteAll(storage.KeyHole, topic.id)

@@ -65,9 +65,11 @@ func (t *turn) publish(p *Publish) PublishResult {
 	l.last = p.N
 	parts := t.takeUpload(l, p.Upload)
 	whole := parts.Bytes == p.Rest
-	topic := t.m.topics[p.Address]
-	if topic != nil && p.Verdict == Keep && whole {
-		return t.keep(topic, p, parts)
+	keeps := p.Verdict == Keep || p.Verdict == Selected
+	if keeps && whole {
+		if out, kept := t.keep(p, parts); kept {
+			return out
+		}
 	}
 	if parts.ID != 0 {
 		t.deleteParts(parts.ID)
@@ -75,9 +77,9 @@ func (t *turn) publish(p *Publish) PublishResult {
 	switch {
 	case p.Verdict == Refuse:
 		return t.refuse(l, p.N, *p.refusal())
-	case p.Verdict == Known && topic.knows(p.Key):
+	case p.Verdict == Known && t.m.knows(p.Address, p.Key):
 		return PublishResult{Status: StatusKnown}
-	case p.Verdict == Void, p.Verdict == Known, p.Verdict == Keep && !whole:
+	case p.Verdict == Void, p.Verdict == Known, keeps && !whole:
 		return t.refuse(l, p.N, Refusal{Reason: ReasonVoid})
 	}
 	return PublishResult{Status: StatusNoView}
@@ -90,19 +92,19 @@ func (t *turn) refuse(l *lane, n uint64, r Refusal) PublishResult {
 	return PublishResult{Status: StatusRefused}
 }
 
-// keep writes the message and nothing else: no cursor, however many there are. parts are what follows its payload.
-func (t *turn) keep(topic *topic, p *Publish, parts storage.PartsRecord) PublishResult {
-	m := t.m
+// keepIn writes the message and nothing else: no cursor, however many there are. parts are what follows its payload.
+func (t *turn) keepIn(k keeper, p *Publish, payload []byte, parts storage.PartsRecord) {
+	m, topic := t.m, k.topic
 	m.header.LastSeq++
 	topic.head = Position{Seq: m.header.LastSeq, Totals: topic.head.Totals.Add(p.Size())}
-	record := storage.MessageRecord{Time: m.time, At: topic.head.Totals, Expires: p.Life.Expires(m.time), Parts: parts, Payload: p.Payload}
+	record := storage.MessageRecord{Time: m.time, At: topic.head.Totals, Expires: p.Life.Expires(m.time), Parts: parts, Payload: payload}
 	t.value = record.Append(t.value[:0])
 	t.set(t.value, storage.KeyMessage, topic.id, topic.head.Seq)
 	if parts.ID != 0 {
 		t.keepLarge(topic, parts)
 	}
 	if p.Key != nil {
-		t.remember(topic, p.Key)
+		t.remember(topic, p.Key, k.page)
 	}
 	t.kept = append(t.kept, keptMessage{topic: topic, at: topic.head})
 	if len(topic.parked) > 0 {
@@ -111,7 +113,6 @@ func (t *turn) keep(topic *topic, p *Publish, parts storage.PartsRecord) Publish
 	if record.Expires != 0 {
 		m.rouse(topic, record.Expires)
 	}
-	return PublishResult{Status: StatusKept, Topic: topic.id, At: topic.head}
 }
 
 // touchLane: whatever comes in of a lane says that its router lives.

@@ -74,7 +74,7 @@ func (t *turn) deleteLarge(topic *topic, from, through uint64) {
 	first, _ := topic.large.find(from)
 	end := first
 	for ; end < len(topic.large) && topic.large[end].number <= through; end++ {
-		t.deleteParts(topic.large[end].ID)
+		t.releaseParts(topic.large[end].ID)
 		t.delete(storage.KeyLarge, topic.id, topic.large[end].number)
 	}
 	topic.large = slices.Delete(topic.large, first, end)

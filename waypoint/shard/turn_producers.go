@@ -6,15 +6,15 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// remember notes the topic's last message by what its producer calls it.
-func (t *turn) remember(topic *topic, k *Key) {
+// remember notes the topic's last message by what its producer calls it. A window that is not zero begins a page.
+func (t *turn) remember(topic *topic, k *Key, window Window) {
 	m, seq := t.m, topic.head.Seq
 	var g *page
-	if p := topic.producers[k.Producer]; p != nil && k.Page == (Window{}) {
+	if p := topic.producers[k.Producer]; p != nil && window == (Window{}) {
 		g = p.pages[len(p.pages)-1]
 	} else {
-		g = m.addPage(topic, seq, k.Producer, k.Page)
-		record := storage.PageRecord{Topic: topic.id, Producer: k.Producer, Window: k.Page}
+		g = m.addPage(topic, seq, k.Producer, window)
+		record := storage.PageRecord{Topic: topic.id, Producer: k.Producer, Window: window}
 		t.value = record.Append(t.value[:0])
 		t.set(t.value, storage.KeyPage, g.number)
 	}

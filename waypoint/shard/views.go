@@ -1,9 +1,18 @@
 package shard
 
+// View is what a subscription holds of an address: all of it, or the messages that its selector selects (package selector). Each has a topic of its own.
+type View struct {
+	Address  string
+	Selector string // "": all
+}
+
+// All is the view without a selector.
+func All(address string) View { return View{Address: address} }
+
 // Topic describes a topic.
 type Topic struct {
-	ID      uint64
-	Address string
+	ID uint64
+	View
 	Head    Position // its last message
 	Tail    Position // up to here everything is deleted
 	Floor   Position // the lowest floor of its cursors: up to here nobody needs anything
@@ -13,9 +22,9 @@ type Topic struct {
 
 // Cursor describes a cursor at an applied index.
 type Cursor struct {
-	Sub     uint64
-	Topic   uint64
-	Address string
+	Sub   uint64
+	Topic uint64
+	View
 	Owner   string
 	Name    string
 	Limits  Limits

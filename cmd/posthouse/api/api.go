@@ -32,7 +32,7 @@ type Node struct {
 	Formed   bool      `json:"formed"`          // it is part of a cluster
 	Above    string    `json:"above,omitempty"` // the node that it is below, of an edge
 	Isolated bool      `json:"isolated"`        // it has no live lease: durable subscriptions made now may miss what it lets through
-	// Unconfirmed is since when it has none, or, of an edge, no node above it: the policies of then stay in force, whatever the cluster has changed. Missing: it knows of every change.
+	// Unconfirmed is since when it has none, or, of an edge, no node above it that has one: the policies of then stay in force, whatever the cluster has changed. Missing: it knows of every change.
 	Unconfirmed *time.Time `json:"unconfirmed,omitempty"`
 	Ready       bool       `json:"ready"` // it takes publishers and subscribers, durable ones too, and has caught up since its start
 	Reasons     []string   `json:"reasons,omitempty"`
@@ -104,6 +104,7 @@ type Subscription struct {
 	Name       string            `json:"name"` // what the CLI calls it: NAME, or container-id/link-name
 	Owner      string            `json:"owner"`
 	Address    string            `json:"address"`
+	Selector   string            `json:"selector,omitempty"` // what it holds of that; none: all
 	State      string            `json:"state"`
 	Shard      uint32            `json:"shard"`
 	Generation uint64            `json:"generation"`
@@ -153,10 +154,11 @@ type Isolated struct {
 
 // SubscriptionRequest creates a subscription (POST) or changes one (PATCH, Limits only).
 type SubscriptionRequest struct {
-	Name    string `json:"name,omitempty"`
-	Owner   string `json:"owner,omitempty"`
-	Address string `json:"address,omitempty"`
-	Limits  Limits `json:"limits"`
+	Name     string `json:"name,omitempty"`
+	Owner    string `json:"owner,omitempty"`
+	Address  string `json:"address,omitempty"`
+	Selector string `json:"selector,omitempty"`
+	Limits   Limits `json:"limits"`
 }
 
 // Error is the body of every answer that is not 2xx.

@@ -96,6 +96,8 @@ type Explanation struct {
 	Fields []Explained `json:"fields"`
 	// Limits of a subscription that names none; missing if there can be none.
 	Limits *Limits `json:"limits,omitempty"`
+	// Kept are those of what is kept of the address for all receivers; missing if nothing is.
+	Kept *Limits `json:"kept,omitempty"`
 }
 
 // Explained is a field and where what it says comes from: rule, default or built in.

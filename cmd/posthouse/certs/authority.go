@@ -37,7 +37,11 @@ func InitAuthority(dir, cluster string, valid time.Duration) (Made, error) {
 	}
 	t.IsCA, t.BasicConstraintsValid, t.MaxPathLenZero = true, true, true
 	t.KeyUsage = x509.KeyUsageCertSign | x509.KeyUsageCRLSign
-	return write(dir, CAName, t, nil, false)
+	m, err := write(dir, CAName, t, nil, false)
+	if errors.Is(err, fs.ErrExist) {
+		return Made{}, fmt.Errorf("%s has an authority, which is left as it is: %w", dir, err)
+	}
+	return m, err
 }
 
 // Request is what a certificate is wanted for: a node, with the hosts by which clients know it (names or addresses), or a user.
@@ -86,15 +90,21 @@ func Issue(dir string, r Request) (Made, error) {
 		for _, host := range r.Hosts {
 			if ip := net.ParseIP(host); ip != nil {
 				t.IPAddresses = append(t.IPAddresses, ip)
-			} else {
-				t.DNSNames = append(t.DNSNames, host)
+				if ip.To4() == nil {
+					continue // no text that a DNS name can have
+				}
 			}
+			t.DNSNames = append(t.DNSNames, host) // an address, too: Qpid Proton looks for it nowhere else
 		}
 	}
 	if last := ca.Leaf.NotAfter; t.NotAfter.After(last) {
 		t.NotAfter = last
 	}
-	return write(dir, name, t, &ca, r.Overwrite)
+	m, err := write(dir, name, t, &ca, r.Overwrite)
+	if errors.Is(err, fs.ErrExist) {
+		return Made{}, fmt.Errorf("%w; --force puts a new one in its place", err)
+	}
+	return m, err
 }
 
 func template(subject pkix.Name, valid time.Duration) (*x509.Certificate, error) {
@@ -105,8 +115,15 @@ func template(subject pkix.Name, valid time.Duration) (*x509.Certificate, error)
 	return &x509.Certificate{Subject: subject, NotBefore: now.Add(-5 * time.Minute), NotAfter: now.Add(valid)}, nil // clocks differ
 }
 
-// write makes a key, has t signed by parent (nil: by itself), and writes both, the key first.
+// write makes a key, has t signed by parent (nil: by itself), and writes both, the key first. Unless it may write over what is there, it
+// writes neither if there is either: the key may be kept elsewhere.
 func write(dir, name string, t *x509.Certificate, parent *tls.Certificate, overwrite bool) (Made, error) {
+	m := Made{Cert: filepath.Join(dir, name+suffixCrt), Key: filepath.Join(dir, name+suffixKey), Expires: t.NotAfter}
+	for _, file := range []string{m.Cert, m.Key} {
+		if _, err := os.Lstat(file); err == nil && !overwrite {
+			return Made{}, &fs.PathError{Op: "write", Path: file, Err: fs.ErrExist}
+		}
+	}
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return Made{}, err
@@ -123,7 +140,6 @@ func write(dir, name string, t *x509.Certificate, parent *tls.Certificate, overw
 	if err != nil {
 		return Made{}, err
 	}
-	m := Made{Cert: filepath.Join(dir, name+suffixCrt), Key: filepath.Join(dir, name+suffixKey), Expires: t.NotAfter}
 	if err := writePEM(m.Key, "PRIVATE KEY", private, 0o600, overwrite); err != nil {
 		return Made{}, err
 	}

@@ -11,6 +11,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -23,7 +24,7 @@ func made(t *testing.T) string {
 	if _, err := InitAuthority(dir, "test", time.Hour); err != nil {
 		t.Fatal(err)
 	}
-	for _, r := range []Request{{Node: "a", Hosts: []string{"10.0.0.1", "a.example.com"}, Valid: time.Hour}, {User: "bob", Valid: time.Hour}} {
+	for _, r := range []Request{{Node: "a", Hosts: []string{"10.0.0.1", "::1", "a.example.com"}, Valid: time.Hour}, {User: "bob", Valid: time.Hour}} {
 		if _, err := Issue(dir, r); err != nil {
 			t.Fatal(err)
 		}
@@ -52,7 +53,7 @@ func TestIssue(t *testing.T) {
 		usage x509.ExtKeyUsage
 		hosts map[string]bool
 	}{
-		"a":   {x509.ExtKeyUsageServerAuth, map[string]bool{"a": true, "10.0.0.1": true, "a.example.com": true, "b": false}},
+		"a":   {x509.ExtKeyUsageServerAuth, map[string]bool{"a": true, "10.0.0.1": true, "::1": true, "a.example.com": true, "b": false}},
 		"bob": {x509.ExtKeyUsageClientAuth, map[string]bool{"bob": false, "a": false}},
 	} {
 		leaf := load(t, files(dir, name)).now.Load().cert.Leaf
@@ -67,6 +68,9 @@ func TestIssue(t *testing.T) {
 		if user, err := User(leaf); user != name || err != nil {
 			t.Errorf("%s is %q: %v", name, user, err)
 		}
+	}
+	if names := load(t, files(dir, "a")).now.Load().cert.Leaf.DNSNames; !slices.Equal(names, []string{"a", "10.0.0.1", "a.example.com"}) {
+		t.Errorf("Qpid Proton, which looks at DNS names alone, finds %q", names)
 	}
 	info, err := os.Stat(filepath.Join(dir, "a.key"))
 	if err != nil || info.Mode().Perm() != 0o600 {
@@ -91,10 +95,10 @@ func TestWhatIsNotIssued(t *testing.T) {
 			t.Errorf("%+v: %v, want %q", r, err, want)
 		}
 	}
-	if _, err := Issue(dir, Request{Node: "a", Valid: time.Hour}); !errors.Is(err, fs.ErrExist) {
+	if _, err := Issue(dir, Request{Node: "a", Valid: time.Hour}); !errors.Is(err, fs.ErrExist) || !strings.Contains(err.Error(), "--force") {
 		t.Errorf("written over: %v", err)
 	}
-	if _, err := InitAuthority(dir, "test", time.Hour); !errors.Is(err, fs.ErrExist) {
+	if _, err := InitAuthority(dir, "test", time.Hour); !errors.Is(err, fs.ErrExist) || !strings.Contains(err.Error(), "left as it is") {
 		t.Errorf("the authority was written over: %v", err)
 	}
 	if _, err := Issue(t.TempDir(), Request{Node: "a", Valid: time.Hour}); err == nil || !strings.Contains(err.Error(), "posthouse cert init") {
@@ -103,6 +107,29 @@ func TestWhatIsNotIssued(t *testing.T) {
 	m, err := Issue(dir, Request{User: "long", Valid: 100 * time.Hour})
 	if err != nil || time.Until(m.Expires) > time.Hour {
 		t.Errorf("it is valid until %v, longer than its authority: %v", m.Expires, err)
+	}
+}
+
+// Keys are kept elsewhere: the authority's in a safe, a node's at the node. The certificates without them are not made worthless by new keys.
+func TestKeysThatAreElsewhere(t *testing.T) {
+	dir := made(t)
+	for _, x := range []struct {
+		name  string
+		again func() error
+	}{
+		{"a", func() error { _, err := Issue(dir, Request{Node: "a", Valid: time.Hour}); return err }}, // by the authority, whose key is still there
+		{CAName, func() error { _, err := InitAuthority(dir, "test", time.Hour); return err }},
+	} {
+		key := files(dir, x.name).Key
+		if err := os.Remove(key); err != nil {
+			t.Fatal(err)
+		}
+		if err := x.again(); !errors.Is(err, fs.ErrExist) {
+			t.Errorf("%s: %v", x.name, err)
+		}
+		if _, err := os.Stat(key); err == nil {
+			t.Errorf("%s has a key that is not its certificate's", x.name)
+		}
 	}
 }
 

@@ -25,8 +25,8 @@ func (c *common) call(ctx context.Context, method, path string, in, out any) err
 		body = bytes.NewReader(data)
 	}
 	req, err := http.NewRequestWithContext(ctx, method, c.api+path, body)
-	if err != nil {
-		return usage("--api: %w", err)
+	if err != nil || req.URL.Host == "" {
+		return usage("--api: %q can't be asked; write http://HOST:PORT", c.api)
 	}
 	resp, err := http.DefaultClient.Do(req)
 	if err != nil {

@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
+	"fmt"
 	"go/parser"
 	"go/token"
 	"net/http"
@@ -15,6 +17,7 @@ import (
 	"sync"
 	"testing"
 
+	goamqp "github.com/Azure/go-amqp"
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/api"
@@ -80,11 +83,13 @@ func TestBadCommandLinesAreUsageErrors(t *testing.T) {
 		"unknown in group":   {[]string{"cluster", "statsu"}, "did you mean status?"},
 		"unknown flag":       {[]string{"sub", "orders", "--durabel", "x"}, "--durabel"},
 		"no address":         {[]string{"pub"}, "accepts"},
+		"no name":            {[]string{"subscription", "why"}, "accepts 1 arg(s), received 0; it is called so: posthouse subscription why NAME"},
 		"nothing to publish": {[]string{"pub", "orders"}, "BODY, --size, --file or --lines"},
 		"two bodies":         {[]string{"pub", "orders", "x", "--size", "1KiB"}, "in one way"},
 		"nobody produces":    {[]string{"pub", "orders", "x", "--producer", ""}, "--producer: it is empty"},
 		"random producer":    {[]string{"pub", "orders", "--size", "1KiB", "--producer", "p"}, "name a body"},
 		"bad output":         {[]string{"version", "--output", "xml"}, "neither text nor json"},
+		"no host":            {[]string{"cluster", "status", "--api", "http://no de"}, "write http://HOST:PORT"},
 		"bad size":           {[]string{"pub", "orders", "--size", "big"}, "not a size"},
 		"bad limit":          {[]string{"sub", "orders", "--durable", "x", "--max-messages", "-5"}, "--max-messages"},
 		"zero limit":         {[]string{"sub", "orders", "--durable", "x", "--max-messages", "0"}, "--max-messages"},
@@ -187,7 +192,7 @@ func TestSubscriptionCommands(t *testing.T) {
 		"show":      {[]string{"show", "a/b", "--owner", "bob"}, 0, []string{"200_000 = confirmed 76_000 + given up 544 + backlog 123_456", "max-messages: 544", "why nothing flows  message 7 has failed 9 times\n", "nobody is attached\n"}},
 		"why":       {[]string{"why", "billing"}, 0, []string{"billing: nobody is attached; and more\n"}},
 		"passed by": {[]string{"show", "passed"}, 0, []string{"at most 1_200 messages, at nodes that were cut off when it was made; 200 not yet heard of"}},
-		"unknown":   {[]string{"show", "open"}, 0, []string{"at most 1_200 messages", "; how many at 1 node more is not known yet"}},
+		"unknown":   {[]string{"show", "open"}, 0, []string{"at most 1_200 messages", "; how many at 1 node more is not known; one that was killed never says"}},
 		"set":       {[]string{"set", "billing", "--max-messages", "5"}, 0, []string{"billing on orders"}},
 		"dry run":   {[]string{"set", "billing", "--owner", "bob", "--max-messages", "5", "--dry-run"}, 0, []string{"max-messages 200_000", "then         max-messages 5,", "give up  123_451 messages, 3MiB: max-messages", "7 messages, 700B: limit-in-flight"}},
 		"would end": {[]string{"set", "billing", "--expires-after", "30d", "--dry-run"}, 0, []string{"removed at once: nobody has been attached for 30d"}},
@@ -246,7 +251,7 @@ func TestSnippetsEscape(t *testing.T) {
 		"go":     `ContainerID: "a\"b c&d"`,
 	} {
 		var out strings.Builder
-		if err := printSnippet(&out, language, "amqp://[::1]", "orders", `a"b c&d`, api.Limits{}); err != nil {
+		if err := printSnippet(&out, language, "amqp://[::1]", "orders", `a"b c&d`, "", api.Limits{}); err != nil {
 			t.Fatal(err)
 		}
 		if !strings.Contains(out.String(), want) {
@@ -260,11 +265,26 @@ func TestGapsArePrinted(t *testing.T) {
 		"-- 1_500 messages before this one were given up: max-age\n": {Messages: 1500, Causes: map[string]uint64{"max-age": 1500}},
 		"-- 2 messages before this one were given up: max-age\n-- at most 3 messages have passed the subscription by, at nodes that were cut off when it was made\n": {
 			Messages: 5, Causes: map[string]uint64{"max-age": 2, "isolated": 3}},
-		"-- how many messages have passed it by at 1 node, cut off as well, is not known yet\n": {IsolatedUnknown: 1},
+		"-- how many messages have passed it by at 1 node, cut off as well, is not known; one that was killed never says\n": {IsolatedUnknown: 1},
 	} {
 		var b strings.Builder
 		if printGap(&b, &g); b.String() != want {
 			t.Errorf("%+v is printed as %q, want %q", g, b.String(), want)
+		}
+	}
+}
+
+// What a node says is printed as it says it.
+func TestErrorsOfANode(t *testing.T) {
+	said := &goamqp.Error{Condition: "amqp:connection:forced", Description: "closed by an operator"}
+	for want, err := range map[string]error{
+		"receive: amqp:connection:forced: closed by an operator":           fmt.Errorf("receive: %w", &goamqp.ConnError{RemoteErr: said}),
+		"attach to x: amqp:connection:forced: closed by an operator (why)": fmt.Errorf("attach to x: %w (why)", &goamqp.LinkError{RemoteErr: said}),
+		"amqp:not-found": &goamqp.Error{Condition: "amqp:not-found"},
+		"rejected":       errors.New("rejected"),
+	} {
+		if got := words(err); got != want {
+			t.Errorf("%q, want %q", got, want)
 		}
 	}
 }

@@ -88,3 +88,17 @@ func hint(u *url.URL, err error) string {
 	}
 	return ""
 }
+
+// words is the text of an error; what a node has said in it is in the node's words, and not the struct that go-amqp prints.
+func words(err error) string {
+	text := err.Error()
+	var said *goamqp.Error
+	if !errors.As(err, &said) || said == nil {
+		return text
+	}
+	plain := string(said.Condition)
+	if said.Description != "" {
+		plain += ": " + said.Description
+	}
+	return strings.ReplaceAll(text, said.Error(), plain)
+}

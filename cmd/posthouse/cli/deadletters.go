@@ -42,22 +42,27 @@ func (c *common) deadLetters(ctx context.Context) (all []api.DeadLetters, err er
 	return all, err
 }
 
-// deadLetterAddress is the one that is meant; none: there has been no dead letter yet, and that is said.
-func (c *common) deadLetterAddress(cmd *cobra.Command, args []string) (address string, none bool, err error) {
+// deadLetterAddress is the one that is meant; none: there has been no dead letter yet, and that is said. Another kept address than the policy names may be
+// one that it named before.
+func (c *common) deadLetterAddress(cmd *cobra.Command, args []string, other bool) (address string, none bool, err error) {
 	all, err := c.deadLetters(cmd.Context())
 	if err != nil {
 		return "", false, err
 	}
+	var names []string
+	for _, d := range all {
+		names = append(names, d.Address)
+	}
 	switch {
-	case len(args) > 0:
+	case len(args) > 0 && slices.Contains(names, args[0]):
 		address = args[0]
+	case len(args) > 0 && other && c.call(cmd.Context(), http.MethodGet, subscriptionPath(args[0], ownerOfKept), nil, nil) == nil:
+		return args[0], false, nil
 	case len(all) == 0:
 		return "", false, fmt.Errorf("no policy has dead letters; `posthouse policy apply --help` says how to have some (dead-letters)")
+	case len(args) > 0:
+		return "", false, fmt.Errorf("no dead letters go to %s; they go to %s", printable(args[0]), printable(strings.Join(names, ", ")))
 	case len(all) > 1:
-		var names []string
-		for _, d := range all {
-			names = append(names, d.Address)
-		}
 		return "", false, usage("which? There are dead letters at %s", strings.Join(names, ", "))
 	default:
 		address = all[0].Address
@@ -107,7 +112,7 @@ func newDeadLettersShow(c *common) *cobra.Command {
 			if count < 1 {
 				return usage("--count: %d is not 1 or more", count)
 			}
-			address, none, err := c.deadLetterAddress(cmd, args)
+			address, none, err := c.deadLetterAddress(cmd, args, true)
 			if err != nil || none && c.output != "json" {
 				return err
 			}
@@ -175,7 +180,7 @@ If its subscription is gone a dead letter stays. --to publishes them to an addre
 		Example: "  posthouse dlq requeue\n  posthouse dlq requeue --subscription billing\n  posthouse dlq requeue --at 4711\n  posthouse dlq requeue failed.orders --to orders.second-try",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			address, none, err := c.deadLetterAddress(cmd, args)
+			address, none, err := c.deadLetterAddress(cmd, args, true)
 			if err != nil || none && c.output != "json" {
 				return err
 			}
@@ -255,10 +260,11 @@ func newDeadLettersPurge(c *common) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "purge [ADDRESS]",
 		Short:   "Give up all dead letters of an address",
+		Long:    "Give up all dead letters of an address to which the policy sends them. `posthouse subscription purge` gives up what any other holds.",
 		Example: "  posthouse dlq purge --dry-run\n  posthouse dlq purge failed.orders --yes",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			address, none, err := c.deadLetterAddress(cmd, args)
+			address, none, err := c.deadLetterAddress(cmd, args, false)
 			if err != nil || none && c.output != "json" {
 				return err
 			}

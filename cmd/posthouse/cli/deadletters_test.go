@@ -17,11 +17,14 @@ func TestDeadLetters(t *testing.T) {
 	}}
 	const of = "/v1/subscriptions/graves"
 	one, _ := fakeAPI(t, map[string]any{
-		"GET /v1/dead-letters":                                    []api.DeadLetters{{Address: "graves", Subscription: &graves}},
-		"GET " + of + "/messages?owner=%24operator&count=10":      messages,
-		"GET " + of + "?owner=%24operator":                        graves,
-		"POST " + of + "/requeue?owner=%24operator":               api.Requeued{Requeued: 12, Busy: 1},
-		"DELETE " + of + "/messages?owner=%24operator&through=99": api.GivenUp{Name: "graves", Messages: 1234},
+		"GET /v1/dead-letters":                                               []api.DeadLetters{{Address: "graves", Subscription: &graves}},
+		"GET " + of + "/messages?owner=%24operator&count=10":                 messages,
+		"GET " + of + "?owner=%24operator":                                   graves,
+		"GET /v1/subscriptions/tomb?owner=%24operator":                       api.Subscription{Name: "tomb", Head: 9},
+		"GET /v1/subscriptions/tomb/messages?owner=%24operator&count=10":     api.Messages{},
+		"DELETE /v1/subscriptions/tomb/messages?owner=%24operator&through=9": api.GivenUp{Name: "tomb", Messages: 5},
+		"POST " + of + "/requeue?owner=%24operator":                          api.Requeued{Requeued: 12, Busy: 1},
+		"DELETE " + of + "/messages?owner=%24operator&through=99":            api.GivenUp{Name: "graves", Messages: 1234},
 	})
 	two, _ := fakeAPI(t, map[string]any{
 		"GET /v1/dead-letters":                      []api.DeadLetters{{Address: "crypt"}, {Address: "graves", Subscription: &graves}},
@@ -41,6 +44,9 @@ func TestDeadLetters(t *testing.T) {
 		"requeue":  {one, invocation{[]string{"requeue"}, 0, []string{"sent 12 dead letters back from graves; somebody is receiving 1"}}},
 		"not all":  {two, invocation{[]string{"requeue", "graves"}, ExitFailed, []string{"sent 1 dead letters back", "1 stay at graves; the first, 7: it is gone"}}},
 		"purge":    {one, invocation{[]string{"purge", "--yes"}, 0, []string{"gave up 1_234 messages of graves"}}},
+		"former":   {one, invocation{[]string{"show", "tomb"}, 0, []string{"tomb has no dead letter there"}}},
+		"no queue": {one, invocation{[]string{"purge", "tomb", "--yes"}, ExitFailed, []string{"no dead letters go to tomb; they go to graves"}}},
+		"nowhere":  {two, invocation{[]string{"show", "orders"}, ExitFailed, []string{"no dead letters go to orders; they go to crypt, graves"}}},
 		"purge it": {one, invocation{[]string{"purge"}, ExitUsage, []string{"--yes"}}},
 	} {
 		t.Run(name, func(t *testing.T) { test.try(t, "dlq", "--api", test.url) })

@@ -42,14 +42,26 @@ func newNetworkStatus(c *common) *cobra.Command {
 			} else if err := printNetwork(cmd.OutOrStdout(), &n); err != nil {
 				return err
 			}
-			for _, x := range n.Nodes {
-				if !x.Connected {
-					return fmt.Errorf("node %s can't be reached from node %s", x.Name, n.Node)
-				}
-			}
-			return nil
+			return awayNodes(&n)
 		},
 	}
+}
+
+// awayNodes names those that can't be reached, if there are any.
+func awayNodes(n *api.Network) error {
+	var away []string
+	for _, x := range n.Nodes {
+		if !x.Connected {
+			away = append(away, x.Name)
+		}
+	}
+	switch len(away) {
+	case 0:
+		return nil
+	case 1:
+		return fmt.Errorf("node %s can't be reached from node %s", away[0], n.Node)
+	}
+	return fmt.Errorf("%d nodes can't be reached from node %s: %s", len(away), n.Node, strings.Join(away, ", "))
 }
 
 func printNetwork(w io.Writer, n *api.Network) error {
@@ -87,7 +99,8 @@ func newNetworkPaths(c *common) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "paths ADDRESS",
 		Short: "Show where a message to an address goes, and by which nodes",
-		Long:  "Show the nodes whose clients receive from an address now, where its messages are kept for durable subscriptions, and the way to each.",
+		Long: `Show the nodes whose clients receive from an address now, where its messages are kept for durable subscriptions, and the way to each.
+Clients of an edge count as those of the node above it.`,
 		Example: `  posthouse network paths orders
   posthouse network paths orders --from plant-7`,
 		Args: cobra.ExactArgs(1),
@@ -163,7 +176,11 @@ func printTrace(w io.Writer, tr *api.NetworkTrace) error {
 		return t.flush()
 	}
 	if k := tr.Kept; k != nil {
-		if err := show(fmt.Sprintf("leads shard %d, which keeps it", k.Shard), k.NetworkPath); err != nil {
+		way := k.NetworkPath
+		if way.Node == "" {
+			way.Node = nobody
+		}
+		if err := show(fmt.Sprintf("leads shard %d, which keeps it", k.Shard), way); err != nil {
 			return err
 		}
 	}
@@ -175,6 +192,9 @@ func printTrace(w io.Writer, tr *api.NetworkTrace) error {
 	return nil
 }
 
+// nobody leads a shard of which no leader is known.
+const nobody = "nobody now"
+
 // goes says to whom of those that receive a message goes.
 var goes = map[string]string{"multicast": "to everybody", "closest": "to one consumer, the nearest that takes it", "balanced": "to one consumer, the one with the least to do",
 	"shared": "to one consumer, now or later"}
@@ -185,7 +205,7 @@ func printPaths(w io.Writer, p *api.NetworkPaths) error {
 	if k := p.Kept; k != nil {
 		leader := k.Node
 		if leader == "" {
-			leader = "nobody now"
+			leader = nobody
 		}
 		t.row(leader, k.Cost, pathText(k.Path), fmt.Sprintf("leads shard %d, which keeps it", k.Shard))
 	}

@@ -1,6 +1,9 @@
 package cli
 
 import (
+	"io"
+	"net/http"
+	"net/http/httptest"
 	"strings"
 	"testing"
 
@@ -14,5 +17,52 @@ func TestTwoEdgesOfOneNameAreShown(t *testing.T) {
 	}
 	if !strings.Contains(out.String(), "edge till-7 is below a and b at once") {
 		t.Errorf("it shows\n%s", &out)
+	}
+}
+
+func TestWhoIsAwayIsNamed(t *testing.T) {
+	n := api.Network{Node: "a", Nodes: []api.NetworkNode{{Name: "a", Connected: true}, {Name: "b"}, {Name: "c", Connected: true}}}
+	if err := awayNodes(&n); err == nil || err.Error() != "node b can't be reached from node a" {
+		t.Errorf("%v", err)
+	}
+	n.Nodes[2].Connected = false
+	if err := awayNodes(&n); err == nil || err.Error() != "2 nodes can't be reached from node a: b, c" {
+		t.Errorf("%v", err)
+	}
+}
+
+// An address is kept by a shard that nobody leads: that is said, by both commands.
+func TestAShardWithoutALeaderOnTheWay(t *testing.T) {
+	p := api.NetworkPaths{Address: "orders", From: "a", Goes: "multicast", Kept: &api.NetworkKeep{Shard: 1}}
+	for name, show := range map[string]func(*strings.Builder) error{
+		"paths": func(out *strings.Builder) error { return printPaths(out, &p) },
+		"trace": func(out *strings.Builder) error { return printTrace(out, &api.NetworkTrace{NetworkPaths: p}) },
+	} {
+		var out strings.Builder
+		if err := show(&out); err != nil || !strings.Contains(out.String(), "nobody now") || !strings.Contains(out.String(), "no way") {
+			t.Errorf("%s shows\n%s%v", name, &out, err)
+		}
+	}
+}
+
+// A node's API is found by its address alone, as it stands in the node's log and configuration.
+func TestAPIWithoutAScheme(t *testing.T) {
+	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path != api.PathNetwork {
+			t.Errorf("asked for %s", r.URL.Path)
+		}
+		io.WriteString(w, `{"id": "orders", "node": "a"}`)
+	}))
+	defer s.Close()
+	for _, address := range []string{strings.TrimPrefix(s.URL, "http://"), s.URL + "/"} {
+		if code, out, stderr := run("network", "status", "--api", address); code != 0 || !strings.Contains(out, "network orders") {
+			t.Errorf("--api %s: exit %d, %s", address, code, stderr)
+		}
+	}
+}
+
+func TestMissingArgumentsAreNamed(t *testing.T) {
+	if code, _, stderr := run("network", "paths"); code != ExitUsage || !strings.Contains(stderr, "posthouse network paths ADDRESS") {
+		t.Errorf("exit %d, %s", code, stderr)
 	}
 }

@@ -163,7 +163,7 @@ func newPolicyApply(c *common) *cobra.Command {
 		Short: "Put a policy in force, and show what that changes",
 		Long: `Put the policy of a file in place of the one in force, the whole of it: a rule that is not in the file is gone. It holds at all nodes
 when the command returns. Durable subscriptions that exist get the limits that it gives them for what they had asked for, within
-seconds; the command shows which, and how many messages that costs them. --dry-run shows it and changes nothing.
+seconds; the command shows which, and how many messages that costs them, and asks before it gives any up. --dry-run shows it and changes nothing.
 
 A file looks like this. Each rule has a pattern, where * stands for one word between / or . and # at the end for any number:
 
@@ -181,18 +181,28 @@ is left, or is refused if that is next to nothing; a lower cap takes nothing awa
 	}
 	file := policyFile(cmd)
 	dry := cmd.Flags().Bool("dry-run", false, "only show what it would change")
+	yes := cmd.Flags().BoolP("yes", "y", false, "don't ask, also if messages are given up")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		wanted, err := readPolicy(cmd, *file)
 		if err != nil {
 			return err
 		}
-		path := api.PathPolicy
-		if *dry {
-			path += "?dry-run=true"
-		}
 		var change api.PolicyChange
-		if err := c.call(cmd.Context(), http.MethodPut, path, wanted, &change); err != nil {
-			return err
+		if !*yes || *dry {
+			if err := c.call(cmd.Context(), http.MethodPut, api.PathPolicy+"?dry-run=true", wanted, &change); err != nil {
+				return err
+			}
+		}
+		if !*dry {
+			if cost := costOf(&change); cost != "" {
+				if ok, err := confirmed(cmd, false, "This gives up "+cost+" (--dry-run lists them). Apply it?"); !ok {
+					return fmt.Errorf("this gives up %s (--dry-run lists them): %w", cost, err)
+				}
+			}
+			change = api.PolicyChange{}
+			if err := c.call(cmd.Context(), http.MethodPut, api.PathPolicy, wanted, &change); err != nil {
+				return err
+			}
 		}
 		if c.output == "json" {
 			return printJSON(cmd.OutOrStdout(), change)
@@ -200,6 +210,29 @@ is left, or is refused if that is next to nothing; a lower cap takes nothing awa
 		return printPolicyChange(cmd.OutOrStdout(), &change)
 	}
 	return cmd
+}
+
+// costOf is what a change of the policy gives up at once; empty: nothing.
+func costOf(change *api.PolicyChange) string {
+	lost, unknown := uint64(0), 0
+	for i := range change.Subscriptions {
+		s := &change.Subscriptions[i]
+		if lost += s.GivesUp; s.Error != "" {
+			unknown++
+		}
+	}
+	for i := range change.Waiting {
+		if w := &change.Waiting[i]; w.To == "" {
+			lost += w.Messages
+		}
+	}
+	switch {
+	case unknown > 0:
+		return fmt.Sprintf("%s messages, and of %d subscriptions nobody knows now how many", thousands(lost), unknown)
+	case lost > 0:
+		return thousands(lost) + " messages"
+	}
+	return ""
 }
 
 // policyExample is a policy that the tests read.

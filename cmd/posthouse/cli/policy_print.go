@@ -215,6 +215,9 @@ func printExplanation(w io.Writer, e *api.Explanation) error {
 	if e.Limits != nil {
 		text = "a subscription that names no limits gets " + limitsText(*e.Limits)
 	}
+	if e.Kept != nil {
+		text = "what is kept here, for all receivers, gets " + keptLimits(*e.Kept) + "\n" + text
+	}
 	_, err := fmt.Fprintf(w, "\n%s\n", text)
 	return err
 }

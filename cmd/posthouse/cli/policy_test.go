@@ -105,3 +105,16 @@ func TestPolicyUsers(t *testing.T) {
 		t.Run(name, func(t *testing.T) { test.try(t, "policy", "--api", url) })
 	}
 }
+
+// Nobody has to fear that a backlog goes because nobody came for a day.
+func TestLimitsOfWhatIsKept(t *testing.T) {
+	var out strings.Builder
+	if err := printExplanation(&out, &api.Explanation{Address: "jobs", Limits: &api.Limits{MaxMessages: 5}, Kept: &api.Limits{MaxMessages: 7, ExpiresAfter: "1d"}}); err != nil {
+		t.Fatal(err)
+	}
+	for _, want := range []string{"for all receivers, gets max-messages 7,", "expires-after 1d (while it is empty and nobody uses it)\n", "names no limits gets max-messages 5,", "expires-after none\n"} {
+		if !strings.Contains(out.String(), want) {
+			t.Errorf("%q is not in:\n%s", want, out.String())
+		}
+	}
+}

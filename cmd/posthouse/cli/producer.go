@@ -148,7 +148,7 @@ func (p *pub) publishAll(ctx context.Context, address string, q *queue, bar *pro
 		case patience.IsZero():
 			return nil, err
 		default:
-			all.Error = err.Error()
+			all.Error = words(err)
 			select {
 			case <-ctx.Done():
 			case <-time.After(tryAgain):

@@ -156,7 +156,7 @@ func (p *pub) publish(ctx context.Context, publisher *client.Publisher, q *queue
 		}
 		counts[o].Add(1)
 		if err != nil {
-			text := err.Error()
+			text := words(err)
 			firstError.CompareAndSwap(nil, &text)
 		}
 		bar.Add(1)
@@ -202,13 +202,13 @@ func (p *pub) publish(ctx context.Context, publisher *client.Publisher, q *queue
 			if len(q.again) == 0 {
 				r.Unsent++
 			}
-			sendErr = fmt.Errorf("the node gave no credit for a message in %v (it is short of disk or memory, or without a majority)", p.timeout)
+			sendErr = fmt.Errorf("the node gave no credit for a message in %v (nobody is there, and the address gives each message to one who is; or it is short of disk or memory, or without a majority)", p.timeout)
 		} else {
 			q.pop()
 			unknown = append(unknown, last)
 		}
 		if r.Error == "" {
-			r.Error = sendErr.Error()
+			r.Error = words(sendErr)
 		}
 	}
 	q.again = append(unknown, q.again...)

@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"net/url"
 	"strconv"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -21,7 +22,8 @@ func newSubscriptionRemove(c *common, owner *string) *cobra.Command {
 		Aliases: []string{"remove", "delete"},
 		Short:   "Remove a durable subscription, with what is kept for it",
 		Long: `Remove a durable subscription. Its name is free at once. Its backlog stays, and grows within its limits, for as long as it can come back with "undelete"
-(limits.undelete, 10m); --now deletes it at once, also if it was removed before.`,
+(limits.undelete, 10m); --now deletes it at once, also if it was removed before. What is kept of an address for all receivers can't come back: it takes --now
+to remove that with a backlog.`,
 		Example: "  posthouse subscription rm billing --dry-run\n  posthouse subscription rm billing\n  posthouse subscription rm billing --now",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -43,7 +45,11 @@ func newSubscriptionRemove(c *common, owner *string) *cobra.Command {
 				_, err := fmt.Fprintf(cmd.OutOrStdout(), "would remove %s on %s, with a backlog of %s messages (%s)%s\n", s.Name, s.Address, thousands(s.Messages), config.FormatSize(int64(s.Bytes)), attachedAt(&s))
 				return err
 			}
-			_, err := fmt.Fprintf(cmd.OutOrStdout(), "removed %s on %s; its backlog was %s messages\n", s.Name, s.Address, thousands(s.Messages))
+			back := ""
+			if s.DeletedUntil != nil && !now {
+				back = fmt.Sprintf("; until %s `posthouse subscription undelete` takes it back", s.DeletedUntil.Local().Format(time.TimeOnly))
+			}
+			_, err := fmt.Fprintf(cmd.OutOrStdout(), "removed %s on %s; its backlog was %s messages%s\n", s.Name, s.Address, thousands(s.Messages), back)
 			return err
 		},
 	}

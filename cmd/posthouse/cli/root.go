@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -70,6 +71,9 @@ three-node cluster's disks, for the subscribers that must not miss any.`,
 	c.tls.addFlags(flags)
 	flags.DurationVar(&c.timeout, "timeout", 30*time.Second, "how long to wait for a node's answer")
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
+		if c.api = strings.TrimRight(c.api, "/"); !strings.Contains(c.api, "://") {
+			c.api = "http://" + c.api
+		}
 		if c.output == "table" {
 			c.output = "text"
 		}
@@ -86,7 +90,23 @@ three-node cluster's disks, for the subscribers that must not miss any.`,
 	})
 	root.AddCommand(serve, demo, newPub(c), newSub(c), newSubscription(c), newConnection(c), newLink(c), newCluster(c), newNetwork(c), newTrace(c), newTop(c), newPolicy(c), newDeadLetters(c), newCert(c), newVersion(c))
 	root.AddCommand(more...)
+	sayArguments(root)
 	return root
+}
+
+// sayArguments has whoever gives a command too many or too few arguments told which it takes: cobra only counts them.
+func sayArguments(cmd *cobra.Command) {
+	if check := cmd.Args; check != nil {
+		cmd.Args = func(cmd *cobra.Command, args []string) error {
+			if err := check(cmd, args); err != nil {
+				return usage("%w; it is called so: %s", err, cmd.UseLine())
+			}
+			return nil
+		}
+	}
+	for _, sub := range cmd.Commands() {
+		sayArguments(sub)
+	}
 }
 
 // hasYAML marks commands that print YAML, too.
@@ -126,8 +146,8 @@ func Main(ctx context.Context, root *cobra.Command, args []string, stderr io.Wri
 	} else if !errors.Is(err, context.Canceled) && isUsage(err) {
 		code = ExitUsage
 	}
-	if err.Error() != "" {
-		fmt.Fprintln(stderr, "posthouse:", err)
+	if text := words(err); text != "" {
+		fmt.Fprintln(stderr, "posthouse:", text)
 	}
 	return code
 }

@@ -23,7 +23,7 @@ var snippetFiles = map[string]string{"go": "go.tmpl", "jms": "jms.tmpl", "python
 type snippet struct {
 	URL, Host, Port, User, Password string
 	HostPort                        string // as a part of a URL
-	Address, Name                   string
+	Address, Name, Selector         string
 	Properties                      []property // limits as link properties
 }
 
@@ -34,7 +34,7 @@ type property struct {
 	Flag   string // the same limit as a flag of the command line
 }
 
-func printSnippet(w io.Writer, language, rawURL, address, name string, limits api.Limits) error {
+func printSnippet(w io.Writer, language, rawURL, address, name, selector string, limits api.Limits) error {
 	file, ok := snippetFiles[language]
 	if !ok {
 		var known []string
@@ -51,7 +51,7 @@ func printSnippet(w io.Writer, language, rawURL, address, name string, limits ap
 	if err != nil || u.Hostname() == "" {
 		return usage("--url: %q is not amqp://HOST:PORT", rawURL)
 	}
-	s := snippet{URL: rawURL, Host: u.Hostname(), Port: u.Port(), Address: address, Name: name}
+	s := snippet{URL: rawURL, Host: u.Hostname(), Port: u.Port(), Address: address, Name: name, Selector: selector}
 	if s.Port == "" {
 		s.Port = "5672"
 	}

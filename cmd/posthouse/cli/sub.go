@@ -26,6 +26,7 @@ type sub struct {
 	credit      int32
 	unsubscribe bool
 	snippet     string
+	selector    string
 }
 
 // subMessage is a message as --output json prints it, one a line.
@@ -51,6 +52,7 @@ Leaving (Ctrl-C, --count, --idle) keeps the subscription; --unsubscribe deletes 
 		Example: `  posthouse sub orders
   posthouse sub orders --durable billing --max-messages 100000 --max-age 3d
   posthouse sub orders --durable billing --count 10 --output json
+  posthouse sub orders --selector "priority = 'high'"
   posthouse sub orders --count 1 --trace frames           and what goes over the wire
   posthouse sub orders --durable billing --print jms      a ready snippet for Qpid JMS`,
 		Args: cobra.ExactArgs(1),
@@ -63,6 +65,7 @@ Leaving (Ctrl-C, --count, --idle) keeps the subscription; --unsubscribe deletes 
 	f.DurationVar(&s.idle, "idle", 0, "leave when no message has come for this long")
 	f.Int32Var(&s.credit, "credit", 100, "messages that may be on their way unconfirmed")
 	f.BoolVar(&s.unsubscribe, "unsubscribe", false, "delete the subscription when leaving")
+	f.StringVar(&s.selector, "selector", "", selectorUsage)
 	s.frames.addFlags(f)
 	f.StringVar(&s.snippet, "print", "", "print a program that subscribes like this, instead: go, jms, python or rhea")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -85,7 +88,7 @@ Leaving (Ctrl-C, --count, --idle) keeps the subscription; --unsubscribe deletes 
 			return err
 		}
 		if s.snippet != "" {
-			return printSnippet(cmd.OutOrStdout(), s.snippet, s.url, args[0], s.durable, s.limits)
+			return printSnippet(cmd.OutOrStdout(), s.snippet, s.url, args[0], s.durable, s.selector, s.limits)
 		}
 		return s.run(cmd, args[0])
 	}
@@ -135,7 +138,11 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 		return err
 	}
 	defer conn.Close()
-	subscriber, err := client.Subscribe(ctx, conn, client.Subscription{Address: address, Durable: s.durable, Limits: limits, Credit: s.credit})
+	subscription := client.Subscription{Address: address, Durable: s.durable, Limits: limits, Credit: s.credit}
+	if cmd.Flags().Changed("selector") {
+		subscription.Selector = &s.selector
+	}
+	subscriber, err := client.Subscribe(ctx, conn, subscription)
 	if err != nil {
 		return err
 	}
@@ -225,6 +232,6 @@ func printGap(w io.Writer, g *client.Gap) {
 		fmt.Fprintf(w, "-- at most %s messages have passed the subscription by, at nodes that were cut off when it was made\n", thousands(isolated))
 	}
 	if g.IsolatedUnknown > 0 {
-		fmt.Fprintf(w, "-- how many messages have passed it by at %s, cut off as well, is not known yet\n", nodes(g.IsolatedUnknown))
+		fmt.Fprintf(w, "-- how many messages have passed it by at %s, cut off as well, is not known; one that was killed never says\n", nodes(g.IsolatedUnknown))
 	}
 }

@@ -105,6 +105,8 @@ func newSubscriptionShow(c *common, owner *string) *cobra.Command {
 	}
 }
 
+const selectorUsage = "only messages whose properties match (`EXPRESSION` as JMS message selectors, e.g. \"type = 'vm' AND region <> 'eu'\")"
+
 func newSubscriptionCreate(c *common, owner *string) *cobra.Command {
 	var limits api.Limits
 	cmd := &cobra.Command{
@@ -112,16 +114,17 @@ func newSubscriptionCreate(c *common, owner *string) *cobra.Command {
 		Short: "Create a durable subscription before its subscriber comes",
 		Long: `Create a durable subscription. When the command returns, every publish that begins later is kept for it.
 A client continues it with the link property posthouse:subscription=NAME (posthouse sub ADDRESS --durable NAME).`,
-		Example: "  posthouse subscription create billing orders --max-messages 50000 --max-age 3d",
+		Example: "  posthouse subscription create billing orders --max-messages 50000 --max-age 3d\n  posthouse subscription create urgent orders --selector \"priority = 'high' AND region = 'eu'\"",
 		Args:    cobra.ExactArgs(2),
 	}
 	readLimits := limitFlags(cmd.Flags(), &limits)
+	selector := cmd.Flags().String("selector", "", selectorUsage)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := readLimits(); err != nil {
 			return err
 		}
 		var s api.Subscription
-		request := api.SubscriptionRequest{Name: args[0], Address: args[1], Owner: *owner, Limits: limits}
+		request := api.SubscriptionRequest{Name: args[0], Address: args[1], Selector: *selector, Owner: *owner, Limits: limits}
 		if err := c.call(cmd.Context(), http.MethodPost, api.PathSubscriptions, request, &s); err != nil {
 			return err
 		}
@@ -237,6 +240,9 @@ func (c *common) printSubscription(w io.Writer, s *api.Subscription) error {
 	}
 	fmt.Fprintf(w, "%s on %s\n", s.Name, s.Address)
 	t := newTable(w, "  owner", s.Owner)
+	if s.Selector != "" {
+		t.row("  selector", printable(s.Selector))
+	}
 	t.row("  state", s.State)
 	t.row("  created", s.Created.Local().Format(time.DateTime))
 	t.row("  shard", s.Shard)
@@ -269,7 +275,11 @@ func (c *common) printSubscription(w io.Writer, s *api.Subscription) error {
 	if s.CutOff != nil {
 		t.row("  holds nothing new", cutOff(s))
 	}
-	t.row("  limits", limitsText(s.Limits))
+	if s.Kept {
+		t.row("  limits", keptLimits(s.Limits))
+	} else {
+		t.row("  limits", limitsText(s.Limits))
+	}
 	t.row("  pinned on disk", config.FormatSize(int64(s.Pinned)))
 	return t.flush()
 }
@@ -312,7 +322,7 @@ func lost(s *api.Subscription) string {
 func passedBy(i *api.Isolated) string {
 	text := fmt.Sprintf("at most %s messages, at nodes that were cut off when it was made; %s not yet heard of by the subscriber", thousands(i.AtMost), thousands(i.Unheard))
 	if i.Unknown > 0 {
-		text += fmt.Sprintf("; how many at %s more is not known yet", nodes(i.Unknown))
+		text += fmt.Sprintf("; how many at %s more is not known; one that was killed never says", nodes(i.Unknown))
 	}
 	return text
 }
@@ -320,6 +330,15 @@ func passedBy(i *api.Isolated) string {
 func limitsText(l api.Limits) string {
 	return fmt.Sprintf("max-messages %s, max-bytes %s, max-age %s, max-in-flight %s, overflow %s, max-deliveries %s, ack-timeout %s, expires-after %s",
 		limit(l.MaxMessages), sizeLimit(l.MaxBytes), none(l.MaxAge), limit(l.MaxInFlight), none(l.Overflow), limit(l.MaxDeliveries), none(l.AckTimeout), none(l.ExpiresAfter))
+}
+
+// keptLimits are those of a kept address. It does not expire with a backlog, and who reads them in a hurry must not fear that.
+func keptLimits(l api.Limits) string {
+	text := limitsText(l)
+	if l.ExpiresAfter != "" {
+		text += " (while it is empty and nobody uses it)"
+	}
+	return text
 }
 
 func limit(n int64) string {

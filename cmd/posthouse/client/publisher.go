@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"sync"
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
@@ -34,12 +33,9 @@ func (o Outcome) String() string {
 type Publisher struct {
 	session *goamqp.Session
 	sender  *goamqp.Sender
+	window  chan struct{} // one for each that is sent and not answered
 	pending chan pending
 	done    chan struct{}
-
-	mu    sync.Mutex
-	idle  *sync.Cond
-	count int // sent and not answered
 }
 
 type pending struct {
@@ -69,8 +65,7 @@ func newPublisher(ctx context.Context, conn *goamqp.Conn, address string, window
 		session.Close(ctx)
 		return nil, fmt.Errorf("attach to %s: %w", address, err)
 	}
-	p := &Publisher{session: session, sender: sender, pending: make(chan pending, window), done: make(chan struct{})}
-	p.idle = sync.NewCond(&p.mu)
+	p := &Publisher{session: session, sender: sender, window: make(chan struct{}, window), pending: make(chan pending, window), done: make(chan struct{})}
 	go p.wait()
 	return p, nil
 }
@@ -94,13 +89,16 @@ func (p *Publisher) Window() Window {
 // says why the outcome is not Accepted. When Publish itself returns an error, answered is not called: the message
 // was not sent, except if ctx ended in the middle, where its outcome is unknown.
 func (p *Publisher) Publish(ctx context.Context, m *goamqp.Message, answered func(Outcome, error)) error {
+	select {
+	case p.window <- struct{}{}:
+	case <-ctx.Done():
+		return ctx.Err()
+	}
 	receipt, err := p.sender.SendWithReceipt(ctx, m, nil)
 	if err != nil {
+		<-p.window
 		return err
 	}
-	p.mu.Lock()
-	p.count++
-	p.mu.Unlock()
 	p.pending <- pending{receipt, answered}
 	return nil
 }
@@ -110,12 +108,7 @@ func (p *Publisher) wait() {
 	for q := range p.pending {
 		state, err := q.receipt.Wait(context.Background())
 		q.answered(outcome(state, err))
-		p.mu.Lock()
-		p.count--
-		if p.count == 0 {
-			p.idle.Broadcast()
-		}
-		p.mu.Unlock()
+		<-p.window
 	}
 }
 
@@ -136,12 +129,13 @@ func outcome(state goamqp.DeliveryState, err error) (Outcome, error) {
 	}
 }
 
-// Flush waits until all that was published is answered.
+// Flush waits until all that was published is answered. Call it from one goroutine at a time.
 func (p *Publisher) Flush() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for p.count > 0 {
-		p.idle.Wait()
+	for range cap(p.window) {
+		p.window <- struct{}{}
+	}
+	for range cap(p.window) {
+		<-p.window
 	}
 }
 

@@ -12,10 +12,11 @@ import (
 
 // Subscription says what to subscribe to, and how.
 type Subscription struct {
-	Address string
-	Durable string         // subscription name; empty: an ordinary receiver that keeps nothing
-	Limits  map[string]any // link properties posthouse:max-messages, posthouse:max-bytes, ... of a durable one
-	Credit  int32          // default 100
+	Address  string
+	Durable  string         // subscription name; empty: an ordinary receiver that keeps nothing
+	Selector *string        // JMS message selector; nil: none, or as the durable subscription has it
+	Limits   map[string]any // link properties posthouse:max-messages, posthouse:max-bytes, ... of a durable one
+	Credit   int32          // default 100
 	// Changed is told of backlog and gap totals (flow properties), from a goroutine of go-amqp.
 	Changed func(map[string]any)
 }
@@ -61,6 +62,9 @@ func Subscribe(ctx context.Context, conn *goamqp.Conn, s Subscription) (*Subscri
 	o := &goamqp.ReceiverOptions{Credit: s.Credit, OnLinkStateProperties: s.Changed}
 	if o.Credit == 0 {
 		o.Credit = 100
+	}
+	if s.Selector != nil {
+		o.Filters = []goamqp.LinkFilter{goamqp.NewSelectorFilter(*s.Selector)}
 	}
 	if s.Durable != "" {
 		o.Name = s.Durable

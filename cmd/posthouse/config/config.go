@@ -119,13 +119,14 @@ const (
 type Listener struct {
 	Address string
 	Role    Role
+	Cost    int // of ways that come there, 0 for clients and edges
 }
 
 // Connector is a way to another router.
 type Connector struct {
 	Address string
 	Role    Role // inter-router or edge
-	Cost    int  // of using it, 1 or more
+	Cost    int  // of using it, 1 or more: the higher one of its two ends holds
 }
 
 // User may log in with SASL PLAIN.

@@ -214,12 +214,12 @@ func TestNetworkSettings(t *testing.T) {
 		}
 		return Load(path, nil, nil)
 	}
-	c, err := load("waypoint: false\nconnectors:\n  - {address: 'a.example.com:7101', cost: 5}\n  - {address: 'b.example.com:7101'}\nlisteners:\n  - {address: '0.0.0.0:7101'}\n  - {address: '0.0.0.0:5673', role: normal}\ncluster: {routers: 'edge-*, r7'}\n")
+	c, err := load("waypoint: false\nconnectors:\n  - {address: 'a.example.com:7101', cost: 5}\n  - {address: 'b.example.com:7101'}\nlisteners:\n  - {address: '0.0.0.0:7101'}\n  - {address: '0.0.0.0:7102', cost: 7}\n  - {address: '0.0.0.0:5673', role: normal}\ncluster: {routers: 'edge-*, r7'}\n")
 	if err != nil {
 		t.Fatal(err)
 	}
 	if c.Keeps || !slices.Equal(c.Connectors, []Connector{{"a.example.com:7101", RoleInterRouter, 5}, {"b.example.com:7101", RoleInterRouter, 1}}) ||
-		!slices.Equal(c.Listeners, []Listener{{"0.0.0.0:7101", RoleInterRouter}, {"0.0.0.0:5673", RoleNormal}}) || !slices.Equal(c.Cluster.Routers, []string{"edge-*", "r7"}) {
+		!slices.Equal(c.Listeners, []Listener{{"0.0.0.0:7101", RoleInterRouter, 1}, {"0.0.0.0:7102", RoleInterRouter, 7}, {"0.0.0.0:5673", RoleNormal, 0}}) || !slices.Equal(c.Cluster.Routers, []string{"edge-*", "r7"}) {
 		t.Errorf("%+v", c)
 	}
 	c, err = load("waypoint: false\nconnectors:\n  - {address: 'a:1', role: edge}\n  - {address: 'b:1', role: edge}\n")
@@ -231,11 +231,13 @@ func TestNetworkSettings(t *testing.T) {
 		"waypoint: false\nconnectors:\n  - {address: 'a:1', role: edge}\n  - {address: 'b:1'}\n":             "give all connectors role edge",
 		"waypoint: false\nconnectors:\n  - {address: 'a:1', role: edge}\nlisteners:\n  - {address: 'b:1'}\n": "no other node can be below it",
 		"waypoint: false\nconnectors:\n  - {address: 'a:1', role: edge, cost: 2}\n":                          "put the best one first",
-		"waypoint: false\n":                              "posthouse.yaml:1:11: waypoint: false is for a node that is a part of a network",
-		"connectors:\n  - {address: 'a:1'}\n":            "connectors: a network has one cluster that keeps messages",
-		"connectors:\n  - {address: 'a:1', cost: 0}\n":   "cost: ",
-		"listeners:\n  - {address: 'a:1', role: edgy}\n": "normal, inter-router",
-		"cluster: {routers: 'a*b'}\n":                    "neither a name nor the beginning",
+		"waypoint: false\n":                                                                          "posthouse.yaml:1:11: waypoint: false is for a node that is a part of a network",
+		"connectors:\n  - {address: 'a:1'}\n":                                                        "connectors: a network has one cluster that keeps messages",
+		"connectors:\n  - {address: 'a:1', cost: 0}\n":                                               "cost: ",
+		"connectors:\n  - {address: 'a:1', cost: 1000001}\n":                                         "is above 1000000",
+		"listeners:\n  - {address: 'a:1', role: edgy}\n":                                             "normal, inter-router",
+		"listeners:\n  - {address: 'a:1', role: normal, cost: 2}\n":                                  "only ways between nodes cost something",
+		"cluster: {routers: 'a*b'}\n":                                                                "neither a name nor the beginning",
 		"waypoint: false\ncluster:\n  nodes:\n    - {name: posthouse, raft: 'a:1', router: 'a:2'}\n": "give this one connectors in place",
 	} {
 		if _, err := load(text); err == nil || !strings.Contains(err.Error(), want) {

@@ -75,6 +75,12 @@ func (c *Config) addListener(r map[string]string) error {
 			return &fieldError{"role", fmt.Errorf("%q is not one of normal, inter-router, edge", role)}
 		}
 	}
+	if l.Role == RoleInterRouter {
+		l.Cost = 1
+	}
+	if err := setCost(&l.Cost, r, l.Role, "only ways between nodes cost something: this listener has role "+string(l.Role)); err != nil {
+		return err
+	}
 	c.Listeners = append(c.Listeners, l)
 	return nil
 }
@@ -89,16 +95,8 @@ func (c *Config) addConnector(r map[string]string) error {
 			return &fieldError{"role", fmt.Errorf("%q is not one of inter-router, edge", role)}
 		}
 	}
-	if cost, ok := r["cost"]; ok {
-		if k.Role == RoleEdge {
-			return &fieldError{"cost", errors.New("an edge takes the first connector that answers; put the best one first")}
-		}
-		if err := positive(&k.Cost)(cost); err != nil {
-			return &fieldError{"cost", err}
-		}
-	}
-	if k.Cost > 1_000_000 {
-		return &fieldError{"cost", fmt.Errorf("%d is above 1000000", k.Cost)}
+	if err := setCost(&k.Cost, r, k.Role, "an edge takes the first connector that answers; put the best one first"); err != nil {
+		return err
 	}
 	for _, other := range c.Connectors {
 		if other.Address == k.Address {
@@ -106,6 +104,24 @@ func (c *Config) addConnector(r map[string]string) error {
 		}
 	}
 	c.Connectors = append(c.Connectors, k)
+	return nil
+}
+
+// setCost takes the cost of a way between nodes, if one is given. Of other roles it is refused.
+func setCost(to *int, r map[string]string, role Role, refusal string) error {
+	text, ok := r["cost"]
+	if !ok {
+		return nil
+	}
+	if role != RoleInterRouter {
+		return &fieldError{"cost", errors.New(refusal)}
+	}
+	if err := positive(to)(text); err != nil {
+		return &fieldError{"cost", err}
+	}
+	if *to > 1_000_000 {
+		return &fieldError{"cost", fmt.Errorf("%d is above 1000000", *to)}
+	}
 	return nil
 }
 

@@ -202,7 +202,7 @@ func (a *admin) create(r *http.Request) (any, error) {
 	if in.Owner == "" {
 		in.Owner = router.Anonymous
 	}
-	info, err := a.node.waypoint.Subscriptions().Create(r.Context(), meta.CreateRequest{Owner: in.Owner, Name: in.Name, Address: in.Address, Limits: limits})
+	info, err := a.node.waypoint.Subscriptions().Create(r.Context(), meta.CreateRequest{Owner: in.Owner, Name: in.Name, Address: in.Address, Selector: in.Selector, Limits: limits})
 	if err != nil {
 		return nil, err
 	}
@@ -236,10 +236,24 @@ func (a *admin) remove(r *http.Request) (any, error) {
 	ref, subscriptions := ref(r), a.node.waypoint.Subscriptions()
 	found, err := a.find(r.Context(), ref)
 	if r.URL.Query().Get("now") != "true" {
-		if err != nil || dry {
-			return found, err
+		if err != nil {
+			return nil, err
 		}
-		return found, subscriptions.Drop(r.Context(), meta.Ref{ID: found.ID, AnyOwner: true})
+		if found.Owner == meta.Operator && (found.Messages > 0 || found.Error != "") {
+			return nil, &peer.Error{Condition: string(amqp.ErrCondPreconditionFailed), Description: fmt.Sprintf(
+				"%q is kept for all receivers there, and can't come back once it is removed: its backlog (%s) would be gone for good; say now (--now) if that is meant", found.Name, messages(found.Messages))}
+		}
+		if dry {
+			return found, nil
+		}
+		if err := subscriptions.Drop(r.Context(), meta.Ref{ID: found.ID, AnyOwner: true}); err != nil {
+			return nil, err
+		}
+		deleted, err := a.findOne(r.Context(), meta.ListRequest{Ref: &meta.Ref{ID: found.ID, AnyOwner: true}, AnyOwner: true, Deleted: true})
+		if err == nil { // else it can't come back
+			found.Deleted, found.DeletedUntil = deleted.Deleted, deleted.DeletedUntil
+		}
+		return found, nil
 	}
 	if err != nil {
 		// Perhaps it was removed, and could come back.

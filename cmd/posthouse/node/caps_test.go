@@ -14,6 +14,7 @@ import (
 
 // What the operator allows is what a node takes: of connections, of links and of subscriptions. Who is refused is told the key.
 func TestG07CapsOfTheConfiguration(t *testing.T) {
+	t.Parallel()
 	n := start(t, "--amqp.max-connections", "1", "--amqp.max-node-links", "2", "--limits.max-subscriptions", "1")
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()

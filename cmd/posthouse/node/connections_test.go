@@ -34,6 +34,7 @@ func (r *running) dial(ctx context.Context, container string) *goamqp.Session {
 
 // The API lists connections and links page by page, shows one, ends one, and says what is wrong with a question.
 func TestConnectionsThroughTheAPI(t *testing.T) {
+	t.Parallel()
 	n := start(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
@@ -139,6 +140,7 @@ func (l *lines) next() (f api.Frame) {
 
 // A trace shows what a client and the node say from now on, and that the connection is over.
 func TestTraceThroughTheAPI(t *testing.T) {
+	t.Parallel()
 	n := start(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
@@ -185,6 +187,7 @@ func TestTraceThroughTheAPI(t *testing.T) {
 
 // What the other nodes ask is answered within bounds, and not at all by a node that stops.
 func TestQuestionsOfOtherNodes(t *testing.T) {
+	t.Parallel()
 	n := start(t)
 	ask := func(op, body string) (answer string, err error) {
 		done := make(chan struct{})

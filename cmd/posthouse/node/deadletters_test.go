@@ -14,6 +14,7 @@ import (
 
 // A large message goes to the dead letters in parts, and back, and is what it was.
 func TestLargeDeadLetters(t *testing.T) {
+	t.Parallel()
 	n := start(t, "--policies", "pattern=orders,dead-letters=dead", "--policies", "pattern=dead,kept=true")
 	if code := n.call("POST", api.PathSubscriptions, `{"name": "billing", "address": "orders"}`, nil); code != 200 {
 		t.Fatal(code)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"strconv"
+	"strings"
 	"testing"
 	"time"
 
@@ -15,6 +16,7 @@ import (
 
 // Who tries what would destroy something is told what that is, and nothing is destroyed.
 func TestADryRunDestroysNothing(t *testing.T) {
+	t.Parallel()
 	n := start(t)
 	for _, name := range []string{"billing", "gone"} {
 		if code := n.call("POST", api.PathSubscriptions, `{"name": "`+name+`", "address": "orders"}`, nil); code != 200 {
@@ -70,6 +72,7 @@ func TestADryRunDestroysNothing(t *testing.T) {
 
 // A policy under which messages have failed too often gives them up at once, and a dry run says so, as it does of a subscription's own limits.
 func TestADryRunCountsWhatHasFailed(t *testing.T) {
+	t.Parallel()
 	n := start(t)
 	if code := n.call("POST", api.PathSubscriptions, `{"name": "billing", "address": "orders"}`, nil); code != 200 {
 		t.Fatal(code)
@@ -115,6 +118,7 @@ func TestADryRunCountsWhatHasFailed(t *testing.T) {
 
 // Who stops keeping an address, or changes where dead letters go, is told before whose receivers that ends and what becomes of the messages.
 func TestADryRunTellsWhatIsNoLongerKept(t *testing.T) {
+	t.Parallel()
 	n := start(t, "--policies", "pattern=orders,dead-letters=dead", "--policies", "pattern=dead,kept=true,default-max-messages=1,default-overflow=reject,allow-reject=true")
 	if code := n.call("POST", api.PathSubscriptions, `{"name": "billing", "address": "orders"}`, nil); code != 200 {
 		t.Fatal(code)
@@ -160,6 +164,36 @@ func TestADryRunTellsWhatIsNoLongerKept(t *testing.T) {
 		}
 		if code != 200 || fmt.Sprint(unkept) != test.unkept || fmt.Sprint(change.Waiting) != test.waiting {
 			t.Errorf("%s: %d, unkept %s, waiting %v", test.name, code, unkept, change.Waiting)
+		}
+	}
+}
+
+// What is kept of an address can't come back, so it takes more than a name to remove it with its backlog.
+func TestAKeptBacklogIsNotRemovedByTheWay(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--policies", "pattern=jobs,kept=true")
+	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	defer cancel()
+	sender, err := n.dial(ctx, "").NewSender(ctx, "jobs", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	const jobs = api.PathSubscriptions + "/jobs"
+	for _, query := range []string{"?now=true", ""} { // with a backlog, and without
+		if err := sender.Send(ctx, goamqp.NewMessage([]byte("job")), nil); err != nil {
+			t.Fatal(err)
+		}
+		for _, try := range []string{"", "?dry-run=true"} {
+			var e api.Error
+			if code := n.call("DELETE", jobs+try, "", &e); code != 409 || !strings.Contains(e.Message, "its backlog (1 message) would be gone for good") {
+				t.Errorf("DELETE %s: %d %+v", try, code, e)
+			}
+		}
+		if query == "" {
+			n.call("DELETE", jobs+"/messages", "", nil)
+		}
+		if code := n.call("DELETE", jobs+query, "", nil); code != 200 {
+			t.Errorf("DELETE %s: %d", query, code)
 		}
 	}
 }

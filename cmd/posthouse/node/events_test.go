@@ -16,6 +16,7 @@ import (
 
 // What happens to subscriptions can be subscribed to, with and without durability, and nobody but nodes can publish it.
 func TestEvents(t *testing.T) {
+	t.Parallel()
 	n := start(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
 	defer cancel()

@@ -7,7 +7,7 @@ import (
 
 // The memory that a node is configured to take is divided so: first comes what a node takes that has nothing to do; of the rest,
 // half is for payloads in the router, a quarter for what the waypoint holds of messages (waypoint/memory.go), and a quarter for
-// storage, raft and garbage.
+// storage, raft and garbage (garbage.go).
 
 // idleMemory is what the program and the runtime take, with nothing to do.
 const idleMemory = 80 << 20
@@ -15,11 +15,14 @@ const idleMemory = 80 << 20
 func routerMemory(memory int64) int64   { return (memory - idleMemory) / 2 }
 func waypointMemory(memory int64) int64 { return (memory - idleMemory) / 4 }
 
-// tableMemory is one memtable of either database, of which there are eight at most, and the cache of blocks.
-func tableMemory(memory int64) int64 { return min(max(memory/64, 2<<20), 16<<20) }
+// tableMemory is one memtable of either database, of which there are seven at most. All of them fill in a while whatever is kept, a single large message included.
+func tableMemory(memory int64) int64 { return min(max(memory/256, 4<<20), 16<<20) }
+
+// cacheMemory is the cache of blocks that both databases share.
+func cacheMemory(memory int64) int64 { return min(max(memory/256, 2<<20), 16<<20) }
 
 // entryMemory is what one group's log has at hand of its newest entries.
-func entryMemory(memory int64) int64 { return min(memory/256, 4<<20) }
+func entryMemory(memory int64) int64 { return min(max(memory/1024, 1<<20), 4<<20) }
 
 // LimitMemory has the garbage collector work harder as the process comes near to the memory that is configured; left alone it
 // lets garbage grow to as much again as is in use. An eighth is left for what the runtime does not count, such as the

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net"
 	"net/http"
 	"slices"
@@ -34,7 +35,8 @@ type Node struct {
 	started time.Time
 
 	clients, secureClients, webClients, nodes, raftListener, adminListener net.Listener
-	moreClients, moreNodes, moreEdges                                      []net.Listener
+	moreClients, moreEdges                                                 []net.Listener
+	moreNodes                                                              []router.Listener
 
 	clientCerts, nodeCerts *certs.Set // nil: no TLS
 
@@ -141,7 +143,7 @@ func (n *Node) listen() error {
 		case config.RoleEdge:
 			n.moreEdges = append(n.moreEdges, one)
 		default:
-			n.moreNodes = append(n.moreNodes, one)
+			n.moreNodes = append(n.moreNodes, router.Listener{Listener: one, Cost: uint32(l.Cost)})
 		}
 	}
 	return nil
@@ -161,7 +163,7 @@ func (n *Node) openGroups(ctx context.Context, registry prometheus.Registerer, f
 		Dir: cfg.Data, Cluster: cfg.Cluster.ID, Node: cfg.Node, Logger: n.log.With("part", "storage"), Registerer: registry, Fatal: fatal,
 		Reserve: cfg.Disk.Reserve, WarnSpace: cfg.Disk.Warn, LowSpace: cfg.Disk.Low, FullSpace: cfg.Disk.Full,
 		ScrubInterval: cfg.Disk.Scrub, ScrubRate: cfg.Disk.ScrubRate,
-		LogMemory: tableMemory(cfg.Memory), StateMemory: tableMemory(cfg.Memory), Cache: tableMemory(cfg.Memory), EntryCache: entryMemory(cfg.Memory),
+		LogMemory: tableMemory(cfg.Memory), StateMemory: tableMemory(cfg.Memory), Cache: cacheMemory(cfg.Memory), EntryCache: entryMemory(cfg.Memory),
 	})
 	if err != nil {
 		return fmt.Errorf("open %s: %w", cfg.Data, err)
@@ -273,10 +275,13 @@ func (n *Node) Close() error {
 	if n.store != nil {
 		errs = append(errs, n.store.Close())
 	}
-	for _, l := range slices.Concat([]net.Listener{n.clients, n.secureClients, n.webClients, n.nodes, n.raftListener, n.adminListener}, n.moreClients, n.moreNodes, n.moreEdges) {
+	for _, l := range slices.Concat([]net.Listener{n.clients, n.secureClients, n.webClients, n.nodes, n.raftListener, n.adminListener}, n.moreClients, n.moreEdges) {
 		if l != nil {
 			l.Close()
 		}
+	}
+	for _, l := range n.moreNodes {
+		l.Close()
 	}
 	return errors.Join(errs...)
 }
@@ -294,8 +299,14 @@ func (n *Node) view() api.Node {
 		if v.Above = n.router.Above(); v.Above == "" {
 			v.Isolated = true
 			v.Reasons = append(v.Reasons, "no node above this edge can be reached (connectors)")
+		} else if !n.router.Alone().IsZero() {
+			v.Isolated = true
+			v.Reasons = append(v.Reasons, "node "+v.Above+", which this edge is below, is cut off from the cluster")
 		}
 	} else {
+		if !n.cfg.Keeps && !slices.Contains(slices.Collect(maps.Values(n.router.Connected())), true) {
+			v.Reasons = append(v.Reasons, "no other node is connected (connectors, listeners)")
+		}
 		v.Reasons = append(v.Reasons, n.memoryReasons(&v)...)
 	}
 	for _, g := range n.waypoint.Behind() {

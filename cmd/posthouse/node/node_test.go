@@ -113,6 +113,7 @@ func (r *running) call(method, path, body string, out any) int {
 }
 
 func TestSubscriptionsThroughTheAPI(t *testing.T) {
+	t.Parallel()
 	n := start(t, "--limits.max.max-messages", "5000")
 	var s api.Subscription
 	if code := n.call("POST", api.PathSubscriptions, `{"name": "billing", "address": "orders", "limits": {"maxMessages": 500, "maxAge": "2d"}}`, &s); code != 200 {
@@ -166,7 +167,7 @@ func TestSubscriptionsThroughTheAPI(t *testing.T) {
 	if code := n.call("GET", api.PathSubscriptions, "", &all); code != 200 || len(all) != 1 || all[0].ID != s.ID {
 		t.Errorf("list: %d %+v", code, all)
 	}
-	if code := n.call("DELETE", api.PathSubscriptions+"/billing", "", &s); code != 200 || s.Name != "billing" {
+	if code := n.call("DELETE", api.PathSubscriptions+"/billing", "", &s); code != 200 || s.Name != "billing" || s.DeletedUntil == nil || !s.DeletedUntil.After(time.Now()) {
 		t.Errorf("remove: %d %+v", code, s)
 	}
 	if code := n.call("GET", api.PathSubscriptions+"/billing", "", &s); code != 404 {
@@ -176,6 +177,7 @@ func TestSubscriptionsThroughTheAPI(t *testing.T) {
 
 // Who looks at a subscription sees why nothing flows to it.
 func TestWhyNothingFlows(t *testing.T) {
+	t.Parallel()
 	n := start(t)
 	if code := n.call("POST", api.PathSubscriptions, `{"name": "billing", "address": "orders", "limits": {"maxInFlight": 2}}`, nil); code != 200 {
 		t.Fatalf("create: %d", code)
@@ -244,6 +246,7 @@ func TestWhyNothingFlows(t *testing.T) {
 }
 
 func TestBadRequests(t *testing.T) {
+	t.Parallel()
 	n := start(t, "--limits.max.max-messages", "5000")
 	for range 2 { // a second time it is there already
 		if code := n.call("POST", api.PathSubscriptions, `{"name": "billing", "address": "orders"}`, nil); code != 200 {
@@ -298,6 +301,7 @@ func TestBadRequests(t *testing.T) {
 }
 
 func TestViews(t *testing.T) {
+	t.Parallel()
 	n := start(t, "--node", "solo")
 	var node api.Node
 	if code := n.call("GET", api.PathNode, "", &node); code != 200 || node.Name != "solo" || !node.Ready || !node.Formed || node.Isolated || node.Version != "test" {
@@ -311,6 +315,7 @@ func TestViews(t *testing.T) {
 
 // A password that anybody on the way could read is asked for only where the operator says so.
 func TestPlainNeedsTLS(t *testing.T) {
+	t.Parallel()
 	n := start(t, "--users", "name=bob,password=secret")
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
@@ -323,6 +328,7 @@ func TestPlainNeedsTLS(t *testing.T) {
 
 // With users, a password is asked for; without anonymous clients, of everybody.
 func TestLogin(t *testing.T) {
+	t.Parallel()
 	n := start(t, "--users", "name=bob,password=secret", "--amqp.anonymous=false", "--amqp.plain-without-tls=true")
 	for name, test := range map[string]struct {
 		user, password string
@@ -347,6 +353,7 @@ func TestLogin(t *testing.T) {
 }
 
 func TestAPortThatIsTaken(t *testing.T) {
+	t.Parallel()
 	n := start(t)
 	cfg := load(t, "--data", t.TempDir(), "--amqp.listen", n.clients.Addr().String(), "--admin.listen", "127.0.0.1:0")
 	_, err := Open(context.Background(), cfg, "test", slog.New(slog.DiscardHandler), nil)

@@ -177,5 +177,9 @@ func explanation(p *peer.Policy, version, address string) api.Explanation {
 		view := limitsView(limits)
 		out.Limits = &view
 	}
+	if counts.Kept {
+		view := limitsView(meta.ResolveKept(p, address))
+		out.Kept = &view
+	}
 	return out
 }

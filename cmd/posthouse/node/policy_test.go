@@ -12,10 +12,12 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/waypoint/peer"
 )
 
 // A policy is read, tried, put in force in place of the one that was seen, and explained; subscriptions that exist follow it.
 func TestPolicyThroughTheAPI(t *testing.T) {
+	t.Parallel()
 	n := start(t, "--policies", "pattern=orders/#,max-messages=5000")
 	for _, name := range []string{"billing", "audit"} {
 		if code := n.call("POST", api.PathSubscriptions, `{"name": "`+name+`", "address": "orders/`+name+`"}`, nil); code != 200 {
@@ -95,7 +97,20 @@ func TestPolicyThroughTheAPI(t *testing.T) {
 	}
 }
 
+// What is kept of an address has limits of its own: it may be unused for a day, which a subscription there may be for ever.
+func TestWhatIsKeptIsExplained(t *testing.T) {
+	p := &peer.Policy{Addresses: []peer.AddressPolicy{{Pattern: "jobs", Kept: true, Defaults: peer.Limits{MaxMessages: 7}}}}
+	p.Prepare()
+	if e := explanation(p, "", "jobs"); e.Kept == nil || e.Kept.MaxMessages != 7 || e.Kept.ExpiresAfter != "1d" || e.Limits == nil || e.Limits.ExpiresAfter != "" {
+		t.Errorf("kept: %+v, of a subscription: %+v", e.Kept, e.Limits)
+	}
+	if e := explanation(p, "", "orders"); e.Kept != nil {
+		t.Errorf("nothing is kept: %+v", e.Kept)
+	}
+}
+
 func TestBadPolicyRequests(t *testing.T) {
+	t.Parallel()
 	n := start(t)
 	for name, test := range map[string]struct{ method, path, body, want string }{
 		"unknown key":  {"PUT", api.PathPolicy, "addresses:\n  - {pattern: a, max-size: 5}", "body:2:18: addresses: \"max-size\" is no field"},
@@ -116,6 +131,7 @@ func TestBadPolicyRequests(t *testing.T) {
 
 // An operator sees what a user takes of its caps before it is refused.
 func TestUsersThroughTheAPI(t *testing.T) {
+	t.Parallel()
 	n := start(t)
 	if code := n.call("PUT", api.PathPolicy, `{"addresses": [], "users": [{"name": "bob", "max-subscriptions": 4, "max-bytes": "10MiB"}]}`, nil); code != 200 {
 		t.Fatal(code)

@@ -1,6 +1,8 @@
 package node
 
 import (
+	"time"
+
 	"github.com/posthouse/posthouse/router"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/agent"
@@ -17,7 +19,11 @@ func (s store) Admit(address string) router.Admission { return admission(s.agent
 func (s store) Expect(address string) router.Admission { return admission(s.agent.Expect(address)) }
 
 func admission(a agent.Admission) router.Admission {
-	return router.Admission{Kind: admissionKinds[a.Verdict], Err: a.Err}
+	out := router.Admission{Kind: admissionKinds[a.Verdict], Err: a.Err}
+	if len(a.Selected) > 0 {
+		out.Refuses = a.Selected.Refuses
+	}
+	return out
 }
 
 var admissionKinds = [...]router.AdmissionKind{
@@ -77,6 +83,8 @@ func (s store) Deduplication(address string) router.Deduplication {
 func (s store) OnPolicy(f func()) { s.agent.OnPolicy(f) }
 
 func (s store) Policies() []byte { return s.agent.Policies() }
+
+func (s store) Unconfirmed() time.Duration { return s.agent.Unconfirmed() }
 
 func (s store) LetThrough(l router.LetThrough) {
 	s.agent.LetThrough(l.From, l.Until, l.Messages, l.Other)

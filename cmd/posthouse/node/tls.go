@@ -13,7 +13,7 @@ import (
 )
 
 // lookAtCerts is how often the files of certificates are looked at.
-const lookAtCerts = 5 * time.Second
+const lookAtCerts = 2 * time.Second
 
 // secure reads the certificates, and puts TLS on the listeners that have it from the first byte.
 func (n *Node) secure() (err error) {
@@ -53,7 +53,10 @@ func (n *Node) secure() (err error) {
 		n.nodes = tls.NewListener(n.nodes, server)
 	}
 	for i, l := range n.moreNodes {
-		n.moreNodes[i] = tls.NewListener(l, server)
+		n.moreNodes[i].Listener = tls.NewListener(l.Listener, server)
+	}
+	for i, l := range n.moreEdges {
+		n.moreEdges[i] = tls.NewListener(l, server)
 	}
 	return nil
 }

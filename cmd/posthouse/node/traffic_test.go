@@ -12,6 +12,7 @@ import (
 
 // What clients send and get is counted, also of those that have gone.
 func TestTrafficIsCounted(t *testing.T) {
+	t.Parallel()
 	n := start(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()

@@ -29,7 +29,7 @@ func (n *Node) lastPolicy() (*peer.Policy, error) {
 		}
 		return peer.ParsePolicy(agent.Policies())
 	}
-	if told, ok := n.router.Told().(edgePolicies); ok && n.router.Above() == "" {
+	if told, ok := n.router.Told().(edgePolicies); ok && !n.router.Alone().IsZero() {
 		return told.Policy, nil
 	}
 	return nil, nil

@@ -49,7 +49,7 @@ func liveReport(groups []waypoint.Group, node string) (raft.Report, bool) {
 
 func subscriptionView(i *meta.Info) api.Subscription {
 	s := api.Subscription{
-		ID: i.ID, Name: i.Name, Owner: i.Owner, Address: i.Address, State: i.State, Shard: i.Shard, Generation: i.Generation,
+		ID: i.ID, Name: i.Name, Owner: i.Owner, Address: i.Address, Selector: i.Selector, State: i.State, Shard: i.Shard, Generation: i.Generation,
 		Created: time.UnixMilli(i.Created).UTC(), Limits: limitsView(i.Limits), Attached: i.Router, Error: i.StatsError, Why: whyView(i),
 		Reason: i.Reason, Deleted: timeOf(i.Deleted), DeletedUntil: timeOf(i.DeletedUntil),
 	}

@@ -18,6 +18,7 @@ import (
 // Clients come by WebSocket to the listener of the API, with the path that is documented or none, and to one of their own, with any; nothing
 // else is served there.
 func TestWebSocketPaths(t *testing.T) {
+	t.Parallel()
 	n := start(t, "--amqp.websocket.listen", "127.0.0.1:0")
 	admin, own := n.adminListener.Addr().String(), n.webClients.Addr().String()
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
@@ -59,6 +60,7 @@ func TestWebSocketPaths(t *testing.T) {
 
 // A web page that the operator trusts may connect; others may not.
 func TestWebSocketOrigins(t *testing.T) {
+	t.Parallel()
 	n := start(t, "--amqp.websocket.origins", "https://app.example.com, *.example.org")
 	for origin, status := range map[string]int{"https://app.example.com": 101, "http://x.example.org": 101, "https://evil.example.com": 403, "http://" + n.adminListener.Addr().String(): 101} {
 		ws, resp, err := websocket.Dial(context.Background(), "ws://"+n.adminListener.Addr().String()+api.PathAMQP, &websocket.DialOptions{Subprotocols: []string{"amqp"}, HTTPHeader: http.Header{"Origin": {origin}}})

@@ -175,6 +175,10 @@ func (a *admin) client(ctx context.Context, node string, l *api.Link) *api.Clien
 
 // whyView says reasons in words.
 func whyView(i *meta.Info) (list []api.Why) {
+	if i.Unkept {
+		text := fmt.Sprintf("the policy no longer keeps %q: nobody gets what is left until it does again (`posthouse policy`), or `posthouse subscription rm --now` removes it", i.Address)
+		list = append(list, api.Why{Reason: string(peer.StallNotKept), Text: text})
+	}
 	if i.Stats == nil {
 		if i.ShardLost {
 			text := fmt.Sprintf("shard %d has no leader that a majority follows: %s", i.Shard, i.StatsError)
@@ -213,7 +217,14 @@ func stallText(i *meta.Info, s *peer.Stall) string {
 	case peer.StallEmpty:
 		return "there is nothing to deliver"
 	case peer.StallNoMatch:
-		return fmt.Sprintf("no message has come for %q since it was made, %s ago: is that the address that is published to?", i.Address, since(i.Created))
+		if s.Count > 0 {
+			return fmt.Sprintf("its selector matches nothing: %s to %q came by lately, and none was selected by %s", messages(s.Count), i.Address, i.Selector)
+		}
+		text := fmt.Sprintf("no message has come for %q since it was made, %s ago: is that the address that is published to?", i.Address, since(i.Created))
+		if strings.ContainsAny(i.Address, "*#") {
+			text += " (a subscription has one address: * and # stand for nothing else there)"
+		}
+		return text
 	case peer.StallNoLink:
 		return "nobody is attached"
 	case peer.StallNoCredit:

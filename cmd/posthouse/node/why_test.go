@@ -1,13 +1,20 @@
 package node
 
 import (
+	"context"
 	"fmt"
 	"net"
+	"slices"
 	"strings"
 	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+	dto "github.com/prometheus/client_model/go"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/peer"
 )
 
 // Whoever asks for subscriptions without a majority is told which group has none, and who is not heard of: by every request alike.
@@ -70,5 +77,58 @@ func TestWhyWithoutTheShardsLeader(t *testing.T) {
 	s = subscriptionView(&meta.Info{Name: "billing", State: "active", Shard: 2, StatsError: "the shard has no cursor of it"})
 	if len(s.Why) != 0 {
 		t.Errorf("a shard that has answered: %+v", s.Why)
+	}
+}
+
+// Where a policy stops to keep an address nobody gets what is left there. Whoever asks is told so, and not that nobody is attached alone.
+func TestWhyNoLongerKept(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--policies", "pattern=jobs,kept=true")
+	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	defer cancel()
+	sender, err := n.dial(ctx, "").NewSender(ctx, "jobs", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := sender.Send(ctx, goamqp.NewMessage([]byte("job")), nil); err != nil {
+		t.Fatal(err)
+	}
+	for _, test := range []struct{ policy, reasons string }{
+		{`{"addresses": []}`, "not-kept no-link"},
+		{`{"addresses": [{"pattern": "jobs", "kept": true}]}`, "no-link"},
+	} {
+		if code := n.call("PUT", api.PathPolicy, test.policy, nil); code != 200 {
+			t.Fatal(code)
+		}
+		var reasons []string
+		for strings.Join(reasons, " ") != test.reasons {
+			if ctx.Err() != nil {
+				t.Fatalf("%s: nothing flows because of %v, want %s", test.policy, reasons, test.reasons)
+			}
+			var d api.Diagnosis
+			n.call("GET", api.PathSubscriptions+"/jobs/why", "", &d)
+			reasons = nil
+			for _, w := range d.Why {
+				reasons = append(reasons, w.Reason)
+			}
+		}
+		families, err := n.metrics.Gather()
+		if err != nil {
+			t.Fatal(err)
+		}
+		i := slices.IndexFunc(families, func(f *dto.MetricFamily) bool { return f.GetName() == "posthouse_meta_unkept_addresses" })
+		if got, want := families[i].Metric[0].GetGauge().GetValue(), float64(strings.Count(test.reasons, "not-kept")); got != want {
+			t.Errorf("%s: %v addresses are no longer kept, want %v", test.policy, got, want)
+		}
+	}
+}
+
+// Who takes a subscription's address for a pattern learns that it is none.
+func TestWhyAPatternMatchesNothing(t *testing.T) {
+	for address, want := range map[string]bool{"orders/#": true, "orders/*/eu": true, "orders/eu": false} {
+		i := &meta.Info{Address: address, Stats: &peer.CursorStats{Stalls: []peer.Stall{{Reason: peer.StallNoMatch}}}}
+		if text := whyView(i)[0].Text; strings.Contains(text, "a subscription has one address") != want {
+			t.Errorf("%s: %s", address, text)
+		}
 	}
 }

@@ -116,6 +116,18 @@ static void set_properties(pn_data_t *d, command *a) {
     }
 }
 
+static void set_selector(pn_data_t *d, const char *selector) {
+    pn_data_put_map(d);
+    pn_data_enter(d);
+    pn_data_put_symbol(d, chars("selector"));
+    pn_data_put_described(d);
+    pn_data_enter(d);
+    pn_data_put_symbol(d, chars("apache.org:selector-filter:string"));
+    pn_data_put_string(d, chars(selector));
+    pn_data_exit(d);
+    pn_data_exit(d);
+}
+
 static void open_receiver(link *l, command *a) {
     l->engine = pn_receiver(l->connection->session, l->name);
     pn_terminus_t *source = pn_link_source(l->engine);
@@ -126,6 +138,7 @@ static void open_receiver(link *l, command *a) {
         pn_terminus_set_expiry_policy(source, word(a, "timeout") ? PN_EXPIRE_WITH_LINK : PN_EXPIRE_NEVER);
         pn_terminus_set_timeout(source, number_of(a, "timeout", 0));
     }
+    if (word(a, "selector")) set_selector(pn_terminus_filter(source), word(a, "selector"));
     set_properties(pn_link_properties(l->engine), a);
     l->manual = word(a, "manual");
     l->window = number_of(a, "credit", 10);

@@ -3,6 +3,7 @@
 
 #include <proton/annotation_key.hpp>
 #include <proton/binary.hpp>
+#include <proton/codec/encoder.hpp>
 #include <proton/codec/map.hpp>
 #include <proton/codec/vector.hpp>
 #include <proton/connection.hpp>
@@ -278,6 +279,14 @@ class peer : public proton::messaging_handler {
         if (a.count("timeout"))
             s.durability_mode(proton::source::UNSETTLED_STATE).expiry_policy(proton::source::LINK_CLOSE)
                 .timeout(proton::duration(1000 * std::stoi(a["timeout"])));
+        if (a.count("selector")) {
+            proton::value selector;
+            proton::codec::encoder(selector) << proton::codec::start::described() << proton::symbol("apache.org:selector-filter:string") << a["selector"]
+                                             << proton::codec::finish();
+            proton::source::filter_map filters;
+            filters.put("selector", selector);
+            s.filters(filters);
+        }
         o.source(s);
         if (a.count("settled")) o.delivery_mode(proton::delivery_mode::AT_MOST_ONCE);
         if (a.count("credit")) o.credit_window(std::stoi(a["credit"]));

@@ -12,7 +12,7 @@ import threading
 from bodies import KINDS, same
 from proton import Delivery, Message, Terminus, symbol
 from proton.handlers import MessagingHandler
-from proton.reactor import ApplicationEvent, AtMostOnce, Container, DurableSubscription, EventInjector, LinkOption
+from proton.reactor import ApplicationEvent, AtMostOnce, Container, DurableSubscription, EventInjector, LinkOption, Selector
 
 GAP = symbol("x-opt-posthouse-gap")
 
@@ -188,6 +188,8 @@ class Peer(MessagingHandler):
         options = [Settings(args)]
         if "durable" in args:
             options.append(DurableSubscription())
+        if "selector" in args:
+            options.append(Selector(args["selector"]))
         if "settled" in args:
             options.append(AtMostOnce())
         handling = {}

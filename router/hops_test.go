@@ -1,0 +1,191 @@
+package router
+
+import (
+	"context"
+	"fmt"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// A consumer two nodes away has messages that it has not settled when it is gone, or a cable on the way is cut. Each has an answer that says so, whoever was to get it.
+func TestWhatIsLostOnTheWayIsAnswered(t *testing.T) {
+	for name, d := range map[string]Distribution{"multicast": Multicast, "closest": Closest, "balanced": Balanced} {
+		for _, lost := range []string{"the client", "the first cable", "the last cable"} {
+			t.Run(name+", "+lost, func(t *testing.T) {
+				routers, cuts := network(t, 3, line(3), func(c *Config) {
+					c.Store = &fakeStore{distribution: map[string]Distribution{"jobs": d}, release: map[string]bool{"jobs": true}}
+				})
+				conn, err := goamqp.Dial(background(t), routers[2].url(), nil)
+				if err != nil {
+					t.Fatal(err)
+				}
+				defer conn.Close()
+				s, err := conn.NewSession(background(t), nil)
+				if err != nil {
+					t.Fatal(err)
+				}
+				rcv, err := s.NewReceiver(background(t), "jobs", &goamqp.ReceiverOptions{Credit: 10})
+				if err != nil {
+					t.Fatal(err)
+				}
+				reaches(t, routers[0], "jobs", 1)
+				const count = 5
+				receipts := publishJobs(t, sender(t, routers[0], "jobs", nil), 0, count)
+				for range count {
+					receive(t, rcv)
+				}
+				switch lost {
+				case "the client":
+					conn.Close()
+				case "the first cable":
+					cuts.set(routers[1], routers[0], true)
+				case "the last cable":
+					cuts.set(routers[2], routers[1], true)
+				}
+				for i, r := range receipts {
+					state, err := r.Wait(background(t))
+					if m, ok := state.(*goamqp.StateModified); err != nil || !ok || !m.DeliveryFailed {
+						t.Errorf("message %d may have been seen, and is answered %T, %v", i, state, err)
+					}
+				}
+			})
+		}
+	}
+}
+
+// A consumer three nodes away takes a few messages and settles none. Its publisher is held back, and no node on the way holds more than that.
+func TestG07AFarConsumerHoldsBackThePublisher(t *testing.T) {
+	for name, d := range map[string]Distribution{"closest": Closest, "balanced": Balanced} {
+		t.Run(name, func(t *testing.T) {
+			const window, most = 100, 1 << 20
+			routers, _ := network(t, 4, line(4), func(c *Config) { distributes(d)(c); c.LinkCredit = window })
+			slow := receiver(t, routers[3], "jobs", 5)
+			reaches(t, routers[0], "jobs", 1)
+			s := sender(t, routers[0], "jobs", nil)
+			receipts := publishJobs(t, s, 0, window)
+			short, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+			defer cancel()
+			if _, err := s.SendWithReceipt(short, goamqp.NewMessage([]byte("x")), nil); err == nil || short.Err() == nil {
+				t.Errorf("one more than the window: %v", err)
+			}
+			for _, r := range routers {
+				if used := r.budget.Used(); used > most {
+					t.Errorf("node %s holds %d bytes", r.cfg.Node, used)
+				}
+			}
+			work(t, slow, 0)
+			allAccepted(t, receipts)
+		})
+	}
+}
+
+// A large message goes through a line of nodes as it comes in, and small ones pass it on each of their links.
+func TestLargeMessagesHoldNobodyUpOnTheWay(t *testing.T) {
+	routers, _ := network(t, 3, line(3), plain)
+	film, news := dialWire(t, routers[2], amqp.RoleReceiver, "films", 1<<20), receiver(t, routers[2], "news", 10)
+	reaches(t, routers[0], "films", 1)
+	reaches(t, routers[0], "news", 1)
+	pub, small := dialWire(t, routers[0], amqp.RoleSender, "films", 1<<20), sender(t, routers[0], "news", nil)
+	pub.credit()
+	message := large(5 << 20)
+	rest := pub.most(message, 100)
+	got := 0
+	for got < MaxCaptured { // its beginning has come through, and its end is not sent
+		tr, payload := next[*amqp.Transfer](film)
+		if got += len(payload); !tr.More {
+			t.Fatalf("the end is there after %d bytes", got)
+		}
+	}
+	for i := range 10 {
+		if err := tell(small, fmt.Sprint(i), true); err != nil {
+			t.Fatal(err)
+		}
+		if m := receive(t, news); text(m) != fmt.Sprint(i) {
+			t.Errorf("got %s in place of %d", text(m), i)
+		}
+	}
+	pub.part(rest, false)
+	for more := true; more; {
+		tr, payload := next[*amqp.Transfer](film)
+		got, more = got+len(payload), tr.More
+	}
+	if got != len(message) {
+		t.Errorf("%d bytes came of %d", got, len(message))
+	}
+}
+
+// What is kept is in the order in which it was published, whatever the priorities, also from below an edge.
+func TestG03KeptMessagesDoNotOvertakeEachOther(t *testing.T) {
+	for _, below := range []bool{false, true} {
+		t.Run(fmt.Sprint("below an edge: ", below), func(t *testing.T) {
+			var kept []string
+			store := &fakeStore{admission: Admission{Kind: Captured}, answer: func(p Publish) { // by one goroutine
+				var m goamqp.Message
+				if err := m.UnmarshalBinary(p.Payload); err != nil {
+					t.Error(err)
+				}
+				kept = append(kept, text(&m))
+				p.Receipt.Answered(Answer{Kind: Kept})
+			}}
+			at := start(t, withStore(store))[0]
+			if below {
+				at = edge(t, "e", nil, at)
+			}
+			s := sender(t, at, "orders", nil)
+			const count = 200
+			var receipts []goamqp.SendReceipt
+			for i := range count {
+				m := goamqp.NewMessage([]byte(fmt.Sprint(i)))
+				m.Header = &goamqp.MessageHeader{Priority: uint8(i * 7 % 10)}
+				r, err := s.SendWithReceipt(background(t), m, nil)
+				if err != nil {
+					t.Fatal(err)
+				}
+				receipts = append(receipts, r)
+			}
+			allAccepted(t, receipts)
+			if len(kept) != count {
+				t.Fatalf("%d of %d are kept", len(kept), count)
+			}
+			for i, body := range kept {
+				if body != fmt.Sprint(i) {
+					t.Fatalf("%s is in place %d", body, i)
+				}
+			}
+		})
+	}
+}
+
+// A thousand clients below an edge are one connection to the node above it, and nothing but their address to the others.
+func TestAnEdgesClientsAreOneConnection(t *testing.T) {
+	routers, _ := network(t, 2, line(2), plain)
+	e := edge(t, "e", nil, routers[1])
+	const clients = 1000
+	var receivers []*goamqp.Receiver
+	for range clients {
+		receivers = append(receivers, receiver(t, e, "news", 1))
+	}
+	reaches(t, routers[1], "news", 1)
+	reaches(t, routers[0], "news", 1)
+	if n := len(routers[1].connections.from(0)); n != 1 {
+		t.Errorf("the node above has %d connections", n)
+	}
+	if nodes := routers[0].Nodes(); len(nodes) != 2 {
+		t.Errorf("the other one knows %+v", nodes)
+	}
+	if err := tell(sender(t, routers[0], "news", nil), "x", true); err != nil {
+		t.Fatal(err)
+	}
+	for _, r := range receivers {
+		if m := receive(t, r); text(m) != "x" {
+			t.Errorf("got %s", text(m))
+		}
+	}
+	if n := counter(t, routers[1].metrics.direct); n != 1 {
+		t.Errorf("the node above has sent %v copies", n)
+	}
+}

@@ -1,0 +1,85 @@
+package router
+
+import (
+	"strconv"
+	"testing"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// Each subscriber gets what it selects, at any node; of what nobody selects it is as if nobody were there.
+func TestSelectors(t *testing.T) {
+	routers := start(t, plain, plain)
+	const address = "paint"
+	selecting := func(r *Router, text string) *goamqp.Receiver {
+		t.Helper()
+		rcv, err := session(t, r).NewReceiver(background(t), address, &goamqp.ReceiverOptions{Credit: 100, Filters: []goamqp.LinkFilter{goamqp.NewSelectorFilter(text)}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := rcv.LinkSourceFilterValue("apache.org:selector-filter:string"); got != text {
+			t.Fatalf("the selector in force is %v", got)
+		}
+		return rcv
+	}
+	receivers := map[string][]*goamqp.Receiver{
+		"red":  {selecting(routers[0], "colour = 'red'"), selecting(routers[1], "colour = 'red'")},
+		"blue": {selecting(routers[1], "colour = 'blue'")},
+	}
+	reaches(t, routers[0], address, 2) // its own, and the other node
+	s := sender(t, routers[0], address, nil)
+	var nobodys []goamqp.SendReceipt
+	for i := range 30 {
+		colour := [...]string{"red", "blue", "green"}[i%3]
+		receipt, err := s.SendWithReceipt(background(t), &goamqp.Message{ApplicationProperties: map[string]any{"colour": colour}, Data: [][]byte{[]byte(strconv.Itoa(i))}}, nil)
+		if err != nil {
+			t.Fatalf("message %d: %v", i, err)
+		}
+		if colour == "green" {
+			nobodys = append(nobodys, receipt)
+		}
+	}
+	for first, colour := range []string{"red", "blue"} {
+		for _, r := range receivers[colour] {
+			for i := range 10 {
+				if got, want := text(receive(t, r)), strconv.Itoa(first+3*i); got != want {
+					t.Fatalf("%s: got %s, want %s", colour, got, want)
+				}
+			}
+		}
+	}
+	for _, receipt := range nobodys {
+		if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
+			t.Errorf("what nobody selects ends as %T, %v", state, err)
+		}
+	}
+	if got := counter(t, routers[0].metrics.unrouted); got != 10 {
+		t.Errorf("%v messages are counted as wanted by nobody, want 10", got)
+	}
+}
+
+// What the store refuses of an address no direct subscriber gets, however often it is sent; the rest goes on.
+func TestG06SelectedRefusalsReachNobody(t *testing.T) {
+	store := &fakeStore{admission: Admission{Kind: Captured, Refuses: func(head *amqp.Sections) *amqp.Error {
+		if colour, _ := head.ApplicationProperty("colour"); colour.Is("red") {
+			return amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "enough red")
+		}
+		return nil
+	}}}
+	store.answer = func(p Publish) { p.Receipt.Answered(Answer{Kind: Kept}) }
+	r := start(t, func(c *Config) { c.Store = store })[0]
+	rcv, s := receiver(t, r, "paint", 10), sender(t, r, "paint", nil)
+	for _, colour := range []string{"red", "blue", "red", "white"} {
+		err := s.Send(background(t), &goamqp.Message{ApplicationProperties: map[string]any{"colour": colour}, Data: [][]byte{[]byte(colour)}}, nil)
+		if (err != nil) != (colour == "red") {
+			t.Errorf("%s is answered with %v", colour, err)
+		}
+	}
+	for _, want := range []string{"blue", "white"} {
+		if got := text(receive(t, rcv)); got != want {
+			t.Errorf("got %s, want %s", got, want)
+		}
+	}
+}

@@ -1,0 +1,237 @@
+package auth
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"fmt"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/test/proton"
+)
+
+// python is Debian's.
+const python = "/usr/bin/python3"
+
+// Proton's libraries log in with each mechanism that Debian has built them for, over TLS and without, and are kept out when they should be.
+func TestProtonLogsIn(t *testing.T) {
+	t.Run("python", func(t *testing.T) {
+		if out, err := exec.Command(python, "-c", "import proton").CombinedOutput(); err != nil {
+			t.Skipf("%s can't import proton (Debian: python3-qpid-proton): %v %s", python, err, out)
+		}
+		protonLogsIn(t, python, "testdata/login.py")
+	})
+	t.Run("c", func(t *testing.T) { protonLogsIn(t, proton.C.Program(t, "testdata/login.c")) })
+}
+
+func protonLogsIn(t *testing.T, client ...string) {
+	n := cluster.For(t).Nodes[0]
+	plain, secure := "amqp://"+n.AMQP, "amqps://"+n.AMQPS
+	ca, alien := filepath.Join(dir, "ca.crt"), t.TempDir()
+	authority(alien)
+	bob := user(t, "bob")
+	for _, x := range []struct {
+		name, url, ca, mechanism, user, password, cert, key string
+		in                                                  bool
+	}{
+		{"PLAIN over TLS", secure, ca, "PLAIN", "alice", "open sesame", "-", "-", true},
+		{"PLAIN over TLS, wrong password", secure, ca, "PLAIN", "alice", "sesame", "-", "-", false},
+		{"PLAIN without TLS", plain, "-", "PLAIN", "alice", "open sesame", "-", "-", false},
+		{"EXTERNAL", secure, ca, "EXTERNAL", "-", "-", bob.Cert, bob.Key, true},
+		{"EXTERNAL without a certificate", secure, ca, "EXTERNAL", "-", "-", "-", "-", false},
+		{"anonymous", secure, ca, "ANONYMOUS", "-", "-", "-", "-", false},
+		{"an authority that the client does not know", secure, filepath.Join(alien, "ca.crt"), "PLAIN", "alice", "open sesame", "-", "-", false},
+	} {
+		t.Run(x.name, func(t *testing.T) {
+			out, err := exec.Command(client[0], append(client[1:], x.url, x.ca, x.mechanism, x.user, x.password, x.cert, x.key)...).Output()
+			if err != nil {
+				t.Fatalf("%v: %s", err, out)
+			}
+			var r struct {
+				In, Got         bool
+				Condition, Text string
+			}
+			if err := json.Unmarshal(out, &r); err != nil {
+				t.Fatalf("%v: %s", err, out)
+			}
+			if r.In != x.in || r.Got != x.in {
+				t.Errorf("let in: %t, message received: %t, want %t (%s %s)", r.In, r.Got, x.in, r.Condition, r.Text)
+			}
+		})
+	}
+}
+
+// roots trusts the cluster's authority.
+func roots(t *testing.T) *tls.Config {
+	t.Helper()
+	pem, err := os.ReadFile(filepath.Join(dir, "ca.crt"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	c := &tls.Config{RootCAs: x509.NewCertPool(), ServerName: "127.0.0.1"}
+	c.RootCAs.AppendCertsFromPEM(pem)
+	return c
+}
+
+// exchange sends a protocol header and reads the answer.
+func exchange(t *testing.T, c net.Conn, h amqp.ProtocolHeader) amqp.ProtocolHeader {
+	t.Helper()
+	if _, err := c.Write(h.Append(nil)); err != nil {
+		t.Fatal(err)
+	}
+	b := make([]byte, amqp.ProtocolHeaderSize)
+	if _, err := readFull(c, b); err != nil {
+		t.Fatal(err)
+	}
+	got, err := amqp.ParseProtocolHeader(b)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return got
+}
+
+func readFull(c net.Conn, b []byte) (n int, err error) {
+	for n < len(b) && err == nil {
+		var m int
+		m, err = c.Read(b[n:])
+		n += m
+	}
+	if n == len(b) {
+		return n, nil
+	}
+	return n, err
+}
+
+// A client may begin TLS on the plain port with AMQP's header for it (5.2.1), and is inside then as on the other port.
+func TestTLSHeader(t *testing.T) {
+	n := cluster.For(t).Nodes[1]
+	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+	defer cancel()
+	var d net.Dialer
+	raw, err := d.DialContext(ctx, "tcp", n.AMQP)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer raw.Close()
+	if got := exchange(t, raw, amqp.HeaderTLS); got != amqp.HeaderTLS {
+		t.Fatalf("the TLS header is answered with %v", got)
+	}
+	c := tls.Client(raw, roots(t))
+	conn, err := goamqp.NewConn(ctx, c, &goamqp.ConnOptions{SASLType: goamqp.SASLTypePlain("alice", "open sesame")})
+	if err != nil {
+		t.Fatal(err)
+	}
+	roundTrip(t, ctx, conn, "header")
+	conn.Close()
+
+	again, err := tls.Dial("tcp", n.AMQPS, roots(t))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer again.Close()
+	if got := exchange(t, again, amqp.HeaderTLS); got == amqp.HeaderTLS {
+		t.Error("TLS inside TLS is offered")
+	}
+}
+
+// roundTrip sends a message and receives it.
+func roundTrip(t *testing.T, ctx context.Context, conn *goamqp.Conn, address string) {
+	t.Helper()
+	session, err := conn.NewSession(ctx, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	receiver, err := session.NewReceiver(ctx, address, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	sender, err := session.NewSender(ctx, address, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	big := make([]byte, 300_000)
+	sent := make(chan error, 1)
+	go func() { sent <- sender.Send(ctx, goamqp.NewMessage(big), nil) }()
+	m, err := receiver.Receive(ctx, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if len(m.GetData()) != len(big) {
+		t.Errorf("%d bytes have come of %d", len(m.GetData()), len(big))
+	}
+	if err := receiver.AcceptMessage(ctx, m); err != nil {
+		t.Fatal(err)
+	}
+	if err := <-sent; err != nil {
+		t.Fatal(err)
+	}
+}
+
+// The certificate that a node shows names the host that the client asks for, in the handshake too.
+func TestHostNames(t *testing.T) {
+	n := cluster.For(t).Nodes[2]
+	for name, good := range map[string]bool{"127.0.0.1": true, "c.example.com": true, "c": true, "a": false, "example.com": false} {
+		cfg := roots(t)
+		cfg.ServerName = name
+		c, err := tls.Dial("tcp", n.AMQPS, cfg)
+		if err == nil {
+			c.Close()
+		}
+		if (err == nil) != good {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+}
+
+// The command line logs in with a password and with a certificate, and says what is wrong with either.
+func TestCommandLine(t *testing.T) {
+	n := cluster.For(t).Nodes[0]
+	ca := filepath.Join(dir, "ca.crt")
+	carol := user(t, "carol")
+	password := []string{"--url", "amqps://alice:open%20sesame@" + n.AMQPS, "--tls-ca", ca}
+	certificate := []string{"--url", "amqps://" + n.AMQPS, "--tls-ca", ca, "--tls-cert", carol.Cert, "--tls-key", carol.Key}
+	runs := func(args ...string) string {
+		t.Helper()
+		out, err := n.Command(args...)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return out
+	}
+	runs(append([]string{"sub", "orders", "--durable", "billing", "--idle", "10ms"}, password...)...)
+	runs(append([]string{"pub", "orders", "order 4711"}, certificate...)...)
+	if out := runs(append([]string{"sub", "orders", "--durable", "billing", "--count", "1"}, password...)...); !strings.Contains(out, "order 4711") {
+		t.Errorf("received %q", out)
+	}
+	if out := runs("subscription", "show", "billing"); !strings.Contains(out, "alice") {
+		t.Errorf("the owner is not the one who logged in: %s", out)
+	}
+	// A user of the same name owns it, however he has logged in.
+	alice := user(t, "alice")
+	runs("sub", "orders", "--durable", "billing", "--idle", "10ms", "--url", "amqps://"+n.AMQPS, "--tls-ca", ca, "--tls-cert", alice.Cert, "--tls-key", alice.Key)
+	for want, args := range map[string][]string{
+		"amqp.plain-without-tls":        {"--url", "amqp://alice:open%20sesame@" + n.AMQP},
+		"begin --url with amqps://":     {"--url", "amqp://" + n.AMQP, "--tls-cert", carol.Cert, "--tls-key", carol.Key},
+		"unknown authority":             {"--url", "amqps://alice:open%20sesame@" + n.AMQPS},
+		"belong together":               {"--url", "amqps://" + n.AMQPS, "--tls-cert", carol.Cert},
+		"alice:xxxxx@":                  {"--url", "amqps://alice:wrong@" + n.AMQPS, "--tls-ca", ca},
+		"unauthorized-access":           append([]string{"--durable", "billing"}, certificate...),
+		"holds no certificate in PEM":   {"--url", "amqps://" + n.AMQPS, "--tls-ca", carol.Key},
+		"no such file":                  {"--url", "amqps://" + n.AMQPS, "--tls-ca", filepath.Join(dir, "none")},
+		fmt.Sprintf("%s: ", "--tls-ca"): {"--url", "amqps://" + n.AMQPS, "--tls-ca", filepath.Join(dir, "none")},
+	} {
+		if _, err := n.Command(append([]string{"sub", "orders", "--idle", "10ms"}, args...)...); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%q does not say %q: %v", args, want, err)
+		}
+	}
+}

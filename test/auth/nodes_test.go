@@ -1,0 +1,161 @@
+package auth
+
+import (
+	"context"
+	"crypto/tls"
+	"math/big"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/certs"
+	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/test/proc"
+)
+
+// The ports between nodes are for nodes: without a certificate, with a user's, with that of another authority, nobody gets a word in.
+func TestPortsBetweenNodesAreShut(t *testing.T) {
+	n := cluster.For(t).Nodes[0]
+	alien := t.TempDir()
+	authority(alien)
+	issue(alien, "b")
+	eve := user(t, "eve")
+	pair := func(cert, key string) []tls.Certificate {
+		p, err := tls.LoadX509KeyPair(cert, key)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return []tls.Certificate{p}
+	}
+	for name, x := range map[string]struct {
+		certificates []tls.Certificate
+		good         bool
+	}{
+		"no certificate":    {nil, false},
+		"a user's":          {pair(eve.Cert, eve.Key), false},
+		"another authority": {pair(filepath.Join(alien, "b.crt"), filepath.Join(alien, "b.key")), false},
+		"a node's":          {pair(filepath.Join(dir, "b.crt"), filepath.Join(dir, "b.key")), true},
+	} {
+		for port, address := range map[string]string{"raft": n.RaftAddress(), "router": n.RouterAddress()} {
+			t.Run(name+" to "+port, func(t *testing.T) {
+				cfg := roots(t)
+				cfg.ServerName, cfg.Certificates = "a", x.certificates
+				if got := talks(t, address, cfg); got != x.good {
+					t.Errorf("is let in: %t", got)
+				}
+			})
+		}
+	}
+}
+
+// talks tells whether the other side goes on after the handshake. With TLS 1.3 the client learns only then that its certificate was refused.
+func talks(t *testing.T, address string, cfg *tls.Config) bool {
+	t.Helper()
+	cfg.MaxVersion = tls.VersionTLS12 // where it learns it in the handshake
+	c, err := tls.Dial("tcp", address, cfg)
+	if err != nil {
+		return false
+	}
+	c.Close()
+	return true
+}
+
+// Certificates are put in the place of others under load: who is connected stays, who connects sees the new ones, and nothing is lost. A
+// file that is no certificate changes nothing.
+func TestCertificatesAreReadAgain(t *testing.T) {
+	s := begin(t)
+	nodes := s.Cluster.Nodes
+	address := s.Name("orders")
+	before := map[*proc.Node]*big.Int{}
+	for _, n := range nodes {
+		before[n] = serial(t, n)
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), actor.Patience)
+	defer cancel()
+	dial := func(n *proc.Node) *goamqp.Conn {
+		conn, err := goamqp.Dial(ctx, "amqps://"+n.AMQPS, &goamqp.ConnOptions{TLSConfig: roots(t), SASLType: goamqp.SASLTypePlain("alice", "open sesame")})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return conn
+	}
+	conn := dial(nodes[0])
+	defer conn.Close()
+	roundTrip(t, ctx, conn, address)
+
+	s.Step("a file that is no certificate")
+	key := filepath.Join(dir, "a.crt")
+	whole, err := os.ReadFile(key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := os.WriteFile(key, []byte("half of it"), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	s.Eventually(func() bool { return strings.Contains(nodes[0].Log(), "the old one stays") }, func() string { return "it is not said" })
+	if serial(t, nodes[0]).Cmp(before[nodes[0]]) != 0 {
+		t.Error("another certificate is shown")
+	}
+	if err := os.WriteFile(key, whole, 0o644); err != nil {
+		t.Fatal(err)
+	}
+
+	s.Step("new certificates")
+	logged := map[*proc.Node]int{}
+	for _, n := range nodes {
+		logged[n] = len(n.Log())
+	}
+	for _, n := range nodes {
+		issue(dir, n.Name)
+	}
+	for _, n := range nodes {
+		s.Eventually(func() bool { return serial(t, n).Cmp(before[n]) != 0 }, func() string { return "node " + n.Name + " shows its old certificate" })
+	}
+	roundTrip(t, ctx, conn, address+".old")
+	again := dial(nodes[1])
+	defer again.Close()
+	roundTrip(t, ctx, again, address+".new")
+	for _, n := range nodes {
+		for _, lost := range []string{"node is not connected", "peer is out of reach"} {
+			if strings.Contains(n.Log()[logged[n]:], lost) {
+				t.Errorf("node %s has lost another one: %s", n.Name, lost)
+			}
+		}
+	}
+
+	s.Step("a node starts anew among those that have never stopped")
+	nodes[2].Terminate()
+	nodes[2].Restart()
+	s.Cluster.WaitReady(actor.Patience)
+	roundTrip(t, ctx, conn, address+".after")
+}
+
+// serial is that of the certificate which a node shows.
+func serial(t *testing.T, n *proc.Node) *big.Int {
+	t.Helper()
+	c, err := tls.Dial("tcp", n.AMQPS, roots(t))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	return c.ConnectionState().PeerCertificates[0].SerialNumber
+}
+
+// A node whose certificate has expired does not start, and says why.
+func TestExpiredCertificate(t *testing.T) {
+	n := cluster.For(t).Nodes[0]
+	old := t.TempDir()
+	authority(old)
+	if _, err := certs.Issue(old, certs.Request{Node: "x", Valid: time.Nanosecond}); err != nil {
+		t.Fatal(err)
+	}
+	_, err := n.Command("serve", "--data", t.TempDir(), "--amqp.listen", "127.0.0.1:0", "--admin.listen", "127.0.0.1:0",
+		"--amqp.tls.cert", filepath.Join(old, "x.crt"), "--amqp.tls.key", filepath.Join(old, "x.key"))
+	if err == nil || !strings.Contains(err.Error(), "has expired on") {
+		t.Errorf("got %v", err)
+	}
+}

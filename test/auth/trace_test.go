@@ -1,0 +1,55 @@
+package auth
+
+import (
+	"encoding/json"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/api"
+)
+
+// What goes over a connection is shown inside of TLS, and the password is not, in whatever form.
+func TestTraceShowsNoPassword(t *testing.T) {
+	n := cluster.For(t).Nodes[0]
+	out, err := n.Command("pub", "orders", "x", "--trace", "frames", "--url", "amqps://alice:wrong%20sesame@"+n.AMQPS, "--tls-ca", filepath.Join(dir, "ca.crt"))
+	if err == nil || out != "" {
+		t.Fatalf("with a wrong password: %q %v", out, err)
+	}
+	text := err.Error()
+	text = text[strings.Index(text, "exit status"):] // in front of it is the command line
+	for _, want := range []string{"SASL for AMQP 1.0.0", "sasl-mechanisms sasl-server-mechanisms=[", "client   0 sasl-init mechanism=PLAIN initial-response=(19-bytes-hidden)", "node     0 sasl-outcome code=auth"} {
+		if !strings.Contains(text, want) {
+			t.Errorf("%q is missing in\n%s", want, text)
+		}
+	}
+	if strings.Contains(text, "sesame") {
+		t.Errorf("the password is shown:\n%s", text)
+	}
+}
+
+// A connection is listed with the user, the version of TLS and the mechanism.
+func TestConnectionsAreListedWithTheirUsers(t *testing.T) {
+	s := begin(t)
+	nodes := s.Cluster.Nodes
+	bob := user(t, "bob")
+	done := make(chan error, 1)
+	go func() {
+		_, err := nodes[0].Command("sub", "listed", "--count", "1", "--url", "amqps://"+nodes[0].AMQPS, "--tls-ca", filepath.Join(dir, "ca.crt"), "--tls-cert", bob.Cert, "--tls-key", bob.Key)
+		done <- err
+	}()
+	var all []api.Connection
+	s.Eventually(func() bool {
+		out, err := nodes[1].Command("connection", "ls", "--address", "listed", "--user", "bob", "--rate", "0", "--output", "json")
+		return err == nil && json.Unmarshal([]byte(out), &all) == nil && len(all) == 1
+	}, func() string { return "bob's connection is not listed at the other node" })
+	if c := all[0]; c.User != "bob" || c.Node != nodes[0].Name || c.TLS != "TLS 1.3" || c.SASL != "EXTERNAL" {
+		t.Errorf("%+v", c)
+	}
+	if _, err := nodes[2].Command("connection", "close", all[0].ID); err != nil {
+		t.Error(err)
+	}
+	if err := <-done; err == nil || !strings.Contains(err.Error(), "closed by an operator") {
+		t.Errorf("the client hears %v", err)
+	}
+}

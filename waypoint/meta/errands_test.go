@@ -1,0 +1,27 @@
+package meta
+
+import (
+	"encoding/json"
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/waypoint/peer"
+)
+
+// A call that is too large would fail again and again, and no subscription of the shard would come or go.
+func TestErrandsFitIntoACall(t *testing.T) {
+	var e errands
+	for range errandsAtOnce {
+		e.add(errand{start: &peer.StartCursor{Address: strings.Repeat("a", maxText), Selector: strings.Repeat("<", selector.MaxLength), Name: "n"}})
+	}
+	for len(e.queue) > 0 {
+		var c peer.CursorsRequest
+		for _, x := range e.take() {
+			c.Start = append(c.Start, *x.start)
+		}
+		if body, err := json.Marshal(c); err != nil || len(body) > peer.MaxBody-1024 {
+			t.Fatalf("a call of %d bytes, %v; %d are allowed", len(body), err, peer.MaxBody)
+		}
+	}
+}
