@@ -39,9 +39,10 @@ func isHeartbeat(args *hraft.AppendEntriesRequest) bool {
 	return len(args.Entries) == 0 && args.PrevLogEntry == 0 && args.LeaderCommitIndex == 0
 }
 
-// AppendEntries is the embedded transport's. An error of one that is no heartbeat is returned when the replica answers again, or when this
+// AppendEntries is the embedded transport's, filled up. An error of one that is no heartbeat is returned when the replica answers again, or when this
 // one does not lead in that term any more, or not that replica. It takes the entries out of args then, so that they are not kept for as long.
 func (t *transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress, args *hraft.AppendEntriesRequest, resp *hraft.AppendEntriesResponse) error {
+	t.inst.fill(args)
 	sent := time.Now()
 	err := t.NetworkTransport.AppendEntries(id, target, args, resp)
 	switch {

@@ -16,6 +16,7 @@ type instance struct {
 	group  *Group
 	id     string // server id
 	raft   *hraft.Raft
+	logs   *logStore
 	trans  *transport
 	layer  *streamLayer
 	pace   pace
@@ -87,12 +88,11 @@ func (g *Group) open() (*instance, error) {
 	}
 	inst := &instance{group: g, id: g.Replica(), pace: newPace(g.cfg), idle: make(chan struct{})}
 	inst.ctx, inst.cancel = context.WithCancel(g.ctx)
+	inst.logs = &logStore{log: g.log, op: &g.logOp, fatal: g.node.fatal}
 	inst.layer = newStreamLayer(inst)
 	inst.trans = newTransport(inst)
 	g.fenced.Store(false)
-	r, err := hraft.NewRaft(g.raftConfig(inst.id), g.fsm,
-		&logStore{log: g.log, op: &g.logOp, fatal: g.node.fatal},
-		&stableStore{log: g.log, op: &g.logOp}, g.snapshots, inst.trans)
+	r, err := hraft.NewRaft(g.raftConfig(inst.id), g.fsm, inst.logs, &stableStore{log: g.log, op: &g.logOp}, g.snapshots, inst.trans)
 	if err != nil {
 		inst.cancel()
 		_ = inst.trans.Close()
@@ -125,7 +125,7 @@ func (g *Group) raftConfig(id string) *hraft.Config {
 	// The maximum, since heartbeats wait behind disk writes (see transport).
 	c.LeaderLeaseTimeout = g.cfg.HeartbeatTimeout
 	c.CommitTimeout = g.cfg.CommitTimeout
-	c.MaxAppendEntries = 4 // of up to 1 MiB each, which a follower has in memory several times. A leader writes one at a time, so who is behind comes nearer.
+	c.MaxAppendEntries = appendEntries
 	c.BatchApplyCh = false // its buffer breaks Apply's time-out
 	c.TrailingLogs = g.cfg.TrailingMax
 	c.SnapshotInterval = 24 * time.Hour // truncate.go does it, by bytes

@@ -45,7 +45,7 @@ func newTransport(inst *instance) *transport {
 		NetworkTransport: hraft.NewNetworkTransportWithConfig(&hraft.NetworkTransportConfig{
 			Stream:          inst.layer,
 			MaxPool:         2,
-			MaxRPCsInFlight: 2,
+			MaxRPCsInFlight: 1, // no pipeline: in it a replica that is behind gets one append for each new entry, or commit timeout
 			Timeout:         inst.group.cfg.RPCTimeout,
 			Logger:          newLibLogger(inst.group.logger),
 		}),
@@ -111,15 +111,6 @@ func (t *transport) RequestPreVote(id hraft.ServerID, target hraft.ServerAddress
 		return err
 	}
 	return t.NetworkTransport.RequestPreVote(id, target, args, resp)
-}
-
-// AppendEntriesPipeline is the embedded transport's, without its deadlock.
-func (t *transport) AppendEntriesPipeline(id hraft.ServerID, target hraft.ServerAddress) (hraft.AppendPipeline, error) {
-	p, err := t.NetworkTransport.AppendEntriesPipeline(id, target)
-	if err != nil {
-		return nil, err
-	}
-	return newPipeline(p), nil
 }
 
 // InstallSnapshot first sees that the follower has the state, beside Raft, and then sends the ticket. An error is returned when the replica

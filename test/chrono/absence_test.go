@@ -2,6 +2,7 @@ package chrono
 
 import (
 	"math/rand/v2"
+	"slices"
 	"testing"
 	"time"
 
@@ -103,4 +104,57 @@ func TestSilenceWhileAReplicaIsFilled(t *testing.T) {
 			c.Check(uint32(i + 1))
 		}
 	})
+}
+
+// One that loses its connections in the middle of catching up goes on as fast as it began, though nothing new is proposed.
+func TestCatchingUpGoesOnInAnIdleGroup(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := Start(t, Options{Think: time.Millisecond})
+		l := c.StartLoad(1, "l", 20)
+		l.AwaitMore(10)
+		c.Crash("c", 0, 1)
+		l.AwaitMore(1000)
+		l.Stop()
+		c.Net.Delay(c.Leader(1), "c", 10*time.Millisecond) // so that there is a middle
+		c.Up("c")
+		g := c.Node("c").Group(1)
+		c.Await("it has begun to catch up", func() bool { return g.Status().Applied > 100 })
+		if g.CaughtUp() {
+			t.Fatal("c has caught up before it could be disturbed")
+		}
+		c.Net.Reset("c")
+		began := time.Now()
+		c.Await("it has caught up", g.CaughtUp)
+		if took := time.Since(began); took > 5*time.Second {
+			t.Errorf("c has what it lacked after %v of the bubble's time", took)
+		}
+		c.Net.DelayAll(delay)
+		c.Settle(1)
+		c.Check(1)
+	})
+}
+
+// One that is much further from the leader than the other follower keeps pace with many small commands: when that one dies nobody waits for it.
+func TestAFarReplicaKeepsPace(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := Start(t, Options{Think: time.Millisecond})
+		leader := c.Leader(1)
+		far := c.another(leader)
+		c.Net.Delay(leader, far, 50*time.Millisecond)
+		l := c.StartLoad(1, "l", 20)
+		l.AwaitMore(1000)
+		has := c.Node(far).Group(1).Status().Applied
+		if lag := c.Node(leader).Group(1).Status().Applied - has; lag > 200 { // 35 come in the time of an append
+			t.Errorf("%s lacks %d of 1000 entries", far, lag)
+		}
+		l.Stop()
+		c.Net.DelayAll(delay)
+		c.Settle(1)
+		c.Check(1)
+	})
+}
+
+// another is a node that is not the one named.
+func (c *Cluster) another(name string) string {
+	return slices.DeleteFunc(c.Names(), func(n string) bool { return n == name })[0]
 }
