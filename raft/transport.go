@@ -40,11 +40,14 @@ var (
 	errTicketBody = errors.New("a snapshot with a body is not taken")
 )
 
+// pooledStreams is how many connections to a replica are kept: one for appends, one for heartbeats.
+const pooledStreams = 2
+
 func newTransport(inst *instance) *transport {
 	t := &transport{
 		NetworkTransport: hraft.NewNetworkTransportWithConfig(&hraft.NetworkTransportConfig{
 			Stream:          inst.layer,
-			MaxPool:         2,
+			MaxPool:         pooledStreams,
 			MaxRPCsInFlight: 1, // no pipeline: in it a replica that is behind gets one append for each new entry, or commit timeout
 			Timeout:         inst.group.cfg.RPCTimeout,
 			Logger:          newLibLogger(inst.group.logger),
@@ -100,17 +103,25 @@ func (t *transport) stands() error {
 }
 
 func (t *transport) RequestVote(id hraft.ServerID, target hraft.ServerAddress, args *hraft.RequestVoteRequest, resp *hraft.RequestVoteResponse) error {
-	if err := t.stands(); err != nil {
-		return err
-	}
-	return t.NetworkTransport.RequestVote(id, target, args, resp)
+	return t.canvass(func() error { return t.NetworkTransport.RequestVote(id, target, args, resp) })
 }
 
 func (t *transport) RequestPreVote(id hraft.ServerID, target hraft.ServerAddress, args *hraft.RequestPreVoteRequest, resp *hraft.RequestPreVoteResponse) error {
+	return t.canvass(func() error { return t.NetworkTransport.RequestPreVote(id, target, args, resp) })
+}
+
+// canvass asks for a vote, if this replica stands. The library asks once an election, on a pooled connection if there is one; but a follower's are
+// from when it last led or stood, and the other end may have been restarted since. A failure uses one up, and to be asked twice harms no voter.
+func (t *transport) canvass(ask func() error) error {
 	if err := t.stands(); err != nil {
 		return err
 	}
-	return t.NetworkTransport.RequestPreVote(id, target, args, resp)
+	over := time.Now().Add(t.inst.group.cfg.HeartbeatTimeout)
+	for tried := 0; ; tried++ {
+		if err := ask(); err == nil || tried == pooledStreams || time.Now().After(over) {
+			return err
+		}
+	}
 }
 
 // InstallSnapshot first sees that the follower has the state, beside Raft, and then sends the ticket. An error is returned when the replica

@@ -154,6 +154,31 @@ func TestAFarReplicaKeepsPace(t *testing.T) {
 	})
 }
 
+// Connections that a replica has kept from when it led, and that the other end has lost since, cost it no election.
+func TestOldConnectionsCostNoElection(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := Start(t, Options{})
+		first := c.Leader(1)
+		second := c.another(first)
+		move := func(from, to string) {
+			t.Helper()
+			time.Sleep(time.Second)
+			began := time.Now()
+			if err := c.Node(from).Group(1).TransferLeadership(t.Context(), to); err != nil {
+				t.Fatal(err)
+			}
+			c.Await(to+" leads", func() bool { return c.leaderNow(1) == to })
+			if took := time.Since(began); took > 300*time.Millisecond {
+				t.Errorf("%s leads after %v of the bubble's time", to, took)
+			}
+		}
+		move(first, second)
+		time.Sleep(time.Second)
+		c.Net.Reset(first)
+		move(second, first)
+	})
+}
+
 // another is a node that is not the one named.
 func (c *Cluster) another(name string) string {
 	return slices.DeleteFunc(c.Names(), func(n string) bool { return n == name })[0]
