@@ -15,6 +15,7 @@ import (
 // takes its place only when Raft has accepted the leader's ticket.
 type incoming struct {
 	group *Group
+	clean bool // no transfer that was broken off has left anything on disk; guarded by turn
 
 	mu     sync.Mutex
 	stream net.Conn      // of the sender that is served now
@@ -83,6 +84,7 @@ func (in *incoming) take(t *transferStream) error {
 // stage asks for the chunks that are missing.
 func (in *incoming) stage(t *transferStream, o offer) error {
 	in.dropStaged()
+	in.clean = false
 	im, err := in.group.state.Import(o.Header)
 	if err != nil {
 		_ = t.send(messageRefused, []byte(err.Error()))
@@ -160,6 +162,25 @@ func (in *incoming) tidy() {
 		in.group.logger.Info("a state that was taken is dropped: its ticket has not come", "index", header.Index, "applied", applied)
 		in.dropStaged()
 	}
+	in.tidyDisk()
+}
+
+// tidyDisk does so for the chunks of a transfer that was broken off, here or in an earlier life of the process.
+func (in *incoming) tidyDisk() {
+	select {
+	case in.turn <- struct{}{}:
+		defer func() { <-in.turn }()
+	default:
+		return
+	}
+	if in.clean {
+		return
+	}
+	left, err := in.group.state.TidyImport()
+	if err != nil && in.group.ctx.Err() == nil {
+		in.group.logger.Warn("staged files of a transfer that was broken off are left behind", "error", err)
+	}
+	in.clean = !left
 }
 
 // takeStaged hands over what is staged, if it is enough for a snapshot at index.

@@ -174,3 +174,28 @@ func (s *Store) stagingIsUseful(name, dir string) bool {
 	m, err := (&State{s: s, group: uint32(group)}).durableMeta()
 	return err == nil && !(m.hasRestored && m.restored.ID == p.header.ID)
 }
+
+// TidyImport removes what an Import that was broken off has staged, once the state has got as far by other means: nobody will go on with
+// it. It says whether something is left for a later call. An open Import is left alone; none may begin meanwhile. It blocks for the disk.
+func (st *State) TidyImport() (left bool, err error) {
+	leave, err := st.s.enter()
+	if err != nil {
+		return false, err
+	}
+	defer leave()
+	st.s.mu.Lock()
+	open := st.importer != nil
+	st.s.mu.Unlock()
+	if open {
+		return true, nil
+	}
+	dir := st.s.stagingOf(st.group)
+	switch p, err := readProgress(st.s.fs, dir); {
+	case isNotExist(err):
+		return false, nil
+	case err == nil && p.header.Index > st.Applied():
+		return true, nil
+	}
+	st.s.cfg.Logger.Info(stagedRemoved, "dir", dir)
+	return false, st.s.fs.RemoveAll(dir)
+}

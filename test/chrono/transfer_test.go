@@ -241,3 +241,25 @@ func TestStagedStateIsDroppedWhenTheSenderStaysSilent(t *testing.T) {
 		c.Check(1)
 	})
 }
+
+// A transfer is broken off, and the next leader has the log still. Nobody will offer that state again: what there is of it takes no disk for ever.
+func TestAnImportThatTheLogOvertakesIsRemoved(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, l := stageWithoutTicket(t, func(c *Cluster) { c.Net.Darken("a") })
+		c.Crash("c", 0, 1)
+		staging := func() int { return len(c.Node("c").FS.Files(t, "data/staging/00000001", storagetest.Staging)) }
+		c.Up("c")
+		if staging() == 0 {
+			t.Fatal("nothing is staged")
+		}
+		l.AwaitMore(50)
+		c.Await("what was staged is removed", func() bool { return staging() == 0 })
+		if n := c.Node("c").Group(1).Status().Installed; n != 0 {
+			t.Errorf("c has installed %d states; the log was to be enough", n)
+		}
+		c.Net.Light("a")
+		l.Stop()
+		c.Settle(1)
+		c.Check(1)
+	})
+}
