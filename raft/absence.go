@@ -42,7 +42,9 @@ func isHeartbeat(args *hraft.AppendEntriesRequest) bool {
 // AppendEntries is the embedded transport's, filled up. An error of one that is no heartbeat is returned when the replica answers again, or when this
 // one does not lead in that term any more, or not that replica. It takes the entries out of args then, so that they are not kept for as long.
 func (t *transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress, args *hraft.AppendEntriesRequest, resp *hraft.AppendEntriesResponse) error {
-	t.inst.fill(args)
+	if err := t.inst.complete(args); err != nil {
+		return err
+	}
 	sent := time.Now()
 	err := t.NetworkTransport.AppendEntries(id, target, args, resp)
 	switch {

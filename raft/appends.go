@@ -7,16 +7,30 @@ import hraft "github.com/hashicorp/raft"
 const (
 	appendEntries     = 4       // that the library puts in, whatever their size: a follower has them in memory several times
 	appendBytes       = 1 << 20 // an append that has fewer takes another entry
-	appendEntriesMost = 256     // a follower hands them to its state machine before it answers, and 512 can wait there
+	appendEntriesMost = 64      // at a follower that is behind with applying, heartbeats wait for as many Applies
 )
 
-// fill adds the entries that follow to an append that the library has ended for their number. The library learns from the request
-// what was sent.
-func (inst *instance) fill(args *hraft.AppendEntriesRequest) {
-	if len(args.Entries) < appendEntries || inst.group.instance() != inst {
-		return
+// complete makes an append of the library's ready to be sent. It returns ErrNotLeader if the append's term is over: the log is read entry by entry,
+// without a lock, so a later leader may have replaced its end in between, and a follower that is still in the old term would take the mixture.
+func (inst *instance) complete(args *hraft.AppendEntriesRequest) error {
+	if len(args.Entries) == 0 {
+		return nil
 	}
-	entries, bytes := args.Entries, 0
+	if inst.group.instance() != inst {
+		return ErrNotLeader
+	}
+	if len(args.Entries) == appendEntries {
+		args.Entries = inst.fill(args.Entries) // the library learns from the request what was sent
+	}
+	if inst.raft.CurrentTerm() != args.Term {
+		return ErrNotLeader
+	}
+	return nil
+}
+
+// fill adds the entries that follow, as far as an append has room.
+func (inst *instance) fill(entries []*hraft.Log) []*hraft.Log {
+	bytes := 0
 	for _, e := range entries {
 		bytes += len(e.Data)
 	}
@@ -28,8 +42,5 @@ func (inst *instance) fill(args *hraft.AppendEntriesRequest) {
 		}
 		entries, bytes = append(entries, e), bytes+len(e.Data)
 	}
-	// In a later term another leader may have replaced the end of the log while it was read.
-	if inst.raft.CurrentTerm() == args.Term {
-		args.Entries = entries
-	}
+	return entries
 }

@@ -16,7 +16,7 @@ type instance struct {
 	group  *Group
 	id     string // server id
 	raft   *hraft.Raft
-	logs   *logStore
+	logs   hraft.LogStore
 	trans  *transport
 	layer  *streamLayer
 	pace   pace

@@ -125,7 +125,7 @@ func TestCatchingUpGoesOnInAnIdleGroup(t *testing.T) {
 		c.Net.Reset("c")
 		began := time.Now()
 		c.Await("it has caught up", g.CaughtUp)
-		if took := time.Since(began); took > 5*time.Second {
+		if took := time.Since(began); took > 2*time.Second {
 			t.Errorf("c has what it lacked after %v of the bubble's time", took)
 		}
 		c.Net.DelayAll(delay)
