@@ -12,9 +12,11 @@ import (
 )
 
 // The database merges its first level when enough tables lie on top of each other. While little is written none are added, and what was deleted last stays
-// on disk for as long: up to a whole first level of messages that nobody needs. So ranges that were deleted a while ago, and still take space, are merged.
+// on disk for as long: up to a whole first level of messages that nobody needs. And tables that lie side by side, as those of a log may, stay until there
+// are 500, however much is written. So ranges that were deleted a while ago, and still take space, are merged.
 const (
 	tidyInterval = 3 * time.Second // longer than the database waits before it writes a deletion to a table (FlushDelayDeleteRange)
+	tidyLogs     = 64 << 20        // cut entries take less while the database gets rid of them by itself
 	tidyRanges   = 64              // remembered at most: of more, each has little
 )
 
@@ -46,6 +48,20 @@ func (d *deletions) take() []pebble.KeyRange {
 	return r
 }
 
+// cutEntries are the ranges in front of the logs.
+func (s *Store) cutEntries() (ranges []pebble.KeyRange) {
+	for _, l := range s.openLogs() {
+		r := pebble.KeyRange{Start: entryKey(nil, l.group, 0), End: entriesEnd(l.group)}
+		l.mu.RLock()
+		if !l.bounds.empty() {
+			r.End = entryKey(nil, l.group, l.released.first)
+		}
+		l.mu.RUnlock()
+		ranges = append(ranges, r)
+	}
+	return ranges
+}
+
 // tidyLoop merges what was deleted before the last look.
 func (s *Store) tidyLoop() {
 	defer s.wg.Done()
@@ -56,36 +72,37 @@ func (s *Store) tidyLoop() {
 	})
 	t := time.NewTicker(tidyInterval)
 	defer t.Stop()
-	var due []pebble.KeyRange
+	var messages, entries []pebble.KeyRange
 	for {
 		select {
 		case <-s.stop:
 			return
 		case <-t.C:
 		}
-		if err := s.tidy(ctx, due); err != nil && ctx.Err() == nil {
+		err := errors.Join(tidy(ctx, s.stateDB, messages, s.cfg.StateMemory), tidy(ctx, s.logDB, entries, tidyLogs))
+		if err != nil && ctx.Err() == nil {
 			s.cfg.Logger.Warn("deleted messages take space until the database merges them by itself", reason(err))
 		}
-		due = s.deleted.take()
+		messages, entries = s.deleted.take(), s.cutEntries()
 	}
 }
 
-// tidy merges ranges that were deleted, if they take as much space as a table.
-func (s *Store) tidy(ctx context.Context, ranges []pebble.KeyRange) error {
+// tidy merges ranges that were deleted, if they take so many bytes at least.
+func tidy(ctx context.Context, db *pebble.DB, ranges []pebble.KeyRange, least int64) error {
 	var all int64
 	for _, r := range ranges {
-		n, err := s.stateDB.EstimateDiskUsage(r.Start, r.End)
+		n, err := db.EstimateDiskUsage(r.Start, r.End)
 		if err != nil {
 			return err
 		}
 		all += int64(n)
 	}
-	if all < s.cfg.StateMemory {
+	if all < least {
 		return nil
 	}
 	var errs error
 	for _, r := range ranges {
-		errs = errors.Join(errs, s.stateDB.Compact(ctx, r.Start, r.End, false))
+		errs = errors.Join(errs, db.Compact(ctx, r.Start, r.End, false))
 	}
 	return errs
 }

@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
@@ -42,12 +44,44 @@ func TestDeletedRangesLeaveTheDisk(t *testing.T) {
 	if len(ranges) != 1 {
 		t.Errorf("%d ranges were deleted, not one", len(ranges))
 	}
-	must(t, s.tidy(context.Background(), ranges))
+	must(t, tidy(context.Background(), s.stateDB, ranges, s.cfg.StateMemory))
 	if n := used(); n > 64<<10 {
 		t.Errorf("%d bytes are still there", n)
 	}
 	if got := contents(t, st); len(got) != 2 || got["topic"] != string(key(queue-1)) || len(got[string(key(queue-1))]) != 32<<10 {
 		t.Errorf("%d keys are left", len(got))
+	}
+}
+
+// So do entries that were cut from a log, though their tables lie side by side in the first level, where the database leaves hundreds alone.
+func TestCutEntriesLeaveTheDisk(t *testing.T) {
+	const count = 70
+	for _, kept := range []uint64{2, 0} {
+		t.Run(fmt.Sprint(kept, " kept"), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				cfg := testConfig(vfs.NewMem(), "d")
+				cfg.SpaceInterval, cfg.MarkInterval = time.Second, time.Second
+				s := openTest(t, cfg)
+				defer func() { must(t, s.Close()) }()
+				l, data := s.Log(1), bytesOf(1<<20, 1)
+				entries := make([]Entry, count)
+				for i := range entries {
+					entries[i] = Entry{Index: uint64(i + 1), Term: 1, Data: data}
+				}
+				must(t, l.Append(entries))
+				must(t, s.logDB.Flush())
+				must(t, l.TruncateBefore(count+1-kept))
+				time.Sleep(time.Minute) // of the bubble's
+				if mib := s.logDB.Metrics().Table.Local.LiveSize >> 20; mib != kept {
+					t.Errorf("tables have %d MiB, of which %d are kept", mib, kept)
+				}
+				for i := count + 1 - kept; i <= count; i++ {
+					if e, err := l.Entry(i); err != nil || len(e.Data) != len(data) {
+						t.Errorf("entry %d: %d bytes, %v", i, len(e.Data), err)
+					}
+				}
+			})
+		})
 	}
 }
 
