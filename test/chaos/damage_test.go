@@ -2,8 +2,8 @@ package chaos
 
 import (
 	"bytes"
+	"encoding/binary"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -92,6 +92,25 @@ func newestWAL(t testing.TB, n *proc.Node) string {
 	return slices.Max(found) // their numbers have leading zeros
 }
 
+// inUse reads a file, and says how much of its beginning counts. A write-ahead log may be written over an older one, whose rest is behind
+// it and is missed by nobody: each block begins with checksum 4, length 2, kind 1, and the number of the log that it was written for.
+func inUse(t testing.TB, path string) (b []byte, used int) {
+	t.Helper()
+	b, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var number uint32
+	if _, err := fmt.Sscanf(filepath.Base(path), "%d.log", &number); err != nil {
+		return b, len(b)
+	}
+	const block = 32 << 10
+	for next := block; next+11 <= len(b) && binary.LittleEndian.Uint32(b[next+7:]) == number; next += block {
+		used = next
+	}
+	return b, used
+}
+
 // manifestOf is the manifest that a database uses: its marker is the one with the highest number, and names it.
 func manifestOf(t testing.TB, dir string) string {
 	t.Helper()
@@ -103,17 +122,17 @@ func manifestOf(t testing.TB, dir string) string {
 	return filepath.Join(dir, "MANIFEST-"+name)
 }
 
-// damages are what disks and people do to files.
+// damages are what disks and people do to files, of which so many bytes are in use.
 var damages = []struct {
 	name string
-	do   func(path string, b []byte) error
+	do   func(path string, b []byte, used int) error
 }{
-	{"a bit flipped", func(path string, b []byte) error {
-		b[len(b)/3] ^= 0x10
+	{"a bit flipped", func(path string, b []byte, used int) error {
+		b[used/3] ^= 0x10
 		return os.WriteFile(path, b, 0o600)
 	}},
-	{"cut", func(path string, b []byte) error { return os.Truncate(path, int64(len(b)/2)) }},
-	{"deleted", func(path string, _ []byte) error { return os.Remove(path) }},
+	{"cut", func(path string, _ []byte, used int) error { return os.Truncate(path, int64(used/2)) }},
+	{"deleted", func(path string, _ []byte, _ int) error { return os.Remove(path) }},
 }
 
 // replicaID is the random name of a data directory.
@@ -199,12 +218,12 @@ func TestG10DamagedFiles(t *testing.T) {
 				b := backlog(s, others[0], others[1])
 				b.stop(victim, class.pattern)
 				path := victimOf(t, victim, class.pattern)
-				text, err := os.ReadFile(path)
+				text, used := inUse(t, path)
 				before := replicaID(t, victim)
-				if err := errors.Join(err, damage.do(path, text)); err != nil {
+				if err := damage.do(path, text, used); err != nil {
 					t.Fatal(err)
 				}
-				s.Step("node %s, %s: %s", victim.Name, filepath.Base(path), damage.name)
+				s.Step("node %s, %s (%d of %d bytes in use): %s", victim.Name, filepath.Base(path), used, len(text), damage.name)
 				said := lines(victim)
 				victim.Restart()
 				got := b.verdictOf(victim, said, path)
@@ -256,17 +275,18 @@ func (b *backlogged) stop(n *proc.Node, pattern string) {
 		}
 		return
 	}
-	for range 2 { // the tables of the log are made at a start, of what the last life has left in the write-ahead log
+	for range 5 { // the tables of the log are made at a start, of what the last life has left in the write-ahead log
 		if err := n.Terminate(); err != nil {
 			b.T.Fatal(err)
 		}
 		if b.left(n, pattern) {
-			break
+			return
 		}
 		n.Restart()
 		b.Cluster.WaitReady(actor.Patience)
 		b.quiet.More(100)
 	}
+	b.T.Fatalf("node %s never leaves a file like %s", n.Name, pattern)
 }
 
 // left says whether a stopped node has left a file of a kind behind on which something depends: a write-ahead log may be one that has
@@ -274,8 +294,8 @@ func (b *backlogged) stop(n *proc.Node, pattern string) {
 func (b *backlogged) left(n *proc.Node, pattern string) bool {
 	b.T.Helper()
 	if pattern == logWAL {
-		info, err := os.Stat(newestWAL(b.T, n))
-		return err == nil && info.Size() > 64<<10
+		_, used := inUse(b.T, newestWAL(b.T, n))
+		return used > 64<<10
 	}
 	found, err := filepath.Glob(filepath.Join(n.Dir, pattern))
 	return err != nil || len(found) > 0
