@@ -20,6 +20,10 @@ func FuzzValue(f *testing.F) {
 		if skipped.err != nil || !bytes.Equal(skipped.b, rest) {
 			t.Fatalf("decoding leaves %x, skipping %x, %v", rest, skipped.b, skipped.err)
 		}
+		checked := reader{b: in}
+		if checked.check(0); checked.err != nil || !bytes.Equal(checked.b, rest) {
+			t.Fatalf("decoding leaves %x, checking %x, %v", rest, checked.b, checked.err)
+		}
 		once := AppendValue(nil, v)
 		again, rest, err := DecodeValue(once)
 		if err != nil || len(rest) > 0 {
@@ -136,6 +140,7 @@ func messageSeeds(f *testing.F) [][]byte {
 	seeds := [][]byte{
 		nil, secData, secValue, join(secHeader, secDelivery, secMessage, secProperties, secApp, secData, secData, secFooter),
 		join(secMessage, secSequence, secSequence), join(symbolic("amqp:header:list", secHeader), secProperties, secValue, secFooter),
+		unhex(f, "00 53 74 c1 05 02 a0 01 61 40"), // a binary as the key of an application property
 	}
 	for _, g := range goldenFrames(f) {
 		var x Transfer

@@ -64,7 +64,7 @@ func appendMapSection(b []byte, code uint64, m Map) []byte {
 }
 
 // DecodeMessage decodes a whole message. The result refers to nothing. A message without body, which 3.2 forbids and some
-// send, is one with the value null.
+// send, is one with the value null. What [CheckMessage] refuses is an error here too.
 func DecodeMessage(payload []byte) (*Message, error) {
 	var s Sections
 	if err := s.Scan(payload); err != nil {
@@ -82,6 +82,10 @@ func DecodeMessage(payload []byte) (*Message, error) {
 	m.decodeBody(&r, &s)
 	if r.err != nil {
 		return nil, r.err
+	}
+	// Decoding has not looked at the types of keys, nor into fields that it does not know.
+	if err := CheckMessage(payload, true); err != nil {
+		return nil, err
 	}
 	return m, nil
 }
