@@ -5,6 +5,8 @@ import "fmt"
 // maxCarried bounds how deep values may nest in messages that are carried on, which nobody here decodes as a whole. Many libraries call themselves for each step.
 const maxCarried = 128
 
+var tooDeepToCarry = fmt.Sprintf("nested deeper than %d", maxCarried)
+
 // CheckMessage tells whether a receiver can decode a message: its sections and all that is in them. Many libraries end their whole connection
 // over one that they can't, so whoever could publish it would take all subscribers of an address away. What is only wrong by its meaning, such as text that is no
 // UTF-8, or a symbol for a string, passes. Of a message that is not whole yet the beginning is checked, as far as its values are. It does not allocate.
@@ -134,11 +136,7 @@ func (r *reader) checkTextKeys(n int) {
 // check consumes one value and looks at all that is inside; depth is how many values it is inside of.
 func (r *reader) check(depth int) {
 	c := r.code()
-	switch {
-	case r.err != nil:
-		return
-	case depth > maxCarried:
-		r.fail(ErrCondDecodeError, fmt.Sprintf("nested deeper than %d", maxCarried))
+	if r.err != nil || !r.checkDepth(depth) {
 		return
 	}
 	r.b = r.b[1:]
@@ -150,7 +148,14 @@ func (r *reader) check(depth int) {
 	r.checkData(c, depth)
 }
 
-// checkData does so with a value whose format code is consumed.
+func (r *reader) checkDepth(depth int) bool {
+	if depth > maxCarried {
+		r.fail(ErrCondDecodeError, tooDeepToCarry)
+	}
+	return depth <= maxCarried
+}
+
+// checkData is check for a value whose format code is consumed.
 func (r *reader) checkData(code byte, depth int) {
 	f := formats[code]
 	switch {
@@ -197,7 +202,7 @@ func (r *reader) checkArray(n uint32, depth int) {
 		return
 	}
 	r.b = r.b[1:]
-	if !r.checkElements(code, n) {
+	if !r.checkDepth(depth) || !r.checkElements(code, n) {
 		return
 	}
 	if code < 0xa0 {

@@ -74,3 +74,22 @@ func TestCheckMessage(t *testing.T) {
 		t.Error("a whole message ends in the middle of a section")
 	}
 }
+
+// The elements of an array have no format code of their own, and are no less deep for that.
+func TestCheckMessageBoundsArraysInArrays(t *testing.T) {
+	arraysInside := func(depth int) []byte {
+		b := []byte{fcUbyte, 7}
+		for range depth {
+			b = appendSized([]byte{fcArray32}, 1, b)
+		}
+		return join(unhex(t, "00 53 77"), b)
+	}
+	if err := CheckMessage(arraysInside(maxCarried), true); err != nil {
+		t.Error(err)
+	}
+	for _, depth := range []int{maxCarried + 1, 1000} {
+		if err := CheckMessage(arraysInside(depth), true); err == nil || !strings.Contains(err.Error(), "nested deeper than 128") {
+			t.Errorf("%d arrays: %v", depth, err)
+		}
+	}
+}
