@@ -369,24 +369,28 @@ func (d *durable) detached(how endpoint.Detached) {
 		sub.Outcome(waiting[i].Handle, amqp.Released{})
 		waiting[i].letGo()
 	}
-	ending := endingOf(how)
+	// However a client leaves, by a detach, an end, a close or all at once: it has no answer before its outcomes are safe, and may come back then.
+	safe := func() {}
+	if d.edge == nil {
+		safe = d.link.Session().Hold()
+	}
+	ending, done := endingOf(how), func(*amqp.Error) { safe() }
 	switch {
 	case how.Lost: // its session is gone, and perhaps the connection: that is told by Closed
 		ending = Ending{Mistaken: true, Event: SessionEnd}
-		answer := func(*amqp.Error) {}
 		if d.edge != nil {
 			ending.Event = LinkDetach // its client has lost nothing, as far as is known here: see below.Closed
-		} else if s := d.link.Session(); s.HoldEnd() { // the client leaves so: it is answered when its outcomes are safe, like a detach
-			answer = func(*amqp.Error) { s.AnswerEnd() }
 		}
-		sub.Detach(ending, answer)
 	case how.Answer:
 		ending = Ending{Mistaken: true, Event: LinkDetach}
-		sub.Detach(ending, func(*amqp.Error) {})
 	default:
 		d.link.HoldDetach()
-		sub.Detach(ending, func(err *amqp.Error) { d.link.Detach(how.Closed, err) })
+		done = func(err *amqp.Error) {
+			d.link.Detach(how.Closed, err)
+			safe()
+		}
 	}
+	sub.Detach(ending, done)
 	if s := d.request.Source; s != nil && d.shared == nil && s.ExpiryPolicy != amqp.ExpireNever && (!ending.Closed || ending.Mistaken || d.keepsOnClose()) {
 		if d.edge != nil {
 			d.edge.left[d.request.who()] = sub // the edge says when its client has gone

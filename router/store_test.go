@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"io"
+	"net"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -509,6 +511,47 @@ func TestADurableLinksEnd(t *testing.T) {
 			sub.held(nil)
 			if err := <-left; err != nil {
 				t.Error(err)
+			}
+		})
+	}
+}
+
+// So is a close, with which Proton's programs leave. (go-amqp does not wait for that answer.)
+func TestADurableSubscribersClose(t *testing.T) {
+	for name, leave := range map[string][]amqp.Performative{"alone": {&amqp.Close{}}, "behind a detach": {&amqp.Detach{}, &amqp.Close{}}} {
+		t.Run(name, func(t *testing.T) {
+			store, sub := durableStore()
+			sub.hold = true
+			nc, err := net.Dial("tcp", start(t, withStore(store))[0].cfg.Clients.Addr().String())
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer nc.Close()
+			say := func(b []byte, frames ...amqp.Performative) {
+				for _, p := range frames {
+					b = amqp.AppendFrame(b, 0, p)
+				}
+				if _, err := nc.Write(b); err != nil {
+					t.Fatal(err)
+				}
+			}
+			closes := func(within time.Duration) bool {
+				_ = nc.SetReadDeadline(time.Now().Add(within))
+				b, _ := io.ReadAll(nc)
+				return bytes.HasSuffix(b, amqp.AppendFrame(nil, 0, &amqp.Close{}))
+			}
+			say(amqp.HeaderAMQP.Append(nil), &amqp.Open{ContainerID: "c", MaxFrameSize: 4096}, &amqp.Begin{IncomingWindow: 10},
+				&amqp.Attach{Name: "n", Role: amqp.RoleReceiver, Source: &amqp.Source{Address: "a", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}, Target: &amqp.Target{}},
+				&amqp.Flow{IncomingWindow: 10, Handle: amqp.Some(uint32(0)), LinkCredit: amqp.Some(uint32(5))})
+			eventually(t, "credit is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
+			say(nil, leave...)
+			eventually(t, "the detach is told", func() bool { return sub.get(func() string { return sub.detached }) != "" })
+			if closes(20 * time.Millisecond) {
+				t.Fatal("it was answered too early")
+			}
+			sub.held(nil)
+			if !closes(time.Minute) {
+				t.Error("it is not answered")
 			}
 		})
 	}

@@ -59,7 +59,7 @@ type Config struct {
 	IdleTimeout time.Duration
 	// HandshakeTimeout bounds the time from the socket to the peer's open. Default 10 s.
 	HandshakeTimeout time.Duration
-	// CloseTimeout bounds the wait for the peer's close after ours. Default 5 s.
+	// CloseTimeout bounds the wait for the peer's close after ours, and the time for ours after the peer's. Default 5 s.
 	CloseTimeout time.Duration
 	// WriteTimeout is how long a peer may take nothing of what is written; then it is dropped. One that takes at least 1 KiB a second has more time, on
 	// Linux, unless the Budget is exhausted; elsewhere a write of a few hundred KiB is to be done by then. It is what guarantees that memory queued for a peer is

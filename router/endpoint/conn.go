@@ -45,6 +45,8 @@ type Conn struct {
 	closeOwed  bool
 	closeSent  bool
 	closeRcvd  bool
+	closeWait  closeWait
+	holds      int         // of all sessions; see Session.Hold
 	discarding bool        // all frames but close are dropped: we have closed, or are about to
 	closeErr   *amqp.Error // goes out with the close
 	localErr   *amqp.Error // a mistake of the peer's, or what Close was called with
@@ -171,7 +173,7 @@ func (c *Conn) Run(ctx context.Context) error {
 
 	go c.write()
 	c.read()
-	<-c.writerDone
+	c.awaitWriter(ctx)
 
 	err = c.finish()
 	c.h.Closed(c, err)

@@ -155,6 +155,9 @@ func (h *fuzzHandler) Detached(l Link, d Detached) {
 	if h.n%4 == 0 {
 		l.HoldDetach()
 	}
+	if h.n%3 == 0 {
+		go l.Session().Hold()()
+	}
 }
 
 func (h *fuzzHandler) Ended(*Session, *amqp.Error) {}

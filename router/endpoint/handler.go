@@ -49,7 +49,7 @@ type Handler interface {
 	// this method returned, unless it called Link.HoldDetach. Final Outcomes have been told before.
 	Detached(l Link, d Detached)
 	// Ended: the session is gone; its links have been Detached before. err is the peer's reason, or ours if we ended it for a mistake of the
-	// peer's; nil if there was none or the connection is gone (Closed has the reason then). A peer's end is answered after this method returned, unless it is held (Session.HoldEnd).
+	// peer's; nil if there was none or the connection is gone (Closed has the reason then). A peer's end or close is answered after this method returned, unless it is held (Session.Hold).
 	Ended(s *Session, err *amqp.Error)
 	// Closed: the last call. Sessions and links have been Ended and Detached before. err is what Run returns.
 	Closed(c *Conn, err error)

@@ -137,32 +137,6 @@ func TestHeldDetach(t *testing.T) {
 	})
 }
 
-// A session that its peer ends while outcomes are being written is over, and answered when they are.
-func TestHeldEnd(t *testing.T) {
-	h := &recorder{}
-	held := 0
-	h.onDetached = func(l Link, d Detached) {
-		if l.Session().HoldEnd() {
-			held++
-		}
-	}
-	converse(t, Config{}, false, h, func(tk *talk) {
-		s := tk.sender()
-		session := s.Session()
-		tk.say(0, &amqp.End{})
-		tk.wantIdle()
-		if held != 1 || s.Detach(true, nil) || session.HeldBack() {
-			t.Errorf("held %d times, or still alive", held)
-		}
-		session.AnswerEnd()
-		tk.want(0, &amqp.End{})
-		if session.HoldEnd() {
-			t.Error("an end that was answered is held")
-		}
-		tk.wantIdle()
-	})
-}
-
 // go-amqp may send a flow behind its detach: what it settled last gives it credit to tell of while it closes.
 func TestFlowBehindDetach(t *testing.T) {
 	h := &recorder{onDetached: func(l Link, _ Detached) { l.HoldDetach() }}

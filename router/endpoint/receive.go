@@ -193,6 +193,7 @@ func (c *Conn) receiveCloseLocked(f amqp.Frame) {
 	c.peerErr = cl.Error
 	c.loseSessionsLocked(nil)
 	c.closeOwed, c.discarding, c.openHeld = true, true, false
+	c.closeWait = waitsForHandler
 	c.closeBy = time.Now().Add(c.cfg.CloseTimeout)
 	_ = c.nc.SetDeadline(c.closeBy)
 	c.stopLocked()

@@ -9,7 +9,7 @@ import (
 
 // workLocked tells whether the writer would find something to do.
 func (c *Conn) workLocked() bool {
-	return c.dirty.len() > 0 || c.ready.len() > 0 || c.closeOwed || c.dead || !c.openSent && !c.openHeld
+	return c.dirty.len() > 0 || c.ready.len() > 0 || c.closeDueLocked() || c.dead || !c.openSent && !c.openHeld
 }
 
 // renderLocked appends frames for what is owed, as much as goes well into one write.
@@ -40,13 +40,13 @@ func (w *writer) renderLocked() {
 			c.dirty.pop()
 		}
 	}
-	if c.closeOwed {
+	if c.closeDueLocked() {
 		if c.dirty.len() == 0 {
 			w.closeLocked()
 		}
 		return
 	}
-	for c.ready.len() > 0 && !w.full() {
+	for !c.closeOwed && c.ready.len() > 0 && !w.full() {
 		w.transferLocked(c.ready.pop())
 	}
 	if len(w.buf) == 0 && c.beatEvery > 0 && time.Since(w.lastWrite) >= c.beatEvery {

@@ -24,7 +24,7 @@ type Session struct {
 	endSent   bool
 	endRcvd   bool
 	endTold   bool        // the handler knows of the peer's end
-	endHolds  int         // calls of HoldEnd that wait for AnswerEnd
+	holds     int         // calls of Hold that are not released
 	endErr    *amqp.Error // goes out with the end
 	told      bool        // Ended is told, or will be
 	dirty     bool        // on conn.dirty
@@ -89,36 +89,6 @@ func (s *Session) End(err *amqp.Error) {
 	s.conn.mu.Lock()
 	defer s.conn.mu.Unlock()
 	s.endLocked(err)
-}
-
-// HoldEnd, called in Handler.Detached for a link that the peer's end has ended with its session, keeps the engine from answering that end until AnswerEnd
-// is called, once for each HoldEnd that has returned true. False: there is no end to be answered.
-func (s *Session) HoldEnd() bool {
-	s.conn.mu.Lock()
-	defer s.conn.mu.Unlock()
-	if !s.endRcvd || s.endOwed || s.endSent || s.conn.closedLocked() {
-		return false
-	}
-	s.endHolds++
-	return true
-}
-
-// AnswerEnd takes back one HoldEnd.
-func (s *Session) AnswerEnd() {
-	c := s.conn
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	s.endHolds--
-	s.answerEndLocked()
-	c.owedLocked(nil)
-}
-
-// answerEndLocked answers the peer's end when the handler knows of it and does not hold it.
-func (s *Session) answerEndLocked() {
-	if s.endRcvd && s.endTold && s.endHolds == 0 && !s.endOwed && !s.endSent && !s.conn.closedLocked() {
-		s.endOwed = true
-		s.dirtyLocked()
-	}
 }
 
 func (s *Session) endLocked(err *amqp.Error) {
