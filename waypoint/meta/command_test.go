@@ -119,6 +119,8 @@ func FuzzRecords(f *testing.F) {
 	for i, b := range [][]byte{s.append(nil), r.append(nil), c.append(nil), h.append(nil), slots.append(nil), appendPolicy(nil, []byte("{}"))} {
 		f.Add(byte(i), b)
 	}
+	f.Add(byte(2), (&Capture{Count: 2, Appeared: 2, Kept: 1, KeptSince: 3}).append(nil))
+	f.Add(byte(2), []byte{recordVersion, captureKept, 1, 2, 0, 3}) // kept since 3, by nobody
 	f.Fuzz(func(t *testing.T, kind byte, b []byte) {
 		again := func(got any, err error, encoded []byte, parse func([]byte) (any, error)) {
 			if err != nil {

@@ -30,6 +30,7 @@ const captureKept = 1
 var (
 	errVersion = errors.New("written by a newer version")
 	errState   = errors.New("there is no such state")
+	errUnkept  = errors.New("said to be kept, but by no subscription")
 )
 
 func appendVersion(b []byte) []byte { return append(b, recordVersion, 0) }
@@ -255,7 +256,9 @@ func parseCapture(address string, b []byte) (*Capture, error) {
 	f, features := openFeatures(b, captureKept)
 	c := &Capture{Address: address, Count: f.Uint(), Appeared: f.Uint()}
 	if features&captureKept != 0 {
-		c.Kept, c.KeptSince = f.Uint(), f.Uint()
+		if c.Kept, c.KeptSince = f.Uint(), f.Uint(); f.Err() == nil && c.Kept == 0 {
+			f.Fail(errUnkept)
+		}
 	}
 	return c, f.Done()
 }
