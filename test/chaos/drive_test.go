@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"os"
 	"os/exec"
@@ -21,6 +22,14 @@ import (
 func drive(t testing.TB, n *proc.Node, command string) {
 	t.Helper()
 	if err := tryDrive(n, command); err != nil {
+		t.Fatalf("node %s, disk, %s: %v", n.Name, command, err)
+	}
+}
+
+// driveToEnd is drive with a fault that ends the node, perhaps before it has answered. That it ends, and why, is for mustFail to see.
+func driveToEnd(t testing.TB, n *proc.Node, command string) {
+	t.Helper()
+	if err := tryDrive(n, command); err != nil && !errors.Is(err, io.EOF) {
 		t.Fatalf("node %s, disk, %s: %v", n.Name, command, err)
 	}
 }

@@ -27,7 +27,7 @@ func TestG10FsyncError(t *testing.T) {
 			local.More(200)
 
 			said := lines(victim)
-			drive(t, victim, "fail class=log-wal op=sync err=EIO times=1")
+			driveToEnd(t, victim, "fail class=log-wal op=sync err=EIO times=1")
 			mustFail(t, victim, said, "input/output error")
 			s.Step("node %s has ended", victim.Name)
 			shop.More(500)
