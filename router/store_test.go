@@ -512,6 +512,9 @@ func TestADurableLinksEnd(t *testing.T) {
 			if err := <-left; err != nil {
 				t.Error(err)
 			}
+			if err := s.Close(background(t)); err != nil {
+				t.Errorf("the session is still held: %v", err)
+			}
 		})
 	}
 }

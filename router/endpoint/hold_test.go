@@ -50,6 +50,7 @@ func TestHeldAnswers(t *testing.T) {
 	}
 }
 
+// The time is simulated (converse), so the bound can be seen from both sides.
 func TestAHeldCloseIsAnsweredInTheEnd(t *testing.T) {
 	leaveHeld(t, []amqp.Performative{&amqp.Close{}}, func(tk *talk, _ *Sender, release func()) {
 		time.Sleep(defaultCloseTimeout/2 - time.Millisecond)
@@ -68,6 +69,13 @@ func TestAHeldCloseEndsWithItsSocket(t *testing.T) {
 		s.Conn().Abort()
 		tk.wantEOF()
 		_ = tk.wantRun()
+	})
+}
+
+func TestAHeldCloseDoesNotDelayAShutdown(t *testing.T) {
+	leaveHeld(t, []amqp.Performative{&amqp.Close{}}, func(tk *talk, _ *Sender, _ func()) {
+		tk.stop()
+		tk.want(0, &amqp.Close{})
 	})
 }
 
