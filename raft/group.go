@@ -43,6 +43,7 @@ type Group struct {
 	fenced         atomic.Bool   // Raft's memory of its log is wrong: no vote goes out until it is opened again
 	reopening      chan string   // capacity 1: why
 	broken         chan struct{} // capacity 1: a turn has ended by itself
+	moving         chan struct{} // capacity 1: full while the leadership is being transferred
 	snapMark       atomic.Pointer[snapshotMark]
 	counts         groupCounts
 	applyTime      prometheus.Observer
@@ -71,6 +72,7 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 		streams:   newStreams(),
 		reopening: make(chan string, 1),
 		broken:    make(chan struct{}, 1),
+		moving:    make(chan struct{}, 1),
 		replica:   serverID(n.self, log.Life()),
 		watchers:  map[*watcher]struct{}{},
 		applyTime: n.metrics.apply.WithLabelValues(strconv.FormatUint(uint64(id), 10)),

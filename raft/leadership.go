@@ -288,7 +288,14 @@ func (g *Group) awaitClocks(ctx context.Context) {
 
 // TransferLeadership moves the leadership to a node. Proposals that wait meanwhile are kept if it fails, and told
 // ErrNotLeader if it succeeds; none is lost in between. It returns after the move, or after at most a few election timeouts.
+// One that is asked for during another waits for that, and returns ErrNotLeader if that has succeeded.
 func (g *Group) TransferLeadership(ctx context.Context, node string) error {
+	select {
+	case g.moving <- struct{}{}:
+		defer func() { <-g.moving }()
+	case <-ctx.Done():
+		return fmt.Errorf("transfer leadership of group %d: %w: %w", g.id, ErrTimeout, ctx.Err())
+	}
 	inst := g.instance()
 	if inst == nil || inst.raft.State() != hraft.Leader {
 		return ErrNotLeader

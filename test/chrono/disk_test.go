@@ -520,6 +520,34 @@ func TestCloseHandsOver(t *testing.T) {
 	})
 }
 
+// A node may be closed while it hands a leadership over. The second transfer must wait for the first: were it refused, the node
+// would go in the middle of that.
+func TestTransfersOfLeadershipTakeTurns(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := Start(t, Options{})
+		for range 10 {
+			leader := c.Leader(1)
+			c.Settle(1)
+			g, errs := c.Node(leader).Group(1), make(chan error, 2)
+			for _, to := range c.Names() {
+				if to != leader {
+					go func() {
+						err := g.TransferLeadership(t.Context(), to)
+						if g.Status().State == "leader" {
+							t.Errorf("a transfer has ended with %v, and %s leads still", err, leader)
+						}
+						errs <- err
+					}()
+				}
+			}
+			one, other := <-errs, <-errs
+			if (one == nil) == (other == nil) || !errors.Is(errors.Join(one, other), raft.ErrNotLeader) {
+				t.Fatalf("two transfers at once: %v, and %v; want one to succeed, and the other to find no leader", one, other)
+			}
+		}
+	})
+}
+
 // VerifyLeader says no when a majority is out of reach.
 func TestVerifyLeader(t *testing.T) {
 	bubble(t, func(t *testing.T) {
