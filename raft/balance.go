@@ -1,6 +1,7 @@
 package raft
 
 import (
+	"cmp"
 	"slices"
 	"time"
 
@@ -10,6 +11,7 @@ import (
 // Leaders are spread over the nodes: each group prefers the voter at (id mod number of voters) in the order of node names,
 // and while that one is away, one of the others by the next digit of the id, so that its groups go to different nodes.
 // Only the leader acts, and only when the preferred replica has been alive and caught up, with room on its disk, for a while.
+// One that is stranded (stranded.go) is given nothing, and gives away what it leads without that wait. If all are, nothing moves.
 
 // preferredLeader is the node that should lead a group, of its voters and those among them that could.
 func preferredLeader(group uint32, voters []string, able map[string]bool) (string, bool) {
@@ -37,8 +39,7 @@ func preferredLeader(group uint32, voters []string, able map[string]bool) (strin
 func (n *Node) balance() {
 	tick := time.NewTicker(n.cfg.BalanceInterval)
 	defer tick.Stop()
-	able := map[*Group]map[string]time.Time{} // since when each node could lead the group
-	next := map[*Group]time.Time{}            // no other move before
+	balancers := map[*Group]*balancer{}
 	for {
 		select {
 		case <-n.ctx.Done():
@@ -46,57 +47,68 @@ func (n *Node) balance() {
 		case <-tick.C:
 		}
 		for _, g := range n.allGroups() {
-			able[g] = g.ableSince(able[g])
-			if time.Now().Before(next[g]) {
-				continue
+			if balancers[g] == nil {
+				balancers[g] = &balancer{group: g}
 			}
-			if to, ok := g.betterLeader(able[g]); ok {
-				next[g] = time.Now().Add(n.cfg.BalanceStable)
-				g.logger.Info("moving the leadership", "to", to)
-				if err := g.TransferLeadership(n.ctx, to); err != nil && n.ctx.Err() == nil {
-					g.logger.Warn("leadership was not moved", "to", to, "error", err)
-				}
-			}
+			balancers[g].look()
 		}
 	}
 }
 
-// ableSince brings up to date since when each voter has been alive and caught up, with room on its disk, as this leader sees it.
-func (g *Group) ableSince(old map[string]time.Time) map[string]time.Time {
+// balancer is what is remembered of one group from look to look.
+type balancer struct {
+	group *Group
+	since map[string]time.Time // since when each node could lead it
+	tried time.Time            // the last move
+}
+
+// look hands the leadership over, if this replica has it and another one should and can.
+func (b *balancer) look() {
+	g, self := b.group, b.group.node.Name()
 	inst := g.instance()
 	if inst == nil || !g.Leadership().Leader {
-		return nil
+		b.since = nil
+		return
 	}
-	now := time.Now()
-	due := inst.due()
-	m := map[string]time.Time{}
-	for _, r := range g.Reports() {
-		if !r.Voter || !r.Self && !(r.Live && r.LastIndex >= due && r.DiskLevel < storage.SpaceFull) {
-			continue
-		}
-		m[r.Node] = now
-		if since, ok := old[r.Node]; ok {
-			m[r.Node] = since
-		}
-	}
-	return m
-}
-
-// betterLeader says who should lead instead of this replica, if somebody should and can.
-func (g *Group) betterLeader(since map[string]time.Time) (string, bool) {
-	if !g.Leadership().Leader {
-		return "", false
+	voters := b.survey(inst.due())
+	stable := g.cfg.BalanceStable
+	_, serves := b.since[self]
+	if !serves {
+		stable = 0
 	}
 	able := map[string]bool{}
-	for node, t := range since {
-		able[node] = node == g.node.Name() || time.Since(t) >= g.cfg.BalanceStable
-	}
-	var voters []string
-	for _, m := range g.Members() {
-		if m.Voter {
-			voters = append(voters, m.Node)
-		}
+	for node, t := range b.since {
+		able[node] = node == self || time.Since(t) >= stable
 	}
 	to, ok := preferredLeader(g.id, voters, able)
-	return to, ok && to != g.node.Name()
+	if !ok || to == self || time.Since(b.tried) < stable {
+		return
+	}
+	b.tried = time.Now()
+	if serves {
+		g.logger.Info("moving the leadership", "to", to)
+	} else {
+		g.logger.Warn("moving the leadership: most nodes reach this one by its raft address only", "to", to)
+	}
+	if err := g.TransferLeadership(g.ctx, to); err != nil && g.ctx.Err() == nil {
+		g.logger.Warn("leadership was not moved", "to", to, "error", err)
+	}
+}
+
+// survey returns the voters, and brings up to date since when each could lead, as this leader sees it: it is not stranded and,
+// unless it leads already, is alive, has the log up to due, and room on its disk.
+func (b *balancer) survey(due uint64) (voters []string) {
+	reports := slices.DeleteFunc(b.group.Reports(), func(r Report) bool { return !r.Voter })
+	for _, r := range reports {
+		voters = append(voters, r.Node)
+	}
+	cuts, since := b.group.node.cuts(), map[string]time.Time{}
+	for _, r := range reports {
+		fit := r.Self || r.Live && r.LastIndex >= due && r.DiskLevel < storage.SpaceFull
+		if fit && !cuts.stranded(r.Node, voters) {
+			since[r.Node] = cmp.Or(b.since[r.Node], time.Now())
+		}
+	}
+	b.since = since
+	return voters
 }

@@ -34,6 +34,10 @@ type Config struct {
 	Listener net.Listener
 	// Dial opens a connection to a peer's Address. Default: TCP.
 	Dial func(ctx context.Context, address string) (net.Conn, error)
+	// Reaches tells whether this node has a way to a peer now, in the network by which those who use the groups come to their
+	// leaders. Leaderships leave a node that is in touch with no majority there, unless NoBalance. It is called from Open on, by several
+	// goroutines, and must not block. Default: always.
+	Reaches func(node string) bool
 
 	// Clock is this node's wall clock. Default: time.Now. Timeouts never use it.
 	Clock func() time.Time
@@ -95,6 +99,9 @@ func (c Config) withDefaults() Config {
 	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
+	}
+	if c.Reaches == nil {
+		c.Reaches = func(string) bool { return true }
 	}
 	if c.Dial == nil {
 		c.Dial = func(ctx context.Context, address string) (net.Conn, error) {

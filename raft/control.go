@@ -30,7 +30,8 @@ type status struct {
 	Total      int64
 	Level      storage.SpaceLevel
 	Groups     []groupStatus
-	Refused    string `json:",omitempty"` // to the one who asked: why it is not dealt with
+	Unreached  []string `json:",omitempty"` // the peers that it has no way to, by Config.Reaches
+	Refused    string   `json:",omitempty"` // to the one who asked: why it is not dealt with
 }
 
 // groupStatus is one group's replica in a status.
@@ -193,7 +194,7 @@ func (n *Node) status() *status {
 	sp := n.space()
 	s := &status{
 		Self: n.self, Opening: n.opening, Names: n.names, Membership: n.record().Membership,
-		Free: sp.Free, Total: sp.Total, Level: sp.Level,
+		Free: sp.Free, Total: sp.Total, Level: sp.Level, Unreached: n.unreached(),
 	}
 	for _, g := range n.allGroups() {
 		s.Groups = append(s.Groups, g.report())

@@ -43,15 +43,6 @@ func index(c *proc.Cluster, n *proc.Node) int {
 	panic("no node of this cluster")
 }
 
-// lastingLeader waits until the shard of a subscription is led where the spread of leaders leaves it (raft/balance.go).
-func lastingLeader(s *actor.Story, subscription string) *proc.Node {
-	s.T.Helper()
-	nodes := s.Cluster.Nodes
-	home := nodes[int(s.MustShow(nodes[0], subscription).Shard)%len(nodes)]
-	s.Eventually(func() bool { return s.LeaderOf(subscription) == home }, func() string { return "the leadership does not come to node " + home.Name })
-	return home
-}
-
 // A node is heard by nobody, or hears nobody, though its connections stand, on both wires or one of them; or two nodes lose each
 // other and both have the third. Clients at the other nodes see no error and go on; what is held arrives late, when
 // it is healed, and does no harm.
@@ -80,6 +71,8 @@ func TestG10OneWayCuts(t *testing.T) {
 		{"leader deaf", deaf, bothWires, true, false},
 		{"leader mute to raft", muted, raftWire, true, false},
 		{"leader deaf to raft", deaf, raftWire, true, false},
+		{"leader mute to routers", muted, routerWire, true, true},
+		{"leader deaf to routers", deaf, routerWire, true, false},
 		{"follower mute", muted, bothWires, false, false},
 		{"follower deaf", deaf, bothWires, false, false},
 		{"follower mute to routers", muted, routerWire, false, false},
@@ -95,9 +88,6 @@ func TestG10OneWayCuts(t *testing.T) {
 			orders := s.Name("orders")
 			billing := s.Subscribe("billing", c.Nodes[0], actor.Subscription{Address: orders, Limits: roomy, MayBreak: c.Nodes})
 			leader := s.LeaderOf(billing.Name())
-			if x.wire == routerWire { // Raft sees nothing of this cut, and would go on to make the follower the leader
-				leader = lastingLeader(s, billing.Name())
-			}
 			victim := leader
 			if !x.leader {
 				victim = c.Others(leader)[0]

@@ -40,6 +40,11 @@ var mutations = []mutation{
 		pkg:   "./test/chrono", test: "TestDivergentFollowerGetsSnapshot",
 	},
 	{
+		name: "stranded-leader-stays", promise: "G8",
+		edits: []edit{{"cmd/posthouse/node/node.go", ` Reaches: n.router.Reaches,`, ``}},
+		pkg:   "./test/chaos", test: "TestG10OneWayCuts",
+	},
+	{
 		name: "stands-without-proof", promise: "G10",
 		edits: []edit{{"raft/instance.go", `	if err == nil {
 		err = g.prove()

@@ -82,17 +82,19 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) error {
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	registry.MustRegister(certExpiry{n})
 	started, err := uint64(0), error(nil)
-	if n.cfg.Keeps {
-		err = n.openGroups(ctx, registry, fatal)
-	} else if started, err = incarnation(n.cfg.Data, n.started); err != nil {
-		err = fmt.Errorf("open %s: %w", n.cfg.Data, err)
-	}
-	if err != nil {
-		return err
+	if !n.cfg.Keeps {
+		if started, err = incarnation(n.cfg.Data, n.started); err != nil {
+			return fmt.Errorf("open %s: %w", n.cfg.Data, err)
+		}
 	}
 	n.openWebSockets()
 	if err := n.openRouter(registry, started); err != nil {
 		return err
+	}
+	if n.cfg.Keeps {
+		if err := n.openGroups(ctx, registry, fatal); err != nil {
+			return err
+		}
 	}
 	n.events = newEvents(n, registry)
 	shards := uint32(n.cfg.Cluster.Shards)
@@ -172,7 +174,7 @@ func (n *Node) openGroups(ctx context.Context, registry prometheus.Registerer, f
 	for _, p := range cfg.Cluster.Nodes {
 		peers = append(peers, raft.Peer{Name: p.Name, Address: p.Raft})
 	}
-	n.raft, err = raft.Open(raft.Config{Store: n.store, Peers: peers, Listener: n.raftListener, Dial: n.dialGroups(), Clock: storage.Now, Logger: n.log.With("part", "raft"), Registerer: registry, Fatal: fatal})
+	n.raft, err = raft.Open(raft.Config{Store: n.store, Peers: peers, Listener: n.raftListener, Dial: n.dialGroups(), Reaches: n.router.Reaches, Clock: storage.Now, Logger: n.log.With("part", "raft"), Registerer: registry, Fatal: fatal})
 	if err != nil {
 		return fmt.Errorf("start consensus: %w", err)
 	}
