@@ -77,11 +77,11 @@ func (b *balancer) look() {
 		stable = 0
 	}
 	able := map[string]bool{}
-	for node, t := range b.since {
-		able[node] = node == self || time.Since(t) >= stable
+	for node := range b.since {
+		able[node] = true // also one that is still waited for: the leadership is not to go there by way of a third
 	}
 	to, ok := preferredLeader(g.id, voters, able)
-	if !ok || to == self || time.Since(b.tried) < stable {
+	if !ok || to == self || time.Since(b.since[to]) < stable || time.Since(b.tried) < stable {
 		return
 	}
 	b.tried = time.Now()

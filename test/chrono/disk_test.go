@@ -493,6 +493,27 @@ func TestNoLeadershipMovesToAFullDisk(t *testing.T) {
 	})
 }
 
+// A node is back soon after another has taken over. The leadership goes straight back to it, not to the third, which has been there for longer.
+func TestALeadershipReturnsInOneMove(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := Start(t, Options{Tune: func(_ string, rc *raft.Config) { rc.NoBalance, rc.BalanceStable = false, 0 }})
+		c.Await("b leads", func() bool { return c.leaderNow(1) == "b" })
+		c.Settle(1)
+		if err := c.Node("b").Group(1).TransferLeadership(t.Context(), "c"); err != nil { // without b, a is preferred
+			t.Fatal(err)
+		}
+		c.Down("b")
+		time.Sleep(3 * time.Second)
+		c.Up("b")
+		c.Await("b leads again", func() bool {
+			if c.leaderNow(1) == "a" {
+				t.Fatal("the leadership has gone to a, though b is back")
+			}
+			return c.leaderNow(1) == "b"
+		})
+	})
+}
+
 // Closing a leader hands the leadership over first: nobody has to notice its absence.
 func TestCloseHandsOver(t *testing.T) {
 	bubble(t, func(t *testing.T) {
