@@ -41,8 +41,8 @@ var mutations = []mutation{
 	},
 	{
 		name: "stranded-leader-stays", promise: "G8",
-		edits: []edit{{"cmd/posthouse/node/node.go", ` Reaches: n.router.Reaches,`, ``}},
-		pkg:   "./test/chaos", test: "TestG10OneWayCuts",
+		edits: []edit{{"raft/control.go", ` Unreached: n.unreached(),`, ``}},
+		pkg:   "./test/chrono", test: "TestLeadershipsLeaveAStrandedNode",
 	},
 	{
 		name: "stands-without-proof", promise: "G10",
