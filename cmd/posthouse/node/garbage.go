@@ -1,6 +1,7 @@
 package node
 
 import (
+	"os"
 	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
@@ -25,9 +26,7 @@ func garbagePercent(used, looked uint64) int {
 
 // LimitGarbage has the garbage collector do so from now on, for as long as the process lives. What the environment says (GOGC) counts instead.
 func LimitGarbage() {
-	before := debug.SetGCPercent(percentMost)
-	if before != percentMost {
-		debug.SetGCPercent(before)
+	if os.Getenv("GOGC") != "" {
 		return
 	}
 	c := &collections{percent: percentMost, facts: []metrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/heap:bytes"}}}

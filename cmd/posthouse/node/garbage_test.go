@@ -36,6 +36,7 @@ func TestGarbageIsLimited(t *testing.T) {
 		metrics.Read(s)
 		return s[0].Value.Uint64()
 	}
+	t.Setenv("GOGC", "")
 	LimitGarbage()
 	reaches := func(ok func(uint64) bool, what string) {
 		t.Helper()
