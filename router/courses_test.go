@@ -242,6 +242,7 @@ func TestG03APoorWayIsEmptiedFirst(t *testing.T) {
 
 // The old way may say nothing for long. Then others are waited for no longer, and what still comes by it comes too late.
 func TestG03AWayThatSaysNothing(t *testing.T) {
+	mostlyWaits(t)
 	a, d, join, slow := twoWays(t)
 	r := receiver(t, d, "news", 10_000)
 	reaches(t, a, "news", 1)

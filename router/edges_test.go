@@ -482,6 +482,7 @@ func TestLargeMessagesThroughEdges(t *testing.T) {
 
 // An edge that is cut off goes on: its clients have each other, what is known to be kept waits, and the policy may refuse the rest. What it has let through is told.
 func TestAnEdgeAlone(t *testing.T) {
+	mostlyWaits(t)
 	told := make(chan LetThrough, 1)
 	store := &tellingStore{fakeStore{distribution: map[string]Distribution{}, answer: func(p Publish) { p.Receipt.Answered(Answer{Kind: Kept}) }}, told}
 	a := start(t, func(c *Config) { c.Store = store })[0]

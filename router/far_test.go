@@ -393,6 +393,7 @@ func TestWhatNodesTellFits(t *testing.T) {
 
 // Nodes with a poor line between them, of 320 kbit/s, stay neighbours while much more is sent than it takes: nothing of that is lost, and nobody is taken for dead.
 func TestAPoorLineLasts(t *testing.T) {
+	mostlyWaits(t)
 	for name, joined := range map[string]func(t *testing.T, change func(*Config)) []*Router{
 		"by a connector": func(t *testing.T, change func(*Config)) []*Router {
 			routers, _ := network(t, 2, line(2), change)
@@ -401,6 +402,7 @@ func TestAPoorLineLasts(t *testing.T) {
 		"in a cluster": func(t *testing.T, change func(*Config)) []*Router { return start(t, change, change) },
 	} {
 		t.Run(name, func(t *testing.T) {
+			mostlyWaits(t)
 			routers := joined(t, func(c *Config) {
 				c.PeerIdleTimeout = time.Second
 				dial := c.DialNode

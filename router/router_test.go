@@ -3,6 +3,7 @@ package router
 import (
 	"context"
 	"errors"
+	"flag"
 	"fmt"
 	"net"
 	"sync"
@@ -16,7 +17,10 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	flag.Set("test.parallel", "6") // unless the command line says otherwise: the parallel tests mostly wait
+	goleak.VerifyTestMain(m)
+}
 
 func listen(t testing.TB) net.Listener {
 	t.Helper()
@@ -37,6 +41,12 @@ func start(t testing.TB, change ...func(*Config)) []*Router {
 
 // checked are the tests at whose end no goroutine may be left.
 var checked sync.Map
+
+// mostlyWaits has a test run beside others of its kind. The goroutines that these leave are found by TestMain.
+func mostlyWaits(t *testing.T) {
+	checked.Store(t, true)
+	t.Parallel()
+}
 
 // build makes routers that run is to run.
 func build(t testing.TB, change ...func(*Config)) []*Router {

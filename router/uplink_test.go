@@ -341,6 +341,7 @@ func TestAnEdgeLeavesWhoIsCutOff(t *testing.T) {
 
 // Whoever has given an edge a wrong connector finds in its log what is wrong with it, once.
 func TestAnEdgeSaysWhyItHasNoNode(t *testing.T) {
+	mostlyWaits(t)
 	a := start(t, plain)[0]
 	nobody := listen(t)
 	nobody.Close()
@@ -350,6 +351,7 @@ func TestAnEdgeSaysWhyItHasNoNode(t *testing.T) {
 		"another cluster":   {a.cfg.Nodes.Addr().String(), "other", "of cluster"},
 	} {
 		t.Run(name, func(t *testing.T) {
+			mostlyWaits(t)
 			var log logged
 			e, err := New(Config{Node: "e", Cluster: x.cluster, Clients: listen(t), Edge: &Edge{Uplinks: []string{x.address}, Read: readPolicies}, Logger: slog.New(slog.NewTextHandler(&log, nil))})
 			if err != nil {

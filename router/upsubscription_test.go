@@ -378,6 +378,7 @@ func TestUnsubscribingGoesOnBelowAnother(t *testing.T) {
 
 // A client that has gone while there was no node above is gone for the next one, too: first its link, then its connection.
 func TestWhoLeavesAnEdgeAloneHasLeft(t *testing.T) {
+	mostlyWaits(t)
 	routers, e, c, joins := joining(t)
 	conn, err := goamqp.Dial(background(t), e.url(), nil)
 	if err != nil {

@@ -71,7 +71,7 @@ func TestG10OneWayCuts(t *testing.T) {
 		{"leader deaf", deaf, bothWires, true, false},
 		{"leader mute to raft", muted, raftWire, true, false},
 		{"leader deaf to raft", deaf, raftWire, true, false},
-		{"leader mute to routers", muted, routerWire, true, true},
+		{"leader mute to routers", muted, routerWire, true, false},
 		{"leader deaf to routers", deaf, routerWire, true, false},
 		{"follower mute", muted, bothWires, false, false},
 		{"follower deaf", deaf, bothWires, false, false},

@@ -16,6 +16,7 @@ import (
 // A bit is flipped in nearly each message on a stopped node's disk, and the node looks for no damage by itself. It is made to lead: it
 // ends with a word on the damage as soon as it has to read what is damaged, and serves none of it. Emptied, it is a new replica.
 func TestG10DamageIsNeverServed(t *testing.T) {
+	takesLong(t)
 	s := begin(t)
 	archive := s.Name("archive")
 	nodes := s.Cluster.Nodes

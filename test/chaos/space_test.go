@@ -18,6 +18,9 @@ var spaceMiB = flag.Int64("space", 512, "MiB that TestSpaceIsGivenBack publishes
 // while it takes the state.
 func TestSpaceIsGivenBack(t *testing.T) {
 	cluster.End() // what other tests have left there takes space
+	if *spaceMiB < aLot {
+		t.Setenv("GOGC", "200") // nodes that need not be sparing with memory take half the time, and write the same
+	}
 	s := actor.Begin(t, proc.Start(t, proc.Options{Tags: cluster.Options.Tags, Env: cluster.Options.Env}))
 	c, away := s.Cluster, s.Cluster.Nodes[2]
 	others := c.Others(away)

@@ -182,7 +182,7 @@ func wantFigures(t *testing.T, got api.Subscription, captured, confirmed, givenU
 	}
 }
 
-// wantFiguresSoon is for after a link's end that does not wait for what was settled on it: the end of its session.
+// wantFiguresSoon waits until the backlog is as wanted, and then wants the other figures.
 func wantFiguresSoon(t *testing.T, s *actor.Story, name string, captured, confirmed, givenUp, messages uint64, causes map[string]uint64) {
 	t.Helper()
 	var got api.Subscription

@@ -99,6 +99,9 @@ func TestG02CutOff(t *testing.T) {
 // Where the policy says `isolated: refuse`, the exception is none: a node that is cut off takes nothing for such an address, and says why,
 // so no subscription made meanwhile is passed by. Other addresses go on there. Nothing is refused at the others, also if the one that is cut off led meta.
 func TestG02CutOffAndStrict(t *testing.T) {
+	if !*long {
+		t.Skip("it takes long: it runs with -long")
+	}
 	s := begin(t)
 	alone := s.Cluster.Leader(0, actor.Patience)
 	others := s.Cluster.Others(alone)

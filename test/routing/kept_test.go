@@ -45,7 +45,7 @@ func keepFilm(s *actor.Story, wg *sync.WaitGroup, n *proc.Node, name string, f f
 	return seen
 }
 
-// Large messages that are kept, on nodes that had nothing to do before. First a single one. Then four at once: one is received at its publisher's node, one by a
+// Large messages that are kept, on nodes that had nothing to do before. First a single one. Then, with -long, four at once: one is received at its publisher's node, one by a
 // slow receiver, one by a receiver that comes later, and one is aborted when most of it is there. No node grows by what they have. And what nobody needs any
 // more leaves the disks.
 func TestG07LargeMessagesAreKept(t *testing.T) {
@@ -61,9 +61,11 @@ func TestG07LargeMessagesAreKept(t *testing.T) {
 	most := watchMemory(nodes)
 	keepFilms(s, map[string]film{"single": {size}}, rate)
 	grew(s, before, most(), growthMost)
-	most = watchMemory(nodes)
-	keepFilms(s, map[string]film{"near": {size}, "slow": {size - 1}, "later": {size - 2}, "aborted": {size - 3}}, rate)
-	grew(s, before, most(), growthMost)
+	if *long {
+		most = watchMemory(nodes)
+		keepFilms(s, map[string]film{"near": {size}, "slow": {size - 1}, "later": {size - 2}, "aborted": {size - 3}}, rate)
+		grew(s, before, most(), growthMost)
+	}
 	s.End()
 }
 

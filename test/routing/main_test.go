@@ -12,6 +12,8 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
+var long = flag.Bool("long", false, "also a strict address at a node that is cut off, and several large messages kept at once")
+
 // cluster is three nodes that reach each other through proxies, for all tests of the package.
 var cluster = proc.Shared{Options: proc.Options{Proxies: true, Config: `
 policies:

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"flag"
 	"fmt"
 	"io"
 	"log/slog"
@@ -25,7 +26,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/peer"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	flag.Set("test.parallel", "6") // unless the command line says otherwise: the parallel tests mostly wait
+	goleak.VerifyTestMain(m)
+}
 
 func load(t *testing.T, args ...string) *config.Config {
 	t.Helper()
