@@ -37,7 +37,7 @@ func Binary(t testing.TB, tags ...string) string {
 	name := strings.ReplaceAll(key, ",", "-")
 	common := filepath.Join(os.TempDir(), fmt.Sprintf("posthouse-test-%x-%s", root.Sum64(), name))
 	path := filepath.Join(os.TempDir(), fmt.Sprintf("posthouse-test-%d-%s", os.Getpid(), name))
-	defer lock(t, common+".lock", 0).Close()
+	defer lock(t, common+".lock").Close()
 	cmd := exec.Command("go", "build", "-tags", key, "-o", common, "./cmd/posthouse")
 	cmd.Dir = Root()
 	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")

@@ -1,49 +1,44 @@
 package proc
 
 import (
-	"fmt"
 	"os"
 	"path/filepath"
+	"sync"
 	"testing"
-	"time"
 
 	"golang.org/x/sys/unix"
 )
 
-// clustersAtOnce is how many tests, of whatever packages, run a cluster on this machine at the same time. Half of what a test takes is waiting, for
-// elections and for time to pass, so that two get along on two cores; more of them would wait for each other's fsyncs.
-const clustersAtOnce = 2
+var (
+	turn    sync.Mutex // held by the test of this process whose turn it is
+	machine *os.File   // the machine's lock, from this process's first turn to its end; guarded by turn
+)
 
-// TakeTurn waits until there is room for another test with a cluster, and holds the place until the test ends.
+// TakeTurn waits until no other test on this machine has a cluster, and keeps others waiting until the test ends: clusters side by side would wait for each
+// other's fsyncs. Other processes wait until this one ends. The go command runs only few packages at a time, and one that queued again for
+// each of its tests would keep out those that need no turn.
 func TakeTurn(t testing.TB) {
 	t.Helper()
-	for i := 0; ; i++ {
-		place := filepath.Join(os.TempDir(), fmt.Sprintf("posthouse-test-cluster.%d.lock", i%clustersAtOnce))
-		if f := lock(t, place, unix.LOCK_NB); f != nil {
-			t.Cleanup(func() { f.Close() })
-			return
-		}
-		time.Sleep(20 * time.Millisecond)
+	turn.Lock()
+	t.Cleanup(turn.Unlock)
+	if machine == nil {
+		machine = lock(t, filepath.Join(os.TempDir(), "posthouse-test-cluster.lock"))
 	}
 }
 
-// lock waits until it has a file for itself; with unix.LOCK_NB it does not wait, and returns nil if another process has it. Closing unlocks it.
-func lock(t testing.TB, path string, how int) *os.File {
+// lock waits until it has a file for itself. Closing unlocks it.
+func lock(t testing.TB, path string) *os.File {
 	t.Helper()
 	f, err := os.OpenFile(path, os.O_CREATE|os.O_RDWR, 0o666)
 	if err != nil {
 		t.Fatalf("open a lock: %v", err)
 	}
 	for {
-		if err = unix.Flock(int(f.Fd()), unix.LOCK_EX|how); err != unix.EINTR {
+		if err = unix.Flock(int(f.Fd()), unix.LOCK_EX); err != unix.EINTR {
 			break
 		}
 	}
-	switch {
-	case err == unix.EWOULDBLOCK && how == unix.LOCK_NB:
-		f.Close()
-		return nil
-	case err != nil:
+	if err != nil {
 		t.Fatalf("lock %s: %v", path, err)
 	}
 	return f
