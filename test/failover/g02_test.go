@@ -45,9 +45,8 @@ func TestG02SubscribedMeansFromNowOn(t *testing.T) {
 	s.Step("subscribed; what the publisher at node %s sends now waits in its socket", still.Name)
 	sent := witness.Sent()
 	s.Eventually(func() bool { return witness.Sent() > sent+5 }, func() string { return "the publisher at the node that stands still sends nothing" })
-	waiting := witness.Sent() - witness.Accepted()
 	still.Continue()
-	witness.More(waiting + 5)
+	witness.More(50)
 	across.End()
 
 	s.Step("the leader of meta, node %s, is killed while subscriptions are made", meta.Name)
