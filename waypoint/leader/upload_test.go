@@ -55,7 +55,7 @@ func TestALargeMessage(t *testing.T) {
 		}
 		c.say(&peer.Fetch{Sub: sub, Gen: 1, Seq: 2, Bytes: 1200})
 		c.say(&peer.Fetch{Sub: sub, Gen: 1, Seq: 2, Offset: 1200, Bytes: 1200})
-		c.want("piece 1.1 #2 0+1000", "piece 1.1 #2 1000+200", "piece 1.1 #2 1200+300")
+		c.want("piece 1.1 #2 0+1200", "piece 1.1 #2 1200+300")
 		if !bytes.Equal(c.pieces, partAt(0, 1500)) {
 			t.Error("the pieces are not the message")
 		}
@@ -94,7 +94,7 @@ func TestG05AnUploadOutlivesItsLeader(t *testing.T) {
 		w.restart()
 		c = w.reopen(c)
 		c.say(&peer.Attach{Sub: sub, Gen: 1, Credit: 10, Held: []peer.Held{{Seq: 2}}}, &peer.Fetch{Sub: sub, Gen: 1, Seq: 2, Offset: 50, Bytes: 1000})
-		c.want("welcome lane 2 last 0", "attached 1.1 backlog 1", "piece 1.1 #2 50+50", "piece 1.1 #2 100+100", "piece 1.1 #2 200+100")
+		c.want("welcome lane 2 last 0", "attached 1.1 backlog 1", "piece 1.1 #2 50+250")
 		if !bytes.Equal(c.pieces, partAt(50, 250)) {
 			t.Error("the pieces are not the message")
 		}

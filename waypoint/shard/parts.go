@@ -1,9 +1,7 @@
 package shard
 
 import (
-	"bytes"
 	"cmp"
-	"errors"
 	"fmt"
 	"slices"
 
@@ -13,6 +11,14 @@ import (
 // Large messages. What follows the beginning of a message lies in parts, under an id that the shard gives to an upload with its first part.
 // The publish that names the upload gives the id to the message: no byte moves. An id therefore belongs to one upload or to one message at
 // any time (to several if selectors select it, see selecting.go), and its parts go with that.
+
+const (
+	// recordBytes is the most that one record has of an upload. A block of the database has whole records, and each flush or merge has a dozen blocks
+	// in memory. Its buffers for blocks as large as a whole part are not used again, either: they are garbage each time.
+	recordBytes = 32 << 10
+	// pieceBytes is what Rest reads at once, unless a single record has more.
+	pieceBytes = 256 << 10
+)
 
 // inParts is something that lies in parts.
 type inParts struct {
@@ -72,8 +78,8 @@ func (m *Machine) Uploading() (n int, bytes uint64) {
 	return n, bytes
 }
 
-// Rest reads what follows a large message's payload, from offset on: as much as lies in one part. What it returns is the caller's own, and
-// last says that the message ends there. It is storage.ErrNotFound if the message is not there, or not large.
+// Rest reads what follows a large message's payload, from offset on: up to 256 KiB, or all that was set apart for several selectors. What it returns is the
+// caller's own, and last says that the message ends there. It is storage.ErrNotFound if the message is not there, or not large.
 func (m *Machine) Rest(topic, seq, offset uint64) (piece []byte, last bool, err error) {
 	parts, ok := m.partsOf(topic, seq)
 	if !ok {
@@ -82,16 +88,15 @@ func (m *Machine) Rest(topic, seq, offset uint64) (piece []byte, last bool, err 
 	if offset >= parts.Bytes {
 		return nil, true, nil
 	}
-	it, err := m.config.State.Iter(storage.AppendKey(nil, storage.KeyPart, parts.ID), storage.AppendKeyAfter(nil, storage.KeyPart, parts.ID, offset))
+	it, err := m.config.State.Iter(storage.AppendKey(nil, storage.KeyPart, parts.ID), storage.AppendKeyAfter(nil, storage.KeyPart, parts.ID))
 	if err != nil {
 		return nil, false, err
 	}
-	if it.Last() {
-		piece, err = partFrom(it, offset)
-	} else if it.Error() == nil {
-		err = storage.ErrNotFound // deleted meanwhile
+	piece, err = readPiece(it, parts, offset)
+	if failed := it.Close(); failed != nil {
+		return nil, false, failed
 	}
-	return piece, offset+uint64(len(piece)) == parts.Bytes, errors.Join(err, it.Close())
+	return piece, offset+uint64(len(piece)) == parts.Bytes, err
 }
 
 func (m *Machine) partsOf(topic, seq uint64) (storage.PartsRecord, bool) {
@@ -105,7 +110,27 @@ func (m *Machine) partsOf(topic, seq uint64) (storage.PartsRecord, bool) {
 	return storage.PartsRecord{}, false
 }
 
-// partFrom is what the part that the iterator is on has from offset on.
+// readPiece joins what the records of parts have from offset on, as far as they fit into a piece. What it returns counts only if the iterator has no error.
+func readPiece(it *storage.Iter, parts storage.PartsRecord, offset uint64) ([]byte, error) {
+	ok := it.SeekLT(storage.AppendKeyAfter(nil, storage.KeyPart, parts.ID, offset))
+	if !ok {
+		return nil, storage.ErrNotFound // deleted meanwhile
+	}
+	piece := make([]byte, 0, min(parts.Bytes-offset, pieceBytes))
+	for ; ok; ok = it.Next() {
+		payload, err := partFrom(it, offset+uint64(len(piece)))
+		if err != nil {
+			return nil, err
+		}
+		if len(piece) > 0 && len(piece)+len(payload) > pieceBytes {
+			break
+		}
+		piece = append(piece, payload...)
+	}
+	return piece, nil
+}
+
+// partFrom is what the record that the iterator is on has from offset on. It is valid until the iterator moves.
 func partFrom(it *storage.Iter, offset uint64) ([]byte, error) {
 	_, id, at, ok := storage.ParseKey(it.Key())
 	payload, err := storage.DecodePart(it.Value())
@@ -115,7 +140,7 @@ func partFrom(it *storage.Iter, offset uint64) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	return bytes.Clone(payload[offset-at:]), nil
+	return payload[offset-at:], nil
 }
 
 // check: numbers rise, something is there, and no id belongs to more than are said to share it.

@@ -122,6 +122,37 @@ func TestALargeMessageIsKeptWhole(t *testing.T) {
 	}
 }
 
+// Large parts lie in small records, and are read in large pieces, from wherever the reader stands.
+func TestPartsAreCutAndJoined(t *testing.T) {
+	r := newReplica(t, openStore(t), 1)
+	lane := r.lane()
+	r.start(1, "a", Limits{})
+	body := make([]byte, 2*pieceBytes+recordBytes+100)
+	for i := range body {
+		body[i] = byte(i % 251)
+	}
+	var kept uint64
+	for _, n := range []uint64{pieceBytes, recordBytes + 100, pieceBytes} {
+		kept = r.part(lane, 1, kept, string(body[kept:kept+n]))
+	}
+	for _, sizes := range r.parts() {
+		if len(sizes) != 18 || slices.Max(sizes) != recordBytes {
+			t.Errorf("records of %v bytes", sizes)
+		}
+	}
+	seq := r.fits(Command{Publish: []Publish{{Lane: lane, N: 1, Address: "a", Payload: []byte("head"), Upload: 1, Rest: kept}}}).Publish[0].At.Seq
+	topic := r.topic("a").ID
+	for offset, want := range map[uint64]int{0: pieceBytes, 1: pieceBytes - 1, pieceBytes: pieceBytes - recordBytes + 100, kept - 1: 1} {
+		if piece, _, err := r.Rest(topic, seq, offset); err != nil || len(piece) != want {
+			t.Errorf("from %d on: a piece of %d bytes, want %d; %v", offset, len(piece), want, err)
+		}
+		if r.rest(topic, seq, offset) != string(body[offset:]) {
+			t.Errorf("from %d on it is not what was uploaded", offset)
+		}
+	}
+	r.sameAfterRestore()
+}
+
 // Whatever becomes of a publish, its upload is over, and what nobody kept is deleted.
 func TestAPublishEndsItsUpload(t *testing.T) {
 	for _, s := range []struct {

@@ -22,9 +22,11 @@ func (t *turn) part(p *Part) {
 		l.uploads = slices.Insert(l.uploads, i, inParts{p.Upload, storage.PartsRecord{ID: t.m.header.LastSeq}})
 	}
 	u := &l.uploads[i]
-	u.Bytes += uint64(len(p.Payload))
-	t.value = storage.AppendPart(t.value[:0], p.Payload)
-	t.set(t.value, storage.KeyPart, u.ID, p.Offset)
+	for payload := range slices.Chunk(p.Payload, recordBytes) {
+		t.value = storage.AppendPart(t.value[:0], payload)
+		t.set(t.value, storage.KeyPart, u.ID, u.Bytes)
+		u.Bytes += uint64(len(payload))
+	}
 	t.value = u.Append(t.value[:0])
 	t.set(t.value, storage.KeyUpload, l.id, u.number)
 }
