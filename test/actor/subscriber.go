@@ -27,6 +27,8 @@ type Subscription struct {
 	Stuck  func(n int) bool
 	Second bool // receiver settle mode second: it is told when an acceptance is kept, and writes that down
 	User   User
+	// MayGiveUp: the test has messages given up, by a limit or an operator. What it is told of as a gap is not lost then.
+	MayGiveUp bool
 	// MayBreak lists nodes that it goes to, one after the other, when its link is lost. Deliveries may be repeated then.
 	MayBreak []*proc.Node
 }
@@ -69,6 +71,9 @@ func (s *Story) Subscribe(name string, n *proc.Node, sub Subscription) *Subscrib
 	b.mu.Unlock()
 	if len(sub.MayBreak) > 0 {
 		b.Page.MayRepeat()
+	}
+	if sub.MayGiveUp {
+		b.Page.MayGiveUp()
 	}
 	b.link.start()
 	s.onStop(func() { b.Leave() })

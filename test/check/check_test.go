@@ -34,13 +34,15 @@ func TestVerify(t *testing.T) {
 			l.End(s)
 			send(l.Publisher("late", "a"), Accepted)
 		}, ""},
-		"lost": {func(l *Ledger, p *Publisher, s *Subscriber) { send(p, Accepted, Accepted); receive(s, "p/0") }, "LOST 1 accepted"},
-		"lost and told": {func(l *Ledger, p *Publisher, s *Subscriber) {
+		"lost":          {func(l *Ledger, p *Publisher, s *Subscriber) { send(p, Accepted, Accepted); receive(s, "p/0") }, "LOST 1 accepted"},
+		"lost and told": {func(l *Ledger, p *Publisher, s *Subscriber) { send(p, Accepted); s.Told(1) }, "LOST 1 accepted"},
+		"given up and told": {func(l *Ledger, p *Publisher, s *Subscriber) {
+			s.MayGiveUp()
 			send(p, Accepted, Accepted)
 			receive(s, "p/1")
 			s.Told(1)
 		}, ""},
-		"told too little": {func(l *Ledger, p *Publisher, s *Subscriber) { send(p, Accepted, Accepted); s.Told(1) }, "LOST 1 accepted"},
+		"told too little": {func(l *Ledger, p *Publisher, s *Subscriber) { s.MayGiveUp(); send(p, Accepted, Accepted); s.Told(1) }, "LOST 1 accepted"},
 		"passed by and told": {func(l *Ledger, p *Publisher, s *Subscriber) {
 			s.MayPassBy("p")
 			send(p, Accepted, Accepted)

@@ -110,6 +110,7 @@ type Subscriber struct {
 	passing    map[string]int    // publisher -> number up to which its messages may have passed it by
 	mayRepeat  bool
 	mayMiss    bool
+	mayGiveUp  bool
 	exact      bool
 }
 
@@ -291,6 +292,14 @@ func (s *Subscriber) MayMiss() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.mayMiss = true
+}
+
+// MayGiveUp says that the test drives this subscription to a limit, or has an operator give messages up: as many may be missing as it is told of.
+// Without it a gap excuses nothing, or a node that lost a message would only have to say so.
+func (s *Subscriber) MayGiveUp() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.mayGiveUp = true
 }
 
 // Exact says that nothing happens that could leave the other side in doubt what was delivered: a message that says

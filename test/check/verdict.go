@@ -167,9 +167,13 @@ func (l *Ledger) judgeMissing(v *Verdict, s *Subscriber, seen map[string][]bool)
 	if passed > s.atMost {
 		v.fault("%s: %d messages have passed it by, and it was told of at most %d", s.name, passed, s.atMost)
 	}
-	if len(missing) > s.told && !s.mayMiss {
+	excused := 0
+	if s.mayGiveUp {
+		excused = s.told
+	}
+	if len(missing) > excused && !s.mayMiss {
 		v.fault("%s: LOST %d accepted messages (%d missing, %d told), among them %s", s.name,
-			len(missing)-s.told, len(missing), s.told, strings.Join(missing[:min(5, len(missing))], ", "))
+			len(missing)-excused, len(missing), s.told, strings.Join(missing[:min(5, len(missing))], ", "))
 	}
 }
 

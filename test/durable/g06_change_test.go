@@ -15,7 +15,7 @@ func TestG06LimitsChangeAtOnce(t *testing.T) {
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: roomy, Hold: 10, Credit: 10})
+	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: roomy, Hold: 10, Credit: 10})
 	leader := s.LeaderOf(sub.Name())
 	others := s.Cluster.Others(leader)
 	sub.Attach(others[0])
@@ -57,7 +57,7 @@ func TestG06Caps(t *testing.T) {
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders := "capped." + s.Name("orders")
-	sub := s.Subscribe("greedy", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{
+	sub := s.Subscribe("greedy", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{
 		client.PropMaxMessages: 1_000_000, client.PropMaxBytes: "10GiB", client.PropMaxAge: "1000h", client.PropMaxInFlight: 500, client.PropOverflow: "reject",
 	}})
 	wantCaps := func() {

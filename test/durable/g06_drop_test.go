@@ -17,7 +17,7 @@ func TestG06DropOldestByMessages(t *testing.T) {
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{client.PropMaxMessages: 1000}})
+	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{client.PropMaxMessages: 1000}})
 	patient := s.Subscribe("patient", nodes[1], actor.Subscription{Address: orders, Limits: roomy})
 	if got := limited.Properties()[client.PropMaxMessages]; got != uint64(1000) {
 		t.Errorf("the attach was answered with max-messages %v", got)
@@ -53,7 +53,7 @@ func TestG06DropOldestByBytes(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	const limit = 500_000
-	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{client.PropMaxBytes: limit}})
+	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{client.PropMaxBytes: limit}})
 	limited.Leave()
 	within := func(show api.Subscription) error {
 		if show.Bytes > limit {
@@ -87,7 +87,7 @@ func TestG06DropOldestInFlightLast(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	limited := s.Subscribe("limited", nodes[0], actor.Subscription{
-		Address: orders, Hold: 50, Credit: 50, Limits: map[string]any{client.PropMaxMessages: 100, client.PropMaxInFlight: 50},
+		Address: orders, MayGiveUp: true, Hold: 50, Credit: 50, Limits: map[string]any{client.PropMaxMessages: 100, client.PropMaxInFlight: 50},
 	})
 	first := s.Publish("first", nodes[1], orders, actor.Load{Count: 50})
 	first.Wait()
@@ -111,7 +111,7 @@ func TestG06AgeActsAlone(t *testing.T) {
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{client.PropMaxAge: 3000}})
+	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{client.PropMaxAge: 3000}})
 	patient := s.Subscribe("patient", nodes[0], actor.Subscription{Address: s.Name("other"), Limits: roomy})
 	limited.Leave()
 	patient.Leave()

@@ -88,7 +88,7 @@ func TestG06DropNewestAndSuspend(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	limited := func(overflow string) *actor.Subscriber {
-		return s.Subscribe(overflow, nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{client.PropMaxMessages: 100, client.PropOverflow: overflow}})
+		return s.Subscribe(overflow, nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{client.PropMaxMessages: 100, client.PropOverflow: overflow}})
 	}
 	newest, suspended := limited("drop-newest"), limited("suspend")
 	newest.Leave()

@@ -28,7 +28,7 @@ func TestPeekSkipPurge(t *testing.T) {
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Hold: 10, Credit: 10})
+	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Hold: 10, Credit: 10})
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 2000}).Wait()
 	sub.Until(10)
 

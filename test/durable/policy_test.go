@@ -25,7 +25,7 @@ func TestPolicyIsAppliedWhileMetasLeaderDies(t *testing.T) {
 	if err := nodes[0].Get(api.PathPolicy, &before); err != nil {
 		t.Fatal(err)
 	}
-	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: roomy})
+	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: roomy})
 	sub.Leave()
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 1000}).Wait()
 
