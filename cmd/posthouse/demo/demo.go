@@ -110,9 +110,10 @@ func since(t time.Time) string { return time.Since(t).Round(10 * time.Millisecon
 
 func (d *demo) sayHowToGoOn() {
 	d.say("\nThe cluster goes on running (data and logs in %s):", d.cluster.dir)
-	for _, n := range d.cluster.nodes {
+	for _, n := range d.cluster.alive() {
 		d.say("  node %s   amqp://%s   http://%s", n.name, n.amqp, n.admin)
 	}
+	d.say("  node %s stays away; two of three are a majority", d.killed)
 	n := d.cluster.alive()[0]
 	d.say("Three commands to try:\n  %[1]s cluster status --api http://%[2]s\n  %[1]s sub news --durable me --url amqp://%[3]s\n  %[1]s pub news hello --url amqp://%[3]s", d.cluster.binary, n.admin, n.amqp)
 	d.say("To end it: kill -9%s; until rm -rf %s; do sleep 1; done", d.cluster.pids(), d.cluster.dir) // they may still write when it begins

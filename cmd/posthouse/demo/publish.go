@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -19,6 +20,9 @@ import (
 
 // sizes of the bodies, in turn: most are small, some are not.
 var sizes = []int{64, 200, 128, 1024, 90, 300, 4096, 150, 700, 16384}
+
+// roomFor is more bytes than so many messages have.
+func roomFor(messages int) int64 { return max(1<<30, int64(messages)*int64(slices.Max(sizes))) }
 
 // publish sends all messages from three publishers, one at each node, and kills the leader of the subscription's shard
 // half-way. Publishers that lose their node go on at another.

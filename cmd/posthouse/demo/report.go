@@ -19,7 +19,7 @@ func (d *demo) report() error {
 	row("refused", v.Refused, "")
 	row("unknown", v.Unknown, fmt.Sprintf("their publisher's own node (%s) was killed; %d of them were kept", d.killed, v.UnknownDelivered))
 	row("delivered", v.Delivered, "to "+subscription+", in the order sent")
-	row("lost", v.Missing-min(v.Missing, v.Told), "accepted and not delivered")
+	row("lost", v.Missing, "accepted and not delivered")
 	row("doubled", v.Repeated, "")
 	row(limited+" kept", d.small.kept, fmt.Sprintf("its limit is %d", limitedKeeps))
 	row(limited+" was told of", d.small.told, fmt.Sprintf("%d + %d = %d captured", d.small.kept, d.small.told, captured))

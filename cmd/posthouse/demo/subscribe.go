@@ -16,7 +16,7 @@ import (
 func (d *demo) subscribe(ctx context.Context) error {
 	d.say("Subscribing durably to %s at node %s, twice, and leaving:", address, d.cluster.nodes[0].name)
 	for _, s := range []client.Subscription{
-		{Address: address, Durable: subscription, Limits: map[string]any{client.PropMaxMessages: int64(2 * d.messages), client.PropMaxBytes: int64(1 << 30)}},
+		{Address: address, Durable: subscription, Limits: map[string]any{client.PropMaxMessages: int64(2 * d.messages), client.PropMaxBytes: roomFor(d.messages)}},
 		{Address: address, Durable: limited, Limits: map[string]any{client.PropMaxMessages: int64(limitedKeeps), client.PropOverflow: "drop-oldest"}},
 	} {
 		sub, leave, err := attach(ctx, d.cluster.nodes[0], s)
