@@ -18,7 +18,7 @@ func TestG02SubscribedMeansFromNowOn(t *testing.T) {
 	address := s.Name("orders")
 	for i, n := range nodes {
 		// One of them is slow, so that it never waits for answers: it goes on when its node stands still.
-		s.Publish(fmt.Sprint("fast", i), n, address, actor.Load{Window: 200, Every: 200 * time.Microsecond, MayBreak: true}).More(10)
+		s.Publish(fmt.Sprint("fast", i), n, address, actor.Load{Window: 200, MayBreak: true}).More(10)
 		s.Publish(fmt.Sprint("slow", i), n, address, actor.Load{Window: 1000, Every: 5 * time.Millisecond, MayBreak: true}).More(1)
 	}
 
@@ -49,16 +49,27 @@ func TestG02SubscribedMeansFromNowOn(t *testing.T) {
 	witness.More(50)
 	across.End()
 
+	s.Cluster.WaitReady(actor.Patience)
+	meta = s.Cluster.Leader(0, actor.Patience)
 	s.Step("the leader of meta, node %s, is killed while subscriptions are made", meta.Name)
 	others := s.Cluster.Others(meta)
-	for i := range 4 {
+	// An activation is over in milliseconds. That of a new address waits for the node that stands still, so the kill comes in the middle of it.
+	halfway := s.Name("halfway")
+	s.Publish("halfway", others[0], halfway, actor.Load{Window: 200, Every: time.Millisecond, MayBreak: true}).More(10)
+	others[1].Stop()
+	for i, to := range []string{halfway, address, address, address} {
 		all.Go(func() {
-			sub := s.Subscribe(fmt.Sprint("heir", i), others[i%2], actor.Subscription{Address: address, Limits: roomy})
+			sub := s.Subscribe(fmt.Sprint("heir", i), others[i%2], actor.Subscription{Address: to, Limits: roomy})
 			sub.More(300)
 			sub.End()
 		})
 	}
+	s.Eventually(func() bool {
+		creating, _ := meta.Metric(`posthouse_meta_subscriptions{state="creating"}`)
+		return creating > 0
+	}, func() string { return "no subscription was seen half made" })
 	meta.Kill()
+	others[1].Continue()
 	all.Wait()
 	meta.Restart()
 	s.Cluster.WaitReady(actor.Patience)
