@@ -20,7 +20,7 @@ func TestShownPoliciesCanBeApplied(t *testing.T) {
 		text, _, _ = strings.Cut(text, "```")
 		return text
 	}
-	for name, text := range map[string]string{"POLICY.md": shown("../POLICY.md"), "README.md": shown("../../../README.md"), "help": policyExample()} {
+	for name, text := range map[string]string{"POLICY.md": shown("../POLICY.md"), "GUIDE.md": shown("../../../GUIDE.md"), "help": policyExample()} {
 		p, err := config.ReadPolicy(name, []byte(text))
 		if err != nil || len(p.Addresses) == 0 {
 			t.Errorf("%s: %v: %+v", name, err, p)
