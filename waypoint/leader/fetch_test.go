@@ -19,6 +19,23 @@ func (a *agent) uploadLarge(upload uint64, n int) uint64 {
 	return rest
 }
 
+// TestAFetchIsAnsweredInPieces of a part's size at most, up to its end or the message's.
+func TestAFetchIsAnsweredInPieces(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		sub := w.start("news", peer.Limits{})
+		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		c.attach(sub, 1, 1)
+		rest := p.uploadLarge(1, 2)
+		wantSeqs(t, c, "2")
+		c.say(&peer.Fetch{Sub: sub, Gen: 1, Seq: 2, Bytes: 300_000})
+		c.say(&peer.Fetch{Sub: sub, Gen: 1, Seq: 2, Offset: 300_000, Bytes: 300_000})
+		c.want("piece 1.1 #2 0+262144", "piece 1.1 #2 262144+37856", "piece 1.1 #2 300000+224288")
+		if !bytes.Equal(c.pieces, partAt(0, int(rest))) {
+			t.Error("the pieces are not the message")
+		}
+	})
+}
+
 // TestWhatIsGivenUpCanNotBeFetched once it is deleted; and neither what belongs to a link that this session does not have.
 func TestWhatIsGivenUpCanNotBeFetched(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {

@@ -153,6 +153,36 @@ func TestPartsAreCutAndJoined(t *testing.T) {
 	r.sameAfterRestore()
 }
 
+// A record of a whole part, as earlier programs wrote it, is read as it is. One that is missing is damage: its neighbours are not joined over the hole.
+func TestG10PartsAreReadAsTheyLie(t *testing.T) {
+	r := newReplica(t, openStore(t), 1)
+	lane := r.lane()
+	r.start(1, "a", Limits{})
+	body := strings.Repeat("0123456", pieceBytes)[:2*pieceBytes]
+	kept := r.part(lane, 1, r.part(lane, 1, 0, body[:pieceBytes]), body[pieceBytes:])
+	seq := r.fits(Command{Publish: []Publish{{Lane: lane, N: 1, Address: "a", Payload: []byte("head"), Upload: 1, Rest: kept}}}).Publish[0].At.Seq
+	topic := r.topic("a").ID
+	parts, _ := r.partsOf(topic, seq)
+	key := func(offset uint64) []byte { return storage.AppendKey(nil, storage.KeyPart, parts.ID, offset) }
+
+	b := r.state.NewBatch()
+	defer b.Close()
+	b.DeleteRange(key(0), key(pieceBytes))
+	b.Set(key(0), storage.AppendPart(nil, []byte(body[:pieceBytes])))
+	b.Delete(key(pieceBytes + recordBytes))
+	if err := b.Commit(r.state.Applied() + 1); err != nil {
+		t.Fatal(err)
+	}
+	if piece, last, err := r.Rest(topic, seq, 1); err != nil || last || string(piece) != body[1:pieceBytes] {
+		t.Errorf("of a whole part %d bytes are read, last %t, %v", len(piece), last, err)
+	}
+	for _, offset := range []uint64{pieceBytes, pieceBytes + recordBytes} {
+		if piece, _, err := r.Rest(topic, seq, offset); !errors.Is(err, storage.ErrCorrupt) {
+			t.Errorf("from %d on: %d bytes and error %v, want ErrCorrupt", offset, len(piece), err)
+		}
+	}
+}
+
 // Whatever becomes of a publish, its upload is over, and what nobody kept is deleted.
 func TestAPublishEndsItsUpload(t *testing.T) {
 	for _, s := range []struct {
