@@ -73,12 +73,17 @@ type Config struct {
 	NoBalance       bool          // leaders stay where elections put them
 	BalanceInterval time.Duration // how often the spread of leaders is looked at; default 1 s
 	BalanceStable   time.Duration // how long a replica must have been alive and caught up to be given a group; default 10 s
+
+	// TimeScale divides the defaults of HeartbeatTimeout, RPCTimeout, BalanceInterval and BalanceStable. It is for tests.
+	// Zero means 1.
+	TimeScale int
 }
 
 func (c Config) withDefaults() Config {
-	def(&c.HeartbeatTimeout, 600*time.Millisecond)
+	scale := time.Duration(max(c.TimeScale, 1))
+	def(&c.HeartbeatTimeout, 600*time.Millisecond/scale)
 	def(&c.CommitTimeout, 200*time.Millisecond)
-	def(&c.RPCTimeout, 3*time.Second)
+	def(&c.RPCTimeout, 3*time.Second/scale)
 	def(&c.ReportInterval, 200*time.Millisecond)
 	def(&c.MaxInFlight, 2)
 	def(&c.MaxProposalBytes, 8<<20)
@@ -92,8 +97,8 @@ func (c Config) withDefaults() Config {
 	def(&c.TransferIdle, 10*time.Second)
 	def(&c.StallLimit, time.Second)
 	def(&c.HangLimit, 10*time.Second)
-	def(&c.BalanceInterval, time.Second)
-	def(&c.BalanceStable, 10*time.Second)
+	def(&c.BalanceInterval, time.Second/scale)
+	def(&c.BalanceStable, 10*time.Second/scale)
 	if c.Clock == nil {
 		c.Clock = time.Now
 	}

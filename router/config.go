@@ -68,6 +68,7 @@ type Config struct {
 	Drain time.Duration
 
 	PeerIdleTimeout time.Duration // a node silent for so long is not there; default 3 s
+	TimeScale       int           // divides the default of PeerIdleTimeout, for tests; zero means 1
 	nearPatience    time.Duration // see there; other only in tests
 
 	Logger     *slog.Logger          // default: discards
@@ -140,7 +141,7 @@ func (c Config) withDefaults() Config {
 	set(&c.Memory, 512<<20)
 	set(&c.SubscriberWindow, NewWindow(1000, 16<<20, 10*time.Second))
 	set(&c.NodeWindow, NewWindow(16384, 64<<20, 10*time.Second))
-	set(&c.PeerIdleTimeout, 3*time.Second)
+	set(&c.PeerIdleTimeout, 3*time.Second/time.Duration(max(c.TimeScale, 1)))
 	set(&c.nearPatience, nearPatience)
 	if c.Store == nil {
 		c.Store = NoStore{}

@@ -41,6 +41,9 @@ type Config struct {
 	Memory int64
 	// Clock is what this node's router holds its leases by; default agent.BootClock.
 	Clock agent.Clock
+	// TimeScale divides the lease duration, the session timeouts and the time a publish waits for a leader. It is for
+	// tests, and must be the same on every node. Zero means 1.
+	TimeScale int
 
 	// Events is told what happens to subscriptions, where meta or their shard is led by this node. It must not block. Default: nobody is told.
 	Events func(peer.Event)
@@ -140,7 +143,7 @@ func Open(cfg Config) (*Waypoint, error) {
 
 func (w *Waypoint) open() (err error) {
 	cfg := &w.cfg
-	if w.hub, err = peer.Open(peer.Config{Network: cfg.Network, Logger: cfg.Logger.With("part", "peer")}); err != nil {
+	if w.hub, err = peer.Open(peer.Config{Network: cfg.Network, TimeScale: cfg.TimeScale, Logger: cfg.Logger.With("part", "peer")}); err != nil {
 		return fmt.Errorf("open the waypoint's side of the network: %w", err)
 	}
 	if cfg.Store != nil {
@@ -157,6 +160,7 @@ func (w *Waypoint) open() (err error) {
 		return nil
 	}
 	w.agent, err = agent.New(agent.Config{Hub: w.hub, Boot: w.boot, Logger: cfg.Logger.With("part", "agent"), Registerer: cfg.Registerer, Shards: cfg.Shards, Policy: cfg.Policy, Clock: cfg.Clock,
+		TimeScale: cfg.TimeScale,
 		LaneBytes: w.share.lane, UploadBytes: w.share.uploads, DeliveryWindow: w.share.window, HeldBytes: w.share.heldByOne, HeldTotal: w.share.held, KnownMessages: w.share.knownMessages()})
 	if err != nil {
 		return fmt.Errorf("open the agent: %w", err)
@@ -176,7 +180,8 @@ func (w *Waypoint) openMeta() error {
 		return err
 	}
 	seed := meta.Seed{Policy: w.cfg.Policy, Shards: w.cfg.Shards, Feature: 1}
-	l, err := meta.NewLeader(meta.Config{Machine: m.machine, Group: m.group, Hub: meta.OnHub(w.hub), Shards: meta.RemoteShards(w.hub), Seed: seed, MaxSubscriptions: w.cfg.MaxSubscriptions, Events: w.cfg.Events, Undelete: w.cfg.Undelete, Pressed: func() bool { return diskPressure(m.group) > peer.LevelOK }, Logger: log, Registerer: w.cfg.Registerer})
+	l, err := meta.NewLeader(meta.Config{Machine: m.machine, Group: m.group, Hub: meta.OnHub(w.hub), Shards: meta.RemoteShards(w.hub), Seed: seed, TimeScale: w.cfg.TimeScale,
+		MaxSubscriptions: w.cfg.MaxSubscriptions, Events: w.cfg.Events, Undelete: w.cfg.Undelete, Pressed: func() bool { return diskPressure(m.group) > peer.LevelOK }, Logger: log, Registerer: w.cfg.Registerer})
 	if err != nil {
 		return err
 	}

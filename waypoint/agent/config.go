@@ -59,6 +59,8 @@ type Config struct {
 	LetThrough int
 	// Temporary tells addresses that are never captured and not worth counting, such as dynamic ones. Default: none.
 	Temporary func(address string) bool
+	// TimeScale divides the default of WaitForLeader. It is for tests. Zero means 1.
+	TimeScale int
 }
 
 func (c *Config) setDefaults() {
@@ -77,7 +79,7 @@ func (c *Config) setDefaults() {
 	def(&c.LaneMessages, 8192)
 	def(&c.LaneBytes, 16<<20)
 	def(&c.UploadBytes, 8<<20)
-	def(&c.WaitForLeader, 5*time.Second)
+	def(&c.WaitForLeader, 5*time.Second/time.Duration(max(c.TimeScale, 1)))
 	def(&c.UnknownAfter, 30*time.Second)
 	def(&c.KnownMessages, math.MaxUint64)
 	def(&c.DeliveryWindow, 8<<20)

@@ -62,6 +62,8 @@ type Config struct {
 	// LeaseSlack is how much longer than Lease the leader takes a router to have it, for clocks that do not run
 	// alike. Default a tenth of Lease.
 	LeaseSlack time.Duration
+	// TimeScale divides the default of Lease. It is for tests. Zero means 1.
+	TimeScale int
 	// ForgetAfter is how long a lost router is remembered. Default 10 min.
 	ForgetAfter time.Duration
 	// RequestFor is how long a request is worked at before its caller is told to ask again. Default 10 s.
@@ -96,7 +98,7 @@ type Seed struct {
 }
 
 func (c Config) withDefaults() Config {
-	def(&c.Lease, 2*time.Second)
+	def(&c.Lease, 2*time.Second/time.Duration(max(c.TimeScale, 1)))
 	def(&c.LeaseSlack, c.Lease/10)
 	def(&c.ForgetAfter, 10*time.Minute)
 	def(&c.RequestFor, 10*time.Second)

@@ -22,15 +22,18 @@ type Config struct {
 	TryFor time.Duration
 	// Now is the time. Default time.Now.
 	Now func() time.Time
+	// TimeScale divides the defaults of PingEvery, DeadAfter and RetryMax. It is for tests. Zero means 1.
+	TimeScale int
 }
 
 func (c *Config) setDefaults() {
+	scale := time.Duration(max(c.TimeScale, 1))
 	for _, d := range []struct {
 		p   *time.Duration
 		def time.Duration
 	}{
-		{&c.PingEvery, time.Second}, {&c.DeadAfter, 3 * time.Second},
-		{&c.RetryMin, 50 * time.Millisecond}, {&c.RetryMax, time.Second}, {&c.TryFor, 5 * time.Second},
+		{&c.PingEvery, time.Second / scale}, {&c.DeadAfter, 3 * time.Second / scale},
+		{&c.RetryMin, 50 * time.Millisecond}, {&c.RetryMax, time.Second / scale}, {&c.TryFor, 5 * time.Second},
 	} {
 		if *d.p == 0 {
 			*d.p = d.def

@@ -5,6 +5,7 @@ import (
 	"net"
 	"os"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -38,7 +39,14 @@ type Config struct {
 	Log        Log
 
 	ShutdownTimeout time.Duration
+
+	// TimeScale divides the timeouts that detect failed nodes. It is set only by TimeScaleEnv; zero means 1.
+	TimeScale int
 }
+
+// TimeScaleEnv is the environment variable with which tests set Config.TimeScale. It is not a supported setting, so it has
+// no flag and no key in the file, and the help does not list it.
+const TimeScaleEnv = "POSTHOUSE_TEST_TIME_SCALE"
 
 // AMQP is what clients meet.
 type AMQP struct {
@@ -321,6 +329,9 @@ func Load(path string, environ []string, flags *Flags) (*Config, error) {
 	if err := t.readEnvironment(environ); err != nil {
 		return nil, err
 	}
+	if err := c.readTimeScale(environ); err != nil {
+		return nil, err
+	}
 	if flags != nil {
 		if err := t.readFlags(flags); err != nil {
 			return nil, err
@@ -330,4 +341,16 @@ func Load(path string, environ []string, flags *Flags) (*Config, error) {
 		return nil, t.locate(wrong)
 	}
 	return c, nil
+}
+
+// readTimeScale sets c.TimeScale from TimeScaleEnv, if environ has it.
+func (c *Config) readTimeScale(environ []string) (err error) {
+	for _, e := range environ {
+		if text, ok := strings.CutPrefix(e, TimeScaleEnv+"="); ok {
+			if c.TimeScale, err = strconv.Atoi(text); err != nil || c.TimeScale < 1 || c.TimeScale > 10 {
+				return fmt.Errorf("environment variable %s: invalid value %q; use a whole number from 1 to 10", TimeScaleEnv, text)
+			}
+		}
+	}
+	return nil
 }

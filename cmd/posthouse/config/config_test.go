@@ -245,3 +245,14 @@ func TestNetworkSettings(t *testing.T) {
 		}
 	}
 }
+
+func TestTimeScale(t *testing.T) {
+	if c, err := load(t, "", []string{TimeScaleEnv + "=2"}); err != nil || c.TimeScale != 2 {
+		t.Errorf("got %+v, %v; want a time scale of 2", c, err)
+	}
+	for _, text := range []string{"", "0", "11", "0.5", "fast"} {
+		if _, err := load(t, "", []string{TimeScaleEnv + "=" + text}); err == nil || !strings.Contains(err.Error(), TimeScaleEnv) {
+			t.Errorf("%q: got error %v, want one that names the variable", text, err)
+		}
+	}
+}

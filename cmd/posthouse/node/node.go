@@ -71,6 +71,9 @@ func Damaged(err error) bool {
 }
 
 func (n *Node) open(ctx context.Context, fatal func(string, error)) error {
+	if n.cfg.TimeScale > 1 {
+		n.log.Warn("timeouts are shortened for testing; unset "+config.TimeScaleEnv+" in production", "scale", n.cfg.TimeScale)
+	}
 	if err := n.listen(); err != nil {
 		return err
 	}
@@ -98,7 +101,8 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) error {
 	}
 	n.events = newEvents(n, registry)
 	shards := uint32(n.cfg.Cluster.Shards)
-	n.waypoint, err = waypoint.Open(waypoint.Config{Store: n.store, Raft: n.raft, Incarnation: started, Edge: n.cfg.Edge(), Network: n.router.Network(), Shards: shards, Policy: policy(n.cfg), MaxSubscriptions: n.cfg.Limits.MaxSubscriptions, Undelete: n.cfg.Limits.Undelete, Events: n.events.tell, Memory: waypointMemory(n.cfg.Memory), Logger: n.log, Registerer: registry, Fatal: fatal})
+	n.waypoint, err = waypoint.Open(waypoint.Config{Store: n.store, Raft: n.raft, Incarnation: started, Edge: n.cfg.Edge(), Network: n.router.Network(),
+		TimeScale: n.cfg.TimeScale, Shards: shards, Policy: policy(n.cfg), MaxSubscriptions: n.cfg.Limits.MaxSubscriptions, Undelete: n.cfg.Limits.Undelete, Events: n.events.tell, Memory: waypointMemory(n.cfg.Memory), Logger: n.log, Registerer: registry, Fatal: fatal})
 	if err != nil {
 		return err
 	}
@@ -174,7 +178,8 @@ func (n *Node) openGroups(ctx context.Context, registry prometheus.Registerer, f
 	for _, p := range cfg.Cluster.Nodes {
 		peers = append(peers, raft.Peer{Name: p.Name, Address: p.Raft})
 	}
-	n.raft, err = raft.Open(raft.Config{Store: n.store, Peers: peers, Listener: n.raftListener, Dial: n.dialGroups(), Reaches: n.router.Reaches, Clock: storage.Now, Logger: n.log.With("part", "raft"), Registerer: registry, Fatal: fatal})
+	n.raft, err = raft.Open(raft.Config{Store: n.store, Peers: peers, Listener: n.raftListener, Dial: n.dialGroups(), Reaches: n.router.Reaches, Clock: storage.Now,
+		TimeScale: cfg.TimeScale, Logger: n.log.With("part", "raft"), Registerer: registry, Fatal: fatal})
 	if err != nil {
 		return fmt.Errorf("start consensus: %w", err)
 	}
@@ -188,7 +193,7 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 		MaxFrameSize: uint32(cfg.AMQP.MaxFrameSize), MaxMessageSize: cfg.AMQP.MaxMessageSize, IdleTimeout: cfg.AMQP.IdleTimeout,
 		ChannelMax: uint16(min(cfg.AMQP.MaxSessions, 65536) - 1), HandleMax: uint32(cfg.AMQP.MaxLinks - 1), LinkCredit: cfg.AMQP.LinkCredit,
 		MaxConnections: cfg.AMQP.MaxConnections, MaxLinks: cfg.AMQP.MaxNodeLinks, Drain: cfg.AMQP.Drain,
-		Memory: routerMemory(cfg.Memory),
+		Memory: routerMemory(cfg.Memory), TimeScale: cfg.TimeScale,
 		Logger: n.log.With("part", "router"), Registerer: registry,
 	}
 	if rc.Authenticate, err = authentication(cfg); err != nil {
