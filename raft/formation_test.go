@@ -6,6 +6,8 @@ import (
 	"math/rand/v2"
 	"slices"
 	"testing"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // formNode is one node of a formation without a network: it sees of each peer some earlier announcement.
@@ -75,8 +77,8 @@ func TestFormation(t *testing.T) {
 // wants that no two live directories have formed different clusters, and that the joined ones know a formed one.
 func TestFormationNeverTwice(t *testing.T) {
 	names := []string{"a", "b", "c"}
-	for seed := range 3000 {
-		rng := rand.New(rand.NewPCG(uint64(seed), 1))
+	for seed := range testenv.Seeds(3000) {
+		rng := rand.New(rand.NewPCG(seed, 1))
 		life := 1
 		nodes := map[string]*formNode{}
 		for _, n := range names {

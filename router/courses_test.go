@@ -197,6 +197,7 @@ func TestG03AShorterWay(t *testing.T) {
 
 // What still waits for a poor line when there is a better way comes first, however long that takes, if only something moves; but urgent messages wait for no others.
 func TestG03APoorWayIsEmptiedFirst(t *testing.T) {
+	mostlyWaits(t)
 	a, d, join := twoWaysBy(t, narrow{1000}.between)
 	usual, urgent := receiver(t, d, "news", 10_000), receiver(t, d, "alarms", 10_000)
 	reaches(t, a, "news", 1)
@@ -272,18 +273,23 @@ func TestG03AWayThatSaysNothing(t *testing.T) {
 		m := receive(t, r)
 		n, err := strconv.Atoi(text(m))
 		if err != nil || n <= last {
-			t.Fatalf("%q comes behind %d", text(m), last)
+			t.Fatalf("%q arrived out of order, after %d", text(m), last)
 		}
 		last, came[n] = n, true
 		if err := r.AcceptMessage(background(t), m); err != nil {
 			t.Fatal(err)
 		}
 	}
+	stop := acceptInBackground(t, r)
 	for i, receipt := range receipts {
 		state, err := receipt.Wait(background(t))
 		if err != nil || is[*goamqp.StateAccepted](state) != came[i] {
-			t.Fatalf("message %d came: %t, and its publisher is told %T, %v", i, came[i], state, err)
+			t.Errorf("message %d came: %t, and its publisher is told %T, %v", i, came[i], state, err)
+			break
 		}
+	}
+	if late := stop(); len(late) > 0 {
+		t.Fatalf("%q arrived out of order, after the last message", late)
 	}
 	if n := counter(t, d.metrics.dropped.WithLabelValues(dropLate)); n == 0 || int(n) != len(receipts)-len(came) {
 		t.Errorf("%v copies were too late, of %d that did not come", n, len(receipts)-len(came))

@@ -141,6 +141,7 @@ func TestAClusterNodeIsReachedByAThird(t *testing.T) {
 
 // Something answers at a node's address, and says nothing: the way by another node, which works, is not left for that.
 func TestAWayThatWorksIsNotLeftForSilence(t *testing.T) {
+	mostlyWaits(t)
 	const patience = time.Second
 	var cut, mute atomic.Bool
 	var silences atomic.Int64
@@ -242,6 +243,7 @@ func TestWhatALostLinkHadToTakeIsCounted(t *testing.T) {
 
 // What waits for the way by a third node goes that way when there is a better one again, however long it takes, and what is published later comes behind it.
 func TestG03WhatWaitsForADetourComesFirst(t *testing.T) {
+	mostlyWaits(t)
 	var x cable
 	var slow valve
 	patient := func(c *Config) { c.PeerIdleTimeout = time.Minute }

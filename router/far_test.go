@@ -3,7 +3,6 @@ package router
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"net"
 	"slices"
 	"strings"
@@ -14,6 +13,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/mesh"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // line is the shape of a network: each node has a connector to the one before.
@@ -239,14 +239,17 @@ func TestWhoDialsIsDialled(t *testing.T) {
 
 // A node comes back at the very moment at which the others forget it. They find each other all the same, whatever there was between them then.
 func TestANodeComesBackWhileItIsForgotten(t *testing.T) {
+	mostlyWaits(t)
 	routers, cuts := network(t, 2, line(2), func(c *Config) { c.Store = &fakeStore{release: map[string]bool{"news": true}} })
 	a, b := routers[0], routers[1]
 	receivers := []*goamqp.Receiver{receiver(t, a, "news", 100), receiver(t, b, "news", 100)}
+	rng := testenv.Rand(0)
 	for round := range 5 {
 		cuts.set(b, a, true)
-		time.Sleep(rand.N(5 * time.Millisecond))
+		time.Sleep(time.Duration(rng.IntN(5000)) * time.Microsecond)
 		var forget sync.WaitGroup
 		for _, r := range []*Router{a, b} {
+			rng := testenv.Rand(rng.Uint64())
 			other := b.cfg.Node
 			if r == b {
 				other = a.cfg.Node
@@ -254,11 +257,11 @@ func TestANodeComesBackWhileItIsForgotten(t *testing.T) {
 			forget.Go(func() {
 				for range 100 {
 					r.nodes.forget(other)
-					time.Sleep(rand.N(time.Millisecond))
+					time.Sleep(time.Duration(rng.IntN(1000)) * time.Microsecond)
 				}
 			})
 		}
-		time.Sleep(rand.N(5 * time.Millisecond))
+		time.Sleep(time.Duration(rng.IntN(5000)) * time.Microsecond)
 		cuts.set(b, a, false)
 		forget.Wait()
 		for _, r := range routers {

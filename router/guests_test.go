@@ -101,7 +101,8 @@ func TestGuestsLeaveByThemselves(t *testing.T) {
 }
 
 // A node that stops tells a client that comes so, and lets those that are there go with amqp:connection:forced, at different times.
-func TestDrainLetsClientsGo(t *testing.T) {
+func TestG12DrainClosesConnectionsGradually(t *testing.T) {
+	mostlyWaits(t)
 	routers := build(t, func(c *Config) { c.Drain = time.Minute })
 	r := routers[0]
 	ctx, stop := context.WithCancel(context.Background())

@@ -227,6 +227,7 @@ func TestALargeJobComesBack(t *testing.T) {
 
 // A consumer that gives no credit is shown with what waits for it at other nodes, until others have had that.
 func TestWhatWaitsElsewhereIsShown(t *testing.T) {
+	mostlyWaits(t)
 	routers := start(t, distributes(Balanced), distributes(Balanced))
 	receiver(t, routers[1], "jobs", -1)
 	reaches(t, routers[0], "jobs", 1)

@@ -2,10 +2,12 @@ package router
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"io"
 	"net"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -227,35 +229,42 @@ func TestWithheldPublishesReachWhoCameMeanwhile(t *testing.T) {
 }
 
 // Refused means refused to all: no direct subscriber gets a copy.
-func TestARefusedPublishReachesNobody(t *testing.T) {
+func TestG06RejectedPublishIsNotDelivered(t *testing.T) {
 	store := &fakeStore{admission: Admission{Kind: Refuse, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")}}
 	r := start(t, withStore(store))[0]
 	rcv := receiver(t, r, "a", 10)
 	reaches(t, r, "a", 1)
-	if state, ok := send(t, sender(t, r, "a", nil), "x").(*goamqp.StateRejected); !ok || state.Error.Condition != goamqp.ErrCondResourceLimitExceeded {
+	stop, s := acceptInBackground(t, rcv), sender(t, r, "a", nil)
+	if state, ok := send(t, s, "x").(*goamqp.StateRejected); !ok || state.Error.Condition != goamqp.ErrCondResourceLimitExceeded {
 		t.Errorf("got %T %v", state, state)
 	}
 	store.admit(Admission{})
-	if _, ok := send2(t, r, rcv, "y"); !ok {
-		t.Error("the subscriber got the refused message")
+	send(t, s, "y")
+	if got := stop(); !slices.Equal(got, []string{"y"}) {
+		t.Errorf("the subscriber got %q, want only the message that was not rejected", got)
 	}
 }
 
-// send2 publishes a message directly and returns what the subscriber gets next.
-func send2(t *testing.T, r *Router, rcv *goamqp.Receiver, body string) (string, bool) {
-	t.Helper()
-	receipt, err := sender(t, r, "a", nil).SendWithReceipt(background(t), goamqp.NewMessage([]byte(body)), nil)
-	if err != nil {
-		t.Fatal(err)
+// acceptInBackground accepts every message that rcv gets, until stop is called. stop returns their bodies.
+func acceptInBackground(t *testing.T, rcv *goamqp.Receiver) (stop func() []string) {
+	ctx, cancel := context.WithCancel(t.Context())
+	done := make(chan []string, 1)
+	go func() {
+		var bodies []string
+		for {
+			m, err := rcv.Receive(ctx, nil)
+			if err != nil {
+				done <- bodies
+				return
+			}
+			bodies = append(bodies, text(m))
+			_ = rcv.AcceptMessage(ctx, m) // fails only after stop, or when the link has ended
+		}
+	}()
+	return func() []string {
+		cancel()
+		return <-done
 	}
-	m := receive(t, rcv)
-	if err := rcv.AcceptMessage(background(t), m); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := receipt.Wait(background(t)); err != nil {
-		t.Fatal(err)
-	}
-	return text(m), text(m) == body
 }
 
 // fakeSubscription writes down what a client's link says.

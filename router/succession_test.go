@@ -64,6 +64,7 @@ func TestWhatWaitsForABetterWayIsNotLate(t *testing.T) {
 
 // A better way comes and goes, and each time something has no outcome yet on the connection that is left for it. Only the last of these is kept.
 func TestConnectionsThatAreLeftDoNotPileUp(t *testing.T) {
+	mostlyWaits(t)
 	var x cable
 	routers := start(t, x.from, plain, plain)
 	a, b := routers[0], routers[1]
@@ -95,6 +96,7 @@ func TestConnectionsThatAreLeftDoNotPileUp(t *testing.T) {
 
 // A node is reached by others, and what its address does is not worth waiting for when that way breaks: there is another one.
 func TestNobodyWaitsForADeadAddress(t *testing.T) {
+	mostlyWaits(t)
 	for name, dead := range map[string]func(context.Context) (net.Conn, error){
 		"no answer": func(ctx context.Context) (net.Conn, error) { <-ctx.Done(); return nil, ctx.Err() },
 		"silence": func(context.Context) (net.Conn, error) {
@@ -104,6 +106,7 @@ func TestNobodyWaitsForADeadAddress(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
+			mostlyWaits(t)
 			var cut, dying atomic.Bool
 			patient := func(c *Config) { c.PeerIdleTimeout = 10 * hangs }
 			routers := start(t, func(c *Config) {

@@ -139,6 +139,7 @@ func TestLifetimePolicies(t *testing.T) {
 
 // So it is where there are edges in between, also when these move.
 func TestLifetimePoliciesAcrossEdges(t *testing.T) {
+	mostlyWaits(t)
 	const e, f = 3, 4 // edges, below a and b, or b and c
 	for name, at := range map[string]struct{ creator, subscriber, publisher int }{
 		"of an edge, linked from a node and another edge": {e, 2, f},
@@ -148,6 +149,7 @@ func TestLifetimePoliciesAcrossEdges(t *testing.T) {
 		for policy, stays := range map[uint64]bool{amqp.CodeDeleteOnClose: false, amqp.CodeDeleteOnNoLinks: true} {
 			for _, moves := range []bool{false, true} {
 				t.Run(fmt.Sprint(name, ", it stays: ", stays, ", they move: ", moves), func(t *testing.T) {
+					mostlyWaits(t)
 					c, all := newCutter(), start(t, plain, plain, plain)
 					all = append(all, edge(t, "e", c, all[0], all[1]), edge(t, "f", c, all[1], all[2]))
 					lifetime := map[amqp.Symbol]any{lifetimePolicy: amqp.Described{Descriptor: policy, Value: []any{}}}

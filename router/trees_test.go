@@ -3,7 +3,6 @@ package router
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"strconv"
 	"strings"
 	"sync"
@@ -11,6 +10,8 @@ import (
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // Everybody in a line of four gets each message, and each link carries it once.
@@ -177,11 +178,12 @@ func TestG05RedundantWaysNeverDuplicate(t *testing.T) {
 					}
 				})
 			}
+			rng := testenv.Rand(0)
 			for range 15 {
-				l := links[rand.IntN(len(links))]
+				l := links[rng.IntN(len(links))]
 				cuts.set(routers[l[0]], routers[l[1]], true)
-				time.Sleep(rand.N(60 * time.Millisecond))
-				if rand.IntN(2) == 0 {
+				time.Sleep(time.Duration(rng.IntN(60_000)) * time.Microsecond)
+				if rng.IntN(2) == 0 {
 					for _, l := range links {
 						cuts.set(routers[l[0]], routers[l[1]], false)
 					}

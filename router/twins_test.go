@@ -13,6 +13,7 @@ import (
 
 // Somebody has copied a node, and forgotten to give the copy a name of its own. The first one is heard as before, and the other is told what is wrong.
 func TestTwoNodesOfOneName(t *testing.T) {
+	mostlyWaits(t)
 	routers := build(t, plain, plain)
 	a, b := routers[0], routers[1]
 	a.nodes.twinAfter = 10 * time.Millisecond

@@ -316,6 +316,7 @@ func TestAnEdgeGoesInOrder(t *testing.T) {
 
 // A node that is cut off from the cluster is of less use to an edge than one that is not, and while there is no other the edge says that it is cut off as well.
 func TestAnEdgeLeavesWhoIsCutOff(t *testing.T) {
+	mostlyWaits(t)
 	stores := []*fakeStore{{}, {}}
 	routers := start(t, withStore(stores[0]), withStore(stores[1]))
 	e := buildEdge(t, "e", nil, routers...)
@@ -386,6 +387,7 @@ func TestEdgesNeedNoPlace(t *testing.T) {
 
 // When the node above can't say what became of a message it is asked again, or the next one: the publisher hears of it only if nobody ever knows.
 func TestAnEdgeAsksAgain(t *testing.T) {
+	mostlyWaits(t)
 	var asked atomic.Int64
 	store := &fakeStore{admission: Admission{Kind: Captured}, answer: func(p Publish) {
 		if asked.Add(1) < 3 {
@@ -441,6 +443,7 @@ func TestAnEdgeWhoseSessionEnds(t *testing.T) {
 
 // A node above that has no memory for links refuses all that an edge asks for at once, and nothing else ends. When there is room they are made.
 func TestANodeAboveWithoutRoomForLinks(t *testing.T) {
+	mostlyWaits(t)
 	a := start(t, func(c *Config) { c.Memory = 32 << 20 })[0]
 	e := edge(t, "e", nil, a)
 	above := e.uplink.above.Load()

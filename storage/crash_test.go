@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 func must(t testing.TB, err error) {
@@ -275,12 +276,12 @@ func TestPowerLossKeepsWhatWasAnswered(t *testing.T) {
 		"commit.before", "commit.done", "flush.before", "flush.done", "record.committed", "record.durable",
 		"reseed.marked", "reseed.before", "reseed.synced", "reseed.done",
 	}
-	seeds := uint64(3)
+	seeds := 3
 	if testing.Short() {
 		seeds = 1
 	}
 	for _, point := range points {
-		for seed := range seeds {
+		for seed := range testenv.Seeds(seeds) {
 			t.Run(fmt.Sprintf("%s/%d", point, seed), func(t *testing.T) {
 				t.Parallel()
 				playCrashes(t, point, seed)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 func TestDirectoryHasOneOwner(t *testing.T) {
@@ -68,7 +69,7 @@ func TestEmptyDirectoryIsANewReplica(t *testing.T) {
 func TestCreationSurvivesAPowerLoss(t *testing.T) {
 	for _, point := range []string{"create.log", "create.state", "create.votes", "create.complete"} {
 		for _, percent := range []int{0, 40, 90} {
-			for seed := range uint64(4) {
+			for seed := range testenv.Seeds(4) {
 				fs := storagetest.New()
 				crashed := fs.CrashAt(point, 0, percent, seed)
 				must(t, open(t, storagetest.Config(t, fs, "a/data")).Close())

@@ -1,4 +1,7 @@
-// Package compose checks that the containers of this folder are a cluster that works.
+//go:build external
+
+// Package compose checks that the containers of this folder are a cluster that works. It needs Docker and the
+// build tag "external".
 package compose
 
 import (
@@ -66,10 +69,9 @@ func up(t *testing.T) *stack {
 			t.Fatal(err)
 		}
 	}
-	build := exec.Command("go", "build", "-o", filepath.Join(s.dir, "posthouse"), "./cmd/posthouse")
-	build.Dir, build.Env = proc.Root(), append(os.Environ(), "CGO_ENABLED=0")
-	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("build: %v\n%s", err, out)
+	defer proc.RemoveBinaries()
+	if out, err := exec.Command("cp", proc.Binary(t), filepath.Join(s.dir, "posthouse")).CombinedOutput(); err != nil {
+		t.Fatalf("copy the binary: %v\n%s", err, out)
 	}
 	for _, node := range []string{"A", "B", "C"} {
 		amqp, api := proc.FreePort(t), proc.FreePort(t)
@@ -77,7 +79,6 @@ func up(t *testing.T) *stack {
 		s.amqp = append(s.amqp, fmt.Sprintf("amqp://127.0.0.1:%d", amqp))
 		s.api = append(s.api, fmt.Sprintf("http://127.0.0.1:%d", api))
 	}
-	proc.TakeTurn(t)
 	t.Cleanup(func() {
 		if t.Failed() {
 			out, _ := s.run("logs", "--tail", "30")

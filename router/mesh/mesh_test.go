@@ -8,6 +8,8 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 var (
@@ -25,7 +27,7 @@ func TestG05RandomNetworks(t *testing.T) {
 			if i > 1 {
 				mostSaid = 20 // an address or two
 			}
-			w := newWorld(t, uint64(*routers))
+			w := newWorld(t, testenv.Seed())
 			w.loss = loss
 			for i := range *routers {
 				w.start(name(i))

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"math/rand/v2"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -18,6 +17,8 @@ import (
 
 	"github.com/coder/websocket"
 	"go.uber.org/goleak"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -64,13 +65,14 @@ func connect(t *testing.T) (*websocket.Conn, net.Conn) {
 // Whatever messages the bytes come in, and whatever pieces they are read in, they are the same bytes; and likewise back.
 func TestBytesAreAStream(t *testing.T) {
 	ws, nc := connect(t)
+	reads, writes := testenv.Rand(0), testenv.Rand(1)
 	sent := make([]byte, 1<<20)
 	for i := range sent {
-		sent[i] = byte(rand.Uint32())
+		sent[i] = byte(writes.Uint32())
 	}
 	go func() {
 		for b := sent; len(b) > 0; {
-			n := min(len(b), rand.IntN(3*readSize)) // now and then nothing
+			n := min(len(b), writes.IntN(3*readSize)) // now and then nothing
 			if err := ws.Write(context.Background(), websocket.MessageBinary, b[:n]); err != nil {
 				t.Error(err)
 				return
@@ -80,7 +82,7 @@ func TestBytesAreAStream(t *testing.T) {
 	}()
 	got := make([]byte, 0, len(sent))
 	for len(got) < len(sent) {
-		b := make([]byte, 1+rand.IntN(2*readSize))
+		b := make([]byte, 1+reads.IntN(2*readSize))
 		n, err := nc.Read(b)
 		if err != nil {
 			t.Fatal(err)

@@ -2,6 +2,7 @@ package actor
 
 import (
 	"context"
+	"hash/crc32"
 	"math/rand/v2"
 	"slices"
 	"sync"
@@ -12,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/client"
 	"github.com/posthouse/posthouse/test/check"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // Producer is a publisher with a name, which may send messages again. Its connection is cut at random points, and then it goes to the next node and
@@ -21,6 +23,7 @@ type Producer struct {
 	proxies []*proc.Proxy
 	window  int
 
+	rng        *rand.Rand // chooses where each connection is cut; owned by the producer's goroutine
 	unanswered []produced // in order; owned by its goroutine
 	again      int        // messages that were sent more than once; guarded by mu
 }
@@ -35,8 +38,9 @@ type produced struct {
 func (s *Story) Produce(name, address string, window int) *Producer {
 	s.T.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
-	p := &Producer{window: window, Publisher: &Publisher{story: s, name: name, node: s.Cluster.Nodes[0], address: address, cancel: cancel,
-		done: make(chan struct{}), answered: map[check.Outcome]int{}}}
+	p := &Producer{window: window, rng: testenv.Rand(uint64(crc32.ChecksumIEEE([]byte(name)))),
+		Publisher: &Publisher{story: s, name: name, node: s.Cluster.Nodes[0], address: address, cancel: cancel,
+			done: make(chan struct{}), answered: map[check.Outcome]int{}}}
 	for _, n := range s.Cluster.Nodes {
 		p.proxies = append(p.proxies, proc.NewProxy(s.T, n.AMQP))
 	}
@@ -106,7 +110,7 @@ func (p *Producer) over(ctx context.Context, proxy *proc.Proxy, page *check.Publ
 	}
 	again := p.unanswered
 	p.unanswered = nil
-	cut := rand.IntN(2 * p.window)
+	cut := p.rng.IntN(2 * p.window)
 	sent := 0
 	for err = nil; err == nil; sent++ {
 		if sent == cut && ctx.Err() == nil {

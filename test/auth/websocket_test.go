@@ -17,6 +17,8 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 	"github.com/coder/websocket"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // comeBy connects by WebSocket; t is told of nothing.
@@ -32,15 +34,18 @@ func logIn(t *testing.T, ctx context.Context, url string, trust *tls.Config, sas
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { ws.CloseNow() })
-	return goamqp.NewConn(ctx, cutter{websocket.NetConn(context.Background(), ws, websocket.MessageBinary)}, &goamqp.ConnOptions{SASLType: sasl})
+	return goamqp.NewConn(ctx, cutter{websocket.NetConn(context.Background(), ws, websocket.MessageBinary), testenv.Rand(0)}, &goamqp.ConnOptions{SASLType: sasl})
 }
 
 // cutter cuts what is written anywhere.
-type cutter struct{ net.Conn }
+type cutter struct {
+	net.Conn
+	rng *rand.Rand
+}
 
 func (c cutter) Write(b []byte) (int, error) {
 	for done := 0; ; {
-		n := min(len(b)-done, 1+rand.IntN(1<<(4+rand.IntN(14))))
+		n := min(len(b)-done, 1+c.rng.IntN(1<<(4+c.rng.IntN(14))))
 		if _, err := c.Conn.Write(b[done : done+n]); err != nil {
 			return done, err
 		}

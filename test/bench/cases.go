@@ -15,6 +15,8 @@ type benchCase struct {
 	size int    // bytes a message, for the throughput
 	base string // the case that its ratios are to
 	run  func(e *environment) (result, error)
+
+	boundBytes bool // the case fails if it writes many more bytes per message than its base; see checkBytes
 }
 
 // environment is what cases share.
@@ -134,7 +136,8 @@ func allCases(of scale) []benchCase {
 	}
 	for _, n := range []int{1, 100, of.many} {
 		add := func(what string, run func(*environment) (result, error)) {
-			cases = append(cases, benchCase{name: fmt.Sprintf("durable/fan-out/%d-%s/128B", n, what), size: 128, base: "durable/fan-out/1-idle/128B", run: run})
+			cases = append(cases, benchCase{name: fmt.Sprintf("durable/fan-out/%d-%s/128B", n, what), size: 128, base: "durable/fan-out/1-idle/128B", run: run,
+				boundBytes: what == "idle"})
 		}
 		add("idle", idle(128, n, roomy))
 		add("overflowing", idle(128, n, tight))

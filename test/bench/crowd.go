@@ -18,7 +18,7 @@ func crowd(t testing.TB, o tableOptions, most float64) error {
 	if o.scale == quick {
 		connections, links = 500, 500
 	}
-	cluster := proc.Start(t, proc.Options{Nodes: 1})
+	cluster := proc.Start(t, proc.Options{Nodes: 1, OnDisk: true})
 	n := cluster.Nodes[0]
 	if o.format != "go" {
 		fmt.Printf("%-44s %10s %14s %14s %12s\n", "CASE", "COUNT", "PER SECOND", "BYTES EACH", "NODE'S RSS")

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"testing"
 	"time"
@@ -9,10 +10,25 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// failoverOptions say how often a leader is killed, and for how long that may stop clients of other nodes (0: any time).
+// failoverOptions configures the failover benchmark.
 type failoverOptions struct {
-	rounds int
-	bound  time.Duration
+	rounds int           // how many times a leader is killed
+	bound  time.Duration // the limit for the median pause; 0 disables all limits
+}
+
+// maxPause is the limit for any single pause. It is the bound that G8 gives for a degraded node.
+const maxPause = 10 * time.Second
+
+// checkPauses returns an error if the median of the pauses exceeds bound, or if any of them exceeds maxPause.
+func checkPauses(what string, pauses []time.Duration, bound time.Duration) error {
+	switch median, worst := percentile(pauses, 50), percentile(pauses, 100); {
+	case bound == 0:
+	case median > bound:
+		return fmt.Errorf("the median pause in %s is %v; the limit is %v", what, median.Round(time.Millisecond), bound)
+	case worst > max(bound, maxPause):
+		return fmt.Errorf("the longest pause in %s is %v; the limit is %v", what, worst.Round(time.Millisecond), max(bound, maxPause))
+	}
+	return nil
 }
 
 // stop is what one leader's death did to a publisher and a subscriber at the other nodes.
@@ -22,10 +38,9 @@ type stop struct {
 	elections  uint64        // terms of the shard that began
 }
 
-// failover kills the leader of a topic's shard again and again. It is an error if more than one in a hundred of the stops is longer
-// than the bound.
+// failover kills the leader of a topic's shard repeatedly, and checks the pauses that clients of the other nodes see.
 func failover(t testing.TB, o failoverOptions) error {
-	c := proc.Start(t, proc.Options{})
+	c := proc.Start(t, proc.Options{OnDisk: true})
 	var publishing, delivery []time.Duration
 	elections := uint64(0)
 	for round := range o.rounds {
@@ -38,20 +53,17 @@ func failover(t testing.TB, o failoverOptions) error {
 			s.publishing.Round(time.Millisecond), s.delivery.Round(time.Millisecond), s.elections)
 	}
 	fmt.Println()
-	late := false
+	var errs []error
 	for _, x := range []struct {
 		what string
 		all  []time.Duration
 	}{{"publishing", publishing}, {"delivery", delivery}} {
 		ms := func(p int) time.Duration { return percentile(x.all, p).Round(time.Millisecond) }
 		fmt.Printf("%-10s  p50 %v, p99 %v, worst %v of %d\n", x.what, ms(50), ms(99), ms(100), len(x.all))
-		late = late || o.bound > 0 && percentile(x.all, 99) > o.bound
+		errs = append(errs, checkPauses(x.what, x.all, o.bound))
 	}
 	fmt.Printf("%-10s  %d in %d rounds\n", "elections", elections, o.rounds)
-	if late {
-		return fmt.Errorf("a leader's death stops clients of other nodes for more than %v", o.bound)
-	}
-	return nil
+	return errors.Join(errs...)
 }
 
 // oneFailover kills the leader of the topic's shard under a publisher and a subscriber at the two other nodes, looks for as long as

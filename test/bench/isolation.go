@@ -23,7 +23,7 @@ const alternations = 5
 // the p99 beside a neighbour is more than so many times that alone, in the median of the alternations; 0: never. The first case burns a core without sending
 // anything: what that costs, on a machine of two, is the load's fault and not the node's, and a neighbour may cost as much.
 func isolation(t testing.TB, o tableOptions, most float64) error {
-	n, length := proc.Start(t, proc.Options{Nodes: 1}).Nodes[0], o.scale.length/3
+	n, length := proc.Start(t, proc.Options{Nodes: 1, OnDisk: true}).Nodes[0], o.scale.length/3
 	fmt.Printf("%-44s %10s %10s %10s %8s %12s\n", "BESIDE", "P50", "P99", "P99 ALONE", "P99 TO", "NODE'S RSS")
 	var failed []error
 	for _, x := range []struct {

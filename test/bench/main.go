@@ -21,7 +21,11 @@ func main() {
 	flag.DurationVar(&o.scale.length, "time", 0, "how long each case publishes (default 3s)")
 	flag.IntVar(&o.count, "count", 1, "how many times each case is run")
 	flag.IntVar(&f.rounds, "rounds", 30, "failover: how many times a leader is killed")
-	bound := flag.String("bound", "", "what it fails above; 0: never. failover: publishing or delivery stops for so long, at the 99th percentile (default 3s); isolation: a neighbour's p99 is so many times as long (default 2, or what a busy core costs); crowd: MiB that a node has with 10,000 connections (default 1024)")
+	bound := flag.String("bound", "", `the limit above which the benchmark fails; 0 disables it
+table: bytes written per message with many idle subscriptions, as a multiple of one subscription's (default 1.1)
+failover: the median pause in publishing or delivery (default 3s); any pause above 10s also fails
+isolation: p99 latency beside a neighbour, as a multiple of p99 alone (default 2, or the cost of a busy core)
+crowd: a node's memory with 10,000 connections, in MiB (default 1024)`)
 	flag.Parse()
 	what := "table"
 	if flag.NArg() > 0 {
@@ -41,6 +45,7 @@ func main() {
 		fmt.Fprintln(os.Stderr, "bench: -bound:", err)
 		os.Exit(2)
 	}
+	o.bound = most
 	f.bound = time.Duration(most * float64(time.Second))
 	measure, ok := map[string]func(testing.TB) error{
 		"table":     func(t testing.TB) error { return table(t, o) },
@@ -66,7 +71,7 @@ func limit(what, bound string) (float64, error) {
 		d, err := time.ParseDuration(cmp.Or(bound, "3s"))
 		return d.Seconds(), err
 	}
-	return strconv.ParseFloat(cmp.Or(bound, map[string]string{"crowd": "1024", "isolation": "2"}[what], "0"), 64)
+	return strconv.ParseFloat(cmp.Or(bound, map[string]string{"table": "1.1", "crowd": "1024", "isolation": "2"}[what], "0"), 64)
 }
 
 // withTB gives f what the packages for tests need, outside of a test.

@@ -1,8 +1,10 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 	"text/tabwriter"
@@ -17,11 +19,15 @@ type tableOptions struct {
 	format string // table, go
 	scale  scale
 	count  int
+	bound  float64 // see checkBytes
 }
 
 // table runs the cases one after the other and prints a line for each.
 func table(t testing.TB, o tableOptions) error {
-	c := proc.Start(t, proc.Options{Config: "limits:\n  default: {max-messages: 5000000, max-bytes: 20GiB, max-in-flight: 5000}\n", Routers: routers})
+	c := proc.Start(t, proc.Options{
+		OnDisk: true, Routers: routers,
+		Config: "limits:\n  default: {max-messages: 5000000, max-bytes: 20GiB, max-in-flight: 5000}\n",
+	})
 	dir, err := os.MkdirTemp("", "posthouse-bench-")
 	if err != nil {
 		return err
@@ -33,16 +39,15 @@ func table(t testing.TB, o tableOptions) error {
 	if o.format == "table" {
 		fmt.Fprintln(w, "case\top/s\tMB/s\tmean\tp99\tfsyncs/op\tB/op\tratio\tB ratio\tto\t")
 	}
-	for _, x := range allCases(o.scale) {
-		if !strings.Contains(x.name, o.run) && !strings.HasPrefix(x.name, "machine/") {
-			continue
-		}
+	var errs []error
+	for _, x := range selectCases(allCases(o.scale), o.run) {
 		for range o.count {
 			r, err := x.run(e)
 			if err != nil {
 				return fmt.Errorf("%s: %w", x.name, err)
 			}
 			results[x.name] = r
+			errs = append(errs, checkBytes(x, r, results[x.base], o.bound))
 			if o.format == "go" {
 				fmt.Println(goLine(x, r))
 				continue
@@ -54,7 +59,34 @@ func table(t testing.TB, o tableOptions) error {
 	if o.format == "table" {
 		fmt.Fprint(w, legend)
 	}
-	return w.Flush()
+	return errors.Join(append(errs, w.Flush())...)
+}
+
+// selectCases returns the cases whose name contains filter, the cases that checkBytes compares them with, and the
+// machine's limits.
+func selectCases(all []benchCase, filter string) []benchCase {
+	selected := map[string]bool{}
+	for _, x := range all {
+		if strings.Contains(x.name, filter) || strings.HasPrefix(x.name, "machine/") {
+			selected[x.name] = true
+			selected[x.base] = selected[x.base] || x.boundBytes
+		}
+	}
+	return slices.DeleteFunc(all, func(x benchCase) bool { return !selected[x.name] })
+}
+
+// checkBytes returns an error if a case with boundBytes wrote more than bound times as many bytes per message as its
+// base case. A bound of 0 disables the check.
+func checkBytes(x benchCase, r, base result, bound float64) error {
+	got, want := r.perOp().bytes, base.perOp().bytes
+	switch {
+	case !x.boundBytes || bound == 0:
+	case got == 0 || want == 0:
+		return fmt.Errorf("%s: no written bytes were measured", x.name)
+	case got > bound*want:
+		return fmt.Errorf("%s writes %.0f bytes per message, %.2f times as many as %s; the limit is %.2f", x.name, got, got/want, x.base, bound)
+	}
+	return nil
 }
 
 const legend = `

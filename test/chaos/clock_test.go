@@ -7,11 +7,12 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // One process whose clock is an hour ahead ages no message, though it leads; and the time of others goes on beside it. Two of them are a majority, and right.
 func TestOneWrongClockGivesNothingUp(t *testing.T) {
-	takesLong(t)
+	testenv.SoakOnly(t)
 	cluster.End() // the group's time never goes back, so this one is nobody else's
 	s := actor.Begin(t, proc.Start(t, proc.Options{Tags: cluster.Options.Tags, Env: cluster.Options.Env}))
 	orders := s.Name("orders")

@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // wire is what a proxied connection is for; a pair of nodes has one proxy for each, in this order.
@@ -47,6 +48,7 @@ func index(c *proc.Cluster, n *proc.Node) int {
 // other and both have the third. Clients at the other nodes see no error and go on; what is held arrives late, when
 // it is healed, and does no harm.
 func TestG10OneWayCuts(t *testing.T) {
+	testenv.SoakOnly(t)
 	type breaking func(c *proc.Cluster, w wire, victim int, others [2]int)
 	muted := func(c *proc.Cluster, w wire, victim int, others [2]int) {
 		mute(c, w, victim, others[0])
@@ -65,23 +67,19 @@ func TestG10OneWayCuts(t *testing.T) {
 		do     breaking
 		wire   wire
 		leader bool
-		short  bool // of the default runs
 	}{
-		{"leader mute", muted, bothWires, true, true},
-		{"leader deaf", deaf, bothWires, true, false},
-		{"leader mute to raft", muted, raftWire, true, false},
-		{"leader deaf to raft", deaf, raftWire, true, false},
-		{"leader mute to routers", muted, routerWire, true, false},
-		{"leader deaf to routers", deaf, routerWire, true, false},
-		{"follower mute", muted, bothWires, false, false},
-		{"follower deaf", deaf, bothWires, false, false},
-		{"follower mute to routers", muted, routerWire, false, false},
-		{"follower deaf to routers", deaf, routerWire, false, false},
-		{"leader and follower apart, in raft", apart, raftWire, true, true},
+		{"leader mute", muted, bothWires, true},
+		{"leader deaf", deaf, bothWires, true},
+		{"leader mute to raft", muted, raftWire, true},
+		{"leader deaf to raft", deaf, raftWire, true},
+		{"leader mute to routers", muted, routerWire, true},
+		{"leader deaf to routers", deaf, routerWire, true},
+		{"follower mute", muted, bothWires, false},
+		{"follower deaf", deaf, bothWires, false},
+		{"follower mute to routers", muted, routerWire, false},
+		{"follower deaf to routers", deaf, routerWire, false},
+		{"leader and follower apart, in raft", apart, raftWire, true},
 	} {
-		if !x.short && !*long {
-			continue
-		}
 		t.Run(x.name, func(t *testing.T) {
 			s := begin(t)
 			c := s.Cluster

@@ -15,6 +15,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/cli"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // A verdict is what a node makes of a damaged file at its start.
@@ -47,9 +48,6 @@ var classes = []struct {
 	{"staging", "staging/*/progress", [3][]verdict{{heals}, {heals}, {heals}}},
 	{"staged table", stagedTables, [3][]verdict{{heals}, {heals}, {heals}}},
 }
-
-// usual are the classes of which one damage each is tried without -long.
-var usual = []string{"state table", "identity"}
 
 // victimOf is the file of a class that most depends on: the manifest in use, the write-ahead log in use, else the largest.
 func victimOf(t testing.TB, n *proc.Node, pattern string) string {
@@ -205,10 +203,11 @@ func (b *backlogged) empty(n *proc.Node, before string) {
 // from the others, and says so; or nothing depends on the file, and it is made anew. One that refuses is emptied and comes back as a
 // new replica, filled by the others. Nothing that was accepted is lost, and no client at another node notices.
 func TestG10DamagedFiles(t *testing.T) {
+	testenv.SoakOnly(t)
 	for i, class := range classes {
 		for j, damage := range damages {
 			want := class.want[j]
-			if want[0] == none || !*long && ((i+2)%len(damages) != j || !slices.Contains(usual, class.name)) {
+			if want[0] == none {
 				continue
 			}
 			t.Run(class.name+" "+damage.name, func(t *testing.T) {
@@ -372,6 +371,7 @@ func told(log string) string {
 
 // An empty data directory under an old name: a new replica joins, is filled by the others, and counts as the old one did.
 func TestG10EmptyDirectory(t *testing.T) {
+	testenv.SoakOnly(t)
 	s := begin(t)
 	victim := s.Cluster.Leader(0, actor.Patience)
 	others := s.Cluster.Others(victim)

@@ -6,12 +6,13 @@ import (
 
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // One sync of a node's log fails. Nothing is believed of that log any more: the process ends, says why, and is started again,
 // and what is on its disk then is a replica like any other. Clients at other nodes see no error.
 func TestG10FsyncError(t *testing.T) {
-	for i, who := range []string{"leader", "follower"} {
+	for i, who := range []string{"leader", "follower"}[:testenv.Size(1, 2)] {
 		t.Run(who, func(t *testing.T) {
 			s := begin(t)
 			orders := s.Name("orders")

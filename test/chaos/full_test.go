@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // little is less than the nodes of this test call full, and enough to confirm and to delete.
@@ -24,6 +25,7 @@ const less = "free 90000000"
 // A follower's disk has less and less room. Publishers of what is kept are warned, then they have less credit, and are told why; nothing is refused, and
 // all is as before when there is room.
 func TestG10DiskLow(t *testing.T) {
+	testenv.SoakOnly(t)
 	s := begin(t)
 	orders := s.Name("orders")
 	nodes := s.Cluster.Nodes
@@ -136,10 +138,8 @@ func TestG10DiskNearlyFull(t *testing.T) {
 // Nothing more can be written to the logs of all nodes, then to the tables of their states. Direct traffic goes on. There is space,
 // and the service is back without a restart; all that was accepted is there.
 func TestG10WritesWaitForSpace(t *testing.T) {
+	testenv.SoakOnly(t)
 	for what, fault := range map[string]string{"log": "fail class=log-wal,log-table op=write err=ENOSPC", "state": "fail class=state-table op=write err=ENOSPC"} {
-		if what == "state" && !*long {
-			continue
-		}
 		t.Run(what, func(t *testing.T) {
 			s := begin(t)
 			orders, prices := s.Name("orders"), s.Name("prices")
@@ -187,6 +187,7 @@ func TestG10WritesWaitForSpace(t *testing.T) {
 // must be able to keep what is kept; what is stored is delivered and confirmed. There is space, and the service is back without a
 // restart.
 func TestG10OneLogFull(t *testing.T) {
+	testenv.SoakOnly(t)
 	s := begin(t)
 	orders := s.Name("orders")
 	nodes := s.Cluster.Nodes
@@ -228,13 +229,11 @@ func TestG10OneLogFull(t *testing.T) {
 // A node is started with a disk that has no room but its reserve, or none at all. It says so and waits; the others go on, or
 // refuse with the reason once they know; it is a member again as soon as there is space, without a restart.
 func TestG10FullAtStart(t *testing.T) {
+	testenv.SoakOnly(t)
 	for _, x := range []struct{ name, full, space string }{
 		{"reserve left", "free 0", "free off"},
 		{"no room at all", "fail op=write err=ENOSPC", "clear"},
 	} {
-		if x.space == "clear" && !*long {
-			continue
-		}
 		t.Run(x.name, func(t *testing.T) {
 			s := begin(t)
 			orders := s.Name("orders")

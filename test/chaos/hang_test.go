@@ -7,16 +7,15 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // No sync of the leader's disk comes back for a while. The others take over if it lasts; publishers and the subscriber at other
 // nodes, and those at the node itself as long as it lives, see no error. A disk that comes back within ten seconds is
 // taken again; else the process ends, says why, and after a restart it has all.
 func TestG10LeaderDiskHangs(t *testing.T) {
+	testenv.SoakOnly(t)
 	for _, hang := range []time.Duration{time.Second, 5 * time.Second, time.Minute} {
-		if hang != time.Minute && !*long {
-			continue
-		}
 		t.Run(hang.String(), func(t *testing.T) {
 			s := begin(t)
 			orders := s.Name("orders")
@@ -70,10 +69,8 @@ func TestG10LeaderDiskHangs(t *testing.T) {
 // No sync of a follower's disk comes back for a while: publishers and subscribers of the shard notice nothing, at whatever node. A
 // disk that comes back within ten seconds is taken again; else the process ends, says why, and after a restart it has all.
 func TestG10FollowerDiskHangs(t *testing.T) {
+	testenv.SoakOnly(t)
 	for _, hang := range []time.Duration{time.Second, 5 * time.Second, time.Minute} {
-		if hang != 5*time.Second && !*long {
-			continue
-		}
 		t.Run(hang.String(), func(t *testing.T) {
 			s := begin(t)
 			orders := s.Name("orders")

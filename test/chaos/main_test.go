@@ -3,7 +3,6 @@
 package chaos
 
 import (
-	"flag"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -14,18 +13,8 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-var long = flag.Bool("long", false, "every test, every damage to every class of file, every way to cut connections, and every time that a disk may hang")
-
-// takesLong is said by tests that are too long for every day; .ci/run has them, with -long.
-func takesLong(t *testing.T) {
-	t.Helper()
-	if !*long {
-		t.Skip("it takes long: it runs with -long")
-	}
-}
-
 // cluster is three nodes, for all tests of the package. Its nodes are reached through proxies.
-var cluster = proc.Shared{Options: proc.Options{Tags: []string{"posthouse_faults"}, Proxies: true}}
+var cluster = proc.Shared{Options: proc.Options{Tags: []string{"posthouse_faults"}, Proxies: true, ShortTimeouts: true, OnDisk: true}}
 
 // sockets is where the nodes listen for what their disks are to do. The paths of sockets must be short.
 var sockets string

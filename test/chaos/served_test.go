@@ -11,12 +11,13 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/cli"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // A bit is flipped in nearly each message on a stopped node's disk, and the node looks for no damage by itself. It is made to lead: it
 // ends with a word on the damage as soon as it has to read what is damaged, and serves none of it. Emptied, it is a new replica.
 func TestG10DamageIsNeverServed(t *testing.T) {
-	takesLong(t)
+	testenv.SoakOnly(t)
 	s := begin(t)
 	archive := s.Name("archive")
 	nodes := s.Cluster.Nodes

@@ -5,12 +5,14 @@ import (
 
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // On disks that take their time for each fsync, a publisher that waits for each answer needs one a message on each node of a
 // majority; one with a window of 1000 shares them among what is on its way. What is counted are fsyncs, not time: a slow disk makes
 // it certain that messages come faster than they are synced, whatever else the machine does.
 func TestMessagesShareFsyncs(t *testing.T) {
+	testenv.SoakOnly(t)
 	s := begin(t)
 	orders := s.Name("orders")
 	nodes := s.Cluster.Nodes

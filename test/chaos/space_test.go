@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 var spaceMiB = flag.Int64("space", 512, "MiB that TestSpaceIsGivenBack publishes, and, if it is a lot, TestStuckDeliveriesPinThemselves")
@@ -17,6 +18,7 @@ var spaceMiB = flag.Int64("space", 512, "MiB that TestSpaceIsGivenBack publishes
 // was away from the start is not waited for with the log: it catches up by a snapshot, under load, though it is killed twice
 // while it takes the state.
 func TestSpaceIsGivenBack(t *testing.T) {
+	testenv.SoakOnly(t)
 	cluster.End() // what other tests have left there takes space
 	if *spaceMiB < aLot {
 		t.Setenv("GOGC", "200") // nodes that need not be sparing with memory take half the time, and write the same

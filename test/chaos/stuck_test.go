@@ -8,12 +8,13 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/client"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // What subscribers don't get done with pins itself on the disks, and not what is confirmed behind it, however much that is: one has a single
 // delivery stuck at the head, the other hundreds, with a confirmed one between any two. These come again when the subscribers do, and nothing else.
 func TestStuckDeliveriesPinThemselves(t *testing.T) {
-	takesLong(t)
+	testenv.SoakOnly(t)
 	cluster.End() // what other tests have left there takes space
 	s := actor.Begin(t, proc.Start(t, proc.Options{Tags: cluster.Options.Tags, Env: cluster.Options.Env}))
 	nodes, orders := s.Cluster.Nodes, s.Name("orders")

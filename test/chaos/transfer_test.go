@@ -10,12 +10,13 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // A node without data is being filled when the others go silent, connections standing. The groups go on without it; the node gives
 // the transfer up and says so, is killed with what it has got, and is filled when it hears the others again.
 func TestG10TransferGoneSilent(t *testing.T) {
-	takesLong(t)
+	testenv.SoakOnly(t)
 	s := begin(t)
 	c := s.Cluster
 	victim := c.Nodes[2]

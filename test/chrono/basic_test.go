@@ -9,12 +9,10 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
-var (
-	roundsFlag = flag.Int("rounds", 0, "rounds of each random scenario (0: its default)")
-	seedFlag   = flag.Uint64("seed", 1, "first seed of the random scenarios")
-)
+var roundsFlag = flag.Int("rounds", 0, "rounds of each random scenario (0: its default)")
 
 // rounds runs a scenario with many seeds, each in a world of its own, whose time passes at once when everybody waits.
 func rounds(t *testing.T, n int, f func(t *testing.T, rng *rand.Rand)) {
@@ -22,14 +20,14 @@ func rounds(t *testing.T, n int, f func(t *testing.T, rng *rand.Rand)) {
 	seeds(t, n, func(t *testing.T, seed uint64) { f(t, random(seed)) })
 }
 
-// seeds is rounds with the seed itself.
+// seeds is like rounds but passes the seed to f. Outside the soak it uses at most three seeds, unless -rounds is set.
 func seeds(t *testing.T, n int, f func(t *testing.T, seed uint64)) {
 	t.Helper()
+	n = testenv.Size(min(n, 3), n)
 	if *roundsFlag > 0 {
 		n = *roundsFlag
 	}
-	for i := range n {
-		seed := *seedFlag + uint64(i)
+	for seed := range testenv.Seeds(n) {
 		t.Run(fmt.Sprintf("seed=%d", seed), func(t *testing.T) {
 			bubble(t, func(t *testing.T) { f(t, seed) })
 		})

@@ -5,7 +5,4 @@
 //
 // With Options.Waypoint each node runs all that is durable but AMQP: meta, shards, their leaders and an agent, over a second network
 // in memory; then messages and subscriptions are what is judged.
-//
-// It needs a processor and no turn. `go test ./...` goes by the alphabet: under this name it runs beside test/chaos, and not after all the
-// packages that wait for each other.
 package chrono

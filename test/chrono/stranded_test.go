@@ -11,7 +11,7 @@ import (
 )
 
 // Raft's connections work all the time; those by which leaders are used do not. Each of a, b and c leads one group at first.
-func TestLeadershipsLeaveAStrandedNode(t *testing.T) {
+func TestG08StrandedNodeTransfersLeadership(t *testing.T) {
 	for _, x := range []struct {
 		name    string
 		missed  string // "ab": a does not reach b

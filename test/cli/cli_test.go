@@ -25,10 +25,10 @@ import (
 // patience bounds every wait for something that must happen.
 const patience = 60 * time.Second
 
-var shared = proc.Shared{Options: proc.Options{Config: "policies:\n  - {pattern: strict/#, allow-reject: true}\n"}}
+var shared = proc.Shared{Options: proc.Options{ShortTimeouts: true, Config: "policies:\n  - {pattern: strict/#, allow-reject: true}\n"}}
 
 func TestMain(m *testing.M) {
-	proc.ManyAtOnce()
+	proc.SetParallelism(6)
 	code := m.Run()
 	shared.End()
 	proc.RemoveBinaries()

@@ -44,7 +44,7 @@ var shared = proc.Shared{Options: proc.Options{
 }}
 
 func TestMain(m *testing.M) {
-	flag.Parse()
+	proc.SetParallelism(4)
 	code := m.Run()
 	shared.End()
 	proc.RemoveBinaries()

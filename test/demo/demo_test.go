@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 const patience = 90 * time.Second
@@ -41,7 +42,6 @@ func start(t *testing.T, binary string, args ...string) *running {
 	if _, err := os.Stat("/proc/self/cmdline"); err != nil {
 		t.Skip("there is no /proc to look for processes in")
 	}
-	proc.TakeTurn(t)
 	tmp := t.TempDir()
 	d := &running{t: t, tmp: tmp, cmd: exec.Command(binary, append([]string{"demo"}, args...)...), lines: make(chan string, 1<<12), errs: &bytes.Buffer{}}
 	d.cmd.Env = append(os.Environ(), "TMPDIR="+tmp)
@@ -140,9 +140,10 @@ func TestCtrlC(t *testing.T) {
 		text string
 		args []string
 	}{
-		{"Starting three nodes", nil}, {"The cluster has formed", nil}, {"Publishing", nil}, {"half-way: kill -9", nil}, {"Subscribing again as billing", nil},
+		{"Starting three nodes", nil}, {"Publishing", nil},
+		{"The cluster has formed", nil}, {"half-way: kill -9", nil}, {"Subscribing again as billing", nil},
 		{"The cluster has formed", []string{"--keep"}},
-	} {
+	}[:testenv.Size(2, 6)] {
 		t.Run(strings.Join(append(at.args, at.text), " "), func(t *testing.T) {
 			d := start(t, proc.Binary(t), append([]string{"--messages", "3000"}, at.args...)...)
 			d.until(at.text)
@@ -161,6 +162,7 @@ func TestCtrlC(t *testing.T) {
 // A cluster that is kept goes on, and the commands that are printed work, from anywhere, also when it was `go run` that has built the
 // program and has removed it. What it says to end it with ends it.
 func TestKeep(t *testing.T) {
+	testenv.SoakOnly(t)
 	built := filepath.Join(t.TempDir(), "go-build4711", "b001", "exe")
 	binary := filepath.Join(built, "posthouse")
 	if err := os.MkdirAll(built, 0o700); err != nil {

@@ -18,7 +18,7 @@ import (
 func TestDeadLetters(t *testing.T) {
 	const graves, all, rejected = "graves", 40, 20
 	ctx := context.Background()
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("doomed.orders")
 	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders})
@@ -138,7 +138,7 @@ func TestDeadLetters(t *testing.T) {
 // when the leader is another by then.
 func TestDeadLettersFull(t *testing.T) {
 	const crypt = "crypt"
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("buried.orders")
 	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{client.PropMaxDeliveries: 1}})

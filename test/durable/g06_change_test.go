@@ -12,7 +12,7 @@ import (
 // Limits are changed by the command line and by the API while publishers and the subscriber go on: they act at once, downwards
 // too, also when the leader was killed right before, and the subscriber's link does not notice, but for what it is told.
 func TestG06LimitsChangeAtOnce(t *testing.T) {
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: roomy, Hold: 10, Credit: 10})
@@ -54,7 +54,7 @@ func TestG06LimitsChangeAtOnce(t *testing.T) {
 // Caps by address: a subscriber that asks for more gets the cap, and is told so in the attach's answer; so does the operator. The leader that
 // has told them is killed, and another one says the same.
 func TestG06Caps(t *testing.T) {
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := "capped." + s.Name("orders")
 	sub := s.Subscribe("greedy", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{

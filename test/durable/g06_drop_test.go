@@ -9,12 +9,13 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/client"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // A subscriber with a limit on messages is away while five times as many are published and the leader is killed: the newest are kept, to the message; what
 // it lost is counted, shown to the operator and told with the first delivery. Another subscriber on the topic loses nothing.
 func TestG06DropOldestByMessages(t *testing.T) {
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{client.PropMaxMessages: 1000}})
@@ -49,7 +50,7 @@ func TestG06DropOldestByMessages(t *testing.T) {
 
 // The same by bytes, with messages of all sizes: as many of the newest are kept as fit.
 func TestG06DropOldestByBytes(t *testing.T) {
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	const limit = 500_000
@@ -108,7 +109,8 @@ func TestG06DropOldestInFlightLast(t *testing.T) {
 
 // Age acts with no publish and no consumer, and by a new leader: backlog and disk shrink by themselves, also that of the node that led before.
 func TestG06AgeActsAlone(t *testing.T) {
-	s := begin(t)
+	testenv.SoakOnly(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{client.PropMaxAge: 3000}})

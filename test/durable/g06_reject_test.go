@@ -15,7 +15,7 @@ import (
 // A subscription with overflow=reject comes to its limit: publishers at all nodes are rejected, and are told by whom and why; nothing
 // rejected gets to anybody. Down to 90 % they are accepted again, and not before. All this holds when the leader is killed meanwhile.
 func TestG06Reject(t *testing.T) {
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := "strict." + s.Name("orders")
 	strict := s.Subscribe("strict", nodes[0], actor.Subscription{
@@ -84,7 +84,7 @@ func TestG06Reject(t *testing.T) {
 // The limit by bytes refuses the message that does not fit, and the leader is killed on the way there: what is kept is what was accepted. The operator
 // raises it: publishers go on at once; another policy instead: they go on, and the oldest are dropped.
 func TestG06RejectIsLiftedByTheOperator(t *testing.T) {
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := "strict." + s.Name("orders")
 	name := s.Create(nodes[0], s.Name("strict"), orders, api.Limits{MaxBytes: 100_000, Overflow: "reject"}).Name

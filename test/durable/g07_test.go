@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 var backlogMiB = flag.Int("backlog", 128, "MiB that TestG07 publishes into backlogs")
@@ -22,6 +23,7 @@ var memoryMiB = flag.Int64("memory", 512, "MiB of memory that each node is confi
 // Much goes into backlogs with limits, of consumers that never take credit, or take it and read nothing, or settle
 // nothing. A direct receiver never reads its socket. No node's memory grows with any of it.
 func TestG07BoundedMemory(t *testing.T) {
+	testenv.SoakOnly(t)
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders, news := s.Name("orders"), s.Name("news")

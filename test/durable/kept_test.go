@@ -95,7 +95,7 @@ func (w *workers) count() int {
 // Queue clients, who ask for nothing durable, share what is kept of an address, also what was published before any of them came; and when the node dies that
 // hands it out, with workers of its own, every message is worked on, once but for those that say that somebody may have had them.
 func TestG04KeptAddressIsAQueue(t *testing.T) {
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	jobs := s.Name("queued.jobs")
 	const early, late = 300, 3000

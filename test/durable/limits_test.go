@@ -30,7 +30,7 @@ func toldOf(t *testing.T, m *goamqp.Message, cause string, messages uint64) {
 // killed under both. What the subscriber says too late changes nothing, its link goes on, and nothing new overtakes what comes again.
 func TestMaxDeliveriesAndAckTimeout(t *testing.T) {
 	ctx := context.Background()
-	s := begin(t)
+	s := beginIsolated(t)
 	orders := s.Name("orders")
 	sub := s.Subscribe("billing", s.Cluster.Nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{client.PropMaxDeliveries: 3, client.PropAckTimeout: 2500}})
 	if p := sub.Properties(); p[client.PropMaxDeliveries] != uint64(3) || p[client.PropAckTimeout] != uint64(2500) {
@@ -84,7 +84,7 @@ func TestMaxDeliveriesAndAckTimeout(t *testing.T) {
 // Two subscribers are away while more is published than they may have, and the leader is killed in the middle. One drops the newest, the other is suspended: both
 // have the first hundred, to the message, and hear of one gap. The first goes on when it has read, the other when its operator says so.
 func TestG06DropNewestAndSuspend(t *testing.T) {
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	limited := func(overflow string) *actor.Subscriber {
@@ -131,7 +131,7 @@ func TestG06DropNewestAndSuspend(t *testing.T) {
 // A subscription that nobody has been attached to for its limit is removed; one without that limit stays, and so does one whose subscriber is there. The leader that
 // knows who is there is killed, and for longer than the limit nobody leads.
 func TestExpiresAfter(t *testing.T) {
-	s := begin(t)
+	s := beginIsolated(t)
 	leader := s.Cluster.Leader(0, actor.Patience)
 	nodes := s.Cluster.Others(leader)
 	orders := s.Name("orders")
@@ -155,7 +155,7 @@ func TestExpiresAfter(t *testing.T) {
 // What a user may have is in the policy: the second subscription gets what the first has left, the third nothing, and another user all that he asks for. It holds at
 // every node, whoever leads.
 func TestCapsOfAUser(t *testing.T) {
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	var before files.Policy

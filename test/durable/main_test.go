@@ -3,7 +3,6 @@
 package durable
 
 import (
-	"flag"
 	"fmt"
 	"os"
 	"testing"
@@ -35,8 +34,7 @@ policies:
 var cluster proc.Shared
 
 func TestMain(m *testing.M) {
-	flag.Parse()
-	proc.ManyAtOnce()
+	proc.SetParallelism(4)
 	cluster.Options = proc.Options{Config: fmt.Sprintf(config, *memoryMiB), Env: map[string]string{"POSTHOUSE_AMQP_PLAIN_WITHOUT_TLS": "true", "POSTHOUSE_LIMITS_UNDELETE": "10m"}}
 	code := m.Run()
 	cluster.End()
@@ -44,9 +42,28 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
+// begin starts a test on the shared cluster. The test must not stop any node.
 func begin(t *testing.T) *actor.Story {
 	t.Helper()
 	return actor.Begin(t, cluster.For(t))
+}
+
+// beginBalanced is begin for tests that check first-acquirer. It waits until the leaders have settled, because a new
+// leader can clear that flag on messages that were never delivered.
+func beginBalanced(t *testing.T) *actor.Story {
+	t.Helper()
+	s := begin(t)
+	s.Cluster.WaitBalanced(actor.Patience)
+	return s
+}
+
+// beginIsolated marks the test as parallel and starts it on a cluster of its own, whose nodes it may stop.
+func beginIsolated(t *testing.T) *actor.Story {
+	t.Helper()
+	t.Parallel()
+	options := cluster.Options
+	options.ShortTimeouts = true
+	return actor.Begin(t, proc.Start(t, options))
 }
 
 // roomy limits let a backlog grow as far as any test here lets it.

@@ -25,7 +25,7 @@ func command(t *testing.T, n *proc.Node, want string, args ...string) string {
 // An operator looks at a backlog, gives up one message and then all of them, while the shard's leader is killed: so many are given up as there
 // were, the subscriber is told of each, and gets what is published later.
 func TestPeekSkipPurge(t *testing.T) {
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Hold: 10, Credit: 10})
@@ -68,7 +68,7 @@ func TestPeekSkipPurge(t *testing.T) {
 // A paused subscriber keeps its link and gets nothing, over a change of leader, while another on the same address gets everything; resumed, it gets
 // all of it on the same link.
 func TestPause(t *testing.T) {
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	witness := s.Subscribe("witness", nodes[0], actor.Subscription{Address: orders})
@@ -102,7 +102,7 @@ func TestPause(t *testing.T) {
 // A client closes its link where it meant to leave, which removes its subscription. An operator takes it back: nothing is missing, neither of what was
 // kept before nor of what was published since, although the nodes that led meta and the shard are gone.
 func TestUndelete(t *testing.T) {
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders})
@@ -137,7 +137,7 @@ func TestUndelete(t *testing.T) {
 
 // A monitor at one node hears what the leaders at others tell: once that a subscription has reached its limit, and, from whoever leads then, once that it has left it.
 func TestEvents(t *testing.T) {
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	name := s.Create(nodes[0], s.Name("billing"), orders, api.Limits{MaxMessages: 100}).Name

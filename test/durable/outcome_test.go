@@ -37,7 +37,7 @@ func TestOutcomes(t *testing.T) {
 		}, again{}, map[string]uint64{"rejected": 1}},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			s := begin(t)
+			s := beginBalanced(t)
 			nodes := s.Cluster.Nodes
 			orders := s.Name("orders")
 			sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders})
@@ -87,7 +87,7 @@ func TestOutcomes(t *testing.T) {
 
 // A message that failed again and again counts it, over links, leaders and nodes.
 func TestDeliveryCountLives(t *testing.T) {
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders})
@@ -118,7 +118,7 @@ func TestDeliveryCountLives(t *testing.T) {
 // Undeliverable here: the message does not come to this link again, and does to the next.
 func TestUndeliverableHere(t *testing.T) {
 	t.Parallel()
-	s := begin(t)
+	s := beginBalanced(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders})
@@ -211,7 +211,7 @@ func TestDrainOfGoAMQP(t *testing.T) {
 // A subscriber that wants its messages settled gets them so, and they are confirmed by being sent.
 func TestPresettledSubscriber(t *testing.T) {
 	t.Parallel()
-	s := begin(t)
+	s := beginBalanced(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders})

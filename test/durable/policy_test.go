@@ -18,7 +18,7 @@ import (
 // An operator applies a policy at one node, and meta's leader is killed under it. The policy is in force at all nodes all the same, also at the
 // one that comes back, and a subscription that exists has the limit that it gives.
 func TestPolicyIsAppliedWhileMetasLeaderDies(t *testing.T) {
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders, unwanted := s.Name("ruled.orders"), s.Name("ruled.unwanted")
 	var before files.Policy

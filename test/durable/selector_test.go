@@ -19,7 +19,7 @@ import (
 func TestSelector(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*actor.Patience)
 	defer cancel()
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	address := s.Name("strict.paint")
 	subscribe := func(n *proc.Node, name string, sub client.Subscription) (*client.Subscriber, func()) {
@@ -108,7 +108,7 @@ func TestSelector(t *testing.T) {
 
 // TestSelectedForeign: what several subscriptions hold of a message that is not AMQP's, and not small, comes as it was published.
 func TestSelectedForeign(t *testing.T) {
-	s := begin(t)
+	s := beginIsolated(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 2*actor.Patience)
 	defer cancel()
 	conn, err := actor.Dial(s.Cluster.Nodes[0], "", actor.User{})

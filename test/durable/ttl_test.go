@@ -15,7 +15,7 @@ import (
 // A message whose time to live has passed is given up: by itself at the old end, where it is reached behind one that stays. It is counted
 // and told as a gap; what lives says how long it still does. The leader that has taken them is killed before the time comes.
 func TestTimeToLive(t *testing.T) {
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders})

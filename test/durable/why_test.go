@@ -9,7 +9,7 @@ import (
 
 // Any node says why nothing flows to a subscriber: also when there is no majority that could be asked.
 func TestWhy(t *testing.T) {
-	s := begin(t)
+	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Hold: 5, Credit: 5})

@@ -7,18 +7,19 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/test/proc"
 )
 
-// Publishers at full speed at all three nodes, all to one address, while subscriptions to it come and go. One node stands still
+// Publishers at all three nodes, all to one address, while subscriptions to it come and go. One node stands still
 // while one of them is made; the leader of meta is killed while others are. Each gets all that begins after its attach
 // was answered, until it is removed.
 func TestG02SubscribedMeansFromNowOn(t *testing.T) {
-	s := begin(t)
+	s := begin(t, proc.Options{})
 	nodes := s.Cluster.Nodes
 	address := s.Name("orders")
 	for i, n := range nodes {
 		// One of them is slow, so that it never waits for answers: it goes on when its node stands still.
-		s.Publish(fmt.Sprint("fast", i), n, address, actor.Load{Window: 200, MayBreak: true}).More(10)
+		s.Publish(fmt.Sprint("fast", i), n, address, actor.Load{Window: 200, Every: pace(), MayBreak: true}).More(10)
 		s.Publish(fmt.Sprint("slow", i), n, address, actor.Load{Window: 1000, Every: 5 * time.Millisecond, MayBreak: true}).More(1)
 	}
 
@@ -35,7 +36,7 @@ func TestG02SubscribedMeansFromNowOn(t *testing.T) {
 	// On an address of its own, which nobody has captured yet: so the activation has to wait for that node.
 	fresh := s.Name("fresh")
 	for i, n := range s.Cluster.Others(still) {
-		s.Publish(fmt.Sprint("fresh", i), n, fresh, actor.Load{Window: 200, Every: time.Millisecond, MayBreak: true}).More(10)
+		s.Publish(fmt.Sprint("fresh", i), n, fresh, actor.Load{Window: 200, Every: max(pace(), time.Millisecond), MayBreak: true}).More(10)
 	}
 	// Slow enough that its windows last as long as the activation may take: that of its session is 64 transfers after the first 16.
 	witness := s.Publish("witness", still, fresh, actor.Load{Window: 1000, Every: 200 * time.Millisecond, MayBreak: true})
@@ -55,7 +56,7 @@ func TestG02SubscribedMeansFromNowOn(t *testing.T) {
 	others := s.Cluster.Others(meta)
 	// An activation is over in milliseconds. That of a new address waits for the node that stands still, so the kill comes in the middle of it.
 	halfway := s.Name("halfway")
-	s.Publish("halfway", others[0], halfway, actor.Load{Window: 200, Every: time.Millisecond, MayBreak: true}).More(10)
+	s.Publish("halfway", others[0], halfway, actor.Load{Window: 200, Every: max(pace(), time.Millisecond), MayBreak: true}).More(10)
 	others[1].Stop()
 	for i, to := range []string{halfway, address, address, address} {
 		all.Go(func() {

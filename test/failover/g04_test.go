@@ -7,11 +7,13 @@ import (
 
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // A publisher with a window of 1000 and a subscriber with 500 unsettled deliveries, at two nodes, while the third,
 // which leads their shard, goes away and comes back: nothing doubled, nothing missing, nothing out of order, no error.
 func TestG04LeaderChangeIsInvisible(t *testing.T) {
+	t.Parallel()
 	for _, way := range []struct {
 		name          string
 		away, return_ func(*proc.Node)
@@ -19,9 +21,9 @@ func TestG04LeaderChangeIsInvisible(t *testing.T) {
 		{"killed", (*proc.Node).Kill, (*proc.Node).Restart},
 		{"stopped in an orderly way", func(n *proc.Node) { n.Terminate() }, (*proc.Node).Restart},
 		{"standing still", (*proc.Node).Stop, (*proc.Node).Continue},
-	} {
+	}[:testenv.Size(2, 3)] {
 		t.Run(way.name, func(t *testing.T) {
-			s := begin(t)
+			s := begin(t, proc.Options{})
 			address := s.Name("orders")
 			name := s.Create(s.Cluster.Nodes[0], s.Name("billing"), address, roomyLimits).Name
 			leader := s.LeaderOf(name)
@@ -52,7 +54,8 @@ func TestG04LeaderChangeIsInvisible(t *testing.T) {
 // The same while nobody goes away: the leader gives the shard to the node that should lead it, as each does when leaders are
 // spread over the nodes again, and stays.
 func TestG04LeadershipMovedIsInvisible(t *testing.T) {
-	s := begin(t)
+	testenv.SoakOnly(t)
+	s := begin(t, proc.Options{})
 	nodes := s.Cluster.Nodes
 	address := s.Name("orders")
 	made := s.Create(nodes[0], s.Name("billing"), address, roomyLimits)

@@ -6,16 +6,20 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// A shard's leader is killed, and with -long each node in turn, whatever it leads. Durable publishers and subscribers in every shard and a direct pair, all at the other two nodes,
-// go on, on the connections and links that they have. How long that takes is for the benchmark to say.
+// A shard's leader is killed, and in the soak each node in turn, whatever it leads. Durable publishers and subscribers in every shard and a direct pair, all at the other two nodes,
+// go on, on the connections and links that they have.
+// This test always uses the default timeouts. The failover benchmark bounds the length of the pause.
 func TestG08OneNodeDownIsABlink(t *testing.T) {
-	for i := range some(3) {
+	t.Parallel()
+	for i := range testenv.Size(1, 3) {
 		t.Run(fmt.Sprint("case ", i+1), func(t *testing.T) {
-			s := begin(t)
+			s := begin(t, proc.Options{OnDisk: true})
 			lost := s.Cluster.Nodes[i]
-			if !*long {
+			if !testenv.Soak() {
 				lost = s.Cluster.Leader(1, actor.Patience) // of a shard
 			}
 			others := s.Cluster.Others(lost)
@@ -29,7 +33,7 @@ func TestG08OneNodeDownIsABlink(t *testing.T) {
 			}
 			prices := s.Name("prices")
 			screen := s.Receive("screen", others[0], prices, 0)
-			ticker := s.Publish("ticker", others[1], prices, actor.Load{Window: 200})
+			ticker := s.Publish("ticker", others[1], prices, actor.Load{Window: 200, Every: pace()})
 			for i := range publishers {
 				publishers[i].More(200)
 				subscribers[i].More(200)

@@ -6,14 +6,17 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // Two of three nodes are killed. Direct traffic on the third flows, settled and unsettled, old links and new. What is published to an
 // address that is known as captured is not accepted, until there is a majority again; then all that was accepted is there.
 func TestG09DirectStaysDirect(t *testing.T) {
-	for i, name := range []string{"leader lost", "leader left"}[:some(2)] {
+	t.Parallel()
+	for i, name := range []string{"leader lost", "leader left"}[:testenv.Size(1, 2)] {
 		t.Run(name, func(t *testing.T) {
-			s := begin(t)
+			s := begin(t, proc.Options{ShortTimeouts: true})
 			orders, prices, news := s.Name("orders"), s.Name("prices"), s.Name("news")
 			billing := s.Subscribe("billing", s.Cluster.Nodes[0], actor.Subscription{Address: orders, Limits: roomy})
 			leader := s.LeaderOf(billing.Name())
@@ -23,7 +26,7 @@ func TestG09DirectStaysDirect(t *testing.T) {
 				left = s.Cluster.Others(leader)[0]
 			}
 			screen := s.Receive("screen", left, prices, 0)
-			unsettled := s.Publish("unsettled", left, prices, actor.Load{Window: 50})
+			unsettled := s.Publish("unsettled", left, prices, actor.Load{Window: 50, Every: pace() / 5})
 			settled := s.Publish("settled", left, prices, actor.Load{Every: time.Millisecond, Settled: true})
 			before := s.Publish("before", left, orders, actor.Load{Count: 500})
 			before.Wait()
@@ -47,7 +50,7 @@ func TestG09DirectStaysDirect(t *testing.T) {
 			reader.Until(1000)
 
 			s.Step("direct traffic flows; a publisher to what is captured begins")
-			shop := s.Publish("shop", left, orders, actor.Load{Window: 50, MayBeRefused: true, MayBreak: true})
+			shop := s.Publish("shop", left, orders, actor.Load{Window: 50, Every: pace() / 5, MayBeRefused: true, MayBreak: true})
 			s.Eventually(func() bool { return shop.Refused() > 0 }, func() string { return "nothing was refused" })
 			if e := shop.Refusal(); e == nil || e.Info["reason"] != "no-majority" {
 				t.Errorf("refused with %v, want the reason no-majority", e)

@@ -2,35 +2,29 @@
 package failover
 
 import (
-	"flag"
 	"os"
 	"testing"
+	"time"
 
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
-var long = flag.Bool("long", false, "each node is killed in turn, and not one alone")
-
-// some is how many of so many cases a test has: one, or all of them with -long.
-func some(cases int) int {
-	if *long {
-		return cases
-	}
-	return 1
-}
-
-// cluster is three nodes, for all tests of the package.
-var cluster proc.Shared
-
 func TestMain(m *testing.M) {
+	proc.SetParallelism(testenv.Size(3, 1))
 	code := m.Run()
-	cluster.End()
 	proc.RemoveBinaries()
 	os.Exit(code)
 }
 
-func begin(t *testing.T) *actor.Story {
+// begin starts a parallel test on a new cluster of three nodes.
+func begin(t *testing.T, o proc.Options) *actor.Story {
 	t.Helper()
-	return actor.Begin(t, cluster.For(t))
+	t.Parallel()
+	return actor.Begin(t, proc.Start(t, o))
 }
+
+// pace is the pause between the messages of a publisher that runs for a whole test. Publishers run at full speed only in
+// the soak, because that takes all the CPU there is.
+func pace() time.Duration { return testenv.Size(5*time.Millisecond, 0) }

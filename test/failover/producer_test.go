@@ -4,12 +4,15 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // Two producers give their messages the same ids. Their connections are cut at random points, they go from node to node and send again all that has no
 // outcome, and the leader of their shard is killed twice meanwhile: each subscription has every message once, in order.
 func TestG04WhatIsPublishedAgainIsKeptOnce(t *testing.T) {
-	s := begin(t)
+	testenv.SoakOnly(t)
+	s := begin(t, proc.Options{})
 	nodes := s.Cluster.Nodes
 	address := s.Name("orders")
 	var subs []*actor.Subscriber

@@ -1,3 +1,5 @@
+//go:build external
+
 package interop
 
 import (
@@ -46,7 +48,7 @@ func TestMain(m *testing.M) {
 	shared.Options.Config = config + rules
 	proton.CPP.Prepare("testdata/peer.cpp")
 	proton.C.Prepare("testdata/peer.c", "testdata/rpc.c")
-	proc.ManyAtOnce()
+	proc.SetParallelism(6)
 	code := m.Run()
 	shared.End()
 	proton.RemovePrograms()

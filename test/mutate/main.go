@@ -1,117 +1,140 @@
 package main
 
 import (
+	"bytes"
 	"encoding/json"
+	"errors"
 	"flag"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"runtime"
+	"slices"
 	"strings"
-	"time"
+	"sync/atomic"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 func main() {
-	run := flag.String("run", "", "only mutations whose name contains this")
-	list := flag.Bool("list", false, "name the mutations and their tests")
+	filter := flag.String("run", "", "run only the mutants whose name contains this text")
+	list := flag.Bool("list", false, "list the mutants, their tests and their assertions")
 	flag.Parse()
-	failed := false
-	controls := map[string]error{} // by command
-	for _, m := range mutations {
-		if !strings.Contains(m.name, *run) {
-			continue
-		}
-		if *list {
-			fmt.Printf("%-32s %s  %s %s\n", m.name, m.promise, m.pkg, m.test)
-			continue
-		}
-		command := fmt.Sprint(m.pkg, m.test, m.args)
-		if _, ran := controls[command]; !ran {
-			controls[command] = control(m)
-		}
-		if err := controls[command]; err != nil {
-			failed = true
-			fmt.Printf("%-32s %s  could not be tried: %v\n", m.name, m.promise, err)
-			continue
-		}
-		began := time.Now()
-		noticed, out, err := try(m)
-		switch {
-		case err != nil:
-			failed = true
-			fmt.Printf("%-32s %s  could not be tried: %v\n%s\n", m.name, m.promise, err, out)
-		case !noticed:
-			failed = true
-			fmt.Printf("%-32s %s  NOT NOTICED by %s %s (%v)\n", m.name, m.promise, m.pkg, m.test, time.Since(began).Round(time.Second))
-		default:
-			fmt.Printf("%-32s %s  noticed by %s %s (%v)\n", m.name, m.promise, m.pkg, m.test, time.Since(began).Round(time.Second))
-		}
+	selected := slices.DeleteFunc(mutants, func(m mutant) bool { return !strings.Contains(m.name, *filter) })
+	if len(selected) == 0 {
+		fmt.Fprintf(os.Stderr, "mutate: -run %q matches no mutant; -list prints their names\n", *filter)
+		os.Exit(2)
 	}
-	if failed {
+	if *list {
+		for _, m := range selected {
+			fmt.Printf("%-32s %-3s  %s %s: %s\n", m.name, m.guarantee, m.pkg, m.test, m.assertion)
+		}
+		return
+	}
+	var failed atomic.Int32
+	var group errgroup.Group
+	group.SetLimit(3) // several tests detect their mutant by waiting for something that never happens
+	for _, m := range selected {
+		group.Go(func() error {
+			line, err := m.check()
+			if err != nil {
+				failed.Add(1)
+				fmt.Printf("FAIL %-32s %-3s  %v\n", m.name, m.guarantee, err)
+			} else {
+				fmt.Printf("ok   %-32s %-3s  %s: %.120s\n", m.name, m.guarantee, m.test, line)
+			}
+			return err
+		})
+	}
+	err := group.Wait()
+	fmt.Printf("mutants: %d passed, %d failed\n", len(selected)-int(failed.Load()), failed.Load())
+	if err != nil {
 		os.Exit(1)
 	}
 }
 
-// control runs the mutation's test on the sources as they are: one that fails by itself would notice anything.
-func control(m mutation) error {
-	b, err := m.command().CombinedOutput()
-	if err != nil {
-		return fmt.Errorf("the test fails on the sources as they are: %w\n%s", err, b)
-	}
-	if strings.Contains(string(b), "no tests to run") {
-		return fmt.Errorf("%s has no test %s", m.pkg, m.test)
-	}
-	return nil
+// result is the outcome of one run of a mutant's test.
+type result struct {
+	err    error  // from the go command; nil if it succeeded
+	ran    bool   // whether a test passed or failed; false after a build error or a skip
+	output string // everything that was printed, for error reports
+	failed string // the output of the tests and subtests that did not pass
 }
 
-// command is the test's, with flags of the go command before its own.
-func (m mutation) command(flags ...string) *exec.Cmd {
-	args := append([]string{"test"}, flags...)
-	args = append(args, "-count=1", "-timeout", "5m", "-run", m.test, m.pkg)
-	c := exec.Command("go", append(args, m.args...)...)
-	c.Dir = root()
-	return c
-}
-
-// judge says whether a test run has noticed: it failed, by itself. One that was ended for the time it took says nothing, nor does one that
-// never ran.
-func judge(out string, err error) (noticed bool, _ error) {
-	switch {
-	case err == nil:
-		return false, nil
-	case strings.Contains(out, "panic: test timed out"):
-		return false, fmt.Errorf("the test neither failed nor ended: %w", err)
-	case !strings.Contains(out, "--- FAIL") && !strings.Contains(out, "panic: ") && !strings.Contains(out, "fatal error: "):
-		return false, fmt.Errorf("no test has failed: %w", err)
-	}
-	return true, nil
-}
-
-// try runs the mutation's test on the changed sources, and says whether it failed as it should.
-func try(m mutation) (noticed bool, out string, err error) {
+// check runs the test on the unchanged sources and on the mutated ones. It returns the output of the expected assertion.
+func (m mutant) check() (string, error) {
 	dir, err := os.MkdirTemp("", "posthouse-mutate-")
 	if err != nil {
-		return false, "", err
+		return "", err
 	}
 	defer os.RemoveAll(dir)
 	overlay, err := m.overlay(dir)
 	if err != nil {
-		return false, "", err
+		return "", err
 	}
-	// It must build, or the failure says nothing.
-	build := exec.Command("go", "test", "-overlay", overlay, "-run", "^$", m.pkg)
-	build.Dir = root()
-	if b, err := build.CombinedOutput(); err != nil {
-		return false, string(b), fmt.Errorf("the changed sources do not build: %w", err)
+	return m.judge(m.run(""), m.run(overlay))
+}
+
+// judge compares the two runs. It returns the matching output on one line, or the reason why the mutant was not detected.
+func (m mutant) judge(control, mutated result) (string, error) {
+	assertion := regexp.MustCompile(`.*(?:` + m.assertion + `).*`)
+	switch {
+	case control.err != nil || !control.ran:
+		return "", fmt.Errorf("%s does not pass on the unchanged sources:\n%s", m.test, control.output)
+	case assertion.MatchString(control.output):
+		return "", fmt.Errorf("%s also prints %q when it passes: name an assertion, not a log line", m.test, m.assertion)
+	case mutated.err == nil:
+		return "", errors.New("the mutant survived: " + m.test + " passed")
+	case !assertion.MatchString(mutated.failed):
+		return "", fmt.Errorf("%s failed, but not with %q:\n%s", m.test, m.assertion, mutated.output)
 	}
-	b, err := m.command("-overlay", overlay).CombinedOutput()
-	noticed, err = judge(string(b), err)
-	return noticed, string(b), err
+	return strings.Join(strings.Fields(assertion.FindString(mutated.failed)), " "), nil
+}
+
+// run runs the mutant's test with the given overlay file, or on the unchanged sources if overlay is empty.
+func (m mutant) run(overlay string) result {
+	cmd := exec.Command("go", "test", "-json", "-count=1", "-timeout=5m", "-run=^"+m.test+"$", m.pkg)
+	cmd.Dir = root()
+	// GOFLAGS also reaches the server binary that an end-to-end test builds. The default seed and sizes apply even in
+	// the soak, so that the result does not depend on chance.
+	cmd.Env = append(os.Environ(), "GOFLAGS="+os.Getenv("GOFLAGS")+" -overlay="+overlay, testenv.SeedEnv+"=", testenv.SoakEnv+"=")
+	return parse(cmd.CombinedOutput())
+}
+
+// parse reads the output of `go test -json`; see `go doc test2json`.
+func parse(out []byte, err error) result {
+	var all, failed strings.Builder
+	r, open := result{err: err}, map[string]string{} // the output of each test that has not passed
+	for line := range bytes.Lines(out) {
+		var event struct{ Action, Test, Output string }
+		if json.Unmarshal(line, &event) != nil {
+			event.Output = string(line) // an error from the go command itself
+		}
+		all.WriteString(event.Output)
+		if event.Test == "" {
+			continue
+		}
+		switch event.Action {
+		case "output":
+			open[event.Test] += event.Output
+		case "pass", "skip":
+			delete(open, event.Test)
+		}
+		r.ran = r.ran || event.Action == "pass" || event.Action == "fail"
+	}
+	for _, output := range open {
+		failed.WriteString(output)
+	}
+	r.output, r.failed = all.String(), failed.String()
+	return r
 }
 
 // overlay writes the changed files and the list of them to dir, and returns the list's path.
-func (m mutation) overlay(dir string) (string, error) {
+func (m mutant) overlay(dir string) (string, error) {
 	changed := map[string]string{}
 	for _, e := range m.edits {
 		text, ok := changed[e.file]
@@ -123,7 +146,7 @@ func (m mutation) overlay(dir string) (string, error) {
 			text = string(b)
 		}
 		if n := strings.Count(text, e.old); n != 1 {
-			return "", fmt.Errorf("%s: %q is there %d times, not once: the guard has changed, and so must its mutation", e.file, e.old, n)
+			return "", fmt.Errorf("%s contains %q %d times, want once: update the mutant to match the code", e.file, e.old, n)
 		}
 		changed[e.file] = strings.Replace(text, e.old, e.new, 1)
 	}

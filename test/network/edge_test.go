@@ -6,12 +6,13 @@ import (
 
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // Publishers and durable subscribers are below edges. The nodes above are killed and cut off, and so is a shard's leader: the edges go on below others, and each accepted
 // message comes once and in order.
 func TestBelowEdges(t *testing.T) {
-	onlyLong(t)
+	testenv.SoakOnly(t)
 	s := begin(t, proc.Options{Routers: []proc.Router{
 		{Name: "r", To: []string{"a", "b"}},
 		{Name: "east", To: []string{"r", "c"}, Edge: true},

@@ -8,6 +8,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/cmd/posthouse/client"
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // missed is what the API says that a subscription may have missed.
@@ -21,7 +22,7 @@ func missed(s *actor.Story, b *actor.Subscriber) api.Isolated {
 // A subscription is made while a router far from the cluster is cut off. What the router lets through meanwhile is told: first that it is not known, and then how much at most.
 // From its return on nothing is missing.
 func TestG02ARouterIsCutOff(t *testing.T) {
-	onlyLong(t)
+	testenv.SoakOnly(t)
 	const window = 50
 	s := begin(t, distant)
 	far, a := s.Cluster.Named("far"), s.Cluster.Nodes[0]
@@ -74,7 +75,7 @@ func TestG02ARouterIsCutOff(t *testing.T) {
 
 // Where the policy says `isolated: refuse`, a router that is cut off takes nothing, and nothing passes a subscription by.
 func TestG02ARouterIsCutOffAndStrict(t *testing.T) {
-	onlyLong(t)
+	testenv.SoakOnly(t)
 	s := begin(t, distant)
 	far, a := s.Cluster.Named("far"), s.Cluster.Nodes[0]
 	orders, prices := s.Name("refusing/orders"), s.Name("prices")

@@ -19,8 +19,9 @@ const alice = "users:\n  - {name: alice, password: open sesame}\n"
 
 // distant is a router that reaches the node that keeps messages by another one, and can be cut off from both.
 var distant = proc.Options{
-	Nodes: 1,
-	Env:   map[string]string{"POSTHOUSE_AMQP_PLAIN_WITHOUT_TLS": "true"},
+	Nodes:         1,
+	ShortTimeouts: true,
+	Env:           map[string]string{"POSTHOUSE_AMQP_PLAIN_WITHOUT_TLS": "true"},
 	Config: `policies:
   - {pattern: strict/#, unrouted: release}
   - {pattern: refusing/#, isolated: refuse}

@@ -1,7 +1,6 @@
 package network
 
 import (
-	"flag"
 	"fmt"
 	"slices"
 	"testing"
@@ -11,16 +10,6 @@ import (
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 )
-
-var long = flag.Bool("long", false, "every test, also those that take long")
-
-// onlyLong skips a test of what others show in part.
-func onlyLong(t *testing.T) {
-	t.Helper()
-	if !*long {
-		t.Skip("it takes long: it runs with -long")
-	}
-}
 
 // lab is a story on nodes that are hosts of their own.
 type lab struct {
@@ -115,7 +104,6 @@ func ring() []proc.LabNode {
 // A ring under load loses each of its cables in turn, without a word from anybody, and then what goes one way on one of them. All goes on by the other way, nobody has
 // anything twice, and publishers have their answers.
 func TestRingLosesEachCable(t *testing.T) {
-	onlyLong(t)
 	l := inLab(t, ring()...)
 	l.converses()
 	for _, c := range l.Cables() {
@@ -135,7 +123,6 @@ func TestRingLosesEachCable(t *testing.T) {
 
 // A ring falls into two halves. Each goes on by itself, and when they are one again everybody has everything, once.
 func TestPartitionHeals(t *testing.T) {
-	onlyLong(t)
 	l := inLab(t, ring()...)
 	l.converses()
 	l.Cut("b", "c")
@@ -160,7 +147,6 @@ func TestPartitionHeals(t *testing.T) {
 
 // Two hosts are alone, and what goes one way is lost. What is published at either while it does not reach the other, where the only subscriber is, is accepted by nobody.
 func TestOneWayIsLost(t *testing.T) {
-	onlyLong(t)
 	l := inLab(t, proc.LabNode{Name: "a", Keeps: true}, proc.LabNode{Name: "b", To: []string{"a"}})
 	a, b := l.Named("a"), l.Named("b")
 	for i, x := range [][2]*proc.Node{{a, b}, {b, a}} {
@@ -212,7 +198,6 @@ func TestANodeIsReplaced(t *testing.T) {
 
 // Everybody is 30 to 70 ms away from their neighbours, by cables that lose packets, too. All that goes to everybody, or is kept, comes once and in order.
 func TestFarNeighbours(t *testing.T) {
-	onlyLong(t)
 	nodes := ring()
 	for i := range nodes {
 		nodes[i].Far = true
@@ -239,7 +224,6 @@ func TestFarNeighbours(t *testing.T) {
 
 // Cables lose some packets of a hundred.
 func TestLossyCables(t *testing.T) {
-	onlyLong(t)
 	l := inLab(t, ring()...)
 	for _, c := range l.Cables() {
 		l.Lose(c[0], c[1], 2)

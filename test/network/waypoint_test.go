@@ -6,12 +6,13 @@ import (
 
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // A subscriber and publishers are two hops away from the cluster that keeps their messages, and a leader is killed, and a connector cut: each accepted message comes
 // once and in order.
 func TestTheWaypointIsReachedFromAnywhere(t *testing.T) {
-	onlyLong(t)
+	testenv.SoakOnly(t)
 	s := begin(t, proc.Options{Routers: []proc.Router{{Name: "near", To: []string{"a", "b"}}, {Name: "far", To: []string{"near"}}, {Name: "other", To: []string{"c", "near"}}}})
 	c := s.Cluster
 	near, far, other := c.Named("near"), c.Named("far"), c.Named("other")

@@ -10,6 +10,8 @@ import (
 	"strings"
 	"sync"
 	"testing"
+
+	"golang.org/x/sys/unix"
 )
 
 var (
@@ -50,6 +52,24 @@ func Binary(t testing.TB, tags ...string) string {
 	}
 	built[key] = path
 	return path
+}
+
+// lock takes an exclusive lock on a file, waiting if necessary. Closing the file releases the lock.
+func lock(t testing.TB, path string) *os.File {
+	t.Helper()
+	f, err := os.OpenFile(path, os.O_CREATE|os.O_RDWR, 0o666)
+	if err != nil {
+		t.Fatalf("open a lock: %v", err)
+	}
+	for {
+		if err = unix.Flock(int(f.Fd()), unix.LOCK_EX); err != unix.EINTR {
+			break
+		}
+	}
+	if err != nil {
+		t.Fatalf("lock %s: %v", path, err)
+	}
+	return f
 }
 
 // RemoveBinaries removes what Binary built. A package that uses it calls it from TestMain.

@@ -12,6 +12,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // Options say what kind of cluster to start. The zero value is three nodes.
@@ -25,6 +27,25 @@ type Options struct {
 	WebSocket bool              // nodes have a listener for WebSockets alone
 	AMQPS     bool              // nodes listen for clients that begin with TLS; the certificates are for Env to name
 	Routers   []Router          // further nodes, which keep nothing
+
+	// ShortTimeouts makes the nodes detect failures and rebalance timeScale times faster, except in the soak. Use it only
+	// with light load: a node that is short of CPU misses the shorter heartbeat timeout and causes an election.
+	ShortTimeouts bool
+	// OnDisk puts the data on disk instead of tmpfs. In the soak the data is always on disk.
+	OnDisk bool
+}
+
+const timeScale = 2
+
+// environment returns the variables that are added to a node's environment.
+func (o Options) environment(node string) (env []string) {
+	if o.ShortTimeouts && !testenv.Soak() {
+		env = append(env, fmt.Sprintf("%s=%d", config.TimeScaleEnv, timeScale))
+	}
+	for k, v := range o.Env {
+		env = append(env, k+"="+strings.ReplaceAll(v, "$NODE", node))
+	}
+	return env
 }
 
 // Router is a node that keeps nothing, and connects to others by their names. Its connectors go through proxies.
@@ -46,19 +67,16 @@ type Cluster struct {
 	links   map[[2]int][]*Proxy // from, to -> its proxies (raft, router)
 }
 
-// Start takes the turn of clusters, starts the nodes and waits until all are ready. Everything ends with the test;
+// Start starts the nodes and waits until all are ready. Everything ends with the test;
 // if it failed, the logs are kept and shown in part.
 func Start(t testing.TB, o Options) *Cluster {
 	t.Helper()
-	binary := Binary(t, o.Tags...) // while others have their turn
+	binary := Binary(t, o.Tags...)
 	if o.Nodes == 0 {
 		o.Nodes = 3
 	}
-	if o.Nodes > 1 { // one that is alone elects nobody, and disturbs no more than other tests do
-		TakeTurn(t)
-	}
 	c := &Cluster{t: t, links: map[[2]int][]*Proxy{}}
-	base := t.TempDir()
+	base := dataDir(t, o.OnDisk || testenv.Soak())
 	for i := range o.Nodes {
 		name := string(rune('a' + i))
 		n := &Node{Name: name, Dir: filepath.Join(base, name), AMQP: Address(t), Admin: Address(t), raft: Address(t), router: Address(t), t: t, binary: binary,
@@ -72,9 +90,7 @@ func Start(t testing.TB, o Options) *Cluster {
 			n.WS = Address(t)
 			n.env = append(n.env, "POSTHOUSE_AMQP_WEBSOCKET_LISTEN="+n.WS)
 		}
-		for k, v := range o.Env {
-			n.env = append(n.env, k+"="+strings.ReplaceAll(v, "$NODE", name))
-		}
+		n.env = append(n.env, o.environment(name)...)
 		c.Nodes = append(c.Nodes, n)
 	}
 	for i, n := range c.Nodes {
@@ -126,9 +142,7 @@ func (c *Cluster) addRouters(base, binary string, o Options) {
 	for _, r := range o.Routers {
 		n := &Node{Name: r.Name, Dir: filepath.Join(base, r.Name), AMQP: Address(c.t), Admin: Address(c.t), router: Address(c.t), t: c.t, binary: binary,
 			config: filepath.Join(base, r.Name+".yaml"), log: filepath.Join(base, r.Name+".log")}
-		for k, v := range o.Env {
-			n.env = append(n.env, k+"="+strings.ReplaceAll(v, "$NODE", r.Name))
-		}
+		n.env = o.environment(r.Name)
 		c.Routers = append(c.Routers, n)
 		text := fmt.Sprintf("node: %s\ndata: %s\nwaypoint: false\namqp:\n  listen: %s\nadmin:\n  listen: %s\ncluster:\n  id: test\n", n.Name, n.Dir, n.AMQP, n.Admin)
 		role := "edge"

@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // Lab is nodes that are hosts of their own: each has a network namespace, and cables to its neighbours that can be cut, or lose what goes one way.
@@ -32,19 +34,22 @@ type LabNode struct {
 	Far   bool     // its connectors go through proxies at its end of the cables (Cluster.Way), which can delay what goes there
 }
 
-// StartLab starts nodes and waits until all are ready. The test is skipped where namespaces can't be made.
+// StartLab starts the nodes and waits until all are ready. It skips the test outside the soak, and where network
+// namespaces cannot be created. Labs use fixed addresses, so it waits for any other lab on this machine to end.
 func StartLab(t testing.TB, nodes []LabNode) *Lab {
 	t.Helper()
+	testenv.SoakOnly(t)
 	if _, err := exec.LookPath("nft"); err != nil {
 		t.Skipf("packets can't be dropped here (Debian: nftables): %v", err)
 	}
+	exclusive := lock(t, filepath.Join(os.TempDir(), "posthouse-test-lab.lock"))
+	t.Cleanup(func() { exclusive.Close() })
 	if out, err := exec.Command("ip", "netns", "add", "posthouse-try").CombinedOutput(); err != nil {
 		t.Skipf("network namespaces can't be made here (they need root and iproute2): %v %s", err, out)
 	}
 	l := &Lab{t: t, id: fmt.Sprint(os.Getpid() % 100_000), cables: map[[2]string]int{}, losses: map[string]map[string]int{}}
 	l.run("ip", "netns", "del", "posthouse-try")
 	binary := Binary(t)
-	TakeTurn(t)
 	l.Cluster = &Cluster{t: t, ways: map[[2]string]*Proxy{}}
 	base := t.TempDir()
 	for i, n := range nodes {

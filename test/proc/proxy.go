@@ -6,6 +6,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // Proxy forwards TCP connections of one directed pair: From dials it to reach To. What flows back on those
@@ -30,13 +32,14 @@ type way struct {
 	silent bool // bytes are held, connections stay
 	delay  time.Duration
 	jitter time.Duration
+	rng    *rand.Rand // draws the jitter
 }
 
 // due is when what comes now is to go on.
 func (w *way) due() time.Time {
 	d := w.delay
 	if w.jitter > 0 {
-		d += rand.N(2*w.jitter) - w.jitter
+		d += time.Duration(w.rng.Int64N(2*int64(w.jitter))) - w.jitter
 	}
 	return time.Now().Add(d)
 }
@@ -99,8 +102,8 @@ func (p *Proxy) Silence(forward, back bool) {
 func (p *Proxy) Delay(d, jitter time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for _, w := range []*way{&p.to, &p.back} {
-		w.delay, w.jitter = d, jitter
+	for i, w := range []*way{&p.to, &p.back} {
+		w.delay, w.jitter, w.rng = d, jitter, testenv.Rand(uint64(i))
 	}
 }
 

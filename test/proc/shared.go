@@ -2,7 +2,7 @@ package proc
 
 import (
 	"flag"
-	"os"
+	"fmt"
 	"sync"
 	"testing"
 	"time"
@@ -23,23 +23,21 @@ type Shared struct {
 // life is the testing.TB of what outlives a test: it fails the test that has come last, and cleans up in End.
 type life struct {
 	testing.TB // the test that has come last: the only one that runs, or one of those that break nothing
-	dir        string
 	cleanups   []func()
 }
 
 func (l *life) Cleanup(f func()) { l.cleanups = append(l.cleanups, f) }
-func (l *life) TempDir() string  { return l.dir }
 
-// ManyAtOnce lets more parallel tests of this process run at a time than there are processors, unless -parallel says how many: they
-// wait for a cluster most of the time. TestMain calls it.
-func ManyAtOnce() {
+// SetParallelism lets n parallel tests run at once, unless the -parallel flag is given. The default of one per CPU is too
+// low for tests that mostly wait. Call it from TestMain.
+func SetParallelism(n int) {
 	if !flag.Parsed() {
 		flag.Parse()
 	}
-	said := false
-	flag.Visit(func(f *flag.Flag) { said = said || f.Name == "test.parallel" })
-	if !said {
-		flag.Set("test.parallel", "6")
+	explicit := false
+	flag.Visit(func(f *flag.Flag) { explicit = explicit || f.Name == "test.parallel" })
+	if !explicit {
+		flag.Set("test.parallel", fmt.Sprint(n))
 	}
 }
 
@@ -54,7 +52,7 @@ func (s *Shared) For(t testing.TB) *Cluster {
 	} else {
 		complain := t.Errorf
 		if s.failed {
-			complain = t.Logf // it has been said once
+			complain = t.Logf // it has been reported once
 		}
 		s.life.TB = t
 		if err := s.mend(); err != nil {
@@ -93,12 +91,7 @@ func (s *Shared) ended(t testing.TB) {
 func (s *Shared) start(t testing.TB) {
 	t.Helper()
 	s.End() // of a start that failed
-	dir, err := os.MkdirTemp("", "posthouse-test-")
-	if err != nil {
-		t.Fatal(err)
-	}
-	s.life = &life{TB: t, dir: dir}
-	s.life.Cleanup(func() { os.RemoveAll(dir) })
+	s.life = &life{TB: t}
 	options := s.Options
 	options.NoWait = true // a cluster that does not get ready is to be ended all the same
 	s.cluster = Start(s.life, options)
@@ -122,7 +115,7 @@ func (s *Shared) mend() error {
 	return s.cluster.waitReady(90 * time.Second)
 }
 
-// End stops the cluster and gives the turn to others. A package that has a Shared calls it from TestMain.
+// End stops the cluster. A package that has a Shared calls it from TestMain.
 func (s *Shared) End() {
 	if s.life == nil {
 		return

@@ -76,7 +76,7 @@ func (l *Language) Program(t testing.TB, source string) string {
 	return path
 }
 
-// Prepare begins to compile what Program will be asked for, and does not wait: there is time while a package waits for its turn.
+// Prepare begins to compile what Program will be asked for, in the background, while the cluster starts.
 func (l *Language) Prepare(sources ...string) {
 	go func() {
 		for _, source := range sources {

@@ -16,7 +16,7 @@ import (
 // Where the cluster's policy says so each message goes to one consumer, at whichever node, and what a consumer does not take, another does.
 // A node that is killed takes its own with it, and nobody else's.
 func TestWorkQueue(t *testing.T) {
-	s := begin(t)
+	s := beginParallel(t)
 	address := s.Name("jobs")
 	nodes := s.Cluster.Nodes
 	var mu sync.Mutex
@@ -106,12 +106,13 @@ func TestWorkQueue(t *testing.T) {
 // A client whose node dies, or stands still while its socket lives on, attaches its link again at another: the job that it had comes back to its publisher, new ones
 // go to the new link, and so it stays when the node is back.
 func TestStealingFromALostNode(t *testing.T) {
+	t.Parallel()
 	for name, lost := range map[string]struct{ lose, find func(*proc.Node) }{
 		"killed":         {(*proc.Node).Kill, (*proc.Node).Restart},
 		"standing still": {(*proc.Node).Stop, (*proc.Node).Continue},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s := begin(t)
+			s := beginParallel(t)
 			address, nodes := s.Name("jobs"), s.Cluster.Nodes
 			ctx, cancel := context.WithTimeout(t.Context(), actor.Patience)
 			defer cancel()

@@ -15,6 +15,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // crowd connects so many clients to a node.
@@ -88,7 +89,7 @@ func alternatives(t *testing.T, n *proc.Node) []string {
 // G12. A node that is told to stop lets its clients go one after another. Until it is a client's turn all is as it was for it; one that
 // comes is told that the node is stopping, and the other nodes send nobody there.
 func TestG12ClientsAreShedGradually(t *testing.T) {
-	s := begin(t)
+	s := beginParallel(t)
 	a, b, c := s.Cluster.Nodes[0], s.Cluster.Nodes[1], s.Cluster.Nodes[2]
 	for _, n := range s.Cluster.Nodes {
 		var want []string
@@ -179,7 +180,8 @@ func publishWhileItLasts(t *testing.T, sender *goamqp.Sender) (accepted int) {
 
 // A second SIGTERM is from somebody who can't wait; and a node without clients has nobody to wait for.
 func TestDrainInAHurry(t *testing.T) {
-	s := begin(t)
+	testenv.SoakOnly(t)
+	s := beginParallel(t)
 	b := s.Cluster.Nodes[1]
 	s.Step("two signals")
 	clients := crowd(t, b, 100)

@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/client"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // A node is cut off from the others for long: no lease. A subscription made meanwhile is answered; what the cut-off router
@@ -19,7 +20,7 @@ import (
 // not forget it, whoever leads meta.
 func TestG02CutOff(t *testing.T) {
 	const window = 50
-	s := begin(t)
+	s := beginParallel(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	shop := s.Publish("shop", nodes[2], orders, actor.Load{Window: window, Every: 5 * time.Millisecond})
@@ -99,10 +100,8 @@ func TestG02CutOff(t *testing.T) {
 // Where the policy says `isolated: refuse`, the exception is none: a node that is cut off takes nothing for such an address, and says why,
 // so no subscription made meanwhile is passed by. Other addresses go on there. Nothing is refused at the others, also if the one that is cut off led meta.
 func TestG02CutOffAndStrict(t *testing.T) {
-	if !*long {
-		t.Skip("it takes long: it runs with -long")
-	}
-	s := begin(t)
+	testenv.SoakOnly(t)
+	s := beginParallel(t)
 	alone := s.Cluster.Leader(0, actor.Patience)
 	others := s.Cluster.Others(alone)
 	orders, prices := s.Name("refusing/orders"), s.Name("prices")

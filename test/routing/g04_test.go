@@ -6,11 +6,13 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // A durable publisher and subscriber at each node, on addresses of all shards, while the routers' connections break again and again:
 // lanes and hand-overs go on where they were. Nothing is doubled, missing or out of order, and no client gets an error.
 func TestG04ConnectionsBreak(t *testing.T) {
+	testenv.SoakOnly(t)
 	s := begin(t)
 	var publishers []*actor.Publisher
 	var subscribers []*actor.Subscriber

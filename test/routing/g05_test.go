@@ -3,10 +3,10 @@ package routing
 import (
 	"flag"
 	"fmt"
-	"math/rand/v2"
 	"testing"
 
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 var rounds = flag.Int("rounds", 6, "how often connections between nodes are broken")
@@ -24,8 +24,9 @@ func TestG05OneCopy(t *testing.T) {
 	for i, n := range s.Cluster.Nodes {
 		publishers = append(publishers, s.Publish(fmt.Sprint("ticker", i), n, address, actor.Load{Window: 100, MayBeReleased: true}))
 	}
+	rng := testenv.Rand(0)
 	for round := range *rounds {
-		from, to := rand.IntN(3), rand.IntN(3)
+		from, to := rng.IntN(3), rng.IntN(3)
 		if from == to {
 			to = (to + 1) % 3
 		}

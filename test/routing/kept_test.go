@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // keptSize is that of large messages that are kept: each is written by all nodes, more than once.
@@ -45,11 +46,11 @@ func keepFilm(s *actor.Story, wg *sync.WaitGroup, n *proc.Node, name string, f f
 	return seen
 }
 
-// Large messages that are kept, on nodes that had nothing to do before. First a single one. Then, with -long, four at once: one is received at its publisher's node, one by a
+// Large messages that are kept, on nodes that had nothing to do before. First a single one. Then four at once: one is received at its publisher's node, one by a
 // slow receiver, one by a receiver that comes later, and one is aborted when most of it is there. No node grows by what they have. And what nobody needs any
 // more leaves the disks.
 func TestG07LargeMessagesAreKept(t *testing.T) {
-	cluster.End() // what earlier tests had the nodes take would hide what these take
+	testenv.SoakOnly(t)
 	s := begin(t)
 	size := keptSize()
 	rate := size / 5
@@ -61,11 +62,9 @@ func TestG07LargeMessagesAreKept(t *testing.T) {
 	most := watchMemory(nodes)
 	keepFilms(s, map[string]film{"single": {size}}, rate)
 	grew(s, before, most(), growthMost)
-	if *long {
-		most = watchMemory(nodes)
-		keepFilms(s, map[string]film{"near": {size}, "slow": {size - 1}, "later": {size - 2}, "aborted": {size - 3}}, rate)
-		grew(s, before, most(), growthMost)
-	}
+	most = watchMemory(nodes)
+	keepFilms(s, map[string]film{"near": {size}, "slow": {size - 1}, "later": {size - 2}, "aborted": {size - 3}}, rate)
+	grew(s, before, most(), growthMost)
 	s.End()
 }
 
@@ -120,6 +119,7 @@ const stateMost = 64 << 20
 
 // The node that leads the shard dies in the middle of a large message, on its way in and on its way out. It is there once, and as it was.
 func TestG04ALeaderDiesInALargeMessage(t *testing.T) {
+	testenv.SoakOnly(t)
 	s := begin(t)
 	f, name := film{keptSize()}, s.Name("films")
 	s.Create(s.Cluster.Nodes[0], name, name, api.Limits{MaxBytes: 4 << 30})

@@ -23,7 +23,6 @@ const growthMost = 64 << 20
 // Four large messages at once, published at one node and received at others: one to all nodes, one by a slow receiver, one that is aborted when most of it
 // is out, one to nobody. The first bytes are out before the last are in, and no node grows by what they have.
 func TestG07LargeMessagesStream(t *testing.T) {
-	cluster.End() // what nodes have of earlier tests comes and goes as the collector runs
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	size := *largeMiB << 20

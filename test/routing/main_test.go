@@ -2,7 +2,6 @@
 package routing
 
 import (
-	"flag"
 	"fmt"
 	"os"
 	"testing"
@@ -12,29 +11,36 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-var long = flag.Bool("long", false, "also a strict address at a node that is cut off, and several large messages kept at once")
-
-// cluster is three nodes that reach each other through proxies, for all tests of the package.
-var cluster = proc.Shared{Options: proc.Options{Proxies: true, Config: `
+// options describes three nodes that reach each other through proxies.
+var options = proc.Options{Proxies: true, Config: `
 policies:
   - {pattern: refusing/#, isolated: refuse}
   - {pattern: strict.#, unrouted: release}
   - {pattern: jobs.#, distribution: balanced}
-`}}
+`}
 
 // roomy limits let a backlog grow as far as any test here lets it.
 var roomy = map[string]any{client.PropMaxMessages: uint64(5_000_000), client.PropMaxBytes: uint64(4 << 30)}
 
 func TestMain(m *testing.M) {
-	flag.Parse()
-	cluster.Options.Env = map[string]string{"POSTHOUSE_AMQP_MAX_MESSAGE_SIZE": fmt.Sprintf("%dMiB", *largeMiB+8)} // one that is too large need not be much larger
+	proc.SetParallelism(3)
+	options.Env = map[string]string{"POSTHOUSE_AMQP_MAX_MESSAGE_SIZE": fmt.Sprintf("%dMiB", *largeMiB+8)} // one that is too large need not be much larger
 	code := m.Run()
-	cluster.End()
 	proc.RemoveBinaries()
 	os.Exit(code)
 }
 
+// begin starts a test with heavy load on a new cluster.
 func begin(t *testing.T) *actor.Story {
 	t.Helper()
-	return actor.Begin(t, cluster.For(t))
+	return actor.Begin(t, proc.Start(t, options))
+}
+
+// beginParallel starts a test with light load on a new cluster, in parallel with other such tests.
+func beginParallel(t *testing.T) *actor.Story {
+	t.Helper()
+	t.Parallel()
+	short := options
+	short.ShortTimeouts = true
+	return actor.Begin(t, proc.Start(t, short))
 }

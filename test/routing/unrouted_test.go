@@ -10,7 +10,7 @@ import (
 // What nobody wants is answered as the cluster's policy of its address says: released or accepted, at each node alike, also at one
 // whose own file says nothing about it, since that only seeds an empty cluster; and accepted as soon as somebody is there.
 func TestNobodyThere(t *testing.T) {
-	s := begin(t)
+	s := beginParallel(t)
 	released, accepted := s.Name("strict"), s.Name("orders")
 	mute := s.Cluster.Nodes[2]
 	s.Step("node %s starts again with a configuration that has no policies", mute.Name)

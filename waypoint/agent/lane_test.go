@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/peer"
 )
 
@@ -59,7 +60,7 @@ func check(t *testing.T, s *fakeShard, r *receipts, order []string) {
 // Leaders come and go at any point: before or after they commit, before or after they answer. No publish is lost, doubled or out of
 // order, and every one gets an answer that is true.
 func TestG04LaneIsExactlyOnceInOrder(t *testing.T) {
-	for seed := range uint64(200) {
+	for seed := range testenv.Seeds(200) {
 		rng := rand.New(rand.NewPCG(seed, 1))
 		run(t, Config{}, func(t *testing.T, w *world) {
 			r := newReceipts()

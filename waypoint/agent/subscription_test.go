@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/peer"
 )
 
@@ -128,7 +129,7 @@ func TestSubscribeWithoutACluster(t *testing.T) {
 // Leaders move, sessions break, answers are lost; the consumer on its living node sees each message once, in order, within its credit, and
 // nothing else. In the end all are confirmed, once.
 func TestG04LeaderMoveIsInvisible(t *testing.T) {
-	for seed := range uint64(150) {
+	for seed := range testenv.Seeds(150) {
 		rng := rand.New(rand.NewPCG(seed, 2))
 		run(t, Config{HeldBytes: 40}, func(t *testing.T, w *world) {
 			w.led()

@@ -12,6 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/peer"
 )
 
@@ -135,7 +136,7 @@ func TestLargePublish(t *testing.T) {
 
 // Leaders come and go at any point: each message is there once and whole if it was accepted, and not there if it was refused.
 func TestG04LargePublishesAreExactlyOnce(t *testing.T) {
-	for seed := range uint64(25) {
+	for seed := range testenv.Seeds(25) {
 		rng := rand.New(rand.NewPCG(seed, 7))
 		run(t, Config{UploadBytes: 2 << 20}, func(t *testing.T, w *world) {
 			r := newReceipts()

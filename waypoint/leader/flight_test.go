@@ -4,11 +4,13 @@ import (
 	"math/rand/v2"
 	"slices"
 	"testing"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // TestFlightAgainstMap moves items about at random and compares with a plain map after every step.
 func TestFlightAgainstMap(t *testing.T) {
-	for seed := range uint64(40) {
+	for seed := range testenv.Seeds(40) {
 		rnd := rand.New(rand.NewPCG(seed, 1))
 		var f flight
 		want := map[uint64]stage{}

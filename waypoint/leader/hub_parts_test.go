@@ -7,12 +7,13 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/peer"
 )
 
 // TestG04LargeMessagesThroughUnrest is the same with large messages, several on their way at a time: each comes out as it went in.
 func TestG04LargeMessagesThroughUnrest(t *testing.T) {
-	for seed := range *seeds {
+	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			inWorld(t, nil, func(t *testing.T, w *world) { sendLarge(t, w, seed) })
 		})

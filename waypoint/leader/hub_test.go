@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/peer"
 	"github.com/posthouse/posthouse/waypoint/peer/peertest"
 )
@@ -18,7 +19,7 @@ import (
 // between two nodes: every message is kept once, in order, and handed out once, but for what says that it may be the
 // second time.
 func TestG04SessionsBreakAndLeadersMove(t *testing.T) {
-	for seed := range *seeds {
+	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			inWorld(t, nil, func(t *testing.T, w *world) { breakAndMove(t, w, seed) })
 		})

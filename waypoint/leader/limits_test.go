@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/peer"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -567,12 +568,12 @@ func TestGapListsRanges(t *testing.T) {
 	})
 }
 
-var seeds = flag.Uint64("seeds", 4, "how many runs with random steps")
+var seeds = flag.Int("seeds", 4, "number of seeds for each randomized test")
 
 // TestG06LimitsHoldUnderChance publishes, consumes, changes limits and leaders at random, and after every step compares with a plain
 // model of what each subscription may hold.
 func TestG06LimitsHoldUnderChance(t *testing.T) {
-	for seed := range *seeds {
+	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			hot := int64(16 << 20)
 			if seed%2 == 1 {

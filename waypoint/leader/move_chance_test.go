@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/deadletter"
 	"github.com/posthouse/posthouse/waypoint/peer"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -18,7 +19,7 @@ import (
 // TestDeadLettersUnderChance rejects, fails, expires and sends back at random, while limits, leaders and the dead letters come and go. What is dead
 // is never delivered again, and is among the dead letters once.
 func TestDeadLettersUnderChance(t *testing.T) {
-	for seed := range *seeds {
+	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) { chanceOfDeath(t, w, o, seed) })
 		})

@@ -9,13 +9,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/peer"
 )
 
 // TestG04SharedUnderUnrest has links of two routers compete over real sessions, whose network loses and cuts, while links come and go, the leadership
 // moves, and one router starts anew: every message is confirmed, none is with two links at a time, and none comes again without saying so.
 func TestG04SharedUnderUnrest(t *testing.T) {
-	for seed := range *seeds {
+	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			g := &registry{}
 			inWorld(t, func(c *Config) { c.Registry = g }, func(t *testing.T, w *world) { compete(t, w, g, seed) })

@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/peer"
 )
 
@@ -249,7 +250,7 @@ func (s *sim) settled(w *world, routers []*simRouter) {
 // TestG02NothingPassesASubscriptionThatWasAnswered: whatever happens to routers and to meta's leader, once a subscription is
 // answered no router lets a publish past it while it trusts in its lease; and what one lets past that knows better is told.
 func TestG02NothingPassesASubscriptionThatWasAnswered(t *testing.T) {
-	for seed := range uint64(6) {
+	for seed := range testenv.Seeds(6) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				w := airtight(t, seed, nil)

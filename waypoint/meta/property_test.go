@@ -7,6 +7,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/peer"
 )
 
@@ -100,7 +101,7 @@ func randomPolicy(rnd *rand.Rand, m *Machine) *setPolicy {
 // Whatever comes: the invariants hold after each entry (testLog checks them), what is written is what is in memory, a
 // second replica is equal, and whoever follows the changes of captures and of the policy has both.
 func TestRandomCommands(t *testing.T) {
-	for s := range uint64(8) {
+	for s := range testenv.Seeds(8) {
 		t.Run(fmt.Sprint("seed ", s), func(t *testing.T) {
 			rnd := rand.New(rand.NewPCG(s, 1))
 			l, twin := newLog(t), newLog(t)

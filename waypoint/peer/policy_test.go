@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 func rules(patterns ...string) *Policy {
@@ -19,13 +21,14 @@ func rules(patterns ...string) *Policy {
 // The most specific pattern counts, whatever the order of rules.
 func TestTheMostSpecificRuleCounts(t *testing.T) {
 	p := rules("#", "orders/#", "orders", "orders/*", "orders/*/eu", "orders/new/eu", "orders/*/#", "*", "a.b/c", "a.*/#", "tail/#", "unicast.#")
+	rng := testenv.Rand(0)
 	for address, want := range map[string]string{
 		"orders": "orders", "orders/": "orders/*", "orders/new": "orders/*", "orders/new/eu": "orders/new/eu", "orders/old/eu": "orders/*/eu",
 		"orders/old/us": "orders/*/#", "orders/old/eu/x": "orders/*/#", "orders.new": "#", "other": "*", "other/x": "#", "": "*",
 		"a.b/c": "a.b/c", "a.b/d": "a.*/#", "a.b": "a.*/#", "a/b/c": "#", "tail": "tail/#" /* ties with "*": one counts, always the same */, "tail/x": "tail/#", "unicast.x/y.z": "unicast.#", "unicast/x": "#",
 	} {
 		for range 3 {
-			rand.Shuffle(len(p.Addresses), func(i, j int) { p.Addresses[i], p.Addresses[j] = p.Addresses[j], p.Addresses[i] })
+			rng.Shuffle(len(p.Addresses), func(i, j int) { p.Addresses[i], p.Addresses[j] = p.Addresses[j], p.Addresses[i] })
 			if got := p.For(address).Pattern; got != want {
 				t.Errorf("%q is treated by the rule of %q, want %q", address, got, want)
 			}

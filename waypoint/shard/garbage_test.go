@@ -7,15 +7,17 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // TestGarbageBreaksNothing applies commands that no leader would make: every number is any, from a few. Whatever gets
 // in, replicas agree, memory is what is stored, and what must always hold (Check, after each command) does.
 func TestGarbageBreaksNothing(t *testing.T) {
 	s := openStore(t)
-	for n := range uint64(*rounds) {
-		rng := rand.New(rand.NewPCG(n, 7))
-		a, b := newReplica(t, s, uint32(2*n)), newReplica(t, s, uint32(2*n+1))
+	for n := range testenv.Seeds(*rounds) {
+		rng, group := rand.New(rand.NewPCG(n, 7)), 2*uint32(n-testenv.Seed())
+		a, b := newReplica(t, s, group), newReplica(t, s, group+1)
 		for step := range 150 {
 			c := garbage(rng, a)
 			ra, rb := a.do(c), b.do(c)

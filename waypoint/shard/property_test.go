@@ -10,23 +10,17 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
-var (
-	rounds = flag.Int("rounds", 8, "random histories to try")
-	seed   = flag.Uint64("seed", 0, "try the history of this seed alone")
-)
+var rounds = flag.Int("rounds", 8, "random histories to try")
 
 // TestRandomHistories feeds random commands to two replicas and to the model. The replicas forget their memory, or are
 // replaced by a copy of the other, at random points. All three must agree after each command.
 func TestRandomHistories(t *testing.T) {
 	s := openStore(t)
-	first, last := uint64(1), uint64(*rounds)
-	if *seed != 0 {
-		first, last = *seed, *seed
-	}
 	group := uint32(0)
-	for n := first; n <= last; n++ {
+	for n := range testenv.Seeds(*rounds) {
 		h := &history{t: t, store: s, group: &group, rng: rand.New(rand.NewPCG(n, 99)), model: newModel()}
 		h.a, h.b = h.newReplica(), h.newReplica()
 		t.Run(fmt.Sprint("seed=", n), func(t *testing.T) {

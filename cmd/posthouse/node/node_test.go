@@ -27,7 +27,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	flag.Set("test.parallel", "6") // unless the command line says otherwise: the parallel tests mostly wait
+	flag.Set("test.parallel", "16") // unless the command line says otherwise: the parallel tests mostly wait
 	goleak.VerifyTestMain(m)
 }
 

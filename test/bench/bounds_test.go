@@ -1,0 +1,39 @@
+package main
+
+import (
+	"slices"
+	"testing"
+	"time"
+)
+
+func TestCheckPauses(t *testing.T) {
+	const s = time.Second
+	for _, tc := range []struct {
+		pauses []time.Duration
+		bound  time.Duration
+		fails  bool
+	}{
+		{[]time.Duration{s, 3 * s, 4 * s}, 3 * s, false},
+		{[]time.Duration{s, 4 * s, 4 * s}, 3 * s, true},
+		{[]time.Duration{s, s, 20 * s}, 3 * s, true},
+		{[]time.Duration{20 * s}, 0, false},
+	} {
+		if err := checkPauses("publishing", tc.pauses, tc.bound); (err != nil) != tc.fails {
+			t.Errorf("pauses %v, bound %v: got error %v, want failure %t", tc.pauses, tc.bound, err, tc.fails)
+		}
+	}
+}
+
+func TestCheckBytes(t *testing.T) {
+	cases := selectCases(allCases(full), "10000-idle")
+	x := cases[len(cases)-1]
+	if !slices.ContainsFunc(cases, func(c benchCase) bool { return c.name == x.base }) {
+		t.Errorf("%s is selected without its base %s", x.name, x.base)
+	}
+	base := result{ops: 10, cost: cost{bytes: 1000}}
+	for bytes, fails := range map[float64]bool{1050: false, 1200: true, 0: true} {
+		if err := checkBytes(x, result{ops: 10, cost: cost{bytes: bytes}}, base, 1.1); (err != nil) != fails {
+			t.Errorf("%v bytes against 1000: got error %v, want failure %t", bytes, err, fails)
+		}
+	}
+}

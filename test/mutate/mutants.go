@@ -1,0 +1,156 @@
+package main
+
+// edit replaces old with new in a source file, which must contain old exactly once.
+type edit struct{ file, old, new string }
+
+// mutant is a deliberate bug, with the test that must detect it.
+type mutant struct {
+	name      string
+	guarantee string // the guarantee that the bug breaks, as numbered in the README
+	edits     []edit
+	pkg       string
+	test      string // the exact name of a top-level test in pkg
+	assertion string // a regular expression for the test's failure message
+}
+
+var mutants = []mutant{
+	{
+		name: "log-without-fsync", guarantee: "G1",
+		edits: []edit{{"storage/log.go", `b.Commit(pebble.Sync)`, `b.Commit(pebble.NoSync)`}},
+		pkg:   "./test/chrono", test: "TestG01PowerLossOfAllNodes",
+		assertion: `not within a minute: \d+ more messages of \w(\n.*)*? State:damaged`,
+	},
+	{
+		name: "snapshot-index-above-the-flush", guarantee: "G1",
+		edits: []edit{{"storage/state_record.go", `	if err := st.s.flushState(ctx); err != nil {
+		return err
+	}
+`, ``}, {"storage/state_record.go", `		OnlyReadGuaranteedDurable: true,
+`, ``}},
+		pkg: "./test/chrono", test: "TestG01PowerLossOfAllNodes",
+		assertion: `state is damaged: state of group \d+: it was flushed up to index`,
+	},
+	{
+		name: "heartbeats-on-the-fast-path", guarantee: "G1",
+		edits: []edit{{"raft/transport.go", `func (t *transport) SetHeartbeatHandler(func(hraft.RPC)) {}
+`, ``}},
+		pkg: "./raft", test: "TestHeartbeatsTakeNoFastPath",
+		assertion: `a heartbeat has taken the fast path`,
+	},
+	{
+		name: "not-opened-again", guarantee: "G1",
+		edits: []edit{{"raft/fsm.go", `if past || g.snapshotting.Load() {`, `if past && g.snapshotting.Load() {`}},
+		pkg:   "./test/chrono", test: "TestDivergentFollowerGetsSnapshot",
+		assertion: `not within a minute: all logs end alike`,
+	},
+	{
+		name: "stranded-leader-stays", guarantee: "G8",
+		edits: []edit{{"raft/control.go", ` Unreached: n.unreached(),`, ``}},
+		pkg:   "./test/chrono", test: "TestG08StrandedNodeTransfersLeadership",
+		assertion: `during the cut: the leaders are "abc", want`,
+	},
+	{
+		name: "stands-without-proof", guarantee: "G10",
+		edits: []edit{{"raft/instance.go", `	if err == nil {
+		err = g.prove()
+	}
+`, ``}},
+		pkg: "./test/chrono", test: "TestG10FailedDiskStandsForNothing",
+		assertion: `not within a minute: the end of a process whose log can't be written`,
+	},
+	{
+		name: "lease-ignored", guarantee: "G2",
+		edits: []edit{{"waypoint/agent/agent.go", `if int64(a.cfg.Clock()) < l.expiry.Load() {`, `if l.expiry.Load() > 0 {`}},
+		pkg:   "./waypoint/agent", test: "TestG02WakingWithholds",
+		assertion: `with a lease that ran out: direct`,
+	},
+	{
+		name: "lane-window-dropped", guarantee: "G4",
+		edits: []edit{
+			{"waypoint/leader/publish.go", `case item.N < s.next:`, `case item.N < s.next && item.Void:`},
+			{"waypoint/leader/publish.go", `		s.next++
+		bytes += int(size)`, `		s.next = max(s.next, item.N+1)
+		bytes += int(size)`},
+			{"waypoint/shard/turn_lanes.go", `	case p.N <= l.last:
+		return PublishResult{Status: StatusRepeated}
+	case p.N != l.last+1:`, `	case p.N > l.last+1:`},
+			{"waypoint/shard/turn_lanes.go", `	l.last = p.N
+	parts :=`, `	l.last = max(l.last, p.N)
+	parts :=`},
+		},
+		pkg: "./waypoint/leader", test: "TestG04LaneAcrossLeaderChange",
+		assertion: `r1 heard\s+answers through 4\s+want\s+answers through 3`,
+	},
+	{
+		name: "delivery-mark-dropped", guarantee: "G4",
+		edits: []edit{{"waypoint/leader/dispatch.go", `if m.seq <= c.seen {`, `if m.seq <= 0*c.seen {`}},
+		pkg:   "./waypoint/leader", test: "TestG04LeaderChange",
+		assertion: `deliver 1.1 #1 1\n(.*\n)*?.*deliver 1.1 #1 1 again`,
+	},
+	{
+		name: "keeps-and-does-not-remember", guarantee: "G4",
+		edits: []edit{{"waypoint/shard/turn_lanes.go", `	if p.Key != nil {
+		t.remember(topic, p.Key, k.page)
+	}
+`, ``}},
+		pkg: "./waypoint/leader", test: "TestG04AProducersMessageIsKeptOnce",
+		assertion: `answers through 3 refused 3\(void\)`,
+	},
+	{
+		name: "refused-but-delivered", guarantee: "G6",
+		edits: []edit{{"router/route.go", `p.refused() // before its credit is given anew
+		d.refuse(rejected, admission.Err, b)`, `p.refused()
+		r.distribute(d, b)`}},
+		pkg: "./router", test: "TestG06RejectedPublishIsNotDelivered",
+		assertion: `want only the message that was not rejected`,
+	},
+	{
+		name: "new-way-at-once", guarantee: "G3",
+		edits: []edit{{"router/courses.go", `case c.way == "" || c.way == way:`, `case way != "":`}},
+		pkg:   "./router", test: "TestG03AShorterWay",
+		assertion: `comes in place of`,
+	},
+	{
+		name: "late-copies-delivered", guarantee: "G3",
+		edits: []edit{{"router/courses.go", `if s.life == l.life && s.change < l.change {`, `if s.life == "" && s.change < l.change {`}},
+		pkg:   "./router", test: "TestG03AWayThatSaysNothing",
+		assertion: `arrived out of order`,
+	},
+	{
+		name: "all-let-go-at-once", guarantee: "G12",
+		edits: []edit{{"router/guests.go", `if i > 0 && gap > 0 {`, `if i > 0 && gap > shedGap {`}},
+		pkg:   "./router", test: "TestG12DrainClosesConnectionsGradually",
+		assertion: `21 clients leave after`,
+	},
+	{
+		name: "every-route-used", guarantee: "G5",
+		edits: []edit{{"router/mesh/table.go", `			t.branch(root, tree, i).For = true
+`, `			t.branch(root, tree, i).For = true
+			for _, e := range t.edges[t.self] {
+				if via := t.branch(root, tree, e.to); e.to != i && len(via.Next) == 0 {
+					via.Next = append(via.Next, Branch{Router: name, For: true})
+				}
+			}
+`}},
+		pkg: "./router", test: "TestG05RedundantWaysNeverDuplicate",
+		assertion: `node \d got ".*" \d+ times`,
+	},
+	{
+		name: "links-not-limited", guarantee: "G7",
+		edits: []edit{{"router/caps.go", `places{most: int64(c.MaxLinks)}`, `places{most: 1 << 62}`}},
+		pkg:   "./router", test: "TestG07LinksAreCapped",
+		assertion: `one link too many: <nil>`,
+	},
+	{
+		name: "direct-needs-a-quorum", guarantee: "G9",
+		edits: []edit{{"waypoint/agent/agent.go", `if l.is() != isolated {`, `if l.is() != leased {`}},
+		pkg:   "./test/failover", test: "TestG09DirectStaysDirect",
+		assertion: `\d+ settled messages have come, \d+ before`,
+	},
+	{
+		name: "message-not-validated", guarantee: "G11",
+		edits: []edit{{"router/publisher.go", `if in.Format == formatAMQP && p.edge == nil {`, `if in.Format == formatAMQP && p.edge != nil {`}},
+		pkg:   "./router", test: "TestG11MalformedMessages",
+		assertion: `a body cut short: {Error:<nil>}`,
+	},
+}

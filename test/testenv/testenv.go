@@ -1,0 +1,68 @@
+// Package testenv reads the environment variables that select which tests run and how they are seeded.
+//
+// With neither variable set, tests are short and use fixed seeds. `.ci/run soak` sets both.
+package testenv
+
+import (
+	"fmt"
+	"iter"
+	"math/rand/v2"
+	"os"
+	"strconv"
+	"testing"
+)
+
+const (
+	// SoakEnv enables the slow tests when it is set to 1.
+	SoakEnv = "POSTHOUSE_TEST_SOAK"
+	// SeedEnv is the first seed of every randomized test, as a decimal number. The default is 1.
+	SeedEnv = "POSTHOUSE_TEST_SEED"
+)
+
+// Soak reports whether the slow tests and test cases are enabled.
+func Soak() bool { return os.Getenv(SoakEnv) == "1" }
+
+// SoakOnly skips the test unless the slow tests are enabled. It is the only reason for a skip that `.ci/run` accepts.
+func SoakOnly(t testing.TB) {
+	t.Helper()
+	if !Soak() {
+		t.Skip("soak test: set " + SoakEnv + "=1 to run it")
+	}
+}
+
+// Size returns the size of a workload: short by default, and soak when the slow tests are enabled.
+func Size[T any](short, soak T) T {
+	if Soak() {
+		return soak
+	}
+	return short
+}
+
+// Seed returns the first seed. It panics if SeedEnv is not a number.
+func Seed() uint64 {
+	text := os.Getenv(SeedEnv)
+	if text == "" {
+		return 1
+	}
+	seed, err := strconv.ParseUint(text, 10, 64)
+	if err != nil {
+		panic(fmt.Sprintf("%s=%q: want a non-negative decimal number", SeedEnv, text))
+	}
+	return seed
+}
+
+// Seeds yields n consecutive seeds, starting at Seed. To replay one of them, set SeedEnv to it.
+func Seeds(n int) iter.Seq[uint64] {
+	return func(yield func(uint64) bool) {
+		first := Seed()
+		for i := range uint64(n) {
+			if !yield(first + i) {
+				return
+			}
+		}
+	}
+}
+
+// Rand returns a generator seeded with Seed. It is not safe for concurrent use: give each goroutine its own stream
+// number, which selects an independent sequence.
+func Rand(stream uint64) *rand.Rand { return rand.New(rand.NewPCG(Seed(), stream)) }
