@@ -1,16 +1,18 @@
 # Shortcuts; the truth is in .ci/run.
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 
-.PHONY: build test check demo fuzz bench image
+.PHONY: build test check soak demo fuzz bench
 build: ## the static binary, ./posthouse
 	CGO_ENABLED=0 go build -trimpath -ldflags '-s -w -X github.com/posthouse/posthouse/cmd/posthouse/cli.Version=$(VERSION)' -o posthouse ./cmd/posthouse
-test: ## all tests that this machine can run
+test: ## the short tests
 	go test ./...
-check: ## what CI runs
+check: ## the CI gate
 	bash .ci/run
+soak: ## the slow tests, about an hour
+	bash .ci/run soak
 demo: ## three nodes, a killed leader, nothing lost
 	go run ./cmd/posthouse demo
 fuzz: ## a minute of fuzzing
-	bash .ci/run fuzz
+	bash .ci/run soak fuzz
 bench: ## the benchmarks, as a table
 	go run ./test/bench
