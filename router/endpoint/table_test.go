@@ -3,17 +3,17 @@ package endpoint
 import (
 	"fmt"
 	"maps"
-	"math/rand/v2"
 	"runtime"
 	"slices"
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // TestIDTable compares the table with a map, over ids that wrap around and over ranges of any size.
 func TestIDTable(t *testing.T) {
-	rng := rand.New(rand.NewPCG(1, 2))
+	rng := testenv.Rand(2)
 	var table idTable[uint32]
 	model := map[uint32]*uint32{}
 	base := ^uint32(0) - 3000
@@ -99,7 +99,7 @@ func TestRanges(t *testing.T) {
 		amqp.Accepted{}, amqp.Accepted{}, amqp.Accepted{}, amqp.Released{}, nil,
 		amqp.Rejected{Error: errs[0]}, amqp.Rejected{Error: errs[1]}, amqp.Modified{DeliveryFailed: true},
 	}
-	rng := rand.New(rand.NewPCG(3, 4))
+	rng := testenv.Rand(4)
 	for round := range 300 {
 		var r ranges
 		model := map[uint32]said{}
@@ -147,7 +147,7 @@ func TestRanges(t *testing.T) {
 func TestFIFO(t *testing.T) {
 	var q fifo[int]
 	var model []int
-	rng := rand.New(rand.NewPCG(5, 6))
+	rng := testenv.Rand(6)
 	for i := range 10_000 {
 		if rng.IntN(5) < 3 {
 			q.push(i)

@@ -4,7 +4,6 @@ import (
 	"flag"
 	"fmt"
 	"maps"
-	"math/rand/v2"
 	"slices"
 	"testing"
 	"time"
@@ -240,7 +239,7 @@ func TestOneEndBeginsAnew(t *testing.T) {
 
 // Who hears of many addresses hears of them bit by bit, and ends up with the same, whatever it had before.
 func TestManyAddresses(t *testing.T) {
-	rnd := rand.New(rand.NewPCG(1, 1))
+	rnd := testenv.Rand(1)
 	var source, late wants
 	has := func(w *wants, all []Wanted) {
 		for i := range all {

@@ -38,10 +38,12 @@ type Options struct {
 const timeScale = 2
 
 // environment returns the variables that are added to a node's environment.
-func (o Options) environment(node string) (env []string) {
+func (o Options) environment(node string) []string {
+	scale := 1
 	if o.ShortTimeouts && !testenv.Soak() {
-		env = append(env, fmt.Sprintf("%s=%d", config.TimeScaleEnv, timeScale))
+		scale = timeScale
 	}
+	env := []string{fmt.Sprintf("%s=%d", config.TimeScaleEnv, scale)}
 	for k, v := range o.Env {
 		env = append(env, k+"="+strings.ReplaceAll(v, "$NODE", node))
 	}

@@ -19,8 +19,15 @@ const (
 	SeedEnv = "POSTHOUSE_TEST_SEED"
 )
 
-// Soak reports whether the slow tests and test cases are enabled.
-func Soak() bool { return os.Getenv(SoakEnv) == "1" }
+// Soak reports whether the slow tests and test cases are enabled. It panics if SoakEnv is not a boolean.
+func Soak() bool {
+	text := os.Getenv(SoakEnv)
+	soak, err := strconv.ParseBool(text)
+	if err != nil && text != "" {
+		panic(fmt.Sprintf("%s=%q: want 1 or 0", SoakEnv, text))
+	}
+	return soak
+}
 
 // SoakOnly skips the test unless the slow tests are enabled. It is the only reason for a skip that `.ci/run` accepts.
 func SoakOnly(t testing.TB) {

@@ -464,7 +464,7 @@ func TestResendIsWholeAndInOrder(t *testing.T) {
 
 // TestLaneQueue holds the queue's arithmetic against a plain model.
 func TestLaneQueue(t *testing.T) {
-	rng := rand.New(rand.NewPCG(7, 7))
+	rng := testenv.Rand(7)
 	now := time.Now()
 	l := lane{shard: 1, id: 9}
 	r := newReceipts()

@@ -2,11 +2,11 @@ package agent
 
 import (
 	"fmt"
-	"math/rand/v2"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/peer"
 )
 
@@ -327,7 +327,7 @@ func TestChangeThatDoesNotFit(t *testing.T) {
 
 // TestTable holds the layered set against a plain one.
 func TestTable(t *testing.T) {
-	rng := rand.New(rand.NewPCG(3, 3))
+	rng := testenv.Rand(3)
 	now := &table{}
 	model := map[string]capture{}
 	merges := 0

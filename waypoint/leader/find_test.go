@@ -1,10 +1,10 @@
 package leader
 
 import (
-	"math/rand/v2"
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/peer"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -13,7 +13,7 @@ import (
 // with a walk over all of them.
 func TestFindAgainstWalking(t *testing.T) {
 	inWorld(t, func(c *Config) { c.HotBytes = 100 * hotOverhead }, func(t *testing.T, w *world) {
-		rnd := rand.New(rand.NewPCG(5, 6))
+		rnd := testenv.Rand(6)
 		w.start("news", peer.Limits{})
 		w.start("noise", peer.Limits{})
 		p := w.agent("r1", 1)

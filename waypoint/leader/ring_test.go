@@ -1,12 +1,13 @@
 package leader
 
 import (
-	"math/rand/v2"
 	"testing"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 func TestRingAgainstSlice(t *testing.T) {
-	rnd := rand.New(rand.NewPCG(1, 2))
+	rnd := testenv.Rand(2)
 	var q ring[int]
 	var want []int
 	for i := range 20_000 {

@@ -152,7 +152,7 @@ func TestPoliciesMeanWhatPatternsMean(t *testing.T) {
 		}
 		return m
 	}
-	rnd := rand.New(rand.NewPCG(1, 2))
+	rnd := testenv.Rand(2)
 	tied := 0
 	for range 300 {
 		p := &Policy{}

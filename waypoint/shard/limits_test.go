@@ -2,10 +2,11 @@ package shard
 
 import (
 	"cmp"
-	"math/rand/v2"
 	"slices"
 	"testing"
 	"time"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 func TestOverflowingFindsWhoIsOverTheLimit(t *testing.T) {
@@ -53,7 +54,7 @@ func TestOverflowingFindsWhoIsOverTheLimit(t *testing.T) {
 }
 
 func TestHeapAgainstSorting(t *testing.T) {
-	rng := rand.New(rand.NewPCG(1, 2))
+	rng := testenv.Rand(2)
 	h := heap{order: byBytes}
 	var in []*cursor
 	for i := range 3000 {
