@@ -126,6 +126,9 @@ func TestUnsettledWhenLeaving(t *testing.T) {
 		}
 		p.new("news", 6, 6)
 		p.settle("news", id(2), "accepted")
+		if l.name == "go-amqp" {
+			p.detach("news") // Conn.Close does not wait for the server, so the next attach could overtake the outcome
+		}
 		p.disconnect("2")
 
 		p.receiver("1", "news", address, "durable=1", "manual=1", "credit=20")
