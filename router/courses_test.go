@@ -197,7 +197,6 @@ func TestG03AShorterWay(t *testing.T) {
 
 // What still waits for a poor line when there is a better way comes first, however long that takes, if only something moves; but urgent messages wait for no others.
 func TestG03APoorWayIsEmptiedFirst(t *testing.T) {
-	mostlyWaits(t)
 	a, d, join := twoWaysBy(t, narrow{1000}.between)
 	usual, urgent := receiver(t, d, "news", 10_000), receiver(t, d, "alarms", 10_000)
 	reaches(t, a, "news", 1)

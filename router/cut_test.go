@@ -243,7 +243,6 @@ func TestWhatALostLinkHadToTakeIsCounted(t *testing.T) {
 
 // What waits for the way by a third node goes that way when there is a better one again, however long it takes, and what is published later comes behind it.
 func TestG03WhatWaitsForADetourComesFirst(t *testing.T) {
-	mostlyWaits(t)
 	var x cable
 	var slow valve
 	patient := func(c *Config) { c.PeerIdleTimeout = time.Minute }

@@ -239,7 +239,6 @@ func TestWhoDialsIsDialled(t *testing.T) {
 
 // A node comes back at the very moment at which the others forget it. They find each other all the same, whatever there was between them then.
 func TestANodeComesBackWhileItIsForgotten(t *testing.T) {
-	mostlyWaits(t)
 	routers, cuts := network(t, 2, line(2), func(c *Config) { c.Store = &fakeStore{release: map[string]bool{"news": true}} })
 	a, b := routers[0], routers[1]
 	receivers := []*goamqp.Receiver{receiver(t, a, "news", 100), receiver(t, b, "news", 100)}
@@ -394,7 +393,7 @@ func TestWhatNodesTellFits(t *testing.T) {
 	}
 }
 
-// Nodes with a poor line between them, of 320 kbit/s, stay neighbours while much more is sent than it takes: nothing of that is lost, and nobody is taken for dead.
+// Nodes with a poor line between them, of 160 kbit/s, stay neighbours while much more is sent than it takes: nothing of that is lost, and nobody is taken for dead.
 func TestAPoorLineLasts(t *testing.T) {
 	mostlyWaits(t)
 	for name, joined := range map[string]func(t *testing.T, change func(*Config)) []*Router{
@@ -407,7 +406,7 @@ func TestAPoorLineLasts(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			mostlyWaits(t)
 			routers := joined(t, func(c *Config) {
-				c.PeerIdleTimeout = time.Second
+				c.PeerIdleTimeout = 2 * time.Second
 				dial := c.DialNode
 				if dial == nil {
 					dial = func(ctx context.Context, p Peer) (net.Conn, error) {
@@ -418,7 +417,7 @@ func TestAPoorLineLasts(t *testing.T) {
 				c.DialNode = func(ctx context.Context, p Peer) (net.Conn, error) {
 					nc, err := dial(ctx, p)
 					if err == nil {
-						nc = narrow{40}.between(nc)
+						nc = narrow{20}.between(nc)
 					}
 					return nc, err
 				}

@@ -97,7 +97,6 @@ func TestRelayRefuses(t *testing.T) {
 
 // One address that answers nothing costs the others a quarter of the window.
 func TestRelayIsNotHeldBack(t *testing.T) {
-	mostlyWaits(t)
 	r := start(t, func(c *Config) { c.LinkCredit = 20 })[0]
 	stuck := receiver(t, r, "stuck", 1000)
 	accepts(t, receiver(t, r, "news", 1000))

@@ -42,7 +42,8 @@ func start(t testing.TB, change ...func(*Config)) []*Router {
 // checked are the tests at whose end no goroutine may be left.
 var checked sync.Map
 
-// mostlyWaits has a test run beside others of its kind. The goroutines that these leave are found by TestMain.
+// mostlyWaits marks a test as parallel. Use it only for tests that need little CPU, even under the race detector: some
+// parallel tests have short peer timeouts. TestMain finds the goroutines that parallel tests leak.
 func mostlyWaits(t *testing.T) {
 	checked.Store(t, true)
 	t.Parallel()

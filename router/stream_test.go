@@ -311,7 +311,6 @@ func TestWithheldLargeMessages(t *testing.T) {
 
 // A receiver that takes nothing is given up for the message, which goes on to the others; and while it takes nothing it holds up no further one.
 func TestADeadReceiverOfLargeMessages(t *testing.T) {
-	mostlyWaits(t)
 	const patience = 5 * time.Second
 	r := start(t, func(c *Config) { c.SubscriberWindow = NewWindow(1000, 16<<20, patience) })[0]
 	dead := dialWire(t, r, amqp.RoleReceiver, "films", 3) // frames, and then none
@@ -366,7 +365,6 @@ func TestADeadReceiverOfLargeMessages(t *testing.T) {
 
 // A publisher that stops in the middle of a message is detached, since it holds up all others.
 func TestAPublisherThatStopsInTheMiddle(t *testing.T) {
-	mostlyWaits(t)
 	r := start(t, func(c *Config) { c.SubscriberWindow = NewWindow(1000, 16<<20, time.Second) })[0]
 	rcv := dialWire(t, r, amqp.RoleReceiver, "films", 1<<20)
 	reaches(t, r, "films", 1)

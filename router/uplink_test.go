@@ -443,7 +443,6 @@ func TestAnEdgeWhoseSessionEnds(t *testing.T) {
 
 // A node above that has no memory for links refuses all that an edge asks for at once, and nothing else ends. When there is room they are made.
 func TestANodeAboveWithoutRoomForLinks(t *testing.T) {
-	mostlyWaits(t)
 	a := start(t, func(c *Config) { c.Memory = 32 << 20 })[0]
 	e := edge(t, "e", nil, a)
 	above := e.uplink.above.Load()
