@@ -9,16 +9,16 @@ import (
 	"net"
 	"time"
 
-	"github.com/posthouse/posthouse/router/carrier"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/tunnel"
 )
 
 // Neighbours are nodes with a connection that goes through no other: those that this one has the address of, and those at the other end of a
 // carrier. All others are reached by them.
 
-func (m *nodes) newCarriers() *carrier.Carriers {
+func (m *nodes) newCarriers() *tunnel.Carriers {
 	cfg := &m.router.cfg
-	return carrier.New(carrier.Config{
+	return tunnel.New(tunnel.Config{
 		Router: cfg.Node, Start: m.start, Network: cfg.Cluster, Patience: cfg.PeerIdleTimeout, Logger: cfg.Logger,
 		Check: func(nc net.Conn, name string) error {
 			if err := m.admitNode(nc, name); err != nil {
@@ -86,7 +86,7 @@ func (m *nodes) accept(ctx context.Context, nc net.Conn, cost uint32) {
 		return
 	}
 	switch string(first) {
-	case carrier.Preface:
+	case tunnel.Preface:
 	case edgePreface:
 		m.serveEdge(ctx, nc)
 		return
@@ -116,7 +116,7 @@ func (m *nodes) acceptEdge(ctx context.Context, nc net.Conn) {
 
 // preface reads the first bytes, which say what it is. False: there are none, and the connection is closed.
 func (m *nodes) preface(ctx context.Context, nc net.Conn) (first []byte, ok bool) {
-	first = make([]byte, len(carrier.Preface))
+	first = make([]byte, len(tunnel.Preface))
 	stop := context.AfterFunc(ctx, func() { nc.Close() })
 	err := nc.SetReadDeadline(time.Now().Add(m.router.cfg.PeerIdleTimeout))
 	if err == nil {

@@ -12,7 +12,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/router/mesh"
+	"github.com/posthouse/posthouse/router/internal/mesh"
 )
 
 // lag is how long a cable takes to either side, which may change.

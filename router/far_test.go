@@ -12,7 +12,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/router/mesh"
+	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/test/testenv"
 )
 

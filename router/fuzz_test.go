@@ -9,7 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/mesh"
+	"github.com/posthouse/posthouse/router/internal/mesh"
 )
 
 // FuzzHead has any message come in. What is taken can be handed to clients, to other nodes and, read back from a store, to a durable

@@ -10,7 +10,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/mesh"
+	"github.com/posthouse/posthouse/router/internal/mesh"
 )
 
 // node is another node: the connection that this one has dialled to it, and what it has told on its own.

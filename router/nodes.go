@@ -9,9 +9,9 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/carrier"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/mesh"
+	"github.com/posthouse/posthouse/router/internal/mesh"
+	"github.com/posthouse/posthouse/router/internal/tunnel"
 )
 
 // Each node of a network has a connection to each other one, dials it by itself, and sends on those that it has dialled. Where they are no neighbours the connection
@@ -53,7 +53,7 @@ type control struct {
 type nodes struct {
 	router    *Router
 	start     uint64 // of this node, in microseconds since 1970
-	carriers  *carrier.Carriers
+	carriers  *tunnel.Carriers
 	ways      *ways
 	known     atomic.Pointer[map[string]*node] // replaced when one more is known, or one is forgotten
 	twinAfter time.Duration                    // set before run

@@ -6,8 +6,8 @@ import (
 	"sync"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/carrier"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/tunnel"
 )
 
 // outbound is a connection that this node has dialled to another one. Mostly that has one of these, and two while a better one takes over (succession.go).
@@ -34,7 +34,7 @@ type outbound struct {
 func (n *node) serve(ctx context.Context, nc net.Conn, cost uint32, conns *sync.WaitGroup) *outbound {
 	x := &outbound{node: n, cost: cost, known: make(chan struct{}), over: make(chan struct{})}
 	cfg := n.nodes.config()
-	if carrier.Carries(nc) {
+	if tunnel.Carries(nc) {
 		cfg = n.nodes.carried()
 	}
 	x.conn = endpoint.Client(nc, cfg, x)

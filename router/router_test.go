@@ -16,7 +16,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/mesh"
+	"github.com/posthouse/posthouse/router/internal/mesh"
 )
 
 func TestMain(m *testing.M) {

@@ -2,7 +2,7 @@ package router
 
 import (
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/mesh"
+	"github.com/posthouse/posthouse/router/internal/mesh"
 )
 
 // What this node tells another: the state of the moment, and bodies of the waypoints.

@@ -9,7 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/mesh"
+	"github.com/posthouse/posthouse/router/internal/mesh"
 )
 
 // Where everybody gets a copy, one goes to each neighbour by whom others are reached, and says its whole way. That neighbour gives it to its own clients, if it is for

@@ -7,7 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/posthouse/posthouse/router/mesh"
+	"github.com/posthouse/posthouse/router/internal/mesh"
 )
 
 // ways has the routing protocol run between neighbours: it knows which nodes there are, and by whom each is reached.

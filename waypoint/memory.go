@@ -1,7 +1,7 @@
 package waypoint
 
 import (
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -28,7 +28,7 @@ func divide(memory int64, shards uint32) shares {
 	s.held -= s.uploads
 	s.heldByOne = min(s.held/8, 4<<20)
 	// All lanes of a small cluster's routers fit: publishers lose credit here before they are refused there.
-	s.lane = min(max(s.publishes/12, peer.MaxMessage), 16<<20)
+	s.lane = min(max(s.publishes/12, rpc.MaxMessage), 16<<20)
 	return s
 }
 

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
-	"github.com/posthouse/posthouse/waypoint/agent"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/client"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // sampleInterval is how often the monitor measures progress.
@@ -26,8 +26,8 @@ const sampleInterval = 500 * time.Millisecond
 // Durations grow by one interval per sample, so a pause of the whole process does not count as a stall.
 type monitor struct {
 	raft   *raft.Node
-	hub    *peer.Hub
-	agent  *agent.Agent
+	hub    *rpc.Hub
+	agent  *client.Agent
 	log    *slog.Logger
 	groups []*groupMonitor      // meta first
 	paths  map[string]pathState // by member

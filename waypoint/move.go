@@ -6,8 +6,8 @@ import (
 	"io"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/agent"
-	"github.com/posthouse/posthouse/waypoint/leader"
+	"github.com/posthouse/posthouse/waypoint/client"
+	"github.com/posthouse/posthouse/waypoint/internal/leader"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -55,7 +55,7 @@ func (m mover) Move(ctx context.Context, list []leader.Letter) []error {
 			continue
 		}
 		waits[i] = true
-		p := agent.Publish{Address: l.Address, Payload: l.Payload, Key: &l.Key, Only: l.Only, Receipt: receipt{i, answers}, Over: ctx.Done()}
+		p := client.Publish{Address: l.Address, Payload: l.Payload, Key: &l.Key, Only: l.Only, Receipt: receipt{i, answers}, Over: ctx.Done()}
 		if l.Rest != nil {
 			p.Rest = rest{l.Rest, receipt{i, answers}}
 		}
@@ -87,7 +87,7 @@ type receipt struct {
 	to chan<- answer // has room for all
 }
 
-func (r receipt) Answered(a agent.Answer) { r.to <- answer{r.of, errorOf(a)} }
+func (r receipt) Answered(a client.Answer) { r.to <- answer{r.of, errorOf(a)} }
 
 // rest answers for its publish when it fails, which the agent does not: the message was given up while it was read.
 type rest struct {
@@ -107,11 +107,11 @@ func (r rest) Read(b []byte) (int, error) {
 func (m mover) admit(ctx context.Context, address string) error {
 	for {
 		switch a := m.w.agent.Admit(address); a.Verdict {
-		case agent.Captured:
+		case client.Captured:
 			return nil
-		case agent.Refuse:
+		case client.Refuse:
 			return a.Err
-		case agent.Direct:
+		case client.Direct:
 			return errNobody
 		}
 		select {
@@ -122,11 +122,11 @@ func (m mover) admit(ctx context.Context, address string) error {
 	}
 }
 
-func errorOf(a agent.Answer) error {
+func errorOf(a client.Answer) error {
 	switch {
-	case a.Kind == agent.KeptAnswer:
+	case a.Kind == client.KeptAnswer:
 		return nil
-	case a.Kind == agent.NoViewAnswer:
+	case a.Kind == client.NoViewAnswer:
 		return errNobody
 	case a.Err != nil:
 		return a.Err

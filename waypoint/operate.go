@@ -7,9 +7,9 @@ import (
 	"fmt"
 
 	"github.com/posthouse/posthouse/raft"
-	"github.com/posthouse/posthouse/waypoint/agent"
+	"github.com/posthouse/posthouse/waypoint/client"
 	"github.com/posthouse/posthouse/waypoint/meta"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Group is one of this node's replicas, for operators.
@@ -49,19 +49,19 @@ func (w *Waypoint) Behind() (groups []uint32) {
 }
 
 // AgentStatus describes this node's agent: its lease, its lanes.
-func (w *Waypoint) AgentStatus() agent.Status { return w.agent.Status() }
+func (w *Waypoint) AgentStatus() client.Status { return w.agent.Status() }
 
 // Subscriptions asks meta's leader, wherever it is, for operators' requests. Every call may be made at any node.
 func (w *Waypoint) Subscriptions() meta.Client { return meta.Client{Caller: w.hub} }
 
 // HandleNode sets who answers what other nodes ask of this node itself (AskNode). It must not block; nil takes it away.
-func (w *Waypoint) HandleNode(h peer.Handler) { w.hub.Handle(peer.NodeGroup, h) }
+func (w *Waypoint) HandleNode(h rpc.Handler) { w.hub.Handle(rpc.NodeGroup, h) }
 
 // AskNode asks a node, once, what only it knows. It blocks until the answer or the end of ctx. An error other than *peer.Error leaves open
 // whether the request had an effect.
 func (w *Waypoint) AskNode(ctx context.Context, node, op string, body []byte) ([]byte, error) {
-	answer, err := w.hub.Call(ctx, node, peer.NodeGroup, op, body)
-	var nobody *peer.NotLeaderError
+	answer, err := w.hub.Call(ctx, node, rpc.NodeGroup, op, body)
+	var nobody *rpc.NotLeaderError
 	if errors.As(err, &nobody) {
 		return nil, errors.New("it is starting, or of a version that can't be asked")
 	}
@@ -98,7 +98,7 @@ func (w *Waypoint) Known(ref meta.Ref) (name string, shard uint32, ok bool) {
 // HoldAgain has a subscription that its limit has suspended hold what is published from here on. It blocks until that is so, whoever leads its shard, or
 // ctx ends.
 func (w *Waypoint) HoldAgain(ctx context.Context, shard uint32, sub uint64) error {
-	_, err := meta.RemoteShards(w.hub).Change(ctx, shard, peer.CursorsRequest{Resume: []uint64{sub}})
+	_, err := meta.RemoteShards(w.hub).Change(ctx, shard, rpc.CursorsRequest{Resume: []uint64{sub}})
 	return err
 }
 

@@ -3,26 +3,26 @@ package waypoint
 import (
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // pressure is the worst of what the shard's publishers have to heed: the disks of all its live replicas, since what is
 // committed must fit on each, and the memory of this node, which leads.
-func (s *shardReplica) pressure() peer.Pressure {
+func (s *shardReplica) pressure() rpc.Pressure {
 	disk := diskPressure(s.group)
 	memory := s.memory.Level()
 	switch {
 	case memory > disk:
-		return peer.Pressure{Level: memory, Reason: peer.ReasonMemory}
-	case disk > peer.LevelOK:
-		return peer.Pressure{Level: disk, Reason: peer.ReasonDisk}
+		return rpc.Pressure{Level: memory, Reason: rpc.ReasonMemory}
+	case disk > rpc.LevelOK:
+		return rpc.Pressure{Level: disk, Reason: rpc.ReasonDisk}
 	}
-	return peer.Pressure{}
+	return rpc.Pressure{}
 }
 
 // diskPressure is the worst of the disks of a group's live replicas.
-func diskPressure(g *raft.Group) peer.Level {
-	disk := peer.LevelOK
+func diskPressure(g *raft.Group) rpc.Level {
+	disk := rpc.LevelOK
 	for _, r := range g.Reports() {
 		if r.Live {
 			disk = max(disk, diskLevel(r.DiskLevel))
@@ -31,14 +31,14 @@ func diskPressure(g *raft.Group) peer.Level {
 	return disk
 }
 
-func diskLevel(l storage.SpaceLevel) peer.Level {
+func diskLevel(l storage.SpaceLevel) rpc.Level {
 	switch l {
 	case storage.SpaceOK:
-		return peer.LevelOK
+		return rpc.LevelOK
 	case storage.SpaceWarn:
-		return peer.LevelWarn
+		return rpc.LevelWarn
 	case storage.SpaceLow:
-		return peer.LevelLow
+		return rpc.LevelLow
 	}
-	return peer.LevelFull
+	return rpc.LevelFull
 }

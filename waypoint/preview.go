@@ -7,13 +7,13 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/meta"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // LimitChange is a subscription that another policy gives other limits.
 type LimitChange struct {
 	meta.Info
-	To      peer.Limits
+	To      rpc.Limits
 	Ends    bool   // it has been without a link for longer than it may now: it is removed at once
 	GivesUp uint64 // messages of its backlog, at once
 	Err     error  // why that is not known
@@ -37,7 +37,7 @@ type WaitChange struct {
 
 // PreviewPolicy says what a policy would do that comes after the one in force, now. It changes nothing but what is prepared of both, and blocks until the
 // answer or the end of ctx.
-func (w *Waypoint) PreviewPolicy(ctx context.Context, now, wanted *peer.Policy) (p PolicyPreview, err error) {
+func (w *Waypoint) PreviewPolicy(ctx context.Context, now, wanted *rpc.Policy) (p PolicyPreview, err error) {
 	all, err := w.List(ctx)
 	if err != nil {
 		return p, err
@@ -61,7 +61,7 @@ func (w *Waypoint) PreviewPolicy(ctx context.Context, now, wanted *peer.Policy) 
 }
 
 // waitChange says what becomes of messages that the dead letters can't take now. What is there already stays there.
-func waitChange(s *meta.Info, now, wanted *peer.Policy) (c WaitChange) {
+func waitChange(s *meta.Info, now, wanted *rpc.Policy) (c WaitChange) {
 	if s.Stats == nil {
 		return c
 	}
@@ -72,7 +72,7 @@ func waitChange(s *meta.Info, now, wanted *peer.Policy) (c WaitChange) {
 		}
 		c = WaitChange{Info: *s, From: from, To: to, Expired: expired}
 		for _, stall := range s.Stats.Stalls {
-			if stall.Reason == peer.StallDeadLetters {
+			if stall.Reason == rpc.StallDeadLetters {
 				c.Messages = stall.Count
 			}
 		}
@@ -82,7 +82,7 @@ func waitChange(s *meta.Info, now, wanted *peer.Policy) (c WaitChange) {
 }
 
 // previewLimits says which subscriptions get other limits than are in force, and what that would cost them.
-func (w *Waypoint) previewLimits(ctx context.Context, policy *peer.Policy, all []meta.Info) (changes []LimitChange) {
+func (w *Waypoint) previewLimits(ctx context.Context, policy *rpc.Policy, all []meta.Info) (changes []LimitChange) {
 	limits := meta.Follow(policy, all)
 	costly := map[uint32][]int{}
 	for i := range all {
@@ -111,14 +111,14 @@ func (w *Waypoint) previewLimits(ctx context.Context, policy *peer.Policy, all [
 }
 
 // mayCost tells whether a subscription may lose something at once by some limits, so that its shard has to be asked.
-func mayCost(i *meta.Info, l peer.Limits) bool {
+func mayCost(i *meta.Info, l rpc.Limits) bool {
 	s := i.Stats
 	return s == nil || s.Messages > l.MaxMessages || s.Bytes > l.MaxBytes || s.OldestMS > l.MaxAgeMS ||
 		s.Messages > 0 && l.MaxDeliveries < i.Limits.MaxDeliveries // what has failed as often by now
 }
 
 // endsBy tells whether a subscription has been without a link for longer than it may by some limits.
-func endsBy(i *meta.Info, l peer.Limits) bool {
+func endsBy(i *meta.Info, l rpc.Limits) bool {
 	away := time.Now().UnixMilli() - i.Left
 	return i.Left != 0 && away > 0 && uint64(away) >= l.ExpiresAfterMS // Unlimited is more than anybody is away
 }
@@ -130,9 +130,9 @@ const costsWithin = 5 * time.Second
 func (w *Waypoint) addCosts(ctx context.Context, shard uint32, changes []LimitChange, list []int) {
 	for len(list) > 0 {
 		part := list[:min(len(list), 100)]
-		var in peer.WouldGiveUpRequest
+		var in rpc.WouldGiveUpRequest
 		for _, i := range part {
-			in.Limits = append(in.Limits, peer.CursorLimits{Sub: changes[i].ID, Limits: changes[i].To})
+			in.Limits = append(in.Limits, rpc.CursorLimits{Sub: changes[i].ID, Limits: changes[i].To})
 		}
 		out, err := w.wouldGiveUp(ctx, shard, &in)
 		if err != nil {
@@ -149,9 +149,9 @@ func (w *Waypoint) addCosts(ctx context.Context, shard uint32, changes []LimitCh
 }
 
 // wouldGiveUp answers for the first of those asked about.
-func (w *Waypoint) wouldGiveUp(ctx context.Context, shard uint32, in *peer.WouldGiveUpRequest) ([]uint64, error) {
-	var out peer.WouldGiveUpResponse
-	err := w.AskShard(ctx, shard, peer.OpWouldGiveUp, in, &out)
+func (w *Waypoint) wouldGiveUp(ctx context.Context, shard uint32, in *rpc.WouldGiveUpRequest) ([]uint64, error) {
+	var out rpc.WouldGiveUpResponse
+	err := w.AskShard(ctx, shard, rpc.OpWouldGiveUp, in, &out)
 	if err == nil && (len(out.Messages) == 0 || len(out.Messages) > len(in.Limits)) {
 		err = fmt.Errorf("shard %d has answered for %d of %d subscriptions", shard, len(out.Messages), len(in.Limits))
 	}

@@ -5,14 +5,14 @@ import (
 	"fmt"
 
 	"github.com/posthouse/posthouse/waypoint/meta"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // LimitsPreview says what a change of a subscription's limits would do.
 type LimitsPreview struct {
-	Before, After peer.Limits
-	Ends          bool                   // it is removed at once: nobody has been attached for longer than it may then be
-	GivesUp       map[string]peer.Amount // at once, by cause
+	Before, After rpc.Limits
+	Ends          bool                  // it is removed at once: nobody has been attached for longer than it may then be
+	GivesUp       map[string]rpc.Amount // at once, by cause
 }
 
 // PreviewLimits says what Set would do, and is refused as that would be. It changes nothing, and blocks until the answer or the end of ctx.
@@ -28,9 +28,9 @@ func (w *Waypoint) PreviewLimits(ctx context.Context, in meta.SetRequest) (p Lim
 	}
 	p.Before, p.After = page.Subscriptions[0].Limits, would.Limits
 	p.Ends = endsBy(&would, p.After)
-	question := peer.WouldGiveUpRequest{Limits: []peer.CursorLimits{{Sub: would.ID, Limits: would.Limits}}}
-	var out peer.WouldGiveUpResponse
-	if err := w.AskShard(ctx, would.Shard, peer.OpWouldGiveUp, question, &out); err != nil {
+	question := rpc.WouldGiveUpRequest{Limits: []rpc.CursorLimits{{Sub: would.ID, Limits: would.Limits}}}
+	var out rpc.WouldGiveUpResponse
+	if err := w.AskShard(ctx, would.Shard, rpc.OpWouldGiveUp, question, &out); err != nil {
 		return p, err
 	}
 	if len(out.Causes) != 1 {

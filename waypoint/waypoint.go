@@ -12,10 +12,10 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/agent"
-	"github.com/posthouse/posthouse/waypoint/leader"
+	"github.com/posthouse/posthouse/waypoint/client"
+	"github.com/posthouse/posthouse/waypoint/internal/leader"
 	"github.com/posthouse/posthouse/waypoint/meta"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -28,12 +28,12 @@ type Config struct {
 	Incarnation uint64
 	// Edge is for a node whose router has its memory from the node above: it has no agent, and only asks.
 	Edge    bool
-	Network peer.Network
+	Network rpc.Network
 	// Dir is the node's data directory, in which its router persists addresses and policies; default: none.
 	Dir string
 
-	Shards uint32      // of a new cluster, and what each node replicates; default 3
-	Policy peer.Policy // of a new cluster; compared afterwards
+	Shards uint32     // of a new cluster, and what each node replicates; default 3
+	Policy rpc.Policy // of a new cluster; compared afterwards
 	// MaxSubscriptions in the whole cluster, as counted by the node that leads meta; above, new ones are refused. Default 100,000.
 	MaxSubscriptions int
 	// Undelete is for how long a subscription that was removed can come back with its backlog, as the node that leads meta has it; default: not at all.
@@ -42,13 +42,13 @@ type Config struct {
 	// its way to this node's subscribers (memory.go); default 256 MiB.
 	Memory int64
 	// Clock is what this node's router holds its leases by; default agent.BootClock.
-	Clock agent.Clock
+	Clock client.Clock
 	// TimeScale divides the lease duration, the session timeouts and the time a publish waits for a leader. It is for
 	// tests, and must be the same on every node. Zero means 1.
 	TimeScale int
 
 	// Events is told what happens to subscriptions, where meta or their shard is led by this node. It must not block. Default: nobody is told.
-	Events func(peer.Event)
+	Events func(rpc.Event)
 
 	// TestHook is called before each step of a group's leader: "loop", and for shards "read". Tests block in it.
 	TestHook func(group uint32, step string)
@@ -74,8 +74,8 @@ func (c Config) Validate() error {
 		return fmt.Errorf("waypoint: Config.MaxSubscriptions is %d", c.MaxSubscriptions)
 	case c.Memory < 0:
 		return fmt.Errorf("waypoint: Config.Memory is %d", c.Memory)
-	case c.Shards > peer.Slots:
-		return fmt.Errorf("waypoint: Config.Shards is %d; at most %d", c.Shards, peer.Slots)
+	case c.Shards > rpc.Slots:
+		return fmt.Errorf("waypoint: Config.Shards is %d; at most %d", c.Shards, rpc.Slots)
 	}
 	return nil
 }
@@ -85,9 +85,9 @@ type Waypoint struct {
 	cfg    Config
 	share  shares
 	boot   uint64 // this router's incarnation
-	hub    *peer.Hub
-	agent  *agent.Agent
-	edge   *agent.EdgeState
+	hub    *rpc.Hub
+	agent  *client.Agent
+	edge   *client.EdgeState
 	meta   *metaReplica
 	shards []*shardReplica
 	memory *leader.Memory
@@ -151,7 +151,7 @@ func Open(cfg Config) (*Waypoint, error) {
 
 func (w *Waypoint) open() (err error) {
 	cfg := &w.cfg
-	if w.hub, err = peer.Open(peer.Config{Network: cfg.Network, TimeScale: cfg.TimeScale, Logger: cfg.Logger.With("part", "peer")}); err != nil {
+	if w.hub, err = rpc.Open(rpc.Config{Network: cfg.Network, TimeScale: cfg.TimeScale, Logger: cfg.Logger.With("part", "peer")}); err != nil {
 		return fmt.Errorf("open the waypoint's side of the network: %w", err)
 	}
 	if cfg.Store != nil {
@@ -165,10 +165,10 @@ func (w *Waypoint) open() (err error) {
 		}
 	}
 	if cfg.Edge {
-		w.edge = agent.OpenEdgeState(agent.Config{Hub: w.hub, Boot: w.boot, Dir: cfg.Dir, Logger: cfg.Logger.With("part", "agent")})
+		w.edge = client.OpenEdgeState(client.Config{Hub: w.hub, Boot: w.boot, Dir: cfg.Dir, Logger: cfg.Logger.With("part", "agent")})
 		return nil
 	}
-	w.agent, err = agent.New(agent.Config{Hub: w.hub, Boot: w.boot, Logger: cfg.Logger.With("part", "agent"), Registerer: cfg.Registerer, Shards: cfg.Shards, Policy: cfg.Policy, Clock: cfg.Clock,
+	w.agent, err = client.New(client.Config{Hub: w.hub, Boot: w.boot, Logger: cfg.Logger.With("part", "agent"), Registerer: cfg.Registerer, Shards: cfg.Shards, Policy: cfg.Policy, Clock: cfg.Clock,
 		TimeScale: cfg.TimeScale, Dir: cfg.Dir,
 		LaneBytes: w.share.lane, UploadBytes: w.share.uploads, DeliveryWindow: w.share.window, HeldBytes: w.share.heldByOne, HeldTotal: w.share.held, KnownMessages: w.share.knownMessages()})
 	if err != nil {
@@ -183,18 +183,18 @@ func (w *Waypoint) open() (err error) {
 
 func (w *Waypoint) openMeta() error {
 	log := w.cfg.Logger.With("part", "meta")
-	state, err := w.cfg.Store.State(peer.MetaGroup)
+	state, err := w.cfg.Store.State(rpc.MetaGroup)
 	if err != nil {
 		return err
 	}
 	m := &metaReplica{machine: meta.NewMachine(meta.MachineConfig{State: state, Logger: log, Fatal: w.cfg.Fatal})}
-	if m.group, err = w.cfg.Raft.Group(peer.MetaGroup, m.machine); err != nil {
+	if m.group, err = w.cfg.Raft.Group(rpc.MetaGroup, m.machine); err != nil {
 		return err
 	}
 	seed := meta.Seed{Policy: w.cfg.Policy, Shards: w.cfg.Shards, Feature: 1}
 	l, err := meta.NewLeader(meta.Config{Machine: m.machine, Group: m.group, Hub: meta.OnHub(w.hub), Shards: meta.RemoteShards(w.hub), Seed: seed, TimeScale: w.cfg.TimeScale,
-		TestHook:         w.testHook(peer.MetaGroup),
-		MaxSubscriptions: w.cfg.MaxSubscriptions, Events: w.cfg.Events, Undelete: w.cfg.Undelete, Pressed: func() bool { return diskPressure(m.group) > peer.LevelOK }, Logger: log, Registerer: w.cfg.Registerer})
+		TestHook:         w.testHook(rpc.MetaGroup),
+		MaxSubscriptions: w.cfg.MaxSubscriptions, Events: w.cfg.Events, Undelete: w.cfg.Undelete, Pressed: func() bool { return diskPressure(m.group) > rpc.LevelOK }, Logger: log, Registerer: w.cfg.Registerer})
 	if err != nil {
 		return err
 	}
@@ -224,7 +224,7 @@ func (w *Waypoint) openShard(id uint32) error {
 	}
 	s.leader, err = leader.New(leader.Config{
 		Shard: id, Machine: s.machine, Raft: s.group,
-		Serve:    func(term uint64, server peer.Server) func() { return w.hub.Serve(id, term, server).Stop },
+		Serve:    func(term uint64, server rpc.Server) func() { return w.hub.Serve(id, term, server).Stop },
 		Registry: meta.Client{Caller: w.hub}, Mover: mover{w}, Pressure: s.pressure, Events: w.cfg.Events, Memory: w.memory, Logger: log, Registerer: w.cfg.Registerer,
 		HotBytes: w.share.hot, KnownBytes: w.share.known, ReadBytes: w.share.reads, TestHook: w.testHook(id),
 	})
@@ -245,10 +245,10 @@ func (w *Waypoint) testHook(group uint32) func(step string) {
 }
 
 // Agent is how this node's router reaches the memory; an edge has none.
-func (w *Waypoint) Agent() *agent.Agent { return w.agent }
+func (w *Waypoint) Agent() *client.Agent { return w.agent }
 
 // EdgeState is the persistent state of an edge; other nodes have none.
-func (w *Waypoint) EdgeState() *agent.EdgeState { return w.edge }
+func (w *Waypoint) EdgeState() *client.EdgeState { return w.edge }
 
 // Close ends the agent, the leaders and the sessions. ctx bounds the wait for outcomes that are not committed yet. The
 // Raft node and the store are the caller's to close, in this order. A second Close does nothing.

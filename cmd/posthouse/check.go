@@ -8,7 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/cli"
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
-	"github.com/posthouse/posthouse/cmd/posthouse/node"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/node"
 )
 
 func newConfig() *cobra.Command {

@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/cli"
-	"github.com/posthouse/posthouse/cmd/posthouse/demo"
-	"github.com/posthouse/posthouse/cmd/posthouse/logqueue"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/demo"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
 )
 
 func main() {

@@ -14,8 +14,8 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/cli"
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
-	"github.com/posthouse/posthouse/cmd/posthouse/logqueue"
-	"github.com/posthouse/posthouse/cmd/posthouse/node"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/node"
 )
 
 // newServe makes the command; hurry ends when the node is to stop without delay.

@@ -19,7 +19,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/check"
 	"github.com/posthouse/posthouse/test/proc"
 )
@@ -129,7 +129,7 @@ func TestAContainerIsKilled(t *testing.T) {
 	s := up(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
 	defer cancel()
-	sub, err := client.Subscribe(ctx, dial(t, s.amqp[0]), client.Subscription{Address: "orders", Durable: "billing"})
+	sub, err := amqpclient.Subscribe(ctx, dial(t, s.amqp[0]), amqpclient.Subscription{Address: "orders", Durable: "billing"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -138,7 +138,7 @@ func TestAContainerIsKilled(t *testing.T) {
 	}
 	ledger := check.New()
 	owed := ledger.Subscriber("billing", "orders")
-	publisher, err := client.NewPublisher(ctx, dial(t, s.amqp[1]), "orders", "", 100)
+	publisher, err := amqpclient.NewPublisher(ctx, dial(t, s.amqp[1]), "orders", "", 100)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -152,15 +152,15 @@ func TestAContainerIsKilled(t *testing.T) {
 		m := goamqp.NewMessage([]byte("order"))
 		m.Header = &goamqp.MessageHeader{Durable: true}
 		m.Properties = &goamqp.MessageProperties{MessageID: id}
-		err := publisher.Publish(ctx, m, func(o client.Outcome, _ error) {
-			page.Answered(n, map[client.Outcome]check.Outcome{client.Accepted: check.Accepted, client.Refused: check.Refused, client.Unknown: check.Unknown}[o])
+		err := publisher.Publish(ctx, m, func(o amqpclient.Outcome, _ error) {
+			page.Answered(n, map[amqpclient.Outcome]check.Outcome{amqpclient.Accepted: check.Accepted, amqpclient.Refused: check.Refused, amqpclient.Unknown: check.Unknown}[o])
 		})
 		if err != nil {
 			t.Fatalf("publish %d: %v", i, err)
 		}
 	}
 	publisher.Flush()
-	if sub, err = client.Subscribe(ctx, dial(t, s.amqp[0]), client.Subscription{Address: "orders", Durable: "billing"}); err != nil {
+	if sub, err = amqpclient.Subscribe(ctx, dial(t, s.amqp[0]), amqpclient.Subscription{Address: "orders", Durable: "billing"}); err != nil {
 		t.Fatal(err)
 	}
 	for range messages {

@@ -10,7 +10,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/check"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
@@ -83,7 +83,7 @@ func (p *Producer) over(ctx context.Context, proxy *proc.Proxy, page *check.Publ
 		return err
 	}
 	defer conn.Close()
-	link, err := client.NewProducer(dialling, conn, p.address, p.name, p.window)
+	link, err := amqpclient.NewProducer(dialling, conn, p.address, p.name, p.window)
 	if err != nil {
 		return err
 	}
@@ -92,8 +92,8 @@ func (p *Producer) over(ctx context.Context, proxy *proc.Proxy, page *check.Publ
 	send := func(m produced) error {
 		sending, cancel := soon()
 		defer cancel()
-		err := link.Publish(sending, m.message, func(o client.Outcome, err error) {
-			if o == client.Unknown {
+		err := link.Publish(sending, m.message, func(o amqpclient.Outcome, err error) {
+			if o == amqpclient.Unknown {
 				mu.Lock()
 				left = append(left, m)
 				mu.Unlock()

@@ -9,7 +9,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/check"
 	"github.com/posthouse/posthouse/test/proc"
 )
@@ -109,13 +109,13 @@ func (p *Publisher) play(ctx context.Context) error {
 
 // sending is a link that sends.
 type sending interface {
-	Publish(ctx context.Context, m *goamqp.Message, answered func(client.Outcome, error)) error
+	Publish(ctx context.Context, m *goamqp.Message, answered func(amqpclient.Outcome, error)) error
 	Close(ctx context.Context) error
 }
 
 func (p *Publisher) attach(ctx context.Context, conn *goamqp.Conn) (sending, error) {
 	if !p.load.Settled {
-		return client.NewPublisher(ctx, conn, p.address, "", p.load.Window)
+		return amqpclient.NewPublisher(ctx, conn, p.address, "", p.load.Window)
 	}
 	session, err := conn.NewSession(ctx, nil)
 	if err != nil {
@@ -128,10 +128,10 @@ func (p *Publisher) attach(ctx context.Context, conn *goamqp.Conn) (sending, err
 // settled sends what nobody answers.
 type settled struct{ *goamqp.Sender }
 
-func (s settled) Publish(ctx context.Context, m *goamqp.Message, answered func(client.Outcome, error)) error {
+func (s settled) Publish(ctx context.Context, m *goamqp.Message, answered func(amqpclient.Outcome, error)) error {
 	err := s.Send(ctx, m, nil)
 	if err == nil {
-		answered(client.Unknown, nil)
+		answered(amqpclient.Unknown, nil)
 	}
 	return err
 }
@@ -144,7 +144,7 @@ func (p *Publisher) send(ctx context.Context, link sending, page *check.Publishe
 		p.mu.Unlock()
 		m := message(id, p.load.Size, true)
 		m.Header.TTL = p.load.TTL
-		err := link.Publish(ctx, m, func(o client.Outcome, err error) { p.answer(page, n, o, err) })
+		err := link.Publish(ctx, m, func(o amqpclient.Outcome, err error) { p.answer(page, n, o, err) })
 		if err != nil {
 			page.Answered(n, check.Unknown) // it may have been sent as ctx ended
 			p.count(check.Unknown, nil)
@@ -163,9 +163,9 @@ func (p *Publisher) send(ctx context.Context, link sending, page *check.Publishe
 	return nil
 }
 
-var outcomes = map[client.Outcome]check.Outcome{client.Accepted: check.Accepted, client.Refused: check.Refused, client.Unknown: check.Unknown}
+var outcomes = map[amqpclient.Outcome]check.Outcome{amqpclient.Accepted: check.Accepted, amqpclient.Refused: check.Refused, amqpclient.Unknown: check.Unknown}
 
-func (p *Publisher) answer(page *check.Publisher, n int, o client.Outcome, err error) {
+func (p *Publisher) answer(page *check.Publisher, n int, o amqpclient.Outcome, err error) {
 	outcome := outcomes[o]
 	var amqpErr *goamqp.Error
 	if p.load.MayBeReleased && outcome == check.Refused && !errors.As(err, &amqpErr) {

@@ -10,7 +10,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/check"
 	"github.com/posthouse/posthouse/test/proc"
 )
@@ -46,9 +46,9 @@ type Subscriber struct {
 	links int
 	hold  int
 	stuck func(n int) bool
-	gaps  []client.Gap   // as deliveries told them
-	state map[string]any // flow properties, as they came last
-	gone  bool           // it left, on purpose
+	gaps  []amqpclient.Gap // as deliveries told them
+	state map[string]any   // flow properties, as they came last
+	gone  bool             // it left, on purpose
 }
 
 // Subscribe attaches to a durable subscription, which is new or holds nothing from before: what publishers send from now on is owed to
@@ -228,7 +228,7 @@ func (b *Subscriber) State() map[string]any {
 }
 
 // Gaps are those that deliveries have told, in order.
-func (b *Subscriber) Gaps() []client.Gap {
+func (b *Subscriber) Gaps() []amqpclient.Gap {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return slices.Clone(b.gaps)
@@ -308,7 +308,7 @@ func (l *link) open(options ...func(*goamqp.ReceiverOptions)) (err error) {
 		return err
 	}
 	o := &goamqp.ReceiverOptions{Name: s.Name, Credit: s.Credit, SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever,
-		Properties: map[string]any{client.PropSubscription: s.Name}, OnLinkStateProperties: l.flowed}
+		Properties: map[string]any{amqpclient.PropSubscription: s.Name}, OnLinkStateProperties: l.flowed}
 	for k, v := range s.Limits {
 		o.Properties[k] = v
 	}
@@ -337,8 +337,8 @@ func (b *Subscriber) toldBy(properties map[string]any) {
 	b.mu.Lock()
 	page := b.Page
 	b.mu.Unlock()
-	total, ok := properties[client.PropGapTotal].(uint64)
-	isolated, _ := properties[client.PropGapIsolated].(uint64)
+	total, ok := properties[amqpclient.PropGapTotal].(uint64)
+	isolated, _ := properties[amqpclient.PropGapIsolated].(uint64)
 	if ok && page != nil {
 		page.ToldInAll(int(total - isolated))
 		page.ToldAtMost(int(isolated))
@@ -399,7 +399,7 @@ func (l *link) took(m *goamqp.Message) {
 	if m.Header != nil {
 		d.Count, d.Again = m.Header.DeliveryCount, !m.Header.FirstAcquirer
 	}
-	if g, ok := client.GapOf(m); ok {
+	if g, ok := amqpclient.GapOf(m); ok {
 		b.mu.Lock()
 		b.gaps = append(b.gaps, g)
 		b.mu.Unlock()

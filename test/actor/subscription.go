@@ -7,32 +7,32 @@ import (
 	"net/http"
 	"net/url"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // What an operator does with subscriptions, by the API of a node.
 
 // Create makes a durable subscription that nobody has attached to, and returns what the API says of it.
-func (s *Story) Create(n *proc.Node, name, address string, l api.Limits) api.Subscription {
+func (s *Story) Create(n *proc.Node, name, address string, l admin.Limits) admin.Subscription {
 	s.T.Helper()
-	var out api.Subscription
-	if err := call(n, http.MethodPost, api.PathSubscriptions, api.SubscriptionRequest{Name: name, Address: address, Limits: l}, &out); err != nil {
+	var out admin.Subscription
+	if err := call(n, http.MethodPost, admin.PathSubscriptions, admin.SubscriptionRequest{Name: name, Address: address, Limits: l}, &out); err != nil {
 		s.T.Fatalf("create subscription %s at node %s: %v", name, n.Name, err)
 	}
 	return out
 }
 
 // Show asks for a subscription; err is nil if there is one.
-func (s *Story) Show(n *proc.Node, name string) (out api.Subscription, err error) {
+func (s *Story) Show(n *proc.Node, name string) (out admin.Subscription, err error) {
 	err = call(n, http.MethodGet, path(name), nil, &out)
 	return out, err
 }
 
 // MustShow asks for a subscription until there is an answer with its figures.
-func (s *Story) MustShow(n *proc.Node, name string) api.Subscription {
+func (s *Story) MustShow(n *proc.Node, name string) admin.Subscription {
 	s.T.Helper()
-	var out api.Subscription
+	var out admin.Subscription
 	var err error
 	s.Eventually(func() bool {
 		out, err = s.Show(n, name)
@@ -41,7 +41,7 @@ func (s *Story) MustShow(n *proc.Node, name string) api.Subscription {
 	return out
 }
 
-func errorText(err error, s api.Subscription) string {
+func errorText(err error, s admin.Subscription) string {
 	if err != nil {
 		return err.Error()
 	}
@@ -49,9 +49,9 @@ func errorText(err error, s api.Subscription) string {
 }
 
 // Set changes limits.
-func (s *Story) Set(n *proc.Node, name string, l api.Limits) api.Subscription {
+func (s *Story) Set(n *proc.Node, name string, l admin.Limits) admin.Subscription {
 	s.T.Helper()
-	var out api.Subscription
+	var out admin.Subscription
 	if err := s.TrySet(n, name, l, &out); err != nil {
 		s.T.Fatalf("change subscription %s at node %s: %v", name, n.Name, err)
 	}
@@ -59,8 +59,8 @@ func (s *Story) Set(n *proc.Node, name string, l api.Limits) api.Subscription {
 }
 
 // TrySet is Set that may be refused.
-func (s *Story) TrySet(n *proc.Node, name string, l api.Limits, out *api.Subscription) error {
-	return call(n, http.MethodPatch, path(name), api.SubscriptionRequest{Limits: l}, out)
+func (s *Story) TrySet(n *proc.Node, name string, l admin.Limits, out *admin.Subscription) error {
+	return call(n, http.MethodPatch, path(name), admin.SubscriptionRequest{Limits: l}, out)
 }
 
 // Remove removes a subscription.
@@ -88,7 +88,7 @@ func (s *Story) running() *proc.Node {
 	return nil
 }
 
-func path(name string) string { return api.PathSubscriptions + "/" + url.PathEscape(name) }
+func path(name string) string { return admin.PathSubscriptions + "/" + url.PathEscape(name) }
 
 func call(n *proc.Node, method, path string, in, out any) error {
 	body := &bytes.Buffer{}
@@ -109,7 +109,7 @@ func (s *Story) AddressPerShard(name string, shards int) []string {
 			s.T.Fatalf("no address in some of the shards: %v", found)
 		}
 		address := s.Name(fmt.Sprint(name, i))
-		probe := s.Create(s.running(), address+".probe", address, api.Limits{})
+		probe := s.Create(s.running(), address+".probe", address, admin.Limits{})
 		if found[probe.Shard] == "" {
 			found[probe.Shard] = address
 		}
@@ -124,6 +124,6 @@ func (s *Story) AddressPerShard(name string, shards int) []string {
 
 // Isolated tells whether a node says that it has no lease.
 func (s *Story) Isolated(n *proc.Node) bool {
-	var out api.Node
-	return n.Get(api.PathNode, &out) == nil && out.Isolated
+	var out admin.Node
+	return n.Get(admin.PathNode, &out) == nil && out.Isolated
 }

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // What goes over a connection is shown inside of TLS, and the password is not, in whatever form.
@@ -38,7 +38,7 @@ func TestConnectionsAreListedWithTheirUsers(t *testing.T) {
 		_, err := nodes[0].Command("sub", "listed", "--count", "1", "--url", "amqps://"+nodes[0].AMQPS, "--tls-ca", filepath.Join(dir, "ca.crt"), "--tls-cert", bob.Cert, "--tls-key", bob.Key)
 		done <- err
 	}()
-	var all []api.Connection
+	var all []admin.Connection
 	s.Eventually(func() bool {
 		out, err := nodes[1].Command("connection", "ls", "--address", "listed", "--user", "bob", "--rate", "0", "--output", "json")
 		return err == nil && json.Unmarshal([]byte(out), &all) == nil && len(all) == 1

@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // failoverOptions configures the failover benchmark.
@@ -71,7 +71,7 @@ func failover(t testing.TB, o failoverOptions) error {
 func oneFailover(c *proc.Cluster, topic string) (stop, error) {
 	const watched = 5 * time.Second // at least: a second stop, as the leaders settle, counts as well
 	name := "sub-" + topic
-	s, err := makeSubscription(c.Nodes[0], name, topic, api.Limits{})
+	s, err := makeSubscription(c.Nodes[0], name, topic, admin.Limits{})
 	if err != nil {
 		return stop{}, err
 	}
@@ -163,8 +163,8 @@ func (p *pause) moving(now time.Time) bool { return now.Sub(p.last) < 100*time.M
 
 // term is the shard's term, as a node knows it.
 func term(n *proc.Node, shard uint32) (uint64, error) {
-	var s api.Cluster
-	if err := n.Get(api.PathCluster, &s); err != nil {
+	var s admin.Cluster
+	if err := n.Get(admin.PathCluster, &s); err != nil {
 		return 0, err
 	}
 	for _, g := range s.Groups {

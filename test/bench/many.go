@@ -8,19 +8,19 @@ import (
 	"sync"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 var (
-	roomy = api.Limits{MaxMessages: 3_000_000, MaxBytes: 10 << 30}
-	tight = api.Limits{MaxMessages: 1000, MaxBytes: 10 << 30}
+	roomy = admin.Limits{MaxMessages: 3_000_000, MaxBytes: 10 << 30}
+	tight = admin.Limits{MaxMessages: 1000, MaxBytes: 10 << 30}
 )
 
 // idle is publishing to a topic with n durable subscriptions whose subscribers are all away. While they have room, a message costs the same
 // however many there are, in bytes and in time. At its limit each gives up a message for each that comes.
-func idle(size, n int, l api.Limits) func(*environment) (result, error) {
+func idle(size, n int, l admin.Limits) func(*environment) (result, error) {
 	return func(e *environment) (result, error) {
 		topic := e.newTopic()
 		if err := subscribeMany(e, topic, n, l); err != nil {
@@ -118,7 +118,7 @@ func (all readers) until(deliveries int) error {
 
 // subscribeMany makes subscriptions as an operator does, many at a time, so that they share their entries. They differ in their
 // limits, which are a little above the given ones.
-func subscribeMany(e *environment, topic string, n int, l api.Limits) error {
+func subscribeMany(e *environment, topic string, n int, l admin.Limits) error {
 	const atOnce = 64
 	numbers, errs := make(chan int), make([]error, atOnce)
 	var wg sync.WaitGroup
@@ -126,7 +126,7 @@ func subscribeMany(e *environment, topic string, n int, l api.Limits) error {
 		wg.Go(func() {
 			for i := range numbers {
 				if errs[w] == nil {
-					own := api.Limits{MaxMessages: l.MaxMessages + int64(i%100), MaxBytes: l.MaxBytes + int64(i)}
+					own := admin.Limits{MaxMessages: l.MaxMessages + int64(i%100), MaxBytes: l.MaxBytes + int64(i)}
 					_, errs[w] = makeSubscription(e.nodes[i%len(e.nodes)], nameOf(topic, i), topic, own)
 				}
 			}
@@ -149,10 +149,10 @@ func subscribeMany(e *environment, topic string, n int, l api.Limits) error {
 func nameOf(topic string, i int) string { return fmt.Sprintf("sub-%s-%d", topic, i) }
 
 // makeSubscription makes a durable subscription that nobody has attached to.
-func makeSubscription(n *proc.Node, name, topic string, l api.Limits) (s api.Subscription, err error) {
-	body, err := json.Marshal(api.SubscriptionRequest{Name: name, Address: topic, Limits: l})
+func makeSubscription(n *proc.Node, name, topic string, l admin.Limits) (s admin.Subscription, err error) {
+	body, err := json.Marshal(admin.SubscriptionRequest{Name: name, Address: topic, Limits: l})
 	if err != nil {
 		return s, err
 	}
-	return s, n.Call(http.MethodPost, api.PathSubscriptions, bytes.NewReader(body), &s)
+	return s, n.Call(http.MethodPost, admin.PathSubscriptions, bytes.NewReader(body), &s)
 }

@@ -5,8 +5,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // routers lead away from the cluster's first node, one behind the other.
@@ -23,8 +23,8 @@ func through(size, nodes int, settled bool) func(*environment) (result, error) {
 		}
 		defer s.close()
 		for deadline := time.Now().Add(10 * time.Second); ; time.Sleep(5 * time.Millisecond) {
-			var p api.NetworkPaths
-			if err := from.Get(api.PathNetworkPaths+"?address="+topic, &p); err == nil && slices.ContainsFunc(p.To, func(x api.NetworkPath) bool { return len(x.Path) == nodes }) {
+			var p admin.NetworkPaths
+			if err := from.Get(admin.PathNetworkPaths+"?address="+topic, &p); err == nil && slices.ContainsFunc(p.To, func(x admin.NetworkPath) bool { return len(x.Path) == nodes }) {
 				break
 			}
 			if time.Now().After(deadline) {

@@ -4,10 +4,10 @@ import (
 	"fmt"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // A clock that is an hour ahead ages no message, even on the leader, and time limits keep working. The same holds for
@@ -19,8 +19,8 @@ func TestOneWrongClockGivesNothingUp(t *testing.T) {
 	orders := s.Name("orders")
 	nodes := s.Cluster.Nodes
 	patient, hasty := s.Name("patient"), s.Name("hasty")
-	s.Create(nodes[0], patient, orders, api.Limits{MaxAge: "10m"})
-	s.Create(nodes[0], hasty, orders, api.Limits{MaxAge: "1s"})
+	s.Create(nodes[0], patient, orders, admin.Limits{MaxAge: "10m"})
+	s.Create(nodes[0], hasty, orders, admin.Limits{MaxAge: "1s"})
 	leader := s.LeaderOf(patient)
 	drive(t, leader, "clock 1h")
 	for round := range 4 {

@@ -11,11 +11,11 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/check"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // outage is a cluster in which one node, the victim, suffers several faults at once. Clients of the victim publish to a
@@ -49,7 +49,7 @@ func newOutage(t *testing.T, victim string) *outage {
 	o.jobs = s.Ledger.Subscriber("jobs", o.queue)
 	a := s.Cluster.Nodes[0]
 	policy := fmt.Sprintf("addresses: [{pattern: %s, kept: true}]\n", o.queue)
-	if err := a.Call(http.MethodPut, api.PathPolicy, strings.NewReader(policy), nil); err != nil {
+	if err := a.Call(http.MethodPut, admin.PathPolicy, strings.NewReader(policy), nil); err != nil {
 		t.Fatal(err)
 	}
 	o.durable = s.Subscribe("billing", a, actor.Subscription{Address: o.topic, Limits: roomy})
@@ -280,7 +280,7 @@ func TestG02CrashBeforeTheLossIsReported(t *testing.T) {
 		o.victim.Restart()
 		o.awaitPartitioned()
 		news, a := o.Name("news"), o.Cluster.Nodes[0]
-		archive := o.Create(a, o.Name("archive"), news, api.Limits{})
+		archive := o.Create(a, o.Name("archive"), news, admin.Limits{})
 		reader := o.Receive("reader", o.victim, news, 0)
 		o.Publish("press", o.victim, news, actor.Load{Count: 20}).Wait()
 		reader.Until(20)
@@ -288,7 +288,7 @@ func TestG02CrashBeforeTheLossIsReported(t *testing.T) {
 		o.victim.Kill()
 		o.heal()
 		o.victim.Restart()
-		var gap *api.Isolated
+		var gap *admin.Isolated
 		o.Eventually(func() bool {
 			gap = o.MustShow(a, archive.Name).Isolated
 			return gap != nil && gap.Unknown > 0 && gap.AtMost > 0

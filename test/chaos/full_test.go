@@ -7,10 +7,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // little is less than the nodes of this test call full, and enough to confirm and to delete.
@@ -74,8 +74,8 @@ func pressed(n *proc.Node) float64 {
 
 // diskOf is the level of a node's disk, as another one sees it.
 func diskOf(at, of *proc.Node) string {
-	var view api.Cluster
-	if err := at.Get(api.PathCluster, &view); err != nil {
+	var view admin.Cluster
+	if err := at.Get(admin.PathCluster, &view); err != nil {
 		return err.Error()
 	}
 	for _, n := range view.Nodes {

@@ -12,8 +12,8 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // Every request gets a response or an error from a node that has lost its quorum or its interior router.
@@ -58,7 +58,7 @@ func TestRequestsCompleteWithoutQuorum(t *testing.T) {
 			m.Properties = &goamqp.MessageProperties{To: &o.queue}
 			return func(ctx context.Context) error { return sender.Send(ctx, m, nil) }
 		}
-		admin := func(method, path, body string) request {
+		call := func(method, path, body string) request {
 			r := must(http.NewRequest(method, "http://"+o.victim.Admin+path, strings.NewReader(body)))(t)
 			r.Header.Set("Content-Type", "application/json")
 			return func(ctx context.Context) error {
@@ -87,11 +87,11 @@ func TestRequestsCompleteWithoutQuorum(t *testing.T) {
 			"publish by the relay":        publish("", 10),
 			"publish a large message":     publish(o.topic, 5<<20),
 			"publish to nobody":           publish("nobody", 10),
-			"list subscriptions":          admin(http.MethodGet, api.PathSubscriptions, ""),
-			"create a subscription":       admin(http.MethodPost, api.PathSubscriptions, `{"name": "x", "address": "x"}`),
-			"remove a subscription":       admin(http.MethodDelete, api.PathSubscriptions+"/x", ""),
-			"show the policy":             admin(http.MethodGet, api.PathPolicy, ""),
-			"show the cluster":            admin(http.MethodGet, api.PathCluster, ""),
+			"list subscriptions":          call(http.MethodGet, admin.PathSubscriptions, ""),
+			"create a subscription":       call(http.MethodPost, admin.PathSubscriptions, `{"name": "x", "address": "x"}`),
+			"remove a subscription":       call(http.MethodDelete, admin.PathSubscriptions+"/x", ""),
+			"show the policy":             call(http.MethodGet, admin.PathPolicy, ""),
+			"show the cluster":            call(http.MethodGet, admin.PathCluster, ""),
 		}
 
 		o.partition()

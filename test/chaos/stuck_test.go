@@ -5,7 +5,7 @@ import (
 	"maps"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
@@ -21,7 +21,7 @@ func TestStuckDeliveriesPinThemselves(t *testing.T) {
 	const inFlight = 200 // less the few with which the second one goes on
 	stuck := []int{1, inFlight - 20}
 	limits := maps.Clone(roomy)
-	limits[client.PropMaxInFlight] = uint64(inFlight)
+	limits[amqpclient.PropMaxInFlight] = uint64(inFlight)
 	v := &volume{Story: s, nodes: nodes}
 	for i, n := range stuck {
 		reader := s.Subscribe(fmt.Sprint("reader", i), nodes[i], actor.Subscription{

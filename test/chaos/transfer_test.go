@@ -7,10 +7,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // A node without data is being filled when the others go silent, connections standing. The groups go on without it; the node gives
@@ -79,8 +79,8 @@ func (b *backlogged) startFilling(n *proc.Node, by time.Duration) (said func() s
 func logBytes(s *actor.Story, nodes []*proc.Node, shard uint32) int64 {
 	most := int64(0)
 	for _, n := range nodes {
-		var view api.Cluster
-		if err := n.Get(api.PathCluster, &view); err != nil {
+		var view admin.Cluster
+		if err := n.Get(admin.PathCluster, &view); err != nil {
 			return math.MaxInt64
 		}
 		for _, g := range view.Groups {

@@ -3,9 +3,9 @@ package chaos
 import (
 	"fmt"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // whole waits until a node's replicas of all groups vote and have all that their leaders have, by the word of each leader.
@@ -20,8 +20,8 @@ func whole(s *actor.Story, n *proc.Node) {
 
 // missing says what a node lacks.
 func missing(c *proc.Cluster, n *proc.Node) string {
-	var own api.Cluster
-	if err := n.Get(api.PathCluster, &own); err != nil {
+	var own admin.Cluster
+	if err := n.Get(admin.PathCluster, &own); err != nil {
 		return err.Error()
 	}
 	if len(own.Groups) == 0 {
@@ -38,13 +38,13 @@ func missing(c *proc.Cluster, n *proc.Node) string {
 	return ""
 }
 
-func missingIn(c *proc.Cluster, g api.Group, n *proc.Node) string {
+func missingIn(c *proc.Cluster, g admin.Group, n *proc.Node) string {
 	for _, leader := range c.Nodes {
 		if leader.Name != g.Leader {
 			continue
 		}
-		var view api.Cluster
-		if err := leader.Get(api.PathCluster, &view); err != nil {
+		var view admin.Cluster
+		if err := leader.Get(admin.PathCluster, &view); err != nil {
 			return err.Error()
 		}
 		for _, seen := range view.Groups {

@@ -17,9 +17,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/cmd/posthouse/cli"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // patience bounds every wait for something that must happen.
@@ -66,7 +66,7 @@ func fails(t *testing.T, n *proc.Node, code int, words []string, args ...string)
 }
 
 // show is a subscription as --output json has it.
-func show(t *testing.T, n *proc.Node, name string) (s api.Subscription) {
+func show(t *testing.T, n *proc.Node, name string) (s admin.Subscription) {
 	t.Helper()
 	decode(t, run(t, n, "subscription", "show", name, "--output", "json"), &s)
 	return s
@@ -131,7 +131,7 @@ func TestDurableSubscription(t *testing.T) {
 	if result.Accepted != 6 || result.Refused != 0 || result.Unknown != 0 {
 		t.Errorf("pub --count 6: %+v", result)
 	}
-	var all []api.Subscription
+	var all []admin.Subscription
 	decode(t, run(t, c, "subscription", "ls", "--output", "json"), &all)
 	found := false
 	for _, s := range all {
@@ -213,7 +213,7 @@ func TestClusterStatus(t *testing.T) {
 	c := shared.For(t)
 	for _, n := range c.Nodes {
 		wants(t, run(t, n, "cluster", "status"), "seen from node "+n.Name, "NODE", "GROUP", "meta", "shard 1", "shard 2", "shard 3")
-		var s api.Cluster
+		var s admin.Cluster
 		decode(t, run(t, n, "cluster", "status", "--output", "json"), &s)
 		if len(s.Nodes) != 3 || len(s.Groups) != 4 {
 			t.Errorf("node %s shows %d nodes and %d groups", n.Name, len(s.Nodes), len(s.Groups))
@@ -299,8 +299,8 @@ func serveWithoutFlags(t *testing.T) {
 		answer.Body.Close()
 		return answer.StatusCode
 	}
-	proc.Eventually(t, patience, func() bool { return get(api.PathReady) == http.StatusOK }, func() string { return "the node is not ready" })
-	if got := get(api.PathMetrics); got != http.StatusOK {
+	proc.Eventually(t, patience, func() bool { return get(admin.PathReady) == http.StatusOK }, func() string { return "the node is not ready" })
+	if got := get(admin.PathMetrics); got != http.StatusOK {
 		t.Errorf("metrics: status %d", got)
 	}
 	if _, err := os.Stat(filepath.Join(dir, "posthouse-data", "identity")); err != nil {

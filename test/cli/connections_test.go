@@ -13,9 +13,9 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/cmd/posthouse/cli"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // client is a go-amqp client at a node, with one session.
@@ -40,7 +40,7 @@ func connect(t *testing.T, ctx context.Context, n *proc.Node, container string) 
 
 // connections are those with a link on an address, as a node lists them.
 func connections(t *testing.T, n *proc.Node, address string) (all []struct {
-	api.Connection
+	admin.Connection
 	Rates *struct{ FramesIn, BytesOut float64 }
 }) {
 	t.Helper()
@@ -48,7 +48,7 @@ func connections(t *testing.T, n *proc.Node, address string) (all []struct {
 	return all
 }
 
-func links(t *testing.T, n *proc.Node, address string) (all []api.Link) {
+func links(t *testing.T, n *proc.Node, address string) (all []admin.Link) {
 	t.Helper()
 	decode(t, run(t, n, "link", "ls", "--address", address, "--output", "json", "--rate", "0"), &all)
 	return all
@@ -106,7 +106,7 @@ func TestConnectionsOfAllNodes(t *testing.T) {
 
 	proc.Eventually(t, patience, func() bool {
 		all := links(t, c, address)
-		return len(all) == 3 && all[0].Role == api.Publisher && all[0].Deliveries == sent && all[0].Unsettled == 0 && all[0].Stalled == nil &&
+		return len(all) == 3 && all[0].Role == admin.Publisher && all[0].Deliveries == sent && all[0].Unsettled == 0 && all[0].Stalled == nil &&
 			all[1].Deliveries == sent && all[1].Credit > 0 && all[1].Stalled == nil &&
 			all[2].Subscription == name && all[2].Backlog == sent && all[2].Deliveries == 0 && all[2].Stalled != nil && all[2].Stalled.Why == "the client gives no credit"
 	}, func() string { return fmt.Sprintf("node %s lists the links %+v", c.Name, links(t, c, address)) })
@@ -187,7 +187,7 @@ func (tr *traced) wants(t *testing.T, from, performative string, words ...string
 	var seen []string
 next:
 	for tr.frames.Scan() {
-		var f api.Frame
+		var f admin.Frame
 		if err := json.Unmarshal(tr.frames.Bytes(), &f); err != nil {
 			t.Fatal(err)
 		}
@@ -209,7 +209,7 @@ next:
 // wantEnd waits for the end, which says that the connection is over.
 func (tr *traced) wantEnd(t *testing.T) {
 	t.Helper()
-	var last api.Frame
+	var last admin.Frame
 	for tr.frames.Scan() {
 		if err := json.Unmarshal(tr.frames.Bytes(), &last); err != nil {
 			t.Fatal(err)

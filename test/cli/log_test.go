@@ -12,8 +12,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // A node starts, serves and stops although its standard error is a full pipe, or a pipe without a reader.
@@ -36,9 +36,9 @@ func TestG08NodeDoesNotDependOnItsLogReader(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			admin := proc.Address(t)
+			adminAddr := proc.Address(t)
 			node := exec.CommandContext(t.Context(), proc.Binary(t), "serve",
-				"--data", t.TempDir(), "--amqp.listen", proc.Address(t), "--admin.listen", admin)
+				"--data", t.TempDir(), "--amqp.listen", proc.Address(t), "--admin.listen", adminAddr)
 			node.Stdout, node.Stderr = w, w
 			if err := node.Start(); err != nil {
 				t.Fatal(err)
@@ -48,7 +48,7 @@ func TestG08NodeDoesNotDependOnItsLogReader(t *testing.T) {
 
 			client := http.Client{Timeout: patience}
 			get := func(path string) (status int, body string) {
-				resp, err := client.Get("http://" + admin + path)
+				resp, err := client.Get("http://" + adminAddr + path)
 				if err != nil {
 					return 0, ""
 				}
@@ -60,7 +60,7 @@ func TestG08NodeDoesNotDependOnItsLogReader(t *testing.T) {
 				status, _ := get("/readyz")
 				return status == http.StatusOK
 			}, func() string { return "the node is not ready" })
-			_, metrics := get(api.PathMetrics)
+			_, metrics := get(admin.PathMetrics)
 			if fault == "closed" && strings.Contains(metrics, "posthouse_node_log_lines_dropped_total 0\n") {
 				t.Error("the lost lines were not counted")
 			}

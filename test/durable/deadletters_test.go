@@ -8,9 +8,9 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // What a subscriber rejects goes to the dead letters, each message once, while the leaders of both are killed. Any client can take them from there and sees where they
@@ -48,7 +48,7 @@ func TestDeadLetters(t *testing.T) {
 		}
 	}
 	h.Leave()
-	dead := func() api.Subscription { return s.MustShow(others[0], graves) }
+	dead := func() admin.Subscription { return s.MustShow(others[0], graves) }
 	s.Eventually(func() bool { return s.MustShow(others[1], billing.Name()).Messages == 0 }, func() string { return "dead letters are left in the backlog" })
 	wantFigures(t, s.MustShow(others[1], billing.Name()), all, all-rejected, rejected, 0, map[string]uint64{"rejected": rejected})
 	if d := dead(); d.Messages != rejected || !d.Kept {
@@ -141,7 +141,7 @@ func TestDeadLettersFull(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("buried.orders")
-	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{client.PropMaxDeliveries: 1}})
+	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{amqpclient.PropMaxDeliveries: 1}})
 	billing.Page.MayMiss()
 	billing.Leave()
 	leader := s.LeaderOf(billing.Name())

@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
@@ -18,7 +18,7 @@ func attachLimited(t *testing.T, n *proc.Node, name, address string, maxSize uin
 	c.attach(amqp.Attach{
 		Name: name, Target: &amqp.Target{}, MaxMessageSize: maxSize,
 		Source:     &amqp.Source{Address: address, ExpiryPolicy: amqp.ExpireNever, DefaultOutcome: amqp.Modified{DeliveryFailed: true}},
-		Properties: map[amqp.Symbol]any{client.PropSubscription: name, client.PropMaxDeliveries: uint32(2)},
+		Properties: map[amqp.Symbol]any{amqpclient.PropSubscription: name, amqpclient.PropMaxDeliveries: uint32(2)},
 	}, 10)
 	c.wantAttached()
 	return c

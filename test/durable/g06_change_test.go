@@ -4,9 +4,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // Limits are changed by the command line and by the API while publishers and the subscriber go on: they act at once, downwards
@@ -31,15 +31,15 @@ func TestG06LimitsChangeAtOnce(t *testing.T) {
 	wantFigures(t, s.MustShow(nodes[1], sub.Name()), 5000, 0, 3000, 2000, map[string]uint64{"max-messages": 3000})
 	s.Step("fewer bytes, as node %s is killed, which leads", leader.Name)
 	leader.Kill()
-	show := s.Set(others[1], sub.Name(), api.Limits{MaxBytes: 100_000})
+	show := s.Set(others[1], sub.Name(), admin.Limits{MaxBytes: 100_000})
 	if show.Bytes > 100_000 || show.Bytes < 99_000 || show.GivenUp+show.Messages != 5000 {
 		t.Errorf("after max-bytes: %+v", show)
 	}
 	s.Step("a lower age, which all have reached")
-	s.Set(others[1], sub.Name(), api.Limits{MaxAge: "10ms"})
+	s.Set(others[1], sub.Name(), admin.Limits{MaxAge: "10ms"})
 	s.Eventually(func() bool { return s.MustShow(others[0], sub.Name()).Messages == 0 }, func() string { return "max-age does not act" })
 	s.Step("limits that are raised hold what comes then")
-	s.Set(others[0], sub.Name(), api.Limits{MaxAge: "1h", MaxBytes: 1 << 30, MaxMessages: 100_000})
+	s.Set(others[0], sub.Name(), admin.Limits{MaxAge: "1h", MaxBytes: 1 << 30, MaxMessages: 100_000})
 	s.Publish("second", others[1], orders, actor.Load{Count: 5000}).Wait()
 	show = s.MustShow(others[0], sub.Name())
 	if show.Captured != 10000 || show.GivenUp != 5000 {
@@ -58,13 +58,13 @@ func TestG06Caps(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := "capped." + s.Name("orders")
 	sub := s.Subscribe("greedy", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{
-		client.PropMaxMessages: 1_000_000, client.PropMaxBytes: "10GiB", client.PropMaxAge: "1000h", client.PropMaxInFlight: 500, client.PropOverflow: "reject",
+		amqpclient.PropMaxMessages: 1_000_000, amqpclient.PropMaxBytes: "10GiB", amqpclient.PropMaxAge: "1000h", amqpclient.PropMaxInFlight: 500, amqpclient.PropOverflow: "reject",
 	}})
 	wantCaps := func() {
 		t.Helper()
 		for property, want := range map[string]any{
-			client.PropMaxMessages: uint64(100), client.PropMaxBytes: uint64(1 << 20), client.PropMaxAge: uint64(3_600_000), client.PropMaxInFlight: uint64(20),
-			client.PropOverflow: "drop-oldest", // reject is not allowed here
+			amqpclient.PropMaxMessages: uint64(100), amqpclient.PropMaxBytes: uint64(1 << 20), amqpclient.PropMaxAge: uint64(3_600_000), amqpclient.PropMaxInFlight: uint64(20),
+			amqpclient.PropOverflow: "drop-oldest", // reject is not allowed here
 		} {
 			if got := sub.Properties()[property]; got != want {
 				t.Errorf("the attach was answered with %s %v, want %v", property, got, want)
@@ -80,8 +80,8 @@ func TestG06Caps(t *testing.T) {
 	s.Publish("shop", others[0], orders, actor.Load{Count: 500}).Wait()
 	wantFigures(t, s.MustShow(others[1], sub.Name()), 500, 0, 400, 100, map[string]uint64{"max-messages": 400})
 
-	for _, limits := range []api.Limits{{MaxMessages: 101}, {MaxBytes: 2 << 20}, {MaxAge: "2h"}, {MaxInFlight: 21}, {Overflow: "reject"}} {
-		var out api.Subscription
+	for _, limits := range []admin.Limits{{MaxMessages: 101}, {MaxBytes: 2 << 20}, {MaxAge: "2h"}, {MaxInFlight: 21}, {Overflow: "reject"}} {
+		var out admin.Subscription
 		if err := s.TrySet(others[1], sub.Name(), limits, &out); err == nil {
 			t.Errorf("the operator asks for more than the cap, %+v, and gets %+v", limits, out.Limits)
 		} else if !strings.Contains(err.Error(), "capped.#") {

@@ -5,11 +5,11 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // A subscriber with a limit on messages is away while five times as many are published and the leader is killed: the newest are kept, to the message; what
@@ -18,16 +18,16 @@ func TestG06DropOldestByMessages(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{client.PropMaxMessages: 1000}})
+	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{amqpclient.PropMaxMessages: 1000}})
 	patient := s.Subscribe("patient", nodes[1], actor.Subscription{Address: orders, Limits: roomy})
-	if got := limited.Properties()[client.PropMaxMessages]; got != uint64(1000) {
+	if got := limited.Properties()[amqpclient.PropMaxMessages]; got != uint64(1000) {
 		t.Errorf("the attach was answered with max-messages %v", got)
 	}
 	limited.Leave()
 	patient.Leave()
 	leader := s.LeaderOf(limited.Name())
 	others := s.Cluster.Others(leader)
-	fill(s, "shop", orders, limited.Name(), leader, actor.Load{Count: 5000, Window: 100}, func(show api.Subscription) error {
+	fill(s, "shop", orders, limited.Name(), leader, actor.Load{Count: 5000, Window: 100}, func(show admin.Subscription) error {
 		if show.Messages > 1000 {
 			return fmt.Errorf("%d messages", show.Messages)
 		}
@@ -54,9 +54,9 @@ func TestG06DropOldestByBytes(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	const limit = 500_000
-	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{client.PropMaxBytes: limit}})
+	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{amqpclient.PropMaxBytes: limit}})
 	limited.Leave()
-	within := func(show api.Subscription) error {
+	within := func(show admin.Subscription) error {
 		if show.Bytes > limit {
 			return fmt.Errorf("%d bytes", show.Bytes)
 		}
@@ -88,7 +88,7 @@ func TestG06DropOldestInFlightLast(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	limited := s.Subscribe("limited", nodes[0], actor.Subscription{
-		Address: orders, MayGiveUp: true, Hold: 50, Credit: 50, Limits: map[string]any{client.PropMaxMessages: 100, client.PropMaxInFlight: 50},
+		Address: orders, MayGiveUp: true, Hold: 50, Credit: 50, Limits: map[string]any{amqpclient.PropMaxMessages: 100, amqpclient.PropMaxInFlight: 50},
 	})
 	first := s.Publish("first", nodes[1], orders, actor.Load{Count: 50})
 	first.Wait()
@@ -97,7 +97,7 @@ func TestG06DropOldestInFlightLast(t *testing.T) {
 	wantFigures(t, s.MustShow(nodes[2], limited.Name()), 1050, 0, 950, 100, map[string]uint64{"max-messages": 950})
 
 	s.Step("the limit is lowered: only what is in flight can go")
-	s.Set(nodes[2], limited.Name(), api.Limits{MaxMessages: 20}) // it is in force; the shard's next turn gives up
+	s.Set(nodes[2], limited.Name(), admin.Limits{MaxMessages: 20}) // it is in force; the shard's next turn gives up
 	wantFiguresSoon(t, s, limited.Name(), 1050, 0, 1030, 20, map[string]uint64{"max-messages": 1000, "limit-in-flight": 30})
 
 	limited.CatchUp() // settles all 50, 20 of which count
@@ -113,7 +113,7 @@ func TestG06AgeActsAlone(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{client.PropMaxAge: 3000}})
+	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{amqpclient.PropMaxAge: 3000}})
 	patient := s.Subscribe("patient", nodes[0], actor.Subscription{Address: s.Name("other"), Limits: roomy})
 	limited.Leave()
 	patient.Leave()
@@ -153,7 +153,7 @@ func TestG06AgeActsAlone(t *testing.T) {
 }
 
 // fill publishes at a node while it looks at a subscription's backlog again and again. The leader is killed in the middle, if it still runs.
-func fill(s *actor.Story, name, address, subscription string, leader *proc.Node, l actor.Load, check func(api.Subscription) error) {
+func fill(s *actor.Story, name, address, subscription string, leader *proc.Node, l actor.Load, check func(admin.Subscription) error) {
 	s.T.Helper()
 	others := s.Cluster.Others(leader)
 	p := s.Publish(name, others[0], address, l)
@@ -173,7 +173,7 @@ func fill(s *actor.Story, name, address, subscription string, leader *proc.Node,
 }
 
 // wantFigures compares what the operator is shown.
-func wantFigures(t *testing.T, got api.Subscription, captured, confirmed, givenUp, messages uint64, causes map[string]uint64) {
+func wantFigures(t *testing.T, got admin.Subscription, captured, confirmed, givenUp, messages uint64, causes map[string]uint64) {
 	t.Helper()
 	if got.Captured != captured || got.Confirmed != confirmed || got.GivenUp != givenUp || got.Messages != messages {
 		t.Errorf("%s: captured %d, confirmed %d, given up %d, backlog %d; want %d, %d, %d, %d", got.Name,
@@ -187,7 +187,7 @@ func wantFigures(t *testing.T, got api.Subscription, captured, confirmed, givenU
 // wantFiguresSoon waits until the backlog is as wanted, and then wants the other figures.
 func wantFiguresSoon(t *testing.T, s *actor.Story, name string, captured, confirmed, givenUp, messages uint64, causes map[string]uint64) {
 	t.Helper()
-	var got api.Subscription
+	var got admin.Subscription
 	running := s.Cluster.Nodes[slices.IndexFunc(s.Cluster.Nodes, (*proc.Node).Running)]
 	s.Eventually(func() bool {
 		got = s.MustShow(running, name)

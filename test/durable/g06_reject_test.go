@@ -7,9 +7,9 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // A subscription with overflow=reject comes to its limit: publishers at all nodes are rejected, and are told by whom and why; nothing
@@ -19,10 +19,10 @@ func TestG06Reject(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := "strict." + s.Name("orders")
 	strict := s.Subscribe("strict", nodes[0], actor.Subscription{
-		Address: orders, Limits: map[string]any{client.PropMaxMessages: 1000, client.PropOverflow: "reject"}, Credit: 20,
+		Address: orders, Limits: map[string]any{amqpclient.PropMaxMessages: 1000, amqpclient.PropOverflow: "reject"}, Credit: 20,
 	})
 	patient := s.Subscribe("patient", nodes[1], actor.Subscription{Address: orders, Limits: roomy})
-	if got := strict.Properties()[client.PropOverflow]; got != "reject" {
+	if got := strict.Properties()[amqpclient.PropOverflow]; got != "reject" {
 		t.Errorf("the attach was answered with overflow %v", got)
 	}
 	strict.Leave()
@@ -87,7 +87,7 @@ func TestG06RejectIsLiftedByTheOperator(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := "strict." + s.Name("orders")
-	name := s.Create(nodes[0], s.Name("strict"), orders, api.Limits{MaxBytes: 100_000, Overflow: "reject"}).Name
+	name := s.Create(nodes[0], s.Name("strict"), orders, admin.Limits{MaxBytes: 100_000, Overflow: "reject"}).Name
 	leader := s.LeaderOf(name)
 	others := s.Cluster.Others(leader)
 	full := s.Publish("full", others[0], orders, actor.Load{Count: 200, Size: 1000, Every: 2 * time.Millisecond, MayBeRefused: true})

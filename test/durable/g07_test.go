@@ -8,10 +8,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 var backlogMiB = flag.Int("backlog", 128, "MiB that TestG07 publishes into backlogs")
@@ -27,7 +27,7 @@ func TestG07BoundedMemory(t *testing.T) {
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders, news := s.Name("orders"), s.Name("news")
-	for i, l := range []api.Limits{{MaxBytes: 32 << 20}, {MaxMessages: 2000}, {MaxBytes: 16 << 20, MaxInFlight: 10_000}, {MaxBytes: 1 << 30}} {
+	for i, l := range []admin.Limits{{MaxBytes: 32 << 20}, {MaxMessages: 2000}, {MaxBytes: 16 << 20, MaxInFlight: 10_000}, {MaxBytes: 1 << 30}} {
 		sub := s.Subscribe(fmt.Sprint("sub", i), nodes[i%3], actor.Subscription{Name: s.Create(nodes[0], s.Name(fmt.Sprint("limited", i)), orders, l).Name, Address: orders})
 		sub.Leave()
 		sub.Page.MayMiss()

@@ -8,12 +8,12 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // What Qpid JMS does: a durable subscriber leaves by a detach that does not close; unsubscribing is an attach by name, with a null
@@ -73,9 +73,9 @@ func TestLookupAndUnsubscribeAsJMSDoes(t *testing.T) {
 func TestLookupAlone(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
-	name := s.Create(s.Cluster.Nodes[0], s.Name("billing"), s.Name("orders"), api.Limits{}).Name
+	name := s.Create(s.Cluster.Nodes[0], s.Name("billing"), s.Name("orders"), admin.Limits{}).Name
 	c := dialRaw(t, s.Cluster.Nodes[1], s.Name("client"))
-	l := c.attach(amqp.Attach{Name: "any", Target: &amqp.Target{}, Properties: map[amqp.Symbol]any{client.PropSubscription: name}}, 0)
+	l := c.attach(amqp.Attach{Name: "any", Target: &amqp.Target{}, Properties: map[amqp.Symbol]any{amqpclient.PropSubscription: name}}, 0)
 	c.wantAttached()
 	c.detach(l, false, nil)
 	s.MustShow(s.Cluster.Nodes[2], name)
@@ -107,7 +107,7 @@ func TestHowALinkEnds(t *testing.T) {
 			c := dialRaw(t, nodes[0], container)
 			a := amqp.Attach{Name: "billing", Source: &amqp.Source{Address: orders, Durable: amqp.DurabilityConfiguration, ExpiryPolicy: amqp.ExpireNever}, Target: &amqp.Target{}}
 			if test.on != "" {
-				a.Properties = map[amqp.Symbol]any{client.PropOnClose: test.on}
+				a.Properties = map[amqp.Symbol]any{amqpclient.PropOnClose: test.on}
 			}
 			l := c.attach(a, 10)
 			c.wantAttached()
@@ -133,7 +133,7 @@ func TestNameAlone(t *testing.T) {
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	made := s.Create(nodes[0], s.Name("billing"), orders, api.Limits{}).Name
+	made := s.Create(nodes[0], s.Name("billing"), orders, admin.Limits{}).Name
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 5}).Wait()
 	for i, name := range []string{made, s.Name("new"), made} {
 		ctx, cancel := context.WithTimeout(t.Context(), actor.Patience)
@@ -146,7 +146,7 @@ func TestNameAlone(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		r, err := session.NewReceiver(ctx, orders, &goamqp.ReceiverOptions{Credit: -1, Properties: map[string]any{client.PropSubscription: name}})
+		r, err := session.NewReceiver(ctx, orders, &goamqp.ReceiverOptions{Credit: -1, Properties: map[string]any{amqpclient.PropSubscription: name}})
 		if err != nil {
 			t.Fatalf("attach to %s: %v", name, err)
 		}
@@ -291,7 +291,7 @@ func wantAttachError(t *testing.T, n *proc.Node, u actor.User, name, address str
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), actor.Patience)
 	defer cancel()
-	_, err = client.Subscribe(ctx, conn, client.Subscription{Address: address, Durable: name})
+	_, err = amqpclient.Subscribe(ctx, conn, amqpclient.Subscription{Address: address, Durable: name})
 	var e *goamqp.Error
 	var l *goamqp.LinkError
 	if errors.As(err, &l) {
@@ -320,7 +320,7 @@ func wantGone(s *actor.Story, name string) {
 		}
 		s.Eventually(func() bool {
 			_, err := s.Show(n, name)
-			var e *api.Error
+			var e *admin.Error
 			return errors.As(err, &e) && e.Condition == string(goamqp.ErrCondNotFound)
 		}, func() string { return "subscription " + name + " is still there" })
 	}

@@ -10,18 +10,18 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	files "github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // toldOf wants that a delivery tells of so many lost messages, by their cause.
 func toldOf(t *testing.T, m *goamqp.Message, cause string, messages uint64) {
 	t.Helper()
-	if g, ok := client.GapOf(m); !ok || g.Messages != messages || g.Causes[cause] != messages {
+	if g, ok := amqpclient.GapOf(m); !ok || g.Messages != messages || g.Causes[cause] != messages {
 		t.Errorf("%v tells of %+v (%v), want %d %s", m.Properties.MessageID, g, ok, messages, cause)
 	}
 }
@@ -32,8 +32,8 @@ func TestMaxDeliveriesAndAckTimeout(t *testing.T) {
 	ctx := context.Background()
 	s := beginIsolated(t)
 	orders := s.Name("orders")
-	sub := s.Subscribe("billing", s.Cluster.Nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{client.PropMaxDeliveries: 3, client.PropAckTimeout: 2500}})
-	if p := sub.Properties(); p[client.PropMaxDeliveries] != uint64(3) || p[client.PropAckTimeout] != uint64(2500) {
+	sub := s.Subscribe("billing", s.Cluster.Nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{amqpclient.PropMaxDeliveries: 3, amqpclient.PropAckTimeout: 2500}})
+	if p := sub.Properties(); p[amqpclient.PropMaxDeliveries] != uint64(3) || p[amqpclient.PropAckTimeout] != uint64(2500) {
 		t.Errorf("attached with %v", p)
 	}
 	sub.Page.MayRepeat()
@@ -88,7 +88,7 @@ func TestG06DropNewestAndSuspend(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	limited := func(overflow string) *actor.Subscriber {
-		return s.Subscribe(overflow, nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{client.PropMaxMessages: 100, client.PropOverflow: overflow}})
+		return s.Subscribe(overflow, nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{amqpclient.PropMaxMessages: 100, amqpclient.PropOverflow: overflow}})
 	}
 	newest, suspended := limited("drop-newest"), limited("suspend")
 	newest.Leave()
@@ -135,9 +135,9 @@ func TestExpiresAfter(t *testing.T) {
 	leader := s.Cluster.Leader(0, actor.Patience)
 	nodes := s.Cluster.Others(leader)
 	orders := s.Name("orders")
-	goes := s.Subscribe("goes", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{client.PropExpiresAfter: 500}})
+	goes := s.Subscribe("goes", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{amqpclient.PropExpiresAfter: 500}})
 	stays := s.Subscribe("stays", nodes[1], actor.Subscription{Address: orders})
-	there := s.Subscribe("there", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{client.PropExpiresAfter: 500}})
+	there := s.Subscribe("there", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{amqpclient.PropExpiresAfter: 500}})
 	stays.Leave()
 	goes.Leave()
 	s.Step("node %s, which leads meta, is killed", leader.Name)
@@ -159,7 +159,7 @@ func TestCapsOfAUser(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	var before files.Policy
-	if err := nodes[0].Get(api.PathPolicy, &before); err != nil {
+	if err := nodes[0].Get(admin.PathPolicy, &before); err != nil {
 		t.Fatal(err)
 	}
 	apply := func(p files.Policy) {
@@ -167,21 +167,21 @@ func TestCapsOfAUser(t *testing.T) {
 		p.Version = ""
 		body, err := json.Marshal(&p)
 		if err == nil {
-			err = nodes[1].Call(http.MethodPut, api.PathPolicy, bytes.NewReader(body), nil)
+			err = nodes[1].Call(http.MethodPut, admin.PathPolicy, bytes.NewReader(body), nil)
 		}
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
 	next := before
-	next.Users.Users = []peer.UserRule{{Name: "carol", UserCaps: peer.UserCaps{MaxBytes: 10 << 20}}}
+	next.Users.Users = []rpc.UserRule{{Name: "carol", UserCaps: rpc.UserCaps{MaxBytes: 10 << 20}}}
 	apply(next)
 	defer apply(before)
 	carol, bob := actor.User{Name: "carol", Password: "secret-c"}, actor.User{Name: "bob", Password: "secret-b"}
 	subscribe := func(name string, u actor.User, n *proc.Node, want uint64) *actor.Subscriber {
 		t.Helper()
-		sub := s.Subscribe(name, n, actor.Subscription{Address: orders, User: u, Limits: map[string]any{client.PropMaxBytes: 6 << 20}})
-		if got := sub.Properties()[client.PropMaxBytes]; got != want {
+		sub := s.Subscribe(name, n, actor.Subscription{Address: orders, User: u, Limits: map[string]any{amqpclient.PropMaxBytes: 6 << 20}})
+		if got := sub.Properties()[amqpclient.PropMaxBytes]; got != want {
 			t.Errorf("%s may have %v bytes, want %d", name, got, want)
 		}
 		return sub

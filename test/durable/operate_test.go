@@ -7,9 +7,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // command runs the command line at a node and wants words in what it prints.
@@ -32,7 +32,7 @@ func TestPeekSkipPurge(t *testing.T) {
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 2000}).Wait()
 	sub.Until(10)
 
-	var part api.Messages
+	var part admin.Messages
 	if err := nodes[2].Get("/v1/subscriptions/"+sub.Name()+"/messages?count=12", &part); err != nil || len(part.Messages) != 12 || part.Next == 0 {
 		t.Fatalf("peek: %v %+v", err, part)
 	}
@@ -140,7 +140,7 @@ func TestEvents(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	name := s.Create(nodes[0], s.Name("billing"), orders, api.Limits{MaxMessages: 100}).Name
+	name := s.Create(nodes[0], s.Name("billing"), orders, admin.Limits{MaxMessages: 100}).Name
 	leader := s.LeaderOf(name)
 	others := s.Cluster.Others(leader)
 	ctx, cancel := context.WithTimeout(context.Background(), actor.Patience)
@@ -154,11 +154,11 @@ func TestEvents(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	receiver, err := session.NewReceiver(ctx, api.EventsAddress, nil)
+	receiver, err := session.NewReceiver(ctx, admin.EventsAddress, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	next := func() (e api.Event) {
+	next := func() (e admin.Event) {
 		t.Helper()
 		for e.Subscription != name {
 			m, err := receiver.Receive(ctx, nil)

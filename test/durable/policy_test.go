@@ -9,10 +9,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	files "github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/test/actor"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // An operator applies a policy at one node, and meta's leader is killed under it. The policy is in force at all nodes all the same, also at the
@@ -22,7 +22,7 @@ func TestPolicyIsAppliedWhileMetasLeaderDies(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders, unwanted := s.Name("ruled.orders"), s.Name("ruled.unwanted")
 	var before files.Policy
-	if err := nodes[0].Get(api.PathPolicy, &before); err != nil {
+	if err := nodes[0].Get(admin.PathPolicy, &before); err != nil {
 		t.Fatal(err)
 	}
 	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: roomy})
@@ -30,7 +30,7 @@ func TestPolicyIsAppliedWhileMetasLeaderDies(t *testing.T) {
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 1000}).Wait()
 
 	file := filepath.Join(t.TempDir(), "policy.yaml")
-	apply := func(p files.Policy, rules ...peer.AddressPolicy) []string {
+	apply := func(p files.Policy, rules ...rpc.AddressPolicy) []string {
 		p.Addresses = append(p.Addresses[:len(p.Addresses):len(p.Addresses)], rules...)
 		var text bytes.Buffer
 		if err := p.WriteYAML(&text); err != nil {
@@ -41,7 +41,7 @@ func TestPolicyIsAppliedWhileMetasLeaderDies(t *testing.T) {
 		}
 		return []string{"policy", "apply", "-f", file}
 	}
-	args := apply(before, peer.AddressPolicy{Pattern: "ruled.#", Unrouted: peer.UnroutedRelease, Caps: peer.Limits{MaxMessages: 100}})
+	args := apply(before, rpc.AddressPolicy{Pattern: "ruled.#", Unrouted: rpc.UnroutedRelease, Caps: rpc.Limits{MaxMessages: 100}})
 	out, err := nodes[0].Command(append(args, "--dry-run")...)
 	if err != nil || !strings.Contains(out, "messages given up at once: 900") {
 		t.Fatalf("%v: %s", err, out)
@@ -56,7 +56,7 @@ func TestPolicyIsAppliedWhileMetasLeaderDies(t *testing.T) {
 	go func() {
 		text, err := os.ReadFile(file)
 		if err == nil {
-			err = other.Call(http.MethodPut, api.PathPolicy, bytes.NewReader(text), nil) // at once, as no new process can
+			err = other.Call(http.MethodPut, admin.PathPolicy, bytes.NewReader(text), nil) // at once, as no new process can
 		}
 		applied <- err
 	}()

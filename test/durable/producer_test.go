@@ -6,8 +6,8 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // Who a producer is: a user with a name, or, where the policy says so, with a container-id. What one sends again, at any node, is kept once, also if
@@ -26,7 +26,7 @@ func TestProducers(t *testing.T) {
 		{s.Name("orders"), "", "", named, 100_000},
 		{s.Name("once"), "shop", "store", nil, 5000},
 	} {
-		sub := s.Create(nodes[0], kind.address, kind.address, api.Limits{}).Name
+		sub := s.Create(nodes[0], kind.address, kind.address, admin.Limits{}).Name
 		send := func(node int, u actor.User, container string, id any, size int) {
 			t.Helper()
 			ctx := context.Background()

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/test/actor"
@@ -101,7 +101,7 @@ func (r *raw) named(name, address string, credit uint32) *endpoint.Receiver {
 	a := amqp.Attach{Name: "link " + name, Source: &amqp.Source{Address: address}, Target: &amqp.Target{}}
 	if name != "" {
 		a.Source.Durable, a.Source.ExpiryPolicy = amqp.DurabilityUnsettledState, amqp.ExpireNever
-		a.Properties = map[amqp.Symbol]any{client.PropSubscription: name}
+		a.Properties = map[amqp.Symbol]any{amqpclient.PropSubscription: name}
 	}
 	return r.attach(a, credit)
 }

@@ -9,7 +9,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 )
@@ -22,14 +22,14 @@ func TestSelector(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	address := s.Name("strict.paint")
-	subscribe := func(n *proc.Node, name string, sub client.Subscription) (*client.Subscriber, func()) {
+	subscribe := func(n *proc.Node, name string, sub amqpclient.Subscription) (*amqpclient.Subscriber, func()) {
 		t.Helper()
 		conn, err := actor.Dial(n, "", actor.User{})
 		if err != nil {
 			t.Fatal(err)
 		}
 		sub.Address, sub.Durable = address, name
-		r, err := client.Subscribe(ctx, conn, sub)
+		r, err := amqpclient.Subscribe(ctx, conn, sub)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -37,12 +37,12 @@ func TestSelector(t *testing.T) {
 	}
 	selects := func(colour string) *string { text := fmt.Sprintf("colour = '%s'", colour); return &text }
 	red, blue := s.Name("red"), s.Name("blue")
-	r, leave := subscribe(nodes[0], red, client.Subscription{Selector: selects("red")})
+	r, leave := subscribe(nodes[0], red, amqpclient.Subscription{Selector: selects("red")})
 	if v := r.LinkSourceFilterValue("apache.org:selector-filter:string"); v != *selects("red") {
 		t.Errorf("the answer has the selector %v", v)
 	}
 	leave()
-	_, leave = subscribe(nodes[0], blue, client.Subscription{Selector: selects("blue"), Limits: map[string]any{client.PropMaxMessages: 20, client.PropOverflow: "reject"}})
+	_, leave = subscribe(nodes[0], blue, amqpclient.Subscription{Selector: selects("blue"), Limits: map[string]any{amqpclient.PropMaxMessages: 20, amqpclient.PropOverflow: "reject"}})
 	leave()
 	green := s.Name("green")
 	command(t, nodes[1], *selects("green"), "subscription", "create", green, address, "--selector", *selects("green"))
@@ -85,7 +85,7 @@ func TestSelector(t *testing.T) {
 	if got := s.MustShow(others[1], blue); got.Messages != 20 || got.Selector != *selects("blue") {
 		t.Errorf("blue holds %d messages by the selector %q", got.Messages, got.Selector)
 	}
-	r, leave = subscribe(others[1], red, client.Subscription{})
+	r, leave = subscribe(others[1], red, amqpclient.Subscription{})
 	defer leave()
 	for i := range n {
 		m, err := r.Receive(ctx, nil)
@@ -118,10 +118,10 @@ func TestSelectedForeign(t *testing.T) {
 	defer conn.Close()
 	address := s.Name("foreign")
 	text := "colour IS NULL"
-	subs := map[string]client.Subscription{s.Name("all"): {}, s.Name("some"): {Selector: &text}}
+	subs := map[string]amqpclient.Subscription{s.Name("all"): {}, s.Name("some"): {Selector: &text}}
 	for name, sub := range subs {
 		sub.Address, sub.Durable = address, name
-		r, err := client.Subscribe(ctx, conn, sub)
+		r, err := amqpclient.Subscribe(ctx, conn, sub)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -141,7 +141,7 @@ func TestSelectedForeign(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name := range subs {
-		r, err := client.Subscribe(ctx, conn, client.Subscription{Address: address, Durable: name})
+		r, err := amqpclient.Subscribe(ctx, conn, amqpclient.Subscription{Address: address, Durable: name})
 		if err != nil {
 			t.Fatal(err)
 		}

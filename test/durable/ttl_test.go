@@ -8,7 +8,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/actor"
 )
 
@@ -74,7 +74,7 @@ func TestTimeToLive(t *testing.T) {
 // wantGap wants that a delivery tells of so many messages that have expired.
 func wantGap(t *testing.T, m *goamqp.Message, expired uint64) {
 	t.Helper()
-	if g, ok := client.GapOf(m); !ok || g.Messages != expired || g.Causes["expired"] != expired {
+	if g, ok := amqpclient.GapOf(m); !ok || g.Messages != expired || g.Causes["expired"] != expired {
 		t.Errorf("a delivery tells of %+v (%v), want %d expired", g, ok, expired)
 	}
 }

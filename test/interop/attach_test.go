@@ -6,7 +6,7 @@ import (
 	"net/url"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // refused waits until the node has refused a link, and returns its reason.
@@ -63,8 +63,8 @@ func TestLogin(t *testing.T) {
 		p := l.start(t, container)
 		p.connect("alice", a, "sasl=plain", "user=alice", "password=open sesame")
 		p.receiver("alice", "news", address, "durable=1")
-		var s api.Subscription
-		if err := b.Get(api.PathSubscriptions+"/"+url.PathEscape(container+"/news")+"?owner=alice", &s); err != nil || s.Owner != "alice" {
+		var s admin.Subscription
+		if err := b.Get(admin.PathSubscriptions+"/"+url.PathEscape(container+"/news")+"?owner=alice", &s); err != nil || s.Owner != "alice" {
 			t.Errorf("the subscription's owner is %q: %v", s.Owner, err)
 		}
 		for i, sasl := range []string{"none", "anonymous"} {
@@ -124,7 +124,7 @@ func TestLimits(t *testing.T) {
 		p.connect("pub", b)
 		p.sender("pub", "to", address)
 		p.publish("to", 1, 25)
-		until(t, c, container, "news", "10 kept, 15 given up", func(s api.Subscription) bool { return s.Messages == 10 && s.GivenUp == 15 && s.Unheard == 15 })
+		until(t, c, container, "news", "10 kept, 15 given up", func(s admin.Subscription) bool { return s.Messages == 10 && s.GivenUp == 15 && s.Unheard == 15 })
 
 		p.connect("2", c)
 		p.receiver("2", "news", address, limits...)
@@ -144,7 +144,7 @@ func TestLimits(t *testing.T) {
 				return e.Event == "state" && e.Link == "news" && text(e.Properties["posthouse:gap-total"]) == "15"
 			})
 		}
-		until(t, b, container, "news", "the gap heard", func(s api.Subscription) bool { return s.Messages == 0 && s.Confirmed == 10 && s.Unheard == 0 })
+		until(t, b, container, "news", "the gap heard", func(s admin.Subscription) bool { return s.Messages == 0 && s.Confirmed == 10 && s.Unheard == 0 })
 		p.close("news")
 
 		p.do("receiver", "conn=1", "link=bad", "address="+address, "durable=1", "prop:posthouse:max-messages=plenty")

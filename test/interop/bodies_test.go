@@ -12,8 +12,8 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 var goReplyTo = "go-amqp"
@@ -72,7 +72,7 @@ func TestBodies(t *testing.T) {
 		kept := receiveRaw(t, c, container, "kept raw", amqp.Source{Address: address, Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever})
 		passing := receiveRaw(t, b, container, "passing raw", amqp.Source{Address: address})
 		p.probe("to", p, "passing")
-		until(t, b, container, "kept", "the probes confirmed", func(s api.Subscription) bool { return s.Messages == 0 && s.Confirmed > 0 })
+		until(t, b, container, "kept", "the probes confirmed", func(s admin.Subscription) bool { return s.Messages == 0 && s.Confirmed > 0 })
 
 		p.do("kinds")
 		kinds := p.await("kinds", func(e event) bool { return e.Event == "kinds" }).Kinds

@@ -8,30 +8,30 @@ import (
 	"net/url"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // subscription asks the API about a subscription, by container-id and link name.
-func subscription(n *proc.Node, container, link string) (api.Subscription, error) {
+func subscription(n *proc.Node, container, link string) (admin.Subscription, error) {
 	return named(n, container+"/"+link)
 }
 
-func named(n *proc.Node, name string) (api.Subscription, error) {
-	var s api.Subscription
-	err := n.Get(api.PathSubscriptions+"/"+url.PathEscape(name), &s)
+func named(n *proc.Node, name string) (admin.Subscription, error) {
+	var s admin.Subscription
+	err := n.Get(admin.PathSubscriptions+"/"+url.PathEscape(name), &s)
 	return s, err
 }
 
 // until waits until the API's figures of a subscription are as they must be.
-func until(t *testing.T, n *proc.Node, container, link, what string, ok func(api.Subscription) bool) {
+func until(t *testing.T, n *proc.Node, container, link, what string, ok func(admin.Subscription) bool) {
 	t.Helper()
 	untilNamed(t, n, container+"/"+link, what, ok)
 }
 
-func untilNamed(t *testing.T, n *proc.Node, name, what string, ok func(api.Subscription) bool) {
+func untilNamed(t *testing.T, n *proc.Node, name, what string, ok func(admin.Subscription) bool) {
 	t.Helper()
-	var s api.Subscription
+	var s admin.Subscription
 	var err error
 	proc.Eventually(t, patience, func() bool {
 		s, err = named(n, name)
@@ -39,7 +39,7 @@ func untilNamed(t *testing.T, n *proc.Node, name, what string, ok func(api.Subsc
 	}, func() string { return what + ": " + showSubscription(s, err) })
 }
 
-func showSubscription(s api.Subscription, err error) string {
+func showSubscription(s admin.Subscription, err error) string {
 	if err != nil {
 		return err.Error()
 	}
@@ -50,14 +50,14 @@ func showSubscription(s api.Subscription, err error) string {
 func gone(t *testing.T, n *proc.Node, container, link string) {
 	t.Helper()
 	s, err := subscription(n, container, link)
-	var answer *api.Error
+	var answer *admin.Error
 	if !errors.As(err, &answer) || answer.Condition != "amqp:not-found" {
 		t.Errorf("subscription %s/%s is still there: %s", container, link, showSubscription(s, err))
 	}
 }
 
-func confirmed(n uint64) func(api.Subscription) bool {
-	return func(s api.Subscription) bool { return s.Messages == 0 && s.Confirmed == n && s.Captured == n }
+func confirmed(n uint64) func(admin.Subscription) bool {
+	return func(s admin.Subscription) bool { return s.Messages == 0 && s.Confirmed == n && s.Captured == n }
 }
 
 // TestDurable: a durable subscription, made the standard way, is left, is there at another node, and ends when it is
@@ -87,7 +87,7 @@ func TestDurable(t *testing.T) {
 
 		p.disconnect("2") // leaves, too
 		// What meets its link before the shard has heard of that may have been seen, and says so when it comes again.
-		until(t, a, container, "news", "nobody attached", func(s api.Subscription) bool { return s.Attached == "" })
+		until(t, a, container, "news", "nobody attached", func(s admin.Subscription) bool { return s.Attached == "" })
 		p.publish("to", 41, 45)
 		p.receiver("1", "news", address, "durable=1")
 		p.new("news", 41, 45)
@@ -124,11 +124,11 @@ func TestSelector(t *testing.T) {
 		left := func() {
 			t.Helper()
 			p.detach("some")
-			until(t, a, container, "some", "nobody attached", func(s api.Subscription) bool { return s.Attached == "" }) // else what comes may have been seen
+			until(t, a, container, "some", "nobody attached", func(s admin.Subscription) bool { return s.Attached == "" }) // else what comes may have been seen
 		}
 		left()
 		p.publish("to", 16, 40)
-		until(t, c, container, "some", "10 messages for later", func(s api.Subscription) bool { return s.Selector == some && s.Messages == 10 && s.Captured == 19 })
+		until(t, c, container, "some", "10 messages for later", func(s admin.Subscription) bool { return s.Selector == some && s.Messages == 10 && s.Captured == 19 })
 		p.connect("2", c)
 		p.receiver("2", "some", address, "durable=1", "selector="+some)
 		p.new("some", 20, 29)
@@ -172,7 +172,7 @@ func TestDurableAcrossLibraries(t *testing.T) {
 			next, played = next+10, played+1
 		})
 	}
-	until(t, a, container, "news", "the last 5 messages left", func(s api.Subscription) bool { return s.Messages == 5 && s.Captured == uint64(10*played) })
+	until(t, a, container, "news", "the last 5 messages left", func(s admin.Subscription) bool { return s.Messages == 5 && s.Captured == uint64(10*played) })
 	publisher.finish()
 }
 

@@ -11,7 +11,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 )
 
 func (g *gopher) receiver(args map[string]string) error {
@@ -75,7 +75,7 @@ func (g *gopher) receive(link string, r *goamqp.Receiver, manual bool) {
 		if h := m.Header; h != nil {
 			e.Count, e.First = h.DeliveryCount, h.FirstAcquirer
 		}
-		if told, ok := client.GapOf(m); ok {
+		if told, ok := amqpclient.GapOf(m); ok {
 			e.Gap = &gap{Messages: told.Messages, Causes: told.Causes}
 		}
 		if kind := goKind(m); kind != "" {

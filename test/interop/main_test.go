@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/proton"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // patience bounds every wait for something that must happen.
@@ -33,7 +34,7 @@ users:
 
 // policies are those that are shipped for OpenStack, and a queue.
 func policies() (string, error) {
-	openstack, err := os.ReadFile(filepath.Join(proc.Root(), "deploy/policy/openstack.yaml"))
+	openstack, err := os.ReadFile(filepath.Join(testenv.Root(), "deploy/policy/openstack.yaml"))
 	return strings.Replace(string(openstack), "\naddresses:\n", "\npolicies:\n  - {pattern: queue.#, kept: true}\n", 1), err
 }
 

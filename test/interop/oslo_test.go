@@ -13,8 +13,8 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 var osloIsThere = sync.OnceValue(func() error {
@@ -64,8 +64,8 @@ func TestOsloMessaging(t *testing.T) {
 // above is the node that an edge is below.
 func above(t *testing.T, edge *proc.Node) string {
 	t.Helper()
-	var n api.Node
-	if err := edge.Get(api.PathNode, &n); err != nil {
+	var n admin.Node
+	if err := edge.Get(admin.PathNode, &n); err != nil {
 		t.Fatal(err)
 	}
 	return n.Above
@@ -121,11 +121,11 @@ func TestOsloNotificationsAreKept(t *testing.T) {
 		startOslo(t, "done\n", "notify", osloURL(n, "routable"), topic, fmt.Sprint(from), fmt.Sprint(through))()
 	}
 	notify(nodes.Nodes[0], 1, count/2)
-	var kept []api.Subscription
-	if err := nodes.Nodes[1].Get(api.PathSubscriptions, &kept); err != nil {
+	var kept []admin.Subscription
+	if err := nodes.Nodes[1].Get(admin.PathSubscriptions, &kept); err != nil {
 		t.Fatal(err)
 	}
-	kept = slices.DeleteFunc(kept, func(s api.Subscription) bool { return !strings.Contains(s.Address, topic) })
+	kept = slices.DeleteFunc(kept, func(s admin.Subscription) bool { return !strings.Contains(s.Address, topic) })
 	if len(kept) != 1 || !kept[0].Kept || kept[0].Messages != count/2 {
 		t.Fatalf("nobody has listened yet: %+v", kept)
 	}

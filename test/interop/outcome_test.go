@@ -5,7 +5,7 @@ package interop
 import (
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // again waits for one message that was delivered before, with its delivery-count.
@@ -47,7 +47,7 @@ func TestOutcomes(t *testing.T) {
 		p.settle("news", id(5), "accepted")
 		p.settle("news", id(3), "accepted")
 		p.settle("news", id(2), "accepted")
-		until(t, c, container, "news", "4 confirmed, 1 rejected", func(s api.Subscription) bool {
+		until(t, c, container, "news", "4 confirmed, 1 rejected", func(s admin.Subscription) bool {
 			return s.Messages == 0 && s.Confirmed == 4 && s.GivenUp == 1 && s.Causes["rejected"] == 1
 		})
 
@@ -61,7 +61,7 @@ func TestOutcomes(t *testing.T) {
 		for _, m := range got {
 			p.settle("news", m.ID, "accepted")
 		}
-		until(t, c, container, "news", "7 confirmed", func(s api.Subscription) bool { return s.Messages == 0 && s.Confirmed == 7 })
+		until(t, c, container, "news", "7 confirmed", func(s admin.Subscription) bool { return s.Messages == 0 && s.Confirmed == 7 })
 		p.close("news")
 		p.disconnect("1")
 		p.disconnect("pub")
@@ -83,7 +83,7 @@ func TestUndeliverableHere(t *testing.T) {
 		p.new("news", 1, 2)
 		p.settle("news", id(1), "undeliverable")
 		p.settle("news", id(2), "accepted")
-		until(t, c, container, "news", "1 confirmed, 1 waiting", func(s api.Subscription) bool { return s.Messages == 1 && s.Confirmed == 1 && s.InFlight == 0 })
+		until(t, c, container, "news", "1 confirmed, 1 waiting", func(s admin.Subscription) bool { return s.Messages == 1 && s.Confirmed == 1 && s.InFlight == 0 })
 		p.publish("to", 3, 3)
 		p.new("news", 3, 3)
 		p.settle("news", id(3), "accepted")

@@ -5,7 +5,7 @@ package interop
 import (
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // TestQueue: clients that ask for nothing durable share what is kept of an address, from before they came; what one gives back the next one gets, and
@@ -33,8 +33,8 @@ func TestQueue(t *testing.T) {
 
 		p.settle("one", "m1", "accepted")
 		p.settle("one", "m2", "released")
-		held := func(n uint64) func(api.Subscription) bool {
-			return func(s api.Subscription) bool { return s.InFlight == n }
+		held := func(n uint64) func(admin.Subscription) bool {
+			return func(s admin.Subscription) bool { return s.InFlight == n }
 		}
 		untilNamed(t, a, queue, "m3 and m4 are held", held(2))
 		p.credit("two", 1)

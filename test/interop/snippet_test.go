@@ -14,8 +14,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // program is a snippet that runs.
@@ -167,7 +168,7 @@ func TestPythonConnectsAgain(t *testing.T) {
 	program := runProgram(t, python, "-u", path)
 	attached(t, n, "billing")
 	connection := func() string {
-		var all []api.Link
+		var all []admin.Link
 		out, err := n.Command("link", "ls", "--rate", "0", "--output", "json")
 		if err == nil {
 			err = json.Unmarshal([]byte(out), &all)
@@ -216,7 +217,7 @@ func TestReadmeGo(t *testing.T) {
 func readme(t *testing.T, language, file, container string, complete func(source string) string, command func(t *testing.T, path string) []string, line func(body string) string) {
 	t.Helper()
 	a, b, _ := cluster(t)
-	text, err := os.ReadFile(filepath.Join(proc.Root(), "README.md"))
+	text, err := os.ReadFile(filepath.Join(testenv.Root(), "README.md"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -256,7 +257,7 @@ func sameDuration(text string, want time.Duration) bool {
 func buildSnippet(t *testing.T, path string) []string {
 	binary := strings.TrimSuffix(path, ".go")
 	build := exec.Command("go", "build", "-o", binary, path)
-	build.Dir = proc.Root()
+	build.Dir = testenv.Root()
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("build the snippet: %v\n%s", err, out)
 	}
@@ -264,11 +265,11 @@ func buildSnippet(t *testing.T, path string) []string {
 }
 
 // find looks a subscription up by the name that the user gave to --durable.
-func find(t *testing.T, n *proc.Node, name string) *api.Subscription {
+func find(t *testing.T, n *proc.Node, name string) *admin.Subscription {
 	t.Helper()
-	var all []api.Subscription
-	if err := n.Get(api.PathSubscriptions, &all); err != nil {
-		var answer *api.Error
+	var all []admin.Subscription
+	if err := n.Get(admin.PathSubscriptions, &all); err != nil {
+		var answer *admin.Error
 		if !errors.As(err, &answer) {
 			t.Fatal(err)
 		}
@@ -282,9 +283,9 @@ func find(t *testing.T, n *proc.Node, name string) *api.Subscription {
 	return nil
 }
 
-func attached(t *testing.T, n *proc.Node, name string) api.Subscription {
+func attached(t *testing.T, n *proc.Node, name string) admin.Subscription {
 	t.Helper()
-	var s *api.Subscription
+	var s *admin.Subscription
 	proc.Eventually(t, patience, func() bool {
 		s = find(t, n, name)
 		return s != nil && s.State == "active" && s.Attached != ""
@@ -294,7 +295,7 @@ func attached(t *testing.T, n *proc.Node, name string) api.Subscription {
 
 func confirmedAll(t *testing.T, n *proc.Node, name string, confirmed uint64) {
 	t.Helper()
-	var s *api.Subscription
+	var s *admin.Subscription
 	proc.Eventually(t, patience, func() bool {
 		s = find(t, n, name)
 		return s != nil && s.Messages == 0 && s.Confirmed == confirmed

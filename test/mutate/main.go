@@ -10,7 +10,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
-	"runtime"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -98,7 +97,7 @@ func (m mutant) judge(control, mutated result) (string, error) {
 // run runs the mutant's test with the given overlay file, or on the unchanged sources if overlay is empty.
 func (m mutant) run(overlay string) result {
 	cmd := exec.Command("go", "test", "-json", "-count=1", "-timeout=5m", "-run=^"+m.test+"$", m.pkg)
-	cmd.Dir = root()
+	cmd.Dir = testenv.Root()
 	// GOFLAGS also reaches the server binary that an end-to-end test builds. The default seed and sizes apply even in
 	// the soak, so that the result does not depend on chance.
 	cmd.Env = append(os.Environ(), "GOFLAGS="+os.Getenv("GOFLAGS")+" -overlay="+overlay, testenv.SeedEnv+"=", testenv.SoakEnv+"=")
@@ -139,7 +138,7 @@ func (m mutant) overlay(dir string) (string, error) {
 	for _, e := range m.edits {
 		text, ok := changed[e.file]
 		if !ok {
-			b, err := os.ReadFile(filepath.Join(root(), e.file))
+			b, err := os.ReadFile(filepath.Join(testenv.Root(), e.file))
 			if err != nil {
 				return "", err
 			}
@@ -156,7 +155,7 @@ func (m mutant) overlay(dir string) (string, error) {
 		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
 			return "", err
 		}
-		list.Replace[filepath.Join(root(), file)] = path
+		list.Replace[filepath.Join(testenv.Root(), file)] = path
 	}
 	b, err := json.Marshal(list)
 	if err != nil {
@@ -164,10 +163,4 @@ func (m mutant) overlay(dir string) (string, error) {
 	}
 	path := filepath.Join(dir, "overlay.json")
 	return path, os.WriteFile(path, b, 0o600)
-}
-
-// root is the directory of go.mod.
-func root() string {
-	_, file, _, _ := runtime.Caller(0)
-	return filepath.Dir(filepath.Dir(filepath.Dir(file)))
 }

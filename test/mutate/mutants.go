@@ -17,7 +17,7 @@ var mutants = []mutant{
 	{
 		name: "log-without-fsync", guarantee: "G1",
 		edits: []edit{{"storage/log.go", `b.Commit(pebble.Sync)`, `b.Commit(pebble.NoSync)`}},
-		pkg:   "./test/chrono", test: "TestG01PowerLossOfAllNodes",
+		pkg:   "./test/sim", test: "TestG01PowerLossOfAllNodes",
 		assertion: `not within a minute: \d+ more messages of \w(\n.*)*? State:damaged`,
 	},
 	{
@@ -27,13 +27,13 @@ var mutants = []mutant{
 	}
 `, ``}, {"storage/state_record.go", `		OnlyReadGuaranteedDurable: true,
 `, ``}},
-		pkg: "./test/chrono", test: "TestG01PowerLossOfAllNodes",
+		pkg: "./test/sim", test: "TestG01PowerLossOfAllNodes",
 		assertion: `state is damaged: state of group \d+: it was flushed up to index`,
 	},
 	{
 		name: "addresses-forgotten-at-restart", guarantee: "G1",
-		edits: []edit{{"waypoint/agent/persist.go", `fromDisk, s.Addresses, len(s.Addresses)`, `fromDisk, nil, 0`}},
-		pkg:   "./waypoint/agent", test: "TestG01RestartWithoutQuorum",
+		edits: []edit{{"waypoint/client/persist.go", `fromDisk, s.Addresses, len(s.Addresses)`, `fromDisk, nil, 0`}},
+		pkg:   "./waypoint/client", test: "TestG01RestartWithoutQuorum",
 		assertion: `orders: admitted without a quorum`,
 	},
 	{
@@ -46,25 +46,25 @@ var mutants = []mutant{
 	{
 		name: "not-opened-again", guarantee: "G1",
 		edits: []edit{{"raft/fsm.go", `if past || g.snapshotting.Load() {`, `if past && g.snapshotting.Load() {`}},
-		pkg:   "./test/chrono", test: "TestDivergentFollowerGetsSnapshot",
+		pkg:   "./test/sim", test: "TestDivergentFollowerGetsSnapshot",
 		assertion: `not within a minute: all logs end alike`,
 	},
 	{
 		name: "stranded-leader-stays", guarantee: "G8",
 		edits: []edit{{"raft/control.go", ` Stalls: n.ownStalls(),`, ``}},
-		pkg:   "./test/chrono", test: "TestG08StrandedNodeTransfersLeadership",
+		pkg:   "./test/sim", test: "TestG08StrandedNodeTransfersLeadership",
 		assertion: `during the cut: the leaders are "abc", want`,
 	},
 	{
 		name: "stalled-leader-stays", guarantee: "G8",
 		edits: []edit{{"raft/stall.go", `if len(best) == 0 || last`, `if len(best) >= 0 || last`}},
-		pkg:   "./test/chrono", test: "TestG08StalledDeliveryHandsOver",
+		pkg:   "./test/sim", test: "TestG08StalledDeliveryHandsOver",
 		assertion: `consuming did not resume within 10s`,
 	},
 	{
 		name: "progress-judged-by-pings", guarantee: "G8",
 		edits: []edit{{"waypoint/monitor.go", `slices.Contains(waiting, id)`, `slices.Contains(waiting[:0], id)`}},
-		pkg:   "./test/chrono", test: "TestG08StalledLeaderHandsOver",
+		pkg:   "./test/sim", test: "TestG08StalledLeaderHandsOver",
 		assertion: `publishing did not resume within 10s`,
 	},
 	{
@@ -73,20 +73,20 @@ var mutants = []mutant{
 		err = g.prove()
 	}
 `, ``}},
-		pkg: "./test/chrono", test: "TestG10FailedDiskStandsForNothing",
+		pkg: "./test/sim", test: "TestG10FailedDiskStandsForNothing",
 		assertion: `not within a minute: the end of a process whose log can't be written`,
 	},
 	{
 		name: "lease-ignored", guarantee: "G2",
-		edits: []edit{{"waypoint/agent/agent.go", `if int64(a.cfg.Clock()) < l.expiry.Load() {`, `if l.expiry.Load() > 0 {`}},
-		pkg:   "./waypoint/agent", test: "TestG02WakingWithholds",
+		edits: []edit{{"waypoint/client/agent.go", `if int64(a.cfg.Clock()) < l.expiry.Load() {`, `if l.expiry.Load() > 0 {`}},
+		pkg:   "./waypoint/client", test: "TestG02WakingWithholds",
 		assertion: `with a lease that ran out: direct`,
 	},
 	{
 		name: "lane-window-dropped", guarantee: "G4",
 		edits: []edit{
-			{"waypoint/leader/publish.go", `case item.N < s.next:`, `case item.N < s.next && item.Void:`},
-			{"waypoint/leader/publish.go", `		s.next++
+			{"waypoint/internal/leader/publish.go", `case item.N < s.next:`, `case item.N < s.next && item.Void:`},
+			{"waypoint/internal/leader/publish.go", `		s.next++
 		bytes += int(size)`, `		s.next = max(s.next, item.N+1)
 		bytes += int(size)`},
 			{"waypoint/shard/turn_lanes.go", `	case p.N <= l.last:
@@ -96,25 +96,25 @@ var mutants = []mutant{
 	parts :=`, `	l.last = max(l.last, p.N)
 	parts :=`},
 		},
-		pkg: "./waypoint/leader", test: "TestG04LaneAcrossLeaderChange",
+		pkg: "./waypoint/internal/leader", test: "TestG04LaneAcrossLeaderChange",
 		assertion: `r1 heard\s+answers through 4\s+want\s+answers through 3`,
 	},
 	{
 		name: "delivery-mark-dropped", guarantee: "G4",
-		edits: []edit{{"waypoint/leader/dispatch.go", `if m.seq <= c.seen {`, `if m.seq <= 0*c.seen {`}},
-		pkg:   "./waypoint/leader", test: "TestG04LeaderChange",
+		edits: []edit{{"waypoint/internal/leader/dispatch.go", `if m.seq <= c.seen {`, `if m.seq <= 0*c.seen {`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG04LeaderChange",
 		assertion: `deliver 1.1 #1 1\n(.*\n)*?.*deliver 1.1 #1 1 again`,
 	},
 	{
 		name: "router-death-not-counted", guarantee: "G4",
-		edits: []edit{{"waypoint/leader/interrupt.go", `through = c.seen //`, `through = 0 //`}},
-		pkg:   "./waypoint/leader", test: "TestG04RouterDeathRaisesDeliveryCount",
+		edits: []edit{{"waypoint/internal/leader/interrupt.go", `through = c.seen //`, `through = 0 //`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG04RouterDeathRaisesDeliveryCount",
 		assertion: `delivery counts \[0 0\], want \[1 1\]`,
 	},
 	{
 		name: "prefetch-counted-as-failure", guarantee: "G6",
-		edits: []edit{{"waypoint/leader/outcome.go", `o.Flags&(peer.FlagFailed|peer.FlagUncounted)`, `o.Flags&peer.FlagFailed`}},
-		pkg:   "./waypoint/leader", test: "TestG06OnlyCountedFailuresReachMaxDeliveries",
+		edits: []edit{{"waypoint/internal/leader/outcome.go", `o.Flags&(peer.FlagFailed|peer.FlagUncounted)`, `o.Flags&peer.FlagFailed`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG06OnlyCountedFailuresReachMaxDeliveries",
 		assertion: `want only the poison message dropped`,
 	},
 	{
@@ -135,7 +135,7 @@ var mutants = []mutant{
 		t.remember(topic, p.Key, k.page)
 	}
 `, ``}},
-		pkg: "./waypoint/leader", test: "TestG04AProducersMessageIsKeptOnce",
+		pkg: "./waypoint/internal/leader", test: "TestG04AProducersMessageIsKeptOnce",
 		assertion: `answers through 3 refused 3\(void\)`,
 	},
 	{
@@ -166,7 +166,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "every-route-used", guarantee: "G5",
-		edits: []edit{{"router/mesh/table.go", `			t.branch(root, tree, i).For = true
+		edits: []edit{{"router/internal/mesh/table.go", `			t.branch(root, tree, i).For = true
 `, `			t.branch(root, tree, i).For = true
 			for _, e := range t.edges[t.self] {
 				if via := t.branch(root, tree, e.to); e.to != i && len(via.Next) == 0 {
@@ -185,7 +185,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "direct-needs-a-quorum", guarantee: "G9",
-		edits: []edit{{"waypoint/agent/agent.go", `if l.is() != isolated {`, `if l.is() != leased {`}},
+		edits: []edit{{"waypoint/client/agent.go", `if l.is() != isolated {`, `if l.is() != leased {`}},
 		pkg:   "./test/failover", test: "TestG09DirectStaysDirect",
 		assertion: `\d+ settled messages have come, \d+ before`,
 	},

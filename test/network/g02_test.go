@@ -5,18 +5,18 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // missed is what the API says that a subscription may have missed.
-func missed(s *actor.Story, b *actor.Subscriber) api.Isolated {
+func missed(s *actor.Story, b *actor.Subscriber) admin.Isolated {
 	if i := s.MustShow(s.Cluster.Nodes[0], b.Name()).Isolated; i != nil {
 		return *i
 	}
-	return api.Isolated{}
+	return admin.Isolated{}
 }
 
 // A subscription is made while a router far from the cluster is cut off. What the router lets through meanwhile is told: first that it is not known, and then how much at most.
@@ -42,14 +42,14 @@ func TestG02ARouterIsCutOff(t *testing.T) {
 	shop.More(200)
 	desk.More(200)
 	billing.More(200)
-	if got := missed(s, billing); got != (api.Isolated{Unknown: 1}) {
+	if got := missed(s, billing); got != (admin.Isolated{Unknown: 1}) {
 		t.Errorf("while far is away the API says %+v", got)
 	}
 
 	s.Step("far is back")
 	s.Cluster.Way("far", "near").Heal()
 	s.Cluster.WaitReady(actor.Patience)
-	var told api.Isolated
+	var told admin.Isolated
 	s.Eventually(func() bool { told = missed(s, billing); return told.Unknown == 0 }, func() string {
 		return fmt.Sprintf("what passed the subscription by does not become known: %+v", told)
 	})
@@ -64,7 +64,7 @@ func TestG02ARouterIsCutOff(t *testing.T) {
 	gaps := billing.Gaps()
 	var most uint64
 	for _, g := range gaps {
-		most = max(most, g.Causes[client.CauseIsolated])
+		most = max(most, g.Causes[amqpclient.CauseIsolated])
 	}
 	if len(gaps) == 0 || gaps[0].IsolatedUnknown != 1 || gaps[0].Messages != 0 || most != told.AtMost {
 		t.Errorf("deliveries have told %+v, want first that it is unknown, and then %d", gaps, told.AtMost)
@@ -105,7 +105,7 @@ func TestG02ARouterIsCutOffAndStrict(t *testing.T) {
 	s.Cluster.Way("far", "near").Heal()
 	s.Cluster.WaitReady(actor.Patience)
 	shop.More(200)
-	s.Eventually(func() bool { return missed(s, billing) == (api.Isolated{}) }, func() string {
+	s.Eventually(func() bool { return missed(s, billing) == (admin.Isolated{}) }, func() string {
 		return fmt.Sprintf("the API says that messages passed the subscription by: %+v", missed(s, billing))
 	})
 	shop.Stop()

@@ -8,11 +8,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	files "github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 const alice = "users:\n  - {name: alice, password: open sesame}\n"
@@ -48,15 +48,15 @@ func TestPoliciesStayInForce(t *testing.T) {
 	s.Cluster.Way("far", "near").Cut()
 	s.Eventually(func() bool { return s.Isolated(far) }, func() string { return "far does not know that it is alone" })
 	var p files.Policy
-	if err := a.Get(api.PathPolicy, &p); err != nil {
+	if err := a.Get(admin.PathPolicy, &p); err != nil {
 		t.Fatal(err)
 	}
-	p.Addresses[0].Unrouted = peer.UnroutedAccept
+	p.Addresses[0].Unrouted = rpc.UnroutedAccept
 	var text bytes.Buffer
 	if err := p.WriteYAML(&text); err != nil {
 		t.Fatal(err)
 	}
-	if err := a.Call(http.MethodPut, api.PathPolicy, &text, nil); err != nil {
+	if err := a.Call(http.MethodPut, admin.PathPolicy, &text, nil); err != nil {
 		t.Fatal(err)
 	}
 	if n := accepted("alone"); n > 0 {
@@ -113,16 +113,16 @@ func TestAnEdgeKeepsItsPolicies(t *testing.T) {
 // unconfirmed is since when a node says that it goes by old policies.
 func unconfirmed(t *testing.T, n *proc.Node) *time.Time {
 	t.Helper()
-	var view api.Node
-	if err := n.Get(api.PathNode, &view); err != nil {
+	var view admin.Node
+	if err := n.Get(admin.PathNode, &view); err != nil {
 		t.Fatal(err)
 	}
 	return view.Unconfirmed
 }
 
-func explained(t *testing.T, n *proc.Node) (e api.Explanation) {
+func explained(t *testing.T, n *proc.Node) (e admin.Explanation) {
 	t.Helper()
-	if err := n.Get(api.PathExplain+"?address="+url.QueryEscape("strict/x"), &e); err != nil {
+	if err := n.Get(admin.PathExplain+"?address="+url.QueryEscape("strict/x"), &e); err != nil {
 		t.Fatal(err)
 	}
 	return e

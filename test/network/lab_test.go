@@ -6,9 +6,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // lab is a story on nodes that are hosts of their own.
@@ -50,8 +50,8 @@ func (l *lab) settled() {
 	l.T.Helper()
 	l.Eventually(func() bool {
 		for _, n := range l.nodes {
-			var p api.NetworkPaths
-			if n.Get(api.PathNetworkPaths+"?address="+l.news, &p) != nil || len(p.To) != len(l.nodes) || slices.ContainsFunc(p.To, func(x api.NetworkPath) bool { return len(x.Path) == 0 }) {
+			var p admin.NetworkPaths
+			if n.Get(admin.PathNetworkPaths+"?address="+l.news, &p) != nil || len(p.To) != len(l.nodes) || slices.ContainsFunc(p.To, func(x admin.NetworkPath) bool { return len(x.Path) == 0 }) {
 				return false
 			}
 		}
@@ -154,8 +154,8 @@ func TestOneWayIsLost(t *testing.T) {
 		news := l.Name("news-for-" + to.Name)
 		screen := l.Receive(fmt.Sprint("screen", i), to, news, 0)
 		reached := func() bool {
-			var p api.NetworkPaths
-			return from.Get(api.PathNetworkPaths+"?address="+news, &p) == nil && len(p.To) == 1 && len(p.To[0].Path) > 0
+			var p admin.NetworkPaths
+			return from.Get(admin.PathNetworkPaths+"?address="+news, &p) == nil && len(p.To) == 1 && len(p.To[0].Path) > 0
 		}
 		for _, lost := range [][2]string{{"a", "b"}, {"b", "a"}} {
 			l.Eventually(reached, func() string { return "the nodes do not find each other" })

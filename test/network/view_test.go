@@ -7,9 +7,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // Any node tells what goes through all of them, between neighbours, and to which addresses; an edge has the one above it asked.
@@ -65,15 +65,15 @@ func TestTheNetworkIsSeen(t *testing.T) {
 	billing := s.Subscribe("billing", s.Cluster.Nodes[0], actor.Subscription{Address: orders})
 	s.Receive("screen", s.Cluster.Nodes[0], news, 0)
 
-	path := func(address string) (p api.NetworkPaths) {
-		if err := far.Get(api.PathNetworkPaths+"?address="+address, &p); err != nil {
+	path := func(address string) (p admin.NetworkPaths) {
+		if err := far.Get(admin.PathNetworkPaths+"?address="+address, &p); err != nil {
 			t.Fatal(err)
 		}
 		return p
 	}
 	want := func(address string, want ...string) {
 		t.Helper()
-		var got api.NetworkPaths
+		var got admin.NetworkPaths
 		s.Eventually(func() bool {
 			got = path(address)
 			return len(got.To) == 1 && slices.Equal(got.To[0].Path, want)
@@ -85,13 +85,13 @@ func TestTheNetworkIsSeen(t *testing.T) {
 	s.Cluster.Way("near", "a").Heal()
 	want(news, "far", "near", "a")
 
-	leader, said := "", (*api.NetworkKeep)(nil)
+	leader, said := "", (*admin.NetworkKeep)(nil)
 	s.Eventually(func() bool { // it may have moved just now
 		leader, said = s.LeaderOf(billing.Name()).Name, path(orders).Kept
 		return said != nil && said.Node == leader && said.Path[0] == "far" && said.Path[len(said.Path)-1] == leader
 	}, func() string { return fmt.Sprintf("%s is kept by %s, and said to be by %+v", orders, leader, said) })
-	var n api.Network
-	if err := far.Get(api.PathNetwork, &n); err != nil || len(n.Nodes) != 5 {
+	var n admin.Network
+	if err := far.Get(admin.PathNetwork, &n); err != nil || len(n.Nodes) != 5 {
 		t.Fatalf("%+v, %v", n, err)
 	}
 	for _, x := range n.Nodes {
@@ -99,8 +99,8 @@ func TestTheNetworkIsSeen(t *testing.T) {
 			t.Errorf("%+v", x)
 		}
 	}
-	var traced api.NetworkTrace
-	if err := s.Cluster.Nodes[1].Get(api.PathNetworkTrace+"?from=far&address="+news, &traced); err != nil || len(traced.Hops) != 2 {
+	var traced admin.NetworkTrace
+	if err := s.Cluster.Nodes[1].Get(admin.PathNetworkTrace+"?from=far&address="+news, &traced); err != nil || len(traced.Hops) != 2 {
 		t.Fatalf("%+v, %v", traced, err)
 	}
 	for _, h := range traced.Hops {
@@ -112,13 +112,13 @@ func TestTheNetworkIsSeen(t *testing.T) {
 		node  *proc.Node
 		query string
 	}{{s.Cluster.Nodes[1], "from=van&address=" + news}, {van, "address=" + news}} { // an edge asks from where it is itself
-		var traced api.NetworkTrace
-		if err := asked.node.Get(api.PathNetworkTrace+"?"+asked.query, &traced); err != nil || len(traced.Hops) != 3 || len(traced.To) != 1 || !slices.Equal(traced.To[0].Path, []string{"van", "far", "near", "a"}) {
+		var traced admin.NetworkTrace
+		if err := asked.node.Get(admin.PathNetworkTrace+"?"+asked.query, &traced); err != nil || len(traced.Hops) != 3 || len(traced.To) != 1 || !slices.Equal(traced.To[0].Path, []string{"van", "far", "near", "a"}) {
 			t.Errorf("asked at %s: %+v, %v", asked.node.Name, traced, err)
 		}
 	}
-	var c api.Cluster
-	if err := far.Get(api.PathCluster, &c); err != nil || len(c.Nodes) != 3 || len(c.Groups) == 0 {
+	var c admin.Cluster
+	if err := far.Get(admin.PathCluster, &c); err != nil || len(c.Nodes) != 3 || len(c.Groups) == 0 {
 		t.Errorf("of the cluster far knows %+v, %v", c, err)
 	}
 	s.End()

@@ -6,12 +6,13 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"runtime"
 	"strings"
 	"sync"
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 var (
@@ -35,13 +36,13 @@ func Binary(t testing.TB, tags ...string) string {
 		return path
 	}
 	root := fnv.New64a()
-	root.Write([]byte(Root()))
+	root.Write([]byte(testenv.Root()))
 	name := strings.ReplaceAll(key, ",", "-")
 	common := filepath.Join(os.TempDir(), fmt.Sprintf("posthouse-test-%x-%s", root.Sum64(), name))
 	path := filepath.Join(os.TempDir(), fmt.Sprintf("posthouse-test-%d-%s", os.Getpid(), name))
 	defer lock(t, common+".lock").Close()
 	cmd := exec.Command("go", "build", "-tags", key, "-o", common, "./cmd/posthouse")
-	cmd.Dir = Root()
+	cmd.Dir = testenv.Root()
 	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
 	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Fatalf("build posthouse: %v\n%s", err, out)
@@ -80,10 +81,4 @@ func RemoveBinaries() {
 		os.Remove(path)
 		delete(built, key)
 	}
-}
-
-// Root is the directory of go.mod.
-func Root() string {
-	_, file, _, _ := runtime.Caller(0)
-	return filepath.Dir(filepath.Dir(filepath.Dir(file)))
 }

@@ -11,9 +11,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // Options say what kind of cluster to start. The zero value is three nodes.
@@ -230,7 +230,7 @@ func (c *Cluster) notReady() error {
 		if !n.Running() {
 			return fmt.Errorf("node %s %w:\n%s", n.Name, errEnded, tail(n.Log(), 40))
 		}
-		if err := n.Get(api.PathReady, nil); err != nil {
+		if err := n.Get(admin.PathReady, nil); err != nil {
 			return fmt.Errorf("node %s is not ready: %w", n.Name, err)
 		}
 	}
@@ -270,8 +270,8 @@ func (c *Cluster) WaitBalanced(timeout time.Duration) {
 func (c *Cluster) leader(group uint32) *Node {
 	votes := map[string]int{}
 	for _, n := range c.Nodes {
-		var s api.Cluster
-		if !n.Running() || n.Get(api.PathCluster, &s) != nil {
+		var s admin.Cluster
+		if !n.Running() || n.Get(admin.PathCluster, &s) != nil {
 			continue
 		}
 		for _, g := range s.Groups {

@@ -17,7 +17,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // Node is one posthouse process and its place on this machine, which outlives the process.
@@ -216,7 +216,7 @@ func (n *Node) RSS() int64 {
 // Metric is the sum of the node's metrics whose name and labels begin so. It is false if there is none, or the node can't be asked.
 func (n *Node) Metric(prefix string) (sum float64, ok bool) {
 	var metrics string
-	if n.Get(api.PathMetrics, &metrics) != nil {
+	if n.Get(admin.PathMetrics, &metrics) != nil {
 		return 0, false
 	}
 	for line := range strings.Lines(metrics) {
@@ -270,7 +270,7 @@ func (n *Node) Call(method, path string, body io.Reader, out any) error {
 		return err
 	}
 	if resp.StatusCode/100 != 2 {
-		e := &api.Error{}
+		e := &admin.Error{}
 		if json.Unmarshal(data, e) == nil && e.Message != "" {
 			return e
 		}

@@ -13,7 +13,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // Language is a language that Proton has a library for.
@@ -32,7 +32,7 @@ type Language struct {
 var (
 	C = &Language{
 		name:     "c",
-		compiler: []string{"cc", "-std=c11", "-D_GNU_SOURCE", "-O1", "-Wall", "-Wextra", "-Werror", "-pthread", "-I" + filepath.Join(proc.Root(), "test/proton/include")},
+		compiler: []string{"cc", "-std=c11", "-D_GNU_SOURCE", "-O1", "-Wall", "-Wextra", "-Werror", "-pthread", "-I" + filepath.Join(testenv.Root(), "test/proton/include")},
 		library:  "qpid-proton", header: "proton/proactor.h", packages: "gcc, libqpid-proton11-dev",
 	}
 	CPP = &Language{

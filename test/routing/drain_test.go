@@ -12,10 +12,10 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // crowd connects so many clients to a node.
@@ -109,8 +109,8 @@ func TestG12ClientsAreShedGradually(t *testing.T) {
 	s.Step("SIGTERM")
 	ends, began := leaving(t, clients), time.Now()
 	b.AskToStop()
-	s.Eventually(func() bool { return b.Get(api.PathReady, nil) != nil }, func() string { return "the node is ready though it stops" })
-	if err := b.Get(api.PathReady, nil); !strings.Contains(err.Error(), "stopping") {
+	s.Eventually(func() bool { return b.Get(admin.PathReady, nil) != nil }, func() string { return "the node is ready though it stops" })
+	if err := b.Get(admin.PathReady, nil); !strings.Contains(err.Error(), "stopping") {
 		t.Errorf("it is not ready: %v", err)
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), actor.Patience)
@@ -187,7 +187,7 @@ func TestDrainInAHurry(t *testing.T) {
 	clients := crowd(t, b, 100)
 	ends := leaving(t, clients)
 	b.AskToStop()
-	s.Eventually(func() bool { return b.Get(api.PathReady, nil) != nil }, func() string { return "the node is ready though it stops" })
+	s.Eventually(func() bool { return b.Get(admin.PathReady, nil) != nil }, func() string { return "the node is ready though it stops" })
 	b.AskToStop()
 	hurried := time.Now()
 	at := ends()

@@ -6,11 +6,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // A node is cut off from the others for long: no lease. A subscription made meanwhile is answered; what the cut-off router
@@ -43,12 +43,12 @@ func TestG02CutOff(t *testing.T) {
 	if n := billing.Got(shop); n > 0 {
 		t.Errorf("%d messages came from a node that is cut off", n)
 	}
-	wantIsolated(t, s, billing, "while node c is away", api.Isolated{Unknown: 1})
+	wantIsolated(t, s, billing, "while node c is away", admin.Isolated{Unknown: 1})
 
 	s.Step("node c is back")
 	s.Cluster.Rejoin(2)
 	s.Cluster.WaitReady(actor.Patience)
-	var told api.Isolated
+	var told admin.Isolated
 	s.Eventually(func() bool {
 		told = isolatedOf(s, billing)
 		return told.Unknown == 0
@@ -58,7 +58,7 @@ func TestG02CutOff(t *testing.T) {
 	if most := uint64(after - before + window); told.AtMost < 200 || told.AtMost > most {
 		t.Errorf("told of at most %d messages; 200 were let through for certain, and no more than %d were sent", told.AtMost, most)
 	}
-	s.Eventually(func() bool { return billing.State()[client.PropGapIsolated] == told.AtMost }, func() string {
+	s.Eventually(func() bool { return billing.State()[amqpclient.PropGapIsolated] == told.AtMost }, func() string {
 		return fmt.Sprintf("the subscriber's flow says %v, not %d", billing.State(), told.AtMost)
 	})
 	screen.Leave()
@@ -66,7 +66,7 @@ func TestG02CutOff(t *testing.T) {
 	shop.Stop()
 	desk.Stop()
 	billing.CatchUp()
-	heard := api.Isolated{AtMost: told.AtMost}
+	heard := admin.Isolated{AtMost: told.AtMost}
 	s.Eventually(func() bool { return isolatedOf(s, billing) == heard }, func() string {
 		return fmt.Sprintf("the subscriber has confirmed, and the API says %+v, not %+v", isolatedOf(s, billing), heard)
 	})
@@ -137,7 +137,7 @@ func TestG02CutOffAndStrict(t *testing.T) {
 	s.Cluster.Rejoin(i)
 	s.Cluster.WaitReady(actor.Patience)
 	shop.More(200)
-	s.Eventually(func() bool { return isolatedOf(s, billing) == (api.Isolated{}) }, func() string {
+	s.Eventually(func() bool { return isolatedOf(s, billing) == (admin.Isolated{}) }, func() string {
 		return fmt.Sprintf("the API says that messages passed the subscription by: %+v", isolatedOf(s, billing))
 	})
 	for _, p := range []*actor.Publisher{shop, desk, ticker} {
@@ -150,15 +150,15 @@ func TestG02CutOffAndStrict(t *testing.T) {
 }
 
 // isolatedOf is what the API says that a subscription may have missed.
-func isolatedOf(s *actor.Story, b *actor.Subscriber) api.Isolated {
+func isolatedOf(s *actor.Story, b *actor.Subscriber) admin.Isolated {
 	running := slices.IndexFunc(s.Cluster.Nodes, (*proc.Node).Running)
 	if i := s.MustShow(s.Cluster.Nodes[running], b.Name()).Isolated; i != nil {
 		return *i
 	}
-	return api.Isolated{}
+	return admin.Isolated{}
 }
 
-func wantIsolated(t *testing.T, s *actor.Story, b *actor.Subscriber, when string, want api.Isolated) {
+func wantIsolated(t *testing.T, s *actor.Story, b *actor.Subscriber, when string, want admin.Isolated) {
 	t.Helper()
 	if got := isolatedOf(s, b); got != want {
 		t.Errorf("%s the API says %+v, want %+v", when, got, want)
@@ -167,17 +167,17 @@ func wantIsolated(t *testing.T, s *actor.Story, b *actor.Subscriber, when string
 
 func wantTold(t *testing.T, who string, properties map[string]any, atMost, unknown uint64) {
 	t.Helper()
-	if properties[client.PropGapIsolated] != atMost || properties[client.PropGapIsolatedUnknown] != unknown {
+	if properties[amqpclient.PropGapIsolated] != atMost || properties[amqpclient.PropGapIsolatedUnknown] != unknown {
 		t.Errorf("%s says %v, want at most %d and %d nodes unknown", who, properties, atMost, unknown)
 	}
 }
 
 // wantGaps: deliveries have told first that it is not known, and then how much.
-func wantGaps(t *testing.T, gaps []client.Gap, atMost uint64) {
+func wantGaps(t *testing.T, gaps []amqpclient.Gap, atMost uint64) {
 	t.Helper()
 	var told uint64
 	for _, g := range gaps {
-		told = max(told, g.Causes[client.CauseIsolated])
+		told = max(told, g.Causes[amqpclient.CauseIsolated])
 	}
 	if len(gaps) == 0 || gaps[0].IsolatedUnknown != 1 || gaps[0].Messages != 0 || told != atMost {
 		t.Errorf("deliveries have told %+v, want first that it is unknown, and then %d", gaps, atMost)

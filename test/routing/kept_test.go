@@ -5,12 +5,12 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // keptSize is that of large messages that are kept: each is written by all nodes, more than once.
@@ -25,7 +25,7 @@ func keptSize() int64 {
 func on(name string) func(*amqp.Attach) {
 	return func(a *amqp.Attach) {
 		a.Source.Durable, a.Source.ExpiryPolicy = amqp.DurabilityUnsettledState, amqp.ExpireNever
-		a.Properties = map[amqp.Symbol]any{client.PropSubscription: name}
+		a.Properties = map[amqp.Symbol]any{amqpclient.PropSubscription: name}
 	}
 }
 
@@ -72,7 +72,7 @@ func TestG07LargeMessagesAreKept(t *testing.T) {
 func keepFilms(s *actor.Story, films map[string]film, rate int64) {
 	nodes := s.Cluster.Nodes
 	for x := range films {
-		s.Create(nodes[0], s.Name(x), s.Name(x), api.Limits{MaxBytes: 4 << 30})
+		s.Create(nodes[0], s.Name(x), s.Name(x), admin.Limits{MaxBytes: 4 << 30})
 	}
 	disk := nodes[1].DiskUsage("state")
 	var sent, received sync.WaitGroup
@@ -122,7 +122,7 @@ func TestG04ALeaderDiesInALargeMessage(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
 	f, name := film{keptSize()}, s.Name("films")
-	s.Create(s.Cluster.Nodes[0], name, name, api.Limits{MaxBytes: 4 << 30})
+	s.Create(s.Cluster.Nodes[0], name, name, admin.Limits{MaxBytes: 4 << 30})
 	die := func(client *proc.Node) error {
 		leader := s.LeaderOf(name)
 		if leader == client {

@@ -6,7 +6,7 @@ import (
 	"os"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 )
@@ -20,7 +20,7 @@ policies:
 `}
 
 // roomy limits let a backlog grow as far as any test here lets it.
-var roomy = map[string]any{client.PropMaxMessages: uint64(5_000_000), client.PropMaxBytes: uint64(4 << 30)}
+var roomy = map[string]any{amqpclient.PropMaxMessages: uint64(5_000_000), amqpclient.PropMaxBytes: uint64(4 << 30)}
 
 func TestMain(m *testing.M) {
 	proc.SetParallelism(3)

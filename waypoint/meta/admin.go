@@ -3,7 +3,7 @@ package meta
 import (
 	"context"
 
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Requests to meta's leader beyond those of peer: for operators.
@@ -32,12 +32,12 @@ type Ref struct {
 
 // CreateRequest makes a subscription without a link, or finds it if there is one at the same address.
 type CreateRequest struct {
-	Owner    string        `json:"owner"`
-	Name     string        `json:"name"`
-	Address  string        `json:"address"`
-	Selector string        `json:"selector,omitempty"` // "": all that comes to the address
-	Terminus peer.Terminus `json:"terminus"`           // zero: for ever
-	Limits   peer.Limits   `json:"limits"`             // above a cap: refused
+	Owner    string       `json:"owner"`
+	Name     string       `json:"name"`
+	Address  string       `json:"address"`
+	Selector string       `json:"selector,omitempty"` // "": all that comes to the address
+	Terminus rpc.Terminus `json:"terminus"`           // zero: for ever
+	Limits   rpc.Limits   `json:"limits"`             // above a cap: refused
 }
 
 // ListRequest asks for subscriptions with higher ids than After, at most Limit (default and most: 500).
@@ -60,9 +60,9 @@ type ListResponse struct {
 // SetRequest changes limits: those that are not 0. Above a cap: refused.
 type SetRequest struct {
 	Ref
-	Limits peer.Limits `json:"limits"`
-	Reset  bool        `json:"reset,omitempty"`   // first clear the limits that the operator set earlier
-	DryRun bool        `json:"dry_run,omitempty"` // say what limits that would be, and change nothing
+	Limits rpc.Limits `json:"limits"`
+	Reset  bool       `json:"reset,omitempty"`   // first clear the limits that the operator set earlier
+	DryRun bool       `json:"dry_run,omitempty"` // say what limits that would be, and change nothing
 }
 
 // DropRequest ends a subscription. It can come back for a while, unless Now is set, which also ends the time of one that could.
@@ -79,38 +79,38 @@ type UndeleteRequest struct {
 
 // Info tells about a subscription.
 type Info struct {
-	ID          uint64        `json:"id"`
-	Name        string        `json:"name"`
-	Owner       string        `json:"owner"`
-	ContainerID string        `json:"container_id,omitempty"`
-	LinkName    string        `json:"link_name,omitempty"`
-	Address     string        `json:"address"`
-	Selector    string        `json:"selector,omitempty"`
-	Shard       uint32        `json:"shard"`
-	State       string        `json:"state"`
-	Reason      string        `json:"reason,omitempty"` // why it is being removed
-	Terminus    peer.Terminus `json:"terminus"`
-	Limits      peer.Limits   `json:"limits"`          // in force
-	Asked       peer.Limits   `json:"asked"`           // 0: the policy's default
-	LimitsAt    bool          `json:"limits_at_shard"` // the shard has them
-	Generation  uint64        `json:"generation"`
-	Router      string        `json:"router,omitempty"` // where its link is, by the shard if there are Stats; else where one was last heard of
-	Left        int64         `json:"left,omitempty"`   // since when it has none, Unix milliseconds
-	Created     int64         `json:"created"`          // Unix milliseconds
-	CreatedBy   string        `json:"created_by"`
+	ID          uint64       `json:"id"`
+	Name        string       `json:"name"`
+	Owner       string       `json:"owner"`
+	ContainerID string       `json:"container_id,omitempty"`
+	LinkName    string       `json:"link_name,omitempty"`
+	Address     string       `json:"address"`
+	Selector    string       `json:"selector,omitempty"`
+	Shard       uint32       `json:"shard"`
+	State       string       `json:"state"`
+	Reason      string       `json:"reason,omitempty"` // why it is being removed
+	Terminus    rpc.Terminus `json:"terminus"`
+	Limits      rpc.Limits   `json:"limits"`          // in force
+	Asked       rpc.Limits   `json:"asked"`           // 0: the policy's default
+	LimitsAt    bool         `json:"limits_at_shard"` // the shard has them
+	Generation  uint64       `json:"generation"`
+	Router      string       `json:"router,omitempty"` // where its link is, by the shard if there are Stats; else where one was last heard of
+	Left        int64        `json:"left,omitempty"`   // since when it has none, Unix milliseconds
+	Created     int64        `json:"created"`          // Unix milliseconds
+	CreatedBy   string       `json:"created_by"`
 	// Missed is what routers that were cut off when the subscription was made may have let past it, Heard what the subscriber
 	// has heard of that.
-	Missed peer.Missed `json:"missed,omitzero"`
-	Heard  peer.Missed `json:"heard,omitzero"`
+	Missed rpc.Missed `json:"missed,omitzero"`
+	Heard  rpc.Missed `json:"heard,omitzero"`
 	// When a deleted one was removed, and until when it can come back, Unix milliseconds.
 	Deleted      int64 `json:"deleted,omitempty"`
 	DeletedUntil int64 `json:"deleted_until,omitempty"`
 
-	Stats      *peer.CursorStats `json:"stats,omitempty"`
-	StatsError string            `json:"stats_error,omitempty"` // why there are none
-	Kept       bool              `json:"kept,omitempty"`        // all receivers on its address share it (peer.AddressPolicy.Kept)
-	Unkept     bool              `json:"unkept,omitempty"`      // ... but the policy keeps it no longer: what is left is for nobody
-	ShardLost  bool              `json:"shard_lost,omitempty"`  // ... its leader can't be asked
+	Stats      *rpc.CursorStats `json:"stats,omitempty"`
+	StatsError string           `json:"stats_error,omitempty"` // why there are none
+	Kept       bool             `json:"kept,omitempty"`        // all receivers on its address share it (peer.AddressPolicy.Kept)
+	Unkept     bool             `json:"unkept,omitempty"`      // ... but the policy keeps it no longer: what is left is for nobody
+	ShardLost  bool             `json:"shard_lost,omitempty"`  // ... its leader can't be asked
 
 	AutoCreated bool `json:"auto_created,omitempty"` // it is a queue that a client created by using it
 }
@@ -147,15 +147,15 @@ type withdrawal struct {
 
 // PolicyRequest replaces the policy of addresses.
 type PolicyRequest struct {
-	Policy peer.Policy `json:"policy"`
-	Base   string      `json:"base,omitempty"`    // if set: only in place of this version
-	DryRun bool        `json:"dry_run,omitempty"` // only say whether it would be taken
+	Policy rpc.Policy `json:"policy"`
+	Base   string     `json:"base,omitempty"`    // if set: only in place of this version
+	DryRun bool       `json:"dry_run,omitempty"` // only say whether it would be taken
 }
 
 // PolicyResponse is the policy in force. Version says which one it is.
 type PolicyResponse struct {
-	Version string      `json:"version"`
-	Policy  peer.Policy `json:"policy"`
+	Version string     `json:"version"`
+	Policy  rpc.Policy `json:"policy"`
 }
 
 // Client asks meta's leader, wherever it is. Every call blocks until the answer or the end of its context, and may be made
@@ -163,7 +163,7 @@ type PolicyResponse struct {
 type Client struct{ Caller Caller }
 
 func (c Client) ask(ctx context.Context, op string, in, out any) error {
-	return call(ctx, c.Caller, peer.MetaGroup, op, in, out)
+	return call(ctx, c.Caller, rpc.MetaGroup, op, in, out)
 }
 
 // Create makes a subscription without a link. It returns when every publish that begins from here on is captured.
@@ -234,19 +234,19 @@ func (c Client) Withdraw(ctx context.Context, router string, boot uint64) error 
 
 // Idle tells of kept addresses that nobody has used for as long as their limits allow.
 func (c Client) Idle(ctx context.Context, subs []uint64) error {
-	return c.ask(ctx, peer.OpIdle, peer.IdleRequest{Subs: subs}, nil)
+	return c.ask(ctx, rpc.OpIdle, rpc.IdleRequest{Subs: subs}, nil)
 }
 
 // Gone returns those of these routers that have no lease any more.
-func (c Client) Gone(ctx context.Context, routers []peer.Incarnation) ([]peer.Incarnation, error) {
-	var out peer.GoneResponse
-	err := c.ask(ctx, peer.OpGone, peer.GoneRequest{Routers: routers}, &out)
+func (c Client) Gone(ctx context.Context, routers []rpc.Incarnation) ([]rpc.Incarnation, error) {
+	var out rpc.GoneResponse
+	err := c.ask(ctx, rpc.OpGone, rpc.GoneRequest{Routers: routers}, &out)
 	return out.Gone, err
 }
 
 // Ended returns those of subs that are over: a shard may drop their cursors.
 func (c Client) Ended(ctx context.Context, subs []uint64) ([]uint64, error) {
-	var out peer.HeldResponse
-	err := c.ask(ctx, peer.OpHeld, peer.HeldRequest{Subs: subs}, &out)
+	var out rpc.HeldResponse
+	err := c.ask(ctx, rpc.OpHeld, rpc.HeldRequest{Subs: subs}, &out)
 	return out.Ended, err
 }

@@ -7,7 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Result is what Apply tells the proposer of a command.
@@ -144,7 +144,7 @@ func compareHolders(a, b Holder) int {
 }
 
 func (o *seed) apply(a *application) Outcome {
-	policy, err := peer.ParsePolicy(o.policy)
+	policy, err := rpc.ParsePolicy(o.policy)
 	if a.header.seeded || err != nil {
 		return Outcome{Fit: Late}
 	}
@@ -155,7 +155,7 @@ func (o *seed) apply(a *application) Outcome {
 }
 
 func (o *setPolicy) apply(a *application) Outcome {
-	policy, err := peer.ParsePolicy(o.policy)
+	policy, err := rpc.ParsePolicy(o.policy)
 	switch {
 	case err != nil:
 		return Outcome{Fit: Missing}
@@ -168,7 +168,7 @@ func (o *setPolicy) apply(a *application) Outcome {
 	return Outcome{}
 }
 
-func (a *application) setPolicy(policy *peer.Policy, raw []byte) {
+func (a *application) setPolicy(policy *rpc.Policy, raw []byte) {
 	a.policy, a.rawJSON, a.policyChanged, a.policyAt = policy, raw, true, a.index
 	a.newEpoch()
 }

@@ -3,7 +3,7 @@ package meta
 import (
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // A subscription may have been removed by mistake: clients close links where they mean to leave. So its backlog stays for a while, and its capture
@@ -23,7 +23,7 @@ type (
 	// unshelve takes a deleted subscription back, under these names.
 	unshelve struct {
 		id       uint64
-		identity peer.Identity
+		identity rpc.Identity
 	}
 	// discard ends the time to come back: when it is over by this entry's clock, or early, for a reason.
 	discard struct {

@@ -4,7 +4,7 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // register makes a router's incarnation known, or takes back that its lease has run out: it may get one again. Links that
@@ -136,7 +136,7 @@ func (o *heard) apply(a *application) Outcome {
 		return Outcome{Fit: Missing}
 	}
 	now := s.Missed()
-	known := s.Heard.Join(peer.Missed{AtMost: min(o.missed.AtMost, now.AtMost), Unknown: o.missed.Unknown})
+	known := s.Heard.Join(rpc.Missed{AtMost: min(o.missed.AtMost, now.AtMost), Unknown: o.missed.Unknown})
 	if known != s.Heard {
 		a.change(o.id, func(s *Subscription) { s.Heard = known })
 	}

@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Many are made at once, half of them by links: there are never more than the cap, what can be made is, and whoever asks for one that is
@@ -27,7 +27,7 @@ func TestTheCapHoldsWhenManyAreMadeAtOnce(t *testing.T) {
 				if i%2 == 0 {
 					_, err = c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: name, Address: "a"})
 				} else {
-					_, err = ask[peer.OpenResponse](c.sim, c.client, peer.OpOpen, attachRequest(name, "a", c.routers[0]))
+					_, err = ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest(name, "a", c.routers[0]))
 				}
 				switch {
 				case err != nil:

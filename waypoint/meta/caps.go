@@ -2,7 +2,7 @@ package meta
 
 import (
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // The caps of a user (peer.UserCaps) hold however many of its subscriptions are made or changed at the same time: what is on its way is promised,
@@ -69,9 +69,9 @@ func (r *reign) cutNew(q *request, c *create, strict bool, again func()) bool {
 		used = used.with(promised.usage)
 	}
 	gets := used.grant(caps, has, c.limits.MaxBytes)
-	var err *peer.Error
+	var err *rpc.Error
 	switch {
-	case caps.MaxSubscriptions != peer.Unlimited && used.subs >= caps.MaxSubscriptions:
+	case caps.MaxSubscriptions != rpc.Unlimited && used.subs >= caps.MaxSubscriptions:
 		err = refusal(amqp.ErrCondResourceLimitExceeded, "the user %q may have %d durable subscriptions (max-subscriptions of users in the policy), and has them", owner, caps.MaxSubscriptions)
 	case gets < c.limits.MaxBytes && (strict || gets < leastBytes):
 		err = r.noBytes(owner, caps, gets)
@@ -88,13 +88,13 @@ func (r *reign) cutNew(q *request, c *create, strict bool, again func()) bool {
 	return true
 }
 
-func (r *reign) noBytes(owner string, caps peer.UserCaps, left uint64) *peer.Error {
+func (r *reign) noBytes(owner string, caps rpc.UserCaps, left uint64) *rpc.Error {
 	return refusal(amqp.ErrCondResourceLimitExceeded, "all backlogs of the user %q may have %d bytes together (max-bytes of users in the policy), of which %d are left for this one",
 		owner, caps.MaxBytes, left)
 }
 
 // cutTo cuts other limits for a subscription down to what its user's caps leave now.
-func (r *reign) cutTo(s *Subscription, limits peer.Limits) peer.Limits {
+func (r *reign) cutTo(s *Subscription, limits rpc.Limits) rpc.Limits {
 	policy, _ := r.m.Policy()
 	used := r.m.usageOf(s.Identity.Owner)
 	if p := r.promised[s.Identity.Owner]; p != nil {
@@ -128,7 +128,7 @@ func (r *reign) noRoom(deleted []*Subscription) map[uint64]bool {
 }
 
 // changeable tells whether other limits for a subscription can be decided now, and what they come to. If not it has again called later.
-func (r *reign) changeable(q *request, s *Subscription, wanted peer.Limits, again func()) (limits peer.Limits, ok bool) {
+func (r *reign) changeable(q *request, s *Subscription, wanted rpc.Limits, again func()) (limits rpc.Limits, ok bool) {
 	if _, is := r.changing[s.ID]; is {
 		r.park(s.ID, q, again)
 		return limits, false
@@ -142,7 +142,7 @@ func (r *reign) changeable(q *request, s *Subscription, wanted peer.Limits, agai
 }
 
 // change commits other limits for a subscription, one after the other: each counts from those before. The next step waits for it.
-func (r *reign) change(s *Subscription, limits peer.Limits, o op, done func(Outcome)) {
+func (r *reign) change(s *Subscription, limits rpc.Limits, o op, done func(Outcome)) {
 	r.changing[s.ID] = struct{}{}
 	over := r.pledge(s.Identity.Owner, 0, limits.MaxBytes-min(limits.MaxBytes, s.Limits.MaxBytes))
 	r.do(o, func(out Outcome) {

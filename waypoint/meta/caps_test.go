@@ -8,14 +8,14 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 const mib = 1 << 20
 
-func (c *cluster) capUsers(u peer.Users) {
+func (c *cluster) capUsers(u rpc.Users) {
 	c.t.Helper()
-	if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: peer.Policy{Users: u}}); err != nil {
+	if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: rpc.Policy{Users: u}}); err != nil {
 		c.t.Fatal(err)
 	}
 }
@@ -23,7 +23,7 @@ func (c *cluster) capUsers(u peer.Users) {
 // Subscriptions of a user are made, changed and removed at once, by links and operators: the caps hold at any time, and what fits is taken.
 func TestTheCapsOfAUserHoldWhateverComesAtOnce(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
-		c.capUsers(peer.Users{Users: []peer.UserRule{{Name: "anna", UserCaps: peer.UserCaps{MaxSubscriptions: 20, MaxBytes: 100 * mib}}}})
+		c.capUsers(rpc.Users{Users: []rpc.UserRule{{Name: "anna", UserCaps: rpc.UserCaps{MaxSubscriptions: 20, MaxBytes: 100 * mib}}}})
 		c.mu.Lock()
 		c.after = func(m *Machine) {
 			if u := m.usageOf("anna"); u.subs > 20 || u.high > 0 || u.low > 100*mib {
@@ -36,13 +36,13 @@ func TestTheCapsOfAUserHoldWhateverComesAtOnce(t *testing.T) {
 			wg.Go(func() {
 				rnd := rand.New(rand.NewPCG(uint64(i), 1))
 				for range 20 {
-					name, limits := fmt.Sprint("n", rnd.IntN(30)), peer.Limits{MaxBytes: uint64(1+rnd.IntN(20)) * mib}
+					name, limits := fmt.Sprint("n", rnd.IntN(30)), rpc.Limits{MaxBytes: uint64(1+rnd.IntN(20)) * mib}
 					ref := Ref{Name: name, AnyOwner: true}
 					switch rnd.IntN(5) {
 					case 0, 1:
 						in := attachRequest("l", "a", c.routers[0])
-						in.Identity, in.Limits = peer.Identity{Owner: "anna", Name: name}, limits
-						ask[peer.OpenResponse](c.sim, c.client, peer.OpOpen, in)
+						in.Identity, in.Limits = rpc.Identity{Owner: "anna", Name: name}, limits
+						ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
 					case 2:
 						c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: name, Address: "a", Limits: limits})
 					case 3:
@@ -56,7 +56,7 @@ func TestTheCapsOfAUserHoldWhateverComesAtOnce(t *testing.T) {
 		wg.Wait()
 		last := attachRequest("last", "a", c.routers[0])
 		last.Limits.MaxBytes = 100 * mib
-		_, err := ask[peer.OpenResponse](c.sim, c.client, peer.OpOpen, last)
+		_, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, last)
 		if u := c.machine().usageOf("anna"); u.subs < 20 && u.low <= 99*mib {
 			t.Errorf("she wants all that there is, and has %d subscriptions with %d bytes: %v", u.subs, u.low, err)
 		}
@@ -66,12 +66,12 @@ func TestTheCapsOfAUserHoldWhateverComesAtOnce(t *testing.T) {
 // A link gets what is left, an operator hears what there is; what is given back goes to who asks next; another address takes its subscription's place.
 func TestWhatTheCapsOfAUserLeave(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
-		rule := peer.UserRule{Name: "anna", UserCaps: peer.UserCaps{MaxBytes: 10 * mib}}
-		c.capUsers(peer.Users{Users: []peer.UserRule{rule}, DefaultUser: peer.UserCaps{MaxSubscriptions: 3}})
+		rule := rpc.UserRule{Name: "anna", UserCaps: rpc.UserCaps{MaxBytes: 10 * mib}}
+		c.capUsers(rpc.Users{Users: []rpc.UserRule{rule}, DefaultUser: rpc.UserCaps{MaxSubscriptions: 3}})
 		open := func(name, address string, mibs uint64) (uint64, error) {
 			in := attachRequest(name, address, c.routers[0])
 			in.Limits.MaxBytes = mibs * mib
-			out, err := ask[peer.OpenResponse](c.sim, c.client, peer.OpOpen, in)
+			out, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
 			if err != nil {
 				return 0, err
 			}
@@ -84,22 +84,22 @@ func TestWhatTheCapsOfAUserLeave(t *testing.T) {
 			}
 		}
 		gets("one", "a", 7, 7)
-		_, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "op", Address: "a", Limits: peer.Limits{MaxBytes: 4 * mib}})
+		_, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "op", Address: "a", Limits: rpc.Limits{MaxBytes: 4 * mib}})
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "10485760 bytes together (max-bytes of users in the policy), of which 3145728 are left")
 		gets("two", "a", 5, 3)
 		_, err = open("three", "a", 1)
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "of which 0 are left")
 		gets("one", "b", 8, 7) // the one on a ends
-		_, err = c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "c/two", AnyOwner: true}, Limits: peer.Limits{MaxBytes: 4 * mib}})
+		_, err = c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "c/two", AnyOwner: true}, Limits: rpc.Limits{MaxBytes: 4 * mib}})
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "of which 3145728 are left")
-		if _, err := c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "c/one", AnyOwner: true}, Limits: peer.Limits{MaxBytes: 6 * mib}}); err != nil {
+		if _, err := c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "c/one", AnyOwner: true}, Limits: rpc.Limits{MaxBytes: 6 * mib}}); err != nil {
 			t.Error(err)
 		}
 		gets("two", "a", 5, 4)
 		// What the policy says next holds for who comes. A lower cap takes nothing away; a higher one gives what was asked for.
 		for _, step := range []struct{ cap, one, two uint64 }{{1, 6, 4}, {20, 6, 5}} {
 			rule.MaxBytes = step.cap * mib
-			next := peer.Policy{Users: peer.Users{Users: []peer.UserRule{rule}, DefaultUser: peer.UserCaps{MaxSubscriptions: 3}}}
+			next := rpc.Policy{Users: rpc.Users{Users: []rpc.UserRule{rule}, DefaultUser: rpc.UserCaps{MaxSubscriptions: 3}}}
 			list, err := c.meta.List(c.ctx, ListRequest{AnyOwner: true})
 			if err != nil {
 				t.Fatal(err)
@@ -107,8 +107,8 @@ func TestWhatTheCapsOfAUserLeave(t *testing.T) {
 			c.capUsers(next.Users)
 			gives := Follow(&next, list.Subscriptions)
 			c.until(fmt.Sprintf("the subscriptions have followed a cap of %d MiB", step.cap), func() bool {
-				one, _ := c.machine().find(peer.Identity{ContainerID: "c", LinkName: "one"})
-				two, _ := c.machine().find(peer.Identity{ContainerID: "c", LinkName: "two"})
+				one, _ := c.machine().find(rpc.Identity{ContainerID: "c", LinkName: "one"})
+				two, _ := c.machine().find(rpc.Identity{ContainerID: "c", LinkName: "two"})
 				for i := range list.Subscriptions {
 					if s := c.machine().sub(list.Subscriptions[i].ID); s != nil && s.State == Active && s.Limits != gives[i] {
 						return false
@@ -132,10 +132,10 @@ func TestWhatTheCapsOfAUserLeave(t *testing.T) {
 // limits, or stays away.
 func TestDeletedSubscriptionsAreWithinTheCapsOfAUser(t *testing.T) {
 	inCluster(t, 1, func(c *Config) { c.Undelete = 10 * time.Minute }, func(t *testing.T, c *cluster) {
-		c.capUsers(peer.Users{DefaultUser: peer.UserCaps{MaxBytes: 10 * mib}})
+		c.capUsers(rpc.Users{DefaultUser: rpc.UserCaps{MaxBytes: 10 * mib}})
 		create := func(name string, mibs uint64) {
 			t.Helper()
-			if _, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: name, Address: "a", Limits: peer.Limits{MaxBytes: mibs * mib}}); err != nil {
+			if _, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: name, Address: "a", Limits: rpc.Limits{MaxBytes: mibs * mib}}); err != nil {
 				t.Fatal(err)
 			}
 		}

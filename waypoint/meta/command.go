@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // commandVersion is the version of commands that this program writes. A replica that meets a newer one stops: to
@@ -88,20 +88,20 @@ type (
 	isolated struct {
 		holder     Holder
 		period     uint64
-		counts     []peer.IsolatedAddress
+		counts     []rpc.IsolatedAddress
 		other      uint64
 		epoch      uint64
 		incomplete bool
 	}
 
 	create struct {
-		identity peer.Identity
+		identity rpc.Identity
 		address  string
 		selector string
-		terminus peer.Terminus
-		operator peer.Limits
-		client   peer.Limits
-		limits   peer.Limits
+		terminus rpc.Terminus
+		operator rpc.Limits
+		client   rpc.Limits
+		limits   rpc.Limits
 		by       string
 		replaces uint64
 	}
@@ -111,7 +111,7 @@ type (
 	attach   struct {
 		id       uint64
 		holder   Holder
-		terminus peer.Terminus
+		terminus rpc.Terminus
 		keeps    bool // the terminus stays as it is: none is said (kindAttachKeep)
 	}
 	leave struct {
@@ -120,12 +120,12 @@ type (
 	}
 	setLimits struct {
 		id                       uint64
-		operator, client, limits peer.Limits
+		operator, client, limits rpc.Limits
 	}
 	// adapt puts limits in force that the policy now gives for what was asked for.
 	adapt struct {
 		id     uint64
-		limits peer.Limits
+		limits rpc.Limits
 	}
 	limitsKept struct{ id, version uint64 }
 	// expire removes a subscription that is past its time by this entry's clock.
@@ -142,7 +142,7 @@ type (
 	// heard says what a subscriber knows of what it has missed.
 	heard struct {
 		id     uint64
-		missed peer.Missed
+		missed rpc.Missed
 	}
 )
 
@@ -165,7 +165,7 @@ func newOp(k opKind) op {
 	case kindCreate, kindCreateMore, kindCreateSome:
 		return new(create)
 	case kindCreateKept:
-		return &create{identity: peer.Identity{Kept: true}}
+		return &create{identity: rpc.Identity{Kept: true}}
 	case kindCapture:
 		return new(capture)
 	case kindActivate:

@@ -4,7 +4,7 @@ import (
 	"bytes"
 
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 func (*seed) kind() opKind       { return kindSeed }
@@ -113,7 +113,7 @@ func (o *isolated) read(f *storage.Fields) {
 	o.holder, o.period, o.other = readHolder(f), f.Uint(), f.Uint()
 	o.epoch, o.incomplete = f.Uint(), f.Byte() != 0
 	for n := f.Count(2); n > 0 && f.Err() == nil; n-- {
-		o.counts = append(o.counts, peer.IsolatedAddress{Address: f.Text(), Messages: f.Uint()})
+		o.counts = append(o.counts, rpc.IsolatedAddress{Address: f.Text(), Messages: f.Uint()})
 	}
 }
 
@@ -224,5 +224,5 @@ func (o *heard) append(b []byte) []byte {
 	return appendUint(appendUint(appendUint(b, o.id), o.missed.AtMost), o.missed.Unknown)
 }
 func (o *heard) read(f *storage.Fields) {
-	o.id, o.missed = f.Uint(), peer.Missed{AtMost: f.Uint(), Unknown: f.Uint()}
+	o.id, o.missed = f.Uint(), rpc.Missed{AtMost: f.Uint(), Unknown: f.Uint()}
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/prometheus/client_golang/prometheus"
 )
 
@@ -30,19 +30,19 @@ var (
 
 // Hub is what a Leader needs of its node's *peer.Hub. Serve's result is a *peer.Service's Stop.
 type Hub interface {
-	Serve(term uint64, s peer.Server) (stop func())
-	Handle(h peer.Handler)
+	Serve(term uint64, s rpc.Server) (stop func())
+	Handle(h rpc.Handler)
 }
 
 // OnHub makes a *peer.Hub a Hub.
-func OnHub(h *peer.Hub) Hub { return onHub{h} }
+func OnHub(h *rpc.Hub) Hub { return onHub{h} }
 
-type onHub struct{ *peer.Hub }
+type onHub struct{ *rpc.Hub }
 
-func (h onHub) Serve(term uint64, s peer.Server) func() {
-	return h.Hub.Serve(peer.MetaGroup, term, s).Stop
+func (h onHub) Serve(term uint64, s rpc.Server) func() {
+	return h.Hub.Serve(rpc.MetaGroup, term, s).Stop
 }
-func (h onHub) Handle(f peer.Handler) { h.Hub.Handle(peer.MetaGroup, f) }
+func (h onHub) Handle(f rpc.Handler) { h.Hub.Handle(rpc.MetaGroup, f) }
 
 // Config is what NewLeader needs. Zero fields other than Machine, Group, Hub, Shards and Seed take the defaults named.
 type Config struct {
@@ -82,7 +82,7 @@ type Config struct {
 	Pressed func() bool
 
 	// Events is told which subscriptions come and go. It must not block. Default: nobody is told.
-	Events func(peer.Event)
+	Events func(rpc.Event)
 
 	// Unsafe takes guards away, so that tests can show what they are for. Nobody else sets it.
 	Unsafe Unsafe
@@ -97,7 +97,7 @@ type Unsafe struct {
 
 // Seed is what a new cluster begins with.
 type Seed struct {
-	Policy  peer.Policy
+	Policy  rpc.Policy
 	Shards  uint32 // groups 1 to Shards hold messages
 	Feature uint32 // feature level
 }
@@ -109,7 +109,7 @@ func (c Config) withDefaults() Config {
 	def(&c.RequestFor, 10*time.Second)
 	def(&c.MaxSubscriptions, 100_000)
 	if c.Events == nil {
-		c.Events = func(peer.Event) {}
+		c.Events = func(rpc.Event) {}
 	}
 	if c.Pressed == nil {
 		c.Pressed = func() bool { return false }
@@ -144,7 +144,7 @@ func (c Config) Validate() error {
 	bad(c.Hub == nil, "Hub is missing")
 	bad(c.Shards == nil, "Shards is missing")
 	bad(c.Seed.Shards == 0, "Seed.Shards is 0")
-	if _, err := peer.ParsePolicy(policyJSON(&c.Seed.Policy)); err != nil {
+	if _, err := rpc.ParsePolicy(policyJSON(&c.Seed.Policy)); err != nil {
 		bad(true, "Seed.Policy: %v", err)
 	}
 	bad(len(policyJSON(&c.Seed.Policy)) > maxPolicy, "Seed.Policy has more than %d bytes as JSON", maxPolicy)

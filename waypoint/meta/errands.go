@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // errands gathers what one shard is to do. One call is under way at a time, with everything that had come up before it: so
@@ -22,12 +22,12 @@ type errands struct {
 
 // errand is one of start, end, idle (end it if nobody is there), empty (end it if nothing is kept) and limits. done is called when the shard has it, or refuses it for good.
 type errand struct {
-	start  *peer.StartCursor
+	start  *rpc.StartCursor
 	end    uint64
 	idle   uint64
 	empty  uint64
-	limits *peer.CursorLimits
-	done   func(refusal *peer.Error)
+	limits *rpc.CursorLimits
+	done   func(refusal *rpc.Error)
 }
 
 // Bounds of one call.
@@ -104,7 +104,7 @@ func (r *reign) runErrands() {
 }
 
 func (r *reign) runErrand(e *errands) {
-	var c peer.CursorsRequest
+	var c rpc.CursorsRequest
 	batch := e.take()
 	for i := range batch {
 		switch x := &batch[i]; {
@@ -129,7 +129,7 @@ func (r *reign) runErrand(e *errands) {
 	})
 }
 
-func (r *reign) ran(e *errands, batch []errand, refused []peer.CursorRefused, err error) {
+func (r *reign) ran(e *errands, batch []errand, refused []rpc.CursorRefused, err error) {
 	e.flying = false
 	if err != nil {
 		if e.fails == 0 {
@@ -143,7 +143,7 @@ func (r *reign) ran(e *errands, batch []errand, refused []peer.CursorRefused, er
 		return
 	}
 	e.fails = 0
-	refusals := make(map[uint64]*peer.Error, len(refused))
+	refusals := make(map[uint64]*rpc.Error, len(refused))
 	for i := range refused {
 		refusals[refused[i].Sub] = &refused[i].Error
 	}

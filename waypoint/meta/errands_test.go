@@ -6,22 +6,22 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp/selector"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // A call that is too large would fail again and again, and no subscription of the shard would come or go.
 func TestErrandsFitIntoACall(t *testing.T) {
 	var e errands
 	for range errandsAtOnce {
-		e.add(errand{start: &peer.StartCursor{Address: strings.Repeat("a", maxText), Selector: strings.Repeat("<", selector.MaxLength), Name: "n"}})
+		e.add(errand{start: &rpc.StartCursor{Address: strings.Repeat("a", maxText), Selector: strings.Repeat("<", selector.MaxLength), Name: "n"}})
 	}
 	for len(e.queue) > 0 {
-		var c peer.CursorsRequest
+		var c rpc.CursorsRequest
 		for _, x := range e.take() {
 			c.Start = append(c.Start, *x.start)
 		}
-		if body, err := json.Marshal(c); err != nil || len(body) > peer.MaxBody-1024 {
-			t.Fatalf("a call of %d bytes, %v; %d are allowed", len(body), err, peer.MaxBody)
+		if body, err := json.Marshal(c); err != nil || len(body) > rpc.MaxBody-1024 {
+			t.Fatalf("a call of %d bytes, %v; %d are allowed", len(body), err, rpc.MaxBody)
 		}
 	}
 }

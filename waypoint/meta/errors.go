@@ -4,16 +4,16 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // refusal makes an error that travels to whoever asked, with a condition of the specification.
-func refusal(condition amqp.Symbol, format string, args ...any) *peer.Error {
-	return peer.Errorf(string(condition), format, args...)
+func refusal(condition amqp.Symbol, format string, args ...any) *rpc.Error {
+	return rpc.Errorf(string(condition), format, args...)
 }
 
 // overCap refuses limits that the policy does not allow, naming each and its cap.
-func overCap(list []Adjustment) *peer.Error {
+func overCap(list []Adjustment) *rpc.Error {
 	texts, info := make([]string, len(list)), map[string]string{}
 	for i, a := range list {
 		texts[i] = a.String()
@@ -25,12 +25,12 @@ func overCap(list []Adjustment) *peer.Error {
 }
 
 // notYours refuses another user.
-func notYours(s *Subscription) *peer.Error {
+func notYours(s *Subscription) *rpc.Error {
 	return refusal(amqp.ErrCondUnauthorizedAccess, "the subscription %q belongs to another user", s.Name())
 }
 
-func notFound(what string) *peer.Error {
+func notFound(what string) *rpc.Error {
 	return refusal(amqp.ErrCondNotFound, "there is no subscription %s", what)
 }
 
-var errDeposed = &peer.UnavailableError{Text: "meta has got another leader"}
+var errDeposed = &rpc.UnavailableError{Text: "meta has got another leader"}

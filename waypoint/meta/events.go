@@ -1,6 +1,6 @@
 package meta
 
-import "github.com/posthouse/posthouse/waypoint/peer"
+import "github.com/posthouse/posthouse/waypoint/rpc"
 
 // tellChange tells operators of subscriptions that have come or gone with an operation of this leader's. What another one had committed
 // and not told is not told.
@@ -10,11 +10,11 @@ func (r *reign) tellChange(o op, out Outcome) {
 	}
 	switch o := o.(type) {
 	case *activate:
-		r.tellActive(o.id, peer.EventCreated)
+		r.tellActive(o.id, rpc.EventCreated)
 	case *replace:
-		r.tellActive(o.id, peer.EventCreated)
+		r.tellActive(o.id, rpc.EventCreated)
 	case *unshelve:
-		r.tellActive(o.id, peer.EventRestored)
+		r.tellActive(o.id, rpc.EventRestored)
 	case *remove:
 		r.tellEnded(o.id)
 	case *shelve:
@@ -26,7 +26,7 @@ func (r *reign) tellChange(o op, out Outcome) {
 	}
 }
 
-func (r *reign) tellActive(id uint64, kind peer.EventKind) {
+func (r *reign) tellActive(id uint64, kind rpc.EventKind) {
 	s := r.m.sub(id)
 	if there, told := r.there[id]; s == nil || s.State != Active || told && there {
 		return // it was done before
@@ -35,7 +35,7 @@ func (r *reign) tellActive(id uint64, kind peer.EventKind) {
 	e := r.event(kind, s)
 	e.By = s.CreatedBy
 	r.cfg.Events(e)
-	if kind == peer.EventCreated && s.Replaces != 0 {
+	if kind == rpc.EventCreated && s.Replaces != 0 {
 		r.tellEnded(s.Replaces)
 	}
 }
@@ -46,12 +46,12 @@ func (r *reign) tellEnded(id uint64) {
 		return
 	}
 	r.there[id] = false
-	e := r.event(peer.EventRemoved, s)
+	e := r.event(rpc.EventRemoved, s)
 	e.Reason, e.Until = s.Reason, s.Deletion.wall(r.cfg.Group.Timeline()).Until
 	r.cfg.Events(e)
 }
 
-func (r *reign) event(kind peer.EventKind, s *Subscription) peer.Event {
+func (r *reign) event(kind rpc.EventKind, s *Subscription) rpc.Event {
 	now := r.cfg.Group.Timeline().Wall(r.cfg.Group.Now())
-	return peer.Event{Time: now, Kind: kind, Sub: s.ID, Name: s.Name(), Owner: s.Identity.Owner, Address: s.Address, Shard: r.m.shard(s.Address)}
+	return rpc.Event{Time: now, Kind: kind, Sub: s.ID, Name: s.Name(), Owner: s.Identity.Owner, Address: s.Address, Shard: r.m.shard(s.Address)}
 }

@@ -3,7 +3,7 @@ package meta
 import (
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // following is the leader's look at the limits of all subscriptions after the policy has changed, and when it begins: what the policy gives
@@ -51,7 +51,7 @@ func (r *reign) lookBehind(now time.Time) (next time.Time) {
 }
 
 // allowed is what the policy gives a subscription for what was asked for, beside what its user has else.
-func (r *reign) allowed(s *Subscription) peer.Limits {
+func (r *reign) allowed(s *Subscription) rpc.Limits {
 	policy, _ := r.m.Policy()
 	limits, _ := resolveFor(policy, s.Address, s.requested(), s.policyQueue())
 	return r.cutTo(s, limits)

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/testenv"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // world is what an observer sees who knows everything at once: which subscriptions have been answered, and what routers
@@ -120,10 +120,10 @@ func subscriber(s *sim, w *world, r *simRouter, i int, over chan struct{}) {
 		}
 		time.Sleep(s.within(300 * time.Millisecond))
 		address := w.address(s)
-		in := peer.OpenRequest{Identity: peer.Identity{Owner: "anna", ContainerID: fmt.Sprint("c", i), LinkName: fmt.Sprint(n % 3)}, Address: address,
-			Terminus: peer.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.holder.Router, Boot: r.holder.Boot}
+		in := rpc.OpenRequest{Identity: rpc.Identity{Owner: "anna", ContainerID: fmt.Sprint("c", i), LinkName: fmt.Sprint(n % 3)}, Address: address,
+			Terminus: rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.holder.Router, Boot: r.holder.Boot}
 		began := time.Now()
-		out, err := ask[peer.OpenResponse](s, r.hub, peer.OpOpen, in)
+		out, err := ask[rpc.OpenResponse](s, r.hub, rpc.OpOpen, in)
 		if err != nil {
 			s.t.Errorf("open %d.%d: %v", i, n, err)
 			continue
@@ -140,14 +140,14 @@ func subscriber(s *sim, w *world, r *simRouter, i int, over chan struct{}) {
 		if s.chance(2) {
 			checkTold(s, w, r.hub, out.Sub, missed)
 		}
-		if err := tell(s, r.hub, peer.OpRemove, peer.RemoveRequest{Sub: out.Sub, Owner: "anna", Gen: out.Gen}); err != nil {
+		if err := tell(s, r.hub, rpc.OpRemove, rpc.RemoveRequest{Sub: out.Sub, Owner: "anna", Gen: out.Gen}); err != nil {
 			s.t.Errorf("remove %d: %v", out.Sub, err)
 		}
 	}
 }
 
 // checkTold: what isolated routers have let past a subscription it is told of, as soon as they have reported.
-func checkTold(s *sim, w *world, h *peer.Hub, sub uint64, missed map[Holder]uint64) {
+func checkTold(s *sim, w *world, h *rpc.Hub, sub uint64, missed map[Holder]uint64) {
 	if len(missed) == 0 {
 		return
 	}

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // A kept address (peer.AddressPolicy.Kept) is a subscription like any other, which the operator owns and all receivers on the address share. It is made when a
@@ -25,7 +25,7 @@ func (s *Subscription) autoCreated() bool { return s.Identity.Kept && s.CreatedB
 func (s *Subscription) policyQueue() bool { return s.Identity.Kept && !s.autoCreated() }
 
 // queueAllowedBy reports whether the queue s may go on under policy.
-func (s *Subscription) queueAllowedBy(policy *peer.Policy) bool {
+func (s *Subscription) queueAllowedBy(policy *rpc.Policy) bool {
 	rule := policy.For(s.Address)
 	return rule.Kept || s.autoCreated() && rule.AllowsQueue()
 }
@@ -36,12 +36,12 @@ const Operator = "$operator"
 // idleKept is how long a kept address may be unused where the policy does not say: so that addresses with random names don't fill the cluster.
 const idleKept = 24 * time.Hour
 
-func keptIdentity(address string) peer.Identity {
-	return peer.Identity{Owner: Operator, Name: address, Kept: true}
+func keptIdentity(address string) rpc.Identity {
+	return rpc.Identity{Owner: Operator, Name: address, Kept: true}
 }
 
 // keep finds or creates the queue at an address, and responds when every router with a lease captures it.
-func (r *reign) keep(q *request, in *peer.KeepRequest, awaits uint64) {
+func (r *reign) keep(q *request, in *rpc.KeepRequest, awaits uint64) {
 	if q.answered {
 		return
 	}
@@ -50,7 +50,7 @@ func (r *reign) keep(q *request, in *peer.KeepRequest, awaits uint64) {
 		return
 	}
 	address := in.Address
-	if err := checkSubscription(keptIdentity(address), address, "", peer.Terminus{}); err != nil {
+	if err := checkSubscription(keptIdentity(address), address, "", rpc.Terminus{}); err != nil {
 		r.refuse(q, err)
 		return
 	}
@@ -75,7 +75,7 @@ func (r *reign) keep(q *request, in *peer.KeepRequest, awaits uint64) {
 	case s.Epoch > r.confirmedByAll(): // it was out of the capture
 		r.whenConfirmed(s.Epoch, func() { r.keep(q, in, s.ID) })
 	default:
-		r.answer(q, peer.KeepResponse{
+		r.answer(q, rpc.KeepResponse{
 			Sub: s.ID, Name: s.Name(), Limits: s.Limits, Shard: r.m.shard(address), Missed: s.Missed(), Heard: s.Heard,
 		})
 	}
@@ -84,7 +84,7 @@ func (r *reign) keep(q *request, in *peer.KeepRequest, awaits uint64) {
 // ensureDeclaredQueues calls then once the queues that the policy declares at the addresses of a partition report are
 // active. A declared queue exists only from its first use, and the report needs it to record the gap. A queue that cannot
 // be created is skipped.
-func (r *reign) ensureDeclaredQueues(q *request, reported []peer.IsolatedAddress, then func()) {
+func (r *reign) ensureDeclaredQueues(q *request, reported []rpc.IsolatedAddress, then func()) {
 	policy, _ := r.m.Policy()
 	pending := 1
 	done := func() {
@@ -103,7 +103,7 @@ func (r *reign) ensureDeclaredQueues(q *request, reported []peer.IsolatedAddress
 	}
 	for _, c := range reported {
 		identity := keptIdentity(c.Address)
-		if !policy.For(c.Address).Kept || checkSubscription(identity, c.Address, "", peer.Terminus{}) != nil {
+		if !policy.For(c.Address).Kept || checkSubscription(identity, c.Address, "", rpc.Terminus{}) != nil {
 			continue
 		}
 		if s, _ := r.m.find(identity); s != nil {
@@ -118,7 +118,7 @@ func (r *reign) ensureDeclaredQueues(q *request, reported []peer.IsolatedAddress
 }
 
 // checkQueue returns why the requested address is not a queue and cannot become one. s is its queue, or nil.
-func (r *reign) checkQueue(in *peer.KeepRequest, s *Subscription) *peer.Error {
+func (r *reign) checkQueue(in *rpc.KeepRequest, s *Subscription) *rpc.Error {
 	policy, _ := r.m.Policy()
 	rule := policy.For(in.Address)
 	var reason string
@@ -178,35 +178,35 @@ func (m *Machine) unkept() (n int) {
 }
 
 // tooManyKept bounds the addresses that are made because somebody uses them: random ones must leave room for subscriptions.
-func (r *reign) tooManyKept() *peer.Error {
+func (r *reign) tooManyKept() *rpc.Error {
 	if n, most := r.m.usageOf(Operator).subs, max(r.cfg.MaxSubscriptions/2, 1); int(n) >= most {
 		return refusal(amqp.ErrCondResourceLimitExceeded, "%d addresses are kept, and no more than %d are (half of limits.max-subscriptions)", n, most)
 	}
 	return nil
 }
 
-func newKept(policy *peer.Policy, address string) *create {
+func newKept(policy *rpc.Policy, address string) *create {
 	c := &create{identity: keptIdentity(address), address: address, by: createdByLink}
-	c.terminus = peer.Terminus{Durable: 2, ExpiryPolicy: "never"}
+	c.terminus = rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}
 	declared := policy.For(address).Kept
 	if declared {
 		c.by = "policy"
 	}
-	c.limits, _ = resolveFor(policy, address, peer.Limits{}, declared)
+	c.limits, _ = resolveFor(policy, address, rpc.Limits{}, declared)
 	return c
 }
 
 // ResolveKept is Resolve for what the policy keeps of an address, for all who share it.
-func ResolveKept(policy *peer.Policy, address string) peer.Limits {
-	limits, _ := resolveFor(policy, address, peer.Limits{}, true)
+func ResolveKept(policy *rpc.Policy, address string) rpc.Limits {
+	limits, _ := resolveFor(policy, address, rpc.Limits{}, true)
 	return limits
 }
 
 // resolveFor is Resolve with a default expiry for a queue that the policy declares, which its next use creates again.
 // An auto-created queue has no default expiry: its address would silently turn into a topic.
-func resolveFor(policy *peer.Policy, address string, asked peer.Limits, policyQueue bool) (peer.Limits, []Adjustment) {
+func resolveFor(policy *rpc.Policy, address string, asked rpc.Limits, policyQueue bool) (rpc.Limits, []Adjustment) {
 	limits, adjusted := Resolve(policy, address, asked)
-	if policyQueue && limits.ExpiresAfterMS == peer.Unlimited && asked.ExpiresAfterMS == 0 {
+	if policyQueue && limits.ExpiresAfterMS == rpc.Unlimited && asked.ExpiresAfterMS == 0 {
 		limits.ExpiresAfterMS = uint64(idleKept.Milliseconds())
 	}
 	return limits, adjusted
@@ -214,7 +214,7 @@ func resolveFor(policy *peer.Policy, address string, asked peer.Limits, policyQu
 
 // takeIdle takes a shard's word that nobody uses some kept addresses. Their publishers have to ask anew before they end: so nothing that is
 // accepted goes with them.
-func (r *reign) takeIdle(q *request, in *peer.IdleRequest) {
+func (r *reign) takeIdle(q *request, in *rpc.IdleRequest) {
 	for _, id := range in.Subs {
 		if s := r.m.sub(id); s != nil && s.Identity.Kept && s.State == Active && !s.retires() {
 			r.do(beginRetiring(s), func(Outcome) { r.advance(s.ID) })
@@ -238,7 +238,7 @@ func (r *reign) leaveOut(s *Subscription) {
 }
 
 // endKeeping takes out what a policy does not keep any more. It goes before the policy, into the same command: so no router keeps for nobody what is published.
-func (r *reign) endKeeping(policy *peer.Policy) {
+func (r *reign) endKeeping(policy *rpc.Policy) {
 	for _, s := range r.m.keptOtherwise(policy) {
 		r.leaveOut(s)
 	}
@@ -248,7 +248,7 @@ func (r *reign) endKeeping(policy *peer.Policy) {
 // somebody removes it, or has it kept again.
 func (r *reign) retire(t *task, s *Subscription) {
 	r.whenAll(t, s, func() {
-		r.errand(t, s, errand{idle: s.ID, done: func(busy *peer.Error) {
+		r.errand(t, s, errand{idle: s.ID, done: func(busy *rpc.Error) {
 			switch {
 			case busy == nil:
 				r.log.Info("a kept address is removed, which nobody uses", "address", s.Address, "id", s.ID)
@@ -283,12 +283,12 @@ func (r *reign) removeEmpty(q *request, s *Subscription) {
 	r.tasks[s.ID] = t
 	r.do(beginRetiring(s), func(Outcome) {
 		r.whenConfirmed(r.m.Epoch(), func() {
-			r.errand(t, s, errand{empty: s.ID, done: func(full *peer.Error) { r.removedIfEmpty(q, t, s, full) }})
+			r.errand(t, s, errand{empty: s.ID, done: func(full *rpc.Error) { r.removedIfEmpty(q, t, s, full) }})
 		})
 	})
 }
 
-func (r *reign) removedIfEmpty(q *request, t *task, s *Subscription, full *peer.Error) {
+func (r *reign) removedIfEmpty(q *request, t *task, s *Subscription, full *rpc.Error) {
 	if full != nil {
 		r.refuse(q, refusal(amqp.ErrCondPreconditionFailed,
 			"%q is kept for all receivers there, and can't come back once it is removed: its backlog would be gone for good; say now (--now) if that is meant", s.Address))
@@ -310,7 +310,7 @@ func (r *reign) logLeft(s *Subscription) {
 }
 
 // keptOtherwise lists the kept addresses that a policy does not keep.
-func (m *Machine) keptOtherwise(policy *peer.Policy) (list []*Subscription) {
+func (m *Machine) keptOtherwise(policy *rpc.Policy) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	for _, s := range m.subs {

@@ -5,10 +5,10 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-var keepsNotify = peer.Policy{Addresses: []peer.AddressPolicy{{Pattern: "notify.#", Kept: true}}}
+var keepsNotify = rpc.Policy{Addresses: []rpc.AddressPolicy{{Pattern: "notify.#", Kept: true}}}
 
 // inKeepingCluster is a cluster that keeps notify.#.
 func inKeepingCluster(t *testing.T, test func(*testing.T, *cluster)) {
@@ -18,16 +18,16 @@ func inKeepingCluster(t *testing.T, test func(*testing.T, *cluster)) {
 	})
 }
 
-func (c *cluster) setPolicy(p peer.Policy) {
+func (c *cluster) setPolicy(p rpc.Policy) {
 	c.t.Helper()
 	if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: p}); err != nil {
 		c.t.Fatal(err)
 	}
 }
 
-func (c *cluster) keep(address string) *peer.KeepResponse {
+func (c *cluster) keep(address string) *rpc.KeepResponse {
 	c.t.Helper()
-	out, err := ask[peer.KeepResponse](c.sim, c.client, peer.OpKeep, peer.KeepRequest{Address: address})
+	out, err := ask[rpc.KeepResponse](c.sim, c.client, rpc.OpKeep, rpc.KeepRequest{Address: address})
 	if err != nil {
 		c.t.Fatalf("keep %s: %v", address, err)
 	}
@@ -49,7 +49,7 @@ func (c *cluster) capturing(address string, kept bool) {
 func TestAKeptAddressIsMadeOnce(t *testing.T) {
 	inKeepingCluster(t, func(t *testing.T, c *cluster) {
 		in := attachRequest("", "notify.a", c.routers[0])
-		in.Identity = peer.Identity{Owner: "anna", Name: "notify.a"}
+		in.Identity = rpc.Identity{Owner: "anna", Name: "notify.a"}
 		other := c.open(in)
 		c.capturing("notify.a", false)
 		var wg sync.WaitGroup
@@ -69,7 +69,7 @@ func TestAKeptAddressIsMadeOnce(t *testing.T) {
 			t.Errorf("%+v", s)
 		}
 		for address, condition := range map[string]amqp.Symbol{"other": amqp.ErrCondPreconditionFailed, "$notify.a": amqp.ErrCondNotAllowed, "": amqp.ErrCondInvalidField} {
-			_, err := ask[peer.KeepResponse](c.sim, c.client, peer.OpKeep, peer.KeepRequest{Address: address})
+			_, err := ask[rpc.KeepResponse](c.sim, c.client, rpc.OpKeep, rpc.KeepRequest{Address: address})
 			wantRefused(t, err, condition, "")
 		}
 		err := c.meta.Drop(c.ctx, Ref{Name: "notify.a", AnyOwner: true})
@@ -151,18 +151,18 @@ func TestAPolicyEndsKeeping(t *testing.T) {
 	inKeepingCluster(t, func(t *testing.T, c *cluster) {
 		full, empty := c.keep("notify.full").Sub, c.keep("notify.empty").Sub
 		c.shards.setBusy(full, true)
-		c.setPolicy(peer.Policy{})
+		c.setPolicy(rpc.Policy{})
 		c.capturing("notify.full", false)
 		c.capturing("notify.empty", false)
 		c.gone(empty)
-		_, err := ask[peer.KeepResponse](c.sim, c.client, peer.OpKeep, peer.KeepRequest{Address: "notify.full"})
+		_, err := ask[rpc.KeepResponse](c.sim, c.client, rpc.OpKeep, rpc.KeepRequest{Address: "notify.full"})
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, "not kept")
 		c.setPolicy(keepsNotify)
 		if again := c.keep("notify.full"); again.Sub != full {
 			t.Errorf("its backlog is lost: %d, was %d", again.Sub, full)
 		}
 		c.capturing("notify.full", true)
-		c.setPolicy(peer.Policy{})
+		c.setPolicy(rpc.Policy{})
 		c.shards.setBusy(full, false)
 		c.gone(full)
 	})
@@ -179,12 +179,12 @@ func TestAPolicyEndsWhileAnAddressIsMade(t *testing.T) {
 		down(true)
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			if _, err := ask[peer.KeepResponse](c.sim, c.client, peer.OpKeep, peer.KeepRequest{Address: "notify.a"}); err == nil {
+			if _, err := ask[rpc.KeepResponse](c.sim, c.client, rpc.OpKeep, rpc.KeepRequest{Address: "notify.a"}); err == nil {
 				t.Error("it is said to be kept")
 			}
 		})
 		c.until("it is begun", func() bool { return c.machine().count() == 1 })
-		c.setPolicy(peer.Policy{})
+		c.setPolicy(rpc.Policy{})
 		down(false)
 		c.until("it is gone", func() bool { return c.machine().count() == 0 })
 		wg.Wait()
@@ -198,7 +198,7 @@ func TestKeptAddressesLeaveRoom(t *testing.T) {
 		c.setPolicy(keepsNotify)
 		c.keep("notify.a")
 		c.keep("notify.b")
-		_, err := ask[peer.KeepResponse](c.sim, c.client, peer.OpKeep, peer.KeepRequest{Address: "notify.c"})
+		_, err := ask[rpc.KeepResponse](c.sim, c.client, rpc.OpKeep, rpc.KeepRequest{Address: "notify.c"})
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "half of limits.max-subscriptions")
 		c.open(attachRequest("l", "a", c.routers[0]))
 	})
@@ -222,21 +222,21 @@ func TestHowLongAKeptAddressMayBeUnused(t *testing.T) {
 		follows("the policy says it", days(3))
 		c.setPolicy(keepsNotify)
 		follows("the policy does not say it any more", days(1))
-		if _, err := c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "notify.a", AnyOwner: true}, Limits: peer.Limits{ExpiresAfterMS: peer.Unlimited}}); err != nil {
+		if _, err := c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "notify.a", AnyOwner: true}, Limits: rpc.Limits{ExpiresAfterMS: rpc.Unlimited}}); err != nil {
 			t.Fatal(err)
 		}
-		follows("an operator says never", peer.Unlimited)
+		follows("an operator says never", rpc.Unlimited)
 	})
 }
 
-func (c *cluster) autoCreate(address string) (*peer.KeepResponse, error) {
-	return ask[peer.KeepResponse](c.sim, c.client, peer.OpKeep, peer.KeepRequest{Address: address, AutoCreate: true})
+func (c *cluster) autoCreate(address string) (*rpc.KeepResponse, error) {
+	return ask[rpc.KeepResponse](c.sim, c.client, rpc.OpKeep, rpc.KeepRequest{Address: address, AutoCreate: true})
 }
 
 func TestAutoCreationRules(t *testing.T) {
 	inCluster(t, 2, nil, func(t *testing.T, c *cluster) {
-		c.setPolicy(peer.Policy{Addresses: []peer.AddressPolicy{
-			{Pattern: "news", Distribution: peer.Multicast}, {Pattern: "locked", AutoCreateQueues: "false"}}})
+		c.setPolicy(rpc.Policy{Addresses: []rpc.AddressPolicy{
+			{Pattern: "news", Distribution: rpc.Multicast}, {Pattern: "locked", AutoCreateQueues: "false"}}})
 		c.open(attachRequest("l", "subscribed", c.routers[0]))
 		for address, reason := range map[string]string{
 			"news": "distribution: multicast", "locked": "auto-create-queues: false", "subscribed": "durable subscriptions",
@@ -250,18 +250,18 @@ func TestAutoCreationRules(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.capturing("work", true)
-		if queue.Limits.ExpiresAfterMS != peer.Unlimited {
+		if queue.Limits.ExpiresAfterMS != rpc.Unlimited {
 			t.Errorf("expires-after is %d ms, want none", queue.Limits.ExpiresAfterMS)
 		}
 
 		// The queue outlives a leader change, a durable subscription and a policy that forbids further auto-creation.
 		c.elect(c.nodes[1], 0)
 		c.open(attachRequest("audit", "work", c.routers[0]))
-		c.setPolicy(peer.Policy{Default: peer.AddressPolicy{AutoCreateQueues: "false"}})
+		c.setPolicy(rpc.Policy{Default: rpc.AddressPolicy{AutoCreateQueues: "false"}})
 		if again := c.keep("work"); again.Sub != queue.Sub {
 			t.Errorf("the queue is subscription %d, was %d", again.Sub, queue.Sub)
 		}
-		c.setPolicy(peer.Policy{Default: peer.AddressPolicy{Distribution: peer.Multicast}})
+		c.setPolicy(rpc.Policy{Default: rpc.AddressPolicy{Distribution: rpc.Multicast}})
 		c.capturing("work", false)
 		c.gone(queue.Sub)
 	})
@@ -299,7 +299,7 @@ func TestAutoCreationDoesNotTakeOverAnOldBacklog(t *testing.T) {
 	inKeepingCluster(t, func(t *testing.T, c *cluster) {
 		old := c.keep("notify.a").Sub
 		c.shards.setBusy(old, true)
-		c.setPolicy(peer.Policy{})
+		c.setPolicy(rpc.Policy{})
 		_, err := c.autoCreate("notify.a")
 		wantRefused(t, err, amqp.ErrCondNotAllowed, "remove the old queue")
 		c.shards.setBusy(old, false)
@@ -314,8 +314,8 @@ func TestAutoCreationDoesNotTakeOverAnOldBacklog(t *testing.T) {
 func TestG02UnusedDeclaredQueueGetsItsGap(t *testing.T) {
 	inKeepingCluster(t, func(t *testing.T, c *cluster) {
 		c.keep("notify.other") // waits for a leader
-		report := peer.IsolatedReport{Router: "edge", Boot: 1, Counts: []peer.IsolatedAddress{{Address: "notify.a", Messages: 3}}}
-		if err := tell(c.sim, c.client, peer.OpIsolated, report); err != nil {
+		report := rpc.IsolatedReport{Router: "edge", Boot: 1, Counts: []rpc.IsolatedAddress{{Address: "notify.a", Messages: 3}}}
+		if err := tell(c.sim, c.client, rpc.OpIsolated, report); err != nil {
 			t.Fatal(err)
 		}
 		if s, _ := c.machine().Subscription(c.keep("notify.a").Sub); s.Missed().AtMost != 3 {

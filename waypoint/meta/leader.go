@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Leader is what one node does for meta while its replica leads group 0. It exists on every node and sleeps until then;
@@ -23,7 +23,7 @@ type Leader struct {
 }
 
 // steps times the work of the current leader, for Busy.
-type steps struct{ iteration, command peer.Stopwatch }
+type steps struct{ iteration, command rpc.Stopwatch }
 
 // Busy returns the age of the oldest unfinished step: an iteration of the loop or a command in flight. It never blocks.
 func (l *Leader) Busy() time.Duration {
@@ -66,7 +66,7 @@ func (l *Leader) Run(ctx context.Context) error {
 func (l *Leader) compare() {
 	policy, _ := l.cfg.Machine.Policy()
 	own := &l.cfg.Seed.Policy
-	if keys := policyDifferences(own, policy); len(keys) > 0 && len(policyDifferences(own, new(peer.Policy))) > 0 {
+	if keys := policyDifferences(own, policy); len(keys) > 0 && len(policyDifferences(own, new(rpc.Policy))) > 0 {
 		l.cfg.Logger.Warn("what this node's configuration says of addresses (policies, limits) is not what is in force in the cluster, and is ignored; apply it, or take it out", "differences", keys)
 	}
 	slots := l.cfg.Machine.Slots()

@@ -13,14 +13,14 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/testenv"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // cluster is a sim with quiet routers and a leader.
 type cluster struct {
 	*sim
 	routers []*simRouter
-	client  *peer.Hub
+	client  *rpc.Hub
 	meta    Client
 }
 
@@ -65,14 +65,14 @@ func (c *cluster) allLeased() {
 
 func (c *cluster) machine() *Machine { return c.nodes[0].machine }
 
-func attachRequest(name, address string, r *simRouter) peer.OpenRequest {
-	return peer.OpenRequest{Identity: peer.Identity{Owner: "anna", ContainerID: "c", LinkName: name}, Address: address,
-		Terminus: peer.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.holder.Router, Boot: r.holder.Boot}
+func attachRequest(name, address string, r *simRouter) rpc.OpenRequest {
+	return rpc.OpenRequest{Identity: rpc.Identity{Owner: "anna", ContainerID: "c", LinkName: name}, Address: address,
+		Terminus: rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.holder.Router, Boot: r.holder.Boot}
 }
 
-func (c *cluster) open(in peer.OpenRequest) *peer.OpenResponse {
+func (c *cluster) open(in rpc.OpenRequest) *rpc.OpenResponse {
 	c.t.Helper()
-	out, err := ask[peer.OpenResponse](c.sim, c.client, peer.OpOpen, in)
+	out, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -82,7 +82,7 @@ func (c *cluster) open(in peer.OpenRequest) *peer.OpenResponse {
 // wantRefused wants an error with that condition that says text.
 func wantRefused(t *testing.T, err error, condition amqp.Symbol, text string) {
 	t.Helper()
-	var refused *peer.Error
+	var refused *rpc.Error
 	if !errors.As(err, &refused) || refused.Condition != string(condition) || !strings.Contains(refused.Description, text) {
 		t.Errorf("error %v, want %s: ...%s...", err, condition, text)
 	}
@@ -114,7 +114,7 @@ func TestAnActivationIsAFewEntriesWhenAllAreWell(t *testing.T) {
 		if took > 10*c.commit {
 			t.Errorf("it took %v, with at most %v for an entry and %v for a call to the shard: somebody waited for a renewal", took, c.commit, c.commit)
 		}
-		if !out.Created || out.Gen != 1 || out.Name != "c/l" || out.Limits.MaxMessages != 100_000 || out.Shards[0] != 1+uint32(peer.Slot("a"))%3 {
+		if !out.Created || out.Gen != 1 || out.Name != "c/l" || out.Limits.MaxMessages != 100_000 || out.Shards[0] != 1+uint32(rpc.Slot("a"))%3 {
 			t.Errorf("%+v", out)
 		}
 		for _, r := range c.routers {
@@ -176,24 +176,24 @@ func TestG02WhatWasMissedIsToldWhoeverLeads(t *testing.T) {
 		asleep, at := c.routers[2], c.routers[0]
 		asleep.post(func() { asleep.stopped, asleep.isolated["new"] = time.Now().Add(20*time.Second), 7 })
 		out := c.open(attachRequest("l", "new", at))
-		if out.Missed != (peer.Missed{Unknown: 1}) || out.Heard != (peer.Missed{}) {
+		if out.Missed != (rpc.Missed{Unknown: 1}) || out.Heard != (rpc.Missed{}) {
 			t.Errorf("the attach's answer says %+v, heard %+v", out.Missed, out.Heard)
 		}
-		told := func(want peer.MissedNotice) {
+		told := func(want rpc.MissedNotice) {
 			t.Helper()
 			c.until(fmt.Sprintf("the router is told %+v", want), func() bool {
 				return look(at, func() bool { return len(at.missed) > 0 && at.missed[len(at.missed)-1] == want })
 			})
 		}
-		missed := peer.Missed{AtMost: 7}
-		told(peer.MissedNotice{Sub: out.Sub, Missed: missed})
-		if err := tell(c.sim, c.client, peer.OpHeard, peer.HeardRequest{Sub: out.Sub, Missed: missed}); err != nil {
+		missed := rpc.Missed{AtMost: 7}
+		told(rpc.MissedNotice{Sub: out.Sub, Missed: missed})
+		if err := tell(c.sim, c.client, rpc.OpHeard, rpc.HeardRequest{Sub: out.Sub, Missed: missed}); err != nil {
 			t.Fatal(err)
 		}
-		told(peer.MissedNotice{Sub: out.Sub, Missed: missed, Heard: missed})
+		told(rpc.MissedNotice{Sub: out.Sub, Missed: missed, Heard: missed})
 		look(at, func() bool { at.missed = nil; return true }) // before: the new leader may be quick
 		c.elect(c.nodes[1], 0)
-		told(peer.MissedNotice{Sub: out.Sub, Missed: missed, Heard: missed})
+		told(rpc.MissedNotice{Sub: out.Sub, Missed: missed, Heard: missed})
 		if again := c.open(attachRequest("l", "new", at)); again.Missed != missed || again.Heard != missed {
 			t.Errorf("the new leader says %+v, heard %+v", again.Missed, again.Heard)
 		}
@@ -201,7 +201,7 @@ func TestG02WhatWasMissedIsToldWhoeverLeads(t *testing.T) {
 		if err != nil || len(list.Subscriptions) != 1 || list.Subscriptions[0].Missed != missed || list.Subscriptions[0].Heard != missed {
 			t.Errorf("%+v %v", list, err)
 		}
-		look, err := ask[peer.LookupResponse](c.sim, c.client, peer.OpLookup, peer.LookupRequest{Identity: attachRequest("l", "new", at).Identity})
+		look, err := ask[rpc.LookupResponse](c.sim, c.client, rpc.OpLookup, rpc.LookupRequest{Identity: attachRequest("l", "new", at).Identity})
 		if err != nil || look.Missed != missed || look.Heard != missed {
 			t.Errorf("%+v %v", look, err)
 		}
@@ -244,13 +244,13 @@ func TestASecondAttachTakesOver(t *testing.T) {
 			t.Errorf("%+v", second)
 		}
 		c.until("the first is told", func() bool { return look(c.routers[0], func() bool { return len(c.routers[0].notices) > 0 }) })
-		n := look(c.routers[0], func() *peer.Notice { return c.routers[0].notices[0] })
+		n := look(c.routers[0], func() *rpc.Notice { return c.routers[0].notices[0] })
 		if n.Sub != first.Sub || n.Gen != first.Gen || n.Condition != string(amqp.ErrCondStolen) {
 			t.Errorf("%+v", n)
 		}
-		err := tell(c.sim, c.client, peer.OpRemove, peer.RemoveRequest{Sub: first.Sub, Owner: "anna", Gen: first.Gen})
+		err := tell(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: first.Sub, Owner: "anna", Gen: first.Gen})
 		wantRefused(t, err, amqp.ErrCondStolen, "attached elsewhere")
-		if err := tell(c.sim, c.client, peer.OpLeave, peer.LeaveRequest{Sub: first.Sub, Gen: first.Gen, Event: "link-detach"}); err != nil {
+		if err := tell(c.sim, c.client, rpc.OpLeave, rpc.LeaveRequest{Sub: first.Sub, Gen: first.Gen, Event: "link-detach"}); err != nil {
 			t.Error(err)
 		}
 		if s, _ := c.machine().Subscription(first.Sub); s.Left != 0 || s.State != Active {
@@ -274,11 +274,11 @@ func TestAnotherUserIsRefused(t *testing.T) {
 		mine := c.open(attachRequest("l", "a", c.routers[0]))
 		other := attachRequest("l", "a", c.routers[0])
 		other.Owner = "bert"
-		_, err := ask[peer.OpenResponse](c.sim, c.client, peer.OpOpen, other)
+		_, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, other)
 		wantRefused(t, err, amqp.ErrCondUnauthorizedAccess, "another user")
-		_, err = ask[peer.LookupResponse](c.sim, c.client, peer.OpLookup, peer.LookupRequest{Identity: other.Identity})
+		_, err = ask[rpc.LookupResponse](c.sim, c.client, rpc.OpLookup, rpc.LookupRequest{Identity: other.Identity})
 		wantRefused(t, err, amqp.ErrCondUnauthorizedAccess, "another user")
-		err = tell(c.sim, c.client, peer.OpRemove, peer.RemoveRequest{Sub: mine.Sub, Owner: "bert"})
+		err = tell(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: mine.Sub, Owner: "bert"})
 		wantRefused(t, err, amqp.ErrCondUnauthorizedAccess, "another user")
 		_, err = c.meta.Set(c.ctx, SetRequest{Ref: Ref{ID: mine.Sub, Owner: "bert"}})
 		wantRefused(t, err, amqp.ErrCondUnauthorizedAccess, "another user")
@@ -297,10 +297,10 @@ func TestAnotherUserIsRefused(t *testing.T) {
 func TestLookup(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		in := attachRequest("l", "a", c.routers[0])
-		_, err := ask[peer.LookupResponse](c.sim, c.client, peer.OpLookup, peer.LookupRequest{Identity: in.Identity})
+		_, err := ask[rpc.LookupResponse](c.sim, c.client, rpc.OpLookup, rpc.LookupRequest{Identity: in.Identity})
 		wantRefused(t, err, amqp.ErrCondNotFound, "c/l")
 		out := c.open(in)
-		got, err := ask[peer.LookupResponse](c.sim, c.client, peer.OpLookup, peer.LookupRequest{Identity: in.Identity})
+		got, err := ask[rpc.LookupResponse](c.sim, c.client, rpc.OpLookup, rpc.LookupRequest{Identity: in.Identity})
 		if err != nil || got.Sub != out.Sub || got.Address != "a" || got.Limits != out.Limits || got.Terminus.ExpiryPolicy != "never" {
 			t.Errorf("%+v %v", got, err)
 		}
@@ -318,7 +318,7 @@ func TestAnotherAddressIsAnotherSubscription(t *testing.T) {
 		c.shards.mu.Lock()
 		c.shards.refuse = "b"
 		c.shards.mu.Unlock()
-		_, err := ask[peer.OpenResponse](c.sim, c.client, peer.OpOpen, attachRequest("l", "b", c.routers[0]))
+		_, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest("l", "b", c.routers[0]))
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "no room")
 		if back := c.open(attachRequest("l", "a", c.routers[0])); back.Sub != old.Sub {
 			t.Errorf("the old one is gone though there is no new one: %+v", back)
@@ -337,17 +337,17 @@ func TestAnotherAddressIsAnotherSubscription(t *testing.T) {
 func TestG01NamedSubscriptionIsNotReplaced(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		created, err := c.meta.Create(c.ctx, CreateRequest{
-			Owner: "anna", Name: "s", Address: "orders", Selector: "x = 1", Limits: peer.Limits{MaxMessages: 10}})
+			Owner: "anna", Name: "s", Address: "orders", Selector: "x = 1", Limits: rpc.Limits{MaxMessages: 10}})
 		if err != nil {
 			t.Fatal(err)
 		}
 		in := attachRequest("l", "ordres", c.routers[0])
 		in.Name, in.Selector, in.Limits.MaxMessages = "s", "x = 1", 900
-		_, err = ask[peer.OpenResponse](c.sim, c.client, peer.OpOpen, in)
+		_, err = ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, `has the address "orders", not "ordres"`)
 
 		in.Address, in.Selector = "orders", "x = 2"
-		_, err = ask[peer.OpenResponse](c.sim, c.client, peer.OpOpen, in)
+		_, err = ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, `has the selector "x = 1", not "x = 2"`)
 
 		in.Selector, in.KeepsSelector = "", true
@@ -360,7 +360,7 @@ func TestG01NamedSubscriptionIsNotReplaced(t *testing.T) {
 func TestARefusalOfTheShardLeavesNothingBehind(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		c.shards.refuse = "full"
-		_, err := ask[peer.OpenResponse](c.sim, c.client, peer.OpOpen, attachRequest("l", "full", c.routers[0]))
+		_, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest("l", "full", c.routers[0]))
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "no room")
 		_, err = c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "n", Address: "full"})
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "no room")
@@ -370,7 +370,7 @@ func TestARefusalOfTheShardLeavesNothingBehind(t *testing.T) {
 
 func TestLimitsOfLinksAndOperators(t *testing.T) {
 	seed := func(c *Config) {
-		c.Seed.Policy.Addresses = []peer.AddressPolicy{{Pattern: "a", Caps: peer.Limits{MaxMessages: 1000}}}
+		c.Seed.Policy.Addresses = []rpc.AddressPolicy{{Pattern: "a", Caps: rpc.Limits{MaxMessages: 1000}}}
 	}
 	inCluster(t, 1, seed, func(t *testing.T, c *cluster) {
 		in := attachRequest("l", "a", c.routers[0])
@@ -380,9 +380,9 @@ func TestLimitsOfLinksAndOperators(t *testing.T) {
 			t.Errorf("a link's limits above the cap are the cap: %+v", out.Limits)
 		}
 		ref := Ref{Name: "c/l", Owner: "anna"}
-		_, err := c.meta.Set(c.ctx, SetRequest{Ref: ref, Limits: peer.Limits{MaxMessages: 1001}})
+		_, err := c.meta.Set(c.ctx, SetRequest{Ref: ref, Limits: rpc.Limits{MaxMessages: 1001}})
 		wantRefused(t, err, amqp.ErrCondInvalidField, `max-messages 1001 is not allowed: the policy of "a" caps it at 1000`)
-		info, err := c.meta.Set(c.ctx, SetRequest{Ref: ref, Limits: peer.Limits{MaxMessages: 10}})
+		info, err := c.meta.Set(c.ctx, SetRequest{Ref: ref, Limits: rpc.Limits{MaxMessages: 10}})
 		if err != nil || info.Limits.MaxMessages != 10 || info.Limits.MaxInFlight != 5 || !info.LimitsAt {
 			t.Errorf("%+v %v", info, err)
 		}
@@ -392,7 +392,7 @@ func TestLimitsOfLinksAndOperators(t *testing.T) {
 		if again := c.open(in); again.Limits != info.Limits {
 			t.Errorf("a link that names what it named before undid what the operator has set: %+v", again.Limits)
 		}
-		in.Limits = peer.Limits{MaxMessages: 20, MaxAgeMS: 7000}
+		in.Limits = rpc.Limits{MaxMessages: 20, MaxAgeMS: 7000}
 		if again := c.open(in); again.Limits.MaxMessages != 10 || again.Limits.MaxAgeMS != 7000 {
 			t.Errorf("want the operator's max-messages and the client's max-age, got %+v", again.Limits)
 		}
@@ -404,7 +404,7 @@ func TestLimitsOfLinksAndOperators(t *testing.T) {
 		}
 		_, err = c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "nobody", AnyOwner: true}})
 		wantRefused(t, err, amqp.ErrCondNotFound, "nobody")
-		_, err = c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "n", Address: "a", Limits: peer.Limits{MaxMessages: peer.Unlimited}})
+		_, err = c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "n", Address: "a", Limits: rpc.Limits{MaxMessages: rpc.Unlimited}})
 		wantRefused(t, err, amqp.ErrCondInvalidField, "max-messages none is not allowed")
 	})
 }
@@ -419,11 +419,11 @@ func TestStepsGoOnUnderAnotherLeader(t *testing.T) {
 			c.shards.mu.Unlock()
 		}
 		set(true)
-		if err := tell(c.sim, c.client, peer.OpRemove, peer.RemoveRequest{Sub: out.Sub, Owner: "anna"}); err != nil {
+		if err := tell(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: out.Sub, Owner: "anna"}); err != nil {
 			t.Fatal(err) // decided, though not done
 		}
 		var wg sync.WaitGroup
-		var created *peer.OpenResponse
+		var created *rpc.OpenResponse
 		wg.Go(func() { created = c.open(attachRequest("l", "a", c.routers[0])) }) // the same names again
 		var changed Info
 		c.until("there is a new one", func() bool { return c.machine().count() == 2 })
@@ -443,7 +443,7 @@ func TestStepsGoOnUnderAnotherLeader(t *testing.T) {
 		set(true)
 		wg.Go(func() {
 			var err error
-			if changed, err = c.meta.Set(c.ctx, SetRequest{Ref: Ref{ID: created.Sub, AnyOwner: true}, Limits: peer.Limits{MaxMessages: 7}}); err != nil {
+			if changed, err = c.meta.Set(c.ctx, SetRequest{Ref: Ref{ID: created.Sub, AnyOwner: true}, Limits: rpc.Limits{MaxMessages: 7}}); err != nil {
 				t.Error(err)
 			}
 		})
@@ -470,7 +470,7 @@ func TestWhatWasBegunIsFinishedWithoutItsCreator(t *testing.T) {
 		creator := c.hub("creator")
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			if _, err := ask[peer.OpenResponse](c.sim, creator, peer.OpOpen, attachRequest("l", "a", c.routers[0])); err == nil {
+			if _, err := ask[rpc.OpenResponse](c.sim, creator, rpc.OpOpen, attachRequest("l", "a", c.routers[0])); err == nil {
 				t.Error("answered without a cursor")
 			}
 		})
@@ -552,14 +552,14 @@ func TestTenThousandSubscriptions(t *testing.T) {
 func TestExpiryOfWhoeverIsAway(t *testing.T) {
 	inCluster(t, 2, nil, func(t *testing.T, c *cluster) {
 		in := attachRequest("l", "a", c.routers[0])
-		in.Terminus = peer.Terminus{Durable: 1, ExpiryPolicy: "link-detach", Timeout: 30}
+		in.Terminus = rpc.Terminus{Durable: 1, ExpiryPolicy: "link-detach", Timeout: 30}
 		stays := c.open(in)
 		in.LinkName = "m"
 		goes := c.open(in)
 		in.LinkName, in.Router = "n", c.routers[1].holder.Router
 		dies := c.open(in)
-		for _, o := range []*peer.OpenResponse{stays, goes} {
-			if err := tell(c.sim, c.client, peer.OpLeave, peer.LeaveRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
+		for _, o := range []*rpc.OpenResponse{stays, goes} {
+			if err := tell(c.sim, c.client, rpc.OpLeave, rpc.LeaveRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -597,10 +597,10 @@ func TestExpiresAfterWhoeverLeads(t *testing.T) {
 		in := attachRequest("l", "a", c.routers[0])
 		in.Limits.ExpiresAfterMS = 60_000
 		goes := c.open(in)
-		in.LinkName, in.Limits = "m", peer.Limits{}
+		in.LinkName, in.Limits = "m", rpc.Limits{}
 		later := c.open(in)
-		for _, o := range []*peer.OpenResponse{goes, later} {
-			if err := tell(c.sim, c.client, peer.OpLeave, peer.LeaveRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
+		for _, o := range []*rpc.OpenResponse{goes, later} {
+			if err := tell(c.sim, c.client, rpc.OpLeave, rpc.LeaveRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -619,7 +619,7 @@ func TestExpiresAfterWhoeverLeads(t *testing.T) {
 		if _, there := c.machine().Subscription(later.Sub); !there {
 			t.Error("one without a limit has gone")
 		}
-		if _, err := c.meta.Set(c.ctx, SetRequest{Ref: Ref{ID: later.Sub, AnyOwner: true}, Limits: peer.Limits{ExpiresAfterMS: 60_000}}); err != nil {
+		if _, err := c.meta.Set(c.ctx, SetRequest{Ref: Ref{ID: later.Sub, AnyOwner: true}, Limits: rpc.Limits{ExpiresAfterMS: 60_000}}); err != nil {
 			t.Fatal(err)
 		}
 		set := time.Now()
@@ -635,10 +635,10 @@ func TestNothingExpiresWhileNobodyCanAttach(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		limited, timed := attachRequest("l", "a", c.routers[0]), attachRequest("m", "a", c.routers[0])
 		limited.Limits.ExpiresAfterMS = 600_000
-		timed.Terminus = peer.Terminus{Durable: 1, ExpiryPolicy: "link-detach", Timeout: 600}
-		away := []*peer.OpenResponse{c.open(limited), c.open(timed)}
+		timed.Terminus = rpc.Terminus{Durable: 1, ExpiryPolicy: "link-detach", Timeout: 600}
+		away := []*rpc.OpenResponse{c.open(limited), c.open(timed)}
 		for _, o := range away {
-			if err := tell(c.sim, c.client, peer.OpLeave, peer.LeaveRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
+			if err := tell(c.sim, c.client, rpc.OpLeave, rpc.LeaveRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -696,7 +696,7 @@ func TestShardsLearnWhatIsOver(t *testing.T) {
 
 func TestAPolicyIsAnsweredWhenAllRoutersHaveIt(t *testing.T) {
 	inCluster(t, 2, nil, func(t *testing.T, c *cluster) {
-		refuse := peer.Policy{Default: peer.AddressPolicy{Isolated: peer.IsolatedRefuse}}
+		refuse := rpc.Policy{Default: rpc.AddressPolicy{Isolated: rpc.IsolatedRefuse}}
 		asleep := c.routers[1]
 		lease := look(asleep, func() time.Time { return asleep.lease })
 		asleep.post(func() { asleep.stopped = time.Now().Add(10 * time.Second) })
@@ -712,7 +712,7 @@ func TestAPolicyIsAnsweredWhenAllRoutersHaveIt(t *testing.T) {
 		c.until("the other has it when it wakes", func() bool {
 			return look(asleep, func() bool { return asleep.policy == string(policyJSON(&refuse)) })
 		})
-		_, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: peer.Policy{Default: peer.AddressPolicy{Isolated: "perhaps"}}})
+		_, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: rpc.Policy{Default: rpc.AddressPolicy{Isolated: "perhaps"}}})
 		wantRefused(t, err, amqp.ErrCondInvalidField, "perhaps")
 	})
 }
@@ -790,25 +790,25 @@ func TestARouterThatStopsAndStartsAgain(t *testing.T) {
 func TestWhatCanNotBeSubscribedTo(t *testing.T) {
 	inCluster(t, 1, func(c *Config) { c.MaxSubscriptions = 1 }, func(t *testing.T, c *cluster) {
 		for name, x := range map[string]struct {
-			change    func(*peer.OpenRequest)
+			change    func(*rpc.OpenRequest)
 			condition amqp.Symbol
 			text      string
 		}{
-			"no name":      {func(in *peer.OpenRequest) { in.LinkName = "" }, amqp.ErrCondInvalidField, "no name"},
-			"no address":   {func(in *peer.OpenRequest) { in.Address = "" }, amqp.ErrCondInvalidField, "no address"},
-			"ours":         {func(in *peer.OpenRequest) { in.Address = "$waypoint/meta" }, amqp.ErrCondNotAllowed, "routers"},
-			"long address": {func(in *peer.OpenRequest) { in.Address = strings.Repeat("x", 2000) }, amqp.ErrCondInvalidField, "2000 bytes"},
-			"policy":       {func(in *peer.OpenRequest) { in.Terminus.ExpiryPolicy = "soon" }, amqp.ErrCondInvalidField, "soon"},
-			"no router":    {func(in *peer.OpenRequest) { in.Router = "" }, amqp.ErrCondInvalidField, "router"},
+			"no name":      {func(in *rpc.OpenRequest) { in.LinkName = "" }, amqp.ErrCondInvalidField, "no name"},
+			"no address":   {func(in *rpc.OpenRequest) { in.Address = "" }, amqp.ErrCondInvalidField, "no address"},
+			"ours":         {func(in *rpc.OpenRequest) { in.Address = "$waypoint/meta" }, amqp.ErrCondNotAllowed, "routers"},
+			"long address": {func(in *rpc.OpenRequest) { in.Address = strings.Repeat("x", 2000) }, amqp.ErrCondInvalidField, "2000 bytes"},
+			"policy":       {func(in *rpc.OpenRequest) { in.Terminus.ExpiryPolicy = "soon" }, amqp.ErrCondInvalidField, "soon"},
+			"no router":    {func(in *rpc.OpenRequest) { in.Router = "" }, amqp.ErrCondInvalidField, "router"},
 		} {
 			in := attachRequest("l", "a", c.routers[0])
 			x.change(&in)
-			_, err := ask[peer.OpenResponse](c.sim, c.client, peer.OpOpen, in)
+			_, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
 			t.Logf("%s: %v", name, err)
 			wantRefused(t, err, x.condition, x.text)
 		}
 		c.open(attachRequest("l", "a", c.routers[0]))
-		_, err := ask[peer.OpenResponse](c.sim, c.client, peer.OpOpen, attachRequest("m", "a", c.routers[0]))
+		_, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest("m", "a", c.routers[0]))
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "limits.max-subscriptions")
 		c.open(attachRequest("l", "a", c.routers[0]))
 	})
@@ -821,7 +821,7 @@ func TestG07SubscriptionsAreCapped(t *testing.T) {
 		errs := make(chan error, asked)
 		for i := range asked {
 			go func() {
-				_, err := ask[peer.OpenResponse](c.sim, c.client, peer.OpOpen, attachRequest(fmt.Sprint("l", i), "a", c.routers[0]))
+				_, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest(fmt.Sprint("l", i), "a", c.routers[0]))
 				errs <- err
 			}()
 		}
@@ -848,7 +848,7 @@ func TestSelectorsAreCapped(t *testing.T) {
 				go func() {
 					in := attachRequest(fmt.Sprint("l", selector(i), i), "a", c.routers[0])
 					in.Selector = selector(i)
-					_, err := ask[peer.OpenResponse](c.sim, c.client, peer.OpOpen, in)
+					_, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
 					errs <- err
 				}()
 			}
@@ -876,14 +876,14 @@ func TestAnotherConfigurationIsSaidLoudly(t *testing.T) {
 	var said strings.Builder
 	nodes := 0
 	config := func(c *Config) {
-		c.Seed.Policy.Addresses = []peer.AddressPolicy{{Pattern: "b/#", AllowReject: true}}
+		c.Seed.Policy.Addresses = []rpc.AddressPolicy{{Pattern: "b/#", AllowReject: true}}
 		if nodes++; nodes == 3 { // says nothing of addresses, and contradicts nothing
-			c.Seed.Policy = peer.Policy{Default: peer.AddressPolicy{Defaults: Builtin().Defaults, Caps: Builtin().Caps}}
+			c.Seed.Policy = rpc.Policy{Default: rpc.AddressPolicy{Defaults: Builtin().Defaults, Caps: Builtin().Caps}}
 			c.Logger = slog.New(slog.NewTextHandler(logWriter(func(b []byte) { mu.Lock(); said.Write(b); mu.Unlock() }), nil))
 		}
 		if nodes == 2 {
 			c.Seed.Shards = 5
-			c.Seed.Policy.Addresses = []peer.AddressPolicy{{Pattern: "a/#", AllowReject: true}}
+			c.Seed.Policy.Addresses = []rpc.AddressPolicy{{Pattern: "a/#", AllowReject: true}}
 			c.Logger = slog.New(slog.NewTextHandler(logWriter(func(b []byte) { mu.Lock(); said.Write(b); mu.Unlock() }), nil))
 		}
 	}

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // leases is what the leader knows of routers. The rules, each with what would go wrong without it:
@@ -24,7 +24,7 @@ import (
 //     may have let something through.
 type leases struct {
 	seats    map[Holder]*seat
-	sessions map[*peer.Session]*seat
+	sessions map[*rpc.Session]*seat
 	epochs   []epochAt // newest last: when this leader has seen them
 	waits    []epochWait
 }
@@ -32,7 +32,7 @@ type leases struct {
 // seat is one incarnation of a router.
 type seat struct {
 	holder  Holder
-	session *peer.Session // nil: none
+	session *rpc.Session // nil: none
 	// counted: activations wait for it: it is registered, and not lost, by what is applied.
 	counted bool
 	leased  bool      // it may have had a lease since it was registered
@@ -56,7 +56,7 @@ type epochWait struct {
 }
 
 func (r *reign) beginLeases() {
-	r.seats, r.sessions = map[Holder]*seat{}, map[*peer.Session]*seat{}
+	r.seats, r.sessions = map[Holder]*seat{}, map[*rpc.Session]*seat{}
 	r.epochs = []epochAt{{r.m.Epoch(), r.began}}
 	for _, known := range r.m.Routers() {
 		if known.Lost == 0 {
@@ -69,7 +69,7 @@ func (r *reign) beginLeases() {
 func (r *reign) leaseFrom(at time.Time) time.Time { return at.Add(r.cfg.Lease + r.cfg.LeaseSlack) }
 
 // hello takes a new session of a router's agent.
-func (r *reign) hello(s *peer.Session, hello *peer.Hello) {
+func (r *reign) hello(s *rpc.Session, hello *rpc.Hello) {
 	if hello.Term > r.term {
 		s.Refuse("")
 		return
@@ -91,23 +91,23 @@ func (r *reign) hello(s *peer.Session, hello *peer.Hello) {
 	}
 	t.session, t.base, t.knowsBase = s, 0, false
 	r.sessions[s] = t
-	s.Send(&peer.Welcome{Term: r.term})
+	s.Send(&rpc.Welcome{Term: r.term})
 	s.Flush()
 	for _, sub := range r.m.missedAt(h) { // what was told by another leader may not have come
 		t.sendMissed(sub)
 	}
 }
 
-func (r *reign) closed(s *peer.Session) {
+func (r *reign) closed(s *rpc.Session) {
 	if t := r.sessions[s]; t != nil {
 		delete(r.sessions, s)
 		t.session, t.knowsBase = nil, false
 	}
 }
 
-func (r *reign) receive(s *peer.Session, m peer.Message, at time.Time) {
+func (r *reign) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 	t := r.sessions[s]
-	renew, ok := m.(*peer.Renew)
+	renew, ok := m.(*rpc.Renew)
 	if t == nil || !ok {
 		return
 	}
@@ -188,10 +188,10 @@ func (r *reign) tell(t *seat, id uint64, millis uint32) {
 		since = 0
 	}
 	for {
-		l := &peer.Lease{Epoch: d.epoch, Full: d.full, Since: since}
-		l.Add, d.add = split(d.add, peer.LeaseItems)
-		l.Kept, d.kept = split(d.kept, peer.LeaseItems-len(l.Add))
-		l.Del, d.del = split(d.del, peer.LeaseItems-len(l.Add)-len(l.Kept))
+		l := &rpc.Lease{Epoch: d.epoch, Full: d.full, Since: since}
+		l.Add, d.add = split(d.add, rpc.LeaseItems)
+		l.Kept, d.kept = split(d.kept, rpc.LeaseItems-len(l.Add))
+		l.Del, d.del = split(d.del, rpc.LeaseItems-len(l.Add)-len(l.Kept))
 		l.More = len(d.add)+len(d.kept)+len(d.del) > 0
 		if !l.More {
 			// All of it takes effect with the last one, and so does the lease.
@@ -336,7 +336,7 @@ func (r *reign) notice(to Holder, sub, gen uint64, condition amqp.Symbol, text s
 	if t == nil || t.session == nil {
 		return
 	}
-	t.session.Send(&peer.Notice{Sub: sub, Gen: gen, Condition: string(condition), Text: text})
+	t.session.Send(&rpc.Notice{Sub: sub, Gen: gen, Condition: string(condition), Text: text})
 	t.session.Flush()
 	r.met.notices.Inc()
 }

@@ -4,44 +4,44 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // What is in force where a policy says nothing. No subscription is without bounds unless the operator says so
 // (peer.Unlimited in a policy). But nothing is given up for its failed deliveries, taken back from a slow subscriber or removed for want of a link unless
 // somebody says so: a backlog's limits bound what that may cost, and a message that failed ten times because a database was away is not a bad message.
 var (
-	builtinDefaults = peer.Limits{
-		MaxMessages: 100_000, MaxBytes: 1 << 30, MaxAgeMS: days(7), MaxInFlight: 1000, Overflow: peer.OverflowDropOldest,
-		MaxDeliveries: peer.Unlimited, AckTimeoutMS: peer.Unlimited, ExpiresAfterMS: peer.Unlimited,
+	builtinDefaults = rpc.Limits{
+		MaxMessages: 100_000, MaxBytes: 1 << 30, MaxAgeMS: days(7), MaxInFlight: 1000, Overflow: rpc.OverflowDropOldest,
+		MaxDeliveries: rpc.Unlimited, AckTimeoutMS: rpc.Unlimited, ExpiresAfterMS: rpc.Unlimited,
 	}
-	builtinCaps = peer.Limits{
+	builtinCaps = rpc.Limits{
 		MaxMessages: 10_000_000, MaxBytes: 100 << 30, MaxAgeMS: days(90), MaxInFlight: 10_000,
-		MaxDeliveries: peer.Unlimited, AckTimeoutMS: peer.Unlimited, ExpiresAfterMS: peer.Unlimited,
+		MaxDeliveries: rpc.Unlimited, AckTimeoutMS: rpc.Unlimited, ExpiresAfterMS: rpc.Unlimited,
 	}
 )
 
 // Builtin is what holds for an address of which neither a rule nor the default says anything.
-func Builtin() peer.AddressPolicy {
-	return peer.AddressPolicy{
-		Isolated: peer.IsolatedDirect, Unrouted: peer.UnroutedAccept, Distribution: peer.Multicast, Priority: peer.PriorityOwn, Defaults: builtinDefaults, Caps: builtinCaps,
-		Settlement:       peer.SettlementOnEnqueue,
-		AutoCreateQueues: "true", Deduplicate: peer.DeduplicateProducer, DeduplicateMS: peer.DefaultKeyWindow.Millis, DeduplicateMessages: peer.DefaultKeyWindow.Messages,
+func Builtin() rpc.AddressPolicy {
+	return rpc.AddressPolicy{
+		Isolated: rpc.IsolatedDirect, Unrouted: rpc.UnroutedAccept, Distribution: rpc.Multicast, Priority: rpc.PriorityOwn, Defaults: builtinDefaults, Caps: builtinCaps,
+		Settlement:       rpc.SettlementOnEnqueue,
+		AutoCreateQueues: "true", Deduplicate: rpc.DeduplicateProducer, DeduplicateMS: rpc.DefaultKeyWindow.Millis, DeduplicateMessages: rpc.DefaultKeyWindow.Messages,
 	}
 }
 
 // OwnLimits leaves of the general limits what is not built in anyway: so a policy says what somebody has decided, and no more.
-func OwnLimits(general peer.AddressPolicy) peer.AddressPolicy {
+func OwnLimits(general rpc.AddressPolicy) rpc.AddressPolicy {
 	builtin := Builtin()
-	for _, f := range peer.LimitFields() {
-		for _, x := range [][2]*peer.Limits{{&general.Defaults, &builtin.Defaults}, {&general.Caps, &builtin.Caps}} {
+	for _, f := range rpc.LimitFields() {
+		for _, x := range [][2]*rpc.Limits{{&general.Defaults, &builtin.Defaults}, {&general.Caps, &builtin.Caps}} {
 			if *f.At(x[0]) == *f.At(x[1]) {
 				*f.At(x[0]) = 0
 			}
 		}
 	}
 	if general.Defaults.Overflow == builtin.Defaults.Overflow {
-		general.Defaults.Overflow = peer.OverflowDefault
+		general.Defaults.Overflow = rpc.OverflowDefault
 	}
 	return general
 }
@@ -66,28 +66,28 @@ func (a Adjustment) String() string {
 
 // Resolve turns what was asked for into limits that are in force for an address: what was not asked for is the policy's
 // default, what is above the policy's caps becomes the cap and is listed. It depends on nothing but its arguments.
-func Resolve(policy *peer.Policy, address string, asked peer.Limits) (peer.Limits, []Adjustment) {
+func Resolve(policy *rpc.Policy, address string, asked rpc.Limits) (rpc.Limits, []Adjustment) {
 	p := policy.For(address)
 	def := overlay(overlay(builtinDefaults, policy.Default.Defaults), p.Defaults)
 	caps := overlay(overlay(builtinCaps, policy.Default.Caps), p.Caps)
 	caps.MaxInFlight = min(caps.MaxInFlight, mostInFlight)
 	c := clamper{pattern: p.Pattern}
-	var l peer.Limits
-	l.MaxMessages = c.number("max-messages", asked.MaxMessages, def.MaxMessages, caps.MaxMessages, peer.Count)
-	l.MaxBytes = c.number("max-bytes", asked.MaxBytes, def.MaxBytes, caps.MaxBytes, peer.Size)
-	l.MaxAgeMS = c.number("max-age", asked.MaxAgeMS, def.MaxAgeMS, caps.MaxAgeMS, peer.Millis)
+	var l rpc.Limits
+	l.MaxMessages = c.number("max-messages", asked.MaxMessages, def.MaxMessages, caps.MaxMessages, rpc.Count)
+	l.MaxBytes = c.number("max-bytes", asked.MaxBytes, def.MaxBytes, caps.MaxBytes, rpc.Size)
+	l.MaxAgeMS = c.number("max-age", asked.MaxAgeMS, def.MaxAgeMS, caps.MaxAgeMS, rpc.Millis)
 	// Half of max-messages, so that a limit always finds something to give up that is not in flight.
 	inFlight := min(def.MaxInFlight, max(1, l.MaxMessages/2))
-	l.MaxInFlight = c.number("max-in-flight", asked.MaxInFlight, inFlight, caps.MaxInFlight, peer.Count)
+	l.MaxInFlight = c.number("max-in-flight", asked.MaxInFlight, inFlight, caps.MaxInFlight, rpc.Count)
 	l.Overflow = c.overflow(asked.Overflow, def.Overflow, p.AllowReject)
-	l.MaxDeliveries = c.number("max-deliveries", asked.MaxDeliveries, def.MaxDeliveries, caps.MaxDeliveries, peer.Count)
-	l.AckTimeoutMS = c.number("ack-timeout", asked.AckTimeoutMS, def.AckTimeoutMS, caps.AckTimeoutMS, peer.Millis)
-	l.ExpiresAfterMS = c.number("expires-after", asked.ExpiresAfterMS, def.ExpiresAfterMS, caps.ExpiresAfterMS, peer.Millis)
+	l.MaxDeliveries = c.number("max-deliveries", asked.MaxDeliveries, def.MaxDeliveries, caps.MaxDeliveries, rpc.Count)
+	l.AckTimeoutMS = c.number("ack-timeout", asked.AckTimeoutMS, def.AckTimeoutMS, caps.AckTimeoutMS, rpc.Millis)
+	l.ExpiresAfterMS = c.number("expires-after", asked.ExpiresAfterMS, def.ExpiresAfterMS, caps.ExpiresAfterMS, rpc.Millis)
 	return l, c.list
 }
 
 // overlay is below, except where above says something.
-func overlay(below, above peer.Limits) peer.Limits {
+func overlay(below, above rpc.Limits) rpc.Limits {
 	set := func(to *uint64, v uint64) {
 		if v != 0 {
 			*to = v
@@ -100,7 +100,7 @@ func overlay(below, above peer.Limits) peer.Limits {
 	set(&below.MaxDeliveries, above.MaxDeliveries)
 	set(&below.AckTimeoutMS, above.AckTimeoutMS)
 	set(&below.ExpiresAfterMS, above.ExpiresAfterMS)
-	if above.Overflow != peer.OverflowDefault {
+	if above.Overflow != rpc.OverflowDefault {
 		below.Overflow = above.Overflow
 	}
 	return below
@@ -112,7 +112,7 @@ type clamper struct {
 	list    []Adjustment
 }
 
-func (c *clamper) number(name string, asked, def, most uint64, kind peer.Quantity) uint64 {
+func (c *clamper) number(name string, asked, def, most uint64, kind rpc.Quantity) uint64 {
 	if asked == 0 {
 		return min(def, most)
 	}
@@ -123,12 +123,12 @@ func (c *clamper) number(name string, asked, def, most uint64, kind peer.Quantit
 	return asked
 }
 
-func (c *clamper) overflow(asked, def peer.Overflow, allowReject bool) peer.Overflow {
-	if asked == peer.OverflowReject && !allowReject && def != peer.OverflowReject {
+func (c *clamper) overflow(asked, def rpc.Overflow, allowReject bool) rpc.Overflow {
+	if asked == rpc.OverflowReject && !allowReject && def != rpc.OverflowReject {
 		c.list = append(c.list, Adjustment{Limit: "overflow", Asked: asked.String(), Given: def.String(), Cap: c.where() + " does not allow reject"})
 		return def
 	}
-	if asked == peer.OverflowDefault {
+	if asked == rpc.OverflowDefault {
 		return def
 	}
 	return asked

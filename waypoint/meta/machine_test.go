@@ -9,7 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // memory is a state in memory: what a batch writes, and what a Scanner reads.
@@ -45,7 +45,7 @@ func newLog(t testing.TB) *testLog {
 	state := newMemory()
 	m := NewMachine(MachineConfig{State: state, Fatal: func(msg string, err error) { t.Fatalf("fatal: %s: %v", msg, err) }})
 	l := &testLog{t: t, m: m, state: state, time: 1_000_000}
-	policy := peer.Policy{}
+	policy := rpc.Policy{}
 	l.one(&seed{policy: policyJSON(&policy), slots: Spread(3), feature: 1})
 	return l
 }
@@ -102,7 +102,7 @@ func (l *testLog) active(name, address string) uint64 {
 }
 
 func creation(name, address string) *create {
-	return &create{identity: peer.Identity{Owner: "anna", Name: name}, address: address, limits: peer.Limits{MaxMessages: 10}, by: "link"}
+	return &create{identity: rpc.Identity{Owner: "anna", Name: name}, address: address, limits: rpc.Limits{MaxMessages: 10}, by: "link"}
 }
 
 func dump(t testing.TB, m *Machine) string {
@@ -155,7 +155,7 @@ func TestTheStepsOfASubscription(t *testing.T) {
 	}
 	l.want(&deleteSub{id}, Missing)
 	l.want(&remove{id: id, reason: "test"}, Done)
-	if _, ok := l.m.Find(peer.Identity{Name: "orders"}); ok {
+	if _, ok := l.m.Find(rpc.Identity{Name: "orders"}); ok {
 		t.Error("what is being removed still has its name")
 	}
 	l.want(&deleteSub{id}, Missing) // not while it is captured
@@ -297,7 +297,7 @@ func TestExpiry(t *testing.T) {
 	} {
 		t.Run(fmt.Sprintf("%q event %d", c.policy, c.event), func(t *testing.T) {
 			l := newLog(t)
-			terminus := peer.Terminus{Durable: 1, ExpiryPolicy: c.policy, Timeout: 5}
+			terminus := rpc.Terminus{Durable: 1, ExpiryPolicy: c.policy, Timeout: 5}
 			new := creation("orders", "a")
 			new.terminus = terminus
 			id := l.want(new, Done).ID
@@ -336,16 +336,16 @@ func TestExpiry(t *testing.T) {
 func TestExpiresAfter(t *testing.T) {
 	for _, c := range []struct {
 		name     string
-		terminus peer.Terminus
+		terminus rpc.Terminus
 		limit    uint64
 		want     int64 // ms after the link is gone
 	}{
-		{"never, but the limit", peer.Terminus{Durable: 2, ExpiryPolicy: "never"}, 5000, 5000},
-		{"the terminus is first", peer.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 3}, 5000, 3000},
-		{"the limit is first", peer.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 7}, 5000, 5000},
-		{"the terminus waits for the session's end", peer.Terminus{Durable: 2, ExpiryPolicy: "session-end"}, 5000, 5000},
-		{"no limit", peer.Terminus{Durable: 2, ExpiryPolicy: "never"}, peer.Unlimited, -1},
-		{"written before there was one", peer.Terminus{Durable: 2, ExpiryPolicy: "never"}, 0, -1},
+		{"never, but the limit", rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, 5000, 5000},
+		{"the terminus is first", rpc.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 3}, 5000, 3000},
+		{"the limit is first", rpc.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 7}, 5000, 5000},
+		{"the terminus waits for the session's end", rpc.Terminus{Durable: 2, ExpiryPolicy: "session-end"}, 5000, 5000},
+		{"no limit", rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, rpc.Unlimited, -1},
+		{"written before there was one", rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, 0, -1},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			l := newLog(t)
@@ -384,7 +384,7 @@ func TestG01SubscriptionSurvivesAPendingClockJump(t *testing.T) {
 	l := newLog(t)
 	l.time = 1_700_000_000_000 // a jump from a date before 1980 only sets the clock
 	c := creation("orders", "a")
-	c.terminus, c.limits.ExpiresAfterMS = peer.Terminus{Durable: 2, ExpiryPolicy: "never"}, hour
+	c.terminus, c.limits.ExpiresAfterMS = rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, hour
 	id := l.want(c, Done).ID
 	l.want(&capture{id, 0}, Done)
 	l.want(&activate{id}, Done)
@@ -409,7 +409,7 @@ func TestExpiresAfterCountsFromTheLink(t *testing.T) {
 	l.want(&activate{id}, Done)
 	l.want(&register{h}, Done)
 	for gen := uint64(1); gen <= 2; gen++ {
-		l.want(&attach{id: id, holder: h, terminus: peer.Terminus{ExpiryPolicy: "session-end", Timeout: 60}}, Done)
+		l.want(&attach{id: id, holder: h, terminus: rpc.Terminus{ExpiryPolicy: "session-end", Timeout: 60}}, Done)
 		l.time += 100_000
 		l.want(&leave{id: id, gen: gen, event: LinkDetached}, Done)
 		left := l.time
@@ -430,7 +430,7 @@ func TestARouterThatComesBackHasItsLinksBack(t *testing.T) {
 	id := l.active("orders", "a")
 	h := Holder{"r", 1}
 	l.want(&register{h}, Done)
-	l.want(&attach{id: id, holder: h, terminus: peer.Terminus{Timeout: 1, ExpiryPolicy: "link-detach"}}, Done)
+	l.want(&attach{id: id, holder: h, terminus: rpc.Terminus{Timeout: 1, ExpiryPolicy: "link-detach"}}, Done)
 	l.want(&lost{h}, Done)
 	if s := l.sub(id); s.Left != l.time || s.LeftBy != RouterLost {
 		t.Errorf("%+v", s)
@@ -458,7 +458,7 @@ func TestALinkOfARouterThatIsNotRegistered(t *testing.T) {
 	l := newLog(t)
 	id, h := l.active("orders", "a"), Holder{"r", 1}
 	ends := func() bool { return len(l.m.expired(l.time+1000, nil)) == 1 }
-	link := &attach{id: id, holder: h, terminus: peer.Terminus{Timeout: 1, ExpiryPolicy: "link-detach"}}
+	link := &attach{id: id, holder: h, terminus: rpc.Terminus{Timeout: 1, ExpiryPolicy: "link-detach"}}
 	l.want(link, Done)
 	if !ends() {
 		t.Error("a link of a router that never was registered stays for ever")
@@ -488,12 +488,12 @@ func TestIsolatedReports(t *testing.T) {
 	if g := l.sub(early).Gaps; len(g) != 0 {
 		t.Errorf("made before: %+v", g)
 	}
-	l.want(&isolated{holder: h, period: 1, counts: []peer.IsolatedAddress{{Address: "a", Messages: 10}}}, Done)
+	l.want(&isolated{holder: h, period: 1, counts: []rpc.IsolatedAddress{{Address: "a", Messages: 10}}}, Done)
 	if g := l.sub(id).Gaps; g[0].Known || g[0].AtMost != 10 {
 		t.Errorf("a late report, while the router is still cut off: %+v", g)
 	}
 	l.want(&register{h}, Done)
-	report := &isolated{holder: h, period: 2, counts: []peer.IsolatedAddress{{Address: "a", Messages: 5}, {Address: "c", Messages: 2}}, other: 1}
+	report := &isolated{holder: h, period: 2, counts: []rpc.IsolatedAddress{{Address: "a", Messages: 5}, {Address: "c", Messages: 2}}, other: 1}
 	l.want(report, Done)
 	l.want(report, Late) // told again
 	if g := l.sub(id).Gaps; !g[0].Known || g[0].AtMost != 16 {
@@ -506,17 +506,17 @@ func TestIsolatedReports(t *testing.T) {
 		t.Errorf("%+v", g)
 	}
 	// What was heard stays, and what can't have been heard is not taken for it. Both are there after a restart.
-	l.want(&heard{id: id, missed: peer.Missed{AtMost: 10, Unknown: 1}}, Done)
-	l.want(&heard{id: id, missed: peer.Missed{AtMost: 4}}, Done)
-	l.want(&heard{id: early, missed: peer.Missed{AtMost: 1000}}, Done)
+	l.want(&heard{id: id, missed: rpc.Missed{AtMost: 10, Unknown: 1}}, Done)
+	l.want(&heard{id: id, missed: rpc.Missed{AtMost: 4}}, Done)
+	l.want(&heard{id: early, missed: rpc.Missed{AtMost: 1000}}, Done)
 	l.want(&heard{id: 99}, Missing)
 	for _, m := range []*Machine{l.m, l.restored()} {
-		for id, want := range map[uint64]peer.Missed{id: {AtMost: 10, Unknown: 1}, early: {AtMost: 16}, elsewhere: {}} {
+		for id, want := range map[uint64]rpc.Missed{id: {AtMost: 10, Unknown: 1}, early: {AtMost: 16}, elsewhere: {}} {
 			if s, _ := m.Subscription(id); s.Heard != want {
 				t.Errorf("subscription %d has heard %+v, want %+v", id, s.Heard, want)
 			}
 		}
-		if s, _ := m.Subscription(id); s.Missed() != (peer.Missed{AtMost: 16}) {
+		if s, _ := m.Subscription(id); s.Missed() != (rpc.Missed{AtMost: 16}) {
 			t.Errorf("missed: %+v", s.Missed())
 		}
 		if atMost, unknown := m.missed(); atMost != 33 || unknown != 0 {
@@ -537,29 +537,29 @@ func TestG02ReportOfUnknownRouter(t *testing.T) {
 	known := l.active("known", "a")
 	epoch := l.m.Epoch()
 	orders, other := l.active("orders", "b"), l.active("other", "c")
-	want := func(when string, id uint64, want peer.Missed) {
+	want := func(when string, id uint64, want rpc.Missed) {
 		t.Helper()
 		if got := l.sub(id).Missed(); got != want {
 			t.Errorf("%s: %s missed %+v, want %+v", when, l.sub(id).Name(), got, want)
 		}
 	}
-	counts := []peer.IsolatedAddress{{Address: "b", Messages: 2}}
+	counts := []rpc.IsolatedAddress{{Address: "b", Messages: 2}}
 	l.want(&isolated{holder: Holder{"edge", 1}, counts: counts}, Done)
-	want("complete report", orders, peer.Missed{AtMost: 2})
+	want("complete report", orders, rpc.Missed{AtMost: 2})
 
 	for boot := range uint64(3) {
 		before := l.sub(orders).Missed()
 		l.want(&isolated{holder: Holder{"edge", 1 + boot}, counts: counts, incomplete: true}, Done)
-		want("crash", orders, peer.Missed{AtMost: before.AtMost + 2, Unknown: 1})
+		want("crash", orders, rpc.Missed{AtMost: before.AtMost + 2, Unknown: 1})
 		if now := l.sub(orders).Missed(); before.Later(now) != now || !now.Beyond(before) {
 			t.Errorf("a subscriber that knows %+v ignores %+v", before, now)
 		}
 	}
-	want("crash", other, peer.Missed{})
+	want("crash", other, rpc.Missed{})
 
 	l.want(&isolated{holder: Holder{"r", 1}, other: 5, epoch: epoch}, Done)
-	want("counts without an address", other, peer.Missed{AtMost: 5})
-	want("counts without an address", known, peer.Missed{})
+	want("counts without an address", other, rpc.Missed{AtMost: 5})
+	want("counts without an address", known, rpc.Missed{})
 }
 
 func TestGapsOfManyRoutersAreAddedUp(t *testing.T) {
@@ -571,7 +571,7 @@ func TestGapsOfManyRoutersAreAddedUp(t *testing.T) {
 	for boot := range uint64(100) {
 		h := Holder{"r", boot + 1}
 		l.want(&register{h}, Done)
-		l.want(&isolated{holder: h, period: 1, counts: []peer.IsolatedAddress{{Address: "a", Messages: 2}}, other: 1000, epoch: l.m.Epoch()}, Done)
+		l.want(&isolated{holder: h, period: 1, counts: []rpc.IsolatedAddress{{Address: "a", Messages: 2}}, other: 1000, epoch: l.m.Epoch()}, Done)
 	}
 	var sum uint64
 	gaps := l.sub(id).Gaps
@@ -590,7 +590,7 @@ func TestLimitsAreSentUntilTheShardHasThem(t *testing.T) {
 	l := newLog(t)
 	id := l.want(creation("orders", "a"), Done).ID
 	first := l.sub(id).LimitsVersion
-	l.want(&setLimits{id: id, limits: peer.Limits{MaxMessages: 5}}, Done) // while the cursor is being started
+	l.want(&setLimits{id: id, limits: rpc.Limits{MaxMessages: 5}}, Done) // while the cursor is being started
 	l.want(&capture{id, first}, Done)
 	l.want(&activate{id}, Done)
 	if s := l.sub(id); s.LimitsKept != first || s.LimitsVersion == first || !slices.Contains(l.m.listUnfinished(), id) {
@@ -601,7 +601,7 @@ func TestLimitsAreSentUntilTheShardHasThem(t *testing.T) {
 	if s := l.sub(id); s.LimitsKept != s.LimitsVersion || len(l.m.listUnfinished()) != 0 {
 		t.Errorf("%+v", s)
 	}
-	l.want(&setLimits{id: id, limits: peer.Limits{MaxMessages: 5}, client: peer.Limits{MaxMessages: 9}}, Done)
+	l.want(&setLimits{id: id, limits: rpc.Limits{MaxMessages: 5}, client: rpc.Limits{MaxMessages: 9}}, Done)
 	if s := l.sub(id); s.LimitsKept != s.LimitsVersion {
 		t.Error("the same limits are sent again")
 	}
@@ -612,10 +612,10 @@ func TestSeedAndPolicy(t *testing.T) {
 	if level, seeded := l.m.Feature(); level != 1 || !seeded {
 		t.Errorf("%d %v", level, seeded)
 	}
-	raw := policyJSON(&peer.Policy{Default: peer.AddressPolicy{AllowReject: true}})
+	raw := policyJSON(&rpc.Policy{Default: rpc.AddressPolicy{AllowReject: true}})
 	l.want(&seed{policy: raw, slots: Spread(5)}, Late)
 	slots := l.m.Slots()
-	if slots.Shard("x") != 1+uint32(peer.Slot("x"))%3 {
+	if slots.Shard("x") != 1+uint32(rpc.Slot("x"))%3 {
 		t.Error("a second seed changed the slots")
 	}
 	epoch := l.m.Epoch()
@@ -680,8 +680,8 @@ func TestGoneRouters(t *testing.T) {
 		l.one(&register{h})
 	}
 	l.entry(&lost{Holder{"cut off", 1}}, &lost{Holder{"stopped", 1}}, &forget{Holder{"stopped", 1}})
-	all := []peer.Incarnation{{Router: "live", Boot: 1}, {Router: "cut off", Boot: 1}, {Router: "again", Boot: 1}, {Router: "again", Boot: 2}, {Router: "stopped", Boot: 1}}
-	if got, want := l.m.gone(all), []peer.Incarnation{all[1], all[2], all[4]}; !slices.Equal(got, want) {
+	all := []rpc.Incarnation{{Router: "live", Boot: 1}, {Router: "cut off", Boot: 1}, {Router: "again", Boot: 1}, {Router: "again", Boot: 2}, {Router: "stopped", Boot: 1}}
+	if got, want := l.m.gone(all), []rpc.Incarnation{all[1], all[2], all[4]}; !slices.Equal(got, want) {
 		t.Errorf("gone are %v, want %v", got, want)
 	}
 }

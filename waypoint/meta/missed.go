@@ -4,7 +4,7 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // What routers that were cut off have let past new subscriptions is told to their subscribers: with the answer to the attach,
@@ -28,12 +28,12 @@ func (t *seat) sendMissed(s *Subscription) {
 	if t == nil || t.session == nil || len(s.Gaps) == 0 {
 		return
 	}
-	t.session.Send(&peer.MissedNotice{Sub: s.ID, Missed: s.Missed(), Heard: s.Heard})
+	t.session.Send(&rpc.MissedNotice{Sub: s.ID, Missed: s.Missed(), Heard: s.Heard})
 	t.session.Flush()
 }
 
 // hear notes what a subscriber has heard of.
-func (r *reign) hear(q *request, in *peer.HeardRequest) {
+func (r *reign) hear(q *request, in *rpc.HeardRequest) {
 	r.do(&heard{in.Sub, in.Missed}, func(Outcome) {
 		r.answer(q, nil)
 		if s := r.m.sub(in.Sub); s != nil {

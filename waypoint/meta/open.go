@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Bounds of names, addresses and capabilities, so that hundreds of subscriptions fit into a message.
@@ -17,7 +17,7 @@ const (
 
 // openSubscription attaches a link: it finds the subscription or makes it, waits until it is active and has the limits that
 // are asked for, and takes a new generation.
-func (r *reign) openSubscription(q *request, in *peer.OpenRequest) {
+func (r *reign) openSubscription(q *request, in *rpc.OpenRequest) {
 	if err := checkOpen(in); err != nil {
 		r.refuse(q, err)
 		return
@@ -27,7 +27,7 @@ func (r *reign) openSubscription(q *request, in *peer.OpenRequest) {
 }
 
 // canonical leaves of an identity what makes it one: with a name, container-id and link name only say who asks.
-func canonical(i peer.Identity) peer.Identity {
+func canonical(i rpc.Identity) rpc.Identity {
 	if i.Name != "" {
 		i.ContainerID, i.LinkName = "", ""
 	}
@@ -36,13 +36,13 @@ func canonical(i peer.Identity) peer.Identity {
 
 // opening is how far an attach is.
 type opening struct {
-	in      *peer.OpenRequest
+	in      *rpc.OpenRequest
 	created bool
 	named   bool   // the limits that it names are in force, or were when it was made
 	awaits  uint64 // the subscription that it was waiting for
 }
 
-func checkOpen(in *peer.OpenRequest) error {
+func checkOpen(in *rpc.OpenRequest) error {
 	if err := checkSubscription(in.Identity, in.Address, in.Selector, in.Terminus); err != nil {
 		return err
 	}
@@ -52,13 +52,13 @@ func checkOpen(in *peer.OpenRequest) error {
 	return nil
 }
 
-func checkSubscription(i peer.Identity, address, selector string, t peer.Terminus) error {
+func checkSubscription(i rpc.Identity, address, selector string, t rpc.Terminus) error {
 	switch {
 	case i.Name == "" && i.LinkName == "":
 		return refusal(amqp.ErrCondInvalidField, "the subscription has no name")
 	case address == "":
 		return refusal(amqp.ErrCondInvalidField, "the source has no address")
-	case strings.HasPrefix(address, "$") && !strings.HasPrefix(address, peer.EventsPrefix):
+	case strings.HasPrefix(address, "$") && !strings.HasPrefix(address, rpc.EventsPrefix):
 		return refusal(amqp.ErrCondNotAllowed, "%q can't be subscribed to durably: addresses that begin with $ belong to the routers", address)
 	}
 	for what, text := range map[string]string{"owner": i.Owner, "subscription": i.Name, "container-id": i.ContainerID, "link name": i.LinkName, "address": address} {
@@ -80,7 +80,7 @@ func checkSubscription(i peer.Identity, address, selector string, t peer.Terminu
 }
 
 // checkKept refuses an address of which nothing is kept.
-func checkKept(policy *peer.Policy, address string) *peer.Error {
+func checkKept(policy *rpc.Policy, address string) *rpc.Error {
 	if d := policy.For(address).Distribution; d.Anycast() {
 		return refusal(amqp.ErrCondNotAllowed, "%q can't be subscribed to durably: each message to it goes to one consumer (distribution: %s in the address's policy)", address, d)
 	}
@@ -128,7 +128,7 @@ func (r *reign) goOn(q *request, o *opening) {
 }
 
 // errRedefined refuses a link that would replace a subscription named by posthouse:subscription, and drop its backlog.
-func errRedefined(s *Subscription, in *peer.OpenRequest) *peer.Error {
+func errRedefined(s *Subscription, in *rpc.OpenRequest) *rpc.Error {
 	field, has, got := "address", s.Address, in.Address
 	if has == got {
 		field, has, got = "selector", s.Selector, in.Selector
@@ -151,7 +151,7 @@ func (r *reign) tend(id uint64) {
 	}
 }
 
-func (r *reign) tooMany() *peer.Error {
+func (r *reign) tooMany() *rpc.Error {
 	return refusal(amqp.ErrCondResourceLimitExceeded, "the cluster has %d subscriptions, and takes no more than %d (limits.max-subscriptions)", r.m.count(), r.cfg.MaxSubscriptions)
 }
 
@@ -247,7 +247,7 @@ func (r *reign) rename(q *request, o *opening, s *Subscription) {
 
 // saysNothing tells whether a link leaves open how long its subscription is to live: one that names it by a property only. Its source
 // is that of any link, which 3.5.3 has end with the session; taken as meant, each such link would end what its name is to keep.
-func saysNothing(t peer.Terminus) bool {
+func saysNothing(t rpc.Terminus) bool {
 	return t.Durable == 0 && t.Timeout == 0 && (t.ExpiryPolicy == "" || t.ExpiryPolicy == "session-end")
 }
 
@@ -268,7 +268,7 @@ func (r *reign) attach(q *request, o *opening, s *Subscription) {
 		if now == nil {
 			now = s
 		}
-		r.answer(q, peer.OpenResponse{
+		r.answer(q, rpc.OpenResponse{
 			Sub: s.ID, Gen: out.Gen, Name: s.Name(), Address: s.Address, Selector: s.Selector, Terminus: now.Terminus, Limits: now.Limits,
 			Shards: []uint32{r.m.shard(s.Address)}, Created: o.created, Missed: now.Missed(), Heard: now.Heard,
 		})
@@ -276,7 +276,7 @@ func (r *reign) attach(q *request, o *opening, s *Subscription) {
 }
 
 // lookup finds without attaching: the null source of a link.
-func (r *reign) lookup(q *request, in *peer.LookupRequest) {
+func (r *reign) lookup(q *request, in *rpc.LookupRequest) {
 	if q.answered {
 		return
 	}
@@ -290,14 +290,14 @@ func (r *reign) lookup(q *request, in *peer.LookupRequest) {
 		r.park(has.ID, q, func() { r.lookup(q, in) })
 		r.tend(has.ID)
 	default:
-		r.answer(q, peer.LookupResponse{Sub: has.ID, Name: has.Name(), Address: has.Address, Selector: has.Selector, Terminus: has.Terminus, Limits: has.Limits,
+		r.answer(q, rpc.LookupResponse{Sub: has.ID, Name: has.Name(), Address: has.Address, Selector: has.Selector, Terminus: has.Terminus, Limits: has.Limits,
 			Missed: has.Missed(), Heard: has.Heard})
 	}
 }
 
 // removeSubscription ends a subscription for its link. It is answered when that is committed: its names are free, and whoever
 // leads from then on takes the rest of the steps.
-func (r *reign) removeSubscription(q *request, in *peer.RemoveRequest) {
+func (r *reign) removeSubscription(q *request, in *rpc.RemoveRequest) {
 	s := r.m.sub(in.Sub)
 	switch {
 	case s == nil:
@@ -341,7 +341,7 @@ func (r *reign) answerWhenGone(q *request, id uint64) {
 var events = map[string]Event{"link-detach": LinkDetached, "session-end": SessionEnded, "connection-close": ConnectionClosed}
 
 // leaveSubscription notes that a link is gone.
-func (r *reign) leaveSubscription(q *request, in *peer.LeaveRequest) {
+func (r *reign) leaveSubscription(q *request, in *rpc.LeaveRequest) {
 	event, ok := events[in.Event]
 	if !ok {
 		r.refuse(q, refusal(amqp.ErrCondInvalidField, "there is no event %q", in.Event))

@@ -9,13 +9,13 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // createSubscription makes a subscription without a link, for an operator. To ask again for one that is there, at the same
 // address, is a success.
 func (r *reign) createSubscription(q *request, in *CreateRequest) {
-	i := peer.Identity{Owner: in.Owner, Name: in.Name}
+	i := rpc.Identity{Owner: in.Owner, Name: in.Name}
 	terminus := in.Terminus
 	if terminus.Durable == 0 && terminus.ExpiryPolicy == "" {
 		terminus.Durable, terminus.ExpiryPolicy = 2, "never"
@@ -153,7 +153,7 @@ func (r *reign) changeLimits(q *request, in *SetRequest) {
 	})
 }
 
-func names(l peer.Limits, limit string) bool {
+func names(l rpc.Limits, limit string) bool {
 	switch limit {
 	case "max-messages":
 		return l.MaxMessages != 0
@@ -170,7 +170,7 @@ func names(l peer.Limits, limit string) bool {
 	case "expires-after":
 		return l.ExpiresAfterMS != 0
 	}
-	return l.Overflow != peer.OverflowDefault
+	return l.Overflow != rpc.OverflowDefault
 }
 
 func (r *reign) awaitLimits(q *request, id uint64) {
@@ -203,17 +203,17 @@ func (r *reign) drop(q *request, in *DropRequest) {
 }
 
 // takeReport notes what a router has let through without a lease.
-func (r *reign) takeReport(q *request, in *peer.IsolatedReport) {
+func (r *reign) takeReport(q *request, in *rpc.IsolatedReport) {
 	o := &isolated{holder: Holder{Router: in.Router, Boot: in.Boot}, period: in.Period, other: in.Other,
 		epoch: in.Epoch, incomplete: in.Incomplete}
 	o.counts = boundReport(in.Counts, &o.other)
 	r.ensureDeclaredQueues(q, o.counts, func() { r.commitReport(q, in, o) })
 }
 
-func (r *reign) commitReport(q *request, in *peer.IsolatedReport, o *isolated) {
+func (r *reign) commitReport(q *request, in *rpc.IsolatedReport, o *isolated) {
 	r.do(o, func(out Outcome) {
 		if out.Fit == Missing {
-			r.refuse(q, &peer.UnavailableError{Text: "the router is not registered"})
+			r.refuse(q, &rpc.UnavailableError{Text: "the router is not registered"})
 			return
 		}
 		r.log.Warn("a router reports what it let through while it was isolated", "router", in.Router, "boot", in.Boot, "period", in.Period,
@@ -230,10 +230,10 @@ func (r *reign) commitReport(q *request, in *peer.IsolatedReport, o *isolated) {
 const maxReported = 256 << 10
 
 // boundReport leaves out what is too much, the lowest numbers, so that as little as possible is said to concern everybody.
-func boundReport(counts []peer.IsolatedAddress, other *uint64) []peer.IsolatedAddress {
+func boundReport(counts []rpc.IsolatedAddress, other *uint64) []rpc.IsolatedAddress {
 	counts = slices.Clone(counts)
-	slices.SortStableFunc(counts, func(a, b peer.IsolatedAddress) int { return cmp.Compare(b.Messages, a.Messages) })
-	var kept []peer.IsolatedAddress
+	slices.SortStableFunc(counts, func(a, b rpc.IsolatedAddress) int { return cmp.Compare(b.Messages, a.Messages) })
+	var kept []rpc.IsolatedAddress
 	bytes := 0
 	for _, c := range counts {
 		if size := len(c.Address) + 16; len(c.Address) > maxText || bytes+size > maxReported {
@@ -314,7 +314,7 @@ func addStats(ctx context.Context, shards Shards, list []Info) {
 	}
 	type answer struct {
 		shard uint32
-		stats []peer.CursorStats
+		stats []rpc.CursorStats
 		err   error
 	}
 	answers := make(chan answer, len(by))
@@ -324,7 +324,7 @@ func addStats(ctx context.Context, shards Shards, list []Info) {
 			answers <- answer{shard, stats, err}
 		}()
 	}
-	got, failed := map[uint64]*peer.CursorStats{}, map[uint32]error{}
+	got, failed := map[uint64]*rpc.CursorStats{}, map[uint32]error{}
 	for range by {
 		a := <-answers
 		failed[a.shard] = a.err

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Names that JSON writes with six bytes for one make short pages, not large ones.
@@ -26,7 +26,7 @@ func TestAPageOfTheListIsNoLargerThanItMayBe(t *testing.T) {
 				t.Fatal(err)
 			}
 			b, err := json.Marshal(page)
-			if err != nil || len(b) > peer.MaxBody/2 {
+			if err != nil || len(b) > rpc.MaxBody/2 {
 				t.Fatalf("a page of %d has %d bytes, %v", len(page.Subscriptions), len(b), err)
 			}
 			seen += len(page.Subscriptions)

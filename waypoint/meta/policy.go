@@ -7,11 +7,11 @@ import (
 	"fmt"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // policyJSON is a policy as it is kept: the same bytes for the same policy.
-func policyJSON(p *peer.Policy) []byte {
+func policyJSON(p *rpc.Policy) []byte {
 	b, err := json.Marshal(p)
 	if err != nil {
 		panic("meta: policy is not JSON: " + err.Error()) // it consists of strings and numbers
@@ -32,7 +32,7 @@ func (r *reign) tellPolicy(q *request) {
 }
 
 // CheckPolicy says what is wrong with a policy that is to be put in force. The error is a *peer.Error.
-func CheckPolicy(p *peer.Policy) error {
+func CheckPolicy(p *rpc.Policy) error {
 	if n := len(policyJSON(p)); n > maxPolicy {
 		return refusal(amqp.ErrCondInvalidField, "the policy has %d bytes; %d are allowed", n, maxPolicy)
 	}
@@ -43,13 +43,13 @@ func CheckPolicy(p *peer.Policy) error {
 }
 
 // PolicyConflict is the refusal of a policy that was made from another one than is in force.
-func PolicyConflict(inForce, base string) *peer.Error {
+func PolicyConflict(inForce, base string) *rpc.Error {
 	return refusal(amqp.ErrCondPreconditionFailed, "the policy was changed by somebody else: version %s is in force, not %s; look at the difference, and apply again without a version, or with this one", inForce, base)
 }
 
 // stranded refuses a policy that hands the messages to one consumer each on an address that is subscribed to durably: the subscription would
 // get nothing from then on, and nobody would say so. What a policy keeps by itself is no subscriber's, and ends by keep.go's rules.
-func (r *reign) stranded(policy *peer.Policy) error {
+func (r *reign) stranded(policy *rpc.Policy) error {
 	now, _ := r.m.Policy()
 	policy.Prepare()
 	var first *Subscription
@@ -113,12 +113,12 @@ const maxPolicy = 2 << 20
 const maxDifferences = 20
 
 // policyDifferences names the fields in which a node's own policy differs from the cluster's, by pattern.
-func policyDifferences(own, cluster *peer.Policy) []string {
+func policyDifferences(own, cluster *rpc.Policy) []string {
 	var list []string
 	a, b := *cluster, *own
 	a.Default, b.Default = OwnLimits(a.Default), OwnLimits(b.Default)
 	b.Users = a.Users // a node's file says nothing of them
-	for _, d := range peer.Compare(&a, &b) {
+	for _, d := range rpc.Compare(&a, &b) {
 		where := "default"
 		if d.Pattern != "" {
 			where = fmt.Sprintf("%q", d.Pattern)

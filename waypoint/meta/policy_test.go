@@ -6,14 +6,14 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // capped is a policy that caps max-messages everywhere, and sets its default on one address.
-func capped(most uint64) peer.Policy {
-	return peer.Policy{
-		Default:   peer.AddressPolicy{Caps: peer.Limits{MaxMessages: most}},
-		Addresses: []peer.AddressPolicy{{Pattern: "news", Defaults: peer.Limits{MaxMessages: 7}}},
+func capped(most uint64) rpc.Policy {
+	return rpc.Policy{
+		Default:   rpc.AddressPolicy{Caps: rpc.Limits{MaxMessages: most}},
+		Addresses: []rpc.AddressPolicy{{Pattern: "news", Defaults: rpc.Limits{MaxMessages: 7}}},
 	}
 }
 
@@ -39,7 +39,7 @@ func TestAPolicyIsChangedByOneAtATime(t *testing.T) {
 		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: capped(20)}); err != nil {
 			t.Errorf("whatever is in force: %v", err)
 		}
-		tied := peer.Policy{Addresses: []peer.AddressPolicy{{Pattern: "a/*"}, {Pattern: "*/b"}}}
+		tied := rpc.Policy{Addresses: []rpc.AddressPolicy{{Pattern: "a/*"}, {Pattern: "*/b"}}}
 		_, err = c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: tied})
 		wantRefused(t, err, amqp.ErrCondInvalidField, `add a rule for "a/b"`)
 		tied.Addresses[1].Pattern = "a/*"
@@ -55,7 +55,7 @@ func TestNoPolicyStrandsASubscription(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		jobs := peer.Policy{Addresses: []peer.AddressPolicy{{Pattern: "jobs/#", Distribution: peer.Balanced}}}
+		jobs := rpc.Policy{Addresses: []rpc.AddressPolicy{{Pattern: "jobs/#", Distribution: rpc.Balanced}}}
 		for _, dry := range []bool{true, false} {
 			_, err = c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: jobs, DryRun: dry})
 			wantRefused(t, err, amqp.ErrCondNotAllowed, `1, e.g. "billing" on "jobs/1"`)
@@ -85,16 +85,16 @@ func TestAKeptAddressMayBecomeAQueue(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		rule := func(a peer.AddressPolicy) peer.Policy { return peer.Policy{Addresses: []peer.AddressPolicy{a}} }
-		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: rule(peer.AddressPolicy{Pattern: "jobs", Kept: true})}); err != nil {
+		rule := func(a rpc.AddressPolicy) rpc.Policy { return rpc.Policy{Addresses: []rpc.AddressPolicy{a}} }
+		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: rule(rpc.AddressPolicy{Pattern: "jobs", Kept: true})}); err != nil {
 			t.Fatal(err)
 		}
-		kept, err := ask[peer.KeepResponse](c.sim, c.client, peer.OpKeep, peer.KeepRequest{Address: "jobs"})
+		kept, err := ask[rpc.KeepResponse](c.sim, c.client, rpc.OpKeep, rpc.KeepRequest{Address: "jobs"})
 		if err != nil {
 			t.Fatal(err)
 		}
 		before := c.machine().Epoch()
-		queue := rule(peer.AddressPolicy{Pattern: "jobs", Distribution: peer.Balanced})
+		queue := rule(rpc.AddressPolicy{Pattern: "jobs", Distribution: rpc.Balanced})
 		_, err = c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: queue, Base: first.Version})
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, "somebody else")
 		if s, _ := c.machine().Subscription(kept.Sub); !s.Captured || c.machine().Epoch() != before {
@@ -110,7 +110,7 @@ func TestAKeptAddressMayBecomeAQueue(t *testing.T) {
 func TestLimitsFollowThePolicy(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		create := func(name, address string, asked uint64) uint64 {
-			info, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: name, Address: address, Limits: peer.Limits{MaxMessages: asked}})
+			info, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: name, Address: address, Limits: rpc.Limits{MaxMessages: asked}})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -187,7 +187,7 @@ func TestLimitsOfManyFollowUnderAnotherLeader(t *testing.T) {
 		}
 		change(10)
 		in := attachRequest("", "t/999", c.routers[0])
-		in.Identity = peer.Identity{Owner: "anna", Name: fmt.Sprint("s", n-1)}
+		in.Identity = rpc.Identity{Owner: "anna", Name: fmt.Sprint("s", n-1)}
 		if out := c.open(in); out.Limits.MaxMessages != 10 {
 			t.Errorf("who comes back is told %+v", out.Limits)
 		}

@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/test/testenv"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // randomOp makes an operation that may or may not fit.
@@ -21,24 +21,24 @@ func randomOp(rnd *rand.Rand, m *Machine) op {
 	}
 	holder := Holder{fmt.Sprintf("r%d", rnd.IntN(4)), uint64(rnd.IntN(2))}
 	address := fmt.Sprintf("a%d", rnd.IntN(6))
-	limits := peer.Limits{MaxMessages: uint64(1 + rnd.IntN(3)), MaxBytes: []uint64{1, 1 << 40, peer.Unlimited}[rnd.IntN(3)]}
+	limits := rpc.Limits{MaxMessages: uint64(1 + rnd.IntN(3)), MaxBytes: []uint64{1, 1 << 40, rpc.Unlimited}[rnd.IntN(3)]}
 	switch rnd.IntN(27) {
 	case 0:
-		return newKept(new(peer.Policy), address)
+		return newKept(new(rpc.Policy), address)
 	case 1, 2:
 		c := creation(fmt.Sprintf("s%d", rnd.IntN(12)), address)
 		c.limits = limits
 		if has, _ := m.find(c.identity); has != nil && rnd.IntN(3) > 0 {
 			c.replaces = has.ID
 		}
-		c.terminus = peer.Terminus{ExpiryPolicy: []string{"never", "link-detach", ""}[rnd.IntN(3)], Timeout: uint32(rnd.IntN(10))}
+		c.terminus = rpc.Terminus{ExpiryPolicy: []string{"never", "link-detach", ""}[rnd.IntN(3)], Timeout: uint32(rnd.IntN(10))}
 		return c
 	case 3, 4:
 		return &capture{id(), uint64(rnd.IntN(1000))}
 	case 5, 6:
 		return &activate{id()}
 	case 7:
-		return &attach{id: id(), holder: holder, terminus: peer.Terminus{ExpiryPolicy: "link-detach", Timeout: 3}}
+		return &attach{id: id(), holder: holder, terminus: rpc.Terminus{ExpiryPolicy: "link-detach", Timeout: 3}}
 	case 8:
 		return &leave{id: id(), gen: uint64(rnd.IntN(3)), event: Event(1 + rnd.IntN(3))}
 	case 9:
@@ -73,14 +73,14 @@ func randomOp(rnd *rand.Rand, m *Machine) op {
 	case 25:
 		return randomPolicy(rnd, m)
 	case 18:
-		return &heard{id(), peer.Missed{AtMost: uint64(rnd.IntN(9)), Unknown: uint64(rnd.IntN(3))}}
+		return &heard{id(), rpc.Missed{AtMost: uint64(rnd.IntN(9)), Unknown: uint64(rnd.IntN(3))}}
 	}
-	return &isolated{holder: holder, period: uint64(rnd.IntN(9)), counts: []peer.IsolatedAddress{{Address: address, Messages: 2}}, other: 1}
+	return &isolated{holder: holder, period: uint64(rnd.IntN(9)), counts: []rpc.IsolatedAddress{{Address: address, Messages: 2}}, other: 1}
 }
 
 // randomPolicy is one of few, so that the same comes again, now and then made from another one than is in force, or from a later version.
 func randomPolicy(rnd *rand.Rand, m *Machine) *setPolicy {
-	policy := peer.Policy{Addresses: []peer.AddressPolicy{{Pattern: fmt.Sprintf("a%d", rnd.IntN(2)), Kept: rnd.IntN(2) == 0}}}
+	policy := rpc.Policy{Addresses: []rpc.AddressPolicy{{Pattern: fmt.Sprintf("a%d", rnd.IntN(2)), Kept: rnd.IntN(2) == 0}}}
 	if rnd.IntN(2) == 0 {
 		policy.Default.Caps.MaxMessages = uint64(1 + rnd.IntN(2))
 	}

@@ -8,7 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Subscription finds a subscription by its id.
@@ -27,7 +27,7 @@ func (m *Machine) sub(id uint64) *Subscription {
 }
 
 // Find finds the subscription that has these names, whoever owns it; one that is Removing has none any more.
-func (m *Machine) Find(i peer.Identity) (Subscription, bool) {
+func (m *Machine) Find(i rpc.Identity) (Subscription, bool) {
 	if s, _ := m.find(i); s != nil {
 		return *s, true
 	}
@@ -35,7 +35,7 @@ func (m *Machine) Find(i peer.Identity) (Subscription, bool) {
 }
 
 // find also finds the one that will take these names over when it is active.
-func (m *Machine) find(i peer.Identity) (has, coming *Subscription) {
+func (m *Machine) find(i rpc.Identity) (has, coming *Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	k := keyOf(i)
@@ -106,7 +106,7 @@ func (m *Machine) Feature() (level uint32, seeded bool) {
 }
 
 // Policy is the policy in force, and the same as JSON. Neither may be changed.
-func (m *Machine) Policy() (*peer.Policy, []byte) {
+func (m *Machine) Policy() (*rpc.Policy, []byte) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.policy, m.rawJSON
@@ -173,7 +173,7 @@ func (m *Machine) supersededLocked(h Holder) bool {
 }
 
 // gone lists those of these incarnations that have no lease and will not get one again without registering anew.
-func (m *Machine) gone(list []peer.Incarnation) (gone []peer.Incarnation) {
+func (m *Machine) gone(list []rpc.Incarnation) (gone []rpc.Incarnation) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	for _, i := range list {

@@ -7,7 +7,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Each record begins with its version and a set of features: a bit that is not known means that the record says something
@@ -63,18 +63,18 @@ func appendBool(b []byte, v bool) []byte {
 	return append(b, 0)
 }
 
-func appendIdentity(b []byte, i peer.Identity) []byte {
+func appendIdentity(b []byte, i rpc.Identity) []byte {
 	b = storage.AppendText(b, i.Owner)
 	b = storage.AppendText(b, i.Name)
 	b = storage.AppendText(b, i.ContainerID)
 	return storage.AppendText(b, i.LinkName)
 }
 
-func readIdentity(f *storage.Fields) peer.Identity {
-	return peer.Identity{Owner: f.Text(), Name: f.Text(), ContainerID: f.Text(), LinkName: f.Text()}
+func readIdentity(f *storage.Fields) rpc.Identity {
+	return rpc.Identity{Owner: f.Text(), Name: f.Text(), ContainerID: f.Text(), LinkName: f.Text()}
 }
 
-func appendLimits(b []byte, l peer.Limits) []byte {
+func appendLimits(b []byte, l rpc.Limits) []byte {
 	b = appendUint(b, l.MaxMessages)
 	b = appendUint(b, l.MaxBytes)
 	b = appendUint(b, l.MaxAgeMS)
@@ -82,29 +82,29 @@ func appendLimits(b []byte, l peer.Limits) []byte {
 	return append(b, byte(l.Overflow))
 }
 
-func readLimits(f *storage.Fields) peer.Limits {
-	return peer.Limits{MaxMessages: f.Uint(), MaxBytes: f.Uint(), MaxAgeMS: f.Uint(), MaxInFlight: f.Uint(), Overflow: peer.Overflow(f.Byte())}
+func readLimits(f *storage.Fields) rpc.Limits {
+	return rpc.Limits{MaxMessages: f.Uint(), MaxBytes: f.Uint(), MaxAgeMS: f.Uint(), MaxInFlight: f.Uint(), Overflow: rpc.Overflow(f.Byte())}
 }
 
 // hasLater says whether one of some limits has anything of what came after the others.
-func hasLater(list ...peer.Limits) bool {
-	return slices.ContainsFunc(list, func(l peer.Limits) bool { return l.MaxDeliveries|l.AckTimeoutMS|l.ExpiresAfterMS != 0 })
+func hasLater(list ...rpc.Limits) bool {
+	return slices.ContainsFunc(list, func(l rpc.Limits) bool { return l.MaxDeliveries|l.AckTimeoutMS|l.ExpiresAfterMS != 0 })
 }
 
-func appendLater(b []byte, list ...peer.Limits) []byte {
+func appendLater(b []byte, list ...rpc.Limits) []byte {
 	for _, l := range list {
 		b = appendUint(appendUint(appendUint(b, l.MaxDeliveries), l.AckTimeoutMS), l.ExpiresAfterMS)
 	}
 	return b
 }
 
-func readLater(f *storage.Fields, list ...*peer.Limits) {
+func readLater(f *storage.Fields, list ...*rpc.Limits) {
 	for _, l := range list {
 		l.MaxDeliveries, l.AckTimeoutMS, l.ExpiresAfterMS = f.Uint(), f.Uint(), f.Uint()
 	}
 }
 
-func appendTerminus(b []byte, t peer.Terminus) []byte {
+func appendTerminus(b []byte, t rpc.Terminus) []byte {
 	b = appendUint(b, uint64(t.Durable))
 	b = storage.AppendText(b, t.ExpiryPolicy)
 	b = appendUint(b, uint64(t.Timeout))
@@ -115,8 +115,8 @@ func appendTerminus(b []byte, t peer.Terminus) []byte {
 	return b
 }
 
-func readTerminus(f *storage.Fields) peer.Terminus {
-	t := peer.Terminus{Durable: f.Uint32(), ExpiryPolicy: f.Text(), Timeout: f.Uint32()}
+func readTerminus(f *storage.Fields) rpc.Terminus {
+	t := rpc.Terminus{Durable: f.Uint32(), ExpiryPolicy: f.Text(), Timeout: f.Uint32()}
 	for n := f.Count(1); n > 0 && f.Err() == nil; n-- {
 		t.Capabilities = append(t.Capabilities, f.Text())
 	}
@@ -131,7 +131,7 @@ func readHolder(f *storage.Fields) Holder { return Holder{Router: f.Text(), Boot
 
 func (s *Subscription) append(b []byte) []byte {
 	features := uint64(0)
-	if s.Heard != (peer.Missed{}) {
+	if s.Heard != (rpc.Missed{}) {
 		features |= featureHeard
 	}
 	if hasLater(s.OperatorLimits, s.ClientLimits, s.Limits) {
@@ -214,7 +214,7 @@ func parseSubscription(b []byte) (*Subscription, error) {
 		s.Gaps = append(s.Gaps, IsolatedGap{Holder: readHolder(&f), Known: f.Byte() != 0, AtMost: f.Uint()})
 	}
 	if features&featureHeard != 0 {
-		s.Heard = peer.Missed{AtMost: f.Uint(), Unknown: f.Uint()}
+		s.Heard = rpc.Missed{AtMost: f.Uint(), Unknown: f.Uint()}
 	}
 	if features&featureLimits != 0 {
 		readLater(&f, &s.OperatorLimits, &s.ClientLimits, &s.Limits)
@@ -293,7 +293,7 @@ func parseHeader(b []byte) (header, error) {
 }
 
 // Slots says which shard has which slot of the addresses.
-type Slots [peer.Slots]uint32
+type Slots [rpc.Slots]uint32
 
 func (s *Slots) append(b []byte) []byte {
 	b = appendVersion(b)

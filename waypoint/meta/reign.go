@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // reign is one turn of leadership. Its fields belong to the goroutine of run, but for those under mu; what others bring is
@@ -297,11 +297,11 @@ func (r *reign) verify() {
 // server hands what sessions bring to the reign.
 type server struct{ r *reign }
 
-func (s server) Opened(session *peer.Session, hello *peer.Hello) {
+func (s server) Opened(session *rpc.Session, hello *rpc.Hello) {
 	s.r.post(func() { s.r.hello(session, hello) })
 }
 
-func (s server) Received(session *peer.Session, messages []peer.Message) {
+func (s server) Received(session *rpc.Session, messages []rpc.Message) {
 	at := time.Now()
 	s.r.post(func() {
 		for _, m := range messages {
@@ -310,6 +310,6 @@ func (s server) Received(session *peer.Session, messages []peer.Message) {
 	})
 }
 
-func (s server) Closed(session *peer.Session, _ error) {
+func (s server) Closed(session *rpc.Session, _ error) {
 	s.r.post(func() { s.r.closed(session) })
 }

@@ -9,15 +9,15 @@ import (
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
-	"github.com/posthouse/posthouse/waypoint/peer"
-	"github.com/posthouse/posthouse/waypoint/peer/peertest"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
 )
 
 // replica is a cluster of one node: its real log and state on a disk in memory.
 type replica struct {
 	t       *testing.T
-	fabric  *peertest.Fabric
-	hub     *peer.Hub
+	fabric  *rpctest.Fabric
+	hub     *rpc.Hub
 	store   *storage.Store
 	node    *raft.Node
 	machine *Machine
@@ -27,7 +27,7 @@ type replica struct {
 
 func openReplica(t *testing.T, fs *storagetest.FS) *replica {
 	t.Helper()
-	r := &replica{t: t, fabric: peertest.NewFabric()}
+	r := &replica{t: t, fabric: rpctest.NewFabric()}
 	log := slog.New(slog.DiscardHandler)
 	var err error
 	if r.store, err = storage.Open(t.Context(), storagetest.Config(t, fs, "data")); err != nil {
@@ -36,16 +36,16 @@ func openReplica(t *testing.T, fs *storagetest.FS) *replica {
 	if r.node, err = raft.Open(raft.Config{Store: r.store, Fatal: func(msg string, err error) { t.Errorf("%s: %v", msg, err) }}); err != nil {
 		t.Fatal(err)
 	}
-	state, err := r.store.State(peer.MetaGroup)
+	state, err := r.store.State(rpc.MetaGroup)
 	if err != nil {
 		t.Fatal(err)
 	}
 	r.machine = NewMachine(MachineConfig{State: state, Fatal: func(msg string, err error) { t.Errorf("%s: %v", msg, err) }})
-	group, err := r.node.Group(peer.MetaGroup, r.machine)
+	group, err := r.node.Group(rpc.MetaGroup, r.machine)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if r.hub, err = peer.Open(peer.Config{Network: r.fabric.Node("node"), Logger: log}); err != nil {
+	if r.hub, err = rpc.Open(rpc.Config{Network: r.fabric.Node("node"), Logger: log}); err != nil {
 		t.Fatal(err)
 	}
 	r.meta = Client{r.hub}
@@ -78,10 +78,10 @@ func (r *replica) close() {
 // someShards do whatever they are asked.
 type someShards struct{}
 
-func (someShards) Change(context.Context, uint32, peer.CursorsRequest) ([]peer.CursorRefused, error) {
+func (someShards) Change(context.Context, uint32, rpc.CursorsRequest) ([]rpc.CursorRefused, error) {
 	return nil, nil
 }
-func (someShards) Stats(context.Context, uint32, []uint64) ([]peer.CursorStats, error) {
+func (someShards) Stats(context.Context, uint32, []uint64) ([]rpc.CursorStats, error) {
 	return nil, nil
 }
 
@@ -95,7 +95,7 @@ func TestG01SubscriptionsSurvivePowerLoss(t *testing.T) {
 			ctx := t.Context()
 			var ids []uint64
 			for i := range 20 {
-				info, err := r.meta.Create(ctx, CreateRequest{Owner: "anna", Name: fmt.Sprint(i), Address: fmt.Sprint("t/", i%4), Limits: peer.Limits{MaxMessages: 7}})
+				info, err := r.meta.Create(ctx, CreateRequest{Owner: "anna", Name: fmt.Sprint(i), Address: fmt.Sprint("t/", i%4), Limits: rpc.Limits{MaxMessages: 7}})
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -105,7 +105,7 @@ func TestG01SubscriptionsSurvivePowerLoss(t *testing.T) {
 				t.Fatal(err)
 			}
 			if flushed {
-				state, err := r.store.State(peer.MetaGroup)
+				state, err := r.store.State(rpc.MetaGroup)
 				if err == nil {
 					err = state.Flush(ctx)
 				}

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // request is something that somebody waits for. It is answered once; whoever gets no answer in time asks again.
@@ -31,9 +31,9 @@ func (r *reign) handle(from, op string, body []byte, reply func([]byte, error)) 
 	r.mu.Unlock()
 	switch {
 	case over:
-		reply(nil, &peer.NotLeaderError{})
+		reply(nil, &rpc.NotLeaderError{})
 	case full:
-		reply(nil, &peer.UnavailableError{Text: "meta has too many requests to work at"})
+		reply(nil, &rpc.UnavailableError{Text: "meta has too many requests to work at"})
 	default:
 		// What it is told must be true now: so the leadership is confirmed before anything is looked at.
 		r.post(func() { r.verified(func() { r.dispatch(q) }) })
@@ -56,7 +56,7 @@ func (r *reign) answer(q *request, v any) {
 	if v != nil {
 		b, err := json.Marshal(v)
 		if err != nil {
-			r.finish(q, nil, &peer.UnavailableError{Text: err.Error()})
+			r.finish(q, nil, &rpc.UnavailableError{Text: err.Error()})
 			return
 		}
 		body = b
@@ -77,7 +77,7 @@ func (r *reign) tickRequests(now time.Time) {
 	}
 	r.mu.Unlock()
 	for _, q := range late {
-		r.refuse(q, &peer.UnavailableError{Text: q.op + " takes too long; it may still happen"})
+		r.refuse(q, &rpc.UnavailableError{Text: q.op + " takes too long; it may still happen"})
 	}
 	if len(late) == 0 {
 		return
@@ -100,29 +100,29 @@ func (r *reign) tickRequests(now time.Time) {
 // dispatch begins to work at a request.
 func (r *reign) dispatch(q *request) {
 	switch q.op {
-	case peer.OpOpen:
+	case rpc.OpOpen:
 		decode(r, q, r.openSubscription)
-	case peer.OpLookup:
+	case rpc.OpLookup:
 		decode(r, q, r.lookup)
-	case peer.OpRemove:
+	case rpc.OpRemove:
 		decode(r, q, r.removeSubscription)
-	case peer.OpLeave:
+	case rpc.OpLeave:
 		decode(r, q, r.leaveSubscription)
-	case peer.OpHeld:
-		decode(r, q, func(q *request, in *peer.HeldRequest) {
-			r.answer(q, peer.HeldResponse{Ended: r.m.ended(in.Subs)})
+	case rpc.OpHeld:
+		decode(r, q, func(q *request, in *rpc.HeldRequest) {
+			r.answer(q, rpc.HeldResponse{Ended: r.m.ended(in.Subs)})
 		})
-	case peer.OpKeep:
-		decode(r, q, func(q *request, in *peer.KeepRequest) { r.keep(q, in, 0) })
-	case peer.OpIdle:
+	case rpc.OpKeep:
+		decode(r, q, func(q *request, in *rpc.KeepRequest) { r.keep(q, in, 0) })
+	case rpc.OpIdle:
 		decode(r, q, r.takeIdle)
-	case peer.OpGone:
-		decode(r, q, func(q *request, in *peer.GoneRequest) {
-			r.answer(q, peer.GoneResponse{Gone: r.m.gone(in.Routers)})
+	case rpc.OpGone:
+		decode(r, q, func(q *request, in *rpc.GoneRequest) {
+			r.answer(q, rpc.GoneResponse{Gone: r.m.gone(in.Routers)})
 		})
-	case peer.OpIsolated:
+	case rpc.OpIsolated:
 		decode(r, q, r.takeReport)
-	case peer.OpHeard:
+	case rpc.OpHeard:
 		decode(r, q, r.hear)
 	case opCreate:
 		decode(r, q, r.createSubscription)

@@ -5,7 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Shards is what meta's leader asks of the shards' leaders, wherever they are. All is idempotent: the start of a
@@ -13,9 +13,9 @@ import (
 type Shards interface {
 	// Change returns when everything in c is applied; what the shard refused for good is listed. After an error some of it
 	// may be applied, now or later.
-	Change(ctx context.Context, shard uint32, c peer.CursorsRequest) ([]peer.CursorRefused, error)
+	Change(ctx context.Context, shard uint32, c rpc.CursorsRequest) ([]rpc.CursorRefused, error)
 	// Stats tells about cursors; those that the shard does not have are left out.
-	Stats(ctx context.Context, shard uint32, subs []uint64) ([]peer.CursorStats, error)
+	Stats(ctx context.Context, shard uint32, subs []uint64) ([]rpc.CursorStats, error)
 }
 
 // Caller is the part of a *peer.Hub that reaches leaders.
@@ -28,15 +28,15 @@ func RemoteShards(c Caller) Shards { return remoteShards{c} }
 
 type remoteShards struct{ caller Caller }
 
-func (r remoteShards) Change(ctx context.Context, shard uint32, c peer.CursorsRequest) ([]peer.CursorRefused, error) {
-	var out peer.CursorsResponse
-	err := call(ctx, r.caller, shard, peer.OpCursors, c, &out)
+func (r remoteShards) Change(ctx context.Context, shard uint32, c rpc.CursorsRequest) ([]rpc.CursorRefused, error) {
+	var out rpc.CursorsResponse
+	err := call(ctx, r.caller, shard, rpc.OpCursors, c, &out)
 	return out.Refused, err
 }
 
-func (r remoteShards) Stats(ctx context.Context, shard uint32, subs []uint64) ([]peer.CursorStats, error) {
-	var out peer.StatsResponse
-	err := call(ctx, r.caller, shard, peer.OpStats, peer.StatsRequest{Subs: subs}, &out)
+func (r remoteShards) Stats(ctx context.Context, shard uint32, subs []uint64) ([]rpc.CursorStats, error) {
+	var out rpc.StatsResponse
+	err := call(ctx, r.caller, shard, rpc.OpStats, rpc.StatsRequest{Subs: subs}, &out)
 	return out.Stats, err
 }
 

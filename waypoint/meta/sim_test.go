@@ -15,15 +15,15 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/clustertime"
-	"github.com/posthouse/posthouse/waypoint/peer"
-	"github.com/posthouse/posthouse/waypoint/peer/peertest"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
 )
 
 // sim is a cluster in one synctest bubble: some nodes that replicate meta by a consensus that is a mutex and some delays,
 // shards that are maps, and a network that can be told to misbehave.
 type sim struct {
 	t      *testing.T
-	fabric *peertest.Fabric
+	fabric *rpctest.Fabric
 	log    *slog.Logger
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -52,7 +52,7 @@ type flight struct {
 }
 
 func newSim(t *testing.T, seed uint64, config func(*Config)) *sim {
-	s := &sim{t: t, fabric: peertest.NewFabric(), rnd: rand.New(rand.NewPCG(seed, 2)), config: config, commit: 8 * time.Millisecond}
+	s := &sim{t: t, fabric: rpctest.NewFabric(), rnd: rand.New(rand.NewPCG(seed, 2)), config: config, commit: 8 * time.Millisecond}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	level := slog.LevelError
 	if testing.Verbose() && os.Getenv("META_SIM_LOG") != "" {
@@ -100,7 +100,7 @@ func (s *sim) pick(n int) int {
 type simNode struct {
 	sim     *sim
 	name    string
-	hub     *peer.Hub
+	hub     *rpc.Hub
 	machine *Machine
 	state   *memory
 	ended   chan struct{}
@@ -128,8 +128,8 @@ func (s *sim) newNode(name string) *simNode {
 	return n
 }
 
-func (s *sim) hub(name string) *peer.Hub {
-	h, err := peer.Open(peer.Config{Network: s.fabric.Node(name), Logger: s.log.With("hub", name)})
+func (s *sim) hub(name string) *rpc.Hub {
+	h, err := rpc.Open(rpc.Config{Network: s.fabric.Node(name), Logger: s.log.With("hub", name)})
 	if err != nil {
 		s.t.Fatal(err)
 	}
@@ -305,14 +305,14 @@ type simShards struct {
 type cursor struct {
 	shard   uint32
 	address string
-	limits  peer.Limits
+	limits  rpc.Limits
 	removed bool
 	name    string
 }
 
 var errShard = errors.New("the shard has no leader")
 
-func (s *simShards) Change(ctx context.Context, shard uint32, c peer.CursorsRequest) ([]peer.CursorRefused, error) {
+func (s *simShards) Change(ctx context.Context, shard uint32, c rpc.CursorsRequest) ([]rpc.CursorRefused, error) {
 	time.Sleep(s.sim.within(8 * time.Millisecond))
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -323,10 +323,10 @@ func (s *simShards) Change(ctx context.Context, shard uint32, c peer.CursorsRequ
 	if s.fails > 0 && s.sim.chance(s.fails) {
 		return nil, errShard
 	}
-	var refused []peer.CursorRefused
+	var refused []rpc.CursorRefused
 	for _, x := range c.Start {
 		if s.refuse != "" && x.Address == s.refuse {
-			refused = append(refused, peer.CursorRefused{Sub: x.Sub, Error: peer.Error{Condition: "amqp:resource-limit-exceeded", Description: "no room"}})
+			refused = append(refused, rpc.CursorRefused{Sub: x.Sub, Error: rpc.Error{Condition: "amqp:resource-limit-exceeded", Description: "no room"}})
 			continue
 		}
 		if _, ok := s.cursors[x.Sub]; !ok {
@@ -341,7 +341,7 @@ func (s *simShards) Change(ctx context.Context, shard uint32, c peer.CursorsRequ
 	}
 	for _, id := range slices.Concat(c.EndIdle, c.EndEmpty) {
 		if _, is := s.cursors[id]; is && s.busy[id] {
-			refused = append(refused, peer.CursorRefused{Sub: id, Error: peer.Error{Condition: "amqp:resource-locked"}})
+			refused = append(refused, rpc.CursorRefused{Sub: id, Error: rpc.Error{Condition: "amqp:resource-locked"}})
 		} else {
 			delete(s.cursors, id)
 		}
@@ -358,16 +358,16 @@ func (s *simShards) Change(ctx context.Context, shard uint32, c peer.CursorsRequ
 	return refused, ctx.Err()
 }
 
-func (s *simShards) Stats(_ context.Context, shard uint32, subs []uint64) ([]peer.CursorStats, error) {
+func (s *simShards) Stats(_ context.Context, shard uint32, subs []uint64) ([]rpc.CursorStats, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.down {
 		return nil, errShard
 	}
-	var list []peer.CursorStats
+	var list []rpc.CursorStats
 	for _, id := range subs {
 		if c, ok := s.cursors[id]; ok && c.shard == shard {
-			list = append(list, peer.CursorStats{Sub: id, Messages: id, Router: s.links[id]})
+			list = append(list, rpc.CursorStats{Sub: id, Messages: id, Router: s.links[id]})
 		}
 	}
 	return list, nil
@@ -397,23 +397,23 @@ func (s *simShards) cursor(id uint64) (cursor, bool) {
 }
 
 // ask sends a request to whoever leads.
-func ask[T any](s *sim, h *peer.Hub, op string, in any) (*T, error) {
+func ask[T any](s *sim, h *rpc.Hub, op string, in any) (*T, error) {
 	ctx, cancel := context.WithTimeout(s.ctx, 30*time.Second)
 	defer cancel()
 	out := new(T)
-	err := call(ctx, h, peer.MetaGroup, op, in, out)
+	err := call(ctx, h, rpc.MetaGroup, op, in, out)
 	return out, err
 }
 
 // tell is ask for operations that answer nothing.
-func tell(s *sim, h *peer.Hub, op string, in any) error {
+func tell(s *sim, h *rpc.Hub, op string, in any) error {
 	ctx, cancel := context.WithTimeout(s.ctx, 30*time.Second)
 	defer cancel()
 	body, err := json.Marshal(in)
 	if err != nil {
 		return err
 	}
-	_, err = h.CallLeader(ctx, peer.MetaGroup, op, body)
+	_, err = h.CallLeader(ctx, rpc.MetaGroup, op, body)
 	return err
 }
 

@@ -5,7 +5,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // simRouter is the part of a router and its agent that G2 depends on: it follows the captures, keeps a lease by its own
@@ -13,9 +13,9 @@ import (
 type simRouter struct {
 	sim    *sim
 	world  *world
-	hub    *peer.Hub
+	hub    *rpc.Hub
 	holder Holder
-	dialer *peer.Dialer
+	dialer *rpc.Dialer
 	wake   chan struct{}
 	ended  chan struct{}
 
@@ -24,7 +24,7 @@ type simRouter struct {
 	kill bool
 
 	// Owned by run.
-	session   *peer.Session
+	session   *rpc.Session
 	stopped   time.Time // until then the process stands still
 	captured  map[string]bool
 	kept      map[string]bool // of these
@@ -37,8 +37,8 @@ type simRouter struct {
 	period    uint64
 	isolated  map[string]uint64 // let through in this period
 	reporting chan struct{}     // closed when the last report has arrived
-	notices   []*peer.Notice
-	missed    []peer.MissedNotice
+	notices   []*rpc.Notice
+	missed    []rpc.MissedNotice
 	policy    string
 	slots     []uint32
 	publishes int
@@ -49,7 +49,7 @@ const simLease = 1500 * time.Millisecond
 func (s *sim) router(w *world, name string, boot uint64) *simRouter {
 	r := &simRouter{sim: s, world: w, hub: s.hub(name), holder: Holder{name, boot}, wake: make(chan struct{}, 1), ended: make(chan struct{}),
 		captured: map[string]bool{}, kept: map[string]bool{}, sent: map[uint64]time.Time{}, isolated: map[string]uint64{}}
-	r.dialer = r.hub.Dial(peer.MetaGroup, r)
+	r.dialer = r.hub.Dial(rpc.MetaGroup, r)
 	go r.run()
 	return r
 }
@@ -75,14 +75,14 @@ func (r *simRouter) post(f func()) {
 	}
 }
 
-func (r *simRouter) Hello() *peer.Hello {
-	return &peer.Hello{Router: r.holder.Router, Boot: r.holder.Boot}
+func (r *simRouter) Hello() *rpc.Hello {
+	return &rpc.Hello{Router: r.holder.Router, Boot: r.holder.Boot}
 }
-func (r *simRouter) Opened(s *peer.Session, _ *peer.Welcome) { r.post(func() { r.opened(s) }) }
-func (r *simRouter) Received(s *peer.Session, list []peer.Message) {
+func (r *simRouter) Opened(s *rpc.Session, _ *rpc.Welcome) { r.post(func() { r.opened(s) }) }
+func (r *simRouter) Received(s *rpc.Session, list []rpc.Message) {
 	r.post(func() { r.received(s, list) })
 }
-func (r *simRouter) Closed(s *peer.Session, _ error) {
+func (r *simRouter) Closed(s *rpc.Session, _ error) {
 	r.post(func() {
 		if r.session == s {
 			r.session = nil
@@ -90,7 +90,7 @@ func (r *simRouter) Closed(s *peer.Session, _ error) {
 	})
 }
 
-func (r *simRouter) opened(s *peer.Session) {
+func (r *simRouter) opened(s *rpc.Session) {
 	r.session, r.add, r.del = s, nil, nil
 	clear(r.sent)
 	r.renew()
@@ -103,26 +103,26 @@ func (r *simRouter) renew() {
 	}
 	r.nextID++
 	r.sent[r.nextID] = r.renewed
-	r.session.Send(&peer.Renew{ID: r.nextID, Confirmed: r.epoch})
+	r.session.Send(&rpc.Renew{ID: r.nextID, Confirmed: r.epoch})
 	r.session.Flush()
 }
 
-func (r *simRouter) received(s *peer.Session, list []peer.Message) {
+func (r *simRouter) received(s *rpc.Session, list []rpc.Message) {
 	for _, m := range list {
 		switch m := m.(type) {
-		case *peer.Lease:
+		case *rpc.Lease:
 			if r.session == s {
 				r.leased(m)
 			}
-		case *peer.Notice:
+		case *rpc.Notice:
 			r.notices = append(r.notices, m)
-		case *peer.MissedNotice:
+		case *rpc.MissedNotice:
 			r.missed = append(r.missed, *m)
 		}
 	}
 }
 
-func (r *simRouter) leased(m *peer.Lease) {
+func (r *simRouter) leased(m *rpc.Lease) {
 	if !m.Full && m.Since != r.epoch {
 		r.sim.t.Errorf("%v at epoch %d gets changes since %d", r.holder, r.epoch, m.Since)
 	}
@@ -139,7 +139,7 @@ func (r *simRouter) leased(m *peer.Lease) {
 	if m.Full {
 		clear(r.captured)
 		clear(r.kept)
-		if len(m.Slots) != peer.Slots || len(m.Policy) == 0 {
+		if len(m.Slots) != rpc.Slots || len(m.Policy) == 0 {
 			r.sim.t.Errorf("the whole set comes without slots or policy")
 		}
 		r.slots = m.Slots
@@ -175,9 +175,9 @@ func (r *simRouter) regained() {
 		return
 	}
 	r.period++
-	report := peer.IsolatedReport{Router: r.holder.Router, Boot: r.holder.Boot, Period: r.period}
+	report := rpc.IsolatedReport{Router: r.holder.Router, Boot: r.holder.Boot, Period: r.period}
 	for a, n := range r.isolated {
-		report.Counts = append(report.Counts, peer.IsolatedAddress{Address: a, Messages: n})
+		report.Counts = append(report.Counts, rpc.IsolatedAddress{Address: a, Messages: n})
 	}
 	clear(r.isolated)
 	if r.world != nil {
@@ -192,11 +192,11 @@ func (r *simRouter) regained() {
 			<-before
 		}
 		for r.sim.ctx.Err() == nil {
-			err := tell(r.sim, r.hub, peer.OpIsolated, report)
+			err := tell(r.sim, r.hub, rpc.OpIsolated, report)
 			if err == nil && r.world != nil {
 				r.world.reported()
 			}
-			if err == nil || errors.Is(err, peer.ErrClosed) {
+			if err == nil || errors.Is(err, rpc.ErrClosed) {
 				return
 			}
 		}

@@ -1,6 +1,6 @@
 package meta
 
-import "github.com/posthouse/posthouse/waypoint/peer"
+import "github.com/posthouse/posthouse/waypoint/rpc"
 
 // Spread gives the slots to shards 1 to n in turn, as a new cluster does.
 func Spread(n uint32) Slots {
@@ -12,4 +12,4 @@ func Spread(n uint32) Slots {
 }
 
 // Shard is the shard that has an address.
-func (s *Slots) Shard(address string) uint32 { return s[peer.Slot(address)] }
+func (s *Slots) Shard(address string) uint32 { return s[rpc.Slot(address)] }

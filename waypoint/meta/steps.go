@@ -4,7 +4,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // work is what the leader does for subscriptions, one step after the other:
@@ -21,13 +21,13 @@ type work struct {
 	tasks   map[uint64]*task
 	errands map[uint32]*errands
 	parked  map[uint64][]parked
-	refused map[uint64]*peer.Error // by the shard: told to who waits for a subscription that can't be
-	begun   map[uint64]time.Time   // when this leader saw subscriptions made, for the metric
-	expires map[uint64]struct{}    // being expired, or not to be looked at for a while
-	left    map[uint64]struct{}    // kept addresses that no policy keeps any more, with a backlog: told once
-	there   map[uint64]bool        // operators were told that it is there, or gone
-	making  map[*create]struct{}   // on their way
-	crowd   []func()               // creations that wait for those: there may be room for them
+	refused map[uint64]*rpc.Error // by the shard: told to who waits for a subscription that can't be
+	begun   map[uint64]time.Time  // when this leader saw subscriptions made, for the metric
+	expires map[uint64]struct{}   // being expired, or not to be looked at for a while
+	left    map[uint64]struct{}   // kept addresses that no policy keeps any more, with a backlog: told once
+	there   map[uint64]bool       // operators were told that it is there, or gone
+	making  map[*create]struct{}  // on their way
+	crowd   []func()              // creations that wait for those: there may be room for them
 
 	promised map[string]*promises // by owner: what is on its way
 	changing map[uint64]struct{}  // subscriptions for which other limits are on their way
@@ -38,7 +38,7 @@ type task struct{ busy bool }
 
 func (r *reign) beginWork() {
 	r.tasks, r.errands, r.parked = map[uint64]*task{}, map[uint32]*errands{}, map[uint64][]parked{}
-	r.refused, r.begun = map[uint64]*peer.Error{}, map[uint64]time.Time{}
+	r.refused, r.begun = map[uint64]*rpc.Error{}, map[uint64]time.Time{}
 	r.expires, r.left, r.there = map[uint64]struct{}{}, map[uint64]struct{}{}, map[uint64]bool{}
 	r.promised, r.changing, r.making = map[string]*promises{}, map[uint64]struct{}{}, map[*create]struct{}{}
 }
@@ -116,8 +116,8 @@ func (r *reign) whenAll(t *task, s *Subscription, fn func()) {
 
 func (r *reign) startCursor(t *task, s *Subscription) {
 	version := s.LimitsVersion
-	start := peer.StartCursor{Sub: s.ID, Address: s.Address, Selector: s.Selector, Owner: s.Identity.Owner, Name: s.Name(), Limits: s.Limits, Shared: s.Identity.Kept}
-	r.errand(t, s, errand{start: &start, done: func(refusal *peer.Error) {
+	start := rpc.StartCursor{Sub: s.ID, Address: s.Address, Selector: s.Selector, Owner: s.Identity.Owner, Name: s.Name(), Limits: s.Limits, Shared: s.Identity.Kept}
+	r.errand(t, s, errand{start: &start, done: func(refusal *rpc.Error) {
 		if refusal != nil {
 			r.log.Warn("a shard refuses a new subscription", "subscription", s.Name(), "id", s.ID, "error", refusal)
 			r.refused[s.ID] = refusal
@@ -130,7 +130,7 @@ func (r *reign) startCursor(t *task, s *Subscription) {
 
 func (r *reign) sendLimits(t *task, s *Subscription) {
 	version := s.LimitsVersion
-	r.errand(t, s, errand{limits: cursorLimits(s), done: func(refusal *peer.Error) {
+	r.errand(t, s, errand{limits: cursorLimits(s), done: func(refusal *rpc.Error) {
 		if refusal != nil {
 			// They were held against the policy before, so this is a disagreement between versions. Asking for ever would not
 			// settle it.
@@ -141,13 +141,13 @@ func (r *reign) sendLimits(t *task, s *Subscription) {
 }
 
 func (r *reign) endCursor(t *task, s *Subscription) {
-	r.errand(t, s, errand{end: s.ID, done: func(*peer.Error) { r.step(t, s.ID, &deleteSub{s.ID}) }})
+	r.errand(t, s, errand{end: s.ID, done: func(*rpc.Error) { r.step(t, s.ID, &deleteSub{s.ID}) }})
 }
 
 func (r *reign) errand(t *task, s *Subscription, e errand) {
 	t.busy = true
 	done := e.done
-	e.done = func(refusal *peer.Error) {
+	e.done = func(refusal *rpc.Error) {
 		t.busy = false
 		done(refusal)
 	}

@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // State says how far a subscription is. Numbers are part of the format.
@@ -42,14 +42,14 @@ type Subscription struct {
 	// ID is the index of the entry that made it and its place among those made by the same entry, in one number
 	// (SubscriptionID): it never comes back.
 	ID       uint64
-	Identity peer.Identity
+	Identity rpc.Identity
 	Address  string
-	Selector string        // what it has of that; "": all
-	Terminus peer.Terminus // as attached last by a link that said something
+	Selector string       // what it has of that; "": all
+	Terminus rpc.Terminus // as attached last by a link that said something
 
-	OperatorLimits peer.Limits // set by the operator; 0 means unset
-	ClientLimits   peer.Limits // requested by the subscriber's links; 0 means unset
-	Limits         peer.Limits // in force
+	OperatorLimits rpc.Limits // set by the operator; 0 means unset
+	ClientLimits   rpc.Limits // requested by the subscriber's links; 0 means unset
+	Limits         rpc.Limits // in force
 
 	// LimitsVersion is the index of the entry that set Limits, LimitsKept the one whose limits the shard is known to have.
 	LimitsVersion, LimitsKept uint64
@@ -81,16 +81,16 @@ type Subscription struct {
 
 	// Gaps are the routers that were cut off when it became active. Heard is what its subscriber knows of them.
 	Gaps  []IsolatedGap
-	Heard peer.Missed
+	Heard rpc.Missed
 
 	Deletion Deletion // of a Deleted one
 }
 
 // requested returns the limits before policy defaults and caps apply. The operator's settings override the client's.
-func (s *Subscription) requested() peer.Limits { return overlay(s.ClientLimits, s.OperatorLimits) }
+func (s *Subscription) requested() rpc.Limits { return overlay(s.ClientLimits, s.OperatorLimits) }
 
 // Missed adds the gaps up.
-func (s *Subscription) Missed() (m peer.Missed) {
+func (s *Subscription) Missed() (m rpc.Missed) {
 	for _, g := range s.Gaps {
 		m.AtMost += g.AtMost
 		if !g.Known {
@@ -139,7 +139,7 @@ func createdAt(id uint64) uint64 { return id >> placeBits }
 // Name is what log, metrics and the CLI call the subscription.
 func (s *Subscription) Name() string { return displayName(s.Identity) }
 
-func displayName(i peer.Identity) string {
+func displayName(i rpc.Identity) string {
 	if i.Name != "" {
 		return i.Name
 	}
@@ -207,7 +207,7 @@ type key struct {
 	kept                  bool
 }
 
-func keyOf(i peer.Identity) key {
+func keyOf(i rpc.Identity) key {
 	if i.Name != "" {
 		return key{name: i.Name, kept: i.Kept}
 	}

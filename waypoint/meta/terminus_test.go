@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // A link that has no more than the subscription's name does not decide how long it lives: what was said before stays, and who never said
@@ -12,20 +12,20 @@ import (
 func TestALinkThatSaysNothingEndsNoSubscription(t *testing.T) {
 	for _, c := range []struct {
 		name  string
-		first peer.Terminus // of who makes it; nothing: the operator
-		then  peer.Terminus // of the link by name
-		want  peer.Terminus
+		first rpc.Terminus // of who makes it; nothing: the operator
+		then  rpc.Terminus // of the link by name
+		want  rpc.Terminus
 		ends  bool
 	}{
-		{"made by an operator", peer.Terminus{}, peer.Terminus{ExpiryPolicy: "session-end"}, peer.Terminus{Durable: 2, ExpiryPolicy: "never"}, false},
-		{"made by a link", peer.Terminus{Durable: 1, ExpiryPolicy: "never"}, peer.Terminus{}, peer.Terminus{Durable: 1, ExpiryPolicy: "never"}, false},
-		{"made by such a link", peer.Terminus{ExpiryPolicy: "session-end"}, peer.Terminus{}, peer.Terminus{Durable: 2, ExpiryPolicy: "never"}, false},
-		{"with a timeout", peer.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 60}, peer.Terminus{}, peer.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 60}, true},
-		{"what is said acts", peer.Terminus{Durable: 2, ExpiryPolicy: "never"}, peer.Terminus{Durable: 2, Timeout: 60}, peer.Terminus{Durable: 2, Timeout: 60}, true},
+		{"made by an operator", rpc.Terminus{}, rpc.Terminus{ExpiryPolicy: "session-end"}, rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, false},
+		{"made by a link", rpc.Terminus{Durable: 1, ExpiryPolicy: "never"}, rpc.Terminus{}, rpc.Terminus{Durable: 1, ExpiryPolicy: "never"}, false},
+		{"made by such a link", rpc.Terminus{ExpiryPolicy: "session-end"}, rpc.Terminus{}, rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, false},
+		{"with a timeout", rpc.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 60}, rpc.Terminus{}, rpc.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 60}, true},
+		{"what is said acts", rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, rpc.Terminus{Durable: 2, Timeout: 60}, rpc.Terminus{Durable: 2, Timeout: 60}, true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			inCluster(t, 1, nil, func(t *testing.T, cl *cluster) {
-				in := peer.OpenRequest{Identity: peer.Identity{Owner: "anna", Name: "billing"}, Address: "orders", Terminus: c.first,
+				in := rpc.OpenRequest{Identity: rpc.Identity{Owner: "anna", Name: "billing"}, Address: "orders", Terminus: c.first,
 					Router: cl.routers[0].holder.Router, Boot: cl.routers[0].holder.Boot}
 				if c.name == "made by an operator" {
 					if _, err := cl.meta.Create(cl.ctx, CreateRequest{Owner: "anna", Name: "billing", Address: "orders"}); err != nil {
@@ -36,13 +36,13 @@ func TestALinkThatSaysNothingEndsNoSubscription(t *testing.T) {
 				}
 				in.Terminus = c.then
 				out := cl.open(in)
-				same := func(a, b peer.Terminus) bool {
+				same := func(a, b rpc.Terminus) bool {
 					return a.Durable == b.Durable && a.ExpiryPolicy == b.ExpiryPolicy && a.Timeout == b.Timeout
 				}
 				if !same(out.Terminus, c.want) {
 					t.Errorf("attached with %+v, want %+v", out.Terminus, c.want)
 				}
-				if err := tell(cl.sim, cl.client, peer.OpLeave, peer.LeaveRequest{Sub: out.Sub, Gen: out.Gen, Event: "connection-close"}); err != nil {
+				if err := tell(cl.sim, cl.client, rpc.OpLeave, rpc.LeaveRequest{Sub: out.Sub, Gen: out.Gen, Event: "connection-close"}); err != nil {
 					t.Fatal(err)
 				}
 				time.Sleep(30 * time.Second)

@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // removal is the operation that ends a subscription: for good at once, or after the time in which it can come back.
@@ -25,10 +25,10 @@ func (r *reign) activation(s *Subscription) op {
 }
 
 // cursorLimits is what a shard has to know of a subscription that may change. A deleted one stops no publisher.
-func cursorLimits(s *Subscription) *peer.CursorLimits {
-	c := &peer.CursorLimits{Sub: s.ID, Limits: s.Limits, Version: s.LimitsVersion, Name: s.Name()}
+func cursorLimits(s *Subscription) *rpc.CursorLimits {
+	c := &rpc.CursorLimits{Sub: s.ID, Limits: s.Limits, Version: s.LimitsVersion, Name: s.Name()}
 	if s.State == Deleted {
-		c.Removed, c.Limits.Overflow = true, peer.OverflowDropOldest
+		c.Removed, c.Limits.Overflow = true, rpc.OverflowDropOldest
 	}
 	return c
 }
@@ -115,7 +115,7 @@ func (r *reign) undelete(q *request, in *UndeleteRequest) {
 	}
 	identity := s.Identity
 	if in.As != "" {
-		identity = peer.Identity{Owner: s.Identity.Owner, Name: in.As}
+		identity = rpc.Identity{Owner: s.Identity.Owner, Name: in.As}
 	}
 	if len(in.As) > maxText {
 		r.refuse(q, refusal(amqp.ErrCondInvalidField, "the name has %d bytes; %d are allowed", len(in.As), maxText))

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // A deleted subscription's names are free at once; its capture counts until its time is over, or it is back.
@@ -36,7 +36,7 @@ func TestTheStepsOfADeletion(t *testing.T) {
 	if out := l.want(&unshelve{id: id, identity: s.Identity}, Taken); out.ID != other {
 		t.Errorf("the names belong to %d, not %d", out.ID, other)
 	}
-	l.want(&unshelve{id: id, identity: peer.Identity{Owner: "anna", Name: "old"}}, Done)
+	l.want(&unshelve{id: id, identity: rpc.Identity{Owner: "anna", Name: "old"}}, Done)
 	if s := l.sub(id); s.State != Active || s.Name() != "old" || s.Deletion != (Deletion{}) || s.Terminus.ExpiryPolicy != "never" {
 		t.Errorf("%+v", s)
 	}
@@ -45,7 +45,7 @@ func TestTheStepsOfADeletion(t *testing.T) {
 		t.Errorf("restored:\n%s", got)
 	}
 	l.want(&discard{id: id}, Done)
-	l.want(&unshelve{id: id, identity: peer.Identity{Name: "old"}}, Missing)
+	l.want(&unshelve{id: id, identity: rpc.Identity{Name: "old"}}, Missing)
 	l.want(&uncapture{id}, Done)
 	l.want(&deleteSub{id}, Done)
 	if c := l.m.Captures(); len(c) != 1 || c[0].Count != 1 {
@@ -80,10 +80,10 @@ func (c *cluster) cursorIs(id uint64, want func(cursor) bool) {
 func TestUndelete(t *testing.T) {
 	inClusterWithUndelete(t, nil, func(t *testing.T, c *cluster) {
 		first := c.open(attachRequest("l", "a", c.routers[0]))
-		if err := tell(c.sim, c.client, peer.OpRemove, peer.RemoveRequest{Sub: first.Sub, Owner: "anna", Gen: first.Gen}); err != nil {
+		if err := tell(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: first.Sub, Owner: "anna", Gen: first.Gen}); err != nil {
 			t.Fatal(err)
 		}
-		c.cursorIs(first.Sub, func(x cursor) bool { return x.removed && x.limits.Overflow == peer.OverflowDropOldest })
+		c.cursorIs(first.Sub, func(x cursor) bool { return x.removed && x.limits.Overflow == rpc.OverflowDropOldest })
 		list := func(deleted bool, want ...uint64) {
 			t.Helper()
 			out, err := c.meta.List(c.ctx, ListRequest{AnyOwner: true, Deleted: deleted})
@@ -180,7 +180,7 @@ func TestNewsOfSubscriptions(t *testing.T) {
 	var told []string
 	inCluster(t, 1, func(c *Config) {
 		c.Undelete = 10 * time.Minute
-		c.Events = func(e peer.Event) {
+		c.Events = func(e rpc.Event) {
 			mu.Lock()
 			defer mu.Unlock()
 			told = append(told, fmt.Sprintf("%s %s on %s by %q because %q, may come back %v", e.Name, e.Kind, e.Address, e.By, e.Reason, e.Until > 0))
@@ -204,7 +204,7 @@ func TestNewsOfSubscriptions(t *testing.T) {
 		first := c.open(attachRequest("l", "a", c.routers[0]))
 		want(`c/l created on a by "link" because "", may come back false`)
 		for range 2 {
-			if err := tell(c.sim, c.client, peer.OpRemove, peer.RemoveRequest{Sub: first.Sub, Owner: "anna"}); err != nil {
+			if err := tell(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: first.Sub, Owner: "anna"}); err != nil {
 				t.Fatal(err)
 			}
 		}

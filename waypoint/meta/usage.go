@@ -3,7 +3,7 @@ package meta
 import (
 	"math/bits"
 
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // usage is what one user's subscriptions take of its caps: those that have been removed don't count.
@@ -50,14 +50,14 @@ func (u usage) left(most uint64) uint64 {
 	return most - u.low
 }
 
-func (u usage) above(caps peer.UserCaps) bool {
-	return u.subs > caps.MaxSubscriptions || caps.MaxBytes != peer.Unlimited && (u.high > 0 || u.low > caps.MaxBytes)
+func (u usage) above(caps rpc.UserCaps) bool {
+	return u.subs > caps.MaxSubscriptions || caps.MaxBytes != rpc.Unlimited && (u.high > 0 || u.low > caps.MaxBytes)
 }
 
 // grant is the max-bytes that a subscription gets which has some, counted in u, and wants others: never more than what is left besides. What it has
 // stays its own, also when the cap is lowered, since a backlog would go with it.
-func (u usage) grant(caps peer.UserCaps, has, wants uint64) uint64 {
-	if wants <= has || caps.MaxBytes == peer.Unlimited {
+func (u usage) grant(caps rpc.UserCaps, has, wants uint64) uint64 {
+	if wants <= has || caps.MaxBytes == rpc.Unlimited {
 		return wants
 	}
 	return min(wants, has+u.left(caps.MaxBytes))
@@ -92,7 +92,7 @@ func (m *Machine) uncountUsage(s *Subscription) {
 }
 
 // Follow gives the limits that the subscriptions in all get by a policy, in the same order, and as they would one after the other.
-func Follow(policy *peer.Policy, all []Info) []peer.Limits {
+func Follow(policy *rpc.Policy, all []Info) []rpc.Limits {
 	used := map[string]usage{}
 	for i := range all {
 		if !ended(&all[i]) {
@@ -101,7 +101,7 @@ func Follow(policy *peer.Policy, all []Info) []peer.Limits {
 			used[all[i].Owner] = u
 		}
 	}
-	out := make([]peer.Limits, len(all))
+	out := make([]rpc.Limits, len(all))
 	for i := range all {
 		out[i], _ = resolveFor(policy, all[i].Address, all[i].Asked, all[i].Kept && !all[i].AutoCreated)
 		if ended(&all[i]) {

@@ -7,17 +7,17 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // What a user takes of its caps is known before it is refused, and the same in the state and from a list.
 func TestWhatUsersTakeOfTheirCaps(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
-		policy := peer.Policy{Users: peer.Users{DefaultUser: peer.UserCaps{MaxSubscriptions: 4},
-			Users: []peer.UserRule{{Name: "anna", UserCaps: peer.UserCaps{MaxBytes: 10 * mib}}, {Name: "idle"}, {Name: "free", UserCaps: peer.UserCaps{MaxSubscriptions: peer.Unlimited}}}}}
+		policy := rpc.Policy{Users: rpc.Users{DefaultUser: rpc.UserCaps{MaxSubscriptions: 4},
+			Users: []rpc.UserRule{{Name: "anna", UserCaps: rpc.UserCaps{MaxBytes: 10 * mib}}, {Name: "idle"}, {Name: "free", UserCaps: rpc.UserCaps{MaxSubscriptions: rpc.Unlimited}}}}}
 		c.capUsers(policy.Users)
 		for i, owner := range []string{"anna", "anna", "anna", "bela", "free"} {
-			if _, err := c.meta.Create(c.ctx, CreateRequest{Owner: owner, Name: fmt.Sprint("s", i), Address: "a", Limits: peer.Limits{MaxBytes: 3 * mib}}); err != nil {
+			if _, err := c.meta.Create(c.ctx, CreateRequest{Owner: owner, Name: fmt.Sprint("s", i), Address: "a", Limits: rpc.Limits{MaxBytes: 3 * mib}}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -43,7 +43,7 @@ func TestWhatUsersTakeOfTheirCaps(t *testing.T) {
 
 // However many users there are, and whatever they are called, few have series, and none breaks the metrics.
 func TestSeriesOfUsersAreBounded(t *testing.T) {
-	m := &Machine{policy: &peer.Policy{Users: peer.Users{DefaultUser: peer.UserCaps{MaxSubscriptions: 1000, MaxBytes: 1000}}}, usage: map[string]usage{"$operator": {subs: 5000}}}
+	m := &Machine{policy: &rpc.Policy{Users: rpc.Users{DefaultUser: rpc.UserCaps{MaxSubscriptions: 1000, MaxBytes: 1000}}}, usage: map[string]usage{"$operator": {subs: 5000}}}
 	for i := range 1000 {
 		m.usage[fmt.Sprintf("u%03d", i)] = usage{subs: uint64(i), low: 5}
 	}

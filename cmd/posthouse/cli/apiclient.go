@@ -9,7 +9,7 @@ import (
 	"net/http"
 	"net/url"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // call asks the admin API. in and out may be nil.
@@ -41,7 +41,7 @@ func (c *common) call(ctx context.Context, method, path string, in, out any) err
 		return fmt.Errorf("read the answer of %s: %w", c.api, err)
 	}
 	if resp.StatusCode/100 != 2 {
-		e := &api.Error{}
+		e := &admin.Error{}
 		if json.Unmarshal(data, e) != nil || e.Message == "" {
 			return fmt.Errorf("%s: %s", c.api+path, resp.Status)
 		}
@@ -61,7 +61,7 @@ func subscriptionPath(name, owner string) string { return subscriptionPart(name,
 
 // subscriptionPart is the path of a part of it, or of what is done to it.
 func subscriptionPart(name, part, owner string) string {
-	p := api.PathSubscriptions + "/" + url.PathEscape(name)
+	p := admin.PathSubscriptions + "/" + url.PathEscape(name)
 	if part != "" {
 		p += "/" + part
 	}

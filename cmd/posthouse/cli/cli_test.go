@@ -21,8 +21,8 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func run(args ...string) (code int, stdout, stderr string) {
@@ -159,7 +159,7 @@ func TestSnippets(t *testing.T) {
 func TestURLVariableDoesNotSelectTheAdminAPI(t *testing.T) {
 	t.Setenv("POSTHOUSE_URL", "amqp://production")
 	invocation{code: ExitUsage, want: []string{"pass --api"}}.try(t, "subscription", "ls")
-	url, _ := fakeAPI(t, map[string]any{"GET /v1/subscriptions": []api.Subscription{}})
+	url, _ := fakeAPI(t, map[string]any{"GET /v1/subscriptions": []admin.Subscription{}})
 	t.Setenv("POSTHOUSE_API", url)
 	invocation{}.try(t, "subscription", "ls")
 	invocation{code: ExitUsage, want: []string{"pass --api"}}.try(t, "subscription", "ls", "--url", "amqp://staging")
@@ -213,7 +213,7 @@ func fakeAPI(t *testing.T, answers map[string]any) (string, *[]string) {
 		answer, ok := answers[key]
 		if !ok {
 			w.WriteHeader(http.StatusNotFound)
-			answer = api.Error{Condition: "amqp:not-found", Message: "no subscription of that name"}
+			answer = admin.Error{Condition: "amqp:not-found", Message: "no subscription of that name"}
 		}
 		json.NewEncoder(w).Encode(answer)
 	}))
@@ -222,24 +222,24 @@ func fakeAPI(t *testing.T, answers map[string]any) (string, *[]string) {
 }
 
 func TestSubscriptionCommands(t *testing.T) {
-	s := api.Subscription{ID: 7, Name: "billing", Owner: "anonymous", Address: "orders", State: "active", Messages: 123456, Bytes: 3 << 20,
-		Captured: 200000, Confirmed: 76000, GivenUp: 544, Causes: map[string]uint64{"max-messages": 544}, Limits: api.Limits{MaxMessages: 200000, MaxAge: "7d"}}
-	s.Why = []api.Why{{Reason: "poison", Text: "message 7 has failed 9 times"}, {Reason: "no-link", Text: "nobody is attached"}}
+	s := admin.Subscription{ID: 7, Name: "billing", Owner: "anonymous", Address: "orders", State: "active", Messages: 123456, Bytes: 3 << 20,
+		Captured: 200000, Confirmed: 76000, GivenUp: 544, Causes: map[string]uint64{"max-messages": 544}, Limits: admin.Limits{MaxMessages: 200000, MaxAge: "7d"}}
+	s.Why = []admin.Why{{Reason: "poison", Text: "message 7 has failed 9 times"}, {Reason: "no-link", Text: "nobody is attached"}}
 	passed, open := s, s
-	passed.Isolated = &api.Isolated{AtMost: 1200, Unheard: 200}
-	open.Isolated = &api.Isolated{AtMost: 1200, Unknown: 1}
+	passed.Isolated = &admin.Isolated{AtMost: 1200, Unheard: 200}
+	open.Isolated = &admin.Isolated{AtMost: 1200, Unknown: 1}
 	url, asked := fakeAPI(t, map[string]any{
-		"GET /v1/subscriptions":                      []api.Subscription{s, passed, open},
+		"GET /v1/subscriptions":                      []admin.Subscription{s, passed, open},
 		"GET /v1/subscriptions/a%2Fb?owner=bob":      s,
 		"GET /v1/subscriptions/passed":               passed,
 		"GET /v1/subscriptions/open":                 open,
 		"PATCH /v1/subscriptions/billing":            s,
-		"GET /v1/subscriptions/billing/why":          api.Diagnosis{Name: "billing", Text: "nobody is attached; and more"},
+		"GET /v1/subscriptions/billing/why":          admin.Diagnosis{Name: "billing", Text: "nobody is attached; and more"},
 		"POST /v1/subscriptions":                     s,
 		"DELETE /v1/subscriptions/billing?owner=bob": s,
-		"PATCH /v1/subscriptions/billing?owner=bob&dry-run=true": api.LimitsPreview{Name: "billing", Before: s.Limits, After: api.Limits{MaxMessages: 5},
-			GivesUp: map[string]api.Amount{"max-messages": {Messages: 123451, Bytes: 3 << 20}, "limit-in-flight": {Messages: 7, Bytes: 700}}},
-		"PATCH /v1/subscriptions/billing?dry-run=true":    api.LimitsPreview{Name: "billing", After: api.Limits{ExpiresAfter: "30d"}, Ends: true},
+		"PATCH /v1/subscriptions/billing?owner=bob&dry-run=true": admin.LimitsPreview{Name: "billing", Before: s.Limits, After: admin.Limits{MaxMessages: 5},
+			GivesUp: map[string]admin.Amount{"max-messages": {Messages: 123451, Bytes: 3 << 20}, "limit-in-flight": {Messages: 7, Bytes: 700}}},
+		"PATCH /v1/subscriptions/billing?dry-run=true":    admin.LimitsPreview{Name: "billing", After: admin.Limits{ExpiresAfter: "30d"}, Ends: true},
 		"POST /v1/subscriptions/billing/resume?owner=bob": s,
 	})
 	for name, test := range map[string]invocation{
@@ -264,15 +264,15 @@ func TestSubscriptionCommands(t *testing.T) {
 		t.Errorf("asked %v", *asked)
 	}
 	code, out, _ := run("subscription", "ls", "--output", "json", "--api", url)
-	var all []api.Subscription
+	var all []admin.Subscription
 	if code != 0 || json.Unmarshal([]byte(out), &all) != nil || len(all) != 3 || all[0].ID != 7 || *all[2].Isolated != *open.Isolated {
 		t.Errorf("json: %d %s", code, out)
 	}
 }
 
 func TestClusterStatusFailsWithoutALeader(t *testing.T) {
-	c := api.Cluster{ID: "c", Node: "a", Nodes: []api.Member{{Name: "a", Connected: true, Live: true}, {Name: "b"}},
-		Groups: []api.Group{{ID: 0, Name: "meta", Leader: "a"}, {ID: 1, Name: "shard 1", Replicas: []api.Replica{{Node: "a", Voter: true, Live: true, Lag: 3}, {Node: "b"}}}}}
+	c := admin.Cluster{ID: "c", Node: "a", Nodes: []admin.Member{{Name: "a", Connected: true, Live: true}, {Name: "b"}},
+		Groups: []admin.Group{{ID: 0, Name: "meta", Leader: "a"}, {ID: 1, Name: "shard 1", Replicas: []admin.Replica{{Node: "a", Voter: true, Live: true, Lag: 3}, {Node: "b"}}}}}
 	url, _ := fakeAPI(t, map[string]any{"GET /v1/cluster": c})
 	code, out, stderr := run("cluster", "status", "--api", url)
 	if code != ExitFailed || !strings.Contains(stderr, "shard 1 has no leader") || !strings.Contains(out, "a (3) b (down, catching up)") {
@@ -308,7 +308,7 @@ func TestSnippetsEscape(t *testing.T) {
 		"go":     `ContainerID: "a\"b c&d"`,
 	} {
 		var out strings.Builder
-		if err := printSnippet(&out, language, "amqp://[::1]", clientTLS{}, "orders", `a"b c&d`, "", api.Limits{}); err != nil {
+		if err := printSnippet(&out, language, "amqp://[::1]", clientTLS{}, "orders", `a"b c&d`, "", admin.Limits{}); err != nil {
 			t.Fatal(err)
 		}
 		if !strings.Contains(out.String(), want) {
@@ -318,7 +318,7 @@ func TestSnippetsEscape(t *testing.T) {
 }
 
 func TestGapsArePrinted(t *testing.T) {
-	for want, g := range map[string]client.Gap{
+	for want, g := range map[string]amqpclient.Gap{
 		"-- 1_500 messages before this one were given up: max-age\n": {Messages: 1500, Causes: map[string]uint64{"max-age": 1500}},
 		"-- 2 messages before this one were given up: max-age\n-- at most 3 messages have passed the subscription by, at nodes that were cut off when it was made\n": {
 			Messages: 5, Causes: map[string]uint64{"max-age": 2, "isolated": 3}},

@@ -8,8 +8,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func newCluster(c *common) *cobra.Command {
@@ -22,8 +22,8 @@ func newCluster(c *common) *cobra.Command {
   posthouse cluster status --api http://10.0.0.2:8672 --output json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			var s api.Cluster
-			if err := c.call(cmd.Context(), http.MethodGet, api.PathCluster, nil, &s); err != nil {
+			var s admin.Cluster
+			if err := c.call(cmd.Context(), http.MethodGet, admin.PathCluster, nil, &s); err != nil {
 				return err
 			}
 			if c.output == "json" {
@@ -44,7 +44,7 @@ func newCluster(c *common) *cobra.Command {
 	return cluster
 }
 
-func printCluster(w io.Writer, s *api.Cluster) error {
+func printCluster(w io.Writer, s *admin.Cluster) error {
 	fmt.Fprintf(w, "cluster %s, seen from node %s\n\n", s.ID, s.Node)
 	t := newTable(w, "NODE", "ROUTER", "REPLICAS", "LEADS", "DISK", "FREE")
 	for _, n := range s.Nodes {
@@ -72,7 +72,7 @@ func upDown(up bool) string {
 	return "down"
 }
 
-func replicas(all []api.Replica) string {
+func replicas(all []admin.Replica) string {
 	texts := make([]string, len(all))
 	for i, r := range all {
 		state := fmt.Sprint(r.Lag)

@@ -11,13 +11,13 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // ratedConnection is a connection with what it does in a second.
 type ratedConnection struct {
-	api.Connection
+	admin.Connection
 	Rates *connectionRates `json:"rates,omitempty"`
 }
 
@@ -74,7 +74,7 @@ Exits with 1 if a node could not be asked; what the others have is printed all t
 }
 
 // connections lists them twice, if rates are wanted.
-func (l *listing) connections(cmd *cobra.Command) (all []ratedConnection, missing []api.Unreachable, err error) {
+func (l *listing) connections(cmd *cobra.Command) (all []ratedConnection, missing []admin.Unreachable, err error) {
 	all = []ratedConnection{}
 	first, began, missing, err := getConnections(cmd, l)
 	if err != nil {
@@ -90,7 +90,7 @@ func (l *listing) connections(cmd *cobra.Command) (all []ratedConnection, missin
 	if err != nil {
 		return nil, nil, err
 	}
-	now := map[string]*api.Connection{}
+	now := map[string]*admin.Connection{}
 	for i := range second {
 		now[second[i].ID] = &second[i]
 	}
@@ -106,10 +106,10 @@ func (l *listing) connections(cmd *cobra.Command) (all []ratedConnection, missin
 	return all, missing, nil
 }
 
-func getConnections(cmd *cobra.Command, l *listing) (all []api.Connection, at time.Time, missing []api.Unreachable, err error) {
+func getConnections(cmd *cobra.Command, l *listing) (all []admin.Connection, at time.Time, missing []admin.Unreachable, err error) {
 	at = time.Now()
-	missing, err = l.pages(cmd.Context(), api.PathConnections, func(path string) (int, string, []api.Unreachable, error) {
-		var page api.Connections
+	missing, err = l.pages(cmd.Context(), admin.PathConnections, func(path string) (int, string, []admin.Unreachable, error) {
+		var page admin.Connections
 		err := l.call(cmd.Context(), http.MethodGet, path, nil, &page)
 		all = append(all, page.Connections...)
 		return len(page.Connections), page.Next, page.Unreachable, err
@@ -150,8 +150,8 @@ func newConnectionShow(c *common) *cobra.Command {
 				return err
 			}
 			var shown struct {
-				api.Connection
-				LinkList []api.Link `json:"linkList"`
+				admin.Connection
+				LinkList []admin.Link `json:"linkList"`
 			}
 			if err := c.call(cmd.Context(), http.MethodGet, path, nil, &shown.Connection); err != nil {
 				return err
@@ -177,7 +177,7 @@ func newConnectionShow(c *common) *cobra.Command {
 	}
 }
 
-func printConnection(w io.Writer, c *api.Connection, links []ratedLink) error {
+func printConnection(w io.Writer, c *admin.Connection, links []ratedLink) error {
 	fmt.Fprintf(w, "%s of %s\n", c.ID, printable(c.User))
 	t := newTable(w, "  container-id", printable(c.ContainerID))
 	t.row("  product", c.Product)
@@ -197,7 +197,7 @@ func printConnection(w io.Writer, c *api.Connection, links []ratedLink) error {
 	return printLinks(w, links)
 }
 
-func traffic(t *api.Traffic) string {
+func traffic(t *admin.Traffic) string {
 	return fmt.Sprintf("%s frames, %s, %s deliveries, %s of them unsettled", thousands(t.Frames), config.FormatSize(int64(t.Bytes)), thousands(t.Deliveries), thousands(t.Unsettled))
 }
 
@@ -218,7 +218,7 @@ their user's password or a firewall. Durable subscriptions are kept; what was no
 			if reason != "" {
 				path += "?reason=" + url.QueryEscape(reason)
 			}
-			var was api.Connection
+			var was admin.Connection
 			if err := c.call(cmd.Context(), http.MethodDelete, path, nil, &was); err != nil {
 				return err
 			}
@@ -238,7 +238,7 @@ func connectionPath(id string) (string, error) {
 	i := strings.LastIndexByte(id, '/')
 	if i > 0 {
 		if _, err := strconv.ParseUint(id[i+1:], 10, 64); err == nil {
-			return api.PathConnections + "/" + url.PathEscape(id[:i]) + id[i:], nil
+			return admin.PathConnections + "/" + url.PathEscape(id[:i]) + id[i:], nil
 		}
 	}
 	return "", usage("%q is no connection's id; `posthouse connection ls` shows them, as NODE/NUMBER", id)

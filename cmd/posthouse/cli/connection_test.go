@@ -9,25 +9,25 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func TestConnectionCommands(t *testing.T) {
 	since := freezeTime(t).Add(-90 * time.Second)
-	c := api.Connection{ID: "a/17", Node: "a", User: "alice", ContainerID: "bill\x1b[31ming", Remote: "10.0.0.9:5", TLS: "TLS 1.3", SASL: "EXTERNAL", Since: since, IdleTimeout: "1m",
-		Sessions: 1, Links: 2, In: api.Traffic{Frames: 1234, Bytes: 3 << 20, Deliveries: 9}, Out: api.Traffic{Unsettled: 4}}
-	plain := api.Connection{ID: "b/1", Node: "b", User: "anonymous", ContainerID: "x", Remote: "10.0.0.8:5", Since: since}
-	stuck := api.Link{Connection: "a/17", Name: "in", User: "alice", Role: api.Subscriber, Address: "orders", Subscription: "billing", Since: since, SndSettleMode: "mixed", RcvSettleMode: "first",
-		Window: 5000, Backlog: 310, Unsettled: 100, Deliveries: 4711, Stalled: &api.Stalled{Since: since, Why: "the client gives no credit"}}
-	relay := api.Link{Connection: "a/17", Handle: 1, Name: "out", User: "alice", Role: api.Publisher, Since: since, Credit: 1000, Deliveries: 5}
+	c := admin.Connection{ID: "a/17", Node: "a", User: "alice", ContainerID: "bill\x1b[31ming", Remote: "10.0.0.9:5", TLS: "TLS 1.3", SASL: "EXTERNAL", Since: since, IdleTimeout: "1m",
+		Sessions: 1, Links: 2, In: admin.Traffic{Frames: 1234, Bytes: 3 << 20, Deliveries: 9}, Out: admin.Traffic{Unsettled: 4}}
+	plain := admin.Connection{ID: "b/1", Node: "b", User: "anonymous", ContainerID: "x", Remote: "10.0.0.8:5", Since: since}
+	stuck := admin.Link{Connection: "a/17", Name: "in", User: "alice", Role: admin.Subscriber, Address: "orders", Subscription: "billing", Since: since, SndSettleMode: "mixed", RcvSettleMode: "first",
+		Window: 5000, Backlog: 310, Unsettled: 100, Deliveries: 4711, Stalled: &admin.Stalled{Since: since, Why: "the client gives no credit"}}
+	relay := admin.Link{Connection: "a/17", Handle: 1, Name: "out", User: "alice", Role: admin.Publisher, Since: since, Credit: 1000, Deliveries: 5}
 	url, _ := fakeAPI(t, map[string]any{
-		"GET /v1/connections?":                       api.Connections{Connections: []api.Connection{c}, Next: "b/0/0/0"},
-		"GET /v1/connections?after=b%2F0%2F0%2F0":    api.Connections{Connections: []api.Connection{plain}},
-		"GET /v1/connections?limit=1&user=alice":     api.Connections{Connections: []api.Connection{c}, Next: "b/0/0/0"},
-		"GET /v1/connections?node=c":                 api.Connections{Unreachable: []api.Unreachable{{Node: "c", Error: "no path"}}},
+		"GET /v1/connections?":                       admin.Connections{Connections: []admin.Connection{c}, Next: "b/0/0/0"},
+		"GET /v1/connections?after=b%2F0%2F0%2F0":    admin.Connections{Connections: []admin.Connection{plain}},
+		"GET /v1/connections?limit=1&user=alice":     admin.Connections{Connections: []admin.Connection{c}, Next: "b/0/0/0"},
+		"GET /v1/connections?node=c":                 admin.Connections{Unreachable: []admin.Unreachable{{Node: "c", Error: "no path"}}},
 		"GET /v1/connections/a/17":                   c,
-		"GET /v1/links?connection=a%2F17":            api.Links{Links: []api.Link{stuck, relay}},
-		"GET /v1/links?address=orders":               api.Links{Links: []api.Link{stuck, relay}},
+		"GET /v1/links?connection=a%2F17":            admin.Links{Links: []admin.Link{stuck, relay}},
+		"GET /v1/links?address=orders":               admin.Links{Links: []admin.Link{stuck, relay}},
 		"DELETE /v1/connections/a/17?reason=go+away": c,
 		"DELETE /v1/connections/my%2Fnode/2":         plain,
 	})
@@ -65,19 +65,19 @@ func TestConnectionCommands(t *testing.T) {
 // A trace is printed line by line until it has enough, or the connection is over; what the node can't go on with fails.
 func TestTraceCommand(t *testing.T) {
 	at := time.Now()
-	line := func(f api.Frame) string {
+	line := func(f admin.Frame) string {
 		b, _ := json.Marshal(f)
 		return string(b) + "\n"
 	}
-	transfer := line(api.Frame{Time: at, From: "client", Channel: 1, Performative: "transfer", Text: "transfer handle=0", Payload: 5, PayloadHead: "6162"})
-	flow := line(api.Frame{Time: at, From: "node", Performative: "flow", Text: "flow x=1", Dropped: 1200})
+	transfer := line(admin.Frame{Time: at, From: "client", Channel: 1, Performative: "transfer", Text: "transfer handle=0", Payload: 5, PayloadHead: "6162"})
+	flow := line(admin.Frame{Time: at, From: "node", Performative: "flow", Text: "flow x=1", Dropped: 1200})
 	hang := make(chan struct{})
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch r.URL.Path {
 		case "/v1/connections/a/1/trace":
-			fmt.Fprint(w, transfer, flow, line(api.Frame{Time: at, Ended: "the connection is over"}))
+			fmt.Fprint(w, transfer, flow, line(admin.Frame{Time: at, Ended: "the connection is over"}))
 		case "/v1/connections/a/2/trace":
-			fmt.Fprint(w, transfer, line(api.Frame{Time: at, Error: "node a can't be asked now"}))
+			fmt.Fprint(w, transfer, line(admin.Frame{Time: at, Error: "node a can't be asked now"}))
 		case "/v1/connections/a/3/trace":
 			fmt.Fprint(w, transfer)
 		case "/v1/connections/a/4/trace":
@@ -89,7 +89,7 @@ func TestTraceCommand(t *testing.T) {
 			}
 		default:
 			w.WriteHeader(http.StatusNotFound)
-			fmt.Fprint(w, line(api.Frame{}))
+			fmt.Fprint(w, line(admin.Frame{}))
 		}
 	}))
 	defer server.Close()

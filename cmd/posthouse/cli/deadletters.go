@@ -12,9 +12,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // ownerOfKept owns what policies make, dead letters among it.
@@ -38,8 +38,8 @@ ADDRESS may be left out where there is only one.`,
 }
 
 // deadLetters lists the addresses that they go to.
-func (c *common) deadLetters(ctx context.Context) (all []api.DeadLetters, err error) {
-	err = c.call(ctx, http.MethodGet, api.PathDeadLetters, nil, &all)
+func (c *common) deadLetters(ctx context.Context) (all []admin.DeadLetters, err error) {
+	err = c.call(ctx, http.MethodGet, admin.PathDeadLetters, nil, &all)
 	return all, err
 }
 
@@ -68,7 +68,7 @@ func (c *common) deadLetterAddress(cmd *cobra.Command, args []string, other bool
 	default:
 		address = all[0].Address
 	}
-	if none = slices.ContainsFunc(all, func(d api.DeadLetters) bool { return d.Address == address && d.Subscription == nil }); none && c.output != "json" {
+	if none = slices.ContainsFunc(all, func(d admin.DeadLetters) bool { return d.Address == address && d.Subscription == nil }); none && c.output != "json" {
 		_, err = fmt.Fprintf(cmd.OutOrStdout(), "%s has had no dead letter yet\n", printable(address))
 	}
 	return address, none, err
@@ -118,14 +118,14 @@ func newDeadLettersShow(c *common) *cobra.Command {
 				return err
 			}
 			if none {
-				return printJSON(cmd.OutOrStdout(), []api.Message{})
+				return printJSON(cmd.OutOrStdout(), []admin.Message{})
 			}
 			all, err := c.peek(cmd.Context(), address, ownerOfKept, at, count)
 			if err != nil {
 				return err
 			}
 			if c.output == "json" {
-				return printJSON(cmd.OutOrStdout(), append([]api.Message{}, all...))
+				return printJSON(cmd.OutOrStdout(), append([]admin.Message{}, all...))
 			}
 			return printDeadLetters(cmd.OutOrStdout(), address, all)
 		},
@@ -135,7 +135,7 @@ func newDeadLettersShow(c *common) *cobra.Command {
 	return cmd
 }
 
-func printDeadLetters(w io.Writer, address string, all []api.Message) error {
+func printDeadLetters(w io.Writer, address string, all []admin.Message) error {
 	if len(all) == 0 {
 		_, err := fmt.Fprintf(w, "%s has no dead letter there\n", printable(address))
 		return err
@@ -156,7 +156,7 @@ func printDeadLetters(w io.Writer, address string, all []api.Message) error {
 	return nil
 }
 
-func deathOf(d *api.DeadLetter) string {
+func deathOf(d *admin.DeadLetter) string {
 	switch d.Reason {
 	case "max-deliveries":
 		return fmt.Sprintf("failed %d times", d.Deliveries)
@@ -170,7 +170,7 @@ func deathOf(d *api.DeadLetter) string {
 }
 
 func newDeadLettersRequeue(c *common) *cobra.Command {
-	request, position := api.RequeueRequest{}, uint64(0)
+	request, position := admin.RequeueRequest{}, uint64(0)
 	cmd := &cobra.Command{
 		Use:   "requeue [ADDRESS]",
 		Short: "Send dead letters back to where they come from",
@@ -186,9 +186,9 @@ If its subscription is gone a dead letter stays. --to publishes them to an addre
 				return err
 			}
 			if none {
-				return printJSON(cmd.OutOrStdout(), api.Requeued{})
+				return printJSON(cmd.OutOrStdout(), admin.Requeued{})
 			}
-			var s api.Subscription
+			var s admin.Subscription
 			if err := c.call(cmd.Context(), http.MethodGet, subscriptionPath(address, ownerOfKept), nil, &s); err != nil {
 				return err
 			}
@@ -210,15 +210,15 @@ If its subscription is gone a dead letter stays. --to publishes them to an addre
 }
 
 // requeue asks for one part after the other.
-func (c *common) requeue(cmd *cobra.Command, s *api.Subscription, request api.RequeueRequest) (*api.Requeued, error) {
-	all := &api.Requeued{}
+func (c *common) requeue(cmd *cobra.Command, s *admin.Subscription, request admin.RequeueRequest) (*admin.Requeued, error) {
+	all := &admin.Requeued{}
 	if s.Head == 0 {
 		return all, nil
 	}
 	bar := progress(cmd.ErrOrStderr(), int(s.Messages), "sending back")
 	defer func() { _ = bar.Finish() }()
 	for {
-		var part api.Requeued
+		var part admin.Requeued
 		if err := c.call(cmd.Context(), http.MethodPost, subscriptionPart(s.Name, "requeue", ownerOfKept), request, &part); err != nil {
 			return nil, fmt.Errorf("%s were sent back before: %w", thousands(all.Requeued), err)
 		}
@@ -232,7 +232,7 @@ func (c *common) requeue(cmd *cobra.Command, s *api.Subscription, request api.Re
 	}
 }
 
-func (c *common) printRequeued(w io.Writer, address string, position uint64, all *api.Requeued) error {
+func (c *common) printRequeued(w io.Writer, address string, position uint64, all *admin.Requeued) error {
 	var failed error
 	if len(all.Failed) > 0 {
 		failed = Exit(ExitFailed, fmt.Errorf("%d stay at %s; the first, %d: %s", len(all.Failed), address, all.Failed[0].Seq, all.Failed[0].Error))
@@ -270,7 +270,7 @@ func newDeadLettersPurge(c *common) *cobra.Command {
 				return err
 			}
 			if none {
-				return printJSON(cmd.OutOrStdout(), api.GivenUp{Name: address})
+				return printJSON(cmd.OutOrStdout(), admin.GivenUp{Name: address})
 			}
 			return c.purge(cmd, address, ownerOfKept, yes, dry)
 		},

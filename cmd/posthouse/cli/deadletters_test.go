@@ -4,34 +4,34 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func TestDeadLetters(t *testing.T) {
 	at := time.Date(2026, 2, 3, 4, 5, 6, 0, time.Local)
-	graves := api.Subscription{Name: "graves", Owner: "$operator", Messages: 1234, Bytes: 3 << 20, Head: 99, Links: 2, GivenUp: 7, Limits: api.Limits{MaxMessages: 5000}}
-	messages := api.Messages{Messages: []api.Message{
-		{Seq: 7, Kept: at, State: "waiting", Text: `body="x"`, Dead: &api.DeadLetter{Reason: "max-deliveries", Address: "orders", Subscription: "billing", Deliveries: 5, Time: at}},
-		{Seq: 8, Kept: at, State: "in-flight", Text: `body="y"`, Dead: &api.DeadLetter{Reason: "rejected", Error: "who?", Address: "orders", Subscription: "bill\x1b", Deliveries: 1, Time: at}},
+	graves := admin.Subscription{Name: "graves", Owner: "$operator", Messages: 1234, Bytes: 3 << 20, Head: 99, Links: 2, GivenUp: 7, Limits: admin.Limits{MaxMessages: 5000}}
+	messages := admin.Messages{Messages: []admin.Message{
+		{Seq: 7, Kept: at, State: "waiting", Text: `body="x"`, Dead: &admin.DeadLetter{Reason: "max-deliveries", Address: "orders", Subscription: "billing", Deliveries: 5, Time: at}},
+		{Seq: 8, Kept: at, State: "in-flight", Text: `body="y"`, Dead: &admin.DeadLetter{Reason: "rejected", Error: "who?", Address: "orders", Subscription: "bill\x1b", Deliveries: 1, Time: at}},
 		{Seq: 9, Kept: at, State: "waiting", Text: `body="plain"`},
 	}}
 	const of = "/v1/subscriptions/graves"
 	one, _ := fakeAPI(t, map[string]any{
-		"GET /v1/dead-letters":                                               []api.DeadLetters{{Address: "graves", Subscription: &graves}},
+		"GET /v1/dead-letters":                                               []admin.DeadLetters{{Address: "graves", Subscription: &graves}},
 		"GET " + of + "/messages?owner=%24operator&count=10":                 messages,
 		"GET " + of + "?owner=%24operator":                                   graves,
-		"GET /v1/subscriptions/tomb?owner=%24operator":                       api.Subscription{Name: "tomb", Head: 9},
-		"GET /v1/subscriptions/tomb/messages?owner=%24operator&count=10":     api.Messages{},
-		"DELETE /v1/subscriptions/tomb/messages?owner=%24operator&through=9": api.GivenUp{Name: "tomb", Messages: 5},
-		"POST " + of + "/requeue?owner=%24operator":                          api.Requeued{Requeued: 12, Busy: 1},
-		"DELETE " + of + "/messages?owner=%24operator&through=99":            api.GivenUp{Name: "graves", Messages: 1234},
+		"GET /v1/subscriptions/tomb?owner=%24operator":                       admin.Subscription{Name: "tomb", Head: 9},
+		"GET /v1/subscriptions/tomb/messages?owner=%24operator&count=10":     admin.Messages{},
+		"DELETE /v1/subscriptions/tomb/messages?owner=%24operator&through=9": admin.GivenUp{Name: "tomb", Messages: 5},
+		"POST " + of + "/requeue?owner=%24operator":                          admin.Requeued{Requeued: 12, Busy: 1},
+		"DELETE " + of + "/messages?owner=%24operator&through=99":            admin.GivenUp{Name: "graves", Messages: 1234},
 	})
 	two, _ := fakeAPI(t, map[string]any{
-		"GET /v1/dead-letters":                      []api.DeadLetters{{Address: "crypt"}, {Address: "graves", Subscription: &graves}},
+		"GET /v1/dead-letters":                      []admin.DeadLetters{{Address: "crypt"}, {Address: "graves", Subscription: &graves}},
 		"GET " + of + "?owner=%24operator":          graves,
-		"POST " + of + "/requeue?owner=%24operator": api.Requeued{Requeued: 1, Failed: []api.NotRequeued{{Seq: 7, Error: "it is gone"}}},
+		"POST " + of + "/requeue?owner=%24operator": admin.Requeued{Requeued: 1, Failed: []admin.NotRequeued{{Seq: 7, Error: "it is gone"}}},
 	})
-	none, _ := fakeAPI(t, map[string]any{"GET /v1/dead-letters": []api.DeadLetters{}})
+	none, _ := fakeAPI(t, map[string]any{"GET /v1/dead-letters": []admin.DeadLetters{}})
 	for name, test := range map[string]struct {
 		url string
 		invocation

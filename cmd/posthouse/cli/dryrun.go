@@ -9,12 +9,12 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // dryRunLimits asks the node what a change of a subscription's limits would do.
-func (c *common) dryRunLimits(cmd *cobra.Command, path string, change api.SubscriptionRequest) (p api.LimitsPreview, err error) {
+func (c *common) dryRunLimits(cmd *cobra.Command, path string, change admin.SubscriptionRequest) (p admin.LimitsPreview, err error) {
 	path = withQuery(path, url.Values{"dry-run": {"true"}})
 	err = c.call(cmd.Context(), http.MethodPatch, path, change, &p)
 	return p, err
@@ -22,7 +22,7 @@ func (c *common) dryRunLimits(cmd *cobra.Command, path string, change api.Subscr
 
 // confirmLimits asks the user to confirm a change of limits that drops messages or removes the subscription.
 // It returns nil if the change may go ahead.
-func (c *common) confirmLimits(cmd *cobra.Command, path string, change api.SubscriptionRequest) error {
+func (c *common) confirmLimits(cmd *cobra.Command, path string, change admin.SubscriptionRequest) error {
 	p, err := c.dryRunLimits(cmd, path, change)
 	if err != nil {
 		return err
@@ -47,7 +47,7 @@ func (c *common) confirmLimits(cmd *cobra.Command, path string, change api.Subsc
 }
 
 // previewLimits says what a change of a subscription's limits would do.
-func (c *common) previewLimits(cmd *cobra.Command, path string, change api.SubscriptionRequest) error {
+func (c *common) previewLimits(cmd *cobra.Command, path string, change admin.SubscriptionRequest) error {
 	p, err := c.dryRunLimits(cmd, path, change)
 	if err != nil {
 		return err

@@ -13,8 +13,8 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 	"github.com/spf13/pflag"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/router/amqp/transcript"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // frames prints the frames of this command's own connection, if it is asked for.
@@ -94,7 +94,7 @@ func (w *watched) Write(b []byte) (int, error) {
 // told prints frames of one direction.
 func (f *frames) told(from string) func(channel uint16, size int, said transcript.Frame) {
 	return func(channel uint16, size int, said transcript.Frame) {
-		line := api.Frame{Time: time.Now().UTC(), From: from, Channel: channel, Size: size, Performative: said.Name, Text: said.String(), Payload: len(said.Payload)}
+		line := admin.Frame{Time: time.Now().UTC(), From: from, Channel: channel, Size: size, Performative: said.Name, Text: said.String(), Payload: len(said.Payload)}
 		f.mu.Lock()
 		defer f.mu.Unlock()
 		if !f.json {

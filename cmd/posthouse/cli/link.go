@@ -10,12 +10,12 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // ratedLink is a link with what it does in a second.
 type ratedLink struct {
-	api.Link
+	admin.Link
 	Rate *float64 `json:"rate,omitempty"` // deliveries in a second
 }
 
@@ -72,10 +72,10 @@ type place struct {
 	since      time.Time
 }
 
-func placeOf(l *api.Link) place { return place{l.Connection, l.Session, l.Handle, l.Since} }
+func placeOf(l *admin.Link) place { return place{l.Connection, l.Session, l.Handle, l.Since} }
 
 // links lists them twice, if rates are wanted.
-func (l *listing) links(cmd *cobra.Command) (all []ratedLink, missing []api.Unreachable, err error) {
+func (l *listing) links(cmd *cobra.Command) (all []ratedLink, missing []admin.Unreachable, err error) {
 	all = []ratedLink{}
 	first, began, missing, err := getLinks(cmd.Context(), l)
 	if err != nil {
@@ -91,7 +91,7 @@ func (l *listing) links(cmd *cobra.Command) (all []ratedLink, missing []api.Unre
 	if err != nil {
 		return nil, nil, err
 	}
-	now := map[place]*api.Link{}
+	now := map[place]*admin.Link{}
 	for i := range second {
 		now[placeOf(&second[i])] = &second[i]
 	}
@@ -106,10 +106,10 @@ func (l *listing) links(cmd *cobra.Command) (all []ratedLink, missing []api.Unre
 	return all, missing, nil
 }
 
-func getLinks(ctx context.Context, l *listing) (all []api.Link, at time.Time, missing []api.Unreachable, err error) {
+func getLinks(ctx context.Context, l *listing) (all []admin.Link, at time.Time, missing []admin.Unreachable, err error) {
 	at = time.Now()
-	missing, err = l.pages(ctx, api.PathLinks, func(path string) (int, string, []api.Unreachable, error) {
-		var page api.Links
+	missing, err = l.pages(ctx, admin.PathLinks, func(path string) (int, string, []admin.Unreachable, error) {
+		var page admin.Links
 		err := l.call(ctx, http.MethodGet, path, nil, &page)
 		all = append(all, page.Links...)
 		return len(page.Links), page.Next, page.Unreachable, err

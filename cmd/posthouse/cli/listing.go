@@ -10,7 +10,7 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // listing is which connections or links are listed, and how.
@@ -30,7 +30,7 @@ func (l *listing) addFlags(f *pflag.FlagSet) {
 }
 
 // pages gets one page after the other. get adds one, and says how many it had, where the next begins and which nodes could not be asked.
-func (l *listing) pages(ctx context.Context, path string, get func(path string) (int, string, []api.Unreachable, error)) ([]api.Unreachable, error) {
+func (l *listing) pages(ctx context.Context, path string, get func(path string) (int, string, []admin.Unreachable, error)) ([]admin.Unreachable, error) {
 	if l.limit < 0 {
 		return nil, usage("--limit: %d is not 1 or more (0: all)", l.limit)
 	}
@@ -43,10 +43,10 @@ func (l *listing) pages(ctx context.Context, path string, get func(path string) 
 			query.Set(key, value)
 		}
 	}
-	var missing []api.Unreachable
+	var missing []admin.Unreachable
 	for got := 0; ; {
 		if l.limit > 0 {
-			query.Set("limit", strconv.Itoa(min(l.limit-got, api.MostAPage)))
+			query.Set("limit", strconv.Itoa(min(l.limit-got, admin.MostAPage)))
 		}
 		n, next, unreachable, err := get(path + "?" + query.Encode())
 		if err != nil {
@@ -82,7 +82,7 @@ func rate(before, after uint64, seconds float64) float64 {
 }
 
 // missingNodes is the error of a list that is not whole; nil if it is.
-func missingNodes(missing []api.Unreachable) error {
+func missingNodes(missing []admin.Unreachable) error {
 	if len(missing) == 0 {
 		return nil
 	}

@@ -12,7 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func newNetwork(c *common) *cobra.Command {
@@ -31,8 +31,8 @@ func newNetworkStatus(c *common) *cobra.Command {
   posthouse network status --api http://10.7.0.1:8672 --output json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			var n api.Network
-			if err := c.call(cmd.Context(), http.MethodGet, api.PathNetwork, nil, &n); err != nil {
+			var n admin.Network
+			if err := c.call(cmd.Context(), http.MethodGet, admin.PathNetwork, nil, &n); err != nil {
 				return err
 			}
 			if c.output == "json" {
@@ -48,7 +48,7 @@ func newNetworkStatus(c *common) *cobra.Command {
 }
 
 // awayNodes names those that can't be reached, if there are any.
-func awayNodes(n *api.Network) error {
+func awayNodes(n *admin.Network) error {
 	var away []string
 	for _, x := range n.Nodes {
 		if !x.Connected {
@@ -64,7 +64,7 @@ func awayNodes(n *api.Network) error {
 	return fmt.Errorf("%d nodes can't be reached from node %s: %s", len(away), n.Node, strings.Join(away, ", "))
 }
 
-func printNetwork(w io.Writer, n *api.Network) error {
+func printNetwork(w io.Writer, n *admin.Network) error {
 	fmt.Fprintf(w, "network %s, seen from node %s\n", n.ID, n.Node)
 	if n.Unconfirmed != nil {
 		fmt.Fprintf(w, "node %s has been cut off from the cluster for %s; the policies that it had then stay in force there\n", n.Node, ago(*n.Unconfirmed))
@@ -105,8 +105,8 @@ Clients of an edge count as those of the node above it.`,
   posthouse network paths orders --from plant-7`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			var p api.NetworkPaths
-			if err := c.call(cmd.Context(), http.MethodGet, api.PathNetworkPaths+"?"+addressQuery(args[0], from), nil, &p); err != nil {
+			var p admin.NetworkPaths
+			if err := c.call(cmd.Context(), http.MethodGet, admin.PathNetworkPaths+"?"+addressQuery(args[0], from), nil, &p); err != nil {
 				return err
 			}
 			if c.output == "json" {
@@ -130,8 +130,8 @@ from the node where the message is published: what a node has more than the one 
   posthouse trace orders --from plant-7`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			var tr api.NetworkTrace
-			if err := c.call(cmd.Context(), http.MethodGet, api.PathNetworkTrace+"?"+addressQuery(args[0], from), nil, &tr); err != nil {
+			var tr admin.NetworkTrace
+			if err := c.call(cmd.Context(), http.MethodGet, admin.PathNetworkTrace+"?"+addressQuery(args[0], from), nil, &tr); err != nil {
 				return err
 			}
 			if c.output == "json" {
@@ -152,7 +152,7 @@ func addressQuery(address, from string) string {
 	return query.Encode()
 }
 
-func printTrace(w io.Writer, tr *api.NetworkTrace) error {
+func printTrace(w io.Writer, tr *admin.NetworkTrace) error {
 	if tr.Kept == nil && len(tr.To) == 0 {
 		fmt.Fprintf(w, "%s: nobody receives from it, and nothing is kept\n", tr.Address)
 		return nil
@@ -163,7 +163,7 @@ func printTrace(w io.Writer, tr *api.NetworkTrace) error {
 			took[h.Node] = "no answer: " + h.Error
 		}
 	}
-	show := func(what string, way api.NetworkPath) error {
+	show := func(what string, way admin.NetworkPath) error {
 		fmt.Fprintf(w, "%s %s\n", way.Node, what)
 		if len(way.Path) == 0 {
 			fmt.Fprintln(w, "  no way")
@@ -199,7 +199,7 @@ const nobody = "nobody now"
 var goes = map[string]string{"multicast": "to everybody", "closest": "to one consumer, the nearest that takes it", "balanced": "to one consumer, the one with the least to do",
 	"shared": "to one consumer, now or later"}
 
-func printPaths(w io.Writer, p *api.NetworkPaths) error {
+func printPaths(w io.Writer, p *admin.NetworkPaths) error {
 	fmt.Fprintf(w, "%s goes %s\n\n", p.Address, goes[p.Goes])
 	t := newTable(w, "TO", "COST", "PATH", "WHY")
 	if k := p.Kept; k != nil {

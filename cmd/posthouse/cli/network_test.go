@@ -7,12 +7,12 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func TestTwoEdgesOfOneNameAreShown(t *testing.T) {
 	var out strings.Builder
-	if err := printNetwork(&out, &api.Network{Nodes: []api.NetworkNode{{Name: "a"}, {Name: "b"}}, Twins: map[string][]string{"till-7": {"a", "b"}}}); err != nil {
+	if err := printNetwork(&out, &admin.Network{Nodes: []admin.NetworkNode{{Name: "a"}, {Name: "b"}}, Twins: map[string][]string{"till-7": {"a", "b"}}}); err != nil {
 		t.Fatal(err)
 	}
 	if !strings.Contains(out.String(), "edge till-7 is below a and b at once") {
@@ -21,7 +21,7 @@ func TestTwoEdgesOfOneNameAreShown(t *testing.T) {
 }
 
 func TestWhoIsAwayIsNamed(t *testing.T) {
-	n := api.Network{Node: "a", Nodes: []api.NetworkNode{{Name: "a", Connected: true}, {Name: "b"}, {Name: "c", Connected: true}}}
+	n := admin.Network{Node: "a", Nodes: []admin.NetworkNode{{Name: "a", Connected: true}, {Name: "b"}, {Name: "c", Connected: true}}}
 	if err := awayNodes(&n); err == nil || err.Error() != "node b can't be reached from node a" {
 		t.Errorf("%v", err)
 	}
@@ -33,10 +33,10 @@ func TestWhoIsAwayIsNamed(t *testing.T) {
 
 // An address is kept by a shard that nobody leads: that is said, by both commands.
 func TestAShardWithoutALeaderOnTheWay(t *testing.T) {
-	p := api.NetworkPaths{Address: "orders", From: "a", Goes: "multicast", Kept: &api.NetworkKeep{Shard: 1}}
+	p := admin.NetworkPaths{Address: "orders", From: "a", Goes: "multicast", Kept: &admin.NetworkKeep{Shard: 1}}
 	for name, show := range map[string]func(*strings.Builder) error{
 		"paths": func(out *strings.Builder) error { return printPaths(out, &p) },
-		"trace": func(out *strings.Builder) error { return printTrace(out, &api.NetworkTrace{NetworkPaths: p}) },
+		"trace": func(out *strings.Builder) error { return printTrace(out, &admin.NetworkTrace{NetworkPaths: p}) },
 	} {
 		var out strings.Builder
 		if err := show(&out); err != nil || !strings.Contains(out.String(), "nobody now") || !strings.Contains(out.String(), "no way") {
@@ -48,7 +48,7 @@ func TestAShardWithoutALeaderOnTheWay(t *testing.T) {
 // A node's API is found by its address alone, as it stands in the node's log and configuration.
 func TestAPIWithoutAScheme(t *testing.T) {
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path != api.PathNetwork {
+		if r.URL.Path != admin.PathNetwork {
 			t.Errorf("asked for %s", r.URL.Path)
 		}
 		io.WriteString(w, `{"id": "orders", "node": "a"}`)

@@ -11,7 +11,7 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/term"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func newNetworkTop(c *common) *cobra.Command {
@@ -53,18 +53,18 @@ type networkTop struct {
 	*common
 	interval time.Duration
 	count    int
-	before   *api.NetworkTraffic // the last look; nil: there was none
+	before   *admin.NetworkTraffic // the last look; nil: there was none
 }
 
 // look compares what the nodes have counted with the last time. The first look has no rates.
 func (t *networkTop) look(ctx context.Context) (*networkRates, error) {
-	var now api.NetworkTraffic
-	if err := t.call(ctx, http.MethodGet, api.PathTraffic, nil, &now); err != nil {
+	var now admin.NetworkTraffic
+	if err := t.call(ctx, http.MethodGet, admin.PathTraffic, nil, &now); err != nil {
 		return nil, err
 	}
 	before := t.before
 	if t.before = &now; before == nil {
-		before = &api.NetworkTraffic{}
+		before = &admin.NetworkTraffic{}
 	}
 	return newRates(before, &now, time.Now()), nil
 }

@@ -11,7 +11,7 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // trafficAPI answers as a network through which more goes with each look, two seconds apart by its nodes' clocks.
@@ -19,17 +19,17 @@ func trafficAPI(t *testing.T) string {
 	var looks atomic.Uint64
 	began := time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path != api.PathTraffic {
+		if r.URL.Path != admin.PathTraffic {
 			t.Errorf("%s is asked for", r.URL.Path)
 		}
 		n := looks.Add(1)
 		at := began.Add(time.Duration(n) * 2 * time.Second)
-		flow := func(each uint64) api.Flow { return api.Flow{Messages: 1000 + n*each*2, Bytes: 1000 + n*each*2<<10} }
-		a := api.NodeTraffic{Node: "a", Started: began, At: at, Connections: 3, Links: 5, In: flow(500), Out: flow(7), To: map[string]api.Flow{"b": flow(70), "c": flow(1)},
-			Addresses: []api.AddressTraffic{{Address: "jobs", Subscribers: 1, Out: 1 << 20}, {Address: "news", Publishers: 2, In: 1000 + 1000*n}}}
-		b := api.NodeTraffic{Node: "b", Started: began, At: at, To: map[string]api.Flow{"a": flow(90)}, Addresses: []api.AddressTraffic{{Address: "news", Subscribers: 4, Out: 600 * n}}}
-		again := api.NodeTraffic{Node: "c", Started: at, At: at, In: flow(3)} // it starts anew each time
-		json.NewEncoder(w).Encode(api.NetworkTraffic{ID: "orders", Node: "a", Nodes: []api.NodeTraffic{a, b, again}, Unreachable: []api.Unreachable{{Node: "d", Error: "no way"}}})
+		flow := func(each uint64) admin.Flow { return admin.Flow{Messages: 1000 + n*each*2, Bytes: 1000 + n*each*2<<10} }
+		a := admin.NodeTraffic{Node: "a", Started: began, At: at, Connections: 3, Links: 5, In: flow(500), Out: flow(7), To: map[string]admin.Flow{"b": flow(70), "c": flow(1)},
+			Addresses: []admin.AddressTraffic{{Address: "jobs", Subscribers: 1, Out: 1 << 20}, {Address: "news", Publishers: 2, In: 1000 + 1000*n}}}
+		b := admin.NodeTraffic{Node: "b", Started: began, At: at, To: map[string]admin.Flow{"a": flow(90)}, Addresses: []admin.AddressTraffic{{Address: "news", Subscribers: 4, Out: 600 * n}}}
+		again := admin.NodeTraffic{Node: "c", Started: at, At: at, In: flow(3)} // it starts anew each time
+		json.NewEncoder(w).Encode(admin.NetworkTraffic{ID: "orders", Node: "a", Nodes: []admin.NodeTraffic{a, b, again}, Unreachable: []admin.Unreachable{{Node: "d", Error: "no way"}}})
 	}))
 	t.Cleanup(s.Close)
 	return s.URL

@@ -15,8 +15,8 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/term"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func newSubscriptionPeek(c *common, owner *string) *cobra.Command {
@@ -37,7 +37,7 @@ and what it says, by its sections; what is long is cut. Nobody gets or loses any
 				return err
 			}
 			if c.output == "json" {
-				return printJSON(cmd.OutOrStdout(), append([]api.Message{}, all...))
+				return printJSON(cmd.OutOrStdout(), append([]admin.Message{}, all...))
 			}
 			return printMessages(cmd.OutOrStdout(), args[0], all)
 		},
@@ -48,13 +48,13 @@ and what it says, by its sections; what is long is cut. Nobody gets or loses any
 }
 
 // peek gets messages of a backlog, from a position on.
-func (c *common) peek(ctx context.Context, name, owner string, at uint64, count int) (all []api.Message, err error) {
+func (c *common) peek(ctx context.Context, name, owner string, at uint64, count int) (all []admin.Message, err error) {
 	for next := at; len(all) < count; {
 		query := url.Values{"count": {strconv.Itoa(count - len(all))}}
 		if next > 0 {
 			query.Set("at", strconv.FormatUint(next, 10))
 		}
-		var page api.Messages
+		var page admin.Messages
 		if err := c.call(ctx, http.MethodGet, withQuery(subscriptionPart(name, "messages", owner), query), nil, &page); err != nil {
 			return nil, err
 		}
@@ -77,7 +77,7 @@ func withQuery(path string, query url.Values) string {
 	return path + "?" + query.Encode()
 }
 
-func printMessages(w io.Writer, name string, all []api.Message) error {
+func printMessages(w io.Writer, name string, all []admin.Message) error {
 	if len(all) == 0 {
 		_, err := fmt.Fprintf(w, "%s has no message there\n", printable(name))
 		return err
@@ -118,7 +118,7 @@ subscriber is told. "peek" and "why" name positions.`,
 			if dry {
 				query.Set("dry-run", "true")
 			}
-			var done api.GivenUp
+			var done admin.GivenUp
 			if err := c.call(cmd.Context(), http.MethodDelete, withQuery(subscriptionPart(args[0], "messages/"+args[1], *owner), query), nil, &done); err != nil {
 				return err
 			}
@@ -169,7 +169,7 @@ func (c *common) purge(cmd *cobra.Command, name, owner string, yes, dry bool) er
 	if dry {
 		return c.tryPurge(cmd, name, owner)
 	}
-	var s api.Subscription
+	var s admin.Subscription
 	if err := c.call(cmd.Context(), http.MethodGet, subscriptionPath(name, owner), nil, &s); err != nil {
 		return err
 	}
@@ -179,7 +179,7 @@ func (c *common) purge(cmd *cobra.Command, name, owner string, yes, dry bool) er
 	if ok, err := confirmed(cmd, yes, "Give up "+amountText(s.Name, s.Messages, s.Bytes, s.InFlight)+"?"); !ok {
 		return err
 	}
-	done := api.GivenUp{Name: s.Name}
+	done := admin.GivenUp{Name: s.Name}
 	if s.Head > 0 {
 		path := withQuery(subscriptionPart(name, "messages", owner), url.Values{"through": {strconv.FormatUint(s.Head, 10)}})
 		if err := c.call(cmd.Context(), http.MethodDelete, path, nil, &done); err != nil {
@@ -195,7 +195,7 @@ func (c *common) purge(cmd *cobra.Command, name, owner string, yes, dry bool) er
 
 // tryPurge has the shard's leader say what purge would give up.
 func (c *common) tryPurge(cmd *cobra.Command, name, owner string) error {
-	var would api.GivenUp
+	var would admin.GivenUp
 	path := withQuery(subscriptionPart(name, "messages", owner), url.Values{"dry-run": {"true"}})
 	if err := c.call(cmd.Context(), http.MethodDelete, path, nil, &would); err != nil {
 		return err

@@ -8,23 +8,23 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // atRisk lists the subscriptions whose backlogs come to a limit as things go, the first one first.
-func atRisk(all []api.Subscription) []api.Subscription {
-	all = slices.DeleteFunc(all, func(s api.Subscription) bool { return s.Outlook == nil || s.Outlook.Limit == "" })
-	slices.SortStableFunc(all, func(a, b api.Subscription) int { return cmp.Compare(limitIn(&a), limitIn(&b)) })
+func atRisk(all []admin.Subscription) []admin.Subscription {
+	all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return s.Outlook == nil || s.Outlook.Limit == "" })
+	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return cmp.Compare(limitIn(&a), limitIn(&b)) })
 	return all
 }
 
-func limitIn(s *api.Subscription) time.Duration {
+func limitIn(s *admin.Subscription) time.Duration {
 	d, _ := time.ParseDuration(s.Outlook.LimitIn)
 	return d
 }
 
-func printRisk(w io.Writer, all []api.Subscription) error {
+func printRisk(w io.Writer, all []admin.Subscription) error {
 	if len(all) == 0 {
 		_, err := fmt.Fprintln(w, "no backlog comes to a limit, as things go")
 		return err
@@ -43,7 +43,7 @@ func printRisk(w io.Writer, all []api.Subscription) error {
 }
 
 // reached says when a limit is.
-func reached(o *api.Outlook) string {
+func reached(o *admin.Outlook) string {
 	if o.LimitIn == "0s" {
 		return "now"
 	}
@@ -59,13 +59,13 @@ func perSecond(v float64) string {
 }
 
 // idle lists the subscriptions that nobody has been attached to for so long, the one first that has waited longest.
-func idle(all []api.Subscription, away time.Duration, now time.Time) []api.Subscription {
-	all = slices.DeleteFunc(all, func(s api.Subscription) bool { return s.Left == nil || now.Sub(*s.Left) < away })
-	slices.SortStableFunc(all, func(a, b api.Subscription) int { return a.Left.Compare(*b.Left) })
+func idle(all []admin.Subscription, away time.Duration, now time.Time) []admin.Subscription {
+	all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return s.Left == nil || now.Sub(*s.Left) < away })
+	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return a.Left.Compare(*b.Left) })
 	return all
 }
 
-func printIdle(w io.Writer, all []api.Subscription) error {
+func printIdle(w io.Writer, all []admin.Subscription) error {
 	t := newTable(w, "NAME", "OWNER", "ADDRESS", "NOBODY SINCE", "EXPIRES AFTER", "BACKLOG", "SIZE", "PINNED", "LOST")
 	for i := range all {
 		s := &all[i]
@@ -86,7 +86,7 @@ func timeText(at *time.Time) string {
 }
 
 // outlookText says what comes, in one line for a subscription's page.
-func outlookText(o *api.Outlook) string {
+func outlookText(o *admin.Outlook) string {
 	switch {
 	case o.Limit == "":
 		return "none is in sight, as things go"
@@ -97,14 +97,14 @@ func outlookText(o *api.Outlook) string {
 }
 
 // flowText says how fast a backlog is filled and emptied.
-func flowText(o *api.Outlook) string {
-	one := func(r api.Rate) string {
+func flowText(o *admin.Outlook) string {
+	one := func(r admin.Rate) string {
 		return fmt.Sprintf("%s/s (%s/s)", perSecond(r.Messages), config.FormatSize(int64(r.Bytes)))
 	}
 	return fmt.Sprintf("in %s, out %s, over the last %s", one(o.In), one(o.Out), o.Over)
 }
 
-func lostText(l *api.Lost) string {
+func lostText(l *admin.Lost) string {
 	text := fmt.Sprintf("%s messages, %s", thousands(l.Messages), config.FormatSize(int64(l.Bytes)))
 	if l.Since != nil {
 		text += ", the first at " + timeText(l.Since)

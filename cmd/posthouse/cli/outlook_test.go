@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // Who loses something next stands first, and so does who has been away longest; the others are not shown.
@@ -15,11 +15,11 @@ func TestRiskAndIdleness(t *testing.T) {
 		at := now.Add(-d)
 		return &at
 	}
-	sub := func(name, limit, in string, left *time.Time) api.Subscription {
-		return api.Subscription{Name: name, Left: left, Outlook: &api.Outlook{Limit: limit, LimitIn: in, In: api.Rate{Messages: 1234.5}, Out: api.Rate{Messages: 0.25}}}
+	sub := func(name, limit, in string, left *time.Time) admin.Subscription {
+		return admin.Subscription{Name: name, Left: left, Outlook: &admin.Outlook{Limit: limit, LimitIn: in, In: admin.Rate{Messages: 1234.5}, Out: admin.Rate{Messages: 0.25}}}
 	}
-	all := func() []api.Subscription {
-		return []api.Subscription{sub("later", "max-age", "26h0m0s", ago(time.Hour)), sub("never", "", "", ago(50*time.Hour)), sub("soon", "max-bytes", "9m0s", nil),
+	all := func() []admin.Subscription {
+		return []admin.Subscription{sub("later", "max-age", "26h0m0s", ago(time.Hour)), sub("never", "", "", ago(50*time.Hour)), sub("soon", "max-bytes", "9m0s", nil),
 			sub("full", "max-messages", "0s", ago(30*time.Hour)), {Name: "unknown"}}
 	}
 	shown := func(text string) (names []string) {

@@ -7,8 +7,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 func newSubscriptionPause(c *common, owner *string) *cobra.Command {
@@ -45,23 +45,23 @@ func newSubscriptionResume(c *common, owner *string) *cobra.Command {
 }
 
 // pauseRequest reads when a pause ends.
-func pauseRequest(until string) (*api.PauseRequest, error) {
+func pauseRequest(until string) (*admin.PauseRequest, error) {
 	if until == "" {
-		return &api.PauseRequest{}, nil
+		return &admin.PauseRequest{}, nil
 	}
-	if d, err := peer.ParseDuration(until); err == nil && d > 0 {
-		return &api.PauseRequest{For: until}, nil
+	if d, err := rpc.ParseDuration(until); err == nil && d > 0 {
+		return &admin.PauseRequest{For: until}, nil
 	}
 	for _, layout := range []string{time.RFC3339, time.DateTime, "2006-01-02 15:04"} {
 		if at, err := time.ParseInLocation(layout, until, time.Local); err == nil {
-			return &api.PauseRequest{Until: &at}, nil
+			return &admin.PauseRequest{Until: &at}, nil
 		}
 	}
 	return nil, usage("--until: %q is neither a time (2026-03-01 06:00) nor a duration (30m)", until)
 }
 
-func (c *common) pause(cmd *cobra.Command, name, what, owner string, request *api.PauseRequest) error {
-	var s api.Subscription
+func (c *common) pause(cmd *cobra.Command, name, what, owner string, request *admin.PauseRequest) error {
+	var s admin.Subscription
 	var body any
 	if request != nil {
 		body = request
@@ -74,7 +74,7 @@ func (c *common) pause(cmd *cobra.Command, name, what, owner string, request *ap
 	}
 	text := "it gets its messages"
 	for _, w := range s.Why {
-		if w.Reason == string(peer.StallPaused) {
+		if w.Reason == string(rpc.StallPaused) {
 			text = w.Text
 		}
 	}

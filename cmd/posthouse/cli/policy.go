@@ -12,9 +12,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 func newPolicy(c *common) *cobra.Command {
@@ -33,7 +33,7 @@ cluster's, the same at all nodes. Of the rules whose pattern matches an address 
 
 func (c *common) policy(ctx context.Context) (*config.Policy, error) {
 	p := &config.Policy{}
-	return p, c.call(ctx, http.MethodGet, api.PathPolicy, nil, p)
+	return p, c.call(ctx, http.MethodGet, admin.PathPolicy, nil, p)
 }
 
 func newPolicyGet(c *common) *cobra.Command {
@@ -77,7 +77,7 @@ func newPolicyList(c *common) *cobra.Command {
 				t.row(p.Addresses[i].Pattern, says(&p.Addresses[i]))
 			}
 			t.row("(default)", says(&p.Default))
-			if err := t.flush(); err != nil || len(p.Users.Users) == 0 && p.DefaultUser == (peer.UserCaps{}) {
+			if err := t.flush(); err != nil || len(p.Users.Users) == 0 && p.DefaultUser == (rpc.UserCaps{}) {
 				return err
 			}
 			fmt.Fprintln(cmd.OutOrStdout())
@@ -91,7 +91,7 @@ func newPolicyList(c *common) *cobra.Command {
 	}
 }
 
-func says(rule *peer.AddressPolicy) string { return join(config.Said(rule)) }
+func says(rule *rpc.AddressPolicy) string { return join(config.Said(rule)) }
 
 func join(said []config.Statement) string {
 	var parts []string
@@ -187,9 +187,9 @@ is left, or is refused if that is next to nothing; a lower cap takes nothing awa
 		if err != nil {
 			return err
 		}
-		var change api.PolicyChange
+		var change admin.PolicyChange
 		if !*yes || *dry {
-			if err := c.call(cmd.Context(), http.MethodPut, api.PathPolicy+"?dry-run=true", wanted, &change); err != nil {
+			if err := c.call(cmd.Context(), http.MethodPut, admin.PathPolicy+"?dry-run=true", wanted, &change); err != nil {
 				return err
 			}
 		}
@@ -199,8 +199,8 @@ is left, or is refused if that is next to nothing; a lower cap takes nothing awa
 					return fmt.Errorf("this gives up %s (--dry-run lists them): %w", cost, err)
 				}
 			}
-			change = api.PolicyChange{}
-			if err := c.call(cmd.Context(), http.MethodPut, api.PathPolicy, wanted, &change); err != nil {
+			change = admin.PolicyChange{}
+			if err := c.call(cmd.Context(), http.MethodPut, admin.PathPolicy, wanted, &change); err != nil {
 				return err
 			}
 		}
@@ -213,7 +213,7 @@ is left, or is refused if that is next to nothing; a lower cap takes nothing awa
 }
 
 // costOf is what a change of the policy gives up at once; empty: nothing.
-func costOf(change *api.PolicyChange) string {
+func costOf(change *admin.PolicyChange) string {
 	lost, unknown := uint64(0), 0
 	for i := range change.Subscriptions {
 		s := &change.Subscriptions[i]
@@ -255,7 +255,7 @@ func policyExample() string {
 
 func fieldList() []string {
 	var names []string
-	for _, f := range peer.Fields() {
+	for _, f := range rpc.Fields() {
 		names = append(names, f.Name)
 	}
 	return names
@@ -288,8 +288,8 @@ func newPolicyExplain(c *common) *cobra.Command {
 		Example: "  posthouse policy explain orders/eu/new",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			var e api.Explanation
-			if err := c.call(cmd.Context(), http.MethodGet, api.PathExplain+"?address="+url.QueryEscape(args[0]), nil, &e); err != nil {
+			var e admin.Explanation
+			if err := c.call(cmd.Context(), http.MethodGet, admin.PathExplain+"?address="+url.QueryEscape(args[0]), nil, &e); err != nil {
 				return err
 			}
 			if c.output == "json" {
@@ -309,8 +309,8 @@ func newPolicyUsers(c *common) *cobra.Command {
 		Example: "  posthouse policy users\n  posthouse policy users --output json | jq '.[] | select(.subscriptions > 0)'",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			var all []api.User
-			if err := c.call(cmd.Context(), http.MethodGet, api.PathUsers, nil, &all); err != nil {
+			var all []admin.User
+			if err := c.call(cmd.Context(), http.MethodGet, admin.PathUsers, nil, &all); err != nil {
 				return err
 			}
 			if c.output == "json" {
@@ -334,7 +334,7 @@ func capText(most int64, text func(int64) string) string {
 }
 
 func sizeText(n int64) string {
-	if n == api.NoLimit {
+	if n == admin.NoLimit {
 		return "any"
 	}
 	return config.FormatSize(n)

@@ -5,11 +5,11 @@ import (
 	"io"
 	"strings"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-func printDifference(w io.Writer, output, version, file string, list []api.PolicyDifference) error {
+func printDifference(w io.Writer, output, version, file string, list []admin.PolicyDifference) error {
 	if output == "json" {
 		return printJSON(w, list)
 	}
@@ -20,7 +20,7 @@ func printDifference(w io.Writer, output, version, file string, list []api.Polic
 }
 
 // writeDifference writes what changes as the lines of a file that come and go.
-func writeDifference(w io.Writer, list []api.PolicyDifference) error {
+func writeDifference(w io.Writer, list []admin.PolicyDifference) error {
 	var b strings.Builder
 	for i, d := range list {
 		sign, begin, item := ' ', "default:", true
@@ -67,7 +67,7 @@ func writeDifference(w io.Writer, list []api.PolicyDifference) error {
 // mostShown bounds the subscriptions that apply lists; --dry-run lists all.
 const mostShown = 20
 
-func printPolicyChange(w io.Writer, change *api.PolicyChange) error {
+func printPolicyChange(w io.Writer, change *admin.PolicyChange) error {
 	if len(change.Differences) == 0 {
 		_, err := fmt.Fprintf(w, "policy unchanged, version %s\n", change.Version)
 		return err
@@ -92,7 +92,7 @@ func printPolicyChange(w io.Writer, change *api.PolicyChange) error {
 	return err
 }
 
-func printLimitsChanges(w io.Writer, change *api.PolicyChange) error {
+func printLimitsChanges(w io.Writer, change *admin.PolicyChange) error {
 	all := change.Subscriptions
 	if len(all) == 0 {
 		_, err := fmt.Fprintln(w, "\nno subscription gets other limits")
@@ -140,7 +140,7 @@ func printLimitsChanges(w io.Writer, change *api.PolicyChange) error {
 }
 
 // printUnkept says which addresses are no longer kept, and what is left there.
-func printUnkept(w io.Writer, change *api.PolicyChange) error {
+func printUnkept(w io.Writer, change *admin.PolicyChange) error {
 	if len(change.Unkept) == 0 {
 		return nil
 	}
@@ -166,7 +166,7 @@ func printUnkept(w io.Writer, change *api.PolicyChange) error {
 }
 
 // printWaiting says what becomes of messages that wait for dead letters.
-func printWaiting(w io.Writer, change *api.PolicyChange) error {
+func printWaiting(w io.Writer, change *admin.PolicyChange) error {
 	if len(change.Waiting) == 0 {
 		return nil
 	}
@@ -192,7 +192,7 @@ func printWaiting(w io.Writer, change *api.PolicyChange) error {
 	return err
 }
 
-func printExplanation(w io.Writer, e *api.Explanation) error {
+func printExplanation(w io.Writer, e *admin.Explanation) error {
 	if e.Unconfirmed != nil {
 		fmt.Fprintf(w, "the node has been cut off from the cluster for %s; this is what it goes by, and the cluster may have changed it\n", ago(*e.Unconfirmed))
 	}

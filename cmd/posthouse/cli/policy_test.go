@@ -5,8 +5,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // What help and documentation show as a policy is one.
@@ -32,9 +32,9 @@ func TestShownPoliciesCanBeApplied(t *testing.T) {
 
 // Ten thousand subscriptions are listed by a dry run, and summed up by what changes them.
 func TestManyChangesAreSummedUp(t *testing.T) {
-	change := api.PolicyChange{Version: "v", Differences: []api.PolicyDifference{{Pattern: "a", Rule: "removed", Fields: []api.FieldChange{{Name: "max-age", From: "1h"}}}}}
+	change := admin.PolicyChange{Version: "v", Differences: []admin.PolicyDifference{{Pattern: "a", Rule: "removed", Fields: []admin.FieldChange{{Name: "max-age", From: "1h"}}}}}
 	for range 10_000 {
-		change.Subscriptions = append(change.Subscriptions, api.LimitsChange{Name: "s", Limits: []api.FieldChange{{Name: "max-messages", From: "5", To: "3"}}, GivesUp: 2})
+		change.Subscriptions = append(change.Subscriptions, admin.LimitsChange{Name: "s", Limits: []admin.FieldChange{{Name: "max-messages", From: "5", To: "3"}}, GivesUp: 2})
 	}
 	for _, dry := range []bool{true, false} {
 		change.DryRun = dry
@@ -80,9 +80,9 @@ func TestChangesForUsersAreShown(t *testing.T) {
 
 // What an address loses that is no longer kept is said, and what becomes of messages that wait for dead letters.
 func TestWhatIsNoLongerKeptIsShown(t *testing.T) {
-	change := api.PolicyChange{Version: "v", DryRun: true, Differences: []api.PolicyDifference{{Pattern: "jobs", Rule: "removed"}},
-		Unkept:  []api.Unkept{{Address: "jobs", Messages: 1234, Bytes: 3 << 20, Receivers: 2}, {Address: "lost", Error: "no leader"}},
-		Waiting: []api.WaitingChange{{Name: "billing", Owner: "bob", Address: "orders", Messages: 7, From: "dead"}, {Name: "audit", Owner: "bob", Address: "orders", Messages: 5, From: "dead", To: "crypt"}, {Name: "shop", Owner: "eve", Address: "orders", Messages: 3, From: "dead", Expired: true}}}
+	change := admin.PolicyChange{Version: "v", DryRun: true, Differences: []admin.PolicyDifference{{Pattern: "jobs", Rule: "removed"}},
+		Unkept:  []admin.Unkept{{Address: "jobs", Messages: 1234, Bytes: 3 << 20, Receivers: 2}, {Address: "lost", Error: "no leader"}},
+		Waiting: []admin.WaitingChange{{Name: "billing", Owner: "bob", Address: "orders", Messages: 7, From: "dead"}, {Name: "audit", Owner: "bob", Address: "orders", Messages: 5, From: "dead", To: "crypt"}, {Name: "shop", Owner: "eve", Address: "orders", Messages: 3, From: "dead", Expired: true}}}
 	var b strings.Builder
 	if err := printPolicyChange(&b, &change); err != nil {
 		t.Fatal(err)
@@ -97,7 +97,7 @@ func TestWhatIsNoLongerKeptIsShown(t *testing.T) {
 
 // What users take stands beside what they may.
 func TestPolicyUsers(t *testing.T) {
-	url, _ := fakeAPI(t, map[string]any{"GET " + api.PathUsers: []api.User{{Name: "bob", Subscriptions: 1234, MaxBytes: 3 << 30, Caps: api.Caps{MaxSubscriptions: 2000, MaxBytes: 4 << 30}}, {Name: "eve", Subscriptions: 1, MaxBytes: api.NoLimit}}})
+	url, _ := fakeAPI(t, map[string]any{"GET " + admin.PathUsers: []admin.User{{Name: "bob", Subscriptions: 1234, MaxBytes: 3 << 30, Caps: admin.Caps{MaxSubscriptions: 2000, MaxBytes: 4 << 30}}, {Name: "eve", Subscriptions: 1, MaxBytes: admin.NoLimit}}})
 	for name, test := range map[string]invocation{
 		"table": {[]string{"users"}, 0, []string{"USER  SUBSCRIPTIONS  OF     BACKLOGS MAY HOLD  OF\nbob   1_234          2_000  3GiB               4GiB\neve   1              any    any                any\n"}},
 		"JSON":  {[]string{"users", "-o", "json"}, 0, []string{`"maxSubscriptions": 2000`}},
@@ -109,7 +109,7 @@ func TestPolicyUsers(t *testing.T) {
 // Nobody has to fear that a backlog goes because nobody came for a day.
 func TestLimitsOfWhatIsKept(t *testing.T) {
 	var out strings.Builder
-	if err := printExplanation(&out, &api.Explanation{Address: "jobs", Limits: &api.Limits{MaxMessages: 5}, Kept: &api.Limits{MaxMessages: 7, ExpiresAfter: "1d"}}); err != nil {
+	if err := printExplanation(&out, &admin.Explanation{Address: "jobs", Limits: &admin.Limits{MaxMessages: 5}, Kept: &admin.Limits{MaxMessages: 7, ExpiresAfter: "1d"}}); err != nil {
 		t.Fatal(err)
 	}
 	for _, want := range []string{"for all receivers, gets max-messages 7,", "expires-after 1d (while it is empty and nobody uses it)\n", "names no limits gets max-messages 5,", "expires-after none\n"} {

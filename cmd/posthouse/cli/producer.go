@@ -11,7 +11,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 	"github.com/schollz/progressbar/v3"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 )
 
 // named gives each message an id that is the same when the same command is run again: its number and a hash of what is in it. So the
@@ -48,7 +48,7 @@ func (p *pub) named(next func() (*goamqp.Message, error)) (func() (*goamqp.Messa
 
 // past is what a producer's command has published. It may be run again from its beginning for as long as its first message is known.
 type past struct {
-	window   client.Window
+	window   amqpclient.Window
 	messages uint64
 	began    time.Time
 	warn     func(string)
@@ -60,7 +60,7 @@ func (p *past) goesOn() {
 	if p.messages++; p.messages == 1 {
 		p.began = time.Now()
 	}
-	if p.window != (client.Window{}) && !p.warned && p.forgotten() {
+	if p.window != (amqpclient.Window{}) && !p.warned && p.forgotten() {
 		p.warned = true
 		p.warn(fmt.Sprintf("The first messages are not known any more (%s others, or %v): if this is cut off, don't run it again without --from.", thousands(int64(p.window.Messages)), p.window.Time))
 	}
@@ -73,7 +73,7 @@ func (p *past) forgotten() bool {
 // advice says how to get in what was not accepted.
 func (p *past) advice(q *queue, r *pubResult) string {
 	switch {
-	case p.window == (client.Window{}):
+	case p.window == (amqpclient.Window{}):
 		return ""
 	case !p.forgotten():
 		return fmt.Sprintf(" (run it again as it is within %s: nothing is kept twice)", age(p.window.Time-time.Since(p.began)))

@@ -17,8 +17,8 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/term"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 type pub struct {
@@ -121,18 +121,18 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 }
 
 // attach connects, and attaches a link to address.
-func (p *pub) attach(ctx context.Context, address string) (*goamqp.Conn, *client.Publisher, error) {
+func (p *pub) attach(ctx context.Context, address string) (*goamqp.Conn, *amqpclient.Publisher, error) {
 	soon, cancel := context.WithTimeout(ctx, p.timeout)
 	defer cancel()
 	conn, err := p.dial(soon, "")
 	if err != nil {
 		return nil, nil, err
 	}
-	var publisher *client.Publisher
+	var publisher *amqpclient.Publisher
 	if p.producer != "" {
-		publisher, err = client.NewProducer(soon, conn, address, p.producer, p.window)
+		publisher, err = amqpclient.NewProducer(soon, conn, address, p.producer, p.window)
 	} else {
-		publisher, err = client.NewPublisher(soon, conn, address, "", p.window)
+		publisher, err = amqpclient.NewPublisher(soon, conn, address, "", p.window)
 	}
 	if err != nil {
 		conn.Close()
@@ -146,12 +146,12 @@ func (p *pub) attach(ctx context.Context, address string) (*goamqp.Conn, *client
 const lastAnswers = 2 * time.Second
 
 // publish sends what is in the queue, until ctx ends, and waits for all answers. What has none is in the queue again.
-func (p *pub) publish(ctx context.Context, publisher *client.Publisher, q *queue, bar *progressbar.ProgressBar) (*pubResult, error) {
-	var counts [client.Unknown + 1]atomic.Int64
+func (p *pub) publish(ctx context.Context, publisher *amqpclient.Publisher, q *queue, bar *progressbar.ProgressBar) (*pubResult, error) {
+	var counts [amqpclient.Unknown + 1]atomic.Int64
 	var firstError atomic.Pointer[string]
 	var unknown []*goamqp.Message // in order; read when all are answered
-	answered := func(m *goamqp.Message, o client.Outcome, err error) {
-		if o == client.Unknown {
+	answered := func(m *goamqp.Message, o amqpclient.Outcome, err error) {
+		if o == amqpclient.Unknown {
 			unknown = append(unknown, m)
 		}
 		counts[o].Add(1)
@@ -173,7 +173,7 @@ func (p *pub) publish(ctx context.Context, publisher *client.Publisher, q *queue
 			return nil, err
 		}
 		sendCtx, cancel := context.WithTimeout(ctx, p.timeout)
-		sendErr = publisher.Publish(sendCtx, m, func(o client.Outcome, err error) { answered(m, o, err) })
+		sendErr = publisher.Publish(sendCtx, m, func(o amqpclient.Outcome, err error) { answered(m, o, err) })
 		cancel()
 		if sendErr != nil {
 			last = m
@@ -192,7 +192,7 @@ func (p *pub) publish(ctx context.Context, publisher *client.Publisher, q *queue
 			return nil, errors.New("interrupted; not all that was sent is answered")
 		}
 	}
-	r := &pubResult{Accepted: counts[client.Accepted].Load(), Refused: counts[client.Refused].Load(), Seconds: time.Since(start).Seconds()}
+	r := &pubResult{Accepted: counts[amqpclient.Accepted].Load(), Refused: counts[amqpclient.Refused].Load(), Seconds: time.Since(start).Seconds()}
 	if text := firstError.Load(); text != nil {
 		r.Error = *text
 	}
@@ -276,7 +276,7 @@ func (p *pub) source(args []string, stdin io.Reader) (func() (*goamqp.Message, e
 func (p *pub) body(args []string, stdin io.Reader) ([]byte, error) {
 	switch {
 	case p.size != "":
-		n, err := peer.ParseSize(p.size)
+		n, err := rpc.ParseSize(p.size)
 		if err != nil {
 			return nil, usage("--size: %w", err)
 		}

@@ -6,18 +6,18 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // networkRates is what goes through a network in a second, found by two looks at what its nodes have counted.
 type networkRates struct {
-	Time        time.Time         `json:"time"`
-	ID          string            `json:"id"`
-	Node        string            `json:"node"` // that was asked
-	Nodes       []nodeRates       `json:"nodes"`
-	Between     []betweenRates    `json:"between"`   // neighbours, the busiest first
-	Addresses   []addressRates    `json:"addresses"` // likewise
-	Unreachable []api.Unreachable `json:"unreachable,omitempty"`
+	Time        time.Time           `json:"time"`
+	ID          string              `json:"id"`
+	Node        string              `json:"node"` // that was asked
+	Nodes       []nodeRates         `json:"nodes"`
+	Between     []betweenRates      `json:"between"`   // neighbours, the busiest first
+	Addresses   []addressRates      `json:"addresses"` // likewise
+	Unreachable []admin.Unreachable `json:"unreachable,omitempty"`
 }
 
 type flowRate struct {
@@ -48,7 +48,7 @@ type addressRates struct {
 }
 
 // newRates compares two looks. The time between them is each node's own, so that one that answers late is no slower for it.
-func newRates(before, now *api.NetworkTraffic, at time.Time) *networkRates {
+func newRates(before, now *admin.NetworkTraffic, at time.Time) *networkRates {
 	r := &networkRates{Time: at.UTC(), ID: now.ID, Node: now.Node, Nodes: []nodeRates{}, Between: []betweenRates{}, Addresses: []addressRates{}, Unreachable: now.Unreachable}
 	addresses := map[string]*addressRates{}
 	for i := range now.Nodes {
@@ -78,27 +78,27 @@ func newRates(before, now *api.NetworkTraffic, at time.Time) *networkRates {
 }
 
 // earlier is what a node has told before, in the same life; nil: nothing.
-func earlier(before *api.NetworkTraffic, x *api.NodeTraffic) *api.NodeTraffic {
-	i := slices.IndexFunc(before.Nodes, func(o api.NodeTraffic) bool { return o.Node == x.Node && o.Started.Equal(x.Started) })
+func earlier(before *admin.NetworkTraffic, x *admin.NodeTraffic) *admin.NodeTraffic {
+	i := slices.IndexFunc(before.Nodes, func(o admin.NodeTraffic) bool { return o.Node == x.Node && o.Started.Equal(x.Started) })
 	if i < 0 {
 		return nil
 	}
 	return &before.Nodes[i]
 }
 
-func flowed(before, now api.Flow, seconds float64) flowRate {
+func flowed(before, now admin.Flow, seconds float64) flowRate {
 	return flowRate{rate(before.Messages, now.Messages, seconds), rate(before.Bytes, now.Bytes, seconds)}
 }
 
-func addRates(all map[string]*addressRates, before, now *api.NodeTraffic, seconds float64) {
-	had := make(map[string]*api.AddressTraffic, len(before.Addresses))
+func addRates(all map[string]*addressRates, before, now *admin.NodeTraffic, seconds float64) {
+	had := make(map[string]*admin.AddressTraffic, len(before.Addresses))
 	for i := range before.Addresses {
 		had[before.Addresses[i].Address] = &before.Addresses[i]
 	}
 	for _, x := range now.Addresses {
 		old := had[x.Address]
 		if old == nil {
-			if old = new(api.AddressTraffic); len(before.Addresses) >= api.MostAddresses {
+			if old = new(admin.AddressTraffic); len(before.Addresses) >= admin.MostAddresses {
 				*old = x // it may have been there, among those that are not told
 			}
 		}

@@ -10,8 +10,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func newSubscriptionRemove(c *common, owner *string) *cobra.Command {
@@ -27,7 +27,7 @@ to remove that with a backlog.`,
 		Example: "  posthouse subscription rm billing --dry-run\n  posthouse subscription rm billing\n  posthouse subscription rm billing --now",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			var s api.Subscription
+			var s admin.Subscription
 			query := identified(id)
 			if now {
 				query.Set("now", "true")
@@ -59,7 +59,7 @@ to remove that with a backlog.`,
 	return cmd
 }
 
-func attachedAt(s *api.Subscription) string {
+func attachedAt(s *admin.Subscription) string {
 	if s.Attached == "" {
 		return "; nobody is attached"
 	}
@@ -89,8 +89,8 @@ have not given up. If somebody has subscribed under the same name since, it can 
 		Example: "  posthouse subscription ls --deleted\n  posthouse subscription undelete billing\n  posthouse subscription undelete billing --as billing-before",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			var s api.Subscription
-			if err := c.call(cmd.Context(), http.MethodPost, withQuery(subscriptionPart(args[0], "undelete", *owner), identified(id)), api.UndeleteRequest{As: as}, &s); err != nil {
+			var s admin.Subscription
+			if err := c.call(cmd.Context(), http.MethodPost, withQuery(subscriptionPart(args[0], "undelete", *owner), identified(id)), admin.UndeleteRequest{As: as}, &s); err != nil {
 				return err
 			}
 			if c.output == "json" {
@@ -106,7 +106,7 @@ have not given up. If somebody has subscribed under the same name since, it can 
 }
 
 // printDeleted lists what can come back.
-func printDeleted(w io.Writer, all []api.Subscription) error {
+func printDeleted(w io.Writer, all []admin.Subscription) error {
 	t := newTable(w, "NAME", "ID", "OWNER", "ADDRESS", "BACKLOG", "SIZE", "REMOVED", "COMES BACK UNTIL", "WHY")
 	for _, s := range all {
 		t.row(s.Name, s.ID, s.Owner, s.Address, thousands(s.Messages), config.FormatSize(int64(s.Bytes)), timeText(s.Deleted), timeText(s.DeletedUntil), s.Reason)

@@ -11,8 +11,8 @@ import (
 	"strings"
 	"text/template"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 //go:embed snippets
@@ -37,7 +37,7 @@ type property struct {
 	Flag   string // the same limit as a flag of the command line
 }
 
-func printSnippet(w io.Writer, language, rawURL string, files clientTLS, address, name, selector string, limits api.Limits) error {
+func printSnippet(w io.Writer, language, rawURL string, files clientTLS, address, name, selector string, limits admin.Limits) error {
 	file, ok := snippetFiles[language]
 	if !ok {
 		var known []string
@@ -78,7 +78,7 @@ func printSnippet(w io.Writer, language, rawURL string, files clientTLS, address
 // escapeQuery escapes a value of a URL's query so that those who don't read + as a space read it, too.
 func escapeQuery(s string) string { return strings.ReplaceAll(url.QueryEscape(s), "+", "%20") }
 
-func limitProperties(l api.Limits) ([]property, error) {
+func limitProperties(l admin.Limits) ([]property, error) {
 	values, err := linkLimits(l)
 	if err != nil {
 		return nil, err
@@ -93,7 +93,7 @@ func limitProperties(l api.Limits) ([]property, error) {
 			p.Text = v
 		}
 		p.Flag = fmt.Sprintf("--%s %v", strings.TrimPrefix(k, "posthouse:"), v)
-		if p.Number != 0 && (k == client.PropMaxAge || k == client.PropAckTimeout || k == client.PropExpiresAfter) {
+		if p.Number != 0 && (k == amqpclient.PropMaxAge || k == amqpclient.PropAckTimeout || k == amqpclient.PropExpiresAfter) {
 			p.Flag += "ms"
 		}
 		out = append(out, p)

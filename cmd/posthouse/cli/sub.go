@@ -15,16 +15,16 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
-	"github.com/posthouse/posthouse/cmd/posthouse/client"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 type sub struct {
 	*common
 	durable     string
 	containerID string
-	limits      api.Limits
+	limits      admin.Limits
 	count       int
 	idle        time.Duration
 	credit      int32
@@ -35,14 +35,14 @@ type sub struct {
 
 // subMessage is a message as --output json prints it, one a line.
 type subMessage struct {
-	Body          string         `json:"body"`
-	BodyEncoding  string         `json:"bodyEncoding,omitempty"` // "base64" if the body is not UTF-8
-	Subject       string         `json:"subject,omitempty"`
-	MessageID     any            `json:"messageId,omitempty"`
-	Properties    map[string]any `json:"properties,omitempty"`
-	DeliveryCount uint32         `json:"deliveryCount,omitempty"`
-	Redelivered   bool           `json:"redelivered,omitempty"`
-	Gap           *client.Gap    `json:"gap,omitempty"`
+	Body          string          `json:"body"`
+	BodyEncoding  string          `json:"bodyEncoding,omitempty"` // "base64" if the body is not UTF-8
+	Subject       string          `json:"subject,omitempty"`
+	MessageID     any             `json:"messageId,omitempty"`
+	Properties    map[string]any  `json:"properties,omitempty"`
+	DeliveryCount uint32          `json:"deliveryCount,omitempty"`
+	Redelivered   bool            `json:"redelivered,omitempty"`
+	Gap           *amqpclient.Gap `json:"gap,omitempty"`
 }
 
 func newSub(c *common) *cobra.Command {
@@ -77,7 +77,7 @@ Leaving (Ctrl-C, --count, --idle) keeps the subscription; --unsubscribe deletes 
 		if err := readLimits(); err != nil {
 			return err
 		}
-		if s.durable == "" && s.limits != (api.Limits{}) {
+		if s.durable == "" && s.limits != (admin.Limits{}) {
 			return usage("limits are for durable subscriptions: add --durable NAME")
 		}
 		if s.unsubscribe && s.durable == "" {
@@ -104,24 +104,24 @@ Leaving (Ctrl-C, --count, --idle) keeps the subscription; --unsubscribe deletes 
 }
 
 // linkLimits turns limits into the link properties that the node reads.
-func linkLimits(l api.Limits) (map[string]any, error) {
+func linkLimits(l admin.Limits) (map[string]any, error) {
 	p := map[string]any{}
-	for key, n := range map[string]int64{client.PropMaxMessages: l.MaxMessages, client.PropMaxBytes: l.MaxBytes, client.PropMaxInFlight: l.MaxInFlight, client.PropMaxDeliveries: l.MaxDeliveries} {
+	for key, n := range map[string]int64{amqpclient.PropMaxMessages: l.MaxMessages, amqpclient.PropMaxBytes: l.MaxBytes, amqpclient.PropMaxInFlight: l.MaxInFlight, amqpclient.PropMaxDeliveries: l.MaxDeliveries} {
 		switch n {
 		case 0:
-		case api.NoLimit:
-			p[key] = api.NoLimitText
+		case admin.NoLimit:
+			p[key] = admin.NoLimitText
 		default:
 			p[key] = n
 		}
 	}
-	for key, text := range map[string]string{client.PropMaxAge: l.MaxAge, client.PropAckTimeout: l.AckTimeout, client.PropExpiresAfter: l.ExpiresAfter} {
+	for key, text := range map[string]string{amqpclient.PropMaxAge: l.MaxAge, amqpclient.PropAckTimeout: l.AckTimeout, amqpclient.PropExpiresAfter: l.ExpiresAfter} {
 		switch text {
 		case "":
-		case api.NoLimitText:
+		case admin.NoLimitText:
 			p[key] = text
 		default:
-			d, err := peer.ParseDuration(text)
+			d, err := rpc.ParseDuration(text)
 			if err != nil {
 				return nil, err
 			}
@@ -129,7 +129,7 @@ func linkLimits(l api.Limits) (map[string]any, error) {
 		}
 	}
 	if l.Overflow != "" {
-		p[client.PropOverflow] = l.Overflow
+		p[amqpclient.PropOverflow] = l.Overflow
 	}
 	return p, nil
 }
@@ -146,11 +146,11 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 		return err
 	}
 	defer conn.Close()
-	subscription := client.Subscription{Address: address, Durable: s.durable, Limits: limits, Credit: s.credit}
+	subscription := amqpclient.Subscription{Address: address, Durable: s.durable, Limits: limits, Credit: s.credit}
 	if cmd.Flags().Changed("selector") {
 		subscription.Selector = &s.selector
 	}
-	subscriber, err := client.Subscribe(ctx, conn, subscription)
+	subscriber, err := amqpclient.Subscribe(ctx, conn, subscription)
 	if err != nil {
 		return err
 	}
@@ -170,7 +170,7 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 	return err
 }
 
-func (s *sub) receive(ctx context.Context, subscriber *client.Subscriber, out, notes io.Writer) (int, error) {
+func (s *sub) receive(ctx context.Context, subscriber *amqpclient.Subscriber, out, notes io.Writer) (int, error) {
 	for received := 0; ; {
 		if s.count > 0 && received == s.count {
 			return received, nil
@@ -211,7 +211,7 @@ func (s *sub) printMessage(m *goamqp.Message, out, notes io.Writer) error {
 	if m.Header != nil {
 		view.DeliveryCount, view.Redelivered = m.Header.DeliveryCount, !m.Header.FirstAcquirer
 	}
-	if gap, ok := client.GapOf(m); ok {
+	if gap, ok := amqpclient.GapOf(m); ok {
 		view.Gap = &gap
 	}
 	if s.output == "json" {
@@ -250,11 +250,11 @@ func bodyText(m *goamqp.Message) string {
 
 // printGap says what was lost before a message. What nodes that were cut off let past the subscription is an upper bound, and may
 // not be known yet.
-func printGap(w io.Writer, g *client.Gap) {
-	isolated := g.Causes[client.CauseIsolated]
+func printGap(w io.Writer, g *amqpclient.Gap) {
+	isolated := g.Causes[amqpclient.CauseIsolated]
 	if known := g.Messages - min(g.Messages, isolated); known > 0 {
-		limits := client.Gap{Causes: maps.Clone(g.Causes)}
-		delete(limits.Causes, client.CauseIsolated)
+		limits := amqpclient.Gap{Causes: maps.Clone(g.Causes)}
+		delete(limits.Causes, amqpclient.CauseIsolated)
 		fmt.Fprintf(w, "-- %s messages before this one were given up: %s\n", thousands(known), limits.Reasons())
 	}
 	if isolated > 0 {

@@ -14,9 +14,9 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 func newSubscription(c *common) *cobra.Command {
@@ -44,19 +44,19 @@ func newSubscriptionList(c *common, owner *string) *cobra.Command {
 		Example: "  posthouse subscription ls\n  posthouse subscription ls --owner alice\n  posthouse subscription ls --output json | jq '.[] | select(.unheard > 0)'\n  posthouse subscription ls --risk\n  posthouse subscription ls --idle=7d",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			least, err := peer.ParseDuration(cmp.Or(away, "0s"))
+			least, err := rpc.ParseDuration(cmp.Or(away, "0s"))
 			if err != nil {
 				return usage("--idle: %w", err)
 			}
-			var all []api.Subscription
-			path := api.PathSubscriptions
+			var all []admin.Subscription
+			path := admin.PathSubscriptions
 			if deleted {
 				path += "?deleted=true"
 			}
 			if err := c.call(cmd.Context(), http.MethodGet, path, nil, &all); err != nil {
 				return err
 			}
-			all = slices.DeleteFunc(all, func(s api.Subscription) bool { return *owner != "" && s.Owner != *owner })
+			all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return *owner != "" && s.Owner != *owner })
 			if risk {
 				all = atRisk(all)
 			}
@@ -96,7 +96,7 @@ func newSubscriptionShow(c *common, owner *string) *cobra.Command {
 		Example: "  posthouse subscription show billing",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			var s api.Subscription
+			var s admin.Subscription
 			if err := c.call(cmd.Context(), http.MethodGet, subscriptionPath(args[0], *owner), nil, &s); err != nil {
 				return err
 			}
@@ -108,7 +108,7 @@ func newSubscriptionShow(c *common, owner *string) *cobra.Command {
 const selectorUsage = "only messages whose properties match (`EXPRESSION` as JMS message selectors, e.g. \"type = 'vm' AND region <> 'eu'\")"
 
 func newSubscriptionCreate(c *common, owner *string) *cobra.Command {
-	var limits api.Limits
+	var limits admin.Limits
 	cmd := &cobra.Command{
 		Use:   "create NAME ADDRESS",
 		Short: "Create a durable subscription before its subscriber comes",
@@ -123,9 +123,9 @@ A client continues it with the link property posthouse:subscription=NAME (postho
 		if err := readLimits(); err != nil {
 			return err
 		}
-		var s api.Subscription
-		request := api.SubscriptionRequest{Name: args[0], Address: args[1], Selector: *selector, Owner: *owner, Limits: limits}
-		if err := c.call(cmd.Context(), http.MethodPost, api.PathSubscriptions, request, &s); err != nil {
+		var s admin.Subscription
+		request := admin.SubscriptionRequest{Name: args[0], Address: args[1], Selector: *selector, Owner: *owner, Limits: limits}
+		if err := c.call(cmd.Context(), http.MethodPost, admin.PathSubscriptions, request, &s); err != nil {
 			return err
 		}
 		return c.printSubscription(cmd.OutOrStdout(), &s)
@@ -134,7 +134,7 @@ A client continues it with the link property posthouse:subscription=NAME (postho
 }
 
 func newSubscriptionSet(c *common, owner *string) *cobra.Command {
-	var limits api.Limits
+	var limits admin.Limits
 	var dry, yes, reset bool
 	cmd := &cobra.Command{
 		Use:   "set NAME",
@@ -154,10 +154,10 @@ Limits set here override those that the subscriber requests, until --reset clear
 		if err := readLimits(); err != nil {
 			return err
 		}
-		if limits == (api.Limits{}) && !reset {
+		if limits == (admin.Limits{}) && !reset {
 			return usage("nothing to change: name at least one of the limits, e.g. --max-messages 50000")
 		}
-		change := api.SubscriptionRequest{Limits: limits, Reset: reset}
+		change := admin.SubscriptionRequest{Limits: limits, Reset: reset}
 		if dry {
 			return c.previewLimits(cmd, subscriptionPath(args[0], *owner), change)
 		}
@@ -166,7 +166,7 @@ Limits set here override those that the subscriber requests, until --reset clear
 				return err
 			}
 		}
-		var s api.Subscription
+		var s admin.Subscription
 		if err := c.call(cmd.Context(), http.MethodPatch, subscriptionPath(args[0], *owner), change, &s); err != nil {
 			return err
 		}
@@ -176,7 +176,7 @@ Limits set here override those that the subscriber requests, until --reset clear
 }
 
 // limitFlags declares the limits as flags, and returns what reads them into l.
-func limitFlags(flags *pflag.FlagSet, l *api.Limits) func() error {
+func limitFlags(flags *pflag.FlagSet, l *admin.Limits) func() error {
 	text := map[string]*string{}
 	flag := func(name, usage string) { text[name] = flags.String(name, "", usage) }
 	flag("max-messages", "messages in the backlog (`N`, or none)")
@@ -198,10 +198,10 @@ func limitFlags(flags *pflag.FlagSet, l *api.Limits) func() error {
 			}
 		}
 		for name, to := range map[string]*string{"max-age": &l.MaxAge, "ack-timeout": &l.AckTimeout, "expires-after": &l.ExpiresAfter} {
-			if *to = *text[name]; *to == "" || *to == api.NoLimitText {
+			if *to = *text[name]; *to == "" || *to == admin.NoLimitText {
 				continue
 			}
-			d, err := peer.ParseDuration(*to)
+			d, err := rpc.ParseDuration(*to)
 			if err != nil {
 				return usage("--%s: %w", name, err)
 			}
@@ -210,7 +210,7 @@ func limitFlags(flags *pflag.FlagSet, l *api.Limits) func() error {
 			}
 		}
 		if l.Overflow = *text["overflow"]; l.Overflow != "" {
-			if _, err := peer.ParseOverflow(l.Overflow); err != nil {
+			if _, err := rpc.ParseOverflow(l.Overflow); err != nil {
 				return usage("--overflow: %w", err)
 			}
 		}
@@ -223,11 +223,11 @@ func readLimit(to *int64, text string, size bool) (err error) {
 	switch {
 	case text == "":
 		return nil
-	case text == api.NoLimitText:
-		*to = api.NoLimit
+	case text == admin.NoLimitText:
+		*to = admin.NoLimit
 		return nil
 	case size:
-		*to, err = peer.ParseSize(text)
+		*to, err = rpc.ParseSize(text)
 		return err
 	}
 	if *to, err = strconv.ParseInt(text, 10, 64); err != nil || *to < 1 {
@@ -237,14 +237,14 @@ func readLimit(to *int64, text string, size bool) (err error) {
 }
 
 // linkAt says where a subscription's link is, or how many share it.
-func linkAt(s *api.Subscription) string {
+func linkAt(s *admin.Subscription) string {
 	if s.Kept {
 		return fmt.Sprintf("%d share it", s.Links)
 	}
 	return s.Attached
 }
 
-func (c *common) printSubscription(w io.Writer, s *api.Subscription) error {
+func (c *common) printSubscription(w io.Writer, s *admin.Subscription) error {
 	if c.output == "json" {
 		return printJSON(w, s)
 	}
@@ -297,7 +297,7 @@ func (c *common) printSubscription(w io.Writer, s *api.Subscription) error {
 	return t.flush()
 }
 
-func givenUp(s *api.Subscription) string {
+func givenUp(s *admin.Subscription) string {
 	if s.GivenUp == 0 {
 		return "nothing"
 	}
@@ -310,9 +310,9 @@ func givenUp(s *api.Subscription) string {
 }
 
 // cutOff says why a subscription holds nothing of what comes.
-func cutOff(s *api.Subscription) string {
+func cutOff(s *admin.Subscription) string {
 	text := fmt.Sprintf("since %s, for %s; missed %s messages", s.CutOff.Since.Local().Format(time.DateTime), s.CutOff.Cause, thousands(s.CutOff.Missed))
-	if s.Limits.Overflow == peer.OverflowSuspend.String() {
+	if s.Limits.Overflow == rpc.OverflowSuspend.String() {
 		text += "; `posthouse subscription resume " + s.Name + "`"
 	}
 	return text
@@ -320,7 +320,7 @@ func cutOff(s *api.Subscription) string {
 
 // lost is what the subscriber has lost, in short: what was given up, and what nodes that were cut off let past it, which is an
 // upper bound and open while one of them is away.
-func lost(s *api.Subscription) string {
+func lost(s *admin.Subscription) string {
 	text := thousands(s.GivenUp)
 	switch i := s.Isolated; {
 	case i == nil:
@@ -332,7 +332,7 @@ func lost(s *api.Subscription) string {
 	return text
 }
 
-func passedBy(i *api.Isolated) string {
+func passedBy(i *admin.Isolated) string {
 	text := fmt.Sprintf("at most %s messages, at nodes that were cut off when it was made; %s not yet heard of by the subscriber", thousands(i.AtMost), thousands(i.Unheard))
 	if i.Unknown > 0 {
 		text += fmt.Sprintf("; how many at %s more is not known; one that was killed never says", nodes(i.Unknown))
@@ -340,13 +340,13 @@ func passedBy(i *api.Isolated) string {
 	return text
 }
 
-func limitsText(l api.Limits) string {
+func limitsText(l admin.Limits) string {
 	return fmt.Sprintf("max-messages %s, max-bytes %s, max-age %s, max-in-flight %s, overflow %s, max-deliveries %s, ack-timeout %s, expires-after %s",
 		limit(l.MaxMessages), sizeLimit(l.MaxBytes), none(l.MaxAge), limit(l.MaxInFlight), none(l.Overflow), limit(l.MaxDeliveries), none(l.AckTimeout), none(l.ExpiresAfter))
 }
 
 // keptLimits are those of a kept address. It does not expire with a backlog, and who reads them in a hurry must not fear that.
-func keptLimits(l api.Limits) string {
+func keptLimits(l admin.Limits) string {
 	text := limitsText(l)
 	if l.ExpiresAfter != "" {
 		text += " (while it is empty and nobody uses it)"

@@ -14,8 +14,8 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/term"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 func newTop(c *common) *cobra.Command {
@@ -55,8 +55,8 @@ type top struct {
 	changed  chan struct{}
 
 	mu            sync.Mutex
-	cluster       *api.Cluster
-	subscriptions []api.Subscription // those nearest to their limits first
+	cluster       *admin.Cluster
+	subscriptions []admin.Subscription // those nearest to their limits first
 	links         []ratedLink
 	linksAt       time.Time
 	trouble       map[string]string // by part: why it is missing, or old
@@ -81,8 +81,8 @@ func (t *top) look(ctx context.Context, part string, look func(context.Context) 
 }
 
 func (t *top) lookAtCluster(ctx context.Context) error {
-	var seen api.Cluster
-	if err := t.call(ctx, http.MethodGet, api.PathCluster, nil, &seen); err != nil {
+	var seen admin.Cluster
+	if err := t.call(ctx, http.MethodGet, admin.PathCluster, nil, &seen); err != nil {
 		return err
 	}
 	t.mu.Lock()
@@ -92,11 +92,11 @@ func (t *top) lookAtCluster(ctx context.Context) error {
 }
 
 func (t *top) lookAtSubscriptions(ctx context.Context) error {
-	var all []api.Subscription
-	if err := t.call(ctx, http.MethodGet, api.PathSubscriptions, nil, &all); err != nil {
+	var all []admin.Subscription
+	if err := t.call(ctx, http.MethodGet, admin.PathSubscriptions, nil, &all); err != nil {
 		return err
 	}
-	slices.SortStableFunc(all, func(a, b api.Subscription) int { return nearer(&a, &b) })
+	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return nearer(&a, &b) })
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.subscriptions = all
@@ -104,7 +104,7 @@ func (t *top) lookAtSubscriptions(ctx context.Context) error {
 }
 
 // nearer compares two subscriptions by how soon they are at a limit, as things go, and where none is in sight by how much of it they use.
-func nearer(a, b *api.Subscription) int {
+func nearer(a, b *admin.Subscription) int {
 	switch x, y := a.Outlook != nil && a.Outlook.Limit != "", b.Outlook != nil && b.Outlook.Limit != ""; {
 	case x && y:
 		return cmp.Or(cmp.Compare(limitIn(a), limitIn(b)), cmp.Compare(used(b), used(a)))
@@ -117,7 +117,7 @@ func nearer(a, b *api.Subscription) int {
 }
 
 // used is the share of its nearest limit that a backlog uses.
-func used(s *api.Subscription) float64 {
+func used(s *admin.Subscription) float64 {
 	share := 0.0
 	if s.Limits.MaxMessages > 0 {
 		share = float64(s.Messages) / float64(s.Limits.MaxMessages)
@@ -126,7 +126,7 @@ func used(s *api.Subscription) float64 {
 		share = max(share, float64(s.Bytes)/float64(s.Limits.MaxBytes))
 	}
 	oldest, _ := time.ParseDuration(s.OldestAge)
-	if most, err := peer.ParseDuration(s.Limits.MaxAge); err == nil && most > 0 {
+	if most, err := rpc.ParseDuration(s.Limits.MaxAge); err == nil && most > 0 {
 		share = max(share, float64(oldest)/float64(most))
 	}
 	return share
@@ -185,10 +185,10 @@ func (t *top) once(cmd *cobra.Command) error {
 	var err error
 	if t.output == "json" {
 		err = printJSON(cmd.OutOrStdout(), struct {
-			Cluster       *api.Cluster       `json:"cluster"`
-			Subscriptions []api.Subscription `json:"subscriptions"` // those nearest to their limits first
-			Links         []ratedLink        `json:"links"`
-			Trouble       map[string]string  `json:"trouble,omitempty"`
+			Cluster       *admin.Cluster       `json:"cluster"`
+			Subscriptions []admin.Subscription `json:"subscriptions"` // those nearest to their limits first
+			Links         []ratedLink          `json:"links"`
+			Trouble       map[string]string    `json:"trouble,omitempty"`
 		}{t.cluster, t.subscriptions, t.links, t.trouble})
 	} else {
 		_, err = fmt.Fprintln(cmd.OutOrStdout(), strings.Join(t.lines(standardWidth, standardHeight, time.Now()), "\n"))

@@ -8,32 +8,32 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // topAPI answers as a cluster in trouble, with more of all than there is room for, and names that are too long.
 func topAPI(t *testing.T, without string) string {
-	cluster := api.Cluster{ID: "0c5b1f0a-23a9-4e3c-9d41-58f0d1f6a001", Node: "post-1", Nodes: []api.Member{
+	cluster := admin.Cluster{ID: "0c5b1f0a-23a9-4e3c-9d41-58f0d1f6a001", Node: "post-1", Nodes: []admin.Member{
 		{Name: "post-1", Connected: true, Live: true, FreeDisk: 107 << 30, Disk: "ok", Leads: 9},
 		{Name: "post-2.a-rather-long-domain.example.com", Connected: true, Live: true, FreeDisk: 1 << 30, Disk: "low"}, {Name: "post-3"}}}
 	for i := range 9 {
-		cluster.Groups = append(cluster.Groups, api.Group{Name: fmt.Sprint("shard ", i), Leader: "post-1", Replicas: []api.Replica{{Live: true}, {Live: true, Lag: 1234}, {}}})
+		cluster.Groups = append(cluster.Groups, admin.Group{Name: fmt.Sprint("shard ", i), Leader: "post-1", Replicas: []admin.Replica{{Live: true}, {Live: true, Lag: 1234}, {}}})
 	}
 	cluster.Groups[8].Leader = ""
-	var subs []api.Subscription
+	var subs []admin.Subscription
 	for i := range 60 {
-		subs = append(subs, api.Subscription{Name: fmt.Sprintf("billing-%d-%s", i, strings.Repeat("x", i)), Address: "orders", Messages: uint64(i * 1000), Bytes: 5 << 20, Lost: &api.Lost{Messages: 1_234_567}, Attached: "post-1",
-			Limits: api.Limits{MaxMessages: 60_000}, Why: []api.Why{{Reason: "no-credit"}, {Reason: "refuses"}}})
+		subs = append(subs, admin.Subscription{Name: fmt.Sprintf("billing-%d-%s", i, strings.Repeat("x", i)), Address: "orders", Messages: uint64(i * 1000), Bytes: 5 << 20, Lost: &admin.Lost{Messages: 1_234_567}, Attached: "post-1",
+			Limits: admin.Limits{MaxMessages: 60_000}, Why: []admin.Why{{Reason: "no-credit"}, {Reason: "refuses"}}})
 	}
-	subs[7].Outlook = &api.Outlook{Limit: "max-bytes", LimitIn: "13m42s"}
-	subs[8].Outlook = &api.Outlook{Limit: "max-messages", LimitIn: "0s"}
-	subs[9].Outlook = &api.Outlook{}
-	subs = append(subs, api.Subscription{Name: "old", Limits: api.Limits{MaxMessages: 60_000, MaxAge: "2d"}, Messages: 1, OldestAge: "47h45m0s"},
-		api.Subscription{Name: "big\x1b[2J", Limits: api.Limits{MaxMessages: 60_000, MaxBytes: 1000}, Messages: 1, Bytes: 1000})
-	links := []api.Link{{Connection: "post-1/17", Role: api.Subscriber, Address: "orders", Deliveries: 1_000_000, Credit: 10},
-		{Connection: "post-2/18", User: "alice", Role: api.Publisher, Address: "orders/with/a/long/address", Stalled: &api.Stalled{Since: time.Now().Add(-time.Minute), Why: "the client gives no credit"}},
-		{Connection: "post-2/19", User: "bob", Role: api.Subscriber, Stalled: &api.Stalled{Since: time.Now().Add(-time.Hour), Why: "longer"}}}
-	answers := map[string]any{"GET /v1/cluster": cluster, "GET /v1/subscriptions": subs, "GET /v1/links?": api.Links{Links: links}}
+	subs[7].Outlook = &admin.Outlook{Limit: "max-bytes", LimitIn: "13m42s"}
+	subs[8].Outlook = &admin.Outlook{Limit: "max-messages", LimitIn: "0s"}
+	subs[9].Outlook = &admin.Outlook{}
+	subs = append(subs, admin.Subscription{Name: "old", Limits: admin.Limits{MaxMessages: 60_000, MaxAge: "2d"}, Messages: 1, OldestAge: "47h45m0s"},
+		admin.Subscription{Name: "big\x1b[2J", Limits: admin.Limits{MaxMessages: 60_000, MaxBytes: 1000}, Messages: 1, Bytes: 1000})
+	links := []admin.Link{{Connection: "post-1/17", Role: admin.Subscriber, Address: "orders", Deliveries: 1_000_000, Credit: 10},
+		{Connection: "post-2/18", User: "alice", Role: admin.Publisher, Address: "orders/with/a/long/address", Stalled: &admin.Stalled{Since: time.Now().Add(-time.Minute), Why: "the client gives no credit"}},
+		{Connection: "post-2/19", User: "bob", Role: admin.Subscriber, Stalled: &admin.Stalled{Since: time.Now().Add(-time.Hour), Why: "longer"}}}
+	answers := map[string]any{"GET /v1/cluster": cluster, "GET /v1/subscriptions": subs, "GET /v1/links?": admin.Links{Links: links}}
 	delete(answers, without)
 	url, _ := fakeAPI(t, answers)
 	return url
@@ -91,9 +91,9 @@ func TestTopWithoutAPart(t *testing.T) {
 func TestTopForScripts(t *testing.T) {
 	code, out, stderr := run("top", "--once", "--output", "json", "--api", topAPI(t, ""))
 	var all struct {
-		Cluster       api.Cluster
-		Subscriptions []api.Subscription
-		Links         []api.Link
+		Cluster       admin.Cluster
+		Subscriptions []admin.Subscription
+		Links         []admin.Link
 	}
 	if err := json.Unmarshal([]byte(out), &all); code != 0 || err != nil || len(all.Cluster.Nodes) != 3 || len(all.Subscriptions) != 62 || all.Subscriptions[3].Name != "old" || len(all.Links) != 3 {
 		t.Errorf("exit %d, %v: %s%s", code, err, stderr, out)

@@ -8,8 +8,8 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // What top takes for the size of what is no terminal.
@@ -52,7 +52,7 @@ func (t *top) troubles() (out []string) {
 	return out
 }
 
-func nodeLines(width int, nodes []api.Member, links []ratedLink) []string {
+func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 	type traffic struct {
 		links   int
 		in, out float64
@@ -64,7 +64,7 @@ func nodeLines(width int, nodes []api.Member, links []ratedLink) []string {
 			at[node] = &traffic{}
 		}
 		at[node].links++
-		if links[i].Role == api.Publisher {
+		if links[i].Role == admin.Publisher {
 			at[node].in += speed(&links[i])
 		} else {
 			at[node].out += speed(&links[i])
@@ -88,7 +88,7 @@ func nodeLines(width int, nodes []api.Member, links []ratedLink) []string {
 }
 
 // groupLines has several groups in a line: there are many, and little to say of one that is well.
-func groupLines(width int, groups []api.Group) []string {
+func groupLines(width int, groups []admin.Group) []string {
 	cells, widest := make([]string, len(groups)), 0
 	for i, g := range groups {
 		leader, lag, down := g.Leader, uint64(0), 0
@@ -121,7 +121,7 @@ func groupLines(width int, groups []api.Group) []string {
 	return out
 }
 
-func subscriptionLines(width int, subs []api.Subscription) []string {
+func subscriptionLines(width int, subs []admin.Subscription) []string {
 	t := fitted{{name: "SUBSCRIPTION", least: 12}, {name: "ADDRESS", least: 7}, {name: "BACKLOG", right: true}, {name: "USED", right: true}, {name: "LIMIT", right: true},
 		{name: "LOST", right: true}, {name: "LINK AT", least: 7}, {name: "WHY", least: 9}}
 	rows := make([][]string, len(subs))

@@ -14,7 +14,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func newConnectionTrace(c *common) *cobra.Command {
@@ -77,7 +77,7 @@ func (c *common) trace(ctx context.Context, path string, count int, out, notes i
 	}
 	defer resp.Body.Close()
 	if resp.StatusCode != http.StatusOK {
-		e := &api.Error{}
+		e := &admin.Error{}
 		if data, err := io.ReadAll(resp.Body); err != nil || json.Unmarshal(data, e) != nil || e.Message == "" {
 			return fmt.Errorf("%s: %s", c.api+path, resp.Status)
 		}
@@ -93,7 +93,7 @@ func (c *common) trace(ctx context.Context, path string, count int, out, notes i
 		if err != nil {
 			return fmt.Errorf("the node at %s has ended the trace: %w", c.api, err)
 		}
-		var f api.Frame
+		var f admin.Frame
 		if err := json.Unmarshal(line, &f); err != nil {
 			return fmt.Errorf("the answer of %s is no JSON of this version: %w", c.api+path, err)
 		}
@@ -119,7 +119,7 @@ func (c *common) trace(ctx context.Context, path string, count int, out, notes i
 }
 
 // printFrame prints a line of a trace for people.
-func printFrame(out, notes io.Writer, f *api.Frame) error {
+func printFrame(out, notes io.Writer, f *admin.Frame) error {
 	if f.Dropped > 0 {
 		fmt.Fprintf(notes, "-- %s frames are left out here: more went by than could be told\n", thousands(f.Dropped))
 	}

@@ -7,7 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func newSubscriptionWhy(c *common, owner *string) *cobra.Command {
@@ -20,7 +20,7 @@ or simply nothing to deliver.`,
 		Example: "  posthouse subscription why billing\n  posthouse subscription why billing --output json | jq -r '.why[].reason'",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			var d api.Diagnosis
+			var d admin.Diagnosis
 			if err := c.call(cmd.Context(), http.MethodGet, subscriptionPart(args[0], "why", *owner), nil, &d); err != nil {
 				return err
 			}
@@ -34,7 +34,7 @@ or simply nothing to deliver.`,
 }
 
 // reasons are the names of reasons.
-func reasons(list []api.Why) string {
+func reasons(list []admin.Why) string {
 	names := make([]string, len(list))
 	for i := range list {
 		names[i] = list[i].Reason

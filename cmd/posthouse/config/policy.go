@@ -7,8 +7,8 @@ import (
 	"io"
 	"strings"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/api"
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Policy is the policy of addresses as a file has it, in YAML, and the API, in JSON: what a node's own file says in limits and policies, for
@@ -16,7 +16,7 @@ import (
 type Policy struct {
 	// Version is that of the policy in whose place it is to be put; "": of whichever is in force.
 	Version string
-	peer.Policy
+	rpc.Policy
 }
 
 // ReadPolicy reads a policy strictly: what it does not know is an error, which says where it is. file is what errors call it.
@@ -24,7 +24,7 @@ func ReadPolicy(file string, data []byte) (*Policy, error) {
 	p := &Policy{}
 	t := &table{byKey: map[string]*setting{}, help: "`posthouse policy apply --help` shows what a policy can say"}
 	t.value("version", "", "", text(&p.Version))
-	for _, f := range peer.Fields() {
+	for _, f := range rpc.Fields() {
 		t.value("default."+f.Name, "", "", func(text string) error {
 			if f.Own {
 				return fmt.Errorf("only a rule can say that; one for the pattern \"#\" counts where no other does")
@@ -87,8 +87,8 @@ func (p *Policy) WriteYAML(w io.Writer) error {
 type Statement struct{ Field, Text string }
 
 // Said lists what a rule says, its pattern first.
-func Said(rule *peer.AddressPolicy) (list []Statement) {
-	for _, f := range peer.Fields() {
+func Said(rule *rpc.AddressPolicy) (list []Statement) {
+	for _, f := range rpc.Fields() {
 		if text := f.Said(rule); text != "" {
 			list = append(list, Statement{f.Name, text})
 		}
@@ -137,7 +137,7 @@ func (p *Policy) MarshalJSON() ([]byte, error) {
 	return b.Bytes(), nil
 }
 
-func writeJSON(b *bytes.Buffer, rule *peer.AddressPolicy) { writeStatements(b, Said(rule)) }
+func writeJSON(b *bytes.Buffer, rule *rpc.AddressPolicy) { writeStatements(b, Said(rule)) }
 
 func writeStatements(b *bytes.Buffer, said []Statement) {
 	b.WriteByte('{')
@@ -166,17 +166,17 @@ func (p *Policy) UnmarshalJSON(b []byte) error {
 }
 
 // Differences is what changes from one policy to another, as the API says it.
-func Differences(from, to *peer.Policy) []api.PolicyDifference {
-	list := []api.PolicyDifference{}
-	for _, d := range peer.Compare(from, to) {
-		out := api.PolicyDifference{Pattern: d.Pattern, OfUsers: d.OfUsers, User: d.User, Rule: "changed", Fields: []api.FieldChange{}}
+func Differences(from, to *rpc.Policy) []admin.PolicyDifference {
+	list := []admin.PolicyDifference{}
+	for _, d := range rpc.Compare(from, to) {
+		out := admin.PolicyDifference{Pattern: d.Pattern, OfUsers: d.OfUsers, User: d.User, Rule: "changed", Fields: []admin.FieldChange{}}
 		if d.Added {
 			out.Rule = "added"
 		} else if d.Removed {
 			out.Rule = "removed"
 		}
 		for _, f := range d.Fields {
-			out.Fields = append(out.Fields, api.FieldChange(f))
+			out.Fields = append(out.Fields, admin.FieldChange(f))
 		}
 		list = append(list, out)
 	}

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 const somePolicy = `version: "3f2a9c1e07bd"
@@ -39,11 +39,11 @@ func TestPolicyComesBackAsItWas(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if a := p.Addresses[0]; p.Version != "3f2a9c1e07bd" || p.Default.Caps.MaxAgeMS != 30*24*3600*1000 || a.Caps.MaxBytes != peer.Unlimited ||
-		a.Defaults.MaxBytes != 1536<<20 || a.Defaults.Overflow != peer.OverflowReject || !a.AllowReject || p.Addresses[1].Distribution != peer.Balanced {
+	if a := p.Addresses[0]; p.Version != "3f2a9c1e07bd" || p.Default.Caps.MaxAgeMS != 30*24*3600*1000 || a.Caps.MaxBytes != rpc.Unlimited ||
+		a.Defaults.MaxBytes != 1536<<20 || a.Defaults.Overflow != rpc.OverflowReject || !a.AllowReject || p.Addresses[1].Distribution != rpc.Balanced {
 		t.Errorf("%+v", p)
 	}
-	if anna, bela := p.CapsOf("anna"), p.CapsOf("bela"); anna != (peer.UserCaps{MaxSubscriptions: 100, MaxBytes: 20 << 30}) || bela.MaxBytes != peer.Unlimited {
+	if anna, bela := p.CapsOf("anna"), p.CapsOf("bela"); anna != (rpc.UserCaps{MaxSubscriptions: 100, MaxBytes: 20 << 30}) || bela.MaxBytes != rpc.Unlimited {
 		t.Errorf("%+v %+v", anna, bela)
 	}
 	var b bytes.Buffer

@@ -5,25 +5,25 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/posthouse/posthouse/waypoint/peer"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // UserFieldNames lists what a rule for a user can say, the name first.
 func UserFieldNames() []string {
 	names := []string{"name"}
-	for _, f := range peer.UserFields() {
+	for _, f := range rpc.UserFields() {
 		names = append(names, f.Name)
 	}
 	return names
 }
 
 // users declares what a policy says of users.
-func (t *table) users(u *peer.Users) {
-	for _, f := range peer.UserFields() {
+func (t *table) users(u *rpc.Users) {
+	for _, f := range rpc.UserFields() {
 		t.value("default-user."+f.Name, "", "", func(text string) error { return f.Set(&u.DefaultUser, text) })
 	}
 	t.list("users", UserFieldNames(), "", func() { u.Users = nil }, func(r map[string]string) error {
-		var rule peer.UserRule
+		var rule rpc.UserRule
 		if rule.Name = r["name"]; rule.Name == "" || strings.HasPrefix(rule.Name, "$") {
 			return fmt.Errorf("the name %q is nobody's; write that of a user, or put what is for all others into default-user", rule.Name)
 		}
@@ -32,7 +32,7 @@ func (t *table) users(u *peer.Users) {
 				return fmt.Errorf("the name %q stands twice; give each user one entry", rule.Name)
 			}
 		}
-		for _, f := range peer.UserFields() {
+		for _, f := range rpc.UserFields() {
 			if text, ok := r[f.Name]; ok {
 				if err := f.Set(&rule.UserCaps, text); err != nil {
 					return &fieldError{f.Name, err}
@@ -45,8 +45,8 @@ func (t *table) users(u *peer.Users) {
 }
 
 // SaidOfUser lists the caps that are said.
-func SaidOfUser(c *peer.UserCaps) (list []Statement) {
-	for _, f := range peer.UserFields() {
+func SaidOfUser(c *rpc.UserCaps) (list []Statement) {
+	for _, f := range rpc.UserFields() {
 		if text := f.Said(c); text != "" {
 			list = append(list, Statement{f.Name, text})
 		}
@@ -54,11 +54,11 @@ func SaidOfUser(c *peer.UserCaps) (list []Statement) {
 	return list
 }
 
-func saidByRule(r *peer.UserRule) []Statement {
+func saidByRule(r *rpc.UserRule) []Statement {
 	return append([]Statement{{"name", r.Name}}, SaidOfUser(&r.UserCaps)...)
 }
 
-func writeUsersYAML(b *bytes.Buffer, u *peer.Users) {
+func writeUsersYAML(b *bytes.Buffer, u *rpc.Users) {
 	if said := SaidOfUser(&u.DefaultUser); len(said) > 0 {
 		b.WriteString("default-user:\n")
 		for _, s := range said {
@@ -75,7 +75,7 @@ func writeUsersYAML(b *bytes.Buffer, u *peer.Users) {
 	}
 }
 
-func writeUsersJSON(b *bytes.Buffer, u *peer.Users) {
+func writeUsersJSON(b *bytes.Buffer, u *rpc.Users) {
 	if said := SaidOfUser(&u.DefaultUser); len(said) > 0 {
 		b.WriteString(`,"default-user":`)
 		writeStatements(b, said)

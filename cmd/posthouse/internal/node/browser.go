@@ -1,0 +1,108 @@
+package node
+
+import (
+	"fmt"
+	"net"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"os"
+	"strings"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// browserGuard keeps web pages from using an operator's browser to reach the admin listener.
+//
+// A page can send a cross-site request, which the browser marks with the Origin and Sec-Fetch-Site headers. It can also
+// point its own DNS name at the node (DNS rebinding); the request is then same-origin, but its Host header is not one of
+// the node's names.
+type browserGuard struct {
+	hosts map[string]bool // lower-case names of this node; "*" allows all
+}
+
+func newBrowserGuard(cfg *config.Config) browserGuard {
+	hostname, _ := os.Hostname()
+	names := append([]string{"localhost", hostname, cfg.Node, cfg.Admin.Listen, cfg.AMQP.Advertise}, cfg.Admin.Hosts...)
+	for _, n := range cfg.Cluster.Nodes {
+		names = append(names, n.Raft, n.Router)
+	}
+	g := browserGuard{hosts: map[string]bool{}}
+	for _, name := range names {
+		g.hosts[hostOf(name)] = true
+	}
+	return g
+}
+
+// hostOf returns the canonical host of "host" or "host:port".
+func hostOf(address string) string {
+	return strings.TrimSuffix(strings.ToLower((&url.URL{Host: address}).Hostname()), ".")
+}
+
+// checkHost returns an error unless the request addresses the node by an IP address or by one of its names.
+func (g browserGuard) checkHost(r *http.Request) error {
+	host := hostOf(r.Host)
+	if _, err := netip.ParseAddr(host); err == nil || g.hosts[host] || g.hosts["*"] {
+		return nil
+	}
+	return forbidden("host name %.100q is not one of this node's names; use its IP address, or add the name to admin.hosts", host)
+}
+
+// checkRequest returns an error if a web page may have sent the API request.
+func (g browserGuard) checkRequest(r *http.Request) error {
+	if origin := r.Header.Get("Origin"); origin != "" {
+		if u, err := url.Parse(origin); err != nil || !strings.EqualFold(u.Host, r.Host) {
+			return forbidden("cross-origin request from %.100q refused; web pages cannot call the admin API", origin)
+		}
+	}
+	if site := r.Header.Get("Sec-Fetch-Site"); site == "cross-site" || site == "same-site" {
+		return forbidden("%s request refused; web pages cannot call the admin API", site)
+	}
+	return g.checkHost(r)
+}
+
+// checkWebSocket returns an error if a rebound web page may have sent the upgrade request. The WebSocket listener checks
+// Origin itself. Clients on other machines may use any name for the node, and with TLS the certificate proves the name.
+func (g browserGuard) checkWebSocket(r *http.Request) error {
+	if local, ok := r.Context().Value(http.LocalAddrContextKey).(*net.TCPAddr); ok && local.IP.IsLoopback() && r.TLS == nil {
+		return g.checkHost(r)
+	}
+	return nil
+}
+
+// wrapWebSocket applies the guard to the handler of amqp.websocket.listen.
+func (g browserGuard) wrapWebSocket(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if err := g.checkWebSocket(r); err != nil {
+			write(w, nil, err)
+			return
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
+// wrap applies the guard to the admin listener's handler.
+func (g browserGuard) wrap(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		var err error
+		switch r.URL.Path {
+		case admin.PathHealth, admin.PathReady, admin.PathMetrics:
+			// These are read-only, and probes and scrapers use names that the node cannot know.
+		case admin.PathAMQP, "/":
+			err = g.checkWebSocket(r)
+		default:
+			err = g.checkRequest(r)
+		}
+		if err != nil {
+			write(w, nil, err)
+			return
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
+func forbidden(format string, args ...any) error {
+	return &statusError{http.StatusForbidden, admin.Error{Condition: string(amqp.ErrCondUnauthorizedAccess), Message: fmt.Sprintf(format, args...)}}
+}

@@ -1,0 +1,64 @@
+package node
+
+import (
+	"bytes"
+	"context"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// A large message goes to the dead letters in parts, and back, and is what it was.
+func TestLargeDeadLetters(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--policies", "pattern=orders,dead-letters=dead", "--policies", "pattern=dead,kept=true")
+	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders"}`, nil); code != 200 {
+		t.Fatal(code)
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	defer cancel()
+	session := n.dial(ctx, "")
+	sender, err := session.NewSender(ctx, "orders", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	body := bytes.Repeat([]byte("a large order. "), 150_000)
+	if err := sender.Send(ctx, goamqp.NewMessage(body), nil); err != nil {
+		t.Fatal(err)
+	}
+	orders, err := session.NewReceiver(ctx, "orders", &goamqp.ReceiverOptions{Name: "any", SourceExpiryPolicy: goamqp.ExpiryPolicyNever, Properties: map[string]any{amqpclient.PropSubscription: "billing"}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	receive := func(r *goamqp.Receiver) *goamqp.Message {
+		t.Helper()
+		m, err := r.Receive(ctx, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if !bytes.Equal(m.GetData(), body) {
+			t.Errorf("%d bytes have come, and not those that were sent", len(m.GetData()))
+		}
+		return m
+	}
+	if err := orders.RejectMessage(ctx, receive(orders), nil); err != nil {
+		t.Fatal(err)
+	}
+	var dead admin.Subscription
+	for ; dead.Messages != 1; time.Sleep(5 * time.Millisecond) {
+		if n.call("GET", admin.PathSubscriptions+"/dead", "", &dead); ctx.Err() != nil {
+			t.Fatalf("it is not among the dead letters: %+v", dead)
+		}
+	}
+	var back admin.Requeued
+	if code := n.call("POST", admin.PathSubscriptions+"/dead/requeue", "{}", &back); code != 200 || back.Requeued != 1 {
+		t.Fatalf("%d %+v", code, back)
+	}
+	if err := orders.AcceptMessage(ctx, receive(orders)); err != nil {
+		t.Fatal(err)
+	}
+}

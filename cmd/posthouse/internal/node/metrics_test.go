@@ -1,0 +1,160 @@
+package node
+
+import (
+	"bytes"
+	"context"
+	"flag"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+var rewrite = flag.Bool("rewrite", false, "write the list of metrics anew")
+
+// The page of metrics lists what there is, and nothing else. With -rewrite the list is made anew.
+func TestThePageOfMetricsIsWhole(t *testing.T) {
+	const path, mark = "../api/METRICS.md", "## All metrics\n"
+	page, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	head, list, found := strings.Cut(string(page), mark)
+	if !found {
+		t.Fatalf("%s has no section %q", path, mark)
+	}
+	want := "\n| metric | labels | |\n|---|---|---|\n" + strings.Join(metricRows(t, start(t).metrics), "")
+	if *rewrite {
+		if err := os.WriteFile(path, []byte(head+mark+want), 0o644); err != nil {
+			t.Fatal(err)
+		}
+		return
+	}
+	for line := range strings.Lines(want) {
+		if !strings.Contains(list, line) {
+			t.Errorf("the page lacks, or says otherwise: %s", line)
+		}
+	}
+	for line := range strings.Lines(list) {
+		if !strings.Contains(want, line) {
+			t.Errorf("the page has what is not there: %s", line)
+		}
+	}
+	for _, name := range regexp.MustCompile(`posthouse_[a-z0-9_]+`).FindAllString(head, -1) {
+		if !strings.Contains(want, "| `"+name+"` |") {
+			t.Errorf("the page speaks of %s, which is not there", name)
+		}
+	}
+}
+
+// metricRows lists what a node has registered, by name.
+func metricRows(t *testing.T, r *prometheus.Registry) []string {
+	t.Helper()
+	descs := make(chan *prometheus.Desc)
+	go func() {
+		r.Describe(descs)
+		close(descs)
+	}()
+	parts := regexp.MustCompile(`fqName: "([^"]+)", help: "([^"]*)".*constLabels: \{(.*)\}, variableLabels: \{([^}]*)\}`)
+	var rows []string
+	for d := range descs {
+		m := parts.FindStringSubmatch(d.String())
+		if m == nil {
+			t.Fatalf("what is %s?", d)
+		}
+		if !strings.HasPrefix(m[1], "posthouse_") {
+			continue // of the runtime and the process
+		}
+		var labels []string
+		for _, l := range strings.Split(m[3]+","+m[4], ",") {
+			if name, _, _ := strings.Cut(l, "="); name != "" {
+				labels = append(labels, "`"+name+"`")
+			}
+		}
+		rows = append(rows, "| `"+m[1]+"` | "+strings.Join(labels, " ")+" | "+m[2]+" |\n")
+	}
+	slices.Sort(rows)
+	return slices.Compact(rows) // one of a name for each shard
+}
+
+// What an operator asks first is served by a node that has carried some messages: a publish that was kept, one that nobody
+// wanted, a delivery that was released, and a backlog above its limit.
+func TestWhatAnOperatorAsksIsServed(t *testing.T) {
+	n := start(t, "--node", "solo")
+	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "limits": {"maxMessages": 2}}`, nil); code != 200 {
+		t.Fatalf("create: %d", code)
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	defer cancel()
+	session := n.dial(ctx, "")
+	for address, count := range map[string]int{"orders": 5, "nobody": 1} {
+		sender, err := session.NewSender(ctx, address, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for range count {
+			if err := sender.Send(ctx, goamqp.NewMessage([]byte("order")), nil); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	receiver, err := session.NewReceiver(ctx, "orders", &goamqp.ReceiverOptions{Name: "any", SourceExpiryPolicy: goamqp.ExpiryPolicyNever, Properties: map[string]any{"posthouse:subscription": "billing"}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	m, err := receiver.Receive(ctx, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := receiver.ReleaseMessage(ctx, m); err != nil {
+		t.Fatal(err)
+	}
+	all := []string{
+		// publishes, deliveries, outcomes
+		"posthouse_router_published_total 6", "posthouse_router_outcomes_total{outcome=\"accepted\"} 5", "posthouse_router_outcomes_total{outcome=\"none\"} 1",
+		"posthouse_router_unrouted_total 1", "posthouse_router_delivered_durable_total ", "posthouse_leader_deliveries_total{", "posthouse_leader_publishes_total{*verdict=\"kept\"} 5",
+		"posthouse_leader_outcomes_total{outcome=\"released\"*} 1",
+		// backlog and limits, gaps by cause
+		"posthouse_leader_subscription_backlog_messages{*owner=\"anonymous\"*subscription=\"billing\"} 2", "posthouse_leader_subscription_limit_messages{*subscription=\"billing\"} 2",
+		"posthouse_leader_subscription_limit_age_seconds{*subscription=\"billing\"} 604800", "posthouse_leader_backlog_bytes{",
+		"posthouse_leader_given_up_total{cause=\"max-messages\"*} 3", "posthouse_meta_gap_messages{cause=\"isolated\"} 0",
+		// commit and fsync latency
+		"posthouse_storage_commit_seconds_count{", "posthouse_storage_fsync_seconds_count{", "posthouse_leader_turn_seconds_count{",
+		// leaders and lag
+		"posthouse_raft_leader{group=\"0\"} 1", "posthouse_raft_replica_lag_entries{*node=\"solo\"} 0",
+		// credit stalls, drops by cause
+		"posthouse_router_credit_stalls_total 0", "posthouse_agent_credit_stalls_total{reason=\"window\"} 0", "posthouse_router_dropped_total{cause=\"window\"} 0",
+		"posthouse_router_refused_total{what=\"connections\"} 0",
+	}
+	var missing string
+	for deadline := time.Now().Add(20 * time.Second); ; time.Sleep(10 * time.Millisecond) {
+		var text bytes.Buffer
+		if code := n.call("GET", admin.PathMetrics, "", &text); code != 200 {
+			t.Fatalf("metrics: %d", code)
+		}
+		if missing = lacks(text.String(), all); missing == "" {
+			return
+		}
+		if time.Now().After(deadline) {
+			t.Fatalf("no line of the metrics begins with %s", missing)
+		}
+	}
+}
+
+// lacks is the first of the patterns, in which * stands for anything, with which no line begins.
+func lacks(text string, patterns []string) string {
+	for _, p := range patterns {
+		quoted := strings.ReplaceAll(regexp.QuoteMeta(p), `\*`, ".*")
+		if !regexp.MustCompile("(?m)^" + quoted).MatchString(text) {
+			return p
+		}
+	}
+	return ""
+}

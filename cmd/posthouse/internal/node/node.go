@@ -1,0 +1,423 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/collectors"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/certs"
+	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
+	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/router"
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// Node is one node, opened. Call Run, then Close.
+type Node struct {
+	cfg     *config.Config
+	version string
+	log     *slog.Logger
+	started time.Time
+
+	clients, secureClients, webClients, nodes, raftListener, adminListener net.Listener
+	moreClients, moreEdges                                                 []net.Listener
+	moreNodes                                                              []router.Listener
+
+	clientCerts, nodeCerts *certs.Set // nil: no TLS
+	resolver               *resolver
+	descriptors            descriptorBudget
+	sockets                *socketPools
+
+	store     *storage.Store // nil of a node that keeps nothing, as is raft
+	raft      *raft.Node
+	router    *router.Router
+	waypoint  *waypoint.Waypoint
+	http      *http.Server
+	web       webSockets
+	questions *questions
+	events    *events
+	metrics   *prometheus.Registry
+
+	stopping atomic.Bool
+}
+
+// Open opens the node's data and listeners; ctx bounds the wait for a disk that is full and for host names.
+// fatal ends the process and must not return.
+func Open(ctx context.Context, cfg *config.Config, version string, log *slog.Logger, fatal func(string, error)) (*Node, error) {
+	n := &Node{cfg: cfg, version: version, log: log, started: time.Now(), resolver: newResolver(log)}
+	if err := n.open(ctx, fatal); err != nil {
+		n.Close()
+		return nil, err
+	}
+	return n, nil
+}
+
+func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) {
+	if n.cfg.TimeScale > 1 {
+		n.log.Warn("timeouts are shortened for testing; unset "+config.TimeScaleEnv+" in production", "scale", n.cfg.TimeScale)
+	}
+	if n.descriptors, err = divideDescriptors(n.cfg, cmp.Or(n.cfg.OpenFiles, 1<<30)); err != nil {
+		return err
+	}
+	if n.descriptors.clients < n.cfg.AMQP.MaxConnections {
+		n.log.Warn("the open file limit lowers amqp.max-connections; raise the limit (ulimit -n) or lower the setting",
+			"limit", n.cfg.OpenFiles, "configured", n.cfg.AMQP.MaxConnections, "effective", n.descriptors.clients)
+	}
+	n.sockets = newSocketPools(n.descriptors, n.log)
+	for _, c := range n.cfg.Connectors {
+		n.resolver.prefetch(c.Address)
+	}
+	if err := n.listen(ctx); err != nil {
+		return err
+	}
+	if err := n.secure(); err != nil {
+		return err
+	}
+	registry := prometheus.NewRegistry()
+	n.metrics = registry
+	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	registry.MustRegister(certExpiry{n}, logqueue.Dropped)
+	var started uint64
+	if !n.cfg.Keeps {
+		if started, err = incarnation(n.cfg.Data, n.started); err != nil {
+			return dataError(n.cfg, err)
+		}
+	}
+	n.openWebSockets()
+	if err := n.openRouter(registry, started); err != nil {
+		return err
+	}
+	if n.cfg.Keeps {
+		if err := n.openGroups(ctx, registry, fatal); err != nil {
+			return err
+		}
+	}
+	n.events = newEvents(n, registry)
+	shards := uint32(n.cfg.Cluster.Shards)
+	n.waypoint, err = waypoint.Open(waypoint.Config{Store: n.store, Raft: n.raft, Incarnation: started, Edge: n.cfg.Edge(), Network: n.router.Network(),
+		Dir:       n.cfg.Data,
+		TimeScale: n.cfg.TimeScale, Shards: shards, Policy: policy(n.cfg), MaxSubscriptions: n.cfg.Limits.MaxSubscriptions, Undelete: n.cfg.Limits.Undelete, Events: n.events.tell, Memory: waypointMemory(n.cfg.Memory), Logger: n.log, Registerer: registry, Fatal: fatal})
+	if err != nil {
+		return err
+	}
+	n.questions = newQuestions(n)
+	n.waypoint.HandleNode(n.questions.handle)
+	if agent := n.waypoint.Agent(); agent != nil {
+		n.router.SetStore(store{agent}, n.drain)
+	} else if err := n.router.SetEdgeState(n.waypoint.EdgeState()); err != nil {
+		return fmt.Errorf("load the policies in %s: %w", n.cfg.Data, err)
+	}
+	n.events.begin()
+	n.http = &http.Server{Handler: (&adminServer{n, registry}).handler(), ReadHeaderTimeout: 5 * time.Second, IdleTimeout: time.Minute, ErrorLog: slog.NewLogLogger(n.log.Handler(), slog.LevelDebug)}
+	n.http.ConnState, n.http.MaxHeaderBytes = n.sockets.trackAdmin, 16<<10
+	return nil
+}
+
+// listen takes all ports first: a node that can't have them says so before it touches its data.
+func (n *Node) listen(ctx context.Context) error {
+	self, clustered := n.cfg.Self()
+	s := n.sockets
+	for _, l := range []struct {
+		key, address string
+		to           *net.Listener
+		pool         *socketPool
+		wanted       bool
+	}{
+		// These come first, so that clients are refused, not left hanging, while the node waits for its name.
+		{"cluster.nodes, router", n.cfg.Cluster.BindAddress(self.Router), &n.nodes, &s.routerHandshakes, clustered},
+		{"cluster.nodes, raft", n.cfg.Cluster.BindAddress(self.Raft), &n.raftListener, &s.raftHandshakes, clustered},
+		{"amqp.listen", n.cfg.AMQP.Listen, &n.clients, &s.clientHandshakes, true},
+		{"amqp.tls.listen", n.cfg.AMQP.TLS.Listen, &n.secureClients, &s.clientHandshakes, n.cfg.AMQP.TLS.Listen != ""},
+		{"amqp.websocket.listen", n.cfg.AMQP.WebSocket.Listen, &n.webClients, &s.clientHandshakes, n.cfg.AMQP.WebSocket.Listen != ""},
+		{"admin.listen", n.cfg.Admin.Listen, &n.adminListener, &s.adminIdle, true},
+		{"the port of consensus", "127.0.0.1:0", &n.raftListener, &s.raftHandshakes, !clustered && n.cfg.Keeps},
+	} {
+		if l.wanted {
+			if err := n.bind(ctx, l.to, l.pool, l.key, l.address); err != nil {
+				return err
+			}
+		}
+	}
+	for _, l := range n.cfg.Listeners {
+		var one net.Listener
+		pool := &s.routerHandshakes
+		if l.Role == config.RoleNormal {
+			pool = &s.clientHandshakes
+		}
+		if err := n.bind(ctx, &one, pool, "listeners", l.Address); err != nil {
+			return err
+		}
+		switch l.Role {
+		case config.RoleNormal:
+			n.moreClients = append(n.moreClients, one)
+		case config.RoleEdge:
+			n.moreEdges = append(n.moreEdges, one)
+		default:
+			n.moreNodes = append(n.moreNodes, router.Listener{Listener: one, Cost: uint32(l.Cost)})
+		}
+	}
+	return nil
+}
+
+// bind stores in to a listener whose sockets start in pool.
+func (n *Node) bind(ctx context.Context, to *net.Listener, pool *socketPool, key, address string) error {
+	l, err := listenTCP(ctx, n.log, key, address, new(net.ListenConfig).Listen)
+	if err == nil {
+		*to = pooledListener{l, n.sockets, pool}
+	}
+	return err
+}
+
+func (n *Node) openGroups(ctx context.Context, registry prometheus.Registerer, fatal func(string, error)) (err error) {
+	cfg := n.cfg
+	n.store, err = storage.Open(ctx, storage.Config{
+		Dir: cfg.Data, Cluster: cfg.Cluster.ID, Node: cfg.Node, Logger: n.log.With("part", "storage"), Registerer: registry, Fatal: fatal,
+		Reserve: cfg.Disk.Reserve, WarnSpace: cfg.Disk.Warn, LowSpace: cfg.Disk.Low, FullSpace: cfg.Disk.Full,
+		ScrubInterval: cfg.Disk.Scrub, ScrubRate: cfg.Disk.ScrubRate, OpenFiles: n.descriptors.store,
+		LogMemory: tableMemory(cfg.Memory), StateMemory: tableMemory(cfg.Memory), Cache: cacheMemory(cfg.Memory), EntryCache: entryMemory(cfg.Memory),
+	})
+	if err != nil {
+		return dataError(cfg, err)
+	}
+	var peers []raft.Peer
+	for _, p := range cfg.Cluster.Nodes {
+		peers = append(peers, raft.Peer{Name: p.Name, Address: p.Raft})
+	}
+	n.raft, err = raft.Open(raft.Config{Store: n.store, Peers: peers, Listener: n.raftListener, Dial: n.dialRaft, Clock: storage.Now,
+		Admit: n.sockets.admitRaft, TimeScale: cfg.TimeScale, Logger: n.log.With("part", "raft"), Registerer: registry, Fatal: fatal})
+	if err != nil {
+		return fmt.Errorf("start consensus: %w", err)
+	}
+	return nil
+}
+
+func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (err error) {
+	cfg := n.cfg
+	rc := router.Config{
+		Node: cfg.Node, Cluster: cfg.Cluster.ID, Version: n.version, Clients: n.clients, SecureClients: n.secureClients, WebSocketClients: n.web.listener, ClientTLS: n.clientTLS(), Entrance: n.entrance(), Nodes: n.nodes, MoreClients: n.moreClients, MoreNodes: n.moreNodes, Edges: n.moreEdges, DialNode: n.dialNode,
+		MaxFrameSize: uint32(cfg.AMQP.MaxFrameSize), MaxMessageSize: cfg.AMQP.MaxMessageSize, IdleTimeout: cfg.AMQP.IdleTimeout,
+		ChannelMax: uint16(min(cfg.AMQP.MaxSessions, 65536) - 1), HandleMax: uint32(cfg.AMQP.MaxLinks - 1), LinkCredit: cfg.AMQP.LinkCredit,
+		MaxConnections: min(cfg.AMQP.MaxConnections, n.descriptors.clients), Admit: n.sockets.admitAMQP,
+		MaxLinks: cfg.AMQP.MaxNodeLinks, Drain: cfg.AMQP.Drain,
+		Memory: routerMemory(cfg.Memory), TimeScale: cfg.TimeScale,
+		Logger: n.log.With("part", "router"), Registerer: registry,
+	}
+	if rc.Authenticate, err = authentication(cfg); err != nil {
+		return err
+	}
+	for _, p := range cfg.Cluster.Nodes {
+		if p.Name != cfg.Node {
+			rc.Peers = append(rc.Peers, router.Peer{Name: p.Name, Address: p.Router})
+		}
+	}
+	if cfg.Edge() {
+		rc.Edge = &router.Edge{Incarnation: incarnation, Read: readPolicies}
+	}
+	for _, c := range cfg.Connectors {
+		if rc.Edge != nil {
+			rc.Edge.Uplinks = append(rc.Edge.Uplinks, c.Address)
+		} else {
+			rc.Connectors = append(rc.Connectors, router.Connector{Address: c.Address, Cost: uint32(c.Cost)})
+		}
+	}
+	n.router, err = router.New(rc)
+	return err
+}
+
+// Hurry has Run let clients go at once when it stops, whatever amqp.drain says. It may be called at any time, and often.
+func (n *Node) Hurry() { n.router.Hurry() }
+
+// Run serves until ctx is done or the node can't go on, and then lets clients go and drains what is on its way.
+func (n *Node) Run(ctx context.Context) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(ctx, func() { n.stopping.Store(true) })()
+	var wg sync.WaitGroup
+	var httpErr, webErr error
+	wg.Go(func() {
+		if err := n.http.Serve(n.adminListener); !errors.Is(err, http.ErrServerClosed) {
+			httpErr = fmt.Errorf("serve the API: %w", err)
+			cancel()
+		}
+	})
+	wg.Go(func() {
+		if err := n.serveWebSockets(); err != nil {
+			webErr = err
+			cancel()
+		}
+	})
+	for _, c := range []*certs.Set{n.clientCerts, n.nodeCerts} {
+		if c != nil {
+			wg.Go(func() { c.Watch(ctx, lookAtCerts) })
+		}
+	}
+	n.log.Info("node is up", "node", n.cfg.Node, "cluster", n.cfg.Cluster.ID, "amqp", n.clients.Addr().String(), "admin", n.adminListener.Addr().String(), "data", n.cfg.Data)
+	err := n.router.Run(ctx)
+	n.http.Close()
+	n.closeWebSockets()
+	wg.Wait()
+	return errors.Join(err, httpErr, webErr)
+}
+
+// drain gives outcomes that are on their way the time to be committed.
+func (n *Node) drain() {
+	ctx, cancel := context.WithTimeout(context.Background(), n.cfg.ShutdownTimeout/2)
+	defer cancel()
+	if err := n.waypoint.Close(ctx); err != nil {
+		n.log.Warn("stopped before all was committed", "error", err)
+	}
+}
+
+// Close gives back what Open took, from the outside in. To be called after Run has returned.
+func (n *Node) Close() error {
+	ctx, cancel := context.WithTimeout(context.Background(), n.cfg.ShutdownTimeout)
+	defer cancel()
+	var errs []error
+	if n.questions != nil {
+		n.questions.Close()
+	}
+	if n.events != nil {
+		n.events.Close()
+	}
+	if n.waypoint != nil {
+		errs = append(errs, n.waypoint.Close(ctx))
+	}
+	if n.raft != nil {
+		errs = append(errs, n.raft.Close(ctx))
+	}
+	if n.store != nil {
+		errs = append(errs, n.store.Close())
+	}
+	n.resolver.close()
+	for _, l := range slices.Concat([]net.Listener{n.clients, n.secureClients, n.webClients, n.nodes, n.raftListener, n.adminListener}, n.moreClients, n.moreEdges) {
+		if l != nil {
+			l.Close()
+		}
+	}
+	for _, l := range n.moreNodes {
+		l.Close()
+	}
+	return errors.Join(errs...)
+}
+
+// view is what the node says of itself.
+func (n *Node) view() admin.Node {
+	v := admin.Node{Name: n.cfg.Node, Cluster: n.cfg.Cluster.ID, Version: n.version, Started: n.started.UTC(), AMQP: n.clients.Addr().String()}
+	if v.Formed = n.formed(); !v.Formed {
+		v.Reasons = append(v.Reasons, "the cluster has not formed: all configured nodes must have met once")
+	}
+	if n.stopping.Load() {
+		v.Reasons = append(v.Reasons, "the node is stopping")
+	}
+	if n.cfg.Edge() {
+		if v.Above = n.router.Above(); v.Above == "" {
+			v.Isolated = true
+			v.Reasons = append(v.Reasons, "no node above this edge can be reached (connectors)")
+		} else if !n.router.Alone().IsZero() {
+			v.Isolated = true
+			v.Reasons = append(v.Reasons, "node "+v.Above+", which this edge is below, is cut off from the cluster")
+		}
+	} else {
+		if !n.cfg.Keeps && !slices.Contains(slices.Collect(maps.Values(n.router.Connected())), true) {
+			v.Reasons = append(v.Reasons, "no other node is connected (connectors, listeners)")
+		}
+		v.Reasons = append(v.Reasons, n.memoryReasons(&v)...)
+	}
+	for _, g := range n.waypoint.Behind() {
+		v.Reasons = append(v.Reasons, fmt.Sprintf("this node does not have all of %s yet", groupName(g)))
+	}
+	for _, s := range n.waypoint.Stalls() {
+		v.Reasons = append(v.Reasons, fmt.Sprintf("%s is stalled: %s", groupName(s.Group), s.Reason))
+	}
+	v.Unconfirmed = n.unconfirmed()
+	v.Ready = len(v.Reasons) == 0
+	return v
+}
+
+// memoryReasons is why this node's clients can't have all that the cluster keeps for them.
+func (n *Node) memoryReasons(v *admin.Node) (reasons []string) {
+	agent := n.waypoint.AgentStatus()
+	v.Isolated = agent.Isolated
+	if agent.Mode != "leased" {
+		reasons = append(reasons, fmt.Sprintf("no lease from meta's leader (%s, for %v)", agent.Mode, agent.Unconfirmed.Truncate(time.Second)))
+	}
+	for _, s := range agent.Shards {
+		if s.Leader == "" {
+			reasons = append(reasons, fmt.Sprintf("the leader of shard %d can't be reached", s.Shard))
+		}
+	}
+	return reasons
+}
+
+// formed tells whether this node's cluster exists. One that keeps nothing has none of its own.
+func (n *Node) formed() bool {
+	if n.raft == nil {
+		return true
+	}
+	select {
+	case <-n.raft.Formed():
+		return true
+	default:
+		return false
+	}
+}
+
+// cluster is the cluster that keeps messages, as this node sees it, or, if it is no member, the one that leads meta.
+func (n *Node) cluster(ctx context.Context) (c admin.Cluster, err error) {
+	if n.cfg.Keeps {
+		return n.clusterView(), nil
+	}
+	leader, ok := n.router.Network().Resolve(rpc.Address(rpc.MetaGroup))
+	if !ok {
+		return c, &statusError{http.StatusServiceUnavailable, admin.Error{Condition: "posthouse:unavailable", Message: "no node of the cluster that keeps messages can be reached from here"}}
+	}
+	err = unreachable(leader, n.questions.ask(ctx, leader, opCluster, struct{}{}, &c))
+	return c, err
+}
+
+// clusterView is the cluster as this node sees it.
+func (n *Node) clusterView() admin.Cluster {
+	groups := n.waypoint.Groups()
+	connected := n.router.Connected()
+	c := admin.Cluster{ID: n.cfg.Cluster.ID, Node: n.cfg.Node}
+	for _, g := range groups {
+		c.Groups = append(c.Groups, groupView(g))
+	}
+	members := n.cfg.Cluster.Nodes
+	if len(members) == 0 {
+		members = []config.Node{{Name: n.cfg.Node}}
+	}
+	for _, m := range members {
+		report, live := liveReport(groups, m.Name)
+		member := admin.Member{Name: m.Name, Raft: m.Raft, Router: m.Router, Connected: connected[m.Name] || m.Name == n.cfg.Node, Live: live, FreeDisk: report.DiskFree}
+		if live {
+			member.Disk = report.DiskLevel.String()
+		}
+		for _, g := range c.Groups {
+			if g.Leader == m.Name {
+				member.Leads++
+			}
+		}
+		c.Nodes = append(c.Nodes, member)
+	}
+	return c
+}
+
+func joined(reasons []string) string { return strings.Join(reasons, "; ") }

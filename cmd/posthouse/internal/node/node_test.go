@@ -1,0 +1,427 @@
+package node
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"flag"
+	"fmt"
+	"io"
+	"log/slog"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+	"github.com/spf13/pflag"
+	"go.uber.org/goleak"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+func TestMain(m *testing.M) {
+	flag.Set("test.parallel", "16") // unless the command line says otherwise: the parallel tests mostly wait
+	goleak.VerifyTestMain(m)
+}
+
+func load(t *testing.T, args ...string) *config.Config {
+	t.Helper()
+	set := pflag.NewFlagSet("serve", pflag.ContinueOnError)
+	flags := config.AddFlags(set)
+	if err := set.Parse(args); err != nil {
+		t.Fatal(err)
+	}
+	cfg, err := config.Load("", nil, flags)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return cfg
+}
+
+// running is a node of its own, in this process.
+type running struct {
+	*Node
+	t *testing.T
+}
+
+func start(t *testing.T, args ...string) *running {
+	t.Helper()
+	r := startAlone(t, args...)
+	deadline := time.Now().Add(30 * time.Second)
+	for r.call(http.MethodGet, admin.PathReady, "", nil) != http.StatusOK {
+		if time.Now().After(deadline) {
+			t.Fatalf("not ready: %+v", r.view())
+		}
+		time.Sleep(10 * time.Millisecond)
+	}
+	return r
+}
+
+// startAlone does not wait until the node is ready, which one without a majority never is.
+func startAlone(t *testing.T, args ...string) *running {
+	t.Helper()
+	return startConfig(t, testConfig(t, args...))
+}
+
+// testConfig returns the configuration of a small node with free ports and an empty data directory.
+func testConfig(t *testing.T, args ...string) *config.Config {
+	t.Helper()
+	args = append([]string{"--data", t.TempDir(), "--amqp.listen", "127.0.0.1:0", "--admin.listen", "127.0.0.1:0", "--disk.reserve", "1MiB", "--disk.low", "2MiB", "--disk.full", "1MiB"}, args...)
+	return load(t, args...)
+}
+
+func startConfig(t *testing.T, cfg *config.Config) *running {
+	t.Helper()
+	n, err := Open(context.Background(), cfg, "test", slog.New(slog.DiscardHandler), func(msg string, err error) { panic(fmt.Sprint(msg, ": ", err)) })
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx, stop := context.WithCancel(context.Background())
+	done := make(chan error)
+	go func() { done <- n.Run(ctx) }()
+	t.Cleanup(func() {
+		http.DefaultClient.CloseIdleConnections()
+		stop()
+		if err := <-done; err != nil {
+			t.Errorf("run: %v", err)
+		}
+		if err := n.Close(); err != nil {
+			t.Errorf("close: %v", err)
+		}
+	})
+	return &running{n, t}
+}
+
+// call asks the API and returns the status; out is filled whatever the status is.
+func (r *running) call(method, path, body string, out any) int {
+	r.t.Helper()
+	req, err := http.NewRequest(method, "http://"+r.adminListener.Addr().String()+path, strings.NewReader(body))
+	if err != nil {
+		r.t.Fatal(err)
+	}
+	resp, err := http.DefaultClient.Do(req)
+	if err != nil {
+		r.t.Fatal(err)
+	}
+	defer resp.Body.Close()
+	data, err := io.ReadAll(resp.Body)
+	if err != nil {
+		r.t.Fatal(err)
+	}
+	switch out := out.(type) {
+	case nil:
+	case *bytes.Buffer:
+		out.Write(data)
+	default:
+		if err := json.Unmarshal(data, out); err != nil {
+			r.t.Fatalf("%s %s: %v in %s", method, path, err, data)
+		}
+	}
+	return resp.StatusCode
+}
+
+func TestSubscriptionsThroughTheAPI(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--limits.max.max-messages", "5000")
+	var s admin.Subscription
+	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "limits": {"maxMessages": 500, "maxAge": "2d"}}`, &s); code != 200 {
+		t.Fatalf("create: %d", code)
+	}
+	if s.Name != "billing" || s.Address != "orders" || s.State != "active" || s.Limits.MaxMessages != 500 || s.Limits.MaxAge != "2d" || s.Limits.MaxInFlight != 250 || s.Limits.Overflow != "drop-oldest" {
+		t.Errorf("created: %+v", s)
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	defer cancel()
+	conn, err := goamqp.Dial(ctx, "amqp://"+n.clients.Addr().String(), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	p, err := amqpclient.NewPublisher(ctx, conn, "orders", "", 100)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for range 600 {
+		if err := p.Publish(ctx, goamqp.NewMessage([]byte("order")), func(o amqpclient.Outcome, err error) {
+			if o != amqpclient.Accepted {
+				t.Errorf("%v: %v", o, err)
+			}
+		}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := p.Close(ctx); err != nil {
+		t.Fatal(err)
+	}
+	if code := n.call("GET", admin.PathSubscriptions+"/billing", "", &s); code != 200 || s.Messages != 500 || s.GivenUp != 100 || s.Captured != 600 || s.Causes["max-messages"] != 100 || s.Unheard != 100 {
+		t.Errorf("show: %d %+v", code, s)
+	}
+	var would admin.LimitsPreview
+	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?owner=anonymous&dry-run=true", `{"limits": {"maxMessages": 50, "expiresAfter": "1ms"}}`, &would); code != 200 ||
+		would.Before.MaxMessages != 500 || would.After.MaxMessages != 50 || would.After.MaxAge != "2d" || !would.Ends || would.GivesUp["max-messages"].Messages != 450 || would.GivesUp["max-messages"].Bytes == 0 {
+		t.Errorf("dry run: %d %+v", code, would)
+	}
+	// Limits act at once, downwards too.
+	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?owner=anonymous", `{"limits": {"maxMessages": 50}}`, &s); code != 200 || s.Limits.MaxMessages != 50 || s.Limits.MaxAge != "2d" {
+		t.Errorf("set: %d %+v", code, s)
+	}
+	deadline := time.Now().Add(20 * time.Second)
+	for n.call("GET", admin.PathSubscriptions+"/billing", "", &s); s.Messages != 50; n.call("GET", admin.PathSubscriptions+"/billing", "", &s) {
+		if time.Now().After(deadline) {
+			t.Fatalf("after set: %+v", s)
+		}
+	}
+	var all []admin.Subscription
+	if code := n.call("GET", admin.PathSubscriptions, "", &all); code != 200 || len(all) != 1 || all[0].ID != s.ID {
+		t.Errorf("list: %d %+v", code, all)
+	}
+	if code := n.call("DELETE", admin.PathSubscriptions+"/billing", "", &s); code != 200 || s.Name != "billing" || s.DeletedUntil == nil || !s.DeletedUntil.After(time.Now()) {
+		t.Errorf("remove: %d %+v", code, s)
+	}
+	if code := n.call("GET", admin.PathSubscriptions+"/billing", "", &s); code != 404 {
+		t.Errorf("show after remove: %d", code)
+	}
+}
+
+// Who looks at a subscription sees why nothing flows to it.
+func TestWhyNothingFlows(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "limits": {"maxInFlight": 2}}`, nil); code != 200 {
+		t.Fatalf("create: %d", code)
+	}
+	why := func(when, want string, texts ...string) {
+		t.Helper()
+		var d admin.Diagnosis
+		ok := func() bool {
+			return len(d.Why) == 1 && d.Why[0].Reason == want && !slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(d.Text, text) })
+		}
+		for deadline := time.Now().Add(20 * time.Second); !ok(); time.Sleep(5 * time.Millisecond) {
+			if time.Now().After(deadline) {
+				t.Fatalf("%s: %+v, want %s, and %q in the text", when, d, want, texts)
+			}
+			d = admin.Diagnosis{}
+			n.call("GET", admin.PathSubscriptions+"/billing/why", "", &d)
+		}
+		var s admin.Subscription
+		if n.call("GET", admin.PathSubscriptions+"/billing", "", &s); len(s.Why) != 1 || s.Why[0].Reason != want {
+			t.Errorf("%s: show says %+v, why says %s", when, s.Why, want)
+		}
+	}
+	why("at first", "no-match", `no message has come for "orders" since it was made`)
+	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	defer cancel()
+	session := n.dial(ctx, "billing-1")
+	receiver, err := session.NewReceiver(ctx, "orders", &goamqp.ReceiverOptions{Credit: -1, Name: "any", SourceExpiryPolicy: goamqp.ExpiryPolicyNever, Properties: map[string]any{amqpclient.PropSubscription: "billing"}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	sender, err := session.NewSender(ctx, "orders", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	credit := func(n uint32) {
+		if err := receiver.IssueCredit(n); err != nil {
+			t.Fatal(err)
+		}
+	}
+	publish := func(count int) {
+		for range count {
+			if err := sender.Send(ctx, goamqp.NewMessage([]byte("order")), nil); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	why("attached", "no-match")
+	publish(3)
+	why("without credit", "no-credit", "the client gives no credit; its client is billing-1 of anonymous at 127.0.0.1:")
+	credit(1)
+	why("after one delivery", "no-credit", "and has 1 message unconfirmed, the oldest (", " at node ")
+	credit(5)
+	why("with two deliveries in flight", "unconfirmed", "2 messages unconfirmed, and no more may be (max-in-flight), the oldest (")
+	for range 3 {
+		m, err := receiver.Receive(ctx, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := receiver.AcceptMessage(ctx, m); err != nil {
+			t.Fatal(err)
+		}
+	}
+	why("after all deliveries", "empty", "there is nothing to deliver")
+	publish(1)
+	why("with one delivery in flight", "unconfirmed", "all is delivered, and 1 message unconfirmed")
+}
+
+func TestBadRequests(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--limits.max.max-messages", "5000")
+	for range 2 { // a second time it is there already
+		if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders"}`, nil); code != 200 {
+			t.Fatalf("create: %d", code)
+		}
+	}
+	for name, test := range map[string]struct {
+		method, path, body string
+		status             int
+		want               string
+	}{
+		"no such path":        {"GET", "/v1/queues", "", 404, "there is no such request"},
+		"other address":       {"POST", admin.PathSubscriptions, `{"name": "billing", "address": "invoices"}`, 409, "orders"},
+		"other owner":         {"POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "owner": "eve"}`, 403, "another user"},
+		"set an address":      {"PATCH", admin.PathSubscriptions + "/billing", `{"address": "invoices"}`, 400, "only limits"},
+		"wrong method":        {"PUT", admin.PathSubscriptions, "", 404, "there is no such request"},
+		"no id":               {"DELETE", admin.PathSubscriptions + "/billing?id=x&now=true", "", 400, "id: "},
+		"no such name":        {"GET", admin.PathSubscriptions + "/nobody", "", 404, "nobody"},
+		"set no such name":    {"PATCH", admin.PathSubscriptions + "/nobody", `{"limits": {"maxMessages": 5}}`, 404, "nobody"},
+		"drop no such name":   {"DELETE", admin.PathSubscriptions + "/nobody", "", 404, "nobody"},
+		"no JSON":             {"POST", admin.PathSubscriptions, `name=x`, 400, "body"},
+		"unknown field":       {"POST", admin.PathSubscriptions, `{"nmae": "x"}`, 400, "nmae"},
+		"no address":          {"POST", admin.PathSubscriptions, `{"name": "x"}`, 400, "address"},
+		"bad age":             {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"maxAge": "5"}}`, 400, "maxAge"},
+		"negative":            {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"maxMessages": -5}}`, 400, "maxMessages"},
+		"bad overflow":        {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"overflow": "explode"}}`, 400, "overflow"},
+		"above the cap":       {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"maxMessages": 5001}}`, 400, "5000"},
+		"peek at nothing":     {"GET", admin.PathSubscriptions + "/billing/messages?at=x", "", 400, "at: "},
+		"peek at nobody's":    {"GET", admin.PathSubscriptions + "/nobody/messages", "", 404, "nobody"},
+		"skip nothing":        {"DELETE", admin.PathSubscriptions + "/billing/messages/0", "", 400, "position"},
+		"reject by policy":    {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"overflow": "reject"}}`, 400, "reject"},
+		"bad dry run":         {"PATCH", admin.PathSubscriptions + "/billing?dry-run=maybe", `{"limits": {"maxMessages": 5}}`, 400, "dry-run"},
+		"dry above the cap":   {"PATCH", admin.PathSubscriptions + "/billing?dry-run=true", `{"limits": {"maxMessages": 5001}}`, 400, "5000"},
+		"try to pause":        {"POST", admin.PathSubscriptions + "/billing/pause?dry-run=true", "", 400, "can't be tried; nothing was done"},
+		"try to create":       {"POST", admin.PathSubscriptions + "?dry-run", `{"name": "x", "address": "a"}`, 400, "can't be tried; nothing was done"},
+		"try to close":        {"DELETE", admin.PathConnections + "/a/1?dry-run=true", "", 400, "can't be tried; nothing was done"},
+		"bad try":             {"DELETE", admin.PathSubscriptions + "/billing?dry-run=maybe", "", 400, "dry-run"},
+		"bad try to purge":    {"DELETE", admin.PathSubscriptions + "/billing/messages?dry-run=maybe", "", 400, "dry-run"},
+		"resume no such name": {"POST", admin.PathSubscriptions + "/nobody/resume", "", 404, "nobody"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var e admin.Error
+			code := n.call(test.method, test.path, test.body, &e)
+			if test.status != 0 && code != test.status || code/100 != 4 {
+				t.Errorf("status %d, want %d", code, test.status)
+			}
+			if !strings.Contains(e.Message, test.want) || e.Condition == "" {
+				t.Errorf("%+v does not say %q", e, test.want)
+			}
+		})
+	}
+}
+
+func TestViews(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--node", "solo")
+	var node admin.Node
+	if code := n.call("GET", admin.PathNode, "", &node); code != 200 || node.Name != "solo" || !node.Ready || !node.Formed || node.Isolated || node.Version != "test" {
+		t.Errorf("node: %+v", node)
+	}
+	var c admin.Cluster
+	if code := n.call("GET", admin.PathCluster, "", &c); code != 200 || len(c.Nodes) != 1 || len(c.Groups) != 4 || c.Nodes[0].Leads != 4 || c.Groups[0].Name != "meta" || c.Groups[3].Leader != "solo" {
+		t.Errorf("cluster: %+v", c)
+	}
+}
+
+// A password that anybody on the way could read is asked for only where the operator says so.
+func TestPlainNeedsTLS(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--users", "name=bob,password=secret")
+	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+	defer cancel()
+	conn, err := goamqp.Dial(ctx, "amqp://"+n.clients.Addr().String(), &goamqp.ConnOptions{SASLType: goamqp.SASLTypePlain("bob", "secret")})
+	if err == nil {
+		conn.Close()
+		t.Error("PLAIN is offered without TLS")
+	}
+}
+
+// With users, a password is asked for; without anonymous clients, of everybody.
+func TestLogin(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--users", "name=bob,password=secret", "--amqp.anonymous=false", "--amqp.plain-without-tls=true")
+	for name, test := range map[string]struct {
+		user, password string
+		want           bool
+	}{"right": {"bob", "secret", true}, "wrong password": {"bob", "sesame", false}, "no such user": {"eve", "secret", false}, "nobody": {"", "", false}} {
+		t.Run(name, func(t *testing.T) {
+			ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+			defer cancel()
+			o := &goamqp.ConnOptions{}
+			if test.user != "" {
+				o.SASLType = goamqp.SASLTypePlain(test.user, test.password)
+			}
+			conn, err := goamqp.Dial(ctx, "amqp://"+n.clients.Addr().String(), o)
+			if err == nil {
+				conn.Close()
+			}
+			if (err == nil) != test.want {
+				t.Errorf("let in: %t (%v)", err == nil, err)
+			}
+		})
+	}
+}
+
+func TestAPortThatIsTaken(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	cfg := load(t, "--data", t.TempDir(), "--amqp.listen", n.clients.Addr().String(), "--admin.listen", "127.0.0.1:0")
+	_, err := Open(context.Background(), cfg, "test", slog.New(slog.DiscardHandler), nil)
+	if err == nil || !strings.Contains(err.Error(), "amqp.listen") || !strings.Contains(err.Error(), "is another node running?") {
+		t.Errorf("got %v", err)
+	}
+}
+
+// What the configuration says of addresses is what a new cluster begins with, and what a rule does not say is said by the general limits.
+func TestPolicy(t *testing.T) {
+	cfg := load(t, "--policies", "pattern=#,max-messages=10", "--policies", "pattern=orders/#,max-messages=20", "--policies", "pattern=orders/*/eu,allow-reject=true,deduplicate=container,deduplicate-window=1h,deduplicate-messages=7", "--policies", "pattern=orders/new/eu,default-max-age=1d",
+		"--limits.default.max-bytes", "1MiB", "--limits.max.max-messages", "30", "--limits.max.max-age", "none")
+	p := policy(cfg)
+	for address, want := range map[string]uint64{"orders/new/eu": 30, "orders/x": 20, "x": 10} {
+		if got := p.For(address).Caps.MaxMessages; got != want {
+			t.Errorf("cap of %s: %d, want %d", address, got, want)
+		}
+	}
+	if a := p.For("orders/old/eu"); !a.AllowReject || a.Caps.MaxAgeMS != rpc.Unlimited {
+		t.Errorf("orders/old/eu: %+v", a)
+	}
+	if a := p.For("orders/old/eu"); a.Deduplicate != rpc.DeduplicateContainer || a.KeyWindow() != (rpc.KeyWindow{Millis: 3_600_000, Messages: 7}) {
+		t.Errorf("orders/old/eu: %+v", a)
+	}
+	if a := p.For("orders/new/eu"); a.Defaults.MaxAgeMS != 24*3600*1000 || a.Defaults.MaxBytes != 1<<20 {
+		t.Errorf("orders/new/eu: %+v", a.Defaults)
+	}
+	if p := policy(load(t)); len(p.Addresses) != 0 || p.Default != (rpc.AddressPolicy{}) {
+		t.Errorf("a configuration that says nothing says %+v", p)
+	}
+}
+
+// A node that finds its data damaged says so to who starts it, and tells that from what is only configured wrong.
+func TestDamagedDataIsToldFromAMistake(t *testing.T) {
+	data := t.TempDir()
+	open := func(args ...string) error {
+		args = append([]string{"--data", data, "--amqp.listen", "127.0.0.1:0", "--admin.listen", "127.0.0.1:0", "--disk.reserve", "1MiB", "--disk.low", "2MiB", "--disk.full", "1MiB"}, args...)
+		n, err := Open(context.Background(), load(t, args...), "test", slog.New(slog.DiscardHandler), func(msg string, err error) { panic(fmt.Sprint(msg, ": ", err)) })
+		if err == nil {
+			err = n.Close()
+		}
+		return err
+	}
+	if err := open("--node", "a"); err != nil {
+		t.Fatal(err)
+	}
+	if err := open("--node", "b"); err == nil || Damaged(err) {
+		t.Errorf("the data of another node: %v", err)
+	}
+	if err := os.WriteFile(filepath.Join(data, "marks"), []byte("?"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if err := open("--node", "a"); !Damaged(err) {
+		t.Errorf("damaged marks: %v", err)
+	}
+}

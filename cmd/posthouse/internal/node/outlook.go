@@ -1,0 +1,34 @@
+package node
+
+import (
+	"math"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// addOutlook adds what limits have cost a subscription, and what comes.
+func addOutlook(s *admin.Subscription, x *rpc.CursorStats) {
+	if x.Lost.Messages > 0 {
+		s.Lost = &admin.Lost{Messages: x.Lost.Messages, Bytes: x.Lost.Bytes, Since: timeOf(x.LostSince)}
+	}
+	o := x.Outlook
+	if o == nil {
+		return
+	}
+	s.Outlook = &admin.Outlook{Over: seconds(o.OverMS), In: rateView(o.In), Out: rateView(o.Out), Limit: o.Limit}
+	if o.Limit != "" {
+		s.Outlook.LimitIn = seconds(o.LeftMS)
+	}
+}
+
+// seconds is a time that nobody needs to know more exactly.
+func seconds(ms uint64) string {
+	return (time.Duration(ms) * time.Millisecond).Round(time.Second).String()
+}
+
+func rateView(r rpc.Rate) admin.Rate {
+	short := func(v float64) float64 { return math.Round(v*100) / 100 }
+	return admin.Rate{Messages: short(r.Messages), Bytes: short(r.Bytes)}
+}

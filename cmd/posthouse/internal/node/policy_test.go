@@ -1,0 +1,152 @@
+package node
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// A policy is read, tried, put in force in place of the one that was seen, and explained; subscriptions that exist follow it.
+func TestPolicyThroughTheAPI(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--policies", "pattern=orders/#,max-messages=5000")
+	for _, name := range []string{"billing", "audit"} {
+		if code := n.call("POST", admin.PathSubscriptions, `{"name": "`+name+`", "address": "orders/`+name+`"}`, nil); code != 200 {
+			t.Fatal(code)
+		}
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	defer cancel()
+	session := n.dial(ctx, "")
+	sender, err := session.NewSender(ctx, "orders/billing", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for range 10 {
+		if err := sender.Send(ctx, goamqp.NewMessage([]byte("x")), nil); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	var seen config.Policy
+	if code := n.call("GET", admin.PathPolicy, "", &seen); code != 200 || seen.Version == "" || len(seen.Addresses) != 1 || seen.Addresses[0].Caps.MaxMessages != 5000 {
+		t.Fatalf("%d %+v", code, seen)
+	}
+	text := func(version string, most int) string {
+		return fmt.Sprintf("version: %q\naddresses:\n  - pattern: \"orders/#\"\n    max-messages: 4\n  - {pattern: orders/audit, max-messages: %d}\n", version, most)
+	}
+	check := func(c *admin.PolicyChange) {
+		t.Helper()
+		if got := fmt.Sprint(c.Differences); !strings.Contains(got, "{orders/# changed [{max-messages 5000 4}]") || !strings.Contains(got, "{orders/audit added [{max-messages  6}]") {
+			t.Errorf("differences: %s", got)
+		}
+		want := "[{audit anonymous orders/audit [{max-messages 5000 6} {max-in-flight 1000 3}] false 0 } {billing anonymous orders/billing [{max-messages 5000 4} {max-in-flight 1000 2}] false 6 }]"
+		if len(c.Subscriptions) == 2 && c.Subscriptions[0].Name == "billing" {
+			c.Subscriptions[0], c.Subscriptions[1] = c.Subscriptions[1], c.Subscriptions[0]
+		}
+		if got := fmt.Sprint(c.Subscriptions); got != want {
+			t.Errorf("subscriptions:\ngot  %s\nwant %s", got, want)
+		}
+	}
+	var change admin.PolicyChange
+	n.call("PUT", admin.PathPolicy+"?dry-run=true", `{"addresses": [{"pattern": "orders/billing", "default-expires-after": "1ms"}]}`, &change)
+	if all := change.Subscriptions; len(all) != 2 || !all[0].Ends || all[0].GivesUp != 10 || all[1].Ends {
+		t.Errorf("nobody is attached, and nobody may be away: %+v", change.Subscriptions)
+	}
+	change = admin.PolicyChange{}
+	if code := n.call("PUT", admin.PathPolicy+"?dry-run=true", text(seen.Version, 6), &change); code != 200 || !change.DryRun || change.Version != seen.Version {
+		t.Fatalf("%d %+v", code, change)
+	}
+	check(&change)
+	change = admin.PolicyChange{}
+	if code := n.call("PUT", admin.PathPolicy, text(seen.Version, 6), &change); code != 200 || change.DryRun || change.Version == seen.Version {
+		t.Fatalf("%d %+v", code, change)
+	}
+	check(&change)
+	var refused admin.Error
+	if code := n.call("PUT", admin.PathPolicy, text(seen.Version, 7), &refused); code != 409 || !strings.Contains(refused.Message, change.Version+" is in force, not "+seen.Version) {
+		t.Errorf("a policy made from an older one: %d %+v", code, refused)
+	}
+	for deadline := time.Now().Add(30 * time.Second); ; time.Sleep(5 * time.Millisecond) {
+		var s admin.Subscription
+		if n.call("GET", admin.PathSubscriptions+"/billing", "", &s); s.Limits.MaxMessages == 4 && s.Messages == 4 && s.GivenUp == 6 {
+			break
+		}
+		if time.Now().After(deadline) {
+			t.Fatalf("the subscription does not follow the policy: %+v", s)
+		}
+	}
+
+	var e admin.Explanation
+	if code := n.call("GET", admin.PathExplain+"?address=orders/audit", "", &e); code != 200 || e.Rule != "orders/audit" || fmt.Sprint(e.Others) != "[orders/#]" || e.Limits.MaxMessages != 6 {
+		t.Errorf("%d %+v", code, e)
+	}
+	for _, want := range []admin.Explained{{Name: "max-messages", Value: "6", From: "rule"}, {Name: "max-bytes", Value: "100GiB", From: "built in"}, {Name: "distribution", Value: "multicast", From: "built in"}, {Name: "kept", Value: "false", From: "built in"}} {
+		if !strings.Contains(fmt.Sprint(e.Fields), fmt.Sprint(want)) {
+			t.Errorf("%+v is not in %+v", want, e.Fields)
+		}
+	}
+}
+
+// What is kept of an address has limits of its own: it may be unused for a day, which a subscription there may be for ever.
+func TestWhatIsKeptIsExplained(t *testing.T) {
+	p := &rpc.Policy{Addresses: []rpc.AddressPolicy{{Pattern: "jobs", Kept: true, Defaults: rpc.Limits{MaxMessages: 7}}}}
+	p.Prepare()
+	if e := explanation(p, "", "jobs"); e.Kept == nil || e.Kept.MaxMessages != 7 || e.Kept.ExpiresAfter != "1d" || e.Limits == nil || e.Limits.ExpiresAfter != "" {
+		t.Errorf("kept: %+v, of a subscription: %+v", e.Kept, e.Limits)
+	}
+	if e := explanation(p, "", "orders"); e.Kept != nil {
+		t.Errorf("nothing is kept: %+v", e.Kept)
+	}
+}
+
+func TestBadPolicyRequests(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	for name, test := range map[string]struct{ method, path, body, want string }{
+		"unknown key":  {"PUT", admin.PathPolicy, "addresses:\n  - {pattern: a, max-size: 5}", "body:2:18: addresses: \"max-size\" is no field"},
+		"tie":          {"PUT", admin.PathPolicy, `{"addresses": [{"pattern": "a/*"}, {"pattern": "*/b"}]}`, "add a rule for \"a/b\""},
+		"nothing":      {"PUT", admin.PathPolicy, "", "it says nothing"},
+		"perhaps":      {"PUT", admin.PathPolicy + "?dry-run=perhaps", "addresses: []", "dry-run"},
+		"of what":      {"GET", admin.PathExplain, "", "address: is missing"},
+		"much too big": {"PUT", admin.PathPolicy, strings.Repeat("#", maxPolicyBody+1), "8MiB"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var e admin.Error
+			if code := n.call(test.method, test.path, test.body, &e); code != 400 || !strings.Contains(e.Message, test.want) {
+				t.Errorf("%d %+v does not say %q", code, e, test.want)
+			}
+		})
+	}
+}
+
+// An operator sees what a user takes of its caps before it is refused.
+func TestUsersThroughTheAPI(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	if code := n.call("PUT", admin.PathPolicy, `{"addresses": [], "users": [{"name": "bob", "max-subscriptions": 4, "max-bytes": "10MiB"}]}`, nil); code != 200 {
+		t.Fatal(code)
+	}
+	for _, body := range []string{`{"name": "a", "address": "orders", "owner": "bob", "limits": {"maxBytes": 3145728}}`, `{"name": "b", "address": "orders", "owner": "eve", "limits": {"maxBytes": 1048576}}`} {
+		if code := n.call("POST", admin.PathSubscriptions, body, nil); code != 200 {
+			t.Fatal(code)
+		}
+	}
+	var all []admin.User
+	if code := n.call("GET", admin.PathUsers, "", &all); code != 200 || fmt.Sprint(all) != "[{bob 1 3145728 {4 10485760}} {eve 1 1048576 {0 0}}]" {
+		t.Errorf("%d %v", code, all)
+	}
+	var text bytes.Buffer
+	if n.call("GET", admin.PathMetrics, "", &text); lacks(text.String(), []string{`posthouse_meta_user_cap_used_ratio{cap="max-subscriptions",user="bob"} 0.25`}) != "" {
+		t.Error("no metric says so")
+	}
+}

@@ -1,0 +1,54 @@
+package node
+
+import (
+	"crypto/tls"
+	"net/http"
+	"path/filepath"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/certs"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// Who joins the network, as a router or an edge, shows a certificate of a name that is let in, whatever listener he comes to.
+func TestTheNetworkIsForThoseWithACertificate(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	if _, err := certs.InitAuthority(dir, "test", time.Hour); err != nil {
+		t.Fatal(err)
+	}
+	secure := func(name string, args ...string) []string {
+		if _, err := certs.Issue(dir, certs.Request{Node: name, Hosts: []string{"127.0.0.1"}, Valid: time.Hour}); err != nil {
+			t.Fatal(err)
+		}
+		return append([]string{"--node", name, "--cluster.tls.ca", filepath.Join(dir, "ca.crt"), "--cluster.tls.cert", filepath.Join(dir, name+".crt"), "--cluster.tls.key", filepath.Join(dir, name+".key")}, args...)
+	}
+	a := start(t, secure("a", "--cluster.routers", "plant,van-*", "--listeners", "address=127.0.0.1:0", "--listeners", "address=127.0.0.1:0,role=edge")...)
+	routers, edges := a.moreNodes[0].Addr().String(), a.moreEdges[0].Addr().String()
+	start(t, secure("plant", "--waypoint=false", "--connectors", "address="+routers)...)
+	start(t, secure("van-1", "--waypoint=false", "--connectors", "address="+edges+",role=edge")...)
+	var network admin.Network
+	if a.call(http.MethodGet, admin.PathNetwork, "", &network); len(network.Nodes) != 2 || !slices.Equal(network.Nodes[0].Edges, []string{"van-1"}) {
+		t.Errorf("the network is %+v", network.Nodes)
+	}
+	secure("eve")
+	secure("van-2")
+	for listener, address := range map[string]string{"inter-router": routers, "edge": edges} {
+		for name, good := range map[string]bool{"plant": true, "van-2": true, "eve": false} {
+			pair, err := tls.LoadX509KeyPair(filepath.Join(dir, name+".crt"), filepath.Join(dir, name+".key"))
+			if err != nil {
+				t.Fatal(err)
+			}
+			// With TLS 1.2 the handshake tells whether the certificate is taken.
+			c, err := tls.Dial("tcp", address, &tls.Config{Certificates: []tls.Certificate{pair}, InsecureSkipVerify: true, MaxVersion: tls.VersionTLS12})
+			if err == nil {
+				c.Close()
+			}
+			if (err == nil) != good {
+				t.Errorf("%s at a listener of role %s: %v", name, listener, err)
+			}
+		}
+	}
+}

@@ -1,0 +1,36 @@
+package node
+
+import (
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// unconfirmed is since when this node goes by policies that the cluster may have changed; nil: it knows of every change.
+func (n *Node) unconfirmed() *time.Time {
+	at := n.router.Alone()
+	if agent := n.waypoint.Agent(); agent != nil {
+		if ago := agent.Status().Unconfirmed; ago > 0 {
+			at = time.Now().Add(-ago)
+		}
+	}
+	if at.IsZero() {
+		return nil
+	}
+	at = at.UTC().Truncate(time.Millisecond)
+	return &at
+}
+
+// lastPolicy is what a node that is cut off goes by; nil: it is not cut off, or knows of none.
+func (n *Node) lastPolicy() (*rpc.Policy, error) {
+	if agent := n.waypoint.Agent(); agent != nil {
+		if !agent.Status().Isolated {
+			return nil, nil
+		}
+		return rpc.ParsePolicy(agent.Policies())
+	}
+	if told, ok := n.router.Told().(edgePolicies); ok && !n.router.Alone().IsZero() {
+		return told.Policy, nil
+	}
+	return nil, nil
+}

@@ -1,0 +1,73 @@
+package node
+
+import (
+	"bytes"
+	"context"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+	"github.com/coder/websocket"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// Clients come by WebSocket to the listener of the API, with the path that is documented or none, and to one of their own, with any; nothing
+// else is served there.
+func TestWebSocketPaths(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--amqp.websocket.listen", "127.0.0.1:0")
+	adminAddr, own := n.adminListener.Addr().String(), n.webClients.Addr().String()
+	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	defer cancel()
+	for _, url := range []string{"ws://" + adminAddr + admin.PathAMQP, "ws://" + adminAddr, "ws://" + own, "ws://" + own + "/amqp", "ws://" + own + "/any/other"} {
+		ws, _, err := websocket.Dial(ctx, url, &websocket.DialOptions{Subprotocols: []string{"amqp"}})
+		if err != nil {
+			t.Errorf("%s: %v", url, err)
+			continue
+		}
+		conn, err := goamqp.NewConn(ctx, websocket.NetConn(ctx, ws, websocket.MessageBinary), nil)
+		if err != nil {
+			t.Errorf("%s: %v", url, err)
+			continue
+		}
+		if conn.Properties()["posthouse:node"] != "posthouse" {
+			t.Errorf("%s: it says of itself %v", url, conn.Properties())
+		}
+		conn.Close()
+	}
+	if _, resp, err := websocket.Dial(ctx, "ws://"+adminAddr+"/v1/amqp", &websocket.DialOptions{Subprotocols: []string{"amqp"}}); err == nil || resp.StatusCode != http.StatusNotFound {
+		t.Errorf("another path of the API is answered %v", resp)
+	}
+	var said bytes.Buffer
+	if status := n.call(http.MethodGet, admin.PathAMQP, "", &said); status != http.StatusUpgradeRequired || !strings.Contains(said.String(), "by WebSocket") {
+		t.Errorf("who looks is told %d %s", status, said.String())
+	}
+	for _, path := range []string{admin.PathNode, admin.PathMetrics, admin.PathReady} {
+		resp, err := http.Get("http://" + own + path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		resp.Body.Close()
+		if resp.StatusCode != http.StatusUpgradeRequired {
+			t.Errorf("%s is served to clients: %s", path, resp.Status)
+		}
+	}
+}
+
+// A web page that the operator trusts may connect; others may not.
+func TestWebSocketOrigins(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--amqp.websocket.origins", "https://app.example.com, *.example.org")
+	for origin, status := range map[string]int{"https://app.example.com": 101, "http://x.example.org": 101, "https://evil.example.com": 403, "http://" + n.adminListener.Addr().String(): 101} {
+		ws, resp, err := websocket.Dial(context.Background(), "ws://"+n.adminListener.Addr().String()+admin.PathAMQP, &websocket.DialOptions{Subprotocols: []string{"amqp"}, HTTPHeader: http.Header{"Origin": {origin}}})
+		if err == nil {
+			ws.CloseNow()
+		}
+		if resp == nil || resp.StatusCode != status {
+			t.Errorf("%s: %v %v, want %d", origin, resp, err, status)
+		}
+	}
+}

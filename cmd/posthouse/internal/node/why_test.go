@@ -1,0 +1,134 @@
+package node
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+	dto "github.com/prometheus/client_model/go"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// Whoever asks for subscriptions without a majority is told which group has none, and who is not heard of: by every request alike.
+func TestWithoutAMajority(t *testing.T) {
+	var addresses [6]any
+	for i := range addresses {
+		l, err := net.Listen("tcp", "127.0.0.1:0")
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer l.Close()
+		addresses[i] = l.Addr()
+		if i < 2 {
+			l.Close() // this node's own; at the others nobody answers
+		}
+	}
+	nodes := fmt.Sprintf("name=a,raft=%s,router=%s name=b,raft=%s,router=%s name=c,raft=%s,router=%s", addresses[:]...)
+	args := []string{"--node", "a"}
+	for _, node := range strings.Fields(nodes) {
+		args = append(args, "--cluster.nodes", node)
+	}
+	n := startAlone(t, args...)
+	for _, path := range []string{"", "/billing", "/billing/why"} {
+		t.Run("GET "+path, func(t *testing.T) {
+			t.Parallel() // each waits as long as an election may take
+			var e admin.Error
+			if code := n.call("GET", admin.PathSubscriptions+path, "", &e); code != 503 || e.Message != "meta has no majority: nothing is heard of b, c" {
+				t.Errorf("%d %+v", code, e)
+			}
+		})
+	}
+}
+
+func TestLeaderless(t *testing.T) {
+	for replicas, want := range map[string]string{
+		"abc":   " has no leader that a majority follows",
+		"abC":   " has no leader that a majority follows",
+		"aBC":   " has no majority: nothing is heard of B, C",
+		"aB":    " has no majority: nothing is heard of B",
+		"abcDE": " has no leader that a majority follows",
+	} {
+		var list []admin.Replica
+		for _, name := range strings.Split(replicas, "") {
+			list = append(list, admin.Replica{Node: name, Voter: true, Live: name == strings.ToLower(name)})
+		}
+		list = append(list, admin.Replica{Node: "learner"})
+		if got := leaderless(list); got != want {
+			t.Errorf("%s%s, want%s", replicas, got, want)
+		}
+	}
+}
+
+// Meta has a leader, and the subscription's shard has none: whoever looks sees which shard that is.
+func TestWhyWithoutTheShardsLeader(t *testing.T) {
+	s := subscriptionView(&meta.Info{Name: "billing", State: "active", Shard: 2, StatsError: "no leader is known", ShardLost: true})
+	const want = "shard 2 has no leader that a majority follows: no leader is known"
+	if text := new(adminServer).sayWhy(&s, nil); len(s.Why) != 1 || s.Why[0].Reason != "no-majority" || s.Why[0].Text != want || text != want {
+		t.Errorf("%q, %+v", text, s.Why)
+	}
+	s = subscriptionView(&meta.Info{Name: "billing", State: "active", Shard: 2, StatsError: "the shard has no cursor of it"})
+	if len(s.Why) != 0 {
+		t.Errorf("a shard that has answered: %+v", s.Why)
+	}
+}
+
+// Where a policy stops to keep an address nobody gets what is left there. Whoever asks is told so, and not that nobody is attached alone.
+func TestWhyNoLongerKept(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--policies", "pattern=jobs,kept=true")
+	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	defer cancel()
+	sender, err := n.dial(ctx, "").NewSender(ctx, "jobs", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := sender.Send(ctx, goamqp.NewMessage([]byte("job")), nil); err != nil {
+		t.Fatal(err)
+	}
+	for _, test := range []struct{ policy, reasons string }{
+		{`{"addresses": []}`, "not-kept no-link"},
+		{`{"addresses": [{"pattern": "jobs", "kept": true}]}`, "no-link"},
+	} {
+		if code := n.call("PUT", admin.PathPolicy, test.policy, nil); code != 200 {
+			t.Fatal(code)
+		}
+		var reasons []string
+		for strings.Join(reasons, " ") != test.reasons {
+			if ctx.Err() != nil {
+				t.Fatalf("%s: nothing flows because of %v, want %s", test.policy, reasons, test.reasons)
+			}
+			var d admin.Diagnosis
+			n.call("GET", admin.PathSubscriptions+"/jobs/why", "", &d)
+			reasons = nil
+			for _, w := range d.Why {
+				reasons = append(reasons, w.Reason)
+			}
+		}
+		families, err := n.metrics.Gather()
+		if err != nil {
+			t.Fatal(err)
+		}
+		i := slices.IndexFunc(families, func(f *dto.MetricFamily) bool { return f.GetName() == "posthouse_meta_unkept_addresses" })
+		if got, want := families[i].Metric[0].GetGauge().GetValue(), float64(strings.Count(test.reasons, "not-kept")); got != want {
+			t.Errorf("%s: %v addresses are no longer kept, want %v", test.policy, got, want)
+		}
+	}
+}
+
+// Who takes a subscription's address for a pattern learns that it is none.
+func TestWhyAPatternMatchesNothing(t *testing.T) {
+	for address, want := range map[string]bool{"orders/#": true, "orders/*/eu": true, "orders/eu": false} {
+		i := &meta.Info{Address: address, Stats: &rpc.CursorStats{Stalls: []rpc.Stall{{Reason: rpc.StallNoMatch}}}}
+		if text := whyView(i)[0].Text; strings.Contains(text, "a subscription has one address") != want {
+			t.Errorf("%s: %s", address, text)
+		}
+	}
+}

@@ -1,0 +1,65 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+)
+
+// A client's publisher has no more messages unanswered than its window: with one, the next waits until the first is answered.
+func TestAPublisherKeepsToItsWindow(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--policies", "pattern=news,settlement=end-to-end")
+	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	defer cancel()
+	conn, err := goamqp.Dial(ctx, "amqp://"+n.clients.Addr().String(), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	session, err := conn.NewSession(ctx, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	screen, err := session.NewReceiver(ctx, "news", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	p, err := amqpclient.NewPublisher(ctx, conn, "news", "", 1)
+	if err != nil {
+		t.Fatal(err)
+	}
+	publish := func(ctx context.Context) error {
+		return p.Publish(ctx, goamqp.NewMessage([]byte("x")), func(amqpclient.Outcome, error) {})
+	}
+	if err := publish(ctx); err != nil {
+		t.Fatal(err)
+	}
+	first, err := screen.Receive(ctx, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	soon, stop := context.WithTimeout(ctx, 50*time.Millisecond)
+	defer stop()
+	if err := publish(soon); !errors.Is(err, context.DeadlineExceeded) {
+		t.Errorf("a second message is sent before the first is answered: %v", err)
+	}
+	if err := screen.AcceptMessage(ctx, first); err != nil {
+		t.Fatal(err)
+	}
+	if err := publish(ctx); err != nil {
+		t.Fatal(err)
+	}
+	second, err := screen.Receive(ctx, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := errors.Join(screen.AcceptMessage(ctx, second), p.Close(ctx)); err != nil {
+		t.Error(err)
+	}
+}

@@ -1,0 +1,330 @@
+package sim
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/storage/storagetest"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// Points at which one node is when all lose their power: while it writes, and while it is restored.
+var (
+	writing = []string{
+		"append.before", "append.synced", "commit.before", "commit.done", "record.committed", "record.durable", "flush.before", "flush.done",
+		"release.before", "release.done",
+	}
+	restoring = []string{
+		"import.table", "import.progress", "import.before", "import.ingested", "import.replaced", "import.cleaned",
+		"truncate.marked", "truncate.before", "truncate.synced",
+	}
+)
+
+// Power loss of every node at the same moment loses nothing that was accepted, of all groups and under everything durable: meta, three
+// shards, their leaders and agents. It comes at any time, and in the middle of an append, a snapshot, a truncation, the restoring of a
+// shard. What publishers and subscribers were told is judged by the ledger, and all replicas are equal.
+func TestG01PowerLossOfAllNodes(t *testing.T) {
+	hit := newPointsHit(t)
+	seeds(t, lossRounds, func(t *testing.T, seed uint64) {
+		rng := random(seed)
+		c := startLosing(t, Options{Waypoint: true, Think: 30 * time.Millisecond})
+		var publishers []*PublisherLoad
+		var subscribers []*SubscriberLoad
+		for i, topic := range topics {
+			subscribers = append(subscribers, c.StartSubscriber("reader of "+topic, topic, rng))
+			publishers = append(publishers, c.StartPublisher(c.Names()[i], topic))
+		}
+		meta := c.StartMetaLoad(rng)
+		more := func(n int) { // at each publisher whose node is up
+			for _, p := range publishers {
+				goal := p.kept.Load() + int64(n)
+				c.Await(fmt.Sprintf("%d more messages of %s", n, p.node), func() bool {
+					return p.kept.Load() >= goal || c.Node(p.node).Waypoint() == nil
+				})
+			}
+		}
+		losePower(c, seed, rng, hit, more)
+		more(20)
+		for _, p := range publishers {
+			p.Stop()
+		}
+		meta.Stop()
+		c.SettleWaypoints(subscribers...)
+		c.CheckWaypoints()
+		meta.Check(t.Context())
+	})
+}
+
+// The same with a machine that shows more: what it is given, in which order, at which time, is in its state, and a second application
+// would be seen. (One round by default: the disks of four busy groups cost a minute of it under the race detector.)
+func TestG01PowerLossOfAllReplicas(t *testing.T) {
+	hit := newPointsHit(t)
+	groups := []uint32{0, 1, 2, 3}
+	seeds(t, 1, func(t *testing.T, seed uint64) {
+		c := startLosing(t, Options{Groups: groups, Think: 30 * time.Millisecond})
+		var loads []*Load
+		for _, g := range groups {
+			loads = append(loads, c.StartLoad(g, "l", 400))
+		}
+		more := func(n int) {
+			for _, l := range loads {
+				l.AwaitMore(n)
+			}
+		}
+		losePower(c, seed, random(seed), hit, more)
+		more(20)
+		for i, l := range loads {
+			l.Stop()
+			c.Settle(groups[i])
+			c.Check(groups[i])
+		}
+	})
+}
+
+// topics lie in shards 1, 2 and 3.
+var topics = func() []string {
+	var list []string
+	for i := 0; len(list) < 3; i++ {
+		if topic := fmt.Sprint("topic ", i); rpc.Slot(topic)%3 == len(list) {
+			list = append(list, topic)
+		}
+	}
+	return list
+}()
+
+const (
+	losses     = 10 // of a round
+	lossRounds = 50 / losses
+)
+
+// startLosing starts a cluster whose logs are cut all the time and whose disks are always low, so that space is handed back at once.
+func startLosing(t *testing.T, o Options) *Cluster {
+	const free = 1 << 40
+	o.Tune = small
+	var c *Cluster
+	o.Store = func(node string, sc *storage.Config) {
+		c.Node(node).FS.SetFree(free)
+		sc.LowSpace = 2 * free
+	}
+	c = New(t, o)
+	for _, name := range c.Names() {
+		c.Up(name)
+	}
+	return c
+}
+
+// losePower takes the power of all nodes again and again. more waits until work has gone on.
+func losePower(c *Cluster, seed uint64, rng *rand.Rand, hit *pointsHit, more func(n int)) {
+	c.T.Helper()
+	for loss := range losses {
+		more(10 + rng.IntN(30))
+		turn := int(seed)*(losses/3) + loss/3 // over the rounds each point has its turn
+		switch loss % 3 {
+		case 0: // at any time
+			nap(rng, 500*time.Millisecond)
+			c.PowerLoss(survives(rng), rng.Uint64(), c.Names()...)
+		case 1:
+			lossAt(c, rng, pick(rng, c.Names()), writing[turn%len(writing)], rng.IntN(4), hit)
+		case 2:
+			name := pick(rng, c.Names())
+			c.Crash(name, 0, rng.Uint64())
+			more(90) // the others cut their logs
+			c.Up(name)
+			lossAt(c, rng, name, restoring[turn%len(restoring)], rng.IntN(2), hit)
+		}
+		for _, name := range c.Names() {
+			if c.Node(name).Raft() == nil {
+				c.Up(name)
+			}
+		}
+	}
+}
+
+// lossAt takes the power from all nodes when one reaches a crash point for the skip+1st time, or after a while if it does not.
+func lossAt(c *Cluster, rng *rand.Rand, name, point string, skip int, hit *pointsHit) {
+	c.T.Helper()
+	seed, percent := rng.Uint64(), survives(rng)
+	after := make(chan map[string]*storagetest.FS, 1)
+	var late atomic.Bool
+	c.Node(name).FS.At(point, skip, func() {
+		if late.Load() {
+			return
+		}
+		m := map[string]*storagetest.FS{}
+		for i, n := range c.Names() {
+			// Others may have acknowledged more by the time that theirs is taken; never less.
+			c.darken(n)
+			m[n] = c.Node(n).FS.Crash(percent, seed+uint64(i))
+		}
+		after <- m
+	})
+	select {
+	case m := <-after:
+		hit.note(point, true)
+		for n, fs := range m {
+			c.CrashTo(n, fs)
+		}
+	case <-time.After(10 * time.Second):
+		hit.note(point, false)
+		late.Store(true)
+		c.PowerLoss(percent, seed, c.Names()...)
+	}
+}
+
+// pointsHit counts which crash points losses were meant for and which they hit, over all rounds of a test. A test that had losses
+// enough for all points, and missed one each time, does not test what it says: it fails.
+type pointsHit struct {
+	mu        sync.Mutex
+	hit, miss map[string]int
+}
+
+func newPointsHit(t *testing.T) *pointsHit {
+	h := &pointsHit{hit: map[string]int{}, miss: map[string]int{}}
+	t.Cleanup(func() {
+		for _, points := range [][]string{writing, restoring} {
+			tries := 0
+			for _, p := range points {
+				tries += h.hit[p] + h.miss[p]
+			}
+			for _, p := range points {
+				t.Logf("%s: hit %d of %d times", p, h.hit[p], h.hit[p]+h.miss[p])
+				if tries >= len(points) && h.hit[p] == 0 {
+					t.Errorf("power was never lost at %s", p)
+				}
+			}
+		}
+	})
+	return h
+}
+
+func (h *pointsHit) note(point string, hit bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if hit {
+		h.hit[point]++
+	} else {
+		h.miss[point]++
+	}
+}
+
+// A node that crashes at any of storage's crash points comes back and agrees with the others.
+func TestCrashAtEachPoint(t *testing.T) {
+	for _, point := range storagetest.Points {
+		kind, _, _ := strings.Cut(point, ".")
+		var reach func(t *testing.T, c *Cluster, l *Load, point string, rng *rand.Rand) (string, <-chan *storagetest.FS)
+		o := Options{Tune: small}
+		switch kind {
+		case "create", "reseed":
+			continue // TestCrashWhileForming, TestDamagedLogIsSeededAgain
+		case "append", "commit", "flush", "record":
+			reach = whileRunning
+		case "release":
+			reach = whileRunning
+			o.Store = func(_ string, sc *storage.Config) { sc.LowSpace = 1 << 40 } // always low: space is handed back at once
+		case "import":
+			reach = whileSeeded
+		case "term", "vote":
+			reach = whileElecting
+		case "truncate":
+			reach = whileConflicting
+			o.Tune = longTail
+		}
+		t.Run(point, func(t *testing.T) {
+			rounds(t, 1, func(t *testing.T, rng *rand.Rand) {
+				c := New(t, o)
+				for _, name := range c.Names() {
+					if kind == "release" {
+						c.Node(name).FS.SetFree(1 << 39)
+					}
+					c.Up(name)
+				}
+				l := c.StartLoad(1, "l", 400)
+				l.AwaitMore(30)
+				name, crashed := reach(t, c, l, point, rng)
+				select {
+				case fs := <-crashed:
+					c.CrashTo(name, fs)
+				case <-time.After(30 * time.Second):
+					t.Fatal("it was never reached: this test tests nothing")
+				}
+				c.heal()
+				l.AwaitMore(20)
+				c.Up(name)
+				l.AwaitMore(20)
+				l.Stop()
+				c.Settle(1)
+				c.Check(1)
+			})
+		})
+	}
+}
+
+func whileRunning(_ *testing.T, c *Cluster, _ *Load, point string, rng *rand.Rand) (string, <-chan *storagetest.FS) {
+	name := pick(rng, c.Names())
+	return name, c.CrashAt(name, point, rng.IntN(2), survives(rng), rng.Uint64())
+}
+
+func whileSeeded(_ *testing.T, c *Cluster, l *Load, point string, rng *rand.Rand) (string, <-chan *storagetest.FS) {
+	name := pick(rng, c.Names())
+	c.Crash(name, 50, rng.Uint64())
+	l.AwaitMore(120) // a second: the others cut their logs
+	crashed := c.CrashAt(name, point, 0, survives(rng), rng.Uint64())
+	c.Up(name)
+	return name, crashed
+}
+
+// whileElecting takes the leader away; of the two others the one that is armed votes, for itself or for the other.
+func whileElecting(_ *testing.T, c *Cluster, _ *Load, point string, rng *rand.Rand) (string, <-chan *storagetest.FS) {
+	leader := c.Leader(1)
+	for _, name := range c.Names() {
+		if name != leader {
+			crashed := c.CrashAt(name, point, 0, survives(rng), rng.Uint64())
+			c.Net.Isolate(leader, c.Names()...)
+			return name, crashed
+		}
+	}
+	return "", nil
+}
+
+func whileConflicting(t *testing.T, c *Cluster, l *Load, point string, rng *rand.Rand) (string, <-chan *storagetest.FS) {
+	old := c.diverge(l, 20, 100)
+	crashed := c.CrashAt(old, point, 0, survives(rng), rng.Uint64())
+	c.heal()
+	return old, crashed
+}
+
+// One node loses its power while another is cut off; the third waits, and goes on with whoever comes first.
+func TestPowerLossBesidesPartition(t *testing.T) {
+	rounds(t, 3, func(t *testing.T, rng *rand.Rand) {
+		c := Start(t, Options{Tune: small})
+		l := c.StartLoad(1, "l", 300)
+		for range 4 {
+			l.AwaitMore(30)
+			names := c.Names()
+			rng.Shuffle(3, func(i, j int) { names[i], names[j] = names[j], names[i] })
+			c.Net.Isolate(names[0], names...)
+			nap(rng, 2*time.Second)
+			c.Crash(names[1], survives(rng), rng.Uint64())
+			nap(rng, 2*time.Second)
+			if rng.IntN(2) == 0 {
+				c.Net.Join(names[0], names...)
+				l.AwaitMore(10)
+				c.Up(names[1])
+			} else {
+				c.Up(names[1])
+				l.AwaitMore(10)
+				c.Net.Join(names[0], names...)
+			}
+		}
+		l.AwaitMore(10)
+		l.Stop()
+		c.Settle(1)
+		c.Check(1)
+	})
+}

@@ -1,0 +1,65 @@
+package sim
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/client"
+	"github.com/posthouse/posthouse/waypoint/meta"
+)
+
+// With default settings and a follower down, a small volume holds a useful backlog, and the space comes back when the
+// backlog is gone. The follower then catches up from a snapshot.
+func TestG10SmallVolumeRecovers(t *testing.T) {
+	const volume, size = 48 << 20, 256 << 10
+	bubble(t, func(t *testing.T) {
+		c := New(t, Options{Waypoint: true, Store: func(_ string, sc *storage.Config) {
+			sc.Reserve, sc.LowSpace, sc.FullSpace, sc.LogMemory, sc.StateMemory = 0, 0, 0, 0, 0
+		}})
+		for _, name := range c.Names() {
+			c.Node(name).FS.SetFree(volume)
+			c.Up(name)
+		}
+		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
+		defer cancel()
+		w := c.Node("a").Waypoint()
+		subscribe := func(name string) {
+			if _, err := w.Subscriptions().Create(ctx, meta.CreateRequest{Name: name, Address: name}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		rng := random(1)
+		publish := func(address string) bool {
+			payload := make([]byte, size)
+			for i := range payload {
+				payload[i] = byte(rng.Uint32()) // incompressible
+			}
+			answer := make(answerChan, 1)
+			w.Agent().Publish(client.Publish{Address: address, Payload: payload, Receipt: answer})
+			time.Sleep(50 * time.Millisecond)
+			return await(t, "an answer", answer).Kind == client.KeptAnswer
+		}
+		subscribe("backlog")
+		subscribe("next")
+		c.Down("c")
+		stored := 0
+		for publish("backlog") {
+			stored += size
+		}
+		if stored < volume/3 {
+			t.Errorf("refused after %d of %d bytes", stored, volume)
+		}
+		if err := w.Subscriptions().DropNow(ctx, meta.Ref{Name: "backlog"}); err != nil {
+			t.Fatal(err)
+		}
+		// SpaceOK is out of reach: the simulated disk charges again for each reuse of a write-ahead log.
+		c.Await("the space is back", func() bool {
+			return c.Node("a").Store().Space().Level < storage.SpaceLow && c.Node("b").Store().Space().Level < storage.SpaceLow
+		})
+		c.Await("a publish is accepted", func() bool { return publish("next") })
+		c.Up("c")
+		c.SettleWaypoints()
+	})
+}

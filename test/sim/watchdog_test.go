@@ -1,0 +1,359 @@
+package sim
+
+import (
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint"
+	"github.com/posthouse/posthouse/waypoint/client"
+	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// resumeWithin is G8's bound for a degraded node. All times in this file are simulated.
+const resumeWithin = 10 * time.Second
+
+// stallCluster is a cluster of waypoints in which a leads meta and b leads the shard of topic.
+type stallCluster struct {
+	*Cluster
+	t     *testing.T
+	topic string
+
+	mu       sync.Mutex
+	blocked  step
+	released chan struct{}
+}
+
+type step struct {
+	node  string
+	group uint32
+	name  string
+}
+
+const stalledShard = 1
+
+func startStallCluster(t *testing.T) *stallCluster {
+	c := &stallCluster{t: t, released: make(chan struct{})}
+	c.Cluster = Start(t, Options{Waypoint: true, Think: 200 * time.Millisecond,
+		Tune: func(_ string, rc *raft.Config) { rc.NoBalance, rc.BalanceInterval = false, 0 },
+		TuneWaypoint: func(node string, wc *waypoint.Config) {
+			wc.Policy.Default.AllowReject = true
+			wc.TestHook = func(group uint32, name string) {
+				c.mu.Lock()
+				blocked := c.blocked == step{node, group, name}
+				c.mu.Unlock()
+				if blocked {
+					<-c.released
+				}
+			}
+		}})
+	t.Cleanup(func() { close(c.released) })
+	c.Await("leaders are spread", func() bool { return c.leaders() == "abca" })
+	for c.topic = "orders"; rpc.Slot(c.topic)%3+1 != stalledShard; {
+		c.topic += "x"
+	}
+	return c
+}
+
+func (c *stallCluster) block(s step) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.blocked = s
+}
+
+// leaders returns the leader of each group, or "-".
+func (c *stallCluster) leaders() string {
+	all := []byte("----")
+	for _, name := range c.Names() {
+		for _, g := range c.Node(name).Waypoint().Groups() {
+			if g.Status.Leader {
+				all[g.ID] = name[0]
+			}
+		}
+	}
+	return string(all)
+}
+
+// stay checks for d that the leaders do not change.
+func (c *stallCluster) stay(when, want string, d time.Duration) {
+	c.t.Helper()
+	for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(100 * time.Millisecond) {
+		if got := c.leaders(); got != want {
+			c.t.Fatalf("%s: the leaders are %q, want %q", when, got, want)
+		}
+	}
+}
+
+// resumes waits for cond, which must hold within resumeWithin of the fault.
+func (c *stallCluster) resumes(what string, fault time.Time, cond func() bool) {
+	c.t.Helper()
+	for !cond() {
+		if time.Since(fault) > resumeWithin {
+			c.t.Fatalf("%s did not resume within %v; the leaders are %q", what, resumeWithin, c.leaders())
+		}
+		time.Sleep(20 * time.Millisecond)
+	}
+	c.t.Logf("%s resumed after %v", what, time.Since(fault))
+}
+
+func (c *stallCluster) reportsStall(node string, group uint32) bool {
+	return slices.ContainsFunc(c.Node(node).Waypoint().Stalls(), func(s waypoint.Stall) bool { return s.Group == group })
+}
+
+// consume attaches a consumer of topic that stays at one node. It accepts every message.
+func (c *stallCluster) consume(node, name string) *link {
+	load := &SubscriberLoad{c: c.Cluster, name: name, topic: c.topic, made: make(chan struct{}),
+		page: c.Ledger.Subscriber(name, c.topic)}
+	l := &link{load: load, ended: make(chan struct{}), ids: map[client.Handle]string{}}
+	l.join(c.Node(node).Waypoint().Agent())
+	await(c.t, "the subscription "+name, load.made)
+	return l
+}
+
+func (l *link) received() uint64 {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.got
+}
+
+func (l *link) setCredit(n uint32) { l.sub.CreditAt(l.received(), n, false) }
+
+// checkLedger waits until the consumer has every accepted message, and checks order and duplicates.
+func (c *stallCluster) checkLedger(l *link) {
+	c.t.Helper()
+	c.Await("the consumer has every accepted message", func() bool {
+		missing, unanswered := c.Ledger.Owed(l.load.page)
+		return missing+unanswered == 0
+	})
+	if v := c.Ledger.Verify(); !v.OK() {
+		c.t.Error(v)
+	}
+}
+
+// Node b leads a shard and keeps sending heartbeats. A publisher at a and a consumer at c resume in time.
+func TestG08StalledLeaderHandsOver(t *testing.T) {
+	for _, x := range []struct {
+		name    string
+		fault   func(c *stallCluster)
+		leaders string // afterwards
+	}{
+		{"loop", func(c *stallCluster) { c.block(step{"b", stalledShard, "loop"}) }, "acca"},
+		{"router", func(c *stallCluster) {
+			for _, name := range c.Names() {
+				c.Peers.Lose("b", name)
+			}
+		}, "aaca"},
+		{"path", func(c *stallCluster) { c.Peers.Lose("a", "b") }, "cccc"},
+		// Pings, probes and handshakes still pass, so only the publishes show this fault, and only while b leads.
+		{"large packets", func(c *stallCluster) { c.Peers.LoseLarger("a", "b", 200) }, "acca"},
+	} {
+		t.Run(x.name, func(t *testing.T) {
+			bubble(t, func(t *testing.T) {
+				c := startStallCluster(t)
+				consumer := c.consume("c", "billing")
+				publisher := c.StartPublisher("a", c.topic)
+				c.Await("messages flow", func() bool { return consumer.received() > 2 })
+
+				x.fault(c)
+				fault := time.Now()
+				c.stay("before the timeout", "abca", 4*time.Second)
+				accepted, received := publisher.kept.Load(), consumer.received()
+				c.resumes("publishing", fault, func() bool { return publisher.kept.Load() > accepted })
+				c.resumes("consuming", fault, func() bool { return consumer.received() > received })
+				if !c.reportsStall("b", stalledShard) {
+					t.Error("the stalled node does not report the stall")
+				}
+				c.resumes("every group", fault, func() bool { return c.leaders() == x.leaders })
+				c.stay("after the handover", x.leaders, 5*time.Second)
+				publisher.Stop()
+				c.checkLedger(consumer)
+			})
+		})
+	}
+}
+
+// A consumer waits for a backlog, and has no request outstanding that could time out.
+func TestG08StalledDeliveryHandsOver(t *testing.T) {
+	for name, fault := range map[string]func(c *stallCluster){
+		"loop": func(c *stallCluster) { c.block(step{"b", stalledShard, "loop"}) },
+		"read": func(c *stallCluster) { c.block(step{"b", stalledShard, "read"}) },
+		"path": func(c *stallCluster) { c.Peers.LoseOneWay("b", "c") },
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble(t, func(t *testing.T) {
+				c := startStallCluster(t)
+				// Messages that arrive while no consumer is attached are not cached, so they have to be read.
+				first := c.consume("c", "billing")
+				detached := make(chan *amqp.Error, 1)
+				first.sub.Detach(client.Ending{Event: client.ConnectionClose}, func(err *amqp.Error) { detached <- err })
+				await(t, "the detach", detached)
+				publisher := c.StartPublisher("a", c.topic)
+				c.Await("there is a backlog", func() bool { return publisher.kept.Load() > 2 })
+				publisher.Stop()
+				consumer := &link{load: first.load, number: 1, ended: make(chan struct{}), ids: map[client.Handle]string{}}
+				consumer.join(c.Node("c").Waypoint().Agent())
+				consumer.setCredit(0)
+				time.Sleep(time.Second)
+				if consumer.received() > 0 {
+					t.Fatal("the consumer received messages without credit")
+				}
+
+				fault(c)
+				consumer.setCredit(linkCredit)
+				c.resumes("consuming", time.Now(), func() bool { return consumer.received() > 0 })
+				if leaders := c.leaders(); leaders[stalledShard] == 'b' {
+					t.Errorf("the leaders are %q: b still leads the shard", leaders)
+				}
+				c.checkLedger(consumer)
+			})
+		})
+	}
+}
+
+func TestG08StalledMetaLeaderHandsOver(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := startStallCluster(t)
+		c.block(step{"a", rpc.MetaGroup, "loop"})
+		fault := time.Now()
+		time.Sleep(time.Second)
+		c.consume("c", "billing")
+		if took := time.Since(fault); took > resumeWithin {
+			t.Errorf("subscribing took %v", took)
+		}
+		leaders := c.leaders()
+		c.stay("after the handover", leaders, 11*time.Second) // until the handover itself is no longer reported
+		if !c.reportsStall("a", rpc.MetaGroup) || c.reportsStall("b", rpc.MetaGroup) {
+			t.Error("the node whose loop is still stuck, and only that node, must report a stall")
+		}
+	})
+}
+
+// Node c hears no other router. It gives up its own shard, and its reports move no other group.
+func TestG08FaultySenderMovesNoHealthyLeader(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := startStallCluster(t)
+		c.consume("a", "billing")
+		c.StartPublisher("c", c.topic)
+		c.Peers.LoseOneWay("a", "c")
+		time.Sleep(time.Second)
+		c.Peers.LoseOneWay("b", "c")
+		c.resumes("shard 2", time.Now(), func() bool { return c.leaders() == "abaa" })
+		c.stay("with a faulty sender", "abaa", 5*time.Second)
+		if c.reportsStall("b", stalledShard) || !c.reportsStall("c", stalledShard) {
+			t.Error("the faulty sender, and not the healthy leader, must report the stall")
+		}
+		c.Peers.Heal("a", "c")
+		c.stay("one path has recovered", "abaa", 2*time.Second)
+		c.Peers.Heal("b", "c")
+		c.stay("both paths have recovered", "abaa", 3*time.Second)
+	})
+}
+
+func TestG08BackpressureAndIdlenessAreNotStalls(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := startStallCluster(t)
+		steady := func(when string) {
+			t.Helper()
+			c.stay(when, "abca", raft.StallTimeout+2*time.Second)
+			for _, name := range c.Names() {
+				if stalls := c.Node(name).Waypoint().Stalls(); len(stalls) > 0 {
+					t.Fatalf("%s: node %s reports %v", when, name, stalls)
+				}
+			}
+		}
+		consumer := c.consume("c", "billing")
+		steady("idle")
+
+		consumer.setCredit(0)
+		w := c.Node("a").Waypoint()
+		full, err := w.Subscriptions().Create(t.Context(), meta.CreateRequest{Owner: "o", Name: "full", Address: c.topic,
+			Limits: rpc.Limits{MaxMessages: 3, Overflow: rpc.OverflowReject}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		paused := c.consume("a", "paused")
+		subs, err := w.List(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		pause := rpc.PauseRequest{Sub: subs[len(subs)-1].ID, For: rpc.UntilResumed}
+		if err := w.AskShard(t.Context(), stalledShard, rpc.OpPause, pause, &struct{}{}); err != nil {
+			t.Fatal(err)
+		}
+		publisher := c.StartPublisher("a", c.topic)
+		steady("no credit, paused and at a reject limit")
+		if n, got := publisher.kept.Load(), consumer.received()+paused.received(); n != 3 || got != 0 {
+			t.Fatalf("%d messages were accepted and %d delivered, want 3 and 0", n, got)
+		}
+
+		c.Node("b").FS.SetFree(512 << 10)
+		c.Await("the disk is full", func() bool { return w.AgentStatus().Shards[0].Pressure.Level == rpc.LevelFull })
+		if err := w.Subscriptions().DropNow(t.Context(), meta.Ref{ID: full.ID, AnyOwner: true}); err != nil {
+			t.Fatal(err)
+		}
+		steady("the leader's disk is full")
+		if n := publisher.kept.Load(); n != 3 {
+			t.Fatalf("%d messages were accepted, want 3", n)
+		}
+	})
+}
+
+// Whichever node leads is stalled. The group moves at most once in 30 s, and not back to a node that stalled.
+func TestG08HandoversAreRateLimited(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := Start(t, Options{Tune: func(_ string, rc *raft.Config) { rc.NoBalance = false }})
+		stall := func(node string) (next string, at time.Time) {
+			c.Node(node).Raft().ReportStalls([]raft.Stall{{Node: node, Group: 1, For: raft.StallTimeout}})
+			c.Await(node+" hands over", func() bool { next = c.leaderNow(1); return next != "" && next != node })
+			c.Node(node).Raft().ReportStalls(nil)
+			return next, time.Now()
+		}
+		c.Await("b leads", func() bool { return c.leaderNow(1) == "b" })
+		second, first := stall("b")
+		third, at := stall(second)
+		if gap := at.Sub(first); gap < 29*time.Second || gap > 32*time.Second || third == "b" {
+			t.Errorf("the second handover came after %v and went to %s, want 30s and not b", gap, third)
+		}
+	})
+}
+
+// The stall shows only while the node leads, so nothing but the penalty keeps the balancer from returning the group.
+func TestG08GroupReturnsOnlyAfterThePenalty(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := Start(t, Options{Tune: func(_ string, rc *raft.Config) { rc.NoBalance = false }})
+		c.Await("b leads", func() bool { return c.leaderNow(1) == "b" })
+		c.Node("b").Raft().ReportStalls([]raft.Stall{{Node: "b", Group: 1, For: raft.StallTimeout}})
+		c.Await("b hands over", func() bool { return c.leaderNow(1) != "b" })
+		c.Node("b").Raft().ReportStalls(nil)
+		time.Sleep(59 * time.Second)
+		if c.leaderNow(1) == "b" {
+			t.Error("the group returned to b within a minute")
+		}
+		c.Await("b leads again", func() bool { return c.leaderNow(1) == "b" })
+	})
+}
+
+// The leader's proposer is stuck, so that it cannot transfer its leadership. The watchdog forces an election.
+func TestG08StalledLeaderThatCannotTransferIsCutOff(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := Start(t, Options{Tune: func(_ string, rc *raft.Config) { rc.NoBalance = false }})
+		c.Await("b leads", func() bool { return c.leaderNow(1) == "b" })
+		release := make(chan struct{})
+		defer close(release)
+		g := c.Node("b").Group(1)
+		for range 2 {
+			g.Propose(g.Leadership().Turn, command("stuck", 10), func(any, error) { <-release })
+		}
+		c.Node("b").Raft().ReportStalls([]raft.Stall{{Node: "b", Group: 1, For: raft.StallTimeout}})
+		reported := time.Now()
+		c.Await("another node leads", func() bool { return c.leaderNow(1) != "" && c.leaderNow(1) != "b" })
+		if took := time.Since(reported); took > 4*time.Second {
+			t.Errorf("the election came %v after the report", took)
+		}
+		c.Await("b follows again", func() bool { return !g.Status().Cut })
+	})
+}

@@ -1,0 +1,70 @@
+package client
+
+import (
+	"log/slog"
+	"sync"
+	"testing"
+
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
+)
+
+// acceptor is a leader that keeps everything at once.
+type acceptor struct{}
+
+func (acceptor) Opened(s *rpc.Session, _ *rpc.Hello) {
+	s.Send(&rpc.Welcome{Term: 1, Lane: 1})
+	s.Flush()
+}
+
+func (acceptor) Received(s *rpc.Session, list []rpc.Message) {
+	for _, m := range list {
+		if p, ok := m.(*rpc.Publish); ok {
+			s.Send(&rpc.Answers{Through: p.Items[len(p.Items)-1].N})
+		}
+	}
+	s.Flush()
+}
+
+func (acceptor) Closed(*rpc.Session, error) {}
+
+type done struct{ wg *sync.WaitGroup }
+
+func (d done) Answered(Answer) { d.wg.Done() }
+
+// BenchmarkPublish is a publish from the router to a leader on another node and its answer, without what the leader has to do, a thousand at
+// a time.
+func BenchmarkPublish(b *testing.B) {
+	f := rpctest.NewFabric()
+	defer f.Close()
+	open := func(name string) *rpc.Hub {
+		h, err := rpc.Open(rpc.Config{Network: f.Node(name), Logger: slog.New(slog.DiscardHandler)})
+		if err != nil {
+			b.Fatal(err)
+		}
+		return h
+	}
+	ha, hb := open("a"), open("b")
+	defer ha.Close()
+	defer hb.Close()
+	hb.Serve(1, 1, acceptor{})
+	a, err := New(Config{Hub: ha, Logger: slog.New(slog.DiscardHandler), Shards: 1})
+	if err != nil {
+		b.Fatal(err)
+	}
+	defer a.Close()
+	payload := make([]byte, 128)
+	const window = 1000
+	b.ReportAllocs()
+	b.SetBytes(int64(len(payload)))
+	n := 0
+	var wg sync.WaitGroup
+	for b.Loop() {
+		wg.Add(1)
+		a.Publish(Publish{Address: "a", Payload: payload, Receipt: done{&wg}})
+		if n++; n%window == 0 {
+			wg.Wait()
+		}
+	}
+	wg.Wait()
+}

@@ -1,0 +1,138 @@
+package client
+
+import (
+	"encoding/json"
+	"maps"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// EdgeState is what an edge router needs while it is disconnected, also after a restart: the cluster's policies, the
+// durable addresses that its clients have used, and the count of publishes that were not stored. An edge has no lease,
+// so meta never waits for these writes. All methods are safe for concurrent use, and only Close blocks.
+type EdgeState struct {
+	file *stateFile
+	loss *lossTracker
+
+	mu struct {
+		sync.Mutex
+		saved    savedTable
+		onChange func()
+	}
+}
+
+// maxEdgeAddresses bounds the durable addresses that an edge remembers. An edge learns that an address is no longer
+// durable only when a client uses it again.
+const maxEdgeAddresses = 100_000
+
+// OpenEdgeState loads an edge's state from cfg.Dir. It also uses cfg.Hub, cfg.Logger and cfg.Boot.
+func OpenEdgeState(cfg Config) *EdgeState {
+	cfg.setDefaults()
+	e := &EdgeState{file: newStateFile(cfg.Dir, tableFile, cfg.Logger)}
+	if s := loadTable(e.file, cfg.Logger); s != nil {
+		e.mu.saved = *s
+	}
+	if e.mu.saved.Addresses == nil {
+		e.mu.saved.Addresses = map[string]capture{}
+	}
+	e.loss = newLossTracker(&cfg, func() {
+		e.mu.Lock()
+		f := e.mu.onChange
+		e.mu.Unlock()
+		if f != nil {
+			f()
+		}
+	})
+	return e
+}
+
+// OnChange sets the function that is called when Pass may succeed for more addresses. It must not block.
+func (e *EdgeState) OnChange(f func()) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.mu.onChange = f
+}
+
+// Policies returns the policies in the format of peer.ParsePolicy, or nil if the edge has never received any.
+func (e *EdgeState) Policies() []byte {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if e.mu.saved.Policy == nil {
+		return nil
+	}
+	document, _ := json.Marshal(e.mu.saved.Policy) // it was parsed from JSON
+	return document
+}
+
+// SetPolicies persists the policies that the interior router has sent.
+func (e *EdgeState) SetPolicies(document []byte) error {
+	p, err := rpc.ParsePolicy(document)
+	if err != nil {
+		return err
+	}
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.mu.saved.Policy = p
+	e.save()
+	return nil
+}
+
+// Durable reports whether the address had a durable subscription or was a queue when a client last used it.
+func (e *EdgeState) Durable(address string) bool {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.mu.saved.Addresses[address] != free
+}
+
+// SetDurable persists whether an address is durable.
+func (e *EdgeState) SetDurable(address string, durable bool) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	all := e.mu.saved.Addresses
+	if durable == (all[address] != free) {
+		return
+	}
+	delete(all, address)
+	if durable {
+		for other := range all {
+			if len(all) < maxEdgeAddresses {
+				break
+			}
+			delete(all, other)
+		}
+		all[address] = captured
+	}
+	e.save()
+}
+
+func (e *EdgeState) save() {
+	e.file.update(func() any {
+		e.mu.Lock()
+		defer e.mu.Unlock()
+		if e.mu.saved.Policy == nil {
+			return nil
+		}
+		return savedTable{Policy: e.mu.saved.Policy, Addresses: maps.Clone(e.mu.saved.Addresses)}
+	}, func(err error) {
+		if err != nil {
+			_ = e.file.remove() // no file is safer than an outdated one; the write is retried in any case
+		}
+	})
+}
+
+// Pass counts a publish that only the edge's own clients receive. If it returns false, the publish must wait.
+func (e *EdgeState) Pass(address string) bool {
+	e.loss.begin(0, 0, time.Now())
+	return e.loss.pass(address)
+}
+
+// Report sends what Pass has counted to meta, in the background.
+func (e *EdgeState) Report() { e.loss.end() }
+
+// Close finishes pending writes. Call it before closing the hub.
+func (e *EdgeState) Close() {
+	e.loss.close()
+	e.file.close()
+}

@@ -1,0 +1,99 @@
+package client
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// fakeParts is what a fakeShard has of large messages.
+type fakeParts struct {
+	uploads map[uint64]map[uint64][]byte // by lane
+	rests   map[uint64][]byte            // by position, of what is delivered
+	mute    bool                         // nothing is said to a Fetch
+}
+
+func (s *fakeShard) upload(lane, id uint64) []byte { return s.parts.uploads[lane][id] }
+
+// uploadCount is how many uploads the shard has.
+func (s *fakeShard) uploadCount() (n int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, u := range s.parts.uploads {
+		n += len(u)
+	}
+	return n
+}
+
+func (l *fakeLeader) part(m *rpc.Part) {
+	sh := l.shard
+	if l.silent {
+		return
+	}
+	if sh.parts.uploads[l.lane] == nil {
+		sh.parts.uploads[l.lane] = map[uint64][]byte{}
+	}
+	f := keep
+	if l.parts != nil {
+		f = l.parts(m)
+	}
+	have := sh.parts.uploads[l.lane][m.Upload]
+	switch {
+	case f == lost:
+		l.silent = true
+		return
+	case f == refuse:
+		delete(sh.parts.uploads[l.lane], m.Upload)
+		l.session.Send(&rpc.Stored{Upload: m.Upload, Refusal: &rpc.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: rpc.ReasonLimit, Limit: 10, Used: 11}})
+		return
+	case m.Offset > uint64(len(have)) || len(m.Payload) > rpc.PartBytes || len(m.Payload) == 0:
+		sh.w.t.Errorf("part of %d bytes at %d, after %d", len(m.Payload), m.Offset, len(have))
+	case m.Offset == uint64(len(have)):
+		sh.parts.uploads[l.lane][m.Upload] = append(have, m.Payload...)
+	}
+	if f == keepSilent {
+		l.silent = true
+		return
+	}
+	l.session.Send(&rpc.Stored{Upload: m.Upload, Through: max(m.Offset+uint64(len(m.Payload)), uint64(len(have)))})
+}
+
+// whole is what a publish is with its upload, which is used up.
+func (l *fakeLeader) whole(item *rpc.PublishItem) string {
+	if item.Upload == 0 {
+		return string(item.Payload)
+	}
+	rest, ok := l.shard.parts.uploads[l.lane][item.Upload]
+	if !ok || uint64(len(rest)) != item.Rest {
+		l.shard.w.t.Errorf("publish %d names %d bytes of upload %d, which has %d", item.N, item.Rest, item.Upload, len(rest))
+	}
+	delete(l.shard.parts.uploads[l.lane], item.Upload)
+	return string(item.Payload) + string(rest)
+}
+
+func (l *fakeLeader) uploads(m *rpc.Uploads) {
+	for id := range l.shard.parts.uploads[l.lane] {
+		if !slices.Contains(m.Live, id) {
+			delete(l.shard.parts.uploads[l.lane], id)
+		}
+	}
+}
+
+func (l *fakeLeader) fetch(m *rpc.Fetch) {
+	rest, ok := l.shard.parts.rests[m.Seq]
+	if l.shard.parts.mute {
+		return
+	}
+	if !ok {
+		l.session.Send(&rpc.Piece{Sub: m.Sub, Gen: m.Gen, Seq: m.Seq, Offset: m.Offset, Gone: true})
+		return
+	}
+	if m.Bytes > rpc.MaxFetch || m.Bytes == 0 {
+		l.shard.w.t.Errorf("%d bytes are asked for", m.Bytes)
+	}
+	for at, end := m.Offset, min(m.Offset+m.Bytes, uint64(len(rest))); at < end; {
+		n := min(end-at, rpc.PartBytes)
+		l.session.Send(&rpc.Piece{Sub: m.Sub, Gen: m.Gen, Seq: m.Seq, Offset: at, Payload: rest[at : at+n]})
+		at += n
+	}
+}

@@ -1,0 +1,273 @@
+package client
+
+import (
+	"encoding/json"
+	"fmt"
+	"slices"
+	"sync"
+
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// fakeMeta is meta's state and its leader's behaviour.
+type fakeMeta struct {
+	w *world
+
+	mu       sync.Mutex
+	service  *rpc.Service
+	node     string
+	sessions []*rpc.Session
+	hellos   []rpc.Hello
+	lease    uint32 // milliseconds; 0 grants none
+	mute     bool   // answers no renewal
+	epoch    uint64
+	captures map[string]bool
+	policy   rpc.Policy
+	sent     map[*rpc.Session]uint64 // the epoch that a session was sent
+	confirms []uint64                // all renewals' Confirmed
+	subs     map[string]*fakeSub
+	removed  []rpc.RemoveRequest
+	left     []rpc.LeaveRequest
+	reports  []rpc.IsolatedReport
+	missed   rpc.Missed // by every subscription
+	heard    []rpc.HeardRequest
+	opened   []rpc.OpenRequest
+	openErr  error
+	remErr   error // of removals
+	hold     bool  // opens are not answered
+	onRenew  func(rpc.Renew)
+	max      int // Add of one Lease; 0: no bound
+
+	kept    map[string]uint64 // addresses that are kept, by whom
+	keeps   []string          // asked for
+	keepErr error
+	mayKeep bool // else nobody is answered
+}
+
+type fakeSub struct {
+	id, gen uint64
+	req     rpc.OpenRequest
+}
+
+// lead makes a node meta's leader.
+func (m *fakeMeta) lead(node string, term uint64) {
+	m.depose()
+	h := m.w.hub(node)
+	h.Handle(rpc.MetaGroup, m.handle)
+	v := h.Serve(rpc.MetaGroup, term, &metaServer{m, term})
+	m.mu.Lock()
+	m.service, m.node = v, node
+	m.mu.Unlock()
+}
+
+func (m *fakeMeta) depose() {
+	m.mu.Lock()
+	v, node := m.service, m.node
+	m.service = nil
+	m.mu.Unlock()
+	if v != nil {
+		m.w.hub(node).Handle(rpc.MetaGroup, nil)
+		v.Stop()
+	}
+}
+
+type metaServer struct {
+	m    *fakeMeta
+	term uint64
+}
+
+func (v *metaServer) Opened(s *rpc.Session, h *rpc.Hello) {
+	v.m.mu.Lock()
+	v.m.hellos = append(v.m.hellos, *h)
+	v.m.sessions = append(v.m.sessions, s)
+	v.m.mu.Unlock()
+	s.Send(&rpc.Welcome{Term: v.term})
+	s.Flush()
+}
+
+func (v *metaServer) Received(s *rpc.Session, list []rpc.Message) {
+	m := v.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, msg := range list {
+		r := msg.(*rpc.Renew)
+		m.confirms = append(m.confirms, r.Confirmed)
+		if m.onRenew != nil {
+			m.onRenew(*r)
+		}
+		if m.mute {
+			continue
+		}
+		l := rpc.Lease{ID: r.ID, Epoch: m.epoch}
+		if r.Confirmed == m.epoch {
+			l.Millis = m.lease
+		}
+		if _, known := m.sent[s]; !known {
+			m.whole(&l)
+		} else {
+			l.Since = m.sent[s]
+		}
+		m.sent[s] = m.epoch
+		s.Send(&l)
+		s.Flush()
+	}
+}
+
+func (v *metaServer) Closed(s *rpc.Session, err error) {
+	v.m.mu.Lock()
+	defer v.m.mu.Unlock()
+	v.m.sessions = slices.DeleteFunc(v.m.sessions, func(o *rpc.Session) bool { return o == s })
+	delete(v.m.sent, s)
+}
+
+func (m *fakeMeta) whole(l *rpc.Lease) {
+	l.Full = true
+	for a := range m.captures {
+		if m.kept[a] == 0 {
+			l.Add = append(l.Add, a)
+		}
+	}
+	for a := range m.kept {
+		l.Kept = append(l.Kept, a)
+	}
+	l.Policy, _ = json.Marshal(&m.policy)
+	l.Slots = make([]uint32, rpc.Slots)
+	for i := range l.Slots {
+		l.Slots[i] = 1
+	}
+}
+
+// capture adds and removes captures and pushes the change to all sessions.
+func (m *fakeMeta) capture(add, del []string) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, a := range add {
+		m.captures[a] = true
+	}
+	for _, a := range del {
+		delete(m.captures, a)
+		delete(m.kept, a)
+	}
+	m.push(rpc.Lease{Add: add, Del: del})
+}
+
+// push sends a change to all sessions. The lock is held.
+func (m *fakeMeta) push(change rpc.Lease) {
+	m.epoch++
+	for _, s := range m.sessions {
+		if since, ok := m.sent[s]; ok {
+			m.sent[s] = m.epoch
+			l := change
+			l.Epoch, l.Since = m.epoch, since
+			for m.max > 0 && len(l.Add) > m.max {
+				part := l
+				part.Add, part.Del, part.More = l.Add[:m.max], nil, true
+				s.Send(&part)
+				l.Add = l.Add[m.max:]
+			}
+			s.Send(&l)
+			s.Flush()
+		}
+	}
+}
+
+func (m *fakeMeta) confirmed() uint64 {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if len(m.confirms) == 0 {
+		return 0
+	}
+	return m.confirms[len(m.confirms)-1]
+}
+
+func (m *fakeMeta) set(f func()) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	f()
+}
+
+func (m *fakeMeta) handle(from, op string, body []byte, reply func([]byte, error)) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	answer := func(v any) {
+		b, _ := json.Marshal(v)
+		reply(b, nil)
+	}
+	switch op {
+	case rpc.OpOpen:
+		var r rpc.OpenRequest
+		_ = json.Unmarshal(body, &r)
+		m.opened = append(m.opened, r)
+		if m.hold {
+			return
+		}
+		if m.openErr != nil {
+			reply(nil, m.openErr)
+			return
+		}
+		key := r.Owner + "|" + r.ContainerID + "|" + r.LinkName + "|" + r.Name
+		if m.subs == nil {
+			m.subs = map[string]*fakeSub{}
+		}
+		sub := m.subs[key]
+		created := sub == nil
+		if created {
+			sub = &fakeSub{id: uint64(100 + len(m.subs)), req: r}
+			m.subs[key] = sub
+			m.w.shard.cursor(sub.id)
+		}
+		sub.gen++
+		limits := rpc.Limits{MaxMessages: 1000, MaxBytes: 1 << 20, MaxAgeMS: rpc.Unlimited, MaxInFlight: 100, Overflow: rpc.OverflowDropOldest}
+		answer(rpc.OpenResponse{Sub: sub.id, Gen: sub.gen, Name: "name", Address: r.Address, Terminus: r.Terminus, Limits: limits, Shards: []uint32{1}, Created: created, Missed: m.missed})
+	case rpc.OpKeep:
+		var r rpc.KeepRequest
+		_ = json.Unmarshal(body, &r)
+		m.keeps = append(m.keeps, r.Address)
+		switch {
+		case m.keepErr != nil:
+			reply(nil, m.keepErr)
+			return
+		case !m.mayKeep:
+			return
+		case m.kept[r.Address] == 0:
+			if m.kept == nil {
+				m.kept = map[string]uint64{}
+			}
+			m.kept[r.Address] = 500 + m.epoch
+			m.w.shard.cursor(m.kept[r.Address])
+			m.push(rpc.Lease{Kept: []string{r.Address}})
+		}
+		answer(rpc.KeepResponse{Sub: m.kept[r.Address], Name: r.Address, Shard: 1})
+	case rpc.OpLookup:
+		var r rpc.LookupRequest
+		_ = json.Unmarshal(body, &r)
+		sub := m.subs[r.Owner+"|"+r.ContainerID+"|"+r.LinkName+"|"+r.Name]
+		if sub == nil {
+			reply(nil, rpc.Errorf("amqp:not-found", "no subscription"))
+			return
+		}
+		answer(rpc.LookupResponse{Sub: sub.id, Name: "name", Address: sub.req.Address, Terminus: sub.req.Terminus, Missed: m.missed})
+	case rpc.OpRemove:
+		var r rpc.RemoveRequest
+		_ = json.Unmarshal(body, &r)
+		m.removed = append(m.removed, r)
+		reply(nil, m.remErr)
+	case rpc.OpLeave:
+		var r rpc.LeaveRequest
+		_ = json.Unmarshal(body, &r)
+		m.left = append(m.left, r)
+		reply(nil, nil)
+	case rpc.OpIsolated:
+		var r rpc.IsolatedReport
+		_ = json.Unmarshal(body, &r)
+		m.reports = append(m.reports, r)
+		reply(nil, nil)
+	case rpc.OpHeard:
+		var r rpc.HeardRequest
+		_ = json.Unmarshal(body, &r)
+		m.heard = append(m.heard, r)
+		reply(nil, nil)
+	default:
+		reply(nil, fmt.Errorf("op %s", op))
+	}
+}

@@ -1,0 +1,402 @@
+package client
+
+import (
+	"fmt"
+	"sync"
+	"testing/synctest"
+
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// fakeShard is a shard's replicated state: what its leaders agree on.
+type fakeShard struct {
+	w *world
+
+	mu      sync.Mutex
+	leader  *fakeLeader
+	index   uint64
+	lanes   map[uint64]*fakeLane
+	log     []fakeMessage
+	nobody  map[string]bool // wanted by no subscription
+	forgets bool            // says Forgotten of a lane that is not known
+	cursors map[uint64]*fakeCursor
+	seen    []rpc.Message // all that leaders got, but publishes
+	helloed []rpc.Hello
+	parts   fakeParts
+
+	pressure rpc.Pressure // what leaders welcome with; set while nobody opens a session
+	limits   rpc.Limits   // of all subscriptions
+}
+
+type fakeLane struct {
+	last    uint64
+	refused map[uint64]rpc.Refusal
+}
+
+type fakeMessage struct {
+	lane, n uint64
+	payload string
+	key     *rpc.Key
+}
+
+// fakeCursor holds messages of its own: a test puts them there.
+type fakeCursor struct {
+	gen       uint64
+	head      uint64
+	open      map[uint64]*fakePlace // not confirmed
+	confirmed []uint64
+	outcomes  map[uint64][]rpc.OutcomeState // all committed ones
+}
+
+type fakePlace struct {
+	count uint32
+	seen  bool
+	out   bool // in flight
+	notes []byte
+}
+
+func (s *fakeShard) cursor(id uint64) *fakeCursor {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.cursors[id] == nil {
+		s.cursors[id] = &fakeCursor{open: map[uint64]*fakePlace{}, outcomes: map[uint64][]rpc.OutcomeState{}}
+	}
+	return s.cursors[id]
+}
+
+// fill puts n messages in.
+func (s *fakeShard) fill(id uint64, n int) {
+	c := s.cursor(id)
+	s.mu.Lock()
+	for range n {
+		c.head++
+		c.open[c.head] = &fakePlace{}
+	}
+	l := s.leader
+	s.mu.Unlock()
+	if l != nil {
+		l.dispatch()
+	}
+}
+
+// setLimits changes them, and tells the link of a subscription.
+func (s *fakeShard) setLimits(id uint64, limits rpc.Limits) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.limits = limits
+	s.leader.session.Send(&rpc.State{Sub: id, Gen: s.cursors[id].gen, State: rpc.SubState{Limits: limits}})
+	s.leader.session.Flush()
+}
+
+func (s *fakeShard) messages(kind rpc.Kind) []rpc.Message {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var out []rpc.Message
+	for _, m := range s.seen {
+		if m.Kind() == kind {
+			out = append(out, m)
+		}
+	}
+	return out
+}
+
+// lead makes a node the leader, in a term; whoever led before is cut off.
+func (s *fakeShard) lead(node string, term uint64) *fakeLeader {
+	s.depose()
+	l := &fakeLeader{shard: s, term: term, links: map[uint64]*fakeLink{}}
+	s.mu.Lock()
+	s.leader = l
+	s.mu.Unlock()
+	v := s.w.hub(node).Serve(1, term, l)
+	s.mu.Lock()
+	l.service = v
+	s.mu.Unlock()
+	return l
+}
+
+func (s *fakeShard) depose() {
+	s.mu.Lock()
+	l := s.leader
+	s.leader = nil
+	s.mu.Unlock()
+	if l != nil {
+		l.service.Stop()
+		synctest.Wait()
+	}
+}
+
+// fakeLeader leads a fakeShard: what it applies is committed at once.
+type fakeLeader struct {
+	shard   *fakeShard
+	term    uint64
+	service *rpc.Service
+
+	// Set by tests before it gets anything; called with the shard's lock held.
+	publish func(lane uint64, item *rpc.PublishItem) fate // default: kept and answered
+	parts   func(*rpc.Part) fate                          // likewise
+	silent  bool                                          // takes publishes in, answers and commits nothing
+	early   bool                                          // commits outcomes without saying so
+
+	session *rpc.Session
+	lane    uint64
+	links   map[uint64]*fakeLink
+	window  uint64
+	sentB   uint64
+}
+
+type fakeLink struct {
+	gen      uint64
+	limit    uint64
+	used     uint64
+	drain    bool
+	drained  uint64
+	delivers int
+}
+
+// fate is what becomes of a publish.
+type fate int
+
+const (
+	keep fate = iota
+	refuse
+	noView
+	lost       // not committed, not answered
+	keepSilent // committed, not answered
+)
+
+func (l *fakeLeader) Opened(s *rpc.Session, h *rpc.Hello) {
+	sh := l.shard
+	sh.mu.Lock()
+	defer sh.mu.Unlock()
+	sh.helloed = append(sh.helloed, *h)
+	id := h.Lane
+	if sh.lanes[id] == nil {
+		if id != 0 && sh.forgets {
+			s.Send(&rpc.Forgotten{})
+			s.Flush()
+			return
+		}
+		sh.index++
+		id = sh.index
+		sh.lanes[id] = &fakeLane{refused: map[uint64]rpc.Refusal{}}
+	}
+	l.session, l.lane = s, id
+	l.window, l.sentB = 0, 0
+	clear(l.links)
+	w := &rpc.Welcome{Term: l.term, Lane: id, Last: sh.lanes[id].last, Pressure: sh.pressure}
+	for n, r := range sh.lanes[id].refused {
+		w.Refused = append(w.Refused, rpc.RefusedPublish{N: n, Refusal: r})
+	}
+	s.Send(w)
+	s.Flush()
+}
+
+func (l *fakeLeader) Closed(s *rpc.Session, err error) {}
+
+func (l *fakeLeader) Received(s *rpc.Session, list []rpc.Message) {
+	sh := l.shard
+	sh.mu.Lock()
+	defer sh.mu.Unlock()
+	if l.session != s {
+		return
+	}
+	for _, m := range list {
+		switch m := m.(type) {
+		case *rpc.Publish:
+			l.published(m)
+			continue
+		case *rpc.Part:
+			l.part(m)
+			continue
+		case *rpc.Uploads:
+			l.uploads(m)
+		case *rpc.Fetch:
+			l.fetch(m)
+		case *rpc.AckRefusals:
+			for n := range sh.lanes[l.lane].refused {
+				if n <= m.Through {
+					delete(sh.lanes[l.lane].refused, n)
+				}
+			}
+		case *rpc.Window:
+			l.window = m.Bytes
+		case *rpc.Attach:
+			l.attach(m)
+		case *rpc.Credit:
+			if k := l.links[m.Sub]; k != nil && k.gen == m.Gen {
+				k.limit, k.drain = m.Limit, m.Drain
+			}
+		case *rpc.Outcome:
+			l.outcome(m)
+		case *rpc.Leave:
+			s.Send(&rpc.Left{Sub: m.Sub, Gen: m.Gen})
+			delete(l.links, m.Sub)
+		}
+		sh.seen = append(sh.seen, m)
+	}
+	l.dispatchLocked()
+	s.Flush()
+}
+
+func (l *fakeLeader) published(m *rpc.Publish) {
+	if l.silent {
+		return
+	}
+	sh, lane := l.shard, l.shard.lanes[l.lane]
+	a := rpc.Answers{}
+	for i := range m.Items {
+		item := &m.Items[i]
+		if item.N != lane.last+1 {
+			l.session.Close(fmt.Sprintf("got %d after %d", item.N, lane.last))
+			sh.w.t.Errorf("publish %d after %d", item.N, lane.last)
+			return
+		}
+		f := keep
+		if item.Void {
+			f = refuse
+		} else if l.publish != nil {
+			f = l.publish(l.lane, item)
+		}
+		if f == lost {
+			// Nothing after it can be committed either.
+			l.silent = true
+			break
+		}
+		lane.last++
+		switch f {
+		case keep, keepSilent:
+			sh.log = append(sh.log, fakeMessage{l.lane, item.N, l.whole(item), item.Key})
+		case refuse:
+			r := rpc.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: rpc.ReasonLimit, Limit: 10, Used: 11}
+			lane.refused[item.N] = r
+			a.Except = append(a.Except, rpc.Exception{N: item.N, Refusal: &r})
+		case noView:
+			if item.Queued { // a leader refuses what is for whoever comes
+				r := rpc.Refusal{Condition: "amqp:internal-error", Reason: rpc.ReasonRemoved}
+				lane.refused[item.N] = r
+				a.Except = append(a.Except, rpc.Exception{N: item.N, Refusal: &r})
+				break
+			}
+			sh.nobody[string(item.Payload)] = true
+			a.Except = append(a.Except, rpc.Exception{N: item.N})
+		}
+		if f == keepSilent {
+			l.silent = true
+			break
+		}
+		a.Through = item.N
+	}
+	if a.Through > 0 {
+		l.session.Send(&a)
+		l.session.Flush()
+	}
+}
+
+func (l *fakeLeader) attach(m *rpc.Attach) {
+	c := l.shard.cursors[m.Sub]
+	if c == nil {
+		l.session.Send(&rpc.Ended{Sub: m.Sub, Gen: m.Gen, Condition: "amqp:resource-deleted", Text: "gone"})
+		return
+	}
+	if m.Gen < c.gen {
+		l.session.Send(&rpc.Ended{Sub: m.Sub, Gen: m.Gen, Condition: "amqp:link:stolen", Text: "late"})
+		return
+	}
+	if old := l.links[m.Sub]; old != nil && old.gen < m.Gen {
+		l.session.Send(&rpc.Ended{Sub: m.Sub, Gen: old.gen, Condition: "amqp:link:stolen", Text: "taken over"})
+	}
+	claims := m.Gen > c.gen // a new link may report outcomes of earlier attempts
+	c.gen = m.Gen
+	for _, p := range c.open {
+		p.out = false
+	}
+	for _, h := range m.Held {
+		if p := c.open[h.Seq]; p != nil && (p.count == h.Count || claims && h.Count < p.count) {
+			p.out, p.count = true, h.Count
+		}
+	}
+	var known []uint64
+	for _, seq := range m.Asked {
+		if c.open[seq] != nil {
+			known = append(known, seq)
+		}
+	}
+	l.links[m.Sub] = &fakeLink{gen: m.Gen, limit: m.Credit, drain: m.Drain}
+	l.session.Send(&rpc.Attached{Sub: m.Sub, Gen: m.Gen, State: rpc.SubState{Messages: uint64(len(c.open)), Limits: l.shard.limits}, Known: known})
+}
+
+func (l *fakeLeader) outcome(m *rpc.Outcome) {
+	c := l.shard.cursors[m.Sub]
+	if c.gen != m.Gen {
+		return
+	}
+	answer := rpc.Committed{Sub: m.Sub, Gen: m.Gen}
+	for _, o := range m.Items {
+		answer.Items = append(answer.Items, rpc.Settled{Seq: o.Seq, Count: o.Count})
+		p := c.open[o.Seq]
+		if p == nil || p.count != o.Count || !p.out {
+			continue
+		}
+		c.outcomes[o.Seq] = append(c.outcomes[o.Seq], o.State)
+		p.out, p.seen = false, true
+		switch o.State {
+		case rpc.Accepted, rpc.Rejected:
+			delete(c.open, o.Seq)
+			c.confirmed = append(c.confirmed, o.Seq)
+		case rpc.Modified:
+			p.notes = o.Extra
+			if o.Flags&rpc.FlagFailed != 0 {
+				p.count++
+			}
+		}
+	}
+	if !l.early {
+		l.session.Send(&answer)
+	}
+}
+
+func (l *fakeLeader) dispatch() {
+	l.shard.mu.Lock()
+	defer l.shard.mu.Unlock()
+	if l.session != nil {
+		l.dispatchLocked()
+		l.session.Flush()
+	}
+}
+
+func (l *fakeLeader) dispatchLocked() {
+	for id, k := range l.links {
+		c := l.shard.cursors[id]
+		for k.used < k.limit {
+			next := uint64(0)
+			for seq, p := range c.open {
+				if !p.out && (next == 0 || seq < next) {
+					next = seq
+				}
+			}
+			if next == 0 {
+				if k.drain && k.drained != k.limit {
+					k.drained = k.limit
+					k.used = k.limit
+					l.session.Send(&rpc.Drained{Sub: id, Gen: k.gen, Limit: k.limit})
+				}
+				break
+			}
+			payload, p := fmt.Sprintf("m%d", next), c.open[next]
+			if l.sentB >= l.window {
+				break
+			}
+			l.sentB += uint64(len(payload) + len(p.notes))
+			p.out = true
+			k.used++
+			k.delivers++
+			l.session.Send(&rpc.Deliver{Sub: id, Gen: k.gen, Seq: next, Count: p.count, Redelivered: p.seen, Time: 5, Address: "a", Payload: []byte(payload),
+				Rest: uint64(len(l.shard.parts.rests[next])), Notes: p.notes})
+			p.seen = true
+		}
+		if k.drain && k.used == k.limit && k.drained != k.limit {
+			k.drained = k.limit
+			l.session.Send(&rpc.Drained{Sub: id, Gen: k.gen, Limit: k.limit})
+		}
+	}
+}

@@ -1,0 +1,121 @@
+package client
+
+import (
+	"fmt"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// What the consumer has for longer than the ack-timeout is to come back, counted from when it got it, whoever leads.
+func TestAckTimeout(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *world) {
+		w.shard.limits = rpc.Limits{MaxMessages: 1000, AckTimeoutMS: 10_000}
+		w.led()
+		s, c := w.subscribe(request())
+		want(t, c.take(), "attached")
+		if c.info.Properties[PropertyAckTimeout] != uint64(10_000) {
+			t.Errorf("the client is told %v", c.info.Properties)
+		}
+		c.allow(s, 3, false)
+		w.shard.fill(100, 3)
+		want(t, c.take(), "deliver 1", "deliver 2", "deliver 3")
+		got := c.deliveries()
+		accept(s, got[1])
+		want(t, c.take(), "settled 2")
+		pass(6 * time.Second)
+		w.shard.fill(100, 1)
+		c.allow(s, 1, false)
+		want(t, c.take(), "deliver 4")
+		w.shard.lead("c", 2) // a new leader knows nothing of times
+		pass(3900 * time.Millisecond)
+		want(t, c.take())
+		pass(200 * time.Millisecond)
+		want(t, c.take(), "overdue 1", "overdue 3")
+		s.Outcome(got[0].Handle, amqp.Modified{DeliveryFailed: true})
+		s.Outcome(got[2].Handle, amqp.Modified{DeliveryFailed: true})
+		accept(s, got[0]) // late
+		want(t, c.take(), "settled 1", "settled 3")
+		c.allow(s, 10, false)
+		want(t, c.take(), "deliver 1", "deliver 3")
+		if d := c.deliveries()[4]; d.DeliveryCount != 1 || d.FirstAcquirer {
+			t.Errorf("delivered again: %+v", d)
+		}
+		if o := w.shard.cursors[100].outcomes; fmt.Sprint(o) != "map[1:[modified] 2:[accepted] 3:[modified]]" {
+			t.Errorf("outcomes: %v", o)
+		}
+		pass(5900 * time.Millisecond)
+		want(t, c.take(), "overdue 4")
+	})
+}
+
+func TestAckTimeoutChanges(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *world) {
+		w.led()
+		s, c := w.subscribe(request())
+		c.allow(s, 2, false)
+		w.shard.fill(100, 1)
+		want(t, c.take(), "attached", "deliver 1")
+		pass(time.Hour)
+		w.shard.setLimits(100, rpc.Limits{AckTimeoutMS: 10_000}) // from now on
+		pass(9 * time.Second)
+		want(t, c.take())
+		w.shard.setLimits(100, rpc.Limits{AckTimeoutMS: 5_000})
+		pass(100 * time.Millisecond)
+		want(t, c.take(), "overdue 1")
+		w.shard.fill(100, 1)
+		want(t, c.take(), "deliver 2")
+		w.shard.setLimits(100, rpc.Limits{})
+		pass(time.Hour)
+		want(t, c.take())
+	})
+}
+
+// A large delivery is not overdue while its consumer reads on.
+func TestAckTimeoutOfALargeDelivery(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *world) {
+		w.shard.limits = rpc.Limits{AckTimeoutMS: 10_000}
+		w.led()
+		s, c := w.subscribe(request())
+		w.holds(1, pattern(1<<20))
+		c.allow(s, 1, false)
+		w.shard.fill(100, 1)
+		synctest.Wait()
+		d := c.deliveries()[0]
+		drink(d, 1) // asks for it
+		for range 5 {
+			if b, _ := drink(d, 200_000); len(b) != 200_000 {
+				t.Fatalf("read %d bytes", len(b))
+			}
+			pass(9 * time.Second)
+		}
+		want(t, c.take(), "attached", "deliver 1")
+		pass(11 * time.Second)
+		want(t, c.take(), "overdue 1")
+	})
+}
+
+// Of what is settled behind one delivery that is not, nothing is remembered.
+func TestAckTimeoutRemembersLittle(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *world) {
+		w.shard.limits = rpc.Limits{AckTimeoutMS: 3_600_000}
+		w.led()
+		s, c := w.subscribe(request())
+		for range 100 {
+			c.allow(s, 100, false)
+			w.shard.fill(100, 100)
+			synctest.Wait()
+			list := c.deliveries()
+			accept(s, list[max(1, len(list)-100):]...)
+			synctest.Wait()
+		}
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		if len(s.held) != 1 || len(s.handed) > 300 {
+			t.Errorf("%d are held, %d are remembered", len(s.held), len(s.handed))
+		}
+	})
+}

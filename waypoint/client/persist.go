@@ -1,0 +1,80 @@
+package client
+
+import (
+	"errors"
+	"io/fs"
+	"log/slog"
+	"maps"
+
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// A router persists its table before it acknowledges the table's epoch. Meta activates a subscription once every router
+// with a lease has acknowledged it, so after a restart without a quorum the router still knows every address that meta
+// relies on it to know.
+//
+// The file is a cache of meta's state. A missing or corrupt file is safe, because a router that knows nothing rejects
+// every topic publish. An outdated file is not, so a router that cannot write the file deletes it.
+
+// tableFile is the name of the persisted table in the data directory.
+const tableFile = "addresses"
+
+// origin says where a table comes from.
+type origin uint8
+
+const (
+	fromMeta   origin = iota // received by this process
+	fromDisk                 // persisted by an earlier process; it has neither an epoch nor the shard map
+	fromConfig               // only the configured policy: any address may be durable
+)
+
+// savedTable is the content of tableFile.
+type savedTable struct {
+	Policy    *rpc.Policy        `json:"policy"`
+	Addresses map[string]capture `json:"addresses"`
+}
+
+// loadTable reads the persisted table. It returns nil if there is no usable one.
+func loadTable(f *stateFile, log *slog.Logger) *savedTable {
+	var s savedTable
+	err := f.load(&s)
+	if err == nil && s.Policy != nil {
+		s.Policy.Prepare()
+		return &s
+	}
+	if !errors.Is(err, fs.ErrNotExist) {
+		log.Warn("ignoring the persisted addresses; topic publishes are rejected until the cluster is reachable",
+			"path", f.path, "error", err)
+	}
+	return nil
+}
+
+// restore fills the router's first table from the file.
+func (l *lease) restore(t *table) {
+	t.origin = fromConfig
+	if s := loadTable(l.file, l.log); s != nil {
+		t.origin, t.base, t.count = fromDisk, s.Addresses, len(s.Addresses)
+		t.setPolicy(s.Policy)
+	}
+}
+
+// persist writes the table in the background and then acknowledges its epoch.
+func (l *lease) persist(t *table) {
+	l.file.update(func() any {
+		all := make(map[string]capture, t.count)
+		maps.Copy(all, t.base)
+		maps.Copy(all, t.changes)
+		maps.DeleteFunc(all, func(_ string, c capture) bool { return c == free })
+		return savedTable{Policy: t.policy, Addresses: all}
+	}, func(err error) {
+		if err != nil && l.file.remove() != nil {
+			return
+		}
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		l.persisted = t.epoch
+		if l.session != nil {
+			l.renewLocked(l.agent.cfg.Clock())
+		}
+	})
+}

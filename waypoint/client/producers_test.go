@@ -1,0 +1,45 @@
+package client
+
+import (
+	"fmt"
+	"io"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// What a producer calls a message goes with it to each leader that it is sent to, and so does that of a large one.
+func TestKeysTakeTheLane(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *world) {
+		w.shard.lead("b", 1).publish = func(uint64, *rpc.PublishItem) fate { return lost }
+		r := newReceipts()
+		key := &rpc.Key{Producer: rpc.Digest{1}, ID: rpc.Digest{2}, Window: rpc.KeyWindow{Messages: 7}}
+		src := &source{}
+		w.agent.Publish(Publish{Address: "a", Payload: []byte("named"), Key: key, Receipt: &receipt{r, "named"}})
+		w.publish(r, "other")
+		w.agent.Publish(Publish{Address: "a", Payload: []byte("large"), Rest: src, Key: key, Receipt: &receipt{r, "large"}})
+		src.put([]byte("rest"), io.EOF)
+		pass(time.Second)
+		w.shard.lead("c", 2)
+		w.wait("answered", func() bool { return r.count() == 3 })
+		w.shard.mu.Lock()
+		defer w.shard.mu.Unlock()
+		for i, m := range w.shard.log {
+			if named := m.payload != "other"; len(w.shard.log) != 3 || named && (m.key == nil || *m.key != *key) || !named && m.key != nil {
+				t.Errorf("message %d of %d, %s, has the key %+v", i, len(w.shard.log), m.payload, m.key)
+			}
+		}
+	})
+}
+
+func TestDeduplication(t *testing.T) {
+	policy := rpc.Policy{Addresses: []rpc.AddressPolicy{{Pattern: "jobs/#", Deduplicate: rpc.DeduplicateContainer, DeduplicateMS: 5, DeduplicateMessages: 2000}}}
+	run(t, Config{Policy: policy, KnownMessages: 1000}, func(t *testing.T, w *world) {
+		for address, want := range map[string]string{"jobs/a": "true {5 1000}", "news": "false {600000 1000}"} {
+			if all, window := w.agent.Deduplication(address); fmt.Sprint(all, " ", window) != want {
+				t.Errorf("%s: %v %v, want %s", address, all, window, want)
+			}
+		}
+	})
+}

@@ -1,0 +1,111 @@
+package client
+
+import (
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// tell makes the calls that are owed to the consumer. It is called by the shard's goroutine only.
+func (s *Subscription) tell() {
+	for s.tellNext() {
+	}
+}
+
+// tellNext makes one call, without the lock.
+func (s *Subscription) tellNext() bool {
+	s.mu.Lock()
+	o := &s.owed
+	switch {
+	case s.detached:
+		s.mu.Unlock()
+		return false
+	case o.attached:
+		o.attached = false
+		s.greeted = true
+		s.stopTimerLocked()
+		info := s.info
+		s.mu.Unlock()
+		s.consumer.Attached(info)
+	case o.ended != nil:
+		err := o.ended
+		s.detached = true // no call after it
+		greeted := s.greeted
+		s.mu.Unlock()
+		if !greeted {
+			s.consumer.Refused(err)
+		} else {
+			s.consumer.Ended(err)
+		}
+	case s.phase != attached || !s.greeted:
+		s.mu.Unlock()
+		return false
+	case len(s.waiting) > 0 && s.begun < s.limit:
+		d := s.waiting[0]
+		s.waiting[0] = nil
+		s.waiting = s.waiting[1:]
+		s.begun++
+		d.told = true
+		s.watch(d)
+		stored := s.stored(d)
+		s.mu.Unlock()
+		s.consumer.Deliver(stored)
+	case len(o.more) > 0:
+		more := o.more[0]
+		o.more = o.more[1:]
+		s.mu.Unlock()
+		more()
+	case len(o.settled) > 0:
+		handles := o.settled
+		o.settled = nil
+		s.mu.Unlock()
+		s.consumer.Settled(handles)
+	case len(o.overdue) > 0:
+		handles := o.overdue
+		o.overdue = nil
+		s.mu.Unlock()
+		s.consumer.Overdue(handles)
+	case o.state:
+		state := s.stateNow()
+		o.state = false
+		s.mu.Unlock()
+		s.consumer.State(state)
+	case o.drained:
+		o.drained = false
+		s.mu.Unlock()
+		s.consumer.Drained()
+	default:
+		s.mu.Unlock()
+		return false
+	}
+	return true
+}
+
+func (s *Subscription) stored(d *delivery) Stored {
+	m := d.msg
+	st := Stored{
+		Handle: s.handle(d), Address: m.Address, Payload: m.Payload, DeliveryCount: m.Count + m.Interrupted, FirstAcquirer: !m.Redelivered,
+		Notes: m.Notes, Time: time.UnixMilli(m.Time), Since: d.since, delivery: d,
+	}
+	if m.Gap != nil {
+		st.Gap = gapOf(m, s.shard.id)
+	}
+	if d.rest != nil {
+		st.Rest, st.RestSize = d.rest, d.rest.size
+	}
+	s.sayMissed(&st)
+	// What is kept for the outcome needs no bytes: those are the consumer's now.
+	d.msg = &rpc.Deliver{Seq: m.Seq, Count: m.Count}
+	return st
+}
+
+func gapOf(m *rpc.Deliver, shard uint32) *Gap {
+	g := &Gap{Messages: m.Gap.Messages, Causes: make(map[string]uint64, len(m.Gap.Causes)), Address: m.Address, Shard: shard}
+	for _, c := range m.Gap.Causes {
+		g.Causes[c.Cause.String()] += c.Messages
+	}
+	for _, r := range m.Gap.Ranges {
+		g.Ranges = append(g.Ranges, GapRange{r.From, r.Through, r.Messages, r.Cause.String()})
+	}
+	return g
+}

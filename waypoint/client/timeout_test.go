@@ -1,0 +1,61 @@
+package client
+
+import (
+	"testing"
+	"time"
+)
+
+func TestAttachTimesOutWithoutShardLeader(t *testing.T) {
+	queue := SubscribeRequest{Address: "notify.a", Kept: true}
+	for name, req := range map[string]SubscribeRequest{"durable": request(), "queue": queue} {
+		t.Run(name, func(t *testing.T) {
+			keepsNotify(t, func(t *testing.T, w *world) {
+				_, c := w.subscribe(req)
+				want(t, c.take(), "refused amqp:internal-error")
+				if n := w.agent.Status().Shards[0].Links; n != 0 {
+					t.Errorf("%d links are left", n)
+				}
+				if !req.Kept {
+					w.wait("meta learns that the link is gone", func() bool { return len(w.meta.left) == 1 })
+				}
+			})
+		})
+	}
+}
+
+func TestDrainCompletesWithoutShardLeader(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *world) {
+		w.led()
+		s, c := w.subscribe(request())
+		want(t, c.take(), "attached")
+		w.shard.depose()
+		c.allow(s, 10, true)
+		pass(time.Second)
+		want(t, c.take()) // it may be a leader change
+		pass(w.agent.cfg.WaitForLeader)
+		want(t, c.take(), "drained")
+		c.allow(s, 10, true)
+		want(t, c.take(), "drained")
+
+		// The link outlives the attach timeout, and the next leader does not use the drained credit.
+		pass(w.agent.cfg.OpenTimeout)
+		w.shard.fill(100, 2)
+		w.shard.lead("c", 2)
+		pass(5 * time.Second)
+		want(t, c.take())
+		c.allow(s, 1, false)
+		want(t, c.take(), "deliver 1")
+	})
+}
+
+func TestDrainCompletesOnLookup(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *world) {
+		w.led()
+		req := request()
+		w.subscribe(req)
+		req.Lookup = true
+		s, c := w.subscribe(req)
+		c.allow(s, 10, true)
+		want(t, c.take(), "attached", "drained")
+	})
+}

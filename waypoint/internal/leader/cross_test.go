@@ -1,0 +1,78 @@
+package leader
+
+import (
+	"testing"
+
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// After a leader change, a read for dispatch that began before the outcomes of held deliveries were applied may end after
+// them: what is confirmed must not go out again.
+func TestG04ReadCrossesConfirm(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		sub := w.start("news", rpc.Limits{})
+		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		c.attach(sub, 1, 5)
+		p.publish("news", "1", "2", "3", "4", "5", "6", "7", "8")
+		d := wantSeqs(t, c, "1 2 3 4 5")
+		w.restart()
+		c = w.reopen(c)
+		c.hear()
+		c.attach(sub, 1, 0, held(d...)...)
+		c.hear()
+		// The two halves of readNew, with time in between.
+		var id uint64
+		var list []message
+		var head uint64
+		w.server.post(func(r *reign) {
+			cur := r.cursors[sub]
+			id = r.beginRead(cur)
+			head = cur.topic.head
+			list, _, _ = readPending(r.m, sub, max(cur.next, cur.scanned)+1, 64)
+		})
+		w.settle()
+		c.accept(sub, 1, d...)
+		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 10})
+		c.hear()
+		w.server.post(func(r *reign) {
+			cur := r.cursors[sub]
+			r.readDone(cur, id, nil, func() { r.gotAhead(cur, list, head) })
+		})
+		got := c.deliveries()
+		if s := seqs(got); s != "6! 7! 8!" {
+			t.Errorf("got %s, want only what is new", s)
+		}
+	})
+}
+
+// Outcomes of a link that the new leader knows nothing of are settled, not only answered, also if they come while it reads what those
+// before them are about.
+func TestG04OutcomeCrossesRead(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		sub := w.start("news", rpc.Limits{})
+		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		c.attach(sub, 1, 5)
+		p.publish("news", "1", "2", "3")
+		d := wantSeqs(t, c, "1 2 3")
+		w.restart()
+		c = w.reopen(c)
+		c.hear()
+		gate := make(chan struct{})
+		for range readers {
+			w.leader.reader.do(func(*shard.Machine) { <-gate })
+		}
+		c.accept(sub, 1, d[0])
+		c.accept(sub, 1, d[1])
+		close(gate)
+		w.settle()
+		if n := w.cursor(sub).Backlog.Messages; n != 1 {
+			t.Errorf("two of three were accepted, and the answers were %q; the backlog is %d", c.hear(), n)
+		}
+		c.attach(sub, 1, 5, held(d[2])...)
+		c.accept(sub, 1, d[2])
+		if n := w.cursor(sub).Backlog.Messages; n != 0 {
+			t.Errorf("all were accepted; the backlog is %d", n)
+		}
+	})
+}

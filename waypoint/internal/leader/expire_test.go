@@ -1,0 +1,106 @@
+package leader
+
+import (
+	"fmt"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// slowly has everything that a leader bounds by its clock take long: each look at it is that much later than the one before.
+func slowly(each time.Duration) func(*Config) {
+	var looks atomic.Int64
+	begin := time.Now()
+	return func(c *Config) { c.Clock = func() time.Time { return begin.Add(time.Duration(looks.Add(1)) * each) } }
+}
+
+// TestG06AgesActOnMoreThanATurnCanTake has 2000 subscriptions on a topic whose messages come to max-age all the time, on a machine that
+// gets through some fifty in a turn. Each has its turn, and what has expired by itself elsewhere does not wait for them.
+func TestG06AgesActOnMoreThanATurnCanTake(t *testing.T) {
+	const all, lives = 2000, 200
+	inWorld(t, slowly(200*time.Microsecond), func(t *testing.T, w *world) {
+		var q rpc.CursorsRequest
+		for i := range uint64(all) {
+			q.Start = append(q.Start, rpc.StartCursor{Sub: i + 1, Address: "news", Owner: "me", Name: fmt.Sprint("s", i+1), Limits: rpc.Limits{MaxAgeMS: 1000}})
+		}
+		for i := range uint64(lives) {
+			q.Start = append(q.Start, rpc.StartCursor{Sub: all + i + 1, Address: fmt.Sprint("live", i%20), Owner: "me", Name: fmt.Sprint("l", i+1)})
+		}
+		w.request(rpc.OpCursors, q, nil)
+		p := w.agent("r1", 1)
+		for i := range 20 {
+			p.publish(fmt.Sprint("live", i), lived(6*time.Second))
+		}
+		published := uint64(0)
+		publish := func(until time.Duration) {
+			for range until / (20 * time.Millisecond) {
+				time.Sleep(20 * time.Millisecond)
+				p.publish("news", "x")
+				published++
+				p.hear()
+			}
+		}
+		publish(6*time.Second - 100*time.Millisecond)
+		for sub := uint64(all + 1); sub <= all+lives; sub++ {
+			if w.cursor(sub).GivenUp.Messages != 0 {
+				t.Fatalf("subscription %d has given up %v too early", sub, w.cursor(sub).GivenUp)
+			}
+		}
+		publish(time.Second)
+		for sub := uint64(all + 1); sub <= all+lives; sub++ {
+			if got := w.causes(sub); got != "expired:1" {
+				t.Fatalf("subscription %d has given up: %q", sub, got)
+			}
+		}
+		// At 50 messages a second nobody is to hold more than a second's, and those that came in two rounds.
+		for sub := uint64(1); sub <= all; sub++ {
+			if b := w.cursor(sub).Backlog.Messages; b > 50+2*50*all/1000 {
+				t.Fatalf("subscription %d holds %d of %d messages", sub, b, published)
+			}
+		}
+		time.Sleep(6 * time.Second)
+		w.settle()
+		for sub := uint64(1); sub <= all; sub++ {
+			wantAllTooOld(w, sub, published)
+		}
+	})
+}
+
+// TestALookAfterAChangeIsBounded: what a new leader has to read before it knows whose messages are too old does not keep its publishers
+// waiting.
+func TestALookAfterAChangeIsBounded(t *testing.T) {
+	inWorld(t, slowly(time.Millisecond), func(t *testing.T, w *world) {
+		p := w.agent("r1", 1)
+		var subs []uint64
+		for i := range 1000 {
+			address := fmt.Sprint("a", i)
+			subs = append(subs, w.start(address, rpc.Limits{MaxAgeMS: 60_000}))
+			p.publish(address, "x")
+		}
+		p.hear()
+		w.restart()
+		w.agent("r1", 1)
+		if at, ok := w.machine.NextAgeDeadline(); !ok || at > time.Now().UnixMilli() {
+			t.Errorf("all was looked at in one step: the next deadline is %d", at)
+		}
+		time.Sleep(30 * time.Second)
+		w.settle()
+		if at, ok := w.machine.NextAgeDeadline(); !ok || at <= time.Now().UnixMilli() {
+			t.Errorf("not all was looked at: the next deadline is %d", at)
+		}
+		time.Sleep(time.Minute)
+		w.settle()
+		for _, sub := range subs {
+			wantAllTooOld(w, sub, 1)
+		}
+	})
+}
+
+func wantAllTooOld(w *world, sub, captured uint64) {
+	w.t.Helper()
+	if cur := w.cursor(sub); cur.Backlog.Messages != 0 || w.causes(sub) != fmt.Sprint("max-age:", captured) {
+		w.t.Fatalf("subscription %d holds %v and has given up: %s", sub, cur.Backlog, w.causes(sub))
+	}
+}

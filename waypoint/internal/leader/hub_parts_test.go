@@ -1,0 +1,248 @@
+package leader
+
+import (
+	"bytes"
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"testing"
+
+	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// TestG04LargeMessagesThroughUnrest is the same with large messages, several on their way at a time: each comes out as it went in.
+func TestG04LargeMessagesThroughUnrest(t *testing.T) {
+	for seed := range testenv.Seeds(*seeds) {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			inWorld(t, nil, func(t *testing.T, w *world) { sendLarge(t, w, seed) })
+		})
+	}
+}
+
+func sendLarge(t *testing.T, w *world, seed uint64) {
+	sub := w.start("news", rpc.Limits{MaxInFlight: 5})
+	u := newUnrest(t, w, seed)
+	defer u.close()
+	rnd := rand.New(rand.NewPCG(seed, 5))
+	p := &uploader{t: t}
+	for range 100 {
+		p.list = append(p.list, &largeMessage{size: rnd.Uint64N(20) * rnd.Uint64N(2000)})
+	}
+	p.list[17].size = 5*rpc.PartBytes + 1
+	p.dialer = u.hubs["r1"].Dial(1, p)
+	defer p.dialer.Close()
+	c := &fetcher{t: t, sub: sub, list: p.list, held: map[uint64]*fetched{}}
+	c.dialer = u.hubs["r2"].Dial(1, c)
+	defer c.dialer.Close()
+	for round := 0; c.confirmed() < len(p.list); round++ {
+		if round > 5000 {
+			t.Fatalf("%d of %d are confirmed, %d answered: %+v", c.confirmed(), len(p.list), p.answered, w.cursor(sub))
+		}
+		u.disturb()
+	}
+	if n, bytes := w.machine.Uploading(); n != 0 {
+		t.Errorf("%d uploads of %d bytes are left", n, bytes)
+	}
+	if cur := w.cursor(sub); cur.Confirmed.Messages != uint64(len(p.list)) {
+		t.Errorf("cursor %+v", cur)
+	}
+}
+
+type largeMessage struct {
+	size   uint64 // of what follows its beginning; 0: it is a small one
+	stored uint64
+	sent   uint64 // in this session
+}
+
+// uploader is a router's lane with large messages: message i is upload i, and has the number i. It keeps two parts of each on their way.
+type uploader struct {
+	t      *testing.T
+	dialer *rpc.Dialer
+
+	mu        sync.Mutex
+	lane      uint64
+	list      []*largeMessage
+	answered  uint64
+	published uint64 // in this session
+}
+
+const (
+	uploadsAtOnce = 4
+	testPartBytes = 3000
+)
+
+func (p *uploader) Hello() *rpc.Hello {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return &rpc.Hello{Router: "r1", Boot: 1, Lane: p.lane}
+}
+
+func (p *uploader) Opened(s *rpc.Session, w *rpc.Welcome) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.lane, p.answered, p.published = w.Lane, w.Last, w.Last
+	live := &rpc.Uploads{}
+	for i, m := range p.list {
+		m.sent = m.stored
+		if n := uint64(i + 1); n > w.Last && m.size > 0 {
+			live.Live = append(live.Live, n)
+		}
+	}
+	s.Send(live)
+	p.send(s)
+}
+
+func (p *uploader) Received(s *rpc.Session, list []rpc.Message) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, m := range list {
+		switch m := m.(type) {
+		case *rpc.Answers:
+			if len(m.Except) > 0 {
+				p.t.Errorf("answers %+v", m.Except)
+			}
+			p.answered = max(p.answered, m.Through)
+		case *rpc.Stored:
+			x := p.list[m.Upload-1]
+			if m.Refusal != nil || m.Through < x.stored || m.Through > x.sent {
+				p.t.Errorf("upload %d: stored %d, refusal %+v; %d were, %d are sent", m.Upload, m.Through, m.Refusal, x.stored, x.sent)
+			}
+			x.stored = m.Through
+		}
+	}
+	p.send(s)
+}
+
+func (p *uploader) Closed(*rpc.Session, error) {}
+
+// send sends what may go now: parts of the next few messages, and the beginning of those that are whole, in order.
+func (p *uploader) send(s *rpc.Session) {
+	for i := p.answered; i < min(uint64(len(p.list)), p.answered+uploadsAtOnce); i++ {
+		x := p.list[i]
+		part := min(x.size, testPartBytes)
+		if x.size > rpc.PartBytes {
+			part = rpc.PartBytes
+		}
+		for x.sent < x.size && x.sent < x.stored+2*part {
+			n := min(part, x.size-x.sent)
+			s.Send(&rpc.Part{Upload: i + 1, Offset: x.sent, Address: "news", Payload: partAt(x.sent+i, int(n))})
+			x.sent += n
+		}
+		if i == p.published && x.stored == x.size {
+			p.published++
+			item := rpc.PublishItem{N: i + 1, Address: "news", Payload: fmt.Appendf(nil, "message %d", i)}
+			if x.size > 0 {
+				item.Upload, item.Rest = i+1, x.size
+			}
+			s.Send(&rpc.Publish{Items: []rpc.PublishItem{item}})
+		}
+	}
+	s.Flush()
+}
+
+// fetcher is a link whose client accepts a message when it has all of it.
+type fetcher struct {
+	t      *testing.T
+	dialer *rpc.Dialer
+	sub    uint64
+	list   []*largeMessage
+
+	mu   sync.Mutex
+	lane uint64
+	used uint64
+	next int // the message that comes next
+	held map[uint64]*fetched
+	done int
+}
+
+type fetched struct {
+	index int
+	rest  uint64
+	got   []byte
+	count uint32
+}
+
+func (c *fetcher) Hello() *rpc.Hello {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return &rpc.Hello{Router: "r2", Boot: 1, Lane: c.lane}
+}
+
+func (c *fetcher) Opened(s *rpc.Session, w *rpc.Welcome) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.lane, c.used = w.Lane, 0
+	a := &rpc.Attach{Sub: c.sub, Gen: 1, Credit: 3}
+	for seq, h := range c.held {
+		a.Held = append(a.Held, rpc.Held{Seq: seq, Count: h.count})
+	}
+	s.Send(&rpc.Window{Bytes: 1 << 40})
+	s.Send(a)
+	for seq, h := range c.held {
+		c.goOn(s, seq, h)
+	}
+	s.Flush()
+}
+
+func (c *fetcher) Received(s *rpc.Session, list []rpc.Message) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, m := range list {
+		switch m := m.(type) {
+		case *rpc.Deliver:
+			c.used++
+			h := &fetched{index: c.next, rest: m.Rest, count: m.Count}
+			if string(m.Payload) != fmt.Sprintf("message %d", c.next) || c.held[m.Seq] != nil || m.Rest != c.list[c.next].size {
+				c.t.Errorf("%q of %d bytes more comes as message %d, of %d", m.Payload, m.Rest, c.next, c.list[c.next].size)
+			}
+			c.next++
+			c.held[m.Seq] = h
+			c.goOn(s, m.Seq, h)
+		case *rpc.Piece:
+			h := c.held[m.Seq]
+			if h == nil || m.Gone || m.Offset != uint64(len(h.got)) || len(m.Payload) == 0 {
+				c.t.Errorf("piece %d+%d of %d, gone %t, held: %t", m.Offset, len(m.Payload), m.Seq, m.Gone, h != nil)
+				continue
+			}
+			h.got = append(h.got, m.Payload...)
+			if len(h.got)%fetchBytes == 0 || uint64(len(h.got)) == h.rest {
+				c.goOn(s, m.Seq, h)
+			}
+		case *rpc.Committed:
+			for _, x := range m.Items {
+				if c.held[x.Seq] != nil {
+					delete(c.held, x.Seq)
+					c.done++
+				}
+			}
+			s.Send(&rpc.Credit{Sub: c.sub, Gen: 1, Limit: c.used + 3})
+		case *rpc.Ended:
+			c.t.Errorf("ended: %+v", m)
+		}
+	}
+	s.Flush()
+}
+
+// fetchBytes is what the client takes at a time: other pieces than the parts that were sent.
+const fetchBytes = 5000
+
+// goOn asks for more of a message, or accepts it.
+func (c *fetcher) goOn(s *rpc.Session, seq uint64, h *fetched) {
+	if at := uint64(len(h.got)); at < h.rest {
+		s.Send(&rpc.Fetch{Sub: c.sub, Gen: 1, Seq: seq, Offset: at, Bytes: fetchBytes - at%fetchBytes})
+		return
+	}
+	if !bytes.Equal(h.got, partAt(uint64(h.index), int(h.rest))) {
+		c.t.Errorf("message %d is not as it was sent", h.index)
+	}
+	s.Send(&rpc.Outcome{Sub: c.sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: seq, Count: h.count, State: rpc.Accepted}}})
+}
+
+func (c *fetcher) Closed(*rpc.Session, error) {}
+
+func (c *fetcher) confirmed() int {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.done
+}

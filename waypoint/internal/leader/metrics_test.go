@@ -1,0 +1,127 @@
+package leader
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/prometheus/client_golang/prometheus"
+)
+
+// metric sums a metric's series, or those with one label's value.
+func metric(t *testing.T, from prometheus.Gatherer, name, value string) float64 {
+	t.Helper()
+	families, err := from.Gather()
+	if err != nil {
+		t.Fatal(err)
+	}
+	sum, found := 0.0, false
+	for _, f := range families {
+		if f.GetName() != "posthouse_leader_"+name {
+			continue
+		}
+		for _, m := range f.GetMetric() {
+			is := value == ""
+			for _, l := range m.GetLabel() {
+				is = is || l.GetValue() == value
+			}
+			if is {
+				found = true
+				sum += m.GetCounter().GetValue() + m.GetGauge().GetValue() + m.GetHistogram().GetSampleSum()
+			}
+		}
+	}
+	if !found {
+		t.Fatalf("no metric %s{%s}", name, value)
+	}
+	return sum
+}
+
+func TestMetrics(t *testing.T) {
+	registry := prometheus.NewRegistry()
+	inWorld(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, w *world) {
+		sub := w.start("news", rpc.Limits{MaxMessages: 5, MaxInFlight: 5})
+		w.start("full", rpc.Limits{MaxMessages: 1, Overflow: rpc.OverflowReject})
+		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		c.attach(sub, 1, 3)
+		w.raft.set(func(f *fakeRaft) { f.hold = true })
+		p.publishN("news", 7, 10)
+		time.Sleep(2 * time.Second)
+		w.raft.release()
+		p.publish("full", "1", "2")
+		p.publish("nobody", "3")
+		p.say(&rpc.Publish{Items: []rpc.PublishItem{{N: 11, Void: true}}})
+		d := wantSeqs(t, c, "3 4 5")
+		c.outcome(sub, 1, rpc.Released, 0, d[1])
+		c.accept(sub, 1, d[0])
+		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 4})
+		time.Sleep(2 * tickEvery)
+		for _, x := range []struct {
+			name, value string
+			want        float64
+		}{
+			{"publishes_total", "kept", 8}, {"publishes_total", "refused", 1}, {"publishes_total", "no-view", 1}, {"publishes_total", "void", 1},
+			{"deliveries_total", "", 4}, {"redeliveries_total", "", 1}, {"outcomes_total", "released", 1}, {"outcomes_total", "accepted", 1},
+			{"given_up_total", "max-messages", 2}, {"backlog_messages", "", 5}, {"lanes", "", 2}, {"sessions", "", 2}, {"attached", "", 1},
+			{"in_flight", "", 2}, {"leading", "", 1}, {"turn_seconds", "", 2}, {"turn_messages", "", 11}, {"faults_total", "", 0},
+		} {
+			if got := metric(t, registry, x.name, x.value); got != x.want {
+				t.Errorf("%s{%s} is %v, want %v", x.name, x.value, got, x.want)
+			}
+		}
+		for name, want := range map[string]float64{"backlog_messages": 4, "limit_messages": 5, "given_up_messages_total": 2} {
+			if got := metric(t, registry, "subscription_"+name, "s1"); got != want {
+				t.Errorf("%s of news is %v, want %v", name, got, want)
+			}
+		}
+		w.depose()
+		if got := metric(t, registry, "backlog_messages", ""); got != 0 {
+			t.Errorf("who does not lead tells of a backlog of %v", got)
+		}
+	})
+	if families, err := registry.Gather(); err != nil || len(families) > 0 {
+		t.Errorf("closed, and %d metrics are registered (%v)", len(families), err)
+	}
+}
+
+// TestTimeToLimitByAge: who loses messages to max-age next has a series that says so, however many others have messages that are younger than
+// is known without reading them.
+func TestTimeToLimitByAge(t *testing.T) {
+	registry := prometheus.NewRegistry()
+	inWorld(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, w *world) {
+		limits := rpc.Limits{MaxMessages: 1000, MaxAgeMS: 3_600_000}
+		for range 10 * topSubscriptions {
+			w.start("late", limits)
+		}
+		first := w.start("early", limits)
+		p := w.agent("r1", 1)
+		time.Sleep(10 * time.Minute)
+		p.publish("early", "1")
+		time.Sleep(30 * time.Minute)
+		p.publish("late", "1")
+		time.Sleep(10 * time.Minute)
+		for range 2 { // each reads a few of them
+			metric(t, registry, "subscription_time_to_limit_seconds", "")
+		}
+		left := metric(t, registry, "subscription_time_to_limit_seconds", fmt.Sprint("s", first))
+		if o := w.stats(first).Outlook; left < 1199 || left > 1201 || o.Limit != "max-age" || o.LeftMS/1000 != uint64(left) {
+			t.Errorf("%v s are left, and %+v", left, o)
+		}
+		if left := metric(t, registry, "subscription_time_to_limit_seconds", ""); left < 1200+19*2999 || left > 1201+59*3001 {
+			t.Errorf("%v s are left for all that have series", left)
+		}
+	})
+}
+
+// TestConfig names every field that is wrong.
+func TestConfig(t *testing.T) {
+	err := Config{Shard: 0, CommandBytes: -1, LaneIdle: -1}.Validate()
+	want := "Shard 0 is meta's group\nMachine is missing\nRaft is missing\nServe is missing\na number of bytes is negative\nan interval is negative"
+	if fmt.Sprint(err) != want {
+		t.Fatalf("%v", err)
+	}
+	if _, err := New(Config{}); err == nil {
+		t.Fatal("an empty configuration is taken")
+	}
+}

@@ -1,0 +1,202 @@
+package leader
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/deadletter"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// TestDeadLettersUnderChance rejects, fails, expires and sends back at random, while limits, leaders and the dead letters come and go. What is dead
+// is never delivered again, and is among the dead letters once.
+func TestDeadLettersUnderChance(t *testing.T) {
+	for seed := range testenv.Seeds(*seeds) {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) { chanceOfDeath(t, w, o, seed) })
+		})
+	}
+}
+
+// mortal is a subscription, with what it holds and has rejected.
+type mortal struct {
+	id, gen uint64
+	shared  bool
+	holds   map[uint64]rpc.Deliver
+	dead    map[uint64]bool
+}
+
+func chanceOfDeath(t *testing.T, w *world, o *otherShard, seed uint64) {
+	rnd := rand.New(rand.NewPCG(seed, 9))
+	o.set(func(o *otherShard) { o.expired = true })
+	p, c := w.agent("r1", 1), w.agent("r2", 1)
+	limits := func() rpc.Limits {
+		l := rpc.Limits{MaxInFlight: uint64(1 + rnd.IntN(20)), MaxDeliveries: uint64(rnd.IntN(4))}
+		if rnd.IntN(2) == 0 {
+			l.MaxMessages = uint64(10 + rnd.IntN(50))
+			l.Overflow = []rpc.Overflow{rpc.OverflowDropOldest, rpc.OverflowDropNewest, rpc.OverflowReject}[rnd.IntN(3)]
+		}
+		if rnd.IntN(4) == 0 {
+			l.MaxAgeMS = uint64(500 + rnd.IntN(5000))
+		}
+		return l
+	}
+	var subs []*mortal
+	for i := range 5 {
+		s := &mortal{shared: i == 0, holds: map[uint64]rpc.Deliver{}, dead: map[uint64]bool{}}
+		if s.shared {
+			s.id = w.share("jobs", limits())
+		} else {
+			s.id = w.start("jobs", limits())
+		}
+		subs = append(subs, s)
+	}
+	c.say(&rpc.AllHeld{})
+	take := func() {
+		for _, d := range c.deliveries() {
+			s := subs[d.Sub-1]
+			if d.Gen != s.gen {
+				continue
+			}
+			if s.dead[d.Seq] {
+				t.Fatalf("%d is delivered to %d again, which has rejected it", d.Seq, s.id)
+			}
+			if _, twice := s.holds[d.Seq]; twice {
+				t.Fatalf("%d is delivered to %d while it is held", d.Seq, s.id)
+			}
+			s.holds[d.Seq] = d
+		}
+	}
+	attach := func(s *mortal, credit uint64) {
+		take()
+		if s.gen > 0 && (s.shared || rnd.IntN(2) == 0) { // else it is taken over
+			c.say(&rpc.Leave{Sub: s.id, Gen: s.gen})
+		}
+		s.gen++
+		s.holds = map[uint64]rpc.Deliver{}
+		c.attach(s.id, s.gen, credit)
+	}
+	var asked []<-chan string
+	for range 400 {
+		s := subs[rnd.IntN(len(subs))]
+		switch k := rnd.IntN(24); {
+		case k < 7:
+			var items []rpc.PublishItem
+			for range 1 + rnd.IntN(20) {
+				m := amqp.Message{Value: "x"}
+				if rnd.IntN(3) == 0 {
+					m.Header = &amqp.Header{TTL: amqp.Optional[uint32]{Value: uint32(1 + rnd.IntN(5000)), Set: true}}
+				}
+				p.n++
+				item := rpc.PublishItem{N: p.n, Address: "jobs", Payload: m.Append(nil)}
+				if rnd.IntN(4) == 0 {
+					item.Only = subs[rnd.IntN(len(subs))].id
+				}
+				items = append(items, item)
+			}
+			p.say(&rpc.Publish{Items: items})
+		case k < 9:
+			attach(s, uint64(rnd.IntN(60)))
+		case k < 16:
+			take()
+			for _, seq := range slices.Sorted(maps.Keys(s.holds)) {
+				d := s.holds[seq]
+				if rnd.IntN(3) == 0 {
+					continue
+				}
+				state := rpc.OutcomeState(1 + rnd.IntN(4))
+				delete(s.holds, seq)
+				c.outcome(s.id, s.gen, state, uint8(rnd.IntN(4)), d)
+				if state == rpc.Rejected {
+					s.dead[seq] = true
+				}
+				take()
+			}
+		case k < 17:
+			w.setLimits(s.id, limits())
+		case k < 19:
+			time.Sleep(time.Duration(rnd.IntN(3000)) * time.Millisecond)
+		case k < 20:
+			take()
+			w.restart()
+			p, c = w.reopen(p), w.reopen(c)
+			for _, s := range subs {
+				if s.gen > 0 {
+					var list []rpc.Deliver
+					for _, d := range s.holds {
+						list = append(list, d)
+					}
+					c.attach(s.id, s.gen, uint64(rnd.IntN(60)), held(list...)...)
+				}
+			}
+			c.say(&rpc.AllHeld{})
+		case k < 22:
+			fail := error(nil)
+			if rnd.IntN(2) == 0 {
+				fail = errors.New("full")
+			}
+			o.set(func(o *otherShard) { o.fail = fail })
+		default:
+			last := w.machine.Last()
+			asked = append(asked, w.requeue(rpc.RequeueRequest{Sub: s.id, Count: 1 + rnd.IntN(5), From: last - min(last, uint64(rnd.IntN(50))), To: "x"}))
+		}
+		w.settle()
+		take()
+		if err := w.machine.Check(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	// In the end everything that is left can be had, or is dead.
+	o.set(func(o *otherShard) { o.fail = nil })
+	for _, s := range subs {
+		w.setLimits(s.id, rpc.Limits{MaxInFlight: 50})
+		attach(s, 1<<40)
+	}
+	for range 200 {
+		w.rest(time.Second)
+		take()
+		for _, s := range subs {
+			for seq, d := range s.holds {
+				delete(s.holds, seq)
+				c.accept(s.id, s.gen, d)
+			}
+		}
+	}
+	for _, answer := range asked {
+		select {
+		case <-answer:
+		default:
+			t.Error("who sends messages back has no answer")
+		}
+	}
+	type gone struct {
+		sub    uint64
+		reason string
+	}
+	letters := map[gone]uint64{}
+	for _, l := range o.got {
+		if d, err := deadletter.Read(l.Payload); err == nil {
+			letters[gone{d.ID, d.Reason}]++
+		}
+	}
+	for _, s := range subs {
+		if left := w.pending(s.id); len(left) > 0 {
+			t.Errorf("subscription %d keeps %v: %+v", s.id, left, w.stats(s.id))
+		}
+		by := w.cursor(s.id).ByCause
+		for _, cause := range []shard.Cause{shard.CauseRejected, shard.CauseDeliveries, shard.CauseExpired} {
+			// What has expired has no mark: a limit of the next leader's may give it up first.
+			if n := letters[gone{s.id, cause.String()}]; n < by[cause].Messages || n > by[cause].Messages && cause != shard.CauseExpired {
+				t.Errorf("subscription %d has given up %d as %v, and there are %d dead letters: %s", s.id, by[cause].Messages, cause, n, w.causes(s.id))
+			}
+		}
+	}
+}

@@ -1,0 +1,503 @@
+package leader
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/deadletter"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// otherShard takes what is moved, once by its key.
+type otherShard struct {
+	mu      sync.Mutex
+	to      string // dead letters go there; "": nowhere
+	expired bool   // ... and what has expired
+	fail    error
+	got     []Letter
+	known   map[rpc.Key]bool
+	sent    int
+	asked   int // where dead letters go
+}
+
+func (o *otherShard) DeadLetters(_ string, cause shard.Cause) string {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.asked++
+	if cause == shard.CauseExpired && !o.expired {
+		return ""
+	}
+	return o.to
+}
+
+func (o *otherShard) Move(_ context.Context, list []Letter) []error {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	errs := make([]error, len(list))
+	for i, l := range list {
+		o.sent++
+		if errs[i] = o.fail; o.fail != nil || o.known[l.Key] {
+			continue
+		}
+		if o.known == nil {
+			o.known = map[rpc.Key]bool{}
+		}
+		o.known[l.Key] = true
+		o.got = append(o.got, l)
+		if n := len(o.got) - int(l.Key.Window.Messages); n > 0 {
+			delete(o.known, o.got[n-1].Key)
+		}
+	}
+	return errs
+}
+
+func (o *otherShard) set(change func(*otherShard)) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	change(o)
+}
+
+// letters are those that have come, a word each.
+func (o *otherShard) letters(t *testing.T) string {
+	t.Helper()
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	var out []string
+	for _, l := range o.got {
+		m, err := amqp.DecodeMessage(l.Payload)
+		if err != nil {
+			t.Fatal(err)
+		}
+		s := fmt.Sprintf("%s:%v", l.Address, m.Value)
+		if l.Only != 0 {
+			s += fmt.Sprintf(">%d", l.Only)
+		}
+		if d, err := deadletter.Read(l.Payload); err == nil {
+			s += fmt.Sprintf("(%s %s/%d.%d of %s x%d)", d.Reason, d.Address, d.Shard, d.Sequence, d.Subscription, d.Deliveries)
+		}
+		out = append(out, s)
+	}
+	return strings.Join(out, " ")
+}
+
+func inMovingWorld(t *testing.T, test func(t *testing.T, w *world, o *otherShard)) {
+	o := &otherShard{to: "dead"}
+	inWorld(t, func(c *Config) { c.Mover = o }, func(t *testing.T, w *world) { test(t, w, o) })
+}
+
+func (a *agent) publishValues(address string, values ...string) {
+	var bodies []string
+	for _, v := range values {
+		bodies = append(bodies, string((&amqp.Message{Value: v}).Append(nil)))
+	}
+	a.publish(address, bodies...)
+}
+
+// rest lets some time pass, so that what waits is tried again.
+func (w *world) rest(d time.Duration) {
+	time.Sleep(d)
+	w.settle()
+}
+
+func (w *world) wantLetters(o *otherShard, want string) {
+	w.t.Helper()
+	w.settle()
+	if got := o.letters(w.t.(*testing.T)); got != want {
+		w.t.Fatalf("dead letters:\n got %s\nwant %s", got, want)
+	}
+}
+
+// TestDeadLetters has what is rejected, or has failed too often, leave the backlog when it is kept among the dead letters; its subscriber is answered at once.
+func TestDeadLetters(t *testing.T) {
+	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
+		sub := w.start("jobs", rpc.Limits{MaxDeliveries: 2})
+		p, a := w.agent("r1", 1), w.agent("r2", 1)
+		p.publishValues("jobs", "a", "b", "c", "d")
+		a.attach(sub, 1, 10)
+		d := wantSeqs(t, a, "1 2 3 4")
+		o.set(func(o *otherShard) { o.fail = errors.New("full") })
+		a.outcome(sub, 1, rpc.Rejected, 0, d[1])
+		a.want("committed 1.1 2")
+		a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[2])
+		d3 := wantSeqs(t, a, "3x1!")
+		a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d3...)
+		a.want("committed 1.1 3")
+		w.wantPending(sub, span(1, 4))
+		s := w.stats(sub)
+		if stalledBy(s) != rpc.StallDeadLetters || s.Stalls[0].Detail != "full" || s.Stalls[0].Count != 2 {
+			t.Errorf("it does not say why: %+v", s.Stalls)
+		}
+		a.accept(sub, 1, d[0], d[3])
+		a.want("committed 1.1 1 4")
+		o.set(func(o *otherShard) { o.fail = nil })
+		w.rest(2 * time.Second)
+		w.wantLetters(o, "dead:b(rejected jobs/1.2 of s1 x1) dead:c(max-deliveries jobs/1.3 of s1 x2)")
+		w.wantPending(sub, nil)
+		if got := w.causes(sub); got != "rejected:1 max-deliveries:1" {
+			t.Errorf("given up: %s", got)
+		}
+		if s := w.stats(sub); stalledBy(s) != rpc.StallEmpty {
+			t.Errorf("it still says why: %+v", s.Stalls)
+		}
+	})
+}
+
+// TestDeadLettersOutliveLeaders: what a leader could not move any more its follower does, whoever is attached, and nobody gets it again.
+func TestDeadLettersOutliveLeaders(t *testing.T) {
+	for name, then := range map[string]func(w *world, a *agent, sub uint64){
+		"the same link": func(w *world, a *agent, sub uint64) { w.reopen(a).attach(sub, 1, 10) },
+		"another link":  func(w *world, a *agent, sub uint64) { w.agent("r3", 1).attach(sub, 2, 10) },
+		"nobody": func(w *world, a *agent, sub uint64) {
+			w.reopen(a).say(&rpc.Attach{Sub: sub, Gen: 1}, &rpc.Leave{Sub: sub, Gen: 1})
+		},
+		"a router that is away": func(*world, *agent, uint64) {},
+		"a link without credit": func(w *world, a *agent, sub uint64) { w.reopen(a).attach(sub, 1, 0) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
+				sub := w.start("jobs", rpc.Limits{})
+				p, a := w.agent("r1", 1), w.agent("r2", 1)
+				p.publishValues("jobs", "a", "b")
+				a.attach(sub, 1, 10)
+				d := wantSeqs(t, a, "1 2")
+				o.set(func(o *otherShard) { o.fail = errors.New("away") })
+				a.outcome(sub, 1, rpc.Rejected, 0, d...)
+				a.want("committed 1.1 1 2")
+				w.restart()
+				then(w, a, sub)
+				w.wantPending(sub, span(1, 2))
+				o.set(func(o *otherShard) { o.fail = nil })
+				w.rest(time.Minute)
+				w.wantLetters(o, "dead:a(rejected jobs/1.1 of s1 x1) dead:b(rejected jobs/1.2 of s1 x1)")
+				w.wantPending(sub, nil)
+				if got := w.causes(sub); got != "rejected:2" {
+					t.Errorf("given up: %s", got)
+				}
+			})
+		})
+	}
+}
+
+// TestDeadLettersAreMovedOnce also if nobody has noted that they were.
+func TestDeadLettersAreMovedOnce(t *testing.T) {
+	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
+		sub := w.start("jobs", rpc.Limits{})
+		p, a := w.agent("r1", 1), w.agent("r2", 1)
+		p.publishValues("jobs", "a")
+		a.attach(sub, 1, 10)
+		d := wantSeqs(t, a, "1")
+		o.set(func(o *otherShard) { o.fail = errors.New("away") })
+		a.outcome(sub, 1, rpc.Rejected, 0, d...)
+		w.settle()
+		w.raft.set(func(f *fakeRaft) { f.hold = true })
+		o.set(func(o *otherShard) { o.fail = nil })
+		w.rest(time.Minute)
+		w.wantLetters(o, "dead:a(rejected jobs/1.1 of s1 x1)")
+		w.depose()
+		w.raft.drop(errors.New("lost"))
+		w.restart()
+		w.agent("r3", 1).attach(sub, 2, 10)
+		w.rest(time.Minute)
+		w.wantLetters(o, "dead:a(rejected jobs/1.1 of s1 x1)")
+		w.wantPending(sub, nil)
+		if o.sent < 2 {
+			t.Error("it was not sent again: this test shows nothing")
+		}
+	})
+}
+
+// TestExpiredDeadLetters go there, too, if the policy says so: a bounded number at a time, and what lives is delivered.
+func TestExpiredDeadLetters(t *testing.T) {
+	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
+		const n = 2*maxExpiring + 10
+		o.set(func(o *otherShard) { o.expired, o.fail = true, errors.New("full") })
+		sub, idle := w.start("jobs", rpc.Limits{}), w.start("jobs", rpc.Limits{})
+		p := w.agent("r1", 1)
+		var bodies []string
+		for i := range n {
+			m := amqp.Message{Header: &amqp.Header{TTL: amqp.Optional[uint32]{Value: 1000, Set: true}}, Value: fmt.Sprint(i)}
+			bodies = append(bodies, string(m.Append(nil)))
+		}
+		p.publish("jobs", bodies...)
+		p.publishValues("jobs", "alive")
+		w.rest(time.Minute)
+		w.wantPending(idle, span(1, n+1))
+		a := w.agent("r2", 1)
+		a.attach(sub, 1, 10)
+		if got := a.deliveries(); len(got) != 0 {
+			t.Fatalf("%d are delivered that have expired, or out of order", len(got))
+		}
+		if s := w.stats(sub); stalledBy(s) != rpc.StallDeadLetters {
+			t.Errorf("it does not say why: %+v", s.Stalls)
+		}
+		o.set(func(o *otherShard) { o.fail = nil })
+		w.rest(5 * time.Minute)
+		w.wantPending(idle, []uint64{n + 1})
+		wantSeqs(t, a, fmt.Sprint(n+1))
+		if len(o.got) != 2*n {
+			t.Errorf("%d dead letters, want %d of each", len(o.got), n)
+		}
+		if d, err := deadletter.Read(o.got[0].Payload); err != nil || d.Reason != "expired" || d.TTL != 1000 {
+			t.Errorf("%+v, %v", d, err)
+		}
+	})
+}
+
+// TestNoDeadLettersAnyMore: what waits is given up when the policy has none.
+func TestNoDeadLettersAnyMore(t *testing.T) {
+	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
+		sub := w.start("jobs", rpc.Limits{})
+		p, a := w.agent("r1", 1), w.agent("r2", 1)
+		p.publishValues("jobs", "a")
+		a.attach(sub, 1, 10)
+		o.set(func(o *otherShard) { o.fail = errors.New("full") })
+		a.outcome(sub, 1, rpc.Rejected, 0, wantSeqs(t, a, "1")...)
+		w.wantPending(sub, span(1, 1))
+		o.set(func(o *otherShard) { o.to = "" })
+		w.rest(time.Minute)
+		w.wantPending(sub, nil)
+		w.wantLetters(o, "")
+	})
+}
+
+// TestRequeue sends dead letters back to the subscription that each comes from, and keeps those that can't go.
+func TestRequeue(t *testing.T) {
+	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
+		o.set(func(o *otherShard) { o.to = "" }) // of dead letters
+		sub := w.start("dead", rpc.Limits{})
+		p := w.agent("r1", 1)
+		var bodies []string
+		for i, name := range []string{"billing", "audit", "billing", "billing"} {
+			plain := amqp.Message{Value: fmt.Sprint(i)}
+			head, tail, err := deadletter.Wrap(nil, plain.Append(nil), nil, deadletter.Letter{Reason: "rejected", Address: "jobs", Subscription: name, ID: uint64(70 + i)})
+			if err != nil {
+				t.Fatal(err)
+			}
+			bodies = append(bodies, string(slices.Concat(head, tail)))
+		}
+		p.publish("dead", bodies...)
+		p.publishValues("dead", "plain")
+		a := w.agent("r2", 1)
+		a.attach(sub, 1, 1)
+		held := wantSeqs(t, a, "1")
+		ask := func(in rpc.RequeueRequest, want string) {
+			t.Helper()
+			in.Sub = sub
+			var out rpc.RequeueResponse
+			w.request(rpc.OpRequeue, in, &out)
+			if got := fmt.Sprintf("%+v", out); got != want {
+				t.Errorf("\n got %s\nwant %s", got, want)
+			}
+		}
+		ask(rpc.RequeueRequest{Count: 2, Subscription: "billing"}, "{Requeued:1 Busy:1 Failed:[] Next:4}")
+		w.wantLetters(o, "jobs:2>72")
+		w.wantPending(sub, []uint64{1, 2, 4, 5})
+		o.set(func(o *otherShard) { o.fail = errors.New("gone") })
+		ask(rpc.RequeueRequest{Count: 1, From: 4}, "{Requeued:0 Busy:0 Failed:[{Seq:4 Error:gone}] Next:5}")
+		o.set(func(o *otherShard) { o.fail = nil })
+		ask(rpc.RequeueRequest{Count: 1, From: 5}, "{Requeued:0 Busy:0 Failed:[{Seq:5 Error:it is no dead letter}] Next:0}")
+		ask(rpc.RequeueRequest{Count: 10, To: "other"}, "{Requeued:3 Busy:1 Failed:[] Next:0}")
+		w.wantLetters(o, "jobs:2>72 other:1 other:3 other:plain")
+		w.wantPending(sub, span(1, 1))
+		a.accept(sub, 1, held...)
+		w.wantPending(sub, nil)
+		if got := w.causes(sub); got != "requeued:4" {
+			t.Errorf("given up: %s", got)
+		}
+		if err := w.tryRequest(rpc.OpRequeue, rpc.RequeueRequest{Sub: 99}, nil); err == nil {
+			t.Error("a subscription that is not there has dead letters")
+		}
+	})
+}
+
+// TestForOneAlone: a message that is for one subscription is none of the others', whoever leads.
+func TestForOneAlone(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		one, live, idle, full := w.start("jobs", rpc.Limits{}), w.start("jobs", rpc.Limits{}), w.start("jobs", rpc.Limits{}), w.start("jobs", rpc.Limits{MaxMessages: 2})
+		p, a := w.agent("r1", 1), w.agent("r2", 1)
+		a.attach(live, 1, 10)
+		a.attach(one, 1, 10)
+		a.hear()
+		only := func(body string, sub uint64) {
+			p.n++
+			p.say(&rpc.Publish{Items: []rpc.PublishItem{{N: p.n, Address: "jobs", Payload: []byte(body), Only: sub}}})
+		}
+		p.publish("jobs", "all")
+		only("one", one)
+		only("nobody", 99)
+		p.publish("jobs", "all again")
+		p.want("welcome lane 1 last 0", "answers through 1", "answers through 2", "answers through 3 refused 3(removed)", "answers through 4")
+		var got []string
+		for _, d := range a.deliveries() {
+			got = append(got, fmt.Sprintf("%d:%s", d.Sub, d.Payload))
+		}
+		slices.Sort(got)
+		if s := strings.Join(got, " "); s != "1:all 1:all again 1:one 2:all 2:all again" {
+			t.Errorf("delivered: %s", s)
+		}
+		w.wantPending(idle, []uint64{1, 3})
+		w.wantPending(full, []uint64{1, 3})
+		if cur := w.cursor(idle); cur.Gap.Messages != 0 {
+			t.Errorf("it is told of a gap: %+v", cur.Gap)
+		}
+		w.restart()
+		b := w.agent("r3", 1)
+		b.attach(idle, 1, 10)
+		wantSeqs(t, b, "1 3")
+	})
+}
+
+// TestTheRestIsReadWhole: who reads it takes less than there is room for to be all that is there yet.
+func TestTheRestIsReadWhole(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		sub := w.start("news", rpc.Limits{})
+		p := w.agent("r1", 1)
+		p.part(1, 0, 1000)
+		p.part(1, 1000, 500)
+		p.large(1, 1500, "head")
+		rest := &remainder{m: w.machine, topic: w.cursor(sub).Topic, seq: 2}
+		b := make([]byte, rpc.PartBytes)
+		if n, err := rest.Read(b[:1200]); n != 1200 || err != nil {
+			t.Errorf("read %d, %v", n, err)
+		}
+		if n, err := rest.Read(b[1200:]); n != 300 || err != io.EOF || !bytes.Equal(b[:1500], partAt(0, 1500)) {
+			t.Errorf("read %d, %v", n, err)
+		}
+	})
+}
+
+// TestDeadLettersThatWaitCostNothing: while none are taken the leader rests, whatever else has expired, and looks at them when it tries again.
+func TestDeadLettersThatWaitCostNothing(t *testing.T) {
+	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
+		o.set(func(o *otherShard) { o.expired, o.fail = true, errors.New("full") })
+		sub := w.start("jobs", rpc.Limits{})
+		p, a := w.agent("r1", 1), w.agent("r2", 1)
+		a.attach(sub, 1, 1)
+		var bodies []string
+		for i := range maxExpiring + runSteps + 10 {
+			m := amqp.Message{Header: &amqp.Header{TTL: amqp.Optional[uint32]{Value: 1000, Set: true}}, Value: fmt.Sprint(i)}
+			bodies = append(bodies, string(m.Append(nil)))
+		}
+		p.publish("jobs", bodies...)
+		d := wantSeqs(t, a, "1")
+		w.rest(time.Minute)
+		a.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 10})
+		a.outcome(sub, 1, rpc.Released, 0, d...) // it has expired as well
+		w.rest(time.Minute)
+		o.set(func(o *otherShard) { o.asked = 0 })
+		other := w.start("other", rpc.Limits{})
+		for range 1000 {
+			p.publish("other", "x")
+		}
+		w.wantPending(other, span(uint64(len(bodies))+1, uint64(len(bodies))+1000))
+		if o.asked > lotMessages {
+			t.Errorf("it was asked %d times where dead letters go, for other messages", o.asked)
+		}
+		o.set(func(o *otherShard) { o.fail = nil })
+		w.rest(5 * time.Minute)
+		w.wantPending(sub, nil)
+	})
+}
+
+// TestDeadLettersStaySo when the limit is raised that they have reached.
+func TestDeadLettersStaySo(t *testing.T) {
+	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
+		sub := w.start("jobs", rpc.Limits{MaxDeliveries: 1})
+		p, a := w.agent("r1", 1), w.agent("r2", 1)
+		p.publishValues("jobs", "a")
+		a.attach(sub, 1, 10)
+		o.set(func(o *otherShard) { o.fail = errors.New("full") })
+		a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, wantSeqs(t, a, "1")...)
+		w.setLimits(sub, rpc.Limits{MaxDeliveries: 5})
+		w.restart()
+		b := w.agent("r3", 1)
+		b.attach(sub, 2, 10)
+		wantSeqs(t, b, "")
+		o.set(func(o *otherShard) { o.fail = nil })
+		w.rest(time.Minute)
+		w.wantLetters(o, "dead:a(max-deliveries jobs/1.1 of s1 x1)")
+		w.wantPending(sub, nil)
+	})
+}
+
+// TestDeadLettersSayWhatTheSubscriberSaid, also with the last failure.
+func TestDeadLettersSayWhatTheSubscriberSaid(t *testing.T) {
+	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
+		sub := w.start("jobs", rpc.Limits{MaxDeliveries: 2})
+		p, a := w.agent("r1", 1), w.agent("r2", 1)
+		p.publishValues("jobs", "a")
+		a.attach(sub, 1, 10)
+		for _, key := range []amqp.Symbol{"x-opt-first", "x-opt-last"} {
+			d := a.deliveries()[0]
+			why := amqp.AppendState(nil, amqp.Modified{DeliveryFailed: true, MessageAnnotations: map[amqp.Symbol]any{key: "why"}})
+			a.say(&rpc.Outcome{Sub: sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: d.Seq, Count: d.Count, State: rpc.Modified, Flags: rpc.FlagFailed, Extra: why}}})
+		}
+		w.wantLetters(o, "dead:a(max-deliveries jobs/1.1 of s1 x2)")
+		m, err := amqp.DecodeMessage(o.got[0].Payload)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := fmt.Sprint(m.MessageAnnotations); !strings.Contains(got, "x-opt-first why") || !strings.Contains(got, "x-opt-last why") {
+			t.Errorf("its annotations are %s", got)
+		}
+	})
+}
+
+// TestDeadLettersAreMovedOnceAmongMany: a new leader moves those of many other subscriptions before it comes to what was there already.
+func TestDeadLettersAreMovedOnceAmongMany(t *testing.T) {
+	const subs = 120
+	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
+		o.set(func(o *otherShard) { o.fail = errors.New("away") })
+		p, a := w.agent("r1", 1), w.agent("r2", 1)
+		for range subs {
+			w.start("jobs", rpc.Limits{})
+		}
+		p.publishN("jobs", lotMessages, 10)
+		for sub := uint64(subs); sub > 0; sub-- { // the last one is the first to be moved
+			a.attach(sub, 1, lotMessages)
+			a.outcome(sub, 1, rpc.Rejected, 0, a.deliveries()...)
+		}
+		w.raft.set(func(f *fakeRaft) { f.hold = true })
+		o.set(func(o *otherShard) { o.fail = nil })
+		w.rest(time.Minute)
+		if len(o.got) == 0 {
+			t.Fatal("none was moved: this test shows nothing")
+		}
+		w.depose()
+		w.raft.drop(errors.New("lost"))
+		w.restart()
+		w.rest(time.Minute)
+		if n := len(o.got); n != subs*lotMessages {
+			t.Errorf("%d dead letters, want %d", n, subs*lotMessages)
+		}
+	})
+}
+
+// TestNoLimitTakesDeadLetters: what waits for them may be older, and more, than the limits allow, also to a new leader.
+func TestNoLimitTakesDeadLetters(t *testing.T) {
+	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
+		o.set(func(o *otherShard) { o.fail = errors.New("full") })
+		sub := w.start("jobs", rpc.Limits{MaxMessages: 2, MaxInFlight: 2, MaxAgeMS: 1000})
+		p, a := w.agent("r1", 1), w.agent("r2", 1)
+		p.publishValues("jobs", "a", "b")
+		a.attach(sub, 1, 10)
+		a.outcome(sub, 1, rpc.Rejected, 0, a.deliveries()...)
+		p.publishValues("jobs", "c")
+		w.rest(time.Minute)
+		w.restart()
+		w.wantPending(sub, []uint64{1, 2})
+		o.set(func(o *otherShard) { o.fail = nil })
+		w.rest(time.Minute)
+		w.wantLetters(o, "dead:a(rejected jobs/1.1 of s1 x1) dead:b(rejected jobs/1.2 of s1 x1)")
+	})
+}

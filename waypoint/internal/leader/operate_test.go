@@ -1,0 +1,185 @@
+package leader
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// peek shows the messages of a backlog, each as its position, state and failed deliveries.
+func (w *world) peek(sub, from uint64, count int) string {
+	w.t.Helper()
+	var out rpc.PeekResponse
+	w.request(rpc.OpPeek, rpc.PeekRequest{Sub: sub, From: from, Count: count}, &out)
+	var list []string
+	for _, m := range out.Messages {
+		s := fmt.Sprintf("%d:%s", m.Seq, m.State)
+		if m.Failed > 0 {
+			s += fmt.Sprintf("x%d", m.Failed)
+		}
+		list = append(list, s)
+	}
+	if out.More {
+		list = append(list, "...")
+	}
+	return strings.Join(list, " ")
+}
+
+func (w *world) giveUp(in rpc.GiveUpRequest) rpc.GiveUpResponse {
+	w.t.Helper()
+	var out rpc.GiveUpResponse
+	w.request(rpc.OpGiveUp, in, &out)
+	w.settle()
+	return out
+}
+
+// TestPeek shows a backlog without taking anything of it.
+func TestPeek(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		sub := w.start("news", rpc.Limits{})
+		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		p.publish("news", "1", "2", strings.Repeat("3", 20<<10), "4", "5", "6")
+		want := func(from uint64, count int, want string) {
+			t.Helper()
+			if got := w.peek(sub, from, count); got != want {
+				t.Fatalf("peek from %d: %s, want %s", from, got, want)
+			}
+		}
+		want(0, 2, "1:waiting 2:waiting ...")
+		c.attach(sub, 1, 4)
+		d := wantSeqs(t, c, "1 2 3 4")
+		c.accept(sub, 1, d[1])
+		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed|rpc.FlagUndeliverable, d[2])
+		want(0, 100, "1:in-flight 3:parkedx1 4:in-flight 5:waiting 6:waiting")
+		want(4, 1, "4:in-flight ...")
+		want(7, 9, "")
+		wantSeqs(t, c, "")
+
+		var out rpc.PeekResponse
+		w.request(rpc.OpPeek, rpc.PeekRequest{Sub: sub, From: 3, Count: 1}, &out)
+		if m := out.Messages[0]; m.Size != 20<<10 || len(m.Payload) != rpc.PeekBytes || m.Time == 0 {
+			t.Fatalf("%d bytes of %d, kept at %d", len(m.Payload), m.Size, m.Time)
+		}
+		w.restart()
+		want(0, 3, "1:unsure 3:unsurex1 4:unsure ...")
+		if err := w.tryRequest(rpc.OpPeek, rpc.PeekRequest{Sub: 99}, nil); err == nil || !strings.Contains(err.Error(), "no cursor") {
+			t.Fatalf("peek at nobody's backlog: %v", err)
+		}
+	})
+}
+
+// TestSkip gives up single messages, wherever they are, and the subscriber is told of each.
+func TestSkip(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		sub := w.start("news", rpc.Limits{})
+		w.start("other", rpc.Limits{})
+		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		p.publish("news", "1", "2", "3")
+		p.publish("other", "4")
+		p.publish("news", "5", "6", "7", "8")
+		c.attach(sub, 1, 3)
+		d := wantSeqs(t, c, "1 2 3")
+		skip := func(seq, total uint64, gone bool) {
+			t.Helper()
+			if got := w.giveUp(rpc.GiveUpRequest{Sub: sub, Seq: seq}); got.Total != total || got.Gone != gone {
+				t.Fatalf("skip %d: %+v, want %d and %v", seq, got, total, gone)
+			}
+		}
+		c.accept(sub, 1, d[0])
+		skip(1, 0, true) // confirmed
+		skip(4, 0, true) // another's
+		skip(9, 0, true) // not there yet
+		skip(2, 1, false)
+		skip(2, 1, true) // asked again
+		skip(6, 2, false)
+		c.hear()
+		c.accept(sub, 1, d[1]) // too late: answered, and nothing changes
+		c.want("committed 1.1 2")
+		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 100})
+		got := wantSeqs(t, c, "5 7 8")
+		if g := got[0].Gap; g == nil || g.Messages != 2 || g.Causes[0].Cause.String() != "operator" {
+			t.Fatalf("told of the gap %+v", g)
+		}
+		c.accept(sub, 1, append(got, d[2])...)
+		if cur := w.cursor(sub); cur.Backlog.Messages != 0 || cur.Confirmed.Messages != 5 || cur.Gap.Version != 0 {
+			t.Fatalf("cursor %+v", cur)
+		}
+	})
+}
+
+// TestSkipPoison gives up a message that is failing at this very moment, in the command that counts it.
+func TestSkipPoison(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		sub := w.start("news", rpc.Limits{})
+		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		p.publish("news", "1", "2")
+		c.attach(sub, 1, 1)
+		d := wantSeqs(t, c, "1")
+		w.raft.set(func(f *fakeRaft) { f.hold = true })
+		p.publish("news", "3") // both wait for the next command
+		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
+		done := make(chan rpc.GiveUpResponse, 1)
+		go func() {
+			var out rpc.GiveUpResponse
+			w.request(rpc.OpGiveUp, rpc.GiveUpRequest{Sub: sub, Seq: 1}, &out)
+			done <- out
+		}()
+		w.settle()
+		w.raft.release()
+		if got := <-done; got.Total != 1 || got.Gone {
+			t.Fatalf("skip: %+v", got)
+		}
+		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 100})
+		wantSeqs(t, c, "2 3")
+	})
+}
+
+// TestPurge gives up all that there was when it was asked for, and what comes later stays.
+func TestPurge(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		sub := w.start("news", rpc.Limits{MaxMessages: 12})
+		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		p.publishN("news", 10, 10)
+		c.attach(sub, 1, 5)
+		d := wantSeqs(t, c, "1 2 3 4 5")
+		c.accept(sub, 1, d[0], d[2])
+		c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, d[3])
+		purge := rpc.GiveUpRequest{Sub: sub, Through: 8}
+		for range 2 { // asked again
+			if got := w.giveUp(purge); got.Total != 6 {
+				t.Fatalf("purge: %+v", got)
+			}
+		}
+		if got := fmt.Sprint(w.pending(sub)); got != "[9 10]" {
+			t.Fatalf("left: %s", got)
+		}
+		last := w.raft.all()[w.raft.count()-1].GiveUp
+		if len(last) != 1 || len(last[0].Ranges) != 2 {
+			t.Fatalf("given up in pieces: %+v", last)
+		}
+		p.publishN("news", 12, 10) // the limit counts what is left
+		if got := w.pending(sub); len(got) != 12 || got[0] != 11 {
+			t.Fatalf("left: %v", got)
+		}
+		c.hear()
+		c.accept(sub, 1, d[1], d[4])
+		c.want("committed 1.1 2 5")
+		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 7})
+		if got := wantSeqs(t, c, "11 12"); got[0].Gap == nil || got[0].Gap.Messages != 8 {
+			t.Fatalf("told of the gap %+v", got[0].Gap)
+		}
+		if got := w.giveUp(rpc.GiveUpRequest{Sub: sub, Through: 1 << 60}); got.Total != 18 || len(w.pending(sub)) != 0 {
+			t.Fatalf("purge of all: %+v, left %v", got, w.pending(sub))
+		}
+		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 8})
+		p.publishN("news", 1, 10)
+		c.accept(sub, 1, wantSeqs(t, c, "23")...) // what comes after it goes out
+		time.Sleep(5 * time.Second)
+		if kept := w.cursor(sub); kept.Ranges != 0 {
+			t.Fatalf("cursor %+v", kept)
+		}
+	})
+}

@@ -1,0 +1,73 @@
+package leader
+
+import (
+	"testing"
+
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// consumeSmall acts as a link that takes at most limit bytes, until nothing more comes. It returns the number of
+// messages that it accepted and that it returned.
+func (a *agent) consumeSmall(sub, gen uint64, limit int) (accepted, returned int) {
+	for list := a.deliveries(); len(list) > 0; list = a.deliveries() {
+		o := &rpc.Outcome{Sub: sub, Gen: gen}
+		for _, d := range list {
+			item := rpc.OutcomeItem{Seq: d.Seq, Count: d.Count, State: rpc.Accepted}
+			if len(d.Payload) > limit {
+				item.State, item.Flags = rpc.Modified, rpc.FlagUndeliverable|rpc.FlagOversized
+				item.Size, item.Limit = uint64(len(d.Payload)), uint64(limit)
+				returned++
+			} else {
+				accepted++
+			}
+			o.Items = append(o.Items, item)
+		}
+		a.say(o)
+	}
+	return accepted, returned
+}
+
+// Oversized messages wait, many more than max-in-flight, without holding up the queue or being offered twice.
+func TestG01OversizedMessagesWaitForAnotherConsumer(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		sub := w.share("jobs", rpc.Limits{MaxInFlight: 4, MaxDeliveries: 1})
+		small, large := w.agent("small", 1), w.agent("large", 1)
+		small.attachAll(sub, 1, 1000)
+		for range 20 {
+			small.publishN("jobs", 1, 200)
+			small.publishN("jobs", 1, 10)
+		}
+		if accepted, returned := small.consumeSmall(sub, 1, 100); accepted != 20 || returned != 20 {
+			t.Fatalf("accepted %d and returned %d, want 20 each", accepted, returned)
+		}
+		want := rpc.Stall{Reason: rpc.StallTooLarge, Seq: 1, Count: 20, Size: 200, Limit: 100}
+		if got := w.stats(sub).Stalls; len(got) != 1 || got[0] != want {
+			t.Errorf("why: %+v, want %+v", got, want)
+		}
+		small.publishN("jobs", 20, 10) // the small consumer always has fewest, and new messages wait for it
+		large.attachAll(sub, 1, 1000)
+		if accepted, _ := large.consumeSmall(sub, 1, 200); accepted < 20 {
+			t.Errorf("the other consumer got %d messages, want at least 20", accepted)
+		}
+		small.consumeSmall(sub, 1, 100)
+		large.consumeSmall(sub, 1, 200)
+		if s := w.stats(sub); s.Confirmed != 60 || stalledBy(s) != rpc.StallEmpty {
+			t.Errorf("stats %+v", s)
+		}
+	})
+}
+
+// A consumer that can take none of the waiting messages does not keep them from one that can.
+func TestUndeliverableMessagesReachAnotherConsumerAtTheBound(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		sub := w.share("jobs", rpc.Limits{MaxInFlight: 4})
+		a, b := w.agent("a", 1), w.agent("b", 1)
+		a.attachAll(sub, 1, 1000)
+		a.publishN("jobs", 20, 10)
+		for list := a.deliveries(); len(list) > 0; list = a.deliveries() {
+			a.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, list...)
+		}
+		b.attachAll(sub, 1, 1000)
+		wantSeqs(t, b, "1! 2! 3!")
+	})
+}

@@ -1,0 +1,128 @@
+package leader
+
+import (
+	"math"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// TestABacklogHasAnOutlook: how fast it grows, at which limit that ends, and when; anew for each leader, and without a command.
+func TestABacklogHasAnOutlook(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		time.Sleep(10 * time.Second) // the leader has looked once
+		away, served := w.start("news", rpc.Limits{MaxMessages: 5000, MaxAgeMS: 3_600_000}), w.start("news", rpc.Limits{MaxMessages: 5000})
+		if o := w.stats(away).Outlook; o != nil {
+			t.Errorf("an outlook at once: %+v", o)
+		}
+		c.attach(served, 1, 1_000_000)
+		flow := func(seconds, each int) {
+			for range seconds {
+				time.Sleep(time.Second)
+				if each > 0 {
+					p.publishN("news", each, 100)
+					c.accept(served, 1, c.deliveries()...)
+				}
+				w.settle()
+			}
+		}
+		about := func(what string, got, want float64) {
+			t.Helper()
+			if math.Abs(got-want) > want/20 {
+				t.Errorf("%s is %.1f, want %.1f", what, got, want)
+			}
+		}
+		for _, seconds := range []int{10, 90} {
+			flow(seconds, 10)
+			entries := w.raft.count()
+			s := w.stats(away)
+			if s.Outlook == nil || s.Outlook.Limit != "max-messages" || s.Outlook.Out != (rpc.Rate{}) || s.Outlook.OverMS > 60_000 {
+				t.Fatalf("after %d s: %+v", seconds, s.Outlook)
+			}
+			about("messages in", s.Outlook.In.Messages, 10)
+			about("bytes in", s.Outlook.In.Bytes, 10*float64(storage.MessageBytes(100)))
+			about("time left", float64(s.Outlook.LeftMS), float64(5000-s.Messages)*100)
+			if o := w.stats(served).Outlook; o == nil || o.Limit != "" {
+				t.Errorf("one that is served: %+v", o)
+			} else {
+				about("messages out", o.Out.Messages, 10)
+			}
+			if w.raft.count() != entries {
+				t.Error("looking has cost an entry")
+			}
+		}
+		flow(61, 0)
+		if s := w.stats(away); s.Outlook.In.Messages > 0 || s.Outlook.Limit != "max-age" || s.Outlook.LeftMS+s.OldestMS != 3_600_000 {
+			t.Errorf("nobody publishes, and after %d ms it has %+v", s.OldestMS, s.Outlook)
+		}
+		w.restart()
+		p = w.reopen(p)
+		time.Sleep(5 * time.Second)
+		p.publishN("news", 4000, 10)
+		if s := w.stats(away); s.Outlook == nil || s.Outlook.OverMS > 10_000 || s.Outlook.In.Messages < 400 || s.Lost.Messages != 0 {
+			t.Errorf("of the next leader: %+v", s.Outlook)
+		}
+		p.publishN("news", 1000, 10)
+		if s := w.stats(away); s.Lost.Messages == 0 || s.Lost.Bytes == 0 || s.Lost.Messages != s.GivenUp || s.LostSince == 0 {
+			t.Errorf("%+v", s)
+		}
+	})
+}
+
+// TestAStuckMessageHasAnOutlook: a subscriber that goes on and never settles one message loses that one to max-age, however fast it is.
+func TestAStuckMessageHasAnOutlook(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		sub := w.start("news", rpc.Limits{MaxAgeMS: 3_600_000})
+		c.attach(sub, 1, 1_000_000)
+		p.publish("news", "stuck")
+		c.deliveries()
+		for range 120 {
+			time.Sleep(time.Second)
+			p.publishN("news", 10, 100)
+			c.accept(sub, 1, c.deliveries()...)
+			w.settle()
+		}
+		s := w.stats(sub)
+		if s.Messages != 1 || s.Outlook == nil || s.Outlook.Out.Messages < 9 || s.Outlook.Limit != "max-age" || s.Outlook.LeftMS+s.OldestMS != 3_600_000 {
+			t.Errorf("%d messages, the oldest %d ms old: %+v", s.Messages, s.OldestMS, s.Outlook)
+		}
+	})
+}
+
+func TestWhichLimitComesFirst(t *testing.T) {
+	limits := shard.Limits{MaxMessages: 1000, MaxBytes: 100_000, MaxAge: time.Hour, MaxInFlight: 100}
+	for name, test := range map[string]struct {
+		messages, bytes uint64
+		in, out         rpc.Rate
+		oldest          time.Duration
+		stuck           bool
+		cut             shard.Cause
+		limit           shard.Cause
+		left            time.Duration
+	}{
+		"messages":             {messages: 500, bytes: 1000, in: rpc.Rate{Messages: 10, Bytes: 20}, limit: shard.CauseMessages, left: 50 * time.Second},
+		"bytes":                {messages: 500, bytes: 60_000, in: rpc.Rate{Messages: 10, Bytes: 4000}, limit: shard.CauseBytes, left: 10 * time.Second},
+		"slower than it comes": {messages: 500, bytes: 1000, in: rpc.Rate{Messages: 10}, out: rpc.Rate{Messages: 5}, limit: shard.CauseMessages, left: 100 * time.Second},
+		"as fast as it comes":  {messages: 500, bytes: 1000, in: rpc.Rate{Messages: 10}, out: rpc.Rate{Messages: 10}},
+		"on its way":           {messages: 100, bytes: 1000, in: rpc.Rate{Messages: 10}, out: rpc.Rate{Messages: 9}},
+		"age":                  {messages: 100, bytes: 1000, oldest: 20 * time.Minute, limit: shard.CauseAge, left: 40 * time.Minute},
+		"age, slowly":          {messages: 1200 / 2, bytes: 1000, in: rpc.Rate{Messages: .2}, out: rpc.Rate{Messages: .25}, oldest: 20 * time.Minute, limit: shard.CauseAge, left: 80 * time.Minute},
+		"age, never":           {messages: 600, bytes: 1000, in: rpc.Rate{Messages: .5}, out: rpc.Rate{Messages: .5}, oldest: 20 * time.Minute},
+		"age, stuck":           {messages: 600, bytes: 1000, in: rpc.Rate{Messages: .5}, out: rpc.Rate{Messages: .5}, oldest: 20 * time.Minute, stuck: true, limit: shard.CauseAge, left: 40 * time.Minute},
+		"age, the only one":    {messages: 1, bytes: 100, in: rpc.Rate{Messages: 10}, out: rpc.Rate{Messages: 10}, oldest: 20 * time.Minute, stuck: true, limit: shard.CauseAge, left: 40 * time.Minute},
+		"there already":        {messages: 1001, bytes: 1000, in: rpc.Rate{Messages: 1}, limit: shard.CauseMessages},
+		"cut off":              {messages: 10, cut: shard.CauseSuspended, limit: shard.CauseSuspended},
+		"in a hundred years":   {messages: 10, in: rpc.Rate{Messages: 1e-7}},
+	} {
+		cur := shard.Cursor{Limits: limits, Backlog: shard.Totals{Messages: test.messages, Bytes: test.bytes}, Cut: test.cut}
+		limit, left := nextLimit(&cur, &rpc.Outlook{In: test.in, Out: test.out}, test.oldest, test.stuck)
+		if limit != test.limit || (left-test.left).Abs() > time.Second {
+			t.Errorf("%s: %v in %v, want %v in %v", name, limit, left, test.limit, test.left)
+		}
+	}
+}

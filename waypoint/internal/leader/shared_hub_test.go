@@ -1,0 +1,275 @@
+package leader
+
+import (
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// TestG04SharedUnderUnrest has links of two routers compete over real sessions, whose network loses and cuts, while links come and go, the leadership
+// moves, and one router starts anew: every message is confirmed, none is with two links at a time, and none comes again without saying so.
+func TestG04SharedUnderUnrest(t *testing.T) {
+	for seed := range testenv.Seeds(*seeds) {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			g := &registry{}
+			inWorld(t, func(c *Config) { c.Registry = g }, func(t *testing.T, w *world) { compete(t, w, g, seed) })
+		})
+	}
+}
+
+func compete(t *testing.T, w *world, g *registry, seed uint64) {
+	const messages = 1500
+	sub := w.share("news", rpc.Limits{MaxInFlight: 60})
+	u := newUnrest(t, w, seed)
+	defer u.close()
+	p := &publisher{router: "r1", total: messages}
+	p.dialer = u.hubs["r1"].Dial(1, p)
+	defer p.dialer.Close()
+	all := &ledger{t: t, sub: sub, rnd: rand.New(rand.NewPCG(seed, 5)), with: map[uint64]*slink{}, got: map[uint64]bool{}, done: map[uint64]bool{}}
+	routers := map[string]*competitors{}
+	start := func(name string, boot uint64) {
+		c := &competitors{ledger: all, router: name, boot: boot, links: map[uint64]*slink{}}
+		c.dialer = u.hubs[name].Dial(1, c)
+		routers[name] = c
+	}
+	start("r2", 1)
+	start("r3", 1)
+	defer func() {
+		for _, c := range routers {
+			c.dialer.Close()
+		}
+	}()
+	for round := 0; w.cursor(sub).Confirmed.Messages < messages; round++ {
+		if round > 8000 {
+			t.Fatalf("%+v", w.cursor(sub))
+		}
+		u.disturb()
+		p.more(u.rnd.IntN(30))
+		for _, name := range []string{"r2", "r3"} {
+			routers[name].act()
+		}
+		if u.rnd.IntN(150) == 0 {
+			old := routers["r3"]
+			old.die()
+			if u.rnd.IntN(2) == 0 { // its next process is late
+				g.mu.Lock()
+				g.gone = append(g.gone, rpc.Incarnation{Router: "r3", Boot: old.boot})
+				g.mu.Unlock()
+				time.Sleep(time.Duration(u.rnd.IntN(2000)) * time.Millisecond)
+			}
+			start("r3", old.boot+1)
+		}
+	}
+}
+
+// ledger is what all links together have seen.
+type ledger struct {
+	t   *testing.T
+	sub uint64
+	rnd *rand.Rand
+
+	mu   sync.Mutex
+	with map[uint64]*slink
+	got  map[uint64]bool
+	done map[uint64]bool
+}
+
+// competitors are a router with some links on the same subscription.
+type competitors struct {
+	*ledger
+	router string
+	boot   uint64
+	dialer *rpc.Dialer
+
+	// guarded by ledger.mu
+	dead    bool
+	session *rpc.Session
+	lane    uint64
+	gen     uint64
+	links   map[uint64]*slink
+}
+
+// slink is one of its links.
+type slink struct {
+	c        *competitors
+	gen      uint64
+	used     uint64
+	held     map[uint64]*holding
+	leaving  bool
+	attached bool // in this session
+}
+
+func (c *competitors) Hello() *rpc.Hello {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return &rpc.Hello{Router: c.router, Boot: c.boot, Lane: c.lane}
+}
+
+func (c *competitors) Opened(s *rpc.Session, w *rpc.Welcome) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.session, c.lane = s, w.Lane
+	s.Send(&rpc.Window{Bytes: 1 << 40})
+	for _, k := range c.links {
+		k.attach()
+	}
+	s.Send(&rpc.AllHeld{})
+	s.Flush()
+}
+
+func (k *slink) attach() {
+	k.used, k.attached = 0, true
+	a := &rpc.Attach{Sub: k.c.sub, Gen: k.gen, Credit: 20}
+	outcomes := &rpc.Outcome{Sub: k.c.sub, Gen: k.gen}
+	for _, seq := range slices.Sorted(maps.Keys(k.held)) {
+		h := k.held[seq]
+		a.Held = append(a.Held, rpc.Held{Seq: seq, Count: h.count})
+		if h.outcome != 0 {
+			outcomes.Items = append(outcomes.Items, rpc.OutcomeItem{Seq: seq, Count: h.count, State: h.outcome})
+		}
+	}
+	k.c.session.Send(a)
+	k.c.session.Send(outcomes)
+	if k.leaving {
+		k.c.session.Send(&rpc.Leave{Sub: k.c.sub, Gen: k.gen})
+	}
+}
+
+func (c *competitors) Closed(*rpc.Session, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.session = nil
+	for _, k := range c.links {
+		k.attached = false
+	}
+}
+
+func (c *competitors) Received(_ *rpc.Session, list []rpc.Message) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, m := range list {
+		switch m := m.(type) {
+		case *rpc.Deliver:
+			c.delivered(m)
+		case *rpc.Committed:
+			k := c.links[m.Gen]
+			for _, x := range m.Items {
+				if k == nil || k.held[x.Seq] == nil || k.held[x.Seq].count != x.Count || k.held[x.Seq].outcome == 0 {
+					continue
+				}
+				if k.held[x.Seq].outcome == rpc.Accepted {
+					c.done[x.Seq] = true
+				}
+				k.drop(x.Seq)
+			}
+		case *rpc.Left:
+			k := c.links[m.Gen]
+			for seq := range k.held {
+				k.drop(seq)
+			}
+			delete(c.links, m.Gen)
+		case *rpc.Ended:
+			c.t.Errorf("ended: %+v", m)
+		}
+	}
+}
+
+func (k *slink) drop(seq uint64) {
+	delete(k.held, seq)
+	if k.c.with[seq] == k {
+		delete(k.c.with, seq)
+	}
+}
+
+func (c *competitors) delivered(d *rpc.Deliver) {
+	k := c.links[d.Gen]
+	if k == nil || c.dead {
+		return
+	}
+	k.used++
+	if k.leaving {
+		return // its client is never told
+	}
+	other := c.with[d.Seq]
+	switch {
+	case other != nil && !(other.held[d.Seq].outcome == rpc.Released || other.held[d.Seq].outcome == rpc.Modified):
+		c.t.Errorf("%d is with link %s %d.%d, and comes to %s %d.%d", d.Seq, other.c.router, other.c.boot, other.gen, c.router, c.boot, k.gen)
+	case c.done[d.Seq]:
+		c.t.Errorf("%d is confirmed, and comes again", d.Seq)
+	case c.got[d.Seq] && !d.Redelivered:
+		c.t.Errorf("%d comes again and does not say so", d.Seq)
+	case string(d.Payload) != fmt.Sprintf("message %d", d.Seq):
+		c.t.Errorf("%d is %q", d.Seq, d.Payload)
+	}
+	c.got[d.Seq] = true
+	c.with[d.Seq] = k
+	k.held[d.Seq] = &holding{count: d.Count}
+}
+
+// act has links come, settle and go.
+func (c *competitors) act() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.session == nil {
+		return
+	}
+	if len(c.links) < 4 && c.rnd.IntN(5) == 0 {
+		c.gen++
+		k := &slink{c: c, gen: c.gen, held: map[uint64]*holding{}}
+		c.links[k.gen] = k
+		k.attach()
+	}
+	for _, gen := range slices.Sorted(maps.Keys(c.links)) {
+		k := c.links[gen]
+		if k.leaving || !k.attached {
+			continue
+		}
+		k.leaving = c.rnd.IntN(60) == 0
+		k.settle(c.rnd.IntN(20))
+		if k.leaving {
+			c.session.Send(&rpc.Leave{Sub: c.sub, Gen: k.gen})
+		}
+	}
+	c.session.Flush()
+}
+
+func (k *slink) settle(n int) {
+	m := &rpc.Outcome{Sub: k.c.sub, Gen: k.gen}
+	for _, seq := range slices.Sorted(maps.Keys(k.held)) {
+		h := k.held[seq]
+		if h.outcome != 0 || len(m.Items) >= n && !k.leaving {
+			continue
+		}
+		item := rpc.OutcomeItem{Seq: seq, Count: h.count, State: rpc.Accepted}
+		switch k.c.rnd.IntN(20) {
+		case 0:
+			item.State = rpc.Released
+		case 1:
+			item.State, item.Flags = rpc.Modified, rpc.FlagFailed
+		}
+		h.outcome = item.State
+		m.Items = append(m.Items, item)
+	}
+	k.c.session.Send(m)
+	k.c.session.Send(&rpc.Credit{Sub: k.c.sub, Gen: k.gen, Limit: k.used + 20})
+}
+
+// die ends the router's process: what it had is seen by nobody any more.
+func (c *competitors) die() {
+	c.dialer.Close()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.dead = true
+	for _, k := range c.links {
+		for seq := range k.held {
+			k.drop(seq)
+		}
+	}
+}

@@ -1,0 +1,151 @@
+package leader
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// sizes keeps what a session is sent, and about how large the largest message is.
+type sizes struct {
+	Session
+	largest int
+	list    []rpc.Message
+}
+
+func (s *sizes) Send(m rpc.Message) {
+	n := 0
+	switch m := m.(type) {
+	case *rpc.Answers:
+		for _, x := range m.Except {
+			if n += 10; x.Refusal != nil {
+				n += 40 + len(x.Refusal.Condition) + len(x.Refusal.Subscription)
+			}
+		}
+	case *rpc.Topics:
+		for _, x := range m.Refusing {
+			n += 40 + len(x.Address) + len(x.Refusal.Condition) + len(x.Refusal.Subscription)
+		}
+	case *rpc.Welcome:
+		for _, x := range m.Refused {
+			n += 40 + len(x.Refusal.Condition) + len(x.Refusal.Subscription)
+		}
+	case *rpc.Committed:
+		n = 15 * len(m.Items)
+	}
+	s.largest = max(s.largest, n)
+	s.list = append(s.list, m)
+	s.Session.Send(m)
+}
+
+// TestWhatIsListedIsSplit: thousands of refusals, each with the longest of names, of topics and of publishes. No message is larger than a body
+// may be, nothing is missing, and a session that begins with them is as good as any.
+func TestWhatIsListedIsSplit(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		const topics, each = 600, 10
+		name := strings.Repeat("n", 2049)
+		address := func(i int) string { return fmt.Sprintf("%s%04d", strings.Repeat("a", 1020), i) }
+		var q rpc.CursorsRequest
+		for i := range topics {
+			q.Start = append(q.Start, rpc.StartCursor{Sub: uint64(i) + 1, Address: address(i), Owner: "me", Name: name, Limits: rpc.Limits{MaxMessages: 1, Overflow: rpc.OverflowReject}})
+		}
+		w.request(rpc.OpCursors, q, nil)
+		open := func(a *agent) (*agent, *sizes) {
+			v := &sizes{Session: a}
+			a.s = w.server.open(v, &rpc.Hello{Router: a.name, Boot: a.boot, Lane: a.lane, Term: 1})
+			w.settle()
+			return a, v
+		}
+		a, v := open(&agent{w: w, name: "r1", boot: 1})
+		p := &rpc.Publish{}
+		for i := range topics * each {
+			a.n++
+			p.Items = append(p.Items, rpc.PublishItem{N: a.n, Address: address(i / each), Payload: []byte("x")})
+		}
+		a.say(p)
+		check := func(v *sizes, refused, refusing int) {
+			t.Helper()
+			var through uint64
+			answers, addresses := map[uint64]bool{}, map[string]bool{}
+			for _, m := range v.list {
+				switch m := m.(type) {
+				case *rpc.Answers:
+					for _, x := range m.Except {
+						if answers[x.N] || x.N <= through || x.N > m.Through || x.Refusal.Subscription != name {
+							t.Fatalf("%d is answered in a message through %d, after one through %d", x.N, m.Through, through)
+						}
+						answers[x.N] = true
+					}
+					through = m.Through
+				case *rpc.Topics:
+					for _, x := range m.Refusing {
+						addresses[x.Address] = true
+					}
+				case *rpc.Welcome:
+					for _, x := range m.Refused {
+						answers[x.N] = true
+					}
+				}
+			}
+			if v.largest > rpc.MaxBody/2 || len(answers) != refused || len(addresses) != refusing {
+				t.Errorf("the largest message has %d bytes; %d refusals, %d topics; want %d and %d", v.largest, len(answers), len(addresses), refused, refusing)
+			}
+		}
+		check(v, topics*(each-1), topics)
+
+		w.restart()
+		_, v = open(&agent{w: w, name: a.name, boot: a.boot, lane: a.lane, n: a.n})
+		check(v, topics*(each-1), topics)
+
+		// The same publishes again, to the same leader: the answers come from the state.
+		v.list, v.largest = nil, 0
+		w.server.receive(v.Session.(*agent).s, []rpc.Message{&rpc.Publish{Items: p.Items[:1]}})
+		w.settle()
+		check(v, topics*(each-1), 0)
+	})
+}
+
+// TestMuchHeldIsTakenInParts: an Attach names the rest of what came before it.
+func TestMuchHeldIsTakenInParts(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		const n = 10_000
+		sub := w.start("news", rpc.Limits{MaxInFlight: n})
+		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		c.attach(sub, 1, n)
+		p.publishN("news", n, 1)
+		d := c.deliveries()
+		c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, d[:10]...)
+		c.lost()
+		w.restart()
+		v := &sizes{Session: &agent{w: w, name: "r2", boot: 1, lane: c.lane}}
+		c = v.Session.(*agent)
+		c.s = w.server.open(v, &rpc.Hello{Router: "r2", Boot: 1, Lane: c.lane, Term: 1})
+		w.settle()
+		c.say(&rpc.Window{Bytes: 1 << 40})
+		h := held(d[10:]...)
+		c.say(&rpc.HeldBefore{Sub: sub, Gen: 1, Held: h[:4000], Parked: []uint64{1, 2, 3, 4}}, &rpc.HeldBefore{Sub: sub, Gen: 1, Held: h[4000:9000]},
+			&rpc.Attach{Sub: sub, Gen: 1, Credit: 100, Held: h[9000:], Parked: []uint64{5, 6, 7, 8, 9, 10}})
+		if s := w.stats(sub); s.InFlight != n-10 || s.Parked != 10 {
+			t.Fatalf("stats %+v", s)
+		}
+		wantSeqs(t, c, "")
+		// All are settled at once: the answers are as many as it takes.
+		v.list = nil
+		c.accept(sub, 1, d[10:]...)
+		settled := 0
+		for _, m := range v.list {
+			if m, ok := m.(*rpc.Committed); ok {
+				settled += len(m.Items)
+				if len(m.Items) > settledItems {
+					t.Errorf("%d in one message", len(m.Items))
+				}
+			}
+		}
+		if settled != n-10 || w.cursor(sub).Backlog != (shard.Totals{Messages: 10, Bytes: w.cursor(sub).Backlog.Bytes}) {
+			t.Errorf("%d are settled, the backlog is %v", settled, w.cursor(sub).Backlog)
+		}
+	})
+}

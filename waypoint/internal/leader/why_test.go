@@ -1,0 +1,190 @@
+package leader
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// showStalls lists reasons, with the message and the numbers that they name.
+func showStalls(list []rpc.Stall) string {
+	var out []string
+	for _, s := range list {
+		out = append(out, fmt.Sprintf("%s #%d %d/%d", s.Reason, s.Seq, s.Count, s.Limit))
+	}
+	return strings.Join(out, ", ")
+}
+
+// TestWhy has every reason why nothing flows to a subscriber come about, and go. Metrics say the same.
+func TestWhy(t *testing.T) {
+	registry := prometheus.NewRegistry()
+	inWorld(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, w *world) {
+		sub := w.start("news", rpc.Limits{MaxInFlight: 3, MaxMessages: 10, Overflow: rpc.OverflowReject})
+		want := func(want string) {
+			t.Helper()
+			got := w.stats(sub).Stalls
+			if showStalls(got) != want {
+				t.Fatalf("nothing flows because of [%s], want [%s]", showStalls(got), want)
+			}
+			time.Sleep(2 * stallsEvery)
+			w.settle()
+			for _, reason := range rpc.StallReasons {
+				is := 0.
+				if strings.Contains(want, string(reason)+" ") {
+					is = 1
+				}
+				if got := metric(t, registry, "stalled_subscriptions", string(reason)); got != is {
+					t.Fatalf("with [%s] metrics say %v of %s", want, got, reason)
+				}
+				if is == 1 {
+					metric(t, registry, "subscription_stalled", string(reason))
+				}
+			}
+		}
+		want("no-match #0 0/0")
+		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		p.publish("news", "1", "2")
+		want("no-link #0 0/0")
+		w.pause(sub, rpc.UntilResumed)
+		want("paused #0 0/0, no-link #0 0/0")
+		w.pause(sub, 0)
+		c.attach(sub, 1, 0)
+		want("no-credit #0 0/0")
+		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 1})
+		d := c.deliveries()
+		want("no-credit #1 1/0")
+		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 100})
+		d = append(d, c.deliveries()...)
+		since := w.stats(sub).Stalls[0].Since
+		if since == 0 || since >= time.Now().UnixMilli() {
+			t.Fatalf("the oldest is unconfirmed since %d", since)
+		}
+		want("unconfirmed #1 2/0")
+		p.publish("news", "3", "4", "5")
+		d = append(d, c.deliveries()...)
+		want("unconfirmed #1 3/3")
+		p.publish("news", "6", "7", "8", "9", "10", "11")
+		want("unconfirmed #1 3/3, refuses #0 10/10")
+		c.accept(sub, 1, d[1:]...)
+		d = append(d[:1], c.deliveries()...)
+		want("unconfirmed #1 3/3")
+
+		// It fails at the first one again and again, and takes the others.
+		for range poisonFrom {
+			c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
+			d[0] = c.deliveries()[0]
+		}
+		want("poison #1 3/0, unconfirmed #1 3/3")
+		c.accept(sub, 1, d...)
+		for list := c.deliveries(); len(list) > 0; list = c.deliveries() {
+			c.accept(sub, 1, list...)
+		}
+		want("empty #0 0/0")
+
+		// Undeliverable to this link: both that there are.
+		p.publish("news", "12", "13")
+		c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, c.deliveries()...)
+		want("parked #0 2/0")
+		c.attach(sub, 2, 100)
+		c.accept(sub, 2, c.deliveries()...)
+		want("empty #0 0/0")
+	})
+}
+
+// TestWhyOutOfOrder has a subscriber settle everything but the first message, in pieces that can't be joined.
+func TestWhyOutOfOrder(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		sub := w.start("news", rpc.Limits{MaxInFlight: 3})
+		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		c.attach(sub, 1, 100)
+		p.publishN("news", 50, 10)
+		for list := c.deliveries(); len(list) > 0; list = c.deliveries() {
+			for _, d := range list {
+				switch {
+				case d.Seq == 1:
+				case d.Seq%2 == 0:
+					c.accept(sub, 1, d)
+				default:
+					c.outcome(sub, 1, rpc.Rejected, 0, d)
+				}
+			}
+		}
+		if got := showStalls(w.stats(sub).Stalls); got != "out-of-order #1 1/0" {
+			t.Fatalf("nothing flows because of [%s]", got)
+		}
+	})
+}
+
+// TestWhySlowReader has a router take no more than it has room for.
+func TestWhySlowReader(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		sub := w.start("news", rpc.Limits{})
+		p, c := w.agent("r1", 1), w.narrow("r2")
+		c.say(&rpc.Window{Bytes: 15})
+		c.attach(sub, 1, 100)
+		p.publishN("news", 5, 10)
+		if n := len(c.deliveries()); n != 2 {
+			t.Fatalf("%d deliveries", n)
+		}
+		if got := showStalls(w.stats(sub).Stalls); got != "slow-reader #0 0/0" {
+			t.Fatalf("nothing flows because of [%s]", got)
+		}
+		c.say(&rpc.Window{Bytes: 1000})
+		if got := showStalls(w.stats(sub).Stalls); got != "unconfirmed #1 5/0" {
+			t.Fatalf("nothing flows because of [%s]", got)
+		}
+	})
+}
+
+// TestWhyShared asks of a cursor for which several links compete.
+func TestWhyShared(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		sub := w.share("jobs", rpc.Limits{MaxInFlight: 100})
+		p, a, b := w.agent("p", 1), w.agent("a", 1), w.agent("b", 1)
+		want := func(want string) {
+			t.Helper()
+			if got := showStalls(w.stats(sub).Stalls); got != want {
+				t.Fatalf("nothing flows because of [%s], want [%s]", got, want)
+			}
+		}
+		p.publishN("jobs", 3, 10)
+		want("no-link #0 0/0")
+		a.attachAll(sub, 2, 0)
+		want("no-credit #0 0/0")
+		b.attachAll(sub, 1, 2)
+		got := b.deliveries()
+		want("no-credit #1 2/0")
+		b.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 10})
+		got = append(got, b.deliveries()...)
+		want("unconfirmed #1 3/0")
+		b.accept(sub, 1, got...)
+		want("empty #0 0/0")
+	})
+}
+
+// TestWhyDeadLettersWait is one reason, whatever dispatch waits for behind them.
+func TestWhyDeadLettersWait(t *testing.T) {
+	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
+		o.set(func(o *otherShard) { o.fail = errors.New("full") })
+		sub := w.start("jobs", rpc.Limits{MaxInFlight: 1})
+		p, a := w.agent("r1", 1), w.agent("r2", 1)
+		a.attach(sub, 1, 10)
+		for _, want := range []string{"dead-letters #0 1/0", "dead-letters #0 2/0"} {
+			p.publishValues("jobs", "x")
+			a.outcome(sub, 1, rpc.Rejected, 0, a.deliveries()...)
+			if got := showStalls(w.stats(sub).Stalls); got != want {
+				t.Errorf("got %s, want %s", got, want)
+			}
+		}
+		p.publishValues("jobs", "x")
+		if got := showStalls(w.stats(sub).Stalls); got != "dead-letters #0 2/0" {
+			t.Errorf("behind too many of them: %s", got)
+		}
+	})
+}

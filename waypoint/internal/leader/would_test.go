@@ -1,0 +1,112 @@
+package leader
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// What limits would cost is what they cost when they are set, and to ask costs nothing.
+func TestWhatLimitsWouldGiveUp(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		causes := ""
+		ask := func(sub uint64, l rpc.Limits) uint64 {
+			t.Helper()
+			var out rpc.WouldGiveUpResponse
+			w.request(rpc.OpWouldGiveUp, rpc.WouldGiveUpRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: l}}}, &out)
+			if len(out.Messages) != 1 {
+				t.Fatalf("%+v", out)
+			}
+			causes = fmt.Sprint(out.Causes[0])
+			return out.Messages[0]
+		}
+		sub := w.start("news", rpc.Limits{MaxInFlight: 10})
+		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		p.publishN("news", 50, 10)
+		time.Sleep(time.Minute)
+		p.publishN("news", 50, 10)
+		c.attach(sub, 1, 5)
+		c.accept(sub, 1, wantSeqs(t, c, "1 2 3 4 5")[1])
+		w.settle()
+		for _, test := range []struct {
+			limits rpc.Limits
+			want   uint64
+		}{
+			{rpc.Limits{MaxMessages: 99}, 0}, {rpc.Limits{MaxMessages: 1, Overflow: rpc.OverflowReject}, 0},
+			{rpc.Limits{MaxAgeMS: 30_000}, 49}, {rpc.Limits{MaxMessages: 80}, 19}, {rpc.Limits{MaxMessages: 80, MaxAgeMS: 30_000}, 49},
+			{rpc.Limits{MaxBytes: 40 * storage.MessageBytes(10), MaxAgeMS: 30_000}, 59 + 4}, {rpc.Limits{MaxMessages: 1}, 98},
+		} {
+			if got := ask(sub, test.limits); got != test.want {
+				t.Errorf("%+v: would give up %d, want %d", test.limits, got, test.want)
+			}
+		}
+		size := storage.MessageBytes(10)
+		if ask(sub, rpc.Limits{MaxMessages: 80, MaxAgeMS: 30_000}); causes != fmt.Sprintf("map[limit-in-flight:{4 %d} max-age:{26 %d} max-messages:{19 %d}]", 4*size, 26*size, 19*size) {
+			t.Errorf("by cause: %s", causes)
+		}
+		if ask(sub, rpc.Limits{MaxMessages: 80, Overflow: rpc.OverflowSuspend}); causes != fmt.Sprintf("map[max-messages:{19 %d}]", 19*size) {
+			t.Errorf("of the newest, by cause: %s", causes)
+		}
+		if s := w.stats(sub); s.Messages != 99 || s.GivenUp != 0 {
+			t.Errorf("asking has changed something: %+v", s)
+		}
+		w.setLimits(sub, rpc.Limits{MaxMessages: 80})
+		w.settle()
+		if s := w.stats(sub); s.GivenUp != 19 {
+			t.Errorf("%+v", s)
+		}
+		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed|rpc.FlagUndeliverable, rpc.Deliver{Seq: 3})
+		if got := ask(sub, rpc.Limits{MaxDeliveries: 1}); got != 1 || causes != fmt.Sprintf("map[max-deliveries:{1 %d}]", size) {
+			t.Errorf("would give up %d: %s", got, causes)
+		}
+		if got := ask(sub+1, rpc.Limits{MaxMessages: 1}); got != 0 {
+			t.Errorf("who is not there would give up %d", got)
+		}
+	})
+}
+
+// What an operator would give up is what goes when it is done, and to ask changes nothing.
+func TestWhatAnOperatorWouldGiveUp(t *testing.T) {
+	inWorld(t, nil, func(t *testing.T, w *world) {
+		sub := w.start("news", rpc.Limits{})
+		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		p.publishN("news", 10, 10)
+		c.attach(sub, 1, 4)
+		c.accept(sub, 1, wantSeqs(t, c, "1 2 3 4")[1])
+		w.settle()
+		before := w.raft.count()
+		for _, test := range []struct {
+			name               string
+			in                 rpc.GiveUpRequest
+			messages, inFlight uint64
+			gone               bool
+		}{
+			{"all", rpc.GiveUpRequest{Through: 1 << 60}, 9, 3, false},
+			{"a part", rpc.GiveUpRequest{Through: 3}, 2, 2, false},
+			{"one", rpc.GiveUpRequest{Seq: 7}, 1, 0, false},
+			{"one in flight", rpc.GiveUpRequest{Seq: 1}, 1, 1, false},
+			{"a confirmed one", rpc.GiveUpRequest{Seq: 2}, 0, 0, true},
+		} {
+			test.in.Sub = sub
+			want := rpc.TryGiveUpResponse{Amount: rpc.Amount{Messages: test.messages, Bytes: test.messages * storage.MessageBytes(10)}, InFlight: test.inFlight, Gone: test.gone}
+			var got rpc.TryGiveUpResponse
+			if w.request(rpc.OpTryGiveUp, test.in, &got); got != want {
+				t.Errorf("%s: %+v, want %+v", test.name, got, want)
+			}
+		}
+		w.settle()
+		if s := w.stats(sub); s.Messages != 9 || s.GivenUp != 0 || w.raft.count() != before {
+			t.Errorf("asking has changed something: %+v, %d commands", s, w.raft.count()-before)
+		}
+		if got := w.giveUp(rpc.GiveUpRequest{Sub: sub, Through: 1 << 60}); got.Total != 9 {
+			t.Errorf("given up: %+v", got)
+		}
+		if err := w.tryRequest(rpc.OpTryGiveUp, rpc.GiveUpRequest{Sub: 99, Seq: 1}, nil); err == nil || !strings.Contains(err.Error(), "no cursor") {
+			t.Errorf("of nobody's backlog: %v", err)
+		}
+	})
+}

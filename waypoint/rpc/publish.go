@@ -1,0 +1,141 @@
+package rpc
+
+import "strconv"
+
+// Publish hands messages to a shard, in the order of their numbers (agent to leader). Numbers are those of the session's lane,
+// without holes.
+type Publish struct {
+	Items []PublishItem
+}
+
+// PublishItem is one numbered message.
+type PublishItem struct {
+	N uint64
+	// Void: its publisher has been told that the outcome is unknown. If N is not in the shard's state yet it counts as refused and is not
+	// kept. Address and Payload are empty.
+	Void bool
+	// Queued: the address is a queue, so it is refused if nothing is kept of it for whoever comes, whoever else wants the message.
+	Queued  bool
+	Address string
+	Payload []byte // the encoded AMQP message, or the beginning of a large one
+	// Upload has the rest of a large message, of Rest bytes; both are 0 if Payload is all. It is kept whole before the publish is sent.
+	Upload, Rest uint64
+	// Only is the subscription that the message is for, of all on the address; 0: it is for all. If that one is gone it is for whoever shares a subscription there,
+	// or refused.
+	Only uint64
+	// Key is what the message is known by if it comes again; nil: it never does.
+	Key *Key
+}
+
+// Key is what a producer calls a message: who publishes it again gives the same one, over whatever link and router. It is kept once within Window.
+type Key struct {
+	Producer Digest // of a user
+	// ID is that of the message-id with its type. Or it begins with eight zeros, and the rest is a number: then the producer publishes in the order of these, and of what comes
+	// again nothing is kept behind a later one.
+	ID     Digest
+	Window KeyWindow
+}
+
+// Digest is the first 16 bytes of a SHA-256.
+type Digest [16]byte
+
+// KeyWindow says for how long a message is known: for that time, and while its producer has published no more to the address since.
+type KeyWindow struct {
+	Millis   uint64
+	Messages uint64
+}
+
+// Answers says what became of all publishes of the lane up to and including Through that were not answered yet: kept, but
+// for the ones listed (leader to agent).
+type Answers struct {
+	Through uint64
+	Except  []Exception
+}
+
+// Exception is the answer to a publish that was not kept. One without a Refusal was wanted by no subscription.
+type Exception struct {
+	N       uint64
+	Refusal *Refusal
+}
+
+// NoView tells that no subscription wanted the message: the rule for direct messages applies.
+func (e Exception) NoView() bool { return e.Refusal == nil }
+
+// RefusedPublish is a refused number of a lane.
+type RefusedPublish struct {
+	N       uint64
+	Refusal Refusal
+}
+
+// Reason says why a publish was refused.
+type Reason uint8
+
+// Reasons. Numbers are part of the format.
+const (
+	ReasonLimit      Reason = 1 // a subscription with overflow `reject` is at its limit
+	ReasonNoMajority Reason = 2
+	ReasonDisk       Reason = 3
+	ReasonMemory     Reason = 4
+	ReasonVoid       Reason = 5 // the router gave it up before it was in
+	ReasonSize       Reason = 6
+	ReasonRights     Reason = 7
+	ReasonIsolated   Reason = 8
+	ReasonTooLong    Reason = 9  // the router's queue to the shard is full
+	ReasonRemoved    Reason = 10 // a kept address was removed while the message was on its way, or the subscription that it was for alone
+	ReasonPassed     Reason = 11 // it was not kept the first time, and a later one of its publisher is
+)
+
+var reasonNames = [...]string{"", "limit", "no-quorum", "disk", "memory", "void", "size", "rights", "isolated", "queue-full", "removed", "passed"}
+
+func (r Reason) String() string {
+	if int(r) < len(reasonNames) && r != 0 {
+		return reasonNames[r]
+	}
+	return "reason-" + strconv.Itoa(int(r))
+}
+
+// Refusal says why a publish was refused and who is to blame.
+type Refusal struct {
+	Condition    string // AMQP error condition
+	Subscription string // the name of the subscription that is at its limit, if one is
+	Reason       Reason
+	Limit, Used  uint64
+	RetryAfterMS uint32
+}
+
+// AckRefusals tells the shard that the router knows all refusals up to and including Through (agent to leader).
+type AckRefusals struct {
+	Through uint64
+}
+
+// Topics tells which addresses refuse publishes now, as a change to what was said before in this session; a session
+// begins with none (leader to agent).
+type Topics struct {
+	Refusing []TopicRefusal
+	Cleared  []string
+	// Pressure is what all topics of the shard are under now: not a change, but how it is.
+	Pressure Pressure
+}
+
+// TopicRefusal is an address at which a limit refuses.
+type TopicRefusal struct {
+	Address string
+	Refusal Refusal
+}
+
+// Selections tells which messages to an address are refused now, if not all: those that subscriptions select which are at a limit. It is the whole list; a session begins with
+// none (leader to agent).
+type Selections struct {
+	Address  string
+	Refusing []SelectorRefusal
+}
+
+// SelectorRefusal is a selector whose messages a limit refuses.
+type SelectorRefusal struct {
+	Selector string
+	Refusal  Refusal
+}
+
+// Forgotten tells that the session's lane is no longer known: what is unanswered in it is unknown (leader to agent). It may
+// come instead of Welcome. It ends the session; the agent opens the next one without a lane.
+type Forgotten struct{}
