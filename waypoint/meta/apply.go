@@ -6,7 +6,6 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
-	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -102,16 +101,16 @@ func (a *application) noteCapture(address string) {
 func (a *application) write(w writer) {
 	var k, v []byte
 	if a.headerChanged {
-		w.Set(storage.AppendMetaKey(nil, storage.MetaHeader), a.header.append(nil))
+		w.Set(AppendMetaKey(nil, MetaHeader), a.header.append(nil))
 	}
 	if a.policyChanged {
-		w.Set(storage.AppendMetaKey(nil, storage.MetaPolicy), appendPolicy(nil, a.rawJSON))
+		w.Set(AppendMetaKey(nil, MetaPolicy), appendPolicy(nil, a.rawJSON))
 	}
 	if a.slotsChanged {
-		w.Set(storage.AppendMetaKey(nil, storage.MetaSlots), a.slots.append(nil))
+		w.Set(AppendMetaKey(nil, MetaSlots), a.slots.append(nil))
 	}
 	for _, id := range slices.Sorted(maps.Keys(a.changedSubs)) {
-		k = storage.AppendSubscriptionKey(k[:0], id)
+		k = AppendSubscriptionKey(k[:0], id)
 		if s := a.subs[id]; s != nil {
 			v = s.append(v[:0])
 			w.Set(k, v)
@@ -120,7 +119,7 @@ func (a *application) write(w writer) {
 		}
 	}
 	for _, address := range slices.Sorted(maps.Keys(a.changedCaptures)) {
-		k = storage.AppendCaptureKey(k[:0], address)
+		k = AppendCaptureKey(k[:0], address)
 		if c := a.captures[address]; c != nil {
 			v = c.append(v[:0])
 			w.Set(k, v)
@@ -129,7 +128,7 @@ func (a *application) write(w writer) {
 		}
 	}
 	for _, h := range slices.SortedFunc(maps.Keys(a.changedRouters), compareHolders) {
-		k = storage.AppendRouterKey(k[:0], h.Router, h.Boot)
+		k = AppendRouterKey(k[:0], h.Router, h.Boot)
 		if r := a.routers[h]; r != nil {
 			v = r.append(v[:0])
 			w.Set(k, v)

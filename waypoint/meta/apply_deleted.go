@@ -2,7 +2,6 @@ package meta
 
 import (
 	"github.com/posthouse/posthouse/raft/clustertime"
-	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -52,20 +51,20 @@ func (*unshelve) kind() opKind { return kindUnshelve }
 func (*discard) kind() opKind  { return kindDiscard }
 
 func (o *shelve) append(b []byte) []byte {
-	return appendInt(storage.AppendText(appendUint(appendUint(b, o.id), o.gen), o.reason), o.keep)
+	return appendInt(AppendText(appendUint(appendUint(b, o.id), o.gen), o.reason), o.keep)
 }
-func (o *shelve) read(f *storage.Fields) {
+func (o *shelve) read(f *Fields) {
 	o.id, o.gen, o.reason, o.keep = f.Uint(), f.Uint(), f.Text(), f.Int()
 }
 
 func (o *replace) append(b []byte) []byte { return appendInt(appendUint(b, o.id), o.keep) }
-func (o *replace) read(f *storage.Fields) { o.id, o.keep = f.Uint(), f.Int() }
+func (o *replace) read(f *Fields)         { o.id, o.keep = f.Uint(), f.Int() }
 
 func (o *unshelve) append(b []byte) []byte { return appendIdentity(appendUint(b, o.id), o.identity) }
-func (o *unshelve) read(f *storage.Fields) { o.id, o.identity = f.Uint(), readIdentity(f) }
+func (o *unshelve) read(f *Fields)         { o.id, o.identity = f.Uint(), readIdentity(f) }
 
-func (o *discard) append(b []byte) []byte { return storage.AppendText(appendUint(b, o.id), o.early) }
-func (o *discard) read(f *storage.Fields) { o.id, o.early = f.Uint(), f.Text() }
+func (o *discard) append(b []byte) []byte { return AppendText(appendUint(b, o.id), o.early) }
+func (o *discard) read(f *Fields)         { o.id, o.early = f.Uint(), f.Text() }
 
 func (o *shelve) apply(a *application) Outcome {
 	s := a.subs[o.id]

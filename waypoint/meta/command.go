@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -64,7 +63,7 @@ const (
 type op interface {
 	kind() opKind
 	append(b []byte) []byte
-	read(f *storage.Fields)
+	read(f *Fields)
 	apply(a *application) Outcome
 }
 
@@ -214,20 +213,20 @@ func beginCommand(b []byte) []byte { return append(b, commandVersion) }
 // appendOp appends an operation: its kind and its fields, with their length, so that an operation may grow.
 func appendOp(b []byte, o op) []byte {
 	b = append(b, byte(o.kind()))
-	return storage.AppendText(b, o.append(nil))
+	return AppendText(b, o.append(nil))
 }
 
 // parseCommand reads all operations. ErrNewer means that this program cannot know what the command says, errCommand that
 // nobody can.
 func parseCommand(b []byte) ([]op, error) {
-	f := storage.ReadFields(b)
+	f := ReadFields(b)
 	if v := f.Byte(); f.Err() == nil && v != commandVersion {
 		return nil, fmt.Errorf("%w: %d, known is %d", ErrNewer, v, commandVersion)
 	}
 	var ops []op
 	for f.Err() == nil && f.Len() > 0 {
 		k := opKind(f.Byte())
-		fields := storage.ReadFields(f.Bytes())
+		fields := ReadFields(f.Bytes())
 		if f.Err() != nil {
 			break
 		}

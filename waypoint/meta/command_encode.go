@@ -3,7 +3,6 @@ package meta
 import (
 	"bytes"
 
-	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -58,12 +57,12 @@ func (o *attach) kind() opKind {
 }
 
 func (o *seed) append(b []byte) []byte {
-	b = storage.AppendText(b, o.policy)
+	b = AppendText(b, o.policy)
 	b = appendUint(b, uint64(o.feature))
 	return o.slots.append(b)
 }
 
-func (o *seed) read(f *storage.Fields) {
+func (o *seed) read(f *Fields) {
 	o.policy = bytes.Clone(f.Bytes())
 	o.feature = f.Uint32()
 	slots, err := parseSlots(f.Rest())
@@ -75,12 +74,12 @@ func (o *seed) read(f *storage.Fields) {
 
 func (o *setPolicy) append(b []byte) []byte {
 	if o.based {
-		b = storage.AppendText(b, o.base)
+		b = AppendText(b, o.base)
 	}
 	return append(b, o.policy...)
 }
 
-func (o *setPolicy) read(f *storage.Fields) {
+func (o *setPolicy) read(f *Fields) {
 	if o.based {
 		o.base = f.Text()
 	}
@@ -88,14 +87,14 @@ func (o *setPolicy) read(f *storage.Fields) {
 }
 
 func (o *setFeature) append(b []byte) []byte { return appendUint(b, uint64(o.level)) }
-func (o *setFeature) read(f *storage.Fields) { o.level = f.Uint32() }
+func (o *setFeature) read(f *Fields)         { o.level = f.Uint32() }
 
 func (o *register) append(b []byte) []byte { return appendHolder(b, o.holder) }
-func (o *register) read(f *storage.Fields) { o.holder = readHolder(f) }
+func (o *register) read(f *Fields)         { o.holder = readHolder(f) }
 func (o *lost) append(b []byte) []byte     { return appendHolder(b, o.holder) }
-func (o *lost) read(f *storage.Fields)     { o.holder = readHolder(f) }
+func (o *lost) read(f *Fields)             { o.holder = readHolder(f) }
 func (o *forget) append(b []byte) []byte   { return appendHolder(b, o.holder) }
-func (o *forget) read(f *storage.Fields)   { o.holder = readHolder(f) }
+func (o *forget) read(f *Fields)           { o.holder = readHolder(f) }
 
 func (o *isolated) append(b []byte) []byte {
 	b = appendHolder(b, o.holder)
@@ -104,12 +103,12 @@ func (o *isolated) append(b []byte) []byte {
 	b = appendBool(appendUint(b, o.epoch), o.incomplete)
 	b = appendUint(b, uint64(len(o.counts)))
 	for _, c := range o.counts {
-		b = appendUint(storage.AppendText(b, c.Address), c.Messages)
+		b = appendUint(AppendText(b, c.Address), c.Messages)
 	}
 	return b
 }
 
-func (o *isolated) read(f *storage.Fields) {
+func (o *isolated) read(f *Fields) {
 	o.holder, o.period, o.other = readHolder(f), f.Uint(), f.Uint()
 	o.epoch, o.incomplete = f.Uint(), f.Byte() != 0
 	for n := f.Count(2); n > 0 && f.Err() == nil; n-- {
@@ -119,23 +118,23 @@ func (o *isolated) read(f *storage.Fields) {
 
 func (o *create) append(b []byte) []byte {
 	b = appendIdentity(b, o.identity)
-	b = storage.AppendText(b, o.address)
+	b = AppendText(b, o.address)
 	b = appendTerminus(b, o.terminus)
 	b = appendLimits(b, o.operator)
 	b = appendLimits(b, o.client)
 	b = appendLimits(b, o.limits)
-	b = storage.AppendText(b, o.by)
+	b = AppendText(b, o.by)
 	b = appendUint(b, o.replaces)
 	if o.kind() != kindCreate {
 		b = appendLater(b, o.operator, o.client, o.limits)
 	}
 	if o.selector != "" {
-		b = storage.AppendText(b, o.selector)
+		b = AppendText(b, o.selector)
 	}
 	return b
 }
 
-func (o *create) read(f *storage.Fields) {
+func (o *create) read(f *Fields) {
 	kept := o.identity.Kept
 	o.identity, o.address, o.terminus = readIdentity(f), f.Text(), readTerminus(f)
 	o.identity.Kept = kept
@@ -150,10 +149,10 @@ func (o *create) read(f *storage.Fields) {
 }
 
 func (o *capture) append(b []byte) []byte { return appendUint(appendUint(b, o.id), o.limitsKept) }
-func (o *capture) read(f *storage.Fields) { o.id, o.limitsKept = f.Uint(), f.Uint() }
+func (o *capture) read(f *Fields)         { o.id, o.limitsKept = f.Uint(), f.Uint() }
 
 func (o *activate) append(b []byte) []byte { return appendUint(b, o.id) }
-func (o *activate) read(f *storage.Fields) { o.id = f.Uint() }
+func (o *activate) read(f *Fields)         { o.id = f.Uint() }
 
 func (o *attach) append(b []byte) []byte {
 	b = appendHolder(appendUint(b, o.id), o.holder)
@@ -163,7 +162,7 @@ func (o *attach) append(b []byte) []byte {
 	return appendTerminus(b, o.terminus)
 }
 
-func (o *attach) read(f *storage.Fields) {
+func (o *attach) read(f *Fields) {
 	if o.id, o.holder = f.Uint(), readHolder(f); !o.keeps {
 		o.terminus = readTerminus(f)
 	}
@@ -172,7 +171,7 @@ func (o *attach) read(f *storage.Fields) {
 func (o *leave) append(b []byte) []byte {
 	return append(appendUint(appendUint(b, o.id), o.gen), byte(o.event))
 }
-func (o *leave) read(f *storage.Fields) { o.id, o.gen, o.event = f.Uint(), f.Uint(), Event(f.Byte()) }
+func (o *leave) read(f *Fields) { o.id, o.gen, o.event = f.Uint(), f.Uint(), Event(f.Byte()) }
 
 func (o *setLimits) append(b []byte) []byte {
 	b = appendLimits(appendUint(b, o.id), o.operator)
@@ -183,7 +182,7 @@ func (o *setLimits) append(b []byte) []byte {
 	return b
 }
 
-func (o *setLimits) read(f *storage.Fields) {
+func (o *setLimits) read(f *Fields) {
 	o.id, o.operator, o.client, o.limits = f.Uint(), readLimits(f), readLimits(f), readLimits(f)
 	if f.Len() > 0 {
 		readLater(f, &o.operator, &o.client, &o.limits)
@@ -194,35 +193,35 @@ func (o *adapt) append(b []byte) []byte {
 	return appendLater(appendLimits(appendUint(b, o.id), o.limits), o.limits)
 }
 
-func (o *adapt) read(f *storage.Fields) {
+func (o *adapt) read(f *Fields) {
 	o.id, o.limits = f.Uint(), readLimits(f)
 	readLater(f, &o.limits)
 }
 
 func (o *limitsKept) append(b []byte) []byte { return appendUint(appendUint(b, o.id), o.version) }
-func (o *limitsKept) read(f *storage.Fields) { o.id, o.version = f.Uint(), f.Uint() }
+func (o *limitsKept) read(f *Fields)         { o.id, o.version = f.Uint(), f.Uint() }
 
 func (o *expire) append(b []byte) []byte { return appendUint(b, o.id) }
-func (o *expire) read(f *storage.Fields) { o.id = f.Uint() }
+func (o *expire) read(f *Fields)         { o.id = f.Uint() }
 
 func (o *remove) append(b []byte) []byte {
-	return storage.AppendText(appendUint(appendUint(b, o.id), o.gen), o.reason)
+	return AppendText(appendUint(appendUint(b, o.id), o.gen), o.reason)
 }
 
-func (o *remove) read(f *storage.Fields) { o.id, o.gen, o.reason = f.Uint(), f.Uint(), f.Text() }
+func (o *remove) read(f *Fields) { o.id, o.gen, o.reason = f.Uint(), f.Uint(), f.Text() }
 
 func (o *uncapture) append(b []byte) []byte { return appendUint(b, o.id) }
-func (o *uncapture) read(f *storage.Fields) { o.id = f.Uint() }
+func (o *uncapture) read(f *Fields)         { o.id = f.Uint() }
 func (o *deleteSub) append(b []byte) []byte { return appendUint(b, o.id) }
-func (o *deleteSub) read(f *storage.Fields) { o.id = f.Uint() }
+func (o *deleteSub) read(f *Fields)         { o.id = f.Uint() }
 
 func (*markRetiring) kind() opKind             { return kindRetiring }
 func (o *markRetiring) append(b []byte) []byte { return appendUint(b, o.id) }
-func (o *markRetiring) read(f *storage.Fields) { o.id = f.Uint() }
+func (o *markRetiring) read(f *Fields)         { o.id = f.Uint() }
 
 func (o *heard) append(b []byte) []byte {
 	return appendUint(appendUint(appendUint(b, o.id), o.missed.AtMost), o.missed.Unknown)
 }
-func (o *heard) read(f *storage.Fields) {
+func (o *heard) read(f *Fields) {
 	o.id, o.missed = f.Uint(), rpc.Missed{AtMost: f.Uint(), Unknown: f.Uint()}
 }

@@ -5,7 +5,6 @@ import (
 	"reflect"
 	"testing"
 
-	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -176,7 +175,7 @@ func TestRecordsOfANewerVersionAreRefused(t *testing.T) {
 	if _, err := parseCapture("a", append(b, 0)); err == nil {
 		t.Error("bytes are left over")
 	}
-	if k, ok := storage.ParseMetaKey(storage.AppendCaptureKey(nil, "a/b")); !ok || k.Text != "a/b" {
+	if k, ok := ParseMetaKey(AppendCaptureKey(nil, "a/b")); !ok || k.Text != "a/b" {
 		t.Errorf("%+v", k)
 	}
 }

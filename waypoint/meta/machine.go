@@ -177,29 +177,29 @@ func (m *Machine) noteSeeded() {
 }
 
 func (m *Machine) restore(k, v []byte) (err error) {
-	mk, ok := storage.ParseMetaKey(k)
+	mk, ok := ParseMetaKey(k)
 	if !ok {
 		return errors.New("there is no such kind of key")
 	}
 	switch mk.Kind {
-	case storage.MetaHeader:
+	case MetaHeader:
 		m.header, err = parseHeader(v)
-	case storage.MetaPolicy:
+	case MetaPolicy:
 		if m.rawJSON, err = parsePolicy(v); err == nil {
 			m.policy, err = rpc.ParsePolicy(m.rawJSON)
 		}
 		// A router that comes gets the policy once more, whatever it has confirmed: harmless.
-	case storage.MetaSlots:
+	case MetaSlots:
 		m.slots, err = parseSlots(v)
-	case storage.MetaSubscription:
+	case MetaSubscription:
 		var s *Subscription
 		if s, err = parseSubscription(v); err == nil && s.ID != mk.Number {
 			err = fmt.Errorf("its record is that of subscription %d", s.ID)
 		}
 		m.subs[mk.Number] = s
-	case storage.MetaCapture:
+	case MetaCapture:
 		m.captures[mk.Text], err = parseCapture(mk.Text, v)
-	case storage.MetaRouter:
+	case MetaRouter:
 		var r *Router
 		r, err = parseRouter(mk.Text, mk.Number, v)
 		m.routers[Holder{Router: mk.Text, Boot: mk.Number}] = r

@@ -8,7 +8,6 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
-	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -658,7 +657,7 @@ func TestRestoreIsWhatWasWritten(t *testing.T) {
 func TestANewerCommandStopsTheReplica(t *testing.T) {
 	fatal := ""
 	m := NewMachine(MachineConfig{State: newMemory(), Fatal: func(msg string, err error) { fatal = msg }})
-	m.apply(newMemory(), 1, 1, nil, storage.AppendText([]byte{commandVersion, 200}, "?"))
+	m.apply(newMemory(), 1, 1, nil, AppendText([]byte{commandVersion, 200}, "?"))
 	if fatal == "" {
 		t.Error("an unknown operation was left out")
 	}

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -36,14 +35,14 @@ var (
 
 func appendVersion(b []byte) []byte { return append(b, recordVersion, 0) }
 
-func openRecord(b []byte) storage.Fields {
+func openRecord(b []byte) Fields {
 	f, _ := openFeatures(b, 0)
 	return f
 }
 
 // openFeatures is openRecord of a record that may have some features.
-func openFeatures(b []byte, known uint64) (f storage.Fields, features uint64) {
-	f = storage.ReadFields(b)
+func openFeatures(b []byte, known uint64) (f Fields, features uint64) {
+	f = ReadFields(b)
 	if v := f.Byte(); f.Err() == nil && v != recordVersion {
 		f.Fail(fmt.Errorf("%w (%d, known is %d)", errVersion, v, recordVersion))
 	}
@@ -64,13 +63,13 @@ func appendBool(b []byte, v bool) []byte {
 }
 
 func appendIdentity(b []byte, i rpc.Identity) []byte {
-	b = storage.AppendText(b, i.Owner)
-	b = storage.AppendText(b, i.Name)
-	b = storage.AppendText(b, i.ContainerID)
-	return storage.AppendText(b, i.LinkName)
+	b = AppendText(b, i.Owner)
+	b = AppendText(b, i.Name)
+	b = AppendText(b, i.ContainerID)
+	return AppendText(b, i.LinkName)
 }
 
-func readIdentity(f *storage.Fields) rpc.Identity {
+func readIdentity(f *Fields) rpc.Identity {
 	return rpc.Identity{Owner: f.Text(), Name: f.Text(), ContainerID: f.Text(), LinkName: f.Text()}
 }
 
@@ -82,7 +81,7 @@ func appendLimits(b []byte, l rpc.Limits) []byte {
 	return append(b, byte(l.Overflow))
 }
 
-func readLimits(f *storage.Fields) rpc.Limits {
+func readLimits(f *Fields) rpc.Limits {
 	return rpc.Limits{MaxMessages: f.Uint(), MaxBytes: f.Uint(), MaxAgeMS: f.Uint(), MaxInFlight: f.Uint(), Overflow: rpc.Overflow(f.Byte())}
 }
 
@@ -98,7 +97,7 @@ func appendLater(b []byte, list ...rpc.Limits) []byte {
 	return b
 }
 
-func readLater(f *storage.Fields, list ...*rpc.Limits) {
+func readLater(f *Fields, list ...*rpc.Limits) {
 	for _, l := range list {
 		l.MaxDeliveries, l.AckTimeoutMS, l.ExpiresAfterMS = f.Uint(), f.Uint(), f.Uint()
 	}
@@ -106,16 +105,16 @@ func readLater(f *storage.Fields, list ...*rpc.Limits) {
 
 func appendTerminus(b []byte, t rpc.Terminus) []byte {
 	b = appendUint(b, uint64(t.Durable))
-	b = storage.AppendText(b, t.ExpiryPolicy)
+	b = AppendText(b, t.ExpiryPolicy)
 	b = appendUint(b, uint64(t.Timeout))
 	b = appendUint(b, uint64(len(t.Capabilities)))
 	for _, c := range t.Capabilities {
-		b = storage.AppendText(b, c)
+		b = AppendText(b, c)
 	}
 	return b
 }
 
-func readTerminus(f *storage.Fields) rpc.Terminus {
+func readTerminus(f *Fields) rpc.Terminus {
 	t := rpc.Terminus{Durable: f.Uint32(), ExpiryPolicy: f.Text(), Timeout: f.Uint32()}
 	for n := f.Count(1); n > 0 && f.Err() == nil; n-- {
 		t.Capabilities = append(t.Capabilities, f.Text())
@@ -124,10 +123,10 @@ func readTerminus(f *storage.Fields) rpc.Terminus {
 }
 
 func appendHolder(b []byte, h Holder) []byte {
-	return appendUint(storage.AppendText(b, h.Router), h.Boot)
+	return appendUint(AppendText(b, h.Router), h.Boot)
 }
 
-func readHolder(f *storage.Fields) Holder { return Holder{Router: f.Text(), Boot: f.Uint()} }
+func readHolder(f *Fields) Holder { return Holder{Router: f.Text(), Boot: f.Uint()} }
 
 func (s *Subscription) append(b []byte) []byte {
 	features := uint64(0)
@@ -155,7 +154,7 @@ func (s *Subscription) append(b []byte) []byte {
 	b = appendUint(append(b, recordVersion), features)
 	b = appendUint(b, s.ID)
 	b = appendIdentity(b, s.Identity)
-	b = storage.AppendText(b, s.Address)
+	b = AppendText(b, s.Address)
 	b = appendTerminus(b, s.Terminus)
 	b = appendLimits(b, s.OperatorLimits)
 	b = appendLimits(b, s.ClientLimits)
@@ -171,9 +170,9 @@ func (s *Subscription) append(b []byte) []byte {
 	b = appendInt(b, s.Left)
 	b = append(b, byte(s.LeftBy))
 	b = appendInt(b, s.Created)
-	b = storage.AppendText(b, s.CreatedBy)
+	b = AppendText(b, s.CreatedBy)
 	b = appendUint(b, s.Replaces)
-	b = storage.AppendText(b, s.Reason)
+	b = AppendText(b, s.Reason)
 	b = appendUint(b, uint64(len(s.Gaps)))
 	for _, g := range s.Gaps {
 		b = appendHolder(b, g.Holder)
@@ -193,7 +192,7 @@ func (s *Subscription) append(b []byte) []byte {
 		b = appendInt(appendInt(b, s.Deletion.At), s.Deletion.Until)
 	}
 	if features&featureSelector != 0 {
-		b = storage.AppendText(b, s.Selector)
+		b = AppendText(b, s.Selector)
 	}
 	return b
 }

@@ -43,7 +43,7 @@ func (m *Machine) check() error {
 	return nil
 }
 
-func (t *topic) check(h storage.HeaderRecord) error {
+func (t *topic) check(h HeaderRecord) error {
 	switch {
 	case len(t.cursors) == 0:
 		return fmt.Errorf("it has no cursor")
@@ -129,7 +129,7 @@ func (c *cursor) check() error {
 	return nil
 }
 
-func (l *lane) check(h storage.HeaderRecord) error {
+func (l *lane) check(h HeaderRecord) error {
 	if l.id > h.LastLane {
 		return fmt.Errorf("its id is beyond the shard's counter")
 	}

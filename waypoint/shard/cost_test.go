@@ -4,8 +4,6 @@ import (
 	"fmt"
 	"testing"
 	"time"
-
-	"github.com/posthouse/posthouse/storage"
 )
 
 // null is a batch that writes nowhere.
@@ -47,7 +45,7 @@ func TestAPublishCostsTheSameHoweverManySubscribe(t *testing.T) {
 		r.crowd(cursors, "a")
 		r.fits(publishes(lane, 1, 100, 128, "a"))
 		bytes[i] = r.put.bytes
-		if w := r.put.writes; len(w) != 3 || w[storage.KeyMessage] != 100 || w[storage.KeyLane] != 1 || w[storage.KeyHeader] != 1 {
+		if w := r.put.writes; len(w) != 3 || w[KeyMessage] != 100 || w[KeyLane] != 1 || w[KeyHeader] != 1 {
 			t.Errorf("%d cursors: wrote %v, want messages, lane and header", cursors, w)
 		}
 	}

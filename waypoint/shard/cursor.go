@@ -3,8 +3,6 @@ package shard
 import (
 	"cmp"
 	"slices"
-
-	"github.com/posthouse/posthouse/storage"
 )
 
 // cursor is a subscription's place in a topic. What is up to the floor, and what is in ranges, is settled: confirmed or
@@ -170,16 +168,16 @@ func (c *cursor) forgetFailed(fn func(failed)) {
 	})
 }
 
-func (c *cursor) cursorRecord() storage.CursorRecord {
-	r := storage.CursorRecord{Topic: c.topic.id, Owner: c.owner, Name: c.name, Limits: c.limits, StartSeq: c.start.Seq,
+func (c *cursor) cursorRecord() CursorRecord {
+	r := CursorRecord{Topic: c.topic.id, Owner: c.owner, Name: c.name, Limits: c.limits, StartSeq: c.start.Seq,
 		Start: c.start.Totals, Gen: c.gen, Shared: c.shared, Interruptions: c.interruptions}
 	for _, h := range c.holders {
-		r.Holders = append(r.Holders, storage.HolderRecord(h))
+		r.Holders = append(r.Holders, HolderRecord(h))
 	}
 	return r
 }
 
-func (c *cursor) placeRecord() storage.PlaceRecord {
-	return storage.PlaceRecord{FloorSeq: c.floor.Seq, Floor: c.floor.Totals, Mark: c.mark, Confirmed: c.confirmed,
+func (c *cursor) placeRecord() PlaceRecord {
+	return PlaceRecord{FloorSeq: c.floor.Seq, Floor: c.floor.Totals, Mark: c.mark, Confirmed: c.confirmed,
 		GivenUp: c.givenUp}
 }

@@ -5,8 +5,6 @@ import (
 	"strings"
 	"testing"
 	"time"
-
-	"github.com/posthouse/posthouse/storage"
 )
 
 func TestInOrderConfirmMovesTheFloorAndWritesOneRecord(t *testing.T) {
@@ -16,7 +14,7 @@ func TestInOrderConfirmMovesTheFloorAndWritesOneRecord(t *testing.T) {
 	r.start(2, "a", Limits{})
 	m := r.publish(lane, "a", 10, 20, 30, 40)
 	r.fits(Command{Confirm: []Confirm{{Sub: 1, Ranges: m[:2]}, {Sub: 2, Ranges: []Range{over(m[0], m[3])}}}})
-	if len(r.put.writes) != 1 || r.put.writes[storage.KeyPlace] != 2 {
+	if len(r.put.writes) != 1 || r.put.writes[KeyPlace] != 2 {
 		t.Errorf("wrote %v, want two places", r.put.writes)
 	}
 	c := r.cursor(1)
@@ -323,7 +321,7 @@ func TestStartIsIdempotentAndEndTakesAllAway(t *testing.T) {
 		}
 	}
 	// Nothing but the counters is left.
-	if got := r.dump(); len(got) == 0 || got[0] != byte(storage.KeyHeader) || slices.Contains([]byte(got[:len(got)-1]), '\n') {
+	if got := r.dump(); len(got) == 0 || got[0] != byte(KeyHeader) || slices.Contains([]byte(got[:len(got)-1]), '\n') {
 		t.Errorf("left:\n%s", got)
 	}
 	r.sameAfterRestore()

@@ -1,7 +1,5 @@
 package shard
 
-import "github.com/posthouse/posthouse/storage"
-
 // cut is a place behind which a cursor holds nothing of its topic: what comes there counts as given up for the cause, and pins nothing. It costs no
 // publish anything, however many cursors are cut off. When the cursor goes on all of it is one range.
 type cut struct {
@@ -105,9 +103,9 @@ func (c *cursor) lost(time int64) {
 }
 
 func (t *turn) writeLoss(c *cursor) {
-	record := storage.LossRecord{Since: c.lostSince, Cause: c.cut.cause, CutSeq: c.cut.at.Seq, Cut: c.cut.at.Totals, CutTime: c.cut.time}
+	record := LossRecord{Since: c.lostSince, Cause: c.cut.cause, CutSeq: c.cut.at.Seq, Cut: c.cut.at.Totals, CutTime: c.cut.time}
 	t.value = record.Append(t.value[:0])
-	t.set(t.value, storage.KeyLoss, c.sub)
+	t.set(t.value, KeyLoss, c.sub)
 }
 
 func (r *restorer) loss(sub, _ uint64, value []byte) error {
@@ -115,7 +113,7 @@ func (r *restorer) loss(sub, _ uint64, value []byte) error {
 	if c == nil {
 		return errOrphan
 	}
-	var record storage.LossRecord
+	var record LossRecord
 	if err := record.Decode(value); err != nil {
 		return err
 	}

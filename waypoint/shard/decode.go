@@ -3,8 +3,6 @@ package shard
 import (
 	"errors"
 	"fmt"
-
-	"github.com/posthouse/posthouse/storage"
 )
 
 // ErrNewer says that a command was made by a newer version, whose meaning is not known here. It must not be
@@ -46,7 +44,7 @@ func (c *Command) Reset() {
 
 // decoder reads commands. Its memory is reused: what it decoded is valid until the next command.
 type decoder struct {
-	storage.Fields
+	Fields
 	intern    func([]byte) string // of addresses; may be nil
 	addresses []string
 	ranges    []Range   // of all items; items hold parts of it
@@ -57,7 +55,7 @@ type decoder struct {
 
 func (d *decoder) decode(c *Command, data []byte, intern func([]byte) string) error {
 	c.Reset()
-	d.Fields = storage.ReadFields(data)
+	d.Fields = ReadFields(data)
 	d.intern = intern
 	d.addresses, d.ranges, d.refusals, d.keys, d.also = d.addresses[:0], d.ranges[:0], d.refusals[:0], d.keys[:0], d.also[:0]
 	if v := d.Byte(); d.Err() == nil && v != commandVersion {
@@ -80,7 +78,7 @@ func (d *decoder) decode(c *Command, data []byte, intern func([]byte) string) er
 	case errors.Is(err, ErrNewer):
 		c.Reset()
 		return err
-	case errors.Is(err, storage.ErrNewerRecord):
+	case errors.Is(err, ErrNewerRecord):
 		c.Reset()
 		return fmt.Errorf("%w: %w", ErrNewer, err)
 	default:

@@ -21,9 +21,9 @@ func dump(state *storage.State, w io.Writer) (err error) {
 	}
 	defer func() { err = errors.Join(err, s.Close()) }()
 	out := bufio.NewWriter(w)
-	for _, kind := range []storage.KeyKind{storage.KeyHeader, storage.KeyLane, storage.KeyRefusal, storage.KeyCursor, storage.KeyPlace,
-		storage.KeyGap, storage.KeyRange, storage.KeyDeliveries, storage.KeyNotes, storage.KeyTopic, storage.KeyHole, storage.KeyMessage,
-		storage.KeyUpload, storage.KeyLarge, storage.KeyPart, storage.KeyPage, storage.KeySeen, storage.KeyStanding, storage.KeyLoss} {
+	for _, kind := range []KeyKind{KeyHeader, KeyLane, KeyRefusal, KeyCursor, KeyPlace,
+		KeyGap, KeyRange, KeyDeliveries, KeyNotes, KeyTopic, KeyHole, KeyMessage,
+		KeyUpload, KeyLarge, KeyPart, KeyPage, KeySeen, KeyStanding, KeyLoss} {
 		err := scan(s, kind, func(first, second uint64, value []byte) error {
 			text, err := dumpRecord(kind, value)
 			if err != nil {
@@ -39,50 +39,50 @@ func dump(state *storage.State, w io.Writer) (err error) {
 	return out.Flush()
 }
 
-func dumpRecord(kind storage.KeyKind, value []byte) (string, error) {
+func dumpRecord(kind KeyKind, value []byte) (string, error) {
 	var record interface{ Decode([]byte) error }
 	switch kind {
-	case storage.KeyHeader:
-		record = &storage.HeaderRecord{}
-	case storage.KeyLane:
-		record = &storage.LaneRecord{}
-	case storage.KeyCursor:
-		record = &storage.CursorRecord{}
-	case storage.KeyPlace:
-		record = &storage.PlaceRecord{}
-	case storage.KeyGap:
-		record = &storage.GapRecord{}
-	case storage.KeyRange, storage.KeyHole:
-		record = &storage.SpanRecord{}
-	case storage.KeyTopic:
-		record = &storage.TopicRecord{}
-	case storage.KeyStanding:
-		record = &storage.StandingRecord{}
-	case storage.KeyLoss:
-		record = &storage.LossRecord{}
-	case storage.KeyUpload, storage.KeyLarge:
-		record = &storage.PartsRecord{}
-	case storage.KeyPage:
-		record = &storage.PageRecord{}
-	case storage.KeySeen:
-		record = &storage.SeenRecord{}
-	case storage.KeyPart:
-		payload, err := storage.DecodePart(value)
+	case KeyHeader:
+		record = &HeaderRecord{}
+	case KeyLane:
+		record = &LaneRecord{}
+	case KeyCursor:
+		record = &CursorRecord{}
+	case KeyPlace:
+		record = &PlaceRecord{}
+	case KeyGap:
+		record = &GapRecord{}
+	case KeyRange, KeyHole:
+		record = &SpanRecord{}
+	case KeyTopic:
+		record = &TopicRecord{}
+	case KeyStanding:
+		record = &StandingRecord{}
+	case KeyLoss:
+		record = &LossRecord{}
+	case KeyUpload, KeyLarge:
+		record = &PartsRecord{}
+	case KeyPage:
+		record = &PageRecord{}
+	case KeySeen:
+		record = &SeenRecord{}
+	case KeyPart:
+		payload, err := DecodePart(value)
 		return fmt.Sprintf("%d bytes sha256=%x", len(payload), sha256.Sum256(payload)), err
-	case storage.KeyRefusal:
+	case KeyRefusal:
 		var r Refusal
 		err := r.DecodeRecord(value)
 		return fmt.Sprintf("%+v", r), err
-	case storage.KeyDeliveries:
-		var r storage.DeliveriesRecord
+	case KeyDeliveries:
+		var r DeliveriesRecord
 		err := r.Decode(value)
 		return fmt.Sprintf("%+v", r), err
-	case storage.KeyNotes:
-		var r storage.NotesRecord
+	case KeyNotes:
+		var r NotesRecord
 		err := r.Decode(value)
 		return fmt.Sprintf("version=%d %d bytes sha256=%x", r.Version, len(r.Notes), sha256.Sum256(r.Notes)), err
-	case storage.KeyMessage:
-		var r storage.MessageRecord
+	case KeyMessage:
+		var r MessageRecord
 		err := r.Decode(value)
 		return fmt.Sprintf("time=%d ttl=%d until=%d at=%v parts=%v %d bytes sha256=%x",
 			r.Time, r.TTL, r.Until, r.At, r.Parts, len(r.Payload), sha256.Sum256(r.Payload)), err

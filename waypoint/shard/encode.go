@@ -1,10 +1,6 @@
 package shard
 
-import (
-	"encoding/binary"
-
-	"github.com/posthouse/posthouse/storage"
-)
+import "encoding/binary"
 
 // A command is its version, a set of features, and a section for each part that is not empty: a tag, the number of
 // items, the items. Sections come in the order of their tags, each once. A new field or part comes with a new tag or a
@@ -55,25 +51,25 @@ const (
 func (c *Command) Encode(b []byte) []byte {
 	b = append(b, commandVersion, 0)
 	b = appendSection(b, tagLaneOpen, c.LaneOpen, func(b []byte, x *LaneOpen) []byte {
-		b = storage.AppendText(b, x.Router)
+		b = AppendText(b, x.Router)
 		return binary.AppendUvarint(b, x.Boot)
 	})
 	b = appendSection(b, tagLaneForget, c.LaneForget, appendNumber)
 	b = appendSection(b, tagStart, c.Start, func(b []byte, x *Start) []byte {
 		b = binary.AppendUvarint(b, x.Sub)
-		b = storage.AppendText(b, x.Address)
-		b = storage.AppendLimits(b, x.Limits)
-		b = storage.AppendText(b, x.Owner)
-		return storage.AppendText(b, x.Name)
+		b = AppendText(b, x.Address)
+		b = AppendLimits(b, x.Limits)
+		b = AppendText(b, x.Owner)
+		return AppendText(b, x.Name)
 	})
 	b = appendSection(b, tagEnd, c.End, appendNumber)
 	b = appendSection(b, tagLimits, c.Limits, func(b []byte, x *SetLimits) []byte {
 		b = binary.AppendUvarint(b, x.Sub)
-		return storage.AppendLimits(b, x.Limits)
+		return AppendLimits(b, x.Limits)
 	})
 	b = appendSection(b, tagAttach, c.Attach, func(b []byte, x *Attach) []byte {
 		b = appendNumbers(b, x.Sub, x.Gen, x.Boot, x.Mark)
-		return storage.AppendText(b, x.Router)
+		return AppendText(b, x.Router)
 	})
 	b = appendSection(b, tagLeave, c.Leave, func(b []byte, x *Leave) []byte { return appendNumbers(b, x.Sub, x.Gen, x.Mark) })
 	b = appendSection(b, tagAckRefusals, c.AckRefusals, func(b []byte, x *AckRefusals) []byte {
@@ -96,11 +92,11 @@ func (c *Command) Encode(b []byte) []byte {
 	b = c.appendSome(b, tagLife, func(p *Publish) (uint64, uint64) { return uint64(p.Life.TTL), uint64(p.Life.Until) })
 	b = appendSection(b, tagDropUpload, c.DropUpload, func(b []byte, x *DropUpload) []byte { return appendNumbers(b, x.Lane, x.Upload) })
 	b = appendSection(b, tagPart, c.Part, func(b []byte, p *Part) []byte {
-		return storage.AppendText(appendNumbers(b, p.Lane, p.Upload, p.Offset), p.Payload)
+		return AppendText(appendNumbers(b, p.Lane, p.Upload, p.Offset), p.Payload)
 	})
 	b = c.appendSome(b, tagRest, func(p *Publish) (uint64, uint64) { return p.Upload, p.Rest })
 	b = appendSection(b, tagNote, c.Note, func(b []byte, x *Note) []byte {
-		return storage.AppendText(appendNumbers(b, x.Sub, x.Seq), x.Notes)
+		return AppendText(appendNumbers(b, x.Sub, x.Seq), x.Notes)
 	})
 	b = appendSection(b, tagInterrupt, c.Interrupt, func(b []byte, x *Interrupt) []byte {
 		return appendNumbers(b, x.Sub, x.Through)
@@ -111,23 +107,23 @@ func (c *Command) Encode(b []byte) []byte {
 	b = appendSection(b, tagJoin, c.Join, appendJoin)
 	b = appendSection(b, tagQuit, c.Quit, func(b []byte, x *Quit) []byte { return appendJoin(b, (*Join)(x)) })
 	b = appendSection(b, tagStand, c.Stand, func(b []byte, x *Stand) []byte {
-		return storage.AppendStanding(binary.AppendUvarint(b, x.Sub), x.Standing)
+		return AppendStanding(binary.AppendUvarint(b, x.Sub), x.Standing)
 	})
 	b = appendSection(b, tagRename, c.Rename, func(b []byte, x *Rename) []byte {
-		return storage.AppendText(binary.AppendUvarint(b, x.Sub), x.Name)
+		return AppendText(binary.AppendUvarint(b, x.Sub), x.Name)
 	})
 	b = appendSection(b, tagResume, c.Resume, appendNumber)
 	b = appendSection(b, tagCut, c.Cut, func(b []byte, x *Cut) []byte {
 		b = append(binary.AppendUvarint(b, x.Sub), byte(x.Cause))
-		return storage.AppendTotals(binary.AppendUvarint(b, x.At.Seq), x.At.Totals)
+		return AppendTotals(binary.AppendUvarint(b, x.At.Seq), x.At.Totals)
 	})
 	b = appendOf(b, tagSelector, c.Start, func(s *Start) bool { return s.Selector != "" }, func(b []byte, s *Start) []byte {
-		return storage.AppendText(b, s.Selector)
+		return AppendText(b, s.Selector)
 	})
 	b = appendOf(b, tagAlso, c.Publish, func(p *Publish) bool { return len(p.Also) > 0 }, func(b []byte, p *Publish) []byte {
 		b = binary.AppendUvarint(b, uint64(len(p.Also)))
 		for _, x := range p.Also {
-			b = storage.AppendWindow(binary.AppendUvarint(b, x.Topic), x.Page)
+			b = AppendWindow(binary.AppendUvarint(b, x.Topic), x.Page)
 		}
 		return b
 	})
@@ -159,7 +155,7 @@ func appendOf[T any](b []byte, tag byte, items []T, has func(*T) bool, one func(
 // appendKeys writes the keys of the publishes that have one.
 func (c *Command) appendKeys(b []byte) []byte {
 	return appendOf(b, tagKey, c.Publish, func(p *Publish) bool { return p.Key != nil }, func(b []byte, p *Publish) []byte {
-		return storage.AppendWindow(append(append(b, p.Key.Producer[:]...), p.Key.ID[:]...), p.Key.Page)
+		return AppendWindow(append(append(b, p.Key.Producer[:]...), p.Key.ID[:]...), p.Key.Page)
 	})
 }
 
@@ -181,16 +177,16 @@ func (c *Command) appendPublish(b []byte) []byte {
 	}
 	addresses := newAddressTable(c.Publish)
 	b = appendSection(b, tagAddresses, addresses.list, func(b []byte, s *string) []byte {
-		return storage.AppendText(b, *s)
+		return AppendText(b, *s)
 	})
 	return appendSection(b, tagPublish, c.Publish, func(b []byte, p *Publish) []byte {
 		b = appendNumbers(b, p.Lane, p.N)
 		b = append(b, byte(p.Verdict))
 		b = binary.AppendUvarint(b, uint64(addresses.index(p.Address)))
 		if p.Verdict == Refuse {
-			return storage.AppendRefusal(b, p.refusal())
+			return AppendRefusal(b, p.refusal())
 		}
-		return storage.AppendText(b, p.Payload)
+		return AppendText(b, p.Payload)
 	})
 }
 
@@ -224,7 +220,7 @@ func appendNumbers(b []byte, numbers ...uint64) []byte {
 }
 
 func appendJoin(b []byte, x *Join) []byte {
-	return storage.AppendText(appendNumbers(b, x.Sub, x.Boot, x.Mark), x.Router)
+	return AppendText(appendNumbers(b, x.Sub, x.Boot, x.Mark), x.Router)
 }
 
 func appendConfirm(b []byte, x *Confirm) []byte {
@@ -250,7 +246,7 @@ func appendRanges(b []byte, ranges []Range) []byte {
 func appendRange(b []byte, r *Range) []byte {
 	b = binary.AppendUvarint(b, r.From)
 	b = binary.AppendVarint(b, int64(r.Through-r.From))
-	b = storage.AppendTotals(b, r.Before)
+	b = AppendTotals(b, r.Before)
 	b = binary.AppendVarint(b, int64(r.At.Messages-r.Before.Messages))
 	return binary.AppendVarint(b, int64(r.At.Bytes-r.Before.Bytes))
 }

@@ -1,50 +1,7 @@
 package shard
 
-import "github.com/posthouse/posthouse/storage"
-
-// What commands and records have in common is declared where the records are.
-type (
-	Totals   = storage.Totals
-	Limits   = storage.Limits
-	Overflow = storage.Overflow
-	Cause    = storage.Cause
-	Reason   = storage.Reason
-	Refusal  = storage.Refusal
-	Digest   = storage.Digest
-	Window   = storage.Window
-	Standing = storage.Standing
-)
-
-// Overhead is what a message counts beyond its payload.
-const Overhead = storage.Overhead
-
 // Size is what one message of that many bytes, with all its parts, adds to its topic's totals.
-func Size(bytes int) Totals { return Totals{Messages: 1, Bytes: storage.MessageBytes(bytes)} }
-
-const (
-	DropOldest = storage.DropOldest
-	DropNewest = storage.DropNewest
-	Reject     = storage.Reject
-	Suspend    = storage.Suspend
-
-	CauseMessages   = storage.CauseMessages
-	CauseBytes      = storage.CauseBytes
-	CauseAge        = storage.CauseAge
-	CauseInFlight   = storage.CauseInFlight
-	CauseRejected   = storage.CauseRejected
-	CauseExpired    = storage.CauseExpired
-	CauseIsolated   = storage.CauseIsolated
-	CauseLost       = storage.CauseLost
-	CauseDeliveries = storage.CauseDeliveries
-	CauseSuspended  = storage.CauseSuspended
-	CauseBudget     = storage.CauseBudget
-	CauseOperator   = storage.CauseOperator
-	CauseRequeued   = storage.CauseRequeued
-	CauseElsewhere  = storage.CauseElsewhere
-	Causes          = storage.Causes
-
-	ReasonVoid = storage.ReasonVoid
-)
+func Size(bytes int) Totals { return Totals{Messages: 1, Bytes: MessageBytes(bytes)} }
 
 // Position is a place in a topic: after the message at Seq, with the totals up to and including it.
 type Position struct {

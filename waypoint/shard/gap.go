@@ -1,10 +1,6 @@
 package shard
 
-import (
-	"slices"
-
-	"github.com/posthouse/posthouse/storage"
-)
+import "slices"
 
 // gap is what a cursor gave up and its subscriber has not confirmed to have heard, in pieces from old to new. Each entry
 // that gives something up makes pieces of its own, so that confirming an older version leaves the newer pieces.
@@ -13,7 +9,7 @@ import (
 // Its version is the newer one's: who has heard only of the older is told both again, rather than neither. Since old and
 // new neighbours are treated alike, the pieces come to cover about the same number of entries each: a subscriber whose
 // confirmations come late hears at most about a tenth of its gap twice, however fast it grows.
-type gap []storage.GapPiece
+type gap []GapPiece
 
 // grow adds what the entry at version gave up.
 func (g gap) grow(version, topic uint64, r Range, cause Cause) gap {
@@ -26,7 +22,7 @@ func (g gap) grow(version, topic uint64, r Range, cause Cause) gap {
 		p.Causes[cause] += t.Messages
 		return g
 	}
-	p := storage.GapPiece{First: version, Version: version, Topic: topic, From: r.From, Through: r.Through,
+	p := GapPiece{First: version, Version: version, Topic: topic, From: r.From, Through: r.Through,
 		After: r.At.Messages, Messages: t.Messages, Bytes: t.Bytes}
 	p.Causes[cause] = t.Messages
 	g = append(g, p)

@@ -1,10 +1,6 @@
 package shard
 
-import (
-	"testing"
-
-	"github.com/posthouse/posthouse/storage"
-)
+import "testing"
 
 // giveUp gives ranges up at the next index, which becomes the gap's version.
 func (r *replica) giveUp(sub uint64, cause Cause, ranges ...Range) uint64 {
@@ -42,7 +38,7 @@ func TestHeardClearsOnlyWhatThatVersionHad(t *testing.T) {
 	if g := r.cursor(1).Gap; g.Version != 0 || g.Messages != 0 || len(g.Ranges) != 0 {
 		t.Errorf("gap %+v", g)
 	}
-	if r.put.writes[storage.KeyGap] != 1 {
+	if r.put.writes[KeyGap] != 1 {
 		t.Errorf("wrote %v", r.put.writes)
 	}
 	r.sameAfterRestore()

@@ -60,15 +60,15 @@ func (r *replica) restart() {
 // counter passes writes on and counts them by the kind of their key.
 type counter struct {
 	to     *storage.Batch
-	writes map[storage.KeyKind]int
+	writes map[KeyKind]int
 	bytes  int
 }
 
 func (c *counter) count(key, value []byte) {
 	if c.writes == nil {
-		c.writes = make(map[storage.KeyKind]int)
+		c.writes = make(map[KeyKind]int)
 	}
-	c.writes[storage.KeyKind(key[0])]++
+	c.writes[KeyKind(key[0])]++
 	c.bytes += len(key) + len(value)
 }
 
@@ -255,8 +255,8 @@ func (r *replica) parts() map[uint64][]int {
 	r.t.Helper()
 	all := make(map[uint64][]int)
 	next := make(map[uint64]uint64)
-	err := scan(r.state, storage.KeyPart, func(id, offset uint64, value []byte) error {
-		payload, err := storage.DecodePart(value)
+	err := scan(r.state, KeyPart, func(id, offset uint64, value []byte) error {
+		payload, err := DecodePart(value)
 		if offset != next[id] {
 			r.t.Errorf("parts %d: one is at %d, want %d", id, offset, next[id])
 		}

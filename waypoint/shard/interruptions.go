@@ -1,15 +1,11 @@
 package shard
 
-import (
-	"slices"
-
-	"github.com/posthouse/posthouse/storage"
-)
+import "slices"
 
 // interruptions lists how often a cursor lost a router that may have held messages, in ascending order of position.
 // It holds ranges and not a count per message because a new leader knows only the cursor's mark, not which messages
 // below the mark were delivered.
-type interruptions []storage.Interruption
+type interruptions []Interruption
 
 // maxInterruptions bounds the list, which grows only while an old message stays unacknowledged.
 const maxInterruptions = 16
@@ -22,10 +18,10 @@ func (l interruptions) add(through, floor uint64) interruptions {
 		i++
 	}
 	if i == len(l) || l[i].Through != through {
-		l = slices.Insert(l, i, storage.Interruption{Through: through})
+		l = slices.Insert(l, i, Interruption{Through: through})
 	}
 	l[i].Times++
-	l = slices.DeleteFunc(l, func(x storage.Interruption) bool { return x.Through <= floor })
+	l = slices.DeleteFunc(l, func(x Interruption) bool { return x.Through <= floor })
 	if len(l) > maxInterruptions {
 		l[1].Times += l[0].Times
 		l = slices.Delete(l, 0, 1)

@@ -1,10 +1,6 @@
 package shard
 
-import (
-	"slices"
-
-	"github.com/posthouse/posthouse/storage"
-)
+import "slices"
 
 // lane is a router's numbered stream of publishes into the shard. There is one for each incarnation of a router.
 type lane struct {
@@ -33,8 +29,8 @@ func (l *lane) acknowledge(through uint64, fn func(n uint64)) {
 	l.refused = slices.Delete(l.refused, 0, i)
 }
 
-func (l *lane) record() storage.LaneRecord {
-	return storage.LaneRecord{Router: l.owner.router, Boot: l.owner.boot, Last: l.last, Active: l.active}
+func (l *lane) record() LaneRecord {
+	return LaneRecord{Router: l.owner.router, Boot: l.owner.boot, Last: l.last, Active: l.active}
 }
 
 func (l *lane) describe() Lane {

@@ -172,20 +172,20 @@ func TestAMalformedCommandDoesNothing(t *testing.T) {
 func TestRestoreRefusesWhatDoesNotFitTogether(t *testing.T) {
 	for name, damage := range map[string]func(r *replica, b *storage.Batch){
 		"no topic": func(r *replica, b *storage.Batch) {
-			b.Delete(storage.AppendKey(nil, storage.KeyTopic, 1))
+			b.Delete(AppendKey(nil, KeyTopic, 1))
 		},
 		"no cursor": func(r *replica, b *storage.Batch) {
-			b.Delete(storage.AppendKey(nil, storage.KeyCursor, 1))
+			b.Delete(AppendKey(nil, KeyCursor, 1))
 		},
 		"no messages": func(r *replica, b *storage.Batch) {
-			b.DeleteRange(storage.AppendKey(nil, storage.KeyMessage), storage.AppendKeyAfter(nil, storage.KeyMessage))
+			b.DeleteRange(AppendKey(nil, KeyMessage), AppendKeyAfter(nil, KeyMessage))
 		},
-		"no header": func(r *replica, b *storage.Batch) { b.Delete(storage.AppendKey(nil, storage.KeyHeader)) },
+		"no header": func(r *replica, b *storage.Batch) { b.Delete(AppendKey(nil, KeyHeader)) },
 		"an older place": func(r *replica, b *storage.Batch) {
-			place := storage.PlaceRecord{Floor: totals(1, 70), FloorSeq: 1}
-			b.Set(storage.AppendKey(nil, storage.KeyPlace, 1), place.Append(nil))
+			place := PlaceRecord{Floor: totals(1, 70), FloorSeq: 1}
+			b.Set(AppendKey(nil, KeyPlace, 1), place.Append(nil))
 		},
-		"a refusal of no lane": func(r *replica, b *storage.Batch) { b.Delete(storage.AppendKey(nil, storage.KeyLane, 1)) },
+		"a refusal of no lane": func(r *replica, b *storage.Batch) { b.Delete(AppendKey(nil, KeyLane, 1)) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newReplica(t, openStore(t), 1)

@@ -32,7 +32,7 @@ type Machine struct {
 	config Config
 
 	mu        sync.RWMutex // guards what follows; written by the group's goroutine alone, but for ages and expiries
-	header    storage.HeaderRecord
+	header    HeaderRecord
 	index     uint64 // of Applied
 	time      int64  // of the last command
 	topics    map[View]*topic
@@ -70,7 +70,7 @@ func New(config Config) *Machine {
 }
 
 func (m *Machine) forget() {
-	m.header = storage.HeaderRecord{}
+	m.header = HeaderRecord{}
 	m.topics = make(map[View]*topic)
 	m.selecting = make(map[string][]*topic)
 	m.sharers = make(map[uint64]int)

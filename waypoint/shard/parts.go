@@ -23,7 +23,7 @@ const (
 // inParts is something that lies in parts.
 type inParts struct {
 	number uint64 // an upload's in its lane, or a message's seq
-	storage.PartsRecord
+	PartsRecord
 }
 
 // partsList is what lies in parts of a lane or of a topic, by number.
@@ -88,7 +88,7 @@ func (m *Machine) Rest(topic, seq, offset uint64) (piece []byte, last bool, err 
 	if offset >= parts.Bytes {
 		return nil, true, nil
 	}
-	it, err := m.config.State.Iter(storage.AppendKey(nil, storage.KeyPart, parts.ID), storage.AppendKeyAfter(nil, storage.KeyPart, parts.ID))
+	it, err := m.config.State.Iter(AppendKey(nil, KeyPart, parts.ID), AppendKeyAfter(nil, KeyPart, parts.ID))
 	if err != nil {
 		return nil, false, err
 	}
@@ -99,7 +99,7 @@ func (m *Machine) Rest(topic, seq, offset uint64) (piece []byte, last bool, err 
 	return piece, offset+uint64(len(piece)) == parts.Bytes, err
 }
 
-func (m *Machine) partsOf(topic, seq uint64) (storage.PartsRecord, bool) {
+func (m *Machine) partsOf(topic, seq uint64) (PartsRecord, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if t := m.topicIDs[topic]; t != nil {
@@ -107,12 +107,12 @@ func (m *Machine) partsOf(topic, seq uint64) (storage.PartsRecord, bool) {
 			return t.large[i].PartsRecord, true
 		}
 	}
-	return storage.PartsRecord{}, false
+	return PartsRecord{}, false
 }
 
 // readPiece joins what the records of parts have from offset on, as far as they fit into a piece. What it returns counts only if the iterator has no error.
-func readPiece(it *storage.Iter, parts storage.PartsRecord, offset uint64) ([]byte, error) {
-	ok := it.SeekLT(storage.AppendKeyAfter(nil, storage.KeyPart, parts.ID, offset))
+func readPiece(it *storage.Iter, parts PartsRecord, offset uint64) ([]byte, error) {
+	ok := it.SeekLT(AppendKeyAfter(nil, KeyPart, parts.ID, offset))
 	if !ok {
 		return nil, storage.ErrNotFound // deleted meanwhile
 	}
@@ -132,8 +132,8 @@ func readPiece(it *storage.Iter, parts storage.PartsRecord, offset uint64) ([]by
 
 // partFrom is what the record that the iterator is on has from offset on. It is valid until the iterator moves.
 func partFrom(it *storage.Iter, offset uint64) ([]byte, error) {
-	_, id, at, ok := storage.ParseKey(it.Key())
-	payload, err := storage.DecodePart(it.Value())
+	_, id, at, ok := ParseKey(it.Key())
+	payload, err := DecodePart(it.Value())
 	if err == nil && (!ok || offset-at >= uint64(len(payload))) {
 		err = fmt.Errorf("%w: of the parts %d the one at %d is missing", storage.ErrCorrupt, id, offset)
 	}
@@ -144,7 +144,7 @@ func partFrom(it *storage.Iter, offset uint64) ([]byte, error) {
 }
 
 // check: numbers rise, something is there, and no id belongs to more than are said to share it.
-func (l partsList) check(ids, sharers map[uint64]int, h storage.HeaderRecord) error {
+func (l partsList) check(ids, sharers map[uint64]int, h HeaderRecord) error {
 	for i, x := range l {
 		if ids[x.ID] >= max(sharers[x.ID], 1) || x.ID == 0 || x.ID > h.LastSeq || x.Bytes == 0 || i > 0 && l[i-1].number >= x.number {
 			return fmt.Errorf("%d lies in parts %d of %d bytes, which are another's, or out of order, or not there", x.number, x.ID, x.Bytes)

@@ -163,12 +163,12 @@ func TestG10PartsAreReadAsTheyLie(t *testing.T) {
 	seq := r.fits(Command{Publish: []Publish{{Lane: lane, N: 1, Address: "a", Payload: []byte("head"), Upload: 1, Rest: kept}}}).Publish[0].At.Seq
 	topic := r.topic("a").ID
 	parts, _ := r.partsOf(topic, seq)
-	key := func(offset uint64) []byte { return storage.AppendKey(nil, storage.KeyPart, parts.ID, offset) }
+	key := func(offset uint64) []byte { return AppendKey(nil, KeyPart, parts.ID, offset) }
 
 	b := r.state.NewBatch()
 	defer b.Close()
 	b.DeleteRange(key(0), key(pieceBytes))
-	b.Set(key(0), storage.AppendPart(nil, []byte(body[:pieceBytes])))
+	b.Set(key(0), AppendPart(nil, []byte(body[:pieceBytes])))
 	b.Delete(key(pieceBytes + recordBytes))
 	if err := b.Commit(r.state.Applied() + 1); err != nil {
 		t.Fatal(err)

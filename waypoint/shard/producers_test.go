@@ -7,8 +7,6 @@ import (
 	"maps"
 	"slices"
 	"testing"
-
-	"github.com/posthouse/posthouse/storage"
 )
 
 // named publishes messages of a producer, each in an entry of its own, as a leader would: what is known is not kept again. It returns how many were kept.
@@ -93,7 +91,7 @@ func TestWhatIsKnownGoesWithItsTopic(t *testing.T) {
 		t.Errorf("%d were kept again", got)
 	}
 	r.fits(Command{End: []uint64{2}})
-	if n := r.records(storage.KeyPage) + r.records(storage.KeySeen); n != 0 {
+	if n := r.records(KeyPage) + r.records(KeySeen); n != 0 {
 		t.Errorf("%d records are left of a topic that has ended", n)
 	}
 	r.start(3, "a", Limits{})
@@ -130,7 +128,7 @@ func TestWhatNobodyIsThereForAnyMoreIsNotKnown(t *testing.T) {
 }
 
 // records counts records.
-func (r *replica) records(kind storage.KeyKind) (n int) {
+func (r *replica) records(kind KeyKind) (n int) {
 	r.t.Helper()
 	if err := scan(r.state, kind, func(uint64, uint64, []byte) error { n++; return nil }); err != nil {
 		r.t.Fatal(err)

@@ -30,7 +30,7 @@ type restorer struct {
 }
 
 func (r *restorer) run() error {
-	value, err := r.m.config.State.Get(storage.AppendKey(nil, storage.KeyHeader))
+	value, err := r.m.config.State.Get(AppendKey(nil, KeyHeader))
 	switch {
 	case errors.Is(err, storage.ErrNotFound):
 	case err != nil:
@@ -41,30 +41,30 @@ func (r *restorer) run() error {
 		}
 	}
 	for _, step := range []struct {
-		kind storage.KeyKind
+		kind KeyKind
 		one  func(first, second uint64, value []byte) error
 	}{
-		{storage.KeyTopic, r.topic},
-		{storage.KeyHole, r.hole},
-		{storage.KeyLarge, r.large},
-		{storage.KeyCursor, r.cursor},
-		{storage.KeyPlace, r.place},
-		{storage.KeyRange, r.span},
-		{storage.KeyDeliveries, r.deliveries},
-		{storage.KeyNotes, r.notes},
-		{storage.KeyGap, r.gap},
-		{storage.KeyStanding, r.standing},
-		{storage.KeyLoss, r.loss},
-		{storage.KeyLane, r.lane},
-		{storage.KeyRefusal, r.refusal},
-		{storage.KeyUpload, r.upload},
-		{storage.KeyPage, r.page},
-		{storage.KeySeen, r.seen},
+		{KeyTopic, r.topic},
+		{KeyHole, r.hole},
+		{KeyLarge, r.large},
+		{KeyCursor, r.cursor},
+		{KeyPlace, r.place},
+		{KeyRange, r.span},
+		{KeyDeliveries, r.deliveries},
+		{KeyNotes, r.notes},
+		{KeyGap, r.gap},
+		{KeyStanding, r.standing},
+		{KeyLoss, r.loss},
+		{KeyLane, r.lane},
+		{KeyRefusal, r.refusal},
+		{KeyUpload, r.upload},
+		{KeyPage, r.page},
+		{KeySeen, r.seen},
 	} {
 		if err := scan(r.m.config.State, step.kind, step.one); err != nil {
 			return err
 		}
-		if step.kind == storage.KeyHole {
+		if step.kind == KeyHole {
 			if err := r.heads(); err != nil {
 				return err
 			}
@@ -82,10 +82,10 @@ func (r *restorer) run() error {
 }
 
 // scan calls fn for each key of a kind, in order.
-func scan(state storage.Reader, kind storage.KeyKind, fn func(first, second uint64, value []byte) error) error {
+func scan(state storage.Reader, kind KeyKind, fn func(first, second uint64, value []byte) error) error {
 	var failed error
-	err := state.Scan(storage.AppendKey(nil, kind), storage.AppendKeyAfter(nil, kind), func(key, value []byte) bool {
-		_, first, second, ok := storage.ParseKey(key)
+	err := state.Scan(AppendKey(nil, kind), AppendKeyAfter(nil, kind), func(key, value []byte) bool {
+		_, first, second, ok := ParseKey(key)
 		if !ok {
 			failed = fmt.Errorf("%w: key %x", storage.ErrCorrupt, key)
 			return false
@@ -105,7 +105,7 @@ func scan(state storage.Reader, kind storage.KeyKind, fn func(first, second uint
 var errOrphan = fmt.Errorf("%w: it belongs to nothing", storage.ErrCorrupt)
 
 func (r *restorer) topic(id, _ uint64, value []byte) error {
-	var record storage.TopicRecord
+	var record TopicRecord
 	if err := record.Decode(value); err != nil {
 		return err
 	}
@@ -149,7 +149,7 @@ func (r *restorer) large(id, seq uint64, value []byte) error {
 }
 
 func readSpan(from uint64, value []byte) (Settled, error) {
-	var record storage.SpanRecord
+	var record SpanRecord
 	if err := record.Decode(value); err != nil {
 		return Settled{}, err
 	}
@@ -172,7 +172,7 @@ func (r *restorer) heads() error {
 
 // cursor makes the cursor; how far it is comes with its place.
 func (r *restorer) cursor(sub, _ uint64, value []byte) error {
-	var record storage.CursorRecord
+	var record CursorRecord
 	if err := record.Decode(value); err != nil {
 		return err
 	}
@@ -196,7 +196,7 @@ func (r *restorer) place(sub, _ uint64, value []byte) error {
 	if c == nil {
 		return errOrphan
 	}
-	var record storage.PlaceRecord
+	var record PlaceRecord
 	if err := record.Decode(value); err != nil {
 		return err
 	}
@@ -227,7 +227,7 @@ func (r *restorer) deliveries(sub, seq uint64, value []byte) error {
 	if c == nil {
 		return errOrphan
 	}
-	var record storage.DeliveriesRecord
+	var record DeliveriesRecord
 	if err := record.Decode(value); err != nil {
 		return err
 	}
@@ -240,7 +240,7 @@ func (r *restorer) notes(sub, seq uint64, value []byte) error {
 	if c == nil {
 		return errOrphan
 	}
-	var record storage.NotesRecord
+	var record NotesRecord
 	if err := record.Decode(value); err != nil {
 		return err
 	}
@@ -253,7 +253,7 @@ func (r *restorer) gap(sub, _ uint64, value []byte) error {
 	if c == nil {
 		return errOrphan
 	}
-	var record storage.GapRecord
+	var record GapRecord
 	if err := record.Decode(value); err != nil {
 		return err
 	}
@@ -266,14 +266,14 @@ func (r *restorer) standing(sub, _ uint64, value []byte) error {
 	if c == nil {
 		return errOrphan
 	}
-	var record storage.StandingRecord
+	var record StandingRecord
 	err := record.Decode(value)
 	c.standing = record.Standing
 	return err
 }
 
 func (r *restorer) lane(id, _ uint64, value []byte) error {
-	var record storage.LaneRecord
+	var record LaneRecord
 	if err := record.Decode(value); err != nil {
 		return err
 	}
@@ -310,7 +310,7 @@ func (r *restorer) upload(id, number uint64, value []byte) error {
 }
 
 func (r *restorer) page(number, _ uint64, value []byte) error {
-	var record storage.PageRecord
+	var record PageRecord
 	if err := record.Decode(value); err != nil {
 		return err
 	}
@@ -327,7 +327,7 @@ func (r *restorer) seen(number, seq uint64, value []byte) error {
 	if g == nil {
 		return errOrphan
 	}
-	var record storage.SeenRecord
+	var record SeenRecord
 	if err := record.Decode(value); err != nil {
 		return err
 	}

@@ -4,8 +4,6 @@ import (
 	"cmp"
 	"slices"
 	"strings"
-
-	"github.com/posthouse/posthouse/storage"
 )
 
 // Selectors. What one selects of an address is a topic of its own, with all that a topic has: its totals are those of what is selected, so limits, gaps and what may
@@ -90,7 +88,7 @@ func (t *turn) keepersOf(p *Publish) (n int) {
 }
 
 // keep has a publish kept by all who have it; false if there is nobody (any more). parts are what follows its payload.
-func (t *turn) keep(p *Publish, parts storage.PartsRecord) (out PublishResult, kept bool) {
+func (t *turn) keep(p *Publish, parts PartsRecord) (out PublishResult, kept bool) {
 	n := t.keepersOf(p)
 	if n == 0 {
 		return out, false
@@ -121,10 +119,10 @@ func (t *turn) keep(p *Publish, parts storage.PartsRecord) (out PublishResult, k
 }
 
 // setApart writes the end of a payload that lies once for several. Its id is the seq of the first of them, which is nobody else's.
-func (t *turn) setApart(end []byte) storage.PartsRecord {
-	parts := storage.PartsRecord{ID: t.m.header.LastSeq + 1, Bytes: uint64(len(end))}
-	t.value = storage.AppendPart(t.value[:0], end)
-	t.set(t.value, storage.KeyPart, parts.ID, 0)
+func (t *turn) setApart(end []byte) PartsRecord {
+	parts := PartsRecord{ID: t.m.header.LastSeq + 1, Bytes: uint64(len(end))}
+	t.value = AppendPart(t.value[:0], end)
+	t.set(t.value, KeyPart, parts.ID, 0)
 	return parts
 }
 

@@ -3,8 +3,6 @@ package shard
 import (
 	"cmp"
 	"slices"
-
-	"github.com/posthouse/posthouse/storage"
 )
 
 // topic is what is kept in memory of a topic.
@@ -116,8 +114,8 @@ func (t *topic) floor() Position {
 // kept is what is on disk.
 func (t *topic) kept() Totals { return t.head.Totals.Sub(t.tail.Totals).Sub(t.holes.totals()) }
 
-func (t *topic) record() storage.TopicRecord {
-	return storage.TopicRecord{Address: t.view.Address, Selector: t.view.Selector, TailSeq: t.tail.Seq, Tail: t.tail.Totals}
+func (t *topic) record() TopicRecord {
+	return TopicRecord{Address: t.view.Address, Selector: t.view.Selector, TailSeq: t.tail.Seq, Tail: t.tail.Totals}
 }
 
 // touchHoles remembers the holes as they are stored, before the first change by a command.

@@ -1,9 +1,5 @@
 package shard
 
-import (
-	"github.com/posthouse/posthouse/storage"
-)
-
 // turn is the application of one command: where it writes, what it has changed in memory and must still write, and what
 // it tells. Records are written once, at its end, however often a command changes them.
 type turn struct {
@@ -11,12 +7,12 @@ type turn struct {
 	batch  batch
 	result *Result
 
-	header  storage.HeaderRecord // as it was
-	cursors []*cursor            // changed
-	topics  []*topic             // changed
-	lanes   []*lane              // changed
-	kept    []keptMessage        // by seq
-	keepers []keeper             // of the publish that is applied
+	header  HeaderRecord  // as it was
+	cursors []*cursor     // changed
+	topics  []*topic      // changed
+	lanes   []*lane       // changed
+	kept    []keptMessage // by seq
+	keepers []keeper      // of the publish that is applied
 
 	// memory that is used again
 	key, upper, value []byte
@@ -143,25 +139,25 @@ func (t *turn) end() {
 	if t.m.header != t.header {
 		t.m.header.Time = t.m.time
 		t.value = t.m.header.Append(t.value[:0])
-		t.set(t.value, storage.KeyHeader)
+		t.set(t.value, KeyHeader)
 	}
 	t.batch, t.result = nil, nil
 }
 
-func (t *turn) set(value []byte, kind storage.KeyKind, numbers ...uint64) {
-	t.key = storage.AppendKey(t.key[:0], kind, numbers...)
+func (t *turn) set(value []byte, kind KeyKind, numbers ...uint64) {
+	t.key = AppendKey(t.key[:0], kind, numbers...)
 	t.batch.Set(t.key, value)
 }
 
-func (t *turn) delete(kind storage.KeyKind, numbers ...uint64) {
-	t.key = storage.AppendKey(t.key[:0], kind, numbers...)
+func (t *turn) delete(kind KeyKind, numbers ...uint64) {
+	t.key = AppendKey(t.key[:0], kind, numbers...)
 	t.batch.Delete(t.key)
 }
 
 // deleteAll deletes all keys that begin with kind and first.
-func (t *turn) deleteAll(kind storage.KeyKind, first uint64) {
-	t.key = storage.AppendKey(t.key[:0], kind, first)
-	t.upper = storage.AppendKeyAfter(t.upper[:0], kind, first)
+func (t *turn) deleteAll(kind KeyKind, first uint64) {
+	t.key = AppendKey(t.key[:0], kind, first)
+	t.upper = AppendKeyAfter(t.upper[:0], kind, first)
 	t.batch.DeleteRange(t.key, t.upper)
 }
 

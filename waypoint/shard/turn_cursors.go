@@ -3,8 +3,6 @@ package shard
 import (
 	"cmp"
 	"slices"
-
-	"github.com/posthouse/posthouse/storage"
 )
 
 // start makes a cursor. A second start of a subscription finds the first one's.
@@ -56,23 +54,23 @@ func (t *turn) endCursor(sub uint64) {
 	c.topic.removeCursor(c)
 	m.unrankAge(c)
 	m.lookNever(c)
-	t.delete(storage.KeyCursor, sub)
-	t.delete(storage.KeyPlace, sub)
+	t.delete(KeyCursor, sub)
+	t.delete(KeyPlace, sub)
 	if len(c.gap) > 0 {
-		t.delete(storage.KeyGap, sub)
+		t.delete(KeyGap, sub)
 	}
 	if len(c.ranges) > 0 {
-		t.deleteAll(storage.KeyRange, sub)
+		t.deleteAll(KeyRange, sub)
 	}
 	if c.standing != (Standing{}) {
-		t.delete(storage.KeyStanding, sub)
+		t.delete(KeyStanding, sub)
 	}
 	if c.lostSince != 0 {
-		t.delete(storage.KeyLoss, sub)
+		t.delete(KeyLoss, sub)
 	}
 	if len(c.failed) > 0 {
-		t.deleteAll(storage.KeyDeliveries, sub)
-		t.deleteAll(storage.KeyNotes, sub)
+		t.deleteAll(KeyDeliveries, sub)
+		t.deleteAll(KeyNotes, sub)
 	}
 	if len(c.topic.cursors) == 0 {
 		t.removeTopic(c.topic)
@@ -81,12 +79,12 @@ func (t *turn) endCursor(sub uint64) {
 
 func (t *turn) removeTopic(topic *topic) {
 	t.m.leave(topic)
-	t.delete(storage.KeyTopic, topic.id)
+	t.delete(KeyTopic, topic.id)
 	if len(topic.holes) > 0 {
-		t.deleteAll(storage.KeyHole, topic.id)
+		t.deleteAll(KeyHole, topic.id)
 	}
 	if topic.head.Seq > topic.tail.Seq {
-		t.deleteAll(storage.KeyMessage, topic.id)
+		t.deleteAll(KeyMessage, topic.id)
 	}
 	t.deleteLarge(topic, 0, ^uint64(0))
 	t.forgetProducers(topic)
@@ -246,10 +244,10 @@ func (t *turn) forgetFailed(c *cursor) {
 	}
 	c.forgetFailed(func(f failed) {
 		if f.count > 0 || f.failures > 0 {
-			t.delete(storage.KeyDeliveries, c.sub, f.seq)
+			t.delete(KeyDeliveries, c.sub, f.seq)
 		}
 		if f.noted > 0 {
-			t.delete(storage.KeyNotes, c.sub, f.seq)
+			t.delete(KeyNotes, c.sub, f.seq)
 		}
 	})
 }
@@ -264,9 +262,9 @@ func (t *turn) fail(x *Fail) {
 	}
 	f := c.needFailed(x.Seq)
 	f.count, f.failures = max(f.count, x.Count), max(f.failures, x.Failures)
-	record := storage.DeliveriesRecord{Count: f.count, Failures: f.failures}
+	record := DeliveriesRecord{Count: f.count, Failures: f.failures}
 	t.value = record.Append(t.value[:0])
-	t.set(t.value, storage.KeyDeliveries, x.Sub, x.Seq)
+	t.set(t.value, KeyDeliveries, x.Sub, x.Seq)
 }
 
 func (t *turn) note(x *Note) {
@@ -276,9 +274,9 @@ func (t *turn) note(x *Note) {
 	}
 	f := c.needFailed(x.Seq)
 	f.noted++
-	record := storage.NotesRecord{Version: f.noted, Notes: x.Notes}
+	record := NotesRecord{Version: f.noted, Notes: x.Notes}
 	t.value = record.Append(t.value[:0])
-	t.set(t.value, storage.KeyNotes, x.Sub, x.Seq)
+	t.set(t.value, KeyNotes, x.Sub, x.Seq)
 }
 
 func (t *turn) heard(x *Heard) {
@@ -322,12 +320,12 @@ func (t *turn) writeCursor(c *cursor) {
 	if d&dirtyCursor != 0 {
 		record := c.cursorRecord()
 		t.value = record.Append(t.value[:0])
-		t.set(t.value, storage.KeyCursor, c.sub)
+		t.set(t.value, KeyCursor, c.sub)
 	}
 	if d&dirtyPlace != 0 {
 		record := c.placeRecord()
 		t.value = record.Append(t.value[:0])
-		t.set(t.value, storage.KeyPlace, c.sub)
+		t.set(t.value, KeyPlace, c.sub)
 	}
 	if d&dirtyGap != 0 {
 		t.writeGap(c)
@@ -339,36 +337,36 @@ func (t *turn) writeCursor(c *cursor) {
 		t.writeLoss(c)
 	}
 	if d&dirtyRanges != 0 {
-		t.writeSpans(storage.KeyRange, c.sub, c.rangesBefore, c.ranges)
+		t.writeSpans(KeyRange, c.sub, c.rangesBefore, c.ranges)
 	}
 }
 
 func (t *turn) writeStanding(c *cursor) {
 	if c.standing == (Standing{}) {
-		t.delete(storage.KeyStanding, c.sub)
+		t.delete(KeyStanding, c.sub)
 		return
 	}
-	record := storage.StandingRecord{Standing: c.standing}
+	record := StandingRecord{Standing: c.standing}
 	t.value = record.Append(t.value[:0])
-	t.set(t.value, storage.KeyStanding, c.sub)
+	t.set(t.value, KeyStanding, c.sub)
 }
 
 func (t *turn) writeGap(c *cursor) {
 	if len(c.gap) == 0 {
-		t.delete(storage.KeyGap, c.sub)
+		t.delete(KeyGap, c.sub)
 		return
 	}
-	record := storage.GapRecord{Pieces: c.gap}
+	record := GapRecord{Pieces: c.gap}
 	t.value = record.Append(t.value[:0])
-	t.set(t.value, storage.KeyGap, c.sub)
+	t.set(t.value, KeyGap, c.sub)
 }
 
 // writeSpans writes what has changed.
-func (t *turn) writeSpans(kind storage.KeyKind, owner uint64, before, after spans) {
+func (t *turn) writeSpans(kind KeyKind, owner uint64, before, after spans) {
 	before.diff(after, func(from uint64) {
 		t.delete(kind, owner, from)
 	}, func(s *Settled) {
-		record := storage.SpanRecord{Through: s.Through, Before: s.Before, At: s.At, Cause: s.Cause}
+		record := SpanRecord{Through: s.Through, Before: s.Before, At: s.At, Cause: s.Cause}
 		t.value = record.Append(t.value[:0])
 		t.set(t.value, kind, owner, s.From)
 	})

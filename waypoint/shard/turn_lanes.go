@@ -1,9 +1,5 @@
 package shard
 
-import (
-	"github.com/posthouse/posthouse/storage"
-)
-
 // openLane: a router that did not hear of its lane asks again and gets the same one.
 func (t *turn) openLane(i int, x *LaneOpen) {
 	m := t.m
@@ -32,9 +28,9 @@ func (t *turn) forgetLane(id uint64) {
 	}
 	delete(m.lanes, id)
 	delete(m.owners, l.owner)
-	t.delete(storage.KeyLane, id)
+	t.delete(KeyLane, id)
 	if len(l.refused) > 0 {
-		t.deleteAll(storage.KeyRefusal, id)
+		t.deleteAll(KeyRefusal, id)
 	}
 	t.forgetUploads(l)
 }
@@ -45,7 +41,7 @@ func (t *turn) ackRefusals(x *AckRefusals) {
 		return
 	}
 	t.touchLane(l)
-	l.acknowledge(x.Through, func(n uint64) { t.delete(storage.KeyRefusal, x.Lane, n) })
+	l.acknowledge(x.Through, func(n uint64) { t.delete(KeyRefusal, x.Lane, n) })
 }
 
 // publish takes a publish whose number is its lane's next one. Any other is left out, so that one that was proposed twice is
@@ -88,19 +84,19 @@ func (t *turn) publish(p *Publish) PublishResult {
 func (t *turn) refuse(l *lane, n uint64, r Refusal) PublishResult {
 	l.refused = append(l.refused, Refused{N: n, Refusal: r})
 	t.value = r.AppendRecord(t.value[:0])
-	t.set(t.value, storage.KeyRefusal, l.id, n)
+	t.set(t.value, KeyRefusal, l.id, n)
 	return PublishResult{Status: StatusRefused}
 }
 
 // keepIn writes the message and nothing else: no cursor, however many there are. parts are what follows its payload.
-func (t *turn) keepIn(k keeper, p *Publish, payload []byte, parts storage.PartsRecord) {
+func (t *turn) keepIn(k keeper, p *Publish, payload []byte, parts PartsRecord) {
 	m, topic := t.m, k.topic
 	m.header.LastSeq++
 	topic.head = Position{Seq: m.header.LastSeq, Totals: topic.head.Totals.Add(p.Size())}
-	record := storage.MessageRecord{Time: m.time, At: topic.head.Totals, TTL: p.Life.TTL, Until: p.Life.Until,
+	record := MessageRecord{Time: m.time, At: topic.head.Totals, TTL: p.Life.TTL, Until: p.Life.Until,
 		Parts: parts, Payload: payload}
 	t.value = record.Append(t.value[:0])
-	t.set(t.value, storage.KeyMessage, topic.id, topic.head.Seq)
+	t.set(t.value, KeyMessage, topic.id, topic.head.Seq)
 	if parts.ID != 0 {
 		t.keepLarge(topic, parts)
 	}
@@ -132,5 +128,5 @@ func (t *turn) writeLane(l *lane) {
 	}
 	record := l.record()
 	t.value = record.Append(t.value[:0])
-	t.set(t.value, storage.KeyLane, l.id)
+	t.set(t.value, KeyLane, l.id)
 }

@@ -1,10 +1,6 @@
 package shard
 
-import (
-	"slices"
-
-	"github.com/posthouse/posthouse/storage"
-)
+import "slices"
 
 // part keeps a part that is its upload's next one. Any other is left out: what the upload has then says where to go on.
 func (t *turn) part(p *Part) {
@@ -19,16 +15,16 @@ func (t *turn) part(p *Part) {
 		return
 	case !found:
 		t.m.header.LastSeq++
-		l.uploads = slices.Insert(l.uploads, i, inParts{p.Upload, storage.PartsRecord{ID: t.m.header.LastSeq}})
+		l.uploads = slices.Insert(l.uploads, i, inParts{p.Upload, PartsRecord{ID: t.m.header.LastSeq}})
 	}
 	u := &l.uploads[i]
 	for payload := range slices.Chunk(p.Payload, recordBytes) {
-		t.value = storage.AppendPart(t.value[:0], payload)
-		t.set(t.value, storage.KeyPart, u.ID, u.Bytes)
+		t.value = AppendPart(t.value[:0], payload)
+		t.set(t.value, KeyPart, u.ID, u.Bytes)
 		u.Bytes += uint64(len(payload))
 	}
 	t.value = u.Append(t.value[:0])
-	t.set(t.value, storage.KeyUpload, l.id, u.number)
+	t.set(t.value, KeyUpload, l.id, u.number)
 }
 
 func (t *turn) dropUpload(x *DropUpload) {
@@ -43,16 +39,16 @@ func (t *turn) dropUpload(x *DropUpload) {
 }
 
 // takeUpload ends an upload, if there is one. Its parts are whoever's gets their id.
-func (t *turn) takeUpload(l *lane, number uint64) (parts storage.PartsRecord) {
+func (t *turn) takeUpload(l *lane, number uint64) (parts PartsRecord) {
 	if i, found := l.uploads.find(number); found {
 		parts = l.uploads[i].PartsRecord
 		l.uploads = slices.Delete(l.uploads, i, i+1)
-		t.delete(storage.KeyUpload, l.id, number)
+		t.delete(KeyUpload, l.id, number)
 	}
 	return parts
 }
 
-func (t *turn) deleteParts(id uint64) { t.deleteAll(storage.KeyPart, id) }
+func (t *turn) deleteParts(id uint64) { t.deleteAll(KeyPart, id) }
 
 // forgetUploads deletes all uploads of a lane.
 func (t *turn) forgetUploads(l *lane) {
@@ -60,15 +56,15 @@ func (t *turn) forgetUploads(l *lane) {
 		t.deleteParts(u.ID)
 	}
 	if len(l.uploads) > 0 {
-		t.deleteAll(storage.KeyUpload, l.id)
+		t.deleteAll(KeyUpload, l.id)
 	}
 }
 
 // keepLarge notes that the topic's last message goes on in parts.
-func (t *turn) keepLarge(topic *topic, parts storage.PartsRecord) {
+func (t *turn) keepLarge(topic *topic, parts PartsRecord) {
 	topic.large = append(topic.large, inParts{topic.head.Seq, parts})
 	t.value = parts.Append(t.value[:0])
-	t.set(t.value, storage.KeyLarge, topic.id, topic.head.Seq)
+	t.set(t.value, KeyLarge, topic.id, topic.head.Seq)
 }
 
 // deleteLarge deletes the parts of a topic's messages from one position through another.
@@ -77,7 +73,7 @@ func (t *turn) deleteLarge(topic *topic, from, through uint64) {
 	end := first
 	for ; end < len(topic.large) && topic.large[end].number <= through; end++ {
 		t.releaseParts(topic.large[end].ID)
-		t.delete(storage.KeyLarge, topic.id, topic.large[end].number)
+		t.delete(KeyLarge, topic.id, topic.large[end].number)
 	}
 	topic.large = slices.Delete(topic.large, first, end)
 }

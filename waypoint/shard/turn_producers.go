@@ -1,10 +1,6 @@
 package shard
 
-import (
-	"slices"
-
-	"github.com/posthouse/posthouse/storage"
-)
+import "slices"
 
 // remember notes the topic's last message by what its producer calls it. A window that is not zero begins a page.
 func (t *turn) remember(topic *topic, k *Key, window Window) {
@@ -14,14 +10,14 @@ func (t *turn) remember(topic *topic, k *Key, window Window) {
 		g = p.pages[len(p.pages)-1]
 	} else {
 		g = m.addPage(topic, seq, k.Producer, window)
-		record := storage.PageRecord{Topic: topic.id, Producer: k.Producer, Window: window}
+		record := PageRecord{Topic: topic.id, Producer: k.Producer, Window: window}
 		t.value = record.Append(t.value[:0])
-		t.set(t.value, storage.KeyPage, g.number)
+		t.set(t.value, KeyPage, g.number)
 	}
 	m.addKnown(g, k.ID, seq, m.time)
-	record := storage.SeenRecord{Time: m.time, ID: k.ID}
+	record := SeenRecord{Time: m.time, ID: k.ID}
 	t.value = record.Append(t.value[:0])
-	t.set(t.value, storage.KeySeen, g.number, seq)
+	t.set(t.value, KeySeen, g.number, seq)
 }
 
 // knows says whether the topic has kept a message, for a subscription that is still there. Who says so of one that is in the same command can't know what becomes of that.
@@ -40,8 +36,8 @@ func (t *turn) forget(g *page) {
 		return
 	}
 	t.m.removePage(g)
-	t.delete(storage.KeyPage, g.number)
-	t.deleteAll(storage.KeySeen, g.number)
+	t.delete(KeyPage, g.number)
+	t.deleteAll(KeySeen, g.number)
 }
 
 // forgetProducers deletes all that is remembered of a topic's producers.

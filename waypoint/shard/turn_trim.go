@@ -1,10 +1,6 @@
 package shard
 
-import (
-	"slices"
-
-	"github.com/posthouse/posthouse/storage"
-)
+import "slices"
 
 // trim deletes what no cursor needs of a range. At the topic's old end its tail moves; inside, a hole remains, so that
 // totals at positions behind it stay right.
@@ -34,8 +30,8 @@ func (t *turn) trim(i int, x *Trim) {
 }
 
 func (t *turn) deleteMessages(topic *topic, r Range) {
-	t.key = storage.AppendKey(t.key[:0], storage.KeyMessage, topic.id, r.From)
-	t.upper = storage.AppendKeyAfter(t.upper[:0], storage.KeyMessage, topic.id, r.Through)
+	t.key = AppendKey(t.key[:0], KeyMessage, topic.id, r.From)
+	t.upper = AppendKeyAfter(t.upper[:0], KeyMessage, topic.id, r.Through)
 	t.batch.DeleteRange(t.key, t.upper)
 	t.deleteLarge(topic, r.From, r.Through)
 	t.result.Trimmed = t.result.Trimmed.Add(r.Totals())
@@ -54,10 +50,10 @@ func (t *turn) writeTopic(topic *topic) {
 	if tailChanged {
 		record := topic.record()
 		t.value = record.Append(t.value[:0])
-		t.set(t.value, storage.KeyTopic, topic.id)
+		t.set(t.value, KeyTopic, topic.id)
 	}
 	if holesDirty {
-		t.writeSpans(storage.KeyHole, topic.id, topic.holesBefore, topic.holes)
+		t.writeSpans(KeyHole, topic.id, topic.holesBefore, topic.holes)
 	}
 }
 

@@ -11,7 +11,7 @@ import (
 
 // Message reads one message with a payload of the caller's own, or storage.ErrNotFound.
 func (m *Machine) Message(topic, seq uint64) (Message, error) {
-	value, err := m.config.State.Get(storage.AppendKey(nil, storage.KeyMessage, topic, seq))
+	value, err := m.config.State.Get(AppendKey(nil, KeyMessage, topic, seq))
 	if err != nil {
 		return Message{}, err
 	}
@@ -19,7 +19,7 @@ func (m *Machine) Message(topic, seq uint64) (Message, error) {
 }
 
 func readMessage(seq uint64, value []byte) (Message, error) {
-	var record storage.MessageRecord
+	var record MessageRecord
 	if err := record.Decode(value); err != nil {
 		return Message{}, err
 	}
@@ -31,14 +31,14 @@ func readMessage(seq uint64, value []byte) (Message, error) {
 // Notes reads what a subscriber has put into a message's annotations, and the version that Noted had then; nothing and 0 if there are none (any more).
 // The caller owns the result.
 func (m *Machine) Notes(sub, seq uint64) ([]byte, uint32, error) {
-	value, err := m.config.State.Get(storage.AppendKey(nil, storage.KeyNotes, sub, seq))
+	value, err := m.config.State.Get(AppendKey(nil, KeyNotes, sub, seq))
 	if errors.Is(err, storage.ErrNotFound) {
 		return nil, 0, nil
 	}
 	if err != nil {
 		return nil, 0, err
 	}
-	var record storage.NotesRecord
+	var record NotesRecord
 	if err := record.Decode(value); err != nil {
 		return nil, 0, fmt.Errorf("notes of message %d: %w", seq, err)
 	}
@@ -123,7 +123,7 @@ func (m *Machine) TotalsAt(topic, seq uint64) (Totals, error) {
 
 // lastMessage is the last message of a topic up to seq, without its payload.
 func lastMessage(state storage.Reader, topic, seq uint64) (last Message, found bool, err error) {
-	it, err := state.Iter(storage.AppendKey(nil, storage.KeyMessage, topic), storage.AppendKeyAfter(nil, storage.KeyMessage, topic, seq))
+	it, err := state.Iter(AppendKey(nil, KeyMessage, topic), AppendKeyAfter(nil, KeyMessage, topic, seq))
 	if err != nil {
 		return Message{}, false, err
 	}
@@ -135,7 +135,7 @@ func lastMessage(state storage.Reader, topic, seq uint64) (last Message, found b
 }
 
 func messageOf(it *storage.Iter) (Message, error) {
-	_, _, seq, ok := storage.ParseKey(it.Key())
+	_, _, seq, ok := ParseKey(it.Key())
 	if !ok {
 		return Message{}, fmt.Errorf("%w: key %x", storage.ErrCorrupt, it.Key())
 	}
@@ -172,7 +172,7 @@ func (m *Machine) Pending(sub, from uint64) (*Walk, error) {
 }
 
 func (m *Machine) walk(topic, from, through uint64, skip spans) (*Walk, error) {
-	it, err := m.config.State.Iter(storage.AppendKey(nil, storage.KeyMessage, topic, from), storage.AppendKeyAfter(nil, storage.KeyMessage, topic, through))
+	it, err := m.config.State.Iter(AppendKey(nil, KeyMessage, topic, from), AppendKeyAfter(nil, KeyMessage, topic, through))
 	if err != nil {
 		return nil, err
 	}
@@ -212,7 +212,7 @@ func (w *Walk) Next() bool {
 		if len(w.skip) == 0 || w.skip[0].From > w.message.Seq {
 			return true
 		}
-		on = w.it.SeekGE(storage.AppendKey(nil, storage.KeyMessage, w.topic, w.skip[0].Through+1))
+		on = w.it.SeekGE(AppendKey(nil, KeyMessage, w.topic, w.skip[0].Through+1))
 	}
 	return false
 }

@@ -5,7 +5,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -67,7 +66,7 @@ func TestG06DropNewest(t *testing.T) {
 // TestDropNewestByBytes has a message that never fits be the only one that is lost.
 func TestDropNewestByBytes(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxBytes: 10 * storage.MessageBytes(100), Overflow: rpc.OverflowDropNewest})
+		sub := w.start("news", rpc.Limits{MaxBytes: 10 * shard.MessageBytes(100), Overflow: rpc.OverflowDropNewest})
 		p := w.agent("r1", 1)
 		p.publishN("news", 3, 100)
 		p.publishN("news", 1, 5000)
@@ -135,7 +134,7 @@ func TestOverflowChanges(t *testing.T) {
 		{"take more", rpc.Limits{MaxMessages: 100, Overflow: rpc.OverflowDropNewest}, append(span(1, 10), 13, 14), "suspended:2"},
 		{"take more, but stay suspended", rpc.Limits{MaxMessages: 100, Overflow: rpc.OverflowSuspend}, span(1, 10), "suspended:4"},
 		{"take less", rpc.Limits{MaxMessages: 4, Overflow: rpc.OverflowSuspend}, span(1, 4), "max-messages:6 suspended:4"},
-		{"take less, of bytes", rpc.Limits{MaxBytes: 4*storage.MessageBytes(10) + 9, Overflow: rpc.OverflowSuspend}, span(1, 4), "max-bytes:6 suspended:4"},
+		{"take less, of bytes", rpc.Limits{MaxBytes: 4*shard.MessageBytes(10) + 9, Overflow: rpc.OverflowSuspend}, span(1, 4), "max-bytes:6 suspended:4"},
 		{"take less, and drop the newest", rpc.Limits{MaxMessages: 4, Overflow: rpc.OverflowDropNewest}, span(1, 4), "max-messages:6 suspended:4"},
 	} {
 		for _, hot := range []int64{16 << 20, 1} {

@@ -10,7 +10,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -66,7 +65,7 @@ func TestG06DropOldestByMessages(t *testing.T) {
 func TestG06DropOldestByBytes(t *testing.T) {
 	for _, hot := range []int64{16 << 20, 1} {
 		inWorld(t, func(c *Config) { c.HotBytes = hot }, func(t *testing.T, w *world) {
-			sub := w.start("news", rpc.Limits{MaxBytes: 10 * storage.MessageBytes(100)})
+			sub := w.start("news", rpc.Limits{MaxBytes: 10 * shard.MessageBytes(100)})
 			p := w.agent("r1", 1)
 			p.publishN("news", 10, 100)
 			w.wantPending(sub, span(1, 10))
@@ -74,7 +73,7 @@ func TestG06DropOldestByBytes(t *testing.T) {
 			w.wantPending(sub, span(2, 11))
 			p.publishN("news", 1, 400) // takes the room of three, of which there is some
 			w.wantPending(sub, span(5, 12))
-			if b := w.cursor(sub).Backlog.Bytes; b > 10*storage.MessageBytes(100) {
+			if b := w.cursor(sub).Backlog.Bytes; b > 10*shard.MessageBytes(100) {
 				t.Fatalf("%d bytes", b)
 			}
 			p.publishN("news", 1, 5000) // more than all of it: nothing stays
@@ -89,7 +88,7 @@ func TestG06DropOldestByBytes(t *testing.T) {
 // TestG06BothLimits names the cause that applies.
 func TestG06BothLimits(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 10, MaxBytes: 10 * storage.MessageBytes(100)})
+		sub := w.start("news", rpc.Limits{MaxMessages: 10, MaxBytes: 10 * shard.MessageBytes(100)})
 		p := w.agent("r1", 1)
 		p.publishN("news", 12, 10)
 		if got := w.causes(sub); got != "max-messages:2" {
@@ -306,7 +305,7 @@ func TestRejectHasALowMark(t *testing.T) {
 // was at its limit has none refused.
 func TestANewLeaderRefusesWhatIsAtALimit(t *testing.T) {
 	for name, limits := range map[string]rpc.Limits{
-		"messages": {MaxMessages: 100, Overflow: rpc.OverflowReject}, "bytes": {MaxBytes: 100 * storage.MessageBytes(10), Overflow: rpc.OverflowReject}} {
+		"messages": {MaxMessages: 100, Overflow: rpc.OverflowReject}, "bytes": {MaxBytes: 100 * shard.MessageBytes(10), Overflow: rpc.OverflowReject}} {
 		for _, x := range []struct {
 			name             string
 			published, taken int // taken before the leader changes
@@ -391,7 +390,7 @@ func TestLimitsChangeAtOnce(t *testing.T) {
 		p.publishN("news", 100, 10)
 		w.setLimits(sub, rpc.Limits{MaxMessages: 30})
 		w.wantPending(sub, span(71, 100))
-		w.setLimits(sub, rpc.Limits{MaxMessages: 30, MaxBytes: 10 * storage.MessageBytes(10)})
+		w.setLimits(sub, rpc.Limits{MaxMessages: 30, MaxBytes: 10 * shard.MessageBytes(10)})
 		w.wantPending(sub, span(91, 100))
 		p.hear()
 		w.setLimits(sub, rpc.Limits{MaxMessages: 5, Overflow: rpc.OverflowReject})

@@ -5,7 +5,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -19,7 +18,7 @@ func TestG06TenThousandSubscriptions(t *testing.T) {
 		published = 2000
 	)
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		bytes := storage.MessageBytes(size)
+		bytes := shard.MessageBytes(size)
 		var q rpc.CursorsRequest
 		for i := range uint64(all) {
 			l := rpc.Limits{MaxMessages: 100_000 + i, MaxBytes: 1<<30 + i, MaxAgeMS: 3_600_000 + i}

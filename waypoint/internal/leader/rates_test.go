@@ -5,7 +5,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -44,7 +43,7 @@ func TestABacklogHasAnOutlook(t *testing.T) {
 				t.Fatalf("after %d s: %+v", seconds, s.Outlook)
 			}
 			about("messages in", s.Outlook.In.Messages, 10)
-			about("bytes in", s.Outlook.In.Bytes, 10*float64(storage.MessageBytes(100)))
+			about("bytes in", s.Outlook.In.Bytes, 10*float64(shard.MessageBytes(100)))
 			about("time left", float64(s.Outlook.LeftMS), float64(5000-s.Messages)*100)
 			if o := w.stats(served).Outlook; o == nil || o.Limit != "" {
 				t.Errorf("one that is served: %+v", o)

@@ -7,7 +7,6 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -140,7 +139,7 @@ func TestSelectedPayloadsLieOnce(t *testing.T) {
 			w.end(sub)
 		}
 		parts := 0
-		err := w.state.Scan(storage.AppendKey(nil, storage.KeyPart), storage.AppendKeyAfter(nil, storage.KeyPart), func(_, _ []byte) bool {
+		err := w.state.Scan(shard.AppendKey(nil, shard.KeyPart), shard.AppendKeyAfter(nil, shard.KeyPart), func(_, _ []byte) bool {
 			parts++
 			return true
 		})

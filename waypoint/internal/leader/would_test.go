@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // What limits would cost is what they cost when they are set, and to ask costs nothing.
@@ -38,13 +38,13 @@ func TestWhatLimitsWouldGiveUp(t *testing.T) {
 		}{
 			{rpc.Limits{MaxMessages: 99}, 0}, {rpc.Limits{MaxMessages: 1, Overflow: rpc.OverflowReject}, 0},
 			{rpc.Limits{MaxAgeMS: 30_000}, 49}, {rpc.Limits{MaxMessages: 80}, 19}, {rpc.Limits{MaxMessages: 80, MaxAgeMS: 30_000}, 49},
-			{rpc.Limits{MaxBytes: 40 * storage.MessageBytes(10), MaxAgeMS: 30_000}, 59 + 4}, {rpc.Limits{MaxMessages: 1}, 98},
+			{rpc.Limits{MaxBytes: 40 * shard.MessageBytes(10), MaxAgeMS: 30_000}, 59 + 4}, {rpc.Limits{MaxMessages: 1}, 98},
 		} {
 			if got := ask(sub, test.limits); got != test.want {
 				t.Errorf("%+v: would give up %d, want %d", test.limits, got, test.want)
 			}
 		}
-		size := storage.MessageBytes(10)
+		size := shard.MessageBytes(10)
 		if ask(sub, rpc.Limits{MaxMessages: 80, MaxAgeMS: 30_000}); causes != fmt.Sprintf("map[limit-in-flight:{4 %d} max-age:{26 %d} max-messages:{19 %d}]", 4*size, 26*size, 19*size) {
 			t.Errorf("by cause: %s", causes)
 		}
@@ -92,7 +92,7 @@ func TestWhatAnOperatorWouldGiveUp(t *testing.T) {
 			{"a confirmed one", rpc.GiveUpRequest{Seq: 2}, 0, 0, true},
 		} {
 			test.in.Sub = sub
-			want := rpc.TryGiveUpResponse{Amount: rpc.Amount{Messages: test.messages, Bytes: test.messages * storage.MessageBytes(10)}, InFlight: test.inFlight, Gone: test.gone}
+			want := rpc.TryGiveUpResponse{Amount: rpc.Amount{Messages: test.messages, Bytes: test.messages * shard.MessageBytes(10)}, InFlight: test.inFlight, Gone: test.gone}
 			var got rpc.TryGiveUpResponse
 			if w.request(rpc.OpTryGiveUp, test.in, &got); got != want {
 				t.Errorf("%s: %+v, want %+v", test.name, got, want)

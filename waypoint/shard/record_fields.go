@@ -1,9 +1,11 @@
-package storage
+package shard
 
 import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+
+	"github.com/posthouse/posthouse/storage"
 )
 
 // ErrNewerRecord says that a record was written by a newer version, in a way that is not understood here.
@@ -169,6 +171,6 @@ func recordError(what string, err error) error {
 	case errors.Is(err, ErrNewerRecord):
 		return fmt.Errorf("%s record: %w", what, err)
 	default:
-		return fmt.Errorf("%s record: %w: %w", what, ErrCorrupt, err)
+		return fmt.Errorf("%s record: %w: %w", what, storage.ErrCorrupt, err)
 	}
 }

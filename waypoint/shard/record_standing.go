@@ -1,4 +1,4 @@
-package storage
+package shard
 
 import (
 	"encoding/binary"

@@ -1,4 +1,4 @@
-package storage
+package shard
 
 import (
 	"bytes"
@@ -9,6 +9,8 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"github.com/posthouse/posthouse/storage"
 )
 
 // record is what all records have in common.
@@ -113,14 +115,14 @@ func TestRecordsCutShortAreCorrupt(t *testing.T) {
 			if err == nil && !payload {
 				t.Errorf("%T: %d of %d bytes were taken", r, n, len(b))
 			}
-			if err != nil && !errors.Is(err, ErrCorrupt) {
+			if err != nil && !errors.Is(err, storage.ErrCorrupt) {
 				t.Errorf("%T: %d of %d bytes: error %v, want ErrCorrupt", r, n, len(b), err)
 			}
 		}
 		if payload {
 			continue
 		}
-		if err := fresh(r).Decode(append(b, 0)); !errors.Is(err, ErrCorrupt) {
+		if err := fresh(r).Decode(append(b, 0)); !errors.Is(err, storage.ErrCorrupt) {
 			t.Errorf("%T with a byte too much: error %v, want ErrCorrupt", r, err)
 		}
 	}
@@ -220,48 +222,48 @@ func TestParseKeyRefusesWhatIsNoKey(t *testing.T) {
 // The bytes of records() as version 1 writes them: a change here needs a version or a feature, and a way to read these.
 func TestRecordsAreWrittenAsBefore(t *testing.T) {
 	for i, want := range []string{
-		"010000000000", // *storage.HeaderRecord
-		"0100ffffffffffffffffff010203ffffffffffffffff7f", // *storage.HeaderRecord
-		"010000000000",                         // *storage.TopicRecord
-		"010003612f620c049003",                 // *storage.TopicRecord
-		"010103612f620000000578203d2031",       // *storage.TopicRecord
-		"0100010140",                           // *storage.MessageRecord
-		"0100808e8885ab3305e8077061796c6f6164", // *storage.MessageRecord
-		"0104808e8885ab3305e80700ffffffffffffffff7f7061796c6f6164", // *storage.MessageRecord
-		"0100000000000000",                     // *storage.SpanRecord
-		"010005090164049003",                   // *storage.SpanRecord
-		"010000000000000000000000000000000000", // *storage.CursorRecord
-		"010004026d65046d696e6501ffffffffffffffffff0180c0e285e368ffffffff0f0701ffffffffffffffff7f030401400502016101050162ffffffffffffffffff0104", // *storage.CursorRecord
-		"010000000000000000", // *storage.PlaceRecord
-		"01000903ac0280808080802002c801020101640cffffffffffffffffff01ffffffffffffffffff01", // *storage.PlaceRecord
-		"010000", // *storage.GapRecord
-		"01000301020304050607080203060c0100000000000000000001020304050607080203060c01", // *storage.GapRecord
-		"010000000000",     // *storage.LaneRecord
-		"01000172010203",   // *storage.LaneRecord
+		"010000000000", // *HeaderRecord
+		"0100ffffffffffffffffff010203ffffffffffffffff7f", // *HeaderRecord
+		"010000000000",                         // *TopicRecord
+		"010003612f620c049003",                 // *TopicRecord
+		"010103612f620000000578203d2031",       // *TopicRecord
+		"0100010140",                           // *MessageRecord
+		"0100808e8885ab3305e8077061796c6f6164", // *MessageRecord
+		"0104808e8885ab3305e80700ffffffffffffffff7f7061796c6f6164", // *MessageRecord
+		"0100000000000000",                     // *SpanRecord
+		"010005090164049003",                   // *SpanRecord
+		"010000000000000000000000000000000000", // *CursorRecord
+		"010004026d65046d696e6501ffffffffffffffffff0180c0e285e368ffffffff0f0701ffffffffffffffff7f030401400502016101050162ffffffffffffffffff0104", // *CursorRecord
+		"010000000000000000", // *PlaceRecord
+		"01000903ac0280808080802002c801020101640cffffffffffffffffff01ffffffffffffffffff01", // *PlaceRecord
+		"010000", // *GapRecord
+		"01000301020304050607080203060c0100000000000000000001020304050607080203060c01", // *GapRecord
+		"010000000000",     // *LaneRecord
+		"01000172010203",   // *LaneRecord
 		"0100000000000000", // *storage.refusalRecord
 		"01001c616d71703a7265736f757263652d6c696d69742d6578636565646564017301020304", // *storage.refusalRecord
-		"01000000",         // *storage.DeliveriesRecord
-		"0100ffffffff0f02", // *storage.DeliveriesRecord
-		"01020105e807ffffffffffffffffff0184077061796c6f6164", // *storage.MessageRecord
-		"01060105e807020003017061796c6f6164",                 // *storage.MessageRecord
-		"01000000",                                           // *storage.PartsRecord
-		"0100ffffffffffffffffff01ac02",                       // *storage.PartsRecord
+		"01000000",         // *DeliveriesRecord
+		"0100ffffffff0f02", // *DeliveriesRecord
+		"01020105e807ffffffffffffffffff0184077061796c6f6164", // *MessageRecord
+		"01060105e807020003017061796c6f6164",                 // *MessageRecord
+		"01000000",                                           // *PartsRecord
+		"0100ffffffffffffffffff01ac02",                       // *PartsRecord
 		"010070617274",                                       // *storage.partRecord
-		"01000000",                                           // *storage.NotesRecord
-		"0100ffffffff0f056e6f746573",                         // *storage.NotesRecord
-		"010000000000000000000000000000000000000000",         // *storage.PageRecord
-		"0100ffffffffffffffffff0101000000000000000000000000000002c0cf24a08d06", // *storage.PageRecord
-		"01000000000000000000000000000000000000",                               // *storage.SeenRecord
-		"0100808e8885ab3303000000000000000000000000000004",                     // *storage.SeenRecord
-		"01010400000000000000000000000000000101610100",                         // *storage.CursorRecord
-		"010000",                       // *storage.StandingRecord
-		"010001feffffffffffffffff0100", // *storage.StandingRecord
-		"0100070204ac02",               // *storage.StandingRecord
-		"010008",                       // *storage.StandingRecord
-		"010010",                       // *storage.StandingRecord
-		"01000000",                     // *storage.LossRecord
-		"0100ffffffffffffffff7f00",     // *storage.LossRecord
-		"0100010a0203ac0204",           // *storage.LossRecord
+		"01000000",                                           // *NotesRecord
+		"0100ffffffff0f056e6f746573",                         // *NotesRecord
+		"010000000000000000000000000000000000000000",         // *PageRecord
+		"0100ffffffffffffffffff0101000000000000000000000000000002c0cf24a08d06", // *PageRecord
+		"01000000000000000000000000000000000000",                               // *SeenRecord
+		"0100808e8885ab3303000000000000000000000000000004",                     // *SeenRecord
+		"01010400000000000000000000000000000101610100",                         // *CursorRecord
+		"010000",                       // *StandingRecord
+		"010001feffffffffffffffff0100", // *StandingRecord
+		"0100070204ac02",               // *StandingRecord
+		"010008",                       // *StandingRecord
+		"010010",                       // *StandingRecord
+		"01000000",                     // *LossRecord
+		"0100ffffffffffffffff7f00",     // *LossRecord
+		"0100010a0203ac0204",           // *LossRecord
 	} {
 		if got := fmt.Sprintf("%x", records()[i].Append(nil)); got != want {
 			t.Errorf("%T is written as\n%s, was\n%s", records()[i], got, want)
