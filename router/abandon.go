@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // Deliveries that their sender settles before it has an outcome (2.6.12).
@@ -224,11 +225,11 @@ func (u *uplink) abandon(address string, d *delivery, how abandonment) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for i := w.head; i < len(w.all); i++ {
-		if p := w.all[i]; p.Receipt == Receipt(d) && !p.answered {
+		if p := w.all[i]; p.Receipt == store.Receipt(d) && !p.answered {
 			p.abandoned = how
 			if sent := w.link != nil && i < w.next; sent || how == givenUp {
 				if !sent || w.forgetLocked(p) {
-					w.answerLocked([]*upPublish{p}, Answer{Kind: NoView})
+					w.answerLocked([]*upPublish{p}, store.Result{Kind: store.Unmatched})
 				}
 			}
 			return

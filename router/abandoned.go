@@ -1,6 +1,9 @@
 package router
 
-import "github.com/posthouse/posthouse/router/amqp"
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
+)
 
 // abandoned decides the outcomes of the deliveries that are unsettled when the client ends or loses its link.
 type abandoned struct {
@@ -10,12 +13,12 @@ type abandoned struct {
 }
 
 type abandonedDelivery struct {
-	handle  Handle
+	handle  store.Handle
 	partial bool // the client cannot have received all of it
 }
 
 // observe notes an outcome that the client has sent.
-func (a *abandoned) observe(h Handle, state amqp.DeliveryState) {
+func (a *abandoned) observe(h store.Handle, state amqp.DeliveryState) {
 	switch state.(type) {
 	case amqp.Released, amqp.Modified:
 		a.returned = h.Seq
@@ -24,7 +27,7 @@ func (a *abandoned) observe(h Handle, state amqp.DeliveryState) {
 	}
 }
 
-func (a *abandoned) add(h Handle, partial bool) {
+func (a *abandoned) add(h store.Handle, partial bool) {
 	a.list = append(a.list, abandonedDelivery{h, partial})
 }
 
@@ -35,7 +38,7 @@ func (a *abandoned) add(h Handle, partial bool) {
 // If the client's last act was to give back an earlier message, it was processing that one, and the oldest delivery is
 // merely prefetched too. Qpid JMS does so when a session closes with an unacknowledged message. Counting a failure then
 // would drop the message behind a poison message together with it.
-func (a *abandoned) settle(sub Subscription, defaultOutcome amqp.DeliveryState) {
+func (a *abandoned) settle(sub store.Subscription, defaultOutcome amqp.DeliveryState) {
 	removes := false
 	switch defaultOutcome.(type) {
 	case amqp.Accepted, amqp.Rejected:

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // storedLink is a raw client's link on a fake subscription.
@@ -20,8 +21,8 @@ type storedLink struct {
 func hereAndAtAnEdge(t *testing.T, attach func(*amqp.Attach), test func(*testing.T, storedLink)) {
 	for _, place := range []string{"interior", "edge"} {
 		t.Run(place, func(t *testing.T) {
-			store, sub := durableStore()
-			r := start(t, withStore(store))[0]
+			st, sub := durableStore()
+			r := start(t, withStore(st))[0]
 			if place == "edge" {
 				r = edge(t, "e", newCutter(), r)
 			}
@@ -45,7 +46,7 @@ func attachStored(t *testing.T, r *Router, sub *fakeSubscription, attach func(*a
 // deliver has the store deliver a message for each body, numbered from 1.
 func (l storedLink) deliver(bodies ...string) {
 	for i, body := range bodies {
-		l.sub.consumer.Deliver(Stored{Handle: Handle{Seq: uint64(i + 1)}, Payload: payload(body)})
+		l.sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: uint64(i + 1)}, Payload: payload(body)})
 	}
 }
 
@@ -101,8 +102,8 @@ func TestG06LinkEndFailsOnlyTheOldestDelivery(t *testing.T) {
 
 // If the link still had credit, the store could send it the returned message again and raise the delivery-count twice.
 func TestG04EndedLinkWithdrawsCreditBeforeItsOutcomes(t *testing.T) {
-	store, sub := durableStore()
-	l := attachStored(t, start(t, withStore(store))[0], sub, func(*amqp.Attach) {})
+	st, sub := durableStore()
+	l := attachStored(t, start(t, withStore(st))[0], sub, func(*amqp.Attach) {})
 	l.deliver("1")
 	next[*amqp.Transfer](l.wire)
 	l.nc.Close()
@@ -114,8 +115,8 @@ func TestG04EndedLinkWithdrawsCreditBeforeItsOutcomes(t *testing.T) {
 
 // A pre-settled delivery that never left the router is not acknowledged.
 func TestG01UnsentPresettledMessagesStayStored(t *testing.T) {
-	store, sub := durableStore()
-	w := dialWire(t, start(t, withStore(store))[0], amqp.RoleReceiver, "other", 1<<20)
+	st, sub := durableStore()
+	w := dialWire(t, start(t, withStore(st))[0], amqp.RoleReceiver, "other", 1<<20)
 	attachDurable(w, sub, amqp.SenderSettled, 0)
 	narrow := durableFlow(false)
 	narrow.IncomingWindow, narrow.LinkCredit = 1, amqp.Some(uint32(9))

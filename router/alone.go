@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // alone is what an edge does while there is no node above it. For a moment all waits for the next one. Then direct traffic between its own clients flows on, what is known to be
@@ -94,50 +95,50 @@ var errAlone = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded, Descrip
 //
 // While there is none, a publish to an address that may be durable waits and is then rejected. Any other follows the
 // address's policy (isolated) and route.admitPartitioned.
-func (u *uplink) Admit(address string) Admission {
+func (u *uplink) Admit(address string) store.Admission {
 	h := u.alone.heard(address)
 	if a := u.above.Load(); a != nil && !a.resting.Load() {
 		switch {
 		case h.by != a.number && u.copies(address):
 			u.ask(address)
-			return Admission{Kind: Withhold, Err: errInteriorPartitioned, Timeout: unanswered}
+			return store.Admission{Kind: store.Wait, Err: errInteriorPartitioned, Timeout: unanswered}
 		case h.by == a.number && h.refusal != nil:
-			return Admission{Kind: Refuse, Err: h.refusal}
+			return store.Admission{Kind: store.Reject, Err: h.refusal}
 		case a.cut.Load() > 0 && (h.captured || u.state.Durable(address)):
-			return Admission{Kind: Captured, Partitioned: true, Err: errInteriorPartitioned, Timeout: partitionedTimeout}
+			return store.Admission{Kind: store.Durable, Partitioned: true, Err: errInteriorPartitioned, Timeout: partitionedTimeout}
 		}
-		return Admission{Kind: Captured}
+		return store.Admission{Kind: store.Durable}
 	}
 	alone, refuses := u.alone.is.Load(), u.refuses(address)
 	switch kept := u.needsInterior(address); {
 	case u.anycast.serves(address):
-		return Admission{Kind: Captured}
+		return store.Admission{Kind: store.Durable}
 	case kept && u.alone.long.Load():
-		return Admission{Kind: Refuse, Err: errNothingAbove}
+		return store.Admission{Kind: store.Reject, Err: errNothingAbove}
 	case !kept && refuses && alone:
-		return Admission{Kind: Refuse, Err: errAlone}
+		return store.Admission{Kind: store.Reject, Err: errAlone}
 	case kept || refuses:
-		return Admission{Kind: Withhold, Err: errNothingAbove, Timeout: unanswered}
+		return store.Admission{Kind: store.Wait, Err: errNothingAbove, Timeout: unanswered}
 	case !alone && (u.copies(address) || temporaryNode(address) != ""):
-		return Admission{Kind: Captured}
+		return store.Admission{Kind: store.Durable}
 	case !alone:
-		return Admission{Kind: Withhold}
+		return store.Admission{Kind: store.Wait}
 	case temporaryNode(address) != "":
-		return Admission{Kind: Direct}
+		return store.Admission{Kind: store.Direct}
 	}
-	return Admission{Kind: Direct, Partitioned: true, Err: errNothingAbove}
+	return store.Admission{Kind: store.Direct, Partitioned: true, Err: errNothingAbove}
 }
 
 // AdmitQueue passes the message to the interior router, which creates the queue or refuses. The edge's own clients get
 // no copies, so nothing needs to be asked first. Without an interior router the message waits and is then refused.
-func (u *uplink) AdmitQueue(string) Admission {
+func (u *uplink) AdmitQueue(string) store.Admission {
 	switch a := u.above.Load(); {
 	case a != nil && !a.resting.Load():
-		return Admission{Kind: Captured, Queue: true}
+		return store.Admission{Kind: store.Durable, Queue: true}
 	case u.alone.long.Load():
-		return Admission{Kind: Refuse, Err: errNothingAbove}
+		return store.Admission{Kind: store.Reject, Err: errNothingAbove}
 	}
-	return Admission{Kind: Withhold, Err: errNothingAbove, Timeout: unanswered}
+	return store.Admission{Kind: store.Wait, Err: errNothingAbove, Timeout: unanswered}
 }
 
 // partitionedTimeout is how long a publish to a durable address waits for the interior router to regain its lease.
@@ -146,7 +147,7 @@ const partitionedTimeout = 10 * time.Second
 // needsInterior reports whether the edge's own clients cannot stand in for the network: the address is or may be
 // durable, or its consumers compete at the interior router.
 func (u *uplink) needsInterior(address string) bool {
-	return u.durable(address) || u.Distribution(address) != Multicast || !u.informed.Load() && temporaryNode(address) == ""
+	return u.durable(address) || u.Distribution(address) != store.Multicast || !u.informed.Load() && temporaryNode(address) == ""
 }
 
 // durable reports whether the address is known to be durable.
@@ -154,14 +155,14 @@ func (u *uplink) durable(address string) bool {
 	return u.alone.heard(address).captured || u.state.Durable(address)
 }
 
-// Pass counts a publish that only the edge's own clients receive.
-func (u *uplink) Pass(address string) bool {
+// CountPartitioned counts a publish that only the edge's own clients receive.
+func (u *uplink) CountPartitioned(address string) bool {
 	return temporaryNode(address) != "" || u.state.Pass(address)
 }
 
 // copies tells whether clients of this node get copies of what others of it publish to an address, that a node above may refuse.
 func (u *uplink) copies(address string) bool {
-	if temporaryNode(address) != "" || u.Distribution(address) != Multicast {
+	if temporaryNode(address) != "" || u.Distribution(address) != store.Multicast {
 		return false
 	}
 	u.mu.Lock()
@@ -171,7 +172,7 @@ func (u *uplink) copies(address string) bool {
 
 // forsaken is what publishers hear whose messages have waited for a node above for too long.
 type forsaken struct {
-	Answer
+	store.Result
 	now bool // it has been long enough: nobody there is to keep them
 	// count says that the publisher may still see accepted, if a client of the edge has received the message. It must
 	// be counted with Pass first.
@@ -181,29 +182,29 @@ type forsaken struct {
 // forsake finds that for an address, of messages that a node above may have got, and of others.
 func (u *uplink) forsake(address string, alone bool) (seen, unseen forsaken) {
 	kept := u.needsInterior(address)
-	seen = forsaken{Answer{Kind: Others, State: amqp.Modified{DeliveryFailed: true}}, alone && !kept, u.Distribution(address) == Multicast}
+	seen = forsaken{store.Result{Kind: store.Forwarded, State: amqp.Modified{DeliveryFailed: true}}, alone && !kept, u.Distribution(address) == store.Multicast}
 	if u.durable(address) {
-		seen.Answer, seen.count = Answer{Kind: Unknown}, false
+		seen.Result, seen.count = store.Result{Kind: store.Unknown}, false
 	}
 	switch {
 	case kept:
-		unseen = forsaken{Answer: Answer{Kind: Refused, Err: errNothingAbove}}
+		unseen = forsaken{Result: store.Result{Kind: store.Rejected, Err: errNothingAbove}}
 	case u.refuses(address):
-		unseen = forsaken{Answer: Answer{Kind: Refused, Err: errAlone}, now: alone}
+		unseen = forsaken{Result: store.Result{Kind: store.Rejected, Err: errAlone}, now: alone}
 	case temporaryNode(address) != "":
-		unseen = forsaken{Answer: Answer{Kind: NoView}, now: alone}
+		unseen = forsaken{Result: store.Result{Kind: store.Unmatched}, now: alone}
 	default:
-		unseen = forsaken{Answer{Kind: Others, State: amqp.Rejected{Error: errNothingAbove}}, alone, true}
+		unseen = forsaken{store.Result{Kind: store.Forwarded, State: amqp.Rejected{Error: errNothingAbove}}, alone, true}
 	}
 	return seen, unseen
 }
 
 // unwanted is what publishers hear whose messages a node above gives no credit for.
-func (u *uplink) unwanted(address string) Answer {
-	if p := u.policies.Load(); p != nil && (*p).Distribution(address).anycast() {
-		return Answer{Kind: Others, State: amqp.Released{}, Alone: true} // as one that comes when nobody is there
+func (u *uplink) unwanted(address string) store.Result {
+	if p := u.policies.Load(); p != nil && (*p).Distribution(address).Anycast() {
+		return store.Result{Kind: store.Forwarded, State: amqp.Released{}, Exclusive: true} // as one that comes when nobody is there
 	}
-	return Answer{Kind: Refused, Err: errNoRoom}
+	return store.Result{Kind: store.Rejected, Err: errNoRoom}
 }
 
 var errNoRoom = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded, Description: "not kept: the node above this edge has taken nothing more for the address for a while",
@@ -220,53 +221,53 @@ func (u *uplink) refuses(address string) bool {
 	return p != nil && (*p).Refuses(address)
 }
 
-// OnChange notes what is called when Admit may answer differently.
-func (u *uplink) OnChange(f func()) {
+// OnAdmissionChange notes what is called when Admit may answer differently.
+func (u *uplink) OnAdmissionChange(f func()) {
 	u.onChange = f
 	u.state.OnChange(f)
 }
 
 // Pressure is none: whoever is to be held back above gives this node's links less credit, and answers later.
-func (u *uplink) Pressure(string) Pressure { return Pressure{} }
+func (u *uplink) Pressure(string) store.Pressure { return store.Pressure{} }
 
 // OnPressure does nothing.
 func (u *uplink) OnPressure(func()) {}
 
 // Unrouted says what the policies do.
-func (u *uplink) Unrouted(address string) Unrouted {
+func (u *uplink) Unrouted(address string) store.Unrouted {
 	if p := u.policies.Load(); p != nil {
 		return (*p).Unrouted(address)
 	}
-	return UnroutedAccept
+	return store.UnroutedAccept
 }
 
 // EndToEnd follows the policies. It is also true for addresses whose messages go to one consumer.
 func (u *uplink) EndToEnd(address string) bool {
 	p := u.policies.Load()
-	return p != nil && ((*p).EndToEnd(address) || temporaryNode(address) == "" && (*p).Distribution(address) != Multicast)
+	return p != nil && ((*p).EndToEnd(address) || temporaryNode(address) == "" && (*p).Distribution(address) != store.Multicast)
 }
 
 // Distribution says Shared of all that goes to one consumer each: those of the whole network compete for it, and this node's by links of their own.
-func (u *uplink) Distribution(address string) Distribution {
-	if p := u.policies.Load(); p != nil && (*p).Distribution(address) != Multicast {
-		return Shared
+func (u *uplink) Distribution(address string) store.Distribution {
+	if p := u.policies.Load(); p != nil && (*p).Distribution(address) != store.Multicast {
+		return store.Queue
 	}
-	return Multicast
+	return store.Multicast
 }
 
 // Priority is each message's own: the node above knows better.
 func (u *uplink) Priority(string) (uint8, bool) { return 0, false }
 
 // Deduplication says what the policies do.
-func (u *uplink) Deduplication(address string) Deduplication {
+func (u *uplink) Deduplication(address string) store.Deduplication {
 	if p := u.policies.Load(); p != nil {
 		return (*p).Deduplication(address)
 	}
-	return Deduplication{}
+	return store.Deduplication{}
 }
 
-// Unconfirmed is never asked: there are no edges below an edge.
-func (u *uplink) Unconfirmed() time.Duration { return 0 }
+// PartitionedFor is never asked: there are no edges below an edge.
+func (u *uplink) PartitionedFor() time.Duration { return 0 }
 
 // OnPolicy notes what is called when there are other policies.
 func (u *uplink) OnPolicy(f func()) { u.onPolicy = f }

@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // EventsPrefix begins the addresses that nodes publish to and clients don't. Anybody may receive from them, durably too.
@@ -34,10 +35,10 @@ func (r *Router) Announce(address string, payload []byte) (sent bool, err error)
 		return false, fmt.Errorf("announce to %q: it does not begin with %s", address, EventsPrefix)
 	}
 	admission := r.store.Admit(address)
-	if admission.Kind == Withhold || admission.Kind == Direct && admission.Partitioned && !r.store.Pass(address) {
+	if admission.Kind == store.Wait || admission.Kind == store.Direct && admission.Partitioned && !r.store.CountPartitioned(address) {
 		return false, nil
 	}
-	if admission.Kind == Refuse || r.memory.refuses() {
+	if admission.Kind == store.Reject || r.memory.refuses() {
 		return false, fmt.Errorf("announce to %q: it is refused: %v", address, admission.Err)
 	}
 	a := r.table.acquire(address)
@@ -49,12 +50,12 @@ func (r *Router) Announce(address string, payload []byte) (sent bool, err error)
 		return false, fmt.Errorf("announce to %q: %w", address, err)
 	}
 	kept := payload
-	if admission.Kind == Captured {
+	if admission.Kind == store.Durable {
 		d.captured, d.open, d.holds = true, 2, 2
 	}
 	d.distribute(r, a, nil)
-	if admission.Kind == Captured {
-		r.store.Publish(Publish{Address: address, Payload: kept, Settled: true, Receipt: d})
+	if admission.Kind == store.Durable {
+		r.store.Publish(store.Publish{Address: address, Payload: kept, Settled: true, Receipt: d})
 	}
 	return true, nil
 }

@@ -8,20 +8,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
-
-// Distribution says who gets a message to an address.
-type Distribution uint8
-
-const (
-	Multicast Distribution = iota // everybody who is there
-	Closest                       // one: the nearest that takes it, a client of this node first
-	Balanced                      // one: who has the fewest that are not settled, and is near
-	Shared                        // one: of those who receive, now or later; the store keeps it until then
-)
-
-// anycast tells whether a message goes to one consumer who takes it now.
-func (d Distribution) anycast() bool { return d == Closest || d == Balanced }
 
 // anycast hands each message of an address to one who takes it now, and keeps it while nobody does. It drops nothing: publishers have
 // credit only while somebody is there, and what waits when the last one leaves is released. The outcome is the consumer's.
@@ -46,8 +34,8 @@ type anycast struct {
 	drains     map[*outlet]struct{}   // consumers who want an answer when these are kept
 }
 
-func newAnycast(r *Router, a *address, d Distribution) *anycast {
-	return &anycast{router: r, address: a, balanced: d == Balanced, away: map[*outlet]int{}, publishers: map[*publisher]struct{}{},
+func newAnycast(r *Router, a *address, d store.Distribution) *anycast {
+	return &anycast{router: r, address: a, balanced: d == store.Balanced, away: map[*outlet]int{}, publishers: map[*publisher]struct{}{},
 		elsewhere: map[*outlet]*elsewhere{}, seekers: map[*node]seeker{}, promises: map[*node]promise{}, drains: map[*outlet]struct{}{}}
 }
 

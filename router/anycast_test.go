@@ -14,11 +14,12 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // distributes has the address "jobs" treated so.
-func distributes(d Distribution) func(*Config) {
-	return func(c *Config) { c.Store = &fakeStore{distribution: map[string]Distribution{"jobs": d}} } // each node has its own
+func distributes(d store.Distribution) func(*Config) {
+	return func(c *Config) { c.Store = &fakeStore{distribution: map[string]store.Distribution{"jobs": d}} } // each node has its own
 }
 
 // works accepts what comes, and tells what it was.
@@ -60,7 +61,7 @@ func (w *works) count() int {
 
 // Each message goes to one consumer, once, whoever publishes it where; nothing is dropped, though there is little credit.
 func TestAnycast(t *testing.T) {
-	for name, d := range map[string]Distribution{"closest": Closest, "balanced": Balanced} {
+	for name, d := range map[string]store.Distribution{"closest": store.Closest, "balanced": store.Balanced} {
 		t.Run(name, func(t *testing.T) {
 			routers := start(t, distributes(d), distributes(d), distributes(d))
 			var all []*works
@@ -147,7 +148,7 @@ func TestAnycast(t *testing.T) {
 
 // A consumer at the publisher's own node comes first, if the policy says so, and the others when there is none.
 func TestClosest(t *testing.T) {
-	routers := start(t, distributes(Closest), distributes(Closest))
+	routers := start(t, distributes(store.Closest), distributes(store.Closest))
 	near := receiver(t, routers[0], "jobs", 100)
 	waitForCredit(t, routers[0], "jobs")
 	here, there := work(t, near, 0), work(t, receiver(t, routers[1], "jobs", 100), 0)
@@ -171,7 +172,7 @@ func TestClosest(t *testing.T) {
 // A consumer that does not settle its messages gets fewer than one that settles each at once.
 func TestBalanced(t *testing.T) {
 	const jobs = 100
-	routers := start(t, distributes(Balanced), distributes(Balanced))
+	routers := start(t, distributes(store.Balanced), distributes(store.Balanced))
 	slow, fast := receiver(t, routers[0], "jobs", jobs), receiver(t, routers[1], "jobs", jobs)
 	for _, r := range routers {
 		waitForCredit(t, r, "jobs")
@@ -207,7 +208,7 @@ func waitForCredit(t *testing.T, r *Router, address string) {
 
 // While nobody is there publishers have no credit; what waits when the last one leaves is released; and the outcome is the consumer's.
 func TestAnycastWithoutConsumers(t *testing.T) {
-	routers := start(t, distributes(Closest), distributes(Closest))
+	routers := start(t, distributes(store.Closest), distributes(store.Closest))
 	s := sender(t, routers[0], "jobs", nil)
 	short, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 	defer cancel()
@@ -279,7 +280,7 @@ func (h *publishers) at(address string) *publisher {
 
 // What the one consumer says is what the publisher hears, word for word, from any node.
 func TestAnycastOutcomes(t *testing.T) {
-	routers := start(t, distributes(Balanced), distributes(Balanced))
+	routers := start(t, distributes(store.Balanced), distributes(store.Balanced))
 	s := sender(t, routers[0], "jobs", nil)
 	for _, r := range routers {
 		rcv := receiver(t, r, "jobs", 10)
@@ -318,7 +319,7 @@ func TestAnycastOutcomes(t *testing.T) {
 
 // A source whose messages go to one link each moves them, others copy them (3.5.2), whatever the client wished.
 func TestDistributionModeIsTheOneInForce(t *testing.T) {
-	r := start(t, distributes(Closest))[0]
+	r := start(t, distributes(store.Closest))[0]
 	for address, want := range map[string]amqp.Symbol{"jobs": amqp.DistributionMove, "news": amqp.DistributionCopy} {
 		w := dialWire(t, r, amqp.RoleReceiver, address, 10)
 		if a, _ := next[*amqp.Attach](w); a.Source.DistributionMode != want {
@@ -330,7 +331,7 @@ func TestDistributionModeIsTheOneInForce(t *testing.T) {
 // A delivery that is settled without a state has the outcome that the answer to the attach names (3.5.3), and else was accepted. So has one that is lost.
 func TestDefaultOutcome(t *testing.T) {
 	policy := func(c *Config) {
-		c.Store = &fakeStore{distribution: map[string]Distribution{"jobs": Closest}, endToEnd: true}
+		c.Store = &fakeStore{distribution: map[string]store.Distribution{"jobs": store.Closest}, endToEnd: true}
 	}
 	routers := start(t, policy, policy)
 	for _, address := range []string{"jobs", "news"} {
@@ -370,7 +371,7 @@ func TestDefaultOutcome(t *testing.T) {
 
 // Nothing of such an address is kept.
 func TestAnycastIsNotKept(t *testing.T) {
-	r := start(t, distributes(Balanced))[0]
+	r := start(t, distributes(store.Balanced))[0]
 	_, err := session(t, r).NewReceiver(background(t), "jobs", &goamqp.ReceiverOptions{SourceExpiryPolicy: goamqp.ExpiryPolicyNever, SourceDurability: goamqp.DurabilityUnsettledState})
 	var e *goamqp.Error
 	if !errors.As(err, &e) || e.Condition != goamqp.ErrCondNotAllowed {
@@ -380,20 +381,20 @@ func TestAnycastIsNotKept(t *testing.T) {
 
 // When the policy changes, addresses that are in use follow it.
 func TestPolicyChanges(t *testing.T) {
-	store := &fakeStore{distribution: map[string]Distribution{}}
-	r := start(t, withStore(store))[0]
+	st := &fakeStore{distribution: map[string]store.Distribution{}}
+	r := start(t, withStore(st))[0]
 	all := []*works{work(t, receiver(t, r, "jobs", 10), 0), work(t, receiver(t, r, "jobs", 10), 0)}
 	reaches(t, r, "jobs", 2)
 	s := sender(t, r, "jobs", nil)
 	total := func() int { return all[0].count() + all[1].count() }
 	for _, x := range []struct {
-		d    Distribution
+		d    store.Distribution
 		want int
-	}{{Multicast, 20}, {Balanced, 30}, {Closest, 40}, {Multicast, 60}} {
-		store.mu.Lock()
-		store.distribution["jobs"] = x.d
-		store.mu.Unlock()
-		store.policed()
+	}{{store.Multicast, 20}, {store.Balanced, 30}, {store.Closest, 40}, {store.Multicast, 60}} {
+		st.mu.Lock()
+		st.distribution["jobs"] = x.d
+		st.mu.Unlock()
+		st.policed()
 		publishAll(t, s, 10, 1)
 		eventually(t, fmt.Sprint(x.want, " copies"), func() bool { return total() == x.want })
 	}
@@ -412,7 +413,7 @@ func TestAPolicyThatChangesToOneOfMany(t *testing.T) {
 	reaches(t, routers[0], "jobs", 2)
 	changes := func(i int) {
 		stores[i].mu.Lock()
-		stores[i].distribution = map[string]Distribution{"jobs": Balanced}
+		stores[i].distribution = map[string]store.Distribution{"jobs": store.Balanced}
 		stores[i].mu.Unlock()
 		stores[i].policed()
 	}
@@ -449,7 +450,7 @@ func TestAPolicyThatChangesToOneOfMany(t *testing.T) {
 
 // A job that comes to a node which has not heard yet that it is one goes to nobody there, and so to a consumer elsewhere.
 func TestAJobAmongSubscribers(t *testing.T) {
-	jobs := map[string]Distribution{"jobs": Balanced}
+	jobs := map[string]store.Distribution{"jobs": store.Balanced}
 	routers := start(t, withStore(&fakeStore{distribution: jobs}), plain, withStore(&fakeStore{distribution: jobs}))
 	var unaware []*works
 	for range 2 {

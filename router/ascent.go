@@ -7,6 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // ascent is one connection to a node above.
@@ -271,7 +272,7 @@ func (a *ascent) Resumed(r *endpoint.Receiver, d *endpoint.Delivery) {
 // Flowed hands on what a durable subscriber is told of its backlog.
 func (a *ascent) Flowed(r *endpoint.Receiver, properties map[amqp.Symbol]any) {
 	if x, ok := r.Data().(*upSubscription); ok {
-		x.consumer.State(SubscriptionState{Backlog: uint64(r.Available()), Properties: properties})
+		x.consumer.State(store.SubscriptionState{Backlog: uint64(r.Available()), Properties: properties})
 	}
 }
 

@@ -113,8 +113,8 @@ func TestG07ConnectionsAreCappedWhenTheyOpen(t *testing.T) {
 // with their connections, others are taken.
 func TestG07LinksAreCapped(t *testing.T) {
 	const most = 6
-	store, _ := durableStore()
-	r := start(t, func(c *Config) { c.Store, c.MaxLinks = store, most })[0]
+	st, _ := durableStore()
+	r := start(t, func(c *Config) { c.Store, c.MaxLinks = st, most })[0]
 	eve, bob := session(t, r), session(t, r)
 	var senders []*goamqp.Sender
 	for i := range most {

@@ -7,21 +7,16 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // Subscribers that come back (2.6.13). The tag of a stored delivery says which one it is, so that any node can tell what a client means that names
 // it when it attaches its link again: what became of it, or that it is undecided.
 
-// Claim is what a client says of a delivery that it had on an earlier link.
-type Claim struct {
-	Handle Handle
-	State  amqp.DeliveryState // nil: it has not decided
-}
-
 // tagVersion begins a tag: shard, position and count follow, and a number that makes it the only one on its link.
 const tagVersion = 1
 
-func appendTag(b []byte, h Handle, n uint64) []byte {
+func appendTag(b []byte, h store.Handle, n uint64) []byte {
 	b = binary.AppendUvarint(append(b, tagVersion), uint64(h.Shard))
 	b = binary.AppendUvarint(b, h.Seq)
 	b = binary.AppendUvarint(b, uint64(h.Count))
@@ -29,7 +24,7 @@ func appendTag(b []byte, h Handle, n uint64) []byte {
 }
 
 // parseTag reads a tag that a client names, which may be anything.
-func parseTag(b []byte) (h Handle, ok bool) {
+func parseTag(b []byte) (h store.Handle, ok bool) {
 	if len(b) == 0 || b[0] != tagVersion {
 		return h, false
 	}
@@ -42,7 +37,7 @@ func parseTag(b []byte) (h Handle, ok bool) {
 		}
 		b = b[n:]
 	}
-	h = Handle{Shard: uint32(v[0]), Seq: v[1], Count: uint32(v[2])}
+	h = store.Handle{Shard: uint32(v[0]), Seq: v[1], Count: uint32(v[2])}
 	return h, len(b) == 0 && uint64(h.Shard) == v[0] && uint64(h.Count) == v[2]
 }
 
@@ -66,7 +61,7 @@ type due struct {
 
 // claims reads the client's unsettled map. 2.6.13: what is not in ours it takes for settled; so what a message lacks that came in part comes again as a
 // new one, whose sections may be others. That goes for all where the map is incomplete: such a link is there to make it smaller.
-func (r *resumed) claims(remote *amqp.Attach) (list []Claim) {
+func (r *resumed) claims(remote *amqp.Attach) (list []store.Unsettled) {
 	r.tags = map[position][]byte{}
 	for _, u := range remote.Unsettled {
 		h, ok := parseTag(u.Tag)
@@ -80,13 +75,13 @@ func (r *resumed) claims(remote *amqp.Attach) (list []Claim) {
 		default:
 			continue
 		}
-		list = append(list, Claim{h, u.State})
+		list = append(list, store.Unsettled{h, u.State})
 	}
 	return list
 }
 
 // answer makes our unsettled map of what is still to be confirmed, as far as it fits into an attach beside the rest.
-func (r *resumed) answer(undecided []Handle, attach int) []amqp.UnsettledDelivery {
+func (r *resumed) answer(undecided []store.Handle, attach int) []amqp.UnsettledDelivery {
 	list := []amqp.UnsettledDelivery{}
 	room := max(attach/4, attach-48<<10)
 	for _, h := range undecided {
@@ -103,7 +98,7 @@ func (r *resumed) answer(undecided []Handle, attach int) []amqp.UnsettledDeliver
 }
 
 // name gives a delivery its tag: the one that it had, if it goes on with this link.
-func (r *resumed) name(h Handle, out *endpoint.Outgoing) {
+func (r *resumed) name(h store.Handle, out *endpoint.Outgoing) {
 	if i := r.find(h); i >= 0 {
 		out.Tag, out.Resume = r.due[i].tag, true
 		return
@@ -114,19 +109,19 @@ func (r *resumed) name(h Handle, out *endpoint.Outgoing) {
 }
 
 // sent takes a delivery off that has gone on.
-func (r *resumed) sent(h Handle) {
+func (r *resumed) sent(h store.Handle) {
 	if i := r.find(h); i >= 0 {
 		r.due = slices.Delete(r.due, i, i+1)
 	}
 }
 
-func (r *resumed) find(h Handle) int {
+func (r *resumed) find(h store.Handle) int {
 	return slices.IndexFunc(r.due, func(d due) bool { return d.position == position{h.Shard, h.Seq} })
 }
 
 // passLocked tells the client of the deliveries that can't go on any more, now that a later one comes: they have been given up. The store keeps to
 // the order, but for what has failed. False: there is no credit to say so.
-func (d *durable) passLocked(h Handle) bool {
+func (d *durable) passLocked(h store.Handle) bool {
 	r := &d.resumed
 	for len(r.due) > 0 && r.due[0].seq < h.Seq && (h.Count == 0 || r.find(h) >= 0) {
 		if _, err := d.link.Send(&endpoint.Outgoing{Tag: r.due[0].tag, Resume: true, Abort: true}, nil); errors.Is(err, endpoint.ErrNoCredit) {

@@ -10,12 +10,13 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 func TestTags(t *testing.T) {
-	most := Handle{math.MaxUint32, math.MaxUint64, math.MaxUint32}
+	most := store.Handle{math.MaxUint32, math.MaxUint64, math.MaxUint32}
 	seen := map[string]bool{}
-	for _, h := range []Handle{{}, {1, 2, 3}, most} {
+	for _, h := range []store.Handle{{}, {1, 2, 3}, most} {
 		for _, n := range []uint64{0, 1, math.MaxUint32} {
 			tag := appendTag(nil, h, n)
 			if got, ok := parseTag(tag); !ok || got != h || len(tag) > amqp.MaxTagSize || seen[string(tag)] {
@@ -84,32 +85,32 @@ func reads(t *testing.T, r *Router, a amqp.Attach, credit uint32) *reader {
 
 // 2.6.13: the store hears what the client has decided; what it has not goes on with the tag that it had, or is aborted if it has been given up.
 func TestSubscriberComesBack(t *testing.T) {
-	requests := make(chan SubscribeRequest, 1)
-	consumers := make(chan Consumer, 1)
+	requests := make(chan store.SubscribeRequest, 1)
+	consumers := make(chan store.Consumer, 1)
 	hold := &fakeSubscription{}
-	store := &fakeStore{subscribe: func(r SubscribeRequest, c Consumer) Subscription {
+	st := &fakeStore{subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
 		requests <- r
 		consumers <- c
 		return hold
 	}}
-	r := start(t, withStore(store))[0]
-	tag := func(seq uint64) []byte { return appendTag(nil, Handle{Shard: 1, Seq: seq}, seq) }
+	r := start(t, withStore(st))[0]
+	tag := func(seq uint64) []byte { return appendTag(nil, store.Handle{Shard: 1, Seq: seq}, seq) }
 	x := reads(t, r, amqp.Attach{
 		Name: "l", Source: &amqp.Source{Address: "a", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}, Target: &amqp.Target{},
 		Unsettled: []amqp.UnsettledDelivery{{Tag: tag(1), State: amqp.Accepted{}}, {Tag: tag(2)}, {Tag: tag(3), State: amqp.Received{SectionNumber: 1}}, {Tag: tag(4)}, {Tag: tag(5)}, {Tag: []byte("foreign")}, {Tag: tag(9)}},
 	}, 20)
-	if got := fmt.Sprint(waitFor(t, requests, "the request").Claims); got != "[{{1 1 0} {}} {{1 2 0} <nil>} {{1 4 0} <nil>} {{1 5 0} <nil>} {{1 9 0} <nil>}]" {
+	if got := fmt.Sprint(waitFor(t, requests, "the request").Unsettled); got != "[{{1 1 0} {}} {{1 2 0} <nil>} {{1 4 0} <nil>} {{1 5 0} <nil>} {{1 9 0} <nil>}]" {
 		t.Errorf("the store hears of %s", got)
 	}
 	c := waitFor(t, consumers, "the consumer")
-	c.Attached(SubscriptionInfo{Source: *x.attach.Source, Undecided: []Handle{{1, 2, 0}, {1, 4, 0}, {1, 5, 0}}})
+	c.Attached(store.SubscriptionInfo{Source: *x.attach.Source, Undecided: []store.Handle{{1, 2, 0}, {1, 4, 0}, {1, 5, 0}}})
 	answer := waitFor(t, x.attached, "the answer")
 	if u := answer.Unsettled; len(u) != 3 || string(u[0].Tag) != string(tag(2)) || u[0].State != nil || answer.IncompleteUnsettled {
 		t.Errorf("our map is %v", u)
 	}
 	payload := (&amqp.Message{Data: [][]byte{[]byte("x")}}).Append(nil)
-	for _, h := range []Handle{{1, 7, 1}, {1, 2, 3}, {1, 3, 0}, {1, 5, 0}, {1, 6, 0}, {1, 2, 3}} {
-		c.Deliver(Stored{Handle: h, Payload: payload, Redelivered: true})
+	for _, h := range []store.Handle{{1, 7, 1}, {1, 2, 3}, {1, 3, 0}, {1, 5, 0}, {1, 6, 0}, {1, 2, 3}} {
+		c.Deliver(store.Delivery{Handle: h, Payload: payload, Redelivered: true})
 	}
 	for _, want := range []string{"new 7", "resumed 2 aborted false", "new 3", "resumed 4 aborted true", "resumed 5 aborted false", "new 6", "new 2"} {
 		if got := waitFor(t, x.came, want); got != want {

@@ -7,6 +7,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // clients handles a connection of a client. What a link is for is told by its data: a *publisher, a *consumer or
@@ -48,7 +49,7 @@ func (h *clients) Closed(c *endpoint.Conn, err error) {
 		return
 	}
 	if l, ok := c.Data().(*left); ok {
-		l.later(ConnectionClose)
+		l.later(store.ConnectionClose)
 	}
 	h.router.metrics.connections.Dec()
 	h.router.connections.remove(h.listed)
@@ -111,7 +112,7 @@ func (h *clients) attachPublisher(l *endpoint.Receiver, remote attachRequest) *a
 	} else {
 		p.only = &route{p: p, address: h.router.table.acquire(target.Address)}
 		if p.edge != nil {
-			p.only.expect(AnyType)
+			p.only.expect(store.AnyType)
 		}
 	}
 	if remote.RcvSettleMode == amqp.ReceiverSecond {
@@ -189,14 +190,14 @@ func (h *clients) attachSubscriber(l *endpoint.Sender, req attachRequest, queue 
 		if err := checkAddress(remote.Source.Address); err != nil {
 			return err
 		}
-		if h.router.store.Distribution(remote.Source.Address).anycast() {
+		if h.router.store.Distribution(remote.Source.Address).Anycast() {
 			return amqp.Errorf(amqp.ErrCondNotAllowed, "each message to %q goes to one consumer, by the address's policy (distribution): nothing of it is kept", remote.Source.Address)
 		}
 		h.newDurable(l, remote).begin()
 		return nil
 	case queue:
 		return h.attachShared(l, remote, nil)
-	case req.address != "" && temporaryNode(req.address) == "" && h.router.store.Distribution(req.address).anycast():
+	case req.address != "" && temporaryNode(req.address) == "" && h.router.store.Distribution(req.address).Anycast():
 		if err := checkCompeting(remote.Source); err != nil {
 			return err
 		}
@@ -223,7 +224,7 @@ func (h *clients) attachSubscriber(l *endpoint.Sender, req attachRequest, queue 
 	h.router.nodes.ways.settle()
 	// An edge must ask whether the address is a queue. The consumer is registered meanwhile and buffers its copies, so
 	// that it misses nothing that its client publishes right behind the attach.
-	if req.expects == AnyType && c.at.temporary == "" && h.router.store.ResolveQueue(c.address, false,
+	if req.expects == store.AnyType && c.at.temporary == "" && h.router.store.ResolveQueue(c.address, false,
 		func(queue bool, _ *amqp.Error) { l.Post(func() { h.acceptConsumer(c, source, queue) }) }) {
 		return nil
 	}
@@ -237,7 +238,7 @@ func (h *clients) acceptConsumer(c *consumer, source *amqp.Source, queue bool) {
 	if l.Data() != c {
 		return // it has joined a queue meanwhile
 	}
-	if queue || c.at.temporary == "" && h.router.store.Distribution(c.address) == Shared {
+	if queue || c.at.temporary == "" && h.router.store.Distribution(c.address) == store.Queue {
 		h.joinQueue(c)
 		return
 	}
@@ -425,7 +426,7 @@ func (h *clients) Ended(s *endpoint.Session, err *amqp.Error) {
 	if !ok {
 		return
 	}
-	l.later(SessionEnd)
+	l.later(store.SessionEnd)
 	if all, ok := s.Conn().Data().(*left); ok {
 		for key, sub := range l.subs {
 			all.add(key, sub)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // traveller is a publisher that loses its connection and comes back, always as the same container and link.
@@ -150,12 +151,12 @@ func unsettled(tags ...string) []amqp.UnsettledDelivery {
 // capturing is a store that answers when the test says so.
 type capturing struct {
 	*fakeStore
-	receipts chan Receipt
+	receipts chan store.Receipt
 }
 
 func newCapturing() *capturing {
-	s := &capturing{&fakeStore{admission: Admission{Kind: Captured}}, make(chan Receipt, 100)}
-	s.answer = func(p Publish) { s.receipts <- p.Receipt }
+	s := &capturing{&fakeStore{admission: store.Admission{Kind: store.Durable}}, make(chan store.Receipt, 100)}
+	s.answer = func(p store.Publish) { s.receipts <- p.Receipt }
 	return s
 }
 
@@ -188,7 +189,7 @@ func TestG04APublisherComesBack(t *testing.T) {
 			x.socket.muted.Store(true)
 			for _, tag := range []string{"1", "2"} {
 				x.send(l, tag, false, tag)
-				waitFor(t, s.receipts, "the message").Answered(Answer{Kind: Kept})
+				waitFor(t, s.receipts, "the message").Done(store.Result{Kind: store.Committed})
 			}
 			eventually(t, "both are answered", func() bool { return acceptedAt(t, r) == 2 })
 			x.socket.Close()
@@ -210,7 +211,7 @@ func TestG04APublisherComesBack(t *testing.T) {
 			x.wantOutcome("1", amqp.Accepted{})
 			s.wantKept(t, 2)
 			x.send(l, "3", false, "three")
-			waitFor(t, s.receipts, "the message").Answered(Answer{Kind: Kept})
+			waitFor(t, s.receipts, "the message").Done(store.Result{Kind: store.Committed})
 			x.wantOutcome("3", amqp.Accepted{})
 		})
 	}
@@ -219,16 +220,16 @@ func TestG04APublisherComesBack(t *testing.T) {
 		r := start(t, func(c *Config) { c.Store = s })[0]
 		x := comes(t, r, amqp.ReceiverFirst)
 		l, _ := x.attached()
-		var receipts []Receipt
+		var receipts []store.Receipt
 		for _, tag := range []string{"1", "2", "3", "4"} {
 			x.send(l, tag, false, tag)
 			receipts = append(receipts, waitFor(t, s.receipts, "the message"))
 		}
-		receipts[0].Answered(Answer{Kind: Kept})
+		receipts[0].Done(store.Result{Kind: store.Committed})
 		x.wantOutcome("1", amqp.Accepted{})
 		x.socket.Close()
 		gone(t, r)
-		receipts[1].Answered(Answer{Kind: Refused, Err: amqp.Errorf("test:full", "full")})
+		receipts[1].Done(store.Result{Kind: store.Rejected, Err: amqp.Errorf("test:full", "full")})
 		x = comes(t, r, amqp.ReceiverFirst, unsettled("2", "3", "4")...)
 		l, known := x.attached()
 		want := "2 amqp.Rejected;3 <nil>;4 <nil>;"
@@ -236,9 +237,9 @@ func TestG04APublisherComesBack(t *testing.T) {
 			t.Errorf("the node knows %q, want %q", known, want)
 		}
 		x.send(l, "3", true, "")
-		receipts[2].Answered(Answer{Kind: Kept})
+		receipts[2].Done(store.Result{Kind: store.Committed})
 		x.wantOutcome("3", amqp.Accepted{})
-		receipts[3].Answered(Answer{Kind: Kept})
+		receipts[3].Done(store.Result{Kind: store.Committed})
 		x.send(l, "4", true, "")
 		x.wantOutcome("4", amqp.Accepted{})
 		x.send(l, "2", true, "")
@@ -261,7 +262,7 @@ func TestG04APublisherComesBack(t *testing.T) {
 		r := start(t, func(c *Config) { c.Store = s })[0]
 		x := comes(t, r, amqp.ReceiverFirst)
 		l, _ := x.attached()
-		var receipts []Receipt
+		var receipts []store.Receipt
 		for _, tag := range []string{"1", "2"} {
 			x.send(l, tag, false, tag)
 			receipts = append(receipts, waitFor(t, s.receipts, "the message"))
@@ -280,7 +281,7 @@ func TestG04APublisherComesBack(t *testing.T) {
 		x.socket.Close()
 		gone(t, r)
 		for _, receipt := range receipts {
-			receipt.Answered(Answer{Kind: Kept})
+			receipt.Done(store.Result{Kind: store.Committed})
 		}
 		x = comes(t, r, amqp.ReceiverFirst, unsettled("1", "2")...)
 		if _, known := x.attached(); known != "1 amqp.Accepted;2 amqp.Accepted;" {
@@ -300,7 +301,7 @@ func TestG04APublisherComesBack(t *testing.T) {
 		x = comes(t, r, amqp.ReceiverFirst, unsettled("1")...)
 		l, _ = x.attached()
 		x.send(l, "1", true, "")
-		receipt.Answered(Answer{Kind: Unknown})
+		receipt.Done(store.Result{Kind: store.Unknown})
 		if o := waitFor(t, x.outcomes, "the end of the link"); !o.Lost {
 			t.Errorf("got %+v", o)
 		}
@@ -310,7 +311,7 @@ func TestG04APublisherComesBack(t *testing.T) {
 // Withheld messages are dropped with their link, and the client sends them again.
 func TestWithheldMessagesOfAPublisherThatComesBack(t *testing.T) {
 	s := newCapturing()
-	s.admission.Kind = Withhold
+	s.admission.Kind = store.Wait
 	r := start(t, func(c *Config) { c.Store = s })[0]
 	old := comes(t, r, amqp.ReceiverFirst)
 	l, _ := old.attached()
@@ -334,8 +335,8 @@ func TestWithheldMessagesOfAPublisherThatComesBack(t *testing.T) {
 		t.Fatalf("the node knows %q", known)
 	}
 	x.send(l, "1", false, "1")
-	s.admit(Admission{Kind: Captured})
-	waitFor(t, s.receipts, "the message").Answered(Answer{Kind: Kept})
+	s.admit(store.Admission{Kind: store.Durable})
+	waitFor(t, s.receipts, "the message").Done(store.Result{Kind: store.Committed})
 	x.wantOutcome("1", amqp.Accepted{})
 	s.wantKept(t, 1)
 }
@@ -350,7 +351,7 @@ func TestG01RememberedTagsAreNotMistaken(t *testing.T) {
 		receipt := waitFor(t, s.receipts, "the message")
 		x.socket.Close()
 		gone(t, r)
-		receipt.Answered(Answer{Kind: Kept})
+		receipt.Done(store.Result{Kind: store.Committed})
 	}
 	knowsNothing := func(t *testing.T, r *Router) {
 		t.Helper()
@@ -390,7 +391,7 @@ func TestG01RememberedTagsAreNotMistaken(t *testing.T) {
 			eventually(t, "the second link is gone", func() bool { return !r.nodes.has(container) })
 			x.socket.Close()
 			gone(t, r)
-			receipt.Answered(Answer{Kind: Kept})
+			receipt.Done(store.Result{Kind: store.Committed})
 			knowsNothing(t, r)
 			lost(t, s, r) // either client may be the next to attach
 			knowsNothing(t, r)
@@ -406,7 +407,7 @@ func TestG01RememberedTagsAreNotMistaken(t *testing.T) {
 		l.Detach(true, nil)
 		gone(t, r)
 		knowsNothing(t, r)
-		receipt.Answered(Answer{Kind: Kept})
+		receipt.Done(store.Result{Kind: store.Committed})
 	})
 	t.Run("another node is not heard", func(t *testing.T) {
 		s := newCapturing()
@@ -439,7 +440,7 @@ func TestG01RememberedTagsAreNotMistaken(t *testing.T) {
 		if _, known := x.attached(); known != "" {
 			t.Errorf("the node knows %q", known)
 		}
-		receipt.Answered(Answer{Kind: Kept})
+		receipt.Done(store.Result{Kind: store.Committed})
 	})
 	t.Run("at another node", func(t *testing.T) {
 		s := newCapturing()
@@ -468,7 +469,7 @@ func TestANodeThatIsGoneLeavesPublishersTheirPast(t *testing.T) {
 	})
 	r := routers[0]
 	eventually(t, "a has a route to b", func() bool { return r.nodes.ways.table.Load().Reaches("b") })
-	lost := func() Receipt {
+	lost := func() store.Receipt {
 		x := comes(t, r, amqp.ReceiverFirst)
 		l, _ := x.attached()
 		x.send(l, "1", false, "1")
@@ -500,11 +501,11 @@ func TestANodeThatIsGoneLeavesPublishersTheirPast(t *testing.T) {
 	})
 	before.socket.Close()
 	gone(t, r)
-	receipt.Answered(Answer{Kind: Kept})
+	receipt.Done(store.Result{Kind: store.Committed})
 	knows("") // that one was told of the other node
 
 	receipt = lost()
-	receipt.Answered(Answer{Kind: Kept})
+	receipt.Done(store.Result{Kind: store.Committed})
 	knows("1 amqp.Accepted;")
 
 	receipt = lost()
@@ -515,7 +516,7 @@ func TestANodeThatIsGoneLeavesPublishersTheirPast(t *testing.T) {
 		defer n.mu.Unlock()
 		return n.source != nil
 	})
-	receipt.Answered(Answer{Kind: Kept})
+	receipt.Done(store.Result{Kind: store.Committed})
 	knows("")
 }
 

@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // Config is what New needs. Zero fields other than Node and Clients take the defaults named.
@@ -51,7 +52,7 @@ type Config struct {
 	// must. nc may wrap the listener's connection, which its NetConn method then returns. Default: admits all.
 	Admit func(nc net.Conn, kind ConnKind) bool
 
-	Store Store // default: NoStore
+	Store store.Store // default: NoStore
 
 	Authenticate *endpoint.Authentication // default: everybody, as anonymous
 
@@ -163,7 +164,7 @@ func (c Config) withDefaults() Config {
 	set(&c.nearPatience, nearPatience)
 	set(&c.commitTimeout, 30*time.Second)
 	if c.Store == nil {
-		c.Store = NoStore{}
+		c.Store = store.NoStore{}
 	}
 	if c.Admit == nil {
 		c.Admit = func(net.Conn, ConnKind) bool { return true }

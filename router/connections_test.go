@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 func dial(t testing.TB, r *Router, container string) *goamqp.Conn {
@@ -142,9 +143,9 @@ func TestASubscriberThatStallsIsShown(t *testing.T) {
 
 // A publisher is shown with what holds it up.
 func TestAPublisherThatStallsIsShown(t *testing.T) {
-	kept := Admission{Kind: Captured}
-	store := &fakeStore{admission: Admission{Kind: Withhold}}
-	r := start(t, func(c *Config) { c.Store, c.LinkCredit = store, 2 })[0]
+	kept := store.Admission{Kind: store.Durable}
+	st := &fakeStore{admission: store.Admission{Kind: store.Wait}}
+	r := start(t, func(c *Config) { c.Store, c.LinkCredit = st, 2 })[0]
 	p := sender(t, r, "a", nil)
 	isStalled(t, r, "a", "")
 	for range 2 {
@@ -154,25 +155,25 @@ func TestAPublisherThatStallsIsShown(t *testing.T) {
 	}
 	isStalled(t, r, "a", "messages wait until they can be kept")
 	eventually(t, "both wait", func() bool { l := linkOn(t, r, "a"); return l.Waiting == 2 && l.Credit == 0 })
-	store.admit(kept)
+	st.admit(kept)
 	isStalled(t, r, "a", "no credit: its messages wait for their outcomes")
-	eventually(t, "both are there", func() bool { return store.len() == 2 })
-	for _, p := range store.published {
-		p.Receipt.Answered(Answer{Kind: Kept})
+	eventually(t, "both are there", func() bool { return st.len() == 2 })
+	for _, p := range st.published {
+		p.Receipt.Done(store.Result{Kind: store.Committed})
 	}
 	isStalled(t, r, "a", "")
-	store.press(PressureLow, "disk", kept)
+	st.press(store.PressureLow, "disk", kept)
 	isStalled(t, r, "a", "disk is low: it has less credit")
 	if l := linkOn(t, r, "a"); l.Withheld != 1 {
 		t.Errorf("withheld: %+v", l)
 	}
-	store.press(PressureNone, "", kept)
+	st.press(store.PressureNone, "", kept)
 	isStalled(t, r, "a", "")
 }
 
 // At an address of which one gets each message, a publisher waits for somebody to be there, and a consumer's share of what waits is all of it.
 func TestAQueueThatStallsIsShown(t *testing.T) {
-	r := start(t, distributes(Balanced))[0]
+	r := start(t, distributes(store.Balanced))[0]
 	p := sender(t, r, "jobs", nil)
 	isStalled(t, r, "jobs", "nobody is there, and its address gives each message to one who is")
 	if _, err := session(t, r).NewReceiver(background(t), "jobs", &goamqp.ReceiverOptions{Credit: -1}); err != nil {
@@ -190,14 +191,14 @@ func TestAQueueThatStallsIsShown(t *testing.T) {
 
 // The link of a durable subscription is shown with its name and backlog, and before the store has answered as one that waits.
 func TestADurableLinkIsShown(t *testing.T) {
-	var consumer Consumer
+	var consumer store.Consumer
 	begun := make(chan struct{})
-	store := &fakeStore{subscribe: func(_ SubscribeRequest, c Consumer) Subscription {
+	st := &fakeStore{subscribe: func(_ store.SubscribeRequest, c store.Consumer) store.Subscription {
 		consumer = c
 		close(begun)
-		return noSubscription{}
+		return store.NoSubscription{}
 	}}
-	r := start(t, withStore(store))[0]
+	r := start(t, withStore(st))[0]
 	attached := make(chan error, 1)
 	s := session(t, r)
 	go func() {
@@ -209,17 +210,17 @@ func TestADurableLinkIsShown(t *testing.T) {
 	if l := linkOn(t, r, "orders"); !l.Pending || l.Subscription != "billing" || l.Stalled.Why == "" {
 		t.Errorf("while the store has not answered: %+v", l)
 	}
-	consumer.Attached(SubscriptionInfo{Name: "billing", Source: amqp.Source{Address: "orders"}})
+	consumer.Attached(store.SubscriptionInfo{Name: "billing", Source: amqp.Source{Address: "orders"}})
 	if err := <-attached; err != nil {
 		t.Fatal(err)
 	}
-	consumer.State(SubscriptionState{Backlog: 7})
+	consumer.State(store.SubscriptionState{Backlog: 7})
 	eventually(t, "it has credit", func() bool { return linkOn(t, r, "orders").Credit == 1 })
 	if l := linkOn(t, r, "orders"); l.Pending || l.Subscription != "billing" || l.Backlog != 7 || l.Stalled != (Stall{}) || l.Publisher() {
 		t.Errorf("with credit: %+v", l)
 	}
 	m := amqp.Message{Data: [][]byte{[]byte("x")}}
-	consumer.Deliver(Stored{Payload: m.Append(nil)})
+	consumer.Deliver(store.Delivery{Payload: m.Append(nil)})
 	eventually(t, "it stalls", func() bool {
 		l := linkOn(t, r, "orders")
 		return l.Stalled.Why == "the client gives no credit" && !l.Stalled.Since.IsZero() && l.Unsettled == 1

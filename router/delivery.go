@@ -7,6 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // delivery is a message on its way through this router: from one publisher's link to any number of outlets and
@@ -26,11 +27,11 @@ type delivery struct {
 	stream  *stream  // nil if all is in
 	mark    bool     // it is none, but says that others will not come this way (courses.go)
 	urgency endpoint.Urgency
-	turn    uint64  // among any's; guarded by any.mu
-	lent    bool    // its copy is at another node, and may come back; likewise
-	key     *Key    // of a producer's message
-	skip    *outlet // gets no copy: that of the edge that the message comes from
-	again   bool    // an edge has sent it before: direct subscribers may have it
+	turn    uint64     // among any's; guarded by any.mu
+	lent    bool       // its copy is at another node, and may come back; likewise
+	key     *store.Key // of a producer's message
+	skip    *outlet    // gets no copy: that of the edge that the message comes from
+	again   bool       // an edge has sent it before: direct subscribers may have it
 
 	withheld   time.Time   // when its route began to withhold it; guarded by publisher.mu
 	noQuorum   *amqp.Error // rejects it if no subscriber gets it; set before it is distributed
@@ -41,7 +42,7 @@ type delivery struct {
 	tag        []byte      // kept only for a pre-settled message on an anonymous link
 	unindexed  bool        // guarded by openDeliveries.mu
 
-	expects AddressType // the publisher's expectation; once the message is admitted, QueueType if it goes to a queue
+	expects store.AddressType // the publisher's expectation; once the message is admitted, QueueType if it goes to a queue
 
 	// The bytes: set by scan, used by who holds them, and gone with the last of those.
 	msg        *endpoint.Message
@@ -223,30 +224,30 @@ func (d *delivery) refuse(v verdict, err *amqp.Error, b *endpoint.Batch) {
 	d.finish(b)
 }
 
-// Answered is the store's word (Receipt).
-func (d *delivery) Answered(a Answer) {
+// Done is the store's word (Receipt).
+func (d *delivery) Done(a store.Result) {
 	d.letGo()
 	d.stored(a)
 }
 
-func (d *delivery) stored(a Answer) {
+func (d *delivery) stored(a store.Result) {
 	if a.Taken {
 		d.take(nil)
 	}
 	d.mu.Lock()
 	d.captured = false
 	switch a.Kind {
-	case Kept:
+	case store.Committed:
 		d.noteLocked(accepted, nil)
-	case Refused:
+	case store.Rejected:
 		d.best, d.err = rejected, a.Err
 		d.decided = true
-	case Others:
-		if a.Alone {
+	case store.Forwarded:
+		if a.Exclusive {
 			d.only = a.State
 		}
 		d.noteLocked(verdictOf(a.State))
-	case Unknown:
+	case store.Unknown:
 		settled := d.settled || d.abandoned.Load() != notAbandoned
 		d.decided = settled
 		d.answered = d.answered || !settled // never: the link is ended instead

@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // Link properties and annotations that clients meet.
@@ -25,42 +26,42 @@ const (
 type durable struct {
 	router    *Router
 	link      *endpoint.Sender
-	request   SubscribeRequest
+	request   store.SubscribeRequest
 	presettle bool      // the client wants no settlement: a message is acknowledged once it is written
 	shared    bool      // it is a receiver on a shared address
 	edge      *below    // where its client is; nil: here
 	former    *consumer // what the link was before its address became a queue (joinQueue), or nil
 
 	mu       sync.Mutex
-	sub      Subscription // nil before begin, and after the end
+	sub      store.Subscription // nil before begin, and after the end
 	attached bool
 	reads    string // the address at which table.addDurable counts the link
 	over     bool
-	blocked  bool                        // the link is about to end because of an oversized message, and sends nothing more
-	name     string                      // of the subscription, when it is attached
-	backlog  uint64                      // as told last
-	behind   time.Time                   // since when there is one
-	seen     uint64                      // calls of Deliver
-	head     []byte                      // scratch of sendLocked
-	waiting  []Stored                    // what came on credit that the client has taken back
-	second   map[Handle]endpoint.SendRef // outcomes told, to be settled when they are committed (mode second)
-	commit   *time.Timer                 // runs while second is not empty; see watchCommitLocked
+	blocked  bool                              // the link is about to end because of an oversized message, and sends nothing more
+	name     string                            // of the subscription, when it is attached
+	backlog  uint64                            // as told last
+	behind   time.Time                         // since when there is one
+	seen     uint64                            // calls of Deliver
+	head     []byte                            // scratch of sendLocked
+	waiting  []store.Delivery                  // what came on credit that the client has taken back
+	second   map[store.Handle]endpoint.SendRef // outcomes told, to be settled when they are committed (mode second)
+	commit   *time.Timer                       // runs while second is not empty; see watchCommitLocked
 	resumed  resumed
 
 	abandoned abandoned // owned by the connection's reader goroutine
 }
 
 func (h *clients) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durable {
-	d := &durable{router: h.router, link: l, edge: h.edge, request: SubscribeRequest{
+	d := &durable{router: h.router, link: l, edge: h.edge, request: store.SubscribeRequest{
 		Owner: owner(l.Conn()), ContainerID: l.Conn().Remote().ContainerID, LinkName: l.Name(),
 		Lookup: remote.Source == nil, Source: remote.Source, Properties: remote.Properties, Capabilities: remote.DesiredCapabilities,
 		MaxMessageSize: l.MaxMessageSize(),
 	}}
 	h.edge.subscriber(&d.request)
-	d.request.Claims = d.resumed.claims(remote)
+	d.request.Unsettled = d.resumed.claims(remote)
 	d.presettle = remote.SndSettleMode == amqp.SenderSettled
 	if remote.RcvSettleMode == amqp.ReceiverSecond {
-		d.second = map[Handle]endpoint.SendRef{}
+		d.second = map[store.Handle]endpoint.SendRef{}
 	}
 	l.SetData(d)
 	for _, data := range []any{l.Session().Data(), l.Conn().Data()} {
@@ -91,7 +92,7 @@ func (d *durable) begin() {
 }
 
 // Attached answers the client: the subscription is there, and is like this.
-func (d *durable) Attached(info SubscriptionInfo) {
+func (d *durable) Attached(info store.SubscriptionInfo) {
 	if d.former != nil { // the attach was answered long ago
 		d.mu.Lock()
 		d.attached, d.name = !d.over, info.Name
@@ -111,7 +112,7 @@ func (d *durable) Attached(info SubscriptionInfo) {
 		answer.Unsettled = d.resumed.answer(info.Undecided, d.link.Conn().MaxAttach())
 	}
 	over := d.over
-	d.attached, d.name, d.request.Claims = !over, info.Name, nil
+	d.attached, d.name, d.request.Unsettled = !over, info.Name, nil
 	if !over && !d.shared && d.router.uplink == nil && d.reads == "" && source.Address != "" {
 		d.reads = source.Address
 		d.router.table.addDurable(d.reads, 1)
@@ -141,11 +142,11 @@ func (d *durable) end() {
 	d.sub, d.over, d.waiting = nil, true, nil
 	d.mu.Unlock()
 	for i := range waiting {
-		waiting[i].letGo()
+		waiting[i].Discard()
 	}
 }
 
-func (d *durable) subscription() Subscription {
+func (d *durable) subscription() store.Subscription {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.sub
@@ -153,7 +154,7 @@ func (d *durable) subscription() Subscription {
 
 // Deliver sends a message to the client. The store keeps within the credit that it was told of; if the client has taken
 // some back meanwhile, the message waits for the next.
-func (d *durable) Deliver(m Stored) {
+func (d *durable) Deliver(m store.Delivery) {
 	d.mu.Lock()
 	d.seen++
 	over := d.over
@@ -171,7 +172,7 @@ func (d *durable) Deliver(m Stored) {
 	}
 	d.mu.Unlock()
 	if over {
-		m.letGo()
+		m.Discard()
 	}
 }
 
@@ -186,14 +187,14 @@ const (
 
 // sendLocked tries to send a message. A pre-settled one is acknowledged only once it is written (see outcome), so that
 // the store keeps those that are still queued when the link ends.
-func (d *durable) sendLocked(m *Stored) sendResult {
+func (d *durable) sendLocked(m *store.Delivery) sendResult {
 	if d.blocked || !d.passLocked(m.Handle) {
 		return mustWait
 	}
 	out := endpoint.Outgoing{Settled: d.presettle, Track: true, HoldSettle: d.second != nil, Cookie: m.Handle}
 	var err error
 	if d.head, out.Tail, out.Format, err = storedHead(d.head[:0], m); err != nil {
-		m.letGo()
+		m.Discard()
 		if d.sub != nil {
 			reason := amqp.Errorf(amqp.ErrCondDecodeError, "the message can't be read: %v", err)
 			d.sub.Outcome(m.Handle, amqp.Rejected{Error: reason})
@@ -201,15 +202,15 @@ func (d *durable) sendLocked(m *Stored) sendResult {
 		return returned
 	}
 	out.Prefix = d.head
-	size := uint64(len(out.Prefix)+len(out.Tail)) + m.RestSize
+	size := uint64(len(out.Prefix)+len(out.Tail)) + m.TailSize
 	if limit := d.request.MaxMessageSize; limit != 0 && size > limit {
 		d.returnOversizedLocked(m, size)
 		return returned
 	}
-	message := endpoint.LendMessage(m.Payload, m.Lent)
+	message := endpoint.LendMessage(m.Payload, m.Buffer)
 	out.Message = message
 	d.resumed.name(m.Handle, &out)
-	if m.Rest != nil {
+	if m.Tail != nil {
 		err = d.sendLarge(m, &out)
 	} else {
 		_, err = d.link.Send(&out, nil)
@@ -224,8 +225,8 @@ func (d *durable) sendLocked(m *Stored) sendResult {
 		return handedOver
 	}
 	// The link is gone, or the rest of a large message will not come. Neither is the message's fault.
-	if m.Rest != nil {
-		m.Rest.Close()
+	if m.Tail != nil {
+		m.Tail.Close()
 	}
 	if d.sub != nil {
 		d.sub.Outcome(m.Handle, amqp.Released{})
@@ -236,8 +237,8 @@ func (d *durable) sendLocked(m *Stored) sendResult {
 // storedHead appends to b the message's head, which says anew what belongs to this delivery: how often it failed, whether
 // it was seen before (a header that says nothing means that it may have been, 3.2.1), how long it is still to live, what was
 // given up before it, and what its subscriber has put into its annotations. A message of another format can't be told that, and is all tail.
-func storedHead(b []byte, m *Stored) (head, tail []byte, format uint32, err error) {
-	if m.Ready {
+func storedHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, err error) {
+	if m.Encoded {
 		return b, m.Payload, m.Format, nil
 	}
 	var s amqp.Sections
@@ -245,7 +246,7 @@ func storedHead(b []byte, m *Stored) (head, tail []byte, format uint32, err erro
 		return b, nil, 0, err
 	}
 	unwrap := unwrap
-	if m.Rest != nil {
+	if m.Tail != nil {
 		unwrap = unwrapStream
 	}
 	if format, content, wrapped, err := unwrap(&s); wrapped || err != nil {
@@ -257,22 +258,22 @@ func storedHead(b []byte, m *Stored) (head, tail []byte, format uint32, err erro
 	}
 	h.DeliveryCount += min(m.DeliveryCount, math.MaxUint32-h.DeliveryCount)
 	h.FirstAcquirer = !m.Redelivered
-	if h.TTL.Value > 0 && !m.Since.IsZero() {
-		held := max(time.Since(m.Since).Milliseconds(), 0)
+	if h.TTL.Value > 0 && !m.StoredAt.IsZero() {
+		held := max(time.Since(m.StoredAt).Milliseconds(), 0)
 		h.TTL.Value = uint32(max(int64(h.TTL.Value)-held, 1)) // one that has run out on its way was handed out alive
 	}
 	edit := amqp.Edit{Header: &h}
-	if m.Notes != nil {
-		edit.MessageAnnotations = noted(m.Notes)
+	if m.Annotations != nil {
+		edit.MessageAnnotations = noted(m.Annotations)
 	}
 	if m.Gap != nil {
 		edit.MessageAnnotations = append(edit.MessageAnnotations, amqp.Set(AnnotationGap, gapValue(m.Gap)))
 	}
 	head, err = edit.AppendHead(b, &s)
-	if err != nil && m.Notes != nil {
+	if err != nil && m.Annotations != nil {
 		// The publisher has given an annotation twice that the subscriber changes: it is delivered as it was published.
 		plain := *m
-		plain.Notes = nil
+		plain.Annotations = nil
 		return storedHead(b, &plain)
 	}
 	return head, s.Tail(), formatAMQP, err
@@ -292,7 +293,7 @@ func noted(outcome []byte) (changes []amqp.Change) {
 }
 
 // gapValue is a gap as an annotation: a map that every client can read.
-func gapValue(g *Gap) amqp.Map {
+func gapValue(g *store.Gap) amqp.Map {
 	causes := amqp.Map{}
 	for _, cause := range slices.Sorted(maps.Keys(g.Causes)) {
 		causes = append(causes, amqp.MapEntry{Key: cause, Value: g.Causes[cause]})
@@ -309,7 +310,7 @@ func gapValue(g *Gap) amqp.Map {
 }
 
 // Settled: the outcomes are committed, so a client in mode second may forget its deliveries (2.6.12).
-func (d *durable) Settled(handles []Handle) {
+func (d *durable) Settled(handles []store.Handle) {
 	if d.second == nil {
 		return
 	}
@@ -351,7 +352,7 @@ func (d *durable) watchCommitLocked(progress bool) {
 func (d *durable) Drained() { d.link.Drained(nil) }
 
 // State tells the client of its backlog.
-func (d *durable) State(s SubscriptionState) {
+func (d *durable) State(s store.SubscriptionState) {
 	d.mu.Lock()
 	if d.backlog == 0 && s.Backlog > 0 {
 		d.behind = time.Now()
@@ -384,7 +385,7 @@ func (d *durable) reportCreditLocked() {
 
 // outcome hands on what the client made of a delivery.
 func (d *durable) outcome(o *endpoint.Outcome) {
-	h := o.Cookie.(Handle)
+	h := o.Cookie.(store.Handle)
 	d.abandoned.observe(h, o.State)
 	if !o.Final {
 		if amqp.IsOutcome(o.State) { // mode second: it is settled when it is committed
@@ -417,7 +418,7 @@ func (d *durable) outcome(o *endpoint.Outcome) {
 	}
 }
 
-func (d *durable) outcomeOf(h Handle, state amqp.DeliveryState) {
+func (d *durable) outcomeOf(h store.Handle, state amqp.DeliveryState) {
 	if sub := d.subscription(); sub != nil {
 		sub.Outcome(h, withoutReserved(state))
 	}
@@ -443,7 +444,7 @@ func (d *durable) detached(how endpoint.Detached) {
 	}
 	for i := range waiting {
 		sub.Outcome(waiting[i].Handle, amqp.Released{})
-		waiting[i].letGo()
+		waiting[i].Discard()
 	}
 	// An edge reports outcomes for its own client, so the end of an edge's link says nothing about the client.
 	if !how.Local && d.edge == nil && d.request.Source != nil {
@@ -457,12 +458,12 @@ func (d *durable) detached(how endpoint.Detached) {
 	ending, done := endingOf(how), func(*amqp.Error) { safe() }
 	switch {
 	case how.Lost: // its session is gone, and perhaps the connection: that is told by Closed
-		ending = Ending{Mistaken: true, Event: SessionEnd}
+		ending = store.DetachInfo{Abnormal: true, Event: store.SessionEnd}
 		if d.edge != nil {
-			ending.Event = LinkDetach // its client has lost nothing, as far as is known here: see below.Closed
+			ending.Event = store.LinkDetach // its client has lost nothing, as far as is known here: see below.Closed
 		}
 	case how.Answer:
-		ending = Ending{Mistaken: true, Event: LinkDetach}
+		ending = store.DetachInfo{Abnormal: true, Event: store.LinkDetach}
 	default:
 		d.link.HoldDetach()
 		done = func(err *amqp.Error) {
@@ -471,9 +472,9 @@ func (d *durable) detached(how endpoint.Detached) {
 		}
 	}
 	sub.Detach(ending, done)
-	if s := d.request.Source; s != nil && !d.shared && s.ExpiryPolicy != amqp.ExpireNever && (!ending.Closed || ending.Mistaken || d.keepsOnClose()) {
+	if s := d.request.Source; s != nil && !d.shared && s.ExpiryPolicy != amqp.ExpireNever && (!ending.Closed || ending.Abnormal || d.keepsOnClose()) {
 		if d.edge != nil {
-			d.edge.left[d.request.who()] = sub // the edge says when its client has gone
+			d.edge.left[subscriberOf(&d.request)] = sub // the edge says when its client has gone
 			return
 		}
 		leftBy(d.link.Session()).add(d.leftKey(), sub)
@@ -492,7 +493,7 @@ func (d *durable) leftKey() string {
 
 // left are the subscriptions whose links have been detached in a session or connection that lives on: when it ends,
 // their time-outs may begin.
-type left struct{ subs map[string]Subscription }
+type left struct{ subs map[string]store.Subscription }
 
 // maxLeft bounds what a connection remembers of links that it had.
 const maxLeft = 256
@@ -500,15 +501,15 @@ const maxLeft = 256
 func leftBy(s *endpoint.Session) *left {
 	l, _ := s.Data().(*left)
 	if l == nil {
-		l = &left{subs: map[string]Subscription{}}
+		l = &left{subs: map[string]store.Subscription{}}
 		s.SetData(l)
 	}
 	return l
 }
 
-func (l *left) add(key string, s Subscription) {
+func (l *left) add(key string, s store.Subscription) {
 	if _, known := l.subs[key]; !known && len(l.subs) >= maxLeft {
-		s.Later(ConnectionClose) // it may expire a little early, but nobody can make the node remember without end
+		s.ParentEnded(store.ConnectionClose) // it may expire a little early, but nobody can make the node remember without end
 		return
 	}
 	l.subs[key] = s
@@ -517,8 +518,8 @@ func (l *left) add(key string, s Subscription) {
 // back forgets a subscription that has a link again.
 func (l *left) back(key string) { delete(l.subs, key) }
 
-func (l *left) later(e Event) {
+func (l *left) later(e store.EndEvent) {
 	for _, s := range l.subs {
-		s.Later(e)
+		s.ParentEnded(e)
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"sync"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // edgeAnycast serves balanced and closest addresses among the clients of a disconnected edge. Normally the interior
@@ -25,7 +26,7 @@ type edgeAnycast struct {
 
 type edgeAnycastDelivery struct {
 	consumer *upSubscription
-	handle   Handle
+	handle   store.Handle
 }
 
 func newEdgeAnycast(u *uplink) *edgeAnycast {
@@ -45,7 +46,7 @@ func (l *edgeAnycast) serves(address string) bool {
 }
 
 // publish takes a message if serves is true for its address.
-func (l *edgeAnycast) publish(p Publish) bool {
+func (l *edgeAnycast) publish(p store.Publish) bool {
 	if !l.serves(p.Address) {
 		return false
 	}
@@ -63,7 +64,7 @@ func (l *edgeAnycast) refresh(subs []*upSubscription, disconnected bool) {
 	if policies := l.uplink.policies.Load(); disconnected && policies != nil {
 		for _, x := range subs {
 			source := x.request.Source
-			if x.request.Shared && (*policies).Distribution(source.Address).anycast() && x.attachLocally() {
+			if x.request.Queue && (*policies).Distribution(source.Address).Anycast() && x.attachLocally() {
 				consumers[source.Address] = append(consumers[source.Address], x)
 			}
 		}
@@ -85,10 +86,10 @@ func (l *edgeAnycast) refresh(subs []*upSubscription, disconnected bool) {
 	}
 	l.mu.Unlock()
 	for _, p := range unseen {
-		p.Answered(Answer{Kind: Others, State: amqp.Released{}, Alone: true})
+		p.Done(store.Result{Kind: store.Forwarded, State: amqp.Released{}, Exclusive: true})
 	}
 	for _, p := range seen {
-		p.Answered(Answer{Kind: Others, State: amqp.Modified{DeliveryFailed: true}, Alone: true})
+		p.Done(store.Result{Kind: store.Forwarded, State: amqp.Modified{DeliveryFailed: true}, Exclusive: true})
 	}
 	l.wake()
 }
@@ -101,7 +102,7 @@ func (x *upSubscription) attachLocally() bool {
 	x.attached = x.attached || first
 	x.mu.Unlock()
 	if first {
-		x.consumer.Attached(SubscriptionInfo{Source: *x.request.Source})
+		x.consumer.Attached(store.SubscriptionInfo{Source: *x.request.Source})
 	}
 	return live
 }
@@ -122,7 +123,7 @@ func (l *edgeAnycast) dispatch() {
 		if p == nil {
 			return
 		}
-		d.consumer.consumer.Deliver(Stored{Handle: d.handle, Address: p.Address, Payload: p.Payload, Lent: p})
+		d.consumer.consumer.Deliver(store.Delivery{Handle: d.handle, Address: p.Address, Payload: p.Payload, Buffer: p})
 	}
 }
 
@@ -152,18 +153,18 @@ func (l *edgeAnycast) next() (edgeAnycastDelivery, *upPublish) {
 }
 
 // takeCredit uses one of the client's credits for a local delivery.
-func (x *upSubscription) takeCredit() (Handle, bool) {
+func (x *upSubscription) takeCredit() (store.Handle, bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if x.delivered >= x.allowed || x.above != nil || x.ending != nil || x.over {
-		return Handle{}, false
+		return store.Handle{}, false
 	}
 	x.delivered++
-	return Handle{Shard: noShard, Seq: x.delivered}, true
+	return store.Handle{Shard: noShard, Seq: x.delivered}, true
 }
 
 // outcome passes a consumer's outcome to the publisher, if the delivery was a local one.
-func (l *edgeAnycast) outcome(x *upSubscription, h Handle, state amqp.DeliveryState) {
+func (l *edgeAnycast) outcome(x *upSubscription, h store.Handle, state amqp.DeliveryState) {
 	if h.Shard != noShard {
 		return
 	}
@@ -181,5 +182,5 @@ func (l *edgeAnycast) outcome(x *upSubscription, h Handle, state amqp.DeliverySt
 	if state == nil {
 		state = amqp.Modified{DeliveryFailed: true}
 	}
-	go p.Answered(Answer{Kind: Others, State: state, Alone: true}) // the caller may hold its link's lock
+	go p.Done(store.Result{Kind: store.Forwarded, State: state, Exclusive: true}) // the caller may hold its link's lock
 }

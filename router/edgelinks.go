@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // The links of an edge stand for those of its clients, and say for whose. One that subscribes is one client's. One that publishes is that of all who publish to an
@@ -36,18 +37,18 @@ const annotationKey amqp.Symbol = "x-opt-posthouse-key"
 const edgeEnding amqp.Symbol = "posthouse:ending"
 
 // edgeWindow is for how long what an edge has numbered is known: it asks again within seconds, for as many as its links may have unanswered.
-var edgeWindow = KeyWindow{Millis: 120_000, Messages: 20_000}
+var edgeWindow = store.KeyWindow{Millis: 120_000, Messages: 20_000}
 
-func appendKey(b []byte, k *Key) []byte {
+func appendKey(b []byte, k *store.Key) []byte {
 	b = append(append(b, k.Producer[:]...), k.ID[:]...)
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, k.Window.Millis), k.Window.Messages)
 }
 
-func parseKey(b []byte) (*Key, bool) {
+func parseKey(b []byte) (*store.Key, bool) {
 	if len(b) != 48 {
 		return nil, false
 	}
-	return &Key{Producer: [16]byte(b), ID: [16]byte(b[16:]), Window: KeyWindow{Millis: binary.BigEndian.Uint64(b[32:]), Messages: binary.BigEndian.Uint64(b[40:])}}, true
+	return &store.Key{Producer: [16]byte(b), ID: [16]byte(b[16:]), Window: store.KeyWindow{Millis: binary.BigEndian.Uint64(b[32:]), Messages: binary.BigEndian.Uint64(b[40:])}}, true
 }
 
 // edgePublisher is what a link of an edge's has that publishes.
@@ -56,7 +57,7 @@ type edgePublisher struct {
 	producer [16]byte
 	again    uint64
 	large    bool
-	told     AdmissionKind // what the edge was told of its address; Withhold: nothing yet. Guarded by publisher.mu
+	told     store.AdmissionKind // what the edge was told of its address; Withhold: nothing yet. Guarded by publisher.mu
 }
 
 // numbers reads what an edge's link says of its messages. nil makes none: it is a client's.
@@ -64,7 +65,7 @@ func (h *below) numbers(l *endpoint.Receiver) *edgePublisher {
 	if h == nil {
 		return nil
 	}
-	e, properties := &edgePublisher{below: h, told: Withhold}, l.Remote().Properties
+	e, properties := &edgePublisher{below: h, told: store.Wait}, l.Remote().Properties
 	if t := l.Remote().Target; t != nil && t.Address != "" {
 		h.publishes(t.Address)
 	}
@@ -76,7 +77,7 @@ func (h *below) numbers(l *endpoint.Receiver) *edgePublisher {
 }
 
 // appendEdgeTag appends the delivery tag of an edge's publish: its number and the address type that it expects.
-func appendEdgeTag(b []byte, number uint64, expects AddressType) []byte {
+func appendEdgeTag(b []byte, number uint64, expects store.AddressType) []byte {
 	return append(binary.AppendUvarint(b, number), byte(expects))
 }
 
@@ -85,7 +86,7 @@ func (e *edgePublisher) read(d *delivery, s *amqp.Sections, tag []byte) error {
 	d.skip = &e.below.out.outlet // its clients there have got their copies from the edge
 	number, n := binary.Uvarint(tag)
 	if n > 0 && n < len(tag) {
-		d.expects = AddressType(tag[n])
+		d.expects = store.AddressType(tag[n])
 	}
 	d.pacing.taken.Store(n > 0 && n+1 < len(tag) && tag[n+1] == tagTaken)
 	d.again = number <= e.again
@@ -100,7 +101,7 @@ func (e *edgePublisher) read(d *delivery, s *amqp.Sections, tag []byte) error {
 			return amqp.Errorf(amqp.ErrCondInvalidField, "%s has %d bytes", annotationKey, len(b))
 		}
 	} else {
-		d.key = &Key{Producer: e.producer, Window: edgeWindow}
+		d.key = &store.Key{Producer: e.producer, Window: edgeWindow}
 		binary.BigEndian.PutUint64(d.key.ID[8:], number)
 		if e.large {
 			d.key.ID[0] = 1 // it is in no order with others, and never comes again
@@ -124,7 +125,7 @@ func (e *edgePublisher) answer(d *delivery, v verdict, state amqp.DeliveryState)
 	d.mu.Unlock()
 	switch {
 	case v == nothing && d.again:
-		return amqp.Modified{DeliveryFailed: true} // who is to say what it met the first time?
+		return amqp.Modified{DeliveryFailed: true} // subscriberOf is to say what it met the first time?
 	case v == nothing:
 		return nil
 	case v == accepted && onEnqueue && !d.pacing.taken.Load():
@@ -148,7 +149,7 @@ func (e *edgePublisher) answer(d *delivery, v verdict, state amqp.DeliveryState)
 const bySubscriber amqp.Symbol = "posthouse:by-subscriber"
 
 // subscriber reads whose subscription a link is. nil does nothing: it is a client's own.
-func (h *below) subscriber(r *SubscribeRequest) {
+func (h *below) subscriber(r *store.SubscribeRequest) {
 	if h == nil {
 		return
 	}
@@ -159,11 +160,11 @@ func (h *below) subscriber(r *SubscribeRequest) {
 	for _, p := range []amqp.Symbol{propEdgeOwner, propEdgeContainer, propEdgeLink} {
 		delete(r.Properties, p)
 	}
-	delete(h.left, r.who())
+	delete(h.left, subscriberOf(r))
 }
 
 // who names a client's subscription in the whole network: by the name that it has, or else by its container's and link's.
-func (r *SubscribeRequest) who() key {
+func subscriberOf(r *store.SubscribeRequest) key {
 	if name := propertyText(r.Properties[PropSubscription]); name != "" {
 		return keyOf(r.Owner, name)
 	}
@@ -181,30 +182,30 @@ func propertyText(v any) string {
 }
 
 // endingOf is how a link has ended.
-func endingOf(how endpoint.Detached) Ending {
-	ending := Ending{Closed: how.Closed, Mistaken: how.Err != nil, Event: LinkDetach}
+func endingOf(how endpoint.Detached) store.DetachInfo {
+	ending := store.DetachInfo{Closed: how.Closed, Abnormal: how.Err != nil, Event: store.LinkDetach}
 	if how.Err != nil && how.Err.Condition == edgeEnding {
 		event, _ := how.Err.Info["event"].(uint32)
-		ending.Event = Event(event)
+		ending.Event = store.EndEvent(event)
 	}
 	return ending
 }
 
 // heed notes what the store says of an address that the edge publishes to, and tells the edge if that is new. nil does nothing: it is a client. publisher.mu is held.
-func (e *edgePublisher) heed(address string, a Admission) {
+func (e *edgePublisher) heed(address string, a store.Admission) {
 	if e == nil {
 		return
 	}
-	if a.Kind == e.told && a.Kind != Refuse || a.Kind == Withhold {
+	if a.Kind == e.told && a.Kind != store.Reject || a.Kind == store.Wait {
 		return
 	}
 	e.told = a.Kind
 	e.below.say(address, a)
 }
 
-func (h *below) say(address string, a Admission) {
-	w := word{Captured: a.Kind == Captured}
-	if a.Kind == Refuse {
+func (h *below) say(address string, a store.Admission) {
+	w := word{Captured: a.Kind == store.Durable}
+	if a.Kind == store.Reject {
 		w = word{Captured: true, Refusal: amqp.AppendState(nil, amqp.Rejected{Error: a.Err})}
 	}
 	h.mu.Lock()
@@ -251,8 +252,8 @@ func (h *below) forget(address string) {
 }
 
 // look tells edges whether this node is cut off from the cluster; and what is not refused any more, or was not known when they asked: they send nothing there, by which that would be seen.
-func (e *edges) look(store Store) {
-	cut := store.Unconfirmed() > 0
+func (e *edges) look(st store.Store) {
+	cut := st.PartitionedFor() > 0
 	for _, h := range e.list() {
 		var due []string
 		h.mu.Lock()
@@ -267,7 +268,7 @@ func (e *edges) look(store Store) {
 		}
 		h.mu.Unlock()
 		for _, address := range due {
-			if a := store.Admit(address); a.Kind != Withhold {
+			if a := st.Admit(address); a.Kind != store.Wait {
 				h.say(address, a)
 			}
 		}

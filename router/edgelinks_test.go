@@ -10,18 +10,20 @@ import (
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // What an edge and the node above it tell each other goes over links that have names like addresses. Clients of the edge may use these addresses, as those of other nodes may, and say
 // nothing to anybody but those who receive from them.
 func TestAnEdgesClientsCantSpeakForIt(t *testing.T) {
-	subscribed := make(chan SubscribeRequest, 1)
-	store := &tellingStore{fakeStore{subscribe: func(r SubscribeRequest, c Consumer) Subscription {
+	subscribed := make(chan store.SubscribeRequest, 1)
+	st := &tellingStore{fakeStore{subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
 		subscribed <- r
-		go c.Attached(SubscriptionInfo{Source: *r.Source})
+		go c.Attached(store.SubscriptionInfo{Source: *r.Source})
 		return &fakeSubscription{consumer: c}
 	}}}
-	a := build(t, func(c *Config) { c.Store = store })[0]
+	a := build(t, func(c *Config) { c.Store = st })[0]
 	a.Network().Receive(func(from string, body []byte) { t.Errorf("%s has sent %s to the waypoint", from, body) })
 	run(t, []*Router{a})
 	e := edge(t, "e", nil, a)
@@ -100,13 +102,13 @@ func linkUp(e *Router, address string) (l interface{ Name() string }) {
 
 // An ordinary client that says what edges say says nothing.
 func TestClientsAreNoEdges(t *testing.T) {
-	asked := make(chan SubscribeRequest, 1)
-	store := &fakeStore{answer: func(p Publish) { p.Receipt.Answered(Answer{Kind: Kept}) }, admission: Admission{Kind: Captured}, subscribe: func(r SubscribeRequest, c Consumer) Subscription {
+	asked := make(chan store.SubscribeRequest, 1)
+	st := &fakeStore{answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }, admission: store.Admission{Kind: store.Durable}, subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
 		asked <- r
-		go c.Attached(SubscriptionInfo{Source: *r.Source})
+		go c.Attached(store.SubscriptionInfo{Source: *r.Source})
 		return &fakeSubscription{consumer: c}
 	}}
-	a := start(t, withStore(store))[0]
+	a := start(t, withStore(st))[0]
 	forged := map[string]any{string(propEdgeOwner): "root", string(propEdgeContainer): "c", string(propEdgeLink): "l", string(propEdgeProducer): make([]byte, 16), string(propEdgeAgain): uint64(1 << 60)}
 	s := sender(t, a, "a", &goamqp.SenderOptions{Properties: forged})
 	m := goamqp.NewMessage([]byte("x"))
@@ -114,7 +116,7 @@ func TestClientsAreNoEdges(t *testing.T) {
 	if err := s.Send(background(t), m, nil); err != nil {
 		t.Error(err)
 	}
-	if p := store.published[0]; p.Key != nil {
+	if p := st.published[0]; p.Key != nil {
 		t.Errorf("the message has the key %+v", p.Key)
 	}
 	if _, err := session(t, a).NewReceiver(background(t), "a", &goamqp.ReceiverOptions{Name: "n", Properties: forged, SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever}); err != nil {
@@ -127,15 +129,15 @@ func TestClientsAreNoEdges(t *testing.T) {
 
 // keepingAll is a store that captures everything, and says so.
 func keepingAll(t *testing.T) *fakeStore {
-	store, kept := keeping()
+	st, kept := keeping()
 	var wg sync.WaitGroup
 	wg.Go(func() {
 		for p := range kept {
-			p.Receipt.Answered(Answer{Kind: Kept})
+			p.Receipt.Done(store.Result{Kind: store.Committed})
 		}
 	})
 	t.Cleanup(func() { close(kept); wg.Wait() })
-	return store
+	return st
 }
 
 // An edge that has the name of a node is told so, also if it came first, and takes nothing with it when it goes.

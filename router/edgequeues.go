@@ -7,6 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // An edge router does not hold the list of auto-created queues. It asks the interior router before it attaches a
@@ -137,17 +138,17 @@ func (q *queueLookups) removeLocked(address string, match func(queueLookup) bool
 
 // resolveQueues answers an edge router's lookups, and reports the queues among the addresses that it newly wants.
 func (h *below) resolveQueues(c *fromEdge) {
-	store := h.router.store
+	st := h.router.store
 	for address, wanted := range c.Wants {
-		if wanted && store.Distribution(address) == Shared {
+		if wanted && st.Distribution(address) == store.Queue {
 			h.sendQueueStatus(address, true, nil)
 		}
 	}
 	for address, create := range c.Resolve {
 		respond := func(queue bool, err *amqp.Error) { h.sendQueueStatus(address, queue, err) }
-		if store.Distribution(address) != Multicast {
+		if st.Distribution(address) != store.Multicast {
 			respond(true, nil)
-		} else if !store.ResolveQueue(address, create, respond) {
+		} else if !st.ResolveQueue(address, create, respond) {
 			respond(false, nil)
 		}
 	}

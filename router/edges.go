@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // Edges are nodes that hang below others, by one connection each. The network knows of an edge only by the node above it: what its clients receive from counts as
@@ -31,9 +32,9 @@ const edgeHome = "$edge/"
 
 // fromEdge is what an edge tells.
 type fromEdge struct {
-	Wants map[string]bool `json:"wants,omitempty"` // what its clients receive from, or no longer
-	Later map[key]Event   `json:"later,omitempty"` // sessions and connections of detached durable subscribers that have ended
-	Gone  map[string]bool `json:"gone,omitempty"`  // temporary addresses of its own, to which there were links elsewhere
+	Wants map[string]bool        `json:"wants,omitempty"` // what its clients receive from, or no longer
+	Later map[key]store.EndEvent `json:"later,omitempty"` // sessions and connections of detached durable subscribers that have ended
+	Gone  map[string]bool        `json:"gone,omitempty"`  // temporary addresses of its own, to which there were links elsewhere
 	// Resolve asks whether addresses are queues; true also asks to auto-create the queue.
 	Resolve map[string]bool `json:"resolve,omitempty"`
 }
@@ -105,7 +106,7 @@ type below struct {
 	wants   map[string]bool // what its clients receive from
 	gone    bool            // nothing more is to go there
 
-	left map[key]Subscription // whose links are detached, until their clients' connections have ended; owned by the reader goroutine
+	left map[key]store.Subscription // whose links are detached, until their clients' connections have ended; owned by the reader goroutine
 }
 
 // serveEdge serves the connection of an edge.
@@ -117,7 +118,7 @@ func (m *nodes) serveEdge(ctx context.Context, nc net.Conn) {
 		return
 	}
 	defer left()
-	h := &below{words: map[string]word{}, linked: map[string]bool{}, told: map[string]*toldOf{}, wants: map[string]bool{}, left: map[key]Subscription{}}
+	h := &below{words: map[string]word{}, linked: map[string]bool{}, told: map[string]*toldOf{}, wants: map[string]bool{}, left: map[key]store.Subscription{}}
 	h.queues = map[string]queueStatus{}
 	h.clients = clients{router: r, links: map[endpoint.Link]struct{}{}, edge: h}
 	ctx, stop := context.WithCancel(ctx)
@@ -164,7 +165,7 @@ func (h *below) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	if err == nil && (name == h.router.cfg.Node || m.named(name) != nil) {
 		err = sameName(name)
 	}
-	if choice, _ := remote.Properties[propEdgeChoice].(bool); choice && err == nil && h.router.store.Unconfirmed() > 0 {
+	if choice, _ := remote.Properties[propEdgeChoice].(bool); choice && err == nil && h.router.store.PartitionedFor() > 0 {
 		c.Close(errCutOff)
 		return
 	}
@@ -250,7 +251,7 @@ func (h *below) begin(tell *endpoint.Sender) {
 	h.router.cfg.Logger.Info("an edge is connected", "edge", h.name)
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.tell, h.policies, h.around, h.cut = tell, true, true, h.router.store.Unconfirmed() > 0
+	h.tell, h.policies, h.around, h.cut = tell, true, true, h.router.store.PartitionedFor() > 0
 	h.flushLocked(nil)
 }
 
@@ -268,8 +269,8 @@ func (h *below) hear(c *fromEdge) {
 	}
 	for key, event := range c.Later {
 		if s := h.left[key]; s != nil {
-			s.Later(event)
-			if event == ConnectionClose {
+			s.ParentEnded(event)
+			if event == store.ConnectionClose {
 				delete(h.left, key)
 			}
 		}
@@ -285,7 +286,7 @@ func (h *below) want(changes map[string]bool) {
 		case !begin:
 			delete(h.wants, name)
 			h.router.table.remove(name, &h.out.outlet)
-		case checkAddress(name) == nil && h.router.store.Distribution(name) == Multicast: // else its policies are old, and new ones on their way
+		case checkAddress(name) == nil && h.router.store.Distribution(name) == store.Multicast: // else its policies are old, and new ones on their way
 			h.wants[name] = true
 			h.router.table.add(name, &h.out.outlet)
 		}
@@ -318,7 +319,7 @@ func (h *below) Closed(c *endpoint.Conn, err error) {
 	if len(h.left) > 0 {
 		time.AfterFunc(edgePatience, func() {
 			for _, s := range h.left {
-				s.Later(ConnectionClose) // one that was attached again meanwhile does not mind
+				s.ParentEnded(store.ConnectionClose) // one that was attached again meanwhile does not mind
 			}
 		})
 	}
@@ -408,7 +409,7 @@ func (h *below) flushLocked(b *endpoint.Batch) {
 	for h.tell != nil && (h.policies || h.around || h.leave || h.twin != h.twinTold || h.cut != h.cutTold || len(h.words) > 0 || len(h.linked) > 0 || len(h.queues) > 0) {
 		c := toEdge{Words: some(h.words, 500), Linked: some(h.linked, 500), Queues: some(h.queues, 500), Leave: h.leave, Twin: h.twin}
 		if h.cut {
-			c.Cut = max(h.router.store.Unconfirmed(), 1)
+			c.Cut = max(h.router.store.PartitionedFor(), 1)
 		}
 		if h.policies {
 			c.Policies = append([]byte{}, h.router.store.Policies()...)

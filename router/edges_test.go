@@ -13,6 +13,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // Policies are the distributions, for edges.
@@ -25,14 +26,16 @@ func (s *fakeStore) Policies() []byte {
 
 // fakePolicies are what an edge makes of them.
 type fakePolicies struct {
-	NoStore
-	Distributions map[string]Distribution
+	store.NoStore
+	Distributions map[string]store.Distribution
 	AllEndToEnd   bool
 }
 
-func (p fakePolicies) Distribution(address string) Distribution { return p.Distributions[address] }
-func (p fakePolicies) EndToEnd(string) bool                     { return p.AllEndToEnd }
-func (p fakePolicies) Refuses(address string) bool              { return address == "refused" }
+func (p fakePolicies) Distribution(address string) store.Distribution {
+	return p.Distributions[address]
+}
+func (p fakePolicies) EndToEnd(string) bool        { return p.AllEndToEnd }
+func (p fakePolicies) Refuses(address string) bool { return address == "refused" }
 
 func readPolicies(b []byte) (Policies, error) {
 	var p fakePolicies
@@ -154,7 +157,7 @@ func TestEdgesTakePart(t *testing.T) {
 // An edge whose connection is lost goes on below the next node. What it has heard nothing of it sends again, by the same keys; direct subscribers get no
 // second copy, and publishers notice nothing.
 func TestAnEdgeGoesOnBelowAnother(t *testing.T) {
-	stores := []*fakeStore{{admission: Admission{Kind: Captured}}, {admission: Admission{Kind: Captured}}}
+	stores := []*fakeStore{{admission: store.Admission{Kind: store.Durable}}, {admission: store.Admission{Kind: store.Durable}}}
 	routers := start(t, withStore(stores[0]), withStore(stores[1]))
 	a, b := routers[0], routers[1]
 	c := newCutter()
@@ -182,7 +185,7 @@ func TestAnEdgeGoesOnBelowAnother(t *testing.T) {
 	}
 	eventually(t, "the first store has all", func() bool { return stores[0].len() == n })
 	for _, p := range stores[0].published[:5] {
-		p.Receipt.Answered(Answer{Kind: Kept})
+		p.Receipt.Done(store.Result{Kind: store.Committed})
 	}
 	for _, receipt := range receipts[:5] {
 		if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
@@ -195,7 +198,7 @@ func TestAnEdgeGoesOnBelowAnother(t *testing.T) {
 		if *p.Key != *stores[0].published[i+5].Key || string(p.Payload) != string(stores[0].published[i+5].Payload) {
 			t.Errorf("%d is another message now: %+v", i, p)
 		}
-		p.Receipt.Answered(Answer{Kind: Kept})
+		p.Receipt.Done(store.Result{Kind: store.Committed})
 	}
 	for _, receipt := range receipts[5:] {
 		if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
@@ -203,10 +206,10 @@ func TestAnEdgeGoesOnBelowAnother(t *testing.T) {
 		}
 	}
 	for _, p := range stores[0].published[5:] {
-		p.Receipt.Answered(Answer{Kind: Kept})
+		p.Receipt.Done(store.Result{Kind: store.Committed})
 	}
 	stores[1].mu.Lock()
-	stores[1].answer = func(p Publish) { p.Receipt.Answered(Answer{Kind: Kept}) }
+	stores[1].answer = func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }
 	stores[1].mu.Unlock()
 	if state := send(t, s, "last"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("%T", state)
@@ -223,8 +226,8 @@ func TestAnEdgeGoesOnBelowAnother(t *testing.T) {
 // What is refused at the node above is refused at the edge before anybody has a copy, until it is not any more.
 func TestAnEdgeRefusesToAll(t *testing.T) {
 	limit := amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")
-	store := &fakeStore{admission: Admission{Kind: Refuse, Err: limit}}
-	a := start(t, withStore(store))[0]
+	st := &fakeStore{admission: store.Admission{Kind: store.Reject, Err: limit}}
+	a := start(t, withStore(st))[0]
 	e := edge(t, "e", nil, a)
 	r, s := receiver(t, e, "a", 10), sender(t, e, "a", nil)
 	refused := func() bool {
@@ -236,8 +239,8 @@ func TestAnEdgeRefusesToAll(t *testing.T) {
 			t.Error("it is not refused")
 		}
 	}
-	store.admit(Admission{})
-	eventually(t, "the edge hears of it", func() bool { return e.store.Admit("a").Kind == Captured })
+	st.admit(store.Admission{})
+	eventually(t, "the edge hears of it", func() bool { return e.store.Admit("a").Kind == store.Durable })
 	receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("taken")), nil)
 	if err != nil {
 		t.Fatal(err)
@@ -256,8 +259,8 @@ func TestAnEdgeRefusesToAll(t *testing.T) {
 
 // While an edge looks for a node above, its clients get nothing of what may be refused there, or here when there is none. All else goes on at once.
 func TestAnEdgeRefusesToAllWhileItMoves(t *testing.T) {
-	store := &tellingStore{fakeStore{distribution: map[string]Distribution{}, answer: func(p Publish) { p.Receipt.Answered(Answer{Kind: Kept}) }}}
-	a := start(t, func(c *Config) { c.Store = store })[0]
+	st := &tellingStore{fakeStore{distribution: map[string]store.Distribution{}, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
+	a := start(t, func(c *Config) { c.Store = st })[0]
 	c := newCutter()
 	e := buildEdge(t, "e", c, a)
 	e.uplink.alone.after = time.Hour // it looks for a node above for as long as the test takes
@@ -313,7 +316,7 @@ func TestAnEdgeRefusesToAllWhileItMoves(t *testing.T) {
 
 // What waits for the first word of a node above goes on when that node is lost: direct traffic does not wait for the next one.
 func TestWhoIsLostIsNotWaitedFor(t *testing.T) {
-	a := start(t, withStore(&fakeStore{admission: Admission{Kind: Withhold}}))[0]
+	a := start(t, withStore(&fakeStore{admission: store.Admission{Kind: store.Wait}}))[0]
 	c := newCutter()
 	e := buildEdge(t, "e", c, a)
 	e.uplink.alone.after = time.Hour
@@ -328,7 +331,7 @@ func TestWhoIsLostIsNotWaitedFor(t *testing.T) {
 	if err := r.AcceptMessage(background(t), receive(t, r)); err != nil {
 		t.Fatal(err)
 	}
-	a.store.(*fakeStore).admit(Admission{})
+	a.store.(*fakeStore).admit(store.Admission{})
 	c.set(e, a, false)
 	if _, err := receipt.Wait(background(t)); err != nil {
 		t.Error(err)
@@ -337,7 +340,9 @@ func TestWhoIsLostIsNotWaitedFor(t *testing.T) {
 
 // Each message to a balanced address goes to one consumer, wherever he is, and its publisher hears his word. Replies find their way to an edge from any node.
 func TestServicesBelowEdges(t *testing.T) {
-	policy := func() *fakeStore { return &fakeStore{distribution: map[string]Distribution{"jobs": Balanced}} }
+	policy := func() *fakeStore {
+		return &fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced}}
+	}
 	routers := start(t, withStore(policy()), withStore(policy()))
 	e, f := edge(t, "e", nil, routers[0]), edge(t, "f", nil, routers[1])
 	worker := receiver(t, e, "jobs", 10)
@@ -377,19 +382,19 @@ func TestServicesBelowEdges(t *testing.T) {
 // A durable subscription is its client's, whatever edge it comes by, and goes on below another node with what the client has.
 func TestDurableSubscribersBelowAnEdge(t *testing.T) {
 	type joined struct {
-		request  SubscribeRequest
-		consumer Consumer
+		request  store.SubscribeRequest
+		consumer store.Consumer
 		sub      *fakeSubscription
 	}
 	joins := make(chan joined, 10)
-	store := func() *fakeStore {
-		return &fakeStore{subscribe: func(r SubscribeRequest, c Consumer) Subscription {
+	st := func() *fakeStore {
+		return &fakeStore{subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
 			sub := &fakeSubscription{consumer: c}
 			joins <- joined{r, c, sub}
 			return sub
 		}}
 	}
-	routers := start(t, withStore(store()), withStore(store()))
+	routers := start(t, withStore(st()), withStore(st()))
 	c := newCutter()
 	e := edge(t, "e", c, routers...)
 	done := make(chan *goamqp.Receiver)
@@ -401,7 +406,7 @@ func TestDurableSubscribersBelowAnEdge(t *testing.T) {
 	if r := first.request; r.Owner != Anonymous || r.LinkName != "n" || r.ContainerID == "" || r.ContainerID == "e" || r.Source.Address != "a" || len(r.Properties) != 0 {
 		t.Errorf("it asks for %+v", r)
 	}
-	first.consumer.Attached(SubscriptionInfo{Source: *first.request.Source, Properties: map[amqp.Symbol]any{"posthouse:max-messages": uint64(7)}})
+	first.consumer.Attached(store.SubscriptionInfo{Source: *first.request.Source, Properties: map[amqp.Symbol]any{"posthouse:max-messages": uint64(7)}})
 	r := <-done
 	if r.Properties()["posthouse:max-messages"] != uint64(7) {
 		t.Errorf("its limits are %v", r.Properties())
@@ -411,7 +416,7 @@ func TestDurableSubscribersBelowAnEdge(t *testing.T) {
 	}
 	eventually(t, "it has credit", credit(first.sub))
 	for i := range 4 {
-		first.consumer.Deliver(Stored{Handle: Handle{Shard: 2, Seq: uint64(i + 1)}, Payload: payload(fmt.Sprint(i))})
+		first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: uint64(i + 1)}, Payload: payload(fmt.Sprint(i))})
 	}
 	var got []*goamqp.Message
 	for range 4 {
@@ -426,7 +431,7 @@ func TestDurableSubscribersBelowAnEdge(t *testing.T) {
 	eventually(t, "its outcome is there", func() bool {
 		return first.sub.get(func() string { return fmt.Sprint(first.sub.outcomes) }) == "[1 amqp.Accepted]"
 	})
-	first.consumer.Settled([]Handle{{Shard: 2, Seq: 1}})
+	first.consumer.Settled([]store.Handle{{Shard: 2, Seq: 1}})
 	eventually(t, "the edge knows that", func() bool { return undecidedBelow(e) == 3 })
 	if err := r.AcceptMessage(background(t), got[1]); err != nil {
 		t.Fatal(err)
@@ -438,17 +443,17 @@ func TestDurableSubscribersBelowAnEdge(t *testing.T) {
 	c.set(e, routers[0], true)
 	second := <-joins
 	claims := map[uint64]string{}
-	for _, claim := range second.request.Claims {
+	for _, claim := range second.request.Unsettled {
 		claims[claim.Handle.Seq] = fmt.Sprintf("%T", claim.State)
 	}
 	if fmt.Sprint(claims) != "map[2:amqp.Accepted 3:<nil> 4:<nil>]" || second.request.LinkName != "n" || second.request.ContainerID != first.request.ContainerID {
 		t.Errorf("it claims %v, %+v", claims, second.request)
 	}
-	second.consumer.Attached(SubscriptionInfo{Source: *second.request.Source, Undecided: []Handle{{Shard: 2, Seq: 3}, {Shard: 2, Seq: 4}}})
+	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source, Undecided: []store.Handle{{Shard: 2, Seq: 3}, {Shard: 2, Seq: 4}}})
 	eventually(t, "it has credit", credit(second.sub))
-	second.consumer.Deliver(Stored{Handle: Handle{Shard: 2, Seq: 3}, Payload: payload("2"), Redelivered: true})
-	second.consumer.Deliver(Stored{Handle: Handle{Shard: 2, Seq: 4}, Payload: payload("3"), Redelivered: true})
-	second.consumer.Deliver(Stored{Handle: Handle{Shard: 2, Seq: 5}, Payload: payload("4")})
+	second.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 3}, Payload: payload("2"), Redelivered: true})
+	second.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 4}, Payload: payload("3"), Redelivered: true})
+	second.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 5}, Payload: payload("4")})
 	if m := receive(t, r); text(m) != "4" {
 		t.Errorf("got %s", text(m))
 	}
@@ -464,7 +469,7 @@ func TestDurableSubscribersBelowAnEdge(t *testing.T) {
 	if err := r.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
-	if how := second.sub.get(func() string { return second.sub.detached }); how != fmt.Sprintf("%+v", Ending{Closed: true, Event: LinkDetach}) {
+	if how := second.sub.get(func() string { return second.sub.detached }); how != fmt.Sprintf("%+v", store.DetachInfo{Closed: true, Event: store.LinkDetach}) {
 		t.Errorf("it has ended: %s", how)
 	}
 }
@@ -483,8 +488,8 @@ func undecidedBelow(e *Router) (n int) {
 
 // Large messages go through edges in both directions while they come in, and to the store.
 func TestLargeMessagesThroughEdges(t *testing.T) {
-	store := &fakeStore{}
-	routers := start(t, withStore(store), plain)
+	st := &fakeStore{}
+	routers := start(t, withStore(st), plain)
 	e, f := edge(t, "e", nil, routers[0]), edge(t, "f", nil, routers[1])
 	r := receiver(t, f, "big", 1)
 	reaches(t, routers[0], "big", 1)
@@ -508,8 +513,8 @@ func TestLargeMessagesThroughEdges(t *testing.T) {
 // An edge that is cut off goes on: its clients have each other, what is known to be kept waits, and the policy may refuse the rest. What it has let through is told.
 func TestAnEdgeAlone(t *testing.T) {
 	mostlyWaits(t)
-	store := &tellingStore{fakeStore{distribution: map[string]Distribution{}, answer: func(p Publish) { p.Receipt.Answered(Answer{Kind: Kept}) }}}
-	a := start(t, func(c *Config) { c.Store = store })[0]
+	st := &tellingStore{fakeStore{distribution: map[string]store.Distribution{}, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
+	a := start(t, func(c *Config) { c.Store = st })[0]
 	c := newCutter()
 	e, state := buildEdge(t, "e", c, a), newFakeEdgeState()
 	if err := e.SetEdgeState(state); err != nil {
@@ -558,11 +563,11 @@ type tellingStore struct {
 	fakeStore
 }
 
-func (s *tellingStore) Admit(address string) Admission {
+func (s *tellingStore) Admit(address string) store.Admission {
 	if address == "kept" {
-		return Admission{Kind: Captured}
+		return store.Admission{Kind: store.Durable}
 	}
-	return Admission{}
+	return store.Admission{}
 }
 
 // Two hundred edges below one node, with a client each, are one connection each.

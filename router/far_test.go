@@ -13,6 +13,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/internal/mesh"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
@@ -101,7 +102,7 @@ func network(t *testing.T, n int, links [][2]int, change func(*Config)) ([]*Rout
 // messages, through four nodes in a line.
 func TestThroughANetwork(t *testing.T) {
 	routers, _ := network(t, 4, line(4), func(c *Config) {
-		c.Store = &fakeStore{distribution: map[string]Distribution{"jobs": Balanced}}
+		c.Store = &fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced}}
 	})
 	first, last := routers[0], routers[3]
 	for _, x := range []struct{ from, to *Router }{{first, last}, {last, first}} {
@@ -312,7 +313,7 @@ func TestANodeComesBackWhileItIsForgotten(t *testing.T) {
 // as many more.
 func TestOneOfManyAcrossANetwork(t *testing.T) {
 	routers, _ := network(t, 3, line(3), func(c *Config) {
-		c.Store = &fakeStore{distribution: map[string]Distribution{"near": Closest, "even": Balanced}}
+		c.Store = &fakeStore{distribution: map[string]store.Distribution{"near": store.Closest, "even": store.Balanced}}
 		c.nearPatience = hangs
 	})
 	a, b, c := routers[0], routers[1], routers[2]
@@ -392,7 +393,7 @@ func TestOneOfManyAcrossANetwork(t *testing.T) {
 
 // A consumer who is near and slow, but never so slow that he seems to take nothing, keeps no jobs from one further away who has nothing to do.
 func TestASlowConsumerNearbyKeepsNoJobs(t *testing.T) {
-	routers, _ := network(t, 3, line(3), distributes(Closest))
+	routers, _ := network(t, 3, line(3), distributes(store.Closest))
 	slow := work(t, receiver(t, routers[1], "jobs", 1), nearPatience/2)
 	reaches(t, routers[0], "jobs", 1)
 	receipts := publishJobs(t, sender(t, routers[0], "jobs", nil), 0, 50)

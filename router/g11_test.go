@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // rawSender sends bytes as they are, and hears what becomes of them.
@@ -163,7 +164,7 @@ func TestG11MalformedMessages(t *testing.T) {
 		made   func([]byte) []byte
 	}{
 		{"direct", &fakeStore{}, client, asItIs},
-		{"captured", &fakeStore{admission: Admission{Kind: Captured}, answer: func(p Publish) { p.Receipt.Answered(Answer{Kind: Kept}) }}, client, asItIs},
+		{"captured", &fakeStore{admission: store.Admission{Kind: store.Durable}, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}, client, asItIs},
 		{"from another node", &fakeStore{}, node, to},
 	} {
 		t.Run(where.name, func(t *testing.T) {
@@ -198,7 +199,7 @@ func TestG11MalformedMessages(t *testing.T) {
 			if state := s.send(t, where.made(good)); state != (amqp.Accepted{}) {
 				t.Errorf("a sound message: %+v", state)
 			}
-			if n := where.store.len(); where.store.admission.Kind == Captured && n != 1 {
+			if n := where.store.len(); where.store.admission.Kind == store.Durable && n != 1 {
 				t.Errorf("%d messages were kept, one of them sound", n)
 			}
 		})

@@ -9,15 +9,16 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // A consumer two nodes away has messages that it has not settled when it is gone, or a cable on the way is cut. Each has an answer that says so, whoever was to get it.
 func TestWhatIsLostOnTheWayIsAnswered(t *testing.T) {
-	for name, d := range map[string]Distribution{"multicast": Multicast, "closest": Closest, "balanced": Balanced} {
+	for name, d := range map[string]store.Distribution{"multicast": store.Multicast, "closest": store.Closest, "balanced": store.Balanced} {
 		for _, lost := range []string{"the client", "the first cable", "the last cable"} {
 			t.Run(name+", "+lost, func(t *testing.T) {
 				routers, cuts := network(t, 3, line(3), func(c *Config) {
-					c.Store = &fakeStore{distribution: map[string]Distribution{"jobs": d}, release: map[string]bool{"jobs": true}, endToEnd: true}
+					c.Store = &fakeStore{distribution: map[string]store.Distribution{"jobs": d}, release: map[string]bool{"jobs": true}, endToEnd: true}
 				})
 				conn, err := goamqp.Dial(background(t), routers[2].url(), nil)
 				if err != nil {
@@ -59,7 +60,7 @@ func TestWhatIsLostOnTheWayIsAnswered(t *testing.T) {
 
 // A consumer three nodes away takes a few messages and settles none. Its publisher is held back, and no node on the way holds more than that.
 func TestG07AFarConsumerHoldsBackThePublisher(t *testing.T) {
-	for name, d := range map[string]Distribution{"closest": Closest, "balanced": Balanced} {
+	for name, d := range map[string]store.Distribution{"closest": store.Closest, "balanced": store.Balanced} {
 		t.Run(name, func(t *testing.T) {
 			const window, most = 100, 1 << 20
 			routers, _ := network(t, 4, line(4), func(c *Config) { distributes(d)(c); c.LinkCredit = window })
@@ -123,15 +124,15 @@ func TestG03KeptMessagesDoNotOvertakeEachOther(t *testing.T) {
 	for _, below := range []bool{false, true} {
 		t.Run(fmt.Sprint("below an edge: ", below), func(t *testing.T) {
 			var kept []string
-			store := &fakeStore{admission: Admission{Kind: Captured}, answer: func(p Publish) { // by one goroutine
+			st := &fakeStore{admission: store.Admission{Kind: store.Durable}, answer: func(p store.Publish) { // by one goroutine
 				var m goamqp.Message
 				if err := m.UnmarshalBinary(p.Payload); err != nil {
 					t.Error(err)
 				}
 				kept = append(kept, text(&m))
-				p.Receipt.Answered(Answer{Kind: Kept})
+				p.Receipt.Done(store.Result{Kind: store.Committed})
 			}}
-			at := start(t, withStore(store))[0]
+			at := start(t, withStore(st))[0]
 			if below {
 				at = edge(t, "e", nil, at)
 			}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // A captured message larger than MaxCaptured goes to the store in two: its beginning, which has all that a memory must know, and the rest, which the store reads as it
@@ -45,7 +46,7 @@ func (r *route) keepLarge(d *delivery, b *endpoint.Batch) {
 	d.mu.Unlock()
 	settled, key := d.settled, d.key
 	r.distribute(d, b)
-	r.p.router.store.Publish(Publish{Address: r.address.name, Type: d.expects, Payload: beginning, Rest: rest, Settled: settled, Receipt: largeReceipt{r, d}, Key: key})
+	r.p.router.store.Publish(store.Publish{Address: r.address.name, Type: d.expects, Payload: beginning, Tail: rest, Settled: settled, Receipt: largeReceipt{r, d}, Key: key})
 }
 
 // beginning copies the beginning of the message as the store gets it, and says where in its own bytes the rest begins. For who holds the bytes.
@@ -67,7 +68,7 @@ func (d *delivery) beginning() (b []byte, from int) {
 }
 
 // restFrom is the rest of the message; nil if it is aborted. For who holds the bytes.
-func (d *delivery) restFrom(from int) Rest {
+func (d *delivery) restFrom(from int) store.Tail {
 	if d.stream == nil {
 		d.hold()
 		return &heldRest{d: d, b: d.msg.Bytes()[from:]}
@@ -93,7 +94,7 @@ func (h *heldRest) Read(b []byte) (int, error) {
 	return n, nil
 }
 
-func (h *heldRest) OnMore(func()) {}
+func (h *heldRest) OnReadable(func()) {}
 
 func (h *heldRest) Close() {
 	h.once.Do(func() {
@@ -108,7 +109,7 @@ type largeReceipt struct {
 	d *delivery
 }
 
-func (l largeReceipt) Answered(a Answer) {
+func (l largeReceipt) Done(a store.Result) {
 	l.d.stored(a)
 	l.r.goOn(l.d)
 }
@@ -130,10 +131,10 @@ func (r *route) goOn(d *delivery) {
 }
 
 // sendLarge sends a large message from the store: the rest is read while it goes out.
-func (d *durable) sendLarge(m *Stored, out *endpoint.Outgoing) error {
-	rest := m.Rest
+func (d *durable) sendLarge(m *store.Delivery, out *endpoint.Outgoing) error {
+	rest := m.Tail
 	feed := endpoint.NewFeed(out.Message, out.Tail, rest, func(bool) { rest.Close() })
-	rest.OnMore(feed.More)
+	rest.OnReadable(feed.More)
 	out.Tap, out.Message, out.Tail = feed.Tap, nil, nil
 	_, err := d.link.Send(out, nil)
 	if err != nil {

@@ -12,11 +12,12 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // keptPublish is a publish whose rest the store has read to its end, or to an error.
 type keptPublish struct {
-	Publish
+	store.Publish
 	bytes []byte
 	err   error
 }
@@ -24,13 +25,13 @@ type keptPublish struct {
 // keeping is a store that captures everything, reads it and leaves the answer to the test.
 func keeping() (*fakeStore, chan keptPublish) {
 	kept := make(chan keptPublish, 100)
-	return &fakeStore{admission: Admission{Kind: Captured}, answer: func(p Publish) {
-		if p.Rest == nil {
+	return &fakeStore{admission: store.Admission{Kind: store.Durable}, answer: func(p store.Publish) {
+		if p.Tail == nil {
 			kept <- keptPublish{p, p.Payload, nil}
 			return
 		}
 		more := make(chan struct{}, 1)
-		p.Rest.OnMore(func() {
+		p.Tail.OnReadable(func() {
 			select {
 			case more <- struct{}{}:
 			default:
@@ -39,10 +40,10 @@ func keeping() (*fakeStore, chan keptPublish) {
 		go func() {
 			all, b := p.Payload, make([]byte, 100000)
 			for {
-				n, err := p.Rest.Read(b)
+				n, err := p.Tail.Read(b)
 				all = append(all, b[:n]...)
 				if err != nil {
-					p.Rest.Close()
+					p.Tail.Close()
 					if err == io.EOF {
 						err = nil
 					}
@@ -71,8 +72,8 @@ func TestLargeMessagesAreKept(t *testing.T) {
 		{"with delivery annotations", annotated.Append(nil), without.Append(nil)},
 	} {
 		t.Run(x.name, func(t *testing.T) {
-			store, kept := keeping()
-			r := start(t, withStore(store))[0]
+			st, kept := keeping()
+			r := start(t, withStore(st))[0]
 			rcv := receiver(t, r, "films", 10)
 			reaches(t, r, "films", 1)
 			pub := dialWire(t, r, amqp.RoleSender, "films", 1<<20)
@@ -88,10 +89,10 @@ func TestLargeMessagesAreKept(t *testing.T) {
 			} else if err := rcv.AcceptMessage(background(t), m); err != nil {
 				t.Fatal(err)
 			}
-			if n := store.len(); n != 1 {
+			if n := st.len(); n != 1 {
 				t.Errorf("the store has %d messages before it has answered the large one", n)
 			}
-			first.Receipt.Answered(Answer{Kind: Kept})
+			first.Receipt.Done(store.Result{Kind: store.Committed})
 			if d, _ := next[*amqp.Disposition](pub); d.First != 0 || d.State != (amqp.Accepted{}) {
 				t.Errorf("answered %+v", d)
 			}
@@ -99,7 +100,7 @@ func TestLargeMessagesAreKept(t *testing.T) {
 			if !bytes.Equal(second.bytes, payload("behind")) {
 				t.Errorf("then comes %q", second.bytes)
 			}
-			second.Receipt.Answered(Answer{Kind: Kept})
+			second.Receipt.Done(store.Result{Kind: store.Committed})
 			if d, _ := next[*amqp.Disposition](pub); d.First != 1 || d.State != (amqp.Accepted{}) {
 				t.Errorf("answered %+v", d)
 			}
@@ -113,13 +114,13 @@ func TestLargeMessagesAreKept(t *testing.T) {
 
 // A publisher that aborts its message, or leaves, gets no answer; the store hears of it, and what comes behind goes on.
 func TestLargeMessagesThatAreKeptAreAborted(t *testing.T) {
-	store, kept := keeping()
-	r := start(t, withStore(store))[0]
+	st, kept := keeping()
+	r := start(t, withStore(st))[0]
 	for _, leave := range []bool{false, true} {
 		pub := dialWire(t, r, amqp.RoleSender, "films", 1<<20)
 		pub.credit()
 		pub.most(large(3<<20), 1000)
-		eventually(t, "the store reads it", func() bool { return store.len() > 0 })
+		eventually(t, "the store reads it", func() bool { return st.len() > 0 })
 		if leave {
 			pub.nc.Close()
 		} else {
@@ -130,34 +131,34 @@ func TestLargeMessagesThatAreKeptAreAborted(t *testing.T) {
 		}
 		if !leave {
 			pub.say(&amqp.Transfer{DeliveryID: amqp.Some(uint32(1)), DeliveryTag: []byte{9}}, payload("behind")...)
-			(<-kept).Receipt.Answered(Answer{Kind: Kept})
+			(<-kept).Receipt.Done(store.Result{Kind: store.Committed})
 			if d, _ := next[*amqp.Disposition](pub); d.First != 1 || d.State != (amqp.Accepted{}) {
 				t.Errorf("answered %+v", d)
 			}
 		}
-		store.mu.Lock()
-		store.published = nil
-		store.mu.Unlock()
+		st.mu.Lock()
+		st.published = nil
+		st.mu.Unlock()
 		idle(t, r)
 	}
 }
 
 // A message that the store refuses at its first part is answered at its end, when go-amqp looks for an answer, and the link goes on.
 func TestALargeMessageIsRefusedAtItsEnd(t *testing.T) {
-	store := &fakeStore{admission: Admission{Kind: Captured}, answer: func(p Publish) {
-		if p.Rest != nil {
-			p.Rest.Close()
+	st := &fakeStore{admission: store.Admission{Kind: store.Durable}, answer: func(p store.Publish) {
+		if p.Tail != nil {
+			p.Tail.Close()
 		}
-		p.Receipt.Answered(Answer{Kind: Refused, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")})
+		p.Receipt.Done(store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")})
 	}}
-	r := start(t, withStore(store))[0]
+	r := start(t, withStore(st))[0]
 	s := sender(t, r, "films", nil)
 	for range 10 {
 		if state := send(t, s, string(make([]byte, 3<<20))); !is[*goamqp.StateRejected](state) {
 			t.Errorf("answered %T", state)
 		}
 	}
-	store.admit(Admission{})
+	st.admit(store.Admission{})
 	if state := send(t, s, "x"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("answered %T", state)
 	}
@@ -166,13 +167,13 @@ func TestALargeMessageIsRefusedAtItsEnd(t *testing.T) {
 
 // A refused message that its publisher aborts has no answer, and gives its place in the window back.
 func TestARefusedLargeMessageIsAborted(t *testing.T) {
-	store := &fakeStore{admission: Admission{Kind: Captured}, answer: func(p Publish) {
-		if p.Rest != nil {
-			p.Rest.Close()
+	st := &fakeStore{admission: store.Admission{Kind: store.Durable}, answer: func(p store.Publish) {
+		if p.Tail != nil {
+			p.Tail.Close()
 		}
-		p.Receipt.Answered(Answer{Kind: Refused, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")})
+		p.Receipt.Done(store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")})
 	}}
-	r := start(t, func(c *Config) { withStore(store)(c); c.LinkCredit = 1 })[0]
+	r := start(t, func(c *Config) { withStore(st)(c); c.LinkCredit = 1 })[0]
 	pub := dialWireAs(t, r, &amqp.Attach{Role: amqp.RoleSender, RcvSettleMode: amqp.ReceiverSecond, Source: &amqp.Source{}, Target: &amqp.Target{Address: "films"}}, 1<<20)
 	for range 3 {
 		pub.credit()
@@ -185,8 +186,8 @@ func TestARefusedLargeMessageIsAborted(t *testing.T) {
 
 // What a memory must know of a message has to fit into one piece.
 func TestALargeHeadIsNotKept(t *testing.T) {
-	store, _ := keeping()
-	r := start(t, withStore(store))[0]
+	st, _ := keeping()
+	r := start(t, withStore(st))[0]
 	s := sender(t, r, "a", nil)
 	m := goamqp.NewMessage([]byte("x"))
 	m.ApplicationProperties = map[string]any{"k": string(make([]byte, MaxCaptured))}
@@ -224,13 +225,13 @@ func (x *tape) Read(b []byte) (int, error) {
 }
 
 // written is the rest of a publish as that of a delivery.
-type written struct{ Rest }
+type written struct{ store.Tail }
 
 func (written) Written(int) {}
 
 func (x *tape) Written(int) {}
 
-func (x *tape) OnMore(f func()) { x.more = f }
+func (x *tape) OnReadable(f func()) { x.more = f }
 
 func (x *tape) Close() {
 	x.mu.Lock()
@@ -252,16 +253,16 @@ func (x *tape) isClosed() bool {
 }
 
 // stored makes a large delivery of a message.
-func stored(seq uint64, message []byte) (Stored, *tape) {
+func stored(seq uint64, message []byte) (store.Delivery, *tape) {
 	x := &tape{}
 	const from = 70000
-	return Stored{Handle: Handle{Seq: seq}, Payload: message[:from], Rest: x, RestSize: uint64(len(message) - from)}, x
+	return store.Delivery{Handle: store.Handle{Seq: seq}, Payload: message[:from], Tail: x, TailSize: uint64(len(message) - from)}, x
 }
 
 // A large message from the store goes out as it is there, with a header of its own, and the client's outcome counts.
 func TestALargeDelivery(t *testing.T) {
-	store, sub := durableStore()
-	r := start(t, withStore(store))[0]
+	st, sub := durableStore()
+	r := start(t, withStore(st))[0]
 	_, rcv := durableReceiver(t, r, 5)
 	eventually(t, "credit is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
 	body := string(large(5 << 20))
@@ -270,7 +271,7 @@ func TestALargeDelivery(t *testing.T) {
 	sub.consumer.Deliver(d)
 	rest := payload(body)[len(d.Payload):]
 	x.put(rest[:2<<20], nil)
-	sub.consumer.Deliver(Stored{Handle: Handle{Seq: 2}, Payload: payload("behind")})
+	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 2}, Payload: payload("behind")})
 	x.put(rest[2<<20:], io.EOF)
 	m := receive(t, rcv)
 	if text(m) != body || m.Header.DeliveryCount != 3 {
@@ -305,8 +306,8 @@ func durableFlow(drain bool) *amqp.Flow {
 
 // A client that drains in the middle of a large delivery gets it whole, and then its credit back.
 func TestADrainInALargeDelivery(t *testing.T) {
-	store, sub := durableStore()
-	r := start(t, withStore(store))[0]
+	st, sub := durableStore()
+	r := start(t, withStore(st))[0]
 	w := dialWire(t, r, amqp.RoleReceiver, "other", 1<<20)
 	attachDurable(w, sub, amqp.SenderUnsettled, 0)
 	message := large(3 << 20)
@@ -348,8 +349,8 @@ func TestALargeDeliveryEnds(t *testing.T) {
 		{"it is more than its client takes", amqp.SenderUnsettled, 1 << 20, func(w *wire, x *tape) {}, "[1 exceeds 1048576]"},
 	} {
 		t.Run(x.name, func(t *testing.T) {
-			store, sub := durableStore()
-			r := start(t, withStore(store))[0]
+			st, sub := durableStore()
+			r := start(t, withStore(st))[0]
 			w := dialWire(t, r, amqp.RoleReceiver, "other", 1<<20)
 			attachDurable(w, sub, x.mode, x.most)
 			d, rest := stored(1, large(3<<20))
@@ -371,8 +372,8 @@ func TestALargeDeliveryEnds(t *testing.T) {
 
 // A large message of a foreign format is kept, and comes back as it was.
 func TestALargeMessageOfAnotherFormat(t *testing.T) {
-	store, kept := keeping()
-	r := start(t, withStore(store))[0]
+	st, kept := keeping()
+	r := start(t, withStore(st))[0]
 	for _, size := range []int{MaxCaptured + 1, 4 << 20} {
 		message := large(size)
 		message[0] = 77
@@ -383,8 +384,8 @@ func TestALargeMessageOfAnotherFormat(t *testing.T) {
 			pub.part(message[at:min(at+piece, len(message))], at+piece < len(message))
 		}
 		k := <-kept
-		k.Receipt.Answered(Answer{Kind: Kept})
-		d := Stored{Payload: k.Payload, Rest: written{k.Rest}}
+		k.Receipt.Done(store.Result{Kind: store.Committed})
+		d := store.Delivery{Payload: k.Payload, Tail: written{k.Tail}}
 		head, tail, format, err := storedHead(nil, &d)
 		if got := append(append(head, tail...), k.bytes[len(k.Payload):]...); err != nil || format != 5 || !bytes.Equal(got, message) {
 			t.Errorf("%d bytes come back of %d, format %d, %v", len(got), len(message), format, err)

@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // LinkPlace is where a link of a client is at this node. Places are ordered.
@@ -114,9 +115,9 @@ func (p *publisher) describe(i *LinkInfo) {
 		i.Stalled = Stall{first, "messages wait until they can be kept"}
 	case p.pressure.Reason == noConsumers:
 		i.Stalled = Stall{p.pressed, "nobody is there, and its address gives each message to one who is"}
-	case p.pressure.Level == PressureFull:
+	case p.pressure.Level == store.PressureFull:
 		i.Stalled = Stall{p.pressed, p.pressure.Reason + " is full: what would be kept is refused"}
-	case p.pressure.Level == PressureLow:
+	case p.pressure.Level == store.PressureLow:
 		i.Stalled = Stall{p.pressed, p.pressure.Reason + " is low: it has less credit"}
 	case i.Credit == 0 && p.pacer.paced() > 0:
 		i.Stalled = Stall{i.Dry, "no credit: its messages wait for the fastest subscriber"}

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // Overdue takes back what the client has had for longer than its subscription allows: the attempt has failed (3.4.5 has this very case). What never got
@@ -11,25 +12,25 @@ import (
 //
 // What was taken back counts to no limit of the subscription any more. In mode first nothing is left of it here; in mode second a record is, until the client
 // says something, and one who never does loses the link, as it would get no more if it were a direct one.
-func (d *durable) Overdue(handles []Handle) {
-	late := make(map[Handle]struct{}, len(handles))
+func (d *durable) Overdue(handles []store.Handle) {
+	late := make(map[store.Handle]struct{}, len(handles))
 	for _, h := range handles {
 		late[h] = struct{}{}
 	}
 	is := func(cookie any) bool {
-		h, ok := cookie.(Handle)
+		h, ok := cookie.(store.Handle)
 		_, overdue := late[h]
 		return ok && overdue
 	}
 	d.mu.Lock()
-	d.waiting = slices.DeleteFunc(d.waiting, func(m Stored) bool {
+	d.waiting = slices.DeleteFunc(d.waiting, func(m store.Delivery) bool {
 		if !is(m.Handle) {
 			return false
 		}
 		if d.sub != nil {
 			d.sub.Outcome(m.Handle, amqp.Released{})
 		}
-		m.letGo()
+		m.Discard()
 		return true
 	})
 	d.mu.Unlock()
@@ -38,9 +39,9 @@ func (d *durable) Overdue(handles []Handle) {
 	for _, x := range list {
 		if x.Sent {
 			d.router.metrics.overdue.Inc()
-			d.outcomeOf(x.Cookie.(Handle), failed)
+			d.outcomeOf(x.Cookie.(store.Handle), failed)
 		} else {
-			d.outcomeOf(x.Cookie.(Handle), amqp.Released{})
+			d.outcomeOf(x.Cookie.(store.Handle), amqp.Released{})
 			unsent = true
 		}
 	}

@@ -7,14 +7,15 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // A client that keeps deliveries for too long hears that they have failed, and is answered whatever it says later. What did not get to it has not failed.
 func TestOverdueDeliveriesAreTakenBack(t *testing.T) {
 	for _, mode := range []goamqp.ReceiverSettleMode{goamqp.ReceiverSettleModeFirst, goamqp.ReceiverSettleModeSecond} {
 		t.Run(fmt.Sprint(mode), func(t *testing.T) {
-			store, sub := durableStore()
-			r := start(t, withStore(store))[0]
+			st, sub := durableStore()
+			r := start(t, withStore(st))[0]
 			told := make(chan goamqp.DeliveryState, 10)
 			rcv, err := session(t, r).NewReceiver(background(t), "a", &goamqp.ReceiverOptions{
 				Name: "sub", SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever, Credit: 3, SettlementMode: &mode,
@@ -24,12 +25,12 @@ func TestOverdueDeliveriesAreTakenBack(t *testing.T) {
 				t.Fatal(err)
 			}
 			for i := range 3 {
-				sub.consumer.Deliver(Stored{Handle: Handle{Seq: uint64(i) + 1}, Payload: payload(fmt.Sprint(i))})
+				sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: uint64(i) + 1}, Payload: payload(fmt.Sprint(i))})
 			}
 			late := []*goamqp.Message{receive(t, rcv), receive(t, rcv)}
 			last := receive(t, rcv)
-			sub.consumer.Deliver(Stored{Handle: Handle{Seq: 4}, Payload: payload("without credit")})
-			sub.consumer.Overdue([]Handle{{Seq: 1}, {Seq: 2}, {Seq: 4}, {Seq: 5}})
+			sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 4}, Payload: payload("without credit")})
+			sub.consumer.Overdue([]store.Handle{{Seq: 1}, {Seq: 2}, {Seq: 4}, {Seq: 5}})
 			if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != "[4 amqp.Released 1 amqp.Modified 2 amqp.Modified]" {
 				t.Errorf("outcomes %s", got)
 			}
@@ -50,7 +51,7 @@ func TestOverdueDeliveriesAreTakenBack(t *testing.T) {
 			eventually(t, "the outcome is told", func() bool {
 				return sub.get(func() string { return sub.outcomes[len(sub.outcomes)-1] }) == "3 amqp.Accepted"
 			})
-			sub.consumer.Settled([]Handle{{Seq: 3}}) // a timely one is answered by the store
+			sub.consumer.Settled([]store.Handle{{Seq: 3}}) // a timely one is answered by the store
 			if err := <-accepted; err != nil {
 				t.Errorf("accept: %v", err)
 			}
@@ -70,14 +71,14 @@ func durableWire(t *testing.T, r *Router, mode amqp.ReceiverSettleMode, window u
 
 // Credit for which the session had no window is the client's again when the deliveries are taken back: it has no reason to give any anew.
 func TestCreditOfWhatNeverWentOutIsTold(t *testing.T) {
-	store, sub := durableStore()
-	w := durableWire(t, start(t, withStore(store))[0], amqp.ReceiverFirst, 2)
+	st, sub := durableStore()
+	w := durableWire(t, start(t, withStore(st))[0], amqp.ReceiverFirst, 2)
 	credit := func() string { return sub.get(func() string { return fmt.Sprint(sub.seen, " ", sub.credit) }) }
 	eventually(t, "the store hears of the credit", func() bool { return credit() == "0 10" })
-	var all []Handle
+	var all []store.Handle
 	for i := range uint64(10) {
-		all = append(all, Handle{Seq: i + 1})
-		sub.consumer.Deliver(Stored{Handle: all[i], Payload: payload("x")})
+		all = append(all, store.Handle{Seq: i + 1})
+		sub.consumer.Deliver(store.Delivery{Handle: all[i], Payload: payload("x")})
 	}
 	next[*amqp.Transfer](w)
 	next[*amqp.Transfer](w)
@@ -92,8 +93,8 @@ func TestCreditOfWhatNeverWentOutIsTold(t *testing.T) {
 func TestG07WhatIsTakenBackIsNotKept(t *testing.T) {
 	for _, mode := range []amqp.ReceiverSettleMode{amqp.ReceiverFirst, amqp.ReceiverSecond} {
 		t.Run(fmt.Sprint(mode), func(t *testing.T) {
-			store, sub := durableStore()
-			r := start(t, withStore(store))[0]
+			st, sub := durableStore()
+			r := start(t, withStore(st))[0]
 			most := r.budget.Limit() / 16 * 13
 			r.budget.Take(most)
 			t.Cleanup(func() { r.budget.Give(most) })
@@ -102,10 +103,10 @@ func TestG07WhatIsTakenBackIsNotKept(t *testing.T) {
 			w.say(&amqp.Flow{NextIncomingID: amqp.Some(uint32(0)), IncomingWindow: 1 << 20, OutgoingWindow: 1, Handle: amqp.Some(uint32(0)),
 				DeliveryCount: amqp.Some(uint32(0)), LinkCredit: amqp.Some(uint32(1 << 20))})
 			eventually(t, "the store hears of the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit > 10) }) == "true" })
-			var all []Handle
+			var all []store.Handle
 			for i := range uint64(fewUnsettled) {
-				all = append(all, Handle{Seq: i + 1})
-				sub.consumer.Deliver(Stored{Handle: all[i], Payload: payload("x")})
+				all = append(all, store.Handle{Seq: i + 1})
+				sub.consumer.Deliver(store.Delivery{Handle: all[i], Payload: payload("x")})
 			}
 			for range all {
 				next[*amqp.Transfer](w)

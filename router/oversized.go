@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // A stored message that exceeds a receiver's max-message-size stays stored (G1). The router checks the size, and not
@@ -18,13 +19,13 @@ const (
 
 // returnOversizedLocked returns a message of the given size to the store. A queue's consumer goes on with the next
 // message. An exclusive subscriber must not skip one (G3), so its link ends.
-func (d *durable) returnOversizedLocked(m *Stored, size uint64) {
-	m.letGo()
+func (d *durable) returnOversizedLocked(m *store.Delivery, size uint64) {
+	m.Discard()
 	limit := d.request.MaxMessageSize
 	if d.sub != nil {
 		d.sub.Oversized(m.Handle, size, limit)
 	}
-	if d.request.Shared {
+	if d.request.Queue {
 		return
 	}
 	d.blocked = true

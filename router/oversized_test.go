@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // An exclusive subscriber gets and settles what precedes an oversized message, and then loses its link.
@@ -27,19 +28,19 @@ func TestG01OversizedMessageEndsAnExclusiveLink(t *testing.T) {
 
 // The size includes what the router adds. A queue's consumer keeps its link and its credit.
 func TestG01OversizedMessageIsReturnedToTheQueue(t *testing.T) {
-	store, sub := durableStore()
-	store.distribution = map[string]Distribution{"jobs": Shared}
-	w := dialWire(t, start(t, withStore(store))[0], amqp.RoleReceiver, "other", 1<<20)
+	st, sub := durableStore()
+	st.distribution = map[string]store.Distribution{"jobs": store.Queue}
+	w := dialWire(t, start(t, withStore(st))[0], amqp.RoleReceiver, "other", 1<<20)
 	w.say(&amqp.Attach{Name: "worker", Handle: 1, Role: amqp.RoleReceiver, Source: &amqp.Source{Address: "jobs"},
 		Target: &amqp.Target{}, MaxMessageSize: 100})
 	w.say(durableFlow(false))
 	credit := func() string { return fmt.Sprint(sub.credit, " after ", sub.seen) }
 	sub.has(t, "credit", "10 after 0", credit)
-	sub.consumer.Deliver(Stored{Handle: Handle{Seq: 1}, Payload: payload("1"), Gap: &Gap{Messages: 1, Address: "jobs"}})
+	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("1"), Gap: &store.Gap{Messages: 1, Address: "jobs"}})
 	if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != "[1 exceeds 100]" {
 		t.Fatalf("outcomes %s, want the message returned", got)
 	}
 	sub.has(t, "credit", "10 after 1", credit)
-	sub.consumer.Deliver(Stored{Handle: Handle{Seq: 2}, Payload: payload("2")})
+	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 2}, Payload: payload("2")})
 	next[*amqp.Transfer](w)
 }

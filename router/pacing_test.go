@@ -10,6 +10,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // placements pairs a publisher's router with a subscriber's. Edge e is connected to a, and edge f to b.
@@ -23,13 +24,13 @@ const (
 	smallBuffer = 8
 )
 
-func startSmall(t *testing.T, store func() *fakeStore, change func(*Config)) smallNetwork {
+func startSmall(t *testing.T, st func() *fakeStore, change func(*Config)) smallNetwork {
 	t.Helper()
 	small := func(c *Config) {
 		c.LinkCredit, c.SubscriberWindow = smallCredit, NewWindow(smallBuffer, 1<<20, time.Minute)
 		change(c)
 	}
-	interior := func(c *Config) { small(c); c.Store = store() }
+	interior := func(c *Config) { small(c); c.Store = st() }
 	routers := start(t, interior, interior)
 	n := smallNetwork{'a': routers[0], 'b': routers[1]}
 	for i, name := range []byte("ef") {
@@ -154,11 +155,11 @@ func TestG09ClosedSubscriberNeverFailsAPublisher(t *testing.T) {
 func TestG09FastestSubscriberLosesNothing(t *testing.T) {
 	const total = 10 * smallCredit
 	stored := func() *fakeStore {
-		return &fakeStore{admission: Admission{Kind: Captured}, answer: func(p Publish) { p.Receipt.Answered(Answer{Kind: Kept}) }}
+		return &fakeStore{admission: store.Admission{Kind: store.Durable}, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
 	}
-	for name, store := range map[string]func() *fakeStore{"topic": noPolicy, "stored": stored} {
+	for name, st := range map[string]func() *fakeStore{"topic": noPolicy, "stored": stored} {
 		t.Run(name, func(t *testing.T) {
-			n := startSmall(t, store, neverIdle)
+			n := startSmall(t, st, neverIdle)
 			for _, p := range placements {
 				rcv, s := n.subscribe(t, p[1], p, 1), sender(t, n[p[0]], p, nil)
 				send(t, s, "0")
@@ -209,7 +210,7 @@ func TestG09CreditFollowsTheFastestSubscriber(t *testing.T) {
 func TestG09DurableSubscriberSetsThePace(t *testing.T) {
 	n := startSmall(t, func() *fakeStore {
 		s, _ := durableStore()
-		s.admission, s.answer = Admission{Kind: Captured}, func(p Publish) { p.Receipt.Answered(Answer{Kind: Kept}) }
+		s.admission, s.answer = store.Admission{Kind: store.Durable}, func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }
 		return s
 	}, neverIdle)
 	slow, s := n.subscribe(t, 'a', "a", 1), sender(t, n['a'], "a", nil)
@@ -317,12 +318,12 @@ func TestTemporaryQueueBuffersWithoutAConsumer(t *testing.T) {
 
 // 2.6.12: a delivery that its sender settles returns its credit, and the consumer is notified.
 func TestSenderSettlesItsOwnDeliveries(t *testing.T) {
-	for name, store := range map[string]func() *fakeStore{
-		"balanced":   func() *fakeStore { return &fakeStore{distribution: map[string]Distribution{"a": Balanced}} },
+	for name, st := range map[string]func() *fakeStore{
+		"balanced":   func() *fakeStore { return &fakeStore{distribution: map[string]store.Distribution{"a": store.Balanced}} },
 		"end-to-end": func() *fakeStore { return &fakeStore{endToEnd: true} },
 	} {
 		t.Run(name, func(t *testing.T) {
-			n := startSmall(t, store, plain)
+			n := startSmall(t, st, plain)
 			for _, p := range placements {
 				consumer := dialWire(t, n[p[1]], amqp.RoleReceiver, "a", 1000)
 				consumer.say(&amqp.Flow{
@@ -348,7 +349,7 @@ func TestSenderSettlesItsOwnDeliveries(t *testing.T) {
 			}
 		})
 	}
-	for name, admission := range map[string]AdmissionKind{"not yet stored": Captured, "withheld": Withhold} {
+	for name, admission := range map[string]store.AdmissionKind{"not yet stored": store.Durable, "withheld": store.Wait} {
 		t.Run(name, func(t *testing.T) {
 			s := newCapturing()
 			s.admission.Kind = admission
@@ -359,8 +360,8 @@ func TestSenderSettlesItsOwnDeliveries(t *testing.T) {
 				ref := x.sendWithCredit(l, fmt.Sprint(i))
 				eventually(t, "the message has arrived", func() bool { return counter(t, r.metrics.published) == float64(i+1) })
 				l.Forget(ref, amqp.Released{}, nil)
-				if admission == Captured {
-					defer waitFor(t, s.receipts, "the message").Answered(Answer{Kind: Unknown})
+				if admission == store.Durable {
+					defer waitFor(t, s.receipts, "the message").Done(store.Result{Kind: store.Unknown})
 				}
 			}
 		})

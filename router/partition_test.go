@@ -10,6 +10,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 var errTestNoQuorum = &amqp.Error{Condition: amqp.ErrCondInternalError, Info: map[amqp.Symbol]any{"reason": "no-quorum"}}
@@ -46,41 +47,41 @@ type countingStore struct {
 	passed atomic.Int64
 }
 
-func (s *countingStore) Pass(string) bool {
+func (s *countingStore) CountPartitioned(string) bool {
 	s.passed.Add(1)
 	return true
 }
 
 func TestG01PartitionedTopicNeedsLiveSubscriber(t *testing.T) {
-	store := &countingStore{fakeStore: fakeStore{admission: Admission{Kind: Direct, Partitioned: true, Err: errTestNoQuorum}}}
-	a := start(t, func(c *Config) { c.Store = store })[0]
+	st := &countingStore{fakeStore: fakeStore{admission: store.Admission{Kind: store.Direct, Partitioned: true, Err: errTestNoQuorum}}}
+	a := start(t, func(c *Config) { c.Store = st })[0]
 	e := edge(t, "e", nil, a)
 	for _, at := range []*Router{a, e} {
 		address := "news." + at.cfg.Node
-		store.passed.Store(0)
+		st.passed.Store(0)
 		s := sender(t, at, address, nil)
 		wantNoQuorum(t, send(t, s, "rejected"))
-		if n := store.passed.Load(); n != 0 {
+		if n := st.passed.Load(); n != 0 {
 			t.Errorf("%s: %d rejected messages were counted as loss", address, n)
 		}
 		r := receiver(t, at, address, 10)
 		reaches(t, a, address, 1)
 		wantDelivered(t, s, r, "accepted")
-		if n := store.passed.Load(); n != 1 {
+		if n := st.passed.Load(); n != 1 {
 			t.Errorf("%s: %d messages were counted as loss, want 1", address, n)
 		}
 	}
 }
 
 func TestG01RejectedWithoutQuorumIsNotDelivered(t *testing.T) {
-	store := &fakeStore{admission: Admission{Kind: Captured, Partitioned: true, Err: errTestNoQuorum, Timeout: time.Nanosecond}}
-	a := start(t, withStore(store))[0]
+	st := &fakeStore{admission: store.Admission{Kind: store.Durable, Partitioned: true, Err: errTestNoQuorum, Timeout: time.Nanosecond}}
+	a := start(t, withStore(st))[0]
 	s, r := sender(t, a, "orders", nil), receiver(t, a, "orders", 10)
 	wantNoQuorum(t, send(t, s, "rejected"))
-	if n := store.len(); n != 0 {
+	if n := st.len(); n != 0 {
 		t.Errorf("the store got %d rejected messages", n)
 	}
-	store.admit(Admission{})
+	st.admit(store.Admission{})
 	wantDelivered(t, s, r, "accepted")
 }
 
@@ -141,9 +142,9 @@ func (s *fakeEdgeState) Report() {
 }
 
 func TestG01EdgeRestartsDisconnected(t *testing.T) {
-	store := &tellingStore{fakeStore{distribution: map[string]Distribution{"jobs": Shared},
-		answer: func(p Publish) { p.Receipt.Answered(Answer{Kind: Kept}) }}}
-	a := start(t, func(c *Config) { c.Store = store })[0]
+	st := &tellingStore{fakeStore{distribution: map[string]store.Distribution{"jobs": store.Queue},
+		answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
+	a := start(t, func(c *Config) { c.Store = st })[0]
 	build := func(state EdgeState) *Router {
 		e := buildEdge(t, "e", nil, a)
 		if err := e.SetEdgeState(state); err != nil {
@@ -160,12 +161,12 @@ func TestG01EdgeRestartsDisconnected(t *testing.T) {
 	for _, c := range []struct {
 		state   EdgeState
 		address string
-		want    AdmissionKind
+		want    store.AdmissionKind
 	}{
-		{state, "kept", Withhold},
-		{state, "jobs", Withhold},
-		{state, "news", Direct},
-		{newFakeEdgeState(), "news", Withhold},
+		{state, "kept", store.Wait},
+		{state, "jobs", store.Wait},
+		{state, "news", store.Direct},
+		{newFakeEdgeState(), "news", store.Wait},
 	} {
 		e := build(c.state)
 		e.cfg.Clients.Close()
@@ -178,27 +179,27 @@ func TestG01EdgeRestartsDisconnected(t *testing.T) {
 
 // An interior router that has lost its disk knows only its configured policies until it reaches the cluster.
 func TestG01EdgeKeepsPoliciesUnderPartitionedInterior(t *testing.T) {
-	store := &fakeStore{distribution: map[string]Distribution{"new": Shared}}
-	store.cut.Store(true)
-	e, state := buildEdge(t, "e", nil, start(t, withStore(store))[0]), newFakeEdgeState()
-	state.policies = (&fakeStore{distribution: map[string]Distribution{"jobs": Shared}}).Policies()
+	st := &fakeStore{distribution: map[string]store.Distribution{"new": store.Queue}}
+	st.cut.Store(true)
+	e, state := buildEdge(t, "e", nil, start(t, withStore(st))[0]), newFakeEdgeState()
+	state.policies = (&fakeStore{distribution: map[string]store.Distribution{"jobs": store.Queue}}).Policies()
 	if err := e.SetEdgeState(state); err != nil {
 		t.Fatal(err)
 	}
 	runEdge(t, e)
-	if e.store.Distribution("jobs") != Shared {
+	if e.store.Distribution("jobs") != store.Queue {
 		t.Error("the edge forgot a queue")
 	}
-	store.cut.Store(false)
-	eventually(t, "the edge gets the current policies", func() bool { return e.store.Distribution("new") == Shared })
+	st.cut.Store(false)
+	eventually(t, "the edge gets the current policies", func() bool { return e.store.Distribution("new") == store.Queue })
 }
 
 func TestUncommittedOutcomeEndsLinkInModeSecond(t *testing.T) {
-	store, sub := durableStore()
-	r := start(t, func(c *Config) { c.Store, c.commitTimeout = store, time.Millisecond })[0]
+	st, sub := durableStore()
+	r := start(t, func(c *Config) { c.Store, c.commitTimeout = st, time.Millisecond })[0]
 	w := durableWire(t, r, amqp.ReceiverSecond, 10)
 	eventually(t, "the store has credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "10" })
-	sub.consumer.Deliver(Stored{Handle: Handle{Seq: 1}, Payload: payload("x")})
+	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("x")})
 	next[*amqp.Transfer](w)
 	w.say(&amqp.Disposition{Role: amqp.RoleReceiver, State: amqp.Accepted{}})
 	if d, _ := next[*amqp.Detach](w); d.Error == nil || d.Error.Condition != amqp.ErrCondDetachForced {
@@ -208,7 +209,7 @@ func TestUncommittedOutcomeEndsLinkInModeSecond(t *testing.T) {
 
 func TestG09AnycastOnDisconnectedEdge(t *testing.T) {
 	mostlyWaits(t)
-	a := start(t, withStore(&fakeStore{distribution: map[string]Distribution{"jobs": Balanced, "rpc": Closest}}))[0]
+	a := start(t, withStore(&fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced, "rpc": store.Closest}}))[0]
 	c := newCutter()
 	e := buildEdge(t, "e", c, a)
 	e.uplink.alone.after = 0

@@ -10,11 +10,12 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // storingAll returns a store that stores every message at once.
 func storingAll() *fakeStore {
-	return &fakeStore{admission: Admission{Kind: Captured}, answer: func(p Publish) { p.Receipt.Answered(Answer{Kind: Kept}) }}
+	return &fakeStore{admission: store.Admission{Kind: store.Durable}, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
 }
 
 // pipeline writes a whole conversation with n settled messages in one write (2.4.2), ending with the given frames.
@@ -54,13 +55,13 @@ func pipelineTransfers(t *testing.T, r *Router, sasl, settled bool, address stri
 }
 
 func TestPipelinedMessagesAreStored(t *testing.T) {
-	store := storingAll()
-	r := start(t, withStore(store))[0]
+	st := storingAll()
+	r := start(t, withStore(st))[0]
 	want := 0
 	stored := func(n int, what string) {
 		t.Helper()
 		want += n
-		eventually(t, "the messages are stored "+what, func() bool { return store.len() == want })
+		eventually(t, "the messages are stored "+what, func() bool { return st.len() == want })
 	}
 	for _, last := range [][]amqp.Performative{{&amqp.Close{}}, {&amqp.Detach{Closed: true}, &amqp.End{}, &amqp.Close{}}} {
 		if c, _ := next[*amqp.Close](pipeline(t, r, false, "a", 100, last...)); c.Error != nil {
@@ -77,18 +78,18 @@ func TestPipelinedMessagesAreStored(t *testing.T) {
 
 // The first messages to a queue are withheld while the queue is created, and the close arrives meanwhile.
 func TestPipelinedUnsettledMessagesOutliveTheirLink(t *testing.T) {
-	store := storingAll()
-	store.admission.Kind = Withhold
-	r := start(t, withStore(store))[0]
+	st := storingAll()
+	st.admission.Kind = store.Wait
+	r := start(t, withStore(st))[0]
 	next[*amqp.Close](pipelineTransfers(t, r, false, false, "a", 5, &amqp.Close{}))
-	store.admit(Admission{Kind: Captured})
-	eventually(t, "the messages are stored", func() bool { return store.len() == 5 })
+	st.admit(store.Admission{Kind: store.Durable})
+	eventually(t, "the messages are stored", func() bool { return st.len() == 5 })
 }
 
 // A pipelining client must not see a clean close when its messages were discarded.
 func TestG11PipelinedFailureIsReported(t *testing.T) {
-	store := &fakeStore{admission: Admission{Kind: Withhold}} // never returns credit
-	r := start(t, func(c *Config) { c.Store, c.LinkCredit = store, 2 })[0]
+	st := &fakeStore{admission: store.Admission{Kind: store.Wait}} // never returns credit
+	r := start(t, func(c *Config) { c.Store, c.LinkCredit = st, 2 })[0]
 	for address, want := range map[string]amqp.Symbol{"$reserved": amqp.ErrCondNotFound, "a": amqp.ErrCondTransferLimitExceeded} {
 		w := pipeline(t, r, false, address, 3, &amqp.End{}, &amqp.Close{})
 		var got *amqp.Error
@@ -106,7 +107,7 @@ func TestG11PipelinedFailureIsReported(t *testing.T) {
 			t.Errorf("address %s: got error %v, want %s", address, got, want)
 		}
 	}
-	store.admit(Admission{})
+	st.admit(store.Admission{})
 	eventually(t, "the withheld messages are released", func() bool { return r.held.waiting() == 0 })
 }
 
@@ -147,14 +148,14 @@ func TestQpidJMSWritesLargeMessagesAtOnce(t *testing.T) {
 }
 
 func TestReservedAnnotationsAreRemoved(t *testing.T) {
-	store := storingAll()
-	routers := start(t, withStore(store), plain)
+	st := storingAll()
+	routers := start(t, withStore(st), plain)
 	receivers := []*goamqp.Receiver{receiver(t, routers[0], "a", 10), receiver(t, routers[1], "a", 10)}
 	reaches(t, routers[0], "a", 2)
 	s := sender(t, routers[0], "a", nil)
 	for i, size := range []int{1, 3 << 20} { // the second one is streamed
 		if size > MaxCaptured {
-			store.admit(Admission{})
+			st.admit(store.Admission{})
 		}
 		m := goamqp.NewMessage(make([]byte, size))
 		m.Annotations = goamqp.Annotations{string(AnnotationGap): "forged", "x-opt-posthouse-dead-letter": "forged", "x-opt-mine": "stays"}
@@ -168,8 +169,8 @@ func TestReservedAnnotationsAreRemoved(t *testing.T) {
 			}
 		}
 	}
-	eventually(t, "the first message is stored", func() bool { return store.len() == 1 })
-	if stored := store.published[0].Payload; bytes.Contains(stored, []byte("forged")) || !bytes.Contains(stored, []byte("stays")) {
+	eventually(t, "the first message is stored", func() bool { return st.len() == 1 })
+	if stored := st.published[0].Payload; bytes.Contains(stored, []byte("forged")) || !bytes.Contains(stored, []byte("stays")) {
 		t.Errorf("stored as %q", stored)
 	}
 

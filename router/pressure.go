@@ -8,27 +8,8 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
-
-// PressureLevel is how near publishes are to being refused for want of room.
-type PressureLevel uint8
-
-const (
-	PressureNone PressureLevel = iota
-	PressureWarn               // publishers are told, and nothing else changes
-	PressureLow                // publishers have less credit
-	PressureFull               // captured publishes are refused
-)
-
-func (l PressureLevel) String() string {
-	return [...]string{"ok", "warn", "low", "full"}[min(l, PressureFull)]
-}
-
-// Pressure is why publishers are warned or have less credit.
-type Pressure struct {
-	Level  PressureLevel
-	Reason string // disk, memory
-}
 
 // noConsumers is why publishers have no credit to an address of which one gets each message, while nobody is there.
 const noConsumers = "no-consumers"
@@ -55,7 +36,7 @@ func newMemoryMarks(b *endpoint.Budget, changed func()) *memoryMarks {
 // refuses is asked for each publish that is captured or withheld.
 func (m *memoryMarks) refuses() bool {
 	used := m.budget.Used()
-	return used >= m.low && m.look(used) == PressureFull
+	return used >= m.low && m.look(used) == store.PressureFull
 }
 
 // crowded reports whether half of the memory is in use. Idle subscribers then buffer nothing more, so they cannot raise
@@ -63,29 +44,29 @@ func (m *memoryMarks) refuses() bool {
 func (m *memoryMarks) crowded() bool { return m.budget.Used() >= m.budget.Limit()/2 }
 
 // short tells whether publishers have less credit for it.
-func (m *memoryMarks) short() bool { return PressureLevel(m.level.Load()) >= PressureLow }
+func (m *memoryMarks) short() bool { return store.PressureLevel(m.level.Load()) >= store.PressureLow }
 
 // look finds the level. The way back is an eighth of the limit longer than the way there.
-func (m *memoryMarks) look(used int64) PressureLevel {
-	before := PressureLevel(m.level.Load())
+func (m *memoryMarks) look(used int64) store.PressureLevel {
+	before := store.PressureLevel(m.level.Load())
 	warn, low, full := m.warn, m.low, m.full
-	if before >= PressureWarn {
+	if before >= store.PressureWarn {
 		warn -= m.budget.Limit() / 8
 	}
-	if before >= PressureLow {
+	if before >= store.PressureLow {
 		low -= m.budget.Limit() / 8
 	}
-	if before == PressureFull {
+	if before == store.PressureFull {
 		full -= m.budget.Limit() / 8
 	}
-	level := PressureNone
+	level := store.PressureNone
 	switch {
 	case used >= full:
-		level = PressureFull
+		level = store.PressureFull
 	case used >= low:
-		level = PressureLow
+		level = store.PressureLow
 	case used >= warn:
-		level = PressureWarn
+		level = store.PressureWarn
 	}
 	if level != before && m.level.CompareAndSwap(uint32(before), uint32(level)) {
 		m.changed()
@@ -130,7 +111,7 @@ const memoryEvery = 100 * time.Millisecond
 func (r *Router) watchPressure(ctx context.Context) {
 	t := time.NewTicker(memoryEvery)
 	defer t.Stop()
-	told := PressureNone
+	told := store.PressureNone
 	for {
 		select {
 		case <-ctx.Done():
@@ -140,7 +121,7 @@ func (r *Router) watchPressure(ctx context.Context) {
 			continue
 		case <-r.publishers.wake:
 		}
-		if level := PressureLevel(r.memory.level.Load()); level != told {
+		if level := store.PressureLevel(r.memory.level.Load()); level != told {
 			told = level
 			r.metrics.memory.Set(float64(level))
 			r.cfg.Logger.Warn("memory level changes", "to", level.String(), "used", r.budget.Used(), "limit", r.budget.Limit())
@@ -158,13 +139,13 @@ func (r *Router) watchPressure(ctx context.Context) {
 }
 
 // pressureNow is the worst that the publisher has to heed. A relay's is the node's alone: what one address can't take is refused.
-func (p *publisher) pressureNow() Pressure {
-	var now Pressure
+func (p *publisher) pressureNow() store.Pressure {
+	var now store.Pressure
 	if p.only != nil && p.only.address.temporary == "" {
 		now = p.router.store.Pressure(p.only.address.name)
 	}
-	if level := PressureLevel(p.router.memory.level.Load()); level > now.Level {
-		return Pressure{level, "memory"}
+	if level := store.PressureLevel(p.router.memory.level.Load()); level > now.Level {
+		return store.Pressure{level, "memory"}
 	}
 	return now
 }
@@ -182,16 +163,16 @@ func (p *publisher) resizeLocked() {
 	share := whole
 	if p.only != nil {
 		if x := p.only.address.any.Load(); x != nil && !x.taken() {
-			now, p.knows = Pressure{PressureFull, noConsumers}, true
+			now, p.knows = store.Pressure{store.PressureFull, noConsumers}, true
 		}
 	}
-	p.knows = p.knows && now.Level == PressureFull
+	p.knows = p.knows && now.Level == store.PressureFull
 	switch {
-	case now.Level == PressureLow:
+	case now.Level == store.PressureLow:
 		share = max(whole/lowShare, 1)
 	case p.knows:
 		share = 0
-	case now.Level == PressureFull:
+	case now.Level == store.PressureFull:
 		share = 1 // who has no credit can't be told why
 	}
 	before := whole - p.withheld
@@ -206,7 +187,7 @@ func (p *publisher) resizeLocked() {
 		return
 	}
 	p.pressure, p.pressed = now, time.Now()
-	if now.Level >= PressureLow {
+	if now.Level >= store.PressureLow {
 		p.router.metrics.narrowed.WithLabelValues(now.Reason).Inc()
 	}
 	p.tellLocked()
@@ -225,7 +206,7 @@ func (p *publisher) tellLocked() {
 func (p *publisher) refused() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.pressure.Level == PressureFull && !p.knows {
+	if p.pressure.Level == store.PressureFull && !p.knows {
 		p.knows = true
 		p.resizeLocked()
 	}

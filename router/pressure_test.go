@@ -10,6 +10,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // link gives the only publisher of a router.
@@ -34,10 +35,10 @@ func has(t *testing.T, r *Router, credit uint32) {
 // TestG10PublishersLoseCreditBeforeTheyAreRefused: with little room a publisher's window shrinks as it is used, with none it hears one
 // refusal and gets nothing more, and with room again it has what it had.
 func TestG10PublishersLoseCreditBeforeTheyAreRefused(t *testing.T) {
-	kept := Admission{Kind: Captured}
-	full := Admission{Kind: Refuse, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "disk")}
-	store := &fakeStore{admission: kept, answer: func(p Publish) { p.Receipt.Answered(Answer{Kind: Kept}) }}
-	r := start(t, func(c *Config) { c.Store, c.LinkCredit = store, 128 })[0]
+	kept := store.Admission{Kind: store.Durable}
+	full := store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "disk")}
+	st := &fakeStore{admission: kept, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
+	r := start(t, func(c *Config) { c.Store, c.LinkCredit = st, 128 })[0]
 	s := sender(t, r, "a", nil)
 	has(t, r, 128)
 	wantKept := func() {
@@ -46,8 +47,8 @@ func TestG10PublishersLoseCreditBeforeTheyAreRefused(t *testing.T) {
 			t.Fatal("not accepted")
 		}
 	}
-	wide := func(level PressureLevel, reason string, a Admission, share uint32) {
-		store.press(level, reason, a)
+	wide := func(level store.PressureLevel, reason string, a store.Admission, share uint32) {
+		st.press(level, reason, a)
 		eventually(t, "the window is right", func() bool {
 			p := r.publishers.link()
 			p.mu.Lock()
@@ -55,14 +56,14 @@ func TestG10PublishersLoseCreditBeforeTheyAreRefused(t *testing.T) {
 			return p.withheld == 128-share && p.pressure.Level == level
 		})
 	}
-	wide(PressureLow, "disk", kept, 2)
+	wide(store.PressureLow, "disk", kept, 2)
 	for range 126 {
 		wantKept()
 	}
 	has(t, r, 2)
 	wantKept()
 	has(t, r, 2)
-	wide(PressureFull, "disk", full, 1)
+	wide(store.PressureFull, "disk", full, 1)
 	if _, ok := send(t, s, "x").(*goamqp.StateRejected); !ok {
 		t.Fatal("not rejected")
 	}
@@ -70,10 +71,10 @@ func TestG10PublishersLoseCreditBeforeTheyAreRefused(t *testing.T) {
 		t.Fatal("the credit that it had was taken away")
 	}
 	has(t, r, 0)
-	wide(PressureLow, "disk", kept, 2)
+	wide(store.PressureLow, "disk", kept, 2)
 	has(t, r, 2)
 	wantKept()
-	wide(PressureNone, "", kept, 128)
+	wide(store.PressureNone, "", kept, 128)
 	has(t, r, 128)
 	wantKept()
 	has(t, r, 128)
@@ -110,9 +111,9 @@ func (c *tap) takes(t *testing.T, what string, b []byte) {
 
 // TestG10PublishersAreToldWhy: a publisher hears, in the properties of a flow, why it has less credit, and that it has it again.
 func TestG10PublishersAreToldWhy(t *testing.T) {
-	kept := Admission{Kind: Captured}
-	store := &fakeStore{admission: kept, answer: func(p Publish) { p.Receipt.Answered(Answer{Kind: Kept}) }}
-	r := start(t, func(c *Config) { c.Store, c.LinkCredit = store, 128 })[0]
+	kept := store.Admission{Kind: store.Durable}
+	st := &fakeStore{admission: kept, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
+	r := start(t, func(c *Config) { c.Store, c.LinkCredit = st, 128 })[0]
 	socket, err := net.Dial("tcp", r.cfg.Clients.Addr().String())
 	if err != nil {
 		t.Fatal(err)
@@ -132,25 +133,25 @@ func TestG10PublishersAreToldWhy(t *testing.T) {
 	}
 	has(t, r, 128)
 	for _, told := range []struct {
-		level        PressureLevel
+		level        store.PressureLevel
 		reason, text string
-	}{{PressureWarn, "disk", "warn: disk"}, {PressureLow, "disk", "low: disk"}, {PressureFull, "memory", "full: memory"}, {PressureNone, "", "ok"}} {
-		store.press(told.level, told.reason, kept)
+	}{{store.PressureWarn, "disk", "warn: disk"}, {store.PressureLow, "disk", "low: disk"}, {store.PressureFull, "memory", "full: memory"}, {store.PressureNone, "", "ok"}} {
+		st.press(told.level, told.reason, kept)
 		wire.takes(t, "the publisher is told "+told.text, amqp.AppendString(amqp.AppendSymbol(nil, "posthouse:pressure"), told.text))
 	}
 }
 
 // Who attaches when there is no room may ask once, to hear why.
 func TestG10WhoComesUnderPressureHasLess(t *testing.T) {
-	store := &fakeStore{admission: Admission{Kind: Refuse, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "disk")}, pressure: Pressure{PressureFull, "disk"}}
-	r := start(t, func(c *Config) { c.Store, c.LinkCredit = store, 128 })[0]
+	st := &fakeStore{admission: store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "disk")}, pressure: store.Pressure{store.PressureFull, "disk"}}
+	r := start(t, func(c *Config) { c.Store, c.LinkCredit = st, 128 })[0]
 	s := sender(t, r, "a", nil)
 	has(t, r, 1)
 	if _, ok := send(t, s, "x").(*goamqp.StateRejected); !ok {
 		t.Error("not rejected")
 	}
 	has(t, r, 0)
-	store.press(PressureNone, "", Admission{Kind: Direct})
+	st.press(store.PressureNone, "", store.Admission{Kind: store.Direct})
 	has(t, r, 128)
 	if err := s.Close(background(t)); err != nil {
 		t.Fatal(err)
@@ -161,11 +162,11 @@ func TestG10WhoComesUnderPressureHasLess(t *testing.T) {
 // TestG07MemoryMarks: when payloads fill the memory all publishers lose credit, then what would have to be kept is refused with the
 // reason, direct traffic flows on, and all is as before when the memory is free.
 func TestG07MemoryMarks(t *testing.T) {
-	store := &fakeStore{admission: Admission{Kind: Captured}, answer: func(p Publish) { p.Receipt.Answered(Answer{Kind: Kept}) }}
-	r := start(t, func(c *Config) { c.Store, c.Memory, c.LinkCredit = store, 1<<20, 128 })[0]
+	st := &fakeStore{admission: store.Admission{Kind: store.Durable}, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
+	r := start(t, func(c *Config) { c.Store, c.Memory, c.LinkCredit = st, 1<<20, 128 })[0]
 	s := sender(t, r, "a", nil)
 	has(t, r, 128)
-	level := func(want PressureLevel) {
+	level := func(want store.PressureLevel) {
 		t.Helper()
 		eventually(t, "the memory's level is right", func() bool {
 			p := r.publishers.link()
@@ -176,35 +177,35 @@ func TestG07MemoryMarks(t *testing.T) {
 	}
 	hold := func(bytes int) *endpoint.Message { return endpoint.NewMessage(make([]byte, bytes), r.budget) }
 	warning := hold(700 << 10)
-	level(PressureWarn)
+	level(store.PressureWarn)
 	has(t, r, 128) // nothing else changes
 	first := hold(100 << 10)
-	level(PressureLow)
+	level(store.PressureLow)
 	if _, ok := send(t, s, "x").(*goamqp.StateAccepted); !ok {
 		t.Error("refused before the memory is full")
 	}
 	second := hold(100 << 10)
-	level(PressureFull)
+	level(store.PressureFull)
 	state, ok := send(t, s, "x").(*goamqp.StateRejected)
 	if !ok || state.Error == nil || state.Error.Condition != goamqp.ErrCondResourceLimitExceeded || state.Error.Info["reason"] != "memory" || state.Error.Info["retry-after-ms"] != uint32(1000) {
 		t.Errorf("got %+v", state)
 	}
-	store.admit(Admission{Kind: Direct})
+	st.admit(store.Admission{Kind: store.Direct})
 	if _, ok := send(t, s, "x").(*goamqp.StateAccepted); !ok {
 		t.Error("direct traffic is refused")
 	}
 	second.Release()
 	first.Release()
 	warning.Release()
-	level(PressureNone)
+	level(store.PressureNone)
 	has(t, r, 128)
 }
 
 // TestG07FullMemoryHoldsNothingMore: what the store withholds waits in memory, so it is refused when that is full, with the reason, and what
 // waited before goes its way.
 func TestG07FullMemoryHoldsNothingMore(t *testing.T) {
-	store := &fakeStore{admission: Admission{Kind: Withhold}, answer: func(p Publish) { p.Receipt.Answered(Answer{Kind: Kept}) }}
-	r := start(t, func(c *Config) { c.Store, c.Memory, c.LinkCredit = store, 1<<20, 128 })[0]
+	st := &fakeStore{admission: store.Admission{Kind: store.Wait}, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
+	r := start(t, func(c *Config) { c.Store, c.Memory, c.LinkCredit = st, 1<<20, 128 })[0]
 	early, late := sender(t, r, "a", nil), sender(t, r, "a", nil)
 	waits := make(chan goamqp.DeliveryState, 1)
 	go func() { waits <- send(t, early, "early") }()
@@ -223,7 +224,7 @@ func TestG07FullMemoryHoldsNothingMore(t *testing.T) {
 	}
 	full.Release()
 	eventually(t, "the memory is free", func() bool { return !r.memory.refuses() })
-	store.admit(Admission{Kind: Captured})
+	st.admit(store.Admission{Kind: store.Durable})
 	if _, ok := (<-waits).(*goamqp.StateAccepted); !ok {
 		t.Error("what waited is not accepted")
 	}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // Producers. A publisher whose link is lost does not know what became of its last messages. If it has a name, and its messages have ids, it can send them again
@@ -40,7 +41,7 @@ func (h *clients) producer(l *endpoint.Receiver, target *amqp.Target) (*[16]byte
 		wrong = "is empty: name the producer, and give it the same name each time"
 	case target.Dynamic || temporaryNode(target.Address) != "":
 		wrong = "what is sent to a temporary address is not kept, so nobody would know it again"
-	case target.Address != "" && h.router.store.Distribution(target.Address).anycast():
+	case target.Address != "" && h.router.store.Distribution(target.Address).Anycast():
 		wrong = fmt.Sprintf("each message to %q goes to one consumer, and none is kept, so nobody would know it again", target.Address)
 	default:
 		id := [16]byte(keyOf("producer", owner(l.Conn()), name))
@@ -57,7 +58,7 @@ func errNoContainer(address string) *amqp.Error {
 
 // producerProperties tell for how long messages are known, if they are.
 func (p *publisher) producerProperties() map[amqp.Symbol]any {
-	of := Deduplication{}
+	of := store.Deduplication{}
 	if p.only != nil {
 		of = p.router.store.Deduplication(p.only.address.name)
 	}
@@ -87,7 +88,7 @@ func (r *route) name(d *delivery, s *amqp.Sections) *amqp.Error {
 	if who == nil {
 		return errNoContainer(r.address.name)
 	}
-	key := &Key{Producer: *who, Window: r.naming.Window}
+	key := &store.Key{Producer: *who, Window: r.naming.Window}
 	id, err := s.Property(amqp.PropertyMessageID)
 	if err != nil {
 		return amqp.Errorf(amqp.ErrCondDecodeError, "the message can't be read: %v", err)

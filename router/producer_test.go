@@ -11,15 +11,16 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // naming is a store that keeps all, and says whose messages have a name.
 type naming struct {
 	*fakeStore
-	of Deduplication
+	of store.Deduplication
 }
 
-func (s *naming) Deduplication(string) Deduplication {
+func (s *naming) Deduplication(string) store.Deduplication {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.of
@@ -33,7 +34,7 @@ func (s *naming) set(all bool) {
 }
 
 // keys are those of what was published since the last time.
-func (s *naming) keys() (keys []*Key) {
+func (s *naming) keys() (keys []*store.Key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, p := range s.published {
@@ -44,14 +45,14 @@ func (s *naming) keys() (keys []*Key) {
 }
 
 func newNaming(t *testing.T) *naming {
-	store, kept := keeping()
+	st, kept := keeping()
 	t.Cleanup(func() { close(kept) })
 	go func() {
 		for p := range kept {
-			p.Receipt.Answered(Answer{Kind: Kept})
+			p.Receipt.Done(store.Result{Kind: store.Committed})
 		}
 	}()
-	return &naming{store, Deduplication{Window: KeyWindow{Millis: 5000, Messages: 70}}}
+	return &naming{st, store.Deduplication{Window: store.KeyWindow{Millis: 5000, Messages: 70}}}
 }
 
 // startNaming makes a router where clients log in with any name.
@@ -106,24 +107,24 @@ func sendAll(t *testing.T, s *goamqp.Sender, ids ...any) {
 
 // The same message has the same key over any link, and no two others have.
 func TestAProducersMessagesHaveKeys(t *testing.T) {
-	store := newNaming(t)
-	r := startNaming(t, store)
+	st := newNaming(t)
+	r := startNaming(t, st)
 	ids := []any{uint64(1), uint64(1000), "1", []byte("1"), "", goamqp.UUID{15: 1}, strings.Repeat("long", 1000)}
-	seen := map[Key]string{}
+	seen := map[store.Key]string{}
 	for _, who := range []struct{ user, name string }{{"", "p"}, {"", "q"}, {"me", "p"}, {"m", "ep"}} {
-		var first []*Key
+		var first []*store.Key
 		for i := range 2 {
 			s := senderOf(t, r, who.user, fmt.Sprint("container", i), "a", producing(who.name))
 			if p := s.Properties(); p[string(PropProducer)] != who.name || p[string(PropProducerWindow)] != uint64(5000) || p[string(PropProducerMessages)] != uint64(70) {
 				t.Errorf("the attach was answered with %v", p)
 			}
 			sendAll(t, s, ids...)
-			keys := store.keys()
+			keys := st.keys()
 			if first == nil {
 				first = keys
 			}
 			for j, k := range keys {
-				if k == nil || *k != *first[j] || k.Window != store.of.Window {
+				if k == nil || *k != *first[j] || k.Window != st.of.Window {
 					t.Fatalf("%v: %v is %v, and was %v", who, ids[j], k, first[j])
 				}
 			}
@@ -137,7 +138,7 @@ func TestAProducersMessagesHaveKeys(t *testing.T) {
 		}
 	}
 	sendAll(t, sender(t, r, "a", nil), ids...)
-	for _, k := range store.keys() {
+	for _, k := range st.keys() {
 		if k != nil {
 			t.Error("a message of nobody has a key")
 		}
@@ -146,8 +147,8 @@ func TestAProducersMessagesHaveKeys(t *testing.T) {
 
 // A relay names its producer, too, and so does who sends large messages.
 func TestKeysOfRelaysAndLargeMessages(t *testing.T) {
-	store := newNaming(t)
-	r := startNaming(t, store)
+	st := newNaming(t)
+	r := startNaming(t, st)
 	relay, direct := senderOf(t, r, "", "c", "", producing("p")), senderOf(t, r, "", "c", "a", producing("p"))
 	sendAll(t, direct, "1")
 	m, address := withID("1"), "a"
@@ -162,7 +163,7 @@ func TestKeysOfRelaysAndLargeMessages(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	keys := store.keys()
+	keys := st.keys()
 	for i, k := range keys {
 		if len(keys) != 4 || k == nil || *k != *keys[0] {
 			t.Errorf("message %d of %d has the key %v", i, len(keys), k)
@@ -171,9 +172,9 @@ func TestKeysOfRelaysAndLargeMessages(t *testing.T) {
 }
 
 func TestWhoIsNoProducerIsRefused(t *testing.T) {
-	store := newNaming(t)
-	store.distribution = map[string]Distribution{"jobs": Balanced}
-	r := startNaming(t, store)
+	st := newNaming(t)
+	st.distribution = map[string]store.Distribution{"jobs": store.Balanced}
+	r := startNaming(t, st)
 	for _, test := range []struct {
 		name    any
 		address string
@@ -197,25 +198,25 @@ func TestWhoIsNoProducerIsRefused(t *testing.T) {
 
 // What is kept for whoever comes is known again like anything that is kept.
 func TestAQueuesProducersHaveKeys(t *testing.T) {
-	store := newNaming(t)
-	store.distribution = map[string]Distribution{"jobs": Shared}
-	sendAll(t, senderOf(t, startNaming(t, store), "anna", "c", "jobs", producing("p")), "1")
-	if keys := store.keys(); len(keys) != 1 || keys[0] == nil {
+	st := newNaming(t)
+	st.distribution = map[string]store.Distribution{"jobs": store.Queue}
+	sendAll(t, senderOf(t, startNaming(t, st), "anna", "c", "jobs", producing("p")), "1")
+	if keys := st.keys(); len(keys) != 1 || keys[0] == nil {
 		t.Errorf("got %v", keys)
 	}
 }
 
 // A producer's message without an id is rejected, with the remedy, and reaches nobody: also where nothing is kept.
 func TestAProducersMessageNeedsAnID(t *testing.T) {
-	store := newNaming(t)
-	r := startNaming(t, store)
+	st := newNaming(t)
+	r := startNaming(t, st)
 	rcv := receiver(t, r, "a", 10)
 	reaches(t, r, "a", 1)
 	s := senderOf(t, r, "", "c", "a", producing("p"))
-	for _, kind := range []AdmissionKind{Direct, Captured} {
-		store.mu.Lock()
-		store.admission = Admission{Kind: kind}
-		store.mu.Unlock()
+	for _, kind := range []store.AdmissionKind{store.Direct, store.Durable} {
+		st.mu.Lock()
+		st.admission = store.Admission{Kind: kind}
+		st.mu.Unlock()
 		err := s.Send(background(t), goamqp.NewMessage([]byte("x")), nil)
 		var e *goamqp.Error
 		if !errors.As(err, &e) || e.Condition != goamqp.ErrCondInvalidField || !strings.Contains(e.Description, "set one") {
@@ -230,21 +231,21 @@ func TestAProducersMessageNeedsAnID(t *testing.T) {
 
 // An address's policy makes producers of all, by their container-ids, from one message to the next.
 func TestContainersAreProducers(t *testing.T) {
-	store := newNaming(t)
-	r := startNaming(t, store)
+	st := newNaming(t)
+	r := startNaming(t, st)
 	a, b, named := senderOf(t, r, "", "a", "x", nil), senderOf(t, r, "", "b", "x", nil), senderOf(t, r, "", "a", "x", producing("a"))
 	sendAll(t, a, "1")
-	store.set(true)
+	st.set(true)
 	for _, s := range []*goamqp.Sender{a, b, named, senderOf(t, r, "", "a", "x", nil)} {
 		sendAll(t, s, "1")
 	}
-	store.set(false)
+	st.set(false)
 	sendAll(t, a, "1")
-	k := store.keys()
+	k := st.keys()
 	if k[0] != nil || k[5] != nil || *k[1] == *k[2] || *k[1] == *k[3] || *k[1] != *k[4] {
 		t.Errorf("keys %v", k)
 	}
-	store.set(true)
+	st.set(true)
 	if p := senderOf(t, r, "", "a", "x", nil).Properties(); p[string(PropProducerWindow)] != uint64(5000) {
 		t.Errorf("the attach was answered with %v", p)
 	}
@@ -255,9 +256,9 @@ func TestContainersAreProducers(t *testing.T) {
 
 // Where container-ids count, a client without one is told so when it attaches.
 func TestNoContainerIsNoProducer(t *testing.T) {
-	store := newNaming(t)
-	store.of.All = true
-	r := startNaming(t, store)
+	st := newNaming(t)
+	st.of.All = true
+	r := startNaming(t, st)
 	nc, err := net.Dial("tcp", r.cfg.Clients.Addr().String())
 	if err != nil {
 		t.Fatal(err)

@@ -7,6 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // MaxCaptured is the largest message that the store gets in one piece.
@@ -21,7 +22,7 @@ type publisher struct {
 	relay  *relay         // nil: there is only one address
 	edge   *edgePublisher // nil: it is a client
 
-	expects AddressType // from the target's capabilities
+	expects store.AddressType // from the target's capabilities
 
 	producer  *[16]byte // who publishes, as the link says (producer.go); nil: it does not
 	container *[16]byte // ... and as its client's container-id says, once that was needed; owned by the reader goroutine
@@ -29,11 +30,11 @@ type publisher struct {
 	mu       sync.Mutex
 	unknown  int // messages whose outcome is not known
 	ended    bool
-	gone     bool      // the link is detached: addresses are given back as nothing is held for them any more
-	withheld uint32    // of its window
-	pressure Pressure  // why
-	pressed  time.Time // since when
-	knows    bool      // it was refused something for that
+	gone     bool           // the link is detached: addresses are given back as nothing is held for them any more
+	withheld uint32         // of its window
+	pressure store.Pressure // why
+	pressed  time.Time      // since when
+	knows    bool           // it was refused something for that
 
 	// Of deliveries in mode second: those that are answered and not settled, and whether they then give their place in the window back; and
 	// those that were settled before.

@@ -3,6 +3,7 @@ package router
 import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // Address types and auto-created queues.
@@ -12,30 +13,20 @@ import (
 // store has confirmed its expectation. Each message is checked again on admission, because the queue may have been
 // created or removed since the attach. Links and messages without an expectation use whatever the address is.
 
-// AddressType is the type that a client expects an address to have.
-type AddressType uint8
-
-// The values are part of the protocol between edge and interior routers.
-const (
-	AnyType AddressType = iota
-	QueueType
-	TopicType
-)
-
 // annotationJMSDest is the message annotation in which a JMS client gives the type of the message's destination.
 const annotationJMSDest amqp.Symbol = "x-opt-jms-dest"
 
 // messageType returns the address type that a relayed message expects, or linkType if the message does not say.
-func messageType(s *amqp.Sections, linkType AddressType) AddressType {
+func messageType(s *amqp.Sections, linkType store.AddressType) store.AddressType {
 	v, err := s.MessageAnnotation(annotationJMSDest)
 	if v == nil || err != nil {
 		return linkType
 	}
 	switch n, ok := v.Int64(); {
 	case ok && n == 0:
-		return QueueType
+		return store.QueueType
 	case ok && n == 1:
-		return TopicType
+		return store.TopicType
 	}
 	return linkType
 }
@@ -50,9 +41,9 @@ func (r *Router) hasType(address string) bool {
 	}
 	if r.uplink != nil { // its Distribution reports balanced and closest addresses as Shared
 		p := r.uplink.policies.Load()
-		return p == nil || !(*p).Distribution(address).anycast()
+		return p == nil || !(*p).Distribution(address).Anycast()
 	}
-	return !r.store.Distribution(address).anycast()
+	return !r.store.Distribution(address).Anycast()
 }
 
 func errNotTopic(address string) *amqp.Error {
@@ -71,7 +62,7 @@ func (h *clients) attach(l endpoint.Link) *amqp.Error {
 	durable := receives && req.Source != nil && isDurable(req.Attach)
 	proceed := func(queue bool) *amqp.Error {
 		switch {
-		case queue && req.expects == TopicType && !durable: // durable subscriptions on a queue are allowed
+		case queue && req.expects == store.TopicType && !durable: // durable subscriptions on a queue are allowed
 			return errNotTopic(req.address)
 		case receives:
 			return h.attachSubscriber(receiver, req, queue)
@@ -81,13 +72,13 @@ func (h *clients) attach(l endpoint.Link) *amqp.Error {
 	if req.address == "" || temporaryNode(req.address) != "" {
 		return proceed(false)
 	}
-	if h.router.store.Distribution(req.address) == Shared {
+	if h.router.store.Distribution(req.address) == store.Queue {
 		return proceed(true)
 	}
-	if req.expects == AnyType || req.expects == TopicType && durable {
+	if req.expects == store.AnyType || req.expects == store.TopicType && durable {
 		return proceed(false)
 	}
-	pending := h.router.store.ResolveQueue(req.address, req.expects == QueueType, func(queue bool, err *amqp.Error) {
+	pending := h.router.store.ResolveQueue(req.address, req.expects == store.QueueType, func(queue bool, err *amqp.Error) {
 		l.Post(func() {
 			if err == nil {
 				err = proceed(queue)
@@ -132,7 +123,7 @@ func (h *clients) joinQueue(c *consumer) {
 	req, err := h.parseAttach(l)
 	switch {
 	case err != nil:
-	case req.expects == TopicType:
+	case req.expects == store.TopicType:
 		err = errNotTopic(req.address)
 	case l.Pending():
 		err = h.attachShared(l, req.Attach, nil)

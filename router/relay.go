@@ -7,6 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // CapabilityRelay says that a link without a target address is taken: each of its messages goes where its properties say (OASIS,
@@ -37,7 +38,7 @@ func (p *publisher) relays(d *delivery, s *amqp.Sections, b *endpoint.Batch) {
 	r, taken := p.routeTo(to)
 	if !taken {
 		p.router.metrics.dropped.WithLabelValues(dropShare).Inc()
-		if !r.mayBeKept() || d.expects != QueueType && p.router.store.Admit(r.address.name).Kind == Direct {
+		if !r.mayBeKept() || d.expects != store.QueueType && p.router.store.Admit(r.address.name).Kind == store.Direct {
 			d.refuse(released, nil, b)
 		} else {
 			d.refuse(rejected, amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "%q takes no more at present: a quarter of the link's window waits for it", r.address.name), b)

@@ -7,6 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // route is a publisher's way to one address: what the store withholds waits here, in order.
@@ -23,7 +24,7 @@ type route struct {
 	share     share       // of a relay's window
 
 	// owned by the reader goroutine
-	naming   Deduplication
+	naming   store.Deduplication
 	endToEnd bool   // publishers wait for subscribers' outcomes
 	priority uint8  // of all messages, or
 	own      bool   // each has its own
@@ -35,7 +36,7 @@ type route struct {
 func (r *route) delivered(d *delivery, s *amqp.Sections, b *endpoint.Batch) {
 	r.ask()
 	if !r.typed {
-		d.expects = AnyType
+		d.expects = store.AnyType
 	}
 	if err := r.name(d, s); err != nil {
 		d.refuse(rejected, err, b)
@@ -50,13 +51,13 @@ func (r *route) delivered(d *delivery, s *amqp.Sections, b *endpoint.Batch) {
 		}
 	}
 	p := r.p
-	var admission Admission
+	var admission store.Admission
 	p.mu.Lock()
 	queued := !r.idleLocked()
 	if !queued {
 		admission = r.admit(d)
 	}
-	if queued || admission.Kind == Withhold {
+	if queued || admission.Kind == store.Wait {
 		// What waits is in memory as what is kept is, and for longer.
 		full := p.router.memory.refuses()
 		if !full {
@@ -82,29 +83,29 @@ func (r *route) delivered(d *delivery, s *amqp.Sections, b *endpoint.Batch) {
 
 // ask finds out what the address's policy says, if that may have changed.
 func (r *route) ask() {
-	now, store := r.p.router.policies.Load()+1, r.p.router.store
+	now, st := r.p.router.policies.Load()+1, r.p.router.store
 	if r.asked == now {
 		return
 	}
-	r.asked, r.naming = now, store.Deduplication(r.address.name)
-	priority, all := store.Priority(r.address.name)
+	r.asked, r.naming = now, st.Deduplication(r.address.name)
+	priority, all := st.Priority(r.address.name)
 	r.priority, r.own = priority, !all
 	r.typed = r.p.router.hasType(r.address.name)
-	r.endToEnd = store.EndToEnd(r.address.name)
+	r.endToEnd = st.EndToEnd(r.address.name)
 }
 
 // admit decides what to do with a message. p.mu is held.
-func (r *route) admit(d *delivery) Admission {
+func (r *route) admit(d *delivery) store.Admission {
 	a := r.expect(d.expects)
 	switch {
-	case a.Partitioned && a.Kind == Direct:
+	case a.Partitioned && a.Kind == store.Direct:
 		return r.admitPartitioned(d, a)
 	case a.Partitioned && r.address.hasSubscriber(d):
-		a.Kind = Withhold // the store will probably reject it, and a rejected message is delivered to no one
+		a.Kind = store.Wait // the store will probably reject it, and a rejected message is delivered to no one
 	}
-	if a.Kind == Withhold && a.Timeout > 0 && !d.withheld.IsZero() && time.Since(d.withheld) >= a.Timeout {
-		a.Kind = Refuse
-		if d.expects != QueueType {
+	if a.Kind == store.Wait && a.Timeout > 0 && !d.withheld.IsZero() && time.Since(d.withheld) >= a.Timeout {
+		a.Kind = store.Reject
+		if d.expects != store.QueueType {
 			r.p.edge.heed(r.address.name, a)
 		}
 	}
@@ -112,20 +113,20 @@ func (r *route) admit(d *delivery) Admission {
 }
 
 // expect returns the store's admission for the address. If the publisher is an edge, it also forwards the admission.
-func (r *route) expect(expects AddressType) Admission {
-	a := Admission{}
+func (r *route) expect(expects store.AddressType) store.Admission {
+	a := store.Admission{}
 	switch {
 	case !r.mayBeKept():
-	case expects == QueueType:
-		if a = r.p.router.store.AdmitQueue(r.address.name); a.Kind == Refuse {
+	case expects == store.QueueType:
+		if a = r.p.router.store.AdmitQueue(r.address.name); a.Kind == store.Reject {
 			return a // an edge must not apply this refusal to its other publishers
 		}
 	default:
 		a = r.p.router.store.Admit(r.address.name)
 	}
 	r.p.edge.heed(r.address.name, a)
-	if a.Queue && expects == TopicType {
-		return Admission{Kind: Refuse, Err: errNotTopic(r.address.name)}
+	if a.Queue && expects == store.TopicType {
+		return store.Admission{Kind: store.Reject, Err: errNotTopic(r.address.name)}
 	}
 	return a
 }
@@ -133,20 +134,20 @@ func (r *route) expect(expects AddressType) Admission {
 // admitPartitioned decides on a topic publish while the store cannot tell whether the address has a durable
 // subscription. With a live subscriber the message is delivered and counted, so that such a subscription gets a gap.
 // Without one it is rejected, but not while a.Timeout is set: the cluster may only be changing its leader.
-func (r *route) admitPartitioned(d *delivery, a Admission) Admission {
+func (r *route) admitPartitioned(d *delivery, a store.Admission) store.Admission {
 	switch {
 	case d.again: // it gets no second copy
 	case r.address.hasSubscriber(d):
-		if !r.p.router.store.Pass(r.address.name) {
-			return Admission{Kind: Withhold}
+		if !r.p.router.store.CountPartitioned(r.address.name) {
+			return store.Admission{Kind: store.Wait}
 		}
 		if a.Timeout == 0 {
 			d.noQuorum = a.Err
 		}
 	case a.Timeout > 0:
-		a.Kind = Withhold
+		a.Kind = store.Wait
 	default:
-		a.Kind = Refuse
+		a.Kind = store.Reject
 	}
 	return a
 }
@@ -179,7 +180,7 @@ func (r *route) release() bool {
 			return true
 		}
 		admission := r.admit(r.held[0])
-		if admission.Kind == Withhold {
+		if admission.Kind == store.Wait {
 			return true
 		}
 		d := r.held[0]
@@ -197,28 +198,28 @@ func (r *route) release() bool {
 	return false
 }
 
-func (r *route) send(d *delivery, admission Admission, b *endpoint.Batch) {
+func (r *route) send(d *delivery, admission store.Admission, b *endpoint.Batch) {
 	p := r.p
 	if admission.Queue {
-		d.expects = QueueType
-	} else if d.expects == QueueType { // the address became balanced or closest while the message was withheld
-		d.expects = AnyType
+		d.expects = store.QueueType
+	} else if d.expects == store.QueueType { // the address became balanced or closest while the message was withheld
+		d.expects = store.AnyType
 	}
-	if admission.Refuses != nil && !d.again {
+	if admission.Check != nil && !d.again {
 		admission = d.selected(admission)
 	}
 	switch {
-	case admission.Kind == Refuse:
+	case admission.Kind == store.Reject:
 		p.refused() // before its credit is given anew
 		d.refuse(rejected, admission.Err, b)
-	case admission.Kind == Captured && p.router.memory.refuses():
+	case admission.Kind == store.Durable && p.router.memory.refuses():
 		p.refused()
 		d.refuse(rejected, errNoMemory, b)
-	case admission.Kind != Captured && d.again:
+	case admission.Kind != store.Durable && d.again:
 		d.refuse(modified, nil, b)
-	case admission.Kind == Captured && (d.stream != nil || d.size() > MaxCaptured):
+	case admission.Kind == store.Durable && (d.stream != nil || d.size() > MaxCaptured):
 		r.keepLarge(d, b)
-	case admission.Kind == Captured:
+	case admission.Kind == store.Durable:
 		payload := d.payload()
 		d.mu.Lock() // the publisher may settle a withheld message at this moment
 		d.captured, d.open, d.holds = true, 2, 2
@@ -227,16 +228,16 @@ func (r *route) send(d *delivery, admission Admission, b *endpoint.Batch) {
 		}
 		d.mu.Unlock()
 		r.distribute(d, b)
-		p.router.store.Publish(Publish{Address: r.address.name, Type: d.expects, Payload: payload, Settled: d.settled, Receipt: d, Key: d.key})
+		p.router.store.Publish(store.Publish{Address: r.address.name, Type: d.expects, Payload: payload, Settled: d.settled, Receipt: d, Key: d.key})
 	default:
 		r.distribute(d, b)
 	}
 }
 
 // selected is the admission of this very message, where the store refuses some. For who holds the bytes.
-func (d *delivery) selected(a Admission) Admission {
-	if err := a.Refuses(d.front()); err != nil {
-		return Admission{Kind: Refuse, Err: err}
+func (d *delivery) selected(a store.Admission) store.Admission {
+	if err := a.Check(d.front()); err != nil {
+		return store.Admission{Kind: store.Reject, Err: err}
 	}
 	return a
 }
@@ -244,7 +245,7 @@ func (d *delivery) selected(a Admission) Admission {
 // distribute hands a copy to each direct subscriber, or the message to one.
 func (r *route) distribute(d *delivery, b *endpoint.Batch) {
 	// A queue's message gets no direct copies: receivers that have not joined the queue yet would process it twice.
-	if d.again || d.expects == QueueType {
+	if d.again || d.expects == store.QueueType {
 		d.distributed(b)
 		return
 	}
@@ -264,7 +265,7 @@ func (r *route) answer(d *delivery, v verdict, err *amqp.Error, b *endpoint.Batc
 	}
 	if v == nothing {
 		r.p.router.metrics.unrouted.Inc()
-		if r.address.temporary == "" && r.address.any.Load() == nil && r.p.router.store.Unrouted(r.address.name) == UnroutedAccept {
+		if r.address.temporary == "" && r.address.any.Load() == nil && r.p.router.store.Unrouted(r.address.name) == store.UnroutedAccept {
 			state = amqp.Accepted{}
 		}
 	}

@@ -11,12 +11,13 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // Router is one router. Make it with New, then call Run.
 type Router struct {
 	cfg     Config
-	store   Store
+	store   store.Store
 	drain   func()
 	budget  *endpoint.Budget
 	metrics *metrics
@@ -78,7 +79,7 @@ func New(cfg Config) (*Router, error) {
 // SetStore gives the router its memory, in place of Config.Store: for a store that needs the router's Network. drain is
 // called when the last client is gone, while the other nodes can still be reached; it returns when the store has
 // said all that it wants to say. To be called before Run.
-func (r *Router) SetStore(s Store, drain func()) { r.store, r.drain = s, drain }
+func (r *Router) SetStore(s store.Store, drain func()) { r.store, r.drain = s, drain }
 
 // Run serves until ctx is done. Then it stops from the outside in: clients that come are told so, the connections of those that are
 // there are closed in an orderly way (amqp:connection:forced) within Config.Drain, the store is drained, and the other nodes are
@@ -88,7 +89,7 @@ func (r *Router) Run(ctx context.Context) error {
 	defer stopClients()
 	rest, stopRest := context.WithCancel(context.WithoutCancel(ctx))
 	defer stopRest()
-	r.store.OnChange(r.held.changed)
+	r.store.OnAdmissionChange(r.held.changed)
 	r.store.OnPressure(r.publishers.pressed)
 	r.store.OnPolicy(func() {
 		r.policies.Add(1)
@@ -283,7 +284,7 @@ func (r *Router) releaseHeld(ctx context.Context) {
 
 // anycast makes what an address needs of which each message goes to one only.
 func (r *Router) anycast(a *address) *anycast {
-	if d := r.store.Distribution(a.name); d.anycast() {
+	if d := r.store.Distribution(a.name); d.Anycast() {
 		return newAnycast(r, a, d)
 	}
 	return nil

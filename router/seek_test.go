@@ -10,6 +10,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // job receives one message and keeps it.
@@ -46,7 +47,7 @@ func allAccepted(t *testing.T, receipts []goamqp.SendReceipt) {
 
 // No job waits for a consumer that is busy, or gives no credit, at one node, while one at another has nothing to do.
 func TestNoJobWaitsAtABusyNode(t *testing.T) {
-	for name, d := range map[string]Distribution{"closest": Closest, "balanced": Balanced} {
+	for name, d := range map[string]store.Distribution{"closest": store.Closest, "balanced": store.Balanced} {
 		for _, idle := range []int{0, 2} { // the publisher's own node, and another
 			t.Run(fmt.Sprint(name, " ", idle), func(t *testing.T) {
 				routers := start(t, distributes(d), distributes(d), distributes(d))
@@ -77,7 +78,7 @@ func TestNoJobWaitsAtABusyNode(t *testing.T) {
 
 // Who has waited for longest is next, whichever node the message waits at: a publisher at the consumer's node, who always has more, starves nobody.
 func TestTheOldestJobIsNext(t *testing.T) {
-	routers := start(t, distributes(Balanced), distributes(Balanced), distributes(Balanced))
+	routers := start(t, distributes(store.Balanced), distributes(store.Balanced), distributes(store.Balanced))
 	rcv := receiver(t, routers[1], "jobs", 1)
 	for _, r := range routers {
 		reaches(t, r, "jobs", 1)
@@ -109,7 +110,7 @@ func TestTheOldestJobIsNext(t *testing.T) {
 
 // A consumer that asks now and then, and wants its credit back at once if there is nothing, gets what waits at another node.
 func TestDrainGetsWhatWaitsElsewhere(t *testing.T) {
-	routers := start(t, distributes(Balanced), distributes(Balanced))
+	routers := start(t, distributes(store.Balanced), distributes(store.Balanced))
 	w := dialWire(t, routers[1], amqp.RoleReceiver, "jobs", 1000)
 	count := uint32(10)
 	drain := func(credit uint32) {
@@ -151,7 +152,7 @@ func waitingFor(t *testing.T, r *Router, address string, n int) {
 
 // Consumers come and go, at any node, and every job is done by one of them.
 func TestJobsOfConsumersThatLeave(t *testing.T) {
-	routers := start(t, distributes(Balanced), distributes(Balanced), distributes(Balanced))
+	routers := start(t, distributes(store.Balanced), distributes(store.Balanced), distributes(store.Balanced))
 	stays := work(t, receiver(t, routers[2], "jobs", 1), 0)
 	reaches(t, routers[0], "jobs", 1)
 	s := sender(t, routers[0], "jobs", nil)
@@ -204,7 +205,7 @@ func TestJobsOfConsumersThatLeave(t *testing.T) {
 
 // A large message that is still coming in comes back, too, when nobody takes it where it went, and is whole where it goes then.
 func TestALargeJobComesBack(t *testing.T) {
-	routers := start(t, distributes(Balanced), distributes(Balanced), distributes(Balanced))
+	routers := start(t, distributes(store.Balanced), distributes(store.Balanced), distributes(store.Balanced))
 	receiver(t, routers[1], "jobs", -1)
 	reaches(t, routers[0], "jobs", 1)
 	s := sender(t, routers[0], "jobs", nil)
@@ -235,7 +236,7 @@ func TestALargeJobComesBack(t *testing.T) {
 // A consumer that gives no credit is shown with what waits for it at other nodes, until others have had that.
 func TestWhatWaitsElsewhereIsShown(t *testing.T) {
 	mostlyWaits(t)
-	routers := start(t, distributes(Balanced), distributes(Balanced))
+	routers := start(t, distributes(store.Balanced), distributes(store.Balanced))
 	receiver(t, routers[1], "jobs", -1)
 	reaches(t, routers[0], "jobs", 1)
 	receipts := publishJobs(t, sender(t, routers[0], "jobs", nil), 0, 3)
@@ -250,11 +251,11 @@ func TestWhatWaitsElsewhereIsShown(t *testing.T) {
 
 // A copy comes back from a node that was forgotten meanwhile.
 func TestAJobComesBackFromAForgottenNode(t *testing.T) {
-	r := start(t, distributes(Balanced))[0]
+	r := start(t, distributes(store.Balanced))[0]
 	o := &outlet{router: r, node: "forgotten", unsettled: 1}
 	a := &address{name: "jobs"}
 	a.outlets.Store(&outlets{all: []*outlet{o}})
-	x := newAnycast(r, a, Balanced)
+	x := newAnycast(r, a, store.Balanced)
 	x.away[o], x.elsewhere[o] = 1, &elsewhere{lent: 1}
 	d := &delivery{any: x, lent: true, turn: 1}
 	o.outcome(&endpoint.Outcome{Cookie: d, Final: true}, nil)
@@ -265,11 +266,11 @@ func TestAJobComesBackFromAForgottenNode(t *testing.T) {
 
 // A copy that comes back may go to the next one as soon as it waits: by then it must not count as being where it was, and never twice.
 func TestAJobThatComesBackIsCountedOnce(t *testing.T) {
-	r := start(t, distributes(Balanced))[0]
+	r := start(t, distributes(store.Balanced))[0]
 	o := &outlet{router: r, node: "elsewhere", unsettled: 2}
 	a := &address{name: "jobs"}
 	a.outlets.Store(&outlets{all: []*outlet{o}})
-	x := newAnycast(r, a, Balanced)
+	x := newAnycast(r, a, store.Balanced)
 	x.away[o], x.elsewhere[o] = 2, &elsewhere{lent: 2, sought: time.Now()}
 	d := &delivery{any: x, lent: true, turn: 1}
 	o.outcome(&endpoint.Outcome{Cookie: d, Final: true}, nil)

@@ -7,6 +7,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // Each subscriber gets what it selects, at any node; of what nobody selects it is as if nobody were there.
@@ -62,14 +63,14 @@ func TestSelectors(t *testing.T) {
 
 // What the store refuses of an address no direct subscriber gets, however often it is sent; the rest goes on.
 func TestG06SelectedRefusalsReachNobody(t *testing.T) {
-	store := &fakeStore{admission: Admission{Kind: Captured, Refuses: func(head *amqp.Sections) *amqp.Error {
+	st := &fakeStore{admission: store.Admission{Kind: store.Durable, Check: func(head *amqp.Sections) *amqp.Error {
 		if colour, _ := head.ApplicationProperty("colour"); colour.Is("red") {
 			return amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "enough red")
 		}
 		return nil
 	}}}
-	store.answer = func(p Publish) { p.Receipt.Answered(Answer{Kind: Kept}) }
-	r := start(t, func(c *Config) { c.Store = store })[0]
+	st.answer = func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }
+	r := start(t, func(c *Config) { c.Store = st })[0]
 	rcv, s := receiver(t, r, "paint", 10), sender(t, r, "paint", nil)
 	for _, colour := range []string{"red", "blue", "red", "white"} {
 		err := s.Send(background(t), &goamqp.Message{ApplicationProperties: map[string]any{"colour": colour}, Data: [][]byte{[]byte(colour)}}, nil)

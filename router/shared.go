@@ -5,6 +5,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // An address may be Shared: what is published to it the store keeps, and whoever receives from it, without asking for anything durable, competes for that with all others, at any node.
@@ -25,14 +26,14 @@ func (h *clients) attachShared(l *endpoint.Sender, remote *amqp.Attach, former *
 	d := h.newDurable(l, remote)
 	d.shared, d.former = true, former
 	h.claimName(l)
-	d.request.Shared, d.request.Source, d.request.Claims = true, source, nil
-	if h.router.uplink != nil && h.router.store.Distribution(source.Address) != Shared {
+	d.request.Queue, d.request.Source, d.request.Unsettled = true, source, nil
+	if h.router.uplink != nil && h.router.store.Distribution(source.Address) != store.Queue {
 		d.begin() // an edge does not track auto-created queues; the interior router ends the link when the queue is gone
 		return nil
 	}
 	h.router.sharers.add(d)
 	d.begin()
-	if h.router.store.Distribution(source.Address) != Shared { // since it was asked
+	if h.router.store.Distribution(source.Address) != store.Queue { // since it was asked
 		h.router.sharers.end(d)
 	}
 	return nil
@@ -73,12 +74,12 @@ func (r *Router) reshare() {
 	}
 	r.sharers.mu.Unlock()
 	for _, d := range all {
-		if r.store.Distribution(d.request.Source.Address) != Shared {
+		if r.store.Distribution(d.request.Source.Address) != store.Queue {
 			r.sharers.end(d)
 		}
 	}
 	for _, a := range r.table.withReceivers() {
-		if r.store.Distribution(a.name) == Shared {
+		if r.store.Distribution(a.name) == store.Queue {
 			for _, o := range a.targets().all {
 				r.endDirect(o, a.name)
 			}

@@ -11,25 +11,26 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // sharingStore notes who subscribes.
 type sharingStore struct {
 	fakeStore
 	mu   sync.Mutex
-	asks []SubscribeRequest
+	asks []store.SubscribeRequest
 	subs []*fakeSubscription
 }
 
-func newSharingStore(distribution Distribution) *sharingStore {
+func newSharingStore(distribution store.Distribution) *sharingStore {
 	s := &sharingStore{}
-	s.distribution = map[string]Distribution{"a": distribution}
-	s.subscribe = func(r SubscribeRequest, c Consumer) Subscription {
+	s.distribution = map[string]store.Distribution{"a": distribution}
+	s.subscribe = func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
 		sub := &fakeSubscription{consumer: c}
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		s.asks, s.subs = append(s.asks, r), append(s.subs, sub)
-		go c.Attached(SubscriptionInfo{Name: "a", Source: *r.Source})
+		go c.Attached(store.SubscriptionInfo{Name: "a", Source: *r.Source})
 		return sub
 	}
 	return s
@@ -42,7 +43,7 @@ func (s *sharingStore) subscribed() int {
 }
 
 // police changes who gets the messages to the address.
-func (s *sharingStore) police(d Distribution) {
+func (s *sharingStore) police(d store.Distribution) {
 	s.fakeStore.mu.Lock()
 	s.distribution["a"] = d
 	s.fakeStore.mu.Unlock()
@@ -67,22 +68,22 @@ func wantForced(t *testing.T, rcv *goamqp.Receiver) {
 // An ordinary receiver on an address that is shared is the store's, and gets no copy of what is published here. It has the source that it asked for, but that
 // messages move.
 func TestAnOrdinaryReceiverShares(t *testing.T) {
-	store := newSharingStore(Shared)
-	r := start(t, func(c *Config) { c.Store = store })[0]
+	st := newSharingStore(store.Queue)
+	r := start(t, func(c *Config) { c.Store = st })[0]
 	settled := goamqp.SenderSettleModeSettled
 	rcv, err := receiverOf(t, r, &goamqp.ReceiverOptions{Credit: 3, Name: "random", SourceCapabilities: []string{"queue", "other"}, RequestedSenderSettleMode: &settled})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if ask := store.asks[0]; !ask.Shared || ask.Lookup || ask.Source.DistributionMode != amqp.DistributionMove || !slices.Equal(ask.Source.Capabilities, []amqp.Symbol{"queue"}) {
+	if ask := st.asks[0]; !ask.Queue || ask.Lookup || ask.Source.DistributionMode != amqp.DistributionMove || !slices.Equal(ask.Source.Capabilities, []amqp.Symbol{"queue"}) {
 		t.Errorf("%+v, source %+v", ask, ask.Source)
 	}
 	if n := outletsOf(r, "a"); n != 0 {
 		t.Errorf("%d get copies", n)
 	}
-	sub := store.subs[0]
+	sub := st.subs[0]
 	eventually(t, "credit is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "3" })
-	sub.consumer.Deliver(Stored{Handle: Handle{Seq: 1}, Payload: payload("x")})
+	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("x")})
 	if m := receive(t, rcv); text(m) != "x" {
 		t.Errorf("got %s", text(m))
 	}
@@ -97,41 +98,41 @@ func TestAnOrdinaryReceiverShares(t *testing.T) {
 			t.Errorf("%s: %v, want amqp:not-implemented", name, err)
 		}
 	}
-	if n := store.subscribed(); n != 1 {
+	if n := st.subscribed(); n != 1 {
 		t.Errorf("%d have subscribed", n)
 	}
 }
 
 // When the policy of an address changes between copies for all and one for whoever comes, its receivers are told to come again, and nobody receives in the old way.
 func TestReceiversFollowThePolicy(t *testing.T) {
-	store := newSharingStore(Multicast)
-	r := start(t, func(c *Config) { c.Store = store })[0]
+	st := newSharingStore(store.Multicast)
+	r := start(t, func(c *Config) { c.Store = st })[0]
 	direct, err := receiverOf(t, r, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	reaches(t, r, "a", 1)
-	store.police(Shared)
+	st.police(store.Queue)
 	wantForced(t, direct)
 	reaches(t, r, "a", 0)
 	shared, err := receiverOf(t, r, nil)
-	if err != nil || store.subscribed() != 1 {
-		t.Fatalf("%v, %d have subscribed", err, store.subscribed())
+	if err != nil || st.subscribed() != 1 {
+		t.Fatalf("%v, %d have subscribed", err, st.subscribed())
 	}
-	store.police(Shared) // another policy, which changes nothing here
-	store.police(Multicast)
+	st.police(store.Queue) // another policy, which changes nothing here
+	st.police(store.Multicast)
 	wantForced(t, shared)
-	eventually(t, "the store knows", func() bool { return store.subs[0].get(func() string { return store.subs[0].detached }) != "" })
-	if _, err := receiverOf(t, r, nil); err != nil || store.subscribed() != 1 {
-		t.Errorf("%v, %d have subscribed", err, store.subscribed())
+	eventually(t, "the store knows", func() bool { return st.subs[0].get(func() string { return st.subs[0].detached }) != "" })
+	if _, err := receiverOf(t, r, nil); err != nil || st.subscribed() != 1 {
+		t.Errorf("%v, %d have subscribed", err, st.subscribed())
 	}
 	reaches(t, r, "a", 1)
 }
 
 // Queue consumers with the same container-id and link name do not evict each other.
 func TestQueueConsumersWithEqualNamesCoexist(t *testing.T) {
-	store := newSharingStore(Shared)
-	r := start(t, func(c *Config) { c.Store = store })[0]
+	st := newSharingStore(store.Queue)
+	r := start(t, func(c *Config) { c.Store = st })[0]
 	attach := func() *goamqp.Receiver {
 		t.Helper()
 		conn, err := goamqp.Dial(background(t), r.url(), &goamqp.ConnOptions{ContainerID: "worker"})
@@ -154,7 +155,7 @@ func TestQueueConsumersWithEqualNamesCoexist(t *testing.T) {
 			t.Error(err)
 		}
 	}
-	for _, sub := range store.subs {
+	for _, sub := range st.subs {
 		if got := sub.get(func() string { return sub.detached }); !strings.Contains(got, "Mistaken:false") {
 			t.Errorf("the link ended as %q, want a close by its client", got)
 		}

@@ -18,47 +18,48 @@ import (
 	dto "github.com/prometheus/client_model/go"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // fakeStore is a Store under a test's hand.
 type fakeStore struct {
-	NoStore
+	store.NoStore
 	mu        sync.Mutex
-	admission Admission
+	admission store.Admission
 	changed   func()
-	published []Publish
-	answer    func(p Publish) // called for each publish, if set
-	subscribe func(r SubscribeRequest, c Consumer) Subscription
-	pressure  Pressure
+	published []store.Publish
+	answer    func(p store.Publish) // called for each publish, if set
+	subscribe func(r store.SubscribeRequest, c store.Consumer) store.Subscription
+	pressure  store.Pressure
 	release   map[string]bool // addresses whose unrouted messages are released
 	endToEnd  bool
 	pressed   func()
 
-	distribution map[string]Distribution
+	distribution map[string]store.Distribution
 	priority     map[string]uint8
 	policed      func()
 
 	cut atomic.Bool
 }
 
-func (s *fakeStore) Unconfirmed() time.Duration {
+func (s *fakeStore) PartitionedFor() time.Duration {
 	if s.cut.Load() {
 		return time.Minute
 	}
 	return 0
 }
 
-func (s *fakeStore) Pressure(string) Pressure {
+func (s *fakeStore) Pressure(string) store.Pressure {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.pressure
 }
 
-func (s *fakeStore) Unrouted(address string) Unrouted {
+func (s *fakeStore) Unrouted(address string) store.Unrouted {
 	if s.release[address] {
-		return UnroutedRelease
+		return store.UnroutedRelease
 	}
-	return UnroutedAccept
+	return store.UnroutedAccept
 }
 
 func (s *fakeStore) EndToEnd(string) bool { return s.endToEnd }
@@ -66,7 +67,7 @@ func (s *fakeStore) EndToEnd(string) bool { return s.endToEnd }
 // endToEnd gives all addresses the policy `settlement: end-to-end`.
 func endToEnd(c *Config) { c.Store = &fakeStore{endToEnd: true} }
 
-func (s *fakeStore) Distribution(address string) Distribution {
+func (s *fakeStore) Distribution(address string) store.Distribution {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.distribution[address]
@@ -82,30 +83,30 @@ func (s *fakeStore) OnPolicy(f func()) { s.policed = f }
 func (s *fakeStore) OnPressure(f func()) { s.pressed = f }
 
 // press changes the pressure, and what is admitted with it.
-func (s *fakeStore) press(level PressureLevel, reason string, a Admission) {
+func (s *fakeStore) press(level store.PressureLevel, reason string, a store.Admission) {
 	s.mu.Lock()
-	s.pressure, s.admission = Pressure{level, reason}, a
+	s.pressure, s.admission = store.Pressure{level, reason}, a
 	s.mu.Unlock()
 	s.pressed()
 	s.changed()
 }
 
-func (s *fakeStore) Admit(string) Admission {
+func (s *fakeStore) Admit(string) store.Admission {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.admission
 }
 
-func (s *fakeStore) admit(a Admission) {
+func (s *fakeStore) admit(a store.Admission) {
 	s.mu.Lock()
 	s.admission = a
 	s.mu.Unlock()
 	s.changed()
 }
 
-func (s *fakeStore) OnChange(f func()) { s.changed = f }
+func (s *fakeStore) OnAdmissionChange(f func()) { s.changed = f }
 
-func (s *fakeStore) Publish(p Publish) {
+func (s *fakeStore) Publish(p store.Publish) {
 	s.mu.Lock()
 	p.Payload = append([]byte(nil), p.Payload...)
 	s.published = append(s.published, p)
@@ -122,7 +123,9 @@ func (s *fakeStore) len() int {
 	return len(s.published)
 }
 
-func (s *fakeStore) Subscribe(r SubscribeRequest, c Consumer) Subscription { return s.subscribe(r, c) }
+func (s *fakeStore) Subscribe(r store.SubscribeRequest, c store.Consumer) store.Subscription {
+	return s.subscribe(r, c)
+}
 
 func withStore(s *fakeStore) func(*Config) { return func(c *Config) { c.Store = s } }
 
@@ -130,30 +133,30 @@ func withStore(s *fakeStore) func(*Config) { return func(c *Config) { c.Store = 
 func TestACapturedPublishIsAnsweredByTheStore(t *testing.T) {
 	limit := amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")
 	for name, test := range map[string]struct {
-		answer Answer
+		answer store.Result
 		direct func(r *goamqp.Receiver, m *goamqp.Message) error // nil: the subscriber says nothing before
 		check  func(goamqp.DeliveryState, error) bool
 	}{
-		"kept, and the subscriber rejects": {Answer{Kind: Kept}, func(r *goamqp.Receiver, m *goamqp.Message) error {
+		"kept, and the subscriber rejects": {store.Result{Kind: store.Committed}, func(r *goamqp.Receiver, m *goamqp.Message) error {
 			return r.RejectMessage(background(t), m, nil)
 		}, func(s goamqp.DeliveryState, err error) bool { _, ok := s.(*goamqp.StateAccepted); return ok }},
-		"refused, and the subscriber accepts": {Answer{Kind: Refused, Err: limit}, func(r *goamqp.Receiver, m *goamqp.Message) error {
+		"refused, and the subscriber accepts": {store.Result{Kind: store.Rejected, Err: limit}, func(r *goamqp.Receiver, m *goamqp.Message) error {
 			return r.AcceptMessage(background(t), m)
 		}, func(s goamqp.DeliveryState, err error) bool {
 			x, ok := s.(*goamqp.StateRejected)
 			return ok && x.Error.Condition == goamqp.ErrCondResourceLimitExceeded
 		}},
-		"nobody wants it, and the subscriber rejects": {Answer{Kind: NoView}, func(r *goamqp.Receiver, m *goamqp.Message) error {
+		"nobody wants it, and the subscriber rejects": {store.Result{Kind: store.Unmatched}, func(r *goamqp.Receiver, m *goamqp.Message) error {
 			return r.RejectMessage(background(t), m, nil)
 		}, func(s goamqp.DeliveryState, err error) bool { _, ok := s.(*goamqp.StateRejected); return ok }},
-		"unknown": {Answer{Kind: Unknown}, nil, func(_ goamqp.DeliveryState, err error) bool {
+		"unknown": {store.Result{Kind: store.Unknown}, nil, func(_ goamqp.DeliveryState, err error) bool {
 			var e *goamqp.LinkError
 			return errors.As(err, &e) && e.RemoteErr != nil && e.RemoteErr.Condition == goamqp.ErrCondDetachForced && e.RemoteErr.Info["outcome-unknown"] == uint32(1)
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			store := &fakeStore{admission: Admission{Kind: Captured}, endToEnd: true}
-			r := start(t, withStore(store))[0]
+			st := &fakeStore{admission: store.Admission{Kind: store.Durable}, endToEnd: true}
+			r := start(t, withStore(st))[0]
 			rcv := receiver(t, r, "a", 10)
 			reaches(t, r, "a", 1)
 			receipt, err := sender(t, r, "a", nil).SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil)
@@ -166,8 +169,8 @@ func TestACapturedPublishIsAnsweredByTheStore(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			eventually(t, "the store has it", func() bool { return store.len() == 1 })
-			store.published[0].Receipt.Answered(test.answer)
+			eventually(t, "the store has it", func() bool { return st.len() == 1 })
+			st.published[0].Receipt.Done(test.answer)
 			if state, err := receipt.Wait(background(t)); !test.check(state, err) {
 				t.Errorf("got %T %v", state, err)
 			}
@@ -177,8 +180,8 @@ func TestACapturedPublishIsAnsweredByTheStore(t *testing.T) {
 
 // What the store withholds waits in order, and with it everything behind it; the publisher's credit runs out.
 func TestWithheldPublishesKeepTheirOrder(t *testing.T) {
-	store := &fakeStore{admission: Admission{Kind: Withhold}, answer: func(p Publish) { p.Receipt.Answered(Answer{Kind: Kept}) }}
-	r := start(t, withStore(store))[0]
+	st := &fakeStore{admission: store.Admission{Kind: store.Wait}, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
+	r := start(t, withStore(st))[0]
 	s := sender(t, r, "a", nil)
 	const n = 500
 	var receipts []goamqp.SendReceipt
@@ -189,7 +192,7 @@ func TestWithheldPublishesKeepTheirOrder(t *testing.T) {
 		}
 		receipts = append(receipts, receipt)
 		if i == n/2 {
-			store.admit(Admission{Kind: Captured})
+			st.admit(store.Admission{Kind: store.Durable})
 		}
 	}
 	for _, receipt := range receipts {
@@ -197,7 +200,7 @@ func TestWithheldPublishesKeepTheirOrder(t *testing.T) {
 			t.Fatalf("%T %v", state, err)
 		}
 	}
-	for i, p := range store.published {
+	for i, p := range st.published {
 		var m amqp.Sections
 		if err := m.Scan(p.Payload); err != nil {
 			t.Fatal(err)
@@ -210,8 +213,8 @@ func TestWithheldPublishesKeepTheirOrder(t *testing.T) {
 
 // What was withheld reaches the subscribers that there are when it goes on, at other nodes too.
 func TestWithheldPublishesReachWhoCameMeanwhile(t *testing.T) {
-	store := &fakeStore{admission: Admission{Kind: Withhold}}
-	routers := start(t, withStore(store), plain)
+	st := &fakeStore{admission: store.Admission{Kind: store.Wait}}
+	routers := start(t, withStore(st), plain)
 	s := sender(t, routers[0], "a", nil)
 	receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil)
 	if err != nil {
@@ -220,7 +223,7 @@ func TestWithheldPublishesReachWhoCameMeanwhile(t *testing.T) {
 	eventually(t, "it is withheld", func() bool { return counter(t, routers[0].metrics.withheld) == 1 })
 	rcv := receiver(t, routers[1], "a", 10)
 	reaches(t, routers[0], "a", 1)
-	store.admit(Admission{})
+	st.admit(store.Admission{})
 	if m := receive(t, rcv); text(m) != "x" {
 		t.Errorf("got %q", text(m))
 	} else if err := rcv.AcceptMessage(background(t), m); err != nil {
@@ -233,15 +236,15 @@ func TestWithheldPublishesReachWhoCameMeanwhile(t *testing.T) {
 
 // Refused means refused to all: no direct subscriber gets a copy.
 func TestG06RejectedPublishIsNotDelivered(t *testing.T) {
-	store := &fakeStore{admission: Admission{Kind: Refuse, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")}}
-	r := start(t, withStore(store))[0]
+	st := &fakeStore{admission: store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")}}
+	r := start(t, withStore(st))[0]
 	rcv := receiver(t, r, "a", 10)
 	reaches(t, r, "a", 1)
 	s := sender(t, r, "a", nil)
 	if state, ok := send(t, s, "x").(*goamqp.StateRejected); !ok || state.Error.Condition != goamqp.ErrCondResourceLimitExceeded {
 		t.Errorf("got %T %v", state, state)
 	}
-	store.admit(Admission{})
+	st.admit(store.Admission{})
 	send(t, s, "y")
 	if got := text(receive(t, rcv)); got != "y" {
 		t.Errorf("the subscriber got %q, want only the message that was not rejected", got)
@@ -273,7 +276,7 @@ func acceptInBackground(t *testing.T, rcv *goamqp.Receiver) (stop func() []strin
 // fakeSubscription writes down what a client's link says.
 type fakeSubscription struct {
 	mu       sync.Mutex
-	consumer Consumer
+	consumer store.Consumer
 	seen     uint64 // deliveries, when it told its credit
 	credit   uint32
 	drain    bool
@@ -292,22 +295,22 @@ func (s *fakeSubscription) Credit(seen uint64, n uint32, drain bool) {
 	s.seen, s.credit, s.drain = seen, n, drain
 }
 
-func (s *fakeSubscription) Outcome(h Handle, state amqp.DeliveryState) {
+func (s *fakeSubscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.outcomes = append(s.outcomes, fmt.Sprintf("%d %T", h.Seq, state))
 	s.creditAtOutcome = s.credit
 }
 
-func (s *fakeSubscription) Oversized(h Handle, _, limit uint64) {
+func (s *fakeSubscription) Oversized(h store.Handle, _, limit uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.outcomes = append(s.outcomes, fmt.Sprintf("%d exceeds %d", h.Seq, limit))
 }
 
-func (s *fakeSubscription) Later(Event) { s.later.Add(1) }
+func (s *fakeSubscription) ParentEnded(store.EndEvent) { s.later.Add(1) }
 
-func (s *fakeSubscription) Detach(e Ending, done func(*amqp.Error)) {
+func (s *fakeSubscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	s.mu.Lock()
 	s.detached = fmt.Sprintf("%+v", e)
 	hold := s.hold
@@ -326,10 +329,10 @@ func (s *fakeSubscription) get(f func() string) string {
 
 func durableStore() (*fakeStore, *fakeSubscription) {
 	sub := &fakeSubscription{}
-	return &fakeStore{subscribe: func(r SubscribeRequest, c Consumer) Subscription {
+	return &fakeStore{subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
 		sub.consumer = c
 		go func() {
-			info := SubscriptionInfo{Properties: map[amqp.Symbol]any{"posthouse:max-messages": uint64(7)}}
+			info := store.SubscriptionInfo{Properties: map[amqp.Symbol]any{"posthouse:max-messages": uint64(7)}}
 			if r.Source != nil {
 				info.Source = *r.Source
 			}
@@ -356,13 +359,13 @@ func payload(body string) []byte {
 
 // A message whose header says nothing has first-acquirer=false by default: a first delivery says that it is one.
 func TestAFirstDeliverySaysSo(t *testing.T) {
-	store, sub := durableStore()
-	r := start(t, withStore(store))[0]
+	st, sub := durableStore()
+	r := start(t, withStore(st))[0]
 	_, rcv := durableReceiver(t, r, 5)
 	eventually(t, "credit is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
 	bare := amqp.Message{Data: [][]byte{[]byte("x")}}
-	sub.consumer.Deliver(Stored{Handle: Handle{Seq: 1}, Payload: bare.Append(nil)})
-	sub.consumer.Deliver(Stored{Handle: Handle{Seq: 2}, Payload: bare.Append(nil), Redelivered: true})
+	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: bare.Append(nil)})
+	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 2}, Payload: bare.Append(nil), Redelivered: true})
 	if m := receive(t, rcv); m.Header == nil || !m.Header.FirstAcquirer {
 		t.Errorf("first: %+v", m.Header)
 	}
@@ -386,7 +389,7 @@ func TestADeliverysTTLIsWhatIsLeft(t *testing.T) {
 		{amqp.Optional[uint32]{}, held(time.Minute), 0, 0},
 	} {
 		m := amqp.Message{Header: &amqp.Header{Durable: true, Priority: 4, TTL: x.ttl}, Properties: &amqp.Properties{Subject: "s"}, Value: "x"}
-		stored := Stored{Payload: m.Append(nil), Since: x.since}
+		stored := store.Delivery{Payload: m.Append(nil), StoredAt: x.since}
 		head, tail, _, err := storedHead(nil, &stored)
 		if err != nil {
 			t.Fatal(err)
@@ -419,18 +422,18 @@ func TestAnnotationsOfTheSubscriberAreMerged(t *testing.T) {
 	for what, x := range map[string]struct {
 		old, want amqp.Map
 		notes     []byte
-		gap       *Gap
+		gap       *store.Gap
 	}{
 		"merged":              {old, merged, amqp.AppendState(nil, amqp.Modified{DeliveryFailed: true, MessageAnnotations: notes}), nil},
 		"to none":             {nil, merged[1:], amqp.AppendState(nil, amqp.Modified{MessageAnnotations: notes}), nil},
-		"with a gap":          {old, append(merged[:4:4], annotation(AnnotationGap, nil)), amqp.AppendState(nil, amqp.Modified{MessageAnnotations: notes}), &Gap{Messages: 1}},
+		"with a gap":          {old, append(merged[:4:4], annotation(AnnotationGap, nil)), amqp.AppendState(nil, amqp.Modified{MessageAnnotations: notes}), &store.Gap{Messages: 1}},
 		"none":                {old, old, nil, nil},
 		"a changed one twice": {twice, twice, amqp.AppendState(nil, amqp.Modified{MessageAnnotations: notes}), nil},
 		"of another state":    {old, old, amqp.AppendState(nil, amqp.Accepted{}), nil},
 		"no state":            {old, old, []byte{0xff}, nil},
 	} {
 		m := amqp.Message{Header: &amqp.Header{Durable: true, Priority: 4, FirstAcquirer: true}, MessageAnnotations: x.old, Properties: &amqp.Properties{Subject: "s"}, Value: "x"}
-		head, tail, _, err := storedHead([]byte("front"), &Stored{Payload: m.Append(nil), Notes: x.notes, Gap: x.gap})
+		head, tail, _, err := storedHead([]byte("front"), &store.Delivery{Payload: m.Append(nil), Annotations: x.notes, Gap: x.gap})
 		if err != nil {
 			t.Fatalf("%s: %v", what, err)
 		}
@@ -446,15 +449,15 @@ func TestAnnotationsOfTheSubscriberAreMerged(t *testing.T) {
 
 // What the store sends on credit that the client has used up otherwise waits for more, in order.
 func TestADeliveryWaitsForCredit(t *testing.T) {
-	store, sub := durableStore()
-	r := start(t, withStore(store))[0]
+	st, sub := durableStore()
+	r := start(t, withStore(st))[0]
 	_, rcv := durableReceiver(t, r, -1)
 	if err := rcv.IssueCredit(1); err != nil {
 		t.Fatal(err)
 	}
 	eventually(t, "credit is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "1" })
 	for i := range 3 {
-		sub.consumer.Deliver(Stored{Handle: Handle{Seq: uint64(i)}, Payload: payload(fmt.Sprint(i))})
+		sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: uint64(i)}, Payload: payload(fmt.Sprint(i))})
 	}
 	for i := range 3 {
 		if m := receive(t, rcv); text(m) != fmt.Sprint(i) {
@@ -470,17 +473,17 @@ func TestADeliveryWaitsForCredit(t *testing.T) {
 }
 
 func TestADurableLink(t *testing.T) {
-	store, sub := durableStore()
-	r := start(t, withStore(store))[0]
+	st, sub := durableStore()
+	r := start(t, withStore(st))[0]
 	_, rcv := durableReceiver(t, r, 5)
 	if got := fmt.Sprint(rcv.Properties()["posthouse:max-messages"]); got != "7" {
 		t.Errorf("limits in the attach answer: %v", rcv.Properties())
 	}
 	eventually(t, "credit is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
 
-	gap := &Gap{Messages: 12, Unknown: 2, Address: "a", Causes: map[string]uint64{"max-messages": 12}, Ranges: []GapRange{{From: 3, Through: 14, Messages: 12, Cause: "max-messages"}}}
-	sub.consumer.Deliver(Stored{Handle: Handle{Seq: 15}, Payload: payload("one")})
-	sub.consumer.Deliver(Stored{Handle: Handle{Seq: 16, Count: 2}, DeliveryCount: 2, Payload: payload("two"), Redelivered: true, Gap: gap})
+	gap := &store.Gap{Messages: 12, Unknown: 2, Address: "a", Causes: map[string]uint64{"max-messages": 12}, Ranges: []store.GapRange{{From: 3, Through: 14, Messages: 12, Cause: "max-messages"}}}
+	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 15}, Payload: payload("one")})
+	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 16, Count: 2}, DeliveryCount: 2, Payload: payload("two"), Redelivered: true, Gap: gap})
 	one, two := receive(t, rcv), receive(t, rcv)
 	if text(one) != "one" || one.Header.DeliveryCount != 0 || !one.Header.FirstAcquirer || len(one.Annotations) != 0 {
 		t.Errorf("first: %q %+v %v", text(one), one.Header, one.Annotations)
@@ -513,12 +516,12 @@ func TestADurableLinksEnd(t *testing.T) {
 		"end the session":    {func(_ *goamqp.Receiver, s *goamqp.Session) error { return s.Close(background(t)) }, "{Closed:false Mistaken:true Event:2}"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			store, sub := durableStore()
+			st, sub := durableStore()
 			sub.hold = true
-			r := start(t, withStore(store))[0]
+			r := start(t, withStore(st))[0]
 			s, rcv := durableReceiver(t, r, 5)
 			eventually(t, "credit is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
-			sub.consumer.Deliver(Stored{Handle: Handle{Seq: 15}, Payload: payload("one")})
+			sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 15}, Payload: payload("one")})
 			receive(t, rcv)
 			left := make(chan error, 1)
 			go func() { left <- test.leave(rcv, s) }()
@@ -546,9 +549,9 @@ func TestADurableLinksEnd(t *testing.T) {
 func TestADurableSubscribersClose(t *testing.T) {
 	for name, leave := range map[string][]amqp.Performative{"alone": {&amqp.Close{}}, "behind a detach": {&amqp.Detach{}, &amqp.Close{}}} {
 		t.Run(name, func(t *testing.T) {
-			store, sub := durableStore()
+			st, sub := durableStore()
 			sub.hold = true
-			nc, err := net.Dial("tcp", start(t, withStore(store))[0].cfg.Clients.Addr().String())
+			nc, err := net.Dial("tcp", start(t, withStore(st))[0].cfg.Clients.Addr().String())
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -584,8 +587,8 @@ func TestADurableSubscribersClose(t *testing.T) {
 }
 
 func TestADurableLinkThatIsStolen(t *testing.T) {
-	store, sub := durableStore()
-	r := start(t, withStore(store))[0]
+	st, sub := durableStore()
+	r := start(t, withStore(st))[0]
 	_, rcv := durableReceiver(t, r, 5)
 	sub.consumer.Ended(amqp.Errorf(amqp.ErrCondStolen, "somebody else"))
 	_, err := rcv.Receive(background(t), nil)
@@ -599,8 +602,8 @@ func TestADurableLinkThatIsStolen(t *testing.T) {
 }
 
 func TestADrainOfADurableLink(t *testing.T) {
-	store, sub := durableStore()
-	r := start(t, withStore(store))[0]
+	st, sub := durableStore()
+	r := start(t, withStore(st))[0]
 	_, rcv := durableReceiver(t, r, -1)
 	if err := rcv.IssueCredit(3); err != nil {
 		t.Fatal(err)
@@ -627,16 +630,16 @@ func TestWhatWaitsForCreditIsLetGo(t *testing.T) {
 			sub.consumer.Ended(amqp.Errorf(amqp.ErrCondResourceDeleted, "gone"))
 		},
 		"each": func(_ *testing.T, sub *fakeSubscription, _ *goamqp.Receiver) {
-			sub.consumer.Overdue([]Handle{{Seq: 1}, {Seq: 2}})
+			sub.consumer.Overdue([]store.Handle{{Seq: 1}, {Seq: 2}})
 		},
 	} {
 		t.Run(end, func(t *testing.T) {
-			store, sub := durableStore()
-			_, rcv := durableReceiver(t, start(t, withStore(store))[0], -1)
+			st, sub := durableStore()
+			_, rcv := durableReceiver(t, start(t, withStore(st))[0], -1)
 			out := lent{&atomic.Int64{}}
 			for i := range 2 {
 				out.Add(1)
-				sub.consumer.Deliver(Stored{Handle: Handle{Seq: uint64(i) + 1}, Payload: payload("x"), Lent: out})
+				sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: uint64(i) + 1}, Payload: payload("x"), Buffer: out})
 			}
 			if n := out.Load(); n != 2 {
 				t.Fatalf("%d wait", n)
@@ -649,8 +652,8 @@ func TestWhatWaitsForCreditIsLetGo(t *testing.T) {
 
 // What came presettled is not lost because its link has gone while the store withheld it.
 func TestPresettledPublishesOutliveTheirLink(t *testing.T) {
-	store := &fakeStore{admission: Admission{Kind: Withhold}, answer: func(p Publish) { p.Receipt.Answered(Answer{Kind: Kept}) }}
-	r := start(t, withStore(store))[0]
+	st := &fakeStore{admission: store.Admission{Kind: store.Wait}, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
+	r := start(t, withStore(st))[0]
 	settled := goamqp.SenderSettleModeSettled
 	s := sender(t, r, "a", &goamqp.SenderOptions{SettlementMode: &settled})
 	for range 3 {
@@ -661,8 +664,8 @@ func TestPresettledPublishesOutliveTheirLink(t *testing.T) {
 	if err := s.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
-	store.admit(Admission{Kind: Captured})
-	eventually(t, "all are published", func() bool { return store.len() == 3 })
+	st.admit(store.Admission{Kind: store.Durable})
+	eventually(t, "all are published", func() bool { return st.len() == 3 })
 	eventually(t, "the address is forgotten", func() bool {
 		r.table.mu.Lock()
 		defer r.table.mu.Unlock()
@@ -677,8 +680,8 @@ func TestLinksThatLeaveAreRememberedOnce(t *testing.T) {
 		want       int64
 	}{"removed": {nil, 0}, "kept on close": {map[string]any{"posthouse:on-close": "keep"}, 2}} {
 		t.Run(name, func(t *testing.T) {
-			store, sub := durableStore()
-			r := start(t, withStore(store))[0]
+			st, sub := durableStore()
+			r := start(t, withStore(st))[0]
 			conn, err := goamqp.Dial(background(t), r.url(), nil)
 			if err != nil {
 				t.Fatal(err)

@@ -12,6 +12,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // wire is a client that says what the test says, frame by frame, with one session.
@@ -270,10 +271,10 @@ func TestALargeMessageThatCannotBeRead(t *testing.T) {
 
 // What the store withholds is routed when it says so, as far as it has come by then.
 func TestWithheldLargeMessages(t *testing.T) {
-	for _, then := range []AdmissionKind{Direct, Captured} {
-		store, kept := keeping()
-		store.admission = Admission{Kind: Withhold}
-		r := start(t, withStore(store))[0]
+	for _, then := range []store.AdmissionKind{store.Direct, store.Durable} {
+		st, kept := keeping()
+		st.admission = store.Admission{Kind: store.Wait}
+		r := start(t, withStore(st))[0]
 		rcv := dialWire(t, r, amqp.RoleReceiver, "films", 1<<20)
 		reaches(t, r, "films", 1)
 		pub := dialWire(t, r, amqp.RoleSender, "films", 1<<20)
@@ -281,15 +282,15 @@ func TestWithheldLargeMessages(t *testing.T) {
 		message := large(2 << 20)
 		rest := pub.most(message, 1000)
 		eventually(t, "it is held", func() bool { return r.budget.Used() > 1<<20 })
-		store.admit(Admission{Kind: then})
-		store.changed()
+		st.admit(store.Admission{Kind: then})
+		st.changed()
 		pub.part(rest, false)
-		if then == Captured {
+		if then == store.Durable {
 			k := <-kept
 			if !bytes.Equal(k.bytes, message) {
 				t.Errorf("%d bytes are kept of %d", len(k.bytes), len(message))
 			}
-			k.Receipt.Answered(Answer{Kind: Kept})
+			k.Receipt.Done(store.Result{Kind: store.Committed})
 		}
 		got := 0
 		for {
@@ -413,7 +414,7 @@ func TestLargeMessagesWaitForCredit(t *testing.T) {
 
 // Large messages of another format, to one of many, by a relay and presettled go the same way.
 func TestLargeMessagesOfAllKinds(t *testing.T) {
-	routers := start(t, distributes(Balanced), distributes(Balanced))
+	routers := start(t, distributes(store.Balanced), distributes(store.Balanced))
 	body := string(large(2 << 20))
 	t.Run("another format", func(t *testing.T) {
 		near, far := receiver(t, routers[0], "news", 10), receiver(t, routers[1], "news", 10)

@@ -5,6 +5,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // Terminus capabilities of the AMQP JMS mapping.
@@ -21,8 +22,8 @@ const (
 // and only the capabilities that the router honors there.
 type attachRequest struct {
 	*amqp.Attach
-	address string      // of that terminus; empty if it is null, dynamic or anonymous
-	expects AddressType // what its capabilities ask for
+	address string            // of that terminus; empty if it is null, dynamic or anonymous
+	expects store.AddressType // what its capabilities ask for
 }
 
 // parseAttach normalizes the peer's attach, and refuses features that the router does not implement.
@@ -61,9 +62,9 @@ func (h *clients) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 		*capabilities = intersect(requested, capabilityTemporaryQueue, capabilityTemporaryTopic)
 	case !h.router.hasType(req.address):
 	case slices.Contains(requested, capabilityQueue):
-		req.expects, *capabilities = QueueType, []amqp.Symbol{capabilityQueue}
+		req.expects, *capabilities = store.QueueType, []amqp.Symbol{capabilityQueue}
 	case slices.Contains(requested, capabilityTopic):
-		req.expects, *capabilities = TopicType, []amqp.Symbol{capabilityTopic}
+		req.expects, *capabilities = store.TopicType, []amqp.Symbol{capabilityTopic}
 	}
 	return req, nil
 }

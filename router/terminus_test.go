@@ -9,6 +9,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // What a link asks for that direct links don't have is not in the answer (2.6.3).
@@ -44,7 +45,7 @@ func TestADirectLinksTerminusIsWhatItHas(t *testing.T) {
 }
 
 func TestG11UnsupportedSourceFeaturesAreRefused(t *testing.T) {
-	s := session(t, start(t, distributes(Balanced))[0])
+	s := session(t, start(t, distributes(store.Balanced))[0])
 	noLocal := []goamqp.LinkFilter{goamqp.NewLinkFilter("no-local", amqp.FilterNoLocalCode, "NoLocalFilter{}")}
 	never := goamqp.ExpiryPolicyNever
 	for name, test := range map[string]struct {
@@ -69,9 +70,9 @@ func TestG11UnsupportedSourceFeaturesAreRefused(t *testing.T) {
 
 // The response has the client's spelling of the address, and only the capabilities that apply to it.
 func TestG11AttachResponseReportsWhatIsInForce(t *testing.T) {
-	store := newSharingStore(Shared)
-	store.distribution["jobs"] = Balanced
-	r := start(t, func(c *Config) { c.Store = store })[0]
+	st := newSharingStore(store.Queue)
+	st.distribution["jobs"] = store.Balanced
+	r := start(t, func(c *Config) { c.Store = st })[0]
 	for _, test := range []struct {
 		source amqp.Source
 		want   []amqp.Symbol

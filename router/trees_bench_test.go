@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"testing"
 	"time"
+
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // BenchmarkReroute has the ways change while other nodes receive from many addresses.
@@ -24,9 +26,9 @@ func BenchmarkReroute(b *testing.B) {
 // have waited for the table at most.
 func BenchmarkRerouteManyNodes(b *testing.B) {
 	const nodes, addresses = 100, 10_000
-	for _, d := range []Distribution{Balanced, Multicast} {
+	for _, d := range []store.Distribution{store.Balanced, store.Multicast} {
 		b.Run(fmt.Sprint(d), func(b *testing.B) {
-			all := map[string]Distribution{}
+			all := map[string]store.Distribution{}
 			for i := range addresses {
 				all[fmt.Sprint("jobs.", i)] = d
 			}
@@ -39,7 +41,7 @@ func BenchmarkRerouteManyNodes(b *testing.B) {
 			r.table.mu.Unlock()
 			for name := range all {
 				for i := range nodes {
-					if d == Balanced || (i+len(name)*7+int(name[len(name)-1]))%13 != 0 {
+					if d == store.Balanced || (i+len(name)*7+int(name[len(name)-1]))%13 != 0 {
 						r.table.wantedAt(fmt.Sprint("n", i), name, 1)
 					}
 				}

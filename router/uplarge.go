@@ -8,12 +8,13 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // upLarge is a large message on its way to the node above: on a link and in a session of its own, since it takes long. What follows from the same publisher to the
 // same address waits for it (route.large). Its rest is read once, so it can be sent again only if that has not begun.
 type upLarge struct {
-	Publish
+	store.Publish
 	uplink *uplink
 	since  time.Time
 
@@ -26,7 +27,7 @@ type upLarge struct {
 	over  bool
 }
 
-func (u *uplink) publishLarge(p Publish) {
+func (u *uplink) publishLarge(p store.Publish) {
 	x := &upLarge{Publish: p, uplink: u, since: time.Now()}
 	u.upward(p.Address).use() // it is published to
 	u.mu.Lock()
@@ -73,14 +74,14 @@ func (x *upLarge) credit(above *ascent, l *endpoint.Sender) {
 	msg := endpoint.LendMessage(beginning, x)
 	feed := endpoint.NewFeed(msg, beginning, x, func(whole bool) {
 		x.whole.Store(whole)
-		x.Rest.Close()
+		x.Tail.Close()
 	})
 	msg.Release()
-	x.Rest.OnMore(feed.More)
+	x.Tail.OnReadable(feed.More)
 	if _, err := l.Send(&endpoint.Outgoing{Tap: feed.Tap, Tag: appendEdgeTag(nil, u.number.Add(1), x.Type), Cookie: x}, l.Conn().Batch()); err != nil {
 		feed.Close()
-		x.Rest.Close()
-		x.end(&Answer{Kind: Refused, Err: amqp.Errorf(amqp.ErrCondMessageSizeExceeded, "the message can't be sent to the node above: %v", err)})
+		x.Tail.Close()
+		x.end(&store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondMessageSizeExceeded, "the message can't be sent to the node above: %v", err)})
 	}
 }
 
@@ -89,7 +90,7 @@ func (x *upLarge) Release() {}
 
 // Read reads what follows the beginning (endpoint.Source).
 func (x *upLarge) Read(b []byte) (int, error) {
-	n, err := x.Rest.Read(b)
+	n, err := x.Tail.Read(b)
 	if err != nil && err != io.EOF {
 		x.aborted.Store(true)
 	}
@@ -101,7 +102,7 @@ func (x *upLarge) Written(int) {}
 
 // outcome answers the publisher.
 func (x *upLarge) outcome(o *endpoint.Outcome) {
-	var a Answer
+	var a store.Result
 	switch {
 	case !o.Final:
 		return
@@ -111,9 +112,9 @@ func (x *upLarge) outcome(o *endpoint.Outcome) {
 		x.end(nil)
 		return
 	case x.whole.Load():
-		a = Answer{Kind: Unknown}
+		a = store.Result{Kind: store.Unknown}
 	default:
-		a = Answer{Kind: Refused, Err: amqp.Errorf(amqp.ErrCondIllegalState, "the connection to the node above was lost while the message was on its way: send it again")}
+		a = store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondIllegalState, "the connection to the node above was lost while the message was on its way: send it again")}
 	}
 	x.end(&a)
 }
@@ -142,8 +143,8 @@ func (x *upLarge) look(now time.Time, alone bool) {
 		x.end(&a)
 	case linked:
 	case unseen.now || late:
-		if !unseen.count || u.Pass(x.Address) {
-			x.end(&unseen.Answer)
+		if !unseen.count || u.CountPartitioned(x.Address) {
+			x.end(&unseen.Result)
 		}
 	default:
 		x.ascend()
@@ -151,7 +152,7 @@ func (x *upLarge) look(now time.Time, alone bool) {
 }
 
 // end answers the publisher, if he wants an answer, and lets the link go.
-func (x *upLarge) end(a *Answer) {
+func (x *upLarge) end(a *store.Result) {
 	u := x.uplink
 	u.mu.Lock()
 	over, link, begun := x.over, x.link, x.begun
@@ -162,12 +163,12 @@ func (x *upLarge) end(a *Answer) {
 		return
 	}
 	if !begun {
-		x.Rest.Close() // else it may be read at this moment: its feed does so
+		x.Tail.Close() // else it may be read at this moment: its feed does so
 	}
 	if link != nil {
 		link.Detach(true, nil)
 	}
 	if a != nil {
-		x.Receipt.Answered(*a)
+		x.Receipt.Done(*a)
 	}
 }

@@ -5,17 +5,18 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // How links on durable subscriptions end, and make way for others, when there may be no node above to hear of that.
 
 // hold notes a link, and returns the one that has had its subscription. Who looks a subscription up leaves it to whoever has it.
 func (u *uplink) hold(x *upSubscription) (before *upSubscription) {
-	who := x.request.who()
+	who := subscriberOf(&x.request)
 	u.mu.Lock()
 	before = u.holders[who]
 	u.mu.Unlock()
-	takes := !x.request.Shared && (before == nil || !x.request.Lookup && !x.misaddressed(before) || before.isEnding())
+	takes := !x.request.Queue && (before == nil || !x.request.Lookup && !x.misaddressed(before) || before.isEnding())
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.subs[x] = struct{}{}
@@ -50,7 +51,7 @@ func (x *upSubscription) stolen() {
 		return
 	}
 	err := amqp.Errorf(amqp.ErrCondStolen, "the subscription was attached elsewhere")
-	x.Detach(Ending{Mistaken: true, Event: LinkDetach}, func(*amqp.Error) {})
+	x.Detach(store.DetachInfo{Abnormal: true, Event: store.LinkDetach}, func(*amqp.Error) {})
 	go func() {
 		if attached {
 			x.consumer.Ended(err)
@@ -94,7 +95,7 @@ func (x *upSubscription) earlier() (all []*upSubscription) {
 }
 
 // Detach ends the link to the node above as the client's has ended.
-func (x *upSubscription) Detach(e Ending, done func(*amqp.Error)) {
+func (x *upSubscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	x.mu.Lock()
 	if x.ending != nil || x.over {
 		x.mu.Unlock()
@@ -114,7 +115,7 @@ func (x *upSubscription) Detach(e Ending, done func(*amqp.Error)) {
 
 // needlessLocked tells whether no node above needs to hear how the client's link has ended, beside the one that has lost its own.
 func (x *upSubscription) needlessLocked() bool {
-	if x.ending.Closed && !x.ending.Mistaken && x.lasting {
+	if x.ending.Closed && !x.ending.Abnormal && x.lasting {
 		return false // the subscription may be to go
 	}
 	for _, d := range x.open {
@@ -125,27 +126,27 @@ func (x *upSubscription) needlessLocked() bool {
 	return true
 }
 
-func (x *upSubscription) leave(l *endpoint.Receiver, e Ending) {
+func (x *upSubscription) leave(l *endpoint.Receiver, e store.DetachInfo) {
 	var err *amqp.Error
-	if e.Mistaken {
+	if e.Abnormal {
 		err = &amqp.Error{Condition: edgeEnding, Info: map[amqp.Symbol]any{"event": uint32(e.Event)}}
 	}
 	l.Detach(e.Closed, err)
 }
 
-// Later tells that the client's session or connection has ended, too, when the node above knows that the link has.
-func (x *upSubscription) Later(e Event) {
+// ParentEnded tells that the client's session or connection has ended, too, when the node above knows that the link has.
+func (x *upSubscription) ParentEnded(e store.EndEvent) {
 	x.mu.Lock()
 	x.later = max(x.later, e)
 	over := x.over
 	x.mu.Unlock()
 	if over {
-		x.uplink.tellLater(x.request.who(), e)
+		x.uplink.tellLater(subscriberOf(&x.request), e)
 	}
 }
 
 // tellLater tells the node above. One that has lost the connection to this edge takes all of its clients' for ended.
-func (u *uplink) tellLater(who key, e Event) {
+func (u *uplink) tellLater(who key, e store.EndEvent) {
 	u.mu.Lock()
 	if u.above.Load() != nil {
 		u.later[who] = max(u.later[who], e)
@@ -160,7 +161,7 @@ func (x *upSubscription) detached(d endpoint.Detached) {
 	x.link, x.above = nil, nil
 	x.creditLocked()
 	clear(x.refs)
-	var answered, taken []Handle
+	var answered, taken []store.Handle
 	for h, o := range x.open {
 		o.ref = endpoint.DeliveryRef{}
 		if !x.lasting {
@@ -201,7 +202,7 @@ func (x *upSubscription) end(d endpoint.Detached) {
 	if over {
 		return
 	}
-	u, who := x.uplink, x.request.who()
+	u, who := x.uplink, subscriberOf(&x.request)
 	earlier := x.earlier()
 	u.mu.Lock()
 	delete(u.subs, x)

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // Edge makes a router an edge: it hangs below another node, and knows nothing of the network behind that.
@@ -23,10 +24,10 @@ type Edge struct {
 
 // Policies are what an edge knows of addresses by itself. See Store.
 type Policies interface {
-	Unrouted(address string) Unrouted
+	Unrouted(address string) store.Unrouted
 	EndToEnd(address string) bool
-	Distribution(address string) Distribution
-	Deduplication(address string) Deduplication
+	Distribution(address string) store.Distribution
+	Deduplication(address string) store.Deduplication
 	// Refuses says that an edge which is cut off refuses what is published to address, in place of giving it to its own clients alone.
 	Refuses(address string) bool
 }
@@ -58,7 +59,7 @@ type uplink struct {
 	wants     map[string]bool   // of all clients
 	news      map[string]bool   // of these, and of those no longer, what is to be told
 	failures  map[string]string // why each uplink does not do, as far as it was tried (uplink.failed)
-	later     map[key]Event
+	later     map[key]store.EndEvent
 	gone      map[string]map[string]bool // ascent.key -> temporary addresses that have ended, of which it is to be told
 	addresses map[string]*upward
 	large     map[*upLarge]struct{}
@@ -70,7 +71,7 @@ type uplink struct {
 func newUplink(r *Router) *uplink {
 	e := r.cfg.Edge
 	u := &uplink{router: r, cfg: e, producer: keyOf("edge", r.cfg.Node, fmt.Sprint(e.Incarnation)),
-		wants: map[string]bool{}, news: map[string]bool{}, later: map[key]Event{}, gone: map[string]map[string]bool{},
+		wants: map[string]bool{}, news: map[string]bool{}, later: map[key]store.EndEvent{}, gone: map[string]map[string]bool{},
 		addresses: map[string]*upward{}, large: map[*upLarge]struct{}{}, failures: map[string]string{}, subs: map[*upSubscription]struct{}{}, holders: map[key]*upSubscription{}}
 	u.state, u.anycast = noEdgeState{}, newEdgeAnycast(u)
 	u.informed.Store(true)

@@ -15,12 +15,13 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // A node that stops lets its edges go before its store is closed, which would refuse what they publish.
 func TestEdgesLeaveBeforeTheStoreIsClosed(t *testing.T) {
 	kept := func() *fakeStore {
-		return &fakeStore{admission: Admission{Kind: Captured}, answer: func(p Publish) { p.Receipt.Answered(Answer{Kind: Kept}) }}
+		return &fakeStore{admission: store.Admission{Kind: store.Durable}, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
 	}
 	a := build(t, plain)[0]
 	b := start(t, func(c *Config) { c.Node, c.Store = "b", kept() })[0]
@@ -52,7 +53,7 @@ func TestEdgesLeaveBeforeTheStoreIsClosed(t *testing.T) {
 
 // A consumer may take his time: his word counts however late it comes. What nobody takes goes back after a while.
 func TestAnEdgeWaitsForConsumers(t *testing.T) {
-	a := start(t, withStore(&fakeStore{distribution: map[string]Distribution{"jobs": Balanced}}))[0]
+	a := start(t, withStore(&fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced}}))[0]
 	e := edge(t, "e", nil, a)
 	worker := receiver(t, a, "jobs", 1)
 	s := sender(t, e, "jobs", nil)
@@ -100,13 +101,13 @@ func TestAnEdgeWaitsForConsumers(t *testing.T) {
 
 // What one node above has refused another one may take.
 func TestARefusalIsThatOfANode(t *testing.T) {
-	refusing := &fakeStore{admission: Admission{Kind: Refuse, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")}}
+	refusing := &fakeStore{admission: store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")}}
 	routers := start(t, withStore(refusing), plain)
 	c := newCutter()
 	e := edge(t, "e", c, routers...)
 	s := sender(t, e, "a", nil)
 	eventually(t, "the edge refuses it", func() bool {
-		return is[*goamqp.StateRejected](send(t, s, "x")) && e.store.Admit("a").Kind == Refuse
+		return is[*goamqp.StateRejected](send(t, s, "x")) && e.store.Admit("a").Kind == store.Reject
 	})
 	c.set(e, routers[0], true)
 	eventually(t, "the edge is below another", func() bool { a := e.uplink.above.Load(); return a != nil && a.name == "b" })
@@ -117,8 +118,8 @@ func TestARefusalIsThatOfANode(t *testing.T) {
 
 // What a node above may have kept is not refused because the next one takes nothing.
 func TestWhatMayBeKeptIsNotRefused(t *testing.T) {
-	store := &fakeStore{admission: Admission{Kind: Captured}}
-	routers := start(t, withStore(store), func(c *Config) { c.MaxLinks = 1 })
+	st := &fakeStore{admission: store.Admission{Kind: store.Durable}}
+	routers := start(t, withStore(st), func(c *Config) { c.MaxLinks = 1 })
 	receiver(t, routers[1], "other", 1) // has the only place there
 	c := newCutter()
 	e := edge(t, "e", c, routers...)
@@ -126,37 +127,37 @@ func TestWhatMayBeKeptIsNotRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the edge knows that it is kept", func() bool { return store.len() == 1 && e.uplink.alone.heard("a").captured })
+	eventually(t, "the edge knows that it is kept", func() bool { return st.len() == 1 && e.uplink.alone.heard("a").captured })
 	c.set(e, routers[0], true)
 	var lost *goamqp.LinkError
 	if state, err := receipt.Wait(background(t)); !errors.As(err, &lost) {
 		t.Errorf("%T, %v", state, err)
 	}
-	store.published[0].Receipt.Answered(Answer{Kind: Kept})
+	st.published[0].Receipt.Done(store.Result{Kind: store.Committed})
 }
 
 // A large message has a link of its own. When that ends the edge still hears that the address is not refused any more.
 func TestARefusalIsTakenBack(t *testing.T) {
-	store := &fakeStore{admission: Admission{Kind: Refuse, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")}}
-	a := start(t, withStore(store))[0]
+	st := &fakeStore{admission: store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")}}
+	a := start(t, withStore(st))[0]
 	e := edge(t, "e", nil, a)
 	small, big := sender(t, e, "a", nil), sender(t, e, "a", nil)
-	store.admit(Admission{})
+	st.admit(store.Admission{})
 	if state := send(t, small, "x"); !is[*goamqp.StateAccepted](state) {
 		t.Fatalf("%T", state)
 	}
-	store.admit(Admission{Kind: Refuse, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")})
+	st.admit(store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")})
 	if state := send(t, big, string(make([]byte, 3<<20))); !is[*goamqp.StateRejected](state) {
 		t.Errorf("a large message was answered %T", state)
 	}
-	eventually(t, "the edge refuses it", func() bool { return e.store.Admit("a").Kind == Refuse })
+	eventually(t, "the edge refuses it", func() bool { return e.store.Admit("a").Kind == store.Reject })
 	eventually(t, "the large one's link is gone", func() bool {
 		a.publishers.mu.Lock()
 		defer a.publishers.mu.Unlock()
 		return len(a.publishers.all) == 1
 	})
-	store.admit(Admission{})
-	eventually(t, "the edge hears of it", func() bool { return e.store.Admit("a").Kind == Captured })
+	st.admit(store.Admission{})
+	eventually(t, "the edge hears of it", func() bool { return e.store.Admit("a").Kind == store.Durable })
 }
 
 // gate is a connection that can be made to write nothing more.
@@ -396,18 +397,18 @@ func TestEdgesNeedNoPlace(t *testing.T) {
 func TestAnEdgeAsksAgain(t *testing.T) {
 	mostlyWaits(t)
 	var asked atomic.Int64
-	store := &fakeStore{admission: Admission{Kind: Captured}, answer: func(p Publish) {
+	st := &fakeStore{admission: store.Admission{Kind: store.Durable}, answer: func(p store.Publish) {
 		if asked.Add(1) < 3 {
-			p.Receipt.Answered(Answer{Kind: Unknown})
+			p.Receipt.Done(store.Result{Kind: store.Unknown})
 		} else {
-			p.Receipt.Answered(Answer{Kind: Kept})
+			p.Receipt.Done(store.Result{Kind: store.Committed})
 		}
 	}}
-	e := edge(t, "e", nil, start(t, withStore(store))[0])
+	e := edge(t, "e", nil, start(t, withStore(st))[0])
 	if state := send(t, sender(t, e, "a", nil), "x"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("%T", state)
 	}
-	if a, b := store.published[0].Key, store.published[2].Key; *a != *b {
+	if a, b := st.published[0].Key, st.published[2].Key; *a != *b {
 		t.Errorf("it is asked for %v, and then for %v", a, b)
 	}
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // upSubscription is what an edge has of a client's link on a durable subscription, or on an address of which each message goes to one consumer: a link to the node above, in a
@@ -17,8 +18,8 @@ import (
 // what it has decided and is not committed (2.6.13).
 type upSubscription struct {
 	uplink   *uplink
-	request  SubscribeRequest
-	consumer Consumer
+	request  store.SubscribeRequest
+	consumer store.Consumer
 	since    time.Time
 
 	mu        sync.Mutex
@@ -30,15 +31,15 @@ type upSubscription struct {
 	delivered uint64             // deliveries that the consumer was given
 	allowed   uint64             // ... and may be given, in all
 	drain     bool
-	came      uint64                 // deliveries of this link that were dealt with, be it that they are still coming in
-	behind    bool                   // the drain is over with what has come and is not dealt with
-	open      map[Handle]*upDelivery // the client has them, or what it has decided is not committed
-	refs      map[endpoint.DeliveryRef]Handle
-	due       map[Handle]struct{} // the client has had them on an earlier link, and they are still to go on with this one: that takes credit which is not the client's
-	ending    *Ending             // the client's link has ended so
+	came      uint64                       // deliveries of this link that were dealt with, be it that they are still coming in
+	behind    bool                         // the drain is over with what has come and is not dealt with
+	open      map[store.Handle]*upDelivery // the client has them, or what it has decided is not committed
+	refs      map[endpoint.DeliveryRef]store.Handle
+	due       map[store.Handle]struct{} // the client has had them on an earlier link, and they are still to go on with this one: that takes credit which is not the client's
+	ending    *store.DetachInfo         // the client's link has ended so
 	done      func(*amqp.Error)
 	ended     time.Time
-	later     Event // its session or connection has ended, too, and that is to be told when it is over
+	later     store.EndEvent // its session or connection has ended, too, and that is to be told when it is over
 	over      bool
 }
 
@@ -52,9 +53,9 @@ type upDelivery struct {
 }
 
 // Subscribe attaches to the node above, now or when there is one.
-func (u *uplink) Subscribe(r SubscribeRequest, c Consumer) Subscription {
-	x := &upSubscription{uplink: u, request: r, consumer: c, since: time.Now(), lasting: !r.Shared, open: map[Handle]*upDelivery{}, due: map[Handle]struct{}{}, refs: map[endpoint.DeliveryRef]Handle{}}
-	for i, claim := range r.Claims {
+func (u *uplink) Subscribe(r store.SubscribeRequest, c store.Consumer) store.Subscription {
+	x := &upSubscription{uplink: u, request: r, consumer: c, since: time.Now(), lasting: !r.Queue, open: map[store.Handle]*upDelivery{}, due: map[store.Handle]struct{}{}, refs: map[endpoint.DeliveryRef]store.Handle{}}
+	for i, claim := range r.Unsettled {
 		d := &upDelivery{tag: appendTag(nil, claim.Handle, uint64(i)), claimed: claim.State == nil}
 		x.forgetLocked(claim.Handle) // it may be named twice
 		x.open[claim.Handle] = d
@@ -82,7 +83,7 @@ func (x *upSubscription) decideLocked(d *upDelivery, state amqp.DeliveryState) {
 }
 
 // forgetLocked forgets a delivery, if it is there.
-func (x *upSubscription) forgetLocked(h Handle) {
+func (x *upSubscription) forgetLocked(h store.Handle) {
 	d := x.open[h]
 	if d == nil {
 		return
@@ -126,7 +127,7 @@ func (x *upSubscription) ascend() {
 		Properties: properties, DesiredCapabilities: x.request.Capabilities,
 		MaxMessageSize: min(x.request.MaxMessageSize, u.router.nodes.maxMessage()),
 	}
-	if x.lasting && (len(x.open) > 0 || len(x.request.Claims) > 0) {
+	if x.lasting && (len(x.open) > 0 || len(x.request.Unsettled) > 0) {
 		attach.Unsettled = x.unsettledLocked(a.conn.MaxAttach() - restOfAttach)
 	}
 	if _, err := s.NewReceiver(attach, 0, x); err != nil {
@@ -153,7 +154,7 @@ func (x *upSubscription) unsettledLocked(most int) []amqp.UnsettledDelivery {
 	if size <= most {
 		return all
 	}
-	decided, undecided := []Handle{}, []Handle{}
+	decided, undecided := []store.Handle{}, []store.Handle{}
 	for h, d := range x.open {
 		if d.state != nil {
 			decided = append(decided, h)
@@ -161,7 +162,7 @@ func (x *upSubscription) unsettledLocked(most int) []amqp.UnsettledDelivery {
 			undecided = append(undecided, h)
 		}
 	}
-	slices.SortFunc(undecided, func(a, b Handle) int { return cmp.Compare(a.Seq, b.Seq) })
+	slices.SortFunc(undecided, func(a, b store.Handle) int { return cmp.Compare(a.Seq, b.Seq) })
 	all, size = all[:0], 0
 	for _, h := range append(decided, undecided...) {
 		d := x.open[h]
@@ -190,13 +191,13 @@ func (x *upSubscription) accepted(l *endpoint.Receiver) {
 	x.mu.Lock()
 	if x.over { // it took too long
 		x.mu.Unlock()
-		x.leave(l, Ending{Mistaken: true, Event: LinkDetach})
+		x.leave(l, store.DetachInfo{Abnormal: true, Event: store.LinkDetach})
 		return
 	}
 	x.link, x.came, x.behind = l, 0, false
 	clear(x.due)
-	var undecided, settled, gone []Handle
-	still := map[Handle]bool{}
+	var undecided, settled, gone []store.Handle
+	still := map[store.Handle]bool{}
 	for _, d := range answer.Unsettled {
 		if h, ok := parseTag(d.Tag); ok && x.open[h] != nil {
 			if still[h] = true; !x.open[h].claimed {
@@ -217,7 +218,7 @@ func (x *upSubscription) accepted(l *endpoint.Receiver) {
 		}
 	}
 	first := !x.attached
-	x.attached, x.request.Claims = true, nil
+	x.attached, x.request.Unsettled = true, nil
 	ending := x.ending
 	x.mu.Unlock()
 	if ending != nil {
@@ -226,7 +227,7 @@ func (x *upSubscription) accepted(l *endpoint.Receiver) {
 	}
 	switch {
 	case first:
-		info := SubscriptionInfo{Name: propertyText(answer.Properties[PropSubscription]), Properties: answer.Properties, Undecided: undecided}
+		info := store.SubscriptionInfo{Name: propertyText(answer.Properties[PropSubscription]), Properties: answer.Properties, Undecided: undecided}
 		if answer.Source != nil {
 			info.Source = *answer.Source
 			if x.lasting {
@@ -291,18 +292,18 @@ func (x *upSubscription) drained() {
 
 // deliver gives a message to the client.
 func (x *upSubscription) deliver(d *endpoint.Delivery) {
-	m := Stored{Payload: d.Message.Bytes(), Ready: true, Format: d.Format}
+	m := store.Delivery{Payload: d.Message.Bytes(), Encoded: true, Format: d.Format}
 	if d.Stream != nil {
 		tap := d.Stream.Tap(int64(len(m.Payload)), streamAhead)
 		if tap == nil {
 			return // it is aborted, and takes none of the client's credit
 		}
-		m.Rest = tapped{tap}
+		m.Tail = tapped{tap}
 	}
 	x.mu.Lock()
 	if x.over || x.ending != nil {
 		x.mu.Unlock()
-		m.letGo()
+		m.Discard()
 		return // the detach that is on its way gives it back
 	}
 	if d.Stream != nil {
@@ -312,7 +313,7 @@ func (x *upSubscription) deliver(d *endpoint.Delivery) {
 	x.delivered++
 	h, ok := parseTag(d.Tag)
 	if !ok || !x.lasting {
-		h = Handle{Shard: noShard, Seq: x.delivered}
+		h = store.Handle{Shard: noShard, Seq: x.delivered}
 	}
 	if !d.Settled {
 		if before := x.open[h]; before != nil {
@@ -325,7 +326,7 @@ func (x *upSubscription) deliver(d *endpoint.Delivery) {
 	drained := x.behind && x.came >= x.link.Deliveries()
 	x.behind = x.behind && !drained
 	x.mu.Unlock()
-	m.Handle, m.Lent = h, d.Message.Retain()
+	m.Handle, m.Buffer = h, d.Message.Retain()
 	if x.request.Source != nil {
 		m.Address = x.request.Source.Address
 	}
@@ -370,9 +371,9 @@ func (x *upSubscription) resumed(d *endpoint.Delivery) {
 		x.mu.Unlock()
 		switch {
 		case o != nil && o.state != nil:
-			x.consumer.Settled([]Handle{h}) // it was decided too late, and who settles second waits for an answer
+			x.consumer.Settled([]store.Handle{h}) // it was decided too late, and who settles second waits for an answer
 		case o != nil:
-			x.consumer.Overdue([]Handle{h})
+			x.consumer.Overdue([]store.Handle{h})
 		case link != nil:
 			link.Settle(d.Ref, nil, nil) // as the client has done meanwhile, without a word on how
 		}
@@ -388,7 +389,7 @@ func (x *upSubscription) resumed(d *endpoint.Delivery) {
 	state := o.state
 	x.mu.Unlock()
 	if claimed {
-		x.consumer.Deliver(Stored{Handle: h, Lent: nothingLent{}, Ready: true})
+		x.consumer.Deliver(store.Delivery{Handle: h, Buffer: nothingLent{}, Encoded: true})
 	}
 	if state != nil && link != nil {
 		link.Settle(d.Ref, state, nil) // it was decided while there was no link
@@ -400,7 +401,7 @@ type nothingLent struct{}
 func (nothingLent) Release() {}
 
 // Outcome hands on what the client made of a delivery. What has no link now goes with the next one.
-func (x *upSubscription) Outcome(h Handle, state amqp.DeliveryState) {
+func (x *upSubscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	x.uplink.anycast.outcome(x, h, state)
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -409,7 +410,7 @@ func (x *upSubscription) Outcome(h Handle, state amqp.DeliveryState) {
 	}
 	d := x.open[h]
 	if d == nil && state != nil {
-		go x.consumer.Settled([]Handle{h}) // it is too late, and who settles second waits for an answer
+		go x.consumer.Settled([]store.Handle{h}) // it is too late, and who settles second waits for an answer
 	}
 	if d == nil || d.state != nil {
 		return
@@ -424,7 +425,7 @@ func (x *upSubscription) Outcome(h Handle, state amqp.DeliveryState) {
 }
 
 // Oversized leaves the message to other links. The interior router normally does that itself: it knows the limit.
-func (x *upSubscription) Oversized(h Handle, _, _ uint64) {
+func (x *upSubscription) Oversized(h store.Handle, _, _ uint64) {
 	x.Outcome(h, amqp.Modified{UndeliverableHere: true})
 }
 
@@ -441,8 +442,8 @@ func (x *upSubscription) settled(ref endpoint.DeliveryRef) {
 	x.forgetLocked(h)
 	x.mu.Unlock()
 	if d.state != nil {
-		x.consumer.Settled([]Handle{h})
+		x.consumer.Settled([]store.Handle{h})
 	} else {
-		x.consumer.Overdue([]Handle{h})
+		x.consumer.Overdue([]store.Handle{h})
 	}
 }

@@ -12,12 +12,13 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // joiner is a link on a durable subscription that a store was asked for, and which it has not answered.
 type joiner struct {
-	request  SubscribeRequest
-	consumer Consumer
+	request  store.SubscribeRequest
+	consumer store.Consumer
 	sub      *fakeSubscription
 }
 
@@ -36,14 +37,14 @@ func (c joiners) next(t *testing.T) (j joiner) {
 // joining are two nodes whose stores leave each durable subscriber to the test, and an edge below the first.
 func joining(t *testing.T) (routers []*Router, e *Router, c *cutter, joins joiners) {
 	joins = make(joiners, 10)
-	store := func() *fakeStore {
-		return &fakeStore{distribution: map[string]Distribution{"jobs": Balanced}, subscribe: func(r SubscribeRequest, c Consumer) Subscription {
+	st := func() *fakeStore {
+		return &fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced}, subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
 			sub := &fakeSubscription{consumer: c}
 			joins <- joiner{r, c, sub}
 			return sub
 		}}
 	}
-	routers = start(t, withStore(store()), withStore(store()))
+	routers = start(t, withStore(st()), withStore(st()))
 	c = newCutter()
 	return routers, edge(t, "e", c, routers...), c, joins
 }
@@ -64,7 +65,7 @@ func (j *joiner) attach(t *testing.T, s *goamqp.Session, joins joiners, o goamqp
 		done <- r
 	}()
 	*j = joins.next(t)
-	j.consumer.Attached(SubscriptionInfo{Source: *j.request.Source})
+	j.consumer.Attached(store.SubscriptionInfo{Source: *j.request.Source})
 	return <-done
 }
 
@@ -82,13 +83,13 @@ func TestWhatAClientHasTakesNoCredit(t *testing.T) {
 		t.Fatal(err)
 	}
 	first.sub.has(t, "credit", "1", func() string { return fmt.Sprint(first.sub.credit) })
-	first.consumer.Deliver(Stored{Handle: Handle{Shard: 2, Seq: 1}, Payload: payload("1")})
+	first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 1}, Payload: payload("1")})
 	m := receive(t, r)
 	c.set(e, routers[0], true)
 	second := joins.next(t)
-	second.consumer.Attached(SubscriptionInfo{Source: *second.request.Source, Undecided: []Handle{{Shard: 2, Seq: 1}}})
+	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source, Undecided: []store.Handle{{Shard: 2, Seq: 1}}})
 	second.sub.has(t, "credit", "1", func() string { return fmt.Sprint(second.sub.credit) })
-	second.consumer.Deliver(Stored{Handle: Handle{Shard: 2, Seq: 1}, Payload: payload("1"), Redelivered: true})
+	second.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 1}, Payload: payload("1"), Redelivered: true})
 	if err := r.AcceptMessage(background(t), m); err != nil {
 		t.Fatal(err)
 	}
@@ -97,7 +98,7 @@ func TestWhatAClientHasTakesNoCredit(t *testing.T) {
 		t.Fatal(err)
 	}
 	second.sub.has(t, "credit", "1 at 1", func() string { return fmt.Sprint(second.sub.credit, " at ", second.sub.seen) })
-	second.consumer.Deliver(Stored{Handle: Handle{Shard: 2, Seq: 2}, Payload: payload("2")})
+	second.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 2}, Payload: payload("2")})
 	if m := receive(t, r); text(m) != "2" {
 		t.Errorf("got %s", text(m))
 	}
@@ -112,7 +113,7 @@ func TestMuchThatIsDecidedFitsIntoAnAttach(t *testing.T) {
 	first.sub.has(t, "credit", fmt.Sprint(n), func() string { return fmt.Sprint(first.sub.credit) })
 	var all []*goamqp.Message
 	for i := range n {
-		first.consumer.Deliver(Stored{Handle: Handle{Shard: 2, Seq: uint64(i) + 1}, Payload: payload("x")})
+		first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: uint64(i) + 1}, Payload: payload("x")})
 		all = append(all, receive(t, r))
 	}
 	for _, x := range routers {
@@ -137,12 +138,12 @@ func TestMuchThatIsDecidedFitsIntoAnAttach(t *testing.T) {
 	})
 	c.set(e, routers[1], false)
 	second := joins.next(t)
-	second.consumer.Attached(SubscriptionInfo{Source: *second.request.Source})
+	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
 	if a, b := first.request, second.request; a.Owner != b.Owner || a.ContainerID != b.ContainerID || a.LinkName != b.LinkName {
 		t.Errorf("%q %q %q subscribes, and then %q %q %q", a.Owner, a.ContainerID, a.LinkName, b.Owner, b.ContainerID, b.LinkName)
 	}
 	rejected := 0
-	for _, claim := range second.request.Claims {
+	for _, claim := range second.request.Unsettled {
 		if _, ok := claim.State.(amqp.Rejected); ok {
 			rejected++
 		}
@@ -160,7 +161,7 @@ func TestG07WhatIsDecidedIsCounted(t *testing.T) {
 	first.sub.has(t, "credit", "2", func() string { return fmt.Sprint(first.sub.credit) })
 	var all []*goamqp.Message
 	for i := range 2 {
-		first.consumer.Deliver(Stored{Handle: Handle{Shard: 2, Seq: uint64(i) + 1}, Payload: payload("x")})
+		first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: uint64(i) + 1}, Payload: payload("x")})
 		all = append(all, receive(t, r))
 	}
 	for _, x := range routers {
@@ -181,7 +182,7 @@ func TestG07WhatIsDecidedIsCounted(t *testing.T) {
 	e.uplink.said.Add(-e.budget.Limit())
 	c.set(e, routers[1], false)
 	second := joins.next(t)
-	second.consumer.Attached(SubscriptionInfo{Source: *second.request.Source})
+	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
 	eventually(t, "nothing is left of it", func() bool { return e.uplink.said.Load() == 0 })
 }
 
@@ -191,7 +192,7 @@ func TestWhatIsNeverToldIsLetGo(t *testing.T) {
 	var first joiner
 	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{Credit: 1})
 	first.sub.has(t, "credit", "1", func() string { return fmt.Sprint(first.sub.credit) })
-	first.consumer.Deliver(Stored{Handle: Handle{Shard: 2, Seq: 1}, Payload: payload("x")})
+	first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 1}, Payload: payload("x")})
 	m := receive(t, r)
 	for _, x := range routers {
 		c.set(e, x, true)
@@ -233,7 +234,7 @@ func TestAnEdgeThatMovesFailsNothing(t *testing.T) {
 	var first joiner
 	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{Credit: 1})
 	first.sub.has(t, "credit", "1", func() string { return fmt.Sprint(first.sub.credit) })
-	first.consumer.Deliver(Stored{Handle: Handle{Shard: 2, Seq: 1}, Payload: payload("1")})
+	first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 1}, Payload: payload("1")})
 	receive(t, r)
 	c.set(e, routers[0], true)
 	storedLink{sub: first.sub}.wantOutcomes(t, "[]") // Detach returns it, with no failure counted
@@ -249,11 +250,11 @@ func TestCreditCountsWhatHasCome(t *testing.T) {
 	}
 	first.sub.has(t, "credit", "3", func() string { return fmt.Sprint(first.sub.credit) })
 	// The first delivery shows that the uplink's reader has finished the attach, for which it needs x.mu.
-	first.consumer.Deliver(Stored{Handle: Handle{Shard: 2, Seq: 1}, Payload: payload("1")})
+	first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 1}, Payload: payload("1")})
 	receive(t, r)
 	x := subsOf(e)[0]
 	x.mu.Lock()
-	first.consumer.Deliver(Stored{Handle: Handle{Shard: 2, Seq: 2}, Payload: payload("2")})
+	first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 2}, Payload: payload("2")})
 	eventually(t, "it has come", func() bool { return x.link.Deliveries() == 2 })
 	x.creditLocked()
 	if n := x.link.Credit(); n != 1 {
@@ -274,22 +275,22 @@ func TestCreditCountsWhatHasCome(t *testing.T) {
 
 // answers are what a client's link is told of deliveries.
 type answers struct {
-	Consumer
-	settled, overdue []Handle
+	store.Consumer
+	settled, overdue []store.Handle
 }
 
-func (a *answers) Settled(all []Handle) { a.settled = append(a.settled, all...) }
-func (a *answers) Overdue(all []Handle) { a.overdue = append(a.overdue, all...) }
+func (a *answers) Settled(all []store.Handle) { a.settled = append(a.settled, all...) }
+func (a *answers) Overdue(all []store.Handle) { a.overdue = append(a.overdue, all...) }
 
 // A delivery that is given up while an edge moves is taken back from the client, or settled if he has decided about it: he may wait for that.
 func TestWhatCannotGoOnIsAnswered(t *testing.T) {
-	decided, undecided := Handle{Seq: 1}, Handle{Seq: 2}
+	decided, undecided := store.Handle{Seq: 1}, store.Handle{Seq: 2}
 	told := &answers{}
-	x := &upSubscription{consumer: told, open: map[Handle]*upDelivery{decided: {state: amqp.Accepted{}}, undecided: {}}}
-	for _, h := range []Handle{decided, undecided} {
+	x := &upSubscription{consumer: told, open: map[store.Handle]*upDelivery{decided: {state: amqp.Accepted{}}, undecided: {}}}
+	for _, h := range []store.Handle{decided, undecided} {
 		x.resumed(&endpoint.Delivery{Tag: appendTag(nil, h, 0), Aborted: true})
 	}
-	if !slices.Equal(told.settled, []Handle{decided}) || !slices.Equal(told.overdue, []Handle{undecided}) {
+	if !slices.Equal(told.settled, []store.Handle{decided}) || !slices.Equal(told.overdue, []store.Handle{undecided}) {
 		t.Errorf("settled %v, taken back %v", told.settled, told.overdue)
 	}
 }
@@ -301,23 +302,23 @@ func TestManyDeliveriesGoOnBelowAnother(t *testing.T) {
 	var first joiner
 	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{Credit: n})
 	first.sub.has(t, "has credit", "true", func() string { return fmt.Sprint(first.sub.credit > 0) })
-	var handles []Handle
+	var handles []store.Handle
 	var last *goamqp.Message
 	for i := range n {
-		h := Handle{Shard: 2, Seq: 1_000_000 + uint64(i)}
+		h := store.Handle{Shard: 2, Seq: 1_000_000 + uint64(i)}
 		handles = append(handles, h)
-		first.consumer.Deliver(Stored{Handle: h, Payload: payload("x")})
+		first.consumer.Deliver(store.Delivery{Handle: h, Payload: payload("x")})
 		last = receive(t, r)
 	}
 	c.set(e, routers[0], true)
 	second := joins.next(t)
-	if got := len(second.request.Claims); got != n {
+	if got := len(second.request.Unsettled); got != n {
 		t.Errorf("the next node hears of %d", got)
 	}
-	second.consumer.Attached(SubscriptionInfo{Source: *second.request.Source, Undecided: handles})
+	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source, Undecided: handles})
 	second.sub.has(t, "has credit", "true", func() string { return fmt.Sprint(second.sub.credit > 0) })
 	for _, h := range handles {
-		second.consumer.Deliver(Stored{Handle: h, Payload: payload("x"), Redelivered: true})
+		second.consumer.Deliver(store.Delivery{Handle: h, Payload: payload("x"), Redelivered: true})
 	}
 	if err := r.AcceptMessage(background(t), last); err != nil {
 		t.Fatal(err)
@@ -330,10 +331,10 @@ func TestManyDeliveriesGoOnBelowAnother(t *testing.T) {
 
 // Of what does not fit into an attach the last that is undecided is missing: it comes again, and nothing that is behind it is to go on before it.
 func TestTheLastDoesNotFit(t *testing.T) {
-	x := &upSubscription{open: map[Handle]*upDelivery{}}
+	x := &upSubscription{open: map[store.Handle]*upDelivery{}}
 	const n = 10_000
 	for i := range n {
-		h := Handle{Shard: 2, Seq: uint64(i) + 1}
+		h := store.Handle{Shard: 2, Seq: uint64(i) + 1}
 		x.open[h] = &upDelivery{tag: appendTag(nil, h, uint64(i))}
 		if i == n-1 {
 			x.open[h].state = amqp.Accepted{}
@@ -367,11 +368,11 @@ func TestUnsubscribingGoesOnBelowAnother(t *testing.T) {
 	first.sub.hold = true
 	closed := make(chan error)
 	go func() { closed <- r.Close(background(t)) }()
-	want := fmt.Sprintf("%+v", Ending{Closed: true, Event: LinkDetach})
+	want := fmt.Sprintf("%+v", store.DetachInfo{Closed: true, Event: store.LinkDetach})
 	first.sub.has(t, "ending", want, func() string { return first.sub.detached })
 	c.set(e, routers[0], true)
 	second := joins.next(t)
-	second.consumer.Attached(SubscriptionInfo{Source: *second.request.Source})
+	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
 	second.sub.has(t, "ending", want, func() string { return second.sub.detached })
 	if err := <-closed; err != nil {
 		t.Error(err)
@@ -394,7 +395,7 @@ func TestWhoLeavesAnEdgeAloneHasLeft(t *testing.T) {
 	var first joiner
 	r := first.attach(t, s, joins, goamqp.ReceiverOptions{Credit: 1, SourceExpiryPolicy: goamqp.ExpiryPolicyConnectionClose, SourceExpiryTimeout: 60})
 	first.sub.has(t, "credit", "1", func() string { return fmt.Sprint(first.sub.credit) })
-	first.consumer.Deliver(Stored{Handle: Handle{Shard: 2, Seq: 1}, Payload: payload("1")})
+	first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 1}, Payload: payload("1")})
 	m := receive(t, r)
 	for _, x := range routers {
 		c.set(e, x, true)
@@ -417,8 +418,8 @@ func TestWhoLeavesAnEdgeAloneHasLeft(t *testing.T) {
 	eventually(t, "the client is gone", func() bool { return len(e.connections.from(0)) == 0 })
 	c.set(e, routers[1], false)
 	second := joins.next(t)
-	second.consumer.Attached(SubscriptionInfo{Source: *second.request.Source})
-	second.sub.has(t, "ending", fmt.Sprintf("%+v", Ending{Mistaken: true, Event: SessionEnd}), func() string { return second.sub.detached })
+	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
+	second.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Abnormal: true, Event: store.SessionEnd}), func() string { return second.sub.detached })
 	eventually(t, "the store hears that its connection has ended", func() bool { return second.sub.later.Load() > 0 })
 }
 
@@ -464,7 +465,7 @@ func TestTheLaterLinkHasTheSubscription(t *testing.T) {
 		t.Error("the first one still has it")
 	}
 	second.sub.has(t, "credit", "1", func() string { return fmt.Sprint(second.sub.credit) })
-	second.consumer.Deliver(Stored{Handle: Handle{Shard: 2, Seq: 1}, Payload: payload("1")})
+	second.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 1}, Payload: payload("1")})
 	if m := receive(t, r); text(m) != "1" {
 		t.Errorf("got %s", text(m))
 	}
@@ -475,7 +476,7 @@ func TestTheLaterLinkHasTheSubscription(t *testing.T) {
 
 // refusable is a client's link that is told nothing but that it is refused.
 type refusable struct {
-	Consumer
+	store.Consumer
 	refused chan *amqp.Error
 }
 
@@ -514,8 +515,8 @@ func TestThreeLinksOnASubscription(t *testing.T) {
 		t.Error("the last one does not wait for the first")
 	}
 	last.mu.Unlock()
-	j.consumer.Attached(SubscriptionInfo{Source: *j.request.Source})
-	j.sub.has(t, "ending", fmt.Sprintf("%+v", Ending{Closed: true, Event: LinkDetach}), func() string { return j.sub.detached })
+	j.consumer.Attached(store.SubscriptionInfo{Source: *j.request.Source})
+	j.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Closed: true, Event: store.LinkDetach}), func() string { return j.sub.detached })
 	if err := <-closed; err != nil {
 		t.Error(err)
 	}
@@ -548,8 +549,8 @@ func TestAnEdgesClientsStay(t *testing.T) {
 	first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{SourceExpiryPolicy: goamqp.ExpiryPolicySessionEnd, SourceExpiryTimeout: 1})
 	c.set(e, routers[0], true)
 	second := joins.next(t)
-	second.consumer.Attached(SubscriptionInfo{Source: *second.request.Source})
-	first.sub.has(t, "ending", fmt.Sprintf("%+v", Ending{Mistaken: true, Event: LinkDetach}), func() string { return first.sub.detached })
+	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
+	first.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Abnormal: true, Event: store.LinkDetach}), func() string { return first.sub.detached })
 	eventually(t, "the first node knows", func() bool { return len(routers[0].edges.list()) == 0 })
 	if first.sub.later.Load() != 0 {
 		t.Error("the store is told that the client's connection has ended")
@@ -562,10 +563,10 @@ func TestDeliveriesAreTakenBackBelowAnEdge(t *testing.T) {
 	var first joiner
 	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{Credit: 5})
 	first.sub.has(t, "credit", "5", func() string { return fmt.Sprint(first.sub.credit) })
-	late := Handle{Shard: 2, Seq: 1}
-	first.consumer.Deliver(Stored{Handle: late, Payload: payload("1")})
+	late := store.Handle{Shard: 2, Seq: 1}
+	first.consumer.Deliver(store.Delivery{Handle: late, Payload: payload("1")})
 	receive(t, r)
-	first.consumer.Overdue([]Handle{late})
+	first.consumer.Overdue([]store.Handle{late})
 	eventually(t, "it is taken back", func() bool { return counter(t, e.metrics.overdue) == 1 })
 
 	worker := receiver(t, e, "jobs", 5)
@@ -579,7 +580,7 @@ func TestDeliveriesAreTakenBackBelowAnEdge(t *testing.T) {
 func TestASubscriptionIsWaitedForBeyondALink(t *testing.T) {
 	routers, e, c, joins, before, closed := unsubscribing(t)
 	for range 2 {
-		e.uplink.Subscribe(before.request, refusable{refused: make(chan *amqp.Error, 1)}).Detach(Ending{Event: LinkDetach}, func(*amqp.Error) {})
+		e.uplink.Subscribe(before.request, refusable{refused: make(chan *amqp.Error, 1)}).Detach(store.DetachInfo{Event: store.LinkDetach}, func(*amqp.Error) {})
 	}
 	last := e.uplink.Subscribe(before.request, refusable{refused: make(chan *amqp.Error, 1)}).(*upSubscription)
 	if !last.waits() {
@@ -587,8 +588,8 @@ func TestASubscriptionIsWaitedForBeyondALink(t *testing.T) {
 	}
 	c.set(e, routers[1], false)
 	j := joins.next(t)
-	j.consumer.Attached(SubscriptionInfo{Source: *j.request.Source})
-	j.sub.has(t, "ending", fmt.Sprintf("%+v", Ending{Closed: true, Event: LinkDetach}), func() string { return j.sub.detached })
+	j.consumer.Attached(store.SubscriptionInfo{Source: *j.request.Source})
+	j.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Closed: true, Event: store.LinkDetach}), func() string { return j.sub.detached })
 	if err := <-closed; err != nil {
 		t.Error(err)
 	}

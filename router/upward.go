@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // upward is what an edge's clients publish to one address, on its way to the node above: numbered, in order, on one link. What has no answer is kept, and sent again
@@ -33,7 +34,7 @@ type upward struct {
 
 // upPublish is one message.
 type upPublish struct {
-	Publish
+	store.Publish
 	number uint64
 	since  time.Time
 
@@ -45,7 +46,7 @@ type upPublish struct {
 
 	tag    [binary.MaxVarintLen64 + 2]byte
 	lent   atomic.Int32 // links whose connections may still read its bytes
-	answer Answer       // set before known
+	answer store.Result // set before known
 	known  atomic.Bool
 	told   atomic.Bool
 }
@@ -57,8 +58,8 @@ func (p *upPublish) Release() {
 	}
 }
 
-// Answered tells the publisher, whose bytes may be used again then: so not before all connections are done with them.
-func (p *upPublish) Answered(a Answer) {
+// Done tells the publisher, whose bytes may be used again then: so not before all connections are done with them.
+func (p *upPublish) Done(a store.Result) {
 	p.answer = a
 	p.known.Store(true)
 	if p.lent.Load() == 0 {
@@ -68,7 +69,7 @@ func (p *upPublish) Answered(a Answer) {
 
 func (p *upPublish) tell() {
 	if !p.told.Swap(true) {
-		p.Receipt.Answered(p.answer)
+		p.Receipt.Done(p.answer)
 	}
 }
 
@@ -83,8 +84,8 @@ const (
 )
 
 // Publish sends a message to the node above.
-func (u *uplink) Publish(p Publish) {
-	if p.Rest != nil {
+func (u *uplink) Publish(p store.Publish) {
+	if p.Tail != nil {
 		u.publishLarge(p)
 		return
 	}
@@ -108,7 +109,7 @@ func (u *uplink) upward(address string) *upward {
 }
 
 // add takes a message. False: the way was given up.
-func (w *upward) add(p Publish) bool {
+func (w *upward) add(p store.Publish) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.closed {
@@ -224,7 +225,7 @@ func (w *upward) sendLocked(b *endpoint.Batch) {
 		}
 		w.next++
 		if !p.answered && p.abandoned != notAbandoned && w.forgetLocked(p) {
-			w.answerLocked([]*upPublish{p}, Answer{Kind: NoView})
+			w.answerLocked([]*upPublish{p}, store.Result{Kind: store.Unmatched})
 		}
 	}
 }
@@ -244,7 +245,7 @@ func (w *upward) sendOneLocked(p *upPublish, b *endpoint.Batch) bool {
 }
 
 // keyed is a message that says by which key its producer knows it; nil: it is nobody's, and is as it was.
-func keyed(k *Key, payload []byte) (head, tail []byte) {
+func keyed(k *store.Key, payload []byte) (head, tail []byte) {
 	if k == nil {
 		return nil, payload
 	}
@@ -261,7 +262,7 @@ func keyed(k *Key, payload []byte) (head, tail []byte) {
 }
 
 // answerLocked tells publishers, on another goroutine: they may be publishing at this moment.
-func (w *upward) answerLocked(all []*upPublish, a Answer) {
+func (w *upward) answerLocked(all []*upPublish, a store.Result) {
 	if len(all) == 0 {
 		return
 	}
@@ -270,7 +271,7 @@ func (w *upward) answerLocked(all []*upPublish, a Answer) {
 	}
 	go func() {
 		for _, p := range all {
-			p.Answered(a)
+			p.Done(a)
 		}
 	}()
 }
@@ -322,27 +323,27 @@ func (w *upward) outcome(o *endpoint.Outcome) {
 	w.moved = w.used
 	w.mu.Unlock()
 	if !before {
-		p.Answered(w.uplink.answerOf(w.name, o.State))
+		p.Done(w.uplink.answerOf(w.name, o.State))
 	}
 }
 
 // answerOf is what the node above says, as a store does.
-func (u *uplink) answerOf(address string, state amqp.DeliveryState) Answer {
+func (u *uplink) answerOf(address string, state amqp.DeliveryState) store.Result {
 	switch s := state.(type) {
 	case nil:
-		return Answer{Kind: NoView}
+		return store.Result{Kind: store.Unmatched}
 	case amqp.Accepted:
-		return Answer{Kind: Kept, Taken: true}
+		return store.Result{Kind: store.Committed, Taken: true}
 	case amqp.Rejected:
 		if isBuffered(state) {
-			return Answer{Kind: Kept}
+			return store.Result{Kind: store.Committed}
 		}
 		if s.Error == nil || s.Error.Info[bySubscriber] == nil {
-			return Answer{Kind: Refused, Err: s.Error}
+			return store.Result{Kind: store.Rejected, Err: s.Error}
 		}
 		delete(s.Error.Info, bySubscriber)
 	}
-	return Answer{Kind: Others, State: state, Alone: u.Distribution(address) != Multicast}
+	return store.Result{Kind: store.Forwarded, State: state, Exclusive: u.Distribution(address) != store.Multicast}
 }
 
 // detached has a new link made, or tells publishers why there can be none.
@@ -360,12 +361,12 @@ func (w *upward) detached(d endpoint.Detached) {
 	if was && !isGone(d.Err) || d.Err == nil {
 		w.pause = now.Add(200 * time.Millisecond)
 		if d.Err != nil && d.Err.Info[infoUnknown] != nil { // of one of them nobody could say in time what became of it: most likely of the oldest
-			w.answerLocked(w.openLocked(func(p *upPublish) bool { return p.sent && now.Sub(p.since) > unanswered }), Answer{Kind: Unknown})
+			w.answerLocked(w.openLocked(func(p *upPublish) bool { return p.sent && now.Sub(p.since) > unanswered }), store.Result{Kind: store.Unknown})
 		}
 		return
 	}
 	refusal := refusedBy(d.Err)
-	if w.asks = false; refusal.Kind == Refused {
+	if w.asks = false; refusal.Kind == store.Rejected {
 		w.uplink.alone.refused(w.name, d.Err, above.number)
 		w.uplink.onChange() // what has waited for its word
 	}
@@ -373,7 +374,7 @@ func (w *upward) detached(d endpoint.Detached) {
 }
 
 // turnDownLocked answers what the node above does not take. Of what one before it may have got that says nothing: it may be kept.
-func (w *upward) turnDownLocked(all []*upPublish, a Answer) {
+func (w *upward) turnDownLocked(all []*upPublish, a store.Result) {
 	var sent, others []*upPublish
 	for _, p := range all {
 		if p.sent {
@@ -383,16 +384,16 @@ func (w *upward) turnDownLocked(all []*upPublish, a Answer) {
 		}
 	}
 	seen, _ := w.uplink.forsake(w.name, false)
-	w.answerLocked(sent, seen.Answer)
+	w.answerLocked(sent, seen.Result)
 	w.answerLocked(others, a)
 }
 
 // refusedBy is what publishers hear when the node above takes nothing for their address.
-func refusedBy(err *amqp.Error) Answer {
+func refusedBy(err *amqp.Error) store.Result {
 	if isGone(err) {
-		return Answer{Kind: Others, State: amqp.Released{}} // a temporary address that is gone
+		return store.Result{Kind: store.Forwarded, State: amqp.Released{}} // a temporary address that is gone
 	}
-	return Answer{Kind: Refused, Err: err}
+	return store.Result{Kind: store.Rejected, Err: err}
 }
 
 // look gives up what has waited for too long, and the link if it was idle for so long. alone: there is no node above, and none is waited for any more. held: messages wait for
@@ -437,7 +438,9 @@ func (w *upward) unwantedLocked(now time.Time) {
 func (w *upward) forsakeLocked(now time.Time, alone bool) {
 	seen, unseen := w.uplink.forsake(w.name, alone)
 	late := func(p *upPublish) bool { return now.Sub(p.since) > unanswered && now.Sub(w.lost) > unanswered }
-	due := func(p *upPublish, f forsaken) bool { return (f.now || late(p)) && (!f.count || w.uplink.Pass(w.name)) }
-	w.answerLocked(w.openLocked(func(p *upPublish) bool { return p.sent && due(p, seen) }), seen.Answer)
-	w.answerLocked(w.openLocked(func(p *upPublish) bool { return !p.sent && due(p, unseen) }), unseen.Answer)
+	due := func(p *upPublish, f forsaken) bool {
+		return (f.now || late(p)) && (!f.count || w.uplink.CountPartitioned(w.name))
+	}
+	w.answerLocked(w.openLocked(func(p *upPublish) bool { return p.sent && due(p, seen) }), seen.Result)
+	w.answerLocked(w.openLocked(func(p *upPublish) bool { return !p.sent && due(p, unseen) }), unseen.Result)
 }

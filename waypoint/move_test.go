@@ -12,7 +12,7 @@ import (
 type failing struct{ err error }
 
 func (f failing) Read(b []byte) (int, error) { return copy(b, "some"), f.err }
-func (f failing) OnMore(func())              {}
+func (f failing) OnReadable(func())          {}
 func (f failing) Close()                     {}
 
 // Whose rest fails gets no answer from the agent: who moves the message must not wait for one.

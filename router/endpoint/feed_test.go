@@ -216,7 +216,7 @@ func TestTapIsRead(t *testing.T) {
 		more := 0
 		tk.h.onDelivered = func(_ *Receiver, d *Delivery) {
 			tap = d.Stream.Tap(2, 10)
-			tap.OnMore(func() { more++ })
+			tap.OnReadable(func() { more++ })
 		}
 		read := func(size int, want string, wantErr error) {
 			t.Helper()

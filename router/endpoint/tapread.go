@@ -29,9 +29,9 @@ func (t *Tap) Read(b []byte) (n int, err error) {
 	return n, err
 }
 
-// OnMore sets the function that is called, from any goroutine and without any lock, when there is more to read, or the message's end, after Read has
+// OnReadable sets the function that is called, from any goroutine and without any lock, when there is more to read, or the message's end, after Read has
 // found nothing. To be set before the first Read.
-func (t *Tap) OnMore(f func()) {
+func (t *Tap) OnReadable(f func()) {
 	t.stream.mu.Lock()
 	defer t.stream.mu.Unlock()
 	t.more = f

@@ -22,20 +22,23 @@ var allowedImports = map[string][]string{
 	"router/amqp":            {},
 	"router/endpoint":        {"router/amqp"},
 	"router/websocket":       {},
+	"router/store":           {"router/amqp", "waypoint/model"},
 	"router/internal/mesh":   {"router/amqp"},
 	"router/internal/tunnel": {},
-	"router":                 {},
+	"router":                 {"waypoint/model"},
 
 	"storage": {},
 	"raft":    {"storage"},
 
 	"waypoint/internal/pb": {},
 
+	"waypoint/model": {"router/amqp"},
+
 	"waypoint/admin": {},
 
 	"waypoint/rpc": {"waypoint/internal/pb", "router/amqp"},
 
-	"waypoint/client": {"waypoint/rpc", "waypoint/internal/pb", "router/amqp"},
+	"waypoint/client": {"router/store", "waypoint/rpc", "waypoint/internal/pb", "router/amqp"},
 
 	"waypoint/shard": {"waypoint/internal/pb", "raft/clustertime", "storage"},
 
@@ -47,7 +50,7 @@ var allowedImports = map[string][]string{
 
 	"waypoint/meta": {"waypoint/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp"},
 
-	"waypoint": {"raft", "storage", "router/amqp"},
+	"waypoint": {"router/store", "raft", "storage", "router/amqp"},
 
 	"cmd": {"router", "waypoint", "raft", "storage", "test/check"},
 

@@ -63,8 +63,8 @@ func (f *fetched) Written(n int) {
 	s.free(int64(n))
 }
 
-// OnMore sets what is called when there is more (Rest).
-func (f *fetched) OnMore(more func()) {
+// OnReadable sets what is called when there is more (Rest).
+func (f *fetched) OnReadable(more func()) {
 	s := f.delivery.sub
 	s.mu.Lock()
 	defer s.mu.Unlock()

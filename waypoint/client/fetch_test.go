@@ -54,7 +54,7 @@ func TestLargeDelivery(t *testing.T) {
 			t.Errorf("%d bytes are held before anybody reads", n)
 		}
 		d, told := list[0], 0
-		d.Rest.OnMore(func() { told++ })
+		d.Rest.OnReadable(func() { told++ })
 		if b, err := drink(d, 1); len(b) != 0 || err != nil {
 			t.Fatalf("%d bytes, %v", len(b), err)
 		}
@@ -115,7 +115,7 @@ func TestLargeDeliveryEnds(t *testing.T) {
 				w.shard.fill(100, 1)
 				synctest.Wait()
 				d, told := c.deliveries()[0], 0
-				d.Rest.OnMore(func() { told++ })
+				d.Rest.OnReadable(func() { told++ })
 				_, _ = drink(d, 1)
 				if b, err := drink(d, 100000); len(b) != 100000 || err != nil {
 					t.Fatalf("%d bytes, %v", len(b), err)
@@ -158,7 +158,7 @@ func TestG07FetchesAreBounded(t *testing.T) {
 		w.wait("deliveries", func() bool { return len(c.deliveries()) == links })
 		list := c.deliveries()
 		for _, d := range list {
-			d.Rest.OnMore(func() {})
+			d.Rest.OnReadable(func() {})
 			_, _ = drink(d, 1)
 		}
 		synctest.Wait()
@@ -199,7 +199,7 @@ func TestG07WhoIsKeptWaitingIsNotEnded(t *testing.T) {
 		hoarding.allow(hoards, 2, false)
 		w.wait("deliveries", func() bool { return len(waiting.deliveries()) == 2 && len(hoarding.deliveries()) == 2 })
 		d, b := hoarding.deliveries()[1], make([]byte, 1)
-		d.Rest.OnMore(func() {})
+		d.Rest.OnReadable(func() {})
 		_, _ = d.Rest.Read(b)
 		synctest.Wait()
 		if !w.agent.held.full() {
@@ -207,7 +207,7 @@ func TestG07WhoIsKeptWaitingIsNotEnded(t *testing.T) {
 		}
 		var told atomic.Bool
 		d = waiting.deliveries()[1]
-		d.Rest.OnMore(func() { told.Store(true) })
+		d.Rest.OnReadable(func() { told.Store(true) })
 		_, _ = d.Rest.Read(b)
 		w.wait("more", told.Load)
 		if calls := hoarding.take(); calls[len(calls)-1] != "ended amqp:resource-limit-exceeded" || waiting.err != nil {

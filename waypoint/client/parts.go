@@ -13,8 +13,8 @@ type Rest interface {
 	// Read is that of io.Reader, but never waits: 0 without an error says that there is nothing yet. io.EOF is the message's end, any other error says that
 	// there will be no more of it.
 	Read(b []byte) (int, error)
-	// OnMore sets what is called, on any goroutine, when there is more after a Read that found nothing. To be set before the first.
-	OnMore(func())
+	// OnReadable sets what is called, on any goroutine, when there is more after a Read that found nothing. To be set before the first.
+	OnReadable(func())
 	// Close lets go of what was not read. It may be called again, but not while Read runs.
 	Close()
 }

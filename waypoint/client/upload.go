@@ -46,7 +46,7 @@ const (
 // newUpload makes an upload of a publish.
 func (s *shard) newUpload(p *Publish) *upload {
 	u := &upload{entry: entry{address: p.Address, payload: p.Payload, receipt: p.Receipt, since: time.Now(), key: p.Key, queue: p.Queue, only: p.Only, over: p.Over}, from: p.Rest}
-	p.Rest.OnMore(func() {
+	p.Rest.OnReadable(func() {
 		s.mu.Lock()
 		u.idle = false
 		s.mu.Unlock()

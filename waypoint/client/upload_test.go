@@ -41,7 +41,7 @@ func (s *source) Read(b []byte) (int, error) {
 	return n, nil
 }
 
-func (s *source) OnMore(f func()) { s.more = f }
+func (s *source) OnReadable(f func()) { s.more = f }
 
 func (s *source) Close() {
 	s.mu.Lock()

@@ -172,8 +172,8 @@ func (r *remainder) Read(b []byte) (n int, err error) {
 	return n, nil
 }
 
-// OnMore has nothing to call for: all of it is there.
-func (r *remainder) OnMore(func()) {}
+// OnReadable has nothing to call for: all of it is there.
+func (r *remainder) OnReadable(func()) {}
 
 // Close has nothing to let go of.
 func (r *remainder) Close() { r.piece, r.last = nil, true }

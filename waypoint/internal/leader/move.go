@@ -32,7 +32,7 @@ type Letter struct {
 // Rest is that of the agent.
 type Rest interface {
 	Read(b []byte) (int, error)
-	OnMore(func())
+	OnReadable(func())
 	Close()
 }
 

@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/router"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -20,19 +21,19 @@ func readPolicies(document []byte) (router.Policies, error) {
 	return edgePolicies{p}, err
 }
 
-func (p edgePolicies) Unrouted(address string) router.Unrouted { return unrouted(p.For(address)) }
+func (p edgePolicies) Unrouted(address string) store.Unrouted { return unrouted(p.For(address)) }
 
 func (p edgePolicies) EndToEnd(address string) bool {
 	return p.For(address).Settlement == rpc.SettlementEndToEnd
 }
 
-func (p edgePolicies) Distribution(address string) router.Distribution {
+func (p edgePolicies) Distribution(address string) store.Distribution {
 	return distribution(p.For(address))
 }
 
-func (p edgePolicies) Deduplication(address string) router.Deduplication {
+func (p edgePolicies) Deduplication(address string) store.Deduplication {
 	rule := p.For(address)
-	return router.Deduplication{All: rule.Deduplicate == rpc.DeduplicateContainer, Window: router.KeyWindow(rule.KeyWindow())}
+	return store.Deduplication{All: rule.Deduplicate == rpc.DeduplicateContainer, Window: store.KeyWindow(rule.KeyWindow())}
 }
 
 func (p edgePolicies) Refuses(address string) bool {

@@ -7,8 +7,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/posthouse/posthouse/router"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -21,7 +21,7 @@ func (a *adminServer) networkNodes() admin.Network {
 	return out
 }
 
-var distributions = map[router.Distribution]string{router.Multicast: "multicast", router.Closest: "closest", router.Balanced: "balanced", router.Shared: "shared"}
+var distributions = map[store.Distribution]string{store.Multicast: "multicast", store.Closest: "closest", store.Balanced: "balanced", store.Queue: "shared"}
 
 // networkTrace is where a message would go, and how long it takes to each node on the way, from the one where the message is published.
 func (a *adminServer) networkTrace(r *http.Request) (*admin.NetworkTrace, error) {
@@ -86,7 +86,7 @@ func (a *adminServer) paths(r *http.Request) (*admin.NetworkPaths, error) {
 		return admin.NetworkPath{Node: node, Path: path, Cost: cost}
 	}
 	agent := a.node.waypoint.Agent()
-	out := &admin.NetworkPaths{Address: address, From: from, Goes: distributions[store{agent}.Distribution(address)], To: []admin.NetworkPath{}}
+	out := &admin.NetworkPaths{Address: address, From: from, Goes: distributions[storeAdapter{agent}.Distribution(address)], To: []admin.NetworkPath{}}
 	if shard, leader, kept := agent.Keeper(address); kept {
 		out.Kept = &admin.NetworkKeep{Shard: shard, NetworkPath: to(leader)}
 	}

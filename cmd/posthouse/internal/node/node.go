@@ -120,7 +120,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	n.questions = newQuestions(n)
 	n.waypoint.HandleNode(n.questions.handle)
 	if agent := n.waypoint.Agent(); agent != nil {
-		n.router.SetStore(store{agent}, n.drain)
+		n.router.SetStore(storeAdapter{agent}, n.drain)
 	} else if err := n.router.SetEdgeState(n.waypoint.EdgeState()); err != nil {
 		return fmt.Errorf("load the policies in %s: %w", n.cfg.Data, err)
 	}

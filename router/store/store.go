@@ -1,10 +1,54 @@
-package router
+package store
 
 import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/endpoint"
+)
+
+// Distribution says who gets a message to an address.
+type Distribution uint8
+
+const (
+	Multicast Distribution = iota // everybody who is there
+	Closest                       // one: the nearest that takes it, a client of this node first
+	Balanced                      // one: who has the fewest that are not settled, and is near
+	Queue                         // one: of those who receive, now or later; the store keeps it until then
+)
+
+// Anycast tells whether a message goes to one consumer who takes it now.
+func (d Distribution) Anycast() bool { return d == Closest || d == Balanced }
+
+// Unsettled is what a client says of a delivery that it had on an earlier link.
+type Unsettled struct {
+	Handle Handle
+	State  amqp.DeliveryState // nil: it has not decided
+}
+
+// PressureLevel is how near publishes are to being refused for want of room.
+type PressureLevel uint8
+
+const (
+	PressureNone PressureLevel = iota
+	PressureWarn               // publishers are told, and nothing else changes
+	PressureLow                // publishers have less credit
+	PressureFull               // captured publishes are refused
+)
+
+// Pressure is why publishers are warned or have less credit.
+type Pressure struct {
+	Level  PressureLevel
+	Reason string // disk, memory
+}
+
+// AddressType is the type that a client expects an address to have.
+type AddressType uint8
+
+// The values are part of the protocol between edge and interior routers.
+const (
+	AnyType AddressType = iota
+	QueueType
+	TopicType
 )
 
 // Store is what the router needs of a memory: "take this message and tell me when it is kept", "deliver from this
@@ -22,15 +66,15 @@ type Store interface {
 	// OnQueue sets the function that is called, from any goroutine, when an address has become a queue without a policy
 	// change. Called once, before all else.
 	OnQueue(func(address string))
-	// Pass counts a publish that Admit has called Direct and Partitioned, before live subscribers get it. If it returns
+	// CountPartitioned counts a publish that Admit has called Direct and Partitioned, before live subscribers get it. If it returns
 	// false, the publish waits and is admitted again.
-	Pass(address string) bool
+	CountPartitioned(address string) bool
 	// Publish hands over a message that Admit said is Captured. Messages of one goroutine to one address are kept
 	// in order. The receipt may be answered before Publish returns.
 	Publish(p Publish)
-	// OnChange sets the function that is called, from any goroutine, when Admit may answer differently than
+	// OnAdmissionChange sets the function that is called, from any goroutine, when Admit may answer differently than
 	// before for addresses that it said Withhold for. Called once, before all else.
-	OnChange(func())
+	OnAdmissionChange(func())
 	// Pressure says whether publishers to address are to be warned or to have less credit. It is asked when a publisher attaches and after
 	// OnPressure, not for each message: Admit refuses what is to be refused.
 	Pressure(address string) Pressure
@@ -56,8 +100,8 @@ type Store interface {
 	OnPolicy(func())
 	// Policies is all that edges need to answer like the store: what Edge.Policies reads.
 	Policies() []byte
-	// Unconfirmed is for how long the store has been cut off from those who decide with it what is kept; 0: it is in touch.
-	Unconfirmed() time.Duration
+	// PartitionedFor is for how long the store has been cut off from those who decide with it what is kept; 0: it is in touch.
+	PartitionedFor() time.Duration
 	// Subscribe finds or makes a durable subscription and attaches to it.
 	Subscribe(r SubscribeRequest, c Consumer) Subscription
 }
@@ -66,10 +110,10 @@ type Store interface {
 type AdmissionKind uint8
 
 const (
-	Direct   AdmissionKind = iota // no durable subscription needs it
-	Captured                      // give it to Publish
-	Withhold                      // not now: keep it waiting and give no credit until OnChange
-	Refuse                        // refuse it to its publisher, and give it to nobody
+	Direct  AdmissionKind = iota // no durable subscription needs it
+	Durable                      // give it to Publish
+	Wait                         // not now: keep it waiting and give no credit until OnChange
+	Reject                       // refuse it to its publisher, and give it to nobody
 )
 
 // Admission is the answer of Store.Admit.
@@ -82,8 +126,8 @@ type Admission struct {
 	Partitioned bool
 	// Queue reports, with Captured, that the address is a queue.
 	Queue bool
-	// Refuses says of Captured why this very message is refused all the same, nil if it is not, by what is in front of its body; nil if none is.
-	Refuses func(head *amqp.Sections) *amqp.Error
+	// Check says of Captured why this very message is refused all the same, nil if it is not, by what is in front of its body; nil if none is.
+	Check func(head *amqp.Sections) *amqp.Error
 }
 
 // Unrouted is the answer to a publish that nobody wanted.
@@ -102,8 +146,8 @@ type Publish struct {
 	// Payload is the message as it came, without delivery annotations. It belongs to the store until the receipt is
 	// answered, and must not be changed.
 	Payload []byte
-	// Rest is set if the message is larger than MaxCaptured: Payload is its beginning then, up to the body at least.
-	Rest    Rest
+	// Tail is set if the message is larger than MaxCaptured: Payload is its beginning then, up to the body at least.
+	Tail    Tail
 	Settled bool // the publisher wants no answer; the receipt is answered all the same
 	Receipt Receipt
 	// Key is what the message is known by if it is published again; nil: it never is.
@@ -126,45 +170,45 @@ type Deduplication struct {
 	Window KeyWindow
 }
 
-// Rest is what follows the beginning of a large message. Of a publish the store reads it as it comes in, and closes it when it is done. If the rest fails, its publisher
+// Tail is what follows the beginning of a large message. Of a publish the store reads it as it comes in, and closes it when it is done. If the rest fails, its publisher
 // has aborted the message: it is not to be kept, and there is no answer. Of a delivery the router reads it as its client takes it.
-type Rest interface {
+type Tail interface {
 	// Read is that of io.Reader, but never waits: 0 without an error says that there is nothing yet. io.EOF is the message's end, any other error says that
 	// there will be no more of it. It takes locks of connections.
 	Read(b []byte) (int, error)
-	// OnMore sets what is called, on any goroutine, when there is more after a Read that found nothing. To be set before the first.
-	OnMore(func())
+	// OnReadable sets what is called, on any goroutine, when there is more after a Read that found nothing. To be set before the first.
+	OnReadable(func())
 	// Close lets go of what was not read. It may be called again, but not while Read runs.
 	Close()
 }
 
-// StoredRest is the rest of a message from the store, which counts its bytes until they are written.
-type StoredRest interface {
-	Rest
+// DeliveryTail is the rest of a message from the store, which counts its bytes until they are written.
+type DeliveryTail interface {
+	Tail
 	Written(n int)
 }
 
 // Receipt is told once what became of a message, from any goroutine.
-type Receipt interface{ Answered(Answer) }
+type Receipt interface{ Done(Result) }
 
-// AnswerKind is what became of a message given to the store.
-type AnswerKind uint8
+// ResultKind is what became of a message given to the store.
+type ResultKind uint8
 
 const (
-	Kept    AnswerKind = iota // on a majority of disks
-	NoView                    // no subscription wants it: what direct subscribers say counts
-	Refused                   // it is not kept, and never will be
-	Unknown                   // it may be kept or not
-	Others                    // it is not kept, and this is what others have made of it than this router's clients
+	Committed ResultKind = iota // on a majority of disks
+	Unmatched                   // no subscription wants it: what direct subscribers say counts
+	Rejected                    // it is not kept, and never will be
+	Unknown                     // it may be kept or not
+	Forwarded                   // it is not kept, and this is what others have made of it than this router's clients
 )
 
-// Answer is what became of a message given to the store.
-type Answer struct {
-	Kind  AnswerKind
-	Err   *amqp.Error        // of Refused
-	State amqp.DeliveryState // of Others: an outcome
-	Alone bool               // likewise: they are the only ones who could take it, so that its publisher hears just that
-	Taken bool               // a subscriber beyond this edge has taken it, which ends its pacing
+// Result is what became of a message given to the store.
+type Result struct {
+	Kind      ResultKind
+	Err       *amqp.Error        // of Refused
+	State     amqp.DeliveryState // of Others: an outcome
+	Exclusive bool               // likewise: they are the only ones who could take it, so that its publisher hears just that
+	Taken     bool               // a subscriber beyond this edge has taken it, which ends its pacing
 }
 
 // SubscribeRequest is what a link says about the durable subscription that it wants.
@@ -175,15 +219,15 @@ type SubscribeRequest struct {
 	// Lookup: the source was null. Find the subscription, don't make one.
 	Lookup bool
 	// Shared: an ordinary receiver on an address that is. Its link names no subscription, and leaves nothing behind.
-	Shared     bool
+	Queue      bool
 	Source     *amqp.Source // nil with Lookup
 	Properties map[amqp.Symbol]any
 	// Capabilities are the source capabilities desired by a Lookup (`shared`, `global`).
 	Capabilities []amqp.Symbol
 	// MaxMessageSize is the largest message that the link takes, in bytes; 0 means no limit.
 	MaxMessageSize uint64
-	// Claims are what the client says of deliveries that it had on an earlier link. What it has decided about is to be committed before Attached.
-	Claims []Claim
+	// Unsettled are what the client says of deliveries that it had on an earlier link. What it has decided about is to be committed before Attached.
+	Unsettled []Unsettled
 }
 
 // Handle stands for one delivery of a subscription.
@@ -193,37 +237,37 @@ type Handle struct {
 	Count uint32 // distinguishes the attempts to deliver one message
 }
 
-// Stored is a message from the store.
-type Stored struct {
+// Delivery is a message from the store.
+type Delivery struct {
 	Handle  Handle
 	Address string
 	Payload []byte // not to be changed
-	// Rest is set if Payload is the beginning of a large message: so many bytes more. An outcome ends it.
-	Rest     StoredRest
-	RestSize uint64
-	// Lent is told when the payload is out of the router's memory.
-	Lent endpoint.Releaser
+	// Tail is set if Payload is the beginning of a large message: so many bytes more. An outcome ends it.
+	Tail     DeliveryTail
+	TailSize uint64
+	// Buffer is told when the payload is out of the router's memory.
+	Buffer interface{ Release() }
 	// Redelivered: it may have been delivered before (header.first-acquirer=false).
 	Redelivered bool
 	// DeliveryCount is added to the delivery-count that the publisher set.
 	DeliveryCount uint32
-	// Since is when it was kept, by this node's clock, of a message with a time to live; else zero.
-	Since time.Time
-	Gap   *Gap
-	// Notes is what its subscriber has put into its annotations with earlier outcomes: a modified one, encoded. Nil: nothing.
-	Notes []byte
+	// StoredAt is when it was kept, by this node's clock, of a message with a time to live; else zero.
+	StoredAt time.Time
+	Gap      *Gap
+	// Annotations is what its subscriber has put into its annotations with earlier outcomes: a modified one, encoded. Nil: nothing.
+	Annotations []byte
 	// Ready: Payload is all that the client gets, in Format; what is said of it above is in it already.
-	Ready  bool
-	Format uint32
+	Encoded bool
+	Format  uint32
 }
 
-// letGo is the end of a message that does not go out.
-func (m *Stored) letGo() {
-	if m.Rest != nil {
-		m.Rest.Close()
+// Discard is the end of a message that does not go out.
+func (m *Delivery) Discard() {
+	if m.Tail != nil {
+		m.Tail.Close()
 	}
-	if m.Lent != nil {
-		m.Lent.Release()
+	if m.Buffer != nil {
+		m.Buffer.Release()
 	}
 }
 
@@ -266,7 +310,7 @@ type Consumer interface {
 	Attached(SubscriptionInfo)
 	// Refused: there is no subscription, for this reason. Nothing more is called.
 	Refused(*amqp.Error)
-	Deliver(Stored)
+	Deliver(Delivery)
 	// Settled: the outcomes of these deliveries are committed.
 	Settled([]Handle)
 	// Overdue: these deliveries have been unsettled for too long. They are to be taken back from the client, and Outcome to say so.
@@ -292,25 +336,25 @@ type Subscription interface {
 	// Detach ends the hold. done is called once, when the outcomes before it are committed (and the subscription is
 	// removed, if that is what the ending means), or after a while; its error is why it could not be removed.
 	// Deliveries without an Outcome come again with a higher delivery-count and no failure counted.
-	Detach(e Ending, done func(*amqp.Error))
-	// Later says that the session or connection of a detached link has ended, too.
-	Later(e Event)
+	Detach(e DetachInfo, done func(*amqp.Error))
+	// ParentEnded says that the session or connection of a detached link has ended, too.
+	ParentEnded(e EndEvent)
 }
 
-// Ending says how a link has ended.
-type Ending struct {
+// DetachInfo says how a link has ended.
+type DetachInfo struct {
 	// Closed: the peer's detach had closed=true.
 	Closed bool
 	// Mistaken: it carried an error, or answered a detach of ours, or the link was lost. Then Closed doesn't count.
-	Mistaken bool
-	Event    Event
+	Abnormal bool
+	Event    EndEvent
 }
 
-// Event is what ended a link, in the order of the terminus expiry policies (3.5.6).
-type Event uint8
+// EndEvent is what ended a link, in the order of the terminus expiry policies (3.5.6).
+type EndEvent uint8
 
 const (
-	LinkDetach Event = iota + 1
+	LinkDetach EndEvent = iota + 1
 	SessionEnd
 	ConnectionClose
 )
@@ -324,7 +368,7 @@ func (NoStore) Admit(string) Admission { return Admission{} }
 var errNoQueues = amqp.Errorf(amqp.ErrCondNotImplemented, "queues need a waypoint, and this router has none")
 
 // AdmitQueue refuses.
-func (NoStore) AdmitQueue(string) Admission { return Admission{Kind: Refuse, Err: errNoQueues} }
+func (NoStore) AdmitQueue(string) Admission { return Admission{Kind: Reject, Err: errNoQueues} }
 
 // ResolveQueue refuses to create a queue.
 func (NoStore) ResolveQueue(_ string, create bool, done func(bool, *amqp.Error)) bool {
@@ -337,14 +381,14 @@ func (NoStore) ResolveQueue(_ string, create bool, done func(bool, *amqp.Error))
 // OnQueue does nothing.
 func (NoStore) OnQueue(func(string)) {}
 
-// Pass counts nothing.
-func (NoStore) Pass(string) bool { return true }
+// CountPartitioned counts nothing.
+func (NoStore) CountPartitioned(string) bool { return true }
 
 // Publish is never called.
-func (NoStore) Publish(p Publish) { p.Receipt.Answered(Answer{Kind: NoView}) }
+func (NoStore) Publish(p Publish) { p.Receipt.Done(Result{Kind: Unmatched}) }
 
-// OnChange does nothing.
-func (NoStore) OnChange(func()) {}
+// OnAdmissionChange does nothing.
+func (NoStore) OnAdmissionChange(func()) {}
 
 // Pressure is none.
 func (NoStore) Pressure(string) Pressure { return Pressure{} }
@@ -364,8 +408,8 @@ func (NoStore) OnPolicy(func()) {}
 // Policies is nothing.
 func (NoStore) Policies() []byte { return nil }
 
-// Unconfirmed is never.
-func (NoStore) Unconfirmed() time.Duration { return 0 }
+// PartitionedFor is never.
+func (NoStore) PartitionedFor() time.Duration { return 0 }
 
 // Priority is each message's own.
 func (NoStore) Priority(string) (uint8, bool) { return 0, false }
@@ -379,13 +423,21 @@ func (NoStore) EndToEnd(string) bool { return false }
 // Subscribe refuses.
 func (NoStore) Subscribe(_ SubscribeRequest, c Consumer) Subscription {
 	go c.Refused(amqp.Errorf(amqp.ErrCondNotImplemented, "no waypoint can be reached from this router: durable subscriptions need one"))
-	return noSubscription{}
+	return NoSubscription{}
 }
 
-type noSubscription struct{}
+type NoSubscription struct{}
 
-func (noSubscription) Credit(uint64, uint32, bool)          {}
-func (noSubscription) Outcome(Handle, amqp.DeliveryState)   {}
-func (noSubscription) Oversized(Handle, uint64, uint64)     {}
-func (noSubscription) Detach(_ Ending, f func(*amqp.Error)) { f(nil) }
-func (noSubscription) Later(Event)                          {}
+func (NoSubscription) Credit(uint64, uint32, bool) {}
+
+func (NoSubscription) Outcome(Handle, amqp.DeliveryState) {}
+
+func (NoSubscription) Oversized(Handle, uint64, uint64) {}
+
+func (NoSubscription) Detach(_ DetachInfo, f func(*amqp.Error)) { f(nil) }
+
+func (NoSubscription) ParentEnded(EndEvent) {}
+
+func (l PressureLevel) String() string {
+	return [...]string{"ok", "warn", "low", "full"}[min(l, PressureFull)]
+}
