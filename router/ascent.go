@@ -12,7 +12,7 @@ import (
 
 // ascent is one connection to a node above.
 type ascent struct {
-	endpoint.Unhandled
+	endpoint.BaseHandler
 	uplink  *uplink
 	number  uint64 // no other has it
 	address string
@@ -79,8 +79,8 @@ func (a *ascent) Opened(c *endpoint.Conn, remote *amqp.Open) {
 func (a *ascent) Attached(l endpoint.Link) {
 	if r, ok := l.(*endpoint.Receiver); ok && l.Pending() && l.Remote().Target != nil && l.Remote().Target.Address == linkStream {
 		l.SetData(&directIn{router: a.uplink.router, link: r, streams: true})
-		r.StreamAbove(MaxCaptured)
-		r.Accept(l.Answer(), inboundCredit)
+		r.SetStreamThreshold(MaxCaptured)
+		r.Accept(l.AttachResponse(), inboundCredit)
 		return
 	}
 	if x, ok := l.Data().(climber); ok {
@@ -269,8 +269,8 @@ func (a *ascent) Resumed(r *endpoint.Receiver, d *endpoint.Delivery) {
 	}
 }
 
-// Flowed hands on what a durable subscriber is told of its backlog.
-func (a *ascent) Flowed(r *endpoint.Receiver, properties map[amqp.Symbol]any) {
+// SenderFlow hands on what a durable subscriber is told of its backlog.
+func (a *ascent) SenderFlow(r *endpoint.Receiver, properties map[amqp.Symbol]any) {
 	if x, ok := r.Data().(*upSubscription); ok {
 		x.consumer.State(store.SubscriptionState{Backlog: uint64(r.Available()), Properties: properties})
 	}
@@ -283,8 +283,8 @@ func (a *ascent) Drained(r *endpoint.Receiver) {
 	}
 }
 
-// Streamed grants the credit of a large copy.
-func (a *ascent) Streamed(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
+// StreamEnded grants the credit of a large copy.
+func (a *ascent) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
 	if sub, ok := r.Data().(*upSubscription); ok {
 		if ref, given := st.Data().(endpoint.DeliveryRef); !whole {
 			sub.aborted(ref, given)

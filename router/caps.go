@@ -77,14 +77,14 @@ func (m *nodes) admitNode(nc net.Conn, name string) *amqp.Error {
 func (r *Router) refuseConnection(ctx context.Context, nc net.Conn, cfg endpoint.Config, what string, why *amqp.Error) {
 	r.metrics.refused.WithLabelValues(what).Inc()
 	// What it says of itself does not matter.
-	cfg.Authenticate = &endpoint.Authentication{Anonymous: true, Bare: true, Check: func(_, user, _ string) (string, error) { return user, nil }}
+	cfg.Authenticate = &endpoint.Authentication{Anonymous: true, AllowNoSASL: true, Check: func(_, user, _ string) (string, error) { return user, nil }}
 	err := endpoint.Accept(nc, cfg, refusal{err: why}).Run(ctx)
 	r.cfg.Logger.Debug("a client's connection was refused", "what", what, "remote", nc.RemoteAddr().String(), "error", err)
 }
 
 // refusal is the handler of connections that are refused.
 type refusal struct {
-	endpoint.Unhandled
+	endpoint.BaseHandler
 	err *amqp.Error
 }
 

@@ -26,7 +26,7 @@ func (m *nodes) newCarriers() *tunnel.Carriers {
 			}
 			return nil
 		},
-		Prepare: endpoint.Promptly, Confirmed: endpoint.Confirmed, Next: m.ways.next,
+		Prepare: endpoint.LimitUnsent, BytesAcked: endpoint.BytesAcked, Next: m.ways.next,
 		Connect: func(ctx context.Context, neighbour string) (net.Conn, bool, error) {
 			n := m.named(neighbour)
 			if n == nil || n.peer.Address == "" {
@@ -40,9 +40,9 @@ func (m *nodes) newCarriers() *tunnel.Carriers {
 		Memory:   cfg.Memory / 8,
 		Count: func(bytes int64) {
 			if bytes > 0 {
-				m.router.budget.Take(bytes)
+				m.router.budget.Charge(bytes)
 			} else {
-				m.router.budget.Give(-bytes)
+				m.router.budget.Release(-bytes)
 			}
 		},
 	})

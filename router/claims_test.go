@@ -42,7 +42,7 @@ func TestTags(t *testing.T) {
 
 // reader is a subscriber that attaches with an unsettled map, and notes what comes.
 type reader struct {
-	endpoint.Unhandled
+	endpoint.BaseHandler
 	attach   amqp.Attach
 	credit   uint32
 	attached chan *amqp.Attach

@@ -13,7 +13,7 @@ import (
 // clients handles a connection of a client. What a link is for is told by its data: a *publisher, a *consumer or
 // a *durable.
 type clients struct {
-	endpoint.Unhandled
+	endpoint.BaseHandler
 	router    *Router
 	links     map[endpoint.Link]struct{} // that have a place; a handler serves one connection
 	named     map[linkName]endpoint.Link // non-durable links
@@ -119,7 +119,7 @@ func (h *clients) attachPublisher(l *endpoint.Receiver, remote attachRequest) *a
 		p.answered, p.early = map[endpoint.DeliveryRef]bool{}, map[endpoint.DeliveryRef]struct{}{}
 	}
 	l.SetData(p)
-	answer := l.Answer()
+	answer := l.AttachResponse()
 	if !target.Dynamic {
 		target.Address = answer.Target.Address // echo the client's spelling
 	}
@@ -147,7 +147,7 @@ func (h *clients) attachPublisher(l *endpoint.Receiver, remote attachRequest) *a
 // left forgets a publisher whose link is gone.
 func (h *clients) left(p *publisher, l endpoint.Link, how endpoint.Detached) {
 	h.router.publishers.remove(p)
-	h.router.budget.Give(p.past.size.Swap(0))
+	h.router.budget.Release(p.past.size.Swap(0))
 	if p.relay != nil {
 		h.router.relays.remove(p)
 	} else {
@@ -242,7 +242,7 @@ func (h *clients) acceptConsumer(c *consumer, source *amqp.Source, queue bool) {
 		h.joinQueue(c)
 		return
 	}
-	answer := l.Answer()
+	answer := l.AttachResponse()
 	if !source.Dynamic {
 		source.Address = answer.Source.Address // echo the client's spelling
 	}
@@ -279,7 +279,7 @@ func isDurable(a *amqp.Attach) bool {
 // force): each receiver gets a copy of what it selects, unless its address is one of anycast.go; there is no durability, and there are no other filters.
 func directSource(wished *amqp.Source) (source *amqp.Source, selects *selector.Selector, err *amqp.Error) {
 	s := *wished
-	text, _, err := selector.Of(s.Filter)
+	text, _, err := selector.FromFilters(s.Filter)
 	if err == nil && text != "" {
 		var wrong error
 		if selects, wrong = selector.Parse(text); wrong != nil {
@@ -289,7 +289,7 @@ func directSource(wished *amqp.Source) (source *amqp.Source, selects *selector.S
 	if err != nil {
 		return nil, nil, err
 	}
-	s.Filter = selector.Filters(s.Filter, text)
+	s.Filter = selector.ResponseFilters(s.Filter, text)
 	s.Durable, s.Timeout, s.DynamicNodeProperties = amqp.DurabilityNone, 0, nil
 	switch s.DefaultOutcome.(type) {
 	case amqp.Accepted, amqp.Rejected, amqp.Released, amqp.Modified:

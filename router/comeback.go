@@ -125,7 +125,7 @@ func (p *publisher) names(known map[string]*fate, unsettled []amqp.UnsettledDeli
 	}
 	size := int64(len(list)) * fateSize
 	p.past.size.Store(size)
-	p.router.budget.Take(size)
+	p.router.budget.Charge(size)
 	return list
 }
 
@@ -150,7 +150,7 @@ func (h *clients) Resumed(r *endpoint.Receiver, in *endpoint.Delivery) {
 		r.Grant(1, r.Conn().Batch())
 		return
 	}
-	as := &delivery{ref: in.Ref, second: in.Second}
+	as := &delivery{ref: in.Ref, second: in.SettleSecond}
 	all := &h.router.departures
 	all.mu.Lock()
 	state, void := f.state, f.void
@@ -197,7 +197,7 @@ func (h *clients) leaves(p *publisher, d endpoint.Detached) {
 	case nameless(p.link.Conn()):
 	case shared:
 		all.addLocked(&departure{container: h.container, name: name, shared: true})
-	case d.Closed && !d.Answer && d.Err == nil || elsewhere || nodes.news.Load() != news:
+	case d.Closed && !d.Response && d.Err == nil || elsewhere || nodes.news.Load() != news:
 	default:
 		all.keepLocked(h.container, name, joined(before, p.depart()))
 	}
@@ -237,7 +237,7 @@ func (p *publisher) depart() map[string]*fate {
 	known := map[string]*fate{}
 	maps.Copy(known, p.past.resumes) // named, and not resumed
 	p.past.fates = map[endpoint.DeliveryRef]*fate{}
-	for _, o := range p.link.Remains() {
+	for _, o := range p.link.TakeUnsettled() {
 		var f *fate
 		if o.Resumed {
 			if f = p.past.waits[o.Ref]; f == nil {
@@ -269,7 +269,7 @@ func (p *publisher) late(d *delivery, state amqp.DeliveryState, b *endpoint.Batc
 	all := &p.router.departures
 	all.mu.Lock()
 	if f.state == nil {
-		f.state = endpoint.Brief(state)
+		f.state = endpoint.CompactState(state)
 	}
 	to, as := f.to, f.as
 	f.to, f.as = nil, nil
@@ -318,7 +318,7 @@ func (a *departures) addLocked(x *departure) {
 	a.all[container][name] = x
 	a.order = append(a.order, x)
 	a.bytes += x.size
-	a.router.budget.Take(x.size)
+	a.router.budget.Charge(x.size)
 	if a.taken > len(a.order)/2 {
 		a.order = slices.DeleteFunc(a.order, func(x *departure) bool { return x.size == 0 })
 		a.taken = 0
@@ -355,7 +355,7 @@ func (a *departures) takeLocked(container, name key) map[string]*fate {
 		delete(a.all, container)
 	}
 	a.bytes -= x.size
-	a.router.budget.Give(x.size)
+	a.router.budget.Release(x.size)
 	known := x.fates
 	*x = departure{}
 	a.taken++

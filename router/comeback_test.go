@@ -16,7 +16,7 @@ import (
 
 // traveller is a publisher that loses its connection and comes back, always as the same container and link.
 type traveller struct {
-	endpoint.Unhandled
+	endpoint.BaseHandler
 	t        *testing.T
 	attach   amqp.Attach
 	answer   *amqp.Attach // set before link is told

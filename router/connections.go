@@ -134,7 +134,7 @@ func (r *Router) Connections(s Selection, from uint64, most int) (infos []Connec
 
 // uses tells whether a link is on an address.
 func (x *connection) uses(address string) bool {
-	for from, more := (endpoint.LinkPlace{}), true; more; {
+	for from, more := (endpoint.LinkPosition{}), true; more; {
 		var links []endpoint.LinkInfo
 		links, from, more = x.conn.Links(from)
 		for i := range links {
@@ -172,7 +172,7 @@ func (r *Router) CloseConnection(number uint64, reason string) (ConnectionInfo, 
 func (r *Router) TraceConnection(number uint64, payload int) (*endpoint.Trace, error) {
 	x := r.connections.find(number)
 	if x == nil {
-		return nil, endpoint.ErrGone
+		return nil, endpoint.ErrClosed
 	}
 	return x.conn.Trace(payload)
 }

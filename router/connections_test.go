@@ -73,7 +73,7 @@ func TestConnectionsAreListedAndClosed(t *testing.T) {
 	if _, there := r.CloseConnection(found[0].Number, "again"); there {
 		t.Error("it was closed twice")
 	}
-	if _, err := r.TraceConnection(found[0].Number, 0); !errors.Is(err, endpoint.ErrGone) {
+	if _, err := r.TraceConnection(found[0].Number, 0); !errors.Is(err, endpoint.ErrClosed) {
 		t.Errorf("trace of a connection that is gone: %v", err)
 	}
 }
@@ -282,7 +282,7 @@ func TestLinksAreListedWhileTheyChange(t *testing.T) {
 		case <-time.After(hangs):
 			t.Fatal("nothing is traced")
 		}
-		frames, _, _ := trace.Take(100)
+		frames, _, _ := trace.Next(100)
 		traced += len(frames)
 		trace.Close()
 	}

@@ -72,7 +72,7 @@ func (t *table) changeLocked() (begun []*change) {
 			case c.way == "" || c.way == way:
 				c.link, c.way = link, way
 			default:
-				c.change = &change{table: t, course: c, urgency: endpoint.Bulk + endpoint.Urgency(rank), old: c.link, oldWay: c.way, note: before, patience: t.patience}
+				c.change = &change{table: t, course: c, urgency: endpoint.PriorityLow + endpoint.Priority(rank), old: c.link, oldWay: c.way, note: before, patience: t.patience}
 				begun = append(begun, c.change)
 			}
 		}
@@ -84,7 +84,7 @@ func (t *table) changeLocked() (begun []*change) {
 type change struct {
 	table    *table
 	course   *course
-	urgency  endpoint.Urgency
+	urgency  endpoint.Priority
 	old      *outlet
 	oldWay   string
 	note     *amqp.Change // of the copies that have gone the old way
@@ -148,7 +148,7 @@ func (o *outlet) passed() uint64 {
 	if o.sender == nil {
 		return 0
 	}
-	return o.sender.Conn().Confirmed()
+	return o.sender.Conn().BytesAcked()
 }
 
 // moved tells whether more than heartbeats has gone over a connection between two looks.

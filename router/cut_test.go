@@ -330,7 +330,7 @@ func TestWhatABrokenLinkHadTakenIsCounted(t *testing.T) {
 	reaches(t, a, "news", 1)
 	s, n := sender(t, a, "news", nil), a.nodes.named("b")
 	n.mu.Lock()
-	link := n.direct.links()[rank(endpoint.Usual)]
+	link := n.direct.links()[rank(endpoint.PriorityNormal)]
 	n.mu.Unlock()
 	x.shut.Store(true)
 	defer x.shut.Store(false)

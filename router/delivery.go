@@ -26,7 +26,7 @@ type delivery struct {
 	any     *anycast // whose one copy it is; nil: there is one for everybody
 	stream  *stream  // nil if all is in
 	mark    bool     // it is none, but says that others will not come this way (courses.go)
-	urgency endpoint.Urgency
+	urgency endpoint.Priority
 	turn    uint64     // among any's; guarded by any.mu
 	lent    bool       // its copy is at another node, and may come back; likewise
 	key     *store.Key // of a producer's message
@@ -105,7 +105,7 @@ func verdictOf(state amqp.DeliveryState) (verdict, *amqp.Error) {
 
 // newDelivery begins a delivery, of which its distributor holds the bytes until distributed or done.
 func newDelivery(from origin, in *endpoint.Delivery) *delivery {
-	d := &delivery{from: from, ref: in.Ref, settled: in.Settled, presettled: in.Settled, second: in.Second, format: in.Format, msg: in.Message.Retain(), open: 1, holds: 1}
+	d := &delivery{from: from, ref: in.Ref, settled: in.Settled, presettled: in.Settled, second: in.SettleSecond, format: in.Format, msg: in.Message.Retain(), open: 1, holds: 1}
 	if in.Stream != nil {
 		d.streams(in.Stream)
 	}

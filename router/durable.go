@@ -100,7 +100,7 @@ func (d *durable) Attached(info store.SubscriptionInfo) {
 		d.credit()
 		return
 	}
-	answer := d.link.Answer()
+	answer := d.link.AttachResponse()
 	source := info.Source
 	if answer.Source != nil {
 		source.Address = answer.Source.Address // echo the client's spelling
@@ -109,7 +109,7 @@ func (d *durable) Attached(info store.SubscriptionInfo) {
 	answer.Properties = info.Properties
 	d.mu.Lock()
 	if d.link.Remote().Unsettled != nil {
-		answer.Unsettled = d.resumed.answer(info.Undecided, d.link.Conn().MaxAttach())
+		answer.Unsettled = d.resumed.answer(info.Undecided, d.link.Conn().MaxAttachSize())
 	}
 	over := d.over
 	d.attached, d.name, d.request.Unsettled = !over, info.Name, nil
@@ -207,7 +207,7 @@ func (d *durable) sendLocked(m *store.Delivery) sendResult {
 		d.returnOversizedLocked(m, size)
 		return returned
 	}
-	message := endpoint.LendMessage(m.Payload, m.Buffer)
+	message := endpoint.NewBorrowedMessage(m.Payload, m.Buffer)
 	out.Message = message
 	d.resumed.name(m.Handle, &out)
 	if m.Tail != nil {
@@ -340,7 +340,7 @@ func (d *durable) watchCommitLocked(progress bool) {
 	case d.edge != nil:
 	case d.commit == nil:
 		d.commit = time.AfterFunc(timeout, func() {
-			d.link.Sever(amqp.Errorf(amqp.ErrCondDetachForced,
+			d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced,
 				"no acknowledgement was committed for %v, and the messages may be delivered again; attach again when the cluster has a quorum", timeout))
 		})
 	case progress:
@@ -453,7 +453,7 @@ func (d *durable) detached(how endpoint.Detached) {
 	// However a client leaves, by a detach, an end, a close or all at once: it has no answer before its outcomes are safe, and may come back then.
 	safe := func() {}
 	if d.edge == nil {
-		safe = d.link.Session().Hold()
+		safe = d.link.Session().HoldEnd()
 	}
 	ending, done := endingOf(how), func(*amqp.Error) { safe() }
 	switch {
@@ -462,7 +462,7 @@ func (d *durable) detached(how endpoint.Detached) {
 		if d.edge != nil {
 			ending.Event = store.LinkDetach // its client has lost nothing, as far as is known here: see below.Closed
 		}
-	case how.Answer:
+	case how.Response:
 		ending = store.DetachInfo{Abnormal: true, Event: store.LinkDetach}
 	default:
 		d.link.HoldDetach()

@@ -149,9 +149,9 @@ func (h *below) dismiss() {
 func edgeConfig(r *Router) endpoint.Config {
 	cfg := r.nodes.config()
 	// It brings what clients publish, who are held back as if they were here.
-	cfg.Internal, cfg.StreamAbove = false, r.cfg.StreamAbove
+	cfg.Internal, cfg.StreamThreshold = false, r.cfg.StreamAbove
 	cfg.ChannelMax, cfg.HandleMax, cfg.MaxLinks, cfg.MaxAttachBytes = 65535, 65535, 1<<17, 64<<20
-	cfg.MaxRefused = 2 * maxAsking // those of one burst may not be detached yet when the next one comes
+	cfg.MaxRefusedLinks = 2 * maxAsking // those of one burst may not be detached yet when the next one comes
 	return cfg
 }
 
@@ -198,20 +198,20 @@ func (h *below) Attached(l endpoint.Link) {
 	case *endpoint.Receiver:
 		if name == linkEdge || name == linkWaypoint {
 			l.SetData(name)
-			l.Accept(l.Answer(), inboundCredit)
+			l.Accept(l.AttachResponse(), inboundCredit)
 			return
 		}
 	case *endpoint.Sender:
 		switch name {
 		case linkEdge:
 			l.SetData(name)
-			if l.Accept(l.Answer()) {
+			if l.Accept(l.AttachResponse()) {
 				h.begin(l)
 			}
 			return
 		case linkWaypoint:
 			l.SetData(name)
-			if l.Accept(l.Answer()) {
+			if l.Accept(l.AttachResponse()) {
 				h.mu.Lock()
 				h.bodies.link = l
 				h.mu.Unlock()
@@ -221,7 +221,7 @@ func (h *below) Attached(l endpoint.Link) {
 			h.out = &nodeOutlet{outlet{router: h.router, sender: l, node: h.name, edge: true, mode: amqp.SenderMixed, window: h.router.cfg.NodeWindow, open: h.streams.link}}
 			h.streams.connect(&h.out.outlet)
 			l.SetData(h.out)
-			l.Accept(l.Answer())
+			l.Accept(l.AttachResponse())
 			return
 		}
 		if _, says := l.Remote().Properties[propEdgeOwner]; !says { // it was too large for a frame, and is not to be somebody else's

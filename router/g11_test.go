@@ -16,7 +16,7 @@ import (
 
 // rawSender sends bytes as they are, and hears what becomes of them.
 type rawSender struct {
-	endpoint.Unhandled
+	endpoint.BaseHandler
 	attach   amqp.Attach
 	credit   chan *endpoint.Sender
 	outcomes chan *endpoint.Outcome

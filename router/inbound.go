@@ -12,7 +12,7 @@ import (
 // inbound is a connection that another node has dialled: what it tells, what it asks of the waypoint, and copies for
 // the clients of this node.
 type inbound struct {
-	endpoint.Unhandled
+	endpoint.BaseHandler
 	nodes  *nodes
 	caller *node // who it is said to be; nil: it says so itself
 	from   *node
@@ -60,15 +60,15 @@ func (in *inbound) Attached(l endpoint.Link) {
 	case linkControl, linkWaypoint:
 		l.SetData(name)
 	case directLinks[0], directLinks[1], directLinks[2]:
-		l.SetData(&directIn{router: in.nodes.router, from: in.from, link: r, urgency: endpoint.Bulk + endpoint.Urgency(slices.Index(directLinks[:], name))})
+		l.SetData(&directIn{router: in.nodes.router, from: in.from, link: r, urgency: endpoint.PriorityLow + endpoint.Priority(slices.Index(directLinks[:], name))})
 	case linkStream:
 		l.SetData(&directIn{router: in.nodes.router, from: in.from, link: r, streams: true})
-		r.StreamAbove(MaxCaptured)
+		r.SetStreamThreshold(MaxCaptured)
 	default:
 		l.Refuse(amqp.Errorf(amqp.ErrCondNotFound, "there is no link %q between nodes", name))
 		return
 	}
-	answer := l.Answer()
+	answer := l.AttachResponse()
 	answer.MaxMessageSize = in.nodes.maxMessage()
 	in.from.behind(in, func() { r.Accept(answer, inboundCredit) })
 }
@@ -129,7 +129,7 @@ type directIn struct {
 	from    *node
 	link    *endpoint.Receiver
 	streams bool // it is for those that are streamed
-	urgency endpoint.Urgency
+	urgency endpoint.Priority
 	open    openDeliveries
 
 	// Of the last copy: the next one is mostly for the same nodes. Owned by the connection's reader goroutine.

@@ -134,7 +134,7 @@ func (r *route) goOn(d *delivery) {
 func (d *durable) sendLarge(m *store.Delivery, out *endpoint.Outgoing) error {
 	rest := m.Tail
 	feed := endpoint.NewFeed(out.Message, out.Tail, rest, func(bool) { rest.Close() })
-	rest.OnReadable(feed.More)
+	rest.OnReadable(feed.Fill)
 	out.Tap, out.Message, out.Tail = feed.Tap, nil, nil
 	_, err := d.link.Send(out, nil)
 	if err != nil {

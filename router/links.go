@@ -12,7 +12,7 @@ import (
 // LinkPlace is where a link of a client is at this node. Places are ordered.
 type LinkPlace struct {
 	Connection uint64
-	endpoint.LinkPlace
+	endpoint.LinkPosition
 }
 
 // LinkInfo is a link of a client at one moment, for operators.
@@ -49,9 +49,9 @@ func (r *Router) Links(s Selection, only uint64, from LinkPlace, most int) (info
 		if s.User != "" && owner(x.conn) != s.User {
 			continue
 		}
-		place := endpoint.LinkPlace{}
+		place := endpoint.LinkPosition{}
 		if x.number == from.Connection {
-			place = from.LinkPlace
+			place = from.LinkPosition
 		}
 		for again := true; again; {
 			var links []endpoint.LinkInfo
@@ -61,7 +61,7 @@ func (r *Router) Links(s Selection, only uint64, from LinkPlace, most int) (info
 					continue
 				}
 				if len(infos) == most {
-					return infos, LinkPlace{x.number, links[i].LinkPlace}, true
+					return infos, LinkPlace{x.number, links[i].LinkPosition}, true
 				}
 				infos = append(infos, describe(x, &links[i]))
 			}
@@ -120,9 +120,9 @@ func (p *publisher) describe(i *LinkInfo) {
 	case p.pressure.Level == store.PressureLow:
 		i.Stalled = Stall{p.pressed, p.pressure.Reason + " is low: it has less credit"}
 	case i.Credit == 0 && p.pacer.paced() > 0:
-		i.Stalled = Stall{i.Dry, "no credit: its messages wait for the fastest subscriber"}
+		i.Stalled = Stall{i.NoCreditSince, "no credit: its messages wait for the fastest subscriber"}
 	case i.Credit == 0:
-		i.Stalled = Stall{i.Dry, "no credit: its messages wait for their outcomes"}
+		i.Stalled = Stall{i.NoCreditSince, "no credit: its messages wait for their outcomes"}
 	}
 }
 
@@ -135,7 +135,7 @@ func (c *consumer) describe(i *LinkInfo) {
 		n, first := x.waits()
 		i.Waiting += n
 		if n > 0 && (stuck || i.Credit == 0) {
-			since = later(first, i.Dry)
+			since = later(first, i.NoCreditSince)
 		}
 	}
 	if !since.IsZero() {
@@ -186,7 +186,7 @@ func (d *durable) describe(i *LinkInfo) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	i.Subscription, i.Waiting, i.Backlog = d.name, len(d.waiting), d.backlog
-	if out := uint64(i.Unsettled + i.Queued); !i.Dry.IsZero() && (i.Waiting > 0 || d.backlog > out) {
-		i.Stalled = Stall{later(i.Dry, d.behind), whySlow(i, false)}
+	if out := uint64(i.Unsettled + i.Queued); !i.NoCreditSince.IsZero() && (i.Waiting > 0 || d.backlog > out) {
+		i.Stalled = Stall{later(i.NoCreditSince, d.behind), whySlow(i, false)}
 	}
 }

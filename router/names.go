@@ -62,7 +62,7 @@ func nameOf(l endpoint.Link) linkName {
 func (h *clients) claimName(l endpoint.Link) {
 	name := nameOf(l)
 	if old := h.named[name]; old != nil && old != l { // a consumer claims its name again when it joins a queue
-		old.Sever(amqp.Errorf(amqp.ErrCondStolen, "link %q was attached again on the same connection", l.Name()))
+		old.ForceDetach(amqp.Errorf(amqp.ErrCondStolen, "link %q was attached again on the same connection", l.Name()))
 	}
 	if h.named == nil {
 		h.named = map[linkName]endpoint.Link{}

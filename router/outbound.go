@@ -12,7 +12,7 @@ import (
 
 // outbound is a connection that this node has dialled to another one. Mostly that has one of these, and two while a better one takes over (succession.go).
 type outbound struct {
-	endpoint.Unhandled
+	endpoint.BaseHandler
 	node    *node
 	conn    *endpoint.Conn
 	cost    uint32          // 0: it goes through other nodes
@@ -97,7 +97,7 @@ func (x *outbound) attach(c *endpoint.Conn) error {
 func (x *outbound) Attached(l endpoint.Link) {
 	s, ok := l.(*endpoint.Sender)
 	if !ok {
-		x.Unhandled.Attached(l)
+		x.BaseHandler.Attached(l)
 		return
 	}
 	if _, ok := l.Data().(*streamOutlet); ok {
@@ -150,7 +150,7 @@ func (x *outbound) Detached(l endpoint.Link, d endpoint.Detached) {
 		return
 	}
 	x.leaves()
-	if !d.Lost && !(l.Data() == linkControl && d.Answer) {
+	if !d.Lost && !(l.Data() == linkControl && d.Response) {
 		l.Conn().Close(nil)
 	}
 }

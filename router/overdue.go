@@ -46,7 +46,7 @@ func (d *durable) Overdue(handles []store.Handle) {
 		}
 	}
 	if owed >= maxUnsettled || owed >= fewUnsettled && d.router.memory.short() {
-		d.link.Sever(amqp.Errorf(amqp.ErrCondDetachForced, "%d deliveries were taken back, unsettled for the ack-timeout, and have no outcome from the subscriber yet", owed))
+		d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced, "%d deliveries were taken back, unsettled for the ack-timeout, and have no outcome from the subscriber yet", owed))
 		return
 	}
 	if unsent {

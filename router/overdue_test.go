@@ -96,8 +96,8 @@ func TestG07WhatIsTakenBackIsNotKept(t *testing.T) {
 			st, sub := durableStore()
 			r := start(t, withStore(st))[0]
 			most := r.budget.Limit() / 16 * 13
-			r.budget.Take(most)
-			t.Cleanup(func() { r.budget.Give(most) })
+			r.budget.Charge(most)
+			t.Cleanup(func() { r.budget.Release(most) })
 			eventually(t, "memory is short", r.memory.short)
 			w := durableWire(t, r, mode, 1<<20)
 			w.say(&amqp.Flow{NextIncomingID: amqp.Some(uint32(0)), IncomingWindow: 1 << 20, OutgoingWindow: 1, Handle: amqp.Some(uint32(0)),

@@ -42,7 +42,7 @@ func (d *durable) detachWhenSettled(err *amqp.Error) {
 	var frames uint64
 	var deadline time.Time
 	for d.subscription() != nil {
-		if n, moved := d.link.Outstanding(), d.link.Moved(); n != outstanding || moved != frames {
+		if n, moved := d.link.Outstanding(), d.link.FramesWritten(); n != outstanding || moved != frames {
 			outstanding, frames, deadline = n, moved, time.Now().Add(settleGrace)
 		}
 		if outstanding == 0 || time.Now().After(deadline) {

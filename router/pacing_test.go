@@ -241,14 +241,14 @@ func TestG07PacedBytesAreBounded(t *testing.T) {
 		}
 	}
 	session := r.publishers.link().link.Session()
-	eventually(t, "the session is throttled", session.HeldBack)
+	eventually(t, "the session is throttled", session.Backpressured)
 	for m, i := first, 0; i < total; i++ {
 		if err := rcv.AcceptMessage(background(t), m); err != nil {
 			t.Fatal(err)
 		}
 		m = receive(t, rcv)
 	}
-	eventually(t, "the session is open again", func() bool { return !session.HeldBack() })
+	eventually(t, "the session is open again", func() bool { return !session.Backpressured() })
 }
 
 // A responder with one anonymous link serves a client while another client's temporary queue is stalled.

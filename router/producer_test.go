@@ -59,7 +59,7 @@ func newNaming(t *testing.T) *naming {
 func startNaming(t *testing.T, s *naming) *Router {
 	return start(t, func(c *Config) {
 		c.Store = s
-		c.Authenticate = &endpoint.Authentication{Anonymous: true, Bare: true, Check: func(_, user, _ string) (string, error) { return user, nil }}
+		c.Authenticate = &endpoint.Authentication{Anonymous: true, AllowNoSASL: true, Check: func(_, user, _ string) (string, error) { return user, nil }}
 	})[0]
 }
 

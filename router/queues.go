@@ -131,6 +131,6 @@ func (h *clients) joinQueue(c *consumer) {
 		err = h.attachShared(l, req.Attach, c)
 	}
 	if err != nil {
-		l.Sever(err)
+		l.ForceDetach(err)
 	}
 }

@@ -44,7 +44,7 @@ func (r *route) delivered(d *delivery, s *amqp.Sections, b *endpoint.Batch) {
 	}
 	d.urgency, d.onEnqueue = r.urgency(s), !r.endToEnd
 	targets := r.address.targets()
-	if note := targets.others.ways(endpoint.Usual).alone; targets.remote || note != nil {
+	if note := targets.others.ways(endpoint.PriorityNormal).alone; targets.remote || note != nil {
 		if err := d.address(s, &r.address.to, note); err != nil {
 			d.unreadable(err, b)
 			return

@@ -215,10 +215,10 @@ func (r *Router) client(ctx context.Context, nc net.Conn, scheme string) {
 	silences := r.nodes.silences.Load()
 	cfg := endpoint.Config{
 		ContainerID: r.cfg.Node, MaxFrameSize: r.cfg.MaxFrameSize, ChannelMax: r.cfg.ChannelMax, HandleMax: r.cfg.HandleMax,
-		MaxMessageSize: uint64(r.cfg.MaxMessageSize), StreamAbove: r.cfg.StreamAbove, WindowBytes: clientWindow, IdleTimeout: r.cfg.IdleTimeout, Authenticate: r.cfg.Authenticate,
+		MaxMessageSize: uint64(r.cfg.MaxMessageSize), StreamThreshold: r.cfg.StreamAbove, WindowBytes: clientWindow, IdleTimeout: r.cfg.IdleTimeout, Authenticate: r.cfg.Authenticate,
 		MaxLinks: int(r.cfg.HandleMax) + 1, Budget: r.budget, TLS: r.cfg.ClientTLS,
-		Offered:    []amqp.Symbol{CapabilityRelay},
-		Properties: r.openProperties(scheme),
+		OfferedCapabilities: []amqp.Symbol{CapabilityRelay},
+		Properties:          r.openProperties(scheme),
 	}
 	if scheme == SchemeWebSocket {
 		cfg.TLS = nil // WSB 5: TLS is beneath HTTP, or nowhere

@@ -219,7 +219,7 @@ func outletsOf(r *Router, address string) int {
 		return 0
 	}
 	others := a.targets().others
-	ways := others.ways(endpoint.Usual)
+	ways := others.ways(endpoint.PriorityNormal)
 	return len(a.targets().all) + len(others.all()) - ways.lost - len(ways.held)
 }
 

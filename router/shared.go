@@ -62,7 +62,7 @@ func (s *sharers) remove(d *durable) {
 
 // end ends a receiver whose address is shared no more.
 func (s *sharers) end(d *durable) {
-	d.link.Sever(amqp.Errorf(amqp.ErrCondDetachForced, "the policy of %q has changed: what is published to it is not kept any more for whoever comes; attach again", d.request.Source.Address))
+	d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced, "the policy of %q has changed: what is published to it is not kept any more for whoever comes; attach again", d.request.Source.Address))
 }
 
 // reshare ends the links that receive in another way than the policies say now, so that they come again.
@@ -92,6 +92,6 @@ func (r *Router) endDirect(o *outlet, address string) {
 	if o.edge {
 		r.edges.sendQueueStatus(o.node, address)
 	} else if !o.remote() {
-		o.sender.Sever(amqp.Errorf(amqp.ErrCondDetachForced, "the policy of %q has changed: what is published to it is kept, and goes to one receiver; attach again", address))
+		o.sender.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced, "the policy of %q has changed: what is published to it is kept, and goes to one receiver; attach again", address))
 	}
 }

@@ -122,16 +122,16 @@ func (p *publisher) restore(d *delivery, place bool, b *endpoint.Batch) {
 	}
 }
 
-// Streamed tells a publisher's message of its end.
-func (h *clients) Streamed(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
+// StreamEnded tells a publisher's message of its end.
+func (h *clients) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
 	if d, ok := st.Data().(*delivery); ok {
 		h.router.incoming.remove(d)
 		d.streamed(whole, r.Conn().Batch())
 	}
 }
 
-// Streamed tells a copy from another node of its end.
-func (in *inbound) Streamed(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
+// StreamEnded tells a copy from another node of its end.
+func (in *inbound) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
 	if d, ok := st.Data().(*delivery); ok {
 		d.streamed(whole, r.Conn().Batch())
 	}
@@ -164,7 +164,7 @@ func (o *outlet) tapLocked(d *delivery) *endpoint.Tap {
 
 // movesLocked notes whether the receiver has taken anything since the last time.
 func (o *outlet) movesLocked(now time.Time) {
-	if n := o.sender.Moved(); n != o.streams.moved || o.streams.since.IsZero() {
+	if n := o.sender.FramesWritten(); n != o.streams.moved || o.streams.since.IsZero() {
 		o.streams.moved, o.streams.since, o.streams.dead = n, now, false
 	}
 }
@@ -272,7 +272,7 @@ func (h *incoming) look(now time.Time, patience time.Duration, full bool) {
 	for d, was := range h.all {
 		in := d.stream.in
 		link := in.Receiver()
-		if size := in.Size(); size != was.size || full || link.Session().HeldBack() {
+		if size := in.Size(); size != was.size || full || link.Session().Backpressured() {
 			h.all[d] = progress{size, now}
 		} else if now.Sub(was.since) >= patience {
 			link.Detach(true, amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "nothing has come of the rest of a message for %v", patience))

@@ -144,7 +144,7 @@ func (x *outbound) wait(next *outbound, done func() bool) bool {
 	passed, since := uint64(0), time.Now()
 	for !done() {
 		now := time.Now()
-		if n := x.conn.Confirmed(); moved(passed, n) {
+		if n := x.conn.BytesAcked(); moved(passed, n) {
 			passed, since = n, now
 		}
 		if now.Sub(since) >= x.node.nodes.router.cfg.NodeWindow.time {

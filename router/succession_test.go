@@ -49,7 +49,7 @@ func TestWhatWaitsForABetterWayIsNotLate(t *testing.T) {
 	a, b := routers[0], routers[1]
 	r := receiver(t, b, "news", 10)
 	reaches(t, a, "news", 1)
-	link := a.nodes.named("b").inUse().direct.links()[rank(endpoint.Usual)]
+	link := a.nodes.named("b").inUse().direct.links()[rank(endpoint.PriorityNormal)]
 	link.holdBack(true)
 	if err := tell(sender(t, a, "news", nil), "hello", true); err != nil {
 		t.Fatal(err)

@@ -74,7 +74,7 @@ func (h *connections) all() ([]*connection, passage) {
 }
 
 func (x *connection) countAddresses(all map[string]*AddressTraffic) {
-	for from, more := (endpoint.LinkPlace{}), true; more; {
+	for from, more := (endpoint.LinkPosition{}), true; more; {
 		var links []endpoint.LinkInfo
 		links, from, more = x.conn.Links(from)
 		for i := range links {

@@ -55,7 +55,7 @@ func (x *audience) all() []string {
 var toNobody = &waysTo{}
 
 // ways is how copies of an urgency reach it.
-func (x *audience) ways(u endpoint.Urgency) *waysTo {
+func (x *audience) ways(u endpoint.Priority) *waysTo {
 	if x == nil {
 		return toNobody
 	}

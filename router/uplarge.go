@@ -71,13 +71,13 @@ func (x *upLarge) credit(above *ascent, l *endpoint.Sender) {
 	if head, tail := keyed(x.Key, x.Payload); head != nil {
 		beginning = append(head, tail...)
 	}
-	msg := endpoint.LendMessage(beginning, x)
+	msg := endpoint.NewBorrowedMessage(beginning, x)
 	feed := endpoint.NewFeed(msg, beginning, x, func(whole bool) {
 		x.whole.Store(whole)
 		x.Tail.Close()
 	})
 	msg.Release()
-	x.Tail.OnReadable(feed.More)
+	x.Tail.OnReadable(feed.Fill)
 	if _, err := l.Send(&endpoint.Outgoing{Tap: feed.Tap, Tag: appendEdgeTag(nil, u.number.Add(1), x.Type), Cookie: x}, l.Conn().Batch()); err != nil {
 		feed.Close()
 		x.Tail.Close()

@@ -75,11 +75,11 @@ const saidShare = 32
 func (x *upSubscription) decideLocked(d *upDelivery, state amqp.DeliveryState) {
 	u := x.uplink
 	if u.said.Load() > u.router.budget.Limit()/saidShare {
-		state = endpoint.Brief(state)
+		state = endpoint.CompactState(state)
 	}
 	d.state, d.size = state, amqp.StateFootprint(state)
 	u.said.Add(d.size)
-	u.router.budget.Take(d.size)
+	u.router.budget.Charge(d.size)
 }
 
 // forgetLocked forgets a delivery, if it is there.
@@ -91,7 +91,7 @@ func (x *upSubscription) forgetLocked(h store.Handle) {
 	delete(x.open, h)
 	if d.size != 0 {
 		x.uplink.said.Add(-d.size)
-		x.uplink.router.budget.Give(d.size)
+		x.uplink.router.budget.Release(d.size)
 	}
 }
 
@@ -128,7 +128,7 @@ func (x *upSubscription) ascend() {
 		MaxMessageSize: min(x.request.MaxMessageSize, u.router.nodes.maxMessage()),
 	}
 	if x.lasting && (len(x.open) > 0 || len(x.request.Unsettled) > 0) {
-		attach.Unsettled = x.unsettledLocked(a.conn.MaxAttach() - restOfAttach)
+		attach.Unsettled = x.unsettledLocked(a.conn.MaxAttachSize() - restOfAttach)
 	}
 	if _, err := s.NewReceiver(attach, 0, x); err != nil {
 		a.asking.answered(x)

@@ -237,7 +237,7 @@ func (w *upward) sendOneLocked(p *upPublish, b *endpoint.Batch) bool {
 	}
 	out.Prefix, out.Tail = keyed(p.Key, p.Payload)
 	p.lent.Add(1)
-	out.Message = endpoint.LendMessage(out.Tail, p)
+	out.Message = endpoint.NewBorrowedMessage(out.Tail, p)
 	var err error
 	p.ref, err = w.link.Send(&out, b)
 	out.Message.Release()

@@ -9,34 +9,34 @@ import (
 // one of them waits for holds up another. So order is kept among messages of one urgency.
 
 // urgencies is how many there are.
-const urgencies = int(endpoint.Urgent-endpoint.Bulk) + 1
+const urgencies = int(endpoint.PriorityHigh-endpoint.PriorityLow) + 1
 
 // directLinks are the names of the links, by urgency.
 var directLinks = [urgencies]string{linkDirect + ".bulk", linkDirect, linkDirect + ".urgent"}
 
 // rank is an urgency's place in arrays.
-func rank(u endpoint.Urgency) int { return int(u - endpoint.Bulk) }
+func rank(u endpoint.Priority) int { return int(u - endpoint.PriorityLow) }
 
 // urgencyOf is that of a message with this priority (3.2.1). Most have none, which is 4.
-func urgencyOf(priority uint8) endpoint.Urgency {
+func urgencyOf(priority uint8) endpoint.Priority {
 	switch {
 	case priority < amqp.DefaultPriority:
-		return endpoint.Bulk
+		return endpoint.PriorityLow
 	case priority > amqp.DefaultPriority:
-		return endpoint.Urgent
+		return endpoint.PriorityHigh
 	}
-	return endpoint.Usual
+	return endpoint.PriorityNormal
 }
 
 // urgency is that of a message: by the address's policy, or by its own header.
-func (r *route) urgency(s *amqp.Sections) endpoint.Urgency {
+func (r *route) urgency(s *amqp.Sections) endpoint.Priority {
 	if !r.own {
 		return urgencyOf(r.priority)
 	}
 	if h, err := s.Header(); err == nil {
 		return urgencyOf(h.Priority)
 	}
-	return endpoint.Usual // it has been read before, so this is never so
+	return endpoint.PriorityNormal // it has been read before, so this is never so
 }
 
 // linkFor finds the link for a copy; nil: there is none.
@@ -63,9 +63,9 @@ func (x *outbound) openDirect(usual *endpoint.Session) (main *nodeOutlet, err er
 	n, r := x.node, x.node.nodes.router
 	main = &nodeOutlet{}
 	ranks := &[urgencies]*outlet{}
-	for u := endpoint.Bulk; u <= endpoint.Urgent; u++ {
+	for u := endpoint.PriorityLow; u <= endpoint.PriorityHigh; u++ {
 		o, s := main, usual
-		if u != endpoint.Usual {
+		if u != endpoint.PriorityNormal {
 			o = &nodeOutlet{outlet{of: &main.outlet}}
 			if s, err = usual.Conn().Begin(); err != nil {
 				return nil, err
@@ -76,7 +76,7 @@ func (x *outbound) openDirect(usual *endpoint.Session) (main *nodeOutlet, err er
 		if o.sender, err = s.NewSender(attach, o); err != nil {
 			return nil, err
 		}
-		o.sender.SetUrgency(u)
+		o.sender.SetPriority(u)
 		o.router, o.node, o.mode, o.window = r, n.peer.Name, amqp.SenderMixed, r.cfg.NodeWindow
 		ranks[rank(u)] = &o.outlet
 	}

@@ -82,8 +82,8 @@ func TestUrgentMessagesGoFirst(t *testing.T) {
 	}
 	links := routers[0].nodes.named("b").direct.links()
 	eventually(t, "all wait for the cable, the alarm with the urgent ones", func() bool {
-		usual, _ := links[rank(endpoint.Usual)].sender.Queued()
-		urgent, _ := links[rank(endpoint.Urgent)].sender.Queued()
+		usual, _ := links[rank(endpoint.PriorityNormal)].sender.Queued()
+		urgent, _ := links[rank(endpoint.PriorityHigh)].sender.Queued()
 		return usual == few && urgent == few+1
 	})
 	cable.shut.Store(false)
@@ -138,7 +138,7 @@ func TestUrgentMessagesGoFirstOnTheWay(t *testing.T) {
 	publish(9, 10, few)
 	links := routers[1].nodes.named("c").direct.links()
 	eventually(t, "the urgent ones wait in the middle", func() bool {
-		urgent, _ := links[rank(endpoint.Urgent)].sender.Queued()
+		urgent, _ := links[rank(endpoint.PriorityHigh)].sender.Queued()
 		return urgent == few
 	})
 	cable.shut.Store(false)

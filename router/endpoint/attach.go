@@ -36,7 +36,7 @@ func (s *Session) NewReceiver(a amqp.Attach, credit uint32, data any) (*Receiver
 // newLinkLocked makes a link of ours.
 func (s *Session) newLinkLocked(role amqp.Role, a amqp.Attach, data any) (*link, error) {
 	if !s.liveLocked() {
-		return nil, ErrGone
+		return nil, ErrClosed
 	}
 	if old := s.byName[linkKey{a.Name, role}]; old != nil {
 		if !old.detachRcvd || old.held {
@@ -72,7 +72,7 @@ func (s *Session) addLinkLocked(role amqp.Role, name string) *link {
 		rcv := new(Receiver)
 		l = &rcv.link
 		l.rcv, l.self = rcv, rcv
-		rcv.above = uint64(s.conn.cfg.StreamAbove)
+		rcv.above = uint64(s.conn.cfg.StreamThreshold)
 	}
 	l.session, l.role, l.name, l.handle, l.since = s, role, name, handle, time.Now().UnixNano()
 	s.byHandle[handle] = l
@@ -143,7 +143,7 @@ func (s *Session) receiveAttachLocked(a *amqp.Attach, size int64) {
 func (s *Session) refuseLocked(a *amqp.Attach, err *amqp.Error) {
 	c := s.conn
 	size := int64(len(a.Name))
-	if c.refused >= c.cfg.MaxRefused || c.attachBytes+size > c.cfg.MaxAttachBytes+int64(c.cfg.MaxRefused)<<10 {
+	if c.refused >= c.cfg.MaxRefusedLinks || c.attachBytes+size > c.cfg.MaxAttachBytes+int64(c.cfg.MaxRefusedLinks)<<10 {
 		s.failLocked(err)
 		return
 	}
@@ -198,6 +198,6 @@ func (s *Session) receiveDetachLocked(d *amqp.Detach) {
 	}
 	s.byRemote[d.Handle], s.departed[d.Handle] = nil, true
 	l.detachRcvd, l.peerClosed = true, d.Closed
-	l.goneLocked(Detached{Closed: d.Closed, Err: d.Error, Answer: l.detachOwed || l.detachSent})
+	l.goneLocked(Detached{Closed: d.Closed, Err: d.Error, Response: l.detachOwed || l.detachSent})
 	l.releaseLocked()
 }

@@ -13,7 +13,7 @@ import (
 
 // flood is a handler that takes whatever comes and settles it.
 type flood struct {
-	Unhandled
+	BaseHandler
 	window uint32
 	n      int
 	want   int
@@ -22,7 +22,7 @@ type flood struct {
 
 func (f *flood) Attached(l Link) {
 	if r, ok := l.(*Receiver); ok {
-		r.Accept(r.Answer(), f.window)
+		r.Accept(r.AttachResponse(), f.window)
 	}
 }
 
@@ -39,7 +39,7 @@ func (f *flood) Delivered(r *Receiver, d *Delivery) {
 
 // pump is a handler that sends as much as there is credit for.
 type pump struct {
-	Unhandled
+	BaseHandler
 	m       *Message
 	prefix  []byte
 	left    int
@@ -156,7 +156,7 @@ func benchTransfer(b *testing.B, prefix, size int, settled bool) {
 
 // middle is the least that a router does: what comes in on one connection goes out on another, and the outcome comes back.
 type middle struct {
-	Unhandled
+	BaseHandler
 	out     *Sender
 	ok      chan struct{}
 	mu      sync.Mutex
@@ -173,10 +173,10 @@ func (m *middle) Attached(l Link) {
 	switch l := l.(type) {
 	case *Sender:
 		m.out = l
-		l.Accept(l.Answer())
+		l.Accept(l.AttachResponse())
 		close(m.ok)
 	case *Receiver:
-		l.Accept(l.Answer(), 1000)
+		l.Accept(l.AttachResponse(), 1000)
 	}
 }
 
@@ -319,7 +319,7 @@ func BenchmarkSend(b *testing.B) {
 }
 
 func benchSend(b *testing.B, prefix int, settled bool) {
-	c := Accept(nil, testConfig(), Unhandled{})
+	c := Accept(nil, testConfig(), BaseHandler{})
 	c.frameMax, c.openSent, c.remote = outFrameMax, true, &amqp.Open{}
 	s := c.newSessionLocked()
 	s.beginSent, s.remote, s.remoteWindow = true, &amqp.Begin{}, 1<<31

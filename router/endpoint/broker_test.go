@@ -12,7 +12,7 @@ import (
 // broker is the smallest handler that is of use: what comes in for an address is kept, and goes out to receivers of the address as they
 // give credit. The outcome goes back to where the message came from.
 type broker struct {
-	Unhandled
+	BaseHandler
 	mu      sync.Mutex
 	queues  map[string]*queue
 	window  uint32
@@ -68,14 +68,14 @@ func (b *broker) Attached(l Link) {
 	case *Sender:
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		a := l.Answer()
+		a := l.AttachResponse()
 		l.SetData(a.Source.Address)
 		q := b.queue(a.Source.Address)
 		q.senders = append(q.senders, l)
 		l.Accept(a)
 		b.pump(q)
 	case *Receiver:
-		l.Accept(l.Answer(), b.window)
+		l.Accept(l.AttachResponse(), b.window)
 	}
 }
 

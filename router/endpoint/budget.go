@@ -65,15 +65,15 @@ func (b *Budget) Limit() int64 {
 // Exhausted tells whether readers wait.
 func (b *Budget) Exhausted() bool { return b != nil && b.used.Load() >= b.limit }
 
-// Take counts n bytes as used.
-func (b *Budget) Take(n int64) {
+// Charge counts n bytes as used.
+func (b *Budget) Charge(n int64) {
 	if b != nil {
 		b.used.Add(n)
 	}
 }
 
-// Give takes back what Take counted.
-func (b *Budget) Give(n int64) {
+// Release takes back what Take counted.
+func (b *Budget) Release(n int64) {
 	if b == nil {
 		return
 	}
@@ -94,9 +94,9 @@ func (b *Budget) keep(n int64) {
 	}
 	b.kept.Add(n)
 	if n > 0 {
-		b.Take(n)
+		b.Charge(n)
 	} else {
-		b.Give(-n)
+		b.Release(-n)
 	}
 }
 

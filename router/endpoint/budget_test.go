@@ -15,8 +15,8 @@ import (
 // exhausted is a budget with nothing left; the returned function gives it all back.
 func exhausted() (*Budget, func()) {
 	b := NewBudget(10_000)
-	b.Take(10_000)
-	return b, func() { b.Give(10_000) }
+	b.Charge(10_000)
+	return b, func() { b.Release(10_000) }
 }
 
 func TestReaderWaitsForMemoryAtTransfers(t *testing.T) {
@@ -204,12 +204,12 @@ func TestBudgetWakesAllWhoWait(t *testing.T) {
 			}()
 		}
 		synctest.Wait()
-		b.Give(100) // not enough to be worth it
+		b.Release(100) // not enough to be worth it
 		synctest.Wait()
 		if len(done) != 0 {
 			t.Errorf("%d went on", len(done))
 		}
-		b.Take(100)
+		b.Charge(100)
 		give()
 		synctest.Wait()
 		if len(done) != 10 {
@@ -217,8 +217,8 @@ func TestBudgetWakesAllWhoWait(t *testing.T) {
 		}
 	})
 	var none *Budget
-	none.Take(1)
-	none.Give(1)
+	none.Charge(1)
+	none.Release(1)
 	if none.Exhausted() || none.Used() != 0 || none.Limit() != 0 {
 		t.Error("a nil budget has a limit")
 	}

@@ -27,9 +27,9 @@ type Config struct {
 	// MaxLinks bounds the links of all sessions of the connection together; one more is refused with
 	// amqp:resource-limit-exceeded. Default 4096.
 	MaxLinks int
-	// MaxRefused is how many links that were refused for want of room may wait for the peer's detach; one more ends its session: a peer that attaches on and on without reading
+	// MaxRefusedLinks is how many links that were refused for want of room may wait for the peer's detach; one more ends its session: a peer that attaches on and on without reading
 	// would have us answer for ever. Their names may take 1 KiB each beyond MaxAttachBytes. Default 64.
-	MaxRefused int
+	MaxRefusedLinks int
 	// MaxAttachBytes bounds what the peer's open, and the begins and attaches of all live sessions and links, take, which are kept: the size of
 	// the frame or of what is free in form in memory, whichever is larger. Of all connections together they may take a quarter of the Budget. One more
 	// is refused likewise, a session by its end. Default 4 MiB.
@@ -45,12 +45,12 @@ type Config struct {
 	// Default 100 MiB.
 	MaxMessageSize uint64
 
-	// StreamAbove is the size from which on an incoming message that is not all in is handed on as a [Stream], in bytes; 0: never.
+	// StreamThreshold is the size from which on an incoming message that is not all in is handed on as a [Stream], in bytes; 0: never.
 	// Receiver.StreamAbove is for a single link.
-	StreamAbove int64
-	// StreamHold is how many bytes of a Stream may have come in and not gone out at the slowest of its readers before its sender gets no
+	StreamThreshold int64
+	// MaxStreamLag is how many bytes of a Stream may have come in and not gone out at the slowest of its readers before its sender gets no
 	// more session window. Default 1 MiB.
-	StreamHold int64
+	MaxStreamLag int64
 	// WindowBytes bounds the session window in bytes as well: it is so many bytes of frames as large as those that came lately. That much may
 	// still come in of a Stream that is held back. 0: no such bound.
 	WindowBytes int64
@@ -66,10 +66,10 @@ type Config struct {
 	// always released. Default 30 s.
 	WriteTimeout time.Duration
 
-	// Offered and Desired are the capabilities in our open, Properties its properties.
-	Offered    []amqp.Symbol
-	Desired    []amqp.Symbol
-	Properties map[amqp.Symbol]any
+	// OfferedCapabilities and Desired are the capabilities in our open, Properties its properties.
+	OfferedCapabilities []amqp.Symbol
+	DesiredCapabilities []amqp.Symbol
+	Properties          map[amqp.Symbol]any
 
 	// TLS lets clients of an accepting side that begin with the TLS header go on inside TLS (5.2); nil: they are told what is
 	// spoken. For TLS from the first byte give Accept or Client a *tls.Conn: its handshake is done within the HandshakeTimeout.
@@ -98,8 +98,8 @@ type Credentials struct {
 type Authentication struct {
 	// Anonymous offers the mechanism ANONYMOUS.
 	Anonymous bool
-	// Bare lets clients in that skip SASL and begin with the AMQP header. They count as anonymous.
-	Bare bool
+	// AllowNoSASL lets clients in that skip SASL and begin with the AMQP header. They count as anonymous.
+	AllowNoSASL bool
 	// Check is asked once per connection of a client that comes with ANONYMOUS, PLAIN, or "" without SASL. nil: anonymous clients
 	// get the identity "", and PLAIN is not offered.
 	Check func(mechanism, user, password string) (identity string, err error)
@@ -150,7 +150,7 @@ func (c *Config) Validate() error {
 		return fmt.Errorf("endpoint: Config.MaxFrameSize is %d, must be at least %d", c.MaxFrameSize, amqp.MinMaxFrameSize)
 	case c.SendQueue < 0 || c.SendQueueBytes < 0:
 		return errors.New("endpoint: negative SendQueue in Config")
-	case c.StreamAbove < 0 || c.StreamHold < 0 || c.WindowBytes < 0:
+	case c.StreamThreshold < 0 || c.MaxStreamLag < 0 || c.WindowBytes < 0:
 		return errors.New("endpoint: negative size in Config")
 	case c.HandshakeTimeout < 0 || c.CloseTimeout < 0 || c.WriteTimeout < 0:
 		return errors.New("endpoint: negative timeout in Config")
@@ -165,19 +165,19 @@ func (c Config) withDefaults() Config {
 	setDefault(&c.ChannelMax, defaultChannelMax)
 	setDefault(&c.HandleMax, defaultHandleMax)
 	setDefault(&c.MaxLinks, defaultMaxLinks)
-	setDefault(&c.MaxRefused, defaultMaxRefused)
+	setDefault(&c.MaxRefusedLinks, defaultMaxRefused)
 	setDefault(&c.MaxAttachBytes, defaultMaxAttachBytes)
 	setDefault(&c.SessionWindow, defaultSessionWindow)
 	setDefault(&c.SendQueue, defaultSendQueue)
 	setDefault(&c.SendQueueBytes, defaultSendQueueBytes)
 	setDefault(&c.MaxMessageSize, defaultMaxMessageSize)
-	setDefault(&c.StreamHold, defaultStreamHold)
+	setDefault(&c.MaxStreamLag, defaultStreamHold)
 	setDefault(&c.IdleTimeout, defaultIdleTimeout)
 	setDefault(&c.HandshakeTimeout, defaultHandshakeTimeout)
 	setDefault(&c.CloseTimeout, defaultCloseTimeout)
 	setDefault(&c.WriteTimeout, defaultWriteTimeout)
 	if c.Authenticate == nil {
-		c.Authenticate = &Authentication{Anonymous: true, Bare: true}
+		c.Authenticate = &Authentication{Anonymous: true, AllowNoSASL: true}
 	}
 	return c
 }

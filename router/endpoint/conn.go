@@ -126,8 +126,8 @@ func newConn(nc net.Conn, cfg Config, h Handler, dialled bool) *Conn {
 			Hostname:            cfg.Hostname,
 			MaxFrameSize:        cfg.MaxFrameSize,
 			ChannelMax:          cfg.ChannelMax,
-			OfferedCapabilities: cfg.Offered,
-			DesiredCapabilities: cfg.Desired,
+			OfferedCapabilities: cfg.OfferedCapabilities,
+			DesiredCapabilities: cfg.DesiredCapabilities,
 			Properties:          cfg.Properties,
 		},
 		channelMax: cfg.ChannelMax,
@@ -148,7 +148,7 @@ func newConn(nc net.Conn, cfg Config, h Handler, dialled bool) *Conn {
 func (c *Conn) Run(ctx context.Context) error {
 	defer func() { c.nc.Close() }()
 	if c.cfg.Internal {
-		Promptly(c.socket)
+		LimitUnsent(c.socket)
 	}
 	c.rd.begin()
 	defer c.rd.end()
@@ -293,7 +293,7 @@ func (c *Conn) Begin() (*Session, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.discarding || c.closeRcvd || c.dead {
-		return nil, ErrGone
+		return nil, ErrClosed
 	}
 	s := c.newSessionLocked()
 	if s == nil {
@@ -313,8 +313,8 @@ func (c *Conn) Remote() *amqp.Open {
 	return c.remote
 }
 
-// MaxAttach is how large the frame of an attach to the peer may be, in bytes. Of what an application puts into a larger one some is left out ([Link.Answer]). 512 before the peer's open.
-func (c *Conn) MaxAttach() int {
+// MaxAttachSize is how large the frame of an attach to the peer may be, in bytes. Of what an application puts into a larger one some is left out ([Link.Answer]). 512 before the peer's open.
+func (c *Conn) MaxAttachSize() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return int(c.attachMax)

@@ -282,7 +282,7 @@ func TestDroppedSocket(t *testing.T) {
 			t.Errorf("Run: %v", err)
 		}
 		h.wantCalls("opened them", "begun", "attached l", "detached l closed false err - answer false lost true", "ended -", "closed -")
-		if _, err := tk.c.Begin(); !errors.Is(err, ErrGone) {
+		if _, err := tk.c.Begin(); !errors.Is(err, ErrClosed) {
 			t.Errorf("Begin: %v", err)
 		}
 	})

@@ -17,8 +17,8 @@ type Delivery struct {
 	Format uint32
 	// Settled tells that the sender wants no outcome. Of a Stream it may still say so; then Ref becomes void, and Handler.SenderState tells.
 	Settled bool
-	// Second tells that the sender settles last, after our outcome: Handler.SenderState says when.
-	Second bool
+	// SettleSecond tells that the sender settles last, after our outcome: Handler.SenderState says when.
+	SettleSecond bool
 	// State is the sender's state of the delivery, usually nil; also if it takes more than 4 KiB of memory.
 	State amqp.DeliveryState
 	// Batchable is the sender's hint that it is in no hurry.

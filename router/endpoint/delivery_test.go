@@ -51,7 +51,7 @@ func TestSettleMergesIntoRanges(t *testing.T) {
 func TestReceiverSettlesSecond(t *testing.T) {
 	h := &recorder{credit: 100}
 	h.onAttached = func(l Link) {
-		a := l.Answer()
+		a := l.AttachResponse()
 		a.RcvSettleMode = amqp.ReceiverSecond
 		l.(*Receiver).Accept(a, 100)
 	}
@@ -352,7 +352,7 @@ func TestCopiesLiveUntilTheyAreWritten(t *testing.T) {
 		h := &recorder{}
 		converse(t, Config{Budget: b}, false, h, func(tk *talk) {
 			s := tk.shut(100)
-			m := LendMessage(make([]byte, 10), new(lender))
+			m := NewBorrowedMessage(make([]byte, 10), new(lender))
 			for range 5 {
 				if _, err := s.Send(&Outgoing{Prefix: make([]byte, size), Message: m, Tail: m.Bytes()}, nil); err != nil {
 					t.Fatal(err)
@@ -493,7 +493,7 @@ func TestEveryUnsettledSendGetsOneFinalOutcome(t *testing.T) {
 			tk.say(0, &amqp.Detach{Handle: 0, Closed: true})
 		},
 		"we sever": func(tk *talk) {
-			if !tk.h.snd[0].Sever(amqp.Errorf(amqp.ErrCondStolen, "")) || tk.h.snd[0].Sever(nil) {
+			if !tk.h.snd[0].ForceDetach(amqp.Errorf(amqp.ErrCondStolen, "")) || tk.h.snd[0].ForceDetach(nil) {
 				t.Error("severed twice, or not at all")
 			}
 			synctest.Wait() // all is told before the peer says anything, and what it says then changes nothing
@@ -554,7 +554,7 @@ func TestEveryUnsettledSendGetsOneFinalOutcome(t *testing.T) {
 					"outcome waiting <nil> final true lost true sent false",
 					"dropped 1",
 				)
-				if _, err := s.Send(&Outgoing{}, nil); err != ErrGone {
+				if _, err := s.Send(&Outgoing{}, nil); err != ErrClosed {
 					t.Errorf("send: %v", err)
 				}
 				if b.Used() != 0 {
@@ -629,7 +629,7 @@ func TestTagsAndMaxMessageSize(t *testing.T) {
 		if _, err := s.Send(&Outgoing{Prefix: make([]byte, 11)}, nil); err != ErrTooLarge {
 			t.Errorf("got %v", err)
 		}
-		if _, err := s.Send(&Outgoing{Tag: make([]byte, 33)}, nil); err != ErrTag {
+		if _, err := s.Send(&Outgoing{Tag: make([]byte, 33)}, nil); err != ErrInvalidTag {
 			t.Errorf("got %v", err)
 		}
 		tag := []byte("0123456789abcdef0123456789abcdef")

@@ -9,7 +9,7 @@ import (
 // Errors of calls that were not possible. None of them is a mistake of a peer's.
 var (
 	// ErrGone: the link, session or connection is detached, ended or closed, or on its way there.
-	ErrGone = errors.New("endpoint: link, session or connection is gone")
+	ErrClosed = errors.New("endpoint: link, session or connection is gone")
 	// ErrNoCredit: the peer has not given credit for another delivery; wait for Handler.Credit.
 	ErrNoCredit = errors.New("endpoint: no credit")
 	// ErrTooLarge: the message is larger than the peer takes on this link.
@@ -17,7 +17,7 @@ var (
 	// ErrAborted: the message that was to be read from is aborted, or the Tap was closed.
 	ErrAborted = errors.New("endpoint: message is aborted")
 	// ErrTag: the delivery-tag is longer than 32 bytes.
-	ErrTag = errors.New("endpoint: delivery-tag is longer than 32 bytes")
+	ErrInvalidTag = errors.New("endpoint: delivery-tag is longer than 32 bytes")
 	// ErrNameInUse: the session has a live link of this name and role.
 	ErrNameInUse = errors.New("endpoint: link name is in use")
 	// ErrLimit: no channel or handle is left.

@@ -70,7 +70,7 @@ func (c *Conn) handleEvents() {
 		switch e.kind {
 		case evDelivered:
 			d := &c.rd.delivery
-			*d = Delivery{Ref: DeliveryRef{e.in, e.gen}, Message: e.message, Tag: e.tag, Format: e.format, Settled: e.flag, Second: e.second, State: e.state, Batchable: e.batch}
+			*d = Delivery{Ref: DeliveryRef{e.in, e.gen}, Message: e.message, Tag: e.tag, Format: e.format, Settled: e.flag, SettleSecond: e.second, State: e.state, Batchable: e.batch}
 			if e.rare != nil {
 				d.Stream = e.rare.stream
 			}
@@ -124,7 +124,7 @@ func (c *Conn) handleRare(e *event) {
 		e.link.snd.creditTold.Store(false)
 		c.h.Credit(e.link.snd)
 	case evFlowed:
-		c.h.Flowed(e.link.rcv, e.rare.properties)
+		c.h.SenderFlow(e.link.rcv, e.rare.properties)
 	case evDrained:
 		c.h.Drained(e.link.rcv)
 	case evDetached:
@@ -153,6 +153,6 @@ func (c *Conn) handleRare(e *event) {
 	case evStreamed:
 		c.handleStream(e)
 	case evResumed:
-		c.h.Resumed(e.link.rcv, &Delivery{Ref: DeliveryRef{e.in, e.gen}, Tag: e.tag, Settled: e.flag, Second: e.second, State: e.state, Aborted: e.rare.aborted})
+		c.h.Resumed(e.link.rcv, &Delivery{Ref: DeliveryRef{e.in, e.gen}, Tag: e.tag, Settled: e.flag, SettleSecond: e.second, State: e.state, Aborted: e.rare.aborted})
 	}
 }

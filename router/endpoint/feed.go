@@ -14,15 +14,15 @@ type Feed struct {
 
 	stream Stream
 	held   heldBack
-	rest   Source
+	rest   FeedSource
 	end    func(whole bool)
 
 	mu   sync.Mutex // held while rest is read; taken before all others of the engine
 	over bool
 }
 
-// Source is what a Feed reads.
-type Source interface {
+// FeedSource is what a Feed reads.
+type FeedSource interface {
 	// Read never waits: 0 without an error says that there is nothing yet, and Feed.More is to be called when there is. Any error but io.EOF aborts the delivery.
 	io.Reader
 	// Written says that so many bytes that were read are out of the engine's memory, which does not count them: until then they are the Source's. It is
@@ -36,7 +36,7 @@ const feedHold = 256 << 10
 // NewFeed makes a Feed of a message that begins with b, which lies in m, and goes on with what rest reads, on any goroutine, without a connection's lock.
 //
 // end is called once, likewise, when rest is read no more: to its end, or not since the delivery is over. Not after a Send that has failed.
-func NewFeed(m *Message, b []byte, rest Source, end func(whole bool)) *Feed {
+func NewFeed(m *Message, b []byte, rest FeedSource, end func(whole bool)) *Feed {
 	f := &Feed{rest: rest, end: end}
 	st := &f.stream
 	st.source, st.held, st.hold, st.far = f, &f.held, feedHold, 1<<62
@@ -55,8 +55,8 @@ func (f *Feed) Close() {
 	f.Tap.Close()
 }
 
-// More reads on, as far as there is room.
-func (f *Feed) More() {
+// Fill reads on, as far as there is room.
+func (f *Feed) Fill() {
 	f.mu.Lock()
 	if f.over {
 		f.mu.Unlock()
@@ -112,14 +112,14 @@ func (f *Feed) readLocked() (n int, err error) {
 
 // written tells a Source when a part is out of memory.
 type written struct {
-	to Source
+	to FeedSource
 	n  int
 }
 
 func (w written) Release() { w.to.Written(w.n) }
 
 // reopen tells that there is room, or that the delivery is over.
-func (f *Feed) reopen() { f.More() }
+func (f *Feed) reopen() { f.Fill() }
 
 // grow takes over a part that follows.
 func (st *Stream) grow(m *Message) {

@@ -83,13 +83,13 @@ func TestFeedGoesOutAsItIsRead(t *testing.T) {
 		tk.wantIdle()
 		w.put([]byte("def"), nil)
 		next.put([]byte("!"), io.EOF)
-		f.More()
+		f.Fill()
 		tk.want(0, &amqp.Transfer{Handle: 1, More: true}, []byte("def")...)
 		if read, ends := next.state(); read != 0 || ends != nil {
 			t.Errorf("%d bytes are read of a message that others are in front of; ends %v", read, ends)
 		}
 		w.put([]byte("g"), io.EOF)
-		f.More()
+		f.Fill()
 		if p := tk.rest(); p != "g" {
 			t.Errorf("got %q", p)
 		}
@@ -126,7 +126,7 @@ func TestFeedWaitsForItsReceiver(t *testing.T) {
 		f, w, _ := tk.feed(out, "abc")
 		all := bytes.Repeat([]byte("0123456789"), 200000)
 		w.put(all, io.EOF)
-		f.More()
+		f.Fill()
 		if read, _ := w.state(); read == 0 || read > feedHold+2*partSize+120000 {
 			t.Errorf("%d bytes are read", read)
 		}
@@ -155,7 +155,7 @@ func TestFeedEnds(t *testing.T) {
 	}{
 		{"with an error", func(tk *talk, f *Feed, w *well, _ *Sender, _ SendRef) {
 			w.put([]byte("x"), errors.New("gone"))
-			f.More()
+			f.Fill()
 			for !next[*amqp.Transfer](tk).Aborted {
 			}
 		}, []string{"outcome abc <nil> final true lost true sent true"}},
@@ -180,7 +180,7 @@ func TestFeedEnds(t *testing.T) {
 				if _, ends := w.state(); len(ends) != 1 || ends[0] {
 					t.Errorf("ends %v", ends)
 				}
-				f.More()
+				f.Fill()
 				if read, ends := w.state(); len(ends) != 1 || w.written != read {
 					t.Errorf("ends %v; %d bytes are read, %d out of memory", ends, read, w.written)
 				}
@@ -211,7 +211,7 @@ func TestFeedThatIsNotSent(t *testing.T) {
 
 // A Tap can be read by its owner: he holds the publisher back as a link does.
 func TestTapIsRead(t *testing.T) {
-	streaming(t, Config{StreamAbove: 5}, 512, 1000, func(tk *talk, in *Receiver, _ *Sender) {
+	streaming(t, Config{StreamThreshold: 5}, 512, 1000, func(tk *talk, in *Receiver, _ *Sender) {
 		var tap *Tap
 		more := 0
 		tk.h.onDelivered = func(_ *Receiver, d *Delivery) {

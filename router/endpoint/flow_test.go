@@ -421,10 +421,10 @@ func TestFlowPropertiesBeforeTheAnswer(t *testing.T) {
 			switch l := l.(type) {
 			case *Sender:
 				l.SetFlowProperties(why, nil)
-				l.Accept(l.Answer())
+				l.Accept(l.AttachResponse())
 			case *Receiver:
 				l.SetFlowProperties(why, nil)
-				l.Accept(l.Answer(), credit)
+				l.Accept(l.AttachResponse(), credit)
 			}
 		}
 		converse(t, Config{}, false, h, func(tk *talk) {

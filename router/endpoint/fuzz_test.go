@@ -63,10 +63,10 @@ func (h *fuzzHandler) Attached(l Link) {
 		if h.n%5 == 0 {
 			l.Refuse(amqp.Errorf("test:no", ""))
 		} else {
-			l.Accept(l.Answer())
+			l.Accept(l.AttachResponse())
 		}
 	case *Receiver:
-		a := l.Answer()
+		a := l.AttachResponse()
 		for i := range h.n % 40 {
 			a.Unsettled = append(a.Unsettled, amqp.UnsettledDelivery{Tag: []byte{byte(i)}})
 		}
@@ -114,7 +114,7 @@ func (h *fuzzHandler) Delivered(r *Receiver, d *Delivery) {
 	}
 }
 
-func (h *fuzzHandler) Streamed(r *Receiver, st *Stream, whole bool) {
+func (h *fuzzHandler) StreamEnded(r *Receiver, st *Stream, whole bool) {
 	r.Grant(1, r.Conn().Batch())
 }
 
@@ -139,16 +139,16 @@ func (h *fuzzHandler) Credit(s *Sender) {
 	}
 }
 
-func (h *fuzzHandler) Flowed(*Receiver, map[amqp.Symbol]any) {}
-func (h *fuzzHandler) Drained(*Receiver)                     {}
-func (h *fuzzHandler) Dropped(*Sender, int)                  {}
+func (h *fuzzHandler) SenderFlow(*Receiver, map[amqp.Symbol]any) {}
+func (h *fuzzHandler) Drained(*Receiver)                         {}
+func (h *fuzzHandler) Dropped(*Sender, int)                      {}
 
 func (h *fuzzHandler) Detached(l Link, d Detached) {
 	if !h.attached[l] {
 		h.t.Error("detached and not attached")
 	}
 	if r, ok := l.(*Receiver); ok {
-		h.n += len(r.Remains())
+		h.n += len(r.TakeUnsettled())
 	}
 	delete(h.attached, l)
 	h.n++
@@ -156,7 +156,7 @@ func (h *fuzzHandler) Detached(l Link, d Detached) {
 		l.HoldDetach()
 	}
 	if h.n%3 == 0 {
-		go l.Session().Hold()()
+		go l.Session().HoldEnd()()
 	}
 }
 
@@ -302,7 +302,7 @@ func FuzzConnection(f *testing.F) {
 		budget := NewBudget(1 << 30)
 		cfg := Config{ContainerID: "x", ChannelMax: 2, HandleMax: 10, SessionWindow: 16, Budget: budget, MaxMessageSize: 2000, CloseTimeout: time.Second}
 		if mode&4 != 0 {
-			cfg.StreamAbove, cfg.StreamHold, cfg.WindowBytes = 1+int64(mode), 300, 2000 // so that nothing waits for good
+			cfg.StreamThreshold, cfg.MaxStreamLag, cfg.WindowBytes = 1+int64(mode), 300, 2000 // so that nothing waits for good
 		}
 		c := Accept(ours, cfg, h)
 		ran := make(chan struct{})
@@ -374,7 +374,7 @@ func converseWithPlayer(t *testing.T, mode byte, choices []byte) {
 	h := &fuzzHandler{t: t, attached: map[Link]bool{}, due: map[int]bool{}, begins: dialled || mode&8 != 0, bored: mode&16 != 0}
 	cfg := Config{ContainerID: "x", ChannelMax: 2, HandleMax: 3, SessionWindow: 16, Budget: budget, MaxMessageSize: mostPlayed}
 	if streams {
-		cfg.StreamAbove, cfg.StreamHold, cfg.WindowBytes = 1+int64(mode), 300, 2000
+		cfg.StreamThreshold, cfg.MaxStreamLag, cfg.WindowBytes = 1+int64(mode), 300, 2000
 	}
 	if dialled && sasl {
 		cfg.SASL = &Credentials{}

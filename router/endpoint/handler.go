@@ -23,7 +23,7 @@ type Handler interface {
 	// Streamed: a message that Delivered has shown as a Stream is all in; or, if whole is false, it never will be: its sender aborted it, or the
 	// link is gone. Its deliveries on other links go on, or are aborted, without the handler. An aborted one is settled, its Ref void. To
 	// grant credit anew is the handler's business, in either case.
-	Streamed(r *Receiver, st *Stream, whole bool)
+	StreamEnded(r *Receiver, st *Stream, whole bool)
 	// Resumed: the sender resumed a delivery that our attach had in its unsettled map (2.6.13). d has no Message: whoever names a delivery there
 	// has it whole, and what comes again is dropped. Unless d.Settled or d.Aborted, d.Ref must be given to Receiver.Settle. To grant
 	// credit anew is the handler's business. What is not in the map is ignored by the engine.
@@ -41,7 +41,7 @@ type Handler interface {
 	// no room for (Config.SendQueue): Sender.Credit and Sender.Draining tell. Flows that came together are told once.
 	Credit(s *Sender)
 	// Flowed: a sender's flow changed what it has available or carried properties: Receiver.Available, properties (nil if none).
-	Flowed(r *Receiver, properties map[amqp.Symbol]any)
+	SenderFlow(r *Receiver, properties map[amqp.Symbol]any)
 	// Drained: the peer has used up or given back all credit after Receiver.Drain.
 	Drained(r *Receiver)
 	// Detached: the link is gone for both sides of this session; exactly once for each link that was Attached, and for each that
@@ -61,8 +61,8 @@ type Detached struct {
 	Closed bool
 	// Err is the peer's reason; or ours, if Lost is set and a mistake of the peer's was the reason.
 	Err *amqp.Error
-	// Answer tells that the peer's detach followed one of ours: it is an echo, not a wish of the peer's.
-	Answer bool
+	// Response tells that the peer's detach followed one of ours: it is an echo, not a wish of the peer's.
+	Response bool
 	// Lost tells that the peer never detached: its session or connection is gone, or we ended it for a mistake.
 	Lost bool
 	// Local tells that this side ended the link first: by a detach, or by Session.End, Conn.Close or Conn.Abort. It is
@@ -72,60 +72,60 @@ type Detached struct {
 	Orderly bool
 }
 
-// Unhandled is a Handler that refuses links, releases deliveries and otherwise does nothing.
-type Unhandled struct{}
+// BaseHandler is a Handler that refuses links, releases deliveries and otherwise does nothing.
+type BaseHandler struct{}
 
-var _ Handler = Unhandled{}
+var _ Handler = BaseHandler{}
 
 // Opened does nothing.
-func (Unhandled) Opened(*Conn, *amqp.Open) {}
+func (BaseHandler) Opened(*Conn, *amqp.Open) {}
 
 // Begun does nothing.
-func (Unhandled) Begun(*Session) {}
+func (BaseHandler) Begun(*Session) {}
 
 // Attached refuses the link if the peer asked for it.
-func (Unhandled) Attached(l Link) {
+func (BaseHandler) Attached(l Link) {
 	if l.Pending() {
 		l.Refuse(amqp.Errorf(amqp.ErrCondNotImplemented, "no links here"))
 	}
 }
 
 // Delivered releases the delivery.
-func (Unhandled) Delivered(r *Receiver, d *Delivery) { r.Settle(d.Ref, amqp.Released{}, nil) }
+func (BaseHandler) Delivered(r *Receiver, d *Delivery) { r.Settle(d.Ref, amqp.Released{}, nil) }
 
 // Resumed releases the delivery.
-func (Unhandled) Resumed(r *Receiver, d *Delivery) { r.Settle(d.Ref, amqp.Released{}, nil) }
+func (BaseHandler) Resumed(r *Receiver, d *Delivery) { r.Settle(d.Ref, amqp.Released{}, nil) }
 
-// Streamed does nothing.
-func (Unhandled) Streamed(*Receiver, *Stream, bool) {}
+// StreamEnded does nothing.
+func (BaseHandler) StreamEnded(*Receiver, *Stream, bool) {}
 
 // SenderState does nothing.
-func (Unhandled) SenderState(*Receiver, DeliveryRef, amqp.DeliveryState, bool) {}
+func (BaseHandler) SenderState(*Receiver, DeliveryRef, amqp.DeliveryState, bool) {}
 
 // Outcome does nothing.
-func (Unhandled) Outcome(*Sender, *Outcome) {}
+func (BaseHandler) Outcome(*Sender, *Outcome) {}
 
 // Dropped does nothing.
-func (Unhandled) Dropped(*Sender, int) {}
+func (BaseHandler) Dropped(*Sender, int) {}
 
 // Credit answers drain.
-func (Unhandled) Credit(s *Sender) {
+func (BaseHandler) Credit(s *Sender) {
 	if s.Draining() {
 		s.Drained(nil)
 	}
 }
 
-// Flowed does nothing.
-func (Unhandled) Flowed(*Receiver, map[amqp.Symbol]any) {}
+// SenderFlow does nothing.
+func (BaseHandler) SenderFlow(*Receiver, map[amqp.Symbol]any) {}
 
 // Drained does nothing.
-func (Unhandled) Drained(*Receiver) {}
+func (BaseHandler) Drained(*Receiver) {}
 
 // Detached does nothing.
-func (Unhandled) Detached(Link, Detached) {}
+func (BaseHandler) Detached(Link, Detached) {}
 
 // Ended does nothing.
-func (Unhandled) Ended(*Session, *amqp.Error) {}
+func (BaseHandler) Ended(*Session, *amqp.Error) {}
 
 // Closed does nothing.
-func (Unhandled) Closed(*Conn, error) {}
+func (BaseHandler) Closed(*Conn, error) {}

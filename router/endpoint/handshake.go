@@ -34,7 +34,7 @@ func (c *Conn) negotiate() error {
 		}
 		h, err = c.rd.header()
 	} else if err == nil && h == amqp.HeaderAMQP {
-		if !c.cfg.Authenticate.Bare {
+		if !c.cfg.Authenticate.AllowNoSASL {
 			return c.wrongHeader(h)
 		}
 		if err := c.checkUser("", "", ""); err != nil {
@@ -98,7 +98,7 @@ func (c *Conn) tlsState() *tls.ConnectionState {
 // wrongHeader answers a header that we can't go on with by one that we could (2.2).
 func (c *Conn) wrongHeader(h amqp.ProtocolHeader) error {
 	want := amqp.HeaderSASL
-	if c.cfg.Authenticate.Bare {
+	if c.cfg.Authenticate.AllowNoSASL {
 		want = amqp.HeaderAMQP
 	}
 	_ = c.say(want.Append(nil))

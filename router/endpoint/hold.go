@@ -6,12 +6,12 @@ import (
 	"time"
 )
 
-// Hold keeps the engine from answering the peer's end of this session, and its close of the connection, until release is called. It is for work that a
+// HoldEnd keeps the engine from answering the peer's end of this session, and its close of the connection, until release is called. It is for work that a
 // link leaves behind, which a peer takes for done when it has its answer. Called in Handler.Detached it is in time, also if detach, end and close have
 // come together. release may be called from any goroutine, and more than once.
 //
 // A close waits for half of Config.CloseTimeout at most, and not once the context of Run is done. An end or close of ours does not wait.
-func (s *Session) Hold() (release func()) {
+func (s *Session) HoldEnd() (release func()) {
 	c := s.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()

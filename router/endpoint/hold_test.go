@@ -12,7 +12,7 @@ func leaveHeld(t *testing.T, frames []amqp.Performative, then func(tk *talk, s *
 	var release func()
 	h := &recorder{onDetached: func(l Link, _ Detached) {
 		l.HoldDetach()
-		release = l.Session().Hold()
+		release = l.Session().HoldEnd()
 	}}
 	converse(t, Config{}, false, h, func(tk *talk) {
 		s := tk.sender()
@@ -38,7 +38,7 @@ func TestHeldAnswers(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			leaveHeld(t, frames, func(tk *talk, s *Sender, release func()) {
-				if s.Detach(true, nil) || s.Session().HeldBack() {
+				if s.Detach(true, nil) || s.Session().Backpressured() {
 					t.Error("the link is still alive")
 				}
 				release()

@@ -6,15 +6,15 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// LinkPlace is where a link is in its connection. Places are ordered.
-type LinkPlace struct {
+// LinkPosition is where a link is in its connection. Places are ordered.
+type LinkPosition struct {
 	Channel uint16 // of our side
 	Handle  uint32 // likewise
 }
 
 // LinkInfo is a link at one moment, for operators.
 type LinkInfo struct {
-	LinkPlace
+	LinkPosition
 	Name    string
 	Role    amqp.Role // ours: a peer's receiving link is a sender here
 	Pending bool      // the peer waits for Accept or Refuse
@@ -28,13 +28,13 @@ type LinkInfo struct {
 	SndSettleMode amqp.SenderSettleMode
 	RcvSettleMode amqp.ReceiverSettleMode
 
-	Credit     uint32    // deliveries that the sending side may still begin
-	Dry        time.Time // since when that is 0; else zero
-	Window     uint32    // transfers that the session lets through
-	Unsettled  int
-	Queued     int // deliveries of ours that are not written to their end
-	Deliveries uint64
-	Available  uint32 // what the peer last said that it has waiting
+	Credit        uint32    // deliveries that the sending side may still begin
+	NoCreditSince time.Time // since when that is 0; else zero
+	Window        uint32    // transfers that the session lets through
+	Unsettled     int
+	Queued        int // deliveries of ours that are not written to their end
+	Deliveries    uint64
+	Available     uint32 // what the peer last said that it has waiting
 }
 
 // So much is looked at under one lock: who asks must not stop a connection, however many links it has or had.
@@ -45,7 +45,7 @@ const (
 
 // Links describes some links, from a place on. more: there are perhaps others, from next on. It may be called from any goroutine, and
 // holds the connection's lock for a moment.
-func (c *Conn) Links(from LinkPlace) (infos []LinkInfo, next LinkPlace, more bool) {
+func (c *Conn) Links(from LinkPosition) (infos []LinkInfo, next LinkPosition, more bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	looked, handle := 0, int64(from.Handle)
@@ -53,7 +53,7 @@ func (c *Conn) Links(from LinkPlace) (infos []LinkInfo, next LinkPlace, more boo
 		s := c.out[channel]
 		for ; s != nil && handle < int64(len(s.byHandle)); handle++ {
 			if len(infos) == linksAtOnce || looked >= placesAtOnce {
-				return infos, LinkPlace{uint16(channel), uint32(handle)}, true
+				return infos, LinkPosition{uint16(channel), uint32(handle)}, true
 			}
 			looked++
 			if l := s.byHandle[handle]; l != nil && l.usableLocked() && l.remote != nil {
@@ -63,12 +63,12 @@ func (c *Conn) Links(from LinkPlace) (infos []LinkInfo, next LinkPlace, more boo
 		looked++
 		handle = 0
 	}
-	return infos, LinkPlace{}, false
+	return infos, LinkPosition{}, false
 }
 
 func (l *link) infoLocked() LinkInfo {
 	i := LinkInfo{
-		LinkPlace: LinkPlace{l.session.local, l.handle}, Name: l.name, Role: l.role, Pending: l.pending, Since: time.Unix(0, l.since),
+		LinkPosition: LinkPosition{l.session.local, l.handle}, Name: l.name, Role: l.role, Pending: l.pending, Since: time.Unix(0, l.since),
 		Source: l.local.Source, Target: l.local.Target, Properties: l.remote.Properties, SndSettleMode: l.local.SndSettleMode, RcvSettleMode: l.local.RcvSettleMode,
 		Deliveries: l.deliveries,
 	}
@@ -86,7 +86,7 @@ func (l *link) infoLocked() LinkInfo {
 		dry = i.Credit == 0
 	}
 	if dry {
-		i.Dry = time.Unix(0, max(l.since, l.drySince))
+		i.NoCreditSince = time.Unix(0, max(l.since, l.drySince))
 	}
 	return i
 }

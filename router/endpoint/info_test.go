@@ -19,11 +19,11 @@ func TestLinkInfo(t *testing.T) {
 		case *Sender:
 			sender = l
 			l.SetData("subscriber")
-			l.Accept(l.Answer())
+			l.Accept(l.AttachResponse())
 		case *Receiver:
 			if l.Name() != "slow" {
 				l.SetData("publisher")
-				l.Accept(l.Answer(), 2)
+				l.Accept(l.AttachResponse(), 2)
 			}
 		}
 	}
@@ -52,26 +52,26 @@ func TestLinkInfo(t *testing.T) {
 		spent := time.Now()
 		time.Sleep(time.Second)
 
-		infos, _, more := tk.c.Links(LinkPlace{})
+		infos, _, more := tk.c.Links(LinkPosition{})
 		if len(infos) != 3 || more {
 			t.Fatalf("%d links, more %v", len(infos), more)
 		}
 		in, out, slow := infos[0], infos[1], infos[2]
-		if in.Name != "in" || in.Role != amqp.RoleSender || in.Data != "subscriber" || in.Source.Address != "orders" || in.Credit != 0 || in.Deliveries != 3 || in.Unsettled != 3 || !in.Dry.Equal(dry) || !in.Since.Equal(began) || in.Window != 997 {
+		if in.Name != "in" || in.Role != amqp.RoleSender || in.Data != "subscriber" || in.Source.Address != "orders" || in.Credit != 0 || in.Deliveries != 3 || in.Unsettled != 3 || !in.NoCreditSince.Equal(dry) || !in.Since.Equal(began) || in.Window != 997 {
 			t.Errorf("subscriber: %+v", in)
 		}
-		if out.Name != "out" || out.Data != "publisher" || out.Target.Address != "orders" || out.Credit != 0 || out.Deliveries != 2 || out.Unsettled != 2 || !out.Dry.Equal(spent) {
+		if out.Name != "out" || out.Data != "publisher" || out.Target.Address != "orders" || out.Credit != 0 || out.Deliveries != 2 || out.Unsettled != 2 || !out.NoCreditSince.Equal(spent) {
 			t.Errorf("publisher: %+v", out)
 		}
-		if !slow.Pending || slow.Data != nil || slow.Target.Address != "later" || !slow.Dry.Equal(began) {
+		if !slow.Pending || slow.Data != nil || slow.Target.Address != "later" || !slow.NoCreditSince.Equal(began) {
 			t.Errorf("the one that waits for its answer: %+v", slow)
 		}
 		tk.say(0, &amqp.Flow{NextIncomingID: amqp.Some(uint32(3)), IncomingWindow: 1000, OutgoingWindow: 1000, Handle: amqp.Some(uint32(0)), DeliveryCount: amqp.Some(uint32(3)), LinkCredit: amqp.Some(uint32(5))})
 		tk.say(0, &amqp.Disposition{Role: amqp.RoleReceiver, First: 0, Last: 1, Settled: true, State: amqp.Accepted{}})
 		tk.say(0, &amqp.Detach{Handle: 1, Closed: true})
 		tk.skip()
-		infos, _, _ = tk.c.Links(LinkPlace{})
-		if len(infos) != 2 || infos[0].Credit != 5 || !infos[0].Dry.IsZero() || infos[0].Unsettled != 1 {
+		infos, _, _ = tk.c.Links(LinkPosition{})
+		if len(infos) != 2 || infos[0].Credit != 5 || !infos[0].NoCreditSince.IsZero() || infos[0].Unsettled != 1 {
 			t.Errorf("with credit: %+v", infos)
 		}
 	})
@@ -96,7 +96,7 @@ func TestLinkInfoInParts(t *testing.T) {
 	c := <-seen.conn
 	names := map[string]bool{}
 	parts := 0
-	for from, more := (LinkPlace{}), true; more; parts++ {
+	for from, more := (LinkPosition{}), true; more; parts++ {
 		var infos []LinkInfo
 		infos, from, more = c.Links(from)
 		for _, i := range infos {

@@ -14,10 +14,10 @@ type Link interface {
 	Remote() *amqp.Attach
 	// Pending tells that the peer's attach waits for Accept or Refuse.
 	Pending() bool
-	// Answer makes the attach that would answer the peer's: termini, settle modes as the peer wished them, nothing else. The caller
+	// AttachResponse makes the attach that would answer the peer's: termini, settle modes as the peer wished them, nothing else. The caller
 	// changes what is different here, and gives it to Accept. The termini are the peer's own: replace, don't change them. Of an answer that
 	// is too large for the peer's frames properties and capabilities are left out; if that is not enough the link is refused.
-	Answer() amqp.Attach
+	AttachResponse() amqp.Attach
 	// Refuse answers the peer's attach with an attach without terminus and a closing detach that says why (2.6.3). There will be a
 	// Detached. False: there was nothing to answer.
 	Refuse(err *amqp.Error) bool
@@ -26,9 +26,9 @@ type Link interface {
 	// answer, for a link that was held by HoldDetach or for a handler that wants another than the engine's (same closed
 	// flag, no error). Detached comes with the peer's detach. False: the link is gone, or on its way.
 	Detach(closed bool, err *amqp.Error) bool
-	// Sever is Detach of a link that shall cease to exist, without waiting for a peer that may be long gone: its final Outcomes, and Detached
+	// ForceDetach is Detach of a link that shall cease to exist, without waiting for a peer that may be long gone: its final Outcomes, and Detached
 	// (Lost), are told at once, and what the peer still says of it is ignored.
-	Sever(err *amqp.Error) bool
+	ForceDetach(err *amqp.Error) bool
 	// HoldDetach, called in Handler.Detached for a detach of the peer's, keeps the engine from answering it: Detach must be
 	// called, when what the peer asked for is done.
 	HoldDetach()
@@ -123,7 +123,7 @@ func (l *link) Deliveries() uint64 {
 	return l.deliveries
 }
 
-func (l *link) Answer() amqp.Attach {
+func (l *link) AttachResponse() amqp.Attach {
 	c := l.session.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -196,7 +196,7 @@ func (l *link) Detach(closed bool, err *amqp.Error) bool {
 	return l.detachLocked(closed, err)
 }
 
-func (l *link) Sever(err *amqp.Error) bool {
+func (l *link) ForceDetach(err *amqp.Error) bool {
 	c := l.session.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()

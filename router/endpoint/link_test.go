@@ -206,7 +206,7 @@ func TestDetachBeforeTheAttachIsAnswered(t *testing.T) {
 			t.Errorf("got %s", show(a))
 		}
 		tk.want(0, &amqp.Detach{Closed: true})
-		if l.(*Sender).Accept(l.Answer()) {
+		if l.(*Sender).Accept(l.AttachResponse()) {
 			t.Error("accepted what is gone")
 		}
 		h.wantCalls("opened them", "begun", "attached l", "detached l closed true err - answer false lost false")
@@ -512,7 +512,7 @@ func TestAttachThatDoesNotFitSaysLess(t *testing.T) {
 			h := &recorder{}
 			var given, asked amqp.Attach
 			h.onAttached = func(l Link) {
-				given = l.Answer()
+				given = l.AttachResponse()
 				c.answer(&given)
 				asked = given
 				l.(*Sender).Accept(given)
@@ -542,7 +542,7 @@ func TestAttachThatDoesNotFit(t *testing.T) {
 	for _, role := range []amqp.Role{amqp.RoleSender, amqp.RoleReceiver} {
 		h := &recorder{}
 		h.onAttached = func(l Link) {
-			a := l.Answer()
+			a := l.AttachResponse()
 			long := strings.Repeat("x", 600)
 			a.Source, a.Target = &amqp.Source{Address: long}, &amqp.Target{Address: long}
 			switch l := l.(type) {
@@ -721,7 +721,7 @@ func TestLimitsOfThePeerThatCameTooLate(t *testing.T) {
 		if st := tk.c.Stats(); st.Sessions != 1 || st.Links != 1 {
 			t.Errorf("%+v", st)
 		}
-		if _, err := second.NewSender(amqp.Attach{Name: "y"}, nil); err != ErrGone {
+		if _, err := second.NewSender(amqp.Attach{Name: "y"}, nil); err != ErrClosed {
 			t.Errorf("got %v", err)
 		}
 		// What they used is free, and can't be used.
@@ -754,7 +754,7 @@ func TestUnhandled(t *testing.T) {
 		tk.say(0, &amqp.Detach{Handle: 0})
 		next[*amqp.Detach](tk)
 	})
-	synctestTalk(t, Unhandled{}, func(tk *talk) {
+	synctestTalk(t, BaseHandler{}, func(tk *talk) {
 		tk.helloSession()
 		tk.attachAs(amqp.RoleSender, 0, "in")
 		if d := next[*amqp.Detach](tk); condition(d.Error) != string(amqp.ErrCondNotImplemented) {
@@ -763,13 +763,13 @@ func TestUnhandled(t *testing.T) {
 	})
 }
 
-type takesLinks struct{ Unhandled }
+type takesLinks struct{ BaseHandler }
 
 func (*takesLinks) Attached(l Link) {
 	switch l := l.(type) {
 	case *Sender:
-		l.Accept(l.Answer())
+		l.Accept(l.AttachResponse())
 	case *Receiver:
-		l.Accept(l.Answer(), 5)
+		l.Accept(l.AttachResponse(), 5)
 	}
 }

@@ -27,13 +27,13 @@ type Releaser interface{ Release() }
 func NewMessage(payload []byte, budget *Budget) *Message {
 	m := &Message{data: payload, budget: budget, charge: int64(cap(payload))}
 	m.refs.Store(1)
-	budget.Take(m.charge)
+	budget.Charge(m.charge)
 	return m
 }
 
-// LendMessage makes a Message of bytes that stay their owner's: they are counted in no Budget, and the owner is told when the engine and
+// NewBorrowedMessage makes a Message of bytes that stay their owner's: they are counted in no Budget, and the owner is told when the engine and
 // all others are done with them.
-func LendMessage(payload []byte, owner Releaser) *Message {
+func NewBorrowedMessage(payload []byte, owner Releaser) *Message {
 	m := &Message{data: payload, owner: owner}
 	m.refs.Store(1)
 	return m
@@ -59,7 +59,7 @@ func (m *Message) releaseN(n int32) {
 	if left < 0 {
 		panic("endpoint: Message released more often than retained")
 	}
-	m.budget.Give(m.charge)
+	m.budget.Release(m.charge)
 	if m.chunk != nil {
 		m.chunk.letGo(m.budget)
 		m.chunk = nil
@@ -107,7 +107,7 @@ func allocMessage(size int, budget *Budget) *Message {
 	m.data = m.own[:0]
 	m.budget, m.charge = budget, int64(cap(m.own))
 	m.refs.Store(1)
-	budget.Take(m.charge)
+	budget.Charge(m.charge)
 	return m
 }
 
@@ -188,14 +188,14 @@ func (ch *chunk) suits(payload []byte) bool {
 func (ch *chunk) keep(budget *Budget) {
 	ch.refs.Add(1)
 	if ch.messages.Add(1) == 1 {
-		budget.Take(int64(len(ch.b)))
+		budget.Charge(int64(len(ch.b)))
 	}
 }
 
 // letGo gives the reference of a message back.
 func (ch *chunk) letGo(budget *Budget) {
 	if ch.messages.Add(-1) == 0 {
-		budget.Give(int64(len(ch.b)))
+		budget.Release(int64(len(ch.b)))
 	}
 	ch.release()
 }

@@ -67,7 +67,7 @@ func (d *outDelivery) takePayloadLocked(o *Outgoing) {
 func (c *Conn) newHeadLocked(size int) *Message {
 	if size <= 1<<minClass {
 		if m := c.freeHeads.get(); m != nil {
-			c.cfg.Budget.Take(m.charge)
+			c.cfg.Budget.Charge(m.charge)
 			return m
 		}
 	}
@@ -85,7 +85,7 @@ func (d *outDelivery) dropHeadLocked() {
 	}
 	d.head, d.prefix = nil, nil
 	if cap(m.own) == 1<<minClass && c.freeHeads.put(m, headsMost) {
-		c.cfg.Budget.Give(m.charge)
+		c.cfg.Budget.Release(m.charge)
 		return
 	}
 	m.Release()

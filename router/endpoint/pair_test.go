@@ -49,7 +49,7 @@ func TestOurTwoEnds(t *testing.T) {
 
 // echoer sends back what comes in, and settles it with the outcome that the echo gets.
 type echoer struct {
-	Unhandled
+	BaseHandler
 	mode    amqp.ReceiverSettleMode
 	mu      sync.Mutex
 	back    *Sender
@@ -68,9 +68,9 @@ func (e *echoer) Attached(l Link) {
 		e.mu.Lock()
 		e.back = l
 		e.mu.Unlock()
-		l.Accept(l.Answer())
+		l.Accept(l.AttachResponse())
 	case *Receiver:
-		l.Accept(l.Answer(), 20)
+		l.Accept(l.AttachResponse(), 20)
 	}
 }
 
@@ -111,7 +111,7 @@ func (e *echoer) Outcome(s *Sender, o *Outcome) {
 
 // tester sends numbered messages and wants them back in order.
 type tester struct {
-	Unhandled
+	BaseHandler
 	t        *testing.T
 	mode     amqp.ReceiverSettleMode
 	sizes    []int
@@ -197,7 +197,7 @@ func ourTwoEnds(t *testing.T, cfg Config, mode amqp.ReceiverSettleMode) {
 
 // chaos is a handler that counts what it owes and is owed, while others do to its links whatever they like.
 type chaos struct {
-	Unhandled
+	BaseHandler
 	mu       sync.Mutex
 	senders  []*Sender
 	links    []Link
@@ -234,13 +234,13 @@ func (h *chaos) Attached(l Link) {
 		h.senders = append(h.senders, l)
 		if !l.initiated {
 			h.attached[l]++
-			l.Accept(l.Answer())
+			l.Accept(l.AttachResponse())
 		}
 	case *Receiver:
 		h.rcvs = append(h.rcvs, l)
 		if !l.initiated {
 			h.attached[l]++
-			l.Accept(l.Answer(), 50)
+			l.Accept(l.AttachResponse(), 50)
 		}
 	}
 }

@@ -46,10 +46,10 @@ func beneath(nc net.Conn) syscall.RawConn {
 	}
 }
 
-// Confirmed is how many bytes the peer's side of a connection has confirmed since its beginning; false if that can't be told. One that is made of others may say so itself.
-func Confirmed(nc net.Conn) (bytes uint64, ok bool) {
-	if s, ok := nc.(interface{ Confirmed() (uint64, bool) }); ok {
-		return s.Confirmed()
+// BytesAcked is how many bytes the peer's side of a connection has confirmed since its beginning; false if that can't be told. One that is made of others may say so itself.
+func BytesAcked(nc net.Conn) (bytes uint64, ok bool) {
+	if s, ok := nc.(interface{ BytesAcked() (uint64, bool) }); ok {
+		return s.BytesAcked()
 	}
 	if socket := beneath(nc); socket != nil {
 		return confirmed(socket)
@@ -57,16 +57,16 @@ func Confirmed(nc net.Conn) (bytes uint64, ok bool) {
 	return 0, false
 }
 
-// Promptly has the system hold little of what is to go out on a connection, so that what is urgent need not wait behind that. Connections between nodes are so.
-func Promptly(nc net.Conn) {
+// LimitUnsent has the system hold little of what is to go out on a connection, so that what is urgent need not wait behind that. Connections between nodes are so.
+func LimitUnsent(nc net.Conn) {
 	if socket := beneath(nc); socket != nil {
 		promptly(socket)
 	}
 }
 
-// Confirmed is how many bytes the peer's side of the socket has confirmed, or, if that can't be told, how many were written.
-func (c *Conn) Confirmed() uint64 {
-	if n, ok := Confirmed(c.socket); ok {
+// BytesAcked is how many bytes the peer's side of the socket has confirmed, or, if that can't be told, how many were written.
+func (c *Conn) BytesAcked() uint64 {
+	if n, ok := BytesAcked(c.socket); ok {
 		return n
 	}
 	return c.Stats().BytesOut
@@ -74,8 +74,8 @@ func (c *Conn) Confirmed() uint64 {
 
 // takes tells how much of what is written the peer has taken. A stream among others of one connection knows of itself how much has gone out.
 func takes(nc net.Conn) func() (bytes uint64, ok bool) {
-	if s, ok := nc.(interface{ Passed() uint64 }); ok {
-		return func() (uint64, bool) { return s.Passed(), true }
+	if s, ok := nc.(interface{ BytesSent() uint64 }); ok {
+		return func() (uint64, bool) { return s.BytesSent(), true }
 	}
 	if socket := beneath(nc); socket != nil {
 		return func() (uint64, bool) { return confirmed(socket) }

@@ -34,7 +34,7 @@ func slowReader(t *testing.T, cfg Config, messages, size int) (net.Conn, <-chan 
 	_ = theirs.(*net.TCPConn).SetReadBuffer(16 << 10)
 	h := &recorder{onAttached: func(l Link) {
 		s := l.(*Sender)
-		s.Accept(s.Answer())
+		s.Accept(s.AttachResponse())
 		for range messages { // the credit is here: it came with the attach
 			m := NewMessage(make([]byte, size), cfg.Budget)
 			_, err := s.Send(&Outgoing{Message: m, Tail: m.Bytes(), Settled: true}, nil)

@@ -66,7 +66,7 @@ func TestProtonIsOurClient(t *testing.T) {
 
 // protonTester sends messages to Proton and wants them back.
 type protonTester struct {
-	Unhandled
+	BaseHandler
 	t        *testing.T
 	bodies   [][]byte
 	sent     int

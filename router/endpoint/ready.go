@@ -38,18 +38,18 @@ func (q *fifo[T]) pop() T {
 	return v
 }
 
-// Urgency says which of a connection's senders go first, when several have something to send.
-type Urgency int8
+// Priority says which of a connection's senders go first, when several have something to send.
+type Priority int8
 
 const (
-	Bulk Urgency = iota - 1
-	Usual
-	Urgent
+	PriorityLow Priority = iota - 1
+	PriorityNormal
+	PriorityHigh
 )
 
 // readyRing is the senders that have something to send. The more urgent ones go first, but of so many frames one is for each of the others, so that these go on, too.
 type readyRing struct {
-	byUrgency [Urgent - Bulk + 1]fifo[*Sender]
+	byUrgency [PriorityHigh - PriorityLow + 1]fifo[*Sender]
 	turns     uint
 }
 
@@ -63,7 +63,7 @@ func (r *readyRing) len() (n int) {
 	return n
 }
 
-func (r *readyRing) push(s *Sender) { r.byUrgency[s.urgency-Bulk].push(s) }
+func (r *readyRing) push(s *Sender) { r.byUrgency[s.urgency-PriorityLow].push(s) }
 
 func (r *readyRing) pop() *Sender {
 	r.turns++

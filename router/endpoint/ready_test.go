@@ -5,7 +5,7 @@ import "testing"
 // The more urgent senders go first, and the others go on.
 func TestReadyByUrgency(t *testing.T) {
 	var r readyRing
-	senders := []*Sender{{urgency: Bulk}, {urgency: Bulk}, {urgency: Usual}, {urgency: Urgent}}
+	senders := []*Sender{{urgency: PriorityLow}, {urgency: PriorityLow}, {urgency: PriorityNormal}, {urgency: PriorityHigh}}
 	for _, s := range senders {
 		r.push(s)
 	}

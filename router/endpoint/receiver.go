@@ -24,7 +24,7 @@ type Receiver struct {
 	unsettled list[inDelivery, *inDelivery]
 	cur       partial
 	resumable map[string]struct{} // tags in our unsettled map that the peer has not resumed
-	remains   []OpenDelivery      // when it is gone
+	remains   []UnsettledDelivery // when it is gone
 	over      bool                // nobody asks for those any more
 
 	partialSize atomic.Int64 // of cur, for the Budget
@@ -215,7 +215,7 @@ func (r *Receiver) Settle(ref DeliveryRef, state amqp.DeliveryState, b *Batch) b
 	case state != nil && !amqp.IsOutcome(state):
 		s.settles.add(d.id, false, state)
 	case state != nil && d.second:
-		d.answered, d.outcome = true, Brief(state)
+		d.answered, d.outcome = true, CompactState(state)
 		s.settles.add(d.id, false, state)
 	default:
 		s.settles.add(d.id, true, state)

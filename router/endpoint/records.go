@@ -51,9 +51,9 @@ func (c *Conn) mayKeepLocked(n int64) *amqp.Error {
 
 func (c *Conn) tellRecordsLocked() {
 	if n := int64(c.uncounted); n > 0 {
-		c.cfg.Budget.Take(n)
+		c.cfg.Budget.Charge(n)
 	} else {
-		c.cfg.Budget.Give(-n)
+		c.cfg.Budget.Release(-n)
 	}
 	c.uncounted = 0
 }

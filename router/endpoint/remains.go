@@ -2,9 +2,9 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// OpenDelivery is an incoming delivery that was in whole and not settled when its link was gone: a peer that attaches the link again names it in its
+// UnsettledDelivery is an incoming delivery that was in whole and not settled when its link was gone: a peer that attaches the link again names it in its
 // unsettled map (2.6.13). What was settled is forgotten at once, though the peer may not have read that: then it sends the message again.
-type OpenDelivery struct {
+type UnsettledDelivery struct {
 	Tag []byte
 	Ref DeliveryRef // void, but still what the handler knows it by
 	// State is its outcome, if there is one: in mode ReceiverSecond the sender has not settled it, or Settle came when the link was gone.
@@ -13,9 +13,9 @@ type OpenDelivery struct {
 	Resumed bool
 }
 
-// Remains takes from the receiver what it knows of its deliveries. It is to be called in Handler.Detached; or before that, behind Detach, for a link
+// TakeUnsettled takes from the receiver what it knows of its deliveries. It is to be called in Handler.Detached; or before that, behind Detach, for a link
 // whose place is another's from now on: then all that is not settled is lost to it, as if it were gone.
-func (r *Receiver) Remains() []OpenDelivery {
+func (r *Receiver) TakeUnsettled() []UnsettledDelivery {
 	c := r.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -28,8 +28,8 @@ func (r *Receiver) Remains() []OpenDelivery {
 }
 
 // openLocked is a delivery as Remains tells of it.
-func (d *inDelivery) openLocked(state amqp.DeliveryState) OpenDelivery {
-	return OpenDelivery{Tag: append([]byte(nil), d.tag[:d.tagLen]...), Ref: DeliveryRef{d, d.gen}, State: state, Resumed: d.resumed}
+func (d *inDelivery) openLocked(state amqp.DeliveryState) UnsettledDelivery {
+	return UnsettledDelivery{Tag: append([]byte(nil), d.tag[:d.tagLen]...), Ref: DeliveryRef{d, d.gen}, State: state, Resumed: d.resumed}
 }
 
 // keepOpenLocked notes what is in whole and not settled.

@@ -68,8 +68,8 @@ func (r *Receiver) resumedLocked(aborted bool) {
 	r.closePartialLocked()
 }
 
-// Brief is an outcome as it is remembered: one that says much, of which there may be many, says the least that it means.
-func Brief(state amqp.DeliveryState) amqp.DeliveryState {
+// CompactState is an outcome as it is remembered: one that says much, of which there may be many, says the least that it means.
+func CompactState(state amqp.DeliveryState) amqp.DeliveryState {
 	if amqp.StateFootprint(state) <= briefMost {
 		return state
 	}

@@ -13,7 +13,7 @@ import (
 func answering(credit uint32, unsettled ...amqp.UnsettledDelivery) *recorder {
 	h := &recorder{}
 	h.onAttached = func(l Link) {
-		a := l.Answer()
+		a := l.AttachResponse()
 		a.Unsettled = unsettled
 		switch l := l.(type) {
 		case *Sender:
@@ -135,7 +135,7 @@ func TestSenderResumes(t *testing.T) {
 		if _, err := s.Send(&Outgoing{}, nil); err != ErrNoCredit {
 			t.Errorf("new: %v", err)
 		}
-		if _, err := s.Send(&Outgoing{Resume: true}, nil); err != ErrTag {
+		if _, err := s.Send(&Outgoing{Resume: true}, nil); err != ErrInvalidTag {
 			t.Errorf("resumed without its tag: %v", err)
 		}
 		h.forget()
@@ -188,7 +188,7 @@ func TestUnsettledMapThatDoesNotFit(t *testing.T) {
 func remains(h *recorder) *[]string {
 	var list []string
 	h.onDetached = func(l Link, _ Detached) {
-		for _, o := range l.(*Receiver).Remains() {
+		for _, o := range l.(*Receiver).TakeUnsettled() {
 			list = append(list, fmt.Sprintf("%q open %v %T", o.Tag, slices.Contains(h.refs, o.Ref), o.State))
 		}
 	}

@@ -16,9 +16,9 @@ func scramHash(mechanism amqp.Symbol) scram.HashGeneratorFcn {
 	return scram.SHA256
 }
 
-// MakeSCRAMKeys makes what is to be kept of a password for a mechanism, "SCRAM-SHA-256" or "SCRAM-SHA-512". It takes as long as
+// DeriveSCRAMKeys makes what is to be kept of a password for a mechanism, "SCRAM-SHA-256" or "SCRAM-SHA-512". It takes as long as
 // so many iterations of its hash (RFC 7677 asks for 4096 at least). The error says what is wrong with user or password.
-func MakeSCRAMKeys(mechanism, user, password string, salt []byte, iterations int) (SCRAMKeys, error) {
+func DeriveSCRAMKeys(mechanism, user, password string, salt []byte, iterations int) (SCRAMKeys, error) {
 	client, err := scramHash(amqp.Symbol(mechanism)).NewClient(user, password, "")
 	if err != nil {
 		return SCRAMKeys{}, err

@@ -24,7 +24,7 @@ type Sender struct {
 	unsettled   list[outDelivery, *outDelivery]
 	nextTag     uint32
 	moved       uint64 // see Moved
-	urgency     Urgency
+	urgency     Priority
 	ready       bool // on conn.ready
 	blocked     bool // on session.blocked
 
@@ -41,12 +41,12 @@ func (s *Sender) Accept(answer amqp.Attach) bool {
 	return s.acceptLocked(answer)
 }
 
-// SetUrgency has the sender go before others of its connection, or behind them; Usual is the default. To be called before Send.
-func (s *Sender) SetUrgency(u Urgency) {
+// SetPriority has the sender go before others of its connection, or behind them; Usual is the default. To be called before Send.
+func (s *Sender) SetPriority(u Priority) {
 	c := s.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	s.urgency = min(max(u, Bulk), Urgent)
+	s.urgency = min(max(u, PriorityLow), PriorityHigh)
 }
 
 // Credit is the number of deliveries that Send takes now, as far as it can be known: of large ones it may take fewer. Zero while the peer
@@ -163,14 +163,14 @@ func (s *Sender) settlesLocked(wish bool) bool {
 // error is ErrNoCredit, also if too much waits to be written (Config.SendQueue), ErrGone, ErrTooLarge, ErrAborted or ErrTag; then nothing was done and there will be no Outcome.
 func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 	if len(o.Tag) > amqp.MaxTagSize || o.Resume && o.Tag == nil {
-		return SendRef{}, ErrTag
+		return SendRef{}, ErrInvalidTag
 	}
 	c := s.session.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
 	case !s.usableLocked():
-		return SendRef{}, ErrGone
+		return SendRef{}, ErrClosed
 	case uint32(s.queue.len()) >= s.credit || !s.mayLocked() && !(o.Resume && s.mayResumeLocked()):
 		return SendRef{}, ErrNoCredit
 	case s.fullLocked():

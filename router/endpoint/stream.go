@@ -55,7 +55,7 @@ const partSize = 64 << 10
 // newStream makes a Stream of the beginning of a message, whose reference it takes over.
 func newStream(r *Receiver, head *Message) *Stream {
 	cfg := &r.session.conn.cfg
-	st := &Stream{receiver: r, source: r.session, held: &r.session.heldBack, hold: cfg.StreamHold, far: 2 * max(cfg.WindowBytes, 2*cfg.StreamHold)}
+	st := &Stream{receiver: r, source: r.session, held: &r.session.heldBack, hold: cfg.MaxStreamLag, far: 2 * max(cfg.WindowBytes, 2*cfg.MaxStreamLag)}
 	st.parts.push(part{m: head, b: head.data})
 	st.size = int64(len(head.data))
 	return st

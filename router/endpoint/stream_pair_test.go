@@ -13,7 +13,7 @@ import (
 
 // hub sends what comes in on any link to all links out, as it comes in, and answers with the first outcome.
 type hub struct {
-	Unhandled
+	BaseHandler
 	mu   *sync.Mutex
 	outs map[*Sender]bool
 }
@@ -24,9 +24,9 @@ func (h *hub) Attached(l Link) {
 		h.mu.Lock()
 		h.outs[l] = true
 		h.mu.Unlock()
-		l.Accept(l.Answer())
+		l.Accept(l.AttachResponse())
 	case *Receiver:
-		l.Accept(l.Answer(), 3)
+		l.Accept(l.AttachResponse(), 3)
 	}
 }
 
@@ -63,7 +63,7 @@ func (h *hub) Delivered(r *Receiver, d *Delivery) {
 	}
 }
 
-func (h *hub) Streamed(r *Receiver, st *Stream, whole bool) { r.Grant(1, r.Conn().Batch()) }
+func (h *hub) StreamEnded(r *Receiver, st *Stream, whole bool) { r.Grant(1, r.Conn().Batch()) }
 
 func (h *hub) Outcome(s *Sender, o *Outcome) {
 	if o.Final && !o.Lost {
@@ -73,7 +73,7 @@ func (h *hub) Outcome(s *Sender, o *Outcome) {
 
 // author sends large and small messages and takes back some that are begun.
 type author struct {
-	Unhandled
+	BaseHandler
 	rng  *rand.Rand
 	left int
 	next uint32
@@ -117,7 +117,7 @@ func (a *author) Detached(Link, Detached) { a.done() }
 
 // customer takes what comes, whole, and is perhaps slow, or goes after a while.
 type customer struct {
-	Unhandled
+	BaseHandler
 	t     *testing.T
 	pause time.Duration
 	goes  int // after so many messages
@@ -161,7 +161,7 @@ func TestStreamsInAHurry(t *testing.T) {
 		var running, authors sync.WaitGroup
 		run := func(cfg Config, h Handler) *Conn {
 			out, in := tcpPair(t)
-			middle := Accept(in, Config{ContainerID: "hub", Budget: budget, StreamAbove: 20_000, StreamHold: 100_000, WindowBytes: 300_000, MaxFrameSize: 8192 << (round % 3)}, shared)
+			middle := Accept(in, Config{ContainerID: "hub", Budget: budget, StreamThreshold: 20_000, MaxStreamLag: 100_000, WindowBytes: 300_000, MaxFrameSize: 8192 << (round % 3)}, shared)
 			edge := Client(out, cfg, h)
 			for _, c := range []*Conn{middle, edge} {
 				running.Go(func() { _ = c.Run(ctx) })

@@ -94,7 +94,7 @@ func begun(id uint32) *amqp.Transfer {
 }
 
 func TestStreamGoesOutAsItComesIn(t *testing.T) {
-	streaming(t, Config{StreamAbove: 10}, 512, 1000, func(tk *talk, in *Receiver, out *Sender) {
+	streaming(t, Config{StreamThreshold: 10}, 512, 1000, func(tk *talk, in *Receiver, out *Sender) {
 		tk.say(0, begun(0), []byte("123456")...)
 		tk.wantIdle()
 		tk.say(0, &amqp.Transfer{More: true}, []byte("7890")...)
@@ -137,7 +137,7 @@ func TestStreamGoesOutAsItComesIn(t *testing.T) {
 
 // An end without bytes, behind all of which has gone out.
 func TestStreamEndsWithAnEmptyFrame(t *testing.T) {
-	streaming(t, Config{StreamAbove: 1}, 512, 1000, func(tk *talk, in *Receiver, out *Sender) {
+	streaming(t, Config{StreamThreshold: 1}, 512, 1000, func(tk *talk, in *Receiver, out *Sender) {
 		tk.say(0, begun(0), []byte("ab")...)
 		if f := tk.next(); string(f.payload) != "ab" || !f.body.(*amqp.Transfer).More {
 			t.Errorf("got %s %q", show(f.body), f.payload)
@@ -186,7 +186,7 @@ func TestStreamsOfAllFrames(t *testing.T) {
 					t.Run(fmt.Sprintf("%d bytes, %s, out in %d, above %d", size, name, maxFrame, above), func(t *testing.T) {
 						// The writer may be slower than the frames come: read nothing at first, now and then.
 						slow := maxFrame == 1000
-						streaming(t, Config{StreamAbove: above, SessionWindow: 5000}, maxFrame, 5000, func(tk *talk, in *Receiver, out *Sender) {
+						streaming(t, Config{StreamThreshold: above, SessionWindow: 5000}, maxFrame, 5000, func(tk *talk, in *Receiver, out *Sender) {
 							goOn := func() {}
 							if slow {
 								goOn = tk.standStill()
@@ -254,7 +254,7 @@ func TestAbortedStreams(t *testing.T) {
 			for window := range uint32(4) { // that the reader takes
 				t.Run(fmt.Sprintf("%s after %d, window %d", name, frames, window), func(t *testing.T) {
 					b := NewBudget(1 << 30)
-					cfg := Config{Budget: b, StreamAbove: 5, MaxMessageSize: 10_000}
+					cfg := Config{Budget: b, StreamThreshold: 5, MaxMessageSize: 10_000}
 					out := &recorder{}
 					in := relay(func() []*Sender { return out.snd })
 					converse(t, cfg, false, in, func(tk *talk) {
@@ -338,7 +338,7 @@ func TestAbortedStreams(t *testing.T) {
 
 // An aborted message gives its credit back by the handler, like one that is answered.
 func TestCreditOfAbortedStreams(t *testing.T) {
-	streaming(t, Config{StreamAbove: 1}, 512, 1000, func(tk *talk, in *Receiver, out *Sender) {
+	streaming(t, Config{StreamThreshold: 1}, 512, 1000, func(tk *talk, in *Receiver, out *Sender) {
 		for i := range uint32(30) {
 			tk.say(0, begun(i), []byte("abc")...)
 			tk.say(0, &amqp.Transfer{Aborted: true})
@@ -368,7 +368,7 @@ func TestReadersComeAndGo(t *testing.T) {
 		"we end":        func(tk *talk, s *Sender) { s.Session().End(nil) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			cfg := Config{Budget: NewBudget(1 << 30), StreamAbove: 5, StreamHold: 20}
+			cfg := Config{Budget: NewBudget(1 << 30), StreamThreshold: 5, MaxStreamLag: 20}
 			outs := [2]*recorder{{}, {}}
 			in := relay(func() []*Sender { return []*Sender{outs[0].snd[0], outs[1].snd[0]} })
 			converse(t, cfg, false, in, func(tk *talk) {
@@ -416,7 +416,7 @@ func TestReadersComeAndGo(t *testing.T) {
 
 // The slowest reader sets the pace of the message's session, and of no other; a connection is not read only if its peer had more window.
 func TestSlowestReaderSetsThePace(t *testing.T) {
-	cfg := Config{Budget: NewBudget(1 << 30), StreamAbove: 100, StreamHold: 1000, SessionWindow: 100, MaxFrameSize: 512, WindowBytes: 16 * 512}
+	cfg := Config{Budget: NewBudget(1 << 30), StreamThreshold: 100, MaxStreamLag: 1000, SessionWindow: 100, MaxFrameSize: 512, WindowBytes: 16 * 512}
 	outs := [2]*recorder{{}, {}}
 	in := relay(func() []*Sender { return []*Sender{outs[0].snd[0], outs[1].snd[0]} })
 	converse(t, cfg, false, in, func(tk *talk) {
@@ -509,7 +509,7 @@ func TestSlowestReaderSetsThePace(t *testing.T) {
 
 // A peer that had a wide window, or does not look at it, is not read any more; what lies in front of the transfer comes in.
 func TestConnectionIsNotReadBeyondItsReaders(t *testing.T) {
-	cfg := Config{Budget: NewBudget(1 << 30), StreamAbove: 100, StreamHold: 1000, SessionWindow: 1000, MaxFrameSize: 512, WindowBytes: 16 * 512, IdleTimeout: 5 * time.Second}
+	cfg := Config{Budget: NewBudget(1 << 30), StreamThreshold: 100, MaxStreamLag: 1000, SessionWindow: 1000, MaxFrameSize: 512, WindowBytes: 16 * 512, IdleTimeout: 5 * time.Second}
 	out := &recorder{}
 	in := relay(func() []*Sender { return out.snd })
 	converse(t, cfg, false, in, func(tk *talk) {
@@ -559,7 +559,7 @@ func TestConnectionIsNotReadBeyondItsReaders(t *testing.T) {
 		if total != 200*len(frame) {
 			t.Errorf("%d bytes came through", total)
 		}
-		if n := s.Moved(); n < 2 {
+		if n := s.FramesWritten(); n < 2 {
 			t.Errorf("moved %d", n)
 		}
 	})
@@ -570,7 +570,7 @@ func TestConnectionIsNotReadBeyondItsReaders(t *testing.T) {
 
 // Nobody has seen to it that a reader makes way. The session ends, since the peer may be gone, and else the connection would never notice.
 func TestConnectionIsReadAgainSomeTime(t *testing.T) {
-	streaming(t, Config{StreamAbove: 100, StreamHold: 1000}, 512, 1, func(tk *talk, in *Receiver, out *Sender) {
+	streaming(t, Config{StreamThreshold: 100, MaxStreamLag: 1000}, 512, 1, func(tk *talk, in *Receiver, out *Sender) {
 		go func() {
 			b := frameBytes(0, begun(0), make([]byte, 1000))
 			for range 100 {
@@ -598,7 +598,7 @@ func TestConnectionIsReadAgainSomeTime(t *testing.T) {
 // A reader that takes nothing is given up for this message, and the rest goes on.
 func TestCancelledReader(t *testing.T) {
 	for _, started := range []bool{false, true} {
-		streaming(t, Config{StreamAbove: 5, StreamHold: 10}, 512, map[bool]uint32{false: 0, true: 1}[started], func(tk *talk, in *Receiver, out *Sender) {
+		streaming(t, Config{StreamThreshold: 5, MaxStreamLag: 10}, 512, map[bool]uint32{false: 0, true: 1}[started], func(tk *talk, in *Receiver, out *Sender) {
 			var ref SendRef
 			var tap *Tap
 			tk.h.onDelivered = func(r *Receiver, d *Delivery) {
@@ -615,17 +615,17 @@ func TestCancelledReader(t *testing.T) {
 				}
 			}
 			tk.say(0, &amqp.Transfer{More: true}, make([]byte, 50)...)
-			if _, _, n := tk.state(in); n != 1 || tap.Lag() == 0 || tap.Done() || !in.session.HeldBack() {
+			if _, _, n := tk.state(in); n != 1 || tap.Lag() == 0 || tap.Done() || !in.session.Backpressured() {
 				t.Errorf("%d held back, lag %d", n, tap.Lag())
 			}
 			if !out.Cancel(ref) || out.Cancel(ref) {
 				t.Error("cancel")
 			}
-			if held, _, n := tk.state(in); n != 0 || in.session.HeldBack() || tap.Lag() != 0 || !tap.Done() || held != 0 {
+			if held, _, n := tk.state(in); n != 0 || in.session.Backpressured() || tap.Lag() != 0 || !tap.Done() || held != 0 {
 				t.Errorf("%d held back, lag %d, %d bytes held for nobody", n, tap.Lag(), held)
 			}
 			f := credits(1, 0, 10)
-			f.NextIncomingID, f.IncomingWindow = some(uint32(out.Moved())), 100
+			f.NextIncomingID, f.IncomingWindow = some(uint32(out.FramesWritten())), 100
 			tk.say(0, f)
 			if started {
 				tk.want(0, &amqp.Transfer{Handle: 1, Aborted: true})
@@ -648,7 +648,7 @@ func TestStreamsAreSettledEarly(t *testing.T) {
 		}
 		tk.say(0, &amqp.Transfer{}, 'z')
 	}
-	settings := Config{StreamAbove: 5, Budget: NewBudget(1 << 30)}
+	settings := Config{StreamThreshold: 5, Budget: NewBudget(1 << 30)}
 	t.Run("refused", func(t *testing.T) {
 		streaming(t, settings, 512, 100, func(tk *talk, in *Receiver, out *Sender) {
 			tk.h.onDelivered = func(r *Receiver, d *Delivery) { r.Settle(d.Ref, amqp.Rejected{}, r.Conn().Batch()) }
@@ -688,7 +688,7 @@ func TestStreamsAreSettledEarly(t *testing.T) {
 	t.Run("mode second", func(t *testing.T) {
 		h := &recorder{}
 		h.onAttached = func(l Link) {
-			a := l.Answer()
+			a := l.AttachResponse()
 			a.RcvSettleMode = amqp.ReceiverSecond
 			l.(*Receiver).Accept(a, 10)
 		}
@@ -727,7 +727,7 @@ func TestStreamBecomesTooLargeForAReader(t *testing.T) {
 	var h *recorder
 	h = relay(func() []*Sender { return h.snd })
 	b := NewBudget(1 << 30)
-	converse(t, Config{StreamAbove: 5, Budget: b}, false, h, func(tk *talk) {
+	converse(t, Config{StreamThreshold: 5, Budget: b}, false, h, func(tk *talk) {
 		tk.helloSession()
 		tk.attachAs(amqp.RoleSender, 0, "in")
 		next[*amqp.Flow](tk)
@@ -780,7 +780,7 @@ func TestStreamBecomesTooLargeForAReader(t *testing.T) {
 
 // A message above the limit is refused when the limit is passed, and not at its end.
 func TestStreamAboveMaxMessageSize(t *testing.T) {
-	streaming(t, Config{StreamAbove: 5, MaxMessageSize: 20}, 512, 100, func(tk *talk, in *Receiver, out *Sender) {
+	streaming(t, Config{StreamThreshold: 5, MaxMessageSize: 20}, 512, 100, func(tk *talk, in *Receiver, out *Sender) {
 		tk.say(0, begun(0), []byte("0123456789")...)
 		next[*amqp.Transfer](tk)
 		tk.say(0, &amqp.Transfer{More: true}, []byte("0123456789")...)
@@ -805,7 +805,7 @@ func TestStreamAboveMaxMessageSize(t *testing.T) {
 
 // A message that waits to be sent is kept by a Tap, and others may begin where it stands.
 func TestTaps(t *testing.T) {
-	streaming(t, Config{StreamAbove: 5, StreamHold: 1000}, 512, 100, func(tk *talk, in *Receiver, out *Sender) {
+	streaming(t, Config{StreamThreshold: 5, MaxStreamLag: 1000}, 512, 100, func(tk *talk, in *Receiver, out *Sender) {
 		var kept, gone *Tap
 		var st *Stream
 		tk.h.onDelivered = func(r *Receiver, d *Delivery) {
@@ -858,7 +858,7 @@ func TestTaps(t *testing.T) {
 
 // A flow that is written while a Tap is not sent yet gives no window; the Send that lets it be further behind makes up for it.
 func TestWindowIsRenewedWhenATapIsSent(t *testing.T) {
-	streaming(t, Config{StreamAbove: 5, SessionWindow: 4}, 512, 100, func(tk *talk, in *Receiver, out *Sender) {
+	streaming(t, Config{StreamThreshold: 5, SessionWindow: 4}, 512, 100, func(tk *talk, in *Receiver, out *Sender) {
 		tk.h.onDelivered = func(r *Receiver, d *Delivery) {
 			tap := d.Stream.Tap(0, 0)
 			r.Grant(100, nil)
@@ -887,7 +887,7 @@ func TestWindowIsRenewedWhenATapIsSent(t *testing.T) {
 
 // A small message goes out between the frames of a large one.
 func TestLinksTakeTurnsWithAStream(t *testing.T) {
-	streaming(t, Config{StreamAbove: 5}, 512, 0, func(tk *talk, in *Receiver, out *Sender) {
+	streaming(t, Config{StreamThreshold: 5}, 512, 0, func(tk *talk, in *Receiver, out *Sender) {
 		tk.attachAs(amqp.RoleReceiver, 2, "small")
 		f := credits(2, 0, 10)
 		f.IncomingWindow = 0
@@ -918,11 +918,11 @@ func TestLinksTakeTurnsWithAStream(t *testing.T) {
 // While memory is short a message that goes out already goes on, after a while, and one that nobody reads on is given up.
 func TestStreamsWhileMemoryIsShort(t *testing.T) {
 	b := NewBudget(1 << 20)
-	streaming(t, Config{StreamAbove: 5, Budget: b}, 512, 1000, func(tk *talk, in *Receiver, out *Sender) {
+	streaming(t, Config{StreamThreshold: 5, Budget: b}, 512, 1000, func(tk *talk, in *Receiver, out *Sender) {
 		tk.say(0, begun(0), []byte("0123456789")...)
 		next[*amqp.Transfer](tk)
 		tk.h.forget()
-		b.Take(1 << 20)
+		b.Charge(1 << 20)
 		go func() {
 			_, _ = tk.nc.Write(append(frameBytes(0, &amqp.Transfer{More: true}, []byte("abc")), frameBytes(0, &amqp.Transfer{}, []byte("def"))...))
 		}()
@@ -931,22 +931,22 @@ func TestStreamsWhileMemoryIsShort(t *testing.T) {
 		time.Sleep(budgetPatience + time.Second)
 		synctest.Wait()
 		tk.h.wantCalls("streamed 10 whole false", "detached in closed false err amqp:resource-limit-exceeded answer false lost true", "outcome 0 <nil> final true lost true sent true")
-		b.Give(1 << 20)
+		b.Release(1 << 20)
 	})
 }
 
 func TestSmallMessagesAreNoStreams(t *testing.T) {
-	streaming(t, Config{StreamAbove: 1000}, 512, 1000, func(tk *talk, in *Receiver, out *Sender) {
+	streaming(t, Config{StreamThreshold: 1000}, 512, 1000, func(tk *talk, in *Receiver, out *Sender) {
 		streams := 0
 		tk.h.onDelivered = func(_ *Receiver, d *Delivery) {
 			if d.Stream != nil {
 				streams++
 			}
 		}
-		in.StreamAbove(0)
+		in.SetStreamThreshold(0)
 		tk.say(0, begun(0), make([]byte, 900)...)
 		tk.say(0, &amqp.Transfer{}, make([]byte, 900)...)
-		in.StreamAbove(10)
+		in.SetStreamThreshold(10)
 		tk.say(0, transfer(1), make([]byte, 900)...)
 		tk.say(0, begun(2), make([]byte, 900)...)
 		tk.say(0, &amqp.Transfer{}, make([]byte, 900)...)

@@ -2,9 +2,9 @@ package endpoint
 
 import "bytes"
 
-// StreamAbove sets the size from which messages that are not all in are shown as a [Stream], in place of Config.StreamAbove; 0: never. It
+// SetStreamThreshold sets the size from which messages that are not all in are shown as a [Stream], in place of Config.StreamAbove; 0: never. It
 // is for messages that begin after it.
-func (r *Receiver) StreamAbove(size uint64) {
+func (r *Receiver) SetStreamThreshold(size uint64) {
 	c := r.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -79,7 +79,7 @@ func (r *Receiver) tellSettledLocked() {
 func (c *Conn) handleStream(e *event) {
 	st := e.rare.stream
 	if e.flag {
-		c.h.Streamed(e.link.rcv, st, !e.lost)
+		c.h.StreamEnded(e.link.rcv, st, !e.lost)
 	} else {
 		c.mu.Lock()
 		st.told = false

@@ -2,8 +2,8 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// Moved counts the transfer frames that were written on the link: who waits for it can see whether its peer takes anything.
-func (s *Sender) Moved() uint64 {
+// FramesWritten counts the transfer frames that were written on the link: who waits for it can see whether its peer takes anything.
+func (s *Sender) FramesWritten() uint64 {
 	c := s.session.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -228,7 +228,7 @@ func TestMessages(t *testing.T) {
 		m.Release()
 	}()
 	l := new(lender)
-	m = LendMessage([]byte("lent"), l)
+	m = NewBorrowedMessage([]byte("lent"), l)
 	m.Retain().Release()
 	if string(m.Bytes()) != "lent" || l.released != 0 {
 		t.Error("lent bytes")

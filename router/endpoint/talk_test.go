@@ -423,9 +423,9 @@ func (h *recorder) Attached(l Link) {
 	}
 	switch l := l.(type) {
 	case *Sender:
-		l.Accept(l.Answer())
+		l.Accept(l.AttachResponse())
 	case *Receiver:
-		l.Accept(l.Answer(), h.credit)
+		l.Accept(l.AttachResponse(), h.credit)
 	}
 }
 
@@ -450,7 +450,7 @@ func (h *recorder) Resumed(r *Receiver, d *Delivery) {
 	h.refs = append(h.refs, d.Ref)
 }
 
-func (h *recorder) Streamed(r *Receiver, st *Stream, whole bool) {
+func (h *recorder) StreamEnded(r *Receiver, st *Stream, whole bool) {
 	h.note("streamed %d whole %v", st.Size(), whole)
 	if h.onStreamed != nil {
 		h.onStreamed(r, st, whole)
@@ -478,14 +478,14 @@ func (h *recorder) Credit(s *Sender) {
 	}
 }
 
-func (h *recorder) Flowed(r *Receiver, properties map[amqp.Symbol]any) {
+func (h *recorder) SenderFlow(r *Receiver, properties map[amqp.Symbol]any) {
 	h.note("flowed %d %v", r.Available(), properties)
 }
 
 func (h *recorder) Drained(r *Receiver) { h.note("drained") }
 
 func (h *recorder) Detached(l Link, d Detached) {
-	h.note("detached %s closed %v err %v answer %v lost %v", l.Name(), d.Closed, condition(d.Err), d.Answer, d.Lost)
+	h.note("detached %s closed %v err %v answer %v lost %v", l.Name(), d.Closed, condition(d.Err), d.Response, d.Lost)
 	if h.onDetached != nil {
 		h.onDetached(l, d)
 	}

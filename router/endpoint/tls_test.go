@@ -52,7 +52,7 @@ func scramUsers(t *testing.T) func(mechanism, user string) (SCRAMKeys, error) {
 		if user != "alice" {
 			return SCRAMKeys{}, errors.New("no such user")
 		}
-		k, err := MakeSCRAMKeys(mechanism, user, "secret", []byte("salt of alice"), 4096)
+		k, err := DeriveSCRAMKeys(mechanism, user, "secret", []byte("salt of alice"), 4096)
 		if err != nil {
 			t.Error(err)
 		}
@@ -206,13 +206,13 @@ func TestExternal(t *testing.T) {
 
 // listens tells of the connection that was opened.
 type listens struct {
-	Unhandled
+	BaseHandler
 	heard chan *Conn
 }
 
 func (l *listens) Opened(c *Conn, _ *amqp.Open) { l.heard <- c }
 
 // closes closes the connection as soon as it is open.
-type closes struct{ Unhandled }
+type closes struct{ BaseHandler }
 
 func (closes) Opened(c *Conn, _ *amqp.Open) { c.Close(nil) }

@@ -55,7 +55,7 @@ func (c *Conn) Trace(payload int) (*Trace, error) {
 	}
 	switch {
 	case c.dead:
-		return nil, ErrGone
+		return nil, ErrClosed
 	case len(all) >= MaxTraces:
 		return nil, ErrLimit
 	}
@@ -85,9 +85,9 @@ func (t *Trace) Close() {
 // Ready has something in it when there is perhaps something for Take.
 func (t *Trace) Ready() <-chan struct{} { return t.ready }
 
-// Take takes what has gone by, at most so many frames. missed are frames behind the last of them that were dropped; ended: the connection is
+// Next takes what has gone by, at most so many frames. missed are frames behind the last of them that were dropped; ended: the connection is
 // over, and these are the last.
-func (t *Trace) Take(most int) (frames []TracedFrame, missed uint64, ended bool) {
+func (t *Trace) Next(most int) (frames []TracedFrame, missed uint64, ended bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	most = min(most, len(t.frames))

@@ -44,7 +44,7 @@ func TestTrace(t *testing.T) {
 		want := func(frames ...string) {
 			t.Helper()
 			synctest.Wait()
-			got, missed, _ := trace.Take(1 << 20)
+			got, missed, _ := trace.Next(1 << 20)
 			if len(got) != len(frames) || missed != 0 {
 				t.Fatalf("%d frames and %d missed, want %q", len(got), missed, frames)
 			}
@@ -79,10 +79,10 @@ func TestTrace(t *testing.T) {
 		want("<- *amqp.Close", "-> *amqp.Close")
 		_ = tk.nc.Close()
 		synctest.Wait()
-		if _, _, ended := trace.Take(1 << 20); !ended {
+		if _, _, ended := trace.Next(1 << 20); !ended {
 			t.Error("the trace does not say that the connection is over")
 		}
-		if _, err := tk.c.Trace(0); !errors.Is(err, ErrGone) {
+		if _, err := tk.c.Trace(0); !errors.Is(err, ErrClosed) {
 			t.Errorf("trace of a connection that is over: %v", err)
 		}
 		trace.Close()
@@ -104,17 +104,17 @@ func TestTraceThatIsNotTaken(t *testing.T) {
 		}
 		tk.bytes(bytes.Repeat(amqp.AppendHeartbeat(nil), (traceFramesMost+more)%128))
 		synctest.Wait()
-		first, missed, _ := trace.Take(1000)
+		first, missed, _ := trace.Next(1000)
 		if len(first) != 1000 || missed != 0 {
 			t.Errorf("%d frames and %d missed, want the first 1000", len(first), missed)
 		}
-		frames, missed, _ := trace.Take(1 << 20)
+		frames, missed, _ := trace.Next(1 << 20)
 		frames = append(first, frames...)
 		if len(frames) != traceFramesMost || missed != more {
 			t.Errorf("%d frames and %d missed, want %d and %d", len(frames), missed, traceFramesMost, more)
 		}
 		tk.attachAs(amqp.RoleReceiver, 0, "in")
-		if frames, missed, _ = trace.Take(1 << 20); len(frames) != 2 || frames[0].Missed != 0 || missed != 0 {
+		if frames, missed, _ = trace.Next(1 << 20); len(frames) != 2 || frames[0].Missed != 0 || missed != 0 {
 			t.Errorf("after that: %d frames, %d missed before them and %d behind", len(frames), frames[0].Missed, missed)
 		}
 		for range MaxTraces - 1 {
@@ -130,7 +130,7 @@ func TestTraceThatIsNotTaken(t *testing.T) {
 			t.Errorf("a trace has ended, and there is no place for another: %v", err)
 		}
 		tk.attachAs(amqp.RoleReceiver, 1, "more")
-		if frames, _, _ := trace.Take(1 << 20); len(frames) > 0 {
+		if frames, _, _ := trace.Next(1 << 20); len(frames) > 0 {
 			t.Errorf("%d frames came to a trace that was closed", len(frames))
 		}
 	})
@@ -164,7 +164,7 @@ func TestTraceOfPayloadsInPieces(t *testing.T) {
 	w.buf = w.buf[:len(w.buf)-1] // what is less than it says is no reason to fall
 	w.trace(nil)
 	var got []string
-	frames, _, _ := trace.Take(100)
+	frames, _, _ := trace.Next(100)
 	for i := range frames {
 		got = append(got, traced(t, &frames[i]))
 	}

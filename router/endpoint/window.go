@@ -35,9 +35,9 @@ type heldBack struct {
 	far  atomic.Int32 // and much too far: a peer that had window left has used it
 }
 
-// HeldBack tells whether the peer may be unable to send because of those who read what came in: it has no more window, or its connection is
+// Backpressured tells whether the peer may be unable to send because of those who read what came in: it has no more window, or its connection is
 // not read.
-func (s *Session) HeldBack() bool {
+func (s *Session) Backpressured() bool {
 	c := s.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -15,7 +15,7 @@ import (
 
 // client is a connection of the load: one sending or receiving link.
 type client struct {
-	endpoint.Unhandled
+	endpoint.BaseHandler
 	conn *endpoint.Conn
 	done chan struct{}
 	up   chan error // the link is attached, or was refused

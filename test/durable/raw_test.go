@@ -16,7 +16,7 @@ import (
 // raw is a client that can say what go-amqp can't: attaches with a null source, detaches that don't close, default
 // outcomes.
 type raw struct {
-	endpoint.Unhandled
+	endpoint.BaseHandler
 	t       *testing.T
 	conn    *endpoint.Conn
 	session *endpoint.Session

@@ -15,7 +15,7 @@ import (
 
 // raw is a receiver that looks at nothing: it hands on the bytes of each message as they came.
 type raw struct {
-	endpoint.Unhandled
+	endpoint.BaseHandler
 	attach   amqp.Attach
 	attached chan struct{}
 	payloads chan []byte

@@ -57,7 +57,7 @@ func (s *Subscription) openLink(ctx context.Context) error {
 	if address == "" {
 		address = src.Address
 	}
-	selects, said, err := selector.Of(src.Filter)
+	selects, said, err := selector.FromFilters(src.Filter)
 	if err != nil {
 		return err
 	}
@@ -221,7 +221,7 @@ var outcomes = []amqp.Symbol{amqp.OutcomeAccepted, amqp.OutcomeRejected, amqp.Ou
 func sourceOf(asked *amqp.Source, address, selects string, t *rpc.Terminus) amqp.Source {
 	src := amqp.Source{
 		Address: address, Durable: amqp.Durability(t.Durable), ExpiryPolicy: amqp.ExpiryPolicy(t.ExpiryPolicy), Timeout: t.Timeout,
-		Filter: selector.Filters(asked.Filter, selects), DistributionMode: amqp.DistributionCopy, DefaultOutcome: asked.DefaultOutcome, Outcomes: slices.Clone(outcomes),
+		Filter: selector.ResponseFilters(asked.Filter, selects), DistributionMode: amqp.DistributionCopy, DefaultOutcome: asked.DefaultOutcome, Outcomes: slices.Clone(outcomes),
 	}
 	for _, c := range t.Capabilities {
 		src.Capabilities = append(src.Capabilities, amqp.Symbol(c))

@@ -77,7 +77,7 @@ type watched struct {
 }
 
 func (f *frames) watch(nc net.Conn) net.Conn {
-	return &watched{nc, transcript.Stream{Told: f.told("node")}, transcript.Stream{Told: f.told("client")}}
+	return &watched{nc, transcript.Stream{OnFrame: f.told("node")}, transcript.Stream{OnFrame: f.told("client")}}
 }
 
 func (w *watched) Read(b []byte) (int, error) {

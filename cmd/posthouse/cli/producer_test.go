@@ -125,7 +125,7 @@ func moody(t *testing.T, moods ...mood) (url string, accepted func() map[any]boo
 }
 
 type moodyLink struct {
-	endpoint.Unhandled
+	endpoint.BaseHandler
 	mood
 	got uint32
 	ids map[any]bool
@@ -133,7 +133,7 @@ type moodyLink struct {
 
 func (m *moodyLink) Attached(l endpoint.Link) {
 	r := l.(*endpoint.Receiver)
-	answer := r.Answer()
+	answer := r.AttachResponse()
 	answer.Properties = map[amqp.Symbol]any{"posthouse:producer-window": uint64(600_000), "posthouse:producer-messages": uint64(50)}
 	r.Accept(answer, m.takes)
 }

@@ -6,8 +6,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Of is the selector among a source's filters (3.5.8); false if there is none. An empty one selects all. It is not parsed.
-func Of(filters amqp.FilterSet) (text string, said bool, err *amqp.Error) {
+// FromFilters is the selector among a source's filters (3.5.8); false if there is none. An empty one selects all. It is not parsed.
+func FromFilters(filters amqp.FilterSet) (text string, said bool, err *amqp.Error) {
 	f, is := filters.Find(amqp.FilterSelectorCode, amqp.FilterSelectorName)
 	if !is {
 		return "", false, nil
@@ -19,8 +19,8 @@ func Of(filters amqp.FilterSet) (text string, said bool, err *amqp.Error) {
 	return strings.TrimSpace(text), true, nil
 }
 
-// Filters are those in force where a selector is all that there is, for the answer to an attach: under the name that it was asked for by, if it was.
-func Filters(asked amqp.FilterSet, text string) amqp.FilterSet {
+// ResponseFilters are those in force where a selector is all that there is, for the answer to an attach: under the name that it was asked for by, if it was.
+func ResponseFilters(asked amqp.FilterSet, text string) amqp.FilterSet {
 	if text == "" {
 		return nil
 	}

@@ -14,8 +14,8 @@ type Frame struct {
 	Payload []byte // what follows the performative: a slice of the frame's body
 }
 
-// Read puts the body of a frame of type amqp.FrameAMQP or amqp.FrameSASL into words. Nothing but Payload refers to body.
-func Read(typ uint8, body []byte) Frame {
+// Decode puts the body of a frame of type amqp.FrameAMQP or amqp.FrameSASL into words. Nothing but Payload refers to body.
+func Decode(typ uint8, body []byte) Frame {
 	if len(body) == 0 && typ == amqp.FrameAMQP {
 		return Frame{Name: "heartbeat"}
 	}

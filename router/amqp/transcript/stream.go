@@ -7,8 +7,8 @@ import (
 // Stream finds frames in the bytes of one direction of a connection, however they are cut into reads or writes. The bytes begin with a
 // protocol header.
 type Stream struct {
-	// Told is called for each protocol header ("AMQP 0 1.0.0") and each frame, with the size of the whole. It does not keep the frame's payload.
-	Told func(channel uint16, size int, f Frame)
+	// OnFrame is called for each protocol header ("AMQP 0 1.0.0") and each frame, with the size of the whole. It does not keep the frame's payload.
+	OnFrame func(channel uint16, size int, f Frame)
 
 	buf  []byte
 	lost bool // frames can't be told apart any more
@@ -44,7 +44,7 @@ func (s *Stream) next(b []byte) int {
 		if err != nil {
 			return s.lose(b, err)
 		}
-		s.Told(0, amqp.ProtocolHeaderSize, Frame{Name: h.String()})
+		s.OnFrame(0, amqp.ProtocolHeaderSize, Frame{Name: h.String()})
 		return amqp.ProtocolHeaderSize
 	}
 	f, rest, ok, err := amqp.NextFrame(b, frameMost)
@@ -59,13 +59,13 @@ func (s *Stream) next(b []byte) int {
 	if f.Type == amqp.FrameSASL {
 		channel = 0
 	}
-	s.Told(channel, size, Read(f.Type, f.Body))
+	s.OnFrame(channel, size, Decode(f.Type, f.Body))
 	return size
 }
 
 // lose gives up.
 func (s *Stream) lose(b []byte, err error) int {
 	s.lost = true
-	s.Told(0, len(b), Frame{Name: "unreadable", Fields: Object{Members: []Member{{"reason", err.Error()}}}})
+	s.OnFrame(0, len(b), Frame{Name: "unreadable", Fields: Object{Members: []Member{{"reason", err.Error()}}}})
 	return len(b)
 }

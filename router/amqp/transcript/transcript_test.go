@@ -39,7 +39,7 @@ func TestFramesInWords(t *testing.T) {
 		"sasl-outcome": {amqp.FrameSASL, (&amqp.SASLOutcome{Code: amqp.SASLAuth}).Append(nil), `sasl-outcome code=auth`, `{"code":"auth"}`},
 	} {
 		t.Run(name, func(t *testing.T) {
-			f := Read(test.typ, test.body)
+			f := Decode(test.typ, test.body)
 			want := test.text
 			if got := f.String(); got != want {
 				t.Errorf("got  %s\nwant %s", got, want)
@@ -70,7 +70,7 @@ func TestSecretsAreNotShown(t *testing.T) {
 			if name == "no composite" && typ == amqp.FrameAMQP {
 				continue
 			}
-			f := Read(typ, body)
+			f := Decode(typ, body)
 			b, err := json.Marshal(f.Fields)
 			if text := f.String() + string(b); err != nil || strings.Contains(text, "secret") || strings.Contains(text, fmt.Sprintf("%x", "secret")) {
 				t.Errorf("%s in a frame of type %d: %s", name, typ, text)
@@ -88,7 +88,7 @@ func TestLongValuesAreCut(t *testing.T) {
 		items = append(items, uint32(i))
 		m = append(m, amqp.MapEntry{Key: fmt.Sprint("k", i), Value: long})
 	}
-	f := Read(amqp.FrameAMQP, amqp.AppendValue(nil, amqp.Described{Descriptor: amqp.CodeOpen, Value: []any{long, long, items, bytes.Repeat([]byte{1}, 5000), nil, nil, nil, nil, nil, m}}))
+	f := Decode(amqp.FrameAMQP, amqp.AppendValue(nil, amqp.Described{Descriptor: amqp.CodeOpen, Value: []any{long, long, items, bytes.Repeat([]byte{1}, 5000), nil, nil, nil, nil, nil, m}}))
 	line := f.String()
 	if len(line) > 64<<10 || !strings.Contains(line, "(10000 bytes)") || !strings.Contains(line, "(68-more)") || !strings.Contains(line, "(5000-bytes)") {
 		t.Errorf("%d bytes: %.2000s", len(line), line)
@@ -107,7 +107,7 @@ func TestStream(t *testing.T) {
 	want := []string{"0 SASL for AMQP 1.0.0", "0 sasl-init mechanism=ANONYMOUS", "0 AMQP 1.0.0", `0 open container-id="c"`, "0 heartbeat", "4 transfer handle=1 3"}
 	for _, step := range []int{1, 7, len(b)} {
 		var got []string
-		s := Stream{Told: func(channel uint16, size int, f Frame) {
+		s := Stream{OnFrame: func(channel uint16, size int, f Frame) {
 			line := fmt.Sprint(channel, " ", f.String())
 			if len(f.Payload) > 0 {
 				line += fmt.Sprint(" ", len(f.Payload))
@@ -124,7 +124,7 @@ func TestStream(t *testing.T) {
 		}
 	}
 	var got []string
-	s := Stream{Told: func(_ uint16, _ int, f Frame) { got = append(got, f.Name) }}
+	s := Stream{OnFrame: func(_ uint16, _ int, f Frame) { got = append(got, f.Name) }}
 	s.Write([]byte("AMQP\x00\x01\x00\x00"))
 	s.Write([]byte{0, 0, 0, 1, 2, 3})
 	s.Write([]byte("more"))
@@ -137,7 +137,7 @@ func FuzzRead(f *testing.F) {
 	f.Add(uint8(0), (&amqp.Attach{Name: "x", Source: &amqp.Source{Address: "a"}}).Append(nil))
 	f.Add(uint8(1), (&amqp.SASLInit{Mechanism: "PLAIN", InitialResponse: []byte("x")}).Append(nil))
 	f.Fuzz(func(t *testing.T, typ uint8, body []byte) {
-		frame := Read(typ, body)
+		frame := Decode(typ, body)
 		if frame.String() == "" {
 			t.Error("no words")
 		}

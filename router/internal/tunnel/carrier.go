@@ -26,8 +26,8 @@ type Config struct {
 	Check func(nc net.Conn, router string) error
 	// Prepare is given each connection to a neighbour before it is used; nil: there is nothing to do.
 	Prepare func(nc net.Conn)
-	// Confirmed is how many bytes the other side of a connection has confirmed, false if that can't be told; nil: it never can.
-	Confirmed func(nc net.Conn) (bytes uint64, ok bool)
+	// BytesAcked is how many bytes the other side of a connection has confirmed, false if that can't be told; nil: it never can.
+	BytesAcked func(nc net.Conn) (bytes uint64, ok bool)
 	// Next names the neighbour by whom another router is reached.
 	Next func(router string) (neighbour string, ok bool)
 	// Connect opens a connection to a neighbour that has no carrier, for Serve; false: this router can't.
@@ -77,8 +77,8 @@ type carrier struct {
 
 // confirmed is how many bytes the neighbour's side has confirmed, or, if that can't be told, how many were written.
 func (k *carrier) confirmed() uint64 {
-	if k.cfg.Confirmed != nil {
-		if n, ok := k.cfg.Confirmed(k.nc.Conn); ok {
+	if k.cfg.BytesAcked != nil {
+		if n, ok := k.cfg.BytesAcked(k.nc.Conn); ok {
 			return n
 		}
 	}

@@ -239,7 +239,7 @@ func TestG08WriteFailsWhenPeerCloses(t *testing.T) {
 		written <- err
 	}()
 	s := nc.(*stream)
-	w.until(func() bool { return s.Passed() >= window && s.holds() >= window/2 })
+	w.until(func() bool { return s.BytesSent() >= window && s.holds() >= window/2 })
 	disconnect()
 	if err := <-written; !errors.Is(err, syscall.EPIPE) {
 		t.Fatalf("Write returned %v, want EPIPE", err)
@@ -472,7 +472,7 @@ func TestANeighbourThatHangs(t *testing.T) {
 	w := newWorld(t, "a", "b")
 	a, b := w.all["a"], w.all["b"]
 	var sent atomic.Uint64
-	a.cfg.Confirmed = func(net.Conn) (uint64, bool) { return sent.Add(1 << 20), true }
+	a.cfg.BytesAcked = func(net.Conn) (uint64, bool) { return sent.Add(1 << 20), true }
 	near, far := w.pipe()
 	defer far.Close()
 	var over atomic.Bool

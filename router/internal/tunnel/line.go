@@ -175,8 +175,8 @@ func (s *stream) SetDeadline(t time.Time) error {
 	return s.SetReadDeadline(t)
 }
 
-// Passed is how many bytes of the stream have had their turn.
-func (s *stream) Passed() uint64 {
+// BytesSent is how many bytes of the stream have had their turn.
+func (s *stream) BytesSent() uint64 {
 	s.on.line.mu.Lock()
 	defer s.on.line.mu.Unlock()
 	return s.send.passed

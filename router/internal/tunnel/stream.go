@@ -64,8 +64,8 @@ func Carries(nc net.Conn) bool {
 	return ok
 }
 
-// Confirmed is how many bytes the carrier has taken to the neighbour, of this stream and others.
-func (s *stream) Confirmed() (bytes uint64, ok bool) { return s.on.confirmed(), true }
+// BytesAcked is how many bytes the carrier has taken to the neighbour, of this stream and others.
+func (s *stream) BytesAcked() (bytes uint64, ok bool) { return s.on.confirmed(), true }
 
 func (s *stream) Read(b []byte) (int, error) {
 	n, err := s.Stream.Read(b)

@@ -258,7 +258,7 @@ func (q *questions) trace(ctx context.Context, c *connectionQuestion) ([]byte, e
 	case nil:
 		q.node.log.Info("an operator traces a connection", "connection", connectionID(q.node.cfg.Node, c.Number), "payload", c.Payload)
 		return json.Marshal(traceBatch{Trace: id})
-	case endpoint.ErrGone:
+	case endpoint.ErrClosed:
 		return nil, q.noConnection(c.Number)
 	}
 	return nil, rpc.Errorf(string(amqp.ErrCondResourceLimitExceeded), "node %s has as many traces as it takes: %d, and %d of one connection; end another", q.node.cfg.Node, maxTraces, endpoint.MaxTraces)

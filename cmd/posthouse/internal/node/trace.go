@@ -78,7 +78,7 @@ func (h *traces) next(ctx context.Context, id uint64) (b traceBatch, there bool)
 	case <-wait.C:
 	case <-ctx.Done():
 	}
-	frames, missed, ended := t.Take(traceFrames)
+	frames, missed, ended := t.Next(traceFrames)
 	for i := range frames {
 		b.Frames = append(b.Frames, frameView(&frames[i]))
 	}
@@ -113,7 +113,7 @@ func (h *traces) close() {
 }
 
 func frameView(f *endpoint.TracedFrame) admin.Frame {
-	said := transcript.Read(amqp.FrameAMQP, f.Body)
+	said := transcript.Decode(amqp.FrameAMQP, f.Body)
 	out := admin.Frame{Time: f.Time.UTC(), From: "client", Channel: f.Channel, Size: f.Size, Performative: said.Name, Text: said.String(), Payload: f.Payload, PayloadHead: hex.EncodeToString(f.Head), Dropped: f.Missed}
 	if f.Sent {
 		out.From = "node"

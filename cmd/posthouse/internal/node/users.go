@@ -25,7 +25,7 @@ type users struct {
 
 // authentication lets users in by their passwords or certificates, and others if the operator wants.
 func authentication(cfg *config.Config) (*endpoint.Authentication, error) {
-	a := &endpoint.Authentication{Anonymous: cfg.AMQP.Anonymous, Bare: cfg.AMQP.Anonymous, PlainNeedsTLS: !cfg.AMQP.PlainAnywhere}
+	a := &endpoint.Authentication{Anonymous: cfg.AMQP.Anonymous, AllowNoSASL: cfg.AMQP.Anonymous, PlainNeedsTLS: !cfg.AMQP.PlainAnywhere}
 	if cfg.AMQP.TLS.CA != "" {
 		a.External = certs.User
 	}
@@ -46,7 +46,7 @@ func newUsers(list []config.User) (*users, error) {
 	for _, mechanism := range []string{"SCRAM-SHA-256", "SCRAM-SHA-512"} {
 		u.keys[mechanism] = map[string]endpoint.SCRAMKeys{}
 		for _, user := range list {
-			k, err := endpoint.MakeSCRAMKeys(mechanism, user.Name, user.Password, u.salt(mechanism, user.Name), scramIterations)
+			k, err := endpoint.DeriveSCRAMKeys(mechanism, user.Name, user.Password, u.salt(mechanism, user.Name), scramIterations)
 			if err != nil {
 				return nil, fmt.Errorf("users: %q: %w", user.Name, err)
 			}
