@@ -28,7 +28,7 @@ func divide(memory int64, shards uint32) shares {
 	s.held -= s.uploads
 	s.heldByOne = min(s.held/8, 4<<20)
 	// All lanes of a small cluster's routers fit: publishers lose credit here before they are refused there.
-	s.lane = min(max(s.publishes/12, rpc.MaxMessage), 16<<20)
+	s.lane = min(max(s.publishes/12, rpc.MaxInlineBytes), 16<<20)
 	return s
 }
 

@@ -98,7 +98,7 @@ func (w *Waypoint) Known(ref meta.Ref) (name string, shard uint32, ok bool) {
 // HoldAgain has a subscription that its limit has suspended hold what is published from here on. It blocks until that is so, whoever leads its shard, or
 // ctx ends.
 func (w *Waypoint) HoldAgain(ctx context.Context, shard uint32, sub uint64) error {
-	_, err := meta.RemoteShards(w.hub).Change(ctx, shard, rpc.CursorsRequest{Resume: []uint64{sub}})
+	_, err := meta.RemoteShards(w.hub).Change(ctx, shard, rpc.UpdateCursorsRequest{Resume: []uint64{sub}})
 	return err
 }
 

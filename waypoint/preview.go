@@ -113,7 +113,7 @@ func (w *Waypoint) previewLimits(ctx context.Context, policy *rpc.Policy, all []
 // mayCost tells whether a subscription may lose something at once by some limits, so that its shard has to be asked.
 func mayCost(i *meta.Info, l rpc.Limits) bool {
 	s := i.Stats
-	return s == nil || s.Messages > l.MaxMessages || s.Bytes > l.MaxBytes || s.OldestMS > l.MaxAgeMS ||
+	return s == nil || s.Messages > l.MaxMessages || s.Bytes > l.MaxBytes || s.OldestMs > l.MaxAgeMS ||
 		s.Messages > 0 && l.MaxDeliveries < i.Limits.MaxDeliveries // what has failed as often by now
 }
 
@@ -130,7 +130,7 @@ const costsWithin = 5 * time.Second
 func (w *Waypoint) addCosts(ctx context.Context, shard uint32, changes []LimitChange, list []int) {
 	for len(list) > 0 {
 		part := list[:min(len(list), 100)]
-		var in rpc.WouldGiveUpRequest
+		var in rpc.DryRunLimitsRequest
 		for _, i := range part {
 			in.Limits = append(in.Limits, rpc.CursorLimits{Sub: changes[i].ID, Limits: changes[i].To})
 		}
@@ -149,8 +149,8 @@ func (w *Waypoint) addCosts(ctx context.Context, shard uint32, changes []LimitCh
 }
 
 // wouldGiveUp answers for the first of those asked about.
-func (w *Waypoint) wouldGiveUp(ctx context.Context, shard uint32, in *rpc.WouldGiveUpRequest) ([]uint64, error) {
-	var out rpc.WouldGiveUpResponse
+func (w *Waypoint) wouldGiveUp(ctx context.Context, shard uint32, in *rpc.DryRunLimitsRequest) ([]uint64, error) {
+	var out rpc.DryRunLimitsResponse
 	err := w.AskShard(ctx, shard, rpc.OpWouldGiveUp, in, &out)
 	if err == nil && (len(out.Messages) == 0 || len(out.Messages) > len(in.Limits)) {
 		err = fmt.Errorf("shard %d has answered for %d of %d subscriptions", shard, len(out.Messages), len(in.Limits))

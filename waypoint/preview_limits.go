@@ -28,8 +28,8 @@ func (w *Waypoint) PreviewLimits(ctx context.Context, in meta.SetRequest) (p Lim
 	}
 	p.Before, p.After = page.Subscriptions[0].Limits, would.Limits
 	p.Ends = endsBy(&would, p.After)
-	question := rpc.WouldGiveUpRequest{Limits: []rpc.CursorLimits{{Sub: would.ID, Limits: would.Limits}}}
-	var out rpc.WouldGiveUpResponse
+	question := rpc.DryRunLimitsRequest{Limits: []rpc.CursorLimits{{Sub: would.ID, Limits: would.Limits}}}
+	var out rpc.DryRunLimitsResponse
 	if err := w.AskShard(ctx, would.Shard, rpc.OpWouldGiveUp, question, &out); err != nil {
 		return p, err
 	}

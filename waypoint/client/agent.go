@@ -32,7 +32,7 @@ type Agent struct {
 	mu     sync.Mutex // taken last of all locks
 	closed bool
 	shards map[uint32]*shard
-	early  map[uint64]*rpc.MissedNotice // the last of each subscription
+	early  map[uint64]*rpc.PartitionLossUpdate // the last of each subscription
 	wg     sync.WaitGroup
 }
 
@@ -46,7 +46,7 @@ func New(cfg Config) (*Agent, error) {
 	a.ctx, a.cancel = context.WithCancel(context.Background())
 	a.lease = newLease(a)
 	a.held.total, a.held.opened = cfg.HeldTotal, a.kickShards
-	a.parts.total, a.parts.opened = cfg.UploadBytes/rpc.PartBytes, a.kickShards
+	a.parts.total, a.parts.opened = cfg.UploadBytes/rpc.MaxPartBytes, a.kickShards
 	policy := cfg.Policy
 	policy.Prepare()
 	first := &table{shards: new([rpc.Slots]*shard)}
@@ -155,7 +155,7 @@ func (a *Agent) Admit(address string) Admission {
 	// The table was looked at before the clock: if it is out of date, so is the lease.
 	if int64(a.cfg.Clock()) < l.expiry.Load() {
 		if keeps {
-			return a.admitKept(rpc.KeepRequest{Address: address})
+			return a.admitKept(rpc.OpenQueueRequest{Address: address})
 		}
 		return Admission{Verdict: Direct}
 	}
@@ -308,7 +308,7 @@ func (a *Agent) noticed(n *rpc.Notice) {
 	a.mu.Unlock()
 	for _, s := range shards {
 		for _, sub := range s.linksOf(n.Sub, n.Gen) {
-			sub.noticed(n.Condition, n.Text)
+			sub.noticed(n.Condition, n.Description)
 		}
 	}
 }
@@ -321,7 +321,7 @@ func (n noAnswer) Unwrap() error { return n.err }
 
 // unavailable is what a client is told when the cluster gives no answer.
 func unavailable() *amqp.Error {
-	e := localRefusal(0, rpc.ReasonNoMajority, retryAfter)
+	e := localRefusal(0, rpc.ReasonNoQuorum, retryAfter)
 	e.Description = "the waypoint cluster does not answer"
 	return e
 }

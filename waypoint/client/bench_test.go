@@ -13,14 +13,14 @@ import (
 type acceptor struct{}
 
 func (acceptor) Opened(s *rpc.Session, _ *rpc.Hello) {
-	s.Send(&rpc.Welcome{Term: 1, Lane: 1})
+	s.Send(&rpc.Welcome{Term: 1, Stream: 1})
 	s.Flush()
 }
 
 func (acceptor) Received(s *rpc.Session, list []rpc.Message) {
 	for _, m := range list {
-		if p, ok := m.(*rpc.Publish); ok {
-			s.Send(&rpc.Answers{Through: p.Items[len(p.Items)-1].N})
+		if p, ok := m.(*rpc.PublishBatch); ok {
+			s.Send(&rpc.PublishAck{Through: p.Items[len(p.Items)-1].StreamSeq})
 		}
 	}
 	s.Flush()

@@ -143,14 +143,14 @@ type change struct {
 }
 
 // gather adds a Lease to what the ones before it have begun. It tells whether the change is whole.
-func (c *change) gather(begun bool, m *rpc.Lease) (whole bool, err error) {
+func (c *change) gather(begun bool, m *rpc.LeaseUpdate) (whole bool, err error) {
 	if begun && (c.epoch != m.Epoch || c.full != m.Full || c.since != m.Since) {
 		return false, fmt.Errorf("a change to epoch %d goes on as one to %d", c.epoch, m.Epoch)
 	}
 	c.epoch, c.full, c.since = m.Epoch, m.Full, m.Since
 	c.add = append(c.add, m.Add...)
-	c.kept = append(c.kept, m.Kept...)
-	c.del = append(c.del, m.Del...)
+	c.kept = append(c.kept, m.Queues...)
+	c.del = append(c.del, m.Remove...)
 	if len(m.Policy) > 0 {
 		c.policy = m.Policy
 	}

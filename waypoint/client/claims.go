@@ -20,10 +20,10 @@ func (s *Subscription) claim() {
 	defer s.mu.Unlock()
 	for _, c := range s.req.Claims {
 		h := c.Handle
-		if h.Shard != s.shard.id || h.Seq == 0 || len(s.held) == rpc.MaxHeld {
+		if h.Shard != s.shard.id || h.Seq == 0 || len(s.held) == rpc.MaxUnackedPerMessage {
 			continue
 		}
-		d := &delivery{sub: s, seq: h.Seq, msg: &rpc.Deliver{Seq: h.Seq, Count: h.Count}, claimed: true}
+		d := &delivery{sub: s, seq: h.Seq, msg: &rpc.Deliver{Seq: h.Seq, Attempts: h.Count}, claimed: true}
 		switch o := c.State.(type) {
 		case amqp.Accepted, amqp.Rejected:
 		case amqp.Modified:
@@ -46,7 +46,7 @@ func (s *Subscription) claim() {
 	s.undecided = slices.DeleteFunc(s.undecided, func(seq uint64) bool { return s.held[seq] != nil })
 	slices.Sort(s.undecided)
 	s.undecided = slices.Compact(s.undecided)
-	s.undecided = s.undecided[:min(len(s.undecided), rpc.MaxHeld)]
+	s.undecided = s.undecided[:min(len(s.undecided), rpc.MaxUnackedPerMessage)]
 	s.claimed = len(s.held)
 }
 

@@ -106,7 +106,7 @@ func (c Config) Validate() error {
 		return errors.New("agent: no logger")
 	case c.Shards < 1 || c.Shards > rpc.Slots:
 		return errors.New("agent: shards must be 1 to 256")
-	case c.LaneMessages < 1 || c.LaneBytes < rpc.MaxMessage || c.UploadBytes < 2*rpc.PartBytes || c.DeliveryWindow < 1 || c.HeldBytes < 1 || c.HeldTotal < c.HeldBytes:
+	case c.LaneMessages < 1 || c.LaneBytes < rpc.MaxInlineBytes || c.UploadBytes < 2*rpc.MaxPartBytes || c.DeliveryWindow < 1 || c.HeldBytes < 1 || c.HeldTotal < c.HeldBytes:
 		return errors.New("agent: a window is too small")
 	case c.WaitForLeader < 0 || c.UnknownAfter < 0 || c.OpenTimeout < 0 || c.LeaveTimeout < 0 || c.StartFor < 0 || c.WakeFor < 0:
 		return errors.New("agent: a negative time")

@@ -25,7 +25,7 @@ func (s *fakeShard) uploadCount() (n int) {
 	return n
 }
 
-func (l *fakeLeader) part(m *rpc.Part) {
+func (l *fakeLeader) part(m *rpc.UploadPart) {
 	sh := l.shard
 	if l.silent {
 		return
@@ -44,9 +44,9 @@ func (l *fakeLeader) part(m *rpc.Part) {
 		return
 	case f == refuse:
 		delete(sh.parts.uploads[l.lane], m.Upload)
-		l.session.Send(&rpc.Stored{Upload: m.Upload, Refusal: &rpc.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: rpc.ReasonLimit, Limit: 10, Used: 11}})
+		l.session.Send(&rpc.UploadAck{Upload: m.Upload, Refusal: &rpc.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: rpc.ReasonLimit, Limit: 10, Used: 11}})
 		return
-	case m.Offset > uint64(len(have)) || len(m.Payload) > rpc.PartBytes || len(m.Payload) == 0:
+	case m.Offset > uint64(len(have)) || len(m.Payload) > rpc.MaxPartBytes || len(m.Payload) == 0:
 		sh.w.t.Errorf("part of %d bytes at %d, after %d", len(m.Payload), m.Offset, len(have))
 	case m.Offset == uint64(len(have)):
 		sh.parts.uploads[l.lane][m.Upload] = append(have, m.Payload...)
@@ -55,7 +55,7 @@ func (l *fakeLeader) part(m *rpc.Part) {
 		l.silent = true
 		return
 	}
-	l.session.Send(&rpc.Stored{Upload: m.Upload, Through: max(m.Offset+uint64(len(m.Payload)), uint64(len(have)))})
+	l.session.Send(&rpc.UploadAck{Upload: m.Upload, Through: max(m.Offset+uint64(len(m.Payload)), uint64(len(have)))})
 }
 
 // whole is what a publish is with its upload, which is used up.
@@ -64,36 +64,36 @@ func (l *fakeLeader) whole(item *rpc.PublishItem) string {
 		return string(item.Payload)
 	}
 	rest, ok := l.shard.parts.uploads[l.lane][item.Upload]
-	if !ok || uint64(len(rest)) != item.Rest {
-		l.shard.w.t.Errorf("publish %d names %d bytes of upload %d, which has %d", item.N, item.Rest, item.Upload, len(rest))
+	if !ok || uint64(len(rest)) != item.TailSize {
+		l.shard.w.t.Errorf("publish %d names %d bytes of upload %d, which has %d", item.StreamSeq, item.TailSize, item.Upload, len(rest))
 	}
 	delete(l.shard.parts.uploads[l.lane], item.Upload)
 	return string(item.Payload) + string(rest)
 }
 
-func (l *fakeLeader) uploads(m *rpc.Uploads) {
+func (l *fakeLeader) uploads(m *rpc.ActiveUploads) {
 	for id := range l.shard.parts.uploads[l.lane] {
-		if !slices.Contains(m.Live, id) {
+		if !slices.Contains(m.Uploads, id) {
 			delete(l.shard.parts.uploads[l.lane], id)
 		}
 	}
 }
 
-func (l *fakeLeader) fetch(m *rpc.Fetch) {
+func (l *fakeLeader) fetch(m *rpc.FetchTail) {
 	rest, ok := l.shard.parts.rests[m.Seq]
 	if l.shard.parts.mute {
 		return
 	}
 	if !ok {
-		l.session.Send(&rpc.Piece{Sub: m.Sub, Gen: m.Gen, Seq: m.Seq, Offset: m.Offset, Gone: true})
+		l.session.Send(&rpc.TailChunk{Sub: m.Sub, Gen: m.Gen, Seq: m.Seq, Offset: m.Offset, Gone: true})
 		return
 	}
-	if m.Bytes > rpc.MaxFetch || m.Bytes == 0 {
+	if m.Bytes > rpc.MaxFetchBytes || m.Bytes == 0 {
 		l.shard.w.t.Errorf("%d bytes are asked for", m.Bytes)
 	}
 	for at, end := m.Offset, min(m.Offset+m.Bytes, uint64(len(rest))); at < end; {
-		n := min(end-at, rpc.PartBytes)
-		l.session.Send(&rpc.Piece{Sub: m.Sub, Gen: m.Gen, Seq: m.Seq, Offset: at, Payload: rest[at : at+n]})
+		n := min(end-at, rpc.MaxPartBytes)
+		l.session.Send(&rpc.TailChunk{Sub: m.Sub, Gen: m.Gen, Seq: m.Seq, Offset: at, Payload: rest[at : at+n]})
 		at += n
 	}
 }

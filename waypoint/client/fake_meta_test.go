@@ -27,15 +27,15 @@ type fakeMeta struct {
 	confirms []uint64                // all renewals' Confirmed
 	subs     map[string]*fakeSub
 	removed  []rpc.RemoveRequest
-	left     []rpc.LeaveRequest
-	reports  []rpc.IsolatedReport
-	missed   rpc.Missed // by every subscription
-	heard    []rpc.HeardRequest
+	left     []rpc.ReportDetachRequest
+	reports  []rpc.ReportLossRequest
+	missed   rpc.PartitionLoss // by every subscription
+	heard    []rpc.AckLossRequest
 	opened   []rpc.OpenRequest
 	openErr  error
 	remErr   error // of removals
 	hold     bool  // opens are not answered
-	onRenew  func(rpc.Renew)
+	onRenew  func(rpc.RenewLease)
 	max      int // Add of one Lease; 0: no bound
 
 	kept    map[string]uint64 // addresses that are kept, by whom
@@ -90,17 +90,17 @@ func (v *metaServer) Received(s *rpc.Session, list []rpc.Message) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, msg := range list {
-		r := msg.(*rpc.Renew)
-		m.confirms = append(m.confirms, r.Confirmed)
+		r := msg.(*rpc.RenewLease)
+		m.confirms = append(m.confirms, r.AckedEpoch)
 		if m.onRenew != nil {
 			m.onRenew(*r)
 		}
 		if m.mute {
 			continue
 		}
-		l := rpc.Lease{ID: r.ID, Epoch: m.epoch}
-		if r.Confirmed == m.epoch {
-			l.Millis = m.lease
+		l := rpc.LeaseUpdate{Id: r.Id, Epoch: m.epoch}
+		if r.AckedEpoch == m.epoch {
+			l.DurationMs = m.lease
 		}
 		if _, known := m.sent[s]; !known {
 			m.whole(&l)
@@ -120,7 +120,7 @@ func (v *metaServer) Closed(s *rpc.Session, err error) {
 	delete(v.m.sent, s)
 }
 
-func (m *fakeMeta) whole(l *rpc.Lease) {
+func (m *fakeMeta) whole(l *rpc.LeaseUpdate) {
 	l.Full = true
 	for a := range m.captures {
 		if m.kept[a] == 0 {
@@ -128,7 +128,7 @@ func (m *fakeMeta) whole(l *rpc.Lease) {
 		}
 	}
 	for a := range m.kept {
-		l.Kept = append(l.Kept, a)
+		l.Queues = append(l.Queues, a)
 	}
 	l.Policy, _ = json.Marshal(&m.policy)
 	l.Slots = make([]uint32, rpc.Slots)
@@ -148,11 +148,11 @@ func (m *fakeMeta) capture(add, del []string) {
 		delete(m.captures, a)
 		delete(m.kept, a)
 	}
-	m.push(rpc.Lease{Add: add, Del: del})
+	m.push(rpc.LeaseUpdate{Add: add, Remove: del})
 }
 
 // push sends a change to all sessions. The lock is held.
-func (m *fakeMeta) push(change rpc.Lease) {
+func (m *fakeMeta) push(change rpc.LeaseUpdate) {
 	m.epoch++
 	for _, s := range m.sessions {
 		if since, ok := m.sent[s]; ok {
@@ -161,7 +161,7 @@ func (m *fakeMeta) push(change rpc.Lease) {
 			l.Epoch, l.Since = m.epoch, since
 			for m.max > 0 && len(l.Add) > m.max {
 				part := l
-				part.Add, part.Del, part.More = l.Add[:m.max], nil, true
+				part.Add, part.Remove, part.More = l.Add[:m.max], nil, true
 				s.Send(&part)
 				l.Add = l.Add[m.max:]
 			}
@@ -205,7 +205,7 @@ func (m *fakeMeta) handle(from, op string, body []byte, reply func([]byte, error
 			reply(nil, m.openErr)
 			return
 		}
-		key := r.Owner + "|" + r.ContainerID + "|" + r.LinkName + "|" + r.Name
+		key := r.Owner + "|" + r.ContainerId + "|" + r.LinkName + "|" + r.Name
 		if m.subs == nil {
 			m.subs = map[string]*fakeSub{}
 		}
@@ -218,9 +218,9 @@ func (m *fakeMeta) handle(from, op string, body []byte, reply func([]byte, error
 		}
 		sub.gen++
 		limits := rpc.Limits{MaxMessages: 1000, MaxBytes: 1 << 20, MaxAgeMS: rpc.Unlimited, MaxInFlight: 100, Overflow: rpc.OverflowDropOldest}
-		answer(rpc.OpenResponse{Sub: sub.id, Gen: sub.gen, Name: "name", Address: r.Address, Terminus: r.Terminus, Limits: limits, Shards: []uint32{1}, Created: created, Missed: m.missed})
+		answer(rpc.OpenResponse{Sub: sub.id, Gen: sub.gen, Name: "name", Address: r.Address, Terminus: r.Terminus, Limits: limits, Shards: []uint32{1}, Created: created, Loss: m.missed})
 	case rpc.OpKeep:
-		var r rpc.KeepRequest
+		var r rpc.OpenQueueRequest
 		_ = json.Unmarshal(body, &r)
 		m.keeps = append(m.keeps, r.Address)
 		switch {
@@ -235,35 +235,35 @@ func (m *fakeMeta) handle(from, op string, body []byte, reply func([]byte, error
 			}
 			m.kept[r.Address] = 500 + m.epoch
 			m.w.shard.cursor(m.kept[r.Address])
-			m.push(rpc.Lease{Kept: []string{r.Address}})
+			m.push(rpc.LeaseUpdate{Queues: []string{r.Address}})
 		}
-		answer(rpc.KeepResponse{Sub: m.kept[r.Address], Name: r.Address, Shard: 1})
+		answer(rpc.OpenQueueResponse{Sub: m.kept[r.Address], Name: r.Address, Shard: 1})
 	case rpc.OpLookup:
 		var r rpc.LookupRequest
 		_ = json.Unmarshal(body, &r)
-		sub := m.subs[r.Owner+"|"+r.ContainerID+"|"+r.LinkName+"|"+r.Name]
+		sub := m.subs[r.Owner+"|"+r.ContainerId+"|"+r.LinkName+"|"+r.Name]
 		if sub == nil {
 			reply(nil, rpc.Errorf("amqp:not-found", "no subscription"))
 			return
 		}
-		answer(rpc.LookupResponse{Sub: sub.id, Name: "name", Address: sub.req.Address, Terminus: sub.req.Terminus, Missed: m.missed})
+		answer(rpc.LookupResponse{Sub: sub.id, Name: "name", Address: sub.req.Address, Terminus: sub.req.Terminus, Loss: m.missed})
 	case rpc.OpRemove:
 		var r rpc.RemoveRequest
 		_ = json.Unmarshal(body, &r)
 		m.removed = append(m.removed, r)
 		reply(nil, m.remErr)
 	case rpc.OpLeave:
-		var r rpc.LeaveRequest
+		var r rpc.ReportDetachRequest
 		_ = json.Unmarshal(body, &r)
 		m.left = append(m.left, r)
 		reply(nil, nil)
 	case rpc.OpIsolated:
-		var r rpc.IsolatedReport
+		var r rpc.ReportLossRequest
 		_ = json.Unmarshal(body, &r)
 		m.reports = append(m.reports, r)
 		reply(nil, nil)
 	case rpc.OpHeard:
-		var r rpc.HeardRequest
+		var r rpc.AckLossRequest
 		_ = json.Unmarshal(body, &r)
 		m.heard = append(m.heard, r)
 		reply(nil, nil)

@@ -84,7 +84,7 @@ func (s *fakeShard) setLimits(id uint64, limits rpc.Limits) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.limits = limits
-	s.leader.session.Send(&rpc.State{Sub: id, Gen: s.cursors[id].gen, State: rpc.SubState{Limits: limits}})
+	s.leader.session.Send(&rpc.StatusUpdate{Sub: id, Gen: s.cursors[id].gen, Status: rpc.SubscriptionStatus{Limits: limits}})
 	s.leader.session.Flush()
 }
 
@@ -133,7 +133,7 @@ type fakeLeader struct {
 
 	// Set by tests before it gets anything; called with the shard's lock held.
 	publish func(lane uint64, item *rpc.PublishItem) fate // default: kept and answered
-	parts   func(*rpc.Part) fate                          // likewise
+	parts   func(*rpc.UploadPart) fate                    // likewise
 	silent  bool                                          // takes publishes in, answers and commits nothing
 	early   bool                                          // commits outcomes without saying so
 
@@ -169,10 +169,10 @@ func (l *fakeLeader) Opened(s *rpc.Session, h *rpc.Hello) {
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
 	sh.helloed = append(sh.helloed, *h)
-	id := h.Lane
+	id := h.Stream
 	if sh.lanes[id] == nil {
 		if id != 0 && sh.forgets {
-			s.Send(&rpc.Forgotten{})
+			s.Send(&rpc.StreamExpired{})
 			s.Flush()
 			return
 		}
@@ -183,9 +183,9 @@ func (l *fakeLeader) Opened(s *rpc.Session, h *rpc.Hello) {
 	l.session, l.lane = s, id
 	l.window, l.sentB = 0, 0
 	clear(l.links)
-	w := &rpc.Welcome{Term: l.term, Lane: id, Last: sh.lanes[id].last, Pressure: sh.pressure}
+	w := &rpc.Welcome{Term: l.term, Stream: id, LastSeq: sh.lanes[id].last, Pressure: sh.pressure}
 	for n, r := range sh.lanes[id].refused {
-		w.Refused = append(w.Refused, rpc.RefusedPublish{N: n, Refusal: r})
+		w.Refused = append(w.Refused, rpc.RefusedPublish{StreamSeq: n, Refusal: r})
 	}
 	s.Send(w)
 	s.Flush()
@@ -202,15 +202,15 @@ func (l *fakeLeader) Received(s *rpc.Session, list []rpc.Message) {
 	}
 	for _, m := range list {
 		switch m := m.(type) {
-		case *rpc.Publish:
+		case *rpc.PublishBatch:
 			l.published(m)
 			continue
-		case *rpc.Part:
+		case *rpc.UploadPart:
 			l.part(m)
 			continue
-		case *rpc.Uploads:
+		case *rpc.ActiveUploads:
 			l.uploads(m)
-		case *rpc.Fetch:
+		case *rpc.FetchTail:
 			l.fetch(m)
 		case *rpc.AckRefusals:
 			for n := range sh.lanes[l.lane].refused {
@@ -218,7 +218,7 @@ func (l *fakeLeader) Received(s *rpc.Session, list []rpc.Message) {
 					delete(sh.lanes[l.lane].refused, n)
 				}
 			}
-		case *rpc.Window:
+		case *rpc.DeliveryWindow:
 			l.window = m.Bytes
 		case *rpc.Attach:
 			l.attach(m)
@@ -228,8 +228,8 @@ func (l *fakeLeader) Received(s *rpc.Session, list []rpc.Message) {
 			}
 		case *rpc.Outcome:
 			l.outcome(m)
-		case *rpc.Leave:
-			s.Send(&rpc.Left{Sub: m.Sub, Gen: m.Gen})
+		case *rpc.Detach:
+			s.Send(&rpc.Detached{Sub: m.Sub, Gen: m.Gen})
 			delete(l.links, m.Sub)
 		}
 		sh.seen = append(sh.seen, m)
@@ -238,21 +238,21 @@ func (l *fakeLeader) Received(s *rpc.Session, list []rpc.Message) {
 	s.Flush()
 }
 
-func (l *fakeLeader) published(m *rpc.Publish) {
+func (l *fakeLeader) published(m *rpc.PublishBatch) {
 	if l.silent {
 		return
 	}
 	sh, lane := l.shard, l.shard.lanes[l.lane]
-	a := rpc.Answers{}
+	a := rpc.PublishAck{}
 	for i := range m.Items {
 		item := &m.Items[i]
-		if item.N != lane.last+1 {
-			l.session.Close(fmt.Sprintf("got %d after %d", item.N, lane.last))
-			sh.w.t.Errorf("publish %d after %d", item.N, lane.last)
+		if item.StreamSeq != lane.last+1 {
+			l.session.Close(fmt.Sprintf("got %d after %d", item.StreamSeq, lane.last))
+			sh.w.t.Errorf("publish %d after %d", item.StreamSeq, lane.last)
 			return
 		}
 		f := keep
-		if item.Void {
+		if item.Canceled {
 			f = refuse
 		} else if l.publish != nil {
 			f = l.publish(l.lane, item)
@@ -265,26 +265,26 @@ func (l *fakeLeader) published(m *rpc.Publish) {
 		lane.last++
 		switch f {
 		case keep, keepSilent:
-			sh.log = append(sh.log, fakeMessage{l.lane, item.N, l.whole(item), item.Key})
+			sh.log = append(sh.log, fakeMessage{l.lane, item.StreamSeq, l.whole(item), item.Key})
 		case refuse:
 			r := rpc.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: rpc.ReasonLimit, Limit: 10, Used: 11}
-			lane.refused[item.N] = r
-			a.Except = append(a.Except, rpc.Exception{N: item.N, Refusal: &r})
+			lane.refused[item.StreamSeq] = r
+			a.Exceptions = append(a.Exceptions, rpc.PublishException{StreamSeq: item.StreamSeq, Refusal: &r})
 		case noView:
-			if item.Queued { // a leader refuses what is for whoever comes
+			if item.ToQueue { // a leader refuses what is for whoever comes
 				r := rpc.Refusal{Condition: "amqp:internal-error", Reason: rpc.ReasonRemoved}
-				lane.refused[item.N] = r
-				a.Except = append(a.Except, rpc.Exception{N: item.N, Refusal: &r})
+				lane.refused[item.StreamSeq] = r
+				a.Exceptions = append(a.Exceptions, rpc.PublishException{StreamSeq: item.StreamSeq, Refusal: &r})
 				break
 			}
 			sh.nobody[string(item.Payload)] = true
-			a.Except = append(a.Except, rpc.Exception{N: item.N})
+			a.Exceptions = append(a.Exceptions, rpc.PublishException{StreamSeq: item.StreamSeq})
 		}
 		if f == keepSilent {
 			l.silent = true
 			break
 		}
-		a.Through = item.N
+		a.Through = item.StreamSeq
 	}
 	if a.Through > 0 {
 		l.session.Send(&a)
@@ -295,34 +295,34 @@ func (l *fakeLeader) published(m *rpc.Publish) {
 func (l *fakeLeader) attach(m *rpc.Attach) {
 	c := l.shard.cursors[m.Sub]
 	if c == nil {
-		l.session.Send(&rpc.Ended{Sub: m.Sub, Gen: m.Gen, Condition: "amqp:resource-deleted", Text: "gone"})
+		l.session.Send(&rpc.LinkEnded{Sub: m.Sub, Gen: m.Gen, Condition: "amqp:resource-deleted", Description: "gone"})
 		return
 	}
 	if m.Gen < c.gen {
-		l.session.Send(&rpc.Ended{Sub: m.Sub, Gen: m.Gen, Condition: "amqp:link:stolen", Text: "late"})
+		l.session.Send(&rpc.LinkEnded{Sub: m.Sub, Gen: m.Gen, Condition: "amqp:link:stolen", Description: "late"})
 		return
 	}
 	if old := l.links[m.Sub]; old != nil && old.gen < m.Gen {
-		l.session.Send(&rpc.Ended{Sub: m.Sub, Gen: old.gen, Condition: "amqp:link:stolen", Text: "taken over"})
+		l.session.Send(&rpc.LinkEnded{Sub: m.Sub, Gen: old.gen, Condition: "amqp:link:stolen", Description: "taken over"})
 	}
 	claims := m.Gen > c.gen // a new link may report outcomes of earlier attempts
 	c.gen = m.Gen
 	for _, p := range c.open {
 		p.out = false
 	}
-	for _, h := range m.Held {
-		if p := c.open[h.Seq]; p != nil && (p.count == h.Count || claims && h.Count < p.count) {
-			p.out, p.count = true, h.Count
+	for _, h := range m.Unacked {
+		if p := c.open[h.Seq]; p != nil && (p.count == h.Attempts || claims && h.Attempts < p.count) {
+			p.out, p.count = true, h.Attempts
 		}
 	}
 	var known []uint64
-	for _, seq := range m.Asked {
+	for _, seq := range m.InDoubt {
 		if c.open[seq] != nil {
 			known = append(known, seq)
 		}
 	}
 	l.links[m.Sub] = &fakeLink{gen: m.Gen, limit: m.Credit, drain: m.Drain}
-	l.session.Send(&rpc.Attached{Sub: m.Sub, Gen: m.Gen, State: rpc.SubState{Messages: uint64(len(c.open)), Limits: l.shard.limits}, Known: known})
+	l.session.Send(&rpc.Attached{Sub: m.Sub, Gen: m.Gen, Status: rpc.SubscriptionStatus{Messages: uint64(len(c.open)), Limits: l.shard.limits}, Pending: known})
 }
 
 func (l *fakeLeader) outcome(m *rpc.Outcome) {
@@ -330,11 +330,11 @@ func (l *fakeLeader) outcome(m *rpc.Outcome) {
 	if c.gen != m.Gen {
 		return
 	}
-	answer := rpc.Committed{Sub: m.Sub, Gen: m.Gen}
+	answer := rpc.OutcomeAck{Sub: m.Sub, Gen: m.Gen}
 	for _, o := range m.Items {
-		answer.Items = append(answer.Items, rpc.Settled{Seq: o.Seq, Count: o.Count})
+		answer.Items = append(answer.Items, rpc.DeliveryID{Seq: o.Seq, Attempts: o.Attempts})
 		p := c.open[o.Seq]
-		if p == nil || p.count != o.Count || !p.out {
+		if p == nil || p.count != o.Attempts || !p.out {
 			continue
 		}
 		c.outcomes[o.Seq] = append(c.outcomes[o.Seq], o.State)
@@ -344,7 +344,7 @@ func (l *fakeLeader) outcome(m *rpc.Outcome) {
 			delete(c.open, o.Seq)
 			c.confirmed = append(c.confirmed, o.Seq)
 		case rpc.Modified:
-			p.notes = o.Extra
+			p.notes = o.Encoded
 			if o.Flags&rpc.FlagFailed != 0 {
 				p.count++
 			}
@@ -390,8 +390,8 @@ func (l *fakeLeader) dispatchLocked() {
 			p.out = true
 			k.used++
 			k.delivers++
-			l.session.Send(&rpc.Deliver{Sub: id, Gen: k.gen, Seq: next, Count: p.count, Redelivered: p.seen, Time: 5, Address: "a", Payload: []byte(payload),
-				Rest: uint64(len(l.shard.parts.rests[next])), Notes: p.notes})
+			l.session.Send(&rpc.Deliver{Sub: id, Gen: k.gen, Seq: next, Attempts: p.count, Redelivered: p.seen, Time: 5, Address: "a", Payload: []byte(payload),
+				TailSize: uint64(len(l.shard.parts.rests[next])), Annotations: p.notes})
 			p.seen = true
 		}
 		if k.drain && k.used == k.limit && k.drained != k.limit {

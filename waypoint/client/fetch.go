@@ -114,7 +114,7 @@ func (f *fetched) forgetAsked() {
 // wants is how much is to be asked for now: when half of what there is room for is read, and one piece after the other.
 func (f *fetched) wants(a *Agent) uint64 {
 	ahead := f.got - f.read
-	most := uint64(rpc.MaxFetch)
+	most := uint64(rpc.MaxFetchBytes)
 	if a.held.scarce() {
 		most = leastFetch
 	}
@@ -140,7 +140,7 @@ func (s *Subscription) fetch(session *rpc.Session) {
 		default:
 			f.asked = f.got + n
 			s.agent.held.take(int64(n))
-			session.Send(&rpc.Fetch{Sub: s.link.sub, Gen: s.link.gen, Seq: f.delivery.seq, Offset: f.got, Bytes: n})
+			session.Send(&rpc.FetchTail{Sub: s.link.sub, Gen: s.link.gen, Seq: f.delivery.seq, Offset: f.got, Bytes: n})
 		}
 	}
 	clear(s.large[len(left):])
@@ -155,7 +155,7 @@ func (s *Subscription) refetch() {
 }
 
 // piece takes a piece from the leader.
-func (s *Subscription) piece(session *rpc.Session, m *rpc.Piece) {
+func (s *Subscription) piece(session *rpc.Session, m *rpc.TailChunk) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.in != session {

@@ -59,7 +59,7 @@ func TestLargeDelivery(t *testing.T) {
 			t.Fatalf("%d bytes, %v", len(b), err)
 		}
 		synctest.Wait()
-		if n := w.agent.held.bytes.Load(); n != rpc.MaxFetch || told == 0 {
+		if n := w.agent.held.bytes.Load(); n != rpc.MaxFetchBytes || told == 0 {
 			t.Errorf("%d bytes are held, told %d times", n, told)
 		}
 		var got []byte
@@ -72,7 +72,7 @@ func TestLargeDelivery(t *testing.T) {
 			var b []byte
 			b, err = drink(d, 700000)
 			got = append(got, b...)
-			if n := w.agent.held.bytes.Load(); n > rpc.MaxFetch+rpc.PartBytes {
+			if n := w.agent.held.bytes.Load(); n > rpc.MaxFetchBytes+rpc.MaxPartBytes {
 				t.Errorf("%d bytes are held", n)
 			}
 		}
@@ -185,7 +185,7 @@ func TestG07FetchesAreBounded(t *testing.T) {
 
 // Who has read all that there is of a large message and waits for memory that others hold is not to blame for what it holds besides.
 func TestG07WhoIsKeptWaitingIsNotEnded(t *testing.T) {
-	run(t, Config{HeldBytes: rpc.MaxFetch, HeldTotal: rpc.MaxFetch}, func(t *testing.T, w *world) {
+	run(t, Config{HeldBytes: rpc.MaxFetchBytes, HeldTotal: rpc.MaxFetchBytes}, func(t *testing.T, w *world) {
 		w.led()
 		w.holds(2, pattern(3<<20))
 		waits, waiting := w.subscribe(request())

@@ -15,7 +15,7 @@ import (
 // they are as sure of it as of any capture; receivers need the subscription's id, which is remembered for the next of them.
 type keeper struct {
 	mu      sync.Mutex
-	all     map[rpc.KeepRequest]*keeping
+	all     map[rpc.OpenQueueRequest]*keeping
 	waiting []*keeping
 	askers  int
 
@@ -24,9 +24,9 @@ type keeper struct {
 
 // keeping is what is known of one address.
 type keeping struct {
-	request rpc.KeepRequest
+	request rpc.OpenQueueRequest
 	done    chan struct{} // closed when the rest is set
-	answer  rpc.KeepResponse
+	answer  rpc.OpenQueueResponse
 	err     *amqp.Error // it is not kept, for this reason
 	until   time.Time   // so long the reason is taken for granted
 }
@@ -50,7 +50,7 @@ func (k *keeping) over() bool {
 }
 
 // ask returns what is known of an address that meta is asked for, or was; fresh: what it has said before does not count.
-func (a *Agent) ask(request rpc.KeepRequest, fresh bool) *keeping {
+func (a *Agent) ask(request rpc.OpenQueueRequest, fresh bool) *keeping {
 	r := &a.keeper
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -60,12 +60,12 @@ func (a *Agent) ask(request rpc.KeepRequest, fresh bool) *keeping {
 	}
 	k = &keeping{request: request, done: make(chan struct{})}
 	if len(r.all) >= maxKeepings && !r.makeRoom() {
-		k.err = localRefusal(0, rpc.ReasonTooLong, retryAfter)
+		k.err = localRefusal(0, rpc.ReasonStreamFull, retryAfter)
 		close(k.done)
 		return k
 	}
 	if r.all == nil {
-		r.all = map[rpc.KeepRequest]*keeping{}
+		r.all = map[rpc.OpenQueueRequest]*keeping{}
 	}
 	r.all[request] = k
 	r.waiting = append(r.waiting, k)
@@ -148,7 +148,7 @@ func (a *Agent) awaitKept(address string) {
 }
 
 // admitKept says what to do with a publish to an address that is to be kept, and is not known to be.
-func (a *Agent) admitKept(request rpc.KeepRequest) Admission {
+func (a *Agent) admitKept(request rpc.OpenQueueRequest) Admission {
 	if k := a.ask(request, true); k.over() && k.err != nil {
 		return Admission{Verdict: Refuse, Err: k.err}
 	}
@@ -173,13 +173,13 @@ func (a *Agent) AdmitQueue(address string) Admission {
 			return admission
 		}
 	}
-	return a.admitKept(rpc.KeepRequest{Address: address, AutoCreate: true})
+	return a.admitKept(rpc.OpenQueueRequest{Address: address, AutoCreate: true})
 }
 
 // CreateQueue auto-creates the queue at an address. It calls done on another goroutine, within Config.OpenTimeout. After
 // a nil error, every router with a lease stores publishes to the address.
 func (a *Agent) CreateQueue(address string, done func(*amqp.Error)) {
-	k := a.ask(rpc.KeepRequest{Address: address, AutoCreate: true}, true)
+	k := a.ask(rpc.OpenQueueRequest{Address: address, AutoCreate: true}, true)
 	started := a.begin(func() {
 		ctx, cancel := context.WithTimeout(a.ctx, a.createTimeout())
 		defer cancel()
@@ -215,7 +215,7 @@ func (s *Subscription) openKept(ctx context.Context) error {
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "%q is a queue, and one consumer cannot set its limits; "+
 			"remove the posthouse: link properties, and use a policy or `posthouse subscription set`", s.req.Address)
 	}
-	k := s.agent.ask(rpc.KeepRequest{Address: s.req.Address}, false)
+	k := s.agent.ask(rpc.OpenQueueRequest{Address: s.req.Address}, false)
 	select {
 	case <-k.done:
 	case <-ctx.Done():
@@ -225,7 +225,7 @@ func (s *Subscription) openKept(ctx context.Context) error {
 		return k.err
 	}
 	s.info = SubscriptionInfo{Name: k.answer.Name, Source: s.req.Source, Limits: limitsOf(&k.answer.Limits)}
-	s.missed, s.heard = k.answer.Missed, k.answer.Heard // the answer may be old; join applies later notices
+	s.missed, s.heard = k.answer.Loss, k.answer.AckedLoss // the answer may be old; join applies later notices
 	s.link = link{k.answer.Sub, s.agent.links.Add(1)}
 	s.join(s.agent.shardOf(k.answer.Shard))
 	return nil
@@ -241,7 +241,7 @@ func (s *Subscription) reopenLocked() bool {
 	r := &s.agent.keeper
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if k := r.all[rpc.KeepRequest{Address: s.req.Address}]; k != nil && k.over() && k.answer.Sub == s.link.sub {
+	if k := r.all[rpc.OpenQueueRequest{Address: s.req.Address}]; k != nil && k.over() && k.answer.Sub == s.link.sub {
 		delete(r.all, k.request)
 	}
 	return true

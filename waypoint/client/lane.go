@@ -108,28 +108,28 @@ func (l *lane) pop(a Answer, reason rpc.Reason) {
 // be given up; the next one asks for a new lane.
 func (l *lane) welcome(w *rpc.Welcome) error {
 	l.sent = 0
-	if w.Lane != l.id {
+	if w.Stream != l.id {
 		l.forget()
-		l.id, l.last = w.Lane, w.Last
-		if w.Last > 0 && len(w.Refused) > 0 {
-			l.ack = w.Last
+		l.id, l.last = w.Stream, w.LastSeq
+		if w.LastSeq > 0 && len(w.Refused) > 0 {
+			l.ack = w.LastSeq
 		}
 		return nil
 	}
-	if w.Last > l.last || w.Last+1 < l.first() {
-		err := fmt.Errorf("shard %d knows %d publishes of lane %d, of which %d to %d are unanswered", l.shard, w.Last, l.id, l.first(), l.last)
+	if w.LastSeq > l.last || w.LastSeq+1 < l.first() {
+		err := fmt.Errorf("shard %d knows %d publishes of lane %d, of which %d to %d are unanswered", l.shard, w.LastSeq, l.id, l.first(), l.last)
 		l.forget()
 		return err
 	}
 	refused := make(map[uint64]*rpc.Refusal, len(w.Refused))
 	for i := range w.Refused {
-		refused[w.Refused[i].N] = &w.Refused[i].Refusal
+		refused[w.Refused[i].StreamSeq] = &w.Refused[i].Refusal
 	}
-	for l.numbered > 0 && l.first() <= w.Last {
+	for l.numbered > 0 && l.first() <= w.LastSeq {
 		l.answer(refused[l.first()])
 	}
 	if len(w.Refused) > 0 {
-		l.ack = w.Last
+		l.ack = w.LastSeq
 	}
 	return nil
 }
@@ -144,7 +144,7 @@ func (l *lane) answer(r *rpc.Refusal) {
 }
 
 // answers takes the leader's answers.
-func (l *lane) answers(m *rpc.Answers) error {
+func (l *lane) answers(m *rpc.PublishAck) error {
 	first := l.first()
 	if m.Through >= first+uint64(l.sent) {
 		return fmt.Errorf("shard %d answers up to %d; sent are %d to %d", l.shard, m.Through, first, first+uint64(l.sent)-1)
@@ -152,11 +152,11 @@ func (l *lane) answers(m *rpc.Answers) error {
 	if m.Through < first {
 		return nil // said before, in a Welcome
 	}
-	except := make(map[uint64]*rpc.Exception, len(m.Except))
-	for i := range m.Except {
-		x := &m.Except[i]
-		except[x.N] = x
-		if !x.NoView() {
+	except := make(map[uint64]*rpc.PublishException, len(m.Exceptions))
+	for i := range m.Exceptions {
+		x := &m.Exceptions[i]
+		except[x.StreamSeq] = x
+		if !x.Unmatched() {
 			l.ack = m.Through
 		}
 	}
@@ -164,7 +164,7 @@ func (l *lane) answers(m *rpc.Answers) error {
 		switch x := except[n]; {
 		case x == nil:
 			l.answer(nil)
-		case x.NoView():
+		case x.Unmatched():
 			l.pop(Answer{Kind: NoViewAnswer}, 0)
 		default:
 			l.answer(x.Refusal)
@@ -192,7 +192,7 @@ func (l *lane) next(items []rpc.PublishItem, bytes int, now time.Time) []rpc.Pub
 			l.numbered++
 			e.since = now
 		}
-		items = append(items, rpc.PublishItem{N: l.first() + uint64(l.sent), Void: l.sent < l.void || e.withdrawn(), Queued: e.queue, Address: e.address, Payload: e.payload, Upload: e.upload, Rest: e.rest, Key: e.key, Only: e.only})
+		items = append(items, rpc.PublishItem{StreamSeq: l.first() + uint64(l.sent), Canceled: l.sent < l.void || e.withdrawn(), ToQueue: e.queue, Address: e.address, Payload: e.payload, Upload: e.upload, TailSize: e.rest, Key: e.key, TargetSub: e.only})
 		bytes -= int(e.bytes())
 		l.sent++
 	}
@@ -208,11 +208,11 @@ func (l *lane) refuseWaiting(before time.Time) {
 	if n == l.numbered {
 		return
 	}
-	err := localRefusal(l.shard, rpc.ReasonNoMajority, retryAfter)
+	err := localRefusal(l.shard, rpc.ReasonNoQuorum, retryAfter)
 	for i := l.numbered; i < n; i++ {
 		e := l.at(i)
 		l.bytes -= e.bytes()
-		l.out = append(l.out, answered{e.receipt, Answer{Kind: RefusedAnswer, Err: err}, rpc.ReasonNoMajority})
+		l.out = append(l.out, answered{e.receipt, Answer{Kind: RefusedAnswer, Err: err}, rpc.ReasonNoQuorum})
 	}
 	rest := l.queue[:l.head+l.numbered]
 	end := len(l.queue)

@@ -355,7 +355,7 @@ func TestLaneIsBoundedAgainstThoseWhoDoNotAsk(t *testing.T) {
 			t.Errorf("%+v", err)
 		}
 		big := newReceipts()
-		w.agent.Publish(Publish{Address: "a", Payload: make([]byte, rpc.MaxMessage+1), Receipt: &receipt{big, "big"}})
+		w.agent.Publish(Publish{Address: "a", Payload: make([]byte, rpc.MaxInlineBytes+1), Receipt: &receipt{big, "big"}})
 		if err := big.of("big").Err; err == nil || err.Condition != amqp.ErrCondMessageSizeExceeded {
 			t.Errorf("%+v", err)
 		}
@@ -375,32 +375,32 @@ func TestRefusingTopics(t *testing.T) {
 			l.session.Flush()
 		}
 		w.wait("a session", func() bool { return w.agent.Status().Shards[0].Leader == "b" })
-		send(&rpc.Topics{Refusing: []rpc.TopicRefusal{{Address: "a", Refusal: rpc.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: rpc.ReasonLimit}}}})
+		send(&rpc.TopicStatus{Refusing: []rpc.TopicRefusal{{Address: "a", Refusal: rpc.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: rpc.ReasonLimit}}}})
 		synctest.Wait()
 		before := w.change.Load()
 		a := w.agent.Admit("a")
 		if a.Verdict != Refuse || a.Err.Info[infoSubscription] != "s" {
 			t.Fatalf("%+v", a)
 		}
-		send(&rpc.Topics{Cleared: []string{"a"}})
+		send(&rpc.TopicStatus{Cleared: []string{"a"}})
 		synctest.Wait()
 		if a := w.agent.Admit("a"); a.Verdict != Captured || w.change.Load() == before {
 			t.Fatalf("%+v, %d changes", a, w.change.Load()-before)
 		}
 		// Some messages alone, and until it is said otherwise, whatever is said of whole addresses.
-		send(&rpc.Selections{Address: "a", Refusing: []rpc.SelectorRefusal{{Selector: "JMSPriority = 4", Refusal: rpc.Refusal{Subscription: "s"}}}})
-		send(&rpc.Topics{Cleared: []string{"b"}})
+		send(&rpc.SelectorStatus{Address: "a", Refusing: []rpc.SelectorRefusal{{Selector: "JMSPriority = 4", Refusal: rpc.Refusal{Subscription: "s"}}}})
+		send(&rpc.TopicStatus{Cleared: []string{"b"}})
 		synctest.Wait()
 		if a := w.agent.Admit("a"); a.Verdict != Captured || a.Selected.Refuses(new(amqp.Sections)) == nil {
 			t.Fatalf("%+v", a)
 		}
-		send(&rpc.Selections{Address: "a"})
+		send(&rpc.SelectorStatus{Address: "a"})
 		synctest.Wait()
 		if a := w.agent.Admit("a"); a.Verdict != Captured || len(a.Selected) > 0 {
 			t.Fatalf("%+v", a)
 		}
 		// A new leader begins with none.
-		send(&rpc.Topics{Refusing: []rpc.TopicRefusal{{Address: "a"}}})
+		send(&rpc.TopicStatus{Refusing: []rpc.TopicRefusal{{Address: "a"}}})
 		synctest.Wait()
 		w.shard.lead("c", 2)
 		w.wait("admitted by the new leader", func() bool { return w.agent.Admit("a").Verdict == Captured })
@@ -484,21 +484,21 @@ func TestLaneQueue(t *testing.T) {
 			l.put(entry{address: "a", payload: []byte(name), receipt: &receipt{r, name}, since: now})
 		case 2:
 			for _, item := range l.next(nil, rng.IntN(500), now) {
-				if at := int(item.N - l.first()); !bytes.Equal(item.Payload, []byte(model[at])) {
-					t.Fatalf("number %d is %q, want %q", item.N, item.Payload, model[at])
+				if at := int(item.StreamSeq - l.first()); !bytes.Equal(item.Payload, []byte(model[at])) {
+					t.Fatalf("number %d is %q, want %q", item.StreamSeq, item.Payload, model[at])
 				}
 			}
 		case 3:
 			if l.sent > 0 {
 				n := 1 + rng.IntN(l.sent)
-				if err := l.answers(&rpc.Answers{Through: l.first() + uint64(n) - 1}); err != nil {
+				if err := l.answers(&rpc.PublishAck{Through: l.first() + uint64(n) - 1}); err != nil {
 					t.Fatal(err)
 				}
 				model = model[n:]
 			}
 		case 4:
 			n := rng.IntN(l.numbered + 1)
-			if err := l.welcome(&rpc.Welcome{Lane: 9, Last: l.first() + uint64(n) - 1}); err != nil {
+			if err := l.welcome(&rpc.Welcome{Stream: 9, LastSeq: l.first() + uint64(n) - 1}); err != nil {
 				t.Fatal(err)
 			}
 			model = model[n:]

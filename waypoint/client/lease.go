@@ -76,7 +76,7 @@ func newLease(a *Agent) *lease {
 		agent: a, log: a.log,
 		file:    newStateFile(a.cfg.Dir, tableFile, a.log),
 		loss:    newLossTracker(&a.cfg, a.changed),
-		refused: localRefusal(0, rpc.ReasonIsolated, retryAfter),
+		refused: localRefusal(0, rpc.ReasonPartitioned, retryAfter),
 		asked:   map[uint64]time.Duration{},
 		every:   500 * time.Millisecond,
 		last:    a.cfg.Clock(),
@@ -182,9 +182,9 @@ func (l *lease) renewLocked(now time.Duration) {
 	delete(l.asked, l.lastID-renewals)
 	l.asked[l.lastID] = now
 	l.renewed = now
-	m := rpc.Renew{ID: l.lastID, Confirmed: l.persisted}
+	m := rpc.RenewLease{Id: l.lastID, AckedEpoch: l.persisted}
 	if l.wantWhole {
-		m.Confirmed = 0
+		m.AckedEpoch = 0
 	}
 	l.session.Send(&m)
 	l.session.Flush()
@@ -192,7 +192,7 @@ func (l *lease) renewLocked(now time.Duration) {
 
 // Hello registers the router.
 func (l *lease) Hello() *rpc.Hello {
-	return &rpc.Hello{Router: l.agent.cfg.Router, Boot: l.agent.cfg.Boot}
+	return &rpc.Hello{Router: l.agent.cfg.Router, Incarnation: l.agent.cfg.Boot}
 }
 
 // Opened asks for a lease.
@@ -221,7 +221,7 @@ func (l *lease) Closed(s *rpc.Session, _ error) {
 func (l *lease) Received(s *rpc.Session, list []rpc.Message) {
 	for _, m := range list {
 		switch m := m.(type) {
-		case *rpc.Lease:
+		case *rpc.LeaseUpdate:
 			l.progress.responded.Store(true)
 			before := l.table.Load()
 			changed, err := l.take(s, m)
@@ -242,7 +242,7 @@ func (l *lease) Received(s *rpc.Session, list []rpc.Message) {
 			}
 		case *rpc.Notice:
 			l.agent.noticed(m)
-		case *rpc.MissedNotice:
+		case *rpc.PartitionLossUpdate:
 			l.agent.missed(m)
 		default:
 			l.log.Error("meta's leader sends what it should not", "node", s.Node(), "kind", m.Kind())
@@ -251,7 +251,7 @@ func (l *lease) Received(s *rpc.Session, list []rpc.Message) {
 }
 
 // take exchanges the table, if there is a change, and persists it, which confirms it; and counts the lease, if there is one.
-func (l *lease) take(s *rpc.Session, m *rpc.Lease) (changed bool, err error) {
+func (l *lease) take(s *rpc.Session, m *rpc.LeaseUpdate) (changed bool, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.session != s {
@@ -259,7 +259,7 @@ func (l *lease) take(s *rpc.Session, m *rpc.Lease) (changed bool, err error) {
 	}
 	old := l.table.Load()
 	// One that answers a renewal and brings nothing new is not answered in turn: a leader that can't grant would be asked without end.
-	confirm := m.ID == 0
+	confirm := m.Id == 0
 	if m.Full || m.Epoch != old.epoch || l.begun {
 		whole, err := l.change.gather(l.begun, m)
 		if err == nil && whole {
@@ -292,13 +292,13 @@ func (l *lease) take(s *rpc.Session, m *rpc.Lease) (changed bool, err error) {
 
 // grant counts a lease from when its renewal was sent. It tells whether publishes may be treated otherwise than just before: the mode has changed,
 // or the lease before had run out already, though no tick has seen it, and they were withheld.
-func (l *lease) grant(m *rpc.Lease) bool {
-	sent, known := l.asked[m.ID]
-	if !known || m.Millis == 0 {
+func (l *lease) grant(m *rpc.LeaseUpdate) bool {
+	sent, known := l.asked[m.Id]
+	if !known || m.DurationMs == 0 {
 		return false
 	}
-	delete(l.asked, m.ID)
-	length := time.Duration(m.Millis) * time.Millisecond
+	delete(l.asked, m.Id)
+	length := time.Duration(m.DurationMs) * time.Millisecond
 	l.every = max(length/3, tick)
 	until := sent + length
 	if int64(until) <= l.expiry.Load() || l.agent.cfg.Clock() >= until {

@@ -56,7 +56,7 @@ func TestG09StartWithoutACluster(t *testing.T) {
 		}
 		w.leased()
 		w.wait("the report", func() bool { return len(w.meta.reports) == 1 })
-		if r := w.meta.reports[0]; r.Period != 1 || r.Router != "r" || r.Boot != 1 || len(r.Counts) != 1 || r.Counts[0] != (rpc.IsolatedAddress{Address: "x", Messages: 1}) {
+		if r := w.meta.reports[0]; r.Period != 1 || r.Router != "r" || r.Incarnation != 1 || len(r.Counts) != 1 || r.Counts[0] != (rpc.AddressCount{Address: "x", Messages: 1}) {
 			t.Errorf("%+v", r)
 		}
 	})
@@ -69,11 +69,11 @@ func TestG02CaptureIsInPlaceBeforeItIsConfirmed(t *testing.T) {
 		w.leased()
 		captured, epochs := map[string]uint64{}, 0
 		w.meta.set(func() {
-			w.meta.onRenew = func(r rpc.Renew) {
+			w.meta.onRenew = func(r rpc.RenewLease) {
 				epochs++
 				for address, epoch := range captured {
-					if is := w.verdict(address) == Captured; is != (r.Confirmed >= epoch) {
-						t.Errorf("epoch %d is confirmed; %s, of %d, is captured: %v", r.Confirmed, address, epoch, is)
+					if is := w.verdict(address) == Captured; is != (r.AckedEpoch >= epoch) {
+						t.Errorf("epoch %d is confirmed; %s, of %d, is captured: %v", r.AckedEpoch, address, epoch, is)
 					}
 				}
 			}
@@ -120,7 +120,7 @@ func TestLeaseCountsFromSending(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *world) {
 		w.fabric.Delay("r", "b", 400*time.Millisecond)
 		var sent time.Time
-		w.meta.set(func() { w.meta.onRenew = func(rpc.Renew) { sent = time.Now().Add(-400 * time.Millisecond) } })
+		w.meta.set(func() { w.meta.onRenew = func(rpc.RenewLease) { sent = time.Now().Add(-400 * time.Millisecond) } })
 		w.leased()
 		// This was the last renewal that is answered.
 		w.meta.set(func() { w.meta.mute = true })
@@ -154,7 +154,7 @@ func TestWithheldGoesOnWhenTheLeaseComesJustTooLate(t *testing.T) {
 		l.lastID++
 		l.asked[id] = w.agent.cfg.Clock()
 		l.mu.Unlock()
-		l.Received(session, []rpc.Message{&rpc.Lease{ID: id, Millis: 1500, Epoch: l.table.Load().epoch}})
+		l.Received(session, []rpc.Message{&rpc.LeaseUpdate{Id: id, DurationMs: 1500, Epoch: l.table.Load().epoch}})
 		if v := w.verdict("x"); v != Direct || w.change.Load() == before {
 			t.Errorf("%v, and nobody was told", v)
 		}
@@ -288,7 +288,7 @@ func TestLeaseSurvivesALeaderChange(t *testing.T) {
 		if v := w.verdict("c"); v != Captured {
 			t.Error(v)
 		}
-		if h := w.meta.hellos[1]; h.Router != "r" || h.Boot != 1 || h.Term != 1 {
+		if h := w.meta.hellos[1]; h.Router != "r" || h.Incarnation != 1 || h.Term != 1 {
 			t.Errorf("%+v", h)
 		}
 	})
@@ -296,7 +296,7 @@ func TestLeaseSurvivesALeaderChange(t *testing.T) {
 
 // A change that does not follow what is known is not taken; the next session brings everything.
 func TestChangeThatDoesNotFit(t *testing.T) {
-	for name, bad := range map[string]rpc.Lease{
+	for name, bad := range map[string]rpc.LeaseUpdate{
 		"of another epoch": {Epoch: 9, Since: 7, Add: []string{"x"}},
 		"old":              {Epoch: 0, Full: true, Add: []string{"x"}},
 		"bad policy":       {Epoch: 9, Since: 1, Policy: []byte("{")},

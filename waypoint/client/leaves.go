@@ -56,7 +56,7 @@ func (a *Agent) tellLeaves() {
 		if !ok {
 			return
 		}
-		err := a.askMeta(a.ctx, rpc.OpLeave, &rpc.LeaveRequest{Sub: gone.sub, Gen: gone.gen, Event: eventNames[e]}, nil)
+		err := a.askMeta(a.ctx, rpc.OpLeave, &rpc.ReportDetachRequest{Sub: gone.sub, Gen: gone.gen, Event: eventNames[e]}, nil)
 		if err != nil && a.ctx.Err() == nil {
 			a.log.Warn("meta refuses to hear that a link is gone", "subscription", gone.sub, "error", err)
 		}

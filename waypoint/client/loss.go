@@ -31,18 +31,18 @@ type lossTracker struct {
 
 	mu struct {
 		sync.Mutex
-		period    *lossPeriod           // nil: not partitioned
-		reports   []*rpc.IsolatedReport // not committed yet, oldest first
-		reporting bool                  // a goroutine is sending reports
-		requested uint64                // version of the newest file update
-		written   uint64                // version of the newest one that was attempted
-		total     uint64                // publishes counted by this process
+		period    *lossPeriod              // nil: not partitioned
+		reports   []*rpc.ReportLossRequest // not committed yet, oldest first
+		reporting bool                     // a goroutine is sending reports
+		requested uint64                   // version of the newest file update
+		written   uint64                   // version of the newest one that was attempted
+		total     uint64                   // publishes counted by this process
 	}
 }
 
 // lossPeriod is one partition.
 type lossPeriod struct {
-	report rpc.IsolatedReport    // without counts
+	report rpc.ReportLossRequest // without counts
 	counts map[string]*lossCount // by address; the key "" counts all addresses beyond Config.LetThrough
 }
 
@@ -65,11 +65,11 @@ const (
 func newLossTracker(cfg *Config, onSave func()) *lossTracker {
 	t := &lossTracker{cfg: cfg, file: newStateFile(cfg.Dir, lossFile, cfg.Logger), onSave: onSave}
 	t.ctx, t.cancel = context.WithCancel(context.Background())
-	var found []*rpc.IsolatedReport
+	var found []*rpc.ReportLossRequest
 	if err := t.file.load(&found); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		t.log().Error("cannot read the record of an earlier partition; all subscriptions get a gap of unknown size",
 			"path", t.file.path, "error", err)
-		found = []*rpc.IsolatedReport{{Router: cfg.Router, Other: 1, Incomplete: true}}
+		found = []*rpc.ReportLossRequest{{Router: cfg.Router, Other: 1, Incomplete: true}}
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -89,7 +89,7 @@ func (t *lossTracker) begin(period, epoch uint64, from time.Time) {
 	if t.mu.period != nil {
 		return
 	}
-	r := rpc.IsolatedReport{Router: t.cfg.Router, Boot: t.cfg.Boot, Period: period, Epoch: epoch, From: from.UnixMilli()}
+	r := rpc.ReportLossRequest{Router: t.cfg.Router, Incarnation: t.cfg.Boot, Period: period, Epoch: epoch, From: from.UnixMilli()}
 	t.mu.period = &lossPeriod{report: r, counts: map[string]*lossCount{}}
 }
 
@@ -135,7 +135,7 @@ func (t *lossTracker) end() {
 
 // snapshot returns the period's report. In an incomplete one every address counts at least the message that is about
 // to pass.
-func (p *lossPeriod) snapshot(incomplete bool) *rpc.IsolatedReport {
+func (p *lossPeriod) snapshot(incomplete bool) *rpc.ReportLossRequest {
 	r := p.report
 	r.Until, r.Incomplete = time.Now().UnixMilli(), incomplete
 	for _, address := range slices.Sorted(maps.Keys(p.counts)) {
@@ -146,13 +146,13 @@ func (p *lossPeriod) snapshot(incomplete bool) *rpc.IsolatedReport {
 		if address == "" {
 			r.Other = n
 		} else if n > 0 {
-			r.Counts = append(r.Counts, rpc.IsolatedAddress{Address: address, Messages: n})
+			r.Counts = append(r.Counts, rpc.AddressCount{Address: address, Messages: n})
 		}
 	}
 	return &r
 }
 
-func isEmpty(r *rpc.IsolatedReport) bool { return len(r.Counts) == 0 && r.Other == 0 }
+func isEmpty(r *rpc.ReportLossRequest) bool { return len(r.Counts) == 0 && r.Other == 0 }
 
 // saveLocked schedules a write of the file and returns its version.
 func (t *lossTracker) saveLocked() uint64 {
@@ -182,7 +182,7 @@ func (t *lossTracker) unreported() any {
 	return all
 }
 
-func (t *lossTracker) enqueueLocked(r *rpc.IsolatedReport) {
+func (t *lossTracker) enqueueLocked(r *rpc.ReportLossRequest) {
 	if n := len(t.mu.reports); n >= maxReports {
 		t.mu.reports[n-1] = merge(t.mu.reports[n-1], r) // not the first, which may be in flight
 	} else {
@@ -195,7 +195,7 @@ func (t *lossTracker) enqueueLocked(r *rpc.IsolatedReport) {
 }
 
 // merge returns one report that covers a and the later b.
-func merge(a, b *rpc.IsolatedReport) *rpc.IsolatedReport {
+func merge(a, b *rpc.ReportLossRequest) *rpc.ReportLossRequest {
 	out := *b
 	out.From, out.Epoch = a.From, min(a.Epoch, b.Epoch)
 	out.Other, out.Incomplete = a.Other+b.Other, a.Incomplete || b.Incomplete
@@ -205,7 +205,7 @@ func merge(a, b *rpc.IsolatedReport) *rpc.IsolatedReport {
 	}
 	out.Counts = nil
 	for _, address := range slices.Sorted(maps.Keys(counts)) {
-		out.Counts = append(out.Counts, rpc.IsolatedAddress{Address: address, Messages: counts[address]})
+		out.Counts = append(out.Counts, rpc.AddressCount{Address: address, Messages: counts[address]})
 	}
 	return &out
 }
@@ -234,7 +234,7 @@ func (t *lossTracker) sendReports() {
 const maxReportBytes = 128 << 10
 
 // send retries until meta has committed or refused the report. It returns false if the node stops first.
-func (t *lossTracker) send(report *rpc.IsolatedReport) bool {
+func (t *lossTracker) send(report *rpc.ReportLossRequest) bool {
 	r := *report
 	r.Counts = nil
 	size := 0

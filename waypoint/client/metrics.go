@@ -111,7 +111,7 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 		gauge(descLinks, float64(s.Links), id)
 	}
 	gauge(descHeld, float64(st.HeldBytes))
-	gauge(descUploads, float64(c.a.parts.used.Load()*rpc.PartBytes))
+	gauge(descUploads, float64(c.a.parts.used.Load()*rpc.MaxPartBytes))
 	gauge(descLease, st.Lease.Seconds())
 	gauge(descIsolated, oneIf(st.Isolated))
 	gauge(descStale, st.Unconfirmed.Seconds())

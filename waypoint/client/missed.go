@@ -15,10 +15,10 @@ const maxEarly = 1024
 
 // missed takes meta's word of what a subscription has missed. It may come before the link does, whose attach was answered
 // on another way: so it is kept first, and looked for second.
-func (a *Agent) missed(n *rpc.MissedNotice) {
+func (a *Agent) missed(n *rpc.PartitionLossUpdate) {
 	a.mu.Lock()
 	if a.early == nil || len(a.early) >= maxEarly {
-		a.early = map[uint64]*rpc.MissedNotice{}
+		a.early = map[uint64]*rpc.PartitionLossUpdate{}
 	}
 	a.early[n.Sub] = n
 	shards := a.shardList()
@@ -37,15 +37,15 @@ func (a *Agent) takeEarly(s *Subscription) {
 	n := a.early[s.link.sub]
 	a.mu.Unlock()
 	if n != nil {
-		s.learn(n.Missed, n.Heard)
+		s.learn(n.Loss, n.AckedLoss)
 	}
 }
 
 // learn takes what is known now, in whatever order it comes.
-func (s *Subscription) learn(missed, heard rpc.Missed) {
+func (s *Subscription) learn(missed, heard rpc.PartitionLoss) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	missed, heard = s.missed.Later(missed), s.heard.Join(heard)
+	missed, heard = s.missed.Latest(missed), s.heard.Max(heard)
 	if missed == s.missed && heard == s.heard {
 		return
 	}
@@ -72,12 +72,12 @@ func (s *Subscription) unheard() uint64 {
 // sayMissed adds to a delivery what the subscription has missed, if the subscriber has not heard of it and no earlier
 // delivery of this link has told it.
 func (s *Subscription) sayMissed(st *Stored) {
-	if !s.missed.Beyond(s.heard) || !s.missed.Beyond(s.said) {
+	if !s.missed.Exceeds(s.heard) || !s.missed.Exceeds(s.said) {
 		return
 	}
 	s.said = s.missed
 	if s.carriers == nil {
-		s.carriers = map[uint64]rpc.Missed{}
+		s.carriers = map[uint64]rpc.PartitionLoss{}
 	}
 	s.carriers[st.Handle.Seq] = s.missed
 	if st.Gap == nil {
@@ -102,12 +102,12 @@ func (s *Subscription) carried(d *delivery) {
 		s.said = s.heard
 		return
 	}
-	s.heard = s.heard.Join(told)
+	s.heard = s.heard.Max(told)
 	s.owed.state = true
 	s.agent.begin(func() {
 		ctx, cancel := context.WithTimeout(s.agent.ctx, s.agent.cfg.OpenTimeout)
 		defer cancel()
 		// If it fails, the next link is told again.
-		_ = s.agent.askMeta(ctx, rpc.OpHeard, &rpc.HeardRequest{Sub: s.link.sub, Missed: told}, nil)
+		_ = s.agent.askMeta(ctx, rpc.OpHeard, &rpc.AckLossRequest{Sub: s.link.sub, Loss: told}, nil)
 	})
 }

@@ -9,7 +9,7 @@ import (
 )
 
 // notice tells what a subscription has missed, as meta does.
-func (w *world) notice(n rpc.MissedNotice) {
+func (w *world) notice(n rpc.PartitionLossUpdate) {
 	w.meta.set(func() {
 		w.meta.sessions[0].Send(&n)
 		w.meta.sessions[0].Flush()
@@ -29,7 +29,7 @@ func TestG02WhatWasMissedIsTold(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *world) {
 		w.led()
 		w.wait("a lease", func() bool { return w.agent.lease.is() == leased })
-		w.meta.missed = rpc.Missed{Unknown: 1}
+		w.meta.missed = rpc.PartitionLoss{Unknown: 1}
 		s, c := w.subscribe(request())
 		if p := c.info.Properties; p[PropertyGapIsolatedUnknown] != uint64(1) || p[PropertyGapIsolated] != uint64(0) {
 			t.Errorf("the attach's answer says %v", p)
@@ -44,7 +44,7 @@ func TestG02WhatWasMissedIsTold(t *testing.T) {
 			t.Errorf("the second tells %+v again", g)
 		}
 
-		w.notice(rpc.MissedNotice{Sub: 100, Missed: rpc.Missed{AtMost: 7}})
+		w.notice(rpc.PartitionLossUpdate{Sub: 100, Loss: rpc.PartitionLoss{AtMost: 7}})
 		if st := c.last(); st.GapMessages != 7 || st.GapTotal != 7 || st.Isolated != 7 || st.IsolatedUnknown != 0 {
 			t.Errorf("the router is back: %+v", st)
 		}
@@ -70,7 +70,7 @@ func TestG02WhatWasMissedIsTold(t *testing.T) {
 			defer w.meta.mu.Unlock()
 			return len(w.meta.heard) == 2
 		})
-		if h := w.meta.heard; h[0] != (rpc.HeardRequest{Sub: 100, Missed: rpc.Missed{Unknown: 1}}) || h[1] != (rpc.HeardRequest{Sub: 100, Missed: rpc.Missed{AtMost: 7}}) {
+		if h := w.meta.heard; h[0] != (rpc.AckLossRequest{Sub: 100, Loss: rpc.PartitionLoss{Unknown: 1}}) || h[1] != (rpc.AckLossRequest{Sub: 100, Loss: rpc.PartitionLoss{AtMost: 7}}) {
 			t.Errorf("meta is told that these were heard: %+v", h)
 		}
 	})
@@ -81,8 +81,8 @@ func TestAnEarlyNoticeIsKept(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *world) {
 		w.led()
 		w.wait("a lease", func() bool { return w.agent.lease.is() == leased })
-		w.meta.missed = rpc.Missed{Unknown: 1}
-		w.notice(rpc.MissedNotice{Sub: 100, Missed: rpc.Missed{AtMost: 7}})
+		w.meta.missed = rpc.PartitionLoss{Unknown: 1}
+		w.notice(rpc.PartitionLossUpdate{Sub: 100, Loss: rpc.PartitionLoss{AtMost: 7}})
 		pass(time.Second)
 		_, c := w.subscribe(request())
 		if st := c.info.State; st.Isolated != 7 || st.IsolatedUnknown != 0 {

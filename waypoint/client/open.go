@@ -48,7 +48,7 @@ func (s *Subscription) open() {
 }
 
 func (s *Subscription) identity() rpc.Identity {
-	return rpc.Identity{Owner: s.req.Owner, ContainerID: s.req.ContainerID, LinkName: s.req.LinkName, Name: s.asked.name}
+	return rpc.Identity{Owner: s.req.Owner, ContainerId: s.req.ContainerID, LinkName: s.req.LinkName, Name: s.asked.name}
 }
 
 func (s *Subscription) openLink(ctx context.Context) error {
@@ -62,9 +62,9 @@ func (s *Subscription) openLink(ctx context.Context) error {
 		return err
 	}
 	req := rpc.OpenRequest{
-		Identity: s.identity(), Address: address, Selector: selects, KeepsSelector: !said && s.asked.name != "",
+		Identity: s.identity(), Address: address, Selector: selects, KeepSelector: !said && s.asked.name != "",
 		Terminus: rpc.Terminus{Durable: uint32(src.Durable), ExpiryPolicy: string(src.ExpiryPolicy), Timeout: src.Timeout, Capabilities: symbolStrings(src.Capabilities)},
-		Limits:   s.asked.limits, Router: s.agent.cfg.Router, Boot: s.agent.cfg.Boot,
+		Limits:   s.asked.limits, Router: s.agent.cfg.Router, Incarnation: s.agent.cfg.Boot,
 	}
 	var r rpc.OpenResponse
 	if err := s.agent.askMeta(ctx, rpc.OpOpen, &req, &r); err != nil {
@@ -74,7 +74,7 @@ func (s *Subscription) openLink(ctx context.Context) error {
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "a subscription in %d shards", len(r.Shards))
 	}
 	s.info = SubscriptionInfo{Name: r.Name, Source: sourceOf(src, r.Address, r.Selector, &r.Terminus), Limits: limitsOf(&r.Limits), Created: r.Created}
-	s.missed, s.heard = r.Missed, r.Heard
+	s.missed, s.heard = r.Loss, r.AckedLoss
 	s.expires = r.Terminus.ExpiryPolicy != string(amqp.ExpireNever)
 	s.link = link{r.Sub, r.Gen}
 	s.join(s.agent.shardOf(r.Shards[0]))
@@ -138,7 +138,7 @@ func (s *Subscription) lookup(ctx context.Context) error {
 	s.mu.Lock()
 	s.link = link{sub: r.Sub}
 	limits := limitsOf(&r.Limits)
-	s.state, s.missed, s.heard = SubscriptionState{Limits: limits}, r.Missed, r.Heard
+	s.state, s.missed, s.heard = SubscriptionState{Limits: limits}, r.Loss, r.AckedLoss
 	s.info = SubscriptionInfo{Name: r.Name, Source: sourceOf(&s.req.Source, r.Address, r.Selector, &r.Terminus), Limits: limits,
 		Properties: attachProperties(r.Name, limits, s.stateNow())}
 	gone := s.detached

@@ -38,7 +38,7 @@ func (s *Subscription) Oversized(h Handle, size, limit uint64) {
 
 // unsettled returns the delivery that h names, or nil unless it waits for the consumer's outcome.
 func (s *Subscription) unsettled(h Handle) *delivery {
-	if d := s.held[h.Seq]; d != nil && d.msg.Count == h.Count && d.outcome == nil && d.told {
+	if d := s.held[h.Seq]; d != nil && d.msg.Attempts == h.Count && d.outcome == nil && d.told {
 		return d
 	}
 	return nil
@@ -55,7 +55,7 @@ func (s *Subscription) settleUncounted(d *delivery, state amqp.DeliveryState) {
 
 // settle notes the outcome of a delivery, to be sent. The payload is of no use any more.
 func (s *Subscription) settle(d *delivery, state amqp.DeliveryState) bool {
-	o := rpc.OutcomeItem{Seq: d.seq, Count: d.msg.Count, GapVersion: d.gap}
+	o := rpc.OutcomeItem{Seq: d.seq, Attempts: d.msg.Attempts, GapVersion: d.gap}
 	switch v := state.(type) {
 	case amqp.Accepted:
 		o.State = rpc.Accepted
@@ -64,7 +64,7 @@ func (s *Subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	case amqp.Rejected:
 		o.State = rpc.Rejected
 		if v.Error != nil {
-			o.Extra = extra(v)
+			o.Encoded = extra(v)
 		}
 	case amqp.Modified:
 		o.State = rpc.Modified
@@ -75,7 +75,7 @@ func (s *Subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 			o.Flags |= rpc.FlagUndeliverable
 		}
 		if len(v.MessageAnnotations) > 0 {
-			o.Extra = extra(v)
+			o.Encoded = extra(v)
 		}
 	default:
 		return false
@@ -93,7 +93,7 @@ func (s *Subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 
 // giveBack returns a delivery that the consumer was never called for.
 func (s *Subscription) giveBack(d *delivery) {
-	d.msg = &rpc.Deliver{Seq: d.seq, Count: d.msg.Count}
+	d.msg = &rpc.Deliver{Seq: d.seq, Attempts: d.msg.Attempts}
 	d.gap = 0 // nobody has heard of it
 	s.settle(d, amqp.Released{})
 }
@@ -101,7 +101,7 @@ func (s *Subscription) giveBack(d *delivery) {
 // extra is the outcome as it came, unless that is too much to keep.
 func extra(state amqp.DeliveryState) []byte {
 	b := amqp.AppendState(nil, state)
-	if len(b) > rpc.MaxExtra {
+	if len(b) > rpc.MaxOutcomeBytes {
 		return nil
 	}
 	return b

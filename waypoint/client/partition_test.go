@@ -50,8 +50,8 @@ func TestG01RestartWithoutQuorum(t *testing.T) {
 		w.leased()
 		w.meta.set(func() {
 			epoch := w.meta.epoch + 1
-			w.meta.onRenew = func(r rpc.Renew) {
-				if r.Confirmed == epoch && image == "" {
+			w.meta.onRenew = func(r rpc.RenewLease) {
+				if r.AckedEpoch == epoch && image == "" {
 					image = crashImage(t, dir)
 				}
 			}
@@ -140,7 +140,7 @@ func TestG02LossIsReportedAfterRestart(t *testing.T) {
 		run(t, Config{Dir: c.dir}, func(t *testing.T, w *world) {
 			w.leased()
 			w.wait("the report", func() bool { return len(w.meta.reports) == 1 })
-			want := []rpc.IsolatedAddress{{Address: "news", Messages: c.messages}}
+			want := []rpc.AddressCount{{Address: "news", Messages: c.messages}}
 			if r := w.meta.reports[0]; !reflect.DeepEqual(r.Counts, want) || r.Incomplete != c.incomplete || r.Period != 0 {
 				t.Errorf("reported %+v, want %v, incomplete: %t", r, want, c.incomplete)
 			}
@@ -177,7 +177,7 @@ func TestG02EdgeStateSurvivesCrash(t *testing.T) {
 		}
 		w.leased()
 		w.wait("the report", func() bool { return len(w.meta.reports) == 1 })
-		if r := w.meta.reports[0]; r.Router != "edge" || r.Boot != 1 || !r.Incomplete || len(r.Counts) != 1 {
+		if r := w.meta.reports[0]; r.Router != "edge" || r.Incarnation != 1 || !r.Incomplete || len(r.Counts) != 1 {
 			t.Errorf("reported %+v", r)
 		}
 	})

@@ -29,7 +29,7 @@ type StoredRest interface {
 var errGone = errors.New("agent: the delivery is over")
 
 // partBuffers are those of uploads.
-var partBuffers = sync.Pool{New: func() any { return new([rpc.PartBytes]byte) }}
+var partBuffers = sync.Pool{New: func() any { return new([rpc.MaxPartBytes]byte) }}
 
 // partBudget bounds the memory of all uploads together, in parts. Those that get none wait, unread, and so do their publishers.
 type partBudget struct {

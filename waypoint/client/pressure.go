@@ -93,7 +93,7 @@ func (s *shard) bounds() (messages int, bytes int64) {
 }
 
 // topics takes what has changed in what the shard refuses.
-func (s *shard) topics(m *rpc.Topics) {
+func (s *shard) topics(m *rpc.TopicStatus) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	next, selected := s.refusedNow()
@@ -118,7 +118,7 @@ func (s *shard) refusedNow() (topics map[string]*amqp.Error, selected map[string
 }
 
 // selections takes what is refused of an address, where not all is.
-func (s *shard) selections(m *rpc.Selections) {
+func (s *shard) selections(m *rpc.SelectorStatus) {
 	var list Selected
 	for i := range m.Refusing {
 		x := &m.Refusing[i]
@@ -142,7 +142,7 @@ func (s *shard) selections(m *rpc.Selections) {
 func (s *shard) setRefusing(topics map[string]*amqp.Error, selected map[string]Selected, p rpc.Pressure) {
 	var next *refusing
 	if p.Level >= rpc.LevelFull {
-		next = &refusing{all: refusalError(s.id, &rpc.Refusal{Reason: p.Reason, RetryAfterMS: p.RetryAfterMS}), topics: topics, selected: selected}
+		next = &refusing{all: refusalError(s.id, &rpc.Refusal{Reason: p.Reason, RetryAfterMs: p.RetryAfterMS}), topics: topics, selected: selected}
 	} else if len(topics)+len(selected) > 0 {
 		next = &refusing{topics: topics, selected: selected}
 	}

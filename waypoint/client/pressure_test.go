@@ -14,7 +14,7 @@ import (
 func (w *world) press(l *fakeLeader, p rpc.Pressure) {
 	w.t.Helper()
 	w.shard.mu.Lock()
-	l.session.Send(&rpc.Topics{Pressure: p})
+	l.session.Send(&rpc.TopicStatus{Pressure: p})
 	l.session.Flush()
 	w.shard.mu.Unlock()
 	synctest.Wait()

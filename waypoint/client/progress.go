@@ -50,11 +50,11 @@ type shardProgress struct {
 // received records a message from the leader.
 func (p *shardProgress) received(m rpc.Message) {
 	switch m.(type) {
-	case *rpc.Answers:
+	case *rpc.PublishAck:
 		p.publishes.responded.Store(true)
-	case *rpc.Stored:
+	case *rpc.UploadAck:
 		p.parts.responded.Store(true)
-	case *rpc.Committed:
+	case *rpc.OutcomeAck:
 		p.outcomes.responded.Store(true)
 	}
 }

@@ -213,10 +213,10 @@ func limitsOf(l *rpc.Limits) Limits {
 	}
 }
 
-func stateOf(s *rpc.SubState) SubscriptionState {
+func stateOf(s *rpc.SubscriptionStatus) SubscriptionState {
 	return SubscriptionState{
-		Messages: s.Messages, Bytes: s.Bytes, Oldest: time.Duration(s.OldestMS) * time.Millisecond,
-		GapMessages: s.GapMessages, GapTotal: s.GapTotal, Limits: limitsOf(&s.Limits), Paused: s.Paused != 0,
+		Messages: s.Messages, Bytes: s.Bytes, Oldest: time.Duration(s.OldestMs) * time.Millisecond,
+		GapMessages: s.GapMessages, GapTotal: s.GapTotal, Limits: limitsOf(&s.Limits), Paused: s.PausedUntil != 0,
 	}
 }
 

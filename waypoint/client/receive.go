@@ -12,7 +12,7 @@ import (
 func (s *shard) Hello() *rpc.Hello {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return &rpc.Hello{Router: s.agent.cfg.Router, Boot: s.agent.cfg.Boot, Lane: s.lane.id}
+	return &rpc.Hello{Router: s.agent.cfg.Router, Incarnation: s.agent.cfg.Boot, Stream: s.lane.id}
 }
 
 // Opened begins a session: the lane is agreed on, and every subscription attaches again.
@@ -40,7 +40,7 @@ func (s *shard) Opened(session *rpc.Session, w *rpc.Welcome) {
 	case err != nil:
 		s.log.Error("lane lost: its unanswered publishes are of unknown outcome", "node", session.Node(), "error", err)
 		session.Close("the lane does not fit")
-	case lane != 0 && w.Lane != lane:
+	case lane != 0 && w.Stream != lane:
 		s.log.Warn("lane forgotten by the shard", "lane", lane, "unknown", waiting)
 	default:
 		s.log.Debug("session with the shard's leader", "node", session.Node(), "term", w.Term, "resent", waiting)
@@ -79,37 +79,37 @@ func (s *shard) Closed(session *rpc.Session, err error) {
 // receive takes one message of the leader. An error gives the session up.
 func (s *shard) receive(session *rpc.Session, m rpc.Message) error {
 	switch m := m.(type) {
-	case *rpc.Answers:
+	case *rpc.PublishAck:
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		return s.lane.answers(m)
-	case *rpc.Stored:
+	case *rpc.UploadAck:
 		return s.stored(session, m)
-	case *rpc.Forgotten:
+	case *rpc.StreamExpired:
 		s.forgotten(session)
-	case *rpc.Topics:
+	case *rpc.TopicStatus:
 		s.topics(m)
-	case *rpc.Selections:
+	case *rpc.SelectorStatus:
 		s.selections(m)
 	case *rpc.Deliver:
 		s.mu.Lock()
-		s.window.received += uint64(len(m.Payload) + len(m.Notes))
+		s.window.received += uint64(len(m.Payload) + len(m.Annotations))
 		s.mu.Unlock()
 		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.deliver(session, m) })
-	case *rpc.Piece:
+	case *rpc.TailChunk:
 		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.piece(session, m) })
 	case *rpc.Attached:
-		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.attached(&m.State, m.Known) })
-	case *rpc.State:
-		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.changed(&m.State) })
+		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.attached(&m.Status, m.Pending) })
+	case *rpc.StatusUpdate:
+		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.changed(&m.Status) })
 	case *rpc.Drained:
 		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.drained(session, m.Limit) })
-	case *rpc.Committed:
+	case *rpc.OutcomeAck:
 		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.committed(m.Items) })
-	case *rpc.Left:
+	case *rpc.Detached:
 		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.left() })
-	case *rpc.Ended:
-		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.ended(m.Condition, m.Text) })
+	case *rpc.LinkEnded:
+		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.ended(m.Condition, m.Description) })
 	default:
 		return fmt.Errorf("a shard's leader sends no %v", m.Kind())
 	}

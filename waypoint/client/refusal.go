@@ -31,15 +31,15 @@ func refusalError(shard uint32, r *rpc.Refusal) *amqp.Error {
 		e.Info[infoLimit] = r.Limit
 		e.Info[infoUsed] = r.Used
 	}
-	if r.RetryAfterMS != 0 {
-		e.Info[infoRetryAfter] = r.RetryAfterMS
+	if r.RetryAfterMs != 0 {
+		e.Info[infoRetryAfter] = r.RetryAfterMs
 	}
 	switch {
 	case r.Reason == rpc.ReasonLimit && r.Subscription != "":
 		e.Description = fmt.Sprintf("subscription %s has %d of %d and refuses more", r.Subscription, r.Used, r.Limit)
 	case r.Reason == rpc.ReasonRemoved:
 		e.Description = "not kept: what was kept of the address has just been removed; publish it again"
-	case r.Reason == rpc.ReasonPassed:
+	case r.Reason == rpc.ReasonOutOfOrder:
 		e.Description = "not kept: it was refused or wanted by nobody before, the answer was lost, and a later message is kept by now; publish it again"
 	default:
 		e.Description = "not kept: " + r.Reason.String()
@@ -54,13 +54,13 @@ func refusalError(shard uint32, r *rpc.Refusal) *amqp.Error {
 func localRefusal(shard uint32, reason rpc.Reason, retryAfter time.Duration) *amqp.Error {
 	condition, text := amqp.ErrCondInternalError, "not kept: "+reason.String()
 	switch reason {
-	case rpc.ReasonNoMajority:
+	case rpc.ReasonNoQuorum:
 		text = "not stored: the cluster has no quorum, or this router cannot reach it"
-	case rpc.ReasonTooLong:
+	case rpc.ReasonStreamFull:
 		condition, text = amqp.ErrCondResourceLimitExceeded, "not kept: too much waits to be kept already"
 	case rpc.ReasonSize:
-		condition, text = amqp.ErrCondMessageSizeExceeded, fmt.Sprintf("a message that is to be kept may have %d bytes", rpc.MaxMessage)
-	case rpc.ReasonIsolated:
+		condition, text = amqp.ErrCondMessageSizeExceeded, fmt.Sprintf("a message that is to be kept may have %d bytes", rpc.MaxInlineBytes)
+	case rpc.ReasonPartitioned:
 		text = "this router is cut off and can't tell whether the message must be kept"
 	}
 	e := &amqp.Error{Condition: condition, Description: text, Info: map[amqp.Symbol]any{infoReason: reason.String()}}
@@ -75,7 +75,7 @@ func localRefusal(shard uint32, reason rpc.Reason, retryAfter time.Duration) *am
 
 var (
 	// errNoQuorum rejects a publish to an address that is or may be durable before the router has reached meta.
-	errNoQuorum = localRefusal(0, rpc.ReasonNoMajority, retryAfter)
+	errNoQuorum = localRefusal(0, rpc.ReasonNoQuorum, retryAfter)
 	// errNoSubscriber rejects a topic publish that a partitioned router can neither store nor deliver.
 	errNoSubscriber = &amqp.Error{Condition: errNoQuorum.Condition, Info: errNoQuorum.Info,
 		Description: "not delivered: the address has no live subscriber, and this router cannot reach a quorum to store the message"}

@@ -23,7 +23,7 @@ func (s *Subscription) send(session *rpc.Session) {
 	s.sendOutcomes(session)
 	if s.phase == leaving && !s.leaveSent {
 		s.leaveSent = true
-		session.Send(&rpc.Leave{Sub: s.link.sub, Gen: s.link.gen})
+		session.Send(&rpc.Detach{Sub: s.link.sub, Gen: s.link.gen})
 	}
 	if s.phase == leaving {
 		return
@@ -45,23 +45,23 @@ func (s *Subscription) attachTo(session *rpc.Session) {
 	s.refetch()
 	credit := s.credit()
 	s.allowed, s.draining = credit, s.drain && credit > 0
-	held := make([]rpc.Held, 0, len(s.held))
+	held := make([]rpc.UnackedDelivery, 0, len(s.held))
 	s.unsent = s.unsent[:0]
 	for _, d := range s.held {
-		held = append(held, rpc.Held{Seq: d.seq, Count: d.msg.Count, GapVersion: d.gap})
+		held = append(held, rpc.UnackedDelivery{Seq: d.seq, Attempts: d.msg.Attempts, GapVersion: d.gap})
 		if d.outcome != nil {
 			s.unsent = append(s.unsent, d)
 		}
 	}
-	slices.SortFunc(held, func(a, b rpc.Held) int { return cmp.Compare(a.Seq, b.Seq) })
+	slices.SortFunc(held, func(a, b rpc.UnackedDelivery) int { return cmp.Compare(a.Seq, b.Seq) })
 	slices.SortFunc(s.unsent, func(a, b *delivery) int { return cmp.Compare(a.seq, b.seq) })
 	parked := s.parkedHere()
-	for len(held) > rpc.MaxHeld || len(parked) > rpc.MaxHeld {
-		h, p := min(len(held), rpc.MaxHeld), min(len(parked), rpc.MaxHeld)
-		session.Send(&rpc.HeldBefore{Sub: s.link.sub, Gen: s.link.gen, Held: held[:h], Parked: parked[:p]})
+	for len(held) > rpc.MaxUnackedPerMessage || len(parked) > rpc.MaxUnackedPerMessage {
+		h, p := min(len(held), rpc.MaxUnackedPerMessage), min(len(parked), rpc.MaxUnackedPerMessage)
+		session.Send(&rpc.AttachPrefix{Sub: s.link.sub, Gen: s.link.gen, Unacked: held[:h], Parked: parked[:p]})
 		held, parked = held[h:], parked[p:]
 	}
-	session.Send(&rpc.Attach{Sub: s.link.sub, Gen: s.link.gen, Name: s.info.Name, Credit: credit, Drain: s.draining, Held: held, Parked: parked, Asked: s.undecided})
+	session.Send(&rpc.Attach{Sub: s.link.sub, Gen: s.link.gen, Name: s.info.Name, Credit: credit, Drain: s.draining, Unacked: held, Parked: parked, InDoubt: s.undecided})
 }
 
 func (s *Subscription) sendOutcomes(session *rpc.Session) {

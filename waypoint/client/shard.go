@@ -70,7 +70,7 @@ type window struct {
 func newShard(a *Agent, id uint32) *shard {
 	s := &shard{
 		id: id, agent: a, log: a.log.With("shard", id),
-		noLeader: localRefusal(id, rpc.ReasonNoMajority, retryAfter),
+		noLeader: localRefusal(id, rpc.ReasonNoQuorum, retryAfter),
 		wake:     make(chan struct{}, 1),
 		lane:     lane{shard: id},
 		links:    map[uint64][]*Subscription{},
@@ -153,7 +153,7 @@ func (s *shard) turn(now time.Time) (wait time.Duration, more bool) {
 			sub.send(session)
 		}
 		if naming {
-			session.Send(&rpc.AllHeld{})
+			session.Send(&rpc.ReattachDone{})
 		}
 	} else if s.leaderless.Load() {
 		for _, sub := range dirty {
@@ -207,7 +207,7 @@ func (s *shard) sendLane(session *rpc.Session, now time.Time) (more bool) {
 		if len(s.items) == 0 {
 			return false
 		}
-		session.Send(&rpc.Publish{Items: s.items})
+		session.Send(&rpc.PublishBatch{Items: s.items})
 		clear(s.items)
 	}
 	return true
@@ -221,7 +221,7 @@ func (s *shard) sendWindow(session *rpc.Session) {
 	size := uint64(s.agent.cfg.DeliveryWindow)
 	if open := s.window.received + size; s.window.told == 0 || open-s.window.told >= size/4 {
 		s.window.told = open
-		session.Send(&rpc.Window{Bytes: open})
+		session.Send(&rpc.DeliveryWindow{Bytes: open})
 	}
 }
 
@@ -258,7 +258,7 @@ func (s *shard) noteFull() {
 
 // publish puts a captured publish into the lane.
 func (s *shard) publish(p *Publish) {
-	if len(p.Payload) > rpc.MaxMessage {
+	if len(p.Payload) > rpc.MaxInlineBytes {
 		s.refuse(p, rpc.ReasonSize, 0)
 		return
 	}
@@ -282,9 +282,9 @@ func (s *shard) publish(p *Publish) {
 	s.mu.Unlock()
 	switch {
 	case closed:
-		s.refuse(p, rpc.ReasonNoMajority, 0)
+		s.refuse(p, rpc.ReasonNoQuorum, 0)
 	case !room:
-		s.refuse(p, rpc.ReasonTooLong, retryAfter)
+		s.refuse(p, rpc.ReasonStreamFull, retryAfter)
 	default:
 		s.kick()
 	}
@@ -361,9 +361,9 @@ func (s *shard) close() {
 	s.lane.forget()
 	out := s.lane.out
 	s.lane.out = nil
-	err := localRefusal(s.id, rpc.ReasonNoMajority, 0)
+	err := localRefusal(s.id, rpc.ReasonNoQuorum, 0)
 	for i := range s.lane.len() {
-		out = append(out, answered{s.lane.at(i).receipt, Answer{Kind: RefusedAnswer, Err: err}, rpc.ReasonNoMajority})
+		out = append(out, answered{s.lane.at(i).receipt, Answer{Kind: RefusedAnswer, Err: err}, rpc.ReasonNoQuorum})
 	}
 	s.lane = lane{shard: s.id}
 	links := s.linkList()

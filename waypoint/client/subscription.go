@@ -65,8 +65,8 @@ type Subscription struct {
 	state SubscriptionState // by the shard
 
 	// By meta: what was missed, what of it the subscriber has heard of, and what this link has told.
-	missed, heard, said rpc.Missed
-	carriers            map[uint64]rpc.Missed // by position: deliveries that tell it
+	missed, heard, said rpc.PartitionLoss
+	carriers            map[uint64]rpc.PartitionLoss // by position: deliveries that tell it
 
 	sent     bool // an attach was sent to some leader
 	reopened bool // see reopenLocked
@@ -130,14 +130,14 @@ func (s *Subscription) deliver(session *rpc.Session, m *rpc.Deliver) {
 		return
 	}
 	s.used++
-	if d := s.held[m.Seq]; d != nil && d.msg.Count >= m.Count {
+	if d := s.held[m.Seq]; d != nil && d.msg.Attempts >= m.Attempts {
 		s.agent.counters.repeated.Add(1)
 		s.shard.markDirty(s) // it took of the leader's credit, and none of the client's
 		return
 	}
 	d := &delivery{sub: s, seq: m.Seq, msg: m}
-	if m.Held > 0 {
-		d.since = time.Now().Add(-time.Duration(m.Held) * time.Millisecond)
+	if m.AgeMS > 0 {
+		d.since = time.Now().Add(-time.Duration(m.AgeMS) * time.Millisecond)
 	}
 	if m.Gap != nil {
 		d.gap = m.Gap.Version
@@ -149,11 +149,11 @@ func (s *Subscription) deliver(session *rpc.Session, m *rpc.Deliver) {
 		s.shard.markDirty(s)
 		return
 	}
-	if m.Rest > 0 {
-		d.rest = &fetched{delivery: d, size: m.Rest}
+	if m.TailSize > 0 {
+		d.rest = &fetched{delivery: d, size: m.TailSize}
 		s.large = append(s.large, d.rest)
 	}
-	size := int64(len(m.Payload) + len(m.Notes))
+	size := int64(len(m.Payload) + len(m.Annotations))
 	d.size.Store(size)
 	s.bytes += size
 	s.agent.held.take(size)
@@ -274,7 +274,7 @@ func (s *Subscription) abandonDrain() {
 }
 
 // attached takes the leader's answer to an attach: the first one is the consumer's.
-func (s *Subscription) attached(st *rpc.SubState, known []uint64) {
+func (s *Subscription) attached(st *rpc.SubscriptionStatus, known []uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch s.phase {
@@ -296,7 +296,7 @@ func (s *Subscription) attached(st *rpc.SubState, known []uint64) {
 	s.shard.markReady(s)
 }
 
-func (s *Subscription) changed(st *rpc.SubState) {
+func (s *Subscription) changed(st *rpc.SubscriptionStatus) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.phase != attached {
@@ -306,7 +306,7 @@ func (s *Subscription) changed(st *rpc.SubState) {
 	s.shard.markReady(s)
 }
 
-func (s *Subscription) setState(st *rpc.SubState) {
+func (s *Subscription) setState(st *rpc.SubscriptionStatus) {
 	before := s.state.Limits.AckTimeout
 	s.state = stateOf(st)
 	s.owed.state = true
@@ -339,12 +339,12 @@ func (s *Subscription) endDrain() {
 }
 
 // committed takes the leader's word that outcomes are in its state.
-func (s *Subscription) committed(items []rpc.Settled) {
+func (s *Subscription) committed(items []rpc.DeliveryID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, i := range items {
 		d := s.held[i.Seq]
-		if d == nil || d.outcome == nil || d.msg.Count != i.Count {
+		if d == nil || d.outcome == nil || d.msg.Attempts != i.Attempts {
 			continue
 		}
 		delete(s.held, i.Seq)
@@ -364,5 +364,5 @@ func (s *Subscription) committed(items []rpc.Settled) {
 }
 
 func (s *Subscription) handle(d *delivery) Handle {
-	return Handle{Shard: s.shard.id, Seq: d.seq, Count: d.msg.Count}
+	return Handle{Shard: s.shard.id, Seq: d.seq, Count: d.msg.Attempts}
 }

@@ -51,7 +51,7 @@ func TestSubscribe(t *testing.T) {
 		s, c := w.subscribe(req)
 		want(t, c.take(), "attached")
 		if o := w.meta.opened[0]; o.Limits.MaxMessages != 5 || o.Limits.Overflow != rpc.OverflowReject || o.Owner != "alice" || o.Terminus.Durable != 2 ||
-			o.Terminus.ExpiryPolicy != "never" || o.Router != "r" || o.Boot != 1 {
+			o.Terminus.ExpiryPolicy != "never" || o.Router != "r" || o.Incarnation != 1 {
 			t.Errorf("%+v", o)
 		}
 		i := c.info
@@ -235,7 +235,7 @@ func TestUnsettledIsHandedOver(t *testing.T) {
 		w.shard.lead("c", 2)
 		want(t, c.take(), "settled 1", "settled 2")
 		a := w.shard.messages(rpc.KindAttach)[0].(*rpc.Attach)
-		if fmt.Sprintf("%+v", a.Held) != "[{Seq:2 Count:0 GapVersion:0} {Seq:3 Count:0 GapVersion:0} {Seq:4 Count:0 GapVersion:0} {Seq:5 Count:0 GapVersion:0}]" || a.Credit != 5 || a.Name != "name" {
+		if fmt.Sprintf("%+v", a.Unacked) != "[{Seq:2 Count:0 GapVersion:0} {Seq:3 Count:0 GapVersion:0} {Seq:4 Count:0 GapVersion:0} {Seq:5 Count:0 GapVersion:0}]" || a.Credit != 5 || a.Name != "name" {
 			t.Errorf("%+v", a)
 		}
 		o := w.shard.messages(rpc.KindOutcome)
@@ -304,7 +304,7 @@ func TestMuchIsHandedOverInParts(t *testing.T) {
 		w.shard.fill(100, 5)
 		c.allow(s, 5, false)
 		c.take()
-		const parked = 2*rpc.MaxHeld + 7
+		const parked = 2*rpc.MaxUnackedPerMessage + 7
 		s.mu.Lock()
 		for seq := range uint64(parked) {
 			s.parked = append(s.parked, 1000+seq)
@@ -314,13 +314,13 @@ func TestMuchIsHandedOverInParts(t *testing.T) {
 		w.wait("attached", func() bool { return len(w.shard.messages(rpc.KindAttach)) > 1 })
 		a := w.shard.messages(rpc.KindAttach)[1].(*rpc.Attach)
 		before := w.shard.messages(rpc.KindHeld)
-		held, all := len(a.Held), []uint64{}
+		held, all := len(a.Unacked), []uint64{}
 		for _, m := range before {
-			held += len(m.(*rpc.HeldBefore).Held)
-			all = append(all, m.(*rpc.HeldBefore).Parked...)
+			held += len(m.(*rpc.AttachPrefix).Unacked)
+			all = append(all, m.(*rpc.AttachPrefix).Parked...)
 		}
 		all = append(all, a.Parked...)
-		if len(before) != 2 || held != 5 || len(all) != parked || !slices.IsSorted(all) || len(a.Parked) > rpc.MaxHeld {
+		if len(before) != 2 || held != 5 || len(all) != parked || !slices.IsSorted(all) || len(a.Parked) > rpc.MaxUnackedPerMessage {
 			t.Errorf("%d messages before, %d held, %d parked", len(before), held, len(all))
 		}
 	})
@@ -350,8 +350,8 @@ func TestOutcomes(t *testing.T) {
 		extras := map[uint64][]byte{}
 		for _, m := range w.shard.messages(rpc.KindOutcome) { // one or several, as the shard's turns fall
 			for _, i := range m.(*rpc.Outcome).Items {
-				got = append(got, fmt.Sprintf("%d %v %d %v", i.Seq, i.State, i.Flags, len(i.Extra) > 0))
-				extras[i.Seq] = i.Extra
+				got = append(got, fmt.Sprintf("%d %v %d %v", i.Seq, i.State, i.Flags, len(i.Encoded) > 0))
+				extras[i.Seq] = i.Encoded
 			}
 		}
 		want(t, got, "1 accepted 0 false", "2 released 0 false", "3 rejected 0 true", "4 modified 3 true", "5 modified 5 false", "7 rejected 0 false")
@@ -614,7 +614,7 @@ func TestDetach(t *testing.T) {
 				}
 				if (test.event != "") != (len(w.meta.left) == 1) {
 					t.Errorf("%+v", w.meta.left)
-				} else if test.event != "" && w.meta.left[0] != (rpc.LeaveRequest{Sub: 100, Gen: 1, Event: test.event}) {
+				} else if test.event != "" && w.meta.left[0] != (rpc.ReportDetachRequest{Sub: 100, Gen: 1, Event: test.event}) {
 					t.Errorf("%+v", w.meta.left)
 				}
 				if st := w.agent.Status(); st.Shards[0].Links != 0 || st.HeldBytes != 0 {
@@ -717,7 +717,7 @@ func TestStolen(t *testing.T) {
 				c.take()
 				if notice {
 					w.meta.set(func() {
-						w.meta.sessions[0].Send(&rpc.Notice{Sub: 100, Gen: 1, Condition: "amqp:link:stolen", Text: "elsewhere"})
+						w.meta.sessions[0].Send(&rpc.Notice{Sub: 100, Gen: 1, Condition: "amqp:link:stolen", Description: "elsewhere"})
 						w.meta.sessions[0].Flush()
 					})
 				} else {
@@ -760,7 +760,7 @@ func TestMetaHearsOfALinkThatCouldNotRemove(t *testing.T) {
 				if failed == nil {
 					t.Error("the client is told that its subscription is removed")
 				}
-				if want := []rpc.LeaveRequest{{Sub: 100, Gen: 1, Event: rpc.EventLinkDetach}}; !slices.Equal(w.meta.left, want) {
+				if want := []rpc.ReportDetachRequest{{Sub: 100, Gen: 1, Event: rpc.EventLinkDetach}}; !slices.Equal(w.meta.left, want) {
 					t.Errorf("meta has heard of %+v", w.meta.left)
 				}
 			})
@@ -774,7 +774,7 @@ func TestRemovedByOperator(t *testing.T) {
 		_, c := w.subscribe(request())
 		c.take()
 		w.shard.mu.Lock()
-		l.session.Send(&rpc.Ended{Sub: 100, Gen: 1, Condition: "amqp:resource-deleted", Text: "by the operator"})
+		l.session.Send(&rpc.LinkEnded{Sub: 100, Gen: 1, Condition: "amqp:resource-deleted", Description: "by the operator"})
 		l.session.Flush()
 		w.shard.mu.Unlock()
 		want(t, c.take(), "ended amqp:resource-deleted")
@@ -852,8 +852,8 @@ func TestLateMessagesAreDropped(t *testing.T) {
 		c.take()
 		w.shard.mu.Lock()
 		for _, m := range []rpc.Message{
-			&rpc.Deliver{Sub: 100, Gen: 7, Seq: 1}, &rpc.Deliver{Sub: 7, Gen: 1, Seq: 1}, &rpc.Ended{Sub: 100, Gen: 0, Condition: "x"},
-			&rpc.Committed{Sub: 100, Gen: 1, Items: []rpc.Settled{{Seq: 3}}}, &rpc.Left{Sub: 100, Gen: 1},
+			&rpc.Deliver{Sub: 100, Gen: 7, Seq: 1}, &rpc.Deliver{Sub: 7, Gen: 1, Seq: 1}, &rpc.LinkEnded{Sub: 100, Gen: 0, Condition: "x"},
+			&rpc.OutcomeAck{Sub: 100, Gen: 1, Items: []rpc.DeliveryID{{Seq: 3}}}, &rpc.Detached{Sub: 100, Gen: 1},
 		} {
 			l.session.Send(m)
 		}

@@ -84,8 +84,8 @@ func (s *Subscription) tellNext() bool {
 func (s *Subscription) stored(d *delivery) Stored {
 	m := d.msg
 	st := Stored{
-		Handle: s.handle(d), Address: m.Address, Payload: m.Payload, DeliveryCount: m.Count + m.Interrupted, FirstAcquirer: !m.Redelivered,
-		Notes: m.Notes, Time: time.UnixMilli(m.Time), Since: d.since, delivery: d,
+		Handle: s.handle(d), Address: m.Address, Payload: m.Payload, DeliveryCount: m.Attempts + m.Interrupted, FirstAcquirer: !m.Redelivered,
+		Notes: m.Annotations, Time: time.UnixMilli(m.Time), Since: d.since, delivery: d,
 	}
 	if m.Gap != nil {
 		st.Gap = gapOf(m, s.shard.id)
@@ -95,7 +95,7 @@ func (s *Subscription) stored(d *delivery) Stored {
 	}
 	s.sayMissed(&st)
 	// What is kept for the outcome needs no bytes: those are the consumer's now.
-	d.msg = &rpc.Deliver{Seq: m.Seq, Count: m.Count}
+	d.msg = &rpc.Deliver{Seq: m.Seq, Attempts: m.Attempts}
 	return st
 }
 

@@ -33,7 +33,7 @@ type uploadPart struct {
 	at     uint64
 	n      int
 	closed bool
-	b      *[rpc.PartBytes]byte
+	b      *[rpc.MaxPartBytes]byte
 }
 
 const (
@@ -83,7 +83,7 @@ func (s *shard) tendUploads(session *rpc.Session, now time.Time) (next time.Time
 	}
 	if session != nil && s.lane.owesUploads {
 		s.lane.owesUploads = false
-		session.Send(&rpc.Uploads{Live: s.liveUploads()})
+		session.Send(&rpc.ActiveUploads{Uploads: s.liveUploads()})
 	}
 	return next
 }
@@ -175,7 +175,7 @@ func (u *upload) open(budget *partBudget) *uploadPart {
 	if n >= uploadParts || n > 0 && budget.scarce() || !budget.take() {
 		return nil
 	}
-	p := &uploadPart{at: u.size, b: partBuffers.Get().(*[rpc.PartBytes]byte)}
+	p := &uploadPart{at: u.size, b: partBuffers.Get().(*[rpc.MaxPartBytes]byte)}
 	u.parts = append(u.parts, p)
 	return p
 }
@@ -202,7 +202,7 @@ func (s *shard) sendParts(u *upload, session *rpc.Session) (kept bool) {
 			u.moved = time.Now()
 		}
 		p := u.parts[u.sent]
-		session.Send(&rpc.Part{Upload: u.upload, Offset: p.at, Address: u.address, Payload: p.b[:p.n]})
+		session.Send(&rpc.UploadPart{Upload: u.upload, Offset: p.at, Address: u.address, Payload: p.b[:p.n]})
 		u.sent++
 	}
 	if !u.whole || len(u.parts) > 0 {
@@ -215,7 +215,7 @@ func (s *shard) sendParts(u *upload, session *rpc.Session) (kept bool) {
 }
 
 // stored takes the leader's word that parts are kept, or that none of them will be.
-func (s *shard) stored(session *rpc.Session, m *rpc.Stored) error {
+func (s *shard) stored(session *rpc.Session, m *rpc.UploadAck) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.session != session {
@@ -263,7 +263,7 @@ func (s *shard) reopenUploads() {
 
 // refuseUpload refuses what can't be kept. The lock is held.
 func (s *shard) refuseUpload(u *upload) {
-	s.lane.out = append(s.lane.out, answered{u.receipt, Answer{Kind: RefusedAnswer, Err: localRefusal(s.id, rpc.ReasonNoMajority, retryAfter)}, rpc.ReasonNoMajority})
+	s.lane.out = append(s.lane.out, answered{u.receipt, Answer{Kind: RefusedAnswer, Err: localRefusal(s.id, rpc.ReasonNoQuorum, retryAfter)}, rpc.ReasonNoQuorum})
 	s.endUpload(u)
 }
 
@@ -298,7 +298,7 @@ func (l *lane) refuseUploaded() {
 			return false
 		}
 		l.bytes -= e.bytes()
-		l.out = append(l.out, answered{e.receipt, Answer{Kind: RefusedAnswer, Err: localRefusal(l.shard, rpc.ReasonNoMajority, retryAfter)}, rpc.ReasonNoMajority})
+		l.out = append(l.out, answered{e.receipt, Answer{Kind: RefusedAnswer, Err: localRefusal(l.shard, rpc.ReasonNoQuorum, retryAfter)}, rpc.ReasonNoQuorum})
 		return true
 	})
 	l.queue = l.queue[:l.head+len(left)]

@@ -148,7 +148,7 @@ func TestG04LargePublishesAreExactlyOnce(t *testing.T) {
 				trap := []fate{lost, keepSilent}[rng.IntN(2)]
 				w.shard.mu.Lock()
 				defer w.shard.mu.Unlock()
-				l.parts = func(*rpc.Part) fate {
+				l.parts = func(*rpc.UploadPart) fate {
 					if parts--; parts == 0 {
 						return trap
 					}
@@ -202,7 +202,7 @@ func TestG04LargePublishesAreExactlyOnce(t *testing.T) {
 func TestLargePublishIsRefusedAtItsFirstPart(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *world) {
 		l := w.led()
-		l.parts = func(*rpc.Part) fate { return refuse }
+		l.parts = func(*rpc.UploadPart) fate { return refuse }
 		r := newReceipts()
 		src := w.large(r, "large")
 		src.put(pattern(100<<10), nil)
@@ -278,7 +278,7 @@ func TestLargePublishWithoutALeader(t *testing.T) {
 func TestLargePublishInALaneThatIsForgotten(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *world) {
 		l := w.led()
-		l.parts = func(m *rpc.Part) fate {
+		l.parts = func(m *rpc.UploadPart) fate {
 			if strings.HasPrefix(m.Address, "late") {
 				return keepSilent
 			}
@@ -352,7 +352,7 @@ func TestG07UploadsAreBounded(t *testing.T) {
 
 // Large messages whose publishers take their time keep nobody else from publishing.
 func TestG06SlowUploadsDoNotFillTheLane(t *testing.T) {
-	run(t, Config{LaneBytes: rpc.MaxMessage}, func(t *testing.T, w *world) {
+	run(t, Config{LaneBytes: rpc.MaxInlineBytes}, func(t *testing.T, w *world) {
 		w.meta.captures["a"] = true
 		w.led()
 		w.wait("captured", func() bool { return w.agent.Admit("a").Verdict == Captured })

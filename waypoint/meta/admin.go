@@ -100,8 +100,8 @@ type Info struct {
 	CreatedBy   string       `json:"created_by"`
 	// Missed is what routers that were cut off when the subscription was made may have let past it, Heard what the subscriber
 	// has heard of that.
-	Missed rpc.Missed `json:"missed,omitzero"`
-	Heard  rpc.Missed `json:"heard,omitzero"`
+	Missed rpc.PartitionLoss `json:"missed,omitzero"`
+	Heard  rpc.PartitionLoss `json:"heard,omitzero"`
 	// When a deleted one was removed, and until when it can come back, Unix milliseconds.
 	Deleted      int64 `json:"deleted,omitempty"`
 	DeletedUntil int64 `json:"deleted_until,omitempty"`
@@ -234,19 +234,19 @@ func (c Client) Withdraw(ctx context.Context, router string, boot uint64) error 
 
 // Idle tells of kept addresses that nobody has used for as long as their limits allow.
 func (c Client) Idle(ctx context.Context, subs []uint64) error {
-	return c.ask(ctx, rpc.OpIdle, rpc.IdleRequest{Subs: subs}, nil)
+	return c.ask(ctx, rpc.OpIdle, rpc.ReportIdleRequest{Subs: subs}, nil)
 }
 
 // Gone returns those of these routers that have no lease any more.
-func (c Client) Gone(ctx context.Context, routers []rpc.Incarnation) ([]rpc.Incarnation, error) {
-	var out rpc.GoneResponse
-	err := c.ask(ctx, rpc.OpGone, rpc.GoneRequest{Routers: routers}, &out)
-	return out.Gone, err
+func (c Client) Gone(ctx context.Context, routers []rpc.RouterIncarnation) ([]rpc.RouterIncarnation, error) {
+	var out rpc.FindDeadRoutersResponse
+	err := c.ask(ctx, rpc.OpGone, rpc.FindDeadRoutersRequest{Routers: routers}, &out)
+	return out.Dead, err
 }
 
 // Ended returns those of subs that are over: a shard may drop their cursors.
 func (c Client) Ended(ctx context.Context, subs []uint64) ([]uint64, error) {
-	var out rpc.HeldResponse
-	err := c.ask(ctx, rpc.OpHeld, rpc.HeldRequest{Subs: subs}, &out)
+	var out rpc.FindEndedResponse
+	err := c.ask(ctx, rpc.OpHeld, rpc.FindEndedRequest{Subs: subs}, &out)
 	return out.Ended, err
 }

@@ -84,7 +84,7 @@ func (o *replace) apply(a *application) Outcome { return a.activate(o.id, o.keep
 // startDeleting frees the names at once, as startRemoving does. Nobody can have published for a subscription that was never active. A kept address goes at once:
 // it begins anew with the next message, and there is one of it.
 func (a *application) startDeleting(id uint64, reason string, keep int64) {
-	if s := a.subs[id]; s.State != Active || s.Identity.Kept || keep <= 0 {
+	if s := a.subs[id]; s.State != Active || s.Identity.Queue || keep <= 0 {
 		a.startRemoving(id, reason)
 		return
 	}

@@ -136,7 +136,7 @@ func (o *heard) apply(a *application) Outcome {
 		return Outcome{Fit: Missing}
 	}
 	now := s.Missed()
-	known := s.Heard.Join(rpc.Missed{AtMost: min(o.missed.AtMost, now.AtMost), Unknown: o.missed.Unknown})
+	known := s.Heard.Max(rpc.PartitionLoss{AtMost: min(o.missed.AtMost, now.AtMost), Unknown: o.missed.Unknown})
 	if known != s.Heard {
 		a.change(o.id, func(s *Subscription) { s.Heard = known })
 	}

@@ -51,7 +51,7 @@ func (o *capture) apply(a *application) Outcome {
 	}
 	c.Count++
 	epoch := c.Appeared
-	if s.Identity.Kept {
+	if s.Identity.Queue {
 		if c.Kept++; c.Kept == 1 {
 			c.KeptSince = a.index
 			if c.Count > 1 {
@@ -69,11 +69,11 @@ func (o *capture) apply(a *application) Outcome {
 
 // retires reports whether s is a queue that will be removed, or put back into service if it is still in use.
 func (s *Subscription) retires() bool {
-	return s.Identity.Kept && s.State == Active && (!s.Captured || s.Retiring)
+	return s.Identity.Queue && s.State == Active && (!s.Captured || s.Retiring)
 }
 
 func (o *markRetiring) apply(a *application) Outcome {
-	if s := a.subs[o.id]; s == nil || s.State != Active || !s.Identity.Kept {
+	if s := a.subs[o.id]; s == nil || s.State != Active || !s.Identity.Queue {
 		return Outcome{Fit: Missing}
 	}
 	a.change(o.id, func(s *Subscription) { s.Retiring = true })
@@ -242,7 +242,7 @@ func (a *application) startRemoving(id uint64, reason string) {
 
 func (o *uncapture) apply(a *application) Outcome {
 	s := a.subs[o.id]
-	if s == nil || s.State != Removing && !(s.State == Active && s.Identity.Kept) {
+	if s == nil || s.State != Removing && !(s.State == Active && s.Identity.Queue) {
 		return Outcome{Fit: Missing}
 	}
 	if !s.Captured {
@@ -251,12 +251,12 @@ func (o *uncapture) apply(a *application) Outcome {
 	c := *a.captures[s.Address]
 	c.Count--
 	vanished := uint64(0)
-	if s.Identity.Kept {
+	if s.Identity.Queue {
 		if c.Kept--; c.Kept == 0 {
 			c.KeptSince = 0
 		}
 	}
-	if c.Count == 0 || s.Identity.Kept && c.Kept == 0 {
+	if c.Count == 0 || s.Identity.Queue && c.Kept == 0 {
 		a.noteCapture(s.Address)
 		vanished = a.index
 	}

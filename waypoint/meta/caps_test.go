@@ -107,8 +107,8 @@ func TestWhatTheCapsOfAUserLeave(t *testing.T) {
 			c.capUsers(next.Users)
 			gives := Follow(&next, list.Subscriptions)
 			c.until(fmt.Sprintf("the subscriptions have followed a cap of %d MiB", step.cap), func() bool {
-				one, _ := c.machine().find(rpc.Identity{ContainerID: "c", LinkName: "one"})
-				two, _ := c.machine().find(rpc.Identity{ContainerID: "c", LinkName: "two"})
+				one, _ := c.machine().find(rpc.Identity{ContainerId: "c", LinkName: "one"})
+				two, _ := c.machine().find(rpc.Identity{ContainerId: "c", LinkName: "two"})
 				for i := range list.Subscriptions {
 					if s := c.machine().sub(list.Subscriptions[i].ID); s != nil && s.State == Active && s.Limits != gives[i] {
 						return false

@@ -87,7 +87,7 @@ type (
 	isolated struct {
 		holder     Holder
 		period     uint64
-		counts     []rpc.IsolatedAddress
+		counts     []rpc.AddressCount
 		other      uint64
 		epoch      uint64
 		incomplete bool
@@ -141,7 +141,7 @@ type (
 	// heard says what a subscriber knows of what it has missed.
 	heard struct {
 		id     uint64
-		missed rpc.Missed
+		missed rpc.PartitionLoss
 	}
 )
 
@@ -164,7 +164,7 @@ func newOp(k opKind) op {
 	case kindCreate, kindCreateMore, kindCreateSome:
 		return new(create)
 	case kindCreateKept:
-		return &create{identity: rpc.Identity{Kept: true}}
+		return &create{identity: rpc.Identity{Queue: true}}
 	case kindCapture:
 		return new(capture)
 	case kindActivate:

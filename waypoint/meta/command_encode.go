@@ -32,7 +32,7 @@ func (o *setPolicy) kind() opKind {
 
 func (o *create) kind() opKind {
 	switch {
-	case o.identity.Kept:
+	case o.identity.Queue:
 		return kindCreateKept
 	case o.selector != "":
 		return kindCreateSome
@@ -112,7 +112,7 @@ func (o *isolated) read(f *Fields) {
 	o.holder, o.period, o.other = readHolder(f), f.Uint(), f.Uint()
 	o.epoch, o.incomplete = f.Uint(), f.Byte() != 0
 	for n := f.Count(2); n > 0 && f.Err() == nil; n-- {
-		o.counts = append(o.counts, rpc.IsolatedAddress{Address: f.Text(), Messages: f.Uint()})
+		o.counts = append(o.counts, rpc.AddressCount{Address: f.Text(), Messages: f.Uint()})
 	}
 }
 
@@ -135,9 +135,9 @@ func (o *create) append(b []byte) []byte {
 }
 
 func (o *create) read(f *Fields) {
-	kept := o.identity.Kept
+	kept := o.identity.Queue
 	o.identity, o.address, o.terminus = readIdentity(f), f.Text(), readTerminus(f)
-	o.identity.Kept = kept
+	o.identity.Queue = kept
 	o.operator, o.client, o.limits = readLimits(f), readLimits(f), readLimits(f)
 	o.by, o.replaces = f.Text(), f.Uint()
 	if f.Len() > 0 {
@@ -223,5 +223,5 @@ func (o *heard) append(b []byte) []byte {
 	return appendUint(appendUint(appendUint(b, o.id), o.missed.AtMost), o.missed.Unknown)
 }
 func (o *heard) read(f *Fields) {
-	o.id, o.missed = f.Uint(), rpc.Missed{AtMost: f.Uint(), Unknown: f.Uint()}
+	o.id, o.missed = f.Uint(), rpc.PartitionLoss{AtMost: f.Uint(), Unknown: f.Uint()}
 }

@@ -9,7 +9,7 @@ import (
 )
 
 var (
-	someIdentity = rpc.Identity{Owner: "anna", Name: "n", ContainerID: "c", LinkName: "l"}
+	someIdentity = rpc.Identity{Owner: "anna", Name: "n", ContainerId: "c", LinkName: "l"}
 	someTerminus = rpc.Terminus{Durable: 2, ExpiryPolicy: "never", Timeout: 7, Capabilities: []string{"topic", "x"}}
 	someLimits   = rpc.Limits{MaxMessages: 1, MaxBytes: rpc.Unlimited, MaxAgeMS: 3, MaxInFlight: 4, Overflow: rpc.OverflowReject}
 	laterLimits  = rpc.Limits{MaxMessages: 1, MaxDeliveries: 5, AckTimeoutMS: rpc.Unlimited, ExpiresAfterMS: 7}
@@ -18,8 +18,8 @@ var (
 		&seed{policy: []byte("{}"), slots: Spread(7), feature: 3},
 		&setPolicy{policy: []byte("{}")}, &setFeature{9},
 		&register{someHolder}, &lost{someHolder}, &forget{someHolder},
-		&isolated{holder: someHolder, period: 3, counts: []rpc.IsolatedAddress{{Address: "a", Messages: 1}, {Address: "b", Messages: 1 << 50}}, other: 4, epoch: 5, incomplete: true},
-		&heard{1 << 40, rpc.Missed{AtMost: 2, Unknown: 3}},
+		&isolated{holder: someHolder, period: 3, counts: []rpc.AddressCount{{Address: "a", Messages: 1}, {Address: "b", Messages: 1 << 50}}, other: 4, epoch: 5, incomplete: true},
+		&heard{1 << 40, rpc.PartitionLoss{AtMost: 2, Unknown: 3}},
 		&create{identity: someIdentity, address: "a/b", terminus: someTerminus, operator: someLimits, client: rpc.Limits{}, limits: someLimits, by: "link", replaces: 77},
 		&capture{1, 2}, &activate{3}, &attach{id: 4, holder: someHolder, terminus: someTerminus}, &attach{id: 4, holder: someHolder, keeps: true},
 		&leave{id: 5, gen: 6, event: SessionEnded}, &setLimits{id: 7, operator: someLimits, limits: someLimits},
@@ -110,7 +110,7 @@ func FuzzCommand(f *testing.F) {
 func FuzzRecords(f *testing.F) {
 	s := &Subscription{ID: 1, Identity: someIdentity, Address: "a", Selector: "x = 1", Terminus: someTerminus, OperatorLimits: someLimits, ClientLimits: laterLimits, Limits: someLimits, LimitsVersion: 2,
 		LimitsKept: 1, State: Active, Captured: true, Epoch: 3, Activated: 4, Gen: 5, Holder: someHolder, Left: -1, LeftBy: RouterLost, Created: 6,
-		Retiring: true, CreatedBy: "link", Replaces: 7, Reason: "why", Gaps: []IsolatedGap{{someHolder, true, 3}, {Holder{"x", 1}, false, 0}}, Heard: rpc.Missed{AtMost: 3, Unknown: 1}, Deletion: Deletion{1, 1 << 50}}
+		Retiring: true, CreatedBy: "link", Replaces: 7, Reason: "why", Gaps: []IsolatedGap{{someHolder, true, 3}, {Holder{"x", 1}, false, 0}}, Heard: rpc.PartitionLoss{AtMost: 3, Unknown: 1}, Deletion: Deletion{1, 1 << 50}}
 	r := &Router{Name: "r", Boot: 1, Registered: 2, Lost: 3, Seen: 4, Periods: 5, Messages: 6}
 	c := &Capture{Address: "a", Count: 1, Appeared: 2}
 	h := header{seeded: true, feature: 1, epoch: 2, isolated: 3, reports: 4}

@@ -46,13 +46,13 @@ func (m *Machine) Check() error {
 		if s.Captured {
 			counts[s.Address]++
 		}
-		if s.Captured && s.Identity.Kept {
+		if s.Captured && s.Identity.Queue {
 			kept[s.Address]++
 		}
 		if (s.State == Active && !s.retires() || s.State == Deleted) && !s.Captured {
 			return fmt.Errorf("subscription %d is active and its address is not captured", id)
 		}
-		if c := m.captures[s.Address]; s.Captured && s.State == Creating && s.Epoch != c.Appeared && !(s.Identity.Kept && s.Epoch == c.KeptSince) {
+		if c := m.captures[s.Address]; s.Captured && s.State == Creating && s.Epoch != c.Appeared && !(s.Identity.Queue && s.Epoch == c.KeptSince) {
 			return fmt.Errorf("subscription %d waits for epoch %d, its capture is %+v", id, s.Epoch, *c)
 		}
 		if !s.State.ended() && (s.State == Active || s.Replaces == 0) {

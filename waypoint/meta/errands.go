@@ -104,7 +104,7 @@ func (r *reign) runErrands() {
 }
 
 func (r *reign) runErrand(e *errands) {
-	var c rpc.CursorsRequest
+	var c rpc.UpdateCursorsRequest
 	batch := e.take()
 	for i := range batch {
 		switch x := &batch[i]; {
@@ -129,7 +129,7 @@ func (r *reign) runErrand(e *errands) {
 	})
 }
 
-func (r *reign) ran(e *errands, batch []errand, refused []rpc.CursorRefused, err error) {
+func (r *reign) ran(e *errands, batch []errand, refused []rpc.CursorRefusal, err error) {
 	e.flying = false
 	if err != nil {
 		if e.fails == 0 {

@@ -16,12 +16,12 @@ func TestErrandsFitIntoACall(t *testing.T) {
 		e.add(errand{start: &rpc.StartCursor{Address: strings.Repeat("a", maxText), Selector: strings.Repeat("<", selector.MaxLength), Name: "n"}})
 	}
 	for len(e.queue) > 0 {
-		var c rpc.CursorsRequest
+		var c rpc.UpdateCursorsRequest
 		for _, x := range e.take() {
 			c.Start = append(c.Start, *x.start)
 		}
-		if body, err := json.Marshal(c); err != nil || len(body) > rpc.MaxBody-1024 {
-			t.Fatalf("a call of %d bytes, %v; %d are allowed", len(body), err, rpc.MaxBody)
+		if body, err := json.Marshal(c); err != nil || len(body) > rpc.MaxPacketBytes-1024 {
+			t.Fatalf("a call of %d bytes, %v; %d are allowed", len(body), err, rpc.MaxPacketBytes)
 		}
 	}
 }

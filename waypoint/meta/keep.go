@@ -19,10 +19,10 @@ import (
 const createdByLink = "link"
 
 // autoCreated reports whether s is an auto-created queue.
-func (s *Subscription) autoCreated() bool { return s.Identity.Kept && s.CreatedBy == createdByLink }
+func (s *Subscription) autoCreated() bool { return s.Identity.Queue && s.CreatedBy == createdByLink }
 
 // policyQueue reports whether s is a queue that was created because the policy declared it.
-func (s *Subscription) policyQueue() bool { return s.Identity.Kept && !s.autoCreated() }
+func (s *Subscription) policyQueue() bool { return s.Identity.Queue && !s.autoCreated() }
 
 // queueAllowedBy reports whether the queue s may go on under policy.
 func (s *Subscription) queueAllowedBy(policy *rpc.Policy) bool {
@@ -37,11 +37,11 @@ const Operator = "$operator"
 const idleKept = 24 * time.Hour
 
 func keptIdentity(address string) rpc.Identity {
-	return rpc.Identity{Owner: Operator, Name: address, Kept: true}
+	return rpc.Identity{Owner: Operator, Name: address, Queue: true}
 }
 
 // keep finds or creates the queue at an address, and responds when every router with a lease captures it.
-func (r *reign) keep(q *request, in *rpc.KeepRequest, awaits uint64) {
+func (r *reign) keep(q *request, in *rpc.OpenQueueRequest, awaits uint64) {
 	if q.answered {
 		return
 	}
@@ -75,8 +75,8 @@ func (r *reign) keep(q *request, in *rpc.KeepRequest, awaits uint64) {
 	case s.Epoch > r.confirmedByAll(): // it was out of the capture
 		r.whenConfirmed(s.Epoch, func() { r.keep(q, in, s.ID) })
 	default:
-		r.answer(q, rpc.KeepResponse{
-			Sub: s.ID, Name: s.Name(), Limits: s.Limits, Shard: r.m.shard(address), Missed: s.Missed(), Heard: s.Heard,
+		r.answer(q, rpc.OpenQueueResponse{
+			Sub: s.ID, Name: s.Name(), Limits: s.Limits, Shard: r.m.shard(address), Loss: s.Missed(), AckedLoss: s.Heard,
 		})
 	}
 }
@@ -84,7 +84,7 @@ func (r *reign) keep(q *request, in *rpc.KeepRequest, awaits uint64) {
 // ensureDeclaredQueues calls then once the queues that the policy declares at the addresses of a partition report are
 // active. A declared queue exists only from its first use, and the report needs it to record the gap. A queue that cannot
 // be created is skipped.
-func (r *reign) ensureDeclaredQueues(q *request, reported []rpc.IsolatedAddress, then func()) {
+func (r *reign) ensureDeclaredQueues(q *request, reported []rpc.AddressCount, then func()) {
 	policy, _ := r.m.Policy()
 	pending := 1
 	done := func() {
@@ -118,7 +118,7 @@ func (r *reign) ensureDeclaredQueues(q *request, reported []rpc.IsolatedAddress,
 }
 
 // checkQueue returns why the requested address is not a queue and cannot become one. s is its queue, or nil.
-func (r *reign) checkQueue(in *rpc.KeepRequest, s *Subscription) *rpc.Error {
+func (r *reign) checkQueue(in *rpc.OpenQueueRequest, s *Subscription) *rpc.Error {
 	policy, _ := r.m.Policy()
 	rule := policy.For(in.Address)
 	var reason string
@@ -214,9 +214,9 @@ func resolveFor(policy *rpc.Policy, address string, asked rpc.Limits, policyQueu
 
 // takeIdle takes a shard's word that nobody uses some kept addresses. Their publishers have to ask anew before they end: so nothing that is
 // accepted goes with them.
-func (r *reign) takeIdle(q *request, in *rpc.IdleRequest) {
+func (r *reign) takeIdle(q *request, in *rpc.ReportIdleRequest) {
 	for _, id := range in.Subs {
-		if s := r.m.sub(id); s != nil && s.Identity.Kept && s.State == Active && !s.retires() {
+		if s := r.m.sub(id); s != nil && s.Identity.Queue && s.State == Active && !s.retires() {
 			r.do(beginRetiring(s), func(Outcome) { r.advance(s.ID) })
 		}
 	}
@@ -314,7 +314,7 @@ func (m *Machine) keptOtherwise(policy *rpc.Policy) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	for _, s := range m.subs {
-		if s.Identity.Kept && s.State == Active && s.Captured && !s.queueAllowedBy(policy) {
+		if s.Identity.Queue && s.State == Active && s.Captured && !s.queueAllowedBy(policy) {
 			list = append(list, s)
 		}
 	}

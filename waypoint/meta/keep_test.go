@@ -25,9 +25,9 @@ func (c *cluster) setPolicy(p rpc.Policy) {
 	}
 }
 
-func (c *cluster) keep(address string) *rpc.KeepResponse {
+func (c *cluster) keep(address string) *rpc.OpenQueueResponse {
 	c.t.Helper()
-	out, err := ask[rpc.KeepResponse](c.sim, c.client, rpc.OpKeep, rpc.KeepRequest{Address: address})
+	out, err := ask[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: address})
 	if err != nil {
 		c.t.Fatalf("keep %s: %v", address, err)
 	}
@@ -69,7 +69,7 @@ func TestAKeptAddressIsMadeOnce(t *testing.T) {
 			t.Errorf("%+v", s)
 		}
 		for address, condition := range map[string]amqp.Symbol{"other": amqp.ErrCondPreconditionFailed, "$notify.a": amqp.ErrCondNotAllowed, "": amqp.ErrCondInvalidField} {
-			_, err := ask[rpc.KeepResponse](c.sim, c.client, rpc.OpKeep, rpc.KeepRequest{Address: address})
+			_, err := ask[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: address})
 			wantRefused(t, err, condition, "")
 		}
 		err := c.meta.Drop(c.ctx, Ref{Name: "notify.a", AnyOwner: true})
@@ -155,7 +155,7 @@ func TestAPolicyEndsKeeping(t *testing.T) {
 		c.capturing("notify.full", false)
 		c.capturing("notify.empty", false)
 		c.gone(empty)
-		_, err := ask[rpc.KeepResponse](c.sim, c.client, rpc.OpKeep, rpc.KeepRequest{Address: "notify.full"})
+		_, err := ask[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: "notify.full"})
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, "not kept")
 		c.setPolicy(keepsNotify)
 		if again := c.keep("notify.full"); again.Sub != full {
@@ -179,7 +179,7 @@ func TestAPolicyEndsWhileAnAddressIsMade(t *testing.T) {
 		down(true)
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			if _, err := ask[rpc.KeepResponse](c.sim, c.client, rpc.OpKeep, rpc.KeepRequest{Address: "notify.a"}); err == nil {
+			if _, err := ask[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: "notify.a"}); err == nil {
 				t.Error("it is said to be kept")
 			}
 		})
@@ -198,7 +198,7 @@ func TestKeptAddressesLeaveRoom(t *testing.T) {
 		c.setPolicy(keepsNotify)
 		c.keep("notify.a")
 		c.keep("notify.b")
-		_, err := ask[rpc.KeepResponse](c.sim, c.client, rpc.OpKeep, rpc.KeepRequest{Address: "notify.c"})
+		_, err := ask[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: "notify.c"})
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "half of limits.max-subscriptions")
 		c.open(attachRequest("l", "a", c.routers[0]))
 	})
@@ -229,8 +229,8 @@ func TestHowLongAKeptAddressMayBeUnused(t *testing.T) {
 	})
 }
 
-func (c *cluster) autoCreate(address string) (*rpc.KeepResponse, error) {
-	return ask[rpc.KeepResponse](c.sim, c.client, rpc.OpKeep, rpc.KeepRequest{Address: address, AutoCreate: true})
+func (c *cluster) autoCreate(address string) (*rpc.OpenQueueResponse, error) {
+	return ask[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: address, AutoCreate: true})
 }
 
 func TestAutoCreationRules(t *testing.T) {
@@ -314,14 +314,14 @@ func TestAutoCreationDoesNotTakeOverAnOldBacklog(t *testing.T) {
 func TestG02UnusedDeclaredQueueGetsItsGap(t *testing.T) {
 	inKeepingCluster(t, func(t *testing.T, c *cluster) {
 		c.keep("notify.other") // waits for a leader
-		report := rpc.IsolatedReport{Router: "edge", Boot: 1, Counts: []rpc.IsolatedAddress{{Address: "notify.a", Messages: 3}}}
+		report := rpc.ReportLossRequest{Router: "edge", Incarnation: 1, Counts: []rpc.AddressCount{{Address: "notify.a", Messages: 3}}}
 		if err := tell(c.sim, c.client, rpc.OpIsolated, report); err != nil {
 			t.Fatal(err)
 		}
 		if s, _ := c.machine().Subscription(c.keep("notify.a").Sub); s.Missed().AtMost != 3 {
 			t.Errorf("the queue's gap is %+v, want at most 3 messages", s.Missed())
 		}
-		if got := c.keep("notify.a").Missed; got.AtMost != 3 {
+		if got := c.keep("notify.a").Loss; got.AtMost != 3 {
 			t.Errorf("a consumer's router learns the gap %+v, want at most 3 messages", got)
 		}
 	})

@@ -66,8 +66,8 @@ func (c *cluster) allLeased() {
 func (c *cluster) machine() *Machine { return c.nodes[0].machine }
 
 func attachRequest(name, address string, r *simRouter) rpc.OpenRequest {
-	return rpc.OpenRequest{Identity: rpc.Identity{Owner: "anna", ContainerID: "c", LinkName: name}, Address: address,
-		Terminus: rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.holder.Router, Boot: r.holder.Boot}
+	return rpc.OpenRequest{Identity: rpc.Identity{Owner: "anna", ContainerId: "c", LinkName: name}, Address: address,
+		Terminus: rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.holder.Router, Incarnation: r.holder.Boot}
 }
 
 func (c *cluster) open(in rpc.OpenRequest) *rpc.OpenResponse {
@@ -176,33 +176,33 @@ func TestG02WhatWasMissedIsToldWhoeverLeads(t *testing.T) {
 		asleep, at := c.routers[2], c.routers[0]
 		asleep.post(func() { asleep.stopped, asleep.isolated["new"] = time.Now().Add(20*time.Second), 7 })
 		out := c.open(attachRequest("l", "new", at))
-		if out.Missed != (rpc.Missed{Unknown: 1}) || out.Heard != (rpc.Missed{}) {
-			t.Errorf("the attach's answer says %+v, heard %+v", out.Missed, out.Heard)
+		if out.Loss != (rpc.PartitionLoss{Unknown: 1}) || out.AckedLoss != (rpc.PartitionLoss{}) {
+			t.Errorf("the attach's answer says %+v, heard %+v", out.Loss, out.AckedLoss)
 		}
-		told := func(want rpc.MissedNotice) {
+		told := func(want rpc.PartitionLossUpdate) {
 			t.Helper()
 			c.until(fmt.Sprintf("the router is told %+v", want), func() bool {
 				return look(at, func() bool { return len(at.missed) > 0 && at.missed[len(at.missed)-1] == want })
 			})
 		}
-		missed := rpc.Missed{AtMost: 7}
-		told(rpc.MissedNotice{Sub: out.Sub, Missed: missed})
-		if err := tell(c.sim, c.client, rpc.OpHeard, rpc.HeardRequest{Sub: out.Sub, Missed: missed}); err != nil {
+		missed := rpc.PartitionLoss{AtMost: 7}
+		told(rpc.PartitionLossUpdate{Sub: out.Sub, Loss: missed})
+		if err := tell(c.sim, c.client, rpc.OpHeard, rpc.AckLossRequest{Sub: out.Sub, Loss: missed}); err != nil {
 			t.Fatal(err)
 		}
-		told(rpc.MissedNotice{Sub: out.Sub, Missed: missed, Heard: missed})
+		told(rpc.PartitionLossUpdate{Sub: out.Sub, Loss: missed, AckedLoss: missed})
 		look(at, func() bool { at.missed = nil; return true }) // before: the new leader may be quick
 		c.elect(c.nodes[1], 0)
-		told(rpc.MissedNotice{Sub: out.Sub, Missed: missed, Heard: missed})
-		if again := c.open(attachRequest("l", "new", at)); again.Missed != missed || again.Heard != missed {
-			t.Errorf("the new leader says %+v, heard %+v", again.Missed, again.Heard)
+		told(rpc.PartitionLossUpdate{Sub: out.Sub, Loss: missed, AckedLoss: missed})
+		if again := c.open(attachRequest("l", "new", at)); again.Loss != missed || again.AckedLoss != missed {
+			t.Errorf("the new leader says %+v, heard %+v", again.Loss, again.AckedLoss)
 		}
 		list, err := c.meta.List(c.ctx, ListRequest{AnyOwner: true})
 		if err != nil || len(list.Subscriptions) != 1 || list.Subscriptions[0].Missed != missed || list.Subscriptions[0].Heard != missed {
 			t.Errorf("%+v %v", list, err)
 		}
 		look, err := ask[rpc.LookupResponse](c.sim, c.client, rpc.OpLookup, rpc.LookupRequest{Identity: attachRequest("l", "new", at).Identity})
-		if err != nil || look.Missed != missed || look.Heard != missed {
+		if err != nil || look.Loss != missed || look.AckedLoss != missed {
 			t.Errorf("%+v %v", look, err)
 		}
 	})
@@ -250,7 +250,7 @@ func TestASecondAttachTakesOver(t *testing.T) {
 		}
 		err := tell(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: first.Sub, Owner: "anna", Gen: first.Gen})
 		wantRefused(t, err, amqp.ErrCondStolen, "attached elsewhere")
-		if err := tell(c.sim, c.client, rpc.OpLeave, rpc.LeaveRequest{Sub: first.Sub, Gen: first.Gen, Event: "link-detach"}); err != nil {
+		if err := tell(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: first.Sub, Gen: first.Gen, Event: "link-detach"}); err != nil {
 			t.Error(err)
 		}
 		if s, _ := c.machine().Subscription(first.Sub); s.Left != 0 || s.State != Active {
@@ -350,7 +350,7 @@ func TestG01NamedSubscriptionIsNotReplaced(t *testing.T) {
 		_, err = ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, `has the selector "x = 1", not "x = 2"`)
 
-		in.Selector, in.KeepsSelector = "", true
+		in.Selector, in.KeepSelector = "", true
 		if out := c.open(in); out.Sub != created.ID || out.Limits.MaxMessages != 10 {
 			t.Errorf("got %+v, want subscription %d with the operator's max-messages 10", out, created.ID)
 		}
@@ -559,7 +559,7 @@ func TestExpiryOfWhoeverIsAway(t *testing.T) {
 		in.LinkName, in.Router = "n", c.routers[1].holder.Router
 		dies := c.open(in)
 		for _, o := range []*rpc.OpenResponse{stays, goes} {
-			if err := tell(c.sim, c.client, rpc.OpLeave, rpc.LeaveRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
+			if err := tell(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -600,7 +600,7 @@ func TestExpiresAfterWhoeverLeads(t *testing.T) {
 		in.LinkName, in.Limits = "m", rpc.Limits{}
 		later := c.open(in)
 		for _, o := range []*rpc.OpenResponse{goes, later} {
-			if err := tell(c.sim, c.client, rpc.OpLeave, rpc.LeaveRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
+			if err := tell(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -638,7 +638,7 @@ func TestNothingExpiresWhileNobodyCanAttach(t *testing.T) {
 		timed.Terminus = rpc.Terminus{Durable: 1, ExpiryPolicy: "link-detach", Timeout: 600}
 		away := []*rpc.OpenResponse{c.open(limited), c.open(timed)}
 		for _, o := range away {
-			if err := tell(c.sim, c.client, rpc.OpLeave, rpc.LeaveRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
+			if err := tell(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
 				t.Fatal(err)
 			}
 		}

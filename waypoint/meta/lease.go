@@ -74,7 +74,7 @@ func (r *reign) hello(s *rpc.Session, hello *rpc.Hello) {
 		s.Refuse("")
 		return
 	}
-	h := Holder{Router: hello.Router, Boot: hello.Boot}
+	h := Holder{Router: hello.Router, Boot: hello.Incarnation}
 	if h.Router == "" || h.Router != s.Node() {
 		r.log.Error("an agent names itself as another node", "node", s.Node(), "router", h.Router)
 		s.Close("the router is not that node's")
@@ -107,23 +107,23 @@ func (r *reign) closed(s *rpc.Session) {
 
 func (r *reign) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 	t := r.sessions[s]
-	renew, ok := m.(*rpc.Renew)
+	renew, ok := m.(*rpc.RenewLease)
 	if t == nil || !ok {
 		return
 	}
-	if renew.Confirmed > r.m.Epoch() {
+	if renew.AckedEpoch > r.m.Epoch() {
 		// Another leader has told it so. This one will learn that it is deposed; until then it has nothing to say.
 		r.unseat(t, "confirmed an epoch that is not known here")
 		return
 	}
-	t.confirmed = max(t.confirmed, renew.Confirmed)
-	if !t.knowsBase || renew.Confirmed == 0 { // 0 also asks for everything anew
-		t.base, t.knowsBase = renew.Confirmed, true
+	t.confirmed = max(t.confirmed, renew.AckedEpoch)
+	if !t.knowsBase || renew.AckedEpoch == 0 { // 0 also asks for everything anew
+		t.base, t.knowsBase = renew.AckedEpoch, true
 	}
 	answer := func() {
 		r.verified(func() {
 			if t.session == s {
-				r.grant(t, renew.ID, at)
+				r.grant(t, renew.Id, at)
 			}
 		})
 	}
@@ -131,7 +131,7 @@ func (r *reign) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 	case t.counted && !t.losing:
 		answer()
 	case t.confirmed < r.m.Epoch():
-		r.tell(t, renew.ID, 0)
+		r.tell(t, renew.Id, 0)
 	case !t.registering:
 		r.register(t, answer)
 	}
@@ -188,14 +188,14 @@ func (r *reign) tell(t *seat, id uint64, millis uint32) {
 		since = 0
 	}
 	for {
-		l := &rpc.Lease{Epoch: d.epoch, Full: d.full, Since: since}
-		l.Add, d.add = split(d.add, rpc.LeaseItems)
-		l.Kept, d.kept = split(d.kept, rpc.LeaseItems-len(l.Add))
-		l.Del, d.del = split(d.del, rpc.LeaseItems-len(l.Add)-len(l.Kept))
+		l := &rpc.LeaseUpdate{Epoch: d.epoch, Full: d.full, Since: since}
+		l.Add, d.add = split(d.add, rpc.MaxLeaseAddresses)
+		l.Queues, d.kept = split(d.kept, rpc.MaxLeaseAddresses-len(l.Add))
+		l.Remove, d.del = split(d.del, rpc.MaxLeaseAddresses-len(l.Add)-len(l.Queues))
 		l.More = len(d.add)+len(d.kept)+len(d.del) > 0
 		if !l.More {
 			// All of it takes effect with the last one, and so does the lease.
-			l.ID, l.Millis, l.Policy = id, millis, d.policy
+			l.Id, l.DurationMs, l.Policy = id, millis, d.policy
 			if d.full {
 				slots := r.m.Slots()
 				l.Slots = slots[:]
@@ -336,7 +336,7 @@ func (r *reign) notice(to Holder, sub, gen uint64, condition amqp.Symbol, text s
 	if t == nil || t.session == nil {
 		return
 	}
-	t.session.Send(&rpc.Notice{Sub: sub, Gen: gen, Condition: string(condition), Text: text})
+	t.session.Send(&rpc.Notice{Sub: sub, Gen: gen, Condition: string(condition), Description: text})
 	t.session.Flush()
 	r.met.notices.Inc()
 }

@@ -124,9 +124,9 @@ func TestPolicyDifferencesNameTheKeys(t *testing.T) {
 }
 
 func TestAReportIsBounded(t *testing.T) {
-	counts := []rpc.IsolatedAddress{{Address: strings.Repeat("x", maxText+1), Messages: 7}}
+	counts := []rpc.AddressCount{{Address: strings.Repeat("x", maxText+1), Messages: 7}}
 	for i := range 1000 {
-		counts = append(counts, rpc.IsolatedAddress{Address: strings.Repeat("y", 1000), Messages: uint64(i)})
+		counts = append(counts, rpc.AddressCount{Address: strings.Repeat("y", 1000), Messages: uint64(i)})
 	}
 	other := uint64(1)
 	kept := boundReport(counts, &other)

@@ -210,7 +210,7 @@ func TestNamesAreUnique(t *testing.T) {
 	other.identity.Owner = "bert"
 	l.want(other, Taken) // whoever owns it: he is to be refused, not to get another
 	link := creation("", "a")
-	link.identity.ContainerID, link.identity.LinkName = "orders", ""
+	link.identity.ContainerId, link.identity.LinkName = "orders", ""
 	l.want(link, Done) // a link's names are another thing than NAME
 	outs := l.entry(creation("p", "a"), creation("p", "a"), creation("q", "a"))
 	if outs[0].Fit != Done || outs[1].Fit != Taken || outs[1].ID != outs[0].ID || outs[2].ID != SubscriptionID(l.index, 1) {
@@ -487,12 +487,12 @@ func TestIsolatedReports(t *testing.T) {
 	if g := l.sub(early).Gaps; len(g) != 0 {
 		t.Errorf("made before: %+v", g)
 	}
-	l.want(&isolated{holder: h, period: 1, counts: []rpc.IsolatedAddress{{Address: "a", Messages: 10}}}, Done)
+	l.want(&isolated{holder: h, period: 1, counts: []rpc.AddressCount{{Address: "a", Messages: 10}}}, Done)
 	if g := l.sub(id).Gaps; g[0].Known || g[0].AtMost != 10 {
 		t.Errorf("a late report, while the router is still cut off: %+v", g)
 	}
 	l.want(&register{h}, Done)
-	report := &isolated{holder: h, period: 2, counts: []rpc.IsolatedAddress{{Address: "a", Messages: 5}, {Address: "c", Messages: 2}}, other: 1}
+	report := &isolated{holder: h, period: 2, counts: []rpc.AddressCount{{Address: "a", Messages: 5}, {Address: "c", Messages: 2}}, other: 1}
 	l.want(report, Done)
 	l.want(report, Late) // told again
 	if g := l.sub(id).Gaps; !g[0].Known || g[0].AtMost != 16 {
@@ -505,17 +505,17 @@ func TestIsolatedReports(t *testing.T) {
 		t.Errorf("%+v", g)
 	}
 	// What was heard stays, and what can't have been heard is not taken for it. Both are there after a restart.
-	l.want(&heard{id: id, missed: rpc.Missed{AtMost: 10, Unknown: 1}}, Done)
-	l.want(&heard{id: id, missed: rpc.Missed{AtMost: 4}}, Done)
-	l.want(&heard{id: early, missed: rpc.Missed{AtMost: 1000}}, Done)
+	l.want(&heard{id: id, missed: rpc.PartitionLoss{AtMost: 10, Unknown: 1}}, Done)
+	l.want(&heard{id: id, missed: rpc.PartitionLoss{AtMost: 4}}, Done)
+	l.want(&heard{id: early, missed: rpc.PartitionLoss{AtMost: 1000}}, Done)
 	l.want(&heard{id: 99}, Missing)
 	for _, m := range []*Machine{l.m, l.restored()} {
-		for id, want := range map[uint64]rpc.Missed{id: {AtMost: 10, Unknown: 1}, early: {AtMost: 16}, elsewhere: {}} {
+		for id, want := range map[uint64]rpc.PartitionLoss{id: {AtMost: 10, Unknown: 1}, early: {AtMost: 16}, elsewhere: {}} {
 			if s, _ := m.Subscription(id); s.Heard != want {
 				t.Errorf("subscription %d has heard %+v, want %+v", id, s.Heard, want)
 			}
 		}
-		if s, _ := m.Subscription(id); s.Missed() != (rpc.Missed{AtMost: 16}) {
+		if s, _ := m.Subscription(id); s.Missed() != (rpc.PartitionLoss{AtMost: 16}) {
 			t.Errorf("missed: %+v", s.Missed())
 		}
 		if atMost, unknown := m.missed(); atMost != 33 || unknown != 0 {
@@ -536,29 +536,29 @@ func TestG02ReportOfUnknownRouter(t *testing.T) {
 	known := l.active("known", "a")
 	epoch := l.m.Epoch()
 	orders, other := l.active("orders", "b"), l.active("other", "c")
-	want := func(when string, id uint64, want rpc.Missed) {
+	want := func(when string, id uint64, want rpc.PartitionLoss) {
 		t.Helper()
 		if got := l.sub(id).Missed(); got != want {
 			t.Errorf("%s: %s missed %+v, want %+v", when, l.sub(id).Name(), got, want)
 		}
 	}
-	counts := []rpc.IsolatedAddress{{Address: "b", Messages: 2}}
+	counts := []rpc.AddressCount{{Address: "b", Messages: 2}}
 	l.want(&isolated{holder: Holder{"edge", 1}, counts: counts}, Done)
-	want("complete report", orders, rpc.Missed{AtMost: 2})
+	want("complete report", orders, rpc.PartitionLoss{AtMost: 2})
 
 	for boot := range uint64(3) {
 		before := l.sub(orders).Missed()
 		l.want(&isolated{holder: Holder{"edge", 1 + boot}, counts: counts, incomplete: true}, Done)
-		want("crash", orders, rpc.Missed{AtMost: before.AtMost + 2, Unknown: 1})
-		if now := l.sub(orders).Missed(); before.Later(now) != now || !now.Beyond(before) {
+		want("crash", orders, rpc.PartitionLoss{AtMost: before.AtMost + 2, Unknown: 1})
+		if now := l.sub(orders).Missed(); before.Latest(now) != now || !now.Exceeds(before) {
 			t.Errorf("a subscriber that knows %+v ignores %+v", before, now)
 		}
 	}
-	want("crash", other, rpc.Missed{})
+	want("crash", other, rpc.PartitionLoss{})
 
 	l.want(&isolated{holder: Holder{"r", 1}, other: 5, epoch: epoch}, Done)
-	want("counts without an address", other, rpc.Missed{AtMost: 5})
-	want("counts without an address", known, rpc.Missed{})
+	want("counts without an address", other, rpc.PartitionLoss{AtMost: 5})
+	want("counts without an address", known, rpc.PartitionLoss{})
 }
 
 func TestGapsOfManyRoutersAreAddedUp(t *testing.T) {
@@ -570,7 +570,7 @@ func TestGapsOfManyRoutersAreAddedUp(t *testing.T) {
 	for boot := range uint64(100) {
 		h := Holder{"r", boot + 1}
 		l.want(&register{h}, Done)
-		l.want(&isolated{holder: h, period: 1, counts: []rpc.IsolatedAddress{{Address: "a", Messages: 2}}, other: 1000, epoch: l.m.Epoch()}, Done)
+		l.want(&isolated{holder: h, period: 1, counts: []rpc.AddressCount{{Address: "a", Messages: 2}}, other: 1000, epoch: l.m.Epoch()}, Done)
 	}
 	var sum uint64
 	gaps := l.sub(id).Gaps
@@ -679,8 +679,8 @@ func TestGoneRouters(t *testing.T) {
 		l.one(&register{h})
 	}
 	l.entry(&lost{Holder{"cut off", 1}}, &lost{Holder{"stopped", 1}}, &forget{Holder{"stopped", 1}})
-	all := []rpc.Incarnation{{Router: "live", Boot: 1}, {Router: "cut off", Boot: 1}, {Router: "again", Boot: 1}, {Router: "again", Boot: 2}, {Router: "stopped", Boot: 1}}
-	if got, want := l.m.gone(all), []rpc.Incarnation{all[1], all[2], all[4]}; !slices.Equal(got, want) {
+	all := []rpc.RouterIncarnation{{Router: "live", Incarnation: 1}, {Router: "cut off", Incarnation: 1}, {Router: "again", Incarnation: 1}, {Router: "again", Incarnation: 2}, {Router: "stopped", Incarnation: 1}}
+	if got, want := l.m.gone(all), []rpc.RouterIncarnation{all[1], all[2], all[4]}; !slices.Equal(got, want) {
 		t.Errorf("gone are %v, want %v", got, want)
 	}
 }

@@ -14,7 +14,7 @@ import (
 // tellMissed notifies the router that has, or had last, a subscription's link. Meta does not know where a queue's
 // consumers are, so for a queue it notifies every router.
 func (r *reign) tellMissed(s *Subscription) {
-	if !s.Identity.Kept {
+	if !s.Identity.Queue {
 		r.seats[s.Holder].sendMissed(s)
 		return
 	}
@@ -28,13 +28,13 @@ func (t *seat) sendMissed(s *Subscription) {
 	if t == nil || t.session == nil || len(s.Gaps) == 0 {
 		return
 	}
-	t.session.Send(&rpc.MissedNotice{Sub: s.ID, Missed: s.Missed(), Heard: s.Heard})
+	t.session.Send(&rpc.PartitionLossUpdate{Sub: s.ID, Loss: s.Missed(), AckedLoss: s.Heard})
 	t.session.Flush()
 }
 
 // hear notes what a subscriber has heard of.
-func (r *reign) hear(q *request, in *rpc.HeardRequest) {
-	r.do(&heard{in.Sub, in.Missed}, func(Outcome) {
+func (r *reign) hear(q *request, in *rpc.AckLossRequest) {
+	r.do(&heard{in.Sub, in.Loss}, func(Outcome) {
 		r.answer(q, nil)
 		if s := r.m.sub(in.Sub); s != nil {
 			r.tellMissed(s)
@@ -69,7 +69,7 @@ func (m *Machine) missedAt(h Holder) (list []*Subscription) {
 	queues := map[uint64]*Subscription{}
 	for _, ids := range m.gapsOf {
 		for id := range ids {
-			if s := m.subs[id]; s.Identity.Kept {
+			if s := m.subs[id]; s.Identity.Queue {
 				queues[id] = s
 			}
 		}

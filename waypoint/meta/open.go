@@ -29,7 +29,7 @@ func (r *reign) openSubscription(q *request, in *rpc.OpenRequest) {
 // canonical leaves of an identity what makes it one: with a name, container-id and link name only say who asks.
 func canonical(i rpc.Identity) rpc.Identity {
 	if i.Name != "" {
-		i.ContainerID, i.LinkName = "", ""
+		i.ContainerId, i.LinkName = "", ""
 	}
 	return i
 }
@@ -61,7 +61,7 @@ func checkSubscription(i rpc.Identity, address, selector string, t rpc.Terminus)
 	case strings.HasPrefix(address, "$") && !strings.HasPrefix(address, rpc.EventsPrefix):
 		return refusal(amqp.ErrCondNotAllowed, "%q can't be subscribed to durably: addresses that begin with $ belong to the routers", address)
 	}
-	for what, text := range map[string]string{"owner": i.Owner, "subscription": i.Name, "container-id": i.ContainerID, "link name": i.LinkName, "address": address} {
+	for what, text := range map[string]string{"owner": i.Owner, "subscription": i.Name, "container-id": i.ContainerId, "link name": i.LinkName, "address": address} {
 		if len(text) > maxText {
 			return refusal(amqp.ErrCondInvalidField, "the %s has %d bytes; %d are allowed", what, len(text), maxText)
 		}
@@ -110,7 +110,7 @@ func (r *reign) goOn(q *request, o *opening) {
 		r.create(q, o, 0)
 	case has.State == Creating:
 		r.await(q, o, has.ID)
-	case has.Address != o.in.Address, has.Selector != o.in.Selector && !o.in.KeepsSelector:
+	case has.Address != o.in.Address, has.Selector != o.in.Selector && !o.in.KeepSelector:
 		if has.Identity.Name != "" {
 			r.refuse(q, errRedefined(has, o.in))
 			return
@@ -252,7 +252,7 @@ func saysNothing(t rpc.Terminus) bool {
 }
 
 func (r *reign) attach(q *request, o *opening, s *Subscription) {
-	act := &attach{id: s.ID, holder: Holder{Router: o.in.Router, Boot: o.in.Boot}, keeps: saysNothing(o.in.Terminus)}
+	act := &attach{id: s.ID, holder: Holder{Router: o.in.Router, Boot: o.in.Incarnation}, keeps: saysNothing(o.in.Terminus)}
 	if !act.keeps {
 		act.terminus = o.in.Terminus
 	}
@@ -270,7 +270,7 @@ func (r *reign) attach(q *request, o *opening, s *Subscription) {
 		}
 		r.answer(q, rpc.OpenResponse{
 			Sub: s.ID, Gen: out.Gen, Name: s.Name(), Address: s.Address, Selector: s.Selector, Terminus: now.Terminus, Limits: now.Limits,
-			Shards: []uint32{r.m.shard(s.Address)}, Created: o.created, Missed: now.Missed(), Heard: now.Heard,
+			Shards: []uint32{r.m.shard(s.Address)}, Created: o.created, Loss: now.Missed(), AckedLoss: now.Heard,
 		})
 	})
 }
@@ -291,7 +291,7 @@ func (r *reign) lookup(q *request, in *rpc.LookupRequest) {
 		r.tend(has.ID)
 	default:
 		r.answer(q, rpc.LookupResponse{Sub: has.ID, Name: has.Name(), Address: has.Address, Selector: has.Selector, Terminus: has.Terminus, Limits: has.Limits,
-			Missed: has.Missed(), Heard: has.Heard})
+			Loss: has.Missed(), AckedLoss: has.Heard})
 	}
 }
 
@@ -320,7 +320,7 @@ func (r *reign) commitRemoval(q *request, s *Subscription, how op, reason string
 			r.tellRemoved(s.ID, out, reason)
 		}
 		r.log.Info("a durable subscription is being removed", "subscription", s.Name(), "id", s.ID, "address", s.Address, "reason", reason)
-		if s.Identity.Kept {
+		if s.Identity.Queue {
 			r.answerWhenGone(q, s.ID)
 		} else {
 			r.answer(q, nil)
@@ -341,7 +341,7 @@ func (r *reign) answerWhenGone(q *request, id uint64) {
 var events = map[string]Event{"link-detach": LinkDetached, "session-end": SessionEnded, "connection-close": ConnectionClosed}
 
 // leaveSubscription notes that a link is gone.
-func (r *reign) leaveSubscription(q *request, in *rpc.LeaveRequest) {
+func (r *reign) leaveSubscription(q *request, in *rpc.ReportDetachRequest) {
 	event, ok := events[in.Event]
 	if !ok {
 		r.refuse(q, refusal(amqp.ErrCondInvalidField, "there is no event %q", in.Event))

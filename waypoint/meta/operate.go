@@ -195,7 +195,7 @@ func (r *reign) drop(q *request, in *DropRequest) {
 		r.refuse(q, err)
 		return
 	}
-	if s.Identity.Kept {
+	if s.Identity.Queue {
 		r.removeEmpty(q, s)
 		return
 	}
@@ -203,20 +203,20 @@ func (r *reign) drop(q *request, in *DropRequest) {
 }
 
 // takeReport notes what a router has let through without a lease.
-func (r *reign) takeReport(q *request, in *rpc.IsolatedReport) {
-	o := &isolated{holder: Holder{Router: in.Router, Boot: in.Boot}, period: in.Period, other: in.Other,
+func (r *reign) takeReport(q *request, in *rpc.ReportLossRequest) {
+	o := &isolated{holder: Holder{Router: in.Router, Boot: in.Incarnation}, period: in.Period, other: in.Other,
 		epoch: in.Epoch, incomplete: in.Incomplete}
 	o.counts = boundReport(in.Counts, &o.other)
 	r.ensureDeclaredQueues(q, o.counts, func() { r.commitReport(q, in, o) })
 }
 
-func (r *reign) commitReport(q *request, in *rpc.IsolatedReport, o *isolated) {
+func (r *reign) commitReport(q *request, in *rpc.ReportLossRequest, o *isolated) {
 	r.do(o, func(out Outcome) {
 		if out.Fit == Missing {
 			r.refuse(q, &rpc.UnavailableError{Text: "the router is not registered"})
 			return
 		}
-		r.log.Warn("a router reports what it let through while it was isolated", "router", in.Router, "boot", in.Boot, "period", in.Period,
+		r.log.Warn("a router reports what it let through while it was isolated", "router", in.Router, "boot", in.Incarnation, "period", in.Period,
 			"from", time.UnixMilli(in.From), "until", time.UnixMilli(in.Until), "addresses", len(in.Counts), "others", in.Other,
 			"incomplete", in.Incomplete)
 		r.answer(q, nil)
@@ -230,10 +230,10 @@ func (r *reign) commitReport(q *request, in *rpc.IsolatedReport, o *isolated) {
 const maxReported = 256 << 10
 
 // boundReport leaves out what is too much, the lowest numbers, so that as little as possible is said to concern everybody.
-func boundReport(counts []rpc.IsolatedAddress, other *uint64) []rpc.IsolatedAddress {
+func boundReport(counts []rpc.AddressCount, other *uint64) []rpc.AddressCount {
 	counts = slices.Clone(counts)
-	slices.SortStableFunc(counts, func(a, b rpc.IsolatedAddress) int { return cmp.Compare(b.Messages, a.Messages) })
-	var kept []rpc.IsolatedAddress
+	slices.SortStableFunc(counts, func(a, b rpc.AddressCount) int { return cmp.Compare(b.Messages, a.Messages) })
+	var kept []rpc.AddressCount
 	bytes := 0
 	for _, c := range counts {
 		if size := len(c.Address) + 16; len(c.Address) > maxText || bytes+size > maxReported {
@@ -349,10 +349,10 @@ func (r *reign) info(s *Subscription) Info {
 	timeline := r.cfg.Group.Timeline()
 	deletion := s.Deletion.wall(timeline)
 	i := Info{
-		ID: s.ID, Name: s.Name(), Owner: s.Identity.Owner, ContainerID: s.Identity.ContainerID, LinkName: s.Identity.LinkName,
+		ID: s.ID, Name: s.Name(), Owner: s.Identity.Owner, ContainerID: s.Identity.ContainerId, LinkName: s.Identity.LinkName,
 		Address: s.Address, Selector: s.Selector, Shard: r.m.shard(s.Address), State: s.State.String(), Reason: s.Reason, Terminus: s.Terminus,
 		Limits: s.Limits, Asked: s.requested(), LimitsAt: s.LimitsKept == s.LimitsVersion, Generation: s.Gen, Left: timeline.Wall(s.away()),
-		Created: timeline.Wall(s.Created), CreatedBy: s.CreatedBy, Missed: s.Missed(), Heard: s.Heard, Kept: s.Identity.Kept, Unkept: s.retires() && !r.m.keeps(s),
+		Created: timeline.Wall(s.Created), CreatedBy: s.CreatedBy, Missed: s.Missed(), Heard: s.Heard, Kept: s.Identity.Queue, Unkept: s.retires() && !r.m.keeps(s),
 		Deleted: deletion.At, DeletedUntil: deletion.Until, AutoCreated: s.autoCreated(),
 	}
 	if s.Left == 0 && !s.State.ended() {

@@ -16,7 +16,7 @@ func TestAPageOfTheListIsNoLargerThanItMayBe(t *testing.T) {
 		long := strings.Repeat("\x01", maxText-3)
 		for i := range all {
 			in := attachRequest(fmt.Sprintf("%s%03d", long, i), long, c.routers[0])
-			in.ContainerID, in.Terminus.Capabilities = long, []string{long, long}
+			in.ContainerId, in.Terminus.Capabilities = long, []string{long, long}
 			c.open(in)
 		}
 		seen := 0
@@ -26,7 +26,7 @@ func TestAPageOfTheListIsNoLargerThanItMayBe(t *testing.T) {
 				t.Fatal(err)
 			}
 			b, err := json.Marshal(page)
-			if err != nil || len(b) > rpc.MaxBody/2 {
+			if err != nil || len(b) > rpc.MaxPacketBytes/2 {
 				t.Fatalf("a page of %d has %d bytes, %v", len(page.Subscriptions), len(b), err)
 			}
 			seen += len(page.Subscriptions)

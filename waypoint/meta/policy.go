@@ -56,7 +56,7 @@ func (r *reign) stranded(policy *rpc.Policy) error {
 	n := 0
 	for _, id := range r.m.ids() {
 		s := r.m.sub(id)
-		if s == nil || s.State == Removing || s.Identity.Kept || checkKept(policy, s.Address) == nil || checkKept(now, s.Address) != nil {
+		if s == nil || s.State == Removing || s.Identity.Queue || checkKept(policy, s.Address) == nil || checkKept(now, s.Address) != nil {
 			continue
 		}
 		if n++; first == nil {

@@ -89,7 +89,7 @@ func TestAKeptAddressMayBecomeAQueue(t *testing.T) {
 		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: rule(rpc.AddressPolicy{Pattern: "jobs", Kept: true})}); err != nil {
 			t.Fatal(err)
 		}
-		kept, err := ask[rpc.KeepResponse](c.sim, c.client, rpc.OpKeep, rpc.KeepRequest{Address: "jobs"})
+		kept, err := ask[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: "jobs"})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -73,9 +73,9 @@ func randomOp(rnd *rand.Rand, m *Machine) op {
 	case 25:
 		return randomPolicy(rnd, m)
 	case 18:
-		return &heard{id(), rpc.Missed{AtMost: uint64(rnd.IntN(9)), Unknown: uint64(rnd.IntN(3))}}
+		return &heard{id(), rpc.PartitionLoss{AtMost: uint64(rnd.IntN(9)), Unknown: uint64(rnd.IntN(3))}}
 	}
-	return &isolated{holder: holder, period: uint64(rnd.IntN(9)), counts: []rpc.IsolatedAddress{{Address: address, Messages: 2}}, other: 1}
+	return &isolated{holder: holder, period: uint64(rnd.IntN(9)), counts: []rpc.AddressCount{{Address: address, Messages: 2}}, other: 1}
 }
 
 // randomPolicy is one of few, so that the same comes again, now and then made from another one than is in force, or from a later version.

@@ -173,11 +173,11 @@ func (m *Machine) supersededLocked(h Holder) bool {
 }
 
 // gone lists those of these incarnations that have no lease and will not get one again without registering anew.
-func (m *Machine) gone(list []rpc.Incarnation) (gone []rpc.Incarnation) {
+func (m *Machine) gone(list []rpc.RouterIncarnation) (gone []rpc.RouterIncarnation) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	for _, i := range list {
-		h := Holder(i)
+		h := (Holder{i.Router, i.Incarnation})
 		if r := m.routers[h]; r == nil || r.Lost != 0 || m.supersededLocked(h) {
 			gone = append(gone, i)
 		}

@@ -65,12 +65,12 @@ func appendBool(b []byte, v bool) []byte {
 func appendIdentity(b []byte, i rpc.Identity) []byte {
 	b = AppendText(b, i.Owner)
 	b = AppendText(b, i.Name)
-	b = AppendText(b, i.ContainerID)
+	b = AppendText(b, i.ContainerId)
 	return AppendText(b, i.LinkName)
 }
 
 func readIdentity(f *Fields) rpc.Identity {
-	return rpc.Identity{Owner: f.Text(), Name: f.Text(), ContainerID: f.Text(), LinkName: f.Text()}
+	return rpc.Identity{Owner: f.Text(), Name: f.Text(), ContainerId: f.Text(), LinkName: f.Text()}
 }
 
 func appendLimits(b []byte, l rpc.Limits) []byte {
@@ -130,7 +130,7 @@ func readHolder(f *Fields) Holder { return Holder{Router: f.Text(), Boot: f.Uint
 
 func (s *Subscription) append(b []byte) []byte {
 	features := uint64(0)
-	if s.Heard != (rpc.Missed{}) {
+	if s.Heard != (rpc.PartitionLoss{}) {
 		features |= featureHeard
 	}
 	if hasLater(s.OperatorLimits, s.ClientLimits, s.Limits) {
@@ -139,7 +139,7 @@ func (s *Subscription) append(b []byte) []byte {
 	if s.Away != 0 {
 		features |= featureAway
 	}
-	if s.Identity.Kept {
+	if s.Identity.Queue {
 		features |= featureKept
 	}
 	if s.Retiring {
@@ -213,7 +213,7 @@ func parseSubscription(b []byte) (*Subscription, error) {
 		s.Gaps = append(s.Gaps, IsolatedGap{Holder: readHolder(&f), Known: f.Byte() != 0, AtMost: f.Uint()})
 	}
 	if features&featureHeard != 0 {
-		s.Heard = rpc.Missed{AtMost: f.Uint(), Unknown: f.Uint()}
+		s.Heard = rpc.PartitionLoss{AtMost: f.Uint(), Unknown: f.Uint()}
 	}
 	if features&featureLimits != 0 {
 		readLater(&f, &s.OperatorLimits, &s.ClientLimits, &s.Limits)
@@ -221,7 +221,7 @@ func parseSubscription(b []byte) (*Subscription, error) {
 	if features&featureAway != 0 {
 		s.Away = f.Int()
 	}
-	s.Identity.Kept = features&featureKept != 0
+	s.Identity.Queue = features&featureKept != 0
 	s.Retiring = features&featureRetiring != 0
 	if features&featureDeletion != 0 {
 		s.Deletion = Deletion{At: f.Int(), Until: f.Int()}

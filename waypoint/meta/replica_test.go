@@ -78,7 +78,7 @@ func (r *replica) close() {
 // someShards do whatever they are asked.
 type someShards struct{}
 
-func (someShards) Change(context.Context, uint32, rpc.CursorsRequest) ([]rpc.CursorRefused, error) {
+func (someShards) Change(context.Context, uint32, rpc.UpdateCursorsRequest) ([]rpc.CursorRefusal, error) {
 	return nil, nil
 }
 func (someShards) Stats(context.Context, uint32, []uint64) ([]rpc.CursorStats, error) {

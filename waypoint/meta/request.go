@@ -109,16 +109,16 @@ func (r *reign) dispatch(q *request) {
 	case rpc.OpLeave:
 		decode(r, q, r.leaveSubscription)
 	case rpc.OpHeld:
-		decode(r, q, func(q *request, in *rpc.HeldRequest) {
-			r.answer(q, rpc.HeldResponse{Ended: r.m.ended(in.Subs)})
+		decode(r, q, func(q *request, in *rpc.FindEndedRequest) {
+			r.answer(q, rpc.FindEndedResponse{Ended: r.m.ended(in.Subs)})
 		})
 	case rpc.OpKeep:
-		decode(r, q, func(q *request, in *rpc.KeepRequest) { r.keep(q, in, 0) })
+		decode(r, q, func(q *request, in *rpc.OpenQueueRequest) { r.keep(q, in, 0) })
 	case rpc.OpIdle:
 		decode(r, q, r.takeIdle)
 	case rpc.OpGone:
-		decode(r, q, func(q *request, in *rpc.GoneRequest) {
-			r.answer(q, rpc.GoneResponse{Gone: r.m.gone(in.Routers)})
+		decode(r, q, func(q *request, in *rpc.FindDeadRoutersRequest) {
+			r.answer(q, rpc.FindDeadRoutersResponse{Dead: r.m.gone(in.Routers)})
 		})
 	case rpc.OpIsolated:
 		decode(r, q, r.takeReport)

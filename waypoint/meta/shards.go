@@ -13,7 +13,7 @@ import (
 type Shards interface {
 	// Change returns when everything in c is applied; what the shard refused for good is listed. After an error some of it
 	// may be applied, now or later.
-	Change(ctx context.Context, shard uint32, c rpc.CursorsRequest) ([]rpc.CursorRefused, error)
+	Change(ctx context.Context, shard uint32, c rpc.UpdateCursorsRequest) ([]rpc.CursorRefusal, error)
 	// Stats tells about cursors; those that the shard does not have are left out.
 	Stats(ctx context.Context, shard uint32, subs []uint64) ([]rpc.CursorStats, error)
 }
@@ -28,8 +28,8 @@ func RemoteShards(c Caller) Shards { return remoteShards{c} }
 
 type remoteShards struct{ caller Caller }
 
-func (r remoteShards) Change(ctx context.Context, shard uint32, c rpc.CursorsRequest) ([]rpc.CursorRefused, error) {
-	var out rpc.CursorsResponse
+func (r remoteShards) Change(ctx context.Context, shard uint32, c rpc.UpdateCursorsRequest) ([]rpc.CursorRefusal, error) {
+	var out rpc.UpdateCursorsResponse
 	err := call(ctx, r.caller, shard, rpc.OpCursors, c, &out)
 	return out.Refused, err
 }

@@ -312,7 +312,7 @@ type cursor struct {
 
 var errShard = errors.New("the shard has no leader")
 
-func (s *simShards) Change(ctx context.Context, shard uint32, c rpc.CursorsRequest) ([]rpc.CursorRefused, error) {
+func (s *simShards) Change(ctx context.Context, shard uint32, c rpc.UpdateCursorsRequest) ([]rpc.CursorRefusal, error) {
 	time.Sleep(s.sim.within(8 * time.Millisecond))
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -323,10 +323,10 @@ func (s *simShards) Change(ctx context.Context, shard uint32, c rpc.CursorsReque
 	if s.fails > 0 && s.sim.chance(s.fails) {
 		return nil, errShard
 	}
-	var refused []rpc.CursorRefused
+	var refused []rpc.CursorRefusal
 	for _, x := range c.Start {
 		if s.refuse != "" && x.Address == s.refuse {
-			refused = append(refused, rpc.CursorRefused{Sub: x.Sub, Error: rpc.Error{Condition: "amqp:resource-limit-exceeded", Description: "no room"}})
+			refused = append(refused, rpc.CursorRefusal{Sub: x.Sub, Error: rpc.Error{Condition: "amqp:resource-limit-exceeded", Description: "no room"}})
 			continue
 		}
 		if _, ok := s.cursors[x.Sub]; !ok {
@@ -341,7 +341,7 @@ func (s *simShards) Change(ctx context.Context, shard uint32, c rpc.CursorsReque
 	}
 	for _, id := range slices.Concat(c.EndIdle, c.EndEmpty) {
 		if _, is := s.cursors[id]; is && s.busy[id] {
-			refused = append(refused, rpc.CursorRefused{Sub: id, Error: rpc.Error{Condition: "amqp:resource-locked"}})
+			refused = append(refused, rpc.CursorRefusal{Sub: id, Error: rpc.Error{Condition: "amqp:resource-locked"}})
 		} else {
 			delete(s.cursors, id)
 		}

@@ -38,7 +38,7 @@ type simRouter struct {
 	isolated  map[string]uint64 // let through in this period
 	reporting chan struct{}     // closed when the last report has arrived
 	notices   []*rpc.Notice
-	missed    []rpc.MissedNotice
+	missed    []rpc.PartitionLossUpdate
 	policy    string
 	slots     []uint32
 	publishes int
@@ -76,7 +76,7 @@ func (r *simRouter) post(f func()) {
 }
 
 func (r *simRouter) Hello() *rpc.Hello {
-	return &rpc.Hello{Router: r.holder.Router, Boot: r.holder.Boot}
+	return &rpc.Hello{Router: r.holder.Router, Incarnation: r.holder.Boot}
 }
 func (r *simRouter) Opened(s *rpc.Session, _ *rpc.Welcome) { r.post(func() { r.opened(s) }) }
 func (r *simRouter) Received(s *rpc.Session, list []rpc.Message) {
@@ -103,34 +103,34 @@ func (r *simRouter) renew() {
 	}
 	r.nextID++
 	r.sent[r.nextID] = r.renewed
-	r.session.Send(&rpc.Renew{ID: r.nextID, Confirmed: r.epoch})
+	r.session.Send(&rpc.RenewLease{Id: r.nextID, AckedEpoch: r.epoch})
 	r.session.Flush()
 }
 
 func (r *simRouter) received(s *rpc.Session, list []rpc.Message) {
 	for _, m := range list {
 		switch m := m.(type) {
-		case *rpc.Lease:
+		case *rpc.LeaseUpdate:
 			if r.session == s {
 				r.leased(m)
 			}
 		case *rpc.Notice:
 			r.notices = append(r.notices, m)
-		case *rpc.MissedNotice:
+		case *rpc.PartitionLossUpdate:
 			r.missed = append(r.missed, *m)
 		}
 	}
 }
 
-func (r *simRouter) leased(m *rpc.Lease) {
+func (r *simRouter) leased(m *rpc.LeaseUpdate) {
 	if !m.Full && m.Since != r.epoch {
 		r.sim.t.Errorf("%v at epoch %d gets changes since %d", r.holder, r.epoch, m.Since)
 	}
-	r.add, r.del = append(append(r.add, m.Add...), m.Kept...), append(r.del, m.Del...)
-	for _, a := range append(m.Add, m.Del...) {
+	r.add, r.del = append(append(r.add, m.Add...), m.Queues...), append(r.del, m.Remove...)
+	for _, a := range append(m.Add, m.Remove...) {
 		delete(r.kept, a)
 	}
-	for _, a := range m.Kept {
+	for _, a := range m.Queues {
 		r.kept[a] = true
 	}
 	if m.More {
@@ -156,9 +156,9 @@ func (r *simRouter) leased(m *rpc.Lease) {
 	r.add, r.del = nil, nil
 	news := m.Epoch != r.epoch
 	r.epoch = m.Epoch
-	if at, ok := r.sent[m.ID]; ok && m.Millis > 0 {
-		delete(r.sent, m.ID)
-		if until := at.Add(time.Duration(m.Millis) * time.Millisecond); until.After(r.lease) {
+	if at, ok := r.sent[m.Id]; ok && m.DurationMs > 0 {
+		delete(r.sent, m.Id)
+		if until := at.Add(time.Duration(m.DurationMs) * time.Millisecond); until.After(r.lease) {
 			r.regained()
 			r.lease = until
 		}
@@ -175,9 +175,9 @@ func (r *simRouter) regained() {
 		return
 	}
 	r.period++
-	report := rpc.IsolatedReport{Router: r.holder.Router, Boot: r.holder.Boot, Period: r.period}
+	report := rpc.ReportLossRequest{Router: r.holder.Router, Incarnation: r.holder.Boot, Period: r.period}
 	for a, n := range r.isolated {
-		report.Counts = append(report.Counts, rpc.IsolatedAddress{Address: a, Messages: n})
+		report.Counts = append(report.Counts, rpc.AddressCount{Address: a, Messages: n})
 	}
 	clear(r.isolated)
 	if r.world != nil {

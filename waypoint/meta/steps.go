@@ -74,7 +74,7 @@ func (r *reign) advance(id uint64) {
 		r.sendLimits(t, s)
 	case s.State == Deleted:
 		delete(r.tasks, id)
-	case s.State == Active && s.Identity.Kept && s.Captured && !r.m.keeps(s):
+	case s.State == Active && s.Identity.Queue && s.Captured && !r.m.keeps(s):
 		r.step(t, id, &uncapture{id}) // the policy has changed while it was being made
 	case s.retires():
 		r.retire(t, s)
@@ -116,7 +116,7 @@ func (r *reign) whenAll(t *task, s *Subscription, fn func()) {
 
 func (r *reign) startCursor(t *task, s *Subscription) {
 	version := s.LimitsVersion
-	start := rpc.StartCursor{Sub: s.ID, Address: s.Address, Selector: s.Selector, Owner: s.Identity.Owner, Name: s.Name(), Limits: s.Limits, Shared: s.Identity.Kept}
+	start := rpc.StartCursor{Sub: s.ID, Address: s.Address, Selector: s.Selector, Owner: s.Identity.Owner, Name: s.Name(), Limits: s.Limits, Shared: s.Identity.Queue}
 	r.errand(t, s, errand{start: &start, done: func(refusal *rpc.Error) {
 		if refusal != nil {
 			r.log.Warn("a shard refuses a new subscription", "subscription", s.Name(), "id", s.ID, "error", refusal)

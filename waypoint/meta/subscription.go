@@ -81,7 +81,7 @@ type Subscription struct {
 
 	// Gaps are the routers that were cut off when it became active. Heard is what its subscriber knows of them.
 	Gaps  []IsolatedGap
-	Heard rpc.Missed
+	Heard rpc.PartitionLoss
 
 	Deletion Deletion // of a Deleted one
 }
@@ -90,7 +90,7 @@ type Subscription struct {
 func (s *Subscription) requested() rpc.Limits { return overlay(s.ClientLimits, s.OperatorLimits) }
 
 // Missed adds the gaps up.
-func (s *Subscription) Missed() (m rpc.Missed) {
+func (s *Subscription) Missed() (m rpc.PartitionLoss) {
 	for _, g := range s.Gaps {
 		m.AtMost += g.AtMost
 		if !g.Known {
@@ -143,7 +143,7 @@ func displayName(i rpc.Identity) string {
 	if i.Name != "" {
 		return i.Name
 	}
-	return i.ContainerID + "/" + i.LinkName
+	return i.ContainerId + "/" + i.LinkName
 }
 
 // away is since when there has been no link; 0: there is one.
@@ -169,7 +169,7 @@ func (s *Subscription) ExpiresAfter() (int64, bool) {
 
 // expiresAt is when the subscription ends if nobody attaches, in the entries' time: by its terminus or by its limits, whichever is first.
 func (s *Subscription) expiresAt(timeline *clustertime.Timeline) (int64, bool) {
-	if s.Left == 0 || s.State != Active || s.Identity.Kept { // whose links only the shard knows: it says when nobody uses it
+	if s.Left == 0 || s.State != Active || s.Identity.Queue { // whose links only the shard knows: it says when nobody uses it
 		return 0, false
 	}
 	at, ends := s.terminusEnds(timeline)
@@ -209,9 +209,9 @@ type key struct {
 
 func keyOf(i rpc.Identity) key {
 	if i.Name != "" {
-		return key{name: i.Name, kept: i.Kept}
+		return key{name: i.Name, kept: i.Queue}
 	}
-	return key{container: i.ContainerID, link: i.LinkName}
+	return key{container: i.ContainerId, link: i.LinkName}
 }
 
 // Router is an incarnation of a router as it is kept.

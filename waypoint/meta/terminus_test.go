@@ -26,7 +26,7 @@ func TestALinkThatSaysNothingEndsNoSubscription(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			inCluster(t, 1, nil, func(t *testing.T, cl *cluster) {
 				in := rpc.OpenRequest{Identity: rpc.Identity{Owner: "anna", Name: "billing"}, Address: "orders", Terminus: c.first,
-					Router: cl.routers[0].holder.Router, Boot: cl.routers[0].holder.Boot}
+					Router: cl.routers[0].holder.Router, Incarnation: cl.routers[0].holder.Boot}
 				if c.name == "made by an operator" {
 					if _, err := cl.meta.Create(cl.ctx, CreateRequest{Owner: "anna", Name: "billing", Address: "orders"}); err != nil {
 						t.Fatal(err)
@@ -42,7 +42,7 @@ func TestALinkThatSaysNothingEndsNoSubscription(t *testing.T) {
 				if !same(out.Terminus, c.want) {
 					t.Errorf("attached with %+v, want %+v", out.Terminus, c.want)
 				}
-				if err := tell(cl.sim, cl.client, rpc.OpLeave, rpc.LeaveRequest{Sub: out.Sub, Gen: out.Gen, Event: "connection-close"}); err != nil {
+				if err := tell(cl.sim, cl.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: out.Sub, Gen: out.Gen, Event: "connection-close"}); err != nil {
 					t.Fatal(err)
 				}
 				time.Sleep(30 * time.Second)

@@ -40,7 +40,7 @@ func parseHeader(body []byte) (h header, rest []byte, err error) {
 	if len(body) < headerSize {
 		return h, nil, fmt.Errorf("%w: %d bytes are no header", ErrMalformed, len(body))
 	}
-	if len(body) > MaxBody {
+	if len(body) > MaxPacketBytes {
 		return h, nil, fmt.Errorf("%w: %d bytes", ErrMalformed, len(body))
 	}
 	if body[0] != Version {
@@ -96,7 +96,7 @@ func parseMessages(b []byte) ([]Message, error) {
 func newMessage(k Kind) Message {
 	switch k {
 	case KindReset:
-		return new(Reset)
+		return new(SessionReset)
 	case KindPing:
 		return new(Ping)
 	case KindPong:
@@ -108,23 +108,23 @@ func newMessage(k Kind) Message {
 	case KindNotLeader:
 		return new(NotLeader)
 	case KindPublish:
-		return new(Publish)
+		return new(PublishBatch)
 	case KindAnswers:
-		return new(Answers)
+		return new(PublishAck)
 	case KindAckRefusals:
 		return new(AckRefusals)
 	case KindTopics:
-		return new(Topics)
+		return new(TopicStatus)
 	case KindForgotten:
-		return new(Forgotten)
+		return new(StreamExpired)
 	case KindPart:
-		return new(Part)
+		return new(UploadPart)
 	case KindStored:
-		return new(Stored)
+		return new(UploadAck)
 	case KindUploads:
-		return new(Uploads)
+		return new(ActiveUploads)
 	case KindSelections:
-		return new(Selections)
+		return new(SelectorStatus)
 	case KindAttach:
 		return new(Attach)
 	case KindAttached:
@@ -138,33 +138,33 @@ func newMessage(k Kind) Message {
 	case KindOutcome:
 		return new(Outcome)
 	case KindCommitted:
-		return new(Committed)
+		return new(OutcomeAck)
 	case KindLeave:
-		return new(Leave)
+		return new(Detach)
 	case KindLeft:
-		return new(Left)
+		return new(Detached)
 	case KindState:
-		return new(State)
+		return new(StatusUpdate)
 	case KindEnded:
-		return new(Ended)
+		return new(LinkEnded)
 	case KindWindow:
-		return new(Window)
+		return new(DeliveryWindow)
 	case KindHeld:
-		return new(HeldBefore)
+		return new(AttachPrefix)
 	case KindAllHeld:
-		return new(AllHeld)
+		return new(ReattachDone)
 	case KindFetch:
-		return new(Fetch)
+		return new(FetchTail)
 	case KindPiece:
-		return new(Piece)
+		return new(TailChunk)
 	case KindRenew:
-		return new(Renew)
+		return new(RenewLease)
 	case KindLease:
-		return new(Lease)
+		return new(LeaseUpdate)
 	case KindNotice:
 		return new(Notice)
 	case KindMissed:
-		return new(MissedNotice)
+		return new(PartitionLossUpdate)
 	case KindRequest:
 		return new(request)
 	case KindResponse:

@@ -43,7 +43,7 @@ func (h *Hub) Call(ctx context.Context, node string, group uint32, op string, bo
 		h.mu.Unlock()
 	}()
 	if !h.net.Send(node, callBody(group, id, &request{Op: op, Body: body})) {
-		return nil, ErrNoPath
+		return nil, ErrNoRoute
 	}
 	select {
 	case r := <-p.answer:
@@ -87,7 +87,7 @@ func (h *Hub) CallLeader(ctx context.Context, group uint32, op string, body []by
 
 // try asks one node, until it answers, TryFor is over, or the network knows another leader.
 func (h *Hub) try(ctx context.Context, node string, group uint32, op string, body []byte) ([]byte, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, h.cfg.TryFor, errNoAnswer)
+	ctx, cancel := context.WithTimeoutCause(ctx, h.cfg.AttemptTimeout, errNoAnswer)
 	defer cancel()
 	before, _ := h.Resolve(group)
 	watch, moved := context.WithCancelCause(ctx)
@@ -180,7 +180,7 @@ func newResponse(body []byte, err error) *response {
 	var refused *Error
 	var notLeader *NotLeaderError
 	switch {
-	case err == nil && len(body) > MaxBody-minBody:
+	case err == nil && len(body) > MaxPacketBytes-minBody:
 		return &response{Code: codeUnavailable, Body: []byte("the answer is too large")}
 	case err == nil:
 		return &response{Code: codeOK, Body: body}

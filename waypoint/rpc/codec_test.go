@@ -10,44 +10,44 @@ import (
 
 // samples has one of each message with all fields set.
 func samples() []Message {
-	refusal := Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: ReasonLimit, Limit: 1000, Used: 1001, RetryAfterMS: 250}
-	state := SubState{1, 2, 3, 4, 5, 6, Limits{7, 8, 9, 10, OverflowReject, 11, 12, 13}, 14}
+	refusal := Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: ReasonLimit, Limit: 1000, Used: 1001, RetryAfterMs: 250}
+	state := SubscriptionStatus{1, 2, 3, 4, 5, 6, Limits{7, 8, 9, 10, OverflowReject, 11, 12, 13}, 14}
 	pressure := Pressure{Level: LevelFull, Reason: ReasonDisk, RetryAfterMS: 1000}
 	return []Message{
-		&Reset{Reason: "why"}, &Ping{}, &Pong{},
-		&Hello{Router: "n1", Boot: 1 << 60, Lane: 17, Term: 3},
-		&Welcome{Term: 4, Lane: 17, Last: 99, Refused: []RefusedPublish{{98, refusal}, {99, Refusal{Condition: "x"}}}, Pressure: pressure},
+		&SessionReset{Reason: "why"}, &Ping{}, &Pong{},
+		&Hello{Router: "n1", Incarnation: 1 << 60, Stream: 17, Term: 3},
+		&Welcome{Term: 4, Stream: 17, LastSeq: 99, Refused: []RefusedPublish{{98, refusal}, {99, Refusal{Condition: "x"}}}, Pressure: pressure},
 		&NotLeader{Leader: "n2"},
-		&Publish{Items: []PublishItem{{N: 1, Address: "a", Payload: []byte("p"), Only: 7}, {N: 2, Void: true}, {N: 3, Address: "a", Payload: []byte("p"), Upload: 4, Rest: 5},
-			{N: 4, Address: "a", Payload: []byte("p"), Key: &Key{Producer: Digest{1}, ID: Digest{15: 2}, Window: KeyWindow{Millis: 3, Messages: 1 << 40}}}}},
-		&Answers{Through: 9, Except: []Exception{{N: 7, Refusal: &refusal}, {N: 8}}},
+		&PublishBatch{Items: []PublishItem{{StreamSeq: 1, Address: "a", Payload: []byte("p"), TargetSub: 7}, {StreamSeq: 2, Canceled: true}, {StreamSeq: 3, Address: "a", Payload: []byte("p"), Upload: 4, TailSize: 5},
+			{StreamSeq: 4, Address: "a", Payload: []byte("p"), Key: &Key{Producer: Digest{1}, ID: Digest{15: 2}, Window: KeyWindow{Millis: 3, Messages: 1 << 40}}}}},
+		&PublishAck{Through: 9, Exceptions: []PublishException{{StreamSeq: 7, Refusal: &refusal}, {StreamSeq: 8}}},
 		&AckRefusals{Through: 5},
-		&Selections{Address: "a", Refusing: []SelectorRefusal{{"x = 1", refusal}}},
-		&Topics{Refusing: []TopicRefusal{{"a", refusal}}, Cleared: []string{"b", "c"}, Pressure: pressure},
-		&Forgotten{},
-		&Part{Upload: 1, Offset: 2, Address: "a", Payload: []byte("p")},
-		&Stored{Upload: 1, Through: 2, Refusal: &refusal},
-		&Uploads{Live: []uint64{1, 2}},
-		&Attach{Sub: 1, Gen: 2, Name: "n", Credit: 3, Drain: true, Held: []Held{{4, 5, 6}}, Parked: []uint64{7, 1 << 40}, Asked: []uint64{8}},
-		&HeldBefore{Sub: 1, Gen: 2, Held: []Held{{4, 5, 6}}, Parked: []uint64{7, 1 << 40}},
+		&SelectorStatus{Address: "a", Refusing: []SelectorRefusal{{"x = 1", refusal}}},
+		&TopicStatus{Refusing: []TopicRefusal{{"a", refusal}}, Cleared: []string{"b", "c"}, Pressure: pressure},
+		&StreamExpired{},
+		&UploadPart{Upload: 1, Offset: 2, Address: "a", Payload: []byte("p")},
+		&UploadAck{Upload: 1, Through: 2, Refusal: &refusal},
+		&ActiveUploads{Uploads: []uint64{1, 2}},
+		&Attach{Sub: 1, Gen: 2, Name: "n", Credit: 3, Drain: true, Unacked: []UnackedDelivery{{4, 5, 6}}, Parked: []uint64{7, 1 << 40}, InDoubt: []uint64{8}},
+		&AttachPrefix{Sub: 1, Gen: 2, Unacked: []UnackedDelivery{{4, 5, 6}}, Parked: []uint64{7, 1 << 40}},
 		&Attached{1, 2, state, []uint64{8}},
 		&Credit{Sub: 1, Gen: 2, Limit: 3, Drain: true},
 		&Drained{Sub: 1, Gen: 2, Limit: 3},
-		&Deliver{Sub: 1, Gen: 2, Seq: 3, Count: 4, Interrupted: 8, Redelivered: true, Time: 5, Address: "a", Payload: []byte("p"), Held: 6, Rest: 7, Notes: []byte("n"),
+		&Deliver{Sub: 1, Gen: 2, Seq: 3, Attempts: 4, Interrupted: 8, Redelivered: true, Time: 5, Address: "a", Payload: []byte("p"), AgeMS: 6, TailSize: 7, Annotations: []byte("n"),
 			Gap: &Gap{Version: 1, Messages: 2, Causes: []GapCause{{CauseAge, 3}}, Ranges: []GapRange{{4, 5, 6, CauseBytes}}}},
-		&Outcome{Sub: 1, Gen: 2, Items: []OutcomeItem{{Seq: 3, Count: 4, GapVersion: 5, State: Modified, Flags: FlagFailed, Extra: []byte("e")},
-			{Seq: 6, State: Modified, Flags: FlagUndeliverable | FlagOversized, Extra: []byte("e"), Size: 7, Limit: 8}}},
-		&Committed{Sub: 1, Gen: 2, Items: []Settled{{3, 4}}},
-		&AllHeld{}, &Leave{1, 2}, &Left{1, 2},
-		&State{1, 2, state},
-		&Ended{Sub: 1, Gen: 2, Condition: "amqp:link:stolen", Text: "t"},
-		&Window{Bytes: 1 << 40},
-		&Fetch{Sub: 1, Gen: 2, Seq: 3, Offset: 4, Bytes: 5},
-		&Piece{Sub: 1, Gen: 2, Seq: 3, Offset: 4, Payload: []byte("p"), Gone: true},
-		&Renew{ID: 1, Confirmed: 2},
-		&Lease{ID: 1, Millis: 2, Epoch: 3, Full: true, Since: 4, Add: []string{"a"}, Del: []string{"b"}, More: true, Policy: []byte("{}"), Slots: []uint32{1, 2}, Kept: []string{"c"}},
-		&Notice{Sub: 1, Gen: 2, Condition: "c", Text: "t"},
-		&MissedNotice{Sub: 1, Missed: Missed{AtMost: 2, Unknown: 3}, Heard: Missed{AtMost: 1, Unknown: 4}},
+		&Outcome{Sub: 1, Gen: 2, Items: []OutcomeItem{{Seq: 3, Attempts: 4, GapVersion: 5, State: Modified, Flags: FlagFailed, Encoded: []byte("e")},
+			{Seq: 6, State: Modified, Flags: FlagUndeliverable | FlagOversized, Encoded: []byte("e"), Size: 7, Limit: 8}}},
+		&OutcomeAck{Sub: 1, Gen: 2, Items: []DeliveryID{{3, 4}}},
+		&ReattachDone{}, &Detach{1, 2}, &Detached{1, 2},
+		&StatusUpdate{1, 2, state},
+		&LinkEnded{Sub: 1, Gen: 2, Condition: "amqp:link:stolen", Description: "t"},
+		&DeliveryWindow{Bytes: 1 << 40},
+		&FetchTail{Sub: 1, Gen: 2, Seq: 3, Offset: 4, Bytes: 5},
+		&TailChunk{Sub: 1, Gen: 2, Seq: 3, Offset: 4, Payload: []byte("p"), Gone: true},
+		&RenewLease{Id: 1, AckedEpoch: 2},
+		&LeaseUpdate{Id: 1, DurationMs: 2, Epoch: 3, Full: true, Since: 4, Add: []string{"a"}, Remove: []string{"b"}, More: true, Policy: []byte("{}"), Slots: []uint32{1, 2}, Queues: []string{"c"}},
+		&Notice{Sub: 1, Gen: 2, Condition: "c", Description: "t"},
+		&PartitionLossUpdate{Sub: 1, Loss: PartitionLoss{AtMost: 2, Unknown: 3}, AckedLoss: PartitionLoss{AtMost: 1, Unknown: 4}},
 		&request{Op: "o", Body: []byte("b")}, &response{Code: codeRefused, Body: []byte("b")},
 	}
 }
@@ -96,7 +96,7 @@ func TestUnknownFieldsAreSkipped(t *testing.T) {
 
 // A field added at the end of a message is none where an earlier version has sent it.
 func TestMissingFieldsAreNone(t *testing.T) {
-	for _, m := range []Message{new(Welcome), new(Topics)} {
+	for _, m := range []Message{new(Welcome), new(TopicStatus)} {
 		b := appendMessage(nil, m)
 		b = b[:len(b)-3] // without the Pressure
 		b[4] -= 3
@@ -128,7 +128,7 @@ func TestMalformedBodies(t *testing.T) {
 		{"message shorter than its fields", change(headerSize+4, 2)},
 		{"cut", valid[:len(valid)-1]},
 		{"rest too short for a message", append(bytes.Clone(valid), 1, 0, 0)},
-		{"too large", make([]byte, MaxBody+1)},
+		{"too large", make([]byte, MaxPacketBytes+1)},
 	} {
 		_, rest, err := parseHeader(test.body)
 		if err == nil {
@@ -142,7 +142,7 @@ func TestMalformedBodies(t *testing.T) {
 
 // A claimed count allocates nothing.
 func TestCountsAreNotBelieved(t *testing.T) {
-	for _, m := range []Message{new(Publish), new(Welcome), new(Answers), new(Topics), new(Lease)} {
+	for _, m := range []Message{new(PublishBatch), new(Welcome), new(PublishAck), new(TopicStatus), new(LeaseUpdate)} {
 		body := bytes.Repeat([]byte{0xff}, 20)
 		r := reader{b: body}
 		if allocated := testing.AllocsPerRun(10, func() {
@@ -250,9 +250,9 @@ func BenchmarkPublishBody(b *testing.B) {
 	for i := range payload {
 		payload[i] = byte(rand.Uint32())
 	}
-	m := &Publish{}
+	m := &PublishBatch{}
 	for n := range uint64(100) {
-		m.Items = append(m.Items, PublishItem{N: n, Address: "orders/eu", Payload: payload})
+		m.Items = append(m.Items, PublishItem{StreamSeq: n, Address: "orders/eu", Payload: payload})
 	}
 	b.ReportAllocs()
 	for b.Loop() {

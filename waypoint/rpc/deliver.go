@@ -8,60 +8,60 @@ type Attach struct {
 	Gen  uint64 // the link's generation, given by meta; a shard takes only the highest it has seen
 	Name string // for log and `show`: what the link belongs to
 	// Credit is how many deliveries may be made in this session, as Credit.Limit. What is held does not count.
-	Credit uint64
-	Drain  bool
-	Held   []Held // deliveries of this generation that are not settled: they count as in flight
+	Credit  uint64
+	Drain   bool
+	Unacked []UnackedDelivery // deliveries of this generation that are not settled: they count as in flight
 	// Parked are positions that this generation has said to be undeliverable here, also in outcomes that Committed does not answer yet: the
 	// leader keeps them for another link.
 	Parked []uint64
-	// Asked are positions that the client has from an earlier generation and is undecided about: Attached says which are still to be confirmed. What
+	// InDoubt are positions that the client has from an earlier generation and is undecided about: Attached says which are still to be confirmed. What
 	// it has decided about is in Held, with an outcome behind the Attach.
-	Asked []uint64
+	InDoubt []uint64
 }
 
-// Held is a delivery that a router holds.
-type Held struct {
+// UnackedDelivery is a delivery that a router holds.
+type UnackedDelivery struct {
 	Seq        uint64
-	Count      uint32
+	Attempts   uint32
 	GapVersion uint64
 }
 
-// HeldBefore goes before an Attach of the same generation, as often as need be, with what does not fit into that (agent to leader).
-type HeldBefore struct {
+// AttachPrefix goes before an Attach of the same generation, as often as need be, with what does not fit into that (agent to leader).
+type AttachPrefix struct {
 	Sub, Gen uint64
-	Held     []Held
+	Unacked  []UnackedDelivery
 	Parked   []uint64
 }
 
-// AllHeld tells that all that this router holds, on any link, was named in this session (agent to leader). What is shared by several links, and was
+// ReattachDone tells that all that this router holds, on any link, was named in this session (agent to leader). What is shared by several links, and was
 // not named, may go to others.
-type AllHeld struct{}
+type ReattachDone struct{}
 
-// MaxHeld bounds the deliveries and positions that one Attach or HeldBefore names, so that it fits into a body.
-const MaxHeld = 32 << 10
+// MaxUnackedPerMessage bounds the deliveries and positions that one Attach or HeldBefore names, so that it fits into a body.
+const MaxUnackedPerMessage = 32 << 10
 
 // Attached answers Attach (leader to agent). Deliveries follow it.
 type Attached struct {
 	Sub, Gen uint64
-	State    SubState
-	Known    []uint64 // of Attach.Asked; they are delivered again, before anything that was not delivered yet
+	Status   SubscriptionStatus
+	Pending  []uint64 // of Attach.Asked; they are delivered again, before anything that was not delivered yet
 }
 
-// SubState is what a subscriber is told about its subscription.
-type SubState struct {
+// SubscriptionStatus is what a subscriber is told about its subscription.
+type SubscriptionStatus struct {
 	Messages, Bytes uint64 // the backlog
-	OldestMS        uint64 // age of the oldest message of it
+	OldestMs        uint64 // age of the oldest message of it
 	GapVersion      uint64
 	GapMessages     uint64 // given up and not heard of yet
 	GapTotal        uint64 // given up ever
 	Limits          Limits
-	Paused          uint64 // until then, Unix milliseconds, nothing is delivered; UntilResumed: until an operator says so
+	PausedUntil     uint64 // until then, Unix milliseconds, nothing is delivered; UntilResumed: until an operator says so
 }
 
-// State tells a subscription's state when it has changed (leader to agent).
-type State struct {
+// StatusUpdate tells a subscription's state when it has changed (leader to agent).
+type StatusUpdate struct {
 	Sub, Gen uint64
-	State    SubState
+	Status   SubscriptionStatus
 }
 
 // Credit sets how many deliveries may be made (agent to leader). Limit counts deliveries since the Attach of this session; it
@@ -83,16 +83,16 @@ type Drained struct {
 type Deliver struct {
 	Sub, Gen    uint64
 	Seq         uint64
-	Count       uint32 // unsuccessful attempts reported before this one; with Seq it identifies the delivery
+	Attempts    uint32 // unsuccessful attempts reported before this one; with Seq it identifies the delivery
 	Interrupted uint32 // further attempts that may have been lost with a router; delivery-count includes both
 	Redelivered bool   // it may have been seen before: first-acquirer=false
 	Time        int64  // when it was kept, Unix milliseconds
 	Gap         *Gap   // what was given up and not heard of yet, if that has grown since it was last told
 	Address     string
 	Payload     []byte
-	Rest        uint64 // how many bytes follow Payload in a large message, to be asked for with Fetch; else 0
-	Held        uint64 // how long it was kept, in milliseconds, if it has a time to live; else 0
-	Notes       []byte // what earlier outcomes have put into its annotations: a modified outcome, encoded; at most MaxExtra
+	TailSize    uint64 // how many bytes follow Payload in a large message, to be asked for with Fetch; else 0
+	AgeMS       uint64 // how long it was kept, in milliseconds, if it has a time to live; else 0
+	Annotations []byte // what earlier outcomes have put into its annotations: a modified outcome, encoded; at most MaxExtra
 }
 
 // Cause says why messages were given up.
@@ -191,47 +191,47 @@ type Outcome struct {
 // OutcomeItem is the outcome of one delivery.
 type OutcomeItem struct {
 	Seq        uint64
-	Count      uint32 // as delivered: an outcome for a count already passed is answered and ignored
+	Attempts   uint32 // as delivered: an outcome for a count already passed is answered and ignored
 	GapVersion uint64 // of the gap that came with the delivery, 0 if none: confirming it confirms that gap as heard
 	State      OutcomeState
 	Flags      uint8
-	Extra      []byte // the outcome as it came, encoded, if it says more than State and Flags; at most MaxExtra
+	Encoded    []byte // the outcome as it came, encoded, if it says more than State and Flags; at most MaxExtra
 
 	Size, Limit uint64 // with FlagOversized: the size of the delivery and the link's max-message-size, in bytes
 }
 
-// MaxExtra bounds OutcomeItem.Extra.
-const MaxExtra = 4 << 10
+// MaxOutcomeBytes bounds OutcomeItem.Extra.
+const MaxOutcomeBytes = 4 << 10
 
-// Committed tells that outcomes are in the shard's state (leader to agent).
-type Committed struct {
+// OutcomeAck tells that outcomes are in the shard's state (leader to agent).
+type OutcomeAck struct {
 	Sub, Gen uint64
-	Items    []Settled
+	Items    []DeliveryID
 }
 
-// Settled names a delivery.
-type Settled struct {
-	Seq   uint64
-	Count uint32
+// DeliveryID names a delivery.
+type DeliveryID struct {
+	Seq      uint64
+	Attempts uint32
 }
 
-// Leave ends the link, not the subscription (agent to leader). Left answers when the outcomes before it are committed; what is still unsettled
+// Detach ends the link, not the subscription (agent to leader). Left answers when the outcomes before it are committed; what is still unsettled
 // goes back to its place.
 type (
-	Leave struct{ Sub, Gen uint64 }
-	Left  struct{ Sub, Gen uint64 }
+	Detach   struct{ Sub, Gen uint64 }
+	Detached struct{ Sub, Gen uint64 }
 )
 
-// Ended tells that this generation is over: another took its place, or the subscription is gone (leader to agent). It also answers
+// LinkEnded tells that this generation is over: another took its place, or the subscription is gone (leader to agent). It also answers
 // an Attach that is refused.
-type Ended struct {
-	Sub, Gen  uint64
-	Condition string // AMQP error condition: amqp:link:stolen, amqp:resource-deleted, ...
-	Text      string
+type LinkEnded struct {
+	Sub, Gen    uint64
+	Condition   string // AMQP error condition: amqp:link:stolen, amqp:resource-deleted, ...
+	Description string
 }
 
-// Window sets how many bytes of delivered payloads and notes this router takes in this session, counted from its beginning (agent to
+// DeliveryWindow sets how many bytes of delivered payloads and notes this router takes in this session, counted from its beginning (agent to
 // leader). A delivery may pass it once; none follows until it is raised. A session begins with none.
-type Window struct {
+type DeliveryWindow struct {
 	Bytes uint64
 }

@@ -155,7 +155,7 @@ func (d *Dialer) received(s *Session, list []Message) {
 			d.hub.mu.Unlock()
 			s.finish(ErrNoLeader)
 			return
-		case *Forgotten:
+		case *StreamExpired:
 		case *Welcome:
 			if !d.welcome(s, m) {
 				return
@@ -181,7 +181,7 @@ func (d *Dialer) welcome(s *Session, m *Welcome) bool {
 	d.hub.mu.Unlock()
 	if old {
 		s.reset("old term")
-		s.fail(ErrOldTerm)
+		s.fail(ErrStaleTerm)
 		return false
 	}
 	s.mu.Lock()

@@ -1,20 +1,20 @@
 package rpc
 
-func (*Attach) Kind() Kind    { return KindAttach }
-func (*Attached) Kind() Kind  { return KindAttached }
-func (*Credit) Kind() Kind    { return KindCredit }
-func (*Drained) Kind() Kind   { return KindDrained }
-func (*Deliver) Kind() Kind   { return KindDeliver }
-func (*Outcome) Kind() Kind   { return KindOutcome }
-func (*Committed) Kind() Kind { return KindCommitted }
-func (*Leave) Kind() Kind     { return KindLeave }
-func (*AllHeld) Kind() Kind   { return KindAllHeld }
-func (*Left) Kind() Kind      { return KindLeft }
-func (*State) Kind() Kind     { return KindState }
-func (*Ended) Kind() Kind     { return KindEnded }
-func (*Window) Kind() Kind    { return KindWindow }
+func (*Attach) Kind() Kind         { return KindAttach }
+func (*Attached) Kind() Kind       { return KindAttached }
+func (*Credit) Kind() Kind         { return KindCredit }
+func (*Drained) Kind() Kind        { return KindDrained }
+func (*Deliver) Kind() Kind        { return KindDeliver }
+func (*Outcome) Kind() Kind        { return KindOutcome }
+func (*OutcomeAck) Kind() Kind     { return KindCommitted }
+func (*Detach) Kind() Kind         { return KindLeave }
+func (*ReattachDone) Kind() Kind   { return KindAllHeld }
+func (*Detached) Kind() Kind       { return KindLeft }
+func (*StatusUpdate) Kind() Kind   { return KindState }
+func (*LinkEnded) Kind() Kind      { return KindEnded }
+func (*DeliveryWindow) Kind() Kind { return KindWindow }
 
-func (*HeldBefore) Kind() Kind { return KindHeld }
+func (*AttachPrefix) Kind() Kind { return KindHeld }
 
 func appendLink(b []byte, sub, gen uint64) []byte { return appendUint(appendUint(b, sub), gen) }
 
@@ -23,7 +23,7 @@ func (m *Attach) appendTo(b []byte) []byte {
 	b = appendString(b, m.Name)
 	b = appendUint(b, m.Credit)
 	b = appendBool(b, m.Drain)
-	return appendParked(appendParked(appendHeld(b, m.Held), m.Parked), m.Asked)
+	return appendParked(appendParked(appendHeld(b, m.Unacked), m.Parked), m.InDoubt)
 }
 
 func (m *Attach) decode(r *reader) {
@@ -31,36 +31,36 @@ func (m *Attach) decode(r *reader) {
 	m.Name = r.string()
 	m.Credit = r.uint()
 	m.Drain = r.bool()
-	m.Held = readHeld(r)
+	m.Unacked = readHeld(r)
 	if len(r.b) > 0 { // an agent from before there was this field says nothing
 		m.Parked = readParked(r)
 	}
 	if len(r.b) > 0 {
-		m.Asked = readParked(r)
+		m.InDoubt = readParked(r)
 	}
 }
 
-func (m *HeldBefore) appendTo(b []byte) []byte {
-	return appendParked(appendHeld(appendLink(b, m.Sub, m.Gen), m.Held), m.Parked)
+func (m *AttachPrefix) appendTo(b []byte) []byte {
+	return appendParked(appendHeld(appendLink(b, m.Sub, m.Gen), m.Unacked), m.Parked)
 }
 
-func (m *HeldBefore) decode(r *reader) {
+func (m *AttachPrefix) decode(r *reader) {
 	m.Sub, m.Gen = r.uint(), r.uint()
-	m.Held, m.Parked = readHeld(r), readParked(r)
+	m.Unacked, m.Parked = readHeld(r), readParked(r)
 }
 
-func appendHeld(b []byte, list []Held) []byte {
-	return appendList(b, list, func(b []byte, v *Held) []byte {
+func appendHeld(b []byte, list []UnackedDelivery) []byte {
+	return appendList(b, list, func(b []byte, v *UnackedDelivery) []byte {
 		b = appendUint(b, v.Seq)
-		b = appendUint(b, uint64(v.Count))
+		b = appendUint(b, uint64(v.Attempts))
 		return appendUint(b, v.GapVersion)
 	})
 }
 
-func readHeld(r *reader) []Held {
-	return readList(r, 3, func(v *Held) {
+func readHeld(r *reader) []UnackedDelivery {
+	return readList(r, 3, func(v *UnackedDelivery) {
 		v.Seq = r.uint()
-		v.Count = r.uint32()
+		v.Attempts = r.uint32()
 		v.GapVersion = r.uint()
 	})
 }
@@ -72,34 +72,34 @@ func appendParked(b []byte, list []uint64) []byte {
 func readParked(r *reader) []uint64 { return readList(r, 1, func(v *uint64) { *v = r.uint() }) }
 
 func (m *Attached) appendTo(b []byte) []byte {
-	b = appendParked(m.State.appendTo(appendLink(b, m.Sub, m.Gen)), m.Known)
-	return appendUint(m.State.Limits.appendLater(b), m.State.Paused)
+	b = appendParked(m.Status.appendTo(appendLink(b, m.Sub, m.Gen)), m.Pending)
+	return appendUint(m.Status.Limits.appendLater(b), m.Status.PausedUntil)
 }
 
 func (m *Attached) decode(r *reader) {
 	m.Sub, m.Gen = r.uint(), r.uint()
-	m.State.decode(r)
+	m.Status.decode(r)
 	if len(r.b) > 0 { // not of an older leader
-		m.Known = readParked(r)
+		m.Pending = readParked(r)
 	}
-	m.State.Limits.decodeLater(r)
-	m.State.decodePaused(r)
+	m.Status.Limits.decodeLater(r)
+	m.Status.decodePaused(r)
 }
 
-func (v *SubState) appendTo(b []byte) []byte {
+func (v *SubscriptionStatus) appendTo(b []byte) []byte {
 	b = appendUint(b, v.Messages)
 	b = appendUint(b, v.Bytes)
-	b = appendUint(b, v.OldestMS)
+	b = appendUint(b, v.OldestMs)
 	b = appendUint(b, v.GapVersion)
 	b = appendUint(b, v.GapMessages)
 	b = appendUint(b, v.GapTotal)
 	return v.Limits.appendTo(b)
 }
 
-func (v *SubState) decode(r *reader) {
+func (v *SubscriptionStatus) decode(r *reader) {
 	v.Messages = r.uint()
 	v.Bytes = r.uint()
-	v.OldestMS = r.uint()
+	v.OldestMs = r.uint()
 	v.GapVersion = r.uint()
 	v.GapMessages = r.uint()
 	v.GapTotal = r.uint()
@@ -107,21 +107,21 @@ func (v *SubState) decode(r *reader) {
 }
 
 // decodePaused reads what stands at the end of a message, where an older leader has nothing.
-func (v *SubState) decodePaused(r *reader) {
+func (v *SubscriptionStatus) decodePaused(r *reader) {
 	if len(r.b) > 0 {
-		v.Paused = r.uint()
+		v.PausedUntil = r.uint()
 	}
 }
 
-func (m *State) appendTo(b []byte) []byte {
-	return appendUint(m.State.Limits.appendLater(m.State.appendTo(appendLink(b, m.Sub, m.Gen))), m.State.Paused)
+func (m *StatusUpdate) appendTo(b []byte) []byte {
+	return appendUint(m.Status.Limits.appendLater(m.Status.appendTo(appendLink(b, m.Sub, m.Gen))), m.Status.PausedUntil)
 }
 
-func (m *State) decode(r *reader) {
+func (m *StatusUpdate) decode(r *reader) {
 	m.Sub, m.Gen = r.uint(), r.uint()
-	m.State.decode(r)
-	m.State.Limits.decodeLater(r)
-	m.State.decodePaused(r)
+	m.Status.decode(r)
+	m.Status.Limits.decodeLater(r)
+	m.Status.decodePaused(r)
 }
 
 func (m *Credit) appendTo(b []byte) []byte {
@@ -144,7 +144,7 @@ func (m *Drained) decode(r *reader) {
 func (m *Deliver) appendTo(b []byte) []byte {
 	b = appendLink(b, m.Sub, m.Gen)
 	b = appendUint(b, m.Seq)
-	b = appendUint(b, uint64(m.Count))
+	b = appendUint(b, uint64(m.Attempts))
 	b = appendUint(b, uint64(m.Interrupted))
 	b = appendBool(b, m.Redelivered)
 	b = appendUint(b, uint64(m.Time))
@@ -154,9 +154,9 @@ func (m *Deliver) appendTo(b []byte) []byte {
 	}
 	b = appendString(b, m.Address)
 	b = appendBytes(b, m.Payload)
-	b = appendUint(appendUint(b, m.Held), m.Rest)
-	if len(m.Notes) > 0 {
-		b = appendBytes(b, m.Notes)
+	b = appendUint(appendUint(b, m.AgeMS), m.TailSize)
+	if len(m.Annotations) > 0 {
+		b = appendBytes(b, m.Annotations)
 	}
 	return b
 }
@@ -164,7 +164,7 @@ func (m *Deliver) appendTo(b []byte) []byte {
 func (m *Deliver) decode(r *reader) {
 	m.Sub, m.Gen = r.uint(), r.uint()
 	m.Seq = r.uint()
-	m.Count = r.uint32()
+	m.Attempts = r.uint32()
 	m.Interrupted = r.uint32()
 	m.Redelivered = r.bool()
 	m.Time = int64(r.uint())
@@ -175,13 +175,13 @@ func (m *Deliver) decode(r *reader) {
 	m.Address = r.string()
 	m.Payload = r.bytes()
 	if len(r.b) > 0 { // not of an older leader
-		m.Held = r.uint()
+		m.AgeMS = r.uint()
 	}
 	if len(r.b) > 0 { // likewise
-		m.Rest = r.uint()
+		m.TailSize = r.uint()
 	}
 	if len(r.b) > 0 { // most have none
-		m.Notes = r.bytes()
+		m.Annotations = r.bytes()
 	}
 }
 
@@ -218,13 +218,13 @@ func (m *Outcome) appendTo(b []byte) []byte {
 	b = appendLink(b, m.Sub, m.Gen)
 	return appendList(b, m.Items, func(b []byte, v *OutcomeItem) []byte {
 		b = appendUint(b, v.Seq)
-		b = appendUint(b, uint64(v.Count))
+		b = appendUint(b, uint64(v.Attempts))
 		b = appendUint(b, v.GapVersion)
 		b = append(b, byte(v.State), v.Flags)
 		if v.Flags&FlagOversized != 0 {
 			b = appendUint(appendUint(b, v.Size), v.Limit)
 		}
-		return appendBytes(b, v.Extra)
+		return appendBytes(b, v.Encoded)
 	})
 }
 
@@ -232,50 +232,50 @@ func (m *Outcome) decode(r *reader) {
 	m.Sub, m.Gen = r.uint(), r.uint()
 	m.Items = readList(r, 6, func(v *OutcomeItem) {
 		v.Seq = r.uint()
-		v.Count = r.uint32()
+		v.Attempts = r.uint32()
 		v.GapVersion = r.uint()
 		v.State = OutcomeState(r.byte())
 		v.Flags = r.byte()
 		if v.Flags&FlagOversized != 0 {
 			v.Size, v.Limit = r.uint(), r.uint()
 		}
-		v.Extra = r.bytes()
+		v.Encoded = r.bytes()
 	})
 }
 
-func (m *Committed) appendTo(b []byte) []byte {
+func (m *OutcomeAck) appendTo(b []byte) []byte {
 	b = appendLink(b, m.Sub, m.Gen)
-	return appendList(b, m.Items, func(b []byte, v *Settled) []byte {
-		return appendUint(appendUint(b, v.Seq), uint64(v.Count))
+	return appendList(b, m.Items, func(b []byte, v *DeliveryID) []byte {
+		return appendUint(appendUint(b, v.Seq), uint64(v.Attempts))
 	})
 }
 
-func (m *Committed) decode(r *reader) {
+func (m *OutcomeAck) decode(r *reader) {
 	m.Sub, m.Gen = r.uint(), r.uint()
-	m.Items = readList(r, 2, func(v *Settled) {
+	m.Items = readList(r, 2, func(v *DeliveryID) {
 		v.Seq = r.uint()
-		v.Count = r.uint32()
+		v.Attempts = r.uint32()
 	})
 }
 
-func (m *AllHeld) appendTo(b []byte) []byte { return b }
-func (m *AllHeld) decode(*reader)           {}
+func (m *ReattachDone) appendTo(b []byte) []byte { return b }
+func (m *ReattachDone) decode(*reader)           {}
 
-func (m *Leave) appendTo(b []byte) []byte { return appendLink(b, m.Sub, m.Gen) }
-func (m *Leave) decode(r *reader)         { m.Sub, m.Gen = r.uint(), r.uint() }
+func (m *Detach) appendTo(b []byte) []byte { return appendLink(b, m.Sub, m.Gen) }
+func (m *Detach) decode(r *reader)         { m.Sub, m.Gen = r.uint(), r.uint() }
 
-func (m *Left) appendTo(b []byte) []byte { return appendLink(b, m.Sub, m.Gen) }
-func (m *Left) decode(r *reader)         { m.Sub, m.Gen = r.uint(), r.uint() }
+func (m *Detached) appendTo(b []byte) []byte { return appendLink(b, m.Sub, m.Gen) }
+func (m *Detached) decode(r *reader)         { m.Sub, m.Gen = r.uint(), r.uint() }
 
-func (m *Ended) appendTo(b []byte) []byte {
-	return appendString(appendString(appendLink(b, m.Sub, m.Gen), m.Condition), m.Text)
+func (m *LinkEnded) appendTo(b []byte) []byte {
+	return appendString(appendString(appendLink(b, m.Sub, m.Gen), m.Condition), m.Description)
 }
 
-func (m *Ended) decode(r *reader) {
+func (m *LinkEnded) decode(r *reader) {
 	m.Sub, m.Gen = r.uint(), r.uint()
 	m.Condition = r.string()
-	m.Text = r.string()
+	m.Description = r.string()
 }
 
-func (m *Window) appendTo(b []byte) []byte { return appendUint(b, m.Bytes) }
-func (m *Window) decode(r *reader)         { m.Bytes = r.uint() }
+func (m *DeliveryWindow) appendTo(b []byte) []byte { return appendUint(b, m.Bytes) }
+func (m *DeliveryWindow) decode(r *reader)         { m.Bytes = r.uint() }

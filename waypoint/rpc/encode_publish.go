@@ -1,36 +1,36 @@
 package rpc
 
-func (*Publish) Kind() Kind     { return KindPublish }
-func (*Answers) Kind() Kind     { return KindAnswers }
-func (*AckRefusals) Kind() Kind { return KindAckRefusals }
-func (*Topics) Kind() Kind      { return KindTopics }
-func (*Selections) Kind() Kind  { return KindSelections }
-func (*Forgotten) Kind() Kind   { return KindForgotten }
+func (*PublishBatch) Kind() Kind   { return KindPublish }
+func (*PublishAck) Kind() Kind     { return KindAnswers }
+func (*AckRefusals) Kind() Kind    { return KindAckRefusals }
+func (*TopicStatus) Kind() Kind    { return KindTopics }
+func (*SelectorStatus) Kind() Kind { return KindSelections }
+func (*StreamExpired) Kind() Kind  { return KindForgotten }
 
-func (m *Publish) appendTo(b []byte) []byte {
+func (m *PublishBatch) appendTo(b []byte) []byte {
 	b = appendList(b, m.Items, func(b []byte, v *PublishItem) []byte {
-		b = appendUint(b, v.N)
-		b = append(b, flags(v.Void, v.Queued, v.Only != 0))
-		if v.Only != 0 {
-			b = appendUint(b, v.Only)
+		b = appendUint(b, v.StreamSeq)
+		b = append(b, flags(v.Canceled, v.ToQueue, v.TargetSub != 0))
+		if v.TargetSub != 0 {
+			b = appendUint(b, v.TargetSub)
 		}
 		b = appendString(b, v.Address)
-		return appendUint(appendUint(appendBytes(b, v.Payload), v.Upload), v.Rest)
+		return appendUint(appendUint(appendBytes(b, v.Payload), v.Upload), v.TailSize)
 	})
 	return m.appendKeys(b)
 }
 
-func (m *Publish) decode(r *reader) {
+func (m *PublishBatch) decode(r *reader) {
 	m.Items = readList(r, 6, func(v *PublishItem) {
-		v.N = r.uint()
+		v.StreamSeq = r.uint()
 		flags := r.byte()
-		v.Void, v.Queued = flags&1 != 0, flags&2 != 0
+		v.Canceled, v.ToQueue = flags&1 != 0, flags&2 != 0
 		if flags&4 != 0 {
-			v.Only = r.uint()
+			v.TargetSub = r.uint()
 		}
 		v.Address = r.string()
 		v.Payload = r.bytes()
-		v.Upload, v.Rest = r.uint(), r.uint()
+		v.Upload, v.TailSize = r.uint(), r.uint()
 	})
 	m.decodeKeys(r)
 }
@@ -49,7 +49,7 @@ func flags(list ...bool) (b byte) {
 const keyMin = 1 + 2*len(Digest{}) + 2
 
 // appendKeys appends the keys of those that have one, with their index: nothing, where nobody has.
-func (m *Publish) appendKeys(b []byte) []byte {
+func (m *PublishBatch) appendKeys(b []byte) []byte {
 	n := 0
 	for i := range m.Items {
 		if m.Items[i].Key != nil {
@@ -70,7 +70,7 @@ func (m *Publish) appendKeys(b []byte) []byte {
 	return b
 }
 
-func (m *Publish) decodeKeys(r *reader) {
+func (m *PublishBatch) decodeKeys(r *reader) {
 	if len(r.b) == 0 {
 		return
 	}
@@ -87,10 +87,10 @@ func (m *Publish) decodeKeys(r *reader) {
 	}
 }
 
-func (m *Answers) appendTo(b []byte) []byte {
+func (m *PublishAck) appendTo(b []byte) []byte {
 	b = appendUint(b, m.Through)
-	return appendList(b, m.Except, func(b []byte, v *Exception) []byte {
-		b = appendUint(b, v.N)
+	return appendList(b, m.Exceptions, func(b []byte, v *PublishException) []byte {
+		b = appendUint(b, v.StreamSeq)
 		b = appendBool(b, v.Refusal != nil)
 		if v.Refusal != nil {
 			b = v.Refusal.appendTo(b)
@@ -99,10 +99,10 @@ func (m *Answers) appendTo(b []byte) []byte {
 	})
 }
 
-func (m *Answers) decode(r *reader) {
+func (m *PublishAck) decode(r *reader) {
 	m.Through = r.uint()
-	m.Except = readList(r, 2, func(v *Exception) {
-		v.N = r.uint()
+	m.Exceptions = readList(r, 2, func(v *PublishException) {
+		v.StreamSeq = r.uint()
 		if r.bool() {
 			v.Refusal = new(Refusal)
 			v.Refusal.decode(r)
@@ -119,7 +119,7 @@ func (v *Refusal) appendTo(b []byte) []byte {
 	b = append(b, byte(v.Reason))
 	b = appendUint(b, v.Limit)
 	b = appendUint(b, v.Used)
-	return appendUint(b, uint64(v.RetryAfterMS))
+	return appendUint(b, uint64(v.RetryAfterMs))
 }
 
 func (v *Refusal) decode(r *reader) {
@@ -128,13 +128,13 @@ func (v *Refusal) decode(r *reader) {
 	v.Reason = Reason(r.byte())
 	v.Limit = r.uint()
 	v.Used = r.uint()
-	v.RetryAfterMS = r.uint32()
+	v.RetryAfterMs = r.uint32()
 }
 
 func (m *AckRefusals) appendTo(b []byte) []byte { return appendUint(b, m.Through) }
 func (m *AckRefusals) decode(r *reader)         { m.Through = r.uint() }
 
-func (m *Topics) appendTo(b []byte) []byte {
+func (m *TopicStatus) appendTo(b []byte) []byte {
 	b = appendList(b, m.Refusing, func(b []byte, v *TopicRefusal) []byte {
 		return v.Refusal.appendTo(appendString(b, v.Address))
 	})
@@ -142,7 +142,7 @@ func (m *Topics) appendTo(b []byte) []byte {
 	return m.Pressure.appendTo(b)
 }
 
-func (m *Topics) decode(r *reader) {
+func (m *TopicStatus) decode(r *reader) {
 	m.Refusing = readList(r, 1+refusalMin, func(v *TopicRefusal) {
 		v.Address = r.string()
 		v.Refusal.decode(r)
@@ -151,13 +151,13 @@ func (m *Topics) decode(r *reader) {
 	m.Pressure.decode(r)
 }
 
-func (m *Selections) appendTo(b []byte) []byte {
+func (m *SelectorStatus) appendTo(b []byte) []byte {
 	return appendList(appendString(b, m.Address), m.Refusing, func(b []byte, v *SelectorRefusal) []byte {
 		return v.Refusal.appendTo(appendString(b, v.Selector))
 	})
 }
 
-func (m *Selections) decode(r *reader) {
+func (m *SelectorStatus) decode(r *reader) {
 	m.Address = r.string()
 	m.Refusing = readList(r, 1+refusalMin, func(v *SelectorRefusal) {
 		v.Selector = r.string()
@@ -165,5 +165,5 @@ func (m *Selections) decode(r *reader) {
 	})
 }
 
-func (m *Forgotten) appendTo(b []byte) []byte { return b }
-func (m *Forgotten) decode(r *reader)         {}
+func (m *StreamExpired) appendTo(b []byte) []byte { return b }
+func (m *StreamExpired) decode(r *reader)         {}

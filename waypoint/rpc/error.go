@@ -7,16 +7,16 @@ import (
 
 // Why a session ended, or a call failed.
 var (
-	ErrNoPath    = errors.New("no path to the node")
-	ErrMoved     = errors.New("the leader is another node now")
-	ErrSilent    = errors.New("the other side is silent")
-	ErrGap       = errors.New("a body was lost")
-	ErrReset     = errors.New("the other side reset the session")
-	ErrMalformed = errors.New("malformed body")
-	ErrOldTerm   = errors.New("the leader's term is an old one")
-	ErrReplaced  = errors.New("the other side opened another session")
-	ErrClosed    = errors.New("closed")
-	ErrNoLeader  = errors.New("no leader is known")
+	ErrNoRoute    = errors.New("no path to the node")
+	ErrMoved      = errors.New("the leader is another node now")
+	ErrTimeout    = errors.New("the other side is silent")
+	ErrPacketLost = errors.New("a body was lost")
+	ErrReset      = errors.New("the other side reset the session")
+	ErrMalformed  = errors.New("malformed body")
+	ErrStaleTerm  = errors.New("the leader's term is an old one")
+	ErrReplaced   = errors.New("the other side opened another session")
+	ErrClosed     = errors.New("closed")
+	ErrNoLeader   = errors.New("no leader is known")
 )
 
 // Error refuses a request for good. It travels in a response.

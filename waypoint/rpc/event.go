@@ -35,7 +35,7 @@ type EventKind string
 const (
 	EventLimitReached EventKind = "limit-reached" // the backlog is at max-messages or max-bytes, or loses messages to max-age
 	EventLimitLeft    EventKind = "limit-left"    // ... and below 90 % of both again, or has lost none for a while
-	EventGivenUp      EventKind = "given-up"
+	EventDropped      EventKind = "given-up"
 	EventCreated      EventKind = "created"
 	EventRemoved      EventKind = "removed"
 	EventRestored     EventKind = "restored" // it was removed, and is back

@@ -12,14 +12,14 @@ import (
 type Config struct {
 	Network Network
 	Logger  *slog.Logger
-	// PingEvery is how long a session may be silent before its agent pings. Default 1 s.
-	PingEvery time.Duration
-	// DeadAfter ends a session whose other side has been silent for so long. Default 3 s.
-	DeadAfter time.Duration
+	// PingInterval is how long a session may be silent before its agent pings. Default 1 s.
+	PingInterval time.Duration
+	// SessionTimeout ends a session whose other side has been silent for so long. Default 3 s.
+	SessionTimeout time.Duration
 	// RetryMin and RetryMax bound the pause between attempts to open a session or to ask a leader. Default 50 ms and 1 s.
 	RetryMin, RetryMax time.Duration
-	// TryFor is how long CallLeader waits for one node's answer before it asks again. Default 5 s.
-	TryFor time.Duration
+	// AttemptTimeout is how long CallLeader waits for one node's answer before it asks again. Default 5 s.
+	AttemptTimeout time.Duration
 	// Now is the time. Default time.Now.
 	Now func() time.Time
 	// TimeScale divides the defaults of PingEvery, DeadAfter and RetryMax. It is for tests. Zero means 1.
@@ -32,8 +32,8 @@ func (c *Config) setDefaults() {
 		p   *time.Duration
 		def time.Duration
 	}{
-		{&c.PingEvery, time.Second / scale}, {&c.DeadAfter, 3 * time.Second / scale},
-		{&c.RetryMin, 50 * time.Millisecond}, {&c.RetryMax, time.Second / scale}, {&c.TryFor, 5 * time.Second},
+		{&c.PingInterval, time.Second / scale}, {&c.SessionTimeout, 3 * time.Second / scale},
+		{&c.RetryMin, 50 * time.Millisecond}, {&c.RetryMax, time.Second / scale}, {&c.AttemptTimeout, 5 * time.Second},
 	} {
 		if *d.p == 0 {
 			*d.p = d.def
@@ -52,9 +52,9 @@ func (c Config) Validate() error {
 		return errors.New("peer: no network")
 	case c.Logger == nil:
 		return errors.New("peer: no logger")
-	case c.PingEvery < 0 || c.RetryMin < 0 || c.TryFor < 0:
+	case c.PingInterval < 0 || c.RetryMin < 0 || c.AttemptTimeout < 0:
 		return errors.New("peer: a negative time")
-	case c.DeadAfter < 2*c.PingEvery:
+	case c.SessionTimeout < 2*c.PingInterval:
 		return errors.New("peer: dead-after must be at least twice ping-every")
 	case c.RetryMax < c.RetryMin:
 		return errors.New("peer: retry-max is below retry-min")
@@ -187,9 +187,9 @@ func (h *Hub) run() {
 
 // beat sweeps, and says when to at the latest again: often enough to tell that this process itself stood still.
 func (h *Hub) beat(now time.Time) time.Duration {
-	every := h.cfg.PingEvery / 2
+	every := h.cfg.PingInterval / 2
 	// After a stop (a suspended process, a starved machine) the silence was ours.
-	if !h.last.IsZero() && now.Sub(h.last) > every+h.cfg.DeadAfter/2 {
+	if !h.last.IsZero() && now.Sub(h.last) > every+h.cfg.SessionTimeout/2 {
 		h.forgive(now)
 	}
 	h.last = now

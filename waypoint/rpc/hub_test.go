@@ -105,7 +105,7 @@ func (r server) Opened(s *rpc.Session, hello *rpc.Hello) {
 		s.Refuse(r.leader)
 		return
 	}
-	s.Send(&rpc.Welcome{Term: r.term, Lane: 7, Last: 3})
+	s.Send(&rpc.Welcome{Term: r.term, Stream: 7, LastSeq: 3})
 	s.Flush()
 }
 
@@ -116,13 +116,13 @@ func (r server) Closed(s *rpc.Session, err error)            { r.note("closed: %
 
 type client struct{ *recorder }
 
-func (r client) Hello() *rpc.Hello { return &rpc.Hello{Router: "r", Boot: r.boot} }
+func (r client) Hello() *rpc.Hello { return &rpc.Hello{Router: "r", Incarnation: r.boot} }
 
 func (r client) Opened(s *rpc.Session, w *rpc.Welcome) {
 	r.mu.Lock()
 	r.session = s
 	r.mu.Unlock()
-	r.note("welcome by %s term %d lane %d last %d", s.Node(), w.Term, w.Lane, w.Last)
+	r.note("welcome by %s term %d lane %d last %d", s.Node(), w.Term, w.Stream, w.LastSeq)
 }
 
 func (r client) Received(s *rpc.Session, list []rpc.Message) { r.received(list) }
@@ -131,11 +131,11 @@ func (r client) Closed(s *rpc.Session, err error)            { r.note("closed: %
 func (r *recorder) received(list []rpc.Message) {
 	for _, m := range list {
 		switch m := m.(type) {
-		case *rpc.Publish:
+		case *rpc.PublishBatch:
 			for _, item := range m.Items {
-				r.note("publish %d", item.N)
+				r.note("publish %d", item.StreamSeq)
 			}
-		case *rpc.Answers:
+		case *rpc.PublishAck:
 			r.note("answers %d", m.Through)
 		default:
 			r.note("%v", m.Kind())
@@ -158,14 +158,14 @@ func TestSessionOpensAndCarries(t *testing.T) {
 		synctest.Wait()
 		want(t, "server", sv.take(), "opened by a")
 		want(t, "client", cl.take(), "welcome by b term 5 lane 7 last 3")
-		if h := sv.hellos[0]; h.Boot != 9 || h.Router != "r" || h.Term != 0 {
+		if h := sv.hellos[0]; h.Incarnation != 9 || h.Router != "r" || h.Term != 0 {
 			t.Fatalf("hello %+v", h)
 		}
 		for n := range uint64(3) {
-			cl.current().Send(&rpc.Publish{Items: []rpc.PublishItem{{N: n + 4, Address: "x", Payload: []byte("p")}}})
+			cl.current().Send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: n + 4, Address: "x", Payload: []byte("p")}}})
 		}
 		cl.current().Flush()
-		sv.current().Send(&rpc.Answers{Through: 6})
+		sv.current().Send(&rpc.PublishAck{Through: 6})
 		sv.current().Flush()
 		synctest.Wait()
 		want(t, "server", sv.take(), "publish 4", "publish 5", "publish 6")
@@ -283,9 +283,9 @@ func TestServiceStopResets(t *testing.T) {
 func TestLossEndsASession(t *testing.T) {
 	send := func(s *rpc.Session, up bool, n uint64) {
 		if up {
-			s.Send(&rpc.Publish{Items: []rpc.PublishItem{{N: n}}})
+			s.Send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: n}}})
 		} else {
-			s.Send(&rpc.Answers{Through: n})
+			s.Send(&rpc.PublishAck{Through: n})
 		}
 		s.Flush()
 	}
@@ -319,7 +319,7 @@ func TestLossEndsASession(t *testing.T) {
 				}
 				time.Sleep(100 * time.Millisecond)
 				synctest.Wait()
-				gap, reset := "closed: "+rpc.ErrGap.Error(), "closed: "+rpc.ErrReset.Error()
+				gap, reset := "closed: "+rpc.ErrPacketLost.Error(), "closed: "+rpc.ErrReset.Error()
 				again := "welcome by b term 3 lane 7 last 3"
 				if test.up {
 					want(t, "server", sv.take(), gap, "opened by a")
@@ -344,7 +344,7 @@ func TestSilenceEndsASession(t *testing.T) {
 		w.fabric.Lose("a", "b")
 		time.Sleep(5 * time.Second)
 		synctest.Wait()
-		silent := "closed: " + rpc.ErrSilent.Error()
+		silent := "closed: " + rpc.ErrTimeout.Error()
 		want(t, "server", sv.take(), silent)
 		want(t, "client", cl.take(), silent)
 		w.fabric.Heal("a", "b")
@@ -380,9 +380,9 @@ func TestLargeAndManyMessagesArriveInOrder(t *testing.T) {
 		synctest.Wait()
 		sv.take()
 		var expect []string
-		sizes := []int{10, rpc.BatchBytes - 100, 10, rpc.MaxMessage, 10, 30000, 30000, 30000, rpc.BatchBytes, 1}
+		sizes := []int{10, rpc.BatchBytes - 100, 10, rpc.MaxInlineBytes, 10, 30000, 30000, 30000, rpc.BatchBytes, 1}
 		for i, size := range sizes {
-			cl.current().Send(&rpc.Publish{Items: []rpc.PublishItem{{N: uint64(i), Payload: make([]byte, size)}}})
+			cl.current().Send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: uint64(i), Payload: make([]byte, size)}}})
 			expect = append(expect, fmt.Sprintf("publish %d", i))
 		}
 		cl.current().Flush()
@@ -453,7 +453,7 @@ func TestCallErrors(t *testing.T) {
 		if _, err := a.Call(t.Context(), "b", shard, "op", nil); !errors.As(err, &notLeader) {
 			t.Errorf("no handler: %v", err)
 		}
-		if _, err := a.Call(t.Context(), "nowhere", shard, "op", nil); !errors.Is(err, rpc.ErrNoPath) {
+		if _, err := a.Call(t.Context(), "nowhere", shard, "op", nil); !errors.Is(err, rpc.ErrNoRoute) {
 			t.Errorf("no path: %v", err)
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)

@@ -8,10 +8,10 @@ const Version = 1
 // Bounds of bodies. A sender starts a new body when it is about to pass BatchBytes, so that only a body with one single message is
 // larger; receivers refuse what is above MaxBody.
 const (
-	BatchBytes = 64 << 10
-	MaxBody    = 4 << 20
-	// MaxMessage is the largest captured message that is published whole: larger ones go in parts.
-	MaxMessage = 1 << 20
+	BatchBytes     = 64 << 10
+	MaxPacketBytes = 4 << 20
+	// MaxInlineBytes is the largest captured message that is published whole: larger ones go in parts.
+	MaxInlineBytes = 1 << 20
 )
 
 // Kind says which message follows.
@@ -90,19 +90,19 @@ type Message interface {
 // Hello opens a session (agent to leader). The leader of a shard answers when an entry of its own term is applied and the lane
 // is there, the leader of meta when the router is registered.
 type Hello struct {
-	Router string // the router's name: its node's
-	Boot   uint64 // its incarnation; a later start has a higher one
-	Lane   uint64 // its lane in this shard, 0 if it has none yet (and to meta)
-	Term   uint64 // the highest term that it has seen a leader of this group in; a leader of a lower one answers NotLeader
+	Router      string // the router's name: its node's
+	Incarnation uint64 // its incarnation; a later start has a higher one
+	Stream      uint64 // its lane in this shard, 0 if it has none yet (and to meta)
+	Term        uint64 // the highest term that it has seen a leader of this group in; a leader of a lower one answers NotLeader
 }
 
 // Welcome answers Hello; with it the session is open (leader to agent). Meta leaves the lane's fields zero.
 type Welcome struct {
 	Term uint64 // the leader's
-	// Lane is the router's lane: the one of Hello, or a new one. If Hello named one and this is another, the shard has forgotten
+	// Stream is the router's lane: the one of Hello, or a new one. If Hello named one and this is another, the shard has forgotten
 	// that one: what is unanswered in it is unknown.
-	Lane    uint64
-	Last    uint64           // the last number of the lane that is in the shard's state
+	Stream  uint64
+	LastSeq uint64           // the last number of the lane that is in the shard's state
 	Refused []RefusedPublish // numbers up to Last that were refused and not acknowledged
 	// Pressure is the shard's as the session begins; Topics tells what it becomes.
 	Pressure Pressure
@@ -113,8 +113,8 @@ type NotLeader struct {
 	Leader string
 }
 
-// Reset ends a session at once (either side).
-type Reset struct {
+// SessionReset ends a session at once (either side).
+type SessionReset struct {
 	Reason string
 }
 

@@ -1,52 +1,69 @@
 package rpc
 
-// Missed is what routers that were cut off may have let past a subscription that was made meanwhile: its gap with cause
+import "github.com/posthouse/posthouse/waypoint/internal/pb"
+
+// PartitionLoss is what routers that were cut off may have let past a subscription that was made meanwhile: its gap with cause
 // `isolated`. No shard ever saw these messages, so meta keeps the count, beside those of the shards.
-type Missed struct {
+type PartitionLoss struct {
 	AtMost  uint64 `json:"at_most,omitempty"` // messages, by what the routers have reported
 	Unknown uint64 `json:"unknown,omitempty"` // routers that have not
 }
 
-// Beyond says whether m tells anything that is not in heard. A router that has reported since is not news of a loss.
-func (m Missed) Beyond(heard Missed) bool {
+// Exceeds says whether m tells anything that is not in heard. A router that has reported since is not news of a loss.
+func (m PartitionLoss) Exceeds(heard PartitionLoss) bool {
 	return m.AtMost > heard.AtMost || m.Unknown > heard.Unknown
 }
 
-// Later is the later one of two states of a subscription, in whatever order they came: reports only add, and whoever has
+// Latest is the later one of two states of a subscription, in whatever order they came: reports only add, and whoever has
 // reported is not unknown any more.
-func (m Missed) Later(o Missed) Missed {
+func (m PartitionLoss) Latest(o PartitionLoss) PartitionLoss {
 	if o.AtMost > m.AtMost || o.AtMost == m.AtMost && o.Unknown < m.Unknown {
 		return o
 	}
 	return m
 }
 
-// Join is what somebody knows who has heard both.
-func (m Missed) Join(o Missed) Missed {
-	return Missed{AtMost: max(m.AtMost, o.AtMost), Unknown: max(m.Unknown, o.Unknown)}
+// Max is what somebody knows who has heard both.
+func (m PartitionLoss) Max(o PartitionLoss) PartitionLoss {
+	return PartitionLoss{AtMost: max(m.AtMost, o.AtMost), Unknown: max(m.Unknown, o.Unknown)}
 }
 
-// MissedNotice tells what a subscription has missed, when that has changed, to the router that has its link, and again when
+// PartitionLossUpdate tells what a subscription has missed, when that has changed, to the router that has its link, and again when
 // that router opens a session (meta's leader to agent).
-type MissedNotice struct {
-	Sub    uint64
-	Missed Missed
-	Heard  Missed // by the subscriber, of that
+type PartitionLossUpdate struct {
+	Sub       uint64
+	Loss      PartitionLoss
+	AckedLoss PartitionLoss // by the subscriber, of that
 }
 
-func (*MissedNotice) Kind() Kind { return KindMissed }
+func (*PartitionLossUpdate) Kind() Kind { return KindMissed }
 
-func (m *MissedNotice) appendTo(b []byte) []byte {
+func (m *PartitionLossUpdate) appendTo(b []byte) []byte {
 	b = appendUint(b, m.Sub)
-	return m.Heard.appendTo(m.Missed.appendTo(b))
+	return m.AckedLoss.appendTo(m.Loss.appendTo(b))
 }
 
-func (m *MissedNotice) decode(r *reader) {
+func (m *PartitionLossUpdate) decode(r *reader) {
 	m.Sub = r.uint()
-	m.Missed.decode(r)
-	m.Heard.decode(r)
+	m.Loss.decode(r)
+	m.AckedLoss.decode(r)
 }
 
-func (m Missed) appendTo(b []byte) []byte { return appendUint(appendUint(b, m.AtMost), m.Unknown) }
+func (m PartitionLoss) appendTo(b []byte) []byte {
+	return appendUint(appendUint(b, m.AtMost), m.Unknown)
+}
 
-func (m *Missed) decode(r *reader) { m.AtMost, m.Unknown = r.uint(), r.uint() }
+func (m *PartitionLoss) decode(r *reader) { m.AtMost, m.Unknown = r.uint(), r.uint() }
+
+// Proto returns the wire form of m, or nil if m is zero.
+func (m PartitionLoss) Proto() *pb.PartitionLoss {
+	if m == (PartitionLoss{}) {
+		return nil
+	}
+	return &pb.PartitionLoss{AtMost: m.AtMost, Unknown: m.Unknown}
+}
+
+// PartitionLossFromProto is the inverse of PartitionLoss.Proto.
+func PartitionLossFromProto(p *pb.PartitionLoss) PartitionLoss {
+	return PartitionLoss{AtMost: p.GetAtMost(), Unknown: p.GetUnknown()}
+}

@@ -2,27 +2,27 @@ package rpc
 
 import "strconv"
 
-// Publish hands messages to a shard, in the order of their numbers (agent to leader). Numbers are those of the session's lane,
+// PublishBatch hands messages to a shard, in the order of their numbers (agent to leader). Numbers are those of the session's lane,
 // without holes.
-type Publish struct {
+type PublishBatch struct {
 	Items []PublishItem
 }
 
 // PublishItem is one numbered message.
 type PublishItem struct {
-	N uint64
+	StreamSeq uint64
 	// Void: its publisher has been told that the outcome is unknown. If N is not in the shard's state yet it counts as refused and is not
 	// kept. Address and Payload are empty.
-	Void bool
+	Canceled bool
 	// Queued: the address is a queue, so it is refused if nothing is kept of it for whoever comes, whoever else wants the message.
-	Queued  bool
+	ToQueue bool
 	Address string
 	Payload []byte // the encoded AMQP message, or the beginning of a large one
 	// Upload has the rest of a large message, of Rest bytes; both are 0 if Payload is all. It is kept whole before the publish is sent.
-	Upload, Rest uint64
-	// Only is the subscription that the message is for, of all on the address; 0: it is for all. If that one is gone it is for whoever shares a subscription there,
+	Upload, TailSize uint64
+	// TargetSub is the subscription that the message is for, of all on the address; 0: it is for all. If that one is gone it is for whoever shares a subscription there,
 	// or refused.
-	Only uint64
+	TargetSub uint64
 	// Key is what the message is known by if it comes again; nil: it never does.
 	Key *Key
 }
@@ -45,26 +45,26 @@ type KeyWindow struct {
 	Messages uint64
 }
 
-// Answers says what became of all publishes of the lane up to and including Through that were not answered yet: kept, but
+// PublishAck says what became of all publishes of the lane up to and including Through that were not answered yet: kept, but
 // for the ones listed (leader to agent).
-type Answers struct {
-	Through uint64
-	Except  []Exception
+type PublishAck struct {
+	Through    uint64
+	Exceptions []PublishException
 }
 
-// Exception is the answer to a publish that was not kept. One without a Refusal was wanted by no subscription.
-type Exception struct {
-	N       uint64
-	Refusal *Refusal
+// PublishException is the answer to a publish that was not kept. One without a Refusal was wanted by no subscription.
+type PublishException struct {
+	StreamSeq uint64
+	Refusal   *Refusal
 }
 
-// NoView tells that no subscription wanted the message: the rule for direct messages applies.
-func (e Exception) NoView() bool { return e.Refusal == nil }
+// Unmatched tells that no subscription wanted the message: the rule for direct messages applies.
+func (e PublishException) Unmatched() bool { return e.Refusal == nil }
 
 // RefusedPublish is a refused number of a lane.
 type RefusedPublish struct {
-	N       uint64
-	Refusal Refusal
+	StreamSeq uint64
+	Refusal   Refusal
 }
 
 // Reason says why a publish was refused.
@@ -72,17 +72,17 @@ type Reason uint8
 
 // Reasons. Numbers are part of the format.
 const (
-	ReasonLimit      Reason = 1 // a subscription with overflow `reject` is at its limit
-	ReasonNoMajority Reason = 2
-	ReasonDisk       Reason = 3
-	ReasonMemory     Reason = 4
-	ReasonVoid       Reason = 5 // the router gave it up before it was in
-	ReasonSize       Reason = 6
-	ReasonRights     Reason = 7
-	ReasonIsolated   Reason = 8
-	ReasonTooLong    Reason = 9  // the router's queue to the shard is full
-	ReasonRemoved    Reason = 10 // a kept address was removed while the message was on its way, or the subscription that it was for alone
-	ReasonPassed     Reason = 11 // it was not kept the first time, and a later one of its publisher is
+	ReasonLimit        Reason = 1 // a subscription with overflow `reject` is at its limit
+	ReasonNoQuorum     Reason = 2
+	ReasonDisk         Reason = 3
+	ReasonMemory       Reason = 4
+	ReasonCanceled     Reason = 5 // the router gave it up before it was in
+	ReasonSize         Reason = 6
+	ReasonUnauthorized Reason = 7
+	ReasonPartitioned  Reason = 8
+	ReasonStreamFull   Reason = 9  // the router's queue to the shard is full
+	ReasonRemoved      Reason = 10 // a kept address was removed while the message was on its way, or the subscription that it was for alone
+	ReasonOutOfOrder   Reason = 11 // it was not kept the first time, and a later one of its publisher is
 )
 
 var reasonNames = [...]string{"", "limit", "no-quorum", "disk", "memory", "void", "size", "rights", "isolated", "queue-full", "removed", "passed"}
@@ -100,7 +100,7 @@ type Refusal struct {
 	Subscription string // the name of the subscription that is at its limit, if one is
 	Reason       Reason
 	Limit, Used  uint64
-	RetryAfterMS uint32
+	RetryAfterMs uint32
 }
 
 // AckRefusals tells the shard that the router knows all refusals up to and including Through (agent to leader).
@@ -108,9 +108,9 @@ type AckRefusals struct {
 	Through uint64
 }
 
-// Topics tells which addresses refuse publishes now, as a change to what was said before in this session; a session
+// TopicStatus tells which addresses refuse publishes now, as a change to what was said before in this session; a session
 // begins with none (leader to agent).
-type Topics struct {
+type TopicStatus struct {
 	Refusing []TopicRefusal
 	Cleared  []string
 	// Pressure is what all topics of the shard are under now: not a change, but how it is.
@@ -123,9 +123,9 @@ type TopicRefusal struct {
 	Refusal Refusal
 }
 
-// Selections tells which messages to an address are refused now, if not all: those that subscriptions select which are at a limit. It is the whole list; a session begins with
+// SelectorStatus tells which messages to an address are refused now, if not all: those that subscriptions select which are at a limit. It is the whole list; a session begins with
 // none (leader to agent).
-type Selections struct {
+type SelectorStatus struct {
 	Address  string
 	Refusing []SelectorRefusal
 }
@@ -136,6 +136,6 @@ type SelectorRefusal struct {
 	Refusal  Refusal
 }
 
-// Forgotten tells that the session's lane is no longer known: what is unanswered in it is unknown (leader to agent). It may
+// StreamExpired tells that the session's lane is no longer known: what is unanswered in it is unknown (leader to agent). It may
 // come instead of Welcome. It ends the session; the agent opens the next one without a lane.
-type Forgotten struct{}
+type StreamExpired struct{}

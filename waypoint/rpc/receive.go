@@ -83,7 +83,7 @@ func (h *Hub) receiveDown(from string, hd header, list []Message) {
 
 // unknown answers what came for a session that this node doesn't know (any more).
 func (h *Hub) unknown(from string, dir direction, hd header, first Message) {
-	if _, ok := first.(*Reset); ok {
+	if _, ok := first.(*SessionReset); ok {
 		return
 	}
 	if _, ok := first.(*NotLeader); ok {

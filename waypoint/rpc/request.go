@@ -30,11 +30,11 @@ const (
 // Identity says which subscription is meant: owner and name, or owner, container-id and link name.
 type Identity struct {
 	Owner       string `json:"owner"`
-	ContainerID string `json:"container_id,omitempty"`
+	ContainerId string `json:"container_id,omitempty"`
 	LinkName    string `json:"link_name,omitempty"`
 	Name        string `json:"name,omitempty"` // if set, ContainerID and LinkName say only who asks
 	// Kept: it is what the policy keeps of the address Name, and the operator's. Nobody else can ask for it by a name.
-	Kept bool `json:"kept,omitempty"`
+	Queue bool `json:"kept,omitempty"`
 }
 
 // Terminus is what a durable source was attached as.
@@ -52,26 +52,26 @@ type OpenRequest struct {
 	Address  string `json:"address"`
 	Selector string `json:"selector,omitempty"` // what it has of that; "": all
 	// KeepsSelector: the link says nothing of it, and a subscription that is there stays as it is.
-	KeepsSelector bool     `json:"keeps_selector,omitempty"`
-	Terminus      Terminus `json:"terminus"`
-	Limits        Limits   `json:"limits"` // what the subscriber named
-	Router        string   `json:"router"`
-	Boot          uint64   `json:"boot"`
+	KeepSelector bool     `json:"keeps_selector,omitempty"`
+	Terminus     Terminus `json:"terminus"`
+	Limits       Limits   `json:"limits"` // what the subscriber named
+	Router       string   `json:"router"`
+	Incarnation  uint64   `json:"boot"`
 }
 
 // OpenResponse is the answer to OpOpen.
 type OpenResponse struct {
-	Sub      uint64   `json:"sub"`
-	Gen      uint64   `json:"gen"`
-	Name     string   `json:"name"` // what log, metrics and the CLI call it
-	Address  string   `json:"address"`
-	Selector string   `json:"selector,omitempty"` // what it has of that; "": all
-	Terminus Terminus `json:"terminus"`
-	Limits   Limits   `json:"limits"` // in force: as adjusted to the policy's caps
-	Shards   []uint32 `json:"shards"` // where its cursors are
-	Created  bool     `json:"created"`
-	Missed   Missed   `json:"missed,omitzero"`
-	Heard    Missed   `json:"heard,omitzero"` // of Missed
+	Sub       uint64        `json:"sub"`
+	Gen       uint64        `json:"gen"`
+	Name      string        `json:"name"` // what log, metrics and the CLI call it
+	Address   string        `json:"address"`
+	Selector  string        `json:"selector,omitempty"` // what it has of that; "": all
+	Terminus  Terminus      `json:"terminus"`
+	Limits    Limits        `json:"limits"` // in force: as adjusted to the policy's caps
+	Shards    []uint32      `json:"shards"` // where its cursors are
+	Created   bool          `json:"created"`
+	Loss      PartitionLoss `json:"missed,omitzero"`
+	AckedLoss PartitionLoss `json:"heard,omitzero"` // of Missed
 }
 
 // LookupRequest is the body of OpLookup.
@@ -81,14 +81,14 @@ type LookupRequest struct {
 
 // LookupResponse is the answer to OpLookup. A subscription that is not there is refused with amqp:not-found.
 type LookupResponse struct {
-	Sub      uint64   `json:"sub"`
-	Name     string   `json:"name"`
-	Address  string   `json:"address"`
-	Selector string   `json:"selector,omitempty"` // what it has of that; "": all
-	Terminus Terminus `json:"terminus"`
-	Limits   Limits   `json:"limits"`
-	Missed   Missed   `json:"missed,omitzero"`
-	Heard    Missed   `json:"heard,omitzero"`
+	Sub       uint64        `json:"sub"`
+	Name      string        `json:"name"`
+	Address   string        `json:"address"`
+	Selector  string        `json:"selector,omitempty"` // what it has of that; "": all
+	Terminus  Terminus      `json:"terminus"`
+	Limits    Limits        `json:"limits"`
+	Loss      PartitionLoss `json:"missed,omitzero"`
+	AckedLoss PartitionLoss `json:"heard,omitzero"`
 }
 
 // RemoveRequest is the body of OpRemove.
@@ -106,88 +106,88 @@ const (
 	EventConnectionClose = "connection-close"
 )
 
-// LeaveRequest is the body of OpLeave. It may come again when the session or connection of a detached link ends later.
-type LeaveRequest struct {
+// ReportDetachRequest is the body of OpLeave. It may come again when the session or connection of a detached link ends later.
+type ReportDetachRequest struct {
 	Sub   uint64 `json:"sub"`
 	Gen   uint64 `json:"gen"`
 	Event string `json:"event"`
 }
 
-// HeldRequest is the body of OpHeld: the subscriptions that a shard has cursors of. It asks after each election, and every few minutes.
-type HeldRequest struct {
+// FindEndedRequest is the body of OpHeld: the subscriptions that a shard has cursors of. It asks after each election, and every few minutes.
+type FindEndedRequest struct {
 	Subs []uint64 `json:"subs"`
 }
 
-// HeldResponse answers OpHeld with those that meta has ended, or never made: to be dropped.
-type HeldResponse struct {
+// FindEndedResponse answers OpHeld with those that meta has ended, or never made: to be dropped.
+type FindEndedResponse struct {
 	Ended []uint64 `json:"ended,omitempty"`
 }
 
-// KeepRequest is the body of OpKeep.
-type KeepRequest struct {
+// OpenQueueRequest is the body of OpKeep.
+type OpenQueueRequest struct {
 	Address string `json:"address"`
 	// AutoCreate asks to create the queue even if the policy does not declare it, because a client expects one.
 	AutoCreate bool `json:"auto_create,omitempty"`
 }
 
-// KeepResponse is the answer to OpKeep: the subscription that all receivers on the address share.
-type KeepResponse struct {
-	Sub    uint64 `json:"sub"`
-	Name   string `json:"name"` // what log, metrics and the CLI call it
-	Limits Limits `json:"limits"`
-	Shard  uint32 `json:"shard"`
-	Missed Missed `json:"missed,omitzero"`
-	Heard  Missed `json:"heard,omitzero"` // the part of Missed that a consumer has acknowledged
+// OpenQueueResponse is the answer to OpKeep: the subscription that all receivers on the address share.
+type OpenQueueResponse struct {
+	Sub       uint64        `json:"sub"`
+	Name      string        `json:"name"` // what log, metrics and the CLI call it
+	Limits    Limits        `json:"limits"`
+	Shard     uint32        `json:"shard"`
+	Loss      PartitionLoss `json:"missed,omitzero"`
+	AckedLoss PartitionLoss `json:"heard,omitzero"` // the part of Missed that a consumer has acknowledged
 }
 
-// IdleRequest is the body of OpIdle.
-type IdleRequest struct {
+// ReportIdleRequest is the body of OpIdle.
+type ReportIdleRequest struct {
 	Subs []uint64 `json:"subs"`
 }
 
-// GoneRequest is the body of OpGone: routers that may hold deliveries, and are away.
-type GoneRequest struct {
-	Routers []Incarnation `json:"routers"`
+// FindDeadRoutersRequest is the body of OpGone: routers that may hold deliveries, and are away.
+type FindDeadRoutersRequest struct {
+	Routers []RouterIncarnation `json:"routers"`
 }
 
-// GoneResponse answers OpGone with those that have no lease: it has run out, or they have stopped, or started anew.
-type GoneResponse struct {
-	Gone []Incarnation `json:"gone,omitempty"`
+// FindDeadRoutersResponse answers OpGone with those that have no lease: it has run out, or they have stopped, or started anew.
+type FindDeadRoutersResponse struct {
+	Dead []RouterIncarnation `json:"gone,omitempty"`
 }
 
-// Incarnation is a router's process.
-type Incarnation struct {
-	Router string `json:"router"`
-	Boot   uint64 `json:"boot"`
+// RouterIncarnation is a router's process.
+type RouterIncarnation struct {
+	Router      string `json:"router"`
+	Incarnation uint64 `json:"boot"`
 }
 
-// HeardRequest is the body of OpHeard.
-type HeardRequest struct {
-	Sub    uint64 `json:"sub"`
-	Missed Missed `json:"missed"`
+// AckLossRequest is the body of OpHeard.
+type AckLossRequest struct {
+	Sub  uint64        `json:"sub"`
+	Loss PartitionLoss `json:"missed"`
 }
 
-// IsolatedReport is the body of OpIsolated. It is sent after each period without a lease in which direct publishes were
+// ReportLossRequest is the body of OpIsolated. It is sent after each period without a lease in which direct publishes were
 // let through, also if there were none, so that meta need not wait for it.
-type IsolatedReport struct {
-	Router string `json:"router"`
-	Boot   uint64 `json:"boot"`
+type ReportLossRequest struct {
+	Router      string `json:"router"`
+	Incarnation uint64 `json:"boot"`
 	// Period counts 1, 2, ... in this incarnation, so that meta can ignore a repeated report. It is 0 if meta may not
 	// know the incarnation: that of an edge, or one that has ended.
 	Period uint64 `json:"period"`
 	// Epoch is the newest epoch that the router knew during the period; 0: none.
 	Epoch uint64 `json:"epoch,omitempty"`
 	// Incomplete says that the router died during the period, so the counts are too low.
-	Incomplete bool              `json:"incomplete,omitempty"`
-	From       int64             `json:"from"` // Unix milliseconds, by the router's clock
-	Until      int64             `json:"until"`
-	Counts     []IsolatedAddress `json:"counts,omitempty"`
+	Incomplete bool           `json:"incomplete,omitempty"`
+	From       int64          `json:"from"` // Unix milliseconds, by the router's clock
+	Until      int64          `json:"until"`
+	Counts     []AddressCount `json:"counts,omitempty"`
 	// Other counts what was let through to addresses that the bounded table had no room for.
 	Other uint64 `json:"other,omitempty"`
 }
 
-// IsolatedAddress counts what was let through to one address.
-type IsolatedAddress struct {
+// AddressCount counts what was let through to one address.
+type AddressCount struct {
 	Address  string `json:"address"`
 	Messages uint64 `json:"messages"`
 }

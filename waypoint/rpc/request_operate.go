@@ -30,14 +30,14 @@ type RequeueRequest struct {
 
 // RequeueResponse answers OpRequeue. Next is where to go on, 0 at the end.
 type RequeueResponse struct {
-	Requeued uint64        `json:"requeued"`
-	Busy     uint64        `json:"busy,omitempty"` // some receiver has them
-	Failed   []NotRequeued `json:"failed,omitempty"`
-	Next     uint64        `json:"next,omitempty"`
+	Requeued uint64           `json:"requeued"`
+	Busy     uint64           `json:"busy,omitempty"` // some receiver has them
+	Failed   []RequeueFailure `json:"failed,omitempty"`
+	Next     uint64           `json:"next,omitempty"`
 }
 
-// NotRequeued is a message that stays, and why.
-type NotRequeued struct {
+// RequeueFailure is a message that stays, and why.
+type RequeueFailure struct {
 	Seq   uint64 `json:"seq"`
 	Error string `json:"error"`
 }
@@ -59,10 +59,10 @@ type PeekRequest struct {
 	Count int    `json:"count"`          // at most PeekMost
 }
 
-// PeekMost bounds the messages of one PeekResponse, PeekBytes what each has of its payload.
+// MaxPeekMessages bounds the messages of one PeekResponse, PeekBytes what each has of its payload.
 const (
-	PeekMost  = 100
-	PeekBytes = 16 << 10
+	MaxPeekMessages = 100
+	MaxPeekBytes    = 16 << 10
 )
 
 // PeekResponse answers OpPeek.
@@ -91,24 +91,24 @@ const (
 	MessageInFlight MessageState = "in-flight" // the subscriber has it, or will in a moment
 	MessageParked   MessageState = "parked"    // undeliverable to the present link: it waits for another
 	MessageMoving   MessageState = "moving"    // on its way to the dead letters, or back from there
-	MessageUnsure   MessageState = "unsure"    // the leader has changed, and the subscriber's node has not said whether it has it
+	MessageInDoubt  MessageState = "unsure"    // the leader has changed, and the subscriber's node has not said whether it has it
 )
 
-// GiveUpRequest is the body of OpGiveUp. One of Seq and Through is set.
-type GiveUpRequest struct {
+// DropMessagesRequest is the body of OpGiveUp. One of Seq and Through is set.
+type DropMessagesRequest struct {
 	Sub     uint64 `json:"sub"`
 	Seq     uint64 `json:"seq,omitempty"`     // this message alone
 	Through uint64 `json:"through,omitempty"` // all up to this position
 }
 
-// GiveUpResponse answers OpGiveUp.
-type GiveUpResponse struct {
+// DropMessagesResponse answers OpGiveUp.
+type DropMessagesResponse struct {
 	Total uint64 `json:"total"`          // messages given up so ever, with these: a repeated request can't say how many it was
 	Gone  bool   `json:"gone,omitempty"` // Seq was no longer, or never, of the backlog
 }
 
-// TryGiveUpResponse answers OpTryGiveUp.
-type TryGiveUpResponse struct {
+// DryRunDropResponse answers OpTryGiveUp.
+type DryRunDropResponse struct {
 	Amount
 	InFlight uint64 `json:"in_flight,omitempty"` // of these, messages that the subscriber has
 	Gone     bool   `json:"gone,omitempty"`      // as of OpGiveUp

@@ -9,8 +9,8 @@ const (
 	OpStats = "stats"
 )
 
-// CursorsRequest is the body of OpCursors.
-type CursorsRequest struct {
+// UpdateCursorsRequest is the body of OpCursors.
+type UpdateCursorsRequest struct {
 	Start  []StartCursor  `json:"start,omitempty"`
 	End    []uint64       `json:"end,omitempty"`
 	Limits []CursorLimits `json:"limits,omitempty"`
@@ -43,13 +43,13 @@ type CursorLimits struct {
 	Version uint64 `json:"version,omitempty"` // a later one says something newer; what is older than a removal, or its end, does nothing
 }
 
-// CursorsResponse answers OpCursors.
-type CursorsResponse struct {
-	Refused []CursorRefused `json:"refused,omitempty"`
+// UpdateCursorsResponse answers OpCursors.
+type UpdateCursorsResponse struct {
+	Refused []CursorRefusal `json:"refused,omitempty"`
 }
 
-// CursorRefused names a cursor that can't be.
-type CursorRefused struct {
+// CursorRefusal names a cursor that can't be.
+type CursorRefusal struct {
 	Sub   uint64 `json:"sub"`
 	Error Error  `json:"error"`
 }
@@ -66,30 +66,30 @@ type StatsResponse struct {
 
 // CursorStats tells about one cursor. Captured = Confirmed + GivenUp + Messages, in messages.
 type CursorStats struct {
-	Sub       uint64            `json:"sub"`
-	Messages  uint64            `json:"messages"` // the backlog
-	Bytes     uint64            `json:"bytes"`
-	OldestMS  uint64            `json:"oldest_ms"` // age of its oldest message
-	InFlight  uint64            `json:"in_flight"`
-	Parked    uint64            `json:"parked,omitempty"` // undeliverable-here: they wait for another link
-	Captured  uint64            `json:"captured"`
-	Confirmed uint64            `json:"confirmed"`
-	GivenUp   uint64            `json:"given_up"`
-	Causes    map[string]uint64 `json:"causes,omitempty"` // given up, by cause
-	Unheard   uint64            `json:"unheard"`          // given up and not heard of yet
-	Pinned    uint64            `json:"pinned"`           // bytes on disk from its floor on
-	Floor     uint64            `json:"floor"`
-	Head      uint64            `json:"head"`
-	Router    string            `json:"router,omitempty"` // where its link is
-	Links     uint64            `json:"links,omitempty"`
-	Stalls    []Stall           `json:"stalls,omitempty"` // why nothing flows; none: something does
+	Sub        uint64            `json:"sub"`
+	Messages   uint64            `json:"messages"` // the backlog
+	Bytes      uint64            `json:"bytes"`
+	OldestMs   uint64            `json:"oldest_ms"` // age of its oldest message
+	InFlight   uint64            `json:"in_flight"`
+	Parked     uint64            `json:"parked,omitempty"` // undeliverable-here: they wait for another link
+	Stored     uint64            `json:"captured"`
+	Acked      uint64            `json:"confirmed"`
+	Dropped    uint64            `json:"given_up"`
+	Causes     map[string]uint64 `json:"causes,omitempty"` // given up, by cause
+	Unreported uint64            `json:"unheard"`          // given up and not heard of yet
+	Pinned     uint64            `json:"pinned"`           // bytes on disk from its floor on
+	Floor      uint64            `json:"floor"`
+	Head       uint64            `json:"head"`
+	Router     string            `json:"router,omitempty"` // where its link is
+	Links      uint64            `json:"links,omitempty"`
+	Stalls     []Stall           `json:"stalls,omitempty"` // why nothing flows; none: something does
 
 	// With a cause in Cut the subscription holds nothing of what has come since CutTime (Unix milliseconds): Missed messages, a part of GivenUp.
-	Cut     string `json:"cut,omitempty"`
-	CutTime int64  `json:"cut_time,omitempty"`
-	Missed  uint64 `json:"missed,omitempty"`
+	SuspendCause string `json:"cut,omitempty"`
+	SuspendedAt  int64  `json:"cut_time,omitempty"`
+	Skipped      uint64 `json:"missed,omitempty"`
 
-	Lost      Amount   `json:"lost,omitzero"`        // what limits of the backlog have cost, a part of GivenUp
-	LostSince int64    `json:"lost_since,omitempty"` // when they first did, Unix milliseconds
-	Outlook   *Outlook `json:"outlook,omitempty"`    // nil: not known yet
+	Lost      Amount    `json:"lost,omitzero"`        // what limits of the backlog have cost, a part of GivenUp
+	LostSince int64     `json:"lost_since,omitempty"` // when they first did, Unix milliseconds
+	Forecast  *Forecast `json:"outlook,omitempty"`    // nil: not known yet
 }

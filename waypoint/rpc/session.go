@@ -109,7 +109,7 @@ func (s *Session) flushLocked() {
 	s.body, s.lastSize = nil, len(body) // the network owns it now
 	s.lastSent = s.hub.cfg.Now()
 	if !s.hub.net.Send(s.node, body) {
-		s.failLocked(ErrNoPath)
+		s.failLocked(ErrNoRoute)
 	}
 }
 
@@ -177,7 +177,7 @@ func (s *Session) reset(reason string) {
 
 func resetBody(dir direction, group uint32, id uint64, reason string) []byte {
 	b := appendHeader(make([]byte, 0, headerSize+8+len(reason)), header{dir: dir, group: group, session: id})
-	return appendMessage(b, &Reset{Reason: reason})
+	return appendMessage(b, &SessionReset{Reason: reason})
 }
 
 // controlLocked sends a message that has no number of its own. The caller holds mu.
@@ -185,7 +185,7 @@ func (s *Session) controlLocked(m Message, now time.Time) {
 	b := appendHeader(make([]byte, 0, headerSize+8), header{dir: s.dir, group: s.group, session: s.id, seq: s.sent})
 	s.lastSent = now
 	if !s.hub.net.Send(s.node, appendMessage(b, m)) {
-		s.failLocked(ErrNoPath)
+		s.failLocked(ErrNoRoute)
 	}
 }
 
@@ -197,12 +197,12 @@ func (s *Session) watch(now time.Time) {
 	if s.err != nil {
 		return
 	}
-	if now.Sub(s.lastGot) >= s.hub.cfg.DeadAfter {
+	if now.Sub(s.lastGot) >= s.hub.cfg.SessionTimeout {
 		s.hub.net.Send(s.node, resetBody(s.dir, s.group, s.id, "silent"))
-		s.failLocked(ErrSilent)
+		s.failLocked(ErrTimeout)
 		return
 	}
-	every := s.hub.cfg.PingEvery
+	every := s.hub.cfg.PingInterval
 	idle := now.Sub(s.lastSent) >= every || now.Sub(s.lastGot) >= every
 	if s.dir == up && idle && now.Sub(s.lastPing) >= every {
 		s.lastPing = now
@@ -251,7 +251,7 @@ func (s *Session) arrive(seq uint64, list []Message) {
 		return
 	}
 	switch m := list[0].(type) {
-	case *Reset:
+	case *SessionReset:
 		s.hub.log.Debug("session reset by the other side", "group", s.group, "node", s.node, "reason", m.Reason)
 		s.fail(ErrReset)
 		s.tellLocked()
@@ -282,6 +282,6 @@ func (s *Session) arrive(seq uint64, list []Message) {
 
 func (s *Session) lostLocked() {
 	s.reset("a body was lost")
-	s.fail(ErrGap)
+	s.fail(ErrPacketLost)
 	s.tellLocked()
 }

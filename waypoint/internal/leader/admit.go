@@ -34,7 +34,7 @@ func (j *rejector) take(size shard.Totals) {
 // refusal is why a message of that size is not taken, nil if it is.
 func (j *rejector) refusal(size shard.Totals, retry uint32) *shard.Refusal {
 	l, with := j.cur.Limits, j.backlog.Add(size)
-	f := rpc.Refusal{Condition: condLimit, Subscription: j.cur.Name, Reason: rpc.ReasonLimit, RetryAfterMS: retry}
+	f := rpc.Refusal{Condition: condLimit, Subscription: j.cur.Name, Reason: rpc.ReasonLimit, RetryAfterMs: retry}
 	switch {
 	case l.MaxMessages > 0 && with.Messages > l.MaxMessages:
 		f.Limit, f.Used = l.MaxMessages, j.backlog.Messages
@@ -137,7 +137,7 @@ func (r *reign) refusesYet(sub uint64) (rpc.Refusal, bool) {
 	if !ok || cur.Limits.Overflow != shard.Reject {
 		return rpc.Refusal{}, false
 	}
-	f := rpc.Refusal{Condition: condLimit, Subscription: cur.Name, Reason: rpc.ReasonLimit, RetryAfterMS: r.retryAfter()}
+	f := rpc.Refusal{Condition: condLimit, Subscription: cur.Name, Reason: rpc.ReasonLimit, RetryAfterMs: r.retryAfter()}
 	switch l, b := cur.Limits, cur.Backlog; {
 	case l.MaxMessages > 0 && b.Messages > lowMark(l.MaxMessages):
 		f.Limit, f.Used = l.MaxMessages, b.Messages
@@ -151,7 +151,7 @@ func (r *reign) refusesYet(sub uint64) (rpc.Refusal, bool) {
 
 // refusingChanged tells all agents whether a topic refuses now.
 func (r *reign) refusingChanged(p *topic) {
-	m, selector := &rpc.Topics{}, slog.String("selector", p.view.Selector)
+	m, selector := &rpc.TopicStatus{}, slog.String("selector", p.view.Selector)
 	if len(p.refusing) > 0 {
 		f := p.refusal()
 		m.Refusing = []rpc.TopicRefusal{{Address: p.view.Address, Refusal: f}}
@@ -168,7 +168,7 @@ func (r *reign) refusingChanged(p *topic) {
 }
 
 // tellTopics tells all agents something about topics, and with it the pressure.
-func (r *reign) tellTopics(m *rpc.Topics) {
+func (r *reign) tellTopics(m *rpc.TopicStatus) {
 	m.Pressure = r.pressure
 	r.tellAll(m)
 }
@@ -183,7 +183,7 @@ func (r *reign) tellAll(m rpc.Message) {
 
 // tellRefusing tells a new session all topics that refuse.
 func (r *reign) tellRefusing(s *session) {
-	m, bytes := &rpc.Topics{Pressure: r.pressure}, 0
+	m, bytes := &rpc.TopicStatus{Pressure: r.pressure}, 0
 	selecting := map[string]bool{}
 	for _, p := range r.refusing {
 		if p.view.Selector != "" {
@@ -196,7 +196,7 @@ func (r *reign) tellRefusing(s *session) {
 		f := rpc.TopicRefusal{Address: p.view.Address, Refusal: p.refusal()}
 		if bytes += len(f.Address) + refusalBytes(&f.Refusal); bytes > listBytes && len(m.Refusing) > 0 {
 			s.say(m)
-			m, bytes = &rpc.Topics{Pressure: r.pressure}, len(f.Address)+refusalBytes(&f.Refusal)
+			m, bytes = &rpc.TopicStatus{Pressure: r.pressure}, len(f.Address)+refusalBytes(&f.Refusal)
 		}
 		m.Refusing = append(m.Refusing, f)
 	}

@@ -37,11 +37,11 @@ func (a *agent) Send(m rpc.Message) {
 		copied.Payload = bytes.Clone(d.Payload)
 		a.got = append(a.got, copied)
 	}
-	if p, ok := m.(*rpc.Piece); ok {
+	if p, ok := m.(*rpc.TailChunk); ok {
 		a.pieces = append(a.pieces, p.Payload...)
 	}
 	if w, ok := m.(*rpc.Welcome); ok {
-		a.lane, a.welcomed = w.Lane, true
+		a.lane, a.welcomed = w.Stream, true
 	}
 	a.unsent = append(a.unsent, show(m))
 }
@@ -130,10 +130,10 @@ func (w *world) reopen(old *agent) *agent {
 	if server == nil {
 		w.t.Fatal("nobody leads")
 	}
-	a.s = server.open(a, &rpc.Hello{Router: a.name, Boot: a.boot, Lane: a.lane, Term: 1})
+	a.s = server.open(a, &rpc.Hello{Router: a.name, Incarnation: a.boot, Stream: a.lane, Term: 1})
 	w.settle()
 	if a.welcomed {
-		a.say(&rpc.Window{Bytes: 1 << 40})
+		a.say(&rpc.DeliveryWindow{Bytes: 1 << 40})
 	}
 	return a
 }
@@ -141,7 +141,7 @@ func (w *world) reopen(old *agent) *agent {
 // narrow opens a session that takes no deliveries yet.
 func (w *world) narrow(name string) *agent {
 	a := &agent{w: w, name: name, boot: 1}
-	a.s = w.server.open(a, &rpc.Hello{Router: name, Boot: 1})
+	a.s = w.server.open(a, &rpc.Hello{Router: name, Incarnation: 1})
 	w.settle()
 	return a
 }
@@ -159,10 +159,10 @@ func (a *agent) lost() {
 
 // publish sends bodies, numbered on.
 func (a *agent) publish(address string, bodies ...string) {
-	p := &rpc.Publish{}
+	p := &rpc.PublishBatch{}
 	for _, b := range bodies {
 		a.n++
-		p.Items = append(p.Items, rpc.PublishItem{N: a.n, Address: address, Payload: []byte(b)})
+		p.Items = append(p.Items, rpc.PublishItem{StreamSeq: a.n, Address: address, Payload: []byte(b)})
 	}
 	a.say(p)
 }
@@ -177,15 +177,15 @@ func (a *agent) publishN(address string, n, size int) {
 	a.publish(address, bodies...)
 }
 
-func (a *agent) attach(sub, gen, credit uint64, held ...rpc.Held) {
-	a.say(&rpc.Attach{Sub: sub, Gen: gen, Credit: credit, Held: held})
+func (a *agent) attach(sub, gen, credit uint64, held ...rpc.UnackedDelivery) {
+	a.say(&rpc.Attach{Sub: sub, Gen: gen, Credit: credit, Unacked: held})
 }
 
 // outcome tells the same outcome of several deliveries.
 func (a *agent) outcome(sub, gen uint64, state rpc.OutcomeState, flags uint8, list ...rpc.Deliver) {
 	o := &rpc.Outcome{Sub: sub, Gen: gen}
 	for _, d := range list {
-		item := rpc.OutcomeItem{Seq: d.Seq, Count: d.Count, State: state, Flags: flags}
+		item := rpc.OutcomeItem{Seq: d.Seq, Attempts: d.Attempts, State: state, Flags: flags}
 		if d.Gap != nil {
 			item.GapVersion = d.Gap.Version
 		}
@@ -209,32 +209,32 @@ func showPressure(p rpc.Pressure) string {
 func show(m rpc.Message) string {
 	switch m := m.(type) {
 	case *rpc.Welcome:
-		s := fmt.Sprintf("welcome lane %d last %d", m.Lane, m.Last)
+		s := fmt.Sprintf("welcome lane %d last %d", m.Stream, m.LastSeq)
 		for _, f := range m.Refused {
-			s += fmt.Sprintf(" refused %d(%s)", f.N, f.Refusal.Reason)
+			s += fmt.Sprintf(" refused %d(%s)", f.StreamSeq, f.Refusal.Reason)
 		}
 		return s + showPressure(m.Pressure)
-	case *rpc.Answers:
+	case *rpc.PublishAck:
 		s := fmt.Sprintf("answers through %d", m.Through)
-		for _, e := range m.Except {
-			if e.NoView() {
-				s += fmt.Sprintf(" no-view %d", e.N)
+		for _, e := range m.Exceptions {
+			if e.Unmatched() {
+				s += fmt.Sprintf(" no-view %d", e.StreamSeq)
 				continue
 			}
-			s += fmt.Sprintf(" refused %d(%s", e.N, e.Refusal.Reason)
+			s += fmt.Sprintf(" refused %d(%s", e.StreamSeq, e.Refusal.Reason)
 			if e.Refusal.Subscription != "" {
 				s += fmt.Sprintf(" %s %d/%d", e.Refusal.Subscription, e.Refusal.Used, e.Refusal.Limit)
 			}
 			s += ")"
 		}
 		return s
-	case *rpc.Selections:
+	case *rpc.SelectorStatus:
 		s := "selections of " + m.Address
 		for _, f := range m.Refusing {
 			s += fmt.Sprintf(" refusing %s(%s %d/%d)", f.Selector, f.Refusal.Subscription, f.Refusal.Used, f.Refusal.Limit)
 		}
 		return s
-	case *rpc.Topics:
+	case *rpc.TopicStatus:
 		s := "topics"
 		for _, f := range m.Refusing {
 			s += fmt.Sprintf(" refusing %s(%s %d/%d)", f.Address, f.Refusal.Subscription, f.Refusal.Used, f.Refusal.Limit)
@@ -244,34 +244,34 @@ func show(m rpc.Message) string {
 		}
 		return s + showPressure(m.Pressure)
 	case *rpc.Attached:
-		s := fmt.Sprintf("attached %d.%d backlog %d", m.Sub, m.Gen, m.State.Messages)
-		if len(m.Known) > 0 {
-			s += fmt.Sprintf(" known %d", m.Known)
+		s := fmt.Sprintf("attached %d.%d backlog %d", m.Sub, m.Gen, m.Status.Messages)
+		if len(m.Pending) > 0 {
+			s += fmt.Sprintf(" known %d", m.Pending)
 		}
 		return s
-	case *rpc.State:
-		s := fmt.Sprintf("state %d.%d backlog %d gap %d", m.Sub, m.Gen, m.State.Messages, m.State.GapMessages)
-		if m.State.Paused != 0 {
+	case *rpc.StatusUpdate:
+		s := fmt.Sprintf("state %d.%d backlog %d gap %d", m.Sub, m.Gen, m.Status.Messages, m.Status.GapMessages)
+		if m.Status.PausedUntil != 0 {
 			s += " paused"
 		}
 		return s
-	case *rpc.Stored:
+	case *rpc.UploadAck:
 		if m.Refusal != nil {
 			return fmt.Sprintf("upload %d refused(%s)", m.Upload, m.Refusal.Reason)
 		}
 		return fmt.Sprintf("upload %d stored %d", m.Upload, m.Through)
-	case *rpc.Piece:
+	case *rpc.TailChunk:
 		if m.Gone {
 			return fmt.Sprintf("piece %d.%d #%d gone", m.Sub, m.Gen, m.Seq)
 		}
 		return fmt.Sprintf("piece %d.%d #%d %d+%d", m.Sub, m.Gen, m.Seq, m.Offset, len(m.Payload))
 	case *rpc.Deliver:
 		s := fmt.Sprintf("deliver %d.%d #%d %s", m.Sub, m.Gen, m.Seq, m.Payload)
-		if m.Rest > 0 {
-			s += fmt.Sprintf("+%d", m.Rest)
+		if m.TailSize > 0 {
+			s += fmt.Sprintf("+%d", m.TailSize)
 		}
-		if m.Count > 0 {
-			s += fmt.Sprintf(" count %d", m.Count)
+		if m.Attempts > 0 {
+			s += fmt.Sprintf(" count %d", m.Attempts)
 		}
 		if m.Redelivered {
 			s += " again"
@@ -283,7 +283,7 @@ func show(m rpc.Message) string {
 			}
 		}
 		return s
-	case *rpc.Committed:
+	case *rpc.OutcomeAck:
 		s := fmt.Sprintf("committed %d.%d", m.Sub, m.Gen)
 		for _, x := range m.Items {
 			s += fmt.Sprintf(" %d", x.Seq)
@@ -291,11 +291,11 @@ func show(m rpc.Message) string {
 		return s
 	case *rpc.Drained:
 		return fmt.Sprintf("drained %d.%d limit %d", m.Sub, m.Gen, m.Limit)
-	case *rpc.Left:
+	case *rpc.Detached:
 		return fmt.Sprintf("left %d.%d", m.Sub, m.Gen)
-	case *rpc.Ended:
+	case *rpc.LinkEnded:
 		return fmt.Sprintf("ended %d.%d %s", m.Sub, m.Gen, m.Condition)
-	case *rpc.Forgotten:
+	case *rpc.StreamExpired:
 		return "forgotten"
 	}
 	return fmt.Sprintf("%s %+v", m.Kind(), m)

@@ -149,9 +149,9 @@ const inquireFor = 5 * time.Second
 func (r *reign) inquire(registry Registry, away map[incarnation]struct{}) {
 	ctx, cancel := context.WithTimeout(r.ctx, inquireFor)
 	defer cancel()
-	list := make([]rpc.Incarnation, 0, len(away))
+	list := make([]rpc.RouterIncarnation, 0, len(away))
 	for x := range away {
-		list = append(list, rpc.Incarnation{Router: x.router, Boot: x.boot})
+		list = append(list, rpc.RouterIncarnation{Router: x.router, Incarnation: x.boot})
 	}
 	gone, err := registry.Gone(ctx, list)
 	r.post(func(r *reign) {
@@ -161,7 +161,7 @@ func (r *reign) inquire(registry Registry, away map[incarnation]struct{}) {
 			return
 		}
 		for _, g := range gone {
-			r.gone(incarnation{g.Router, g.Boot})
+			r.gone(incarnation{g.Router, g.Incarnation})
 		}
 	})
 }

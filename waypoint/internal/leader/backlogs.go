@@ -120,7 +120,7 @@ func (b *backlogs) forecast(x *backlog, now time.Time, oldest int64) {
 	x.next, x.left = false, 0
 	oldestAge := time.Duration(age(b.clock, oldest)) * time.Millisecond
 	if o := b.rates.outlook(&x.Cursor, now, oldestAge); o != nil && o.Limit != "" {
-		x.next, x.left = true, time.Duration(o.LeftMS)*time.Millisecond
+		x.next, x.left = true, time.Duration(o.RemainingMs)*time.Millisecond
 	}
 }
 

@@ -70,14 +70,14 @@ func (s *benchSession) Send(m rpc.Message) {
 	defer s.mu.Unlock()
 	switch m := m.(type) {
 	case *rpc.Welcome:
-		s.lane = m.Lane
-	case *rpc.Answers:
+		s.lane = m.Stream
+	case *rpc.PublishAck:
 		s.count = m.Through
-	case *rpc.Stored:
+	case *rpc.UploadAck:
 		s.count = m.Through
 	case *rpc.Deliver:
 		s.count++
-		s.list = append(s.list, rpc.OutcomeItem{Seq: m.Seq, Count: m.Count, State: rpc.Accepted})
+		s.list = append(s.list, rpc.OutcomeItem{Seq: m.Seq, Attempts: m.Attempts, State: rpc.Accepted})
 	}
 }
 
@@ -145,7 +145,7 @@ func benchLeader(b *testing.B, subs int, limits rpc.Limits) *server {
 // openBench opens a session.
 func openBench(v *server, router string) (*benchSession, *session) {
 	bs := newBenchSession()
-	s := v.open(bs, &rpc.Hello{Router: router, Boot: 1})
+	s := v.open(bs, &rpc.Hello{Router: router, Incarnation: 1})
 	bs.until(func() bool { return bs.lane != 0 })
 	return bs, s
 }
@@ -160,10 +160,10 @@ func publishAll(v *server, bs *benchSession, s *session, n, size, window int) {
 		room := uint64(window) - (sent - bs.count)
 		bs.mu.Unlock()
 		for room > 0 && sent < uint64(n) {
-			p := &rpc.Publish{}
+			p := &rpc.PublishBatch{}
 			for size := 0; room > 0 && sent < uint64(n) && size < rpc.BatchBytes; room-- {
 				sent++
-				p.Items = append(p.Items, rpc.PublishItem{N: sent, Address: "news", Payload: payload})
+				p.Items = append(p.Items, rpc.PublishItem{StreamSeq: sent, Address: "news", Payload: payload})
 				size += len(payload)
 			}
 			v.receive(s, []rpc.Message{p})
@@ -193,14 +193,14 @@ func BenchmarkPublish(b *testing.B) {
 func BenchmarkUpload(b *testing.B) {
 	v := benchLeader(b, 1, rpc.Limits{})
 	bs, s := openBench(v, "r1")
-	payload := make([]byte, rpc.PartBytes)
-	b.SetBytes(rpc.PartBytes)
+	payload := make([]byte, rpc.MaxPartBytes)
+	b.SetBytes(rpc.MaxPartBytes)
 	b.ResetTimer()
 	for i := range uint64(b.N) {
-		bs.until(func() bool { return i*rpc.PartBytes-bs.count < 8*rpc.PartBytes })
-		v.receive(s, []rpc.Message{&rpc.Part{Upload: 1, Offset: i * rpc.PartBytes, Address: "news", Payload: payload}})
+		bs.until(func() bool { return i*rpc.MaxPartBytes-bs.count < 8*rpc.MaxPartBytes })
+		v.receive(s, []rpc.Message{&rpc.UploadPart{Upload: 1, Offset: i * rpc.MaxPartBytes, Address: "news", Payload: payload}})
 	}
-	bs.until(func() bool { return bs.count == uint64(b.N)*rpc.PartBytes })
+	bs.until(func() bool { return bs.count == uint64(b.N)*rpc.MaxPartBytes })
 }
 
 // BenchmarkPublishOverflowing has subscriptions at their limit: each gives up a message for each that is published.
@@ -230,7 +230,7 @@ func BenchmarkReplay(b *testing.B) {
 			b.SetBytes(int64(size))
 			b.ReportAllocs()
 			b.ResetTimer()
-			v.receive(c, []rpc.Message{&rpc.Window{Bytes: 1 << 60}, &rpc.Attach{Sub: 1, Gen: 1, Credit: 1000}})
+			v.receive(c, []rpc.Message{&rpc.DeliveryWindow{Bytes: 1 << 60}, &rpc.Attach{Sub: 1, Gen: 1, Credit: 1000}})
 			confirmAll(v, cs, c, uint64(b.N))
 			b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "msg/s")
 		})
@@ -251,7 +251,7 @@ func BenchmarkPublishAndConsume(b *testing.B) {
 	v := benchLeader(b, 1, rpc.Limits{MaxInFlight: 1000})
 	bs, s := openBench(v, "r1")
 	cs, c := openBench(v, "r2")
-	v.receive(c, []rpc.Message{&rpc.Window{Bytes: 1 << 60}, &rpc.Attach{Sub: 1, Gen: 1, Credit: 1000}})
+	v.receive(c, []rpc.Message{&rpc.DeliveryWindow{Bytes: 1 << 60}, &rpc.Attach{Sub: 1, Gen: 1, Credit: 1000}})
 	b.ReportAllocs()
 	b.ResetTimer()
 	var wg sync.WaitGroup

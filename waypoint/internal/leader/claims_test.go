@@ -20,16 +20,16 @@ func TestG04ClaimsOfAnEarlierGeneration(t *testing.T) {
 				d := wantSeqs(t, c, "1 2 3 4 5 6")
 				c.accept(sub, 1, d[0])
 				c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[1:]...) // its default outcome
-				c.say(&rpc.Leave{Sub: sub, Gen: 1})
+				c.say(&rpc.Detach{Sub: sub, Gen: 1})
 				if restarted {
 					w.restart()
 				}
 				other := w.agent("r3", 1)
 				other.hear()
 				other.say(
-					&rpc.Attach{Sub: sub, Gen: 2, Held: []rpc.Held{{Seq: 2}, {Seq: 4, Count: 1}, {Seq: 5}, {Seq: 6, Count: 7}, {Seq: 7}, {Seq: 99}}, Asked: []uint64{1, 3, 8, 99}},
-					&rpc.Outcome{Sub: sub, Gen: 2, Items: []rpc.OutcomeItem{{Seq: 2, State: rpc.Accepted}, {Seq: 4, Count: 1, State: rpc.Accepted},
-						{Seq: 5, State: rpc.Modified, Flags: rpc.FlagFailed}, {Seq: 6, Count: 7, State: rpc.Accepted}, {Seq: 7, State: rpc.Accepted}, {Seq: 99, State: rpc.Accepted}}})
+					&rpc.Attach{Sub: sub, Gen: 2, Unacked: []rpc.UnackedDelivery{{Seq: 2}, {Seq: 4, Attempts: 1}, {Seq: 5}, {Seq: 6, Attempts: 7}, {Seq: 7}, {Seq: 99}}, InDoubt: []uint64{1, 3, 8, 99}},
+					&rpc.Outcome{Sub: sub, Gen: 2, Items: []rpc.OutcomeItem{{Seq: 2, State: rpc.Accepted}, {Seq: 4, Attempts: 1, State: rpc.Accepted},
+						{Seq: 5, State: rpc.Modified, Flags: rpc.FlagFailed}, {Seq: 6, Attempts: 7, State: rpc.Accepted}, {Seq: 7, State: rpc.Accepted}, {Seq: 99, State: rpc.Accepted}}})
 				other.want("attached 1.2 backlog 7 known [3]", "committed 1.2 6 7 99", "committed 1.2 2 4 5")
 				other.say(&rpc.Credit{Sub: sub, Gen: 2, Limit: 10})
 				other.want("deliver 1.2 #5 5 count 1 again", "deliver 1.2 #3 3 count 1 again", "deliver 1.2 #6 6 count 1 again", "deliver 1.2 #7 7", "deliver 1.2 #8 8")
@@ -46,11 +46,11 @@ func TestG01ClaimsAreAskedAgain(t *testing.T) {
 		c.attach(sub, 1, 3)
 		p.publish("news", "1", "2", "3")
 		wantSeqs(t, c, "1 2 3")
-		c.say(&rpc.Leave{Sub: sub, Gen: 1})
+		c.say(&rpc.Detach{Sub: sub, Gen: 1})
 		for range 2 {
 			other := w.agent("r3", 1)
 			other.hear()
-			other.say(&rpc.Attach{Sub: sub, Gen: 2, Asked: []uint64{2}})
+			other.say(&rpc.Attach{Sub: sub, Gen: 2, InDoubt: []uint64{2}})
 			other.want("attached 1.2 backlog 3 known [2]")
 			c = other
 		}
@@ -70,7 +70,7 @@ func TestClaimsBoundRanges(t *testing.T) {
 		c = w.agent("r2", 2)
 		m, o := &rpc.Attach{Sub: sub, Gen: 2}, &rpc.Outcome{Sub: sub, Gen: 2}
 		for seq := uint64(2); seq <= 100; seq += 2 {
-			m.Held = append(m.Held, rpc.Held{Seq: seq})
+			m.Unacked = append(m.Unacked, rpc.UnackedDelivery{Seq: seq})
 			o.Items = append(o.Items, rpc.OutcomeItem{Seq: seq, State: rpc.Accepted})
 		}
 		c.say(m, o)

@@ -46,7 +46,7 @@ type Registry interface {
 	// Ended returns those of subs that meta has ended or never made. It may block until ctx is done.
 	Ended(ctx context.Context, subs []uint64) ([]uint64, error)
 	// Gone returns those of these routers that have no lease any more. It may block until ctx is done.
-	Gone(ctx context.Context, routers []rpc.Incarnation) ([]rpc.Incarnation, error)
+	Gone(ctx context.Context, routers []rpc.RouterIncarnation) ([]rpc.RouterIncarnation, error)
 	// Idle tells of shared subscriptions that nobody has used for as long as they may be idle. It may block until ctx is done.
 	Idle(ctx context.Context, subs []uint64) error
 }

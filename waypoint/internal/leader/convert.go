@@ -12,14 +12,14 @@ import (
 func toPeerRefusal(f shard.Refusal) rpc.Refusal {
 	return rpc.Refusal{
 		Condition: f.Condition, Subscription: f.Subscription, Reason: rpc.Reason(f.Reason),
-		Limit: f.Limit, Used: f.Used, RetryAfterMS: f.RetryAfterMS,
+		Limit: f.Limit, Used: f.Used, RetryAfterMs: f.RetryAfterMS,
 	}
 }
 
 func toShardRefusal(f rpc.Refusal) *shard.Refusal {
 	return &shard.Refusal{
 		Condition: f.Condition, Subscription: f.Subscription, Reason: shard.Reason(f.Reason),
-		Limit: f.Limit, Used: f.Used, RetryAfterMS: f.RetryAfterMS,
+		Limit: f.Limit, Used: f.Used, RetryAfterMS: f.RetryAfterMs,
 	}
 }
 

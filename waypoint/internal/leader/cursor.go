@@ -107,15 +107,15 @@ type link struct {
 	sent  uint64 // ... and that were, or were drained
 	drain bool
 
-	held   []rpc.Held     // what its router said to hold
-	parked []uint64       // ... and to be undeliverable to it
-	asked  []uint64       // ... and to be in the hands of its client, who is undecided; in order
-	known  []uint64       // of these, those that are still to be confirmed
-	claims bool           // held is what the client says to have from an earlier generation
-	silent bool           // its router did not attach it, but has something to say about its generation: no deliveries
-	queue  []*rpc.Outcome // came before it was attached
-	read   int            // how many of these were looked at for what is to be read
-	leaves bool           // so did Leave
+	held   []rpc.UnackedDelivery // what its router said to hold
+	parked []uint64              // ... and to be undeliverable to it
+	asked  []uint64              // ... and to be in the hands of its client, who is undecided; in order
+	known  []uint64              // of these, those that are still to be confirmed
+	claims bool                  // held is what the client says to have from an earlier generation
+	silent bool                  // its router did not attach it, but has something to say about its generation: no deliveries
+	queue  []*rpc.Outcome        // came before it was attached
+	read   int                   // how many of these were looked at for what is to be read
+	leaves bool                  // so did Leave
 
 	member  *member // of a shared cursor; nil while asked
 	loads   *holder // ... whose deliveries are being looked up
@@ -129,7 +129,7 @@ type link struct {
 
 // telling is what subscribers were last told about a subscription.
 type telling struct {
-	told   rpc.SubState
+	told   rpc.SubscriptionStatus
 	toldAt time.Time
 	asking bool // its state is being read
 }
@@ -245,7 +245,7 @@ func (r *reign) finish(k *link, condition, text string) {
 	if k.state == over {
 		return
 	}
-	k.s.say(&rpc.Ended{Sub: k.sub, Gen: k.gen, Condition: condition, Text: text})
+	k.s.say(&rpc.LinkEnded{Sub: k.sub, Gen: k.gen, Condition: condition, Description: text})
 	r.unlink(k)
 }
 

@@ -92,7 +92,7 @@ func TestG06Suspend(t *testing.T) {
 		p.publishN("news", 4, 10)
 		time.Sleep(2 * time.Second)
 		c.want("committed 1.1 1 2 3 4 5", "state 1.1 backlog 0 gap 7") // it is told that it misses something
-		if s := w.stats(sub); stalledBy(s) != rpc.StallSuspended || s.Messages != 0 || s.Captured != 12 || s.GivenUp != 7 || s.Causes["suspended"] != 7 {
+		if s := w.stats(sub); stalledBy(s) != rpc.StallSuspended || s.Messages != 0 || s.Stored != 12 || s.Dropped != 7 || s.Causes["suspended"] != 7 {
 			t.Fatalf("%+v", s)
 		}
 		w.restart()
@@ -112,7 +112,7 @@ func TestG06Suspend(t *testing.T) {
 		}
 		p = w.agent("r3", 1)
 		for range 2 { // asked again
-			w.request(rpc.OpCursors, rpc.CursorsRequest{Resume: []uint64{sub}}, nil)
+			w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Resume: []uint64{sub}}, nil)
 		}
 		p.publishN("news", 2, 10)
 		d := wantSeqs(t, c, "113 114")

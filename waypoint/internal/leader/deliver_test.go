@@ -16,8 +16,8 @@ func seqs(list []rpc.Deliver) string {
 	var out []string
 	for _, d := range list {
 		s := fmt.Sprint(d.Seq)
-		if d.Count > 0 {
-			s += fmt.Sprintf("x%d", d.Count)
+		if d.Attempts > 0 {
+			s += fmt.Sprintf("x%d", d.Attempts)
 		}
 		if d.Redelivered {
 			s += "!"
@@ -37,9 +37,9 @@ func wantSeqs(t *testing.T, a *agent, want string) []rpc.Deliver {
 }
 
 // held is what a router says to hold.
-func held(list ...rpc.Deliver) (out []rpc.Held) {
+func held(list ...rpc.Deliver) (out []rpc.UnackedDelivery) {
 	for _, d := range list {
-		h := rpc.Held{Seq: d.Seq, Count: d.Count}
+		h := rpc.UnackedDelivery{Seq: d.Seq, Attempts: d.Attempts}
 		if d.Gap != nil {
 			h.GapVersion = d.Gap.Version
 		}
@@ -67,7 +67,7 @@ func TestDeliverBacklogThenLive(t *testing.T) {
 		if cur := w.cursor(sub); cur.Floor.Seq != 2 || cur.Ranges != 1 || cur.Backlog.Messages != 1 {
 			t.Fatalf("cursor %+v", cur)
 		}
-		if s := w.stats(sub); s.InFlight != 1 || s.Router != "r2" || stalledBy(s) != rpc.StallNoCredit || s.Confirmed != 3 || s.Captured != 4 {
+		if s := w.stats(sub); s.InFlight != 1 || s.Router != "r2" || stalledBy(s) != rpc.StallNoCredit || s.Acked != 3 || s.Stored != 4 {
 			t.Fatalf("stats %+v", s)
 		}
 	})
@@ -199,7 +199,7 @@ func TestUndeliverableHereOutlivesTheLeader(t *testing.T) {
 				// The router has not heard what became of 3, and settles it again; of 5 it settles nothing yet.
 				c = w.reopen(c)
 				c.hear()
-				c.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 100, Held: held(d[2], d[4]), Parked: []uint64{1, 2, 3, 4, 99}})
+				c.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 100, Unacked: held(d[2], d[4]), Parked: []uint64{1, 2, 3, 4, 99}})
 				c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable|rpc.FlagFailed, d[2])
 				p = w.reopen(p)
 				p.publish("news", "6")
@@ -221,7 +221,7 @@ func TestMaxInFlightAndTheFloor(t *testing.T) {
 		c.attach(sub, 1, 1000)
 		p.publishN("news", 20, 10)
 		d := wantSeqs(t, c, "1 2 3")
-		if s := w.stats(sub); stalledBy(s) != rpc.StallUnconfirmed {
+		if s := w.stats(sub); stalledBy(s) != rpc.StallUnacked {
 			t.Fatalf("why %q", stalledBy(s))
 		}
 		// The first one stays; behind it everything is confirmed, until there are too many ranges.
@@ -355,15 +355,15 @@ func TestWindow(t *testing.T) {
 		if n := len(c.deliveries()); n != 0 {
 			t.Fatalf("%d deliveries without a window", n)
 		}
-		c.say(&rpc.Window{Bytes: 4500})
+		c.say(&rpc.DeliveryWindow{Bytes: 4500})
 		list := c.deliveries()
 		if len(list) != 5 { // one may pass it
 			t.Fatalf("%d deliveries in a window of 4500", len(list))
 		}
-		c.say(&rpc.Window{Bytes: 1000}) // never backwards
+		c.say(&rpc.DeliveryWindow{Bytes: 1000}) // never backwards
 		by := map[uint64]int{}
 		for bytes := uint64(10_000); bytes <= 200_000; bytes += 10_000 {
-			c.say(&rpc.Window{Bytes: bytes})
+			c.say(&rpc.DeliveryWindow{Bytes: bytes})
 			for _, d := range c.deliveries() {
 				by[d.Sub]++
 			}
@@ -457,7 +457,7 @@ func TestG04ManyHeldAreNotSentAgain(t *testing.T) {
 		w.restart()
 		c = w.reopen(c)
 		c.hear()
-		c.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 2 * many, Held: held(d...)})
+		c.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 2 * many, Unacked: held(d...)})
 		c.accept(sub, 1, d...)
 		if again := c.deliveries(); len(again) != 0 {
 			t.Errorf("%d of %d were delivered again", len(again), many)
@@ -481,9 +481,9 @@ func TestEarlierGenerationHasItsSay(t *testing.T) {
 		c = w.reopen(c)
 		c.hear()
 		c.say(
-			&rpc.Attach{Sub: sub, Gen: 1, Held: held(d...)},
+			&rpc.Attach{Sub: sub, Gen: 1, Unacked: held(d...)},
 			&rpc.Outcome{Sub: sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: 1, State: rpc.Accepted}, {Seq: 3, State: rpc.Accepted}}},
-			&rpc.Leave{Sub: sub, Gen: 1},
+			&rpc.Detach{Sub: sub, Gen: 1},
 			&rpc.Attach{Sub: sub, Gen: 2, Credit: 10},
 		)
 		c.want("attached 1.1 backlog 4", "committed 1.1 1 3", "ended 1.1 amqp:link:stolen", "attached 1.2 backlog 2",
@@ -529,7 +529,7 @@ func TestSessionLostAndBack(t *testing.T) {
 		}
 		c = w.reopen(c)
 		w.raft.release()
-		c.say(&rpc.Window{Bytes: 1 << 40})
+		c.say(&rpc.DeliveryWindow{Bytes: 1 << 40})
 		c.hear()
 		c.attach(sub, 1, 1, held(d[0], d[2])...)
 		c.accept(sub, 1, d[0])
@@ -552,7 +552,7 @@ func TestOutcomeOfALinkThatIsGone(t *testing.T) {
 		c.hear()
 		c.accept(sub, 1, d[1])
 		c.want("committed 1.1 2")
-		c.say(&rpc.Leave{Sub: sub, Gen: 1})
+		c.say(&rpc.Detach{Sub: sub, Gen: 1})
 		c.want("left 1.1")
 		cur := w.cursor(sub)
 		if cur.Confirmed.Messages != 1 || len(cur.Holders) != 0 {
@@ -573,7 +573,7 @@ func TestLeave(t *testing.T) {
 		d := wantSeqs(t, c, "1 2 3")
 		w.raft.set(func(f *fakeRaft) { f.hold = true })
 		c.accept(sub, 1, d[0])
-		c.say(&rpc.Leave{Sub: sub, Gen: 1})
+		c.say(&rpc.Detach{Sub: sub, Gen: 1})
 		c.want()
 		w.raft.release()
 		c.want("committed 1.1 1", "left 1.1")
@@ -583,7 +583,7 @@ func TestLeave(t *testing.T) {
 		p.publish("news", "5")
 		c.want()
 		// Twice is answered twice.
-		c.say(&rpc.Leave{Sub: sub, Gen: 1})
+		c.say(&rpc.Detach{Sub: sub, Gen: 1})
 		c.want("left 1.1")
 		c.attach(sub, 2, 10)
 		c.want("attached 1.2 backlog 4", "deliver 1.2 #2 2 again", "deliver 1.2 #3 3 again", "deliver 1.2 #4 4", "deliver 1.2 #5 5")
@@ -599,14 +599,14 @@ func TestG04NotSeenByAnybody(t *testing.T) {
 		c.attach(sub, 1, 2)
 		p.publish("news", "1", "2", "3")
 		wantSeqs(t, c, "1 2")
-		c.say(&rpc.Leave{Sub: sub, Gen: 1})
+		c.say(&rpc.Detach{Sub: sub, Gen: 1})
 		p.publish("news", "4")
 		w.restart()
 		p, c = w.reopen(p), w.reopen(c)
 		p.publish("news", "5")
 		c.attach(sub, 2, 3)
 		wantSeqs(t, c, "1! 2! 3")
-		c.say(&rpc.Leave{Sub: sub, Gen: 2})
+		c.say(&rpc.Detach{Sub: sub, Gen: 2})
 		w.restart()
 		c = w.reopen(c)
 		c.attach(sub, 3, 10)
@@ -614,7 +614,7 @@ func TestG04NotSeenByAnybody(t *testing.T) {
 		// One who has got nothing leaves everything as it was.
 		none := w.start("news", rpc.Limits{})
 		c.attach(none, 1, 0)
-		c.say(&rpc.Leave{Sub: none, Gen: 1})
+		c.say(&rpc.Detach{Sub: none, Gen: 1})
 		w.reopen(p).publish("news", "6")
 		w.restart()
 		c = w.reopen(c)
@@ -736,7 +736,7 @@ func TestG03Order(t *testing.T) {
 							t.Fatalf("%d goes out before %d", d.Seq, other)
 						}
 					}
-					if !d.Redelivered || d.Count != count {
+					if !d.Redelivered || d.Attempts != count {
 						t.Fatalf("again: %+v, want count %d", d, count)
 					}
 					delete(released, d.Seq)
@@ -749,14 +749,14 @@ func TestG03Order(t *testing.T) {
 			}
 			o := &rpc.Outcome{Sub: sub, Gen: 1}
 			for i, d := range list {
-				item := rpc.OutcomeItem{Seq: d.Seq, Count: d.Count, State: rpc.Accepted}
+				item := rpc.OutcomeItem{Seq: d.Seq, Attempts: d.Attempts, State: rpc.Accepted}
 				switch {
-				case i%7 == 3 && d.Count == 0:
+				case i%7 == 3 && d.Attempts == 0:
 					item.State = rpc.Released
-					released[d.Seq] = d.Count
-				case i%11 == 5 && d.Count < 2:
+					released[d.Seq] = d.Attempts
+				case i%11 == 5 && d.Attempts < 2:
 					item.State, item.Flags = rpc.Modified, rpc.FlagFailed
-					released[d.Seq] = d.Count + 1
+					released[d.Seq] = d.Attempts + 1
 				default:
 					confirmed[d.Seq] = true
 				}
@@ -841,7 +841,7 @@ func TestReadsAreBounded(t *testing.T) {
 		}
 		got := 0
 		for window := uint64(0); got < 30*500; window += 100_000 {
-			c.say(&rpc.Window{Bytes: window})
+			c.say(&rpc.DeliveryWindow{Bytes: window})
 			got += len(c.deliveries())
 			if n := w.leader.Status().Reading; n > limit+readBytes {
 				t.Fatalf("%d bytes read ahead", n)

@@ -45,7 +45,7 @@ func TestMaxDeliveriesLowered(t *testing.T) {
 	}{
 		{"nobody attached", func(w *world, a *agent, sub uint64, d []rpc.Deliver) {
 			a.outcome(sub, 1, rpc.Released, 0, d...)
-			a.say(&rpc.Leave{Sub: sub, Gen: 1})
+			a.say(&rpc.Detach{Sub: sub, Gen: 1})
 			w.setLimits(sub, rpc.Limits{MaxDeliveries: 2})
 		}},
 		{"in flight", func(w *world, a *agent, sub uint64, d []rpc.Deliver) {
@@ -61,9 +61,9 @@ func TestMaxDeliveriesLowered(t *testing.T) {
 		}},
 		{"after a new leader", func(w *world, a *agent, sub uint64, d []rpc.Deliver) {
 			a.outcome(sub, 1, rpc.Released, 0, d...)
-			a.say(&rpc.Leave{Sub: sub, Gen: 1})
+			a.say(&rpc.Detach{Sub: sub, Gen: 1})
 			w.raft.set(func(f *fakeRaft) { f.hold = true })
-			go w.tryRequest(rpc.OpCursors, rpc.CursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: rpc.Limits{MaxDeliveries: 2}}}}, nil)
+			go w.tryRequest(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: rpc.Limits{MaxDeliveries: 2}}}}, nil)
 			w.settle()
 			w.depose()
 			w.raft.release() // the limits are the last that the old leader did

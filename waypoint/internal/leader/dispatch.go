@@ -312,17 +312,17 @@ func (r *reign) deliver(c *cursor, k *link, m message, it *item) {
 	delete(c.oversized, m.seq)
 	d := &r.scratch
 	*d = rpc.Deliver{
-		Sub: k.sub, Gen: k.gen, Seq: m.seq, Count: it.count, Redelivered: it.again,
-		Time: r.l.cfg.Raft.Timeline().Wall(m.time), Address: c.topic.view.Address, Payload: m.payload, Rest: m.rest,
+		Sub: k.sub, Gen: k.gen, Seq: m.seq, Attempts: it.count, Redelivered: it.again,
+		Time: r.l.cfg.Raft.Timeline().Wall(m.time), Address: c.topic.view.Address, Payload: m.payload, TailSize: m.rest,
 	}
 	if it.again {
 		d.Interrupted = r.m.Interruptions(c.sub, m.seq)
 	}
 	if m.notes != nil {
-		d.Notes = m.notes.bytes
+		d.Annotations = m.notes.bytes
 	}
 	if m.life != (shard.Life{}) {
-		d.Held = uint64(max(age(r.l.cfg.Raft, m.time), 1))
+		d.AgeMS = uint64(max(age(r.l.cfg.Raft, m.time), 1))
 	}
 	if c.looked {
 		c.looked = false

@@ -128,7 +128,7 @@ func (r *reign) tellGivenUp() {
 		if !ok || !newsworthy(&cur) {
 			continue
 		}
-		e := r.event(rpc.EventGivenUp, &cur)
+		e := r.event(rpc.EventDropped, &cur)
 		e.Messages, e.Total, e.Causes = sum(by), forIt(&cur), map[string]uint64{}
 		for cause, n := range by {
 			e.Causes[cause.String()] = n

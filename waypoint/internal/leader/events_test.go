@@ -35,7 +35,7 @@ func (h *heardEvents) since(w *world, wait time.Duration) string {
 		switch e.Kind {
 		case rpc.EventLimitReached, rpc.EventLimitLeft:
 			s += fmt.Sprintf(" %s %d/%d", e.Limit, e.Used, e.Max)
-		case rpc.EventGivenUp:
+		case rpc.EventDropped:
 			s += fmt.Sprintf(" %d of %d %v", e.Messages, e.Total, e.Causes)
 		}
 		out = append(out, s)
@@ -111,7 +111,7 @@ func TestNewsOfAge(t *testing.T) {
 		if got := w.agent("r2", 1).hear(); strings.Contains(got, "refusing") {
 			t.Fatalf("a topic refuses that was never full: %s", got)
 		}
-		w.request(rpc.OpGiveUp, rpc.GiveUpRequest{Sub: sub, Through: w.machine.Last()}, nil)
+		w.request(rpc.OpGiveUp, rpc.DropMessagesRequest{Sub: sub, Through: w.machine.Last()}, nil)
 		want(20*time.Second, "s1 given-up 93 of 95 map[operator:93]")
 		want(59*time.Minute, "")
 		want(time.Minute, "s1 limit-left max-age 0/36000")
@@ -169,7 +169,7 @@ func TestNewsOfWhoIsCutOff(t *testing.T) {
 			t.Fatalf("the next leader tells [%s] while it is suspended", got)
 		}
 		w.reopen(p)
-		w.request(rpc.OpCursors, rpc.CursorsRequest{Resume: []uint64{sub}}, nil)
+		w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Resume: []uint64{sub}}, nil)
 		if got := heard.since(w, 20*time.Second); got != "s1 limit-left max-messages 0/10, s1 given-up 5 of 5 map[suspended:5]" {
 			t.Fatalf("told [%s] when it goes on", got)
 		}

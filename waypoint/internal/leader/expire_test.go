@@ -21,7 +21,7 @@ func slowly(each time.Duration) func(*Config) {
 func TestG06AgesActOnMoreThanATurnCanTake(t *testing.T) {
 	const all, lives = 2000, 200
 	inWorld(t, slowly(200*time.Microsecond), func(t *testing.T, w *world) {
-		var q rpc.CursorsRequest
+		var q rpc.UpdateCursorsRequest
 		for i := range uint64(all) {
 			q.Start = append(q.Start, rpc.StartCursor{Sub: i + 1, Address: "news", Owner: "me", Name: fmt.Sprint("s", i+1), Limits: rpc.Limits{MaxAgeMS: 1000}})
 		}

@@ -18,17 +18,17 @@ type fetch struct {
 const maxFetches = 256
 
 // fetch takes a Fetch. It needs nothing that a leader remembers: what a link holds may have been sent by another one.
-func (r *reign) fetch(s *session, m *rpc.Fetch) {
+func (r *reign) fetch(s *session, m *rpc.FetchTail) {
 	k := s.links[linkKey{m.Sub, m.Gen}]
 	if k == nil || k.silent {
-		s.say(&rpc.Piece{Sub: m.Sub, Gen: m.Gen, Seq: m.Seq, Offset: m.Offset, Gone: true})
+		s.say(&rpc.TailChunk{Sub: m.Sub, Gen: m.Gen, Seq: m.Seq, Offset: m.Offset, Gone: true})
 		return
 	}
 	if len(k.fetches) == maxFetches {
 		r.reset(s, "a link asks for too much at a time")
 		return
 	}
-	k.fetches = append(k.fetches, fetch{m.Seq, m.Offset, m.Offset + min(m.Bytes, rpc.MaxFetch)})
+	k.fetches = append(k.fetches, fetch{m.Seq, m.Offset, m.Offset + min(m.Bytes, rpc.MaxFetchBytes)})
 	r.fetchNext(k)
 }
 
@@ -77,7 +77,7 @@ func (r *reign) pieceRead(k *link, piece []byte, last bool, err error) {
 	}
 	x := &k.fetches[0]
 	piece = piece[:min(uint64(len(piece)), x.end-x.offset)]
-	k.s.say(&rpc.Piece{Sub: k.sub, Gen: k.gen, Seq: x.seq, Offset: x.offset, Payload: piece, Gone: gone})
+	k.s.say(&rpc.TailChunk{Sub: k.sub, Gen: k.gen, Seq: x.seq, Offset: x.offset, Payload: piece, Gone: gone})
 	x.offset += uint64(len(piece))
 	if gone || last || x.offset == x.end {
 		k.fetches = k.fetches[1:]

@@ -29,7 +29,7 @@ func sendLarge(t *testing.T, w *world, seed uint64) {
 	for range 100 {
 		p.list = append(p.list, &largeMessage{size: rnd.Uint64N(20) * rnd.Uint64N(2000)})
 	}
-	p.list[17].size = 5*rpc.PartBytes + 1
+	p.list[17].size = 5*rpc.MaxPartBytes + 1
 	p.dialer = u.hubs["r1"].Dial(1, p)
 	defer p.dialer.Close()
 	c := &fetcher{t: t, sub: sub, list: p.list, held: map[uint64]*fetched{}}
@@ -75,18 +75,18 @@ const (
 func (p *uploader) Hello() *rpc.Hello {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return &rpc.Hello{Router: "r1", Boot: 1, Lane: p.lane}
+	return &rpc.Hello{Router: "r1", Incarnation: 1, Stream: p.lane}
 }
 
 func (p *uploader) Opened(s *rpc.Session, w *rpc.Welcome) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.lane, p.answered, p.published = w.Lane, w.Last, w.Last
-	live := &rpc.Uploads{}
+	p.lane, p.answered, p.published = w.Stream, w.LastSeq, w.LastSeq
+	live := &rpc.ActiveUploads{}
 	for i, m := range p.list {
 		m.sent = m.stored
-		if n := uint64(i + 1); n > w.Last && m.size > 0 {
-			live.Live = append(live.Live, n)
+		if n := uint64(i + 1); n > w.LastSeq && m.size > 0 {
+			live.Uploads = append(live.Uploads, n)
 		}
 	}
 	s.Send(live)
@@ -98,12 +98,12 @@ func (p *uploader) Received(s *rpc.Session, list []rpc.Message) {
 	defer p.mu.Unlock()
 	for _, m := range list {
 		switch m := m.(type) {
-		case *rpc.Answers:
-			if len(m.Except) > 0 {
-				p.t.Errorf("answers %+v", m.Except)
+		case *rpc.PublishAck:
+			if len(m.Exceptions) > 0 {
+				p.t.Errorf("answers %+v", m.Exceptions)
 			}
 			p.answered = max(p.answered, m.Through)
-		case *rpc.Stored:
+		case *rpc.UploadAck:
 			x := p.list[m.Upload-1]
 			if m.Refusal != nil || m.Through < x.stored || m.Through > x.sent {
 				p.t.Errorf("upload %d: stored %d, refusal %+v; %d were, %d are sent", m.Upload, m.Through, m.Refusal, x.stored, x.sent)
@@ -121,21 +121,21 @@ func (p *uploader) send(s *rpc.Session) {
 	for i := p.answered; i < min(uint64(len(p.list)), p.answered+uploadsAtOnce); i++ {
 		x := p.list[i]
 		part := min(x.size, testPartBytes)
-		if x.size > rpc.PartBytes {
-			part = rpc.PartBytes
+		if x.size > rpc.MaxPartBytes {
+			part = rpc.MaxPartBytes
 		}
 		for x.sent < x.size && x.sent < x.stored+2*part {
 			n := min(part, x.size-x.sent)
-			s.Send(&rpc.Part{Upload: i + 1, Offset: x.sent, Address: "news", Payload: partAt(x.sent+i, int(n))})
+			s.Send(&rpc.UploadPart{Upload: i + 1, Offset: x.sent, Address: "news", Payload: partAt(x.sent+i, int(n))})
 			x.sent += n
 		}
 		if i == p.published && x.stored == x.size {
 			p.published++
-			item := rpc.PublishItem{N: i + 1, Address: "news", Payload: fmt.Appendf(nil, "message %d", i)}
+			item := rpc.PublishItem{StreamSeq: i + 1, Address: "news", Payload: fmt.Appendf(nil, "message %d", i)}
 			if x.size > 0 {
-				item.Upload, item.Rest = i+1, x.size
+				item.Upload, item.TailSize = i+1, x.size
 			}
-			s.Send(&rpc.Publish{Items: []rpc.PublishItem{item}})
+			s.Send(&rpc.PublishBatch{Items: []rpc.PublishItem{item}})
 		}
 	}
 	s.Flush()
@@ -166,18 +166,18 @@ type fetched struct {
 func (c *fetcher) Hello() *rpc.Hello {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return &rpc.Hello{Router: "r2", Boot: 1, Lane: c.lane}
+	return &rpc.Hello{Router: "r2", Incarnation: 1, Stream: c.lane}
 }
 
 func (c *fetcher) Opened(s *rpc.Session, w *rpc.Welcome) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.lane, c.used = w.Lane, 0
+	c.lane, c.used = w.Stream, 0
 	a := &rpc.Attach{Sub: c.sub, Gen: 1, Credit: 3}
 	for seq, h := range c.held {
-		a.Held = append(a.Held, rpc.Held{Seq: seq, Count: h.count})
+		a.Unacked = append(a.Unacked, rpc.UnackedDelivery{Seq: seq, Attempts: h.count})
 	}
-	s.Send(&rpc.Window{Bytes: 1 << 40})
+	s.Send(&rpc.DeliveryWindow{Bytes: 1 << 40})
 	s.Send(a)
 	for seq, h := range c.held {
 		c.goOn(s, seq, h)
@@ -192,14 +192,14 @@ func (c *fetcher) Received(s *rpc.Session, list []rpc.Message) {
 		switch m := m.(type) {
 		case *rpc.Deliver:
 			c.used++
-			h := &fetched{index: c.next, rest: m.Rest, count: m.Count}
-			if string(m.Payload) != fmt.Sprintf("message %d", c.next) || c.held[m.Seq] != nil || m.Rest != c.list[c.next].size {
-				c.t.Errorf("%q of %d bytes more comes as message %d, of %d", m.Payload, m.Rest, c.next, c.list[c.next].size)
+			h := &fetched{index: c.next, rest: m.TailSize, count: m.Attempts}
+			if string(m.Payload) != fmt.Sprintf("message %d", c.next) || c.held[m.Seq] != nil || m.TailSize != c.list[c.next].size {
+				c.t.Errorf("%q of %d bytes more comes as message %d, of %d", m.Payload, m.TailSize, c.next, c.list[c.next].size)
 			}
 			c.next++
 			c.held[m.Seq] = h
 			c.goOn(s, m.Seq, h)
-		case *rpc.Piece:
+		case *rpc.TailChunk:
 			h := c.held[m.Seq]
 			if h == nil || m.Gone || m.Offset != uint64(len(h.got)) || len(m.Payload) == 0 {
 				c.t.Errorf("piece %d+%d of %d, gone %t, held: %t", m.Offset, len(m.Payload), m.Seq, m.Gone, h != nil)
@@ -209,7 +209,7 @@ func (c *fetcher) Received(s *rpc.Session, list []rpc.Message) {
 			if len(h.got)%fetchBytes == 0 || uint64(len(h.got)) == h.rest {
 				c.goOn(s, m.Seq, h)
 			}
-		case *rpc.Committed:
+		case *rpc.OutcomeAck:
 			for _, x := range m.Items {
 				if c.held[x.Seq] != nil {
 					delete(c.held, x.Seq)
@@ -217,7 +217,7 @@ func (c *fetcher) Received(s *rpc.Session, list []rpc.Message) {
 				}
 			}
 			s.Send(&rpc.Credit{Sub: c.sub, Gen: 1, Limit: c.used + 3})
-		case *rpc.Ended:
+		case *rpc.LinkEnded:
 			c.t.Errorf("ended: %+v", m)
 		}
 	}
@@ -230,13 +230,13 @@ const fetchBytes = 5000
 // goOn asks for more of a message, or accepts it.
 func (c *fetcher) goOn(s *rpc.Session, seq uint64, h *fetched) {
 	if at := uint64(len(h.got)); at < h.rest {
-		s.Send(&rpc.Fetch{Sub: c.sub, Gen: 1, Seq: seq, Offset: at, Bytes: fetchBytes - at%fetchBytes})
+		s.Send(&rpc.FetchTail{Sub: c.sub, Gen: 1, Seq: seq, Offset: at, Bytes: fetchBytes - at%fetchBytes})
 		return
 	}
 	if !bytes.Equal(h.got, partAt(uint64(h.index), int(h.rest))) {
 		c.t.Errorf("message %d is not as it was sent", h.index)
 	}
-	s.Send(&rpc.Outcome{Sub: c.sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: seq, Count: h.count, State: rpc.Accepted}}})
+	s.Send(&rpc.Outcome{Sub: c.sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: seq, Attempts: h.count, State: rpc.Accepted}}})
 }
 
 func (c *fetcher) Closed(*rpc.Session, error) {}

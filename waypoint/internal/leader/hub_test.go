@@ -151,13 +151,13 @@ type publisher struct {
 func (p *publisher) Hello() *rpc.Hello {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return &rpc.Hello{Router: p.router, Boot: 1, Lane: p.lane}
+	return &rpc.Hello{Router: p.router, Incarnation: 1, Stream: p.lane}
 }
 
 func (p *publisher) Opened(s *rpc.Session, w *rpc.Welcome) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.session, p.lane, p.answered, p.sent = s, w.Lane, w.Last, w.Last
+	p.session, p.lane, p.answered, p.sent = s, w.Stream, w.LastSeq, w.LastSeq
 	p.sendLocked()
 }
 
@@ -165,7 +165,7 @@ func (p *publisher) Received(_ *rpc.Session, list []rpc.Message) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, m := range list {
-		if a, ok := m.(*rpc.Answers); ok {
+		if a, ok := m.(*rpc.PublishAck); ok {
 			p.answered = max(p.answered, a.Through)
 		}
 	}
@@ -195,10 +195,10 @@ func (p *publisher) sendLocked() {
 	if p.session == nil {
 		return
 	}
-	var m rpc.Publish
+	var m rpc.PublishBatch
 	for p.sent < p.numbered {
 		p.sent++
-		m.Items = append(m.Items, rpc.PublishItem{N: p.sent, Address: "news", Payload: fmt.Appendf(nil, "message %d", p.sent)})
+		m.Items = append(m.Items, rpc.PublishItem{StreamSeq: p.sent, Address: "news", Payload: fmt.Appendf(nil, "message %d", p.sent)})
 	}
 	if len(m.Items) > 0 {
 		p.session.Send(&m)
@@ -233,22 +233,22 @@ type holding struct {
 func (c *consumer) Hello() *rpc.Hello {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return &rpc.Hello{Router: c.router, Boot: 1, Lane: c.lane}
+	return &rpc.Hello{Router: c.router, Incarnation: 1, Stream: c.lane}
 }
 
 func (c *consumer) Opened(s *rpc.Session, w *rpc.Welcome) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.session, c.lane, c.used = s, w.Lane, 0
+	c.session, c.lane, c.used = s, w.Stream, 0
 	a := &rpc.Attach{Sub: c.sub, Gen: c.gen, Credit: 50}
 	var outcomes rpc.Outcome
 	for seq, h := range c.held {
-		a.Held = append(a.Held, rpc.Held{Seq: seq, Count: h.count})
+		a.Unacked = append(a.Unacked, rpc.UnackedDelivery{Seq: seq, Attempts: h.count})
 		if h.outcome != 0 {
-			outcomes.Items = append(outcomes.Items, rpc.OutcomeItem{Seq: seq, Count: h.count, State: h.outcome})
+			outcomes.Items = append(outcomes.Items, rpc.OutcomeItem{Seq: seq, Attempts: h.count, State: h.outcome})
 		}
 	}
-	s.Send(&rpc.Window{Bytes: 1 << 40})
+	s.Send(&rpc.DeliveryWindow{Bytes: 1 << 40})
 	s.Send(a)
 	outcomes.Sub, outcomes.Gen = c.sub, c.gen
 	s.Send(&outcomes)
@@ -262,16 +262,16 @@ func (c *consumer) Received(_ *rpc.Session, list []rpc.Message) {
 		switch m := m.(type) {
 		case *rpc.Deliver:
 			c.delivered(m)
-		case *rpc.Committed:
+		case *rpc.OutcomeAck:
 			for _, x := range m.Items {
-				if h := c.held[x.Seq]; h != nil && h.count == x.Count && h.outcome != 0 {
+				if h := c.held[x.Seq]; h != nil && h.count == x.Attempts && h.outcome != 0 {
 					delete(c.held, x.Seq)
 					if h.outcome == rpc.Accepted {
 						c.done++
 					}
 				}
 			}
-		case *rpc.Ended:
+		case *rpc.LinkEnded:
 			c.t.Errorf("ended: %+v", m)
 		}
 	}
@@ -291,7 +291,7 @@ func (c *consumer) delivered(d *rpc.Deliver) {
 	}
 	c.got[d.Seq] = true
 	c.next = max(c.next, d.Seq)
-	c.held[d.Seq] = &holding{count: d.Count}
+	c.held[d.Seq] = &holding{count: d.Attempts}
 }
 
 func (c *consumer) Closed(*rpc.Session, error) {
@@ -322,7 +322,7 @@ func (c *consumer) settle(n int) {
 		if c.rnd.IntN(20) == 0 {
 			h.outcome = rpc.Released
 		}
-		m.Items = append(m.Items, rpc.OutcomeItem{Seq: seq, Count: h.count, State: h.outcome})
+		m.Items = append(m.Items, rpc.OutcomeItem{Seq: seq, Attempts: h.count, State: h.outcome})
 	}
 	if c.session != nil {
 		c.session.Send(m)

@@ -14,7 +14,7 @@ func wantCounts(t *testing.T, a *agent, want string) []rpc.Deliver {
 	list := a.deliveries()
 	var counts []uint32
 	for _, d := range list {
-		counts = append(counts, d.Count+d.Interrupted)
+		counts = append(counts, d.Attempts+d.Interrupted)
 	}
 	if got := fmt.Sprint(counts); got != want {
 		t.Fatalf("delivery counts %s, want %s", got, want)
@@ -38,7 +38,7 @@ func TestG04RouterDeathRaisesDeliveryCount(t *testing.T) {
 					for i := range uint64(4) {
 						c := w.agent("c", i+1)
 						c.attach(sub, i+1, 10)
-						c.say(&rpc.AllHeld{})
+						c.say(&rpc.ReattachDone{})
 						time.Sleep(time.Second) // a tick finds that the previous process is gone
 						wantCounts(t, c, fmt.Sprint([]uint64{i, i}))
 						c.lost()

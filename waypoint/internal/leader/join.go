@@ -97,7 +97,7 @@ func (r *reign) enter(c *cursor, k *link) {
 func (r *reign) recall(c *cursor, k *link) (missing []uint64) {
 	held := make(map[uint64]uint32, len(k.held))
 	for _, h := range k.held {
-		held[h.Seq] = h.Count
+		held[h.Seq] = h.Attempts
 	}
 	c.flight.each(func(it *item) {
 		if count, is := held[it.seq]; it.by == k.member.number && it.stage == sent && (!is || count != it.count) {
@@ -106,7 +106,7 @@ func (r *reign) recall(c *cursor, k *link) (missing []uint64) {
 	})
 	for _, h := range k.held {
 		it := c.flight.find(h.Seq)
-		if it != nil && (it.stage == waiting || it.stage == parked) && it.count == h.Count {
+		if it != nil && (it.stage == waiting || it.stage == parked) && it.count == h.Attempts {
 			// Its router was given up, and is back before anybody else has got it.
 			c.flight.move(it, sent)
 			c.shared.take(it, k.member)
@@ -161,7 +161,7 @@ func (r *reign) part(k *link) bool {
 		return false
 	}
 	r.forsake(c, func(m *member) bool { return m == k.member })
-	k.s.say(&rpc.Left{Sub: k.sub, Gen: k.gen})
+	k.s.say(&rpc.Detached{Sub: k.sub, Gen: k.gen})
 	r.unlink(k)
 	r.wake(c)
 	return true

@@ -15,7 +15,7 @@ func (r *reign) opened(s *session, hello *rpc.Hello) {
 		s.Refuse("")
 		s.over = true
 		return
-	case other != nil && other.boot > hello.Boot:
+	case other != nil && other.boot > hello.Incarnation:
 		s.Session.Close("a later incarnation of this router is here")
 		s.over = true
 		return
@@ -26,7 +26,7 @@ func (r *reign) opened(s *session, hello *rpc.Hello) {
 	r.sessions[s] = struct{}{}
 	r.byRouter[s.router] = s
 	s.lane = 0
-	r.opening = append(r.opening, opening{s, hello.Lane})
+	r.opening = append(r.opening, opening{s, hello.Stream})
 }
 
 // opening is a session that waits to be welcomed.
@@ -44,7 +44,7 @@ func (r *reign) openLanes(t *turn) {
 		if o.lane != 0 {
 			lane, ok := r.m.Lane(o.lane)
 			if !ok || lane.Router != o.s.router || lane.Boot != o.s.boot {
-				o.s.Send(&rpc.Forgotten{})
+				o.s.Send(&rpc.StreamExpired{})
 				o.s.Flush()
 				r.reset(o.s, "the lane is forgotten")
 				continue
@@ -68,9 +68,9 @@ func (r *reign) welcome(s *session, lane shard.Lane) {
 	if s.over {
 		return
 	}
-	w := &rpc.Welcome{Term: r.term, Lane: lane.ID, Last: lane.Last, Pressure: r.pressure}
+	w := &rpc.Welcome{Term: r.term, Stream: lane.ID, LastSeq: lane.Last, Pressure: r.pressure}
 	for _, f := range r.m.Refusals(lane.ID) {
-		w.Refused = append(w.Refused, rpc.RefusedPublish{N: f.N, Refusal: toPeerRefusal(f.Refusal)})
+		w.Refused = append(w.Refused, rpc.RefusedPublish{StreamSeq: f.N, Refusal: toPeerRefusal(f.Refusal)})
 	}
 	boundRefused(w.Refused)
 	s.lane = lane.ID
@@ -122,11 +122,11 @@ func (r *reign) answerRepeated(s *session, from uint64) {
 	if !ok || s.over {
 		return
 	}
-	a := &rpc.Answers{Through: lane.Last}
+	a := &rpc.PublishAck{Through: lane.Last}
 	for _, f := range r.m.Refusals(s.lane) {
 		if f.N >= from {
 			refusal := toPeerRefusal(f.Refusal)
-			a.Except = append(a.Except, rpc.Exception{N: f.N, Refusal: &refusal})
+			a.Exceptions = append(a.Exceptions, rpc.PublishException{StreamSeq: f.N, Refusal: &refusal})
 		}
 	}
 	s.sayAnswers(a)

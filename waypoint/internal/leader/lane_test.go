@@ -155,7 +155,7 @@ func TestRefusalsAreRemembered(t *testing.T) {
 		w.start("news", rpc.Limits{MaxMessages: 2, Overflow: rpc.OverflowReject})
 		a := w.agent("r1", 1)
 		a.publish("news", "1", "2", "3")
-		a.say(&rpc.Publish{Items: []rpc.PublishItem{{N: 4, Void: true}}})
+		a.say(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: 4, Canceled: true}}})
 		a.want("welcome lane 1 last 0", "answers through 3 refused 3(limit s1 2/2)", "topics refusing news(s1 2/2)",
 			"answers through 4 refused 4(void)")
 		w.restart()
@@ -175,7 +175,7 @@ func TestVoidOfWhatIsIn(t *testing.T) {
 		a := w.agent("r1", 1)
 		a.publish("news", "one")
 		a.hear()
-		a.say(&rpc.Publish{Items: []rpc.PublishItem{{N: 1, Void: true}, {N: 2, Void: true}}})
+		a.say(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: 1, Canceled: true}, {StreamSeq: 2, Canceled: true}}})
 		a.n = 2
 		a.publish("news", "three")
 		a.want("answers through 1", "answers through 2 refused 2(void)", "answers through 3")
@@ -242,12 +242,12 @@ func TestHello(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
 		first := w.agent("r1", 5)
 		older := &agent{w: w, name: "r1", boot: 4}
-		older.s = w.server.open(older, &rpc.Hello{Router: "r1", Boot: 4})
+		older.s = w.server.open(older, &rpc.Hello{Router: "r1", Incarnation: 4})
 		if why := older.why(); !strings.Contains(why, "later incarnation") {
 			t.Errorf("an older incarnation: %q", why)
 		}
 		newer := &agent{w: w, name: "r2", boot: 1}
-		newer.s = w.server.open(newer, &rpc.Hello{Router: "r2", Boot: 1, Term: 9})
+		newer.s = w.server.open(newer, &rpc.Hello{Router: "r2", Incarnation: 1, Term: 9})
 		if why := newer.why(); !strings.HasPrefix(why, "refused") {
 			t.Errorf("who has seen a newer leader: %q", why)
 		}
@@ -381,8 +381,8 @@ func TestMalformedRequests(t *testing.T) {
 			})
 		}
 		sub := w.start("news", rpc.Limits{})
-		var out rpc.CursorsResponse
-		w.request(rpc.OpCursors, rpc.CursorsRequest{Start: []rpc.StartCursor{{Sub: sub, Address: "other"}, {Sub: sub, Address: "news"}}}, &out)
+		var out rpc.UpdateCursorsResponse
+		w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Start: []rpc.StartCursor{{Sub: sub, Address: "other"}, {Sub: sub, Address: "news"}}}, &out)
 		if len(out.Refused) != 1 || out.Refused[0].Sub != sub {
 			t.Fatalf("refused %+v", out.Refused)
 		}

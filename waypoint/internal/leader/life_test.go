@@ -127,8 +127,8 @@ func TestDispatchGivesUpWhatHasExpired(t *testing.T) {
 			w.wantPending(sub, span(1, 6))
 			c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 10})
 			d := wantSeqs(t, c, "1 4 6")
-			if d[0].Held != 0 || d[1].Held != 60_000 || d[2].Held != 0 {
-				t.Fatalf("held %d, %d and %d ms", d[0].Held, d[1].Held, d[2].Held)
+			if d[0].AgeMS != 0 || d[1].AgeMS != 60_000 || d[2].AgeMS != 0 {
+				t.Fatalf("held %d, %d and %d ms", d[0].AgeMS, d[1].AgeMS, d[2].AgeMS)
 			}
 			if g := d[1].Gap; g == nil || g.Messages != 2 || g.Causes[0] != (rpc.GapCause{Cause: rpc.CauseExpired, Messages: 2}) {
 				t.Fatalf("the delivery behind them tells of %+v", g)
@@ -189,7 +189,7 @@ func TestExpiredReleasedWithoutCredit(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		w.settle()
 		w.wantPending(sub, span(2, 2))
-		c.say(&rpc.Leave{Sub: sub, Gen: 1})
+		c.say(&rpc.Detach{Sub: sub, Gen: 1})
 		time.Sleep(2 * time.Second)
 		w.settle()
 		w.wantPending(sub, nil)
@@ -216,7 +216,7 @@ func TestTTLAfterALeaderChange(t *testing.T) {
 				w.wantPending(away, span(4, 4))
 				w.wantPending(held, span(1, 4)) // its router may come back, and does
 				c = w.reopen(c)
-				c.attach(held, 1, 0, rpc.Held{Seq: 1}, rpc.Held{Seq: 2})
+				c.attach(held, 1, 0, rpc.UnackedDelivery{Seq: 1}, rpc.UnackedDelivery{Seq: 2})
 				time.Sleep(3 * time.Second)
 				w.settle()
 				w.wantPending(held, []uint64{1, 2, 4})

@@ -208,7 +208,7 @@ func (r *reign) dropGiven(c *cursor, p *plan) {
 		}
 		if k := c.linkOf(it); it.stage == settling && k != nil {
 			// Its outcome came while the command was on its way.
-			k.s.say(&rpc.Committed{Sub: c.sub, Gen: k.gen, Items: []rpc.Settled{{Seq: it.seq, Count: it.count}}})
+			k.s.say(&rpc.OutcomeAck{Sub: c.sub, Gen: k.gen, Items: []rpc.DeliveryID{{Seq: it.seq, Attempts: it.count}}})
 		}
 		if it.stage == settling && it.verdict.again() {
 			c.failed--

@@ -470,8 +470,8 @@ func TestGivenUpWhileWhatIsHeldIsRead(t *testing.T) {
 		w.restart()
 		c = w.reopen(c)
 		c.hear()
-		c.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 0, Held: held(d...)}, &rpc.Publish{Items: []rpc.PublishItem{
-			{N: 1, Address: "news", Payload: []byte("11")}, {N: 2, Address: "news", Payload: []byte("12")}}})
+		c.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 0, Unacked: held(d...)}, &rpc.PublishBatch{Items: []rpc.PublishItem{
+			{StreamSeq: 1, Address: "news", Payload: []byte("11")}, {StreamSeq: 2, Address: "news", Payload: []byte("12")}}})
 		if got := w.causes(sub); got != "limit-in-flight:2" {
 			t.Fatalf("given up: %s", got)
 		}
@@ -516,7 +516,7 @@ func TestG06GapIsToldUntilHeard(t *testing.T) {
 		// Confirming the one that told of two leaves the third.
 		c.accept(sub, 1, d[0])
 		c.want("committed 1.1 3")
-		if n := w.stats(sub).Unheard; n != 1 {
+		if n := w.stats(sub).Unreported; n != 1 {
 			t.Fatalf("%d not heard of", n)
 		}
 		// A new leader, and the same link: what it holds has told, but nothing is heard yet.
@@ -527,12 +527,12 @@ func TestG06GapIsToldUntilHeard(t *testing.T) {
 		c.want("attached 1.1 backlog 3", "deliver 1.1 #6 6 again gap 1 max-messages:1")
 		c.accept(sub, 1, newer...)
 		c.want("committed 1.1 5")
-		if n := w.stats(sub).Unheard; n != 0 {
+		if n := w.stats(sub).Unreported; n != 0 {
 			t.Fatalf("%d not heard of", n)
 		}
 		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 2})
 		c.want("deliver 1.1 #7 7 again") // below the mark of the leader before
-		if s := w.stats(sub); s.GivenUp != 3 || s.Captured != 7 {
+		if s := w.stats(sub); s.Dropped != 3 || s.Stored != 7 {
 			t.Fatalf("stats %+v", s)
 		}
 	})
@@ -676,11 +676,11 @@ func chance(t *testing.T, w *world, seed uint64) {
 				}
 			}
 		case k < 20:
-			w.request(rpc.OpCursors, rpc.CursorsRequest{Resume: []uint64{s.id}}, nil)
+			w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Resume: []uint64{s.id}}, nil)
 		default:
 			if s.gen > 0 {
 				take()
-				c.say(&rpc.Leave{Sub: s.id, Gen: s.gen})
+				c.say(&rpc.Detach{Sub: s.id, Gen: s.gen})
 				s.gen++ // the next attach
 				s.holds = map[uint64]rpc.Deliver{}
 				c.attach(s.id, s.gen, 5)
@@ -757,7 +757,7 @@ func TestLimitsAreAnsweredWhenTheyHold(t *testing.T) {
 		a := w.agent("a", 1)
 		a.publishN("news", 100, 10)
 		w.settle()
-		body, _ := json.Marshal(rpc.CursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: rpc.Limits{MaxMessages: 10}}}})
+		body, _ := json.Marshal(rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: rpc.Limits{MaxMessages: 10}}}})
 		left := uint64(0)
 		w.leader.Handle("op", rpc.OpCursors, body, func([]byte, error) { left = w.cursor(sub).Backlog.Messages })
 		w.settle()

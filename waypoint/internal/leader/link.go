@@ -12,9 +12,9 @@ func (r *reign) attach(s *session, m *rpc.Attach) {
 	key := linkKey{m.Sub, m.Gen}
 	if more := s.before[key]; more != nil {
 		delete(s.before, key)
-		m.Held, m.Parked = append(more.Held, m.Held...), append(more.Parked, m.Parked...)
+		m.Unacked, m.Parked = append(more.Unacked, m.Unacked...), append(more.Parked, m.Parked...)
 	}
-	k := &link{s: s, sub: m.Sub, gen: m.Gen, name: m.Name, limit: m.Credit, drain: m.Drain, held: m.Held, parked: m.Parked, asked: m.Asked}
+	k := &link{s: s, sub: m.Sub, gen: m.Gen, name: m.Name, limit: m.Credit, drain: m.Drain, held: m.Unacked, parked: m.Parked, asked: m.InDoubt}
 	if before := s.links[key]; before != nil {
 		if !before.silent {
 			r.reset(s, "a generation is attached twice")
@@ -28,14 +28,14 @@ func (r *reign) attach(s *session, m *rpc.Attach) {
 }
 
 // heldBefore keeps a part of what an Attach is about to name.
-func (s *session) heldBefore(m *rpc.HeldBefore) {
+func (s *session) heldBefore(m *rpc.AttachPrefix) {
 	key := linkKey{m.Sub, m.Gen}
 	if before := s.before[key]; before != nil {
-		before.Held, before.Parked = append(before.Held, m.Held...), append(before.Parked, m.Parked...)
+		before.Unacked, before.Parked = append(before.Unacked, m.Unacked...), append(before.Parked, m.Parked...)
 		return
 	}
 	if s.before == nil {
-		s.before = map[linkKey]*rpc.HeldBefore{}
+		s.before = map[linkKey]*rpc.AttachPrefix{}
 	}
 	s.before[key] = m
 }
@@ -63,7 +63,7 @@ func (r *reign) credit(s *session, m *rpc.Credit) {
 }
 
 // leave takes a Leave: it is answered when the outcomes before it are committed.
-func (r *reign) leave(s *session, m *rpc.Leave) {
+func (r *reign) leave(s *session, m *rpc.Detach) {
 	k := s.links[linkKey{m.Sub, m.Gen}]
 	if k == nil {
 		k = r.silentLink(s, m.Sub, m.Gen)
@@ -120,7 +120,7 @@ func (r *reign) turnAway(k *link, condition, text string) {
 	}
 	if k.silent {
 		if k.leaves {
-			k.s.say(&rpc.Left{Sub: k.sub, Gen: k.gen})
+			k.s.say(&rpc.Detached{Sub: k.sub, Gen: k.gen})
 		}
 		r.unlink(k)
 		return
@@ -188,14 +188,14 @@ func (r *reign) reconcile(c *cursor, k *link, missing []uint64) []uint64 {
 	if k.silent {
 		return missing
 	}
-	held := make(map[uint64]rpc.Held, len(k.held))
+	held := make(map[uint64]rpc.UnackedDelivery, len(k.held))
 	for _, h := range k.held {
 		held[h.Seq] = h
 	}
 	park := k.parkedSet()
 	c.flight.each(func(it *item) {
 		h, is := held[it.seq]
-		is = is && h.Count == it.count
+		is = is && h.Attempts == it.count
 		_, not := park[it.seq]
 		switch it.stage {
 		case sent, waiting, parked:
@@ -243,7 +243,7 @@ func (r *reign) heldRead(c *cursor, k *link, list []message, state oldest) {
 	if k.state != loading || c.link != k && k.member == nil {
 		return
 	}
-	counts := make(map[uint64]rpc.Held, len(k.held))
+	counts := make(map[uint64]rpc.UnackedDelivery, len(k.held))
 	for _, h := range k.held {
 		counts[h.Seq] = h
 	}
@@ -266,11 +266,11 @@ func (r *reign) heldRead(c *cursor, k *link, list []message, state oldest) {
 		}
 		it := item{seq: m.seq, before: m.before, at: m.at, time: m.time, life: m.life, since: r.now.UnixMilli(), count: failed, again: true}
 		switch {
-		case not && (!is || h.Count != failed):
+		case not && (!is || h.Attempts != failed):
 			it.stage = parked // its outcome is known, if not answered
 		case k.claims:
-			it.stage, it.count = sent, h.Count
-		case is && h.Count != failed:
+			it.stage, it.count = sent, h.Attempts
+		case is && h.Attempts != failed:
 			continue // an attempt that is passed: it goes out again
 		default:
 			it.stage, it.told = sent, h.GapVersion
@@ -291,7 +291,7 @@ func (r *reign) heldRead(c *cursor, k *link, list []message, state oldest) {
 	c.resumed = c.resumed || c.shared == nil
 	if !k.silent {
 		k.told, k.toldAt = r.subState(c, state), r.now
-		k.s.say(&rpc.Attached{Sub: k.sub, Gen: k.gen, State: k.told, Known: k.known})
+		k.s.say(&rpc.Attached{Sub: k.sub, Gen: k.gen, Status: k.told, Pending: k.known})
 		k.known = nil
 	}
 	queue := k.queue
@@ -311,8 +311,8 @@ func (r *reign) heldRead(c *cursor, k *link, list []message, state oldest) {
 
 // credible tells whether a client can have what it says to have from an earlier generation, and whether there is room for its outcome. That the
 // attempt has been counted as failed meanwhile, when its link was lost, does not matter: what became of it the client knows best.
-func (r *reign) credible(c *cursor, h rpc.Held) bool {
-	return h.Count <= r.m.Attempts(c.sub, h.Seq) && !r.outOfOrder(c, h.Seq)
+func (r *reign) credible(c *cursor, h rpc.UnackedDelivery) bool {
+	return h.Attempts <= r.m.Attempts(c.sub, h.Seq) && !r.outOfOrder(c, h.Seq)
 }
 
 // takeLeaves adds the links that leave to the command, which has all their outcomes.
@@ -344,7 +344,7 @@ func (r *reign) leaveApplied(k *link) {
 	if k.state != leaving {
 		return // taken over, or its session ended: nobody waits
 	}
-	k.s.say(&rpc.Left{Sub: k.sub, Gen: k.gen})
+	k.s.say(&rpc.Detached{Sub: k.sub, Gen: k.gen})
 	c := k.c
 	r.unlink(k)
 	cur, ok := r.m.Cursor(k.sub)

@@ -19,7 +19,7 @@ func TestG06TenThousandSubscriptions(t *testing.T) {
 	)
 	inWorld(t, nil, func(t *testing.T, w *world) {
 		bytes := shard.MessageBytes(size)
-		var q rpc.CursorsRequest
+		var q rpc.UpdateCursorsRequest
 		for i := range uint64(all) {
 			l := rpc.Limits{MaxMessages: 100_000 + i, MaxBytes: 1<<30 + i, MaxAgeMS: 3_600_000 + i}
 			switch {
@@ -126,7 +126,7 @@ func rejectAmongMany(t *testing.T, w *world, p *agent, from, n, published uint64
 func TestG06IdleSubscriptionsCostNothing(t *testing.T) {
 	cost := func(n int) (bytes int) {
 		inWorld(t, nil, func(t *testing.T, w *world) {
-			var q rpc.CursorsRequest
+			var q rpc.UpdateCursorsRequest
 			for i := range uint64(n) {
 				q.Start = append(q.Start, rpc.StartCursor{Sub: i + 1, Address: "news", Limits: rpc.Limits{MaxMessages: 1000 + i, MaxAgeMS: 1000_000 + i}})
 			}

@@ -51,7 +51,7 @@ func TestMetrics(t *testing.T) {
 		w.raft.release()
 		p.publish("full", "1", "2")
 		p.publish("nobody", "3")
-		p.say(&rpc.Publish{Items: []rpc.PublishItem{{N: 11, Void: true}}})
+		p.say(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: 11, Canceled: true}}})
 		d := wantSeqs(t, c, "3 4 5")
 		c.outcome(sub, 1, rpc.Released, 0, d[1])
 		c.accept(sub, 1, d[0])
@@ -105,7 +105,7 @@ func TestTimeToLimitByAge(t *testing.T) {
 			metric(t, registry, "subscription_time_to_limit_seconds", "")
 		}
 		left := metric(t, registry, "subscription_time_to_limit_seconds", fmt.Sprint("s", first))
-		if o := w.stats(first).Outlook; left < 1199 || left > 1201 || o.Limit != "max-age" || o.LeftMS/1000 != uint64(left) {
+		if o := w.stats(first).Forecast; left < 1199 || left > 1201 || o.Limit != "max-age" || o.RemainingMs/1000 != uint64(left) {
 			t.Errorf("%v s are left, and %+v", left, o)
 		}
 		if left := metric(t, registry, "subscription_time_to_limit_seconds", ""); left < 1200+19*2999 || left > 1201+59*3001 {

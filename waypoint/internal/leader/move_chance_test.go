@@ -59,7 +59,7 @@ func chanceOfDeath(t *testing.T, w *world, o *otherShard, seed uint64) {
 		}
 		subs = append(subs, s)
 	}
-	c.say(&rpc.AllHeld{})
+	c.say(&rpc.ReattachDone{})
 	take := func() {
 		for _, d := range c.deliveries() {
 			s := subs[d.Sub-1]
@@ -78,7 +78,7 @@ func chanceOfDeath(t *testing.T, w *world, o *otherShard, seed uint64) {
 	attach := func(s *mortal, credit uint64) {
 		take()
 		if s.gen > 0 && (s.shared || rnd.IntN(2) == 0) { // else it is taken over
-			c.say(&rpc.Leave{Sub: s.id, Gen: s.gen})
+			c.say(&rpc.Detach{Sub: s.id, Gen: s.gen})
 		}
 		s.gen++
 		s.holds = map[uint64]rpc.Deliver{}
@@ -96,13 +96,13 @@ func chanceOfDeath(t *testing.T, w *world, o *otherShard, seed uint64) {
 					m.Header = &amqp.Header{TTL: amqp.Optional[uint32]{Value: uint32(1 + rnd.IntN(5000)), Set: true}}
 				}
 				p.n++
-				item := rpc.PublishItem{N: p.n, Address: "jobs", Payload: m.Append(nil)}
+				item := rpc.PublishItem{StreamSeq: p.n, Address: "jobs", Payload: m.Append(nil)}
 				if rnd.IntN(4) == 0 {
-					item.Only = subs[rnd.IntN(len(subs))].id
+					item.TargetSub = subs[rnd.IntN(len(subs))].id
 				}
 				items = append(items, item)
 			}
-			p.say(&rpc.Publish{Items: items})
+			p.say(&rpc.PublishBatch{Items: items})
 		case k < 9:
 			attach(s, uint64(rnd.IntN(60)))
 		case k < 16:
@@ -137,7 +137,7 @@ func chanceOfDeath(t *testing.T, w *world, o *otherShard, seed uint64) {
 					c.attach(s.id, s.gen, uint64(rnd.IntN(60)), held(list...)...)
 				}
 			}
-			c.say(&rpc.AllHeld{})
+			c.say(&rpc.ReattachDone{})
 		case k < 22:
 			fail := error(nil)
 			if rnd.IntN(2) == 0 {

@@ -158,7 +158,7 @@ func TestDeadLettersOutliveLeaders(t *testing.T) {
 		"the same link": func(w *world, a *agent, sub uint64) { w.reopen(a).attach(sub, 1, 10) },
 		"another link":  func(w *world, a *agent, sub uint64) { w.agent("r3", 1).attach(sub, 2, 10) },
 		"nobody": func(w *world, a *agent, sub uint64) {
-			w.reopen(a).say(&rpc.Attach{Sub: sub, Gen: 1}, &rpc.Leave{Sub: sub, Gen: 1})
+			w.reopen(a).say(&rpc.Attach{Sub: sub, Gen: 1}, &rpc.Detach{Sub: sub, Gen: 1})
 		},
 		"a router that is away": func(*world, *agent, uint64) {},
 		"a link without credit": func(w *world, a *agent, sub uint64) { w.reopen(a).attach(sub, 1, 0) },
@@ -330,7 +330,7 @@ func TestForOneAlone(t *testing.T) {
 		a.hear()
 		only := func(body string, sub uint64) {
 			p.n++
-			p.say(&rpc.Publish{Items: []rpc.PublishItem{{N: p.n, Address: "jobs", Payload: []byte(body), Only: sub}}})
+			p.say(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: p.n, Address: "jobs", Payload: []byte(body), TargetSub: sub}}})
 		}
 		p.publish("jobs", "all")
 		only("one", one)
@@ -366,7 +366,7 @@ func TestTheRestIsReadWhole(t *testing.T) {
 		p.part(1, 1000, 500)
 		p.large(1, 1500, "head")
 		rest := &remainder{m: w.machine, topic: w.cursor(sub).Topic, seq: 2}
-		b := make([]byte, rpc.PartBytes)
+		b := make([]byte, rpc.MaxPartBytes)
 		if n, err := rest.Read(b[:1200]); n != 1200 || err != nil {
 			t.Errorf("read %d, %v", n, err)
 		}
@@ -440,7 +440,7 @@ func TestDeadLettersSayWhatTheSubscriberSaid(t *testing.T) {
 		for _, key := range []amqp.Symbol{"x-opt-first", "x-opt-last"} {
 			d := a.deliveries()[0]
 			why := amqp.AppendState(nil, amqp.Modified{DeliveryFailed: true, MessageAnnotations: map[amqp.Symbol]any{key: "why"}})
-			a.say(&rpc.Outcome{Sub: sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: d.Seq, Count: d.Count, State: rpc.Modified, Flags: rpc.FlagFailed, Extra: why}}})
+			a.say(&rpc.Outcome{Sub: sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: d.Seq, Attempts: d.Attempts, State: rpc.Modified, Flags: rpc.FlagFailed, Encoded: why}}})
 		}
 		w.wantLetters(o, "dead:a(max-deliveries jobs/1.1 of s1 x2)")
 		m, err := amqp.DecodeMessage(o.got[0].Payload)

@@ -36,10 +36,10 @@ func (m *message) size() int {
 
 // note keeps what an outcome puts into the message's annotations for the next turn; false if that is nothing.
 func (r *reign) note(c *cursor, o *rpc.OutcomeItem) bool {
-	if o.State != rpc.Modified && o.State != rpc.Rejected || len(o.Extra) == 0 || len(o.Extra) > rpc.MaxExtra {
+	if o.State != rpc.Modified && o.State != rpc.Rejected || len(o.Encoded) == 0 || len(o.Encoded) > rpc.MaxOutcomeBytes {
 		return false
 	}
-	b := encodeNotes(annotationsOf(o.Extra))
+	b := encodeNotes(annotationsOf(o.Encoded))
 	if b == nil {
 		return false
 	}
@@ -96,7 +96,7 @@ func mergeNotes(before, later []byte) []byte {
 		return later
 	}
 	maps.Copy(all, annotationsOf(later))
-	if b := encodeNotes(all); len(b) <= rpc.MaxExtra {
+	if b := encodeNotes(all); len(b) <= rpc.MaxOutcomeBytes {
 		return b
 	}
 	return later

@@ -16,7 +16,7 @@ func (a *agent) modify(sub, gen uint64, flags uint8, annotations map[amqp.Symbol
 	o := &rpc.Outcome{Sub: sub, Gen: gen}
 	extra := amqp.AppendState(nil, amqp.Modified{DeliveryFailed: flags&rpc.FlagFailed != 0, MessageAnnotations: annotations})
 	for _, d := range list {
-		o.Items = append(o.Items, rpc.OutcomeItem{Seq: d.Seq, Count: d.Count, State: rpc.Modified, Flags: flags, Extra: extra})
+		o.Items = append(o.Items, rpc.OutcomeItem{Seq: d.Seq, Attempts: d.Attempts, State: rpc.Modified, Flags: flags, Encoded: extra})
 	}
 	a.say(o)
 }
@@ -26,7 +26,7 @@ func noted(list []rpc.Deliver) string {
 	var out []string
 	for _, d := range list {
 		s := seqs([]rpc.Deliver{d})
-		notes := annotationsOf(d.Notes)
+		notes := annotationsOf(d.Annotations)
 		for _, key := range slices.Sorted(maps.Keys(notes)) {
 			s += fmt.Sprintf(" %s=%v", key, notes[key])
 		}
@@ -72,7 +72,7 @@ func TestAnnotationsOfOutcomesStay(t *testing.T) {
 					c.lost()
 					change(w)
 					c = w.reopen(c)
-					c.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 100, Held: held(d[0], d[3]), Parked: []uint64{2}})
+					c.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 100, Unacked: held(d[0], d[3]), Parked: []uint64{2}})
 					wantNoted(t, c, "")
 					c.modify(sub, 1, 0, annotations{"a": "3"}, d[0])
 					wantNoted(t, c, "1x2! a=3 b=2 c=2")
@@ -99,7 +99,7 @@ func TestAnnotationsOfAMessageAreBounded(t *testing.T) {
 		c.attach(sub, 1, 100)
 		p.publish("news", "1")
 		d := wantNoted(t, c, "1")
-		half := strings.Repeat("x", rpc.MaxExtra/2-50)
+		half := strings.Repeat("x", rpc.MaxOutcomeBytes/2-50)
 		c.modify(sub, 1, 0, annotations{"a": half}, d...)
 		d = wantNoted(t, c, "1! a="+half)
 		c.modify(sub, 1, 0, annotations{"b": half}, d...)
@@ -150,8 +150,8 @@ func TestAnnotationsInManyCommands(t *testing.T) {
 		}
 		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 100})
 		for i, d := range c.deliveries() {
-			if d.Seq != uint64(i+1) || (d.Notes != nil) != (i < 21) {
-				t.Errorf("delivery %d is of %d, with %d bytes of notes", i, d.Seq, len(d.Notes))
+			if d.Seq != uint64(i+1) || (d.Annotations != nil) != (i < 21) {
+				t.Errorf("delivery %d is of %d, with %d bytes of notes", i, d.Seq, len(d.Annotations))
 			}
 		}
 	})

@@ -19,10 +19,10 @@ type keptFor struct {
 // isFor is the subscription that a publish is for, 0 if it is for all; and why it is not kept for that one, if it is not. Who shares a subscription on a kept address gets also what was
 // for the one before it.
 func (r *reign) isFor(t *turn, x *take, size shard.Totals) (sub uint64, refusal *shard.Refusal) {
-	if x.item.Only == 0 {
+	if x.item.TargetSub == 0 {
 		return 0, nil
 	}
-	cur, ok := r.m.Cursor(x.item.Only)
+	cur, ok := r.m.Cursor(x.item.TargetSub)
 	if !ok || cur.Address != x.item.Address {
 		sub, _ := r.m.SharedOn(x.item.Address)
 		cur, ok = r.m.Cursor(sub)
@@ -41,7 +41,7 @@ func (r *reign) noRoom(t *turn, at *topicTurn, cur shard.Cursor, size shard.Tota
 	j := r.newRejector(cur, t.plans[cur.Sub])
 	if cur.Cut != 0 && !slices.Contains(t.cmd.Resume, cur.Sub) {
 		return toShardRefusal(rpc.Refusal{Condition: condLimit, Subscription: cur.Name, Reason: rpc.ReasonLimit, Limit: cur.Limits.MaxMessages, Used: j.backlog.Messages,
-			RetryAfterMS: r.retryAfter()})
+			RetryAfterMs: r.retryAfter()})
 	}
 	j.backlog = j.backlog.Add(at.added).Sub(at.elsewhere(cur.Sub, everything))
 	return j.refusal(size, r.retryAfter())

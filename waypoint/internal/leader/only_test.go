@@ -11,10 +11,10 @@ import (
 
 // publishOnly publishes in one message, and so in one command, a message for each of these subscriptions alone; 0: for all.
 func (a *agent) publishOnly(address string, subs ...uint64) {
-	p := &rpc.Publish{}
+	p := &rpc.PublishBatch{}
 	for _, sub := range subs {
 		a.n++
-		p.Items = append(p.Items, rpc.PublishItem{N: a.n, Address: address, Payload: []byte("x"), Only: sub})
+		p.Items = append(p.Items, rpc.PublishItem{StreamSeq: a.n, Address: address, Payload: []byte("x"), TargetSub: sub})
 	}
 	a.say(p)
 }
@@ -74,7 +74,7 @@ func TestForOneThatHasNoRoom(t *testing.T) {
 func TestForOneThatIsRemoved(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
 		sub := w.start("jobs", rpc.Limits{})
-		w.request(rpc.OpCursors, rpc.CursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Removed: true, Version: 1}}}, nil)
+		w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Removed: true, Version: 1}}}, nil)
 		p := w.agent("r1", 1)
 		p.hear()
 		p.publishOnly("jobs", sub)
@@ -91,7 +91,7 @@ func TestForOthersIsNoNews(t *testing.T) {
 		w.rest(time.Minute)
 		p.publishOnly("jobs", one, one, one)
 		w.rest(20 * time.Second)
-		if o := w.stats(other).Outlook; o == nil || o.In.Messages != 0 {
+		if o := w.stats(other).Forecast; o == nil || o.In.Messages != 0 {
 			t.Errorf("its outlook is %+v", o)
 		}
 		if len(told) > 0 {

@@ -63,7 +63,7 @@ func noCursor(sub uint64) error {
 
 // giveUp is peer.OpGiveUp. What is in flight is given up, too: its outcome is answered then, and ignored.
 type giveUp struct {
-	in   rpc.GiveUpRequest
+	in   rpc.DropMessagesRequest
 	gone bool
 }
 
@@ -71,7 +71,7 @@ func (g *giveUp) UnmarshalJSON(b []byte) error { return json.Unmarshal(b, &g.in)
 func (g *giveUp) sub() uint64                  { return g.in.Sub }
 
 func (g *giveUp) answer(cur *shard.Cursor) any {
-	return rpc.GiveUpResponse{Total: cur.ByCause[shard.CauseOperator].Messages, Gone: g.gone}
+	return rpc.DropMessagesResponse{Total: cur.ByCause[shard.CauseOperator].Messages, Gone: g.gone}
 }
 
 func (g *giveUp) take(r *reign, t *turn, cur *shard.Cursor) bool {

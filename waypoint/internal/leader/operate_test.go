@@ -28,9 +28,9 @@ func (w *world) peek(sub, from uint64, count int) string {
 	return strings.Join(list, " ")
 }
 
-func (w *world) giveUp(in rpc.GiveUpRequest) rpc.GiveUpResponse {
+func (w *world) giveUp(in rpc.DropMessagesRequest) rpc.DropMessagesResponse {
 	w.t.Helper()
-	var out rpc.GiveUpResponse
+	var out rpc.DropMessagesResponse
 	w.request(rpc.OpGiveUp, in, &out)
 	w.settle()
 	return out
@@ -60,7 +60,7 @@ func TestPeek(t *testing.T) {
 
 		var out rpc.PeekResponse
 		w.request(rpc.OpPeek, rpc.PeekRequest{Sub: sub, From: 3, Count: 1}, &out)
-		if m := out.Messages[0]; m.Size != 20<<10 || len(m.Payload) != rpc.PeekBytes || m.Time == 0 {
+		if m := out.Messages[0]; m.Size != 20<<10 || len(m.Payload) != rpc.MaxPeekBytes || m.Time == 0 {
 			t.Fatalf("%d bytes of %d, kept at %d", len(m.Payload), m.Size, m.Time)
 		}
 		w.restart()
@@ -84,7 +84,7 @@ func TestSkip(t *testing.T) {
 		d := wantSeqs(t, c, "1 2 3")
 		skip := func(seq, total uint64, gone bool) {
 			t.Helper()
-			if got := w.giveUp(rpc.GiveUpRequest{Sub: sub, Seq: seq}); got.Total != total || got.Gone != gone {
+			if got := w.giveUp(rpc.DropMessagesRequest{Sub: sub, Seq: seq}); got.Total != total || got.Gone != gone {
 				t.Fatalf("skip %d: %+v, want %d and %v", seq, got, total, gone)
 			}
 		}
@@ -121,10 +121,10 @@ func TestSkipPoison(t *testing.T) {
 		w.raft.set(func(f *fakeRaft) { f.hold = true })
 		p.publish("news", "3") // both wait for the next command
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
-		done := make(chan rpc.GiveUpResponse, 1)
+		done := make(chan rpc.DropMessagesResponse, 1)
 		go func() {
-			var out rpc.GiveUpResponse
-			w.request(rpc.OpGiveUp, rpc.GiveUpRequest{Sub: sub, Seq: 1}, &out)
+			var out rpc.DropMessagesResponse
+			w.request(rpc.OpGiveUp, rpc.DropMessagesRequest{Sub: sub, Seq: 1}, &out)
 			done <- out
 		}()
 		w.settle()
@@ -147,7 +147,7 @@ func TestPurge(t *testing.T) {
 		d := wantSeqs(t, c, "1 2 3 4 5")
 		c.accept(sub, 1, d[0], d[2])
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, d[3])
-		purge := rpc.GiveUpRequest{Sub: sub, Through: 8}
+		purge := rpc.DropMessagesRequest{Sub: sub, Through: 8}
 		for range 2 { // asked again
 			if got := w.giveUp(purge); got.Total != 6 {
 				t.Fatalf("purge: %+v", got)
@@ -171,7 +171,7 @@ func TestPurge(t *testing.T) {
 		if got := wantSeqs(t, c, "11 12"); got[0].Gap == nil || got[0].Gap.Messages != 8 {
 			t.Fatalf("told of the gap %+v", got[0].Gap)
 		}
-		if got := w.giveUp(rpc.GiveUpRequest{Sub: sub, Through: 1 << 60}); got.Total != 18 || len(w.pending(sub)) != 0 {
+		if got := w.giveUp(rpc.DropMessagesRequest{Sub: sub, Through: 1 << 60}); got.Total != 18 || len(w.pending(sub)) != 0 {
 			t.Fatalf("purge of all: %+v, left %v", got, w.pending(sub))
 		}
 		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 8})

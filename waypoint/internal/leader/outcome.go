@@ -21,19 +21,19 @@ func (r *reign) outcome(s *session, m *rpc.Outcome) {
 
 // ignore answers outcomes that change nothing.
 func (r *reign) ignore(s *session, m *rpc.Outcome) {
-	out := rpc.Committed{Sub: m.Sub, Gen: m.Gen, Items: make([]rpc.Settled, 0, len(m.Items))}
+	out := rpc.OutcomeAck{Sub: m.Sub, Gen: m.Gen, Items: make([]rpc.DeliveryID, 0, len(m.Items))}
 	for i := range m.Items {
-		out.Items = append(out.Items, rpc.Settled{Seq: m.Items[i].Seq, Count: m.Items[i].Count})
+		out.Items = append(out.Items, rpc.DeliveryID{Seq: m.Items[i].Seq, Attempts: m.Items[i].Attempts})
 	}
 	s.say(&out)
 }
 
 // ignoreSettling does so for those that wait for a turn.
 func (r *reign) ignoreSettling(c *cursor) {
-	out := rpc.Committed{Sub: c.sub, Gen: c.link.gen}
+	out := rpc.OutcomeAck{Sub: c.sub, Gen: c.link.gen}
 	c.flight.each(func(it *item) {
 		if it.stage == settling {
-			out.Items = append(out.Items, rpc.Settled{Seq: it.seq, Count: it.count})
+			out.Items = append(out.Items, rpc.DeliveryID{Seq: it.seq, Attempts: it.count})
 		}
 	})
 	if len(out.Items) > 0 {
@@ -45,7 +45,7 @@ func (r *reign) ignoreSettling(c *cursor) {
 // does not know of a release sends the message again, as this one does.
 func (r *reign) settle(k *link, m *rpc.Outcome) {
 	c := k.c
-	now := rpc.Committed{Sub: k.sub, Gen: k.gen}
+	now := rpc.OutcomeAck{Sub: k.sub, Gen: k.gen}
 	for i := range m.Items {
 		o := &m.Items[i]
 		r.l.metrics.outcome(o)
@@ -53,12 +53,12 @@ func (r *reign) settle(k *link, m *rpc.Outcome) {
 		if it != nil && k.member != nil && it.by != k.member.number {
 			it = nil // it is another link's by now
 		}
-		if it != nil && it.count == o.Count && (it.stage == settling || it.stage == proposed) {
+		if it != nil && it.count == o.Attempts && (it.stage == settling || it.stage == proposed) {
 			continue // told again, in a new session: the answer is on its way
 		}
-		if it == nil || it.stage != sent || it.count != o.Count {
+		if it == nil || it.stage != sent || it.count != o.Attempts {
 			// Given up meanwhile, or of an attempt that is passed.
-			now.Items = append(now.Items, rpc.Settled{Seq: o.Seq, Count: o.Count})
+			now.Items = append(now.Items, rpc.DeliveryID{Seq: o.Seq, Attempts: o.Attempts})
 			continue
 		}
 		it.told = max(it.told, o.GapVersion)
@@ -75,12 +75,12 @@ func (r *reign) settle(k *link, m *rpc.Outcome) {
 			r.settles(c, it, exhaust)
 		case o.Flags&rpc.FlagOversized != 0:
 			r.returnOversized(c, it, o)
-			now.Items = append(now.Items, rpc.Settled{Seq: o.Seq, Count: o.Count})
+			now.Items = append(now.Items, rpc.DeliveryID{Seq: o.Seq, Attempts: o.Attempts})
 		case r.note(c, o) || o.State == rpc.Modified && o.Flags&rpc.FlagFailed != 0:
 			r.settles(c, it, modified(o.Flags))
 		default: // released, or modified without a failure and annotations: back in its place, the count unchanged
 			r.back(c, it, o.State == rpc.Modified && o.Flags&rpc.FlagUndeliverable != 0)
-			now.Items = append(now.Items, rpc.Settled{Seq: o.Seq, Count: o.Count})
+			now.Items = append(now.Items, rpc.DeliveryID{Seq: o.Seq, Attempts: o.Attempts})
 		}
 	}
 	if len(now.Items) > 0 {
@@ -232,13 +232,13 @@ func appendRange(list []shard.Range, x shard.Range) []shard.Range {
 
 // outcomesApplied settles what the command had of a cursor's outcomes.
 func (r *reign) outcomesApplied(c *cursor) {
-	var out rpc.Committed
+	var out rpc.OutcomeAck
 	c.flight.sweep(func(it *item) bool {
 		if it.stage != proposed {
 			return true
 		}
 		if c.shared == nil {
-			out.Items = append(out.Items, rpc.Settled{Seq: it.seq, Count: it.count})
+			out.Items = append(out.Items, rpc.DeliveryID{Seq: it.seq, Attempts: it.count})
 		} else {
 			c.shared.committed(it)
 		}

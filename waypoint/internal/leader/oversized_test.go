@@ -12,7 +12,7 @@ func (a *agent) consumeSmall(sub, gen uint64, limit int) (accepted, returned int
 	for list := a.deliveries(); len(list) > 0; list = a.deliveries() {
 		o := &rpc.Outcome{Sub: sub, Gen: gen}
 		for _, d := range list {
-			item := rpc.OutcomeItem{Seq: d.Seq, Count: d.Count, State: rpc.Accepted}
+			item := rpc.OutcomeItem{Seq: d.Seq, Attempts: d.Attempts, State: rpc.Accepted}
 			if len(d.Payload) > limit {
 				item.State, item.Flags = rpc.Modified, rpc.FlagUndeliverable|rpc.FlagOversized
 				item.Size, item.Limit = uint64(len(d.Payload)), uint64(limit)
@@ -51,7 +51,7 @@ func TestG01OversizedMessagesWaitForAnotherConsumer(t *testing.T) {
 		}
 		small.consumeSmall(sub, 1, 100)
 		large.consumeSmall(sub, 1, 200)
-		if s := w.stats(sub); s.Confirmed != 60 || stalledBy(s) != rpc.StallEmpty {
+		if s := w.stats(sub); s.Acked != 60 || stalledBy(s) != rpc.StallEmpty {
 			t.Errorf("stats %+v", s)
 		}
 	})

@@ -49,7 +49,7 @@ func peek(m *shard.Machine, timeline *clustertime.Timeline, in *rpc.PeekRequest)
 		return out, err
 	}
 	for w.Next() {
-		if len(out.Messages) == min(max(in.Count, 1), rpc.PeekMost) {
+		if len(out.Messages) == min(max(in.Count, 1), rpc.MaxPeekMessages) {
 			out.More = true
 			break
 		}
@@ -57,7 +57,7 @@ func peek(m *shard.Machine, timeline *clustertime.Timeline, in *rpc.PeekRequest)
 		stored := timeline.Wall(x.Time)
 		expires := x.Life.Expires(stored, nil) // wall-clock time in, wall-clock time out
 		out.Messages = append(out.Messages, rpc.PeekedMessage{Seq: x.Seq, Time: stored, Expires: expires, Size: uint64(len(x.Payload)) + x.Rest,
-			Payload: append([]byte(nil), x.Payload[:min(len(x.Payload), rpc.PeekBytes)]...), Failed: m.Failed(in.Sub, x.Seq)})
+			Payload: append([]byte(nil), x.Payload[:min(len(x.Payload), rpc.MaxPeekBytes)]...), Failed: m.Failed(in.Sub, x.Seq)})
 	}
 	return out, errors.Join(err, w.Close())
 }
@@ -74,7 +74,7 @@ func (r *reign) place(sub uint64, list []rpc.PeekedMessage) {
 		x := &list[i]
 		x.State = rpc.MessageWaiting
 		if x.Seq <= unsure {
-			x.State = rpc.MessageUnsure
+			x.State = rpc.MessageInDoubt
 		}
 		if c == nil {
 			continue

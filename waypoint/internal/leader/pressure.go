@@ -21,7 +21,7 @@ func (r *reign) lookAtPressure() {
 	r.pressure = now
 	r.l.metrics.pressure.Set(float64(now.Level))
 	now.Log(r.l.log, was)
-	r.tellTopics(&rpc.Topics{})
+	r.tellTopics(&rpc.TopicStatus{})
 }
 
 // pressureRefusal is why nothing is kept now, nil if something is.
@@ -30,7 +30,7 @@ func (r *reign) pressureRefusal() *rpc.Refusal {
 	if p.Level < rpc.LevelFull {
 		return nil
 	}
-	return &rpc.Refusal{Condition: condLimit, Reason: p.Reason, RetryAfterMS: p.RetryAfterMS}
+	return &rpc.Refusal{Condition: condLimit, Reason: p.Reason, RetryAfterMs: p.RetryAfterMS}
 }
 
 // Memory bounds what the publishes that wait at all leaders of a node take together. Each router's window bounds what it

@@ -14,13 +14,13 @@ var tenMinutes = rpc.KeyWindow{Millis: 600_000, Messages: 1000}
 
 // named publishes messages that are called what they say.
 func (a *agent) named(address, producer string, window rpc.KeyWindow, ids ...string) {
-	p := &rpc.Publish{}
+	p := &rpc.PublishBatch{}
 	for _, id := range ids {
 		a.n++
 		k := &rpc.Key{Window: window}
 		copy(k.Producer[:], producer)
 		copy(k.ID[:], id)
-		p.Items = append(p.Items, rpc.PublishItem{N: a.n, Address: address, Payload: []byte(id), Key: k})
+		p.Items = append(p.Items, rpc.PublishItem{StreamSeq: a.n, Address: address, Payload: []byte(id), Key: k})
 	}
 	a.say(p)
 }
@@ -158,8 +158,8 @@ func TestALargeMessageIsKeptOnce(t *testing.T) {
 		a := w.agent("r1", 1)
 		for range 2 {
 			a.n++
-			a.say(&rpc.Part{Upload: a.n, Address: "news", Payload: []byte("rest")})
-			a.say(&rpc.Publish{Items: []rpc.PublishItem{{N: a.n, Address: "news", Payload: []byte("head"), Upload: a.n, Rest: 4, Key: &rpc.Key{Window: tenMinutes}}}})
+			a.say(&rpc.UploadPart{Upload: a.n, Address: "news", Payload: []byte("rest")})
+			a.say(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: a.n, Address: "news", Payload: []byte("head"), Upload: a.n, TailSize: 4, Key: &rpc.Key{Window: tenMinutes}}}})
 		}
 		if got := a.hear(); !strings.HasSuffix(got, "answers through 2") {
 			t.Errorf("heard %s", got)

@@ -77,12 +77,12 @@ func (r *reign) takeFrom(t *turn, s *session, topics map[string]*topicTurn) {
 		size := publishBytes(item)
 		s.waiting.Add(-size)
 		switch {
-		case item.N < s.next:
+		case item.StreamSeq < s.next:
 			if repeated == 0 {
-				repeated = item.N
+				repeated = item.StreamSeq
 			}
 			continue
-		case item.N > s.next:
+		case item.StreamSeq > s.next:
 			r.reset(s, "a number of the lane is missing")
 			return
 		}
@@ -97,9 +97,9 @@ func (r *reign) takeFrom(t *turn, s *session, topics map[string]*topicTurn) {
 		}
 		x := take{s: s, item: *item, topic: at, whole: r.whole(t, s, item)}
 		if !x.whole {
-			x.item.Rest = 0 // it may be anything
+			x.item.TailSize = 0 // it may be anything
 		}
-		if !item.Void {
+		if !item.Canceled {
 			r.takersOf(t, &x)
 		}
 		t.takes = append(t.takes, x)
@@ -134,8 +134,8 @@ func (r *reign) decide(t *turn) {
 
 // judge decides on one publish.
 func (r *reign) judge(t *turn, x *take, f *shard.Forecast, pressed *rpc.Refusal) shard.Publish {
-	p := shard.Publish{Lane: x.s.lane, N: x.item.N, Address: x.item.Address, Payload: x.item.Payload, Upload: x.item.Upload, Rest: x.item.Rest}
-	if x.item.Void {
+	p := shard.Publish{Lane: x.s.lane, N: x.item.StreamSeq, Address: x.item.Address, Payload: x.item.Payload, Upload: x.item.Upload, Rest: x.item.TailSize}
+	if x.item.Canceled {
 		p.Verdict, p.Payload = shard.Void, nil
 		return p
 	}
@@ -147,7 +147,7 @@ func (r *reign) judge(t *turn, x *take, f *shard.Forecast, pressed *rpc.Refusal)
 	p.Also = x.also()
 	known := x.item.Key != nil && r.name(t, x, &p)
 	switch {
-	case x.item.Queued && !r.queued(t, x.topic):
+	case x.item.ToQueue && !r.queued(t, x.topic):
 		refusal = &shard.Refusal{Condition: condInternal, Reason: shard.Reason(rpc.ReasonRemoved), RetryAfterMS: r.retryAfter()}
 	case refusal != nil && len(x.into) == 0:
 	case len(x.into) == 0:
@@ -155,7 +155,7 @@ func (r *reign) judge(t *turn, x *take, f *shard.Forecast, pressed *rpc.Refusal)
 	case known:
 		p.Verdict = shard.Known // also where it would be refused: it is kept
 	case p.Key != nil && r.passed(x.into, p.Key):
-		refusal = &shard.Refusal{Condition: condLimit, Reason: shard.Reason(rpc.ReasonPassed)}
+		refusal = &shard.Refusal{Condition: condLimit, Reason: shard.Reason(rpc.ReasonOutOfOrder)}
 	case refusal != nil:
 	case !x.whole:
 		r.l.log.Error("a publish says to have uploaded what is not kept", "router", x.s.router, "address", p.Address, "upload", p.Upload)
@@ -267,9 +267,9 @@ func (r *reign) publishesApplied(t *turn, res *shard.Result) {
 		return
 	}
 	var a arena
-	answers := map[*session]*rpc.Answers{}
+	answers := map[*session]*rpc.PublishAck{}
 	var last *session
-	var answer *rpc.Answers
+	var answer *rpc.PublishAck
 	for i := range t.takes {
 		x := &t.takes[i]
 		out := res.Publish[i]
@@ -277,23 +277,23 @@ func (r *reign) publishesApplied(t *turn, res *shard.Result) {
 		if x.s != last {
 			last = x.s
 			if answer = answers[last]; answer == nil {
-				answer = new(rpc.Answers)
+				answer = new(rpc.PublishAck)
 				answers[last] = answer
 			}
 		}
-		answer.Through = x.item.N
+		answer.Through = x.item.StreamSeq
 		switch out.Status {
 		case shard.StatusKept:
 			r.keptApplied(x, out, res.Time, &t.cmd.Publish[i], &a)
 		case shard.StatusKnown: // answered as what it is: kept
 		case shard.StatusNoView:
-			answer.Except = append(answer.Except, rpc.Exception{N: x.item.N})
+			answer.Exceptions = append(answer.Exceptions, rpc.PublishException{StreamSeq: x.item.StreamSeq})
 		case shard.StatusRefused:
-			refusal := rpc.Refusal{Condition: condLimit, Reason: rpc.ReasonVoid}
+			refusal := rpc.Refusal{Condition: condLimit, Reason: rpc.ReasonCanceled}
 			if f := t.cmd.Publish[i].Refusal; f != nil {
 				refusal = toPeerRefusal(*f)
 			}
-			answer.Except = append(answer.Except, rpc.Exception{N: x.item.N, Refusal: &refusal})
+			answer.Exceptions = append(answer.Exceptions, rpc.PublishException{StreamSeq: x.item.StreamSeq, Refusal: &refusal})
 		default:
 			// The lane was forgotten, or another command took the number: they have to agree again.
 			answer.Through = 0

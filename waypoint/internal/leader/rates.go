@@ -75,7 +75,7 @@ func (r *reign) lookAtRates() {
 
 // outlook says how a subscription's backlog has changed lately, and when it comes to a limit if that goes on. oldest is the age of its oldest message; 0: that
 // is not known. Nil: nothing is known yet.
-func (x *rates) outlook(cur *shard.Cursor, now time.Time, oldest time.Duration) *rpc.Outlook {
+func (x *rates) outlook(cur *shard.Cursor, now time.Time, oldest time.Duration) *rpc.Forecast {
 	x.mu.Lock()
 	s := x.samples[cur.Sub]
 	if s == nil || now.Sub(s[0].at) < leastOver || !cur.Flow.In.Holds(s[0].In) || !cur.Flow.Out.Holds(s[0].Out) {
@@ -88,17 +88,17 @@ func (x *rates) outlook(cur *shard.Cursor, now time.Time, oldest time.Duration) 
 	rate := func(t shard.Totals) rpc.Rate {
 		return rpc.Rate{Messages: float64(t.Messages) / over.Seconds(), Bytes: float64(t.Bytes) / over.Seconds()}
 	}
-	o := &rpc.Outlook{OverMS: uint64(over.Milliseconds()), In: rate(cur.Flow.In.Sub(since.In)), Out: rate(cur.Flow.Out.Sub(since.Out))}
+	o := &rpc.Forecast{WindowMs: uint64(over.Milliseconds()), In: rate(cur.Flow.In.Sub(since.In)), Out: rate(cur.Flow.Out.Sub(since.Out))}
 	stuck := oldest >= over && cur.Flow.Through == since.Through
 	if limit, left := nextLimit(cur, o, oldest, stuck); limit != 0 {
-		o.Limit, o.LeftMS = limit.String(), uint64(left.Milliseconds())
+		o.Limit, o.RemainingMs = limit.String(), uint64(left.Milliseconds())
 	}
 	return o
 }
 
 // nextLimit is the cause for which a backlog gives something up first, and how soon; 0: there is no limit, or none in sight. The oldest message may be
 // stuck while others go.
-func nextLimit(cur *shard.Cursor, o *rpc.Outlook, oldest time.Duration, stuck bool) (limit shard.Cause, left time.Duration) {
+func nextLimit(cur *shard.Cursor, o *rpc.Forecast, oldest time.Duration, stuck bool) (limit shard.Cause, left time.Duration) {
 	if cur.Cut != 0 {
 		return cur.Cut, 0
 	}

@@ -15,7 +15,7 @@ func TestABacklogHasAnOutlook(t *testing.T) {
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		time.Sleep(10 * time.Second) // the leader has looked once
 		away, served := w.start("news", rpc.Limits{MaxMessages: 5000, MaxAgeMS: 3_600_000}), w.start("news", rpc.Limits{MaxMessages: 5000})
-		if o := w.stats(away).Outlook; o != nil {
+		if o := w.stats(away).Forecast; o != nil {
 			t.Errorf("an outlook at once: %+v", o)
 		}
 		c.attach(served, 1, 1_000_000)
@@ -39,13 +39,13 @@ func TestABacklogHasAnOutlook(t *testing.T) {
 			flow(seconds, 10)
 			entries := w.raft.count()
 			s := w.stats(away)
-			if s.Outlook == nil || s.Outlook.Limit != "max-messages" || s.Outlook.Out != (rpc.Rate{}) || s.Outlook.OverMS > 60_000 {
-				t.Fatalf("after %d s: %+v", seconds, s.Outlook)
+			if s.Forecast == nil || s.Forecast.Limit != "max-messages" || s.Forecast.Out != (rpc.Rate{}) || s.Forecast.WindowMs > 60_000 {
+				t.Fatalf("after %d s: %+v", seconds, s.Forecast)
 			}
-			about("messages in", s.Outlook.In.Messages, 10)
-			about("bytes in", s.Outlook.In.Bytes, 10*float64(shard.MessageBytes(100)))
-			about("time left", float64(s.Outlook.LeftMS), float64(5000-s.Messages)*100)
-			if o := w.stats(served).Outlook; o == nil || o.Limit != "" {
+			about("messages in", s.Forecast.In.Messages, 10)
+			about("bytes in", s.Forecast.In.Bytes, 10*float64(shard.MessageBytes(100)))
+			about("time left", float64(s.Forecast.RemainingMs), float64(5000-s.Messages)*100)
+			if o := w.stats(served).Forecast; o == nil || o.Limit != "" {
 				t.Errorf("one that is served: %+v", o)
 			} else {
 				about("messages out", o.Out.Messages, 10)
@@ -55,18 +55,18 @@ func TestABacklogHasAnOutlook(t *testing.T) {
 			}
 		}
 		flow(61, 0)
-		if s := w.stats(away); s.Outlook.In.Messages > 0 || s.Outlook.Limit != "max-age" || s.Outlook.LeftMS+s.OldestMS != 3_600_000 {
-			t.Errorf("nobody publishes, and after %d ms it has %+v", s.OldestMS, s.Outlook)
+		if s := w.stats(away); s.Forecast.In.Messages > 0 || s.Forecast.Limit != "max-age" || s.Forecast.RemainingMs+s.OldestMs != 3_600_000 {
+			t.Errorf("nobody publishes, and after %d ms it has %+v", s.OldestMs, s.Forecast)
 		}
 		w.restart()
 		p = w.reopen(p)
 		time.Sleep(5 * time.Second)
 		p.publishN("news", 4000, 10)
-		if s := w.stats(away); s.Outlook == nil || s.Outlook.OverMS > 10_000 || s.Outlook.In.Messages < 400 || s.Lost.Messages != 0 {
-			t.Errorf("of the next leader: %+v", s.Outlook)
+		if s := w.stats(away); s.Forecast == nil || s.Forecast.WindowMs > 10_000 || s.Forecast.In.Messages < 400 || s.Lost.Messages != 0 {
+			t.Errorf("of the next leader: %+v", s.Forecast)
 		}
 		p.publishN("news", 1000, 10)
-		if s := w.stats(away); s.Lost.Messages == 0 || s.Lost.Bytes == 0 || s.Lost.Messages != s.GivenUp || s.LostSince == 0 {
+		if s := w.stats(away); s.Lost.Messages == 0 || s.Lost.Bytes == 0 || s.Lost.Messages != s.Dropped || s.LostSince == 0 {
 			t.Errorf("%+v", s)
 		}
 	})
@@ -87,8 +87,8 @@ func TestAStuckMessageHasAnOutlook(t *testing.T) {
 			w.settle()
 		}
 		s := w.stats(sub)
-		if s.Messages != 1 || s.Outlook == nil || s.Outlook.Out.Messages < 9 || s.Outlook.Limit != "max-age" || s.Outlook.LeftMS+s.OldestMS != 3_600_000 {
-			t.Errorf("%d messages, the oldest %d ms old: %+v", s.Messages, s.OldestMS, s.Outlook)
+		if s.Messages != 1 || s.Forecast == nil || s.Forecast.Out.Messages < 9 || s.Forecast.Limit != "max-age" || s.Forecast.RemainingMs+s.OldestMs != 3_600_000 {
+			t.Errorf("%d messages, the oldest %d ms old: %+v", s.Messages, s.OldestMs, s.Forecast)
 		}
 	})
 }
@@ -119,7 +119,7 @@ func TestWhichLimitComesFirst(t *testing.T) {
 		"in a hundred years":   {messages: 10, in: rpc.Rate{Messages: 1e-7}},
 	} {
 		cur := shard.Cursor{Limits: limits, Backlog: shard.Totals{Messages: test.messages, Bytes: test.bytes}, Cut: test.cut}
-		limit, left := nextLimit(&cur, &rpc.Outlook{In: test.in, Out: test.out}, test.oldest, test.stuck)
+		limit, left := nextLimit(&cur, &rpc.Forecast{In: test.in, Out: test.out}, test.oldest, test.stuck)
 		if limit != test.limit || (left-test.left).Abs() > time.Second {
 			t.Errorf("%s: %v in %v, want %v in %v", name, limit, left, test.limit, test.left)
 		}

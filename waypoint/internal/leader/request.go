@@ -9,12 +9,12 @@ import (
 
 // request is a request that was read, and who waits for its answer.
 type request struct {
-	cursors *rpc.CursorsRequest
+	cursors *rpc.UpdateCursorsRequest
 	stats   *rpc.StatsRequest
-	would   *rpc.WouldGiveUpRequest
+	would   *rpc.DryRunLimitsRequest
 	peek    *rpc.PeekRequest
 	requeue *rpc.RequeueRequest
-	try     *rpc.GiveUpRequest
+	try     *rpc.DropMessagesRequest
 	// operation is an operator's that changes something, or nil.
 	operation operation
 
@@ -22,7 +22,7 @@ type request struct {
 	starts int      // its first Start in the command
 	busy   []uint64 // of EndIdle and EndEmpty: those that stay
 	// limited is the answer of a request whose limits are in the state.
-	limited *rpc.CursorsResponse
+	limited *rpc.UpdateCursorsResponse
 }
 
 // decodeRequest reads a request's body; the error is a *peer.Error.
@@ -31,13 +31,13 @@ func decodeRequest(op string, body []byte) (*request, error) {
 	var into any
 	switch op {
 	case rpc.OpCursors:
-		q.cursors = new(rpc.CursorsRequest)
+		q.cursors = new(rpc.UpdateCursorsRequest)
 		into = q.cursors
 	case rpc.OpStats:
 		q.stats = new(rpc.StatsRequest)
 		into = q.stats
 	case rpc.OpWouldGiveUp:
-		q.would = new(rpc.WouldGiveUpRequest)
+		q.would = new(rpc.DryRunLimitsRequest)
 		into = q.would
 	case rpc.OpPeek:
 		q.peek = new(rpc.PeekRequest)
@@ -46,7 +46,7 @@ func decodeRequest(op string, body []byte) (*request, error) {
 		q.requeue = new(rpc.RequeueRequest)
 		into = q.requeue
 	case rpc.OpTryGiveUp:
-		q.try = new(rpc.GiveUpRequest)
+		q.try = new(rpc.DropMessagesRequest)
 		into = q.try
 	default:
 		if q.operation = operationOf(op); q.operation != nil {
@@ -150,20 +150,20 @@ func (r *reign) requestsApplied(t *turn, res *shard.Result) {
 			answer(q.reply, *q.limited)
 			continue
 		}
-		var out rpc.CursorsResponse
+		var out rpc.UpdateCursorsResponse
 		for i := range q.cursors.Start {
 			s := res.Started[q.starts+i]
 			r.l.rates.add(s.Sub, r.now)
 			if s.Refused {
-				out.Refused = append(out.Refused, rpc.CursorRefused{Sub: s.Sub, Error: *rpc.Errorf("amqp:precondition-failed",
+				out.Refused = append(out.Refused, rpc.CursorRefusal{Sub: s.Sub, Error: *rpc.Errorf("amqp:precondition-failed",
 					"subscription %d has a cursor on another address or with another selector, or was given no address", s.Sub)})
 			}
 		}
 		for _, sub := range q.busy {
-			out.Refused = append(out.Refused, rpc.CursorRefused{Sub: sub, Error: *rpc.Errorf("amqp:resource-locked", "subscription %d is in use", sub)})
+			out.Refused = append(out.Refused, rpc.CursorRefusal{Sub: sub, Error: *rpc.Errorf("amqp:resource-locked", "subscription %d is in use", sub)})
 		}
 		if len(q.cursors.Limits) > 0 { // it is answered when what they no longer allow is given up: by the next command, if anything is
-			q.cursors, q.limited = &rpc.CursorsRequest{}, &out
+			q.cursors, q.limited = &rpc.UpdateCursorsRequest{}, &out
 			r.requests = append(r.requests, q)
 			continue
 		}

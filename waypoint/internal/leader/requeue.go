@@ -48,7 +48,7 @@ func requeuable(ctx context.Context, m *shard.Machine, in *rpc.RequeueRequest) (
 	if err != nil {
 		return nil, 0, err
 	}
-	most := min(max(in.Count, 1), rpc.PeekMost)
+	most := min(max(in.Count, 1), rpc.MaxPeekMessages)
 	topic, _ := m.TopicOf(in.Sub)
 	for looked := 0; ctx.Err() == nil && w.Next(); looked++ {
 		x := w.Message()
@@ -129,8 +129,8 @@ func (r *reign) requeuedOne(c *cursor, seq uint64, a *requeue, err error) {
 	a.left--
 	if err == nil {
 		a.out.Requeued++
-	} else if len(a.out.Failed) < rpc.PeekMost {
-		a.out.Failed = append(a.out.Failed, rpc.NotRequeued{Seq: seq, Error: err.Error()})
+	} else if len(a.out.Failed) < rpc.MaxPeekMessages {
+		a.out.Failed = append(a.out.Failed, rpc.RequeueFailure{Seq: seq, Error: err.Error()})
 	}
 	switch {
 	case a.left > 0:

@@ -76,7 +76,7 @@ func TestRequeueOfWhatIsPurged(t *testing.T) {
 				w.agent("r1", 1).publishValues("dead", "a", "b")
 				answer := w.requeue(rpc.RequeueRequest{Sub: sub, Count: 10, To: "x"})
 				test.purge(w, func() {
-					go func() { _ = w.tryRequest(rpc.OpGiveUp, rpc.GiveUpRequest{Sub: sub, Through: 2}, nil) }()
+					go func() { _ = w.tryRequest(rpc.OpGiveUp, rpc.DropMessagesRequest{Sub: sub, Through: 2}, nil) }()
 					w.settle()
 				}, func() {
 					close(g.gate)
@@ -119,7 +119,7 @@ func TestRequeueThatFails(t *testing.T) {
 			p.publishValues("dead", "a")
 			a.attach(sub, 1, 1)
 			a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, wantSeqs(t, a, "1")...)
-			a.say(&rpc.Leave{Sub: sub, Gen: 1})
+			a.say(&rpc.Detach{Sub: sub, Gen: 1})
 			wantAnswer(t, w.requeue(rpc.RequeueRequest{Sub: sub, Count: 10, To: "x"}), fmt.Sprintf(wants, 1))
 			a.attach(sub, 2, 1)
 			wantSeqs(t, a, "1x1!")

@@ -28,7 +28,7 @@ func (r *reign) takersOf(t *turn, x *take) {
 	if len(x.topic.selecting) > 0 {
 		x.into = append(slices.Clone(x.into), r.selecting(x)...)
 	}
-	size := shard.Size(len(x.item.Payload) + int(x.item.Rest))
+	size := shard.Size(len(x.item.Payload) + int(x.item.TailSize))
 	for _, at := range x.into {
 		at.most = at.most.Add(size)
 	}
@@ -46,7 +46,7 @@ func (r *reign) selecting(x *take) (into []*topicTurn) {
 	_, err := head.ScanHead(x.item.Payload)
 	for _, s := range x.topic.selecting {
 		// What can't be read, which no router hands on, is rather kept than lost. What is for one subscription alone may be for any of them.
-		if by := r.selectorOf(s.id); err != nil || by == nil || x.item.Only != 0 || by.Match(&head) {
+		if by := r.selectorOf(s.id); err != nil || by == nil || x.item.TargetSub != 0 || by.Match(&head) {
 			into = append(into, s)
 		} else {
 			r.topics[s.id].passedBy++
@@ -89,8 +89,8 @@ func (r *reign) selectorOf(topic uint64) *selector.Selector {
 }
 
 // selections says whose selected messages an address refuses now.
-func (r *reign) selections(address string) *rpc.Selections {
-	m := &rpc.Selections{Address: address}
+func (r *reign) selections(address string) *rpc.SelectorStatus {
+	m := &rpc.SelectorStatus{Address: address}
 	for _, p := range r.refusing {
 		if p.view.Address == address && p.view.Selector != "" && len(p.refusing) > 0 {
 			m.Refusing = append(m.Refusing, rpc.SelectorRefusal{Selector: p.view.Selector, Refusal: p.refusal()})

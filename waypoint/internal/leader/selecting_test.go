@@ -92,12 +92,12 @@ func TestG04SelectedIsKeptOnce(t *testing.T) {
 		all, red := w.start("news", rpc.Limits{}), w.startSome("news", "colour = 'red'", rpc.Limits{})
 		a := w.agent("r1", 1)
 		named := func(ids ...string) {
-			m := &rpc.Publish{}
+			m := &rpc.PublishBatch{}
 			for _, id := range ids {
 				a.n++
 				k := &rpc.Key{Window: tenMinutes}
 				copy(k.ID[:], id)
-				m.Items = append(m.Items, rpc.PublishItem{N: a.n, Address: "news", Payload: []byte(coloured("red", 1)), Key: k})
+				m.Items = append(m.Items, rpc.PublishItem{StreamSeq: a.n, Address: "news", Payload: []byte(coloured("red", 1)), Key: k})
 			}
 			a.say(m)
 		}
@@ -129,7 +129,7 @@ func TestSelectedPayloadsLieOnce(t *testing.T) {
 			}
 			c.attach(sub, 1, 1)
 			d := c.deliveries()
-			if len(d) != 1 || string(d[0].Payload) != payload || d[0].Rest != 0 {
+			if len(d) != 1 || string(d[0].Payload) != payload || d[0].TailSize != 0 {
 				t.Fatalf("subscription %d gets %d messages, want one as it was published", i, len(d))
 			}
 			if m, err := w.machine.Message(w.cursor(sub).Topic, d[0].Seq); err != nil || len(m.Payload) != ownBytes {

@@ -25,7 +25,7 @@ type session struct {
 	uploads map[uint64]*upload // parts that wait for a turn, by their upload
 	ack     uint64             // refusals that its router knows, to be told to the shard
 	links   map[linkKey]*link
-	before  map[linkKey]*rpc.HeldBefore // what came before the Attach of the same generation
+	before  map[linkKey]*rpc.AttachPrefix // what came before the Attach of the same generation
 
 	window  uint64  // bytes of deliveries that it takes
 	sent    uint64  // ... and has got
@@ -43,7 +43,7 @@ func (v *server) Received(s *rpc.Session, list []rpc.Message) {
 func (v *server) Closed(s *rpc.Session, err error) { v.close(s.Data.(*session), err) }
 
 func (v *server) open(of Session, hello *rpc.Hello) *session {
-	s := &session{Session: of, reign: v.reign, router: hello.Router, boot: hello.Boot, links: map[linkKey]*link{}}
+	s := &session{Session: of, reign: v.reign, router: hello.Router, boot: hello.Incarnation, links: map[linkKey]*link{}}
 	v.post(func(r *reign) { r.opened(s, hello) })
 	return s
 }
@@ -52,11 +52,11 @@ func (v *server) receive(s *session, list []rpc.Message) {
 	bytes := int64(0)
 	for _, m := range list {
 		switch m := m.(type) {
-		case *rpc.Publish:
+		case *rpc.PublishBatch:
 			for i := range m.Items {
 				bytes += publishBytes(&m.Items[i])
 			}
-		case *rpc.Part:
+		case *rpc.UploadPart:
 			bytes += partBytes(m)
 		}
 	}
@@ -102,17 +102,17 @@ func (r *reign) received(s *session, list []rpc.Message) {
 			return
 		}
 		switch m := m.(type) {
-		case *rpc.Publish:
+		case *rpc.PublishBatch:
 			r.published(s, m.Items)
-		case *rpc.Part:
+		case *rpc.UploadPart:
 			r.uploaded(s, m)
-		case *rpc.Uploads:
-			r.keepUploads(s, m.Live)
-		case *rpc.Fetch:
+		case *rpc.ActiveUploads:
+			r.keepUploads(s, m.Uploads)
+		case *rpc.FetchTail:
 			r.fetch(s, m)
 		case *rpc.AckRefusals:
 			r.acked(s, m.Through)
-		case *rpc.HeldBefore:
+		case *rpc.AttachPrefix:
 			s.heldBefore(m)
 		case *rpc.Attach:
 			r.attach(s, m)
@@ -120,11 +120,11 @@ func (r *reign) received(s *session, list []rpc.Message) {
 			r.credit(s, m)
 		case *rpc.Outcome:
 			r.outcome(s, m)
-		case *rpc.AllHeld:
+		case *rpc.ReattachDone:
 			r.allHeld(s)
-		case *rpc.Leave:
+		case *rpc.Detach:
 			r.leave(s, m)
-		case *rpc.Window:
+		case *rpc.DeliveryWindow:
 			r.widen(s, m.Bytes)
 		default:
 			r.reset(s, "a shard's leader takes no "+m.Kind().String())

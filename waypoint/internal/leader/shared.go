@@ -51,7 +51,7 @@ type member struct {
 	out    int   // of these, those that have no outcome
 	turn   uint64
 	place  int // in hungry, from 1 on; 0: not in
-	done   []rpc.Settled
+	done   []rpc.DeliveryID
 
 	aside  bool   // takes none of what waits, and there is nothing else
 	looked uint64 // shared.backs, when nothing that waits was for it
@@ -241,10 +241,10 @@ func (h *shared) add(c *cursor, it item, m *member) {
 }
 
 // tellAll tells all links the same.
-func (h *shared) tellAll(s rpc.SubState) {
+func (h *shared) tellAll(s rpc.SubscriptionStatus) {
 	for _, m := range h.members {
 		if k := m.link; k != nil && k.state == attached {
-			k.s.say(&rpc.State{Sub: k.sub, Gen: k.gen, State: s})
+			k.s.say(&rpc.StatusUpdate{Sub: k.sub, Gen: k.gen, Status: s})
 		}
 	}
 }
@@ -273,14 +273,14 @@ func (h *shared) committed(it *item) {
 	if len(m.done) == 0 {
 		h.settled = append(h.settled, m)
 	}
-	m.done = append(m.done, rpc.Settled{Seq: it.seq, Count: it.count})
+	m.done = append(m.done, rpc.DeliveryID{Seq: it.seq, Attempts: it.count})
 }
 
 // answer tells the links which of their outcomes are committed.
 func (h *shared) answer() {
 	for i, m := range h.settled {
 		if k := m.link; k != nil {
-			k.s.sayCommitted(&rpc.Committed{Sub: k.sub, Gen: k.gen, Items: m.done})
+			k.s.sayCommitted(&rpc.OutcomeAck{Sub: k.sub, Gen: k.gen, Items: m.done})
 		}
 		m.done = nil
 		h.settled[i] = nil

@@ -60,7 +60,7 @@ func compete(t *testing.T, w *world, g *registry, seed uint64) {
 			old.die()
 			if u.rnd.IntN(2) == 0 { // its next process is late
 				g.mu.Lock()
-				g.gone = append(g.gone, rpc.Incarnation{Router: "r3", Boot: old.boot})
+				g.gone = append(g.gone, rpc.RouterIncarnation{Router: "r3", Incarnation: old.boot})
 				g.mu.Unlock()
 				time.Sleep(time.Duration(u.rnd.IntN(2000)) * time.Millisecond)
 			}
@@ -109,18 +109,18 @@ type slink struct {
 func (c *competitors) Hello() *rpc.Hello {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return &rpc.Hello{Router: c.router, Boot: c.boot, Lane: c.lane}
+	return &rpc.Hello{Router: c.router, Incarnation: c.boot, Stream: c.lane}
 }
 
 func (c *competitors) Opened(s *rpc.Session, w *rpc.Welcome) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.session, c.lane = s, w.Lane
-	s.Send(&rpc.Window{Bytes: 1 << 40})
+	c.session, c.lane = s, w.Stream
+	s.Send(&rpc.DeliveryWindow{Bytes: 1 << 40})
 	for _, k := range c.links {
 		k.attach()
 	}
-	s.Send(&rpc.AllHeld{})
+	s.Send(&rpc.ReattachDone{})
 	s.Flush()
 }
 
@@ -130,15 +130,15 @@ func (k *slink) attach() {
 	outcomes := &rpc.Outcome{Sub: k.c.sub, Gen: k.gen}
 	for _, seq := range slices.Sorted(maps.Keys(k.held)) {
 		h := k.held[seq]
-		a.Held = append(a.Held, rpc.Held{Seq: seq, Count: h.count})
+		a.Unacked = append(a.Unacked, rpc.UnackedDelivery{Seq: seq, Attempts: h.count})
 		if h.outcome != 0 {
-			outcomes.Items = append(outcomes.Items, rpc.OutcomeItem{Seq: seq, Count: h.count, State: h.outcome})
+			outcomes.Items = append(outcomes.Items, rpc.OutcomeItem{Seq: seq, Attempts: h.count, State: h.outcome})
 		}
 	}
 	k.c.session.Send(a)
 	k.c.session.Send(outcomes)
 	if k.leaving {
-		k.c.session.Send(&rpc.Leave{Sub: k.c.sub, Gen: k.gen})
+		k.c.session.Send(&rpc.Detach{Sub: k.c.sub, Gen: k.gen})
 	}
 }
 
@@ -158,10 +158,10 @@ func (c *competitors) Received(_ *rpc.Session, list []rpc.Message) {
 		switch m := m.(type) {
 		case *rpc.Deliver:
 			c.delivered(m)
-		case *rpc.Committed:
+		case *rpc.OutcomeAck:
 			k := c.links[m.Gen]
 			for _, x := range m.Items {
-				if k == nil || k.held[x.Seq] == nil || k.held[x.Seq].count != x.Count || k.held[x.Seq].outcome == 0 {
+				if k == nil || k.held[x.Seq] == nil || k.held[x.Seq].count != x.Attempts || k.held[x.Seq].outcome == 0 {
 					continue
 				}
 				if k.held[x.Seq].outcome == rpc.Accepted {
@@ -169,13 +169,13 @@ func (c *competitors) Received(_ *rpc.Session, list []rpc.Message) {
 				}
 				k.drop(x.Seq)
 			}
-		case *rpc.Left:
+		case *rpc.Detached:
 			k := c.links[m.Gen]
 			for seq := range k.held {
 				k.drop(seq)
 			}
 			delete(c.links, m.Gen)
-		case *rpc.Ended:
+		case *rpc.LinkEnded:
 			c.t.Errorf("ended: %+v", m)
 		}
 	}
@@ -210,7 +210,7 @@ func (c *competitors) delivered(d *rpc.Deliver) {
 	}
 	c.got[d.Seq] = true
 	c.with[d.Seq] = k
-	k.held[d.Seq] = &holding{count: d.Count}
+	k.held[d.Seq] = &holding{count: d.Attempts}
 }
 
 // act has links come, settle and go.
@@ -234,7 +234,7 @@ func (c *competitors) act() {
 		k.leaving = c.rnd.IntN(60) == 0
 		k.settle(c.rnd.IntN(20))
 		if k.leaving {
-			c.session.Send(&rpc.Leave{Sub: c.sub, Gen: k.gen})
+			c.session.Send(&rpc.Detach{Sub: c.sub, Gen: k.gen})
 		}
 	}
 	c.session.Flush()
@@ -247,7 +247,7 @@ func (k *slink) settle(n int) {
 		if h.outcome != 0 || len(m.Items) >= n && !k.leaving {
 			continue
 		}
-		item := rpc.OutcomeItem{Seq: seq, Count: h.count, State: rpc.Accepted}
+		item := rpc.OutcomeItem{Seq: seq, Attempts: h.count, State: rpc.Accepted}
 		switch k.c.rnd.IntN(20) {
 		case 0:
 			item.State = rpc.Released

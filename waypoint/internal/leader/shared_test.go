@@ -15,7 +15,7 @@ import (
 func (w *world) share(address string, limits rpc.Limits) uint64 {
 	w.t.Helper()
 	w.subs++
-	w.request(rpc.OpCursors, rpc.CursorsRequest{Start: []rpc.StartCursor{{Sub: w.subs, Address: address, Owner: "operator", Name: address, Limits: limits, Shared: true}}}, nil)
+	w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Start: []rpc.StartCursor{{Sub: w.subs, Address: address, Owner: "operator", Name: address, Limits: limits, Shared: true}}}, nil)
 	if !w.cursor(w.subs).Shared {
 		w.t.Fatal("the cursor is not shared")
 	}
@@ -36,7 +36,7 @@ func (a *agent) attachAll(sub uint64, links int, credit uint64) {
 	for i := range links {
 		a.attach(sub, uint64(i)+1, credit)
 	}
-	a.say(&rpc.AllHeld{})
+	a.say(&rpc.ReattachDone{})
 }
 
 // TestSharedAmongAll: each message goes to one link, whoever has least, at whichever router.
@@ -177,12 +177,12 @@ func TestSharedUndeliverableHere(t *testing.T) {
 		// A new leader is told by the routers.
 		w.restart()
 		a, b = w.reopen(a), w.reopen(b)
-		a.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 10, Held: []rpc.Held{{Seq: 3}}, Parked: []uint64{1, 2}}, &rpc.AllHeld{})
-		b.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 10, Held: []rpc.Held{{Seq: 2, Count: 1}, {Seq: 4}}, Parked: []uint64{1}}, &rpc.AllHeld{})
+		a.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []rpc.UnackedDelivery{{Seq: 3}}, Parked: []uint64{1, 2}}, &rpc.ReattachDone{})
+		b.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []rpc.UnackedDelivery{{Seq: 2, Attempts: 1}, {Seq: 4}}, Parked: []uint64{1}}, &rpc.ReattachDone{})
 		if more := append(a.deliveries(), b.deliveries()...); len(more) > 0 {
 			t.Errorf("got %+v", more)
 		}
-		b.outcome(sub, 1, rpc.Released, 0, rpc.Deliver{Seq: 2, Count: 1})
+		b.outcome(sub, 1, rpc.Released, 0, rpc.Deliver{Seq: 2, Attempts: 1})
 		a.attach(sub, 2, 1)
 		a.want("attached 1.2 backlog 4", "deliver 1.2 #1 one again")
 		b.want("committed 1.1 2", "deliver 1.1 #2 two count 1 again")
@@ -200,7 +200,7 @@ func TestSharedLeave(t *testing.T) {
 		before := w.raft.count()
 		for gen := uint64(2); gen < 100; gen++ {
 			a.attach(sub, gen, 1)
-			a.say(&rpc.Leave{Sub: sub, Gen: gen - 1})
+			a.say(&rpc.Detach{Sub: sub, Gen: gen - 1})
 			a.want(fmt.Sprintf("attached 1.%d backlog 1", gen), fmt.Sprintf("left 1.%d", gen-1), fmt.Sprintf("deliver 1.%d #1 one again", gen))
 		}
 		if n := w.raft.count() - before; n != 0 {
@@ -209,7 +209,7 @@ func TestSharedLeave(t *testing.T) {
 		// An outcome before it is committed first.
 		w.raft.set(func(f *fakeRaft) { f.hold = true })
 		a.accept(sub, 99, rpc.Deliver{Seq: 1})
-		a.say(&rpc.Leave{Sub: sub, Gen: 99})
+		a.say(&rpc.Detach{Sub: sub, Gen: 99})
 		a.want()
 		w.raft.release()
 		a.want("committed 1.99 1", "left 1.99")
@@ -226,7 +226,7 @@ func TestSharedLeave(t *testing.T) {
 		a.attachAll(sub, 1, 1)
 		a.want("attached 1.1 backlog 1", "deliver 1.1 #2 two")
 		// What somebody was there for is not.
-		a.say(&rpc.Leave{Sub: sub, Gen: 1})
+		a.say(&rpc.Detach{Sub: sub, Gen: 1})
 		time.Sleep(2 * time.Second)
 		w.restart()
 		a = w.reopen(a)
@@ -254,17 +254,17 @@ func TestSharedSessionLost(t *testing.T) {
 		// Of one link it has both, of the other one was lost on its way; and one is settled.
 		a = w.reopen(a)
 		a.attach(sub, 1, 0, held(got[1]...)...)
-		a.say(&rpc.Attach{Sub: sub, Gen: 2, Held: held(got[2][1])})
+		a.say(&rpc.Attach{Sub: sub, Gen: 2, Unacked: held(got[2][1])})
 		a.accept(sub, 2, got[2][1])
 		if more := by(a.deliveries()); len(more) != 0 {
 			t.Errorf("got %+v", more)
 		}
-		a.say(&rpc.AllHeld{})
+		a.say(&rpc.ReattachDone{})
 		wantSeqs(t, b, fmt.Sprint(got[2][0].Seq, "!"))
 		// The same router's next process knows of nothing.
 		a.lost()
 		c := w.agent("a", 2)
-		c.say(&rpc.AllHeld{})
+		c.say(&rpc.ReattachDone{})
 		time.Sleep(time.Second)
 		wantSeqs(t, b, fmt.Sprint(got[1][0].Seq, "! ", got[1][1].Seq, "!"))
 		w.settle()
@@ -291,14 +291,14 @@ func TestG04SharedLeaderChange(t *testing.T) {
 		w.restart()
 		a = w.reopen(a)
 		a.attach(sub, 1, 10, held(fromA...)...)
-		a.say(&rpc.AllHeld{})
+		a.say(&rpc.ReattachDone{})
 		a.accept(sub, 1, fromA[0])
 		a.publishN("jobs", 1, 10)
 		wantSeqs(t, a, "9")
 		time.Sleep(10 * time.Second) // b has a lease
 		wantSeqs(t, a, "")
 		g.mu.Lock()
-		g.gone = []rpc.Incarnation{{Router: "b", Boot: 7}}
+		g.gone = []rpc.RouterIncarnation{{Router: "b", Incarnation: 7}}
 		g.mu.Unlock()
 		time.Sleep(time.Second)
 		want := ""
@@ -328,7 +328,7 @@ func TestSharedWindow(t *testing.T) {
 		b.attachAll(sub, 1, 10)
 		b.publishN("jobs", 4, 1000)
 		wantSeqs(t, b, "1 2 3 4")
-		a.say(&rpc.Window{Bytes: 1500})
+		a.say(&rpc.DeliveryWindow{Bytes: 1500})
 		b.publishN("jobs", 4, 1000)
 		wantSeqs(t, a, "5 6")
 		wantSeqs(t, b, "7 8")
@@ -393,7 +393,7 @@ func TestSharedGivenUp(t *testing.T) {
 		if cur := w.cursor(sub); cur.Backlog.Messages != 10 || cur.ByCause[4].Messages == 0 {
 			t.Errorf("cursor %+v", cur)
 		}
-		a.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 100}, &rpc.AllHeld{})
+		a.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 100}, &rpc.ReattachDone{})
 		wantSeqs(t, a, "11! 12! 13!")
 	})
 }
@@ -451,7 +451,7 @@ func TestSharedOneOfTwoIsGone(t *testing.T) {
 		d.hear()
 		a.lost()
 		b.lost()
-		w.agent("a", 2).say(&rpc.AllHeld{})
+		w.agent("a", 2).say(&rpc.ReattachDone{})
 		time.Sleep(time.Second)
 		wantSeqs(t, d, fmt.Sprint(got[0].Seq, "!"))
 	})
@@ -471,13 +471,13 @@ func TestSharedExpiredElsewhere(t *testing.T) {
 		w.restart()
 		a = w.reopen(a)
 		a.attach(sub, 1, 5, held(first...)...)
-		a.say(&rpc.AllHeld{})
+		a.say(&rpc.ReattachDone{})
 		time.Sleep(4 * time.Second)
 		a.outcome(sub, 1, rpc.Released, 0, first[0])
 		w.settle()
 		b = w.reopen(b)
 		b.attach(sub, 1, 1, held(second...)...)
-		b.say(&rpc.AllHeld{})
+		b.say(&rpc.ReattachDone{})
 		b.accept(sub, 1, second...)
 		w.settle()
 		if cur := w.cursor(sub); cur.Confirmed.Messages != 1 || cur.GivenUp.Messages != 1 {
@@ -493,7 +493,7 @@ func TestSharedIdle(t *testing.T) {
 		limits := rpc.Limits{ExpiresAfterMS: 60_000}
 		used, unused, backlog, forever := w.share("used", limits), w.share("unused", limits), w.share("backlog", limits), w.share("forever", rpc.Limits{})
 		a := w.agent("a", 1)
-		a.say(&rpc.AllHeld{})
+		a.say(&rpc.ReattachDone{})
 		a.publish("backlog", "one")
 		idle := func(want ...uint64) {
 			t.Helper()
@@ -511,7 +511,7 @@ func TestSharedIdle(t *testing.T) {
 			a.publish("used", "something")
 			got := a.deliveries()
 			a.accept(used, gen+1, got...)
-			a.say(&rpc.Leave{Sub: used, Gen: gen + 1})
+			a.say(&rpc.Detach{Sub: used, Gen: gen + 1})
 			time.Sleep(10 * time.Second)
 		}
 		time.Sleep(10 * time.Second)
@@ -519,20 +519,20 @@ func TestSharedIdle(t *testing.T) {
 		time.Sleep(time.Minute)
 		idle(used, unused)
 		a.publish("unused", "something after all")
-		var out rpc.CursorsResponse
-		w.request(rpc.OpCursors, rpc.CursorsRequest{EndIdle: []uint64{used, unused, 77}}, &out)
+		var out rpc.UpdateCursorsResponse
+		w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{EndIdle: []uint64{used, unused, 77}}, &out)
 		if len(out.Refused) != 1 || out.Refused[0].Sub != unused {
 			t.Errorf("refused are %+v, want what has a backlog now", out.Refused)
 		}
 		// An operator's removal asks only whether something is kept: whoever is there loses nothing.
 		a.attach(forever, 1, 1)
 		w.settle()
-		w.request(rpc.OpCursors, rpc.CursorsRequest{EndIdle: []uint64{forever}, EndEmpty: []uint64{backlog}}, &out)
+		w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{EndIdle: []uint64{forever}, EndEmpty: []uint64{backlog}}, &out)
 		if len(out.Refused) != 2 {
 			t.Errorf("refused are %+v, want what has a link, and what has a backlog", out.Refused)
 		}
-		out = rpc.CursorsResponse{}
-		w.request(rpc.OpCursors, rpc.CursorsRequest{EndEmpty: []uint64{forever, 77}}, &out)
+		out = rpc.UpdateCursorsResponse{}
+		w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{EndEmpty: []uint64{forever, 77}}, &out)
 		if len(out.Refused) != 0 {
 			t.Errorf("refused are %+v", out.Refused)
 		}
@@ -568,7 +568,7 @@ func TestG01NothingIsTakenForAQueueThatIsNotThere(t *testing.T) {
 		w.start("jobs", rpc.Limits{})
 		a := w.agent("a", 1)
 		queued := func(n uint64) {
-			a.say(&rpc.Publish{Items: []rpc.PublishItem{{N: n, Queued: true, Address: "jobs", Payload: []byte("job")}}})
+			a.say(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: n, ToQueue: true, Address: "jobs", Payload: []byte("job")}}})
 		}
 		queued(1)
 		if said := a.hear(); !strings.Contains(said, "removed") {
@@ -591,13 +591,13 @@ func TestWhyWhileARouterIsAway(t *testing.T) {
 		b.publishN("jobs", 6, 10)
 		wantSeqs(t, a, "1")
 		for _, seq := range []uint64{3, 5} {
-			w.giveUp(rpc.GiveUpRequest{Sub: sub, Seq: seq})
+			w.giveUp(rpc.DropMessagesRequest{Sub: sub, Seq: seq})
 		}
 		w.restart()
 		b = w.reopen(b)
 		b.attachAll(sub, 1, 10)
 		b.publishN("jobs", 1, 10)
-		if s := w.stats(sub); stalledBy(s) != rpc.StallAway {
+		if s := w.stats(sub); stalledBy(s) != rpc.StallAwaitingRouter {
 			t.Errorf("stats %+v", s)
 		}
 	})

@@ -14,19 +14,19 @@ const (
 func refusalBytes(f *rpc.Refusal) int { return 48 + len(f.Condition) + len(f.Subscription) }
 
 // sayAnswers answers publishes, in as many messages as it takes.
-func (s *session) sayAnswers(a *rpc.Answers) {
+func (s *session) sayAnswers(a *rpc.PublishAck) {
 	from, bytes := 0, 0
-	for i := range a.Except {
-		x := &a.Except[i]
+	for i := range a.Exceptions {
+		x := &a.Exceptions[i]
 		if bytes += 16; x.Refusal != nil {
 			bytes += refusalBytes(x.Refusal)
 		}
-		if bytes >= listBytes && i+1 < len(a.Except) {
-			s.say(&rpc.Answers{Through: x.N, Except: a.Except[from : i+1]})
+		if bytes >= listBytes && i+1 < len(a.Exceptions) {
+			s.say(&rpc.PublishAck{Through: x.StreamSeq, Exceptions: a.Exceptions[from : i+1]})
 			from, bytes = i+1, 0
 		}
 	}
-	s.say(&rpc.Answers{Through: a.Through, Except: a.Except[from:]})
+	s.say(&rpc.PublishAck{Through: a.Through, Exceptions: a.Exceptions[from:]})
 }
 
 // boundRefused takes from refusals, which a Welcome must list all, who is to blame, once what was said of that is enough.
@@ -40,9 +40,9 @@ func boundRefused(list []rpc.RefusedPublish) {
 }
 
 // sayCommitted tells that outcomes are in the state.
-func (s *session) sayCommitted(c *rpc.Committed) {
+func (s *session) sayCommitted(c *rpc.OutcomeAck) {
 	for len(c.Items) > settledItems {
-		s.say(&rpc.Committed{Sub: c.Sub, Gen: c.Gen, Items: c.Items[:settledItems]})
+		s.say(&rpc.OutcomeAck{Sub: c.Sub, Gen: c.Gen, Items: c.Items[:settledItems]})
 		c.Items = c.Items[settledItems:]
 	}
 	s.say(c)

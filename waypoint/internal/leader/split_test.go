@@ -19,13 +19,13 @@ type sizes struct {
 func (s *sizes) Send(m rpc.Message) {
 	n := 0
 	switch m := m.(type) {
-	case *rpc.Answers:
-		for _, x := range m.Except {
+	case *rpc.PublishAck:
+		for _, x := range m.Exceptions {
 			if n += 10; x.Refusal != nil {
 				n += 40 + len(x.Refusal.Condition) + len(x.Refusal.Subscription)
 			}
 		}
-	case *rpc.Topics:
+	case *rpc.TopicStatus:
 		for _, x := range m.Refusing {
 			n += 40 + len(x.Address) + len(x.Refusal.Condition) + len(x.Refusal.Subscription)
 		}
@@ -33,7 +33,7 @@ func (s *sizes) Send(m rpc.Message) {
 		for _, x := range m.Refused {
 			n += 40 + len(x.Refusal.Condition) + len(x.Refusal.Subscription)
 		}
-	case *rpc.Committed:
+	case *rpc.OutcomeAck:
 		n = 15 * len(m.Items)
 	}
 	s.largest = max(s.largest, n)
@@ -48,22 +48,22 @@ func TestWhatIsListedIsSplit(t *testing.T) {
 		const topics, each = 600, 10
 		name := strings.Repeat("n", 2049)
 		address := func(i int) string { return fmt.Sprintf("%s%04d", strings.Repeat("a", 1020), i) }
-		var q rpc.CursorsRequest
+		var q rpc.UpdateCursorsRequest
 		for i := range topics {
 			q.Start = append(q.Start, rpc.StartCursor{Sub: uint64(i) + 1, Address: address(i), Owner: "me", Name: name, Limits: rpc.Limits{MaxMessages: 1, Overflow: rpc.OverflowReject}})
 		}
 		w.request(rpc.OpCursors, q, nil)
 		open := func(a *agent) (*agent, *sizes) {
 			v := &sizes{Session: a}
-			a.s = w.server.open(v, &rpc.Hello{Router: a.name, Boot: a.boot, Lane: a.lane, Term: 1})
+			a.s = w.server.open(v, &rpc.Hello{Router: a.name, Incarnation: a.boot, Stream: a.lane, Term: 1})
 			w.settle()
 			return a, v
 		}
 		a, v := open(&agent{w: w, name: "r1", boot: 1})
-		p := &rpc.Publish{}
+		p := &rpc.PublishBatch{}
 		for i := range topics * each {
 			a.n++
-			p.Items = append(p.Items, rpc.PublishItem{N: a.n, Address: address(i / each), Payload: []byte("x")})
+			p.Items = append(p.Items, rpc.PublishItem{StreamSeq: a.n, Address: address(i / each), Payload: []byte("x")})
 		}
 		a.say(p)
 		check := func(v *sizes, refused, refusing int) {
@@ -72,25 +72,25 @@ func TestWhatIsListedIsSplit(t *testing.T) {
 			answers, addresses := map[uint64]bool{}, map[string]bool{}
 			for _, m := range v.list {
 				switch m := m.(type) {
-				case *rpc.Answers:
-					for _, x := range m.Except {
-						if answers[x.N] || x.N <= through || x.N > m.Through || x.Refusal.Subscription != name {
-							t.Fatalf("%d is answered in a message through %d, after one through %d", x.N, m.Through, through)
+				case *rpc.PublishAck:
+					for _, x := range m.Exceptions {
+						if answers[x.StreamSeq] || x.StreamSeq <= through || x.StreamSeq > m.Through || x.Refusal.Subscription != name {
+							t.Fatalf("%d is answered in a message through %d, after one through %d", x.StreamSeq, m.Through, through)
 						}
-						answers[x.N] = true
+						answers[x.StreamSeq] = true
 					}
 					through = m.Through
-				case *rpc.Topics:
+				case *rpc.TopicStatus:
 					for _, x := range m.Refusing {
 						addresses[x.Address] = true
 					}
 				case *rpc.Welcome:
 					for _, x := range m.Refused {
-						answers[x.N] = true
+						answers[x.StreamSeq] = true
 					}
 				}
 			}
-			if v.largest > rpc.MaxBody/2 || len(answers) != refused || len(addresses) != refusing {
+			if v.largest > rpc.MaxPacketBytes/2 || len(answers) != refused || len(addresses) != refusing {
 				t.Errorf("the largest message has %d bytes; %d refusals, %d topics; want %d and %d", v.largest, len(answers), len(addresses), refused, refusing)
 			}
 		}
@@ -102,7 +102,7 @@ func TestWhatIsListedIsSplit(t *testing.T) {
 
 		// The same publishes again, to the same leader: the answers come from the state.
 		v.list, v.largest = nil, 0
-		w.server.receive(v.Session.(*agent).s, []rpc.Message{&rpc.Publish{Items: p.Items[:1]}})
+		w.server.receive(v.Session.(*agent).s, []rpc.Message{&rpc.PublishBatch{Items: p.Items[:1]}})
 		w.settle()
 		check(v, topics*(each-1), 0)
 	})
@@ -122,12 +122,12 @@ func TestMuchHeldIsTakenInParts(t *testing.T) {
 		w.restart()
 		v := &sizes{Session: &agent{w: w, name: "r2", boot: 1, lane: c.lane}}
 		c = v.Session.(*agent)
-		c.s = w.server.open(v, &rpc.Hello{Router: "r2", Boot: 1, Lane: c.lane, Term: 1})
+		c.s = w.server.open(v, &rpc.Hello{Router: "r2", Incarnation: 1, Stream: c.lane, Term: 1})
 		w.settle()
-		c.say(&rpc.Window{Bytes: 1 << 40})
+		c.say(&rpc.DeliveryWindow{Bytes: 1 << 40})
 		h := held(d[10:]...)
-		c.say(&rpc.HeldBefore{Sub: sub, Gen: 1, Held: h[:4000], Parked: []uint64{1, 2, 3, 4}}, &rpc.HeldBefore{Sub: sub, Gen: 1, Held: h[4000:9000]},
-			&rpc.Attach{Sub: sub, Gen: 1, Credit: 100, Held: h[9000:], Parked: []uint64{5, 6, 7, 8, 9, 10}})
+		c.say(&rpc.AttachPrefix{Sub: sub, Gen: 1, Unacked: h[:4000], Parked: []uint64{1, 2, 3, 4}}, &rpc.AttachPrefix{Sub: sub, Gen: 1, Unacked: h[4000:9000]},
+			&rpc.Attach{Sub: sub, Gen: 1, Credit: 100, Unacked: h[9000:], Parked: []uint64{5, 6, 7, 8, 9, 10}})
 		if s := w.stats(sub); s.InFlight != n-10 || s.Parked != 10 {
 			t.Fatalf("stats %+v", s)
 		}
@@ -137,7 +137,7 @@ func TestMuchHeldIsTakenInParts(t *testing.T) {
 		c.accept(sub, 1, d[10:]...)
 		settled := 0
 		for _, m := range v.list {
-			if m, ok := m.(*rpc.Committed); ok {
+			if m, ok := m.(*rpc.OutcomeAck); ok {
 				settled += len(m.Items)
 				if len(m.Items) > settledItems {
 					t.Errorf("%d in one message", len(m.Items))

@@ -114,7 +114,7 @@ func TestRemovedAndBack(t *testing.T) {
 			if removed {
 				said.Limits.Overflow = rpc.OverflowDropOldest
 			}
-			w.request(rpc.OpCursors, rpc.CursorsRequest{Limits: []rpc.CursorLimits{said}}, nil)
+			w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{said}}, nil)
 			w.settle()
 		}
 		say(true, 10, "s1")

@@ -73,11 +73,11 @@ func readStats(m *shard.Machine, rates *rates, s *rpc.CursorStats, clock Clock) 
 		return false, nil
 	}
 	s.Messages, s.Bytes = cur.Backlog.Messages, cur.Backlog.Bytes
-	s.Confirmed, s.GivenUp = cur.Confirmed.Messages, cur.GivenUp.Messages
-	s.Captured = s.Confirmed + s.GivenUp + s.Messages
-	s.Unheard = cur.Gap.Messages + cur.Missed.Messages
+	s.Acked, s.Dropped = cur.Confirmed.Messages, cur.GivenUp.Messages
+	s.Stored = s.Acked + s.Dropped + s.Messages
+	s.Unreported = cur.Gap.Messages + cur.Missed.Messages
 	if cur.Cut != 0 {
-		s.Cut, s.CutTime, s.Missed = cur.Cut.String(), clock.Timeline().Wall(cur.CutTime), cur.Missed.Messages
+		s.SuspendCause, s.SuspendedAt, s.Skipped = cur.Cut.String(), clock.Timeline().Wall(cur.CutTime), cur.Missed.Messages
 	}
 	s.Floor = cur.Floor.Seq
 	for cause, t := range cur.ByCause {
@@ -94,10 +94,10 @@ func readStats(m *shard.Machine, rates *rates, s *rpc.CursorStats, clock Clock) 
 	}
 	old, err := readOldest(m, s.Sub)
 	if old.is {
-		s.OldestMS = uint64(age(clock, old.time))
+		s.OldestMs = uint64(age(clock, old.time))
 	}
 	s.LostSince = clock.Timeline().Wall(cur.LostSince)
 	s.Lost = rpc.Amount(lost(&cur))
-	s.Outlook = rates.outlook(&cur, time.Now(), time.Duration(s.OldestMS)*time.Millisecond)
+	s.Forecast = rates.outlook(&cur, time.Now(), time.Duration(s.OldestMs)*time.Millisecond)
 	return true, err
 }

@@ -20,15 +20,15 @@ func (r *reign) topicChanged(t *topic) {
 }
 
 // subState is what a subscriber is told.
-func (r *reign) subState(c *cursor, old oldest) rpc.SubState {
+func (r *reign) subState(c *cursor, old oldest) rpc.SubscriptionStatus {
 	cur, _ := r.m.Cursor(c.sub)
-	s := rpc.SubState{
+	s := rpc.SubscriptionStatus{
 		Messages: cur.Backlog.Messages, Bytes: cur.Backlog.Bytes,
 		GapVersion: cur.Gap.Version, GapMessages: cur.Gap.Messages + cur.Missed.Messages, GapTotal: forIt(&cur),
-		Limits: toPeerLimits(cur.Limits), Paused: uint64(r.pausedUntil(c)),
+		Limits: toPeerLimits(cur.Limits), PausedUntil: uint64(r.pausedUntil(c)),
 	}
 	if old.is {
-		s.OldestMS = uint64(age(r.l.cfg.Raft, old.time))
+		s.OldestMs = uint64(age(r.l.cfg.Raft, old.time))
 	}
 	return s
 }
@@ -82,7 +82,7 @@ func (r *reign) material(c *cursor, t *telling, b shard.Totals) bool {
 		return a == 0 && b > 0 || b-a > a/10
 	}
 	return differs(was.Messages, b.Messages) || differs(was.Bytes, b.Bytes) || was.GapVersion != c.gap ||
-		was.Limits != toPeerLimits(c.limits) || was.Paused != uint64(r.pausedUntil(c)) || c.until != everything && differs(was.GapTotal, r.givenUp(c.sub))
+		was.Limits != toPeerLimits(c.limits) || was.PausedUntil != uint64(r.pausedUntil(c)) || c.until != everything && differs(was.GapTotal, r.givenUp(c.sub))
 }
 
 func (r *reign) givenUp(sub uint64) uint64 {
@@ -126,7 +126,7 @@ func (r *reign) sayState(c *cursor, t *telling, old oldest) {
 		c.shared.tellAll(t.told)
 		return
 	}
-	c.link.s.say(&rpc.State{Sub: c.sub, Gen: c.link.gen, State: t.told})
+	c.link.s.say(&rpc.StatusUpdate{Sub: c.sub, Gen: c.link.gen, Status: t.told})
 }
 
 // tickEvery is how often a reign looks after what nothing else wakes it for.

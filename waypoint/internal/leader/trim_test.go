@@ -132,7 +132,7 @@ func TestTrimWhatWasGivenUp(t *testing.T) {
 type registry struct {
 	mu    sync.Mutex
 	ended []uint64
-	gone  []rpc.Incarnation
+	gone  []rpc.RouterIncarnation
 	idle  []uint64 // told last
 	fail  int
 	asked [][]uint64
@@ -145,10 +145,10 @@ func (g *registry) Idle(_ context.Context, subs []uint64) error {
 	return nil
 }
 
-func (g *registry) Gone(_ context.Context, routers []rpc.Incarnation) ([]rpc.Incarnation, error) {
+func (g *registry) Gone(_ context.Context, routers []rpc.RouterIncarnation) ([]rpc.RouterIncarnation, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return slices.DeleteFunc(slices.Clone(routers), func(i rpc.Incarnation) bool { return !slices.Contains(g.gone, i) }), nil
+	return slices.DeleteFunc(slices.Clone(routers), func(i rpc.RouterIncarnation) bool { return !slices.Contains(g.gone, i) }), nil
 }
 
 func (g *registry) Ended(_ context.Context, subs []uint64) ([]uint64, error) {
@@ -217,8 +217,8 @@ func TestStats(t *testing.T) {
 			t.Fatalf("stats %+v", out)
 		}
 		s := out.Stats[0]
-		if s.Messages != 48 || s.Captured != 60 || s.Confirmed != 1 || s.GivenUp != 11 || s.Causes["max-messages"] != 10 ||
-			s.Causes["rejected"] != 1 || s.OldestMS != 30_000 || s.InFlight != 0 || s.Router != "r2" || s.Head != 60 || s.Floor != 12 {
+		if s.Messages != 48 || s.Stored != 60 || s.Acked != 1 || s.Dropped != 11 || s.Causes["max-messages"] != 10 ||
+			s.Causes["rejected"] != 1 || s.OldestMs != 30_000 || s.InFlight != 0 || s.Router != "r2" || s.Head != 60 || s.Floor != 12 {
 			t.Errorf("stats %+v", s)
 		}
 		if s.Pinned != 48*164 {

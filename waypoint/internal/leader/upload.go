@@ -11,7 +11,7 @@ import (
 type upload struct {
 	s      *session
 	number uint64
-	parts  []*rpc.Part
+	parts  []*rpc.UploadPart
 	taken  uint64 // where those end that are in the command; 0: none are
 }
 
@@ -22,8 +22,8 @@ type keeping struct {
 }
 
 // uploaded queues a part for a turn.
-func (r *reign) uploaded(s *session, m *rpc.Part) {
-	if m.Upload == 0 || len(m.Payload) == 0 || len(m.Payload) > rpc.PartBytes {
+func (r *reign) uploaded(s *session, m *rpc.UploadPart) {
+	if m.Upload == 0 || len(m.Payload) == 0 || len(m.Payload) > rpc.MaxPartBytes {
 		r.reset(s, "a part of a message is empty, too large, or of no upload")
 		return
 	}
@@ -98,10 +98,10 @@ func (t *turn) endUpload(x shard.DropUpload) bool {
 // whole says whether all is kept of what a publish says to have uploaded. If not, its router is wrong, and would be again in another session.
 func (r *reign) whole(t *turn, s *session, item *rpc.PublishItem) bool {
 	if item.Upload == 0 {
-		return item.Rest == 0
+		return item.TailSize == 0
 	}
 	there := r.m.Upload(s.lane, item.Upload)
-	return t.endUpload(shard.DropUpload{Lane: s.lane, Upload: item.Upload}) && there == item.Rest && there > 0
+	return t.endUpload(shard.DropUpload{Lane: s.lane, Upload: item.Upload}) && there == item.TailSize && there > 0
 }
 
 // takeParts adds parts to the command, of all uploads in turns: one in any case, and up to a quarter of a command of them where publishes leave room.
@@ -134,12 +134,12 @@ func (r *reign) takeParts(t *turn) {
 }
 
 // takePart adds a part to the command, if it is its upload's next one and may be kept. Others are answered at once, by what the state has.
-func (r *reign) takePart(t *turn, u *upload, m *rpc.Part) bool {
+func (r *reign) takePart(t *turn, u *upload, m *rpc.UploadPart) bool {
 	stored := r.m.Upload(u.s.lane, u.number)
 	next := max(stored, u.taken)
 	if m.Offset < next {
 		if u.taken == 0 {
-			u.s.say(&rpc.Stored{Upload: u.number, Through: stored})
+			u.s.say(&rpc.UploadAck{Upload: u.number, Through: stored})
 		}
 		return false
 	}
@@ -152,7 +152,7 @@ func (r *reign) takePart(t *turn, u *upload, m *rpc.Part) bool {
 		if stored > 0 {
 			r.drops = append(r.drops, shard.DropUpload{Lane: u.s.lane, Upload: u.number})
 		}
-		u.s.say(&rpc.Stored{Upload: u.number, Refusal: refusal})
+		u.s.say(&rpc.UploadAck{Upload: u.number, Refusal: refusal})
 		u.forget()
 		return false
 	}
@@ -164,7 +164,7 @@ func (r *reign) takePart(t *turn, u *upload, m *rpc.Part) bool {
 
 // refusesPart says why a part is not kept, nil if it is. With its first part a message is admitted, or not; what comes later is refused only
 // for want of disk, so that what may never be whole does not take the last of it.
-func (r *reign) refusesPart(t *turn, m *rpc.Part, first bool) *rpc.Refusal {
+func (r *reign) refusesPart(t *turn, m *rpc.UploadPart, first bool) *rpc.Refusal {
 	pressed := r.pressureRefusal()
 	switch {
 	case pressed != nil && (first || pressed.Reason == rpc.ReasonDisk):
@@ -173,7 +173,7 @@ func (r *reign) refusesPart(t *turn, m *rpc.Part, first bool) *rpc.Refusal {
 		return nil
 	case m.Offset != 0:
 		// Its beginning was refused, or went with something that its router should know of.
-		return &rpc.Refusal{Condition: condLimit, Reason: rpc.ReasonVoid}
+		return &rpc.Refusal{Condition: condLimit, Reason: rpc.ReasonCanceled}
 	}
 	// How large it becomes is not known: there must be room for what there is of it.
 	at := r.topicsOn(m.Address) // its own: who selects has to see its beginning first
@@ -197,10 +197,10 @@ func (r *reign) partsApplied(t *turn) {
 	for _, u := range t.parts {
 		if u.taken != 0 {
 			u.taken = 0
-			u.s.say(&rpc.Stored{Upload: u.number, Through: r.m.Upload(u.s.lane, u.number)})
+			u.s.say(&rpc.UploadAck{Upload: u.number, Through: r.m.Upload(u.s.lane, u.number)})
 		}
 	}
 }
 
 // partBytes is what a part that waits takes.
-func partBytes(m *rpc.Part) int64 { return int64(len(m.Payload) + len(m.Address) + 64) }
+func partBytes(m *rpc.UploadPart) int64 { return int64(len(m.Payload) + len(m.Address) + 64) }

@@ -16,7 +16,7 @@ import (
 
 // part uploads one part of that many bytes.
 func (a *agent) part(upload, offset uint64, size int) {
-	a.say(&rpc.Part{Upload: upload, Offset: offset, Address: "news", Payload: partAt(offset, size)})
+	a.say(&rpc.UploadPart{Upload: upload, Offset: offset, Address: "news", Payload: partAt(offset, size)})
 }
 
 // partAt is what a large message has from an offset on: bytes that say where they belong.
@@ -31,7 +31,7 @@ func partAt(offset uint64, size int) []byte {
 // large publishes the beginning of a message whose rest was uploaded.
 func (a *agent) large(upload, rest uint64, beginning string) {
 	a.n++
-	a.say(&rpc.Publish{Items: []rpc.PublishItem{{N: a.n, Address: "news", Payload: []byte(beginning), Upload: upload, Rest: rest}}})
+	a.say(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: a.n, Address: "news", Payload: []byte(beginning), Upload: upload, TailSize: rest}}})
 }
 
 // TestALargeMessage shows the conversation: parts ahead, then the beginning; the beginning out, and the rest as it is asked for.
@@ -53,8 +53,8 @@ func TestALargeMessage(t *testing.T) {
 		if b := w.cursor(sub).Backlog; b != shard.Size(1504) {
 			t.Errorf("backlog %v", b)
 		}
-		c.say(&rpc.Fetch{Sub: sub, Gen: 1, Seq: 2, Bytes: 1200})
-		c.say(&rpc.Fetch{Sub: sub, Gen: 1, Seq: 2, Offset: 1200, Bytes: 1200})
+		c.say(&rpc.FetchTail{Sub: sub, Gen: 1, Seq: 2, Bytes: 1200})
+		c.say(&rpc.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: 1200, Bytes: 1200})
 		c.want("piece 1.1 #2 0+1200", "piece 1.1 #2 1200+300")
 		if !bytes.Equal(c.pieces, partAt(0, 1500)) {
 			t.Error("the pieces are not the message")
@@ -80,7 +80,7 @@ func TestG05AnUploadOutlivesItsLeader(t *testing.T) {
 		w.raft.release()
 		w.restart()
 		p = w.reopen(p)
-		p.say(&rpc.Uploads{Live: []uint64{1}})
+		p.say(&rpc.ActiveUploads{Uploads: []uint64{1}})
 		p.part(1, 100, 100)
 		p.part(1, 200, 100)
 		p.want("welcome lane 1 last 0", "upload 1 stored 200", "upload 1 stored 300")
@@ -93,7 +93,7 @@ func TestG05AnUploadOutlivesItsLeader(t *testing.T) {
 		// What a router holds it may ask for at any leader, and before that has looked up what it holds.
 		w.restart()
 		c = w.reopen(c)
-		c.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 10, Held: []rpc.Held{{Seq: 2}}}, &rpc.Fetch{Sub: sub, Gen: 1, Seq: 2, Offset: 50, Bytes: 1000})
+		c.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []rpc.UnackedDelivery{{Seq: 2}}}, &rpc.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: 50, Bytes: 1000})
 		c.want("welcome lane 2 last 0", "attached 1.1 backlog 1", "piece 1.1 #2 50+250")
 		if !bytes.Equal(c.pieces, partAt(50, 250)) {
 			t.Error("the pieces are not the message")
@@ -126,7 +126,7 @@ func TestG07ALargeMessageIsAdmittedWithItsFirstPart(t *testing.T) {
 		w.start("other", rpc.Limits{})
 		// Only where the disk is full an upload goes no further, and gives back what it has taken.
 		p.hear()
-		p.say(&rpc.Part{Upload: 4, Address: "other", Payload: make([]byte, 100)})
+		p.say(&rpc.UploadPart{Upload: 4, Address: "other", Payload: make([]byte, 100)})
 		p.want("topics", "upload 4 stored 100")
 		set(rpc.LevelFull, rpc.ReasonDisk)
 		p.part(4, 100, 100)
@@ -164,7 +164,7 @@ func TestUploadsThatNobodyWantsAreDropped(t *testing.T) {
 		p.part(3, 0, 100) // in flight
 		p.part(3, 100, 100)
 		p.part(4, 0, 100)
-		p.say(&rpc.Uploads{Live: []uint64{2, 4}})
+		p.say(&rpc.ActiveUploads{Uploads: []uint64{2, 4}})
 		p.part(5, 0, 100)
 		w.raft.release()
 		if got := fmt.Sprint(w.machine.Uploads(p.lane), w.machine.Uploads(other.lane)); got != "[{2 100} {4 100} {5 100}] [{1 7}]" {
@@ -176,7 +176,7 @@ func TestUploadsThatNobodyWantsAreDropped(t *testing.T) {
 		}
 		// In a session that begins with none, nothing is left of the last one.
 		p = w.reopen(p)
-		p.say(&rpc.Uploads{})
+		p.say(&rpc.ActiveUploads{})
 		w.settle()
 		if list := w.machine.Uploads(p.lane); len(list) != 0 {
 			t.Errorf("uploads %v", list)
@@ -216,11 +216,11 @@ func TestAPublishThatIsNotWholeIsRefused(t *testing.T) {
 		p.large(1, 100, "none")
 		p.large(0, 1<<63, "no upload")
 		p.want("answers through 1 refused 1(void)", "answers through 2 refused 2(void)", "answers through 3 refused 3(void)")
-		item := rpc.PublishItem{N: 4, Address: "news", Payload: []byte("head"), Upload: 2, Rest: 100}
+		item := rpc.PublishItem{StreamSeq: 4, Address: "news", Payload: []byte("head"), Upload: 2, TailSize: 100}
 		again := item
-		again.N = 5
+		again.StreamSeq = 5
 		p.n = 5
-		p.say(&rpc.Publish{Items: []rpc.PublishItem{item, again}})
+		p.say(&rpc.PublishBatch{Items: []rpc.PublishItem{item, again}})
 		p.want("answers through 5 refused 5(void)")
 		p.publish("news", "6", "7", "8")
 		p.want("answers through 8")
@@ -240,7 +240,7 @@ func TestAMissingPartResetsTheSession(t *testing.T) {
 			t.Errorf("ended with %q", why)
 		}
 		p = w.agent("r2", 1)
-		p.part(1, 0, rpc.PartBytes+1)
+		p.part(1, 0, rpc.MaxPartBytes+1)
 		if p.why() == "" {
 			t.Error("a part may be as large as it likes")
 		}
@@ -256,9 +256,9 @@ func TestPartsAndPublishesShareCommands(t *testing.T) {
 		x.publish("news", "first")
 		const parts = 16
 		for i := range uint64(parts) {
-			p.part(1, i*rpc.PartBytes, rpc.PartBytes)
+			p.part(1, i*rpc.MaxPartBytes, rpc.MaxPartBytes)
 		}
-		q.part(1, 0, rpc.PartBytes)
+		q.part(1, 0, rpc.MaxPartBytes)
 		x.publish("news", "small")
 		before := w.raft.count()
 		w.raft.release()
@@ -273,7 +273,7 @@ func TestPartsAndPublishesShareCommands(t *testing.T) {
 		x.publish("news", "second")
 		x.publishN("news", 5000, 1000)
 		for i := range uint64(4) {
-			p.part(2, i*rpc.PartBytes, rpc.PartBytes)
+			p.part(2, i*rpc.MaxPartBytes, rpc.MaxPartBytes)
 		}
 		before = w.raft.count()
 		w.raft.release()
@@ -287,27 +287,27 @@ func TestPartsAndPublishesShareCommands(t *testing.T) {
 
 // TestG07PartsThatWaitAreCounted like publishes: to what a session may have waiting, and to the node's memory.
 func TestG07PartsThatWaitAreCounted(t *testing.T) {
-	inWorld(t, func(c *Config) { c.InboxBytes = 4 * rpc.PartBytes }, func(t *testing.T, w *world) {
+	inWorld(t, func(c *Config) { c.InboxBytes = 4 * rpc.MaxPartBytes }, func(t *testing.T, w *world) {
 		p := w.agent("r1", 1)
 		w.raft.set(func(f *fakeRaft) { f.hold = true })
 		p.part(1, 0, 1) // in flight
 		for i := range uint64(3) {
-			p.part(2+i, 0, rpc.PartBytes)
+			p.part(2+i, 0, rpc.MaxPartBytes)
 		}
 		pass(t, w)
-		if waits := w.leader.Status().WaitingBytes; waits < 3*rpc.PartBytes || waits != w.memory.Used() {
+		if waits := w.leader.Status().WaitingBytes; waits < 3*rpc.MaxPartBytes || waits != w.memory.Used() {
 			t.Errorf("%d bytes wait, the node counts %d", waits, w.memory.Used())
 		}
-		p.say(&rpc.Uploads{Live: []uint64{1, 4}})
-		if waits := w.leader.Status().WaitingBytes; waits > rpc.PartBytes+100 {
+		p.say(&rpc.ActiveUploads{Uploads: []uint64{1, 4}})
+		if waits := w.leader.Status().WaitingBytes; waits > rpc.MaxPartBytes+100 {
 			t.Errorf("%d bytes wait after two uploads were given up", waits)
 		}
-		p.part(4, rpc.PartBytes, rpc.PartBytes)
-		p.part(4, 2*rpc.PartBytes, rpc.PartBytes)
+		p.part(4, rpc.MaxPartBytes, rpc.MaxPartBytes)
+		p.part(4, 2*rpc.MaxPartBytes, rpc.MaxPartBytes)
 		if why := p.why(); why != "" {
 			t.Fatalf("the session has ended: %s", why)
 		}
-		p.part(4, 3*rpc.PartBytes, rpc.PartBytes)
+		p.part(4, 3*rpc.MaxPartBytes, rpc.MaxPartBytes)
 		if why := p.why(); !strings.Contains(why, "more publishes than fit") {
 			t.Errorf("the session has ended: %q", why)
 		}
@@ -340,18 +340,18 @@ func TestG07ALargeMessageTakesLittleMemory(t *testing.T) {
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 10)
 		before, most := used(), uint64(0)
-		for at := uint64(0); at < size; at += rpc.PartBytes {
-			p.part(1, at, rpc.PartBytes)
+		for at := uint64(0); at < size; at += rpc.MaxPartBytes {
+			p.part(1, at, rpc.MaxPartBytes)
 			if at%(8<<20) == 0 {
 				most = max(most, used())
 			}
 		}
 		p.large(1, size, "head")
 		c.hear()
-		for at := uint64(0); at < size; at += rpc.MaxFetch {
+		for at := uint64(0); at < size; at += rpc.MaxFetchBytes {
 			c.pieces = nil
-			c.say(&rpc.Fetch{Sub: sub, Gen: 1, Seq: 2, Offset: at, Bytes: rpc.MaxFetch})
-			if !bytes.Equal(c.pieces, partAt(at, rpc.MaxFetch)) {
+			c.say(&rpc.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: at, Bytes: rpc.MaxFetchBytes})
+			if !bytes.Equal(c.pieces, partAt(at, rpc.MaxFetchBytes)) {
 				t.Fatalf("the pieces from %d on are not the message", at)
 			}
 			if at%(8<<20) == 0 {

@@ -36,7 +36,7 @@ func (r *reign) stalls(cur *shard.Cursor) (list []rpc.Stall) {
 	}
 	if t := r.topics[cur.Topic]; t != nil {
 		if f, refuses := t.refusing[cur.Sub]; refuses {
-			list = append(list, rpc.Stall{Reason: rpc.StallRefuses, Count: f.Used, Limit: f.Limit})
+			list = append(list, rpc.Stall{Reason: rpc.StallRefusing, Count: f.Used, Limit: f.Limit})
 		}
 	}
 	return list
@@ -127,10 +127,10 @@ func (r *reign) stall(cur *shard.Cursor, c *cursor) rpc.Stall {
 	case whyCredit:
 		s.Reason = rpc.StallNoCredit
 	case whyInFlight:
-		s.Reason, s.Limit = rpc.StallUnconfirmed, uint64(c.maxInFlight())
+		s.Reason, s.Limit = rpc.StallUnacked, uint64(c.maxInFlight())
 	case whyFloor:
 		if c.flight.len() == 0 {
-			return rpc.Stall{Reason: rpc.StallAway}
+			return rpc.Stall{Reason: rpc.StallAwaitingRouter}
 		}
 		if c.flight.first().stage == moving {
 			return rpc.Stall{} // moveStall says why, if it lasts
@@ -143,9 +143,9 @@ func (r *reign) stall(cur *shard.Cursor, c *cursor) rpc.Stall {
 		_, away := r.awaited[c]
 		switch n := c.flight.in(parked); {
 		case s.Count > 0:
-			s.Reason = rpc.StallUnconfirmed
+			s.Reason = rpc.StallUnacked
 		case n == 0 && away:
-			return rpc.Stall{Reason: rpc.StallAway}
+			return rpc.Stall{Reason: rpc.StallAwaitingRouter}
 		case n == 0 && c.flight.in(moving) > 0:
 			return rpc.Stall{}
 		default:

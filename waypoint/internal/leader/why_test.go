@@ -126,7 +126,7 @@ func TestWhySlowReader(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
 		sub := w.start("news", rpc.Limits{})
 		p, c := w.agent("r1", 1), w.narrow("r2")
-		c.say(&rpc.Window{Bytes: 15})
+		c.say(&rpc.DeliveryWindow{Bytes: 15})
 		c.attach(sub, 1, 100)
 		p.publishN("news", 5, 10)
 		if n := len(c.deliveries()); n != 2 {
@@ -135,7 +135,7 @@ func TestWhySlowReader(t *testing.T) {
 		if got := showStalls(w.stats(sub).Stalls); got != "slow-reader #0 0/0" {
 			t.Fatalf("nothing flows because of [%s]", got)
 		}
-		c.say(&rpc.Window{Bytes: 1000})
+		c.say(&rpc.DeliveryWindow{Bytes: 1000})
 		if got := showStalls(w.stats(sub).Stalls); got != "unconfirmed #1 5/0" {
 			t.Fatalf("nothing flows because of [%s]", got)
 		}

@@ -200,8 +200,8 @@ func (w *world) start(address string, limits rpc.Limits) uint64 {
 func (w *world) startSome(address, selector string, limits rpc.Limits) uint64 {
 	w.t.Helper()
 	w.subs++
-	var out rpc.CursorsResponse
-	w.request(rpc.OpCursors, rpc.CursorsRequest{Start: []rpc.StartCursor{{Sub: w.subs, Address: address, Selector: selector, Owner: "me",
+	var out rpc.UpdateCursorsResponse
+	w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Start: []rpc.StartCursor{{Sub: w.subs, Address: address, Selector: selector, Owner: "me",
 		Name: fmt.Sprint("s", w.subs), Limits: limits}}}, &out)
 	if len(out.Refused) > 0 {
 		w.t.Fatalf("start: %+v", out)
@@ -211,13 +211,13 @@ func (w *world) startSome(address, selector string, limits rpc.Limits) uint64 {
 
 func (w *world) setLimits(sub uint64, limits rpc.Limits) {
 	w.t.Helper()
-	w.request(rpc.OpCursors, rpc.CursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: limits}}}, nil)
+	w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: limits}}}, nil)
 	w.settle()
 }
 
 func (w *world) end(sub uint64) {
 	w.t.Helper()
-	w.request(rpc.OpCursors, rpc.CursorsRequest{End: []uint64{sub}}, nil)
+	w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{End: []uint64{sub}}, nil)
 	w.settle()
 }
 

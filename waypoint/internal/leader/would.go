@@ -9,7 +9,7 @@ import (
 
 // answerWould says what limits would cost. It takes as long as a turn may take for ages, and leaves the rest for another request.
 func (r *reign) answerWould(q *request) {
-	var out rpc.WouldGiveUpResponse
+	var out rpc.DryRunLimitsResponse
 	began := r.l.cfg.Clock()
 	for _, x := range q.would.Limits {
 		messages, causes := uint64(0), map[string]rpc.Amount{}
@@ -85,7 +85,7 @@ func (r *reign) answerTry(q *request) {
 	clear(r.found) // holds for one turn
 	g, t := giveUp{in: *q.try}, &turn{}
 	g.take(r, t, &cur)
-	out := rpc.TryGiveUpResponse{Gone: g.gone}
+	out := rpc.DryRunDropResponse{Gone: g.gone}
 	for i := range t.cmd.GiveUp {
 		x := t.cmd.GiveUp[i].Totals()
 		out.Messages += x.Messages

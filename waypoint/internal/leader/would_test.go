@@ -16,8 +16,8 @@ func TestWhatLimitsWouldGiveUp(t *testing.T) {
 		causes := ""
 		ask := func(sub uint64, l rpc.Limits) uint64 {
 			t.Helper()
-			var out rpc.WouldGiveUpResponse
-			w.request(rpc.OpWouldGiveUp, rpc.WouldGiveUpRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: l}}}, &out)
+			var out rpc.DryRunLimitsResponse
+			w.request(rpc.OpWouldGiveUp, rpc.DryRunLimitsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: l}}}, &out)
 			if len(out.Messages) != 1 {
 				t.Fatalf("%+v", out)
 			}
@@ -51,12 +51,12 @@ func TestWhatLimitsWouldGiveUp(t *testing.T) {
 		if ask(sub, rpc.Limits{MaxMessages: 80, Overflow: rpc.OverflowSuspend}); causes != fmt.Sprintf("map[max-messages:{19 %d}]", 19*size) {
 			t.Errorf("of the newest, by cause: %s", causes)
 		}
-		if s := w.stats(sub); s.Messages != 99 || s.GivenUp != 0 {
+		if s := w.stats(sub); s.Messages != 99 || s.Dropped != 0 {
 			t.Errorf("asking has changed something: %+v", s)
 		}
 		w.setLimits(sub, rpc.Limits{MaxMessages: 80})
 		w.settle()
-		if s := w.stats(sub); s.GivenUp != 19 {
+		if s := w.stats(sub); s.Dropped != 19 {
 			t.Errorf("%+v", s)
 		}
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed|rpc.FlagUndeliverable, rpc.Deliver{Seq: 3})
@@ -81,31 +81,31 @@ func TestWhatAnOperatorWouldGiveUp(t *testing.T) {
 		before := w.raft.count()
 		for _, test := range []struct {
 			name               string
-			in                 rpc.GiveUpRequest
+			in                 rpc.DropMessagesRequest
 			messages, inFlight uint64
 			gone               bool
 		}{
-			{"all", rpc.GiveUpRequest{Through: 1 << 60}, 9, 3, false},
-			{"a part", rpc.GiveUpRequest{Through: 3}, 2, 2, false},
-			{"one", rpc.GiveUpRequest{Seq: 7}, 1, 0, false},
-			{"one in flight", rpc.GiveUpRequest{Seq: 1}, 1, 1, false},
-			{"a confirmed one", rpc.GiveUpRequest{Seq: 2}, 0, 0, true},
+			{"all", rpc.DropMessagesRequest{Through: 1 << 60}, 9, 3, false},
+			{"a part", rpc.DropMessagesRequest{Through: 3}, 2, 2, false},
+			{"one", rpc.DropMessagesRequest{Seq: 7}, 1, 0, false},
+			{"one in flight", rpc.DropMessagesRequest{Seq: 1}, 1, 1, false},
+			{"a confirmed one", rpc.DropMessagesRequest{Seq: 2}, 0, 0, true},
 		} {
 			test.in.Sub = sub
-			want := rpc.TryGiveUpResponse{Amount: rpc.Amount{Messages: test.messages, Bytes: test.messages * shard.MessageBytes(10)}, InFlight: test.inFlight, Gone: test.gone}
-			var got rpc.TryGiveUpResponse
+			want := rpc.DryRunDropResponse{Amount: rpc.Amount{Messages: test.messages, Bytes: test.messages * shard.MessageBytes(10)}, InFlight: test.inFlight, Gone: test.gone}
+			var got rpc.DryRunDropResponse
 			if w.request(rpc.OpTryGiveUp, test.in, &got); got != want {
 				t.Errorf("%s: %+v, want %+v", test.name, got, want)
 			}
 		}
 		w.settle()
-		if s := w.stats(sub); s.Messages != 9 || s.GivenUp != 0 || w.raft.count() != before {
+		if s := w.stats(sub); s.Messages != 9 || s.Dropped != 0 || w.raft.count() != before {
 			t.Errorf("asking has changed something: %+v, %d commands", s, w.raft.count()-before)
 		}
-		if got := w.giveUp(rpc.GiveUpRequest{Sub: sub, Through: 1 << 60}); got.Total != 9 {
+		if got := w.giveUp(rpc.DropMessagesRequest{Sub: sub, Through: 1 << 60}); got.Total != 9 {
 			t.Errorf("given up: %+v", got)
 		}
-		if err := w.tryRequest(rpc.OpTryGiveUp, rpc.GiveUpRequest{Sub: 99, Seq: 1}, nil); err == nil || !strings.Contains(err.Error(), "no cursor") {
+		if err := w.tryRequest(rpc.OpTryGiveUp, rpc.DropMessagesRequest{Sub: 99, Seq: 1}, nil); err == nil || !strings.Contains(err.Error(), "no cursor") {
 			t.Errorf("of nobody's backlog: %v", err)
 		}
 	})

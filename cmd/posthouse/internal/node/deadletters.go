@@ -53,7 +53,7 @@ func (a *adminServer) requeue(r *http.Request) (any, error) {
 		return nil, badRequest("count: %d is below 0", in.Count)
 	}
 	if in.Count == 0 {
-		in.Count = rpc.PeekMost
+		in.Count = rpc.MaxPeekMessages
 	}
 	s, err := a.find(r.Context(), ref(r))
 	if err != nil {

@@ -55,7 +55,7 @@ func (a *adminServer) peek(r *http.Request) (any, error) {
 		return nil, err
 	}
 	var got rpc.PeekResponse
-	request := rpc.PeekRequest{Sub: s.ID, From: at, Count: int(min(count, rpc.PeekMost))}
+	request := rpc.PeekRequest{Sub: s.ID, From: at, Count: int(min(count, rpc.MaxPeekMessages))}
 	if err := a.node.waypoint.AskShard(r.Context(), s.Shard, rpc.OpPeek, request, &got); err != nil {
 		return nil, err
 	}
@@ -95,7 +95,7 @@ func (a *adminServer) skip(r *http.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return a.giveUp(r, rpc.GiveUpRequest{Seq: seq})
+	return a.giveUp(r, rpc.DropMessagesRequest{Seq: seq})
 }
 
 // purge gives up the backlog, up to a position that whoever asks has seen; what has come since stays.
@@ -104,10 +104,10 @@ func (a *adminServer) purge(r *http.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return a.giveUp(r, rpc.GiveUpRequest{Through: through})
+	return a.giveUp(r, rpc.DropMessagesRequest{Through: through})
 }
 
-func (a *adminServer) giveUp(r *http.Request, request rpc.GiveUpRequest) (any, error) {
+func (a *adminServer) giveUp(r *http.Request, request rpc.DropMessagesRequest) (any, error) {
 	dry, err := dryRun(r)
 	if err != nil {
 		return nil, err
@@ -124,11 +124,11 @@ func (a *adminServer) giveUp(r *http.Request, request rpc.GiveUpRequest) (any, e
 	}
 	request.Sub = s.ID
 	if dry {
-		var would rpc.TryGiveUpResponse
+		var would rpc.DryRunDropResponse
 		err := a.node.waypoint.AskShard(r.Context(), s.Shard, rpc.OpTryGiveUp, request, &would)
 		return admin.GivenUp{Name: s.Name, Messages: would.Messages, Gone: would.Gone, DryRun: true, Bytes: would.Bytes, InFlight: would.InFlight}, err
 	}
-	var got rpc.GiveUpResponse
+	var got rpc.DropMessagesResponse
 	if err := a.node.waypoint.AskShard(r.Context(), s.Shard, rpc.OpGiveUp, request, &got); err != nil {
 		return nil, err
 	}

@@ -13,13 +13,13 @@ func addOutlook(s *admin.Subscription, x *rpc.CursorStats) {
 	if x.Lost.Messages > 0 {
 		s.Lost = &admin.Lost{Messages: x.Lost.Messages, Bytes: x.Lost.Bytes, Since: timeOf(x.LostSince)}
 	}
-	o := x.Outlook
+	o := x.Forecast
 	if o == nil {
 		return
 	}
-	s.Outlook = &admin.Outlook{Over: seconds(o.OverMS), In: rateView(o.In), Out: rateView(o.Out), Limit: o.Limit}
+	s.Outlook = &admin.Outlook{Over: seconds(o.WindowMs), In: rateView(o.In), Out: rateView(o.Out), Limit: o.Limit}
 	if o.Limit != "" {
-		s.Outlook.LimitIn = seconds(o.LeftMS)
+		s.Outlook.LimitIn = seconds(o.RemainingMs)
 	}
 }
 

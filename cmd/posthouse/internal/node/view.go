@@ -53,24 +53,24 @@ func subscriptionView(i *meta.Info) admin.Subscription {
 		Created: time.UnixMilli(i.Created).UTC(), Limits: limitsView(i.Limits), Attached: i.Router, Error: i.StatsError, Why: whyView(i),
 		AutoCreated: i.AutoCreated, Reason: i.Reason, Deleted: timeOf(i.Deleted), DeletedUntil: timeOf(i.DeletedUntil),
 	}
-	if i.Missed != (rpc.Missed{}) {
+	if i.Missed != (rpc.PartitionLoss{}) {
 		s.Isolated = &admin.Isolated{AtMost: i.Missed.AtMost, Unheard: i.Missed.AtMost - min(i.Missed.AtMost, i.Heard.AtMost), Unknown: i.Missed.Unknown}
 	}
 	if i.Router == "" && !i.Kept && i.State == meta.Active.String() {
 		s.Left = timeOf(i.Left)
 	}
 	if x := i.Stats; x != nil {
-		s.Messages, s.Bytes, s.InFlight, s.Captured, s.Confirmed, s.GivenUp = x.Messages, x.Bytes, x.InFlight, x.Captured, x.Confirmed, x.GivenUp
-		s.Causes, s.Unheard, s.Pinned, s.Head = x.Causes, x.Unheard, x.Pinned, x.Head
+		s.Messages, s.Bytes, s.InFlight, s.Captured, s.Confirmed, s.GivenUp = x.Messages, x.Bytes, x.InFlight, x.Stored, x.Acked, x.Dropped
+		s.Causes, s.Unheard, s.Pinned, s.Head = x.Causes, x.Unreported, x.Pinned, x.Head
 		if i.Kept {
 			s.Kept, s.Links = true, x.Links
 		}
-		if x.Cut != "" {
-			s.CutOff = &admin.CutOff{Cause: x.Cut, Since: time.UnixMilli(x.CutTime).UTC(), Missed: x.Missed}
+		if x.SuspendCause != "" {
+			s.CutOff = &admin.CutOff{Cause: x.SuspendCause, Since: time.UnixMilli(x.SuspendedAt).UTC(), Missed: x.Skipped}
 		}
 		addOutlook(&s, x)
 		if x.Messages > 0 {
-			s.OldestAge = (time.Duration(x.OldestMS) * time.Millisecond).String()
+			s.OldestAge = (time.Duration(x.OldestMs) * time.Millisecond).String()
 		}
 	}
 	return s

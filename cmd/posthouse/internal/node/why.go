@@ -136,7 +136,7 @@ func (a *adminServer) diagnoseAlone(ctx context.Context, ref meta.Ref, lost stri
 	if own := a.withoutLeader(ctx, shard); own != "" {
 		lost = own
 	}
-	return admin.Diagnosis{Name: name, Text: lost, Why: []admin.Why{{Reason: string(rpc.StallNoMajority), Text: lost}}}, nil
+	return admin.Diagnosis{Name: name, Text: lost, Why: []admin.Why{{Reason: string(rpc.StallNoQuorum), Text: lost}}}, nil
 }
 
 // clientOf finds the connection that has a subscription's link; nil if that can't be had.
@@ -177,12 +177,12 @@ func (a *adminServer) client(ctx context.Context, node string, l *admin.Link) *a
 func whyView(i *meta.Info) (list []admin.Why) {
 	if i.Unkept {
 		text := fmt.Sprintf("the policy no longer keeps %q: nobody gets what is left until it does again (`posthouse policy`), or `posthouse subscription rm --now` removes it", i.Address)
-		list = append(list, admin.Why{Reason: string(rpc.StallNotKept), Text: text})
+		list = append(list, admin.Why{Reason: string(rpc.StallNotQueue), Text: text})
 	}
 	if i.Stats == nil {
 		if i.ShardLost {
 			text := fmt.Sprintf("shard %d has no leader that a majority follows: %s", i.Shard, i.StatsError)
-			list = append(list, admin.Why{Reason: string(rpc.StallNoMajority), Text: text})
+			list = append(list, admin.Why{Reason: string(rpc.StallNoQuorum), Text: text})
 		}
 		return list
 	}
@@ -232,7 +232,7 @@ func stallText(i *meta.Info, s *rpc.Stall) string {
 			return "the client gives no credit"
 		}
 		return fmt.Sprintf("the client gives no credit, and has %s unconfirmed, %s", messages(s.Count), oldest)
-	case rpc.StallUnconfirmed:
+	case rpc.StallUnacked:
 		if s.Limit == 0 {
 			return fmt.Sprintf("all is delivered, and %s unconfirmed, %s", messages(s.Count), oldest)
 		}
@@ -245,13 +245,13 @@ func stallText(i *meta.Info, s *rpc.Stall) string {
 		return fmt.Sprintf("message %d has %d bytes, but the receiver's max-message-size is %d (%s too large in all): "+
 			"attach a receiver with a higher limit, or drop the message with `posthouse subscription skip`",
 			s.Seq, s.Size, s.Limit, messages(s.Count))
-	case rpc.StallAway:
+	case rpc.StallAwaitingRouter:
 		return "a node that may hold the messages is away: they wait until it says so, or is known to be gone"
 	case rpc.StallSlowReader:
 		return "the client's node has as much for its clients as it takes: they read too slowly"
 	case rpc.StallDeadLetters:
 		return fmt.Sprintf("%s can't go to the dead letters for %s: %s", messages(s.Count), since(s.Since), s.Detail)
-	case rpc.StallRefuses:
+	case rpc.StallRefusing:
 		return fmt.Sprintf("its publishers are refused: the backlog is at its limit (%d of %d)", s.Count, s.Limit)
 	}
 	return string(s.Reason)
