@@ -33,4 +33,4 @@ func divide(memory int64, shards uint32) shares {
 }
 
 // knownMessages is how many messages of one producer fit, whose window is said to be that long: one page of it more is remembered.
-func (s *shares) knownMessages() uint64 { return uint64(s.known / shard.KnownBytes(1) * 8 / 9) }
+func (s *shares) knownMessages() uint64 { return uint64(s.known / shard.DedupBytes(1) * 8 / 9) }

@@ -44,9 +44,9 @@ func (m *Machine) since(c *cursor) int64 {
 	return 0
 }
 
-// Since is a time before which a subscription's backlog has no message, as far as is known without reading storage, in elapsed milliseconds. It is only known for those
+// OldestTimeBound is a time before which a subscription's backlog has no message, as far as is known without reading storage, in elapsed milliseconds. It is only known for those
 // with a max-age, and the less near that is the more the oldest message may be younger.
-func (m *Machine) Since(sub uint64) int64 {
+func (m *Machine) OldestTimeBound(sub uint64) int64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if c := m.cursors[sub]; c != nil {
@@ -59,7 +59,7 @@ func (m *Machine) Since(sub uint64) int64 {
 func (m *Machine) noteOldest(c *cursor, time int64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.cursors[c.sub] == c && c.place[byAge] != 0 && time > c.since {
+	if m.cursors[c.sub] == c && c.heapIndex[byAge] != 0 && time > c.since {
 		m.setAge(c, time)
 	}
 }
@@ -86,7 +86,7 @@ func (m *Machine) Reschedule(timeline *clustertime.Timeline) {
 	defer m.mu.Unlock()
 	m.timeline = timeline
 	for _, c := range m.cursors {
-		if c.place[byAge] != 0 {
+		if c.heapIndex[byAge] != 0 {
 			m.setAge(c, c.since)
 		}
 	}
@@ -131,20 +131,20 @@ func (m *Machine) NextAgeDeadline() (int64, bool) {
 		return 0, true
 	}
 	if c := m.ages.top(); c != nil {
-		return int64(c.key[byAge]), true
+		return int64(c.heapKey[byAge]), true
 	}
 	return 0, false
 }
 
-// Expired calls visit with the subscriptions whose oldest message has passed its max-age at now, not more than most at a time and each
+// ScanMaxAge calls visit with the subscriptions whose oldest message has passed its max-age at now, not more than most at a time and each
 // once, those first that have waited longest, and moves the deadlines of the others on. visit says how many of them it has dealt with, from the first on, and whether
 // to go on; then it is called again, also with none, as long as there are more to be looked at. Those that it has not dealt with come
 // first the next time, and the others last. Expired reads storage, at most once for each of most between two calls of visit.
-func (m *Machine) Expired(now int64, most int, visit func(subs []uint64) (dealt int, more bool)) error {
+func (m *Machine) ScanMaxAge(now int64, limit int, visit func(subs []uint64) (dealt int, more bool)) error {
 	var look ageLook
 	defer func() { m.endLook(&look, now) }()
 	for {
-		due, more := m.due(now, most)
+		due, more := m.due(now, limit)
 		if len(due) == 0 && !more {
 			return nil
 		}
@@ -184,16 +184,16 @@ type dueCursor struct {
 
 // due takes cursors whose deadline has come, those first that have waited longest since then or since they were looked at last, and parks
 // those without backlog; more says that there may be more.
-func (m *Machine) due(now int64, most int) (due []dueCursor, more bool) {
+func (m *Machine) due(now int64, limit int) (due []dueCursor, more bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.unparkLocked()
-	for n := 0; n < most; n++ {
+	for n := 0; n < limit; n++ {
 		c := m.ages.top()
-		if c != nil && c.key[byAge] > uint64(max(now, 0)) {
+		if c != nil && c.heapKey[byAge] > uint64(max(now, 0)) {
 			c = nil
 		}
-		if waits, since := m.overdue.front(); waits != nil && (c == nil || since < c.key[byAge]) {
+		if waits, since := m.overdue.front(); waits != nil && (c == nil || since < c.heapKey[byAge]) {
 			c = waits
 			m.overdue.pop()
 		}
@@ -203,7 +203,7 @@ func (m *Machine) due(now int64, most int) (due []dueCursor, more bool) {
 		m.ages.remove(c)
 		c.due = 0
 		if c.backlog() == (Totals{}) {
-			if c.cut.cause == 0 {
+			if c.suspension.cause == 0 {
 				m.park(c)
 			}
 			continue
@@ -265,7 +265,7 @@ func (m *Machine) moveOn(look *ageLook, due []dueCursor, now int64) (expired []*
 
 // unranked says whether a cursor that was taken out is still nowhere.
 func (m *Machine) unranked(c *cursor) bool {
-	return m.cursors[c.sub] == c && !c.parked && c.limits.MaxAge > 0 && c.place[byAge] == 0 && c.due == 0
+	return m.cursors[c.sub] == c && !c.parked && c.limits.MaxAge > 0 && c.heapIndex[byAge] == 0 && c.due == 0
 }
 
 func (m *Machine) endLook(look *ageLook, now int64) {

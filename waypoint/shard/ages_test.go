@@ -11,16 +11,16 @@ import (
 func TestEveryoneThatHasExpiredHasItsTurn(t *testing.T) {
 	const all = 1000
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	for sub := uint64(1); sub <= all; sub++ {
 		r.start(sub, "a", Limits{MaxAge: time.Second + time.Duration(all-sub)*time.Millisecond}) // the last one first
 	}
-	r.publish(lane, "a", 1)
+	r.publish(stream, "a", 1)
 	r.now += 10_000
 	var order []uint64
 	look := func(deals int) (dealt int) {
 		t.Helper()
-		err := r.Expired(r.now, 10, func(subs []uint64) (int, bool) {
+		err := r.ScanMaxAge(r.now, 10, func(subs []uint64) (int, bool) {
 			if len(subs) > 10 {
 				t.Fatalf("%d at a time: %v", len(subs), subs)
 			}
@@ -61,9 +61,9 @@ func TestEveryoneThatHasExpiredHasItsTurn(t *testing.T) {
 	}
 	// In the midst of a look they may end and change.
 	var first []uint64
-	err := r.Expired(r.now, 10, func(subs []uint64) (int, bool) {
+	err := r.ScanMaxAge(r.now, 10, func(subs []uint64) (int, bool) {
 		first = slices.Clone(subs)
-		r.fits(Command{End: subs[:2], Limits: []SetLimits{{Sub: subs[2], Limits: Limits{MaxAge: time.Hour}}, {Sub: subs[3]}}})
+		r.fits(Command{DeleteCursor: subs[:2], SetLimits: []SetLimits{{Sub: subs[2], Limits: Limits{MaxAge: time.Hour}}, {Sub: subs[3]}}})
 		return 5, false
 	})
 	if err != nil {
@@ -74,7 +74,7 @@ func TestEveryoneThatHasExpiredHasItsTurn(t *testing.T) {
 		t.Errorf("%d are due, %v; want all but four: %v", len(got), err, first[:4])
 	}
 	var last []uint64
-	if err := r.Expired(r.now, 10, func(subs []uint64) (int, bool) { last = subs; return 0, false }); err != nil || len(last) == 0 {
+	if err := r.ScanMaxAge(r.now, 10, func(subs []uint64) (int, bool) { last = subs; return 0, false }); err != nil || len(last) == 0 {
 		t.Errorf("%v %v", last, err)
 	}
 }
@@ -83,11 +83,11 @@ func TestEveryoneThatHasExpiredHasItsTurn(t *testing.T) {
 func TestALookAfterARestartIsBounded(t *testing.T) {
 	const all = 300
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	for sub := uint64(1); sub <= all; sub++ {
 		address := string(rune('a'+sub%26)) + string(rune('a'+sub/26))
 		r.start(sub, address, Limits{MaxAge: time.Hour})
-		r.publish(lane, address, 1)
+		r.publish(stream, address, 1)
 	}
 	r.restart()
 	looks := 0
@@ -96,7 +96,7 @@ func TestALookAfterARestartIsBounded(t *testing.T) {
 			break
 		}
 		due, calls := r.dueNow(), 0
-		err := r.Expired(r.now, 16, func(subs []uint64) (int, bool) {
+		err := r.ScanMaxAge(r.now, 16, func(subs []uint64) (int, bool) {
 			if len(subs) > 0 {
 				t.Errorf("expired: %v", subs)
 			}
@@ -116,25 +116,25 @@ func TestALookAfterARestartIsBounded(t *testing.T) {
 // Whoever reads an oldest message spares others the look at it, and is not believed where somebody looks just then.
 func TestWhatIsReadOfAgesIsKnown(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{MaxAge: time.Hour})
 	r.start(2, "a", Limits{})
 	began := r.now
 	r.now += 1000
-	r.publish(lane, "a", 1)
-	if at := r.Since(1); at > began || r.Since(2) != 0 || r.Since(3) != 0 {
-		t.Errorf("since %d, %d, %d before anybody has read anything", at, r.Since(2), r.Since(3))
+	r.publish(stream, "a", 1)
+	if at := r.OldestTimeBound(1); at > began || r.OldestTimeBound(2) != 0 || r.OldestTimeBound(3) != 0 {
+		t.Errorf("since %d, %d, %d before anybody has read anything", at, r.OldestTimeBound(2), r.OldestTimeBound(3))
 	}
 	for sub := uint64(1); sub <= 2; sub++ {
 		if _, ok, err := r.Oldest(sub); !ok || err != nil {
 			t.Fatal(ok, err)
 		}
 	}
-	if at := r.Since(1); at != r.now || r.Since(2) != 0 {
-		t.Errorf("since %d and %d, want %d and 0", at, r.Since(2), r.now)
+	if at := r.OldestTimeBound(1); at != r.now || r.OldestTimeBound(2) != 0 {
+		t.Errorf("since %d and %d, want %d and 0", at, r.OldestTimeBound(2), r.now)
 	}
 	r.deadline(r.now + time.Hour.Milliseconds())
-	err := r.Expired(r.now+time.Hour.Milliseconds(), 9, func(subs []uint64) (int, bool) {
+	err := r.ScanMaxAge(r.now+time.Hour.Milliseconds(), 9, func(subs []uint64) (int, bool) {
 		if _, ok, err := r.Oldest(1); !ok || err != nil {
 			t.Fatal(ok, err)
 		}

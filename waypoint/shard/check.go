@@ -18,7 +18,7 @@ func (m *Machine) Check() error {
 func (m *Machine) check() error {
 	ids := map[uint64]int{} // of parts, and how many have them
 	for _, t := range m.topics {
-		if err := errors.Join(t.check(m.header), t.large.check(ids, m.sharers, m.header)); err != nil {
+		if err := errors.Join(t.check(m.header), t.tails.check(ids, m.partRefs, m.header)); err != nil {
 			return fmt.Errorf("%w: topic %d: %w", storage.ErrCorrupt, t.id, err)
 		}
 	}
@@ -30,12 +30,12 @@ func (m *Machine) check() error {
 	if err := m.checkPages(); err != nil {
 		return fmt.Errorf("%w: producers: %w", storage.ErrCorrupt, err)
 	}
-	for _, l := range m.lanes {
-		if err := errors.Join(l.check(m.header), l.uploads.check(ids, m.sharers, m.header)); err != nil {
+	for _, l := range m.streams {
+		if err := errors.Join(l.check(m.header), l.uploads.check(ids, m.partRefs, m.header)); err != nil {
 			return fmt.Errorf("%w: lane %d: %w", storage.ErrCorrupt, l.id, err)
 		}
 	}
-	for id, n := range m.sharers {
+	for id, n := range m.partRefs {
 		if n < 2 || ids[id] != n {
 			return fmt.Errorf("%w: parts %d are counted as those of %d messages and are of %d", storage.ErrCorrupt, id, n, ids[id])
 		}
@@ -49,20 +49,20 @@ func (t *topic) check(h HeaderRecord) error {
 		return fmt.Errorf("it has no cursor")
 	case t.id > h.LastTopic || t.head.Seq > h.LastSeq:
 		return fmt.Errorf("id %d or head %d is beyond the shard's counters", t.id, t.head.Seq)
-	case !t.head.behind(t.tail):
-		return fmt.Errorf("head %v is before tail %v", t.head, t.tail)
+	case !t.head.follows(t.trimmed):
+		return fmt.Errorf("head %v is before tail %v", t.head, t.trimmed)
 	}
-	if err := t.holes.check(t.tail, t.head); err != nil {
+	if err := t.holes.check(t.trimmed, t.head); err != nil {
 		return fmt.Errorf("holes: %w", err)
 	}
-	for _, x := range t.large {
-		if x.number <= t.tail.Seq || x.number > t.head.Seq || t.holes.holds(x.number) {
+	for _, x := range t.tails {
+		if x.number <= t.trimmed.Seq || x.number > t.head.Seq || t.holes.contains(x.number) {
 			return fmt.Errorf("there are parts of message %d, which was deleted or never there", x.number)
 		}
 	}
 	for _, c := range t.cursors {
-		if c.floor.Seq < t.tail.Seq && !c.needsNothing() {
-			return fmt.Errorf("tail %v is beyond the floor %v of subscription %d", t.tail, c.floor, c.sub)
+		if c.floor.Seq < t.trimmed.Seq && !c.needsNothing() {
+			return fmt.Errorf("tail %v is beyond the floor %v of subscription %d", t.trimmed, c.floor, c.sub)
 		}
 	}
 	return nil
@@ -72,8 +72,8 @@ func (t *topic) check(h HeaderRecord) error {
 func (s spans) check(begin, end Position) error {
 	for i := range s {
 		e := &s[i]
-		if !e.begin().behind(begin) || !e.end().behind(e.begin()) || !end.behind(e.end()) || e.At == e.Before {
-			return fmt.Errorf("%d..%d, totals %v to %v, is not between %v and %v", e.From, e.Through, e.Before, e.At, begin, end)
+		if !e.begin().follows(begin) || !e.end().follows(e.begin()) || !end.follows(e.end()) || e.After == e.Before {
+			return fmt.Errorf("%d..%d, totals %v to %v, is not between %v and %v", e.From, e.Through, e.Before, e.After, begin, end)
 		}
 		if e.Before.Messages == begin.Totals.Messages && (i == 0 || s[i-1].Cause == e.Cause) {
 			return fmt.Errorf("%d..%d touches what is before it", e.From, e.Through)
@@ -84,14 +84,14 @@ func (s spans) check(begin, end Position) error {
 }
 
 func (c *cursor) check() error {
-	head, settled := c.end(), c.confirmed
-	if !c.topic.head.behind(head) || c.cut.cause != 0 && c.lostSince == 0 {
+	head, settled := c.end(), c.acked
+	if !c.topic.head.follows(head) || c.suspension.cause != 0 && c.lostSince == 0 {
 		return fmt.Errorf("it is cut off at %v, since %d, and its topic ends at %v", head, c.lostSince, c.topic.head)
 	}
-	for _, t := range c.givenUp {
+	for _, t := range c.dropped {
 		settled = settled.Add(t)
 	}
-	if !head.behind(c.floor) || !c.floor.behind(c.start) || !head.Totals.Holds(c.done) {
+	if !head.follows(c.floor) || !c.floor.follows(c.start) || !head.Totals.Covers(c.done) {
 		return fmt.Errorf("start %v, floor %v, done %v and head %v are out of order", c.start, c.floor, c.done, head)
 	}
 	if err := c.ranges.check(c.floor, head); err != nil {
@@ -129,13 +129,13 @@ func (c *cursor) check() error {
 	return nil
 }
 
-func (l *lane) check(h HeaderRecord) error {
+func (l *publishStream) check(h HeaderRecord) error {
 	if l.id > h.LastLane {
 		return fmt.Errorf("its id is beyond the shard's counter")
 	}
 	for i, r := range l.refused {
-		if r.N > l.last || i > 0 && l.refused[i-1].N >= r.N {
-			return fmt.Errorf("refused number %d is out of order or beyond %d", r.N, l.last)
+		if r.Number > l.last || i > 0 && l.refused[i-1].Number >= r.Number {
+			return fmt.Errorf("refused number %d is out of order or beyond %d", r.Number, l.last)
 		}
 	}
 	return nil
@@ -149,7 +149,7 @@ func (m *Machine) checkPages() error {
 				return fmt.Errorf("producer %x of topic %d has %d pages and is called %x", id, t.id, len(p.pages), p.id)
 			}
 			for i, g := range p.pages {
-				if m.pages[g.number] != g || len(g.known) == 0 || g.number > m.header.LastSeq || i > 0 && p.pages[i-1].number >= g.number {
+				if m.pages[g.number] != g || len(g.seqs) == 0 || g.number > m.header.LastSeq || i > 0 && p.pages[i-1].number >= g.number {
 					return fmt.Errorf("page %d of %x is empty, unknown or out of order", g.number, id)
 				}
 			}

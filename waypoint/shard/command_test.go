@@ -15,55 +15,55 @@ func fullCommand() Command {
 	limits := Limits{MaxMessages: 5, MaxBytes: math.MaxUint64, MaxAge: time.Hour, MaxDeliveries: 3, MaxInFlight: 4,
 		AckTimeout: time.Second, ExpiresAfter: time.Minute, Overflow: Reject}
 	ranges := []Range{
-		{From: 1, Through: 9, Before: totals(1, 100), At: totals(4, 900)},
-		{From: 9, Through: 1, Before: totals(4, 900), At: totals(1, 100)}, // makes no sense, and passes
-		{From: math.MaxUint64, Through: 0, Before: totals(math.MaxUint64, 0), At: totals(0, math.MaxUint64)},
+		{From: 1, Through: 9, Before: totals(1, 100), After: totals(4, 900)},
+		{From: 9, Through: 1, Before: totals(4, 900), After: totals(1, 100)}, // makes no sense, and passes
+		{From: math.MaxUint64, Through: 0, Before: totals(math.MaxUint64, 0), After: totals(0, math.MaxUint64)},
 	}
 	refusal := Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: 1, Limit: 2, Used: 3, RetryAfterMS: 4}
 	c := Command{
-		LaneOpen:    []LaneOpen{{"router", 7}, {"", math.MaxUint64}},
-		LaneForget:  []uint64{1, math.MaxUint64},
-		Start:       []Start{{Sub: 1, Address: "a", Limits: limits, Owner: "o", Name: "n", Selector: "x = 1"}, {}},
-		End:         []uint64{0, 3},
-		Limits:      []SetLimits{{Sub: 4, Limits: limits}, {}},
-		Attach:      []Attach{{Sub: 5, Gen: 6, Router: "r", Boot: 7, Mark: 8}},
-		Leave:       []Leave{{Sub: 5, Gen: 6, Mark: 7}},
-		Share:       []uint64{1, math.MaxUint64},
-		Join:        []Join{{Sub: 5, Router: "r", Boot: 7, Mark: 8}, {}},
-		Quit:        []Quit{{Sub: 5, Router: "r", Boot: 7, Mark: 8}},
-		AckRefusals: []AckRefusals{{Lane: 1, Through: 2}},
-		Confirm:     []Confirm{{Sub: 1, Ranges: ranges}, {Sub: 2, Ranges: ranges[:1]}},
-		Fail:        []Fail{{Sub: 1, Seq: 2, Count: math.MaxUint32, Failures: 3}},
-		Interrupt:   []Interrupt{{Sub: 1, Through: 7}},
-		Note:        []Note{{Sub: 1, Seq: 2, Notes: []byte("notes")}, {math.MaxUint64, math.MaxUint64, []byte{}}},
-		Rejected:    []Confirm{{Sub: 1, Ranges: ranges[:1]}},
-		GiveUp:      []GiveUp{{Sub: 1, Cause: CauseAge, Ranges: ranges}, {Sub: 1, Cause: CauseOperator, Ranges: ranges[1:]}},
-		Heard:       []Heard{{Sub: 1, Version: 2}},
-		Mark:        []Mark{{Sub: 1, Mark: 2}},
-		Trim:        []Trim{{Topic: 1, Range: ranges[0]}},
-		DropUpload:  []DropUpload{{Lane: 1, Upload: 2}, {math.MaxUint64, math.MaxUint64}},
-		Forget:      []uint64{1, math.MaxUint64},
-		Evict:       []GiveUp{{Sub: 9, Cause: CauseMessages, Ranges: ranges[:1]}},
-		Part:        []Part{{Lane: 1, Upload: 2, Offset: 3, Payload: []byte("part")}, {math.MaxUint64, math.MaxUint64, math.MaxUint64, []byte{}}},
-		Stand:       []Stand{{Sub: math.MaxUint64, Standing: Standing{Paused: math.MaxInt64}}, {}},
-		Rename:      []Rename{{Sub: 1, Name: "n"}, {}},
-		Resume:      []uint64{1, math.MaxUint64},
-		Cut:         []Cut{{Sub: 1, Cause: CauseSuspended, At: Position{Seq: 2, Totals: totals(3, 400)}}, {}},
+		OpenStream:         []OpenStream{{"router", 7}, {"", math.MaxUint64}},
+		DeleteStream:       []uint64{1, math.MaxUint64},
+		CreateCursor:       []CreateCursor{{Sub: 1, Address: "a", Limits: limits, Owner: "o", Name: "n", Selector: "x = 1"}, {}},
+		DeleteCursor:       []uint64{0, 3},
+		SetLimits:          []SetLimits{{Sub: 4, Limits: limits}, {}},
+		Attach:             []Attach{{Sub: 5, Gen: 6, Router: "r", Incarnation: 7, HighWaterMark: 8}},
+		Detach:             []Detach{{Sub: 5, Gen: 6, HighWaterMark: 7}},
+		Share:              []uint64{1, math.MaxUint64},
+		JoinShared:         []JoinShared{{Sub: 5, Router: "r", Incarnation: 7, HighWaterMark: 8}, {}},
+		LeaveShared:        []LeaveShared{{Sub: 5, Router: "r", Incarnation: 7, HighWaterMark: 8}},
+		AckRefusals:        []AckRefusals{{Stream: 1, Through: 2}},
+		Ack:                []Ack{{Sub: 1, Ranges: ranges}, {Sub: 2, Ranges: ranges[:1]}},
+		FailDelivery:       []FailDelivery{{Sub: 1, Seq: 2, Count: math.MaxUint32, Failures: 3}},
+		Interrupt:          []Interrupt{{Sub: 1, Through: 7}},
+		Annotate:           []Annotate{{Sub: 1, Seq: 2, Annotations: []byte("notes")}, {math.MaxUint64, math.MaxUint64, []byte{}}},
+		Rejected:           []Ack{{Sub: 1, Ranges: ranges[:1]}},
+		Drop:               []Drop{{Sub: 1, Cause: CauseAge, Ranges: ranges}, {Sub: 1, Cause: CauseOperator, Ranges: ranges[1:]}},
+		AckGap:             []AckGap{{Sub: 1, Version: 2}},
+		RaiseHighWaterMark: []RaiseHighWaterMark{{Sub: 1, HighWaterMark: 2}},
+		Trim:               []Trim{{Topic: 1, Range: ranges[0]}},
+		AbortUpload:        []AbortUpload{{Stream: 1, Upload: 2}, {math.MaxUint64, math.MaxUint64}},
+		DeleteDedupPage:    []uint64{1, math.MaxUint64},
+		Evict:              []Drop{{Sub: 9, Cause: CauseMessages, Ranges: ranges[:1]}},
+		Part:               []Part{{Stream: 1, Upload: 2, Offset: 3, Payload: []byte("part")}, {math.MaxUint64, math.MaxUint64, math.MaxUint64, []byte{}}},
+		SetStatus:          []SetStatus{{Sub: math.MaxUint64, Status: SubscriptionStatus{Paused: math.MaxInt64}}, {}},
+		Rename:             []Rename{{Sub: 1, Name: "n"}, {}},
+		ResumeCursor:       []uint64{1, math.MaxUint64},
+		SuspendCursor:      []SuspendCursor{{Sub: 1, Cause: CauseSuspended, At: Position{Seq: 2, Totals: totals(3, 400)}}, {}},
 	}
 	for i := range 20 { // more addresses than a look along a list is good for
-		c.Publish = append(c.Publish, Publish{Lane: 1, N: uint64(i), Address: fmt.Sprint("address-", i%12), Payload: []byte{byte(i)}})
+		c.Publish = append(c.Publish, Publish{Stream: 1, Number: uint64(i), Address: fmt.Sprint("address-", i%12), Payload: []byte{byte(i)}})
 	}
-	c.Publish[3].Life = Life{TTL: math.MaxUint32}
-	c.Publish[4].Life = Life{Until: math.MaxInt64}
-	c.Publish[17].Life = Life{TTL: 1, Until: 1}
-	c.Publish[17].Upload, c.Publish[17].Rest = 1, math.MaxUint64
+	c.Publish[3].Expiry = Expiry{TTL: math.MaxUint32}
+	c.Publish[4].Expiry = Expiry{Until: math.MaxInt64}
+	c.Publish[17].Expiry = Expiry{TTL: 1, Until: 1}
+	c.Publish[17].Upload, c.Publish[17].TailSize = 1, math.MaxUint64
 	c.Publish[19].Upload = 2
-	c.Publish[5].Key = &Key{Producer: Digest{1}, ID: Digest{15: 2}, Page: Window{Millis: 3, Messages: math.MaxUint64}}
-	c.Publish[19].Key = &Key{}
-	c.Publish[6].Verdict, c.Publish[6].Also, c.Publish[6].Apart = Selected, []Also{{Topic: 1, Page: Window{Millis: 2, Messages: 3}}, {Topic: math.MaxUint64}}, 1
-	c.Publish[19].Also = []Also{{}}
-	c.Publish = append(c.Publish, Publish{Lane: 1, N: math.MaxUint64, Verdict: Refuse, Refusal: &refusal, Address: "x"},
-		Publish{Verdict: NoView, Payload: []byte{}}, Publish{Verdict: Void, Payload: []byte{}})
+	c.Publish[5].Key = &DedupKey{Producer: Digest{1}, ID: Digest{15: 2}, Page: DedupWindow{Millis: 3, Messages: math.MaxUint64}}
+	c.Publish[19].Key = &DedupKey{}
+	c.Publish[6].Decision, c.Publish[6].SelectorTopics, c.Publish[6].SharedTailSize = DecisionStoreSelected, []SelectorTopic{{Topic: 1, Page: DedupWindow{Millis: 2, Messages: 3}}, {Topic: math.MaxUint64}}, 1
+	c.Publish[19].SelectorTopics = []SelectorTopic{{}}
+	c.Publish = append(c.Publish, Publish{Stream: 1, Number: math.MaxUint64, Decision: DecisionRefuse, Refusal: &refusal, Address: "x"},
+		Publish{Decision: DecisionNoSubscribers, Payload: []byte{}}, Publish{Decision: DecisionVoid, Payload: []byte{}})
 	return c
 }
 
@@ -115,7 +115,7 @@ func TestCommandsOfNewerVersionsAreRefused(t *testing.T) {
 		"features": {commandVersion, 1},
 		"part":     {commandVersion, 0, tagQuit + 1, 1, 0},
 		"standing": {commandVersion, 0, tagStand, 1, 1, 0x40, 0},
-		"verdict":  {commandVersion, 0, tagAddresses, 1, 1, 'a', tagPublish, 1, 1, 1, byte(Selected) + 1, 0, 0},
+		"verdict":  {commandVersion, 0, tagAddresses, 1, 1, 'a', tagPublish, 1, 1, 1, byte(DecisionStoreSelected) + 1, 0, 0},
 		"cause":    {commandVersion, 0, tagGiveUp, 1, 1, byte(Causes), 0},
 	} {
 		var c Command
@@ -195,7 +195,7 @@ func TestCommandIsWrittenAsBefore(t *testing.T) {
 	if got != goldenCommand {
 		t.Errorf("written as\n%s, was\n%s", got, goldenCommand)
 	}
-	lives := Command{Publish: []Publish{{N: 1, Address: "a"}, {N: 2, Address: "a", Life: Life{TTL: 1000, Until: 2000}}}}
+	lives := Command{Publish: []Publish{{Number: 1, Address: "a"}, {Number: 2, Address: "a", Expiry: Expiry{TTL: 1000, Until: 2000}}}}
 	if got, want := fmt.Sprintf("%x", lives.Encode(nil)), "010010010161110200010000000002000000130101e807d00f"; got != want {
 		t.Errorf("written as\n%s, was\n%s", got, want)
 	}

@@ -18,8 +18,8 @@ func (r *replica) crowd(n int, address string) {
 	r.t.Helper()
 	for sub := 1; sub <= n; {
 		var c Command
-		for ; sub <= n && len(c.Start) < 1000; sub++ {
-			c.Start = append(c.Start, Start{Sub: uint64(sub), Address: address, Owner: "owner", Name: fmt.Sprint("name-", sub),
+		for ; sub <= n && len(c.CreateCursor) < 1000; sub++ {
+			c.CreateCursor = append(c.CreateCursor, CreateCursor{Sub: uint64(sub), Address: address, Owner: "owner", Name: fmt.Sprint("name-", sub),
 				Limits: Limits{MaxMessages: uint64(1_000_000_000 + sub), MaxBytes: 1 << 50, MaxAge: time.Hour}})
 		}
 		r.fits(c)
@@ -27,11 +27,11 @@ func (r *replica) crowd(n int, address string) {
 }
 
 // publishes is a command with publishes from number first on.
-func publishes(lane, first uint64, count, size int, addresses ...string) Command {
+func publishes(stream, first uint64, count, size int, addresses ...string) Command {
 	var c Command
 	payload := make([]byte, size)
 	for i := range count {
-		c.Publish = append(c.Publish, Publish{Lane: lane, N: first + uint64(i), Address: addresses[i%len(addresses)], Payload: payload})
+		c.Publish = append(c.Publish, Publish{Stream: stream, Number: first + uint64(i), Address: addresses[i%len(addresses)], Payload: payload})
 	}
 	return c
 }
@@ -41,11 +41,11 @@ func TestAPublishCostsTheSameHoweverManySubscribe(t *testing.T) {
 	var bytes [2]int
 	for i, cursors := range []int{1, 3000} {
 		r := newReplica(t, s, uint32(i))
-		lane := r.lane()
+		stream := r.lane()
 		r.crowd(cursors, "a")
-		r.fits(publishes(lane, 1, 100, 128, "a"))
+		r.fits(publishes(stream, 1, 100, 128, "a"))
 		bytes[i] = r.put.bytes
-		if w := r.put.writes; len(w) != 3 || w[KeyMessage] != 100 || w[KeyLane] != 1 || w[KeyHeader] != 1 {
+		if w := r.put.writes; len(w) != 3 || w[keyMessage] != 100 || w[keyStream] != 1 || w[keyHeader] != 1 {
 			t.Errorf("%d cursors: wrote %v, want messages, lane and header", cursors, w)
 		}
 	}
@@ -57,13 +57,13 @@ func TestAPublishCostsTheSameHoweverManySubscribe(t *testing.T) {
 
 func TestApplyAllocatesLittle(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{MaxMessages: 10})
 	r.start(2, "b", Limits{MaxAge: time.Second})
 	next := uint64(1)
 	var data [12][]byte
 	for i := range data {
-		c := publishes(lane, next, 1000, 128, "a", "b")
+		c := publishes(stream, next, 1000, 128, "a", "b")
 		next += 1000
 		data[i] = c.Encode(nil)
 	}
@@ -75,7 +75,7 @@ func TestApplyAllocatesLittle(t *testing.T) {
 	}); got > 20 {
 		t.Errorf("%v allocations for 1000 publishes, want at most 20", got)
 	}
-	if l, _ := r.Lane(lane); l.Last != uint64(i)*1000 {
+	if l, _ := r.Stream(stream); l.Last != uint64(i)*1000 {
 		t.Errorf("the lane is at %d, want %d", l.Last, i*1000)
 	}
 }
@@ -85,14 +85,14 @@ func BenchmarkPublish(b *testing.B) {
 	for _, cursors := range []int{1, 10_000} {
 		b.Run(fmt.Sprintf("cursors=%d", cursors), func(b *testing.B) {
 			r := newReplica(b, openStore(b), 1)
-			lane := r.lane()
+			stream := r.lane()
 			r.crowd(cursors, "a")
-			benchmarkPublishes(b, r, lane)
+			benchmarkPublishes(b, r, stream)
 		})
 	}
 }
 
-func benchmarkPublishes(b *testing.B, r *replica, lane uint64) {
+func benchmarkPublishes(b *testing.B, r *replica, stream uint64) {
 	var to null
 	var data []byte
 	next := uint64(1)
@@ -100,13 +100,13 @@ func benchmarkPublishes(b *testing.B, r *replica, lane uint64) {
 	b.SetBytes(1000 * 128)
 	for b.Loop() {
 		b.StopTimer()
-		c := publishes(lane, next, 1000, 128, "a")
+		c := publishes(stream, next, 1000, 128, "a")
 		data = c.Encode(data[:0])
 		next += 1000
 		b.StartTimer()
 		r.index++
 		r.apply(&to, Entry{Index: r.index, Time: r.now, Data: data})
-		if t := r.Overflowing(r.topicID("a"), r.topics[All("a")].head.Totals); len(t) != 0 {
+		if t := r.Overflowing(r.topicID("a"), r.topics[Unfiltered("a")].head.Totals); len(t) != 0 {
 			b.Fatal("limits are passed")
 		}
 	}
@@ -117,7 +117,7 @@ func benchmarkPublishes(b *testing.B, r *replica, lane uint64) {
 // With a real batch, committed.
 func BenchmarkPublishCommit(b *testing.B) {
 	r := newReplica(b, openStore(b), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
 	var data []byte
 	next := uint64(1)
@@ -125,7 +125,7 @@ func BenchmarkPublishCommit(b *testing.B) {
 	b.SetBytes(1000 * 128)
 	for b.Loop() {
 		b.StopTimer()
-		c := publishes(lane, next, 1000, 128, "a")
+		c := publishes(stream, next, 1000, 128, "a")
 		data = c.Encode(data[:0])
 		next += 1000
 		b.StartTimer()
@@ -145,7 +145,7 @@ func BenchmarkConfirm(b *testing.B) {
 	for _, cursors := range []int{1, 1000, 10_000} {
 		b.Run(fmt.Sprintf("cursors=%d", cursors), func(b *testing.B) {
 			r := newReplica(b, openStore(b), 1)
-			lane := r.lane()
+			stream := r.lane()
 			r.crowd(cursors, "a")
 			var to null
 			n := uint64(0)
@@ -153,10 +153,10 @@ func BenchmarkConfirm(b *testing.B) {
 			for b.Loop() {
 				b.StopTimer()
 				n++
-				m := r.publish(lane, "a", 128)
+				m := r.publish(stream, "a", 128)
 				c := Command{}
 				for sub := range cursors {
-					c.Confirm = append(c.Confirm, Confirm{Sub: uint64(sub + 1), Ranges: m})
+					c.Ack = append(c.Ack, Ack{Sub: uint64(sub + 1), Ranges: m})
 				}
 				data := c.Encode(nil)
 				b.StartTimer()
@@ -173,9 +173,9 @@ func BenchmarkConfirm(b *testing.B) {
 
 func BenchmarkRestore(b *testing.B) {
 	r := newReplica(b, openStore(b), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.crowd(10_000, "a")
-	m := r.publish(lane, "a", make([]int, 1000)...)
+	m := r.publish(stream, "a", make([]int, 1000)...)
 	for sub := range 1000 {
 		r.confirm(uint64(sub+1), m[sub])
 	}

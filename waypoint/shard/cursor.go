@@ -19,22 +19,22 @@ type cursor struct {
 	holders []Holder
 	shared  bool
 
-	floor     Position
-	ranges    spans
-	mark      uint64
-	confirmed Totals
-	givenUp   [Causes]Totals
-	done      Totals // start + confirmed + all that was given up
-	cut       cut
-	lostSince int64 // when the first message was lost to a limit; 0: none was
-	failed    []failed
-	gap       gap
-	standing  Standing
+	floor         Position
+	ranges        spans
+	highWaterMark uint64
+	acked         Totals
+	dropped       [Causes]Totals
+	done          Totals // start + confirmed + all that was given up
+	suspension    suspension
+	lostSince     int64 // when the first message was lost to a limit; 0: none was
+	failed        []failedMessage
+	gap           gap
+	status        SubscriptionStatus
 
 	interruptions interruptions
 
-	place [orders]int // in the heaps, from 1 on; 0: not in
-	key   [orders]uint64
+	heapIndex [orders]int // in the heaps, from 1 on; 0: not in
+	heapKey   [orders]uint64
 
 	since  int64  // it has no message from before, as far as is known, if it has a max-age
 	parked bool   // in topic.parked, not in the heap of ages
@@ -48,13 +48,13 @@ type cursor struct {
 	rangesBefore spans // as they are stored, while dirty
 }
 
-// failed holds the counts of an unsettled message (see Fail) and the version of the annotations that its subscriber
+// failedMessage holds the counts of an unsettled message (see Fail) and the version of the annotations that its subscriber
 // has added. The annotations may take kilobytes, so they are only on disk.
-type failed struct {
-	seq      uint64
-	count    uint32
-	failures uint32
-	noted    uint32
+type failedMessage struct {
+	seq               uint64
+	count             uint32
+	failures          uint32
+	annotationVersion uint32
 }
 
 // dirty says which records of a cursor a command has changed.
@@ -62,11 +62,11 @@ type dirty uint8
 
 const (
 	dirtyCursor dirty = 1 << iota
-	dirtyPlace
+	dirtyProgress
 	dirtyGap
 	dirtyRanges
 	dirtyLoss
-	dirtyStanding dirty = 1 << 7
+	dirtyStatus dirty = 1 << 7
 )
 
 // backlog is what is neither confirmed nor given up.
@@ -74,19 +74,19 @@ func (c *cursor) backlog() Totals { return c.end().Totals.Sub(c.done) }
 
 // settled says whether the message at seq is confirmed or given up, or lies where the cursor holds nothing.
 func (c *cursor) settled(seq uint64) bool {
-	return seq <= c.floor.Seq || c.ranges.holds(seq) || c.cut.cause != 0 && seq > c.cut.at.Seq
+	return seq <= c.floor.Seq || c.ranges.contains(seq) || c.suspension.cause != 0 && seq > c.suspension.at.Seq
 }
 
-// rest appends to buf what of r is not settled, in order. False means that r can't be right.
-func (c *cursor) rest(r Range, buf []Range) ([]Range, bool) {
+// subtract appends to buf what of r is not settled, in order. False means that r can't be right.
+func (c *cursor) subtract(r Range, buf []Range) ([]Range, bool) {
 	head := c.topic.head
-	if r.At == r.Before {
+	if r.After == r.Before {
 		return buf, true
 	}
-	if r.At == head.Totals {
+	if r.After == head.Totals {
 		r.Through = head.Seq // its end may say more or less, but there is nothing behind
 	}
-	if !head.behind(r.end()) {
+	if !head.follows(r.end()) {
 		return buf, false
 	}
 	if !c.clip(&r) {
@@ -98,28 +98,28 @@ func (c *cursor) rest(r Range, buf []Range) ([]Range, bool) {
 	if r.From <= c.floor.Seq {
 		r.From, r.Before = c.floor.Seq+1, c.floor.Totals
 	}
-	if !r.begin().behind(c.floor) {
+	if !r.begin().follows(c.floor) {
 		return buf, false
 	}
-	return c.ranges.rest(r, buf)
+	return c.ranges.subtract(r, buf)
 }
 
 // settle takes a range that rest gave out as confirmed (cause zero) or given up.
 func (c *cursor) settle(r Range, cause Cause, index uint64) {
 	t := r.Totals()
 	if cause == 0 {
-		c.confirmed = c.confirmed.Add(t)
+		c.acked = c.acked.Add(t)
 	} else {
-		c.givenUp[cause] = c.givenUp[cause].Add(t)
+		c.dropped[cause] = c.dropped[cause].Add(t)
 		if cause.Told() {
 			c.gap = c.gap.grow(index, c.topic.id, r, cause)
 			c.dirty |= dirtyGap
 		}
 	}
 	c.done = c.done.Add(t)
-	c.dirty |= dirtyPlace
+	c.dirty |= dirtyProgress
 	if r.Before.Messages == c.floor.Totals.Messages {
-		c.raiseFloor(Position{Seq: r.Through, Totals: r.At})
+		c.raiseFloor(Position{Seq: r.Through, Totals: r.After})
 		return
 	}
 	c.touchRanges()
@@ -144,22 +144,22 @@ func (c *cursor) touchRanges() {
 	}
 }
 
-// needFailed finds what is counted of a message, or begins it.
-func (c *cursor) needFailed(seq uint64) *failed {
+// ensureFailed finds what is counted of a message, or begins it.
+func (c *cursor) ensureFailed(seq uint64) *failedMessage {
 	i, found := c.findFailed(seq)
 	if !found {
-		c.failed = slices.Insert(c.failed, i, failed{seq: seq})
+		c.failed = slices.Insert(c.failed, i, failedMessage{seq: seq})
 	}
 	return &c.failed[i]
 }
 
 func (c *cursor) findFailed(seq uint64) (int, bool) {
-	return slices.BinarySearchFunc(c.failed, seq, func(f failed, seq uint64) int { return cmp.Compare(f.seq, seq) })
+	return slices.BinarySearchFunc(c.failed, seq, func(f failedMessage, seq uint64) int { return cmp.Compare(f.seq, seq) })
 }
 
-// forgetFailed drops the counts of what is settled now, calling fn for each.
-func (c *cursor) forgetFailed(fn func(failed)) {
-	c.failed = slices.DeleteFunc(c.failed, func(f failed) bool {
+// pruneFailed drops the counts of what is settled now, calling fn for each.
+func (c *cursor) pruneFailed(fn func(failedMessage)) {
+	c.failed = slices.DeleteFunc(c.failed, func(f failedMessage) bool {
 		if !c.settled(f.seq) {
 			return false
 		}
@@ -178,6 +178,6 @@ func (c *cursor) cursorRecord() CursorRecord {
 }
 
 func (c *cursor) placeRecord() PlaceRecord {
-	return PlaceRecord{FloorSeq: c.floor.Seq, Floor: c.floor.Totals, Mark: c.mark, Confirmed: c.confirmed,
-		GivenUp: c.givenUp}
+	return PlaceRecord{FloorSeq: c.floor.Seq, Floor: c.floor.Totals, HighWaterMark: c.highWaterMark, Acked: c.acked,
+		Dropped: c.dropped}
 }

@@ -9,16 +9,16 @@ import (
 
 func TestInOrderConfirmMovesTheFloorAndWritesOneRecord(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
 	r.start(2, "a", Limits{})
-	m := r.publish(lane, "a", 10, 20, 30, 40)
-	r.fits(Command{Confirm: []Confirm{{Sub: 1, Ranges: m[:2]}, {Sub: 2, Ranges: []Range{over(m[0], m[3])}}}})
-	if len(r.put.writes) != 1 || r.put.writes[KeyPlace] != 2 {
+	m := r.publish(stream, "a", 10, 20, 30, 40)
+	r.fits(Command{Ack: []Ack{{Sub: 1, Ranges: m[:2]}, {Sub: 2, Ranges: []Range{over(m[0], m[3])}}}})
+	if len(r.put.writes) != 1 || r.put.writes[keyProgress] != 2 {
 		t.Errorf("wrote %v, want two places", r.put.writes)
 	}
 	c := r.cursor(1)
-	if c.Floor.Seq != m[1].Through || c.Backlog != totals(2, 70+2*Overhead) || c.Confirmed != totals(2, 30+2*Overhead) {
+	if c.Floor.Seq != m[1].Through || c.Backlog != totals(2, 70+2*Overhead) || c.Acked != totals(2, 30+2*Overhead) {
 		t.Errorf("cursor %+v", c)
 	}
 	if c := r.cursor(2); c.Floor.Seq != m[3].Through || c.Backlog != totals(0, 0) {
@@ -29,13 +29,13 @@ func TestInOrderConfirmMovesTheFloorAndWritesOneRecord(t *testing.T) {
 
 func TestOutOfOrderConfirmsBecomeRangesThatMerge(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
 	r.start(2, "b", Limits{}) // so that the topic's seqs have holes
 	var m []Range
 	for range 6 {
-		m = append(m, r.publish(lane, "a", 5)...)
-		r.publish(lane, "b", 5)
+		m = append(m, r.publish(stream, "a", 5)...)
+		r.publish(stream, "b", 5)
 	}
 	steps := []struct {
 		name    string
@@ -62,27 +62,27 @@ func TestOutOfOrderConfirmsBecomeRangesThatMerge(t *testing.T) {
 		}
 		r.sameAfterRestore()
 	}
-	if c := r.cursor(1); c.Confirmed.Messages != 6 {
-		t.Errorf("confirmed %v, want 6", c.Confirmed)
+	if c := r.cursor(1); c.Acked.Messages != 6 {
+		t.Errorf("confirmed %v, want 6", c.Acked)
 	}
 }
 
 func TestConfirmAndGiveUpOverlap(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	m := r.publish(lane, "a", 1, 2, 3, 4, 5, 6, 7, 8)
+	m := r.publish(stream, "a", 1, 2, 3, 4, 5, 6, 7, 8)
 	r.confirm(1, m[3])
 	// A give-up over what was confirmed takes only the rest.
-	r.fits(Command{GiveUp: []GiveUp{{Sub: 1, Cause: CauseMessages, Ranges: []Range{over(m[2], m[4])}}}})
+	r.fits(Command{Drop: []Drop{{Sub: 1, Cause: CauseMessages, Ranges: []Range{over(m[2], m[4])}}}})
 	c := r.cursor(1)
-	if c.Confirmed.Messages != 1 || c.ByCause[CauseMessages] != totals(2, 3+5+2*Overhead) || c.Ranges != 3 {
+	if c.Acked.Messages != 1 || c.ByCause[CauseMessages] != totals(2, 3+5+2*Overhead) || c.Ranges != 3 {
 		t.Fatalf("cursor %+v", c)
 	}
 	// A confirm of what was given up is ignored.
 	r.confirm(1, m[2], over(m[1], m[5]))
 	c = r.cursor(1)
-	if c.Confirmed.Messages != 3 || c.GivenUp.Messages != 2 || c.Backlog.Messages != 3 {
+	if c.Acked.Messages != 3 || c.Dropped.Messages != 2 || c.Backlog.Messages != 3 {
 		t.Fatalf("cursor %+v", c)
 	}
 	// The floor moves over ranges of every cause.
@@ -93,7 +93,7 @@ func TestConfirmAndGiveUpOverlap(t *testing.T) {
 	}
 	// Rejected counts as given up, and is no gap: its subscriber knows.
 	before := c.Gap
-	r.fits(Command{Rejected: []Confirm{{Sub: 1, Ranges: m[6:7]}}})
+	r.fits(Command{Rejected: []Ack{{Sub: 1, Ranges: m[6:7]}}})
 	c = r.cursor(1)
 	if c.ByCause[CauseRejected].Messages != 1 || c.Gap.Messages != before.Messages || c.Gap.Messages != 2 {
 		t.Fatalf("cursor %+v", c)
@@ -103,9 +103,9 @@ func TestConfirmAndGiveUpOverlap(t *testing.T) {
 
 func TestRangesThatCantBeRightAreLeftOut(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	m := r.publish(lane, "a", 10, 10, 10, 10, 10)
+	m := r.publish(stream, "a", 10, 10, 10, 10, 10)
 	r.confirm(1, m[0], m[2])
 	before := r.memory()
 	bad := func(change func(*Range)) Range {
@@ -115,23 +115,23 @@ func TestRangesThatCantBeRightAreLeftOut(t *testing.T) {
 	}
 	for name, x := range map[string]Range{
 		"backwards":         bad(func(x *Range) { x.From, x.Through = x.Through+1, x.From }),
-		"negative":          bad(func(x *Range) { x.Before, x.At = x.At, x.Before }),
+		"negative":          bad(func(x *Range) { x.Before, x.After = x.After, x.Before }),
 		"beyond the head":   bad(func(x *Range) { x.Through = m[4].Through + 1 }),
-		"more than there":   bad(func(x *Range) { x.At = totals(100, 100000) }),
+		"more than there":   bad(func(x *Range) { x.After = totals(100, 100000) }),
 		"before its place":  bad(func(x *Range) { x.Before = totals(0, 0) }),
-		"bytes of nothing":  bad(func(x *Range) { x.At.Messages = x.Before.Messages }),
-		"messages of none":  bad(func(x *Range) { x.At.Bytes = x.Before.Bytes }),
-		"not its neighbour": over(m[1], bad(func(x *Range) { x.At = m[1].At })),
+		"bytes of nothing":  bad(func(x *Range) { x.After.Messages = x.Before.Messages }),
+		"messages of none":  bad(func(x *Range) { x.After.Bytes = x.Before.Bytes }),
+		"not its neighbour": over(m[1], bad(func(x *Range) { x.After = m[1].After })),
 	} {
-		result := r.do(Command{Confirm: []Confirm{{Sub: 1, Ranges: []Range{x}}}})
-		if len(result.Faults) != 1 || result.Faults[0].Part != "Confirm" || result.Faults[0].Sub != 1 {
+		result := r.do(Command{Ack: []Ack{{Sub: 1, Ranges: []Range{x}}}})
+		if len(result.Faults) != 1 || result.Faults[0].Op != "Confirm" || result.Faults[0].Sub != 1 {
 			t.Errorf("%s: faults %v, want one", name, result.Faults)
 		}
 		if got := r.memory(); got != before {
 			t.Errorf("%s: changed the state:\n%s", name, difference(before, got))
 		}
 	}
-	if result := r.do(Command{GiveUp: []GiveUp{{Sub: 1, Ranges: m[3:4]}}}); len(result.Faults) != 1 {
+	if result := r.do(Command{Drop: []Drop{{Sub: 1, Ranges: m[3:4]}}}); len(result.Faults) != 1 {
 		t.Errorf("giving up without a cause: faults %v, want one", result.Faults)
 	}
 }
@@ -140,48 +140,48 @@ func TestAttachTakesOnlyHigherGenerations(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	r.start(1, "a", Limits{})
 	attach := func(gen, mark uint64, router string) bool {
-		return r.fits(Command{Attach: []Attach{{Sub: 1, Gen: gen, Router: router, Boot: gen, Mark: mark}}}).Attached[0]
+		return r.fits(Command{Attach: []Attach{{Sub: 1, Gen: gen, Router: router, Incarnation: gen, HighWaterMark: mark}}}).Attached[0]
 	}
 	if !attach(5, 100, "x") || attach(5, 200, "y") || attach(4, 200, "y") {
 		t.Error("generations were not taken in order")
 	}
 	c := r.cursor(1)
-	if c.Gen != 5 || c.Mark != 100 || len(c.Holders) != 1 || c.Holders[0] != (Holder{"x", 5, 5}) {
+	if c.Gen != 5 || c.HighWaterMark != 100 || len(c.Holders) != 1 || c.Holders[0] != (Holder{"x", 5, 5}) {
 		t.Errorf("cursor %+v", c)
 	}
 	if !attach(6, 50, "y") {
 		t.Error("a higher generation was not taken")
 	}
-	if c := r.cursor(1); c.Mark != 100 || len(c.Holders) != 1 || c.Holders[0].Router != "y" {
+	if c := r.cursor(1); c.HighWaterMark != 100 || len(c.Holders) != 1 || c.Holders[0].Router != "y" {
 		t.Errorf("cursor %+v", c)
 	}
 	r.sameAfterRestore()
-	r.fits(Command{Leave: []Leave{{Sub: 1, Gen: 5}}})
+	r.fits(Command{Detach: []Detach{{Sub: 1, Gen: 5}}})
 	if c := r.cursor(1); len(c.Holders) != 1 {
 		t.Error("a link that is no longer there left")
 	}
-	r.fits(Command{Leave: []Leave{{Sub: 1, Gen: 6}}, Mark: []Mark{{Sub: 1, Mark: 120}}})
-	if c := r.cursor(1); len(c.Holders) != 0 || c.Mark != 120 || c.Gen != 6 {
+	r.fits(Command{Detach: []Detach{{Sub: 1, Gen: 6}}, RaiseHighWaterMark: []RaiseHighWaterMark{{Sub: 1, HighWaterMark: 120}}})
+	if c := r.cursor(1); len(c.Holders) != 0 || c.HighWaterMark != 120 || c.Gen != 6 {
 		t.Errorf("cursor %+v", c)
 	}
 	// The last holder says how far positions were really handed out; one that has been replaced does not.
 	attach(7, 500, "z")
 	attach(8, 600, "z")
-	r.fits(Command{Leave: []Leave{{Sub: 1, Gen: 7, Mark: 130}}})
-	if c := r.cursor(1); c.Mark != 600 {
+	r.fits(Command{Detach: []Detach{{Sub: 1, Gen: 7, HighWaterMark: 130}}})
+	if c := r.cursor(1); c.HighWaterMark != 600 {
 		t.Errorf("cursor %+v", c)
 	}
-	r.fits(Command{Leave: []Leave{{Sub: 1, Gen: 8, Mark: 130}}})
-	if c := r.cursor(1); c.Mark != 130 || len(c.Holders) != 0 {
+	r.fits(Command{Detach: []Detach{{Sub: 1, Gen: 8, HighWaterMark: 130}}})
+	if c := r.cursor(1); c.HighWaterMark != 130 || len(c.Holders) != 0 {
 		t.Errorf("cursor %+v", c)
 	}
-	lane := r.lane()
-	m := r.publish(lane, "a", 1, 1, 1)
+	stream := r.lane()
+	m := r.publish(stream, "a", 1, 1, 1)
 	r.confirm(1, over(m[0], m[1]))
 	attach(9, 700, "z")
-	r.fits(Command{Leave: []Leave{{Sub: 1, Gen: 9, Mark: m[0].From}}})
-	if c := r.cursor(1); c.Mark != m[1].From {
-		t.Errorf("mark %d, want the floor, %d", c.Mark, m[1].From)
+	r.fits(Command{Detach: []Detach{{Sub: 1, Gen: 9, HighWaterMark: m[0].From}}})
+	if c := r.cursor(1); c.HighWaterMark != m[1].From {
+		t.Errorf("mark %d, want the floor, %d", c.HighWaterMark, m[1].From)
 	}
 	if r.do(Command{Attach: []Attach{{Sub: 2, Gen: 1}}}).Attached[0] {
 		t.Error("an unknown subscription was attached")
@@ -191,22 +191,22 @@ func TestAttachTakesOnlyHigherGenerations(t *testing.T) {
 
 func TestFailedDeliveriesAreForgottenWithTheirMessage(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	m := r.publish(lane, "a", 1, 1, 1, 1)
-	r.fits(Command{Fail: []Fail{{1, m[0].From, 1, 1}, {1, m[1].From, 3, 3}, {1, m[2].From, 1, 1}, {1, m[3].From, 1, 1}}})
-	r.fits(Command{Fail: []Fail{{1, m[1].From, 2, 2}, {1, m[3].From + 1, 9, 9}, {2, m[1].From, 9, 9}, {1, m[2].From, 2, 2}}})
+	m := r.publish(stream, "a", 1, 1, 1, 1)
+	r.fits(Command{FailDelivery: []FailDelivery{{1, m[0].From, 1, 1}, {1, m[1].From, 3, 3}, {1, m[2].From, 1, 1}, {1, m[3].From, 1, 1}}})
+	r.fits(Command{FailDelivery: []FailDelivery{{1, m[1].From, 2, 2}, {1, m[3].From + 1, 9, 9}, {2, m[1].From, 9, 9}, {1, m[2].From, 2, 2}}})
 	for i, want := range []uint32{1, 3, 2, 1} {
-		if got := r.Failed(1, m[i].From); got != want {
+		if got := r.Failures(1, m[i].From); got != want {
 			t.Errorf("message %d failed %d times, want %d", i, got, want)
 		}
 	}
 	r.sameAfterRestore()
 	r.confirm(1, m[1])
-	r.fits(Command{GiveUp: []GiveUp{{Sub: 1, Cause: CauseDeliveries, Ranges: []Range{over(m[2], m[3])}}}})
-	r.fits(Command{Fail: []Fail{{1, m[1].From, 7, 7}}})
+	r.fits(Command{Drop: []Drop{{Sub: 1, Cause: CauseDeliveries, Ranges: []Range{over(m[2], m[3])}}}})
+	r.fits(Command{FailDelivery: []FailDelivery{{1, m[1].From, 7, 7}}})
 	for i, want := range []uint32{1, 0, 0, 0} {
-		if got := r.Failed(1, m[i].From); got != want {
+		if got := r.Failures(1, m[i].From); got != want {
 			t.Errorf("message %d failed %d times, want %d", i, got, want)
 		}
 	}
@@ -222,35 +222,35 @@ func TestFailedDeliveriesAreForgottenWithTheirMessage(t *testing.T) {
 // another subscriber gives, has nothing to do with it.
 func TestNotesAreForgottenWithTheirMessage(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
 	r.start(2, "a", Limits{})
-	m := r.publish(lane, "a", 1, 1, 1, 1)
-	notes := func(sub uint64, want ...string) {
+	m := r.publish(stream, "a", 1, 1, 1, 1)
+	annotations := func(sub uint64, want ...string) {
 		t.Helper()
 		for i, want := range want {
 			seq := m[i].From
-			got, version, err := r.Notes(sub, seq)
-			if err != nil || string(got) != want || version != r.Noted(sub, seq) || (version > 0) != (want != "") {
-				t.Errorf("subscription %d: message %d has notes %q %d (%d), %v, want %q", sub, i, got, version, r.Noted(sub, seq), err, want)
+			got, version, err := r.Annotations(sub, seq)
+			if err != nil || string(got) != want || version != r.AnnotationVersion(sub, seq) || (version > 0) != (want != "") {
+				t.Errorf("subscription %d: message %d has notes %q %d (%d), %v, want %q", sub, i, got, version, r.AnnotationVersion(sub, seq), err, want)
 			}
 		}
 	}
-	note := func(sub uint64, i int, text string) Note { return Note{sub, m[i].From, []byte(text)} }
-	r.fits(Command{Note: []Note{note(1, 0, "first"), note(1, 1, "x"), note(1, 1, "second"), note(2, 1, "other"), note(3, 1, "of nobody")}})
-	r.fits(Command{Fail: []Fail{{1, m[1].From, 1, 1}, {1, m[2].From, 1, 1}}, Note: []Note{note(1, 2, "third")}})
-	notes(1, "first", "second", "third", "")
-	notes(2, "", "other", "", "")
-	if got := r.Failed(1, m[1].From); got != 1 {
+	note := func(sub uint64, i int, text string) Annotate { return Annotate{sub, m[i].From, []byte(text)} }
+	r.fits(Command{Annotate: []Annotate{note(1, 0, "first"), note(1, 1, "x"), note(1, 1, "second"), note(2, 1, "other"), note(3, 1, "of nobody")}})
+	r.fits(Command{FailDelivery: []FailDelivery{{1, m[1].From, 1, 1}, {1, m[2].From, 1, 1}}, Annotate: []Annotate{note(1, 2, "third")}})
+	annotations(1, "first", "second", "third", "")
+	annotations(2, "", "other", "", "")
+	if got := r.Failures(1, m[1].From); got != 1 {
 		t.Errorf("failed %d times", got)
 	}
 	r.sameAfterRestore()
 	r.confirm(1, m[1])
-	r.fits(Command{GiveUp: []GiveUp{{Sub: 1, Cause: CauseAge, Ranges: []Range{m[2]}}}, Note: []Note{note(1, 1, "too late")}})
-	notes(1, "first", "", "", "")
-	notes(2, "", "other", "", "")
+	r.fits(Command{Drop: []Drop{{Sub: 1, Cause: CauseAge, Ranges: []Range{m[2]}}}, Annotate: []Annotate{note(1, 1, "too late")}})
+	annotations(1, "first", "", "", "")
+	annotations(2, "", "other", "", "")
 	r.sameAfterRestore()
-	r.do(Command{End: []uint64{1, 2}})
+	r.do(Command{DeleteCursor: []uint64{1, 2}})
 	if strings.Contains(r.dump(), "\nn ") {
 		t.Errorf("notes are left:\n%s", r.dump())
 	}
@@ -259,15 +259,15 @@ func TestNotesAreForgottenWithTheirMessage(t *testing.T) {
 // A count for a position that is not a message of the topic can't be told from a right one, and goes like one.
 func TestFailedDeliveriesOfNoMessageGoToo(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
 	r.start(2, "b", Limits{})
 	var m []Range
 	for range 3 {
-		m = append(m, r.publish(lane, "a", 1)...)
-		r.publish(lane, "b", 1)
+		m = append(m, r.publish(stream, "a", 1)...)
+		r.publish(stream, "b", 1)
 	}
-	r.fits(Command{Fail: []Fail{{1, m[0].From + 1, 1, 1}, {1, m[1].From + 1, 1, 1}}})
+	r.fits(Command{FailDelivery: []FailDelivery{{1, m[0].From + 1, 1, 1}, {1, m[1].From + 1, 1, 1}}})
 	r.confirm(1, m[1], m[2])
 	r.confirm(1, m[0])
 	if c := r.cursors[1]; len(c.failed) != 0 {
@@ -279,14 +279,14 @@ func TestFailedDeliveriesOfNoMessageGoToo(t *testing.T) {
 func TestStartIsIdempotentAndEndTakesAllAway(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	empty := r.dump()
-	lane := r.lane()
+	stream := r.lane()
 	before := r.dump()
-	first := r.fits(Command{Start: []Start{{Sub: 7, Address: "a", Limits: Limits{MaxMessages: 3}}}}).Started[0]
+	first := r.fits(Command{CreateCursor: []CreateCursor{{Sub: 7, Address: "a", Limits: Limits{MaxMessages: 3}}}}).Created[0]
 	if first.Found || first.Refused || first.Topic == 0 {
 		t.Errorf("started %+v", first)
 	}
-	m := r.publish(lane, "a", 1, 1, 1, 1)
-	again := r.fits(Command{Start: []Start{{Sub: 7, Address: "a", Limits: Limits{MaxMessages: 9}}, {Sub: 7, Address: "b"}}}).Started
+	m := r.publish(stream, "a", 1, 1, 1, 1)
+	again := r.fits(Command{CreateCursor: []CreateCursor{{Sub: 7, Address: "a", Limits: Limits{MaxMessages: 9}}, {Sub: 7, Address: "b"}}}).Created
 	if !again[0].Found || again[0].Start != first.Start || again[0].Refused || !again[1].Refused {
 		t.Errorf("started again %+v", again)
 	}
@@ -299,29 +299,29 @@ func TestStartIsIdempotentAndEndTakesAllAway(t *testing.T) {
 		t.Errorf("cursor %+v", c)
 	}
 	r.confirm(7, m[1])
-	r.fits(Command{Fail: []Fail{{7, m[2].From, 1, 1}}, GiveUp: []GiveUp{{Sub: 7, Cause: CauseAge, Ranges: m[3:4]}}})
-	r.fits(Command{End: []uint64{7, 99}})
+	r.fits(Command{FailDelivery: []FailDelivery{{7, m[2].From, 1, 1}}, Drop: []Drop{{Sub: 7, Cause: CauseAge, Ranges: m[3:4]}}})
+	r.fits(Command{DeleteCursor: []uint64{7, 99}})
 	if _, ok := r.Cursor(7); ok {
 		t.Error("the cursor is still there")
 	}
-	if topic, ok := r.Find(All("a")); !ok || topic.Kept.Messages != 4 {
+	if topic, ok := r.FindTopic(Unfiltered("a")); !ok || topic.Stored.Messages != 4 {
 		t.Errorf("topic %+v %v: another cursor is on it", topic, ok)
 	}
-	r.fits(Command{End: []uint64{8}})
-	if _, ok := r.Find(All("a")); ok {
+	r.fits(Command{DeleteCursor: []uint64{8}})
+	if _, ok := r.FindTopic(Unfiltered("a")); ok {
 		t.Error("the topic is still there")
 	}
-	if status := r.do(Command{Publish: []Publish{{Lane: lane, N: 5, Address: "a"}}}).Publish[0].Status; status != StatusNoView {
+	if status := r.do(Command{Publish: []Publish{{Stream: stream, Number: 5, Address: "a"}}}).Publish[0].Status; status != StatusNoSubscribers {
 		t.Errorf("a publish that nobody wants: status %d, want NoView", status)
 	}
-	r.fits(Command{LaneForget: []uint64{lane, lane}})
+	r.fits(Command{DeleteStream: []uint64{stream, stream}})
 	for _, line := range []string{before, r.dump()} {
 		if len(line) < len(empty) {
 			t.Error("a dump is too short")
 		}
 	}
 	// Nothing but the counters is left.
-	if got := r.dump(); len(got) == 0 || got[0] != byte(KeyHeader) || slices.Contains([]byte(got[:len(got)-1]), '\n') {
+	if got := r.dump(); len(got) == 0 || got[0] != byte(keyHeader) || slices.Contains([]byte(got[:len(got)-1]), '\n') {
 		t.Errorf("left:\n%s", got)
 	}
 	r.sameAfterRestore()
@@ -329,14 +329,14 @@ func TestStartIsIdempotentAndEndTakesAllAway(t *testing.T) {
 
 func TestATopicsSecondLifeIsAnother(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	r.publish(lane, "a", 1, 1)
-	first, _ := r.Find(All("a"))
-	r.fits(Command{End: []uint64{1}, Start: []Start{{Sub: 2, Address: "b"}}})
+	r.publish(stream, "a", 1, 1)
+	first, _ := r.FindTopic(Unfiltered("a"))
+	r.fits(Command{DeleteCursor: []uint64{1}, CreateCursor: []CreateCursor{{Sub: 2, Address: "b"}}})
 	r.start(3, "a", Limits{})
-	second, _ := r.Find(All("a"))
-	if first.ID == second.ID || second.Head.Totals != totals(0, 0) || second.Kept != totals(0, 0) {
+	second, _ := r.FindTopic(Unfiltered("a"))
+	if first.ID == second.ID || second.Head.Totals != totals(0, 0) || second.Stored != totals(0, 0) {
 		t.Errorf("first %+v, second %+v", first, second)
 	}
 	r.sameAfterRestore()
@@ -347,15 +347,15 @@ func TestATopicsSecondLifeIsAnother(t *testing.T) {
 
 func TestOldest(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
 	if _, ok, err := r.Oldest(1); ok || err != nil {
 		t.Errorf("an empty backlog has an oldest message: %v %v", ok, err)
 	}
 	first := r.now
-	m := r.publish(lane, "a", 1)
+	m := r.publish(stream, "a", 1)
 	r.now += time.Minute.Milliseconds()
-	m = append(m, r.publish(lane, "a", 1, 1)...)
+	m = append(m, r.publish(stream, "a", 1, 1)...)
 	r.confirm(1, m[1])
 	if o, ok, err := r.Oldest(1); !ok || err != nil || o.Seq != m[0].From || o.Time != first {
 		t.Errorf("oldest %+v %v %v", o, ok, err)

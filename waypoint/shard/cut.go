@@ -1,8 +1,8 @@
 package shard
 
-// cut is a place behind which a cursor holds nothing of its topic: what comes there counts as given up for the cause, and pins nothing. It costs no
+// suspension is a place behind which a cursor holds nothing of its topic: what comes there counts as given up for the cause, and pins nothing. It costs no
 // publish anything, however many cursors are cut off. When the cursor goes on all of it is one range.
-type cut struct {
+type suspension struct {
 	at    Position
 	cause Cause // 0: the cursor holds all
 	time  int64
@@ -10,8 +10,8 @@ type cut struct {
 
 // end is up to where the cursor holds what its topic has.
 func (c *cursor) end() Position {
-	if c.cut.cause != 0 {
-		return c.cut.at
+	if c.suspension.cause != 0 {
+		return c.suspension.at
 	}
 	return c.topic.head
 }
@@ -20,38 +20,38 @@ func (c *cursor) end() Position {
 func (c *cursor) missed() Totals { return c.topic.head.Totals.Sub(c.end().Totals) }
 
 // needsNothing says that no message is kept for the cursor's sake, wherever its floor is.
-func (c *cursor) needsNothing() bool { return c.cut.cause != 0 && c.backlog() == (Totals{}) }
+func (c *cursor) needsNothing() bool { return c.suspension.cause != 0 && c.backlog() == (Totals{}) }
 
 // clip takes from r what lies behind the cut; false if nothing is left.
 func (c *cursor) clip(r *Range) bool {
-	end := c.cut.at
+	end := c.suspension.at
 	switch {
-	case c.cut.cause == 0:
+	case c.suspension.cause == 0:
 		return true
 	case r.From > end.Seq:
 		return false
 	}
-	if r.Through > end.Seq || r.At == end.Totals {
-		r.Through, r.At = end.Seq, end.Totals
+	if r.Through > end.Seq || r.After == end.Totals {
+		r.Through, r.After = end.Seq, end.Totals
 	}
-	return r.At != r.Before
+	return r.After != r.Before
 }
 
-// behindCut is the part of r that lies there, with no message in it if there is none.
-func (c *cursor) behindCut(r Range) Range {
-	if c.cut.cause == 0 || r.Through <= c.cut.at.Seq {
+// afterSuspension is the part of r that lies there, with no message in it if there is none.
+func (c *cursor) afterSuspension(r Range) Range {
+	if c.suspension.cause == 0 || r.Through <= c.suspension.at.Seq {
 		return Range{}
 	}
-	if r.From <= c.cut.at.Seq {
-		r.From, r.Before = c.cut.at.Seq+1, c.cut.at.Totals
+	if r.From <= c.suspension.at.Seq {
+		r.From, r.Before = c.suspension.at.Seq+1, c.suspension.at.Totals
 	}
 	return r
 }
 
-// cutOff has a cursor hold nothing behind a place at or behind all that it has settled.
-func (t *turn) cutOff(item int, x *Cut) {
+// suspendCursor has a cursor hold nothing behind a place at or behind all that it has settled.
+func (t *applyContext) suspendCursor(item int, x *SuspendCursor) {
 	c := t.m.cursors[x.Sub]
-	if c == nil || c.cut.cause != 0 {
+	if c == nil || c.suspension.cause != 0 {
 		return
 	}
 	head, last := c.topic.head, c.floor
@@ -65,47 +65,47 @@ func (t *turn) cutOff(item int, x *Cut) {
 	case head.Totals:
 		x.At.Seq = head.Seq
 	}
-	if x.Cause == 0 || !head.behind(x.At) || !x.At.behind(last) || !t.foreseen(c.topic, x.At.Seq, x.At.Totals) {
+	if x.Cause == 0 || !head.follows(x.At) || !x.At.follows(last) || !t.matchesProjection(c.topic, x.At.Seq, x.At.Totals) {
 		t.fault("Cut", item, x.Sub, "a cursor can't be cut off there")
 		return
 	}
-	c.cut = cut{at: x.At, cause: x.Cause, time: t.m.time}
-	c.lost(t.m.time)
+	c.suspension = suspension{at: x.At, cause: x.Cause, time: t.m.time}
+	c.recordLoss(t.m.time)
 	t.touch(c, dirtyLoss)
-	t.forgetFailed(c)
+	t.pruneFailed(c)
 	c.topic.rank(c)
 	t.m.frontMoved(c)
 }
 
-// resume has a cursor hold what comes from here on.
-func (t *turn) resume(item int, sub uint64) {
+// resumeCursor has a cursor hold what comes from here on.
+func (t *applyContext) resumeCursor(item int, sub uint64) {
 	c := t.m.cursors[sub]
-	if c == nil || c.cut.cause == 0 {
+	if c == nil || c.suspension.cause == 0 {
 		return
 	}
-	x := c.behindCut(Range{From: c.cut.at.Seq + 1, Through: c.topic.head.Seq, Before: c.cut.at.Totals, At: c.topic.head.Totals})
-	cause, since := c.cut.cause, t.m.time
+	x := c.afterSuspension(Range{From: c.suspension.at.Seq + 1, Through: c.topic.head.Seq, Before: c.suspension.at.Totals, After: c.topic.head.Totals})
+	cause, since := c.suspension.cause, t.m.time
 	if !c.needsNothing() {
 		since = t.m.since(c)
 	}
-	c.cut = cut{}
+	c.suspension = suspension{}
 	t.touch(c, dirtyLoss)
 	t.settle("Resume", item, sub, []Range{x}, cause)
 	t.m.rankAge(c, since)
 }
 
-// lost notes when a limit first cost the cursor something.
-func (c *cursor) lost(time int64) {
+// recordLoss notes when a limit first cost the cursor something.
+func (c *cursor) recordLoss(time int64) {
 	if c.lostSince == 0 {
 		c.lostSince = max(time, 1)
 		c.dirty |= dirtyLoss
 	}
 }
 
-func (t *turn) writeLoss(c *cursor) {
-	record := LossRecord{Since: c.lostSince, Cause: c.cut.cause, CutSeq: c.cut.at.Seq, Cut: c.cut.at.Totals, CutTime: c.cut.time}
+func (t *applyContext) writeLoss(c *cursor) {
+	record := LossRecord{Since: c.lostSince, Cause: c.suspension.cause, CutSeq: c.suspension.at.Seq, Cut: c.suspension.at.Totals, CutTime: c.suspension.time}
 	t.value = record.Append(t.value[:0])
-	t.set(t.value, KeyLoss, c.sub)
+	t.set(t.value, keyLoss, c.sub)
 }
 
 func (r *restorer) loss(sub, _ uint64, value []byte) error {
@@ -119,15 +119,15 @@ func (r *restorer) loss(sub, _ uint64, value []byte) error {
 	}
 	c.lostSince = record.Since
 	if record.Cause != 0 {
-		c.cut = cut{at: Position{Seq: record.CutSeq, Totals: record.Cut}, cause: record.Cause, time: record.CutTime}
+		c.suspension = suspension{at: Position{Seq: record.CutSeq, Totals: record.Cut}, cause: record.Cause, time: record.CutTime}
 	}
 	return nil
 }
 
-// CutOff lists the subscriptions that hold nothing of what comes, by id. It looks at all cursors.
-func (m *Machine) CutOff() (subs []uint64) {
+// Suspended lists the subscriptions that hold nothing of what comes, by id. It looks at all cursors.
+func (m *Machine) Suspended() (subs []uint64) {
 	for _, c := range m.Cursors() {
-		if c.Cut != 0 {
+		if c.SuspendCause != 0 {
 			subs = append(subs, c.Sub)
 		}
 	}

@@ -8,20 +8,20 @@ import (
 // What comes behind a cut pins nothing, costs no write, and is one range of the gap when the cursor goes on.
 func TestCutOff(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{MaxMessages: 3, Overflow: Suspend})
-	held := r.publish(lane, "a", 10, 10, 10)
-	r.fits(Command{Cut: []Cut{{Sub: 1, Cause: CauseSuspended, At: held[2].end()}}})
+	held := r.publish(stream, "a", 10, 10, 10)
+	r.fits(Command{SuspendCursor: []SuspendCursor{{Sub: 1, Cause: CauseSuspended, At: held[2].end()}}})
 	var missed []Range
 	for range 50 {
-		missed = append(missed, r.publish(lane, "a", 10)...)
+		missed = append(missed, r.publish(stream, "a", 10)...)
 		if n := r.put.writes; len(n) != 3 { // header, lane, message
 			t.Fatalf("a publish that nobody holds writes %v", n)
 		}
 	}
 	c := r.cursor(1)
-	if c.Backlog != over(held[0], held[2]).Totals() || c.Missed != over(missed[0], missed[49]).Totals() || c.GivenUp != c.Missed || c.Gap.Messages != 0 ||
-		c.Cut != CauseSuspended || c.End != held[2].end() || c.LostSince != r.now {
+	if c.Backlog != over(held[0], held[2]).Totals() || c.Missed != over(missed[0], missed[49]).Totals() || c.Dropped != c.Missed || c.Gap.Messages != 0 ||
+		c.SuspendCause != CauseSuspended || c.End != held[2].end() || c.LostSince != r.now {
 		t.Fatalf("%+v", c)
 	}
 	if got := r.Trimmable(1); len(got) != 1 || got[0].Totals() != c.Missed {
@@ -36,14 +36,14 @@ func TestCutOff(t *testing.T) {
 		t.Fatalf("nothing is needed, and to be deleted at the front is %+v", got)
 	}
 	r.fits(Command{Trim: []Trim{{Topic: 1, Range: over(held[0], missed[49])}}})
-	if st, _ := r.Find(All("a")); st.Kept != (Totals{}) {
-		t.Fatalf("on disk are %v", st.Kept)
+	if st, _ := r.FindTopic(Unfiltered("a")); st.Stored != (Totals{}) {
+		t.Fatalf("on disk are %v", st.Stored)
 	}
 	r.sameAfterRestore()
-	r.fits(Command{Resume: []uint64{1}})
-	more := r.publish(lane, "a", 10)
+	r.fits(Command{ResumeCursor: []uint64{1}})
+	more := r.publish(stream, "a", 10)
 	c = r.cursor(1)
-	if !slices.Equal(r.pending(1, 0), []uint64{more[0].From}) || c.Confirmed.Messages != 3 || c.ByCause[CauseSuspended].Messages != 50 || c.Ranges != 0 || c.Cut != 0 {
+	if !slices.Equal(r.pending(1, 0), []uint64{more[0].From}) || c.Acked.Messages != 3 || c.ByCause[CauseSuspended].Messages != 50 || c.Ranges != 0 || c.SuspendCause != 0 {
 		t.Fatalf("%+v, pending %v", c, r.pending(1, 0))
 	}
 	if g := c.Gap; g.Messages != 50 || len(g.Ranges) != 1 || g.Ranges[0].From != missed[0].From || g.Ranges[0].Cause != CauseSuspended {
@@ -55,16 +55,16 @@ func TestCutOff(t *testing.T) {
 func TestCutsThatCannotBe(t *testing.T) {
 	for name, at := range map[string]func(list []Range) Position{
 		"before what is confirmed":     func(list []Range) Position { return list[0].end() },
-		"behind the topic's end":       func(list []Range) Position { return Position{list[3].Through + 1, list[3].At.Add(Size(1))} },
-		"with totals of another place": func(list []Range) Position { return Position{list[2].Through, list[3].At.Add(Size(1))} },
+		"behind the topic's end":       func(list []Range) Position { return Position{list[3].Through + 1, list[3].After.Add(Size(1))} },
+		"with totals of another place": func(list []Range) Position { return Position{list[2].Through, list[3].After.Add(Size(1))} },
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newReplica(t, openStore(t), 1)
-			lane := r.lane()
+			stream := r.lane()
 			r.start(1, "a", Limits{})
-			list := r.publish(lane, "a", 10, 10, 10, 10)
+			list := r.publish(stream, "a", 10, 10, 10, 10)
 			r.confirm(1, list[1])
-			if got := r.do(Command{Cut: []Cut{{Sub: 1, Cause: CauseMessages, At: at(list)}}}); len(got.Faults) != 1 || r.cursor(1).Cut != 0 {
+			if got := r.do(Command{SuspendCursor: []SuspendCursor{{Sub: 1, Cause: CauseMessages, At: at(list)}}}); len(got.Faults) != 1 || r.cursor(1).SuspendCause != 0 {
 				t.Errorf("faults %v, cursor %+v", got.Faults, r.cursor(1))
 			}
 		})

@@ -21,25 +21,25 @@ func (c *Command) Decode(data []byte) error {
 
 // Empty says whether the command does nothing.
 func (c *Command) Empty() bool {
-	return len(c.LaneOpen) == 0 && len(c.LaneForget) == 0 && len(c.Start) == 0 && len(c.End) == 0 && len(c.Limits) == 0 &&
-		len(c.Attach) == 0 && len(c.Leave) == 0 && len(c.AckRefusals) == 0 && len(c.Confirm) == 0 && len(c.Fail) == 0 && len(c.Note) == 0 &&
-		len(c.Rejected) == 0 && len(c.GiveUp) == 0 && len(c.Heard) == 0 && len(c.Mark) == 0 && len(c.Trim) == 0 &&
-		len(c.DropUpload) == 0 && len(c.Forget) == 0 && len(c.Publish) == 0 && len(c.Evict) == 0 && len(c.Part) == 0 &&
-		len(c.Share) == 0 && len(c.Join) == 0 && len(c.Quit) == 0 && len(c.Stand) == 0 && len(c.Rename) == 0 &&
-		len(c.Resume) == 0 && len(c.Cut) == 0 && len(c.Interrupt) == 0
+	return len(c.OpenStream) == 0 && len(c.DeleteStream) == 0 && len(c.CreateCursor) == 0 && len(c.DeleteCursor) == 0 && len(c.SetLimits) == 0 &&
+		len(c.Attach) == 0 && len(c.Detach) == 0 && len(c.AckRefusals) == 0 && len(c.Ack) == 0 && len(c.FailDelivery) == 0 && len(c.Annotate) == 0 &&
+		len(c.Rejected) == 0 && len(c.Drop) == 0 && len(c.AckGap) == 0 && len(c.RaiseHighWaterMark) == 0 && len(c.Trim) == 0 &&
+		len(c.AbortUpload) == 0 && len(c.DeleteDedupPage) == 0 && len(c.Publish) == 0 && len(c.Evict) == 0 && len(c.Part) == 0 &&
+		len(c.Share) == 0 && len(c.JoinShared) == 0 && len(c.LeaveShared) == 0 && len(c.SetStatus) == 0 && len(c.Rename) == 0 &&
+		len(c.ResumeCursor) == 0 && len(c.SuspendCursor) == 0 && len(c.Interrupt) == 0
 }
 
 // Reset empties the command and keeps its memory.
 func (c *Command) Reset() {
 	clear(c.Publish) // payloads and refusals are not to be held
 	clear(c.Part)
-	clear(c.Note)
-	*c = Command{LaneOpen: c.LaneOpen[:0], LaneForget: c.LaneForget[:0], Start: c.Start[:0], End: c.End[:0],
-		Limits: c.Limits[:0], Attach: c.Attach[:0], Leave: c.Leave[:0], AckRefusals: c.AckRefusals[:0],
-		Confirm: c.Confirm[:0], Fail: c.Fail[:0], Note: c.Note[:0], Rejected: c.Rejected[:0], GiveUp: c.GiveUp[:0], Heard: c.Heard[:0],
-		Mark: c.Mark[:0], Trim: c.Trim[:0], DropUpload: c.DropUpload[:0], Forget: c.Forget[:0], Publish: c.Publish[:0], Evict: c.Evict[:0],
-		Part: c.Part[:0], Share: c.Share[:0], Join: c.Join[:0], Quit: c.Quit[:0], Stand: c.Stand[:0], Rename: c.Rename[:0],
-		Resume: c.Resume[:0], Cut: c.Cut[:0], Interrupt: c.Interrupt[:0]}
+	clear(c.Annotate)
+	*c = Command{OpenStream: c.OpenStream[:0], DeleteStream: c.DeleteStream[:0], CreateCursor: c.CreateCursor[:0], DeleteCursor: c.DeleteCursor[:0],
+		SetLimits: c.SetLimits[:0], Attach: c.Attach[:0], Detach: c.Detach[:0], AckRefusals: c.AckRefusals[:0],
+		Ack: c.Ack[:0], FailDelivery: c.FailDelivery[:0], Annotate: c.Annotate[:0], Rejected: c.Rejected[:0], Drop: c.Drop[:0], AckGap: c.AckGap[:0],
+		RaiseHighWaterMark: c.RaiseHighWaterMark[:0], Trim: c.Trim[:0], AbortUpload: c.AbortUpload[:0], DeleteDedupPage: c.DeleteDedupPage[:0], Publish: c.Publish[:0], Evict: c.Evict[:0],
+		Part: c.Part[:0], Share: c.Share[:0], JoinShared: c.JoinShared[:0], LeaveShared: c.LeaveShared[:0], SetStatus: c.SetStatus[:0], Rename: c.Rename[:0],
+		ResumeCursor: c.ResumeCursor[:0], SuspendCursor: c.SuspendCursor[:0], Interrupt: c.Interrupt[:0]}
 }
 
 // decoder reads commands. Its memory is reused: what it decoded is valid until the next command.
@@ -47,10 +47,10 @@ type decoder struct {
 	Fields
 	intern    func([]byte) string // of addresses; may be nil
 	addresses []string
-	ranges    []Range   // of all items; items hold parts of it
-	refusals  []Refusal // of all items
-	keys      []Key     // likewise
-	also      []Also    // likewise
+	ranges    []Range         // of all items; items hold parts of it
+	refusals  []Refusal       // of all items
+	keys      []DedupKey      // likewise
+	also      []SelectorTopic // likewise
 }
 
 func (d *decoder) decode(c *Command, data []byte, intern func([]byte) string) error {
@@ -90,41 +90,41 @@ func (d *decoder) decode(c *Command, data []byte, intern func([]byte) string) er
 func (d *decoder) section(c *Command, tag byte) {
 	switch tag {
 	case tagLaneOpen:
-		c.LaneOpen = items(d, c.LaneOpen, 2, func() LaneOpen { return LaneOpen{Router: d.Text(), Boot: d.Uint()} })
+		c.OpenStream = items(d, c.OpenStream, 2, func() OpenStream { return OpenStream{Router: d.Text(), Incarnation: d.Uint()} })
 	case tagLaneForget:
-		c.LaneForget = items(d, c.LaneForget, 1, d.Uint)
+		c.DeleteStream = items(d, c.DeleteStream, 1, d.Uint)
 	case tagStart:
-		c.Start = items(d, c.Start, 12, func() Start {
-			return Start{Sub: d.Uint(), Address: d.Text(), Limits: d.Limits(), Owner: d.Text(), Name: d.Text()}
+		c.CreateCursor = items(d, c.CreateCursor, 12, func() CreateCursor {
+			return CreateCursor{Sub: d.Uint(), Address: d.Text(), Limits: d.Limits(), Owner: d.Text(), Name: d.Text()}
 		})
 	case tagEnd:
-		c.End = items(d, c.End, 1, d.Uint)
+		c.DeleteCursor = items(d, c.DeleteCursor, 1, d.Uint)
 	case tagLimits:
-		c.Limits = items(d, c.Limits, 9, func() SetLimits { return SetLimits{Sub: d.Uint(), Limits: d.Limits()} })
+		c.SetLimits = items(d, c.SetLimits, 9, func() SetLimits { return SetLimits{Sub: d.Uint(), Limits: d.Limits()} })
 	case tagAttach:
 		c.Attach = items(d, c.Attach, 5, func() Attach {
-			return Attach{Sub: d.Uint(), Gen: d.Uint(), Boot: d.Uint(), Mark: d.Uint(), Router: d.Text()}
+			return Attach{Sub: d.Uint(), Gen: d.Uint(), Incarnation: d.Uint(), HighWaterMark: d.Uint(), Router: d.Text()}
 		})
 	case tagLeave:
-		c.Leave = items(d, c.Leave, 3, func() Leave { return Leave{Sub: d.Uint(), Gen: d.Uint(), Mark: d.Uint()} })
+		c.Detach = items(d, c.Detach, 3, func() Detach { return Detach{Sub: d.Uint(), Gen: d.Uint(), HighWaterMark: d.Uint()} })
 	case tagAckRefusals:
-		c.AckRefusals = items(d, c.AckRefusals, 2, func() AckRefusals { return AckRefusals{Lane: d.Uint(), Through: d.Uint()} })
+		c.AckRefusals = items(d, c.AckRefusals, 2, func() AckRefusals { return AckRefusals{Stream: d.Uint(), Through: d.Uint()} })
 	case tagConfirm:
-		c.Confirm = items(d, c.Confirm, 2, d.confirm)
+		c.Ack = items(d, c.Ack, 2, d.confirm)
 	case tagFail:
-		c.Fail = items(d, c.Fail, 4, func() Fail {
-			return Fail{Sub: d.Uint(), Seq: d.Uint(), Count: d.Uint32(), Failures: d.Uint32()}
+		c.FailDelivery = items(d, c.FailDelivery, 4, func() FailDelivery {
+			return FailDelivery{Sub: d.Uint(), Seq: d.Uint(), Count: d.Uint32(), Failures: d.Uint32()}
 		})
 	case tagInterrupt:
 		c.Interrupt = items(d, c.Interrupt, 2, func() Interrupt { return Interrupt{Sub: d.Uint(), Through: d.Uint()} })
 	case tagRejected:
 		c.Rejected = items(d, c.Rejected, 2, d.confirm)
 	case tagGiveUp:
-		c.GiveUp = items(d, c.GiveUp, 3, d.giveUp)
+		c.Drop = items(d, c.Drop, 3, d.giveUp)
 	case tagHeard:
-		c.Heard = items(d, c.Heard, 2, func() Heard { return Heard{Sub: d.Uint(), Version: d.Uint()} })
+		c.AckGap = items(d, c.AckGap, 2, func() AckGap { return AckGap{Sub: d.Uint(), Version: d.Uint()} })
 	case tagMark:
-		c.Mark = items(d, c.Mark, 2, func() Mark { return Mark{Sub: d.Uint(), Mark: d.Uint()} })
+		c.RaiseHighWaterMark = items(d, c.RaiseHighWaterMark, 2, func() RaiseHighWaterMark { return RaiseHighWaterMark{Sub: d.Uint(), HighWaterMark: d.Uint()} })
 	case tagTrim:
 		c.Trim = items(d, c.Trim, 7, func() Trim { return Trim{Topic: d.Uint(), Range: d.span()} })
 	case tagAddresses:
@@ -136,51 +136,51 @@ func (d *decoder) section(c *Command, tag byte) {
 	case tagLife:
 		d.lives(c)
 	case tagDropUpload:
-		c.DropUpload = items(d, c.DropUpload, 2, func() DropUpload { return DropUpload{Lane: d.Uint(), Upload: d.Uint()} })
+		c.AbortUpload = items(d, c.AbortUpload, 2, func() AbortUpload { return AbortUpload{Stream: d.Uint(), Upload: d.Uint()} })
 	case tagPart:
-		c.Part = items(d, c.Part, 4, func() Part { return Part{Lane: d.Uint(), Upload: d.Uint(), Offset: d.Uint(), Payload: d.Bytes()} })
+		c.Part = items(d, c.Part, 4, func() Part { return Part{Stream: d.Uint(), Upload: d.Uint(), Offset: d.Uint(), Payload: d.Bytes()} })
 	case tagRest:
 		d.rests(c)
 	case tagNote:
-		c.Note = items(d, c.Note, 3, func() Note { return Note{Sub: d.Uint(), Seq: d.Uint(), Notes: d.Bytes()} })
+		c.Annotate = items(d, c.Annotate, 3, func() Annotate { return Annotate{Sub: d.Uint(), Seq: d.Uint(), Annotations: d.Bytes()} })
 	case tagForget:
-		c.Forget = items(d, c.Forget, 1, d.Uint)
+		c.DeleteDedupPage = items(d, c.DeleteDedupPage, 1, d.Uint)
 	case tagKey:
 		ofItems(d, c.Publish, func(p *Publish) bool {
-			d.keys = append(d.keys, Key{Producer: d.Digest(), ID: d.Digest(), Page: d.Window()})
+			d.keys = append(d.keys, DedupKey{Producer: d.Digest(), ID: d.Digest(), Page: d.Window()})
 			p.Key = &d.keys[len(d.keys)-1]
 			return true
 		})
 	case tagShare:
 		c.Share = items(d, c.Share, 1, d.Uint)
 	case tagJoin:
-		c.Join = items(d, c.Join, 4, d.join)
+		c.JoinShared = items(d, c.JoinShared, 4, d.join)
 	case tagQuit:
-		c.Quit = items(d, c.Quit, 4, func() Quit { return Quit(d.join()) })
+		c.LeaveShared = items(d, c.LeaveShared, 4, func() LeaveShared { return LeaveShared(d.join()) })
 	case tagStand:
-		c.Stand = items(d, c.Stand, 2, func() Stand { return Stand{Sub: d.Uint(), Standing: d.Standing()} })
+		c.SetStatus = items(d, c.SetStatus, 2, func() SetStatus { return SetStatus{Sub: d.Uint(), Status: d.Standing()} })
 	case tagRename:
 		c.Rename = items(d, c.Rename, 2, func() Rename { return Rename{Sub: d.Uint(), Name: d.Text()} })
 	case tagResume:
-		c.Resume = items(d, c.Resume, 1, d.Uint)
+		c.ResumeCursor = items(d, c.ResumeCursor, 1, d.Uint)
 	case tagCut:
-		c.Cut = items(d, c.Cut, 5, func() Cut {
-			return Cut{Sub: d.Uint(), Cause: d.cause(), At: Position{Seq: d.Uint(), Totals: d.Totals()}}
+		c.SuspendCursor = items(d, c.SuspendCursor, 5, func() SuspendCursor {
+			return SuspendCursor{Sub: d.Uint(), Cause: d.cause(), At: Position{Seq: d.Uint(), Totals: d.Totals()}}
 		})
 	case tagSelector:
-		ofItems(d, c.Start, func(s *Start) bool {
+		ofItems(d, c.CreateCursor, func(s *CreateCursor) bool {
 			s.Selector = d.Text()
 			return s.Selector != ""
 		})
 	case tagAlso:
 		ofItems(d, c.Publish, func(p *Publish) bool {
-			p.Also = d.alsos()
-			return len(p.Also) > 0
+			p.SelectorTopics = d.alsos()
+			return len(p.SelectorTopics) > 0
 		})
 	case tagApart:
 		ofItems(d, c.Publish, func(p *Publish) bool {
-			p.Apart = d.Uint()
-			return p.Apart > 0
+			p.SharedTailSize = d.Uint()
+			return p.SharedTailSize > 0
 		})
 	default:
 		d.Fail(fmt.Errorf("%w: part %d", ErrNewer, tag))
@@ -206,23 +206,23 @@ func items[T any](d *decoder, list []T, size int, one func() T) []T {
 // lives sets the Life of publishes, which have been read before.
 func (d *decoder) lives(c *Command) {
 	ofItems(d, c.Publish, func(p *Publish) bool {
-		p.Life = Life{TTL: d.Uint32(), Until: int64(d.Uint())}
-		return p.Life.Until >= 0 && p.Life != Life{}
+		p.Expiry = Expiry{TTL: d.Uint32(), Until: int64(d.Uint())}
+		return p.Expiry.Until >= 0 && p.Expiry != Expiry{}
 	})
 }
 
 // rests sets what of publishes was uploaded.
 func (d *decoder) rests(c *Command) {
 	ofItems(d, c.Publish, func(p *Publish) bool {
-		p.Upload, p.Rest = d.Uint(), d.Uint()
-		return p.Upload != 0 || p.Rest != 0
+		p.Upload, p.TailSize = d.Uint(), d.Uint()
+		return p.Upload != 0 || p.TailSize != 0
 	})
 }
 
-func (d *decoder) alsos() []Also {
+func (d *decoder) alsos() []SelectorTopic {
 	start := len(d.also)
 	for range d.Count(3) {
-		x := Also{Topic: d.Uint(), Page: d.Window()}
+		x := SelectorTopic{Topic: d.Uint(), Page: d.Window()}
 		if d.Err() != nil {
 			break
 		}
@@ -250,14 +250,14 @@ func ofItems[T any](d *decoder, of []T, one func(*T) bool) {
 	}
 }
 
-func (d *decoder) join() Join {
-	return Join{Sub: d.Uint(), Boot: d.Uint(), Mark: d.Uint(), Router: d.Text()}
+func (d *decoder) join() JoinShared {
+	return JoinShared{Sub: d.Uint(), Incarnation: d.Uint(), HighWaterMark: d.Uint(), Router: d.Text()}
 }
 
-func (d *decoder) confirm() Confirm { return Confirm{Sub: d.Uint(), Ranges: d.spans()} }
+func (d *decoder) confirm() Ack { return Ack{Sub: d.Uint(), Ranges: d.spans()} }
 
-func (d *decoder) giveUp() GiveUp {
-	return GiveUp{Sub: d.Uint(), Cause: d.cause(), Ranges: d.spans()}
+func (d *decoder) giveUp() Drop {
+	return Drop{Sub: d.Uint(), Cause: d.cause(), Ranges: d.spans()}
 }
 
 func (d *decoder) cause() Cause {
@@ -284,8 +284,8 @@ func (d *decoder) span() Range {
 	r := Range{From: d.Uint()}
 	r.Through = r.From + uint64(d.Int())
 	r.Before = d.Totals()
-	r.At.Messages = r.Before.Messages + uint64(d.Int())
-	r.At.Bytes = r.Before.Bytes + uint64(d.Int())
+	r.After.Messages = r.Before.Messages + uint64(d.Int())
+	r.After.Bytes = r.Before.Bytes + uint64(d.Int())
 	return r
 }
 
@@ -298,20 +298,20 @@ func (d *decoder) address() string {
 }
 
 func (d *decoder) publish() Publish {
-	p := Publish{Lane: d.Uint(), N: d.Uint(), Verdict: Verdict(d.Byte())}
+	p := Publish{Stream: d.Uint(), Number: d.Uint(), Decision: Decision(d.Byte())}
 	if i := d.Uint(); i < uint64(len(d.addresses)) {
 		p.Address = d.addresses[i]
 	} else {
 		d.Fail(errors.New("an address is not in the command"))
 	}
-	switch p.Verdict {
-	case Keep, NoView, Void, Known, Selected:
+	switch p.Decision {
+	case DecisionStore, DecisionNoSubscribers, DecisionVoid, DecisionDuplicate, DecisionStoreSelected:
 		p.Payload = d.Bytes()
-	case Refuse:
+	case DecisionRefuse:
 		d.refusals = append(d.refusals, d.Refusal())
 		p.Refusal = &d.refusals[len(d.refusals)-1]
 	default:
-		d.Fail(fmt.Errorf("%w: verdict %d", ErrNewer, p.Verdict))
+		d.Fail(fmt.Errorf("%w: verdict %d", ErrNewer, p.Decision))
 	}
 	return p
 }

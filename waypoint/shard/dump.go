@@ -21,9 +21,9 @@ func dump(state *storage.State, w io.Writer) (err error) {
 	}
 	defer func() { err = errors.Join(err, s.Close()) }()
 	out := bufio.NewWriter(w)
-	for _, kind := range []KeyKind{KeyHeader, KeyLane, KeyRefusal, KeyCursor, KeyPlace,
-		KeyGap, KeyRange, KeyDeliveries, KeyNotes, KeyTopic, KeyHole, KeyMessage,
-		KeyUpload, KeyLarge, KeyPart, KeyPage, KeySeen, KeyStanding, KeyLoss} {
+	for _, kind := range []KeyKind{keyHeader, keyStream, keyRefusal, keyCursor, keyProgress,
+		keyGap, keyRange, keyDeliveries, keyAnnotations, keyTopic, keyHole, keyMessage,
+		keyUpload, keyTail, KeyPart, keyDedupPage, keyDedupEntry, keyStatus, keyLoss} {
 		err := scan(s, kind, func(first, second uint64, value []byte) error {
 			text, err := dumpRecord(kind, value)
 			if err != nil {
@@ -42,46 +42,46 @@ func dump(state *storage.State, w io.Writer) (err error) {
 func dumpRecord(kind KeyKind, value []byte) (string, error) {
 	var record interface{ Decode([]byte) error }
 	switch kind {
-	case KeyHeader:
+	case keyHeader:
 		record = &HeaderRecord{}
-	case KeyLane:
+	case keyStream:
 		record = &LaneRecord{}
-	case KeyCursor:
+	case keyCursor:
 		record = &CursorRecord{}
-	case KeyPlace:
+	case keyProgress:
 		record = &PlaceRecord{}
-	case KeyGap:
+	case keyGap:
 		record = &GapRecord{}
-	case KeyRange, KeyHole:
+	case keyRange, keyHole:
 		record = &SpanRecord{}
-	case KeyTopic:
+	case keyTopic:
 		record = &TopicRecord{}
-	case KeyStanding:
+	case keyStatus:
 		record = &StandingRecord{}
-	case KeyLoss:
+	case keyLoss:
 		record = &LossRecord{}
-	case KeyUpload, KeyLarge:
+	case keyUpload, keyTail:
 		record = &PartsRecord{}
-	case KeyPage:
+	case keyDedupPage:
 		record = &PageRecord{}
-	case KeySeen:
+	case keyDedupEntry:
 		record = &SeenRecord{}
 	case KeyPart:
 		payload, err := DecodePart(value)
 		return fmt.Sprintf("%d bytes sha256=%x", len(payload), sha256.Sum256(payload)), err
-	case KeyRefusal:
+	case keyRefusal:
 		var r Refusal
 		err := r.DecodeRecord(value)
 		return fmt.Sprintf("%+v", r), err
-	case KeyDeliveries:
+	case keyDeliveries:
 		var r DeliveriesRecord
 		err := r.Decode(value)
 		return fmt.Sprintf("%+v", r), err
-	case KeyNotes:
+	case keyAnnotations:
 		var r NotesRecord
 		err := r.Decode(value)
-		return fmt.Sprintf("version=%d %d bytes sha256=%x", r.Version, len(r.Notes), sha256.Sum256(r.Notes)), err
-	case KeyMessage:
+		return fmt.Sprintf("version=%d %d bytes sha256=%x", r.Version, len(r.Annotations), sha256.Sum256(r.Annotations)), err
+	case keyMessage:
 		var r MessageRecord
 		err := r.Decode(value)
 		return fmt.Sprintf("time=%d ttl=%d until=%d at=%v parts=%v %d bytes sha256=%x",

@@ -50,85 +50,85 @@ const (
 // Encode appends the command's bytes.
 func (c *Command) Encode(b []byte) []byte {
 	b = append(b, commandVersion, 0)
-	b = appendSection(b, tagLaneOpen, c.LaneOpen, func(b []byte, x *LaneOpen) []byte {
+	b = appendSection(b, tagLaneOpen, c.OpenStream, func(b []byte, x *OpenStream) []byte {
 		b = AppendText(b, x.Router)
-		return binary.AppendUvarint(b, x.Boot)
+		return binary.AppendUvarint(b, x.Incarnation)
 	})
-	b = appendSection(b, tagLaneForget, c.LaneForget, appendNumber)
-	b = appendSection(b, tagStart, c.Start, func(b []byte, x *Start) []byte {
+	b = appendSection(b, tagLaneForget, c.DeleteStream, appendNumber)
+	b = appendSection(b, tagStart, c.CreateCursor, func(b []byte, x *CreateCursor) []byte {
 		b = binary.AppendUvarint(b, x.Sub)
 		b = AppendText(b, x.Address)
 		b = AppendLimits(b, x.Limits)
 		b = AppendText(b, x.Owner)
 		return AppendText(b, x.Name)
 	})
-	b = appendSection(b, tagEnd, c.End, appendNumber)
-	b = appendSection(b, tagLimits, c.Limits, func(b []byte, x *SetLimits) []byte {
+	b = appendSection(b, tagEnd, c.DeleteCursor, appendNumber)
+	b = appendSection(b, tagLimits, c.SetLimits, func(b []byte, x *SetLimits) []byte {
 		b = binary.AppendUvarint(b, x.Sub)
 		return AppendLimits(b, x.Limits)
 	})
 	b = appendSection(b, tagAttach, c.Attach, func(b []byte, x *Attach) []byte {
-		b = appendNumbers(b, x.Sub, x.Gen, x.Boot, x.Mark)
+		b = appendNumbers(b, x.Sub, x.Gen, x.Incarnation, x.HighWaterMark)
 		return AppendText(b, x.Router)
 	})
-	b = appendSection(b, tagLeave, c.Leave, func(b []byte, x *Leave) []byte { return appendNumbers(b, x.Sub, x.Gen, x.Mark) })
+	b = appendSection(b, tagLeave, c.Detach, func(b []byte, x *Detach) []byte { return appendNumbers(b, x.Sub, x.Gen, x.HighWaterMark) })
 	b = appendSection(b, tagAckRefusals, c.AckRefusals, func(b []byte, x *AckRefusals) []byte {
-		return appendNumbers(b, x.Lane, x.Through)
+		return appendNumbers(b, x.Stream, x.Through)
 	})
-	b = appendSection(b, tagConfirm, c.Confirm, appendConfirm)
-	b = appendSection(b, tagFail, c.Fail, func(b []byte, x *Fail) []byte {
+	b = appendSection(b, tagConfirm, c.Ack, appendConfirm)
+	b = appendSection(b, tagFail, c.FailDelivery, func(b []byte, x *FailDelivery) []byte {
 		return appendNumbers(b, x.Sub, x.Seq, uint64(x.Count), uint64(x.Failures))
 	})
 	b = appendSection(b, tagRejected, c.Rejected, appendConfirm)
-	b = appendSection(b, tagGiveUp, c.GiveUp, appendGiveUp)
-	b = appendSection(b, tagHeard, c.Heard, func(b []byte, x *Heard) []byte { return appendNumbers(b, x.Sub, x.Version) })
-	b = appendSection(b, tagMark, c.Mark, func(b []byte, x *Mark) []byte { return appendNumbers(b, x.Sub, x.Mark) })
+	b = appendSection(b, tagGiveUp, c.Drop, appendGiveUp)
+	b = appendSection(b, tagHeard, c.AckGap, func(b []byte, x *AckGap) []byte { return appendNumbers(b, x.Sub, x.Version) })
+	b = appendSection(b, tagMark, c.RaiseHighWaterMark, func(b []byte, x *RaiseHighWaterMark) []byte { return appendNumbers(b, x.Sub, x.HighWaterMark) })
 	b = appendSection(b, tagTrim, c.Trim, func(b []byte, x *Trim) []byte {
 		b = binary.AppendUvarint(b, x.Topic)
 		return appendRange(b, &x.Range)
 	})
 	b = c.appendPublish(b)
 	b = appendSection(b, tagEvict, c.Evict, appendGiveUp)
-	b = c.appendSome(b, tagLife, func(p *Publish) (uint64, uint64) { return uint64(p.Life.TTL), uint64(p.Life.Until) })
-	b = appendSection(b, tagDropUpload, c.DropUpload, func(b []byte, x *DropUpload) []byte { return appendNumbers(b, x.Lane, x.Upload) })
+	b = c.appendSome(b, tagLife, func(p *Publish) (uint64, uint64) { return uint64(p.Expiry.TTL), uint64(p.Expiry.Until) })
+	b = appendSection(b, tagDropUpload, c.AbortUpload, func(b []byte, x *AbortUpload) []byte { return appendNumbers(b, x.Stream, x.Upload) })
 	b = appendSection(b, tagPart, c.Part, func(b []byte, p *Part) []byte {
-		return AppendText(appendNumbers(b, p.Lane, p.Upload, p.Offset), p.Payload)
+		return AppendText(appendNumbers(b, p.Stream, p.Upload, p.Offset), p.Payload)
 	})
-	b = c.appendSome(b, tagRest, func(p *Publish) (uint64, uint64) { return p.Upload, p.Rest })
-	b = appendSection(b, tagNote, c.Note, func(b []byte, x *Note) []byte {
-		return AppendText(appendNumbers(b, x.Sub, x.Seq), x.Notes)
+	b = c.appendSome(b, tagRest, func(p *Publish) (uint64, uint64) { return p.Upload, p.TailSize })
+	b = appendSection(b, tagNote, c.Annotate, func(b []byte, x *Annotate) []byte {
+		return AppendText(appendNumbers(b, x.Sub, x.Seq), x.Annotations)
 	})
 	b = appendSection(b, tagInterrupt, c.Interrupt, func(b []byte, x *Interrupt) []byte {
 		return appendNumbers(b, x.Sub, x.Through)
 	})
-	b = appendSection(b, tagForget, c.Forget, appendNumber)
+	b = appendSection(b, tagForget, c.DeleteDedupPage, appendNumber)
 	b = c.appendKeys(b)
 	b = appendSection(b, tagShare, c.Share, appendNumber)
-	b = appendSection(b, tagJoin, c.Join, appendJoin)
-	b = appendSection(b, tagQuit, c.Quit, func(b []byte, x *Quit) []byte { return appendJoin(b, (*Join)(x)) })
-	b = appendSection(b, tagStand, c.Stand, func(b []byte, x *Stand) []byte {
-		return AppendStanding(binary.AppendUvarint(b, x.Sub), x.Standing)
+	b = appendSection(b, tagJoin, c.JoinShared, appendJoin)
+	b = appendSection(b, tagQuit, c.LeaveShared, func(b []byte, x *LeaveShared) []byte { return appendJoin(b, (*JoinShared)(x)) })
+	b = appendSection(b, tagStand, c.SetStatus, func(b []byte, x *SetStatus) []byte {
+		return AppendStanding(binary.AppendUvarint(b, x.Sub), x.Status)
 	})
 	b = appendSection(b, tagRename, c.Rename, func(b []byte, x *Rename) []byte {
 		return AppendText(binary.AppendUvarint(b, x.Sub), x.Name)
 	})
-	b = appendSection(b, tagResume, c.Resume, appendNumber)
-	b = appendSection(b, tagCut, c.Cut, func(b []byte, x *Cut) []byte {
+	b = appendSection(b, tagResume, c.ResumeCursor, appendNumber)
+	b = appendSection(b, tagCut, c.SuspendCursor, func(b []byte, x *SuspendCursor) []byte {
 		b = append(binary.AppendUvarint(b, x.Sub), byte(x.Cause))
 		return AppendTotals(binary.AppendUvarint(b, x.At.Seq), x.At.Totals)
 	})
-	b = appendOf(b, tagSelector, c.Start, func(s *Start) bool { return s.Selector != "" }, func(b []byte, s *Start) []byte {
+	b = appendOf(b, tagSelector, c.CreateCursor, func(s *CreateCursor) bool { return s.Selector != "" }, func(b []byte, s *CreateCursor) []byte {
 		return AppendText(b, s.Selector)
 	})
-	b = appendOf(b, tagAlso, c.Publish, func(p *Publish) bool { return len(p.Also) > 0 }, func(b []byte, p *Publish) []byte {
-		b = binary.AppendUvarint(b, uint64(len(p.Also)))
-		for _, x := range p.Also {
+	b = appendOf(b, tagAlso, c.Publish, func(p *Publish) bool { return len(p.SelectorTopics) > 0 }, func(b []byte, p *Publish) []byte {
+		b = binary.AppendUvarint(b, uint64(len(p.SelectorTopics)))
+		for _, x := range p.SelectorTopics {
 			b = AppendWindow(binary.AppendUvarint(b, x.Topic), x.Page)
 		}
 		return b
 	})
-	return appendOf(b, tagApart, c.Publish, func(p *Publish) bool { return p.Apart > 0 }, func(b []byte, p *Publish) []byte {
-		return binary.AppendUvarint(b, p.Apart)
+	return appendOf(b, tagApart, c.Publish, func(p *Publish) bool { return p.SharedTailSize > 0 }, func(b []byte, p *Publish) []byte {
+		return binary.AppendUvarint(b, p.SharedTailSize)
 	})
 }
 
@@ -180,10 +180,10 @@ func (c *Command) appendPublish(b []byte) []byte {
 		return AppendText(b, *s)
 	})
 	return appendSection(b, tagPublish, c.Publish, func(b []byte, p *Publish) []byte {
-		b = appendNumbers(b, p.Lane, p.N)
-		b = append(b, byte(p.Verdict))
+		b = appendNumbers(b, p.Stream, p.Number)
+		b = append(b, byte(p.Decision))
 		b = binary.AppendUvarint(b, uint64(addresses.index(p.Address)))
-		if p.Verdict == Refuse {
+		if p.Decision == DecisionRefuse {
 			return AppendRefusal(b, p.refusal())
 		}
 		return AppendText(b, p.Payload)
@@ -219,16 +219,16 @@ func appendNumbers(b []byte, numbers ...uint64) []byte {
 	return b
 }
 
-func appendJoin(b []byte, x *Join) []byte {
-	return AppendText(appendNumbers(b, x.Sub, x.Boot, x.Mark), x.Router)
+func appendJoin(b []byte, x *JoinShared) []byte {
+	return AppendText(appendNumbers(b, x.Sub, x.Incarnation, x.HighWaterMark), x.Router)
 }
 
-func appendConfirm(b []byte, x *Confirm) []byte {
+func appendConfirm(b []byte, x *Ack) []byte {
 	b = binary.AppendUvarint(b, x.Sub)
 	return appendRanges(b, x.Ranges)
 }
 
-func appendGiveUp(b []byte, x *GiveUp) []byte {
+func appendGiveUp(b []byte, x *Drop) []byte {
 	b = binary.AppendUvarint(b, x.Sub)
 	b = append(b, byte(x.Cause))
 	return appendRanges(b, x.Ranges)
@@ -247,8 +247,8 @@ func appendRange(b []byte, r *Range) []byte {
 	b = binary.AppendUvarint(b, r.From)
 	b = binary.AppendVarint(b, int64(r.Through-r.From))
 	b = AppendTotals(b, r.Before)
-	b = binary.AppendVarint(b, int64(r.At.Messages-r.Before.Messages))
-	return binary.AppendVarint(b, int64(r.At.Bytes-r.Before.Bytes))
+	b = binary.AppendVarint(b, int64(r.After.Messages-r.Before.Messages))
+	return binary.AppendVarint(b, int64(r.After.Bytes-r.Before.Bytes))
 }
 
 // addressTable numbers the distinct addresses of a command in the order in which they appear.

@@ -2,46 +2,46 @@ package shard
 
 import "slices"
 
-// Rejected and Exhausted, added to Fail.Failures, say that the message was its subscriber's for the last time, who has rejected it, or failed too often: it is to
+// FlagRejected and Exhausted, added to Fail.Failures, say that the message was its subscriber's for the last time, who has rejected it, or failed too often: it is to
 // be given up when it is where its address's dead letters go. Whatever the limit is by then, and whoever is attached: nobody has it.
 const (
-	Rejected  uint32 = 1 << 31
-	Exhausted uint32 = 1 << 30
+	FlagRejected  uint32 = 1 << 31
+	FlagExhausted uint32 = 1 << 30
 
-	condemned = Rejected | Exhausted
+	deadLetterFlags = FlagRejected | FlagExhausted
 )
 
-// doomed is the cause for which a message is not to be delivered any more; 0: there is none.
-func (f *failed) doomed(most uint32) Cause {
+// deadLetterCause is the cause for which a message is not to be delivered any more; 0: there is none.
+func (f *failedMessage) deadLetterCause(limit uint32) Cause {
 	switch {
-	case f.failures&Rejected != 0:
+	case f.failures&FlagRejected != 0:
 		return CauseRejected
-	case f.failures&Exhausted != 0 || f.exhausted(most):
+	case f.failures&FlagExhausted != 0 || f.exhausted(limit):
 		return CauseDeliveries
 	}
 	return 0
 }
 
-// Doomed is the cause for which a message of a backlog is not to be delivered any more, and will be given up; 0: there is none.
-func (m *Machine) Doomed(sub, seq uint64) Cause {
+// DeadLetterCause is the cause for which a message of a backlog is not to be delivered any more, and will be given up; 0: there is none.
+func (m *Machine) DeadLetterCause(sub, seq uint64) Cause {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if c := m.cursors[sub]; c != nil {
 		if i, ok := c.findFailed(seq); ok {
-			return c.failed[i].doomed(c.limits.MaxDeliveries)
+			return c.failed[i].deadLetterCause(c.limits.MaxDeliveries)
 		}
 	}
 	return 0
 }
 
-// DoomedOf lists these messages of a subscription, in order: those that wait to be with the dead letters and, if all are asked for, those that somebody may have, whose
+// PendingDeadLetters lists these messages of a subscription, in order: those that wait to be with the dead letters and, if all are asked for, those that somebody may have, whose
 // max-deliveries was lowered since.
-func (m *Machine) DoomedOf(sub uint64, all bool) (seqs []uint64) {
+func (m *Machine) PendingDeadLetters(sub uint64, all bool) (seqs []uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if c := m.cursors[sub]; c != nil {
 		for i := range c.failed {
-			if f := &c.failed[i]; f.failures&condemned != 0 || all && f.doomed(c.limits.MaxDeliveries) != 0 {
+			if f := &c.failed[i]; f.failures&deadLetterFlags != 0 || all && f.deadLetterCause(c.limits.MaxDeliveries) != 0 {
 				seqs = append(seqs, f.seq)
 			}
 		}
@@ -49,12 +49,12 @@ func (m *Machine) DoomedOf(sub uint64, all bool) (seqs []uint64) {
 	return seqs
 }
 
-// WithDoomed lists the subscriptions that have such messages, by id. It looks at all cursors.
-func (m *Machine) WithDoomed() (subs []uint64) {
+// WithPendingDeadLetters lists the subscriptions that have such messages, by id. It looks at all cursors.
+func (m *Machine) WithPendingDeadLetters() (subs []uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	for sub, c := range m.cursors {
-		if slices.ContainsFunc(c.failed, func(f failed) bool { return f.doomed(c.limits.MaxDeliveries) != 0 }) {
+		if slices.ContainsFunc(c.failed, func(f failedMessage) bool { return f.deadLetterCause(c.limits.MaxDeliveries) != 0 }) {
 			subs = append(subs, sub)
 		}
 	}
@@ -63,12 +63,12 @@ func (m *Machine) WithDoomed() (subs []uint64) {
 }
 
 // ExhaustedBy lists the messages of a subscription that would have failed too often with another max-deliveries.
-func (m *Machine) ExhaustedBy(sub uint64, most uint32) (seqs []uint64) {
+func (m *Machine) ExhaustedBy(sub uint64, limit uint32) (seqs []uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if c := m.cursors[sub]; c != nil {
 		for i := range c.failed {
-			if f := &c.failed[i]; f.exhausted(most) {
+			if f := &c.failed[i]; f.exhausted(limit) {
 				seqs = append(seqs, f.seq)
 			}
 		}
@@ -77,6 +77,6 @@ func (m *Machine) ExhaustedBy(sub uint64, most uint32) (seqs []uint64) {
 }
 
 // exhausted says whether a message has failed as often as a max-deliveries allows.
-func (f *failed) exhausted(most uint32) bool {
-	return most > 0 && f.failures&condemned == 0 && f.failures >= most
+func (f *failedMessage) exhausted(limit uint32) bool {
+	return limit > 0 && f.failures&deadLetterFlags == 0 && f.failures >= limit
 }

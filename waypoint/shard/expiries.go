@@ -24,34 +24,34 @@ const lookEvery = 1000
 // Never is a time that does not come, in elapsed milliseconds.
 const Never = int64(1<<63 - 1)
 
-// NextLook is the earliest time at which a message may have expired, in elapsed milliseconds; false if there is none that could.
-func (m *Machine) NextLook() (int64, bool) {
+// NextExpiryCheck is the earliest time at which a message may have expired, in elapsed milliseconds; false if there is none that could.
+func (m *Machine) NextExpiryCheck() (int64, bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.unidle()
 	if c := m.expiries.top(); c != nil {
-		return int64(c.key[byExpiry]), true
+		return int64(c.heapKey[byExpiry]), true
 	}
 	return 0, false
 }
 
-// Looks lists the subscriptions to be looked at for expired messages at now, at most so many: those whose time came first. Those at the
+// DueExpiryChecks lists the subscriptions to be looked at for expired messages at now, at most so many: those whose time came first. Those at the
 // same place are side by side. Each is listed until Looked is called.
-func (m *Machine) Looks(now int64, most int) []uint64 {
+func (m *Machine) DueExpiryChecks(now int64, limit int) []uint64 {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.unidle()
 	var due []*cursor
-	for len(due) < most {
+	for len(due) < limit {
 		c := m.expiries.top()
-		if c == nil || c.key[byExpiry] > uint64(max(now, 0)) {
+		if c == nil || c.heapKey[byExpiry] > uint64(max(now, 0)) {
 			break
 		}
 		m.expiries.remove(c)
 		due = append(due, c)
 	}
 	for _, c := range due {
-		m.expiries.set(c, c.key[byExpiry])
+		m.expiries.set(c, c.heapKey[byExpiry])
 	}
 	slices.SortFunc(due, func(a, b *cursor) int {
 		return cmp.Or(cmp.Compare(a.topic.id, b.topic.id), cmp.Compare(a.floor.Seq, b.floor.Seq), cmp.Compare(a.sub, b.sub))
@@ -63,8 +63,8 @@ func (m *Machine) Looks(now int64, most int) []uint64 {
 	return subs
 }
 
-// Looked says that a subscription was looked at, and when the message in front expires: Never if it does not, 0 if there is none.
-func (m *Machine) Looked(sub uint64, now, next int64) {
+// ExpiryChecked says that a subscription was looked at, and when the message in front expires: Never if it does not, 0 if there is none.
+func (m *Machine) ExpiryChecked(sub uint64, now, next int64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	c := m.cursors[sub]
@@ -104,18 +104,18 @@ func (m *Machine) frontMoved(c *cursor) {
 		return
 	}
 	at := c.looked + lookEvery
-	if c.place[byExpiry] == 0 || at < int64(c.key[byExpiry]) {
+	if c.heapIndex[byExpiry] == 0 || at < int64(c.heapKey[byExpiry]) {
 		m.lookLater(c, max(at, 1))
 	}
 }
 
 // lookLater has c looked at then; 0: when a message has come that expires.
 func (m *Machine) lookLater(c *cursor, at int64) {
-	if at == 0 && c.idle != 0 && c.cut.cause == 0 {
+	if at == 0 && c.idle != 0 && c.suspension.cause == 0 {
 		return
 	}
 	m.lookNever(c)
-	if at == 0 && c.cut.cause != 0 {
+	if at == 0 && c.suspension.cause != 0 {
 		return // it holds nothing that comes
 	}
 	if at == 0 {

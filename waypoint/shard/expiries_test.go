@@ -8,36 +8,36 @@ import (
 
 func TestLifeExpires(t *testing.T) {
 	for _, x := range []struct {
-		life Life
+		life Expiry
 		want int64
 	}{
-		{Life{}, 0},
-		{Life{TTL: 5}, 1005},
-		{Life{Until: 7}, 7},
-		{Life{TTL: 5, Until: 1004}, 1004},
-		{Life{TTL: 5, Until: 1006}, 1005},
+		{Expiry{}, 0},
+		{Expiry{TTL: 5}, 1005},
+		{Expiry{Until: 7}, 7},
+		{Expiry{TTL: 5, Until: 1004}, 1004},
+		{Expiry{TTL: 5, Until: 1006}, 1005},
 	} {
-		if got := x.life.Expires(1000, nil); got != x.want {
+		if got := x.life.Deadline(1000, nil); got != x.want {
 			t.Errorf("%+v at 1000 expires at %d, want %d", x.life, got, x.want)
 		}
 	}
 }
 
 // publishFor keeps a message with that time to live, 0: for ever.
-func (r *replica) publishFor(lane uint64, address string, ttl uint32) Range {
+func (r *replica) publishFor(stream uint64, address string, ttl uint32) Range {
 	r.t.Helper()
-	l, _ := r.Lane(lane)
-	p := r.fits(Command{Publish: []Publish{{Lane: lane, N: l.Last + 1, Address: address, Life: Life{TTL: ttl}}}}).Publish[0]
-	return Single(p.At.Seq, p.At.Totals, 0)
+	l, _ := r.Stream(stream)
+	p := r.fits(Command{Publish: []Publish{{Stream: stream, Number: l.Last + 1, Address: address, Expiry: Expiry{TTL: ttl}}}}).Publish[0]
+	return SingleRange(p.At.Seq, p.At.Totals, 0)
 }
 
 // TestTheRecordHoldsTheExpiry by the entry's time, also after a restart.
 func TestTheRecordHoldsTheExpiry(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	r.publishFor(lane, "a", 0)
-	r.publishFor(lane, "a", 1500)
+	r.publishFor(stream, "a", 0)
+	r.publishFor(stream, "a", 1500)
 	for range 2 {
 		w, err := r.Messages(1, 0)
 		if err != nil {
@@ -45,7 +45,7 @@ func TestTheRecordHoldsTheExpiry(t *testing.T) {
 		}
 		var got []int64
 		for w.Next() {
-			got = append(got, w.Message().Life.Expires(w.Message().Time, nil))
+			got = append(got, w.Message().Expiry.Deadline(w.Message().Time, nil))
 		}
 		if err := w.Close(); err != nil {
 			t.Fatal(err)
@@ -60,68 +60,68 @@ func TestTheRecordHoldsTheExpiry(t *testing.T) {
 // TestLooks plays the leader, who looks for expired messages.
 func TestLooks(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
 	r.start(2, "a", Limits{})
 	r.start(3, "b", Limits{})
 	begin := r.now
 	check := func(at int64, subs ...uint64) {
 		t.Helper()
-		next, ok := r.NextLook()
+		next, ok := r.NextExpiryCheck()
 		if ok != (at != 0) || ok && next != begin+at {
 			t.Errorf("the next look is at %d %v, want %d", next-begin, ok, at)
 		}
-		if got := r.Looks(r.now, 100); fmt.Sprint(got) != fmt.Sprint(subs) {
+		if got := r.DueExpiryChecks(r.now, 100); fmt.Sprint(got) != fmt.Sprint(subs) {
 			t.Errorf("to be looked at: %v, want %v", got, subs)
 		}
 	}
 	check(0)
-	m1 := r.publishFor(lane, "a", 0)
+	m1 := r.publishFor(stream, "a", 0)
 	check(0) // nothing expires: it costs nothing
-	r.publishFor(lane, "a", 5000)
-	r.publishFor(lane, "a", 3000)
+	r.publishFor(stream, "a", 5000)
+	r.publishFor(stream, "a", 3000)
 	check(3000)
 	r.now += 3000
 	check(3000, 1, 2)
 	// The message in front never expires: until it has gone, nothing is to be done.
-	r.Looked(1, r.now, Never)
-	r.Looked(2, r.now, Never)
+	r.ExpiryChecked(1, r.now, Never)
+	r.ExpiryChecked(2, r.now, Never)
 	check(0)
-	r.publishFor(lane, "a", 1)
+	r.publishFor(stream, "a", 1)
 	check(0)
 	r.confirm(1, m1)
 	check(4000)
 	r.FrontMoved(2)
 	r.now += 1000
 	check(4000, 2, 1)
-	r.Looked(1, r.now, begin+5000)
-	r.Looked(2, r.now, 0) // all is in flight
+	r.ExpiryChecked(1, r.now, begin+5000)
+	r.ExpiryChecked(2, r.now, 0) // all is in flight
 	check(5000)
-	r.publishFor(lane, "a", 10_000) // rouses
-	r.Looked(1, r.now, Never)
+	r.publishFor(stream, "a", 10_000) // rouses
+	r.ExpiryChecked(1, r.now, Never)
 	check(14_000)
 	// Another leader, or a restart, begins anew: only with those whose backlog may expire.
 	r.Reschedule(nil)
-	if got := r.Looks(r.now, 100); fmt.Sprint(got) != "[2 1]" {
+	if got := r.DueExpiryChecks(r.now, 100); fmt.Sprint(got) != "[2 1]" {
 		t.Errorf("to be looked at: %v", got)
 	}
 	r.sameAfterRestore()
-	if got := r.Looks(r.now, 100); fmt.Sprint(got) != "[2 1]" {
+	if got := r.DueExpiryChecks(r.now, 100); fmt.Sprint(got) != "[2 1]" {
 		t.Errorf("to be looked at: %v", got)
 	}
 	// What has confirmed all that may expire is left alone.
 	head := r.topic("a").Head
-	r.confirm(1, Range{From: 1, Through: head.Seq, At: head.Totals})
-	if got := r.Looks(r.now, 100); fmt.Sprint(got) != "[2]" {
+	r.confirm(1, Range{From: 1, Through: head.Seq, After: head.Totals})
+	if got := r.DueExpiryChecks(r.now, 100); fmt.Sprint(got) != "[2]" {
 		t.Errorf("to be looked at: %v", got)
 	}
-	r.fits(Command{End: []uint64{2}})
-	if got := r.Looks(r.now, 100); len(got) != 0 {
+	r.fits(Command{DeleteCursor: []uint64{2}})
+	if got := r.DueExpiryChecks(r.now, 100); len(got) != 0 {
 		t.Errorf("to be looked at: %v", got)
 	}
-	r.publishFor(lane, "b", 1000)
-	r.fits(Command{End: []uint64{3}}) // roused, and gone
-	if got := r.Looks(r.now+1_000_000, 100); len(got) != 0 {
+	r.publishFor(stream, "b", 1000)
+	r.fits(Command{DeleteCursor: []uint64{3}}) // roused, and gone
+	if got := r.DueExpiryChecks(r.now+1_000_000, 100); len(got) != 0 {
 		t.Errorf("to be looked at: %v", got)
 	}
 }

@@ -9,10 +9,10 @@ type Position struct {
 	Totals Totals
 }
 
-// behind says whether p can be a position of a topic at or behind q: a message between them has a seq of its own, and counts
+// follows says whether p can be a position of a topic at or behind q: a message between them has a seq of its own, and counts
 // at least Overhead bytes. At the same number of messages everything is the same.
-func (p Position) behind(q Position) bool {
-	if p.Seq < q.Seq || !p.Totals.Holds(q.Totals) {
+func (p Position) follows(q Position) bool {
+	if p.Seq < q.Seq || !p.Totals.Covers(q.Totals) {
 		return false
 	}
 	t := p.Totals.Sub(q.Totals)
@@ -29,18 +29,18 @@ type Range struct {
 	From    uint64
 	Through uint64
 	Before  Totals
-	At      Totals
+	After   Totals
 }
 
 // begin and end are the positions before its first message and after its last. From is not zero.
 func (r *Range) begin() Position { return Position{Seq: r.From - 1, Totals: r.Before} }
-func (r *Range) end() Position   { return Position{Seq: r.Through, Totals: r.At} }
+func (r *Range) end() Position   { return Position{Seq: r.Through, Totals: r.After} }
 
 // Totals is what the range holds.
-func (r Range) Totals() Totals { return r.At.Sub(r.Before) }
+func (r Range) Totals() Totals { return r.After.Sub(r.Before) }
 
-// Single is the range of one message: at seq, with the topic's totals up to and including it, and its size in
+// SingleRange is the range of one message: at seq, with the topic's totals up to and including it, and its size in
 // bytes.
-func Single(seq uint64, at Totals, bytes int) Range {
-	return Range{From: seq, Through: seq, Before: at.Sub(Size(bytes)), At: at}
+func SingleRange(seq uint64, at Totals, bytes int) Range {
+	return Range{From: seq, Through: seq, Before: at.Sub(Size(bytes)), After: at}
 }

@@ -1,26 +1,26 @@
 package shard
 
-// Flow is what has come to a subscription since it was made, and what its subscriber has done with: messages that were lost to a limit, or that an operator
+// Throughput is what has come to a subscription since it was made, and what its subscriber has done with: messages that were lost to a limit, or that an operator
 // took out, are not in Out. Through is up to where nothing is left: while that stands still, so does the oldest message.
-type Flow struct {
+type Throughput struct {
 	In, Out Totals
 	Through uint64
 }
 
-func (c *cursor) flow() Flow {
-	f := Flow{In: c.topic.head.Totals.Sub(c.start.Totals).Sub(c.givenUp[CauseElsewhere]), Out: c.confirmed, Through: c.floor.Seq}
+func (c *cursor) throughput() Throughput {
+	f := Throughput{In: c.topic.head.Totals.Sub(c.start.Totals).Sub(c.dropped[CauseElsewhere]), Out: c.acked, Through: c.floor.Seq}
 	for _, cause := range [...]Cause{CauseRejected, CauseDeliveries, CauseExpired, CauseRequeued} {
-		f.Out = f.Out.Add(c.givenUp[cause])
+		f.Out = f.Out.Add(c.dropped[cause])
 	}
 	return f
 }
 
-// Flows calls fn for each cursor, with the machine's lock held for some of them at a time.
-func (m *Machine) Flows(fn func(sub uint64, f Flow)) {
+// EachThroughput calls fn for each cursor, with the machine's lock held for some of them at a time.
+func (m *Machine) EachThroughput(fn func(sub uint64, f Throughput)) {
 	subs := m.Subs()
-	m.inSlices(len(subs), func(i int) {
+	m.inChunks(len(subs), func(i int) {
 		if c := m.cursors[subs[i]]; c != nil {
-			fn(c.sub, c.flow())
+			fn(c.sub, c.throughput())
 		}
 	}, nil)
 }

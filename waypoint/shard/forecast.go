@@ -1,27 +1,27 @@
 package shard
 
-// Forecast says where the publishes of a command under construction will lie, so that the command can evict what they push
+// Projection says where the publishes of a command under construction will lie, so that the command can evict what they push
 // out. It is right if the command is applied to the state as it is now, with the Starts and Ends told before, and every
 // publish told in its order.
-type Forecast struct {
+type Projection struct {
 	m      *Machine
 	seq    uint64
-	topics map[View]*forecastTopic
+	topics map[View]*projectedTopic
 	subs   map[uint64]View // where each is that was started, the zero View if it has ended
 }
 
-type forecastTopic struct {
+type projectedTopic struct {
 	head    Position
 	cursors int
 }
 
-// Forecast begins a forecast.
-func (m *Machine) Forecast() *Forecast {
-	return &Forecast{m: m, seq: m.Last(), topics: make(map[View]*forecastTopic), subs: make(map[uint64]View)}
+// NewProjection begins a forecast.
+func (m *Machine) NewProjection() *Projection {
+	return &Projection{m: m, seq: m.LastSeq(), topics: make(map[View]*projectedTopic), subs: make(map[uint64]View)}
 }
 
-// Start and End tell the command's Starts and Ends, in this order.
-func (f *Forecast) Start(sub uint64, view View) {
+// CreateCursor and End tell the command's Starts and Ends, in this order.
+func (f *Projection) CreateCursor(sub uint64, view View) {
 	if f.view(sub) != (View{}) {
 		return
 	}
@@ -29,7 +29,7 @@ func (f *Forecast) Start(sub uint64, view View) {
 	f.topic(view).cursors++
 }
 
-func (f *Forecast) End(sub uint64) {
+func (f *Projection) DeleteCursor(sub uint64) {
 	view := f.view(sub)
 	if view == (View{}) {
 		return
@@ -39,7 +39,7 @@ func (f *Forecast) End(sub uint64) {
 }
 
 // view is where a subscription's cursor is, the zero View if it has none.
-func (f *Forecast) view(sub uint64) View {
+func (f *Projection) view(sub uint64) View {
 	if v, ok := f.subs[sub]; ok {
 		return v
 	}
@@ -51,11 +51,11 @@ func (f *Forecast) view(sub uint64) View {
 	return View{}
 }
 
-func (f *Forecast) topic(view View) *forecastTopic {
+func (f *Projection) topic(view View) *projectedTopic {
 	t := f.topics[view]
 	if t == nil {
-		t = &forecastTopic{head: Position{Seq: f.seq}}
-		if known, ok := f.m.Find(view); ok {
+		t = &projectedTopic{head: Position{Seq: f.seq}}
+		if known, ok := f.m.FindTopic(view); ok {
 			t.head, t.cursors = known.Head, known.Cursors
 		}
 		f.topics[view] = t
@@ -63,9 +63,9 @@ func (f *Forecast) topic(view View) *forecastTopic {
 	return t
 }
 
-// Keep tells a publish that is to be kept, of that many bytes with all its parts, and returns the position at which it will
+// Append tells a publish that is to be kept, of that many bytes with all its parts, and returns the position at which it will
 // lie; false if there is no such topic.
-func (f *Forecast) Keep(view View, bytes int) (Position, bool) {
+func (f *Projection) Append(view View, bytes int) (Position, bool) {
 	t := f.topic(view)
 	if t.cursors == 0 {
 		return Position{}, false
@@ -75,8 +75,8 @@ func (f *Forecast) Keep(view View, bytes int) (Position, bool) {
 	return t.head, true
 }
 
-// Topic is the topic's last position with what was kept so far; false if there is no topic.
-func (f *Forecast) Topic(view View) (Position, bool) {
+// Head is the topic's last position with what was kept so far; false if there is no topic.
+func (f *Projection) Head(view View) (Position, bool) {
 	t := f.topic(view)
 	return t.head, t.cursors > 0
 }

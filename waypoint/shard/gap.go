@@ -16,14 +16,14 @@ func (g gap) grow(version, topic uint64, r Range, cause Cause) gap {
 	t := r.Totals()
 	if n := len(g) - 1; n >= 0 && g[n].First == version && g[n].Topic == topic && g[n].After == r.Before.Messages {
 		p := &g[n]
-		p.Through, p.After = r.Through, r.At.Messages
+		p.Through, p.After = r.Through, r.After.Messages
 		p.Messages += t.Messages
 		p.Bytes += t.Bytes
 		p.Causes[cause] += t.Messages
 		return g
 	}
 	p := GapPiece{First: version, Version: version, Topic: topic, From: r.From, Through: r.Through,
-		After: r.At.Messages, Messages: t.Messages, Bytes: t.Bytes}
+		After: r.After.Messages, Messages: t.Messages, Bytes: t.Bytes}
 	p.Causes[cause] = t.Messages
 	g = append(g, p)
 	if len(g) > MaxGapRanges {
@@ -52,8 +52,8 @@ func (g gap) collapse() gap {
 	return slices.Delete(g, best+1, best+2)
 }
 
-// heard drops what a subscriber knows that has heard of version.
-func (g gap) heard(version uint64) gap {
+// ack drops what a subscriber knows that has heard of version.
+func (g gap) ack(version uint64) gap {
 	n := 0
 	for n < len(g) && g[n].Version <= version {
 		n++
@@ -61,23 +61,23 @@ func (g gap) heard(version uint64) gap {
 	return slices.Delete(g, 0, n)
 }
 
-// told is the gap as it is told.
-func (g gap) told() Gap {
+// describe is the gap as it is told.
+func (g gap) describe() Gap {
 	var t Gap
 	for i := range g {
 		p := &g[i]
 		t.Version = p.Version
 		t.Messages += p.Messages
 		t.Bytes += p.Bytes
-		most := Cause(0)
+		limit := Cause(0)
 		for cause, n := range p.Causes {
 			t.Causes[cause] += n
-			if n > p.Causes[most] {
-				most = Cause(cause)
+			if n > p.Causes[limit] {
+				limit = Cause(cause)
 			}
 		}
 		t.Ranges = append(t.Ranges, GapRange{Version: p.Version, Topic: p.Topic, From: p.From, Through: p.Through,
-			Messages: p.Messages, Bytes: p.Bytes, Cause: most})
+			Messages: p.Messages, Bytes: p.Bytes, Cause: limit})
 	}
 	return t
 }

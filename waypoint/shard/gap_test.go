@@ -5,15 +5,15 @@ import "testing"
 // giveUp gives ranges up at the next index, which becomes the gap's version.
 func (r *replica) giveUp(sub uint64, cause Cause, ranges ...Range) uint64 {
 	r.t.Helper()
-	r.fits(Command{GiveUp: []GiveUp{{Sub: sub, Cause: cause, Ranges: ranges}}})
+	r.fits(Command{Drop: []Drop{{Sub: sub, Cause: cause, Ranges: ranges}}})
 	return r.index
 }
 
 func TestHeardClearsOnlyWhatThatVersionHad(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	m := r.publish(lane, "a", 1, 2, 3, 4, 5, 6)
+	m := r.publish(stream, "a", 1, 2, 3, 4, 5, 6)
 	v1 := r.giveUp(1, CauseMessages, m[0], m[1])
 	if g := r.cursor(1).Gap; g.Version != v1 || g.Messages != 2 || g.Bytes != 3+2*Overhead || len(g.Ranges) != 1 ||
 		g.Ranges[0] != (GapRange{Version: v1, Topic: 1, From: m[0].From, Through: m[1].From, Messages: 2, Bytes: 3 + 2*Overhead,
@@ -25,25 +25,25 @@ func TestHeardClearsOnlyWhatThatVersionHad(t *testing.T) {
 	if g := r.cursor(1).Gap; g.Version != v2 || g.Messages != 4 || g.Causes[CauseMessages] != 2 || g.Causes[CauseAge] != 2 || len(g.Ranges) != 3 {
 		t.Errorf("gap %+v", g)
 	}
-	r.fits(Command{Heard: []Heard{{1, v1 - 1}, {9, v2}}})
+	r.fits(Command{AckGap: []AckGap{{1, v1 - 1}, {9, v2}}})
 	if g := r.cursor(1).Gap; g.Messages != 4 {
 		t.Errorf("gap %+v", g)
 	}
-	r.fits(Command{Heard: []Heard{{1, v1}}})
+	r.fits(Command{AckGap: []AckGap{{1, v1}}})
 	if g := r.cursor(1).Gap; g.Version != v2 || g.Messages != 2 || g.Causes[CauseMessages] != 0 || g.Causes[CauseAge] != 2 {
 		t.Errorf("gap %+v", g)
 	}
 	r.sameAfterRestore()
-	r.fits(Command{Heard: []Heard{{1, v2}}})
+	r.fits(Command{AckGap: []AckGap{{1, v2}}})
 	if g := r.cursor(1).Gap; g.Version != 0 || g.Messages != 0 || len(g.Ranges) != 0 {
 		t.Errorf("gap %+v", g)
 	}
-	if r.put.writes[KeyGap] != 1 {
+	if r.put.writes[keyGap] != 1 {
 		t.Errorf("wrote %v", r.put.writes)
 	}
 	r.sameAfterRestore()
 	// What is counted as given up stays.
-	if c := r.cursor(1); c.GivenUp.Messages != 4 {
+	if c := r.cursor(1); c.Dropped.Messages != 4 {
 		t.Errorf("cursor %+v", c)
 	}
 }
@@ -55,16 +55,16 @@ func TestAGapThatGrowsAllTheTimeIsHeard(t *testing.T) {
 	var g gap
 	var at uint64
 	for version := uint64(1); version <= rounds; version++ {
-		r := Range{From: version * 10, Through: version*10 + 3, Before: totals(at, at*100), At: totals(at+2, (at+2)*100)}
+		r := Range{From: version * 10, Through: version*10 + 3, Before: totals(at, at*100), After: totals(at+2, (at+2)*100)}
 		at += 2
 		g = g.grow(version, 1, r, CauseMessages)
 		if version > late {
-			g = g.heard(version - late)
+			g = g.ack(version - late)
 		}
 		if len(g) > MaxGapRanges {
 			t.Fatalf("%d ranges", len(g))
 		}
-		told := g.told()
+		told := g.describe()
 		since := 2 * min(version, late)
 		if told.Version != version || told.Messages < since || told.Causes[CauseMessages] != told.Messages {
 			t.Fatalf("version %d: told %+v, want at least %d messages", version, told, since)
@@ -77,10 +77,10 @@ func TestAGapThatGrowsAllTheTimeIsHeard(t *testing.T) {
 
 func TestAGapsRangesEncloseWhatWasGivenUp(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
 	sizes := make([]int, 100)
-	m := r.publish(lane, "a", sizes...)
+	m := r.publish(stream, "a", sizes...)
 	want := uint64(0)
 	for i := 1; i < 100; i += 2 {
 		r.giveUp(1, CauseExpired, m[i])

@@ -47,11 +47,11 @@ func garbage(rng *rand.Rand, a *replica) Command {
 		}
 		return totals(n, bytes)
 	}
-	last := a.Last()
+	last := a.LastSeq()
 	span := func() Range {
 		r := Range{From: rng.Uint64N(last + 2)}
 		r.Through = r.From + rng.Uint64N(5)
-		r.Before, r.At = amount(max(r.From, 1)-1), amount(r.Through)
+		r.Before, r.After = amount(max(r.From, 1)-1), amount(r.Through)
 		return r
 	}
 	spans := func() []Range { return []Range{span(), span()}[:1+rng.IntN(2)] }
@@ -60,45 +60,51 @@ func garbage(rng *rand.Rand, a *replica) Command {
 	limits := Limits{MaxMessages: num(), MaxBytes: num(), MaxAge: time.Duration(num()) * time.Second}
 	var c Command
 	parts := []func(){
-		func() { c.LaneOpen = append(c.LaneOpen, LaneOpen{address(), num()}) },
-		func() { c.Start = append(c.Start, Start{Sub: sub(), Address: address(), Limits: limits}) },
-		func() { c.Limits = append(c.Limits, SetLimits{sub(), limits}) },
-		func() { c.Attach = append(c.Attach, Attach{Sub: sub(), Gen: num(), Router: address(), Mark: num()}) },
-		func() { c.Leave = append(c.Leave, Leave{sub(), num(), num()}) },
+		func() { c.OpenStream = append(c.OpenStream, OpenStream{address(), num()}) },
+		func() {
+			c.CreateCursor = append(c.CreateCursor, CreateCursor{Sub: sub(), Address: address(), Limits: limits})
+		},
+		func() { c.SetLimits = append(c.SetLimits, SetLimits{sub(), limits}) },
+		func() {
+			c.Attach = append(c.Attach, Attach{Sub: sub(), Gen: num(), Router: address(), HighWaterMark: num()})
+		},
+		func() { c.Detach = append(c.Detach, Detach{sub(), num(), num()}) },
 		func() { c.AckRefusals = append(c.AckRefusals, AckRefusals{num(), num()}) },
-		func() { c.Confirm = append(c.Confirm, Confirm{sub(), spans()}) },
-		func() { c.Confirm = append(c.Confirm, Confirm{sub(), spans()}) },
-		func() { c.Fail = append(c.Fail, Fail{sub(), rng.Uint64N(last + 2), uint32(num()), uint32(num())}) },
+		func() { c.Ack = append(c.Ack, Ack{sub(), spans()}) },
+		func() { c.Ack = append(c.Ack, Ack{sub(), spans()}) },
+		func() {
+			c.FailDelivery = append(c.FailDelivery, FailDelivery{sub(), rng.Uint64N(last + 2), uint32(num()), uint32(num())})
+		},
 		func() { c.Interrupt = append(c.Interrupt, Interrupt{sub(), num()}) },
-		func() { c.Rejected = append(c.Rejected, Confirm{sub(), spans()}) },
-		func() { c.GiveUp = append(c.GiveUp, GiveUp{sub(), Cause(rng.IntN(int(Causes))), spans()}) },
-		func() { c.Heard = append(c.Heard, Heard{sub(), rng.Uint64N(a.index + 2)}) },
-		func() { c.Mark = append(c.Mark, Mark{sub(), num()}) },
+		func() { c.Rejected = append(c.Rejected, Ack{sub(), spans()}) },
+		func() { c.Drop = append(c.Drop, Drop{sub(), Cause(rng.IntN(int(Causes))), spans()}) },
+		func() { c.AckGap = append(c.AckGap, AckGap{sub(), rng.Uint64N(a.index + 2)}) },
+		func() { c.RaiseHighWaterMark = append(c.RaiseHighWaterMark, RaiseHighWaterMark{sub(), num()}) },
 		func() { c.Trim = append(c.Trim, Trim{1 + rng.Uint64N(a.header.LastTopic+1), span()}) },
 		func() {
-			l, _ := a.Lane(1)
+			l, _ := a.Stream(1)
 			for i := range num() {
-				c.Publish = append(c.Publish, Publish{Lane: 1 + rng.Uint64N(8)/7, N: l.Last + 1 + i - rng.Uint64N(20)/19,
-					Verdict: Verdict(max(0, rng.IntN(14)-9)), Address: address(), Payload: make([]byte, rng.IntN(10)/9),
-					Upload: num() * rng.Uint64N(2), Rest: rng.Uint64N(10) / 8})
+				c.Publish = append(c.Publish, Publish{Stream: 1 + rng.Uint64N(8)/7, Number: l.Last + 1 + i - rng.Uint64N(20)/19,
+					Decision: Decision(max(0, rng.IntN(14)-9)), Address: address(), Payload: make([]byte, rng.IntN(10)/9),
+					Upload: num() * rng.Uint64N(2), TailSize: rng.Uint64N(10) / 8})
 				if rng.IntN(3) == 0 {
-					c.Publish[len(c.Publish)-1].Key = &Key{Digest{byte(num())}, Digest{byte(num())}, Window{Millis: num(), Messages: num()}}
+					c.Publish[len(c.Publish)-1].Key = &DedupKey{Digest{byte(num())}, Digest{byte(num())}, DedupWindow{Millis: num(), Messages: num()}}
 				}
 			}
 		},
-		func() { c.Evict = append(c.Evict, GiveUp{sub(), Cause(rng.IntN(int(Causes))), spans()}) },
-		func() { c.Forget = append(c.Forget, rng.Uint64N(last+2)) },
-		func() { c.DropUpload = append(c.DropUpload, DropUpload{num(), num()}) },
+		func() { c.Evict = append(c.Evict, Drop{sub(), Cause(rng.IntN(int(Causes))), spans()}) },
+		func() { c.DeleteDedupPage = append(c.DeleteDedupPage, rng.Uint64N(last+2)) },
+		func() { c.AbortUpload = append(c.AbortUpload, AbortUpload{num(), num()}) },
 		func() { c.Part = append(c.Part, Part{1, num(), rng.Uint64N(3), make([]byte, rng.IntN(3))}) },
 	}
 	for range 1 + rng.IntN(6) {
 		parts[rng.IntN(len(parts))]()
 	}
 	if rng.IntN(40) == 0 {
-		c.End = append(c.End, sub())
+		c.DeleteCursor = append(c.DeleteCursor, sub())
 	}
 	if rng.IntN(40) == 0 {
-		c.LaneForget = append(c.LaneForget, num())
+		c.DeleteStream = append(c.DeleteStream, num())
 	}
 	return c
 }
@@ -106,7 +112,7 @@ func garbage(rng *rand.Rand, a *replica) Command {
 // TestReadersBesideApply: with -race, what is read is read under the lock; without, nothing tears.
 func TestReadersBesideApply(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	for sub := uint64(1); sub <= 5; sub++ {
 		r.start(sub, "a", Limits{MaxMessages: 50, MaxAge: time.Second})
 	}
@@ -131,7 +137,7 @@ func TestReadersBesideApply(t *testing.T) {
 	read(m.Check)
 	read(func() error {
 		for _, c := range m.Cursors() {
-			if c.Confirmed.Add(c.GivenUp).Add(c.Backlog) == (Totals{}) && c.Floor.Seq > c.Start.Seq {
+			if c.Acked.Add(c.Dropped).Add(c.Backlog) == (Totals{}) && c.Floor.Seq > c.Start.Seq {
 				return fmt.Errorf("cursor %+v", c)
 			}
 			w, err := m.Pending(c.Sub, c.Floor.Seq)
@@ -153,11 +159,11 @@ func TestReadersBesideApply(t *testing.T) {
 		return nil
 	})
 	read(func() error {
-		topic, _ := m.Find(All("a"))
+		topic, _ := m.FindTopic(Unfiltered("a"))
 		m.Trimmable(topic.ID)
 		m.Overflowing(topic.ID, topic.Head.Totals)
 		m.NextAgeDeadline()
-		m.Lanes()
+		m.Streams()
 		_, err := expiredAt(m, r.now+3_600_000, 2)
 		return err
 	})
@@ -166,7 +172,7 @@ func TestReadersBesideApply(t *testing.T) {
 		return m.Dump(&b)
 	})
 	for i := range 200 {
-		x := r.publish(lane, "a", i%7, i%5)
+		x := r.publish(stream, "a", i%7, i%5)
 		for sub := uint64(1); sub <= 5; sub++ {
 			r.confirm(sub, x[1], x[0])
 		}

@@ -137,19 +137,19 @@ func (r *replica) memory() string {
 	fmt.Fprintf(&b, "%+v\n", h)
 	for _, t := range r.Topics() {
 		t.Floor.Totals = Totals{} // not a part of the state
-		fmt.Fprintf(&b, "%+v holes %+v large %+v\n", t, r.topics[t.View].holes, r.topics[t.View].large)
+		fmt.Fprintf(&b, "%+v holes %+v large %+v\n", t, r.topics[t.View].holes, r.topics[t.View].tails)
 	}
-	fmt.Fprintf(&b, "sharers %v\n", r.sharers)
+	fmt.Fprintf(&b, "sharers %v\n", r.partRefs)
 	for _, number := range slices.Sorted(maps.Keys(r.pages)) {
 		g := r.pages[number]
-		fmt.Fprintf(&b, "page %d of %x in topic %d: window %v, from %d to %d: %v\n", number, g.producer.id, g.producer.topic.id, g.window, g.first, g.last, g.known)
+		fmt.Fprintf(&b, "page %d of %x in topic %d: window %v, from %d to %d: %v\n", number, g.producer.id, g.producer.topic.id, g.window, g.first, g.last, g.seqs)
 	}
 	for _, c := range r.Cursors() {
 		fmt.Fprintf(&b, "%+v ranges %+v failed %v interruptions %v\n", c, r.Ranges(c.Sub), r.cursors[c.Sub].failed,
 			r.cursors[c.Sub].interruptions)
 	}
-	for _, l := range r.Lanes() {
-		fmt.Fprintf(&b, "%+v %+v %+v\n", l, r.Refusals(l.ID), r.lanes[l.ID].uploads)
+	for _, l := range r.Streams() {
+		fmt.Fprintf(&b, "%+v %+v %+v\n", l, r.Refusals(l.ID), r.streams[l.ID].uploads)
 	}
 	return b.String()
 }
@@ -186,42 +186,42 @@ func difference(a, b string) string {
 // lane opens a lane.
 func (r *replica) lane() uint64 {
 	r.t.Helper()
-	return r.fits(Command{LaneOpen: []LaneOpen{{Router: "router", Boot: 1}}}).Lanes[0].ID
+	return r.fits(Command{OpenStream: []OpenStream{{Router: "router", Incarnation: 1}}}).Streams[0].ID
 }
 
 // topicID is the id of an address's own topic, 0 if it has none.
 func (r *replica) topicID(address string) uint64 {
-	t, _ := r.Find(All(address))
+	t, _ := r.FindTopic(Unfiltered(address))
 	return t.ID
 }
 
 func (r *replica) start(sub uint64, address string, limits Limits) {
 	r.t.Helper()
-	r.fits(Command{Start: []Start{{Sub: sub, Address: address, Limits: limits, Owner: "me", Name: fmt.Sprint("s", sub)}}})
+	r.fits(Command{CreateCursor: []CreateCursor{{Sub: sub, Address: address, Limits: limits, Owner: "me", Name: fmt.Sprint("s", sub)}}})
 }
 
 // publish keeps messages of that many bytes, in one command, and returns them as ranges.
-func (r *replica) publish(lane uint64, address string, sizes ...int) []Range {
+func (r *replica) publish(stream uint64, address string, sizes ...int) []Range {
 	r.t.Helper()
-	l, _ := r.Lane(lane)
+	l, _ := r.Stream(stream)
 	var c Command
 	for i, size := range sizes {
-		c.Publish = append(c.Publish, Publish{Lane: lane, N: l.Last + uint64(i) + 1, Address: address,
+		c.Publish = append(c.Publish, Publish{Stream: stream, Number: l.Last + uint64(i) + 1, Address: address,
 			Payload: bytes.Repeat([]byte{byte(i)}, size)})
 	}
 	var out []Range
 	for i, p := range r.fits(c).Publish {
-		if p.Status != StatusKept {
+		if p.Status != StatusStored {
 			r.t.Fatalf("publish %d: status %d", i, p.Status)
 		}
-		out = append(out, Single(p.At.Seq, p.At.Totals, sizes[i]))
+		out = append(out, SingleRange(p.At.Seq, p.At.Totals, sizes[i]))
 	}
 	return out
 }
 
 func (r *replica) confirm(sub uint64, ranges ...Range) {
 	r.t.Helper()
-	r.fits(Command{Confirm: []Confirm{{Sub: sub, Ranges: ranges}}})
+	r.fits(Command{Ack: []Ack{{Sub: sub, Ranges: ranges}}})
 }
 
 func (r *replica) cursor(sub uint64) Cursor {
@@ -272,7 +272,7 @@ func (r *replica) parts() map[uint64][]int {
 
 // over is the range from a to b.
 func over(a, b Range) Range {
-	return Range{From: a.From, Through: b.Through, Before: a.Before, At: b.At}
+	return Range{From: a.From, Through: b.Through, Before: a.Before, After: b.After}
 }
 
 func totals(messages, bytes uint64) Totals { return Totals{Messages: messages, Bytes: bytes} }

@@ -39,7 +39,7 @@ func (l interruptions) count(seq uint64) (n uint32) {
 	return n
 }
 
-func (t *turn) interrupt(x *Interrupt) {
+func (t *applyContext) interrupt(x *Interrupt) {
 	if c := t.m.cursors[x.Sub]; c != nil {
 		c.interruptions = c.interruptions.add(x.Through, c.floor.Seq)
 		t.touch(c, dirtyCursor)

@@ -29,35 +29,35 @@ import "encoding/binary"
 type KeyKind byte
 
 const (
-	KeyHeader     KeyKind = 'h'
-	KeyTopic      KeyKind = 't'
-	KeyHole       KeyKind = 'x'
-	KeyMessage    KeyKind = 'm'
-	KeyCursor     KeyKind = 'c'
-	KeyPlace      KeyKind = 'p'
-	KeyGap        KeyKind = 'g'
-	KeyRange      KeyKind = 'r'
-	KeyDeliveries KeyKind = 'd'
-	KeyNotes      KeyKind = 'n'
-	KeyStanding   KeyKind = 's'
-	KeyLane       KeyKind = 'l'
-	KeyRefusal    KeyKind = 'f'
-	KeyUpload     KeyKind = 'u'
-	KeyLarge      KeyKind = 'w'
-	KeyPart       KeyKind = 'b'
-	KeyPage       KeyKind = 'o'
-	KeySeen       KeyKind = 'i'
-	KeyLoss       KeyKind = 'e'
+	keyHeader      KeyKind = 'h'
+	keyTopic       KeyKind = 't'
+	keyHole        KeyKind = 'x'
+	keyMessage     KeyKind = 'm'
+	keyCursor      KeyKind = 'c'
+	keyProgress    KeyKind = 'p'
+	keyGap         KeyKind = 'g'
+	keyRange       KeyKind = 'r'
+	keyDeliveries  KeyKind = 'd'
+	keyAnnotations KeyKind = 'n'
+	keyStatus      KeyKind = 's'
+	keyStream      KeyKind = 'l'
+	keyRefusal     KeyKind = 'f'
+	keyUpload      KeyKind = 'u'
+	keyTail        KeyKind = 'w'
+	KeyPart        KeyKind = 'b'
+	keyDedupPage   KeyKind = 'o'
+	keyDedupEntry  KeyKind = 'i'
+	keyLoss        KeyKind = 'e'
 )
 
 // numbers is how many numbers follow the kind; -1 if there is no such kind.
 func (k KeyKind) numbers() int {
 	switch k {
-	case KeyHeader:
+	case keyHeader:
 		return 0
-	case KeyTopic, KeyCursor, KeyPlace, KeyGap, KeyLane, KeyPage, KeyStanding, KeyLoss:
+	case keyTopic, keyCursor, keyProgress, keyGap, keyStream, keyDedupPage, keyStatus, keyLoss:
 		return 1
-	case KeyHole, KeyMessage, KeyRange, KeyDeliveries, KeyNotes, KeyRefusal, KeyUpload, KeyLarge, KeyPart, KeySeen:
+	case keyHole, keyMessage, keyRange, keyDeliveries, keyAnnotations, keyRefusal, keyUpload, keyTail, KeyPart, keyDedupEntry:
 		return 2
 	}
 	return -1
@@ -89,8 +89,8 @@ func AppendKeyAfter(b []byte, kind KeyKind, numbers ...uint64) []byte {
 	return b
 }
 
-// ParseKey takes a key apart; the second number is zero for kinds that have only one. False if it is no key of ours.
-func ParseKey(key []byte) (kind KeyKind, first, second uint64, ok bool) {
+// parseKey takes a key apart; the second number is zero for kinds that have only one. False if it is no key of ours.
+func parseKey(key []byte) (kind KeyKind, first, second uint64, ok bool) {
 	if len(key) == 0 {
 		return 0, 0, 0, false
 	}

@@ -2,37 +2,37 @@ package shard
 
 import "slices"
 
-// lane is a router's numbered stream of publishes into the shard. There is one for each incarnation of a router.
-type lane struct {
-	id      uint64
-	owner   laneOwner
-	last    uint64
-	active  int64
-	refused []Refused // not acknowledged, by N
-	uploads partsList
-	dirty   bool
+// publishStream is a router's numbered stream of publishes into the shard. There is one for each incarnation of a router.
+type publishStream struct {
+	id         uint64
+	owner      streamOwner
+	last       uint64
+	lastActive int64
+	refused    []Refused // not acknowledged, by N
+	uploads    partsList
+	dirty      bool
 }
 
-// laneOwner is an incarnation of a router.
-type laneOwner struct {
-	router string
-	boot   uint64
+// streamOwner is an incarnation of a router.
+type streamOwner struct {
+	router      string
+	incarnation uint64
 }
 
 // acknowledge drops the refusals up to through, calling fn for each.
-func (l *lane) acknowledge(through uint64, fn func(n uint64)) {
+func (l *publishStream) acknowledge(through uint64, fn func(n uint64)) {
 	i := 0
-	for i < len(l.refused) && l.refused[i].N <= through {
-		fn(l.refused[i].N)
+	for i < len(l.refused) && l.refused[i].Number <= through {
+		fn(l.refused[i].Number)
 		i++
 	}
 	l.refused = slices.Delete(l.refused, 0, i)
 }
 
-func (l *lane) record() LaneRecord {
-	return LaneRecord{Router: l.owner.router, Boot: l.owner.boot, Last: l.last, Active: l.active}
+func (l *publishStream) record() LaneRecord {
+	return LaneRecord{Router: l.owner.router, Incarnation: l.owner.incarnation, Last: l.last, Active: l.lastActive}
 }
 
-func (l *lane) describe() Lane {
-	return Lane{ID: l.id, Router: l.owner.router, Boot: l.owner.boot, Last: l.last, Active: l.active, Refused: len(l.refused)}
+func (l *publishStream) describe() PublishStream {
+	return PublishStream{ID: l.id, Router: l.owner.router, Incarnation: l.owner.incarnation, Last: l.last, LastActive: l.lastActive, Refused: len(l.refused)}
 }

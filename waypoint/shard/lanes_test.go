@@ -10,35 +10,35 @@ import (
 
 func TestALaneTakesOnlyItsNextNumber(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	one := func(lane, n uint64) PublishResult {
+	one := func(stream, n uint64) PublishResult {
 		t.Helper()
-		return r.fits(Command{Publish: []Publish{{Lane: lane, N: n, Address: "a", Payload: []byte("x")}}}).Publish[0]
+		return r.fits(Command{Publish: []Publish{{Stream: stream, Number: n, Address: "a", Payload: []byte("x")}}}).Publish[0]
 	}
 	for _, s := range []struct {
 		name   string
 		n      uint64
-		status Status
+		status PublishStatus
 		last   uint64
 	}{
-		{"a jump at the start", 2, StatusJumped, 0},
+		{"a jump at the start", 2, StatusOutOfOrder, 0},
 		{"zero", 0, StatusRepeated, 0},
-		{"the first", 1, StatusKept, 1},
+		{"the first", 1, StatusStored, 1},
 		{"again", 1, StatusRepeated, 1},
-		{"a jump", 3, StatusJumped, 1},
-		{"the second", 2, StatusKept, 2},
+		{"a jump", 3, StatusOutOfOrder, 1},
+		{"the second", 2, StatusStored, 2},
 		{"an old one", 1, StatusRepeated, 2},
 	} {
-		if got := one(lane, s.n); got.Status != s.status {
+		if got := one(stream, s.n); got.Status != s.status {
 			t.Errorf("%s: status %d, want %d", s.name, got.Status, s.status)
 		}
-		if l, _ := r.Lane(lane); l.Last != s.last {
+		if l, _ := r.Stream(stream); l.Last != s.last {
 			t.Errorf("%s: last %d, want %d", s.name, l.Last, s.last)
 		}
 		r.sameAfterRestore()
 	}
-	if got := one(lane+1, 1); got.Status != StatusNoLane {
+	if got := one(stream+1, 1); got.Status != StatusUnknownStream {
 		t.Errorf("an unknown lane: status %d", got.Status)
 	}
 	if b, _ := r.Backlog(1); b.Messages != 2 {
@@ -48,11 +48,11 @@ func TestALaneTakesOnlyItsNextNumber(t *testing.T) {
 
 func TestRepeatsInsideOneCommand(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	p := func(n uint64) Publish { return Publish{Lane: lane, N: n, Address: "a"} }
+	p := func(n uint64) Publish { return Publish{Stream: stream, Number: n, Address: "a"} }
 	got := r.fits(Command{Publish: []Publish{p(1), p(2), p(2), p(4), p(3), p(4)}}).Publish
-	for i, want := range []Status{StatusKept, StatusKept, StatusRepeated, StatusJumped, StatusKept, StatusKept} {
+	for i, want := range []PublishStatus{StatusStored, StatusStored, StatusRepeated, StatusOutOfOrder, StatusStored, StatusStored} {
 		if got[i].Status != want {
 			t.Errorf("publish %d: status %d, want %d", i, got[i].Status, want)
 		}
@@ -64,18 +64,18 @@ func TestRepeatsInsideOneCommand(t *testing.T) {
 
 func TestRefusalsStayUntilAcknowledged(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
 	limit := Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s1", Reason: 1, Limit: 10, Used: 9, RetryAfterMS: 100}
 	result := r.fits(Command{Publish: []Publish{
-		{Lane: lane, N: 1, Address: "a", Payload: []byte("kept")},
-		{Lane: lane, N: 2, Address: "a", Verdict: Refuse, Refusal: &limit},
-		{Lane: lane, N: 3, Verdict: Void},
-		{Lane: lane, N: 4, Address: "a", Verdict: NoView},
-		{Lane: lane, N: 5, Address: "nobody"},
-		{Lane: lane, N: 6, Verdict: Refuse},
+		{Stream: stream, Number: 1, Address: "a", Payload: []byte("kept")},
+		{Stream: stream, Number: 2, Address: "a", Decision: DecisionRefuse, Refusal: &limit},
+		{Stream: stream, Number: 3, Decision: DecisionVoid},
+		{Stream: stream, Number: 4, Address: "a", Decision: DecisionNoSubscribers},
+		{Stream: stream, Number: 5, Address: "nobody"},
+		{Stream: stream, Number: 6, Decision: DecisionRefuse},
 	}})
-	for i, want := range []Status{StatusKept, StatusRefused, StatusRefused, StatusNoView, StatusNoView, StatusRefused} {
+	for i, want := range []PublishStatus{StatusStored, StatusRefused, StatusRefused, StatusNoSubscribers, StatusNoSubscribers, StatusRefused} {
 		if got := result.Publish[i].Status; got != want {
 			t.Errorf("publish %d: status %d, want %d", i+1, got, want)
 		}
@@ -83,7 +83,7 @@ func TestRefusalsStayUntilAcknowledged(t *testing.T) {
 	want := []Refused{{2, limit}, {3, Refusal{Reason: ReasonVoid}}, {6, Refusal{}}}
 	check := func() {
 		t.Helper()
-		got := r.Refusals(lane)
+		got := r.Refusals(stream)
 		if len(got) != len(want) {
 			t.Fatalf("refusals %+v, want %+v", got, want)
 		}
@@ -95,10 +95,10 @@ func TestRefusalsStayUntilAcknowledged(t *testing.T) {
 		r.sameAfterRestore()
 	}
 	check()
-	r.fits(Command{AckRefusals: []AckRefusals{{lane, 2}, {99, 5}}})
+	r.fits(Command{AckRefusals: []AckRefusals{{stream, 2}, {99, 5}}})
 	want = want[1:]
 	check()
-	r.fits(Command{LaneForget: []uint64{lane}})
+	r.fits(Command{DeleteStream: []uint64{stream}})
 	want = nil
 	check()
 	if strings.Contains(r.dump(), "\nf ") {
@@ -108,29 +108,29 @@ func TestRefusalsStayUntilAcknowledged(t *testing.T) {
 
 func TestOneLaneForEachIncarnation(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lanes := r.fits(Command{LaneOpen: []LaneOpen{{"r", 1}, {"r", 2}, {"s", 1}, {"r", 1}}}).Lanes
+	lanes := r.fits(Command{OpenStream: []OpenStream{{"r", 1}, {"r", 2}, {"s", 1}, {"r", 1}}}).Streams
 	if lanes[0].ID == lanes[1].ID || lanes[0].ID == lanes[2].ID || lanes[0].ID != lanes[3].ID {
 		t.Errorf("lanes %+v", lanes)
 	}
 	r.start(1, "a", Limits{})
 	r.now += 1000
 	r.publish(lanes[0].ID, "a", 1, 2, 3)
-	again := r.fits(Command{LaneOpen: []LaneOpen{{"r", 1}}}).Lanes[0]
-	if again.ID != lanes[0].ID || again.Last != 3 || again.Active != r.now {
+	again := r.fits(Command{OpenStream: []OpenStream{{"r", 1}}}).Streams[0]
+	if again.ID != lanes[0].ID || again.Last != 3 || again.LastActive != r.now {
 		t.Errorf("opened again: %+v", again)
 	}
-	if l, ok := r.FindLane("r", 1); !ok || l != again {
+	if l, ok := r.FindStream("r", 1); !ok || l != again {
 		t.Errorf("found %+v %v", l, ok)
 	}
 	// A forgotten one is not known again: the next is new, and the number 1 does not open it.
-	r.fits(Command{LaneForget: []uint64{again.ID}})
-	if s := r.fits(Command{Publish: []Publish{{Lane: again.ID, N: 1, Address: "a"}}}).Publish[0].Status; s != StatusNoLane {
+	r.fits(Command{DeleteStream: []uint64{again.ID}})
+	if s := r.fits(Command{Publish: []Publish{{Stream: again.ID, Number: 1, Address: "a"}}}).Publish[0].Status; s != StatusUnknownStream {
 		t.Errorf("status %d, want NoLane", s)
 	}
-	if l := r.fits(Command{LaneOpen: []LaneOpen{{"r", 1}}}).Lanes[0]; l.ID <= lanes[2].ID || l.Last != 0 {
+	if l := r.fits(Command{OpenStream: []OpenStream{{"r", 1}}}).Streams[0]; l.ID <= lanes[2].ID || l.Last != 0 {
 		t.Errorf("opened after it was forgotten: %+v", l)
 	}
-	if result := r.do(Command{LaneOpen: []LaneOpen{{"", 1}}}); len(result.Faults) != 1 || len(result.Lanes) != 1 {
+	if result := r.do(Command{OpenStream: []OpenStream{{"", 1}}}); len(result.Faults) != 1 || len(result.Streams) != 1 {
 		t.Errorf("a router without a name: %+v", result)
 	}
 	r.sameAfterRestore()
@@ -161,7 +161,7 @@ func TestACommandOfANewerVersionEndsTheProcess(t *testing.T) {
 func TestAMalformedCommandDoesNothing(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	before := r.memory()
-	c := Command{LaneOpen: []LaneOpen{{"r", 1}}}
+	c := Command{OpenStream: []OpenStream{{"r", 1}}}
 	data := c.Encode(nil)
 	result := r.doBytes(data[:len(data)-1])
 	if !errors.Is(result.Err, ErrMalformed) || r.put.bytes != 0 || r.memory() != before {
@@ -172,27 +172,27 @@ func TestAMalformedCommandDoesNothing(t *testing.T) {
 func TestRestoreRefusesWhatDoesNotFitTogether(t *testing.T) {
 	for name, damage := range map[string]func(r *replica, b *storage.Batch){
 		"no topic": func(r *replica, b *storage.Batch) {
-			b.Delete(AppendKey(nil, KeyTopic, 1))
+			b.Delete(AppendKey(nil, keyTopic, 1))
 		},
 		"no cursor": func(r *replica, b *storage.Batch) {
-			b.Delete(AppendKey(nil, KeyCursor, 1))
+			b.Delete(AppendKey(nil, keyCursor, 1))
 		},
 		"no messages": func(r *replica, b *storage.Batch) {
-			b.DeleteRange(AppendKey(nil, KeyMessage), AppendKeyAfter(nil, KeyMessage))
+			b.DeleteRange(AppendKey(nil, keyMessage), AppendKeyAfter(nil, keyMessage))
 		},
-		"no header": func(r *replica, b *storage.Batch) { b.Delete(AppendKey(nil, KeyHeader)) },
+		"no header": func(r *replica, b *storage.Batch) { b.Delete(AppendKey(nil, keyHeader)) },
 		"an older place": func(r *replica, b *storage.Batch) {
 			place := PlaceRecord{Floor: totals(1, 70), FloorSeq: 1}
-			b.Set(AppendKey(nil, KeyPlace, 1), place.Append(nil))
+			b.Set(AppendKey(nil, keyProgress, 1), place.Append(nil))
 		},
-		"a refusal of no lane": func(r *replica, b *storage.Batch) { b.Delete(AppendKey(nil, KeyLane, 1)) },
+		"a refusal of no lane": func(r *replica, b *storage.Batch) { b.Delete(AppendKey(nil, keyStream, 1)) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newReplica(t, openStore(t), 1)
-			lane := r.lane()
+			stream := r.lane()
 			r.start(1, "a", Limits{})
-			m := r.publish(lane, "a", 6, 6, 6)
-			r.fits(Command{Publish: []Publish{{Lane: lane, N: 4, Verdict: Void}}})
+			m := r.publish(stream, "a", 6, 6, 6)
+			r.fits(Command{Publish: []Publish{{Stream: stream, Number: 4, Decision: DecisionVoid}}})
 			r.confirm(1, m[0], m[2])
 			b := r.state.NewBatch()
 			defer b.Close()

@@ -7,7 +7,7 @@ import "slices"
 func (m *Machine) Overflowing(topic uint64, at Totals) []uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	t := m.topicIDs[topic]
+	t := m.topicsByID[topic]
 	if t == nil {
 		return nil
 	}
@@ -23,7 +23,7 @@ func (m *Machine) Overflowing(topic uint64, at Totals) []uint64 {
 func (m *Machine) SharedOn(address string) (sub uint64, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	if t := m.topics[All(address)]; t != nil {
+	if t := m.topics[Unfiltered(address)]; t != nil {
 		for _, c := range t.cursors {
 			if c.shared {
 				return c.sub, true
@@ -38,11 +38,11 @@ func (m *Machine) SharedOn(address string) (sub uint64, ok bool) {
 func (m *Machine) Trimmable(topic uint64) []Range {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	t := m.topicIDs[topic]
+	t := m.topicsByID[topic]
 	if t == nil {
 		return nil
 	}
-	all := Range{From: t.tail.Seq + 1, Through: t.head.Seq, Before: t.tail.Totals, At: t.head.Totals}
+	all := Range{From: t.trimmed.Seq + 1, Through: t.head.Seq, Before: t.trimmed.Totals, After: t.head.Totals}
 	var spare, pieces []Range
 	pieces, ok := t.unneeded(all, nil, &spare)
 	if !ok {
@@ -50,7 +50,7 @@ func (m *Machine) Trimmable(topic uint64) []Range {
 	}
 	var out []Range
 	for _, r := range pieces {
-		out, _ = t.holes.rest(r, out)
+		out, _ = t.holes.subtract(r, out)
 	}
 	return join(out)
 }
@@ -59,8 +59,8 @@ func (m *Machine) Trimmable(topic uint64) []Range {
 func join(ranges []Range) []Range {
 	out := ranges[:0]
 	for _, r := range ranges {
-		if n := len(out) - 1; n >= 0 && out[n].At.Messages == r.Before.Messages {
-			out[n].Through, out[n].At = r.Through, r.At
+		if n := len(out) - 1; n >= 0 && out[n].After.Messages == r.Before.Messages {
+			out[n].Through, out[n].After = r.Through, r.After
 			continue
 		}
 		out = append(out, r)
@@ -73,11 +73,11 @@ func join(ranges []Range) []Range {
 func (m *Machine) TrimmableFront(topic uint64) (Range, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	t := m.topicIDs[topic]
+	t := m.topicsByID[topic]
 	if t == nil {
 		return Range{}, false
 	}
 	floor := t.floor()
-	r := Range{From: t.tail.Seq + 1, Through: floor.Seq, Before: t.tail.Totals, At: floor.Totals}
-	return r, r.At.Messages > r.Before.Messages
+	r := Range{From: t.trimmed.Seq + 1, Through: floor.Seq, Before: t.trimmed.Totals, After: floor.Totals}
+	return r, r.After.Messages > r.Before.Messages
 }

@@ -11,7 +11,7 @@ import (
 
 func TestOverflowingFindsWhoIsOverTheLimit(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{MaxMessages: 3})
 	r.start(2, "a", Limits{MaxBytes: 4 * Overhead})
 	r.start(3, "a", Limits{})
@@ -31,7 +31,7 @@ func TestOverflowingFindsWhoIsOverTheLimit(t *testing.T) {
 	}
 	check(head())
 	check(head(0), 4)
-	m := r.publish(lane, "a", 0, 0, 0)
+	m := r.publish(stream, "a", 0, 0, 0)
 	check(head(), 4)
 	check(head(0), 1, 4)
 	check(head(0, 0), 1, 2, 4)
@@ -41,7 +41,7 @@ func TestOverflowingFindsWhoIsOverTheLimit(t *testing.T) {
 	check(head(0, 0), 1, 2, 4)
 	r.giveUp(4, CauseBytes, over(m[0], m[2]))
 	check(head())
-	r.fits(Command{Limits: []SetLimits{{Sub: 1, Limits: Limits{MaxMessages: 1}}, {Sub: 3, Limits: Limits{MaxMessages: 2}},
+	r.fits(Command{SetLimits: []SetLimits{{Sub: 1, Limits: Limits{MaxMessages: 1}}, {Sub: 3, Limits: Limits{MaxMessages: 2}},
 		{Sub: 2, Limits: Limits{}}, {Sub: 99}}})
 	check(head(), 1, 3)
 	r.sameAfterRestore()
@@ -49,7 +49,7 @@ func TestOverflowingFindsWhoIsOverTheLimit(t *testing.T) {
 	if r.Overflowing(r.topicID("b"), head()) != nil {
 		t.Error("an unknown topic overflows")
 	}
-	r.fits(Command{End: []uint64{1}})
+	r.fits(Command{DeleteCursor: []uint64{1}})
 	check(head(), 3)
 }
 
@@ -75,7 +75,7 @@ func TestHeapAgainstSorting(t *testing.T) {
 		var got, want []uint64
 		h.below(limit, func(c *cursor) { got = append(got, c.sub) })
 		for _, c := range in {
-			if c.key[byBytes] < limit {
+			if c.heapKey[byBytes] < limit {
 				want = append(want, c.sub)
 			}
 		}
@@ -90,16 +90,16 @@ func TestHeapAgainstSorting(t *testing.T) {
 			}
 			continue
 		}
-		lowest := slices.MinFunc(in, func(a, b *cursor) int { return cmp.Compare(a.key[byBytes], b.key[byBytes]) })
-		if h.top().key[byBytes] != lowest.key[byBytes] {
-			t.Fatalf("top %d, want %d", h.top().key[byBytes], lowest.key[byBytes])
+		lowest := slices.MinFunc(in, func(a, b *cursor) int { return cmp.Compare(a.heapKey[byBytes], b.heapKey[byBytes]) })
+		if h.top().heapKey[byBytes] != lowest.heapKey[byBytes] {
+			t.Fatalf("top %d, want %d", h.top().heapKey[byBytes], lowest.heapKey[byBytes])
 		}
 	}
 }
 
 // expiredAt lists all that Expired tells of, so many at a time.
-func expiredAt(m *Machine, now int64, most int) (all []uint64, err error) {
-	err = m.Expired(now, most, func(subs []uint64) (int, bool) {
+func expiredAt(m *Machine, now int64, limit int) (all []uint64, err error) {
+	err = m.ScanMaxAge(now, limit, func(subs []uint64) (int, bool) {
 		all = append(all, subs...)
 		return len(subs), true
 	})
@@ -124,7 +124,7 @@ func (r *replica) deadline(want int64) {
 
 func TestAges(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	if _, ok := r.NextAgeDeadline(); ok {
 		t.Error("a deadline without cursors")
 	}
@@ -133,9 +133,9 @@ func TestAges(t *testing.T) {
 	r.start(3, "a", Limits{})
 	begin := r.now
 	r.deadline(begin + 10_000)
-	m := r.publish(lane, "a", 1)
+	m := r.publish(stream, "a", 1)
 	r.now = begin + 4_000
-	m = append(m, r.publish(lane, "a", 1)...)
+	m = append(m, r.publish(stream, "a", 1)...)
 	r.expired()
 	r.now = begin + 9_999
 	r.expired()
@@ -156,19 +156,19 @@ func TestAges(t *testing.T) {
 		t.Errorf("a deadline at %d, though nobody has a backlog", at)
 	}
 	// The next message wakes both.
-	r.publish(lane, "a", 1)
+	r.publish(stream, "a", 1)
 	r.deadline(begin + 35_000)
 	r.now = begin + 35_000
 	r.expired(1)
 	// Shorter and longer limits.
-	r.fits(Command{Limits: []SetLimits{{Sub: 1, Limits: Limits{MaxAge: time.Hour}}, {Sub: 2, Limits: Limits{MaxAge: time.Second}},
+	r.fits(Command{SetLimits: []SetLimits{{Sub: 1, Limits: Limits{MaxAge: time.Hour}}, {Sub: 2, Limits: Limits{MaxAge: time.Second}},
 		{Sub: 3, Limits: Limits{MaxAge: time.Second}}}})
 	r.expired(2, 3)
 	r.restart()
 	r.expired(2, 3)
-	r.fits(Command{Limits: []SetLimits{{Sub: 2}, {Sub: 3}}})
+	r.fits(Command{SetLimits: []SetLimits{{Sub: 2}, {Sub: 3}}})
 	r.deadline(begin + 25_000 + time.Hour.Milliseconds())
-	r.fits(Command{End: []uint64{1}})
+	r.fits(Command{DeleteCursor: []uint64{1}})
 	if at, ok := r.NextAgeDeadline(); ok {
 		t.Errorf("a deadline at %d, though nobody has a max-age", at)
 	}
@@ -176,24 +176,24 @@ func TestAges(t *testing.T) {
 
 func TestParkedCursorsMayEndAndChange(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	for sub := uint64(1); sub <= 4; sub++ {
 		r.start(sub, "a", Limits{MaxAge: time.Second})
 	}
 	r.now += 5_000
 	r.expired()
-	if n := len(r.topics[All("a")].parked); n != 4 {
+	if n := len(r.topics[Unfiltered("a")].parked); n != 4 {
 		t.Fatalf("%d parked, want 4", n)
 	}
-	r.fits(Command{End: []uint64{2}, Limits: []SetLimits{{Sub: 3, Limits: Limits{MaxAge: 2 * time.Second}}, {Sub: 4}}})
-	r.publish(lane, "a", 1)
+	r.fits(Command{DeleteCursor: []uint64{2}, SetLimits: []SetLimits{{Sub: 3, Limits: Limits{MaxAge: 2 * time.Second}}, {Sub: 4}}})
+	r.publish(stream, "a", 1)
 	r.deadline(r.now + 1_000)
 	r.now += 1_000
 	r.expired(1)
 	r.now += 1_000
 	r.expired(1, 3)
 	// A topic that goes with its parked cursors leaves nothing behind.
-	r.fits(Command{End: []uint64{1, 3, 4}})
+	r.fits(Command{DeleteCursor: []uint64{1, 3, 4}})
 	if _, ok := r.NextAgeDeadline(); ok {
 		t.Error("a deadline of cursors that are gone")
 	}
@@ -201,18 +201,18 @@ func TestParkedCursorsMayEndAndChange(t *testing.T) {
 
 func TestForecastIsWhatApplyDoes(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
 	r.start(2, "b", Limits{})
-	r.publish(lane, "a", 1, 2)
-	last, _ := r.Lane(lane)
-	c := Command{Start: []Start{{Sub: 3, Address: "c"}, {Sub: 2, Address: "x"}, {Sub: 4, Address: "d"}}, End: []uint64{2, 4, 99}}
-	f := r.Forecast()
-	for _, x := range c.Start {
-		f.Start(x.Sub, x.view())
+	r.publish(stream, "a", 1, 2)
+	last, _ := r.Stream(stream)
+	c := Command{CreateCursor: []CreateCursor{{Sub: 3, Address: "c"}, {Sub: 2, Address: "x"}, {Sub: 4, Address: "d"}}, DeleteCursor: []uint64{2, 4, 99}}
+	f := r.NewProjection()
+	for _, x := range c.CreateCursor {
+		f.CreateCursor(x.Sub, x.view())
 	}
-	for _, sub := range c.End {
-		f.End(sub)
+	for _, sub := range c.DeleteCursor {
+		f.DeleteCursor(sub)
 	}
 	type kept struct {
 		at Position
@@ -220,19 +220,19 @@ func TestForecastIsWhatApplyDoes(t *testing.T) {
 	}
 	var want []kept
 	for i, address := range []string{"a", "b", "c", "a", "d", "c", "x", "none"} {
-		p := Publish{Lane: lane, N: last.Last + 1 + uint64(i), Address: address, Payload: make([]byte, 10*i)}
-		at, ok := f.Keep(All(p.Address), len(p.Payload))
+		p := Publish{Stream: stream, Number: last.Last + 1 + uint64(i), Address: address, Payload: make([]byte, 10*i)}
+		at, ok := f.Append(Unfiltered(p.Address), len(p.Payload))
 		want = append(want, kept{at, ok})
 		c.Publish = append(c.Publish, p)
 	}
 	for i, got := range r.fits(c).Publish {
-		if (got.Status == StatusKept) != want[i].ok || got.At != want[i].at {
+		if (got.Status == StatusStored) != want[i].ok || got.At != want[i].at {
 			t.Errorf("publish %d to %s: %+v, forecast %+v", i, c.Publish[i].Address, got, want[i])
 		}
 	}
 	for _, address := range []string{"a", "b", "c", "d", "x"} {
-		at, ok := f.Topic(All(address))
-		if topic, found := r.Find(All(address)); found != ok || found && topic.Head != at {
+		at, ok := f.Head(Unfiltered(address))
+		if topic, found := r.FindTopic(Unfiltered(address)); found != ok || found && topic.Head != at {
 			t.Errorf("topic %s: %+v %v, forecast %+v %v", address, topic, found, at, ok)
 		}
 	}
@@ -241,22 +241,22 @@ func TestForecastIsWhatApplyDoes(t *testing.T) {
 // What a publish pushes out goes in the same command, even if it is the publish itself.
 func TestEvictInTheSameCommand(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{MaxMessages: 2})
 	r.start(2, "a", Limits{})
-	m := r.publish(lane, "a", 1, 1)
-	f := r.Forecast()
+	m := r.publish(stream, "a", 1, 1)
+	f := r.NewProjection()
 	c := Command{}
 	for n := uint64(3); n <= 6; n++ {
-		at, _ := f.Keep(All("a"), 5)
-		m = append(m, Single(at.Seq, at.Totals, 5))
-		c.Publish = append(c.Publish, Publish{Lane: lane, N: n, Address: "a", Payload: make([]byte, 5)})
+		at, _ := f.Append(Unfiltered("a"), 5)
+		m = append(m, SingleRange(at.Seq, at.Totals, 5))
+		c.Publish = append(c.Publish, Publish{Stream: stream, Number: n, Address: "a", Payload: make([]byte, 5)})
 	}
-	at, _ := f.Topic(All("a"))
+	at, _ := f.Head(Unfiltered("a"))
 	if got := r.Overflowing(r.topicID("a"), at.Totals); !slices.Equal(got, []uint64{1}) {
 		t.Fatalf("overflowing %v", got)
 	}
-	c.Evict = []GiveUp{{Sub: 1, Cause: CauseMessages, Ranges: []Range{over(m[0], m[3])}}}
+	c.Evict = []Drop{{Sub: 1, Cause: CauseMessages, Ranges: []Range{over(m[0], m[3])}}}
 	r.fits(c)
 	if got := r.pending(1, 0); !slices.Equal(got, seqs(m[4:]...)) {
 		t.Errorf("pending %v, want %v", got, seqs(m[4:]...))
@@ -273,30 +273,30 @@ func TestEvictInTheSameCommand(t *testing.T) {
 // A leader that foresees wrong must not get its totals into a cursor: they would contradict the messages for ever.
 func TestEvictionsThatWereForeseenWrong(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
 	r.start(2, "b", Limits{})
-	m := r.publish(lane, "a", 1, 1)
+	m := r.publish(stream, "a", 1, 1)
 	right := Command{Publish: []Publish{
-		{Lane: lane, N: 3, Address: "a", Payload: make([]byte, 5)},
-		{Lane: lane, N: 4, Address: "b", Payload: make([]byte, 5)},
-		{Lane: lane, N: 5, Address: "a", Payload: make([]byte, 5)},
-		{Lane: lane, N: 6, Address: "a", Payload: make([]byte, 5)},
+		{Stream: stream, Number: 3, Address: "a", Payload: make([]byte, 5)},
+		{Stream: stream, Number: 4, Address: "b", Payload: make([]byte, 5)},
+		{Stream: stream, Number: 5, Address: "a", Payload: make([]byte, 5)},
+		{Stream: stream, Number: 6, Address: "a", Payload: make([]byte, 5)},
 	}}
-	f := r.Forecast()
+	f := r.NewProjection()
 	for _, p := range right.Publish {
-		at, _ := f.Keep(All(p.Address), len(p.Payload))
-		m = append(m, Single(at.Seq, at.Totals, len(p.Payload)))
+		at, _ := f.Append(Unfiltered(p.Address), len(p.Payload))
+		m = append(m, SingleRange(at.Seq, at.Totals, len(p.Payload)))
 	}
 	change := func(x Range, d uint64) Range {
 		x.Before.Bytes += d
-		x.At.Bytes += d
+		x.After.Bytes += d
 		return x
 	}
-	right.Evict = []GiveUp{
+	right.Evict = []Drop{
 		{Sub: 1, Cause: CauseMessages, Ranges: []Range{change(over(m[2], m[4]), 1)}},
-		{Sub: 1, Cause: CauseMessages, Ranges: []Range{{From: m[3].From, Through: m[4].From, Before: m[1].At, At: m[4].At}}},
-		{Sub: 1, Cause: CauseMessages, Ranges: []Range{{From: m[0].From, Through: m[5].From, Before: m[0].Before, At: m[4].At}}},
+		{Sub: 1, Cause: CauseMessages, Ranges: []Range{{From: m[3].From, Through: m[4].From, Before: m[1].After, After: m[4].After}}},
+		{Sub: 1, Cause: CauseMessages, Ranges: []Range{{From: m[0].From, Through: m[5].From, Before: m[0].Before, After: m[4].After}}},
 		{Sub: 1, Cause: CauseMessages, Ranges: []Range{over(m[0], m[4])}},
 	}
 	if got := r.do(right).Faults; len(got) != 3 || got[2].Item != 2 {

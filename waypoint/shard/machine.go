@@ -31,31 +31,31 @@ type Entry struct {
 type Machine struct {
 	config Config
 
-	mu        sync.RWMutex // guards what follows; written by the group's goroutine alone, but for ages and expiries
-	header    HeaderRecord
-	index     uint64 // of Applied
-	time      int64  // of the last command
-	topics    map[View]*topic
-	topicIDs  map[uint64]*topic
-	selecting map[string][]*topic // by address, those with a selector, by id
-	sharers   map[uint64]int      // parts that several messages have, by id: how many
-	cursors   map[uint64]*cursor
-	lanes     map[uint64]*lane
-	owners    map[laneOwner]*lane
-	pages     map[uint64]*page // of producers
-	known     int64            // bytes that these take, about
-	ages      heap
-	overdue   overdue  // not in ages: the oldest message has passed max-age
-	awake     []*topic // with parked cursors and a message since
-	expiries  heap
-	roused    []*topic              // with idle cursors and a message since that expires
-	timeline  *clustertime.Timeline // the basis of the deadlines in ages and expiries
+	mu             sync.RWMutex // guards what follows; written by the group's goroutine alone, but for ages and expiries
+	header         HeaderRecord
+	index          uint64 // of Applied
+	time           int64  // of the last command
+	topics         map[View]*topic
+	topicsByID     map[uint64]*topic
+	selectorTopics map[string][]*topic // by address, those with a selector, by id
+	partRefs       map[uint64]int      // parts that several messages have, by id: how many
+	cursors        map[uint64]*cursor
+	streams        map[uint64]*publishStream
+	streamsByOwner map[streamOwner]*publishStream
+	pages          map[uint64]*dedupPage // of producers
+	known          int64                 // bytes that these take, about
+	ages           heap
+	overdue        overdue  // not in ages: the oldest message has passed max-age
+	awake          []*topic // with parked cursors and a message since
+	expiries       heap
+	roused         []*topic              // with idle cursors and a message since that expires
+	timeline       *clustertime.Timeline // the basis of the deadlines in ages and expiries
 
 	// owned by the group's goroutine
-	decoder decoder
-	command Command
-	intern  func([]byte) string // m.address, bound once
-	turn    turn
+	decoder  decoder
+	command  Command
+	intern   func([]byte) string // m.address, bound once
+	applyCtx applyContext
 }
 
 // New returns a Machine that must be Restored before anything else.
@@ -65,25 +65,25 @@ func New(config Config) *Machine {
 	}
 	m := &Machine{config: config}
 	m.intern = m.address
-	m.forget()
+	m.reset()
 	return m
 }
 
-func (m *Machine) forget() {
+func (m *Machine) reset() {
 	m.header = HeaderRecord{}
 	m.topics = make(map[View]*topic)
-	m.selecting = make(map[string][]*topic)
-	m.sharers = make(map[uint64]int)
-	m.topicIDs = make(map[uint64]*topic)
+	m.selectorTopics = make(map[string][]*topic)
+	m.partRefs = make(map[uint64]int)
+	m.topicsByID = make(map[uint64]*topic)
 	m.cursors = make(map[uint64]*cursor)
-	m.lanes = make(map[uint64]*lane)
-	m.owners = make(map[laneOwner]*lane)
-	m.pages, m.known = make(map[uint64]*page), 0
+	m.streams = make(map[uint64]*publishStream)
+	m.streamsByOwner = make(map[streamOwner]*publishStream)
+	m.pages, m.known = make(map[uint64]*dedupPage), 0
 	m.ages, m.overdue = heap{order: byAge}, overdue{}
 	m.awake = nil
 	m.expiries = heap{order: byExpiry}
 	m.roused = nil
-	m.turn = turn{}
+	m.applyCtx = applyContext{}
 }
 
 // Apply applies one command, writing into b alone. It reads nothing but memory, so several commands may share a batch.
@@ -111,9 +111,9 @@ func (m *Machine) apply(b batch, e Entry) *Result {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.time = e.Time
-	m.turn.begin(m, b, result)
-	m.turn.run(&m.command)
-	m.turn.end()
+	m.applyCtx.begin(m, b, result)
+	m.applyCtx.run(&m.command)
+	m.applyCtx.end()
 	m.command.Reset() // the entry's bytes are not to be held
 	return result
 }

@@ -46,7 +46,7 @@ type modelCursor struct {
 	failed  map[uint64]uint32
 	notes   map[uint64]modelNotes
 	unheard []modelGiven
-	stands  Standing
+	stands  SubscriptionStatus
 	name    string
 	cut     Cause  // 0: it holds all
 	cutAt   uint64 // ... behind this it holds nothing
@@ -68,7 +68,7 @@ type modelGiven struct {
 
 type modelLane struct {
 	id      uint64
-	owner   laneOwner
+	owner   streamOwner
 	last    uint64
 	active  int64
 	refused map[uint64]Refusal
@@ -97,13 +97,13 @@ func newModel() *model {
 
 // apply does what a command says, for an entry at index and now. Ranges must be right; they may overlap what is settled.
 func (m *model) apply(c *Command, index uint64, now int64) {
-	for _, x := range c.LaneOpen {
-		m.lane(laneOwner{x.Router, x.Boot}).active = now
+	for _, x := range c.OpenStream {
+		m.lane(streamOwner{x.Router, x.Incarnation}).active = now
 	}
-	for _, id := range c.LaneForget {
+	for _, id := range c.DeleteStream {
 		delete(m.lanes, id)
 	}
-	for _, x := range c.Start {
+	for _, x := range c.CreateCursor {
 		m.start(x)
 	}
 	for _, sub := range c.Share {
@@ -111,95 +111,95 @@ func (m *model) apply(c *Command, index uint64, now int64) {
 			k.shared, k.holders = true, nil
 		}
 	}
-	for _, sub := range c.End {
+	for _, sub := range c.DeleteCursor {
 		m.end(sub)
 	}
-	for _, x := range c.Limits {
+	for _, x := range c.SetLimits {
 		if k := m.cursors[x.Sub]; k != nil {
 			k.limits = x.Limits
 		}
 	}
 	for _, x := range c.Attach {
 		if k := m.cursors[x.Sub]; k != nil && !k.shared && x.Gen > k.gen {
-			k.gen, k.holders, k.mark = x.Gen, []Holder{{x.Router, x.Boot, x.Gen}}, max(k.mark, x.Mark)
+			k.gen, k.holders, k.mark = x.Gen, []Holder{{x.Router, x.Incarnation, x.Gen}}, max(k.mark, x.HighWaterMark)
 		}
 	}
-	for _, x := range c.Leave {
+	for _, x := range c.Detach {
 		k := m.cursors[x.Sub]
 		if k == nil || k.shared || !slices.ContainsFunc(k.holders, func(h Holder) bool { return h.Gen == x.Gen }) {
 			continue
 		}
 		k.holders = nil // there is one at most
-		if x.Mark != 0 {
-			k.mark = min(k.mark, x.Mark) // which is not below the floor
+		if x.HighWaterMark != 0 {
+			k.mark = min(k.mark, x.HighWaterMark) // which is not below the floor
 		}
 	}
-	for _, x := range c.Join {
+	for _, x := range c.JoinShared {
 		if k := m.cursors[x.Sub]; k != nil && k.shared {
-			k.holders, k.mark = append(without(k.holders, x), Holder{Router: x.Router, Boot: x.Boot}), max(k.mark, x.Mark)
+			k.holders, k.mark = append(without(k.holders, x), Holder{Router: x.Router, Incarnation: x.Incarnation}), max(k.mark, x.HighWaterMark)
 		}
 	}
-	for _, x := range c.Quit {
+	for _, x := range c.LeaveShared {
 		if k := m.cursors[x.Sub]; k != nil && k.shared {
-			left := without(k.holders, Join(x))
-			if len(left) == 0 && len(k.holders) > 0 && x.Mark != 0 {
-				k.mark = min(k.mark, x.Mark)
+			left := without(k.holders, JoinShared(x))
+			if len(left) == 0 && len(k.holders) > 0 && x.HighWaterMark != 0 {
+				k.mark = min(k.mark, x.HighWaterMark)
 			}
 			k.holders = left
 		}
 	}
 	for _, x := range c.AckRefusals {
-		if l := m.lanes[x.Lane]; l != nil {
+		if l := m.lanes[x.Stream]; l != nil {
 			l.active = now
 			maps.DeleteFunc(l.refused, func(n uint64, _ Refusal) bool { return n <= x.Through })
 		}
 	}
-	for _, x := range c.Confirm {
+	for _, x := range c.Ack {
 		m.settle(x.Sub, x.Ranges, 0, index)
 	}
-	for _, x := range c.Fail {
+	for _, x := range c.FailDelivery {
 		if k := m.cursors[x.Sub]; k != nil && slices.Contains(k.pending(), x.Seq) {
 			k.failed[x.Seq] = max(k.failed[x.Seq], x.Failures)
 		}
 	}
-	for _, x := range c.Note {
+	for _, x := range c.Annotate {
 		if k := m.cursors[x.Sub]; k != nil && slices.Contains(k.pending(), x.Seq) {
-			k.notes[x.Seq] = modelNotes{k.notes[x.Seq].version + 1, string(x.Notes)}
+			k.notes[x.Seq] = modelNotes{k.notes[x.Seq].version + 1, string(x.Annotations)}
 		}
 	}
 	for _, x := range c.Rejected {
 		m.settle(x.Sub, x.Ranges, CauseRejected, index)
 	}
-	for _, x := range c.GiveUp {
+	for _, x := range c.Drop {
 		m.settle(x.Sub, x.Ranges, x.Cause, index)
 	}
-	for _, x := range c.Heard {
+	for _, x := range c.AckGap {
 		if k := m.cursors[x.Sub]; k != nil {
 			k.unheard = slices.DeleteFunc(k.unheard, func(g modelGiven) bool { return g.version <= x.Version })
 		}
 	}
-	for _, sub := range c.Resume {
+	for _, sub := range c.ResumeCursor {
 		if k := m.cursors[sub]; k != nil && k.cut != 0 {
 			cause, from := k.cut, k.cutAt+1
 			k.cut = 0
 			m.settle(sub, []Range{{From: from, Through: m.seq}}, cause, index)
 		}
 	}
-	for _, x := range c.Mark {
+	for _, x := range c.RaiseHighWaterMark {
 		if k := m.cursors[x.Sub]; k != nil {
-			k.mark = max(k.mark, x.Mark)
+			k.mark = max(k.mark, x.HighWaterMark)
 		}
 	}
 	for _, x := range c.Trim {
 		m.trim(x)
 	}
-	for _, x := range c.DropUpload {
-		if l := m.lanes[x.Lane]; l != nil {
+	for _, x := range c.AbortUpload {
+		if l := m.lanes[x.Stream]; l != nil {
 			l.active = now
 			delete(l.uploads, x.Upload)
 		}
 	}
-	for _, number := range c.Forget {
+	for _, number := range c.DeleteDedupPage {
 		delete(m.pages, number)
 	}
 	for _, p := range c.Publish {
@@ -208,7 +208,7 @@ func (m *model) apply(c *Command, index uint64, now int64) {
 	for _, x := range c.Evict {
 		m.settle(x.Sub, x.Ranges, x.Cause, index)
 	}
-	for _, x := range c.Cut {
+	for _, x := range c.SuspendCursor {
 		if k := m.cursors[x.Sub]; k != nil && k.cut == 0 {
 			k.cut, k.cutAt = x.Cause, x.At.Seq
 			maps.DeleteFunc(k.failed, func(seq uint64, _ uint32) bool { return k.misses(seq) })
@@ -218,9 +218,9 @@ func (m *model) apply(c *Command, index uint64, now int64) {
 	for _, x := range c.Part {
 		m.part(x, now)
 	}
-	for _, x := range c.Stand {
+	for _, x := range c.SetStatus {
 		if k := m.cursors[x.Sub]; k != nil {
-			k.stands = x.Standing
+			k.stands = x.Status
 		}
 	}
 	for _, x := range c.Rename {
@@ -231,11 +231,11 @@ func (m *model) apply(c *Command, index uint64, now int64) {
 }
 
 // without is the holders but for a router.
-func without(holders []Holder, x Join) []Holder {
-	return slices.DeleteFunc(slices.Clone(holders), func(h Holder) bool { return h.Router == x.Router && h.Boot == x.Boot })
+func without(holders []Holder, x JoinShared) []Holder {
+	return slices.DeleteFunc(slices.Clone(holders), func(h Holder) bool { return h.Router == x.Router && h.Incarnation == x.Incarnation })
 }
 
-func (m *model) lane(owner laneOwner) *modelLane {
+func (m *model) lane(owner streamOwner) *modelLane {
 	for _, l := range m.lanes {
 		if l.owner == owner {
 			return l
@@ -247,7 +247,7 @@ func (m *model) lane(owner laneOwner) *modelLane {
 	return l
 }
 
-func (m *model) start(x Start) {
+func (m *model) start(x CreateCursor) {
 	if m.cursors[x.Sub] != nil {
 		return
 	}
@@ -324,7 +324,7 @@ func (m *model) trim(x Trim) {
 }
 
 func (m *model) part(x Part, now int64) {
-	l := m.lanes[x.Lane]
+	l := m.lanes[x.Stream]
 	if l == nil {
 		return
 	}
@@ -360,39 +360,39 @@ func (m *model) parts() map[uint64]*modelUpload {
 }
 
 func (m *model) publish(p Publish, now int64) {
-	l := m.lanes[p.Lane]
+	l := m.lanes[p.Stream]
 	if l == nil {
 		return
 	}
 	l.active = now
-	if p.N != l.last+1 {
+	if p.Number != l.last+1 {
 		return
 	}
 	l.last++
 	u := l.uploads[p.Upload]
 	delete(l.uploads, p.Upload)
-	if (p.Verdict == Keep || p.Verdict == Selected) && uint64(u.bytes()) != p.Rest {
-		p.Verdict = Void
+	if (p.Decision == DecisionStore || p.Decision == DecisionStoreSelected) && uint64(u.bytes()) != p.TailSize {
+		p.Decision = DecisionVoid
 	}
-	switch p.Verdict {
-	case Refuse:
-		l.refused[p.N] = *p.Refusal
-	case Void:
-		l.refused[p.N] = Refusal{Reason: ReasonVoid}
-	case Known:
+	switch p.Decision {
+	case DecisionRefuse:
+		l.refused[p.Number] = *p.Refusal
+	case DecisionVoid:
+		l.refused[p.Number] = Refusal{Reason: ReasonVoid}
+	case DecisionDuplicate:
 		if !slices.ContainsFunc(slices.Collect(maps.Values(m.topics)), func(t *modelTopic) bool { return t.view.Address == p.Address && m.knows(t, p.Key) }) {
-			l.refused[p.N] = Refusal{Reason: ReasonVoid}
+			l.refused[p.Number] = Refusal{Reason: ReasonVoid}
 		}
-	case Keep, Selected:
+	case DecisionStore, DecisionStoreSelected:
 		keepers := m.keepers(p)
 		size := len(p.Payload) + u.bytes()
-		if u == nil && len(keepers) > 1 && p.Apart > 0 && p.Apart < uint64(size) {
-			u = &modelUpload{id: m.seq + 1, parts: []int{int(p.Apart)}}
+		if u == nil && len(keepers) > 1 && p.SharedTailSize > 0 && p.SharedTailSize < uint64(size) {
+			u = &modelUpload{id: m.seq + 1, parts: []int{int(p.SharedTailSize)}}
 		}
 		for _, k := range keepers {
 			m.seq++
 			t := k.topic
-			t.messages = append(t.messages, modelMessage{seq: m.seq, time: now, expires: p.Life.Expires(now, nil), size: size, parts: u, at: t.total().Add(Size(size))})
+			t.messages = append(t.messages, modelMessage{seq: m.seq, time: now, expires: p.Expiry.Deadline(now, nil), size: size, parts: u, at: t.total().Add(Size(size))})
 			m.remember(t, p.Key, k.page, now)
 		}
 	}
@@ -400,18 +400,18 @@ func (m *model) publish(p Publish, now int64) {
 
 type modelKeeper struct {
 	topic *modelTopic
-	page  Window
+	page  DedupWindow
 }
 
 // keepers lists the topics that keep a publish, in their order.
 func (m *model) keepers(p Publish) (list []modelKeeper) {
-	if t := m.topics[All(p.Address)]; t != nil && p.Verdict == Keep {
+	if t := m.topics[Unfiltered(p.Address)]; t != nil && p.Decision == DecisionStore {
 		list = append(list, modelKeeper{topic: t})
 		if p.Key != nil {
 			list[0].page = p.Key.Page
 		}
 	}
-	for _, x := range p.Also {
+	for _, x := range p.SelectorTopics {
 		for _, t := range m.topics {
 			if t.id == x.Topic && t.view.Address == p.Address && t.view.Selector != "" {
 				list = append(list, modelKeeper{t, x.Page})
@@ -438,7 +438,7 @@ func (t *modelTopic) head() uint64 {
 
 // span is the range from message i through j, counted from zero.
 func (t *modelTopic) span(i, j int) Range {
-	r := Range{From: t.messages[i].seq, Through: t.messages[j].seq, At: t.messages[j].at}
+	r := Range{From: t.messages[i].seq, Through: t.messages[j].seq, After: t.messages[j].at}
 	if i > 0 {
 		r.Before = t.messages[i-1].at
 	}

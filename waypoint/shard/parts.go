@@ -13,24 +13,24 @@ import (
 // any time (to several if selectors select it, see selecting.go), and its parts go with that.
 
 const (
-	// recordBytes is the most that one record has of an upload. A block of the database has whole records, and each flush or merge has a dozen blocks
+	// maxPartRecordBytes is the most that one record has of an upload. A block of the database has whole records, and each flush or merge has a dozen blocks
 	// in memory. Its buffers for blocks as large as a whole part are not used again, either: they are garbage each time.
-	recordBytes = 32 << 10
-	// pieceBytes is what Rest reads at once, unless a single record has more.
-	pieceBytes = 256 << 10
+	maxPartRecordBytes = 32 << 10
+	// maxTailReadBytes is what Rest reads at once, unless a single record has more.
+	maxTailReadBytes = 256 << 10
 )
 
-// inParts is something that lies in parts.
-type inParts struct {
+// partsEntry is something that lies in parts.
+type partsEntry struct {
 	number uint64 // an upload's in its lane, or a message's seq
 	PartsRecord
 }
 
 // partsList is what lies in parts of a lane or of a topic, by number.
-type partsList []inParts
+type partsList []partsEntry
 
 func (l partsList) find(number uint64) (int, bool) {
-	return slices.BinarySearchFunc(l, number, func(x inParts, number uint64) int { return cmp.Compare(x.number, number) })
+	return slices.BinarySearchFunc(l, number, func(x partsEntry, number uint64) int { return cmp.Compare(x.number, number) })
 }
 
 // Upload is a large message of which not everything has come, or whose publish has not.
@@ -40,10 +40,10 @@ type Upload struct {
 }
 
 // Uploads lists the uploads of a lane, by number; Upload says how much of one is kept, 0 if there is none.
-func (m *Machine) Uploads(lane uint64) []Upload {
+func (m *Machine) Uploads(stream uint64) []Upload {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	l := m.lanes[lane]
+	l := m.streams[stream]
 	if l == nil {
 		return nil
 	}
@@ -54,10 +54,10 @@ func (m *Machine) Uploads(lane uint64) []Upload {
 	return list
 }
 
-func (m *Machine) Upload(lane, number uint64) uint64 {
+func (m *Machine) UploadedBytes(stream, number uint64) uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	if l := m.lanes[lane]; l != nil {
+	if l := m.streams[stream]; l != nil {
 		if i, ok := l.uploads.find(number); ok {
 			return l.uploads[i].Bytes
 		}
@@ -65,11 +65,11 @@ func (m *Machine) Upload(lane, number uint64) uint64 {
 	return 0
 }
 
-// Uploading is how many uploads there are in all lanes, and what is kept of them.
-func (m *Machine) Uploading() (n int, bytes uint64) {
+// UploadUsage is how many uploads there are in all lanes, and what is kept of them.
+func (m *Machine) UploadUsage() (n int, bytes uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	for _, l := range m.lanes {
+	for _, l := range m.streams {
 		for _, u := range l.uploads {
 			n++
 			bytes += u.Bytes
@@ -78,9 +78,9 @@ func (m *Machine) Uploading() (n int, bytes uint64) {
 	return n, bytes
 }
 
-// Rest reads what follows a large message's payload, from offset on: up to 256 KiB, or all that was set apart for several selectors. What it returns is the
+// ReadTail reads what follows a large message's payload, from offset on: up to 256 KiB, or all that was set apart for several selectors. What it returns is the
 // caller's own, and last says that the message ends there. It is storage.ErrNotFound if the message is not there, or not large.
-func (m *Machine) Rest(topic, seq, offset uint64) (piece []byte, last bool, err error) {
+func (m *Machine) ReadTail(topic, seq, offset uint64) (piece []byte, last bool, err error) {
 	parts, ok := m.partsOf(topic, seq)
 	if !ok {
 		return nil, false, storage.ErrNotFound
@@ -102,9 +102,9 @@ func (m *Machine) Rest(topic, seq, offset uint64) (piece []byte, last bool, err 
 func (m *Machine) partsOf(topic, seq uint64) (PartsRecord, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	if t := m.topicIDs[topic]; t != nil {
-		if i, ok := t.large.find(seq); ok {
-			return t.large[i].PartsRecord, true
+	if t := m.topicsByID[topic]; t != nil {
+		if i, ok := t.tails.find(seq); ok {
+			return t.tails[i].PartsRecord, true
 		}
 	}
 	return PartsRecord{}, false
@@ -116,13 +116,13 @@ func readPiece(it *storage.Iter, parts PartsRecord, offset uint64) ([]byte, erro
 	if !ok {
 		return nil, storage.ErrNotFound // deleted meanwhile
 	}
-	piece := make([]byte, 0, min(parts.Bytes-offset, pieceBytes))
+	piece := make([]byte, 0, min(parts.Bytes-offset, maxTailReadBytes))
 	for ; ok; ok = it.Next() {
 		payload, err := partFrom(it, offset+uint64(len(piece)))
 		if err != nil {
 			return nil, err
 		}
-		if len(piece) > 0 && len(piece)+len(payload) > pieceBytes {
+		if len(piece) > 0 && len(piece)+len(payload) > maxTailReadBytes {
 			break
 		}
 		piece = append(piece, payload...)
@@ -132,7 +132,7 @@ func readPiece(it *storage.Iter, parts PartsRecord, offset uint64) ([]byte, erro
 
 // partFrom is what the record that the iterator is on has from offset on. It is valid until the iterator moves.
 func partFrom(it *storage.Iter, offset uint64) ([]byte, error) {
-	_, id, at, ok := ParseKey(it.Key())
+	_, id, at, ok := parseKey(it.Key())
 	payload, err := DecodePart(it.Value())
 	if err == nil && (!ok || offset-at >= uint64(len(payload))) {
 		err = fmt.Errorf("%w: of the parts %d the one at %d is missing", storage.ErrCorrupt, id, offset)

@@ -12,18 +12,18 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-func (r *replica) part(lane, upload, offset uint64, payload string) uint64 {
+func (r *replica) part(stream, upload, offset uint64, payload string) uint64 {
 	r.t.Helper()
-	r.fits(Command{Part: []Part{{Lane: lane, Upload: upload, Offset: offset, Payload: []byte(payload)}}})
-	return r.Upload(lane, upload)
+	r.fits(Command{Part: []Part{{Stream: stream, Upload: upload, Offset: offset, Payload: []byte(payload)}}})
+	return r.UploadedBytes(stream, upload)
 }
 
-// rest reads all that follows a message's payload, from offset on.
-func (r *replica) rest(topic, seq, offset uint64) string {
+// subtract reads all that follows a message's payload, from offset on.
+func (r *replica) subtract(topic, seq, offset uint64) string {
 	r.t.Helper()
 	var all []byte
 	for {
-		b, last, err := r.Rest(topic, seq, offset+uint64(len(all)))
+		b, last, err := r.ReadTail(topic, seq, offset+uint64(len(all)))
 		if err != nil {
 			r.t.Fatal(err)
 		}
@@ -34,22 +34,22 @@ func (r *replica) rest(topic, seq, offset uint64) string {
 }
 
 // large keeps a message of two parts, and returns its range.
-func (r *replica) large(lane uint64, address string) Range {
+func (r *replica) large(stream uint64, address string) Range {
 	r.t.Helper()
-	l, _ := r.Lane(lane)
+	l, _ := r.Stream(stream)
 	upload := l.Last + 100
-	r.part(lane, upload, 0, "12345")
-	r.part(lane, upload, 5, "678")
-	p := r.fits(Command{Publish: []Publish{{Lane: lane, N: l.Last + 1, Address: address, Payload: []byte("head"), Upload: upload, Rest: 8}}}).Publish[0]
-	if p.Status != StatusKept {
+	r.part(stream, upload, 0, "12345")
+	r.part(stream, upload, 5, "678")
+	p := r.fits(Command{Publish: []Publish{{Stream: stream, Number: l.Last + 1, Address: address, Payload: []byte("head"), Upload: upload, TailSize: 8}}}).Publish[0]
+	if p.Status != StatusStored {
 		r.t.Fatalf("status %d", p.Status)
 	}
-	return Single(p.At.Seq, p.At.Totals, 12)
+	return SingleRange(p.At.Seq, p.At.Totals, 12)
 }
 
 func TestAnUploadTakesOnlyItsNextPart(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	for _, s := range []struct {
 		name    string
 		upload  uint64
@@ -66,21 +66,21 @@ func TestAnUploadTakesOnlyItsNextPart(t *testing.T) {
 		{"the second", 1, 3, "de", 5},
 		{"no upload's", 0, 0, "x", 0},
 	} {
-		if got := r.part(lane, s.upload, s.offset, s.payload); got != s.has {
+		if got := r.part(stream, s.upload, s.offset, s.payload); got != s.has {
 			t.Errorf("%s: %d bytes are kept, want %d", s.name, got, s.has)
 		}
 		r.sameAfterRestore()
 	}
-	if got := r.part(lane+1, 1, 0, "x"); got != 0 {
+	if got := r.part(stream+1, 1, 0, "x"); got != 0 {
 		t.Errorf("a lane that is not known has %d bytes of an upload", got)
 	}
-	if got, want := r.Uploads(lane), []Upload{{1, 5}, {2, 5}}; !slices.Equal(got, want) {
+	if got, want := r.Uploads(stream), []Upload{{1, 5}, {2, 5}}; !slices.Equal(got, want) {
 		t.Errorf("uploads %v, want %v", got, want)
 	}
-	if n, bytes := r.Uploading(); n != 2 || bytes != 10 {
+	if n, bytes := r.UploadUsage(); n != 2 || bytes != 10 {
 		t.Errorf("%d uploads of %d bytes", n, bytes)
 	}
-	r.fits(Command{DropUpload: []DropUpload{{lane, 2}, {lane, 3}, {lane + 1, 1}}})
+	r.fits(Command{AbortUpload: []AbortUpload{{stream, 2}, {stream, 3}, {stream + 1, 1}}})
 	if got := slices.Collect(maps.Values(r.parts())); len(got) != 1 || !slices.Equal(got[0], []int{3, 2}) {
 		t.Errorf("parts on disk: %v, want those of the first upload", got)
 	}
@@ -88,12 +88,12 @@ func TestAnUploadTakesOnlyItsNextPart(t *testing.T) {
 
 func TestALargeMessageIsKeptWhole(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	before := r.publish(lane, "a", 10)[0]
-	x := r.large(lane, "a")
-	after := r.publish(lane, "a", 10)[0]
-	if x.Before != before.At || after.Before != x.At || x.Totals() != Size(12) {
+	before := r.publish(stream, "a", 10)[0]
+	x := r.large(stream, "a")
+	after := r.publish(stream, "a", 10)[0]
+	if x.Before != before.After || after.Before != x.After || x.Totals() != Size(12) {
 		t.Errorf("totals %v, %v, %v don't count the whole message", before, x, after)
 	}
 	if b, _ := r.Backlog(1); b != Size(10).Add(Size(10)).Add(Size(12)) {
@@ -102,21 +102,21 @@ func TestALargeMessageIsKeptWhole(t *testing.T) {
 	topic := r.topic("a").ID
 	for range 2 {
 		m, err := r.Message(topic, x.From)
-		if err != nil || string(m.Payload) != "head" || m.Rest != 8 || m.Range() != x {
+		if err != nil || string(m.Payload) != "head" || m.TailSize != 8 || m.Range() != x {
 			t.Errorf("message %+v, %v", m, err)
 		}
 		for offset := range uint64(10) {
-			if got, want := r.rest(topic, x.From, offset), "12345678"[min(offset, 8):]; got != want {
+			if got, want := r.subtract(topic, x.From, offset), "12345678"[min(offset, 8):]; got != want {
 				t.Errorf("from %d on: %q, want %q", offset, got, want)
 			}
 		}
 		r.sameAfterRestore()
 	}
-	if len(r.Uploads(lane)) != 0 {
+	if len(r.Uploads(stream)) != 0 {
 		t.Error("the upload is still there")
 	}
 	for _, seq := range []uint64{before.From, x.From + 100} {
-		if _, _, err := r.Rest(topic, seq, 0); !errors.Is(err, storage.ErrNotFound) {
+		if _, _, err := r.ReadTail(topic, seq, 0); !errors.Is(err, storage.ErrNotFound) {
 			t.Errorf("the rest of message %d: error %v, want ErrNotFound", seq, err)
 		}
 	}
@@ -125,28 +125,28 @@ func TestALargeMessageIsKeptWhole(t *testing.T) {
 // Large parts lie in small records, and are read in large pieces, from wherever the reader stands.
 func TestPartsAreCutAndJoined(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	body := make([]byte, 2*pieceBytes+recordBytes+100)
+	body := make([]byte, 2*maxTailReadBytes+maxPartRecordBytes+100)
 	for i := range body {
 		body[i] = byte(i % 251)
 	}
 	var kept uint64
-	for _, n := range []uint64{pieceBytes, recordBytes + 100, pieceBytes} {
-		kept = r.part(lane, 1, kept, string(body[kept:kept+n]))
+	for _, n := range []uint64{maxTailReadBytes, maxPartRecordBytes + 100, maxTailReadBytes} {
+		kept = r.part(stream, 1, kept, string(body[kept:kept+n]))
 	}
 	for _, sizes := range r.parts() {
-		if len(sizes) != 18 || slices.Max(sizes) != recordBytes {
+		if len(sizes) != 18 || slices.Max(sizes) != maxPartRecordBytes {
 			t.Errorf("records of %v bytes", sizes)
 		}
 	}
-	seq := r.fits(Command{Publish: []Publish{{Lane: lane, N: 1, Address: "a", Payload: []byte("head"), Upload: 1, Rest: kept}}}).Publish[0].At.Seq
+	seq := r.fits(Command{Publish: []Publish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("head"), Upload: 1, TailSize: kept}}}).Publish[0].At.Seq
 	topic := r.topic("a").ID
-	for offset, want := range map[uint64]int{0: pieceBytes, 1: pieceBytes - 1, pieceBytes: pieceBytes - recordBytes + 100, kept - 1: 1} {
-		if piece, _, err := r.Rest(topic, seq, offset); err != nil || len(piece) != want {
+	for offset, want := range map[uint64]int{0: maxTailReadBytes, 1: maxTailReadBytes - 1, maxTailReadBytes: maxTailReadBytes - maxPartRecordBytes + 100, kept - 1: 1} {
+		if piece, _, err := r.ReadTail(topic, seq, offset); err != nil || len(piece) != want {
 			t.Errorf("from %d on: a piece of %d bytes, want %d; %v", offset, len(piece), want, err)
 		}
-		if r.rest(topic, seq, offset) != string(body[offset:]) {
+		if r.subtract(topic, seq, offset) != string(body[offset:]) {
 			t.Errorf("from %d on it is not what was uploaded", offset)
 		}
 	}
@@ -156,28 +156,28 @@ func TestPartsAreCutAndJoined(t *testing.T) {
 // A record of a whole part, as earlier programs wrote it, is read as it is. One that is missing is damage: its neighbours are not joined over the hole.
 func TestG10PartsAreReadAsTheyLie(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	body := strings.Repeat("0123456", pieceBytes)[:2*pieceBytes]
-	kept := r.part(lane, 1, r.part(lane, 1, 0, body[:pieceBytes]), body[pieceBytes:])
-	seq := r.fits(Command{Publish: []Publish{{Lane: lane, N: 1, Address: "a", Payload: []byte("head"), Upload: 1, Rest: kept}}}).Publish[0].At.Seq
+	body := strings.Repeat("0123456", maxTailReadBytes)[:2*maxTailReadBytes]
+	kept := r.part(stream, 1, r.part(stream, 1, 0, body[:maxTailReadBytes]), body[maxTailReadBytes:])
+	seq := r.fits(Command{Publish: []Publish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("head"), Upload: 1, TailSize: kept}}}).Publish[0].At.Seq
 	topic := r.topic("a").ID
 	parts, _ := r.partsOf(topic, seq)
 	key := func(offset uint64) []byte { return AppendKey(nil, KeyPart, parts.ID, offset) }
 
 	b := r.state.NewBatch()
 	defer b.Close()
-	b.DeleteRange(key(0), key(pieceBytes))
-	b.Set(key(0), AppendPart(nil, []byte(body[:pieceBytes])))
-	b.Delete(key(pieceBytes + recordBytes))
+	b.DeleteRange(key(0), key(maxTailReadBytes))
+	b.Set(key(0), AppendPart(nil, []byte(body[:maxTailReadBytes])))
+	b.Delete(key(maxTailReadBytes + maxPartRecordBytes))
 	if err := b.Commit(r.state.Applied() + 1); err != nil {
 		t.Fatal(err)
 	}
-	if piece, last, err := r.Rest(topic, seq, 1); err != nil || last || string(piece) != body[1:pieceBytes] {
+	if piece, last, err := r.ReadTail(topic, seq, 1); err != nil || last || string(piece) != body[1:maxTailReadBytes] {
 		t.Errorf("of a whole part %d bytes are read, last %t, %v", len(piece), last, err)
 	}
-	for _, offset := range []uint64{pieceBytes, pieceBytes + recordBytes} {
-		if piece, _, err := r.Rest(topic, seq, offset); !errors.Is(err, storage.ErrCorrupt) {
+	for _, offset := range []uint64{maxTailReadBytes, maxTailReadBytes + maxPartRecordBytes} {
+		if piece, _, err := r.ReadTail(topic, seq, offset); !errors.Is(err, storage.ErrCorrupt) {
 			t.Errorf("from %d on: %d bytes and error %v, want ErrCorrupt", offset, len(piece), err)
 		}
 	}
@@ -188,28 +188,28 @@ func TestAPublishEndsItsUpload(t *testing.T) {
 	for _, s := range []struct {
 		name   string
 		p      Publish
-		status Status
+		status PublishStatus
 		parts  int
 	}{
-		{"kept", Publish{Address: "a", Upload: 1, Rest: 3}, StatusKept, 1},
-		{"refused", Publish{Address: "a", Upload: 1, Rest: 3, Verdict: Refuse}, StatusRefused, 0},
-		{"void", Publish{Upload: 1, Verdict: Void}, StatusRefused, 0},
-		{"no view", Publish{Address: "a", Upload: 1, Rest: 3, Verdict: NoView}, StatusNoView, 0},
-		{"no topic", Publish{Address: "nobody", Upload: 1, Rest: 3}, StatusNoView, 0},
-		{"less than it says", Publish{Address: "a", Upload: 1, Rest: 4}, StatusRefused, 0},
-		{"more than it says", Publish{Address: "a", Upload: 1, Rest: 2}, StatusRefused, 0},
-		{"another's", Publish{Address: "a", Upload: 2, Rest: 3}, StatusRefused, 1},
-		{"a repeat", Publish{Address: "a", Upload: 1, Rest: 3, N: 1}, StatusRepeated, 1},
-		{"a jump", Publish{Address: "a", Upload: 1, Rest: 3, N: 9}, StatusJumped, 1},
+		{"kept", Publish{Address: "a", Upload: 1, TailSize: 3}, StatusStored, 1},
+		{"refused", Publish{Address: "a", Upload: 1, TailSize: 3, Decision: DecisionRefuse}, StatusRefused, 0},
+		{"void", Publish{Upload: 1, Decision: DecisionVoid}, StatusRefused, 0},
+		{"no view", Publish{Address: "a", Upload: 1, TailSize: 3, Decision: DecisionNoSubscribers}, StatusNoSubscribers, 0},
+		{"no topic", Publish{Address: "nobody", Upload: 1, TailSize: 3}, StatusNoSubscribers, 0},
+		{"less than it says", Publish{Address: "a", Upload: 1, TailSize: 4}, StatusRefused, 0},
+		{"more than it says", Publish{Address: "a", Upload: 1, TailSize: 2}, StatusRefused, 0},
+		{"another's", Publish{Address: "a", Upload: 2, TailSize: 3}, StatusRefused, 1},
+		{"a repeat", Publish{Address: "a", Upload: 1, TailSize: 3, Number: 1}, StatusRepeated, 1},
+		{"a jump", Publish{Address: "a", Upload: 1, TailSize: 3, Number: 9}, StatusOutOfOrder, 1},
 	} {
 		t.Run(s.name, func(t *testing.T) {
 			r := newReplica(t, openStore(t), 1)
-			lane := r.lane()
+			stream := r.lane()
 			r.start(1, "a", Limits{})
-			r.publish(lane, "a", 1)
-			r.part(lane, 1, 0, "abc")
-			if s.p.Lane = lane; s.p.N == 0 {
-				s.p.N = 2
+			r.publish(stream, "a", 1)
+			r.part(stream, 1, 0, "abc")
+			if s.p.Stream = stream; s.p.Number == 0 {
+				s.p.Number = 2
 			}
 			if got := r.fits(Command{Publish: []Publish{s.p}}).Publish[0].Status; got != s.status {
 				t.Errorf("status %d, want %d", got, s.status)
@@ -224,7 +224,7 @@ func TestAPublishEndsItsUpload(t *testing.T) {
 
 // Parts go with whatever they belong to.
 func TestNothingIsLeftOfPartsThatNobodyNeeds(t *testing.T) {
-	for name, end := range map[string]func(r *replica, lane uint64, m []Range){
+	for name, end := range map[string]func(r *replica, stream uint64, m []Range){
 		"trimmed at the front": func(r *replica, _ uint64, m []Range) {
 			r.confirm(1, over(m[0], m[1]))
 			r.trim("a", over(m[0], m[1]))
@@ -233,18 +233,18 @@ func TestNothingIsLeftOfPartsThatNobodyNeeds(t *testing.T) {
 			r.confirm(1, m[1])
 			r.trim("a", m[1])
 		},
-		"the topic ends": func(r *replica, _ uint64, _ []Range) { r.fits(Command{End: []uint64{1}}) },
+		"the topic ends": func(r *replica, _ uint64, _ []Range) { r.fits(Command{DeleteCursor: []uint64{1}}) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newReplica(t, openStore(t), 1)
-			lane := r.lane()
+			stream := r.lane()
 			r.start(1, "a", Limits{})
-			m := []Range{r.publish(lane, "a", 1)[0], r.large(lane, "a"), r.publish(lane, "a", 1)[0]}
+			m := []Range{r.publish(stream, "a", 1)[0], r.large(stream, "a"), r.publish(stream, "a", 1)[0]}
 			r.trim("a", over(m[0], m[2])) // all is needed
 			if len(r.parts()) != 1 {
 				t.Fatal("the parts of a message in a backlog are gone")
 			}
-			end(r, lane, m)
+			end(r, stream, m)
 			if got := r.parts(); len(got) != 0 {
 				t.Errorf("parts on disk: %v", got)
 			}
@@ -256,16 +256,16 @@ func TestNothingIsLeftOfPartsThatNobodyNeeds(t *testing.T) {
 	}
 	t.Run("the lane is forgotten", func(t *testing.T) {
 		r := newReplica(t, openStore(t), 1)
-		lane := r.lane()
+		stream := r.lane()
 		r.start(1, "a", Limits{})
-		m := r.large(lane, "a")
-		r.part(lane, 1, 0, "abc")
-		r.part(lane, 2, 0, "abc")
-		r.fits(Command{LaneForget: []uint64{lane}})
+		m := r.large(stream, "a")
+		r.part(stream, 1, 0, "abc")
+		r.part(stream, 2, 0, "abc")
+		r.fits(Command{DeleteStream: []uint64{stream}})
 		if got := r.parts(); len(got) != 1 {
 			t.Errorf("parts on disk: %v, want those of the message", got)
 		}
-		if got := r.rest(1, m.From, 0); got != "12345678" {
+		if got := r.subtract(1, m.From, 0); got != "12345678" {
 			t.Errorf("the message has %q", got)
 		}
 		if strings.Contains(r.dump(), "\nu ") {
@@ -278,30 +278,30 @@ func TestNothingIsLeftOfPartsThatNobodyNeeds(t *testing.T) {
 // A first part takes a seq. What the leader foresaw of the same command's publishes is right nevertheless.
 func TestPartsComeAfterWhatWasForeseen(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	f := r.Forecast()
-	at, _ := f.Keep(All("a"), 5)
+	f := r.NewProjection()
+	at, _ := f.Append(Unfiltered("a"), 5)
 	r.fits(Command{
-		Part:    []Part{{Lane: lane, Upload: 1, Payload: []byte("part")}},
-		Publish: []Publish{{Lane: lane, N: 1, Address: "a", Payload: []byte("12345")}},
-		Evict:   []GiveUp{{Sub: 1, Cause: CauseMessages, Ranges: []Range{Single(at.Seq, at.Totals, 5)}}},
+		Part:    []Part{{Stream: stream, Upload: 1, Payload: []byte("part")}},
+		Publish: []Publish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("12345")}},
+		Evict:   []Drop{{Sub: 1, Cause: CauseMessages, Ranges: []Range{SingleRange(at.Seq, at.Totals, 5)}}},
 	})
-	if c := r.cursor(1); c.GivenUp != Size(5) || c.Floor != at {
+	if c := r.cursor(1); c.Dropped != Size(5) || c.Floor != at {
 		t.Errorf("cursor %+v, want everything up to %v given up", c, at)
 	}
 }
 
 func TestCheckFindsPartsOfTwo(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	r.large(lane, "a")
-	r.part(lane, 1, 0, "abc")
+	r.large(stream, "a")
+	r.part(stream, 1, 0, "abc")
 	for name, damage := range map[string]func(){
-		"an upload that is a message's": func() { r.lanes[lane].uploads[0].ID = r.topics[All("a")].large[0].ID },
-		"an upload of nothing":          func() { r.lanes[lane].uploads[0].Bytes = 0 },
-		"a message that is not there":   func() { r.topics[All("a")].large[0].number = 1000 },
+		"an upload that is a message's": func() { r.streams[stream].uploads[0].ID = r.topics[Unfiltered("a")].tails[0].ID },
+		"an upload of nothing":          func() { r.streams[stream].uploads[0].Bytes = 0 },
+		"a message that is not there":   func() { r.topics[Unfiltered("a")].tails[0].number = 1000 },
 	} {
 		damage()
 		if err := r.Check(); !errors.Is(err, storage.ErrCorrupt) {
@@ -314,13 +314,13 @@ func TestCheckFindsPartsOfTwo(t *testing.T) {
 // A part is written once: the publish that takes an upload over moves none of its bytes.
 func TestAPublishMovesNoParts(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
 	part := string(bytes.Repeat([]byte("x"), 100_000))
 	for i := range uint64(5) {
-		r.part(lane, 1, i*100_000, part)
+		r.part(stream, 1, i*100_000, part)
 	}
-	r.fits(Command{Publish: []Publish{{Lane: lane, N: 1, Address: "a", Payload: []byte("head"), Upload: 1, Rest: 500_000}}})
+	r.fits(Command{Publish: []Publish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("head"), Upload: 1, TailSize: 500_000}}})
 	if r.put.bytes > 1000 {
 		t.Errorf("the publish has written %s", fmt.Sprint(r.put.bytes, " bytes"))
 	}

@@ -10,22 +10,22 @@ import (
 )
 
 // named publishes messages of a producer, each in an entry of its own, as a leader would: what is known is not kept again. It returns how many were kept.
-func (r *replica) named(lane uint64, address, producer string, window Window, ids ...string) int {
+func (r *replica) named(stream uint64, address, producer string, window DedupWindow, ids ...string) int {
 	r.t.Helper()
 	kept := 0
 	for _, id := range ids {
-		l, _ := r.Lane(lane)
-		p := Publish{Lane: lane, N: l.Last + 1, Address: address, Payload: []byte(id), Key: &Key{Producer: digest(producer), ID: digest(id)}}
-		switch known, page := r.Known(r.topicID(address), p.Key, window, r.now, nil); {
+		l, _ := r.Stream(stream)
+		p := Publish{Stream: stream, Number: l.Last + 1, Address: address, Payload: []byte(id), Key: &DedupKey{Producer: digest(producer), ID: digest(id)}}
+		switch known, page := r.FindDuplicate(r.topicID(address), p.Key, window, r.now, nil); {
 		case known:
-			p.Verdict, p.Payload = Known, nil
+			p.Decision, p.Payload = DecisionDuplicate, nil
 		case page == 0:
 			p.Key.Page = window
 		}
 		switch status := r.fits(Command{Publish: []Publish{p}}).Publish[0].Status; status {
-		case StatusKept:
+		case StatusStored:
 			kept++
-		case StatusKnown:
+		case StatusDuplicate:
 		default:
 			r.t.Fatalf("publish %s: status %d", id, status)
 		}
@@ -45,11 +45,11 @@ func ids(from, to int) (list []string) {
 	return list
 }
 
-var tenMinutes = Window{Millis: 600_000, Messages: 1000}
+var tenMinutes = DedupWindow{Millis: 600_000, Messages: 1000}
 
 func TestAMessageThatComesAgainIsKnown(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
 	r.start(2, "b", Limits{})
 	for _, s := range []struct {
@@ -63,7 +63,7 @@ func TestAMessageThatComesAgainIsKnown(t *testing.T) {
 		{"to another address", "b", "p", "1", 1},
 		{"again there", "b", "p", "1", 0},
 	} {
-		if got := r.named(lane, s.address, s.producer, tenMinutes, s.id); got != s.kept {
+		if got := r.named(stream, s.address, s.producer, tenMinutes, s.id); got != s.kept {
 			t.Errorf("%s: %d kept, want %d", s.name, got, s.kept)
 		}
 		r.sameAfterRestore()
@@ -71,7 +71,7 @@ func TestAMessageThatComesAgainIsKnown(t *testing.T) {
 	if got := r.pending(1, 0); len(got) != 3 {
 		t.Errorf("%v are kept", got)
 	}
-	if n, bytes := r.KnownSize(); n != 4 || bytes != 3*pageBytes+KnownBytes(4) {
+	if n, bytes := r.DedupUsage(); n != 4 || bytes != 3*pageBytes+DedupBytes(4) {
 		t.Errorf("%d messages of %d bytes are known", n, bytes)
 	}
 }
@@ -79,23 +79,23 @@ func TestAMessageThatComesAgainIsKnown(t *testing.T) {
 // What is known belongs to the topic: it outlives its messages, and goes with its last subscription.
 func TestWhatIsKnownGoesWithItsTopic(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
 	r.start(2, "a", Limits{})
-	r.named(lane, "a", "p", tenMinutes, ids(0, 300)...) // three pages
+	r.named(stream, "a", "p", tenMinutes, ids(0, 300)...) // three pages
 	front, _ := r.TrimmableFront(1)
 	r.confirm(1, over(front, front))
 	r.confirm(2, over(front, front))
-	r.fits(Command{End: []uint64{1}})
-	if got := r.named(lane, "a", "p", tenMinutes, ids(0, 300)...); got != 0 {
+	r.fits(Command{DeleteCursor: []uint64{1}})
+	if got := r.named(stream, "a", "p", tenMinutes, ids(0, 300)...); got != 0 {
 		t.Errorf("%d were kept again", got)
 	}
-	r.fits(Command{End: []uint64{2}})
-	if n := r.records(KeyPage) + r.records(KeySeen); n != 0 {
+	r.fits(Command{DeleteCursor: []uint64{2}})
+	if n := r.records(keyDedupPage) + r.records(keyDedupEntry); n != 0 {
 		t.Errorf("%d records are left of a topic that has ended", n)
 	}
 	r.start(3, "a", Limits{})
-	if got := r.named(lane, "a", "p", tenMinutes, "m1"); got != 1 {
+	if got := r.named(stream, "a", "p", tenMinutes, "m1"); got != 1 {
 		t.Error("a later subscription misses what was sent to an earlier one")
 	}
 }
@@ -103,25 +103,25 @@ func TestWhatIsKnownGoesWithItsTopic(t *testing.T) {
 // A message is known for those who have it: when only later subscriptions are left, they get it. So it is with one that was kept just before, in one page with others.
 func TestWhatNobodyIsThereForAnyMoreIsNotKnown(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	r.named(lane, "a", "p", tenMinutes, "1", "2")
+	r.named(stream, "a", "p", tenMinutes, "1", "2")
 	r.start(2, "a", Limits{})
-	r.named(lane, "a", "p", tenMinutes, "3")
-	if got := r.named(lane, "a", "p", tenMinutes, "1", "2", "3"); got != 0 {
+	r.named(stream, "a", "p", tenMinutes, "3")
+	if got := r.named(stream, "a", "p", tenMinutes, "1", "2", "3"); got != 0 {
 		t.Errorf("%d were kept again while the first subscription has them", got)
 	}
-	r.fits(Command{End: []uint64{1}})
+	r.fits(Command{DeleteCursor: []uint64{1}})
 	r.sameAfterRestore()
-	if got := r.named(lane, "a", "p", tenMinutes, "1", "3"); got != 1 {
+	if got := r.named(stream, "a", "p", tenMinutes, "1", "3"); got != 1 {
 		t.Errorf("%d were kept again, want the one that the second subscription has not", got)
 	}
-	if got := r.named(lane, "a", "p", tenMinutes, "1"); got != 0 {
+	if got := r.named(stream, "a", "p", tenMinutes, "1"); got != 0 {
 		t.Error("it was kept a third time")
 	}
 	// Whoever says that a message is known, of a subscription that ends in the same command, is told better.
-	l, _ := r.Lane(lane)
-	p := Publish{Lane: lane, N: l.Last + 1, Address: "a", Verdict: Known, Key: &Key{Producer: digest("p"), ID: digest("2")}}
+	l, _ := r.Stream(stream)
+	p := Publish{Stream: stream, Number: l.Last + 1, Address: "a", Decision: DecisionDuplicate, Key: &DedupKey{Producer: digest("p"), ID: digest("2")}}
 	if got := r.fits(Command{Publish: []Publish{p}}).Publish[0].Status; got != StatusRefused {
 		t.Errorf("a message that nobody has is answered with status %d", got)
 	}
@@ -136,37 +136,37 @@ func (r *replica) records(kind KeyKind) (n int) {
 	return n
 }
 
-func (r *replica) forgetAt(now, most int64) int {
+func (r *replica) forgetAt(now, limit int64) int {
 	r.t.Helper()
-	list := r.Forgettable(now, most)
-	r.fits(Command{Forget: list})
+	list := r.ObsoletePages(now, limit)
+	r.fits(Command{DeleteDedupPage: list})
 	r.sameAfterRestore()
 	return len(list)
 }
 
 func TestAWindowEndsByTime(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
 	began := r.now
 	for i := range 16 {
 		r.now = began + int64(i)*60_000
-		r.named(lane, "a", "p", tenMinutes, fmt.Sprint("m", i))
+		r.named(stream, "a", "p", tenMinutes, fmt.Sprint("m", i))
 		r.forgetAt(r.now, 1<<30)
 	}
 	// At 15 minutes: what came less than 10 before is known, and not what came more than 10 and a page before.
 	for i := range 16 {
-		known, _ := r.Known(r.topicID("a"), &Key{Producer: digest("p"), ID: digest(fmt.Sprint("m", i))}, tenMinutes, r.now, nil)
+		known, _ := r.FindDuplicate(r.topicID("a"), &DedupKey{Producer: digest("p"), ID: digest(fmt.Sprint("m", i))}, tenMinutes, r.now, nil)
 		if age := 15 - i; age < 10 && !known || age > 12 && known {
 			t.Errorf("after %d minutes: known %v", age, known)
 		}
 	}
-	if n := len(r.pages); n > pagesOfWindow+2 {
+	if n := len(r.pages); n > pagesPerWindow+2 {
 		t.Errorf("%d pages", n)
 	}
 	// It holds without being forgotten, too.
 	r.now += 600_000
-	if got := r.named(lane, "a", "p", tenMinutes, "m15"); got != 1 {
+	if got := r.named(stream, "a", "p", tenMinutes, "m15"); got != 1 {
 		t.Error("a message is known when its time has passed")
 	}
 	if r.forgetAt(r.now, 1<<30); len(r.pages) != 1 {
@@ -176,24 +176,24 @@ func TestAWindowEndsByTime(t *testing.T) {
 
 func TestAWindowEndsByCount(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	window := Window{Millis: 600_000, Messages: 80}
-	r.named(lane, "a", "other", window, ids(0, 40)...)
+	window := DedupWindow{Millis: 600_000, Messages: 80}
+	r.named(stream, "a", "other", window, ids(0, 40)...)
 	for n := 0; n < 400; n += 20 {
-		r.named(lane, "a", "p", window, ids(n, n+20)...)
+		r.named(stream, "a", "p", window, ids(n, n+20)...)
 		r.forgetAt(r.now, 1<<30)
 	}
-	if got := r.named(lane, "a", "p", window, ids(320, 400)...); got != 0 {
+	if got := r.named(stream, "a", "p", window, ids(320, 400)...); got != 0 {
 		t.Errorf("%d of the last 80 were not known", got)
 	}
-	if n, _ := r.KnownSize(); n > 40+80+2*10 {
+	if n, _ := r.DedupUsage(); n > 40+80+2*10 {
 		t.Errorf("%d are known", n)
 	}
-	if got := r.named(lane, "a", "p", window, "m0"); got != 1 {
+	if got := r.named(stream, "a", "p", window, "m0"); got != 1 {
 		t.Error("the first of 400 is known")
 	}
-	if got := r.named(lane, "a", "other", window, ids(0, 40)...); got != 0 {
+	if got := r.named(stream, "a", "other", window, ids(0, 40)...); got != 0 {
 		t.Errorf("%d messages of another producer were forgotten", got)
 	}
 }
@@ -201,37 +201,37 @@ func TestAWindowEndsByCount(t *testing.T) {
 // Whoever has most gives way: one that publishes fast costs the others nothing.
 func TestMemoryOfProducersIsBounded(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
 	for i := range 10 {
-		r.named(lane, "a", fmt.Sprint("slow", i), tenMinutes, ids(0, 5)...)
+		r.named(stream, "a", fmt.Sprint("slow", i), tenMinutes, ids(0, 5)...)
 	}
 	r.now++
-	r.named(lane, "a", "fast", tenMinutes, ids(0, 900)...)
-	_, bytes := r.KnownSize()
+	r.named(stream, "a", "fast", tenMinutes, ids(0, 900)...)
+	_, bytes := r.DedupUsage()
 	if r.forgetAt(r.now, bytes) != 0 {
 		t.Error("what there was room for was forgotten")
 	}
-	most := bytes * 3 / 4
-	r.forgetAt(r.now, most)
-	if _, bytes = r.KnownSize(); bytes > most || bytes < most/2 {
-		t.Errorf("%d bytes are left of at most %d", bytes, most)
+	limit := bytes * 3 / 4
+	r.forgetAt(r.now, limit)
+	if _, bytes = r.DedupUsage(); bytes > limit || bytes < limit/2 {
+		t.Errorf("%d bytes are left of at most %d", bytes, limit)
 	}
 	for i := range 10 {
-		if got := r.named(lane, "a", fmt.Sprint("slow", i), tenMinutes, ids(0, 5)...); got != 0 {
+		if got := r.named(stream, "a", fmt.Sprint("slow", i), tenMinutes, ids(0, 5)...); got != 0 {
 			t.Errorf("%d messages of a slow producer were forgotten", got)
 		}
 	}
-	if got := r.named(lane, "a", "fast", tenMinutes, ids(800, 900)...); got != 0 {
+	if got := r.named(stream, "a", "fast", tenMinutes, ids(800, 900)...); got != 0 {
 		t.Errorf("%d of the fast one's last were forgotten", got)
 	}
 	// With nothing but small ones the oldest go.
 	for i := range 100 {
 		r.now++
-		r.named(lane, "a", fmt.Sprint("once", i), tenMinutes, "m")
+		r.named(stream, "a", fmt.Sprint("once", i), tenMinutes, "m")
 	}
-	r.forgetAt(r.now, 60*(pageBytes+knownBytes))
-	if got := r.named(lane, "a", "once99", tenMinutes, "m"); got != 0 {
+	r.forgetAt(r.now, 60*(pageBytes+dedupEntryBytes))
+	if got := r.named(stream, "a", "once99", tenMinutes, "m"); got != 0 {
 		t.Error("the newest was forgotten")
 	}
 }
@@ -239,28 +239,28 @@ func TestMemoryOfProducersIsBounded(t *testing.T) {
 // When all publish as fast and there is no room for what they were promised, each keeps what it has just sent.
 func TestNobodyLosesWhatItHasJustSent(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	window := Window{Millis: 600_000, Messages: 100_000}
+	window := DedupWindow{Millis: 600_000, Messages: 100_000}
 	const producers, step, rounds = 8, 50, 30
 	for n := range rounds {
 		for i := range producers {
 			r.now++
-			r.named(lane, "a", fmt.Sprint("p", i), window, ids(n*step, (n+1)*step)...)
+			r.named(stream, "a", fmt.Sprint("p", i), window, ids(n*step, (n+1)*step)...)
 		}
 	}
-	_, bytes := r.KnownSize()
+	_, bytes := r.DedupUsage()
 	for _, s := range []struct {
 		most int64
 		kept int // of each one's last messages
-	}{{bytes * 9 / 10, recent}, {bytes / 2, smallPage}} {
+	}{{bytes * 9 / 10, minRetainedIDs}, {bytes / 2, minPageMessages}} {
 		r.forgetAt(r.now, s.most)
-		if _, bytes := r.KnownSize(); bytes > s.most {
+		if _, bytes := r.DedupUsage(); bytes > s.most {
 			t.Errorf("%d bytes are left of at most %d", bytes, s.most)
 		}
 		for i := range producers {
 			for _, id := range ids(rounds*step-s.kept, rounds*step) {
-				if known, _ := r.Known(r.topicID("a"), &Key{Producer: digest(fmt.Sprint("p", i)), ID: digest(id)}, window, r.now, nil); !known {
+				if known, _ := r.FindDuplicate(r.topicID("a"), &DedupKey{Producer: digest(fmt.Sprint("p", i)), ID: digest(id)}, window, r.now, nil); !known {
 					t.Fatalf("%s of p%d, which is one of its last %d, was forgotten with room for %d bytes", id, i, s.kept, s.most)
 				}
 			}
@@ -272,12 +272,12 @@ func TestNobodyLosesWhatItHasJustSent(t *testing.T) {
 func TestPagesGrow(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	r.start(1, "a", Limits{})
-	window, key := Window{Millis: 600_000, Messages: 100_000}, Key{Producer: digest("p")}
+	window, key := DedupWindow{Millis: 600_000, Messages: 100_000}, DedupKey{Producer: digest("p")}
 	for n := range uint64(window.Messages) {
 		binary.BigEndian.PutUint64(key.ID[:], n)
-		_, page := r.Known(r.topicID("a"), &key, window, r.now, nil)
+		_, page := r.FindDuplicate(r.topicID("a"), &key, window, r.now, nil)
 		if page == 0 {
-			page = r.addPage(r.topics[All("a")], n+1, key.Producer, window).number
+			page = r.addPage(r.topics[Unfiltered("a")], n+1, key.Producer, window).number
 		}
 		r.addKnown(r.pages[page], key.ID, n+1, r.now)
 	}
@@ -289,9 +289,9 @@ func TestPagesGrow(t *testing.T) {
 // Publishes without a name write no more than they did.
 func TestNamesCostOthersNothing(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	r.fits(publishes(lane, 1, 10, 100, "a"))
+	r.fits(publishes(stream, 1, 10, 100, "a"))
 	if w := r.put.writes; len(w) != 3 {
 		t.Errorf("wrote %v, want messages, lane and header", w)
 	}
@@ -301,12 +301,12 @@ func TestNamesCostOthersNothing(t *testing.T) {
 type modelPage struct {
 	topic    *modelTopic
 	producer Digest
-	window   Window
+	window   DedupWindow
 	last     int64
 	ids      map[Digest]uint64 // their seqs
 }
 
-func (m *model) remember(t *modelTopic, k *Key, window Window, now int64) {
+func (m *model) remember(t *modelTopic, k *DedupKey, window DedupWindow, now int64) {
 	if k == nil {
 		return
 	}
@@ -316,7 +316,7 @@ func (m *model) remember(t *modelTopic, k *Key, window Window, now int64) {
 			into = g
 		}
 	}
-	if into == nil || window != (Window{}) {
+	if into == nil || window != (DedupWindow{}) {
 		into = &modelPage{topic: t, producer: k.Producer, window: window, ids: make(map[Digest]uint64)}
 		m.pages[m.seq] = into
 	}
@@ -331,7 +331,7 @@ func (m *model) has(t *modelTopic, seq uint64) bool {
 }
 
 // knows says whether a message is in a page, whatever its time.
-func (m *model) knows(t *modelTopic, k *Key) bool {
+func (m *model) knows(t *modelTopic, k *DedupKey) bool {
 	for _, g := range m.pages {
 		if k != nil && g.topic == t && g.producer == k.Producer && g.ids[k.ID] != 0 && m.has(t, g.ids[k.ID]) {
 			return true
@@ -345,18 +345,18 @@ func (h *history) name(p *Publish) {
 	if h.rng.IntN(3) != 0 {
 		return
 	}
-	p.Key = &Key{Producer: Digest{byte(h.rng.IntN(3))}, ID: Digest{byte(h.rng.IntN(40))}}
+	p.Key = &DedupKey{Producer: Digest{byte(h.rng.IntN(3))}, ID: Digest{byte(h.rng.IntN(40))}}
 	if h.rng.IntN(4) == 0 {
-		p.Key.Page = Window{Millis: 1 + h.rng.Uint64N(5000), Messages: 1 + h.rng.Uint64N(20)}
+		p.Key.Page = DedupWindow{Millis: 1 + h.rng.Uint64N(5000), Messages: 1 + h.rng.Uint64N(20)}
 	}
 }
 
 func (h *history) forget(c *Command) {
 	if h.rng.IntN(2) == 0 {
-		c.Forget = append(c.Forget, h.a.Forgettable(h.a.now, h.rng.Int64N(20_000))...)
+		c.DeleteDedupPage = append(c.DeleteDedupPage, h.a.ObsoletePages(h.a.now, h.rng.Int64N(20_000))...)
 		return
 	}
-	c.Forget = append(c.Forget, h.rng.Uint64N(h.model.seq+2))
+	c.DeleteDedupPage = append(c.DeleteDedupPage, h.rng.Uint64N(h.model.seq+2))
 }
 
 func (h *history) compareProducers() {
@@ -365,13 +365,13 @@ func (h *history) compareProducers() {
 	for _, g := range h.model.pages {
 		n += len(g.ids)
 		for id, seq := range g.ids {
-			known, _ := h.a.Known(g.topic.id, &Key{Producer: g.producer, ID: id}, g.window, h.a.now, nil)
+			known, _ := h.a.FindDuplicate(g.topic.id, &DedupKey{Producer: g.producer, ID: id}, g.window, h.a.now, nil)
 			if over := h.a.now-g.last >= int64(g.window.Millis); !known && !over && h.model.has(g.topic, seq) {
 				h.t.Fatalf("message %x of producer %x is not known in %v", id, g.producer, g.topic.view)
 			}
 		}
 	}
-	if got, _ := h.a.KnownSize(); got != n || len(h.a.pages) != len(h.model.pages) {
+	if got, _ := h.a.DedupUsage(); got != n || len(h.a.pages) != len(h.model.pages) {
 		h.t.Fatalf("%d messages in %d pages are known, want %d in %d", got, len(h.a.pages), n, len(h.model.pages))
 	}
 }

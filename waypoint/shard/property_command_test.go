@@ -15,54 +15,58 @@ func (h *history) command() Command {
 		}
 	}
 	often(10, h.laneOpen)
-	often(60, func(c *Command) { c.LaneForget = append(c.LaneForget, h.anyLane()) })
-	before := len(c.Start)
+	often(60, func(c *Command) { c.DeleteStream = append(c.DeleteStream, h.anyLane()) })
+	before := len(c.CreateCursor)
 	often(6, h.start)
-	if len(h.model.cursors) == 0 && len(c.Start) == before {
+	if len(h.model.cursors) == 0 && len(c.CreateCursor) == before {
 		h.start(&c)
 	}
-	often(25, func(c *Command) { c.End = append(c.End, h.anySub()) })
-	often(8, func(c *Command) { c.Limits = append(c.Limits, SetLimits{h.anySub(), h.limits()}) })
+	often(25, func(c *Command) { c.DeleteCursor = append(c.DeleteCursor, h.anySub()) })
+	often(8, func(c *Command) { c.SetLimits = append(c.SetLimits, SetLimits{h.anySub(), h.limits()}) })
 	often(6, func(c *Command) {
 		c.Attach = append(c.Attach, Attach{Sub: h.anySub(), Gen: h.rng.Uint64N(30), Router: fmt.Sprint("r", h.rng.IntN(3)),
-			Boot: h.rng.Uint64N(3), Mark: h.rng.Uint64N(h.model.seq + 100)})
+			Incarnation: h.rng.Uint64N(3), HighWaterMark: h.rng.Uint64N(h.model.seq + 100)})
 	})
 	often(10, func(c *Command) {
-		c.Leave = append(c.Leave, Leave{h.anySub(), h.rng.Uint64N(30), (h.model.seq + h.rng.Uint64N(100)) * h.rng.Uint64N(2)})
+		c.Detach = append(c.Detach, Detach{h.anySub(), h.rng.Uint64N(30), (h.model.seq + h.rng.Uint64N(100)) * h.rng.Uint64N(2)})
 	})
 	often(25, func(c *Command) { c.Share = append(c.Share, h.anySub()) })
 	often(5, func(c *Command) {
-		c.Join = append(c.Join, Join{Sub: h.anySub(), Router: fmt.Sprint("r", h.rng.IntN(3)), Boot: h.rng.Uint64N(3), Mark: h.rng.Uint64N(h.model.seq + 100)})
+		c.JoinShared = append(c.JoinShared, JoinShared{Sub: h.anySub(), Router: fmt.Sprint("r", h.rng.IntN(3)), Incarnation: h.rng.Uint64N(3), HighWaterMark: h.rng.Uint64N(h.model.seq + 100)})
 	})
 	often(6, func(c *Command) {
-		c.Quit = append(c.Quit, Quit{Sub: h.anySub(), Router: fmt.Sprint("r", h.rng.IntN(3)), Boot: h.rng.Uint64N(3), Mark: (h.model.seq + h.rng.Uint64N(100)) * h.rng.Uint64N(2)})
+		c.LeaveShared = append(c.LeaveShared, LeaveShared{Sub: h.anySub(), Router: fmt.Sprint("r", h.rng.IntN(3)), Incarnation: h.rng.Uint64N(3), HighWaterMark: (h.model.seq + h.rng.Uint64N(100)) * h.rng.Uint64N(2)})
 	})
 	often(6, func(c *Command) { c.AckRefusals = append(c.AckRefusals, AckRefusals{h.anyLane(), h.rng.Uint64N(60)}) })
-	often(2, func(c *Command) { c.Confirm = append(c.Confirm, h.confirm()) })
+	often(2, func(c *Command) { c.Ack = append(c.Ack, h.confirm()) })
 	often(3, func(c *Command) {
 		sub := h.anySub()
 		if seqs := h.positions(sub); len(seqs) > 0 {
-			last := [...]uint32{0, 0, 0, 0, Rejected, Exhausted}[h.rng.IntN(6)]
-			c.Fail = append(c.Fail, Fail{sub, seqs[h.rng.IntN(len(seqs))], 5, uint32(1+h.rng.IntN(4)) | last})
+			last := [...]uint32{0, 0, 0, 0, FlagRejected, FlagExhausted}[h.rng.IntN(6)]
+			c.FailDelivery = append(c.FailDelivery, FailDelivery{sub, seqs[h.rng.IntN(len(seqs))], 5, uint32(1+h.rng.IntN(4)) | last})
 		}
 	})
 	often(4, func(c *Command) {
 		sub := h.anySub()
 		if seqs := h.positions(sub); len(seqs) > 0 {
-			c.Note = append(c.Note, Note{sub, seqs[h.rng.IntN(len(seqs))], fmt.Append(nil, h.rng.IntN(1000))})
+			c.Annotate = append(c.Annotate, Annotate{sub, seqs[h.rng.IntN(len(seqs))], fmt.Append(nil, h.rng.IntN(1000))})
 		}
 	})
 	often(5, func(c *Command) { c.Rejected = append(c.Rejected, h.confirm()) })
-	often(4, func(c *Command) { c.GiveUp = append(c.GiveUp, h.giveUp()) })
+	often(4, func(c *Command) { c.Drop = append(c.Drop, h.giveUp()) })
 	often(3, func(c *Command) {
-		c.Heard = append(c.Heard, Heard{h.anySub(), h.a.index - min(h.a.index, h.rng.Uint64N(12))})
+		c.AckGap = append(c.AckGap, AckGap{h.anySub(), h.a.index - min(h.a.index, h.rng.Uint64N(12))})
 	})
-	often(4, func(c *Command) { c.Resume = append(c.Resume, h.anySub()) })
-	often(5, func(c *Command) { c.Mark = append(c.Mark, Mark{h.anySub(), h.rng.Uint64N(h.model.seq + 100)}) })
+	often(4, func(c *Command) { c.ResumeCursor = append(c.ResumeCursor, h.anySub()) })
+	often(5, func(c *Command) {
+		c.RaiseHighWaterMark = append(c.RaiseHighWaterMark, RaiseHighWaterMark{h.anySub(), h.rng.Uint64N(h.model.seq + 100)})
+	})
 	often(3, h.trim)
-	often(10, func(c *Command) { c.DropUpload = append(c.DropUpload, DropUpload{h.anyLane(), 1 + h.rng.Uint64N(5)}) })
+	often(10, func(c *Command) {
+		c.AbortUpload = append(c.AbortUpload, AbortUpload{h.anyLane(), 1 + h.rng.Uint64N(5)})
+	})
 	often(6, h.forget)
-	often(8, func(c *Command) { c.Stand = append(c.Stand, Stand{h.anySub(), h.standing()}) })
+	often(8, func(c *Command) { c.SetStatus = append(c.SetStatus, SetStatus{h.anySub(), h.standing()}) })
 	often(20, func(c *Command) { c.Rename = append(c.Rename, Rename{h.anySub(), fmt.Sprint("m", h.rng.IntN(9))}) })
 	h.publish(&c)
 	for range h.rng.IntN(5) {
@@ -73,13 +77,13 @@ func (h *history) command() Command {
 
 // part uploads: mostly what is next, now and then again, or too early. A number is used again, as no router does.
 func (h *history) part(c *Command) {
-	p := Part{Lane: h.anyLane(), Upload: 1 + h.rng.Uint64N(5), Payload: make([]byte, 1+h.rng.IntN(100))}
+	p := Part{Stream: h.anyLane(), Upload: 1 + h.rng.Uint64N(5), Payload: make([]byte, 1+h.rng.IntN(100))}
 	p.Payload[0] = byte(h.rng.IntN(256))
-	if l := h.model.lanes[p.Lane]; l != nil {
+	if l := h.model.lanes[p.Stream]; l != nil {
 		p.Offset = uint64(l.uploads[p.Upload].bytes())
 	}
 	if i := len(c.Part) - 1; i >= 0 && h.rng.IntN(3) == 0 {
-		p.Lane, p.Upload, p.Offset = c.Part[i].Lane, c.Part[i].Upload, c.Part[i].Offset+uint64(len(c.Part[i].Payload))
+		p.Stream, p.Upload, p.Offset = c.Part[i].Stream, c.Part[i].Upload, c.Part[i].Offset+uint64(len(c.Part[i].Payload))
 	}
 	if h.rng.IntN(8) == 0 {
 		p.Offset = h.rng.Uint64N(200)
@@ -89,22 +93,22 @@ func (h *history) part(c *Command) {
 
 // upload has a publish name an upload of its lane, mostly a whole one; false if it does not fit as it is said to.
 func (h *history) upload(c *Command, p *Publish) bool {
-	l := h.model.lanes[p.Lane]
+	l := h.model.lanes[p.Stream]
 	if l == nil || h.rng.IntN(2) == 0 {
 		return true
 	}
 	p.Upload = 1 + h.rng.Uint64N(5)
 	bytes := uint64(l.uploads[p.Upload].bytes())
-	if slices.ContainsFunc(c.DropUpload, func(x DropUpload) bool { return x.Lane == p.Lane && x.Upload == p.Upload }) ||
-		slices.ContainsFunc(c.Publish, func(x Publish) bool { return x.Lane == p.Lane && x.Upload == p.Upload }) {
+	if slices.ContainsFunc(c.AbortUpload, func(x AbortUpload) bool { return x.Stream == p.Stream && x.Upload == p.Upload }) ||
+		slices.ContainsFunc(c.Publish, func(x Publish) bool { return x.Stream == p.Stream && x.Upload == p.Upload }) {
 		bytes = 0 // gone by then, or not if that publish jumps
 		p.Upload = 0
 	}
-	p.Rest = bytes
+	p.TailSize = bytes
 	if h.rng.IntN(10) == 0 {
-		p.Rest++
+		p.TailSize++
 	}
-	return p.Rest == bytes
+	return p.TailSize == bytes
 }
 
 func (h *history) anySub() uint64 {
@@ -118,7 +122,7 @@ func (h *history) anySub() uint64 {
 func (h *history) anyLane() uint64 { return 1 + h.rng.Uint64N(h.model.laneID+1) }
 
 func (h *history) laneOpen(c *Command) {
-	c.LaneOpen = append(c.LaneOpen, LaneOpen{fmt.Sprint("r", h.rng.IntN(3)), h.rng.Uint64N(2)})
+	c.OpenStream = append(c.OpenStream, OpenStream{fmt.Sprint("r", h.rng.IntN(3)), h.rng.Uint64N(2)})
 }
 
 func (h *history) start(c *Command) {
@@ -130,7 +134,7 @@ func (h *history) start(c *Command) {
 	if k := h.model.cursors[sub]; k == nil && sub != h.subs {
 		return // ended: never used again
 	}
-	c.Start = append(c.Start, Start{Sub: sub, Address: h.address(), Selector: h.selector(), Limits: h.limits(), Owner: "o", Name: fmt.Sprint("n", sub)})
+	c.CreateCursor = append(c.CreateCursor, CreateCursor{Sub: sub, Address: h.address(), Selector: h.selector(), Limits: h.limits(), Owner: "o", Name: fmt.Sprint("n", sub)})
 }
 
 func (h *history) address() string { return fmt.Sprint("t", h.rng.IntN(3)) }
@@ -139,16 +143,16 @@ func (h *history) selector() string { return [...]string{"", "", "x = 1", "y = 2
 
 // select has topics with a selector keep a publish, too, and now and then one that can't.
 func (h *history) sel(p *Publish) {
-	for _, t := range h.a.Selecting(p.Address) {
+	for _, t := range h.a.SelectorTopics(p.Address) {
 		if h.rng.IntN(2) == 0 {
-			p.Also = append(p.Also, Also{Topic: t.ID})
+			p.SelectorTopics = append(p.SelectorTopics, SelectorTopic{Topic: t.ID})
 		}
 	}
 	if h.rng.IntN(20) == 0 {
-		p.Also = append(p.Also, Also{Topic: 1 + h.rng.Uint64N(h.model.topicID+3)})
+		p.SelectorTopics = append(p.SelectorTopics, SelectorTopic{Topic: 1 + h.rng.Uint64N(h.model.topicID+3)})
 	}
 	if h.rng.IntN(3) == 0 {
-		p.Apart = h.rng.Uint64N(150)
+		p.SharedTailSize = h.rng.Uint64N(150)
 	}
 }
 
@@ -192,18 +196,18 @@ func (h *history) stretch(t *modelTopic, from, through int) Range {
 	return r
 }
 
-func (h *history) standing() Standing {
-	return Standing{Paused: h.rng.Int64N(2) * h.rng.Int64N(1000), Version: h.rng.Uint64N(2) * h.rng.Uint64N(9), Removed: h.rng.IntN(3) == 0, AtLimit: h.rng.IntN(2) == 0, AtAge: h.rng.IntN(4) == 0}
+func (h *history) standing() SubscriptionStatus {
+	return SubscriptionStatus{Paused: h.rng.Int64N(2) * h.rng.Int64N(1000), Version: h.rng.Uint64N(2) * h.rng.Uint64N(9), Removed: h.rng.IntN(3) == 0, AtLimit: h.rng.IntN(2) == 0, AtMaxAge: h.rng.IntN(4) == 0}
 }
 
-func (h *history) confirm() Confirm {
+func (h *history) confirm() Ack {
 	sub := h.anySub()
-	return Confirm{Sub: sub, Ranges: h.spans(sub)}
+	return Ack{Sub: sub, Ranges: h.spans(sub)}
 }
 
-func (h *history) giveUp() GiveUp {
+func (h *history) giveUp() Drop {
 	sub := h.anySub()
-	return GiveUp{Sub: sub, Cause: 1 + Cause(h.rng.IntN(int(Causes)-1)), Ranges: h.spans(sub)}
+	return Drop{Sub: sub, Cause: 1 + Cause(h.rng.IntN(int(Causes)-1)), Ranges: h.spans(sub)}
 }
 
 // positions are messages of a subscription's topic, from its start on.
@@ -240,62 +244,62 @@ func (h *history) trim(c *Command) {
 
 // publish makes publishes with jumps and repeats, and evictions of what they bring.
 func (h *history) publish(c *Command) {
-	f := h.a.Forecast()
-	for _, x := range c.Start {
-		f.Start(x.Sub, x.view())
+	f := h.a.NewProjection()
+	for _, x := range c.CreateCursor {
+		f.CreateCursor(x.Sub, x.view())
 	}
-	for _, sub := range c.End {
-		f.End(sub)
+	for _, sub := range c.DeleteCursor {
+		f.DeleteCursor(sub)
 	}
 	next := make(map[uint64]uint64)
 	gone := make(map[uint64]bool)
-	for _, id := range c.LaneForget {
+	for _, id := range c.DeleteStream {
 		gone[id] = true
 	}
 	kept := make(map[View][]Range)
 	for range h.rng.IntN(6) {
-		lane := h.anyLane()
-		if lane > h.model.laneID && len(c.LaneOpen) > 0 {
+		stream := h.anyLane()
+		if stream > h.model.laneID && len(c.OpenStream) > 0 {
 			continue // it may be there by then
 		}
-		l := h.model.lanes[lane]
-		p := Publish{Lane: lane, N: h.rng.Uint64N(10), Address: h.address(), Payload: make([]byte, h.rng.IntN(200))}
+		l := h.model.lanes[stream]
+		p := Publish{Stream: stream, Number: h.rng.Uint64N(10), Address: h.address(), Payload: make([]byte, h.rng.IntN(200))}
 		if h.rng.IntN(3) == 0 {
-			p.Life = Life{TTL: h.rng.Uint32N(5000)}
+			p.Expiry = Expiry{TTL: h.rng.Uint32N(5000)}
 		}
-		right := l != nil && !gone[lane]
+		right := l != nil && !gone[stream]
 		if right {
-			last := max(l.last, next[lane])
-			p.N = last + 1
+			last := max(l.last, next[stream])
+			p.Number = last + 1
 			if h.rng.IntN(8) == 0 {
-				p.N = last + h.rng.Uint64N(4) - min(last, h.rng.Uint64N(3))
+				p.Number = last + h.rng.Uint64N(4) - min(last, h.rng.Uint64N(3))
 			}
-			if right = p.N == last+1; right {
-				next[lane] = p.N
+			if right = p.Number == last+1; right {
+				next[stream] = p.Number
 			}
 		}
 		switch h.rng.IntN(10) {
 		case 0:
-			p.Verdict, p.Refusal = Refuse, &Refusal{Condition: "c", Reason: 1, Used: h.rng.Uint64N(100)}
+			p.Decision, p.Refusal = DecisionRefuse, &Refusal{Condition: "c", Reason: 1, Used: h.rng.Uint64N(100)}
 		case 1:
-			p.Verdict = NoView
+			p.Decision = DecisionNoSubscribers
 		case 2:
-			p.Verdict = Void
+			p.Decision = DecisionVoid
 		case 3:
-			p.Verdict = Known
+			p.Decision = DecisionDuplicate
 		case 4:
-			p.Verdict = Selected
+			p.Decision = DecisionStoreSelected
 		}
 		h.name(&p)
 		h.sel(&p)
 		whole := h.upload(c, &p)
 		c.Publish = append(c.Publish, p)
-		if size := len(p.Payload) + int(p.Rest); right && (p.Verdict == Keep || p.Verdict == Selected) && whole {
-			views := []View{All(p.Address)}
-			if p.Verdict == Selected {
+		if size := len(p.Payload) + int(p.TailSize); right && (p.Decision == DecisionStore || p.Decision == DecisionStoreSelected) && whole {
+			views := []View{Unfiltered(p.Address)}
+			if p.Decision == DecisionStoreSelected {
 				views = nil
 			}
-			for _, x := range p.Also {
+			for _, x := range p.SelectorTopics {
 				for v, t := range h.model.topics {
 					if t.id == x.Topic && v.Address == p.Address && v.Selector != "" {
 						views = append(views, v)
@@ -303,15 +307,15 @@ func (h *history) publish(c *Command) {
 				}
 			}
 			for _, v := range views {
-				if at, ok := f.Keep(v, size); ok {
-					kept[v] = append(kept[v], Single(at.Seq, at.Totals, size))
+				if at, ok := f.Append(v, size); ok {
+					kept[v] = append(kept[v], SingleRange(at.Seq, at.Totals, size))
 				}
 			}
 		}
 	}
 	for _, k := range h.model.cursors {
-		if list := kept[k.topic.view]; len(list) > 0 && h.rng.IntN(4) == 0 && !slices.Contains(c.End, k.sub) {
-			c.Evict = append(c.Evict, GiveUp{Sub: k.sub, Cause: CauseMessages, Ranges: []Range{over(list[0], list[h.rng.IntN(len(list))])}})
+		if list := kept[k.topic.view]; len(list) > 0 && h.rng.IntN(4) == 0 && !slices.Contains(c.DeleteCursor, k.sub) {
+			c.Evict = append(c.Evict, Drop{Sub: k.sub, Cause: CauseMessages, Ranges: []Range{over(list[0], list[h.rng.IntN(len(list))])}})
 		}
 	}
 	for _, sub := range slices.Sorted(maps.Keys(h.model.cursors)) {
@@ -327,14 +331,14 @@ func (h *history) cut(c *Command, k *modelCursor, kept []Range) {
 	for seq := range k.settled {
 		last = max(last, seq)
 	}
-	for _, list := range [][]Confirm{c.Confirm, c.Rejected} {
+	for _, list := range [][]Ack{c.Ack, c.Rejected} {
 		for _, x := range list {
 			for _, r := range x.Ranges {
 				last = max(last, r.Through)
 			}
 		}
 	}
-	for _, x := range slices.Concat(c.GiveUp, c.Evict) {
+	for _, x := range slices.Concat(c.Drop, c.Evict) {
 		for _, r := range x.Ranges {
 			last = max(last, r.Through)
 		}
@@ -347,11 +351,11 @@ func (h *history) cut(c *Command, k *modelCursor, kept []Range) {
 	for _, x := range kept {
 		places = append(places, x.end())
 	}
-	if slices.Contains(c.Resume, k.sub) {
+	if slices.Contains(c.ResumeCursor, k.sub) {
 		last = max(last, k.topic.head())
 	}
 	places = slices.DeleteFunc(places, func(p Position) bool { return p.Seq < last })
 	if len(places) > 0 {
-		c.Cut = append(c.Cut, Cut{Sub: k.sub, Cause: CauseMessages + Cause(h.rng.IntN(2)), At: places[h.rng.IntN(len(places))]})
+		c.SuspendCursor = append(c.SuspendCursor, SuspendCursor{Sub: k.sub, Cause: CauseMessages + Cause(h.rng.IntN(2)), At: places[h.rng.IntN(len(places))]})
 	}
 }

@@ -145,11 +145,11 @@ func (h *history) transfer(from *replica) *replica {
 func (h *history) compare() {
 	h.t.Helper()
 	m, r := h.model, h.a
-	if r.Last() != m.seq {
-		h.t.Fatalf("last seq %d, want %d", r.Last(), m.seq)
+	if r.LastSeq() != m.seq {
+		h.t.Fatalf("last seq %d, want %d", r.LastSeq(), m.seq)
 	}
-	if len(r.Cursors()) != len(m.cursors) || len(r.Topics()) != len(m.topics) || len(r.Lanes()) != len(m.lanes) {
-		h.t.Fatalf("%d cursors, %d topics, %d lanes, want %d, %d, %d", len(r.Cursors()), len(r.Topics()), len(r.Lanes()),
+	if len(r.Cursors()) != len(m.cursors) || len(r.Topics()) != len(m.topics) || len(r.Streams()) != len(m.lanes) {
+		h.t.Fatalf("%d cursors, %d topics, %d lanes, want %d, %d, %d", len(r.Cursors()), len(r.Topics()), len(r.Streams()),
 			len(m.cursors), len(m.topics), len(m.lanes))
 	}
 	for _, t := range m.topics {
@@ -159,14 +159,14 @@ func (h *history) compare() {
 		h.compareCursor(k)
 	}
 	for _, l := range m.lanes {
-		got, ok := r.Lane(l.id)
-		want := Lane{ID: l.id, Router: l.owner.router, Boot: l.owner.boot, Last: l.last, Active: l.active, Refused: len(l.refused)}
+		got, ok := r.Stream(l.id)
+		want := PublishStream{ID: l.id, Router: l.owner.router, Incarnation: l.owner.incarnation, Last: l.last, LastActive: l.active, Refused: len(l.refused)}
 		if !ok || got != want {
 			h.t.Fatalf("lane %+v %v, want %+v", got, ok, want)
 		}
 		for _, x := range r.Refusals(l.id) {
-			if l.refused[x.N] != x.Refusal {
-				h.t.Fatalf("lane %d: refusal %+v, want %+v", l.id, x, l.refused[x.N])
+			if l.refused[x.Number] != x.Refusal {
+				h.t.Fatalf("lane %d: refusal %+v, want %+v", l.id, x, l.refused[x.Number])
 			}
 		}
 	}
@@ -190,7 +190,7 @@ func (h *history) compareParts() {
 	}
 	for _, l := range h.model.lanes {
 		for number, u := range l.uploads {
-			if got := h.a.Upload(l.id, number); got != uint64(u.bytes()) {
+			if got := h.a.UploadedBytes(l.id, number); got != uint64(u.bytes()) {
 				h.t.Fatalf("lane %d: %d bytes of upload %d, want %d", l.id, got, number, u.bytes())
 			}
 		}
@@ -203,7 +203,7 @@ func (h *history) compareParts() {
 func (h *history) compareTopic(t *modelTopic) {
 	h.t.Helper()
 	r := h.a
-	got, ok := r.Find(t.view)
+	got, ok := r.FindTopic(t.view)
 	if !ok || got.ID != t.id || got.Head != (Position{t.head(), t.total()}) || got.Cursors != len(h.model.on(t)) {
 		h.t.Fatalf("topic %+v %v, want %+v", got, ok, t)
 	}
@@ -222,8 +222,8 @@ func (h *history) compareTopic(t *modelTopic) {
 			}
 		}
 	}
-	if got.Kept != kept {
-		h.t.Fatalf("topic %v keeps %v, want %v", t.view, got.Kept, kept)
+	if got.Stored != kept {
+		h.t.Fatalf("topic %v keeps %v, want %v", t.view, got.Stored, kept)
 	}
 	if got := r.stored(t.view); !slices.Equal(got, stored) {
 		h.t.Fatalf("topic %v has %v on disk, want %v", t.view, got, stored)
@@ -280,11 +280,11 @@ func (h *history) compareCursor(k *modelCursor) {
 	by, backlog := k.counts()
 	confirmed := by[0]
 	by[0] = Totals{}
-	if !ok || c.View != k.topic.view || c.Limits != k.limits || c.Gen != k.gen || c.Mark != k.mark || c.Shared != k.shared || !sameHolders(c.Holders, k.holders) ||
-		c.Standing != k.stands || c.Name != k.name {
+	if !ok || c.View != k.topic.view || c.Limits != k.limits || c.Gen != k.gen || c.HighWaterMark != k.mark || c.Shared != k.shared || !sameHolders(c.Holders, k.holders) ||
+		c.Status != k.stands || c.Name != k.name {
 		h.t.Fatalf("cursor %+v %v, want %+v", c, ok, k)
 	}
-	if c.Backlog != backlog || c.Confirmed != confirmed || c.ByCause != by || c.Cut != k.cut {
+	if c.Backlog != backlog || c.Acked != confirmed || c.ByCause != by || c.SuspendCause != k.cut {
 		h.t.Fatalf("cursor %+v, want backlog %v, confirmed %v, given up %v", c, backlog, confirmed, by)
 	}
 	pending := k.pending()
@@ -303,7 +303,7 @@ func (h *history) compareCursor(k *modelCursor) {
 		h.t.Fatalf("subscription %d: floor %v, want from %d to below %v", k.sub, c.Floor, floor, pending)
 	}
 	for _, x := range k.topic.messages {
-		if got, want := r.Failed(k.sub, x.seq), k.failed[x.seq]&^condemned; got != want {
+		if got, want := r.Failures(k.sub, x.seq), k.failed[x.seq]&^deadLetterFlags; got != want {
 			h.t.Fatalf("subscription %d: message %d failed %d times, want %d", k.sub, x.seq, got, want)
 		}
 		if _, done := k.settled[x.seq]; x.seq > c.Start.Seq && r.IsSettled(k.sub, x.seq) != (done || k.misses(x.seq)) {
@@ -311,12 +311,12 @@ func (h *history) compareCursor(k *modelCursor) {
 		}
 	}
 	h.compareDoomed(k)
-	if got, want := r.NotedFrom(k.sub, 0), slices.Sorted(maps.Keys(k.notes)); !slices.Equal(got, want) {
+	if got, want := r.AnnotatedFrom(k.sub, 0), slices.Sorted(maps.Keys(k.notes)); !slices.Equal(got, want) {
 		h.t.Fatalf("subscription %d: %v have notes, want %v", k.sub, got, want)
 	}
 	for seq, want := range k.notes {
-		if notes, version, err := r.Notes(k.sub, seq); err != nil || (modelNotes{version, string(notes)}) != want || r.Noted(k.sub, seq) != version {
-			h.t.Fatalf("subscription %d: message %d has notes %q %d %v, want %+v", k.sub, seq, notes, version, err, want)
+		if annotations, version, err := r.Annotations(k.sub, seq); err != nil || (modelNotes{version, string(annotations)}) != want || r.AnnotationVersion(k.sub, seq) != version {
+			h.t.Fatalf("subscription %d: message %d has notes %q %d %v, want %+v", k.sub, seq, annotations, version, err, want)
 		}
 	}
 	h.compareGap(k, c.Gap)
@@ -327,26 +327,26 @@ func (h *history) compareDoomed(k *modelCursor) {
 	var marked, all []uint64
 	for _, seq := range slices.Sorted(maps.Keys(k.failed)) {
 		count, want := k.failed[seq], Cause(0)
-		switch most := k.limits.MaxDeliveries; {
-		case count >= Rejected:
+		switch limit := k.limits.MaxDeliveries; {
+		case count >= FlagRejected:
 			want = CauseRejected
-		case count >= Exhausted || most > 0 && count >= most:
+		case count >= FlagExhausted || limit > 0 && count >= limit:
 			want = CauseDeliveries
 		}
-		if got := h.a.Doomed(k.sub, seq); got != want {
+		if got := h.a.DeadLetterCause(k.sub, seq); got != want {
 			h.t.Fatalf("subscription %d: message %d is doomed by %v, want %v", k.sub, seq, got, want)
 		}
 		if want != 0 {
 			all = append(all, seq)
 		}
-		if count >= Exhausted {
+		if count >= FlagExhausted {
 			marked = append(marked, seq)
 		}
 	}
-	if got := h.a.DoomedOf(k.sub, false); !slices.Equal(got, marked) {
+	if got := h.a.PendingDeadLetters(k.sub, false); !slices.Equal(got, marked) {
 		h.t.Fatalf("subscription %d: %v wait to be with the dead letters, want %v", k.sub, got, marked)
 	}
-	if got := h.a.DoomedOf(k.sub, true); !slices.Equal(got, all) || slices.Contains(h.a.WithDoomed(), k.sub) != (len(all) > 0) {
+	if got := h.a.PendingDeadLetters(k.sub, true); !slices.Equal(got, all) || slices.Contains(h.a.WithPendingDeadLetters(), k.sub) != (len(all) > 0) {
 		h.t.Fatalf("subscription %d: %v are doomed, want %v", k.sub, got, all)
 	}
 }

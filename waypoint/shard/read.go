@@ -19,7 +19,7 @@ func (m *Machine) Time() int64 {
 	return m.time
 }
 
-func (m *Machine) Last() uint64 {
+func (m *Machine) LastSeq() uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.header.LastSeq
@@ -29,16 +29,16 @@ func (m *Machine) Last() uint64 {
 func (m *Machine) Topic(id uint64) (Topic, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return m.topicIDs[id].told()
+	return m.topicsByID[id].describeIfExists()
 }
 
-func (m *Machine) Find(view View) (Topic, bool) {
+func (m *Machine) FindTopic(view View) (Topic, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return m.topics[view].told()
+	return m.topics[view].describeIfExists()
 }
 
-func (t *topic) told() (Topic, bool) {
+func (t *topic) describeIfExists() (Topic, bool) {
 	if t == nil {
 		return Topic{}, false
 	}
@@ -51,7 +51,7 @@ func (m *Machine) Topics() []Topic {
 	m.mu.RUnlock()
 	slices.SortFunc(views, View.compare)
 	list := make([]Topic, 0, len(views))
-	m.inSlices(len(views), func(i int) {
+	m.inChunks(len(views), func(i int) {
 		if t := m.topics[views[i]]; t != nil {
 			list = append(list, t.describe())
 		}
@@ -59,14 +59,14 @@ func (m *Machine) Topics() []Topic {
 	return list
 }
 
-// atOnce is how many topics or cursors are described at a time: Apply waits for no more.
-const atOnce = 256
+// readChunkSize is how many topics or cursors are described at a time: Apply waits for no more.
+const readChunkSize = 256
 
-// inSlices calls one for each number below n with the lock held, and between with none, after every slice of them.
-func (m *Machine) inSlices(n int, one func(i int), between func()) {
+// inChunks calls one for each number below n with the lock held, and between with none, after every slice of them.
+func (m *Machine) inChunks(n int, one func(i int), between func()) {
 	for i := 0; i < n; {
 		m.mu.RLock()
-		for end := min(n, i+atOnce); i < end; i++ {
+		for end := min(n, i+readChunkSize); i < end; i++ {
 			one(i)
 		}
 		m.mu.RUnlock()
@@ -77,7 +77,7 @@ func (m *Machine) inSlices(n int, one func(i int), between func()) {
 }
 
 func (t *topic) describe() Topic {
-	return Topic{ID: t.id, View: t.view, Head: t.head, Tail: t.tail, Floor: t.floor(), Kept: t.kept(),
+	return Topic{ID: t.id, View: t.view, Head: t.head, Trimmed: t.trimmed, Floor: t.floor(), Stored: t.stored(),
 		Cursors: len(t.cursors)}
 }
 
@@ -122,7 +122,7 @@ func (m *Machine) Subs() []uint64 {
 // eachCursor calls fn with the cursors that there still are, slice by slice, without the lock. What fn gets is good until it returns.
 func (m *Machine) eachCursor(subs []uint64, fn func([]Cursor)) {
 	var list []Cursor
-	m.inSlices(len(subs), func(i int) {
+	m.inChunks(len(subs), func(i int) {
 		if c := m.cursors[subs[i]]; c != nil {
 			list = append(list, c.describe())
 		}
@@ -134,12 +134,12 @@ func (m *Machine) eachCursor(subs []uint64, fn func([]Cursor)) {
 
 func (c *cursor) describe() Cursor {
 	d := Cursor{Sub: c.sub, Topic: c.topic.id, View: c.topic.view, Owner: c.owner, Name: c.name, Limits: c.limits,
-		Gen: c.gen, Shared: c.shared, Holders: slices.Clone(c.holders), Mark: c.mark, Start: c.start, Floor: c.floor, Ranges: len(c.ranges),
-		Backlog: c.backlog(), Confirmed: c.confirmed, ByCause: c.givenUp, Gap: c.gap.told(), LostSince: c.lostSince, Standing: c.standing,
-		Flow: c.flow(), End: c.end(), Cut: c.cut.cause, CutTime: c.cut.time, Missed: c.missed()}
-	d.ByCause[d.Cut] = d.ByCause[d.Cut].Add(d.Missed)
+		Gen: c.gen, Shared: c.shared, Holders: slices.Clone(c.holders), HighWaterMark: c.highWaterMark, Start: c.start, Floor: c.floor, Ranges: len(c.ranges),
+		Backlog: c.backlog(), Acked: c.acked, ByCause: c.dropped, Gap: c.gap.describe(), LostSince: c.lostSince, Status: c.status,
+		Throughput: c.throughput(), End: c.end(), SuspendCause: c.suspension.cause, SuspendedAt: c.suspension.time, Missed: c.missed()}
+	d.ByCause[d.SuspendCause] = d.ByCause[d.SuspendCause].Add(d.Missed)
 	for _, t := range d.ByCause {
-		d.GivenUp = d.GivenUp.Add(t)
+		d.Dropped = d.Dropped.Add(t)
 	}
 	return d
 }
@@ -147,7 +147,7 @@ func (c *cursor) describe() Cursor {
 // IdleCursors calls fn with the shared cursors that have no backlog and no holders, and the last seq of their topics.
 func (m *Machine) IdleCursors(fn func(c Cursor, head uint64)) {
 	subs := m.Subs()
-	m.inSlices(len(subs), func(i int) {
+	m.inChunks(len(subs), func(i int) {
 		if c := m.cursors[subs[i]]; c != nil && c.shared && len(c.holders) == 0 && c.backlog().Messages == 0 {
 			fn(c.describe(), c.topic.head.Seq)
 		}
@@ -178,14 +178,18 @@ func (m *Machine) Usage(sub uint64) (backlog Totals, limits Limits, ok bool) {
 
 // AtLimit lists the subscriptions of which it was told that they have reached a limit, and not that they have left it; AtAge those that lose messages to
 // max-age, likewise.
-func (m *Machine) AtLimit() []uint64 { return m.standing(func(s *Standing) bool { return s.AtLimit }) }
-func (m *Machine) AtAge() []uint64   { return m.standing(func(s *Standing) bool { return s.AtAge }) }
+func (m *Machine) AtLimit() []uint64 {
+	return m.withStatus(func(s *SubscriptionStatus) bool { return s.AtLimit })
+}
+func (m *Machine) AtMaxAge() []uint64 {
+	return m.withStatus(func(s *SubscriptionStatus) bool { return s.AtMaxAge })
+}
 
-func (m *Machine) standing(so func(*Standing) bool) (subs []uint64) {
+func (m *Machine) withStatus(so func(*SubscriptionStatus) bool) (subs []uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	for sub, c := range m.cursors {
-		if so(&c.standing) {
+		if so(&c.status) {
 			subs = append(subs, sub)
 		}
 	}
@@ -197,7 +201,7 @@ func (m *Machine) standing(so func(*Standing) bool) (subs []uint64) {
 func (m *Machine) Subscribers(topic uint64) []uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	t := m.topicIDs[topic]
+	t := m.topicsByID[topic]
 	if t == nil {
 		return nil
 	}
@@ -249,25 +253,25 @@ func (m *Machine) Attempts(sub, seq uint64) uint32 {
 	return 0
 }
 
-// Failed returns the number of a message's deliveries that count toward max-deliveries (Fail.Failures).
-func (m *Machine) Failed(sub, seq uint64) uint32 {
+// Failures returns the number of a message's deliveries that count toward max-deliveries (Fail.Failures).
+func (m *Machine) Failures(sub, seq uint64) uint32 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if c := m.cursors[sub]; c != nil {
 		if i, ok := c.findFailed(seq); ok {
-			return c.failed[i].failures &^ condemned
+			return c.failed[i].failures &^ deadLetterFlags
 		}
 	}
 	return 0
 }
 
-// Failing is the first message of a backlog that has failed so often at least, and how often; 0, 0 if there is none.
-func (m *Machine) Failing(sub uint64, least uint32) (seq uint64, count uint32) {
+// FirstFailing is the first message of a backlog that has failed so often at least, and how often; 0, 0 if there is none.
+func (m *Machine) FirstFailing(sub uint64, least uint32) (seq uint64, count uint32) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if c := m.cursors[sub]; c != nil {
 		for _, f := range c.failed {
-			if f.failures >= least && f.failures&condemned == 0 {
+			if f.failures >= least && f.failures&deadLetterFlags == 0 {
 				return f.seq, f.failures
 			}
 		}
@@ -275,26 +279,26 @@ func (m *Machine) Failing(sub uint64, least uint32) (seq uint64, count uint32) {
 	return 0, 0
 }
 
-// Noted says how often the notes of a message have changed; 0: it has none.
-func (m *Machine) Noted(sub, seq uint64) uint32 {
+// AnnotationVersion says how often the notes of a message have changed; 0: it has none.
+func (m *Machine) AnnotationVersion(sub, seq uint64) uint32 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if c := m.cursors[sub]; c != nil {
 		if i, ok := c.findFailed(seq); ok {
-			return c.failed[i].noted
+			return c.failed[i].annotationVersion
 		}
 	}
 	return 0
 }
 
-// NotedFrom lists the messages from seq on that have notes, in order.
-func (m *Machine) NotedFrom(sub, seq uint64) (seqs []uint64) {
+// AnnotatedFrom lists the messages from seq on that have notes, in order.
+func (m *Machine) AnnotatedFrom(sub, seq uint64) (seqs []uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if c := m.cursors[sub]; c != nil {
 		i, _ := c.findFailed(seq)
 		for _, f := range c.failed[i:] {
-			if f.noted > 0 {
+			if f.annotationVersion > 0 {
 				seqs = append(seqs, f.seq)
 			}
 		}
@@ -302,42 +306,42 @@ func (m *Machine) NotedFrom(sub, seq uint64) (seqs []uint64) {
 	return seqs
 }
 
-// Lane finds a lane by its id, FindLane by its router's incarnation; Lanes lists all, by id.
-func (m *Machine) Lane(id uint64) (Lane, bool) {
+// Stream finds a lane by its id, FindLane by its router's incarnation; Lanes lists all, by id.
+func (m *Machine) Stream(id uint64) (PublishStream, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return describeLane(m.lanes[id])
+	return describeStream(m.streams[id])
 }
 
-func (m *Machine) FindLane(router string, boot uint64) (Lane, bool) {
+func (m *Machine) FindStream(router string, boot uint64) (PublishStream, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return describeLane(m.owners[laneOwner{router, boot}])
+	return describeStream(m.streamsByOwner[streamOwner{router, boot}])
 }
 
-func describeLane(l *lane) (Lane, bool) {
+func describeStream(l *publishStream) (PublishStream, bool) {
 	if l == nil {
-		return Lane{}, false
+		return PublishStream{}, false
 	}
 	return l.describe(), true
 }
 
-func (m *Machine) Lanes() []Lane {
+func (m *Machine) Streams() []PublishStream {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	list := make([]Lane, 0, len(m.lanes))
-	for _, l := range m.lanes {
+	list := make([]PublishStream, 0, len(m.streams))
+	for _, l := range m.streams {
 		list = append(list, l.describe())
 	}
-	slices.SortFunc(list, func(a, b Lane) int { return cmp.Compare(a.ID, b.ID) })
+	slices.SortFunc(list, func(a, b PublishStream) int { return cmp.Compare(a.ID, b.ID) })
 	return list
 }
 
 // Refusals lists the refused numbers of a lane that its router has not acknowledged, in order.
-func (m *Machine) Refusals(lane uint64) []Refused {
+func (m *Machine) Refusals(stream uint64) []Refused {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	l := m.lanes[lane]
+	l := m.streams[stream]
 	if l == nil {
 		return nil
 	}

@@ -9,21 +9,21 @@ import (
 // Whoever lists all cursors, or topics, lets commands in between: they may end some of those that are still to come.
 func TestCommandsDoNotWaitForAList(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	const all = 3*atOnce + 10
+	const all = 3*readChunkSize + 10
 	for sub := uint64(1); sub <= all; sub++ {
 		r.start(sub, fmt.Sprint("topic", sub%700), Limits{})
 	}
 	var seen []uint64
 	calls := 0
 	r.eachCursor(r.Subs(), func(list []Cursor) {
-		if calls++; len(list) > atOnce {
+		if calls++; len(list) > readChunkSize {
 			t.Errorf("%d cursors with one lock", len(list))
 		}
 		for _, c := range list {
 			seen = append(seen, c.Sub)
 		}
 		if calls == 1 {
-			r.fits(Command{End: []uint64{5, atOnce + 1, atOnce + 2}}) // would wait for ever
+			r.fits(Command{DeleteCursor: []uint64{5, readChunkSize + 1, readChunkSize + 2}}) // would wait for ever
 		}
 	})
 	if len(seen) != all-2 || calls != 4 {

@@ -35,9 +35,9 @@ type Interruption struct {
 // HolderRecord is a link that may hold deliveries. An exclusive subscription has at most one. Of a shared one it is a router, with all of its links
 // and no Gen.
 type HolderRecord struct {
-	Router string
-	Boot   uint64
-	Gen    uint64
+	Router      string
+	Incarnation uint64
+	Gen         uint64
 }
 
 // Append appends the record.
@@ -60,7 +60,7 @@ func (c *CursorRecord) Append(b []byte) []byte {
 	b = binary.AppendUvarint(b, uint64(len(c.Holders)))
 	for _, h := range c.Holders {
 		b = AppendText(b, h.Router)
-		b = binary.AppendUvarint(b, h.Boot)
+		b = binary.AppendUvarint(b, h.Incarnation)
 		b = binary.AppendUvarint(b, h.Gen)
 	}
 	if len(c.Interruptions) > 0 {
@@ -78,7 +78,7 @@ func (c *CursorRecord) Decode(b []byte) error {
 	*c = CursorRecord{Topic: f.Uint(), Owner: f.Text(), Name: f.Text(), Limits: f.Limits(), StartSeq: f.Uint(),
 		Start: f.Totals(), Gen: f.Uint(), Shared: features&featureShared != 0}
 	for range f.Count(3) {
-		c.Holders = append(c.Holders, HolderRecord{Router: f.Text(), Boot: f.Uint(), Gen: f.Uint()})
+		c.Holders = append(c.Holders, HolderRecord{Router: f.Text(), Incarnation: f.Uint(), Gen: f.Uint()})
 	}
 	if features&featureInterruptions != 0 {
 		for range f.Count(2) {
@@ -109,11 +109,11 @@ func (f *Fields) Limits() Limits {
 
 // PlaceRecord says how far a cursor is: all that an ordinary confirmation changes.
 type PlaceRecord struct {
-	FloorSeq  uint64 // up to here all is confirmed or given up
-	Floor     Totals // of the topic, there
-	Mark      uint64 // up to here positions may have been handed out
-	Confirmed Totals
-	GivenUp   [Causes]Totals
+	FloorSeq      uint64 // up to here all is confirmed or given up
+	Floor         Totals // of the topic, there
+	HighWaterMark uint64 // up to here positions may have been handed out
+	Acked         Totals
+	Dropped       [Causes]Totals
 }
 
 // Append appends the record.
@@ -121,16 +121,16 @@ func (p *PlaceRecord) Append(b []byte) []byte {
 	b = appendRecord(b)
 	b = binary.AppendUvarint(b, p.FloorSeq)
 	b = AppendTotals(b, p.Floor)
-	b = binary.AppendUvarint(b, p.Mark)
-	b = AppendTotals(b, p.Confirmed)
+	b = binary.AppendUvarint(b, p.HighWaterMark)
+	b = AppendTotals(b, p.Acked)
 	n := 0
-	for _, t := range p.GivenUp {
+	for _, t := range p.Dropped {
 		if t != (Totals{}) {
 			n++
 		}
 	}
 	b = binary.AppendUvarint(b, uint64(n))
-	for cause, t := range p.GivenUp {
+	for cause, t := range p.Dropped {
 		if t != (Totals{}) {
 			b = append(b, byte(cause))
 			b = AppendTotals(b, t)
@@ -142,10 +142,10 @@ func (p *PlaceRecord) Append(b []byte) []byte {
 // Decode reads the record.
 func (p *PlaceRecord) Decode(b []byte) error {
 	f := openRecord(b)
-	*p = PlaceRecord{FloorSeq: f.Uint(), Floor: f.Totals(), Mark: f.Uint(), Confirmed: f.Totals()}
+	*p = PlaceRecord{FloorSeq: f.Uint(), Floor: f.Totals(), HighWaterMark: f.Uint(), Acked: f.Totals()}
 	for range f.Count(3) {
 		cause := f.cause()
-		p.GivenUp[cause] = f.Totals()
+		p.Dropped[cause] = f.Totals()
 	}
 	return closeRecord(&f, "place")
 }
@@ -170,18 +170,18 @@ func (d *DeliveriesRecord) Decode(b []byte) error {
 
 // NotesRecord is what a subscriber has put into a message's annotations.
 type NotesRecord struct {
-	Version uint32 // how often that has changed
-	Notes   []byte // the shard does not read them
+	Version     uint32 // how often that has changed
+	Annotations []byte // the shard does not read them
 }
 
 // Append appends the record.
 func (n *NotesRecord) Append(b []byte) []byte {
-	return AppendText(binary.AppendUvarint(appendRecord(b), uint64(n.Version)), n.Notes)
+	return AppendText(binary.AppendUvarint(appendRecord(b), uint64(n.Version)), n.Annotations)
 }
 
 // Decode reads the record; Notes is a part of b.
 func (n *NotesRecord) Decode(b []byte) error {
 	f := openRecord(b)
-	*n = NotesRecord{Version: f.Uint32(), Notes: f.Bytes()}
+	*n = NotesRecord{Version: f.Uint32(), Annotations: f.Bytes()}
 	return closeRecord(&f, "notes")
 }

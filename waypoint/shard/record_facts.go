@@ -29,8 +29,8 @@ func (t Totals) Sub(u Totals) Totals {
 	return Totals{t.Messages - u.Messages, t.Bytes - u.Bytes}
 }
 
-// Holds says whether u is not beyond t, and so may be subtracted.
-func (t Totals) Holds(u Totals) bool { return u.Messages <= t.Messages && u.Bytes <= t.Bytes }
+// Covers says whether u is not beyond t, and so may be subtracted.
+func (t Totals) Covers(u Totals) bool { return u.Messages <= t.Messages && u.Bytes <= t.Bytes }
 
 func (t Totals) String() string { return fmt.Sprintf("%d/%dB", t.Messages, t.Bytes) }
 

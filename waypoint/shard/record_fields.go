@@ -14,8 +14,8 @@ var ErrNewerRecord = errors.New("record is of a newer version")
 // Fields reads the fields of a record one after the other. The first error sticks: what is read after it is
 // zero. It never allocates by a length that the bytes claim.
 type Fields struct {
-	rest []byte
-	err  error
+	subtract []byte
+	err      error
 }
 
 var (
@@ -25,25 +25,25 @@ var (
 )
 
 // ReadFields begins reading b.
-func ReadFields(b []byte) Fields { return Fields{rest: b} }
+func ReadFields(b []byte) Fields { return Fields{subtract: b} }
 
 // Fail sets the error, unless there is one.
 func (f *Fields) Fail(err error) {
 	if f.err == nil {
 		f.err = err
 	}
-	f.rest = nil
+	f.subtract = nil
 }
 
 // Err is the first error.
 func (f *Fields) Err() error { return f.err }
 
 // Len is how many bytes are left.
-func (f *Fields) Len() int { return len(f.rest) }
+func (f *Fields) Len() int { return len(f.subtract) }
 
 // Done is the first error; bytes that are left over are one.
 func (f *Fields) Done() error {
-	if f.err == nil && len(f.rest) != 0 {
+	if f.err == nil && len(f.subtract) != 0 {
 		f.err = errTrailing
 	}
 	return f.err
@@ -51,34 +51,34 @@ func (f *Fields) Done() error {
 
 // Byte reads one byte.
 func (f *Fields) Byte() byte {
-	if len(f.rest) == 0 {
+	if len(f.subtract) == 0 {
 		f.Fail(errShort)
 		return 0
 	}
-	c := f.rest[0]
-	f.rest = f.rest[1:]
+	c := f.subtract[0]
+	f.subtract = f.subtract[1:]
 	return c
 }
 
 // Uint reads a varint.
 func (f *Fields) Uint() uint64 {
-	v, n := binary.Uvarint(f.rest)
+	v, n := binary.Uvarint(f.subtract)
 	if n <= 0 {
 		f.Fail(errShort)
 		return 0
 	}
-	f.rest = f.rest[n:]
+	f.subtract = f.subtract[n:]
 	return v
 }
 
 // Int reads a signed (zigzag) varint.
 func (f *Fields) Int() int64 {
-	v, n := binary.Varint(f.rest)
+	v, n := binary.Varint(f.subtract)
 	if n <= 0 {
 		f.Fail(errShort)
 		return 0
 	}
-	f.rest = f.rest[n:]
+	f.subtract = f.subtract[n:]
 	return v
 }
 
@@ -96,7 +96,7 @@ func (f *Fields) Uint32() uint32 {
 // that are left can't hold is an error.
 func (f *Fields) Count(size int) int {
 	v := f.Uint()
-	if v > uint64(len(f.rest)/size) {
+	if v > uint64(len(f.subtract)/size) {
 		f.Fail(errShort)
 		return 0
 	}
@@ -106,15 +106,15 @@ func (f *Fields) Count(size int) int {
 // Bytes reads a length and as many bytes, which are a part of what is being read.
 func (f *Fields) Bytes() []byte {
 	n := f.Count(1)
-	b := f.rest[:n:n]
-	f.rest = f.rest[n:]
+	b := f.subtract[:n:n]
+	f.subtract = f.subtract[n:]
 	return b
 }
 
 // Rest reads all that is left.
 func (f *Fields) Rest() []byte {
-	b := f.rest
-	f.rest = nil
+	b := f.subtract
+	f.subtract = nil
 	return b
 }
 

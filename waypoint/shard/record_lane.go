@@ -4,17 +4,17 @@ import "encoding/binary"
 
 // LaneRecord is a router's lane into a shard.
 type LaneRecord struct {
-	Router string
-	Boot   uint64
-	Last   uint64 // its last number that is in
-	Active int64  // when something of it last came in, Unix milliseconds
+	Router      string
+	Incarnation uint64
+	Last        uint64 // its last number that is in
+	Active      int64  // when something of it last came in, Unix milliseconds
 }
 
 // Append appends the record.
 func (l *LaneRecord) Append(b []byte) []byte {
 	b = appendRecord(b)
 	b = AppendText(b, l.Router)
-	b = binary.AppendUvarint(b, l.Boot)
+	b = binary.AppendUvarint(b, l.Incarnation)
 	b = binary.AppendUvarint(b, l.Last)
 	return binary.AppendUvarint(b, uint64(l.Active))
 }
@@ -22,7 +22,7 @@ func (l *LaneRecord) Append(b []byte) []byte {
 // Decode reads the record.
 func (l *LaneRecord) Decode(b []byte) error {
 	f := openRecord(b)
-	*l = LaneRecord{Router: f.Text(), Boot: f.Uint(), Last: f.Uint(), Active: int64(f.Uint())}
+	*l = LaneRecord{Router: f.Text(), Incarnation: f.Uint(), Last: f.Uint(), Active: int64(f.Uint())}
 	return closeRecord(&f, "lane")
 }
 

@@ -5,9 +5,9 @@ import "encoding/binary"
 // Digest stands for a name of any length: the first 16 bytes of its SHA-256. Two names never have the same one.
 type Digest [16]byte
 
-// Window says for how long it is remembered that a producer's message was kept: for that time, and while the producer has published no
+// DedupWindow says for how long it is remembered that a producer's message was kept: for that time, and while the producer has published no
 // more messages to the topic since.
-type Window struct {
+type DedupWindow struct {
 	Millis   uint64
 	Messages uint64
 }
@@ -17,7 +17,7 @@ type Window struct {
 type PageRecord struct {
 	Topic    uint64
 	Producer Digest
-	Window   Window
+	Window   DedupWindow
 }
 
 // Append appends the record.
@@ -52,19 +52,19 @@ func (s *SeenRecord) Decode(b []byte) error {
 }
 
 // AppendWindow appends what Fields.Window reads.
-func AppendWindow(b []byte, w Window) []byte {
+func AppendWindow(b []byte, w DedupWindow) []byte {
 	return binary.AppendUvarint(binary.AppendUvarint(b, w.Millis), w.Messages)
 }
 
 // Window reads a Window.
-func (f *Fields) Window() Window { return Window{Millis: f.Uint(), Messages: f.Uint()} }
+func (f *Fields) Window() DedupWindow { return DedupWindow{Millis: f.Uint(), Messages: f.Uint()} }
 
 // Digest reads a Digest.
 func (f *Fields) Digest() (d Digest) {
-	if len(f.rest) < len(d) {
+	if len(f.subtract) < len(d) {
 		f.Fail(errShort)
 		return d
 	}
-	f.rest = f.rest[copy(d[:], f.rest):]
+	f.subtract = f.subtract[copy(d[:], f.subtract):]
 	return d
 }

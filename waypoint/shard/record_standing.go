@@ -6,8 +6,8 @@ import (
 	"math"
 )
 
-// Standing is how a subscription stands with its operator, beyond its limits. The zero Standing is the usual one, and is not kept.
-type Standing struct {
+// SubscriptionStatus is how a subscription stands with its operator, beyond its limits. The zero Standing is the usual one, and is not kept.
+type SubscriptionStatus struct {
 	// Paused is the length of a pause in milliseconds: 0 for none, or UntilResumed. PausedAt is the group's elapsed time
 	// at its start.
 	Paused, PausedAt int64
@@ -17,7 +17,7 @@ type Standing struct {
 	// AtLimit: that it has reached a limit was told, and that it has left it was not yet.
 	AtLimit bool
 	// AtAge: that max-age costs it messages was told, and that it no longer does was not yet.
-	AtAge bool
+	AtMaxAge bool
 }
 
 // UntilResumed is a time that never comes.
@@ -34,7 +34,7 @@ const (
 )
 
 // AppendStanding appends what Standing reads.
-func AppendStanding(b []byte, s Standing) []byte {
+func AppendStanding(b []byte, s SubscriptionStatus) []byte {
 	said := uint64(0)
 	if s.Paused != 0 {
 		said |= standingPaused
@@ -48,7 +48,7 @@ func AppendStanding(b []byte, s Standing) []byte {
 	if s.AtLimit {
 		said |= standingAtLimit
 	}
-	if s.AtAge {
+	if s.AtMaxAge {
 		said |= standingAtAge
 	}
 	b = binary.AppendUvarint(b, said)
@@ -63,7 +63,7 @@ func AppendStanding(b []byte, s Standing) []byte {
 }
 
 // Standing reads a Standing.
-func (f *Fields) Standing() (s Standing) {
+func (f *Fields) Standing() (s SubscriptionStatus) {
 	said := f.Uint()
 	if said&^standingKnown != 0 {
 		f.Fail(fmt.Errorf("%w: a standing says %#x", ErrNewerRecord, said))
@@ -74,19 +74,21 @@ func (f *Fields) Standing() (s Standing) {
 	if said&standingVersion != 0 {
 		s.Version = f.Uint()
 	}
-	s.Removed, s.AtLimit, s.AtAge = said&standingRemoved != 0, said&standingAtLimit != 0, said&standingAtAge != 0
+	s.Removed, s.AtLimit, s.AtMaxAge = said&standingRemoved != 0, said&standingAtLimit != 0, said&standingAtAge != 0
 	return s
 }
 
 // StandingRecord is a Standing that is not the usual one.
-type StandingRecord struct{ Standing }
+type StandingRecord struct{ SubscriptionStatus }
 
 // Append appends the record.
-func (r *StandingRecord) Append(b []byte) []byte { return AppendStanding(appendRecord(b), r.Standing) }
+func (r *StandingRecord) Append(b []byte) []byte {
+	return AppendStanding(appendRecord(b), r.SubscriptionStatus)
+}
 
 // Decode reads the record.
 func (r *StandingRecord) Decode(b []byte) error {
 	f := openRecord(b)
-	r.Standing = f.Standing()
+	r.SubscriptionStatus = f.Standing()
 	return closeRecord(&f, "standing")
 }

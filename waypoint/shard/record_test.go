@@ -38,9 +38,9 @@ func records() []record {
 	t := func(m, b uint64) Totals { return Totals{Messages: m, Bytes: b} }
 	limits := Limits{MaxMessages: 1, MaxBytes: math.MaxUint64, MaxAge: time.Hour, MaxDeliveries: math.MaxUint32,
 		MaxInFlight: 7, AckTimeout: time.Nanosecond, ExpiresAfter: math.MaxInt64, Overflow: Suspend}
-	place := PlaceRecord{FloorSeq: 9, Floor: t(3, 300), Mark: 1 << 40, Confirmed: t(2, 200)}
-	place.GivenUp[CauseMessages] = t(1, 100)
-	place.GivenUp[CauseOperator] = t(math.MaxUint64, math.MaxUint64)
+	place := PlaceRecord{FloorSeq: 9, Floor: t(3, 300), HighWaterMark: 1 << 40, Acked: t(2, 200)}
+	place.Dropped[CauseMessages] = t(1, 100)
+	place.Dropped[CauseOperator] = t(math.MaxUint64, math.MaxUint64)
 	piece := GapPiece{First: 1, Version: 2, Topic: 3, From: 4, Through: 5, After: 6, Messages: 7, Bytes: 8}
 	piece.Causes[CauseAge] = 6
 	piece.Causes[CauseOperator] = 1
@@ -52,10 +52,10 @@ func records() []record {
 		&MessageRecord{Time: 1763900000000, At: t(5, 1000), Until: math.MaxInt64, Payload: []byte("payload")},
 		&SpanRecord{}, &SpanRecord{Through: 9, Before: t(1, 100), At: t(5, 500), Cause: CauseRejected},
 		&CursorRecord{}, &CursorRecord{Topic: 4, Owner: "me", Name: "mine", Limits: limits, StartSeq: 4, Start: t(1, 64),
-			Gen: 5, Holders: []HolderRecord{{Router: "a", Boot: 1, Gen: 5}, {Router: "b", Boot: math.MaxUint64, Gen: 4}}},
+			Gen: 5, Holders: []HolderRecord{{Router: "a", Incarnation: 1, Gen: 5}, {Router: "b", Incarnation: math.MaxUint64, Gen: 4}}},
 		&PlaceRecord{}, &place,
 		&GapRecord{}, &GapRecord{Pieces: []GapPiece{piece, {}, piece}},
-		&LaneRecord{}, &LaneRecord{Router: "r", Boot: 1, Last: 2, Active: 3},
+		&LaneRecord{}, &LaneRecord{Router: "r", Incarnation: 1, Last: 2, Active: 3},
 		&refusalRecord{}, &refusalRecord{Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s",
 			Reason: 1, Limit: 2, Used: 3, RetryAfterMS: 4}},
 		&DeliveriesRecord{}, &DeliveriesRecord{Count: math.MaxUint32, Failures: 2},
@@ -63,11 +63,11 @@ func records() []record {
 		&MessageRecord{Time: 1, At: t(5, 1000), TTL: 2, Parts: PartsRecord{ID: 3, Bytes: 1}, Payload: []byte("payload")},
 		&PartsRecord{}, &PartsRecord{ID: math.MaxUint64, Bytes: 300},
 		&partRecord{Payload: []byte("part")},
-		&NotesRecord{Notes: []byte{}}, &NotesRecord{Version: math.MaxUint32, Notes: []byte("notes")},
-		&PageRecord{}, &PageRecord{Topic: math.MaxUint64, Producer: Digest{1, 15: 2}, Window: Window{Millis: 600000, Messages: 100000}},
+		&NotesRecord{Annotations: []byte{}}, &NotesRecord{Version: math.MaxUint32, Annotations: []byte("notes")},
+		&PageRecord{}, &PageRecord{Topic: math.MaxUint64, Producer: Digest{1, 15: 2}, Window: DedupWindow{Millis: 600000, Messages: 100000}},
 		&SeenRecord{}, &SeenRecord{Time: 1763900000000, ID: Digest{3, 15: 4}},
-		&CursorRecord{Topic: 4, Shared: true, Holders: []HolderRecord{{Router: "a", Boot: 1}}},
-		&StandingRecord{}, &StandingRecord{Standing{Paused: UntilResumed}}, &StandingRecord{Standing{Paused: 1, PausedAt: 2, Version: 300, Removed: true}}, &StandingRecord{Standing{AtLimit: true}}, &StandingRecord{Standing{AtAge: true}},
+		&CursorRecord{Topic: 4, Shared: true, Holders: []HolderRecord{{Router: "a", Incarnation: 1}}},
+		&StandingRecord{}, &StandingRecord{SubscriptionStatus{Paused: UntilResumed}}, &StandingRecord{SubscriptionStatus{Paused: 1, PausedAt: 2, Version: 300, Removed: true}}, &StandingRecord{SubscriptionStatus{AtLimit: true}}, &StandingRecord{SubscriptionStatus{AtMaxAge: true}},
 		&LossRecord{}, &LossRecord{Since: math.MaxInt64}, &LossRecord{Since: 1, Cause: CauseSuspended, CutSeq: 2, Cut: t(3, 300), CutTime: 4},
 	}
 }
@@ -153,8 +153,8 @@ func FuzzRecords(f *testing.F) {
 }
 
 func TestKeysLieInTheOrderOfTheirNumbers(t *testing.T) {
-	kinds := []KeyKind{KeyHeader, KeyTopic, KeyHole, KeyMessage, KeyCursor, KeyPlace, KeyGap, KeyRange, KeyDeliveries, KeyNotes, KeyLane, KeyRefusal,
-		KeyUpload, KeyLarge, KeyPart, KeyPage, KeySeen, KeyStanding, KeyLoss}
+	kinds := []KeyKind{keyHeader, keyTopic, keyHole, keyMessage, keyCursor, keyProgress, keyGap, keyRange, keyDeliveries, keyAnnotations, keyStream, keyRefusal,
+		keyUpload, keyTail, KeyPart, keyDedupPage, keyDedupEntry, keyStatus, keyLoss}
 	values := []uint64{0, 1, 255, 256, math.MaxUint64 - 1, math.MaxUint64}
 	for _, kind := range kinds {
 		var keys [][]byte
@@ -176,7 +176,7 @@ func TestKeysLieInTheOrderOfTheirNumbers(t *testing.T) {
 			t.Errorf("keys of kind %c are not in order", kind)
 		}
 		for _, key := range keys {
-			k, a, b, ok := ParseKey(key)
+			k, a, b, ok := parseKey(key)
 			var again []byte
 			switch kind.numbers() {
 			case 0:
@@ -198,14 +198,14 @@ func TestKeysLieInTheOrderOfTheirNumbers(t *testing.T) {
 
 func TestKeyAfterEndsItsNumbers(t *testing.T) {
 	for _, a := range []uint64{0, 254, 255, 1 << 20, math.MaxUint64 - 1, math.MaxUint64} {
-		after := AppendKeyAfter(nil, KeyMessage, a)
-		if last := AppendKey(nil, KeyMessage, a, math.MaxUint64); bytes.Compare(last, after) >= 0 {
+		after := AppendKeyAfter(nil, keyMessage, a)
+		if last := AppendKey(nil, keyMessage, a, math.MaxUint64); bytes.Compare(last, after) >= 0 {
 			t.Errorf("%x, the last of topic %d, is not before %x", last, a, after)
 		}
 		if a == math.MaxUint64 {
 			continue
 		}
-		if next := AppendKey(nil, KeyMessage, a+1, 0); bytes.Compare(next, after) < 0 {
+		if next := AppendKey(nil, keyMessage, a+1, 0); bytes.Compare(next, after) < 0 {
 			t.Errorf("%x, the first of topic %d, is before %x, the end of topic %d", next, a+1, after, a)
 		}
 	}
@@ -213,7 +213,7 @@ func TestKeyAfterEndsItsNumbers(t *testing.T) {
 
 func TestParseKeyRefusesWhatIsNoKey(t *testing.T) {
 	for _, key := range []string{"", "z", "h1", "t", "t1234567", "m12345678", "m1234567812345678x"} {
-		if kind, _, _, ok := ParseKey([]byte(key)); ok {
+		if kind, _, _, ok := parseKey([]byte(key)); ok {
 			t.Errorf("%q was parsed as a key of kind %c", key, kind)
 		}
 	}

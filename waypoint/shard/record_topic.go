@@ -90,7 +90,7 @@ func (s *SpanRecord) Decode(b []byte) error {
 	f := openRecord(b)
 	*s = SpanRecord{Cause: f.cause(), Through: f.Uint(), Before: f.Totals()}
 	s.At = s.Before.Add(f.Totals())
-	if !s.At.Holds(s.Before) {
+	if !s.At.Covers(s.Before) {
 		f.Fail(errNumber)
 	}
 	return closeRecord(&f, "span")

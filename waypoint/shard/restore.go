@@ -11,10 +11,10 @@ import (
 func (m *Machine) Restore() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.forget()
+	m.reset()
 	r := restorer{m: m, parts: make(map[uint64]int)}
 	if err := r.run(); err != nil {
-		m.forget()
+		m.reset()
 		return fmt.Errorf("read the shard's state: %w", err)
 	}
 	m.index = m.config.State.Applied()
@@ -30,7 +30,7 @@ type restorer struct {
 }
 
 func (r *restorer) run() error {
-	value, err := r.m.config.State.Get(AppendKey(nil, KeyHeader))
+	value, err := r.m.config.State.Get(AppendKey(nil, keyHeader))
 	switch {
 	case errors.Is(err, storage.ErrNotFound):
 	case err != nil:
@@ -44,27 +44,27 @@ func (r *restorer) run() error {
 		kind KeyKind
 		one  func(first, second uint64, value []byte) error
 	}{
-		{KeyTopic, r.topic},
-		{KeyHole, r.hole},
-		{KeyLarge, r.large},
-		{KeyCursor, r.cursor},
-		{KeyPlace, r.place},
-		{KeyRange, r.span},
-		{KeyDeliveries, r.deliveries},
-		{KeyNotes, r.notes},
-		{KeyGap, r.gap},
-		{KeyStanding, r.standing},
-		{KeyLoss, r.loss},
-		{KeyLane, r.lane},
-		{KeyRefusal, r.refusal},
-		{KeyUpload, r.upload},
-		{KeyPage, r.page},
-		{KeySeen, r.seen},
+		{keyTopic, r.topic},
+		{keyHole, r.hole},
+		{keyTail, r.tail},
+		{keyCursor, r.cursor},
+		{keyProgress, r.progress},
+		{keyRange, r.span},
+		{keyDeliveries, r.deliveries},
+		{keyAnnotations, r.annotations},
+		{keyGap, r.gap},
+		{keyStatus, r.status},
+		{keyLoss, r.loss},
+		{keyStream, r.stream},
+		{keyRefusal, r.refusal},
+		{keyUpload, r.upload},
+		{keyDedupPage, r.dedupPage},
+		{keyDedupEntry, r.dedupEntry},
 	} {
 		if err := scan(r.m.config.State, step.kind, step.one); err != nil {
 			return err
 		}
-		if step.kind == KeyHole {
+		if step.kind == keyHole {
 			if err := r.heads(); err != nil {
 				return err
 			}
@@ -74,7 +74,7 @@ func (r *restorer) run() error {
 		c.topic.addCursor(c)
 		r.m.rankAge(c, 0)
 	}
-	for _, t := range r.m.topicIDs {
+	for _, t := range r.m.topicsByID {
 		t.expiring = t.head.Seq // for all that is known
 	}
 	r.m.lookAgain()
@@ -85,7 +85,7 @@ func (r *restorer) run() error {
 func scan(state storage.Reader, kind KeyKind, fn func(first, second uint64, value []byte) error) error {
 	var failed error
 	err := state.Scan(AppendKey(nil, kind), AppendKeyAfter(nil, kind), func(key, value []byte) bool {
-		_, first, second, ok := ParseKey(key)
+		_, first, second, ok := parseKey(key)
 		if !ok {
 			failed = fmt.Errorf("%w: key %x", storage.ErrCorrupt, key)
 			return false
@@ -119,7 +119,7 @@ func (r *restorer) topic(id, _ uint64, value []byte) error {
 }
 
 func (r *restorer) hole(id, from uint64, value []byte) error {
-	t := r.m.topicIDs[id]
+	t := r.m.topicsByID[id]
 	if t == nil {
 		return errOrphan
 	}
@@ -128,22 +128,22 @@ func (r *restorer) hole(id, from uint64, value []byte) error {
 		return err
 	}
 	t.holes = append(t.holes, s)
-	t.head = Position{Seq: s.Through, Totals: s.At}
+	t.head = Position{Seq: s.Through, Totals: s.After}
 	return nil
 }
 
-func (r *restorer) large(id, seq uint64, value []byte) error {
-	t := r.m.topicIDs[id]
+func (r *restorer) tail(id, seq uint64, value []byte) error {
+	t := r.m.topicsByID[id]
 	if t == nil {
 		return errOrphan
 	}
-	x := inParts{number: seq}
+	x := partsEntry{number: seq}
 	if err := x.Decode(value); err != nil {
 		return err
 	}
-	t.large = append(t.large, x)
+	t.tails = append(t.tails, x)
 	if r.parts[x.ID]++; r.parts[x.ID] > 1 {
-		r.m.sharers[x.ID] = r.parts[x.ID]
+		r.m.partRefs[x.ID] = r.parts[x.ID]
 	}
 	return nil
 }
@@ -153,18 +153,18 @@ func readSpan(from uint64, value []byte) (Settled, error) {
 	if err := record.Decode(value); err != nil {
 		return Settled{}, err
 	}
-	return Settled{Range: Range{From: from, Through: record.Through, Before: record.Before, At: record.At}, Cause: record.Cause}, nil
+	return Settled{Range: Range{From: from, Through: record.Through, Before: record.Before, After: record.At}, Cause: record.Cause}, nil
 }
 
 // heads finds where topics end: a publish does not say so but in its message.
 func (r *restorer) heads() error {
-	for _, t := range r.m.topicIDs {
+	for _, t := range r.m.topicsByID {
 		last, ok, err := lastMessage(r.m.config.State, t.id, ^uint64(0))
 		if err != nil {
 			return err
 		}
 		if ok && last.Seq > t.head.Seq {
-			t.head = Position{Seq: last.Seq, Totals: last.At}
+			t.head = Position{Seq: last.Seq, Totals: last.After}
 		}
 	}
 	return nil
@@ -176,7 +176,7 @@ func (r *restorer) cursor(sub, _ uint64, value []byte) error {
 	if err := record.Decode(value); err != nil {
 		return err
 	}
-	t := r.m.topicIDs[record.Topic]
+	t := r.m.topicsByID[record.Topic]
 	if t == nil {
 		return errOrphan
 	}
@@ -191,7 +191,7 @@ func (r *restorer) cursor(sub, _ uint64, value []byte) error {
 	return nil
 }
 
-func (r *restorer) place(sub, _ uint64, value []byte) error {
+func (r *restorer) progress(sub, _ uint64, value []byte) error {
 	c := r.m.cursors[sub]
 	if c == nil {
 		return errOrphan
@@ -201,9 +201,9 @@ func (r *restorer) place(sub, _ uint64, value []byte) error {
 		return err
 	}
 	c.floor = Position{Seq: record.FloorSeq, Totals: record.Floor}
-	c.mark, c.confirmed, c.givenUp = record.Mark, record.Confirmed, record.GivenUp
-	c.done = c.start.Totals.Add(c.confirmed)
-	for _, t := range c.givenUp {
+	c.highWaterMark, c.acked, c.dropped = record.HighWaterMark, record.Acked, record.Dropped
+	c.done = c.start.Totals.Add(c.acked)
+	for _, t := range c.dropped {
 		c.done = c.done.Add(t)
 	}
 	return nil
@@ -231,11 +231,11 @@ func (r *restorer) deliveries(sub, seq uint64, value []byte) error {
 	if err := record.Decode(value); err != nil {
 		return err
 	}
-	c.failed = append(c.failed, failed{seq: seq, count: record.Count, failures: record.Failures})
+	c.failed = append(c.failed, failedMessage{seq: seq, count: record.Count, failures: record.Failures})
 	return nil
 }
 
-func (r *restorer) notes(sub, seq uint64, value []byte) error {
+func (r *restorer) annotations(sub, seq uint64, value []byte) error {
 	c := r.m.cursors[sub]
 	if c == nil {
 		return errOrphan
@@ -244,7 +244,7 @@ func (r *restorer) notes(sub, seq uint64, value []byte) error {
 	if err := record.Decode(value); err != nil {
 		return err
 	}
-	c.needFailed(seq).noted = record.Version
+	c.ensureFailed(seq).annotationVersion = record.Version
 	return nil
 }
 
@@ -261,34 +261,34 @@ func (r *restorer) gap(sub, _ uint64, value []byte) error {
 	return nil
 }
 
-func (r *restorer) standing(sub, _ uint64, value []byte) error {
+func (r *restorer) status(sub, _ uint64, value []byte) error {
 	c := r.m.cursors[sub]
 	if c == nil {
 		return errOrphan
 	}
 	var record StandingRecord
 	err := record.Decode(value)
-	c.standing = record.Standing
+	c.status = record.SubscriptionStatus
 	return err
 }
 
-func (r *restorer) lane(id, _ uint64, value []byte) error {
+func (r *restorer) stream(id, _ uint64, value []byte) error {
 	var record LaneRecord
 	if err := record.Decode(value); err != nil {
 		return err
 	}
-	l := &lane{id: id, owner: laneOwner{record.Router, record.Boot}, last: record.Last, active: record.Active}
-	r.m.lanes[id] = l
-	r.m.owners[l.owner] = l
+	l := &publishStream{id: id, owner: streamOwner{record.Router, record.Incarnation}, last: record.Last, lastActive: record.Active}
+	r.m.streams[id] = l
+	r.m.streamsByOwner[l.owner] = l
 	return nil
 }
 
 func (r *restorer) refusal(id, n uint64, value []byte) error {
-	l := r.m.lanes[id]
+	l := r.m.streams[id]
 	if l == nil {
 		return errOrphan
 	}
-	x := Refused{N: n}
+	x := Refused{Number: n}
 	if err := x.Refusal.DecodeRecord(value); err != nil {
 		return err
 	}
@@ -297,11 +297,11 @@ func (r *restorer) refusal(id, n uint64, value []byte) error {
 }
 
 func (r *restorer) upload(id, number uint64, value []byte) error {
-	l := r.m.lanes[id]
+	l := r.m.streams[id]
 	if l == nil {
 		return errOrphan
 	}
-	x := inParts{number: number}
+	x := partsEntry{number: number}
 	if err := x.Decode(value); err != nil {
 		return err
 	}
@@ -309,12 +309,12 @@ func (r *restorer) upload(id, number uint64, value []byte) error {
 	return nil
 }
 
-func (r *restorer) page(number, _ uint64, value []byte) error {
+func (r *restorer) dedupPage(number, _ uint64, value []byte) error {
 	var record PageRecord
 	if err := record.Decode(value); err != nil {
 		return err
 	}
-	t := r.m.topicIDs[record.Topic]
+	t := r.m.topicsByID[record.Topic]
 	if t == nil {
 		return errOrphan
 	}
@@ -322,7 +322,7 @@ func (r *restorer) page(number, _ uint64, value []byte) error {
 	return nil
 }
 
-func (r *restorer) seen(number, seq uint64, value []byte) error {
+func (r *restorer) dedupEntry(number, seq uint64, value []byte) error {
 	g := r.m.pages[number]
 	if g == nil {
 		return errOrphan

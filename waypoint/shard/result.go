@@ -5,8 +5,8 @@ type Result struct {
 	Index uint64 // of the entry
 	Time  int64  // of the entry, elapsed milliseconds
 
-	Lanes    []Lane          // for each LaneOpen
-	Started  []Started       // for each Start
+	Streams  []PublishStream // for each LaneOpen
+	Created  []CreateResult  // for each Start
 	Attached []bool          // for each Attach: taken, or too late
 	Publish  []PublishResult // for each Publish
 	Trimmed  Totals          // what the Trims deleted
@@ -18,8 +18,8 @@ type Result struct {
 	Err error
 }
 
-// Started is the answer to a Start.
-type Started struct {
+// CreateResult is the answer to a Start.
+type CreateResult struct {
 	Sub     uint64
 	Topic   uint64
 	Found   bool     // it had a cursor already
@@ -27,35 +27,35 @@ type Started struct {
 	Refused bool     // it can't have one: another address than it had, or no address
 }
 
-// Status says what became of a publish.
-type Status uint8
+// PublishStatus says what became of a publish.
+type PublishStatus uint8
 
 const (
-	StatusKept Status = iota
-	StatusNoView
+	StatusStored PublishStatus = iota
+	StatusNoSubscribers
 	StatusRefused
-	StatusRepeated // its number was in already: nothing happened
-	StatusJumped   // its number is not the next one: nothing happened
-	StatusNoLane   // its lane is not known: nothing happened
-	StatusKnown    // it was kept before
+	StatusRepeated      // its number was in already: nothing happened
+	StatusOutOfOrder    // its number is not the next one: nothing happened
+	StatusUnknownStream // its lane is not known: nothing happened
+	StatusDuplicate     // it was kept before
 )
 
 // PublishResult is what became of a publish: if it was kept, where.
 type PublishResult struct {
-	Status Status
-	Place          // in the address's own topic
-	Also   []Place // for each Also of the publish
+	Status         PublishStatus
+	Location                  // in the address's own topic
+	SelectorTopics []Location // for each Also of the publish
 }
 
-// Place is where a message is kept; zero if it is not.
-type Place struct {
+// Location is where a message is kept; zero if it is not.
+type Location struct {
 	Topic uint64
 	At    Position
 }
 
 // Fault names a part of a command that was left out because it can't be right.
 type Fault struct {
-	Part   string // the field of Command
+	Op     string // the field of Command
 	Item   int    // its index there
 	Sub    uint64 // whom it concerned, if anyone
 	Reason string

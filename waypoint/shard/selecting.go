@@ -18,11 +18,11 @@ func (v View) compare(w View) int {
 	return cmp.Or(strings.Compare(v.Address, w.Address), strings.Compare(v.Selector, w.Selector))
 }
 
-// Selecting lists the topics with a selector on an address, by id.
-func (m *Machine) Selecting(address string) []Topic {
+// SelectorTopics lists the topics with a selector on an address, by id.
+func (m *Machine) SelectorTopics(address string) []Topic {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	list := m.selecting[address]
+	list := m.selectorTopics[address]
 	if len(list) == 0 {
 		return nil
 	}
@@ -36,90 +36,90 @@ func (m *Machine) Selecting(address string) []Topic {
 // enter makes a topic known by what it has and by its id.
 func (m *Machine) enter(t *topic) {
 	m.topics[t.view] = t
-	m.topicIDs[t.id] = t
+	m.topicsByID[t.id] = t
 	if t.view.Selector != "" {
-		m.selecting[t.view.Address] = append(m.selecting[t.view.Address], t) // ids only rise
+		m.selectorTopics[t.view.Address] = append(m.selectorTopics[t.view.Address], t) // ids only rise
 	}
 }
 
 func (m *Machine) leave(t *topic) {
 	delete(m.topics, t.view)
-	delete(m.topicIDs, t.id)
+	delete(m.topicsByID, t.id)
 	if t.view.Selector == "" {
 		return
 	}
-	list := slices.DeleteFunc(m.selecting[t.view.Address], func(o *topic) bool { return o == t })
-	if m.selecting[t.view.Address] = list; len(list) == 0 {
-		delete(m.selecting, t.view.Address)
+	list := slices.DeleteFunc(m.selectorTopics[t.view.Address], func(o *topic) bool { return o == t })
+	if m.selectorTopics[t.view.Address] = list; len(list) == 0 {
+		delete(m.selectorTopics, t.view.Address)
 	}
 }
 
-// knows says whether a message was kept before, for a subscription on the address that is still there.
-func (m *Machine) knows(address string, k *Key) bool {
-	return m.topics[All(address)].knows(k) || slices.ContainsFunc(m.selecting[address], func(t *topic) bool { return t.knows(k) })
+// isDuplicate says whether a message was kept before, for a subscription on the address that is still there.
+func (m *Machine) isDuplicate(address string, k *DedupKey) bool {
+	return m.topics[Unfiltered(address)].isDuplicate(k) || slices.ContainsFunc(m.selectorTopics[address], func(t *topic) bool { return t.isDuplicate(k) })
 }
 
-// keeper is a topic that keeps a publish, and what that is known by there.
-type keeper struct {
+// target is a topic that keeps a publish, and what that is known by there.
+type target struct {
 	topic *topic
-	page  Window
+	page  DedupWindow
 }
 
-// keepersOf lists who keeps a publish: the address's own topic, if there is one, and those that the command names. The first is nil if it does not.
-func (t *turn) keepersOf(p *Publish) (n int) {
-	t.keepers = append(t.keepers[:0], keeper{})
-	if own := t.m.topics[All(p.Address)]; own != nil && p.Verdict == Keep {
-		t.keepers[0].topic = own
+// findTargets lists who keeps a publish: the address's own topic, if there is one, and those that the command names. The first is nil if it does not.
+func (t *applyContext) findTargets(p *Publish) (n int) {
+	t.targets = append(t.targets[:0], target{})
+	if own := t.m.topics[Unfiltered(p.Address)]; own != nil && p.Decision == DecisionStore {
+		t.targets[0].topic = own
 		n++
 	}
-	if t.keepers[0].topic != nil && p.Key != nil {
-		t.keepers[0].page = p.Key.Page
+	if t.targets[0].topic != nil && p.Key != nil {
+		t.targets[0].page = p.Key.Page
 	}
-	for _, x := range p.Also {
-		k := keeper{topic: t.m.topicIDs[x.Topic], page: x.Page}
+	for _, x := range p.SelectorTopics {
+		k := target{topic: t.m.topicsByID[x.Topic], page: x.Page}
 		if k.topic != nil && (k.topic.view.Address != p.Address || k.topic.view.Selector == "") {
 			k.topic = nil
 		}
-		if t.keepers = append(t.keepers, k); k.topic != nil {
+		if t.targets = append(t.targets, k); k.topic != nil {
 			n++
 		}
 	}
 	return n
 }
 
-// keep has a publish kept by all who have it; false if there is nobody (any more). parts are what follows its payload.
-func (t *turn) keep(p *Publish, parts PartsRecord) (out PublishResult, kept bool) {
-	n := t.keepersOf(p)
+// store has a publish kept by all who have it; false if there is nobody (any more). parts are what follows its payload.
+func (t *applyContext) store(p *Publish, parts PartsRecord) (out PublishResult, kept bool) {
+	n := t.findTargets(p)
 	if n == 0 {
 		return out, false
 	}
 	payload := p.Payload
-	if n > 1 && p.Apart > 0 && p.Apart < uint64(len(payload)) && parts.ID == 0 {
-		payload = payload[:uint64(len(payload))-p.Apart]
-		parts = t.setApart(p.Payload[len(payload):])
+	if n > 1 && p.SharedTailSize > 0 && p.SharedTailSize < uint64(len(payload)) && parts.ID == 0 {
+		payload = payload[:uint64(len(payload))-p.SharedTailSize]
+		parts = t.writeSharedTail(p.Payload[len(payload):])
 	}
 	if parts.ID != 0 && n > 1 {
-		t.m.sharers[parts.ID] = n
+		t.m.partRefs[parts.ID] = n
 	}
-	if len(p.Also) > 0 {
-		out.Also = make([]Place, len(p.Also))
+	if len(p.SelectorTopics) > 0 {
+		out.SelectorTopics = make([]Location, len(p.SelectorTopics))
 	}
-	for i, k := range t.keepers {
+	for i, k := range t.targets {
 		if k.topic == nil {
 			continue
 		}
-		t.keepIn(k, p, payload, parts)
+		t.storeIn(k, p, payload, parts)
 		if i == 0 {
-			out.Place = Place{k.topic.id, k.topic.head}
+			out.Location = Location{k.topic.id, k.topic.head}
 		} else {
-			out.Also[i-1] = Place{k.topic.id, k.topic.head}
+			out.SelectorTopics[i-1] = Location{k.topic.id, k.topic.head}
 		}
 	}
 	return out, true
 }
 
-// setApart writes the end of a payload that lies once for several. Its id is the seq of the first of them, which is nobody else's.
-func (t *turn) setApart(end []byte) PartsRecord {
+// writeSharedTail writes the end of a payload that lies once for several. Its id is the seq of the first of them, which is nobody else's.
+func (t *applyContext) writeSharedTail(end []byte) PartsRecord {
 	parts := PartsRecord{ID: t.m.header.LastSeq + 1, Bytes: uint64(len(end))}
 	t.value = AppendPart(t.value[:0], end)
 	t.set(t.value, KeyPart, parts.ID, 0)
@@ -127,13 +127,13 @@ func (t *turn) setApart(end []byte) PartsRecord {
 }
 
 // releaseParts deletes the parts of a message that is deleted, unless another one has them, too.
-func (t *turn) releaseParts(id uint64) {
-	switch n := t.m.sharers[id]; n {
+func (t *applyContext) releaseParts(id uint64) {
+	switch n := t.m.partRefs[id]; n {
 	case 0:
 		t.deleteParts(id)
 	case 2:
-		delete(t.m.sharers, id)
+		delete(t.m.partRefs, id)
 	default:
-		t.m.sharers[id] = n - 1
+		t.m.partRefs[id] = n - 1
 	}
 }

@@ -6,36 +6,36 @@ import "slices"
 // the same cause are one.
 type spans []Settled
 
-// rest appends to buf what of r is not in s, in order, without parts that hold no message. False means that the totals
+// subtract appends to buf what of r is not in s, in order, without parts that hold no message. False means that the totals
 // of r can't be right beside those of s; then buf is unchanged.
-func (s spans) rest(r Range, buf []Range) ([]Range, bool) {
+func (s spans) subtract(r Range, buf []Range) ([]Range, bool) {
 	start := len(buf)
-	i := s.after(r.From)
-	if !r.end().behind(r.begin()) || i > 0 && !r.begin().behind(s[i-1].end()) {
+	i := s.search(r.From)
+	if !r.end().follows(r.begin()) || i > 0 && !r.begin().follows(s[i-1].end()) {
 		return buf, false
 	}
 	for ; i < len(s) && s[i].From <= r.Through; i++ {
 		e := &s[i].Range
 		if e.From > r.From {
-			if !e.begin().behind(r.begin()) {
+			if !e.begin().follows(r.begin()) {
 				return buf[:start], false
 			}
-			buf = appendPiece(buf, Range{From: r.From, Through: e.From - 1, Before: r.Before, At: e.Before})
-		} else if !r.begin().behind(e.begin()) {
+			buf = appendPiece(buf, Range{From: r.From, Through: e.From - 1, Before: r.Before, After: e.Before})
+		} else if !r.begin().follows(e.begin()) {
 			return buf[:start], false
 		}
 		if e.Through >= r.Through {
-			if !e.end().behind(r.end()) {
+			if !e.end().follows(r.end()) {
 				return buf[:start], false
 			}
 			return buf, true
 		}
-		if !r.end().behind(e.end()) {
+		if !r.end().follows(e.end()) {
 			return buf[:start], false
 		}
-		r.From, r.Before = e.Through+1, e.At
+		r.From, r.Before = e.Through+1, e.After
 	}
-	if i < len(s) && !s[i].begin().behind(r.end()) {
+	if i < len(s) && !s[i].begin().follows(r.end()) {
 		return buf[:start], false
 	}
 	return appendPiece(buf, r), true
@@ -43,7 +43,7 @@ func (s spans) rest(r Range, buf []Range) ([]Range, bool) {
 
 // appendPiece appends r if it holds a message.
 func appendPiece(buf []Range, r Range) []Range {
-	if r.At == r.Before {
+	if r.After == r.Before {
 		return buf
 	}
 	return append(buf, r)
@@ -51,14 +51,14 @@ func appendPiece(buf []Range, r Range) []Range {
 
 // add puts in a range that rest gave out.
 func (s spans) add(r Range, cause Cause) spans {
-	from := s.after(r.From)
+	from := s.search(r.From)
 	to := from
-	if from > 0 && s[from-1].Cause == cause && s[from-1].At.Messages == r.Before.Messages {
+	if from > 0 && s[from-1].Cause == cause && s[from-1].After.Messages == r.Before.Messages {
 		from--
 		r.From, r.Before = s[from].From, s[from].Before
 	}
-	if to < len(s) && s[to].Cause == cause && s[to].Before.Messages == r.At.Messages {
-		r.Through, r.At = s[to].Through, s[to].At
+	if to < len(s) && s[to].Cause == cause && s[to].Before.Messages == r.After.Messages {
+		r.Through, r.After = s[to].Through, s[to].After
 		to++
 	}
 	if to == from+1 {
@@ -72,7 +72,7 @@ func (s spans) add(r Range, cause Cause) spans {
 func (s spans) absorb(pos Position) (spans, Position) {
 	n := 0
 	for n < len(s) && s[n].Before.Messages == pos.Totals.Messages {
-		pos = Position{Seq: s[n].Through, Totals: s[n].At}
+		pos = Position{Seq: s[n].Through, Totals: s[n].After}
 		n++
 	}
 	return s.dropFront(n), pos
@@ -86,14 +86,14 @@ func (s spans) dropFront(n int) spans {
 	return s[:copy(s, s[n:])]
 }
 
-// holds says whether seq lies in one of the spans.
-func (s spans) holds(seq uint64) bool {
-	i := s.after(seq)
+// contains says whether seq lies in one of the spans.
+func (s spans) contains(seq uint64) bool {
+	i := s.search(seq)
 	return i < len(s) && s[i].From <= seq
 }
 
-// after is the index of the first span that does not end before seq.
-func (s spans) after(seq uint64) int {
+// search is the index of the first span that does not end before seq.
+func (s spans) search(seq uint64) int {
 	i, _ := slices.BinarySearchFunc(s, seq, func(e Settled, seq uint64) int {
 		switch {
 		case e.Through < seq:

@@ -21,15 +21,15 @@ type heap struct {
 
 // set puts c in with that key, or moves it.
 func (h *heap) set(c *cursor, key uint64) {
-	i := c.place[h.order] - 1
+	i := c.heapIndex[h.order] - 1
 	if i < 0 {
-		c.key[h.order] = key
+		c.heapKey[h.order] = key
 		h.list = append(h.list, c)
 		h.up(len(h.list) - 1)
 		return
 	}
-	old := c.key[h.order]
-	c.key[h.order] = key
+	old := c.heapKey[h.order]
+	c.heapKey[h.order] = key
 	switch {
 	case key < old:
 		h.up(i)
@@ -40,11 +40,11 @@ func (h *heap) set(c *cursor, key uint64) {
 
 // remove takes c out, if it is in.
 func (h *heap) remove(c *cursor) {
-	i := c.place[h.order] - 1
+	i := c.heapIndex[h.order] - 1
 	if i < 0 {
 		return
 	}
-	c.place[h.order] = 0
+	c.heapIndex[h.order] = 0
 	last := len(h.list) - 1
 	moved := h.list[last]
 	h.list[last] = nil
@@ -54,7 +54,7 @@ func (h *heap) remove(c *cursor) {
 	}
 	h.put(i, moved)
 	h.down(i)
-	h.up(moved.place[h.order] - 1)
+	h.up(moved.heapIndex[h.order] - 1)
 }
 
 // top is the cursor with the lowest key, nil if there is none.
@@ -69,7 +69,7 @@ func (h *heap) top() *cursor {
 func (h *heap) below(limit uint64, fn func(*cursor)) { h.belowFrom(0, limit, fn) }
 
 func (h *heap) belowFrom(i int, limit uint64, fn func(*cursor)) {
-	if i >= len(h.list) || h.list[i].key[h.order] >= limit {
+	if i >= len(h.list) || h.list[i].heapKey[h.order] >= limit {
 		return
 	}
 	fn(h.list[i])
@@ -79,14 +79,14 @@ func (h *heap) belowFrom(i int, limit uint64, fn func(*cursor)) {
 
 func (h *heap) put(i int, c *cursor) {
 	h.list[i] = c
-	c.place[h.order] = i + 1
+	c.heapIndex[h.order] = i + 1
 }
 
 func (h *heap) up(i int) {
 	c := h.list[i]
 	for i > 0 {
 		parent := (i - 1) / 2
-		if h.list[parent].key[h.order] <= c.key[h.order] {
+		if h.list[parent].heapKey[h.order] <= c.heapKey[h.order] {
 			break
 		}
 		h.put(i, h.list[parent])
@@ -102,10 +102,10 @@ func (h *heap) down(i int) {
 		if child >= len(h.list) {
 			break
 		}
-		if child+1 < len(h.list) && h.list[child+1].key[h.order] < h.list[child].key[h.order] {
+		if child+1 < len(h.list) && h.list[child+1].heapKey[h.order] < h.list[child].heapKey[h.order] {
 			child++
 		}
-		if c.key[h.order] <= h.list[child].key[h.order] {
+		if c.heapKey[h.order] <= h.list[child].heapKey[h.order] {
 			break
 		}
 		h.put(i, h.list[child])

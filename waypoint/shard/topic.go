@@ -7,15 +7,15 @@ import (
 
 // topic is what is kept in memory of a topic.
 type topic struct {
-	id      uint64
-	view    View
-	head    Position
-	tail    Position
-	holes   spans     // beyond tail, all with cause zero
-	large   partsList // messages that are on disk and go on in parts
-	cursors []*cursor // by sub
-	since   uint64    // the seq after which the first of them began
-	heaps   [byAge]heap
+	id         uint64
+	view       View
+	head       Position
+	trimmed    Position
+	holes      spans     // beyond tail, all with cause zero
+	tails      partsList // messages that are on disk and go on in parts
+	cursors    []*cursor // by sub
+	firstStart uint64    // the seq after which the first of them began
+	heaps      [byAge]heap
 
 	producers map[Digest]*producer // who name their messages; nil: nobody has
 
@@ -29,13 +29,13 @@ type topic struct {
 	rousedBy int64  // 0: none
 	expiring uint64 // no message beyond it expires
 
-	tailChanged bool
-	holesBefore spans // as they are stored, while touched
-	holesDirty  bool
+	trimmedDirty bool
+	holesBefore  spans // as they are stored, while touched
+	holesDirty   bool
 }
 
 func newTopic(id uint64, view View, begin Position) *topic {
-	t := &topic{id: id, view: view, head: begin, tail: begin}
+	t := &topic{id: id, view: view, head: begin, trimmed: begin}
 	for o := range t.heaps {
 		t.heaps[o].order = order(o)
 	}
@@ -43,8 +43,8 @@ func newTopic(id uint64, view View, begin Position) *topic {
 }
 
 func (t *topic) addCursor(c *cursor) {
-	if len(t.cursors) == 0 || c.start.Seq < t.since {
-		t.since = c.start.Seq
+	if len(t.cursors) == 0 || c.start.Seq < t.firstStart {
+		t.firstStart = c.start.Seq
 	}
 	i, _ := t.find(c.sub)
 	t.cursors = slices.Insert(t.cursors, i, c)
@@ -55,23 +55,23 @@ func (t *topic) removeCursor(c *cursor) {
 	if i, ok := t.find(c.sub); ok {
 		t.cursors = slices.Delete(t.cursors, i, i+1)
 	}
-	if c.start.Seq == t.since {
-		t.findSince()
+	if c.start.Seq == t.firstStart {
+		t.updateFirstStart()
 	}
 	for o := range t.heaps {
 		t.heaps[o].remove(c)
 	}
 }
 
-// findSince finds since anew, when one is gone that began there.
-func (t *topic) findSince() {
+// updateFirstStart finds since anew, when one is gone that began there.
+func (t *topic) updateFirstStart() {
 	first := ^uint64(0)
 	for _, c := range t.cursors {
-		if first = min(first, c.start.Seq); first == t.since {
+		if first = min(first, c.start.Seq); first == t.firstStart {
 			return
 		}
 	}
-	t.since = first
+	t.firstStart = first
 }
 
 func (t *topic) find(sub uint64) (int, bool) {
@@ -91,7 +91,7 @@ func (t *topic) rank(c *cursor) {
 
 // threshold: a cursor that is done with done of the topic's total is over its limit when the total is above done + limit.
 func (t *topic) threshold(c *cursor, o order, limit, done uint64) {
-	if limit == 0 || c.cut.cause != 0 {
+	if limit == 0 || c.suspension.cause != 0 {
 		t.heaps[o].remove(c)
 		return
 	}
@@ -111,11 +111,11 @@ func (t *topic) floor() Position {
 	return t.head
 }
 
-// kept is what is on disk.
-func (t *topic) kept() Totals { return t.head.Totals.Sub(t.tail.Totals).Sub(t.holes.totals()) }
+// stored is what is on disk.
+func (t *topic) stored() Totals { return t.head.Totals.Sub(t.trimmed.Totals).Sub(t.holes.totals()) }
 
 func (t *topic) record() TopicRecord {
-	return TopicRecord{Address: t.view.Address, Selector: t.view.Selector, TailSeq: t.tail.Seq, Tail: t.tail.Totals}
+	return TopicRecord{Address: t.view.Address, Selector: t.view.Selector, TailSeq: t.trimmed.Seq, Tail: t.trimmed.Totals}
 }
 
 // touchHoles remembers the holes as they are stored, before the first change by a command.

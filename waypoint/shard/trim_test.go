@@ -11,7 +11,7 @@ import (
 // stored lists the seqs of a topic's messages on disk.
 func (r *replica) stored(view View) []uint64 {
 	r.t.Helper()
-	topic, _ := r.Find(view)
+	topic, _ := r.FindTopic(view)
 	w, err := r.Messages(topic.ID, 0)
 	if err != nil {
 		r.t.Fatal(err)
@@ -28,7 +28,7 @@ func (r *replica) stored(view View) []uint64 {
 
 func (r *replica) topic(address string) Topic {
 	r.t.Helper()
-	topic, ok := r.Find(All(address))
+	topic, ok := r.FindTopic(Unfiltered(address))
 	if !ok {
 		r.t.Fatalf("no topic %s", address)
 	}
@@ -50,40 +50,40 @@ func seqs(ranges ...Range) []uint64 {
 
 func TestTrimAtTheFront(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
 	r.start(2, "a", Limits{})
-	m := r.publish(lane, "a", 1, 2, 3, 4, 5)
+	m := r.publish(stream, "a", 1, 2, 3, 4, 5)
 	if _, ok := r.TrimmableFront(1); ok || len(r.Trimmable(1)) != 0 {
 		t.Error("something may be trimmed that nobody has confirmed")
 	}
 	r.confirm(1, over(m[0], m[3]))
 	r.confirm(2, over(m[0], m[1]))
 	front, ok := r.TrimmableFront(1)
-	if !ok || front.Before != m[0].Before || front.At != m[1].At {
+	if !ok || front.Before != m[0].Before || front.After != m[1].After {
 		t.Errorf("trimmable %+v %v", front, ok)
 	}
 	// More than may be: only what nobody needs goes.
 	if got := r.trim("a", over(m[0], m[4])); got != front.Totals() {
 		t.Errorf("trimmed %v, want %v", got, front.Totals())
 	}
-	if got := r.stored(All("a")); !slices.Equal(got, seqs(m[2:]...)) {
+	if got := r.stored(Unfiltered("a")); !slices.Equal(got, seqs(m[2:]...)) {
 		t.Errorf("stored %v, want %v", got, seqs(m[2:]...))
 	}
-	if topic := r.topic("a"); topic.Tail.Totals != m[1].At || topic.Kept.Messages != 3 || topic.Floor.Totals != m[1].At {
+	if topic := r.topic("a"); topic.Trimmed.Totals != m[1].After || topic.Stored.Messages != 3 || topic.Floor.Totals != m[1].After {
 		t.Errorf("topic %+v", topic)
 	}
 	r.sameAfterRestore()
 	r.confirm(2, over(m[2], m[4]))
 	r.confirm(1, m[4])
 	r.trim("a", over(m[0], m[4]))
-	if topic := r.topic("a"); topic.Kept != totals(0, 0) || topic.Tail != topic.Head || topic.Head.Totals.Messages != 5 {
+	if topic := r.topic("a"); topic.Stored != totals(0, 0) || topic.Trimmed != topic.Head || topic.Head.Totals.Messages != 5 {
 		t.Errorf("topic %+v", topic)
 	}
 	// With nothing left on disk the topic still knows where it ends.
 	r.sameAfterRestore()
-	m = append(m, r.publish(lane, "a", 6)...)
-	if m[5].Before != m[4].At {
+	m = append(m, r.publish(stream, "a", 6)...)
+	if m[5].Before != m[4].After {
 		t.Errorf("totals begin again: %+v", m[5])
 	}
 	r.sameAfterRestore()
@@ -91,18 +91,18 @@ func TestTrimAtTheFront(t *testing.T) {
 
 func TestTrimInsideLeavesAHole(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
 	r.start(2, "a", Limits{})
 	r.start(3, "b", Limits{})
 	var m []Range
 	for range 8 {
-		m = append(m, r.publish(lane, "a", 10)...)
-		r.publish(lane, "b", 1)
+		m = append(m, r.publish(stream, "a", 10)...)
+		r.publish(stream, "b", 1)
 	}
 	r.confirm(1, over(m[1], m[4])) // 0 and 5.. are stuck
 	r.confirm(2, over(m[2], m[6]), m[0])
-	if got := r.Trimmable(1); len(got) != 1 || got[0].Before != m[2].Before || got[0].At != m[4].At {
+	if got := r.Trimmable(1); len(got) != 1 || got[0].Before != m[2].Before || got[0].After != m[4].After {
 		t.Errorf("trimmable %+v", got)
 	}
 	if got := r.trim("a", over(m[0], m[7])); got.Messages != 3 {
@@ -113,10 +113,10 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 	}
 	check := func(kept ...Range) {
 		t.Helper()
-		if got := r.stored(All("a")); !slices.Equal(got, seqs(kept...)) {
+		if got := r.stored(Unfiltered("a")); !slices.Equal(got, seqs(kept...)) {
 			t.Errorf("stored %v, want %v", got, seqs(kept...))
 		}
-		if topic := r.topic("a"); topic.Kept.Messages != uint64(len(kept)) {
+		if topic := r.topic("a"); topic.Stored.Messages != uint64(len(kept)) {
 			t.Errorf("topic %+v, want %d messages kept", topic, len(kept))
 		}
 		r.sameAfterRestore()
@@ -134,11 +134,11 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 				t.Errorf("totals inside the hole, at message %d: %v %v", i, got, err)
 			}
 		default:
-			if err != nil || got != x.At {
-				t.Errorf("totals at message %d: %v %v, want %v", i, got, err, x.At)
+			if err != nil || got != x.After {
+				t.Errorf("totals at message %d: %v %v, want %v", i, got, err, x.After)
 			}
-			if got, err := r.TotalsAt(1, x.From+1); err != nil || got != x.At { // a message of b
-				t.Errorf("totals behind message %d: %v %v, want %v", i, got, err, x.At)
+			if got, err := r.TotalsAt(1, x.From+1); err != nil || got != x.After { // a message of b
+				t.Errorf("totals behind message %d: %v %v, want %v", i, got, err, x.After)
 			}
 		}
 	}
@@ -149,7 +149,7 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 		t.Errorf("trimmed %v", got)
 	}
 	check(m[0], m[1], m[6], m[7])
-	if n := len(r.topics[All("a")].holes); n != 1 {
+	if n := len(r.topics[Unfiltered("a")].holes); n != 1 {
 		t.Errorf("%d holes, want 1", n)
 	}
 	r.confirm(1, m[0])
@@ -158,8 +158,8 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 		t.Errorf("trimmed %v, want the 2 that were on disk", got)
 	}
 	check(m[6], m[7])
-	if topic := r.topic("a"); len(r.topics[All("a")].holes) != 0 || topic.Tail.Totals != m[5].At {
-		t.Errorf("topic %+v, holes %v", topic, r.topics[All("a")].holes)
+	if topic := r.topic("a"); len(r.topics[Unfiltered("a")].holes) != 0 || topic.Trimmed.Totals != m[5].After {
+		t.Errorf("topic %+v, holes %v", topic, r.topics[Unfiltered("a")].holes)
 	}
 	if _, err := r.TotalsAt(1, m[2].From); !errors.Is(err, storage.ErrNotFound) {
 		t.Errorf("totals below the tail: %v", err)
@@ -168,20 +168,20 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 
 func TestAHoleAtTheEnd(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	m := r.publish(lane, "a", 1, 2, 3)
+	m := r.publish(stream, "a", 1, 2, 3)
 	r.confirm(1, over(m[1], m[2]))
 	r.trim("a", over(m[0], m[2]))
-	if topic := r.topic("a"); topic.Head.Totals != m[2].At || topic.Kept.Messages != 1 {
+	if topic := r.topic("a"); topic.Head.Totals != m[2].After || topic.Stored.Messages != 1 {
 		t.Errorf("topic %+v", topic)
 	}
 	r.sameAfterRestore()
-	if got, err := r.TotalsAt(1, m[2].From); err != nil || got != m[2].At {
+	if got, err := r.TotalsAt(1, m[2].From); err != nil || got != m[2].After {
 		t.Errorf("totals at the end: %v %v", got, err)
 	}
-	next := r.publish(lane, "a", 4)
-	if next[0].Before != m[2].At {
+	next := r.publish(stream, "a", 4)
+	if next[0].Before != m[2].After {
 		t.Errorf("totals after the hole: %+v", next[0])
 	}
 	r.sameAfterRestore()
@@ -189,18 +189,18 @@ func TestAHoleAtTheEnd(t *testing.T) {
 
 func TestTrimsThatCantBeRightAreLeftOut(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	m := r.publish(lane, "a", 10, 10, 10, 10)
+	m := r.publish(stream, "a", 10, 10, 10, 10)
 	r.confirm(1, over(m[1], m[2]))
 	before := r.memory()
 	for name, x := range map[string]Range{
-		"backwards":       {From: m[2].From, Through: m[1].From, Before: m[1].Before, At: m[2].At},
-		"negative":        {From: m[1].From, Through: m[2].From, Before: m[2].At, At: m[1].Before},
-		"beyond the head": {From: m[1].From, Through: m[3].From + 1, Before: m[1].Before, At: m[2].At},
-		"more than there": {From: m[1].From, Through: m[2].From, Before: m[1].Before, At: totals(9, 9000)},
-		"wrong inside":    {From: m[1].From, Through: m[2].From, Before: m[1].Before, At: totals(m[2].At.Messages, m[1].At.Bytes)},
-		"ends early":      {From: m[1].From, Through: m[3].From, Before: m[1].Before, At: m[1].At},
+		"backwards":       {From: m[2].From, Through: m[1].From, Before: m[1].Before, After: m[2].After},
+		"negative":        {From: m[1].From, Through: m[2].From, Before: m[2].After, After: m[1].Before},
+		"beyond the head": {From: m[1].From, Through: m[3].From + 1, Before: m[1].Before, After: m[2].After},
+		"more than there": {From: m[1].From, Through: m[2].From, Before: m[1].Before, After: totals(9, 9000)},
+		"wrong inside":    {From: m[1].From, Through: m[2].From, Before: m[1].Before, After: totals(m[2].After.Messages, m[1].After.Bytes)},
+		"ends early":      {From: m[1].From, Through: m[3].From, Before: m[1].Before, After: m[1].After},
 	} {
 		if result := r.do(Command{Trim: []Trim{{Topic: 1, Range: x}}}); len(result.Faults) != 1 {
 			t.Errorf("%s: faults %v, want one", name, result.Faults)
@@ -214,9 +214,9 @@ func TestTrimsThatCantBeRightAreLeftOut(t *testing.T) {
 
 func TestAWalkSeesWhatWasThereAtItsStart(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lane := r.lane()
+	stream := r.lane()
 	r.start(1, "a", Limits{})
-	m := r.publish(lane, "a", 1, 1, 1, 1)
+	m := r.publish(stream, "a", 1, 1, 1, 1)
 	w, err := r.Pending(1, m[1].From)
 	if err != nil {
 		t.Fatal(err)
@@ -224,7 +224,7 @@ func TestAWalkSeesWhatWasThereAtItsStart(t *testing.T) {
 	defer w.Close()
 	r.confirm(1, over(m[0], m[3]))
 	r.trim("a", over(m[0], m[3]))
-	r.publish(lane, "a", 1)
+	r.publish(stream, "a", 1)
 	for _, x := range m[1:] {
 		if !w.Next() || w.Message().Range() != x {
 			t.Fatalf("message %+v, want %+v", w.Message(), x)

@@ -1,100 +1,100 @@
 package shard
 
-// turn is the application of one command: where it writes, what it has changed in memory and must still write, and what
+// applyContext is the application of one command: where it writes, what it has changed in memory and must still write, and what
 // it tells. Records are written once, at its end, however often a command changes them.
-type turn struct {
+type applyContext struct {
 	m      *Machine
 	batch  batch
 	result *Result
 
-	header  HeaderRecord  // as it was
-	cursors []*cursor     // changed
-	topics  []*topic      // changed
-	lanes   []*lane       // changed
-	kept    []keptMessage // by seq
-	keepers []keeper      // of the publish that is applied
+	header  HeaderRecord     // as it was
+	cursors []*cursor        // changed
+	topics  []*topic         // changed
+	streams []*publishStream // changed
+	stored  []storedMessage  // by seq
+	targets []target         // of the publish that is applied
 
 	// memory that is used again
 	key, upper, value []byte
-	pieces, cut       []Range
+	pieces, spare     []Range
 }
 
 // maxFaults bounds what a Result lists: one is enough to know that something is wrong.
 const maxFaults = 16
 
-func (t *turn) begin(m *Machine, b batch, result *Result) {
+func (t *applyContext) begin(m *Machine, b batch, result *Result) {
 	t.m, t.batch, t.result, t.header = m, b, result, m.header
 }
 
-func (t *turn) run(c *Command) {
-	for i := range c.LaneOpen {
-		t.openLane(i, &c.LaneOpen[i])
+func (t *applyContext) run(c *Command) {
+	for i := range c.OpenStream {
+		t.openStream(i, &c.OpenStream[i])
 	}
-	for _, id := range c.LaneForget {
-		t.forgetLane(id)
+	for _, id := range c.DeleteStream {
+		t.deleteStream(id)
 	}
-	for i := range c.Start {
-		t.start(i, &c.Start[i])
+	for i := range c.CreateCursor {
+		t.createCursor(i, &c.CreateCursor[i])
 	}
 	for _, sub := range c.Share {
 		t.share(sub)
 	}
-	for _, sub := range c.End {
-		t.endCursor(sub)
+	for _, sub := range c.DeleteCursor {
+		t.deleteCursor(sub)
 	}
-	for i := range c.Limits {
-		t.limits(&c.Limits[i])
+	for i := range c.SetLimits {
+		t.setLimits(&c.SetLimits[i])
 	}
 	for i := range c.Attach {
 		t.attach(&c.Attach[i])
 	}
-	for i := range c.Leave {
-		t.leave(&c.Leave[i])
+	for i := range c.Detach {
+		t.detach(&c.Detach[i])
 	}
-	for i := range c.Join {
-		t.join(&c.Join[i])
+	for i := range c.JoinShared {
+		t.joinShared(&c.JoinShared[i])
 	}
-	for i := range c.Quit {
-		t.quit(&c.Quit[i])
+	for i := range c.LeaveShared {
+		t.leaveShared(&c.LeaveShared[i])
 	}
 	for i := range c.AckRefusals {
 		t.ackRefusals(&c.AckRefusals[i])
 	}
-	for i := range c.Confirm {
-		t.settle("Confirm", i, c.Confirm[i].Sub, c.Confirm[i].Ranges, 0)
+	for i := range c.Ack {
+		t.settle("Confirm", i, c.Ack[i].Sub, c.Ack[i].Ranges, 0)
 	}
-	for i := range c.Fail {
-		t.fail(&c.Fail[i])
+	for i := range c.FailDelivery {
+		t.failDelivery(&c.FailDelivery[i])
 	}
 	for i := range c.Interrupt {
 		t.interrupt(&c.Interrupt[i])
 	}
-	for i := range c.Note {
-		t.note(&c.Note[i])
+	for i := range c.Annotate {
+		t.annotate(&c.Annotate[i])
 	}
 	for i := range c.Rejected {
 		t.settle("Rejected", i, c.Rejected[i].Sub, c.Rejected[i].Ranges, CauseRejected)
 	}
-	for i := range c.GiveUp {
-		t.giveUp("GiveUp", i, &c.GiveUp[i])
+	for i := range c.Drop {
+		t.drop("GiveUp", i, &c.Drop[i])
 	}
-	for i := range c.Heard {
-		t.heard(&c.Heard[i])
+	for i := range c.AckGap {
+		t.ackGap(&c.AckGap[i])
 	}
-	for i, sub := range c.Resume {
-		t.resume(i, sub)
+	for i, sub := range c.ResumeCursor {
+		t.resumeCursor(i, sub)
 	}
-	for i := range c.Mark {
-		t.mark(c.Mark[i].Sub, c.Mark[i].Mark)
+	for i := range c.RaiseHighWaterMark {
+		t.raiseHighWaterMark(c.RaiseHighWaterMark[i].Sub, c.RaiseHighWaterMark[i].HighWaterMark)
 	}
 	for i := range c.Trim {
 		t.trim(i, &c.Trim[i])
 	}
-	for i := range c.DropUpload {
-		t.dropUpload(&c.DropUpload[i])
+	for i := range c.AbortUpload {
+		t.abortUpload(&c.AbortUpload[i])
 	}
-	for _, number := range c.Forget {
-		t.forget(t.m.pages[number])
+	for _, number := range c.DeleteDedupPage {
+		t.deletePage(t.m.pages[number])
 	}
 	if len(c.Publish) > 0 {
 		t.result.Publish = make([]PublishResult, len(c.Publish))
@@ -105,14 +105,14 @@ func (t *turn) run(c *Command) {
 	for i := range c.Evict {
 		t.evict(i, &c.Evict[i])
 	}
-	for i := range c.Cut {
-		t.cutOff(i, &c.Cut[i])
+	for i := range c.SuspendCursor {
+		t.suspendCursor(i, &c.SuspendCursor[i])
 	}
 	for i := range c.Part {
-		t.part(&c.Part[i])
+		t.appendPart(&c.Part[i])
 	}
-	for i := range c.Stand {
-		t.stand(&c.Stand[i])
+	for i := range c.SetStatus {
+		t.setStatus(&c.SetStatus[i])
 	}
 	for i := range c.Rename {
 		t.rename(&c.Rename[i])
@@ -120,7 +120,7 @@ func (t *turn) run(c *Command) {
 }
 
 // end writes what was changed.
-func (t *turn) end() {
+func (t *applyContext) end() {
 	for i, c := range t.cursors {
 		t.writeCursor(c)
 		t.cursors[i] = nil
@@ -129,44 +129,44 @@ func (t *turn) end() {
 		t.writeTopic(topic)
 		t.topics[i] = nil
 	}
-	for i, l := range t.lanes {
-		t.writeLane(l)
-		t.lanes[i] = nil
+	for i, l := range t.streams {
+		t.writeStream(l)
+		t.streams[i] = nil
 	}
-	clear(t.kept)
-	clear(t.keepers)
-	t.cursors, t.topics, t.lanes, t.kept = t.cursors[:0], t.topics[:0], t.lanes[:0], t.kept[:0]
+	clear(t.stored)
+	clear(t.targets)
+	t.cursors, t.topics, t.streams, t.stored = t.cursors[:0], t.topics[:0], t.streams[:0], t.stored[:0]
 	if t.m.header != t.header {
 		t.m.header.Time = t.m.time
 		t.value = t.m.header.Append(t.value[:0])
-		t.set(t.value, KeyHeader)
+		t.set(t.value, keyHeader)
 	}
 	t.batch, t.result = nil, nil
 }
 
-func (t *turn) set(value []byte, kind KeyKind, numbers ...uint64) {
+func (t *applyContext) set(value []byte, kind KeyKind, numbers ...uint64) {
 	t.key = AppendKey(t.key[:0], kind, numbers...)
 	t.batch.Set(t.key, value)
 }
 
-func (t *turn) delete(kind KeyKind, numbers ...uint64) {
+func (t *applyContext) delete(kind KeyKind, numbers ...uint64) {
 	t.key = AppendKey(t.key[:0], kind, numbers...)
 	t.batch.Delete(t.key)
 }
 
 // deleteAll deletes all keys that begin with kind and first.
-func (t *turn) deleteAll(kind KeyKind, first uint64) {
+func (t *applyContext) deleteAll(kind KeyKind, first uint64) {
 	t.key = AppendKey(t.key[:0], kind, first)
 	t.upper = AppendKeyAfter(t.upper[:0], kind, first)
 	t.batch.DeleteRange(t.key, t.upper)
 }
 
-func (t *turn) fault(part string, item int, sub uint64, reason string) {
+func (t *applyContext) fault(part string, item int, sub uint64, reason string) {
 	if len(t.result.Faults) == 0 {
 		t.m.config.Logger.Error("part of a command left out", "index", t.result.Index, "part", part, "item", item,
 			"subscription", sub, "reason", reason)
 	}
 	if len(t.result.Faults) < maxFaults {
-		t.result.Faults = append(t.result.Faults, Fault{Part: part, Item: item, Sub: sub, Reason: reason})
+		t.result.Faults = append(t.result.Faults, Fault{Op: part, Item: item, Sub: sub, Reason: reason})
 	}
 }

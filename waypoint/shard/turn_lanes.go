@@ -1,69 +1,69 @@
 package shard
 
 // openLane: a router that did not hear of its lane asks again and gets the same one.
-func (t *turn) openLane(i int, x *LaneOpen) {
+func (t *applyContext) openStream(i int, x *OpenStream) {
 	m := t.m
-	owner := laneOwner{x.Router, x.Boot}
-	l := m.owners[owner]
+	owner := streamOwner{x.Router, x.Incarnation}
+	l := m.streamsByOwner[owner]
 	switch {
 	case x.Router == "":
 		t.fault("LaneOpen", i, 0, "a router has no name")
-		t.result.Lanes = append(t.result.Lanes, Lane{})
+		t.result.Streams = append(t.result.Streams, PublishStream{})
 		return
 	case l == nil:
 		m.header.LastLane++
-		l = &lane{id: m.header.LastLane, owner: owner}
-		m.lanes[l.id] = l
-		m.owners[owner] = l
+		l = &publishStream{id: m.header.LastLane, owner: owner}
+		m.streams[l.id] = l
+		m.streamsByOwner[owner] = l
 	}
-	t.touchLane(l)
-	t.result.Lanes = append(t.result.Lanes, l.describe())
+	t.touchStream(l)
+	t.result.Streams = append(t.result.Streams, l.describe())
 }
 
-func (t *turn) forgetLane(id uint64) {
+func (t *applyContext) deleteStream(id uint64) {
 	m := t.m
-	l := m.lanes[id]
+	l := m.streams[id]
 	if l == nil {
 		return
 	}
-	delete(m.lanes, id)
-	delete(m.owners, l.owner)
-	t.delete(KeyLane, id)
+	delete(m.streams, id)
+	delete(m.streamsByOwner, l.owner)
+	t.delete(keyStream, id)
 	if len(l.refused) > 0 {
-		t.deleteAll(KeyRefusal, id)
+		t.deleteAll(keyRefusal, id)
 	}
-	t.forgetUploads(l)
+	t.deleteUploads(l)
 }
 
-func (t *turn) ackRefusals(x *AckRefusals) {
-	l := t.m.lanes[x.Lane]
+func (t *applyContext) ackRefusals(x *AckRefusals) {
+	l := t.m.streams[x.Stream]
 	if l == nil {
 		return
 	}
-	t.touchLane(l)
-	l.acknowledge(x.Through, func(n uint64) { t.delete(KeyRefusal, x.Lane, n) })
+	t.touchStream(l)
+	l.acknowledge(x.Through, func(n uint64) { t.delete(keyRefusal, x.Stream, n) })
 }
 
 // publish takes a publish whose number is its lane's next one. Any other is left out, so that one that was proposed twice is
 // in once.
-func (t *turn) publish(p *Publish) PublishResult {
-	l := t.m.lanes[p.Lane]
+func (t *applyContext) publish(p *Publish) PublishResult {
+	l := t.m.streams[p.Stream]
 	if l == nil {
-		return PublishResult{Status: StatusNoLane}
+		return PublishResult{Status: StatusUnknownStream}
 	}
-	t.touchLane(l)
+	t.touchStream(l)
 	switch {
-	case p.N <= l.last:
+	case p.Number <= l.last:
 		return PublishResult{Status: StatusRepeated}
-	case p.N != l.last+1:
-		return PublishResult{Status: StatusJumped}
+	case p.Number != l.last+1:
+		return PublishResult{Status: StatusOutOfOrder}
 	}
-	l.last = p.N
+	l.last = p.Number
 	parts := t.takeUpload(l, p.Upload)
-	whole := parts.Bytes == p.Rest
-	keeps := p.Verdict == Keep || p.Verdict == Selected
+	whole := parts.Bytes == p.TailSize
+	keeps := p.Decision == DecisionStore || p.Decision == DecisionStoreSelected
 	if keeps && whole {
-		if out, kept := t.keep(p, parts); kept {
+		if out, kept := t.store(p, parts); kept {
 			return out
 		}
 	}
@@ -71,62 +71,62 @@ func (t *turn) publish(p *Publish) PublishResult {
 		t.deleteParts(parts.ID)
 	}
 	switch {
-	case p.Verdict == Refuse:
-		return t.refuse(l, p.N, *p.refusal())
-	case p.Verdict == Known && t.m.knows(p.Address, p.Key):
-		return PublishResult{Status: StatusKnown}
-	case p.Verdict == Void, p.Verdict == Known, keeps && !whole:
-		return t.refuse(l, p.N, Refusal{Reason: ReasonVoid})
+	case p.Decision == DecisionRefuse:
+		return t.refuse(l, p.Number, *p.refusal())
+	case p.Decision == DecisionDuplicate && t.m.isDuplicate(p.Address, p.Key):
+		return PublishResult{Status: StatusDuplicate}
+	case p.Decision == DecisionVoid, p.Decision == DecisionDuplicate, keeps && !whole:
+		return t.refuse(l, p.Number, Refusal{Reason: ReasonVoid})
 	}
-	return PublishResult{Status: StatusNoView}
+	return PublishResult{Status: StatusNoSubscribers}
 }
 
-func (t *turn) refuse(l *lane, n uint64, r Refusal) PublishResult {
-	l.refused = append(l.refused, Refused{N: n, Refusal: r})
+func (t *applyContext) refuse(l *publishStream, n uint64, r Refusal) PublishResult {
+	l.refused = append(l.refused, Refused{Number: n, Refusal: r})
 	t.value = r.AppendRecord(t.value[:0])
-	t.set(t.value, KeyRefusal, l.id, n)
+	t.set(t.value, keyRefusal, l.id, n)
 	return PublishResult{Status: StatusRefused}
 }
 
-// keepIn writes the message and nothing else: no cursor, however many there are. parts are what follows its payload.
-func (t *turn) keepIn(k keeper, p *Publish, payload []byte, parts PartsRecord) {
+// storeIn writes the message and nothing else: no cursor, however many there are. parts are what follows its payload.
+func (t *applyContext) storeIn(k target, p *Publish, payload []byte, parts PartsRecord) {
 	m, topic := t.m, k.topic
 	m.header.LastSeq++
 	topic.head = Position{Seq: m.header.LastSeq, Totals: topic.head.Totals.Add(p.Size())}
-	record := MessageRecord{Time: m.time, At: topic.head.Totals, TTL: p.Life.TTL, Until: p.Life.Until,
+	record := MessageRecord{Time: m.time, At: topic.head.Totals, TTL: p.Expiry.TTL, Until: p.Expiry.Until,
 		Parts: parts, Payload: payload}
 	t.value = record.Append(t.value[:0])
-	t.set(t.value, KeyMessage, topic.id, topic.head.Seq)
+	t.set(t.value, keyMessage, topic.id, topic.head.Seq)
 	if parts.ID != 0 {
-		t.keepLarge(topic, parts)
+		t.recordTail(topic, parts)
 	}
 	if p.Key != nil {
-		t.remember(topic, p.Key, k.page)
+		t.recordDedupKey(topic, p.Key, k.page)
 	}
-	t.kept = append(t.kept, keptMessage{topic: topic, at: topic.head})
+	t.stored = append(t.stored, storedMessage{topic: topic, at: topic.head})
 	if len(topic.parked) > 0 {
 		m.wake(topic)
 	}
-	if p.Life != (Life{}) {
-		m.rouse(topic, p.Life.Expires(m.time, m.timeline))
+	if p.Expiry != (Expiry{}) {
+		m.rouse(topic, p.Expiry.Deadline(m.time, m.timeline))
 	}
 }
 
 // touchLane: whatever comes in of a lane says that its router lives.
-func (t *turn) touchLane(l *lane) {
-	l.active = t.m.time
+func (t *applyContext) touchStream(l *publishStream) {
+	l.lastActive = t.m.time
 	if !l.dirty {
 		l.dirty = true
-		t.lanes = append(t.lanes, l)
+		t.streams = append(t.streams, l)
 	}
 }
 
-func (t *turn) writeLane(l *lane) {
+func (t *applyContext) writeStream(l *publishStream) {
 	l.dirty = false
-	if t.m.lanes[l.id] != l {
+	if t.m.streams[l.id] != l {
 		return
 	}
 	record := l.record()
 	t.value = record.Append(t.value[:0])
-	t.set(t.value, KeyLane, l.id)
+	t.set(t.value, keyStream, l.id)
 }

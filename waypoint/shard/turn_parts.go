@@ -2,78 +2,78 @@ package shard
 
 import "slices"
 
-// part keeps a part that is its upload's next one. Any other is left out: what the upload has then says where to go on.
-func (t *turn) part(p *Part) {
-	l := t.m.lanes[p.Lane]
+// appendPart keeps a part that is its upload's next one. Any other is left out: what the upload has then says where to go on.
+func (t *applyContext) appendPart(p *Part) {
+	l := t.m.streams[p.Stream]
 	if l == nil || p.Upload == 0 || len(p.Payload) == 0 {
 		return
 	}
-	t.touchLane(l)
+	t.touchStream(l)
 	i, found := l.uploads.find(p.Upload)
 	switch {
 	case found && p.Offset != l.uploads[i].Bytes, !found && p.Offset != 0:
 		return
 	case !found:
 		t.m.header.LastSeq++
-		l.uploads = slices.Insert(l.uploads, i, inParts{p.Upload, PartsRecord{ID: t.m.header.LastSeq}})
+		l.uploads = slices.Insert(l.uploads, i, partsEntry{p.Upload, PartsRecord{ID: t.m.header.LastSeq}})
 	}
 	u := &l.uploads[i]
-	for payload := range slices.Chunk(p.Payload, recordBytes) {
+	for payload := range slices.Chunk(p.Payload, maxPartRecordBytes) {
 		t.value = AppendPart(t.value[:0], payload)
 		t.set(t.value, KeyPart, u.ID, u.Bytes)
 		u.Bytes += uint64(len(payload))
 	}
 	t.value = u.Append(t.value[:0])
-	t.set(t.value, KeyUpload, l.id, u.number)
+	t.set(t.value, keyUpload, l.id, u.number)
 }
 
-func (t *turn) dropUpload(x *DropUpload) {
-	l := t.m.lanes[x.Lane]
+func (t *applyContext) abortUpload(x *AbortUpload) {
+	l := t.m.streams[x.Stream]
 	if l == nil {
 		return
 	}
-	t.touchLane(l)
+	t.touchStream(l)
 	if parts := t.takeUpload(l, x.Upload); parts.ID != 0 {
 		t.deleteParts(parts.ID)
 	}
 }
 
 // takeUpload ends an upload, if there is one. Its parts are whoever's gets their id.
-func (t *turn) takeUpload(l *lane, number uint64) (parts PartsRecord) {
+func (t *applyContext) takeUpload(l *publishStream, number uint64) (parts PartsRecord) {
 	if i, found := l.uploads.find(number); found {
 		parts = l.uploads[i].PartsRecord
 		l.uploads = slices.Delete(l.uploads, i, i+1)
-		t.delete(KeyUpload, l.id, number)
+		t.delete(keyUpload, l.id, number)
 	}
 	return parts
 }
 
-func (t *turn) deleteParts(id uint64) { t.deleteAll(KeyPart, id) }
+func (t *applyContext) deleteParts(id uint64) { t.deleteAll(KeyPart, id) }
 
-// forgetUploads deletes all uploads of a lane.
-func (t *turn) forgetUploads(l *lane) {
+// deleteUploads deletes all uploads of a lane.
+func (t *applyContext) deleteUploads(l *publishStream) {
 	for _, u := range l.uploads {
 		t.deleteParts(u.ID)
 	}
 	if len(l.uploads) > 0 {
-		t.deleteAll(KeyUpload, l.id)
+		t.deleteAll(keyUpload, l.id)
 	}
 }
 
-// keepLarge notes that the topic's last message goes on in parts.
-func (t *turn) keepLarge(topic *topic, parts PartsRecord) {
-	topic.large = append(topic.large, inParts{topic.head.Seq, parts})
+// recordTail notes that the topic's last message goes on in parts.
+func (t *applyContext) recordTail(topic *topic, parts PartsRecord) {
+	topic.tails = append(topic.tails, partsEntry{topic.head.Seq, parts})
 	t.value = parts.Append(t.value[:0])
-	t.set(t.value, KeyLarge, topic.id, topic.head.Seq)
+	t.set(t.value, keyTail, topic.id, topic.head.Seq)
 }
 
-// deleteLarge deletes the parts of a topic's messages from one position through another.
-func (t *turn) deleteLarge(topic *topic, from, through uint64) {
-	first, _ := topic.large.find(from)
+// deleteTails deletes the parts of a topic's messages from one position through another.
+func (t *applyContext) deleteTails(topic *topic, from, through uint64) {
+	first, _ := topic.tails.find(from)
 	end := first
-	for ; end < len(topic.large) && topic.large[end].number <= through; end++ {
-		t.releaseParts(topic.large[end].ID)
-		t.delete(KeyLarge, topic.id, topic.large[end].number)
+	for ; end < len(topic.tails) && topic.tails[end].number <= through; end++ {
+		t.releaseParts(topic.tails[end].ID)
+		t.delete(keyTail, topic.id, topic.tails[end].number)
 	}
-	topic.large = slices.Delete(topic.large, first, end)
+	topic.tails = slices.Delete(topic.tails, first, end)
 }

@@ -4,56 +4,56 @@ import "slices"
 
 // trim deletes what no cursor needs of a range. At the topic's old end its tail moves; inside, a hole remains, so that
 // totals at positions behind it stay right.
-func (t *turn) trim(i int, x *Trim) {
-	topic := t.m.topicIDs[x.Topic]
+func (t *applyContext) trim(i int, x *Trim) {
+	topic := t.m.topicsByID[x.Topic]
 	if topic == nil {
 		return
 	}
 	r, ok := topic.clamp(x.Range)
 	if ok {
-		t.pieces, ok = topic.unneeded(r, t.pieces[:0], &t.cut)
+		t.pieces, ok = topic.unneeded(r, t.pieces[:0], &t.spare)
 	}
 	if !ok {
 		t.fault("Trim", i, 0, "a range's totals don't fit the topic")
 		return
 	}
 	for _, piece := range t.pieces {
-		t.cut, ok = topic.holes.rest(piece, t.cut[:0])
+		t.spare, ok = topic.holes.subtract(piece, t.spare[:0])
 		if !ok {
 			t.fault("Trim", i, 0, "a range's totals don't fit the topic's holes")
 			continue
 		}
-		for _, r := range t.cut {
+		for _, r := range t.spare {
 			t.deleteMessages(topic, r)
 		}
 	}
 }
 
-func (t *turn) deleteMessages(topic *topic, r Range) {
-	t.key = AppendKey(t.key[:0], KeyMessage, topic.id, r.From)
-	t.upper = AppendKeyAfter(t.upper[:0], KeyMessage, topic.id, r.Through)
+func (t *applyContext) deleteMessages(topic *topic, r Range) {
+	t.key = AppendKey(t.key[:0], keyMessage, topic.id, r.From)
+	t.upper = AppendKeyAfter(t.upper[:0], keyMessage, topic.id, r.Through)
 	t.batch.DeleteRange(t.key, t.upper)
-	t.deleteLarge(topic, r.From, r.Through)
+	t.deleteTails(topic, r.From, r.Through)
 	t.result.Trimmed = t.result.Trimmed.Add(r.Totals())
-	if !topic.tailChanged && !topic.holesDirty {
+	if !topic.trimmedDirty && !topic.holesDirty {
 		t.topics = append(t.topics, topic)
 	}
 	topic.remove(r)
 }
 
-func (t *turn) writeTopic(topic *topic) {
-	tailChanged, holesDirty := topic.tailChanged, topic.holesDirty
-	topic.tailChanged, topic.holesDirty = false, false
-	if t.m.topicIDs[topic.id] != topic {
+func (t *applyContext) writeTopic(topic *topic) {
+	tailChanged, holesDirty := topic.trimmedDirty, topic.holesDirty
+	topic.trimmedDirty, topic.holesDirty = false, false
+	if t.m.topicsByID[topic.id] != topic {
 		return // removed
 	}
 	if tailChanged {
 		record := topic.record()
 		t.value = record.Append(t.value[:0])
-		t.set(t.value, KeyTopic, topic.id)
+		t.set(t.value, keyTopic, topic.id)
 	}
 	if holesDirty {
-		t.writeSpans(KeyHole, topic.id, topic.holesBefore, topic.holes)
+		t.writeSpans(keyHole, topic.id, topic.holesBefore, topic.holes)
 	}
 }
 
@@ -61,22 +61,22 @@ func (t *turn) writeTopic(topic *topic) {
 // its totals can't be right.
 func (t *topic) clamp(r Range) (Range, bool) {
 	empty := Range{From: 1}
-	if r.At == r.Before {
+	if r.After == r.Before {
 		return empty, true
 	}
-	if r.At == t.head.Totals {
+	if r.After == t.head.Totals {
 		r.Through = t.head.Seq
 	}
-	if !t.head.behind(r.end()) {
+	if !t.head.follows(r.end()) {
 		return r, false
 	}
-	if r.Through <= t.tail.Seq {
+	if r.Through <= t.trimmed.Seq {
 		return empty, true
 	}
-	if r.From <= t.tail.Seq {
-		r.From, r.Before = t.tail.Seq+1, t.tail.Totals
+	if r.From <= t.trimmed.Seq {
+		r.From, r.Before = t.trimmed.Seq+1, t.trimmed.Totals
 	}
-	return r, r.begin().behind(t.tail) && r.end().behind(r.begin())
+	return r, r.begin().follows(t.trimmed) && r.end().follows(r.begin())
 }
 
 // unneeded appends to buf the parts of r, a range that clamp gave out, that every cursor has settled, in order. What lies up to the
@@ -89,7 +89,7 @@ func (t *topic) unneeded(r Range, buf []Range, spare *[]Range) ([]Range, bool) {
 	if r.Through <= t.floor().Seq {
 		// Any cursor will do to compare with that needs something; the heap's top is not the same on all replicas if several are equal.
 		i := slices.IndexFunc(t.cursors, func(c *cursor) bool { return !c.needsNothing() })
-		return buf, i < 0 || t.cursors[i].floor.behind(r.end())
+		return buf, i < 0 || t.cursors[i].floor.follows(r.end())
 	}
 	other := *spare
 	for _, c := range t.cursors {
@@ -99,7 +99,7 @@ func (t *topic) unneeded(r Range, buf []Range, spare *[]Range) ([]Range, bool) {
 		other = other[:0]
 		for _, piece := range buf {
 			var ok bool
-			if other, ok = c.settledOf(piece, other); !ok {
+			if other, ok = c.appendSettled(piece, other); !ok {
 				return nil, false // which of the two lists is which no longer matters
 			}
 		}
@@ -112,36 +112,36 @@ func (t *topic) unneeded(r Range, buf []Range, spare *[]Range) ([]Range, bool) {
 	return buf, true
 }
 
-// settledOf appends to buf the parts of r that are settled, in order. False means that the totals can't be right.
-func (c *cursor) settledOf(r Range, buf []Range) ([]Range, bool) {
+// appendSettled appends to buf the parts of r that are settled, in order. False means that the totals can't be right.
+func (c *cursor) appendSettled(r Range, buf []Range) ([]Range, bool) {
 	if r.From <= c.floor.Seq {
 		part := r
 		if part.Through > c.floor.Seq {
-			part.Through, part.At = c.floor.Seq, c.floor.Totals
+			part.Through, part.After = c.floor.Seq, c.floor.Totals
 		}
-		if !c.floor.behind(part.begin()) || !r.end().behind(part.end()) {
+		if !c.floor.follows(part.begin()) || !r.end().follows(part.end()) {
 			return buf, false
 		}
 		buf = appendPiece(buf, part)
 	}
-	for i := c.ranges.after(r.From); i < len(c.ranges) && c.ranges[i].From <= r.Through; i++ {
+	for i := c.ranges.search(r.From); i < len(c.ranges) && c.ranges[i].From <= r.Through; i++ {
 		e := &c.ranges[i].Range
 		part := *e
 		if part.From < r.From {
 			part.From, part.Before = r.From, r.Before
 		}
 		if part.Through > r.Through {
-			part.Through, part.At = r.Through, r.At
+			part.Through, part.After = r.Through, r.After
 		}
 		// The part lies in both.
-		if !part.begin().behind(r.begin()) || !part.begin().behind(e.begin()) || !r.end().behind(part.end()) || !e.end().behind(part.end()) ||
-			!part.end().behind(part.begin()) {
+		if !part.begin().follows(r.begin()) || !part.begin().follows(e.begin()) || !r.end().follows(part.end()) || !e.end().follows(part.end()) ||
+			!part.end().follows(part.begin()) {
 			return buf, false
 		}
 		buf = appendPiece(buf, part)
 	}
-	if part := c.behindCut(r); part.At != part.Before {
-		if !part.begin().behind(r.begin()) || !r.end().behind(part.begin()) {
+	if part := c.afterSuspension(r); part.After != part.Before {
+		if !part.begin().follows(r.begin()) || !r.end().follows(part.begin()) {
 			return buf, false
 		}
 		buf = append(buf, part)
@@ -151,15 +151,15 @@ func (c *cursor) settledOf(r Range, buf []Range) ([]Range, bool) {
 
 // remove takes r, which is on disk as a whole, as deleted.
 func (t *topic) remove(r Range) {
-	if r.Before.Messages != t.tail.Totals.Messages {
+	if r.Before.Messages != t.trimmed.Totals.Messages {
 		t.touchHoles()
 		t.holes = t.holes.add(r, 0)
 		return
 	}
-	t.tailChanged = true
-	t.tail = Position{Seq: r.Through, Totals: r.At}
-	if len(t.holes) > 0 && t.holes[0].Before.Messages == r.At.Messages {
+	t.trimmedDirty = true
+	t.trimmed = Position{Seq: r.Through, Totals: r.After}
+	if len(t.holes) > 0 && t.holes[0].Before.Messages == r.After.Messages {
 		t.touchHoles()
-		t.holes, t.tail = t.holes.absorb(t.tail)
+		t.holes, t.trimmed = t.holes.absorb(t.trimmed)
 	}
 }

@@ -6,17 +6,17 @@ type View struct {
 	Selector string // "": all
 }
 
-// All is the view without a selector.
-func All(address string) View { return View{Address: address} }
+// Unfiltered is the view without a selector.
+func Unfiltered(address string) View { return View{Address: address} }
 
 // Topic describes a topic.
 type Topic struct {
 	ID uint64
 	View
 	Head    Position // its last message
-	Tail    Position // up to here everything is deleted
+	Trimmed Position // up to here everything is deleted
 	Floor   Position // the lowest floor of its cursors: up to here nobody needs anything
-	Kept    Totals   // what is on disk: beyond Tail, less what was deleted inside
+	Stored  Totals   // what is on disk: beyond Tail, less what was deleted inside
 	Cursors int
 }
 
@@ -25,40 +25,40 @@ type Cursor struct {
 	Sub   uint64
 	Topic uint64
 	View
-	Owner   string
-	Name    string
-	Limits  Limits
-	Gen     uint64
-	Shared  bool     // several links may have deliveries
-	Holders []Holder // who may hold deliveries
-	Mark    uint64   // positions up to here may have been handed out
+	Owner         string
+	Name          string
+	Limits        Limits
+	Gen           uint64
+	Shared        bool     // several links may have deliveries
+	Holders       []Holder // who may hold deliveries
+	HighWaterMark uint64   // positions up to here may have been handed out
 
-	Start     Position
-	Floor     Position // up to here all is confirmed or given up
-	Ranges    int      // above the floor
-	Backlog   Totals
-	Confirmed Totals
-	GivenUp   Totals         // sum of ByCause
-	ByCause   [Causes]Totals // given up
-	Gap       Gap
-	Standing  Standing
+	Start   Position
+	Floor   Position // up to here all is confirmed or given up
+	Ranges  int      // above the floor
+	Backlog Totals
+	Acked   Totals
+	Dropped Totals         // sum of ByCause
+	ByCause [Causes]Totals // given up
+	Gap     Gap
+	Status  SubscriptionStatus
 
-	Flow Flow
+	Throughput Throughput
 
 	LostSince int64 // when the first message was lost to a limit, elapsed milliseconds; 0: none was
 	// End is up to where the cursor holds what its topic has: its last message, or, with a cause in Cut, where it was cut off. What has come behind that
 	// is in GivenUp, and in no gap yet.
-	End     Position
-	Cut     Cause
-	CutTime int64
-	Missed  Totals
+	End          Position
+	SuspendCause Cause
+	SuspendedAt  int64
+	Missed       Totals
 }
 
 // Holder is a link that may hold deliveries; of a shared subscription a router, with all of its links, and no Gen.
 type Holder struct {
-	Router string
-	Boot   uint64
-	Gen    uint64
+	Router      string
+	Incarnation uint64
+	Gen         uint64
 }
 
 // Settled is a range of a cursor above its floor: confirmed if Cause is zero, else given up.
@@ -91,32 +91,34 @@ type GapRange struct {
 	Cause    Cause // the one with most messages in it
 }
 
-// Lane describes a router's lane.
-type Lane struct {
-	ID      uint64 // its incarnation
-	Router  string
-	Boot    uint64
-	Last    uint64 // its last number that is in
-	Active  int64  // when something of it last came in, elapsed milliseconds
-	Refused int    // refusals not acknowledged
+// PublishStream describes a router's lane.
+type PublishStream struct {
+	ID          uint64 // its incarnation
+	Router      string
+	Incarnation uint64
+	Last        uint64 // its last number that is in
+	LastActive  int64  // when something of it last came in, elapsed milliseconds
+	Refused     int    // refusals not acknowledged
 }
 
 // Refused is a refused number of a lane.
 type Refused struct {
-	N       uint64
+	Number  uint64
 	Refusal Refusal
 }
 
 // Message is a message as it is kept.
 type Message struct {
-	Seq     uint64
-	Time    int64 // the entry's, elapsed milliseconds
-	Life    Life
-	Before  Totals // of the topic, up to but not including it
-	At      Totals // and including it
-	Payload []byte // valid until the next move of whoever gave it
-	Rest    uint64 // how many bytes follow it, which Machine.Rest reads
+	Seq      uint64
+	Time     int64 // the entry's, elapsed milliseconds
+	Expiry   Expiry
+	Before   Totals // of the topic, up to but not including it
+	After    Totals // and including it
+	Payload  []byte // valid until the next move of whoever gave it
+	TailSize uint64 // how many bytes follow it, which Machine.Rest reads
 }
 
 // Range is the range of this message alone.
-func (m Message) Range() Range { return Range{From: m.Seq, Through: m.Seq, Before: m.Before, At: m.At} }
+func (m Message) Range() Range {
+	return Range{From: m.Seq, Through: m.Seq, Before: m.Before, After: m.After}
+}

@@ -11,7 +11,7 @@ import (
 
 // Message reads one message with a payload of the caller's own, or storage.ErrNotFound.
 func (m *Machine) Message(topic, seq uint64) (Message, error) {
-	value, err := m.config.State.Get(AppendKey(nil, KeyMessage, topic, seq))
+	value, err := m.config.State.Get(AppendKey(nil, keyMessage, topic, seq))
 	if err != nil {
 		return Message{}, err
 	}
@@ -24,14 +24,14 @@ func readMessage(seq uint64, value []byte) (Message, error) {
 		return Message{}, err
 	}
 	size := Size(len(record.Payload) + int(record.Parts.Bytes))
-	return Message{Seq: seq, Time: record.Time, Life: Life{record.TTL, record.Until}, Before: record.At.Sub(size), At: record.At,
-		Payload: record.Payload, Rest: record.Parts.Bytes}, nil
+	return Message{Seq: seq, Time: record.Time, Expiry: Expiry{record.TTL, record.Until}, Before: record.At.Sub(size), After: record.At,
+		Payload: record.Payload, TailSize: record.Parts.Bytes}, nil
 }
 
-// Notes reads what a subscriber has put into a message's annotations, and the version that Noted had then; nothing and 0 if there are none (any more).
+// Annotations reads what a subscriber has put into a message's annotations, and the version that Noted had then; nothing and 0 if there are none (any more).
 // The caller owns the result.
-func (m *Machine) Notes(sub, seq uint64) ([]byte, uint32, error) {
-	value, err := m.config.State.Get(AppendKey(nil, KeyNotes, sub, seq))
+func (m *Machine) Annotations(sub, seq uint64) ([]byte, uint32, error) {
+	value, err := m.config.State.Get(AppendKey(nil, keyAnnotations, sub, seq))
 	if errors.Is(err, storage.ErrNotFound) {
 		return nil, 0, nil
 	}
@@ -42,7 +42,7 @@ func (m *Machine) Notes(sub, seq uint64) ([]byte, uint32, error) {
 	if err := record.Decode(value); err != nil {
 		return nil, 0, fmt.Errorf("notes of message %d: %w", seq, err)
 	}
-	return record.Notes, record.Version, nil
+	return record.Annotations, record.Version, nil
 }
 
 // Oldest is the oldest message that a subscription has neither confirmed nor given up, without its payload; false if it
@@ -56,16 +56,16 @@ func (m *Machine) Oldest(sub uint64) (Message, bool, error) {
 	}
 	topic, floor := c.topic.id, c.floor.Seq
 	m.mu.RUnlock()
-	first, found, err := m.after(topic, floor)
+	first, found, err := m.firstAfter(topic, floor)
 	if found {
 		m.noteOldest(c, first.Time)
 	}
 	return first, found, err
 }
 
-// after is the first message after seq, without its payload. Behind a floor it is never a settled one: the floor would
+// firstAfter is the first message after seq, without its payload. Behind a floor it is never a settled one: the floor would
 // have moved over it.
-func (m *Machine) after(topic, seq uint64) (Message, bool, error) {
+func (m *Machine) firstAfter(topic, seq uint64) (Message, bool, error) {
 	w, err := m.Messages(topic, seq+1)
 	if err != nil {
 		return Message{}, false, err
@@ -80,7 +80,7 @@ func (m *Machine) after(topic, seq uint64) (Message, bool, error) {
 }
 
 func (m *Machine) timeAfter(topic, seq uint64) (int64, bool, error) {
-	first, found, err := m.after(topic, seq)
+	first, found, err := m.firstAfter(topic, seq)
 	return first.Time, found, err
 }
 
@@ -88,19 +88,19 @@ func (m *Machine) timeAfter(topic, seq uint64) (int64, bool, error) {
 // kept, or inside what was deleted. It reads storage.
 func (m *Machine) TotalsAt(topic, seq uint64) (Totals, error) {
 	m.mu.RLock()
-	t := m.topicIDs[topic]
+	t := m.topicsByID[topic]
 	if t == nil {
 		m.mu.RUnlock()
 		return Totals{}, storage.ErrNotFound
 	}
-	head, at := t.head, t.tail // at: the last position up to seq whose totals are known without reading
-	i := t.holes.after(seq)
+	head, at := t.head, t.trimmed // at: the last position up to seq whose totals are known without reading
+	i := t.holes.search(seq)
 	inside := i < len(t.holes) && t.holes[i].From <= seq && seq < t.holes[i].Through
 	switch {
 	case i < len(t.holes) && t.holes[i].Through == seq:
-		at = Position{Seq: seq, Totals: t.holes[i].At}
+		at = Position{Seq: seq, Totals: t.holes[i].After}
 	case i > 0:
-		at = Position{Seq: t.holes[i-1].Through, Totals: t.holes[i-1].At}
+		at = Position{Seq: t.holes[i-1].Through, Totals: t.holes[i-1].After}
 	}
 	m.mu.RUnlock()
 	switch {
@@ -116,14 +116,14 @@ func (m *Machine) TotalsAt(topic, seq uint64) (Totals, error) {
 		return Totals{}, err
 	}
 	if found && last.Seq > at.Seq {
-		return last.At, nil
+		return last.After, nil
 	}
 	return at.Totals, nil
 }
 
 // lastMessage is the last message of a topic up to seq, without its payload.
 func lastMessage(state storage.Reader, topic, seq uint64) (last Message, found bool, err error) {
-	it, err := state.Iter(AppendKey(nil, KeyMessage, topic), AppendKeyAfter(nil, KeyMessage, topic, seq))
+	it, err := state.Iter(AppendKey(nil, keyMessage, topic), AppendKeyAfter(nil, keyMessage, topic, seq))
 	if err != nil {
 		return Message{}, false, err
 	}
@@ -135,7 +135,7 @@ func lastMessage(state storage.Reader, topic, seq uint64) (last Message, found b
 }
 
 func messageOf(it *storage.Iter) (Message, error) {
-	_, _, seq, ok := ParseKey(it.Key())
+	_, _, seq, ok := parseKey(it.Key())
 	if !ok {
 		return Message{}, fmt.Errorf("%w: key %x", storage.ErrCorrupt, it.Key())
 	}
@@ -147,12 +147,12 @@ func messageOf(it *storage.Iter) (Message, error) {
 }
 
 // Messages walks the messages of a topic from seq on.
-func (m *Machine) Messages(topic, from uint64) (*Walk, error) {
-	return m.walk(topic, from, math.MaxUint64, nil)
+func (m *Machine) Messages(topic, from uint64) (*Iterator, error) {
+	return m.newIterator(topic, from, math.MaxUint64, nil)
 }
 
 // Pending walks the messages that a subscription has neither confirmed nor given up as of now, from seq on.
-func (m *Machine) Pending(sub, from uint64) (*Walk, error) {
+func (m *Machine) Pending(sub, from uint64) (*Iterator, error) {
 	m.mu.RLock()
 	c := m.cursors[sub]
 	if c == nil {
@@ -160,28 +160,28 @@ func (m *Machine) Pending(sub, from uint64) (*Walk, error) {
 		return nil, storage.ErrNotFound
 	}
 	topic, floor, through := c.topic.id, c.floor.Seq, uint64(math.MaxUint64)
-	if c.cut.cause != 0 {
-		through = c.cut.at.Seq
+	if c.suspension.cause != 0 {
+		through = c.suspension.at.Seq
 	}
-	ranges := slices.Clone(c.ranges[c.ranges.after(from):])
+	ranges := slices.Clone(c.ranges[c.ranges.search(from):])
 	m.mu.RUnlock()
 	if from = max(from, floor+1); from > through {
 		from = through + 1 // none
 	}
-	return m.walk(topic, from, through, ranges)
+	return m.newIterator(topic, from, through, ranges)
 }
 
-func (m *Machine) walk(topic, from, through uint64, skip spans) (*Walk, error) {
-	it, err := m.config.State.Iter(AppendKey(nil, KeyMessage, topic, from), AppendKeyAfter(nil, KeyMessage, topic, through))
+func (m *Machine) newIterator(topic, from, through uint64, skip spans) (*Iterator, error) {
+	it, err := m.config.State.Iter(AppendKey(nil, keyMessage, topic, from), AppendKeyAfter(nil, keyMessage, topic, through))
 	if err != nil {
 		return nil, err
 	}
-	return &Walk{it: it, topic: topic, skip: skip}, nil
+	return &Iterator{it: it, topic: topic, skip: skip}, nil
 }
 
-// Walk moves over messages, as storage was at its start: what is deleted meanwhile still comes, what is published does
+// Iterator moves over messages, as storage was at its start: what is deleted meanwhile still comes, what is published does
 // not. It belongs to one goroutine and must be closed, soon: what it sees takes space until then.
-type Walk struct {
+type Iterator struct {
 	it      *storage.Iter
 	topic   uint64
 	skip    spans // still ahead
@@ -191,7 +191,7 @@ type Walk struct {
 }
 
 // Next moves to the next message and says whether there is one. False means the end or an error: Close tells which.
-func (w *Walk) Next() bool {
+func (w *Iterator) Next() bool {
 	if w.err != nil {
 		return false
 	}
@@ -212,13 +212,13 @@ func (w *Walk) Next() bool {
 		if len(w.skip) == 0 || w.skip[0].From > w.message.Seq {
 			return true
 		}
-		on = w.it.SeekGE(AppendKey(nil, KeyMessage, w.topic, w.skip[0].Through+1))
+		on = w.it.SeekGE(AppendKey(nil, keyMessage, w.topic, w.skip[0].Through+1))
 	}
 	return false
 }
 
 // Message is the message that the walk is on.
-func (w *Walk) Message() Message { return w.message }
+func (w *Iterator) Message() Message { return w.message }
 
 // Close releases the walk and returns why it stopped early, if it did.
-func (w *Walk) Close() error { return errors.Join(w.err, w.it.Close()) }
+func (w *Iterator) Close() error { return errors.Join(w.err, w.it.Close()) }

@@ -17,7 +17,7 @@ type rejector struct {
 
 func (r *reign) newRejector(cur shard.Cursor, p *plan) *rejector {
 	j := &rejector{cur: cur, backlog: cur.Backlog}
-	if p != nil && j.backlog.Holds(p.settled) {
+	if p != nil && j.backlog.Covers(p.settled) {
 		j.backlog = j.backlog.Sub(p.settled)
 	}
 	return j

@@ -88,7 +88,7 @@ func (r *reign) takeQuits(t *turn) {
 		if q.c.shared.holders[q.h.incarnation] != nil || r.cursors[q.c.sub] != q.c {
 			continue // it is back
 		}
-		t.cmd.Quit = append(t.cmd.Quit, shard.Quit{Sub: q.c.sub, Router: q.h.router, Boot: q.h.boot, Mark: max(q.c.seen, q.c.high, 1)})
+		t.cmd.LeaveShared = append(t.cmd.LeaveShared, shard.LeaveShared{Sub: q.c.sub, Router: q.h.router, Incarnation: q.h.boot, HighWaterMark: max(q.c.seen, q.c.high, 1)})
 		t.quits = append(t.quits, q.c)
 	}
 	clear(r.quits)
@@ -98,7 +98,7 @@ func (r *reign) takeQuits(t *turn) {
 func (r *reign) quitsApplied(t *turn) {
 	for _, c := range t.quits {
 		if cur, ok := r.m.Cursor(c.sub); ok {
-			c.mark, c.want = cur.Mark, 0
+			c.mark, c.want = cur.HighWaterMark, 0
 			r.wake(c) // who has joined meanwhile may have asked for a higher one
 		}
 	}

@@ -60,11 +60,11 @@ func newBacklogs(m *shard.Machine, clock Clock, leading func() bool, rates *rate
 	own("backlog_messages", "Backlog.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return always(b.Backlog.Messages) })
 	own("backlog_bytes", "Backlog.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return always(b.Backlog.Bytes) })
 	own("pinned_bytes", "Bytes on disk from the first message that is not settled on.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return always(b.pinned) })
-	own("captured_messages_total", "Messages published to its address since it was made.", prometheus.CounterValue, func(b *backlog) (float64, bool) { return always(b.Flow.In.Messages) })
-	own("confirmed_messages_total", "Messages confirmed by its subscriber.", prometheus.CounterValue, func(b *backlog) (float64, bool) { return always(b.Confirmed.Messages) })
+	own("captured_messages_total", "Messages published to its address since it was made.", prometheus.CounterValue, func(b *backlog) (float64, bool) { return always(b.Throughput.In.Messages) })
+	own("confirmed_messages_total", "Messages confirmed by its subscriber.", prometheus.CounterValue, func(b *backlog) (float64, bool) { return always(b.Acked.Messages) })
 	own("lost_messages_total", "Messages lost to its limits.", prometheus.CounterValue, func(b *backlog) (float64, bool) { return always(lost(&b.Cursor).Messages) })
 	own("time_to_limit_seconds", "Time to its next limit at the rates of the last minute; none in sight, no series.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return b.left.Seconds(), b.next })
-	own("given_up_messages_total", "Messages given up, for whatever cause.", prometheus.CounterValue, func(b *backlog) (float64, bool) { return always(b.GivenUp.Messages) })
+	own("given_up_messages_total", "Messages given up, for whatever cause.", prometheus.CounterValue, func(b *backlog) (float64, bool) { return always(b.Dropped.Messages) })
 	own("limit_messages", "Limit of the backlog; none, no series.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return limit(float64(b.Limits.MaxMessages)) })
 	own("limit_bytes", "Limit of the backlog; none, no series.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return limit(float64(b.Limits.MaxBytes)) })
 	own("limit_age_seconds", "Limit of the oldest message's age; none, no series.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return limit(b.Limits.MaxAge.Seconds()) })
@@ -96,7 +96,7 @@ func (b *backlogs) Collect(ch chan<- prometheus.Metric) {
 			sum = sum.Add(cur.Backlog)
 			why.count(&cur)
 			x := backlog{Cursor: cur, pinned: pinned(heads[cur.Topic], cur)}
-			b.forecast(&x, now, b.m.Since(cur.Sub))
+			b.forecast(&x, now, b.m.OldestTimeBound(cur.Sub))
 			all = append(all, x)
 		}
 	}
@@ -199,8 +199,8 @@ func lost(cur *shard.Cursor) (t shard.Totals) {
 
 // pinned is how much of the topic's messages on disk lies above a cursor's floor.
 func pinned(t shard.Topic, cur shard.Cursor) uint64 {
-	if !t.Head.Totals.Holds(cur.Floor.Totals) {
+	if !t.Head.Totals.Covers(cur.Floor.Totals) {
 		return 0
 	}
-	return min(t.Head.Totals.Sub(cur.Floor.Totals).Bytes, t.Kept.Bytes)
+	return min(t.Head.Totals.Sub(cur.Floor.Totals).Bytes, t.Stored.Bytes)
 }

@@ -14,7 +14,7 @@ type crossing struct {
 	up   []uint64        // those of which it was not told
 	told map[uint64]bool // what is to be committed: that a subscription is at its limit, or not
 
-	noted func(*shard.Standing) *bool                                                 // where that is
+	noted func(*shard.SubscriptionStatus) *bool                                       // where that is
 	below func(sub uint64, l shard.Limits, backlog shard.Totals, last time.Time) bool // it has left it
 	limit func(cur *shard.Cursor) (name string, limit, used uint64, overflow string)
 }
@@ -108,7 +108,7 @@ func (r *reign) tellLeft(c *crossing, most int) (left int) {
 // take adds to the command what was told.
 func (c *crossing) take(r *reign, t *turn) {
 	for sub, full := range c.told {
-		if cur, ok := r.m.Cursor(sub); ok && *c.noted(&cur.Standing) != full {
+		if cur, ok := r.m.Cursor(sub); ok && *c.noted(&cur.Status) != full {
 			*c.noted(r.stand(t, &cur)) = full
 		}
 	}
@@ -118,7 +118,7 @@ func (c *crossing) take(r *reign, t *turn) {
 // bySize is who has reached max-messages or max-bytes, until it is below the low mark of both and holds what comes.
 func (r *reign) bySize() crossing {
 	return crossing{
-		noted: func(s *shard.Standing) *bool { return &s.AtLimit },
+		noted: func(s *shard.SubscriptionStatus) *bool { return &s.AtLimit },
 		below: func(sub uint64, l shard.Limits, backlog shard.Totals, _ time.Time) bool {
 			_, cutOff := r.cuts[sub]
 			return !cutOff && !aboveLowMark(l, backlog)
@@ -134,7 +134,7 @@ func (r *reign) bySize() crossing {
 // next one is young.
 func (r *reign) byAge() crossing {
 	return crossing{
-		noted: func(s *shard.Standing) *bool { return &s.AtAge },
+		noted: func(s *shard.SubscriptionStatus) *bool { return &s.AtMaxAge },
 		below: func(_ uint64, l shard.Limits, _ shard.Totals, last time.Time) bool {
 			return l.MaxAge == 0 || r.now.Sub(last) >= max(l.MaxAge/10, leastQuiet)
 		},

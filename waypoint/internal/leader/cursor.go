@@ -45,7 +45,7 @@ type cursor struct {
 	reachedBefore shard.Totals
 	reachedAt     shard.Totals
 
-	standing shard.Standing
+	standing shard.SubscriptionStatus
 
 	gap  uint64 // the version of the gap that is not heard of, 0 if there is none
 	told uint64 // the one that a delivery has carried
@@ -186,7 +186,7 @@ func (r *reign) cursor(sub uint64) *cursor {
 	r.load(c, cur)
 	// What was handed out by leaders before this one lies below the mark, and below what there was then: the mark is
 	// reserved ahead.
-	c.seen = min(cur.Mark, r.last)
+	c.seen = min(cur.HighWaterMark, r.last)
 	r.cursors[sub] = c
 	if cur.Shared {
 		r.share(c, cur)
@@ -196,8 +196,8 @@ func (r *reign) cursor(sub uint64) *cursor {
 
 // load takes over what the state says of a cursor, and begins dispatch at its floor.
 func (r *reign) load(c *cursor, cur shard.Cursor) {
-	c.name, c.limits, c.standing = cur.Name, cur.Limits, cur.Standing
-	c.gen, c.mark, c.gap, c.told = cur.Gen, cur.Mark, cur.Gap.Version, 0
+	c.name, c.limits, c.standing = cur.Name, cur.Limits, cur.Status
+	c.gen, c.mark, c.gap, c.told = cur.Gen, cur.HighWaterMark, cur.Gap.Version, 0
 	c.holder = shard.Holder{}
 	for _, h := range cur.Holders {
 		if h.Gen == cur.Gen {
@@ -205,7 +205,7 @@ func (r *reign) load(c *cursor, cur shard.Cursor) {
 		}
 	}
 	c.next, c.older, c.until = cur.Floor.Seq, cur.Floor.Seq, everything
-	if cur.Cut != 0 {
+	if cur.SuspendCause != 0 {
 		c.until = cur.End.Seq
 	}
 	if ranges := r.m.Ranges(c.sub); len(ranges) > 0 {

@@ -27,7 +27,7 @@ func holdsOldest(l shard.Limits) bool {
 
 // beginCuts finds who is cut off.
 func (r *reign) beginCuts() {
-	for _, sub := range r.m.CutOff() {
+	for _, sub := range r.m.Suspended() {
 		if cur, ok := r.m.Cursor(sub); ok {
 			r.cuts[sub] = cur.Topic
 			r.mayGoOn(sub)
@@ -39,7 +39,7 @@ func (r *reign) beginCuts() {
 func (r *reign) cut(t *turn, at *topicTurn) {
 	for _, cur := range at.holders {
 		backlog := cur.Backlog
-		if p := t.plans[cur.Sub]; p != nil && backlog.Holds(p.settled) {
+		if p := t.plans[cur.Sub]; p != nil && backlog.Covers(p.settled) {
 			backlog = backlog.Sub(p.settled)
 		}
 		l := cur.Limits
@@ -53,7 +53,7 @@ func (r *reign) cut(t *turn, at *topicTurn) {
 		if n == len(at.kept) {
 			continue
 		}
-		x := shard.Cut{Sub: cur.Sub, Cause: shard.CauseBytes, At: at.head}
+		x := shard.SuspendCursor{Sub: cur.Sub, Cause: shard.CauseBytes, At: at.head}
 		if n > 0 {
 			x.At = shard.Position{Seq: at.kept[n-1].seq, Totals: at.kept[n-1].at}
 		}
@@ -63,18 +63,18 @@ func (r *reign) cut(t *turn, at *topicTurn) {
 		case l.MaxMessages > 0 && with(n).Messages > l.MaxMessages:
 			x.Cause = shard.CauseMessages
 		}
-		t.cmd.Cut = append(t.cmd.Cut, x)
+		t.cmd.SuspendCursor = append(t.cmd.SuspendCursor, x)
 	}
 }
 
 // cutsApplied notes who is cut off now, and who goes on.
 func (r *reign) cutsApplied(t *turn) {
-	for i, sub := range t.cmd.Resume {
+	for i, sub := range t.cmd.ResumeCursor {
 		delete(r.cuts, sub)
 		x := &t.resumed[i]
-		r.l.metrics.given.WithLabelValues(x.Cut.String()).Add(float64(x.Missed.Messages))
-		r.hasLost(sub, x.Cut, x.Missed.Messages)
-		if x.Cut == shard.CauseSuspended {
+		r.l.metrics.given.WithLabelValues(x.SuspendCause.String()).Add(float64(x.Missed.Messages))
+		r.hasLost(sub, x.SuspendCause, x.Missed.Messages)
+		if x.SuspendCause == shard.CauseSuspended {
 			r.l.log.Info("a subscription goes on that its limit had suspended", "subscription", x.Name, "address", x.Address, "missed", x.Missed.Messages)
 		}
 		if c := r.cursors[sub]; c != nil {
@@ -83,9 +83,9 @@ func (r *reign) cutsApplied(t *turn) {
 			r.wake(c)
 		}
 	}
-	for _, x := range t.cmd.Cut {
+	for _, x := range t.cmd.SuspendCursor {
 		cur, ok := r.m.Cursor(x.Sub)
-		if !ok || cur.Cut == 0 {
+		if !ok || cur.SuspendCause == 0 {
 			continue
 		}
 		r.cuts[x.Sub] = cur.Topic
@@ -123,14 +123,14 @@ func (r *reign) takeResumes(t *turn) {
 	for _, sub := range r.resuming {
 		cur, ok := r.m.Cursor(sub)
 		st, there := r.m.Topic(cur.Topic)
-		if !ok || !there || cur.Cut == 0 || slices.Contains(t.cmd.Resume, sub) {
+		if !ok || !there || cur.SuspendCause == 0 || slices.Contains(t.cmd.ResumeCursor, sub) {
 			continue
 		}
-		t.cmd.Resume = append(t.cmd.Resume, sub)
+		t.cmd.ResumeCursor = append(t.cmd.ResumeCursor, sub)
 		t.resumed = append(t.resumed, resumed{cur, st.Head.Seq})
 		// So that nothing else in the command takes it for a part of the backlog.
 		p := t.plan(sub)
-		p.given = append(p.given, shard.Range{From: cur.End.Seq + 1, Through: st.Head.Seq, Before: cur.End.Totals, At: st.Head.Totals})
+		p.given = append(p.given, shard.Range{From: cur.End.Seq + 1, Through: st.Head.Seq, Before: cur.End.Totals, After: st.Head.Totals})
 	}
 	clear(r.resuming)
 	r.resuming = r.resuming[:0]
@@ -165,7 +165,7 @@ func (r *reign) freedByCuts() {
 }
 
 // cutDownNewest brings a backlog down to limits that were lowered: the newest goes first, what is in flight last.
-func (e *eviction) cutDownNewest(need shard.Totals) []shard.GiveUp {
+func (e *eviction) cutDownNewest(need shard.Totals) []shard.Drop {
 	if need.Messages > 0 {
 		taken := e.takeNewest(shard.CauseMessages, shard.Totals{Messages: need.Messages})
 		need.Bytes -= min(need.Bytes, taken.Bytes)
@@ -182,11 +182,11 @@ func (e *eviction) takeNewest(cause shard.Cause, need shard.Totals) (taken shard
 	for len(e.free) > 0 && !enough() {
 		last := &e.free[len(e.free)-1]
 		x := *last
-		if left := need.Sub(shard.Totals{Messages: min(taken.Messages, need.Messages), Bytes: min(taken.Bytes, need.Bytes)}); x.Totals().Holds(left) {
+		if left := need.Sub(shard.Totals{Messages: min(taken.Messages, need.Messages), Bytes: min(taken.Bytes, need.Bytes)}); x.Totals().Covers(left) {
 			// The last message before which there is no more than may stay.
-			g := goal{messages: x.At.Messages - left.Messages + 1}
+			g := goal{messages: x.After.Messages - left.Messages + 1}
 			if need.Messages == 0 {
-				g = goal{bytes: x.At.Bytes - left.Bytes + 1}
+				g = goal{bytes: x.After.Bytes - left.Bytes + 1}
 			}
 			m, ok := e.look.first(x, g)
 			if !ok {
@@ -197,7 +197,7 @@ func (e *eviction) takeNewest(cause shard.Cause, need shard.Totals) (taken shard
 		if x.From <= last.From {
 			e.free = e.free[:len(e.free)-1]
 		} else {
-			last.Through, last.At = x.From-1, x.Before
+			last.Through, last.After = x.From-1, x.Before
 		}
 		taken = taken.Add(x.Totals())
 		e.giveNewest(cause, x)

@@ -19,7 +19,7 @@ func TestG06DropNewest(t *testing.T) {
 		w.wantPending(sub, span(1, 20))
 		entries, size := w.raft.count(), w.raft.size()
 		p.publishN("news", 10, 10)
-		if cmd := w.raft.all()[entries]; w.raft.count() != entries+1 || len(cmd.Cut)+len(cmd.Evict)+len(cmd.GiveUp) > 0 || w.raft.size()-size > 400 {
+		if cmd := w.raft.all()[entries]; w.raft.count() != entries+1 || len(cmd.SuspendCursor)+len(cmd.Evict)+len(cmd.Drop) > 0 || w.raft.size()-size > 400 {
 			t.Fatalf("%d entries, %d bytes for a publish that is dropped; the first: %+v", w.raft.count()-entries, w.raft.size()-size, cmd)
 		}
 		w.wantPending(sub, span(1, 20))
@@ -101,8 +101,8 @@ func TestG06Suspend(t *testing.T) {
 		p.publishN("news", 100, 10)
 		wantSeqs(t, c, "")
 		time.Sleep(10 * time.Second)
-		if st, _ := w.machine.Find(shard.All("news")); st.Kept.Messages != 0 {
-			t.Fatalf("%v are on disk for nobody", st.Kept)
+		if st, _ := w.machine.FindTopic(shard.Unfiltered("news")); st.Stored.Messages != 0 {
+			t.Fatalf("%v are on disk for nobody", st.Stored)
 		}
 		entries := w.raft.count()
 		time.Sleep(time.Hour)

@@ -90,8 +90,8 @@ func TestConfirmMergesRanges(t *testing.T) {
 		}
 		c.accept(sub, 1, append(list[5:10:10], list[0], list[1], list[3])...)
 		last := w.raft.all()[w.raft.count()-1]
-		if len(last.Confirm) != 1 || len(last.Confirm[0].Ranges) != 3 {
-			t.Fatalf("confirm %+v", last.Confirm)
+		if len(last.Ack) != 1 || len(last.Ack[0].Ranges) != 3 {
+			t.Fatalf("confirm %+v", last.Ack)
 		}
 	})
 }
@@ -128,7 +128,7 @@ func TestOutcomes(t *testing.T) {
 		c.accept(sub, 1, d[4])
 		c.hear()
 		cur := w.cursor(sub)
-		if cur.Backlog.Messages != 0 || cur.Confirmed.Messages != 5 || cur.GivenUp.Messages != 1 || cur.Gap.Version != 0 {
+		if cur.Backlog.Messages != 0 || cur.Acked.Messages != 5 || cur.Dropped.Messages != 1 || cur.Gap.Version != 0 {
 			t.Fatalf("cursor %+v", cur)
 		}
 		if s := w.stats(sub); s.Causes["rejected"] != 1 || s.Floor != 6 {
@@ -399,7 +399,7 @@ func TestG04Takeover(t *testing.T) {
 		other.want("attached 1.2 backlog 3", "deliver 1.2 #1 1 again", "deliver 1.2 #3 3 again", "deliver 1.2 #4 4")
 		c.accept(sub, 1, d[0])
 		c.want("committed 1.1 1")
-		if cur := w.cursor(sub); cur.Confirmed.Messages != 1 {
+		if cur := w.cursor(sub); cur.Acked.Messages != 1 {
 			t.Fatalf("a void outcome counted: %+v", cur)
 		}
 		// An older generation that comes late.
@@ -432,7 +432,7 @@ func TestG04LeaderChange(t *testing.T) {
 		c.want("attached 1.1 backlog 6", "deliver 1.1 #1 1 again", "deliver 1.1 #6 6 again", "deliver 1.1 #7 7", "committed 1.1 4")
 		c.accept(sub, 1, d[2], d[4])
 		c.want("committed 1.1 3 5")
-		if cur := w.cursor(sub); cur.Confirmed.Messages != 4 || cur.Gen != 1 {
+		if cur := w.cursor(sub); cur.Acked.Messages != 4 || cur.Gen != 1 {
 			t.Fatalf("cursor %+v", cur)
 		}
 	})
@@ -462,7 +462,7 @@ func TestG04ManyHeldAreNotSentAgain(t *testing.T) {
 		if again := c.deliveries(); len(again) != 0 {
 			t.Errorf("%d of %d were delivered again", len(again), many)
 		}
-		if n := w.cursor(sub).Confirmed.Messages; n != many {
+		if n := w.cursor(sub).Acked.Messages; n != many {
 			t.Errorf("%d of %d are confirmed", n, many)
 		}
 	})
@@ -488,7 +488,7 @@ func TestEarlierGenerationHasItsSay(t *testing.T) {
 		)
 		c.want("attached 1.1 backlog 4", "committed 1.1 1 3", "ended 1.1 amqp:link:stolen", "attached 1.2 backlog 2",
 			"deliver 1.2 #2 2 again", "deliver 1.2 #4 4 again")
-		if n := w.cursor(sub).Confirmed.Messages; n != 2 {
+		if n := w.cursor(sub).Acked.Messages; n != 2 {
 			t.Fatalf("%d confirmed", n)
 		}
 	})
@@ -555,7 +555,7 @@ func TestOutcomeOfALinkThatIsGone(t *testing.T) {
 		c.say(&rpc.Detach{Sub: sub, Gen: 1})
 		c.want("left 1.1")
 		cur := w.cursor(sub)
-		if cur.Confirmed.Messages != 1 || len(cur.Holders) != 0 {
+		if cur.Acked.Messages != 1 || len(cur.Holders) != 0 {
 			t.Fatalf("cursor %+v", cur)
 		}
 		// What it has not settled waits for the next link.
@@ -661,7 +661,7 @@ func TestMarkIsCommittedFirst(t *testing.T) {
 			if len(d) != 50 {
 				t.Fatalf("%d deliveries", len(d))
 			}
-			if mark := w.cursor(sub).Mark; d[49].Seq > mark {
+			if mark := w.cursor(sub).HighWaterMark; d[49].Seq > mark {
 				t.Fatalf("delivered %d, the mark is %d", d[49].Seq, mark)
 			}
 			c.accept(sub, 1, d...)
@@ -686,7 +686,7 @@ func TestMarkIsCommittedFirst(t *testing.T) {
 				}
 				next++
 			}
-			if mark := w.cursor(late).Mark; next-1 > mark {
+			if mark := w.cursor(late).HighWaterMark; next-1 > mark {
 				t.Fatalf("delivered %d, the mark is %d", next-1, mark)
 			}
 			o.accept(late, 1, d...)
@@ -789,7 +789,7 @@ func TestIdleCursorsCostNothing(t *testing.T) {
 			t.Fatalf("a publish of one byte takes a command of %d bytes", n)
 		}
 		woken := make(chan int, 1)
-		st, _ := w.machine.Find(shard.All("news"))
+		st, _ := w.machine.FindTopic(shard.Unfiltered("news"))
 		w.leader.box.put(func() { woken <- len(w.leader.reign.topics[st.ID].tail) })
 		if n := <-woken; n != 1 {
 			t.Fatalf("%d cursors wait for the next message", n)

@@ -8,41 +8,41 @@ import (
 // what has expired (CauseExpired). Every such message comes by here, and nothing that a backlog's limits give up.
 func (r *reign) discard(t *turn, sub uint64, cause shard.Cause, ranges []shard.Range) {
 	if cause == shard.CauseRejected {
-		t.cmd.Rejected = append(t.cmd.Rejected, shard.Confirm{Sub: sub, Ranges: ranges})
+		t.cmd.Rejected = append(t.cmd.Rejected, shard.Ack{Sub: sub, Ranges: ranges})
 		return
 	}
-	t.cmd.GiveUp = append(t.cmd.GiveUp, shard.GiveUp{Sub: sub, Cause: cause, Ranges: ranges})
+	t.cmd.Drop = append(t.cmd.Drop, shard.Drop{Sub: sub, Cause: cause, Ranges: ranges})
 }
 
 // giveUp adds to the command what an eviction has found.
-func (r *reign) giveUp(t *turn, list []shard.GiveUp) {
+func (r *reign) giveUp(t *turn, list []shard.Drop) {
 	for i := range list {
 		if g := &list[i]; g.Cause == shard.CauseExpired {
 			r.discard(t, g.Sub, g.Cause, g.Ranges)
 		} else {
-			t.cmd.GiveUp = append(t.cmd.GiveUp, *g)
+			t.cmd.Drop = append(t.cmd.Drop, *g)
 		}
 	}
 }
 
 // exhausted reports whether a message would reach max-deliveries with extra more failures than are committed.
 func (r *reign) exhausted(c *cursor, seq uint64, extra uint32) bool {
-	return c.limits.MaxDeliveries > 0 && r.m.Failed(c.sub, seq)+extra >= c.limits.MaxDeliveries
+	return c.limits.MaxDeliveries > 0 && r.m.Failures(c.sub, seq)+extra >= c.limits.MaxDeliveries
 }
 
 // fail adds an unsuccessful delivery to the command. failures is the message's new failure count.
 func (t *turn) fail(c *cursor, it *item, failures uint32) {
-	t.cmd.Fail = append(t.cmd.Fail, shard.Fail{Sub: c.sub, Seq: it.seq, Count: it.count + 1, Failures: failures})
+	t.cmd.FailDelivery = append(t.cmd.FailDelivery, shard.FailDelivery{Sub: c.sub, Seq: it.seq, Count: it.count + 1, Failures: failures})
 	t.bytes += 24
 }
 
 // condemn has the state say that a message is not to go out again, until it is with the dead letters. The router is answered with that.
 func (r *reign) condemn(t *turn, c *cursor, it *item) {
-	flag := shard.Exhausted
+	flag := shard.FlagExhausted
 	if it.verdict == reject {
-		flag = shard.Rejected
+		flag = shard.FlagRejected
 	}
-	t.fail(c, it, (r.m.Failed(c.sub, it.seq)+1)|flag)
+	t.fail(c, it, (r.m.Failures(c.sub, it.seq)+1)|flag)
 }
 
 // countFailure drops the message if its failed delivery was the last that max-deliveries allows, by the limit in force
@@ -61,11 +61,11 @@ func (r *reign) countFailure(c *cursor, it *item) {
 // discardReached gives up the message that dispatch has come to, if nobody is to get it any more: it was rejected, or has failed too often, by a limit that was
 // lowered since. False: it is not so.
 func (r *reign) discardReached(t *turn, c *cursor) bool {
-	cause := r.m.Doomed(c.sub, c.reachedSeq)
+	cause := r.m.DeadLetterCause(c.sub, c.reachedSeq)
 	if cause == 0 {
 		return false
 	}
-	if !r.discardOne(t, c.sub, cause, shard.Range{From: c.reachedSeq, Through: c.reachedSeq, Before: c.reachedBefore, At: c.reachedAt}) {
+	if !r.discardOne(t, c.sub, cause, shard.Range{From: c.reachedSeq, Through: c.reachedSeq, Before: c.reachedBefore, After: c.reachedAt}) {
 		r.wake(c) // nothing is to be waited for
 	}
 	return true
@@ -94,7 +94,7 @@ func (r *reign) discardDoomed(t *turn) {
 		if cur, ok := r.m.Cursor(sub); ok {
 			c := r.cursors[sub]
 			free := len(cur.Holders) == 0 && (c == nil || c.link == nil)
-			for _, seq := range r.m.DoomedOf(sub, free) {
+			for _, seq := range r.m.PendingDeadLetters(sub, free) {
 				if c := r.cursors[sub]; c != nil && c.moving(seq) {
 					continue
 				}
@@ -106,7 +106,7 @@ func (r *reign) discardDoomed(t *turn) {
 					r.l.log.Error("reading a message that is to be given up failed", "subscription", cur.Name, "seq", seq, "error", err)
 					break
 				}
-				r.discardOne(t, sub, r.m.Doomed(sub, seq), m.Range())
+				r.discardOne(t, sub, r.m.DeadLetterCause(sub, seq), m.Range())
 			}
 		}
 		r.doomed = r.doomed[1:]

@@ -2,7 +2,6 @@ package leader
 
 import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
-
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -201,7 +200,7 @@ func (r *reign) pickNew(c *cursor) (message, *item, why) {
 			c.next = m.seq
 			continue
 		}
-		if m.seq <= c.seen && m.noted() != r.m.Noted(c.sub, m.seq) {
+		if m.seq <= c.seen && m.noted() != r.m.AnnotationVersion(c.sub, m.seq) {
 			r.dropReads(c) // it has notes, and is remembered or was read without them
 			return message{}, nil, whyRead
 		}
@@ -213,7 +212,7 @@ func (r *reign) pickNew(c *cursor) (message, *item, why) {
 				return message{}, nil, whyMoving
 			}
 			return *m, nil, whyExpired
-		case m.seq <= c.seen && r.m.Doomed(c.sub, m.seq) != 0:
+		case m.seq <= c.seen && r.m.DeadLetterCause(c.sub, m.seq) != 0:
 			return *m, nil, whyExpired
 		case m.seq > c.mark:
 			return *m, nil, whyMark
@@ -271,7 +270,7 @@ func (r *reign) nextMessage(c *cursor) (m *message, known bool) {
 
 // waitingMessage is a message that goes out again, if it is in memory.
 func (r *reign) waitingMessage(c *cursor, seq uint64) *message {
-	noted := r.m.Noted(c.sub, seq)
+	noted := r.m.AnnotationVersion(c.sub, seq)
 	if m := c.topic.recent.at(seq); m != nil && m.payload != nil && noted == 0 {
 		return m
 	}
@@ -321,7 +320,7 @@ func (r *reign) deliver(c *cursor, k *link, m message, it *item) {
 	if m.notes != nil {
 		d.Annotations = m.notes.bytes
 	}
-	if m.life != (shard.Life{}) {
+	if m.life != (shard.Expiry{}) {
 		d.AgeMS = uint64(max(age(r.l.cfg.Raft, m.time), 1))
 	}
 	if c.looked {

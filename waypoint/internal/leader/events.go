@@ -34,7 +34,7 @@ const (
 func (r *reign) beginNews() {
 	r.news = news{size: r.bySize(), age: r.byAge(), given: map[uint64]map[shard.Cause]uint64{}}
 	r.news.size.begin(r.m.AtLimit(), r.now)
-	r.news.age.begin(r.m.AtAge(), r.now)
+	r.news.age.begin(r.m.AtMaxAge(), r.now)
 	r.news.nextGiven = r.now.Add(givenEvery)
 }
 
@@ -94,7 +94,7 @@ func (r *reign) lookWhoIsFull() {
 	for _, t := range r.news.grown {
 		t.grown = false
 		if st, ok := r.m.Topic(t.id); ok {
-			next := st.Head.Totals.Add(shard.Totals{Messages: 1, Bytes: st.Kept.Bytes / max(st.Kept.Messages, 1)})
+			next := st.Head.Totals.Add(shard.Totals{Messages: 1, Bytes: st.Stored.Bytes / max(st.Stored.Messages, 1)})
 			for _, sub := range r.m.Overflowing(t.id, next) {
 				r.atLimit(sub)
 			}
@@ -144,7 +144,7 @@ func (r *reign) event(kind rpc.EventKind, cur *shard.Cursor) rpc.Event {
 
 // newsworthy leaves out subscriptions that were removed, and those that events go to: else one that is at its limit would make news for ever.
 func newsworthy(cur *shard.Cursor) bool {
-	return !cur.Standing.Removed && !strings.HasPrefix(cur.Address, "$")
+	return !cur.Status.Removed && !strings.HasPrefix(cur.Address, "$")
 }
 
 // nearest is the limit that a backlog uses most of.

@@ -111,13 +111,13 @@ func TestNewsOfAge(t *testing.T) {
 		if got := w.agent("r2", 1).hear(); strings.Contains(got, "refusing") {
 			t.Fatalf("a topic refuses that was never full: %s", got)
 		}
-		w.request(rpc.OpGiveUp, rpc.DropMessagesRequest{Sub: sub, Through: w.machine.Last()}, nil)
+		w.request(rpc.OpGiveUp, rpc.DropMessagesRequest{Sub: sub, Through: w.machine.LastSeq()}, nil)
 		want(20*time.Second, "s1 given-up 93 of 95 map[operator:93]")
 		want(59*time.Minute, "")
 		want(time.Minute, "s1 limit-left max-age 0/36000")
 		w.restart()
 		want(time.Hour, "")
-		if n := len(w.machine.AtAge()); n != 0 {
+		if n := len(w.machine.AtMaxAge()); n != 0 {
 			t.Fatalf("%d lose messages to max-age", n)
 		}
 		// Who has no max-age any more loses nothing to it.
@@ -143,7 +143,7 @@ func TestNewsOfAMoment(t *testing.T) {
 		}
 		// Who hears of events makes none: they would never end.
 		p.publish("$events.subscription", "1", "2", "3")
-		if got := heard.since(w, 20*time.Second); got != "" || w.cursor(own).GivenUp.Messages != 2 {
+		if got := heard.since(w, 20*time.Second); got != "" || w.cursor(own).Dropped.Messages != 2 {
 			t.Fatalf("told [%s] of what goes to those who are told", got)
 		}
 	})

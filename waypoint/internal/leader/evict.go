@@ -20,13 +20,13 @@ type eviction struct {
 	unsure uint64
 
 	free []shard.Range // not settled and not in flight, in order; each holds something
-	out  []shard.GiveUp
+	out  []shard.Drop
 }
 
 // newEviction looks at a subscription's backlog up to end, less what the command does to it already. kept is what the
 // command itself adds to the topic.
 func (r *reign) newEviction(t *turn, cur shard.Cursor, end shard.Position, kept []message) *eviction {
-	if cur.Cut != 0 && !slices.Contains(t.cmd.Resume, cur.Sub) {
+	if cur.SuspendCause != 0 && !slices.Contains(t.cmd.ResumeCursor, cur.Sub) {
 		end, kept = cur.End, nil // it holds nothing behind
 	}
 	e := &eviction{r: r, cur: cur, c: r.cursors[cur.Sub], plan: t.plan(cur.Sub)}
@@ -35,13 +35,13 @@ func (r *reign) newEviction(t *turn, cur shard.Cursor, end shard.Position, kept 
 		e.look.applied = kept[0].seq - 1
 	}
 	if len(cur.Holders) > 0 && (e.c == nil || !e.c.resumed) {
-		e.unsure = min(cur.Mark, r.last)
+		e.unsure = min(cur.HighWaterMark, r.last)
 	}
 	at := cur.Floor
 	for _, x := range e.taken() {
 		if x.Through > at.Seq {
 			e.addFree(at, x.From-1, x.Before)
-			at = shard.Position{Seq: x.Through, Totals: x.At}
+			at = shard.Position{Seq: x.Through, Totals: x.After}
 		}
 	}
 	e.addFree(at, end.Seq, end.Totals)
@@ -70,7 +70,7 @@ func (e *eviction) taken() []shard.Range {
 // addFree adds what lies behind a position and up to another, if anything does.
 func (e *eviction) addFree(after shard.Position, through uint64, at shard.Totals) {
 	if at.Messages > after.Totals.Messages {
-		e.free = append(e.free, shard.Range{From: after.Seq + 1, Through: through, Before: after.Totals, At: at})
+		e.free = append(e.free, shard.Range{From: after.Seq + 1, Through: through, Before: after.Totals, After: at})
 	}
 }
 
@@ -86,7 +86,7 @@ func (e *eviction) take(cause shard.Cause, need shard.Totals) (taken shard.Total
 			if !ok {
 				return taken
 			}
-			x.Through, x.At = m.seq, m.at
+			x.Through, x.After = m.seq, m.at
 		}
 		taken = taken.Add(x.Totals())
 		e.giveFront(cause, x)
@@ -106,9 +106,9 @@ func (e *eviction) takeOlder(cutoff int64) {
 		x := e.free[0]
 		m, ok := e.look.first(x, goal{younger: cutoff})
 		if ok {
-			x.Through, x.At = m.seq-1, m.before
+			x.Through, x.After = m.seq-1, m.before
 		}
-		if x.At.Messages > x.Before.Messages {
+		if x.After.Messages > x.Before.Messages {
 			e.giveFront(shard.CauseAge, x)
 		}
 		if ok || e.look.failed {
@@ -141,18 +141,18 @@ func (e *eviction) giveFront(cause shard.Cause, x shard.Range) {
 	if x.Through >= first.Through {
 		e.free = e.free[1:]
 	} else {
-		first.From, first.Before = x.Through+1, x.At
+		first.From, first.Before = x.Through+1, x.After
 	}
 	e.plan.through = max(e.plan.through, x.Through)
 	if x.From <= e.unsure {
 		sure := x
 		if x.Through > e.unsure {
 			if m, ok := e.look.first(x, goal{beyond: e.unsure}); ok {
-				x.Through, x.At = m.seq-1, m.before
+				x.Through, x.After = m.seq-1, m.before
 			}
 		}
 		e.give(shard.CauseInFlight, x)
-		sure.From, sure.Before = x.Through+1, x.At
+		sure.From, sure.Before = x.Through+1, x.After
 		x = sure
 	}
 	e.give(cause, x)
@@ -160,7 +160,7 @@ func (e *eviction) giveFront(cause shard.Cause, x shard.Range) {
 
 // give gives up a range, if it holds anything.
 func (e *eviction) give(cause shard.Cause, x shard.Range) {
-	if x.At.Messages == x.Before.Messages {
+	if x.After.Messages == x.Before.Messages {
 		return
 	}
 	e.plan.given = append(e.plan.given, x)
@@ -171,10 +171,10 @@ func (e *eviction) give(cause shard.Cause, x shard.Range) {
 			return
 		}
 	}
-	e.out = append(e.out, shard.GiveUp{Sub: e.cur.Sub, Cause: cause, Ranges: []shard.Range{x}})
+	e.out = append(e.out, shard.Drop{Sub: e.cur.Sub, Cause: cause, Ranges: []shard.Range{x}})
 }
 
 // finish returns what the command has to say.
-func (e *eviction) finish() []shard.GiveUp {
+func (e *eviction) finish() []shard.Drop {
 	return e.out
 }

@@ -44,8 +44,8 @@ func TestG06AgesActOnMoreThanATurnCanTake(t *testing.T) {
 		}
 		publish(6*time.Second - 100*time.Millisecond)
 		for sub := uint64(all + 1); sub <= all+lives; sub++ {
-			if w.cursor(sub).GivenUp.Messages != 0 {
-				t.Fatalf("subscription %d has given up %v too early", sub, w.cursor(sub).GivenUp)
+			if w.cursor(sub).Dropped.Messages != 0 {
+				t.Fatalf("subscription %d has given up %v too early", sub, w.cursor(sub).Dropped)
 			}
 		}
 		publish(time.Second)

@@ -55,7 +55,7 @@ func (r *reign) readPiece(k *link) {
 	r.readBytes += readBytes
 	topic, x := k.c.topic.id, k.fetches[0]
 	r.l.reader.do(func(m *shard.Machine) {
-		piece, last, err := m.Rest(topic, x.seq, x.offset)
+		piece, last, err := m.ReadTail(topic, x.seq, x.offset)
 		r.post(func(r *reign) {
 			r.readBytes -= readBytes
 			r.pieceRead(k, piece, last, err)

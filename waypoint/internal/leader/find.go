@@ -135,7 +135,7 @@ func (f *finder) walk(from, through uint64, n int, wanted func(*message) bool) (
 				next = 0
 				break
 			}
-			m := message{seq: sm.Seq, time: sm.Time, life: sm.Life, before: sm.Before, at: sm.At}
+			m := message{seq: sm.Seq, time: sm.Time, life: sm.Expiry, before: sm.Before, at: sm.After}
 			if wanted(&m) {
 				found, ok = m, true
 				break

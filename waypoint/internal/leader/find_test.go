@@ -30,7 +30,7 @@ func TestFindAgainstWalking(t *testing.T) {
 		}
 		for walk.Next() {
 			m := walk.Message()
-			all = append(all, message{seq: m.Seq, time: m.Time, before: m.Before, at: m.At})
+			all = append(all, message{seq: m.Seq, time: m.Time, before: m.Before, at: m.After})
 		}
 		if err := walk.Close(); err != nil {
 			t.Fatal(err)
@@ -42,7 +42,7 @@ func TestFindAgainstWalking(t *testing.T) {
 			for range 3000 {
 				clear(r.found)
 				from := all[rnd.IntN(len(all))]
-				x := shard.Range{From: from.seq - uint64(rnd.IntN(2)), Through: topic.Head.Seq, Before: from.before, At: topic.Head.Totals}
+				x := shard.Range{From: from.seq - uint64(rnd.IntN(2)), Through: topic.Head.Seq, Before: from.before, After: topic.Head.Totals}
 				to := all[rnd.IntN(len(all))]
 				g := [...]goal{{messages: to.at.Messages}, {bytes: to.at.Bytes - 1}, {younger: to.time - 1}, {beyond: to.seq},
 					{messages: to.at.Messages, bytes: from.at.Bytes + 3000}}[rnd.IntN(5)]

@@ -49,7 +49,7 @@ type item struct {
 	before  shard.Totals
 	at      shard.Totals
 	time    int64
-	life    shard.Life
+	life    shard.Expiry
 	told    uint64 // the version of the gap that went with it
 	since   int64  // when it went out last, or was first known to be out, Unix milliseconds
 	count   uint32 // unsuccessful attempts before this one
@@ -64,7 +64,7 @@ type item struct {
 }
 
 func (it *item) rng() shard.Range {
-	return shard.Range{From: it.seq, Through: it.seq, Before: it.before, At: it.at}
+	return shard.Range{From: it.seq, Through: it.seq, Before: it.before, After: it.at}
 }
 
 // flight is a cursor's items, by seq. Items come mostly at the end and go mostly at the front, so it is a slice with gaps

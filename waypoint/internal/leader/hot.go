@@ -6,7 +6,7 @@ import "github.com/posthouse/posthouse/waypoint/shard"
 type message struct {
 	seq     uint64
 	time    int64
-	life    shard.Life
+	life    shard.Expiry
 	before  shard.Totals
 	at      shard.Totals
 	payload []byte // nil: not in memory

@@ -41,10 +41,10 @@ func sendLarge(t *testing.T, w *world, seed uint64) {
 		}
 		u.disturb()
 	}
-	if n, bytes := w.machine.Uploading(); n != 0 {
+	if n, bytes := w.machine.UploadUsage(); n != 0 {
 		t.Errorf("%d uploads of %d bytes are left", n, bytes)
 	}
-	if cur := w.cursor(sub); cur.Confirmed.Messages != uint64(len(p.list)) {
+	if cur := w.cursor(sub); cur.Acked.Messages != uint64(len(p.list)) {
 		t.Errorf("cursor %+v", cur)
 	}
 }

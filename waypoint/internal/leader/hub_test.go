@@ -48,8 +48,8 @@ func breakAndMove(t *testing.T, w *world, seed uint64) {
 		c.settle(rnd.IntN(60))
 	}
 	cur := w.cursor(sub)
-	if cur.Confirmed.Messages != messages || cur.Backlog.Messages != 0 || w.machine.Last() != messages {
-		t.Fatalf("cursor %+v, last %d", cur, w.machine.Last())
+	if cur.Acked.Messages != messages || cur.Backlog.Messages != 0 || w.machine.LastSeq() != messages {
+		t.Fatalf("cursor %+v, last %d", cur, w.machine.LastSeq())
 	}
 }
 

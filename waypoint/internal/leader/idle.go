@@ -56,7 +56,7 @@ func (r *reign) endIf(t *turn, q *request, subs []uint64, may func(*shard.Cursor
 		if cur, ok := r.m.Cursor(sub); ok && !may(&cur) {
 			q.busy = append(q.busy, sub)
 		} else {
-			t.cmd.End = append(t.cmd.End, sub)
+			t.cmd.DeleteCursor = append(t.cmd.DeleteCursor, sub)
 		}
 	}
 }

@@ -28,7 +28,7 @@ func (r *reign) share(c *cursor, cur shard.Cursor) {
 	c.next = max(c.next, c.seen)
 	r.awaited[c] = struct{}{}
 	for _, x := range cur.Holders {
-		h := &holder{incarnation: incarnation{x.Router, x.Boot}, joined: true, since: r.now}
+		h := &holder{incarnation: incarnation{x.Router, x.Incarnation}, joined: true, since: r.now}
 		c.shared.holders[h.incarnation] = h
 	}
 	for _, h := range c.shared.holders {
@@ -58,7 +58,7 @@ func (r *reign) join(t *turn, c *cursor, k *link) {
 	}
 	if !h.asked {
 		h.asked = true
-		t.cmd.Join = append(t.cmd.Join, shard.Join{Sub: c.sub, Router: h.router, Boot: h.boot, Mark: r.firstMark(c)})
+		t.cmd.JoinShared = append(t.cmd.JoinShared, shard.JoinShared{Sub: c.sub, Router: h.router, Incarnation: h.boot, HighWaterMark: r.firstMark(c)})
 	}
 	t.joins = append(t.joins, k)
 }
@@ -75,7 +75,7 @@ func (r *reign) joinsApplied(t *turn) {
 		if h := c.shared.holders[incarnation{k.s.router, k.s.boot}]; h != nil {
 			h.joined, h.asked = true, false
 		}
-		c.mark = max(c.mark, cur.Mark)
+		c.mark = max(c.mark, cur.HighWaterMark)
 		if k.state != over {
 			r.enter(c, k)
 		}

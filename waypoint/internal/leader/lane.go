@@ -42,8 +42,8 @@ func (r *reign) openLanes(t *turn) {
 			continue
 		}
 		if o.lane != 0 {
-			lane, ok := r.m.Lane(o.lane)
-			if !ok || lane.Router != o.s.router || lane.Boot != o.s.boot {
+			lane, ok := r.m.Stream(o.lane)
+			if !ok || lane.Router != o.s.router || lane.Incarnation != o.s.boot {
 				o.s.Send(&rpc.StreamExpired{})
 				o.s.Flush()
 				r.reset(o.s, "the lane is forgotten")
@@ -52,11 +52,11 @@ func (r *reign) openLanes(t *turn) {
 			r.welcome(o.s, lane)
 			continue
 		}
-		if lane, ok := r.m.FindLane(o.s.router, o.s.boot); ok {
+		if lane, ok := r.m.FindStream(o.s.router, o.s.boot); ok {
 			r.welcome(o.s, lane)
 			continue
 		}
-		t.cmd.LaneOpen = append(t.cmd.LaneOpen, shard.LaneOpen{Router: o.s.router, Boot: o.s.boot})
+		t.cmd.OpenStream = append(t.cmd.OpenStream, shard.OpenStream{Router: o.s.router, Incarnation: o.s.boot})
 		t.opens = append(t.opens, o.s)
 	}
 	clear(r.opening)
@@ -64,13 +64,13 @@ func (r *reign) openLanes(t *turn) {
 }
 
 // welcome opens the session: all at or below Last is answered.
-func (r *reign) welcome(s *session, lane shard.Lane) {
+func (r *reign) welcome(s *session, lane shard.PublishStream) {
 	if s.over {
 		return
 	}
 	w := &rpc.Welcome{Term: r.term, Stream: lane.ID, LastSeq: lane.Last, Pressure: r.pressure}
 	for _, f := range r.m.Refusals(lane.ID) {
-		w.Refused = append(w.Refused, rpc.RefusedPublish{StreamSeq: f.N, Refusal: toPeerRefusal(f.Refusal)})
+		w.Refused = append(w.Refused, rpc.RefusedPublish{StreamSeq: f.Number, Refusal: toPeerRefusal(f.Refusal)})
 	}
 	boundRefused(w.Refused)
 	s.lane = lane.ID
@@ -108,7 +108,7 @@ func (r *reign) ackRefusals(t *turn) {
 	for _, s := range r.acking {
 		// Also of a session that has ended since: what its router knows it knows.
 		if s.lane != 0 {
-			t.cmd.AckRefusals = append(t.cmd.AckRefusals, shard.AckRefusals{Lane: s.lane, Through: s.ack})
+			t.cmd.AckRefusals = append(t.cmd.AckRefusals, shard.AckRefusals{Stream: s.lane, Through: s.ack})
 		}
 		s.ack = 0
 	}
@@ -118,15 +118,15 @@ func (r *reign) ackRefusals(t *turn) {
 
 // answerRepeated answers, from the state, numbers that are in already.
 func (r *reign) answerRepeated(s *session, from uint64) {
-	lane, ok := r.m.Lane(s.lane)
+	lane, ok := r.m.Stream(s.lane)
 	if !ok || s.over {
 		return
 	}
 	a := &rpc.PublishAck{Through: lane.Last}
 	for _, f := range r.m.Refusals(s.lane) {
-		if f.N >= from {
+		if f.Number >= from {
 			refusal := toPeerRefusal(f.Refusal)
-			a.Exceptions = append(a.Exceptions, rpc.PublishException{StreamSeq: f.N, Refusal: &refusal})
+			a.Exceptions = append(a.Exceptions, rpc.PublishException{StreamSeq: f.Number, Refusal: &refusal})
 		}
 	}
 	s.sayAnswers(a)
@@ -145,11 +145,11 @@ func (r *reign) forgetLanes(t *turn) {
 	}
 	for _, o := range t.opens {
 		// A Hello of the same incarnation is on its way: it finds the lane or makes it.
-		if lane, ok := r.m.FindLane(o.router, o.boot); ok {
+		if lane, ok := r.m.FindStream(o.router, o.boot); ok {
 			inUse[lane.ID] = true
 		}
 	}
-	for _, lane := range r.m.Lanes() {
+	for _, lane := range r.m.Streams() {
 		if inUse[lane.ID] {
 			continue
 		}
@@ -159,8 +159,8 @@ func (r *reign) forgetLanes(t *turn) {
 		if since, ok := r.silent[lane.ID]; ok {
 			silent = since
 		}
-		if now-lane.Active >= idle.Milliseconds() && time.Since(silent) >= idle {
-			t.cmd.LaneForget = append(t.cmd.LaneForget, lane.ID)
+		if now-lane.LastActive >= idle.Milliseconds() && time.Since(silent) >= idle {
+			t.cmd.DeleteStream = append(t.cmd.DeleteStream, lane.ID)
 			delete(r.silent, lane.ID)
 			r.l.log.Info("lane forgotten", "lane", lane.ID, "router", lane.Router)
 		}

@@ -196,7 +196,7 @@ func TestLaneForgotten(t *testing.T) {
 		again.lost()
 		time.Sleep(11 * time.Minute)
 		w.settle()
-		if lanes := w.machine.Lanes(); len(lanes) != 1 || lanes[0].Router != "idle" {
+		if lanes := w.machine.Streams(); len(lanes) != 1 || lanes[0].Router != "idle" {
 			t.Fatalf("lanes %+v", lanes)
 		}
 		late := w.reopen(again)
@@ -297,7 +297,7 @@ func TestCommandsAreBounded(t *testing.T) {
 			bytes, by := 0, map[uint64]int{}
 			for _, p := range c.Publish {
 				bytes += len(p.Payload)
-				by[p.Lane]++
+				by[p.Stream]++
 			}
 			if bytes > 1<<20+10<<10 {
 				t.Errorf("command %d has %d bytes", i, bytes)
@@ -306,7 +306,7 @@ func TestCommandsAreBounded(t *testing.T) {
 				t.Errorf("the first command has %v of each", by)
 			}
 		}
-		if last := w.machine.Last(); last != 401 {
+		if last := w.machine.LastSeq(); last != 401 {
 			t.Fatalf("%d kept", last)
 		}
 	})
@@ -386,7 +386,7 @@ func TestMalformedRequests(t *testing.T) {
 		if len(out.Refused) != 1 || out.Refused[0].Sub != sub {
 			t.Fatalf("refused %+v", out.Refused)
 		}
-		if _, ok := w.machine.Find(shard.All("other")); ok {
+		if _, ok := w.machine.FindTopic(shard.Unfiltered("other")); ok {
 			t.Error("a refused start made a topic")
 		}
 	})

@@ -18,7 +18,7 @@ var firstAMQP = time.Date(2011, time.October, 7, 0, 0, 0, 0, time.UTC).UnixMilli
 // looks at nothing behind the properties but where it ends. What can't be read limits nothing, and neither does what can't be meant:
 // a ttl of 0 (to JMS and most clients: none), and a time before any message could have been made (oslo.messaging takes it from a
 // clock that starts with the machine, and sends a right ttl beside it).
-func lifeOf(payload []byte) (l shard.Life) {
+func lifeOf(payload []byte) (l shard.Expiry) {
 	var s amqp.Sections
 	if _, err := s.ScanHead(payload); err != nil {
 		return l
@@ -31,9 +31,9 @@ func lifeOf(payload []byte) (l shard.Life) {
 			l.Until = at
 		}
 	}
-	if l != (shard.Life{}) {
+	if l != (shard.Expiry{}) {
 		if v, err := s.MessageAnnotation(deadletter.Annotation); err == nil && v != nil {
-			return shard.Life{} // it may be dead because it has expired
+			return shard.Expiry{} // it may be dead because it has expired
 		}
 	}
 	return l
@@ -41,7 +41,7 @@ func lifeOf(payload []byte) (l shard.Life) {
 
 // expired says whether a message's time to live has passed, by the group's clock.
 func (r *reign) expired(m *message) bool {
-	return m.life != (shard.Life{}) && m.life.Expires(m.time, r.l.cfg.Raft.Timeline()) <= r.l.cfg.Raft.Now()
+	return m.life != (shard.Expiry{}) && m.life.Deadline(m.time, r.l.cfg.Raft.Timeline()) <= r.l.cfg.Raft.Now()
 }
 
 // reach has an expired message given up in the next turn, and those that follow it. Until then nothing goes out.
@@ -84,7 +84,7 @@ func (r *reign) expireLives(t *turn, now int64) {
 	a := r.allow(t)
 	last := map[uint64]struct{}{} // looked at, and due again at once
 	for {
-		subs := slices.DeleteFunc(r.m.Looks(now, expireAtOnce+len(last)), func(sub uint64) bool {
+		subs := slices.DeleteFunc(r.m.DueExpiryChecks(now, expireAtOnce+len(last)), func(sub uint64) bool {
 			_, is := last[sub]
 			return is
 		})
@@ -115,7 +115,7 @@ func (r *reign) expireLife(a *allowance, sub uint64, now int64) int64 {
 		next = e.takeExpired(now)
 		a.spend(e.finish())
 	}
-	r.m.Looked(sub, now, next)
+	r.m.ExpiryChecked(sub, now, next)
 	if e.c != nil {
 		e.c.looked = true
 	}
@@ -142,13 +142,13 @@ func (e *eviction) takeExpired(now int64) int64 {
 		case e.look.failed:
 			return now + time.Second.Milliseconds()
 		case run.end.seq != 0:
-			x.Through, x.At = run.end.seq, run.end.at
+			x.Through, x.After = run.end.seq, run.end.at
 		case run.next != 0:
 			return run.next // not one
 		}
 		if e.r.l.cfg.Mover.DeadLetters(e.cur.Address, shard.CauseExpired) != "" {
 			e.moveExpired(x)
-			e.skipTo(x.Through+1, x.At)
+			e.skipTo(x.Through+1, x.After)
 		} else {
 			e.giveFront(shard.CauseExpired, x)
 		}
@@ -178,7 +178,7 @@ func (e *eviction) only(seq uint64, at shard.Totals) {
 		return
 	}
 	e.free = e.free[:1]
-	e.free[0].Through, e.free[0].At = seq, at
+	e.free[0].Through, e.free[0].After = seq, at
 }
 
 // run is what has expired of a stretch of a topic, from its beginning on.
@@ -204,7 +204,7 @@ func (f *finder) expired(x shard.Range, now int64) (out run) {
 	last := message{}
 	live := func(m *message) bool {
 		steps++
-		switch expires := m.life.Expires(m.time, f.r.l.cfg.Raft.Timeline()); {
+		switch expires := m.life.Deadline(m.time, f.r.l.cfg.Raft.Timeline()); {
 		case expires == 0:
 			out = run{end: last, next: shard.Never}
 		case expires > now:

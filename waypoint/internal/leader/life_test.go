@@ -23,25 +23,25 @@ func TestLifeOfAMessage(t *testing.T) {
 	until := func(ms int64) *amqp.Properties { return &amqp.Properties{AbsoluteExpiryTime: amqp.Some(ms)} }
 	for _, x := range []struct {
 		m    amqp.Message
-		want shard.Life
+		want shard.Expiry
 	}{
-		{amqp.Message{}, shard.Life{}},
-		{amqp.Message{Header: &amqp.Header{Durable: true}, Properties: &amqp.Properties{Subject: "s"}}, shard.Life{}},
-		{amqp.Message{Header: header(7)}, shard.Life{TTL: 7}},
-		{amqp.Message{Header: header(0)}, shard.Life{}},
-		{amqp.Message{Properties: until(firstAMQP)}, shard.Life{Until: firstAMQP}},
-		{amqp.Message{Properties: until(firstAMQP - 1)}, shard.Life{}},
-		{amqp.Message{Properties: until(-9)}, shard.Life{}},
-		{amqp.Message{Header: header(60_000), Properties: until(3_600_000)}, shard.Life{TTL: 60_000}}, // up for an hour
+		{amqp.Message{}, shard.Expiry{}},
+		{amqp.Message{Header: &amqp.Header{Durable: true}, Properties: &amqp.Properties{Subject: "s"}}, shard.Expiry{}},
+		{amqp.Message{Header: header(7)}, shard.Expiry{TTL: 7}},
+		{amqp.Message{Header: header(0)}, shard.Expiry{}},
+		{amqp.Message{Properties: until(firstAMQP)}, shard.Expiry{Until: firstAMQP}},
+		{amqp.Message{Properties: until(firstAMQP - 1)}, shard.Expiry{}},
+		{amqp.Message{Properties: until(-9)}, shard.Expiry{}},
+		{amqp.Message{Header: header(60_000), Properties: until(3_600_000)}, shard.Expiry{TTL: 60_000}}, // up for an hour
 		{amqp.Message{Header: header(1<<32 - 1), MessageAnnotations: amqp.Map{{Key: amqp.Symbol("a"), Value: "b"}}, Properties: until(firstAMQP)},
-			shard.Life{TTL: 1<<32 - 1, Until: firstAMQP}},
+			shard.Expiry{TTL: 1<<32 - 1, Until: firstAMQP}},
 	} {
 		x.m.Value = "x"
 		if got := lifeOf(x.m.Append(nil)); got != x.want {
 			t.Errorf("%+v: %+v, want %+v", x.m, got, x.want)
 		}
 	}
-	if got := lifeOf([]byte("nonsense")); got != (shard.Life{}) {
+	if got := lifeOf([]byte("nonsense")); got != (shard.Expiry{}) {
 		t.Errorf("nonsense: %+v", got)
 	}
 }
@@ -71,8 +71,8 @@ func TestTTLActsAlone(t *testing.T) {
 			}
 			time.Sleep(time.Minute)
 			w.settle()
-			if st, _ := w.machine.Find(shard.All("news")); st.Kept.Messages != 1 {
-				t.Fatalf("on disk are %v", st.Kept)
+			if st, _ := w.machine.FindTopic(shard.Unfiltered("news")); st.Stored.Messages != 1 {
+				t.Fatalf("on disk are %v", st.Stored)
 			}
 			entries := w.raft.count()
 			time.Sleep(time.Hour)
@@ -170,8 +170,8 @@ func TestExpiredInFlightStays(t *testing.T) {
 		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 10})
 		wantSeqs(t, c, "5")
 		w.wantPending(sub, []uint64{5})
-		if cur := w.cursor(sub); cur.Confirmed.Messages != 1 || w.causes(sub) != "expired:3" {
-			t.Fatalf("confirmed %v, given up %s", cur.Confirmed, w.causes(sub))
+		if cur := w.cursor(sub); cur.Acked.Messages != 1 || w.causes(sub) != "expired:3" {
+			t.Fatalf("confirmed %v, given up %s", cur.Acked, w.causes(sub))
 		}
 	})
 }

@@ -14,7 +14,7 @@ func (r *reign) makeRoom(t *turn, at *topicTurn) {
 	end := shard.Position{Seq: at.kept[len(at.kept)-1].seq, Totals: at.head.Totals.Add(at.added)}
 	for _, cur := range at.droppers {
 		backlog := cur.Backlog.Add(at.added)
-		if p := t.plans[cur.Sub]; p != nil && backlog.Holds(p.settled) {
+		if p := t.plans[cur.Sub]; p != nil && backlog.Covers(p.settled) {
 			backlog = backlog.Sub(p.settled)
 		}
 		t.cmd.Evict = append(t.cmd.Evict, r.cutDown(t, cur, backlog, end, at.kept)...)
@@ -29,7 +29,7 @@ func (r *reign) recheckLimits(t *turn) {
 		if !ok {
 			continue
 		}
-		next := st.Head.Totals.Add(shard.Totals{Messages: 1, Bytes: st.Kept.Bytes / max(st.Kept.Messages, 1)})
+		next := st.Head.Totals.Add(shard.Totals{Messages: 1, Bytes: st.Stored.Bytes / max(st.Stored.Messages, 1)})
 		for _, sub := range append(r.m.Overflowing(topic, next), r.cutOffOn(topic)...) {
 			cur, ok := r.m.Cursor(sub)
 			if !ok {
@@ -41,10 +41,10 @@ func (r *reign) recheckLimits(t *turn) {
 				continue
 			}
 			backlog := cur.Backlog
-			if p := t.plans[sub]; p != nil && backlog.Holds(p.settled) {
+			if p := t.plans[sub]; p != nil && backlog.Covers(p.settled) {
 				backlog = backlog.Sub(p.settled)
 			}
-			t.cmd.GiveUp = append(t.cmd.GiveUp, r.cutDown(t, cur, backlog, st.Head, nil)...)
+			t.cmd.Drop = append(t.cmd.Drop, r.cutDown(t, cur, backlog, st.Head, nil)...)
 		}
 	}
 	clear(r.recheck)
@@ -52,7 +52,7 @@ func (r *reign) recheckLimits(t *turn) {
 }
 
 // cutDown brings a backlog down to its limits: the oldest goes first, what is in flight last.
-func (r *reign) cutDown(t *turn, cur shard.Cursor, backlog shard.Totals, end shard.Position, kept []message) []shard.GiveUp {
+func (r *reign) cutDown(t *turn, cur shard.Cursor, backlog shard.Totals, end shard.Position, kept []message) []shard.Drop {
 	l := cur.Limits
 	var need shard.Totals
 	if l.MaxMessages > 0 && backlog.Messages > l.MaxMessages {
@@ -99,7 +99,7 @@ type allowance struct {
 func (r *reign) allow(t *turn) *allowance { return &allowance{r: r, t: t, began: r.l.cfg.Clock()} }
 
 // spend adds what a subscription gives up to the command.
-func (a *allowance) spend(list []shard.GiveUp) {
+func (a *allowance) spend(list []shard.Drop) {
 	a.r.giveUp(a.t, list)
 	for i := range list {
 		a.bytes += 16 + rangeBytes*len(list[i].Ranges)
@@ -114,7 +114,7 @@ func (a *allowance) spent() bool {
 // nextDeadline is the earliest time, by the group's clock, at which expire may have something to do; false if there is none.
 func (r *reign) nextDeadline() (int64, bool) {
 	age, ages := r.m.NextAgeDeadline()
-	look, looks := r.m.NextLook()
+	look, looks := r.m.NextExpiryCheck()
 	if !ages || looks && look < age {
 		return look, looks
 	}
@@ -139,7 +139,7 @@ func (r *reign) expire(t *turn) {
 // expireAges gives up what is too old, of those subscriptions first that have waited longest for it.
 func (r *reign) expireAges(t *turn, now int64) {
 	a := r.allow(t)
-	err := r.m.Expired(now, expireAtOnce, func(subs []uint64) (int, bool) {
+	err := r.m.ScanMaxAge(now, expireAtOnce, func(subs []uint64) (int, bool) {
 		for i, sub := range subs {
 			r.expireAge(a, sub, now)
 			if a.spent() {
@@ -186,7 +186,7 @@ func (r *reign) plansApplied(t *turn) {
 		r.changed(c)
 		r.wake(c)
 	}
-	for _, list := range [2][]shard.GiveUp{t.cmd.GiveUp, t.cmd.Evict} {
+	for _, list := range [2][]shard.Drop{t.cmd.Drop, t.cmd.Evict} {
 		for i := range list {
 			r.hasLost(list[i].Sub, list[i].Cause, list[i].Totals().Messages)
 		}

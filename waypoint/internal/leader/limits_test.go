@@ -200,7 +200,7 @@ func TestG06InFlightGoesLast(t *testing.T) {
 		c.deliveries()
 		c.accept(sub, 1, d[0], d[1])
 		c.want("committed 1.1 1", "committed 1.1 2")
-		if n := w.cursor(sub).Confirmed.Messages; n != 1 {
+		if n := w.cursor(sub).Acked.Messages; n != 1 {
 			t.Fatalf("%d confirmed", n)
 		}
 	})
@@ -419,7 +419,7 @@ func TestG06NewLeaderRechecks(t *testing.T) {
 		p.publishN("news", 100, 10)
 		w.depose()
 		// The limits are changed, and the leader dies before it gives anything up.
-		w.apply(shard.Command{Limits: []shard.SetLimits{{Sub: sub, Limits: shard.Limits{MaxMessages: 10}}}})
+		w.apply(shard.Command{SetLimits: []shard.SetLimits{{Sub: sub, Limits: shard.Limits{MaxMessages: 10}}}})
 		w.elect()
 		w.wantPending(sub, span(91, 100))
 		if got := w.causes(sub); got != "max-messages:90" {
@@ -561,8 +561,8 @@ func TestGapListsRanges(t *testing.T) {
 		for _, x := range d[0].Gap.Ranges {
 			sum += x.Messages
 		}
-		if sum != d[0].Gap.Messages || sum != w.cursor(sub).GivenUp.Messages {
-			t.Fatalf("the gap's ranges have %d messages, the gap %d, given up %d", sum, d[0].Gap.Messages, w.cursor(sub).GivenUp.Messages)
+		if sum != d[0].Gap.Messages || sum != w.cursor(sub).Dropped.Messages {
+			t.Fatalf("the gap's ranges have %d messages, the gap %d, given up %d", sum, d[0].Gap.Messages, w.cursor(sub).Dropped.Messages)
 		}
 	})
 }

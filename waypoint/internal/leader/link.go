@@ -97,13 +97,13 @@ func (r *reign) takeAttaches(t *turn) {
 			later = append(later, k)
 		case c == nil || c.standing.Removed && !k.silent:
 			r.turnAway(k, condDeleted, "the subscription is gone")
-		case k.gen == c.gen && c.holder.Router == k.s.router && c.holder.Boot == k.s.boot:
+		case k.gen == c.gen && c.holder.Router == k.s.router && c.holder.Incarnation == k.s.boot:
 			r.resume(c, k)
 		case k.gen == c.gen && c.holder == (shard.Holder{}) && k.silent:
 			r.turnAway(k, "", "") // it has left already
 		case k.gen > c.gen && !k.silent:
 			t.cmd.Attach = append(t.cmd.Attach, shard.Attach{
-				Sub: k.sub, Gen: k.gen, Router: k.s.router, Boot: k.s.boot, Mark: r.firstMark(c)})
+				Sub: k.sub, Gen: k.gen, Router: k.s.router, Incarnation: k.s.boot, HighWaterMark: r.firstMark(c)})
 			t.attaches = append(t.attaches, k)
 		default:
 			r.turnAway(k, condStolen, "a newer link of the subscription has taken over")
@@ -331,7 +331,7 @@ func (r *reign) takeLeaves(t *turn) {
 			// The mark comes down to what was really handed out, by this leader or perhaps one before: what comes while nobody is
 			// attached was seen by nobody, whoever leads then.
 			handed := max(k.c.seen, k.c.high, 1)
-			t.cmd.Leave = append(t.cmd.Leave, shard.Leave{Sub: k.sub, Gen: k.gen, Mark: handed})
+			t.cmd.Detach = append(t.cmd.Detach, shard.Detach{Sub: k.sub, Gen: k.gen, HighWaterMark: handed})
 			t.leaves = append(t.leaves, k)
 		}
 	}

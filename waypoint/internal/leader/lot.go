@@ -78,7 +78,7 @@ func (l *lot) letter(p *parcel) (out Letter, err error) {
 		return out, err
 	}
 	out = Letter{Address: p.to, Key: rpc.Key{Producer: digest("moved by shard", uint64(l.shard)), ID: digest("message", l.cur.Sub, p.seq), Window: movedWindow}}
-	if m.Rest > 0 {
+	if m.TailSize > 0 {
 		out.Rest = &remainder{m: l.m, topic: l.cur.Topic, seq: p.seq}
 	}
 	var head, tail []byte
@@ -105,13 +105,13 @@ func (l *lot) letter(p *parcel) (out Letter, err error) {
 }
 
 func (l *lot) wrap(p *parcel, m *shard.Message) (head, tail []byte, err error) {
-	notes, _, err := l.m.Notes(l.cur.Sub, p.seq)
+	notes, _, err := l.m.Annotations(l.cur.Sub, p.seq)
 	if err != nil {
 		return nil, nil, err
 	}
 	from := deadletter.Letter{
 		Reason: p.verdict.cause().String(), Address: l.cur.Address, Shard: l.shard, Sequence: p.seq,
-		Subscription: l.cur.Name, Owner: l.cur.Owner, ID: l.cur.Sub, Deliveries: l.m.Failed(l.cur.Sub, p.seq), Time: time.UnixMilli(l.now).UTC(),
+		Subscription: l.cur.Name, Owner: l.cur.Owner, ID: l.cur.Sub, Deliveries: l.m.Failures(l.cur.Sub, p.seq), Time: time.UnixMilli(l.now).UTC(),
 	}
 	all := annotationsOf(notes)
 	from.Error, _ = all[rejection].(string)
@@ -160,7 +160,7 @@ func (r *remainder) Read(b []byte) (n int, err error) {
 			if r.last {
 				return n, io.EOF
 			}
-			if r.piece, r.last, err = r.m.Rest(r.topic, r.seq, r.at); err != nil {
+			if r.piece, r.last, err = r.m.ReadTail(r.topic, r.seq, r.at); err != nil {
 				return n, err
 			}
 			r.at += uint64(len(r.piece))

@@ -80,8 +80,8 @@ func (w *world) wantExactly(sub, captured, keeps uint64, cause shard.Cause) {
 	w.t.Helper()
 	cur := w.cursor(sub)
 	lost := captured - keeps
-	if cur.Backlog.Messages != keeps || cur.GivenUp.Messages != lost || cur.Gap.Messages != lost {
-		w.t.Fatalf("subscription %d keeps %v, has given up %v and tells of %d; want %d and %d", sub, cur.Backlog, cur.GivenUp, cur.Gap.Messages,
+	if cur.Backlog.Messages != keeps || cur.Dropped.Messages != lost || cur.Gap.Messages != lost {
+		w.t.Fatalf("subscription %d keeps %v, has given up %v and tells of %d; want %d and %d", sub, cur.Backlog, cur.Dropped, cur.Gap.Messages,
 			keeps, lost)
 	}
 	if lost > 0 && (cur.ByCause[cause].Messages != lost || cur.Gap.Causes[cause] != lost || cur.Floor.Seq != lost) {
@@ -114,8 +114,8 @@ func rejectAmongMany(t *testing.T, w *world, p *agent, from, n, published uint64
 	}
 	for i := range n {
 		cur := w.cursor(from + i + 1)
-		if want := limit(n-1) - (limit(i) - lowMark(limit(i))); cur.GivenUp.Messages != 0 || cur.Backlog.Messages != want {
-			t.Fatalf("subscription %d holds %v of %d, has given up %v and has the limits %+v", cur.Sub, cur.Backlog, want, cur.GivenUp, cur.Limits)
+		if want := limit(n-1) - (limit(i) - lowMark(limit(i))); cur.Dropped.Messages != 0 || cur.Backlog.Messages != want {
+			t.Fatalf("subscription %d holds %v of %d, has given up %v and has the limits %+v", cur.Sub, cur.Backlog, want, cur.Dropped, cur.Limits)
 		}
 	}
 	// What was refused is kept by nobody else either.

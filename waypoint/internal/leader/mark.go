@@ -41,7 +41,7 @@ func (r *reign) takeMarks(t *turn) {
 	for _, c := range r.marking {
 		c.marking = false
 		if c.there() && c.want > c.mark {
-			t.cmd.Mark = append(t.cmd.Mark, shard.Mark{Sub: c.sub, Mark: c.want})
+			t.cmd.RaiseHighWaterMark = append(t.cmd.RaiseHighWaterMark, shard.RaiseHighWaterMark{Sub: c.sub, HighWaterMark: c.want})
 			t.marks = append(t.marks, c)
 			continue
 		}
@@ -54,7 +54,7 @@ func (r *reign) takeMarks(t *turn) {
 // marksApplied lets cursors dispatch up to their new marks.
 func (r *reign) marksApplied(t *turn) {
 	for i, c := range t.marks {
-		c.mark = max(c.mark, t.cmd.Mark[i].Mark)
+		c.mark = max(c.mark, t.cmd.RaiseHighWaterMark[i].HighWaterMark)
 		if c.want <= c.mark {
 			c.want = 0
 		}

@@ -87,14 +87,14 @@ func newMetrics(l *Leader) *metrics {
 		m.publishes, m.deliveries, m.repetitions, m.outcomes, m.given, m.dead, m.turnTime, m.turnSize, m.turnBytes, m.overloads, m.faults, m.trimmed, m.pressure, m.full,
 		gauge("leading", "1 while this replica leads.", func() float64 { return 1 }),
 		newBacklogs(l.cfg.Machine, l.cfg.Raft, m.leads.Load, &l.rates, newStallMetrics(l.cfg.Machine, l.cfg.Raft, &m.stalls, labels), labels),
-		gauge("lanes", "Lanes of routers.", func() float64 { return float64(len(l.cfg.Machine.Lanes())) }),
+		gauge("lanes", "Lanes of routers.", func() float64 { return float64(len(l.cfg.Machine.Streams())) }),
 		gauge("sessions", "Sessions with routers.", func() float64 { return float64(m.status.Load().Sessions) }),
 		gauge("attached", "Subscriptions with a link.", func() float64 { return float64(m.status.Load().Attached) }),
 		gauge("waiting_bytes", "Publishes that wait for a turn.", func() float64 { return float64(m.status.Load().WaitingBytes) }),
-		gauge("uploads", "Large messages of which not everything has come.", func() float64 { n, _ := l.cfg.Machine.Uploading(); return float64(n) }),
-		gauge("upload_bytes", "What is kept of these.", func() float64 { _, bytes := l.cfg.Machine.Uploading(); return float64(bytes) }),
-		gauge("known_messages", "Messages of producers that are known if they come again.", func() float64 { n, _ := l.cfg.Machine.KnownSize(); return float64(n) }),
-		gauge("known_bytes", "Memory that messages of producers take which are known, about.", func() float64 { _, bytes := l.cfg.Machine.KnownSize(); return float64(bytes) }),
+		gauge("uploads", "Large messages of which not everything has come.", func() float64 { n, _ := l.cfg.Machine.UploadUsage(); return float64(n) }),
+		gauge("upload_bytes", "What is kept of these.", func() float64 { _, bytes := l.cfg.Machine.UploadUsage(); return float64(bytes) }),
+		gauge("known_messages", "Messages of producers that are known if they come again.", func() float64 { n, _ := l.cfg.Machine.DedupUsage(); return float64(n) }),
+		gauge("known_bytes", "Memory that messages of producers take which are known, about.", func() float64 { _, bytes := l.cfg.Machine.DedupUsage(); return float64(bytes) }),
 		gauge("in_flight", "Deliveries that routers hold.", func() float64 { return float64(m.status.Load().InFlight) }),
 		gauge("hot_bytes", "Recent messages in memory.", func() float64 { return float64(m.status.Load().HotBytes) }),
 	)
@@ -130,15 +130,15 @@ func (m *metrics) leading(r *reign) {
 
 func (m *metrics) tick(s Status) { m.status.Store(&s) }
 
-func (m *metrics) published(p *shard.Publish, s shard.Status) {
+func (m *metrics) published(p *shard.Publish, s shard.PublishStatus) {
 	switch {
-	case s == shard.StatusKept:
+	case s == shard.StatusStored:
 		m.kept.Inc()
-	case s == shard.StatusNoView:
+	case s == shard.StatusNoSubscribers:
 		m.noView.Inc()
-	case s == shard.StatusKnown:
+	case s == shard.StatusDuplicate:
 		m.known.Inc()
-	case s == shard.StatusRefused && p.Verdict == shard.Void:
+	case s == shard.StatusRefused && p.Decision == shard.DecisionVoid:
 		m.voided.Inc()
 	case s == shard.StatusRefused:
 		m.refused.Inc()

@@ -68,7 +68,7 @@ func (r *reign) moveItem(c *cursor, x shard.Range, v verdict) {
 	c.older = max(c.older, x.From) // it may be settled before dispatch comes there, which has to ask
 	switch it := c.flight.find(x.From); {
 	case it == nil:
-		c.flight.add(item{seq: x.From, before: x.Before, at: x.At, stage: moving, verdict: v})
+		c.flight.add(item{seq: x.From, before: x.Before, at: x.After, stage: moving, verdict: v})
 	case it.stage != moving:
 		it.verdict = v
 		if v != requeued {

@@ -145,7 +145,7 @@ func chanceOfDeath(t *testing.T, w *world, o *otherShard, seed uint64) {
 			}
 			o.set(func(o *otherShard) { o.fail = fail })
 		default:
-			last := w.machine.Last()
+			last := w.machine.LastSeq()
 			asked = append(asked, w.requeue(rpc.RequeueRequest{Sub: s.id, Count: 1 + rnd.IntN(5), From: last - min(last, uint64(rnd.IntN(50))), To: "x"}))
 		}
 		w.settle()

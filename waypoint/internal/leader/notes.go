@@ -76,15 +76,15 @@ func (r *reign) takeNotes(t *turn, c *cursor, seq uint64) {
 	}
 	delete(c.notes, seq)
 	r.noting -= int64(len(b))
-	if r.m.Noted(c.sub, seq) > 0 {
+	if r.m.AnnotationVersion(c.sub, seq) > 0 {
 		// Read here, since the command needs it; the delivery that this is the outcome of has carried it.
-		before, _, err := r.m.Notes(c.sub, seq)
+		before, _, err := r.m.Annotations(c.sub, seq)
 		if err != nil {
 			r.l.log.Error("reading a message's annotations failed", "subscription", c.name, "seq", seq, "error", err)
 		}
 		b = mergeNotes(before, b)
 	}
-	t.cmd.Note = append(t.cmd.Note, shard.Note{Sub: c.sub, Seq: seq, Notes: b})
+	t.cmd.Annotate = append(t.cmd.Annotate, shard.Annotate{Sub: c.sub, Seq: seq, Annotations: b})
 	t.bytes += len(b) + 24
 }
 
@@ -134,7 +134,7 @@ type notesReader struct {
 }
 
 func readNotes(m *shard.Machine, sub, from uint64) notesReader {
-	return notesReader{m, sub, m.NotedFrom(sub, from)}
+	return notesReader{m, sub, m.AnnotatedFrom(sub, from)}
 }
 
 func (n *notesReader) of(seq uint64) (*notes, error) {
@@ -144,7 +144,7 @@ func (n *notesReader) of(seq uint64) (*notes, error) {
 	if len(n.seqs) == 0 || n.seqs[0] != seq {
 		return nil, nil
 	}
-	b, version, err := n.m.Notes(n.sub, seq)
+	b, version, err := n.m.Annotations(n.sub, seq)
 	if version == 0 || err != nil {
 		return nil, err
 	}

@@ -80,7 +80,7 @@ func TestAnnotationsOfOutcomesStay(t *testing.T) {
 					d = wantNoted(t, c, "1x2! a=3 b=2 c=2, 2! here=no, 4!")
 					c.accept(sub, 2, d...)
 					c.hear()
-					if left := w.machine.NotedFrom(sub, 0); left != nil {
+					if left := w.machine.AnnotatedFrom(sub, 0); left != nil {
 						t.Errorf("%v have notes still", left)
 					}
 					c.attach(other, 1, 100)
@@ -145,7 +145,7 @@ func TestAnnotationsInManyCommands(t *testing.T) {
 				t.Errorf("a command of %d bytes", n)
 			}
 		}
-		if n := len(w.machine.NotedFrom(sub, 0)); n != 21 {
+		if n := len(w.machine.AnnotatedFrom(sub, 0)); n != 21 {
 			t.Errorf("%d messages have notes", n)
 		}
 		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 100})

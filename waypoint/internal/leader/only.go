@@ -27,7 +27,7 @@ func (r *reign) isFor(t *turn, x *take, size shard.Totals) (sub uint64, refusal 
 		sub, _ := r.m.SharedOn(x.item.Address)
 		cur, ok = r.m.Cursor(sub)
 	}
-	if !ok || cur.Standing.Removed {
+	if !ok || cur.Status.Removed {
 		return 0, &shard.Refusal{Condition: condGone, Reason: shard.Reason(rpc.ReasonRemoved)}
 	}
 	if holdsOldest(cur.Limits) {
@@ -39,7 +39,7 @@ func (r *reign) isFor(t *turn, x *take, size shard.Totals) (sub uint64, refusal 
 // noRoom is why a subscription that holds its oldest does not get a message that is for it alone: it would be given up as it comes, and be nowhere then.
 func (r *reign) noRoom(t *turn, at *topicTurn, cur shard.Cursor, size shard.Totals) *shard.Refusal {
 	j := r.newRejector(cur, t.plans[cur.Sub])
-	if cur.Cut != 0 && !slices.Contains(t.cmd.Resume, cur.Sub) {
+	if cur.SuspendCause != 0 && !slices.Contains(t.cmd.ResumeCursor, cur.Sub) {
 		return toShardRefusal(rpc.Refusal{Condition: condLimit, Subscription: cur.Name, Reason: rpc.ReasonLimit, Limit: cur.Limits.MaxMessages, Used: j.backlog.Messages,
 			RetryAfterMs: r.retryAfter()})
 	}
@@ -62,12 +62,12 @@ func (r *reign) leaveToOne(t *turn, at *topicTurn) {
 	if len(at.only) == 0 {
 		return
 	}
-	until := make(map[uint64]uint64, len(t.cmd.Cut))
-	for _, x := range t.cmd.Cut {
+	until := make(map[uint64]uint64, len(t.cmd.SuspendCursor))
+	for _, x := range t.cmd.SuspendCursor {
 		until[x.Sub] = x.At.Seq
 	}
 	for _, sub := range r.m.Subscribers(at.id) {
-		if _, off := r.cuts[sub]; off && !slices.Contains(t.cmd.Resume, sub) {
+		if _, off := r.cuts[sub]; off && !slices.Contains(t.cmd.ResumeCursor, sub) {
 			continue
 		}
 		last, is := until[sub]
@@ -80,7 +80,7 @@ func (r *reign) leaveToOne(t *turn, at *topicTurn) {
 		if len(ranges) == 0 {
 			continue
 		}
-		t.cmd.Evict = append(t.cmd.Evict, shard.GiveUp{Sub: sub, Cause: shard.CauseElsewhere, Ranges: ranges})
+		t.cmd.Evict = append(t.cmd.Evict, shard.Drop{Sub: sub, Cause: shard.CauseElsewhere, Ranges: ranges})
 		t.bytes += 16 + rangeBytes*len(ranges)
 		p := t.plan(sub)
 		p.given = slices.Concat(p.given, ranges)

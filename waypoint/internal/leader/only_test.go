@@ -59,7 +59,7 @@ func TestForOneThatHasNoRoom(t *testing.T) {
 				p.want("answers through 4 refused 4(limit s2 2/2)")
 				w.wantPending(near, span(2, 3))
 				p.publish("jobs", "for all")
-				if cur := w.cursor(near); cur.Cut == 0 {
+				if cur := w.cursor(near); cur.SuspendCause == 0 {
 					t.Fatal("it is not cut off")
 				}
 				p.hear()

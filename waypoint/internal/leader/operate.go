@@ -85,7 +85,7 @@ func (g *giveUp) take(r *reign, t *turn, cur *shard.Cursor) bool {
 	} else {
 		e.takeThrough(min(g.in.Through, st.Head.Seq))
 	}
-	t.cmd.GiveUp = append(t.cmd.GiveUp, e.finish()...)
+	t.cmd.Drop = append(t.cmd.Drop, e.finish()...)
 	return len(e.out) > 0
 }
 
@@ -100,7 +100,7 @@ func (e *eviction) takeOne(seq uint64) bool {
 		}
 		m, ok := e.look.first(shard.Range{From: seq, Through: seq}, goal{})
 		if ok {
-			e.give(shard.CauseOperator, shard.Range{From: seq, Through: seq, Before: m.before, At: m.at})
+			e.give(shard.CauseOperator, shard.Range{From: seq, Through: seq, Before: m.before, After: m.at})
 		}
 		return ok
 	}
@@ -145,7 +145,7 @@ func (e *eviction) takeThrough(seq uint64) {
 		}
 		if x.Through > seq {
 			if m, ok := e.look.first(x, goal{beyond: seq}); ok {
-				x.Through, x.At = seq, m.before
+				x.Through, x.After = seq, m.before
 			}
 		}
 		list = append(list, x)

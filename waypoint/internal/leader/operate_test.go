@@ -104,7 +104,7 @@ func TestSkip(t *testing.T) {
 			t.Fatalf("told of the gap %+v", g)
 		}
 		c.accept(sub, 1, append(got, d[2])...)
-		if cur := w.cursor(sub); cur.Backlog.Messages != 0 || cur.Confirmed.Messages != 5 || cur.Gap.Version != 0 {
+		if cur := w.cursor(sub); cur.Backlog.Messages != 0 || cur.Acked.Messages != 5 || cur.Gap.Version != 0 {
 			t.Fatalf("cursor %+v", cur)
 		}
 	})
@@ -156,7 +156,7 @@ func TestPurge(t *testing.T) {
 		if got := fmt.Sprint(w.pending(sub)); got != "[9 10]" {
 			t.Fatalf("left: %s", got)
 		}
-		last := w.raft.all()[w.raft.count()-1].GiveUp
+		last := w.raft.all()[w.raft.count()-1].Drop
 		if len(last) != 1 || len(last[0].Ranges) != 2 {
 			t.Fatalf("given up in pieces: %+v", last)
 		}

@@ -123,7 +123,7 @@ func (r *reign) back(c *cursor, it *item, park bool) {
 	it.again = true
 	it.count = max(it.count, r.m.Attempts(c.sub, it.seq)) // more, if the outcome was of an earlier attempt
 	r.unheard(c, it)
-	if it.life != (shard.Life{}) {
+	if it.life != (shard.Expiry{}) {
 		r.m.FrontMoved(c.sub)
 	}
 	if c.shared != nil {
@@ -193,7 +193,7 @@ func (r *reign) takeOutcomesOf(t *turn, c *cursor) {
 			}
 		default:
 			if it.verdict.fails() {
-				failures := r.m.Failed(c.sub, it.seq)
+				failures := r.m.Failures(c.sub, it.seq)
 				if it.counted {
 					failures++
 				}
@@ -203,7 +203,7 @@ func (r *reign) takeOutcomesOf(t *turn, c *cursor) {
 		}
 	})
 	if len(confirmed) > 0 {
-		t.cmd.Confirm = append(t.cmd.Confirm, shard.Confirm{Sub: c.sub, Ranges: confirmed})
+		t.cmd.Ack = append(t.cmd.Ack, shard.Ack{Sub: c.sub, Ranges: confirmed})
 	}
 	if len(rejected) > 0 {
 		r.discard(t, c.sub, shard.CauseRejected, rejected)
@@ -212,7 +212,7 @@ func (r *reign) takeOutcomesOf(t *turn, c *cursor) {
 		r.discard(t, c.sub, shard.CauseDeliveries, exhausted)
 	}
 	if heard > 0 {
-		t.cmd.Heard = append(t.cmd.Heard, shard.Heard{Sub: c.sub, Version: heard})
+		t.cmd.AckGap = append(t.cmd.AckGap, shard.AckGap{Sub: c.sub, Version: heard})
 	}
 	t.bytes += 16 + rangeBytes*(len(confirmed)+len(rejected)+len(exhausted))
 	t.settles = append(t.settles, c)
@@ -223,8 +223,8 @@ const rangeBytes = 32
 
 // appendRange adds a range behind the others, joined to the last one if no message lies between.
 func appendRange(list []shard.Range, x shard.Range) []shard.Range {
-	if n := len(list); n > 0 && list[n-1].At == x.Before {
-		list[n-1].Through, list[n-1].At = x.Through, x.At
+	if n := len(list); n > 0 && list[n-1].After == x.Before {
+		list[n-1].Through, list[n-1].After = x.Through, x.After
 		return list
 	}
 	return append(list, x)

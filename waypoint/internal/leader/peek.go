@@ -55,9 +55,9 @@ func peek(m *shard.Machine, timeline *clustertime.Timeline, in *rpc.PeekRequest)
 		}
 		x := w.Message()
 		stored := timeline.Wall(x.Time)
-		expires := x.Life.Expires(stored, nil) // wall-clock time in, wall-clock time out
-		out.Messages = append(out.Messages, rpc.PeekedMessage{Seq: x.Seq, Time: stored, Expires: expires, Size: uint64(len(x.Payload)) + x.Rest,
-			Payload: append([]byte(nil), x.Payload[:min(len(x.Payload), rpc.MaxPeekBytes)]...), Failed: m.Failed(in.Sub, x.Seq)})
+		expires := x.Expiry.Deadline(stored, nil) // wall-clock time in, wall-clock time out
+		out.Messages = append(out.Messages, rpc.PeekedMessage{Seq: x.Seq, Time: stored, Expires: expires, Size: uint64(len(x.Payload)) + x.TailSize,
+			Payload: append([]byte(nil), x.Payload[:min(len(x.Payload), rpc.MaxPeekBytes)]...), Failed: m.Failures(in.Sub, x.Seq)})
 	}
 	return out, errors.Join(err, w.Close())
 }
@@ -68,7 +68,7 @@ func (r *reign) place(sub uint64, list []rpc.PeekedMessage) {
 	cur, _ := r.m.Cursor(sub)
 	unsure := uint64(0)
 	if len(cur.Holders) > 0 && (c == nil || !c.resumed) {
-		unsure = min(cur.Mark, r.last)
+		unsure = min(cur.HighWaterMark, r.last)
 	}
 	for i := range list {
 		x := &list[i]

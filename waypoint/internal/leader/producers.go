@@ -15,7 +15,7 @@ type named struct {
 	highest uint64 // of those that are numbers (shard.Ordinal)
 }
 
-func (n *names) add(k *shard.Key) {
+func (n *names) add(k *shard.DedupKey) {
 	if *n == nil {
 		*n = names{}
 	}
@@ -29,20 +29,20 @@ func (n *names) add(k *shard.Key) {
 }
 
 // passed says whether a later message of its producer's is kept than one that is not known, so that it would come out of order.
-func (r *reign) passed(into []*topicTurn, k *shard.Key) bool {
+func (r *reign) passed(into []*topicTurn, k *shard.DedupKey) bool {
 	n := shard.Ordinal(k.ID)
 	return n != 0 && slices.ContainsFunc(into, func(at *topicTurn) bool {
-		return at.names[k.Producer] != nil && at.names[k.Producer].highest > n || r.m.Passed(at.id, k)
+		return at.names[k.Producer] != nil && at.names[k.Producer].highest > n || r.m.Superseded(at.id, k)
 	})
 }
 
 // name has a publish say what it is known by, in each of the topics that would keep it, and says whether it is: whether one of them has kept it before, or does by this command.
 func (r *reign) name(t *turn, x *take, p *shard.Publish) (known bool) {
 	of := x.item.Key
-	p.Key = &shard.Key{Producer: shard.Digest(of.Producer), ID: shard.Digest(of.ID)}
-	also := p.Also
+	p.Key = &shard.DedupKey{Producer: shard.Digest(of.Producer), ID: shard.Digest(of.ID)}
+	also := p.SelectorTopics
 	for _, at := range x.into {
-		page, before := r.pageIn(t, at, p.Key, shard.Window(of.Window))
+		page, before := r.pageIn(t, at, p.Key, shard.DedupWindow(of.Window))
 		if known = known || before; at == x.topic {
 			p.Key.Page = page
 		} else {
@@ -53,7 +53,7 @@ func (r *reign) name(t *turn, x *take, p *shard.Publish) (known bool) {
 }
 
 // pageIn is the window of the page that a message begins in a topic, the zero Window if it begins none; or says that it is known there.
-func (r *reign) pageIn(t *turn, at *topicTurn, key *shard.Key, window shard.Window) (begins shard.Window, known bool) {
+func (r *reign) pageIn(t *turn, at *topicTurn, key *shard.DedupKey, window shard.DedupWindow) (begins shard.DedupWindow, known bool) {
 	var ids map[shard.Digest]struct{}
 	if x := at.names[key.Producer]; x != nil {
 		ids = x.ids
@@ -61,7 +61,7 @@ func (r *reign) pageIn(t *turn, at *topicTurn, key *shard.Key, window shard.Wind
 	if _, known := ids[key.ID]; known {
 		return begins, true
 	}
-	known, page := r.m.Known(at.id, key, window, r.l.cfg.Raft.Now(), t.cmd.Forget)
+	known, page := r.m.FindDuplicate(at.id, key, window, r.l.cfg.Raft.Now(), t.cmd.DeleteDedupPage)
 	if !known && page == 0 && len(ids) == 0 {
 		begins = window
 	}
@@ -74,9 +74,9 @@ const pagesEvery = time.Second
 // forgetPages adds to the command what need not be remembered of producers any more, or can't be.
 func (r *reign) forgetPages(t *turn) {
 	most := r.l.cfg.KnownBytes
-	if _, bytes := r.m.KnownSize(); bytes == 0 || !r.pagesDue && bytes <= most {
+	if _, bytes := r.m.DedupUsage(); bytes == 0 || !r.pagesDue && bytes <= most {
 		return
 	}
 	r.pagesDue = false
-	t.cmd.Forget = append(t.cmd.Forget, r.m.Forgettable(r.l.cfg.Raft.Now(), most)...)
+	t.cmd.DeleteDedupPage = append(t.cmd.DeleteDedupPage, r.m.ObsoletePages(r.l.cfg.Raft.Now(), most)...)
 }

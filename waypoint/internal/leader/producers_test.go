@@ -164,7 +164,7 @@ func TestALargeMessageIsKeptOnce(t *testing.T) {
 		if got := a.hear(); !strings.HasSuffix(got, "answers through 2") {
 			t.Errorf("heard %s", got)
 		}
-		if uploads, _ := w.machine.Uploading(); w.backlog(sub) != 1 || uploads != 0 {
+		if uploads, _ := w.machine.UploadUsage(); w.backlog(sub) != 1 || uploads != 0 {
 			t.Errorf("%d messages are kept, %d uploads are left", w.backlog(sub), uploads)
 		}
 	})
@@ -190,14 +190,14 @@ func TestProducersAreForgotten(t *testing.T) {
 		}
 		time.Sleep(12 * time.Minute)
 		w.settle()
-		if n, bytes := w.machine.KnownSize(); n != 0 || bytes != 0 {
+		if n, bytes := w.machine.DedupUsage(); n != 0 || bytes != 0 {
 			t.Errorf("%d messages of %d bytes are remembered after all windows", n, bytes)
 		}
 		for i := range 1000 {
 			a.named("news", fmt.Sprint("p", i), tenMinutes, "m")
 		}
 		a.named("news", "p999", tenMinutes, "m")
-		if _, bytes := w.machine.KnownSize(); bytes > most {
+		if _, bytes := w.machine.DedupUsage(); bytes > most {
 			t.Errorf("%d bytes are remembered, want at most %d", bytes, most)
 		}
 		if got := w.backlog(sub); got != 1004 {

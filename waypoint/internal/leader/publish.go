@@ -45,7 +45,7 @@ type topicTurn struct {
 // takePublishes adds publishes to the command, from all routers in turns, until it is full. A command that changes who
 // subscribes, or how much they take, has none: what is decided here would be decided on what was before. And none comes before what is doomed.
 func (r *reign) takePublishes(t *turn) {
-	if len(t.cmd.Start)+len(t.cmd.End)+len(t.cmd.Limits)+len(r.doomed) > 0 {
+	if len(t.cmd.CreateCursor)+len(t.cmd.DeleteCursor)+len(t.cmd.SetLimits)+len(r.doomed) > 0 {
 		return
 	}
 	topics := map[string]*topicTurn{}
@@ -112,7 +112,7 @@ func (r *reign) takeFrom(t *turn, s *session, topics map[string]*topicTurn) {
 
 // decide says of each publish whether it is kept, and what the limits give up for it.
 func (r *reign) decide(t *turn) {
-	f := r.m.Forecast()
+	f := r.m.NewProjection()
 	r.lookAtPressure()
 	pressed := r.pressureRefusal()
 	for _, at := range t.topics {
@@ -133,10 +133,10 @@ func (r *reign) decide(t *turn) {
 }
 
 // judge decides on one publish.
-func (r *reign) judge(t *turn, x *take, f *shard.Forecast, pressed *rpc.Refusal) shard.Publish {
-	p := shard.Publish{Lane: x.s.lane, N: x.item.StreamSeq, Address: x.item.Address, Payload: x.item.Payload, Upload: x.item.Upload, Rest: x.item.TailSize}
+func (r *reign) judge(t *turn, x *take, f *shard.Projection, pressed *rpc.Refusal) shard.Publish {
+	p := shard.Publish{Stream: x.s.lane, Number: x.item.StreamSeq, Address: x.item.Address, Payload: x.item.Payload, Upload: x.item.Upload, TailSize: x.item.TailSize}
 	if x.item.Canceled {
-		p.Verdict, p.Payload = shard.Void, nil
+		p.Decision, p.Payload = shard.DecisionVoid, nil
 		return p
 	}
 	only, refusal := r.isFor(t, x, p.Size())
@@ -144,16 +144,16 @@ func (r *reign) judge(t *turn, x *take, f *shard.Forecast, pressed *rpc.Refusal)
 		id, _ := r.m.TopicOf(only)
 		x.into = []*topicTurn{x.topic.find(id)} // whatever that selects by now
 	}
-	p.Also = x.also()
+	p.SelectorTopics = x.also()
 	known := x.item.Key != nil && r.name(t, x, &p)
 	switch {
 	case x.item.ToQueue && !r.queued(t, x.topic):
 		refusal = &shard.Refusal{Condition: condInternal, Reason: shard.Reason(rpc.ReasonRemoved), RetryAfterMS: r.retryAfter()}
 	case refusal != nil && len(x.into) == 0:
 	case len(x.into) == 0:
-		p.Verdict = shard.NoView
+		p.Decision = shard.DecisionNoSubscribers
 	case known:
-		p.Verdict = shard.Known // also where it would be refused: it is kept
+		p.Decision = shard.DecisionDuplicate // also where it would be refused: it is kept
 	case p.Key != nil && r.passed(x.into, p.Key):
 		refusal = &shard.Refusal{Condition: condLimit, Reason: shard.Reason(rpc.ReasonOutOfOrder)}
 	case refusal != nil:
@@ -162,17 +162,17 @@ func (r *reign) judge(t *turn, x *take, f *shard.Forecast, pressed *rpc.Refusal)
 		refusal = &shard.Refusal{Condition: condLimit, Reason: shard.ReasonVoid}
 	case p.Upload != 0:
 		// It was admitted with its first part, but for those whose selectors had not seen its beginning then.
-		refusal = r.refusedBy(x.into[len(x.into)-len(p.Also):], only, p.Size())
+		refusal = r.refusedBy(x.into[len(x.into)-len(p.SelectorTopics):], only, p.Size())
 	case pressed != nil:
 		refusal = toShardRefusal(*pressed)
 	default:
 		refusal = r.refusedBy(x.into, only, p.Size())
 	}
 	if refusal != nil {
-		p.Verdict, p.Refusal = shard.Refuse, refusal
+		p.Decision, p.Refusal = shard.DecisionRefuse, refusal
 	}
-	if p.Verdict != shard.Keep {
-		p.Payload, p.Also, x.into = nil, nil, nil
+	if p.Decision != shard.DecisionStore {
+		p.Payload, p.SelectorTopics, x.into = nil, nil, nil
 		if !known {
 			p.Key = nil
 		}
@@ -183,27 +183,27 @@ func (r *reign) judge(t *turn, x *take, f *shard.Forecast, pressed *rpc.Refusal)
 }
 
 // foresee notes where a message will lie that is kept, and what it adds.
-func (r *reign) foresee(x *take, p *shard.Publish, only uint64, f *shard.Forecast) {
+func (r *reign) foresee(x *take, p *shard.Publish, only uint64, f *shard.Projection) {
 	if x.into[0] != x.topic {
-		p.Verdict = shard.Selected
+		p.Decision = shard.DecisionStoreSelected
 	}
 	if len(x.into) > 1 {
-		p.Apart = apart(p.Payload)
+		p.SharedTailSize = apart(p.Payload)
 	}
-	p.Life = lifeOf(p.Payload)
+	p.Expiry = lifeOf(p.Payload)
 	size := p.Size()
 	for _, at := range x.into {
 		if p.Key != nil {
 			at.names.add(p.Key)
 		}
-		pos, _ := f.Keep(at.view, len(p.Payload)+int(p.Rest))
+		pos, _ := f.Append(at.view, len(p.Payload)+int(p.TailSize))
 		at.added = at.added.Add(size)
 		if at.kept == nil {
 			at.kept = make([]message, 0, at.most.Messages)
 		}
 		at.kept = append(at.kept, message{seq: pos.Seq, time: never64, before: pos.Totals.Sub(size), at: pos.Totals})
 		if only != 0 {
-			at.only = append(at.only, keptFor{only, shard.Range{From: pos.Seq, Through: pos.Seq, Before: pos.Totals.Sub(size), At: pos.Totals}})
+			at.only = append(at.only, keptFor{only, shard.Range{From: pos.Seq, Through: pos.Seq, Before: pos.Totals.Sub(size), After: pos.Totals}})
 		}
 		for _, j := range at.rejectors {
 			if only == 0 || only == j.cur.Sub {
@@ -217,7 +217,7 @@ func (r *reign) foresee(x *take, p *shard.Publish, only uint64, f *shard.Forecas
 func (r *reign) queued(t *turn, at *topicTurn) bool {
 	if !at.looked {
 		sub, is := r.m.SharedOn(at.view.Address)
-		at.looked, at.queued = true, is && !slices.Contains(t.cmd.End, sub)
+		at.looked, at.queued = true, is && !slices.Contains(t.cmd.DeleteCursor, sub)
 	}
 	return at.queued
 }
@@ -227,11 +227,11 @@ const never64 = int64(1<<63 - 1)
 
 // topicsOn finds the topics on an address.
 func (r *reign) topicsOn(address string) *topicTurn {
-	at := &topicTurn{view: shard.All(address)}
-	if st, is := r.m.Find(at.view); is {
+	at := &topicTurn{view: shard.Unfiltered(address)}
+	if st, is := r.m.FindTopic(at.view); is {
 		at.id, at.head = st.ID, st.Head
 	}
-	for _, st := range r.m.Selecting(address) {
+	for _, st := range r.m.SelectorTopics(address) {
 		at.selecting = append(at.selecting, &topicTurn{view: st.View, id: st.ID, head: st.Head})
 	}
 	return at
@@ -283,10 +283,10 @@ func (r *reign) publishesApplied(t *turn, res *shard.Result) {
 		}
 		answer.Through = x.item.StreamSeq
 		switch out.Status {
-		case shard.StatusKept:
+		case shard.StatusStored:
 			r.keptApplied(x, out, res.Time, &t.cmd.Publish[i], &a)
-		case shard.StatusKnown: // answered as what it is: kept
-		case shard.StatusNoView:
+		case shard.StatusDuplicate: // answered as what it is: kept
+		case shard.StatusNoSubscribers:
 			answer.Exceptions = append(answer.Exceptions, rpc.PublishException{StreamSeq: x.item.StreamSeq})
 		case shard.StatusRefused:
 			refusal := rpc.Refusal{Condition: condLimit, Reason: rpc.ReasonCanceled}
@@ -309,10 +309,10 @@ func (r *reign) publishesApplied(t *turn, res *shard.Result) {
 
 // keptApplied hands a message that is kept to the topics that have it now.
 func (r *reign) keptApplied(x *take, out shard.PublishResult, time int64, of *shard.Publish, a *arena) {
-	size, selected := of.Size(), out.Also
+	size, selected := of.Size(), out.SelectorTopics
 	var payload []byte
 	for _, at := range x.into {
-		place := out.Place
+		place := out.Location
 		if at != x.topic {
 			place, selected = selected[0], selected[1:]
 		}
@@ -320,7 +320,7 @@ func (r *reign) keptApplied(x *take, out shard.PublishResult, time int64, of *sh
 		if p == nil || place.Topic == 0 {
 			continue
 		}
-		m := message{seq: place.At.Seq, time: time, life: of.Life, before: place.At.Totals.Sub(size), at: place.At.Totals, rest: of.Rest}
+		m := message{seq: place.At.Seq, time: time, life: of.Expiry, before: place.At.Totals.Sub(size), at: place.At.Totals, rest: of.TailSize}
 		if p.links > 0 {
 			if payload == nil {
 				payload = a.copy(x.item.Payload)

@@ -17,7 +17,7 @@ type rates struct {
 
 type sample struct {
 	at time.Time
-	shard.Flow
+	shard.Throughput
 }
 
 // sampleEvery is how often all subscriptions are looked at.
@@ -44,7 +44,7 @@ func (x *rates) add(sub uint64, now time.Time) {
 
 // look takes the samples.
 func (x *rates) look(m *shard.Machine, now time.Time) {
-	m.Flows(func(sub uint64, f shard.Flow) {
+	m.EachThroughput(func(sub uint64, f shard.Throughput) {
 		x.mu.Lock()
 		defer x.mu.Unlock()
 		s := x.samples[sub]
@@ -78,7 +78,7 @@ func (r *reign) lookAtRates() {
 func (x *rates) outlook(cur *shard.Cursor, now time.Time, oldest time.Duration) *rpc.Forecast {
 	x.mu.Lock()
 	s := x.samples[cur.Sub]
-	if s == nil || now.Sub(s[0].at) < leastOver || !cur.Flow.In.Holds(s[0].In) || !cur.Flow.Out.Holds(s[0].Out) {
+	if s == nil || now.Sub(s[0].at) < leastOver || !cur.Throughput.In.Covers(s[0].In) || !cur.Throughput.Out.Covers(s[0].Out) {
 		x.mu.Unlock()
 		return nil
 	}
@@ -88,8 +88,8 @@ func (x *rates) outlook(cur *shard.Cursor, now time.Time, oldest time.Duration) 
 	rate := func(t shard.Totals) rpc.Rate {
 		return rpc.Rate{Messages: float64(t.Messages) / over.Seconds(), Bytes: float64(t.Bytes) / over.Seconds()}
 	}
-	o := &rpc.Forecast{WindowMs: uint64(over.Milliseconds()), In: rate(cur.Flow.In.Sub(since.In)), Out: rate(cur.Flow.Out.Sub(since.Out))}
-	stuck := oldest >= over && cur.Flow.Through == since.Through
+	o := &rpc.Forecast{WindowMs: uint64(over.Milliseconds()), In: rate(cur.Throughput.In.Sub(since.In)), Out: rate(cur.Throughput.Out.Sub(since.Out))}
+	stuck := oldest >= over && cur.Throughput.Through == since.Through
 	if limit, left := nextLimit(cur, o, oldest, stuck); limit != 0 {
 		o.Limit, o.RemainingMs = limit.String(), uint64(left.Milliseconds())
 	}
@@ -99,8 +99,8 @@ func (x *rates) outlook(cur *shard.Cursor, now time.Time, oldest time.Duration) 
 // nextLimit is the cause for which a backlog gives something up first, and how soon; 0: there is no limit, or none in sight. The oldest message may be
 // stuck while others go.
 func nextLimit(cur *shard.Cursor, o *rpc.Forecast, oldest time.Duration, stuck bool) (limit shard.Cause, left time.Duration) {
-	if cur.Cut != 0 {
-		return cur.Cut, 0
+	if cur.SuspendCause != 0 {
+		return cur.SuspendCause, 0
 	}
 	if l := cur.Limits.MaxAge; o.Out.Messages > 0 && cur.Backlog.Messages <= uint64(cur.Limits.MaxInFlight) {
 		// Its subscriber keeps pace: all there is may be on its way, and that goes up and down.

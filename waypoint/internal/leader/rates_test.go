@@ -118,7 +118,7 @@ func TestWhichLimitComesFirst(t *testing.T) {
 		"cut off":              {messages: 10, cut: shard.CauseSuspended, limit: shard.CauseSuspended},
 		"in a hundred years":   {messages: 10, in: rpc.Rate{Messages: 1e-7}},
 	} {
-		cur := shard.Cursor{Limits: limits, Backlog: shard.Totals{Messages: test.messages, Bytes: test.bytes}, Cut: test.cut}
+		cur := shard.Cursor{Limits: limits, Backlog: shard.Totals{Messages: test.messages, Bytes: test.bytes}, SuspendCause: test.cut}
 		limit, left := nextLimit(&cur, &rpc.Forecast{In: test.in, Out: test.out}, test.oldest, test.stuck)
 		if limit != test.limit || (left-test.left).Abs() > time.Second {
 			t.Errorf("%s: %v in %v, want %v in %v", name, limit, left, test.limit, test.left)

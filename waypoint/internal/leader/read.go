@@ -379,7 +379,7 @@ const (
 )
 
 func (a *arena) keep(m shard.Message) message {
-	return message{seq: m.Seq, time: m.Time, life: m.Life, before: m.Before, at: m.At, payload: a.copy(m.Payload), rest: m.Rest}
+	return message{seq: m.Seq, time: m.Time, life: m.Expiry, before: m.Before, at: m.After, payload: a.copy(m.Payload), rest: m.TailSize}
 }
 
 // copy returns a copy, which is never nil.

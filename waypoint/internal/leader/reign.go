@@ -51,7 +51,7 @@ type reign struct {
 	senders   ring[*session]
 	uploads   ring[*upload]
 	keeping   []keeping
-	drops     []shard.DropUpload
+	drops     []shard.AbortUpload
 	recheck   []uint64 // topics
 	requests  []*request
 	ends      []uint64
@@ -113,7 +113,7 @@ func newReign(l *Leader, lead raft.Leadership) *reign {
 		l: l, m: l.cfg.Machine, term: lead.Term, turn: lead.Turn,
 		now:      time.Now(),
 		born:     time.Now(),
-		last:     l.cfg.Machine.Last(),
+		last:     l.cfg.Machine.LastSeq(),
 		sessions: map[*session]struct{}{},
 		byRouter: map[string]*session{},
 		silent:   map[uint64]time.Time{},
@@ -146,7 +146,7 @@ func (r *reign) begin() {
 	r.m.Reschedule(r.timeline)
 	r.beginNews()
 	r.beginRefusing()
-	r.doomed = r.m.WithDoomed()
+	r.doomed = r.m.WithPendingDeadLetters()
 	r.beginCuts()
 	r.l.rates.begin()
 	r.l.log.Info("leading", "term", r.term, "index", r.m.Index(), "topics", len(r.recheck))

@@ -87,28 +87,28 @@ func (r *reign) request(q *request, reply func(body []byte, err error)) {
 // takeRequests adds to the command what is asked for.
 func (r *reign) takeRequests(t *turn) {
 	for _, q := range r.requests {
-		q.starts = len(t.cmd.Start)
+		q.starts = len(t.cmd.CreateCursor)
 		for _, s := range q.cursors.Start {
-			t.cmd.Start = append(t.cmd.Start, shard.Start{
+			t.cmd.CreateCursor = append(t.cmd.CreateCursor, shard.CreateCursor{
 				Sub: s.Sub, Address: s.Address, Limits: toShardLimits(s.Limits), Owner: s.Owner, Name: s.Name, Selector: s.Selector})
 			if cur, is := r.m.Cursor(s.Sub); s.Shared && (!is || cur.Shared) {
 				t.cmd.Share = append(t.cmd.Share, s.Sub)
 			}
 		}
-		t.cmd.End = append(t.cmd.End, q.cursors.End...)
+		t.cmd.DeleteCursor = append(t.cmd.DeleteCursor, q.cursors.End...)
 		r.endIf(t, q, q.cursors.EndIdle, isIdle)
 		r.endIf(t, q, q.cursors.EndEmpty, isEmpty)
 		for _, x := range q.cursors.Limits {
-			t.cmd.Limits = append(t.cmd.Limits, shard.SetLimits{Sub: x.Sub, Limits: r.limitsSaid(t, &x)})
+			t.cmd.SetLimits = append(t.cmd.SetLimits, shard.SetLimits{Sub: x.Sub, Limits: r.limitsSaid(t, &x)})
 		}
 		r.resuming = append(r.resuming, q.cursors.Resume...)
 		t.requests = append(t.requests, q)
 	}
 	clear(r.requests)
 	r.requests = r.requests[:0]
-	t.cmd.End = append(t.cmd.End, r.ends...)
+	t.cmd.DeleteCursor = append(t.cmd.DeleteCursor, r.ends...)
 	r.ends = r.ends[:0]
-	t.endsAt = r.cursorsOf(t.cmd.End)
+	t.endsAt = r.cursorsOf(t.cmd.DeleteCursor)
 }
 
 // cursorsOf describes subscriptions, as they are.
@@ -126,7 +126,7 @@ func (r *reign) requestsApplied(t *turn, res *shard.Result) {
 	for _, cur := range t.endsAt {
 		r.cursorEnded(cur)
 	}
-	for _, x := range t.cmd.Limits {
+	for _, x := range t.cmd.SetLimits {
 		if cur, ok := r.m.Cursor(x.Sub); ok {
 			r.recheck = append(r.recheck, cur.Topic)
 			r.doomed = append(r.doomed, x.Sub)
@@ -152,7 +152,7 @@ func (r *reign) requestsApplied(t *turn, res *shard.Result) {
 		}
 		var out rpc.UpdateCursorsResponse
 		for i := range q.cursors.Start {
-			s := res.Started[q.starts+i]
+			s := res.Created[q.starts+i]
 			r.l.rates.add(s.Sub, r.now)
 			if s.Refused {
 				out.Refused = append(out.Refused, rpc.CursorRefusal{Sub: s.Sub, Error: *rpc.Errorf("amqp:precondition-failed",

@@ -67,7 +67,7 @@ func requeuable(ctx context.Context, m *shard.Machine, in *rpc.RequeueRequest) (
 				continue
 			}
 		}
-		list = append(list, item{seq: x.Seq, before: x.Before, at: x.At, time: x.Time, life: x.Life, stage: waiting})
+		list = append(list, item{seq: x.Seq, before: x.Before, at: x.After, time: x.Time, life: x.Expiry, stage: waiting})
 	}
 	return list, next, errors.Join(ctx.Err(), w.Close())
 }
@@ -81,7 +81,7 @@ func (r *reign) beginRequeue(a *requeue, list []item) {
 	cur, _ := r.m.Cursor(c.sub)
 	unsure := uint64(0)
 	if len(cur.Holders) > 0 && !c.resumed {
-		unsure = min(cur.Mark, r.last)
+		unsure = min(cur.HighWaterMark, r.last)
 	}
 	for _, x := range list {
 		it := c.flight.find(x.seq)

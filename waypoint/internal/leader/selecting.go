@@ -56,10 +56,10 @@ func (r *reign) selecting(x *take) (into []*topicTurn) {
 }
 
 // also is what the command says of the topics with a selector.
-func (x *take) also() (list []shard.Also) {
+func (x *take) also() (list []shard.SelectorTopic) {
 	for _, at := range x.into {
 		if at != x.topic {
-			list = append(list, shard.Also{Topic: at.id})
+			list = append(list, shard.SelectorTopic{Topic: at.id})
 		}
 	}
 	return list
@@ -113,15 +113,15 @@ func apart(payload []byte) uint64 {
 // rejoin puts a message together again that was published in one piece: so it goes out, and to the dead letters. It is known by its length: of what was uploaded, the beginning is never
 // so short.
 func rejoin(m *shard.Machine, topic uint64, x *shard.Message) error {
-	if x.Rest == 0 || len(x.Payload) != ownBytes {
+	if x.TailSize == 0 || len(x.Payload) != ownBytes {
 		return nil
 	}
-	end, all, err := m.Rest(topic, x.Seq, 0)
+	end, all, err := m.ReadTail(topic, x.Seq, 0)
 	switch {
 	case errors.Is(err, storage.ErrNotFound): // it was deleted meanwhile, and nobody needs it
 		return nil
 	case err == nil && all:
-		x.Payload, x.Rest = slices.Concat(x.Payload, end), 0
+		x.Payload, x.TailSize = slices.Concat(x.Payload, end), 0
 	}
 	return err
 }

@@ -171,7 +171,7 @@ func TestSelectedManyTimes(t *testing.T) {
 		for _, c := range w.raft.all() {
 			copied := 0
 			for _, x := range c.Publish {
-				copied += len(x.Payload) * len(x.Also)
+				copied += len(x.Payload) * len(x.SelectorTopics)
 			}
 			if kept += len(c.Publish); copied > copiedBytes+selectors*2*ownBytes {
 				t.Errorf("a command has %d bytes written", copied)

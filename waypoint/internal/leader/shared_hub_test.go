@@ -46,7 +46,7 @@ func compete(t *testing.T, w *world, g *registry, seed uint64) {
 			c.dialer.Close()
 		}
 	}()
-	for round := 0; w.cursor(sub).Confirmed.Messages < messages; round++ {
+	for round := 0; w.cursor(sub).Acked.Messages < messages; round++ {
 		if round > 8000 {
 			t.Fatalf("%+v", w.cursor(sub))
 		}

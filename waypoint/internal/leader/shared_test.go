@@ -75,7 +75,7 @@ func TestSharedAmongAll(t *testing.T) {
 		a.accept(sub, 1, fromA[1]...)
 		a.accept(sub, 2, fromA[2]...)
 		w.settle()
-		if cur := w.cursor(sub); cur.Backlog.Messages != 0 || cur.Confirmed.Messages != 50 {
+		if cur := w.cursor(sub); cur.Backlog.Messages != 0 || cur.Acked.Messages != 50 {
 			t.Errorf("cursor %+v", cur)
 		}
 	})
@@ -216,7 +216,7 @@ func TestSharedLeave(t *testing.T) {
 		// When nobody has been there for a while the router is none that may hold anything, and what comes then is new to everybody.
 		time.Sleep(2 * time.Second)
 		w.settle()
-		if cur := w.cursor(sub); len(cur.Holders) != 0 || cur.Mark != 1 {
+		if cur := w.cursor(sub); len(cur.Holders) != 0 || cur.HighWaterMark != 1 {
 			t.Errorf("cursor %+v", cur)
 		}
 		a.publish("jobs", "two")
@@ -313,7 +313,7 @@ func TestG04SharedLeaderChange(t *testing.T) {
 		b.attach(sub, 1, 0, held(fromB...)...)
 		b.accept(sub, 1, fromB...)
 		w.settle()
-		if cur := w.cursor(sub); cur.Confirmed.Messages > 2 {
+		if cur := w.cursor(sub); cur.Acked.Messages > 2 {
 			t.Errorf("cursor %+v", cur)
 		}
 	})
@@ -480,8 +480,8 @@ func TestSharedExpiredElsewhere(t *testing.T) {
 		b.say(&rpc.ReattachDone{})
 		b.accept(sub, 1, second...)
 		w.settle()
-		if cur := w.cursor(sub); cur.Confirmed.Messages != 1 || cur.GivenUp.Messages != 1 {
-			t.Errorf("confirmed %d, given up %v", cur.Confirmed.Messages, cur.GivenUp)
+		if cur := w.cursor(sub); cur.Acked.Messages != 1 || cur.Dropped.Messages != 1 {
+			t.Errorf("confirmed %d, given up %v", cur.Acked.Messages, cur.Dropped)
 		}
 	})
 }

@@ -8,25 +8,25 @@ import (
 )
 
 // stand is how a subscription stands after the command, to be changed.
-func (r *reign) stand(t *turn, cur *shard.Cursor) *shard.Standing {
+func (r *reign) stand(t *turn, cur *shard.Cursor) *shard.SubscriptionStatus {
 	i, is := t.stands[cur.Sub]
 	if !is {
 		if t.stands == nil {
 			t.stands = map[uint64]int{}
 		}
-		i = len(t.cmd.Stand)
+		i = len(t.cmd.SetStatus)
 		t.stands[cur.Sub] = i
-		t.cmd.Stand = append(t.cmd.Stand, shard.Stand{Sub: cur.Sub, Standing: cur.Standing})
+		t.cmd.SetStatus = append(t.cmd.SetStatus, shard.SetStatus{Sub: cur.Sub, Status: cur.Status})
 		t.bytes += 24
 	}
-	return &t.cmd.Stand[i].Standing
+	return &t.cmd.SetStatus[i].Status
 }
 
 // standsApplied has it act.
 func (r *reign) standsApplied(t *turn) {
-	for _, x := range t.cmd.Stand {
+	for _, x := range t.cmd.SetStatus {
 		if c := r.cursors[x.Sub]; c != nil {
-			c.standing = x.Standing
+			c.standing = x.Status
 			if c.standing.Removed {
 				r.dismiss(c)
 			}
@@ -66,9 +66,9 @@ func (p *pause) take(r *reign, t *turn, cur *shard.Cursor) bool {
 	if length == 0 || length == rpc.UntilResumed {
 		now = 0
 	}
-	before := cur.Standing
+	before := cur.Status
 	if i, is := t.stands[cur.Sub]; is {
-		before = t.cmd.Stand[i].Standing // by an earlier request of this command
+		before = t.cmd.SetStatus[i].Status // by an earlier request of this command
 	}
 	if before.Paused == length && before.PausedAt == now {
 		return false
@@ -86,7 +86,7 @@ func (r *reign) paused(c *cursor) bool { return r.pausedUntil(c) != 0 }
 func (r *reign) pausedUntil(c *cursor) int64 { return pauseEnd(r.l.cfg.Raft, c.standing) }
 
 // pauseEnd returns the end of a subscription's pause in Unix milliseconds, peer.UntilResumed, or 0 if it is not paused.
-func pauseEnd(clock Clock, s shard.Standing) int64 {
+func pauseEnd(clock Clock, s shard.SubscriptionStatus) int64 {
 	switch {
 	case s.Paused == 0 || s.Paused == rpc.UntilResumed:
 		return s.Paused
@@ -125,9 +125,9 @@ func (r *reign) limitsSaid(t *turn, x *rpc.CursorLimits) shard.Limits {
 	switch {
 	case !ok:
 		return limits
-	case x.Version != 0 && x.Version < cur.Standing.Version:
+	case x.Version != 0 && x.Version < cur.Status.Version:
 		return cur.Limits
-	case x.Removed != cur.Standing.Removed:
+	case x.Removed != cur.Status.Removed:
 		s := r.stand(t, &cur)
 		s.Removed, s.Version = x.Removed, x.Version
 	}

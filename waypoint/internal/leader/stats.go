@@ -73,11 +73,11 @@ func readStats(m *shard.Machine, rates *rates, s *rpc.CursorStats, clock Clock) 
 		return false, nil
 	}
 	s.Messages, s.Bytes = cur.Backlog.Messages, cur.Backlog.Bytes
-	s.Acked, s.Dropped = cur.Confirmed.Messages, cur.GivenUp.Messages
+	s.Acked, s.Dropped = cur.Acked.Messages, cur.Dropped.Messages
 	s.Stored = s.Acked + s.Dropped + s.Messages
 	s.Unreported = cur.Gap.Messages + cur.Missed.Messages
-	if cur.Cut != 0 {
-		s.SuspendCause, s.SuspendedAt, s.Skipped = cur.Cut.String(), clock.Timeline().Wall(cur.CutTime), cur.Missed.Messages
+	if cur.SuspendCause != 0 {
+		s.SuspendCause, s.SuspendedAt, s.Skipped = cur.SuspendCause.String(), clock.Timeline().Wall(cur.SuspendedAt), cur.Missed.Messages
 	}
 	s.Floor = cur.Floor.Seq
 	for cause, t := range cur.ByCause {

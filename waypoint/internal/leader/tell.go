@@ -92,7 +92,7 @@ func (r *reign) givenUp(sub uint64) uint64 {
 
 // forIt is how much was given up of what was for a subscription.
 func forIt(cur *shard.Cursor) uint64 {
-	return cur.GivenUp.Messages - cur.ByCause[shard.CauseElsewhere].Messages
+	return cur.Dropped.Messages - cur.ByCause[shard.CauseElsewhere].Messages
 }
 
 // tellState reads the age of the oldest message and tells the state.

@@ -89,11 +89,11 @@ func (r *reign) holdsTooMuch(st shard.Topic) bool {
 	needed := uint64(0)
 	for _, sub := range r.m.Subscribers(st.ID) {
 		b, _ := r.m.Backlog(sub)
-		if needed += b.Bytes; 2*needed >= st.Kept.Bytes {
+		if needed += b.Bytes; 2*needed >= st.Stored.Bytes {
 			return false
 		}
 	}
-	return st.Kept.Bytes > 0
+	return st.Stored.Bytes > 0
 }
 
 func (r *reign) addTrim(topic uint64, x shard.Range) {

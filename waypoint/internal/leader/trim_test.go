@@ -15,7 +15,7 @@ import (
 
 func (w *world) topicOf(address string) shard.Topic {
 	w.t.Helper()
-	topic, ok := w.machine.Find(shard.All(address))
+	topic, ok := w.machine.FindTopic(shard.Unfiltered(address))
 	if !ok {
 		w.t.Fatalf("no topic %s", address)
 	}
@@ -34,7 +34,7 @@ func TestTrimAtTheFloor(t *testing.T) {
 			c.accept(sub, 1, c.deliveries()...)
 			time.Sleep(100 * time.Millisecond)
 			w.settle()
-			most = max(most, w.topicOf("news").Kept.Bytes)
+			most = max(most, w.topicOf("news").Stored.Bytes)
 		}
 		for _, e := range w.raft.all() {
 			trims += len(e.Trim)
@@ -44,7 +44,7 @@ func TestTrimAtTheFloor(t *testing.T) {
 		}
 		time.Sleep(5 * time.Second)
 		w.settle()
-		if kept := w.topicOf("news").Kept; kept.Messages != 0 {
+		if kept := w.topicOf("news").Stored; kept.Messages != 0 {
 			t.Errorf("idle, and %v are kept", kept)
 		}
 		entries := w.raft.count()
@@ -76,7 +76,7 @@ func TestTrimInside(t *testing.T) {
 		c.accept(stuck, 1, mine[1:]...)
 		time.Sleep(10 * time.Second)
 		w.settle()
-		if kept := w.topicOf("news").Kept; kept.Messages != 1 {
+		if kept := w.topicOf("news").Stored; kept.Messages != 1 {
 			t.Fatalf("%v are kept for one message", kept)
 		}
 		w.wantPending(stuck, []uint64{1})
@@ -108,7 +108,7 @@ func TestTrimInsideTheLargestFirst(t *testing.T) {
 		c.accept(sub, 1, confirmed...)
 		time.Sleep(10 * time.Second)
 		w.settle()
-		if kept := w.topicOf("news").Kept; kept.Messages > 2*1000 {
+		if kept := w.topicOf("news").Stored; kept.Messages > 2*1000 {
 			t.Fatalf("%v are kept for 1000 messages", kept)
 		}
 	})
@@ -122,7 +122,7 @@ func TestTrimWhatWasGivenUp(t *testing.T) {
 		p.publishN("news", 500, 1000)
 		time.Sleep(2 * time.Minute)
 		w.settle()
-		if kept := w.topicOf("news").Kept; kept.Messages != 0 {
+		if kept := w.topicOf("news").Stored; kept.Messages != 0 {
 			t.Fatalf("%v are kept", kept)
 		}
 	})
@@ -182,7 +182,7 @@ func TestAuditDropsWhatMetaHasEnded(t *testing.T) {
 		if _, ok := w.machine.Cursor(b); ok {
 			t.Error("a cursor of a subscription that is over is still there")
 		}
-		if _, ok := w.machine.Find(shard.All("old")); ok {
+		if _, ok := w.machine.FindTopic(shard.Unfiltered("old")); ok {
 			t.Error("so is its topic")
 		}
 		if _, ok := w.machine.Cursor(a); !ok {

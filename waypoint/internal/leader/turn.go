@@ -28,8 +28,8 @@ type turn struct {
 	topics   []*topicTurn
 	plans    map[uint64]*plan // by subscription
 	parts    []*upload
-	ended    map[shard.DropUpload]struct{} // uploads
-	stands   map[uint64]int                // subscriptions, in the command's Stand
+	ended    map[shard.AbortUpload]struct{} // uploads
+	stands   map[uint64]int                 // subscriptions, in the command's Stand
 	resumed  []resumed
 	requeues []*requeue
 
@@ -180,7 +180,7 @@ func (r *reign) applied(t *turn, res *shard.Result) {
 	r.l.command.Stop()
 	r.l.metrics.turn(t, r.now)
 	for i, s := range t.opens {
-		r.welcome(s, res.Lanes[i])
+		r.welcome(s, res.Streams[i])
 	}
 	for _, c := range t.settles {
 		r.outcomesApplied(c)
@@ -213,7 +213,7 @@ func (r *reign) applied(t *turn, res *shard.Result) {
 func (r *reign) faults(res *shard.Result) {
 	for _, f := range res.Faults {
 		r.l.metrics.faults.Inc()
-		r.l.log.Error("a part of a command was left out", "part", f.Part, "item", f.Item, "subscription", f.Sub, "reason", f.Reason)
+		r.l.log.Error("a part of a command was left out", "part", f.Op, "item", f.Item, "subscription", f.Sub, "reason", f.Reason)
 	}
 	if len(res.Faults) > 0 {
 		r.end("a part of a command was left out")

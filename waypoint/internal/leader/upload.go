@@ -71,25 +71,25 @@ func (r *reign) dropUploads(t *turn) {
 		}
 		for _, u := range r.m.Uploads(x.s.lane) {
 			if _, is := slices.BinarySearch(x.live, u.Number); !is {
-				r.drops = append(r.drops, shard.DropUpload{Lane: x.s.lane, Upload: u.Number})
+				r.drops = append(r.drops, shard.AbortUpload{Stream: x.s.lane, Upload: u.Number})
 			}
 		}
 	}
 	for _, x := range r.drops {
 		t.endUpload(x)
 	}
-	t.cmd.DropUpload = append(t.cmd.DropUpload, r.drops...)
+	t.cmd.AbortUpload = append(t.cmd.AbortUpload, r.drops...)
 	clear(r.keeping)
 	r.keeping, r.drops = r.keeping[:0], r.drops[:0]
 }
 
 // endUpload notes that the command ends an upload; false if it did already.
-func (t *turn) endUpload(x shard.DropUpload) bool {
+func (t *turn) endUpload(x shard.AbortUpload) bool {
 	if _, ended := t.ended[x]; ended {
 		return false
 	}
 	if t.ended == nil {
-		t.ended = map[shard.DropUpload]struct{}{}
+		t.ended = map[shard.AbortUpload]struct{}{}
 	}
 	t.ended[x] = struct{}{}
 	return true
@@ -100,8 +100,8 @@ func (r *reign) whole(t *turn, s *session, item *rpc.PublishItem) bool {
 	if item.Upload == 0 {
 		return item.TailSize == 0
 	}
-	there := r.m.Upload(s.lane, item.Upload)
-	return t.endUpload(shard.DropUpload{Lane: s.lane, Upload: item.Upload}) && there == item.TailSize && there > 0
+	there := r.m.UploadedBytes(s.lane, item.Upload)
+	return t.endUpload(shard.AbortUpload{Stream: s.lane, Upload: item.Upload}) && there == item.TailSize && there > 0
 }
 
 // takeParts adds parts to the command, of all uploads in turns: one in any case, and up to a quarter of a command of them where publishes leave room.
@@ -135,7 +135,7 @@ func (r *reign) takeParts(t *turn) {
 
 // takePart adds a part to the command, if it is its upload's next one and may be kept. Others are answered at once, by what the state has.
 func (r *reign) takePart(t *turn, u *upload, m *rpc.UploadPart) bool {
-	stored := r.m.Upload(u.s.lane, u.number)
+	stored := r.m.UploadedBytes(u.s.lane, u.number)
 	next := max(stored, u.taken)
 	if m.Offset < next {
 		if u.taken == 0 {
@@ -150,13 +150,13 @@ func (r *reign) takePart(t *turn, u *upload, m *rpc.UploadPart) bool {
 		return false
 	case refusal != nil:
 		if stored > 0 {
-			r.drops = append(r.drops, shard.DropUpload{Lane: u.s.lane, Upload: u.number})
+			r.drops = append(r.drops, shard.AbortUpload{Stream: u.s.lane, Upload: u.number})
 		}
 		u.s.say(&rpc.UploadAck{Upload: u.number, Refusal: refusal})
 		u.forget()
 		return false
 	}
-	t.cmd.Part = append(t.cmd.Part, shard.Part{Lane: u.s.lane, Upload: u.number, Offset: m.Offset, Payload: m.Payload})
+	t.cmd.Part = append(t.cmd.Part, shard.Part{Stream: u.s.lane, Upload: u.number, Offset: m.Offset, Payload: m.Payload})
 	t.parts = append(t.parts, u)
 	u.taken = m.Offset + uint64(len(m.Payload))
 	return true
@@ -197,7 +197,7 @@ func (r *reign) partsApplied(t *turn) {
 	for _, u := range t.parts {
 		if u.taken != 0 {
 			u.taken = 0
-			u.s.say(&rpc.UploadAck{Upload: u.number, Through: r.m.Upload(u.s.lane, u.number)})
+			u.s.say(&rpc.UploadAck{Upload: u.number, Through: r.m.UploadedBytes(u.s.lane, u.number)})
 		}
 	}
 }

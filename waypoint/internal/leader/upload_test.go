@@ -62,7 +62,7 @@ func TestALargeMessage(t *testing.T) {
 		c.say(&rpc.Outcome{Sub: sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: 2, State: rpc.Accepted}}})
 		time.Sleep(5 * time.Second)
 		w.settle()
-		if kept := w.topicOf("news").Kept; kept != (shard.Totals{}) {
+		if kept := w.topicOf("news").Stored; kept != (shard.Totals{}) {
 			t.Errorf("%v is kept that nobody needs", kept)
 		}
 	})
@@ -131,7 +131,7 @@ func TestG07ALargeMessageIsAdmittedWithItsFirstPart(t *testing.T) {
 		set(rpc.LevelFull, rpc.ReasonDisk)
 		p.part(4, 100, 100)
 		p.want("topics pressure full(disk, 1000 ms)", "upload 4 refused(disk)")
-		if n, bytes := w.machine.Uploading(); n != 0 {
+		if n, bytes := w.machine.UploadUsage(); n != 0 {
 			t.Errorf("%d uploads of %d bytes are left", n, bytes)
 		}
 	})
@@ -192,12 +192,12 @@ func TestUploadsGoWithTheirLane(t *testing.T) {
 		p.lost()
 		time.Sleep(9 * time.Minute)
 		w.settle()
-		if n, _ := w.machine.Uploading(); n != 1 {
+		if n, _ := w.machine.UploadUsage(); n != 1 {
 			t.Errorf("%d uploads after 9 minutes", n)
 		}
 		time.Sleep(2 * time.Minute)
 		w.settle()
-		if n, _ := w.machine.Uploading(); n != 0 {
+		if n, _ := w.machine.UploadUsage(); n != 0 {
 			t.Errorf("%d uploads of a lane that is forgotten", n)
 		}
 	})
@@ -224,7 +224,7 @@ func TestAPublishThatIsNotWholeIsRefused(t *testing.T) {
 		p.want("answers through 5 refused 5(void)")
 		p.publish("news", "6", "7", "8")
 		p.want("answers through 8")
-		if cur := w.cursor(sub); cur.Backlog.Messages != 2 || cur.GivenUp != shard.Size(104).Add(shard.Size(1)) {
+		if cur := w.cursor(sub); cur.Backlog.Messages != 2 || cur.Dropped != shard.Size(104).Add(shard.Size(1)) {
 			t.Errorf("cursor %+v", cur)
 		}
 	})
@@ -263,7 +263,7 @@ func TestPartsAndPublishesShareCommands(t *testing.T) {
 		before := w.raft.count()
 		w.raft.release()
 		list := w.raft.all()[before+1:]
-		if first, second := list[0], list[1]; len(first.Publish) != 1 || len(first.Part) != 1 || len(second.Part) != 1 || first.Part[0].Lane == second.Part[0].Lane {
+		if first, second := list[0], list[1]; len(first.Publish) != 1 || len(first.Part) != 1 || len(second.Part) != 1 || first.Part[0].Stream == second.Part[0].Stream {
 			t.Errorf("the first command has %d publishes and %d parts, the next one %d", len(first.Publish), len(first.Part), len(second.Part))
 		}
 		if n := len(list); n > parts+1 {

@@ -65,7 +65,7 @@ func (c *cursor) slow() bool {
 
 // failing is the message that a subscriber fails at, if there is one.
 func failing(m *shard.Machine, cur *shard.Cursor) []rpc.Stall {
-	if seq, n := m.Failing(cur.Sub, poisonFrom); n > 0 {
+	if seq, n := m.FirstFailing(cur.Sub, poisonFrom); n > 0 {
 		return []rpc.Stall{{Reason: rpc.StallPoison, Seq: seq, Count: uint64(n)}}
 	}
 	return nil
@@ -83,7 +83,7 @@ func idleStalls(m *shard.Machine, cur *shard.Cursor, clock Clock, passedBy uint6
 // nothing tells a subscriber that has had everything from one whose selection has matched no message yet: its address may be misspelt.
 // passedBy is how many messages have come to it lately that the subscription's selector does not select.
 func nothing(cur *shard.Cursor, passedBy uint64) rpc.Stall {
-	if cur.Confirmed.Messages == 0 && cur.GivenUp.Messages == 0 {
+	if cur.Acked.Messages == 0 && cur.Dropped.Messages == 0 {
 		return rpc.Stall{Reason: rpc.StallNoMatch, Count: passedBy}
 	}
 	return rpc.Stall{Reason: rpc.StallEmpty}
@@ -98,11 +98,11 @@ func (r *reign) passedBy(cur *shard.Cursor) uint64 {
 
 // stoppedStalls says what waits for an operator, whoever is attached.
 func stoppedStalls(cur *shard.Cursor, clock Clock) (list []rpc.Stall) {
-	if until := pauseEnd(clock, cur.Standing); until != 0 {
+	if until := pauseEnd(clock, cur.Status); until != 0 {
 		list = append(list, rpc.Stall{Reason: rpc.StallPaused, Until: until})
 	}
-	if cur.Cut == shard.CauseSuspended {
-		since := clock.Timeline().Wall(cur.CutTime)
+	if cur.SuspendCause == shard.CauseSuspended {
+		since := clock.Timeline().Wall(cur.SuspendedAt)
 		list = append(list, rpc.Stall{Reason: rpc.StallSuspended, Since: since, Count: cur.Missed.Messages})
 	}
 	return list

@@ -46,7 +46,7 @@ func (s *stallMetrics) count(cur *shard.Cursor) {
 
 // of is why nothing flows to a subscription. Of one that nobody had to look at the state says it.
 func (s *stallMetrics) of(cur *shard.Cursor) []rpc.Stall {
-	if cur.Standing.Removed {
+	if cur.Status.Removed {
 		return nil
 	}
 	if all := s.known.Load(); all != nil {

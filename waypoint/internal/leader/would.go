@@ -31,7 +31,7 @@ func (r *reign) answerWould(q *request) {
 }
 
 // wouldGiveUp is what a subscription would lose at once under other limits. It does as turns would, and forgets them.
-func (r *reign) wouldGiveUp(sub uint64, limits shard.Limits) (list []shard.GiveUp) {
+func (r *reign) wouldGiveUp(sub uint64, limits shard.Limits) (list []shard.Drop) {
 	cur, ok := r.m.Cursor(sub)
 	if !ok {
 		return nil
@@ -60,8 +60,8 @@ func (r *reign) wouldGiveUp(sub uint64, limits shard.Limits) (list []shard.GiveU
 }
 
 // wouldDiscard is what has failed as often as the limit says, and is in nobody's hands.
-func (r *reign) wouldDiscard(t *turn, cur shard.Cursor) shard.GiveUp {
-	out := shard.GiveUp{Sub: cur.Sub, Cause: shard.CauseDeliveries}
+func (r *reign) wouldDiscard(t *turn, cur shard.Cursor) shard.Drop {
+	out := shard.Drop{Sub: cur.Sub, Cause: shard.CauseDeliveries}
 	e := r.newEviction(t, cur, cur.End, nil)
 	for _, seq := range r.m.ExhaustedBy(cur.Sub, cur.Limits.MaxDeliveries) {
 		for _, x := range e.free {
@@ -86,8 +86,8 @@ func (r *reign) answerTry(q *request) {
 	g, t := giveUp{in: *q.try}, &turn{}
 	g.take(r, t, &cur)
 	out := rpc.DryRunDropResponse{Gone: g.gone}
-	for i := range t.cmd.GiveUp {
-		x := t.cmd.GiveUp[i].Totals()
+	for i := range t.cmd.Drop {
+		x := t.cmd.Drop[i].Totals()
 		out.Messages += x.Messages
 		out.Bytes += x.Bytes
 	}
