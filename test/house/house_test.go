@@ -44,11 +44,14 @@ var allowedImports = map[string][]string{
 
 	"waypoint/deadletter": {"router/amqp"},
 
+	"waypoint/internal/loop": {"waypoint/rpc", "raft"},
+
 	"waypoint/internal/leader": {
+		"waypoint/internal/loop",
 		"waypoint/deadletter", "waypoint/shard", "waypoint/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 
-	"waypoint/meta": {"waypoint/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp"},
+	"waypoint/meta": {"waypoint/internal/loop", "waypoint/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp"},
 
 	"waypoint": {"router/store", "raft", "storage", "router/amqp"},
 

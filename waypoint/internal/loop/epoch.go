@@ -1,0 +1,160 @@
+package loop
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// Epoch is one uninterrupted period of leadership. It ends when the replica loses the leadership, and also when a
+// proposal fails: the leader then no longer knows what was applied and has to start over like a new leader.
+//
+// Term, Started, Context, Post, PostOr and NotLeader are safe for concurrent use. All other methods must be called on the
+// loop's goroutine.
+type Epoch struct {
+	loop       owner
+	inbox      *inbox
+	stopwatch  *rpc.Stopwatch // times the proposal in flight
+	term, turn uint64
+	started    time.Time
+	ctx        context.Context
+	cancel     context.CancelFunc
+	wg         sync.WaitGroup
+
+	now   time.Time
+	ended bool
+
+	// The proposal in flight.
+	data    []byte
+	applied func(result any) // nil if there is none
+	retryAt time.Time        // when to propose it again; zero unless Raft was overloaded
+}
+
+// owner is a Loop without its type parameter.
+type owner interface {
+	propose(turn uint64, data []byte, done func(any, error))
+	overloaded()
+	endEpoch(reason string)
+	restartEpoch(reason string)
+	notLeaderError() error
+}
+
+func newEpoch(loop owner, inbox *inbox, stopwatch *rpc.Stopwatch, leadership raft.Leadership) *Epoch {
+	now := time.Now()
+	e := &Epoch{loop: loop, inbox: inbox, stopwatch: stopwatch, term: leadership.Term, turn: leadership.Turn, started: now, now: now}
+	e.ctx, e.cancel = context.WithCancel(context.Background())
+	return e
+}
+
+// Term returns the Raft term. Several epochs may share one term.
+func (e *Epoch) Term() uint64 { return e.term }
+
+// Started returns the local time at which the epoch began.
+func (e *Epoch) Started() time.Time { return e.started }
+
+// Context returns a context that is canceled when the epoch ends.
+func (e *Epoch) Context() context.Context { return e.ctx }
+
+// Now returns the local time as read before the posted functions ran, or before State.Step was called.
+func (e *Epoch) Now() time.Time { return e.now }
+
+// NotLeader returns the *rpc.NotLeaderError for a request that the end of the epoch has cut short.
+func (e *Epoch) NotLeader() error { return e.loop.notLeaderError() }
+
+// Post runs f on the loop's goroutine, unless the epoch has ended by then. It never blocks.
+func (e *Epoch) Post(f func()) {
+	e.inbox.put(func() {
+		if !e.ended {
+			f()
+		}
+	})
+}
+
+// PostOr is like Post, but calls ended if it does not call f.
+func (e *Epoch) PostOr(f, ended func()) {
+	queued := e.inbox.put(func() {
+		if e.ended {
+			ended()
+			return
+		}
+		f()
+	})
+	if !queued {
+		ended()
+	}
+}
+
+// Go runs f on a new goroutine. The loop waits for f when the epoch ends, so f must return soon after Context is
+// canceled and must not wait for the loop.
+func (e *Epoch) Go(f func()) { e.wg.Go(f) }
+
+// End ends the epoch. The next one begins when Raft reports a new Leadership.Turn.
+func (e *Epoch) End(reason string) {
+	if !e.ended {
+		e.loop.endEpoch(reason)
+	}
+}
+
+// Restart ends the epoch and begins another if the replica is still the leader. No proposal may be in flight.
+func (e *Epoch) Restart(reason string) {
+	if !e.ended {
+		e.loop.restartEpoch(reason)
+	}
+}
+
+// Proposing reports whether a proposal is in flight.
+func (e *Epoch) Proposing() bool { return e.applied != nil }
+
+// Propose replicates a command and calls applied, on the loop's goroutine, with the result of the state machine's Apply.
+// It retries while Raft is overloaded. Any other error ends the epoch, and applied is never called. Propose takes
+// ownership of data, and panics if a proposal is already in flight.
+func (e *Epoch) Propose(data []byte, applied func(result any)) {
+	if e.Proposing() {
+		panic("loop: a proposal is already in flight")
+	}
+	e.data, e.applied = data, applied
+	e.stopwatch.Start()
+	e.submit()
+}
+
+// retryDelay is how long a proposal waits after raft.ErrOverloaded.
+const retryDelay = 5 * time.Millisecond
+
+func (e *Epoch) submit() {
+	e.retryAt = time.Time{}
+	e.loop.propose(e.turn, e.data, func(result any, err error) {
+		e.Post(func() { e.proposalDone(result, err) })
+	})
+}
+
+func (e *Epoch) proposalDone(result any, err error) {
+	switch {
+	case errors.Is(err, raft.ErrOverloaded):
+		// Nothing was appended to the log, so the command is still valid for the applied state.
+		e.retryAt = e.now.Add(retryDelay)
+		e.loop.overloaded()
+	case err != nil:
+		e.End("proposal failed: " + err.Error())
+	default:
+		applied := e.applied
+		e.data, e.applied = nil, nil
+		e.stopwatch.Stop()
+		applied(result)
+	}
+}
+
+// retryProposal submits the proposal again if its retry is due, and returns the time until the next retry.
+func (e *Epoch) retryProposal() time.Duration {
+	switch {
+	case e.retryAt.IsZero():
+	case e.now.Before(e.retryAt):
+		return e.retryAt.Sub(e.now)
+	default:
+		e.submit()
+	}
+	return forever
+}

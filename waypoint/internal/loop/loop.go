@@ -1,0 +1,224 @@
+// Package loop runs the single-threaded event loop of a Raft group's leader. The shard leader and the meta leader both
+// use it.
+//
+// A Loop exists on every replica and sleeps until the replica becomes the leader. It then starts an Epoch and asks its
+// user for a State, which holds everything that the leader keeps in memory. The State is built from the applied state
+// machine and is discarded when the epoch ends, so a leader never builds on a decision that may not have been committed.
+//
+// Each iteration runs the functions that other goroutines have posted, in order, and then calls State.Step. At most one
+// proposal is in flight, so the state machine that Step reads between two proposals is the one that the next proposal
+// will be applied to. Work that arrives during a proposal is batched into the next one.
+package loop
+
+import (
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// Proposer is the part of raft.Group that a Loop uses.
+type Proposer interface {
+	Propose(turn uint64, data []byte, done func(result any, err error))
+}
+
+// State is a leader's in-memory state for one epoch. Its methods run on the loop's goroutine.
+type State interface {
+	// Step does the work that is due and returns how long the loop may sleep if nothing is posted. If the result is not
+	// positive, the next iteration starts at once.
+	Step() (sleep time.Duration)
+	// End releases the state and fails the requests that still wait. It is called once, after the epoch's context is
+	// canceled and before the loop waits for the goroutines started with Epoch.Go.
+	End(reason string)
+}
+
+// Config configures a Loop.
+type Config[S State] struct {
+	Raft Proposer
+	// Begin builds the state of a new epoch. It runs on the loop's goroutine. It may propose, but must not end the epoch.
+	Begin func(*Epoch) S
+	// Overloaded, if set, is called each time Raft refuses a proposal with raft.ErrOverloaded.
+	Overloaded func()
+	// TestHook, if set, is called with "loop" before each iteration. Tests block in it.
+	TestHook func(step string)
+}
+
+// Loop is the event loop of one replica. Its methods are safe for concurrent use.
+type Loop[S State] struct {
+	cfg       Config[S]
+	inbox     *inbox
+	stopped   chan struct{} // closed when the goroutine has exited
+	closeOnce sync.Once
+
+	iteration, proposal rpc.Stopwatch // for Busy
+
+	mu struct {
+		sync.Mutex
+		leadership raft.Leadership // the latest report
+		posted     bool            // followLeadership is in the inbox
+	}
+
+	// Owned by the goroutine.
+	epoch    *Epoch // nil while this replica is not the leader
+	state    S
+	lastTurn uint64 // the highest Leadership.Turn that has had its epoch
+	closing  bool
+}
+
+// New starts a loop, which sleeps until Lead reports that the replica is the leader. Close stops it.
+func New[S State](cfg Config[S]) *Loop[S] {
+	l := &Loop[S]{cfg: cfg, inbox: newInbox(), stopped: make(chan struct{})}
+	go l.run()
+	return l
+}
+
+// Lead reports a change of leadership; pass it to raft.Group.Watch. It never blocks.
+func (l *Loop[S]) Lead(leadership raft.Leadership) {
+	l.mu.Lock()
+	l.mu.leadership = leadership
+	posted := l.mu.posted
+	l.mu.posted = true
+	l.mu.Unlock()
+	if !posted {
+		l.inbox.put(l.followLeadership)
+	}
+}
+
+// Do runs f with the current state on the loop's goroutine. If the replica is not the leader by then, or the loop is
+// closed, it calls notLeader instead, with an *rpc.NotLeaderError. Exactly one of the two is called. Do never blocks.
+func (l *Loop[S]) Do(f func(S), notLeader func(error)) {
+	queued := l.inbox.put(func() {
+		if l.epoch == nil {
+			notLeader(l.notLeaderError())
+			return
+		}
+		f(l.state)
+	})
+	if !queued {
+		notLeader(&rpc.NotLeaderError{})
+	}
+}
+
+// Busy returns the age of the oldest unfinished work: an iteration or a proposal. It never blocks.
+func (l *Loop[S]) Busy() time.Duration { return max(l.iteration.Elapsed(), l.proposal.Elapsed()) }
+
+// Close ends the current epoch, if any, and waits for the goroutine to exit. It may be called more than once.
+func (l *Loop[S]) Close() {
+	l.closeOnce.Do(func() { l.inbox.put(func() { l.closing = true }) })
+	<-l.stopped
+}
+
+// forever is how long the loop sleeps while the replica is not the leader.
+const forever = time.Duration(1<<63 - 1)
+
+func (l *Loop[S]) run() {
+	defer close(l.stopped)
+	timer := time.NewTimer(forever)
+	defer timer.Stop()
+	var posted []func()
+	for {
+		l.iteration.Start()
+		if l.cfg.TestHook != nil {
+			l.cfg.TestHook("loop")
+		}
+		posted = l.inbox.take(posted)
+		if l.epoch != nil {
+			l.epoch.now = time.Now()
+		}
+		for _, f := range posted {
+			f()
+		}
+		if l.closing {
+			l.shutDown()
+			return
+		}
+		sleep := l.step()
+		if sleep <= 0 {
+			continue
+		}
+		l.iteration.Stop()
+		timer.Reset(sleep)
+		select {
+		case <-l.inbox.ready:
+		case <-timer.C:
+		}
+	}
+}
+
+func (l *Loop[S]) step() (sleep time.Duration) {
+	e := l.epoch
+	if e == nil {
+		return forever
+	}
+	e.now = time.Now()
+	untilRetry := e.retryProposal()
+	return min(l.state.Step(), untilRetry)
+}
+
+func (l *Loop[S]) shutDown() {
+	l.endEpoch("closing")
+	for _, f := range l.inbox.close() {
+		f() // there is no epoch, so this only fails the requests that are left
+	}
+	l.iteration.Stop()
+}
+
+// followLeadership ends or begins an epoch according to the latest report.
+func (l *Loop[S]) followLeadership() {
+	l.mu.Lock()
+	leadership := l.mu.leadership
+	l.mu.posted = false
+	l.mu.Unlock()
+	if l.closing {
+		return
+	}
+	if l.epoch != nil && (!leadership.Leader || leadership.Turn != l.epoch.turn) {
+		l.endEpoch("not the leader")
+	}
+	if l.epoch == nil && leadership.Leader && leadership.Turn > l.lastTurn {
+		l.lastTurn = leadership.Turn
+		l.epoch = newEpoch(l, l.inbox, &l.proposal, leadership)
+		l.state = l.cfg.Begin(l.epoch)
+	}
+}
+
+func (l *Loop[S]) endEpoch(reason string) {
+	e, state := l.epoch, l.state
+	if e == nil {
+		return
+	}
+	var none S
+	l.epoch, l.state = nil, none
+	l.proposal.Stop()
+	e.ended = true
+	e.cancel()
+	state.End(reason)
+	e.wg.Wait()
+}
+
+func (l *Loop[S]) restartEpoch(reason string) {
+	l.endEpoch(reason)
+	l.lastTurn--
+	l.inbox.put(l.followLeadership)
+}
+
+func (l *Loop[S]) propose(turn uint64, data []byte, done func(any, error)) {
+	l.cfg.Raft.Propose(turn, data, done)
+}
+
+func (l *Loop[S]) overloaded() {
+	if l.cfg.Overloaded != nil {
+		l.cfg.Overloaded()
+	}
+}
+
+// notLeaderError names the leader if it is known and is another node.
+func (l *Loop[S]) notLeaderError() error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.mu.leadership.Leader {
+		return &rpc.NotLeaderError{} // this replica is between two epochs
+	}
+	return &rpc.NotLeaderError{Leader: l.mu.leadership.LeaderNode}
+}
