@@ -17,7 +17,7 @@ import (
 func (s *Story) Create(n *proc.Node, name, address string, l admin.Limits) admin.Subscription {
 	s.T.Helper()
 	var out admin.Subscription
-	if err := call(n, http.MethodPost, admin.PathSubscriptions, admin.SubscriptionRequest{Name: name, Address: address, Limits: l}, &out); err != nil {
+	if err := call(n, http.MethodPost, admin.PathSubscriptions, admin.CreateSubscriptionRequest{Name: name, Address: address, Limits: l}, &out); err != nil {
 		s.T.Fatalf("create subscription %s at node %s: %v", name, n.Name, err)
 	}
 	return out
@@ -60,7 +60,7 @@ func (s *Story) Set(n *proc.Node, name string, l admin.Limits) admin.Subscriptio
 
 // TrySet is Set that may be refused.
 func (s *Story) TrySet(n *proc.Node, name string, l admin.Limits, out *admin.Subscription) error {
-	return call(n, http.MethodPatch, path(name), admin.SubscriptionRequest{Limits: l}, out)
+	return call(n, http.MethodPatch, path(name), admin.CreateSubscriptionRequest{Limits: l}, out)
 }
 
 // Remove removes a subscription.
@@ -125,5 +125,5 @@ func (s *Story) AddressPerShard(name string, shards int) []string {
 // Isolated tells whether a node says that it has no lease.
 func (s *Story) Isolated(n *proc.Node) bool {
 	var out admin.Node
-	return n.Get(admin.PathNode, &out) == nil && out.Isolated
+	return n.Get(admin.PathNode, &out) == nil && out.Partitioned
 }

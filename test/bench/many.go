@@ -150,7 +150,7 @@ func nameOf(topic string, i int) string { return fmt.Sprintf("sub-%s-%d", topic,
 
 // makeSubscription makes a durable subscription that nobody has attached to.
 func makeSubscription(n *proc.Node, name, topic string, l admin.Limits) (s admin.Subscription, err error) {
-	body, err := json.Marshal(admin.SubscriptionRequest{Name: name, Address: topic, Limits: l})
+	body, err := json.Marshal(admin.CreateSubscriptionRequest{Name: name, Address: topic, Limits: l})
 	if err != nil {
 		return s, err
 	}

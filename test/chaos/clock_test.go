@@ -30,7 +30,7 @@ func TestOneWrongClockGivesNothingUp(t *testing.T) {
 		s.Publish(fmt.Sprint("shop", round), nodes[1], orders, actor.Load{Count: 100}).Wait()
 		s.Eventually(func() bool { return s.MustShow(nodes[2], hasty).Messages == 0 }, func() string { return "time stands still" })
 	}
-	if left := s.MustShow(nodes[2], patient); left.Messages != 400 || left.GivenUp != 0 {
-		t.Errorf("with wrong clocks, %d messages are left and %d were dropped", left.Messages, left.GivenUp)
+	if left := s.MustShow(nodes[2], patient); left.Messages != 400 || left.Dropped != 0 {
+		t.Errorf("with wrong clocks, %d messages are left and %d were dropped", left.Messages, left.Dropped)
 	}
 }

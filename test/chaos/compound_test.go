@@ -288,10 +288,10 @@ func TestG02CrashBeforeTheLossIsReported(t *testing.T) {
 		o.victim.Kill()
 		o.heal()
 		o.victim.Restart()
-		var gap *admin.Isolated
+		var gap *admin.PartitionLoss
 		o.Eventually(func() bool {
-			gap = o.MustShow(a, archive.Name).Isolated
-			return gap != nil && gap.Unknown > 0 && gap.AtMost > 0
+			gap = o.MustShow(a, archive.Name).PartitionLoss
+			return gap != nil && gap.PendingNodes > 0 && gap.AtMost > 0
 		}, func() string {
 			return fmt.Sprintf("20 accepted messages bypassed the subscription, and its gap is %+v", gap)
 		})

@@ -147,13 +147,16 @@ func TestDurableSubscription(t *testing.T) {
 	if len(got) != 2 || got[0].Body != "order 1" || got[0].Subject != "order" || got[0].Properties["type"] != "new" || got[1].Body != "order 2" {
 		t.Errorf("sub --count 2 prints %+v", got)
 	}
-	proc.Eventually(t, patience, func() bool { s := show(t, a, name); return s.Messages == 8 && s.Confirmed == 2 && s.Attached == "" },
+	proc.Eventually(t, patience, func() bool {
+		s := show(t, a, name)
+		return s.Messages == 8 && s.Acknowledged == 2 && s.AttachedNode == ""
+	},
 		func() string { return fmt.Sprintf("two are not confirmed: %+v", show(t, a, name)) })
 
 	wants(t, run(t, b, "subscription", "set", name, "--max-messages", "7", "--yes"), "max-messages 7,")
 	proc.Eventually(t, patience, func() bool {
 		s := show(t, a, name)
-		return s.Messages == 7 && s.GivenUp == 1 && s.Causes["max-messages"] == 1 && s.Unheard == 1
+		return s.Messages == 7 && s.Dropped == 1 && s.Causes["max-messages"] == 1 && s.Unreported == 1
 	},
 		func() string { return fmt.Sprintf("the limit does not hold: %+v", show(t, a, name)) })
 	wants(t, run(t, b, "subscription", "show", name), "10 = confirmed 2 + given up 1 + backlog 7", "1 (max-messages: 1); 1 not yet heard of")

@@ -108,7 +108,7 @@ func TestConnectionsOfAllNodes(t *testing.T) {
 		all := links(t, c, address)
 		return len(all) == 3 && all[0].Role == admin.Publisher && all[0].Deliveries == sent && all[0].Unsettled == 0 && all[0].Stalled == nil &&
 			all[1].Deliveries == sent && all[1].Credit > 0 && all[1].Stalled == nil &&
-			all[2].Subscription == name && all[2].Backlog == sent && all[2].Deliveries == 0 && all[2].Stalled != nil && all[2].Stalled.Why == "the client gives no credit"
+			all[2].Subscription == name && all[2].Backlog == sent && all[2].Deliveries == 0 && all[2].Stalled != nil && all[2].Stalled.Reason == "the client gives no credit"
 	}, func() string { return fmt.Sprintf("node %s lists the links %+v", c.Name, links(t, c, address)) })
 	wants(t, run(t, c, "link", "ls", "--address", address, "--rate", "100ms"), "publisher", "subscriber", name, "the client gives no credit", "/s")
 	if out := run(t, c, "link", "ls", "--address", address, "--stalled", "--rate", "0"); strings.Contains(out, "publisher") || !strings.Contains(out, name) {

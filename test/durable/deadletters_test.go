@@ -51,7 +51,7 @@ func TestDeadLetters(t *testing.T) {
 	dead := func() admin.Subscription { return s.MustShow(others[0], graves) }
 	s.Eventually(func() bool { return s.MustShow(others[1], billing.Name()).Messages == 0 }, func() string { return "dead letters are left in the backlog" })
 	wantFigures(t, s.MustShow(others[1], billing.Name()), all, all-rejected, rejected, 0, map[string]uint64{"rejected": rejected})
-	if d := dead(); d.Messages != rejected || !d.Kept {
+	if d := dead(); d.Messages != rejected || !d.Queue {
 		t.Fatalf("%d dead letters, want %d", d.Messages, rejected)
 	}
 	leader.Restart()

@@ -32,7 +32,7 @@ func TestG06LimitsChangeAtOnce(t *testing.T) {
 	s.Step("fewer bytes, as node %s is killed, which leads", leader.Name)
 	leader.Kill()
 	show := s.Set(others[1], sub.Name(), admin.Limits{MaxBytes: 100_000})
-	if show.Bytes > 100_000 || show.Bytes < 99_000 || show.GivenUp+show.Messages != 5000 {
+	if show.Bytes > 100_000 || show.Bytes < 99_000 || show.Dropped+show.Messages != 5000 {
 		t.Errorf("after max-bytes: %+v", show)
 	}
 	s.Step("a lower age, which all have reached")
@@ -42,7 +42,7 @@ func TestG06LimitsChangeAtOnce(t *testing.T) {
 	s.Set(others[0], sub.Name(), admin.Limits{MaxAge: "1h", MaxBytes: 1 << 30, MaxMessages: 100_000})
 	s.Publish("second", others[1], orders, actor.Load{Count: 5000}).Wait()
 	show = s.MustShow(others[0], sub.Name())
-	if show.Captured != 10000 || show.GivenUp != 5000 {
+	if show.Enqueued != 10000 || show.Dropped != 5000 {
 		t.Errorf("after raising: %+v", show)
 	}
 	sub.CatchUp()

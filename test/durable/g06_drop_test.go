@@ -134,8 +134,8 @@ func TestG06AgeActsAlone(t *testing.T) {
 	})
 	wantFigures(t, s.MustShow(others[1], limited.Name()), 2000, 0, 2000, 0, map[string]uint64{"max-age": 2000})
 	for _, n := range nodes {
-		s.Eventually(func() bool { return s.MustShow(n, limited.Name()).Pinned == 0 }, func() string {
-			return fmt.Sprintf("%d bytes are still pinned on disk", s.MustShow(n, limited.Name()).Pinned)
+		s.Eventually(func() bool { return s.MustShow(n, limited.Name()).PinnedBytes == 0 }, func() string {
+			return fmt.Sprintf("%d bytes are still pinned on disk", s.MustShow(n, limited.Name()).PinnedBytes)
 		})
 	}
 	for i, n := range nodes {
@@ -175,9 +175,9 @@ func fill(s *actor.Story, name, address, subscription string, leader *proc.Node,
 // wantFigures compares what the operator is shown.
 func wantFigures(t *testing.T, got admin.Subscription, captured, confirmed, givenUp, messages uint64, causes map[string]uint64) {
 	t.Helper()
-	if got.Captured != captured || got.Confirmed != confirmed || got.GivenUp != givenUp || got.Messages != messages {
+	if got.Enqueued != captured || got.Acknowledged != confirmed || got.Dropped != givenUp || got.Messages != messages {
 		t.Errorf("%s: captured %d, confirmed %d, given up %d, backlog %d; want %d, %d, %d, %d", got.Name,
-			got.Captured, got.Confirmed, got.GivenUp, got.Messages, captured, confirmed, givenUp, messages)
+			got.Enqueued, got.Acknowledged, got.Dropped, got.Messages, captured, confirmed, givenUp, messages)
 	}
 	if fmt.Sprint(got.Causes) != fmt.Sprint(causes) {
 		t.Errorf("%s: causes %v, want %v", got.Name, got.Causes, causes)

@@ -112,7 +112,7 @@ func TestG06RejectIsLiftedByTheOperator(t *testing.T) {
 		t.Fatal(err)
 	}
 	show := s.MustShow(others[1], name)
-	if show.Bytes > 100_000 || show.GivenUp == 0 || show.Messages+show.GivenUp != show.Captured {
+	if show.Bytes > 100_000 || show.Dropped == 0 || show.Messages+show.Dropped != show.Enqueued {
 		t.Errorf("after the change: %+v", show)
 	}
 	s.Publish("last", others[0], orders, actor.Load{Count: 500, Size: 1000}).Wait()

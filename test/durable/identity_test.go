@@ -117,10 +117,10 @@ func TestHowALinkEnds(t *testing.T) {
 				return
 			}
 			// It goes on capturing.
-			before := s.MustShow(nodes[1], container+"/billing").Captured
+			before := s.MustShow(nodes[1], container+"/billing").Enqueued
 			s.Publish("after "+test.name, nodes[1], orders, actor.Load{Count: 3}).Wait()
-			if show := s.MustShow(nodes[2], container+"/billing"); show.Captured != before+3 {
-				t.Errorf("%d messages captured, want %d", show.Captured, before+3)
+			if show := s.MustShow(nodes[2], container+"/billing"); show.Enqueued != before+3 {
+				t.Errorf("%d messages captured, want %d", show.Enqueued, before+3)
 			}
 		})
 	}
@@ -161,7 +161,7 @@ func TestNameAlone(t *testing.T) {
 			if err := r.AcceptMessage(ctx, m); err != nil {
 				t.Fatal(err)
 			}
-			s.Eventually(func() bool { return s.MustShow(nodes[2], name).Confirmed == uint64(1+i/2) }, func() string { return "it is not confirmed" })
+			s.Eventually(func() bool { return s.MustShow(nodes[2], name).Acknowledged == uint64(1+i/2) }, func() string { return "it is not confirmed" })
 		}
 		if err := conn.Close(); err != nil {
 			t.Fatal(err)

@@ -100,7 +100,7 @@ func TestG04KeptAddressIsAQueue(t *testing.T) {
 	jobs := s.Name("queued.jobs")
 	const early, late = 300, 3000
 	s.Publish("early", nodes[0], jobs, actor.Load{Count: early}).Wait()
-	if show := s.MustShow(nodes[1], jobs); !show.Kept || show.Messages != early || show.Owner != "$operator" {
+	if show := s.MustShow(nodes[1], jobs); !show.Queue || show.Messages != early || show.Owner != "$operator" {
 		t.Fatalf("nobody has come yet: %+v", show)
 	}
 	leader := s.LeaderOf(jobs)
@@ -120,7 +120,7 @@ func TestG04KeptAddressIsAQueue(t *testing.T) {
 	})
 	s.Eventually(func() bool {
 		show := s.MustShow(others[1], jobs)
-		return show.Messages == 0 && show.Confirmed == early+late && show.Links == 4
+		return show.Messages == 0 && show.Acknowledged == early+late && show.Consumers == 4
 	}, func() string {
 		return fmt.Sprintf("%+v", s.MustShow(others[1], jobs))
 	})

@@ -62,7 +62,7 @@ func TestMaxDeliveriesAndAckTimeout(t *testing.T) {
 	}
 	s.Eventually(func() bool {
 		show := s.MustShow(others[1], sub.Name())
-		return show.Attached != "" && show.GivenUp == 1 && show.InFlight == 0
+		return show.AttachedNode != "" && show.Dropped == 1 && show.InFlight == 0
 	}, func() string { return "what it keeps is not taken back" })
 	s.Step("what it kept is taken back")
 	again := h.Next()

@@ -222,7 +222,7 @@ func TestPresettledSubscriber(t *testing.T) {
 		wantMessage(t, h.Next(), fmt.Sprint("shop/", i), true, 0)
 	}
 	h.Leave()
-	s.Eventually(func() bool { return s.MustShow(nodes[0], sub.Name()).Confirmed == 10 }, func() string { return "not all are confirmed" })
+	s.Eventually(func() bool { return s.MustShow(nodes[0], sub.Name()).Acknowledged == 10 }, func() string { return "not all are confirmed" })
 	s.End()
 }
 

@@ -75,7 +75,7 @@ func TestPolicyIsAppliedWhileMetasLeaderDies(t *testing.T) {
 	}
 	s.Eventually(func() bool {
 		show := s.MustShow(nodes[2], sub.Name())
-		return show.Limits.MaxMessages == 100 && show.Messages == 100 && show.GivenUp == 900
+		return show.Limits.MaxMessages == 100 && show.Messages == 100 && show.Dropped == 900
 	}, func() string {
 		return fmt.Sprintf("the subscription does not follow: %+v", s.MustShow(nodes[2], sub.Name()))
 	})

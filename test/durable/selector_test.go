@@ -99,7 +99,7 @@ func TestSelector(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	s.Eventually(func() bool { return s.MustShow(others[0], red).Confirmed == n }, func() string { return "not all red ones are confirmed" })
+	s.Eventually(func() bool { return s.MustShow(others[0], red).Acknowledged == n }, func() string { return "not all red ones are confirmed" })
 	wantFigures(t, s.MustShow(others[0], red), n, n, 0, 0, nil)
 	s.Step("all is read")
 	command(t, others[1], "its selector matches nothing: ", "subscription", "why", green)

@@ -124,7 +124,7 @@ func TestLimits(t *testing.T) {
 		p.connect("pub", b)
 		p.sender("pub", "to", address)
 		p.publish("to", 1, 25)
-		until(t, c, container, "news", "10 kept, 15 given up", func(s admin.Subscription) bool { return s.Messages == 10 && s.GivenUp == 15 && s.Unheard == 15 })
+		until(t, c, container, "news", "10 kept, 15 given up", func(s admin.Subscription) bool { return s.Messages == 10 && s.Dropped == 15 && s.Unreported == 15 })
 
 		p.connect("2", c)
 		p.receiver("2", "news", address, limits...)
@@ -144,7 +144,7 @@ func TestLimits(t *testing.T) {
 				return e.Event == "state" && e.Link == "news" && text(e.Properties["posthouse:gap-total"]) == "15"
 			})
 		}
-		until(t, b, container, "news", "the gap heard", func(s admin.Subscription) bool { return s.Messages == 0 && s.Confirmed == 10 && s.Unheard == 0 })
+		until(t, b, container, "news", "the gap heard", func(s admin.Subscription) bool { return s.Messages == 0 && s.Acknowledged == 10 && s.Unreported == 0 })
 		p.close("news")
 
 		p.do("receiver", "conn=1", "link=bad", "address="+address, "durable=1", "prop:posthouse:max-messages=plenty")

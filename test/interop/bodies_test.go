@@ -72,7 +72,7 @@ func TestBodies(t *testing.T) {
 		kept := receiveRaw(t, c, container, "kept raw", amqp.Source{Address: address, Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever})
 		passing := receiveRaw(t, b, container, "passing raw", amqp.Source{Address: address})
 		p.probe("to", p, "passing")
-		until(t, b, container, "kept", "the probes confirmed", func(s admin.Subscription) bool { return s.Messages == 0 && s.Confirmed > 0 })
+		until(t, b, container, "kept", "the probes confirmed", func(s admin.Subscription) bool { return s.Messages == 0 && s.Acknowledged > 0 })
 
 		p.do("kinds")
 		kinds := p.await("kinds", func(e event) bool { return e.Event == "kinds" }).Kinds

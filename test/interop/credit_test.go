@@ -46,7 +46,7 @@ func TestDrain(t *testing.T) {
 			p.credit("news", 10)
 			drainAfter(3, 3) // less there than credit; what follows must wait for new credit
 			p.publish("to", 4, 8)
-			until(t, c, container, "news", "5 waiting", func(s admin.Subscription) bool { return s.Messages == 5 && s.Confirmed == 3 && s.InFlight == 0 })
+			until(t, c, container, "news", "5 waiting", func(s admin.Subscription) bool { return s.Messages == 5 && s.Acknowledged == 3 && s.InFlight == 0 })
 			p.credit("news", 2)
 			drainAfter(4, 5) // more there than credit
 			p.credit("news", 10)
@@ -108,7 +108,7 @@ func TestPresettled(t *testing.T) {
 			until(t, c, container, "news", "30 confirmed", confirmed(30)) // by being sent
 			p.detach("news")
 			send(p, "to", 31, 40)
-			until(t, c, container, "news", "10 waiting", func(s admin.Subscription) bool { return s.Messages == 10 && s.Captured == 40 })
+			until(t, c, container, "news", "10 waiting", func(s admin.Subscription) bool { return s.Messages == 10 && s.Enqueued == 40 })
 			p.connect("2", c)
 			p.receiver("2", "news", address, "durable=1", "settled=1")
 			settled(t, l, p, 31, 40)

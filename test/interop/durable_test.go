@@ -43,7 +43,7 @@ func showSubscription(s admin.Subscription, err error) string {
 	if err != nil {
 		return err.Error()
 	}
-	return fmt.Sprintf("captured %d, confirmed %d, given up %d %v, backlog %d, in flight %d, link at node %q", s.Captured, s.Confirmed, s.GivenUp, s.Causes, s.Messages, s.InFlight, s.Attached)
+	return fmt.Sprintf("captured %d, confirmed %d, given up %d %v, backlog %d, in flight %d, link at node %q", s.Enqueued, s.Acknowledged, s.Dropped, s.Causes, s.Messages, s.InFlight, s.AttachedNode)
 }
 
 // gone tells whether there is no such subscription.
@@ -57,7 +57,7 @@ func gone(t *testing.T, n *proc.Node, container, link string) {
 }
 
 func confirmed(n uint64) func(admin.Subscription) bool {
-	return func(s admin.Subscription) bool { return s.Messages == 0 && s.Confirmed == n && s.Captured == n }
+	return func(s admin.Subscription) bool { return s.Messages == 0 && s.Acknowledged == n && s.Enqueued == n }
 }
 
 // TestDurable: a durable subscription, made the standard way, is left, is there at another node, and ends when it is
@@ -87,7 +87,7 @@ func TestDurable(t *testing.T) {
 
 		p.disconnect("2") // leaves, too
 		// What meets its link before the shard has heard of that may have been seen, and says so when it comes again.
-		until(t, a, container, "news", "nobody attached", func(s admin.Subscription) bool { return s.Attached == "" })
+		until(t, a, container, "news", "nobody attached", func(s admin.Subscription) bool { return s.AttachedNode == "" })
 		p.publish("to", 41, 45)
 		p.receiver("1", "news", address, "durable=1")
 		p.new("news", 41, 45)
@@ -124,11 +124,11 @@ func TestSelector(t *testing.T) {
 		left := func() {
 			t.Helper()
 			p.detach("some")
-			until(t, a, container, "some", "nobody attached", func(s admin.Subscription) bool { return s.Attached == "" }) // else what comes may have been seen
+			until(t, a, container, "some", "nobody attached", func(s admin.Subscription) bool { return s.AttachedNode == "" }) // else what comes may have been seen
 		}
 		left()
 		p.publish("to", 16, 40)
-		until(t, c, container, "some", "10 messages for later", func(s admin.Subscription) bool { return s.Selector == some && s.Messages == 10 && s.Captured == 19 })
+		until(t, c, container, "some", "10 messages for later", func(s admin.Subscription) bool { return s.Selector == some && s.Messages == 10 && s.Enqueued == 19 })
 		p.connect("2", c)
 		p.receiver("2", "some", address, "durable=1", "selector="+some)
 		p.new("some", 20, 29)
@@ -172,7 +172,7 @@ func TestDurableAcrossLibraries(t *testing.T) {
 			next, played = next+10, played+1
 		})
 	}
-	until(t, a, container, "news", "the last 5 messages left", func(s admin.Subscription) bool { return s.Messages == 5 && s.Captured == uint64(10*played) })
+	until(t, a, container, "news", "the last 5 messages left", func(s admin.Subscription) bool { return s.Messages == 5 && s.Enqueued == uint64(10*played) })
 	publisher.finish()
 }
 

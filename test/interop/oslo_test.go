@@ -68,7 +68,7 @@ func above(t *testing.T, edge *proc.Node) string {
 	if err := edge.Get(admin.PathNode, &n); err != nil {
 		t.Fatal(err)
 	}
-	return n.Above
+	return n.Upstream
 }
 
 // TestOsloMessagingWithoutALeader: nobody who uses the library notices that a leader is killed.
@@ -126,7 +126,7 @@ func TestOsloNotificationsAreKept(t *testing.T) {
 		t.Fatal(err)
 	}
 	kept = slices.DeleteFunc(kept, func(s admin.Subscription) bool { return !strings.Contains(s.Address, topic) })
-	if len(kept) != 1 || !kept[0].Kept || kept[0].Messages != count/2 {
+	if len(kept) != 1 || !kept[0].Queue || kept[0].Messages != count/2 {
 		t.Fatalf("nobody has listened yet: %+v", kept)
 	}
 	leader := nodes.Leader(kept[0].Shard, patience)

@@ -48,7 +48,7 @@ func TestOutcomes(t *testing.T) {
 		p.settle("news", id(3), "accepted")
 		p.settle("news", id(2), "accepted")
 		until(t, c, container, "news", "4 confirmed, 1 rejected", func(s admin.Subscription) bool {
-			return s.Messages == 0 && s.Confirmed == 4 && s.GivenUp == 1 && s.Causes["rejected"] == 1
+			return s.Messages == 0 && s.Acknowledged == 4 && s.Dropped == 1 && s.Causes["rejected"] == 1
 		})
 
 		p.publish("to", 6, 8)
@@ -61,7 +61,7 @@ func TestOutcomes(t *testing.T) {
 		for _, m := range got {
 			p.settle("news", m.ID, "accepted")
 		}
-		until(t, c, container, "news", "7 confirmed", func(s admin.Subscription) bool { return s.Messages == 0 && s.Confirmed == 7 })
+		until(t, c, container, "news", "7 confirmed", func(s admin.Subscription) bool { return s.Messages == 0 && s.Acknowledged == 7 })
 		p.close("news")
 		p.disconnect("1")
 		p.disconnect("pub")
@@ -83,7 +83,7 @@ func TestUndeliverableHere(t *testing.T) {
 		p.new("news", 1, 2)
 		p.settle("news", id(1), "undeliverable")
 		p.settle("news", id(2), "accepted")
-		until(t, c, container, "news", "1 confirmed, 1 waiting", func(s admin.Subscription) bool { return s.Messages == 1 && s.Confirmed == 1 && s.InFlight == 0 })
+		until(t, c, container, "news", "1 confirmed, 1 waiting", func(s admin.Subscription) bool { return s.Messages == 1 && s.Acknowledged == 1 && s.InFlight == 0 })
 		p.publish("to", 3, 3)
 		p.new("news", 3, 3)
 		p.settle("news", id(3), "accepted")

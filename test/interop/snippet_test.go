@@ -146,7 +146,7 @@ func goesOn(t *testing.T, a, b *proc.Node, program *program, command []string, n
 	program.prints(line("order 4"))
 	confirmedAll(t, a, name, 4)
 	program.kill()
-	if s := find(t, a, name); s == nil || s.GivenUp != 0 {
+	if s := find(t, a, name); s == nil || s.Dropped != 0 {
 		t.Errorf("after the program was killed: %+v", s)
 	}
 }
@@ -288,7 +288,7 @@ func attached(t *testing.T, n *proc.Node, name string) admin.Subscription {
 	var s *admin.Subscription
 	proc.Eventually(t, patience, func() bool {
 		s = find(t, n, name)
-		return s != nil && s.State == "active" && s.Attached != ""
+		return s != nil && s.State == "active" && s.AttachedNode != ""
 	}, func() string { return "the program's link on " + name + " is not there" })
 	return *s
 }
@@ -298,7 +298,7 @@ func confirmedAll(t *testing.T, n *proc.Node, name string, confirmed uint64) {
 	var s *admin.Subscription
 	proc.Eventually(t, patience, func() bool {
 		s = find(t, n, name)
-		return s != nil && s.Messages == 0 && s.Confirmed == confirmed
+		return s != nil && s.Messages == 0 && s.Acknowledged == confirmed
 	}, func() string {
 		return strconv.FormatUint(confirmed, 10) + " messages of " + name + " are not confirmed"
 	})

@@ -12,11 +12,11 @@ import (
 )
 
 // missed is what the API says that a subscription may have missed.
-func missed(s *actor.Story, b *actor.Subscriber) admin.Isolated {
-	if i := s.MustShow(s.Cluster.Nodes[0], b.Name()).Isolated; i != nil {
+func missed(s *actor.Story, b *actor.Subscriber) admin.PartitionLoss {
+	if i := s.MustShow(s.Cluster.Nodes[0], b.Name()).PartitionLoss; i != nil {
 		return *i
 	}
-	return admin.Isolated{}
+	return admin.PartitionLoss{}
 }
 
 // A subscription is made while a router far from the cluster is cut off. What the router lets through meanwhile is told: first that it is not known, and then how much at most.
@@ -42,15 +42,15 @@ func TestG02ARouterIsCutOff(t *testing.T) {
 	shop.More(200)
 	desk.More(200)
 	billing.More(200)
-	if got := missed(s, billing); got != (admin.Isolated{Unknown: 1}) {
+	if got := missed(s, billing); got != (admin.PartitionLoss{PendingNodes: 1}) {
 		t.Errorf("while far is away the API says %+v", got)
 	}
 
 	s.Step("far is back")
 	s.Cluster.Way("far", "near").Heal()
 	s.Cluster.WaitReady(actor.Patience)
-	var told admin.Isolated
-	s.Eventually(func() bool { told = missed(s, billing); return told.Unknown == 0 }, func() string {
+	var told admin.PartitionLoss
+	s.Eventually(func() bool { told = missed(s, billing); return told.PendingNodes == 0 }, func() string {
 		return fmt.Sprintf("what passed the subscription by does not become known: %+v", told)
 	})
 	billing.Whole()
@@ -105,7 +105,7 @@ func TestG02ARouterIsCutOffAndStrict(t *testing.T) {
 	s.Cluster.Way("far", "near").Heal()
 	s.Cluster.WaitReady(actor.Patience)
 	shop.More(200)
-	s.Eventually(func() bool { return missed(s, billing) == (admin.Isolated{}) }, func() string {
+	s.Eventually(func() bool { return missed(s, billing) == (admin.PartitionLoss{}) }, func() string {
 		return fmt.Sprintf("the API says that messages passed the subscription by: %+v", missed(s, billing))
 	})
 	shop.Stop()

@@ -65,7 +65,7 @@ func TestPoliciesStayInForce(t *testing.T) {
 	if since := unconfirmed(t, far); since == nil || since.Before(began) || since.After(time.Now()) {
 		t.Errorf("far was cut off at %v, and goes by the policies of %v", began, since)
 	}
-	if e := explained(t, far); e.Unconfirmed == nil || e.Rule != "strict/#" {
+	if e := explained(t, far); e.StaleSince == nil || e.Rule != "strict/#" {
 		t.Errorf("far explains its policy so: %+v", e)
 	}
 	if out, _ := far.Command("network", "status"); !strings.Contains(out, "has been cut off from the cluster for") {
@@ -86,7 +86,7 @@ func TestPoliciesStayInForce(t *testing.T) {
 	s.Step("far is back")
 	s.Cluster.Way("far", "near").Heal()
 	s.Cluster.WaitReady(actor.Patience)
-	s.Eventually(func() bool { return unconfirmed(t, far) == nil && age() == 0 && explained(t, far).Unconfirmed == nil }, func() string { return "far still says that its policies are old" })
+	s.Eventually(func() bool { return unconfirmed(t, far) == nil && age() == 0 && explained(t, far).StaleSince == nil }, func() string { return "far still says that its policies are old" })
 	if n := accepted("again"); n != 5 {
 		t.Errorf("the policy that was changed is not in force: %d of 5 messages are accepted", n)
 	}
@@ -101,12 +101,12 @@ func TestAnEdgeKeepsItsPolicies(t *testing.T) {
 	edge := s.Cluster.Named("edge")
 	s.Cluster.Way("edge", "a").Cut()
 	s.Eventually(func() bool { return s.Isolated(edge) && unconfirmed(t, edge) != nil }, func() string { return "the edge does not know that it is alone" })
-	if since, e := unconfirmed(t, edge), explained(t, edge); since == nil || e.Unconfirmed == nil || e.Rule != "strict/#" {
+	if since, e := unconfirmed(t, edge), explained(t, edge); since == nil || e.StaleSince == nil || e.Rule != "strict/#" {
 		t.Errorf("alone since %v, it explains its policy so: %+v", since, e)
 	}
 	logIn(t, edge)
 	s.Cluster.Way("edge", "a").Heal()
-	s.Eventually(func() bool { return unconfirmed(t, edge) == nil && explained(t, edge).Unconfirmed == nil }, func() string { return "the edge still says that its policies are old" })
+	s.Eventually(func() bool { return unconfirmed(t, edge) == nil && explained(t, edge).StaleSince == nil }, func() string { return "the edge still says that its policies are old" })
 	s.End()
 }
 
@@ -117,7 +117,7 @@ func unconfirmed(t *testing.T, n *proc.Node) *time.Time {
 	if err := n.Get(admin.PathNode, &view); err != nil {
 		t.Fatal(err)
 	}
-	return view.Unconfirmed
+	return view.StaleSince
 }
 
 func explained(t *testing.T, n *proc.Node) (e admin.Explanation) {

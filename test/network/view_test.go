@@ -85,9 +85,9 @@ func TestTheNetworkIsSeen(t *testing.T) {
 	s.Cluster.Way("near", "a").Heal()
 	want(news, "far", "near", "a")
 
-	leader, said := "", (*admin.NetworkKeep)(nil)
+	leader, said := "", (*admin.StorePath)(nil)
 	s.Eventually(func() bool { // it may have moved just now
-		leader, said = s.LeaderOf(billing.Name()).Name, path(orders).Kept
+		leader, said = s.LeaderOf(billing.Name()).Name, path(orders).Store
 		return said != nil && said.Node == leader && said.Path[0] == "far" && said.Path[len(said.Path)-1] == leader
 	}, func() string { return fmt.Sprintf("%s is kept by %s, and said to be by %+v", orders, leader, said) })
 	var n admin.Network
@@ -104,7 +104,7 @@ func TestTheNetworkIsSeen(t *testing.T) {
 		t.Fatalf("%+v, %v", traced, err)
 	}
 	for _, h := range traced.Hops {
-		if h.Micros == 0 || h.Error != "" {
+		if h.RTTMicros == 0 || h.Error != "" {
 			t.Errorf("%+v", h)
 		}
 	}

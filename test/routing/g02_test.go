@@ -43,15 +43,15 @@ func TestG02CutOff(t *testing.T) {
 	if n := billing.Got(shop); n > 0 {
 		t.Errorf("%d messages came from a node that is cut off", n)
 	}
-	wantIsolated(t, s, billing, "while node c is away", admin.Isolated{Unknown: 1})
+	wantIsolated(t, s, billing, "while node c is away", admin.PartitionLoss{PendingNodes: 1})
 
 	s.Step("node c is back")
 	s.Cluster.Rejoin(2)
 	s.Cluster.WaitReady(actor.Patience)
-	var told admin.Isolated
+	var told admin.PartitionLoss
 	s.Eventually(func() bool {
 		told = isolatedOf(s, billing)
-		return told.Unknown == 0
+		return told.PendingNodes == 0
 	}, func() string { return fmt.Sprintf("what passed the subscription by does not become known: %+v", told) })
 	billing.Whole()
 	after := shop.Sent()
@@ -66,7 +66,7 @@ func TestG02CutOff(t *testing.T) {
 	shop.Stop()
 	desk.Stop()
 	billing.CatchUp()
-	heard := admin.Isolated{AtMost: told.AtMost}
+	heard := admin.PartitionLoss{AtMost: told.AtMost}
 	s.Eventually(func() bool { return isolatedOf(s, billing) == heard }, func() string {
 		return fmt.Sprintf("the subscriber has confirmed, and the API says %+v, not %+v", isolatedOf(s, billing), heard)
 	})
@@ -137,7 +137,7 @@ func TestG02CutOffAndStrict(t *testing.T) {
 	s.Cluster.Rejoin(i)
 	s.Cluster.WaitReady(actor.Patience)
 	shop.More(200)
-	s.Eventually(func() bool { return isolatedOf(s, billing) == (admin.Isolated{}) }, func() string {
+	s.Eventually(func() bool { return isolatedOf(s, billing) == (admin.PartitionLoss{}) }, func() string {
 		return fmt.Sprintf("the API says that messages passed the subscription by: %+v", isolatedOf(s, billing))
 	})
 	for _, p := range []*actor.Publisher{shop, desk, ticker} {
@@ -150,15 +150,15 @@ func TestG02CutOffAndStrict(t *testing.T) {
 }
 
 // isolatedOf is what the API says that a subscription may have missed.
-func isolatedOf(s *actor.Story, b *actor.Subscriber) admin.Isolated {
+func isolatedOf(s *actor.Story, b *actor.Subscriber) admin.PartitionLoss {
 	running := slices.IndexFunc(s.Cluster.Nodes, (*proc.Node).Running)
-	if i := s.MustShow(s.Cluster.Nodes[running], b.Name()).Isolated; i != nil {
+	if i := s.MustShow(s.Cluster.Nodes[running], b.Name()).PartitionLoss; i != nil {
 		return *i
 	}
-	return admin.Isolated{}
+	return admin.PartitionLoss{}
 }
 
-func wantIsolated(t *testing.T, s *actor.Story, b *actor.Subscriber, when string, want admin.Isolated) {
+func wantIsolated(t *testing.T, s *actor.Story, b *actor.Subscriber, when string, want admin.PartitionLoss) {
 	t.Helper()
 	if got := isolatedOf(s, b); got != want {
 		t.Errorf("%s the API says %+v, want %+v", when, got, want)

@@ -24,18 +24,18 @@ const (
 
 // Node is the node that was asked.
 type Node struct {
-	Name     string    `json:"name"`
-	Cluster  string    `json:"cluster"`
-	Version  string    `json:"version"`
-	Started  time.Time `json:"started"`
-	AMQP     string    `json:"amqp"`
-	Formed   bool      `json:"formed"`          // it is part of a cluster
-	Above    string    `json:"above,omitempty"` // the node that it is below, of an edge
-	Isolated bool      `json:"isolated"`        // it has no live lease: durable subscriptions made now may miss what it lets through
-	// Unconfirmed is since when it has none, or, of an edge, no node above it that has one: the policies of then stay in force, whatever the cluster has changed. Missing: it knows of every change.
-	Unconfirmed *time.Time `json:"unconfirmed,omitempty"`
-	Ready       bool       `json:"ready"` // it takes publishers and subscribers, durable ones too, and has caught up since its start
-	Reasons     []string   `json:"reasons,omitempty"`
+	Name        string    `json:"name"`
+	Cluster     string    `json:"cluster"`
+	Version     string    `json:"version"`
+	Started     time.Time `json:"started"`
+	AMQP        string    `json:"amqp"`
+	Formed      bool      `json:"formed"`          // it is part of a cluster
+	Upstream    string    `json:"above,omitempty"` // the node that it is below, of an edge
+	Partitioned bool      `json:"isolated"`        // it has no live lease: durable subscriptions made now may miss what it lets through
+	// StaleSince is since when it has none, or, of an edge, no node above it that has one: the policies of then stay in force, whatever the cluster has changed. Missing: it knows of every change.
+	StaleSince *time.Time `json:"unconfirmed,omitempty"`
+	Ready      bool       `json:"ready"` // it takes publishers and subscribers, durable ones too, and has caught up since its start
+	Reasons    []string   `json:"reasons,omitempty"`
 }
 
 // Cluster is all nodes and groups, as the node that was asked sees them.
@@ -48,14 +48,14 @@ type Cluster struct {
 
 // Member is a configured node.
 type Member struct {
-	Name      string `json:"name"`
-	Raft      string `json:"raft,omitempty"`
-	Router    string `json:"router,omitempty"`
-	Connected bool   `json:"connected"` // its router can be reached
-	Live      bool   `json:"live"`      // its replicas have been heard lately
-	FreeDisk  int64  `json:"freeDisk"`
-	Disk      string `json:"disk,omitempty"` // ok, warn (publishers are told), low (they have less credit) or full (durable publishes are refused)
-	Leads     int    `json:"leads"`          // groups that it leads
+	Name        string `json:"name"`
+	Raft        string `json:"raft,omitempty"`
+	Router      string `json:"router,omitempty"`
+	Connected   bool   `json:"connected"` // its router can be reached
+	Live        bool   `json:"live"`      // its replicas have been heard lately
+	FreeDisk    int64  `json:"freeDisk"`
+	Disk        string `json:"disk,omitempty"` // ok, warn (publishers are told), low (they have less credit) or full (durable publishes are refused)
+	LeaderCount int    `json:"leads"`          // groups that it leads
 }
 
 // Group is a Raft group: `meta` or a shard.
@@ -100,37 +100,37 @@ type Limits struct {
 
 // Subscription is a durable subscription.
 type Subscription struct {
-	ID         uint64            `json:"id"`
-	Name       string            `json:"name"` // what the CLI calls it: NAME, or container-id/link-name
-	Owner      string            `json:"owner"`
-	Address    string            `json:"address"`
-	Selector   string            `json:"selector,omitempty"` // what it holds of that; none: all
-	State      string            `json:"state"`
-	Shard      uint32            `json:"shard"`
-	Generation uint64            `json:"generation"`
-	Created    time.Time         `json:"created"`
-	Limits     Limits            `json:"limits"`
-	Messages   uint64            `json:"messages"` // backlog
-	Bytes      uint64            `json:"bytes"`
-	OldestAge  string            `json:"oldestAge,omitempty"`
-	InFlight   uint64            `json:"inFlight"`
-	Attached   string            `json:"attached,omitempty"` // node of its link
-	Kept       bool              `json:"kept,omitempty"`     // it is a queue: all receivers on its address share it
-	Links      uint64            `json:"links,omitempty"`    // how many these are
-	Why        []Why             `json:"why,omitempty"`      // why nothing flows; none: something does
-	Captured   uint64            `json:"captured"`
-	Confirmed  uint64            `json:"confirmed"`
-	GivenUp    uint64            `json:"givenUp"`
-	Causes     map[string]uint64 `json:"causes,omitempty"` // given up, by cause
-	Unheard    uint64            `json:"unheard"`          // given up and not yet heard of by the subscriber
-	Pinned     uint64            `json:"pinned"`           // bytes on disk that only it needs
-	Head       uint64            `json:"head,omitempty"`   // position of its address's last message
-	CutOff     *CutOff           `json:"cutOff,omitempty"`
-	Left       *time.Time        `json:"left,omitempty"`    // since when nobody is attached
-	Outlook    *Outlook          `json:"outlook,omitempty"` // missing while it is not known yet
-	Lost       *Lost             `json:"lost,omitempty"`    // to limits
-	Isolated   *Isolated         `json:"isolated,omitempty"`
-	Reason     string            `json:"reason,omitempty"` // why it was, or is being, removed
+	ID             uint64            `json:"id"`
+	Name           string            `json:"name"` // what the CLI calls it: NAME, or container-id/link-name
+	Owner          string            `json:"owner"`
+	Address        string            `json:"address"`
+	Selector       string            `json:"selector,omitempty"` // what it holds of that; none: all
+	State          string            `json:"state"`
+	Shard          uint32            `json:"shard"`
+	Generation     uint64            `json:"generation"`
+	Created        time.Time         `json:"created"`
+	Limits         Limits            `json:"limits"`
+	Messages       uint64            `json:"messages"` // backlog
+	Bytes          uint64            `json:"bytes"`
+	OldestAge      string            `json:"oldestAge,omitempty"`
+	InFlight       uint64            `json:"inFlight"`
+	AttachedNode   string            `json:"attached,omitempty"` // node of its link
+	Queue          bool              `json:"kept,omitempty"`     // it is a queue: all receivers on its address share it
+	Consumers      uint64            `json:"links,omitempty"`    // how many these are
+	BlockedReasons []BlockedReason   `json:"why,omitempty"`      // why nothing flows; none: something does
+	Enqueued       uint64            `json:"captured"`
+	Acknowledged   uint64            `json:"confirmed"`
+	Dropped        uint64            `json:"givenUp"`
+	Causes         map[string]uint64 `json:"causes,omitempty"` // given up, by cause
+	Unreported     uint64            `json:"unheard"`          // given up and not yet heard of by the subscriber
+	PinnedBytes    uint64            `json:"pinned"`           // bytes on disk that only it needs
+	Head           uint64            `json:"head,omitempty"`   // position of its address's last message
+	Overflowing    *OverflowState    `json:"cutOff,omitempty"`
+	DetachedSince  *time.Time        `json:"left,omitempty"`    // since when nobody is attached
+	Forecast       *Forecast         `json:"outlook,omitempty"` // missing while it is not known yet
+	LimitDrops     *LimitDrops       `json:"lost,omitempty"`    // to limits
+	PartitionLoss  *PartitionLoss    `json:"isolated,omitempty"`
+	Reason         string            `json:"reason,omitempty"` // why it was, or is being, removed
 	// AutoCreated reports that it is a queue that a client created by using it.
 	AutoCreated bool `json:"autoCreated,omitempty"`
 	// When a deleted one was removed, and until when it can come back.
@@ -139,23 +139,23 @@ type Subscription struct {
 	Error        string     `json:"error,omitempty"` // why the figures above, but for Isolated, are missing
 }
 
-// CutOff says that a subscription has come to its limit and holds nothing of what is published since, by its overflow (drop-newest, suspend).
-type CutOff struct {
-	Cause  string    `json:"cause"`
-	Since  time.Time `json:"since"`
-	Missed uint64    `json:"missed"` // messages, a part of GivenUp
+// OverflowState says that a subscription has come to its limit and holds nothing of what is published since, by its overflow (drop-newest, suspend).
+type OverflowState struct {
+	Cause   string    `json:"cause"`
+	Since   time.Time `json:"since"`
+	Dropped uint64    `json:"missed"` // messages, a part of GivenUp
 }
 
-// Isolated is what nodes that were cut off when a subscription was made may have let past it: a gap that is no part of
+// PartitionLoss is what nodes that were cut off when a subscription was made may have let past it: a gap that is no part of
 // Captured and GivenUp, since it was never captured.
-type Isolated struct {
-	AtMost  uint64 `json:"atMost"`  // messages, by what these nodes have reported
-	Unheard uint64 `json:"unheard"` // of these, not yet heard of by the subscriber
-	Unknown uint64 `json:"unknown"` // nodes that have not reported yet
+type PartitionLoss struct {
+	AtMost       uint64 `json:"atMost"`  // messages, by what these nodes have reported
+	Unreported   uint64 `json:"unheard"` // of these, not yet heard of by the subscriber
+	PendingNodes uint64 `json:"unknown"` // nodes that have not reported yet
 }
 
-// SubscriptionRequest creates a subscription (POST) or changes one (PATCH, Limits only).
-type SubscriptionRequest struct {
+// CreateSubscriptionRequest creates a subscription (POST) or changes one (PATCH, Limits only).
+type CreateSubscriptionRequest struct {
 	Name     string `json:"name,omitempty"`
 	Owner    string `json:"owner,omitempty"`
 	Address  string `json:"address,omitempty"`

@@ -11,8 +11,8 @@ const (
 	PathLinks       = "/v1/links"
 )
 
-// MostAPage is the most that a page of connections or links has.
-const MostAPage = 500
+// MaxPageSize is the most that a page of connections or links has.
+const MaxPageSize = 500
 
 // Connections is a page of connections.
 type Connections struct {
@@ -85,23 +85,23 @@ type Link struct {
 	SndSettleMode string `json:"sndSettleMode"` // unsettled, settled, mixed
 	RcvSettleMode string `json:"rcvSettleMode"` // first, second
 
-	Credit     uint32   `json:"credit"`              // deliveries that the sending side may begin
-	Withheld   uint32   `json:"withheld,omitempty"`  // credit that a publisher would have
-	Window     uint32   `json:"window"`              // transfers that the session lets through
-	Queued     int      `json:"queued,omitempty"`    // deliveries that are not written to the client yet
-	Waiting    int      `json:"waiting,omitempty"`   // copies that wait for credit, its own or anybody's who shares the address; of a publisher: messages that wait until they can be kept
-	Backlog    uint64   `json:"backlog,omitempty"`   // of the durable subscription
-	Available  uint32   `json:"available,omitempty"` // what a publisher says that waits for credit
-	Unsettled  int      `json:"unsettled"`
-	Deliveries uint64   `json:"deliveries"`
-	Dropped    uint64   `json:"dropped,omitempty"` // copies that waited for too long, or were too many
-	Stalled    *Stalled `json:"stalled,omitempty"`
+	Credit     uint32     `json:"credit"`              // deliveries that the sending side may begin
+	Withheld   uint32     `json:"withheld,omitempty"`  // credit that a publisher would have
+	Window     uint32     `json:"window"`              // transfers that the session lets through
+	Queued     int        `json:"queued,omitempty"`    // deliveries that are not written to the client yet
+	Waiting    int        `json:"waiting,omitempty"`   // copies that wait for credit, its own or anybody's who shares the address; of a publisher: messages that wait until they can be kept
+	Backlog    uint64     `json:"backlog,omitempty"`   // of the durable subscription
+	Available  uint32     `json:"available,omitempty"` // what a publisher says that waits for credit
+	Unsettled  int        `json:"unsettled"`
+	Deliveries uint64     `json:"deliveries"`
+	Dropped    uint64     `json:"dropped,omitempty"` // copies that waited for too long, or were too many
+	Stalled    *LinkStall `json:"stalled,omitempty"`
 }
 
-// Stalled is why nothing moves on a link on which something wants to.
-type Stalled struct {
-	Since time.Time `json:"since"`
-	Why   string    `json:"why"`
+// LinkStall is why nothing moves on a link on which something wants to.
+type LinkStall struct {
+	Since  time.Time `json:"since"`
+	Reason string    `json:"why"`
 }
 
 // Frame is a line of a trace: a frame, or how the trace has ended.

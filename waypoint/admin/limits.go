@@ -5,8 +5,8 @@ type LimitsPreview struct {
 	Name    string            `json:"name"`
 	Before  Limits            `json:"before"`
 	After   Limits            `json:"after"`
-	Ends    bool              `json:"ends,omitempty"` // the subscription is removed at once: nobody has been attached for expiresAfter
-	GivesUp map[string]Amount `json:"givesUp"`        // at once, by the limit's name, or another cause
+	Expires bool              `json:"ends,omitempty"` // the subscription is removed at once: nobody has been attached for expiresAfter
+	Drops   map[string]Amount `json:"givesUp"`        // at once, by the limit's name, or another cause
 }
 
 // Amount is a part of a backlog.

@@ -4,12 +4,12 @@ import "time"
 
 // Network is all nodes that can reach each other, as the one that was asked knows them.
 type Network struct {
-	ID          string        `json:"id"`
-	Node        string        `json:"node"`
-	Unconfirmed *time.Time    `json:"unconfirmed,omitempty"` // as of Node: since when that one goes by policies that may be old
-	Nodes       []NetworkNode `json:"nodes"`
-	// Twins are edges that are below several nodes at once, with these: where that lasts for more than seconds, two edges have one name.
-	Twins map[string][]string `json:"twins,omitempty"`
+	ID         string        `json:"id"`
+	Node       string        `json:"node"`
+	StaleSince *time.Time    `json:"unconfirmed,omitempty"` // as of Node: since when that one goes by policies that may be old
+	Nodes      []NetworkNode `json:"nodes"`
+	// DuplicateEdges are edges that are below several nodes at once, with these: where that lasts for more than seconds, two edges have one name.
+	DuplicateEdges map[string][]string `json:"twins,omitempty"`
 }
 
 // NetworkNode is one of them.
@@ -24,11 +24,11 @@ type NetworkNode struct {
 
 // NetworkPaths is where a message goes.
 type NetworkPaths struct {
-	Address string        `json:"address"`
-	From    string        `json:"from"`
-	Goes    string        `json:"goes"` // to whom, of those that receive: multicast, closest, balanced or shared
-	Kept    *NetworkKeep  `json:"kept,omitempty"`
-	To      []NetworkPath `json:"to"` // the nodes whose clients receive from the address
+	Address      string        `json:"address"`
+	From         string        `json:"from"`
+	Distribution string        `json:"goes"` // to whom, of those that receive: multicast, closest, balanced or shared
+	Store        *StorePath    `json:"kept,omitempty"`
+	To           []NetworkPath `json:"to"` // the nodes whose clients receive from the address
 }
 
 // NetworkPath is the way to a node.
@@ -47,13 +47,13 @@ type NetworkTrace struct {
 
 // NetworkHop is one of them.
 type NetworkHop struct {
-	Node   string `json:"node"`
-	Micros int64  `json:"micros"`          // there and back
-	Error  string `json:"error,omitempty"` // why there is no answer
+	Node      string `json:"node"`
+	RTTMicros int64  `json:"micros"`          // there and back
+	Error     string `json:"error,omitempty"` // why there is no answer
 }
 
-// NetworkKeep is where a message is kept for durable subscriptions.
-type NetworkKeep struct {
+// StorePath is where a message is kept for durable subscriptions.
+type StorePath struct {
 	Shard uint32 `json:"shard"`
 	NetworkPath
 }

@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// Why is a reason why nothing flows to a subscriber, or from its publishers.
-type Why struct {
+// BlockedReason is a reason why nothing flows to a subscriber, or from its publishers.
+type BlockedReason struct {
 	// Reason is one of few names, the same as in metrics: paused, poison, empty, no-link, no-credit, unconfirmed, out-of-order, parked, too-large,
 	// slow-reader, refuses, dead-letters, no-majority.
 	Reason string     `json:"reason"`
@@ -29,14 +29,14 @@ type UndeleteRequest struct {
 
 // Diagnosis answers `/why`.
 type Diagnosis struct {
-	Name   string  `json:"name"`
-	Text   string  `json:"text"`          // all in one line
-	Why    []Why   `json:"why,omitempty"` // none: something flows
-	Client *Client `json:"client,omitempty"`
+	Name    string          `json:"name"`
+	Text    string          `json:"text"`          // all in one line
+	Reasons []BlockedReason `json:"why,omitempty"` // none: something flows
+	Client  *ClientInfo     `json:"client,omitempty"`
 }
 
-// Client is who has a subscription's link.
-type Client struct {
+// ClientInfo is who has a subscription's link.
+type ClientInfo struct {
 	Connection  string `json:"connection"` // its id
 	ContainerID string `json:"containerId"`
 	User        string `json:"user"`
@@ -52,20 +52,20 @@ type Messages struct {
 
 // Message is a message of a backlog. Nobody has taken it by looking.
 type Message struct {
-	Seq     uint64          `json:"seq"`
-	Kept    time.Time       `json:"kept"`
-	Expires *time.Time      `json:"expires,omitempty"`
-	Size    uint64          `json:"size"`
-	State   string          `json:"state"`            // waiting, in-flight, parked, moving, unsure
-	Since   *time.Time      `json:"since,omitempty"`  // in-flight: when it was delivered
-	Failed  uint32          `json:"failed,omitempty"` // deliveries
-	Message json.RawMessage `json:"message"`          // by its sections; what is long is cut
-	Text    string          `json:"text"`             // the same as one line
-	Dead    *DeadLetter     `json:"deadLetter,omitempty"`
+	Seq        uint64          `json:"seq"`
+	Stored     time.Time       `json:"kept"`
+	Expires    *time.Time      `json:"expires,omitempty"`
+	Size       uint64          `json:"size"`
+	State      string          `json:"state"`            // waiting, in-flight, parked, moving, unsure
+	Since      *time.Time      `json:"since,omitempty"`  // in-flight: when it was delivered
+	Failures   uint32          `json:"failed,omitempty"` // deliveries
+	Message    json.RawMessage `json:"message"`          // by its sections; what is long is cut
+	Text       string          `json:"text"`             // the same as one line
+	DeadLetter *DeadLetter     `json:"deadLetter,omitempty"`
 }
 
-// DeadLetters is an address where dead letters go, by the policy.
-type DeadLetters struct {
+// DeadLetterQueue is an address where dead letters go, by the policy.
+type DeadLetterQueue struct {
 	Address string `json:"address"`
 	// Subscription has them: it is the operator's, and shared by all who receive from the address. None: there has been no dead letter yet.
 	Subscription *Subscription `json:"subscription,omitempty"`
@@ -93,25 +93,25 @@ type RequeueRequest struct {
 	To           string `json:"to,omitempty"`           // publish them to this address instead, to all
 }
 
-// Requeued answers `/requeue`.
-type Requeued struct {
-	Requeued uint64        `json:"requeued"`
-	Busy     uint64        `json:"busy,omitempty"` // somebody is receiving them
-	Failed   []NotRequeued `json:"failed,omitempty"`
-	Next     uint64        `json:"next,omitempty"` // `at` of the next part; none: it is the last
+// RequeueResult answers `/requeue`.
+type RequeueResult struct {
+	Requeued uint64           `json:"requeued"`
+	Busy     uint64           `json:"busy,omitempty"` // somebody is receiving them
+	Failed   []RequeueFailure `json:"failed,omitempty"`
+	Next     uint64           `json:"next,omitempty"` // `at` of the next part; none: it is the last
 }
 
-// NotRequeued is a message that stays, and why.
-type NotRequeued struct {
+// RequeueFailure is a message that stays, and why.
+type RequeueFailure struct {
 	Seq   uint64 `json:"seq"`
 	Error string `json:"error"`
 }
 
-// GivenUp answers what gives up messages on an operator's word.
-type GivenUp struct {
+// DropResult answers what gives up messages on an operator's word.
+type DropResult struct {
 	Name     string `json:"name"`
 	Messages uint64 `json:"messages"`       // given up by this request
-	Gone     bool   `json:"gone,omitempty"` // the message was no longer, or never, of the backlog
+	NotFound bool   `json:"gone,omitempty"` // the message was no longer, or never, of the backlog
 
 	// DryRun: nothing has been given up, and Messages is what would be, with its Bytes and what of it the subscriber has.
 	DryRun   bool   `json:"dryRun,omitempty"`
@@ -139,9 +139,9 @@ type Event struct {
 	// Overflow, of limit-reached, says what happens now: drop-oldest, drop-newest, suspend, reject. It has nothing to do with max-age.
 	Overflow string `json:"overflow,omitempty"`
 
-	Messages uint64            `json:"messages,omitempty"` // given-up: since the last such event
-	Causes   map[string]uint64 `json:"causes,omitempty"`   // ... by cause
-	GivenUp  uint64            `json:"givenUp,omitempty"`  // ... and ever
+	Messages     uint64            `json:"messages,omitempty"` // given-up: since the last such event
+	Causes       map[string]uint64 `json:"causes,omitempty"`   // ... by cause
+	TotalDropped uint64            `json:"givenUp,omitempty"`  // ... and ever
 
 	By     string     `json:"by,omitempty"`     // created: link, operator or policy
 	Reason string     `json:"reason,omitempty"` // removed

@@ -30,23 +30,23 @@ type PolicyChange struct {
 	Differences []PolicyDifference `json:"differences"`
 	// Subscriptions that get other limits, within seconds.
 	Subscriptions []LimitsChange `json:"subscriptions"`
-	// Unkept are the addresses that are no longer kept, and Waiting the subscriptions whose messages wait for dead letters that go elsewhere.
-	Unkept  []Unkept        `json:"unkept,omitempty"`
-	Waiting []WaitingChange `json:"waiting,omitempty"`
+	// DisabledQueues are the addresses that are no longer kept, and Waiting the subscriptions whose messages wait for dead letters that go elsewhere.
+	DisabledQueues []DisabledQueue    `json:"unkept,omitempty"`
+	DeadLetters    []DeadLetterChange `json:"waiting,omitempty"`
 }
 
-// Unkept is an address that the policy no longer keeps. Its receivers' links end. Its backlog takes nothing more, and nobody gets it, until the address is kept again
+// DisabledQueue is an address that the policy no longer keeps. Its receivers' links end. Its backlog takes nothing more, and nobody gets it, until the address is kept again
 // or somebody removes it; without one the subscription goes by itself.
-type Unkept struct {
+type DisabledQueue struct {
 	Address   string `json:"address"`
 	Messages  uint64 `json:"messages"`
 	Bytes     uint64 `json:"bytes"`
-	Receivers uint64 `json:"receivers"`
+	Consumers uint64 `json:"receivers"`
 	Error     string `json:"error,omitempty"` // why these are not known
 }
 
-// WaitingChange is a subscription with messages that the dead letters could not take yet, and that now go elsewhere.
-type WaitingChange struct {
+// DeadLetterChange is a subscription with messages that the dead letters could not take yet, and that now go elsewhere.
+type DeadLetterChange struct {
 	Name     string `json:"name"`
 	Owner    string `json:"owner"`
 	Address  string `json:"address"`
@@ -59,11 +59,11 @@ type WaitingChange struct {
 // PolicyDifference is what changes in one rule.
 type PolicyDifference struct {
 	Pattern string        `json:"pattern,omitempty"` // empty: the default
-	Rule    string        `json:"rule"`              // added, removed or changed
+	Change  string        `json:"rule"`              // added, removed or changed
 	Fields  []FieldChange `json:"fields"`
 	// OfUsers: it is what User may take, or, if that is empty, whoever has no rule.
-	OfUsers bool   `json:"ofUsers,omitempty"`
-	User    string `json:"user,omitempty"`
+	UserRule bool   `json:"ofUsers,omitempty"`
+	User     string `json:"user,omitempty"`
 }
 
 // FieldChange is a field that says something else; empty: nothing.
@@ -79,8 +79,8 @@ type LimitsChange struct {
 	Owner   string        `json:"owner"`
 	Address string        `json:"address"`
 	Limits  []FieldChange `json:"limits"`
-	Ends    bool          `json:"ends,omitempty"`  // it is removed at once: nobody was attached for longer than it may now be
-	GivesUp uint64        `json:"givesUp"`         // messages of its backlog, at once
+	Expires bool          `json:"ends,omitempty"`  // it is removed at once: nobody was attached for longer than it may now be
+	Drops   uint64        `json:"givesUp"`         // messages of its backlog, at once
 	Error   string        `json:"error,omitempty"` // why that is not known
 }
 
@@ -88,21 +88,21 @@ type LimitsChange struct {
 type Explanation struct {
 	Address string `json:"address"`
 	Version string `json:"version,omitempty"`
-	// Unconfirmed is since when the node that was asked has been cut off from the cluster: this is what it goes by, and may be old. Missing: it is in force everywhere.
-	Unconfirmed *time.Time `json:"unconfirmed,omitempty"`
+	// StaleSince is since when the node that was asked has been cut off from the cluster: this is what it goes by, and may be old. Missing: it is in force everywhere.
+	StaleSince *time.Time `json:"unconfirmed,omitempty"`
 	// Rule is the pattern of the rule that counts, empty if none matches; Others match, too, and are less specific.
-	Rule   string      `json:"rule,omitempty"`
-	Others []string    `json:"others,omitempty"`
-	Fields []Explained `json:"fields"`
+	Rule     string           `json:"rule,omitempty"`
+	Shadowed []string         `json:"others,omitempty"`
+	Fields   []ExplainedField `json:"fields"`
 	// Limits of a subscription that names none; missing if there can be none.
 	Limits *Limits `json:"limits,omitempty"`
-	// Kept are those of what is kept of the address for all receivers; missing if nothing is.
-	Kept *Limits `json:"kept,omitempty"`
+	// QueueLimits are those of what is kept of the address for all receivers; missing if nothing is.
+	QueueLimits *Limits `json:"kept,omitempty"`
 }
 
-// Explained is a field and where what it says comes from: rule, default or built in.
-type Explained struct {
-	Name  string `json:"name"`
-	Value string `json:"value"`
-	From  string `json:"from"`
+// ExplainedField is a field and where what it says comes from: rule, default or built in.
+type ExplainedField struct {
+	Name   string `json:"name"`
+	Value  string `json:"value"`
+	Source string `json:"from"`
 }

@@ -2,8 +2,8 @@ package admin
 
 import "time"
 
-// MostAddresses is how many addresses a node tells the traffic of, those with the most.
-const MostAddresses = 256
+// MaxTrafficAddresses is how many addresses a node tells the traffic of, those with the most.
+const MaxTrafficAddresses = 256
 
 // NetworkTraffic is what has gone through the nodes. What there is in a second is the difference of two looks.
 type NetworkTraffic struct {

@@ -223,11 +223,11 @@ func fakeAPI(t *testing.T, answers map[string]any) (string, *[]string) {
 
 func TestSubscriptionCommands(t *testing.T) {
 	s := admin.Subscription{ID: 7, Name: "billing", Owner: "anonymous", Address: "orders", State: "active", Messages: 123456, Bytes: 3 << 20,
-		Captured: 200000, Confirmed: 76000, GivenUp: 544, Causes: map[string]uint64{"max-messages": 544}, Limits: admin.Limits{MaxMessages: 200000, MaxAge: "7d"}}
-	s.Why = []admin.Why{{Reason: "poison", Text: "message 7 has failed 9 times"}, {Reason: "no-link", Text: "nobody is attached"}}
+		Enqueued: 200000, Acknowledged: 76000, Dropped: 544, Causes: map[string]uint64{"max-messages": 544}, Limits: admin.Limits{MaxMessages: 200000, MaxAge: "7d"}}
+	s.BlockedReasons = []admin.BlockedReason{{Reason: "poison", Text: "message 7 has failed 9 times"}, {Reason: "no-link", Text: "nobody is attached"}}
 	passed, open := s, s
-	passed.Isolated = &admin.Isolated{AtMost: 1200, Unheard: 200}
-	open.Isolated = &admin.Isolated{AtMost: 1200, Unknown: 1}
+	passed.PartitionLoss = &admin.PartitionLoss{AtMost: 1200, Unreported: 200}
+	open.PartitionLoss = &admin.PartitionLoss{AtMost: 1200, PendingNodes: 1}
 	url, asked := fakeAPI(t, map[string]any{
 		"GET /v1/subscriptions":                      []admin.Subscription{s, passed, open},
 		"GET /v1/subscriptions/a%2Fb?owner=bob":      s,
@@ -238,8 +238,8 @@ func TestSubscriptionCommands(t *testing.T) {
 		"POST /v1/subscriptions":                     s,
 		"DELETE /v1/subscriptions/billing?owner=bob": s,
 		"PATCH /v1/subscriptions/billing?owner=bob&dry-run=true": admin.LimitsPreview{Name: "billing", Before: s.Limits, After: admin.Limits{MaxMessages: 5},
-			GivesUp: map[string]admin.Amount{"max-messages": {Messages: 123451, Bytes: 3 << 20}, "limit-in-flight": {Messages: 7, Bytes: 700}}},
-		"PATCH /v1/subscriptions/billing?dry-run=true":    admin.LimitsPreview{Name: "billing", After: admin.Limits{ExpiresAfter: "30d"}, Ends: true},
+			Drops: map[string]admin.Amount{"max-messages": {Messages: 123451, Bytes: 3 << 20}, "limit-in-flight": {Messages: 7, Bytes: 700}}},
+		"PATCH /v1/subscriptions/billing?dry-run=true":    admin.LimitsPreview{Name: "billing", After: admin.Limits{ExpiresAfter: "30d"}, Expires: true},
 		"POST /v1/subscriptions/billing/resume?owner=bob": s,
 	})
 	for name, test := range map[string]invocation{
@@ -265,7 +265,7 @@ func TestSubscriptionCommands(t *testing.T) {
 	}
 	code, out, _ := run("subscription", "ls", "--output", "json", "--api", url)
 	var all []admin.Subscription
-	if code != 0 || json.Unmarshal([]byte(out), &all) != nil || len(all) != 3 || all[0].ID != 7 || *all[2].Isolated != *open.Isolated {
+	if code != 0 || json.Unmarshal([]byte(out), &all) != nil || len(all) != 3 || all[0].ID != 7 || *all[2].PartitionLoss != *open.PartitionLoss {
 		t.Errorf("json: %d %s", code, out)
 	}
 }

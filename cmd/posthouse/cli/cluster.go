@@ -52,7 +52,7 @@ func printCluster(w io.Writer, s *admin.Cluster) error {
 		if n.FreeDisk > 0 {
 			disk = config.FormatSize(n.FreeDisk)
 		}
-		t.row(n.Name, upDown(n.Connected), upDown(n.Live), n.Leads, n.Disk, disk)
+		t.row(n.Name, upDown(n.Connected), upDown(n.Live), n.LeaderCount, n.Disk, disk)
 	}
 	if err := t.flush(); err != nil {
 		return err

@@ -18,7 +18,7 @@ func TestConnectionCommands(t *testing.T) {
 		Sessions: 1, Links: 2, In: admin.Traffic{Frames: 1234, Bytes: 3 << 20, Deliveries: 9}, Out: admin.Traffic{Unsettled: 4}}
 	plain := admin.Connection{ID: "b/1", Node: "b", User: "anonymous", ContainerID: "x", Remote: "10.0.0.8:5", Since: since}
 	stuck := admin.Link{Connection: "a/17", Name: "in", User: "alice", Role: admin.Subscriber, Address: "orders", Subscription: "billing", Since: since, SndSettleMode: "mixed", RcvSettleMode: "first",
-		Window: 5000, Backlog: 310, Unsettled: 100, Deliveries: 4711, Stalled: &admin.Stalled{Since: since, Why: "the client gives no credit"}}
+		Window: 5000, Backlog: 310, Unsettled: 100, Deliveries: 4711, Stalled: &admin.LinkStall{Since: since, Reason: "the client gives no credit"}}
 	relay := admin.Link{Connection: "a/17", Handle: 1, Name: "out", User: "alice", Role: admin.Publisher, Since: since, Credit: 1000, Deliveries: 5}
 	url, _ := fakeAPI(t, map[string]any{
 		"GET /v1/connections?":                       admin.Connections{Connections: []admin.Connection{c}, Next: "b/0/0/0"},

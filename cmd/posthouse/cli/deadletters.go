@@ -38,7 +38,7 @@ ADDRESS may be left out where there is only one.`,
 }
 
 // deadLetters lists the addresses that they go to.
-func (c *common) deadLetters(ctx context.Context) (all []admin.DeadLetters, err error) {
+func (c *common) deadLetters(ctx context.Context) (all []admin.DeadLetterQueue, err error) {
 	err = c.call(ctx, http.MethodGet, admin.PathDeadLetters, nil, &all)
 	return all, err
 }
@@ -68,7 +68,7 @@ func (c *common) deadLetterAddress(cmd *cobra.Command, args []string, other bool
 	default:
 		address = all[0].Address
 	}
-	if none = slices.ContainsFunc(all, func(d admin.DeadLetters) bool { return d.Address == address && d.Subscription == nil }); none && c.output != "json" {
+	if none = slices.ContainsFunc(all, func(d admin.DeadLetterQueue) bool { return d.Address == address && d.Subscription == nil }); none && c.output != "json" {
 		_, err = fmt.Fprintf(cmd.OutOrStdout(), "%s has had no dead letter yet\n", printable(address))
 	}
 	return address, none, err
@@ -92,7 +92,7 @@ func newDeadLettersList(c *common) *cobra.Command {
 			t := newTable(cmd.OutOrStdout(), "ADDRESS", "MESSAGES", "LIMIT", "SIZE", "LIMIT", "OLDEST", "GIVEN UP", "RECEIVERS")
 			for _, d := range all {
 				if s := d.Subscription; s != nil {
-					t.row(d.Address, thousands(s.Messages), limit(s.Limits.MaxMessages), config.FormatSize(int64(s.Bytes)), sizeLimit(s.Limits.MaxBytes), s.OldestAge, lost(s), s.Links)
+					t.row(d.Address, thousands(s.Messages), limit(s.Limits.MaxMessages), config.FormatSize(int64(s.Bytes)), sizeLimit(s.Limits.MaxBytes), s.OldestAge, lost(s), s.Consumers)
 				} else {
 					t.row(d.Address, 0, "", "0B", "", "", "", 0)
 				}
@@ -142,8 +142,8 @@ func printDeadLetters(w io.Writer, address string, all []admin.Message) error {
 	}
 	for i := range all {
 		m := &all[i]
-		line := fmt.Sprintf("%d  %s", m.Seq, m.Kept.Local().Format(time.DateTime))
-		if d := m.Dead; d != nil {
+		line := fmt.Sprintf("%d  %s", m.Seq, m.Stored.Local().Format(time.DateTime))
+		if d := m.DeadLetter; d != nil {
 			line = fmt.Sprintf("%d  %s  %s by %s, from %s", m.Seq, d.Time.Local().Format(time.DateTime), deathOf(d), printable(d.Subscription), printable(d.Address))
 		}
 		if m.State != "waiting" {
@@ -186,7 +186,7 @@ If its subscription is gone a dead letter stays. --to publishes them to an addre
 				return err
 			}
 			if none {
-				return printJSON(cmd.OutOrStdout(), admin.Requeued{})
+				return printJSON(cmd.OutOrStdout(), admin.RequeueResult{})
 			}
 			var s admin.Subscription
 			if err := c.call(cmd.Context(), http.MethodGet, subscriptionPath(address, ownerOfKept), nil, &s); err != nil {
@@ -210,15 +210,15 @@ If its subscription is gone a dead letter stays. --to publishes them to an addre
 }
 
 // requeue asks for one part after the other.
-func (c *common) requeue(cmd *cobra.Command, s *admin.Subscription, request admin.RequeueRequest) (*admin.Requeued, error) {
-	all := &admin.Requeued{}
+func (c *common) requeue(cmd *cobra.Command, s *admin.Subscription, request admin.RequeueRequest) (*admin.RequeueResult, error) {
+	all := &admin.RequeueResult{}
 	if s.Head == 0 {
 		return all, nil
 	}
 	bar := progress(cmd.ErrOrStderr(), int(s.Messages), "sending back")
 	defer func() { _ = bar.Finish() }()
 	for {
-		var part admin.Requeued
+		var part admin.RequeueResult
 		if err := c.call(cmd.Context(), http.MethodPost, subscriptionPart(s.Name, "requeue", ownerOfKept), request, &part); err != nil {
 			return nil, fmt.Errorf("%s were sent back before: %w", thousands(all.Requeued), err)
 		}
@@ -232,7 +232,7 @@ func (c *common) requeue(cmd *cobra.Command, s *admin.Subscription, request admi
 	}
 }
 
-func (c *common) printRequeued(w io.Writer, address string, position uint64, all *admin.Requeued) error {
+func (c *common) printRequeued(w io.Writer, address string, position uint64, all *admin.RequeueResult) error {
 	var failed error
 	if len(all.Failed) > 0 {
 		failed = Exit(ExitFailed, fmt.Errorf("%d stay at %s; the first, %d: %s", len(all.Failed), address, all.Failed[0].Seq, all.Failed[0].Error))
@@ -270,7 +270,7 @@ func newDeadLettersPurge(c *common) *cobra.Command {
 				return err
 			}
 			if none {
-				return printJSON(cmd.OutOrStdout(), admin.GivenUp{Name: address})
+				return printJSON(cmd.OutOrStdout(), admin.DropResult{Name: address})
 			}
 			return c.purge(cmd, address, ownerOfKept, yes, dry)
 		},

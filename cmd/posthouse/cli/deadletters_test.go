@@ -9,29 +9,29 @@ import (
 
 func TestDeadLetters(t *testing.T) {
 	at := time.Date(2026, 2, 3, 4, 5, 6, 0, time.Local)
-	graves := admin.Subscription{Name: "graves", Owner: "$operator", Messages: 1234, Bytes: 3 << 20, Head: 99, Links: 2, GivenUp: 7, Limits: admin.Limits{MaxMessages: 5000}}
+	graves := admin.Subscription{Name: "graves", Owner: "$operator", Messages: 1234, Bytes: 3 << 20, Head: 99, Consumers: 2, Dropped: 7, Limits: admin.Limits{MaxMessages: 5000}}
 	messages := admin.Messages{Messages: []admin.Message{
-		{Seq: 7, Kept: at, State: "waiting", Text: `body="x"`, Dead: &admin.DeadLetter{Reason: "max-deliveries", Address: "orders", Subscription: "billing", Deliveries: 5, Time: at}},
-		{Seq: 8, Kept: at, State: "in-flight", Text: `body="y"`, Dead: &admin.DeadLetter{Reason: "rejected", Error: "who?", Address: "orders", Subscription: "bill\x1b", Deliveries: 1, Time: at}},
-		{Seq: 9, Kept: at, State: "waiting", Text: `body="plain"`},
+		{Seq: 7, Stored: at, State: "waiting", Text: `body="x"`, DeadLetter: &admin.DeadLetter{Reason: "max-deliveries", Address: "orders", Subscription: "billing", Deliveries: 5, Time: at}},
+		{Seq: 8, Stored: at, State: "in-flight", Text: `body="y"`, DeadLetter: &admin.DeadLetter{Reason: "rejected", Error: "who?", Address: "orders", Subscription: "bill\x1b", Deliveries: 1, Time: at}},
+		{Seq: 9, Stored: at, State: "waiting", Text: `body="plain"`},
 	}}
 	const of = "/v1/subscriptions/graves"
 	one, _ := fakeAPI(t, map[string]any{
-		"GET /v1/dead-letters":                                               []admin.DeadLetters{{Address: "graves", Subscription: &graves}},
+		"GET /v1/dead-letters":                                               []admin.DeadLetterQueue{{Address: "graves", Subscription: &graves}},
 		"GET " + of + "/messages?owner=%24operator&count=10":                 messages,
 		"GET " + of + "?owner=%24operator":                                   graves,
 		"GET /v1/subscriptions/tomb?owner=%24operator":                       admin.Subscription{Name: "tomb", Head: 9},
 		"GET /v1/subscriptions/tomb/messages?owner=%24operator&count=10":     admin.Messages{},
-		"DELETE /v1/subscriptions/tomb/messages?owner=%24operator&through=9": admin.GivenUp{Name: "tomb", Messages: 5},
-		"POST " + of + "/requeue?owner=%24operator":                          admin.Requeued{Requeued: 12, Busy: 1},
-		"DELETE " + of + "/messages?owner=%24operator&through=99":            admin.GivenUp{Name: "graves", Messages: 1234},
+		"DELETE /v1/subscriptions/tomb/messages?owner=%24operator&through=9": admin.DropResult{Name: "tomb", Messages: 5},
+		"POST " + of + "/requeue?owner=%24operator":                          admin.RequeueResult{Requeued: 12, Busy: 1},
+		"DELETE " + of + "/messages?owner=%24operator&through=99":            admin.DropResult{Name: "graves", Messages: 1234},
 	})
 	two, _ := fakeAPI(t, map[string]any{
-		"GET /v1/dead-letters":                      []admin.DeadLetters{{Address: "crypt"}, {Address: "graves", Subscription: &graves}},
+		"GET /v1/dead-letters":                      []admin.DeadLetterQueue{{Address: "crypt"}, {Address: "graves", Subscription: &graves}},
 		"GET " + of + "?owner=%24operator":          graves,
-		"POST " + of + "/requeue?owner=%24operator": admin.Requeued{Requeued: 1, Failed: []admin.NotRequeued{{Seq: 7, Error: "it is gone"}}},
+		"POST " + of + "/requeue?owner=%24operator": admin.RequeueResult{Requeued: 1, Failed: []admin.RequeueFailure{{Seq: 7, Error: "it is gone"}}},
 	})
-	none, _ := fakeAPI(t, map[string]any{"GET /v1/dead-letters": []admin.DeadLetters{}})
+	none, _ := fakeAPI(t, map[string]any{"GET /v1/dead-letters": []admin.DeadLetterQueue{}})
 	for name, test := range map[string]struct {
 		url string
 		invocation

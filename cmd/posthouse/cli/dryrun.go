@@ -14,7 +14,7 @@ import (
 )
 
 // dryRunLimits asks the node what a change of a subscription's limits would do.
-func (c *common) dryRunLimits(cmd *cobra.Command, path string, change admin.SubscriptionRequest) (p admin.LimitsPreview, err error) {
+func (c *common) dryRunLimits(cmd *cobra.Command, path string, change admin.CreateSubscriptionRequest) (p admin.LimitsPreview, err error) {
 	path = withQuery(path, url.Values{"dry-run": {"true"}})
 	err = c.call(cmd.Context(), http.MethodPatch, path, change, &p)
 	return p, err
@@ -22,18 +22,18 @@ func (c *common) dryRunLimits(cmd *cobra.Command, path string, change admin.Subs
 
 // confirmLimits asks the user to confirm a change of limits that drops messages or removes the subscription.
 // It returns nil if the change may go ahead.
-func (c *common) confirmLimits(cmd *cobra.Command, path string, change admin.SubscriptionRequest) error {
+func (c *common) confirmLimits(cmd *cobra.Command, path string, change admin.CreateSubscriptionRequest) error {
 	p, err := c.dryRunLimits(cmd, path, change)
 	if err != nil {
 		return err
 	}
 	var messages, bytes uint64
-	for _, amount := range p.GivesUp {
+	for _, amount := range p.Drops {
 		messages, bytes = messages+amount.Messages, bytes+amount.Bytes
 	}
 	var effect string
 	switch {
-	case p.Ends:
+	case p.Expires:
 		effect = fmt.Sprintf("removes %s, which has had no subscriber for %s", printable(p.Name), p.After.ExpiresAfter)
 	case messages > 0:
 		effect = fmt.Sprintf("drops %s messages (%s) of %s", thousands(messages), config.FormatSize(int64(bytes)), printable(p.Name))
@@ -47,7 +47,7 @@ func (c *common) confirmLimits(cmd *cobra.Command, path string, change admin.Sub
 }
 
 // previewLimits says what a change of a subscription's limits would do.
-func (c *common) previewLimits(cmd *cobra.Command, path string, change admin.SubscriptionRequest) error {
+func (c *common) previewLimits(cmd *cobra.Command, path string, change admin.CreateSubscriptionRequest) error {
 	p, err := c.dryRunLimits(cmd, path, change)
 	if err != nil {
 		return err
@@ -59,15 +59,15 @@ func (c *common) previewLimits(cmd *cobra.Command, path string, change admin.Sub
 	fmt.Fprintf(w, "%s would have\n", p.Name)
 	t := newTable(w, "  now", limitsText(p.Before))
 	t.row("  then", limitsText(p.After))
-	if p.Ends {
+	if p.Expires {
 		t.row("  and end", "it is removed at once: nobody has been attached for "+p.After.ExpiresAfter)
 		return t.flush()
 	}
-	if len(p.GivesUp) == 0 {
+	if len(p.Drops) == 0 {
 		t.row("  and give up", "nothing")
 	}
-	for _, cause := range slices.Sorted(maps.Keys(p.GivesUp)) {
-		t.row("  and give up", fmt.Sprintf("%s messages, %s: %s", thousands(p.GivesUp[cause].Messages), config.FormatSize(int64(p.GivesUp[cause].Bytes)), cause))
+	for _, cause := range slices.Sorted(maps.Keys(p.Drops)) {
+		t.row("  and give up", fmt.Sprintf("%s messages, %s: %s", thousands(p.Drops[cause].Messages), config.FormatSize(int64(p.Drops[cause].Bytes)), cause))
 	}
 	return t.flush()
 }

@@ -128,7 +128,7 @@ func printLinks(w io.Writer, all []ratedLink) error {
 			rate = strconv.FormatFloat(*l.Rate, 'f', 0, 64) + "/s"
 		}
 		if l.Stalled != nil {
-			stalled = "for " + ago(l.Stalled.Since) + ": " + l.Stalled.Why
+			stalled = "for " + ago(l.Stalled.Since) + ": " + l.Stalled.Reason
 		}
 		t.row(l.Connection, l.User, l.Role, address, l.Subscription, l.Name, l.SndSettleMode+", "+l.RcvSettleMode, thousands(uint64(l.Credit)), thousands(uint64(l.Window)),
 			thousands(l.Waiting+l.Queued), thousands(l.Backlog), thousands(l.Unsettled), thousands(l.Deliveries), rate, thousands(l.Dropped), stalled)

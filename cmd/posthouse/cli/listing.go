@@ -46,7 +46,7 @@ func (l *listing) pages(ctx context.Context, path string, get func(path string) 
 	var missing []admin.Unreachable
 	for got := 0; ; {
 		if l.limit > 0 {
-			query.Set("limit", strconv.Itoa(min(l.limit-got, admin.MostAPage)))
+			query.Set("limit", strconv.Itoa(min(l.limit-got, admin.MaxPageSize)))
 		}
 		n, next, unreachable, err := get(path + "?" + query.Encode())
 		if err != nil {

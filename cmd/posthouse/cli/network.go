@@ -66,8 +66,8 @@ func awayNodes(n *admin.Network) error {
 
 func printNetwork(w io.Writer, n *admin.Network) error {
 	fmt.Fprintf(w, "network %s, seen from node %s\n", n.ID, n.Node)
-	if n.Unconfirmed != nil {
-		fmt.Fprintf(w, "node %s has been cut off from the cluster for %s; the policies that it had then stay in force there\n", n.Node, ago(*n.Unconfirmed))
+	if n.StaleSince != nil {
+		fmt.Fprintf(w, "node %s has been cut off from the cluster for %s; the policies that it had then stay in force there\n", n.Node, ago(*n.StaleSince))
 	}
 	fmt.Fprintln(w)
 	t := newTable(w, "NODE", "STATE", "COST", "PATH", "EDGES", "NEIGHBOURS (COST)")
@@ -81,8 +81,8 @@ func printNetwork(w io.Writer, n *admin.Network) error {
 	if err := t.flush(); err != nil {
 		return err
 	}
-	for _, edge := range slices.Sorted(maps.Keys(n.Twins)) {
-		fmt.Fprintf(w, "\nedge %s is below %s at once: if that lasts for more than a few seconds two edges have this name, and one of them must get another (node)\n", edge, strings.Join(n.Twins[edge], " and "))
+	for _, edge := range slices.Sorted(maps.Keys(n.DuplicateEdges)) {
+		fmt.Fprintf(w, "\nedge %s is below %s at once: if that lasts for more than a few seconds two edges have this name, and one of them must get another (node)\n", edge, strings.Join(n.DuplicateEdges[edge], " and "))
 	}
 	return nil
 }
@@ -153,13 +153,13 @@ func addressQuery(address, from string) string {
 }
 
 func printTrace(w io.Writer, tr *admin.NetworkTrace) error {
-	if tr.Kept == nil && len(tr.To) == 0 {
+	if tr.Store == nil && len(tr.To) == 0 {
 		fmt.Fprintf(w, "%s: nobody receives from it, and nothing is kept\n", tr.Address)
 		return nil
 	}
 	took := map[string]string{tr.From: "0s"}
 	for _, h := range tr.Hops {
-		if took[h.Node] = (time.Duration(h.Micros) * time.Microsecond).String(); h.Error != "" {
+		if took[h.Node] = (time.Duration(h.RTTMicros) * time.Microsecond).String(); h.Error != "" {
 			took[h.Node] = "no answer: " + h.Error
 		}
 	}
@@ -175,7 +175,7 @@ func printTrace(w io.Writer, tr *admin.NetworkTrace) error {
 		}
 		return t.flush()
 	}
-	if k := tr.Kept; k != nil {
+	if k := tr.Store; k != nil {
 		way := k.NetworkPath
 		if way.Node == "" {
 			way.Node = nobody
@@ -200,9 +200,9 @@ var goes = map[string]string{"multicast": "to everybody", "closest": "to one con
 	"shared": "to one consumer, now or later"}
 
 func printPaths(w io.Writer, p *admin.NetworkPaths) error {
-	fmt.Fprintf(w, "%s goes %s\n\n", p.Address, goes[p.Goes])
+	fmt.Fprintf(w, "%s goes %s\n\n", p.Address, goes[p.Distribution])
 	t := newTable(w, "TO", "COST", "PATH", "WHY")
-	if k := p.Kept; k != nil {
+	if k := p.Store; k != nil {
 		leader := k.Node
 		if leader == "" {
 			leader = nobody
@@ -212,7 +212,7 @@ func printPaths(w io.Writer, p *admin.NetworkPaths) error {
 	for _, x := range p.To {
 		t.row(x.Node, x.Cost, pathText(x.Path), "clients receive")
 	}
-	if p.Kept == nil && len(p.To) == 0 {
+	if p.Store == nil && len(p.To) == 0 {
 		fmt.Fprintln(w, "nobody receives from it, and nothing is kept")
 		return nil
 	}

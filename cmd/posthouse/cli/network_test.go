@@ -12,7 +12,7 @@ import (
 
 func TestTwoEdgesOfOneNameAreShown(t *testing.T) {
 	var out strings.Builder
-	if err := printNetwork(&out, &admin.Network{Nodes: []admin.NetworkNode{{Name: "a"}, {Name: "b"}}, Twins: map[string][]string{"till-7": {"a", "b"}}}); err != nil {
+	if err := printNetwork(&out, &admin.Network{Nodes: []admin.NetworkNode{{Name: "a"}, {Name: "b"}}, DuplicateEdges: map[string][]string{"till-7": {"a", "b"}}}); err != nil {
 		t.Fatal(err)
 	}
 	if !strings.Contains(out.String(), "edge till-7 is below a and b at once") {
@@ -33,7 +33,7 @@ func TestWhoIsAwayIsNamed(t *testing.T) {
 
 // An address is kept by a shard that nobody leads: that is said, by both commands.
 func TestAShardWithoutALeaderOnTheWay(t *testing.T) {
-	p := admin.NetworkPaths{Address: "orders", From: "a", Goes: "multicast", Kept: &admin.NetworkKeep{Shard: 1}}
+	p := admin.NetworkPaths{Address: "orders", From: "a", Distribution: "multicast", Store: &admin.StorePath{Shard: 1}}
 	for name, show := range map[string]func(*strings.Builder) error{
 		"paths": func(out *strings.Builder) error { return printPaths(out, &p) },
 		"trace": func(out *strings.Builder) error { return printTrace(out, &admin.NetworkTrace{NetworkPaths: p}) },

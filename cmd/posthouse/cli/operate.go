@@ -84,12 +84,12 @@ func printMessages(w io.Writer, name string, all []admin.Message) error {
 	}
 	for i := range all {
 		m := &all[i]
-		line := fmt.Sprintf("%d  %s  %s  %s", m.Seq, m.Kept.Local().Format(time.DateTime), config.FormatSize(int64(m.Size)), strings.ReplaceAll(m.State, "-", " "))
+		line := fmt.Sprintf("%d  %s  %s  %s", m.Seq, m.Stored.Local().Format(time.DateTime), config.FormatSize(int64(m.Size)), strings.ReplaceAll(m.State, "-", " "))
 		if m.Since != nil {
 			line += " for " + ago(*m.Since)
 		}
-		if m.Failed > 0 {
-			line += fmt.Sprintf("  failed %d times", m.Failed)
+		if m.Failures > 0 {
+			line += fmt.Sprintf("  failed %d times", m.Failures)
 		}
 		if m.Expires != nil {
 			line += "  expires " + m.Expires.Local().Format(time.DateTime)
@@ -118,7 +118,7 @@ subscriber is told. "peek" and "why" name positions.`,
 			if dry {
 				query.Set("dry-run", "true")
 			}
-			var done admin.GivenUp
+			var done admin.DropResult
 			if err := c.call(cmd.Context(), http.MethodDelete, withQuery(subscriptionPart(args[0], "messages/"+args[1], *owner), query), nil, &done); err != nil {
 				return err
 			}
@@ -127,7 +127,7 @@ subscriber is told. "peek" and "why" name positions.`,
 			}
 			text := "gave up message %s of %s\n"
 			switch {
-			case done.Gone:
+			case done.NotFound:
 				text = "message %s is not in the backlog of %s: it was confirmed or given up, or never there\n"
 			case dry:
 				text = "would give up message %s of %s\n"
@@ -179,7 +179,7 @@ func (c *common) purge(cmd *cobra.Command, name, owner string, yes, dry bool) er
 	if ok, err := confirmed(cmd, yes, "Give up "+amountText(s.Name, s.Messages, s.Bytes, s.InFlight)+"?"); !ok {
 		return err
 	}
-	done := admin.GivenUp{Name: s.Name}
+	done := admin.DropResult{Name: s.Name}
 	if s.Head > 0 {
 		path := withQuery(subscriptionPart(name, "messages", owner), url.Values{"through": {strconv.FormatUint(s.Head, 10)}})
 		if err := c.call(cmd.Context(), http.MethodDelete, path, nil, &done); err != nil {
@@ -195,7 +195,7 @@ func (c *common) purge(cmd *cobra.Command, name, owner string, yes, dry bool) er
 
 // tryPurge has the shard's leader say what purge would give up.
 func (c *common) tryPurge(cmd *cobra.Command, name, owner string) error {
-	var would admin.GivenUp
+	var would admin.DropResult
 	path := withQuery(subscriptionPart(name, "messages", owner), url.Values{"dry-run": {"true"}})
 	if err := c.call(cmd.Context(), http.MethodDelete, path, nil, &would); err != nil {
 		return err

@@ -13,11 +13,11 @@ import (
 func TestOperateSubscriptions(t *testing.T) {
 	kept := time.Date(2026, 2, 3, 4, 5, 6, 0, time.Local)
 	out := freezeTime(t).Add(-5 * time.Minute)
-	messages := []admin.Message{{Seq: 7, Kept: kept, Size: 2048, State: "in-flight", Since: &out, Failed: 4, Message: json.RawMessage(`{"body":"x"}`), Text: `body="x"`},
-		{Seq: 9, Kept: kept, Size: 10, State: "waiting", Text: "body=5\x1b", Message: json.RawMessage("{}")}}
+	messages := []admin.Message{{Seq: 7, Stored: kept, Size: 2048, State: "in-flight", Since: &out, Failures: 4, Message: json.RawMessage(`{"body":"x"}`), Text: `body="x"`},
+		{Seq: 9, Stored: kept, Size: 10, State: "waiting", Text: "body=5\x1b", Message: json.RawMessage("{}")}}
 	s := admin.Subscription{Name: "billing", Messages: 1234, Bytes: 3 << 20, InFlight: 5, Head: 99}
 	paused := s
-	paused.Why = []admin.Why{{Reason: "paused", Text: "paused by somebody"}, {Reason: "no-link", Text: "nobody"}}
+	paused.BlockedReasons = []admin.BlockedReason{{Reason: "paused", Text: "paused by somebody"}, {Reason: "no-link", Text: "nobody"}}
 	until := time.Date(2026, 2, 3, 4, 15, 6, 0, time.Local)
 	removed := admin.Subscription{ID: 77, Name: "billing", Address: "orders", Messages: 5, Deleted: &kept, DeletedUntil: &until, Reason: "unsubscribed"}
 	url, asked := fakeAPI(t, map[string]any{
@@ -25,8 +25,8 @@ func TestOperateSubscriptions(t *testing.T) {
 		"GET /v1/subscriptions/billing/messages?at=8&count=9":           admin.Messages{Messages: messages[1:]},
 		"GET /v1/subscriptions/billing/messages?owner=bob&at=8&count=1": admin.Messages{Messages: messages[1:], Next: 10},
 		"GET /v1/subscriptions/empty/messages?count=10":                 admin.Messages{},
-		"DELETE /v1/subscriptions/billing/messages/7":                   admin.GivenUp{Name: "billing", Messages: 1},
-		"DELETE /v1/subscriptions/billing/messages/8":                   admin.GivenUp{Name: "billing", Gone: true},
+		"DELETE /v1/subscriptions/billing/messages/7":                   admin.DropResult{Name: "billing", Messages: 1},
+		"DELETE /v1/subscriptions/billing/messages/8":                   admin.DropResult{Name: "billing", NotFound: true},
 		"GET /v1/subscriptions?deleted=true":                            []admin.Subscription{removed},
 		"POST /v1/subscriptions/billing/undelete":                       removed,
 		"POST /v1/subscriptions/billing/undelete?owner=bob&id=7":        removed,
@@ -35,12 +35,12 @@ func TestOperateSubscriptions(t *testing.T) {
 		"DELETE /v1/subscriptions/gone?now=true":                        removed,
 		"DELETE /v1/subscriptions/billing?dry-run=true":                 s,
 		"DELETE /v1/subscriptions/gone?dry-run=true&now=true":           removed,
-		"DELETE /v1/subscriptions/billing/messages/7?dry-run=true":      admin.GivenUp{Name: "billing", Messages: 1, DryRun: true},
-		"DELETE /v1/subscriptions/billing/messages?dry-run=true":        admin.GivenUp{Name: "billing", Messages: 1233, Bytes: 3 << 20, InFlight: 4, DryRun: true},
+		"DELETE /v1/subscriptions/billing/messages/7?dry-run=true":      admin.DropResult{Name: "billing", Messages: 1, DryRun: true},
+		"DELETE /v1/subscriptions/billing/messages?dry-run=true":        admin.DropResult{Name: "billing", Messages: 1233, Bytes: 3 << 20, InFlight: 4, DryRun: true},
 		"POST /v1/subscriptions/billing/pause":                          paused,
 		"POST /v1/subscriptions/billing/resume":                         s,
 		"GET /v1/subscriptions/billing":                                 s,
-		"DELETE /v1/subscriptions/billing/messages?through=99":          admin.GivenUp{Name: "billing", Messages: 1230},
+		"DELETE /v1/subscriptions/billing/messages?through=99":          admin.DropResult{Name: "billing", Messages: 1230},
 	})
 	for name, test := range map[string]invocation{
 		"peek":            {[]string{"peek", "billing"}, 0, []string{"7  2026-02-03 04:05:06  2KiB  in flight for 5m0s  failed 4 times\n    body=\"x\"\n9  2026-02-03 04:05:06  10B  waiting\n    body=5\\x1b\n"}},

@@ -14,13 +14,13 @@ import (
 
 // atRisk lists the subscriptions whose backlogs come to a limit as things go, the first one first.
 func atRisk(all []admin.Subscription) []admin.Subscription {
-	all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return s.Outlook == nil || s.Outlook.Limit == "" })
+	all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return s.Forecast == nil || s.Forecast.Limit == "" })
 	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return cmp.Compare(limitIn(&a), limitIn(&b)) })
 	return all
 }
 
 func limitIn(s *admin.Subscription) time.Duration {
-	d, _ := time.ParseDuration(s.Outlook.LimitIn)
+	d, _ := time.ParseDuration(s.Forecast.LimitIn)
 	return d
 }
 
@@ -33,17 +33,17 @@ func printRisk(w io.Writer, all []admin.Subscription) error {
 	for i := range all {
 		s := &all[i]
 		lost, since := "0", ""
-		if s.Lost != nil {
-			lost, since = thousands(s.Lost.Messages), timeText(s.Lost.Since)
+		if s.LimitDrops != nil {
+			lost, since = thousands(s.LimitDrops.Messages), timeText(s.LimitDrops.Since)
 		}
-		t.row(s.Name, s.Owner, s.Address, s.Outlook.Limit, reached(s.Outlook), thousands(s.Messages), config.FormatSize(int64(s.Bytes)),
-			perSecond(s.Outlook.In.Messages), perSecond(s.Outlook.Out.Messages), lost, since)
+		t.row(s.Name, s.Owner, s.Address, s.Forecast.Limit, reached(s.Forecast), thousands(s.Messages), config.FormatSize(int64(s.Bytes)),
+			perSecond(s.Forecast.In.Messages), perSecond(s.Forecast.Out.Messages), lost, since)
 	}
 	return t.flush()
 }
 
 // reached says when a limit is.
-func reached(o *admin.Outlook) string {
+func reached(o *admin.Forecast) string {
 	if o.LimitIn == "0s" {
 		return "now"
 	}
@@ -60,8 +60,8 @@ func perSecond(v float64) string {
 
 // idle lists the subscriptions that nobody has been attached to for so long, the one first that has waited longest.
 func idle(all []admin.Subscription, away time.Duration, now time.Time) []admin.Subscription {
-	all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return s.Left == nil || now.Sub(*s.Left) < away })
-	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return a.Left.Compare(*b.Left) })
+	all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return s.DetachedSince == nil || now.Sub(*s.DetachedSince) < away })
+	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return a.DetachedSince.Compare(*b.DetachedSince) })
 	return all
 }
 
@@ -70,10 +70,10 @@ func printIdle(w io.Writer, all []admin.Subscription) error {
 	for i := range all {
 		s := &all[i]
 		lost := uint64(0)
-		if s.Lost != nil {
-			lost = s.Lost.Messages
+		if s.LimitDrops != nil {
+			lost = s.LimitDrops.Messages
 		}
-		t.row(s.Name, s.Owner, s.Address, timeText(s.Left), none(s.Limits.ExpiresAfter), thousands(s.Messages), config.FormatSize(int64(s.Bytes)), config.FormatSize(int64(s.Pinned)), thousands(lost))
+		t.row(s.Name, s.Owner, s.Address, timeText(s.DetachedSince), none(s.Limits.ExpiresAfter), thousands(s.Messages), config.FormatSize(int64(s.Bytes)), config.FormatSize(int64(s.PinnedBytes)), thousands(lost))
 	}
 	return t.flush()
 }
@@ -86,7 +86,7 @@ func timeText(at *time.Time) string {
 }
 
 // outlookText says what comes, in one line for a subscription's page.
-func outlookText(o *admin.Outlook) string {
+func outlookText(o *admin.Forecast) string {
 	switch {
 	case o.Limit == "":
 		return "none is in sight, as things go"
@@ -97,14 +97,14 @@ func outlookText(o *admin.Outlook) string {
 }
 
 // flowText says how fast a backlog is filled and emptied.
-func flowText(o *admin.Outlook) string {
+func flowText(o *admin.Forecast) string {
 	one := func(r admin.Rate) string {
 		return fmt.Sprintf("%s/s (%s/s)", perSecond(r.Messages), config.FormatSize(int64(r.Bytes)))
 	}
-	return fmt.Sprintf("in %s, out %s, over the last %s", one(o.In), one(o.Out), o.Over)
+	return fmt.Sprintf("in %s, out %s, over the last %s", one(o.In), one(o.Out), o.Window)
 }
 
-func lostText(l *admin.Lost) string {
+func lostText(l *admin.LimitDrops) string {
 	text := fmt.Sprintf("%s messages, %s", thousands(l.Messages), config.FormatSize(int64(l.Bytes)))
 	if l.Since != nil {
 		text += ", the first at " + timeText(l.Since)

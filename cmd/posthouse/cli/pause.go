@@ -73,7 +73,7 @@ func (c *common) pause(cmd *cobra.Command, name, what, owner string, request *ad
 		return printJSON(cmd.OutOrStdout(), s)
 	}
 	text := "it gets its messages"
-	for _, w := range s.Why {
+	for _, w := range s.BlockedReasons {
 		if w.Reason == string(rpc.StallPaused) {
 			text = w.Text
 		}

@@ -217,12 +217,12 @@ func costOf(change *admin.PolicyChange) string {
 	lost, unknown := uint64(0), 0
 	for i := range change.Subscriptions {
 		s := &change.Subscriptions[i]
-		if lost += s.GivesUp; s.Error != "" {
+		if lost += s.Drops; s.Error != "" {
 			unknown++
 		}
 	}
-	for i := range change.Waiting {
-		if w := &change.Waiting[i]; w.To == "" {
+	for i := range change.DeadLetters {
+		if w := &change.DeadLetters[i]; w.To == "" {
 			lost += w.Messages
 		}
 	}

@@ -35,12 +35,12 @@ func writeDifference(w io.Writer, list []admin.PolicyDifference) error {
 				b.WriteString(" users:\n")
 			}
 			begin = "  - " + config.Statement{Field: "name", Text: d.User}.String()
-		case d.OfUsers:
+		case d.UserRule:
 			begin, item = "default-user:", false
 		default:
 			item = false
 		}
-		switch d.Rule {
+		switch d.Change {
 		case "added":
 			sign = '+'
 		case "removed":
@@ -105,7 +105,7 @@ func printLimitsChanges(w io.Writer, change *admin.PolicyChange) error {
 	}
 	t := newTable(w, "SUBSCRIPTION", "OWNER", "ADDRESS", "LIMIT", "FROM", "TO", "GIVES UP")
 	for i := range all {
-		if lost += all[i].GivesUp; all[i].Ends {
+		if lost += all[i].Drops; all[i].Expires {
 			ends++
 		}
 	}
@@ -117,10 +117,10 @@ func printLimitsChanges(w io.Writer, change *admin.PolicyChange) error {
 			case n > 0:
 			case s.Error != "":
 				cost = "unknown: " + s.Error
-			case s.Ends:
-				cost = fmt.Sprintf("%s, and ends: nobody was attached for so long", thousands(s.GivesUp))
+			case s.Expires:
+				cost = fmt.Sprintf("%s, and ends: nobody was attached for so long", thousands(s.Drops))
 			default:
-				cost = thousands(s.GivesUp)
+				cost = thousands(s.Drops)
 			}
 			t.row(s.Name, s.Owner, s.Address, l.Name, none(l.From), none(l.To), cost)
 		}
@@ -141,38 +141,38 @@ func printLimitsChanges(w io.Writer, change *admin.PolicyChange) error {
 
 // printUnkept says which addresses are no longer kept, and what is left there.
 func printUnkept(w io.Writer, change *admin.PolicyChange) error {
-	if len(change.Unkept) == 0 {
+	if len(change.DisabledQueues) == 0 {
 		return nil
 	}
 	fmt.Fprintln(w)
 	t := newTable(w, "NO LONGER KEPT", "BACKLOG", "SIZE", "RECEIVERS")
 	left := uint64(0)
-	for i, u := range change.Unkept {
+	for i, u := range change.DisabledQueues {
 		left += u.Messages
 		switch {
 		case i >= mostShown && !change.DryRun:
 		case u.Error != "":
 			t.row(u.Address, "unknown: "+u.Error, "", "")
 		default:
-			t.row(u.Address, thousands(u.Messages), config.FormatSize(int64(u.Bytes)), thousands(u.Receivers))
+			t.row(u.Address, thousands(u.Messages), config.FormatSize(int64(u.Bytes)), thousands(u.Consumers))
 		}
 	}
 	if err := t.flush(); err != nil {
 		return err
 	}
 	_, err := fmt.Fprintf(w, "addresses no longer kept: %s; their receivers' links end, and %s messages stay there that nobody gets until the address is kept again\n",
-		thousands(len(change.Unkept)), thousands(left))
+		thousands(len(change.DisabledQueues)), thousands(left))
 	return err
 }
 
 // printWaiting says what becomes of messages that wait for dead letters.
 func printWaiting(w io.Writer, change *admin.PolicyChange) error {
-	if len(change.Waiting) == 0 {
+	if len(change.DeadLetters) == 0 {
 		return nil
 	}
 	fmt.Fprintln(w)
 	t := newTable(w, "SUBSCRIPTION", "OWNER", "ADDRESS", "WAIT FOR", "MESSAGES", "AND THEN")
-	for i, c := range change.Waiting {
+	for i, c := range change.DeadLetters {
 		if i >= mostShown && !change.DryRun {
 			break
 		}
@@ -188,25 +188,25 @@ func printWaiting(w io.Writer, change *admin.PolicyChange) error {
 	if err := t.flush(); err != nil {
 		return err
 	}
-	_, err := fmt.Fprintf(w, "subscriptions whose messages wait for dead letters that change: %s\n", thousands(len(change.Waiting)))
+	_, err := fmt.Fprintf(w, "subscriptions whose messages wait for dead letters that change: %s\n", thousands(len(change.DeadLetters)))
 	return err
 }
 
 func printExplanation(w io.Writer, e *admin.Explanation) error {
-	if e.Unconfirmed != nil {
-		fmt.Fprintf(w, "the node has been cut off from the cluster for %s; this is what it goes by, and the cluster may have changed it\n", ago(*e.Unconfirmed))
+	if e.StaleSince != nil {
+		fmt.Fprintf(w, "the node has been cut off from the cluster for %s; this is what it goes by, and the cluster may have changed it\n", ago(*e.StaleSince))
 	}
 	switch {
 	case e.Rule == "":
 		fmt.Fprintf(w, "%s: no rule matches, so the default counts\n\n", printable(e.Address))
-	case len(e.Others) == 0:
+	case len(e.Shadowed) == 0:
 		fmt.Fprintf(w, "%s: the rule of %q counts, the only one that matches\n\n", printable(e.Address), e.Rule)
 	default:
-		fmt.Fprintf(w, "%s: the rule of %q counts; it is more specific than %q, which match, too\n\n", printable(e.Address), e.Rule, e.Others)
+		fmt.Fprintf(w, "%s: the rule of %q counts; it is more specific than %q, which match, too\n\n", printable(e.Address), e.Rule, e.Shadowed)
 	}
 	t := newTable(w, "FIELD", "SAYS", "FROM")
 	for _, f := range e.Fields {
-		t.row(f.Name, f.Value, f.From)
+		t.row(f.Name, f.Value, f.Source)
 	}
 	if err := t.flush(); err != nil {
 		return err
@@ -215,8 +215,8 @@ func printExplanation(w io.Writer, e *admin.Explanation) error {
 	if e.Limits != nil {
 		text = "a subscription that names no limits gets " + limitsText(*e.Limits)
 	}
-	if e.Kept != nil {
-		text = "what is kept here, for all receivers, gets " + keptLimits(*e.Kept) + "\n" + text
+	if e.QueueLimits != nil {
+		text = "what is kept here, for all receivers, gets " + keptLimits(*e.QueueLimits) + "\n" + text
 	}
 	_, err := fmt.Fprintf(w, "\n%s\n", text)
 	return err

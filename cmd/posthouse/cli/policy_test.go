@@ -32,9 +32,9 @@ func TestShownPoliciesCanBeApplied(t *testing.T) {
 
 // Ten thousand subscriptions are listed by a dry run, and summed up by what changes them.
 func TestManyChangesAreSummedUp(t *testing.T) {
-	change := admin.PolicyChange{Version: "v", Differences: []admin.PolicyDifference{{Pattern: "a", Rule: "removed", Fields: []admin.FieldChange{{Name: "max-age", From: "1h"}}}}}
+	change := admin.PolicyChange{Version: "v", Differences: []admin.PolicyDifference{{Pattern: "a", Change: "removed", Fields: []admin.FieldChange{{Name: "max-age", From: "1h"}}}}}
 	for range 10_000 {
-		change.Subscriptions = append(change.Subscriptions, admin.LimitsChange{Name: "s", Limits: []admin.FieldChange{{Name: "max-messages", From: "5", To: "3"}}, GivesUp: 2})
+		change.Subscriptions = append(change.Subscriptions, admin.LimitsChange{Name: "s", Limits: []admin.FieldChange{{Name: "max-messages", From: "5", To: "3"}}, Drops: 2})
 	}
 	for _, dry := range []bool{true, false} {
 		change.DryRun = dry
@@ -80,9 +80,9 @@ func TestChangesForUsersAreShown(t *testing.T) {
 
 // What an address loses that is no longer kept is said, and what becomes of messages that wait for dead letters.
 func TestWhatIsNoLongerKeptIsShown(t *testing.T) {
-	change := admin.PolicyChange{Version: "v", DryRun: true, Differences: []admin.PolicyDifference{{Pattern: "jobs", Rule: "removed"}},
-		Unkept:  []admin.Unkept{{Address: "jobs", Messages: 1234, Bytes: 3 << 20, Receivers: 2}, {Address: "lost", Error: "no leader"}},
-		Waiting: []admin.WaitingChange{{Name: "billing", Owner: "bob", Address: "orders", Messages: 7, From: "dead"}, {Name: "audit", Owner: "bob", Address: "orders", Messages: 5, From: "dead", To: "crypt"}, {Name: "shop", Owner: "eve", Address: "orders", Messages: 3, From: "dead", Expired: true}}}
+	change := admin.PolicyChange{Version: "v", DryRun: true, Differences: []admin.PolicyDifference{{Pattern: "jobs", Change: "removed"}},
+		DisabledQueues: []admin.DisabledQueue{{Address: "jobs", Messages: 1234, Bytes: 3 << 20, Consumers: 2}, {Address: "lost", Error: "no leader"}},
+		DeadLetters:    []admin.DeadLetterChange{{Name: "billing", Owner: "bob", Address: "orders", Messages: 7, From: "dead"}, {Name: "audit", Owner: "bob", Address: "orders", Messages: 5, From: "dead", To: "crypt"}, {Name: "shop", Owner: "eve", Address: "orders", Messages: 3, From: "dead", Expired: true}}}
 	var b strings.Builder
 	if err := printPolicyChange(&b, &change); err != nil {
 		t.Fatal(err)
@@ -109,7 +109,7 @@ func TestPolicyUsers(t *testing.T) {
 // Nobody has to fear that a backlog goes because nobody came for a day.
 func TestLimitsOfWhatIsKept(t *testing.T) {
 	var out strings.Builder
-	if err := printExplanation(&out, &admin.Explanation{Address: "jobs", Limits: &admin.Limits{MaxMessages: 5}, Kept: &admin.Limits{MaxMessages: 7, ExpiresAfter: "1d"}}); err != nil {
+	if err := printExplanation(&out, &admin.Explanation{Address: "jobs", Limits: &admin.Limits{MaxMessages: 5}, QueueLimits: &admin.Limits{MaxMessages: 7, ExpiresAfter: "1d"}}); err != nil {
 		t.Fatal(err)
 	}
 	for _, want := range []string{"for all receivers, gets max-messages 7,", "expires-after 1d (while it is empty and nobody uses it)\n", "names no limits gets max-messages 5,", "expires-after none\n"} {

@@ -98,7 +98,7 @@ func addRates(all map[string]*addressRates, before, now *admin.NodeTraffic, seco
 	for _, x := range now.Addresses {
 		old := had[x.Address]
 		if old == nil {
-			if old = new(admin.AddressTraffic); len(before.Addresses) >= admin.MostAddresses {
+			if old = new(admin.AddressTraffic); len(before.Addresses) >= admin.MaxTrafficAddresses {
 				*old = x // it may have been there, among those that are not told
 			}
 		}

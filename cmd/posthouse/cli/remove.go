@@ -60,10 +60,10 @@ to remove that with a backlog.`,
 }
 
 func attachedAt(s *admin.Subscription) string {
-	if s.Attached == "" {
+	if s.AttachedNode == "" {
 		return "; nobody is attached"
 	}
-	return "; its subscriber is attached at node " + s.Attached
+	return "; its subscriber is attached at node " + s.AttachedNode
 }
 
 // idFlag is for subscriptions that their names don't tell apart.

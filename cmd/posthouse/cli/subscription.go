@@ -76,7 +76,7 @@ func newSubscriptionList(c *common, owner *string) *cobra.Command {
 			}
 			t := newTable(cmd.OutOrStdout(), "NAME", "OWNER", "ADDRESS", "STATE", "BACKLOG", "LIMIT", "SIZE", "LIMIT", "OLDEST", "GIVEN UP", "LINK AT", "WHY")
 			for _, s := range all {
-				t.row(s.Name, s.Owner, s.Address, s.State, thousands(s.Messages), limit(s.Limits.MaxMessages), config.FormatSize(int64(s.Bytes)), sizeLimit(s.Limits.MaxBytes), s.OldestAge, lost(&s), linkAt(&s), reasons(s.Why))
+				t.row(s.Name, s.Owner, s.Address, s.State, thousands(s.Messages), limit(s.Limits.MaxMessages), config.FormatSize(int64(s.Bytes)), sizeLimit(s.Limits.MaxBytes), s.OldestAge, lost(&s), linkAt(&s), reasons(s.BlockedReasons))
 			}
 			return t.flush()
 		},
@@ -124,7 +124,7 @@ A client continues it with the link property posthouse:subscription=NAME (postho
 			return err
 		}
 		var s admin.Subscription
-		request := admin.SubscriptionRequest{Name: args[0], Address: args[1], Selector: *selector, Owner: *owner, Limits: limits}
+		request := admin.CreateSubscriptionRequest{Name: args[0], Address: args[1], Selector: *selector, Owner: *owner, Limits: limits}
 		if err := c.call(cmd.Context(), http.MethodPost, admin.PathSubscriptions, request, &s); err != nil {
 			return err
 		}
@@ -157,7 +157,7 @@ Limits set here override those that the subscriber requests, until --reset clear
 		if limits == (admin.Limits{}) && !reset {
 			return usage("nothing to change: name at least one of the limits, e.g. --max-messages 50000")
 		}
-		change := admin.SubscriptionRequest{Limits: limits, Reset: reset}
+		change := admin.CreateSubscriptionRequest{Limits: limits, Reset: reset}
 		if dry {
 			return c.previewLimits(cmd, subscriptionPath(args[0], *owner), change)
 		}
@@ -238,10 +238,10 @@ func readLimit(to *int64, text string, size bool) (err error) {
 
 // linkAt says where a subscription's link is, or how many share it.
 func linkAt(s *admin.Subscription) string {
-	if s.Kept {
-		return fmt.Sprintf("%d share it", s.Links)
+	if s.Queue {
+		return fmt.Sprintf("%d share it", s.Consumers)
 	}
-	return s.Attached
+	return s.AttachedNode
 }
 
 func (c *common) printSubscription(w io.Writer, s *admin.Subscription) error {
@@ -260,11 +260,11 @@ func (c *common) printSubscription(w io.Writer, s *admin.Subscription) error {
 	t.row("  created", s.Created.Local().Format(time.DateTime))
 	t.row("  shard", s.Shard)
 	t.row("  link at node", linkAt(s))
-	if s.Left != nil {
-		t.row("  nobody since", timeText(s.Left))
+	if s.DetachedSince != nil {
+		t.row("  nobody since", timeText(s.DetachedSince))
 	}
-	if s.Isolated != nil {
-		t.row("  passed it by", passedBy(s.Isolated))
+	if s.PartitionLoss != nil {
+		t.row("  passed it by", passedBy(s.PartitionLoss))
 	}
 	if s.Error != "" {
 		t.row("  figures", "not to be had: "+s.Error)
@@ -273,32 +273,32 @@ func (c *common) printSubscription(w io.Writer, s *admin.Subscription) error {
 	t.row("  backlog", fmt.Sprintf("%s messages, %s", thousands(s.Messages), config.FormatSize(int64(s.Bytes))))
 	t.row("  oldest", s.OldestAge)
 	t.row("  in flight", thousands(s.InFlight))
-	for i, w := range s.Why {
+	for i, w := range s.BlockedReasons {
 		t.row([2]string{"  why nothing flows", ""}[min(i, 1)], w.Text)
 	}
-	t.row("  captured", fmt.Sprintf("%s = confirmed %s + given up %s + backlog %s", thousands(s.Captured), thousands(s.Confirmed), thousands(s.GivenUp), thousands(s.Messages)))
+	t.row("  captured", fmt.Sprintf("%s = confirmed %s + given up %s + backlog %s", thousands(s.Enqueued), thousands(s.Acknowledged), thousands(s.Dropped), thousands(s.Messages)))
 	t.row("  given up", givenUp(s))
-	if s.Lost != nil {
-		t.row("  lost to limits", lostText(s.Lost))
+	if s.LimitDrops != nil {
+		t.row("  lost to limits", lostText(s.LimitDrops))
 	}
-	if s.Outlook != nil {
-		t.row("  flow", flowText(s.Outlook))
-		t.row("  next limit", outlookText(s.Outlook))
+	if s.Forecast != nil {
+		t.row("  flow", flowText(s.Forecast))
+		t.row("  next limit", outlookText(s.Forecast))
 	}
-	if s.CutOff != nil {
+	if s.Overflowing != nil {
 		t.row("  holds nothing new", cutOff(s))
 	}
-	if s.Kept {
+	if s.Queue {
 		t.row("  limits", keptLimits(s.Limits))
 	} else {
 		t.row("  limits", limitsText(s.Limits))
 	}
-	t.row("  pinned on disk", config.FormatSize(int64(s.Pinned)))
+	t.row("  pinned on disk", config.FormatSize(int64(s.PinnedBytes)))
 	return t.flush()
 }
 
 func givenUp(s *admin.Subscription) string {
-	if s.GivenUp == 0 {
+	if s.Dropped == 0 {
 		return "nothing"
 	}
 	var parts []string
@@ -306,12 +306,12 @@ func givenUp(s *admin.Subscription) string {
 		parts = append(parts, fmt.Sprintf("%s: %s", cause, thousands(n)))
 	}
 	sort.Strings(parts)
-	return fmt.Sprintf("%s (%s); %s not yet heard of by the subscriber", thousands(s.GivenUp), strings.Join(parts, ", "), thousands(s.Unheard))
+	return fmt.Sprintf("%s (%s); %s not yet heard of by the subscriber", thousands(s.Dropped), strings.Join(parts, ", "), thousands(s.Unreported))
 }
 
 // cutOff says why a subscription holds nothing of what comes.
 func cutOff(s *admin.Subscription) string {
-	text := fmt.Sprintf("since %s, for %s; missed %s messages", s.CutOff.Since.Local().Format(time.DateTime), s.CutOff.Cause, thousands(s.CutOff.Missed))
+	text := fmt.Sprintf("since %s, for %s; missed %s messages", s.Overflowing.Since.Local().Format(time.DateTime), s.Overflowing.Cause, thousands(s.Overflowing.Dropped))
 	if s.Limits.Overflow == rpc.OverflowSuspend.String() {
 		text += "; `posthouse subscription resume " + s.Name + "`"
 	}
@@ -321,10 +321,10 @@ func cutOff(s *admin.Subscription) string {
 // lost is what the subscriber has lost, in short: what was given up, and what nodes that were cut off let past it, which is an
 // upper bound and open while one of them is away.
 func lost(s *admin.Subscription) string {
-	text := thousands(s.GivenUp)
-	switch i := s.Isolated; {
+	text := thousands(s.Dropped)
+	switch i := s.PartitionLoss; {
 	case i == nil:
-	case i.Unknown > 0:
+	case i.PendingNodes > 0:
 		text += " + unknown"
 	case i.AtMost > 0:
 		text += " + at most " + thousands(i.AtMost)
@@ -332,10 +332,10 @@ func lost(s *admin.Subscription) string {
 	return text
 }
 
-func passedBy(i *admin.Isolated) string {
-	text := fmt.Sprintf("at most %s messages, at nodes that were cut off when it was made; %s not yet heard of by the subscriber", thousands(i.AtMost), thousands(i.Unheard))
-	if i.Unknown > 0 {
-		text += fmt.Sprintf("; how many at %s more is not known; one that was killed never says", nodes(i.Unknown))
+func passedBy(i *admin.PartitionLoss) string {
+	text := fmt.Sprintf("at most %s messages, at nodes that were cut off when it was made; %s not yet heard of by the subscriber", thousands(i.AtMost), thousands(i.Unreported))
+	if i.PendingNodes > 0 {
+		text += fmt.Sprintf("; how many at %s more is not known; one that was killed never says", nodes(i.PendingNodes))
 	}
 	return text
 }

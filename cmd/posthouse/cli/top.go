@@ -105,7 +105,7 @@ func (t *top) lookAtSubscriptions(ctx context.Context) error {
 
 // nearer compares two subscriptions by how soon they are at a limit, as things go, and where none is in sight by how much of it they use.
 func nearer(a, b *admin.Subscription) int {
-	switch x, y := a.Outlook != nil && a.Outlook.Limit != "", b.Outlook != nil && b.Outlook.Limit != ""; {
+	switch x, y := a.Forecast != nil && a.Forecast.Limit != "", b.Forecast != nil && b.Forecast.Limit != ""; {
 	case x && y:
 		return cmp.Or(cmp.Compare(limitIn(a), limitIn(b)), cmp.Compare(used(b), used(a)))
 	case x:

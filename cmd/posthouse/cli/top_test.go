@@ -14,7 +14,7 @@ import (
 // topAPI answers as a cluster in trouble, with more of all than there is room for, and names that are too long.
 func topAPI(t *testing.T, without string) string {
 	cluster := admin.Cluster{ID: "0c5b1f0a-23a9-4e3c-9d41-58f0d1f6a001", Node: "post-1", Nodes: []admin.Member{
-		{Name: "post-1", Connected: true, Live: true, FreeDisk: 107 << 30, Disk: "ok", Leads: 9},
+		{Name: "post-1", Connected: true, Live: true, FreeDisk: 107 << 30, Disk: "ok", LeaderCount: 9},
 		{Name: "post-2.a-rather-long-domain.example.com", Connected: true, Live: true, FreeDisk: 1 << 30, Disk: "low"}, {Name: "post-3"}}}
 	for i := range 9 {
 		cluster.Groups = append(cluster.Groups, admin.Group{Name: fmt.Sprint("shard ", i), Leader: "post-1", Replicas: []admin.Replica{{Live: true}, {Live: true, Lag: 1234}, {}}})
@@ -22,17 +22,17 @@ func topAPI(t *testing.T, without string) string {
 	cluster.Groups[8].Leader = ""
 	var subs []admin.Subscription
 	for i := range 60 {
-		subs = append(subs, admin.Subscription{Name: fmt.Sprintf("billing-%d-%s", i, strings.Repeat("x", i)), Address: "orders", Messages: uint64(i * 1000), Bytes: 5 << 20, Lost: &admin.Lost{Messages: 1_234_567}, Attached: "post-1",
-			Limits: admin.Limits{MaxMessages: 60_000}, Why: []admin.Why{{Reason: "no-credit"}, {Reason: "refuses"}}})
+		subs = append(subs, admin.Subscription{Name: fmt.Sprintf("billing-%d-%s", i, strings.Repeat("x", i)), Address: "orders", Messages: uint64(i * 1000), Bytes: 5 << 20, LimitDrops: &admin.LimitDrops{Messages: 1_234_567}, AttachedNode: "post-1",
+			Limits: admin.Limits{MaxMessages: 60_000}, BlockedReasons: []admin.BlockedReason{{Reason: "no-credit"}, {Reason: "refuses"}}})
 	}
-	subs[7].Outlook = &admin.Outlook{Limit: "max-bytes", LimitIn: "13m42s"}
-	subs[8].Outlook = &admin.Outlook{Limit: "max-messages", LimitIn: "0s"}
-	subs[9].Outlook = &admin.Outlook{}
+	subs[7].Forecast = &admin.Forecast{Limit: "max-bytes", LimitIn: "13m42s"}
+	subs[8].Forecast = &admin.Forecast{Limit: "max-messages", LimitIn: "0s"}
+	subs[9].Forecast = &admin.Forecast{}
 	subs = append(subs, admin.Subscription{Name: "old", Limits: admin.Limits{MaxMessages: 60_000, MaxAge: "2d"}, Messages: 1, OldestAge: "47h45m0s"},
 		admin.Subscription{Name: "big\x1b[2J", Limits: admin.Limits{MaxMessages: 60_000, MaxBytes: 1000}, Messages: 1, Bytes: 1000})
 	links := []admin.Link{{Connection: "post-1/17", Role: admin.Subscriber, Address: "orders", Deliveries: 1_000_000, Credit: 10},
-		{Connection: "post-2/18", User: "alice", Role: admin.Publisher, Address: "orders/with/a/long/address", Stalled: &admin.Stalled{Since: time.Now().Add(-time.Minute), Why: "the client gives no credit"}},
-		{Connection: "post-2/19", User: "bob", Role: admin.Subscriber, Stalled: &admin.Stalled{Since: time.Now().Add(-time.Hour), Why: "longer"}}}
+		{Connection: "post-2/18", User: "alice", Role: admin.Publisher, Address: "orders/with/a/long/address", Stalled: &admin.LinkStall{Since: time.Now().Add(-time.Minute), Reason: "the client gives no credit"}},
+		{Connection: "post-2/19", User: "bob", Role: admin.Subscriber, Stalled: &admin.LinkStall{Since: time.Now().Add(-time.Hour), Reason: "longer"}}}
 	answers := map[string]any{"GET /v1/cluster": cluster, "GET /v1/subscriptions": subs, "GET /v1/links?": admin.Links{Links: links}}
 	delete(answers, without)
 	url, _ := fakeAPI(t, answers)

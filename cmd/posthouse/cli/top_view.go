@@ -82,7 +82,7 @@ func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 		if n.FreeDisk > 0 {
 			free = config.FormatSize(n.FreeDisk)
 		}
-		rows[i] = []string{n.Name, upDown(n.Connected), upDown(n.Live), strconv.Itoa(n.Leads), n.Disk, free, thousands(x.links), perSecond(x.in), perSecond(x.out)}
+		rows[i] = []string{n.Name, upDown(n.Connected), upDown(n.Live), strconv.Itoa(n.LeaderCount), n.Disk, free, thousands(x.links), perSecond(x.in), perSecond(x.out)}
 	}
 	return t.lines(width, rows)
 }
@@ -128,13 +128,13 @@ func subscriptionLines(width int, subs []admin.Subscription) []string {
 	for i := range subs {
 		s := &subs[i]
 		limit, lost := "", uint64(0)
-		if s.Outlook != nil && s.Outlook.Limit != "" {
-			limit = reached(s.Outlook)
+		if s.Forecast != nil && s.Forecast.Limit != "" {
+			limit = reached(s.Forecast)
 		}
-		if s.Lost != nil {
-			lost = s.Lost.Messages
+		if s.LimitDrops != nil {
+			lost = s.LimitDrops.Messages
 		}
-		rows[i] = []string{s.Name, s.Address, thousands(s.Messages), strconv.Itoa(int(used(s)*100)) + "%", limit, thousands(lost), linkAt(s), reasons(s.Why)}
+		rows[i] = []string{s.Name, s.Address, thousands(s.Messages), strconv.Itoa(int(used(s)*100)) + "%", limit, thousands(lost), linkAt(s), reasons(s.BlockedReasons)}
 	}
 	return t.lines(width, rows)
 }
@@ -147,7 +147,7 @@ func linkLines(width int, links []ratedLink) []string {
 		l := &links[i]
 		stalled := ""
 		if l.Stalled != nil {
-			stalled = ago(l.Stalled.Since) + ": " + l.Stalled.Why
+			stalled = ago(l.Stalled.Since) + ": " + l.Stalled.Reason
 		}
 		rows[i] = []string{l.Connection, l.Role, l.Address, thousands(uint64(l.Credit)), thousands(l.Waiting + l.Queued), perSecond(speed(l)), stalled}
 	}

@@ -34,7 +34,7 @@ or simply nothing to deliver.`,
 }
 
 // reasons are the names of reasons.
-func reasons(list []admin.Why) string {
+func reasons(list []admin.BlockedReason) string {
 	names := make([]string, len(list))
 	for i := range list {
 		names[i] = list[i].Reason

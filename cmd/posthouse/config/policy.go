@@ -169,11 +169,11 @@ func (p *Policy) UnmarshalJSON(b []byte) error {
 func Differences(from, to *rpc.Policy) []admin.PolicyDifference {
 	list := []admin.PolicyDifference{}
 	for _, d := range rpc.Compare(from, to) {
-		out := admin.PolicyDifference{Pattern: d.Pattern, OfUsers: d.OfUsers, User: d.User, Rule: "changed", Fields: []admin.FieldChange{}}
+		out := admin.PolicyDifference{Pattern: d.Pattern, UserRule: d.OfUsers, User: d.User, Change: "changed", Fields: []admin.FieldChange{}}
 		if d.Added {
-			out.Rule = "added"
+			out.Change = "added"
 		} else if d.Removed {
-			out.Rule = "removed"
+			out.Change = "removed"
 		}
 		for _, f := range d.Fields {
 			out.Fields = append(out.Fields, admin.FieldChange(f))

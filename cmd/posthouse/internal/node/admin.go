@@ -173,8 +173,8 @@ func (a *adminServer) show(r *http.Request) (any, error) {
 	return a.find(ctx, ref(r))
 }
 
-func decode(r *http.Request) (admin.SubscriptionRequest, rpc.Limits, error) {
-	var in admin.SubscriptionRequest
+func decode(r *http.Request) (admin.CreateSubscriptionRequest, rpc.Limits, error) {
+	var in admin.CreateSubscriptionRequest
 	if err := decodeBody(r, &in); err != nil {
 		return in, rpc.Limits{}, err
 	}

@@ -174,7 +174,7 @@ func (q *questions) answer(ctx context.Context, op string, body []byte) ([]byte,
 		if err := json.Unmarshal(body, &p); err != nil {
 			return nil, rpc.Errorf(string(amqp.ErrCondInvalidField), "%s: %v", op, err)
 		}
-		p.Most = min(max(p.Most, 1), admin.MostAPage)
+		p.Most = min(max(p.Most, 1), admin.MaxPageSize)
 	default:
 		if err := json.Unmarshal(body, &c); err != nil {
 			return nil, rpc.Errorf(string(amqp.ErrCondInvalidField), "%s: %v", op, err)

@@ -72,10 +72,10 @@ func (a *adminServer) turnPages(r *http.Request, op string, add func(*page) int,
 // pageQuestion reads which page is asked for, and which nodes have a part in it.
 func (a *adminServer) pageQuestion(r *http.Request) (nodes []string, p *pageQuestion, err error) {
 	query := r.URL.Query()
-	p = &pageQuestion{Selection: router.Selection{User: query.Get("user"), Address: amqp.CanonicalAddress(query.Get("address"))}, Most: admin.MostAPage}
+	p = &pageQuestion{Selection: router.Selection{User: query.Get("user"), Address: amqp.CanonicalAddress(query.Get("address"))}, Most: admin.MaxPageSize}
 	if text := query.Get("limit"); text != "" {
-		if p.Most, err = strconv.Atoi(text); err != nil || p.Most < 1 || p.Most > admin.MostAPage {
-			return nil, nil, badRequest("limit: %q is no number from 1 to %d", text, admin.MostAPage)
+		if p.Most, err = strconv.Atoi(text); err != nil || p.Most < 1 || p.Most > admin.MaxPageSize {
+			return nil, nil, badRequest("limit: %q is no number from 1 to %d", text, admin.MaxPageSize)
 		}
 	}
 	nodes = a.node.questions.nodes()
@@ -200,7 +200,7 @@ func linkView(node string, i *router.LinkInfo) admin.Link {
 		l.Role = admin.Publisher
 	}
 	if i.Stalled != (router.Stall{}) {
-		l.Stalled = &admin.Stalled{Since: i.Stalled.Since.UTC().Truncate(time.Millisecond), Why: i.Stalled.Why}
+		l.Stalled = &admin.LinkStall{Since: i.Stalled.Since.UTC().Truncate(time.Millisecond), Reason: i.Stalled.Why}
 	}
 	return l
 }

@@ -18,15 +18,15 @@ func (a *adminServer) deadLetters(r *http.Request) (any, error) {
 		return nil, err
 	}
 	policy.Policy.Prepare()
-	out := []admin.DeadLetters{}
+	out := []admin.DeadLetterQueue{}
 	for _, address := range policy.Policy.DeadLetterAddresses() {
 		s, err := a.find(r.Context(), meta.Ref{Name: address, Owner: meta.Operator})
 		missing := (*rpc.Error)(nil)
 		switch {
 		case err == nil:
-			out = append(out, admin.DeadLetters{Address: address, Subscription: &s})
+			out = append(out, admin.DeadLetterQueue{Address: address, Subscription: &s})
 		case errors.As(err, &missing) && missing.Condition == string(amqp.ErrCondNotFound):
-			out = append(out, admin.DeadLetters{Address: address})
+			out = append(out, admin.DeadLetterQueue{Address: address})
 		default:
 			return nil, err
 		}
@@ -71,9 +71,9 @@ func (a *adminServer) requeue(r *http.Request) (any, error) {
 	if err := a.node.waypoint.AskShard(r.Context(), s.Shard, rpc.OpRequeue, request, &got); err != nil {
 		return nil, err
 	}
-	out := admin.Requeued{Requeued: got.Requeued, Busy: got.Busy, Next: got.Next}
+	out := admin.RequeueResult{Requeued: got.Requeued, Busy: got.Busy, Next: got.Next}
 	for _, f := range got.Failed {
-		out.Failed = append(out.Failed, admin.NotRequeued(f))
+		out.Failed = append(out.Failed, admin.RequeueFailure(f))
 	}
 	a.node.log.Info("an operator has sent dead letters back", "address", s.Address, "messages", got.Requeued, "failed", len(got.Failed), "to", in.To)
 	return out, nil

@@ -54,7 +54,7 @@ func TestLargeDeadLetters(t *testing.T) {
 			t.Fatalf("it is not among the dead letters: %+v", dead)
 		}
 	}
-	var back admin.Requeued
+	var back admin.RequeueResult
 	if code := n.call("POST", admin.PathSubscriptions+"/dead/requeue", "{}", &back); code != 200 || back.Requeued != 1 {
 		t.Fatalf("%d %+v", code, back)
 	}

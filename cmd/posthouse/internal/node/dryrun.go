@@ -58,9 +58,9 @@ func (a *adminServer) previewLimits(ctx context.Context, request meta.SetRequest
 	if err != nil {
 		return nil, err
 	}
-	out := admin.LimitsPreview{Name: found.Name, Before: limitsView(p.Before), After: limitsView(p.After), Ends: p.Ends, GivesUp: map[string]admin.Amount{}}
+	out := admin.LimitsPreview{Name: found.Name, Before: limitsView(p.Before), After: limitsView(p.After), Expires: p.Ends, Drops: map[string]admin.Amount{}}
 	for cause, amount := range p.GivesUp {
-		out.GivesUp[cause] = admin.Amount(amount)
+		out.Drops[cause] = admin.Amount(amount)
 	}
 	return out, nil
 }

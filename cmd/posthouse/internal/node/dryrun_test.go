@@ -60,7 +60,7 @@ func TestADryRunDestroysNothing(t *testing.T) {
 			t.Errorf("%s: %d %+v, want %d messages", name, code, would, test.messages)
 		}
 		var s admin.Subscription
-		if code := n.call("GET", one, "", &s); code != 200 || s.Messages != 5 || s.GivenUp != 0 {
+		if code := n.call("GET", one, "", &s); code != 200 || s.Messages != 5 || s.Dropped != 0 {
 			t.Fatalf("after a dry run of %s: %d %+v", name, code, s)
 		}
 	}
@@ -101,17 +101,17 @@ func TestADryRunCountsWhatHasFailed(t *testing.T) {
 	if err := receiver.ModifyMessage(ctx, m, &goamqp.ModifyMessageOptions{DeliveryFailed: true}); err != nil {
 		t.Fatal(err)
 	}
-	for list := (admin.Messages{}); len(list.Messages) != 1 || list.Messages[0].Failed != 1 || list.Messages[0].State != "waiting"; time.Sleep(5 * time.Millisecond) {
+	for list := (admin.Messages{}); len(list.Messages) != 1 || list.Messages[0].Failures != 1 || list.Messages[0].State != "waiting"; time.Sleep(5 * time.Millisecond) {
 		if n.call("GET", admin.PathSubscriptions+"/billing/messages", "", &list); ctx.Err() != nil {
 			t.Fatalf("it has not failed: %+v", list)
 		}
 	}
 	var own admin.LimitsPreview
-	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?dry-run=true", `{"limits": {"maxDeliveries": 1}}`, &own); code != 200 || own.GivesUp["max-deliveries"].Messages != 1 {
+	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?dry-run=true", `{"limits": {"maxDeliveries": 1}}`, &own); code != 200 || own.Drops["max-deliveries"].Messages != 1 {
 		t.Errorf("by its own limit: %d %+v", code, own)
 	}
 	var change admin.PolicyChange
-	if code := n.call("PUT", admin.PathPolicy+"?dry-run=true", `{"addresses": [{"pattern": "orders", "default-max-deliveries": 1}]}`, &change); code != 200 || len(change.Subscriptions) != 1 || change.Subscriptions[0].GivesUp != 1 {
+	if code := n.call("PUT", admin.PathPolicy+"?dry-run=true", `{"addresses": [{"pattern": "orders", "default-max-deliveries": 1}]}`, &change); code != 200 || len(change.Subscriptions) != 1 || change.Subscriptions[0].Drops != 1 {
 		t.Errorf("by a policy: %d %+v", code, change)
 	}
 }
@@ -149,7 +149,7 @@ func TestADryRunTellsWhatIsNoLongerKept(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	for d := (admin.Diagnosis{}); len(d.Why) == 0 || d.Why[0].Reason != "dead-letters"; time.Sleep(5 * time.Millisecond) {
+	for d := (admin.Diagnosis{}); len(d.Reasons) == 0 || d.Reasons[0].Reason != "dead-letters"; time.Sleep(5 * time.Millisecond) {
 		if n.call("GET", admin.PathSubscriptions+"/billing/why", "", &d); ctx.Err() != nil {
 			t.Fatalf("the dead letters are not full: %+v", d)
 		}
@@ -162,11 +162,11 @@ func TestADryRunTellsWhatIsNoLongerKept(t *testing.T) {
 		var change admin.PolicyChange
 		code := n.call("PUT", admin.PathPolicy+"?dry-run=true", test.policy, &change)
 		unkept := []string{}
-		for _, u := range change.Unkept {
-			unkept = append(unkept, fmt.Sprintf("{%s %d messages, %d receivers}", u.Address, u.Messages, u.Receivers))
+		for _, u := range change.DisabledQueues {
+			unkept = append(unkept, fmt.Sprintf("{%s %d messages, %d receivers}", u.Address, u.Messages, u.Consumers))
 		}
-		if code != 200 || fmt.Sprint(unkept) != test.unkept || fmt.Sprint(change.Waiting) != test.waiting {
-			t.Errorf("%s: %d, unkept %s, waiting %v", test.name, code, unkept, change.Waiting)
+		if code != 200 || fmt.Sprint(unkept) != test.unkept || fmt.Sprint(change.DeadLetters) != test.waiting {
+			t.Errorf("%s: %d, unkept %s, waiting %v", test.name, code, unkept, change.DeadLetters)
 		}
 	}
 }

@@ -17,16 +17,16 @@ func TestAnEdgeBelowANodeThatIsCutOff(t *testing.T) {
 		t.Errorf("plant says %+v", v)
 	}
 	var v admin.Node
-	for end := time.Now().Add(time.Minute); v.Above == "" || v.Unconfirmed == nil; time.Sleep(5 * time.Millisecond) {
+	for end := time.Now().Add(time.Minute); v.Upstream == "" || v.StaleSince == nil; time.Sleep(5 * time.Millisecond) {
 		if v = van.view(); time.Now().After(end) {
 			t.Fatalf("it says %+v", v)
 		}
 	}
-	if v.Ready || !v.Isolated || v.Above != "plant" || len(v.Reasons) != 1 || !strings.Contains(v.Reasons[0], "plant, which this edge is below, is cut off") {
+	if v.Ready || !v.Partitioned || v.Upstream != "plant" || len(v.Reasons) != 1 || !strings.Contains(v.Reasons[0], "plant, which this edge is below, is cut off") {
 		t.Errorf("it says %+v", v)
 	}
 	var e admin.Explanation
-	if code := van.call(http.MethodGet, admin.PathExplain+"?address=orders", "", &e); code != http.StatusOK || e.Unconfirmed == nil {
+	if code := van.call(http.MethodGet, admin.PathExplain+"?address=orders", "", &e); code != http.StatusOK || e.StaleSince == nil {
 		t.Errorf("it explains its policies so: %d %+v", code, e)
 	}
 }

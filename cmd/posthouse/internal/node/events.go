@@ -100,6 +100,6 @@ func (e *events) publish(x admin.Event) {
 func eventView(node string, x *rpc.Event) admin.Event {
 	return admin.Event{
 		Event: string(x.Kind), Subscription: x.Name, Address: x.Address, ID: x.Sub, Owner: x.Owner, Shard: x.Shard, Node: node, Time: time.UnixMilli(x.Time).UTC(),
-		Limit: x.Limit, Max: x.Max, Used: x.Used, Overflow: x.Overflow, Messages: x.Messages, Causes: x.Causes, GivenUp: x.Total, By: x.By, Reason: x.Reason, Until: timeOf(x.Until),
+		Limit: x.Limit, Max: x.Max, Used: x.Used, Overflow: x.Overflow, Messages: x.Messages, Causes: x.Causes, TotalDropped: x.Total, By: x.By, Reason: x.Reason, Until: timeOf(x.Until),
 	}
 }

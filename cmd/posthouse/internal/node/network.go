@@ -14,7 +14,7 @@ import (
 
 // networkNodes is who is there, and how they are reached.
 func (a *adminServer) networkNodes() admin.Network {
-	out := admin.Network{ID: a.node.cfg.Cluster.ID, Node: a.node.cfg.Node, Unconfirmed: a.node.unconfirmed(), Twins: a.node.router.Twins()}
+	out := admin.Network{ID: a.node.cfg.Cluster.ID, Node: a.node.cfg.Node, StaleSince: a.node.unconfirmed(), DuplicateEdges: a.node.router.Twins()}
 	for _, n := range a.node.router.Nodes() {
 		out.Nodes = append(out.Nodes, admin.NetworkNode(n))
 	}
@@ -30,8 +30,8 @@ func (a *adminServer) networkTrace(r *http.Request) (*admin.NetworkTrace, error)
 		return nil, err
 	}
 	ways := paths.To
-	if paths.Kept != nil {
-		ways = append([]admin.NetworkPath{paths.Kept.NetworkPath}, ways...)
+	if paths.Store != nil {
+		ways = append([]admin.NetworkPath{paths.Store.NetworkPath}, ways...)
 	}
 	var nodes []string
 	for _, w := range ways {
@@ -57,7 +57,7 @@ func (q *questions) hops(ctx context.Context, nodes []string) []admin.NetworkHop
 		all.Go(func() {
 			began := time.Now()
 			err := q.ask(ctx, nodes[i], opPing, struct{}{}, nil)
-			hops[i] = admin.NetworkHop{Node: nodes[i], Micros: time.Since(began).Microseconds()}
+			hops[i] = admin.NetworkHop{Node: nodes[i], RTTMicros: time.Since(began).Microseconds()}
 			if err != nil {
 				hops[i] = admin.NetworkHop{Node: nodes[i], Error: err.Error()}
 			}
@@ -86,9 +86,9 @@ func (a *adminServer) paths(r *http.Request) (*admin.NetworkPaths, error) {
 		return admin.NetworkPath{Node: node, Path: path, Cost: cost}
 	}
 	agent := a.node.waypoint.Agent()
-	out := &admin.NetworkPaths{Address: address, From: from, Goes: distributions[storeAdapter{agent}.Distribution(address)], To: []admin.NetworkPath{}}
+	out := &admin.NetworkPaths{Address: address, From: from, Distribution: distributions[storeAdapter{agent}.Distribution(address)], To: []admin.NetworkPath{}}
 	if shard, leader, kept := agent.Keeper(address); kept {
-		out.Kept = &admin.NetworkKeep{Shard: shard, NetworkPath: to(leader)}
+		out.Store = &admin.StorePath{Shard: shard, NetworkPath: to(leader)}
 	}
 	nodes, _ := n.Receivers(address)
 	for _, node := range nodes {

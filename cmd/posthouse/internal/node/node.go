@@ -327,12 +327,12 @@ func (n *Node) view() admin.Node {
 		v.Reasons = append(v.Reasons, "the node is stopping")
 	}
 	if n.cfg.Edge() {
-		if v.Above = n.router.Above(); v.Above == "" {
-			v.Isolated = true
+		if v.Upstream = n.router.Above(); v.Upstream == "" {
+			v.Partitioned = true
 			v.Reasons = append(v.Reasons, "no node above this edge can be reached (connectors)")
 		} else if !n.router.Alone().IsZero() {
-			v.Isolated = true
-			v.Reasons = append(v.Reasons, "node "+v.Above+", which this edge is below, is cut off from the cluster")
+			v.Partitioned = true
+			v.Reasons = append(v.Reasons, "node "+v.Upstream+", which this edge is below, is cut off from the cluster")
 		}
 	} else {
 		if !n.cfg.Keeps && !slices.Contains(slices.Collect(maps.Values(n.router.Connected())), true) {
@@ -346,7 +346,7 @@ func (n *Node) view() admin.Node {
 	for _, s := range n.waypoint.Stalls() {
 		v.Reasons = append(v.Reasons, fmt.Sprintf("%s is stalled: %s", groupName(s.Group), s.Reason))
 	}
-	v.Unconfirmed = n.unconfirmed()
+	v.StaleSince = n.unconfirmed()
 	v.Ready = len(v.Reasons) == 0
 	return v
 }
@@ -354,7 +354,7 @@ func (n *Node) view() admin.Node {
 // memoryReasons is why this node's clients can't have all that the cluster keeps for them.
 func (n *Node) memoryReasons(v *admin.Node) (reasons []string) {
 	agent := n.waypoint.AgentStatus()
-	v.Isolated = agent.Isolated
+	v.Partitioned = agent.Isolated
 	if agent.Mode != "leased" {
 		reasons = append(reasons, fmt.Sprintf("no lease from meta's leader (%s, for %v)", agent.Mode, agent.Unconfirmed.Truncate(time.Second)))
 	}
@@ -412,7 +412,7 @@ func (n *Node) clusterView() admin.Cluster {
 		}
 		for _, g := range c.Groups {
 			if g.Leader == m.Name {
-				member.Leads++
+				member.LeaderCount++
 			}
 		}
 		c.Nodes = append(c.Nodes, member)

@@ -160,12 +160,12 @@ func TestSubscriptionsThroughTheAPI(t *testing.T) {
 	if err := p.Close(ctx); err != nil {
 		t.Fatal(err)
 	}
-	if code := n.call("GET", admin.PathSubscriptions+"/billing", "", &s); code != 200 || s.Messages != 500 || s.GivenUp != 100 || s.Captured != 600 || s.Causes["max-messages"] != 100 || s.Unheard != 100 {
+	if code := n.call("GET", admin.PathSubscriptions+"/billing", "", &s); code != 200 || s.Messages != 500 || s.Dropped != 100 || s.Enqueued != 600 || s.Causes["max-messages"] != 100 || s.Unreported != 100 {
 		t.Errorf("show: %d %+v", code, s)
 	}
 	var would admin.LimitsPreview
 	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?owner=anonymous&dry-run=true", `{"limits": {"maxMessages": 50, "expiresAfter": "1ms"}}`, &would); code != 200 ||
-		would.Before.MaxMessages != 500 || would.After.MaxMessages != 50 || would.After.MaxAge != "2d" || !would.Ends || would.GivesUp["max-messages"].Messages != 450 || would.GivesUp["max-messages"].Bytes == 0 {
+		would.Before.MaxMessages != 500 || would.After.MaxMessages != 50 || would.After.MaxAge != "2d" || !would.Expires || would.Drops["max-messages"].Messages != 450 || would.Drops["max-messages"].Bytes == 0 {
 		t.Errorf("dry run: %d %+v", code, would)
 	}
 	// Limits act at once, downwards too.
@@ -201,7 +201,7 @@ func TestWhyNothingFlows(t *testing.T) {
 		t.Helper()
 		var d admin.Diagnosis
 		ok := func() bool {
-			return len(d.Why) == 1 && d.Why[0].Reason == want && !slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(d.Text, text) })
+			return len(d.Reasons) == 1 && d.Reasons[0].Reason == want && !slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(d.Text, text) })
 		}
 		for deadline := time.Now().Add(20 * time.Second); !ok(); time.Sleep(5 * time.Millisecond) {
 			if time.Now().After(deadline) {
@@ -211,8 +211,8 @@ func TestWhyNothingFlows(t *testing.T) {
 			n.call("GET", admin.PathSubscriptions+"/billing/why", "", &d)
 		}
 		var s admin.Subscription
-		if n.call("GET", admin.PathSubscriptions+"/billing", "", &s); len(s.Why) != 1 || s.Why[0].Reason != want {
-			t.Errorf("%s: show says %+v, why says %s", when, s.Why, want)
+		if n.call("GET", admin.PathSubscriptions+"/billing", "", &s); len(s.BlockedReasons) != 1 || s.BlockedReasons[0].Reason != want {
+			t.Errorf("%s: show says %+v, why says %s", when, s.BlockedReasons, want)
 		}
 	}
 	why("at first", "no-match", `no message has come for "orders" since it was made`)
@@ -319,11 +319,11 @@ func TestViews(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--node", "solo")
 	var node admin.Node
-	if code := n.call("GET", admin.PathNode, "", &node); code != 200 || node.Name != "solo" || !node.Ready || !node.Formed || node.Isolated || node.Version != "test" {
+	if code := n.call("GET", admin.PathNode, "", &node); code != 200 || node.Name != "solo" || !node.Ready || !node.Formed || node.Partitioned || node.Version != "test" {
 		t.Errorf("node: %+v", node)
 	}
 	var c admin.Cluster
-	if code := n.call("GET", admin.PathCluster, "", &c); code != 200 || len(c.Nodes) != 1 || len(c.Groups) != 4 || c.Nodes[0].Leads != 4 || c.Groups[0].Name != "meta" || c.Groups[3].Leader != "solo" {
+	if code := n.call("GET", admin.PathCluster, "", &c); code != 200 || len(c.Nodes) != 1 || len(c.Groups) != 4 || c.Nodes[0].LeaderCount != 4 || c.Groups[0].Name != "meta" || c.Groups[3].Leader != "solo" {
 		t.Errorf("cluster: %+v", c)
 	}
 }

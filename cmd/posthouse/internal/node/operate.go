@@ -76,8 +76,8 @@ func (a *adminServer) peek(r *http.Request) (any, error) {
 func messageView(m *rpc.PeekedMessage) (admin.Message, error) {
 	words := transcript.Message(m.Payload)
 	encoded, err := json.Marshal(words)
-	return admin.Message{Seq: m.Seq, Kept: time.UnixMilli(m.Time).UTC(), Expires: timeOf(m.Expires), Size: m.Size, State: string(m.State), Since: timeOf(m.Since),
-		Failed: m.Failed, Message: encoded, Text: words.String(), Dead: deadLetterView(m.Payload)}, err
+	return admin.Message{Seq: m.Seq, Stored: time.UnixMilli(m.Time).UTC(), Expires: timeOf(m.Expires), Size: m.Size, State: string(m.State), Since: timeOf(m.Since),
+		Failures: m.Failed, Message: encoded, Text: words.String(), DeadLetter: deadLetterView(m.Payload)}, err
 }
 
 // timeOf is a time that may not be there.
@@ -126,13 +126,13 @@ func (a *adminServer) giveUp(r *http.Request, request rpc.DropMessagesRequest) (
 	if dry {
 		var would rpc.DryRunDropResponse
 		err := a.node.waypoint.AskShard(r.Context(), s.Shard, rpc.OpTryGiveUp, request, &would)
-		return admin.GivenUp{Name: s.Name, Messages: would.Messages, Gone: would.Gone, DryRun: true, Bytes: would.Bytes, InFlight: would.InFlight}, err
+		return admin.DropResult{Name: s.Name, Messages: would.Messages, NotFound: would.Gone, DryRun: true, Bytes: would.Bytes, InFlight: would.InFlight}, err
 	}
 	var got rpc.DropMessagesResponse
 	if err := a.node.waypoint.AskShard(r.Context(), s.Shard, rpc.OpGiveUp, request, &got); err != nil {
 		return nil, err
 	}
-	out := admin.GivenUp{Name: s.Name, Messages: got.Total - min(got.Total, s.Causes[rpc.CauseOperator.String()]), Gone: got.Gone}
+	out := admin.DropResult{Name: s.Name, Messages: got.Total - min(got.Total, s.Causes[rpc.CauseOperator.String()]), NotFound: got.Gone}
 	a.node.log.Info("an operator has given up messages", "subscription", s.Name, "address", s.Address, "messages", out.Messages, "seq", request.Seq, "through", request.Through)
 	return out, nil
 }

@@ -11,15 +11,15 @@ import (
 // addOutlook adds what limits have cost a subscription, and what comes.
 func addOutlook(s *admin.Subscription, x *rpc.CursorStats) {
 	if x.Lost.Messages > 0 {
-		s.Lost = &admin.Lost{Messages: x.Lost.Messages, Bytes: x.Lost.Bytes, Since: timeOf(x.LostSince)}
+		s.LimitDrops = &admin.LimitDrops{Messages: x.Lost.Messages, Bytes: x.Lost.Bytes, Since: timeOf(x.LostSince)}
 	}
 	o := x.Forecast
 	if o == nil {
 		return
 	}
-	s.Outlook = &admin.Outlook{Over: seconds(o.WindowMs), In: rateView(o.In), Out: rateView(o.Out), Limit: o.Limit}
+	s.Forecast = &admin.Forecast{Window: seconds(o.WindowMs), In: rateView(o.In), Out: rateView(o.Out), Limit: o.Limit}
 	if o.Limit != "" {
-		s.Outlook.LimitIn = seconds(o.RemainingMs)
+		s.Forecast.LimitIn = seconds(o.RemainingMs)
 	}
 }
 

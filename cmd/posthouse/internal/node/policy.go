@@ -81,19 +81,19 @@ func addPreview(out *admin.PolicyChange, p *waypoint.PolicyPreview) {
 		out.Subscriptions = append(out.Subscriptions, limitsChange(&p.Limits[i]))
 	}
 	for _, s := range p.Unkept {
-		u := admin.Unkept{Address: s.Address, Error: s.StatsError}
+		u := admin.DisabledQueue{Address: s.Address, Error: s.StatsError}
 		if s.Stats != nil {
-			u.Messages, u.Bytes, u.Receivers = s.Stats.Messages, s.Stats.Bytes, s.Stats.Links
+			u.Messages, u.Bytes, u.Consumers = s.Stats.Messages, s.Stats.Bytes, s.Stats.Links
 		}
-		out.Unkept = append(out.Unkept, u)
+		out.DisabledQueues = append(out.DisabledQueues, u)
 	}
 	for _, c := range p.Waits {
-		out.Waiting = append(out.Waiting, admin.WaitingChange{Name: c.Name, Owner: c.Owner, Address: c.Address, Messages: c.Messages, From: c.From, To: c.To, Expired: c.Expired})
+		out.DeadLetters = append(out.DeadLetters, admin.DeadLetterChange{Name: c.Name, Owner: c.Owner, Address: c.Address, Messages: c.Messages, From: c.From, To: c.To, Expired: c.Expired})
 	}
 }
 
 func limitsChange(c *waypoint.LimitChange) admin.LimitsChange {
-	out := admin.LimitsChange{Name: c.Name, Owner: c.Owner, Address: c.Address, Ends: c.Ends, GivesUp: c.GivesUp}
+	out := admin.LimitsChange{Name: c.Name, Owner: c.Owner, Address: c.Address, Expires: c.Ends, Drops: c.GivesUp}
 	if c.Err != nil {
 		out.Error = c.Err.Error()
 	}
@@ -136,7 +136,7 @@ func (a *adminServer) explain(r *http.Request) (any, error) {
 			return nil, err
 		}
 		out := explanation(known, "", address)
-		out.Unconfirmed = a.node.unconfirmed()
+		out.StaleSince = a.node.unconfirmed()
 		return out, nil
 	}
 	now, err := a.node.waypoint.Subscriptions().Policy(r.Context())
@@ -156,17 +156,17 @@ func explanation(p *rpc.Policy, version, address string) admin.Explanation {
 		case pattern == counts.Pattern:
 			rule = &p.Addresses[i]
 		case rpc.Match(pattern, address):
-			out.Others = append(out.Others, pattern)
+			out.Shadowed = append(out.Shadowed, pattern)
 		}
 	}
 	builtin := meta.Builtin()
 	for _, f := range rpc.Fields()[1:] {
-		e := admin.Explained{Name: f.Name, Value: f.Said(rule), From: "rule"}
+		e := admin.ExplainedField{Name: f.Name, Value: f.Said(rule), Source: "rule"}
 		if e.Value == "" && !f.Own {
-			e.Value, e.From = f.Said(&p.Default), "default"
+			e.Value, e.Source = f.Said(&p.Default), "default"
 		}
 		if e.Value == "" {
-			e.Value, e.From = f.Said(&builtin), "built in"
+			e.Value, e.Source = f.Said(&builtin), "built in"
 		}
 		if e.Value == "" {
 			e.Value = "false"
@@ -180,7 +180,7 @@ func explanation(p *rpc.Policy, version, address string) admin.Explanation {
 	}
 	if counts.Kept {
 		view := limitsView(meta.ResolveKept(p, address))
-		out.Kept = &view
+		out.QueueLimits = &view
 	}
 	return out
 }

@@ -59,7 +59,7 @@ func TestPolicyThroughTheAPI(t *testing.T) {
 	}
 	var change admin.PolicyChange
 	n.call("PUT", admin.PathPolicy+"?dry-run=true", `{"addresses": [{"pattern": "orders/billing", "default-expires-after": "1ms"}]}`, &change)
-	if all := change.Subscriptions; len(all) != 2 || !all[0].Ends || all[0].GivesUp != 10 || all[1].Ends {
+	if all := change.Subscriptions; len(all) != 2 || !all[0].Expires || all[0].Drops != 10 || all[1].Expires {
 		t.Errorf("nobody is attached, and nobody may be away: %+v", change.Subscriptions)
 	}
 	change = admin.PolicyChange{}
@@ -78,7 +78,7 @@ func TestPolicyThroughTheAPI(t *testing.T) {
 	}
 	for deadline := time.Now().Add(30 * time.Second); ; time.Sleep(5 * time.Millisecond) {
 		var s admin.Subscription
-		if n.call("GET", admin.PathSubscriptions+"/billing", "", &s); s.Limits.MaxMessages == 4 && s.Messages == 4 && s.GivenUp == 6 {
+		if n.call("GET", admin.PathSubscriptions+"/billing", "", &s); s.Limits.MaxMessages == 4 && s.Messages == 4 && s.Dropped == 6 {
 			break
 		}
 		if time.Now().After(deadline) {
@@ -87,10 +87,10 @@ func TestPolicyThroughTheAPI(t *testing.T) {
 	}
 
 	var e admin.Explanation
-	if code := n.call("GET", admin.PathExplain+"?address=orders/audit", "", &e); code != 200 || e.Rule != "orders/audit" || fmt.Sprint(e.Others) != "[orders/#]" || e.Limits.MaxMessages != 6 {
+	if code := n.call("GET", admin.PathExplain+"?address=orders/audit", "", &e); code != 200 || e.Rule != "orders/audit" || fmt.Sprint(e.Shadowed) != "[orders/#]" || e.Limits.MaxMessages != 6 {
 		t.Errorf("%d %+v", code, e)
 	}
-	for _, want := range []admin.Explained{{Name: "max-messages", Value: "6", From: "rule"}, {Name: "max-bytes", Value: "100GiB", From: "built in"}, {Name: "distribution", Value: "multicast", From: "built in"}, {Name: "kept", Value: "false", From: "built in"}} {
+	for _, want := range []admin.ExplainedField{{Name: "max-messages", Value: "6", Source: "rule"}, {Name: "max-bytes", Value: "100GiB", Source: "built in"}, {Name: "distribution", Value: "multicast", Source: "built in"}, {Name: "kept", Value: "false", Source: "built in"}} {
 		if !strings.Contains(fmt.Sprint(e.Fields), fmt.Sprint(want)) {
 			t.Errorf("%+v is not in %+v", want, e.Fields)
 		}
@@ -101,11 +101,11 @@ func TestPolicyThroughTheAPI(t *testing.T) {
 func TestWhatIsKeptIsExplained(t *testing.T) {
 	p := &rpc.Policy{Addresses: []rpc.AddressPolicy{{Pattern: "jobs", Kept: true, Defaults: rpc.Limits{MaxMessages: 7}}}}
 	p.Prepare()
-	if e := explanation(p, "", "jobs"); e.Kept == nil || e.Kept.MaxMessages != 7 || e.Kept.ExpiresAfter != "1d" || e.Limits == nil || e.Limits.ExpiresAfter != "" {
-		t.Errorf("kept: %+v, of a subscription: %+v", e.Kept, e.Limits)
+	if e := explanation(p, "", "jobs"); e.QueueLimits == nil || e.QueueLimits.MaxMessages != 7 || e.QueueLimits.ExpiresAfter != "1d" || e.Limits == nil || e.Limits.ExpiresAfter != "" {
+		t.Errorf("kept: %+v, of a subscription: %+v", e.QueueLimits, e.Limits)
 	}
-	if e := explanation(p, "", "orders"); e.Kept != nil {
-		t.Errorf("nothing is kept: %+v", e.Kept)
+	if e := explanation(p, "", "orders"); e.QueueLimits != nil {
+		t.Errorf("nothing is kept: %+v", e.QueueLimits)
 	}
 }
 

@@ -30,7 +30,7 @@ func (a *adminServer) networkTraffic(r *http.Request) (any, error) {
 
 // traffic is what has gone through this node.
 func (n *Node) traffic() admin.NodeTraffic {
-	t := n.router.Traffic(admin.MostAddresses)
+	t := n.router.Traffic(admin.MaxTrafficAddresses)
 	out := admin.NodeTraffic{
 		Node: n.cfg.Node, Started: n.started.UTC(), At: n.started.Add(time.Since(n.started)).UTC(), // a clock that is set makes no rates
 		Connections: t.Connections, Links: t.Links, In: admin.Flow(t.In), Out: admin.Flow(t.Out), To: map[string]admin.Flow{}, Addresses: []admin.AddressTraffic{},

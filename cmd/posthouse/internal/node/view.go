@@ -50,23 +50,23 @@ func liveReport(groups []waypoint.Group, node string) (raft.Report, bool) {
 func subscriptionView(i *meta.Info) admin.Subscription {
 	s := admin.Subscription{
 		ID: i.ID, Name: i.Name, Owner: i.Owner, Address: i.Address, Selector: i.Selector, State: i.State, Shard: i.Shard, Generation: i.Generation,
-		Created: time.UnixMilli(i.Created).UTC(), Limits: limitsView(i.Limits), Attached: i.Router, Error: i.StatsError, Why: whyView(i),
+		Created: time.UnixMilli(i.Created).UTC(), Limits: limitsView(i.Limits), AttachedNode: i.Router, Error: i.StatsError, BlockedReasons: whyView(i),
 		AutoCreated: i.AutoCreated, Reason: i.Reason, Deleted: timeOf(i.Deleted), DeletedUntil: timeOf(i.DeletedUntil),
 	}
 	if i.Missed != (rpc.PartitionLoss{}) {
-		s.Isolated = &admin.Isolated{AtMost: i.Missed.AtMost, Unheard: i.Missed.AtMost - min(i.Missed.AtMost, i.Heard.AtMost), Unknown: i.Missed.Unknown}
+		s.PartitionLoss = &admin.PartitionLoss{AtMost: i.Missed.AtMost, Unreported: i.Missed.AtMost - min(i.Missed.AtMost, i.Heard.AtMost), PendingNodes: i.Missed.Unknown}
 	}
 	if i.Router == "" && !i.Kept && i.State == meta.Active.String() {
-		s.Left = timeOf(i.Left)
+		s.DetachedSince = timeOf(i.Left)
 	}
 	if x := i.Stats; x != nil {
-		s.Messages, s.Bytes, s.InFlight, s.Captured, s.Confirmed, s.GivenUp = x.Messages, x.Bytes, x.InFlight, x.Stored, x.Acked, x.Dropped
-		s.Causes, s.Unheard, s.Pinned, s.Head = x.Causes, x.Unreported, x.Pinned, x.Head
+		s.Messages, s.Bytes, s.InFlight, s.Enqueued, s.Acknowledged, s.Dropped = x.Messages, x.Bytes, x.InFlight, x.Stored, x.Acked, x.Dropped
+		s.Causes, s.Unreported, s.PinnedBytes, s.Head = x.Causes, x.Unreported, x.Pinned, x.Head
 		if i.Kept {
-			s.Kept, s.Links = true, x.Links
+			s.Queue, s.Consumers = true, x.Links
 		}
 		if x.SuspendCause != "" {
-			s.CutOff = &admin.CutOff{Cause: x.SuspendCause, Since: time.UnixMilli(x.SuspendedAt).UTC(), Missed: x.Skipped}
+			s.Overflowing = &admin.OverflowState{Cause: x.SuspendCause, Since: time.UnixMilli(x.SuspendedAt).UTC(), Dropped: x.Skipped}
 		}
 		addOutlook(&s, x)
 		if x.Messages > 0 {

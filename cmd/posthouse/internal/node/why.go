@@ -34,8 +34,8 @@ func (a *adminServer) why(r *http.Request) (any, error) {
 		return nil, err
 	}
 	s := subscriptionView(&page.Subscriptions[0])
-	d := admin.Diagnosis{Name: s.Name, Why: s.Why}
-	if s.Attached != "" {
+	d := admin.Diagnosis{Name: s.Name, Reasons: s.BlockedReasons}
+	if s.AttachedNode != "" {
 		d.Client = a.clientOf(r.Context(), &s)
 	}
 	d.Text = a.sayWhy(&s, d.Client)
@@ -43,9 +43,9 @@ func (a *adminServer) why(r *http.Request) (any, error) {
 }
 
 // sayWhy puts reasons into one line.
-func (a *adminServer) sayWhy(s *admin.Subscription, c *admin.Client) string {
+func (a *adminServer) sayWhy(s *admin.Subscription, c *admin.ClientInfo) string {
 	var texts []string
-	for _, w := range s.Why {
+	for _, w := range s.BlockedReasons {
 		texts = append(texts, w.Text)
 	}
 	switch {
@@ -136,19 +136,19 @@ func (a *adminServer) diagnoseAlone(ctx context.Context, ref meta.Ref, lost stri
 	if own := a.withoutLeader(ctx, shard); own != "" {
 		lost = own
 	}
-	return admin.Diagnosis{Name: name, Text: lost, Why: []admin.Why{{Reason: string(rpc.StallNoQuorum), Text: lost}}}, nil
+	return admin.Diagnosis{Name: name, Text: lost, Reasons: []admin.BlockedReason{{Reason: string(rpc.StallNoQuorum), Text: lost}}}, nil
 }
 
 // clientOf finds the connection that has a subscription's link; nil if that can't be had.
-func (a *adminServer) clientOf(ctx context.Context, s *admin.Subscription) *admin.Client {
-	question := pageQuestion{Selection: router.Selection{User: s.Owner, Address: s.Address}, Most: admin.MostAPage}
+func (a *adminServer) clientOf(ctx context.Context, s *admin.Subscription) *admin.ClientInfo {
+	question := pageQuestion{Selection: router.Selection{User: s.Owner, Address: s.Address}, Most: admin.MaxPageSize}
 	for {
 		var p page
-		if err := a.node.questions.ask(ctx, s.Attached, opLinks, question, &p); err != nil {
+		if err := a.node.questions.ask(ctx, s.AttachedNode, opLinks, question, &p); err != nil {
 			return nil
 		}
 		if i := slices.IndexFunc(p.Links, func(l admin.Link) bool { return l.Role == admin.Subscriber && l.Subscription == s.Name }); i >= 0 {
-			return a.client(ctx, s.Attached, &p.Links[i])
+			return a.client(ctx, s.AttachedNode, &p.Links[i])
 		}
 		if p.Next == nil {
 			return nil
@@ -157,7 +157,7 @@ func (a *adminServer) clientOf(ctx context.Context, s *admin.Subscription) *admi
 	}
 }
 
-func (a *adminServer) client(ctx context.Context, node string, l *admin.Link) *admin.Client {
+func (a *adminServer) client(ctx context.Context, node string, l *admin.Link) *admin.ClientInfo {
 	_, number, err := parseConnectionID(l.Connection)
 	if err != nil {
 		return nil
@@ -166,28 +166,28 @@ func (a *adminServer) client(ctx context.Context, node string, l *admin.Link) *a
 	if err := a.node.questions.ask(ctx, node, opConnection, connectionQuestion{Number: number}, &c); err != nil {
 		return nil
 	}
-	out := &admin.Client{Connection: c.ID, ContainerID: c.ContainerID, User: c.User, Remote: c.Remote}
+	out := &admin.ClientInfo{Connection: c.ID, ContainerID: c.ContainerID, User: c.User, Remote: c.Remote}
 	if l.Stalled != nil {
-		out.Stalled = l.Stalled.Why
+		out.Stalled = l.Stalled.Reason
 	}
 	return out
 }
 
 // whyView says reasons in words.
-func whyView(i *meta.Info) (list []admin.Why) {
+func whyView(i *meta.Info) (list []admin.BlockedReason) {
 	if i.Unkept {
 		text := fmt.Sprintf("the policy no longer keeps %q: nobody gets what is left until it does again (`posthouse policy`), or `posthouse subscription rm --now` removes it", i.Address)
-		list = append(list, admin.Why{Reason: string(rpc.StallNotQueue), Text: text})
+		list = append(list, admin.BlockedReason{Reason: string(rpc.StallNotQueue), Text: text})
 	}
 	if i.Stats == nil {
 		if i.ShardLost {
 			text := fmt.Sprintf("shard %d has no leader that a majority follows: %s", i.Shard, i.StatsError)
-			list = append(list, admin.Why{Reason: string(rpc.StallNoQuorum), Text: text})
+			list = append(list, admin.BlockedReason{Reason: string(rpc.StallNoQuorum), Text: text})
 		}
 		return list
 	}
 	for _, s := range i.Stats.Stalls {
-		w := admin.Why{Reason: string(s.Reason), Text: stallText(i, &s), Seq: s.Seq, Since: timeOf(s.Since)}
+		w := admin.BlockedReason{Reason: string(s.Reason), Text: stallText(i, &s), Seq: s.Seq, Since: timeOf(s.Since)}
 		if s.Until != rpc.UntilResumed {
 			w.Until = timeOf(s.Until)
 		}

@@ -71,12 +71,12 @@ func TestLeaderless(t *testing.T) {
 func TestWhyWithoutTheShardsLeader(t *testing.T) {
 	s := subscriptionView(&meta.Info{Name: "billing", State: "active", Shard: 2, StatsError: "no leader is known", ShardLost: true})
 	const want = "shard 2 has no leader that a majority follows: no leader is known"
-	if text := new(adminServer).sayWhy(&s, nil); len(s.Why) != 1 || s.Why[0].Reason != "no-majority" || s.Why[0].Text != want || text != want {
-		t.Errorf("%q, %+v", text, s.Why)
+	if text := new(adminServer).sayWhy(&s, nil); len(s.BlockedReasons) != 1 || s.BlockedReasons[0].Reason != "no-majority" || s.BlockedReasons[0].Text != want || text != want {
+		t.Errorf("%q, %+v", text, s.BlockedReasons)
 	}
 	s = subscriptionView(&meta.Info{Name: "billing", State: "active", Shard: 2, StatsError: "the shard has no cursor of it"})
-	if len(s.Why) != 0 {
-		t.Errorf("a shard that has answered: %+v", s.Why)
+	if len(s.BlockedReasons) != 0 {
+		t.Errorf("a shard that has answered: %+v", s.BlockedReasons)
 	}
 }
 
@@ -108,7 +108,7 @@ func TestWhyNoLongerKept(t *testing.T) {
 			var d admin.Diagnosis
 			n.call("GET", admin.PathSubscriptions+"/jobs/why", "", &d)
 			reasons = nil
-			for _, w := range d.Why {
+			for _, w := range d.Reasons {
 				reasons = append(reasons, w.Reason)
 			}
 		}
