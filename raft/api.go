@@ -69,6 +69,8 @@ type Report struct {
 	DiskLevel storage.SpaceLevel
 	Applied   uint64
 	LastIndex uint64 // of its log
+
+	FeatureLevel uint32 // see Node.SetFeatureLevel
 }
 
 // Status describes a group on this node, for people and metrics.

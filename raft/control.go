@@ -29,6 +29,7 @@ type status struct {
 	Free       int64
 	Total      int64
 	Level      storage.SpaceLevel
+	Features   uint32 // see Node.SetFeatureLevel
 	Groups     []groupStatus
 	Stalls     []Stall `json:",omitempty"` // see Node.ReportStalls
 	Refused    string  `json:",omitempty"` // to the one who asked: why it is not dealt with
@@ -197,7 +198,7 @@ func (n *Node) status() *status {
 	sp := n.space()
 	s := &status{
 		Self: n.self, Opening: n.opening, Names: n.names, Membership: n.record().Membership,
-		Free: sp.Free, Total: sp.Total, Level: sp.Level, Stalls: n.ownStalls(),
+		Free: sp.Free, Total: sp.Total, Level: sp.Level, Stalls: n.ownStalls(), Features: n.featureLevel.Load(),
 	}
 	for _, g := range n.allGroups() {
 		s.Groups = append(s.Groups, g.report())

@@ -331,6 +331,7 @@ func (g *Group) Reports() []Report {
 			r.DiskFree, r.DiskTotal, r.DiskLevel = sp.Free, sp.Total, sp.Level
 			r.Applied, _, _ = g.fsm.at()
 			r.LastIndex = g.log.Last()
+			r.FeatureLevel = g.node.featureLevel.Load()
 		} else {
 			g.node.report(g.id, &r)
 		}
@@ -355,6 +356,7 @@ func (n *Node) report(group uint32, r *Report) {
 	r.Clock = time.UnixMilli(p.last.Clock)
 	r.DiskFree, r.DiskTotal, r.DiskLevel = p.last.Free, p.last.Total, p.last.Level
 	r.Applied, r.LastIndex = gs.Applied, gs.Last
+	r.FeatureLevel = p.last.Features
 }
 
 // route decides on a connection for this group.

@@ -10,6 +10,7 @@ import (
 	"net"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/storage"
@@ -30,6 +31,8 @@ type Node struct {
 	control *streams       // control connections that are served here
 	formed  chan struct{}
 	wake    chan struct{} // capacity 1: look at the peers now
+
+	featureLevel atomic.Uint32 // see SetFeatureLevel
 
 	openMu    sync.Mutex // held while a group is opened, and to close
 	journalMu sync.Mutex // held while the journal is written
@@ -161,6 +164,10 @@ func (n *Node) Group(id uint32, sm StateMachine) (*Group, error) {
 
 // Name is this node's name.
 func (n *Node) Name() string { return nodeOf(n.self) }
+
+// SetFeatureLevel sets the feature level that this node advertises in Report.FeatureLevel. Package raft does not
+// interpret it. Call it before opening any group.
+func (n *Node) SetFeatureLevel(level uint32) { n.featureLevel.Store(level) }
 
 // Formed is closed when this node is part of a cluster: it has formed one with its peers, or joined theirs.
 func (n *Node) Formed() <-chan struct{} { return n.formed }

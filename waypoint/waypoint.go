@@ -14,6 +14,7 @@ import (
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/client"
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/meta"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -155,6 +156,7 @@ func (w *Waypoint) open() (err error) {
 		return fmt.Errorf("open the waypoint's side of the network: %w", err)
 	}
 	if cfg.Store != nil {
+		cfg.Raft.SetFeatureLevel(pb.FeatureLevel)
 		if err = w.openMeta(); err != nil {
 			return fmt.Errorf("open meta: %w", err)
 		}
@@ -191,7 +193,7 @@ func (w *Waypoint) openMeta() error {
 	if m.group, err = w.cfg.Raft.Group(rpc.MetaGroup, m.machine); err != nil {
 		return err
 	}
-	seed := meta.Seed{Policy: w.cfg.Policy, Shards: w.cfg.Shards, Feature: 1}
+	seed := meta.Seed{Policy: w.cfg.Policy, Shards: w.cfg.Shards}
 	l, err := meta.NewLeader(meta.Config{Machine: m.machine, Group: m.group, Hub: meta.OnHub(w.hub), Shards: meta.RemoteShards(w.hub), Seed: seed, TimeScale: w.cfg.TimeScale,
 		TestHook:         w.testHook(rpc.MetaGroup),
 		MaxSubscriptions: w.cfg.MaxSubscriptions, Events: w.cfg.Events, Undelete: w.cfg.Undelete, Pressed: func() bool { return diskPressure(m.group) > rpc.LevelOK }, Logger: log, Registerer: w.cfg.Registerer})

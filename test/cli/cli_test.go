@@ -215,11 +215,16 @@ func TestExitCodes(t *testing.T) {
 func TestClusterStatus(t *testing.T) {
 	c := shared.For(t)
 	for _, n := range c.Nodes {
-		wants(t, run(t, n, "cluster", "status"), "seen from node "+n.Name, "NODE", "GROUP", "meta", "shard 1", "shard 2", "shard 3")
+		wants(t, run(t, n, "cluster", "status"), "seen from node "+n.Name, "NODE", "FEATURE LEVEL", "GROUP", "meta", "shard 1", "shard 2", "shard 3")
 		var s admin.Cluster
 		decode(t, run(t, n, "cluster", "status", "--output", "json"), &s)
 		if len(s.Nodes) != 3 || len(s.Groups) != 4 {
 			t.Errorf("node %s shows %d nodes and %d groups", n.Name, len(s.Nodes), len(s.Groups))
+		}
+		for _, m := range s.Nodes {
+			if m.Live && m.FeatureLevel == 0 {
+				t.Errorf("node %s shows no feature level for live node %s", n.Name, m.Name)
+			}
 		}
 		wants(t, run(t, n, "top", "--once"), "seen from node "+n.Name, "meta", "shard 3", "SUBSCRIPTION", "STALLED")
 	}

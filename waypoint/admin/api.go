@@ -56,6 +56,8 @@ type Member struct {
 	FreeDisk    int64  `json:"freeDisk"`
 	Disk        string `json:"disk,omitempty"` // ok, warn (publishers are told), low (they have less credit) or full (durable publishes are refused)
 	LeaderCount int    `json:"leads"`          // groups that it leads
+	// FeatureLevel is the newest format of commands and records that the node understands. It is omitted unless Live.
+	FeatureLevel uint32 `json:"featureLevel,omitempty"`
 }
 
 // Group is a Raft group: `meta` or a shard.

@@ -119,7 +119,6 @@ type Info struct {
 type Status struct {
 	Term             uint64         `json:"term"`
 	Epoch            uint64         `json:"epoch"`
-	Feature          uint32         `json:"feature"`
 	Captures         int            `json:"captures"`
 	Subscriptions    map[string]int `json:"subscriptions"` // by state
 	Waiting          int            `json:"waiting"`       // for routers to confirm an epoch, or for their leases to run out

@@ -147,7 +147,7 @@ func (o *seed) apply(a *application) Outcome {
 	if a.header.seeded || err != nil {
 		return Outcome{Fit: Late}
 	}
-	a.header.seeded, a.header.feature = true, o.feature
+	a.header.seeded = true
 	a.slots, a.slotsChanged = o.slots, true
 	a.setPolicy(policy, o.policy)
 	return Outcome{}
@@ -170,12 +170,4 @@ func (o *setPolicy) apply(a *application) Outcome {
 func (a *application) setPolicy(policy *rpc.Policy, raw []byte) {
 	a.policy, a.rawJSON, a.policyChanged, a.policyAt = policy, raw, true, a.index
 	a.newEpoch()
-}
-
-func (o *setFeature) apply(a *application) Outcome {
-	if o.level < a.header.feature {
-		return Outcome{Fit: Late}
-	}
-	a.header.feature, a.headerChanged = o.level, true
-	return Outcome{}
 }

@@ -26,7 +26,6 @@ type opKind uint8
 const (
 	kindSeed       opKind = 1
 	kindPolicy     opKind = 2
-	kindFeature    opKind = 3
 	kindRegister   opKind = 8
 	kindLost       opKind = 9
 	kindForget     opKind = 10
@@ -70,16 +69,14 @@ type op interface {
 type (
 	// seed is the first of all: policy and slots of a new cluster.
 	seed struct {
-		policy  []byte // peer.Policy as JSON
-		slots   Slots
-		feature uint32
+		policy []byte // peer.Policy as JSON
+		slots  Slots
 	}
 	setPolicy struct {
 		policy []byte
 		based  bool   // only in place of the policy of a version (kindPolicyFrom)
 		base   string // that version
 	}
-	setFeature struct{ level uint32 }
 
 	register struct{ holder Holder }
 	lost     struct{ holder Holder }
@@ -151,8 +148,6 @@ func newOp(k opKind) op {
 		return new(seed)
 	case kindPolicy:
 		return new(setPolicy)
-	case kindFeature:
-		return new(setFeature)
 	case kindRegister:
 		return new(register)
 	case kindLost:

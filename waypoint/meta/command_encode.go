@@ -7,7 +7,6 @@ import (
 )
 
 func (*seed) kind() opKind       { return kindSeed }
-func (*setFeature) kind() opKind { return kindFeature }
 func (*register) kind() opKind   { return kindRegister }
 func (*lost) kind() opKind       { return kindLost }
 func (*forget) kind() opKind     { return kindForget }
@@ -58,13 +57,11 @@ func (o *attach) kind() opKind {
 
 func (o *seed) append(b []byte) []byte {
 	b = AppendText(b, o.policy)
-	b = appendUint(b, uint64(o.feature))
 	return o.slots.append(b)
 }
 
 func (o *seed) read(f *Fields) {
 	o.policy = bytes.Clone(f.Bytes())
-	o.feature = f.Uint32()
 	slots, err := parseSlots(f.Rest())
 	if err != nil {
 		f.Fail(err)
@@ -85,9 +82,6 @@ func (o *setPolicy) read(f *Fields) {
 	}
 	o.policy = bytes.Clone(f.Rest())
 }
-
-func (o *setFeature) append(b []byte) []byte { return appendUint(b, uint64(o.level)) }
-func (o *setFeature) read(f *Fields)         { o.level = f.Uint32() }
 
 func (o *register) append(b []byte) []byte { return appendHolder(b, o.holder) }
 func (o *register) read(f *Fields)         { o.holder = readHolder(f) }

@@ -15,8 +15,8 @@ var (
 	laterLimits  = rpc.Limits{MaxMessages: 1, MaxDeliveries: 5, AckTimeoutMS: rpc.Unlimited, ExpiresAfterMS: 7}
 	someHolder   = Holder{"router", 1 << 40}
 	allOps       = []op{
-		&seed{policy: []byte("{}"), slots: Spread(7), feature: 3},
-		&setPolicy{policy: []byte("{}")}, &setFeature{9},
+		&seed{policy: []byte("{}"), slots: Spread(7)},
+		&setPolicy{policy: []byte("{}")},
 		&register{someHolder}, &lost{someHolder}, &forget{someHolder},
 		&isolated{holder: someHolder, period: 3, counts: []rpc.AddressCount{{Address: "a", Messages: 1}, {Address: "b", Messages: 1 << 50}}, other: 4, epoch: 5, incomplete: true},
 		&heard{1 << 40, rpc.PartitionLoss{AtMost: 2, Unknown: 3}},
@@ -113,7 +113,7 @@ func FuzzRecords(f *testing.F) {
 		Retiring: true, CreatedBy: "link", Replaces: 7, Reason: "why", Gaps: []IsolatedGap{{someHolder, true, 3}, {Holder{"x", 1}, false, 0}}, Heard: rpc.PartitionLoss{AtMost: 3, Unknown: 1}, Deletion: Deletion{1, 1 << 50}}
 	r := &Router{Name: "r", Boot: 1, Registered: 2, Lost: 3, Seen: 4, Periods: 5, Messages: 6}
 	c := &Capture{Address: "a", Count: 1, Appeared: 2}
-	h := header{seeded: true, feature: 1, epoch: 2, isolated: 3, reports: 4}
+	h := header{seeded: true, epoch: 2, isolated: 3, reports: 4}
 	slots := Spread(3)
 	for i, b := range [][]byte{s.append(nil), r.append(nil), c.append(nil), h.append(nil), slots.append(nil), appendPolicy(nil, []byte("{}"))} {
 		f.Add(byte(i), b)

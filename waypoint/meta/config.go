@@ -97,9 +97,8 @@ type Unsafe struct {
 
 // Seed is what a new cluster begins with.
 type Seed struct {
-	Policy  rpc.Policy
-	Shards  uint32 // groups 1 to Shards hold messages
-	Feature uint32 // feature level
+	Policy rpc.Policy
+	Shards uint32 // groups 1 to Shards hold messages
 }
 
 func (c Config) withDefaults() Config {

@@ -888,7 +888,7 @@ func TestAnotherConfigurationIsSaidLoudly(t *testing.T) {
 		}
 	}
 	inCluster(t, 0, config, func(t *testing.T, c *cluster) {
-		c.until("it is seeded", func() bool { _, seeded := c.machine().Feature(); return seeded })
+		c.until("it is seeded", func() bool { return c.machine().isSeeded() })
 		synctest.Wait()
 		mu.Lock()
 		defer mu.Unlock()

@@ -45,7 +45,7 @@ func newLog(t testing.TB) *testLog {
 	m := NewMachine(MachineConfig{State: state, Fatal: func(msg string, err error) { t.Fatalf("fatal: %s: %v", msg, err) }})
 	l := &testLog{t: t, m: m, state: state, time: 1_000_000}
 	policy := rpc.Policy{}
-	l.one(&seed{policy: policyJSON(&policy), slots: Spread(3), feature: 1})
+	l.one(&seed{policy: policyJSON(&policy), slots: Spread(3)})
 	return l
 }
 
@@ -608,8 +608,8 @@ func TestLimitsAreSentUntilTheShardHasThem(t *testing.T) {
 
 func TestSeedAndPolicy(t *testing.T) {
 	l := newLog(t)
-	if level, seeded := l.m.Feature(); level != 1 || !seeded {
-		t.Errorf("%d %v", level, seeded)
+	if !l.m.isSeeded() {
+		t.Error("the machine is not seeded")
 	}
 	raw := policyJSON(&rpc.Policy{Default: rpc.AddressPolicy{AllowReject: true}})
 	l.want(&seed{policy: raw, slots: Spread(5)}, Late)
@@ -630,8 +630,6 @@ func TestSeedAndPolicy(t *testing.T) {
 		t.Error("the same policy is a new epoch")
 	}
 	l.want(&setPolicy{policy: []byte(`{"default":{"isolated":"perhaps"}}`)}, Missing)
-	l.want(&setFeature{3}, Done)
-	l.want(&setFeature{2}, Late)
 }
 
 func TestRestoreIsWhatWasWritten(t *testing.T) {

@@ -364,7 +364,6 @@ func (r *reign) info(s *Subscription) Info {
 func (r *reign) status() Status {
 	now := time.Now()
 	st := Status{Term: r.term, Epoch: r.m.Epoch(), Captures: r.m.captureCount(), Subscriptions: map[string]int{}, Waiting: len(r.waits)}
-	st.Feature, _ = r.m.Feature()
 	st.IsolatedMessages, st.IsolatedReports = r.m.Isolated()
 	for state, n := range r.m.Counts() {
 		st.Subscriptions[state.String()] = n

@@ -98,11 +98,11 @@ func (m *Machine) Epoch() uint64 {
 	return m.header.epoch
 }
 
-// Feature is the cluster's feature level: what all nodes understand. Seeded says whether there is a cluster at all.
-func (m *Machine) Feature() (level uint32, seeded bool) {
+// isSeeded reports whether the cluster has been initialized.
+func (m *Machine) isSeeded() bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return m.header.feature, m.header.seeded
+	return m.header.seeded
 }
 
 // Policy is the policy in force, and the same as JSON. Neither may be changed.

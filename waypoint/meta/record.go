@@ -270,7 +270,6 @@ func parseCapture(address string, b []byte) (*Capture, error) {
 // header is what there is one of.
 type header struct {
 	seeded   bool
-	feature  uint32 // the cluster's feature level
 	epoch    uint64 // index of the last entry that changed captures or policy
 	isolated uint64 // messages that routers have reported to have let through while they were cut off, ever
 	reports  uint64 // how many such reports there were
@@ -279,7 +278,6 @@ type header struct {
 func (h *header) append(b []byte) []byte {
 	b = appendVersion(b)
 	b = appendBool(b, h.seeded)
-	b = appendUint(b, uint64(h.feature))
 	b = appendUint(b, h.epoch)
 	b = appendUint(b, h.isolated)
 	return appendUint(b, h.reports)
@@ -287,7 +285,7 @@ func (h *header) append(b []byte) []byte {
 
 func parseHeader(b []byte) (header, error) {
 	f := openRecord(b)
-	h := header{seeded: f.Byte() != 0, feature: f.Uint32(), epoch: f.Uint(), isolated: f.Uint(), reports: f.Uint()}
+	h := header{seeded: f.Byte() != 0, epoch: f.Uint(), isolated: f.Uint(), reports: f.Uint()}
 	return h, f.Done()
 }
 

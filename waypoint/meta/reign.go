@@ -124,12 +124,12 @@ func (r *reign) run() {
 
 // start seeds a new cluster, and then lets agents and requests in.
 func (r *reign) start() {
-	if _, seeded := r.m.Feature(); seeded {
+	if r.m.isSeeded() {
 		r.serve()
 		return
 	}
 	mine := policyJSON(&r.cfg.Seed.Policy)
-	r.do(&seed{policy: mine, slots: Spread(r.cfg.Seed.Shards), feature: r.cfg.Seed.Feature}, func(Outcome) { r.serve() })
+	r.do(&seed{policy: mine, slots: Spread(r.cfg.Seed.Shards)}, func(Outcome) { r.serve() })
 }
 
 func (r *reign) serve() {

@@ -49,7 +49,7 @@ func openReplica(t *testing.T, fs *storagetest.FS) *replica {
 		t.Fatal(err)
 	}
 	r.meta = Client{r.hub}
-	l, err := NewLeader(Config{Machine: r.machine, Group: group, Hub: OnHub(r.hub), Shards: someShards{}, Seed: Seed{Shards: 3, Feature: 1}})
+	l, err := NewLeader(Config{Machine: r.machine, Group: group, Hub: OnHub(r.hub), Shards: someShards{}, Seed: Seed{Shards: 3}})
 	if err != nil {
 		t.Fatal(err)
 	}

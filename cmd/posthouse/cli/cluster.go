@@ -46,13 +46,17 @@ func newCluster(c *common) *cobra.Command {
 
 func printCluster(w io.Writer, s *admin.Cluster) error {
 	fmt.Fprintf(w, "cluster %s, seen from node %s\n\n", s.ID, s.Node)
-	t := newTable(w, "NODE", "ROUTER", "REPLICAS", "LEADS", "DISK", "FREE")
+	t := newTable(w, "NODE", "ROUTER", "REPLICAS", "LEADS", "DISK", "FREE", "FEATURE LEVEL")
 	for _, n := range s.Nodes {
 		disk := ""
 		if n.FreeDisk > 0 {
 			disk = config.FormatSize(n.FreeDisk)
 		}
-		t.row(n.Name, upDown(n.Connected), upDown(n.Live), n.LeaderCount, n.Disk, disk)
+		level := ""
+		if n.FeatureLevel > 0 {
+			level = fmt.Sprint(n.FeatureLevel)
+		}
+		t.row(n.Name, upDown(n.Connected), upDown(n.Live), n.LeaderCount, n.Disk, disk, level)
 	}
 	if err := t.flush(); err != nil {
 		return err

@@ -408,7 +408,7 @@ func (n *Node) clusterView() admin.Cluster {
 		report, live := liveReport(groups, m.Name)
 		member := admin.Member{Name: m.Name, Raft: m.Raft, Router: m.Router, Connected: connected[m.Name] || m.Name == n.cfg.Node, Live: live, FreeDisk: report.DiskFree}
 		if live {
-			member.Disk = report.DiskLevel.String()
+			member.Disk, member.FeatureLevel = report.DiskLevel.String(), report.FeatureLevel
 		}
 		for _, g := range c.Groups {
 			if g.Leader == m.Name {
