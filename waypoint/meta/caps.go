@@ -5,8 +5,50 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// The caps of a user (peer.UserCaps) hold however many of its subscriptions are made or changed at the same time: what is on its way is promised,
-// and counts. Where only that may leave too little, a request waits until it is known what became of it.
+// quotaLedger enforces the cluster's limits on subscriptions and selectors, and the caps on each user's subscriptions.
+//
+// The limits must hold under concurrent requests, so an operation reserves its share until it has been applied. If a
+// request fails only because of reservations, it waits until those operations have been applied and is then decided again.
+type quotaLedger struct {
+	*env
+	reserved    map[string]*promises // by owner
+	creating    map[*create]struct{} // creations that have not been applied yet
+	slotWaiters []func()             // creations that wait for those in creating
+}
+
+func newQuotaLedger(e *env) *quotaLedger {
+	return &quotaLedger{env: e, reserved: map[string]*promises{}, creating: map[*create]struct{}{}}
+}
+
+// reserveCreation reserves a slot and the owner's quota for a new subscription. When the operation has been applied, the
+// caller must call creationApplied at once, and release after it has handled the outcome.
+func (ql *quotaLedger) reserveCreation(c *create) (release func()) {
+	ql.creating[c] = struct{}{}
+	releaseQuota := ql.reserve(c.identity.Owner, 1, c.limits.MaxBytes)
+	return func() {
+		releaseQuota()
+		ql.wakeSlotWaiters()
+	}
+}
+
+// creationApplied stops counting a creation as pending, because the state now counts it.
+func (ql *quotaLedger) creationApplied(c *create) { delete(ql.creating, c) }
+
+// hasFreeSlot reports whether one more subscription fits into the cluster even if all pending creations succeed.
+func (ql *quotaLedger) hasFreeSlot() bool {
+	return ql.machine.count()+len(ql.creating) < ql.cfg.MaxSubscriptions
+}
+
+// admitLimits returns the wanted limits, reduced to the owner's quota. If the result depends on pending reservations, it
+// returns false and calls retry later.
+func (ql *quotaLedger) admitLimits(q *request, s *Subscription, wanted rpc.Limits, retry func()) (rpc.Limits, bool) {
+	limits := ql.capLimits(s, wanted)
+	if pending := ql.reserved[s.Identity.Owner]; pending != nil && limits != wanted {
+		pending.wait(q, retry)
+		return limits, false
+	}
+	return limits, true
+}
 
 // promises are what a user's operations on their way may take.
 type promises struct {
@@ -16,14 +58,14 @@ type promises struct {
 }
 
 // pledge counts what an operation may take until the function that it returns is called.
-func (r *reign) pledge(owner string, subs, bytes uint64) (over func()) {
+func (ql *quotaLedger) reserve(owner string, subs, bytes uint64) (over func()) {
 	if subs == 0 && bytes == 0 {
 		return func() {}
 	}
-	p := r.promised[owner]
+	p := ql.reserved[owner]
 	if p == nil {
 		p = &promises{}
-		r.promised[owner] = p
+		ql.reserved[owner] = p
 	}
 	p.n++
 	p.subs += subs
@@ -35,7 +77,7 @@ func (r *reign) pledge(owner string, subs, bytes uint64) (over func()) {
 		if p.n > 0 {
 			return
 		}
-		delete(r.promised, owner)
+		delete(ql.reserved, owner)
 		for _, again := range p.waiting {
 			again()
 		}
@@ -55,16 +97,16 @@ const leastBytes = 1 << 20
 
 // cutNew cuts a new subscription down to what its user's caps leave, or refuses it: if it is strict, also where it would only be cut. replaces is the one
 // that ends when it begins. It has again called, and returns false, if that can't be said yet.
-func (r *reign) cutNew(q *request, c *create, strict bool, again func()) bool {
-	policy, _ := r.m.Policy()
+func (ql *quotaLedger) admitNew(q *request, c *create, strict bool, again func()) bool {
+	policy, _ := ql.machine.Policy()
 	owner := c.identity.Owner
 	caps := policy.CapsOf(owner)
-	used, has := r.m.usageOf(owner), uint64(0)
-	if old := r.m.sub(c.replaces); old != nil && !old.State.ended() {
+	used, has := ql.machine.usageOf(owner), uint64(0)
+	if old := ql.machine.sub(c.replaces); old != nil && !old.State.ended() {
 		used.subs--
 		has = old.Limits.MaxBytes
 	}
-	promised := r.promised[owner]
+	promised := ql.reserved[owner]
 	if promised != nil {
 		used = used.with(promised.usage)
 	}
@@ -74,30 +116,30 @@ func (r *reign) cutNew(q *request, c *create, strict bool, again func()) bool {
 	case caps.MaxSubscriptions != rpc.Unlimited && used.subs >= caps.MaxSubscriptions:
 		err = refusal(amqp.ErrCondResourceLimitExceeded, "the user %q may have %d durable subscriptions (max-subscriptions of users in the policy), and has them", owner, caps.MaxSubscriptions)
 	case gets < c.limits.MaxBytes && (strict || gets < leastBytes):
-		err = r.noBytes(owner, caps, gets)
+		err = ql.errUserBytes(owner, caps, gets)
 	}
 	switch {
 	case promised != nil && (err != nil || gets < c.limits.MaxBytes):
 		promised.wait(q, again)
 		return false
 	case err != nil:
-		r.refuse(q, err)
+		q.fail(err)
 		return false
 	}
 	c.limits.MaxBytes = gets
 	return true
 }
 
-func (r *reign) noBytes(owner string, caps rpc.UserCaps, left uint64) *rpc.Error {
+func (ql *quotaLedger) errUserBytes(owner string, caps rpc.UserCaps, left uint64) *rpc.Error {
 	return refusal(amqp.ErrCondResourceLimitExceeded, "all backlogs of the user %q may have %d bytes together (max-bytes of users in the policy), of which %d are left for this one",
 		owner, caps.MaxBytes, left)
 }
 
 // cutTo cuts other limits for a subscription down to what its user's caps leave now.
-func (r *reign) cutTo(s *Subscription, limits rpc.Limits) rpc.Limits {
-	policy, _ := r.m.Policy()
-	used := r.m.usageOf(s.Identity.Owner)
-	if p := r.promised[s.Identity.Owner]; p != nil {
+func (ql *quotaLedger) capLimits(s *Subscription, limits rpc.Limits) rpc.Limits {
+	policy, _ := ql.machine.Policy()
+	used := ql.machine.usageOf(s.Identity.Owner)
+	if p := ql.reserved[s.Identity.Owner]; p != nil {
 		used = used.with(p.usage)
 	}
 	limits.MaxBytes = used.grant(policy.CapsOf(s.Identity.Owner), s.Limits.MaxBytes, limits.MaxBytes)
@@ -105,13 +147,13 @@ func (r *reign) cutTo(s *Subscription, limits rpc.Limits) rpc.Limits {
 }
 
 // noRoom finds those deleted subscriptions that their users' caps leave no room for, the first ones first: who is there goes before who could come back.
-func (r *reign) noRoom(deleted []*Subscription) map[uint64]bool {
-	policy, _ := r.m.Policy()
+func (ql *quotaLedger) overQuota(deleted []*Subscription) map[uint64]bool {
+	policy, _ := ql.machine.Policy()
 	with := map[string]usage{}
 	for _, s := range deleted {
 		u, found := with[s.Identity.Owner]
 		if !found {
-			u = r.m.usageOf(s.Identity.Owner)
+			u = ql.machine.usageOf(s.Identity.Owner)
 		}
 		u.add(s.Limits.MaxBytes)
 		with[s.Identity.Owner] = u
@@ -128,26 +170,21 @@ func (r *reign) noRoom(deleted []*Subscription) map[uint64]bool {
 }
 
 // changeable tells whether other limits for a subscription can be decided now, and what they come to. If not it has again called later.
-func (r *reign) changeable(q *request, s *Subscription, wanted rpc.Limits, again func()) (limits rpc.Limits, ok bool) {
-	if _, is := r.changing[s.ID]; is {
-		r.park(s.ID, q, again)
+func (lc *lifecycle) planLimits(q *request, s *Subscription, wanted rpc.Limits, again func()) (limits rpc.Limits, ok bool) {
+	if _, is := lc.changing[s.ID]; is {
+		lc.park(s.ID, q, again)
 		return limits, false
 	}
-	limits = r.cutTo(s, wanted)
-	if p := r.promised[s.Identity.Owner]; p != nil && limits != wanted {
-		p.wait(q, again)
-		return limits, false
-	}
-	return limits, true
+	return lc.quotas.admitLimits(q, s, wanted, again)
 }
 
 // change commits other limits for a subscription, one after the other: each counts from those before. The next step waits for it.
-func (r *reign) change(s *Subscription, limits rpc.Limits, o op, done func(Outcome)) {
-	r.changing[s.ID] = struct{}{}
-	over := r.pledge(s.Identity.Owner, 0, limits.MaxBytes-min(limits.MaxBytes, s.Limits.MaxBytes))
-	r.do(o, func(out Outcome) {
-		delete(r.changing, s.ID)
-		r.advance(s.ID)
+func (lc *lifecycle) changeLimits(s *Subscription, limits rpc.Limits, o op, done func(Outcome)) {
+	lc.changing[s.ID] = struct{}{}
+	over := lc.quotas.reserve(s.Identity.Owner, 0, limits.MaxBytes-min(limits.MaxBytes, s.Limits.MaxBytes))
+	lc.proposer.add(o, func(out Outcome) {
+		delete(lc.changing, s.ID)
+		lc.advance(s.ID)
 		done(out)
 		over()
 	})

@@ -113,9 +113,6 @@ func (c Config) withDefaults() Config {
 	if c.Pressed == nil {
 		c.Pressed = func() bool { return false }
 	}
-	if c.TestHook == nil {
-		c.TestHook = func(string) {}
-	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}

@@ -8,6 +8,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
+// shardCaller sends cursor operations to the shard leaders. It batches them per shard and retries until they succeed.
+type shardCaller struct {
+	*env
+	queues map[uint32]*errands
+}
+
+func newShardCaller(e *env) *shardCaller { return &shardCaller{env: e, queues: map[uint32]*errands{}} }
+
 // errands gathers what one shard is to do. One call is under way at a time, with everything that had come up before it: so
 // the shard commits many cursors in one entry. But for limits: a change of policy may change all of them, and each may have a backlog cut down,
 // so there are few in one call, and nothing else waits for them.
@@ -38,13 +46,14 @@ const (
 	errandFor     = 10 * time.Second
 )
 
-func (r *reign) errandsOf(shard uint32) *errands {
-	e := r.errands[shard]
-	if e == nil {
-		e = &errands{shard: shard}
-		r.errands[shard] = e
+// add queues an operation for a shard.
+func (sc *shardCaller) add(shard uint32, op errand) {
+	queue := sc.queues[shard]
+	if queue == nil {
+		queue = &errands{shard: shard}
+		sc.queues[shard] = queue
 	}
-	return e
+	queue.add(op)
 }
 
 func (e *errands) add(list ...errand) {
@@ -91,19 +100,22 @@ func (x *errand) bytes() int {
 	return 256 + len(x.start.Address) + len(x.start.Selector) + len(x.start.Owner) + len(x.start.Name)
 }
 
-// runErrands calls the shards that have something to do, and says nothing of when: whoever is refused asks again by a timer of
-// its own.
-func (r *reign) runErrands() {
-	now := time.Now()
-	for _, e := range r.errands {
-		if e.flying || len(e.queue)+len(e.limits) == 0 || now.Before(e.notTill) {
-			continue
+// flush starts a call to every shard that has operations queued and no call in flight. It returns the time of the next
+// retry, or zero.
+func (sc *shardCaller) flush(now time.Time) (next time.Time) {
+	for _, queue := range sc.queues {
+		switch {
+		case queue.flying || len(queue.queue)+len(queue.limits) == 0:
+		case now.Before(queue.notTill):
+			next = earlier(next, queue.notTill)
+		default:
+			sc.call(queue)
 		}
-		r.runErrand(e)
 	}
+	return next
 }
 
-func (r *reign) runErrand(e *errands) {
+func (sc *shardCaller) call(e *errands) {
 	var c rpc.UpdateCursorsRequest
 	batch := e.take()
 	for i := range batch {
@@ -121,25 +133,24 @@ func (r *reign) runErrand(e *errands) {
 		}
 	}
 	e.flying = true
-	r.wg.Go(func() {
-		ctx, cancel := context.WithTimeout(r.ctx, errandFor)
+	sc.loop.Go(func() {
+		ctx, cancel := context.WithTimeout(sc.loop.Context(), errandFor)
 		defer cancel()
-		refused, err := r.cfg.Shards.Change(ctx, e.shard, c)
-		r.post(func() { r.ran(e, batch, refused, err) })
+		refused, err := sc.cfg.Shards.Change(ctx, e.shard, c)
+		sc.loop.Post(func() { sc.callDone(e, batch, refused, err) })
 	})
 }
 
-func (r *reign) ran(e *errands, batch []errand, refused []rpc.CursorRefusal, err error) {
+func (sc *shardCaller) callDone(e *errands, batch []errand, refused []rpc.CursorRefusal, err error) {
 	e.flying = false
 	if err != nil {
 		if e.fails == 0 {
-			r.log.Warn("a shard can't be reached for changes of subscriptions; trying on", "shard", e.shard, "error", err)
+			sc.log.Warn("a shard can't be reached for changes of subscriptions; trying on", "shard", e.shard, "error", err)
 		}
 		wait := min(time.Second, 50*time.Millisecond<<min(e.fails, 5))
 		e.fails++
 		e.add(batch...) // a subscription has one at a time, so their order means nothing
 		e.notTill = time.Now().Add(wait)
-		r.later(wait)
 		return
 	}
 	e.fails = 0
@@ -150,15 +161,4 @@ func (r *reign) ran(e *errands, batch []errand, refused []rpc.CursorRefusal, err
 	for _, x := range batch {
 		x.done(refusals[x.sub()])
 	}
-}
-
-// later has the reign look around after a while.
-func (r *reign) later(wait time.Duration) {
-	r.wg.Go(func() {
-		select {
-		case <-r.ctx.Done():
-		case <-time.After(wait):
-			r.post(func() {})
-		}
-	})
 }

@@ -2,56 +2,66 @@ package meta
 
 import "github.com/posthouse/posthouse/waypoint/rpc"
 
+// eventReporter emits an event when a subscription is created, restored or removed.
+type eventReporter struct {
+	*env
+	reported map[uint64]bool // by subscription: true if it was last reported as active, false if as removed
+}
+
+func newEventReporter(e *env) *eventReporter {
+	return &eventReporter{env: e, reported: map[uint64]bool{}}
+}
+
 // tellChange tells operators of subscriptions that have come or gone with an operation of this leader's. What another one had committed
 // and not told is not told.
-func (r *reign) tellChange(o op, out Outcome) {
+func (er *eventReporter) opApplied(o op, out Outcome) {
 	if out.Fit != Done {
 		return
 	}
 	switch o := o.(type) {
 	case *activate:
-		r.tellActive(o.id, rpc.EventCreated)
+		er.reportActive(o.id, rpc.EventCreated)
 	case *replace:
-		r.tellActive(o.id, rpc.EventCreated)
+		er.reportActive(o.id, rpc.EventCreated)
 	case *unshelve:
-		r.tellActive(o.id, rpc.EventRestored)
+		er.reportActive(o.id, rpc.EventRestored)
 	case *remove:
-		r.tellEnded(o.id)
+		er.reportRemoved(o.id)
 	case *shelve:
-		r.tellEnded(o.id)
+		er.reportRemoved(o.id)
 	case *expire:
-		r.tellEnded(o.id)
+		er.reportRemoved(o.id)
 	case *deleteSub:
-		delete(r.there, o.id)
+		delete(er.reported, o.id)
 	}
 }
 
-func (r *reign) tellActive(id uint64, kind rpc.EventKind) {
-	s := r.m.sub(id)
-	if there, told := r.there[id]; s == nil || s.State != Active || told && there {
+func (er *eventReporter) reportActive(id uint64, kind rpc.EventKind) {
+	s := er.machine.sub(id)
+	if there, told := er.reported[id]; s == nil || s.State != Active || told && there {
 		return // it was done before
 	}
-	r.there[id] = true
-	e := r.event(kind, s)
+	er.reported[id] = true
+	e := er.event(kind, s)
 	e.By = s.CreatedBy
-	r.cfg.Events(e)
+	er.cfg.Events(e)
 	if kind == rpc.EventCreated && s.Replaces != 0 {
-		r.tellEnded(s.Replaces)
+		er.reportRemoved(s.Replaces)
 	}
 }
 
-func (r *reign) tellEnded(id uint64) {
-	s := r.m.sub(id)
-	if there, told := r.there[id]; s == nil || !s.State.ended() || s.Activated == 0 || told && !there {
+func (er *eventReporter) reportRemoved(id uint64) {
+	s := er.machine.sub(id)
+	if there, told := er.reported[id]; s == nil || !s.State.ended() || s.Activated == 0 || told && !there {
 		return
 	}
-	r.there[id] = false
-	e := r.event(rpc.EventRemoved, s)
-	e.Reason, e.Until = s.Reason, s.Deletion.wall(r.cfg.Group.Timeline()).Until
-	r.cfg.Events(e)
+	er.reported[id] = false
+	e := er.event(rpc.EventRemoved, s)
+	e.Reason, e.Until = s.Reason, s.Deletion.wall(er.cfg.Group.Timeline()).Until
+	er.cfg.Events(e)
 }
 
-func (r *reign) event(kind rpc.EventKind, s *Subscription) rpc.Event {
-	now := r.cfg.Group.Timeline().Wall(r.cfg.Group.Now())
-	return rpc.Event{Time: now, Kind: kind, Sub: s.ID, Name: s.Name(), Owner: s.Identity.Owner, Address: s.Address, Shard: r.m.shard(s.Address)}
+func (er *eventReporter) event(kind rpc.EventKind, s *Subscription) rpc.Event {
+	now := er.cfg.Group.Timeline().Wall(er.cfg.Group.Now())
+	return rpc.Event{Time: now, Kind: kind, Sub: s.ID, Name: s.Name(), Owner: s.Identity.Owner, Address: s.Address, Shard: er.machine.shard(s.Address)}
 }

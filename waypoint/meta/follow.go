@@ -9,8 +9,12 @@ import (
 // following is the leader's look at the limits of all subscriptions after the policy has changed, and when it begins: what the policy gives
 // for what was asked for, and what is in force. That is all there is to know, so a new leader finishes what another had begun. What is made or
 // changed meanwhile is looked at when it takes its next step (advance).
-type following struct {
-	behind  []uint64 // not looked at yet
+type policySweep struct {
+	*env
+	quotas    *quotaLedger
+	lifecycle *lifecycle
+
+	pending []uint64 // not looked at yet
 	changed int
 }
 
@@ -22,37 +26,37 @@ const (
 )
 
 // followPolicy begins to look.
-func (r *reign) followPolicy() { r.behind = r.m.ids() }
+func (ps *policySweep) restart() { ps.pending = ps.machine.ids() }
 
 // lookBehind goes on with it. It says when it wants to be called again at the latest, if nothing happens before.
-func (r *reign) lookBehind(now time.Time) (next time.Time) {
-	if len(r.behind) == 0 {
+func (ps *policySweep) step(now time.Time) (next time.Time) {
+	if len(ps.pending) == 0 {
 		return time.Time{}
 	}
 	n := 0
-	for ; n < min(followAtOnce, len(r.behind)) && len(r.queue) < followQueue; n++ {
-		if s := r.m.sub(r.behind[n]); s != nil && s.State == Active && r.allowed(s) != s.Limits {
-			r.changed++
-			r.advance(s.ID)
+	for ; n < min(followAtOnce, len(ps.pending)) && ps.proposer.backlog() < followQueue; n++ {
+		if s := ps.machine.sub(ps.pending[n]); s != nil && s.State == Active && ps.quotas.allowedLimits(s) != s.Limits {
+			ps.changed++
+			ps.lifecycle.advance(s.ID)
 		}
 	}
-	r.behind = r.behind[n:]
+	ps.pending = ps.pending[n:]
 	switch {
-	case len(r.queue) >= followQueue:
+	case ps.proposer.backlog() >= followQueue:
 		return time.Time{} // when the command is applied that is on its way
-	case len(r.behind) > 0:
+	case len(ps.pending) > 0:
 		return now
 	}
-	if r.changed > 0 {
-		r.log.Info("limits of subscriptions follow the policy", "changed", r.changed)
+	if ps.changed > 0 {
+		ps.log.Info("limits of subscriptions follow the policy", "changed", ps.changed)
 	}
-	r.behind, r.changed = nil, 0
+	ps.pending, ps.changed = nil, 0
 	return time.Time{}
 }
 
 // allowed is what the policy gives a subscription for what was asked for, beside what its user has else.
-func (r *reign) allowed(s *Subscription) rpc.Limits {
-	policy, _ := r.m.Policy()
+func (ql *quotaLedger) allowedLimits(s *Subscription) rpc.Limits {
+	policy, _ := ql.machine.Policy()
 	limits, _ := resolveFor(policy, s.Address, s.requested(), s.policyQueue())
-	return r.cutTo(s, limits)
+	return ql.capLimits(s, limits)
 }

@@ -9,11 +9,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// A kept address (peer.AddressPolicy.Kept) is a subscription like any other, which the operator owns and all receivers on the address share. It is made when a
-// router asks for it, because somebody publishes to the address or receives from it for the first time.
-
-// An auto-created queue is the same subscription, created because a client expects a queue at an address whose policy
-// leaves the type open. Routers learn of it only through its capture, so it stays captured until it is really removed.
+// queueService handles the requests for queues.
+//
+// A queue is an ordinary subscription that Operator owns and that all consumers of the address share. It is created on
+// first use: when the policy declares the address as a queue, or when a client expects a queue at an address whose policy
+// leaves the type open. Routers learn of such an auto-created queue only through its interest, so it keeps the interest
+// until it is really removed.
+type queueService struct {
+	*env
+	leases    *leaseTable
+	quotas    *quotaLedger
+	lifecycle *lifecycle
+}
 
 // createdByLink is Subscription.CreatedBy of what a client caused to be created.
 const createdByLink = "link"
@@ -41,42 +48,42 @@ func keptIdentity(address string) rpc.Identity {
 }
 
 // keep finds or creates the queue at an address, and responds when every router with a lease captures it.
-func (r *reign) keep(q *request, in *rpc.OpenQueueRequest, awaits uint64) {
+func (qs *queueService) open(q *request, in *rpc.OpenQueueRequest, awaits uint64) {
 	if q.answered {
 		return
 	}
-	if err := r.refused[awaits]; err != nil {
-		r.refuse(q, err)
+	if err := qs.lifecycle.startError(awaits); err != nil {
+		q.fail(err)
 		return
 	}
 	address := in.Address
 	if err := checkSubscription(keptIdentity(address), address, "", rpc.Terminus{}); err != nil {
-		r.refuse(q, err)
+		q.fail(err)
 		return
 	}
-	s, _ := r.m.find(keptIdentity(address))
-	if err := r.checkQueue(in, s); err != nil {
-		r.refuse(q, err)
+	s, _ := qs.machine.find(keptIdentity(address))
+	if err := qs.checkQueue(in, s); err != nil {
+		q.fail(err)
 		return
 	}
 	switch {
 	case s == nil:
-		if err := r.tooManyKept(); err != nil {
-			r.refuse(q, err)
+		if err := qs.quotas.checkQueueCount(); err != nil {
+			q.fail(err)
 			return
 		}
-		if r.room(q, func() { r.keep(q, in, 0) }) {
-			policy, _ := r.m.Policy()
-			r.make(newKept(policy, address), func(out Outcome) { r.keep(q, in, out.ID) })
+		if qs.quotas.admitToCluster(q, func() { qs.open(q, in, 0) }) {
+			policy, _ := qs.machine.Policy()
+			qs.lifecycle.create(newKept(policy, address), func(out Outcome) { qs.open(q, in, out.ID) })
 		}
-	case s.State == Creating || s.retires() || !r.m.keeps(s):
-		r.park(s.ID, q, func() { r.keep(q, in, s.ID) })
-		r.tend(s.ID)
-	case s.Epoch > r.confirmedByAll(): // it was out of the capture
-		r.whenConfirmed(s.Epoch, func() { r.keep(q, in, s.ID) })
+	case s.State == Creating || s.retires() || !qs.machine.keeps(s):
+		qs.lifecycle.park(s.ID, q, func() { qs.open(q, in, s.ID) })
+		qs.lifecycle.ensureTask(s.ID)
+	case s.Epoch > qs.leases.minConfirmedEpoch(): // it was out of the capture
+		qs.leases.whenConfirmed(s.Epoch, func() { qs.open(q, in, s.ID) })
 	default:
-		r.answer(q, rpc.OpenQueueResponse{
-			Sub: s.ID, Name: s.Name(), Limits: s.Limits, Shard: r.m.shard(address), Loss: s.Missed(), AckedLoss: s.Heard,
+		q.respond(rpc.OpenQueueResponse{
+			Sub: s.ID, Name: s.Name(), Limits: s.Limits, Shard: qs.machine.shard(address), Loss: s.Missed(), AckedLoss: s.Heard,
 		})
 	}
 }
@@ -84,8 +91,8 @@ func (r *reign) keep(q *request, in *rpc.OpenQueueRequest, awaits uint64) {
 // ensureDeclaredQueues calls then once the queues that the policy declares at the addresses of a partition report are
 // active. A declared queue exists only from its first use, and the report needs it to record the gap. A queue that cannot
 // be created is skipped.
-func (r *reign) ensureDeclaredQueues(q *request, reported []rpc.AddressCount, then func()) {
-	policy, _ := r.m.Policy()
+func (qs *queueService) ensureDeclaredQueues(q *request, reported []rpc.AddressCount, then func()) {
+	policy, _ := qs.machine.Policy()
 	pending := 1
 	done := func() {
 		if pending--; pending == 0 {
@@ -94,32 +101,32 @@ func (r *reign) ensureDeclaredQueues(q *request, reported []rpc.AddressCount, th
 	}
 	var await func(id uint64)
 	await = func(id uint64) {
-		if s := r.m.sub(id); s == nil || s.State != Creating {
+		if s := qs.machine.sub(id); s == nil || s.State != Creating {
 			done()
 			return
 		}
-		r.park(id, q, func() { await(id) })
-		r.tend(id)
+		qs.lifecycle.park(id, q, func() { await(id) })
+		qs.lifecycle.ensureTask(id)
 	}
 	for _, c := range reported {
 		identity := keptIdentity(c.Address)
 		if !policy.For(c.Address).Kept || checkSubscription(identity, c.Address, "", rpc.Terminus{}) != nil {
 			continue
 		}
-		if s, _ := r.m.find(identity); s != nil {
+		if s, _ := qs.machine.find(identity); s != nil {
 			pending++
 			await(s.ID)
-		} else if r.tooManyKept() == nil && r.m.count()+len(r.making) < r.cfg.MaxSubscriptions {
+		} else if qs.quotas.checkQueueCount() == nil && qs.quotas.hasFreeSlot() {
 			pending++
-			r.make(newKept(policy, c.Address), func(out Outcome) { await(out.ID) })
+			qs.lifecycle.create(newKept(policy, c.Address), func(out Outcome) { await(out.ID) })
 		}
 	}
 	done()
 }
 
 // checkQueue returns why the requested address is not a queue and cannot become one. s is its queue, or nil.
-func (r *reign) checkQueue(in *rpc.OpenQueueRequest, s *Subscription) *rpc.Error {
-	policy, _ := r.m.Policy()
+func (qs *queueService) checkQueue(in *rpc.OpenQueueRequest, s *Subscription) *rpc.Error {
+	policy, _ := qs.machine.Policy()
 	rule := policy.For(in.Address)
 	var reason string
 	switch {
@@ -134,11 +141,11 @@ func (r *reign) checkQueue(in *rpc.OpenQueueRequest, s *Subscription) *rpc.Error
 	case !rule.MayAutoCreate():
 		reason = "its policy has auto-create-queues: false; declare the queue in the policy with kept: true"
 	case s != nil:
-		if _, hasBacklog := r.left[s.ID]; !hasBacklog {
+		if !qs.lifecycle.isOrphan(s.ID) {
 			return nil // the old queue is about to be removed
 		}
 		reason = "the policy stopped declaring it while it was in use; restore kept: true, or remove the old queue"
-	case r.m.subscribed(in.Address):
+	case qs.machine.subscribed(in.Address):
 		reason = "it is a topic with durable subscriptions; use it as a topic, or set kept: true in the policy"
 	default:
 		return nil
@@ -178,8 +185,8 @@ func (m *Machine) unkept() (n int) {
 }
 
 // tooManyKept bounds the addresses that are made because somebody uses them: random ones must leave room for subscriptions.
-func (r *reign) tooManyKept() *rpc.Error {
-	if n, most := r.m.usageOf(Operator).subs, max(r.cfg.MaxSubscriptions/2, 1); int(n) >= most {
+func (ql *quotaLedger) checkQueueCount() *rpc.Error {
+	if n, most := ql.machine.usageOf(Operator).subs, max(ql.cfg.MaxSubscriptions/2, 1); int(n) >= most {
 		return refusal(amqp.ErrCondResourceLimitExceeded, "%d addresses are kept, and no more than %d are (half of limits.max-subscriptions)", n, most)
 	}
 	return nil
@@ -214,13 +221,13 @@ func resolveFor(policy *rpc.Policy, address string, asked rpc.Limits, policyQueu
 
 // takeIdle takes a shard's word that nobody uses some kept addresses. Their publishers have to ask anew before they end: so nothing that is
 // accepted goes with them.
-func (r *reign) takeIdle(q *request, in *rpc.ReportIdleRequest) {
+func (qs *queueService) retireIdle(q *request, in *rpc.ReportIdleRequest) {
 	for _, id := range in.Subs {
-		if s := r.m.sub(id); s != nil && s.Identity.Queue && s.State == Active && !s.retires() {
-			r.do(beginRetiring(s), func(Outcome) { r.advance(s.ID) })
+		if s := qs.machine.sub(id); s != nil && s.Identity.Queue && s.State == Active && !s.retires() {
+			qs.proposer.add(beginRetiring(s), func(Outcome) { qs.lifecycle.advance(s.ID) })
 		}
 	}
-	r.answer(q, nil)
+	q.respond(nil)
 }
 
 // beginRetiring returns the first step in removing a queue if it is empty. Without a capture, routers withhold publishes
@@ -233,33 +240,29 @@ func beginRetiring(s *Subscription) op {
 	return &uncapture{s.ID}
 }
 
-func (r *reign) leaveOut(s *Subscription) {
-	r.do(&uncapture{s.ID}, func(Outcome) { r.advance(s.ID) })
-}
-
 // endKeeping takes out what a policy does not keep any more. It goes before the policy, into the same command: so no router keeps for nobody what is published.
-func (r *reign) endKeeping(policy *rpc.Policy) {
-	for _, s := range r.m.keptOtherwise(policy) {
-		r.leaveOut(s)
+func (lc *lifecycle) retireUndeclaredQueues(policy *rpc.Policy) {
+	for _, s := range lc.machine.keptOtherwise(policy) {
+		lc.proposer.add(&uncapture{s.ID}, func(Outcome) { lc.advance(s.ID) })
 	}
 }
 
 // retire ends a kept address that is out of the capture, if nobody is there and nothing is left. Else it goes on, if it is still to be kept, or waits until
 // somebody removes it, or has it kept again.
-func (r *reign) retire(t *task, s *Subscription) {
-	r.whenAll(t, s, func() {
-		r.errand(t, s, errand{idle: s.ID, done: func(busy *rpc.Error) {
+func (lc *lifecycle) retire(t *task, s *Subscription) {
+	lc.whenEpochConfirmed(t, s, func() {
+		lc.callShard(t, s, errand{idle: s.ID, done: func(busy *rpc.Error) {
 			switch {
 			case busy == nil:
-				r.log.Info("a kept address is removed, which nobody uses", "address", s.Address, "id", s.ID)
-				r.step(t, s.ID, &remove{id: s.ID, reason: "nobody used it"})
-			case r.m.keeps(s):
-				delete(r.left, s.ID)
-				r.step(t, s.ID, &capture{s.ID, s.LimitsKept})
+				lc.log.Info("a kept address is removed, which nobody uses", "address", s.Address, "id", s.ID)
+				lc.commitStep(t, s.ID, &remove{id: s.ID, reason: "nobody used it"})
+			case lc.machine.keeps(s):
+				delete(lc.orphans, s.ID)
+				lc.commitStep(t, s.ID, &capture{s.ID, s.LimitsKept})
 			default:
-				r.logLeft(s)
-				delete(r.tasks, s.ID) // the next tick asks again
-				r.unpark(s.ID)
+				lc.warnOrphan(s)
+				delete(lc.tasks, s.ID) // the next tick asks again
+				lc.unpark(s.ID)
 			}
 		}})
 	})
@@ -267,45 +270,45 @@ func (r *reign) retire(t *task, s *Subscription) {
 
 // removeEmpty removes a kept address for an operator, unless something is kept of it, which could not come back. As in retire, it is out of the capture before the shard
 // looks: so what is accepted until then is found, and the address goes on.
-func (r *reign) removeEmpty(q *request, s *Subscription) {
-	if s.State == Creating || r.tasks[s.ID] != nil {
-		r.park(s.ID, q, func() {
-			if now := r.m.sub(s.ID); now == nil || now.State == Removing {
-				r.answerWhenGone(q, s.ID)
+func (lc *lifecycle) removeQueueIfEmpty(q *request, s *Subscription) {
+	if s.State == Creating || lc.tasks[s.ID] != nil {
+		lc.park(s.ID, q, func() {
+			if now := lc.machine.sub(s.ID); now == nil || now.State == Removing {
+				lc.respondWhenRemoved(q, s.ID)
 			} else {
-				r.removeEmpty(q, now)
+				lc.removeQueueIfEmpty(q, now)
 			}
 		})
-		r.tend(s.ID)
+		lc.ensureTask(s.ID)
 		return
 	}
 	t := &task{busy: true} // nobody else takes a step of it meanwhile
-	r.tasks[s.ID] = t
-	r.do(beginRetiring(s), func(Outcome) {
-		r.whenConfirmed(r.m.Epoch(), func() {
-			r.errand(t, s, errand{empty: s.ID, done: func(full *rpc.Error) { r.removedIfEmpty(q, t, s, full) }})
+	lc.tasks[s.ID] = t
+	lc.proposer.add(beginRetiring(s), func(Outcome) {
+		lc.leases.whenConfirmed(lc.machine.Epoch(), func() {
+			lc.callShard(t, s, errand{empty: s.ID, done: func(full *rpc.Error) { lc.finishQueueRemoval(q, t, s, full) }})
 		})
 	})
 }
 
-func (r *reign) removedIfEmpty(q *request, t *task, s *Subscription, full *rpc.Error) {
+func (lc *lifecycle) finishQueueRemoval(q *request, t *task, s *Subscription, full *rpc.Error) {
 	if full != nil {
-		r.refuse(q, refusal(amqp.ErrCondPreconditionFailed,
+		q.fail(refusal(amqp.ErrCondPreconditionFailed,
 			"%q is kept for all receivers there, and can't come back once it is removed: its backlog would be gone for good; say now (--now) if that is meant", s.Address))
-		r.advance(s.ID) // it goes on, as retire has it
+		lc.advance(s.ID) // it goes on, as retire has it
 		return
 	}
-	r.log.Info("a kept address is removed", "address", s.Address, "id", s.ID, "reason", removedByOperator)
-	r.answerWhenGone(q, s.ID)
-	r.step(t, s.ID, &remove{id: s.ID, reason: removedByOperator})
+	lc.log.Info("a kept address is removed", "address", s.Address, "id", s.ID, "reason", removedByOperator)
+	lc.respondWhenRemoved(q, s.ID)
+	lc.commitStep(t, s.ID, &remove{id: s.ID, reason: removedByOperator})
 }
 
-func (r *reign) logLeft(s *Subscription) {
-	if _, told := r.left[s.ID]; told {
+func (lc *lifecycle) warnOrphan(s *Subscription) {
+	if _, told := lc.orphans[s.ID]; told {
 		return
 	}
-	r.left[s.ID] = struct{}{}
-	r.log.Warn("no policy keeps this address any more, and it has messages left, or receivers: remove it (posthouse subscription rm --now), or have it kept again",
+	lc.orphans[s.ID] = struct{}{}
+	lc.log.Warn("no policy keeps this address any more, and it has messages left, or receivers: remove it (posthouse subscription rm --now), or have it kept again",
 		"address", s.Address, "id", s.ID)
 }
 

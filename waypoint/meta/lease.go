@@ -22,11 +22,45 @@ import (
 //     two.
 //   - That a lease has run out is committed before anything becomes active without the router: so whoever leads knows who
 //     may have let something through.
-type leases struct {
-	seats    map[Holder]*seat
+type leaseTable struct {
+	*env
+	routers  map[Holder]*seat
 	sessions map[*rpc.Session]*seat
-	epochs   []epochAt // newest last: when this leader has seen them
+	epochs   []epochAt // when this leader first saw each recent epoch, oldest first
 	waits    []epochWait
+}
+
+// newLeaseTable assumes that the previous leader has just granted a lease to every router that is not lost.
+func newLeaseTable(e *env) *leaseTable {
+	lt := &leaseTable{env: e, routers: map[Holder]*seat{}, sessions: map[*rpc.Session]*seat{}}
+	started := e.loop.Started()
+	lt.epochs = []epochAt{{e.machine.Epoch(), started}}
+	for _, r := range e.machine.Routers() {
+		if r.Lost == 0 {
+			lt.routers[r.Holder()] = &seat{holder: r.Holder(), counted: true, leased: true, until: lt.leaseEnd(started)}
+		}
+	}
+	return lt
+}
+
+// sessionServer implements rpc.Server. It forwards the events of the routers' sessions to the loop.
+type sessionServer struct{ leases *leaseTable }
+
+func (s sessionServer) Opened(session *rpc.Session, hello *rpc.Hello) {
+	s.leases.loop.Post(func() { s.leases.sessionOpened(session, hello) })
+}
+
+func (s sessionServer) Received(session *rpc.Session, messages []rpc.Message) {
+	at := time.Now()
+	s.leases.loop.Post(func() {
+		for _, m := range messages {
+			s.leases.receive(session, m, at)
+		}
+	})
+}
+
+func (s sessionServer) Closed(session *rpc.Session, _ error) {
+	s.leases.loop.Post(func() { s.leases.sessionClosed(session) })
 }
 
 // seat is one incarnation of a router.
@@ -55,65 +89,57 @@ type epochWait struct {
 	fn    func()
 }
 
-func (r *reign) beginLeases() {
-	r.seats, r.sessions = map[Holder]*seat{}, map[*rpc.Session]*seat{}
-	r.epochs = []epochAt{{r.m.Epoch(), r.began}}
-	for _, known := range r.m.Routers() {
-		if known.Lost == 0 {
-			r.seats[known.Holder()] = &seat{holder: known.Holder(), counted: true, leased: true, until: r.leaseFrom(r.began)}
-		}
-	}
+// leaseFrom is until when a router may have a lease whose renewal came at a time.
+func (lt *leaseTable) leaseEnd(at time.Time) time.Time {
+	return at.Add(lt.cfg.Lease + lt.cfg.LeaseSlack)
 }
 
-// leaseFrom is until when a router may have a lease whose renewal came at a time.
-func (r *reign) leaseFrom(at time.Time) time.Time { return at.Add(r.cfg.Lease + r.cfg.LeaseSlack) }
-
 // hello takes a new session of a router's agent.
-func (r *reign) hello(s *rpc.Session, hello *rpc.Hello) {
-	if hello.Term > r.term {
+func (lt *leaseTable) sessionOpened(s *rpc.Session, hello *rpc.Hello) {
+	if hello.Term > lt.loop.Term() {
 		s.Refuse("")
 		return
 	}
 	h := Holder{Router: hello.Router, Boot: hello.Incarnation}
 	if h.Router == "" || h.Router != s.Node() {
-		r.log.Error("an agent names itself as another node", "node", s.Node(), "router", h.Router)
+		lt.log.Error("an agent names itself as another node", "node", s.Node(), "router", h.Router)
 		s.Close("the router is not that node's")
 		return
 	}
-	t := r.seats[h]
+	t := lt.routers[h]
 	if t == nil {
 		t = &seat{holder: h}
-		r.seats[h] = t
+		lt.routers[h] = t
 	}
 	if t.session != nil {
-		delete(r.sessions, t.session)
+		delete(lt.sessions, t.session)
 		t.session.Close("opened again")
 	}
 	t.session, t.base, t.knowsBase = s, 0, false
-	r.sessions[s] = t
-	s.Send(&rpc.Welcome{Term: r.term})
+	lt.sessions[s] = t
+	s.Send(&rpc.Welcome{Term: lt.loop.Term()})
 	s.Flush()
-	for _, sub := range r.m.missedAt(h) { // what was told by another leader may not have come
+	for _, sub := range lt.machine.missedAt(h) { // what was told by another leader may not have come
 		t.sendMissed(sub)
 	}
 }
 
-func (r *reign) closed(s *rpc.Session) {
-	if t := r.sessions[s]; t != nil {
-		delete(r.sessions, s)
+func (lt *leaseTable) sessionClosed(s *rpc.Session) {
+	if t := lt.sessions[s]; t != nil {
+		delete(lt.sessions, s)
 		t.session, t.knowsBase = nil, false
 	}
 }
 
-func (r *reign) receive(s *rpc.Session, m rpc.Message, at time.Time) {
-	t := r.sessions[s]
+func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
+	t := lt.sessions[s]
 	renew, ok := m.(*rpc.RenewLease)
 	if t == nil || !ok {
 		return
 	}
-	if renew.AckedEpoch > r.m.Epoch() {
+	if renew.AckedEpoch > lt.machine.Epoch() {
 		// Another leader has told it so. This one will learn that it is deposed; until then it has nothing to say.
-		r.unseat(t, "confirmed an epoch that is not known here")
+		lt.disconnect(t, "confirmed an epoch that is not known here")
 		return
 	}
 	t.confirmed = max(t.confirmed, renew.AckedEpoch)
@@ -121,68 +147,68 @@ func (r *reign) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 		t.base, t.knowsBase = renew.AckedEpoch, true
 	}
 	answer := func() {
-		r.verified(func() {
+		lt.verifier.whenVerified(func() {
 			if t.session == s {
-				r.grant(t, renew.Id, at)
+				lt.grant(t, renew.Id, at)
 			}
 		})
 	}
 	switch {
 	case t.counted && !t.losing:
 		answer()
-	case t.confirmed < r.m.Epoch():
-		r.tell(t, renew.Id, 0)
+	case t.confirmed < lt.machine.Epoch():
+		lt.sendLease(t, renew.Id, 0)
 	case !t.registering:
-		r.register(t, answer)
+		lt.register(t, answer)
 	}
 }
 
 // register counts a router from here on. It has no lease yet, and a little time to get one: nothing becomes active without
 // it in that time, so that nobody is isolated for coming a moment too late.
-func (r *reign) register(t *seat, answer func()) {
+func (lt *leaseTable) register(t *seat, answer func()) {
 	t.registering = true
 	// Behind a `lost` that is on its way, if there is one: it begins anew.
-	r.do(&register{t.holder}, func(Outcome) {
-		t.counted, t.leased, t.losing, t.registering, t.until = true, false, false, false, r.leaseFrom(time.Now())
-		r.seats[t.holder] = t
+	lt.proposer.add(&register{t.holder}, func(Outcome) {
+		t.counted, t.leased, t.losing, t.registering, t.until = true, false, false, false, lt.leaseEnd(time.Now())
+		lt.routers[t.holder] = t
 		answer()
 	})
 }
 
-func (r *reign) unseat(t *seat, reason string) {
+func (lt *leaseTable) disconnect(t *seat, reason string) {
 	if t.session != nil {
-		delete(r.sessions, t.session)
+		delete(lt.sessions, t.session)
 		t.session.Close(reason)
 		t.session, t.knowsBase = nil, false
 	}
 }
 
 // grant answers a renewal that came at a time, after a majority has confirmed the leadership.
-func (r *reign) grant(t *seat, id uint64, at time.Time) {
+func (lt *leaseTable) grant(t *seat, id uint64, at time.Time) {
 	if t.losing || !t.counted {
 		return
 	}
-	needed := r.m.Epoch()
+	needed := lt.machine.Epoch()
 	if t.leased {
-		needed = r.epochBefore(at.Add(-r.cfg.Lease))
+		needed = lt.epochBefore(at.Add(-lt.cfg.Lease))
 	}
 	var millis uint32
 	if t.confirmed >= needed {
 		t.leased = true
-		if until := r.leaseFrom(at); until.After(t.until) {
+		if until := lt.leaseEnd(at); until.After(t.until) {
 			t.until = until
 		}
-		millis = uint32(r.cfg.Lease / time.Millisecond)
-		r.met.leases.Inc()
+		millis = uint32(lt.cfg.Lease / time.Millisecond)
+		lt.metrics.leases.Inc()
 	} else {
-		r.met.withheld.Inc()
+		lt.metrics.withheld.Inc()
 	}
-	r.tell(t, id, millis)
+	lt.sendLease(t, id, millis)
 }
 
 // tell sends a router the epoch, what it does not know yet, and perhaps a lease.
-func (r *reign) tell(t *seat, id uint64, millis uint32) {
-	d := r.m.since(t.base)
+func (lt *leaseTable) sendLease(t *seat, id uint64, millis uint32) {
+	d := lt.machine.since(t.base)
 	since := t.base
 	if d.full {
 		since = 0
@@ -197,7 +223,7 @@ func (r *reign) tell(t *seat, id uint64, millis uint32) {
 			// All of it takes effect with the last one, and so does the lease.
 			l.Id, l.DurationMs, l.Policy = id, millis, d.policy
 			if d.full {
-				slots := r.m.Slots()
+				slots := lt.machine.Slots()
 				l.Slots = slots[:]
 			}
 		}
@@ -216,43 +242,43 @@ func split(list []string, n int) (head, tail []string) {
 }
 
 // noteEpoch tells all routers of a new epoch at once: an activation with all nodes healthy waits for nobody's renewal.
-func (r *reign) noteEpoch(epoch uint64) {
-	if epoch <= r.epochs[len(r.epochs)-1].epoch {
+func (lt *leaseTable) announceEpoch(epoch uint64) {
+	if epoch <= lt.epochs[len(lt.epochs)-1].epoch {
 		return
 	}
 	now := time.Now()
-	r.epochs = append(r.epochs, epochAt{epoch, now})
+	lt.epochs = append(lt.epochs, epochAt{epoch, now})
 	// Those but the last that are older than a lease say nothing more.
-	for len(r.epochs) > 1 && now.Sub(r.epochs[1].at) > 2*r.cfg.Lease {
-		r.epochs = r.epochs[1:]
+	for len(lt.epochs) > 1 && now.Sub(lt.epochs[1].at) > 2*lt.cfg.Lease {
+		lt.epochs = lt.epochs[1:]
 	}
-	for _, t := range r.sessions {
+	for _, t := range lt.sessions {
 		if t.knowsBase && t.base < epoch {
-			r.tell(t, 0, 0)
+			lt.sendLease(t, 0, 0)
 		}
 	}
 }
 
 // epochBefore is the newest epoch that was there at a time; 0 if none of this leader's was.
-func (r *reign) epochBefore(at time.Time) uint64 {
-	for i := len(r.epochs) - 1; i >= 0; i-- {
-		if !r.epochs[i].at.After(at) {
-			return r.epochs[i].epoch
+func (lt *leaseTable) epochBefore(at time.Time) uint64 {
+	for i := len(lt.epochs) - 1; i >= 0; i-- {
+		if !lt.epochs[i].at.After(at) {
+			return lt.epochs[i].epoch
 		}
 	}
 	return 0
 }
 
 // endLeases commits that leases have run out. It says when the next one will.
-func (r *reign) endLeases(now time.Time) (next time.Time) {
-	for h, t := range r.seats {
+func (lt *leaseTable) expireLeases(now time.Time) (next time.Time) {
+	for h, t := range lt.routers {
 		switch {
 		case !t.counted || t.losing:
 			if !t.counted && !t.registering && t.session == nil {
-				delete(r.seats, h)
+				delete(lt.routers, h)
 			}
 		case !t.until.After(now):
-			r.lose(t)
+			lt.expireLease(t)
 		case next.IsZero() || t.until.Before(next):
 			next = t.until
 		}
@@ -260,47 +286,47 @@ func (r *reign) endLeases(now time.Time) (next time.Time) {
 	return next
 }
 
-func (r *reign) lose(t *seat) {
+func (lt *leaseTable) expireLease(t *seat) {
 	t.losing = true
 	s := t.session
-	r.do(&lost{t.holder}, func(Outcome) {
-		if r.m.superseded(t.holder) {
-			r.log.Info("the lease of a router's earlier incarnation has run out", "router", t.holder.Router, "boot", t.holder.Boot)
+	lt.proposer.add(&lost{t.holder}, func(Outcome) {
+		if lt.machine.superseded(t.holder) {
+			lt.log.Info("the lease of a router's earlier incarnation has run out", "router", t.holder.Router, "boot", t.holder.Boot)
 		} else {
-			r.log.Warn("a router's lease has run out; subscriptions become active without it", "router", t.holder.Router, "boot", t.holder.Boot)
+			lt.log.Warn("a router's lease has run out; subscriptions become active without it", "router", t.holder.Router, "boot", t.holder.Boot)
 		}
-		r.met.lost.Inc()
+		lt.metrics.lost.Inc()
 		t.counted, t.losing, t.leased, t.confirmed = false, false, false, 0
 		if t.session == s {
-			r.unseat(t, "its lease has run out") // if it is there after all it comes again
+			lt.disconnect(t, "its lease has run out") // if it is there after all it comes again
 		}
 	})
 }
 
 // withdraw takes a router's word that it lets nothing through any more: it need not be waited for, and nothing passes by it.
-func (r *reign) withdraw(q *request, in *withdrawal) {
+func (lt *leaseTable) withdraw(q *request, in *withdrawal) {
 	h := Holder{Router: in.Router, Boot: in.Boot}
-	t := r.seats[h]
+	t := lt.routers[h]
 	if t != nil {
 		t.losing = true
 	}
-	r.do(&lost{h}, nil)
-	r.do(&forget{h}, func(Outcome) {
+	lt.proposer.add(&lost{h}, nil)
+	lt.proposer.add(&forget{h}, func(Outcome) {
 		if t != nil {
 			t.counted, t.losing, t.leased, t.confirmed = false, false, false, 0
-			r.unseat(t, "withdrawn")
+			lt.disconnect(t, "withdrawn")
 		}
-		r.answer(q, nil)
+		q.respond(nil)
 	})
 }
 
 // confirmedByAll is the epoch that every router has confirmed that may have a lease.
-func (r *reign) confirmedByAll() uint64 {
-	if r.cfg.Unsafe.IgnoreLeases {
+func (lt *leaseTable) minConfirmedEpoch() uint64 {
+	if lt.cfg.Unsafe.IgnoreLeases {
 		return math.MaxUint64
 	}
 	least := uint64(math.MaxUint64)
-	for _, t := range r.seats {
+	for _, t := range lt.routers {
 		if t.counted {
 			least = min(least, t.confirmed)
 		}
@@ -310,33 +336,50 @@ func (r *reign) confirmedByAll() uint64 {
 
 // whenConfirmed has fn called when every router that may have a lease has confirmed an epoch. fn asks again, if it must be
 // sure at a later time.
-func (r *reign) whenConfirmed(epoch uint64, fn func()) {
-	r.waits = append(r.waits, epochWait{epoch, fn})
+func (lt *leaseTable) whenConfirmed(epoch uint64, fn func()) {
+	lt.waits = append(lt.waits, epochWait{epoch, fn})
 }
 
-func (r *reign) settleWaits() {
-	if len(r.waits) == 0 {
+func (lt *leaseTable) releaseWaiters() {
+	if len(lt.waits) == 0 {
 		return
 	}
-	all := r.confirmedByAll()
-	waits := r.waits
-	r.waits = nil
+	all := lt.minConfirmedEpoch()
+	waits := lt.waits
+	lt.waits = nil
 	for _, w := range waits {
 		if w.epoch <= all {
 			w.fn()
 		} else {
-			r.waits = append(r.waits, w)
+			lt.waits = append(lt.waits, w)
 		}
 	}
 }
 
 // notice tells the node that had a link that it is over, if it is connected. The shard tells it, too.
-func (r *reign) notice(to Holder, sub, gen uint64, condition amqp.Symbol, text string) {
-	t := r.seats[to]
+func (lt *leaseTable) notifyLinkEnded(to Holder, sub, gen uint64, condition amqp.Symbol, text string) {
+	t := lt.routers[to]
 	if t == nil || t.session == nil {
 		return
 	}
 	t.session.Send(&rpc.Notice{Sub: sub, Gen: gen, Condition: string(condition), Description: text})
 	t.session.Flush()
-	r.met.notices.Inc()
+	lt.metrics.notices.Inc()
+}
+
+// waiterCount returns the number of callbacks that wait for an epoch to be confirmed.
+func (lt *leaseTable) waiterCount() int { return len(lt.waits) }
+
+// routerStatus describes every router incarnation in the state.
+func (lt *leaseTable) routerStatus() (list []RouterStatus) {
+	now := time.Now()
+	for _, r := range lt.machine.Routers() {
+		status := RouterStatus{Name: r.Name, Boot: r.Boot, Lost: r.Lost != 0, IsolatedPeriods: r.Periods, IsolatedMessages: r.Messages}
+		if t := lt.routers[r.Holder()]; t != nil {
+			status.Connected, status.Confirmed = t.session != nil, t.confirmed
+			status.LeaseMS = max(0, t.until.Sub(now).Milliseconds())
+		}
+		list = append(list, status)
+	}
+	return list
 }

@@ -7,18 +7,25 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// What routers that were cut off have let past new subscriptions is told to their subscribers: with the answer to the attach,
-// and by a notice to the router that has the link whenever more is known. A notice that gets lost is made up for by the next
-// session of that router.
+// lossService records the publishes that partitioned routers did not store, and which of these losses the subscribers
+// have acknowledged.
+//
+// A subscriber learns of its loss from the response to its attach, and from a notice to its router whenever the loss
+// changes. Notices are sent again when a router opens a session, so a lost notice is harmless.
+type lossService struct {
+	*env
+	leases *leaseTable
+	queues *queueService
+}
 
 // tellMissed notifies the router that has, or had last, a subscription's link. Meta does not know where a queue's
 // consumers are, so for a queue it notifies every router.
-func (r *reign) tellMissed(s *Subscription) {
+func (lt *leaseTable) notifyLoss(s *Subscription) {
 	if !s.Identity.Queue {
-		r.seats[s.Holder].sendMissed(s)
+		lt.routers[s.Holder].sendMissed(s)
 		return
 	}
-	for _, t := range r.seats {
+	for _, t := range lt.routers {
 		t.sendMissed(s)
 	}
 }
@@ -33,11 +40,11 @@ func (t *seat) sendMissed(s *Subscription) {
 }
 
 // hear notes what a subscriber has heard of.
-func (r *reign) hear(q *request, in *rpc.AckLossRequest) {
-	r.do(&heard{in.Sub, in.Loss}, func(Outcome) {
-		r.answer(q, nil)
-		if s := r.m.sub(in.Sub); s != nil {
-			r.tellMissed(s)
+func (lo *lossService) ack(q *request, in *rpc.AckLossRequest) {
+	lo.proposer.add(&heard{in.Sub, in.Loss}, func(Outcome) {
+		q.respond(nil)
+		if s := lo.machine.sub(in.Sub); s != nil {
+			lo.leases.notifyLoss(s)
 		}
 	})
 }

@@ -9,6 +9,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
+// linkService handles the requests that routers make for their subscriber links.
+type linkService struct {
+	*env
+	leases    *leaseTable
+	quotas    *quotaLedger
+	lifecycle *lifecycle
+}
+
 // Bounds of names, addresses and capabilities, so that hundreds of subscriptions fit into a message.
 const (
 	maxText         = 1024
@@ -17,13 +25,13 @@ const (
 
 // openSubscription attaches a link: it finds the subscription or makes it, waits until it is active and has the limits that
 // are asked for, and takes a new generation.
-func (r *reign) openSubscription(q *request, in *rpc.OpenRequest) {
+func (ls *linkService) open(q *request, in *rpc.OpenRequest) {
 	if err := checkOpen(in); err != nil {
-		r.refuse(q, err)
+		q.fail(err)
 		return
 	}
 	in.Identity = canonical(in.Identity)
-	r.goOn(q, &opening{in: in})
+	ls.continueOpen(q, &opening{in: in})
 }
 
 // canonical leaves of an identity what makes it one: with a name, container-id and link name only say who asks.
@@ -88,42 +96,42 @@ func checkKept(policy *rpc.Policy, address string) *rpc.Error {
 }
 
 // goOn takes an attach one step further. It looks at the state anew each time, whatever happened in between.
-func (r *reign) goOn(q *request, o *opening) {
+func (ls *linkService) continueOpen(q *request, o *opening) {
 	if q.answered {
 		return
 	}
-	if err := r.refused[o.awaits]; err != nil {
-		r.refuse(q, err)
+	if err := ls.lifecycle.startError(o.awaits); err != nil {
+		q.fail(err)
 		return
 	}
-	has, coming := r.m.find(o.in.Identity)
+	has, coming := ls.machine.find(o.in.Identity)
 	for _, s := range []*Subscription{has, coming} {
 		if s != nil && s.Identity.Owner != o.in.Owner {
-			r.refuse(q, notYours(s))
+			q.fail(notYours(s))
 			return
 		}
 	}
 	switch {
 	case coming != nil:
-		r.await(q, o, coming.ID) // another one is about to take its place: ours is decided after that
+		ls.await(q, o, coming.ID) // another one is about to take its place: ours is decided after that
 	case has == nil:
-		r.create(q, o, 0)
+		ls.create(q, o, 0)
 	case has.State == Creating:
-		r.await(q, o, has.ID)
+		ls.await(q, o, has.ID)
 	case has.Address != o.in.Address, has.Selector != o.in.Selector && !o.in.KeepSelector:
 		if has.Identity.Name != "" {
-			r.refuse(q, errRedefined(has, o.in))
+			q.fail(errRedefined(has, o.in))
 			return
 		}
 		// JMS: changing the topic or the selector of a durable subscription replaces it. The old backlog is removed
 		// only once the new subscription is active.
-		r.create(q, o, has.ID)
+		ls.create(q, o, has.ID)
 	case !o.named && has.ClientLimits != overlay(has.ClientLimits, o.in.Limits):
-		r.rename(q, o, has)
-	case has.LimitsKept != has.LimitsVersion, r.allowed(has) != has.Limits:
-		r.await(q, o, has.ID)
+		ls.applyClientLimits(q, o, has)
+	case has.LimitsKept != has.LimitsVersion, ls.quotas.allowedLimits(has) != has.Limits:
+		ls.await(q, o, has.ID)
 	default:
-		r.attach(q, o, has)
+		ls.attach(q, o, has)
 	}
 }
 
@@ -138,44 +146,44 @@ func errRedefined(s *Subscription, in *rpc.OpenRequest) *rpc.Error {
 		s.Name(), field, has, got, field)
 }
 
-func (r *reign) await(q *request, o *opening, id uint64) {
+func (ls *linkService) await(q *request, o *opening, id uint64) {
 	o.awaits = id
-	r.park(id, q, func() { r.goOn(q, o) })
-	r.tend(id)
+	ls.lifecycle.park(id, q, func() { ls.continueOpen(q, o) })
+	ls.lifecycle.ensureTask(id)
 }
 
 // tend makes sure that somebody works at a subscription that is waited for.
-func (r *reign) tend(id uint64) {
-	if r.tasks[id] == nil {
-		r.post(func() { r.advance(id) })
+func (lc *lifecycle) ensureTask(id uint64) {
+	if lc.tasks[id] == nil {
+		lc.loop.Post(func() { lc.advance(id) })
 	}
 }
 
-func (r *reign) tooMany() *rpc.Error {
-	return refusal(amqp.ErrCondResourceLimitExceeded, "the cluster has %d subscriptions, and takes no more than %d (limits.max-subscriptions)", r.m.count(), r.cfg.MaxSubscriptions)
+func (ql *quotaLedger) errTooManySubscriptions() *rpc.Error {
+	return refusal(amqp.ErrCondResourceLimitExceeded, "the cluster has %d subscriptions, and takes no more than %d (limits.max-subscriptions)", ql.machine.count(), ql.cfg.MaxSubscriptions)
 }
 
 // room says whether there is room for one more subscription. If there is none it refuses the request, or, if only those on their way
 // may leave none, has it look again when they are there: one of them may be the very same.
-func (r *reign) room(q *request, again func()) bool {
-	switch n := r.m.count(); {
-	case n >= r.cfg.MaxSubscriptions:
-		r.refuse(q, r.tooMany())
-	case n+len(r.making) >= r.cfg.MaxSubscriptions:
-		r.crowd = append(r.crowd, again)
+func (ql *quotaLedger) admitToCluster(q *request, again func()) bool {
+	switch n := ql.machine.count(); {
+	case n >= ql.cfg.MaxSubscriptions:
+		q.fail(ql.errTooManySubscriptions())
+	case n+len(ql.creating) >= ql.cfg.MaxSubscriptions:
+		ql.slotWaiters = append(ql.slotWaiters, again)
 	default:
 		return true
 	}
 	return false
 }
 
-func (r *reign) create(q *request, o *opening, replaces uint64) {
-	if !r.room(q, func() { r.goOn(q, o) }) {
+func (ls *linkService) create(q *request, o *opening, replaces uint64) {
+	if !ls.quotas.admitToCluster(q, func() { ls.continueOpen(q, o) }) {
 		return
 	}
-	policy, _ := r.m.Policy()
+	policy, _ := ls.machine.Policy()
 	if err := checkKept(policy, o.in.Address); err != nil {
-		r.refuse(q, err)
+		q.fail(err)
 		return
 	}
 	limits, _ := Resolve(policy, o.in.Address, o.in.Limits)
@@ -185,63 +193,61 @@ func (r *reign) create(q *request, o *opening, replaces uint64) {
 	}
 	c := &create{identity: o.in.Identity, address: o.in.Address, selector: o.in.Selector, terminus: terminus, client: o.in.Limits,
 		limits: limits, by: createdByLink, replaces: replaces}
-	if !r.selectable(q, c) || !r.cutNew(q, c, false, func() { r.goOn(q, o) }) {
+	if !ls.quotas.admitSelector(q, c) || !ls.quotas.admitNew(q, c, false, func() { ls.continueOpen(q, o) }) {
 		return
 	}
-	r.make(c, func(out Outcome) {
+	ls.lifecycle.create(c, func(out Outcome) {
 		if out.Fit == Done {
 			o.created, o.named, o.awaits = true, true, out.ID
-			if old := r.m.sub(replaces); old != nil {
-				r.log.Warn("a link is replacing a durable subscription; the old backlog will be removed",
+			if old := ls.machine.sub(replaces); old != nil {
+				ls.log.Warn("a link is replacing a durable subscription; the old backlog will be removed",
 					"subscription", old.Name(), "id", old.ID, "new-id", out.ID,
 					"address", old.Address, "new-address", c.address, "selector", old.Selector, "new-selector", c.selector)
 			}
 		}
-		r.goOn(q, o)
+		ls.continueOpen(q, o)
 	})
 }
 
 // make commits a new subscription and goes to work at it.
-func (r *reign) make(c *create, done func(Outcome)) {
+func (lc *lifecycle) create(c *create, done func(Outcome)) {
 	began := time.Now()
-	r.making[c] = struct{}{}
-	over := r.pledge(c.identity.Owner, 1, c.limits.MaxBytes)
-	r.do(c, func(out Outcome) {
-		delete(r.making, c)
-		defer r.uncrowd()
-		defer over()
+	release := lc.quotas.reserveCreation(c)
+	lc.proposer.add(c, func(out Outcome) {
+		lc.quotas.creationApplied(c)
+		defer release()
 		if out.Fit == Done {
-			r.begun[out.ID] = began
-			r.advance(out.ID)
+			lc.createdAt[out.ID] = began
+			lc.advance(out.ID)
 		}
 		done(out)
 	})
 }
 
 // uncrowd has those look again that waited for room, when there is none or nobody else can take it.
-func (r *reign) uncrowd() {
-	if len(r.making) > 0 && r.m.count() < r.cfg.MaxSubscriptions {
+func (ql *quotaLedger) wakeSlotWaiters() {
+	if len(ql.creating) > 0 && ql.machine.count() < ql.cfg.MaxSubscriptions {
 		return
 	}
-	crowd := r.crowd
-	r.crowd = nil
+	crowd := ql.slotWaiters
+	ql.slotWaiters = nil
 	for _, again := range crowd {
 		again()
 	}
 }
 
 // rename records the limits that a link requests. They take effect except where the operator has set a limit.
-func (r *reign) rename(q *request, o *opening, s *Subscription) {
-	policy, _ := r.m.Policy()
+func (ls *linkService) applyClientLimits(q *request, o *opening, s *Subscription) {
+	policy, _ := ls.machine.Policy()
 	client := overlay(s.ClientLimits, o.in.Limits)
 	wanted, _ := Resolve(policy, s.Address, overlay(client, s.OperatorLimits))
-	limits, ok := r.changeable(q, s, wanted, func() { r.goOn(q, o) })
+	limits, ok := ls.lifecycle.planLimits(q, s, wanted, func() { ls.continueOpen(q, o) })
 	if !ok {
 		return
 	}
-	r.change(s, limits, &setLimits{id: s.ID, operator: s.OperatorLimits, client: client, limits: limits}, func(Outcome) {
+	ls.lifecycle.changeLimits(s, limits, &setLimits{id: s.ID, operator: s.OperatorLimits, client: client, limits: limits}, func(Outcome) {
 		o.named = true
-		r.goOn(q, o)
+		ls.continueOpen(q, o)
 	})
 }
 
@@ -251,101 +257,101 @@ func saysNothing(t rpc.Terminus) bool {
 	return t.Durable == 0 && t.Timeout == 0 && (t.ExpiryPolicy == "" || t.ExpiryPolicy == "session-end")
 }
 
-func (r *reign) attach(q *request, o *opening, s *Subscription) {
+func (ls *linkService) attach(q *request, o *opening, s *Subscription) {
 	act := &attach{id: s.ID, holder: Holder{Router: o.in.Router, Boot: o.in.Incarnation}, keeps: saysNothing(o.in.Terminus)}
 	if !act.keeps {
 		act.terminus = o.in.Terminus
 	}
-	r.do(act, func(out Outcome) {
+	ls.proposer.add(act, func(out Outcome) {
 		if out.Fit != Done {
-			r.goOn(q, o)
+			ls.continueOpen(q, o)
 			return
 		}
 		if out.Before != (Holder{}) {
-			r.notice(out.Before, s.ID, out.Gen-1, amqp.ErrCondStolen, "the subscription was attached elsewhere")
+			ls.leases.notifyLinkEnded(out.Before, s.ID, out.Gen-1, amqp.ErrCondStolen, "the subscription was attached elsewhere")
 		}
-		now := r.m.sub(s.ID)
+		now := ls.machine.sub(s.ID)
 		if now == nil {
 			now = s
 		}
-		r.answer(q, rpc.OpenResponse{
+		q.respond(rpc.OpenResponse{
 			Sub: s.ID, Gen: out.Gen, Name: s.Name(), Address: s.Address, Selector: s.Selector, Terminus: now.Terminus, Limits: now.Limits,
-			Shards: []uint32{r.m.shard(s.Address)}, Created: o.created, Loss: now.Missed(), AckedLoss: now.Heard,
+			Shards: []uint32{ls.machine.shard(s.Address)}, Created: o.created, Loss: now.Missed(), AckedLoss: now.Heard,
 		})
 	})
 }
 
 // lookup finds without attaching: the null source of a link.
-func (r *reign) lookup(q *request, in *rpc.LookupRequest) {
+func (ls *linkService) lookup(q *request, in *rpc.LookupRequest) {
 	if q.answered {
 		return
 	}
-	has, _ := r.m.find(in.Identity)
+	has, _ := ls.machine.find(in.Identity)
 	switch {
 	case has == nil:
-		r.refuse(q, notFound(displayName(in.Identity)))
+		q.fail(notFound(displayName(in.Identity)))
 	case has.Identity.Owner != in.Owner:
-		r.refuse(q, notYours(has))
+		q.fail(notYours(has))
 	case has.State == Creating:
-		r.park(has.ID, q, func() { r.lookup(q, in) })
-		r.tend(has.ID)
+		ls.lifecycle.park(has.ID, q, func() { ls.lookup(q, in) })
+		ls.lifecycle.ensureTask(has.ID)
 	default:
-		r.answer(q, rpc.LookupResponse{Sub: has.ID, Name: has.Name(), Address: has.Address, Selector: has.Selector, Terminus: has.Terminus, Limits: has.Limits,
+		q.respond(rpc.LookupResponse{Sub: has.ID, Name: has.Name(), Address: has.Address, Selector: has.Selector, Terminus: has.Terminus, Limits: has.Limits,
 			Loss: has.Missed(), AckedLoss: has.Heard})
 	}
 }
 
 // removeSubscription ends a subscription for its link. It is answered when that is committed: its names are free, and whoever
 // leads from then on takes the rest of the steps.
-func (r *reign) removeSubscription(q *request, in *rpc.RemoveRequest) {
-	s := r.m.sub(in.Sub)
+func (ls *linkService) remove(q *request, in *rpc.RemoveRequest) {
+	s := ls.machine.sub(in.Sub)
 	switch {
 	case s == nil:
-		r.answer(q, nil)
+		q.respond(nil)
 	case s.Identity.Owner != in.Owner:
-		r.refuse(q, notYours(s))
+		q.fail(notYours(s))
 	default:
-		r.commitRemoval(q, s, r.removal(s.ID, in.Gen, "unsubscribed", false), "unsubscribed")
+		ls.lifecycle.commitRemoval(q, s, ls.lifecycle.removal(s.ID, in.Gen, "unsubscribed", false), "unsubscribed")
 	}
 }
 
 // commitRemoval ends a subscription, whoever asks.
-func (r *reign) commitRemoval(q *request, s *Subscription, how op, reason string) {
-	r.do(how, func(out Outcome) {
+func (lc *lifecycle) commitRemoval(q *request, s *Subscription, how op, reason string) {
+	lc.proposer.add(how, func(out Outcome) {
 		if out.Fit == Late {
-			r.refuse(q, refusal(amqp.ErrCondStolen, "the subscription %q was attached elsewhere since", s.Name()))
+			q.fail(refusal(amqp.ErrCondStolen, "the subscription %q was attached elsewhere since", s.Name()))
 			return
 		}
 		if reason == removedByOperator { // a link that ends its own subscription knows
-			r.tellRemoved(s.ID, out, reason)
+			lc.leases.notifyRemoved(s.ID, out, reason)
 		}
-		r.log.Info("a durable subscription is being removed", "subscription", s.Name(), "id", s.ID, "address", s.Address, "reason", reason)
+		lc.log.Info("a durable subscription is being removed", "subscription", s.Name(), "id", s.ID, "address", s.Address, "reason", reason)
 		if s.Identity.Queue {
-			r.answerWhenGone(q, s.ID)
+			lc.respondWhenRemoved(q, s.ID)
 		} else {
-			r.answer(q, nil)
+			q.respond(nil)
 		}
-		r.advance(s.ID)
+		lc.advance(s.ID)
 	})
 }
 
 // answerWhenGone answers the removal of a kept address. Until its capture is out at all routers they keep for it what is published, which would go with it.
-func (r *reign) answerWhenGone(q *request, id uint64) {
-	if r.m.sub(id) == nil {
-		r.answer(q, nil)
+func (lc *lifecycle) respondWhenRemoved(q *request, id uint64) {
+	if lc.machine.sub(id) == nil {
+		q.respond(nil)
 		return
 	}
-	r.park(id, q, func() { r.answerWhenGone(q, id) })
+	lc.park(id, q, func() { lc.respondWhenRemoved(q, id) })
 }
 
 var events = map[string]Event{"link-detach": LinkDetached, "session-end": SessionEnded, "connection-close": ConnectionClosed}
 
 // leaveSubscription notes that a link is gone.
-func (r *reign) leaveSubscription(q *request, in *rpc.ReportDetachRequest) {
+func (ls *linkService) leave(q *request, in *rpc.ReportDetachRequest) {
 	event, ok := events[in.Event]
 	if !ok {
-		r.refuse(q, refusal(amqp.ErrCondInvalidField, "there is no event %q", in.Event))
+		q.fail(refusal(amqp.ErrCondInvalidField, "there is no event %q", in.Event))
 		return
 	}
-	r.do(&leave{id: in.Sub, gen: in.Gen, event: event}, func(Outcome) { r.answer(q, nil) })
+	ls.proposer.add(&leave{id: in.Sub, gen: in.Gen, event: event}, func(Outcome) { q.respond(nil) })
 }

@@ -12,72 +12,82 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
+// adminService handles the requests of operators.
+type adminService struct {
+	*env
+	leases    *leaseTable
+	quotas    *quotaLedger
+	lifecycle *lifecycle
+	sweep     *policySweep
+	expirer   *expirer
+}
+
 // createSubscription makes a subscription without a link, for an operator. To ask again for one that is there, at the same
 // address, is a success.
-func (r *reign) createSubscription(q *request, in *CreateRequest) {
+func (as *adminService) create(q *request, in *CreateRequest) {
 	i := rpc.Identity{Owner: in.Owner, Name: in.Name}
 	terminus := in.Terminus
 	if terminus.Durable == 0 && terminus.ExpiryPolicy == "" {
 		terminus.Durable, terminus.ExpiryPolicy = 2, "never"
 	}
 	if in.Name == "" {
-		r.refuse(q, refusal(amqp.ErrCondInvalidField, "the subscription has no name"))
+		q.fail(refusal(amqp.ErrCondInvalidField, "the subscription has no name"))
 		return
 	}
 	if err := checkSubscription(i, in.Address, in.Selector, terminus); err != nil {
-		r.refuse(q, err)
+		q.fail(err)
 		return
 	}
-	policy, _ := r.m.Policy()
+	policy, _ := as.machine.Policy()
 	if err := checkKept(policy, in.Address); err != nil {
-		r.refuse(q, err)
+		q.fail(err)
 		return
 	}
 	limits, adjusted := Resolve(policy, in.Address, in.Limits)
 	if len(adjusted) > 0 {
-		r.refuse(q, overCap(adjusted))
+		q.fail(overCap(adjusted))
 		return
 	}
 	c := &create{identity: i, address: in.Address, selector: in.Selector, terminus: terminus, operator: in.Limits, limits: limits, by: "operator"}
-	r.goOnCreating(q, c, 0)
+	as.continueCreate(q, c, 0)
 }
 
-func (r *reign) goOnCreating(q *request, c *create, awaits uint64) {
+func (as *adminService) continueCreate(q *request, c *create, awaits uint64) {
 	if q.answered {
 		return
 	}
-	if err := r.refused[awaits]; err != nil {
-		r.refuse(q, err)
+	if err := as.lifecycle.startError(awaits); err != nil {
+		q.fail(err)
 		return
 	}
-	has, coming := r.m.find(c.identity)
+	has, coming := as.machine.find(c.identity)
 	if coming != nil {
 		has = coming
 	}
 	switch {
 	case has == nil:
-		again := func() { r.goOnCreating(q, c, awaits) }
-		if r.room(q, again) && r.selectable(q, c) && r.cutNew(q, c, c.operator.MaxBytes != 0, again) {
-			r.make(c, func(out Outcome) { r.goOnCreating(q, c, out.ID) })
+		again := func() { as.continueCreate(q, c, awaits) }
+		if as.quotas.admitToCluster(q, again) && as.quotas.admitSelector(q, c) && as.quotas.admitNew(q, c, c.operator.MaxBytes != 0, again) {
+			as.lifecycle.create(c, func(out Outcome) { as.continueCreate(q, c, out.ID) })
 		}
 	case has.Identity.Owner != c.identity.Owner:
-		r.refuse(q, notYours(has))
+		q.fail(notYours(has))
 	case has.Address != c.address:
-		r.refuse(q, refusal(amqp.ErrCondPreconditionFailed, "the subscription %q is on the address %q already", has.Name(), has.Address))
+		q.fail(refusal(amqp.ErrCondPreconditionFailed, "the subscription %q is on the address %q already", has.Name(), has.Address))
 	case has.Selector != c.selector:
-		r.refuse(q, refusal(amqp.ErrCondPreconditionFailed, "the subscription %q has the selector %q already", has.Name(), has.Selector))
+		q.fail(refusal(amqp.ErrCondPreconditionFailed, "the subscription %q has the selector %q already", has.Name(), has.Selector))
 	case has.State == Creating:
-		r.park(has.ID, q, func() { r.goOnCreating(q, c, has.ID) })
-		r.tend(has.ID)
+		as.lifecycle.park(has.ID, q, func() { as.continueCreate(q, c, has.ID) })
+		as.lifecycle.ensureTask(has.ID)
 	default:
-		r.answer(q, r.info(has))
+		q.respond(as.info(has))
 	}
 }
 
 // resolve finds whom an operator means.
-func (r *reign) resolve(ref Ref) (*Subscription, error) {
+func (as *adminService) resolve(ref Ref) (*Subscription, error) {
 	if ref.ID != 0 {
-		s := r.m.sub(ref.ID)
+		s := as.machine.sub(ref.ID)
 		switch {
 		case s == nil:
 			return nil, notFound(fmt.Sprintf("with the id %d", ref.ID))
@@ -86,7 +96,7 @@ func (r *reign) resolve(ref Ref) (*Subscription, error) {
 		}
 		return s, nil
 	}
-	list := r.m.named(ref.Name)
+	list := as.machine.named(ref.Name)
 	if len(list) == 0 {
 		return nil, notFound(fmt.Sprintf("called %q", ref.Name))
 	}
@@ -108,17 +118,17 @@ func (r *reign) resolve(ref Ref) (*Subscription, error) {
 }
 
 // changeLimits is answered when the shard has them.
-func (r *reign) changeLimits(q *request, in *SetRequest) {
-	s, err := r.resolve(in.Ref)
+func (as *adminService) setLimits(q *request, in *SetRequest) {
+	s, err := as.resolve(in.Ref)
 	if err != nil {
-		r.refuse(q, err)
+		q.fail(err)
 		return
 	}
 	if s.State.ended() {
-		r.refuse(q, refusal(amqp.ErrCondResourceDeleted, "the subscription %q is being removed", s.Name()))
+		q.fail(refusal(amqp.ErrCondResourceDeleted, "the subscription %q is being removed", s.Name()))
 		return
 	}
-	policy, _ := r.m.Policy()
+	policy, _ := as.machine.Policy()
 	operator := in.Limits
 	if !in.Reset {
 		operator = overlay(s.OperatorLimits, in.Limits)
@@ -127,29 +137,29 @@ func (r *reign) changeLimits(q *request, in *SetRequest) {
 	// What was adjusted before stays adjusted; what is asked for now must be allowed.
 	adjusted = slices.DeleteFunc(adjusted, func(a Adjustment) bool { return !names(in.Limits, a.Limit) })
 	if len(adjusted) > 0 {
-		r.refuse(q, overCap(adjusted))
+		q.fail(overCap(adjusted))
 		return
 	}
-	limits, ok := r.changeable(q, s, wanted, func() { r.changeLimits(q, in) })
+	limits, ok := as.lifecycle.planLimits(q, s, wanted, func() { as.setLimits(q, in) })
 	if !ok {
 		return
 	}
 	if limits.MaxBytes < wanted.MaxBytes && in.Limits.MaxBytes != 0 {
-		r.refuse(q, r.noBytes(s.Identity.Owner, policy.CapsOf(s.Identity.Owner), limits.MaxBytes))
+		q.fail(as.quotas.errUserBytes(s.Identity.Owner, policy.CapsOf(s.Identity.Owner), limits.MaxBytes))
 		return
 	}
 	if in.DryRun {
-		info := r.info(s)
+		info := as.info(s)
 		info.Limits = limits
-		r.answer(q, info)
+		q.respond(info)
 		return
 	}
-	r.change(s, limits, &setLimits{id: s.ID, operator: operator, client: s.ClientLimits, limits: limits}, func(out Outcome) {
+	as.lifecycle.changeLimits(s, limits, &setLimits{id: s.ID, operator: operator, client: s.ClientLimits, limits: limits}, func(out Outcome) {
 		if out.Fit != Done {
-			r.refuse(q, refusal(amqp.ErrCondResourceDeleted, "the subscription %q is being removed", s.Name()))
+			q.fail(refusal(amqp.ErrCondResourceDeleted, "the subscription %q is being removed", s.Name()))
 			return
 		}
-		r.awaitLimits(q, s.ID)
+		as.awaitLimits(q, s.ID)
 	})
 }
 
@@ -173,55 +183,55 @@ func names(l rpc.Limits, limit string) bool {
 	return l.Overflow != rpc.OverflowDefault
 }
 
-func (r *reign) awaitLimits(q *request, id uint64) {
-	s := r.m.sub(id)
+func (as *adminService) awaitLimits(q *request, id uint64) {
+	s := as.machine.sub(id)
 	switch {
 	case s == nil:
-		r.refuse(q, refusal(amqp.ErrCondResourceDeleted, "the subscription was removed"))
+		q.fail(refusal(amqp.ErrCondResourceDeleted, "the subscription was removed"))
 	case s.State == Active && s.LimitsKept == s.LimitsVersion:
-		r.answer(q, r.info(s))
+		q.respond(as.info(s))
 	default:
-		r.park(id, q, func() { r.awaitLimits(q, id) })
+		as.lifecycle.park(id, q, func() { as.awaitLimits(q, id) })
 	}
 }
 
-func (r *reign) drop(q *request, in *DropRequest) {
+func (as *adminService) remove(q *request, in *DropRequest) {
 	if in.Now {
-		r.dropNow(q, in)
+		as.removeNow(q, in)
 		return
 	}
-	s, err := r.resolve(in.Ref)
+	s, err := as.resolve(in.Ref)
 	if err != nil {
-		r.refuse(q, err)
+		q.fail(err)
 		return
 	}
 	if s.Identity.Queue {
-		r.removeEmpty(q, s)
+		as.lifecycle.removeQueueIfEmpty(q, s)
 		return
 	}
-	r.commitRemoval(q, s, r.removal(s.ID, 0, removedByOperator, false), removedByOperator)
+	as.lifecycle.commitRemoval(q, s, as.lifecycle.removal(s.ID, 0, removedByOperator, false), removedByOperator)
 }
 
 // takeReport notes what a router has let through without a lease.
-func (r *reign) takeReport(q *request, in *rpc.ReportLossRequest) {
+func (lo *lossService) report(q *request, in *rpc.ReportLossRequest) {
 	o := &isolated{holder: Holder{Router: in.Router, Boot: in.Incarnation}, period: in.Period, other: in.Other,
 		epoch: in.Epoch, incomplete: in.Incomplete}
 	o.counts = boundReport(in.Counts, &o.other)
-	r.ensureDeclaredQueues(q, o.counts, func() { r.commitReport(q, in, o) })
+	lo.queues.ensureDeclaredQueues(q, o.counts, func() { lo.commitReport(q, in, o) })
 }
 
-func (r *reign) commitReport(q *request, in *rpc.ReportLossRequest, o *isolated) {
-	r.do(o, func(out Outcome) {
+func (lo *lossService) commitReport(q *request, in *rpc.ReportLossRequest, o *isolated) {
+	lo.proposer.add(o, func(out Outcome) {
 		if out.Fit == Missing {
-			r.refuse(q, &rpc.UnavailableError{Text: "the router is not registered"})
+			q.fail(&rpc.UnavailableError{Text: "the router is not registered"})
 			return
 		}
-		r.log.Warn("a router reports what it let through while it was isolated", "router", in.Router, "boot", in.Incarnation, "period", in.Period,
+		lo.log.Warn("a router reports what it let through while it was isolated", "router", in.Router, "boot", in.Incarnation, "period", in.Period,
 			"from", time.UnixMilli(in.From), "until", time.UnixMilli(in.Until), "addresses", len(in.Counts), "others", in.Other,
 			"incomplete", in.Incomplete)
-		r.answer(q, nil)
-		for _, s := range r.m.missedBy(o.holder.Router) {
-			r.tellMissed(s)
+		q.respond(nil)
+		for _, s := range lo.machine.missedBy(o.holder.Router) {
+			lo.leases.notifyLoss(s)
 		}
 	})
 }
@@ -259,25 +269,25 @@ func jsonSize(i Info) int {
 	return len(b)
 }
 
-func (r *reign) listSubscriptions(q *request, in *ListRequest) {
+func (as *adminService) list(q *request, in *ListRequest) {
 	out := ListResponse{Subscriptions: []Info{}}
 	if in.Ref != nil {
-		resolve := r.resolve
+		resolve := as.resolve
 		if in.Deleted {
-			resolve = r.resolveDeleted
+			resolve = as.resolveDeleted
 		}
 		s, err := resolve(*in.Ref)
 		if err != nil {
-			r.refuse(q, err)
+			q.fail(err)
 			return
 		}
-		out.Subscriptions = append(out.Subscriptions, r.info(s))
+		out.Subscriptions = append(out.Subscriptions, as.info(s))
 	} else {
 		limit := in.Limit
 		if limit <= 0 || limit > maxPage {
 			limit = maxPage
 		}
-		page := r.m.Subscriptions(in.After, limit)
+		page := as.machine.Subscriptions(in.After, limit)
 		if len(page) == limit {
 			out.Next = page[limit-1].ID
 		}
@@ -288,19 +298,19 @@ func (r *reign) listSubscriptions(q *request, in *ListRequest) {
 				break
 			}
 			if (in.AnyOwner || s.Identity.Owner == in.Owner) && (s.State == Deleted) == in.Deleted {
-				info := r.info(s)
+				info := as.info(s)
 				out.Subscriptions = append(out.Subscriptions, info)
 				bytes += statsBytes + jsonSize(info) // what is escaped takes up to six times as much
 			}
 		}
 	}
 	if !in.Stats || len(out.Subscriptions) == 0 {
-		r.answer(q, out)
+		q.respond(out)
 		return
 	}
-	r.wg.Go(func() {
-		addStats(r.ctx, r.cfg.Shards, out.Subscriptions)
-		r.post(func() { r.answer(q, out) })
+	as.loop.Go(func() {
+		addStats(as.loop.Context(), as.cfg.Shards, out.Subscriptions)
+		as.loop.Post(func() { q.respond(out) })
 	})
 }
 
@@ -345,14 +355,14 @@ func addStats(ctx context.Context, shards Shards, list []Info) {
 	}
 }
 
-func (r *reign) info(s *Subscription) Info {
-	timeline := r.cfg.Group.Timeline()
+func (as *adminService) info(s *Subscription) Info {
+	timeline := as.cfg.Group.Timeline()
 	deletion := s.Deletion.wall(timeline)
 	i := Info{
 		ID: s.ID, Name: s.Name(), Owner: s.Identity.Owner, ContainerID: s.Identity.ContainerId, LinkName: s.Identity.LinkName,
-		Address: s.Address, Selector: s.Selector, Shard: r.m.shard(s.Address), State: s.State.String(), Reason: s.Reason, Terminus: s.Terminus,
+		Address: s.Address, Selector: s.Selector, Shard: as.machine.shard(s.Address), State: s.State.String(), Reason: s.Reason, Terminus: s.Terminus,
 		Limits: s.Limits, Asked: s.requested(), LimitsAt: s.LimitsKept == s.LimitsVersion, Generation: s.Gen, Left: timeline.Wall(s.away()),
-		Created: timeline.Wall(s.Created), CreatedBy: s.CreatedBy, Missed: s.Missed(), Heard: s.Heard, Kept: s.Identity.Queue, Unkept: s.retires() && !r.m.keeps(s),
+		Created: timeline.Wall(s.Created), CreatedBy: s.CreatedBy, Missed: s.Missed(), Heard: s.Heard, Kept: s.Identity.Queue, Unkept: s.retires() && !as.machine.keeps(s),
 		Deleted: deletion.At, DeletedUntil: deletion.Until, AutoCreated: s.autoCreated(),
 	}
 	if s.Left == 0 && !s.State.ended() {
@@ -361,20 +371,12 @@ func (r *reign) info(s *Subscription) Info {
 	return i
 }
 
-func (r *reign) status() Status {
-	now := time.Now()
-	st := Status{Term: r.term, Epoch: r.m.Epoch(), Captures: r.m.captureCount(), Subscriptions: map[string]int{}, Waiting: len(r.waits)}
-	st.IsolatedMessages, st.IsolatedReports = r.m.Isolated()
-	for state, n := range r.m.Counts() {
+func (as *adminService) status() Status {
+	st := Status{Term: as.loop.Term(), Epoch: as.machine.Epoch(), Captures: as.machine.captureCount(), Subscriptions: map[string]int{}, Waiting: as.leases.waiterCount()}
+	st.IsolatedMessages, st.IsolatedReports = as.machine.Isolated()
+	for state, n := range as.machine.Counts() {
 		st.Subscriptions[state.String()] = n
 	}
-	for _, known := range r.m.Routers() {
-		rs := RouterStatus{Name: known.Name, Boot: known.Boot, Lost: known.Lost != 0, IsolatedPeriods: known.Periods, IsolatedMessages: known.Messages}
-		if t := r.seats[known.Holder()]; t != nil {
-			rs.Connected, rs.Confirmed = t.session != nil, t.confirmed
-			rs.LeaseMS = max(0, t.until.Sub(now).Milliseconds())
-		}
-		st.Routers = append(st.Routers, rs)
-	}
+	st.Routers = as.leases.routerStatus()
 	return st
 }

@@ -26,9 +26,9 @@ func policyVersion(raw []byte) string {
 }
 
 // tellPolicy tells the policy in force.
-func (r *reign) tellPolicy(q *request) {
-	policy, raw := r.m.Policy()
-	r.answer(q, PolicyResponse{Version: policyVersion(raw), Policy: *policy})
+func (as *adminService) getPolicy(q *request) {
+	policy, raw := as.machine.Policy()
+	q.respond(PolicyResponse{Version: policyVersion(raw), Policy: *policy})
 }
 
 // CheckPolicy says what is wrong with a policy that is to be put in force. The error is a *peer.Error.
@@ -49,13 +49,13 @@ func PolicyConflict(inForce, base string) *rpc.Error {
 
 // stranded refuses a policy that hands the messages to one consumer each on an address that is subscribed to durably: the subscription would
 // get nothing from then on, and nobody would say so. What a policy keeps by itself is no subscriber's, and ends by keep.go's rules.
-func (r *reign) stranded(policy *rpc.Policy) error {
-	now, _ := r.m.Policy()
+func (as *adminService) checkStranded(policy *rpc.Policy) error {
+	now, _ := as.machine.Policy()
 	policy.Prepare()
 	var first *Subscription
 	n := 0
-	for _, id := range r.m.ids() {
-		s := r.m.sub(id)
+	for _, id := range as.machine.ids() {
+		s := as.machine.sub(id)
 		if s == nil || s.State == Removing || s.Identity.Queue || checkKept(policy, s.Address) == nil || checkKept(now, s.Address) != nil {
 			continue
 		}
@@ -71,38 +71,38 @@ func (r *reign) stranded(policy *rpc.Policy) error {
 }
 
 // changePolicy is answered when every router that has a lease treats publishes by the new policy. The limits of subscriptions follow then.
-func (r *reign) changePolicy(q *request, in *PolicyRequest) {
+func (as *adminService) setPolicy(q *request, in *PolicyRequest) {
 	if err := CheckPolicy(&in.Policy); err != nil {
-		r.refuse(q, err)
+		q.fail(err)
 		return
 	}
-	if err := r.stranded(&in.Policy); err != nil {
-		r.refuse(q, err)
+	if err := as.checkStranded(&in.Policy); err != nil {
+		q.fail(err)
 		return
 	}
 	raw := policyJSON(&in.Policy)
-	_, now := r.m.Policy()
+	_, now := as.machine.Policy()
 	if version := policyVersion(now); in.Base != "" && in.Base != version && !samePolicy(now, raw) {
-		r.refuse(q, PolicyConflict(version, in.Base)) // before anything ends for its sake
+		q.fail(PolicyConflict(version, in.Base)) // before anything ends for its sake
 		return
 	}
 	if in.DryRun {
-		r.tellPolicy(q)
+		as.getPolicy(q)
 		return
 	}
 	in.Policy.Prepare()
-	r.endKeeping(&in.Policy)
-	r.do(&setPolicy{policy: raw, based: in.Base != "", base: in.Base}, func(out Outcome) {
-		_, now := r.m.Policy()
+	as.lifecycle.retireUndeclaredQueues(&in.Policy)
+	as.proposer.add(&setPolicy{policy: raw, based: in.Base != "", base: in.Base}, func(out Outcome) {
+		_, now := as.machine.Policy()
 		if out.Fit == Late && !samePolicy(now, raw) { // else it is this one's own doing: its answer was lost
-			r.refuse(q, PolicyConflict(policyVersion(now), in.Base))
+			q.fail(PolicyConflict(policyVersion(now), in.Base))
 			return
 		}
 		version := policyVersion(raw)
-		r.log.Info("the policy of addresses has changed", "version", version, "rules", len(in.Policy.Addresses))
-		r.followPolicy()
-		r.endKeeping(&in.Policy) // what was made or taken back meanwhile
-		r.whenConfirmed(r.m.Epoch(), func() { r.answer(q, PolicyResponse{Version: version, Policy: in.Policy}) })
+		as.log.Info("the policy of addresses has changed", "version", version, "rules", len(in.Policy.Addresses))
+		as.sweep.restart()
+		as.lifecycle.retireUndeclaredQueues(&in.Policy) // what was made or taken back meanwhile
+		as.leases.whenConfirmed(as.machine.Epoch(), func() { q.respond(PolicyResponse{Version: version, Policy: in.Policy}) })
 	})
 }
 

@@ -2,155 +2,156 @@ package meta
 
 import (
 	"encoding/json"
+	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// request is something that somebody waits for. It is answered once; whoever gets no answer in time asks again.
+// request is an RPC call to the meta leader. It gets exactly one response; a caller whose request times out retries.
 type request struct {
-	from, op string
+	table    *requestTable
+	op       string
 	body     []byte
 	reply    func([]byte, error)
-	until    time.Time
-	answered bool // owned by the reign's goroutine
+	deadline time.Time
+	answered bool
 }
 
-// maxOpen bounds the requests that are worked at.
-const maxOpen = 50_000
-
-// handle takes a request from the network.
-func (r *reign) handle(from, op string, body []byte, reply func([]byte, error)) {
-	q := &request{from: from, op: op, body: body, reply: reply, until: time.Now().Add(r.cfg.RequestFor)}
-	r.mu.Lock()
-	over, full := r.over || r.open == nil, len(r.open) >= maxOpen
-	if !over && !full {
-		r.open[q] = struct{}{}
-	}
-	r.mu.Unlock()
-	switch {
-	case over:
-		reply(nil, &rpc.NotLeaderError{})
-	case full:
-		reply(nil, &rpc.UnavailableError{Text: "meta has too many requests to work at"})
-	default:
-		// What it is told must be true now: so the leadership is confirmed before anything is looked at.
-		r.post(func() { r.verified(func() { r.dispatch(q) }) })
-	}
-}
-
-func (r *reign) finish(q *request, body []byte, err error) {
-	if q.answered {
-		return
-	}
-	q.answered = true
-	r.mu.Lock()
-	delete(r.open, q)
-	r.mu.Unlock()
-	q.reply(body, err)
-}
-
-func (r *reign) answer(q *request, v any) {
+// respond completes the request with a response, which may be nil. It does nothing if the request is already complete.
+func (q *request) respond(response any) {
 	var body []byte
-	if v != nil {
-		b, err := json.Marshal(v)
+	if response != nil {
+		b, err := json.Marshal(response)
 		if err != nil {
-			r.finish(q, nil, &rpc.UnavailableError{Text: err.Error()})
+			q.fail(&rpc.UnavailableError{Text: err.Error()})
 			return
 		}
 		body = b
 	}
-	r.finish(q, body, nil)
+	q.finish(body, nil)
 }
 
-func (r *reign) refuse(q *request, err error) { r.finish(q, nil, err) }
+// fail completes the request with an error. It does nothing if the request is already complete.
+func (q *request) fail(err error) { q.finish(nil, err) }
 
-// tickRequests gives up on requests that take too long.
-func (r *reign) tickRequests(now time.Time) {
-	var late []*request
-	r.mu.Lock()
-	for q := range r.open {
-		if now.After(q.until) {
-			late = append(late, q)
-		}
-	}
-	r.mu.Unlock()
-	for _, q := range late {
-		r.refuse(q, &rpc.UnavailableError{Text: q.op + " takes too long; it may still happen"})
-	}
-	if len(late) == 0 {
+func (q *request) finish(body []byte, err error) {
+	if q.answered {
 		return
 	}
-	for id, list := range r.parked {
-		var left []parked
-		for _, p := range list {
-			if !p.q.answered {
-				left = append(left, p)
-			}
+	q.answered = true
+	delete(q.table.open, q)
+	q.table.admitted.Add(-1)
+	q.reply(body, err)
+}
+
+// requestTable tracks the requests in progress, to bound their number and their duration.
+type requestTable struct {
+	*env
+	open     map[*request]struct{}
+	admitted atomic.Int64 // open requests, and those on their way to the loop
+}
+
+func newRequestTable(e *env) *requestTable {
+	return &requestTable{env: e, open: map[*request]struct{}{}}
+}
+
+// maxOpenRequests bounds the requests in progress.
+const maxOpenRequests = 50_000
+
+// admit registers a request and calls start on the loop's goroutine, or fails the request. It is safe for concurrent use.
+func (rt *requestTable) admit(q *request, start func()) {
+	if rt.admitted.Add(1) > maxOpenRequests {
+		rt.admitted.Add(-1)
+		q.reply(nil, &rpc.UnavailableError{Text: "meta has too many requests in progress"})
+		return
+	}
+	q.table, q.deadline = rt, time.Now().Add(rt.cfg.RequestFor)
+	rt.loop.PostOr(func() {
+		rt.open[q] = struct{}{}
+		start()
+	}, func() { q.reply(nil, rt.loop.NotLeader()) })
+}
+
+// failOverdue fails the requests whose deadline has passed, and reports whether there were any.
+func (rt *requestTable) failOverdue(now time.Time) (failed bool) {
+	for q := range rt.open {
+		if now.After(q.deadline) {
+			q.fail(&rpc.UnavailableError{Text: q.op + " timed out; it may still take effect"})
+			failed = true
 		}
-		if len(left) == 0 {
-			delete(r.parked, id)
-		} else {
-			r.parked[id] = left
-		}
+	}
+	return failed
+}
+
+func (rt *requestTable) failAll(err error) {
+	for q := range rt.open {
+		q.fail(err)
 	}
 }
 
-// dispatch begins to work at a request.
-func (r *reign) dispatch(q *request) {
+// handle receives a request from the network. The leadership is verified before the request reads any state, so that no
+// response comes from a deposed leader.
+func (c *controller) handle(_, op string, body []byte, reply func([]byte, error)) {
+	q := &request{op: op, body: body, reply: reply}
+	c.requests.admit(q, func() { c.verifier.whenVerified(func() { c.dispatch(q) }) })
+}
+
+// dispatch passes a request to its handler.
+func (c *controller) dispatch(q *request) {
 	switch q.op {
 	case rpc.OpOpen:
-		decode(r, q, r.openSubscription)
+		decode(q, c.links.open)
 	case rpc.OpLookup:
-		decode(r, q, r.lookup)
+		decode(q, c.links.lookup)
 	case rpc.OpRemove:
-		decode(r, q, r.removeSubscription)
+		decode(q, c.links.remove)
 	case rpc.OpLeave:
-		decode(r, q, r.leaveSubscription)
+		decode(q, c.links.leave)
 	case rpc.OpHeld:
-		decode(r, q, func(q *request, in *rpc.FindEndedRequest) {
-			r.answer(q, rpc.FindEndedResponse{Ended: r.m.ended(in.Subs)})
+		decode(q, func(q *request, in *rpc.FindEndedRequest) {
+			q.respond(rpc.FindEndedResponse{Ended: c.machine.ended(in.Subs)})
 		})
 	case rpc.OpKeep:
-		decode(r, q, func(q *request, in *rpc.OpenQueueRequest) { r.keep(q, in, 0) })
+		decode(q, func(q *request, in *rpc.OpenQueueRequest) { c.queues.open(q, in, 0) })
 	case rpc.OpIdle:
-		decode(r, q, r.takeIdle)
+		decode(q, c.queues.retireIdle)
 	case rpc.OpGone:
-		decode(r, q, func(q *request, in *rpc.FindDeadRoutersRequest) {
-			r.answer(q, rpc.FindDeadRoutersResponse{Dead: r.m.gone(in.Routers)})
+		decode(q, func(q *request, in *rpc.FindDeadRoutersRequest) {
+			q.respond(rpc.FindDeadRoutersResponse{Dead: c.machine.gone(in.Routers)})
 		})
 	case rpc.OpIsolated:
-		decode(r, q, r.takeReport)
+		decode(q, c.losses.report)
 	case rpc.OpHeard:
-		decode(r, q, r.hear)
+		decode(q, c.losses.ack)
 	case opCreate:
-		decode(r, q, r.createSubscription)
+		decode(q, c.admin.create)
 	case opList:
-		decode(r, q, r.listSubscriptions)
+		decode(q, c.admin.list)
 	case opSet:
-		decode(r, q, r.changeLimits)
+		decode(q, c.admin.setLimits)
 	case opDrop:
-		decode(r, q, r.drop)
+		decode(q, c.admin.remove)
 	case opUndelete:
-		decode(r, q, r.undelete)
+		decode(q, c.admin.undelete)
 	case opPolicy:
-		decode(r, q, r.changePolicy)
+		decode(q, c.admin.setPolicy)
 	case opTellPolicy:
-		r.tellPolicy(q)
+		c.admin.getPolicy(q)
 	case opWithdraw:
-		decode(r, q, r.withdraw)
+		decode(q, c.leases.withdraw)
 	case opStatus:
-		r.answer(q, r.status())
+		q.respond(c.admin.status())
 	default:
-		r.refuse(q, refusal(amqp.ErrCondNotImplemented, "meta does not know the operation %q", q.op))
+		q.fail(refusal(amqp.ErrCondNotImplemented, "meta does not know the operation %q", q.op))
 	}
 }
 
-func decode[T any](r *reign, q *request, fn func(*request, *T)) {
+func decode[T any](q *request, fn func(*request, *T)) {
 	in := new(T)
 	if err := json.Unmarshal(q.body, in); err != nil {
-		r.refuse(q, refusal(amqp.ErrCondDecodeError, "%s: %v", q.op, err))
+		q.fail(refusal(amqp.ErrCondDecodeError, "%s: %v", q.op, err))
 		return
 	}
 	fn(q, in)

@@ -19,12 +19,12 @@ func checkSelector(text string) error {
 }
 
 // selectable says whether a subscription may have its selector, and refuses the request if not.
-func (r *reign) selectable(q *request, c *create) bool {
+func (ql *quotaLedger) admitSelector(q *request, c *create) bool {
 	if c.selector == "" {
 		return true
 	}
-	has := r.m.selectors(c.address)
-	for coming := range r.making {
+	has := ql.machine.selectors(c.address)
+	for coming := range ql.creating {
 		if coming.address == c.address && coming.selector != "" {
 			has[coming.selector] = struct{}{}
 		}
@@ -32,7 +32,7 @@ func (r *reign) selectable(q *request, c *create) bool {
 	if _, known := has[c.selector]; known || len(has) < maxSelectors {
 		return true
 	}
-	r.refuse(q, refusal(amqp.ErrCondResourceLimitExceeded, "the subscriptions on %q have %d different selectors, and no more are taken: use one that is there, or an address for each kind of message", c.address, len(has)))
+	q.fail(refusal(amqp.ErrCondResourceLimitExceeded, "the subscriptions on %q have %d different selectors, and no more are taken: use one that is there, or an address for each kind of message", c.address, len(has)))
 	return false
 }
 

@@ -1,6 +1,7 @@
 package meta
 
 import (
+	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -17,148 +18,157 @@ import (
 // one was. What is `creating` is always finished, whether or not anybody still waits for it: an attach that was sent and not
 // answered may have worked, and its sender finds the subscription when it asks again. It is undone only if the shard refuses
 // it, or somebody removes it.
-type work struct {
-	tasks   map[uint64]*task
-	errands map[uint32]*errands
-	parked  map[uint64][]parked
-	refused map[uint64]*rpc.Error // by the shard: told to who waits for a subscription that can't be
-	begun   map[uint64]time.Time  // when this leader saw subscriptions made, for the metric
-	expires map[uint64]struct{}   // being expired, or not to be looked at for a while
-	left    map[uint64]struct{}   // kept addresses that no policy keeps any more, with a backlog: told once
-	there   map[uint64]bool       // operators were told that it is there, or gone
-	making  map[*create]struct{}  // on their way
-	crowd   []func()              // creations that wait for those: there may be room for them
+type lifecycle struct {
+	*env
+	leases   *leaseTable
+	shardOps *shardCaller
+	quotas   *quotaLedger
 
-	promised map[string]*promises // by owner: what is on its way
-	changing map[uint64]struct{}  // subscriptions for which other limits are on their way
+	// All maps are keyed by subscription ID.
+	tasks       map[uint64]*task
+	parked      map[uint64][]parked   // requests that wait for the subscription's next step
+	changing    map[uint64]struct{}   // a change of limits is being committed
+	startErrors map[uint64]*rpc.Error // the shard refused the cursor; the waiting requests get this error
+	createdAt   map[uint64]time.Time  // when this leader proposed the creation, for the activation metric
+	orphans     map[uint64]struct{}   // queues that the policy no longer declares, but that are still in use
+}
+
+func newLifecycle(e *env, leases *leaseTable, shardOps *shardCaller, quotas *quotaLedger) *lifecycle {
+	return &lifecycle{
+		env: e, leases: leases, shardOps: shardOps, quotas: quotas,
+		tasks: map[uint64]*task{}, parked: map[uint64][]parked{}, changing: map[uint64]struct{}{},
+		startErrors: map[uint64]*rpc.Error{}, createdAt: map[uint64]time.Time{}, orphans: map[uint64]struct{}{},
+	}
+}
+
+// startError returns the error with which the shard refused a new subscription's cursor, or nil.
+func (lc *lifecycle) startError(id uint64) *rpc.Error { return lc.startErrors[id] }
+
+// isOrphan reports whether a queue was found to be in use after the policy had stopped declaring it.
+func (lc *lifecycle) isOrphan(id uint64) bool {
+	_, ok := lc.orphans[id]
+	return ok
 }
 
 // task is a step of a subscription that is under way.
 type task struct{ busy bool }
 
-func (r *reign) beginWork() {
-	r.tasks, r.errands, r.parked = map[uint64]*task{}, map[uint32]*errands{}, map[uint64][]parked{}
-	r.refused, r.begun = map[uint64]*rpc.Error{}, map[uint64]time.Time{}
-	r.expires, r.left, r.there = map[uint64]struct{}{}, map[uint64]struct{}{}, map[uint64]bool{}
-	r.promised, r.changing, r.making = map[string]*promises{}, map[uint64]struct{}{}, map[*create]struct{}{}
-}
-
 // advance takes the next step of a subscription, unless one is under way, and then lets those who wait for it look again.
-func (r *reign) advance(id uint64) {
-	s := r.m.sub(id)
+func (lc *lifecycle) advance(id uint64) {
+	s := lc.machine.sub(id)
 	if s == nil {
-		delete(r.tasks, id)
-		delete(r.begun, id)
-		delete(r.left, id)
-		r.unpark(id)
-		delete(r.refused, id)
+		delete(lc.tasks, id)
+		delete(lc.createdAt, id)
+		delete(lc.orphans, id)
+		lc.unpark(id)
+		delete(lc.startErrors, id)
 		return
 	}
-	t := r.tasks[id]
+	t := lc.tasks[id]
 	if t == nil {
 		t = &task{}
-		r.tasks[id] = t
+		lc.tasks[id] = t
 	}
-	if _, changing := r.changing[id]; t.busy || changing {
+	if _, changing := lc.changing[id]; t.busy || changing {
 		return
 	}
 	switch {
 	case s.State == Creating && !s.Captured:
-		r.startCursor(t, s)
+		lc.startCursor(t, s)
 	case s.State == Creating:
-		r.whenAll(t, s, func() { r.step(t, id, r.activation(s)) })
-	case s.State == Active && r.allowed(s) != s.Limits:
-		limits := r.allowed(s) // the policy has changed, or its user's other subscriptions leave more
-		r.change(s, limits, &adapt{id, limits}, func(Outcome) {})
+		lc.whenEpochConfirmed(t, s, func() { lc.commitStep(t, id, lc.activation(s)) })
+	case s.State == Active && lc.quotas.allowedLimits(s) != s.Limits:
+		limits := lc.quotas.allowedLimits(s) // the policy has changed, or its user's other subscriptions leave more
+		lc.changeLimits(s, limits, &adapt{id, limits}, func(Outcome) {})
 	case (s.State == Active || s.State == Deleted) && s.LimitsKept != s.LimitsVersion:
-		r.sendLimits(t, s)
+		lc.sendLimits(t, s)
 	case s.State == Deleted:
-		delete(r.tasks, id)
-	case s.State == Active && s.Identity.Queue && s.Captured && !r.m.keeps(s):
-		r.step(t, id, &uncapture{id}) // the policy has changed while it was being made
+		delete(lc.tasks, id)
+	case s.State == Active && s.Identity.Queue && s.Captured && !lc.machine.keeps(s):
+		lc.commitStep(t, id, &uncapture{id}) // the policy has changed while it was being made
 	case s.retires():
-		r.retire(t, s)
+		lc.retire(t, s)
 	case s.State == Active:
-		delete(r.tasks, id)
-		r.observeActive(s)
-		if s.Replaces != 0 && r.m.sub(s.Replaces) != nil {
-			r.advance(s.Replaces)
+		delete(lc.tasks, id)
+		lc.observeActive(s)
+		if s.Replaces != 0 && lc.machine.sub(s.Replaces) != nil {
+			lc.advance(s.Replaces)
 		}
 	case s.Captured:
-		r.step(t, id, &uncapture{id})
+		lc.commitStep(t, id, &uncapture{id})
 	default:
-		r.whenAll(t, s, func() { r.endCursor(t, s) })
+		lc.whenEpochConfirmed(t, s, func() { lc.endCursor(t, s) })
 	}
-	r.unpark(id)
+	lc.unpark(id)
 }
 
 // step commits one operation and goes on.
-func (r *reign) step(t *task, id uint64, o op) {
+func (lc *lifecycle) commitStep(t *task, id uint64, o op) {
 	t.busy = true
-	r.do(o, func(Outcome) {
+	lc.proposer.add(o, func(Outcome) {
 		t.busy = false
-		r.advance(id)
+		lc.advance(id)
 	})
 }
 
 // whenAll has fn called when the epoch that the subscription needs is confirmed, and it is still the same then.
-func (r *reign) whenAll(t *task, s *Subscription, fn func()) {
-	if s.Epoch <= r.confirmedByAll() {
+func (lc *lifecycle) whenEpochConfirmed(t *task, s *Subscription, fn func()) {
+	if s.Epoch <= lc.leases.minConfirmedEpoch() {
 		fn()
 		return
 	}
 	t.busy = true
-	r.whenConfirmed(s.Epoch, func() {
+	lc.leases.whenConfirmed(s.Epoch, func() {
 		t.busy = false
-		r.advance(s.ID) // from the state as it is then
+		lc.advance(s.ID) // from the state as it is then
 	})
 }
 
-func (r *reign) startCursor(t *task, s *Subscription) {
+func (lc *lifecycle) startCursor(t *task, s *Subscription) {
 	version := s.LimitsVersion
 	start := rpc.StartCursor{Sub: s.ID, Address: s.Address, Selector: s.Selector, Owner: s.Identity.Owner, Name: s.Name(), Limits: s.Limits, Shared: s.Identity.Queue}
-	r.errand(t, s, errand{start: &start, done: func(refusal *rpc.Error) {
+	lc.callShard(t, s, errand{start: &start, done: func(refusal *rpc.Error) {
 		if refusal != nil {
-			r.log.Warn("a shard refuses a new subscription", "subscription", s.Name(), "id", s.ID, "error", refusal)
-			r.refused[s.ID] = refusal
-			r.step(t, s.ID, &remove{id: s.ID, reason: "refused by the shard: " + refusal.Error()})
+			lc.log.Warn("a shard refuses a new subscription", "subscription", s.Name(), "id", s.ID, "error", refusal)
+			lc.startErrors[s.ID] = refusal
+			lc.commitStep(t, s.ID, &remove{id: s.ID, reason: "refused by the shard: " + refusal.Error()})
 			return
 		}
-		r.step(t, s.ID, &capture{s.ID, version})
+		lc.commitStep(t, s.ID, &capture{s.ID, version})
 	}})
 }
 
-func (r *reign) sendLimits(t *task, s *Subscription) {
+func (lc *lifecycle) sendLimits(t *task, s *Subscription) {
 	version := s.LimitsVersion
-	r.errand(t, s, errand{limits: cursorLimits(s), done: func(refusal *rpc.Error) {
+	lc.callShard(t, s, errand{limits: cursorLimits(s), done: func(refusal *rpc.Error) {
 		if refusal != nil {
 			// They were held against the policy before, so this is a disagreement between versions. Asking for ever would not
 			// settle it.
-			r.log.Error("a shard refuses limits", "subscription", s.Name(), "id", s.ID, "error", refusal)
+			lc.log.Error("a shard refuses limits", "subscription", s.Name(), "id", s.ID, "error", refusal)
 		}
-		r.step(t, s.ID, &limitsKept{s.ID, version})
+		lc.commitStep(t, s.ID, &limitsKept{s.ID, version})
 	}})
 }
 
-func (r *reign) endCursor(t *task, s *Subscription) {
-	r.errand(t, s, errand{end: s.ID, done: func(*rpc.Error) { r.step(t, s.ID, &deleteSub{s.ID}) }})
+func (lc *lifecycle) endCursor(t *task, s *Subscription) {
+	lc.callShard(t, s, errand{end: s.ID, done: func(*rpc.Error) { lc.commitStep(t, s.ID, &deleteSub{s.ID}) }})
 }
 
-func (r *reign) errand(t *task, s *Subscription, e errand) {
+func (lc *lifecycle) callShard(t *task, s *Subscription, e errand) {
 	t.busy = true
 	done := e.done
 	e.done = func(refusal *rpc.Error) {
 		t.busy = false
 		done(refusal)
 	}
-	r.errandsOf(r.m.shard(s.Address)).add(e)
+	lc.shardOps.add(lc.machine.shard(s.Address), e)
 }
 
-func (r *reign) observeActive(s *Subscription) {
-	if began, ok := r.begun[s.ID]; ok {
-		delete(r.begun, s.ID)
-		r.met.activation.Observe(time.Since(began).Seconds())
-		r.log.Info("a durable subscription is active", "subscription", s.Name(), "id", s.ID, "address", s.Address, "owner", s.Identity.Owner)
+func (lc *lifecycle) observeActive(s *Subscription) {
+	if began, ok := lc.createdAt[s.ID]; ok {
+		delete(lc.createdAt, s.ID)
+		lc.metrics.activation.Observe(time.Since(began).Seconds())
+		lc.log.Info("a durable subscription is active", "subscription", s.Name(), "id", s.ID, "address", s.Address, "owner", s.Identity.Owner)
 	}
 }
 
@@ -169,16 +179,16 @@ type parked struct {
 }
 
 // park has again called when the subscription has taken a step, if the request is not answered by then.
-func (r *reign) park(id uint64, q *request, again func()) {
-	r.parked[id] = append(r.parked[id], parked{q, again})
+func (lc *lifecycle) park(id uint64, q *request, again func()) {
+	lc.parked[id] = append(lc.parked[id], parked{q, again})
 }
 
-func (r *reign) unpark(id uint64) {
-	list := r.parked[id]
+func (lc *lifecycle) unpark(id uint64) {
+	list := lc.parked[id]
 	if len(list) == 0 {
 		return
 	}
-	delete(r.parked, id)
+	delete(lc.parked, id)
 	for _, p := range list {
 		if !p.q.answered {
 			p.again()
@@ -187,8 +197,19 @@ func (r *reign) unpark(id uint64) {
 }
 
 // tellRemoved tells the link of a subscription that is being removed.
-func (r *reign) tellRemoved(id uint64, out Outcome, reason string) {
+func (lt *leaseTable) notifyRemoved(id uint64, out Outcome, reason string) {
 	if out.Before != (Holder{}) {
-		r.notice(out.Before, id, out.Gen, amqp.ErrCondResourceDeleted, reason)
+		lt.notifyLinkEnded(out.Before, id, out.Gen, amqp.ErrCondResourceDeleted, reason)
+	}
+}
+
+// dropFinishedWaiters forgets the parked requests that have timed out.
+func (lc *lifecycle) dropFinishedWaiters() {
+	for id, list := range lc.parked {
+		if list = slices.DeleteFunc(list, func(p parked) bool { return p.q.answered }); len(list) == 0 {
+			delete(lc.parked, id)
+		} else {
+			lc.parked[id] = list
+		}
 	}
 }

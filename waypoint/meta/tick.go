@@ -6,54 +6,56 @@ import (
 	"time"
 )
 
-// tick does what only time brings about.
-func (r *reign) tick(now time.Time) {
-	r.tickRequests(now)
-	r.goOnWithSteps()
-	r.expireSubscriptions(now)
-	r.discardDeleted()
-	r.forgetRouters()
-}
-
 // goOnWithSteps sees to it that somebody works at whatever is not finished, however it came about.
-func (r *reign) goOnWithSteps() {
-	for _, id := range r.m.listUnfinished() {
-		if r.tasks[id] == nil {
-			r.advance(id)
+func (lc *lifecycle) resumeUnfinished() {
+	for _, id := range lc.machine.listUnfinished() {
+		if lc.tasks[id] == nil {
+			lc.advance(id)
 		}
 	}
+}
+
+// expirer removes subscriptions that have had no link for too long, and purges deleted ones that can no longer be restored.
+type expirer struct {
+	*env
+	quotas    *quotaLedger
+	lifecycle *lifecycle
+
+	// pending holds the subscriptions that the next ticks skip: their removal is being committed, or their shard was asked
+	// about them recently.
+	pending map[uint64]struct{}
 }
 
 // expireSubscriptions removes those whose link has been gone for longer than their timeout, by the time of entries: the entry
 // that says so decides, not this node's clock.
-func (r *reign) expireSubscriptions(now time.Time) {
-	lost, at := map[uint32][]uint64{}, r.cfg.Group.Now() // by shard
-	for _, id := range r.m.expired(at, r.cfg.Group.Timeline()) {
-		s := r.m.sub(id)
-		if _, ok := r.expires[id]; ok || now.Sub(r.began) < timeToReturn(s) || s.LeftBy == RouterLost && at < s.Left+timeToJoin.Milliseconds() {
+func (ex *expirer) expireSubscriptions(now time.Time) {
+	lost, at := map[uint32][]uint64{}, ex.cfg.Group.Now() // by shard
+	for _, id := range ex.machine.expired(at, ex.cfg.Group.Timeline()) {
+		s := ex.machine.sub(id)
+		if _, ok := ex.pending[id]; ok || now.Sub(ex.loop.Started()) < timeToReturn(s) || s.LeftBy == RouterLost && at < s.Left+timeToJoin.Milliseconds() {
 			continue
 		}
-		r.expires[id] = struct{}{}
+		ex.pending[id] = struct{}{}
 		if s.LeftBy == RouterLost {
-			shard := r.m.shard(s.Address)
+			shard := ex.machine.shard(s.Address)
 			lost[shard] = append(lost[shard], id)
 		} else {
-			r.expire(id)
+			ex.expire(id)
 		}
 	}
 	for shard, ids := range lost {
 		for some := range slices.Chunk(ids, errandsAtOnce) {
-			r.wg.Go(func() { r.expireUnlinked(shard, some) })
+			ex.loop.Go(func() { ex.expireUnlinked(shard, some) })
 		}
 	}
 }
 
-func (r *reign) expire(id uint64) {
-	r.do(&expire{id}, func(out Outcome) {
-		delete(r.expires, id)
-		if s := r.m.sub(id); out.Fit == Done && s != nil {
-			r.log.Info("a durable subscription has expired", "subscription", s.Name(), "id", id, "address", s.Address)
-			r.advance(id)
+func (ex *expirer) expire(id uint64) {
+	ex.proposer.add(&expire{id}, func(out Outcome) {
+		delete(ex.pending, id)
+		if s := ex.machine.sub(id); out.Fit == Done && s != nil {
+			ex.log.Info("a durable subscription has expired", "subscription", s.Name(), "id", id, "address", s.Address)
+			ex.lifecycle.advance(id)
 		}
 	})
 }
@@ -66,27 +68,27 @@ const askAgain = time.Minute
 
 // expireUnlinked removes those that their shard has no link of. That a router was lost says only that it can't reach meta: its clients may be
 // consuming all the while.
-func (r *reign) expireUnlinked(shard uint32, ids []uint64) {
-	ctx, cancel := context.WithTimeout(r.ctx, statsTime)
+func (ex *expirer) expireUnlinked(shard uint32, ids []uint64) {
+	ctx, cancel := context.WithTimeout(ex.loop.Context(), statsTime)
 	defer cancel()
-	stats, err := r.cfg.Shards.Stats(ctx, shard, ids)
+	stats, err := ex.cfg.Shards.Stats(ctx, shard, ids)
 	stay := map[uint64]bool{}
 	for _, s := range stats {
 		stay[s.Sub] = s.Router != ""
 	}
-	r.post(func() {
+	ex.loop.Post(func() {
 		for _, id := range ids {
 			if err == nil && !stay[id] {
-				r.expire(id)
+				ex.expire(id)
 			}
 		}
 	})
 	select {
-	case <-r.ctx.Done():
+	case <-ex.loop.Context().Done():
 	case <-time.After(askAgain):
-		r.post(func() {
+		ex.loop.Post(func() {
 			for _, id := range ids {
-				delete(r.expires, id)
+				delete(ex.pending, id)
 			}
 		})
 	}
@@ -102,11 +104,11 @@ func timeToReturn(s *Subscription) time.Duration {
 	return min(time.Duration(at-s.away())*time.Millisecond, mostToReturn)
 }
 
-func (r *reign) forgetRouters() {
-	before := r.cfg.Group.Now() - r.cfg.ForgetAfter.Milliseconds()
-	for _, known := range r.m.Routers() {
+func (lt *leaseTable) forgetRouters() {
+	before := lt.cfg.Group.Now() - lt.cfg.ForgetAfter.Milliseconds()
+	for _, known := range lt.machine.Routers() {
 		if known.Lost != 0 && known.Seen < before {
-			r.do(&forget{known.Holder()}, nil)
+			lt.proposer.add(&forget{known.Holder()}, nil)
 		}
 	}
 }

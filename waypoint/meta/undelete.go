@@ -9,16 +9,16 @@ import (
 )
 
 // removal is the operation that ends a subscription: for good at once, or after the time in which it can come back.
-func (r *reign) removal(id, gen uint64, reason string, now bool) op {
-	if keep := r.cfg.Undelete.Milliseconds(); keep > 0 && !now {
+func (lc *lifecycle) removal(id, gen uint64, reason string, now bool) op {
+	if keep := lc.cfg.Undelete.Milliseconds(); keep > 0 && !now {
 		return &shelve{id: id, gen: gen, reason: reason, keep: keep}
 	}
 	return &remove{id: id, gen: gen, reason: reason}
 }
 
 // activation is the operation that makes a subscription active.
-func (r *reign) activation(s *Subscription) op {
-	if keep := r.cfg.Undelete.Milliseconds(); keep > 0 && s.Replaces != 0 {
+func (lc *lifecycle) activation(s *Subscription) op {
+	if keep := lc.cfg.Undelete.Milliseconds(); keep > 0 && s.Replaces != 0 {
 		return &replace{id: s.ID, keep: keep}
 	}
 	return &activate{s.ID}
@@ -35,18 +35,18 @@ func cursorLimits(s *Subscription) *rpc.CursorLimits {
 
 // discardDeleted ends the time in which deleted subscriptions can come back: of those whose time is over; of all, if the disks need their
 // space; and of the oldest, if there are more subscriptions than there may be, in all or of their user.
-func (r *reign) discardDeleted() {
-	list := r.m.deletedSubs()
+func (ex *expirer) purgeDeleted() {
+	list := ex.machine.deletedSubs()
 	if len(list) == 0 {
 		return
 	}
-	now, pressed := r.cfg.Group.Now(), r.cfg.Pressed()
-	noRoom := r.noRoom(list)
-	tooMany := len(list) + r.m.count() - r.cfg.MaxSubscriptions
+	now, pressed := ex.cfg.Group.Now(), ex.cfg.Pressed()
+	noRoom := ex.quotas.overQuota(list)
+	tooMany := len(list) + ex.machine.count() - ex.cfg.MaxSubscriptions
 	for i, s := range list {
 		early := ""
 		switch {
-		case s.Deletion.deadline(r.cfg.Group.Timeline()) <= now:
+		case s.Deletion.deadline(ex.cfg.Group.Timeline()) <= now:
 		case pressed:
 			early = "its time to come back was cut short: the disks are nearly full"
 		case i < tooMany:
@@ -56,21 +56,21 @@ func (r *reign) discardDeleted() {
 		default:
 			continue
 		}
-		r.discard(s, early, nil)
+		ex.purge(s, early, nil)
 	}
 }
 
 // discard ends it for one of them.
-func (r *reign) discard(s *Subscription, early string, done func()) {
-	if _, ok := r.expires[s.ID]; ok && done == nil {
+func (ex *expirer) purge(s *Subscription, early string, done func()) {
+	if _, ok := ex.pending[s.ID]; ok && done == nil {
 		return
 	}
-	r.expires[s.ID] = struct{}{}
-	r.do(&discard{id: s.ID, early: early}, func(out Outcome) {
-		delete(r.expires, s.ID)
+	ex.pending[s.ID] = struct{}{}
+	ex.proposer.add(&discard{id: s.ID, early: early}, func(out Outcome) {
+		delete(ex.pending, s.ID)
 		if out.Fit == Done {
-			r.log.Info("a deleted subscription is gone for good", "subscription", s.Name(), "id", s.ID, "address", s.Address, "early", early)
-			r.advance(s.ID)
+			ex.log.Info("a deleted subscription is gone for good", "subscription", s.Name(), "id", s.ID, "address", s.Address, "early", early)
+			ex.lifecycle.advance(s.ID)
 		}
 		if done != nil {
 			done()
@@ -93,9 +93,9 @@ func (m *Machine) deletedSubs() []*Subscription {
 }
 
 // resolveDeleted finds which deleted subscription an operator means: of several that were called so, the last.
-func (r *reign) resolveDeleted(ref Ref) (*Subscription, error) {
+func (as *adminService) resolveDeleted(ref Ref) (*Subscription, error) {
 	var found *Subscription
-	for _, s := range r.m.deletedSubs() {
+	for _, s := range as.machine.deletedSubs() {
 		if (ref.ID == s.ID || ref.ID == 0 && ref.Name == s.Name()) && (ref.AnyOwner || ref.Owner == s.Identity.Owner) {
 			found = s
 		}
@@ -107,10 +107,10 @@ func (r *reign) resolveDeleted(ref Ref) (*Subscription, error) {
 }
 
 // undelete is answered when the subscription is as it was before it was deleted.
-func (r *reign) undelete(q *request, in *UndeleteRequest) {
-	s, err := r.resolveDeleted(in.Ref)
+func (as *adminService) undelete(q *request, in *UndeleteRequest) {
+	s, err := as.resolveDeleted(in.Ref)
 	if err != nil {
-		r.refuse(q, err)
+		q.fail(err)
 		return
 	}
 	identity := s.Identity
@@ -118,44 +118,44 @@ func (r *reign) undelete(q *request, in *UndeleteRequest) {
 		identity = rpc.Identity{Owner: s.Identity.Owner, Name: in.As}
 	}
 	if len(in.As) > maxText {
-		r.refuse(q, refusal(amqp.ErrCondInvalidField, "the name has %d bytes; %d are allowed", len(in.As), maxText))
+		q.fail(refusal(amqp.ErrCondInvalidField, "the name has %d bytes; %d are allowed", len(in.As), maxText))
 		return
 	}
-	if !r.cutNew(q, &create{identity: s.Identity, limits: s.Limits}, true, func() { r.undelete(q, in) }) {
+	if !as.quotas.admitNew(q, &create{identity: s.Identity, limits: s.Limits}, true, func() { as.undelete(q, in) }) {
 		return
 	}
-	over := r.pledge(s.Identity.Owner, 1, s.Limits.MaxBytes)
-	r.do(&unshelve{id: s.ID, identity: identity}, func(out Outcome) {
+	over := as.quotas.reserve(s.Identity.Owner, 1, s.Limits.MaxBytes)
+	as.proposer.add(&unshelve{id: s.ID, identity: identity}, func(out Outcome) {
 		defer over()
 		switch out.Fit {
 		case Done:
-			r.log.Info("a deleted subscription is back", "subscription", displayName(identity), "id", s.ID, "address", s.Address)
-			r.awaitLimits(q, s.ID)
-			r.advance(s.ID)
+			as.log.Info("a deleted subscription is back", "subscription", displayName(identity), "id", s.ID, "address", s.Address)
+			as.awaitLimits(q, s.ID)
+			as.lifecycle.advance(s.ID)
 		case Taken:
-			r.refuse(q, refusal(amqp.ErrCondPreconditionFailed, "there is another subscription %q by now: this one can come back under another name", displayName(identity)))
+			q.fail(refusal(amqp.ErrCondPreconditionFailed, "there is another subscription %q by now: this one can come back under another name", displayName(identity)))
 		default:
-			r.refuse(q, refusal(amqp.ErrCondNotFound, "the subscription %q is gone for good", s.Name()))
+			q.fail(refusal(amqp.ErrCondNotFound, "the subscription %q is gone for good", s.Name()))
 		}
 	})
 }
 
 // dropNow ends a subscription for good, also one that could come back.
-func (r *reign) dropNow(q *request, in *DropRequest) {
-	s, err := r.resolve(in.Ref)
+func (as *adminService) removeNow(q *request, in *DropRequest) {
+	s, err := as.resolve(in.Ref)
 	if err != nil {
-		deleted, none := r.resolveDeleted(in.Ref)
+		deleted, none := as.resolveDeleted(in.Ref)
 		if none != nil {
-			r.refuse(q, err)
+			q.fail(err)
 			return
 		}
 		s = deleted
 	}
 	if s.State == Deleted {
-		r.discard(s, "an operator has ended its time to come back", func() { r.answer(q, nil) })
+		as.expirer.purge(s, "an operator has ended its time to come back", func() { q.respond(nil) })
 		return
 	}
-	r.commitRemoval(q, s, r.removal(s.ID, 0, removedByOperator, true), removedByOperator)
+	as.lifecycle.commitRemoval(q, s, as.lifecycle.removal(s.ID, 0, removedByOperator, true), removedByOperator)
 }
 
 const removedByOperator = "removed by an operator"

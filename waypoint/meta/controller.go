@@ -1,0 +1,124 @@
+package meta
+
+import (
+	"log/slog"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
+)
+
+// controller is the meta leader's in-memory state for one period of leadership. It is built from the applied state when
+// the period begins and discarded when it ends. All of its components run on the loop's goroutine and need no locks.
+//
+// Each component owns its state and depends only on components that are declared before it.
+type controller struct {
+	*env
+
+	requests  *requestTable
+	leases    *leaseTable
+	shardOps  *shardCaller
+	quotas    *quotaLedger
+	lifecycle *lifecycle
+	sweep     *policySweep
+	expirer   *expirer
+
+	// Request handlers. They keep no state of their own.
+	queues *queueService
+	links  *linkService
+	losses *lossService
+	admin  *adminService
+
+	stopServing func() // closes the routers' sessions; nil until serve has run
+	lastTick    time.Time
+}
+
+// env holds what all components of a controller share.
+type env struct {
+	cfg      Config
+	machine  *Machine
+	log      *slog.Logger
+	metrics  *metrics
+	loop     *loop.Epoch
+	proposer *proposer
+	verifier *verifier
+}
+
+// newController builds a controller. It starts serving at once, or in a new cluster as soon as the seed is committed.
+func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
+	e := &env{cfg: cfg, machine: cfg.Machine, log: cfg.Logger.With("term", l.Term()), metrics: metrics, loop: l}
+	c := &controller{env: e, requests: newRequestTable(e), leases: newLeaseTable(e), shardOps: newShardCaller(e), quotas: newQuotaLedger(e)}
+	e.proposer = &proposer{loop: l, log: e.log, onEpoch: c.leases.announceEpoch, onOp: newEventReporter(e).opApplied}
+	e.verifier = &verifier{loop: l, group: cfg.Group}
+	c.lifecycle = newLifecycle(e, c.leases, c.shardOps, c.quotas)
+	c.sweep = &policySweep{env: e, quotas: c.quotas, lifecycle: c.lifecycle}
+	c.expirer = &expirer{env: e, quotas: c.quotas, lifecycle: c.lifecycle, pending: map[uint64]struct{}{}}
+	c.queues = &queueService{env: e, leases: c.leases, quotas: c.quotas, lifecycle: c.lifecycle}
+	c.links = &linkService{env: e, leases: c.leases, quotas: c.quotas, lifecycle: c.lifecycle}
+	c.losses = &lossService{env: e, leases: c.leases, queues: c.queues}
+	c.admin = &adminService{env: e, leases: c.leases, quotas: c.quotas, lifecycle: c.lifecycle, sweep: c.sweep, expirer: c.expirer}
+
+	if c.machine.isSeeded() {
+		c.serve()
+	} else {
+		c.proposer.add(&seed{policy: policyJSON(&cfg.Seed.Policy), slots: Spread(cfg.Seed.Shards)}, func(Outcome) { c.serve() })
+	}
+	return c
+}
+
+// serve starts accepting sessions and requests, and resumes whatever the previous leader left unfinished.
+func (c *controller) serve() {
+	c.log.Info("leading meta", "epoch", c.machine.Epoch(), "subscriptions", c.machine.count())
+	c.stopServing = c.cfg.Hub.Serve(c.loop.Term(), sessionServer{c.leases})
+	c.cfg.Hub.Handle(c.handle)
+	c.lifecycle.resumeUnfinished()
+	c.sweep.restart()
+	policy, _ := c.machine.Policy()
+	c.lifecycle.retireUndeclaredQueues(policy)
+}
+
+// tickInterval is how often the controller checks timeouts.
+const tickInterval = time.Second
+
+// Step implements loop.State. The proposer runs last, because every other component may add operations to it.
+func (c *controller) Step() (sleep time.Duration) {
+	now := c.loop.Now()
+	if now.Sub(c.lastTick) >= tickInterval {
+		c.lastTick = now
+		c.tick(now)
+	}
+	next := c.lastTick.Add(tickInterval)
+	next = earlier(next, c.leases.expireLeases(now))
+	c.leases.releaseWaiters()
+	next = earlier(next, c.sweep.step(now))
+	next = earlier(next, c.shardOps.flush(now))
+	c.proposer.flush()
+	return next.Sub(now)
+}
+
+func (c *controller) tick(now time.Time) {
+	if c.requests.failOverdue(now) {
+		c.lifecycle.dropFinishedWaiters()
+	}
+	c.lifecycle.resumeUnfinished()
+	c.expirer.expireSubscriptions(now)
+	c.expirer.purgeDeleted()
+	c.leases.forgetRouters()
+}
+
+// End implements loop.State.
+func (c *controller) End(reason string) {
+	c.log.Info("stopped leading meta", "reason", reason)
+	c.cfg.Hub.Handle(nil)
+	if c.stopServing != nil {
+		c.stopServing()
+	}
+	c.requests.failAll(errDeposed)
+}
+
+// earlier returns the earlier of two times. The zero time stands for never.
+func earlier(a, b time.Time) time.Time {
+	if a.IsZero() || !b.IsZero() && b.Before(a) {
+		return b
+	}
+	return a
+}

@@ -1,0 +1,70 @@
+package meta
+
+import (
+	"log/slog"
+
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
+)
+
+// proposer batches operations into Raft commands. One command is in flight at a time, and the operations that arrive
+// meanwhile form the next one. A single operation is therefore never delayed, and ten thousand new subscriptions take
+// only tens of entries.
+type proposer struct {
+	loop *loop.Epoch
+	log  *slog.Logger
+	// When a command has been applied, onEpoch is called first, and then onOp before each operation's own callback.
+	onEpoch func(epoch uint64)
+	onOp    func(op, Outcome)
+
+	queue []proposal // not proposed yet
+}
+
+type proposal struct {
+	op   op
+	done func(Outcome) // may be nil
+}
+
+// maxCommandBytes is the size at which a command takes no further operations.
+const maxCommandBytes = 512 << 10
+
+// add queues an operation. Operations are applied in the order added. done, if not nil, receives the outcome; it is
+// never called if the leadership ends first.
+func (p *proposer) add(o op, done func(Outcome)) {
+	p.queue = append(p.queue, proposal{o, done})
+}
+
+// backlog returns the number of operations that have not been proposed yet.
+func (p *proposer) backlog() int { return len(p.queue) }
+
+// flush proposes the next command, unless one is in flight.
+func (p *proposer) flush() {
+	if p.loop.Proposing() || len(p.queue) == 0 {
+		return
+	}
+	data := beginCommand(nil)
+	n := 0
+	for n < len(p.queue) && n < maxOps && len(data) < maxCommandBytes {
+		data = appendOp(data, p.queue[n].op)
+		n++
+	}
+	batch := p.queue[:n:n]
+	p.queue = p.queue[n:]
+	p.loop.Propose(data, func(result any) { p.applied(batch, result.(*Result)) })
+}
+
+func (p *proposer) applied(batch []proposal, result *Result) {
+	if result.Err != nil {
+		p.log.Error("meta could not decode its own command", "error", result.Err)
+	}
+	p.onEpoch(result.Epoch)
+	for i, proposed := range batch {
+		out := Outcome{Fit: Missing}
+		if i < len(result.Outcomes) {
+			out = result.Outcomes[i]
+		}
+		p.onOp(proposed.op, out)
+		if proposed.done != nil {
+			proposed.done(out)
+		}
+	}
+}

@@ -1,0 +1,60 @@
+package meta
+
+import (
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
+)
+
+// verifier confirms with a quorum that this node is still the leader. One check is in flight at a time, and callers that
+// arrive meanwhile share the next one.
+type verifier struct {
+	loop  *loop.Epoch
+	group Group
+
+	waiting  []func() // for the next check
+	inFlight bool
+}
+
+// verifyRetryDelay is the pause after a failed check.
+const verifyRetryDelay = 50 * time.Millisecond
+
+// whenVerified calls fn after a check that started later than this call has succeeded. The state that fn reads is
+// therefore at least as recent as this call.
+func (v *verifier) whenVerified(fn func()) {
+	v.waiting = append(v.waiting, fn)
+	v.start()
+}
+
+func (v *verifier) start() {
+	if v.inFlight || len(v.waiting) == 0 {
+		return
+	}
+	batch := v.waiting
+	v.waiting, v.inFlight = nil, true
+	v.loop.Go(func() {
+		ctx := v.loop.Context()
+		err := v.group.VerifyLeader(ctx)
+		if err != nil {
+			// Either the quorum is unreachable, or the leadership is about to end.
+			select {
+			case <-ctx.Done():
+				return
+			case <-time.After(verifyRetryDelay):
+			}
+		}
+		v.loop.Post(func() { v.finished(batch, err) })
+	})
+}
+
+func (v *verifier) finished(batch []func(), err error) {
+	v.inFlight = false
+	if err != nil {
+		v.waiting = append(batch, v.waiting...)
+	} else {
+		for _, fn := range batch {
+			fn()
+		}
+	}
+	v.start()
+}
