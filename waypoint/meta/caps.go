@@ -169,23 +169,68 @@ func (ql *quotaLedger) overQuota(deleted []*Subscription) map[uint64]bool {
 	return none
 }
 
-// changeable tells whether other limits for a subscription can be decided now, and what they come to. If not it has again called later.
-func (lc *lifecycle) planLimits(q *request, s *Subscription, wanted rpc.Limits, again func()) (limits rpc.Limits, ok bool) {
-	if _, is := lc.changing[s.ID]; is {
-		lc.park(s.ID, q, again)
-		return limits, false
-	}
-	return lc.quotas.admitLimits(q, s, wanted, again)
+// allowed is what the policy gives a subscription for what was asked for, beside what its user has else.
+func (ql *quotaLedger) allowedLimits(s *Subscription) rpc.Limits {
+	policy, _ := ql.machine.Policy()
+	limits, _ := resolveFor(policy, s.Address, s.requested(), s.policyQueue())
+	return ql.capLimits(s, limits)
 }
 
-// change commits other limits for a subscription, one after the other: each counts from those before. The next step waits for it.
-func (lc *lifecycle) changeLimits(s *Subscription, limits rpc.Limits, o op, done func(Outcome)) {
-	lc.changing[s.ID] = struct{}{}
-	over := lc.quotas.reserve(s.Identity.Owner, 0, limits.MaxBytes-min(limits.MaxBytes, s.Limits.MaxBytes))
-	lc.proposer.add(o, func(out Outcome) {
-		delete(lc.changing, s.ID)
-		lc.advance(s.ID)
-		done(out)
-		over()
-	})
+// tooManyKept bounds the addresses that are made because somebody uses them: random ones must leave room for subscriptions.
+func (ql *quotaLedger) checkQueueCount() *rpc.Error {
+	if n, most := ql.machine.usageOf(Operator).subs, max(ql.cfg.MaxSubscriptions/2, 1); int(n) >= most {
+		return refusal(amqp.ErrCondResourceLimitExceeded, "%d addresses are kept, and no more than %d are (half of limits.max-subscriptions)", n, most)
+	}
+	return nil
+}
+
+func (ql *quotaLedger) errTooManySubscriptions() *rpc.Error {
+	return refusal(amqp.ErrCondResourceLimitExceeded, "the cluster has %d subscriptions, and takes no more than %d (limits.max-subscriptions)", ql.machine.count(), ql.cfg.MaxSubscriptions)
+}
+
+// room says whether there is room for one more subscription. If there is none it refuses the request, or, if only those on their way
+// may leave none, has it look again when they are there: one of them may be the very same.
+func (ql *quotaLedger) admitToCluster(q *request, again func()) bool {
+	switch n := ql.machine.count(); {
+	case n >= ql.cfg.MaxSubscriptions:
+		q.fail(ql.errTooManySubscriptions())
+	case n+len(ql.creating) >= ql.cfg.MaxSubscriptions:
+		ql.slotWaiters = append(ql.slotWaiters, again)
+	default:
+		return true
+	}
+	return false
+}
+
+// uncrowd has those look again that waited for room, when there is none or nobody else can take it.
+func (ql *quotaLedger) wakeSlotWaiters() {
+	if len(ql.creating) > 0 && ql.machine.count() < ql.cfg.MaxSubscriptions {
+		return
+	}
+	crowd := ql.slotWaiters
+	ql.slotWaiters = nil
+	for _, again := range crowd {
+		again()
+	}
+}
+
+// maxSelectors is how many selectors the subscriptions on one address have at most: each is evaluated for each message.
+const maxSelectors = 250
+
+// selectable says whether a subscription may have its selector, and refuses the request if not.
+func (ql *quotaLedger) admitSelector(q *request, c *create) bool {
+	if c.selector == "" {
+		return true
+	}
+	has := ql.machine.selectors(c.address)
+	for coming := range ql.creating {
+		if coming.address == c.address && coming.selector != "" {
+			has[coming.selector] = struct{}{}
+		}
+	}
+	if _, known := has[c.selector]; known || len(has) < maxSelectors {
+		return true
+	}
+	q.fail(refusal(amqp.ErrCondResourceLimitExceeded, "the subscriptions on %q have %d different selectors, and no more are taken: use one that is there, or an address for each kind of message", c.address, len(has)))
+	return false
 }

@@ -1,10 +1,6 @@
 package meta
 
-import (
-	"time"
-
-	"github.com/posthouse/posthouse/waypoint/rpc"
-)
+import "time"
 
 // following is the leader's look at the limits of all subscriptions after the policy has changed, and when it begins: what the policy gives
 // for what was asked for, and what is in force. That is all there is to know, so a new leader finishes what another had begun. What is made or
@@ -52,11 +48,4 @@ func (ps *policySweep) step(now time.Time) (next time.Time) {
 	}
 	ps.pending, ps.changed = nil, 0
 	return time.Time{}
-}
-
-// allowed is what the policy gives a subscription for what was asked for, beside what its user has else.
-func (ql *quotaLedger) allowedLimits(s *Subscription) rpc.Limits {
-	policy, _ := ql.machine.Policy()
-	limits, _ := resolveFor(policy, s.Address, s.requested(), s.policyQueue())
-	return ql.capLimits(s, limits)
 }

@@ -383,3 +383,40 @@ func (lt *leaseTable) routerStatus() (list []RouterStatus) {
 	}
 	return list
 }
+
+// tellMissed notifies the router that has, or had last, a subscription's link. Meta does not know where a queue's
+// consumers are, so for a queue it notifies every router.
+func (lt *leaseTable) notifyLoss(s *Subscription) {
+	if !s.Identity.Queue {
+		lt.routers[s.Holder].sendMissed(s)
+		return
+	}
+	for _, t := range lt.routers {
+		t.sendMissed(s)
+	}
+}
+
+// sendMissed sends a subscription's gap, if it has one, to a connected router. t may be nil.
+func (t *seat) sendMissed(s *Subscription) {
+	if t == nil || t.session == nil || len(s.Gaps) == 0 {
+		return
+	}
+	t.session.Send(&rpc.PartitionLossUpdate{Sub: s.ID, Loss: s.Missed(), AckedLoss: s.Heard})
+	t.session.Flush()
+}
+
+// tellRemoved tells the link of a subscription that is being removed.
+func (lt *leaseTable) notifyRemoved(id uint64, out Outcome, reason string) {
+	if out.Before != (Holder{}) {
+		lt.notifyLinkEnded(out.Before, id, out.Gen, amqp.ErrCondResourceDeleted, reason)
+	}
+}
+
+func (lt *leaseTable) forgetRouters() {
+	before := lt.cfg.Group.Now() - lt.cfg.ForgetAfter.Milliseconds()
+	for _, known := range lt.machine.Routers() {
+		if known.Lost != 0 && known.Seen < before {
+			lt.proposer.add(&forget{known.Holder()}, nil)
+		}
+	}
+}

@@ -276,3 +276,41 @@ func leaveSet[K comparable](sets map[K]map[uint64]struct{}, h K, id uint64) {
 
 // samePolicy compares policies as they are kept.
 func samePolicy(a, b []byte) bool { return bytes.Equal(a, b) }
+
+func (m *Machine) countSelector(s *Subscription, n int) {
+	if s.Selector == "" {
+		return
+	}
+	on := m.selecting[s.Address]
+	if on == nil {
+		on = map[string]int{}
+		m.selecting[s.Address] = on
+	}
+	if on[s.Selector] += n; on[s.Selector] == 0 {
+		delete(on, s.Selector)
+	}
+	if len(on) == 0 {
+		delete(m.selecting, s.Address)
+	}
+}
+
+// count notes a subscription in its owner's usage, and uncount takes it out.
+func (m *Machine) countUsage(s *Subscription) {
+	if !s.State.ended() {
+		u := m.usage[s.Identity.Owner]
+		u.add(s.Limits.MaxBytes)
+		m.usage[s.Identity.Owner] = u
+	}
+}
+
+func (m *Machine) uncountUsage(s *Subscription) {
+	if s.State.ended() {
+		return
+	}
+	u := m.usage[s.Identity.Owner]
+	if u.remove(s.Limits.MaxBytes); u.subs == 0 {
+		delete(m.usage, s.Identity.Owner)
+		return
+	}
+	m.usage[s.Identity.Owner] = u
+}

@@ -1,8 +1,9 @@
 package meta
 
 import (
-	"maps"
+	"cmp"
 	"slices"
+	"time"
 
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -18,27 +19,6 @@ type lossService struct {
 	queues *queueService
 }
 
-// tellMissed notifies the router that has, or had last, a subscription's link. Meta does not know where a queue's
-// consumers are, so for a queue it notifies every router.
-func (lt *leaseTable) notifyLoss(s *Subscription) {
-	if !s.Identity.Queue {
-		lt.routers[s.Holder].sendMissed(s)
-		return
-	}
-	for _, t := range lt.routers {
-		t.sendMissed(s)
-	}
-}
-
-// sendMissed sends a subscription's gap, if it has one, to a connected router. t may be nil.
-func (t *seat) sendMissed(s *Subscription) {
-	if t == nil || t.session == nil || len(s.Gaps) == 0 {
-		return
-	}
-	t.session.Send(&rpc.PartitionLossUpdate{Sub: s.ID, Loss: s.Missed(), AckedLoss: s.Heard})
-	t.session.Flush()
-}
-
 // hear notes what a subscriber has heard of.
 func (lo *lossService) ack(q *request, in *rpc.AckLossRequest) {
 	lo.proposer.add(&heard{in.Sub, in.Loss}, func(Outcome) {
@@ -49,51 +29,46 @@ func (lo *lossService) ack(q *request, in *rpc.AckLossRequest) {
 	})
 }
 
-// missedBy lists the subscriptions that any incarnation of a router may have let messages past.
-func (m *Machine) missedBy(router string) (list []*Subscription) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	for h, ids := range m.gapsOf {
-		if h.Router == router {
-			for id := range ids {
-				list = append(list, m.subs[id])
-			}
-		}
-	}
-	return list
+// takeReport notes what a router has let through without a lease.
+func (lo *lossService) report(q *request, in *rpc.ReportLossRequest) {
+	o := &isolated{holder: Holder{Router: in.Router, Boot: in.Incarnation}, period: in.Period, other: in.Other,
+		epoch: in.Epoch, incomplete: in.Incomplete}
+	o.counts = boundReport(in.Counts, &o.other)
+	lo.queues.ensureDeclaredQueues(q, o.counts, func() { lo.commitReport(q, in, o) })
 }
 
-// missedAt lists the subscriptions with a gap that a router must know of: those that it has or had a link to, and all
-// queues.
-func (m *Machine) missedAt(h Holder) (list []*Subscription) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	for id := range m.held[h] {
-		if s := m.subs[id]; len(s.Gaps) > 0 {
-			list = append(list, s)
+func (lo *lossService) commitReport(q *request, in *rpc.ReportLossRequest, o *isolated) {
+	lo.proposer.add(o, func(out Outcome) {
+		if out.Fit == Missing {
+			q.fail(&rpc.UnavailableError{Text: "the router is not registered"})
+			return
 		}
-	}
-	queues := map[uint64]*Subscription{}
-	for _, ids := range m.gapsOf {
-		for id := range ids {
-			if s := m.subs[id]; s.Identity.Queue {
-				queues[id] = s
-			}
+		lo.log.Warn("a router reports what it let through while it was isolated", "router", in.Router, "boot", in.Incarnation, "period", in.Period,
+			"from", time.UnixMilli(in.From), "until", time.UnixMilli(in.Until), "addresses", len(in.Counts), "others", in.Other,
+			"incomplete", in.Incomplete)
+		q.respond(nil)
+		for _, s := range lo.machine.missedBy(o.holder.Router) {
+			lo.leases.notifyLoss(s)
 		}
-	}
-	return slices.AppendSeq(list, maps.Values(queues))
+	})
 }
 
-// missed sums up what subscriptions may have missed, and counts those for which that is not known yet.
-func (m *Machine) missed() (atMost uint64, unknown int) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	for _, s := range m.subs {
-		sum := s.Missed()
-		atMost += sum.AtMost
-		if sum.Unknown > 0 {
-			unknown++
+// maxReported bounds the bytes of a report's addresses in the log.
+const maxReported = 256 << 10
+
+// boundReport leaves out what is too much, the lowest numbers, so that as little as possible is said to concern everybody.
+func boundReport(counts []rpc.AddressCount, other *uint64) []rpc.AddressCount {
+	counts = slices.Clone(counts)
+	slices.SortStableFunc(counts, func(a, b rpc.AddressCount) int { return cmp.Compare(b.Messages, a.Messages) })
+	var kept []rpc.AddressCount
+	bytes := 0
+	for _, c := range counts {
+		if size := len(c.Address) + 16; len(c.Address) > maxText || bytes+size > maxReported {
+			*other += c.Messages
+		} else {
+			kept = append(kept, c)
+			bytes += size
 		}
 	}
-	return atMost, unknown
+	return kept
 }

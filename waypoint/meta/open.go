@@ -3,9 +3,9 @@ package meta
 import (
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -152,31 +152,6 @@ func (ls *linkService) await(q *request, o *opening, id uint64) {
 	ls.lifecycle.ensureTask(id)
 }
 
-// tend makes sure that somebody works at a subscription that is waited for.
-func (lc *lifecycle) ensureTask(id uint64) {
-	if lc.tasks[id] == nil {
-		lc.loop.Post(func() { lc.advance(id) })
-	}
-}
-
-func (ql *quotaLedger) errTooManySubscriptions() *rpc.Error {
-	return refusal(amqp.ErrCondResourceLimitExceeded, "the cluster has %d subscriptions, and takes no more than %d (limits.max-subscriptions)", ql.machine.count(), ql.cfg.MaxSubscriptions)
-}
-
-// room says whether there is room for one more subscription. If there is none it refuses the request, or, if only those on their way
-// may leave none, has it look again when they are there: one of them may be the very same.
-func (ql *quotaLedger) admitToCluster(q *request, again func()) bool {
-	switch n := ql.machine.count(); {
-	case n >= ql.cfg.MaxSubscriptions:
-		q.fail(ql.errTooManySubscriptions())
-	case n+len(ql.creating) >= ql.cfg.MaxSubscriptions:
-		ql.slotWaiters = append(ql.slotWaiters, again)
-	default:
-		return true
-	}
-	return false
-}
-
 func (ls *linkService) create(q *request, o *opening, replaces uint64) {
 	if !ls.quotas.admitToCluster(q, func() { ls.continueOpen(q, o) }) {
 		return
@@ -207,33 +182,6 @@ func (ls *linkService) create(q *request, o *opening, replaces uint64) {
 		}
 		ls.continueOpen(q, o)
 	})
-}
-
-// make commits a new subscription and goes to work at it.
-func (lc *lifecycle) create(c *create, done func(Outcome)) {
-	began := time.Now()
-	release := lc.quotas.reserveCreation(c)
-	lc.proposer.add(c, func(out Outcome) {
-		lc.quotas.creationApplied(c)
-		defer release()
-		if out.Fit == Done {
-			lc.createdAt[out.ID] = began
-			lc.advance(out.ID)
-		}
-		done(out)
-	})
-}
-
-// uncrowd has those look again that waited for room, when there is none or nobody else can take it.
-func (ql *quotaLedger) wakeSlotWaiters() {
-	if len(ql.creating) > 0 && ql.machine.count() < ql.cfg.MaxSubscriptions {
-		return
-	}
-	crowd := ql.slotWaiters
-	ql.slotWaiters = nil
-	for _, again := range crowd {
-		again()
-	}
 }
 
 // rename records the limits that a link requests. They take effect except where the operator has set a limit.
@@ -315,35 +263,6 @@ func (ls *linkService) remove(q *request, in *rpc.RemoveRequest) {
 	}
 }
 
-// commitRemoval ends a subscription, whoever asks.
-func (lc *lifecycle) commitRemoval(q *request, s *Subscription, how op, reason string) {
-	lc.proposer.add(how, func(out Outcome) {
-		if out.Fit == Late {
-			q.fail(refusal(amqp.ErrCondStolen, "the subscription %q was attached elsewhere since", s.Name()))
-			return
-		}
-		if reason == removedByOperator { // a link that ends its own subscription knows
-			lc.leases.notifyRemoved(s.ID, out, reason)
-		}
-		lc.log.Info("a durable subscription is being removed", "subscription", s.Name(), "id", s.ID, "address", s.Address, "reason", reason)
-		if s.Identity.Queue {
-			lc.respondWhenRemoved(q, s.ID)
-		} else {
-			q.respond(nil)
-		}
-		lc.advance(s.ID)
-	})
-}
-
-// answerWhenGone answers the removal of a kept address. Until its capture is out at all routers they keep for it what is published, which would go with it.
-func (lc *lifecycle) respondWhenRemoved(q *request, id uint64) {
-	if lc.machine.sub(id) == nil {
-		q.respond(nil)
-		return
-	}
-	lc.park(id, q, func() { lc.respondWhenRemoved(q, id) })
-}
-
 var events = map[string]Event{"link-detach": LinkDetached, "session-end": SessionEnded, "connection-close": ConnectionClosed}
 
 // leaveSubscription notes that a link is gone.
@@ -354,4 +273,14 @@ func (ls *linkService) leave(q *request, in *rpc.ReportDetachRequest) {
 		return
 	}
 	ls.proposer.add(&leave{id: in.Sub, gen: in.Gen, event: event}, func(Outcome) { q.respond(nil) })
+}
+
+func checkSelector(text string) error {
+	if text == "" {
+		return nil
+	}
+	if _, err := selector.Parse(text); err != nil {
+		return refusal(amqp.ErrCondInvalidField, "the selector %q can't be read: %v", text, err)
+	}
+	return nil
 }

@@ -212,50 +212,6 @@ func (as *adminService) remove(q *request, in *DropRequest) {
 	as.lifecycle.commitRemoval(q, s, as.lifecycle.removal(s.ID, 0, removedByOperator, false), removedByOperator)
 }
 
-// takeReport notes what a router has let through without a lease.
-func (lo *lossService) report(q *request, in *rpc.ReportLossRequest) {
-	o := &isolated{holder: Holder{Router: in.Router, Boot: in.Incarnation}, period: in.Period, other: in.Other,
-		epoch: in.Epoch, incomplete: in.Incomplete}
-	o.counts = boundReport(in.Counts, &o.other)
-	lo.queues.ensureDeclaredQueues(q, o.counts, func() { lo.commitReport(q, in, o) })
-}
-
-func (lo *lossService) commitReport(q *request, in *rpc.ReportLossRequest, o *isolated) {
-	lo.proposer.add(o, func(out Outcome) {
-		if out.Fit == Missing {
-			q.fail(&rpc.UnavailableError{Text: "the router is not registered"})
-			return
-		}
-		lo.log.Warn("a router reports what it let through while it was isolated", "router", in.Router, "boot", in.Incarnation, "period", in.Period,
-			"from", time.UnixMilli(in.From), "until", time.UnixMilli(in.Until), "addresses", len(in.Counts), "others", in.Other,
-			"incomplete", in.Incomplete)
-		q.respond(nil)
-		for _, s := range lo.machine.missedBy(o.holder.Router) {
-			lo.leases.notifyLoss(s)
-		}
-	})
-}
-
-// maxReported bounds the bytes of a report's addresses in the log.
-const maxReported = 256 << 10
-
-// boundReport leaves out what is too much, the lowest numbers, so that as little as possible is said to concern everybody.
-func boundReport(counts []rpc.AddressCount, other *uint64) []rpc.AddressCount {
-	counts = slices.Clone(counts)
-	slices.SortStableFunc(counts, func(a, b rpc.AddressCount) int { return cmp.Compare(b.Messages, a.Messages) })
-	var kept []rpc.AddressCount
-	bytes := 0
-	for _, c := range counts {
-		if size := len(c.Address) + 16; len(c.Address) > maxText || bytes+size > maxReported {
-			*other += c.Messages
-		} else {
-			kept = append(kept, c)
-			bytes += size
-		}
-	}
-	return kept
-}
-
 // Bounds of one page.
 const (
 	maxPage      = 500
@@ -379,4 +335,70 @@ func (as *adminService) status() Status {
 	}
 	st.Routers = as.leases.routerStatus()
 	return st
+}
+
+// resolveDeleted finds which deleted subscription an operator means: of several that were called so, the last.
+func (as *adminService) resolveDeleted(ref Ref) (*Subscription, error) {
+	var found *Subscription
+	for _, s := range as.machine.deletedSubs() {
+		if (ref.ID == s.ID || ref.ID == 0 && ref.Name == s.Name()) && (ref.AnyOwner || ref.Owner == s.Identity.Owner) {
+			found = s
+		}
+	}
+	if found == nil {
+		return nil, refusal(amqp.ErrCondNotFound, "no subscription %q was deleted that could come back", cmp.Or(ref.Name, "with that id"))
+	}
+	return found, nil
+}
+
+// undelete is answered when the subscription is as it was before it was deleted.
+func (as *adminService) undelete(q *request, in *UndeleteRequest) {
+	s, err := as.resolveDeleted(in.Ref)
+	if err != nil {
+		q.fail(err)
+		return
+	}
+	identity := s.Identity
+	if in.As != "" {
+		identity = rpc.Identity{Owner: s.Identity.Owner, Name: in.As}
+	}
+	if len(in.As) > maxText {
+		q.fail(refusal(amqp.ErrCondInvalidField, "the name has %d bytes; %d are allowed", len(in.As), maxText))
+		return
+	}
+	if !as.quotas.admitNew(q, &create{identity: s.Identity, limits: s.Limits}, true, func() { as.undelete(q, in) }) {
+		return
+	}
+	over := as.quotas.reserve(s.Identity.Owner, 1, s.Limits.MaxBytes)
+	as.proposer.add(&unshelve{id: s.ID, identity: identity}, func(out Outcome) {
+		defer over()
+		switch out.Fit {
+		case Done:
+			as.log.Info("a deleted subscription is back", "subscription", displayName(identity), "id", s.ID, "address", s.Address)
+			as.awaitLimits(q, s.ID)
+			as.lifecycle.advance(s.ID)
+		case Taken:
+			q.fail(refusal(amqp.ErrCondPreconditionFailed, "there is another subscription %q by now: this one can come back under another name", displayName(identity)))
+		default:
+			q.fail(refusal(amqp.ErrCondNotFound, "the subscription %q is gone for good", s.Name()))
+		}
+	})
+}
+
+// dropNow ends a subscription for good, also one that could come back.
+func (as *adminService) removeNow(q *request, in *DropRequest) {
+	s, err := as.resolve(in.Ref)
+	if err != nil {
+		deleted, none := as.resolveDeleted(in.Ref)
+		if none != nil {
+			q.fail(err)
+			return
+		}
+		s = deleted
+	}
+	if s.State == Deleted {
+		as.expirer.purge(s, "an operator has ended its time to come back", func() { q.respond(nil) })
+		return
+	}
+	as.lifecycle.commitRemoval(q, s, as.lifecycle.removal(s.ID, 0, removedByOperator, true), removedByOperator)
 }

@@ -316,3 +316,127 @@ func (m *Machine) named(name string) []*Subscription {
 	slices.SortFunc(list, func(a, b *Subscription) int { return cmp.Compare(a.ID, b.ID) })
 	return list
 }
+
+// subscribed reports whether an address has an active subscription.
+func (m *Machine) subscribed(address string) bool {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	for id := range m.onAddress[address] {
+		if m.subs[id].State == Active {
+			return true
+		}
+	}
+	return false
+}
+
+// keeps reports whether the queue s may go on under the policy in force.
+func (m *Machine) keeps(s *Subscription) bool {
+	policy, _ := m.Policy()
+	return s.queueAllowedBy(policy)
+}
+
+// unkept counts the addresses that were kept, and still have messages or receivers.
+func (m *Machine) unkept() (n int) {
+	policy, _ := m.Policy()
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	for _, s := range m.subs {
+		if s.retires() && !s.queueAllowedBy(policy) {
+			n++
+		}
+	}
+	return n
+}
+
+// keptOtherwise lists the kept addresses that a policy does not keep.
+func (m *Machine) keptOtherwise(policy *rpc.Policy) (list []*Subscription) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	for _, s := range m.subs {
+		if s.Identity.Queue && s.State == Active && s.Captured && !s.queueAllowedBy(policy) {
+			list = append(list, s)
+		}
+	}
+	return list
+}
+
+// missedBy lists the subscriptions that any incarnation of a router may have let messages past.
+func (m *Machine) missedBy(router string) (list []*Subscription) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	for h, ids := range m.gapsOf {
+		if h.Router == router {
+			for id := range ids {
+				list = append(list, m.subs[id])
+			}
+		}
+	}
+	return list
+}
+
+// missedAt lists the subscriptions with a gap that a router must know of: those that it has or had a link to, and all
+// queues.
+func (m *Machine) missedAt(h Holder) (list []*Subscription) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	for id := range m.held[h] {
+		if s := m.subs[id]; len(s.Gaps) > 0 {
+			list = append(list, s)
+		}
+	}
+	queues := map[uint64]*Subscription{}
+	for _, ids := range m.gapsOf {
+		for id := range ids {
+			if s := m.subs[id]; s.Identity.Queue {
+				queues[id] = s
+			}
+		}
+	}
+	return slices.AppendSeq(list, maps.Values(queues))
+}
+
+// missed sums up what subscriptions may have missed, and counts those for which that is not known yet.
+func (m *Machine) missed() (atMost uint64, unknown int) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	for _, s := range m.subs {
+		sum := s.Missed()
+		atMost += sum.AtMost
+		if sum.Unknown > 0 {
+			unknown++
+		}
+	}
+	return atMost, unknown
+}
+
+// selectors are those of the subscriptions on an address.
+func (m *Machine) selectors(address string) map[string]struct{} {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	has := map[string]struct{}{}
+	for selector := range m.selecting[address] {
+		has[selector] = struct{}{}
+	}
+	return has
+}
+
+// deletedSubs lists the subscriptions that can come back, those first that were deleted first.
+func (m *Machine) deletedSubs() []*Subscription {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	list := make([]*Subscription, 0, len(m.deleted))
+	for id := range m.deleted {
+		list = append(list, m.subs[id])
+	}
+	slices.SortFunc(list, func(a, b *Subscription) int {
+		return cmp.Or(cmp.Compare(a.Deletion.At, b.Deletion.At), cmp.Compare(a.ID, b.ID))
+	})
+	return list
+}
+
+// usageOf is what a user's subscriptions take.
+func (m *Machine) usageOf(owner string) usage {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return m.usage[owner]
+}

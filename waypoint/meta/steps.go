@@ -196,13 +196,6 @@ func (lc *lifecycle) unpark(id uint64) {
 	}
 }
 
-// tellRemoved tells the link of a subscription that is being removed.
-func (lt *leaseTable) notifyRemoved(id uint64, out Outcome, reason string) {
-	if out.Before != (Holder{}) {
-		lt.notifyLinkEnded(out.Before, id, out.Gen, amqp.ErrCondResourceDeleted, reason)
-	}
-}
-
 // dropFinishedWaiters forgets the parked requests that have timed out.
 func (lc *lifecycle) dropFinishedWaiters() {
 	for id, list := range lc.parked {
@@ -213,3 +206,111 @@ func (lc *lifecycle) dropFinishedWaiters() {
 		}
 	}
 }
+
+// changeable tells whether other limits for a subscription can be decided now, and what they come to. If not it has again called later.
+func (lc *lifecycle) planLimits(q *request, s *Subscription, wanted rpc.Limits, again func()) (limits rpc.Limits, ok bool) {
+	if _, is := lc.changing[s.ID]; is {
+		lc.park(s.ID, q, again)
+		return limits, false
+	}
+	return lc.quotas.admitLimits(q, s, wanted, again)
+}
+
+// change commits other limits for a subscription, one after the other: each counts from those before. The next step waits for it.
+func (lc *lifecycle) changeLimits(s *Subscription, limits rpc.Limits, o op, done func(Outcome)) {
+	lc.changing[s.ID] = struct{}{}
+	over := lc.quotas.reserve(s.Identity.Owner, 0, limits.MaxBytes-min(limits.MaxBytes, s.Limits.MaxBytes))
+	lc.proposer.add(o, func(out Outcome) {
+		delete(lc.changing, s.ID)
+		lc.advance(s.ID)
+		done(out)
+		over()
+	})
+}
+
+// tend makes sure that somebody works at a subscription that is waited for.
+func (lc *lifecycle) ensureTask(id uint64) {
+	if lc.tasks[id] == nil {
+		lc.loop.Post(func() { lc.advance(id) })
+	}
+}
+
+// make commits a new subscription and goes to work at it.
+func (lc *lifecycle) create(c *create, done func(Outcome)) {
+	began := time.Now()
+	release := lc.quotas.reserveCreation(c)
+	lc.proposer.add(c, func(out Outcome) {
+		lc.quotas.creationApplied(c)
+		defer release()
+		if out.Fit == Done {
+			lc.createdAt[out.ID] = began
+			lc.advance(out.ID)
+		}
+		done(out)
+	})
+}
+
+// commitRemoval ends a subscription, whoever asks.
+func (lc *lifecycle) commitRemoval(q *request, s *Subscription, how op, reason string) {
+	lc.proposer.add(how, func(out Outcome) {
+		if out.Fit == Late {
+			q.fail(refusal(amqp.ErrCondStolen, "the subscription %q was attached elsewhere since", s.Name()))
+			return
+		}
+		if reason == removedByOperator { // a link that ends its own subscription knows
+			lc.leases.notifyRemoved(s.ID, out, reason)
+		}
+		lc.log.Info("a durable subscription is being removed", "subscription", s.Name(), "id", s.ID, "address", s.Address, "reason", reason)
+		if s.Identity.Queue {
+			lc.respondWhenRemoved(q, s.ID)
+		} else {
+			q.respond(nil)
+		}
+		lc.advance(s.ID)
+	})
+}
+
+// answerWhenGone answers the removal of a kept address. Until its capture is out at all routers they keep for it what is published, which would go with it.
+func (lc *lifecycle) respondWhenRemoved(q *request, id uint64) {
+	if lc.machine.sub(id) == nil {
+		q.respond(nil)
+		return
+	}
+	lc.park(id, q, func() { lc.respondWhenRemoved(q, id) })
+}
+
+// goOnWithSteps sees to it that somebody works at whatever is not finished, however it came about.
+func (lc *lifecycle) resumeUnfinished() {
+	for _, id := range lc.machine.listUnfinished() {
+		if lc.tasks[id] == nil {
+			lc.advance(id)
+		}
+	}
+}
+
+// removal is the operation that ends a subscription: for good at once, or after the time in which it can come back.
+func (lc *lifecycle) removal(id, gen uint64, reason string, now bool) op {
+	if keep := lc.cfg.Undelete.Milliseconds(); keep > 0 && !now {
+		return &shelve{id: id, gen: gen, reason: reason, keep: keep}
+	}
+	return &remove{id: id, gen: gen, reason: reason}
+}
+
+// activation is the operation that makes a subscription active.
+func (lc *lifecycle) activation(s *Subscription) op {
+	if keep := lc.cfg.Undelete.Milliseconds(); keep > 0 && s.Replaces != 0 {
+		return &replace{id: s.ID, keep: keep}
+	}
+	return &activate{s.ID}
+}
+
+// cursorLimits is what a shard has to know of a subscription that may change. A deleted one stops no publisher.
+func cursorLimits(s *Subscription) *rpc.CursorLimits {
+	c := &rpc.CursorLimits{Sub: s.ID, Limits: s.Limits, Version: s.LimitsVersion, Name: s.Name()}
+	if s.State == Deleted {
+		c.Removed, c.Limits.Overflow = true, rpc.OverflowDropOldest
+	}
+	return c
+}
+
+const removedByOperator = "removed by an operator"

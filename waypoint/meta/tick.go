@@ -6,15 +6,6 @@ import (
 	"time"
 )
 
-// goOnWithSteps sees to it that somebody works at whatever is not finished, however it came about.
-func (lc *lifecycle) resumeUnfinished() {
-	for _, id := range lc.machine.listUnfinished() {
-		if lc.tasks[id] == nil {
-			lc.advance(id)
-		}
-	}
-}
-
 // expirer removes subscriptions that have had no link for too long, and purges deleted ones that can no longer be restored.
 type expirer struct {
 	*env
@@ -104,11 +95,47 @@ func timeToReturn(s *Subscription) time.Duration {
 	return min(time.Duration(at-s.away())*time.Millisecond, mostToReturn)
 }
 
-func (lt *leaseTable) forgetRouters() {
-	before := lt.cfg.Group.Now() - lt.cfg.ForgetAfter.Milliseconds()
-	for _, known := range lt.machine.Routers() {
-		if known.Lost != 0 && known.Seen < before {
-			lt.proposer.add(&forget{known.Holder()}, nil)
-		}
+// discardDeleted ends the time in which deleted subscriptions can come back: of those whose time is over; of all, if the disks need their
+// space; and of the oldest, if there are more subscriptions than there may be, in all or of their user.
+func (ex *expirer) purgeDeleted() {
+	list := ex.machine.deletedSubs()
+	if len(list) == 0 {
+		return
 	}
+	now, pressed := ex.cfg.Group.Now(), ex.cfg.Pressed()
+	noRoom := ex.quotas.overQuota(list)
+	tooMany := len(list) + ex.machine.count() - ex.cfg.MaxSubscriptions
+	for i, s := range list {
+		early := ""
+		switch {
+		case s.Deletion.deadline(ex.cfg.Group.Timeline()) <= now:
+		case pressed:
+			early = "its time to come back was cut short: the disks are nearly full"
+		case i < tooMany:
+			early = "its time to come back was cut short: there are too many subscriptions"
+		case noRoom[s.ID]:
+			early = "its time to come back was cut short: its user may not have so much"
+		default:
+			continue
+		}
+		ex.purge(s, early, nil)
+	}
+}
+
+// discard ends it for one of them.
+func (ex *expirer) purge(s *Subscription, early string, done func()) {
+	if _, ok := ex.pending[s.ID]; ok && done == nil {
+		return
+	}
+	ex.pending[s.ID] = struct{}{}
+	ex.proposer.add(&discard{id: s.ID, early: early}, func(out Outcome) {
+		delete(ex.pending, s.ID)
+		if out.Fit == Done {
+			ex.log.Info("a deleted subscription is gone for good", "subscription", s.Name(), "id", s.ID, "address", s.Address, "early", early)
+			ex.lifecycle.advance(s.ID)
+		}
+		if done != nil {
+			done()
+		}
+	})
 }

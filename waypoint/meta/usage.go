@@ -63,34 +63,6 @@ func (u usage) grant(caps rpc.UserCaps, has, wants uint64) uint64 {
 	return min(wants, has+u.left(caps.MaxBytes))
 }
 
-// usageOf is what a user's subscriptions take.
-func (m *Machine) usageOf(owner string) usage {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	return m.usage[owner]
-}
-
-// count notes a subscription in its owner's usage, and uncount takes it out.
-func (m *Machine) countUsage(s *Subscription) {
-	if !s.State.ended() {
-		u := m.usage[s.Identity.Owner]
-		u.add(s.Limits.MaxBytes)
-		m.usage[s.Identity.Owner] = u
-	}
-}
-
-func (m *Machine) uncountUsage(s *Subscription) {
-	if s.State.ended() {
-		return
-	}
-	u := m.usage[s.Identity.Owner]
-	if u.remove(s.Limits.MaxBytes); u.subs == 0 {
-		delete(m.usage, s.Identity.Owner)
-		return
-	}
-	m.usage[s.Identity.Owner] = u
-}
-
 // Follow gives the limits that the subscriptions in all get by a policy, in the same order, and as they would one after the other.
 func Follow(policy *rpc.Policy, all []Info) []rpc.Limits {
 	used := map[string]usage{}
