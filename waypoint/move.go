@@ -19,7 +19,7 @@ type mover struct{ w *Waypoint }
 func (m mover) DeadLetters(address string, cause shard.Cause) string {
 	expired := cause == shard.CauseExpired
 	if policy, _ := m.w.meta.machine.Policy(); policy != nil {
-		if to := policy.DeadLettersOf(address, expired); to != "" {
+		if to := policy.DeadLetterAddressFor(address, expired); to != "" {
 			return to
 		}
 	}

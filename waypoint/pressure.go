@@ -3,6 +3,7 @@ package waypoint
 import (
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -13,9 +14,9 @@ func (s *shardReplica) pressure() rpc.Pressure {
 	memory := s.memory.Level()
 	switch {
 	case memory > disk:
-		return rpc.Pressure{Level: memory, Reason: rpc.ReasonMemory}
+		return rpc.Pressure{Level: memory, Reason: model.ReasonMemory}
 	case disk > rpc.LevelOK:
-		return rpc.Pressure{Level: disk, Reason: rpc.ReasonDisk}
+		return rpc.Pressure{Level: disk, Reason: model.ReasonDisk}
 	}
 	return rpc.Pressure{}
 }

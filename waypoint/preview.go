@@ -7,13 +7,14 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // LimitChange is a subscription that another policy gives other limits.
 type LimitChange struct {
 	meta.Info
-	To      rpc.Limits
+	To      model.Limits
 	Ends    bool   // it has been without a link for longer than it may now: it is removed at once
 	GivesUp uint64 // messages of its backlog, at once
 	Err     error  // why that is not known
@@ -37,7 +38,7 @@ type WaitChange struct {
 
 // PreviewPolicy says what a policy would do that comes after the one in force, now. It changes nothing but what is prepared of both, and blocks until the
 // answer or the end of ctx.
-func (w *Waypoint) PreviewPolicy(ctx context.Context, now, wanted *rpc.Policy) (p PolicyPreview, err error) {
+func (w *Waypoint) PreviewPolicy(ctx context.Context, now, wanted *model.Policy) (p PolicyPreview, err error) {
 	all, err := w.List(ctx)
 	if err != nil {
 		return p, err
@@ -50,7 +51,7 @@ func (w *Waypoint) PreviewPolicy(ctx context.Context, now, wanted *rpc.Policy) (
 		if s.State == meta.Removing.String() {
 			continue
 		}
-		if rule := wanted.For(s.Address); s.Kept && !s.Unkept && !rule.Kept && !(s.AutoCreated && rule.AllowsQueue()) {
+		if rule := wanted.For(s.Address); s.Kept && !s.Unkept && !rule.IsQueue() && !(s.AutoCreated && rule.AllowsQueue()) {
 			p.Unkept = append(p.Unkept, *s)
 		}
 		if c := waitChange(s, now, wanted); c.Messages > 0 {
@@ -61,12 +62,12 @@ func (w *Waypoint) PreviewPolicy(ctx context.Context, now, wanted *rpc.Policy) (
 }
 
 // waitChange says what becomes of messages that the dead letters can't take now. What is there already stays there.
-func waitChange(s *meta.Info, now, wanted *rpc.Policy) (c WaitChange) {
+func waitChange(s *meta.Info, now, wanted *model.Policy) (c WaitChange) {
 	if s.Stats == nil {
 		return c
 	}
 	for _, expired := range []bool{false, true} {
-		from, to := now.DeadLettersOf(s.Address, expired), wanted.DeadLettersOf(s.Address, expired)
+		from, to := now.DeadLetterAddressFor(s.Address, expired), wanted.DeadLetterAddressFor(s.Address, expired)
 		if from == "" || from == to {
 			continue
 		}
@@ -82,7 +83,7 @@ func waitChange(s *meta.Info, now, wanted *rpc.Policy) (c WaitChange) {
 }
 
 // previewLimits says which subscriptions get other limits than are in force, and what that would cost them.
-func (w *Waypoint) previewLimits(ctx context.Context, policy *rpc.Policy, all []meta.Info) (changes []LimitChange) {
+func (w *Waypoint) previewLimits(ctx context.Context, policy *model.Policy, all []meta.Info) (changes []LimitChange) {
 	limits := meta.Follow(policy, all)
 	costly := map[uint32][]int{}
 	for i := range all {
@@ -111,14 +112,14 @@ func (w *Waypoint) previewLimits(ctx context.Context, policy *rpc.Policy, all []
 }
 
 // mayCost tells whether a subscription may lose something at once by some limits, so that its shard has to be asked.
-func mayCost(i *meta.Info, l rpc.Limits) bool {
+func mayCost(i *meta.Info, l model.Limits) bool {
 	s := i.Stats
 	return s == nil || s.Messages > l.MaxMessages || s.Bytes > l.MaxBytes || s.OldestMs > l.MaxAgeMS ||
 		s.Messages > 0 && l.MaxDeliveries < i.Limits.MaxDeliveries // what has failed as often by now
 }
 
 // endsBy tells whether a subscription has been without a link for longer than it may by some limits.
-func endsBy(i *meta.Info, l rpc.Limits) bool {
+func endsBy(i *meta.Info, l model.Limits) bool {
 	away := time.Now().UnixMilli() - i.Left
 	return i.Left != 0 && away > 0 && uint64(away) >= l.ExpiresAfterMS // Unlimited is more than anybody is away
 }

@@ -5,12 +5,13 @@ import (
 	"fmt"
 
 	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // LimitsPreview says what a change of a subscription's limits would do.
 type LimitsPreview struct {
-	Before, After rpc.Limits
+	Before, After model.Limits
 	Ends          bool                  // it is removed at once: nobody has been attached for longer than it may then be
 	GivesUp       map[string]rpc.Amount // at once, by cause
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -33,8 +34,8 @@ type Config struct {
 	// Dir is the node's data directory, in which its router persists addresses and policies; default: none.
 	Dir string
 
-	Shards uint32     // of a new cluster, and what each node replicates; default 3
-	Policy rpc.Policy // of a new cluster; compared afterwards
+	Shards uint32       // of a new cluster, and what each node replicates; default 3
+	Policy model.Policy // of a new cluster; compared afterwards
 	// MaxSubscriptions in the whole cluster, as counted by the node that leads meta; above, new ones are refused. Default 100,000.
 	MaxSubscriptions int
 	// Undelete is for how long a subscription that was removed can come back with its backlog, as the node that leads meta has it; default: not at all.

@@ -4,7 +4,7 @@
 addresses:
   # Notifications are published whether or not somebody listens, and listeners share them.
   - pattern: "openstack.org/om/notify/#"
-    kept: true
+    type: queue
   # Calls and casts: to all servers of a topic, to a certain one, to any one. Replies have addresses of their own.
   - pattern: "openstack.org/om/rpc/multicast/#"
     distribution: multicast

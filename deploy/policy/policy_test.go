@@ -7,7 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/waypoint/meta"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // The addresses are those that oslo.messaging makes (amqp1_driver/addressing.py) with its defaults, with and without a virtual host.
@@ -23,15 +23,15 @@ func TestOpenStack(t *testing.T) {
 	if err := meta.CheckPolicy(&p.Policy); err != nil {
 		t.Fatal(err)
 	}
-	for address, want := range map[string]rpc.AddressPolicy{
-		"openstack.org/om/notify/anycast/nova/notifications.info":             {Kept: true},
-		"openstack.org/om/notify/anycast/cell-1/nova/versioned_notifications": {Kept: true},
-		"openstack.org/om/rpc/multicast/nova/compute":                         {Distribution: rpc.Multicast},
-		"openstack.org/om/rpc/unicast/nova/compute/host-1.example.com":        {Distribution: rpc.Closest},
-		"openstack.org/om/rpc/anycast/cell-1/neutron/q-plugin":                {Distribution: rpc.Balanced},
-		"unicast.nova.conductor":                                              {Distribution: rpc.Balanced},
-		"exclusive.nova.compute.host-1.example.com":                           {Distribution: rpc.Closest},
-		"broadcast.nova.compute.all":                                          {Distribution: rpc.Multicast},
+	for address, want := range map[string]model.Rule{
+		"openstack.org/om/notify/anycast/nova/notifications.info":             {Type: model.Queue},
+		"openstack.org/om/notify/anycast/cell-1/nova/versioned_notifications": {Type: model.Queue},
+		"openstack.org/om/rpc/multicast/nova/compute":                         {Distribution: model.Multicast},
+		"openstack.org/om/rpc/unicast/nova/compute/host-1.example.com":        {Distribution: model.Closest},
+		"openstack.org/om/rpc/anycast/cell-1/neutron/q-plugin":                {Distribution: model.Balanced},
+		"unicast.nova.conductor":                                              {Distribution: model.Balanced},
+		"exclusive.nova.compute.host-1.example.com":                           {Distribution: model.Closest},
+		"broadcast.nova.compute.all":                                          {Distribution: model.Multicast},
 		"orders":                                                              {},
 	} {
 		got := *p.For(address)

@@ -48,7 +48,7 @@ func newOutage(t *testing.T, victim string) *outage {
 	o := &outage{Story: s, victim: s.Cluster.Named(victim), topic: s.Name("orders"), queue: s.Name("jobs")}
 	o.jobs = s.Ledger.Subscriber("jobs", o.queue)
 	a := s.Cluster.Nodes[0]
-	policy := fmt.Sprintf("addresses: [{pattern: %s, kept: true}]\n", o.queue)
+	policy := fmt.Sprintf("addresses: [{pattern: %s, type: queue}]\n", o.queue)
 	if err := a.Call(http.MethodPut, admin.PathPolicy, strings.NewReader(policy), nil); err != nil {
 		t.Fatal(err)
 	}

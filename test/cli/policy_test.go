@@ -71,7 +71,7 @@ func TestConfigCheck(t *testing.T) {
 		"node: x\namqp: {listen: \"127.0.0.1:5672\"}\n":                          "",
 		"amqp:\n  tls: {cert: nowhere.crt, key: nowhere.key}\n":                  "nowhere.crt",
 		"policies:\n  - {pattern: \"a/*\"}\n  - {pattern: \"*/b\"}\n":            `add a rule for "a/b"`,
-		"addresses:\n  - {pattern: jobs, kept: true}\n":                          "is a policy, not a node's configuration",
+		"addresses:\n  - {pattern: jobs, type: queue}\n":                         "is a policy, not a node's configuration",
 		"node: x\ncluster: {nodes: [{name: a, raft: \"h:1\", router: \"h:2\"}]}": "not in cluster.nodes",
 	} {
 		if err := os.WriteFile(file, []byte(text), 0o600); err != nil {

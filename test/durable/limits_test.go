@@ -15,7 +15,7 @@ import (
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // toldOf wants that a delivery tells of so many lost messages, by their cause.
@@ -174,7 +174,7 @@ func TestCapsOfAUser(t *testing.T) {
 		}
 	}
 	next := before
-	next.Users.Users = []rpc.UserRule{{Name: "carol", UserCaps: rpc.UserCaps{MaxBytes: 10 << 20}}}
+	next.UserPolicy.Users = []model.UserRule{{Name: "carol", UserCaps: model.UserCaps{MaxBytes: 10 << 20}}}
 	apply(next)
 	defer apply(before)
 	carol, bob := actor.User{Name: "carol", Password: "secret-c"}, actor.User{Name: "bob", Password: "secret-b"}

@@ -24,11 +24,11 @@ policies:
   - {pattern: strict.#, allow-reject: true}
   - {pattern: capped.#, max-messages: 100, max-bytes: 1MiB, max-age: 1h, max-in-flight: 20}
   - {pattern: once.#, deduplicate: container, deduplicate-messages: 5000}
-  - {pattern: queued.#, kept: true}
-  - {pattern: doomed.#, dead-letters: graves}
-  - {pattern: graves, kept: true}
-  - {pattern: buried.#, dead-letters: crypt}
-  - {pattern: crypt, kept: true, allow-reject: true, default-max-messages: 2, default-overflow: reject}
+  - {pattern: queued.#, type: queue}
+  - {pattern: doomed.#, dead-letter-address: graves}
+  - {pattern: graves, type: queue}
+  - {pattern: buried.#, dead-letter-address: crypt}
+  - {pattern: crypt, type: queue, allow-reject: true, default-max-messages: 2, default-overflow: reject}
 `
 
 var cluster proc.Shared

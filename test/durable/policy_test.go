@@ -12,7 +12,7 @@ import (
 	files "github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // An operator applies a policy at one node, and meta's leader is killed under it. The policy is in force at all nodes all the same, also at the
@@ -30,8 +30,8 @@ func TestPolicyIsAppliedWhileMetasLeaderDies(t *testing.T) {
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 1000}).Wait()
 
 	file := filepath.Join(t.TempDir(), "policy.yaml")
-	apply := func(p files.Policy, rules ...rpc.AddressPolicy) []string {
-		p.Addresses = append(p.Addresses[:len(p.Addresses):len(p.Addresses)], rules...)
+	apply := func(p files.Policy, rules ...model.Rule) []string {
+		p.Rules = append(p.Rules[:len(p.Rules):len(p.Rules)], rules...)
 		var text bytes.Buffer
 		if err := p.WriteYAML(&text); err != nil {
 			t.Fatal(err)
@@ -41,7 +41,7 @@ func TestPolicyIsAppliedWhileMetasLeaderDies(t *testing.T) {
 		}
 		return []string{"policy", "apply", "-f", file}
 	}
-	args := apply(before, rpc.AddressPolicy{Pattern: "ruled.#", Unrouted: rpc.UnroutedRelease, Caps: rpc.Limits{MaxMessages: 100}})
+	args := apply(before, model.Rule{Pattern: "ruled.#", Unrouted: model.UnroutedRelease, Caps: model.Limits{MaxMessages: 100}})
 	out, err := nodes[0].Command(append(args, "--dry-run")...)
 	if err != nil || !strings.Contains(out, "messages given up at once: 900") {
 		t.Fatalf("%v: %s", err, out)

@@ -34,24 +34,24 @@ var allowedImports = map[string][]string{
 
 	"waypoint/model": {"router/amqp"},
 
-	"waypoint/admin": {},
+	"waypoint/admin": {"waypoint/model"},
 
-	"waypoint/rpc": {"waypoint/internal/pb", "router/amqp"},
+	"waypoint/rpc": {"waypoint/model", "waypoint/internal/pb", "router/amqp"},
 
-	"waypoint/client": {"router/store", "waypoint/rpc", "waypoint/internal/pb", "router/amqp"},
+	"waypoint/client": {"waypoint/model", "router/store", "waypoint/rpc", "waypoint/internal/pb", "router/amqp"},
 
-	"waypoint/shard": {"waypoint/internal/pb", "raft/clustertime", "storage"},
+	"waypoint/shard": {"waypoint/model", "waypoint/internal/pb", "raft/clustertime", "storage"},
 
 	"waypoint/deadletter": {"router/amqp"},
 
-	"waypoint/internal/loop": {"waypoint/rpc", "raft"},
+	"waypoint/internal/loop": {"waypoint/model", "waypoint/rpc", "raft"},
 
 	"waypoint/internal/leader": {
-		"waypoint/internal/loop",
+		"waypoint/internal/loop", "waypoint/model",
 		"waypoint/deadletter", "waypoint/shard", "waypoint/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 
-	"waypoint/meta": {"waypoint/internal/loop", "waypoint/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp"},
+	"waypoint/meta": {"waypoint/model", "waypoint/internal/loop", "waypoint/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp"},
 
 	"waypoint": {"router/store", "raft", "storage", "router/amqp"},
 

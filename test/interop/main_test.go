@@ -35,7 +35,7 @@ users:
 // policies are those that are shipped for OpenStack, and a queue.
 func policies() (string, error) {
 	openstack, err := os.ReadFile(filepath.Join(testenv.Root(), "deploy/policy/openstack.yaml"))
-	return strings.Replace(string(openstack), "\naddresses:\n", "\npolicies:\n  - {pattern: queue.#, kept: true}\n", 1), err
+	return strings.Replace(string(openstack), "\naddresses:\n", "\npolicies:\n  - {pattern: queue.#, type: queue}\n", 1), err
 }
 
 const idleTimeout = 8 * time.Second

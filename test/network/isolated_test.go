@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 const alice = "users:\n  - {name: alice, password: open sesame}\n"
@@ -51,7 +51,7 @@ func TestPoliciesStayInForce(t *testing.T) {
 	if err := a.Get(admin.PathPolicy, &p); err != nil {
 		t.Fatal(err)
 	}
-	p.Addresses[0].Unrouted = rpc.UnroutedAccept
+	p.Rules[0].Unrouted = model.UnroutedAccept
 	var text bytes.Buffer
 	if err := p.WriteYAML(&text); err != nil {
 		t.Fatal(err)

@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/client"
 	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -205,7 +206,7 @@ func (c *Cluster) startTimeLimits(prefix string, limit time.Duration) timeLimits
 	}
 	w, ms := c.Node("a").Waypoint(), limit.Milliseconds()
 	created := map[string]time.Time{}
-	add := func(kind string, limits rpc.Limits, m amqp.Message) meta.Info {
+	add := func(kind string, limits model.Limits, m amqp.Message) meta.Info {
 		began := time.Now().Add(today)
 		info, err := w.Subscriptions().Create(ctx, meta.CreateRequest{Name: prefix + kind, Address: prefix + kind, Limits: limits})
 		must(err)
@@ -222,12 +223,12 @@ func (c *Cluster) startTimeLimits(prefix string, limit time.Duration) timeLimits
 		}
 		return info
 	}
-	add("ttl", rpc.Limits{}, amqp.Message{Header: &amqp.Header{TTL: amqp.Some(uint32(ms))}})
-	add("absolute", rpc.Limits{}, amqp.Message{Properties: &amqp.Properties{AbsoluteExpiryTime: amqp.Some(time.Now().Add(today + limit).UnixMilli())}})
-	add("max-age", rpc.Limits{MaxAgeMS: uint64(ms)}, amqp.Message{})
-	paused := add("pause", rpc.Limits{}, amqp.Message{})
+	add("ttl", model.Limits{}, amqp.Message{Header: &amqp.Header{TTL: amqp.Some(uint32(ms))}})
+	add("absolute", model.Limits{}, amqp.Message{Properties: &amqp.Properties{AbsoluteExpiryTime: amqp.Some(time.Now().Add(today + limit).UnixMilli())}})
+	add("max-age", model.Limits{MaxAgeMS: uint64(ms)}, amqp.Message{})
+	paused := add("pause", model.Limits{}, amqp.Message{})
 	must(w.AskShard(ctx, paused.Shard, rpc.OpPause, rpc.PauseRequest{Sub: paused.ID, For: ms}, &struct{}{}))
-	must(w.Subscriptions().Drop(ctx, meta.Ref{ID: add("dropped", rpc.Limits{}, amqp.Message{}).ID}))
+	must(w.Subscriptions().Drop(ctx, meta.Ref{ID: add("dropped", model.Limits{}, amqp.Message{}).ID}))
 	return timeLimits{c, prefix, limit, created}
 }
 

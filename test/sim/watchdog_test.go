@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/client"
 	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -271,7 +272,7 @@ func TestG08BackpressureAndIdlenessAreNotStalls(t *testing.T) {
 		consumer.setCredit(0)
 		w := c.Node("a").Waypoint()
 		full, err := w.Subscriptions().Create(t.Context(), meta.CreateRequest{Owner: "o", Name: "full", Address: c.topic,
-			Limits: rpc.Limits{MaxMessages: 3, Overflow: rpc.OverflowReject}})
+			Limits: model.Limits{MaxMessages: 3, Overflow: model.OverflowReject}})
 		if err != nil {
 			t.Fatal(err)
 		}

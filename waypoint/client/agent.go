@@ -2,13 +2,13 @@ package client
 
 import (
 	"context"
-	"encoding/json"
 	"log/slog"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -167,7 +167,7 @@ func (a *Agent) Admit(address string) Admission {
 	}
 	grace := max(time.Duration(l.strict.Load())-a.cfg.Clock(), 0)
 	switch {
-	case t.policy.For(address).Isolated != rpc.IsolatedRefuse:
+	case t.policy.For(address).Isolated != model.IsolatedRefuse:
 		return Admission{Verdict: Direct, Partitioned: true, Err: errNoSubscriber, Timeout: grace}
 	case grace > 0:
 		return Admission{Verdict: Withhold}
@@ -216,31 +216,27 @@ func (a *Agent) Publish(p Publish) {
 }
 
 // Policy is how publishes to an address are treated, as far as the cluster has told.
-func (a *Agent) Policy(address string) rpc.AddressPolicy {
+func (a *Agent) Policy(address string) model.Rule {
 	return *a.lease.table.Load().policy.For(address)
 }
 
 // Policies is the whole that Policy answers from, as peer.ParsePolicy reads it.
 func (a *Agent) Policies() []byte {
-	b, err := json.Marshal(a.lease.table.Load().policy)
-	if err != nil {
-		panic("policy: " + err.Error()) // strings, numbers and lists of these
-	}
-	return b
+	return a.lease.table.Load().policy.Encode()
 }
 
 // DeadLetters is where a message goes that a subscription on an address gives up for its own sake, or because it has expired; "": nowhere.
 func (a *Agent) DeadLetters(address string, expired bool) string {
-	return a.lease.table.Load().policy.DeadLettersOf(address, expired)
+	return a.lease.table.Load().policy.DeadLetterAddressFor(address, expired)
 }
 
 // Deduplication says whether all who publish to an address are to name their messages (Publish.Key), and not only those that ask for it; and
 // for how long such messages are known.
-func (a *Agent) Deduplication(address string) (all bool, window rpc.KeyWindow) {
+func (a *Agent) Deduplication(address string) (all bool, window model.DedupWindow) {
 	p := a.lease.table.Load().policy.For(address)
-	window = p.KeyWindow()
+	window = p.DedupWindow()
 	window.Messages = min(window.Messages, a.cfg.KnownMessages)
-	return p.Deduplicate == rpc.DeduplicateContainer, window
+	return p.Deduplicate == model.DeduplicateContainer, window
 }
 
 // OnPolicy sets the function that is called when Policy may answer differently. It must not block. Set it before the first Admit.
@@ -321,7 +317,7 @@ func (n noAnswer) Unwrap() error { return n.err }
 
 // unavailable is what a client is told when the cluster gives no answer.
 func unavailable() *amqp.Error {
-	e := localRefusal(0, rpc.ReasonNoQuorum, retryAfter)
+	e := localRefusal(0, model.ReasonNoQuorum, retryAfter)
 	e.Description = "the waypoint cluster does not answer"
 	return e
 }

@@ -5,6 +5,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -19,7 +20,7 @@ type table struct {
 	changes map[string]capture
 	count   int
 	queues  []string // that the change to this epoch added; nil after a full update
-	policy  *rpc.Policy
+	policy  *model.Policy
 	keeps   bool // the policy keeps some addresses
 	shards  *[rpc.Slots]*shard
 }
@@ -43,13 +44,13 @@ func (t *table) capture(address string) capture {
 }
 
 // toKeep says whether the policy keeps an address.
-func (t *table) toKeep(address string) bool { return t.keeps && t.policy.For(address).Kept }
+func (t *table) toKeep(address string) bool { return t.keeps && t.policy.For(address).IsQueue() }
 
 // isQueue reports whether an address is a queue: the policy declares it, or it was auto-created.
 func (t *table) isQueue(address string) bool { return t.capture(address) == kept || t.toKeep(address) }
 
-func (t *table) setPolicy(p *rpc.Policy) {
-	t.policy, t.keeps = p, slices.ContainsFunc(p.Addresses, func(a rpc.AddressPolicy) bool { return a.Kept })
+func (t *table) setPolicy(p *model.Policy) {
+	t.policy, t.keeps = p, slices.ContainsFunc(p.Rules, func(a model.Rule) bool { return a.IsQueue() })
 }
 
 func (t *table) shardOf(address string) *shard { return t.shards[rpc.Slot(address)] }
@@ -177,7 +178,7 @@ func (c *change) apply(t *table, shardOf func(uint32) *shard) (*table, error) {
 		n = t.with(c)
 	}
 	if len(c.policy) > 0 {
-		p, err := rpc.ParsePolicy(c.policy)
+		p, err := model.DecodePolicy(c.policy)
 		if err != nil {
 			return nil, err
 		}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -27,7 +28,7 @@ type Config struct {
 	// Shards are the groups 1 to Shards, until meta says more.
 	Shards uint32
 	// Policy is how addresses are treated until meta has said it.
-	Policy rpc.Policy
+	Policy model.Policy
 	// Clock runs on while the machine sleeps. Default: BootClock.
 	Clock Clock
 

@@ -1,12 +1,11 @@
 package client
 
 import (
-	"encoding/json"
 	"maps"
 	"sync"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // EdgeState is what an edge router needs while it is disconnected, also after a restart: the cluster's policies, the
@@ -62,13 +61,12 @@ func (e *EdgeState) Policies() []byte {
 	if e.mu.saved.Policy == nil {
 		return nil
 	}
-	document, _ := json.Marshal(e.mu.saved.Policy) // it was parsed from JSON
-	return document
+	return e.mu.saved.Policy.Encode()
 }
 
 // SetPolicies persists the policies that the interior router has sent.
 func (e *EdgeState) SetPolicies(document []byte) error {
-	p, err := rpc.ParsePolicy(document)
+	p, err := model.DecodePolicy(document)
 	if err != nil {
 		return err
 	}

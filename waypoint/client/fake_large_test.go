@@ -3,6 +3,7 @@ package client
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -44,7 +45,7 @@ func (l *fakeLeader) part(m *rpc.UploadPart) {
 		return
 	case f == refuse:
 		delete(sh.parts.uploads[l.lane], m.Upload)
-		l.session.Send(&rpc.UploadAck{Upload: m.Upload, Refusal: &rpc.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: rpc.ReasonLimit, Limit: 10, Used: 11}})
+		l.session.Send(&rpc.UploadAck{Upload: m.Upload, Refusal: &model.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: model.ReasonLimit, Limit: 10, Used: 11}})
 		return
 	case m.Offset > uint64(len(have)) || len(m.Payload) > rpc.MaxPartBytes || len(m.Payload) == 0:
 		sh.w.t.Errorf("part of %d bytes at %d, after %d", len(m.Payload), m.Offset, len(have))

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -22,7 +23,7 @@ type fakeMeta struct {
 	mute     bool   // answers no renewal
 	epoch    uint64
 	captures map[string]bool
-	policy   rpc.Policy
+	policy   model.Policy
 	sent     map[*rpc.Session]uint64 // the epoch that a session was sent
 	confirms []uint64                // all renewals' Confirmed
 	subs     map[string]*fakeSub
@@ -130,7 +131,7 @@ func (m *fakeMeta) whole(l *rpc.LeaseUpdate) {
 	for a := range m.kept {
 		l.Queues = append(l.Queues, a)
 	}
-	l.Policy, _ = json.Marshal(&m.policy)
+	l.Policy = m.policy.Encode()
 	l.Slots = make([]uint32, rpc.Slots)
 	for i := range l.Slots {
 		l.Slots[i] = 1
@@ -217,7 +218,7 @@ func (m *fakeMeta) handle(from, op string, body []byte, reply func([]byte, error
 			m.w.shard.cursor(sub.id)
 		}
 		sub.gen++
-		limits := rpc.Limits{MaxMessages: 1000, MaxBytes: 1 << 20, MaxAgeMS: rpc.Unlimited, MaxInFlight: 100, Overflow: rpc.OverflowDropOldest}
+		limits := model.Limits{MaxMessages: 1000, MaxBytes: 1 << 20, MaxAgeMS: model.Unlimited, MaxInFlight: 100, Overflow: model.OverflowDropOldest}
 		answer(rpc.OpenResponse{Sub: sub.id, Gen: sub.gen, Name: "name", Address: r.Address, Terminus: r.Terminus, Limits: limits, Shards: []uint32{1}, Created: created, Loss: m.missed})
 	case rpc.OpKeep:
 		var r rpc.OpenQueueRequest

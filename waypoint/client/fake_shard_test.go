@@ -5,6 +5,7 @@ import (
 	"sync"
 	"testing/synctest"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -25,18 +26,18 @@ type fakeShard struct {
 	parts   fakeParts
 
 	pressure rpc.Pressure // what leaders welcome with; set while nobody opens a session
-	limits   rpc.Limits   // of all subscriptions
+	limits   model.Limits // of all subscriptions
 }
 
 type fakeLane struct {
 	last    uint64
-	refused map[uint64]rpc.Refusal
+	refused map[uint64]model.Refusal
 }
 
 type fakeMessage struct {
 	lane, n uint64
 	payload string
-	key     *rpc.Key
+	key     *model.DedupKey
 }
 
 // fakeCursor holds messages of its own: a test puts them there.
@@ -80,7 +81,7 @@ func (s *fakeShard) fill(id uint64, n int) {
 }
 
 // setLimits changes them, and tells the link of a subscription.
-func (s *fakeShard) setLimits(id uint64, limits rpc.Limits) {
+func (s *fakeShard) setLimits(id uint64, limits model.Limits) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.limits = limits
@@ -178,7 +179,7 @@ func (l *fakeLeader) Opened(s *rpc.Session, h *rpc.Hello) {
 		}
 		sh.index++
 		id = sh.index
-		sh.lanes[id] = &fakeLane{refused: map[uint64]rpc.Refusal{}}
+		sh.lanes[id] = &fakeLane{refused: map[uint64]model.Refusal{}}
 	}
 	l.session, l.lane = s, id
 	l.window, l.sentB = 0, 0
@@ -267,12 +268,12 @@ func (l *fakeLeader) published(m *rpc.PublishBatch) {
 		case keep, keepSilent:
 			sh.log = append(sh.log, fakeMessage{l.lane, item.StreamSeq, l.whole(item), item.Key})
 		case refuse:
-			r := rpc.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: rpc.ReasonLimit, Limit: 10, Used: 11}
+			r := model.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: model.ReasonLimit, Limit: 10, Used: 11}
 			lane.refused[item.StreamSeq] = r
 			a.Exceptions = append(a.Exceptions, rpc.PublishException{StreamSeq: item.StreamSeq, Refusal: &r})
 		case noView:
 			if item.ToQueue { // a leader refuses what is for whoever comes
-				r := rpc.Refusal{Condition: "amqp:internal-error", Reason: rpc.ReasonRemoved}
+				r := model.Refusal{Condition: "amqp:internal-error", Reason: model.ReasonRemoved}
 				lane.refused[item.StreamSeq] = r
 				a.Exceptions = append(a.Exceptions, rpc.PublishException{StreamSeq: item.StreamSeq, Refusal: &r})
 				break

@@ -10,6 +10,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
 )
@@ -33,7 +34,7 @@ func run(t *testing.T, cfg Config, f func(t *testing.T, w *world)) {
 	t.Helper()
 	testenv.Synctest(t, func(t *testing.T) {
 		w := &world{t: t, fabric: rpctest.NewFabric(), hubs: map[string]*rpc.Hub{}, start: time.Now()}
-		w.meta = &fakeMeta{w: w, lease: 1500, epoch: 1, captures: map[string]bool{}, sent: map[*rpc.Session]uint64{}, policy: rpc.Policy{}}
+		w.meta = &fakeMeta{w: w, lease: 1500, epoch: 1, captures: map[string]bool{}, sent: map[*rpc.Session]uint64{}, policy: model.Policy{}}
 		w.shard = &fakeShard{w: w, lanes: map[uint64]*fakeLane{}, cursors: map[uint64]*fakeCursor{}, nobody: map[string]bool{}, parts: fakeParts{map[uint64]map[uint64][]byte{}, map[uint64][]byte{}, false}}
 		cfg.Hub = w.hub("r")
 		cfg.Logger = slog.New(slog.DiscardHandler)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -60,7 +61,7 @@ func (a *Agent) ask(request rpc.OpenQueueRequest, fresh bool) *keeping {
 	}
 	k = &keeping{request: request, done: make(chan struct{})}
 	if len(r.all) >= maxKeepings && !r.makeRoom() {
-		k.err = localRefusal(0, rpc.ReasonStreamFull, retryAfter)
+		k.err = localRefusal(0, model.ReasonStreamFull, retryAfter)
 		close(k.done)
 		return k
 	}
@@ -211,7 +212,7 @@ func (a *Agent) notifyQueues(added []string) {
 
 // openKept joins a receiver to the subscription that all receivers on its address share. It needs no generation: its router counts its links.
 func (s *Subscription) openKept(ctx context.Context) error {
-	if s.asked.limits != (rpc.Limits{}) {
+	if s.asked.limits != (model.Limits{}) {
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "%q is a queue, and one consumer cannot set its limits; "+
 			"remove the posthouse: link properties, and use a policy or `posthouse subscription set`", s.req.Address)
 	}

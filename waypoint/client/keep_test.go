@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -15,7 +16,7 @@ import (
 func keepsNotify(t *testing.T, f func(t *testing.T, w *world)) {
 	t.Helper()
 	run(t, Config{}, func(t *testing.T, w *world) {
-		w.meta.policy = rpc.Policy{Addresses: []rpc.AddressPolicy{{Pattern: "notify.#", Kept: true}}}
+		w.meta.policy = model.Policy{Rules: []model.Rule{{Pattern: "notify.#", Type: model.Queue}}}
 		w.meta.mayKeep = true
 		w.leased()
 		f(t, w)

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -40,7 +41,7 @@ type entry struct {
 	since   time.Time // when it was sent first, or, without a number, put in
 	upload  uint64    // has what follows payload in a large one; 0: nothing does
 	rest    uint64    // ... and so many bytes of it
-	key     *rpc.Key
+	key     *model.DedupKey
 	queue   bool   // Publish.Queue
 	only    uint64 // the subscription that it is for; 0: all
 	over    <-chan struct{}
@@ -65,7 +66,7 @@ func (e *entry) bytes() int64 { return int64(len(e.payload)+len(e.address)) + en
 type answered struct {
 	receipt Receipt
 	answer  Answer
-	reason  rpc.Reason // of a refusal
+	reason  model.Reason // of a refusal
 }
 
 func (l *lane) len() int { return len(l.queue) - l.head }
@@ -86,7 +87,7 @@ func (l *lane) put(e entry) {
 }
 
 // pop takes the front entry away and answers it, unless it is void.
-func (l *lane) pop(a Answer, reason rpc.Reason) {
+func (l *lane) pop(a Answer, reason model.Reason) {
 	e := l.at(0)
 	l.bytes -= e.bytes()
 	if e.receipt != nil {
@@ -121,7 +122,7 @@ func (l *lane) welcome(w *rpc.Welcome) error {
 		l.forget()
 		return err
 	}
-	refused := make(map[uint64]*rpc.Refusal, len(w.Refused))
+	refused := make(map[uint64]*model.Refusal, len(w.Refused))
 	for i := range w.Refused {
 		refused[w.Refused[i].StreamSeq] = &w.Refused[i].Refusal
 	}
@@ -135,7 +136,7 @@ func (l *lane) welcome(w *rpc.Welcome) error {
 }
 
 // answer answers the front entry: kept, if there is no refusal.
-func (l *lane) answer(r *rpc.Refusal) {
+func (l *lane) answer(r *model.Refusal) {
 	if r == nil {
 		l.pop(Answer{Kind: KeptAnswer}, 0)
 		return
@@ -208,11 +209,11 @@ func (l *lane) refuseWaiting(before time.Time) {
 	if n == l.numbered {
 		return
 	}
-	err := localRefusal(l.shard, rpc.ReasonNoQuorum, retryAfter)
+	err := localRefusal(l.shard, model.ReasonNoQuorum, retryAfter)
 	for i := l.numbered; i < n; i++ {
 		e := l.at(i)
 		l.bytes -= e.bytes()
-		l.out = append(l.out, answered{e.receipt, Answer{Kind: RefusedAnswer, Err: err}, rpc.ReasonNoQuorum})
+		l.out = append(l.out, answered{e.receipt, Answer{Kind: RefusedAnswer, Err: err}, model.ReasonNoQuorum})
 	}
 	rest := l.queue[:l.head+l.numbered]
 	end := len(l.queue)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -375,7 +376,7 @@ func TestRefusingTopics(t *testing.T) {
 			l.session.Flush()
 		}
 		w.wait("a session", func() bool { return w.agent.Status().Shards[0].Leader == "b" })
-		send(&rpc.TopicStatus{Refusing: []rpc.TopicRefusal{{Address: "a", Refusal: rpc.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: rpc.ReasonLimit}}}})
+		send(&rpc.TopicStatus{Refusing: []rpc.TopicRefusal{{Address: "a", Refusal: model.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: model.ReasonLimit}}}})
 		synctest.Wait()
 		before := w.change.Load()
 		a := w.agent.Admit("a")
@@ -388,7 +389,7 @@ func TestRefusingTopics(t *testing.T) {
 			t.Fatalf("%+v, %d changes", a, w.change.Load()-before)
 		}
 		// Some messages alone, and until it is said otherwise, whatever is said of whole addresses.
-		send(&rpc.SelectorStatus{Address: "a", Refusing: []rpc.SelectorRefusal{{Selector: "JMSPriority = 4", Refusal: rpc.Refusal{Subscription: "s"}}}})
+		send(&rpc.SelectorStatus{Address: "a", Refusing: []rpc.SelectorRefusal{{Selector: "JMSPriority = 4", Refusal: model.Refusal{Subscription: "s"}}}})
 		send(&rpc.TopicStatus{Cleared: []string{"b"}})
 		synctest.Wait()
 		if a := w.agent.Admit("a"); a.Verdict != Captured || a.Selected.Refuses(new(amqp.Sections)) == nil {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -76,7 +77,7 @@ func newLease(a *Agent) *lease {
 		agent: a, log: a.log,
 		file:    newStateFile(a.cfg.Dir, tableFile, a.log),
 		loss:    newLossTracker(&a.cfg, a.changed),
-		refused: localRefusal(0, rpc.ReasonPartitioned, retryAfter),
+		refused: localRefusal(0, model.ReasonPartitioned, retryAfter),
 		asked:   map[uint64]time.Duration{},
 		every:   500 * time.Millisecond,
 		last:    a.cfg.Clock(),

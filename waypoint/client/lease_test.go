@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -165,7 +166,7 @@ func TestIsolation(t *testing.T) {
 	cfg := Config{LetThrough: 2}
 	run(t, cfg, func(t *testing.T, w *world) {
 		w.meta.captures["a"] = true
-		w.meta.policy = rpc.Policy{Addresses: []rpc.AddressPolicy{{Pattern: "strict/#", Isolated: rpc.IsolatedRefuse}}}
+		w.meta.policy = model.Policy{Rules: []model.Rule{{Pattern: "strict/#", Isolated: model.IsolatedRefuse}}}
 		w.leased()
 		pass(time.Second)
 		w.fabric.Cut("r", "b")
@@ -190,7 +191,7 @@ func TestIsolation(t *testing.T) {
 		}
 		since := w.agent.Status().Unconfirmed
 		pass(time.Second)
-		if d := w.agent.Status().Unconfirmed; d != since+time.Second || w.agent.Policy("strict/x").Isolated != rpc.IsolatedRefuse {
+		if d := w.agent.Status().Unconfirmed; d != since+time.Second || w.agent.Policy("strict/x").Isolated != model.IsolatedRefuse {
 			t.Errorf("policies are unconfirmed for %v, and a second before for %v; they are %+v", d, since, w.agent.Policies())
 		}
 		before := w.change.Load()
@@ -439,7 +440,7 @@ func TestSleepClock(t *testing.T) {
 }
 
 func BenchmarkAdmit(b *testing.B) {
-	t := &table{base: map[string]capture{"orders/eu": captured}, policy: &rpc.Policy{}, shards: new([rpc.Slots]*shard)}
+	t := &table{base: map[string]capture{"orders/eu": captured}, policy: &model.Policy{}, shards: new([rpc.Slots]*shard)}
 	a := &Agent{cfg: Config{Clock: BootClock()}}
 	a.lease = &lease{agent: a}
 	a.lease.table.Store(t)

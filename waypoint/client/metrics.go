@@ -6,6 +6,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -83,10 +84,10 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 	count(descAnswers, n.unknown.Load(), UnknownAnswer.String())
 	for i := range n.refused {
 		if v := n.refused[i].Load(); v > 0 {
-			count(descRefused, v, rpc.Reason(i).String())
+			count(descRefused, v, model.Reason(i).String())
 		}
 	}
-	for _, r := range []rpc.Reason{0, rpc.ReasonDisk, rpc.ReasonMemory} {
+	for _, r := range []model.Reason{0, model.ReasonDisk, model.ReasonMemory} {
 		reason := "window"
 		if r != 0 {
 			reason = r.String()
@@ -99,7 +100,7 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 		id := strconv.FormatUint(uint64(s.Shard), 10)
 		gauge(descUnanswered, float64(s.Unanswered), id)
 		gauge(descBytes, float64(s.Bytes), id)
-		for _, r := range []rpc.Reason{rpc.ReasonDisk, rpc.ReasonMemory} {
+		for _, r := range []model.Reason{model.ReasonDisk, model.ReasonMemory} {
 			level := rpc.LevelOK
 			if s.Pressure.Reason == r {
 				level = s.Pressure.Level

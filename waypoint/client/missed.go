@@ -4,6 +4,7 @@ import (
 	"context"
 	"math"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -86,7 +87,7 @@ func (s *Subscription) sayMissed(st *Stored) {
 	st.Gap.Unknown = s.missed.Unknown
 	if n := s.unheard(); n > 0 {
 		st.Gap.Messages += n
-		st.Gap.Causes[rpc.CauseIsolated.String()] += n
+		st.Gap.Causes[model.CauseIsolated.String()] += n
 	}
 }
 

@@ -7,13 +7,13 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // What the consumer has for longer than the ack-timeout is to come back, counted from when it got it, whoever leads.
 func TestAckTimeout(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *world) {
-		w.shard.limits = rpc.Limits{MaxMessages: 1000, AckTimeoutMS: 10_000}
+		w.shard.limits = model.Limits{MaxMessages: 1000, AckTimeoutMS: 10_000}
 		w.led()
 		s, c := w.subscribe(request())
 		want(t, c.take(), "attached")
@@ -60,15 +60,15 @@ func TestAckTimeoutChanges(t *testing.T) {
 		w.shard.fill(100, 1)
 		want(t, c.take(), "attached", "deliver 1")
 		pass(time.Hour)
-		w.shard.setLimits(100, rpc.Limits{AckTimeoutMS: 10_000}) // from now on
+		w.shard.setLimits(100, model.Limits{AckTimeoutMS: 10_000}) // from now on
 		pass(9 * time.Second)
 		want(t, c.take())
-		w.shard.setLimits(100, rpc.Limits{AckTimeoutMS: 5_000})
+		w.shard.setLimits(100, model.Limits{AckTimeoutMS: 5_000})
 		pass(100 * time.Millisecond)
 		want(t, c.take(), "overdue 1")
 		w.shard.fill(100, 1)
 		want(t, c.take(), "deliver 2")
-		w.shard.setLimits(100, rpc.Limits{})
+		w.shard.setLimits(100, model.Limits{})
 		pass(time.Hour)
 		want(t, c.take())
 	})
@@ -77,7 +77,7 @@ func TestAckTimeoutChanges(t *testing.T) {
 // A large delivery is not overdue while its consumer reads on.
 func TestAckTimeoutOfALargeDelivery(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *world) {
-		w.shard.limits = rpc.Limits{AckTimeoutMS: 10_000}
+		w.shard.limits = model.Limits{AckTimeoutMS: 10_000}
 		w.led()
 		s, c := w.subscribe(request())
 		w.holds(1, pattern(1<<20))
@@ -101,7 +101,7 @@ func TestAckTimeoutOfALargeDelivery(t *testing.T) {
 // Of what is settled behind one delivery that is not, nothing is remembered.
 func TestAckTimeoutRemembersLittle(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *world) {
-		w.shard.limits = rpc.Limits{AckTimeoutMS: 3_600_000}
+		w.shard.limits = model.Limits{AckTimeoutMS: 3_600_000}
 		w.led()
 		s, c := w.subscribe(request())
 		for range 100 {

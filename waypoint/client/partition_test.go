@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -46,7 +47,7 @@ func crashImage(t *testing.T, dir string) string {
 func TestG01RestartWithoutQuorum(t *testing.T) {
 	dir, image := t.TempDir(), ""
 	run(t, Config{Dir: dir}, func(t *testing.T, w *world) {
-		w.meta.policy = rpc.Policy{Addresses: []rpc.AddressPolicy{{Pattern: "jobs", Kept: true}}}
+		w.meta.policy = model.Policy{Rules: []model.Rule{{Pattern: "jobs", Type: model.Queue}}}
 		w.leased()
 		w.meta.set(func() {
 			epoch := w.meta.epoch + 1
@@ -159,7 +160,7 @@ func TestG02EdgeStateSurvivesCrash(t *testing.T) {
 		if e.Policies() != nil {
 			t.Error("a new edge has policies")
 		}
-		if err := e.SetPolicies([]byte(`{"addresses":[{"pattern":"jobs","kept":true}]}`)); err != nil {
+		if err := e.SetPolicies((&model.Policy{Rules: []model.Rule{{Pattern: "jobs", Type: model.Queue}}}).Encode()); err != nil {
 			t.Fatal(err)
 		}
 		e.SetDurable("orders", true)
@@ -172,7 +173,7 @@ func TestG02EdgeStateSurvivesCrash(t *testing.T) {
 
 		e = OpenEdgeState(cfg)
 		defer e.Close()
-		if p, err := rpc.ParsePolicy(e.Policies()); err != nil || !p.For("jobs").Kept || !e.Durable("orders") || e.Durable("news") {
+		if p, err := model.DecodePolicy(e.Policies()); err != nil || !p.For("jobs").IsQueue() || !e.Durable("orders") || e.Durable("news") {
 			t.Errorf("policies %s (%v), orders durable: %t, news: %t", e.Policies(), err, e.Durable("orders"), e.Durable("news"))
 		}
 		w.leased()

@@ -6,7 +6,7 @@ import (
 	"log/slog"
 	"maps"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A router persists its table before it acknowledges the table's epoch. Meta activates a subscription once every router
@@ -30,7 +30,7 @@ const (
 
 // savedTable is the content of tableFile.
 type savedTable struct {
-	Policy    *rpc.Policy        `json:"policy"`
+	Policy    *model.Policy      `json:"policy"`
 	Addresses map[string]capture `json:"addresses"`
 }
 

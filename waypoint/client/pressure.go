@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -142,7 +143,7 @@ func (s *shard) selections(m *rpc.SelectorStatus) {
 func (s *shard) setRefusing(topics map[string]*amqp.Error, selected map[string]Selected, p rpc.Pressure) {
 	var next *refusing
 	if p.Level >= rpc.LevelFull {
-		next = &refusing{all: refusalError(s.id, &rpc.Refusal{Reason: p.Reason, RetryAfterMs: p.RetryAfterMS}), topics: topics, selected: selected}
+		next = &refusing{all: refusalError(s.id, &model.Refusal{Reason: p.Reason, RetryAfterMs: p.RetryAfterMS}), topics: topics, selected: selected}
 	} else if len(topics)+len(selected) > 0 {
 		next = &refusing{topics: topics, selected: selected}
 	}

@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -21,9 +22,9 @@ func (w *world) press(l *fakeLeader, p rpc.Pressure) {
 }
 
 var (
-	warnDisk = rpc.Pressure{Level: rpc.LevelWarn, Reason: rpc.ReasonDisk, RetryAfterMS: 1000}
-	lowDisk  = rpc.Pressure{Level: rpc.LevelLow, Reason: rpc.ReasonDisk, RetryAfterMS: 1000}
-	fullDisk = rpc.Pressure{Level: rpc.LevelFull, Reason: rpc.ReasonDisk, RetryAfterMS: 1000}
+	warnDisk = rpc.Pressure{Level: rpc.LevelWarn, Reason: model.ReasonDisk, RetryAfterMS: 1000}
+	lowDisk  = rpc.Pressure{Level: rpc.LevelLow, Reason: model.ReasonDisk, RetryAfterMS: 1000}
+	fullDisk = rpc.Pressure{Level: rpc.LevelFull, Reason: model.ReasonDisk, RetryAfterMS: 1000}
 )
 
 // TestG10LowNarrowsTheLane: with little room on the disks a publisher is slowed down and not refused, and it is told when there is
@@ -76,8 +77,8 @@ func TestG10LowNarrowsTheLane(t *testing.T) {
 			t.Errorf("%d unanswered, %d answered", n, r.count())
 		}
 		// Of the two times, one was for the disk's sake.
-		if c := &w.agent.counters; c.stalled[rpc.ReasonDisk].Load() != 1 || c.stalled[0].Load() != 1 {
-			t.Errorf("stalls: %d for the disk, %d for the window", c.stalled[rpc.ReasonDisk].Load(), c.stalled[0].Load())
+		if c := &w.agent.counters; c.stalled[model.ReasonDisk].Load() != 1 || c.stalled[0].Load() != 1 {
+			t.Errorf("stalls: %d for the disk, %d for the window", c.stalled[model.ReasonDisk].Load(), c.stalled[0].Load())
 		}
 	})
 }

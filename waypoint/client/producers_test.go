@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -14,7 +15,7 @@ func TestKeysTakeTheLane(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *world) {
 		w.shard.lead("b", 1).publish = func(uint64, *rpc.PublishItem) fate { return lost }
 		r := newReceipts()
-		key := &rpc.Key{Producer: rpc.Digest{1}, ID: rpc.Digest{2}, Window: rpc.KeyWindow{Messages: 7}}
+		key := &model.DedupKey{Producer: model.Digest{1}, ID: model.Digest{2}, Window: model.DedupWindow{Messages: 7}}
 		src := &source{}
 		w.agent.Publish(Publish{Address: "a", Payload: []byte("named"), Key: key, Receipt: &receipt{r, "named"}})
 		w.publish(r, "other")
@@ -34,7 +35,7 @@ func TestKeysTakeTheLane(t *testing.T) {
 }
 
 func TestDeduplication(t *testing.T) {
-	policy := rpc.Policy{Addresses: []rpc.AddressPolicy{{Pattern: "jobs/#", Deduplicate: rpc.DeduplicateContainer, DeduplicateMS: 5, DeduplicateMessages: 2000}}}
+	policy := model.Policy{Rules: []model.Rule{{Pattern: "jobs/#", Deduplicate: model.DeduplicateContainer, DedupWindowMS: 5, DedupMessages: 2000}}}
 	run(t, Config{Policy: policy, KnownMessages: 1000}, func(t *testing.T, w *world) {
 		for address, want := range map[string]string{"jobs/a": "true {5 1000}", "news": "false {600000 1000}"} {
 			if all, window := w.agent.Deduplication(address); fmt.Sprint(all, " ", window) != want {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -44,7 +45,7 @@ const (
 // asked is what a subscriber asks for by link properties.
 type asked struct {
 	name   string
-	limits rpc.Limits
+	limits model.Limits
 }
 
 // parseProperties reads the link properties that are ours. Errors are *amqp.Error, and name the property.
@@ -78,7 +79,7 @@ func parseProperties(props map[amqp.Symbol]any) (asked, error) {
 		case PropertyOverflow:
 			var s string
 			if s, err = textOf(value); err == nil {
-				a.limits.Overflow, err = rpc.ParseOverflow(s)
+				a.limits.Overflow, err = model.ParseOverflow(s)
 			}
 		case PropertyOnClose:
 			var s string
@@ -120,7 +121,7 @@ func textOf(v any) (string, error) {
 // limitOf reads a limit as read does, or that there is to be none.
 func limitOf(read func(any) (uint64, error), v any) (uint64, error) {
 	if s, err := textOf(v); err == nil && s == "none" {
-		return rpc.Unlimited, nil
+		return model.Unlimited, nil
 	}
 	return read(v)
 }
@@ -136,7 +137,7 @@ func countOf(v any) (uint64, error) {
 	case uint32:
 		n = int64(v)
 	case uint64:
-		if v >= rpc.Unlimited>>1 {
+		if v >= model.Unlimited>>1 {
 			return 0, fmt.Errorf("%d is too much", v)
 		}
 		n = int64(v)
@@ -169,7 +170,7 @@ func bytesOf(v any) (uint64, error) {
 	if err != nil {
 		return countOf(v)
 	}
-	n, err := rpc.ParseSize(s)
+	n, err := model.ParseSize(s)
 	if err != nil {
 		return 0, err
 	}
@@ -185,7 +186,7 @@ func millisOf(v any) (uint64, error) {
 	if _, err := strconv.ParseInt(s, 10, 64); err == nil {
 		return countOf(s)
 	}
-	d, err := rpc.ParseDuration(s)
+	d, err := model.ParseDuration(s)
 	if err != nil {
 		return 0, err
 	}
@@ -195,9 +196,9 @@ func millisOf(v any) (uint64, error) {
 	return uint64(d.Milliseconds()), nil
 }
 
-func limitsOf(l *rpc.Limits) Limits {
+func limitsOf(l *model.Limits) Limits {
 	bound := func(n uint64) uint64 {
-		if n == rpc.Unlimited {
+		if n == model.Unlimited {
 			return 0
 		}
 		return n

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -19,7 +20,7 @@ const (
 )
 
 // refusalError is what a publisher is told of a refusal.
-func refusalError(shard uint32, r *rpc.Refusal) *amqp.Error {
+func refusalError(shard uint32, r *model.Refusal) *amqp.Error {
 	e := &amqp.Error{Condition: amqp.Symbol(r.Condition), Info: map[amqp.Symbol]any{infoReason: r.Reason.String(), infoShard: shard}}
 	if e.Condition == "" {
 		e.Condition = amqp.ErrCondResourceLimitExceeded
@@ -35,11 +36,11 @@ func refusalError(shard uint32, r *rpc.Refusal) *amqp.Error {
 		e.Info[infoRetryAfter] = r.RetryAfterMs
 	}
 	switch {
-	case r.Reason == rpc.ReasonLimit && r.Subscription != "":
+	case r.Reason == model.ReasonLimit && r.Subscription != "":
 		e.Description = fmt.Sprintf("subscription %s has %d of %d and refuses more", r.Subscription, r.Used, r.Limit)
-	case r.Reason == rpc.ReasonRemoved:
+	case r.Reason == model.ReasonRemoved:
 		e.Description = "not kept: what was kept of the address has just been removed; publish it again"
-	case r.Reason == rpc.ReasonOutOfOrder:
+	case r.Reason == model.ReasonOutOfOrder:
 		e.Description = "not kept: it was refused or wanted by nobody before, the answer was lost, and a later message is kept by now; publish it again"
 	default:
 		e.Description = "not kept: " + r.Reason.String()
@@ -51,16 +52,16 @@ func refusalError(shard uint32, r *rpc.Refusal) *amqp.Error {
 //
 // The condition is amqp:internal-error where the fault is the network's: "operator intervention might be necessary to
 // resume normal operation" (2.8.15). amqp:resource-limit-exceeded would blame the publisher.
-func localRefusal(shard uint32, reason rpc.Reason, retryAfter time.Duration) *amqp.Error {
+func localRefusal(shard uint32, reason model.Reason, retryAfter time.Duration) *amqp.Error {
 	condition, text := amqp.ErrCondInternalError, "not kept: "+reason.String()
 	switch reason {
-	case rpc.ReasonNoQuorum:
+	case model.ReasonNoQuorum:
 		text = "not stored: the cluster has no quorum, or this router cannot reach it"
-	case rpc.ReasonStreamFull:
+	case model.ReasonStreamFull:
 		condition, text = amqp.ErrCondResourceLimitExceeded, "not kept: too much waits to be kept already"
-	case rpc.ReasonSize:
+	case model.ReasonSize:
 		condition, text = amqp.ErrCondMessageSizeExceeded, fmt.Sprintf("a message that is to be kept may have %d bytes", rpc.MaxInlineBytes)
-	case rpc.ReasonPartitioned:
+	case model.ReasonPartitioned:
 		text = "this router is cut off and can't tell whether the message must be kept"
 	}
 	e := &amqp.Error{Condition: condition, Description: text, Info: map[amqp.Symbol]any{infoReason: reason.String()}}
@@ -75,7 +76,7 @@ func localRefusal(shard uint32, reason rpc.Reason, retryAfter time.Duration) *am
 
 var (
 	// errNoQuorum rejects a publish to an address that is or may be durable before the router has reached meta.
-	errNoQuorum = localRefusal(0, rpc.ReasonNoQuorum, retryAfter)
+	errNoQuorum = localRefusal(0, model.ReasonNoQuorum, retryAfter)
 	// errNoSubscriber rejects a topic publish that a partitioned router can neither store nor deliver.
 	errNoSubscriber = &amqp.Error{Condition: errNoQuorum.Condition, Info: errNoQuorum.Info,
 		Description: "not delivered: the address has no live subscriber, and this router cannot reach a quorum to store the message"}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -70,7 +71,7 @@ type window struct {
 func newShard(a *Agent, id uint32) *shard {
 	s := &shard{
 		id: id, agent: a, log: a.log.With("shard", id),
-		noLeader: localRefusal(id, rpc.ReasonNoQuorum, retryAfter),
+		noLeader: localRefusal(id, model.ReasonNoQuorum, retryAfter),
 		wake:     make(chan struct{}, 1),
 		lane:     lane{shard: id},
 		links:    map[uint64][]*Subscription{},
@@ -248,7 +249,7 @@ func (s *shard) noteRoom() {
 func (s *shard) noteFull() {
 	if messages, bytes := s.bounds(); (s.lane.len() >= messages || s.lane.bytes >= bytes) && !s.full.Load() {
 		s.full.Store(true)
-		reason := rpc.Reason(0)
+		reason := model.Reason(0)
 		if s.press.Level >= rpc.LevelLow {
 			reason = s.press.Reason
 		}
@@ -259,7 +260,7 @@ func (s *shard) noteFull() {
 // publish puts a captured publish into the lane.
 func (s *shard) publish(p *Publish) {
 	if len(p.Payload) > rpc.MaxInlineBytes {
-		s.refuse(p, rpc.ReasonSize, 0)
+		s.refuse(p, model.ReasonSize, 0)
 		return
 	}
 	var u *upload
@@ -282,16 +283,16 @@ func (s *shard) publish(p *Publish) {
 	s.mu.Unlock()
 	switch {
 	case closed:
-		s.refuse(p, rpc.ReasonNoQuorum, 0)
+		s.refuse(p, model.ReasonNoQuorum, 0)
 	case !room:
-		s.refuse(p, rpc.ReasonStreamFull, retryAfter)
+		s.refuse(p, model.ReasonStreamFull, retryAfter)
 	default:
 		s.kick()
 	}
 }
 
 // refuse answers a publish that never got into the lane.
-func (s *shard) refuse(p *Publish, reason rpc.Reason, retry time.Duration) {
+func (s *shard) refuse(p *Publish, reason model.Reason, retry time.Duration) {
 	a := answered{p.Receipt, Answer{Kind: RefusedAnswer, Err: localRefusal(s.id, reason, retry)}, reason}
 	s.agent.counters.answered(&a)
 	if p.Rest != nil {
@@ -361,9 +362,9 @@ func (s *shard) close() {
 	s.lane.forget()
 	out := s.lane.out
 	s.lane.out = nil
-	err := localRefusal(s.id, rpc.ReasonNoQuorum, 0)
+	err := localRefusal(s.id, model.ReasonNoQuorum, 0)
 	for i := range s.lane.len() {
-		out = append(out, answered{s.lane.at(i).receipt, Answer{Kind: RefusedAnswer, Err: err}, rpc.ReasonNoQuorum})
+		out = append(out, answered{s.lane.at(i).receipt, Answer{Kind: RefusedAnswer, Err: err}, model.ReasonNoQuorum})
 	}
 	s.lane = lane{shard: s.id}
 	links := s.linkList()

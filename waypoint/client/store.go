@@ -4,7 +4,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Verdict says what to do with a publish.
@@ -51,9 +51,9 @@ type Publish struct {
 	Rest    Rest   // what follows Payload in a large message, else nil. The agent closes it. If it fails there is no answer.
 	Settled bool   // its publisher doesn't listen; it takes the lane like any other
 	Receipt Receipt
-	Key     *rpc.Key // what it is known by if it comes again, as Agent.Deduplication says; nil: it never does
-	Queue   bool     // refuse it unless the address has a queue
-	Only    uint64   // the subscription that it is for; 0: all
+	Key     *model.DedupKey // what it is known by if it comes again, as Agent.Deduplication says; nil: it never does
+	Queue   bool            // refuse it unless the address has a queue
+	Only    uint64          // the subscription that it is for; 0: all
 
 	// Over is closed when nobody waits for the answer any more: the publish is not sent then, or not again. nil: never.
 	Over <-chan struct{}

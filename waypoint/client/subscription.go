@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -282,7 +283,7 @@ func (s *Subscription) attached(st *rpc.SubscriptionStatus, known []uint64) {
 		s.phase = attached
 		s.state = stateOf(st)
 		s.info.State = s.stateNow()
-		if st.Limits != (rpc.Limits{}) {
+		if st.Limits != (model.Limits{}) {
 			s.info.Limits = s.info.State.Limits
 		}
 		s.info.Properties = attachProperties(s.info.Name, s.info.Limits, s.info.State)

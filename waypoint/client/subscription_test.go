@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -50,7 +51,7 @@ func TestSubscribe(t *testing.T) {
 		req.Source.Filter = amqp.FilterSet{{Name: "f"}}
 		s, c := w.subscribe(req)
 		want(t, c.take(), "attached")
-		if o := w.meta.opened[0]; o.Limits.MaxMessages != 5 || o.Limits.Overflow != rpc.OverflowReject || o.Owner != "alice" || o.Terminus.Durable != 2 ||
+		if o := w.meta.opened[0]; o.Limits.MaxMessages != 5 || o.Limits.Overflow != model.OverflowReject || o.Owner != "alice" || o.Terminus.Durable != 2 ||
 			o.Terminus.ExpiryPolicy != "never" || o.Router != "r" || o.Incarnation != 1 {
 			t.Errorf("%+v", o)
 		}
@@ -878,7 +879,7 @@ func TestGapIsTold(t *testing.T) {
 		c.take()
 		w.shard.mu.Lock()
 		l.session.Send(&rpc.Deliver{Sub: 100, Gen: 1, Seq: 9, Address: "a", Gap: &rpc.Gap{Version: 77, Messages: 8,
-			Causes: []rpc.GapCause{{Cause: rpc.CauseAge, Messages: 8}}, Ranges: []rpc.GapRange{{From: 1, Through: 8, Messages: 8, Cause: rpc.CauseAge}}}})
+			Causes: []rpc.GapCause{{Cause: model.CauseMaxAge, Messages: 8}}, Ranges: []rpc.GapRange{{From: 1, Through: 8, Messages: 8, Cause: model.CauseMaxAge}}}})
 		l.session.Flush()
 		w.shard.mu.Unlock()
 		want(t, c.take(), "deliver 9")

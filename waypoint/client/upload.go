@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -263,7 +264,7 @@ func (s *shard) reopenUploads() {
 
 // refuseUpload refuses what can't be kept. The lock is held.
 func (s *shard) refuseUpload(u *upload) {
-	s.lane.out = append(s.lane.out, answered{u.receipt, Answer{Kind: RefusedAnswer, Err: localRefusal(s.id, rpc.ReasonNoQuorum, retryAfter)}, rpc.ReasonNoQuorum})
+	s.lane.out = append(s.lane.out, answered{u.receipt, Answer{Kind: RefusedAnswer, Err: localRefusal(s.id, model.ReasonNoQuorum, retryAfter)}, model.ReasonNoQuorum})
 	s.endUpload(u)
 }
 
@@ -298,7 +299,7 @@ func (l *lane) refuseUploaded() {
 			return false
 		}
 		l.bytes -= e.bytes()
-		l.out = append(l.out, answered{e.receipt, Answer{Kind: RefusedAnswer, Err: localRefusal(l.shard, rpc.ReasonNoQuorum, retryAfter)}, rpc.ReasonNoQuorum})
+		l.out = append(l.out, answered{e.receipt, Answer{Kind: RefusedAnswer, Err: localRefusal(l.shard, model.ReasonNoQuorum, retryAfter)}, model.ReasonNoQuorum})
 		return true
 	})
 	l.queue = l.queue[:l.head+len(left)]

@@ -3,6 +3,7 @@ package meta
 import (
 	"context"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -37,7 +38,7 @@ type CreateRequest struct {
 	Address  string       `json:"address"`
 	Selector string       `json:"selector,omitempty"` // "": all that comes to the address
 	Terminus rpc.Terminus `json:"terminus"`           // zero: for ever
-	Limits   rpc.Limits   `json:"limits"`             // above a cap: refused
+	Limits   model.Limits `json:"limits"`             // above a cap: refused
 }
 
 // ListRequest asks for subscriptions with higher ids than After, at most Limit (default and most: 500).
@@ -60,9 +61,9 @@ type ListResponse struct {
 // SetRequest changes limits: those that are not 0. Above a cap: refused.
 type SetRequest struct {
 	Ref
-	Limits rpc.Limits `json:"limits"`
-	Reset  bool       `json:"reset,omitempty"`   // first clear the limits that the operator set earlier
-	DryRun bool       `json:"dry_run,omitempty"` // say what limits that would be, and change nothing
+	Limits model.Limits `json:"limits"`
+	Reset  bool         `json:"reset,omitempty"`   // first clear the limits that the operator set earlier
+	DryRun bool         `json:"dry_run,omitempty"` // say what limits that would be, and change nothing
 }
 
 // DropRequest ends a subscription. It can come back for a while, unless Now is set, which also ends the time of one that could.
@@ -90,8 +91,8 @@ type Info struct {
 	State       string       `json:"state"`
 	Reason      string       `json:"reason,omitempty"` // why it is being removed
 	Terminus    rpc.Terminus `json:"terminus"`
-	Limits      rpc.Limits   `json:"limits"`          // in force
-	Asked       rpc.Limits   `json:"asked"`           // 0: the policy's default
+	Limits      model.Limits `json:"limits"`          // in force
+	Asked       model.Limits `json:"asked"`           // 0: the policy's default
 	LimitsAt    bool         `json:"limits_at_shard"` // the shard has them
 	Generation  uint64       `json:"generation"`
 	Router      string       `json:"router,omitempty"` // where its link is, by the shard if there are Stats; else where one was last heard of
@@ -146,15 +147,15 @@ type withdrawal struct {
 
 // PolicyRequest replaces the policy of addresses.
 type PolicyRequest struct {
-	Policy rpc.Policy `json:"policy"`
-	Base   string     `json:"base,omitempty"`    // if set: only in place of this version
-	DryRun bool       `json:"dry_run,omitempty"` // only say whether it would be taken
+	Policy model.Policy `json:"policy"`
+	Base   string       `json:"base,omitempty"`    // if set: only in place of this version
+	DryRun bool         `json:"dry_run,omitempty"` // only say whether it would be taken
 }
 
 // PolicyResponse is the policy in force. Version says which one it is.
 type PolicyResponse struct {
-	Version string     `json:"version"`
-	Policy  rpc.Policy `json:"policy"`
+	Version string       `json:"version"`
+	Policy  model.Policy `json:"policy"`
 }
 
 // Client asks meta's leader, wherever it is. Every call blocks until the answer or the end of its context, and may be made

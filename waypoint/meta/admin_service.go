@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -145,7 +146,7 @@ func (as *adminService) setLimits(q *request, in *SetRequest) {
 		return
 	}
 	if limits.MaxBytes < wanted.MaxBytes && in.Limits.MaxBytes != 0 {
-		q.fail(as.quotas.errUserBytes(s.Identity.Owner, policy.CapsOf(s.Identity.Owner), limits.MaxBytes))
+		q.fail(as.quotas.errUserBytes(s.Identity.Owner, policy.CapsFor(s.Identity.Owner), limits.MaxBytes))
 		return
 	}
 	if in.DryRun {
@@ -163,7 +164,7 @@ func (as *adminService) setLimits(q *request, in *SetRequest) {
 	})
 }
 
-func names(l rpc.Limits, limit string) bool {
+func names(l model.Limits, limit string) bool {
 	switch limit {
 	case "max-messages":
 		return l.MaxMessages != 0
@@ -180,7 +181,7 @@ func names(l rpc.Limits, limit string) bool {
 	case "expires-after":
 		return l.ExpiresAfterMS != 0
 	}
-	return l.Overflow != rpc.OverflowDefault
+	return l.Overflow != model.OverflowUnset
 }
 
 func (as *adminService) awaitLimits(q *request, id uint64) {

@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Result is what Apply tells the proposer of a command.
@@ -143,7 +143,7 @@ func compareHolders(a, b Holder) int {
 }
 
 func (o *seed) apply(a *application) Outcome {
-	policy, err := rpc.ParsePolicy(o.policy)
+	policy, err := model.DecodePolicy(o.policy)
 	if a.header.seeded || err != nil {
 		return Outcome{Fit: Late}
 	}
@@ -154,7 +154,7 @@ func (o *seed) apply(a *application) Outcome {
 }
 
 func (o *setPolicy) apply(a *application) Outcome {
-	policy, err := rpc.ParsePolicy(o.policy)
+	policy, err := model.DecodePolicy(o.policy)
 	switch {
 	case err != nil:
 		return Outcome{Fit: Missing}
@@ -167,7 +167,7 @@ func (o *setPolicy) apply(a *application) Outcome {
 	return Outcome{}
 }
 
-func (a *application) setPolicy(policy *rpc.Policy, raw []byte) {
+func (a *application) setPolicy(policy *model.Policy, raw []byte) {
 	a.policy, a.rawJSON, a.policyChanged, a.policyAt = policy, raw, true, a.index
 	a.newEpoch()
 }

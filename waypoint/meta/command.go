@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -95,9 +96,9 @@ type (
 		address  string
 		selector string
 		terminus rpc.Terminus
-		operator rpc.Limits
-		client   rpc.Limits
-		limits   rpc.Limits
+		operator model.Limits
+		client   model.Limits
+		limits   model.Limits
 		by       string
 		replaces uint64
 	}
@@ -116,12 +117,12 @@ type (
 	}
 	setLimits struct {
 		id                       uint64
-		operator, client, limits rpc.Limits
+		operator, client, limits model.Limits
 	}
 	// adapt puts limits in force that the policy now gives for what was asked for.
 	adapt struct {
 		id     uint64
-		limits rpc.Limits
+		limits model.Limits
 	}
 	limitsKept struct{ id, version uint64 }
 	// expire removes a subscription that is past its time by this entry's clock.

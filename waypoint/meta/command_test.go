@@ -5,14 +5,15 @@ import (
 	"reflect"
 	"testing"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 var (
 	someIdentity = rpc.Identity{Owner: "anna", Name: "n", ContainerId: "c", LinkName: "l"}
 	someTerminus = rpc.Terminus{Durable: 2, ExpiryPolicy: "never", Timeout: 7, Capabilities: []string{"topic", "x"}}
-	someLimits   = rpc.Limits{MaxMessages: 1, MaxBytes: rpc.Unlimited, MaxAgeMS: 3, MaxInFlight: 4, Overflow: rpc.OverflowReject}
-	laterLimits  = rpc.Limits{MaxMessages: 1, MaxDeliveries: 5, AckTimeoutMS: rpc.Unlimited, ExpiresAfterMS: 7}
+	someLimits   = model.Limits{MaxMessages: 1, MaxBytes: model.Unlimited, MaxAgeMS: 3, MaxInFlight: 4, Overflow: model.OverflowReject}
+	laterLimits  = model.Limits{MaxMessages: 1, MaxDeliveries: 5, AckTimeoutMS: model.Unlimited, ExpiresAfterMS: 7}
 	someHolder   = Holder{"router", 1 << 40}
 	allOps       = []op{
 		&seed{policy: []byte("{}"), slots: Spread(7)},
@@ -20,7 +21,7 @@ var (
 		&register{someHolder}, &lost{someHolder}, &forget{someHolder},
 		&isolated{holder: someHolder, period: 3, counts: []rpc.AddressCount{{Address: "a", Messages: 1}, {Address: "b", Messages: 1 << 50}}, other: 4, epoch: 5, incomplete: true},
 		&heard{1 << 40, rpc.PartitionLoss{AtMost: 2, Unknown: 3}},
-		&create{identity: someIdentity, address: "a/b", terminus: someTerminus, operator: someLimits, client: rpc.Limits{}, limits: someLimits, by: "link", replaces: 77},
+		&create{identity: someIdentity, address: "a/b", terminus: someTerminus, operator: someLimits, client: model.Limits{}, limits: someLimits, by: "link", replaces: 77},
 		&capture{1, 2}, &activate{3}, &attach{id: 4, holder: someHolder, terminus: someTerminus}, &attach{id: 4, holder: someHolder, keeps: true},
 		&leave{id: 5, gen: 6, event: SessionEnded}, &setLimits{id: 7, operator: someLimits, limits: someLimits},
 		&create{identity: someIdentity, address: "a", operator: someLimits, limits: laterLimits, by: "link"}, &setLimits{id: 7, client: laterLimits, limits: someLimits},

@@ -7,11 +7,13 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
+
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/prometheus/client_golang/prometheus"
 )
 
 // Group is what a Leader needs of its replica of group 0: a *raft.Group, whose method comments apply.
@@ -97,7 +99,7 @@ type Unsafe struct {
 
 // Seed is what a new cluster begins with.
 type Seed struct {
-	Policy rpc.Policy
+	Policy model.Policy
 	Shards uint32 // groups 1 to Shards hold messages
 }
 
@@ -140,10 +142,10 @@ func (c Config) Validate() error {
 	bad(c.Hub == nil, "Hub is missing")
 	bad(c.Shards == nil, "Shards is missing")
 	bad(c.Seed.Shards == 0, "Seed.Shards is 0")
-	if _, err := rpc.ParsePolicy(policyJSON(&c.Seed.Policy)); err != nil {
+	if _, err := model.DecodePolicy(c.Seed.Policy.Encode()); err != nil {
 		bad(true, "Seed.Policy: %v", err)
 	}
-	bad(len(policyJSON(&c.Seed.Policy)) > maxPolicy, "Seed.Policy has more than %d bytes as JSON", maxPolicy)
+	bad(len(c.Seed.Policy.Encode()) > maxPolicy, "Seed.Policy has more than %d bytes when encoded", maxPolicy)
 	bad(c.Lease < 30*time.Millisecond || c.Lease > 2*time.Second, "Lease %v is not between 30 ms and 2 s", c.Lease)
 	bad(c.LeaseSlack < 0 || c.ForgetAfter < 0 || c.RequestFor < 0, "a time is negative")
 	bad(c.MaxSubscriptions < 0, "MaxSubscriptions is negative")

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Leader runs the meta controller on this node whenever its replica leads group 0. Every replica has one.
@@ -54,7 +54,7 @@ func (l *Leader) Run(ctx context.Context) error {
 func (l *Leader) compare() {
 	policy, _ := l.cfg.Machine.Policy()
 	own := &l.cfg.Seed.Policy
-	if keys := policyDifferences(own, policy); len(keys) > 0 && len(policyDifferences(own, new(rpc.Policy))) > 0 {
+	if keys := policyDifferences(own, policy); len(keys) > 0 && len(policyDifferences(own, new(model.Policy))) > 0 {
 		l.cfg.Logger.Warn("what this node's configuration says of addresses (policies, limits) is not what is in force in the cluster, and is ignored; apply it, or take it out", "differences", keys)
 	}
 	slots := l.cfg.Machine.Slots()

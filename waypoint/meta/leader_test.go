@@ -13,6 +13,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -337,7 +338,7 @@ func TestAnotherAddressIsAnotherSubscription(t *testing.T) {
 func TestG01NamedSubscriptionIsNotReplaced(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		created, err := c.meta.Create(c.ctx, CreateRequest{
-			Owner: "anna", Name: "s", Address: "orders", Selector: "x = 1", Limits: rpc.Limits{MaxMessages: 10}})
+			Owner: "anna", Name: "s", Address: "orders", Selector: "x = 1", Limits: model.Limits{MaxMessages: 10}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -370,7 +371,7 @@ func TestARefusalOfTheShardLeavesNothingBehind(t *testing.T) {
 
 func TestLimitsOfLinksAndOperators(t *testing.T) {
 	seed := func(c *Config) {
-		c.Seed.Policy.Addresses = []rpc.AddressPolicy{{Pattern: "a", Caps: rpc.Limits{MaxMessages: 1000}}}
+		c.Seed.Policy.Rules = []model.Rule{{Pattern: "a", Caps: model.Limits{MaxMessages: 1000}}}
 	}
 	inCluster(t, 1, seed, func(t *testing.T, c *cluster) {
 		in := attachRequest("l", "a", c.routers[0])
@@ -380,9 +381,9 @@ func TestLimitsOfLinksAndOperators(t *testing.T) {
 			t.Errorf("a link's limits above the cap are the cap: %+v", out.Limits)
 		}
 		ref := Ref{Name: "c/l", Owner: "anna"}
-		_, err := c.meta.Set(c.ctx, SetRequest{Ref: ref, Limits: rpc.Limits{MaxMessages: 1001}})
+		_, err := c.meta.Set(c.ctx, SetRequest{Ref: ref, Limits: model.Limits{MaxMessages: 1001}})
 		wantRefused(t, err, amqp.ErrCondInvalidField, `max-messages 1001 is not allowed: the policy of "a" caps it at 1000`)
-		info, err := c.meta.Set(c.ctx, SetRequest{Ref: ref, Limits: rpc.Limits{MaxMessages: 10}})
+		info, err := c.meta.Set(c.ctx, SetRequest{Ref: ref, Limits: model.Limits{MaxMessages: 10}})
 		if err != nil || info.Limits.MaxMessages != 10 || info.Limits.MaxInFlight != 5 || !info.LimitsAt {
 			t.Errorf("%+v %v", info, err)
 		}
@@ -392,7 +393,7 @@ func TestLimitsOfLinksAndOperators(t *testing.T) {
 		if again := c.open(in); again.Limits != info.Limits {
 			t.Errorf("a link that names what it named before undid what the operator has set: %+v", again.Limits)
 		}
-		in.Limits = rpc.Limits{MaxMessages: 20, MaxAgeMS: 7000}
+		in.Limits = model.Limits{MaxMessages: 20, MaxAgeMS: 7000}
 		if again := c.open(in); again.Limits.MaxMessages != 10 || again.Limits.MaxAgeMS != 7000 {
 			t.Errorf("want the operator's max-messages and the client's max-age, got %+v", again.Limits)
 		}
@@ -404,7 +405,7 @@ func TestLimitsOfLinksAndOperators(t *testing.T) {
 		}
 		_, err = c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "nobody", AnyOwner: true}})
 		wantRefused(t, err, amqp.ErrCondNotFound, "nobody")
-		_, err = c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "n", Address: "a", Limits: rpc.Limits{MaxMessages: rpc.Unlimited}})
+		_, err = c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "n", Address: "a", Limits: model.Limits{MaxMessages: model.Unlimited}})
 		wantRefused(t, err, amqp.ErrCondInvalidField, "max-messages none is not allowed")
 	})
 }
@@ -443,7 +444,7 @@ func TestStepsGoOnUnderAnotherLeader(t *testing.T) {
 		set(true)
 		wg.Go(func() {
 			var err error
-			if changed, err = c.meta.Set(c.ctx, SetRequest{Ref: Ref{ID: created.Sub, AnyOwner: true}, Limits: rpc.Limits{MaxMessages: 7}}); err != nil {
+			if changed, err = c.meta.Set(c.ctx, SetRequest{Ref: Ref{ID: created.Sub, AnyOwner: true}, Limits: model.Limits{MaxMessages: 7}}); err != nil {
 				t.Error(err)
 			}
 		})
@@ -597,7 +598,7 @@ func TestExpiresAfterWhoeverLeads(t *testing.T) {
 		in := attachRequest("l", "a", c.routers[0])
 		in.Limits.ExpiresAfterMS = 60_000
 		goes := c.open(in)
-		in.LinkName, in.Limits = "m", rpc.Limits{}
+		in.LinkName, in.Limits = "m", model.Limits{}
 		later := c.open(in)
 		for _, o := range []*rpc.OpenResponse{goes, later} {
 			if err := tell(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
@@ -619,7 +620,7 @@ func TestExpiresAfterWhoeverLeads(t *testing.T) {
 		if _, there := c.machine().Subscription(later.Sub); !there {
 			t.Error("one without a limit has gone")
 		}
-		if _, err := c.meta.Set(c.ctx, SetRequest{Ref: Ref{ID: later.Sub, AnyOwner: true}, Limits: rpc.Limits{ExpiresAfterMS: 60_000}}); err != nil {
+		if _, err := c.meta.Set(c.ctx, SetRequest{Ref: Ref{ID: later.Sub, AnyOwner: true}, Limits: model.Limits{ExpiresAfterMS: 60_000}}); err != nil {
 			t.Fatal(err)
 		}
 		set := time.Now()
@@ -696,7 +697,7 @@ func TestShardsLearnWhatIsOver(t *testing.T) {
 
 func TestAPolicyIsAnsweredWhenAllRoutersHaveIt(t *testing.T) {
 	inCluster(t, 2, nil, func(t *testing.T, c *cluster) {
-		refuse := rpc.Policy{Default: rpc.AddressPolicy{Isolated: rpc.IsolatedRefuse}}
+		refuse := model.Policy{Default: model.Rule{Isolated: model.IsolatedRefuse}}
 		asleep := c.routers[1]
 		lease := look(asleep, func() time.Time { return asleep.lease })
 		asleep.post(func() { asleep.stopped = time.Now().Add(10 * time.Second) })
@@ -706,13 +707,13 @@ func TestAPolicyIsAnsweredWhenAllRoutersHaveIt(t *testing.T) {
 		if time.Now().Before(lease) {
 			t.Error("answered while a router with a lease still had the old policy")
 		}
-		if got := look(c.routers[0], func() string { return c.routers[0].policy }); got != string(policyJSON(&refuse)) {
+		if got := look(c.routers[0], func() string { return c.routers[0].policy }); got != string(refuse.Encode()) {
 			t.Errorf("the router has %s", got)
 		}
 		c.until("the other has it when it wakes", func() bool {
-			return look(asleep, func() bool { return asleep.policy == string(policyJSON(&refuse)) })
+			return look(asleep, func() bool { return asleep.policy == string(refuse.Encode()) })
 		})
-		_, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: rpc.Policy{Default: rpc.AddressPolicy{Isolated: "perhaps"}}})
+		_, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: model.Policy{Default: model.Rule{Isolated: "perhaps"}}})
 		wantRefused(t, err, amqp.ErrCondInvalidField, "perhaps")
 	})
 }
@@ -876,14 +877,14 @@ func TestAnotherConfigurationIsSaidLoudly(t *testing.T) {
 	var said strings.Builder
 	nodes := 0
 	config := func(c *Config) {
-		c.Seed.Policy.Addresses = []rpc.AddressPolicy{{Pattern: "b/#", AllowReject: true}}
+		c.Seed.Policy.Rules = []model.Rule{{Pattern: "b/#", AllowReject: true}}
 		if nodes++; nodes == 3 { // says nothing of addresses, and contradicts nothing
-			c.Seed.Policy = rpc.Policy{Default: rpc.AddressPolicy{Defaults: Builtin().Defaults, Caps: Builtin().Caps}}
+			c.Seed.Policy = model.Policy{Default: model.Rule{Defaults: Builtin().Defaults, Caps: Builtin().Caps}}
 			c.Logger = slog.New(slog.NewTextHandler(logWriter(func(b []byte) { mu.Lock(); said.Write(b); mu.Unlock() }), nil))
 		}
 		if nodes == 2 {
 			c.Seed.Shards = 5
-			c.Seed.Policy.Addresses = []rpc.AddressPolicy{{Pattern: "a/#", AllowReject: true}}
+			c.Seed.Policy.Rules = []model.Rule{{Pattern: "a/#", AllowReject: true}}
 			c.Logger = slog.New(slog.NewTextHandler(logWriter(func(b []byte) { mu.Lock(); said.Write(b); mu.Unlock() }), nil))
 		}
 	}

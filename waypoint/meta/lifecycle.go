@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -208,7 +209,7 @@ func (lc *lifecycle) dropFinishedWaiters() {
 }
 
 // changeable tells whether other limits for a subscription can be decided now, and what they come to. If not it has again called later.
-func (lc *lifecycle) planLimits(q *request, s *Subscription, wanted rpc.Limits, again func()) (limits rpc.Limits, ok bool) {
+func (lc *lifecycle) planLimits(q *request, s *Subscription, wanted model.Limits, again func()) (limits model.Limits, ok bool) {
 	if _, is := lc.changing[s.ID]; is {
 		lc.park(s.ID, q, again)
 		return limits, false
@@ -217,7 +218,7 @@ func (lc *lifecycle) planLimits(q *request, s *Subscription, wanted rpc.Limits, 
 }
 
 // change commits other limits for a subscription, one after the other: each counts from those before. The next step waits for it.
-func (lc *lifecycle) changeLimits(s *Subscription, limits rpc.Limits, o op, done func(Outcome)) {
+func (lc *lifecycle) changeLimits(s *Subscription, limits model.Limits, o op, done func(Outcome)) {
 	lc.changing[s.ID] = struct{}{}
 	over := lc.quotas.reserve(s.Identity.Owner, 0, limits.MaxBytes-min(limits.MaxBytes, s.Limits.MaxBytes))
 	lc.proposer.add(o, func(out Outcome) {
@@ -308,7 +309,7 @@ func (lc *lifecycle) activation(s *Subscription) op {
 func cursorLimits(s *Subscription) *rpc.CursorLimits {
 	c := &rpc.CursorLimits{Sub: s.ID, Limits: s.Limits, Version: s.LimitsVersion, Name: s.Name()}
 	if s.State == Deleted {
-		c.Removed, c.Limits.Overflow = true, rpc.OverflowDropOldest
+		c.Removed, c.Limits.Overflow = true, model.OverflowDropOldest
 	}
 	return c
 }

@@ -2,6 +2,7 @@ package meta
 
 import (
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -16,7 +17,7 @@ func beginRetiring(s *Subscription) op {
 }
 
 // endKeeping takes out what a policy does not keep any more. It goes before the policy, into the same command: so no router keeps for nobody what is published.
-func (lc *lifecycle) retireUndeclaredQueues(policy *rpc.Policy) {
+func (lc *lifecycle) retireUndeclaredQueues(policy *model.Policy) {
 	for _, s := range lc.machine.keptOtherwise(policy) {
 		lc.proposer.add(&uncapture{s.ID}, func(Outcome) { lc.advance(s.ID) })
 	}

@@ -4,44 +4,44 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // What is in force where a policy says nothing. No subscription is without bounds unless the operator says so
 // (peer.Unlimited in a policy). But nothing is given up for its failed deliveries, taken back from a slow subscriber or removed for want of a link unless
 // somebody says so: a backlog's limits bound what that may cost, and a message that failed ten times because a database was away is not a bad message.
 var (
-	builtinDefaults = rpc.Limits{
-		MaxMessages: 100_000, MaxBytes: 1 << 30, MaxAgeMS: days(7), MaxInFlight: 1000, Overflow: rpc.OverflowDropOldest,
-		MaxDeliveries: rpc.Unlimited, AckTimeoutMS: rpc.Unlimited, ExpiresAfterMS: rpc.Unlimited,
+	builtinDefaults = model.Limits{
+		MaxMessages: 100_000, MaxBytes: 1 << 30, MaxAgeMS: days(7), MaxInFlight: 1000, Overflow: model.OverflowDropOldest,
+		MaxDeliveries: model.Unlimited, AckTimeoutMS: model.Unlimited, ExpiresAfterMS: model.Unlimited,
 	}
-	builtinCaps = rpc.Limits{
+	builtinCaps = model.Limits{
 		MaxMessages: 10_000_000, MaxBytes: 100 << 30, MaxAgeMS: days(90), MaxInFlight: 10_000,
-		MaxDeliveries: rpc.Unlimited, AckTimeoutMS: rpc.Unlimited, ExpiresAfterMS: rpc.Unlimited,
+		MaxDeliveries: model.Unlimited, AckTimeoutMS: model.Unlimited, ExpiresAfterMS: model.Unlimited,
 	}
 )
 
 // Builtin is what holds for an address of which neither a rule nor the default says anything.
-func Builtin() rpc.AddressPolicy {
-	return rpc.AddressPolicy{
-		Isolated: rpc.IsolatedDirect, Unrouted: rpc.UnroutedAccept, Distribution: rpc.Multicast, Priority: rpc.PriorityOwn, Defaults: builtinDefaults, Caps: builtinCaps,
-		Settlement:       rpc.SettlementOnEnqueue,
-		AutoCreateQueues: "true", Deduplicate: rpc.DeduplicateProducer, DeduplicateMS: rpc.DefaultKeyWindow.Millis, DeduplicateMessages: rpc.DefaultKeyWindow.Messages,
+func Builtin() model.Rule {
+	return model.Rule{
+		Isolated: model.IsolatedDirect, Unrouted: model.UnroutedAccept, Distribution: model.Multicast, Priority: model.PriorityOwn, Defaults: builtinDefaults, Caps: builtinCaps,
+		Settlement:       model.SettlementOnEnqueue,
+		AutoCreateQueues: "true", Deduplicate: model.DeduplicateProducer, DedupWindowMS: model.DefaultDedupWindow.Millis, DedupMessages: model.DefaultDedupWindow.Messages,
 	}
 }
 
 // OwnLimits leaves of the general limits what is not built in anyway: so a policy says what somebody has decided, and no more.
-func OwnLimits(general rpc.AddressPolicy) rpc.AddressPolicy {
+func OwnLimits(general model.Rule) model.Rule {
 	builtin := Builtin()
-	for _, f := range rpc.LimitFields() {
-		for _, x := range [][2]*rpc.Limits{{&general.Defaults, &builtin.Defaults}, {&general.Caps, &builtin.Caps}} {
+	for _, f := range model.LimitFields() {
+		for _, x := range [][2]*model.Limits{{&general.Defaults, &builtin.Defaults}, {&general.Caps, &builtin.Caps}} {
 			if *f.At(x[0]) == *f.At(x[1]) {
 				*f.At(x[0]) = 0
 			}
 		}
 	}
 	if general.Defaults.Overflow == builtin.Defaults.Overflow {
-		general.Defaults.Overflow = rpc.OverflowDefault
+		general.Defaults.Overflow = model.OverflowUnset
 	}
 	return general
 }
@@ -66,28 +66,28 @@ func (a Adjustment) String() string {
 
 // Resolve turns what was asked for into limits that are in force for an address: what was not asked for is the policy's
 // default, what is above the policy's caps becomes the cap and is listed. It depends on nothing but its arguments.
-func Resolve(policy *rpc.Policy, address string, asked rpc.Limits) (rpc.Limits, []Adjustment) {
+func Resolve(policy *model.Policy, address string, asked model.Limits) (model.Limits, []Adjustment) {
 	p := policy.For(address)
 	def := overlay(overlay(builtinDefaults, policy.Default.Defaults), p.Defaults)
 	caps := overlay(overlay(builtinCaps, policy.Default.Caps), p.Caps)
 	caps.MaxInFlight = min(caps.MaxInFlight, mostInFlight)
 	c := clamper{pattern: p.Pattern}
-	var l rpc.Limits
-	l.MaxMessages = c.number("max-messages", asked.MaxMessages, def.MaxMessages, caps.MaxMessages, rpc.Count)
-	l.MaxBytes = c.number("max-bytes", asked.MaxBytes, def.MaxBytes, caps.MaxBytes, rpc.Size)
-	l.MaxAgeMS = c.number("max-age", asked.MaxAgeMS, def.MaxAgeMS, caps.MaxAgeMS, rpc.Millis)
+	var l model.Limits
+	l.MaxMessages = c.number("max-messages", asked.MaxMessages, def.MaxMessages, caps.MaxMessages, model.Count)
+	l.MaxBytes = c.number("max-bytes", asked.MaxBytes, def.MaxBytes, caps.MaxBytes, model.Bytes)
+	l.MaxAgeMS = c.number("max-age", asked.MaxAgeMS, def.MaxAgeMS, caps.MaxAgeMS, model.Millis)
 	// Half of max-messages, so that a limit always finds something to give up that is not in flight.
 	inFlight := min(def.MaxInFlight, max(1, l.MaxMessages/2))
-	l.MaxInFlight = c.number("max-in-flight", asked.MaxInFlight, inFlight, caps.MaxInFlight, rpc.Count)
+	l.MaxInFlight = c.number("max-in-flight", asked.MaxInFlight, inFlight, caps.MaxInFlight, model.Count)
 	l.Overflow = c.overflow(asked.Overflow, def.Overflow, p.AllowReject)
-	l.MaxDeliveries = c.number("max-deliveries", asked.MaxDeliveries, def.MaxDeliveries, caps.MaxDeliveries, rpc.Count)
-	l.AckTimeoutMS = c.number("ack-timeout", asked.AckTimeoutMS, def.AckTimeoutMS, caps.AckTimeoutMS, rpc.Millis)
-	l.ExpiresAfterMS = c.number("expires-after", asked.ExpiresAfterMS, def.ExpiresAfterMS, caps.ExpiresAfterMS, rpc.Millis)
+	l.MaxDeliveries = c.number("max-deliveries", asked.MaxDeliveries, def.MaxDeliveries, caps.MaxDeliveries, model.Count)
+	l.AckTimeoutMS = c.number("ack-timeout", asked.AckTimeoutMS, def.AckTimeoutMS, caps.AckTimeoutMS, model.Millis)
+	l.ExpiresAfterMS = c.number("expires-after", asked.ExpiresAfterMS, def.ExpiresAfterMS, caps.ExpiresAfterMS, model.Millis)
 	return l, c.list
 }
 
 // overlay is below, except where above says something.
-func overlay(below, above rpc.Limits) rpc.Limits {
+func overlay(below, above model.Limits) model.Limits {
 	set := func(to *uint64, v uint64) {
 		if v != 0 {
 			*to = v
@@ -100,7 +100,7 @@ func overlay(below, above rpc.Limits) rpc.Limits {
 	set(&below.MaxDeliveries, above.MaxDeliveries)
 	set(&below.AckTimeoutMS, above.AckTimeoutMS)
 	set(&below.ExpiresAfterMS, above.ExpiresAfterMS)
-	if above.Overflow != rpc.OverflowDefault {
+	if above.Overflow != model.OverflowUnset {
 		below.Overflow = above.Overflow
 	}
 	return below
@@ -112,23 +112,23 @@ type clamper struct {
 	list    []Adjustment
 }
 
-func (c *clamper) number(name string, asked, def, most uint64, kind rpc.Quantity) uint64 {
+func (c *clamper) number(name string, asked, def, most uint64, kind model.Unit) uint64 {
 	if asked == 0 {
 		return min(def, most)
 	}
 	if asked > most {
-		c.list = append(c.list, Adjustment{Limit: name, Asked: kind.Text(asked), Given: kind.Text(most), Cap: c.where() + " caps it at " + kind.Text(most)})
+		c.list = append(c.list, Adjustment{Limit: name, Asked: kind.FormatLimit(asked), Given: kind.FormatLimit(most), Cap: c.where() + " caps it at " + kind.FormatLimit(most)})
 		return most
 	}
 	return asked
 }
 
-func (c *clamper) overflow(asked, def rpc.Overflow, allowReject bool) rpc.Overflow {
-	if asked == rpc.OverflowReject && !allowReject && def != rpc.OverflowReject {
+func (c *clamper) overflow(asked, def model.Overflow, allowReject bool) model.Overflow {
+	if asked == model.OverflowReject && !allowReject && def != model.OverflowReject {
 		c.list = append(c.list, Adjustment{Limit: "overflow", Asked: asked.String(), Given: def.String(), Cap: c.where() + " does not allow reject"})
 		return def
 	}
-	if asked == rpc.OverflowDefault {
+	if asked == model.OverflowUnset {
 		return def
 	}
 	return asked

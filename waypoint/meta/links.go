@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -88,7 +89,7 @@ func checkSubscription(i rpc.Identity, address, selector string, t rpc.Terminus)
 }
 
 // checkKept refuses an address of which nothing is kept.
-func checkKept(policy *rpc.Policy, address string) *rpc.Error {
+func checkKept(policy *model.Policy, address string) *rpc.Error {
 	if d := policy.For(address).Distribution; d.Anycast() {
 		return refusal(amqp.ErrCondNotAllowed, "%q can't be subscribed to durably: each message to it goes to one consumer (distribution: %s in the address's policy)", address, d)
 	}

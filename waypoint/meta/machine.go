@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Scanner is what a Machine reads its state from: a *storage.State.
@@ -40,7 +40,7 @@ type Machine struct {
 
 	mu       sync.RWMutex
 	header   header
-	policy   *rpc.Policy
+	policy   *model.Policy
 	rawJSON  []byte // the policy as it is kept and sent
 	slots    Slots
 	subs     map[uint64]*Subscription
@@ -88,7 +88,7 @@ func NewMachine(cfg MachineConfig) *Machine {
 }
 
 func (m *Machine) clear() {
-	m.header, m.policy, m.rawJSON, m.slots, m.applied = header{}, new(rpc.Policy), nil, Slots{}, 0
+	m.header, m.policy, m.rawJSON, m.slots, m.applied = header{}, new(model.Policy), nil, Slots{}, 0
 	m.subs, m.names, m.incoming = map[uint64]*Subscription{}, map[key]uint64{}, map[key]uint64{}
 	m.captures, m.routers = map[string]*Capture{}, map[Holder]*Router{}
 	m.unfinished, m.leaving, m.soonest = map[uint64]struct{}{}, map[uint64]struct{}{}, math.MaxInt64
@@ -186,7 +186,7 @@ func (m *Machine) restore(k, v []byte) (err error) {
 		m.header, err = parseHeader(v)
 	case MetaPolicy:
 		if m.rawJSON, err = parsePolicy(v); err == nil {
-			m.policy, err = rpc.ParsePolicy(m.rawJSON)
+			m.policy, err = model.DecodePolicy(m.rawJSON)
 		}
 		// A router that comes gets the policy once more, whatever it has confirmed: harmless.
 	case MetaSlots:

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -44,8 +45,8 @@ func newLog(t testing.TB) *testLog {
 	state := newMemory()
 	m := NewMachine(MachineConfig{State: state, Fatal: func(msg string, err error) { t.Fatalf("fatal: %s: %v", msg, err) }})
 	l := &testLog{t: t, m: m, state: state, time: 1_000_000}
-	policy := rpc.Policy{}
-	l.one(&seed{policy: policyJSON(&policy), slots: Spread(3)})
+	policy := model.Policy{}
+	l.one(&seed{policy: policy.Encode(), slots: Spread(3)})
 	return l
 }
 
@@ -101,7 +102,7 @@ func (l *testLog) active(name, address string) uint64 {
 }
 
 func creation(name, address string) *create {
-	return &create{identity: rpc.Identity{Owner: "anna", Name: name}, address: address, limits: rpc.Limits{MaxMessages: 10}, by: "link"}
+	return &create{identity: rpc.Identity{Owner: "anna", Name: name}, address: address, limits: model.Limits{MaxMessages: 10}, by: "link"}
 }
 
 func dump(t testing.TB, m *Machine) string {
@@ -343,7 +344,7 @@ func TestExpiresAfter(t *testing.T) {
 		{"the terminus is first", rpc.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 3}, 5000, 3000},
 		{"the limit is first", rpc.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 7}, 5000, 5000},
 		{"the terminus waits for the session's end", rpc.Terminus{Durable: 2, ExpiryPolicy: "session-end"}, 5000, 5000},
-		{"no limit", rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, rpc.Unlimited, -1},
+		{"no limit", rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, model.Unlimited, -1},
 		{"written before there was one", rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, 0, -1},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -589,7 +590,7 @@ func TestLimitsAreSentUntilTheShardHasThem(t *testing.T) {
 	l := newLog(t)
 	id := l.want(creation("orders", "a"), Done).ID
 	first := l.sub(id).LimitsVersion
-	l.want(&setLimits{id: id, limits: rpc.Limits{MaxMessages: 5}}, Done) // while the cursor is being started
+	l.want(&setLimits{id: id, limits: model.Limits{MaxMessages: 5}}, Done) // while the cursor is being started
 	l.want(&capture{id, first}, Done)
 	l.want(&activate{id}, Done)
 	if s := l.sub(id); s.LimitsKept != first || s.LimitsVersion == first || !slices.Contains(l.m.listUnfinished(), id) {
@@ -600,7 +601,7 @@ func TestLimitsAreSentUntilTheShardHasThem(t *testing.T) {
 	if s := l.sub(id); s.LimitsKept != s.LimitsVersion || len(l.m.listUnfinished()) != 0 {
 		t.Errorf("%+v", s)
 	}
-	l.want(&setLimits{id: id, limits: rpc.Limits{MaxMessages: 5}, client: rpc.Limits{MaxMessages: 9}}, Done)
+	l.want(&setLimits{id: id, limits: model.Limits{MaxMessages: 5}, client: model.Limits{MaxMessages: 9}}, Done)
 	if s := l.sub(id); s.LimitsKept != s.LimitsVersion {
 		t.Error("the same limits are sent again")
 	}
@@ -611,7 +612,7 @@ func TestSeedAndPolicy(t *testing.T) {
 	if !l.m.isSeeded() {
 		t.Error("the machine is not seeded")
 	}
-	raw := policyJSON(&rpc.Policy{Default: rpc.AddressPolicy{AllowReject: true}})
+	raw := (&model.Policy{Default: model.Rule{AllowReject: true}}).Encode()
 	l.want(&seed{policy: raw, slots: Spread(5)}, Late)
 	slots := l.m.Slots()
 	if slots.Shard("x") != 1+uint32(rpc.Slot("x"))%3 {
@@ -629,7 +630,7 @@ func TestSeedAndPolicy(t *testing.T) {
 	if l.m.Epoch() == l.index {
 		t.Error("the same policy is a new epoch")
 	}
-	l.want(&setPolicy{policy: []byte(`{"default":{"isolated":"perhaps"}}`)}, Missing)
+	l.want(&setPolicy{policy: (&model.Policy{Default: model.Rule{Isolated: "perhaps"}}).Encode()}, Missing)
 }
 
 func TestRestoreIsWhatWasWritten(t *testing.T) {

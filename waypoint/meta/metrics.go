@@ -5,7 +5,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // metrics of one node's part in meta. What replicas know alike is read when it is asked for; what only the leader knows is
@@ -49,7 +49,7 @@ func newMetrics(r prometheus.Registerer, m *Machine) (*metrics, error) {
 			return float64(n)
 		}),
 		gauge("gap_messages", "Messages that present subscriptions may have missed at most, by cause, summed over subscriptions.",
-			prometheus.Labels{"cause": rpc.CauseIsolated.String()}, func() float64 {
+			prometheus.Labels{"cause": model.CauseIsolated.String()}, func() float64 {
 				n, _ := m.missed()
 				return float64(n)
 			}),

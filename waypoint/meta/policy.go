@@ -3,21 +3,12 @@ package meta
 import (
 	"crypto/sha256"
 	"encoding/hex"
-	"encoding/json"
 	"fmt"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
-
-// policyJSON is a policy as it is kept: the same bytes for the same policy.
-func policyJSON(p *rpc.Policy) []byte {
-	b, err := json.Marshal(p)
-	if err != nil {
-		panic("meta: policy is not JSON: " + err.Error()) // it consists of strings and numbers
-	}
-	return b
-}
 
 // policyVersion names a policy by what it says, so that whoever changes it can tell what he has seen.
 func policyVersion(raw []byte) string {
@@ -32,8 +23,8 @@ func (as *adminService) getPolicy(q *request) {
 }
 
 // CheckPolicy says what is wrong with a policy that is to be put in force. The error is a *peer.Error.
-func CheckPolicy(p *rpc.Policy) error {
-	if n := len(policyJSON(p)); n > maxPolicy {
+func CheckPolicy(p *model.Policy) error {
+	if n := len(p.Encode()); n > maxPolicy {
 		return refusal(amqp.ErrCondInvalidField, "the policy has %d bytes; %d are allowed", n, maxPolicy)
 	}
 	if err := p.Check(); err != nil {
@@ -49,7 +40,7 @@ func PolicyConflict(inForce, base string) *rpc.Error {
 
 // stranded refuses a policy that hands the messages to one consumer each on an address that is subscribed to durably: the subscription would
 // get nothing from then on, and nobody would say so. What a policy keeps by itself is no subscriber's, and ends by keep.go's rules.
-func (as *adminService) checkStranded(policy *rpc.Policy) error {
+func (as *adminService) checkStranded(policy *model.Policy) error {
 	now, _ := as.machine.Policy()
 	policy.Prepare()
 	var first *Subscription
@@ -80,7 +71,7 @@ func (as *adminService) setPolicy(q *request, in *PolicyRequest) {
 		q.fail(err)
 		return
 	}
-	raw := policyJSON(&in.Policy)
+	raw := in.Policy.Encode()
 	_, now := as.machine.Policy()
 	if version := policyVersion(now); in.Base != "" && in.Base != version && !samePolicy(now, raw) {
 		q.fail(PolicyConflict(version, in.Base)) // before anything ends for its sake
@@ -99,7 +90,7 @@ func (as *adminService) setPolicy(q *request, in *PolicyRequest) {
 			return
 		}
 		version := policyVersion(raw)
-		as.log.Info("the policy of addresses has changed", "version", version, "rules", len(in.Policy.Addresses))
+		as.log.Info("the policy of addresses has changed", "version", version, "rules", len(in.Policy.Rules))
 		as.sweep.restart()
 		as.lifecycle.retireUndeclaredQueues(&in.Policy) // what was made or taken back meanwhile
 		as.leases.whenConfirmed(as.machine.Epoch(), func() { q.respond(PolicyResponse{Version: version, Policy: in.Policy}) })
@@ -113,12 +104,12 @@ const maxPolicy = 2 << 20
 const maxDifferences = 20
 
 // policyDifferences names the fields in which a node's own policy differs from the cluster's, by pattern.
-func policyDifferences(own, cluster *rpc.Policy) []string {
+func policyDifferences(own, cluster *model.Policy) []string {
 	var list []string
 	a, b := *cluster, *own
 	a.Default, b.Default = OwnLimits(a.Default), OwnLimits(b.Default)
-	b.Users = a.Users // a node's file says nothing of them
-	for _, d := range rpc.Compare(&a, &b) {
+	b.UserPolicy = a.UserPolicy // a node's file says nothing of them
+	for _, d := range model.Diff(&a, &b) {
 		where := "default"
 		if d.Pattern != "" {
 			where = fmt.Sprintf("%q", d.Pattern)

@@ -6,14 +6,15 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // capped is a policy that caps max-messages everywhere, and sets its default on one address.
-func capped(most uint64) rpc.Policy {
-	return rpc.Policy{
-		Default:   rpc.AddressPolicy{Caps: rpc.Limits{MaxMessages: most}},
-		Addresses: []rpc.AddressPolicy{{Pattern: "news", Defaults: rpc.Limits{MaxMessages: 7}}},
+func capped(most uint64) model.Policy {
+	return model.Policy{
+		Default: model.Rule{Caps: model.Limits{MaxMessages: most}},
+		Rules:   []model.Rule{{Pattern: "news", Defaults: model.Limits{MaxMessages: 7}}},
 	}
 }
 
@@ -39,10 +40,10 @@ func TestAPolicyIsChangedByOneAtATime(t *testing.T) {
 		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: capped(20)}); err != nil {
 			t.Errorf("whatever is in force: %v", err)
 		}
-		tied := rpc.Policy{Addresses: []rpc.AddressPolicy{{Pattern: "a/*"}, {Pattern: "*/b"}}}
+		tied := model.Policy{Rules: []model.Rule{{Pattern: "a/*"}, {Pattern: "*/b"}}}
 		_, err = c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: tied})
 		wantRefused(t, err, amqp.ErrCondInvalidField, `add a rule for "a/b"`)
-		tied.Addresses[1].Pattern = "a/*"
+		tied.Rules[1].Pattern = "a/*"
 		_, err = c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: tied})
 		wantRefused(t, err, amqp.ErrCondInvalidField, "stands twice")
 	})
@@ -55,7 +56,7 @@ func TestNoPolicyStrandsASubscription(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		jobs := rpc.Policy{Addresses: []rpc.AddressPolicy{{Pattern: "jobs/#", Distribution: rpc.Balanced}}}
+		jobs := model.Policy{Rules: []model.Rule{{Pattern: "jobs/#", Distribution: model.Balanced}}}
 		for _, dry := range []bool{true, false} {
 			_, err = c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: jobs, DryRun: dry})
 			wantRefused(t, err, amqp.ErrCondNotAllowed, `1, e.g. "billing" on "jobs/1"`)
@@ -85,8 +86,8 @@ func TestAKeptAddressMayBecomeAQueue(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		rule := func(a rpc.AddressPolicy) rpc.Policy { return rpc.Policy{Addresses: []rpc.AddressPolicy{a}} }
-		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: rule(rpc.AddressPolicy{Pattern: "jobs", Kept: true})}); err != nil {
+		rule := func(a model.Rule) model.Policy { return model.Policy{Rules: []model.Rule{a}} }
+		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: rule(model.Rule{Pattern: "jobs", Type: model.Queue})}); err != nil {
 			t.Fatal(err)
 		}
 		kept, err := ask[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: "jobs"})
@@ -94,7 +95,7 @@ func TestAKeptAddressMayBecomeAQueue(t *testing.T) {
 			t.Fatal(err)
 		}
 		before := c.machine().Epoch()
-		queue := rule(rpc.AddressPolicy{Pattern: "jobs", Distribution: rpc.Balanced})
+		queue := rule(model.Rule{Pattern: "jobs", Distribution: model.Balanced})
 		_, err = c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: queue, Base: first.Version})
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, "somebody else")
 		if s, _ := c.machine().Subscription(kept.Sub); !s.Captured || c.machine().Epoch() != before {
@@ -110,7 +111,7 @@ func TestAKeptAddressMayBecomeAQueue(t *testing.T) {
 func TestLimitsFollowThePolicy(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		create := func(name, address string, asked uint64) uint64 {
-			info, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: name, Address: address, Limits: rpc.Limits{MaxMessages: asked}})
+			info, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: name, Address: address, Limits: model.Limits{MaxMessages: asked}})
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -21,10 +22,10 @@ func randomOp(rnd *rand.Rand, m *Machine) op {
 	}
 	holder := Holder{fmt.Sprintf("r%d", rnd.IntN(4)), uint64(rnd.IntN(2))}
 	address := fmt.Sprintf("a%d", rnd.IntN(6))
-	limits := rpc.Limits{MaxMessages: uint64(1 + rnd.IntN(3)), MaxBytes: []uint64{1, 1 << 40, rpc.Unlimited}[rnd.IntN(3)]}
+	limits := model.Limits{MaxMessages: uint64(1 + rnd.IntN(3)), MaxBytes: []uint64{1, 1 << 40, model.Unlimited}[rnd.IntN(3)]}
 	switch rnd.IntN(27) {
 	case 0:
-		return newKept(new(rpc.Policy), address)
+		return newKept(new(model.Policy), address)
 	case 1, 2:
 		c := creation(fmt.Sprintf("s%d", rnd.IntN(12)), address)
 		c.limits = limits
@@ -80,11 +81,11 @@ func randomOp(rnd *rand.Rand, m *Machine) op {
 
 // randomPolicy is one of few, so that the same comes again, now and then made from another one than is in force, or from a later version.
 func randomPolicy(rnd *rand.Rand, m *Machine) *setPolicy {
-	policy := rpc.Policy{Addresses: []rpc.AddressPolicy{{Pattern: fmt.Sprintf("a%d", rnd.IntN(2)), Kept: rnd.IntN(2) == 0}}}
+	policy := model.Policy{Rules: []model.Rule{{Pattern: fmt.Sprintf("a%d", rnd.IntN(2)), Type: []model.AddressType{model.Queue, ""}[rnd.IntN(2)]}}}
 	if rnd.IntN(2) == 0 {
 		policy.Default.Caps.MaxMessages = uint64(1 + rnd.IntN(2))
 	}
-	o := &setPolicy{policy: policyJSON(&policy)}
+	o := &setPolicy{policy: policy.Encode()}
 	if rnd.IntN(2) == 0 {
 		_, raw := m.Policy()
 		o.based, o.base = true, policyVersion(raw)
@@ -93,7 +94,7 @@ func randomPolicy(rnd *rand.Rand, m *Machine) *setPolicy {
 	case 0:
 		o.based, o.base = true, "another"
 	case 1:
-		o.policy = []byte(`{"default":{"isolated":"perhaps"}}`)
+		o.policy = (&model.Policy{Default: model.Rule{Isolated: "perhaps"}}).Encode()
 	}
 	return o
 }

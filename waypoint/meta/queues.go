@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -32,9 +33,9 @@ func (s *Subscription) autoCreated() bool { return s.Identity.Queue && s.Created
 func (s *Subscription) policyQueue() bool { return s.Identity.Queue && !s.autoCreated() }
 
 // queueAllowedBy reports whether the queue s may go on under policy.
-func (s *Subscription) queueAllowedBy(policy *rpc.Policy) bool {
+func (s *Subscription) queueAllowedBy(policy *model.Policy) bool {
 	rule := policy.For(s.Address)
-	return rule.Kept || s.autoCreated() && rule.AllowsQueue()
+	return rule.IsQueue() || s.autoCreated() && rule.AllowsQueue()
 }
 
 // Operator owns what policies make. No user's name begins with $.
@@ -110,7 +111,7 @@ func (qs *queueService) ensureDeclaredQueues(q *request, reported []rpc.AddressC
 	}
 	for _, c := range reported {
 		identity := keptIdentity(c.Address)
-		if !policy.For(c.Address).Kept || checkSubscription(identity, c.Address, "", rpc.Terminus{}) != nil {
+		if !policy.For(c.Address).IsQueue() || checkSubscription(identity, c.Address, "", rpc.Terminus{}) != nil {
 			continue
 		}
 		if s, _ := qs.machine.find(identity); s != nil {
@@ -130,7 +131,7 @@ func (qs *queueService) checkQueue(in *rpc.OpenQueueRequest, s *Subscription) *r
 	rule := policy.For(in.Address)
 	var reason string
 	switch {
-	case rule.Kept || s != nil && s.queueAllowedBy(policy):
+	case rule.IsQueue() || s != nil && s.queueAllowedBy(policy):
 		return nil
 	case !in.AutoCreate:
 		return refusal(amqp.ErrCondPreconditionFailed, "the address %q is not kept (any more), by its policy", in.Address)
@@ -139,42 +140,42 @@ func (qs *queueService) checkQueue(in *rpc.OpenQueueRequest, s *Subscription) *r
 	case !rule.AllowsQueue():
 		reason = fmt.Sprintf("its policy sets distribution: %s; use it as a topic, or change the policy", rule.Distribution)
 	case !rule.MayAutoCreate():
-		reason = "its policy has auto-create-queues: false; declare the queue in the policy with kept: true"
+		reason = "its policy has auto-create-queues: false; declare the queue in the policy with type: queue"
 	case s != nil:
 		if !qs.lifecycle.isOrphan(s.ID) {
 			return nil // the old queue is about to be removed
 		}
-		reason = "the policy stopped declaring it while it was in use; restore kept: true, or remove the old queue"
+		reason = "the policy stopped declaring it while it was in use; restore type: queue, or remove the old queue"
 	case qs.machine.subscribed(in.Address):
-		reason = "it is a topic with durable subscriptions; use it as a topic, or set kept: true in the policy"
+		reason = "it is a topic with durable subscriptions; use it as a topic, or set type: queue in the policy"
 	default:
 		return nil
 	}
 	return refusal(amqp.ErrCondNotAllowed, "%q is not a queue: %s", in.Address, reason)
 }
 
-func newKept(policy *rpc.Policy, address string) *create {
+func newKept(policy *model.Policy, address string) *create {
 	c := &create{identity: keptIdentity(address), address: address, by: createdByLink}
 	c.terminus = rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}
-	declared := policy.For(address).Kept
+	declared := policy.For(address).IsQueue()
 	if declared {
 		c.by = "policy"
 	}
-	c.limits, _ = resolveFor(policy, address, rpc.Limits{}, declared)
+	c.limits, _ = resolveFor(policy, address, model.Limits{}, declared)
 	return c
 }
 
 // ResolveKept is Resolve for what the policy keeps of an address, for all who share it.
-func ResolveKept(policy *rpc.Policy, address string) rpc.Limits {
-	limits, _ := resolveFor(policy, address, rpc.Limits{}, true)
+func ResolveKept(policy *model.Policy, address string) model.Limits {
+	limits, _ := resolveFor(policy, address, model.Limits{}, true)
 	return limits
 }
 
 // resolveFor is Resolve with a default expiry for a queue that the policy declares, which its next use creates again.
 // An auto-created queue has no default expiry: its address would silently turn into a topic.
-func resolveFor(policy *rpc.Policy, address string, asked rpc.Limits, policyQueue bool) (rpc.Limits, []Adjustment) {
+func resolveFor(policy *model.Policy, address string, asked model.Limits, policyQueue bool) (model.Limits, []Adjustment) {
 	limits, adjusted := Resolve(policy, address, asked)
-	if policyQueue && limits.ExpiresAfterMS == rpc.Unlimited && asked.ExpiresAfterMS == 0 {
+	if policyQueue && limits.ExpiresAfterMS == model.Unlimited && asked.ExpiresAfterMS == 0 {
 		limits.ExpiresAfterMS = uint64(idleKept.Milliseconds())
 	}
 	return limits, adjusted

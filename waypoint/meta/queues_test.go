@@ -5,10 +5,11 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-var keepsNotify = rpc.Policy{Addresses: []rpc.AddressPolicy{{Pattern: "notify.#", Kept: true}}}
+var keepsNotify = model.Policy{Rules: []model.Rule{{Pattern: "notify.#", Type: model.Queue}}}
 
 // inKeepingCluster is a cluster that keeps notify.#.
 func inKeepingCluster(t *testing.T, test func(*testing.T, *cluster)) {
@@ -18,7 +19,7 @@ func inKeepingCluster(t *testing.T, test func(*testing.T, *cluster)) {
 	})
 }
 
-func (c *cluster) setPolicy(p rpc.Policy) {
+func (c *cluster) setPolicy(p model.Policy) {
 	c.t.Helper()
 	if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: p}); err != nil {
 		c.t.Fatal(err)
@@ -151,7 +152,7 @@ func TestAPolicyEndsKeeping(t *testing.T) {
 	inKeepingCluster(t, func(t *testing.T, c *cluster) {
 		full, empty := c.keep("notify.full").Sub, c.keep("notify.empty").Sub
 		c.shards.setBusy(full, true)
-		c.setPolicy(rpc.Policy{})
+		c.setPolicy(model.Policy{})
 		c.capturing("notify.full", false)
 		c.capturing("notify.empty", false)
 		c.gone(empty)
@@ -162,7 +163,7 @@ func TestAPolicyEndsKeeping(t *testing.T) {
 			t.Errorf("its backlog is lost: %d, was %d", again.Sub, full)
 		}
 		c.capturing("notify.full", true)
-		c.setPolicy(rpc.Policy{})
+		c.setPolicy(model.Policy{})
 		c.shards.setBusy(full, false)
 		c.gone(full)
 	})
@@ -184,7 +185,7 @@ func TestAPolicyEndsWhileAnAddressIsMade(t *testing.T) {
 			}
 		})
 		c.until("it is begun", func() bool { return c.machine().count() == 1 })
-		c.setPolicy(rpc.Policy{})
+		c.setPolicy(model.Policy{})
 		down(false)
 		c.until("it is gone", func() bool { return c.machine().count() == 0 })
 		wg.Wait()
@@ -222,10 +223,10 @@ func TestHowLongAKeptAddressMayBeUnused(t *testing.T) {
 		follows("the policy says it", days(3))
 		c.setPolicy(keepsNotify)
 		follows("the policy does not say it any more", days(1))
-		if _, err := c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "notify.a", AnyOwner: true}, Limits: rpc.Limits{ExpiresAfterMS: rpc.Unlimited}}); err != nil {
+		if _, err := c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "notify.a", AnyOwner: true}, Limits: model.Limits{ExpiresAfterMS: model.Unlimited}}); err != nil {
 			t.Fatal(err)
 		}
-		follows("an operator says never", rpc.Unlimited)
+		follows("an operator says never", model.Unlimited)
 	})
 }
 
@@ -235,8 +236,8 @@ func (c *cluster) autoCreate(address string) (*rpc.OpenQueueResponse, error) {
 
 func TestAutoCreationRules(t *testing.T) {
 	inCluster(t, 2, nil, func(t *testing.T, c *cluster) {
-		c.setPolicy(rpc.Policy{Addresses: []rpc.AddressPolicy{
-			{Pattern: "news", Distribution: rpc.Multicast}, {Pattern: "locked", AutoCreateQueues: "false"}}})
+		c.setPolicy(model.Policy{Rules: []model.Rule{
+			{Pattern: "news", Distribution: model.Multicast}, {Pattern: "locked", AutoCreateQueues: "false"}}})
 		c.open(attachRequest("l", "subscribed", c.routers[0]))
 		for address, reason := range map[string]string{
 			"news": "distribution: multicast", "locked": "auto-create-queues: false", "subscribed": "durable subscriptions",
@@ -250,18 +251,18 @@ func TestAutoCreationRules(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.capturing("work", true)
-		if queue.Limits.ExpiresAfterMS != rpc.Unlimited {
+		if queue.Limits.ExpiresAfterMS != model.Unlimited {
 			t.Errorf("expires-after is %d ms, want none", queue.Limits.ExpiresAfterMS)
 		}
 
 		// The queue outlives a leader change, a durable subscription and a policy that forbids further auto-creation.
 		c.elect(c.nodes[1], 0)
 		c.open(attachRequest("audit", "work", c.routers[0]))
-		c.setPolicy(rpc.Policy{Default: rpc.AddressPolicy{AutoCreateQueues: "false"}})
+		c.setPolicy(model.Policy{Default: model.Rule{AutoCreateQueues: "false"}})
 		if again := c.keep("work"); again.Sub != queue.Sub {
 			t.Errorf("the queue is subscription %d, was %d", again.Sub, queue.Sub)
 		}
-		c.setPolicy(rpc.Policy{Default: rpc.AddressPolicy{Distribution: rpc.Multicast}})
+		c.setPolicy(model.Policy{Default: model.Rule{Distribution: model.Multicast}})
 		c.capturing("work", false)
 		c.gone(queue.Sub)
 	})
@@ -299,7 +300,7 @@ func TestAutoCreationDoesNotTakeOverAnOldBacklog(t *testing.T) {
 	inKeepingCluster(t, func(t *testing.T, c *cluster) {
 		old := c.keep("notify.a").Sub
 		c.shards.setBusy(old, true)
-		c.setPolicy(rpc.Policy{})
+		c.setPolicy(model.Policy{})
 		_, err := c.autoCreate("notify.a")
 		wantRefused(t, err, amqp.ErrCondNotAllowed, "remove the old queue")
 		c.shards.setBusy(old, false)

@@ -2,6 +2,7 @@ package meta
 
 import (
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -41,7 +42,7 @@ func (ql *quotaLedger) hasFreeSlot() bool {
 
 // admitLimits returns the wanted limits, reduced to the owner's quota. If the result depends on pending reservations, it
 // returns false and calls retry later.
-func (ql *quotaLedger) admitLimits(q *request, s *Subscription, wanted rpc.Limits, retry func()) (rpc.Limits, bool) {
+func (ql *quotaLedger) admitLimits(q *request, s *Subscription, wanted model.Limits, retry func()) (model.Limits, bool) {
 	limits := ql.capLimits(s, wanted)
 	if pending := ql.reserved[s.Identity.Owner]; pending != nil && limits != wanted {
 		pending.wait(q, retry)
@@ -100,7 +101,7 @@ const leastBytes = 1 << 20
 func (ql *quotaLedger) admitNew(q *request, c *create, strict bool, again func()) bool {
 	policy, _ := ql.machine.Policy()
 	owner := c.identity.Owner
-	caps := policy.CapsOf(owner)
+	caps := policy.CapsFor(owner)
 	used, has := ql.machine.usageOf(owner), uint64(0)
 	if old := ql.machine.sub(c.replaces); old != nil && !old.State.ended() {
 		used.subs--
@@ -113,7 +114,7 @@ func (ql *quotaLedger) admitNew(q *request, c *create, strict bool, again func()
 	gets := used.grant(caps, has, c.limits.MaxBytes)
 	var err *rpc.Error
 	switch {
-	case caps.MaxSubscriptions != rpc.Unlimited && used.subs >= caps.MaxSubscriptions:
+	case caps.MaxSubscriptions != model.Unlimited && used.subs >= caps.MaxSubscriptions:
 		err = refusal(amqp.ErrCondResourceLimitExceeded, "the user %q may have %d durable subscriptions (max-subscriptions of users in the policy), and has them", owner, caps.MaxSubscriptions)
 	case gets < c.limits.MaxBytes && (strict || gets < leastBytes):
 		err = ql.errUserBytes(owner, caps, gets)
@@ -130,19 +131,19 @@ func (ql *quotaLedger) admitNew(q *request, c *create, strict bool, again func()
 	return true
 }
 
-func (ql *quotaLedger) errUserBytes(owner string, caps rpc.UserCaps, left uint64) *rpc.Error {
+func (ql *quotaLedger) errUserBytes(owner string, caps model.UserCaps, left uint64) *rpc.Error {
 	return refusal(amqp.ErrCondResourceLimitExceeded, "all backlogs of the user %q may have %d bytes together (max-bytes of users in the policy), of which %d are left for this one",
 		owner, caps.MaxBytes, left)
 }
 
 // cutTo cuts other limits for a subscription down to what its user's caps leave now.
-func (ql *quotaLedger) capLimits(s *Subscription, limits rpc.Limits) rpc.Limits {
+func (ql *quotaLedger) capLimits(s *Subscription, limits model.Limits) model.Limits {
 	policy, _ := ql.machine.Policy()
 	used := ql.machine.usageOf(s.Identity.Owner)
 	if p := ql.reserved[s.Identity.Owner]; p != nil {
 		used = used.with(p.usage)
 	}
-	limits.MaxBytes = used.grant(policy.CapsOf(s.Identity.Owner), s.Limits.MaxBytes, limits.MaxBytes)
+	limits.MaxBytes = used.grant(policy.CapsFor(s.Identity.Owner), s.Limits.MaxBytes, limits.MaxBytes)
 	return limits
 }
 
@@ -160,7 +161,7 @@ func (ql *quotaLedger) overQuota(deleted []*Subscription) map[uint64]bool {
 	}
 	none := map[uint64]bool{}
 	for _, s := range deleted {
-		if u := with[s.Identity.Owner]; u.above(policy.CapsOf(s.Identity.Owner)) {
+		if u := with[s.Identity.Owner]; u.above(policy.CapsFor(s.Identity.Owner)) {
 			none[s.ID] = true
 			u.remove(s.Limits.MaxBytes)
 			with[s.Identity.Owner] = u
@@ -170,7 +171,7 @@ func (ql *quotaLedger) overQuota(deleted []*Subscription) map[uint64]bool {
 }
 
 // allowed is what the policy gives a subscription for what was asked for, beside what its user has else.
-func (ql *quotaLedger) allowedLimits(s *Subscription) rpc.Limits {
+func (ql *quotaLedger) allowedLimits(s *Subscription) model.Limits {
 	policy, _ := ql.machine.Policy()
 	limits, _ := resolveFor(policy, s.Address, s.requested(), s.policyQueue())
 	return ql.capLimits(s, limits)

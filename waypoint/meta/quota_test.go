@@ -8,14 +8,15 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 const mib = 1 << 20
 
-func (c *cluster) capUsers(u rpc.Users) {
+func (c *cluster) capUsers(u model.UserPolicy) {
 	c.t.Helper()
-	if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: rpc.Policy{Users: u}}); err != nil {
+	if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: model.Policy{UserPolicy: u}}); err != nil {
 		c.t.Fatal(err)
 	}
 }
@@ -23,7 +24,7 @@ func (c *cluster) capUsers(u rpc.Users) {
 // Subscriptions of a user are made, changed and removed at once, by links and operators: the caps hold at any time, and what fits is taken.
 func TestTheCapsOfAUserHoldWhateverComesAtOnce(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
-		c.capUsers(rpc.Users{Users: []rpc.UserRule{{Name: "anna", UserCaps: rpc.UserCaps{MaxSubscriptions: 20, MaxBytes: 100 * mib}}}})
+		c.capUsers(model.UserPolicy{Users: []model.UserRule{{Name: "anna", UserCaps: model.UserCaps{MaxSubscriptions: 20, MaxBytes: 100 * mib}}}})
 		c.mu.Lock()
 		c.after = func(m *Machine) {
 			if u := m.usageOf("anna"); u.subs > 20 || u.high > 0 || u.low > 100*mib {
@@ -36,7 +37,7 @@ func TestTheCapsOfAUserHoldWhateverComesAtOnce(t *testing.T) {
 			wg.Go(func() {
 				rnd := rand.New(rand.NewPCG(uint64(i), 1))
 				for range 20 {
-					name, limits := fmt.Sprint("n", rnd.IntN(30)), rpc.Limits{MaxBytes: uint64(1+rnd.IntN(20)) * mib}
+					name, limits := fmt.Sprint("n", rnd.IntN(30)), model.Limits{MaxBytes: uint64(1+rnd.IntN(20)) * mib}
 					ref := Ref{Name: name, AnyOwner: true}
 					switch rnd.IntN(5) {
 					case 0, 1:
@@ -66,8 +67,8 @@ func TestTheCapsOfAUserHoldWhateverComesAtOnce(t *testing.T) {
 // A link gets what is left, an operator hears what there is; what is given back goes to who asks next; another address takes its subscription's place.
 func TestWhatTheCapsOfAUserLeave(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
-		rule := rpc.UserRule{Name: "anna", UserCaps: rpc.UserCaps{MaxBytes: 10 * mib}}
-		c.capUsers(rpc.Users{Users: []rpc.UserRule{rule}, DefaultUser: rpc.UserCaps{MaxSubscriptions: 3}})
+		rule := model.UserRule{Name: "anna", UserCaps: model.UserCaps{MaxBytes: 10 * mib}}
+		c.capUsers(model.UserPolicy{Users: []model.UserRule{rule}, DefaultUser: model.UserCaps{MaxSubscriptions: 3}})
 		open := func(name, address string, mibs uint64) (uint64, error) {
 			in := attachRequest(name, address, c.routers[0])
 			in.Limits.MaxBytes = mibs * mib
@@ -84,27 +85,27 @@ func TestWhatTheCapsOfAUserLeave(t *testing.T) {
 			}
 		}
 		gets("one", "a", 7, 7)
-		_, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "op", Address: "a", Limits: rpc.Limits{MaxBytes: 4 * mib}})
+		_, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "op", Address: "a", Limits: model.Limits{MaxBytes: 4 * mib}})
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "10485760 bytes together (max-bytes of users in the policy), of which 3145728 are left")
 		gets("two", "a", 5, 3)
 		_, err = open("three", "a", 1)
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "of which 0 are left")
 		gets("one", "b", 8, 7) // the one on a ends
-		_, err = c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "c/two", AnyOwner: true}, Limits: rpc.Limits{MaxBytes: 4 * mib}})
+		_, err = c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "c/two", AnyOwner: true}, Limits: model.Limits{MaxBytes: 4 * mib}})
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "of which 3145728 are left")
-		if _, err := c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "c/one", AnyOwner: true}, Limits: rpc.Limits{MaxBytes: 6 * mib}}); err != nil {
+		if _, err := c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "c/one", AnyOwner: true}, Limits: model.Limits{MaxBytes: 6 * mib}}); err != nil {
 			t.Error(err)
 		}
 		gets("two", "a", 5, 4)
 		// What the policy says next holds for who comes. A lower cap takes nothing away; a higher one gives what was asked for.
 		for _, step := range []struct{ cap, one, two uint64 }{{1, 6, 4}, {20, 6, 5}} {
 			rule.MaxBytes = step.cap * mib
-			next := rpc.Policy{Users: rpc.Users{Users: []rpc.UserRule{rule}, DefaultUser: rpc.UserCaps{MaxSubscriptions: 3}}}
+			next := model.Policy{UserPolicy: model.UserPolicy{Users: []model.UserRule{rule}, DefaultUser: model.UserCaps{MaxSubscriptions: 3}}}
 			list, err := c.meta.List(c.ctx, ListRequest{AnyOwner: true})
 			if err != nil {
 				t.Fatal(err)
 			}
-			c.capUsers(next.Users)
+			c.capUsers(next.UserPolicy)
 			gives := Follow(&next, list.Subscriptions)
 			c.until(fmt.Sprintf("the subscriptions have followed a cap of %d MiB", step.cap), func() bool {
 				one, _ := c.machine().find(rpc.Identity{ContainerId: "c", LinkName: "one"})
@@ -132,10 +133,10 @@ func TestWhatTheCapsOfAUserLeave(t *testing.T) {
 // limits, or stays away.
 func TestDeletedSubscriptionsAreWithinTheCapsOfAUser(t *testing.T) {
 	inCluster(t, 1, func(c *Config) { c.Undelete = 10 * time.Minute }, func(t *testing.T, c *cluster) {
-		c.capUsers(rpc.Users{DefaultUser: rpc.UserCaps{MaxBytes: 10 * mib}})
+		c.capUsers(model.UserPolicy{DefaultUser: model.UserCaps{MaxBytes: 10 * mib}})
 		create := func(name string, mibs uint64) {
 			t.Helper()
-			if _, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: name, Address: "a", Limits: rpc.Limits{MaxBytes: mibs * mib}}); err != nil {
+			if _, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: name, Address: "a", Limits: model.Limits{MaxBytes: mibs * mib}}); err != nil {
 				t.Fatal(err)
 			}
 		}

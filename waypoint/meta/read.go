@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -106,7 +107,7 @@ func (m *Machine) isSeeded() bool {
 }
 
 // Policy is the policy in force, and the same as JSON. Neither may be changed.
-func (m *Machine) Policy() (*rpc.Policy, []byte) {
+func (m *Machine) Policy() (*model.Policy, []byte) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.policy, m.rawJSON
@@ -349,7 +350,7 @@ func (m *Machine) unkept() (n int) {
 }
 
 // keptOtherwise lists the kept addresses that a policy does not keep.
-func (m *Machine) keptOtherwise(policy *rpc.Policy) (list []*Subscription) {
+func (m *Machine) keptOtherwise(policy *model.Policy) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	for _, s := range m.subs {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -73,7 +74,7 @@ func readIdentity(f *Fields) rpc.Identity {
 	return rpc.Identity{Owner: f.Text(), Name: f.Text(), ContainerId: f.Text(), LinkName: f.Text()}
 }
 
-func appendLimits(b []byte, l rpc.Limits) []byte {
+func appendLimits(b []byte, l model.Limits) []byte {
 	b = appendUint(b, l.MaxMessages)
 	b = appendUint(b, l.MaxBytes)
 	b = appendUint(b, l.MaxAgeMS)
@@ -81,23 +82,23 @@ func appendLimits(b []byte, l rpc.Limits) []byte {
 	return append(b, byte(l.Overflow))
 }
 
-func readLimits(f *Fields) rpc.Limits {
-	return rpc.Limits{MaxMessages: f.Uint(), MaxBytes: f.Uint(), MaxAgeMS: f.Uint(), MaxInFlight: f.Uint(), Overflow: rpc.Overflow(f.Byte())}
+func readLimits(f *Fields) model.Limits {
+	return model.Limits{MaxMessages: f.Uint(), MaxBytes: f.Uint(), MaxAgeMS: f.Uint(), MaxInFlight: f.Uint(), Overflow: model.Overflow(f.Byte())}
 }
 
 // hasLater says whether one of some limits has anything of what came after the others.
-func hasLater(list ...rpc.Limits) bool {
-	return slices.ContainsFunc(list, func(l rpc.Limits) bool { return l.MaxDeliveries|l.AckTimeoutMS|l.ExpiresAfterMS != 0 })
+func hasLater(list ...model.Limits) bool {
+	return slices.ContainsFunc(list, func(l model.Limits) bool { return l.MaxDeliveries|l.AckTimeoutMS|l.ExpiresAfterMS != 0 })
 }
 
-func appendLater(b []byte, list ...rpc.Limits) []byte {
+func appendLater(b []byte, list ...model.Limits) []byte {
 	for _, l := range list {
 		b = appendUint(appendUint(appendUint(b, l.MaxDeliveries), l.AckTimeoutMS), l.ExpiresAfterMS)
 	}
 	return b
 }
 
-func readLater(f *Fields, list ...*rpc.Limits) {
+func readLater(f *Fields, list ...*model.Limits) {
 	for _, l := range list {
 		l.MaxDeliveries, l.AckTimeoutMS, l.ExpiresAfterMS = f.Uint(), f.Uint(), f.Uint()
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
 )
@@ -95,7 +96,7 @@ func TestG01SubscriptionsSurvivePowerLoss(t *testing.T) {
 			ctx := t.Context()
 			var ids []uint64
 			for i := range 20 {
-				info, err := r.meta.Create(ctx, CreateRequest{Owner: "anna", Name: fmt.Sprint(i), Address: fmt.Sprint("t/", i%4), Limits: rpc.Limits{MaxMessages: 7}})
+				info, err := r.meta.Create(ctx, CreateRequest{Owner: "anna", Name: fmt.Sprint(i), Address: fmt.Sprint("t/", i%4), Limits: model.Limits{MaxMessages: 7}})
 				if err != nil {
 					t.Fatal(err)
 				}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
 )
@@ -305,7 +306,7 @@ type simShards struct {
 type cursor struct {
 	shard   uint32
 	address string
-	limits  rpc.Limits
+	limits  model.Limits
 	removed bool
 	name    string
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -47,9 +48,9 @@ type Subscription struct {
 	Selector string       // what it has of that; "": all
 	Terminus rpc.Terminus // as attached last by a link that said something
 
-	OperatorLimits rpc.Limits // set by the operator; 0 means unset
-	ClientLimits   rpc.Limits // requested by the subscriber's links; 0 means unset
-	Limits         rpc.Limits // in force
+	OperatorLimits model.Limits // set by the operator; 0 means unset
+	ClientLimits   model.Limits // requested by the subscriber's links; 0 means unset
+	Limits         model.Limits // in force
 
 	// LimitsVersion is the index of the entry that set Limits, LimitsKept the one whose limits the shard is known to have.
 	LimitsVersion, LimitsKept uint64
@@ -87,7 +88,7 @@ type Subscription struct {
 }
 
 // requested returns the limits before policy defaults and caps apply. The operator's settings override the client's.
-func (s *Subscription) requested() rpc.Limits { return overlay(s.ClientLimits, s.OperatorLimits) }
+func (s *Subscription) requested() model.Limits { return overlay(s.ClientLimits, s.OperatorLimits) }
 
 // Missed adds the gaps up.
 func (s *Subscription) Missed() (m rpc.PartitionLoss) {

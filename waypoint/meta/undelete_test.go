@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -83,7 +84,7 @@ func TestUndelete(t *testing.T) {
 		if err := tell(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: first.Sub, Owner: "anna", Gen: first.Gen}); err != nil {
 			t.Fatal(err)
 		}
-		c.cursorIs(first.Sub, func(x cursor) bool { return x.removed && x.limits.Overflow == rpc.OverflowDropOldest })
+		c.cursorIs(first.Sub, func(x cursor) bool { return x.removed && x.limits.Overflow == model.OverflowDropOldest })
 		list := func(deleted bool, want ...uint64) {
 			t.Helper()
 			out, err := c.meta.List(c.ctx, ListRequest{AnyOwner: true, Deleted: deleted})

@@ -3,7 +3,7 @@ package meta
 import (
 	"math/bits"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // usage is what one user's subscriptions take of its caps: those that have been removed don't count.
@@ -50,21 +50,21 @@ func (u usage) left(most uint64) uint64 {
 	return most - u.low
 }
 
-func (u usage) above(caps rpc.UserCaps) bool {
-	return u.subs > caps.MaxSubscriptions || caps.MaxBytes != rpc.Unlimited && (u.high > 0 || u.low > caps.MaxBytes)
+func (u usage) above(caps model.UserCaps) bool {
+	return u.subs > caps.MaxSubscriptions || caps.MaxBytes != model.Unlimited && (u.high > 0 || u.low > caps.MaxBytes)
 }
 
 // grant is the max-bytes that a subscription gets which has some, counted in u, and wants others: never more than what is left besides. What it has
 // stays its own, also when the cap is lowered, since a backlog would go with it.
-func (u usage) grant(caps rpc.UserCaps, has, wants uint64) uint64 {
-	if wants <= has || caps.MaxBytes == rpc.Unlimited {
+func (u usage) grant(caps model.UserCaps, has, wants uint64) uint64 {
+	if wants <= has || caps.MaxBytes == model.Unlimited {
 		return wants
 	}
 	return min(wants, has+u.left(caps.MaxBytes))
 }
 
 // Follow gives the limits that the subscriptions in all get by a policy, in the same order, and as they would one after the other.
-func Follow(policy *rpc.Policy, all []Info) []rpc.Limits {
+func Follow(policy *model.Policy, all []Info) []model.Limits {
 	used := map[string]usage{}
 	for i := range all {
 		if !ended(&all[i]) {
@@ -73,14 +73,14 @@ func Follow(policy *rpc.Policy, all []Info) []rpc.Limits {
 			used[all[i].Owner] = u
 		}
 	}
-	out := make([]rpc.Limits, len(all))
+	out := make([]model.Limits, len(all))
 	for i := range all {
 		out[i], _ = resolveFor(policy, all[i].Address, all[i].Asked, all[i].Kept && !all[i].AutoCreated)
 		if ended(&all[i]) {
 			continue
 		}
 		u, has := used[all[i].Owner], all[i].Limits.MaxBytes
-		out[i].MaxBytes = u.grant(policy.CapsOf(all[i].Owner), has, out[i].MaxBytes)
+		out[i].MaxBytes = u.grant(policy.CapsFor(all[i].Owner), has, out[i].MaxBytes)
 		u.shrink(has)
 		u.grow(out[i].MaxBytes)
 		used[all[i].Owner] = u

@@ -8,7 +8,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // UserUsage is what a user's durable subscriptions take of its caps.
@@ -16,12 +16,12 @@ type UserUsage struct {
 	Name          string
 	Subscriptions uint64
 	MaxBytes      uint64 // the sum of theirs; Unlimited: one has none
-	Caps          rpc.UserCaps
+	Caps          model.UserCaps
 }
 
 // share is how much of a cap is taken, 0 without one. It may be above 1: a lower cap takes nothing away.
 func share(used, most uint64) float64 {
-	if most == rpc.Unlimited {
+	if most == model.Unlimited {
 		return 0
 	}
 	return float64(used) / float64(most)
@@ -33,10 +33,10 @@ func (u *UserUsage) nearest() float64 {
 }
 
 // UsageOf sums up what the subscriptions in all take of their users' caps, whoever is nearest to one first. Users that the policy names are told of also without one.
-func UsageOf(policy *rpc.Policy, all []Info) []UserUsage {
+func UsageOf(policy *model.Policy, all []Info) []UserUsage {
 	used := map[string]usage{}
-	for i := range policy.Users.Users {
-		used[policy.Users.Users[i].Name] = usage{}
+	for i := range policy.UserPolicy.Users {
+		used[policy.UserPolicy.Users[i].Name] = usage{}
 	}
 	for i := range all {
 		if !ended(&all[i]) {
@@ -48,14 +48,14 @@ func UsageOf(policy *rpc.Policy, all []Info) []UserUsage {
 	return usages(policy, used)
 }
 
-func usages(policy *rpc.Policy, used map[string]usage) (list []UserUsage) {
+func usages(policy *model.Policy, used map[string]usage) (list []UserUsage) {
 	for name, u := range used {
 		if strings.HasPrefix(name, "$") {
 			continue // no user: what policies make, which no cap is for
 		}
-		x := UserUsage{Name: name, Subscriptions: u.subs, MaxBytes: u.low, Caps: policy.CapsOf(name)}
+		x := UserUsage{Name: name, Subscriptions: u.subs, MaxBytes: u.low, Caps: policy.CapsFor(name)}
 		if u.high > 0 {
-			x.MaxBytes = rpc.Unlimited
+			x.MaxBytes = model.Unlimited
 		}
 		list = append(list, x)
 	}
@@ -98,10 +98,10 @@ func (u *userMetrics) Collect(ch chan<- prometheus.Metric) {
 			continue // two that differ only in what can't be shown: one such series would make all metrics fail
 		}
 		seen[name] = true
-		if x.Caps.MaxSubscriptions != rpc.Unlimited {
+		if x.Caps.MaxSubscriptions != model.Unlimited {
 			ch <- prometheus.MustNewConstMetric(u.share, prometheus.GaugeValue, share(x.Subscriptions, x.Caps.MaxSubscriptions), name, "max-subscriptions")
 		}
-		if x.Caps.MaxBytes != rpc.Unlimited {
+		if x.Caps.MaxBytes != model.Unlimited {
 			ch <- prometheus.MustNewConstMetric(u.share, prometheus.GaugeValue, share(x.MaxBytes, x.Caps.MaxBytes), name, "max-bytes")
 		}
 	}

@@ -7,17 +7,17 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // What a user takes of its caps is known before it is refused, and the same in the state and from a list.
 func TestWhatUsersTakeOfTheirCaps(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
-		policy := rpc.Policy{Users: rpc.Users{DefaultUser: rpc.UserCaps{MaxSubscriptions: 4},
-			Users: []rpc.UserRule{{Name: "anna", UserCaps: rpc.UserCaps{MaxBytes: 10 * mib}}, {Name: "idle"}, {Name: "free", UserCaps: rpc.UserCaps{MaxSubscriptions: rpc.Unlimited}}}}}
-		c.capUsers(policy.Users)
+		policy := model.Policy{UserPolicy: model.UserPolicy{DefaultUser: model.UserCaps{MaxSubscriptions: 4},
+			Users: []model.UserRule{{Name: "anna", UserCaps: model.UserCaps{MaxBytes: 10 * mib}}, {Name: "idle"}, {Name: "free", UserCaps: model.UserCaps{MaxSubscriptions: model.Unlimited}}}}}
+		c.capUsers(policy.UserPolicy)
 		for i, owner := range []string{"anna", "anna", "anna", "bela", "free"} {
-			if _, err := c.meta.Create(c.ctx, CreateRequest{Owner: owner, Name: fmt.Sprint("s", i), Address: "a", Limits: rpc.Limits{MaxBytes: 3 * mib}}); err != nil {
+			if _, err := c.meta.Create(c.ctx, CreateRequest{Owner: owner, Name: fmt.Sprint("s", i), Address: "a", Limits: model.Limits{MaxBytes: 3 * mib}}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -43,7 +43,7 @@ func TestWhatUsersTakeOfTheirCaps(t *testing.T) {
 
 // However many users there are, and whatever they are called, few have series, and none breaks the metrics.
 func TestSeriesOfUsersAreBounded(t *testing.T) {
-	m := &Machine{policy: &rpc.Policy{Users: rpc.Users{DefaultUser: rpc.UserCaps{MaxSubscriptions: 1000, MaxBytes: 1000}}}, usage: map[string]usage{"$operator": {subs: 5000}}}
+	m := &Machine{policy: &model.Policy{UserPolicy: model.UserPolicy{DefaultUser: model.UserCaps{MaxSubscriptions: 1000, MaxBytes: 1000}}}, usage: map[string]usage{"$operator": {subs: 5000}}}
 	for i := range 1000 {
 		m.usage[fmt.Sprintf("u%03d", i)] = usage{subs: uint64(i), low: 5}
 	}

@@ -4,6 +4,8 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 var (
@@ -89,7 +91,7 @@ func (r *reader) bytes() []byte {
 	return v
 }
 
-func (r *reader) digest(d *Digest) {
+func (r *reader) digest(d *model.Digest) {
 	if len(r.b) < len(d) {
 		r.fail(errShort)
 		return

@@ -6,20 +6,22 @@ import (
 	"math/rand/v2"
 	"reflect"
 	"testing"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // samples has one of each message with all fields set.
 func samples() []Message {
-	refusal := Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: ReasonLimit, Limit: 1000, Used: 1001, RetryAfterMs: 250}
-	state := SubscriptionStatus{1, 2, 3, 4, 5, 6, Limits{7, 8, 9, 10, OverflowReject, 11, 12, 13}, 14}
-	pressure := Pressure{Level: LevelFull, Reason: ReasonDisk, RetryAfterMS: 1000}
+	refusal := model.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: model.ReasonLimit, Limit: 1000, Used: 1001, RetryAfterMs: 250}
+	state := SubscriptionStatus{1, 2, 3, 4, 5, 6, model.Limits{7, 8, 9, 10, 11, 12, 13, model.OverflowReject}, 14}
+	pressure := Pressure{Level: LevelFull, Reason: model.ReasonDisk, RetryAfterMS: 1000}
 	return []Message{
 		&SessionReset{Reason: "why"}, &Ping{}, &Pong{},
 		&Hello{Router: "n1", Incarnation: 1 << 60, Stream: 17, Term: 3},
-		&Welcome{Term: 4, Stream: 17, LastSeq: 99, Refused: []RefusedPublish{{98, refusal}, {99, Refusal{Condition: "x"}}}, Pressure: pressure},
+		&Welcome{Term: 4, Stream: 17, LastSeq: 99, Refused: []RefusedPublish{{98, refusal}, {99, model.Refusal{Condition: "x"}}}, Pressure: pressure},
 		&NotLeader{Leader: "n2"},
 		&PublishBatch{Items: []PublishItem{{StreamSeq: 1, Address: "a", Payload: []byte("p"), TargetSub: 7}, {StreamSeq: 2, Canceled: true}, {StreamSeq: 3, Address: "a", Payload: []byte("p"), Upload: 4, TailSize: 5},
-			{StreamSeq: 4, Address: "a", Payload: []byte("p"), Key: &Key{Producer: Digest{1}, ID: Digest{15: 2}, Window: KeyWindow{Millis: 3, Messages: 1 << 40}}}}},
+			{StreamSeq: 4, Address: "a", Payload: []byte("p"), Key: &model.DedupKey{Producer: model.Digest{1}, ID: model.Digest{15: 2}, Window: model.DedupWindow{Millis: 3, Messages: 1 << 40}}}}},
 		&PublishAck{Through: 9, Exceptions: []PublishException{{StreamSeq: 7, Refusal: &refusal}, {StreamSeq: 8}}},
 		&AckRefusals{Through: 5},
 		&SelectorStatus{Address: "a", Refusing: []SelectorRefusal{{"x = 1", refusal}}},
@@ -34,7 +36,7 @@ func samples() []Message {
 		&Credit{Sub: 1, Gen: 2, Limit: 3, Drain: true},
 		&Drained{Sub: 1, Gen: 2, Limit: 3},
 		&Deliver{Sub: 1, Gen: 2, Seq: 3, Attempts: 4, Interrupted: 8, Redelivered: true, Time: 5, Address: "a", Payload: []byte("p"), AgeMS: 6, TailSize: 7, Annotations: []byte("n"),
-			Gap: &Gap{Version: 1, Messages: 2, Causes: []GapCause{{CauseAge, 3}}, Ranges: []GapRange{{4, 5, 6, CauseBytes}}}},
+			Gap: &Gap{Version: 1, Messages: 2, Causes: []GapCause{{model.CauseMaxAge, 3}}, Ranges: []GapRange{{4, 5, 6, model.CauseMaxBytes}}}},
 		&Outcome{Sub: 1, Gen: 2, Items: []OutcomeItem{{Seq: 3, Attempts: 4, GapVersion: 5, State: Modified, Flags: FlagFailed, Encoded: []byte("e")},
 			{Seq: 6, State: Modified, Flags: FlagUndeliverable | FlagOversized, Encoded: []byte("e"), Size: 7, Limit: 8}}},
 		&OutcomeAck{Sub: 1, Gen: 2, Items: []DeliveryID{{3, 4}}},
@@ -204,45 +206,6 @@ func FuzzBody(f *testing.F) {
 			t.Fatalf("%+v\n%+v", list, list2)
 		}
 	})
-}
-
-func TestMatch(t *testing.T) {
-	for _, test := range []struct {
-		pattern, address string
-		want             bool
-	}{
-		{"a", "a", true}, {"a", "b", false}, {"a", "a/b", false}, {"a/b", "a", false},
-		{"*", "a", true}, {"*", "a/b", false}, {"*/b", "a/b", true}, {"a/*/c", "a/b/c", true}, {"a/*/c", "a/b/d", false},
-		{"#", "", true}, {"#", "a/b", true}, {"a/#", "a", true}, {"a/#", "a/b/c", true}, {"a/#", "ab", false}, {"a/*", "a", false},
-		{"a/*/#", "a", false}, {"a/*/#", "a/b", true}, {"a/", "a/", true}, {"a/", "a", false},
-		{"a.*.c", "a.b.c", true}, {"a.b", "a/b", false}, {"openstack.org/om/#", "openstack.org/om/x/y", true}, {"unicast.#", "unicast", true}, {"unicast.#", "unicast/x", false},
-	} {
-		if got := Match(test.pattern, test.address); got != test.want {
-			t.Errorf("Match(%q, %q) = %v", test.pattern, test.address, got)
-		}
-	}
-}
-
-func TestParsePolicy(t *testing.T) {
-	p, err := ParsePolicy([]byte(`{"addresses":[{"pattern":"orders/#","isolated":"refuse","caps":{"max_messages":5,"overflow":"reject"}}],"default":{"unrouted":"release"},"later":1}`))
-	if err != nil {
-		t.Fatal(err)
-	}
-	if a := p.For("orders/x"); a.Isolated != IsolatedRefuse || a.Caps.MaxMessages != 5 || a.Caps.Overflow != OverflowReject {
-		t.Errorf("%+v", a)
-	}
-	if a := p.For("other"); a.Unrouted != UnroutedRelease {
-		t.Errorf("%+v", a)
-	}
-	for _, bad := range []string{`{`, `{"default":{"isolated":"x"}}`, `{"default":{"unrouted":"x"}}`, `{"default":{"deduplicate":"x"}}`, `{"addresses":[{}]}`,
-		`{"addresses":[{"pattern":"#/a"}]}`, `{"default":{"caps":{"overflow":"x"}}}`} {
-		if _, err := ParsePolicy([]byte(bad)); err == nil {
-			t.Errorf("%s: no error", bad)
-		}
-	}
-	if n := testing.AllocsPerRun(100, func() { p.For("orders/x/y") }); n != 0 {
-		t.Errorf("For: %v allocations", n)
-	}
 }
 
 func BenchmarkPublishBody(b *testing.B) {

@@ -1,6 +1,10 @@
 package rpc
 
-import "strconv"
+import (
+	"strconv"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+)
 
 // Attach joins a subscription to this router's link (agent to leader). A generation is attached at most once in a session.
 type Attach struct {
@@ -54,7 +58,7 @@ type SubscriptionStatus struct {
 	GapVersion      uint64
 	GapMessages     uint64 // given up and not heard of yet
 	GapTotal        uint64 // given up ever
-	Limits          Limits
+	Limits          model.Limits
 	PausedUntil     uint64 // until then, Unix milliseconds, nothing is delivered; UntilResumed: until an operator says so
 }
 
@@ -95,36 +99,6 @@ type Deliver struct {
 	Annotations []byte // what earlier outcomes have put into its annotations: a modified outcome, encoded; at most MaxExtra
 }
 
-// Cause says why messages were given up.
-type Cause uint8
-
-// Causes. Numbers are part of the format.
-const (
-	CauseMessages Cause = 1 // max-messages
-	CauseBytes    Cause = 2 // max-bytes
-	CauseAge      Cause = 3 // max-age
-	CauseInFlight Cause = 4 // a limit, while it was in flight
-	CauseRejected Cause = 5 // by its subscriber
-	CauseExpired  Cause = 6 // its own time to live
-	CauseIsolated Cause = 7 // let through by a router that was cut off
-	CauseLost     Cause = 8
-
-	CauseDeliveries Cause = 9  // max-deliveries
-	CauseSuspended  Cause = 10 // overflow `suspend`
-	CauseBudget     Cause = 11 // a shard's part of a limit
-	CauseOperator   Cause = 12 // thrown away on request
-)
-
-var causeNames = [...]string{"", "max-messages", "max-bytes", "max-age", "limit-in-flight", "rejected", "expired", "isolated", "lost",
-	"max-deliveries", "suspended", "budget", "operator"}
-
-func (c Cause) String() string {
-	if int(c) < len(causeNames) && c != 0 {
-		return causeNames[c]
-	}
-	return "cause-" + strconv.Itoa(int(c))
-}
-
 // MaxGapRanges bounds the ranges that a Gap lists.
 const MaxGapRanges = 16
 
@@ -138,7 +112,7 @@ type Gap struct {
 
 // GapCause counts the messages given up for one cause.
 type GapCause struct {
-	Cause    Cause
+	Cause    model.Cause
 	Messages uint64
 }
 
@@ -146,7 +120,7 @@ type GapCause struct {
 type GapRange struct {
 	From, Through uint64
 	Messages      uint64
-	Cause         Cause
+	Cause         model.Cause
 }
 
 // OutcomeState is the state that a delivery ended in.

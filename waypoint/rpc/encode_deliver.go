@@ -1,5 +1,7 @@
 package rpc
 
+import "github.com/posthouse/posthouse/waypoint/model"
+
 func (*Attach) Kind() Kind         { return KindAttach }
 func (*Attached) Kind() Kind       { return KindAttached }
 func (*Credit) Kind() Kind         { return KindCredit }
@@ -73,7 +75,7 @@ func readParked(r *reader) []uint64 { return readList(r, 1, func(v *uint64) { *v
 
 func (m *Attached) appendTo(b []byte) []byte {
 	b = appendParked(m.Status.appendTo(appendLink(b, m.Sub, m.Gen)), m.Pending)
-	return appendUint(m.Status.Limits.appendLater(b), m.Status.PausedUntil)
+	return appendUint(b, m.Status.PausedUntil)
 }
 
 func (m *Attached) decode(r *reader) {
@@ -82,7 +84,6 @@ func (m *Attached) decode(r *reader) {
 	if len(r.b) > 0 { // not of an older leader
 		m.Pending = readParked(r)
 	}
-	m.Status.Limits.decodeLater(r)
 	m.Status.decodePaused(r)
 }
 
@@ -93,7 +94,7 @@ func (v *SubscriptionStatus) appendTo(b []byte) []byte {
 	b = appendUint(b, v.GapVersion)
 	b = appendUint(b, v.GapMessages)
 	b = appendUint(b, v.GapTotal)
-	return v.Limits.appendTo(b)
+	return appendString(b, string(v.Limits.Encode()))
 }
 
 func (v *SubscriptionStatus) decode(r *reader) {
@@ -103,7 +104,7 @@ func (v *SubscriptionStatus) decode(r *reader) {
 	v.GapVersion = r.uint()
 	v.GapMessages = r.uint()
 	v.GapTotal = r.uint()
-	v.Limits.decode(r)
+	v.Limits, _ = model.DecodeLimits([]byte(r.string()))
 }
 
 // decodePaused reads what stands at the end of a message, where an older leader has nothing.
@@ -114,13 +115,12 @@ func (v *SubscriptionStatus) decodePaused(r *reader) {
 }
 
 func (m *StatusUpdate) appendTo(b []byte) []byte {
-	return appendUint(m.Status.Limits.appendLater(m.Status.appendTo(appendLink(b, m.Sub, m.Gen))), m.Status.PausedUntil)
+	return appendUint(m.Status.appendTo(appendLink(b, m.Sub, m.Gen)), m.Status.PausedUntil)
 }
 
 func (m *StatusUpdate) decode(r *reader) {
 	m.Sub, m.Gen = r.uint(), r.uint()
 	m.Status.decode(r)
-	m.Status.Limits.decodeLater(r)
 	m.Status.decodePaused(r)
 }
 
@@ -203,14 +203,14 @@ func (g *Gap) decode(r *reader) {
 	g.Version = r.uint()
 	g.Messages = r.uint()
 	g.Causes = readList(r, 2, func(v *GapCause) {
-		v.Cause = Cause(r.byte())
+		v.Cause = model.Cause(r.byte())
 		v.Messages = r.uint()
 	})
 	g.Ranges = readList(r, 4, func(v *GapRange) {
 		v.From = r.uint()
 		v.Through = r.uint()
 		v.Messages = r.uint()
-		v.Cause = Cause(r.byte())
+		v.Cause = model.Cause(r.byte())
 	})
 }
 

@@ -1,5 +1,7 @@
 package rpc
 
+import "github.com/posthouse/posthouse/waypoint/model"
+
 func (*PublishBatch) Kind() Kind   { return KindPublish }
 func (*PublishAck) Kind() Kind     { return KindAnswers }
 func (*AckRefusals) Kind() Kind    { return KindAckRefusals }
@@ -46,7 +48,7 @@ func flags(list ...bool) (b byte) {
 }
 
 // keyMin is the least that a Key takes, with the item's index.
-const keyMin = 1 + 2*len(Digest{}) + 2
+const keyMin = 1 + 2*len(model.Digest{}) + 2
 
 // appendKeys appends the keys of those that have one, with their index: nothing, where nobody has.
 func (m *PublishBatch) appendKeys(b []byte) []byte {
@@ -75,10 +77,10 @@ func (m *PublishBatch) decodeKeys(r *reader) {
 		return
 	}
 	for range r.count(keyMin) {
-		i, k := r.uint(), new(Key)
+		i, k := r.uint(), new(model.DedupKey)
 		r.digest(&k.Producer)
 		r.digest(&k.ID)
-		k.Window = KeyWindow{Millis: r.uint(), Messages: r.uint()}
+		k.Window = model.DedupWindow{Millis: r.uint(), Messages: r.uint()}
 		if i >= uint64(len(m.Items)) {
 			r.fail(errLong)
 			return
@@ -93,7 +95,7 @@ func (m *PublishAck) appendTo(b []byte) []byte {
 		b = appendUint(b, v.StreamSeq)
 		b = appendBool(b, v.Refusal != nil)
 		if v.Refusal != nil {
-			b = v.Refusal.appendTo(b)
+			b = appendRefusal(b, v.Refusal)
 		}
 		return b
 	})
@@ -104,8 +106,8 @@ func (m *PublishAck) decode(r *reader) {
 	m.Exceptions = readList(r, 2, func(v *PublishException) {
 		v.StreamSeq = r.uint()
 		if r.bool() {
-			v.Refusal = new(Refusal)
-			v.Refusal.decode(r)
+			v.Refusal = new(model.Refusal)
+			decodeRefusal(r, v.Refusal)
 		}
 	})
 }
@@ -113,7 +115,7 @@ func (m *PublishAck) decode(r *reader) {
 // refusalMin is the least that a Refusal takes.
 const refusalMin = 6
 
-func (v *Refusal) appendTo(b []byte) []byte {
+func appendRefusal(b []byte, v *model.Refusal) []byte {
 	b = appendString(b, v.Condition)
 	b = appendString(b, v.Subscription)
 	b = append(b, byte(v.Reason))
@@ -122,10 +124,10 @@ func (v *Refusal) appendTo(b []byte) []byte {
 	return appendUint(b, uint64(v.RetryAfterMs))
 }
 
-func (v *Refusal) decode(r *reader) {
+func decodeRefusal(r *reader, v *model.Refusal) {
 	v.Condition = r.string()
 	v.Subscription = r.string()
-	v.Reason = Reason(r.byte())
+	v.Reason = model.Reason(r.byte())
 	v.Limit = r.uint()
 	v.Used = r.uint()
 	v.RetryAfterMs = r.uint32()
@@ -136,7 +138,7 @@ func (m *AckRefusals) decode(r *reader)         { m.Through = r.uint() }
 
 func (m *TopicStatus) appendTo(b []byte) []byte {
 	b = appendList(b, m.Refusing, func(b []byte, v *TopicRefusal) []byte {
-		return v.Refusal.appendTo(appendString(b, v.Address))
+		return appendRefusal(appendString(b, v.Address), &v.Refusal)
 	})
 	b = appendList(b, m.Cleared, appendStringItem)
 	return m.Pressure.appendTo(b)
@@ -145,7 +147,7 @@ func (m *TopicStatus) appendTo(b []byte) []byte {
 func (m *TopicStatus) decode(r *reader) {
 	m.Refusing = readList(r, 1+refusalMin, func(v *TopicRefusal) {
 		v.Address = r.string()
-		v.Refusal.decode(r)
+		decodeRefusal(r, &v.Refusal)
 	})
 	m.Cleared = readList(r, 1, func(v *string) { *v = r.string() })
 	m.Pressure.decode(r)
@@ -153,7 +155,7 @@ func (m *TopicStatus) decode(r *reader) {
 
 func (m *SelectorStatus) appendTo(b []byte) []byte {
 	return appendList(appendString(b, m.Address), m.Refusing, func(b []byte, v *SelectorRefusal) []byte {
-		return v.Refusal.appendTo(appendString(b, v.Selector))
+		return appendRefusal(appendString(b, v.Selector), &v.Refusal)
 	})
 }
 
@@ -161,7 +163,7 @@ func (m *SelectorStatus) decode(r *reader) {
 	m.Address = r.string()
 	m.Refusing = readList(r, 1+refusalMin, func(v *SelectorRefusal) {
 		v.Selector = r.string()
-		v.Refusal.decode(r)
+		decodeRefusal(r, &v.Refusal)
 	})
 }
 

@@ -40,7 +40,7 @@ func (m *Welcome) appendTo(b []byte) []byte {
 	b = appendUint(b, m.Stream)
 	b = appendUint(b, m.LastSeq)
 	b = appendList(b, m.Refused, func(b []byte, v *RefusedPublish) []byte {
-		return v.Refusal.appendTo(appendUint(b, v.StreamSeq))
+		return appendRefusal(appendUint(b, v.StreamSeq), &v.Refusal)
 	})
 	return m.Pressure.appendTo(b)
 }
@@ -51,7 +51,7 @@ func (m *Welcome) decode(r *reader) {
 	m.LastSeq = r.uint()
 	m.Refused = readList(r, 1+refusalMin, func(v *RefusedPublish) {
 		v.StreamSeq = r.uint()
-		v.Refusal.decode(r)
+		decodeRefusal(r, &v.Refusal)
 	})
 	m.Pressure.decode(r)
 }

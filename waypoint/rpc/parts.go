@@ -1,5 +1,7 @@
 package rpc
 
+import "github.com/posthouse/posthouse/waypoint/model"
+
 // Large messages go in parts. The router keeps the beginning of the message, which says all that a waypoint must know, and sends the rest of it ahead, as an
 // upload: parts in the order of their offsets, each committed by itself. When all are in, the beginning is published like any message, in the lane, and
 // names its upload. To a subscriber it goes the same way back: Deliver has the beginning, and the router asks for the rest as its client takes it.
@@ -26,7 +28,7 @@ type UploadPart struct {
 type UploadAck struct {
 	Upload  uint64
 	Through uint64
-	Refusal *Refusal
+	Refusal *model.Refusal
 }
 
 // ActiveUploads names the uploads of the lane that are still wanted: those under way, and those that an unanswered publish names (agent to leader). All others are
@@ -72,7 +74,7 @@ func (m *UploadPart) decode(r *reader) {
 func (m *UploadAck) appendTo(b []byte) []byte {
 	b = appendBool(appendUint(appendUint(b, m.Upload), m.Through), m.Refusal != nil)
 	if m.Refusal != nil {
-		b = m.Refusal.appendTo(b)
+		b = appendRefusal(b, m.Refusal)
 	}
 	return b
 }
@@ -80,8 +82,8 @@ func (m *UploadAck) appendTo(b []byte) []byte {
 func (m *UploadAck) decode(r *reader) {
 	m.Upload, m.Through = r.uint(), r.uint()
 	if r.bool() {
-		m.Refusal = new(Refusal)
-		m.Refusal.decode(r)
+		m.Refusal = new(model.Refusal)
+		decodeRefusal(r, m.Refusal)
 	}
 }
 

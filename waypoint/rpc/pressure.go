@@ -1,6 +1,10 @@
 package rpc
 
-import "log/slog"
+import (
+	"log/slog"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+)
 
 // Level says how near a shard is to not being able to keep more.
 type Level uint8
@@ -28,8 +32,8 @@ func (l Level) String() string {
 // Pressure says why publishers of a shard are warned, have less credit, or are refused: the nodes that keep it run out of something.
 type Pressure struct {
 	Level        Level
-	Reason       Reason // of what: ReasonDisk, ReasonMemory; 0 at LevelOK
-	RetryAfterMS uint32 // told to publishers that are refused
+	Reason       model.Reason // of what: ReasonDisk, ReasonMemory; 0 at LevelOK
+	RetryAfterMS uint32       // told to publishers that are refused
 }
 
 // Log tells people what v means for publishers, and what it meant before.
@@ -63,6 +67,6 @@ func (v *Pressure) decode(r *reader) {
 		return
 	}
 	v.Level = Level(r.byte())
-	v.Reason = Reason(r.byte())
+	v.Reason = model.Reason(r.byte())
 	v.RetryAfterMS = r.uint32()
 }

@@ -1,6 +1,6 @@
 package rpc
 
-import "strconv"
+import "github.com/posthouse/posthouse/waypoint/model"
 
 // PublishBatch hands messages to a shard, in the order of their numbers (agent to leader). Numbers are those of the session's lane,
 // without holes.
@@ -24,25 +24,7 @@ type PublishItem struct {
 	// or refused.
 	TargetSub uint64
 	// Key is what the message is known by if it comes again; nil: it never does.
-	Key *Key
-}
-
-// Key is what a producer calls a message: who publishes it again gives the same one, over whatever link and router. It is kept once within Window.
-type Key struct {
-	Producer Digest // of a user
-	// ID is that of the message-id with its type. Or it begins with eight zeros, and the rest is a number: then the producer publishes in the order of these, and of what comes
-	// again nothing is kept behind a later one.
-	ID     Digest
-	Window KeyWindow
-}
-
-// Digest is the first 16 bytes of a SHA-256.
-type Digest [16]byte
-
-// KeyWindow says for how long a message is known: for that time, and while its producer has published no more to the address since.
-type KeyWindow struct {
-	Millis   uint64
-	Messages uint64
+	Key *model.DedupKey
 }
 
 // PublishAck says what became of all publishes of the lane up to and including Through that were not answered yet: kept, but
@@ -55,7 +37,7 @@ type PublishAck struct {
 // PublishException is the answer to a publish that was not kept. One without a Refusal was wanted by no subscription.
 type PublishException struct {
 	StreamSeq uint64
-	Refusal   *Refusal
+	Refusal   *model.Refusal
 }
 
 // Unmatched tells that no subscription wanted the message: the rule for direct messages applies.
@@ -64,43 +46,7 @@ func (e PublishException) Unmatched() bool { return e.Refusal == nil }
 // RefusedPublish is a refused number of a lane.
 type RefusedPublish struct {
 	StreamSeq uint64
-	Refusal   Refusal
-}
-
-// Reason says why a publish was refused.
-type Reason uint8
-
-// Reasons. Numbers are part of the format.
-const (
-	ReasonLimit        Reason = 1 // a subscription with overflow `reject` is at its limit
-	ReasonNoQuorum     Reason = 2
-	ReasonDisk         Reason = 3
-	ReasonMemory       Reason = 4
-	ReasonCanceled     Reason = 5 // the router gave it up before it was in
-	ReasonSize         Reason = 6
-	ReasonUnauthorized Reason = 7
-	ReasonPartitioned  Reason = 8
-	ReasonStreamFull   Reason = 9  // the router's queue to the shard is full
-	ReasonRemoved      Reason = 10 // a kept address was removed while the message was on its way, or the subscription that it was for alone
-	ReasonOutOfOrder   Reason = 11 // it was not kept the first time, and a later one of its publisher is
-)
-
-var reasonNames = [...]string{"", "limit", "no-quorum", "disk", "memory", "void", "size", "rights", "isolated", "queue-full", "removed", "passed"}
-
-func (r Reason) String() string {
-	if int(r) < len(reasonNames) && r != 0 {
-		return reasonNames[r]
-	}
-	return "reason-" + strconv.Itoa(int(r))
-}
-
-// Refusal says why a publish was refused and who is to blame.
-type Refusal struct {
-	Condition    string // AMQP error condition
-	Subscription string // the name of the subscription that is at its limit, if one is
-	Reason       Reason
-	Limit, Used  uint64
-	RetryAfterMs uint32
+	Refusal   model.Refusal
 }
 
 // AckRefusals tells the shard that the router knows all refusals up to and including Through (agent to leader).
@@ -120,7 +66,7 @@ type TopicStatus struct {
 // TopicRefusal is an address at which a limit refuses.
 type TopicRefusal struct {
 	Address string
-	Refusal Refusal
+	Refusal model.Refusal
 }
 
 // SelectorStatus tells which messages to an address are refused now, if not all: those that subscriptions select which are at a limit. It is the whole list; a session begins with
@@ -133,7 +79,7 @@ type SelectorStatus struct {
 // SelectorRefusal is a selector whose messages a limit refuses.
 type SelectorRefusal struct {
 	Selector string
-	Refusal  Refusal
+	Refusal  model.Refusal
 }
 
 // StreamExpired tells that the session's lane is no longer known: what is unanswered in it is unknown (leader to agent). It may

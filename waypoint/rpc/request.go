@@ -1,5 +1,7 @@
 package rpc
 
+import "github.com/posthouse/posthouse/waypoint/model"
+
 // Requests to meta's leader: their op, and the JSON bodies of request and response. All are idempotent by content, so a
 // caller that got no answer simply asks again.
 const (
@@ -52,11 +54,11 @@ type OpenRequest struct {
 	Address  string `json:"address"`
 	Selector string `json:"selector,omitempty"` // what it has of that; "": all
 	// KeepsSelector: the link says nothing of it, and a subscription that is there stays as it is.
-	KeepSelector bool     `json:"keeps_selector,omitempty"`
-	Terminus     Terminus `json:"terminus"`
-	Limits       Limits   `json:"limits"` // what the subscriber named
-	Router       string   `json:"router"`
-	Incarnation  uint64   `json:"boot"`
+	KeepSelector bool         `json:"keeps_selector,omitempty"`
+	Terminus     Terminus     `json:"terminus"`
+	Limits       model.Limits `json:"limits"` // what the subscriber named
+	Router       string       `json:"router"`
+	Incarnation  uint64       `json:"boot"`
 }
 
 // OpenResponse is the answer to OpOpen.
@@ -67,7 +69,7 @@ type OpenResponse struct {
 	Address   string        `json:"address"`
 	Selector  string        `json:"selector,omitempty"` // what it has of that; "": all
 	Terminus  Terminus      `json:"terminus"`
-	Limits    Limits        `json:"limits"` // in force: as adjusted to the policy's caps
+	Limits    model.Limits  `json:"limits"` // in force: as adjusted to the policy's caps
 	Shards    []uint32      `json:"shards"` // where its cursors are
 	Created   bool          `json:"created"`
 	Loss      PartitionLoss `json:"missed,omitzero"`
@@ -86,7 +88,7 @@ type LookupResponse struct {
 	Address   string        `json:"address"`
 	Selector  string        `json:"selector,omitempty"` // what it has of that; "": all
 	Terminus  Terminus      `json:"terminus"`
-	Limits    Limits        `json:"limits"`
+	Limits    model.Limits  `json:"limits"`
 	Loss      PartitionLoss `json:"missed,omitzero"`
 	AckedLoss PartitionLoss `json:"heard,omitzero"`
 }
@@ -134,7 +136,7 @@ type OpenQueueRequest struct {
 type OpenQueueResponse struct {
 	Sub       uint64        `json:"sub"`
 	Name      string        `json:"name"` // what log, metrics and the CLI call it
-	Limits    Limits        `json:"limits"`
+	Limits    model.Limits  `json:"limits"`
 	Shard     uint32        `json:"shard"`
 	Loss      PartitionLoss `json:"missed,omitzero"`
 	AckedLoss PartitionLoss `json:"heard,omitzero"` // the part of Missed that a consumer has acknowledged

@@ -1,5 +1,7 @@
 package rpc
 
+import "github.com/posthouse/posthouse/waypoint/model"
+
 // Requests to a shard's leader: their op, and the JSON bodies of request and response. All are idempotent by content.
 const (
 	// OpCursors makes, ends and changes cursors: CursorsRequest, CursorsResponse. It is answered when all of it is applied. Start of
@@ -24,23 +26,23 @@ type UpdateCursorsRequest struct {
 
 // StartCursor asks for a cursor at the end of a topic.
 type StartCursor struct {
-	Sub      uint64 `json:"sub"`
-	Address  string `json:"address"`
-	Selector string `json:"selector,omitempty"` // of what it holds of the address; "": all
-	Owner    string `json:"owner"`
-	Name     string `json:"name"`
-	Limits   Limits `json:"limits"`
-	Shared   bool   `json:"shared,omitempty"` // several links compete for its messages
+	Sub      uint64       `json:"sub"`
+	Address  string       `json:"address"`
+	Selector string       `json:"selector,omitempty"` // of what it holds of the address; "": all
+	Owner    string       `json:"owner"`
+	Name     string       `json:"name"`
+	Limits   model.Limits `json:"limits"`
+	Shared   bool         `json:"shared,omitempty"` // several links compete for its messages
 }
 
 // CursorLimits asks for other limits, and says whether the subscription was removed and may come back: until then its link is over, and no
 // other is taken.
 type CursorLimits struct {
-	Sub     uint64 `json:"sub"`
-	Limits  Limits `json:"limits"`
-	Removed bool   `json:"removed,omitempty"`
-	Name    string `json:"name,omitempty"`    // what it is called now; empty: as before
-	Version uint64 `json:"version,omitempty"` // a later one says something newer; what is older than a removal, or its end, does nothing
+	Sub     uint64       `json:"sub"`
+	Limits  model.Limits `json:"limits"`
+	Removed bool         `json:"removed,omitempty"`
+	Name    string       `json:"name,omitempty"`    // what it is called now; empty: as before
+	Version uint64       `json:"version,omitempty"` // a later one says something newer; what is older than a removal, or its end, does nothing
 }
 
 // UpdateCursorsResponse answers OpCursors.

@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func newCert(c *common) *cobra.Command {
@@ -90,7 +90,7 @@ func newCertIssue(c *common) *cobra.Command {
 }
 
 func validity(s string) (time.Duration, error) {
-	d, err := rpc.ParseDuration(s)
+	d, err := model.ParseDuration(s)
 	if err != nil {
 		return 0, usage("--valid: %w", err)
 	}

@@ -26,7 +26,7 @@ func newDeadLetters(c *common) *cobra.Command {
 		Aliases: []string{"dead-letters"},
 		Short:   "List, show, send back and purge dead letters",
 		Long: `Dead letters are messages that a subscription has given up for their own sake: its subscriber has rejected them, or failed max-deliveries times, or (with
-dead-letter-expired) they have expired. They go to the address that the policy names as dead-letters, with a message annotation that says where they come from.
+dead-letter-expired) they have expired. They go to the address that the policy names as dead-letter-address, with a message annotation that says where they come from.
 It is a kept address like any other: any client can receive from it, and its limits are the policy's.
 
 ADDRESS may be left out where there is only one.`,
@@ -60,7 +60,7 @@ func (c *common) deadLetterAddress(cmd *cobra.Command, args []string, other bool
 	case len(args) > 0 && other && c.call(cmd.Context(), http.MethodGet, subscriptionPath(args[0], ownerOfKept), nil, nil) == nil:
 		return args[0], false, nil
 	case len(all) == 0:
-		return "", false, fmt.Errorf("no policy has dead letters; `posthouse policy apply --help` says how to have some (dead-letters)")
+		return "", false, fmt.Errorf("no policy has dead letters; `posthouse policy apply --help` says how to have some (dead-letter-address)")
 	case len(args) > 0:
 		return "", false, fmt.Errorf("no dead letters go to %s; they go to %s", printable(args[0]), printable(strings.Join(names, ", ")))
 	case len(all) > 1:

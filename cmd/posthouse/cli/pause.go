@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -49,7 +50,7 @@ func pauseRequest(until string) (*admin.PauseRequest, error) {
 	if until == "" {
 		return &admin.PauseRequest{}, nil
 	}
-	if d, err := rpc.ParseDuration(until); err == nil && d > 0 {
+	if d, err := model.ParseDuration(until); err == nil && d > 0 {
 		return &admin.PauseRequest{For: until}, nil
 	}
 	for _, layout := range []string{time.RFC3339, time.DateTime, "2006-01-02 15:04"} {

@@ -14,7 +14,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func newPolicy(c *common) *cobra.Command {
@@ -73,17 +73,17 @@ func newPolicyList(c *common) *cobra.Command {
 				return printJSON(cmd.OutOrStdout(), p)
 			}
 			t := newTable(cmd.OutOrStdout(), "PATTERN", "SAYS")
-			for i := range p.Addresses {
-				t.row(p.Addresses[i].Pattern, says(&p.Addresses[i]))
+			for i := range p.Rules {
+				t.row(p.Rules[i].Pattern, says(&p.Rules[i]))
 			}
 			t.row("(default)", says(&p.Default))
-			if err := t.flush(); err != nil || len(p.Users.Users) == 0 && p.DefaultUser == (rpc.UserCaps{}) {
+			if err := t.flush(); err != nil || len(p.UserPolicy.Users) == 0 && p.DefaultUser == (model.UserCaps{}) {
 				return err
 			}
 			fmt.Fprintln(cmd.OutOrStdout())
 			t = newTable(cmd.OutOrStdout(), "USER", "MAY HAVE")
-			for i := range p.Users.Users {
-				t.row(p.Users.Users[i].Name, join(config.SaidOfUser(&p.Users.Users[i].UserCaps)))
+			for i := range p.UserPolicy.Users {
+				t.row(p.UserPolicy.Users[i].Name, join(config.SaidOfUser(&p.UserPolicy.Users[i].UserCaps)))
 			}
 			t.row("(others)", join(config.SaidOfUser(&p.DefaultUser)))
 			return t.flush()
@@ -91,7 +91,7 @@ func newPolicyList(c *common) *cobra.Command {
 	}
 }
 
-func says(rule *rpc.AddressPolicy) string { return join(config.Said(rule)) }
+func says(rule *model.Rule) string { return join(config.Said(rule)) }
 
 func join(said []config.Statement) string {
 	var parts []string
@@ -255,7 +255,7 @@ func policyExample() string {
 
 func fieldList() []string {
 	var names []string
-	for _, f := range rpc.Fields() {
+	for _, f := range model.Fields() {
 		names = append(names, f.Name)
 	}
 	return names

@@ -22,7 +22,7 @@ func TestShownPoliciesCanBeApplied(t *testing.T) {
 	}
 	for name, text := range map[string]string{"POLICY.md": shown("../POLICY.md"), "GUIDE.md": shown("../../../GUIDE.md"), "help": policyExample()} {
 		p, err := config.ReadPolicy(name, []byte(text))
-		if err != nil || len(p.Addresses) == 0 {
+		if err != nil || len(p.Rules) == 0 {
 			t.Errorf("%s: %v: %+v", name, err, p)
 		} else if err := p.Check(); err != nil {
 			t.Errorf("%s: %v", name, err)

@@ -18,7 +18,7 @@ import (
 	"golang.org/x/term"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 type pub struct {
@@ -276,7 +276,7 @@ func (p *pub) source(args []string, stdin io.Reader) (func() (*goamqp.Message, e
 func (p *pub) body(args []string, stdin io.Reader) ([]byte, error) {
 	switch {
 	case p.size != "":
-		n, err := rpc.ParseSize(p.size)
+		n, err := model.ParseSize(p.size)
 		if err != nil {
 			return nil, usage("--size: %w", err)
 		}

@@ -17,7 +17,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 type sub struct {
@@ -121,7 +121,7 @@ func linkLimits(l admin.Limits) (map[string]any, error) {
 		case admin.NoLimitText:
 			p[key] = text
 		default:
-			d, err := rpc.ParseDuration(text)
+			d, err := model.ParseDuration(text)
 			if err != nil {
 				return nil, err
 			}

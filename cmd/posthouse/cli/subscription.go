@@ -16,7 +16,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func newSubscription(c *common) *cobra.Command {
@@ -44,7 +44,7 @@ func newSubscriptionList(c *common, owner *string) *cobra.Command {
 		Example: "  posthouse subscription ls\n  posthouse subscription ls --owner alice\n  posthouse subscription ls --output json | jq '.[] | select(.unheard > 0)'\n  posthouse subscription ls --risk\n  posthouse subscription ls --idle=7d",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			least, err := rpc.ParseDuration(cmp.Or(away, "0s"))
+			least, err := model.ParseDuration(cmp.Or(away, "0s"))
 			if err != nil {
 				return usage("--idle: %w", err)
 			}
@@ -201,7 +201,7 @@ func limitFlags(flags *pflag.FlagSet, l *admin.Limits) func() error {
 			if *to = *text[name]; *to == "" || *to == admin.NoLimitText {
 				continue
 			}
-			d, err := rpc.ParseDuration(*to)
+			d, err := model.ParseDuration(*to)
 			if err != nil {
 				return usage("--%s: %w", name, err)
 			}
@@ -210,7 +210,7 @@ func limitFlags(flags *pflag.FlagSet, l *admin.Limits) func() error {
 			}
 		}
 		if l.Overflow = *text["overflow"]; l.Overflow != "" {
-			if _, err := rpc.ParseOverflow(l.Overflow); err != nil {
+			if _, err := model.ParseOverflow(l.Overflow); err != nil {
 				return usage("--overflow: %w", err)
 			}
 		}
@@ -227,7 +227,7 @@ func readLimit(to *int64, text string, size bool) (err error) {
 		*to = admin.NoLimit
 		return nil
 	case size:
-		*to, err = rpc.ParseSize(text)
+		*to, err = model.ParseSize(text)
 		return err
 	}
 	if *to, err = strconv.ParseInt(text, 10, 64); err != nil || *to < 1 {
@@ -312,7 +312,7 @@ func givenUp(s *admin.Subscription) string {
 // cutOff says why a subscription holds nothing of what comes.
 func cutOff(s *admin.Subscription) string {
 	text := fmt.Sprintf("since %s, for %s; missed %s messages", s.Overflowing.Since.Local().Format(time.DateTime), s.Overflowing.Cause, thousands(s.Overflowing.Dropped))
-	if s.Limits.Overflow == rpc.OverflowSuspend.String() {
+	if s.Limits.Overflow == model.OverflowSuspend.String() {
 		text += "; `posthouse subscription resume " + s.Name + "`"
 	}
 	return text

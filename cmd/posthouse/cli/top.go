@@ -15,7 +15,7 @@ import (
 	"golang.org/x/term"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func newTop(c *common) *cobra.Command {
@@ -126,7 +126,7 @@ func used(s *admin.Subscription) float64 {
 		share = max(share, float64(s.Bytes)/float64(s.Limits.MaxBytes))
 	}
 	oldest, _ := time.ParseDuration(s.OldestAge)
-	if most, err := rpc.ParseDuration(s.Limits.MaxAge); err == nil && most > 0 {
+	if most, err := model.ParseDuration(s.Limits.MaxAge); err == nil && most > 0 {
 		share = max(share, float64(oldest)/float64(most))
 	}
 	return share

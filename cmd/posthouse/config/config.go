@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/websocket"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // LeastMemory is the least that a node can be configured to take.
@@ -33,8 +33,8 @@ type Config struct {
 	Connectors []Connector
 	Users      []User
 	Limits     Limits
-	Policy     []rpc.AddressPolicy // a rule a pattern
-	Memory     int64               // bound on what the node takes, whatever its peers do; LeastMemory or more
+	Policy     []model.Rule // a rule a pattern
+	Memory     int64        // bound on what the node takes, whatever its peers do; LeastMemory or more
 	Disk       Disk
 	Log        Log
 
@@ -151,7 +151,7 @@ type User struct{ Name, Password string }
 
 // Limits are those of subscriptions that name none (Default) and the most that any may ask for (Max), where no policy says otherwise.
 type Limits struct {
-	Default, Max     rpc.Limits
+	Default, Max     model.Limits
 	MaxSubscriptions int // of the whole cluster
 	Undelete         time.Duration
 }
@@ -261,8 +261,8 @@ func (c *Config) validateNetwork() *conflict {
 }
 
 // validateRules finds rules between which it is open which counts.
-func validateRules(key string, rules []rpc.AddressPolicy) *conflict {
-	ties := (&rpc.Policy{Addresses: rules}).Ties(1)
+func validateRules(key string, rules []model.Rule) *conflict {
+	ties := (&model.Policy{Rules: rules}).Conflicts(1)
 	if len(ties) == 0 {
 		return nil
 	}

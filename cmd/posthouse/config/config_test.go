@@ -10,7 +10,7 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func load(t *testing.T, text string, environ []string, args ...string) (*Config, error) {
@@ -63,7 +63,7 @@ func TestDefaultsAloneAreANode(t *testing.T) {
 	if _, ok := c.Self(); ok {
 		t.Error("a node without cluster.nodes is in a cluster")
 	}
-	if c.Limits.Default.MaxAgeMS != 7*24*3600*1000 || c.Limits.Default.MaxBytes != 1<<30 || c.Limits.Default.Overflow != rpc.OverflowDropOldest {
+	if c.Limits.Default.MaxAgeMS != 7*24*3600*1000 || c.Limits.Default.MaxBytes != 1<<30 || c.Limits.Default.Overflow != model.OverflowDropOldest {
 		t.Errorf("default limits: %+v", c.Limits.Default)
 	}
 }

@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Policy is the policy of addresses as a file has it, in YAML, and the API, in JSON: what a node's own file says in limits and policies, for
@@ -16,7 +16,7 @@ import (
 type Policy struct {
 	// Version is that of the policy in whose place it is to be put; "": of whichever is in force.
 	Version string
-	rpc.Policy
+	model.Policy
 }
 
 // ReadPolicy reads a policy strictly: what it does not know is an error, which says where it is. file is what errors call it.
@@ -24,23 +24,23 @@ func ReadPolicy(file string, data []byte) (*Policy, error) {
 	p := &Policy{}
 	t := &table{byKey: map[string]*setting{}, help: "`posthouse policy apply --help` shows what a policy can say"}
 	t.value("version", "", "", text(&p.Version))
-	for _, f := range rpc.Fields() {
+	for _, f := range model.Fields() {
 		t.value("default."+f.Name, "", "", func(text string) error {
-			if f.Own {
+			if f.RuleOnly {
 				return fmt.Errorf("only a rule can say that; one for the pattern \"#\" counts where no other does")
 			}
 			return f.Set(&p.Default, text)
 		})
 	}
-	t.list("addresses", policyFields, "", func() { p.Addresses = nil }, addRule(&p.Addresses))
-	t.users(&p.Users)
+	t.list("addresses", policyFields, "", func() { p.Rules = nil }, addRule(&p.Rules))
+	t.users(&p.UserPolicy)
 	if err := t.readYAML(file, data); err != nil {
 		return nil, err
 	}
 	if t.empty() {
 		return nil, fmt.Errorf("%s: it says nothing; a policy without rules is `addresses: []`", file)
 	}
-	if wrong := validateRules("addresses", p.Addresses); wrong != nil {
+	if wrong := validateRules("addresses", p.Rules); wrong != nil {
 		return nil, t.locate(wrong)
 	}
 	return p, nil
@@ -68,17 +68,17 @@ func (p *Policy) WriteYAML(w io.Writer) error {
 			fmt.Fprintf(&b, "  %s\n", s)
 		}
 	}
-	if len(p.Addresses) == 0 {
+	if len(p.Rules) == 0 {
 		b.WriteString("addresses: []\n")
 	} else {
 		b.WriteString("addresses:\n")
 	}
-	for i := range p.Addresses {
-		for n, s := range Said(&p.Addresses[i]) {
+	for i := range p.Rules {
+		for n, s := range Said(&p.Rules[i]) {
 			fmt.Fprintf(&b, "  %c %s\n", "- "[min(n, 1)], s)
 		}
 	}
-	writeUsersYAML(&b, &p.Users)
+	writeUsersYAML(&b, &p.UserPolicy)
 	_, err := b.WriteTo(w)
 	return err
 }
@@ -87,9 +87,9 @@ func (p *Policy) WriteYAML(w io.Writer) error {
 type Statement struct{ Field, Text string }
 
 // Said lists what a rule says, its pattern first.
-func Said(rule *rpc.AddressPolicy) (list []Statement) {
-	for _, f := range rpc.Fields() {
-		if text := f.Said(rule); text != "" {
+func Said(rule *model.Rule) (list []Statement) {
+	for _, f := range model.Fields() {
+		if text := f.Get(rule); text != "" {
 			list = append(list, Statement{f.Name, text})
 		}
 	}
@@ -125,19 +125,19 @@ func (p *Policy) MarshalJSON() ([]byte, error) {
 	b.WriteString(`"default":`)
 	writeJSON(&b, &p.Default)
 	b.WriteString(`,"addresses":[`)
-	for i := range p.Addresses {
+	for i := range p.Rules {
 		if i > 0 {
 			b.WriteByte(',')
 		}
-		writeJSON(&b, &p.Addresses[i])
+		writeJSON(&b, &p.Rules[i])
 	}
 	b.WriteByte(']')
-	writeUsersJSON(&b, &p.Users)
+	writeUsersJSON(&b, &p.UserPolicy)
 	b.WriteByte('}')
 	return b.Bytes(), nil
 }
 
-func writeJSON(b *bytes.Buffer, rule *rpc.AddressPolicy) { writeStatements(b, Said(rule)) }
+func writeJSON(b *bytes.Buffer, rule *model.Rule) { writeStatements(b, Said(rule)) }
 
 func writeStatements(b *bytes.Buffer, said []Statement) {
 	b.WriteByte('{')
@@ -166,10 +166,10 @@ func (p *Policy) UnmarshalJSON(b []byte) error {
 }
 
 // Differences is what changes from one policy to another, as the API says it.
-func Differences(from, to *rpc.Policy) []admin.PolicyDifference {
+func Differences(from, to *model.Policy) []admin.PolicyDifference {
 	list := []admin.PolicyDifference{}
-	for _, d := range rpc.Compare(from, to) {
-		out := admin.PolicyDifference{Pattern: d.Pattern, UserRule: d.OfUsers, User: d.User, Change: "changed", Fields: []admin.FieldChange{}}
+	for _, d := range model.Diff(from, to) {
+		out := admin.PolicyDifference{Pattern: d.Pattern, UserRule: d.IsUser, User: d.User, Change: "changed", Fields: []admin.FieldChange{}}
 		if d.Added {
 			out.Change = "added"
 		} else if d.Removed {

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 const somePolicy = `version: "3f2a9c1e07bd"
@@ -39,11 +39,11 @@ func TestPolicyComesBackAsItWas(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if a := p.Addresses[0]; p.Version != "3f2a9c1e07bd" || p.Default.Caps.MaxAgeMS != 30*24*3600*1000 || a.Caps.MaxBytes != rpc.Unlimited ||
-		a.Defaults.MaxBytes != 1536<<20 || a.Defaults.Overflow != rpc.OverflowReject || !a.AllowReject || p.Addresses[1].Distribution != rpc.Balanced {
+	if a := p.Rules[0]; p.Version != "3f2a9c1e07bd" || p.Default.Caps.MaxAgeMS != 30*24*3600*1000 || a.Caps.MaxBytes != model.Unlimited ||
+		a.Defaults.MaxBytes != 1536<<20 || a.Defaults.Overflow != model.OverflowReject || !a.AllowReject || p.Rules[1].Distribution != model.Balanced {
 		t.Errorf("%+v", p)
 	}
-	if anna, bela := p.CapsOf("anna"), p.CapsOf("bela"); anna != (rpc.UserCaps{MaxSubscriptions: 100, MaxBytes: 20 << 30}) || bela.MaxBytes != rpc.Unlimited {
+	if anna, bela := p.CapsFor("anna"), p.CapsFor("bela"); anna != (model.UserCaps{MaxSubscriptions: 100, MaxBytes: 20 << 30}) || bela.MaxBytes != model.Unlimited {
 		t.Errorf("%+v %+v", anna, bela)
 	}
 	var b bytes.Buffer
@@ -70,10 +70,10 @@ func TestBadPoliciesSayWhereWhatAndWhatInstead(t *testing.T) {
 		"unknown default": {"default: {max-size: 5}\n", "policy.yaml:1:11: default.max-size: there is no such setting; did you mean default.max-age?"},
 		"bad duration":    {"addresses:\n  - pattern: a\n    max-age: 5\n", `policy.yaml:3:14: addresses: max-age: "5" is not a duration; write`},
 		"bad word":        {"addresses:\n  - {pattern: a, unrouted: drop}\n", `policy.yaml:2:28: addresses: unrouted: "drop" is not one of accept, release`},
-		"no pattern":      {"addresses:\n  - kept: true\n", "policy.yaml:2:5: addresses: pattern is missing"},
+		"no pattern":      {"addresses:\n  - type: queue\n", "policy.yaml:2:5: addresses: pattern is missing"},
 		"twice":           {"addresses:\n  - pattern: a\n  - pattern: a\n", `policy.yaml:3:5: addresses: the pattern "a" stands twice; put all`},
 		"tie":             {"addresses:\n  - pattern: a/*\n  - pattern: '*/b'\n", `policy.yaml:3:5: addresses: the patterns "*/b" and "a/*" both match "a/b", and neither is more specific; add a rule for "a/b"`},
-		"kept by default": {"default:\n  kept: true\n", `policy.yaml:2:9: default.kept: only a rule can say that; one for the pattern "#"`},
+		"kept by default": {"default:\n  type: queue\n", `policy.yaml:2:9: default.type: only a rule can say that; one for the pattern "#"`},
 		"nobody":          {"users:\n  - max-bytes: 1GiB\n", `policy.yaml:2:5: users: the name "" is nobody's; write`},
 		"user twice":      {"users:\n  - name: a\n  - name: a\n", `policy.yaml:3:5: users: the name "a" stands twice`},
 		"no bytes":        {"default-user: {max-bytes: 0}\n", `default-user.max-bytes: "0" would keep nothing`},
@@ -86,19 +86,19 @@ func TestBadPoliciesSayWhereWhatAndWhatInstead(t *testing.T) {
 			}
 		})
 	}
-	if p, err := ReadPolicy("x", []byte("addresses: []")); err != nil || len(p.Addresses) != 0 {
+	if p, err := ReadPolicy("x", []byte("addresses: []")); err != nil || len(p.Rules) != 0 {
 		t.Error(err)
 	}
 }
 
 func TestPolicyStripsOneLeadingSlash(t *testing.T) {
-	p, err := ReadPolicy("policy.yaml", []byte(`addresses: [{pattern: "/a/#", dead-letters: /dead}, {pattern: //b}]`))
+	p, err := ReadPolicy("policy.yaml", []byte(`addresses: [{pattern: "/a/#", dead-letter-address: /dead}, {pattern: //b}]`))
 	for range 2 { // the CLI parses the file, and the node parses the CLI's JSON
 		if err != nil {
 			t.Fatal(err)
 		}
-		if a, b := p.Addresses[0], p.Addresses[1]; a.Pattern != "a/#" || a.DeadLetters != "dead" || b.Pattern != "/b" {
-			t.Errorf("got %+v", p.Addresses)
+		if a, b := p.Rules[0], p.Rules[1]; a.Pattern != "a/#" || a.DeadLetterAddress != "dead" || b.Pattern != "/b" {
+			t.Errorf("got %+v", p.Rules)
 		}
 		text, _ := json.Marshal(p)
 		p, err = ReadPolicy("policy", text)

@@ -5,25 +5,25 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // UserFieldNames lists what a rule for a user can say, the name first.
 func UserFieldNames() []string {
 	names := []string{"name"}
-	for _, f := range rpc.UserFields() {
+	for _, f := range model.UserFields() {
 		names = append(names, f.Name)
 	}
 	return names
 }
 
 // users declares what a policy says of users.
-func (t *table) users(u *rpc.Users) {
-	for _, f := range rpc.UserFields() {
+func (t *table) users(u *model.UserPolicy) {
+	for _, f := range model.UserFields() {
 		t.value("default-user."+f.Name, "", "", func(text string) error { return f.Set(&u.DefaultUser, text) })
 	}
 	t.list("users", UserFieldNames(), "", func() { u.Users = nil }, func(r map[string]string) error {
-		var rule rpc.UserRule
+		var rule model.UserRule
 		if rule.Name = r["name"]; rule.Name == "" || strings.HasPrefix(rule.Name, "$") {
 			return fmt.Errorf("the name %q is nobody's; write that of a user, or put what is for all others into default-user", rule.Name)
 		}
@@ -32,7 +32,7 @@ func (t *table) users(u *rpc.Users) {
 				return fmt.Errorf("the name %q stands twice; give each user one entry", rule.Name)
 			}
 		}
-		for _, f := range rpc.UserFields() {
+		for _, f := range model.UserFields() {
 			if text, ok := r[f.Name]; ok {
 				if err := f.Set(&rule.UserCaps, text); err != nil {
 					return &fieldError{f.Name, err}
@@ -45,20 +45,20 @@ func (t *table) users(u *rpc.Users) {
 }
 
 // SaidOfUser lists the caps that are said.
-func SaidOfUser(c *rpc.UserCaps) (list []Statement) {
-	for _, f := range rpc.UserFields() {
-		if text := f.Said(c); text != "" {
+func SaidOfUser(c *model.UserCaps) (list []Statement) {
+	for _, f := range model.UserFields() {
+		if text := f.Get(c); text != "" {
 			list = append(list, Statement{f.Name, text})
 		}
 	}
 	return list
 }
 
-func saidByRule(r *rpc.UserRule) []Statement {
+func saidByRule(r *model.UserRule) []Statement {
 	return append([]Statement{{"name", r.Name}}, SaidOfUser(&r.UserCaps)...)
 }
 
-func writeUsersYAML(b *bytes.Buffer, u *rpc.Users) {
+func writeUsersYAML(b *bytes.Buffer, u *model.UserPolicy) {
 	if said := SaidOfUser(&u.DefaultUser); len(said) > 0 {
 		b.WriteString("default-user:\n")
 		for _, s := range said {
@@ -75,7 +75,7 @@ func writeUsersYAML(b *bytes.Buffer, u *rpc.Users) {
 	}
 }
 
-func writeUsersJSON(b *bytes.Buffer, u *rpc.Users) {
+func writeUsersJSON(b *bytes.Buffer, u *model.UserPolicy) {
 	if said := SaidOfUser(&u.DefaultUser); len(said) > 0 {
 		b.WriteString(`,"default-user":`)
 		writeStatements(b, said)

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func (c *Config) addUser(r map[string]string) error {
@@ -126,10 +126,10 @@ func setCost(to *int, r map[string]string, role Role, refusal string) error {
 }
 
 // policyFields are what a rule can say.
-var policyFields = fieldNames(func(rpc.Field) bool { return true })
+var policyFields = fieldNames(func(model.Field) bool { return true })
 
-func fieldNames(wanted func(rpc.Field) bool) (names []string) {
-	for _, f := range rpc.Fields() {
+func fieldNames(wanted func(model.Field) bool) (names []string) {
+	for _, f := range model.Fields() {
 		if wanted(f) {
 			names = append(names, f.Name)
 		}
@@ -138,14 +138,14 @@ func fieldNames(wanted func(rpc.Field) bool) (names []string) {
 }
 
 // addRule adds a rule of addresses to a list.
-func addRule(to *[]rpc.AddressPolicy) func(map[string]string) error {
+func addRule(to *[]model.Rule) func(map[string]string) error {
 	patterns := map[string]bool{}
 	return func(r map[string]string) error {
-		var rule rpc.AddressPolicy
+		var rule model.Rule
 		if _, ok := r["pattern"]; !ok {
 			return fmt.Errorf("pattern is missing; write e.g. pattern=orders/#")
 		}
-		for _, f := range rpc.Fields() {
+		for _, f := range model.Fields() {
 			if text, ok := r[f.Name]; ok {
 				if err := f.Set(&rule, text); err != nil {
 					return &fieldError{f.Name, err}

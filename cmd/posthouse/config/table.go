@@ -7,7 +7,7 @@ import (
 	"sort"
 	"strings"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // setting is one key: what it is called, what it is for, and how its text becomes a value.
@@ -103,14 +103,14 @@ func (t *table) list(key string, fields []string, usage string, reset func(), ad
 }
 
 // limits declares a setting for each limit. Without an overflow there is none of that.
-func (t *table) limits(prefix string, l *rpc.Limits, defaults map[string]string, usage string) {
-	for _, f := range rpc.LimitFields() {
-		t.value(prefix+f.Name, defaults[f.Name], usage+f.Usage, optional(func(text string) error { return f.Read(l, text) }))
+func (t *table) limits(prefix string, l *model.Limits, defaults map[string]string, usage string) {
+	for _, f := range model.LimitFields() {
+		t.value(prefix+f.Name, defaults[f.Name], usage+f.Usage, optional(func(text string) error { return f.Set(l, text) }))
 	}
 	if overflow := defaults["overflow"]; overflow != "" {
-		names := rpc.OverflowNames()
+		names := model.OverflowNames()
 		t.value(prefix+"overflow", overflow, usage+"what happens at the limit: "+strings.Join(names, ", "), func(text string) (err error) {
-			l.Overflow, err = rpc.ParseOverflow(text)
+			l.Overflow, err = model.ParseOverflow(text)
 			return err
 		})
 	}

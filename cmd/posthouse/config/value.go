@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/websocket"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // The kinds of values. Each returns what stores a text, or says what is wrong with it and what to write.
@@ -114,7 +114,7 @@ func oneOf(to *string, values ...string) func(string) error {
 
 func duration(to *time.Duration) func(string) error {
 	return func(s string) error {
-		d, err := rpc.ParseDuration(s)
+		d, err := model.ParseDuration(s)
 		if err != nil {
 			return err
 		}
@@ -125,7 +125,7 @@ func duration(to *time.Duration) func(string) error {
 
 func size(to *int64) func(string) error {
 	return func(s string) error {
-		n, err := rpc.ParseSize(s)
+		n, err := model.ParseSize(s)
 		if err != nil {
 			return err
 		}
@@ -152,7 +152,7 @@ func FormatSize(n int64) string {
 }
 
 // FormatDuration writes a duration so that peer.ParseDuration reads it, whole days as days.
-func FormatDuration(d time.Duration) string { return rpc.FormatDuration(d) }
+func FormatDuration(d time.Duration) string { return model.FormatDuration(d) }
 
 // optional leaves a setting empty, or sets it.
 func optional(set func(string) error) func(string) error {

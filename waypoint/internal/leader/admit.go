@@ -4,6 +4,7 @@ import (
 	"log/slog"
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -34,7 +35,7 @@ func (j *rejector) take(size shard.Totals) {
 // refusal is why a message of that size is not taken, nil if it is.
 func (j *rejector) refusal(size shard.Totals, retry uint32) *shard.Refusal {
 	l, with := j.cur.Limits, j.backlog.Add(size)
-	f := rpc.Refusal{Condition: condLimit, Subscription: j.cur.Name, Reason: rpc.ReasonLimit, RetryAfterMs: retry}
+	f := model.Refusal{Condition: condLimit, Subscription: j.cur.Name, Reason: model.ReasonLimit, RetryAfterMs: retry}
 	switch {
 	case l.MaxMessages > 0 && with.Messages > l.MaxMessages:
 		f.Limit, f.Used = l.MaxMessages, j.backlog.Messages
@@ -67,7 +68,7 @@ func (r *reign) refusedBy(into []*topicTurn, only uint64, size shard.Totals) *sh
 }
 
 // refusal names one of those who refuse: always the same one, while it does.
-func (p *topic) refusal() rpc.Refusal {
+func (p *topic) refusal() model.Refusal {
 	lowest := uint64(1<<64 - 1)
 	for sub := range p.refusing {
 		lowest = min(lowest, sub)
@@ -117,11 +118,11 @@ func (r *reign) beginRefusing() {
 func (r *reign) mayRefuse(topic, sub uint64) {
 	p := r.topic(topic)
 	f, refuses := r.refusesYet(sub)
-	if p == nil || !refuses || p.refusing[sub] != (rpc.Refusal{}) {
+	if p == nil || !refuses || p.refusing[sub] != (model.Refusal{}) {
 		return
 	}
 	if len(p.refusing) == 0 {
-		p.refusing = map[uint64]rpc.Refusal{}
+		p.refusing = map[uint64]model.Refusal{}
 		r.refusing = append(r.refusing, p)
 	}
 	p.refusing[sub] = f
@@ -132,12 +133,12 @@ func (r *reign) mayRefuse(topic, sub uint64) {
 }
 
 // refusesYet says whether a subscription that has refused still does, and why.
-func (r *reign) refusesYet(sub uint64) (rpc.Refusal, bool) {
+func (r *reign) refusesYet(sub uint64) (model.Refusal, bool) {
 	cur, ok := r.m.Cursor(sub)
 	if !ok || cur.Limits.Overflow != shard.Reject {
-		return rpc.Refusal{}, false
+		return model.Refusal{}, false
 	}
-	f := rpc.Refusal{Condition: condLimit, Subscription: cur.Name, Reason: rpc.ReasonLimit, RetryAfterMs: r.retryAfter()}
+	f := model.Refusal{Condition: condLimit, Subscription: cur.Name, Reason: model.ReasonLimit, RetryAfterMs: r.retryAfter()}
 	switch l, b := cur.Limits, cur.Backlog; {
 	case l.MaxMessages > 0 && b.Messages > lowMark(l.MaxMessages):
 		f.Limit, f.Used = l.MaxMessages, b.Messages

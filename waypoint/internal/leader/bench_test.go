@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -93,7 +94,7 @@ func (s *benchSession) until(ok func() bool) []rpc.OutcomeItem {
 	return list
 }
 
-func benchLeader(b *testing.B, subs int, limits rpc.Limits) *server {
+func benchLeader(b *testing.B, subs int, limits model.Limits) *server {
 	b.Helper()
 	fatal := func(msg string, err error) { panic(fmt.Sprint(msg, ": ", err)) }
 	store, err := storage.Open(b.Context(), storage.Config{Dir: b.TempDir(), Cluster: "c", Node: "n", Reserve: -1, Fatal: fatal})
@@ -132,7 +133,7 @@ func benchLeader(b *testing.B, subs int, limits rpc.Limits) *server {
 	<-ready
 	var q []byte
 	for i := range subs {
-		q = fmt.Appendf(q, `,{"sub":%d,"address":"news","limits":{"max_messages":%d,"max_in_flight":%d}}`, i+1, limits.MaxMessages, limits.MaxInFlight)
+		q = fmt.Appendf(q, `,{"sub":%d,"address":"news","limits":{"MaxMessages":%d,"MaxInFlight":%d}}`, i+1, limits.MaxMessages, limits.MaxInFlight)
 	}
 	done := make(chan error, 1)
 	l.Handle("meta", rpc.OpCursors, fmt.Appendf(nil, `{"start":[%s]}`, q[1:]), func(_ []byte, err error) { done <- err })
@@ -177,7 +178,7 @@ func BenchmarkPublish(b *testing.B) {
 	for _, size := range []int{128, 1024} {
 		for _, subs := range []int{1, 10_000} {
 			b.Run(fmt.Sprintf("size=%d/subscriptions=%d", size, subs), func(b *testing.B) {
-				v := benchLeader(b, subs, rpc.Limits{})
+				v := benchLeader(b, subs, model.Limits{})
 				bs, s := openBench(v, "r1")
 				b.SetBytes(int64(size))
 				b.ReportAllocs()
@@ -191,7 +192,7 @@ func BenchmarkPublish(b *testing.B) {
 
 // BenchmarkUpload sends the parts of a large message, eight ahead.
 func BenchmarkUpload(b *testing.B) {
-	v := benchLeader(b, 1, rpc.Limits{})
+	v := benchLeader(b, 1, model.Limits{})
 	bs, s := openBench(v, "r1")
 	payload := make([]byte, rpc.MaxPartBytes)
 	b.SetBytes(rpc.MaxPartBytes)
@@ -207,7 +208,7 @@ func BenchmarkUpload(b *testing.B) {
 func BenchmarkPublishOverflowing(b *testing.B) {
 	for _, subs := range []int{1, 100, 10_000} {
 		b.Run(fmt.Sprintf("subscriptions=%d", subs), func(b *testing.B) {
-			v := benchLeader(b, subs, rpc.Limits{MaxMessages: 1000})
+			v := benchLeader(b, subs, model.Limits{MaxMessages: 1000})
 			bs, s := openBench(v, "r1")
 			b.ReportAllocs()
 			b.ResetTimer()
@@ -223,7 +224,7 @@ func BenchmarkPublishOverflowing(b *testing.B) {
 func BenchmarkReplay(b *testing.B) {
 	for _, size := range []int{128, 1024} {
 		b.Run(fmt.Sprintf("size=%d", size), func(b *testing.B) {
-			v := benchLeader(b, 1, rpc.Limits{MaxInFlight: 1000})
+			v := benchLeader(b, 1, model.Limits{MaxInFlight: 1000})
 			bs, s := openBench(v, "r1")
 			publishAll(v, bs, s, b.N, size, 1000)
 			cs, c := openBench(v, "r2")
@@ -248,7 +249,7 @@ func confirmAll(v *server, cs *benchSession, c *session, n uint64) {
 
 // BenchmarkPublishAndConsume has both at once: nothing is read from storage.
 func BenchmarkPublishAndConsume(b *testing.B) {
-	v := benchLeader(b, 1, rpc.Limits{MaxInFlight: 1000})
+	v := benchLeader(b, 1, model.Limits{MaxInFlight: 1000})
 	bs, s := openBench(v, "r1")
 	cs, c := openBench(v, "r2")
 	v.receive(c, []rpc.Message{&rpc.DeliveryWindow{Bytes: 1 << 60}, &rpc.Attach{Sub: 1, Gen: 1, Credit: 1000}})

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -13,7 +14,7 @@ func TestG04ClaimsOfAnEarlierGeneration(t *testing.T) {
 	for _, restarted := range []bool{false, true} {
 		t.Run(fmt.Sprint("new leader: ", restarted), func(t *testing.T) {
 			inWorld(t, nil, func(t *testing.T, w *world) {
-				sub := w.start("news", rpc.Limits{})
+				sub := w.start("news", model.Limits{})
 				p, c := w.agent("r1", 1), w.agent("r2", 1)
 				c.attach(sub, 1, 6)
 				p.publish("news", "1", "2", "3", "4", "5", "6", "7", "8")
@@ -41,7 +42,7 @@ func TestG04ClaimsOfAnEarlierGeneration(t *testing.T) {
 // The session that attaches may be lost before it is answered: the next one is told the same, and the message is not taken to be in anybody's hands.
 func TestG01ClaimsAreAskedAgain(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 3)
 		p.publish("news", "1", "2", "3")
@@ -62,7 +63,7 @@ func TestG01ClaimsAreAskedAgain(t *testing.T) {
 // However much a client claims, there are no more ranges above the floor than a cursor may have.
 func TestClaimsBoundRanges(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxInFlight: 5})
+		sub := w.start("news", model.Limits{MaxInFlight: 5})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publishN("news", 100, 1)

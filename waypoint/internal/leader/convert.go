@@ -3,20 +3,21 @@ package leader
 import (
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // What travels between waypoints and what is kept are formats of their own; here one becomes the other.
 
-func toPeerRefusal(f shard.Refusal) rpc.Refusal {
-	return rpc.Refusal{
-		Condition: f.Condition, Subscription: f.Subscription, Reason: rpc.Reason(f.Reason),
+func toPeerRefusal(f shard.Refusal) model.Refusal {
+	return model.Refusal{
+		Condition: f.Condition, Subscription: f.Subscription, Reason: model.Reason(f.Reason),
 		Limit: f.Limit, Used: f.Used, RetryAfterMs: f.RetryAfterMS,
 	}
 }
 
-func toShardRefusal(f rpc.Refusal) *shard.Refusal {
+func toShardRefusal(f model.Refusal) *shard.Refusal {
 	return &shard.Refusal{
 		Condition: f.Condition, Subscription: f.Subscription, Reason: shard.Reason(f.Reason),
 		Limit: f.Limit, Used: f.Used, RetryAfterMS: f.RetryAfterMs,
@@ -28,7 +29,7 @@ func toPeerGap(g shard.Gap) *rpc.Gap {
 	out := &rpc.Gap{Version: g.Version, Messages: g.Messages}
 	for cause, n := range g.Causes {
 		if n > 0 {
-			out.Causes = append(out.Causes, rpc.GapCause{Cause: rpc.Cause(cause), Messages: n})
+			out.Causes = append(out.Causes, rpc.GapCause{Cause: model.Cause(cause), Messages: n})
 		}
 	}
 	ranges := g.Ranges
@@ -36,38 +37,38 @@ func toPeerGap(g shard.Gap) *rpc.Gap {
 		ranges = ranges[len(ranges)-rpc.MaxGapRanges:]
 	}
 	for _, x := range ranges {
-		out.Ranges = append(out.Ranges, rpc.GapRange{From: x.From, Through: x.Through, Messages: x.Messages, Cause: rpc.Cause(x.Cause)})
+		out.Ranges = append(out.Ranges, rpc.GapRange{From: x.From, Through: x.Through, Messages: x.Messages, Cause: model.Cause(x.Cause)})
 	}
 	return out
 }
 
 // toPeerLimits names all limits: where there is no bound it says so.
-func toPeerLimits(l shard.Limits) rpc.Limits {
-	out := rpc.Limits{
+func toPeerLimits(l shard.Limits) model.Limits {
+	out := model.Limits{
 		MaxMessages: l.MaxMessages, MaxBytes: l.MaxBytes, MaxAgeMS: uint64(l.MaxAge.Milliseconds()),
 		MaxInFlight: uint64(maxInFlight(l)), Overflow: peerOverflow[l.Overflow],
 		MaxDeliveries: uint64(l.MaxDeliveries), AckTimeoutMS: uint64(l.AckTimeout.Milliseconds()), ExpiresAfterMS: uint64(l.ExpiresAfter.Milliseconds()),
 	}
 	for _, v := range []*uint64{&out.MaxMessages, &out.MaxBytes, &out.MaxAgeMS, &out.MaxDeliveries, &out.AckTimeoutMS, &out.ExpiresAfterMS} {
 		if *v == 0 {
-			*v = rpc.Unlimited
+			*v = model.Unlimited
 		}
 	}
 	return out
 }
 
-var peerOverflow = map[shard.Overflow]rpc.Overflow{
-	shard.DropOldest: rpc.OverflowDropOldest, shard.DropNewest: rpc.OverflowDropNewest, shard.Reject: rpc.OverflowReject, shard.Suspend: rpc.OverflowSuspend,
+var peerOverflow = map[shard.Overflow]model.Overflow{
+	shard.DropOldest: model.OverflowDropOldest, shard.DropNewest: model.OverflowDropNewest, shard.Reject: model.OverflowReject, shard.Suspend: model.OverflowSuspend,
 }
 
-var shardOverflow = map[rpc.Overflow]shard.Overflow{
-	rpc.OverflowDefault: shard.DropOldest, rpc.OverflowDropOldest: shard.DropOldest, rpc.OverflowDropNewest: shard.DropNewest,
-	rpc.OverflowReject: shard.Reject, rpc.OverflowSuspend: shard.Suspend,
+var shardOverflow = map[model.Overflow]shard.Overflow{
+	model.OverflowUnset: shard.DropOldest, model.OverflowDropOldest: shard.DropOldest, model.OverflowDropNewest: shard.DropNewest,
+	model.OverflowReject: shard.Reject, model.OverflowSuspend: shard.Suspend,
 }
 
-func toShardLimits(l rpc.Limits) shard.Limits {
+func toShardLimits(l model.Limits) shard.Limits {
 	bound := func(v uint64) uint64 {
-		if v == rpc.Unlimited {
+		if v == model.Unlimited {
 			return 0
 		}
 		return v

@@ -3,6 +3,7 @@ package leader
 import (
 	"testing"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -11,7 +12,7 @@ import (
 // them: what is confirmed must not go out again.
 func TestG04ReadCrossesConfirm(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 5)
 		p.publish("news", "1", "2", "3", "4", "5", "6", "7", "8")
@@ -50,7 +51,7 @@ func TestG04ReadCrossesConfirm(t *testing.T) {
 // before them are about.
 func TestG04OutcomeCrossesRead(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 5)
 		p.publish("news", "1", "2", "3")

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -12,7 +13,7 @@ import (
 // TestG06DropNewest keeps what there is until the backlog is down to 90 %, whoever leads, and tells what was missed as one gap.
 func TestG06DropNewest(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub, other := w.start("news", rpc.Limits{MaxMessages: 20, MaxInFlight: 100, Overflow: rpc.OverflowDropNewest}), w.start("news", rpc.Limits{})
+		sub, other := w.start("news", model.Limits{MaxMessages: 20, MaxInFlight: 100, Overflow: model.OverflowDropNewest}), w.start("news", model.Limits{})
 		p := w.agent("r1", 1)
 		p.publishN("news", 15, 10)
 		p.publishN("news", 15, 10)
@@ -66,7 +67,7 @@ func TestG06DropNewest(t *testing.T) {
 // TestDropNewestByBytes has a message that never fits be the only one that is lost.
 func TestDropNewestByBytes(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxBytes: 10 * shard.MessageBytes(100), Overflow: rpc.OverflowDropNewest})
+		sub := w.start("news", model.Limits{MaxBytes: 10 * shard.MessageBytes(100), Overflow: model.OverflowDropNewest})
 		p := w.agent("r1", 1)
 		p.publishN("news", 3, 100)
 		p.publishN("news", 1, 5000)
@@ -83,7 +84,7 @@ func TestDropNewestByBytes(t *testing.T) {
 // TestG06Suspend keeps what there is, and nothing of what comes until it is resumed. What it does not hold it does not pin.
 func TestG06Suspend(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 5, MaxInFlight: 100, Overflow: rpc.OverflowSuspend})
+		sub := w.start("news", model.Limits{MaxMessages: 5, MaxInFlight: 100, Overflow: model.OverflowSuspend})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		p.publishN("news", 8, 10)
 		w.wantPending(sub, span(1, 5))
@@ -116,7 +117,7 @@ func TestG06Suspend(t *testing.T) {
 		}
 		p.publishN("news", 2, 10)
 		d := wantSeqs(t, c, "113 114")
-		if g := d[0].Gap; g == nil || g.Messages != 107 || len(g.Ranges) != 1 || g.Causes[0] != (rpc.GapCause{Cause: rpc.CauseSuspended, Messages: 107}) {
+		if g := d[0].Gap; g == nil || g.Messages != 107 || len(g.Ranges) != 1 || g.Causes[0] != (rpc.GapCause{Cause: model.CauseSuspended, Messages: 107}) {
 			t.Fatalf("told of %+v", g)
 		}
 	})
@@ -126,21 +127,21 @@ func TestG06Suspend(t *testing.T) {
 func TestOverflowChanges(t *testing.T) {
 	for _, c := range []struct {
 		name   string
-		limits rpc.Limits
+		limits model.Limits
 		want   []uint64 // of 1 to 10, and of 13 and 14, which come after the change
 		causes string
 	}{
-		{"drop the oldest from now on", rpc.Limits{MaxMessages: 10}, append(span(3, 10), 13, 14), "max-messages:2 suspended:2"},
-		{"take more", rpc.Limits{MaxMessages: 100, Overflow: rpc.OverflowDropNewest}, append(span(1, 10), 13, 14), "suspended:2"},
-		{"take more, but stay suspended", rpc.Limits{MaxMessages: 100, Overflow: rpc.OverflowSuspend}, span(1, 10), "suspended:4"},
-		{"take less", rpc.Limits{MaxMessages: 4, Overflow: rpc.OverflowSuspend}, span(1, 4), "max-messages:6 suspended:4"},
-		{"take less, of bytes", rpc.Limits{MaxBytes: 4*shard.MessageBytes(10) + 9, Overflow: rpc.OverflowSuspend}, span(1, 4), "max-bytes:6 suspended:4"},
-		{"take less, and drop the newest", rpc.Limits{MaxMessages: 4, Overflow: rpc.OverflowDropNewest}, span(1, 4), "max-messages:6 suspended:4"},
+		{"drop the oldest from now on", model.Limits{MaxMessages: 10}, append(span(3, 10), 13, 14), "max-messages:2 suspended:2"},
+		{"take more", model.Limits{MaxMessages: 100, Overflow: model.OverflowDropNewest}, append(span(1, 10), 13, 14), "suspended:2"},
+		{"take more, but stay suspended", model.Limits{MaxMessages: 100, Overflow: model.OverflowSuspend}, span(1, 10), "suspended:4"},
+		{"take less", model.Limits{MaxMessages: 4, Overflow: model.OverflowSuspend}, span(1, 4), "max-messages:6 suspended:4"},
+		{"take less, of bytes", model.Limits{MaxBytes: 4*shard.MessageBytes(10) + 9, Overflow: model.OverflowSuspend}, span(1, 4), "max-bytes:6 suspended:4"},
+		{"take less, and drop the newest", model.Limits{MaxMessages: 4, Overflow: model.OverflowDropNewest}, span(1, 4), "max-messages:6 suspended:4"},
 	} {
 		for _, hot := range []int64{16 << 20, 1} {
 			t.Run(c.name, func(t *testing.T) {
 				inWorld(t, func(c *Config) { c.HotBytes = hot }, func(t *testing.T, w *world) {
-					sub := w.start("news", rpc.Limits{MaxMessages: 10, Overflow: rpc.OverflowSuspend})
+					sub := w.start("news", model.Limits{MaxMessages: 10, Overflow: model.OverflowSuspend})
 					p := w.agent("r1", 1)
 					p.publishN("news", 12, 10)
 					w.setLimits(sub, c.limits)
@@ -158,12 +159,12 @@ func TestOverflowChanges(t *testing.T) {
 // TestNewestInFlightGoLast: what a subscriber holds is given up only if the rest is not enough, and the newest of it first.
 func TestNewestInFlightGoLast(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 10, Overflow: rpc.OverflowDropNewest})
+		sub := w.start("news", model.Limits{MaxMessages: 10, Overflow: model.OverflowDropNewest})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		p.publishN("news", 8, 10)
 		c.attach(sub, 1, 5)
 		d := wantSeqs(t, c, "1 2 3 4 5")
-		w.setLimits(sub, rpc.Limits{MaxMessages: 3, MaxInFlight: 10, Overflow: rpc.OverflowDropNewest})
+		w.setLimits(sub, model.Limits{MaxMessages: 3, MaxInFlight: 10, Overflow: model.OverflowDropNewest})
 		w.wantPending(sub, span(1, 3))
 		if got := w.causes(sub); got != "max-messages:3 limit-in-flight:2" {
 			t.Fatalf("given up: %s", got)
@@ -180,10 +181,10 @@ func TestNewestInFlightGoLast(t *testing.T) {
 func TestCutOffIsWrittenOnce(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
 		for range 100 {
-			w.start("news", rpc.Limits{MaxMessages: 5, Overflow: rpc.OverflowSuspend})
-			w.start("news", rpc.Limits{MaxMessages: 5, Overflow: rpc.OverflowDropNewest})
+			w.start("news", model.Limits{MaxMessages: 5, Overflow: model.OverflowSuspend})
+			w.start("news", model.Limits{MaxMessages: 5, Overflow: model.OverflowDropNewest})
 		}
-		w.start("news", rpc.Limits{})
+		w.start("news", model.Limits{})
 		p := w.agent("r1", 1)
 		p.publishN("news", 6, 10)
 		entries := w.raft.count()

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -50,7 +51,7 @@ func held(list ...rpc.Deliver) (out []rpc.UnackedDelivery) {
 
 func TestDeliverBacklogThenLive(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p := w.agent("r1", 1)
 		p.publish("news", "a", "b")
 		c := w.agent("r2", 1)
@@ -76,8 +77,8 @@ func TestDeliverBacklogThenLive(t *testing.T) {
 // TestConfirmMergesRanges has one range in the command for deliveries with none between.
 func TestConfirmMergesRanges(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
-		w.start("other", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
+		w.start("other", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 100)
 		for range 10 {
@@ -98,7 +99,7 @@ func TestConfirmMergesRanges(t *testing.T) {
 
 func TestOutcomes(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 5)
 		p.publish("news", "1", "2", "3", "4", "5", "6")
@@ -143,7 +144,7 @@ func TestOutcomes(t *testing.T) {
 // TestG03FailedIsNotOvertaken has nothing go out while the failure of an earlier message is being committed.
 func TestG03FailedIsNotOvertaken(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 3)
 		p.publish("news", "1", "2", "3", "4")
@@ -162,7 +163,7 @@ func TestG03FailedIsNotOvertaken(t *testing.T) {
 // TestUndeliverableHere parks a message until another link attaches.
 func TestUndeliverableHere(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publish("news", "1", "2", "3")
@@ -185,7 +186,7 @@ func TestUndeliverableHereOutlivesTheLeader(t *testing.T) {
 	for name, change := range map[string]func(*world){"a new leader": (*world).restart, "a new turn": func(w *world) { w.depose(); w.elect() }, "a new session": func(*world) {}} {
 		t.Run(name, func(t *testing.T) {
 			inWorld(t, nil, func(t *testing.T, w *world) {
-				sub := w.start("news", rpc.Limits{})
+				sub := w.start("news", model.Limits{})
 				p, c := w.agent("r1", 1), w.agent("r2", 1)
 				c.attach(sub, 1, 100)
 				p.publish("news", "1", "2", "3", "4", "5")
@@ -216,7 +217,7 @@ func TestUndeliverableHereOutlivesTheLeader(t *testing.T) {
 
 func TestMaxInFlightAndTheFloor(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxInFlight: 3})
+		sub := w.start("news", model.Limits{MaxInFlight: 3})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 1000)
 		p.publishN("news", 20, 10)
@@ -248,7 +249,7 @@ func TestMaxInFlightAndTheFloor(t *testing.T) {
 // Dispatch waits before there are more than twice max-in-flight of them, and goes on when the first is settled.
 func TestCausesBoundRanges(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxInFlight: 5})
+		sub := w.start("news", model.Limits{MaxInFlight: 5})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 1000)
 		p.publishN("news", 200, 10)
@@ -297,7 +298,7 @@ func TestCausesBoundRanges(t *testing.T) {
 // TestParkedBoundRanges parks every other message: dispatch stops before there are more than twice max-in-flight ranges.
 func TestParkedBoundRanges(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxInFlight: 5})
+		sub := w.start("news", model.Limits{MaxInFlight: 5})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 1000)
 		p.publishN("news", 200, 10)
@@ -323,7 +324,7 @@ func TestParkedBoundRanges(t *testing.T) {
 
 func TestDrain(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxInFlight: 4})
+		sub := w.start("news", model.Limits{MaxInFlight: 4})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.hear()
 		c.attach(sub, 1, 0)
@@ -345,7 +346,7 @@ func TestDrain(t *testing.T) {
 
 func TestWindow(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		one, two := w.start("a", rpc.Limits{}), w.start("b", rpc.Limits{})
+		one, two := w.start("a", model.Limits{}), w.start("b", model.Limits{})
 		p := w.agent("r1", 1)
 		p.publishN("a", 100, 1000)
 		p.publishN("b", 100, 1000)
@@ -380,7 +381,7 @@ func TestWindow(t *testing.T) {
 // TestG04Takeover fences the old link off; what it had goes out again, flagged.
 func TestG04Takeover(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 3)
 		p.publish("news", "1", "2", "3", "4")
@@ -414,7 +415,7 @@ func TestG04Takeover(t *testing.T) {
 // TestG04LeaderChange is invisible on a link: what its router holds stays its own, what was lost on the way goes out again.
 func TestG04LeaderChange(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 5)
 		p.publish("news", "1", "2", "3", "4", "5", "6")
@@ -443,7 +444,7 @@ func TestG04LeaderChange(t *testing.T) {
 func TestG04ManyHeldAreNotSentAgain(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
 		const many = 4000
-		sub := w.start("news", rpc.Limits{MaxMessages: 2 * many, MaxInFlight: many})
+		sub := w.start("news", model.Limits{MaxMessages: 2 * many, MaxInFlight: many})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, many)
 		var d []rpc.Deliver
@@ -472,7 +473,7 @@ func TestG04ManyHeldAreNotSentAgain(t *testing.T) {
 // first one has settled does not go out again to the second.
 func TestEarlierGenerationHasItsSay(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 3)
 		p.publish("news", "1", "2", "3", "4")
@@ -497,7 +498,7 @@ func TestEarlierGenerationHasItsSay(t *testing.T) {
 // TestNothingBelowTheMarkBeforeTheHolderIsBack waits for the router that may hold deliveries, or a later link.
 func TestNothingBelowTheMarkBeforeTheHolderIsBack(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 2)
 		p.publish("news", "1", "2", "3")
@@ -516,7 +517,7 @@ func TestNothingBelowTheMarkBeforeTheHolderIsBack(t *testing.T) {
 // was lost on the way was seen by nobody.
 func TestSessionLostAndBack(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 4)
 		p.publish("news", "1", "2", "3", "4", "5")
@@ -542,7 +543,7 @@ func TestSessionLostAndBack(t *testing.T) {
 // TestOutcomeOfALinkThatIsGone comes from a router that did not attach it again.
 func TestOutcomeOfALinkThatIsGone(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 3)
 		p.publish("news", "1", "2", "3")
@@ -566,7 +567,7 @@ func TestOutcomeOfALinkThatIsGone(t *testing.T) {
 
 func TestLeave(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 3)
 		p.publish("news", "1", "2", "3", "4")
@@ -594,7 +595,7 @@ func TestLeave(t *testing.T) {
 // there. Those that may have been seen are.
 func TestG04NotSeenByAnybody(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 2)
 		p.publish("news", "1", "2", "3")
@@ -612,7 +613,7 @@ func TestG04NotSeenByAnybody(t *testing.T) {
 		c.attach(sub, 3, 10)
 		wantSeqs(t, c, "1! 2! 3! 4 5")
 		// One who has got nothing leaves everything as it was.
-		none := w.start("news", rpc.Limits{})
+		none := w.start("news", model.Limits{})
 		c.attach(none, 1, 0)
 		c.say(&rpc.Detach{Sub: none, Gen: 1})
 		w.reopen(p).publish("news", "6")
@@ -625,7 +626,7 @@ func TestG04NotSeenByAnybody(t *testing.T) {
 
 func TestEndedUnderALink(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub, stays := w.start("news", rpc.Limits{}), w.start("news", rpc.Limits{})
+		sub, stays := w.start("news", model.Limits{}), w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 10)
 		p.publish("news", "1")
@@ -641,7 +642,7 @@ func TestEndedUnderALink(t *testing.T) {
 		p.publish("news", "2")
 		p.want("answers through 2 no-view 2")
 		// A topic of the same address begins anew.
-		again := w.start("news", rpc.Limits{})
+		again := w.start("news", model.Limits{})
 		c.attach(again, 1, 10)
 		p.publish("news", "3")
 		wantSeqs(t, c, "2")
@@ -651,7 +652,7 @@ func TestEndedUnderALink(t *testing.T) {
 // TestMarkIsCommittedFirst never sees a delivery beyond the mark that is in the state, and few entries for nothing but marks.
 func TestMarkIsCommittedFirst(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 1<<40)
 		entries := w.raft.count()
@@ -669,7 +670,7 @@ func TestMarkIsCommittedFirst(t *testing.T) {
 		if n := w.raft.count() - entries; n != 200 {
 			t.Errorf("%d entries for 100 publishes and 100 confirmations: marks cost some of their own", n)
 		}
-		late := w.start("news", rpc.Limits{})
+		late := w.start("news", model.Limits{})
 		p.publishN("news", 20_000, 10)
 		entries = w.raft.count()
 		o := w.agent("r3", 1)
@@ -701,7 +702,7 @@ func TestMarkIsCommittedFirst(t *testing.T) {
 func TestMarksComeByThemselves(t *testing.T) {
 	for _, hot := range []int64{16 << 20, 1} {
 		inWorld(t, func(c *Config) { c.HotBytes = hot }, func(t *testing.T, w *world) {
-			sub := w.start("news", rpc.Limits{MaxInFlight: 100_000})
+			sub := w.start("news", model.Limits{MaxInFlight: 100_000})
 			p, c := w.agent("r1", 1), w.agent("r2", 1)
 			c.attach(sub, 1, 0)
 			p.publishN("news", 5000, 10)
@@ -718,7 +719,7 @@ func TestMarksComeByThemselves(t *testing.T) {
 // each of both in its order.
 func TestG03Order(t *testing.T) {
 	inWorld(t, func(c *Config) { c.HotBytes = 20_000 }, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxInFlight: 200})
+		sub := w.start("news", model.Limits{MaxInFlight: 200})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		p.publishN("news", 3000, 100)
 		c.attach(sub, 1, 1<<40)
@@ -775,9 +776,9 @@ func TestIdleCursorsCostNothing(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		for range 200 {
-			c.attach(w.start("news", rpc.Limits{}), 1, 0)
+			c.attach(w.start("news", model.Limits{}), 1, 0)
 		}
-		busy := w.start("news", rpc.Limits{})
+		busy := w.start("news", model.Limits{})
 		c.attach(busy, 1, 10)
 		c.deliveries()
 		bytes := w.raft.size()
@@ -801,12 +802,12 @@ func TestIdleCursorsCostNothing(t *testing.T) {
 // replay's.
 func TestFairness(t *testing.T) {
 	inWorld(t, func(c *Config) { c.HotBytes = 1 << 20 }, func(t *testing.T, w *world) {
-		replay := w.start("old", rpc.Limits{MaxInFlight: 100_000})
+		replay := w.start("old", model.Limits{MaxInFlight: 100_000})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		for range 20 {
 			p.publishN("old", 1000, 1000)
 		}
-		live := w.start("new", rpc.Limits{})
+		live := w.start("new", model.Limits{})
 		c.attach(live, 1, 1000)
 		c.deliveries()
 		w.raft.set(func(f *fakeRaft) { f.hold = true })
@@ -831,7 +832,7 @@ func TestReadsAreBounded(t *testing.T) {
 	inWorld(t, func(c *Config) { c.HotBytes, c.ReadBytes = 1, limit }, func(t *testing.T, w *world) {
 		var subs []uint64
 		for range 30 {
-			subs = append(subs, w.start("news", rpc.Limits{MaxInFlight: 100_000}))
+			subs = append(subs, w.start("news", model.Limits{MaxInFlight: 100_000}))
 		}
 		p := w.agent("r1", 1)
 		p.publishN("news", 500, 2000)
@@ -859,7 +860,7 @@ func TestReadsAreBounded(t *testing.T) {
 // TestStateIsTold on attach, when it changes materially, and at most once a second.
 func TestStateIsTold(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 100})
+		sub := w.start("news", model.Limits{MaxMessages: 100})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.hear()
 		c.attach(sub, 1, 0)
@@ -887,7 +888,7 @@ func TestStateIsTold(t *testing.T) {
 		p.publishN("news", 100, 10)
 		time.Sleep(3 * time.Second)
 		c.want("state 1.1 backlog 100 gap 92")
-		w.setLimits(sub, rpc.Limits{MaxMessages: 50})
+		w.setLimits(sub, model.Limits{MaxMessages: 50})
 		time.Sleep(3 * time.Second)
 		c.want("state 1.1 backlog 50 gap 142")
 	})
@@ -896,7 +897,7 @@ func TestStateIsTold(t *testing.T) {
 // TestErrNotLeaderEndsTheReign, and the next turn begins from what is applied.
 func TestErrNotLeaderEndsTheReign(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		c := w.agent("r2", 1)
 		c.hear()
 		w.raft.set(func(f *fakeRaft) { f.fail = raft.ErrVoid })

@@ -4,13 +4,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // TestMaxDeliveries gives a message up with the failure that is its last, and tells its subscriber, whatever the leaders.
 func TestMaxDeliveries(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub, other := w.start("jobs", rpc.Limits{MaxDeliveries: 3}), w.start("jobs", rpc.Limits{})
+		sub, other := w.start("jobs", model.Limits{MaxDeliveries: 3}), w.start("jobs", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		p.publishN("jobs", 2, 2)
 		c.attach(sub, 1, 10)
@@ -46,24 +47,24 @@ func TestMaxDeliveriesLowered(t *testing.T) {
 		{"nobody attached", func(w *world, a *agent, sub uint64, d []rpc.Deliver) {
 			a.outcome(sub, 1, rpc.Released, 0, d...)
 			a.say(&rpc.Detach{Sub: sub, Gen: 1})
-			w.setLimits(sub, rpc.Limits{MaxDeliveries: 2})
+			w.setLimits(sub, model.Limits{MaxDeliveries: 2})
 		}},
 		{"in flight", func(w *world, a *agent, sub uint64, d []rpc.Deliver) {
-			w.setLimits(sub, rpc.Limits{MaxDeliveries: 2})
+			w.setLimits(sub, model.Limits{MaxDeliveries: 2})
 			w.wantPending(sub, span(1, 3))
 			a.outcome(sub, 1, rpc.Released, 0, d...)
 		}},
 		{"waiting for credit", func(w *world, a *agent, sub uint64, d []rpc.Deliver) {
 			a.say(&rpc.Credit{Sub: sub, Gen: 1})
 			a.outcome(sub, 1, rpc.Released, 0, d...)
-			w.setLimits(sub, rpc.Limits{MaxDeliveries: 2})
+			w.setLimits(sub, model.Limits{MaxDeliveries: 2})
 			a.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 100})
 		}},
 		{"after a new leader", func(w *world, a *agent, sub uint64, d []rpc.Deliver) {
 			a.outcome(sub, 1, rpc.Released, 0, d...)
 			a.say(&rpc.Detach{Sub: sub, Gen: 1})
 			w.raft.set(func(f *fakeRaft) { f.hold = true })
-			go w.tryRequest(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: rpc.Limits{MaxDeliveries: 2}}}}, nil)
+			go w.tryRequest(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: model.Limits{MaxDeliveries: 2}}}}, nil)
 			w.settle()
 			w.depose()
 			w.raft.release() // the limits are the last that the old leader did
@@ -71,13 +72,13 @@ func TestMaxDeliveriesLowered(t *testing.T) {
 		}},
 		{"a new link", func(w *world, a *agent, sub uint64, d []rpc.Deliver) {
 			a.lost()
-			w.setLimits(sub, rpc.Limits{MaxDeliveries: 2})
+			w.setLimits(sub, model.Limits{MaxDeliveries: 2})
 			w.agent("r3", 1).attach(sub, 2, 100)
 		}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			inWorld(t, nil, func(t *testing.T, w *world) {
-				sub := w.start("jobs", rpc.Limits{})
+				sub := w.start("jobs", model.Limits{})
 				p, a := w.agent("r1", 1), w.agent("r2", 1)
 				p.publishN("jobs", 3, 2)
 				a.attach(sub, 1, 100)

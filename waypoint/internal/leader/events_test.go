@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -49,7 +50,7 @@ func (h *heardEvents) since(w *world, wait time.Duration) string {
 func TestNewsOfLimits(t *testing.T) {
 	var heard heardEvents
 	inWorld(t, func(c *Config) { c.Events = heard.take }, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 100, MaxInFlight: 100})
+		sub := w.start("news", model.Limits{MaxMessages: 100, MaxInFlight: 100})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		want := func(wait time.Duration, want string) {
 			t.Helper()
@@ -79,7 +80,7 @@ func TestNewsOfLimits(t *testing.T) {
 		p = w.reopen(p)
 		p.publishN("news", 10, 10)
 		want(3*time.Second, "s1 limit-reached max-messages 100/100")
-		w.setLimits(sub, rpc.Limits{MaxMessages: 1000})
+		w.setLimits(sub, model.Limits{MaxMessages: 1000})
 		want(3*time.Second, "s1 limit-left max-messages 100/1000")
 		if n := len(w.machine.AtLimit()); n != 0 {
 			t.Fatalf("%d are at their limit", n)
@@ -92,7 +93,7 @@ func TestNewsOfLimits(t *testing.T) {
 func TestNewsOfAge(t *testing.T) {
 	var heard heardEvents
 	inWorld(t, func(c *Config) { c.Events = heard.take }, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 100, MaxAgeMS: 10 * 3_600_000, Overflow: rpc.OverflowReject})
+		sub := w.start("news", model.Limits{MaxMessages: 100, MaxAgeMS: 10 * 3_600_000, Overflow: model.OverflowReject})
 		want := func(wait time.Duration, want string) {
 			t.Helper()
 			if got := heard.since(w, wait); got != want {
@@ -123,7 +124,7 @@ func TestNewsOfAge(t *testing.T) {
 		// Who has no max-age any more loses nothing to it.
 		w.agent("r1", 2).publishN("news", 1, 10)
 		want(10*time.Hour+20*time.Second, "s1 limit-reached max-age 0/36000, s1 given-up 1 of 96 map[max-age:1]")
-		w.setLimits(sub, rpc.Limits{MaxMessages: 10})
+		w.setLimits(sub, model.Limits{MaxMessages: 10})
 		want(3*time.Second, "s1 limit-left max-age 0/0")
 	})
 }
@@ -132,8 +133,8 @@ func TestNewsOfAge(t *testing.T) {
 func TestNewsOfAMoment(t *testing.T) {
 	var heard heardEvents
 	inWorld(t, func(c *Config) { c.Events = heard.take }, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 2, MaxInFlight: 2, Overflow: rpc.OverflowReject})
-		own := w.start("$events.subscription", rpc.Limits{MaxMessages: 1})
+		sub := w.start("news", model.Limits{MaxMessages: 2, MaxInFlight: 2, Overflow: model.OverflowReject})
+		own := w.start("$events.subscription", model.Limits{MaxMessages: 1})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 10)
 		p.publish("news", "1", "2", "3")
@@ -153,7 +154,7 @@ func TestNewsOfAMoment(t *testing.T) {
 func TestNewsOfWhoIsCutOff(t *testing.T) {
 	var heard heardEvents
 	inWorld(t, func(c *Config) { c.Events = heard.take }, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 10, MaxInFlight: 10, Overflow: rpc.OverflowSuspend})
+		sub := w.start("news", model.Limits{MaxMessages: 10, MaxInFlight: 10, Overflow: model.OverflowSuspend})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		p.publishN("news", 15, 10)
 		if got := heard.since(w, 3*time.Second); got != "s1 limit-reached max-messages 10/10" {
@@ -180,7 +181,7 @@ func TestNewsOfWhoIsCutOff(t *testing.T) {
 func TestNewsTwiceRatherThanNever(t *testing.T) {
 	var heard heardEvents
 	inWorld(t, func(c *Config) { c.Events = heard.take }, func(t *testing.T, w *world) {
-		w.start("news", rpc.Limits{MaxMessages: 10})
+		w.start("news", model.Limits{MaxMessages: 10})
 		w.agent("r1", 1).publishN("news", 10, 10)
 		w.raft.set(func(f *fakeRaft) { f.hold = true })
 		const want = "s1 limit-reached max-messages 10/10"

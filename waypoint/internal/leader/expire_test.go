@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -23,7 +24,7 @@ func TestG06AgesActOnMoreThanATurnCanTake(t *testing.T) {
 	inWorld(t, slowly(200*time.Microsecond), func(t *testing.T, w *world) {
 		var q rpc.UpdateCursorsRequest
 		for i := range uint64(all) {
-			q.Start = append(q.Start, rpc.StartCursor{Sub: i + 1, Address: "news", Owner: "me", Name: fmt.Sprint("s", i+1), Limits: rpc.Limits{MaxAgeMS: 1000}})
+			q.Start = append(q.Start, rpc.StartCursor{Sub: i + 1, Address: "news", Owner: "me", Name: fmt.Sprint("s", i+1), Limits: model.Limits{MaxAgeMS: 1000}})
 		}
 		for i := range uint64(lives) {
 			q.Start = append(q.Start, rpc.StartCursor{Sub: all + i + 1, Address: fmt.Sprint("live", i%20), Owner: "me", Name: fmt.Sprint("l", i+1)})
@@ -76,7 +77,7 @@ func TestALookAfterAChangeIsBounded(t *testing.T) {
 		var subs []uint64
 		for i := range 1000 {
 			address := fmt.Sprint("a", i)
-			subs = append(subs, w.start(address, rpc.Limits{MaxAgeMS: 60_000}))
+			subs = append(subs, w.start(address, model.Limits{MaxAgeMS: 60_000}))
 			p.publish(address, "x")
 		}
 		p.hear()

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -22,7 +23,7 @@ func (a *agent) uploadLarge(upload uint64, n int) uint64 {
 // TestAFetchIsAnsweredInPieces of a part's size at most, up to its end or the message's.
 func TestAFetchIsAnsweredInPieces(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 1)
 		rest := p.uploadLarge(1, 2)
@@ -39,7 +40,7 @@ func TestAFetchIsAnsweredInPieces(t *testing.T) {
 // TestWhatIsGivenUpCanNotBeFetched once it is deleted; and neither what belongs to a link that this session does not have.
 func TestWhatIsGivenUpCanNotBeFetched(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 2, MaxInFlight: 2})
+		sub := w.start("news", model.Limits{MaxMessages: 2, MaxInFlight: 2})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 2)
 		p.uploadLarge(1, 2)
@@ -48,7 +49,7 @@ func TestWhatIsGivenUpCanNotBeFetched(t *testing.T) {
 		c.say(&rpc.FetchTail{Sub: sub, Gen: 2, Seq: 2, Bytes: 10})
 		c.say(&rpc.FetchTail{Sub: sub, Gen: 1, Seq: 2, Bytes: 10})
 		c.want("piece 1.2 #2 gone", "piece 1.1 #2 0+10")
-		w.setLimits(sub, rpc.Limits{MaxMessages: 1, MaxInFlight: 2})
+		w.setLimits(sub, model.Limits{MaxMessages: 1, MaxInFlight: 2})
 		time.Sleep(5 * time.Second)
 		w.settle()
 		c.hear()
@@ -69,10 +70,10 @@ func TestWhatIsGivenUpCanNotBeFetched(t *testing.T) {
 func TestFetchesShareTheMemoryForReading(t *testing.T) {
 	inWorld(t, func(c *Config) { c.ReadBytes, c.HotBytes = 2*readBytes, 1 }, func(t *testing.T, w *world) {
 		p := w.agent("r1", 1)
-		replay := w.start("news", rpc.Limits{})
+		replay := w.start("news", model.Limits{})
 		var subs []uint64
 		for range 10 {
-			subs = append(subs, w.start("news", rpc.Limits{}))
+			subs = append(subs, w.start("news", model.Limits{}))
 		}
 		rest := p.uploadLarge(1, 8)
 		p.publishN("news", 900, 1000)

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/testenv"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -14,8 +14,8 @@ import (
 func TestFindAgainstWalking(t *testing.T) {
 	inWorld(t, func(c *Config) { c.HotBytes = 100 * hotOverhead }, func(t *testing.T, w *world) {
 		rnd := testenv.Rand(6)
-		w.start("news", rpc.Limits{})
-		w.start("noise", rpc.Limits{})
+		w.start("news", model.Limits{})
+		w.start("noise", model.Limits{})
 		p := w.agent("r1", 1)
 		for range 60 {
 			p.publishN("noise", rnd.IntN(30), 10)

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -21,7 +22,7 @@ func TestG04LargeMessagesThroughUnrest(t *testing.T) {
 }
 
 func sendLarge(t *testing.T, w *world, seed uint64) {
-	sub := w.start("news", rpc.Limits{MaxInFlight: 5})
+	sub := w.start("news", model.Limits{MaxInFlight: 5})
 	u := newUnrest(t, w, seed)
 	defer u.close()
 	rnd := rand.New(rand.NewPCG(seed, 5))

@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
 )
@@ -28,7 +29,7 @@ func TestG04SessionsBreakAndLeadersMove(t *testing.T) {
 
 func breakAndMove(t *testing.T, w *world, seed uint64) {
 	const messages = 2000
-	sub := w.start("news", rpc.Limits{MaxInFlight: 100})
+	sub := w.start("news", model.Limits{MaxInFlight: 100})
 	u := newUnrest(t, w, seed)
 	defer u.close()
 	p := &publisher{router: "r1", total: messages}

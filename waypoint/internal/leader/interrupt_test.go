@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -33,7 +34,7 @@ func TestG04RouterDeathRaisesDeliveryCount(t *testing.T) {
 					if shared {
 						start = w.share
 					}
-					sub := start("jobs", rpc.Limits{MaxDeliveries: 1})
+					sub := start("jobs", model.Limits{MaxDeliveries: 1})
 					w.agent("p", 1).publish("jobs", "1", "2")
 					for i := range uint64(4) {
 						c := w.agent("c", i+1)
@@ -55,7 +56,7 @@ func TestG04RouterDeathRaisesDeliveryCount(t *testing.T) {
 // Neither a leader change alone nor a router's death raises the count of a message that was never dispatched.
 func TestG04UnseenMessagesKeepTheirCount(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		c := w.agent("c", 1)
 		c.attach(sub, 1, 1)
 		c.publish("news", "1", "2", "3")
@@ -74,7 +75,7 @@ func TestG04UnseenMessagesKeepTheirCount(t *testing.T) {
 // A link gets nothing while the command that replaces it is in flight, because the command would not cover it.
 func TestG04ReplacedLinkGetsNothingMore(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		old, next := w.agent("a", 1), w.agent("b", 1)
 		old.attach(sub, 1, 1)
 		old.publish("news", "1", "2")
@@ -92,7 +93,7 @@ func TestG04ReplacedLinkGetsNothingMore(t *testing.T) {
 // new leader counts once.
 func TestG06OnlyCountedFailuresReachMaxDeliveries(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxDeliveries: 3})
+		sub := w.start("news", model.Limits{MaxDeliveries: 3})
 		c := w.agent("c", 1)
 		c.publish("news", "poison", "prefetched")
 		c.attach(sub, 1, 2)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -19,7 +20,7 @@ func TestPublish(t *testing.T) {
 		a.want("welcome lane 1 last 0")
 		a.publish("news", "one", "two")
 		a.want("answers through 2 no-view 1 no-view 2")
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		a.publish("news", "three")
 		a.publish("other", "four")
 		a.want("answers through 3", "answers through 4 no-view 4")
@@ -32,7 +33,7 @@ func TestPublish(t *testing.T) {
 // TestG01NothingIsAnsweredBeforeItIsApplied holds the command back: nobody hears anything, nothing goes out.
 func TestG01NothingIsAnsweredBeforeItIsApplied(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		a, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 10)
 		a.hear()
@@ -56,7 +57,7 @@ func TestG01NothingIsAnsweredBeforeItIsApplied(t *testing.T) {
 // TestOneCommandInFlight has what comes in meanwhile make up the next command.
 func TestOneCommandInFlight(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		w.start("news", rpc.Limits{})
+		w.start("news", model.Limits{})
 		a := w.agent("r1", 1)
 		a.hear()
 		before := w.raft.count()
@@ -103,7 +104,7 @@ func TestG04LaneAcrossLeaderChange(t *testing.T) {
 		for _, restart := range []bool{false, true} {
 			t.Run(fmt.Sprint(name, ", other replica: ", restart), func(t *testing.T) {
 				inWorld(t, nil, func(t *testing.T, w *world) {
-					sub := w.start("news", rpc.Limits{})
+					sub := w.start("news", model.Limits{})
 					a := w.agent("r1", 1)
 					a.publish("news", "one")
 					a.hear()
@@ -152,7 +153,7 @@ func TestG04LaneAcrossLeaderChange(t *testing.T) {
 // TestRefusalsAreRemembered until the router has acknowledged them.
 func TestRefusalsAreRemembered(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		w.start("news", rpc.Limits{MaxMessages: 2, Overflow: rpc.OverflowReject})
+		w.start("news", model.Limits{MaxMessages: 2, Overflow: model.OverflowReject})
 		a := w.agent("r1", 1)
 		a.publish("news", "1", "2", "3")
 		a.say(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: 4, Canceled: true}}})
@@ -171,7 +172,7 @@ func TestRefusalsAreRemembered(t *testing.T) {
 // TestVoidOfWhatIsIn is answered as it was.
 func TestVoidOfWhatIsIn(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		a := w.agent("r1", 1)
 		a.publish("news", "one")
 		a.hear()
@@ -265,7 +266,7 @@ func TestHello(t *testing.T) {
 
 func TestOverloadKeepsTheBatch(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		a := w.agent("r1", 1)
 		a.hear()
 		w.raft.set(func(f *fakeRaft) { f.overloaded = 3 })
@@ -283,7 +284,7 @@ func TestOverloadKeepsTheBatch(t *testing.T) {
 // TestCommandsAreBounded publishes more than fits into one, from two routers: each gets its share of every command.
 func TestCommandsAreBounded(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		w.start("news", rpc.Limits{})
+		w.start("news", model.Limits{})
 		a, b := w.agent("r1", 1), w.agent("r2", 1)
 		w.raft.set(func(f *fakeRaft) { f.hold = true })
 		a.publish("news", "first")
@@ -380,7 +381,7 @@ func TestMalformedRequests(t *testing.T) {
 				}
 			})
 		}
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		var out rpc.UpdateCursorsResponse
 		w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Start: []rpc.StartCursor{{Sub: sub, Address: "other"}, {Sub: sub, Address: "news"}}}, &out)
 		if len(out.Refused) != 1 || out.Refused[0].Sub != sub {

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -50,7 +51,7 @@ func TestLifeOfAMessage(t *testing.T) {
 func TestTTLActsAlone(t *testing.T) {
 	for _, hot := range []int64{16 << 20, 1} { // found in memory, and on disk
 		inWorld(t, func(c *Config) { c.HotBytes = hot }, func(t *testing.T, w *world) {
-			sub, same := w.start("news", rpc.Limits{}), w.start("news", rpc.Limits{})
+			sub, same := w.start("news", model.Limits{}), w.start("news", model.Limits{})
 			p := w.agent("r1", 1)
 			p.publish("news", lived(10*time.Second), lived(10*time.Second), lived(5*time.Second), lived(time.Minute), lived(time.Second), lived(0))
 			time.Sleep(9 * time.Second)
@@ -98,7 +99,7 @@ func TestTTLActsAlone(t *testing.T) {
 // TestTTLGoesByTheGroupsClock has that clock stand still, and jump.
 func TestTTLGoesByTheGroupsClock(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		p.publish("news", lived(10*time.Second))
 		w.raft.set(func(f *fakeRaft) { f.ahead = -20_000 })
@@ -118,7 +119,7 @@ func TestTTLGoesByTheGroupsClock(t *testing.T) {
 func TestDispatchGivesUpWhatHasExpired(t *testing.T) {
 	for _, hot := range []int64{16 << 20, 1} {
 		inWorld(t, func(c *Config) { c.HotBytes = hot }, func(t *testing.T, w *world) {
-			sub := w.start("news", rpc.Limits{})
+			sub := w.start("news", model.Limits{})
 			p, c := w.agent("r1", 1), w.agent("r2", 1)
 			c.attach(sub, 1, 0)
 			p.publish("news", lived(0), lived(time.Second), lived(time.Second), lived(time.Hour), lived(time.Second), lived(0))
@@ -130,7 +131,7 @@ func TestDispatchGivesUpWhatHasExpired(t *testing.T) {
 			if d[0].AgeMS != 0 || d[1].AgeMS != 60_000 || d[2].AgeMS != 0 {
 				t.Fatalf("held %d, %d and %d ms", d[0].AgeMS, d[1].AgeMS, d[2].AgeMS)
 			}
-			if g := d[1].Gap; g == nil || g.Messages != 2 || g.Causes[0] != (rpc.GapCause{Cause: rpc.CauseExpired, Messages: 2}) {
+			if g := d[1].Gap; g == nil || g.Messages != 2 || g.Causes[0] != (rpc.GapCause{Cause: model.CauseExpired, Messages: 2}) {
 				t.Fatalf("the delivery behind them tells of %+v", g)
 			}
 			if g := d[2].Gap; g == nil || g.Messages != 3 {
@@ -155,7 +156,7 @@ func TestDispatchGivesUpWhatHasExpired(t *testing.T) {
 // TestExpiredInFlightStays: its outcome counts; what comes back goes.
 func TestExpiredInFlightStays(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 3)
 		p.publish("news", lived(time.Second), lived(time.Second), lived(time.Second), lived(time.Second), lived(0))
@@ -179,7 +180,7 @@ func TestExpiredInFlightStays(t *testing.T) {
 // TestExpiredReleasedWithoutCredit goes by itself.
 func TestExpiredReleasedWithoutCredit(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 2)
 		p.publish("news", lived(time.Second), lived(time.Second))
@@ -201,7 +202,7 @@ func TestTTLAfterALeaderChange(t *testing.T) {
 	for name, change := range map[string]func(*world){"same replica": func(w *world) { w.depose(); w.elect() }, "another": (*world).restart} {
 		t.Run(name, func(t *testing.T) {
 			inWorld(t, nil, func(t *testing.T, w *world) {
-				held, away := w.start("news", rpc.Limits{MaxInFlight: 2}), w.start("news", rpc.Limits{})
+				held, away := w.start("news", model.Limits{MaxInFlight: 2}), w.start("news", model.Limits{})
 				p, c := w.agent("r1", 1), w.agent("r2", 1)
 				c.attach(held, 1, 2)
 				p.publish("news", lived(10*time.Second), lived(10*time.Second), lived(10*time.Second), lived(time.Hour))
@@ -236,7 +237,7 @@ func TestTTLOfARouterThatIsGone(t *testing.T) {
 	for name, change := range map[string]func(*world){"same replica": func(w *world) { w.depose(); w.elect() }, "another": (*world).restart} {
 		t.Run(name, func(t *testing.T) {
 			inWorld(t, nil, func(t *testing.T, w *world) {
-				sub := w.start("news", rpc.Limits{})
+				sub := w.start("news", model.Limits{})
 				p, c := w.agent("r1", 1), w.agent("r2", 1)
 				c.attach(sub, 1, 2)
 				p.publish("news", lived(time.Second), lived(time.Second))
@@ -259,7 +260,7 @@ func TestTTLOfARouterThatIsGone(t *testing.T) {
 // TestManyExpireAtOnce takes more than one look.
 func TestManyExpireAtOnce(t *testing.T) {
 	inWorld(t, func(c *Config) { c.HotBytes = 1 }, func(t *testing.T, w *world) {
-		sub, attached := w.start("news", rpc.Limits{}), w.start("news", rpc.Limits{})
+		sub, attached := w.start("news", model.Limits{}), w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		for range 10 {
 			var list []string

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -44,7 +45,7 @@ func (w *world) causes(sub uint64) string {
 func TestG06DropOldestByMessages(t *testing.T) {
 	for _, hot := range []int64{16 << 20, 1} { // found in memory, and on disk
 		inWorld(t, func(c *Config) { c.HotBytes = hot }, func(t *testing.T, w *world) {
-			sub, other := w.start("news", rpc.Limits{MaxMessages: 10}), w.start("news", rpc.Limits{})
+			sub, other := w.start("news", model.Limits{MaxMessages: 10}), w.start("news", model.Limits{})
 			p := w.agent("r1", 1)
 			p.publishN("news", 10, 10)
 			w.wantPending(sub, span(1, 10))
@@ -65,7 +66,7 @@ func TestG06DropOldestByMessages(t *testing.T) {
 func TestG06DropOldestByBytes(t *testing.T) {
 	for _, hot := range []int64{16 << 20, 1} {
 		inWorld(t, func(c *Config) { c.HotBytes = hot }, func(t *testing.T, w *world) {
-			sub := w.start("news", rpc.Limits{MaxBytes: 10 * shard.MessageBytes(100)})
+			sub := w.start("news", model.Limits{MaxBytes: 10 * shard.MessageBytes(100)})
 			p := w.agent("r1", 1)
 			p.publishN("news", 10, 100)
 			w.wantPending(sub, span(1, 10))
@@ -88,7 +89,7 @@ func TestG06DropOldestByBytes(t *testing.T) {
 // TestG06BothLimits names the cause that applies.
 func TestG06BothLimits(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 10, MaxBytes: 10 * shard.MessageBytes(100)})
+		sub := w.start("news", model.Limits{MaxMessages: 10, MaxBytes: 10 * shard.MessageBytes(100)})
 		p := w.agent("r1", 1)
 		p.publishN("news", 12, 10)
 		if got := w.causes(sub); got != "max-messages:2" {
@@ -105,8 +106,8 @@ func TestG06BothLimits(t *testing.T) {
 func TestG06MaxAge(t *testing.T) {
 	for _, hot := range []int64{16 << 20, 1} {
 		inWorld(t, func(c *Config) { c.HotBytes = hot }, func(t *testing.T, w *world) {
-			sub := w.start("news", rpc.Limits{MaxAgeMS: 10_000})
-			never := w.start("news", rpc.Limits{})
+			sub := w.start("news", model.Limits{MaxAgeMS: 10_000})
+			never := w.start("news", model.Limits{})
 			p := w.agent("r1", 1)
 			p.publishN("news", 100, 10)
 			time.Sleep(4 * time.Second)
@@ -137,7 +138,7 @@ func TestG06MaxAge(t *testing.T) {
 // TestMaxAgeGoesByTheGroupsClock has that clock stand still, and jump.
 func TestMaxAgeGoesByTheGroupsClock(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxAgeMS: 10_000})
+		sub := w.start("news", model.Limits{MaxAgeMS: 10_000})
 		p := w.agent("r1", 1)
 		p.publishN("news", 5, 10)
 		w.raft.set(func(f *fakeRaft) { f.ahead = -20_000 })
@@ -153,7 +154,7 @@ func TestMaxAgeGoesByTheGroupsClock(t *testing.T) {
 // TestMaxAgeInFlight gives up what its subscriber holds, too, and says so.
 func TestMaxAgeInFlight(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxAgeMS: 10_000})
+		sub := w.start("news", model.Limits{MaxAgeMS: 10_000})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 2)
 		p.publishN("news", 4, 2)
@@ -175,7 +176,7 @@ func TestMaxAgeInFlight(t *testing.T) {
 // TestG06InFlightGoesLast gives up what is not dispatched first, from the oldest on.
 func TestG06InFlightGoesLast(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 10, MaxInFlight: 4})
+		sub := w.start("news", model.Limits{MaxMessages: 10, MaxInFlight: 4})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 4)
 		p.publishN("news", 10, 2)
@@ -192,7 +193,7 @@ func TestG06InFlightGoesLast(t *testing.T) {
 		p.publishN("news", 1, 2)
 		w.wantPending(sub, append([]uint64{1, 2, 4}, span(58, 64)...))
 		// Limits that leave less than is in flight.
-		w.setLimits(sub, rpc.Limits{MaxMessages: 2, MaxInFlight: 4})
+		w.setLimits(sub, model.Limits{MaxMessages: 2, MaxInFlight: 4})
 		w.wantPending(sub, []uint64{2, 4})
 		if got := w.causes(sub); got != "max-messages:61 limit-in-flight:1" {
 			t.Fatalf("given up: %s", got)
@@ -209,7 +210,7 @@ func TestG06InFlightGoesLast(t *testing.T) {
 // TestConfirmedInTheSameCommandMakesRoom gives nothing up for which there is room.
 func TestConfirmedInTheSameCommandMakesRoom(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 10, MaxInFlight: 5})
+		sub := w.start("news", model.Limits{MaxMessages: 10, MaxInFlight: 5})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 5)
 		p.publishN("news", 10, 2)
@@ -229,7 +230,7 @@ func TestConfirmedInTheSameCommandMakesRoom(t *testing.T) {
 // TestNothingGivenUpGoesOut evicts what was about to be dispatched.
 func TestNothingGivenUpGoesOut(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 10})
+		sub := w.start("news", model.Limits{MaxMessages: 10})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 0)
 		p.publishN("news", 10, 2)
@@ -245,8 +246,8 @@ func TestNothingGivenUpGoesOut(t *testing.T) {
 
 func TestG06RejectUntilNinetyPercent(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 10, MaxInFlight: 10, Overflow: rpc.OverflowReject})
-		w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{MaxMessages: 10, MaxInFlight: 10, Overflow: model.OverflowReject})
+		w.start("news", model.Limits{})
 		p, c, q := w.agent("r1", 1), w.agent("r2", 1), w.agent("r3", 1)
 		for _, a := range []*agent{p, c, q} {
 			a.hear()
@@ -275,7 +276,7 @@ func TestG06RejectUntilNinetyPercent(t *testing.T) {
 // TestRejectHasALowMark of 90 %: in between it takes none.
 func TestRejectHasALowMark(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: rpc.OverflowReject})
+		sub := w.start("news", model.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: model.OverflowReject})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publishN("news", 120, 2)
@@ -288,7 +289,7 @@ func TestRejectHasALowMark(t *testing.T) {
 		p.publishN("news", 11, 2)
 		p.want("topics cleared news", "answers through 132 refused 132(limit s1 100/100)", "topics refusing news(s1 100/100)")
 		// Bytes, and a message that alone is too large: nothing else is refused for it.
-		one := w.start("big", rpc.Limits{MaxBytes: 1000, Overflow: rpc.OverflowReject})
+		one := w.start("big", model.Limits{MaxBytes: 1000, Overflow: model.OverflowReject})
 		p.hear()
 		p.publishN("big", 1, 2000)
 		p.publishN("big", 1, 100)
@@ -304,8 +305,8 @@ func TestRejectHasALowMark(t *testing.T) {
 // TestANewLeaderRefusesWhatIsAtALimit, down to the low mark as the old one did, by messages and by bytes, also where there is room by now. Who never
 // was at its limit has none refused.
 func TestANewLeaderRefusesWhatIsAtALimit(t *testing.T) {
-	for name, limits := range map[string]rpc.Limits{
-		"messages": {MaxMessages: 100, Overflow: rpc.OverflowReject}, "bytes": {MaxBytes: 100 * shard.MessageBytes(10), Overflow: rpc.OverflowReject}} {
+	for name, limits := range map[string]model.Limits{
+		"messages": {MaxMessages: 100, Overflow: model.OverflowReject}, "bytes": {MaxBytes: 100 * shard.MessageBytes(10), Overflow: model.OverflowReject}} {
 		for _, x := range []struct {
 			name             string
 			published, taken int // taken before the leader changes
@@ -352,7 +353,7 @@ func TestANewLeaderRefusesWhatIsAtALimit(t *testing.T) {
 // TestANewLeaderKnowsWhoHasLeftItsLimit, also if it was below the low mark for a moment alone.
 func TestANewLeaderKnowsWhoHasLeftItsLimit(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: rpc.OverflowReject})
+		sub := w.start("news", model.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: model.OverflowReject})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publishN("news", 100, 10)
@@ -368,14 +369,14 @@ func TestANewLeaderKnowsWhoHasLeftItsLimit(t *testing.T) {
 // TestRefusesWhenItsOverflowSaysSo: who is at a limit refuses from the change to `reject` on, as a new leader would have it.
 func TestRefusesWhenItsOverflowSaysSo(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 100, MaxInFlight: 100})
+		sub := w.start("news", model.Limits{MaxMessages: 100, MaxInFlight: 100})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publishN("news", 100, 10)
 		time.Sleep(2 * newsEvery)
 		c.accept(sub, 1, c.deliveries()[:5]...)
 		p.hear()
-		w.setLimits(sub, rpc.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: rpc.OverflowReject})
+		w.setLimits(sub, model.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: model.OverflowReject})
 		p.want("topics refusing news(s1 95/100)")
 		w.restart()
 		w.reopen(p).want("welcome lane 1 last 100", "topics refusing news(s1 95/100)")
@@ -385,23 +386,23 @@ func TestRefusesWhenItsOverflowSaysSo(t *testing.T) {
 // TestLimitsChangeAtOnce downwards, upwards, and from one policy to the other.
 func TestLimitsChangeAtOnce(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p := w.agent("r1", 1)
 		p.publishN("news", 100, 10)
-		w.setLimits(sub, rpc.Limits{MaxMessages: 30})
+		w.setLimits(sub, model.Limits{MaxMessages: 30})
 		w.wantPending(sub, span(71, 100))
-		w.setLimits(sub, rpc.Limits{MaxMessages: 30, MaxBytes: 10 * shard.MessageBytes(10)})
+		w.setLimits(sub, model.Limits{MaxMessages: 30, MaxBytes: 10 * shard.MessageBytes(10)})
 		w.wantPending(sub, span(91, 100))
 		p.hear()
-		w.setLimits(sub, rpc.Limits{MaxMessages: 5, Overflow: rpc.OverflowReject})
+		w.setLimits(sub, model.Limits{MaxMessages: 5, Overflow: model.OverflowReject})
 		w.wantPending(sub, span(91, 100)) // it keeps what it has accepted
 		p.want("topics refusing news(s1 10/5)")
 		p.publishN("news", 1, 10)
 		p.want("answers through 101 refused 101(limit s1 10/5)")
-		w.setLimits(sub, rpc.Limits{MaxMessages: 20, Overflow: rpc.OverflowReject})
+		w.setLimits(sub, model.Limits{MaxMessages: 20, Overflow: model.OverflowReject})
 		p.want("topics cleared news")
 		time.Sleep(time.Minute)
-		w.setLimits(sub, rpc.Limits{MaxAgeMS: 30_000})
+		w.setLimits(sub, model.Limits{MaxAgeMS: 30_000})
 		time.Sleep(time.Second)
 		w.settle()
 		w.wantPending(sub, nil)
@@ -414,7 +415,7 @@ func TestLimitsChangeAtOnce(t *testing.T) {
 // TestG06NewLeaderRechecks makes a new leader find limits overrun that an earlier one had no time to enforce.
 func TestG06NewLeaderRechecks(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p := w.agent("r1", 1)
 		p.publishN("news", 100, 10)
 		w.depose()
@@ -434,7 +435,7 @@ func TestG06NewLeaderRechecks(t *testing.T) {
 // TestGivenUpWhileAHolderIsUnknown says that it may have been processed: a router of an earlier leader's time may hold it.
 func TestGivenUpWhileAHolderIsUnknown(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 10})
+		sub := w.start("news", model.Limits{MaxMessages: 10})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 3)
 		p.publishN("news", 10, 2)
@@ -462,7 +463,7 @@ func TestGivenUpWhileAHolderIsUnknown(t *testing.T) {
 // given up then may have been processed.
 func TestGivenUpWhileWhatIsHeldIsRead(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 10})
+		sub := w.start("news", model.Limits{MaxMessages: 10})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 3)
 		p.publishN("news", 10, 2)
@@ -496,7 +497,7 @@ func (w *world) apply(c shard.Command) {
 // TestG06GapIsToldUntilHeard follows one gap through deliveries that are confirmed, released and lost.
 func TestG06GapIsToldUntilHeard(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 4, MaxInFlight: 2})
+		sub := w.start("news", model.Limits{MaxMessages: 4, MaxInFlight: 2})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.hear()
 		p.publish("news", "1", "2", "3", "4", "5", "6")
@@ -541,7 +542,7 @@ func TestG06GapIsToldUntilHeard(t *testing.T) {
 // TestGapListsRanges bounds what travels with a delivery.
 func TestGapListsRanges(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxAgeMS: 1000, MaxInFlight: 100})
+		sub := w.start("news", model.Limits{MaxAgeMS: 1000, MaxInFlight: 100})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publishN("news", 80, 10)
@@ -588,12 +589,12 @@ func chance(t *testing.T, w *world, seed uint64) {
 	p, c := w.agent("r1", 1), w.agent("r2", 1)
 	type sub struct {
 		id, gen uint64
-		limits  rpc.Limits
+		limits  model.Limits
 		holds   map[uint64]rpc.Deliver
 		lost    uint64 // to max-messages and max-bytes
 	}
-	limits := func() rpc.Limits {
-		l := rpc.Limits{MaxInFlight: uint64(1 + rnd.IntN(20))}
+	limits := func() model.Limits {
+		l := model.Limits{MaxInFlight: uint64(1 + rnd.IntN(20))}
 		if rnd.IntN(2) == 0 {
 			l.MaxMessages = uint64(1 + rnd.IntN(50))
 		}
@@ -605,11 +606,11 @@ func chance(t *testing.T, w *world, seed uint64) {
 		}
 		switch k := rnd.IntN(20); {
 		case k < 5:
-			l.Overflow = rpc.OverflowDropNewest
+			l.Overflow = model.OverflowDropNewest
 		case k < 10:
-			l.Overflow = rpc.OverflowSuspend
+			l.Overflow = model.OverflowSuspend
 		case k < 11: // it stops the others, too
-			l.Overflow = rpc.OverflowReject
+			l.Overflow = model.OverflowReject
 		}
 		return l
 	}
@@ -695,13 +696,13 @@ func chance(t *testing.T, w *world, seed uint64) {
 			cur := w.cursor(s.id)
 			pending := w.pending(s.id)
 			above := s.limits.MaxMessages > 0 && cur.Backlog.Messages > s.limits.MaxMessages || s.limits.MaxBytes > 0 && cur.Backlog.Bytes > s.limits.MaxBytes
-			if had := before[s.id]; above && (s.limits.Overflow != rpc.OverflowReject || len(pending) > 0 && !slices.Contains(had, pending[len(pending)-1])) {
+			if had := before[s.id]; above && (s.limits.Overflow != model.OverflowReject || len(pending) > 0 && !slices.Contains(had, pending[len(pending)-1])) {
 				t.Fatalf("subscription %d holds %v, limits %+v", s.id, cur.Backlog, s.limits)
 			}
-			if oldest := s.limits.Overflow == rpc.OverflowDropOldest || s.limits.Overflow == rpc.OverflowDefault; published && !oldest && s.limits.MaxAgeMS == 0 && !startsWith(pending, before[s.id]) {
+			if oldest := s.limits.Overflow == model.OverflowDropOldest || s.limits.Overflow == model.OverflowUnset; published && !oldest && s.limits.MaxAgeMS == 0 && !startsWith(pending, before[s.id]) {
 				t.Fatalf("subscription %d had %v, and has %v: its overflow keeps what it has", s.id, before[s.id], pending)
 			}
-			if lost := cur.ByCause[shard.CauseMessages].Messages + cur.ByCause[shard.CauseBytes].Messages; s.limits.Overflow == rpc.OverflowReject && lost > s.lost && changed != s.id {
+			if lost := cur.ByCause[shard.CauseMessages].Messages + cur.ByCause[shard.CauseBytes].Messages; s.limits.Overflow == model.OverflowReject && lost > s.lost && changed != s.id {
 				t.Fatalf("subscription %d has lost %d more to its limits, and refuses what is above them", s.id, lost-s.lost)
 			} else {
 				s.lost = lost
@@ -723,7 +724,7 @@ func chance(t *testing.T, w *world, seed uint64) {
 	// In the end everything that is left can be had.
 	for _, s := range subs {
 		s.gen++
-		w.setLimits(s.id, rpc.Limits{MaxInFlight: 50})
+		w.setLimits(s.id, model.Limits{MaxInFlight: 50})
 		c.attach(s.id, s.gen, 1<<40)
 		got := map[uint64]bool{}
 		for range 1000 {
@@ -753,11 +754,11 @@ func startsWith(list, with []uint64) bool {
 // TestLimitsAreAnsweredWhenTheyHold: who asks for the figures after a change finds none above the new limits.
 func TestLimitsAreAnsweredWhenTheyHold(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		a := w.agent("a", 1)
 		a.publishN("news", 100, 10)
 		w.settle()
-		body, _ := json.Marshal(rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: rpc.Limits{MaxMessages: 10}}}})
+		body, _ := json.Marshal(rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: model.Limits{MaxMessages: 10}}}})
 		left := uint64(0)
 		w.leader.Handle("op", rpc.OpCursors, body, func([]byte, error) { left = w.cursor(sub).Backlog.Messages })
 		w.settle()

@@ -15,7 +15,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/deadletter"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -77,7 +77,7 @@ func (l *lot) letter(p *parcel) (out Letter, err error) {
 	if err != nil {
 		return out, err
 	}
-	out = Letter{Address: p.to, Key: rpc.Key{Producer: digest("moved by shard", uint64(l.shard)), ID: digest("message", l.cur.Sub, p.seq), Window: movedWindow}}
+	out = Letter{Address: p.to, Key: model.DedupKey{Producer: digest("moved by shard", uint64(l.shard)), ID: digest("message", l.cur.Sub, p.seq), Window: movedWindow}}
 	if m.TailSize > 0 {
 		out.Rest = &remainder{m: l.m, topic: l.cur.Topic, seq: p.seq}
 	}
@@ -132,9 +132,9 @@ func changes(all map[amqp.Symbol]any) (list []amqp.Change) {
 
 // movedWindow is for how long it is known that a message was moved: until its shard, which may have no majority for some time, has noted it. A new leader may move
 // those of many other subscriptions before it comes to it.
-var movedWindow = rpc.KeyWindow{Millis: uint64((30 * 24 * time.Hour).Milliseconds()), Messages: rpc.DefaultKeyWindow.Messages}
+var movedWindow = model.DedupWindow{Millis: uint64((30 * 24 * time.Hour).Milliseconds()), Messages: model.DefaultDedupWindow.Messages}
 
-func digest(what string, numbers ...uint64) (d rpc.Digest) {
+func digest(what string, numbers ...uint64) (d model.Digest) {
 	b := []byte(what)
 	for _, n := range numbers {
 		b = binary.BigEndian.AppendUint64(b, n)

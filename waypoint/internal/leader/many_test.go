@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -21,7 +22,7 @@ func TestG06TenThousandSubscriptions(t *testing.T) {
 		bytes := shard.MessageBytes(size)
 		var q rpc.UpdateCursorsRequest
 		for i := range uint64(all) {
-			l := rpc.Limits{MaxMessages: 100_000 + i, MaxBytes: 1<<30 + i, MaxAgeMS: 3_600_000 + i}
+			l := model.Limits{MaxMessages: 100_000 + i, MaxBytes: 1<<30 + i, MaxAgeMS: 3_600_000 + i}
 			switch {
 			case i < each:
 				l.MaxMessages = 10 + 15*i // 10 to 1495
@@ -95,7 +96,7 @@ func rejectAmongMany(t *testing.T, w *world, p *agent, from, n, published uint64
 	t.Helper()
 	limit := func(i uint64) uint64 { return published + 2*(i+1) }
 	for i := range n {
-		w.setLimits(from+i+1, rpc.Limits{MaxMessages: limit(i), MaxInFlight: 5000, Overflow: rpc.OverflowReject})
+		w.setLimits(from+i+1, model.Limits{MaxMessages: limit(i), MaxInFlight: 5000, Overflow: model.OverflowReject})
 	}
 	p.hear()
 	c := w.agent("r2", 1)
@@ -128,7 +129,7 @@ func TestG06IdleSubscriptionsCostNothing(t *testing.T) {
 		inWorld(t, nil, func(t *testing.T, w *world) {
 			var q rpc.UpdateCursorsRequest
 			for i := range uint64(n) {
-				q.Start = append(q.Start, rpc.StartCursor{Sub: i + 1, Address: "news", Limits: rpc.Limits{MaxMessages: 1000 + i, MaxAgeMS: 1000_000 + i}})
+				q.Start = append(q.Start, rpc.StartCursor{Sub: i + 1, Address: "news", Limits: model.Limits{MaxMessages: 1000 + i, MaxAgeMS: 1000_000 + i}})
 			}
 			w.request(rpc.OpCursors, q, nil)
 			p := w.agent("r1", 1)

@@ -5,8 +5,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // metric sums a metric's series, or those with one label's value.
@@ -41,8 +43,8 @@ func metric(t *testing.T, from prometheus.Gatherer, name, value string) float64 
 func TestMetrics(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	inWorld(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 5, MaxInFlight: 5})
-		w.start("full", rpc.Limits{MaxMessages: 1, Overflow: rpc.OverflowReject})
+		sub := w.start("news", model.Limits{MaxMessages: 5, MaxInFlight: 5})
+		w.start("full", model.Limits{MaxMessages: 1, Overflow: model.OverflowReject})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 3)
 		w.raft.set(func(f *fakeRaft) { f.hold = true })
@@ -90,7 +92,7 @@ func TestMetrics(t *testing.T) {
 func TestTimeToLimitByAge(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	inWorld(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, w *world) {
-		limits := rpc.Limits{MaxMessages: 1000, MaxAgeMS: 3_600_000}
+		limits := model.Limits{MaxMessages: 1000, MaxAgeMS: 3_600_000}
 		for range 10 * topSubscriptions {
 			w.start("late", limits)
 		}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -25,7 +26,7 @@ type Letter struct {
 	Address string
 	Payload []byte
 	Rest    Rest // what follows in a large message, else nil
-	Key     rpc.Key
+	Key     model.DedupKey
 	Only    uint64 // the subscription that it is for; 0: all
 }
 

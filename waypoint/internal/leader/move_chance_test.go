@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/deadletter"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -38,11 +39,11 @@ func chanceOfDeath(t *testing.T, w *world, o *otherShard, seed uint64) {
 	rnd := rand.New(rand.NewPCG(seed, 9))
 	o.set(func(o *otherShard) { o.expired = true })
 	p, c := w.agent("r1", 1), w.agent("r2", 1)
-	limits := func() rpc.Limits {
-		l := rpc.Limits{MaxInFlight: uint64(1 + rnd.IntN(20)), MaxDeliveries: uint64(rnd.IntN(4))}
+	limits := func() model.Limits {
+		l := model.Limits{MaxInFlight: uint64(1 + rnd.IntN(20)), MaxDeliveries: uint64(rnd.IntN(4))}
 		if rnd.IntN(2) == 0 {
 			l.MaxMessages = uint64(10 + rnd.IntN(50))
-			l.Overflow = []rpc.Overflow{rpc.OverflowDropOldest, rpc.OverflowDropNewest, rpc.OverflowReject}[rnd.IntN(3)]
+			l.Overflow = []model.Overflow{model.OverflowDropOldest, model.OverflowDropNewest, model.OverflowReject}[rnd.IntN(3)]
 		}
 		if rnd.IntN(4) == 0 {
 			l.MaxAgeMS = uint64(500 + rnd.IntN(5000))
@@ -157,7 +158,7 @@ func chanceOfDeath(t *testing.T, w *world, o *otherShard, seed uint64) {
 	// In the end everything that is left can be had, or is dead.
 	o.set(func(o *otherShard) { o.fail = nil })
 	for _, s := range subs {
-		w.setLimits(s.id, rpc.Limits{MaxInFlight: 50})
+		w.setLimits(s.id, model.Limits{MaxInFlight: 50})
 		attach(s, 1<<40)
 	}
 	for range 200 {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/deadletter"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -25,7 +26,7 @@ type otherShard struct {
 	expired bool   // ... and what has expired
 	fail    error
 	got     []Letter
-	known   map[rpc.Key]bool
+	known   map[model.DedupKey]bool
 	sent    int
 	asked   int // where dead letters go
 }
@@ -50,7 +51,7 @@ func (o *otherShard) Move(_ context.Context, list []Letter) []error {
 			continue
 		}
 		if o.known == nil {
-			o.known = map[rpc.Key]bool{}
+			o.known = map[model.DedupKey]bool{}
 		}
 		o.known[l.Key] = true
 		o.got = append(o.got, l)
@@ -120,7 +121,7 @@ func (w *world) wantLetters(o *otherShard, want string) {
 // TestDeadLetters has what is rejected, or has failed too often, leave the backlog when it is kept among the dead letters; its subscriber is answered at once.
 func TestDeadLetters(t *testing.T) {
 	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-		sub := w.start("jobs", rpc.Limits{MaxDeliveries: 2})
+		sub := w.start("jobs", model.Limits{MaxDeliveries: 2})
 		p, a := w.agent("r1", 1), w.agent("r2", 1)
 		p.publishValues("jobs", "a", "b", "c", "d")
 		a.attach(sub, 1, 10)
@@ -165,7 +166,7 @@ func TestDeadLettersOutliveLeaders(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-				sub := w.start("jobs", rpc.Limits{})
+				sub := w.start("jobs", model.Limits{})
 				p, a := w.agent("r1", 1), w.agent("r2", 1)
 				p.publishValues("jobs", "a", "b")
 				a.attach(sub, 1, 10)
@@ -191,7 +192,7 @@ func TestDeadLettersOutliveLeaders(t *testing.T) {
 // TestDeadLettersAreMovedOnce also if nobody has noted that they were.
 func TestDeadLettersAreMovedOnce(t *testing.T) {
 	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-		sub := w.start("jobs", rpc.Limits{})
+		sub := w.start("jobs", model.Limits{})
 		p, a := w.agent("r1", 1), w.agent("r2", 1)
 		p.publishValues("jobs", "a")
 		a.attach(sub, 1, 10)
@@ -221,7 +222,7 @@ func TestExpiredDeadLetters(t *testing.T) {
 	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
 		const n = 2*maxExpiring + 10
 		o.set(func(o *otherShard) { o.expired, o.fail = true, errors.New("full") })
-		sub, idle := w.start("jobs", rpc.Limits{}), w.start("jobs", rpc.Limits{})
+		sub, idle := w.start("jobs", model.Limits{}), w.start("jobs", model.Limits{})
 		p := w.agent("r1", 1)
 		var bodies []string
 		for i := range n {
@@ -256,7 +257,7 @@ func TestExpiredDeadLetters(t *testing.T) {
 // TestNoDeadLettersAnyMore: what waits is given up when the policy has none.
 func TestNoDeadLettersAnyMore(t *testing.T) {
 	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-		sub := w.start("jobs", rpc.Limits{})
+		sub := w.start("jobs", model.Limits{})
 		p, a := w.agent("r1", 1), w.agent("r2", 1)
 		p.publishValues("jobs", "a")
 		a.attach(sub, 1, 10)
@@ -274,7 +275,7 @@ func TestNoDeadLettersAnyMore(t *testing.T) {
 func TestRequeue(t *testing.T) {
 	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
 		o.set(func(o *otherShard) { o.to = "" }) // of dead letters
-		sub := w.start("dead", rpc.Limits{})
+		sub := w.start("dead", model.Limits{})
 		p := w.agent("r1", 1)
 		var bodies []string
 		for i, name := range []string{"billing", "audit", "billing", "billing"} {
@@ -323,7 +324,7 @@ func TestRequeue(t *testing.T) {
 // TestForOneAlone: a message that is for one subscription is none of the others', whoever leads.
 func TestForOneAlone(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		one, live, idle, full := w.start("jobs", rpc.Limits{}), w.start("jobs", rpc.Limits{}), w.start("jobs", rpc.Limits{}), w.start("jobs", rpc.Limits{MaxMessages: 2})
+		one, live, idle, full := w.start("jobs", model.Limits{}), w.start("jobs", model.Limits{}), w.start("jobs", model.Limits{}), w.start("jobs", model.Limits{MaxMessages: 2})
 		p, a := w.agent("r1", 1), w.agent("r2", 1)
 		a.attach(live, 1, 10)
 		a.attach(one, 1, 10)
@@ -360,7 +361,7 @@ func TestForOneAlone(t *testing.T) {
 // TestTheRestIsReadWhole: who reads it takes less than there is room for to be all that is there yet.
 func TestTheRestIsReadWhole(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p := w.agent("r1", 1)
 		p.part(1, 0, 1000)
 		p.part(1, 1000, 500)
@@ -380,7 +381,7 @@ func TestTheRestIsReadWhole(t *testing.T) {
 func TestDeadLettersThatWaitCostNothing(t *testing.T) {
 	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
 		o.set(func(o *otherShard) { o.expired, o.fail = true, errors.New("full") })
-		sub := w.start("jobs", rpc.Limits{})
+		sub := w.start("jobs", model.Limits{})
 		p, a := w.agent("r1", 1), w.agent("r2", 1)
 		a.attach(sub, 1, 1)
 		var bodies []string
@@ -395,7 +396,7 @@ func TestDeadLettersThatWaitCostNothing(t *testing.T) {
 		a.outcome(sub, 1, rpc.Released, 0, d...) // it has expired as well
 		w.rest(time.Minute)
 		o.set(func(o *otherShard) { o.asked = 0 })
-		other := w.start("other", rpc.Limits{})
+		other := w.start("other", model.Limits{})
 		for range 1000 {
 			p.publish("other", "x")
 		}
@@ -412,13 +413,13 @@ func TestDeadLettersThatWaitCostNothing(t *testing.T) {
 // TestDeadLettersStaySo when the limit is raised that they have reached.
 func TestDeadLettersStaySo(t *testing.T) {
 	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-		sub := w.start("jobs", rpc.Limits{MaxDeliveries: 1})
+		sub := w.start("jobs", model.Limits{MaxDeliveries: 1})
 		p, a := w.agent("r1", 1), w.agent("r2", 1)
 		p.publishValues("jobs", "a")
 		a.attach(sub, 1, 10)
 		o.set(func(o *otherShard) { o.fail = errors.New("full") })
 		a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, wantSeqs(t, a, "1")...)
-		w.setLimits(sub, rpc.Limits{MaxDeliveries: 5})
+		w.setLimits(sub, model.Limits{MaxDeliveries: 5})
 		w.restart()
 		b := w.agent("r3", 1)
 		b.attach(sub, 2, 10)
@@ -433,7 +434,7 @@ func TestDeadLettersStaySo(t *testing.T) {
 // TestDeadLettersSayWhatTheSubscriberSaid, also with the last failure.
 func TestDeadLettersSayWhatTheSubscriberSaid(t *testing.T) {
 	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-		sub := w.start("jobs", rpc.Limits{MaxDeliveries: 2})
+		sub := w.start("jobs", model.Limits{MaxDeliveries: 2})
 		p, a := w.agent("r1", 1), w.agent("r2", 1)
 		p.publishValues("jobs", "a")
 		a.attach(sub, 1, 10)
@@ -460,7 +461,7 @@ func TestDeadLettersAreMovedOnceAmongMany(t *testing.T) {
 		o.set(func(o *otherShard) { o.fail = errors.New("away") })
 		p, a := w.agent("r1", 1), w.agent("r2", 1)
 		for range subs {
-			w.start("jobs", rpc.Limits{})
+			w.start("jobs", model.Limits{})
 		}
 		p.publishN("jobs", lotMessages, 10)
 		for sub := uint64(subs); sub > 0; sub-- { // the last one is the first to be moved
@@ -487,7 +488,7 @@ func TestDeadLettersAreMovedOnceAmongMany(t *testing.T) {
 func TestNoLimitTakesDeadLetters(t *testing.T) {
 	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
 		o.set(func(o *otherShard) { o.fail = errors.New("full") })
-		sub := w.start("jobs", rpc.Limits{MaxMessages: 2, MaxInFlight: 2, MaxAgeMS: 1000})
+		sub := w.start("jobs", model.Limits{MaxMessages: 2, MaxInFlight: 2, MaxAgeMS: 1000})
 		p, a := w.agent("r1", 1), w.agent("r2", 1)
 		p.publishValues("jobs", "a", "b")
 		a.attach(sub, 1, 10)

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -53,7 +54,7 @@ func TestAnnotationsOfOutcomesStay(t *testing.T) {
 		for name, change := range map[string]func(*world){"a new leader": (*world).restart, "a new turn": func(w *world) { w.depose(); w.elect() }, "a new session": func(*world) {}} {
 			t.Run(fmt.Sprint(name, ", hot bytes ", hot), func(t *testing.T) {
 				inWorld(t, func(c *Config) { c.HotBytes = hot }, func(t *testing.T, w *world) {
-					sub, other := w.start("news", rpc.Limits{}), w.start("news", rpc.Limits{})
+					sub, other := w.start("news", model.Limits{}), w.start("news", model.Limits{})
 					p, c := w.agent("r1", 1), w.agent("r2", 1)
 					c.attach(sub, 1, 3)
 					p.publish("news", "1", "2", "3", "4")
@@ -94,7 +95,7 @@ func TestAnnotationsOfOutcomesStay(t *testing.T) {
 // Of more than one outcome may say, those of the latest are kept alone.
 func TestAnnotationsOfAMessageAreBounded(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publish("news", "1")
@@ -114,7 +115,7 @@ func TestAnnotationsOfAMessageAreBounded(t *testing.T) {
 // Outcomes that wait for a turn take bounded memory: a message whose annotations find none goes out again without them.
 func TestAnnotationsThatWaitAreBounded(t *testing.T) {
 	inWorld(t, func(c *Config) { c.ReadBytes = 2500 }, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publish("news", "1", "2", "3", "4")
@@ -133,7 +134,7 @@ func TestAnnotationsThatWaitAreBounded(t *testing.T) {
 // However many come at once, a command has its size, and nothing overtakes those that wait for the next.
 func TestAnnotationsInManyCommands(t *testing.T) {
 	inWorld(t, func(c *Config) { c.CommandBytes = 10_000 }, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 21)
 		p.publishN("news", 30, 10)

@@ -3,7 +3,7 @@ package leader
 import (
 	"slices"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -28,7 +28,7 @@ func (r *reign) isFor(t *turn, x *take, size shard.Totals) (sub uint64, refusal 
 		cur, ok = r.m.Cursor(sub)
 	}
 	if !ok || cur.Status.Removed {
-		return 0, &shard.Refusal{Condition: condGone, Reason: shard.Reason(rpc.ReasonRemoved)}
+		return 0, &shard.Refusal{Condition: condGone, Reason: shard.Reason(model.ReasonRemoved)}
 	}
 	if holdsOldest(cur.Limits) {
 		refusal = r.noRoom(t, x.topic.find(cur.Topic), cur, size)
@@ -40,7 +40,7 @@ func (r *reign) isFor(t *turn, x *take, size shard.Totals) (sub uint64, refusal 
 func (r *reign) noRoom(t *turn, at *topicTurn, cur shard.Cursor, size shard.Totals) *shard.Refusal {
 	j := r.newRejector(cur, t.plans[cur.Sub])
 	if cur.SuspendCause != 0 && !slices.Contains(t.cmd.ResumeCursor, cur.Sub) {
-		return toShardRefusal(rpc.Refusal{Condition: condLimit, Subscription: cur.Name, Reason: rpc.ReasonLimit, Limit: cur.Limits.MaxMessages, Used: j.backlog.Messages,
+		return toShardRefusal(model.Refusal{Condition: condLimit, Subscription: cur.Name, Reason: model.ReasonLimit, Limit: cur.Limits.MaxMessages, Used: j.backlog.Messages,
 			RetryAfterMs: r.retryAfter()})
 	}
 	j.backlog = j.backlog.Add(at.added).Sub(at.elsewhere(cur.Sub, everything))

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -21,15 +22,15 @@ func (a *agent) publishOnly(address string, subs ...uint64) {
 
 // TestForOthersIsNoneOfItsLimits: what is for another subscription alone brings none to its limit, whatever it does there.
 func TestForOthersIsNoneOfItsLimits(t *testing.T) {
-	for overflow, want := range map[rpc.Overflow]string{
-		rpc.OverflowDropOldest: "[7 8]",
-		rpc.OverflowDropNewest: "[4 5]",
-		rpc.OverflowSuspend:    "[4 5]",
-		rpc.OverflowReject:     "[4 5]",
+	for overflow, want := range map[model.Overflow]string{
+		model.OverflowDropOldest: "[7 8]",
+		model.OverflowDropNewest: "[4 5]",
+		model.OverflowSuspend:    "[4 5]",
+		model.OverflowReject:     "[4 5]",
 	} {
 		t.Run(fmt.Sprint(overflow), func(t *testing.T) {
 			inWorld(t, nil, func(t *testing.T, w *world) {
-				one, near := w.start("jobs", rpc.Limits{}), w.start("jobs", rpc.Limits{MaxMessages: 2, Overflow: overflow})
+				one, near := w.start("jobs", model.Limits{}), w.start("jobs", model.Limits{MaxMessages: 2, Overflow: overflow})
 				p := w.agent("r1", 1)
 				p.hear()
 				p.publishOnly("jobs", one, one, one, 0, 0)
@@ -49,10 +50,10 @@ func TestForOthersIsNoneOfItsLimits(t *testing.T) {
 
 // TestForOneThatHasNoRoom is refused, so that it stays where it comes from: it would be given up as it comes.
 func TestForOneThatHasNoRoom(t *testing.T) {
-	for _, overflow := range []rpc.Overflow{rpc.OverflowDropNewest, rpc.OverflowSuspend} {
+	for _, overflow := range []model.Overflow{model.OverflowDropNewest, model.OverflowSuspend} {
 		t.Run(fmt.Sprint(overflow), func(t *testing.T) {
 			inWorld(t, nil, func(t *testing.T, w *world) {
-				one, near := w.start("jobs", rpc.Limits{}), w.start("jobs", rpc.Limits{MaxMessages: 2, Overflow: overflow})
+				one, near := w.start("jobs", model.Limits{}), w.start("jobs", model.Limits{MaxMessages: 2, Overflow: overflow})
 				p := w.agent("r1", 1)
 				p.hear()
 				p.publishOnly("jobs", one, near, near, near)
@@ -73,7 +74,7 @@ func TestForOneThatHasNoRoom(t *testing.T) {
 // TestForOneThatIsRemoved is refused, too, while it may still come back: what it has goes with it.
 func TestForOneThatIsRemoved(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("jobs", rpc.Limits{})
+		sub := w.start("jobs", model.Limits{})
 		w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Removed: true, Version: 1}}}, nil)
 		p := w.agent("r1", 1)
 		p.hear()
@@ -86,7 +87,7 @@ func TestForOneThatIsRemoved(t *testing.T) {
 func TestForOthersIsNoNews(t *testing.T) {
 	var told []rpc.Event
 	inWorld(t, func(c *Config) { c.Events = func(e rpc.Event) { told = append(told, e) } }, func(t *testing.T, w *world) {
-		one, other := w.start("jobs", rpc.Limits{}), w.start("jobs", rpc.Limits{MaxMessages: 100})
+		one, other := w.start("jobs", model.Limits{}), w.start("jobs", model.Limits{MaxMessages: 100})
 		p := w.agent("r1", 1)
 		w.rest(time.Minute)
 		p.publishOnly("jobs", one, one, one)

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -39,7 +40,7 @@ func (w *world) giveUp(in rpc.DropMessagesRequest) rpc.DropMessagesResponse {
 // TestPeek shows a backlog without taking anything of it.
 func TestPeek(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		p.publish("news", "1", "2", strings.Repeat("3", 20<<10), "4", "5", "6")
 		want := func(from uint64, count int, want string) {
@@ -74,8 +75,8 @@ func TestPeek(t *testing.T) {
 // TestSkip gives up single messages, wherever they are, and the subscriber is told of each.
 func TestSkip(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
-		w.start("other", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
+		w.start("other", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		p.publish("news", "1", "2", "3")
 		p.publish("other", "4")
@@ -113,7 +114,7 @@ func TestSkip(t *testing.T) {
 // TestSkipPoison gives up a message that is failing at this very moment, in the command that counts it.
 func TestSkipPoison(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		p.publish("news", "1", "2")
 		c.attach(sub, 1, 1)
@@ -140,7 +141,7 @@ func TestSkipPoison(t *testing.T) {
 // TestPurge gives up all that there was when it was asked for, and what comes later stays.
 func TestPurge(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 12})
+		sub := w.start("news", model.Limits{MaxMessages: 12})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		p.publishN("news", 10, 10)
 		c.attach(sub, 1, 5)

@@ -3,6 +3,7 @@ package leader
 import (
 	"testing"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -30,7 +31,7 @@ func (a *agent) consumeSmall(sub, gen uint64, limit int) (accepted, returned int
 // Oversized messages wait, many more than max-in-flight, without holding up the queue or being offered twice.
 func TestG01OversizedMessagesWaitForAnotherConsumer(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{MaxInFlight: 4, MaxDeliveries: 1})
+		sub := w.share("jobs", model.Limits{MaxInFlight: 4, MaxDeliveries: 1})
 		small, large := w.agent("small", 1), w.agent("large", 1)
 		small.attachAll(sub, 1, 1000)
 		for range 20 {
@@ -60,7 +61,7 @@ func TestG01OversizedMessagesWaitForAnotherConsumer(t *testing.T) {
 // A consumer that can take none of the waiting messages does not keep them from one that can.
 func TestUndeliverableMessagesReachAnotherConsumerAtTheBound(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{MaxInFlight: 4})
+		sub := w.share("jobs", model.Limits{MaxInFlight: 4})
 		a, b := w.agent("a", 1), w.agent("b", 1)
 		a.attachAll(sub, 1, 1000)
 		a.publishN("jobs", 20, 10)

@@ -3,6 +3,7 @@ package leader
 import (
 	"sync/atomic"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -25,12 +26,12 @@ func (r *reign) lookAtPressure() {
 }
 
 // pressureRefusal is why nothing is kept now, nil if something is.
-func (r *reign) pressureRefusal() *rpc.Refusal {
+func (r *reign) pressureRefusal() *model.Refusal {
 	p := r.pressure
 	if p.Level < rpc.LevelFull {
 		return nil
 	}
-	return &rpc.Refusal{Condition: condLimit, Reason: p.Reason, RetryAfterMs: p.RetryAfterMS}
+	return &model.Refusal{Condition: condLimit, Reason: p.Reason, RetryAfterMs: p.RetryAfterMS}
 }
 
 // Memory bounds what the publishes that wait at all leaders of a node take together. Each router's window bounds what it

@@ -5,14 +5,15 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // TestG10PressureIsTold tells routers how near the shard is to refusing, refuses what would have to be kept, and nothing else.
 func TestG10PressureIsTold(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		set := func(level rpc.Level) { w.pressure.Store(&rpc.Pressure{Level: level, Reason: rpc.ReasonDisk}) }
-		sub := w.start("news", rpc.Limits{})
+		set := func(level rpc.Level) { w.pressure.Store(&rpc.Pressure{Level: level, Reason: model.ReasonDisk}) }
+		sub := w.start("news", model.Limits{})
 		a, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 10)
 		a.want("welcome lane 1 last 0")
@@ -48,7 +49,7 @@ func TestG10PressureIsTold(t *testing.T) {
 // TestPressureIsOfAReign: what an earlier leader has told is told again, if it is so.
 func TestPressureIsOfAReign(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		w.pressure.Store(&rpc.Pressure{Level: rpc.LevelLow, Reason: rpc.ReasonDisk})
+		w.pressure.Store(&rpc.Pressure{Level: rpc.LevelLow, Reason: model.ReasonDisk})
 		pass(t, w)
 		w.depose()
 		w.elect()
@@ -62,7 +63,7 @@ func TestPressureIsOfAReign(t *testing.T) {
 // publishers have less credit, then they are refused, and all of it ends with the waiting.
 func TestG07MemoryOfWaitingPublishesIsBounded(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		w.start("news", rpc.Limits{})
+		w.start("news", model.Limits{})
 		w.memory.bound = 10_000
 		a := w.agent("r1", 1)
 		a.want("welcome lane 1 last 0")

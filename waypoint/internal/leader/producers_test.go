@@ -7,17 +7,18 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-var tenMinutes = rpc.KeyWindow{Millis: 600_000, Messages: 1000}
+var tenMinutes = model.DedupWindow{Millis: 600_000, Messages: 1000}
 
 // named publishes messages that are called what they say.
-func (a *agent) named(address, producer string, window rpc.KeyWindow, ids ...string) {
+func (a *agent) named(address, producer string, window model.DedupWindow, ids ...string) {
 	p := &rpc.PublishBatch{}
 	for _, id := range ids {
 		a.n++
-		k := &rpc.Key{Window: window}
+		k := &model.DedupKey{Window: window}
 		copy(k.Producer[:], producer)
 		copy(k.ID[:], id)
 		p.Items = append(p.Items, rpc.PublishItem{StreamSeq: a.n, Address: address, Payload: []byte(id), Key: k})
@@ -30,7 +31,7 @@ func (w *world) backlog(sub uint64) uint64 { return w.cursor(sub).Backlog.Messag
 // TestG04AProducersMessageIsKeptOnce: whichever way it comes again it is answered as kept, and adds nothing.
 func TestG04AProducersMessageIsKeptOnce(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		a, b := w.agent("r1", 1), w.agent("r2", 1)
 		a.hear()
 		b.hear()
@@ -62,7 +63,7 @@ func TestNobodysMessageIsNotRemembered(t *testing.T) {
 		a.hear()
 		a.named("news", "p", tenMinutes, "1")
 		a.want("answers through 1 no-view 1")
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		a.named("news", "p", tenMinutes, "1")
 		a.want("answers through 2")
 		if got := w.backlog(sub); got != 1 {
@@ -79,7 +80,7 @@ func TestG04AProducersMessageIsKeptOnceAcrossLeaders(t *testing.T) {
 	}{"applied": {raft.ErrUnknown, true}, "void": {raft.ErrVoid, false}} {
 		t.Run(name, func(t *testing.T) {
 			inWorld(t, nil, func(t *testing.T, w *world) {
-				sub := w.start("news", rpc.Limits{})
+				sub := w.start("news", model.Limits{})
 				a := w.agent("r1", 1)
 				a.named("news", "p", tenMinutes, "1")
 				w.raft.set(func(f *fakeRaft) { f.fail = fate.err })
@@ -103,13 +104,13 @@ func TestG04AProducersMessageIsKeptOnceAcrossLeaders(t *testing.T) {
 // TestARefusedMessageIsNotRemembered, but one that was kept is known also where others are refused.
 func TestARefusedMessageIsNotRemembered(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 2, Overflow: rpc.OverflowReject})
+		sub := w.start("news", model.Limits{MaxMessages: 2, Overflow: model.OverflowReject})
 		a := w.agent("r1", 1)
 		a.named("news", "p", tenMinutes, "1", "2")
 		a.hear()
 		a.named("news", "p", tenMinutes, "3", "2")
 		a.want("answers through 4 refused 3(limit s1 2/2)")
-		w.setLimits(sub, rpc.Limits{MaxMessages: 10})
+		w.setLimits(sub, model.Limits{MaxMessages: 10})
 		a.named("news", "p", tenMinutes, "3")
 		if got := w.backlog(sub); got != 3 {
 			t.Errorf("%d messages are kept, want 3", got)
@@ -120,7 +121,7 @@ func TestARefusedMessageIsNotRemembered(t *testing.T) {
 // TestG03WhatWasRefusedIsNotKeptBehindItsSuccessor: an edge whose messages are numbered sends again what it has no answer for. One that was refused stays refused when a later one is kept.
 func TestG03WhatWasRefusedIsNotKeptBehindItsSuccessor(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 1, Overflow: rpc.OverflowReject})
+		sub := w.start("news", model.Limits{MaxMessages: 1, Overflow: model.OverflowReject})
 		number := func(n byte) string { return string(append(make([]byte, 15), n)) }
 		a, b := w.agent("r1", 1), w.agent("r2", 1)
 		a.hear()
@@ -129,7 +130,7 @@ func TestG03WhatWasRefusedIsNotKeptBehindItsSuccessor(t *testing.T) {
 		if got := a.hear(); !strings.Contains(got, "refused 2(limit s1 1/1)") {
 			t.Errorf("heard %s", got)
 		}
-		w.setLimits(sub, rpc.Limits{MaxMessages: 10})
+		w.setLimits(sub, model.Limits{MaxMessages: 10})
 		a.named("news", "edge", tenMinutes, number(3))
 		b.hear()
 		b.named("news", "edge", tenMinutes, number(1), number(2), number(3), number(4))
@@ -143,7 +144,7 @@ func TestG03WhatWasRefusedIsNotKeptBehindItsSuccessor(t *testing.T) {
 		}
 		// Nobody is left who has got a later one.
 		w.end(sub)
-		sub = w.start("news", rpc.Limits{})
+		sub = w.start("news", model.Limits{})
 		b.named("news", "edge", tenMinutes, number(5))
 		b.want("answers through 8")
 		if got := w.backlog(sub); got != 1 {
@@ -154,12 +155,12 @@ func TestG03WhatWasRefusedIsNotKeptBehindItsSuccessor(t *testing.T) {
 
 func TestALargeMessageIsKeptOnce(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		a := w.agent("r1", 1)
 		for range 2 {
 			a.n++
 			a.say(&rpc.UploadPart{Upload: a.n, Address: "news", Payload: []byte("rest")})
-			a.say(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: a.n, Address: "news", Payload: []byte("head"), Upload: a.n, TailSize: 4, Key: &rpc.Key{Window: tenMinutes}}}})
+			a.say(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: a.n, Address: "news", Payload: []byte("head"), Upload: a.n, TailSize: 4, Key: &model.DedupKey{Window: tenMinutes}}}})
 		}
 		if got := a.hear(); !strings.HasSuffix(got, "answers through 2") {
 			t.Errorf("heard %s", got)
@@ -174,7 +175,7 @@ func TestALargeMessageIsKeptOnce(t *testing.T) {
 func TestProducersAreForgotten(t *testing.T) {
 	const most = 64 << 10
 	inWorld(t, func(c *Config) { c.KnownBytes = most }, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		a := w.agent("r1", 1)
 		for i := range 3 {
 			a.named("news", "p", tenMinutes, fmt.Sprint(i))

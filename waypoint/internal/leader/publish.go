@@ -3,6 +3,7 @@ package leader
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -133,7 +134,7 @@ func (r *reign) decide(t *turn) {
 }
 
 // judge decides on one publish.
-func (r *reign) judge(t *turn, x *take, f *shard.Projection, pressed *rpc.Refusal) shard.Publish {
+func (r *reign) judge(t *turn, x *take, f *shard.Projection, pressed *model.Refusal) shard.Publish {
 	p := shard.Publish{Stream: x.s.lane, Number: x.item.StreamSeq, Address: x.item.Address, Payload: x.item.Payload, Upload: x.item.Upload, TailSize: x.item.TailSize}
 	if x.item.Canceled {
 		p.Decision, p.Payload = shard.DecisionVoid, nil
@@ -148,14 +149,14 @@ func (r *reign) judge(t *turn, x *take, f *shard.Projection, pressed *rpc.Refusa
 	known := x.item.Key != nil && r.name(t, x, &p)
 	switch {
 	case x.item.ToQueue && !r.queued(t, x.topic):
-		refusal = &shard.Refusal{Condition: condInternal, Reason: shard.Reason(rpc.ReasonRemoved), RetryAfterMS: r.retryAfter()}
+		refusal = &shard.Refusal{Condition: condInternal, Reason: shard.Reason(model.ReasonRemoved), RetryAfterMS: r.retryAfter()}
 	case refusal != nil && len(x.into) == 0:
 	case len(x.into) == 0:
 		p.Decision = shard.DecisionNoSubscribers
 	case known:
 		p.Decision = shard.DecisionDuplicate // also where it would be refused: it is kept
 	case p.Key != nil && r.passed(x.into, p.Key):
-		refusal = &shard.Refusal{Condition: condLimit, Reason: shard.Reason(rpc.ReasonOutOfOrder)}
+		refusal = &shard.Refusal{Condition: condLimit, Reason: shard.Reason(model.ReasonOutOfOrder)}
 	case refusal != nil:
 	case !x.whole:
 		r.l.log.Error("a publish says to have uploaded what is not kept", "router", x.s.router, "address", p.Address, "upload", p.Upload)
@@ -289,7 +290,7 @@ func (r *reign) publishesApplied(t *turn, res *shard.Result) {
 		case shard.StatusNoSubscribers:
 			answer.Exceptions = append(answer.Exceptions, rpc.PublishException{StreamSeq: x.item.StreamSeq})
 		case shard.StatusRefused:
-			refusal := rpc.Refusal{Condition: condLimit, Reason: rpc.ReasonCanceled}
+			refusal := model.Refusal{Condition: condLimit, Reason: model.ReasonCanceled}
 			if f := t.cmd.Publish[i].Refusal; f != nil {
 				refusal = toPeerRefusal(*f)
 			}

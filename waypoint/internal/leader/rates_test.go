@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -14,7 +15,7 @@ func TestABacklogHasAnOutlook(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		time.Sleep(10 * time.Second) // the leader has looked once
-		away, served := w.start("news", rpc.Limits{MaxMessages: 5000, MaxAgeMS: 3_600_000}), w.start("news", rpc.Limits{MaxMessages: 5000})
+		away, served := w.start("news", model.Limits{MaxMessages: 5000, MaxAgeMS: 3_600_000}), w.start("news", model.Limits{MaxMessages: 5000})
 		if o := w.stats(away).Forecast; o != nil {
 			t.Errorf("an outlook at once: %+v", o)
 		}
@@ -76,7 +77,7 @@ func TestABacklogHasAnOutlook(t *testing.T) {
 func TestAStuckMessageHasAnOutlook(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
-		sub := w.start("news", rpc.Limits{MaxAgeMS: 3_600_000})
+		sub := w.start("news", model.Limits{MaxAgeMS: 3_600_000})
 		c.attach(sub, 1, 1_000_000)
 		p.publish("news", "stuck")
 		c.deliveries()

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -72,7 +73,7 @@ func TestRequeueOfWhatIsPurged(t *testing.T) {
 			g := &gated{}
 			inWorld(t, func(c *Config) { c.Mover = g }, func(t *testing.T, w *world) {
 				g.gate = make(chan struct{})
-				sub := w.start("dead", rpc.Limits{})
+				sub := w.start("dead", model.Limits{})
 				w.agent("r1", 1).publishValues("dead", "a", "b")
 				answer := w.requeue(rpc.RequeueRequest{Sub: sub, Count: 10, To: "x"})
 				test.purge(w, func() {
@@ -100,7 +101,7 @@ func TestRequeueThatFails(t *testing.T) {
 	}
 	t.Run("a new one", func(t *testing.T) {
 		fails(t, func(t *testing.T, w *world) {
-			sub := w.start("dead", rpc.Limits{MaxAgeMS: 60_000})
+			sub := w.start("dead", model.Limits{MaxAgeMS: 60_000})
 			p, a := w.agent("r1", 1), w.agent("r2", 1)
 			p.publishValues("dead", "a")
 			w.rest(50 * time.Second)
@@ -114,7 +115,7 @@ func TestRequeueThatFails(t *testing.T) {
 	})
 	t.Run("one that has failed", func(t *testing.T) {
 		fails(t, func(t *testing.T, w *world) {
-			sub := w.start("dead", rpc.Limits{})
+			sub := w.start("dead", model.Limits{})
 			p, a := w.agent("r1", 1), w.agent("r2", 1)
 			p.publishValues("dead", "a")
 			a.attach(sub, 1, 1)
@@ -126,8 +127,8 @@ func TestRequeueThatFails(t *testing.T) {
 		})
 	})
 	for name, start := range map[string]func(w *world) uint64{
-		"undeliverable":           func(w *world) uint64 { return w.start("dead", rpc.Limits{}) },
-		"undeliverable, of links": func(w *world) uint64 { return w.share("dead", rpc.Limits{}) },
+		"undeliverable":           func(w *world) uint64 { return w.start("dead", model.Limits{}) },
+		"undeliverable, of links": func(w *world) uint64 { return w.share("dead", model.Limits{}) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			fails(t, func(t *testing.T, w *world) {
@@ -157,7 +158,7 @@ func TestRequeueNamesAQueueByItsAddress(t *testing.T) {
 // TestRequeueLooksAtSome messages at a time, and ends with the reign.
 func TestRequeueLooksAtSome(t *testing.T) {
 	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-		sub := w.start("dead", rpc.Limits{})
+		sub := w.start("dead", model.Limits{})
 		w.agent("r1", 1).publishN("dead", requeueLook+5, 1)
 		in := rpc.RequeueRequest{Sub: sub, Count: 10, Subscription: "billing"}
 		wantAnswer(t, w.requeue(in), fmt.Sprintf("{Requeued:0 Busy:0 Failed:[] Next:%d} <nil>", requeueLook+1))
@@ -175,7 +176,7 @@ func TestRequeueLooksAtSome(t *testing.T) {
 func TestRequeueAheadOfDispatch(t *testing.T) {
 	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
 		o.set(func(o *otherShard) { o.to, o.fail = "", errors.New("gone") })
-		sub := w.start("dead", rpc.Limits{})
+		sub := w.start("dead", model.Limits{})
 		p, a := w.agent("r1", 1), w.agent("r2", 1)
 		p.publishValues("dead", "a", "b", "c")
 		a.attach(sub, 1, 1)
@@ -194,7 +195,7 @@ func TestRequeueBeyondTheMark(t *testing.T) {
 	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
 		const last = 3 * minReserve
 		o.set(func(o *otherShard) { o.to, o.fail = "", errors.New("gone") })
-		sub := w.start("dead", rpc.Limits{})
+		sub := w.start("dead", model.Limits{})
 		p, a := w.agent("r1", 1), w.agent("r2", 1)
 		p.publishN("dead", last, 5)
 		a.attach(sub, 1, 1)

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -20,13 +21,13 @@ func coloured(colour string, size int) string {
 // TestSelectors has each subscription hold what it selects and nothing else, whoever leads.
 func TestSelectors(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		red, redToo := w.startSome("news", "colour = 'red'", rpc.Limits{}), w.startSome("news", "colour = 'red'", rpc.Limits{})
-		blue, green := w.startSome("news", "colour = 'blue'", rpc.Limits{}), w.startSome("news", "colour = 'green'", rpc.Limits{})
+		red, redToo := w.startSome("news", "colour = 'red'", model.Limits{}), w.startSome("news", "colour = 'red'", model.Limits{})
+		blue, green := w.startSome("news", "colour = 'blue'", model.Limits{}), w.startSome("news", "colour = 'green'", model.Limits{})
 		p := w.agent("r1", 1)
 		p.hear()
 		p.publish("news", coloured("red", 10), coloured("white", 10), coloured("blue", 10), coloured("red", 20))
 		p.want("answers through 4 no-view 2")
-		all := w.start("news", rpc.Limits{})
+		all := w.start("news", model.Limits{})
 		p.publish("news", coloured("white", 10), coloured("blue", 30))
 		p.want("answers through 6")
 		want := map[uint64]uint64{red: 2, redToo: 2, blue: 2, green: 0, all: 2}
@@ -65,8 +66,8 @@ func TestSelectors(t *testing.T) {
 // TestSelectedRefusals: at its limit a subscription refuses what it selects, and nothing else. All nodes are told.
 func TestSelectedRefusals(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		red := w.startSome("news", "colour = 'red'", rpc.Limits{MaxMessages: 2, Overflow: rpc.OverflowReject})
-		w.start("news", rpc.Limits{})
+		red := w.startSome("news", "colour = 'red'", model.Limits{MaxMessages: 2, Overflow: model.OverflowReject})
+		w.start("news", model.Limits{})
 		p := w.agent("r1", 1)
 		p.hear()
 		p.publish("news", coloured("red", 1), coloured("blue", 1), coloured("red", 1), coloured("red", 1), coloured("blue", 1))
@@ -89,13 +90,13 @@ func TestSelectedRefusals(t *testing.T) {
 // TestG04SelectedIsKeptOnce: a producer's message is known, whichever of the subscriptions it was kept for are left.
 func TestG04SelectedIsKeptOnce(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		all, red := w.start("news", rpc.Limits{}), w.startSome("news", "colour = 'red'", rpc.Limits{})
+		all, red := w.start("news", model.Limits{}), w.startSome("news", "colour = 'red'", model.Limits{})
 		a := w.agent("r1", 1)
 		named := func(ids ...string) {
 			m := &rpc.PublishBatch{}
 			for _, id := range ids {
 				a.n++
-				k := &rpc.Key{Window: tenMinutes}
+				k := &model.DedupKey{Window: tenMinutes}
 				copy(k.ID[:], id)
 				m.Items = append(m.Items, rpc.PublishItem{StreamSeq: a.n, Address: "news", Payload: []byte(coloured("red", 1)), Key: k})
 			}
@@ -117,7 +118,7 @@ func TestG04SelectedIsKeptOnce(t *testing.T) {
 // TestSelectedPayloadsLieOnce: what several topics keep of a message that is not small lies on disk once, and goes with the last of them.
 func TestSelectedPayloadsLieOnce(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		subs := []uint64{w.start("news", rpc.Limits{}), w.startSome("news", "colour = 'red'", rpc.Limits{}), w.startSome("news", "colour <> 'blue'", rpc.Limits{})}
+		subs := []uint64{w.start("news", model.Limits{}), w.startSome("news", "colour = 'red'", model.Limits{}), w.startSome("news", "colour <> 'blue'", model.Limits{})}
 		p := w.agent("r1", 1)
 		payload := coloured("red", 500_000)
 		p.publish("news", payload)
@@ -155,7 +156,7 @@ func TestSelectedManyTimes(t *testing.T) {
 		const selectors, messages = 250, 300
 		subs := make([]uint64, selectors)
 		for i := range subs {
-			subs[i] = w.startSome("news", fmt.Sprintf("colour <> '%d'", i), rpc.Limits{})
+			subs[i] = w.startSome("news", fmt.Sprintf("colour <> '%d'", i), model.Limits{})
 		}
 		p := w.agent("r1", 1)
 		p.hear()

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -26,7 +27,7 @@ func TestG04SharedUnderUnrest(t *testing.T) {
 
 func compete(t *testing.T, w *world, g *registry, seed uint64) {
 	const messages = 1500
-	sub := w.share("news", rpc.Limits{MaxInFlight: 60})
+	sub := w.share("news", model.Limits{MaxInFlight: 60})
 	u := newUnrest(t, w, seed)
 	defer u.close()
 	p := &publisher{router: "r1", total: messages}

@@ -7,12 +7,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // share makes a cursor for whose messages links compete.
-func (w *world) share(address string, limits rpc.Limits) uint64 {
+func (w *world) share(address string, limits model.Limits) uint64 {
 	w.t.Helper()
 	w.subs++
 	w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Start: []rpc.StartCursor{{Sub: w.subs, Address: address, Owner: "operator", Name: address, Limits: limits, Shared: true}}}, nil)
@@ -42,7 +43,7 @@ func (a *agent) attachAll(sub uint64, links int, credit uint64) {
 // TestSharedAmongAll: each message goes to one link, whoever has least, at whichever router.
 func TestSharedAmongAll(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{})
+		sub := w.share("jobs", model.Limits{})
 		p, a, b := w.agent("p", 1), w.agent("a", 1), w.agent("b", 1)
 		p.publishN("jobs", 2, 10) // nobody is there
 		a.attachAll(sub, 2, 100)
@@ -84,7 +85,7 @@ func TestSharedAmongAll(t *testing.T) {
 // TestSharedOutcomeOfAnother: what a link says of a message that is another one's is answered, and changes nothing.
 func TestSharedOutcomeOfAnother(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{})
+		sub := w.share("jobs", model.Limits{})
 		a := w.agent("a", 1)
 		a.attachAll(sub, 2, 1)
 		a.publishN("jobs", 1, 10)
@@ -106,7 +107,7 @@ func TestSharedOutcomeOfAnother(t *testing.T) {
 // TestSharedIsNotHoarded: who is alone and settles nothing leaves something of max-in-flight to who comes next.
 func TestSharedIsNotHoarded(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{MaxInFlight: 20})
+		sub := w.share("jobs", model.Limits{MaxInFlight: 20})
 		a := w.agent("a", 1)
 		a.attachAll(sub, 1, 1000)
 		a.publishN("jobs", 100, 10)
@@ -135,7 +136,7 @@ func TestSharedIsNotHoarded(t *testing.T) {
 // TestSharedReleased goes to the next one before anything new, and says so.
 func TestSharedReleased(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{})
+		sub := w.share("jobs", model.Limits{})
 		a := w.agent("a", 1)
 		a.attachAll(sub, 1, 3)
 		a.publish("jobs", "one", "two", "three", "four")
@@ -152,7 +153,7 @@ func TestSharedReleased(t *testing.T) {
 // TestSharedUndeliverableHere: it goes to the others, and if there are none, to who comes. What can't go to one holds up nothing.
 func TestSharedUndeliverableHere(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{})
+		sub := w.share("jobs", model.Limits{})
 		a, b := w.agent("a", 1), w.agent("b", 1)
 		a.attachAll(sub, 1, 10)
 		b.attachAll(sub, 1, 0)
@@ -192,7 +193,7 @@ func TestSharedUndeliverableHere(t *testing.T) {
 // TestSharedLeave: what a link has not settled goes to another one; it costs no entry, however many come and go.
 func TestSharedLeave(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{})
+		sub := w.share("jobs", model.Limits{})
 		a := w.agent("a", 1)
 		a.attachAll(sub, 1, 1)
 		a.publish("jobs", "one")
@@ -240,7 +241,7 @@ func TestSharedLeave(t *testing.T) {
 func TestSharedSessionLost(t *testing.T) {
 	g := &registry{}
 	inWorld(t, func(c *Config) { c.Registry = g }, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{})
+		sub := w.share("jobs", model.Limits{})
 		a, b := w.agent("a", 1), w.agent("b", 1)
 		a.attachAll(sub, 2, 2)
 		b.attachAll(sub, 1, 0)
@@ -279,7 +280,7 @@ func TestSharedSessionLost(t *testing.T) {
 func TestG04SharedLeaderChange(t *testing.T) {
 	g := &registry{}
 	inWorld(t, func(c *Config) { c.Registry = g }, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{})
+		sub := w.share("jobs", model.Limits{})
 		a, b := w.agent("a", 1), w.agent("b", 7)
 		a.attachAll(sub, 1, 3)
 		b.attachAll(sub, 1, 3)
@@ -322,7 +323,7 @@ func TestG04SharedLeaderChange(t *testing.T) {
 // TestSharedWindow: a router that takes no more bytes holds up no other.
 func TestSharedWindow(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{})
+		sub := w.share("jobs", model.Limits{})
 		a, b := w.narrow("a"), w.agent("b", 1)
 		a.attachAll(sub, 1, 10)
 		b.attachAll(sub, 1, 10)
@@ -338,7 +339,7 @@ func TestSharedWindow(t *testing.T) {
 // TestSharedDrain: each link that drains gets its share and then its answer, though others take everything.
 func TestSharedDrain(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{MaxInFlight: 6})
+		sub := w.share("jobs", model.Limits{MaxInFlight: 6})
 		a := w.agent("a", 1)
 		a.attachAll(sub, 3, 0)
 		a.hear()
@@ -357,7 +358,7 @@ func TestSharedDrain(t *testing.T) {
 // TestSharedEnded: the links of a subscription that is removed are told so.
 func TestSharedEnded(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{})
+		sub := w.share("jobs", model.Limits{})
 		a := w.agent("a", 1)
 		a.attachAll(sub, 1, 10)
 		a.publish("jobs", "one")
@@ -375,7 +376,7 @@ func TestSharedEnded(t *testing.T) {
 // TestSharedGivenUp: limits act on a shared cursor as on any, also on what may be with a router that has not said so.
 func TestSharedGivenUp(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{MaxMessages: 10, MaxInFlight: 4})
+		sub := w.share("jobs", model.Limits{MaxMessages: 10, MaxInFlight: 4})
 		a := w.agent("a", 1)
 		a.attachAll(sub, 2, 1)
 		a.publishN("jobs", 2, 3)
@@ -401,7 +402,7 @@ func TestSharedGivenUp(t *testing.T) {
 // TestSharedMaxDeliveries: attempts count whoever made them.
 func TestSharedMaxDeliveries(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{MaxDeliveries: 3})
+		sub := w.share("jobs", model.Limits{MaxDeliveries: 3})
 		a := w.agent("a", 1)
 		a.attachAll(sub, 2, 10)
 		a.publish("jobs", "poison")
@@ -422,7 +423,7 @@ func TestSharedMaxDeliveries(t *testing.T) {
 // TestSharedNewGoesOnBesideTheRefused: a message that nobody takes holds up nothing that comes behind it, though another link has enough.
 func TestSharedNewGoesOnBesideTheRefused(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{MaxInFlight: 4})
+		sub := w.share("jobs", model.Limits{MaxInFlight: 4})
 		a := w.agent("a", 1)
 		a.attachAll(sub, 1, 10)
 		a.publishN("jobs", 3, 10)
@@ -441,7 +442,7 @@ func TestSharedNewGoesOnBesideTheRefused(t *testing.T) {
 // TestSharedOneOfTwoIsGone: what a router held that will never say so goes on, whatever is not known of another one.
 func TestSharedOneOfTwoIsGone(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{})
+		sub := w.share("jobs", model.Limits{})
 		a, b, d := w.agent("a", 1), w.agent("b", 1), w.agent("d", 1)
 		a.attachAll(sub, 1, 1)
 		b.attachAll(sub, 1, 1)
@@ -460,7 +461,7 @@ func TestSharedOneOfTwoIsGone(t *testing.T) {
 // TestSharedExpiredElsewhere: what has expired is given up, and nothing behind it that a router may hold which has not said so yet.
 func TestSharedExpiredElsewhere(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{})
+		sub := w.share("jobs", model.Limits{})
 		a, b := w.agent("a", 1), w.agent("b", 1)
 		a.attachAll(sub, 1, 1)
 		a.publish("jobs", lived(3*time.Second))
@@ -490,8 +491,8 @@ func TestSharedExpiredElsewhere(t *testing.T) {
 func TestSharedIdle(t *testing.T) {
 	g := &registry{}
 	inWorld(t, func(c *Config) { c.Registry = g }, func(t *testing.T, w *world) {
-		limits := rpc.Limits{ExpiresAfterMS: 60_000}
-		used, unused, backlog, forever := w.share("used", limits), w.share("unused", limits), w.share("backlog", limits), w.share("forever", rpc.Limits{})
+		limits := model.Limits{ExpiresAfterMS: 60_000}
+		used, unused, backlog, forever := w.share("used", limits), w.share("unused", limits), w.share("backlog", limits), w.share("forever", model.Limits{})
 		a := w.agent("a", 1)
 		a.say(&rpc.ReattachDone{})
 		a.publish("backlog", "one")
@@ -547,7 +548,7 @@ func TestSharedIdle(t *testing.T) {
 // TestSharedCutOff: what one link refuses goes to another one, though the cursor holds nothing new.
 func TestSharedCutOff(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{MaxMessages: 2, MaxInFlight: 20, Overflow: rpc.OverflowSuspend})
+		sub := w.share("jobs", model.Limits{MaxMessages: 2, MaxInFlight: 20, Overflow: model.OverflowSuspend})
 		a := w.agent("a", 1)
 		a.attachAll(sub, 1, 10)
 		a.publish("jobs", "one", "two", "three")
@@ -565,7 +566,7 @@ func TestSharedCutOff(t *testing.T) {
 // subscription would take it; and a new leader says the same.
 func TestG01NothingIsTakenForAQueueThatIsNotThere(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		w.start("jobs", rpc.Limits{})
+		w.start("jobs", model.Limits{})
 		a := w.agent("a", 1)
 		queued := func(n uint64) {
 			a.say(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: n, ToQueue: true, Address: "jobs", Payload: []byte("job")}}})
@@ -574,7 +575,7 @@ func TestG01NothingIsTakenForAQueueThatIsNotThere(t *testing.T) {
 		if said := a.hear(); !strings.Contains(said, "removed") {
 			t.Errorf("it is answered %q", said)
 		}
-		w.share("jobs", rpc.Limits{})
+		w.share("jobs", model.Limits{})
 		queued(2)
 		if said := a.hear(); strings.Contains(said, "removed") {
 			t.Errorf("it is answered %q", said)
@@ -585,7 +586,7 @@ func TestG01NothingIsTakenForAQueueThatIsNotThere(t *testing.T) {
 // TestWhyWhileARouterIsAway: a new leader does not know what a router holds that has not come back. That is the reason, also where operators have made holes.
 func TestWhyWhileARouterIsAway(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{MaxInFlight: 1})
+		sub := w.share("jobs", model.Limits{MaxInFlight: 1})
 		a, b := w.agent("a", 1), w.agent("b", 1)
 		a.attachAll(sub, 1, 1)
 		b.publishN("jobs", 6, 10)

@@ -1,6 +1,9 @@
 package leader
 
-import "github.com/posthouse/posthouse/waypoint/rpc"
+import (
+	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
 
 // What a message lists is bounded, since a body is (peer.MaxBody): one that is larger ends the session, and the next session would begin with
 // the same one.
@@ -11,7 +14,7 @@ const (
 )
 
 // refusalBytes is about what a refusal takes.
-func refusalBytes(f *rpc.Refusal) int { return 48 + len(f.Condition) + len(f.Subscription) }
+func refusalBytes(f *model.Refusal) int { return 48 + len(f.Condition) + len(f.Subscription) }
 
 // sayAnswers answers publishes, in as many messages as it takes.
 func (s *session) sayAnswers(a *rpc.PublishAck) {

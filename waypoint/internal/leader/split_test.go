@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -50,7 +51,7 @@ func TestWhatIsListedIsSplit(t *testing.T) {
 		address := func(i int) string { return fmt.Sprintf("%s%04d", strings.Repeat("a", 1020), i) }
 		var q rpc.UpdateCursorsRequest
 		for i := range topics {
-			q.Start = append(q.Start, rpc.StartCursor{Sub: uint64(i) + 1, Address: address(i), Owner: "me", Name: name, Limits: rpc.Limits{MaxMessages: 1, Overflow: rpc.OverflowReject}})
+			q.Start = append(q.Start, rpc.StartCursor{Sub: uint64(i) + 1, Address: address(i), Owner: "me", Name: name, Limits: model.Limits{MaxMessages: 1, Overflow: model.OverflowReject}})
 		}
 		w.request(rpc.OpCursors, q, nil)
 		open := func(a *agent) (*agent, *sizes) {
@@ -112,7 +113,7 @@ func TestWhatIsListedIsSplit(t *testing.T) {
 func TestMuchHeldIsTakenInParts(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
 		const n = 10_000
-		sub := w.start("news", rpc.Limits{MaxInFlight: n})
+		sub := w.start("news", model.Limits{MaxInFlight: n})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, n)
 		p.publishN("news", n, 1)

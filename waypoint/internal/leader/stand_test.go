@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -31,7 +32,7 @@ func (w *world) pause(sub uint64, until int64) {
 // TestPause has a link get nothing for a while, and be told so. A new leader knows.
 func TestPause(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publish("news", "1")
@@ -64,7 +65,7 @@ func TestPause(t *testing.T) {
 // TestPauseUntil has it go on by itself when its time has come, by the group's clock.
 func TestPauseUntil(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		w.pause(sub, time.Now().Add(time.Hour).UnixMilli())
 		c.attach(sub, 1, 100)
@@ -82,7 +83,7 @@ func TestPauseUntil(t *testing.T) {
 // TestPauseShared has several links get nothing, and drain all the same.
 func TestPauseShared(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{})
+		sub := w.share("jobs", model.Limits{})
 		p, a := w.agent("p", 1), w.agent("a", 1)
 		w.pause(sub, rpc.UntilResumed)
 		a.attachAll(sub, 3, 10)
@@ -102,7 +103,7 @@ func TestPauseShared(t *testing.T) {
 // TestRemovedAndBack has a subscription be removed, with a link that still has something to say, and come back under another name.
 func TestRemovedAndBack(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		limits := rpc.Limits{MaxMessages: 3, MaxInFlight: 3, Overflow: rpc.OverflowReject}
+		limits := model.Limits{MaxMessages: 3, MaxInFlight: 3, Overflow: model.OverflowReject}
 		sub := w.start("news", limits)
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 2)
@@ -112,7 +113,7 @@ func TestRemovedAndBack(t *testing.T) {
 			t.Helper()
 			said := rpc.CursorLimits{Sub: sub, Limits: limits, Removed: removed, Version: version, Name: name}
 			if removed {
-				said.Limits.Overflow = rpc.OverflowDropOldest
+				said.Limits.Overflow = model.OverflowDropOldest
 			}
 			w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{said}}, nil)
 			w.settle()

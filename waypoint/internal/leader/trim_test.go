@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -25,7 +26,7 @@ func (w *world) topicOf(address string) shard.Topic {
 // TestTrimAtTheFloor deletes what everybody has confirmed: merged while it goes on, and to the last byte when idle.
 func TestTrimAtTheFloor(t *testing.T) {
 	inWorld(t, func(c *Config) { c.TrimBytes = 1 << 20 }, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxInFlight: 100_000})
+		sub := w.start("news", model.Limits{MaxInFlight: 100_000})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 1<<40)
 		trims, most := 0, uint64(0)
@@ -59,7 +60,7 @@ func TestTrimAtTheFloor(t *testing.T) {
 // TestTrimInside has one stuck delivery at the front: it pins itself, not the disk.
 func TestTrimInside(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		stuck, other := w.start("news", rpc.Limits{MaxInFlight: 5000}), w.start("news", rpc.Limits{MaxInFlight: 5000})
+		stuck, other := w.start("news", model.Limits{MaxInFlight: 5000}), w.start("news", model.Limits{MaxInFlight: 5000})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(stuck, 1, 1<<40)
 		c.attach(other, 1, 1<<40)
@@ -86,7 +87,7 @@ func TestTrimInside(t *testing.T) {
 		c.attach(stuck, 2, 1)
 		wantSeqs(t, c, "1!")
 		p.publishN("news", 10, 10)
-		w.setLimits(stuck, rpc.Limits{MaxMessages: 5, MaxInFlight: 1})
+		w.setLimits(stuck, model.Limits{MaxMessages: 5, MaxInFlight: 1})
 		w.wantPending(stuck, []uint64{1, 1007, 1008, 1009, 1010})
 	})
 }
@@ -95,7 +96,7 @@ func TestTrimInside(t *testing.T) {
 // them: these don't wait until all those between have gone.
 func TestTrimInsideTheLargestFirst(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxInFlight: 10_000})
+		sub := w.start("news", model.Limits{MaxInFlight: 10_000})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 1<<40)
 		p.publishN("news", 5000, 100)
@@ -117,7 +118,7 @@ func TestTrimInsideTheLargestFirst(t *testing.T) {
 // TestTrimWhatWasGivenUp shrinks the disk with no consumer and no publish, by age.
 func TestTrimWhatWasGivenUp(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		w.start("news", rpc.Limits{MaxAgeMS: 60_000})
+		w.start("news", model.Limits{MaxAgeMS: 60_000})
 		p := w.agent("r1", 1)
 		p.publishN("news", 500, 1000)
 		time.Sleep(2 * time.Minute)
@@ -172,7 +173,7 @@ func (g *registry) all() [][]uint64 {
 func TestAuditDropsWhatMetaHasEnded(t *testing.T) {
 	g := &registry{}
 	inWorld(t, func(c *Config) { c.Registry = g }, func(t *testing.T, w *world) {
-		a, b := w.start("news", rpc.Limits{}), w.start("old", rpc.Limits{})
+		a, b := w.start("news", model.Limits{}), w.start("old", model.Limits{})
 		g.mu.Lock()
 		g.ended, g.fail = []uint64{b, 77}, 3
 		g.mu.Unlock()
@@ -202,8 +203,8 @@ func TestAuditDropsWhatMetaHasEnded(t *testing.T) {
 // TestStats are only told by a leader that a majority confirms.
 func TestStats(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 50, MaxInFlight: 4})
-		w.start("other", rpc.Limits{})
+		sub := w.start("news", model.Limits{MaxMessages: 50, MaxInFlight: 4})
+		w.start("other", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 3, 2)
 		p.publishN("news", 60, 100)

@@ -3,6 +3,7 @@ package leader
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -164,16 +165,16 @@ func (r *reign) takePart(t *turn, u *upload, m *rpc.UploadPart) bool {
 
 // refusesPart says why a part is not kept, nil if it is. With its first part a message is admitted, or not; what comes later is refused only
 // for want of disk, so that what may never be whole does not take the last of it.
-func (r *reign) refusesPart(t *turn, m *rpc.UploadPart, first bool) *rpc.Refusal {
+func (r *reign) refusesPart(t *turn, m *rpc.UploadPart, first bool) *model.Refusal {
 	pressed := r.pressureRefusal()
 	switch {
-	case pressed != nil && (first || pressed.Reason == rpc.ReasonDisk):
+	case pressed != nil && (first || pressed.Reason == model.ReasonDisk):
 		return pressed
 	case !first:
 		return nil
 	case m.Offset != 0:
 		// Its beginning was refused, or went with something that its router should know of.
-		return &rpc.Refusal{Condition: condLimit, Reason: rpc.ReasonCanceled}
+		return &model.Refusal{Condition: condLimit, Reason: model.ReasonCanceled}
 	}
 	// How large it becomes is not known: there must be room for what there is of it.
 	at := r.topicsOn(m.Address) // its own: who selects has to see its beginning first

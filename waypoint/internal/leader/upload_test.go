@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -37,7 +38,7 @@ func (a *agent) large(upload, rest uint64, beginning string) {
 // TestALargeMessage shows the conversation: parts ahead, then the beginning; the beginning out, and the rest as it is asked for.
 func TestALargeMessage(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 10)
 		p.hear()
@@ -71,7 +72,7 @@ func TestALargeMessage(t *testing.T) {
 // TestG05AnUploadOutlivesItsLeader: the next one knows how far it is, answers what comes again, and takes the rest.
 func TestG05AnUploadOutlivesItsLeader(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p := w.agent("r1", 1)
 		p.part(1, 0, 100)
 		w.raft.set(func(f *fakeRaft) { f.hold = true })
@@ -104,7 +105,7 @@ func TestG05AnUploadOutlivesItsLeader(t *testing.T) {
 // TestG07ALargeMessageIsAdmittedWithItsFirstPart, or refused with it; what is admitted no limit and no pressure refuses later.
 func TestG07ALargeMessageIsAdmittedWithItsFirstPart(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		w.start("news", rpc.Limits{MaxMessages: 1, Overflow: rpc.OverflowReject})
+		w.start("news", model.Limits{MaxMessages: 1, Overflow: model.OverflowReject})
 		p := w.agent("r1", 1)
 		p.part(1, 0, 100)
 		p.hear()
@@ -113,22 +114,22 @@ func TestG07ALargeMessageIsAdmittedWithItsFirstPart(t *testing.T) {
 		p.part(2, 0, 100)
 		p.part(2, 100, 100) // was on its way
 		p.want("upload 2 refused(limit)", "upload 2 refused(void)")
-		set := func(level rpc.Level, reason rpc.Reason) {
+		set := func(level rpc.Level, reason model.Reason) {
 			w.pressure.Store(&rpc.Pressure{Level: level, Reason: reason})
 		}
-		set(rpc.LevelFull, rpc.ReasonMemory)
+		set(rpc.LevelFull, model.ReasonMemory)
 		p.part(3, 0, 100)
 		p.part(1, 100, 100)
 		p.want("topics pressure full(memory, 1000 ms)", "upload 3 refused(memory)", "upload 1 stored 200")
 		p.large(1, 200, "head")
 		p.want("answers through 2")
 		set(rpc.LevelOK, 0)
-		w.start("other", rpc.Limits{})
+		w.start("other", model.Limits{})
 		// Only where the disk is full an upload goes no further, and gives back what it has taken.
 		p.hear()
 		p.say(&rpc.UploadPart{Upload: 4, Address: "other", Payload: make([]byte, 100)})
 		p.want("topics", "upload 4 stored 100")
-		set(rpc.LevelFull, rpc.ReasonDisk)
+		set(rpc.LevelFull, model.ReasonDisk)
 		p.part(4, 100, 100)
 		p.want("topics pressure full(disk, 1000 ms)", "upload 4 refused(disk)")
 		if n, bytes := w.machine.UploadUsage(); n != 0 {
@@ -140,7 +141,7 @@ func TestG07ALargeMessageIsAdmittedWithItsFirstPart(t *testing.T) {
 // TestALimitRefusesALargeMessageByItself: nobody has been refused before, and there is room for less than the first part.
 func TestALimitRefusesALargeMessageByItself(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		w.start("news", rpc.Limits{MaxBytes: 1000, Overflow: rpc.OverflowReject})
+		w.start("news", model.Limits{MaxBytes: 1000, Overflow: model.OverflowReject})
 		p := w.agent("r1", 1)
 		p.publishN("news", 1, 930)
 		p.hear()
@@ -207,7 +208,7 @@ func TestUploadsGoWithTheirLane(t *testing.T) {
 // begin with the same publish.
 func TestAPublishThatIsNotWholeIsRefused(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxMessages: 2})
+		sub := w.start("news", model.Limits{MaxMessages: 2})
 		p := w.agent("r1", 1)
 		p.part(1, 0, 100)
 		p.part(2, 0, 100)
@@ -250,7 +251,7 @@ func TestAMissingPartResetsTheSession(t *testing.T) {
 // TestPartsAndPublishesShareCommands: neither a large upload nor a flood of publishes holds up the other, and uploads take turns.
 func TestPartsAndPublishesShareCommands(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		w.start("news", rpc.Limits{})
+		w.start("news", model.Limits{})
 		p, q, x := w.agent("r1", 1), w.agent("r2", 1), w.agent("r3", 1)
 		w.raft.set(func(f *fakeRaft) { f.hold = true })
 		x.publish("news", "first")
@@ -336,7 +337,7 @@ func TestG07ALargeMessageTakesLittleMemory(t *testing.T) {
 			runtime.ReadMemStats(&m)
 			return m.HeapAlloc
 		}
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 10)
 		before, most := used(), uint64(0)

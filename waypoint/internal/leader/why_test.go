@@ -9,6 +9,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -25,7 +26,7 @@ func showStalls(list []rpc.Stall) string {
 func TestWhy(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	inWorld(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxInFlight: 3, MaxMessages: 10, Overflow: rpc.OverflowReject})
+		sub := w.start("news", model.Limits{MaxInFlight: 3, MaxMessages: 10, Overflow: model.OverflowReject})
 		want := func(want string) {
 			t.Helper()
 			got := w.stats(sub).Stalls
@@ -100,7 +101,7 @@ func TestWhy(t *testing.T) {
 // TestWhyOutOfOrder has a subscriber settle everything but the first message, in pieces that can't be joined.
 func TestWhyOutOfOrder(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{MaxInFlight: 3})
+		sub := w.start("news", model.Limits{MaxInFlight: 3})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publishN("news", 50, 10)
@@ -124,7 +125,7 @@ func TestWhyOutOfOrder(t *testing.T) {
 // TestWhySlowReader has a router take no more than it has room for.
 func TestWhySlowReader(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.narrow("r2")
 		c.say(&rpc.DeliveryWindow{Bytes: 15})
 		c.attach(sub, 1, 100)
@@ -145,7 +146,7 @@ func TestWhySlowReader(t *testing.T) {
 // TestWhyShared asks of a cursor for which several links compete.
 func TestWhyShared(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", rpc.Limits{MaxInFlight: 100})
+		sub := w.share("jobs", model.Limits{MaxInFlight: 100})
 		p, a, b := w.agent("p", 1), w.agent("a", 1), w.agent("b", 1)
 		want := func(want string) {
 			t.Helper()
@@ -172,7 +173,7 @@ func TestWhyShared(t *testing.T) {
 func TestWhyDeadLettersWait(t *testing.T) {
 	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
 		o.set(func(o *otherShard) { o.fail = errors.New("full") })
-		sub := w.start("jobs", rpc.Limits{MaxInFlight: 1})
+		sub := w.start("jobs", model.Limits{MaxInFlight: 1})
 		p, a := w.agent("r1", 1), w.agent("r2", 1)
 		a.attach(sub, 1, 10)
 		for _, want := range []string{"dead-letters #0 1/0", "dead-letters #0 2/0"} {

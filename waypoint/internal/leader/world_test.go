@@ -14,14 +14,16 @@ import (
 	"testing/synctest"
 	"time"
 
+	"go.uber.org/goleak"
+
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
-	"go.uber.org/goleak"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -74,7 +76,7 @@ func newWorldOn(t testing.TB, place func(*storage.Config), change func(*Config))
 			if p := w.pressure.Load(); p != nil {
 				return *p
 			}
-			return rpc.Pressure{Level: w.memory.Level(), Reason: rpc.ReasonMemory}
+			return rpc.Pressure{Level: w.memory.Level(), Reason: model.ReasonMemory}
 		},
 		Memory: w.memory,
 		Logger: slog.New(slog.NewTextHandler(testLog{t}, &slog.HandlerOptions{Level: slog.LevelDebug})),
@@ -191,13 +193,13 @@ func (w *world) tryRequest(op string, in, out any) error {
 }
 
 // start makes a cursor and returns its subscription's id.
-func (w *world) start(address string, limits rpc.Limits) uint64 {
+func (w *world) start(address string, limits model.Limits) uint64 {
 	w.t.Helper()
 	return w.startSome(address, "", limits)
 }
 
 // startSome makes a cursor on what a selector selects.
-func (w *world) startSome(address, selector string, limits rpc.Limits) uint64 {
+func (w *world) startSome(address, selector string, limits model.Limits) uint64 {
 	w.t.Helper()
 	w.subs++
 	var out rpc.UpdateCursorsResponse
@@ -209,7 +211,7 @@ func (w *world) startSome(address, selector string, limits rpc.Limits) uint64 {
 	return w.subs
 }
 
-func (w *world) setLimits(sub uint64, limits rpc.Limits) {
+func (w *world) setLimits(sub uint64, limits model.Limits) {
 	w.t.Helper()
 	w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: limits}}}, nil)
 	w.settle()

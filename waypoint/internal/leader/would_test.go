@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -14,7 +15,7 @@ import (
 func TestWhatLimitsWouldGiveUp(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
 		causes := ""
-		ask := func(sub uint64, l rpc.Limits) uint64 {
+		ask := func(sub uint64, l model.Limits) uint64 {
 			t.Helper()
 			var out rpc.DryRunLimitsResponse
 			w.request(rpc.OpWouldGiveUp, rpc.DryRunLimitsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: l}}}, &out)
@@ -24,7 +25,7 @@ func TestWhatLimitsWouldGiveUp(t *testing.T) {
 			causes = fmt.Sprint(out.Causes[0])
 			return out.Messages[0]
 		}
-		sub := w.start("news", rpc.Limits{MaxInFlight: 10})
+		sub := w.start("news", model.Limits{MaxInFlight: 10})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		p.publishN("news", 50, 10)
 		time.Sleep(time.Minute)
@@ -33,37 +34,37 @@ func TestWhatLimitsWouldGiveUp(t *testing.T) {
 		c.accept(sub, 1, wantSeqs(t, c, "1 2 3 4 5")[1])
 		w.settle()
 		for _, test := range []struct {
-			limits rpc.Limits
+			limits model.Limits
 			want   uint64
 		}{
-			{rpc.Limits{MaxMessages: 99}, 0}, {rpc.Limits{MaxMessages: 1, Overflow: rpc.OverflowReject}, 0},
-			{rpc.Limits{MaxAgeMS: 30_000}, 49}, {rpc.Limits{MaxMessages: 80}, 19}, {rpc.Limits{MaxMessages: 80, MaxAgeMS: 30_000}, 49},
-			{rpc.Limits{MaxBytes: 40 * shard.MessageBytes(10), MaxAgeMS: 30_000}, 59 + 4}, {rpc.Limits{MaxMessages: 1}, 98},
+			{model.Limits{MaxMessages: 99}, 0}, {model.Limits{MaxMessages: 1, Overflow: model.OverflowReject}, 0},
+			{model.Limits{MaxAgeMS: 30_000}, 49}, {model.Limits{MaxMessages: 80}, 19}, {model.Limits{MaxMessages: 80, MaxAgeMS: 30_000}, 49},
+			{model.Limits{MaxBytes: 40 * shard.MessageBytes(10), MaxAgeMS: 30_000}, 59 + 4}, {model.Limits{MaxMessages: 1}, 98},
 		} {
 			if got := ask(sub, test.limits); got != test.want {
 				t.Errorf("%+v: would give up %d, want %d", test.limits, got, test.want)
 			}
 		}
 		size := shard.MessageBytes(10)
-		if ask(sub, rpc.Limits{MaxMessages: 80, MaxAgeMS: 30_000}); causes != fmt.Sprintf("map[limit-in-flight:{4 %d} max-age:{26 %d} max-messages:{19 %d}]", 4*size, 26*size, 19*size) {
+		if ask(sub, model.Limits{MaxMessages: 80, MaxAgeMS: 30_000}); causes != fmt.Sprintf("map[limit-in-flight:{4 %d} max-age:{26 %d} max-messages:{19 %d}]", 4*size, 26*size, 19*size) {
 			t.Errorf("by cause: %s", causes)
 		}
-		if ask(sub, rpc.Limits{MaxMessages: 80, Overflow: rpc.OverflowSuspend}); causes != fmt.Sprintf("map[max-messages:{19 %d}]", 19*size) {
+		if ask(sub, model.Limits{MaxMessages: 80, Overflow: model.OverflowSuspend}); causes != fmt.Sprintf("map[max-messages:{19 %d}]", 19*size) {
 			t.Errorf("of the newest, by cause: %s", causes)
 		}
 		if s := w.stats(sub); s.Messages != 99 || s.Dropped != 0 {
 			t.Errorf("asking has changed something: %+v", s)
 		}
-		w.setLimits(sub, rpc.Limits{MaxMessages: 80})
+		w.setLimits(sub, model.Limits{MaxMessages: 80})
 		w.settle()
 		if s := w.stats(sub); s.Dropped != 19 {
 			t.Errorf("%+v", s)
 		}
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed|rpc.FlagUndeliverable, rpc.Deliver{Seq: 3})
-		if got := ask(sub, rpc.Limits{MaxDeliveries: 1}); got != 1 || causes != fmt.Sprintf("map[max-deliveries:{1 %d}]", size) {
+		if got := ask(sub, model.Limits{MaxDeliveries: 1}); got != 1 || causes != fmt.Sprintf("map[max-deliveries:{1 %d}]", size) {
 			t.Errorf("would give up %d: %s", got, causes)
 		}
-		if got := ask(sub+1, rpc.Limits{MaxMessages: 1}); got != 0 {
+		if got := ask(sub+1, model.Limits{MaxMessages: 1}); got != 0 {
 			t.Errorf("who is not there would give up %d", got)
 		}
 	})
@@ -72,7 +73,7 @@ func TestWhatLimitsWouldGiveUp(t *testing.T) {
 // What an operator would give up is what goes when it is done, and to ask changes nothing.
 func TestWhatAnOperatorWouldGiveUp(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", rpc.Limits{})
+		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		p.publishN("news", 10, 10)
 		c.attach(sub, 1, 4)

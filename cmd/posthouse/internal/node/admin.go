@@ -16,6 +16,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -173,10 +174,10 @@ func (a *adminServer) show(r *http.Request) (any, error) {
 	return a.find(ctx, ref(r))
 }
 
-func decode(r *http.Request) (admin.CreateSubscriptionRequest, rpc.Limits, error) {
+func decode(r *http.Request) (admin.CreateSubscriptionRequest, model.Limits, error) {
 	var in admin.CreateSubscriptionRequest
 	if err := decodeBody(r, &in); err != nil {
-		return in, rpc.Limits{}, err
+		return in, model.Limits{}, err
 	}
 	limits, err := limitsOf(in.Limits)
 	return in, limits, err

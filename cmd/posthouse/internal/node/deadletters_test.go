@@ -15,7 +15,7 @@ import (
 // A large message goes to the dead letters in parts, and back, and is what it was.
 func TestLargeDeadLetters(t *testing.T) {
 	t.Parallel()
-	n := start(t, "--policies", "pattern=orders,dead-letters=dead", "--policies", "pattern=dead,kept=true")
+	n := start(t, "--policies", "pattern=orders,dead-letter-address=dead", "--policies", "pattern=dead,type=queue")
 	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders"}`, nil); code != 200 {
 		t.Fatal(code)
 	}

@@ -119,7 +119,7 @@ func TestADryRunCountsWhatHasFailed(t *testing.T) {
 // Who stops keeping an address, or changes where dead letters go, is told before whose receivers that ends and what becomes of the messages.
 func TestADryRunTellsWhatIsNoLongerKept(t *testing.T) {
 	t.Parallel()
-	n := start(t, "--policies", "pattern=orders,dead-letters=dead", "--policies", "pattern=dead,kept=true,default-max-messages=1,default-overflow=reject,allow-reject=true")
+	n := start(t, "--policies", "pattern=orders,dead-letter-address=dead", "--policies", "pattern=dead,type=queue,default-max-messages=1,default-overflow=reject,allow-reject=true")
 	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders"}`, nil); code != 200 {
 		t.Fatal(code)
 	}
@@ -156,8 +156,8 @@ func TestADryRunTellsWhatIsNoLongerKept(t *testing.T) {
 	}
 	for _, test := range []struct{ name, policy, unkept, waiting string }{
 		{"nothing is kept", `{"addresses": []}`, "[{dead 1 messages, 0 receivers}]", "[{billing anonymous orders 2 dead  false}]"},
-		{"they go elsewhere", `{"addresses": [{"pattern": "orders", "dead-letters": "crypt"}, {"pattern": "crypt", "kept": true}, {"pattern": "dead", "kept": true}]}`, "[]", "[{billing anonymous orders 2 dead crypt false}]"},
-		{"they are as they were", `{"addresses": [{"pattern": "orders", "dead-letters": "dead"}, {"pattern": "dead", "kept": true}]}`, "[]", "[]"},
+		{"they go elsewhere", `{"addresses": [{"pattern": "orders", "dead-letter-address": "crypt"}, {"pattern": "crypt", "type": "queue"}, {"pattern": "dead", "type": "queue"}]}`, "[]", "[{billing anonymous orders 2 dead crypt false}]"},
+		{"they are as they were", `{"addresses": [{"pattern": "orders", "dead-letter-address": "dead"}, {"pattern": "dead", "type": "queue"}]}`, "[]", "[]"},
 	} {
 		var change admin.PolicyChange
 		code := n.call("PUT", admin.PathPolicy+"?dry-run=true", test.policy, &change)
@@ -174,7 +174,7 @@ func TestADryRunTellsWhatIsNoLongerKept(t *testing.T) {
 // What is kept of an address can't come back, so it takes more than a name to remove it with its backlog.
 func TestAKeptBacklogIsNotRemovedByTheWay(t *testing.T) {
 	t.Parallel()
-	n := start(t, "--policies", "pattern=jobs,kept=true")
+	n := start(t, "--policies", "pattern=jobs,type=queue")
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	sender, err := n.dial(ctx, "").NewSender(ctx, "jobs", nil)

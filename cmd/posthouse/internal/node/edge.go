@@ -10,21 +10,22 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // edgePolicies are the cluster's, as an edge has heard of them.
-type edgePolicies struct{ *rpc.Policy }
+type edgePolicies struct{ *model.Policy }
 
 func readPolicies(document []byte) (router.Policies, error) {
-	p, err := rpc.ParsePolicy(document)
+	p, err := model.DecodePolicy(document)
 	return edgePolicies{p}, err
 }
 
 func (p edgePolicies) Unrouted(address string) store.Unrouted { return unrouted(p.For(address)) }
 
 func (p edgePolicies) EndToEnd(address string) bool {
-	return p.For(address).Settlement == rpc.SettlementEndToEnd
+	return p.For(address).Settlement == model.SettlementEndToEnd
 }
 
 func (p edgePolicies) Distribution(address string) store.Distribution {
@@ -33,11 +34,11 @@ func (p edgePolicies) Distribution(address string) store.Distribution {
 
 func (p edgePolicies) Deduplication(address string) store.Deduplication {
 	rule := p.For(address)
-	return store.Deduplication{All: rule.Deduplicate == rpc.DeduplicateContainer, Window: store.KeyWindow(rule.KeyWindow())}
+	return store.Deduplication{All: rule.Deduplicate == model.DeduplicateContainer, Window: store.KeyWindow(rule.DedupWindow())}
 }
 
 func (p edgePolicies) Refuses(address string) bool {
-	return p.For(address).Isolated == rpc.IsolatedRefuse
+	return p.For(address).Isolated == model.IsolatedRefuse
 }
 
 // network answers requests about the network. An edge knows nothing of it, and has the node above it answer.

@@ -23,7 +23,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func TestMain(m *testing.M) {
@@ -387,16 +387,16 @@ func TestPolicy(t *testing.T) {
 			t.Errorf("cap of %s: %d, want %d", address, got, want)
 		}
 	}
-	if a := p.For("orders/old/eu"); !a.AllowReject || a.Caps.MaxAgeMS != rpc.Unlimited {
+	if a := p.For("orders/old/eu"); !a.AllowReject || a.Caps.MaxAgeMS != model.Unlimited {
 		t.Errorf("orders/old/eu: %+v", a)
 	}
-	if a := p.For("orders/old/eu"); a.Deduplicate != rpc.DeduplicateContainer || a.KeyWindow() != (rpc.KeyWindow{Millis: 3_600_000, Messages: 7}) {
+	if a := p.For("orders/old/eu"); a.Deduplicate != model.DeduplicateContainer || a.DedupWindow() != (model.DedupWindow{Millis: 3_600_000, Messages: 7}) {
 		t.Errorf("orders/old/eu: %+v", a)
 	}
 	if a := p.For("orders/new/eu"); a.Defaults.MaxAgeMS != 24*3600*1000 || a.Defaults.MaxBytes != 1<<20 {
 		t.Errorf("orders/new/eu: %+v", a.Defaults)
 	}
-	if p := policy(load(t)); len(p.Addresses) != 0 || p.Default != (rpc.AddressPolicy{}) {
+	if p := policy(load(t)); len(p.Rules) != 0 || p.Default != (model.Rule{}) {
 		t.Errorf("a configuration that says nothing says %+v", p)
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp/transcript"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -132,7 +133,7 @@ func (a *adminServer) giveUp(r *http.Request, request rpc.DropMessagesRequest) (
 	if err := a.node.waypoint.AskShard(r.Context(), s.Shard, rpc.OpGiveUp, request, &got); err != nil {
 		return nil, err
 	}
-	out := admin.DropResult{Name: s.Name, Messages: got.Total - min(got.Total, s.Causes[rpc.CauseOperator.String()]), NotFound: got.Gone}
+	out := admin.DropResult{Name: s.Name, Messages: got.Total - min(got.Total, s.Causes[model.CauseOperator.String()]), NotFound: got.Gone}
 	a.node.log.Info("an operator has given up messages", "subscription", s.Name, "address", s.Address, "messages", out.Messages, "seq", request.Seq, "through", request.Through)
 	return out, nil
 }
@@ -148,7 +149,7 @@ func (a *adminServer) pause(r *http.Request) (any, error) {
 	case in.Until != nil && in.For != "":
 		return nil, badRequest("until and for: only one of them can be meant")
 	case in.For != "":
-		d, err := rpc.ParseDuration(in.For)
+		d, err := model.ParseDuration(in.For)
 		if err != nil {
 			return nil, badRequest("for: %v", err)
 		}

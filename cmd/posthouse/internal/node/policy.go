@@ -11,12 +11,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/meta"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // policy is what the configuration says of addresses. A new cluster begins with it.
-func policy(c *config.Config) rpc.Policy {
-	return rpc.Policy{Default: meta.OwnLimits(rpc.AddressPolicy{Defaults: c.Limits.Default, Caps: c.Limits.Max}), Addresses: c.Policy}
+func policy(c *config.Config) model.Policy {
+	return model.Policy{Default: meta.OwnLimits(model.Rule{Defaults: c.Limits.Default, Caps: c.Limits.Max}), Rules: c.Policy}
 }
 
 // maxPolicyBody bounds a policy as text. What the cluster keeps of it is bounded, too.
@@ -97,8 +97,8 @@ func limitsChange(c *waypoint.LimitChange) admin.LimitsChange {
 	if c.Err != nil {
 		out.Error = c.Err.Error()
 	}
-	for _, f := range rpc.LimitFields() {
-		if from, to := f.Text(&c.Limits), f.Text(&c.To); from != to {
+	for _, f := range model.LimitFields() {
+		if from, to := f.Get(&c.Limits), f.Get(&c.To); from != to {
 			out.Limits = append(out.Limits, admin.FieldChange{Name: f.Name, From: from, To: to})
 		}
 	}
@@ -118,7 +118,7 @@ func (a *adminServer) users(r *http.Request) (any, error) {
 	for i, u := range all {
 		out[i] = admin.User{Name: u.Name, Subscriptions: u.Subscriptions, MaxBytes: int64(min(u.MaxBytes, math.MaxInt64)),
 			Caps: admin.Caps{MaxSubscriptions: bounded(u.Caps.MaxSubscriptions), MaxBytes: bounded(u.Caps.MaxBytes)}}
-		if u.MaxBytes == rpc.Unlimited {
+		if u.MaxBytes == model.Unlimited {
 			out[i].MaxBytes = admin.NoLimit
 		}
 	}
@@ -147,26 +147,26 @@ func (a *adminServer) explain(r *http.Request) (any, error) {
 	return explanation(&now.Policy, now.Version, address), nil
 }
 
-func explanation(p *rpc.Policy, version, address string) admin.Explanation {
+func explanation(p *model.Policy, version, address string) admin.Explanation {
 	counts := p.For(address)
 	out := admin.Explanation{Address: address, Version: version, Rule: counts.Pattern}
-	rule := new(rpc.AddressPolicy) // as it was written: counts has what the default says, too
-	for i := range p.Addresses {
-		switch pattern := p.Addresses[i].Pattern; {
+	rule := new(model.Rule) // as it was written: counts has what the default says, too
+	for i := range p.Rules {
+		switch pattern := p.Rules[i].Pattern; {
 		case pattern == counts.Pattern:
-			rule = &p.Addresses[i]
-		case rpc.Match(pattern, address):
+			rule = &p.Rules[i]
+		case model.Match(pattern, address):
 			out.Shadowed = append(out.Shadowed, pattern)
 		}
 	}
 	builtin := meta.Builtin()
-	for _, f := range rpc.Fields()[1:] {
-		e := admin.ExplainedField{Name: f.Name, Value: f.Said(rule), Source: "rule"}
-		if e.Value == "" && !f.Own {
-			e.Value, e.Source = f.Said(&p.Default), "default"
+	for _, f := range model.Fields()[1:] {
+		e := admin.ExplainedField{Name: f.Name, Value: f.Get(rule), Source: "rule"}
+		if e.Value == "" && !f.RuleOnly {
+			e.Value, e.Source = f.Get(&p.Default), "default"
 		}
 		if e.Value == "" {
-			e.Value, e.Source = f.Said(&builtin), "built in"
+			e.Value, e.Source = f.Get(&builtin), "built in"
 		}
 		if e.Value == "" {
 			e.Value = "false"
@@ -174,11 +174,11 @@ func explanation(p *rpc.Policy, version, address string) admin.Explanation {
 		out.Fields = append(out.Fields, e)
 	}
 	if !counts.Distribution.Anycast() {
-		limits, _ := meta.Resolve(p, address, rpc.Limits{})
+		limits, _ := meta.Resolve(p, address, model.Limits{})
 		view := limitsView(limits)
 		out.Limits = &view
 	}
-	if counts.Kept {
+	if counts.IsQueue() {
 		view := limitsView(meta.ResolveKept(p, address))
 		out.QueueLimits = &view
 	}

@@ -12,7 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A policy is read, tried, put in force in place of the one that was seen, and explained; subscriptions that exist follow it.
@@ -38,7 +38,7 @@ func TestPolicyThroughTheAPI(t *testing.T) {
 	}
 
 	var seen config.Policy
-	if code := n.call("GET", admin.PathPolicy, "", &seen); code != 200 || seen.Version == "" || len(seen.Addresses) != 1 || seen.Addresses[0].Caps.MaxMessages != 5000 {
+	if code := n.call("GET", admin.PathPolicy, "", &seen); code != 200 || seen.Version == "" || len(seen.Rules) != 1 || seen.Rules[0].Caps.MaxMessages != 5000 {
 		t.Fatalf("%d %+v", code, seen)
 	}
 	text := func(version string, most int) string {
@@ -99,7 +99,7 @@ func TestPolicyThroughTheAPI(t *testing.T) {
 
 // What is kept of an address has limits of its own: it may be unused for a day, which a subscription there may be for ever.
 func TestWhatIsKeptIsExplained(t *testing.T) {
-	p := &rpc.Policy{Addresses: []rpc.AddressPolicy{{Pattern: "jobs", Kept: true, Defaults: rpc.Limits{MaxMessages: 7}}}}
+	p := &model.Policy{Rules: []model.Rule{{Pattern: "jobs", Type: model.Queue, Defaults: model.Limits{MaxMessages: 7}}}}
 	p.Prepare()
 	if e := explanation(p, "", "jobs"); e.QueueLimits == nil || e.QueueLimits.MaxMessages != 7 || e.QueueLimits.ExpiresAfter != "1d" || e.Limits == nil || e.Limits.ExpiresAfter != "" {
 		t.Errorf("kept: %+v, of a subscription: %+v", e.QueueLimits, e.Limits)

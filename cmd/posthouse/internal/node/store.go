@@ -6,6 +6,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/client"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -59,15 +60,15 @@ func (s storeAdapter) Unrouted(address string) store.Unrouted {
 	return unrouted(&p)
 }
 
-func unrouted(p *rpc.AddressPolicy) store.Unrouted {
-	if p.Unrouted == rpc.UnroutedRelease {
+func unrouted(p *model.Rule) store.Unrouted {
+	if p.Unrouted == model.UnroutedRelease {
 		return store.UnroutedRelease
 	}
 	return store.UnroutedAccept
 }
 
 func (s storeAdapter) EndToEnd(address string) bool {
-	return s.agent.Policy(address).Settlement == rpc.SettlementEndToEnd
+	return s.agent.Policy(address).Settlement == model.SettlementEndToEnd
 }
 
 func (s storeAdapter) Distribution(address string) store.Distribution {
@@ -78,14 +79,14 @@ func (s storeAdapter) Distribution(address string) store.Distribution {
 	return distribution(&p)
 }
 
-func distribution(p *rpc.AddressPolicy) store.Distribution {
-	if p.Kept {
+func distribution(p *model.Rule) store.Distribution {
+	if p.IsQueue() {
 		return store.Queue
 	}
 	switch p.Distribution {
-	case rpc.Closest:
+	case model.Closest:
 		return store.Closest
-	case rpc.Balanced:
+	case model.Balanced:
 		return store.Balanced
 	}
 	return store.Multicast
@@ -113,7 +114,7 @@ func (s storeAdapter) Publish(p store.Publish) {
 	out := client.Publish{Address: p.Address, Payload: p.Payload, Rest: p.Tail, Settled: p.Settled, Receipt: receipt{p.Receipt}}
 	out.Queue = p.Type == store.QueueType
 	if k := p.Key; k != nil {
-		out.Key = &rpc.Key{Producer: k.Producer, ID: k.ID, Window: rpc.KeyWindow(k.Window)}
+		out.Key = &model.DedupKey{Producer: k.Producer, ID: k.ID, Window: model.DedupWindow(k.Window)}
 	}
 	s.agent.Publish(out)
 }

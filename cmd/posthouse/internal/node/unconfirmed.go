@@ -3,7 +3,7 @@ package node
 import (
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // unconfirmed is since when this node goes by policies that the cluster may have changed; nil: it knows of every change.
@@ -22,12 +22,12 @@ func (n *Node) unconfirmed() *time.Time {
 }
 
 // lastPolicy is what a node that is cut off goes by; nil: it is not cut off, or knows of none.
-func (n *Node) lastPolicy() (*rpc.Policy, error) {
+func (n *Node) lastPolicy() (*model.Policy, error) {
 	if agent := n.waypoint.Agent(); agent != nil {
 		if !agent.Status().Isolated {
 			return nil, nil
 		}
-		return rpc.ParsePolicy(agent.Policies())
+		return model.DecodePolicy(agent.Policies())
 	}
 	if told, ok := n.router.Told().(edgePolicies); ok && !n.router.Alone().IsZero() {
 		return told.Policy, nil

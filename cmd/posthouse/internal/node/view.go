@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -76,10 +77,10 @@ func subscriptionView(i *meta.Info) admin.Subscription {
 	return s
 }
 
-func limitsView(l rpc.Limits) admin.Limits {
+func limitsView(l model.Limits) admin.Limits {
 	out := admin.Limits{MaxMessages: bounded(l.MaxMessages), MaxBytes: bounded(l.MaxBytes), MaxAge: durationView(l.MaxAgeMS), MaxInFlight: bounded(l.MaxInFlight),
 		MaxDeliveries: bounded(l.MaxDeliveries), AckTimeout: durationView(l.AckTimeoutMS), ExpiresAfter: durationView(l.ExpiresAfterMS)}
-	if l.Overflow != rpc.OverflowDefault {
+	if l.Overflow != model.OverflowUnset {
 		out.Overflow = l.Overflow.String()
 	}
 	return out
@@ -95,15 +96,15 @@ func durationView(limit uint64) string {
 
 // bounded is a limit, 0 for none.
 func bounded(n uint64) int64 {
-	if n == rpc.Unlimited {
+	if n == model.Unlimited {
 		return 0
 	}
 	return int64(n)
 }
 
 // limitsOf reads the limits of a request.
-func limitsOf(l admin.Limits) (rpc.Limits, error) {
-	var out rpc.Limits
+func limitsOf(l admin.Limits) (model.Limits, error) {
+	var out model.Limits
 	for _, f := range []struct {
 		name string
 		n    int64
@@ -122,10 +123,10 @@ func limitsOf(l admin.Limits) (rpc.Limits, error) {
 		case "":
 			continue
 		case admin.NoLimitText:
-			*f.to = rpc.Unlimited
+			*f.to = model.Unlimited
 			continue
 		}
-		d, err := rpc.ParseDuration(f.text)
+		d, err := model.ParseDuration(f.text)
 		if err != nil {
 			return out, badRequest("limits.%s: %v", f.name, err)
 		}
@@ -135,7 +136,7 @@ func limitsOf(l admin.Limits) (rpc.Limits, error) {
 		*f.to = uint64(d.Milliseconds())
 	}
 	if l.Overflow != "" {
-		overflow, err := rpc.ParseOverflow(l.Overflow)
+		overflow, err := model.ParseOverflow(l.Overflow)
 		if err != nil {
 			return out, badRequest("limits.overflow: %v", err)
 		}

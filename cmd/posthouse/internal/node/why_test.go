@@ -83,7 +83,7 @@ func TestWhyWithoutTheShardsLeader(t *testing.T) {
 // Where a policy stops to keep an address nobody gets what is left there. Whoever asks is told so, and not that nobody is attached alone.
 func TestWhyNoLongerKept(t *testing.T) {
 	t.Parallel()
-	n := start(t, "--policies", "pattern=jobs,kept=true")
+	n := start(t, "--policies", "pattern=jobs,type=queue")
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	sender, err := n.dial(ctx, "").NewSender(ctx, "jobs", nil)
@@ -95,7 +95,7 @@ func TestWhyNoLongerKept(t *testing.T) {
 	}
 	for _, test := range []struct{ policy, reasons string }{
 		{`{"addresses": []}`, "not-kept no-link"},
-		{`{"addresses": [{"pattern": "jobs", "kept": true}]}`, "no-link"},
+		{`{"addresses": [{"pattern": "jobs", "type": "queue"}]}`, "no-link"},
 	} {
 		if code := n.call("PUT", admin.PathPolicy, test.policy, nil); code != 200 {
 			t.Fatal(code)

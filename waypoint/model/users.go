@@ -1,57 +1,62 @@
-package rpc
+package model
 
 import (
 	"cmp"
 	"fmt"
 	"slices"
 	"strings"
+
+	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// Users is the part of a Policy that bounds what users take, each of them with all its durable subscriptions together.
-type Users struct {
+// UserPolicy is the part of a Policy that bounds what users take, each of them with all its durable subscriptions together.
+type UserPolicy struct {
 	// Users are rules for those with these names. DefaultUser is for all others, and says what a rule does not say.
-	Users       []UserRule `json:"users,omitempty"`
-	DefaultUser UserCaps   `json:"default_user,omitzero"`
+	Users       []UserRule
+	DefaultUser UserCaps
 
 	named map[string]UserCaps // prepare
 }
 
 // UserRule has the caps of one user.
 type UserRule struct {
-	Name string `json:"name"`
+	Name string
 	UserCaps
 }
 
 // UserCaps bound a user's durable subscriptions. 0 is not said, Unlimited is no cap.
 type UserCaps struct {
-	MaxSubscriptions uint64 `json:"max_subscriptions,omitempty"`
-	MaxBytes         uint64 `json:"max_bytes,omitempty"` // the sum of their limits max-bytes, so of all their backlogs
+	MaxSubscriptions uint64
+	MaxBytes         uint64 // the sum of their limits max-bytes, so of all their backlogs
 }
 
 // UserField is one cap, by its name in files.
 type UserField struct {
-	Name  string
-	Usage string
-	kind  Quantity
-	at    func(*UserCaps) *uint64
+	Name   string
+	Usage  string
+	unit   Unit
+	number protowire.Number // in the binary encoding; never reuse one
+	at     func(*UserCaps) *uint64
 }
 
 var userFields = []UserField{
-	{"max-subscriptions", "durable subscriptions of a user", Count, func(c *UserCaps) *uint64 { return &c.MaxSubscriptions }},
-	{"max-bytes", "bytes in all backlogs of a user: the sum of the max-bytes of its subscriptions", Size, func(c *UserCaps) *uint64 { return &c.MaxBytes }},
+	{"max-subscriptions", "durable subscriptions of a user", Count, 2, func(c *UserCaps) *uint64 { return &c.MaxSubscriptions }},
+	{"max-bytes", "bytes in all backlogs of a user: the sum of the max-bytes of its subscriptions", Bytes, 3, func(c *UserCaps) *uint64 { return &c.MaxBytes }},
 }
 
 // UserFields lists the caps that a user can have.
 func UserFields() []UserField { return userFields }
 
-// Said is the cap as text that Set reads; "": none is said.
-func (f *UserField) Said(c *UserCaps) string { return f.kind.Text(*f.at(c)) }
+// Get is the cap as text that Set reads; "": none is said.
+func (f *UserField) Get(c *UserCaps) string { return f.unit.FormatLimit(*f.at(c)) }
 
 // Set reads a cap: a quantity above 0, or none.
-func (f *UserField) Set(c *UserCaps, text string) error { return f.kind.read(f.at(c), text, true) }
+func (f *UserField) Set(c *UserCaps, text string) error {
+	return f.unit.parseLimit(f.at(c), text, true)
+}
 
-// CapsOf gives the caps of a user. What nobody has said is Unlimited, and so is all for names that begin with $, which no user has.
-func (u *Users) CapsOf(name string) UserCaps {
+// CapsFor gives the caps of a user. What nobody has said is Unlimited, and so is all for names that begin with $, which no user has.
+func (u *UserPolicy) CapsFor(name string) UserCaps {
 	if strings.HasPrefix(name, "$") {
 		return UserCaps{MaxSubscriptions: Unlimited, MaxBytes: Unlimited}
 	}
@@ -71,14 +76,14 @@ func (u *Users) CapsOf(name string) UserCaps {
 }
 
 // prepare makes CapsOf fast where there are many users.
-func (u *Users) prepare() {
+func (u *UserPolicy) prepare() {
 	u.named = make(map[string]UserCaps, len(u.Users))
 	for _, r := range u.Users {
 		u.named[r.Name] = r.UserCaps
 	}
 }
 
-func (u *Users) validate() error {
+func (u *UserPolicy) validate() error {
 	seen := make(map[string]bool, len(u.Users))
 	for i, r := range u.Users {
 		switch {
@@ -95,18 +100,18 @@ func (u *Users) validate() error {
 }
 
 // compareUsers lists what changes in the caps of users: of all others first, then by name.
-func compareUsers(from, to *Users) (list []Difference) {
-	add := func(d Difference, a, b UserCaps) {
+func compareUsers(from, to *UserPolicy) (list []RuleDiff) {
+	add := func(d RuleDiff, a, b UserCaps) {
 		for _, f := range userFields {
-			if x, y := f.Said(&a), f.Said(&b); x != y {
-				d.Fields = append(d.Fields, FieldDifference{f.Name, x, y})
+			if x, y := f.Get(&a), f.Get(&b); x != y {
+				d.Fields = append(d.Fields, FieldDiff{f.Name, x, y})
 			}
 		}
 		if d.Added || d.Removed || len(d.Fields) > 0 {
 			list = append(list, d)
 		}
 	}
-	add(Difference{OfUsers: true}, from.DefaultUser, to.DefaultUser)
+	add(RuleDiff{IsUser: true}, from.DefaultUser, to.DefaultUser)
 	was, is := map[string]UserCaps{}, map[string]UserCaps{}
 	var names []string
 	for _, r := range from.Users {
@@ -119,7 +124,7 @@ func compareUsers(from, to *Users) (list []Difference) {
 	for _, name := range slices.Compact(names) {
 		_, had := was[name]
 		_, has := is[name]
-		add(Difference{OfUsers: true, User: name, Added: !had, Removed: !has}, was[name], is[name])
+		add(RuleDiff{IsUser: true, User: name, Added: !had, Removed: !has}, was[name], is[name])
 	}
 	return list
 }

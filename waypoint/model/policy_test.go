@@ -1,4 +1,4 @@
-package rpc
+package model
 
 import (
 	"fmt"
@@ -13,7 +13,7 @@ import (
 func rules(patterns ...string) *Policy {
 	p := &Policy{}
 	for _, pattern := range patterns {
-		p.Addresses = append(p.Addresses, AddressPolicy{Pattern: pattern})
+		p.Rules = append(p.Rules, Rule{Pattern: pattern})
 	}
 	return p
 }
@@ -28,7 +28,7 @@ func TestTheMostSpecificRuleCounts(t *testing.T) {
 		"a.b/c": "a.b/c", "a.b/d": "a.*/#", "a.b": "a.*/#", "a/b/c": "#", "tail": "tail/#" /* ties with "*": one counts, always the same */, "tail/x": "tail/#", "unicast.x/y.z": "unicast.#", "unicast/x": "#",
 	} {
 		for range 3 {
-			rng.Shuffle(len(p.Addresses), func(i, j int) { p.Addresses[i], p.Addresses[j] = p.Addresses[j], p.Addresses[i] })
+			rng.Shuffle(len(p.Rules), func(i, j int) { p.Rules[i], p.Rules[j] = p.Rules[j], p.Rules[i] })
 			if got := p.For(address).Pattern; got != want {
 				t.Errorf("%q is treated by the rule of %q, want %q", address, got, want)
 			}
@@ -38,20 +38,20 @@ func TestTheMostSpecificRuleCounts(t *testing.T) {
 
 func TestWhatARuleDoesNotSayTheDefaultSays(t *testing.T) {
 	p := &Policy{
-		Default: AddressPolicy{Unrouted: UnroutedRelease, Distribution: Balanced, AllowReject: true, Defaults: Limits{MaxMessages: 5, Overflow: OverflowReject}, Caps: Limits{MaxBytes: 7}},
-		Addresses: []AddressPolicy{
+		Default: Rule{Unrouted: UnroutedRelease, Distribution: Balanced, AllowReject: true, Defaults: Limits{MaxMessages: 5, Overflow: OverflowReject}, Caps: Limits{MaxBytes: 7}},
+		Rules: []Rule{
 			{Pattern: "a", Distribution: Multicast, Defaults: Limits{MaxMessages: 6, MaxAgeMS: 8}},
 			{Pattern: "b", AllowReject: true, Defaults: Limits{Overflow: OverflowDropOldest}},
 		},
 	}
-	want := AddressPolicy{Pattern: "a", Unrouted: UnroutedRelease, Distribution: Multicast, Defaults: Limits{MaxMessages: 6, MaxAgeMS: 8, Overflow: OverflowReject}, Caps: Limits{MaxBytes: 7}}
+	want := Rule{Pattern: "a", Unrouted: UnroutedRelease, Distribution: Multicast, Defaults: Limits{MaxMessages: 6, MaxAgeMS: 8, Overflow: OverflowReject}, Caps: Limits{MaxBytes: 7}}
 	if got := *p.For("a"); got != want {
 		t.Errorf("got  %+v\nwant %+v", got, want)
 	}
 	if b := p.For("b"); !b.AllowReject || b.Defaults.Overflow != OverflowDropOldest || b.Distribution != Balanced {
 		t.Errorf("%+v", b)
 	}
-	if p.Addresses[0].Unrouted != "" {
+	if p.Rules[0].Unrouted != "" {
 		t.Error("the rule itself has changed")
 	}
 }
@@ -79,9 +79,9 @@ func TestTies(t *testing.T) {
 	} {
 		t.Run(test.patterns, func(t *testing.T) {
 			var got string
-			for _, tie := range rules(strings.Fields(test.patterns)...).Ties(1) {
-				got = strings.Join([]string{tie.Patterns[0], tie.Patterns[1], tie.Address, tie.Remedy}, " ")
-				if s := tie.String(); !strings.Contains(s, "add a rule for \""+tie.Remedy+"\"") {
+			for _, tie := range rules(strings.Fields(test.patterns)...).Conflicts(1) {
+				got = strings.Join([]string{tie.Patterns[0], tie.Patterns[1], tie.Address, tie.Intersection}, " ")
+				if s := tie.String(); !strings.Contains(s, "add a rule for \""+tie.Intersection+"\"") {
 					t.Error(s)
 				}
 			}
@@ -157,20 +157,20 @@ func TestPoliciesMeanWhatPatternsMean(t *testing.T) {
 	for range 300 {
 		p := &Policy{}
 		for range 2 + rnd.IntN(6) {
-			if pattern := randomPattern(rnd); !slices.ContainsFunc(p.Addresses, func(a AddressPolicy) bool { return a.Pattern == pattern }) {
-				p.Addresses = append(p.Addresses, AddressPolicy{Pattern: pattern})
+			if pattern := randomPattern(rnd); !slices.ContainsFunc(p.Rules, func(a Rule) bool { return a.Pattern == pattern }) {
+				p.Rules = append(p.Rules, Rule{Pattern: pattern})
 			}
 		}
 		for {
-			ties := p.Ties(1)
+			ties := p.Conflicts(1)
 			if want := hasTie(p, mean); want != (len(ties) > 0) {
-				t.Fatalf("%v has ties: %t, found: %v", p.Addresses, want, ties)
+				t.Fatalf("%v has ties: %t, found: %v", p.Rules, want, ties)
 			}
 			if len(ties) == 0 {
 				break
 			}
 			tied++
-			both := mean(ties[0].Remedy)
+			both := mean(ties[0].Intersection)
 			for address := range mean(ties[0].Patterns[0]) {
 				if both[address] != mean(ties[0].Patterns[1])[address] {
 					t.Fatalf("%v: the remedy is wrong at %q", ties[0], address)
@@ -179,12 +179,12 @@ func TestPoliciesMeanWhatPatternsMean(t *testing.T) {
 			if !Match(ties[0].Patterns[0], ties[0].Address) || !Match(ties[0].Patterns[1], ties[0].Address) {
 				t.Fatalf("%v: the address is not in both", ties[0])
 			}
-			p.Addresses = append(p.Addresses, AddressPolicy{Pattern: ties[0].Remedy})
+			p.Rules = append(p.Rules, Rule{Pattern: ties[0].Intersection})
 		}
 		p.Prepare()
 		for _, address := range all {
 			if got, want := p.For(address).Pattern, mostSpecific(p, address, mean); got != want {
-				t.Fatalf("%v: %q is treated by %q, want %q", p.Addresses, address, got, want)
+				t.Fatalf("%v: %q is treated by %q, want %q", p.Rules, address, got, want)
 			}
 		}
 	}
@@ -194,7 +194,7 @@ func TestPoliciesMeanWhatPatternsMean(t *testing.T) {
 }
 
 func mostSpecific(p *Policy, address string, mean func(string) meaning) (best string) {
-	for _, rule := range p.Addresses {
+	for _, rule := range p.Rules {
 		if Match(rule.Pattern, address) && (best == "" || mean(best).covers(mean(rule.Pattern))) {
 			best = rule.Pattern
 		}
@@ -203,15 +203,15 @@ func mostSpecific(p *Policy, address string, mean func(string) meaning) (best st
 }
 
 func hasTie(p *Policy, mean func(string) meaning) bool {
-	for i := range p.Addresses {
+	for i := range p.Rules {
 		for j := range i {
-			x, y, both := mean(p.Addresses[i].Pattern), mean(p.Addresses[j].Pattern), meaning{}
+			x, y, both := mean(p.Rules[i].Pattern), mean(p.Rules[j].Pattern), meaning{}
 			for address := range x {
 				if y[address] {
 					both[address] = true
 				}
 			}
-			if len(both) > 0 && !x.covers(y) && !y.covers(x) && !slices.ContainsFunc(p.Addresses, func(a AddressPolicy) bool {
+			if len(both) > 0 && !x.covers(y) && !y.covers(x) && !slices.ContainsFunc(p.Rules, func(a Rule) bool {
 				m := mean(a.Pattern)
 				return m.covers(both) && both.covers(m)
 			}) {
@@ -224,8 +224,8 @@ func hasTie(p *Policy, mean func(string) meaning) bool {
 
 // Whatever is said comes back as it was written.
 func TestFieldsSayWhatTheyWereSet(t *testing.T) {
-	texts := map[string]string{"pattern": "a/#", "default-overflow": "reject", "isolated": "refuse", "settlement": "end-to-end", "unrouted": "release", "distribution": "multicast", "deduplicate": "container", "priority": "7"}
-	p := AddressPolicy{}
+	texts := map[string]string{"pattern": "a/#", "type": "queue", "default-overflow": "reject", "isolated": "refuse", "settlement": "end-to-end", "unrouted": "release", "distribution": "multicast", "deduplicate": "container", "priority": "7"}
+	p := Rule{}
 	for _, f := range Fields() {
 		text := texts[f.Name]
 		switch {
@@ -234,28 +234,28 @@ func TestFieldsSayWhatTheyWereSet(t *testing.T) {
 			text = "36h"
 		case strings.Contains(f.Name, "bytes"):
 			text = "1536MiB"
-		case f.Own, f.Name == "auto-create-queues":
+		case f.RuleOnly, f.Name == "auto-create-queues":
 			text = "true"
 		default:
 			text = "12345"
 		}
-		if f.Said(&AddressPolicy{}) != "" {
+		if f.Get(&Rule{}) != "" {
 			t.Errorf("%s is said where nothing is", f.Name)
 		}
-		if err := f.Set(&p, text); err != nil || f.Said(&p) != text {
-			t.Errorf("%s: %v; %q came back as %q", f.Name, err, text, f.Said(&p))
+		if err := f.Set(&p, text); err != nil || f.Get(&p) != text {
+			t.Errorf("%s: %v; %q came back as %q", f.Name, err, text, f.Get(&p))
 		}
 	}
 	if err := p.validate(); err != nil {
 		t.Error(err)
 	}
-	for field, text := range map[string]string{"pattern": "a/#/b", "max-messages": "0", "max-age": "10us", "kept": "yes", "unrouted": "drop", "priority": "10", "default-overflow": "", "deduplicate-window": "none", "deduplicate-messages": "0"} {
-		if err := FieldNamed(field).Set(&p, text); err == nil {
+	for field, text := range map[string]string{"pattern": "a/#/b", "max-messages": "0", "max-age": "10us", "allow-reject": "yes", "type": "kept", "unrouted": "drop", "priority": "10", "default-overflow": "", "deduplicate-window": "none", "deduplicate-messages": "0"} {
+		if err := LookupField(field).Set(&p, text); err == nil {
 			t.Errorf("%s: %q was taken", field, text)
 		}
 	}
 	for _, text := range []string{"#", "*", "a#", "a/b*", "/", "", strings.Repeat("x", 2000)} {
-		if err := setPattern(&p, text); (err == nil) != (text == "#" || text == "*") {
+		if _, err := parsePattern(text); (err == nil) != (text == "#" || text == "*") {
 			t.Errorf("pattern %q: %v", text, err)
 		}
 	}
@@ -266,7 +266,7 @@ func manyRules(n int) *Policy {
 	p := rules("#", "*/audit/#", "*/events/*")
 	for tenant := range n / 5 {
 		for _, pattern := range []string{"#", "audit/#", "events/*", "orders/*/eu", "orders/new"} {
-			p.Addresses = append(p.Addresses, AddressPolicy{Pattern: fmt.Sprintf("tenant-%d/%s", tenant, pattern)})
+			p.Rules = append(p.Rules, Rule{Pattern: fmt.Sprintf("tenant-%d/%s", tenant, pattern)})
 		}
 	}
 	return p
@@ -289,7 +289,7 @@ func BenchmarkPolicyFor(b *testing.B) {
 func BenchmarkPolicyTies(b *testing.B) {
 	p := manyRules(10_000)
 	for b.Loop() {
-		if ties := p.Ties(1); len(ties) > 0 {
+		if ties := p.Conflicts(1); len(ties) > 0 {
 			b.Fatal(ties)
 		}
 	}
@@ -297,10 +297,10 @@ func BenchmarkPolicyTies(b *testing.B) {
 
 // Of what goes to one consumer at once nothing is kept: a rule can't ask for both, and a kept address does not follow a default that says otherwise.
 func TestKeptIsNotAnycast(t *testing.T) {
-	if _, err := ParsePolicy([]byte(`{"addresses":[{"pattern":"a","kept":true,"distribution":"balanced"}]}`)); err == nil {
+	if _, err := DecodePolicy((&Policy{Rules: []Rule{{Pattern: "a", Type: Queue, Distribution: Balanced}}}).Encode()); err == nil {
 		t.Error("a rule keeps what is balanced")
 	}
-	p, err := ParsePolicy([]byte(`{"addresses":[{"pattern":"a","kept":true},{"pattern":"b"}],"default":{"distribution":"balanced"}}`))
+	p, err := DecodePolicy((&Policy{Rules: []Rule{{Pattern: "a", Type: Queue}, {Pattern: "b"}}, Default: Rule{Distribution: Balanced}}).Encode())
 	if err != nil || p.For("a").Distribution.Anycast() || !p.For("b").Distribution.Anycast() {
 		t.Errorf("%v, a %+v, b %+v", err, p.For("a"), p.For("b"))
 	}
@@ -308,36 +308,36 @@ func TestKeptIsNotAnycast(t *testing.T) {
 
 // Events are for everybody who has subscribed, whatever policy there is for all other addresses.
 func TestNoPatternIsMeantForTheNodesAddresses(t *testing.T) {
-	for _, rules := range []string{
-		`{"default":{"distribution":"balanced","unrouted":"release"}}`,
-		`{"addresses":[{"pattern":"#","kept":true}]}`,
-		`{"addresses":[{"pattern":"#","distribution":"closest"}]}`,
+	for _, rules := range []*Policy{
+		{Default: Rule{Distribution: Balanced, Unrouted: UnroutedRelease}},
+		{Rules: []Rule{{Pattern: "#", Type: Queue}}},
+		{Rules: []Rule{{Pattern: "#", Distribution: Closest}}},
 	} {
-		p, err := ParsePolicy([]byte(rules))
+		p, err := DecodePolicy(rules.Encode())
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got := *p.For(EventsPrefix + "subscription"); got != (AddressPolicy{}) {
-			t.Errorf("%s: %+v", rules, got)
+		if got := *p.For("$events.subscription"); got != (Rule{}) {
+			t.Errorf("%+v: got %+v, want the zero rule", rules, got)
 		}
 	}
 }
 
 // Dead letters have to be kept where they go, and go no further.
 func TestDeadLettersOfAPolicy(t *testing.T) {
-	p := &Policy{Default: AddressPolicy{DeadLetters: "graves"}, Addresses: []AddressPolicy{
-		{Pattern: "orders/#", DeadLetterExpired: true}, {Pattern: "logs/#", DeadLetters: NoDeadLetters}, {Pattern: "bills", DeadLetters: "crypt"}, {Pattern: "graves", Kept: true},
+	p := &Policy{Default: Rule{DeadLetterAddress: "graves"}, Rules: []Rule{
+		{Pattern: "orders/#", DeadLetterExpired: true}, {Pattern: "logs/#", DeadLetterAddress: NoDeadLetterAddress}, {Pattern: "bills", DeadLetterAddress: "crypt"}, {Pattern: "graves", Type: Queue},
 	}}
-	if err := p.Check(); err == nil || !strings.Contains(err.Error(), `policy of "bills": dead-letters: nothing is kept at "crypt"`) {
+	if err := p.Check(); err == nil || !strings.Contains(err.Error(), `policy of "bills": dead-letter-address: "crypt" is not a queue`) {
 		t.Errorf("%v", err)
 	}
-	p.Addresses = append(p.Addresses, AddressPolicy{Pattern: "crypt", Kept: true})
+	p.Rules = append(p.Rules, Rule{Pattern: "crypt", Type: Queue})
 	if err := p.Check(); err != nil {
 		t.Fatal(err)
 	}
 	p.Prepare()
 	for address, want := range map[string][2]string{"other": {"graves", ""}, "orders/eu": {"graves", "graves"}, "logs/x": {}, "bills": {"crypt", ""}, "graves": {}, "crypt": {}, "$events.subscription": {}} {
-		if got := [2]string{p.DeadLettersOf(address, false), p.DeadLettersOf(address, true)}; got != want {
+		if got := [2]string{p.DeadLetterAddressFor(address, false), p.DeadLetterAddressFor(address, true)}; got != want {
 			t.Errorf("%s: %q, want %q", address, got, want)
 		}
 	}
@@ -345,8 +345,25 @@ func TestDeadLettersOfAPolicy(t *testing.T) {
 		t.Errorf("%q", got)
 	}
 	for _, bad := range []string{"a.*", "", "$events"} {
-		if err := FieldNamed("dead-letters").Set(new(AddressPolicy), bad); err == nil {
+		if err := LookupField("dead-letter-address").Set(new(Rule), bad); err == nil {
 			t.Errorf("%q is taken", bad)
+		}
+	}
+}
+
+func TestMatch(t *testing.T) {
+	for _, test := range []struct {
+		pattern, address string
+		want             bool
+	}{
+		{"a", "a", true}, {"a", "b", false}, {"a", "a/b", false}, {"a/b", "a", false},
+		{"*", "a", true}, {"*", "a/b", false}, {"*/b", "a/b", true}, {"a/*/c", "a/b/c", true}, {"a/*/c", "a/b/d", false},
+		{"#", "", true}, {"#", "a/b", true}, {"a/#", "a", true}, {"a/#", "a/b/c", true}, {"a/#", "ab", false}, {"a/*", "a", false},
+		{"a/*/#", "a", false}, {"a/*/#", "a/b", true}, {"a/", "a/", true}, {"a/", "a", false},
+		{"a.*.c", "a.b.c", true}, {"a.b", "a/b", false}, {"openstack.org/om/#", "openstack.org/om/x/y", true}, {"unicast.#", "unicast", true}, {"unicast.#", "unicast/x", false},
+	} {
+		if got := Match(test.pattern, test.address); got != test.want {
+			t.Errorf("Match(%q, %q) = %v", test.pattern, test.address, got)
 		}
 	}
 }

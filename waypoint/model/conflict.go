@@ -1,4 +1,4 @@
-package rpc
+package model
 
 import (
 	"fmt"
@@ -6,29 +6,29 @@ import (
 	"strings"
 )
 
-// Tie is two patterns that match an address, neither of which matches only what the other does: it is open which of them counts. Remedy is
+// Conflict is two patterns that match an address, neither of which matches only what the other does: it is open which of them counts. Remedy is
 // the pattern of all that both match; a rule for it says what counts there.
-type Tie struct {
-	Patterns [2]string
-	Address  string
-	Remedy   string
+type Conflict struct {
+	Patterns     [2]string
+	Address      string
+	Intersection string
 }
 
-func (t Tie) String() string {
-	return fmt.Sprintf("the patterns %q and %q both match %q, and neither is more specific; add a rule for %q", t.Patterns[0], t.Patterns[1], t.Address, t.Remedy)
+func (t Conflict) String() string {
+	return fmt.Sprintf("the patterns %q and %q both match %q, and neither is more specific; add a rule for %q", t.Patterns[0], t.Patterns[1], t.Address, t.Intersection)
 }
 
-// Ties lists patterns between which it is open which counts, the given number at most.
+// Conflicts lists patterns between which it is open which counts, the given number at most.
 //
 // Patterns are compared by their shape, which is all but the words. If both of two shapes match something that the other does not, their
 // patterns tie where they have the same words in common, and these are looked up. So the time goes with the number of patterns and of
 // shapes, and shapes are few.
-func (p *Policy) Ties(most int) []Tie {
-	f := tieFinder{rules: make(map[string]bool, len(p.Addresses)), most: most}
+func (p *Policy) Conflicts(most int) []Conflict {
+	f := tieFinder{rules: make(map[string]bool, len(p.Rules)), most: most}
 	shapes := map[string]*shape{}
 	var order []*shape
-	for i := range p.Addresses {
-		pattern := p.Addresses[i].Pattern
+	for i := range p.Rules {
+		pattern := p.Rules[i].Pattern
 		if f.rules[pattern] {
 			continue
 		}
@@ -102,7 +102,7 @@ func (s *shape) write(words []string) string {
 type tieFinder struct {
 	rules map[string]bool
 	most  int
-	ties  []Tie
+	ties  []Conflict
 }
 
 // compare finds the ties between the patterns of two shapes.
@@ -198,5 +198,5 @@ func (f *tieFinder) check(a, b *shape, x, y []string, both *shape) {
 	address := (&shape{seps: both.seps[:max(0, len(words)-1)]}).write(words)
 	patterns := [2]string{a.write(x), b.write(y)}
 	slices.Sort(patterns[:])
-	f.ties = append(f.ties, Tie{Patterns: patterns, Address: address, Remedy: remedy})
+	f.ties = append(f.ties, Conflict{Patterns: patterns, Address: address, Intersection: remedy})
 }

@@ -1,0 +1,100 @@
+package model
+
+import (
+	"bytes"
+	"encoding/hex"
+	"reflect"
+	"testing"
+)
+
+// fill sets every member of a struct to a distinct valid value.
+func fill(v reflect.Value, next *uint64) {
+	for i := range v.NumField() {
+		switch f := v.Field(i); f.Kind() {
+		case reflect.Struct:
+			fill(f, next)
+		case reflect.Uint64:
+			*next++
+			f.SetUint(*next)
+		case reflect.Uint8:
+			f.SetUint(uint64(OverflowSuspend))
+		case reflect.Bool:
+			f.SetBool(true)
+		case reflect.String:
+			f.SetString("x")
+		}
+	}
+}
+
+// fullPolicy sets every member of Rule and UserRule, so that a member missing from a field table fails a round trip.
+func fullPolicy() *Policy {
+	p := &Policy{Rules: make([]Rule, 1), UserPolicy: UserPolicy{Users: make([]UserRule, 1)}}
+	var n uint64
+	for _, v := range []any{&p.Rules[0], &p.Default, &p.Users[0], &p.DefaultUser} {
+		fill(reflect.ValueOf(v).Elem(), &n)
+	}
+	for _, r := range []*Rule{&p.Rules[0], &p.Default} {
+		r.Caps.Overflow = OverflowUnset // there is no such field
+		for _, f := range fields {
+			if f.Values != nil {
+				_ = f.Set(r, f.Values[0])
+			}
+		}
+	}
+	return p
+}
+
+func TestPolicyEncoding(t *testing.T) {
+	for _, want := range []*Policy{{}, fullPolicy()} {
+		got, err := DecodePolicy(append(want.Encode(), 0xf8, 0x7f, 1)) // with an unknown field
+		if want.Prepare(); err != nil || !reflect.DeepEqual(got, want) {
+			t.Errorf("got %+v, %v, want %+v", got, err, want)
+		}
+		if n := testing.AllocsPerRun(100, func() { want.For("orders/x/y") }); n != 0 {
+			t.Errorf("For: got %v allocations, want 0", n)
+		}
+	}
+}
+
+func TestDecodePolicyValidates(t *testing.T) {
+	invalid := [][]byte{nil, {0x0a}, {0x0a, 5}}
+	for _, p := range []*Policy{
+		{Default: Rule{Isolated: "x"}}, {Default: Rule{Unrouted: "x"}}, {Default: Rule{Deduplicate: "x"}},
+		{Default: Rule{Defaults: Limits{Overflow: 9}}}, {Rules: []Rule{{}}}, {Rules: []Rule{{Pattern: "#/a"}}},
+	} {
+		invalid = append(invalid, p.Encode())
+	}
+	for _, b := range invalid {
+		if _, err := DecodePolicy(b); err == nil {
+			t.Errorf("DecodePolicy(%q) succeeded", b)
+		}
+	}
+}
+
+func TestLimitsEncoding(t *testing.T) {
+	want := fullPolicy().Default.Defaults
+	if got, err := DecodeLimits(want.Encode()); err != nil || got != want {
+		t.Errorf("got %+v, %v, want %+v", got, err, want)
+	}
+	// The field numbers are a stored format.
+	l := Limits{MaxMessages: 1, MaxBytes: 2, MaxAgeMS: 3, MaxInFlight: 4, MaxDeliveries: 6, AckTimeoutMS: 7, ExpiresAfterMS: 8, Overflow: 2}
+	if got, want := hex.EncodeToString(l.Encode()), "08011002180320043006380740082802"; got != want {
+		t.Errorf("got %s, want %s", got, want)
+	}
+	if _, err := DecodeLimits(Limits{Overflow: 9}.Encode()); err == nil {
+		t.Error("an unknown overflow was accepted")
+	}
+}
+
+func FuzzDecodePolicy(f *testing.F) {
+	f.Add(fullPolicy().Encode())
+	f.Add(fullPolicy().Default.Defaults.Encode())
+	f.Fuzz(func(t *testing.T, b []byte) {
+		_, _ = DecodeLimits(b)
+		if p, err := DecodePolicy(b); err == nil {
+			if again, err := DecodePolicy(p.Encode()); err != nil || !bytes.Equal(again.Encode(), p.Encode()) {
+				t.Errorf("%q does not survive a round trip: %v", b, err)
+			}
+		}
+	})
+}

@@ -1,0 +1,200 @@
+package model
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protowire"
+)
+
+// Unlimited is the value of a limit that has been turned off explicitly. Its text form is "none".
+const Unlimited uint64 = math.MaxUint64
+
+// Limits bounds a subscription's backlog and deliveries.
+//
+// A zero field is unset: the next source in the order of precedence (operator, client, policy, built-in default)
+// supplies the value. Unlimited overrides those sources. Code that enforces a limit treats both as "no bound"; see Bound
+// and the duration methods.
+type Limits struct {
+	MaxMessages    uint64
+	MaxBytes       uint64
+	MaxAgeMS       uint64
+	MaxInFlight    uint64
+	MaxDeliveries  uint64
+	AckTimeoutMS   uint64
+	ExpiresAfterMS uint64
+	Overflow       Overflow
+}
+
+const dayMS = 24 * 60 * 60 * 1000
+
+// limitFields describes every numeric member of Limits.
+//
+// Every backlog is bounded by default. Delivery failures, ack timeouts and idleness drop nothing by default: the backlog
+// limits already bound their cost, and a message that failed ten times during a database outage is not a bad message.
+var limitFields = []LimitField{
+	{
+		Name: "max-messages", number: 1, Unit: Count, Default: 100_000, Cap: 10_000_000,
+		Usage: "maximum number of messages in the backlog",
+		At:    func(l *Limits) *uint64 { return &l.MaxMessages },
+	},
+	{
+		Name: "max-bytes", number: 2, Unit: Bytes, Default: 1 << 30, Cap: 100 << 30,
+		Usage: "maximum size of the backlog",
+		At:    func(l *Limits) *uint64 { return &l.MaxBytes },
+	},
+	{
+		Name: "max-age", number: 3, Unit: Millis, Default: 7 * dayMS, Cap: 90 * dayMS,
+		Usage: "maximum age of a message in the backlog",
+		At:    func(l *Limits) *uint64 { return &l.MaxAgeMS },
+	},
+	{
+		Name: "max-in-flight", number: 4, Unit: Count, Default: 1000, Cap: 10_000,
+		Usage: "maximum number of unacknowledged deliveries",
+		At:    func(l *Limits) *uint64 { return &l.MaxInFlight },
+	},
+	{
+		Name: "max-deliveries", number: 6, Unit: Count, Default: Unlimited, Cap: Unlimited,
+		Usage: "failed deliveries before a message is dropped",
+		At:    func(l *Limits) *uint64 { return &l.MaxDeliveries },
+	},
+	{
+		Name: "ack-timeout", number: 7, Unit: Millis, Default: Unlimited, Cap: Unlimited,
+		Usage: "time to acknowledge before redelivery",
+		At:    func(l *Limits) *uint64 { return &l.AckTimeoutMS },
+	},
+	{
+		Name: "expires-after", number: 8, Unit: Millis, Default: Unlimited, Cap: Unlimited,
+		Usage: "idle time before the subscription is deleted",
+		At:    func(l *Limits) *uint64 { return &l.ExpiresAfterMS },
+	},
+}
+
+// overflowNumber is the field number of Limits.Overflow in the binary encoding.
+const overflowNumber = 5
+
+// LimitField describes one numeric member of Limits.
+type LimitField struct {
+	Name    string // in configuration, policy files and flags, and in link properties after "posthouse:"
+	Usage   string // one line of help
+	Unit    Unit
+	Default uint64 // applies if no policy sets a default
+	Cap     uint64 // the highest value a client may request if no policy sets a cap
+	At      func(*Limits) *uint64
+
+	number protowire.Number // in the binary encoding; never reuse one
+}
+
+// LimitFields returns the table of numeric limits. The caller must not modify it.
+func LimitFields() []LimitField { return limitFields }
+
+// Set parses text, a positive quantity or "none", and stores it in l.
+func (f *LimitField) Set(l *Limits, text string) error { return f.Unit.parseLimit(f.At(l), text, true) }
+
+// Get returns the limit in the form that Set parses, or "" if it is unset.
+func (f *LimitField) Get(l *Limits) string { return f.Unit.FormatLimit(*f.At(l)) }
+
+// JSONName returns the limit's name in the admin API, which is Name in camel case.
+func (f *LimitField) JSONName() string {
+	words := strings.Split(f.Name, "-")
+	for i := 1; i < len(words); i++ {
+		words[i] = strings.ToUpper(words[i][:1]) + words[i][1:]
+	}
+	return strings.Join(words, "")
+}
+
+// Bound returns limit, or 0 if it is unset or Unlimited.
+func Bound(limit uint64) uint64 {
+	if limit == Unlimited {
+		return 0
+	}
+	return limit
+}
+
+// maxDuration is the longest time limit. It is far from overflowing when added to a timestamp.
+const maxDuration = 100_000 * 24 * time.Hour / 2
+
+// duration converts a time limit in milliseconds. It returns 0 if there is no bound.
+func duration(ms uint64) time.Duration {
+	return time.Duration(min(Bound(ms), uint64(maxDuration/time.Millisecond))) * time.Millisecond
+}
+
+// MaxAge returns MaxAgeMS as a duration, or 0 if there is no bound.
+func (l Limits) MaxAge() time.Duration { return duration(l.MaxAgeMS) }
+
+// AckTimeout returns AckTimeoutMS as a duration, or 0 if there is no bound.
+func (l Limits) AckTimeout() time.Duration { return duration(l.AckTimeoutMS) }
+
+// ExpiresAfter returns ExpiresAfterMS as a duration, or 0 if there is no bound.
+func (l Limits) ExpiresAfter() time.Duration { return duration(l.ExpiresAfterMS) }
+
+// Or returns l with every unset field taken from fallback.
+func (l Limits) Or(fallback Limits) Limits {
+	for _, f := range limitFields {
+		*f.At(&l) = cmp.Or(*f.At(&l), *f.At(&fallback))
+	}
+	l.Overflow = cmp.Or(l.Overflow, fallback.Overflow)
+	return l
+}
+
+// Bounds returns l with every Unlimited field unset, so that only the limits that bound something remain.
+func (l Limits) Bounds() Limits {
+	for _, f := range limitFields {
+		*f.At(&l) = Bound(*f.At(&l))
+	}
+	return l
+}
+
+// Overflow selects what happens when a backlog reaches one of its limits.
+type Overflow uint8
+
+// The values are part of the storage and wire formats.
+const (
+	OverflowUnset      Overflow = 0 // inherited; enforced like OverflowDropOldest
+	OverflowDropOldest Overflow = 1 // drop the oldest messages to make room
+	OverflowReject     Overflow = 2 // reject publishes to the address
+	OverflowDropNewest Overflow = 3 // drop new messages until there is room
+	OverflowSuspend    Overflow = 4 // drop new messages until the backlog has been consumed
+)
+
+var overflowNames = [...]string{"", "drop-oldest", "reject", "drop-newest", "suspend"}
+
+// OverflowNames returns the names that ParseOverflow accepts.
+func OverflowNames() []string { return slices.Clone(overflowNames[1:]) }
+
+// ParseOverflow returns the Overflow with the given name.
+func ParseOverflow(name string) (Overflow, error) {
+	if i := slices.Index(overflowNames[:], name); i > 0 {
+		return Overflow(i), nil
+	}
+	return 0, fmt.Errorf("overflow %q: must be drop-oldest, drop-newest, suspend or reject", name)
+}
+
+// String returns the name, or "" for OverflowUnset.
+func (o Overflow) String() string {
+	if int(o) < len(overflowNames) {
+		return overflowNames[o]
+	}
+	return "overflow-" + strconv.Itoa(int(o))
+}
+
+// DropsOldest reports whether a full backlog makes room by dropping its oldest messages.
+func (o Overflow) DropsOldest() bool { return o == OverflowDropOldest || o == OverflowUnset }
+
+// MarshalText returns the name.
+func (o Overflow) MarshalText() ([]byte, error) { return []byte(o.String()), nil }
+
+// UnmarshalText parses a name. Empty text is OverflowUnset.
+func (o *Overflow) UnmarshalText(b []byte) (err error) {
+	if len(b) == 0 {
+		*o = OverflowUnset
+		return nil
+	}
+	*o, err = ParseOverflow(string(b))
+	return err
+}

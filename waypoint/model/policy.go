@@ -1,0 +1,283 @@
+package model
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// Policy configures addresses and users for the whole cluster. Meta stores it and sends it to routers with their leases.
+// A Policy is immutable once it has been prepared.
+type Policy struct {
+	// Rules apply to the addresses that match their patterns. The most specific match wins, regardless of order.
+	Rules []Rule
+	// Default applies to addresses that match no rule, and supplies the fields that a rule leaves unset, except for
+	// those marked Field.RuleOnly. Its Pattern is empty.
+	Default Rule
+
+	UserPolicy
+
+	// Set by Prepare.
+	tree                *branch
+	deadLetterAddresses map[string]struct{}
+}
+
+// Rule configures the addresses that match Pattern. Zero fields are unset. The table in fields.go describes each field.
+type Rule struct {
+	// Pattern is an address whose segments, separated by '/' or '.', may be wildcards: '*' matches one segment, and a
+	// final '#' matches zero or more.
+	Pattern      string
+	Type         AddressType
+	Isolated     Isolated
+	Unrouted     Unrouted
+	Settlement   Settlement
+	Distribution Distribution
+	Priority     Priority
+
+	Defaults    Limits // for subscriptions that request none
+	Caps        Limits // the highest limits that a client may request
+	AllowReject bool   // whether a client may request OverflowReject
+
+	Deduplicate   Deduplicate
+	DedupWindowMS uint64
+	DedupMessages uint64
+
+	// AutoCreateQueues is "false" if clients may not create queues by using them. See MayAutoCreate.
+	AutoCreateQueues string
+	// DeadLetterAddress is the queue that receives messages that were rejected or reached max-deliveries, and with
+	// DeadLetterExpired those that expired. NoDeadLetterAddress overrides the default rule's address.
+	DeadLetterAddress string
+	DeadLetterExpired bool
+}
+
+// NoDeadLetterAddress turns dead-lettering off for a rule.
+const NoDeadLetterAddress = "none"
+
+// IsQueue reports whether the rule declares its addresses to be queues.
+func (r *Rule) IsQueue() bool { return r.Type == Queue }
+
+// AllowsQueue reports whether an address can be a queue: the rule declares it one, or sets neither type nor distribution.
+func (r *Rule) AllowsQueue() bool { return r.IsQueue() || r.Type == "" && r.Distribution == "" }
+
+// MayAutoCreate reports whether a client that expects a queue at the address may create it.
+func (r *Rule) MayAutoCreate() bool { return r.AllowsQueue() && r.AutoCreateQueues != "false" }
+
+// DedupWindow returns the rule's deduplication window, with DefaultDedupWindow for unset fields.
+func (r *Rule) DedupWindow() DedupWindow {
+	return DedupWindow{
+		Millis:   cmp.Or(r.DedupWindowMS, DefaultDedupWindow.Millis),
+		Messages: cmp.Or(r.DedupMessages, DefaultDedupWindow.Messages),
+	}
+}
+
+// AddressType says whether an address is a topic or a queue. An address whose type is unset is a topic until a client
+// auto-creates a queue there.
+type AddressType string
+
+const (
+	Topic AddressType = "topic" // every subscriber gets a copy; only durable subscriptions store messages
+	Queue AddressType = "queue" // messages are stored, and all receivers share one subscription
+)
+
+// Deduplicate selects which publishers have their messages deduplicated by message-id.
+type Deduplicate string
+
+const (
+	DeduplicateProducer  Deduplicate = "producer"  // only links that name their producer; the default
+	DeduplicateContainer Deduplicate = "container" // all links; the container-id stands in for a missing producer name
+)
+
+// Isolated selects what a partitioned router does with a publish to an address that may have a durable subscription
+// unknown to it.
+type Isolated string
+
+const (
+	IsolatedDirect Isolated = "direct" // deliver to live subscribers, and report a gap later; the default
+	IsolatedRefuse Isolated = "refuse" // reject the publish
+)
+
+// Unrouted selects the outcome of a publish that has no subscriber.
+type Unrouted string
+
+const (
+	UnroutedAccept  Unrouted = "accept" // the default
+	UnroutedRelease Unrouted = "release"
+)
+
+// Settlement selects when a topic publish that nothing stores is accepted.
+type Settlement string
+
+const (
+	SettlementOnEnqueue Settlement = "on-enqueue" // when it is queued for the subscribers; the default
+	SettlementEndToEnd  Settlement = "end-to-end" // when a subscriber accepts it
+)
+
+// Priority overrides the header priority of messages in transit between nodes. It is "0" to "9", or PriorityOwn.
+type Priority string
+
+// PriorityOwn uses the priority in each message's header. It is the default.
+const PriorityOwn Priority = "own"
+
+// Number returns the priority of all messages. ok is false if each message has its own.
+func (p Priority) Number() (n uint8, ok bool) {
+	if len(p) == 1 && p[0] >= '0' && p[0] <= '9' {
+		return p[0] - '0', true
+	}
+	return 0, false
+}
+
+// Distribution selects which consumers of a topic get a message.
+type Distribution string
+
+const (
+	Multicast Distribution = "multicast" // every live subscriber and durable subscription; the default
+	Closest   Distribution = "closest"   // one consumer, preferably on the publisher's node
+	Balanced  Distribution = "balanced"  // one consumer, the one with the fewest unsettled deliveries
+)
+
+// Anycast reports whether each message goes to a single live consumer and is never stored.
+func (d Distribution) Anycast() bool { return d == Closest || d == Balanced }
+
+// Prepare resolves inheritance and builds the indexes that make lookups fast. Call it before sharing the policy.
+func (p *Policy) Prepare() {
+	rules := slices.Clone(p.Rules)
+	p.deadLetterAddresses = map[string]struct{}{p.Default.DeadLetterAddress: {}}
+	for i := range rules {
+		r := &rules[i]
+		for j := range fields {
+			fields[j].inherit(r, &p.Default)
+		}
+		if r.IsQueue() {
+			r.Distribution = "" // an inherited distribution applies only to topics
+		}
+		p.deadLetterAddresses[r.DeadLetterAddress] = struct{}{}
+	}
+	p.tree = newTree(rules)
+	p.UserPolicy.prepare()
+}
+
+// systemRule applies to addresses that begin with '$', which no pattern matches.
+var systemRule Rule
+
+// For returns the rule for an address, with inherited fields filled in. The caller must not modify it. For does not
+// allocate once the policy is prepared.
+func (p *Policy) For(address string) *Rule {
+	if strings.HasPrefix(address, "$") {
+		return &systemRule
+	}
+	if p.tree == nil {
+		if len(p.Rules) == 0 {
+			return &p.Default
+		}
+		prepared := *p
+		prepared.Prepare()
+		return prepared.For(address)
+	}
+	if rule := p.tree.find(address); rule != nil {
+		return rule
+	}
+	return &p.Default
+}
+
+// DeadLetterAddressFor returns the address that receives the dead letters of an address, or "" if they are dropped.
+// expired selects the destination of expired messages. A dead letter is never dead-lettered again.
+func (p *Policy) DeadLetterAddressFor(address string, expired bool) string {
+	rule := p.For(address)
+	_, isTarget := p.deadLetterAddresses[address]
+	if isTarget || rule.DeadLetterAddress == NoDeadLetterAddress || expired && !rule.DeadLetterExpired {
+		return ""
+	}
+	return rule.DeadLetterAddress
+}
+
+// IsDeadLetterAddress reports whether any rule sends dead letters to address.
+func (p *Policy) IsDeadLetterAddress(address string) bool {
+	_, ok := p.deadLetterAddresses[address]
+	return ok && address != "" && address != NoDeadLetterAddress
+}
+
+// DeadLetterAddresses returns all dead-letter addresses, sorted.
+func (p *Policy) DeadLetterAddresses() (list []string) {
+	for address := range p.deadLetterAddresses {
+		if p.IsDeadLetterAddress(address) {
+			list = append(list, address)
+		}
+	}
+	slices.Sort(list)
+	return list
+}
+
+// Check reports why a policy cannot be applied. In addition to Validate it checks the rules against each other.
+func (p *Policy) Check() error {
+	if err := p.Validate(); err != nil {
+		return err
+	}
+	seen := make(map[string]bool, len(p.Rules))
+	for i := range p.Rules {
+		pattern := p.Rules[i].Pattern
+		if seen[pattern] {
+			return fmt.Errorf("policy: duplicate pattern %q; put all its fields in one rule", pattern)
+		}
+		seen[pattern] = true
+	}
+	if conflicts := p.Conflicts(1); len(conflicts) > 0 {
+		return fmt.Errorf("policy: %v", conflicts[0])
+	}
+	return p.checkDeadLetterAddresses()
+}
+
+// checkDeadLetterAddresses requires every dead-letter address to be a queue.
+func (p *Policy) checkDeadLetterAddresses() error {
+	prepared := *p
+	prepared.Prepare()
+	for _, r := range append([]Rule{p.Default}, p.Rules...) {
+		if to := r.DeadLetterAddress; to != "" && to != NoDeadLetterAddress && !prepared.For(to).IsQueue() {
+			return fmt.Errorf("%s: dead-letter-address: %q is not a queue; add a rule with pattern: %q and type: queue", r.name(), to, to)
+		}
+	}
+	return nil
+}
+
+// Validate checks each rule on its own.
+func (p *Policy) Validate() error {
+	for i := range p.Rules {
+		r := &p.Rules[i]
+		if r.Pattern == "" {
+			return fmt.Errorf("policy: rule %d has no pattern", i+1)
+		}
+		if err := r.validate(); err != nil {
+			return fmt.Errorf("%s: %w", r.name(), err)
+		}
+	}
+	if err := p.Default.validate(); err != nil {
+		return fmt.Errorf("default policy: %w", err)
+	}
+	return p.UserPolicy.validate()
+}
+
+// name identifies the rule in messages.
+func (r *Rule) name() string {
+	if r.Pattern == "" {
+		return "default policy"
+	}
+	return fmt.Sprintf("policy of %q", r.Pattern)
+}
+
+func (r *Rule) validate() error {
+	for i := range fields {
+		if f := &fields[i]; f.Values != nil {
+			if text := f.Get(r); text != "" && !slices.Contains(f.Values, text) {
+				return fmt.Errorf("%s: %w", f.Name, notOneOf(text, f.Values))
+			}
+		}
+	}
+	if r.IsQueue() && r.Distribution.Anycast() {
+		return fmt.Errorf("type queue conflicts with distribution %s, which never stores messages", r.Distribution)
+	}
+	if i := strings.Index(r.Pattern, "#"); i >= 0 && i != len(r.Pattern)-1 {
+		return errors.New("'#' may only be the last segment")
+	}
+	return nil
+}
