@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Entry is one command as a state machine sees it.
+// Entry is a committed command, as passed to StateMachine.Apply.
 type Entry struct {
 	Index uint64
 	Term  uint64
@@ -15,68 +15,70 @@ type Entry struct {
 	Time int64
 	// Timeline interprets elapsed times. It is the same on all replicas at this entry.
 	Timeline *clustertime.Timeline
-	// Data is valid until Apply returns, and must not be changed.
+	// Data is the command. It is valid until Apply returns, and must not be modified.
 	Data []byte
 }
 
-// StateMachine is what a group's commands are applied to. Its methods are called one at a time, on one goroutine of
-// the group (before Node.Group returns, on the caller's). State keys that begin with a zero byte are this package's.
+// StateMachine is the replicated state of a group. Its methods are never called concurrently. State keys that begin
+// with a zero byte are reserved for this package.
 type StateMachine interface {
-	// Apply is called for each command that fits, in the order of the log, on every replica alike. It writes into b
-	// alone, and must depend on nothing but what was applied before and e. The result goes to the proposer. A command may be
-	// applied again after a restart, to the state of then.
+	// Apply executes a command. It is called on every replica, in log order, for each command that is not void. It must
+	// be deterministic, and may write only to b. The result is returned to the proposer. After a restart, commands
+	// whose writes were not yet durable are applied again.
 	Apply(b *storage.Batch, e Entry) any
 
-	// Applied is called when the batch of the entry at index has been committed: readers see it, and it is on a
-	// majority of disks in the log. It also reports indexes that carry no command of ours (void ones, configurations).
+	// Applied is called once the entry at index is visible to readers of the state. The entry is durable in a quorum's
+	// logs. Applied is also called for entries that Apply does not see, such as void commands and configurations.
 	Applied(index uint64)
 
-	// Restore is called once before anything is applied, and again when the state was replaced as a whole: what is
-	// kept in memory must be read again from storage.
+	// Restore reloads in-memory state from storage. It is called before the first Apply, and after a snapshot has
+	// replaced the state.
 	Restore() error
 }
 
-// Leadership is what a replica knows of its group's leader.
+// Leadership is a replica's view of its group's leader.
 type Leadership struct {
-	// Leader says that this replica leads and is ready: it has applied everything that was committed before its turn.
+	// Leader is true if this replica leads and has applied everything that was committed before its epoch.
 	Leader bool
 	// Term is the current Raft term.
 	Term uint64
-	// Turn names the period that commands may be proposed in; 0 if not Leader. A turn ends with the leadership, and also
-	// when a command of it was refused by Raft: then whoever builds commands upon commands must begin again from what is
-	// applied. It is unique in this process and grows.
-	Turn uint64
-	// LeaderNode is the name of the node that leads, if known: of this one already before it is ready.
+	// Epoch identifies the period in which commands may be proposed, and is 0 unless Leader is true. An epoch ends when
+	// leadership is lost or one of its commands fails; the caller must then discard anything that it derived from
+	// unapplied commands. Epochs increase, and are local to this process.
+	Epoch uint64
+	// LeaderNode is the name of the leader's node, or "" if it is unknown. It can name this node before Leader is true.
 	LeaderNode string
 }
 
-// Member is one replica of a group, by the group's latest configuration.
+// Member is a replica in the group's latest configuration.
 type Member struct {
-	Replica string // server id: node name, data directory and life; never used twice
+	Replica string // server ID: node name, directory ID and log generation; never reused
 	Node    string
 	Voter   bool
 	Self    bool
 }
 
-// Report is what a replica has last told this node over the control stream.
+// Report is the latest status that this node has received from a member.
 type Report struct {
 	Member
-	At        time.Time // when it was heard; zero if never
-	Live      bool      // heard lately, at the configured address, as this very replica
-	Clock     time.Time // its own wall clock when it answered
+	At        time.Time // when it was received; zero if never
+	Live      bool      // received recently, from this replica at its configured address
+	Clock     time.Time // the member's wall clock when it responded
 	DiskFree  int64
 	DiskTotal int64
 	DiskLevel storage.SpaceLevel
 	Applied   uint64
-	LastIndex uint64 // of its log
+	LastIndex uint64 // last index in the member's log
 
 	FeatureLevel uint32 // see Node.SetFeatureLevel
 }
 
-// Status describes a group on this node, for people and metrics.
+// Status describes this node's replica of a group, for operators and metrics.
 type Status struct {
 	Leadership
-	State         string // "leader", "follower", "candidate", "waiting" (for the cluster to form), "damaged" (its log; waits to be seeded again), "removed", "failed", "closed"
+	// State is "leader", "follower", "candidate", "waiting" (for the cluster to form), "damaged" (waiting to be
+	// reseeded), "removed", "failed" or "closed".
+	State         string
 	Replica       string
 	LastIndex     uint64
 	CommitIndex   uint64
@@ -84,9 +86,9 @@ type Status struct {
 	FirstIndex    uint64
 	LogBytes      int64
 	SnapshotIndex uint64
-	Proposals     int // waiting and in flight
+	Proposals     int // queued or in flight
 	ProposalBytes int
-	Cut           bool  // the watchdog has cut this group's streams
-	Installed     int64 // states taken from a leader and put in place, since the group was opened
-	Snapshots     int64 // snapshot records written since then
+	Suspended     bool  // the watchdog has disconnected this replica
+	Installed     int64 // snapshots installed from a leader since the group was opened
+	Snapshots     int64 // snapshot records written since the group was opened
 }

@@ -5,13 +5,13 @@ import (
 	"time"
 )
 
-// await takes the next value of a channel, or its end, within a bound: a test must fail by what it waits for, and not hang.
+// await receives from ch, and fails the test after a timeout.
 func await[T any](t testing.TB, what string, ch <-chan T) (v T) {
 	t.Helper()
 	select {
 	case v = <-ch:
 	case <-time.After(20 * time.Second):
-		t.Fatalf("waited in vain: %s", what)
+		t.Fatalf("timed out waiting for %s", what)
 	}
 	return v
 }

@@ -9,31 +9,34 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Leaders are spread over the nodes: each group prefers the voter at (id mod number of voters) in the order of node names,
-// and while that one is away, one of the others by the next digit of the id, so that its groups go to different nodes.
-// Only the leader acts, and only when the preferred replica has been alive and caught up, with room on its disk, for a while.
-// A leader that is stalled or stranded (stall.go) hands over without that wait, and such a node is given nothing.
+// The balancer spreads leaders over the nodes. Each group prefers the voter at index (group ID mod voters), in name
+// order. While that voter is unavailable the next digit of the ID picks another, so that its groups spread over the
+// remaining nodes.
+//
+// Only the leader acts, and only after the preferred replica has been live, caught up and below its disk limit for
+// BalanceStable. A stalled or stranded leader (see stall.go) hands over without that wait, and such a node is never
+// chosen.
 
-// preferredLeader is the node that should lead a group, of its voters and those among them that could.
-func preferredLeader(group uint32, voters []string, able map[string]bool) (string, bool) {
+// preferredLeader returns the eligible voter that should lead a group, or false if there is none. It sorts voters.
+func preferredLeader(group uint32, voters []string, eligible map[string]bool) (string, bool) {
 	if len(voters) == 0 {
 		return "", false
 	}
 	slices.Sort(voters)
 	n := uint32(len(voters))
-	if first := voters[group%n]; able[first] {
+	if first := voters[group%n]; eligible[first] {
 		return first, true
 	}
-	var rest []string
+	var others []string
 	for _, v := range voters {
-		if able[v] {
-			rest = append(rest, v)
+		if eligible[v] {
+			others = append(others, v)
 		}
 	}
-	if len(rest) == 0 {
+	if len(others) == 0 {
 		return "", false
 	}
-	return rest[group/n%uint32(len(rest))], true
+	return others[group/n%uint32(len(others))], true
 }
 
 // balance moves the group's leadership until the group closes.
@@ -47,19 +50,19 @@ func (g *Group) balance() {
 			return
 		case <-tick.C:
 		}
-		b.look()
+		b.check()
 	}
 }
 
-// balancer is what is remembered of one group from look to look.
+// balancer is the balancing state of one group.
 type balancer struct {
 	group *Group
-	since map[string]time.Time // since when each node could lead it
-	tried time.Time            // the last move
+	since map[string]time.Time // when each node became eligible to lead
+	tried time.Time            // the last transfer attempt
 }
 
-// look hands the leadership over, if this replica has it and another one should and can.
-func (b *balancer) look() {
+// check transfers leadership if this replica leads and the preferred one is ready.
+func (b *balancer) check() {
 	g, self := b.group, b.group.node.Name()
 	inst := g.instance()
 	if inst == nil || inst.raft.State() != hraft.Leader {
@@ -67,7 +70,7 @@ func (b *balancer) look() {
 		return
 	}
 	stalls := g.stallReports()
-	voters, fit := b.survey(inst.due(), stalls)
+	voters, fit := b.survey(inst.caughtUpIndex(), stalls)
 	if g.replaceStalledLeader(inst.raft.CurrentTerm(), stalls, voters, fit) || !g.Leadership().Leader {
 		b.since = nil
 		return
@@ -79,29 +82,29 @@ func (b *balancer) look() {
 	} else if g.lastHandover().within(handoverInterval) {
 		return
 	}
-	able := map[string]bool{}
+	eligible := map[string]bool{}
 	for node := range b.since {
-		able[node] = true // also one that is still waited for: the leadership is not to go there by way of a third
+		eligible[node] = true // including nodes that are not stable yet, to avoid a detour through a third node
 	}
-	to, ok := preferredLeader(g.id, voters, able)
+	to, ok := preferredLeader(g.id, voters, eligible)
 	if !ok || to == self || time.Since(b.since[to]) < stable || time.Since(b.tried) < stable {
 		return
 	}
 	b.tried = time.Now()
 	if serves {
-		g.logger.Info("moving the leadership", "to", to)
+		g.logger.Info("transferring leadership", "to", to)
 	} else {
-		g.logger.Warn("moving the leadership: most nodes reach this one by its raft address only", "to", to)
+		g.logger.Warn("transferring leadership: most nodes can reach this node only at its Raft address", "to", to)
 	}
 	if err := g.TransferLeadership(g.ctx, to); err != nil && g.ctx.Err() == nil {
-		g.logger.Warn("leadership was not moved", "to", to, "error", err)
+		g.logger.Warn("leadership transfer failed", "to", to, "error", err)
 	}
 }
 
-// survey returns the voters, and those of them that are fit to lead: not stranded and, unless they lead already, alive,
-// with the log up to due and with room on the disk. It also updates since, which leaves out followers that have more
-// stalls than this leader or that stalled recently.
-func (b *balancer) survey(due uint64, stalls stallReports) (voters, fit []string) {
+// survey returns the voters, and those that are fit to lead: not stranded and, unless they lead already, live, with the
+// log up to minIndex and with free disk space. It also updates since, which leaves out followers that have more stalls
+// than this leader or that stalled recently.
+func (b *balancer) survey(minIndex uint64, stalls stallReports) (voters, fit []string) {
 	reports := slices.DeleteFunc(b.group.Reports(), func(r Report) bool { return !r.Voter })
 	for _, r := range reports {
 		voters = append(voters, r.Node)
@@ -109,8 +112,8 @@ func (b *balancer) survey(due uint64, stalls stallReports) (voters, fit []string
 	own, last := stalls.score(b.group.node.Name(), voters, Stall.suspected), b.group.lastHandover()
 	since := map[string]time.Time{}
 	for _, r := range reports {
-		able := r.Self || r.Live && r.LastIndex >= due && r.DiskLevel < storage.SpaceFull
-		if !able || stalls.stranded(r.Node, voters) {
+		eligible := r.Self || r.Live && r.LastIndex >= minIndex && r.DiskLevel < storage.SpaceFull
+		if !eligible || stalls.stranded(r.Node, voters) {
 			continue
 		}
 		fit = append(fit, r.Node)

@@ -118,7 +118,7 @@ type groupClock struct {
 	writing  atomic.Bool                          // a clock entry is in flight
 
 	mu     sync.Mutex // serializes check
-	turn   uint64     // the turn that agreed belongs to
+	epoch  uint64     // the leadership epoch that agreed belongs to
 	agreed int64      // the latest elapsed time at which the wall clocks matched the timeline
 }
 
@@ -129,19 +129,19 @@ func (g *Group) Now() int64 { return g.clock.elapsed.now() }
 // Timeline returns the clock jumps that this replica has applied.
 func (g *Group) Timeline() *clustertime.Timeline { return g.clock.timeline.Load() }
 
-// beginTurn starts a turn of the proposer. Downtime is recorded by the turn's first entry, before any other command.
-func (c *groupClock) beginTurn(term, n uint64) (turn uint64) {
+// beginEpoch starts a leadership epoch. Its first entry records any downtime, before any other command.
+func (c *groupClock) beginEpoch(term, n uint64) (epoch uint64) {
 	wall, _, ok := c.group.quorumWall()
 	if !ok {
 		wall = c.group.cfg.Clock().UnixMilli()
 	}
 	c.mu.Lock()
 	c.agreed = c.elapsed.lead(wall)
-	c.turn = c.group.proposer.beginTurn(term, n)
-	turn = c.turn
+	c.epoch = c.group.proposer.beginEpoch(term, n)
+	epoch = c.epoch
 	c.mu.Unlock()
 	c.check()
-	return turn
+	return epoch
 }
 
 func (c *groupClock) run() {
@@ -162,7 +162,7 @@ func (c *groupClock) check() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	g := c.group
-	if c.turn == 0 || c.turn != g.proposer.current() || c.writing.Load() {
+	if c.epoch == 0 || c.epoch != g.proposer.currentEpoch() || c.writing.Load() {
 		return
 	}
 	reached, notPassed, ok := g.quorumWall()
@@ -199,7 +199,7 @@ func (c *groupClock) check() {
 
 // unrecorded returns the elapsed time since the last command, which a restart of all nodes would treat as downtime.
 func (c *groupClock) unrecorded() time.Duration {
-	_, pos, _ := c.group.fsm.at()
+	_, pos, _ := c.group.fsm.current()
 	return millis(c.group.Now() - pos.clock)
 }
 
@@ -214,7 +214,7 @@ func (c *groupClock) write(timeline *clustertime.Timeline, done chan<- struct{})
 		}
 	}
 	c.writing.Store(true)
-	if err := c.group.proposer.enqueue(&proposal{turn: c.turn, data: data, clock: true, done: finish}); err != nil {
+	if err := c.group.proposer.enqueue(&proposal{epoch: c.epoch, data: data, clock: true, done: finish}); err != nil {
 		finish(nil, err)
 	}
 }
@@ -276,8 +276,8 @@ func (n *Node) peerClock(m Member) (int64, bool) {
 	if p == nil || p.last == nil || p.last.Self != directoryOf(m.Replica) {
 		return 0, false
 	}
-	age, roundTrip := time.Since(p.heard), p.heard.Sub(p.asked)
-	return p.last.Clock + (age + roundTrip/2).Milliseconds(), age <= n.cfg.live() && roundTrip <= maxClockRoundTrip
+	age, roundTrip := time.Since(p.received), p.received.Sub(p.requested)
+	return p.last.Clock + (age + roundTrip/2).Milliseconds(), age <= n.cfg.liveTimeout() && roundTrip <= maxClockRoundTrip
 }
 
 // adoptElapsed offers the estimates in a peer's status to this node's replicas.
@@ -297,7 +297,7 @@ func (g *Group) awaitClocks(ctx context.Context) {
 	limit := time.NewTimer(g.cfg.HeartbeatTimeout)
 	defer limit.Stop()
 	for {
-		news := g.node.nextNews()
+		changed := g.node.statusChanged()
 		if _, _, ok := g.quorumWall(); ok {
 			return
 		}
@@ -306,7 +306,7 @@ func (g *Group) awaitClocks(ctx context.Context) {
 			return
 		case <-limit.C:
 			return
-		case <-news:
+		case <-changed:
 		}
 	}
 }

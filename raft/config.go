@@ -13,68 +13,68 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// Peer is one configured node of the cluster.
+// Peer is a configured node of the cluster.
 type Peer struct {
-	Name    string // the node's name, as in its data directory
-	Address string // what Config.Dial is given to reach it
+	Name    string // must match the name in the node's data directory
+	Address string // passed to Config.Dial
 }
 
-// Config is what Open needs. Zero fields take the defaults named; Store, Listener and Fatal have none.
+// Config configures a Node. Store and Fatal are required, and so is Listener if there are peers. Other zero fields take
+// their defaults.
 type Config struct {
-	// Store is the opened data directory; its identity says which node of which cluster this is. The Node does
-	// not close it: close the Node before.
+	// Store is the open data directory, whose identity names the node and its cluster. The caller closes it after the
+	// Node.
 	Store *storage.Store
 
-	// Peers are all nodes of the cluster, the same list on every node; this node may be among them or not.
-	// Empty, or this node alone, is a cluster of one, formed at once.
+	// Peers lists the cluster's nodes, and must be the same on every node. It may omit this node. Without other nodes,
+	// a single-node cluster forms at once.
 	Peers []Peer
 
-	// Listener accepts the connections of the other nodes. Close closes it. A TLS listener may be given: nothing
-	// is read in its Accept.
+	// Listener accepts connections from other nodes. It may be a TLS listener. Node.Close closes it.
 	Listener net.Listener
 	// Admit, if not nil, is called with each accepted connection whose preamble is valid. Listener should bound the
 	// number of connections that have not come that far.
 	Admit func(net.Conn)
-	// Dial opens a connection to a peer's Address. Default: TCP.
+	// Dial connects to a peer's Address. The default uses TCP.
 	Dial func(ctx context.Context, address string) (net.Conn, error)
 
-	// Clock is this node's wall clock. Default: time.Now. Timeouts never use it.
+	// Clock returns this node's wall-clock time. The default is time.Now. Timeouts do not use it.
 	Clock func() time.Time
 	// ClockJumpDelay is how long a jump of the quorum's wall clock must last to take effect. Default: 5 minutes.
 	ClockJumpDelay time.Duration
 
-	Logger     *slog.Logger          // default: discards
+	Logger     *slog.Logger          // default: no logging
 	Registerer prometheus.Registerer // default: no metrics
 
-	// Fatal ends the process: a disk hangs for longer than HangLimit, or what is on it contradicts itself. It
-	// must not return (if it does, the calling goroutine stops for ever) and must not call back. Required.
+	// Fatal must end the process. It is called when the disk hangs for longer than HangLimit or its contents are
+	// inconsistent. It must not call the Node. If it returns, the calling goroutine blocks forever.
 	Fatal func(msg string, err error)
 
-	HeartbeatTimeout time.Duration // default 600 ms; also the election and the lease timeout
-	CommitTimeout    time.Duration // default 200 ms: how much later idle followers learn of a commit
+	HeartbeatTimeout time.Duration // also the election and leader lease timeout; default 600 ms
+	CommitTimeout    time.Duration // longest delay until an idle follower learns of a commit; default 200 ms
 	RPCTimeout       time.Duration // default 3 s
-	ReportInterval   time.Duration // how often nodes tell each other their clocks and progress; default 200 ms
+	ReportInterval   time.Duration // how often nodes exchange status; default 200 ms
 
-	MaxInFlight      int // commands of one group handed to Raft and not answered; default 2
-	MaxProposalBytes int // bytes of one group's commands waiting and in flight; default 8 MiB
-	MaxProposals     int // their number; default 1024
+	MaxInFlight      int // commands per group submitted to Raft and not completed; default 2
+	MaxProposalBytes int // bytes per group, queued or in flight; default 8 MiB
+	MaxProposals     int // commands per group, queued or in flight; default 1024
 
 	// A small volume lowers SnapshotBytes, TrailingBytes, TrailingMin and PinnedBytes; see logLimits.
-	SnapshotBytes int64  // log bytes after which a snapshot is recorded; default 64 MiB
-	TrailingBytes int64  // log bytes kept behind a snapshot for followers that are behind; default 64 MiB
-	TrailingMin   uint64 // ... at least that many entries; default 64, which is less unless entries are above 1 MiB
-	TrailingMax   uint64 // ... at most that many; default 8192
-	PinnedBytes   int64  // log bytes kept for a transfer under way before it is given up; default 8 GiB
+	SnapshotBytes int64  // log growth that triggers a snapshot; default 64 MiB
+	TrailingBytes int64  // log retained before a snapshot, for lagging followers; default 64 MiB
+	TrailingMin   uint64 // minimum entries retained before a snapshot; default 64
+	TrailingMax   uint64 // maximum entries retained before a snapshot; default 8192
+	PinnedBytes   int64  // log size at which a snapshot transfer is abandoned; default 8 GiB
 
-	TransferRate int64         // bytes a second of one transfer; default 64 MiB, < 0: no limit
-	TransferIdle time.Duration // a transfer that moves nothing for that long is broken off (and resumed); default 10 s
+	TransferRate int64         // bytes per second for each snapshot transfer, < 0 for no limit; default 64 MiB
+	TransferIdle time.Duration // idle timeout of a snapshot transfer, which is then resumed; default 10 s
 
-	StallLimit time.Duration // a log write or an Apply longer than this cuts the group's streams; default 1 s
-	HangLimit  time.Duration // ... longer than this is fatal; waiting for disk space does not count; default 10 s
+	StallLimit time.Duration // a slower log write or Apply disconnects the replica; default 1 s
+	HangLimit  time.Duration // a slower one is fatal, unless it waits for disk space; default 10 s
 
 	NoBalance       bool          // leaders stay where elections put them, even if they are stalled
-	BalanceInterval time.Duration // how often the spread of leaders is looked at; default 1 s
-	BalanceStable   time.Duration // how long a replica must have been alive and caught up to be given a group; default 10 s
+	BalanceInterval time.Duration // how often the balancer runs; default 1 s
+	BalanceStable   time.Duration // how long a replica must be live and caught up to be made leader; default 10 s
 
 	// TimeScale divides the defaults of HeartbeatTimeout, RPCTimeout, BalanceInterval and BalanceStable. It is for tests.
 	// Zero means 1.
@@ -83,25 +83,25 @@ type Config struct {
 
 func (c Config) withDefaults() Config {
 	scale := time.Duration(max(c.TimeScale, 1))
-	def(&c.HeartbeatTimeout, 600*time.Millisecond/scale)
-	def(&c.CommitTimeout, 200*time.Millisecond)
-	def(&c.RPCTimeout, 3*time.Second/scale)
-	def(&c.ReportInterval, 200*time.Millisecond)
-	def(&c.ClockJumpDelay, 5*time.Minute)
-	def(&c.MaxInFlight, 2)
-	def(&c.MaxProposalBytes, 8<<20)
-	def(&c.MaxProposals, 1024)
-	def(&c.SnapshotBytes, 64<<20)
-	def(&c.TrailingBytes, 64<<20)
-	def(&c.TrailingMin, 64)
-	def(&c.TrailingMax, 8192)
-	def(&c.PinnedBytes, 8<<30)
-	def(&c.TransferRate, 64<<20)
-	def(&c.TransferIdle, 10*time.Second)
-	def(&c.StallLimit, time.Second)
-	def(&c.HangLimit, 10*time.Second)
-	def(&c.BalanceInterval, time.Second/scale)
-	def(&c.BalanceStable, 10*time.Second/scale)
+	setDefault(&c.HeartbeatTimeout, 600*time.Millisecond/scale)
+	setDefault(&c.CommitTimeout, 200*time.Millisecond)
+	setDefault(&c.RPCTimeout, 3*time.Second/scale)
+	setDefault(&c.ReportInterval, 200*time.Millisecond)
+	setDefault(&c.ClockJumpDelay, 5*time.Minute)
+	setDefault(&c.MaxInFlight, 2)
+	setDefault(&c.MaxProposalBytes, 8<<20)
+	setDefault(&c.MaxProposals, 1024)
+	setDefault(&c.SnapshotBytes, 64<<20)
+	setDefault(&c.TrailingBytes, 64<<20)
+	setDefault(&c.TrailingMin, 64)
+	setDefault(&c.TrailingMax, 8192)
+	setDefault(&c.PinnedBytes, 8<<30)
+	setDefault(&c.TransferRate, 64<<20)
+	setDefault(&c.TransferIdle, 10*time.Second)
+	setDefault(&c.StallLimit, time.Second)
+	setDefault(&c.HangLimit, 10*time.Second)
+	setDefault(&c.BalanceInterval, time.Second/scale)
+	setDefault(&c.BalanceStable, 10*time.Second/scale)
 	if c.Clock == nil {
 		c.Clock = time.Now
 	}
@@ -117,50 +117,50 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// transferSilence is how long a replica that is being seeded, or the leader that seeds it, may say nothing before what is kept
-// for the transfer is given up.
-func (c *Config) transferSilence() time.Duration { return 3 * c.TransferIdle }
+// transferExpiry returns how long either side of a snapshot transfer may be silent before the other releases its
+// resources.
+func (c *Config) transferExpiry() time.Duration { return 3 * c.TransferIdle }
 
-func def[T comparable](v *T, d T) {
+func setDefault[T comparable](v *T, d T) {
 	var zero T
 	if *v == zero {
 		*v = d
 	}
 }
 
-// Validate says what is wrong with c, naming every field at fault. Open calls it.
+// Validate returns an error that names every invalid field. Open calls it.
 func (c Config) Validate() error {
 	c = c.withDefaults()
 	var errs []error
-	bad := func(wrong bool, format string, args ...any) {
-		if wrong {
+	check := func(invalid bool, format string, args ...any) {
+		if invalid {
 			errs = append(errs, fmt.Errorf(format, args...))
 		}
 	}
-	bad(c.Store == nil, "Store is missing")
-	bad(c.Listener == nil && len(c.Peers) > 0, "Listener is missing")
-	bad(c.Fatal == nil, "Fatal is missing")
+	check(c.Store == nil, "Store is required")
+	check(c.Listener == nil && len(c.Peers) > 0, "Listener is required")
+	check(c.Fatal == nil, "Fatal is required")
 	seen := map[string]bool{}
 	for _, p := range c.Peers {
-		bad(!validName(p.Name), "Peers: %q is no node name (letters, digits, '-', '_', '.')", p.Name)
-		bad(seen[p.Name], "Peers: %q is named twice", p.Name)
-		bad(p.Address == "", "Peers: %q has no address", p.Name)
+		check(!validName(p.Name), "Peers: invalid node name %q; use letters, digits, '-', '_' and '.'", p.Name)
+		check(seen[p.Name], "Peers: duplicate name %q", p.Name)
+		check(p.Address == "", "Peers: %q has no address", p.Name)
 		seen[p.Name] = true
 	}
-	bad(c.HeartbeatTimeout < 20*time.Millisecond, "HeartbeatTimeout %v is below 20 ms", c.HeartbeatTimeout)
-	bad(c.CommitTimeout < time.Millisecond, "CommitTimeout %v is below 1 ms", c.CommitTimeout)
-	bad(c.RPCTimeout < c.HeartbeatTimeout, "RPCTimeout %v is below HeartbeatTimeout %v", c.RPCTimeout, c.HeartbeatTimeout)
-	bad(c.ReportInterval < time.Millisecond, "ReportInterval %v is below 1 ms", c.ReportInterval)
-	bad(c.MaxInFlight < 1, "MaxInFlight %d is below 1", c.MaxInFlight)
-	bad(c.MaxProposals < 1, "MaxProposals %d is below 1", c.MaxProposals)
-	bad(c.MaxProposalBytes < 1, "MaxProposalBytes %d is below 1", c.MaxProposalBytes)
-	bad(c.SnapshotBytes < 1 || c.TrailingBytes < 1 || c.PinnedBytes < 1, "a number of log bytes is below 1")
-	bad(c.TrailingMax < c.TrailingMin, "TrailingMax %d is below TrailingMin %d", c.TrailingMax, c.TrailingMin)
-	bad(c.HangLimit < c.StallLimit, "HangLimit %v is below StallLimit %v", c.HangLimit, c.StallLimit)
+	check(c.HeartbeatTimeout < 20*time.Millisecond, "HeartbeatTimeout %v is below 20 ms", c.HeartbeatTimeout)
+	check(c.CommitTimeout < time.Millisecond, "CommitTimeout %v is below 1 ms", c.CommitTimeout)
+	check(c.RPCTimeout < c.HeartbeatTimeout, "RPCTimeout %v is below HeartbeatTimeout %v", c.RPCTimeout, c.HeartbeatTimeout)
+	check(c.ReportInterval < time.Millisecond, "ReportInterval %v is below 1 ms", c.ReportInterval)
+	check(c.MaxInFlight < 1, "MaxInFlight %d is below 1", c.MaxInFlight)
+	check(c.MaxProposals < 1, "MaxProposals %d is below 1", c.MaxProposals)
+	check(c.MaxProposalBytes < 1, "MaxProposalBytes %d is below 1", c.MaxProposalBytes)
+	check(c.SnapshotBytes < 1 || c.TrailingBytes < 1 || c.PinnedBytes < 1, "SnapshotBytes, TrailingBytes and PinnedBytes must be positive")
+	check(c.TrailingMax < c.TrailingMin, "TrailingMax %d is below TrailingMin %d", c.TrailingMax, c.TrailingMin)
+	check(c.HangLimit < c.StallLimit, "HangLimit %v is below StallLimit %v", c.HangLimit, c.StallLimit)
 	return errors.Join(errs...)
 }
 
-// validName keeps the separators of a replica's id out of node names.
+// validName reports whether s is a valid node name. In particular it cannot contain the "/" of a server ID.
 func validName(s string) bool {
 	return s != "" && len(s) <= 128 && strings.IndexFunc(s, func(r rune) bool {
 		return !(r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || r == '-' || r == '_' || r == '.')

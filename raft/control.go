@@ -13,29 +13,29 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Each node asks each configured peer, every ReportInterval on a stream that it has dialled, who it is and how it fares,
-// telling the same of itself. A message is length u32 and JSON; unknown fields are ignored. Only what is heard at a
-// peer's configured address counts: two directories under one name cannot both be there.
+// Every ReportInterval each node exchanges status with each configured peer, on a control stream that it dials. A
+// message is a 32-bit length followed by JSON; unknown fields are ignored. Only responses count, because they come from
+// the peer's configured address, which two directories with the same node name cannot share.
 
-const statusMax = 1 << 20
+const maxStatusSize = 1 << 20
 
-// status is what a node tells of itself.
+// status is the message that a node sends about itself on a control stream.
 type status struct {
-	Self       string // name/directory id
-	Opening    opening
-	Names      []string // its configured peers
-	Membership membership
-	Clock      int64 // Unix milliseconds
-	Free       int64
-	Total      int64
-	Level      storage.SpaceLevel
-	Features   uint32 // see Node.SetFeatureLevel
-	Groups     []groupStatus
-	Stalls     []Stall `json:",omitempty"` // see Node.ReportStalls
-	Refused    string  `json:",omitempty"` // to the one who asked: why it is not dealt with
+	Self        string // "name/directory ID"
+	Incarnation incarnation
+	Names       []string // the configured nodes
+	Membership  membership
+	Clock       int64 // Unix milliseconds
+	Free        int64
+	Total       int64
+	Level       storage.SpaceLevel
+	Features    uint32 // see Node.SetFeatureLevel
+	Groups      []groupStatus
+	Stalls      []Stall `json:",omitempty"` // see Node.ReportStalls
+	Refused     string  `json:",omitempty"` // in a response: why the requester is refused
 }
 
-// groupStatus is one group's replica in a status.
+// groupStatus describes one replica in a status.
 type groupStatus struct {
 	ID      uint32
 	Replica string
@@ -45,13 +45,13 @@ type groupStatus struct {
 	Commit  uint64
 	Applied uint64
 	Elapsed elapsedReport
-	// Config and Members are the latest committed configuration that the replica has applied.
+	// Config is the index of the latest configuration that the replica has applied, and Members its server IDs.
 	Config  uint64
 	Members []string
-	// MemberAt is the latest committed configuration known to have had this replica as a member, 0 if there was none.
+	// MemberAt is the index of the latest committed configuration known to include this replica, or 0.
 	MemberAt uint64
-	// Opened is what lay on the disk when the replica was opened; nil of a damaged log, which takes no part as this replica.
-	Opened *synced `json:",omitempty"`
+	// Opened is the replica's durable state when it was opened. It is nil if the log is damaged.
+	Opened *durableState `json:",omitempty"`
 	// Handover is the latest handover by a stalled leader that the replica knows of.
 	Handover handover `json:",omitzero"`
 }
@@ -65,60 +65,60 @@ func (s *status) group(id uint32) *groupStatus {
 	return nil
 }
 
-// peer is one other configured node. Fields below name and address are guarded by Node.mu.
+// peer is another configured node. Node.mu guards the fields from last on.
 type peer struct {
 	name    string
 	address string
-	kick    chan struct{} // ask now
+	wake    chan struct{} // requests an immediate poll
 
-	last  *status   // as last heard at its address
-	asked time.Time // when the question was sent
-	heard time.Time
-	since time.Time // heard without a break, as the same opening
-	err   string    // as last logged
+	last      *status   // the latest response
+	requested time.Time // when its request was sent
+	received  time.Time
+	since     time.Time // start of unbroken contact with this incarnation
+	err       string    // the last error, to log each outage once
 }
 
 func newPeer(p Peer) *peer {
-	return &peer{name: p.Name, address: p.Address, kick: make(chan struct{}, 1)}
+	return &peer{name: p.Name, address: p.Address, wake: make(chan struct{}, 1)}
 }
 
-// live is how long a peer is believed to be alive after it was heard.
-func (c *Config) live() time.Duration { return max(5*c.ReportInterval, 2*c.HeartbeatTimeout) }
+// liveTimeout returns how long a peer counts as live after its last response.
+func (c *Config) liveTimeout() time.Duration { return max(5*c.ReportInterval, 2*c.HeartbeatTimeout) }
 
-// kickAll asks all peers now.
-func (n *Node) kickAll() {
+// pollAll polls all peers without waiting for the next interval.
+func (n *Node) pollAll() {
 	for _, p := range n.peers {
-		p.ask()
+		p.pollNow()
 	}
 }
 
-func (p *peer) ask() {
+func (p *peer) pollNow() {
 	select {
-	case p.kick <- struct{}{}:
+	case p.wake <- struct{}{}:
 	default:
 	}
 }
 
-// poll asks one peer until the node closes.
+// poll exchanges status with a peer until the node closes, and reconnects with backoff.
 func (n *Node) poll(p *peer) {
-	pause := n.cfg.ReportInterval
+	backoff := n.cfg.ReportInterval
 	for n.ctx.Err() == nil {
-		err := n.pollOnce(p, func() { pause = n.cfg.ReportInterval })
+		err := n.pollOnce(p, func() { backoff = n.cfg.ReportInterval })
 		if n.ctx.Err() != nil {
 			return
 		}
-		n.lostPeer(p, err)
+		n.handlePeerError(p, err)
 		select {
 		case <-n.ctx.Done():
 			return
-		case <-p.kick:
-		case <-time.After(pause):
+		case <-p.wake:
+		case <-time.After(backoff):
 		}
-		pause = min(2*pause, max(time.Second, n.cfg.ReportInterval))
+		backoff = min(2*backoff, max(time.Second, n.cfg.ReportInterval))
 	}
 }
 
-func (n *Node) pollOnce(p *peer, worked func()) error {
+func (n *Node) pollOnce(p *peer, onResponse func()) error {
 	ctx, cancel := context.WithTimeout(n.ctx, n.cfg.RPCTimeout)
 	defer cancel()
 	c, err := n.dial(ctx, p.name, preamble{Kind: kindControl, From: n.self, To: p.name})
@@ -133,28 +133,28 @@ func (n *Node) pollOnce(p *peer, worked func()) error {
 		if err := c.SetDeadline(time.Now().Add(n.cfg.RPCTimeout)); err != nil {
 			return err
 		}
-		asked := time.Now()
+		requested := time.Now()
 		if err := writeMessage(c, n.status()); err != nil {
-			return fmt.Errorf("ask: %w", err)
+			return fmt.Errorf("send status: %w", err)
 		}
 		var s status
 		if err := readMessage(c, &s); err != nil {
-			return fmt.Errorf("hear: %w", err)
+			return fmt.Errorf("receive status: %w", err)
 		}
-		worked()
-		if err := n.heardPeer(p, &s, asked); err != nil {
+		onResponse()
+		if err := n.handleStatus(p, &s, requested); err != nil {
 			return err
 		}
 		select {
 		case <-n.ctx.Done():
 			return nil
-		case <-p.kick:
+		case <-p.wake:
 		case <-tick.C:
 		}
 	}
 }
 
-// serveControl answers one peer, the one that has introduced itself as from.
+// serveControl responds to status requests from the directory named in the connection's preamble.
 func (n *Node) serveControl(c net.Conn, from string) {
 	st, err := n.control.add(c, true)
 	if err != nil {
@@ -165,18 +165,18 @@ func (n *Node) serveControl(c net.Conn, from string) {
 		if err := st.SetDeadline(time.Now().Add(n.cfg.RPCTimeout + 10*n.cfg.ReportInterval)); err != nil {
 			return
 		}
-		var asker status
-		if err := readMessage(st, &asker); err != nil {
+		var request status
+		if err := readMessage(st, &request); err != nil {
 			return
 		}
-		if asker.Self != from { // what it tells would be taken down as another's
+		if request.Self != from { // the status would be recorded under the wrong directory
 			return
 		}
 		s := n.status()
-		if err := n.meet(asker.Self, asker.Opening, &asker); err != nil {
+		if err := n.verifyIncarnation(request.Self, request.Incarnation, &request); err != nil {
 			s.Refused = err.Error()
 		} else {
-			n.askedBy(&asker)
+			n.pollIfChanged(&request)
 		}
 		if err := writeMessage(st, s); err != nil {
 			return
@@ -184,20 +184,20 @@ func (n *Node) serveControl(c net.Conn, from string) {
 	}
 }
 
-// askedBy asks back at once, if the asker tells something new: only what is heard at its address counts.
-func (n *Node) askedBy(s *status) {
+// pollIfChanged polls the sender of a request at once if the request shows a change, since only responses count.
+func (n *Node) pollIfChanged(s *status) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	p := n.peers[nodeOf(s.Self)]
 	if p != nil && (p.last == nil || p.last.Self != s.Self || p.last.Membership.State != s.Membership.State) {
-		p.ask()
+		p.pollNow()
 	}
 }
 
 func (n *Node) status() *status {
 	sp := n.space()
 	s := &status{
-		Self: n.self, Opening: n.opening, Names: n.names, Membership: n.record().Membership,
+		Self: n.self, Incarnation: n.incarnation, Names: n.names, Membership: n.record().Membership,
 		Free: sp.Free, Total: sp.Total, Level: sp.Level, Stalls: n.ownStalls(), Features: n.featureLevel.Load(),
 	}
 	for _, g := range n.allGroups() {
@@ -207,24 +207,24 @@ func (n *Node) status() *status {
 	return s
 }
 
-// heardPeer takes in what a peer has answered.
-func (n *Node) heardPeer(p *peer, s *status, asked time.Time) error {
+// handleStatus validates and records a peer's response to a request sent at requested.
+func (n *Node) handleStatus(p *peer, s *status, requested time.Time) error {
 	if nodeOf(s.Self) != p.name {
-		return fmt.Errorf("%s answers at the address of %s", nodeOf(s.Self), p.name)
+		return fmt.Errorf("found node %s at the address of %s", nodeOf(s.Self), p.name)
 	}
-	if s.Refused == errCopy.Error() {
-		n.stopCopy()
+	if s.Refused == errRolledBack.Error() {
+		n.stopRolledBack()
 	}
 	if s.Refused != "" {
 		return fmt.Errorf("refused: %s", s.Refused)
 	}
-	switch err := n.meet(s.Self, s.Opening, s); {
-	case errors.Is(err, errUnmet): // not all of its groups are open yet
+	switch err := n.verifyIncarnation(s.Self, s.Incarnation, s); {
+	case errors.Is(err, errUnverified): // not all of the peer's groups are open yet
 		return nil
 	case err != nil:
 		return err
 	}
-	n.note(s)
+	n.observe(s)
 	for _, gs := range s.Groups {
 		if g := n.group(gs.ID); g != nil && gs.Handover.From != "" {
 			g.recordHandover(gs.Handover)
@@ -233,75 +233,76 @@ func (n *Node) heardPeer(p *peer, s *status, asked time.Time) error {
 	n.adoptElapsed(s)
 	now := time.Now()
 	n.mu.Lock()
-	if p.last == nil || p.last.Opening != s.Opening || p.last.Self != s.Self || now.Sub(p.heard) > n.cfg.live() {
+	if p.last == nil || p.last.Incarnation != s.Incarnation || p.last.Self != s.Self || now.Sub(p.received) > n.cfg.liveTimeout() {
 		p.since = now
 	}
-	p.last, p.asked, p.heard, p.err = s, asked, now, ""
-	close(n.news)
-	n.news = make(chan struct{})
+	p.last, p.requested, p.received, p.err = s, requested, now, ""
+	close(n.statusArrived)
+	n.statusArrived = make(chan struct{})
 	n.mu.Unlock()
 	return nil
 }
 
-func (n *Node) lostPeer(p *peer, err error) {
+func (n *Node) handlePeerError(p *peer, err error) {
 	if err == nil {
 		return
 	}
-	n.keepNotes(p)
+	n.persistObservations(p)
 	n.mu.Lock()
-	// What comes from the network names ports and the like; once for each cause is enough.
-	again := p.err != ""
+	// Error texts contain ephemeral ports, so log only the first error of an outage.
+	logged := p.err != ""
 	p.err = err.Error()
 	n.mu.Unlock()
 	var r *refusal
 	switch {
-	case again:
-	case errors.As(err, &r), errors.Is(err, errCopy):
-		n.logger.Warn("peer does not take part", "peer", p.name, "error", err)
+	case logged:
+	case errors.As(err, &r), errors.Is(err, errRolledBack):
+		n.logger.Warn("peer refused the connection", "peer", p.name, "error", err)
 	default:
-		n.logger.Info("peer is out of reach", "peer", p.name, "error", err)
+		n.logger.Info("peer is unreachable", "peer", p.name, "error", err)
 	}
 }
 
-// stopCopy: a peer says that this directory is an older copy of one that it has seen. Nothing of it may vote.
-func (n *Node) stopCopy() {
-	n.setTrouble(errCopy.Error())
+// stopRolledBack stops all replicas after a peer has reported that this data directory was rolled back. They must not
+// vote.
+func (n *Node) stopRolledBack() {
+	n.setProblem(errRolledBack.Error())
 	n.mu.Lock()
-	n.copied = true
+	n.rolledBack = true
 	n.mu.Unlock()
 	for _, g := range n.allGroups() {
-		g.remove(errCopy.Error())
+		g.remove(errRolledBack.Error())
 	}
 }
 
-// heardOf returns what a peer has told, if it is live.
-func (n *Node) heardOf(name string) (s *status, asked, since time.Time, ok bool) {
+// peerStatus returns a live peer's latest status and the start of unbroken contact with it.
+func (n *Node) peerStatus(name string) (s *status, since time.Time, ok bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	p := n.peers[name]
-	if p == nil || p.last == nil || time.Since(p.heard) > n.cfg.live() {
-		return nil, time.Time{}, time.Time{}, false
+	if p == nil || p.last == nil || time.Since(p.received) > n.cfg.liveTimeout() {
+		return nil, time.Time{}, false
 	}
-	return p.last, p.asked, p.since, true
+	return p.last, p.since, true
 }
 
-func (n *Node) acquaintances() map[string]acquaintance {
+func (n *Node) livePeers() map[string]peerMembership {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	as := map[string]acquaintance{}
+	as := map[string]peerMembership{}
 	for name, p := range n.peers {
-		if p.last != nil && time.Since(p.heard) <= n.cfg.live() {
-			as[name] = acquaintance{Self: p.last.Self, Names: p.last.Names, Membership: p.last.Membership}
+		if p.last != nil && time.Since(p.received) <= n.cfg.liveTimeout() {
+			as[name] = peerMembership{Self: p.last.Self, Names: p.last.Names, Membership: p.last.Membership}
 		}
 	}
 	return as
 }
 
-// dial opens a stream to a peer and has it accepted.
+// dial connects to a peer and completes the handshake.
 func (n *Node) dial(ctx context.Context, name string, p preamble) (net.Conn, error) {
 	to := n.peers[name]
 	if to == nil {
-		return nil, fmt.Errorf("dial %s: not among the configured peers", name)
+		return nil, fmt.Errorf("dial %s: not a configured peer", name)
 	}
 	c, err := n.cfg.Dial(ctx, to.address)
 	if err != nil {
@@ -309,8 +310,8 @@ func (n *Node) dial(ctx context.Context, name string, p preamble) (net.Conn, err
 	}
 	stop := context.AfterFunc(ctx, func() { _ = c.Close() })
 	p.Cluster = n.cfg.Store.Identity().Cluster
-	p.Opening = n.opening
-	err = n.greet(c, p)
+	p.Incarnation = n.incarnation
+	err = n.handshake(c, p)
 	if !stop() && err == nil {
 		err = ctx.Err()
 	}
@@ -321,54 +322,54 @@ func (n *Node) dial(ctx context.Context, name string, p preamble) (net.Conn, err
 	return c, nil
 }
 
-// greet says who we are and hears who answers.
-func (n *Node) greet(c net.Conn, p preamble) error {
+// handshake sends the preamble, reads the response and checks the peer's incarnation.
+func (n *Node) handshake(c net.Conn, p preamble) error {
 	if err := c.SetDeadline(time.Now().Add(n.cfg.RPCTimeout)); err != nil {
 		return err
 	}
 	if _, err := c.Write(p.append(nil)); err != nil {
 		return err
 	}
-	text, err := readAnswer(c)
+	text, err := readHandshakeResponse(c)
 	if err != nil {
 		return err
 	}
-	if p.Kind != kindControl { // there, the status tells
-		o, err := parseOpening(text)
+	if p.Kind != kindControl { // on a control stream the status carries the incarnation
+		o, err := parseIncarnation(text)
 		if err != nil {
 			return err
 		}
-		if err := n.meet(directoryOf(p.To), o, nil); err != nil {
+		if err := n.verifyIncarnation(directoryOf(p.To), o, nil); err != nil {
 			return err
 		}
 	}
 	return c.SetDeadline(time.Time{})
 }
 
-// route decides what an accepted connection is for.
-func (n *Node) route(p preamble) (func(net.Conn), answer) {
+// route returns the handler for an accepted connection, or nil and a refusal.
+func (n *Node) route(p preamble) (func(net.Conn), handshakeResponse) {
 	if p.Cluster != n.cfg.Store.Identity().Cluster {
-		return nil, answer{verdictCluster, fmt.Sprintf("this node is of cluster %q", n.cfg.Store.Identity().Cluster)}
+		return nil, handshakeResponse{statusWrongCluster, fmt.Sprintf("this node belongs to cluster %q", n.cfg.Store.Identity().Cluster)}
 	}
 	from := nodeOf(p.From)
 	if n.peers[from] == nil {
-		return nil, answer{verdictRefused, fmt.Sprintf("%q is not among this node's configured peers", from)}
+		return nil, handshakeResponse{statusRefused, fmt.Sprintf("%q is not a configured peer of this node", from)}
 	}
 	if p.Kind == kindControl {
 		if p.To != n.Name() {
-			return nil, answer{verdictRefused, fmt.Sprintf("this is %q", n.Name())}
+			return nil, handshakeResponse{statusRefused, fmt.Sprintf("this node is %q", n.Name())}
 		}
-		return func(c net.Conn) { n.serveControl(c, p.From) }, answer{Text: n.opening.String()}
+		return func(c net.Conn) { n.serveControl(c, p.From) }, handshakeResponse{Text: n.incarnation.String()}
 	}
-	if err := n.meet(directoryOf(p.From), p.Opening, nil); err != nil {
-		return nil, answer{verdictRefused, err.Error()}
+	if err := n.verifyIncarnation(directoryOf(p.From), p.Incarnation, nil); err != nil {
+		return nil, handshakeResponse{statusRefused, err.Error()}
 	}
 	if m := n.record().Membership; !m.member() || p.Formation != m.Formation {
-		return nil, answer{verdictCluster, "this node is of another forming of the cluster, or of none yet"}
+		return nil, handshakeResponse{statusWrongCluster, "this node has not joined a cluster, or belongs to another cluster with the same name"}
 	}
 	g := n.group(p.Group)
 	if g == nil {
-		return nil, answer{verdictNoGroup, fmt.Sprintf("group %d is not open here", p.Group)}
+		return nil, handshakeResponse{statusNoGroup, fmt.Sprintf("group %d is not open on this node", p.Group)}
 	}
 	return g.route(p)
 }
@@ -391,8 +392,8 @@ func readMessage(r io.Reader, v any) error {
 		return err
 	}
 	size := binary.BigEndian.Uint32(head[:])
-	if size > statusMax {
-		return fmt.Errorf("message of %d bytes", size)
+	if size > maxStatusSize {
+		return fmt.Errorf("status message of %d bytes is too large", size)
 	}
 	b := make([]byte, size)
 	if _, err := io.ReadFull(r, b); err != nil {

@@ -1,11 +1,9 @@
-// Package raft replicates commands. A Node takes part in many Raft groups over one listener; each Group orders
-// the commands of one StateMachine, keeps them on a majority of the replicas' disks and applies them on all.
+// Package raft replicates commands. A Node runs many Raft groups over one listener. Each Group orders the commands of
+// one StateMachine, stores them on a quorum of disks and applies them on every replica.
 //
-// It owns what lies between a command and its application: who leads, the envelope that makes a command fit or
-// void, the time in the entry, back-pressure, snapshots and truncation by bytes, the transfer of a whole shard to
-// a replica that is too far behind, membership (a replica is its data directory), the spreading of leaders, and
-// the watchdog over a disk that hangs. It is the only importer of hashicorp/raft, whose types never leave it.
+// Consensus comes from hashicorp/raft, whose types never leave this package. The package adds cluster formation and
+// membership, command sequencing, replicated time, backpressure, log truncation by size, resumable snapshot transfer,
+// leader balancing, and a watchdog for stalled disks and leaders.
 //
-// It knows nothing of AMQP and nothing of what the commands mean; bytes on disk are storage's.
-// The invariants, formats and the reasons are in DESIGN.md beside this file.
+// Commands are opaque bytes, and package storage owns the disk. DESIGN.md explains the invariants.
 package raft

@@ -6,14 +6,14 @@ import (
 	"fmt"
 )
 
-// Every command travels in an envelope (in the entry's Extensions, so that its bytes are not copied once more):
+// Every command has an envelope, which is stored in the entry's Extensions to avoid copying the command:
 //
 //	version u8 = 1, term u64, n u64, time i64 (elapsed ms), clock u8 (1 in a clock entry), big endian
 //
-// It names the term that it was made in, and that it is the n-th command of that term. It fits if the entry has that
-// term and it follows command n-1 of it, or is the first one of a newer term. Otherwise it is void, on all replicas
-// alike. Without that, a command that Raft refuses during a leadership transfer leaves a hole under the next one, which
-// was built upon it, and a command made in one term may land in a later one.
+// The envelope says that the command is the n-th one proposed in that term. A command is applied only if its entry has
+// the same term and it directly follows command n-1, or is the first of a newer term. Otherwise every replica treats it
+// as void. Without this rule, a command that Raft refuses during a leadership transfer would leave a hole before the
+// next one, which depends on it, and a command built in one term could be applied in a later one.
 
 const (
 	envelopeVersion = 1
@@ -26,7 +26,7 @@ type envelope struct {
 	clock   bool // the entry carries a timeline instead of a command of the state machine
 }
 
-var errEnvelope = errors.New("cannot read a command's envelope")
+var errEnvelope = errors.New("invalid command envelope")
 
 func (e envelope) append(b []byte) []byte {
 	b = append(b, envelopeVersion)
@@ -39,14 +39,14 @@ func (e envelope) append(b []byte) []byte {
 	return append(b, 0)
 }
 
-// parseEnvelope refuses what it does not know. It must not be taken as void: a newer replica would not do so, and they
-// would differ from then on.
+// parseEnvelope returns an error for an unknown format. The caller must not treat such a command as void, because a
+// newer replica would apply it and the two would diverge.
 func parseEnvelope(b []byte) (envelope, error) {
 	if len(b) == 0 {
-		return envelope{}, fmt.Errorf("%w: it has none", errEnvelope)
+		return envelope{}, fmt.Errorf("%w: missing", errEnvelope)
 	}
 	if b[0] != envelopeVersion {
-		return envelope{}, fmt.Errorf("%w: version %d, this program knows %d", errEnvelope, b[0], envelopeVersion)
+		return envelope{}, fmt.Errorf("%w: version %d, but this binary supports %d", errEnvelope, b[0], envelopeVersion)
 	}
 	if len(b) != envelopeLen {
 		return envelope{}, fmt.Errorf("%w: %d bytes", errEnvelope, len(b))
@@ -62,8 +62,8 @@ func parseEnvelope(b []byte) (envelope, error) {
 	}, nil
 }
 
-// position is where a group's commands stand: the last one that fitted, and the group's clock. It is replicated state,
-// written in the same batch as what the command wrote, under positionKey.
+// position identifies the last command that was applied, and its elapsed time. It is replicated state, written under
+// positionKey in the same batch as the command's own writes.
 type position struct {
 	term, n uint64
 	clock   int64
@@ -72,8 +72,8 @@ type position struct {
 // positionKey is the state key of the position. State keys that begin with a zero byte are reserved for this package.
 var positionKey = []byte{0}
 
-// fits says whether a command is the one to be applied next.
-func (p position) fits(entryTerm uint64, e envelope) bool {
+// accepts reports whether e is the next command in sequence.
+func (p position) accepts(entryTerm uint64, e envelope) bool {
 	if e.term != entryTerm {
 		return false
 	}
@@ -83,13 +83,13 @@ func (p position) fits(entryTerm uint64, e envelope) bool {
 	return e.term > p.term && e.n == 1
 }
 
-// next is the position behind a command that fits. The clock never runs backwards, whatever the envelope says.
+// next returns the position after an accepted command. The clock never goes back, whatever the envelope says.
 func (p position) next(e envelope) position {
 	return position{term: e.term, n: e.n, clock: max(p.clock, e.time)}
 }
 
 func (p position) append(b []byte) []byte {
-	return envelope{term: p.term, n: p.n, time: p.clock}.append(b) // the same three numbers, the same form
+	return envelope{term: p.term, n: p.n, time: p.clock}.append(b) // a position is encoded like an envelope
 }
 
 func parsePosition(b []byte) (position, error) {

@@ -2,36 +2,36 @@ package raft
 
 import "errors"
 
-// What a proposer learns. ErrNotLeader, ErrOverloaded and ErrVoid are definite: the command is not applied and never
-// will be. ErrUnknown is not: it may be applied, now or later. Errors are matched with errors.Is.
+// Errors of this package; match them with errors.Is. ErrNotLeader, ErrOverloaded and ErrVoid mean that a command was
+// not applied and never will be. After any other error it may still be applied.
 var (
-	// ErrNotLeader: this replica does not lead, or the turn named is over. The command was not proposed.
+	// ErrNotLeader means that this replica does not lead, or that the given epoch has ended.
 	ErrNotLeader = errors.New("not the leader")
 
-	// ErrOverloaded: too many bytes or commands wait already. The command was not proposed, and the turn goes on.
-	ErrOverloaded = errors.New("too many proposals are waiting")
+	// ErrOverloaded means that the proposal queue is full. The epoch continues.
+	ErrOverloaded = errors.New("too many pending proposals")
 
-	// ErrVoid: the command does not follow the one that it was built upon, because that one was refused or the term has
-	// changed. It is not applied on any replica. The turn is over: rebuild from what is applied.
+	// ErrVoid means that the preceding command failed or the term changed, so no replica applies this command. The
+	// epoch has ended.
 	ErrVoid = errors.New("command is void")
 
-	// ErrUnknown: the command may be in the log or not. Whoever leads after a Ready knows.
+	// ErrUnknown means that the command may or may not be in the log. The state at the start of the next epoch shows
+	// which.
 	ErrUnknown = errors.New("outcome of the command is unknown")
 
-	// ErrClosed: the group or node was closed. For a command that was proposed before, the outcome is unknown and
-	// errors.Is(err, ErrUnknown) holds too.
+	// ErrClosed means that the group or node was closed. For a command that was in flight, the error also matches
+	// ErrUnknown.
 	ErrClosed = errors.New("raft is closed")
 
-	// ErrRemoved: this replica was removed from the group, or another one has taken its name. It takes no part any
-	// more; its directory may be set aside.
+	// ErrRemoved means that this replica was removed from the group or replaced. Its directory is no longer needed.
 	ErrRemoved = errors.New("this replica was removed")
 
-	// ErrNotMember: there is no such member, or it cannot do what is asked of it.
+	// ErrNotMember means that the named node is not a voter of the group.
 	ErrNotMember = errors.New("no such member")
 
-	// ErrTimeout: it took too long; it may still happen.
+	// ErrTimeout means that the context ended first. The operation may still take effect.
 	ErrTimeout = errors.New("timed out")
 
-	// ErrContradiction: what is on the disk contradicts itself, so that this replica must not start.
-	ErrContradiction = errors.New("the disk contradicts itself")
+	// ErrInconsistent means that the log, state and journal on disk disagree, so the replica must not start.
+	ErrInconsistent = errors.New("inconsistent data on disk")
 )

@@ -9,60 +9,60 @@ import (
 	"strings"
 )
 
-// A cluster forms by itself, once, from empty directories, in whatever order they start:
+// A cluster forms once, by itself, from empty directories that start in any order:
 //
-//	empty     -> promised  all configured peers are in touch, have the same list of peers, and none has ever been part of a
-//	                       cluster: this node promises the list of replicas that it sees
-//	promised  -> formed    all of them have promised the same list, or one of them has formed with it
-//	empty, promised -> joined   a peer is part of a formed cluster that does not know this replica
+//	empty           -> promised  all configured peers are live, have the same peer list, and have never been in a
+//	                             cluster; this node promises the list of directories that it sees
+//	promised        -> formed    all peers have promised the same list, or one has formed with it
+//	empty, promised -> joined    a peer belongs to a formed cluster that does not include this directory
 //
-// Each step is synced before anybody hears of it. A promise is never taken back: so two different lists with a replica in
-// common can never both be formed, and of two lists without one, one replica a node, only one set of directories can be
-// alive. Raft starts with the list as its first configuration (written by each, identically) only when formed; a joined
-// replica starts with nothing and waits until the groups' leaders add it. An emptied directory is a new replica, meets a
-// formed peer, and joins; it can never vote under the old id. Two emptied nodes of three cannot form while the third is
-// down, since all have to be there: better no cluster than a second one without the data.
+// Each step is synced before it is reported, and a promise is never withdrawn. So two different lists that share a
+// directory cannot both form. Once formed, each founder writes the list as its first Raft configuration. A replica that
+// joined starts empty and waits for the leaders to add it.
+//
+// An emptied directory is a new replica: it joins, and can never vote under the old ID. Two emptied nodes of three
+// cannot form a cluster while the third is down, since that would be a second cluster without the data.
 
-type formState string
+type formationState string
 
 const (
-	stateEmpty    formState = ""
-	statePromised formState = "promised"
-	stateFormed   formState = "formed"
-	stateJoined   formState = "joined"
+	stateEmpty    formationState = ""
+	statePromised formationState = "promised"
+	stateFormed   formationState = "formed"
+	stateJoined   formationState = "joined"
 )
 
-// membership is a node's place in the cluster. A node is named by "name/directory id" here.
+// membership is a node's formation state. Directories are named "name/directory ID".
 type membership struct {
-	State     formState `json:",omitempty"`
-	Initial   []string  `json:",omitempty"` // promised or formed with, sorted
-	Formation string    `json:",omitempty"` // names the cluster that was formed
+	State     formationState `json:",omitempty"`
+	Initial   []string       `json:",omitempty"` // the promised or founding directories, sorted
+	Formation string         `json:",omitempty"` // unique ID of the formed cluster
 }
 
 func (m membership) member() bool { return m.State == stateFormed || m.State == stateJoined }
 
-// founder says whether this directory is one of those that formed the cluster.
+// founder reports whether directory self is one of those that formed the cluster.
 func (m membership) founder(self string) bool {
 	return m.State == stateFormed && slices.Contains(m.Initial, self)
 }
 
-// acquaintance is what a peer says of itself, heard lately at its configured address.
-type acquaintance struct {
+// peerMembership is the part of a live peer's status that formation uses.
+type peerMembership struct {
 	Self       string   // name/directory id
-	Names      []string // its own list of peers, sorted
+	Names      []string // the peer's configured nodes, sorted
 	Membership membership
 }
 
 var (
-	errOtherPeers    = errors.New("peers are configured differently")
-	errHalfFormed    = errors.New("a data directory was replaced while the cluster was forming: empty all of them and start again")
-	errOldDirectory  = errors.New("this data directory is an older copy: set it aside and start with an empty one")
-	errTwoFormations = errors.New("peers belong to different clusters of the same name")
+	errPeerListMismatch = errors.New("nodes have different peer lists")
+	errHalfFormed       = errors.New("a data directory was replaced while the cluster was forming; empty all data directories and start again")
+	errOldDirectory     = errors.New("this data directory is an older copy; move it away and start with an empty one")
+	errTwoClusters      = errors.New("peers belong to different clusters with the same name")
 )
 
-// advance is the next membership of a node, by what its live peers say; the same one if there is nothing to do. An error is
-// for the operator, and lasts as long as its cause.
-func (m membership) advance(cluster, self string, names []string, peers map[string]acquaintance) (membership, error) {
+// advance returns the next formation state given the live peers, or m if no step is possible. An error describes a
+// condition that the operator must fix.
+func (m membership) advance(cluster, self string, names []string, peers map[string]peerMembership) (membership, error) {
 	if m.member() {
 		return m, nil
 	}
@@ -76,10 +76,10 @@ func (m membership) advance(cluster, self string, names []string, peers map[stri
 		}
 		p, ok := peers[name]
 		if !ok {
-			return m, nil // not all are here
+			return m, nil // wait for all peers
 		}
 		if !slices.Equal(p.Names, names) {
-			return m, fmt.Errorf("%w: %s has %s, this node has %s", errOtherPeers, name, strings.Join(p.Names, ","), strings.Join(names, ","))
+			return m, fmt.Errorf("%w: %s has %s, this node has %s", errPeerListMismatch, name, strings.Join(p.Names, ","), strings.Join(names, ","))
 		}
 		initial = append(initial, p.Self)
 	}
@@ -88,7 +88,7 @@ func (m membership) advance(cluster, self string, names []string, peers map[stri
 		return membership{State: statePromised, Initial: initial}, nil
 	}
 	if !slices.Equal(m.Initial, initial) {
-		return m, fmt.Errorf("%w: promised %s, now here are %s", errHalfFormed, strings.Join(m.Initial, ","), strings.Join(initial, ","))
+		return m, fmt.Errorf("%w: promised %s, but found %s", errHalfFormed, strings.Join(m.Initial, ","), strings.Join(initial, ","))
 	}
 	for _, p := range peers {
 		if p.Membership.State != statePromised || !slices.Equal(p.Membership.Initial, m.Initial) {
@@ -98,15 +98,15 @@ func (m membership) advance(cluster, self string, names []string, peers map[stri
 	return membership{State: stateFormed, Initial: m.Initial, Formation: formationID(cluster, m.Initial)}, nil
 }
 
-// join looks for a formed cluster among the peers.
-func (m membership) join(self string, peers map[string]acquaintance) (next membership, found bool, err error) {
+// join returns the membership for joining a formed cluster, if a peer belongs to one.
+func (m membership) join(self string, peers map[string]peerMembership) (next membership, found bool, err error) {
 	for _, p := range peers {
 		f := p.Membership
 		if !f.member() {
 			continue
 		}
 		if found && f.Formation != next.Formation {
-			return m, true, errTwoFormations
+			return m, true, errTwoClusters
 		}
 		found = true
 		next = membership{State: stateJoined, Initial: f.Initial, Formation: f.Formation}
@@ -125,18 +125,17 @@ func formationID(cluster string, initial []string) string {
 	return hex.EncodeToString(h[:16])
 }
 
-// nodeOf is the node name in "name/directory id" or in a server id.
+// nodeOf returns the node name in a "name/directory ID" or a server ID.
 func nodeOf(self string) string {
 	name, _, _ := strings.Cut(self, "/")
 	return name
 }
 
-// serverID names a replica of a group: node, directory, and how often the group's log was given up in it. A new
-// directory, or a log that has forgotten acknowledgements, is a new server to Raft, so that it never votes in its
-// predecessor's name.
-func serverID(self string, life uint32) string { return fmt.Sprintf("%s.%d", self, life) }
+// serverID returns the Raft ID of a replica: its node, its directory and the generation of the group's log. A new
+// directory or a discarded log gets a new ID, so that it never votes as its predecessor.
+func serverID(self string, generation uint32) string { return fmt.Sprintf("%s.%d", self, generation) }
 
-// directoryOf is the "name/directory id" in a server id.
+// directoryOf returns the "name/directory ID" in a server ID.
 func directoryOf(server string) string {
 	if i := strings.LastIndexByte(server, '.'); i >= 0 {
 		return server[:i]

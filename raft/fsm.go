@@ -13,10 +13,9 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// fsm stands between hashicorp/raft and a StateMachine: it opens envelopes, makes void what does not fit, commits each
-// command's batch with its index and position, and puts an imported shard in the state's place. It implements
-// BatchingFSM, since without that (or ConfigurationStore) Raft refuses to snapshot an idle group, whose log is then
-// never cut.
+// fsm adapts a StateMachine to hashicorp/raft. It skips void commands, commits each command's batch together with its
+// index and position, and installs snapshots. It implements BatchingFSM because Raft otherwise refuses to snapshot an
+// idle group, whose log would never be truncated.
 type fsm struct {
 	group *Group
 	state *storage.State
@@ -28,11 +27,11 @@ type fsm struct {
 	mu      sync.Mutex
 	applied uint64
 	pos     position
-	config  configuration // the latest that is committed
-	failed  error         // a commit that failed: nothing behind it may be applied
+	config  configuration // the latest committed configuration
+	failed  error         // a failed commit; no later entry may be applied
 }
 
-// configuration is a committed configuration and its index in the log.
+// configuration is a committed Raft configuration and its log index.
 type configuration struct {
 	index   uint64
 	servers []hraft.Server
@@ -52,14 +51,14 @@ var (
 	_ hraft.FSMSnapshot = (*fsmSnapshot)(nil)
 )
 
-// applyResult is what Raft hands back to the proposer.
+// applyResult is the response that Raft passes to the proposer.
 type applyResult struct {
 	value any
 	void  bool
 	err   error
 }
 
-// load reads from the state what the fsm keeps in memory, and lets the state machine do the same.
+// load reads the position and timeline from the state, and then restores the state machine.
 func (f *fsm) load() error {
 	v, err := f.state.Get(positionKey)
 	var pos position
@@ -69,7 +68,7 @@ func (f *fsm) load() error {
 		return fmt.Errorf("read position: %w", err)
 	default:
 		if pos, err = parsePosition(v); err != nil {
-			return fmt.Errorf("%w: %w", ErrContradiction, err)
+			return fmt.Errorf("%w: %w", ErrInconsistent, err)
 		}
 	}
 	if v, err = f.state.Get(timelineKey); errors.Is(err, storage.ErrNotFound) {
@@ -103,7 +102,7 @@ func (f *fsm) ApplyBatch(logs []*hraft.Log) []any {
 
 func (f *fsm) applyOne(l *hraft.Log) applyResult {
 	if l.Type == hraft.LogConfiguration {
-		f.configured(l)
+		f.applyConfiguration(l)
 	}
 	f.mu.Lock()
 	applied, pos, failed := f.applied, f.pos, f.failed
@@ -112,14 +111,14 @@ func (f *fsm) applyOne(l *hraft.Log) applyResult {
 	case failed != nil:
 		return applyResult{err: failed}
 	case l.Index <= applied:
-		return applyResult{} // a restart, or a transfer, that is ahead of Raft's own idea
+		return applyResult{} // the state is ahead of Raft after a restart or a snapshot transfer
 	}
-	began := time.Now()
+	start := time.Now()
 	f.op.begin()
 	defer f.op.end() // Applied is timed too
 	r, pos := f.run(l, pos)
 	err := f.batch.Commit(l.Index)
-	f.group.observeApply(time.Since(began), r.void)
+	f.group.observeApply(time.Since(start), r.void)
 	f.mu.Lock()
 	if err != nil {
 		err = fmt.Errorf("commit entry %d: %w", l.Index, err)
@@ -135,7 +134,7 @@ func (f *fsm) applyOne(l *hraft.Log) applyResult {
 	return r
 }
 
-// run fills the batch with what an entry does.
+// run writes the effects of an entry to the batch, and returns the new position.
 func (f *fsm) run(l *hraft.Log, pos position) (applyResult, position) {
 	f.batch.Reset()
 	if l.Type != hraft.LogCommand {
@@ -143,9 +142,9 @@ func (f *fsm) run(l *hraft.Log, pos position) (applyResult, position) {
 	}
 	e, err := parseEnvelope(l.Extensions)
 	if err != nil {
-		f.fatal("cannot apply an entry of the log", fmt.Errorf("group %d, entry %d: %w", f.group.id, l.Index, err))
+		f.fatal("cannot apply a log entry", fmt.Errorf("group %d, entry %d: %w", f.group.id, l.Index, err))
 	}
-	if !pos.fits(l.Term, e) {
+	if !pos.accepts(l.Term, e) {
 		return applyResult{void: true}, pos
 	}
 	pos = pos.next(e)
@@ -172,10 +171,10 @@ func (f *fsm) setTimeline(data []byte) error {
 	return nil
 }
 
-func (f *fsm) configured(l *hraft.Log) {
+func (f *fsm) applyConfiguration(l *hraft.Log) {
 	c, err := decodeConfiguration(l.Data)
 	if err != nil {
-		f.fatal("cannot apply an entry of the log", fmt.Errorf("group %d, entry %d: %w", f.group.id, l.Index, err))
+		f.fatal("cannot apply a log entry", fmt.Errorf("group %d, entry %d: %w", f.group.id, l.Index, err))
 	}
 	f.setConfig(configuration{l.Index, c.Servers})
 }
@@ -189,8 +188,8 @@ func (f *fsm) setConfig(c configuration) {
 	f.group.configChanged()
 }
 
-// at returns where the state stands.
-func (f *fsm) at() (applied uint64, pos position, c configuration) {
+// current returns the applied index, the position and the latest committed configuration.
+func (f *fsm) current() (applied uint64, pos position, c configuration) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.applied, f.pos, f.config
@@ -198,8 +197,8 @@ func (f *fsm) at() (applied uint64, pos position, c configuration) {
 
 func (f *fsm) Snapshot() (hraft.FSMSnapshot, error) { return &fsmSnapshot{}, nil }
 
-// fsmSnapshot: everything up to the snapshot's index is in the state database already; Persist makes it durable,
-// beside Apply.
+// fsmSnapshot has no content, because the state database is the snapshot. Persist makes the database durable,
+// concurrently with Apply.
 type fsmSnapshot struct{}
 
 func (*fsmSnapshot) Persist(sink hraft.SnapshotSink) error {
@@ -208,29 +207,29 @@ func (*fsmSnapshot) Persist(sink hraft.SnapshotSink) error {
 
 func (*fsmSnapshot) Release() {}
 
-// Restore is called when Raft has accepted a ticket: the shard was staged before. First the state is replaced, with the
-// record in the same atomic step, then the log is cut: the other way round a crash in between would lose entries that
-// this replica has acknowledged.
+// Restore installs the staged snapshot after Raft has accepted an InstallSnapshot RPC. It replaces the state and the
+// snapshot record atomically, and truncates the log afterwards. In the other order a crash would lose acknowledged
+// entries.
 func (f *fsm) Restore(io.ReadCloser) error {
 	g := f.group
-	ticket := g.snapshots.takeTicket()
-	if ticket == nil {
-		return fmt.Errorf("restore group %d: no ticket", g.id)
+	meta := g.snapshots.takePending()
+	if meta == nil {
+		return fmt.Errorf("restore group %d: no pending snapshot", g.id)
 	}
-	g.snapshots.recmu.Lock()
-	defer g.snapshots.recmu.Unlock()
-	if err := g.install(ticket); err != nil {
+	g.snapshots.recordMu.Lock()
+	defer g.snapshots.recordMu.Unlock()
+	if err := g.install(meta); err != nil {
 		return fmt.Errorf("restore group %d: %w", g.id, err)
 	}
-	past, err := reconcileLog(g.log, ticket.Index, ticket.Term)
+	past, err := reconcileLog(g.log, meta.Index, meta.Term)
 	if err != nil {
 		return err
 	}
 	if past || g.snapshotting.Load() {
-		// Raft's memory of its last entry (or of its last snapshot) is wrong from here on, and it could win an
-		// election with it. No vote leaves this replica before it is opened again.
-		g.reopen("its log reached past the installed snapshot")
+		// Raft's cached last entry or last snapshot is now wrong, and could win it an election. The replica must not
+		// vote until it is reopened.
+		g.reopen("the log extended past the installed snapshot")
 	}
-	f.setConfig(configuration{ticket.ConfigurationIndex, ticket.Configuration.Servers})
+	f.setConfig(configuration{meta.ConfigurationIndex, meta.Configuration.Servers})
 	return f.load()
 }

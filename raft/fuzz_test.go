@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// What is taken for an envelope or a position is exactly what would be written.
+// Any envelope or position that parses encodes to the same bytes.
 func FuzzEnvelope(f *testing.F) {
 	f.Add(envelope{1, 2, -3, false}.append(nil))
 	f.Add([]byte{})
@@ -30,12 +30,12 @@ func FuzzEnvelope(f *testing.F) {
 			t.Fatalf("%x is read as position %+v, %v", b, p, perr)
 		}
 		if err == nil && p.next(e).clock < p.clock {
-			t.Fatal("time runs backwards")
+			t.Fatal("time went backwards")
 		}
 	})
 }
 
-// The configuration in an entry or a snapshot record is read whole or not at all, and never ends the process by itself.
+// Decoding a configuration never panics, and a decoded one survives a round trip.
 func FuzzConfiguration(f *testing.F) {
 	c := hraft.Configuration{Servers: []hraft.Server{
 		{Suffrage: hraft.Voter, ID: "a/0123.0", Address: "a/0123.0"},
@@ -44,13 +44,13 @@ func FuzzConfiguration(f *testing.F) {
 	f.Add(hraft.EncodeConfiguration(c))
 	f.Add(hraft.EncodeConfiguration(hraft.Configuration{}))
 	f.Add([]byte{})
-	f.Add([]byte{0x81, 0xa7, 'S', 'e', 'r', 'v', 'e', 'r', 's', 0xdd, 0xff, 0xff, 0xff, 0xff}) // four thousand million servers
+	f.Add([]byte{0x81, 0xa7, 'S', 'e', 'r', 'v', 'e', 'r', 's', 0xdd, 0xff, 0xff, 0xff, 0xff}) // four billion servers
 	f.Add([]byte("\x81\xa7SeA\xf0\xdc\xb9c\x9f\xc9\xc7Hv\xff\xff\xff\xff"))                    // an extension of 3 GB
 	f.Fuzz(func(t *testing.T, b []byte) {
 		r := storage.SnapshotRecord{Index: 9, Term: 2, Version: recordVersion, Configuration: append(make([]byte, 8), b...)}
 		m, err := parseRecord(r)
 		if err != nil {
-			if !errors.Is(err, ErrContradiction) {
+			if !errors.Is(err, ErrInconsistent) {
 				t.Fatal(err)
 			}
 			return
@@ -67,62 +67,62 @@ func FuzzConfiguration(f *testing.F) {
 	})
 }
 
-// Nothing that claims to be longer than it is gets to the library's decoder, which would take that much memory for it.
-func TestConfigurationHoldsWhatItClaims(t *testing.T) {
+// A value that declares more bytes than it has must not reach the library's decoder, which would allocate them.
+func TestConfigurationLengthsAreChecked(t *testing.T) {
 	good := hraft.EncodeConfiguration(hraft.Configuration{Servers: []hraft.Server{{ID: "a/0123.0", Address: hraft.ServerAddress(bytes.Repeat([]byte("x"), 1<<17))}}})
 	if c, err := decodeConfiguration(good); err != nil || len(c.Servers) != 1 || len(c.Servers[0].Address) != 1<<17 {
 		t.Fatalf("read: %d servers, %v", len(c.Servers), err)
 	}
 	for name, b := range map[string][]byte{
-		"none":                 nil,
-		"cut short":            good[:len(good)-1],
-		"more behind it":       append(bytes.Clone(good), 0),
-		"extension of 3 GB":    []byte("\x81\xa1x\xc9\xc7Hv\xff\xff\xff\xff"),
-		"bytes of 3 GB":        []byte("\x81\xa1x\xc6\xc7Hv\xff"),
-		"text of 3 GB":         []byte("\x81\xa1x\xdb\xc7Hv\xff"),
-		"list of 4 G":          []byte("\x81\xa7Servers\xdd\xff\xff\xff\xff"),
-		"map of 4 G":           []byte("\xdf\xff\xff\xff\xff"),
-		"length cut short":     []byte("\x81\xa1x\xdb\xc7"),
-		"a byte that is never": []byte("\xc1"),
+		"none":              nil,
+		"truncated":         good[:len(good)-1],
+		"trailing byte":     append(bytes.Clone(good), 0),
+		"extension of 3 GB": []byte("\x81\xa1x\xc9\xc7Hv\xff\xff\xff\xff"),
+		"bytes of 3 GB":     []byte("\x81\xa1x\xc6\xc7Hv\xff"),
+		"text of 3 GB":      []byte("\x81\xa1x\xdb\xc7Hv\xff"),
+		"list of 4 G":       []byte("\x81\xa7Servers\xdd\xff\xff\xff\xff"),
+		"map of 4 G":        []byte("\xdf\xff\xff\xff\xff"),
+		"truncated length":  []byte("\x81\xa1x\xdb\xc7"),
+		"reserved type":     []byte("\xc1"),
 	} {
-		if holdsWhatItClaims(b) {
-			t.Errorf("%s: taken", name)
+		if validMsgpack(b) {
+			t.Errorf("%s: accepted", name)
 		}
 		if _, err := decodeConfiguration(b); !errors.Is(err, errConfiguration) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
 	for _, b := range []string{"\xc0", "\x7f", "\xff", "\xca1234", "\xcb12345678", "\xcf12345678", "\xd212", "\xcc1", "\xc5\x00\x01x", "\xde\x00\x01\xa1k\xd9\x01v", "\xdc\x00\x02\xc2\xc3"} {
-		if want := b != "\xd212"; holdsWhatItClaims([]byte(b)) != want {
-			t.Errorf("%x: taken: %t", b, !want)
+		if want := b != "\xd212"; validMsgpack([]byte(b)) != want {
+			t.Errorf("validMsgpack(%x) = %t", b, !want)
 		}
 	}
 }
 
-// A leader's entry that Raft would write and then panic over is refused before.
+// An RPC with an invalid configuration is refused before Raft can store it and panic.
 func TestUnreadableConfigurationIsRefused(t *testing.T) {
 	entry := func(k hraft.LogType, data []byte) *hraft.AppendEntriesRequest {
 		return &hraft.AppendEntriesRequest{Entries: []*hraft.Log{{Index: 1, Type: hraft.LogNoop}, {Index: 2, Type: k, Data: data}}}
 	}
 	for _, req := range []*hraft.AppendEntriesRequest{entry(hraft.LogCommand, []byte{0xc1}), entry(hraft.LogConfiguration, hraft.EncodeConfiguration(hraft.Configuration{}))} {
-		if err := readableAppend(req); err != nil {
+		if err := validateAppend(req); err != nil {
 			t.Errorf("%s: %v", req.Entries[1].Type, err)
 		}
 	}
-	answers := make(chan hraft.RPCResponse, 1)
+	responses := make(chan hraft.RPCResponse, 1)
 	tr := &transport{inst: &instance{group: &Group{}}}
 	for _, command := range []any{entry(hraft.LogConfiguration, []byte{0xc1}), &hraft.InstallSnapshotRequest{Configuration: []byte{0xc1}}} {
-		if tr.admit(hraft.RPC{Command: command, RespChan: answers}) {
-			t.Errorf("%T gets through", command)
+		if tr.admit(hraft.RPC{Command: command, RespChan: responses}) {
+			t.Errorf("%T was admitted", command)
 			continue
 		}
-		if a := await(t, "the answer", answers); !errors.Is(a.Error, errConfiguration) {
+		if a := await(t, "the response", responses); !errors.Is(a.Error, errConfiguration) {
 			t.Errorf("%T: %v", command, a.Error)
 		}
 	}
 }
 
-// Messages of a transfer: whatever comes is bounded, and what is understood is what was said.
+// Transfer messages are bounded in size, and survive a round trip.
 func FuzzTransferMessage(f *testing.F) {
 	seed := func(k messageKind, body []byte) {
 		var b bytes.Buffer
@@ -134,17 +134,17 @@ func FuzzTransferMessage(f *testing.F) {
 	seed(messageOffer, offer{Term: 3, Index: 7, Header: storage.Header{Version: 1, Index: 7}}.append(nil))
 	seed(messageWant, appendWant(nil, 5))
 	seed(messageStaged, nil)
-	seed(messageRefused, []byte("no room"))
+	seed(messageRefused, []byte("disk full"))
 	f.Add([]byte{byte(messageChunk), 0xff, 0xff, 0xff, 0xff})
 	f.Fuzz(func(t *testing.T, b []byte) {
 		in := bytes.NewBuffer(bytes.Clone(b))
 		s := &transferStream{conn: fakeConn{in}, idle: time.Minute}
 		for {
-			_, body, err := s.receive(messageMax)
+			_, body, err := s.receive(maxMessageSize)
 			if err != nil {
 				return
 			}
-			if len(body) > messageMax {
+			if len(body) > maxMessageSize {
 				t.Fatalf("a body of %d bytes", len(body))
 			}
 			if n, err := parseWant(body); err == nil && !bytes.Equal(appendWant(nil, n), body) {
@@ -157,7 +157,7 @@ func FuzzTransferMessage(f *testing.F) {
 	})
 }
 
-// fakeConn reads what was written.
+// fakeConn is a connection backed by a buffer.
 type fakeConn struct{ *bytes.Buffer }
 
 func (fakeConn) Close() error                     { return nil }
@@ -167,14 +167,14 @@ func (fakeConn) SetDeadline(time.Time) error      { return nil }
 func (fakeConn) SetReadDeadline(time.Time) error  { return nil }
 func (fakeConn) SetWriteDeadline(time.Time) error { return nil }
 
-// A status of a peer: what is read can be said again, and whatever it says, a member stays what it is and nobody forms a cluster that
-// is not the one promised.
+// A status survives a round trip. Whatever it contains, a member stays in its cluster, and a node forms only the
+// cluster that it promised.
 func FuzzStatus(f *testing.F) {
 	names := []string{"a", "b"}
 	initial := []string{"a/1", "b/2"}
 	for _, m := range []membership{{}, {State: statePromised, Initial: initial}, {State: stateFormed, Initial: initial, Formation: "f"}, {State: stateJoined, Formation: "g"}} {
 		var b bytes.Buffer
-		if err := writeMessage(&b, &status{Self: "b/2", Opening: opening{3, "x"}, Names: names, Membership: m, Clock: 5, Groups: []groupStatus{{ID: 1, Replica: "b/2.0", Members: initial}}}); err != nil {
+		if err := writeMessage(&b, &status{Self: "b/2", Incarnation: incarnation{3, "x"}, Names: names, Membership: m, Clock: 5, Groups: []groupStatus{{ID: 1, Replica: "b/2.0", Members: initial}}}); err != nil {
 			f.Fatal(err)
 		}
 		f.Add(b.Bytes())
@@ -194,7 +194,7 @@ func FuzzStatus(f *testing.F) {
 		if s.group(1) != nil && !reflect.DeepEqual(s.group(1).Replica, again.group(1).Replica) {
 			t.Fatalf("%+v is read again as %+v", s, again)
 		}
-		peers := map[string]acquaintance{"b": {Self: s.Self, Names: s.Names, Membership: s.Membership}}
+		peers := map[string]peerMembership{"b": {Self: s.Self, Names: s.Names, Membership: s.Membership}}
 		for _, m := range []membership{{}, {State: statePromised, Initial: initial}, {State: stateFormed, Initial: initial, Formation: "f"}} {
 			next, err := m.advance("c", "a/1", names, peers)
 			switch {

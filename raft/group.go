@@ -16,10 +16,9 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// Group is this node's replica of one Raft group. All methods may be called from any goroutine.
+// Group is this node's replica of one Raft group. It is safe for concurrent use.
 //
-// It outlives the instances of hashicorp/raft beneath it: one is closed and another opened when a snapshot was installed
-// over a log that reached past it.
+// A Group can outlive its hashicorp/raft instance, which is reopened when a snapshot is installed over a longer log.
 type Group struct {
 	node      *Node
 	cfg       *Config
@@ -32,33 +31,33 @@ type Group struct {
 	streams   *streams
 	proposer  *proposer
 	clock     *groupClock
-	outgoing  *outgoing
-	incoming  *incoming
+	sender    *snapshotSender
+	receiver  *snapshotReceiver
 	ctx       context.Context
 	cancel    context.CancelFunc
 	wg        sync.WaitGroup
 
 	logOp, applyOp operation
 	handoverOp     operation     // a stalled leader is handing over
-	caughtUp       atomic.Bool   // once; see CaughtUp
-	snapshotting   atomic.Bool   // Raft may be in the middle of recording a snapshot
-	fenced         atomic.Bool   // Raft's memory of its log is wrong: no vote goes out until it is opened again
-	reopening      chan string   // capacity 1: why
-	broken         chan struct{} // capacity 1: a turn has ended by itself
-	moving         chan struct{} // capacity 1: full while the leadership is being transferred
-	snapMark       atomic.Pointer[snapshotMark]
-	counts         groupCounts
+	caughtUp       atomic.Bool   // never reset; see CaughtUp
+	snapshotting   atomic.Bool   // Raft may be recording a snapshot
+	fenced         atomic.Bool   // Raft's view of the log is wrong; no voting until the instance is reopened
+	reopening      chan string   // capacity 1; carries the reason to end the instance
+	epochEnded     chan struct{} // capacity 1; signals the end of a leadership epoch
+	transferring   chan struct{} // capacity 1; full during a leadership transfer
+	snapshotAt     atomic.Pointer[snapshotPoint]
+	counts         groupCounters
 	applyTime      prometheus.Observer
 
-	opened *synced // nil of a damaged replica
+	opened *durableState // nil if the replica is damaged
 
-	mu       sync.Mutex
-	inst     *instance
-	replica  string // server id
-	lead     Leadership
-	watchers map[*watcher]struct{}
-	err      error // why it does not run
-	stalled  bool  // the watchdog has cut the streams
+	mu         sync.Mutex
+	inst       *instance
+	replica    string // server ID
+	leadership Leadership
+	watchers   map[*watcher]struct{}
+	err        error // why the replica is not running
+	suspended  bool  // the watchdog has disconnected the streams
 
 	handover   handover
 	handoverAt time.Time
@@ -72,29 +71,29 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	}
 	g := &Group{
 		node: n, cfg: &n.cfg, id: id, log: log, state: state,
-		logger:    n.logger.With("group", id),
-		streams:   newStreams(),
-		reopening: make(chan string, 1),
-		broken:    make(chan struct{}, 1),
-		moving:    make(chan struct{}, 1),
-		replica:   serverID(n.self, log.Life()),
-		watchers:  map[*watcher]struct{}{},
-		applyTime: n.metrics.apply.WithLabelValues(strconv.FormatUint(uint64(id), 10)),
+		logger:       n.logger.With("group", id),
+		streams:      newStreams(),
+		reopening:    make(chan string, 1),
+		epochEnded:   make(chan struct{}, 1),
+		transferring: make(chan struct{}, 1),
+		replica:      serverID(n.self, log.Life()),
+		watchers:     map[*watcher]struct{}{},
+		applyTime:    n.metrics.apply.WithLabelValues(strconv.FormatUint(uint64(id), 10)),
 	}
 	g.ctx, g.cancel = context.WithCancel(context.Background())
-	g.snapshots = &snapshotStore{state: state, ctx: g.ctx, wrote: g.setMark}
+	g.snapshots = &snapshotStore{state: state, ctx: g.ctx, onRecord: g.setLastSnapshot}
 	g.fsm = &fsm{group: g, state: state, sm: sm, batch: state.NewBatch(), op: &g.applyOp, fatal: n.fatal}
 	g.proposer = newProposer(g)
 	g.clock = &groupClock{group: g}
-	g.outgoing = newOutgoing(g)
-	g.incoming = newIncoming(g)
-	if why := n.record().Gone[id]; why != "" {
-		g.err = fmt.Errorf("%w: %s", ErrRemoved, why)
-	} else if g.damage() == nil { // else it is given up before anything is asked of it
-		if err := g.agree(); err != nil {
+	g.sender = newSnapshotSender(g)
+	g.receiver = newSnapshotReceiver(g)
+	if reason := n.record().Removed[id]; reason != "" {
+		g.err = fmt.Errorf("%w: %s", ErrRemoved, reason)
+	} else if g.damage() == nil { // a damaged log is discarded before it is used
+		if err := g.checkConsistency(); err != nil {
 			return nil, err
 		}
-		g.opened = &synced{Term: log.Term(), Last: max(log.Last(), g.mark().index)}
+		g.opened = &durableState{Term: log.Term(), Last: max(log.Last(), g.lastSnapshot().index)}
 	}
 	if err := g.fsm.load(); err != nil {
 		return nil, err
@@ -104,7 +103,7 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 
 func (g *Group) start() {
 	if g.err != nil {
-		g.logger.Error("this replica does not take part", "error", g.err)
+		g.logger.Error("replica is not running", "error", g.err)
 	}
 	g.spawn(g.run)
 	g.spawn(g.proposer.submit)
@@ -124,7 +123,7 @@ func (g *Group) spawn(f func()) {
 	}()
 }
 
-// run keeps an instance of Raft open, once there is a cluster.
+// run waits for the cluster to form, and then keeps a Raft instance open until the group closes or fails.
 func (g *Group) run() {
 	select {
 	case <-g.ctx.Done():
@@ -142,54 +141,54 @@ func (g *Group) run() {
 		}
 		select {
 		case <-g.ctx.Done():
-		case why := <-g.reopening:
-			g.logger.Info("opening the replica again", "reason", why)
+		case reason := <-g.reopening:
+			g.logger.Info("reopening the replica", "reason", reason)
 		}
 		inst.close()
 	}
 }
 
-// fail stops this replica for good. It is not fatal: other groups of this node are sound.
+// fail stops this replica permanently. The node's other groups keep running.
 func (g *Group) fail(err error) {
 	g.mu.Lock()
 	if g.err == nil {
 		g.err = err
 	}
 	g.mu.Unlock()
-	g.streams.cut(err)
-	g.logger.Error("this replica is stopped", "error", err)
+	g.streams.disconnect(err)
+	g.logger.Error("replica stopped", "error", err)
 	select {
-	case g.reopening <- "it has failed": // ends the instance; run then sees the error
+	case g.reopening <- "the replica failed": // ends the instance; run then sees the error
 	default:
 	}
 }
 
 // remove stops this replica because it is no longer a member.
-func (g *Group) remove(why string) {
+func (g *Group) remove(reason string) {
 	if g.Err() == nil {
-		g.fail(fmt.Errorf("%w: %s", ErrRemoved, why))
+		g.fail(fmt.Errorf("%w: %s", ErrRemoved, reason))
 	}
 }
 
-// reopen ends the present instance of Raft and begins another. No vote leaves it from now on.
-func (g *Group) reopen(why string) {
+// reopen replaces the Raft instance. The replica does not vote until that is done.
+func (g *Group) reopen(reason string) {
 	g.fenced.Store(true)
-	g.streams.cut(fmt.Errorf("%w: %s", errCut, why))
+	g.streams.disconnect(fmt.Errorf("%w: %s", errDisconnected, reason))
 	select {
-	case g.reopening <- why:
+	case g.reopening <- reason:
 	default:
 	}
 }
 
-// close answers everything and stops.
+// close completes all proposals and stops the replica.
 func (g *Group) close() {
-	g.proposer.shut()
+	g.proposer.close()
 	g.cancel()
 	g.wg.Wait()
-	g.streams.cut(ErrClosed)
+	g.streams.disconnect(ErrClosed)
 	g.streams.wait()
-	g.outgoing.close()
-	g.incoming.close()
+	g.sender.close()
+	g.receiver.close()
 	g.fsm.batch.Close()
 	g.mu.Lock()
 	if g.err == nil {
@@ -202,29 +201,29 @@ func (g *Group) close() {
 	g.mu.Unlock()
 	g.announce(0, "")
 	for _, w := range watchers {
-		w.end()
+		w.stop()
 	}
 }
 
-// ID is the group's number.
+// ID returns the group's ID.
 func (g *Group) ID() uint32 { return g.id }
 
-// Err is nil, ErrRemoved or ErrClosed (wrapped, with a message for the operator), or why this replica could not be
-// opened.
+// Err returns nil while the replica can run. Otherwise it returns an error that wraps ErrRemoved or ErrClosed, or the
+// reason why the replica could not be opened.
 func (g *Group) Err() error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.err
 }
 
-// instance returns the open instance of Raft, nil if there is none.
+// instance returns the open Raft instance, or nil.
 func (g *Group) instance() *instance {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.inst
 }
 
-// Barrier returns when everything that was proposed before is applied here. ErrNotLeader on other replicas.
+// Barrier waits until all earlier proposals are applied on this replica. It returns ErrNotLeader on a follower.
 func (g *Group) Barrier(ctx context.Context) error {
 	inst := g.instance()
 	if inst == nil {
@@ -233,8 +232,8 @@ func (g *Group) Barrier(ctx context.Context) error {
 	return inst.await(ctx, func() hraft.Future { return inst.raft.Barrier(0) })
 }
 
-// VerifyLeader returns nil when a majority has confirmed, after the call, that this replica leads. It costs a round of
-// heartbeats and no disk. Together with a turn (all earlier commits applied) it makes a read of the state current.
+// VerifyLeader returns nil once a quorum has acknowledged, after the call began, that this replica leads. It costs a
+// round of heartbeats and no disk write. Within an epoch, it makes a subsequent read of the state linearizable.
 func (g *Group) VerifyLeader(ctx context.Context) error {
 	inst := g.instance()
 	if inst == nil || inst.raft.State() != hraft.Leader {
@@ -243,13 +242,13 @@ func (g *Group) VerifyLeader(ctx context.Context) error {
 	return inst.await(ctx, func() hraft.Future { return inst.raft.VerifyLeader() })
 }
 
-// Members is the group's latest configuration. It never blocks.
+// Members returns the group's latest configuration. It does not block.
 func (g *Group) Members() []Member {
 	var servers []hraft.Server
 	if inst := g.instance(); inst != nil {
 		servers = inst.raft.GetConfiguration().Configuration().Servers
 	} else {
-		_, _, c := g.fsm.at()
+		_, _, c := g.fsm.current()
 		servers = c.servers
 	}
 	self := g.Replica()
@@ -260,24 +259,24 @@ func (g *Group) Members() []Member {
 	return ms
 }
 
-// Replica is this replica's server id.
+// Replica returns this replica's server ID.
 func (g *Group) Replica() string {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.replica
 }
 
-// Status describes this replica. It never blocks.
+// Status returns the state of this replica. It does not block.
 func (g *Group) Status() Status {
 	g.mu.Lock()
-	s := Status{Leadership: g.lead, Replica: g.replica, Cut: g.stalled, State: "waiting"}
+	s := Status{Leadership: g.leadership, Replica: g.replica, Suspended: g.suspended, State: "waiting"}
 	inst, err := g.inst, g.err
 	g.mu.Unlock()
-	applied, _, _ := g.fsm.at()
+	applied, _, _ := g.fsm.current()
 	s.Applied = applied
 	s.FirstIndex, s.LastIndex, s.LogBytes = g.log.First(), g.log.Last(), g.log.Bytes()
 	s.Proposals, s.ProposalBytes = g.proposer.load()
-	s.SnapshotIndex = g.mark().index
+	s.SnapshotIndex = g.lastSnapshot().index
 	s.Installed, s.Snapshots = g.counts.installed.Load(), g.counts.snapshots.Load()
 	switch {
 	case errors.Is(err, ErrRemoved):
@@ -303,11 +302,11 @@ func (g *Group) Status() Status {
 	return s
 }
 
-// report is what this replica tells the other nodes.
+// report returns the status that this replica sends to other nodes.
 func (g *Group) report() groupStatus {
 	s := g.Status()
 	r := groupStatus{ID: g.id, Replica: s.Replica, Term: s.Term, Leader: s.Leader, Last: s.LastIndex, Commit: s.CommitIndex, Applied: s.Applied}
-	_, _, c := g.fsm.at()
+	_, _, c := g.fsm.current()
 	r.Config = c.index
 	for _, m := range c.servers {
 		r.Members = append(r.Members, string(m.ID))
@@ -319,7 +318,7 @@ func (g *Group) report() groupStatus {
 	return r
 }
 
-// Reports is what each member has last told, this replica included. It never blocks.
+// Reports returns the latest report of each member, including this replica. It does not block.
 func (g *Group) Reports() []Report {
 	members := g.Members()
 	rs := make([]Report, 0, len(members))
@@ -329,19 +328,19 @@ func (g *Group) Reports() []Report {
 			sp := g.node.space()
 			r.At, r.Live, r.Clock = time.Now(), true, g.cfg.Clock()
 			r.DiskFree, r.DiskTotal, r.DiskLevel = sp.Free, sp.Total, sp.Level
-			r.Applied, _, _ = g.fsm.at()
+			r.Applied, _, _ = g.fsm.current()
 			r.LastIndex = g.log.Last()
 			r.FeatureLevel = g.node.featureLevel.Load()
 		} else {
-			g.node.report(g.id, &r)
+			g.node.fillReport(g.id, &r)
 		}
 		rs = append(rs, r)
 	}
 	return rs
 }
 
-// report fills in what the member's node has told.
-func (n *Node) report(group uint32, r *Report) {
+// fillReport fills in r from the latest status of the member's node.
+func (n *Node) fillReport(group uint32, r *Report) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	p := n.peers[r.Node]
@@ -352,34 +351,34 @@ func (n *Node) report(group uint32, r *Report) {
 	if gs == nil || gs.Replica != r.Replica {
 		return
 	}
-	r.At, r.Live = p.heard, time.Since(p.heard) <= n.cfg.live()
+	r.At, r.Live = p.received, time.Since(p.received) <= n.cfg.liveTimeout()
 	r.Clock = time.UnixMilli(p.last.Clock)
 	r.DiskFree, r.DiskTotal, r.DiskLevel = p.last.Free, p.last.Total, p.last.Level
 	r.Applied, r.LastIndex = gs.Applied, gs.Last
 	r.FeatureLevel = p.last.Features
 }
 
-// route decides on a connection for this group.
-func (g *Group) route(p preamble) (func(net.Conn), answer) {
+// route returns the handler for a connection to this group, or nil and a refusal.
+func (g *Group) route(p preamble) (func(net.Conn), handshakeResponse) {
 	if err := g.Err(); err != nil {
-		return nil, answer{verdictNoGroup, err.Error()}
+		return nil, handshakeResponse{statusNoGroup, err.Error()}
 	}
 	if me := g.Replica(); p.To != me {
-		return nil, answer{verdictWrongReplica, fmt.Sprintf("this is %s, not %s", me, p.To)}
+		return nil, handshakeResponse{statusWrongReplica, fmt.Sprintf("this replica is %s, not %s", me, p.To)}
 	}
 	if err := g.streams.err(); err != nil {
-		return nil, answer{verdictCut, err.Error()}
+		return nil, handshakeResponse{statusDisconnected, err.Error()}
 	}
-	ok := answer{Text: g.node.opening.String()}
+	ok := handshakeResponse{Text: g.node.incarnation.String()}
 	switch p.Kind {
 	case kindRaft:
 		inst := g.instance()
 		if inst == nil {
-			return nil, answer{verdictNoGroup, fmt.Sprintf("group %d does not run here yet", g.id)}
+			return nil, handshakeResponse{statusNoGroup, fmt.Sprintf("group %d is not running on this node yet", g.id)}
 		}
-		return inst.layer.take, ok
+		return inst.layer.enqueue, ok
 	case kindTransfer:
-		return g.incoming.serve, ok
+		return g.receiver.serve, ok
 	}
-	return nil, answer{verdictRefused, fmt.Sprintf("no streams of %v", p.Kind)}
+	return nil, handshakeResponse{statusRefused, fmt.Sprintf("unsupported stream type: %v", p.Kind)}
 }

@@ -12,29 +12,30 @@ import (
 	"github.com/hashicorp/go-hclog"
 )
 
-// quiet is how long a line of the Raft library is not repeated: it logs each failed RPC to a dead peer.
-const quiet = 10 * time.Second
+// logRepeatInterval is the minimum time between two equal messages from the Raft library, which logs every failed RPC
+// to a dead peer.
+const logRepeatInterval = 10 * time.Second
 
-// libLogger hands the Raft library's log lines to slog, one level lower (its Info is our Debug) and each message at most
-// once in a while, with the number left out.
+// libLogger sends the Raft library's log to slog, one level lower (its Info becomes Debug), and rate-limits each
+// message.
 type libLogger struct {
-	hclog.Logger // the methods that the library does not use
-	to           *slog.Logger
+	hclog.Logger // supplies the methods that the library does not use
+	out          *slog.Logger
 	name         string
 	args         []any
-	seen         *lineLimit
+	limiter      *logLimiter
 }
 
-func newLibLogger(to *slog.Logger) hclog.Logger {
-	return &libLogger{Logger: hclog.NewNullLogger(), to: to, seen: &lineLimit{at: map[string]*line{}}}
+func newLibLogger(out *slog.Logger) hclog.Logger {
+	return &libLogger{Logger: hclog.NewNullLogger(), out: out, limiter: &logLimiter{at: map[string]*logHistory{}}}
 }
 
 func (l *libLogger) emit(level slog.Level, msg string, args []any) {
 	ctx := context.Background()
-	if !l.to.Enabled(ctx, level) {
+	if !l.out.Enabled(ctx, level) {
 		return
 	}
-	left, ok := l.seen.pass(msg, time.Now())
+	suppressed, ok := l.limiter.allow(msg, time.Now())
 	if !ok {
 		return
 	}
@@ -46,10 +47,10 @@ func (l *libLogger) emit(level slog.Level, msg string, args []any) {
 			}
 		}
 	}
-	if left > 0 {
-		all = append(all, "left_out", left)
+	if suppressed > 0 {
+		all = append(all, "suppressed", suppressed)
 	}
-	l.to.Log(ctx, level, msg, all...)
+	l.out.Log(ctx, level, msg, all...)
 }
 
 func (l *libLogger) Log(level hclog.Level, msg string, args ...any) {
@@ -96,28 +97,28 @@ func (l *libLogger) StandardLogger(*hclog.StandardLoggerOptions) *log.Logger {
 
 func (l *libLogger) StandardWriter(*hclog.StandardLoggerOptions) io.Writer { return io.Discard }
 
-// lineLimit remembers when each message was last let through. The library has a few dozen messages.
-type lineLimit struct {
+// logLimiter tracks when each message was last logged. The library has only a few dozen messages.
+type logLimiter struct {
 	mu sync.Mutex
-	at map[string]*line
+	at map[string]*logHistory
 }
 
-type line struct {
-	last time.Time
-	left int
+type logHistory struct {
+	last       time.Time
+	suppressed int
 }
 
-func (s *lineLimit) pass(msg string, now time.Time) (left int, ok bool) {
+func (s *logLimiter) allow(msg string, now time.Time) (suppressed int, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	e := s.at[msg]
 	if e == nil {
-		e = &line{}
+		e = &logHistory{}
 		s.at[msg] = e
-	} else if now.Sub(e.last) < quiet {
-		e.left++
+	} else if now.Sub(e.last) < logRepeatInterval {
+		e.suppressed++
 		return 0, false
 	}
-	left, e.left, e.last = e.left, 0, now
-	return left, true
+	suppressed, e.suppressed, e.last = e.suppressed, 0, now
+	return suppressed, true
 }

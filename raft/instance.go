@@ -11,28 +11,29 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// instance is one opened hashicorp/raft with its transport.
+// instance is an open hashicorp/raft with its transport.
 type instance struct {
-	group  *Group
-	id     string // server id
-	raft   *hraft.Raft
-	logs   hraft.LogStore
-	trans  *transport
-	layer  *streamLayer
-	pace   pace
-	ctx    context.Context
-	cancel context.CancelFunc
-	wg     sync.WaitGroup
+	group   *Group
+	id      string // server id
+	raft    *hraft.Raft
+	logs    hraft.LogStore
+	trans   *transport
+	layer   *streamLayer
+	commits commitHistory
+	ctx     context.Context
+	cancel  context.CancelFunc
+	wg      sync.WaitGroup
 
 	mu      sync.Mutex
-	waiting int // futures of Raft that somebody waits for
+	waiting int // Raft futures that await is waiting for
 	closing bool
-	idle    chan struct{} // closed when closing and waiting is 0
+	idle    chan struct{} // closed once closing is set and waiting is 0
 }
 
-// agree makes log and state agree, before Raft sees them: with NoSnapshotRestoreOnStart it believes what it is told. It also
-// repairs what a crash has left between the installing of a snapshot and the cutting of the log behind it.
-func (g *Group) agree() error {
+// checkConsistency verifies that the log, state and snapshot record agree before Raft sees them; with
+// NoSnapshotRestoreOnStart it checks nothing itself. It also completes the log truncation after a crash during a
+// snapshot installation.
+func (g *Group) checkConsistency() error {
 	metas, err := g.snapshots.List()
 	if err != nil {
 		return err
@@ -45,26 +46,26 @@ func (g *Group) agree() error {
 			return err
 		}
 		g.fsm.setConfig(configuration{m.ConfigurationIndex, m.Configuration.Servers})
-		g.setMark(m.Index, m.Term)
+		g.setLastSnapshot(m.Index, m.Term)
 	}
 	applied := g.state.Applied()
 	switch first, last := g.log.First(), g.log.Last(); {
 	case applied < index:
-		return fmt.Errorf("%w: group %d: the state ends at %d, before its own snapshot record at %d", ErrContradiction, g.id, applied, index)
+		return fmt.Errorf("%w: group %d: the state ends at index %d, before its snapshot record at %d", ErrInconsistent, g.id, applied, index)
 	case last != 0 && first > index+1 && applied == 0:
-		return fmt.Errorf("%w: group %d: the log begins at %d, and there is no state: put the state directory back, or restore the data directory from a copy",
-			ErrContradiction, g.id, first)
+		return fmt.Errorf("%w: group %d: the log starts at index %d, but the state is missing; put the state directory back, or restore the data directory from a backup",
+			ErrInconsistent, g.id, first)
 	case last != 0 && first > index+1:
-		return fmt.Errorf("%w: group %d: the log begins at %d, and the snapshot record ends at %d", ErrContradiction, g.id, first, index)
-	case applied > max(last, index, g.ahead()) && g.log.Damage() == nil:
-		return fmt.Errorf("%w: group %d: the state is at %d, and the log ends at %d", ErrContradiction, g.id, applied, last)
+		return fmt.Errorf("%w: group %d: the log starts at index %d, but the snapshot record ends at %d", ErrInconsistent, g.id, first, index)
+	case applied > max(last, index, g.maxStateAhead()) && g.log.Damage() == nil:
+		return fmt.Errorf("%w: group %d: the state is at index %d, but the log ends at %d", ErrInconsistent, g.id, applied, last)
 	}
 	return nil
 }
 
-// ahead is up to which index the state may rightly be ahead of the log: it came from another replica, or the log was given
-// up.
-func (g *Group) ahead() uint64 {
+// maxStateAhead returns the index up to which the state may be ahead of the log, because it came from a snapshot or the
+// log was discarded.
+func (g *Group) maxStateAhead() uint64 {
 	var a uint64
 	if r, ok := g.state.Restored(); ok {
 		a = r.Index
@@ -72,21 +73,21 @@ func (g *Group) ahead() uint64 {
 	return max(a, g.node.record().Reseeded[g.id])
 }
 
-// open starts Raft.
+// open starts a Raft instance.
 func (g *Group) open() (*instance, error) {
-	if err := g.agree(); err != nil {
+	if err := g.checkConsistency(); err != nil {
 		return nil, err
 	}
 	g.logOp.begin()
-	err := g.found()
+	err := g.bootstrap()
 	if err == nil {
-		err = g.prove()
+		err = g.probeLog()
 	}
 	g.logOp.end()
 	if err != nil {
 		return nil, err
 	}
-	inst := &instance{group: g, id: g.Replica(), pace: newPace(g.cfg), idle: make(chan struct{})}
+	inst := &instance{group: g, id: g.Replica(), commits: newCommitHistory(g.cfg), idle: make(chan struct{})}
 	inst.ctx, inst.cancel = context.WithCancel(g.ctx)
 	inst.logs = &logStore{log: g.log, op: &g.logOp, fatal: g.node.fatal}
 	inst.layer = newStreamLayer(inst)
@@ -122,13 +123,13 @@ func (g *Group) raftConfig(id string) *hraft.Config {
 	c.ProtocolVersion = 3
 	c.HeartbeatTimeout = g.cfg.HeartbeatTimeout
 	c.ElectionTimeout = g.cfg.HeartbeatTimeout
-	// The maximum, since heartbeats wait behind disk writes (see transport).
+	// Use the longest lease allowed, because heartbeats wait behind disk writes (see SetHeartbeatHandler).
 	c.LeaderLeaseTimeout = g.cfg.HeartbeatTimeout
 	c.CommitTimeout = g.cfg.CommitTimeout
 	c.MaxAppendEntries = appendEntries
-	c.BatchApplyCh = false // its buffer breaks Apply's time-out
+	c.BatchApplyCh = false // its buffer defeats Apply's timeout
 	c.TrailingLogs = g.cfg.TrailingMax
-	c.SnapshotInterval = 24 * time.Hour // truncate.go does it, by bytes
+	c.SnapshotInterval = 24 * time.Hour // truncate.go triggers snapshots by size instead
 	c.SnapshotThreshold = 1 << 62
 	c.PreVoteDisabled = false
 	c.ShutdownOnRemove = true
@@ -138,9 +139,10 @@ func (g *Group) raftConfig(id string) *hraft.Config {
 	return c
 }
 
-// found writes the first configuration into an empty log of a founder of the cluster, as each founder does, identically.
-// (hashicorp/raft's own bootstrap writes a term before, and refuses to go on after a crash between the two.)
-func (g *Group) found() error {
+// bootstrap writes the initial configuration to a founder's empty log. Every founder writes the same entry.
+// hashicorp/raft's own bootstrap is not used because it cannot resume after a crash between writing the term and the
+// entry.
+func (g *Group) bootstrap() error {
 	m := g.node.record().Membership
 	if !m.founder(g.node.self) || g.log.Life() != 0 || g.log.Last() != 0 || g.state.Applied() != 0 {
 		return nil
@@ -154,17 +156,17 @@ func (g *Group) found() error {
 		c.Servers = append(c.Servers, hraft.Server{Suffrage: hraft.Voter, ID: hraft.ServerID(id), Address: hraft.ServerAddress(id)})
 	}
 	if err := g.log.SetTerm(max(g.log.Term(), 1)); err != nil {
-		return fmt.Errorf("found group: %w", err)
+		return fmt.Errorf("bootstrap group: %w", err)
 	}
 	if err := g.log.Append([]storage.Entry{{Index: 1, Term: 1, Type: uint8(hraft.LogConfiguration), Data: hraft.EncodeConfiguration(c)}}); err != nil {
-		return fmt.Errorf("found group: %w", err)
+		return fmt.Errorf("bootstrap group: %w", err)
 	}
 	return nil
 }
 
-// prove writes the last entry once more, synced: a replica whose log cannot be written does not stand for election. One
-// whose disk failed would else be elected again and again, and fail with its first entry (hashicorp/raft#614).
-func (g *Group) prove() error {
+// probeLog rewrites and syncs the last entry, so that a replica with an unwritable log never becomes a candidate. It
+// would otherwise keep winning elections and failing on its first entry (hashicorp/raft#614).
+func (g *Group) probeLog() error {
 	last := g.log.Last()
 	if last == 0 {
 		return nil
@@ -174,62 +176,62 @@ func (g *Group) prove() error {
 		err = g.log.Append([]storage.Entry{e})
 	}
 	if err != nil {
-		return fmt.Errorf("write the last entry again: %w", err)
+		return fmt.Errorf("rewrite the last entry: %w", err)
 	}
 	return nil
 }
 
-// damage says why this replica has to be seeded again before it may take part: its log has lost acknowledged entries, or its
-// state is gone, moved away by an operator, and the log that is left has no beginning and leads to none. (The state of a node that is
-// alone is for agree to refuse.)
+// damage returns the reason why this replica must be reseeded before it can run, or nil. Either its log has lost
+// acknowledged entries, or its state is missing and the log is truncated. On a single node, checkConsistency reports
+// the second case.
 func (g *Group) damage() error {
 	if err := g.log.Damage(); err != nil || len(g.node.peers) == 0 {
 		return err
 	}
 	if first := g.log.First(); first > 1 && g.state.Applied() == 0 {
-		return fmt.Errorf("group %d: the log begins at %d, and there is no state", g.id, first)
+		return fmt.Errorf("group %d: the log starts at index %d, but the state is missing", g.id, first)
 	}
 	return nil
 }
 
-// awaitReseed holds back a replica that is damaged until the group demonstrably lives on without
-// it, gives the log up, and lets it come back as a new member. While no other replica leads, the log is left alone: it may be
-// the best there is, and an operator's matter.
+// awaitReseed waits until another replica leads, and then discards the damaged log so that this replica rejoins as a
+// new member. Without such a leader the log is left alone, because it may be the best remaining copy. It returns false
+// if the group closes or fails.
 func (g *Group) awaitReseed(damage error) bool {
 	if len(g.node.peers) == 0 {
-		g.fail(fmt.Errorf("%w: there is no other replica to seed this one again: restore the data directory from a copy: %w", ErrContradiction, damage))
+		g.fail(fmt.Errorf("%w: no other replica can reseed this one; restore the data directory from a backup: %w", ErrInconsistent, damage))
 		return false
 	}
-	g.logger.Error("the replica is damaged: it neither votes nor serves until it can be seeded again by a leader", "error", damage)
-	for !g.ledElsewhere() {
-		news := g.node.nextNews()
+	g.logger.Error("replica is damaged; it does not vote or serve until a leader can reseed it", "error", damage)
+	for !g.peerLeads() {
+		changed := g.node.statusChanged()
 		select {
 		case <-g.ctx.Done():
 			return false
-		case <-news:
+		case <-changed:
 		}
 	}
 	applied := g.state.Applied()
-	err := g.node.remember(func(r *record) { r.Reseeded[g.id] = applied })
+	err := g.node.updateRecord(func(r *nodeRecord) { r.Reseeded[g.id] = applied })
 	if err == nil {
 		err = g.log.Reseed()
 	}
 	if err != nil {
-		g.fail(fmt.Errorf("give up the log: %w", err))
+		g.fail(fmt.Errorf("discard the log: %w", err))
 		return false
 	}
 	id := serverID(g.node.self, g.log.Life())
 	g.mu.Lock()
 	g.replica = id
 	g.mu.Unlock()
-	g.logger.Warn("the damaged log was given up; this replica comes back as a new member", "replica", id)
+	g.logger.Warn("discarded the damaged log; the replica rejoins as a new member", "replica", id)
 	return true
 }
 
-// ledElsewhere says whether a live peer leads the group, ready.
-func (g *Group) ledElsewhere() bool {
+// peerLeads reports whether a live peer is the group's leader.
+func (g *Group) peerLeads() bool {
 	for name := range g.node.peers {
-		if s, _, _, ok := g.node.heardOf(name); ok {
+		if s, _, ok := g.node.peerStatus(name); ok {
 			if gs := s.group(g.id); gs != nil && gs.Leader {
 				return true
 			}
@@ -238,28 +240,28 @@ func (g *Group) ledElsewhere() bool {
 	return false
 }
 
-// close ends the instance: what waits is answered first, since Raft may never answer futures that it has not come to when it
-// is shut down.
+// close shuts the instance down. It first waits for pending futures, because Raft may never complete those that are
+// still queued at shutdown.
 func (inst *instance) close() {
 	g := inst.group
-	g.proposer.endTurn(0, ErrNotLeader)
+	g.proposer.endEpoch(0, ErrNotLeader)
 	inst.mu.Lock()
 	inst.closing = true
 	if inst.waiting == 0 {
 		close(inst.idle)
 	}
 	inst.mu.Unlock()
-	// A leader without a majority steps down within two heartbeat timeouts, which answers its futures.
-	patience, cancel := context.WithTimeout(context.Background(), 4*g.cfg.HeartbeatTimeout)
+	// A leader without a quorum steps down within two heartbeat timeouts, which completes its futures.
+	ctx, cancel := context.WithTimeout(context.Background(), 4*g.cfg.HeartbeatTimeout)
 	defer cancel()
 	select {
 	case <-inst.idle:
-	case <-patience.Done():
+	case <-ctx.Done():
 	}
-	_ = g.proposer.drained(patience)
+	_ = g.proposer.drain(ctx)
 	inst.cancel()
-	g.streams.cut(fmt.Errorf("%w: the replica is closed", errCut))
-	_ = inst.raft.Shutdown().Error() // waits for Raft's goroutines, closes the transport
+	g.streams.disconnect(fmt.Errorf("%w: the replica is closed", errDisconnected))
+	_ = inst.raft.Shutdown().Error() // waits for Raft's goroutines and closes the transport
 	inst.wg.Wait()
 	g.streams.wait()
 	g.proposer.abandon()
@@ -269,8 +271,9 @@ func (inst *instance) close() {
 	g.announce(0, "")
 }
 
-// await waits for a future of Raft's, at most as long as ctx. It may go on beyond that; close waits for it.
-func (inst *instance) await(ctx context.Context, ask func() hraft.Future) error {
+// await starts a Raft operation and waits for it until ctx is done. The operation may continue after that; close waits
+// for it.
+func (inst *instance) await(ctx context.Context, start func() hraft.Future) error {
 	inst.mu.Lock()
 	if inst.closing {
 		inst.mu.Unlock()
@@ -280,7 +283,7 @@ func (inst *instance) await(ctx context.Context, ask func() hraft.Future) error 
 	inst.mu.Unlock()
 	done := make(chan error, 1)
 	go func() {
-		err := ask().Error()
+		err := start().Error()
 		inst.mu.Lock()
 		inst.waiting--
 		if inst.closing && inst.waiting == 0 {
@@ -291,14 +294,14 @@ func (inst *instance) await(ctx context.Context, ask func() hraft.Future) error 
 	}()
 	select {
 	case err := <-done:
-		return definite(err)
+		return translateError(err)
 	case <-ctx.Done():
 		return fmt.Errorf("%w: %w", ErrTimeout, ctx.Err())
 	}
 }
 
-// definite turns Raft's errors into ours: the three that mean that nothing was done, and the unknown rest.
-func definite(err error) error {
+// translateError maps Raft's errors to ErrNotLeader if nothing was done, and to ErrUnknown otherwise.
+func translateError(err error) error {
 	switch {
 	case err == nil:
 		return nil

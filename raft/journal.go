@@ -8,47 +8,46 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// journalGroup is the log in which a node keeps its membership; user groups are below firstReserved.
+// journalGroup is the log that holds the node's journal. Groups opened with Node.Group have IDs below firstReserved.
 const (
 	journalGroup  = 0xFFFFFFFF
 	firstReserved = 0xFFFFFF00
 )
 
-// record is all that a node remembers of its place in the cluster. The journal's last entry is the current one.
-type record struct {
+// nodeRecord is the node's durable membership state. The journal's last entry holds the current record.
+type nodeRecord struct {
 	Version    int
 	Membership membership
-	// Seen is the newest opening of each replica's directory that this node has met: one that comes with an older epoch
-	// is a copy, and has forgotten what it acknowledged since.
-	Seen map[string]opening `json:",omitempty"`
-	// Noted is what each directory was last known to have synced, when this node lost sight of it; see copies.go.
-	Noted map[string]notes `json:",omitempty"`
-	// Member is, by group, the index of the latest committed configuration that had this replica as a member. A directory that
-	// comes back after its removal knows by it that it was one, before Raft has told it anything.
-	Member map[uint32]tenure `json:",omitempty"`
-	// Gone are the groups that have removed this replica, with the message for the operator.
-	Gone map[uint32]string `json:",omitempty"`
-	// Reseeded are the groups whose damaged log was given up, with the applied index of then: their state may be ahead of
-	// their log.
+	// Seen is the latest incarnation of each peer directory; see rollback.go.
+	Seen map[string]incarnation `json:",omitempty"`
+	// Observed holds the observations of each peer directory at the time contact was lost; see rollback.go.
+	Observed map[string]observations `json:",omitempty"`
+	// Member holds, by group, the latest committed configuration that included this replica. A directory that comes
+	// back after its removal needs it to detect that, since Raft does not contact it.
+	Member map[uint32]memberRecord `json:",omitempty"`
+	// Removed holds the groups that have removed this replica, with a message for the operator.
+	Removed map[uint32]string `json:",omitempty"`
+	// Reseeded holds the applied index of each group at the time its damaged log was discarded. Up to that index the
+	// state may be ahead of the log.
 	Reseeded map[uint32]uint64 `json:",omitempty"`
 }
 
 const journalVersion = 1
 
-// tenure is the latest configuration known to have had a replica (a server id) as a member.
-type tenure struct {
+// memberRecord is the index of the latest configuration known to include a replica.
+type memberRecord struct {
 	Replica string
 	Index   uint64
 }
 
-// journal keeps the record, synced, as entries of a log of its own: the log database is the one that is synced.
+// journal stores the nodeRecord as entries of a reserved log, because only the log database syncs its writes.
 type journal struct {
 	log *storage.Log
-	rec record
+	rec nodeRecord
 }
 
 func openJournal(log *storage.Log) (*journal, error) {
-	j := &journal{log: log, rec: record{Version: journalVersion}}
+	j := &journal{log: log, rec: nodeRecord{Version: journalVersion}}
 	if err := log.Damage(); err != nil {
 		return nil, damagedJournal(err)
 	}
@@ -61,16 +60,16 @@ func openJournal(log *storage.Log) (*journal, error) {
 		return nil, fmt.Errorf("read journal: %w", err)
 	}
 	if err := json.Unmarshal(e.Data, &j.rec); err != nil {
-		return nil, fmt.Errorf("%w: journal: %w", ErrContradiction, err)
+		return nil, fmt.Errorf("%w: journal: %w", ErrInconsistent, err)
 	}
 	if j.rec.Version != journalVersion {
-		return nil, fmt.Errorf("%w: journal has version %d, this program knows %d", ErrContradiction, j.rec.Version, journalVersion)
+		return nil, fmt.Errorf("%w: the journal has version %d, but this binary supports %d", ErrInconsistent, j.rec.Version, journalVersion)
 	}
 	return j, nil
 }
 
-// damagedJournal says of a journal that has lost its end what an operator can do: what this replica has promised and met is
-// forgotten, and nobody can tell it again.
+// damagedJournal adds a remedy to the error of a truncated journal. Peers cannot restore the promises and observations
+// that it held.
 func damagedJournal(err error) error {
 	var d *storage.DamagedError
 	if !errors.As(err, &d) {
@@ -78,14 +77,14 @@ func damagedJournal(err error) error {
 	}
 	return &storage.CorruptError{
 		Path: d.Path,
-		Err:  fmt.Errorf("the journal of this node's membership was synced up to entry %d and now ends at entry %d", d.MarkIndex, d.LastIndex),
-		Remedy: "move the whole data directory away and start again: the node comes back as a new replica and is filled by the others " +
-			"(a node that is alone needs a copy of its data directory)",
+		Err:  fmt.Errorf("the membership journal was synced up to entry %d, but now ends at entry %d", d.MarkIndex, d.LastIndex),
+		Remedy: "move the whole data directory away and start again; the node rejoins as a new replica and copies the data from its peers " +
+			"(a single node needs a backup of its data directory)",
 	}
 }
 
-// update changes the record and returns when that is synced. One goroutine at a time.
-func (j *journal) update(change func(r *record)) error {
+// update changes the record and syncs it. It is not safe for concurrent use.
+func (j *journal) update(change func(r *nodeRecord)) error {
 	next := j.rec.clone()
 	change(&next)
 	b, err := json.Marshal(next)
@@ -103,11 +102,11 @@ func (j *journal) update(change func(r *record)) error {
 	return nil
 }
 
-func (r record) clone() record {
+func (r nodeRecord) clone() nodeRecord {
 	c := r
 	c.Membership.Initial = append([]string(nil), r.Membership.Initial...)
-	c.Seen, c.Member, c.Gone, c.Reseeded = cloneMap(r.Seen), cloneMap(r.Member), cloneMap(r.Gone), cloneMap(r.Reseeded)
-	c.Noted = cloneMap(r.Noted) // each notes is replaced, never changed
+	c.Seen, c.Member, c.Removed, c.Reseeded = cloneMap(r.Seen), cloneMap(r.Member), cloneMap(r.Removed), cloneMap(r.Reseeded)
+	c.Observed = cloneMap(r.Observed) // the values are immutable
 	return c
 }
 

@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/storage/storagetest"
 )
 
-// Of a journal that has lost its end an operator is told where it is, what it is and what to do, not a number of a group.
+// The error for a truncated journal names the path and the remedy, not the reserved group ID.
 func TestDamagedJournalNamesThePathAndTheRemedy(t *testing.T) {
 	fs := storagetest.New()
 	withJournal := func(f func(log *storage.Log)) {
@@ -27,7 +27,7 @@ func TestDamagedJournalNamesThePathAndTheRemedy(t *testing.T) {
 	withJournal(func(log *storage.Log) {
 		j, err := openJournal(log)
 		if err == nil {
-			err = j.update(func(r *record) { r.Seen = map[string]opening{"b/1": {Epoch: 7}} })
+			err = j.update(func(r *nodeRecord) { r.Seen = map[string]incarnation{"b/1": {Number: 7}} })
 		}
 		if err != nil {
 			t.Fatal(err)
@@ -37,9 +37,9 @@ func TestDamagedJournalNamesThePathAndTheRemedy(t *testing.T) {
 	withJournal(func(log *storage.Log) {
 		_, err := openJournal(log)
 		if !errors.Is(err, storage.ErrCorrupt) {
-			t.Fatalf("a journal that is gone is opened: %v", err)
+			t.Fatalf("opening a deleted journal: got %v, want ErrCorrupt", err)
 		}
-		for _, word := range []string{"data/log is damaged", "journal of this node's membership", "start again"} {
+		for _, word := range []string{"data/log is damaged", "membership journal", "start again"} {
 			if !strings.Contains(err.Error(), word) {
 				t.Errorf("%q is not in %q", word, err)
 			}

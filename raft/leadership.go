@@ -11,17 +11,17 @@ import (
 	hraft "github.com/hashicorp/raft"
 )
 
-// watchLeadership keeps the group's Leadership true to an instance's.
+// watchLeadership keeps the group's Leadership in step with the Raft instance.
 //
-// LeaderCh drops transitions, so each time everything is read again, and the term tells a leadership that was lost and won
-// from one that was kept. A new leader is announced when a barrier of its own term is applied here: from then on it has
-// applied all that was committed before, and knows which command comes next.
+// LeaderCh can drop transitions, so every wake-up rereads the whole state, and the term distinguishes regained
+// leadership from unbroken leadership. A new leader is announced only after a barrier of its own term is applied. By
+// then it has applied all earlier commits and knows the number of the next command.
 func (inst *instance) watchLeadership() {
 	g := inst.group
 	tick := time.NewTicker(max(g.cfg.HeartbeatTimeout/6, 10*time.Millisecond))
 	defer tick.Stop()
-	led := make(chan hraft.Observation, 1)
-	obs := hraft.NewObserver(led, false, func(o *hraft.Observation) bool {
+	leaderChanges := make(chan hraft.Observation, 1)
+	obs := hraft.NewObserver(leaderChanges, false, func(o *hraft.Observation) bool {
 		_, ok := o.Data.(hraft.LeaderObservation)
 		return ok
 	})
@@ -29,32 +29,32 @@ func (inst *instance) watchLeadership() {
 	defer inst.raft.DeregisterObserver(obs)
 	w := leadershipWatch{inst: inst, ready: make(chan prepared, 1)}
 	for {
-		w.look()
+		w.poll()
 		select {
 		case <-inst.ctx.Done():
-			g.proposer.endTurn(0, ErrNotLeader)
+			g.proposer.endEpoch(0, ErrNotLeader)
 			w.wg.Wait()
 			return
 		case r := <-w.ready:
 			w.begin(r)
-			w.resting = r.err != nil
+			w.backingOff = r.err != nil
 		case <-inst.raft.LeaderCh():
-		case <-led:
-		case <-g.broken:
+		case <-leaderChanges:
+		case <-g.epochEnded:
 		case <-tick.C:
-			w.resting = false
+			w.backingOff = false
 		}
 	}
 }
 
-// leadershipWatch is owned by the goroutine of watchLeadership.
+// leadershipWatch is the state of watchLeadership's goroutine.
 type leadershipWatch struct {
-	inst      *instance
-	term      uint64 // of the leadership that we know of; 0: not leader
-	preparing bool
-	resting   bool // the last preparation failed: not before the next tick
-	ready     chan prepared
-	wg        sync.WaitGroup
+	inst       *instance
+	term       uint64 // the term in which this replica leads, or 0
+	preparing  bool
+	backingOff bool // the last preparation failed; retry at the next tick
+	ready      chan prepared
+	wg         sync.WaitGroup
 }
 
 type prepared struct {
@@ -62,17 +62,17 @@ type prepared struct {
 	err  error
 }
 
-// look compares what Raft says with what is announced.
-func (w *leadershipWatch) look() {
+// poll compares Raft's state with the announced one, and prepares an epoch if this replica leads without one.
+func (w *leadershipWatch) poll() {
 	g, r := w.inst.group, w.inst.raft
 	term := r.CurrentTerm()
 	leads := r.State() == hraft.Leader
 	if r.CurrentTerm() != term {
-		leads = false // between two terms; the next look will tell
+		leads = false // the term changed meanwhile; the next poll decides
 	}
 	if !leads || w.term != term {
 		if w.term != 0 {
-			g.proposer.endTurn(0, ErrNotLeader)
+			g.proposer.endEpoch(0, ErrNotLeader)
 			w.term = 0
 		}
 	}
@@ -81,90 +81,91 @@ func (w *leadershipWatch) look() {
 		g.counts.elected.Add(1)
 	}
 	_, leader := r.LeaderWithID()
-	turn := g.announce(term, nodeOf(string(leader)))
-	if leads && turn == 0 && !w.preparing && !w.resting && !g.fenced.Load() {
+	epoch := g.announce(term, nodeOf(string(leader)))
+	if leads && epoch == 0 && !w.preparing && !w.backingOff && !g.fenced.Load() {
 		w.preparing = true
 		w.wg.Go(func() { w.prepare(term) })
 	}
 }
 
-// prepare makes ready for a turn: all earlier commands are answered, a barrier of this term is applied, and a majority's
-// wall clocks are known (the wait for them is bounded).
+// prepare waits for the preconditions of an epoch: all earlier commands have completed, a barrier of this term is
+// applied, and a quorum's wall clocks are known. The wait for clocks is bounded.
 func (w *leadershipWatch) prepare(term uint64) {
 	g, ctx := w.inst.group, w.inst.ctx
-	g.node.kickAll()
-	err := g.proposer.drained(ctx)
+	g.node.pollAll()
+	err := g.proposer.drain(ctx)
 	if err == nil {
 		err = w.inst.await(ctx, func() hraft.Future { return w.inst.raft.Barrier(0) })
 	}
 	if err == nil {
 		g.awaitClocks(ctx)
 	}
-	w.ready <- prepared{term, err} // capacity 1, one at a time
+	w.ready <- prepared{term, err} // never blocks: only one preparation runs at a time
 }
 
-// begin announces the turn, if the leadership is still the one that was prepared.
+// begin starts an epoch if this replica still leads in the prepared term.
 func (w *leadershipWatch) begin(p prepared) {
 	w.preparing = false
 	g, r := w.inst.group, w.inst.raft
 	if p.err != nil || w.term != p.term || r.State() != hraft.Leader || r.CurrentTerm() != p.term {
-		return // look tries again, if it is still leader
+		return // poll retries if this replica still leads
 	}
-	_, pos, _ := g.fsm.at()
+	_, pos, _ := g.fsm.current()
 	var n uint64
 	if pos.term == p.term {
-		n = pos.n // a turn of this term has ended before
+		n = pos.n // continue the numbering of an earlier epoch in this term
 	}
-	if turn := g.clock.beginTurn(p.term, n); turn != 0 {
-		g.logger.Info("leads", "term", p.term, "turn", turn)
-		g.counts.turns.Add(1)
+	if epoch := g.clock.beginEpoch(p.term, n); epoch != 0 {
+		g.logger.Info("became leader", "term", p.term, "epoch", epoch)
+		g.counts.epochs.Add(1)
 	}
 }
 
-func (p *proposer) current() uint64 {
+func (p *proposer) currentEpoch() uint64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.turn
+	return p.epoch
 }
 
-// turnEnded is called when a turn has ended, by itself or because the leadership was lost.
-func (g *Group) turnEnded() {
+// notifyEpochEnded announces the end of an epoch and wakes watchLeadership.
+func (g *Group) notifyEpochEnded() {
 	l := g.Leadership()
 	g.announce(l.Term, l.LeaderNode)
 	select {
-	case g.broken <- struct{}{}:
+	case g.epochEnded <- struct{}{}:
 	default:
 	}
 }
 
-// Leadership is what is known now.
+// Leadership returns this replica's current view of the leader.
 func (g *Group) Leadership() Leadership {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return g.lead
+	return g.leadership
 }
 
-// announce tells what changed. The turn is read under the lock that orders announcements, so that none comes after its end.
-func (g *Group) announce(term uint64, leader string) (turn uint64) {
+// announce updates the Leadership, wakes the watchers if it changed, and returns the current epoch. It reads the epoch
+// under g.mu, so that an epoch is never announced after it has ended.
+func (g *Group) announce(term uint64, leader string) (epoch uint64) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	turn = g.proposer.current()
-	l := Leadership{Leader: turn != 0, Term: term, Turn: turn, LeaderNode: leader}
-	if g.lead == l {
-		return turn
+	epoch = g.proposer.currentEpoch()
+	l := Leadership{Leader: epoch != 0, Term: term, Epoch: epoch, LeaderNode: leader}
+	if g.leadership == l {
+		return epoch
 	}
-	g.lead = l
+	g.leadership = l
 	for w := range g.watchers {
 		w.wake()
 	}
-	return turn
+	return epoch
 }
 
-// Watch calls fn with the present leadership and then with each change, in order (a later one may come in place of
-// several), on one goroutine of its own. fn may block; stop waits for a running fn and must not be called from it. Closing the
-// group stops it, too, after a last call without a leader.
+// Watch calls fn with the current Leadership and then after each change, in order, on its own goroutine. Changes may be
+// coalesced, and fn may block. The stop function waits for a running fn and must not be called from it. Closing the
+// group also stops the watch, after a final call without a leader.
 func (g *Group) Watch(fn func(Leadership)) (stop func()) {
-	w := &watcher{news: make(chan struct{}, 1), stopped: make(chan struct{}), done: make(chan struct{})}
+	w := &watcher{changed: make(chan struct{}, 1), stopped: make(chan struct{}), done: make(chan struct{})}
 	g.mu.Lock()
 	g.watchers[w] = struct{}{}
 	g.mu.Unlock()
@@ -174,12 +175,12 @@ func (g *Group) Watch(fn func(Leadership)) (stop func()) {
 		g.mu.Lock()
 		delete(g.watchers, w)
 		g.mu.Unlock()
-		w.end()
+		w.stop()
 	}
 }
 
 type watcher struct {
-	news    chan struct{}
+	changed chan struct{}
 	stopped chan struct{}
 	once    sync.Once
 	done    chan struct{}
@@ -187,7 +188,7 @@ type watcher struct {
 
 func (w *watcher) wake() {
 	select {
-	case w.news <- struct{}{}:
+	case w.changed <- struct{}{}:
 	default:
 	}
 }
@@ -196,7 +197,7 @@ func (w *watcher) run(g *Group, fn func(Leadership)) {
 	defer close(w.done)
 	var last Leadership
 	first := true
-	tell := func() {
+	notify := func() {
 		if l := g.Leadership(); first || l != last {
 			first, last = false, l
 			fn(l)
@@ -204,12 +205,12 @@ func (w *watcher) run(g *Group, fn func(Leadership)) {
 	}
 	for {
 		select {
-		case <-w.news:
-			tell()
+		case <-w.changed:
+			notify()
 		case <-w.stopped:
 			select {
-			case <-w.news: // what was announced before the end
-				tell()
+			case <-w.changed: // deliver a change announced before the stop
+				notify()
 			default:
 			}
 			return
@@ -217,18 +218,18 @@ func (w *watcher) run(g *Group, fn func(Leadership)) {
 	}
 }
 
-func (w *watcher) end() {
+func (w *watcher) stop() {
 	w.once.Do(func() { close(w.stopped) })
 	<-w.done
 }
 
-// TransferLeadership moves the leadership to a node. Proposals that wait meanwhile are kept if it fails, and told
-// ErrNotLeader if it succeeds; none is lost in between. It returns after the move, or after at most a few election timeouts.
-// One that is asked for during another waits for that, and returns ErrNotLeader if that has succeeded.
+// TransferLeadership moves leadership to a node, and returns when that is done or after a few election timeouts. Queued
+// proposals fail with ErrNotLeader if the transfer succeeds, and continue if it fails. Concurrent transfers run one at
+// a time.
 func (g *Group) TransferLeadership(ctx context.Context, node string) error {
 	select {
-	case g.moving <- struct{}{}:
-		defer func() { <-g.moving }()
+	case g.transferring <- struct{}{}:
+		defer func() { <-g.transferring }()
 	case <-ctx.Done():
 		return fmt.Errorf("transfer leadership of group %d: %w: %w", g.id, ErrTimeout, ctx.Err())
 	}
@@ -245,13 +246,13 @@ func (g *Group) TransferLeadership(ctx context.Context, node string) error {
 	if to == nil {
 		return fmt.Errorf("transfer leadership of group %d to %q: %w", g.id, node, ErrNotMember)
 	}
-	// Raft refuses all commands for as long as a transfer takes; so none is handed to it meanwhile. Its own wait is an
-	// election timeout at most, twice; a hung disk makes it longer.
+	// Raft refuses commands during a transfer, so pause the proposer. Raft waits for at most two election timeouts, but
+	// a hung disk can make that longer.
 	ctx, cancel := context.WithTimeout(ctx, 4*g.cfg.HeartbeatTimeout)
 	defer cancel()
-	g.proposer.hold()
-	defer g.proposer.release()
-	if err := g.proposer.drained(ctx); err != nil {
+	g.proposer.pause()
+	defer g.proposer.resume()
+	if err := g.proposer.drain(ctx); err != nil {
 		return fmt.Errorf("transfer leadership of group %d: %w: %w", g.id, ErrTimeout, err)
 	}
 	err := inst.await(ctx, func() hraft.Future {
@@ -260,26 +261,26 @@ func (g *Group) TransferLeadership(ctx context.Context, node string) error {
 	if err != nil {
 		return fmt.Errorf("transfer leadership of group %d to %q: %w", g.id, node, err)
 	}
-	// Raft says so when it has left its leader loop; what waits is told now, not after the release.
-	g.proposer.endTurn(0, ErrNotLeader)
+	// Raft has left its leader loop. Fail the queued proposals before the proposer resumes.
+	g.proposer.endEpoch(0, ErrNotLeader)
 	return nil
 }
 
-// handOver gives the leadership away before a stop, so that nobody has to notice it first.
+// handOver transfers leadership before a shutdown, which saves the followers an election timeout.
 func (g *Group) handOver(ctx context.Context) {
 	inst := g.instance()
 	if inst == nil || inst.raft.State() != hraft.Leader || ctx.Err() != nil {
 		return
 	}
-	// What is committed, a majority has; so, the leader being one of them, the follower that has the most has all of it. What it
-	// reports is a little old; Raft brings it up to date before it hands over.
-	able := slices.DeleteFunc(g.Reports(), func(r Report) bool { return r.Self || !r.Voter || !r.Live })
-	slices.SortStableFunc(able, func(a, b Report) int { return cmp.Compare(b.LastIndex, a.LastIndex) })
+	// Prefer followers with few stalls, and then the longest log, which holds every committed entry. Reports lag
+	// slightly, but Raft updates the target before it hands over.
+	eligible := slices.DeleteFunc(g.Reports(), func(r Report) bool { return r.Self || !r.Voter || !r.Live })
+	slices.SortStableFunc(eligible, func(a, b Report) int { return cmp.Compare(b.LastIndex, a.LastIndex) })
 	stalls, voters := g.stallReports(), g.node.names
-	slices.SortStableFunc(able, func(a, b Report) int {
+	slices.SortStableFunc(eligible, func(a, b Report) int {
 		return cmp.Compare(stalls.score(a.Node, voters, Stall.suspected), stalls.score(b.Node, voters, Stall.suspected))
 	})
-	for _, r := range able {
+	for _, r := range eligible {
 		if err := g.TransferLeadership(ctx, r.Node); err == nil {
 			return
 		}

@@ -9,16 +9,16 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// logStore is a group's log as hashicorp/raft wants it. Storage errors are sticky there and end the process; what
-// remains for here is to return exactly hraft.ErrLogNotFound, which Raft compares with ==: wrapped, no snapshot would
-// ever be sent, and the follower starve.
+// logStore adapts a group's log to hashicorp/raft. It must return exactly hraft.ErrLogNotFound, which Raft compares
+// with ==. With a wrapped error Raft would never send a snapshot, and the follower would starve.
 //
-// Raft is not told that the log is monotonic (it is): told so, it would drop the whole log after installing a snapshot,
-// entries behind the snapshot included, and still believe in its last one (#697). reconcileLog does what is needed.
+// The log is monotonic, but logStore does not implement MonotonicLogStore. Raft would then drop the whole log after
+// installing a snapshot, including later entries, but keep its cached last index (hashicorp/raft#697). reconcileLog
+// truncates the log instead.
 type logStore struct {
 	log *storage.Log
 	op  *operation
-	// fatal does not return. An error of the log is final, whatever it is: Raft would go on and try again.
+	// fatal does not return. Every log error is fatal, because Raft would otherwise retry.
 	fatal func(msg string, err error)
 }
 
@@ -27,8 +27,8 @@ var _ hraft.LogStore = (*logStore)(nil)
 func (s *logStore) FirstIndex() (uint64, error) { return s.log.First(), nil }
 func (s *logStore) LastIndex() (uint64, error)  { return s.log.Last(), nil }
 
-// failedPause is longer than a process takes to end.
-const failedPause = 5 * time.Second
+// storageExitDelay gives package storage time to end the process with its own, better error message.
+const storageExitDelay = 5 * time.Second
 
 func (s *logStore) GetLog(index uint64, out *hraft.Log) error {
 	e, err := s.log.Entry(index)
@@ -37,8 +37,8 @@ func (s *logStore) GetLog(index uint64, out *hraft.Log) error {
 	}
 	if err != nil {
 		if !errors.Is(err, storage.ErrClosed) {
-			// The storage has failed and is ending the process, with its reason. Raft panics over an error here, and would be faster.
-			time.Sleep(failedPause)
+			// Raft panics on this error, which would preempt storage's message.
+			time.Sleep(storageExitDelay)
 		}
 		return fmt.Errorf("read entry %d: %w", index, err)
 	}
@@ -59,23 +59,23 @@ func (s *logStore) StoreLogs(logs []*hraft.Log) error {
 	s.op.begin()
 	err := s.log.Append(entries)
 	s.op.end()
-	s.final("append to the log", err)
+	s.check("append to the log", err)
 	return err
 }
 
-// final does not return from an error but that of a storage that has been closed.
-func (s *logStore) final(what string, err error) {
+// check ends the process if err is neither nil nor storage.ErrClosed.
+func (s *logStore) check(operation string, err error) {
 	if err == nil || errors.Is(err, storage.ErrClosed) {
 		return
 	}
-	if !errors.Is(err, storage.ErrGap) { // which is a bug of Raft's, or of ours, and nothing that the storage ends for
-		time.Sleep(failedPause)
+	if !errors.Is(err, storage.ErrGap) { // ErrGap is a caller's bug, which storage does not treat as fatal
+		time.Sleep(storageExitDelay)
 	}
-	s.fatal(what, err)
+	s.fatal(operation, err)
 }
 
-// DeleteRange removes min..max: the front (truncation behind a snapshot) or the end (a conflicting tail). Raft asks for
-// nothing else; a hole would make the log lie.
+// DeleteRange removes the entries min to max. Raft only removes a prefix after a snapshot, or a conflicting suffix; any
+// other range is an error.
 func (s *logStore) DeleteRange(min, max uint64) error {
 	first, last := s.log.First(), s.log.Last()
 	switch {
@@ -83,24 +83,24 @@ func (s *logStore) DeleteRange(min, max uint64) error {
 		return nil
 	case min <= first:
 		err := s.log.TruncateBefore(max + 1)
-		s.final("cut the front of the log", err)
+		s.check("truncate the start of the log", err)
 		return err
 	case max >= last:
 		s.op.begin()
 		err := s.log.TruncateFrom(min)
 		s.op.end()
-		s.final("cut the end of the log", err)
+		s.check("truncate the end of the log", err)
 		return err
 	}
-	return fmt.Errorf("delete entries %d to %d of %d to %d: would leave a hole", min, max, first, last)
+	return fmt.Errorf("cannot delete entries %d to %d from the middle of the log (%d to %d)", min, max, first, last)
 }
 
-// reconcileLog makes a log agree with a snapshot at (index, term) that the state holds, when one was installed and at
-// every opening (a crash may have come between the two). What is in the log up to the snapshot is no longer needed; what
-// is behind it is kept only if it continues it. hashicorp/raft keeps a conflicting tail for ever (#697).
-// It says whether the log had reached past the snapshot, so that Raft's memory of its end may be wrong.
+// reconcileLog discards the log unless it continues the snapshot at (index, term). hashicorp/raft would keep a
+// conflicting suffix forever (hashicorp/raft#697). It runs after a snapshot is installed, and at every open in case of
+// a crash in between. It reports whether the log extended past the snapshot, in which case Raft's cached last index may
+// be wrong.
 //
-// The state must be durable at the snapshot before: entries that this replica has acknowledged go here.
+// The snapshot must already be durable, because this may discard acknowledged entries.
 func reconcileLog(log *storage.Log, index, term uint64) (past bool, err error) {
 	first, last := log.First(), log.Last()
 	past = last > index
@@ -108,8 +108,8 @@ func reconcileLog(log *storage.Log, index, term uint64) (past bool, err error) {
 	case last == 0:
 		return false, nil
 	case first > index:
-		// What was in front was cut behind a snapshot at least as new as this one, or was never there: entries at index+1
-		// were appended behind this very snapshot. (A gap is for agree to refuse.)
+		// The log starts after the snapshot, so it was appended to this snapshot or a newer one. checkConsistency
+		// rejects a gap.
 		return past, nil
 	case last >= index:
 		e, err := log.Entry(index)
@@ -121,7 +121,7 @@ func reconcileLog(log *storage.Log, index, term uint64) (past bool, err error) {
 		}
 	}
 	if err := log.TruncateFrom(first); err != nil {
-		return past, fmt.Errorf("cut the log behind the snapshot at %d: %w", index, err)
+		return past, fmt.Errorf("discard the log that conflicts with the snapshot at %d: %w", index, err)
 	}
 	return past, nil
 }

@@ -9,13 +9,13 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// An error of the log ends the process; what a closed storage answers does not, since it is closed on purpose.
-func TestLogErrorsAreFinal(t *testing.T) {
+// A log error is fatal, unless the storage was closed.
+func TestLogErrorsAreFatal(t *testing.T) {
 	store := openStore(t)
 	var fatal error
 	logs := &logStore{log: store.Log(1), op: &operation{}, fatal: func(_ string, err error) {
 		fatal = err
-		runtime.Goexit() // it does not return
+		runtime.Goexit() // fatal must not return
 	}}
 	done := make(chan struct{})
 	returned := false
@@ -29,13 +29,13 @@ func TestLogErrorsAreFinal(t *testing.T) {
 	}()
 	await(t, "the append", done)
 	if returned || !errors.Is(fatal, storage.ErrGap) {
-		t.Errorf("returned: %v, ended for %v", returned, fatal)
+		t.Errorf("returned: %v, fatal error: %v", returned, fatal)
 	}
 	fatal = nil
 	if err := store.Close(); err != nil {
 		t.Fatal(err)
 	}
 	if err := logs.StoreLog(&hraft.Log{Index: 2, Term: 1}); !errors.Is(err, storage.ErrClosed) || fatal != nil {
-		t.Errorf("%v, ended for %v", err, fatal)
+		t.Errorf("got %v, fatal error: %v", err, fatal)
 	}
 }

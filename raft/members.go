@@ -4,23 +4,23 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
 	hraft "github.com/hashicorp/raft"
 )
 
-// A replica is its data directory. When a configured node comes with another directory (or a log that was given up) than
-// the one in the configuration, the leader takes the old server out, adds the new one without a vote, and gives it the vote
-// when it has caught up. The old one has forgotten nothing only because it is gone: were the new one to answer in its
-// name, acknowledgements and votes would count that nobody remembers.
+// A replica's identity is its data directory and log generation. When a configured node appears with a new identity,
+// the leader removes the old server, adds the new one as a non-voter, and promotes it once it has caught up. The new
+// replica must not reuse the old ID, because it does not have the entries and votes that the old one acknowledged.
 
-// configLimit bounds the wait for one change of the configuration; it may still commit later.
-const configLimit = 10 * time.Second
+// configTimeout bounds the wait for a configuration change, which may still commit later.
+const configTimeout = 10 * time.Second
 
-// change is one step of a group's membership.
-type change struct {
-	what   changeKind
+// memberChange is a single change to a group's configuration.
+type memberChange struct {
+	kind   changeKind
 	server string
 }
 
@@ -33,46 +33,46 @@ const (
 )
 
 func (k changeKind) String() string {
-	return map[changeKind]string{removeServer: "remove", addNonvoter: "add without vote", addVoter: "give vote"}[k]
+	return map[changeKind]string{removeServer: "remove", addNonvoter: "add non-voter", addVoter: "promote to voter"}[k]
 }
 
-// candidate is a live configured node's replica of the group, as it tells of itself.
+// candidate is a live node's replica of the group, as that node reports it.
 type candidate struct {
 	server   string
 	last     uint64
-	memberAt uint64 // the latest committed configuration known to have had it as a member, 0: none
+	memberAt uint64 // see groupStatus.MemberAt
 }
 
-// nextChange is the next step towards one server for each candidate's node, if there is one. due is the index
-// that a replica must have to be given its vote, config the leader's committed configuration's.
-func nextChange(members []Member, seen map[string]candidate, due, config uint64) (change, bool) {
-	for _, node := range sortedKeys(seen) {
-		c := seen[node]
-		var mine *Member
+// nextChange returns the next step towards one voter per candidate, or false if there is none. minIndex is the log
+// index that a replica needs for promotion, and config is the index of the leader's committed configuration.
+func nextChange(members []Member, candidates map[string]candidate, minIndex, config uint64) (memberChange, bool) {
+	for _, node := range slices.Sorted(maps.Keys(candidates)) {
+		c := candidates[node]
+		var member *Member
 		for i := range members {
 			if members[i].Replica == c.server {
-				mine = &members[i]
+				member = &members[i]
 			}
 		}
-		if mine == nil && c.memberAt != 0 && c.memberAt < config {
-			continue // it was a member and has been removed: it will be told, and is not taken back under the same id
+		if member == nil && c.memberAt != 0 && c.memberAt < config {
+			continue // a removed replica never rejoins under the same ID; checkMember stops it
 		}
 		for _, m := range members {
 			if m.Node == node && m.Replica != c.server {
-				return change{removeServer, m.Replica}, true
+				return memberChange{removeServer, m.Replica}, true
 			}
 		}
 		switch {
-		case mine == nil:
-			return change{addNonvoter, c.server}, true
-		case !mine.Voter && c.last >= due && c.last > 0:
-			return change{addVoter, c.server}, true
+		case member == nil:
+			return memberChange{addNonvoter, c.server}, true
+		case !member.Voter && c.last >= minIndex && c.last > 0:
+			return memberChange{addVoter, c.server}, true
 		}
 	}
-	return change{}, false
+	return memberChange{}, false
 }
 
-// manageMembers takes these steps while this replica leads.
+// manageMembers applies nextChange periodically while this replica leads.
 func (inst *instance) manageMembers() {
 	g := inst.group
 	tick := time.NewTicker(max(g.cfg.ReportInterval, 50*time.Millisecond))
@@ -83,43 +83,43 @@ func (inst *instance) manageMembers() {
 			return
 		case <-tick.C:
 		}
-		due := inst.due() // noted by followers too: a new leader knows how its group has fared
+		minIndex := inst.caughtUpIndex() // followers sample too, so that a new leader has a history
 		if !g.Leadership().Leader {
 			continue
 		}
-		_, _, config := g.fsm.at()
-		if c, ok := nextChange(g.Members(), g.candidates(), due, config.index); ok {
-			if err := inst.change(inst.ctx, c); err != nil && inst.ctx.Err() == nil {
-				g.logger.Warn("membership change failed", "change", c.what.String(), "server", c.server, "error", err)
+		_, _, config := g.fsm.current()
+		if c, ok := nextChange(g.Members(), g.candidates(), minIndex, config.index); ok {
+			if err := inst.applyChange(inst.ctx, c); err != nil && inst.ctx.Err() == nil {
+				g.logger.Warn("membership change failed", "change", c.kind.String(), "server", c.server, "error", err)
 			}
 		}
 	}
 }
 
-func (inst *instance) change(ctx context.Context, c change) error {
-	inst.group.logger.Info("changing the members", "change", c.what.String(), "server", c.server)
-	ctx, cancel := context.WithTimeout(ctx, configLimit)
+func (inst *instance) applyChange(ctx context.Context, c memberChange) error {
+	inst.group.logger.Info("changing membership", "change", c.kind.String(), "server", c.server)
+	ctx, cancel := context.WithTimeout(ctx, configTimeout)
 	defer cancel()
 	id, addr := hraft.ServerID(c.server), hraft.ServerAddress(c.server)
 	return inst.await(ctx, func() hraft.Future {
-		switch c.what {
+		switch c.kind {
 		case removeServer:
-			return inst.raft.RemoveServer(id, 0, configLimit)
+			return inst.raft.RemoveServer(id, 0, configTimeout)
 		case addNonvoter:
-			return inst.raft.AddNonvoter(id, addr, 0, configLimit)
+			return inst.raft.AddNonvoter(id, addr, 0, configTimeout)
 		default:
-			return inst.raft.AddVoter(id, addr, 0, configLimit)
+			return inst.raft.AddVoter(id, addr, 0, configTimeout)
 		}
 	})
 }
 
-// candidates are the live peers' replicas of this group, of the same forming of the cluster, and this one.
+// candidates returns this replica and those of the live peers in the same cluster, by node name.
 func (g *Group) candidates() map[string]candidate {
 	formation := g.node.record().Membership.Formation
 	self := g.Replica()
 	cs := map[string]candidate{g.node.Name(): {server: self, last: g.log.Last()}}
 	for name := range g.node.peers {
-		s, _, _, ok := g.node.heardOf(name)
+		s, _, ok := g.node.peerStatus(name)
 		if !ok || s.Membership.Formation != formation {
 			continue
 		}
@@ -130,7 +130,7 @@ func (g *Group) candidates() map[string]candidate {
 	return cs
 }
 
-// removeNode takes a node's servers out of this group.
+// removeNode removes a node's replicas from the group.
 func (g *Group) removeNode(ctx context.Context, name string) error {
 	inst := g.instance()
 	if inst == nil {
@@ -139,7 +139,7 @@ func (g *Group) removeNode(ctx context.Context, name string) error {
 	var errs []error
 	for _, m := range g.Members() {
 		if m.Node == name {
-			errs = append(errs, inst.change(ctx, change{removeServer, m.Replica}))
+			errs = append(errs, inst.applyChange(ctx, memberChange{removeServer, m.Replica}))
 		}
 	}
 	if len(errs) == 0 {
@@ -151,8 +151,7 @@ func (g *Group) removeNode(ctx context.Context, name string) error {
 	return nil
 }
 
-// memberAt is the latest committed configuration known to have had this replica as a member: by what was applied, by the
-// journal, or because it is one of the founders.
+// memberAt returns the index of the latest committed configuration known to include this replica, or 0.
 func (g *Group) memberAt() uint64 {
 	rec, self := g.node.record(), g.Replica()
 	var at uint64
@@ -162,49 +161,49 @@ func (g *Group) memberAt() uint64 {
 	case rec.Membership.founder(g.node.self) && self == serverID(g.node.self, 0):
 		at = 1
 	}
-	if _, _, c := g.fsm.at(); c.has(self) {
+	if _, _, c := g.fsm.current(); c.has(self) {
 		at = max(at, c.index)
 	}
 	return at
 }
 
-// checkMember keeps that this replica is a member, and asks the live peers' committed configurations (and its own) whether it
-// still is. Raft tells a removed follower nothing: it would ask for pre-votes for ever.
+// checkMember persists this replica's membership, and stops the replica if its own or a live peer's committed
+// configuration has removed it. Raft does not notify a removed follower, which would request pre-votes forever.
 func (n *Node) checkMember(g *Group) {
 	self, at := g.Replica(), g.memberAt()
 	if g.Err() != nil || at == 0 || g.damage() != nil {
-		return // removed already, not yet a member, or about to come back as another one
+		return // already removed, not a member yet, or about to be reseeded
 	}
 	rec := n.record()
-	if now := (tenure{self, at}); rec.Member[g.id] != now {
-		if err := n.remember(func(r *record) { r.Member[g.id] = now }); err != nil {
-			g.logger.Error("cannot keep that this replica is a member", "error", err)
+	if now := (memberRecord{self, at}); rec.Member[g.id] != now {
+		if err := n.updateRecord(func(r *nodeRecord) { r.Member[g.id] = now }); err != nil {
+			g.logger.Error("cannot persist the replica's membership", "error", err)
 			return
 		}
 	}
-	removedAt, says := uint64(0), ""
-	if _, _, c := g.fsm.at(); c.index > at && !c.has(self) {
-		removedAt, says = c.index, n.Name()
+	removedAt, reporter := uint64(0), ""
+	if _, _, c := g.fsm.current(); c.index > at && !c.has(self) {
+		removedAt, reporter = c.index, n.Name()
 	}
 	for name := range n.peers {
-		s, _, _, ok := n.heardOf(name)
+		s, _, ok := n.peerStatus(name)
 		if !ok || s.Membership.Formation != rec.Membership.Formation {
 			continue
 		}
 		if gs := s.group(g.id); gs != nil && gs.Config > max(at, removedAt) && !slices.Contains(gs.Members, self) {
-			removedAt, says = gs.Config, name
+			removedAt, reporter = gs.Config, name
 		}
 	}
 	if removedAt == 0 {
 		return
 	}
-	why := fmt.Sprintf("replica %s was removed from group %d (configuration at %d, says %s); "+
-		"set the data directory aside and start with an empty one to take part again", self, g.id, removedAt, says)
-	if err := n.remember(func(r *record) { r.Gone[g.id] = why }); err != nil {
-		g.logger.Error("cannot keep that this replica was removed", "error", err)
+	reason := fmt.Sprintf("replica %s was removed from group %d (configuration %d, reported by %s); "+
+		"to rejoin, move the data directory away and start with an empty one", self, g.id, removedAt, reporter)
+	if err := n.updateRecord(func(r *nodeRecord) { r.Removed[g.id] = reason }); err != nil {
+		g.logger.Error("cannot persist the replica's removal", "error", err)
 		return
 	}
-	g.remove(why)
+	g.remove(reason)
 }
 
 // configChanged is called when a configuration was committed.
@@ -213,13 +212,4 @@ func (g *Group) configChanged() {
 	case g.node.wake <- struct{}{}:
 	default:
 	}
-}
-
-func sortedKeys[V any](m map[string]V) []string {
-	ks := make([]string, 0, len(m))
-	for k := range m {
-		ks = append(ks, k)
-	}
-	slices.Sort(ks)
-	return ks
 }

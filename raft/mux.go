@@ -8,24 +8,24 @@ import (
 	"time"
 )
 
-// mux shares one listener among all groups and kinds of streams. What a connection is for is read in its own
-// goroutine, never in Accept: a silent dialler delays nobody (and a TLS handshake runs there, too).
+// mux shares one listener among all groups and stream types. Each connection's TLS handshake and preamble are read on
+// its own goroutine, so a silent client delays no other.
 type mux struct {
-	ln       net.Listener
-	deadline time.Duration
-	logger   *slog.Logger
-	// route decides on a preamble: take runs on the connection's goroutine and owns it from then on; nil take
-	// refuses with the answer.
-	route func(p preamble) (take func(net.Conn), a answer)
+	ln      net.Listener
+	timeout time.Duration
+	logger  *slog.Logger
+	// route returns the handler for a preamble, and the response to send. The handler runs on the connection's
+	// goroutine and owns the connection. A nil handler refuses it.
+	route func(p preamble) (handler func(net.Conn), a handshakeResponse)
 
-	mu       sync.Mutex
-	greeting map[net.Conn]struct{}
-	closed   bool
-	wg       sync.WaitGroup
+	mu      sync.Mutex
+	pending map[net.Conn]struct{}
+	closed  bool
+	wg      sync.WaitGroup
 }
 
-func newMux(ln net.Listener, deadline time.Duration, logger *slog.Logger, route func(preamble) (func(net.Conn), answer)) *mux {
-	m := &mux{ln: ln, deadline: deadline, logger: logger, route: route, greeting: map[net.Conn]struct{}{}}
+func newMux(ln net.Listener, timeout time.Duration, logger *slog.Logger, route func(preamble) (func(net.Conn), handshakeResponse)) *mux {
+	m := &mux{ln: ln, timeout: timeout, logger: logger, route: route, pending: map[net.Conn]struct{}{}}
 	m.wg.Add(1)
 	go m.accept()
 	return m
@@ -33,20 +33,20 @@ func newMux(ln net.Listener, deadline time.Duration, logger *slog.Logger, route 
 
 func (m *mux) accept() {
 	defer m.wg.Done()
-	pause := 5 * time.Millisecond
+	backoff := 5 * time.Millisecond
 	for {
 		c, err := m.ln.Accept()
 		if err != nil {
 			if m.isClosed() || errors.Is(err, net.ErrClosed) {
 				return
 			}
-			// Out of descriptors, most likely: they come back.
+			// Most likely out of file descriptors, which is temporary.
 			m.logger.Warn("accept failed", "error", err)
-			time.Sleep(pause)
-			pause = min(2*pause, time.Second)
+			time.Sleep(backoff)
+			backoff = min(2*backoff, time.Second)
 			continue
 		}
-		pause = 5 * time.Millisecond
+		backoff = 5 * time.Millisecond
 		if !m.admit(c) {
 			_ = c.Close()
 		}
@@ -59,47 +59,47 @@ func (m *mux) admit(c net.Conn) bool {
 	if m.closed {
 		return false
 	}
-	m.greeting[c] = struct{}{}
+	m.pending[c] = struct{}{}
 	m.wg.Add(1)
-	go m.greet(c)
+	go m.serve(c)
 	return true
 }
 
-func (m *mux) greet(c net.Conn) {
+func (m *mux) serve(c net.Conn) {
 	defer m.wg.Done()
-	take, err := m.welcome(c)
+	handler, err := m.handshake(c)
 	m.mu.Lock()
-	delete(m.greeting, c)
-	if m.closed && take != nil {
-		take, err = nil, net.ErrClosed
+	delete(m.pending, c)
+	if m.closed && handler != nil {
+		handler, err = nil, net.ErrClosed
 	}
 	m.mu.Unlock()
-	if take == nil {
+	if handler == nil {
 		if err != nil {
 			m.logger.Debug("connection refused", "remote", c.RemoteAddr().String(), "error", err)
 		}
 		_ = c.Close()
 		return
 	}
-	take(c)
+	handler(c)
 }
 
-func (m *mux) welcome(c net.Conn) (func(net.Conn), error) {
-	if err := c.SetDeadline(time.Now().Add(m.deadline)); err != nil {
+func (m *mux) handshake(c net.Conn) (func(net.Conn), error) {
+	if err := c.SetDeadline(time.Now().Add(m.timeout)); err != nil {
 		return nil, err
 	}
 	p, err := readPreamble(c)
 	if err != nil {
 		return nil, err
 	}
-	take, a := m.route(p)
+	handler, a := m.route(p)
 	if _, err := c.Write(a.append(nil)); err != nil {
 		return nil, err
 	}
-	if take == nil {
+	if handler == nil {
 		return nil, &refusal{a}
 	}
-	return take, c.SetDeadline(time.Time{})
+	return handler, c.SetDeadline(time.Time{})
 }
 
 func (m *mux) isClosed() bool {
@@ -108,12 +108,12 @@ func (m *mux) isClosed() bool {
 	return m.closed
 }
 
-// close stops accepting, ends the connections still in their preamble, and waits. Routed ones belong to their
-// takers, which must have been stopped before (their takes return).
+// close stops accepting, closes connections that are still in the handshake, and waits for all goroutines. The handlers
+// of routed connections must have been stopped first.
 func (m *mux) close() {
 	m.mu.Lock()
 	m.closed = true
-	for c := range m.greeting {
+	for c := range m.pending {
 		_ = c.Close()
 	}
 	m.mu.Unlock()

@@ -11,16 +11,16 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// muxOn makes a mux that hands accepted connections to a channel.
+// muxOn returns a mux that sends accepted connections to a channel.
 func muxOn(network *rafttest.Network) (*mux, chan net.Conn) {
-	taken := make(chan net.Conn, 1)
-	m := newMux(network.Listen("here"), time.Second, slog.New(slog.DiscardHandler), func(p preamble) (func(net.Conn), answer) {
-		if p.Group != aPreamble.Group {
-			return nil, answer{verdictNoGroup, "no such group"}
+	accepted := make(chan net.Conn, 1)
+	m := newMux(network.Listen("here"), time.Second, slog.New(slog.DiscardHandler), func(p preamble) (func(net.Conn), handshakeResponse) {
+		if p.Group != testPreamble.Group {
+			return nil, handshakeResponse{statusNoGroup, "no such group"}
 		}
-		return func(c net.Conn) { taken <- c }, answer{Text: "1/x"}
+		return func(c net.Conn) { accepted <- c }, handshakeResponse{Text: "1/x"}
 	})
-	return m, taken
+	return m, accepted
 }
 
 func dialMux(t *testing.T, network *rafttest.Network) net.Conn {
@@ -32,32 +32,32 @@ func dialMux(t *testing.T, network *rafttest.Network) net.Conn {
 	return c
 }
 
-// Diallers that say nothing delay nobody, and are dropped at the deadline.
-func TestMuxSilentDialler(t *testing.T) {
+// A silent connection delays no other, and is closed at the handshake timeout.
+func TestMuxSilentConnection(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		network := rafttest.NewNetwork()
-		m, taken := muxOn(network)
+		m, accepted := muxOn(network)
 		defer m.close()
 		silent := dialMux(t, network)
 		c := dialMux(t, network)
-		began := time.Now()
-		if _, err := c.Write(aPreamble.append(nil)); err != nil {
+		start := time.Now()
+		if _, err := c.Write(testPreamble.append(nil)); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := readAnswer(c); err != nil {
+		if _, err := readHandshakeResponse(c); err != nil {
 			t.Fatal(err)
 		}
-		served := await(t, "the connection", taken)
-		if took := time.Since(began); took != 0 {
+		served := await(t, "the connection", accepted)
+		if took := time.Since(start); took != 0 {
 			t.Errorf("it took %v while a silent connection is open", took)
 		}
 		if _, err := silent.Read(make([]byte, 1)); err == nil {
-			t.Error("the silent connection was answered")
+			t.Error("the silent connection got a response")
 		}
-		if took := time.Since(began); took != time.Second {
+		if took := time.Since(start); took != time.Second {
 			t.Errorf("the silent connection was dropped after %v, the deadline is 1s", took)
 		}
-		// The deadline was for the preamble only.
+		// The timeout applies only to the handshake.
 		time.Sleep(time.Minute)
 		if _, err := c.Write([]byte("x")); err != nil {
 			t.Error(err)
@@ -72,33 +72,33 @@ func TestMuxSilentDialler(t *testing.T) {
 func TestMuxRefuses(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		network := rafttest.NewNetwork()
-		m, taken := muxOn(network)
+		m, accepted := muxOn(network)
 		defer m.close()
-		p := aPreamble
+		p := testPreamble
 		p.Group++
 		c := dialMux(t, network)
 		defer c.Close()
 		_, _ = c.Write(p.append(nil))
-		if _, err := readAnswer(c); err == nil || len(taken) > 0 {
-			t.Errorf("an unknown group is taken: %v", err)
+		if _, err := readHandshakeResponse(c); err == nil || len(accepted) > 0 {
+			t.Errorf("a connection to an unknown group was accepted: %v", err)
 		}
 	})
 }
 
-// close ends the greetings and waits for them.
+// close ends pending handshakes without waiting for their timeout.
 func TestMuxClose(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		network := rafttest.NewNetwork()
 		m, _ := muxOn(network)
 		c := dialMux(t, network)
 		defer c.Close()
-		began := time.Now()
+		start := time.Now()
 		m.close()
-		if took := time.Since(began); took != 0 {
+		if took := time.Since(start); took != 0 {
 			t.Errorf("close took %v", took)
 		}
 		if _, err := c.Read(make([]byte, 1)); err == nil {
-			t.Error("the connection is open")
+			t.Error("the connection is still open")
 		}
 	})
 }

@@ -16,44 +16,44 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Node is this process's part in all groups of a cluster. All methods may be called from any goroutine.
+// Node runs this process's replicas of all groups in a cluster. It is safe for concurrent use.
 type Node struct {
-	cfg     Config
-	self    string // name/directory id
-	opening opening
-	names   []string // of all configured nodes and this one, sorted
-	logger  *slog.Logger
-	metrics *metrics
-	ctx     context.Context
-	cancel  context.CancelFunc
-	wg      sync.WaitGroup // control, watchdog
-	mux     *mux           // nil in a cluster of one without a listener
-	control *streams       // control connections that are served here
-	formed  chan struct{}
-	wake    chan struct{} // capacity 1: look at the peers now
+	cfg         Config
+	self        string // name/directory id
+	incarnation incarnation
+	names       []string // all configured nodes including this one, sorted
+	logger      *slog.Logger
+	metrics     *metrics
+	ctx         context.Context
+	cancel      context.CancelFunc
+	wg          sync.WaitGroup // control, watchdog
+	mux         *mux           // nil without a listener
+	control     *streams       // accepted control connections
+	formed      chan struct{}
+	wake        chan struct{} // capacity 1; wakes maintainMembership
 
 	featureLevel atomic.Uint32 // see SetFeatureLevel
 
-	openMu    sync.Mutex // held while a group is opened, and to close
-	journalMu sync.Mutex // held while the journal is written
+	openMu    sync.Mutex // serializes Group and Close
+	journalMu sync.Mutex // serializes journal writes
 	journal   *journal
 
-	mu      sync.Mutex
-	rec     record // the journal's, as last synced
-	noted   map[string]notes
-	peers   map[string]*peer
-	groups  map[uint32]*Group
-	news    chan struct{} // closed and replaced when a peer was heard
-	trouble string        // why the cluster does not form, as last logged
-	copied  bool          // this directory is an older copy
-	stalls  []Stall       // see ReportStalls
-	closed  bool
-	done    chan struct{} // closed when Close has finished
+	mu            sync.Mutex
+	rec           nodeRecord // the journal's last synced record
+	observed      map[string]observations
+	peers         map[string]*peer
+	groups        map[uint32]*Group
+	statusArrived chan struct{} // closed and replaced when a peer's status arrives
+	problem       string        // see Problem
+	rolledBack    bool          // a peer has reported that this directory was rolled back
+	stalls        []Stall       // see ReportStalls
+	closed        bool
+	done          chan struct{} // closed when Close has finished
 }
 
-// Open starts to listen, to find the peers and, in an empty data directory, to form or join the cluster. It returns
-// at once: groups elect when a majority is there. There is no bootstrap command: a cluster forms when all configured
-// peers have met and none has ever been part of one.
+// Open starts a Node. It listens, contacts its peers and, if the data directory is empty, forms or joins the cluster.
+// It does not wait for a quorum. There is no bootstrap command: a cluster forms when all configured peers are in
+// contact and none has been in a cluster before.
 func Open(cfg Config) (*Node, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -65,20 +65,20 @@ func Open(cfg Config) (*Node, error) {
 		return nil, err
 	}
 	n := &Node{
-		cfg:     cfg,
-		self:    id.Node + "/" + id.Replica,
-		opening: opening{Epoch: id.Epoch, Boot: randomHex(8)},
-		logger:  cfg.Logger,
-		control: newStreams(),
-		formed:  make(chan struct{}),
-		wake:    make(chan struct{}, 1),
-		journal: j,
-		rec:     j.rec.clone(),
-		noted:   cloneMap(j.rec.Noted),
-		peers:   map[string]*peer{},
-		groups:  map[uint32]*Group{},
-		news:    make(chan struct{}),
-		done:    make(chan struct{}),
+		cfg:           cfg,
+		self:          id.Node + "/" + id.Replica,
+		incarnation:   incarnation{Number: id.Epoch, Nonce: randomHex(8)},
+		logger:        cfg.Logger,
+		control:       newStreams(),
+		formed:        make(chan struct{}),
+		wake:          make(chan struct{}, 1),
+		journal:       j,
+		rec:           j.rec.clone(),
+		observed:      cloneMap(j.rec.Observed),
+		peers:         map[string]*peer{},
+		groups:        map[uint32]*Group{},
+		statusArrived: make(chan struct{}),
+		done:          make(chan struct{}),
 	}
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	n.names = []string{id.Node}
@@ -91,7 +91,7 @@ func Open(cfg Config) (*Node, error) {
 	slices.Sort(n.names)
 	if n.rec.Membership.member() {
 		close(n.formed)
-	} else if err := n.form(); err != nil { // a cluster of one forms here
+	} else if err := n.form(); err != nil { // a single-node cluster forms here
 		n.cancel()
 		return nil, err
 	}
@@ -107,7 +107,7 @@ func (n *Node) start() {
 	if n.cfg.Listener != nil {
 		n.mux = newMux(n.cfg.Listener, n.cfg.RPCTimeout, n.logger, n.routeAndAdmit)
 	}
-	n.spawn(n.tend)
+	n.spawn(n.maintainMembership)
 	n.spawn(n.watchdog)
 	for _, p := range n.peers {
 		n.spawn(func() { n.poll(p) })
@@ -115,14 +115,14 @@ func (n *Node) start() {
 }
 
 // routeAndAdmit is route, with a call of Config.Admit before the connection is served.
-func (n *Node) routeAndAdmit(p preamble) (func(net.Conn), answer) {
-	take, a := n.route(p)
-	if take == nil || n.cfg.Admit == nil {
-		return take, a
+func (n *Node) routeAndAdmit(p preamble) (func(net.Conn), handshakeResponse) {
+	handler, a := n.route(p)
+	if handler == nil || n.cfg.Admit == nil {
+		return handler, a
 	}
 	return func(c net.Conn) {
 		n.cfg.Admit(c)
-		take(c)
+		handler(c)
 	}, a
 }
 
@@ -134,8 +134,8 @@ func (n *Node) spawn(f func()) {
 	}()
 }
 
-// Group starts this node's replica of a group; once for each id, below 0xFFFFFF00. It calls sm.Restore, and returns; the
-// replica runs once the cluster has formed, and may know no leader for long. All nodes must start the same groups.
+// Group starts this node's replica of a group, after calling sm.Restore. The ID must be below 0xFFFFFF00 and not be
+// open already. The replica runs once the cluster has formed. All nodes must start the same groups.
 func (n *Node) Group(id uint32, sm StateMachine) (*Group, error) {
 	if id >= firstReserved {
 		return nil, fmt.Errorf("open group %d: ids from %d on are reserved", id, uint32(firstReserved))
@@ -149,7 +149,7 @@ func (n *Node) Group(id uint32, sm StateMachine) (*Group, error) {
 		return nil, ErrClosed
 	}
 	if open {
-		return nil, fmt.Errorf("open group %d: it is open", id)
+		return nil, fmt.Errorf("open group %d: already open", id)
 	}
 	g, err := newGroup(n, id, sm)
 	if err != nil {
@@ -162,25 +162,26 @@ func (n *Node) Group(id uint32, sm StateMachine) (*Group, error) {
 	return g, nil
 }
 
-// Name is this node's name.
+// Name returns this node's name.
 func (n *Node) Name() string { return nodeOf(n.self) }
 
 // SetFeatureLevel sets the feature level that this node advertises in Report.FeatureLevel. Package raft does not
 // interpret it. Call it before opening any group.
 func (n *Node) SetFeatureLevel(level uint32) { n.featureLevel.Store(level) }
 
-// Formed is closed when this node is part of a cluster: it has formed one with its peers, or joined theirs.
+// Formed returns a channel that is closed once this node has formed or joined a cluster.
 func (n *Node) Formed() <-chan struct{} { return n.formed }
 
-// Trouble says why this node is not (or must no longer be) part of a cluster, for health pages; empty if all is well.
-func (n *Node) Trouble() string {
+// Problem returns the reason why this node cannot be part of the cluster, for health checks, or "" if there is none.
+func (n *Node) Problem() string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.trouble
+	return n.problem
 }
 
-// RemoveNode takes a node that is gone for good out of all groups that this node leads; call it on all. The node must
-// be out of Config.Peers, else it is added again when it is seen with a new directory. It blocks until committed or ctx is done.
+// RemoveNode removes a permanently lost node from all groups that this node leads, and waits until that is committed or
+// ctx is done. Call it on every node. The lost node must not be in Config.Peers, or it is added again when it appears
+// with a new directory.
 func (n *Node) RemoveNode(ctx context.Context, name string) error {
 	var errs []error
 	for _, g := range n.allGroups() {
@@ -191,17 +192,17 @@ func (n *Node) RemoveNode(ctx context.Context, name string) error {
 	return errors.Join(errs...)
 }
 
-// Close hands leadership away where it can, answers all proposals, stops the groups and waits for every goroutine. ctx
-// bounds the handing over, and the waiting for a full disk: then it leaves everything as a crash would, and says so in its error.
-// A second Close returns nil.
+// Close hands over leadership where possible, completes all proposals, stops the groups and waits for their goroutines.
+// If ctx ends while a write is waiting for disk space, Close returns an error and leaves the data as a crash would.
+// Later calls return nil.
 func (n *Node) Close(ctx context.Context) error {
 	n.openMu.Lock()
 	n.mu.Lock()
-	again := n.closed
+	alreadyClosed := n.closed
 	n.closed = true
 	n.mu.Unlock()
 	n.openMu.Unlock()
-	if again {
+	if alreadyClosed {
 		<-n.done
 		return nil
 	}
@@ -224,13 +225,13 @@ func (n *Node) Close(ctx context.Context) error {
 			return nil
 		case <-tick.C:
 			if n.space().Waiting {
-				return fmt.Errorf("raft is left as it is: disk is full: %w", context.Cause(ctx))
+				return fmt.Errorf("raft did not stop cleanly because the disk is full: %w", context.Cause(ctx))
 			}
 		}
 	}
 }
 
-// closeInterval is how often a Close whose time is over looks whether it waits for a full disk.
+// closeInterval is how often Close checks for a full disk after its context has ended.
 const closeInterval = 50 * time.Millisecond
 
 // stop does the work of Close.
@@ -246,7 +247,7 @@ func (n *Node) stop(ctx context.Context) {
 	}
 	wg.Wait()
 	n.cancel()
-	n.control.cut(ErrClosed)
+	n.control.disconnect(ErrClosed)
 	if n.mux != nil {
 		n.mux.close()
 	} else if n.cfg.Listener != nil {
@@ -257,7 +258,7 @@ func (n *Node) stop(ctx context.Context) {
 	n.metrics.close()
 }
 
-// allGroups returns the open groups, by id.
+// allGroups returns the open groups, sorted by ID.
 func (n *Node) allGroups() []*Group {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -275,15 +276,15 @@ func (n *Node) group(id uint32) *Group {
 	return n.groups[id]
 }
 
-// record returns what the journal holds.
-func (n *Node) record() record {
+// record returns the journal's current record, which must not be modified.
+func (n *Node) record() nodeRecord {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.rec
 }
 
-// remember changes the journal, synced, before anybody sees it.
-func (n *Node) remember(change func(r *record)) error {
+// updateRecord changes the journal's record. The change is synced before it becomes visible.
+func (n *Node) updateRecord(change func(r *nodeRecord)) error {
 	n.journalMu.Lock()
 	defer n.journalMu.Unlock()
 	if err := n.journal.update(change); err != nil {
@@ -295,24 +296,24 @@ func (n *Node) remember(change func(r *record)) error {
 	return nil
 }
 
-// form takes the steps of formation.go that the live peers allow.
+// form advances cluster formation as far as the live peers allow; see formation.go.
 func (n *Node) form() error {
 	for {
 		m := n.record().Membership
-		next, err := m.advance(n.cfg.Store.Identity().Cluster, n.self, n.names, n.acquaintances())
+		next, err := m.advance(n.cfg.Store.Identity().Cluster, n.self, n.names, n.livePeers())
 		if err != nil {
-			n.setTrouble(err.Error())
+			n.setProblem(err.Error())
 			return nil
 		}
-		n.setTrouble("")
+		n.setProblem("")
 		if next.State == m.State {
 			return nil
 		}
-		if err := n.remember(func(r *record) { r.Membership = next }); err != nil {
+		if err := n.updateRecord(func(r *nodeRecord) { r.Membership = next }); err != nil {
 			return err
 		}
 		n.logger.Info("cluster membership", "state", string(next.State), "formation", next.Formation, "initial", next.Initial)
-		n.kickAll() // they hear it with the question
+		n.pollAll() // the next step depends on the peers' states
 		if next.member() {
 			close(n.formed)
 			return nil
@@ -320,27 +321,27 @@ func (n *Node) form() error {
 	}
 }
 
-func (n *Node) setTrouble(what string) {
+func (n *Node) setProblem(problem string) {
 	n.mu.Lock()
-	changed := n.trouble != what && !n.copied
+	changed := n.problem != problem && !n.rolledBack
 	if changed {
-		n.trouble = what
+		n.problem = problem
 	}
 	n.mu.Unlock()
-	if changed && what != "" {
-		n.logger.Error("this node cannot take part in the cluster", "reason", what)
+	if changed && problem != "" {
+		n.logger.Error("this node cannot join the cluster", "reason", problem)
 	}
 }
 
-// tend does what news from the peers asks for.
-func (n *Node) tend() {
+// maintainMembership advances formation and checks for removal whenever a peer's status arrives.
+func (n *Node) maintainMembership() {
 	tick := time.NewTicker(n.cfg.ReportInterval)
 	defer tick.Stop()
 	for {
-		news := n.nextNews()
+		changed := n.statusChanged()
 		if !n.record().Membership.member() {
 			if err := n.form(); err != nil {
-				n.logger.Error("cannot keep the membership", "error", err)
+				n.logger.Error("cannot persist the cluster membership", "error", err)
 			}
 		}
 		for _, g := range n.allGroups() {
@@ -349,24 +350,24 @@ func (n *Node) tend() {
 		select {
 		case <-n.ctx.Done():
 			return
-		case <-news:
+		case <-changed:
 		case <-n.wake:
 		case <-tick.C:
 		}
 	}
 }
 
-// nextNews is closed when a peer is heard next.
-func (n *Node) nextNews() <-chan struct{} {
+// statusChanged returns a channel that is closed when the next status arrives from any peer.
+func (n *Node) statusChanged() <-chan struct{} {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.news
+	return n.statusArrived
 }
 
-// space is the disk's, for reports.
+// space returns the disk's current usage.
 func (n *Node) space() storage.Space { return n.cfg.Store.Space() }
 
-// fatal ends the process. The caller never goes on, even if Config.Fatal does.
+// fatal calls Config.Fatal and never returns.
 func (n *Node) fatal(msg string, err error) {
 	n.cfg.Fatal(msg, err)
 	select {}

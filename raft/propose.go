@@ -9,31 +9,31 @@ import (
 	hraft "github.com/hashicorp/raft"
 )
 
-// enqueueLimit is how long Raft's main loop may be busy before a command is refused, not proposed.
-const enqueueLimit = 5 * time.Second
+// enqueueTimeout is how long a command waits for Raft's main loop before it is refused.
+const enqueueTimeout = 5 * time.Second
 
-// proposer carries a group's commands to Raft, in order, a few at a time, and the answers back, in the same order. What
-// waits is bounded in number and bytes: Raft itself keeps whatever it is given, without end, while its followers' disks
-// stand still.
+// proposer submits a group's commands to Raft in order, at most MaxInFlight at a time, and completes them in the same
+// order. It bounds the queue by count and bytes, because Raft buffers without limit while the followers' disks are
+// stalled.
 type proposer struct {
 	group *Group
 
-	mu      sync.Mutex
-	changed *sync.Cond
-	fifo    []*proposal // not answered, oldest first
-	sent    int         // of them handed to Raft
-	bytes   int
-	turn    uint64 // 0: none
-	turns   uint64 // the last turn's number
-	term    uint64 // of the turn
-	n       uint64 // commands of the term so far
-	held    int    // > 0: nothing is handed to Raft
-	closed  bool
+	mu        sync.Mutex
+	changed   *sync.Cond
+	queue     []*proposal // proposals that have not completed, oldest first
+	sent      int         // how many of them were submitted to Raft
+	bytes     int
+	epoch     uint64 // the current epoch, or 0
+	lastEpoch uint64 // the most recent epoch
+	term      uint64 // the Raft term of the epoch
+	n         uint64 // commands submitted in that term
+	paused    int    // nothing is submitted while this is positive
+	closed    bool
 }
 
-// proposal is one command on its way.
+// proposal is a queued or in-flight command.
 type proposal struct {
-	turn    uint64
+	epoch   uint64
 	data    []byte
 	clock   bool // data is a timeline, not a command of the state machine
 	done    func(result any, err error)
@@ -48,12 +48,14 @@ func newProposer(g *Group) *proposer {
 	return p
 }
 
-// Propose hands a command to Raft, as the next one of the turn (Leadership.Turn). It never blocks. done is called
-// once: before Propose returns, if the command is refused at once, else from a goroutine of the group, in the order of Propose; it
-// must not block. result is what StateMachine.Apply returned. Every error but ErrNotLeader, ErrOverloaded and
-// ErrVoid means that the outcome is unknown (ErrUnknown). data is the group's until done is called; do not change it.
-func (g *Group) Propose(turn uint64, data []byte, done func(result any, err error)) {
-	if err := g.proposer.enqueue(&proposal{turn: turn, data: data, done: done}); err != nil {
+// Propose queues a command as the next one in epoch (see Leadership.Epoch). It does not block. The caller must not
+// modify data until done is called.
+//
+// done is called exactly once and must not block. If the command is refused immediately, it runs before Propose
+// returns; otherwise it runs on the group's goroutine, in proposal order. result is the value returned by
+// StateMachine.Apply. Any error other than ErrNotLeader, ErrOverloaded and ErrVoid means that the outcome is unknown.
+func (g *Group) Propose(epoch uint64, data []byte, done func(result any, err error)) {
+	if err := g.proposer.enqueue(&proposal{epoch: epoch, data: data, done: done}); err != nil {
 		done(nil, err)
 	}
 }
@@ -62,20 +64,20 @@ func (p *proposer) enqueue(x *proposal) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {
-	case p.closed || p.turn == 0 || x.turn != p.turn:
+	case p.closed || p.epoch == 0 || x.epoch != p.epoch:
 		return ErrNotLeader
-	case len(p.fifo) >= p.group.cfg.MaxProposals,
+	case len(p.queue) >= p.group.cfg.MaxProposals,
 		p.bytes+len(x.data) > p.group.cfg.MaxProposalBytes && p.bytes > 0:
 		p.group.counts.overloaded.Add(1)
 		return ErrOverloaded
 	}
-	p.fifo = append(p.fifo, x)
+	p.queue = append(p.queue, x)
 	p.bytes += len(x.data)
 	p.changed.Broadcast()
 	return nil
 }
 
-// submit hands commands to Raft until the group closes.
+// submit passes commands to Raft until the group closes.
 func (p *proposer) submit() {
 	for {
 		x, env, ok := p.next()
@@ -88,11 +90,11 @@ func (p *proposer) submit() {
 			p.settle(x, nil, ErrNotLeader)
 			continue
 		}
-		// Blocks while Raft's main loop is busy, and then at most for the limit.
-		f := inst.raft.ApplyLog(hraft.Log{Data: x.data, Extensions: env.append(nil)}, enqueueLimit)
+		// This blocks for at most enqueueTimeout.
+		f := inst.raft.ApplyLog(hraft.Log{Data: x.data, Extensions: env.append(nil)}, enqueueTimeout)
 		go func() {
 			if err := f.Error(); err != nil {
-				p.settle(x, nil, definite(err))
+				p.settle(x, nil, translateError(err))
 				return
 			}
 			r := f.Response().(applyResult)
@@ -108,16 +110,16 @@ func (p *proposer) submit() {
 	}
 }
 
-// next waits for the next command that may be handed over and numbers it.
+// next waits for a command that may be submitted, and assigns its number. It returns false after close.
 func (p *proposer) next() (*proposal, envelope, bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for {
-		if p.closed && p.sent == len(p.fifo) {
+		if p.closed && p.sent == len(p.queue) {
 			return nil, envelope{}, false
 		}
-		if p.held == 0 && p.sent < len(p.fifo) && p.sent < p.group.cfg.MaxInFlight && !p.fifo[p.sent].settled {
-			x := p.fifo[p.sent]
+		if p.paused == 0 && p.sent < len(p.queue) && p.sent < p.group.cfg.MaxInFlight && !p.queue[p.sent].settled {
+			x := p.queue[p.sent]
 			p.sent++
 			p.n++
 			return x, envelope{term: p.term, n: p.n}, true
@@ -126,10 +128,10 @@ func (p *proposer) next() (*proposal, envelope, bool) {
 	}
 }
 
-// settle makes the outcome of a command final. A failure ends the turn at once: what was built upon it is void.
+// settle records the outcome of a command. A failure ends the epoch, because later commands may depend on this one.
 func (p *proposer) settle(x *proposal, result any, err error) {
 	if err != nil {
-		p.endTurn(x.turn, ErrVoid)
+		p.endEpoch(x.epoch, ErrVoid)
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -139,20 +141,20 @@ func (p *proposer) settle(x *proposal, result any, err error) {
 	}
 }
 
-// complete answers, in order, until the group closes.
+// complete runs the callbacks in order until the group closes.
 func (p *proposer) complete() {
 	for {
 		p.mu.Lock()
-		for len(p.fifo) == 0 && !p.closed || len(p.fifo) > 0 && !p.fifo[0].settled {
+		for len(p.queue) == 0 && !p.closed || len(p.queue) > 0 && !p.queue[0].settled {
 			p.changed.Wait()
 		}
-		if len(p.fifo) == 0 {
+		if len(p.queue) == 0 {
 			p.mu.Unlock()
 			return
 		}
-		x := p.fifo[0]
-		p.fifo[0] = nil
-		p.fifo = p.fifo[1:]
+		x := p.queue[0]
+		p.queue[0] = nil
+		p.queue = p.queue[1:]
 		p.bytes -= len(x.data)
 		if p.sent > 0 {
 			p.sent--
@@ -163,39 +165,40 @@ func (p *proposer) complete() {
 	}
 }
 
-// beginTurn lets commands be proposed. Nothing of an earlier turn is in flight.
-func (p *proposer) beginTurn(term, n uint64) uint64 {
+// beginEpoch starts accepting commands and returns the new epoch, or 0 after close. No earlier command may be in
+// flight.
+func (p *proposer) beginEpoch(term, n uint64) uint64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.closed {
 		return 0
 	}
-	p.turns++
-	p.turn, p.term, p.n = p.turns, term, n
-	return p.turn
+	p.lastEpoch++
+	p.epoch, p.term, p.n = p.lastEpoch, term, n
+	return p.epoch
 }
 
-// endTurn ends a turn, whichever it is if turn is 0. What was not handed to Raft yet is refused with err.
-func (p *proposer) endTurn(turn uint64, err error) {
+// endEpoch ends the given epoch, or the current one if epoch is 0. Commands that were not submitted fail with err.
+func (p *proposer) endEpoch(epoch uint64, err error) {
 	p.mu.Lock()
-	if p.turn == 0 || turn != 0 && turn != p.turn {
+	if p.epoch == 0 || epoch != 0 && epoch != p.epoch {
 		p.mu.Unlock()
 		return
 	}
-	p.turn = 0
+	p.epoch = 0
 	p.group.clock.elapsed.follow()
-	for _, x := range p.fifo[p.sent:] {
+	for _, x := range p.queue[p.sent:] {
 		if !x.settled {
 			x.settled, x.err = true, err
 		}
 	}
 	p.changed.Broadcast()
 	p.mu.Unlock()
-	p.group.turnEnded()
+	p.group.notifyEpochEnded()
 }
 
-// drained waits until nothing is handed to Raft and unanswered.
-func (p *proposer) drained(ctx context.Context) error {
+// drain waits until no command is in flight.
+func (p *proposer) drain(ctx context.Context) error {
 	defer context.AfterFunc(ctx, func() {
 		p.mu.Lock()
 		defer p.mu.Unlock()
@@ -209,25 +212,25 @@ func (p *proposer) drained(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// hold keeps commands from being handed to Raft until release.
-func (p *proposer) hold() {
+// pause stops submitting commands until resume is called.
+func (p *proposer) pause() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.held++
+	p.paused++
 }
 
-func (p *proposer) release() {
+func (p *proposer) resume() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.held--
+	p.paused--
 	p.changed.Broadcast()
 }
 
-// abandon answers what Raft was shut down without answering.
+// abandon fails the in-flight commands after Raft has shut down.
 func (p *proposer) abandon() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for _, x := range p.fifo[:p.sent] {
+	for _, x := range p.queue[:p.sent] {
 		if !x.settled {
 			x.settled, x.err = true, fmt.Errorf("%w: %w", ErrUnknown, ErrClosed)
 		}
@@ -235,18 +238,18 @@ func (p *proposer) abandon() {
 	p.changed.Broadcast()
 }
 
-// shut takes no more.
-func (p *proposer) shut() {
-	p.endTurn(0, ErrNotLeader)
+// close refuses further commands.
+func (p *proposer) close() {
+	p.endEpoch(0, ErrNotLeader)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.closed = true
 	p.changed.Broadcast()
 }
 
-// load is how much waits or is in flight.
+// load returns the number and size of the commands that are queued or in flight.
 func (p *proposer) load() (n, bytes int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return len(p.fifo), p.bytes
+	return len(p.queue), p.bytes
 }

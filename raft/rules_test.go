@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-func TestEnvelopeFits(t *testing.T) {
+func TestPositionAccepts(t *testing.T) {
 	at := position{term: 5, n: 3, clock: 1000}
 	for _, tc := range []struct {
 		name  string
@@ -23,15 +23,15 @@ func TestEnvelopeFits(t *testing.T) {
 		{"hole", 5, envelope{term: 5, n: 5}, false},
 		{"first of a newer term", 7, envelope{term: 7, n: 1}, true},
 		{"second of a newer term", 7, envelope{term: 7, n: 2}, false},
-		{"made in one term, landed in another", 7, envelope{term: 5, n: 4}, false},
+		{"proposed in one term, logged in another", 7, envelope{term: 5, n: 4}, false},
 		{"of an older term", 4, envelope{term: 4, n: 1}, false},
 	} {
-		if got := at.fits(tc.entry, tc.e); got != tc.want {
-			t.Errorf("%s: fits = %v", tc.name, got)
+		if got := at.accepts(tc.entry, tc.e); got != tc.want {
+			t.Errorf("%s: accepts = %v", tc.name, got)
 		}
 	}
 	if got := at.next(envelope{term: 5, n: 4, time: 900}); got != (position{5, 4, 1000}) {
-		t.Errorf("time ran backwards: %+v", got)
+		t.Errorf("time went backwards: %+v", got)
 	}
 }
 
@@ -94,39 +94,39 @@ func TestElapsedClockIgnoresOtherPositions(t *testing.T) {
 	})
 }
 
-func TestJudge(t *testing.T) {
+func TestAssess(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		var idle, busy operation
 		ops := []*operation{&idle, &busy}
-		want := func(j judgement) {
+		want := func(j health) {
 			t.Helper()
-			if got := judge(ops, time.Second, 10*time.Second); got != j {
-				t.Errorf("judged %d, want %d", got, j)
+			if got := assess(ops, time.Second, 10*time.Second); got != j {
+				t.Errorf("got health %d, want %d", got, j)
 			}
 		}
 		time.Sleep(time.Hour)
-		want(judgedFine)
+		want(healthOK)
 		busy.begin()
 		time.Sleep(time.Second)
-		want(judgedFine)
+		want(healthOK)
 		time.Sleep(time.Millisecond)
-		want(judgedStalled)
-		busy.excuse(time.Second) // waiting for space counts for no hang, and cuts all the same
+		want(healthStalled)
+		busy.excuse(time.Second) // excused time still counts as a stall
 		time.Sleep(9500 * time.Millisecond)
-		want(judgedStalled)
+		want(healthStalled)
 		time.Sleep(time.Second)
-		want(judgedHung)
+		want(healthHung)
 		busy.end()
-		want(judgedFine)
-		busy.excuse(time.Hour) // of nothing
+		want(healthOK)
+		busy.excuse(time.Hour) // no effect while idle
 		busy.begin()
 		time.Sleep(11 * time.Second)
-		want(judgedHung)
+		want(healthHung)
 	})
 }
 
-// A process that is halted, or whose machine moves, finds its disk writes old when it goes on: the disk did not hang.
-func TestExcusable(t *testing.T) {
+// After the process was paused its disk writes look old, but the disk is not at fault.
+func TestExcusedTime(t *testing.T) {
 	const stall = time.Second
 	for _, tc := range []struct {
 		name    string
@@ -134,12 +134,12 @@ func TestExcusable(t *testing.T) {
 		waiting bool
 		want    time.Duration
 	}{
-		{"an ordinary look", 100 * time.Millisecond, false, 0},
-		{"a late look of a busy machine", 900 * time.Millisecond, false, 0},
+		{"normal tick", 100 * time.Millisecond, false, 0},
+		{"late tick on a busy machine", 900 * time.Millisecond, false, 0},
 		{"no space", 100 * time.Millisecond, true, 100 * time.Millisecond},
-		{"it stood still", time.Minute, false, time.Minute},
+		{"process was paused", time.Minute, false, time.Minute},
 	} {
-		if got := excusable(tc.passed, stall, tc.waiting); got != tc.want {
+		if got := excusedTime(tc.passed, stall, tc.waiting); got != tc.want {
 			t.Errorf("%s: %v, want %v", tc.name, got, tc.want)
 		}
 	}
@@ -150,75 +150,75 @@ func TestPreferredLeader(t *testing.T) {
 	all := map[string]bool{"a": true, "b": true, "c": true}
 	noB := map[string]bool{"a": true, "c": true}
 	for _, tc := range []struct {
-		group uint32
-		able  map[string]bool
-		want  string
+		group    uint32
+		eligible map[string]bool
+		want     string
 	}{
 		{0, all, "a"}, {1, all, "b"}, {2, all, "c"}, {3, all, "a"},
-		{0, noB, "a"}, {2, noB, "c"}, {1, noB, "a"}, {4, noB, "c"}, // b's go to both of the others
+		{0, noB, "a"}, {2, noB, "c"}, {1, noB, "a"}, {4, noB, "c"}, // b's groups spread over both other nodes
 		{1, map[string]bool{"c": true}, "c"},
 		{1, nil, ""},
 	} {
-		if got, ok := preferredLeader(tc.group, slices.Clone(abc), tc.able); got != tc.want || ok != (tc.want != "") {
-			t.Errorf("group %d with %v: %q", tc.group, tc.able, got)
+		if got, ok := preferredLeader(tc.group, slices.Clone(abc), tc.eligible); got != tc.want || ok != (tc.want != "") {
+			t.Errorf("group %d with %v: %q", tc.group, tc.eligible, got)
 		}
 	}
 }
 
 func TestNextChange(t *testing.T) {
 	voter := func(id string) Member { return Member{Replica: id, Node: nodeOf(id), Voter: true} }
-	guest := func(id string) Member { return Member{Replica: id, Node: nodeOf(id)} }
+	nonvoter := func(id string) Member { return Member{Replica: id, Node: nodeOf(id)} }
 	three := []Member{voter("a/1.0"), voter("b/1.0"), voter("c/1.0")}
 	a, b := candidate{server: "a/1.0", last: 500}, candidate{server: "b/1.0", last: 500, memberAt: 1}
 	for _, tc := range []struct {
 		name    string
 		members []Member
 		c       candidate // of node c
-		want    change
+		want    memberChange
 	}{
-		{"all is well", three, candidate{server: "c/1.0", last: 100, memberAt: 1}, change{}},
-		{"a new directory", three, candidate{server: "c/2.0"}, change{removeServer, "c/1.0"}},
-		{"then without a vote", three[:2], candidate{server: "c/2.0"}, change{addNonvoter, "c/2.0"}},
-		{"behind", append(slices.Clone(three[:2]), guest("c/2.0")), candidate{server: "c/2.0", last: 400}, change{}},
-		{"caught up", append(slices.Clone(three[:2]), guest("c/2.0")), candidate{server: "c/2.0", last: 500}, change{addVoter, "c/2.0"}},
-		{"empty, and nothing is committed", append(slices.Clone(three[:2]), guest("c/2.0")), candidate{server: "c/2.0"}, change{}},
-		{"removed, and back", three[:2], candidate{server: "c/1.0", last: 400, memberAt: 7}, change{}},
-		{"replaced, and back", append(slices.Clone(three[:2]), voter("c/2.0")), candidate{server: "c/1.0", last: 400, memberAt: 7}, change{}},
-		{"added later than we know", three[:2], candidate{server: "c/2.0", last: 400, memberAt: 60}, change{addNonvoter, "c/2.0"}},
+		{"no change", three, candidate{server: "c/1.0", last: 100, memberAt: 1}, memberChange{}},
+		{"a new directory", three, candidate{server: "c/2.0"}, memberChange{removeServer, "c/1.0"}},
+		{"add as non-voter", three[:2], candidate{server: "c/2.0"}, memberChange{addNonvoter, "c/2.0"}},
+		{"behind", append(slices.Clone(three[:2]), nonvoter("c/2.0")), candidate{server: "c/2.0", last: 400}, memberChange{}},
+		{"caught up", append(slices.Clone(three[:2]), nonvoter("c/2.0")), candidate{server: "c/2.0", last: 500}, memberChange{addVoter, "c/2.0"}},
+		{"empty, and nothing is committed", append(slices.Clone(three[:2]), nonvoter("c/2.0")), candidate{server: "c/2.0"}, memberChange{}},
+		{"removed, and back", three[:2], candidate{server: "c/1.0", last: 400, memberAt: 7}, memberChange{}},
+		{"replaced, and back", append(slices.Clone(three[:2]), voter("c/2.0")), candidate{server: "c/1.0", last: 400, memberAt: 7}, memberChange{}},
+		{"added in a configuration that the leader has not applied", three[:2], candidate{server: "c/2.0", last: 400, memberAt: 60}, memberChange{addNonvoter, "c/2.0"}},
 	} {
 		got, ok := nextChange(tc.members, map[string]candidate{"a": a, "b": b, "c": tc.c}, 500, 50)
-		if got != tc.want || ok != (tc.want != change{}) {
-			t.Errorf("%s: %v %v, want %v", tc.name, got.what, got.server, tc.want)
+		if got != tc.want || ok != (tc.want != memberChange{}) {
+			t.Errorf("%s: %v %v, want %v", tc.name, got.kind, got.server, tc.want)
 		}
 	}
 }
 
-// A replica keeps pace under any load if it has what was committed when its report was made; one that falls behind does not.
-func TestPace(t *testing.T) {
-	p := pace{behind: 600 * time.Millisecond}
+// Under steady load, the required index lags the commit index by the allowed time.
+func TestCommitHistory(t *testing.T) {
+	p := commitHistory{lag: 600 * time.Millisecond}
 	start := time.Now()
 	for ms := 0; ms < 5000; ms += 50 {
-		now, commit := start.Add(time.Duration(ms)*time.Millisecond), uint64(1000+5*ms) // 5000 entries a second
-		due := p.due(now, commit)
-		if ms >= 600 && (due > commit-5*600 || due < commit-5*800) {
-			t.Fatalf("after %d ms %d is due of %d", ms, due, commit)
+		now, commit := start.Add(time.Duration(ms)*time.Millisecond), uint64(1000+5*ms) // 5000 entries per second
+		minIndex := p.minIndex(now, commit)
+		if ms >= 600 && (minIndex > commit-5*600 || minIndex < commit-5*800) {
+			t.Fatalf("after %d ms: minIndex = %d with commit index %d", ms, minIndex, commit)
 		}
-		if ms < 600 && due != commit {
-			t.Fatalf("after %d ms %d is due; nothing old enough is known", ms, due)
+		if ms < 600 && minIndex != commit {
+			t.Fatalf("after %d ms: minIndex = %d, want the commit index", ms, minIndex)
 		}
 		if len(p.samples) > 12 {
-			t.Fatalf("%d samples are kept", len(p.samples))
+			t.Fatalf("%d samples retained", len(p.samples))
 		}
 	}
 }
 
-// What a snapshot covers is left out of an AppendEntries, and its commit index is brought down to what it proves.
+// adaptAppend drops entries that the snapshot covers, and lowers the commit index to what the request proves.
 func TestAdaptAppend(t *testing.T) {
-	snap := snapshotMark{index: 100, term: 3}
+	snap := snapshotPoint{index: 100, term: 3}
 	for _, tc := range []struct {
 		name                  string
 		prev, term            uint64
-		from, n               uint64 // entries, of term 3 up to 100 and 4 behind
+		from, n               uint64 // the entries; term 3 up to index 100, then term 4
 		first                 uint64 // of the log
 		commit                uint64
 		wantPrev, wantFrom, l uint64
@@ -226,10 +226,10 @@ func TestAdaptAppend(t *testing.T) {
 	}{
 		{"heartbeat", 0, 0, 0, 0, 90, 0, 0, 0, 0, 0},
 		{"in the log", 95, 3, 96, 10, 90, 200, 95, 96, 10, 105},
-		{"behind the snapshot", 110, 4, 111, 2, 90, 500, 110, 111, 2, 112},
+		{"after the snapshot", 110, 4, 111, 2, 90, 500, 110, 111, 2, 112},
 		{"partly covered", 80, 3, 81, 30, 95, 500, 0, 101, 10, 110},
 		{"wholly covered", 80, 3, 81, 10, 95, 500, 0, 0, 0, 90},
-		{"at the snapshot, which the log begins behind", 100, 3, 101, 5, 101, 500, 0, 101, 5, 105},
+		{"at the snapshot, log starts after it", 100, 3, 101, 5, 101, 500, 0, 101, 5, 105},
 		{"at the snapshot, of another term", 100, 2, 101, 5, 101, 500, 100, 101, 5, 105},
 		{"from the start", 0, 0, 1, 16, 95, 500, 0, 0, 0, 16},
 		{"empty log", 80, 3, 81, 30, 0, 500, 0, 101, 10, 110},
@@ -255,6 +255,6 @@ func TestAdaptAppend(t *testing.T) {
 	wrong := &hraft.AppendEntriesRequest{PrevLogEntry: 98, PrevLogTerm: 3, Entries: []*hraft.Log{{Index: 99, Term: 3}, {Index: 100, Term: 2}, {Index: 101, Term: 4}}}
 	adaptAppend(wrong, 101, snap)
 	if len(wrong.Entries) != 3 {
-		t.Error("entries that contradict the snapshot are left out")
+		t.Error("entries that conflict with the snapshot were dropped")
 	}
 }

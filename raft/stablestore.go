@@ -8,11 +8,11 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// stableStore is a group's term and vote as hashicorp/raft wants them.
+// stableStore adapts a group's term and vote to hashicorp/raft.
 //
-// Raft writes a vote as two keys, one after the other; a crash in between leaves the new term with an older candidate,
-// whose repeated request is then granted without a look at its log (#661). So the first is only remembered, and both are
-// written as one synced record with the second.
+// Raft writes a vote as two keys. A crash between them would pair the new term with an older candidate, whose next
+// request would be granted without a log check (hashicorp/raft#661). So the first key is buffered, and both are synced
+// as one record.
 type stableStore struct {
 	log      *storage.Log
 	op       *operation
@@ -27,7 +27,7 @@ const (
 	keyVoteCandidate = "LastVoteCand"
 )
 
-// errStableNotFound is compared by its text in hashicorp/raft; any other text stops it from starting.
+// errStableNotFound must have exactly this text, which hashicorp/raft compares at startup.
 var errStableNotFound = errors.New("not found")
 
 func (s *stableStore) SetUint64(key []byte, val uint64) error {
@@ -40,12 +40,12 @@ func (s *stableStore) SetUint64(key []byte, val uint64) error {
 		s.voteTerm = val
 		return nil
 	}
-	return fmt.Errorf("keep %q: no such key", key)
+	return fmt.Errorf("unknown stable store key %q", key)
 }
 
 func (s *stableStore) Set(key, val []byte) error {
 	if string(key) != keyVoteCandidate {
-		return fmt.Errorf("keep %q: no such key", key)
+		return fmt.Errorf("unknown stable store key %q", key)
 	}
 	s.op.begin()
 	defer s.op.end()

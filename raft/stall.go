@@ -82,7 +82,7 @@ func (g *Group) stallReports() stallReports {
 	all := stallReports{n.Name(): n.ownStalls()}
 	uptime := map[string]time.Duration{n.Name(): 1<<63 - 1}
 	for name := range n.peers {
-		if s, _, since, live := n.heardOf(name); live {
+		if s, since, live := n.peerStatus(name); live {
 			all[name], uptime[name] = s.Stalls, time.Since(since)
 		}
 	}
@@ -188,19 +188,19 @@ func (g *Group) replaceStalledLeader(term uint64, stalls stallReports, voters, c
 	if len(best) == 0 || last.within(handoverInterval) {
 		return false
 	}
-	able := map[string]bool{}
+	eligible := map[string]bool{}
 	for _, node := range best {
-		able[node] = len(best) == 1 || !last.penalizes(node)
+		eligible[node] = len(best) == 1 || !last.penalizes(node)
 	}
-	to, _ := preferredLeader(g.id, voters, able)
+	to, _ := preferredLeader(g.id, voters, eligible)
 	g.logger.Warn("the leader is stalled; transferring leadership", "to", to,
 		"stalled_with", stalls.partners(self, voters, Stall.stalled))
 	g.recordHandover(last.next(self, term))
 	g.counts.handovers.Add(1)
 
-	// A transfer needs the proposer and Raft's main goroutine, and either may be what is stuck. If it has not
-	// succeeded within StallLimit, the watchdog cuts the streams until handoverOp ends, which forces an election.
-	// Stepping down is not enough: if this replica rejoined before that election was decided, it could win it.
+	// A transfer needs the proposer and Raft's main goroutine, and either may be stuck. If it has not succeeded within
+	// StallLimit, the watchdog disconnects the replica until handoverOp ends, which forces an election. Stepping down
+	// is not enough: if this replica rejoined before that election was decided, it could win it.
 	ctx, cancel := context.WithTimeout(g.ctx, g.cfg.StallLimit+10*g.cfg.HeartbeatTimeout)
 	defer cancel()
 	g.handoverOp.begin()
@@ -214,16 +214,16 @@ func (g *Group) replaceStalledLeader(term uint64, stalls stallReports, voters, c
 // awaitSuccessor waits until a peer reports that it leads in a later term, or until ctx is done.
 func (g *Group) awaitSuccessor(ctx context.Context, term uint64) {
 	for {
-		news := g.node.nextNews()
+		changed := g.node.statusChanged()
 		for name := range g.node.peers {
-			if s, _, _, live := g.node.heardOf(name); live {
+			if s, _, live := g.node.peerStatus(name); live {
 				if r := s.group(g.id); r != nil && r.Leader && r.Term > term {
 					return
 				}
 			}
 		}
 		select {
-		case <-news:
+		case <-changed:
 		case <-ctx.Done():
 			return
 		}

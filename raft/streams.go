@@ -7,26 +7,26 @@ import (
 	"sync"
 )
 
-// streams are all connections of one group, both ways, so that they can be cut together: a leader whose disk hangs
-// keeps its leadership for as long as its heartbeats go out (hashicorp/raft#503).
+// streams tracks all connections of one group, in both directions, so that they can be closed together. That is the
+// only way to depose a leader with a hung disk, which keeps sending heartbeats (hashicorp/raft#503).
 type streams struct {
-	mu      sync.Mutex
-	open    map[*stream]struct{}
-	shut    error // why no stream is taken; nil: they are
-	stalled bool  // none is taken, until the disk is back
-	served  int   // accepted ones that somebody still serves
-	changed *sync.Cond
+	mu        sync.Mutex
+	open      map[*stream]struct{}
+	refusal   error // why new streams are refused, or nil
+	suspended bool  // the watchdog refuses new streams, independently of refusal
+	served    int   // open streams that have a serving goroutine
+	changed   *sync.Cond
 }
 
-// stream is one connection of a group. Its user closes it; a cut closes only what is beneath.
+// stream is one connection of a group. Its user must close it; disconnect closes only the underlying connection.
 type stream struct {
 	net.Conn
-	in     *streams
+	owner  *streams
 	served bool
 	once   sync.Once
 }
 
-var errCut = errors.New("the group's streams are cut")
+var errDisconnected = errors.New("the replica is disconnected")
 
 func newStreams() *streams {
 	s := &streams{open: map[*stream]struct{}{}}
@@ -34,15 +34,15 @@ func newStreams() *streams {
 	return s
 }
 
-// add takes a connection in; served says that a goroutine will serve it and close it at its end.
+// add registers a connection, or closes it and returns an error. If served is set, wait waits until it is closed.
 func (s *streams) add(c net.Conn, served bool) (*stream, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err := s.errLocked(); err != nil {
-		go c.Close() // a TLS connection says goodbye first
+		go c.Close() // closing a TLS connection can block
 		return nil, err
 	}
-	st := &stream{Conn: c, in: s, served: served}
+	st := &stream{Conn: c, owner: s, served: served}
 	s.open[st] = struct{}{}
 	if served {
 		s.served++
@@ -50,7 +50,7 @@ func (s *streams) add(c net.Conn, served bool) (*stream, error) {
 	return st, nil
 }
 
-// err says why streams are not taken at present.
+// err returns the reason why new streams are refused, or nil.
 func (s *streams) err() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -58,61 +58,61 @@ func (s *streams) err() error {
 }
 
 func (s *streams) errLocked() error {
-	if s.shut == nil && s.stalled {
+	if s.refusal == nil && s.suspended {
 		return errStalled
 	}
-	return s.shut
+	return s.refusal
 }
 
-// cut breaks all streams and takes no new ones until resume.
-func (s *streams) cut(why error) {
+// disconnect closes all streams and refuses new ones until resume.
+func (s *streams) disconnect(reason error) {
 	s.mu.Lock()
-	s.shut = why
-	s.breakAndUnlock()
+	s.refusal = reason
+	s.abortAndUnlock()
 }
 
 func (s *streams) resume() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.shut = nil
+	s.refusal = nil
 }
 
-// stall breaks all streams and takes no new ones until unstall, whatever is cut and resumed meanwhile.
-func (s *streams) stall() {
+// suspend closes all streams and refuses new ones until unsuspend, regardless of disconnect and resume.
+func (s *streams) suspend() {
 	s.mu.Lock()
-	s.stalled = true
-	s.breakAndUnlock()
+	s.suspended = true
+	s.abortAndUnlock()
 }
 
-func (s *streams) unstall() {
+func (s *streams) unsuspend() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.stalled = false
+	s.suspended = false
 }
 
-func (s *streams) breakAndUnlock() {
+func (s *streams) abortAndUnlock() {
 	broken := make([]net.Conn, 0, len(s.open))
 	for st := range s.open {
 		broken = append(broken, st.Conn)
 		if !st.served {
-			delete(s.open, st) // pooled by the transport, which may never touch it again
+			delete(s.open, st) // the transport may never use this pooled connection again
 		}
 	}
 	s.mu.Unlock()
 	for _, c := range broken {
-		breakConn(c)
+		abortConn(c)
 	}
 }
 
-// breakConn closes what is beneath a connection, without the goodbye of TLS, which waits for a peer that may be deaf.
-func breakConn(c net.Conn) {
+// abortConn closes a connection without the TLS close alert, which could block on an unresponsive peer.
+func abortConn(c net.Conn) {
 	if t, ok := c.(*tls.Conn); ok {
 		c = t.NetConn()
 	}
 	_ = c.Close()
 }
 
-// wait returns when nobody serves a stream any more; cut them before.
+// wait blocks until all served streams are closed. Call disconnect first.
 func (s *streams) wait() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -124,12 +124,12 @@ func (s *streams) wait() {
 func (st *stream) Close() error {
 	err := st.Conn.Close()
 	st.once.Do(func() {
-		st.in.mu.Lock()
-		defer st.in.mu.Unlock()
-		delete(st.in.open, st)
+		st.owner.mu.Lock()
+		defer st.owner.mu.Unlock()
+		delete(st.owner.open, st)
 		if st.served {
-			st.in.served--
-			st.in.changed.Broadcast()
+			st.owner.served--
+			st.owner.changed.Broadcast()
 		}
 	})
 	return err

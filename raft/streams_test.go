@@ -6,11 +6,11 @@ import (
 	"testing"
 )
 
-// The disk being back takes nothing that was cut for another reason, and a new opening takes nothing while the disk stalls.
-func TestStreamsStallBesidesACut(t *testing.T) {
+// Suspension and disconnection are independent: ending one does not end the other.
+func TestStreamsSuspendAndDisconnect(t *testing.T) {
 	other := errors.New("removed")
 	s := newStreams()
-	taken := func() error {
+	tryAdd := func() error {
 		a, b := net.Pipe()
 		defer b.Close()
 		st, err := s.add(a, false)
@@ -24,29 +24,29 @@ func TestStreamsStallBesidesACut(t *testing.T) {
 		want error
 	}{
 		{func() {}, nil},
-		{s.stall, errStalled},
-		{func() { s.cut(other) }, other},
-		{s.unstall, other},
-		{s.stall, other},
+		{s.suspend, errStalled},
+		{func() { s.disconnect(other) }, other},
+		{s.unsuspend, other},
+		{s.suspend, other},
 		{s.resume, errStalled},
-		{s.unstall, nil},
+		{s.unsuspend, nil},
 	} {
 		step.do()
-		if err := taken(); err != step.want || s.err() != step.want {
+		if err := tryAdd(); err != step.want || s.err() != step.want {
 			t.Errorf("%v, want %v", err, step.want)
 		}
 	}
 }
 
-// A broken stream is at an end for both sides.
-func TestStreamsBreak(t *testing.T) {
+// Suspending closes the connection for the peer too.
+func TestStreamsSuspendClosesConnections(t *testing.T) {
 	s := newStreams()
 	a, b := net.Pipe()
 	if _, err := s.add(a, false); err != nil {
 		t.Fatal(err)
 	}
-	s.stall()
+	s.suspend()
 	if _, err := b.Read(make([]byte, 1)); err == nil {
-		t.Error("it is read from a stream that is broken")
+		t.Error("read from a suspended stream succeeded")
 	}
 }

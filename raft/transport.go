@@ -12,19 +12,19 @@ import (
 	hraft "github.com/hashicorp/raft"
 )
 
-// transport is hashicorp/raft's network transport of one group, on streams that the mux hands out. It is embedded so that
-// RequestPreVote stays: a wrapper without it switches pre-vote off with a mere warning.
+// transport wraps hashicorp/raft's network transport for one group, on streams from the mux. It embeds the concrete
+// type to keep RequestPreVote; without that method Raft disables pre-vote and only logs a warning.
 //
-// Peers are addressed by their server ids; the dialler finds the node's address. So a vote is kept by server id, too
-// (hashicorp/raft keeps the candidate's address).
+// Raft addresses are server IDs, which the dialer resolves. Raft records a vote by the candidate's address, so votes
+// are also tied to server IDs.
 type transport struct {
 	*hraft.NetworkTransport
-	inst    *instance
-	absence *absence
-	rpcs    chan hraft.RPC
-	stop    chan struct{}
-	done    chan struct{}
-	once    sync.Once
+	inst *instance
+	acks *heartbeatAcks
+	rpcs chan hraft.RPC
+	stop chan struct{}
+	done chan struct{}
+	once sync.Once
 }
 
 var (
@@ -34,13 +34,13 @@ var (
 )
 
 var (
-	errFenced     = errors.New("this replica is being opened again")
-	errNoRoom     = errors.New("this replica's disk is full")
-	errNotStaged  = errors.New("no such state was transferred to this replica")
-	errTicketBody = errors.New("a snapshot with a body is not taken")
+	errFenced       = errors.New("the replica is being reopened")
+	errDiskFull     = errors.New("the replica's disk is full")
+	errNotStaged    = errors.New("no matching snapshot is staged on this replica")
+	errSnapshotBody = errors.New("InstallSnapshot must not have a body")
 )
 
-// pooledStreams is how many connections to a replica are kept: one for appends, one for heartbeats.
+// pooledStreams is the number of idle connections per follower: one for appends and one for heartbeats.
 const pooledStreams = 2
 
 func newTransport(inst *instance) *transport {
@@ -48,29 +48,28 @@ func newTransport(inst *instance) *transport {
 		NetworkTransport: hraft.NewNetworkTransportWithConfig(&hraft.NetworkTransportConfig{
 			Stream:          inst.layer,
 			MaxPool:         pooledStreams,
-			MaxRPCsInFlight: 1, // no pipeline: in it a replica that is behind gets one append for each new entry, or commit timeout
+			MaxRPCsInFlight: 1, // no pipelining, which sends a lagging follower only one append per new entry or commit timeout
 			Timeout:         inst.group.cfg.RPCTimeout,
 			Logger:          newLibLogger(inst.group.logger),
 		}),
-		inst:    inst,
-		absence: newAbsence(),
-		rpcs:    make(chan hraft.RPC),
-		stop:    make(chan struct{}),
-		done:    make(chan struct{}),
+		inst: inst,
+		acks: newHeartbeatAcks(),
+		rpcs: make(chan hraft.RPC),
+		stop: make(chan struct{}),
+		done: make(chan struct{}),
 	}
 	go t.filter()
 	return t
 }
 
-// SetHeartbeatHandler does nothing: without the fast path heartbeats go through Raft's main goroutine. On it, one with a newer
-// term may come between a leader's reading of the term and its write of an entry, which then gets the new leader's term:
-// logs diverge (hashicorp/raft#695).
+// SetHeartbeatHandler disables the heartbeat fast path. On that path a heartbeat can change the term while the leader
+// is writing an entry, which then gets the new leader's term and makes the logs diverge (hashicorp/raft#695).
 func (t *transport) SetHeartbeatHandler(func(hraft.RPC)) {}
 
-// Consumer hands out the RPCs that may be answered.
+// Consumer returns the RPCs that have passed admit.
 func (t *transport) Consumer() <-chan hraft.RPC { return t.rpcs }
 
-// filter stands before Raft's main goroutine.
+// filter forwards admitted RPCs to Raft's main goroutine.
 func (t *transport) filter() {
 	defer close(t.done)
 	for {
@@ -90,53 +89,53 @@ func (t *transport) filter() {
 	}
 }
 
-// stands is nil if this replica may stand for election. One whose writes wait for space would win, since votes need none, and then
-// wait with its first entry.
-func (t *transport) stands() error {
+// canCampaign returns nil if this replica may request votes. A replica with a full disk could win, because votes need
+// no space, and would then block on its first entry.
+func (t *transport) canCampaign() error {
 	switch g := t.inst.group; {
 	case g.fenced.Load():
 		return errFenced
 	case g.node.space().Waiting:
-		return errNoRoom
+		return errDiskFull
 	}
 	return nil
 }
 
 func (t *transport) RequestVote(id hraft.ServerID, target hraft.ServerAddress, args *hraft.RequestVoteRequest, resp *hraft.RequestVoteResponse) error {
-	return t.canvass(func() error { return t.NetworkTransport.RequestVote(id, target, args, resp) })
+	return t.campaign(func() error { return t.NetworkTransport.RequestVote(id, target, args, resp) })
 }
 
 func (t *transport) RequestPreVote(id hraft.ServerID, target hraft.ServerAddress, args *hraft.RequestPreVoteRequest, resp *hraft.RequestPreVoteResponse) error {
-	return t.canvass(func() error { return t.NetworkTransport.RequestPreVote(id, target, args, resp) })
+	return t.campaign(func() error { return t.NetworkTransport.RequestPreVote(id, target, args, resp) })
 }
 
-// canvass asks for a vote, if this replica stands. The library asks once an election, on a pooled connection if there is one; but a follower's are
-// from when it last led or stood, and the other end may have been restarted since. A failure uses one up, and to be asked twice harms no voter.
-func (t *transport) canvass(ask func() error) error {
-	if err := t.stands(); err != nil {
+// campaign sends a vote request, and retries once per pooled connection. The library tries only once per election, and
+// the pool may hold connections to a peer that has restarted since. A duplicate request is harmless.
+func (t *transport) campaign(send func() error) error {
+	if err := t.canCampaign(); err != nil {
 		return err
 	}
-	over := time.Now().Add(t.inst.group.cfg.HeartbeatTimeout)
+	deadline := time.Now().Add(t.inst.group.cfg.HeartbeatTimeout)
 	for tried := 0; ; tried++ {
-		if err := ask(); err == nil || tried == pooledStreams || time.Now().After(over) {
+		if err := send(); err == nil || tried == pooledStreams || time.Now().After(deadline) {
 			return err
 		}
 	}
 }
 
-// InstallSnapshot first sees that the follower has the state, beside Raft, and then sends the ticket. An error is returned when the replica
-// answers again, as AppendEntries does it.
+// InstallSnapshot transfers the state to the follower, and then sends the RPC without a body. Like AppendEntries, it
+// holds back an error until the follower responds again.
 func (t *transport) InstallSnapshot(id hraft.ServerID, target hraft.ServerAddress, args *hraft.InstallSnapshotRequest, resp *hraft.InstallSnapshotResponse, data io.Reader) error {
-	err := t.inst.group.outgoing.deliver(t.inst, string(id), args, func() error {
+	err := t.inst.group.sender.deliver(t.inst, string(id), args, func() error {
 		return t.NetworkTransport.InstallSnapshot(id, target, args, resp, data)
 	})
 	if err != nil {
-		t.awaitReturn(id, args.Term)
+		t.awaitFollower(id, args.Term)
 	}
 	return err
 }
 
-// Close is called by Raft when its goroutines have ended, or after a failed start.
+// Close is called by Raft after its goroutines have ended, or by Group.open after a failed start.
 func (t *transport) Close() error {
 	t.once.Do(func() {
 		close(t.stop)
@@ -146,26 +145,26 @@ func (t *transport) Close() error {
 	return nil
 }
 
-// streamLayer gives a transport its connections.
+// streamLayer implements hashicorp/raft's StreamLayer on the group's streams.
 type streamLayer struct {
-	inst   *instance
-	taken  chan net.Conn
-	closed chan struct{}
-	once   sync.Once
+	inst     *instance
+	accepted chan net.Conn
+	closed   chan struct{}
+	once     sync.Once
 }
 
 func newStreamLayer(inst *instance) *streamLayer {
-	return &streamLayer{inst: inst, taken: make(chan net.Conn), closed: make(chan struct{})}
+	return &streamLayer{inst: inst, accepted: make(chan net.Conn), closed: make(chan struct{})}
 }
 
-// take hands an accepted connection to the transport.
-func (l *streamLayer) take(c net.Conn) {
+// enqueue passes an accepted connection to Accept.
+func (l *streamLayer) enqueue(c net.Conn) {
 	st, err := l.inst.group.streams.add(c, true)
 	if err != nil {
 		return
 	}
 	select {
-	case l.taken <- st:
+	case l.accepted <- st:
 	case <-l.closed:
 		_ = st.Close()
 	}
@@ -173,7 +172,7 @@ func (l *streamLayer) take(c net.Conn) {
 
 func (l *streamLayer) Accept() (net.Conn, error) {
 	select {
-	case c := <-l.taken:
+	case c := <-l.accepted:
 		return c, nil
 	case <-l.closed:
 		return nil, net.ErrClosed
@@ -185,7 +184,7 @@ func (l *streamLayer) Close() error {
 	return nil
 }
 
-// Addr is this replica's address as Raft knows it: its server id.
+// Addr returns this replica's Raft address, which is its server ID.
 func (l *streamLayer) Addr() net.Addr { return serverAddr(l.inst.id) }
 
 type serverAddr string
@@ -193,15 +192,15 @@ type serverAddr string
 func (a serverAddr) Network() string { return "posthouse" }
 func (a serverAddr) String() string  { return string(a) }
 
-// Dial reaches a replica by its server id, or fails: never another replica at the same address.
+// Dial connects to the replica with the given server ID. It fails if a different replica is at that node's address.
 func (l *streamLayer) Dial(to hraft.ServerAddress, timeout time.Duration) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(l.inst.ctx, timeout)
 	defer cancel()
 	return l.inst.group.dial(ctx, kindRaft, l.inst.id, string(to))
 }
 
-// dial opens a stream of this group to another replica.
-func (g *Group) dial(ctx context.Context, k kind, from, to string) (net.Conn, error) {
+// dial opens a stream to another replica of this group.
+func (g *Group) dial(ctx context.Context, k streamKind, from, to string) (net.Conn, error) {
 	if err := g.streams.err(); err != nil {
 		return nil, err
 	}

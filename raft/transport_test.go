@@ -8,8 +8,8 @@ import (
 	hraft "github.com/hashicorp/raft"
 )
 
-// A heartbeat, that Raft has set a handler for, comes to where all other RPCs come, and is answered from there. On the fast path
-// it would change the term beside an append (hashicorp/raft#695).
+// A heartbeat arrives on the normal RPC channel even if Raft has set a handler. On the fast path it could change the
+// term during an append (hashicorp/raft#695).
 func TestHeartbeatsTakeNoFastPath(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -21,9 +21,9 @@ func TestHeartbeatsTakeNoFastPath(t *testing.T) {
 		return nt
 	}
 	follower := &transport{NetworkTransport: open(l)}
-	var asRaftSeesIt hraft.Transport = follower
-	asRaftSeesIt.SetHeartbeatHandler(func(rpc hraft.RPC) {
-		t.Error("a heartbeat has taken the fast path")
+	var raftTransport hraft.Transport = follower
+	raftTransport.SetHeartbeatHandler(func(rpc hraft.RPC) {
+		t.Error("the heartbeat took the fast path")
 		rpc.Respond(&hraft.AppendEntriesResponse{}, nil)
 	})
 	other, err := net.Listen("tcp", "127.0.0.1:0")
@@ -31,25 +31,25 @@ func TestHeartbeatsTakeNoFastPath(t *testing.T) {
 		t.Fatal(err)
 	}
 	leader := open(other)
-	answered := make(chan error, 1)
+	done := make(chan error, 1)
 	heartbeat := &hraft.AppendEntriesRequest{
 		RPCHeader: hraft.RPCHeader{ProtocolVersion: 3, Addr: []byte("l"), ID: []byte("l")}, Term: 7,
 	}
 	go func() {
 		var resp hraft.AppendEntriesResponse
-		answered <- leader.AppendEntries("f", hraft.ServerAddress(l.Addr().String()), heartbeat, &resp)
+		done <- leader.AppendEntries("f", hraft.ServerAddress(l.Addr().String()), heartbeat, &resp)
 	}()
 	select {
 	case rpc := <-follower.NetworkTransport.Consumer():
 		if got, ok := rpc.Command.(*hraft.AppendEntriesRequest); !ok || got.Term != 7 {
-			t.Errorf("came: %#v", rpc.Command)
+			t.Errorf("unexpected RPC %#v", rpc.Command)
 		}
 		rpc.Respond(&hraft.AppendEntriesResponse{}, nil)
-		if err := await(t, "the answer", answered); err != nil {
+		if err := await(t, "the response", done); err != nil {
 			t.Error(err)
 		}
-	case err := <-answered:
-		t.Errorf("answered by nobody who should: %v", err)
+	case err := <-done:
+		t.Errorf("the heartbeat completed without reaching the consumer: %v", err)
 	}
 }
 

@@ -8,12 +8,11 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// truncateInterval is how often a group's log is looked at.
+// truncateInterval is how often a group checks the size of its log.
 const truncateInterval = 500 * time.Millisecond
 
-// truncate keeps the group's log short, by bytes: Raft's own triggers count entries, and ours are up to 1 MiB. It has
-// Raft record a snapshot (which flushes the state) and cut the log behind it, leaving some for replicas that are a
-// little behind.
+// truncate bounds the log by bytes; Raft's own triggers count entries, which can be 1 MiB each. It makes Raft record a
+// snapshot, which flushes the state and truncates the log except for a trailing part for lagging followers.
 func (g *Group) truncate() {
 	tick := time.NewTicker(truncateInterval)
 	defer tick.Stop()
@@ -23,7 +22,7 @@ func (g *Group) truncate() {
 			return
 		case <-tick.C:
 		}
-		g.incoming.tidy()
+		g.receiver.expire()
 		if inst := g.instance(); inst != nil && g.wantsSnapshot() {
 			g.snapshot(inst)
 		}
@@ -38,7 +37,7 @@ type logLimits struct {
 
 // logLimits returns the configured limits, lowered so that the logs of all groups together take at most an eighth of
 // the volume, plus a quarter for a transfer. While the disk is full the logs shrink to an eighth of that, except for
-// entries that a live replica still needs. A replica that is down holds nothing back; it gets a snapshot later.
+// entries that a live replica still needs. A replica that is down pins nothing; it gets a snapshot later.
 func (g *Group) logLimits() logLimits {
 	const maxEntryBytes = 1 << 20
 	volume := g.cfg.Store.VolumeSize()
@@ -61,16 +60,16 @@ func (g *Group) logLimits() logLimits {
 	return l
 }
 
-// wantsSnapshot decides. While a replica is being seeded from here, the log behind the record that it was promised stays;
-// while one is being seeded here, the record is about to change.
+// wantsSnapshot reports whether to record a snapshot now. It returns false while an outgoing transfer pins the log, or
+// an incoming one is about to replace the record.
 func (g *Group) wantsSnapshot() bool {
-	record := g.mark().index
-	applied, _, _ := g.fsm.at()
-	if applied <= record || g.incoming.busy() {
+	record := g.lastSnapshot().index
+	applied, _, _ := g.fsm.current()
+	if applied <= record || g.receiver.busy() {
 		return false
 	}
 	limits := g.logLimits()
-	if g.outgoing.hold(g.log.Bytes() > limits.pinnedBytes) {
+	if g.sender.pinsLog(g.log.Bytes() > limits.pinnedBytes) {
 		return false
 	}
 	switch bytes := g.bytesBetween(record, applied); {
@@ -81,7 +80,7 @@ func (g *Group) wantsSnapshot() bool {
 	case bytes < limits.snapshotBytes/4:
 		return false
 	}
-	// The state was flushed anyway, behind the record: a snapshot now costs little.
+	// If the state has already been flushed well past the record, a snapshot is cheap.
 	durable, err := g.state.DurableApplied()
 	return err == nil && g.bytesBetween(record, durable) >= limits.snapshotBytes/4
 }
@@ -92,7 +91,7 @@ func (g *Group) canShrink(limits logLimits, record uint64) bool {
 		g.bytesBetween(0, record) > 2*limits.trailingBytes+limits.snapshotBytes
 }
 
-// bytesBetween is what the entries above index a, up to and with b, take in the log: 0 if that can't be read now, which is for others to say.
+// bytesBetween returns the size of the log entries in (a, b], or 0 on an error, which storage reports itself.
 func (g *Group) bytesBetween(a, b uint64) int64 {
 	behindA, errA := g.log.BytesAfter(a)
 	behindB, errB := g.log.BytesAfter(b)
@@ -102,11 +101,11 @@ func (g *Group) bytesBetween(a, b uint64) int64 {
 	return behindA - behindB
 }
 
-// snapshot blocks for the flush.
+// snapshot records a snapshot and truncates the log. It blocks while the state is flushed.
 func (g *Group) snapshot(inst *instance) {
 	trailing, err := g.trailing()
 	if err != nil {
-		return // the log has been closed, or has failed: others say so
+		return // the log is closed or has failed, which is reported elsewhere
 	}
 	rc := inst.raft.ReloadableConfig()
 	rc.TrailingLogs = trailing
@@ -122,17 +121,16 @@ func (g *Group) snapshot(inst *instance) {
 		g.counts.snapshots.Add(1)
 		if g.node.space().Level >= storage.SpaceLow {
 			if err := g.log.ReleaseSpace(); err != nil && g.ctx.Err() == nil {
-				g.logger.Warn("the log's space was not handed back", "error", err)
+				g.logger.Warn("cannot release the log's disk space", "error", err)
 			}
 		}
 	case errors.Is(err, hraft.ErrNothingNewToSnapshot), errors.Is(err, hraft.ErrRaftShutdown), errors.Is(err, ErrClosed), g.ctx.Err() != nil:
 	default:
-		g.logger.Info("no snapshot was recorded", "error", err) // a configuration change is under way, most likely
+		g.logger.Info("snapshot skipped", "error", err) // usually because a configuration change is in progress
 	}
 }
 
-// trailing is how many entries at the end of the log to keep behind a snapshot. Entries differ in size by a factor of thousands, so they are
-// counted by their bytes, not by a mean of those that are there.
+// trailing returns the number of entries to retain before a snapshot, based on their actual sizes.
 func (g *Group) trailing() (uint64, error) {
 	limits := g.logLimits()
 	n, err := g.log.EntriesWithin(limits.trailingBytes)

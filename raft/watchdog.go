@@ -3,16 +3,17 @@ package raft
 import (
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"time"
 )
 
 var errStalled = errors.New("the group's disk or state machine has stalled")
 
-// watchdog looks after the groups' log writes and Applies. One that takes longer than StallLimit costs the group its
-// streams, so that the other replicas elect a leader among them; longer than HangLimit ends the process. Time spent
-// waiting for disk space counts for the first only, since a full disk heals, and so does that in which the process stood still.
+// watchdog times the groups' log writes and Apply calls. After StallLimit it disconnects the replica, so that the
+// others elect a leader. After HangLimit it ends the process. Time spent waiting for disk space or while the process
+// was paused counts only towards StallLimit.
 //
-// Stalls further up the data path are handled in stall.go, which falls back on the same cut.
+// stall.go handles stalls higher up the data path, and falls back on the same disconnection.
 func (n *Node) watchdog() {
 	every := min(n.cfg.StallLimit/10, 100*time.Millisecond)
 	tick := time.NewTicker(max(every, time.Millisecond))
@@ -25,64 +26,124 @@ func (n *Node) watchdog() {
 		case <-tick.C:
 		}
 		now := time.Now()
-		excused := excusable(now.Sub(last), n.cfg.StallLimit, n.space().Waiting)
+		excused := excusedTime(now.Sub(last), n.cfg.StallLimit, n.space().Waiting)
 		last = now
 		for _, g := range n.allGroups() {
 			ops := []*operation{&g.logOp, &g.applyOp, &g.handoverOp}
 			for _, o := range ops {
 				o.excuse(excused)
 			}
-			n.act(g, judge(ops, n.cfg.StallLimit, n.cfg.HangLimit))
+			n.handleHealth(g, assess(ops, n.cfg.StallLimit, n.cfg.HangLimit))
 		}
 	}
 }
 
-// excusable is what of the time since the watchdog's last look no disk is to blame for: all of it while writers wait for space, and when the look
-// came so late that the process must have stood still (halted, or its machine moved or asleep), and the disk's answer with it.
-func excusable(passed, stall time.Duration, waiting bool) time.Duration {
+// excusedTime returns how much of the time since the watchdog's last tick is not the disk's fault. That is all of it if
+// writers are waiting for space, or if the tick is so late that the process must have been paused.
+func excusedTime(passed, stall time.Duration, waiting bool) time.Duration {
 	if waiting || passed >= stall {
 		return passed
 	}
 	return 0
 }
 
-func (n *Node) act(g *Group, j judgement) {
+func (n *Node) handleHealth(g *Group, j health) {
 	switch j {
-	case judgedHung:
-		what := "an Apply"
+	case healthHung:
+		op := "an Apply"
 		if _, counted := g.logOp.running(); counted > n.cfg.HangLimit {
-			what = "a write to the log"
+			op = "a log write"
 		}
-		n.fatal("the disk hangs", fmt.Errorf("group %d: %s has not returned for %v", g.id, what, n.cfg.HangLimit))
-	case judgedStalled:
-		g.stall()
-	case judgedFine:
-		g.recover()
+		n.fatal("the disk is not responding", fmt.Errorf("group %d: %s has not returned for %v", g.id, op, n.cfg.HangLimit))
+	case healthStalled:
+		g.suspend()
+	case healthOK:
+		g.unsuspend()
 	}
 }
 
-// stall cuts the group's streams, once.
-func (g *Group) stall() {
+// suspend disconnects the replica, unless it is already suspended.
+func (g *Group) suspend() {
 	g.mu.Lock()
-	was := g.stalled
-	g.stalled = true
+	was := g.suspended
+	g.suspended = true
 	g.mu.Unlock()
 	if was {
 		return
 	}
-	g.counts.cuts.Add(1)
-	g.logger.Warn("a log write, an Apply or a handover takes too long: this replica's streams are cut", "limit", g.cfg.StallLimit)
-	g.streams.stall()
+	g.counts.suspensions.Add(1)
+	g.logger.Warn("a log write, Apply or handover is too slow; disconnecting the replica", "limit", g.cfg.StallLimit)
+	g.streams.suspend()
 }
 
-// recover takes the streams back, if it was the watchdog that cut them; what others have cut stays so.
-func (g *Group) recover() {
+// unsuspend undoes suspend. A disconnection for any other reason stays in effect.
+func (g *Group) unsuspend() {
 	g.mu.Lock()
-	was := g.stalled
-	g.stalled = false
+	was := g.suspended
+	g.suspended = false
 	g.mu.Unlock()
 	if was {
-		g.logger.Info("the stall has ended: this replica's streams are taken again")
-		g.streams.unstall()
+		g.logger.Info("the stall has ended; reconnecting the replica")
+		g.streams.unsuspend()
 	}
+}
+
+// operation times a call that must not block for long, such as a log write or an Apply. One goroutine calls begin and
+// end, and the watchdog reads the elapsed time. Raft cannot detect such a stall, because its heartbeats continue while
+// the main loop is blocked (hashicorp/raft#503).
+type operation struct {
+	start   atomic.Int64 // nanoseconds since processStart, or 0 if idle
+	excused atomic.Int64 // nanoseconds that do not count towards HangLimit; see excusedTime
+}
+
+var processStart = time.Now()
+
+// sinceStart returns a positive monotonic time that fits in an atomic integer.
+func sinceStart() int64 { return int64(time.Since(processStart)) + 1 }
+
+func (o *operation) begin() {
+	o.excused.Store(0)
+	o.start.Store(sinceStart())
+}
+
+func (o *operation) end() { o.start.Store(0) }
+
+// running returns the duration of the current operation, with and without excused time. Both are 0 if it is idle.
+func (o *operation) running() (total, counted time.Duration) {
+	b := o.start.Load()
+	if b == 0 {
+		return 0, 0
+	}
+	total = time.Duration(sinceStart() - b)
+	return total, max(total-time.Duration(o.excused.Load()), 0)
+}
+
+// excuse excludes d from the counted time of the current operation.
+func (o *operation) excuse(d time.Duration) {
+	if o.start.Load() != 0 {
+		o.excused.Add(int64(d))
+	}
+}
+
+// health is the watchdog's assessment of a group's operations.
+type health int
+
+const (
+	healthOK      health = iota
+	healthStalled        // disconnect the replica, so that the others elect a leader
+	healthHung           // end the process
+)
+
+func assess(ops []*operation, stall, hang time.Duration) health {
+	worst := healthOK
+	for _, o := range ops {
+		total, counted := o.running()
+		switch {
+		case counted > hang:
+			return healthHung
+		case total > stall:
+			worst = healthStalled
+		}
+	}
+	return worst
 }

@@ -6,9 +6,9 @@
 //
 // When the quorum's wall clock stops matching elapsed time, the leader records a pending jump. Downtime and a wrong
 // clock look the same, so a pending jump expires nothing, and it is canceled if the clocks return. A forward jump that
-// lasts is confirmed, and from then on it adds to the age of everything that was stored before it.
+// lasts takes effect (see Confirm), and from then on it adds to the age of everything that was stored before it.
 //
-// The obvious design adds a confirmed jump to elapsed time itself. That would also age whatever was stored while the
+// The obvious design adds an effective jump to elapsed time itself. That would also age whatever was stored while the
 // jump was pending: five minutes after a three-hour outage, every new message with a one-hour TTL would expire.
 package clustertime
 
@@ -22,7 +22,7 @@ const (
 	// as drift instead of being recorded as a jump.
 	Tolerance = 1000
 
-	// maxJumps bounds the pending jumps, and separately the confirmed ones.
+	// maxJumps bounds the pending jumps, and separately the effective ones.
 	maxJumps = 64
 
 	// unsetClock is 1980-01-01 in Unix milliseconds. A clock that shows an earlier time has not been set.
@@ -47,13 +47,13 @@ type Reversal struct {
 // A Timeline is the replicated record of a group's clock jumps. It is immutable, so a different pointer signals a
 // change. A nil *Timeline is valid and has no jumps. The fields are exported for encoding only.
 type Timeline struct {
-	// Offset is the confirmed wall-clock time minus elapsed time.
+	// Offset is the effective wall-clock time minus elapsed time.
 	Offset int64 `json:"offset,omitempty"`
 	// Confirmed holds the forward jumps that count toward ages, oldest first.
 	Confirmed []Jump `json:"confirmed,omitempty"`
 	// Pending holds the jumps that have not lasted long enough, oldest first. They all have the same sign.
 	Pending []Jump `json:"pending,omitempty"`
-	// SetBack is the sum of the confirmed backward jumps that no forward jump has undone.
+	// SetBack is the sum of the effective backward jumps that no forward jump has undone.
 	SetBack int64 `json:"set_back,omitempty"`
 	// Reversal is nil unless a pending jump was canceled recently.
 	Reversal *Reversal `json:"reversal,omitempty"`
@@ -68,7 +68,7 @@ func (t *Timeline) orZero() *Timeline {
 
 var zero Timeline
 
-// skipped returns the sum of the confirmed jumps since the elapsed time start.
+// skipped returns the sum of the effective jumps since the elapsed time start.
 func (t *Timeline) skipped(start int64) (sum int64) {
 	jumps := t.orZero().Confirmed
 	for i := len(jumps) - 1; i >= 0 && jumps[i].After >= start; i-- {
@@ -77,11 +77,11 @@ func (t *Timeline) skipped(start int64) (sum int64) {
 	return sum
 }
 
-// Age returns the milliseconds between the elapsed times start and now, including confirmed jumps.
+// Age returns the milliseconds between the elapsed times start and now, including effective jumps.
 func (t *Timeline) Age(start, now int64) int64 { return max(now-start+t.skipped(start), 0) }
 
 // Deadline returns the elapsed time at which something stored at start reaches the given age. The result is positive,
-// and it moves earlier when a jump is confirmed.
+// and it moves earlier when a jump takes effect.
 func (t *Timeline) Deadline(start, age int64) int64 { return max(add(start-t.skipped(start), age), 1) }
 
 // Cutoff returns the latest elapsed time that has at least the given age at now.
@@ -102,7 +102,7 @@ func (t *Timeline) WallDeadline(wall int64) int64 {
 	return max(add(wall, -t.orZero().Offset-t.ExpirySkew()), 1)
 }
 
-// ExpirySkew returns the wall-clock time that absolute expiry uses minus the confirmed one. It is never positive: a
+// ExpirySkew returns the wall-clock time that absolute expiry uses minus the effective one. It is never positive: a
 // backward jump counts at once, and a forward jump only when it has lasted, even if it cancels a backward one.
 func (t *Timeline) ExpirySkew() int64 {
 	skew := min(t.PendingSize(), 0)
@@ -137,7 +137,7 @@ func (t *Timeline) PendingSize() (sum int64) {
 	return sum
 }
 
-// Skew returns how far a wall-clock time is ahead of the confirmed wall-clock time at now.
+// Skew returns how far a wall-clock time is ahead of the effective wall-clock time at now.
 func (t *Timeline) Skew(wall, now int64) int64 { return wall - now - t.orZero().Offset }
 
 // WithJump returns the timeline with a newly detected jump. The jump first cancels pending jumps in the opposite

@@ -5,28 +5,28 @@ import (
 	"time"
 )
 
-// Clock is a wall clock that may be wrong. Its zero value is right.
+// Clock is a wall clock that can be skewed or stopped. The zero value shows the real time.
 type Clock struct {
-	mu     sync.Mutex
-	offset time.Duration
-	stood  time.Time // zero: it runs
+	mu        sync.Mutex
+	offset    time.Duration
+	stoppedAt time.Time // zero while the clock runs
 }
 
-// Now is what the clock shows.
+// Now returns the time that the clock shows.
 func (c *Clock) Now() time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !c.stood.IsZero() {
-		return c.stood
+	if !c.stoppedAt.IsZero() {
+		return c.stoppedAt
 	}
 	return time.Now().Add(c.offset)
 }
 
-// Set puts the clock off by d (ahead, if positive) and makes it run.
+// Set makes the clock run d ahead of the real time. A negative d puts it behind.
 func (c *Clock) Set(d time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.offset, c.stood = d, time.Time{}
+	c.offset, c.stoppedAt = d, time.Time{}
 }
 
 // Stop stops the clock.
@@ -34,5 +34,5 @@ func (c *Clock) Stop() {
 	now := c.Now()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.stood = now
+	c.stoppedAt = now
 }

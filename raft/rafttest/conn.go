@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// pipeSize is what a pipe takes before its writer waits, like a socket's buffers.
+// pipeSize is the number of bytes that a pipe buffers before writes block.
 const pipeSize = 256 << 10
 
 var errReset = errors.New("connection reset")
@@ -29,7 +29,7 @@ func (c *conn) Close() error {
 	c.once.Do(func() {
 		c.out.closeWrite()
 		c.in.closeRead()
-		c.net.forget(c)
+		c.net.remove(c)
 	})
 	return nil
 }
@@ -43,34 +43,34 @@ func (c *conn) LocalAddr() net.Addr  { return addr(c.local) }
 func (c *conn) RemoteAddr() net.Addr { return addr(c.remote) }
 
 func (c *conn) SetDeadline(t time.Time) error {
-	c.in.readBy.set(t)
-	c.out.writeBy.set(t)
+	c.in.readDeadline.set(t)
+	c.out.writeDeadline.set(t)
 	return nil
 }
 
 func (c *conn) SetReadDeadline(t time.Time) error {
-	c.in.readBy.set(t)
+	c.in.readDeadline.set(t)
 	return nil
 }
 
 func (c *conn) SetWriteDeadline(t time.Time) error {
-	c.out.writeBy.set(t)
+	c.out.writeDeadline.set(t)
 	return nil
 }
 
 // pipe is one direction of a connection.
 type pipe struct {
-	mu      sync.Mutex
-	changed *sync.Cond
-	parts   []part
-	size    int
-	cut     bool
-	delay   time.Duration
-	ended   bool // the writer has closed: EOF behind the parts
-	gone    bool // the reader has closed
-	err     error
-	readBy  deadline
-	writeBy deadline
+	mu            sync.Mutex
+	changed       *sync.Cond
+	parts         []part
+	size          int
+	blocked       bool
+	delay         time.Duration
+	writeClosed   bool // reads return EOF after the buffered parts
+	readClosed    bool
+	err           error
+	readDeadline  deadline
+	writeDeadline deadline
 }
 
 type part struct {
@@ -78,12 +78,12 @@ type part struct {
 	due   time.Time
 }
 
-// newPipe joins its link; the network's lock is held.
+// newPipe adds a pipe to the link between two hosts. n.mu must be held.
 func newPipe(n *Network, from, to string) *pipe {
 	l := n.linkLocked(from, to)
-	p := &pipe{cut: n.cutLocked(l), delay: l.delay}
+	p := &pipe{blocked: n.blockedLocked(l), delay: l.delay}
 	p.changed = sync.NewCond(&p.mu)
-	p.readBy.pipe, p.writeBy.pipe = p, p
+	p.readDeadline.pipe, p.writeDeadline.pipe = p, p
 	l.pipes[p] = struct{}{}
 	return p
 }
@@ -93,13 +93,13 @@ func (p *pipe) read(b []byte) (int, error) {
 	defer p.mu.Unlock()
 	for {
 		switch {
-		case p.gone:
+		case p.readClosed:
 			return 0, net.ErrClosed
-		case p.readBy.passed():
+		case p.readDeadline.passed():
 			return 0, os.ErrDeadlineExceeded
 		case p.err != nil:
 			return 0, p.err
-		case p.cut:
+		case p.blocked:
 		case len(p.parts) > 0:
 			if wait := time.Until(p.parts[0].due); wait > 0 {
 				time.AfterFunc(wait, p.wake)
@@ -113,7 +113,7 @@ func (p *pipe) read(b []byte) (int, error) {
 			p.size -= n
 			p.changed.Broadcast()
 			return n, nil
-		case p.ended:
+		case p.writeClosed:
 			return 0, io.EOF
 		}
 		p.changed.Wait()
@@ -126,13 +126,13 @@ func (p *pipe) write(b []byte) (int, error) {
 	done := 0
 	for {
 		switch {
-		case p.ended:
+		case p.writeClosed:
 			return done, net.ErrClosed
-		case p.writeBy.passed():
+		case p.writeDeadline.passed():
 			return done, os.ErrDeadlineExceeded
 		case p.err != nil:
 			return done, p.err
-		case p.gone && !p.cut:
+		case p.readClosed && !p.blocked:
 			return done, errReset
 		case done == len(b):
 			return done, nil
@@ -148,7 +148,7 @@ func (p *pipe) write(b []byte) (int, error) {
 	}
 }
 
-// due is when something sent now arrives: never before what was sent before.
+// due returns the arrival time of bytes written now, which is never before that of earlier bytes.
 func (p *pipe) due() time.Time {
 	t := time.Now().Add(p.delay)
 	if n := len(p.parts); n > 0 && p.parts[n-1].due.After(t) {
@@ -163,31 +163,31 @@ func (p *pipe) wake() {
 	p.changed.Broadcast()
 }
 
-func (p *pipe) setLink(cut bool, delay time.Duration) {
+func (p *pipe) setLink(blocked bool, delay time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.cut, p.delay = cut, delay
+	p.blocked, p.delay = blocked, delay
 	p.changed.Broadcast()
 }
 
-func (p *pipe) closeWrite() { p.mark(func() { p.ended = true }) }
-func (p *pipe) closeRead()  { p.mark(func() { p.gone = true }) }
+func (p *pipe) closeWrite() { p.update(func() { p.writeClosed = true }) }
+func (p *pipe) closeRead()  { p.update(func() { p.readClosed = true }) }
 func (p *pipe) fail(err error) {
-	p.mark(func() {
+	p.update(func() {
 		if p.err == nil {
 			p.err = err
 		}
 	})
 }
 
-func (p *pipe) mark(f func()) {
+func (p *pipe) update(f func()) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	f()
 	p.changed.Broadcast()
 }
 
-// deadline of one side of a pipe, guarded by the pipe's lock.
+// deadline is a read or write deadline, guarded by the pipe's lock.
 type deadline struct {
 	pipe  *pipe
 	at    time.Time

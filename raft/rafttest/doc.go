@@ -1,3 +1,3 @@
-// Package rafttest has what tests of clusters in one process need: a network in memory whose links can be cut one way,
-// delayed and healed, and wall clocks that can be set wrong.
+// Package rafttest supports tests of in-process clusters. It has an in-memory network whose links can be blocked in one
+// direction or delayed, and wall clocks that can be skewed.
 package rafttest

@@ -8,33 +8,35 @@ import (
 	"time"
 )
 
-// Network connects hosts, by name. Each directed pair of hosts is a link: what is sent over a cut one is held, and arrives
-// when it is healed (as TCP does it, sending again), so that no stream is ever torn in the middle.
+// Network connects hosts by name. Each ordered pair of hosts is a link. Bytes sent over a blocked link arrive when it
+// is unblocked, as with TCP retransmission, so a stream never has a hole.
 type Network struct {
 	mu        sync.Mutex
 	links     map[[2]string]*link
 	listeners map[string]*listener
 	conns     map[*conn]struct{}
-	dark      map[string]bool
+	unplugged map[string]bool
 	delay     time.Duration
 }
 
 // link is one direction between two hosts.
 type link struct {
-	ends  [2]string
-	cut   bool
-	delay time.Duration
-	pipes map[*pipe]struct{}
-	up    chan struct{} // closed and replaced when the link is healed
+	ends    [2]string
+	blocked bool
+	delay   time.Duration
+	pipes   map[*pipe]struct{}
+	up      chan struct{} // closed and replaced when the link is unblocked
 }
 
 // NewNetwork returns a network with all links up.
 func NewNetwork() *Network {
-	return &Network{links: map[[2]string]*link{}, listeners: map[string]*listener{}, conns: map[*conn]struct{}{}, dark: map[string]bool{}}
+	return &Network{links: map[[2]string]*link{}, listeners: map[string]*listener{}, conns: map[*conn]struct{}{}, unplugged: map[string]bool{}}
 }
 
-// cutLocked says whether nothing passes a link now.
-func (n *Network) cutLocked(l *link) bool { return l.cut || n.dark[l.ends[0]] || n.dark[l.ends[1]] }
+// blockedLocked reports whether the link is blocked or either host is unplugged.
+func (n *Network) blockedLocked(l *link) bool {
+	return l.blocked || n.unplugged[l.ends[0]] || n.unplugged[l.ends[1]]
+}
 
 func (n *Network) linkLocked(from, to string) *link {
 	l := n.links[[2]string{from, to}]
@@ -45,7 +47,7 @@ func (n *Network) linkLocked(from, to string) *link {
 	return l
 }
 
-// Listen makes a host reachable. A host listens once at a time.
+// Listen makes a host reachable, and replaces its previous listener.
 func (n *Network) Listen(host string) net.Listener {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -64,11 +66,11 @@ func (n *Network) dial(ctx context.Context, from, to string) (net.Conn, error) {
 		n.mu.Lock()
 		out, back := n.linkLocked(from, to), n.linkLocked(to, from)
 		up := out.up
-		if !n.cutLocked(out) {
+		if !n.blockedLocked(out) {
 			up = back.up
 		}
-		if !n.cutLocked(out) && !n.cutLocked(back) {
-			break // with the lock
+		if !n.blockedLocked(out) && !n.blockedLocked(back) {
+			break // keeps the lock
 		}
 		n.mu.Unlock()
 		select {
@@ -99,21 +101,21 @@ func (n *Network) dial(ctx context.Context, from, to string) (net.Conn, error) {
 	}
 }
 
-// Cut stops what is sent from one host to another, one way.
-func (n *Network) Cut(from, to string) { n.set(from, to, func(l *link) { l.cut = true }) }
+// Block stops traffic from one host to another, in that direction only.
+func (n *Network) Block(from, to string) { n.set(from, to, func(l *link) { l.blocked = true }) }
 
-// Heal undoes Cut.
-func (n *Network) Heal(from, to string) { n.set(from, to, func(l *link) { l.cut = false }) }
+// Unblock undoes Block.
+func (n *Network) Unblock(from, to string) { n.set(from, to, func(l *link) { l.blocked = false }) }
 
-// Darken cuts a host off from all others, whatever happens to its links, until it is lit: a host that has lost its power.
-func (n *Network) Darken(host string) { n.setDark(host, true) }
+// Unplug stops all traffic to and from a host until Plug, regardless of its links. It simulates a power loss.
+func (n *Network) Unplug(host string) { n.setUnplugged(host, true) }
 
-// Light undoes Darken.
-func (n *Network) Light(host string) { n.setDark(host, false) }
+// Plug undoes Unplug.
+func (n *Network) Plug(host string) { n.setUnplugged(host, false) }
 
-func (n *Network) setDark(host string, dark bool) {
+func (n *Network) setUnplugged(host string, unplugged bool) {
 	n.mu.Lock()
-	n.dark[host] = dark
+	n.unplugged[host] = unplugged
 	var keys [][2]string
 	for k := range n.links {
 		if k[0] == host || k[1] == host {
@@ -126,7 +128,7 @@ func (n *Network) setDark(host string, dark bool) {
 	}
 }
 
-// Delay holds everything that is sent from now on from one host to another for d.
+// Delay sets the latency from one host to another.
 func (n *Network) Delay(from, to string, d time.Duration) {
 	n.set(from, to, func(l *link) { l.delay = d })
 }
@@ -145,22 +147,22 @@ func (n *Network) DelayAll(d time.Duration) {
 	}
 }
 
-// Isolate cuts a host off from the others given, both ways; Join undoes it.
-func (n *Network) Isolate(host string, others ...string) {
+// Partition blocks both directions between host and each of others.
+func (n *Network) Partition(host string, others ...string) {
 	for _, o := range others {
 		if o != host {
-			n.Cut(host, o)
-			n.Cut(o, host)
+			n.Block(host, o)
+			n.Block(o, host)
 		}
 	}
 }
 
-// Join heals all links between a host and the others given.
-func (n *Network) Join(host string, others ...string) {
+// Heal undoes Partition.
+func (n *Network) Heal(host string, others ...string) {
 	for _, o := range others {
 		if o != host {
-			n.Heal(host, o)
-			n.Heal(o, host)
+			n.Unblock(host, o)
+			n.Unblock(o, host)
 		}
 	}
 }
@@ -188,18 +190,18 @@ func (n *Network) set(from, to string, f func(*link)) {
 	for p := range l.pipes {
 		pipes = append(pipes, p)
 	}
-	cut, delay := n.cutLocked(l), l.delay
-	if !cut { // whoever waits to dial looks again
+	blocked, delay := n.blockedLocked(l), l.delay
+	if !blocked { // wake blocked dialers
 		close(l.up)
 		l.up = make(chan struct{})
 	}
 	n.mu.Unlock()
 	for _, p := range pipes {
-		p.setLink(cut, delay)
+		p.setLink(blocked, delay)
 	}
 }
 
-func (n *Network) forget(c *conn) {
+func (n *Network) remove(c *conn) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	delete(n.conns, c)

@@ -120,7 +120,7 @@ func TestCertificatesAreReadAgain(t *testing.T) {
 	defer again.Close()
 	roundTrip(t, ctx, again, address+".new")
 	for _, n := range nodes {
-		for _, lost := range []string{"node is not connected", "peer is out of reach"} {
+		for _, lost := range []string{"node is not connected", "peer is unreachable"} {
 			if strings.Contains(n.Log()[logged[n]:], lost) {
 				t.Errorf("node %s has lost another one: %s", n.Name, lost)
 			}

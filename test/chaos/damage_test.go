@@ -301,7 +301,7 @@ func (b *backlogged) left(n *proc.Node, pattern string) bool {
 }
 
 // healed is what a node says that repairs itself: a log below its mark, a transfer that was cut off.
-var healed = []string{"the damaged log was given up", "staged files of a finished, damaged or older import are removed"}
+var healed = []string{"discarded the damaged log", "staged files of a finished, damaged or older import are removed"}
 
 // verdictOf waits until a node has ended, or is whole and has read all its tables, and says which way it went. A file that nothing
 // depends on must be there again, and not as it was damaged, before it counts as made anew.

@@ -44,7 +44,7 @@ func TestG10LeaderDiskHangs(t *testing.T) {
 					t.Errorf("node %s still leads though its disk hangs", leader.Name)
 				}
 				if ends {
-					mustFail(t, leader, said, "the disk hangs")
+					mustFail(t, leader, said, "the disk is not responding")
 					s.Step("node %s has ended; it is started again", leader.Name)
 					leader.Restart()
 					s.Cluster.WaitReady(actor.Patience)
@@ -93,12 +93,12 @@ func TestG10FollowerDiskHangs(t *testing.T) {
 			local.More(100)
 			billing.More(500)
 			// It may have been given away, to spread the leaders again after an earlier test: that is not the disk's doing.
-			moved := fmt.Sprintf(`msg="moving the leadership" part=raft group=%d `, s.MustShow(leader, billing.Name()).Shard)
+			moved := fmt.Sprintf(`msg="transferring leadership" part=raft group=%d `, s.MustShow(leader, billing.Name()).Shard)
 			if now := s.LeaderOf(billing.Name()); now != leader && !strings.Contains(said(), moved) {
 				t.Errorf("the leader has changed from %s to %s", leader.Name, now.Name)
 			}
 			if ends {
-				mustFail(t, follower, saidToo, "the disk hangs")
+				mustFail(t, follower, saidToo, "the disk is not responding")
 				s.Step("node %s has ended; the others go on; it is started again", follower.Name)
 				shop.More(1000)
 				billing.More(500)

@@ -81,8 +81,8 @@ func TestSpaceIsGivenBack(t *testing.T) {
 }
 
 const (
-	stateComing = "taking the state from the leader"
-	stateTaken  = "the state from the leader is in use"
+	stateComing = "receiving a snapshot from the leader"
+	stateTaken  = "installed a snapshot from the leader"
 	// A shard's log holds 128 MiB, half of it to be cut next; twice that is on the disk until the database has thrown away its
 	// own log and old tables; and while a replica is seeded the log is kept for it. Several shards do not do all that at once.
 	logHolds = 128 + 32

@@ -30,7 +30,7 @@ func TestG10TransferGoneSilent(t *testing.T) {
 		mute(c, bothWires, index(c, n), index(c, victim))
 	}
 	s.Step("node %s is being filled, and hears nothing more", victim.Name)
-	says(s, said, "transfer was broken off")
+	says(s, said, "snapshot transfer interrupted")
 	b.shop.More(300)
 	s.Step("it has given up; the others go on; it is killed")
 	victim.Kill()

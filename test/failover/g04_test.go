@@ -93,7 +93,7 @@ func TestG04LeadershipMovedIsInvisible(t *testing.T) {
 		pub.More(2000)
 		sub.More(1500)
 		moving := func() bool {
-			return strings.Contains(leader.Log()[from:], fmt.Sprintf(`msg="moving the leadership" part=raft group=%d `, made.Shard))
+			return strings.Contains(leader.Log()[from:], fmt.Sprintf(`msg="transferring leadership" part=raft group=%d `, made.Shard))
 		}
 		if moving() {
 			continue // too early

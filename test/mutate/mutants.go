@@ -41,7 +41,7 @@ var mutants = []mutant{
 		edits: []edit{{"raft/transport.go", `func (t *transport) SetHeartbeatHandler(func(hraft.RPC)) {}
 `, ``}},
 		pkg: "./raft", test: "TestHeartbeatsTakeNoFastPath",
-		assertion: `a heartbeat has taken the fast path`,
+		assertion: `the heartbeat took the fast path`,
 	},
 	{
 		name: "not-opened-again", guarantee: "G1",
@@ -70,7 +70,7 @@ var mutants = []mutant{
 	{
 		name: "stands-without-proof", guarantee: "G10",
 		edits: []edit{{"raft/instance.go", `	if err == nil {
-		err = g.prove()
+		err = g.probeLog()
 	}
 `, ``}},
 		pkg: "./test/sim", test: "TestG10FailedDiskStandsForNothing",

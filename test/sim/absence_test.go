@@ -79,13 +79,13 @@ func TestSilenceWhileAReplicaIsFilled(t *testing.T) {
 			nap(rng, []time.Duration{200 * time.Millisecond, 3 * time.Second}[rng.IntN(2)])
 			switch rng.IntN(3) {
 			case 0:
-				c.Net.Isolate("c", "a", "b")
+				c.Net.Partition("c", "a", "b")
 			case 1:
-				c.Net.Cut("a", "c")
-				c.Net.Cut("b", "c")
+				c.Net.Block("a", "c")
+				c.Net.Block("b", "c")
 			case 2:
-				c.Net.Cut("c", "a")
-				c.Net.Cut("c", "b")
+				c.Net.Block("c", "a")
+				c.Net.Block("c", "b")
 			}
 			nap(rng, 20*time.Second)
 			if rng.IntN(4) > 0 {
@@ -94,7 +94,7 @@ func TestSilenceWhileAReplicaIsFilled(t *testing.T) {
 			} else {
 				c.Down("c")
 			}
-			c.Net.Join("c", "a", "b")
+			c.Net.Heal("c", "a", "b")
 		}
 		c.Up("c")
 		for i, l := range loads {

@@ -93,7 +93,7 @@ func TestClockAfterOutage(t *testing.T) {
 		leader := c.Leader(1)
 		done := make(chan error, 1)
 		g := c.Node(leader).Group(1)
-		g.Propose(g.Leadership().Turn, []byte("first"), func(_ any, err error) { done <- err })
+		g.Propose(g.Leadership().Epoch, []byte("first"), func(_ any, err error) { done <- err })
 		if err := await(t, "an answer", done); err != nil {
 			t.Fatal(err)
 		}

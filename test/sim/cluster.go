@@ -233,7 +233,7 @@ func (p parts) drop() {
 
 // darken has nobody hear of a node, nor the node of anybody, from now on.
 func (c *Cluster) darken(name string) {
-	c.Net.Darken(name)
+	c.Net.Unplug(name)
 	c.Peers.Crash(name)
 }
 
@@ -307,7 +307,7 @@ func (c *Cluster) CrashTo(name string, after *storagetest.FS) {
 	p := n.take()
 	n.FS = after
 	p.drop()
-	c.Net.Light(name)
+	c.Net.Plug(name)
 }
 
 // CrashAt arms a crash: when the node reaches one of storage's crash points for the skip+1st time, nobody hears of it any
@@ -357,7 +357,7 @@ func (c *Cluster) Wipe(name string) { c.Node(name).FS = storagetest.New() }
 // heal ends all partitions and delays.
 func (c *Cluster) heal() {
 	for _, name := range c.Names() {
-		c.Net.Join(name, c.Names()...)
+		c.Net.Heal(name, c.Names()...)
 	}
 	c.Net.DelayAll(delay)
 }
@@ -456,7 +456,7 @@ func (c *Cluster) describe() string {
 			s += fmt.Sprintf("%s agent: %+v\n", name, w.AgentStatus())
 		}
 		if r := n.Raft(); r != nil {
-			s += fmt.Sprintf("%s trouble: %q\n", name, r.Trouble())
+			s += fmt.Sprintf("%s trouble: %q\n", name, r.Problem())
 		}
 	}
 	return s

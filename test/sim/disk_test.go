@@ -38,13 +38,13 @@ func TestG08HangingDiskCostsTheLeadership(t *testing.T) {
 		if took := time.Since(began); took > 4*time.Second {
 			t.Errorf("no other leader for %v", took)
 		}
-		if !c.Node(old).Group(1).Status().Cut {
+		if !c.Node(old).Group(1).Status().Suspended {
 			t.Error("the watchdog has not cut the streams")
 		}
 		// In less than the hang limit the disk is back, and so is the replica.
 		remove()
 		close(gate)
-		c.Await("the streams are back", func() bool { return !c.Node(old).Group(1).Status().Cut })
+		c.Await("the streams are back", func() bool { return !c.Node(old).Group(1).Status().Suspended })
 		l.AwaitMore(20)
 		l.Stop()
 		c.Settle(1)
@@ -141,7 +141,7 @@ func TestG10FailedSyncEndsTheProcess(t *testing.T) {
 	if !strings.HasPrefix(msg, leader+": ") || !strings.Contains(msg, "input/output error") {
 		t.Errorf("the message is %q", msg)
 	}
-	c.Net.Darken(leader) // the process would be gone
+	c.Net.Unplug(leader) // the process would be gone
 	l.Stop()
 }
 
@@ -249,7 +249,7 @@ func TestCloseDoesNotWaitForAFullDisk(t *testing.T) {
 			c.Await("its writes wait", func() bool { return n.Store().Space().Waiting })
 			if whose == "leader" {
 				// So far only a background write may be waiting, while the log still reuses an old file.
-				c.Await("its log is stalled", func() bool { return n.Group(1).Status().Cut })
+				c.Await("its log is stalled", func() bool { return n.Group(1).Status().Suspended })
 			}
 			p := n.take()
 			ctx, cancel := context.WithTimeout(context.Background(), patience)
@@ -259,7 +259,7 @@ func TestCloseDoesNotWaitForAFullDisk(t *testing.T) {
 			select {
 			case err := <-closed:
 				// A follower whose log has nothing to write when it is closed has a Raft that waits for nothing.
-				if err == nil || !strings.Contains(err.Error(), "storage is left as it is") || whose == "leader" && !strings.Contains(err.Error(), "raft is left as it is: disk is full") {
+				if err == nil || !strings.Contains(err.Error(), "storage is left as it is") || whose == "leader" && !strings.Contains(err.Error(), "raft did not stop cleanly because the disk is full") {
 					t.Errorf("it does not say why: %v", err)
 				}
 			case <-time.After(10 * patience):
@@ -298,7 +298,7 @@ func TestG07LeaderTakesNoMoreThanItsBounds(t *testing.T) {
 			}
 		}
 		const size, n = 32 << 10, 2000
-		turn := g.Leadership().Turn
+		turn := g.Leadership().Epoch
 		before := c.Node(leader).Store().Log(1).Bytes()
 		var overloaded, other atomic.Int64
 		page := c.Ledger.Publisher("flood", address(1))
@@ -393,7 +393,7 @@ func TestDamagedLogWaitsForALeader(t *testing.T) {
 			t.Fatalf("%s leads with the vote of a damaged log", leader)
 		}
 		if c.Node("a").Store().Log(1).Damage() == nil {
-			t.Fatal("the damaged log was given up, with nobody to take its place")
+			t.Fatal("discarded the damaged log, with nobody to take its place")
 		}
 		c.Up("c")
 		c.replaced("a")
@@ -414,9 +414,9 @@ func TestDamagedLogOfOne(t *testing.T) {
 		damage(t, c.Node("a").FS)
 		c.Up("a")
 		g := c.Node("a").Group(1)
-		c.Await("it says so", func() bool { return errors.Is(g.Err(), raft.ErrContradiction) })
+		c.Await("it says so", func() bool { return errors.Is(g.Err(), raft.ErrInconsistent) })
 		if c.Node("a").Store().Log(1).Damage() == nil {
-			t.Error("the damaged log was given up")
+			t.Error("discarded the damaged log")
 		}
 	})
 }
@@ -589,7 +589,7 @@ func TestVerifyLeader(t *testing.T) {
 				}
 			}
 		}
-		c.Net.Isolate(leader, c.Names()...)
+		c.Net.Partition(leader, c.Names()...)
 		if err := g.VerifyLeader(context.Background()); err == nil {
 			t.Error("an isolated leader is confirmed")
 		}

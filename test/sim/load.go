@@ -83,7 +83,7 @@ func (l *Load) pause() bool {
 func (l *Load) propose(node *Node, g *raft.Group) {
 	n, id := l.page.Send()
 	answer := make(chan error, 1)
-	g.Propose(g.Leadership().Turn, command(id, l.size), func(_ any, err error) { answer <- err })
+	g.Propose(g.Leadership().Epoch, command(id, l.size), func(_ any, err error) { answer <- err })
 	var err error
 	select {
 	case err = <-answer:

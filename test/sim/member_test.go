@@ -202,7 +202,7 @@ func TestReplacedDirectoryIsTold(t *testing.T) {
 		c.Node("c").FS = old
 		c.Up("c")
 		c.Await("the old directory is told", func() bool { return errors.Is(c.Node("c").Group(1).Err(), raft.ErrRemoved) })
-		if got := c.Node("c").Group(1).Err().Error(); !strings.Contains(got, "set the data directory aside") {
+		if got := c.Node("c").Group(1).Err().Error(); !strings.Contains(got, "move the data directory away") {
 			t.Errorf("the message does not say what to do: %s", got)
 		}
 		l.AwaitMore(200)
@@ -235,7 +235,7 @@ func TestOlderCopyTakesNoPart(t *testing.T) {
 		c.Node("c").FS = backup
 		c.Up("c")
 		c.Await("the copy is told", func() bool { return errors.Is(c.Node("c").Group(1).Err(), raft.ErrRemoved) })
-		if got := c.Node("c").Raft().Trouble(); !strings.Contains(got, "older copy") {
+		if got := c.Node("c").Raft().Problem(); !strings.Contains(got, "older copy") {
 			t.Errorf("trouble is %q", got)
 		}
 		// Even if it is the only one that could make a majority.

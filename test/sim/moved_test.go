@@ -50,7 +50,7 @@ func TestStateOfOneMovedAway(t *testing.T) {
 		c.Down("a")
 		kept := c.Node("a").FS.Kill()
 		c.Node("a").FS.Delete(t, "data/state")
-		if err := c.TryUp("a"); !errors.Is(err, raft.ErrContradiction) || !strings.Contains(err.Error(), "put the state directory back") {
+		if err := c.TryUp("a"); !errors.Is(err, raft.ErrInconsistent) || !strings.Contains(err.Error(), "put the state directory back") {
 			t.Fatalf("without its state: %v", err)
 		}
 		// What it says helps.

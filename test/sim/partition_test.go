@@ -22,9 +22,9 @@ func TestPartitionsHealUnderLoad(t *testing.T) {
 			from, to := pick(rng, c.Names()), pick(rng, c.Names())
 			switch rng.IntN(4) {
 			case 0:
-				c.Net.Cut(from, to)
+				c.Net.Block(from, to)
 			case 1:
-				c.Net.Isolate(from, c.Names()...)
+				c.Net.Partition(from, c.Names()...)
 			case 2:
 				c.Net.Delay(from, to, time.Duration(rng.IntN(300))*time.Millisecond)
 			case 3:
@@ -103,7 +103,7 @@ func TestHeartbeatsRaceWithAppends(t *testing.T) {
 			l.AwaitMore(10)
 			old := c.Leader(1)
 			g := c.Node(old).Group(1)
-			turn := g.Leadership().Turn
+			turn := g.Leadership().Epoch
 			page := c.Ledger.Publisher(fmt.Sprint("stale ", i), address(1))
 			others := slices.DeleteFunc(c.Names(), func(name string) bool { return name == old })
 			// Answers come late, so the lease ends later than the others' patience.
@@ -112,7 +112,7 @@ func TestHeartbeatsRaceWithAppends(t *testing.T) {
 			}
 			nap(rng, 2*time.Second)
 			for _, name := range others {
-				c.Net.Cut(old, name)
+				c.Net.Block(old, name)
 			}
 			answered := make(chan struct{}, 1<<20)
 			sent := 0
@@ -129,7 +129,7 @@ func TestHeartbeatsRaceWithAppends(t *testing.T) {
 				propose()
 				return c.Node(others[0]).Group(1).Leadership().Leader || c.Node(others[1]).Group(1).Leadership().Leader
 			})
-			if g.Leadership().Turn == turn {
+			if g.Leadership().Epoch == turn {
 				met.Add(1) // both believe that they lead
 			}
 			c.heal()
@@ -162,12 +162,12 @@ func TestIsolatedFollowerDeposesNobody(t *testing.T) {
 			if name == leader {
 				continue
 			}
-			c.Net.Isolate(name, c.Names()...)
+			c.Net.Partition(name, c.Names()...)
 			time.Sleep(30 * time.Second)
 			if got := c.Node(name).Group(1).Status().Term; got != term {
 				t.Errorf("term of the isolated %s: %d, was %d", name, got, term)
 			}
-			c.Net.Join(name, c.Names()...)
+			c.Net.Heal(name, c.Names()...)
 			time.Sleep(5 * time.Second)
 			if s := c.Node(leader).Group(1).Status(); !s.Leader || s.Term != term {
 				t.Errorf("%s leads no more after %s came back: %+v", leader, name, s)
@@ -186,7 +186,7 @@ func TestG08LeaderLost(t *testing.T) {
 		nap(rng, time.Second)
 		leader := c.Leader(1)
 		began := time.Now() // the bubble's time: nothing of the machine's speed is in it
-		c.Net.Isolate(leader, c.Names()...)
+		c.Net.Partition(leader, c.Names()...)
 		n := 0
 		c.Await("another leader", func() bool {
 			n++
@@ -200,7 +200,7 @@ func TestG08LeaderLost(t *testing.T) {
 		if took := time.Since(began); took > 3*time.Second {
 			t.Errorf("no leader for %v", took)
 		}
-		c.Net.Join(leader, c.Names()...)
+		c.Net.Heal(leader, c.Names()...)
 		l.AwaitMore(10)
 		l.Stop()
 		c.Settle(1)

@@ -285,7 +285,7 @@ func whileElecting(_ *testing.T, c *Cluster, _ *Load, point string, rng *rand.Ra
 	for _, name := range c.Names() {
 		if name != leader {
 			crashed := c.CrashAt(name, point, 0, survives(rng), rng.Uint64())
-			c.Net.Isolate(leader, c.Names()...)
+			c.Net.Partition(leader, c.Names()...)
 			return name, crashed
 		}
 	}
@@ -308,18 +308,18 @@ func TestPowerLossBesidesPartition(t *testing.T) {
 			l.AwaitMore(30)
 			names := c.Names()
 			rng.Shuffle(3, func(i, j int) { names[i], names[j] = names[j], names[i] })
-			c.Net.Isolate(names[0], names...)
+			c.Net.Partition(names[0], names...)
 			nap(rng, 2*time.Second)
 			c.Crash(names[1], survives(rng), rng.Uint64())
 			nap(rng, 2*time.Second)
 			if rng.IntN(2) == 0 {
-				c.Net.Join(names[0], names...)
+				c.Net.Heal(names[0], names...)
 				l.AwaitMore(10)
 				c.Up(names[1])
 			} else {
 				c.Up(names[1])
 				l.AwaitMore(10)
-				c.Net.Join(names[0], names...)
+				c.Net.Heal(names[0], names...)
 			}
 		}
 		l.AwaitMore(10)

@@ -103,9 +103,9 @@ func (c *Cluster) diverge(l *Load, tail, beyond int) string {
 	t.Helper()
 	old := c.Leader(1)
 	g := c.Node(old).Group(1)
-	c.Net.Isolate(old, c.Names()...)
+	c.Net.Partition(old, c.Names()...)
 	before := g.Status().LastIndex
-	turn := g.Leadership().Turn
+	turn := g.Leadership().Epoch
 	answered := make(chan error, tail)
 	for range tail {
 		g.Propose(turn, []byte("only here"), func(_ any, err error) { answered <- err })
@@ -207,7 +207,7 @@ func stageWithoutTicket(t *testing.T, f func(c *Cluster)) (*Cluster, *Load) {
 // drops what is staged and cuts its log as ever.
 func TestStagedStateWithoutTicketDoesNotKeepTheLog(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		c, l := stageWithoutTicket(t, func(c *Cluster) { c.Net.Darken("a") })
+		c, l := stageWithoutTicket(t, func(c *Cluster) { c.Net.Unplug("a") })
 		c.Await("b leads", func() bool { return c.Node("b").Group(1).Leadership().Leader })
 		l.AwaitMore(50)
 		c.Await("c cuts its log", func() bool {
@@ -217,7 +217,7 @@ func TestStagedStateWithoutTicketDoesNotKeepTheLog(t *testing.T) {
 		if n := c.Node("c").Group(1).Status().Installed; n != 0 {
 			t.Errorf("c has installed %d states; the log was to be enough", n)
 		}
-		c.Net.Light("a")
+		c.Net.Plug("a")
 		l.AwaitMore(20)
 		l.Stop()
 		c.Settle(1)
@@ -228,7 +228,7 @@ func TestStagedStateWithoutTicketDoesNotKeepTheLog(t *testing.T) {
 // A replica that has staged a state and then hears nobody drops it after a while, and takes another when it is heard again.
 func TestStagedStateIsDroppedWhenTheSenderStaysSilent(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		c, l := stageWithoutTicket(t, func(c *Cluster) { c.Net.Isolate("c", "a", "b") })
+		c, l := stageWithoutTicket(t, func(c *Cluster) { c.Net.Partition("c", "a", "b") })
 		staging := func() int { return len(c.Node("c").FS.Files(t, "data/staging/00000001", storagetest.Staging)) }
 		if staging() == 0 {
 			t.Error("nothing is staged")
@@ -245,7 +245,7 @@ func TestStagedStateIsDroppedWhenTheSenderStaysSilent(t *testing.T) {
 // A transfer is broken off, and the next leader has the log still. Nobody will offer that state again: what there is of it takes no disk for ever.
 func TestAnImportThatTheLogOvertakesIsRemoved(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		c, l := stageWithoutTicket(t, func(c *Cluster) { c.Net.Darken("a") })
+		c, l := stageWithoutTicket(t, func(c *Cluster) { c.Net.Unplug("a") })
 		c.Crash("c", 0, 1)
 		staging := func() int { return len(c.Node("c").FS.Files(t, "data/staging/00000001", storagetest.Staging)) }
 		c.Up("c")
@@ -257,7 +257,7 @@ func TestAnImportThatTheLogOvertakesIsRemoved(t *testing.T) {
 		if n := c.Node("c").Group(1).Status().Installed; n != 0 {
 			t.Errorf("c has installed %d states; the log was to be enough", n)
 		}
-		c.Net.Light("a")
+		c.Net.Plug("a")
 		l.Stop()
 		c.Settle(1)
 		c.Check(1)

@@ -347,7 +347,7 @@ func TestG08StalledLeaderThatCannotTransferIsCutOff(t *testing.T) {
 		defer close(release)
 		g := c.Node("b").Group(1)
 		for range 2 {
-			g.Propose(g.Leadership().Turn, command("stuck", 10), func(any, error) { <-release })
+			g.Propose(g.Leadership().Epoch, command("stuck", 10), func(any, error) { <-release })
 		}
 		c.Node("b").Raft().ReportStalls([]raft.Stall{{Node: "b", Group: 1, For: raft.StallTimeout}})
 		reported := time.Now()
@@ -355,6 +355,6 @@ func TestG08StalledLeaderThatCannotTransferIsCutOff(t *testing.T) {
 		if took := time.Since(reported); took > 4*time.Second {
 			t.Errorf("the election came %v after the report", took)
 		}
-		c.Await("b follows again", func() bool { return !g.Status().Cut })
+		c.Await("b follows again", func() bool { return !g.Status().Suspended })
 	})
 }

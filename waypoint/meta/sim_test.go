@@ -156,7 +156,7 @@ func (s *sim) elect(n *simNode, oldHears time.Duration) {
 	s.term++
 	s.turn++
 	s.leader = n
-	now := raft.Leadership{Leader: true, Term: s.term, Turn: s.turn, LeaderNode: n.name}
+	now := raft.Leadership{Leader: true, Term: s.term, Epoch: s.turn, LeaderNode: n.name}
 	n.told = now
 	n.watch <- now
 	s.mu.Unlock()
@@ -205,7 +205,7 @@ func (n *simNode) Propose(turn uint64, data []byte, done func(any, error)) {
 	s := n.sim
 	f := &flight{data: data, done: done}
 	s.mu.Lock()
-	if !n.told.Leader || n.told.Turn != turn {
+	if !n.told.Leader || n.told.Epoch != turn {
 		s.mu.Unlock()
 		done(nil, raft.ErrNotLeader)
 		return
@@ -240,7 +240,7 @@ func (n *simNode) Propose(turn uint64, data []byte, done func(any, error)) {
 func (n *simNode) hears(turn uint64) {
 	for {
 		n.sim.mu.Lock()
-		over := n.told.Turn != turn
+		over := n.told.Epoch != turn
 		n.sim.mu.Unlock()
 		if over || n.sim.ctx.Err() != nil {
 			return
@@ -252,11 +252,11 @@ func (n *simNode) hears(turn uint64) {
 func (n *simNode) VerifyLeader(ctx context.Context) error {
 	s := n.sim
 	s.mu.Lock()
-	turn := n.told.Turn
+	turn := n.told.Epoch
 	s.mu.Unlock()
 	time.Sleep(s.within(3 * time.Millisecond))
 	s.mu.Lock()
-	leads := s.leader == n && n.told.Turn == turn
+	leads := s.leader == n && n.told.Epoch == turn
 	s.mu.Unlock()
 	time.Sleep(s.within(3 * time.Millisecond)) // the answer's way back: a lot may happen
 	if !leads {

@@ -129,7 +129,7 @@ func benchLeader(b *testing.B, subs int, limits model.Limits) *server {
 			b.Error(err)
 		}
 	})
-	l.Lead(raft.Leadership{Leader: true, Term: 1, Turn: 1})
+	l.Lead(raft.Leadership{Leader: true, Term: 1, Epoch: 1})
 	<-ready
 	var q []byte
 	for i := range subs {

@@ -112,7 +112,7 @@ func (u *unrest) move(to string) {
 		}
 	}
 	synctest.Wait()
-	lead.Leader, lead.Turn = true, u.w.raft.turn
+	lead.Leader, lead.Epoch = true, u.w.raft.turn
 	u.leaders[to].Lead(lead)
 }
 

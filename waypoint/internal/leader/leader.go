@@ -197,11 +197,11 @@ func (l *Leader) leadershipChanged() {
 	if l.closing {
 		return
 	}
-	if l.reign != nil && (!lead.Leader || lead.Turn != l.reign.turn) {
+	if l.reign != nil && (!lead.Leader || lead.Epoch != l.reign.turn) {
 		l.reign.end("not the leader")
 	}
-	if l.reign == nil && lead.Leader && lead.Turn > l.lastTurn {
-		l.lastTurn = lead.Turn
+	if l.reign == nil && lead.Leader && lead.Epoch > l.lastTurn {
+		l.lastTurn = lead.Epoch
 		l.reign = newReign(l, lead)
 		l.reign.begin()
 	}

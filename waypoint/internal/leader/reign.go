@@ -110,7 +110,7 @@ type reign struct {
 
 func newReign(l *Leader, lead raft.Leadership) *reign {
 	r := &reign{
-		l: l, m: l.cfg.Machine, term: lead.Term, turn: lead.Turn,
+		l: l, m: l.cfg.Machine, term: lead.Term, turn: lead.Epoch,
 		now:      time.Now(),
 		born:     time.Now(),
 		last:     l.cfg.Machine.LastSeq(),

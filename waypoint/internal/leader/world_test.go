@@ -130,7 +130,7 @@ func (w *world) serve(term uint64, s rpc.Server) func() {
 }
 
 func (w *world) lead() {
-	w.leader.Lead(raft.Leadership{Leader: true, Term: w.raft.term, Turn: w.raft.turn, LeaderNode: "n"})
+	w.leader.Lead(raft.Leadership{Leader: true, Term: w.raft.term, Epoch: w.raft.turn, LeaderNode: "n"})
 	w.settle()
 }
 

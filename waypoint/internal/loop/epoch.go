@@ -45,7 +45,7 @@ type owner interface {
 
 func newEpoch(loop owner, inbox *inbox, stopwatch *rpc.Stopwatch, leadership raft.Leadership) *Epoch {
 	now := time.Now()
-	e := &Epoch{loop: loop, inbox: inbox, stopwatch: stopwatch, term: leadership.Term, turn: leadership.Turn, started: now, now: now}
+	e := &Epoch{loop: loop, inbox: inbox, stopwatch: stopwatch, term: leadership.Term, turn: leadership.Epoch, started: now, now: now}
 	e.ctx, e.cancel = context.WithCancel(context.Background())
 	return e
 }

@@ -173,11 +173,11 @@ func (l *Loop[S]) followLeadership() {
 	if l.closing {
 		return
 	}
-	if l.epoch != nil && (!leadership.Leader || leadership.Turn != l.epoch.turn) {
+	if l.epoch != nil && (!leadership.Leader || leadership.Epoch != l.epoch.turn) {
 		l.endEpoch("not the leader")
 	}
-	if l.epoch == nil && leadership.Leader && leadership.Turn > l.lastTurn {
-		l.lastTurn = leadership.Turn
+	if l.epoch == nil && leadership.Leader && leadership.Epoch > l.lastTurn {
+		l.lastTurn = leadership.Epoch
 		l.epoch = newEpoch(l, l.inbox, &l.proposal, leadership)
 		l.state = l.cfg.Begin(l.epoch)
 	}

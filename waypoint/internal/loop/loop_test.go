@@ -45,7 +45,7 @@ func runLeading(t *testing.T, test func(h *harness)) {
 			Overloaded: func() { h.record("overloaded") },
 		})
 		defer h.loop.Close()
-		h.loop.Lead(raft.Leadership{Leader: true, Term: 1, Turn: 1})
+		h.loop.Lead(raft.Leadership{Leader: true, Term: 1, Epoch: 1})
 		h.want("begin 1")
 		test(h)
 	})
@@ -101,7 +101,7 @@ func TestEpochEndsWithLeadership(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		h.want("end: not the leader", "goroutine exited", `not leader "b"`)
 
-		h.loop.Lead(raft.Leadership{Leader: true, Term: 3, Turn: 2})
+		h.loop.Lead(raft.Leadership{Leader: true, Term: 3, Epoch: 2})
 		old.Post(func() { h.record("ran") })
 		old.PostOr(func() { h.record("ran") }, func() { h.record("ended") })
 		h.want("begin 3", "ended")
@@ -136,9 +136,9 @@ func TestFailedProposalEndsEpochUntilNextTurn(t *testing.T) {
 		h.propose("a")
 		h.done(nil, errors.New("lost"))
 		h.want("end: proposal failed: lost")
-		h.loop.Lead(raft.Leadership{Leader: true, Term: 1, Turn: 1})
+		h.loop.Lead(raft.Leadership{Leader: true, Term: 1, Epoch: 1})
 		h.want()
-		h.loop.Lead(raft.Leadership{Leader: true, Term: 1, Turn: 2})
+		h.loop.Lead(raft.Leadership{Leader: true, Term: 1, Epoch: 2})
 		h.want("begin 1")
 	})
 }

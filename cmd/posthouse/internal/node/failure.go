@@ -18,7 +18,7 @@ import (
 // will not start until an operator repairs that.
 func Damaged(err error) bool {
 	return !DiskIsSound(err) &&
-		(errors.Is(err, storage.ErrCorrupt) || errors.Is(err, raft.ErrContradiction) || errors.Is(err, syscall.EIO))
+		(errors.Is(err, storage.ErrCorrupt) || errors.Is(err, raft.ErrInconsistent) || errors.Is(err, syscall.EIO))
 }
 
 // DiskIsSound reports whether an error from the store or a replica has a known cause other than the disk or its data.

@@ -8,22 +8,22 @@ import (
 	hraft "github.com/hashicorp/raft"
 )
 
-func TestAppendsAreCompleted(t *testing.T) {
+func TestPrepareAppend(t *testing.T) {
 	const term = 7
 	for _, c := range []struct {
 		name        string
-		logged      int // entries, of
-		size        int // bytes each
+		logged      int // entries in the log
+		size        int // bytes per entry
 		term        uint64
 		given, want int
 		err         error
 	}{
-		{"small entries, by their number", 100, 10, term, 4, 64, nil},
+		{"small entries are limited by count", 100, 10, term, 4, 64, nil},
 		{"to the end of the log", 9, 10, term, 4, 9, nil},
-		{"larger ones, by their bytes", 100, 128 << 10, term, 4, 8, nil},
-		{"the largest, not at all", 100, 1 << 20, term, 4, 4, nil},
-		{"a full one of a term that is over", 100, 10, term - 1, 4, 0, ErrNotLeader},
-		{"a short one of a term that is over", 1, 10, term - 1, 1, 0, ErrNotLeader},
+		{"larger entries are limited by size", 100, 128 << 10, term, 4, 8, nil},
+		{"the largest entries are not extended", 100, 1 << 20, term, 4, 4, nil},
+		{"full append of an ended term", 100, 10, term - 1, 4, 0, ErrNotLeader},
+		{"short append of an ended term", 1, 10, term - 1, 1, 0, ErrNotLeader},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			log, data := make([]*hraft.Log, c.logged), make([]byte, c.size)
@@ -31,19 +31,19 @@ func TestAppendsAreCompleted(t *testing.T) {
 				log[i] = &hraft.Log{Index: uint64(i + 1), Term: 1, Data: data}
 			}
 			args := &hraft.AppendEntriesRequest{Term: c.term, Entries: log[:c.given:c.given]}
-			if err := instanceWith(t, term, log).complete(args); !errors.Is(err, c.err) || err == nil && len(args.Entries) != c.want {
+			if err := instanceWith(t, term, log).prepareAppend(args); !errors.Is(err, c.err) || err == nil && len(args.Entries) != c.want {
 				t.Fatalf("%d entries, %v; want %d, %v", len(args.Entries), err, c.want, c.err)
 			}
 			for i, e := range args.Entries {
 				if e.Index != uint64(i+1) {
-					t.Fatalf("entry %d stands in the place of %d", e.Index, i+1)
+					t.Fatalf("got entry %d, want %d", e.Index, i+1)
 				}
 			}
 		})
 	}
 }
 
-// instanceWith is one that has a log in memory, and stays in its term: it knows no members.
+// instanceWith returns an instance with an in-memory log. It has no members, so it stays in its term.
 func instanceWith(t *testing.T, term uint64, log []*hraft.Log) *instance {
 	t.Helper()
 	store, cfg := hraft.NewInmemStore(), hraft.DefaultConfig()

@@ -8,23 +8,23 @@ import (
 	"testing"
 )
 
-var aPreamble = preamble{
-	Kind: kindRaft, Group: 7, Cluster: "cluster", Formation: "0123", From: "a/1.0", To: "b/2.0", Opening: opening{3, "boot"},
+var testPreamble = preamble{
+	Kind: kindRaft, Group: 7, Cluster: "cluster", Formation: "0123", From: "a/1.0", To: "b/2.0", Incarnation: incarnation{3, "boot"},
 }
 
 func TestPreamble(t *testing.T) {
-	b := aPreamble.append(nil)
+	b := testPreamble.append(nil)
 	r := bytes.NewReader(append(b, "behind"...))
 	got, err := readPreamble(r)
-	if err != nil || !reflect.DeepEqual(got, aPreamble) {
+	if err != nil || !reflect.DeepEqual(got, testPreamble) {
 		t.Fatalf("read %+v, %v", got, err)
 	}
 	if rest, _ := io.ReadAll(r); string(rest) != "behind" {
-		t.Errorf("what follows the preamble was touched: %q is left", rest)
+		t.Errorf("bytes after the preamble were consumed: %q is left", rest)
 	}
 	for i := range b {
 		if _, err := readPreamble(bytes.NewReader(b[:i])); err == nil {
-			t.Errorf("%d of %d bytes are taken", i, len(b))
+			t.Errorf("accepted a preamble truncated to %d of %d bytes", i, len(b))
 		}
 	}
 	for name, change := range map[string]func([]byte){
@@ -41,19 +41,19 @@ func TestPreamble(t *testing.T) {
 	}
 }
 
-func TestAnswer(t *testing.T) {
-	if text, err := readAnswer(bytes.NewReader(answer{Text: "3/boot"}.append(nil))); err != nil || text != "3/boot" {
+func TestHandshakeResponse(t *testing.T) {
+	if text, err := readHandshakeResponse(bytes.NewReader(handshakeResponse{Text: "3/boot"}.append(nil))); err != nil || text != "3/boot" {
 		t.Errorf("OK is read as %q, %v", text, err)
 	}
 	var r *refusal
-	_, err := readAnswer(bytes.NewReader(answer{verdictCut, "why"}.append(nil)))
-	if !errors.As(err, &r) || r.Verdict != verdictCut || r.Text != "why" {
+	_, err := readHandshakeResponse(bytes.NewReader(handshakeResponse{statusDisconnected, "why"}.append(nil)))
+	if !errors.As(err, &r) || r.Status != statusDisconnected || r.Text != "why" {
 		t.Errorf("a refusal is read as %v", err)
 	}
 }
 
 func FuzzPreamble(f *testing.F) {
-	f.Add(aPreamble.append(nil))
+	f.Add(testPreamble.append(nil))
 	f.Add([]byte(preambleMagic))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if p, err := readPreamble(bytes.NewReader(b)); err == nil {
@@ -62,6 +62,6 @@ func FuzzPreamble(f *testing.F) {
 				t.Fatalf("%+v is read again as %+v, %v", p, again, err)
 			}
 		}
-		_, _ = readAnswer(bytes.NewReader(b))
+		_, _ = readHandshakeResponse(bytes.NewReader(b))
 	})
 }

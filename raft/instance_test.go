@@ -10,31 +10,32 @@ import (
 	"github.com/posthouse/posthouse/storage/storagetest"
 )
 
-// What Raft would believe of a log and a state that do not belong together is refused before it sees them; what a crash, an installed
-// state or a log that was given up may leave is not.
-func TestAgree(t *testing.T) {
+// A log and a state that do not belong together are refused before Raft sees them. What a crash, an installed snapshot
+// or a discarded log can leave behind is accepted.
+func TestCheckConsistency(t *testing.T) {
 	const none = 0
 	for _, tc := range []struct {
 		name        string
-		record      uint64 // of the snapshot, none: 0
+		record      uint64 // index of the snapshot record, or 0
 		applied     uint64
 		first, last uint64 // of the log
-		given       uint64 // up to where the state was when the log was given up
+		reseededAt  uint64 // applied index when the log was discarded
 		peers       bool
 		refused     string
 	}{
 		{name: "nothing"},
-		{name: "the log begins behind the record", record: 9, applied: 9, first: 10, last: 12},
+		{name: "log starts after the record", record: 9, applied: 9, first: 10, last: 12},
 		{name: "the log overlaps the record", record: 9, applied: 11, first: 4, last: 12},
 		{name: "the log ends before the record", record: 9, applied: 9, first: 4, last: 7},
 		{name: "no log", record: 9, applied: 9},
-		{name: "the state before its record", record: 9, applied: 3, first: 1, last: 12, refused: "the state ends at 3, before its own snapshot record at 9"},
-		{name: "a gap behind the record", record: 9, applied: 9, first: 11, last: 12, refused: "the log begins at 11, and the snapshot record ends at 9"},
-		{name: "no state, alone", first: 11, last: 12, refused: "put the state directory back"},
-		{name: "no state, to be seeded again", first: 11, last: 12, peers: true, refused: "the log begins at 11"}, // damage is asked before
-		{name: "the state ahead of the log", record: 2, applied: 9, first: 1, last: 5, refused: "the state is at 9, and the log ends at 5"},
-		{name: "the state ahead of a log that was given up", record: 2, applied: 9, given: 9, first: 1, last: 5},
-		{name: "the state ahead of a log that was given up before", record: 2, applied: 9, given: 8, first: 1, last: 5, refused: "the state is at 9"},
+		{name: "state behind its record", record: 9, applied: 3, first: 1, last: 12, refused: "the state ends at index 3, before its snapshot record at 9"},
+		{name: "gap after the record", record: 9, applied: 9, first: 11, last: 12, refused: "the log starts at index 11, but the snapshot record ends at 9"},
+		{name: "no state, single node", first: 11, last: 12, refused: "put the state directory back"},
+		// Group.run checks for damage first
+		{name: "no state, with peers", first: 11, last: 12, peers: true, refused: "the log starts at index 11"},
+		{name: "the state ahead of the log", record: 2, applied: 9, first: 1, last: 5, refused: "the state is at index 9, but the log ends at 5"},
+		{name: "state ahead of a discarded log", record: 2, applied: 9, reseededAt: 9, first: 1, last: 5},
+		{name: "state ahead of a log that was discarded earlier", record: 2, applied: 9, reseededAt: 8, first: 1, last: 5, refused: "the state is at index 9"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			store := openStore(t)
@@ -44,7 +45,7 @@ func TestAgree(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			// The record is another group's: storage itself lets no state be behind its own.
+			// Use another group's record, because storage never lets a state fall behind its own.
 			recorded, state := stateOf(t, store, 2), stateOf(t, store, 1)
 			if tc.record != none {
 				r := makeRecord(&hraft.SnapshotMeta{Index: tc.record, Term: 1})
@@ -59,13 +60,13 @@ func TestAgree(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			n := &Node{rec: record{Reseeded: map[uint32]uint64{1: tc.given}}, peers: map[string]*peer{}}
+			n := &Node{rec: nodeRecord{Reseeded: map[uint32]uint64{1: tc.reseededAt}}, peers: map[string]*peer{}}
 			if tc.peers {
 				n.peers["b"] = newPeer(Peer{Name: "b"})
 			}
 			g := &Group{node: n, id: 1, log: log, state: state, snapshots: &snapshotStore{state: recorded}}
 			g.fsm = &fsm{group: g, state: state}
-			err := g.agree()
+			err := g.checkConsistency()
 			switch {
 			case tc.refused == "":
 				if err != nil {
@@ -74,7 +75,7 @@ func TestAgree(t *testing.T) {
 				if _, err := log.Entry(tc.record); tc.last < tc.record && log.Last() != 0 {
 					t.Errorf("the log still ends at %d, before the record: %v", log.Last(), err)
 				}
-			case !errors.Is(err, ErrContradiction) || !strings.Contains(err.Error(), tc.refused):
+			case !errors.Is(err, ErrInconsistent) || !strings.Contains(err.Error(), tc.refused):
 				t.Errorf("%v", err)
 			}
 			if damage := g.damage(); (damage != nil) != (tc.peers && tc.applied == none && tc.first > 1) {
@@ -84,16 +85,16 @@ func TestAgree(t *testing.T) {
 	}
 }
 
-// "Not found" is returned as hashicorp/raft compares it: by == for the log, by the text for the stable store. Any other error stops it from
-// starting, or from ever sending a snapshot.
-func TestNotFoundIsWhatRaftCompares(t *testing.T) {
+// hashicorp/raft compares "not found" errors with == for the log, and by text for the stable store. With any other
+// error it fails to start, or never sends a snapshot.
+func TestNotFoundErrorsMatchRaft(t *testing.T) {
 	store := openStore(t)
 	log := store.Log(1)
 	logs := &logStore{log: log, op: &operation{}}
 	stable := &stableStore{log: log, op: &operation{}}
 	absent := func(index uint64) {
 		t.Helper()
-		if err := logs.GetLog(index, &hraft.Log{}); err != hraft.ErrLogNotFound { // as Raft does
+		if err := logs.GetLog(index, &hraft.Log{}); err != hraft.ErrLogNotFound { // compare as Raft does
 			t.Errorf("entry %d: %v", index, err)
 		}
 	}

@@ -11,15 +11,15 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// A transfer is a conversation on a stream of its own; each message is kind u8, length u32, body:
+// A snapshot is transferred on its own stream. Each message is kind u8, length u32 and a body:
 //
-//	sender   -> offer    term u64, index u64 (of the snapshot it is for), storage's export header
+//	sender   -> offer    term u64, snapshot index u64, storage's export header
 //	receiver -> want     chunk number u64
-//	sender   -> chunk    as storage made it; it checks itself
-//	receiver -> staged   all of it is on disk here (or was not needed)
-//	receiver -> refused  text
+//	sender   -> chunk    a checksummed chunk from storage
+//	receiver -> staged   the snapshot is on disk, or is not needed
+//	receiver -> refused  error text
 //
-// The receiver asks for the chunk that it is missing, so that a transfer broken off goes on where it was.
+// The receiver requests the first chunk that it lacks, so an interrupted transfer resumes where it stopped.
 
 type messageKind uint8
 
@@ -32,13 +32,13 @@ const (
 )
 
 const (
-	messageMax = 64 << 10
-	chunkMax   = 64 << 20 // a chunk is about 1 MiB, or one value
+	maxMessageSize = 64 << 10
+	maxChunkSize   = 64 << 20 // a chunk is about 1 MiB, or one value
 )
 
-var errTransferMessage = errors.New("not a message of a transfer")
+var errTransferMessage = errors.New("invalid snapshot transfer message")
 
-// transferStream gives up when nothing moves for the idle time.
+// transferStream sends and receives transfer messages, with an idle timeout.
 type transferStream struct {
 	conn net.Conn
 	idle time.Duration
@@ -52,7 +52,7 @@ func (t *transferStream) send(k messageKind, body []byte) error {
 	b = append(b, byte(k))
 	b = binary.BigEndian.AppendUint32(b, uint32(len(body)))
 	if _, err := t.conn.Write(append(b, body...)); err != nil {
-		return fmt.Errorf("transfer: %w", err)
+		return fmt.Errorf("snapshot transfer: %w", err)
 	}
 	return nil
 }
@@ -63,13 +63,13 @@ func (t *transferStream) receive(limit uint32) (messageKind, []byte, error) {
 	}
 	var head [5]byte
 	if _, err := io.ReadFull(t.conn, head[:]); err != nil {
-		return 0, nil, fmt.Errorf("transfer: %w", err)
+		return 0, nil, fmt.Errorf("snapshot transfer: %w", err)
 	}
 	size := binary.BigEndian.Uint32(head[1:])
 	if size > limit {
 		return 0, nil, fmt.Errorf("%w: %d bytes", errTransferMessage, size)
 	}
-	// Not by the claimed length: a chunk comes in steps, each within the idle time.
+	// Read in steps, so that memory follows the bytes received and the idle timeout applies to each step.
 	var body []byte
 	for len(body) < int(size) {
 		step := min(int(size)-len(body), 256<<10)
@@ -79,7 +79,7 @@ func (t *transferStream) receive(limit uint32) (messageKind, []byte, error) {
 			return 0, nil, err
 		}
 		if _, err := io.ReadFull(t.conn, body[at:]); err != nil {
-			return 0, nil, fmt.Errorf("transfer: %w", err)
+			return 0, nil, fmt.Errorf("snapshot transfer: %w", err)
 		}
 	}
 	return messageKind(head[0]), body, nil

@@ -1,0 +1,74 @@
+package raft
+
+import (
+	"sync"
+	"time"
+)
+
+// commitHistory samples the commit index over time, to decide whether a replica is caught up. Reports lag, so under
+// steady load no replica would ever reach the current commit index. A replica counts as caught up if it has reported
+// the entries that were committed a short time ago.
+type commitHistory struct {
+	lag time.Duration // the allowed lag
+
+	mu      sync.Mutex
+	samples []sample // oldest first; only the first can be older than lag
+}
+
+type sample struct {
+	at     time.Time
+	commit uint64
+}
+
+// newCommitHistory allows for a report being one interval old on arrival, and aging by another before the next.
+func newCommitHistory(cfg *Config) commitHistory {
+	return commitHistory{lag: max(cfg.HeartbeatTimeout, 3*cfg.ReportInterval)}
+}
+
+// minIndex samples the current commit index, and returns the index that a caught-up replica must have. Until the
+// history is long enough, that is commit itself.
+func (p *commitHistory) minIndex(now time.Time, commit uint64) uint64 {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if n := len(p.samples); n == 0 || now.Sub(p.samples[n-1].at) >= p.lag/8 {
+		p.samples = append(p.samples, sample{now, commit})
+	}
+	old := 0
+	for old+1 < len(p.samples) && now.Sub(p.samples[old+1].at) >= p.lag {
+		old++
+	}
+	p.samples = append(p.samples[:0], p.samples[old:]...)
+	if now.Sub(p.samples[0].at) < p.lag {
+		return commit
+	}
+	return p.samples[0].commit
+}
+
+// caughtUpIndex returns the index that a replica needs to become a voter or the leader.
+func (inst *instance) caughtUpIndex() uint64 {
+	return inst.commits.minIndex(time.Now(), inst.raft.CommitIndex())
+}
+
+// CaughtUp reports whether this replica has reached its leader's commit index at least once since it was opened. From
+// then on it can complete a quorum without delay, so a rolling restart may proceed to the next node (G12).
+func (g *Group) CaughtUp() bool {
+	if g.caughtUp.Load() {
+		return true
+	}
+	inst := g.instance()
+	if inst == nil {
+		return false
+	}
+	reached := g.Leadership().Leader
+	for name := range g.node.peers {
+		if s, _, ok := g.node.peerStatus(name); ok {
+			if gs := s.group(g.id); gs != nil && gs.Leader && gs.Term == inst.raft.CurrentTerm() {
+				reached = reached || inst.raft.CommitIndex() >= gs.Commit
+			}
+		}
+	}
+	if reached {
+		g.caughtUp.Store(true)
+	}
+	return reached
+}

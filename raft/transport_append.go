@@ -1,0 +1,47 @@
+package raft
+
+import hraft "github.com/hashicorp/raft"
+
+// hashicorp/raft limits an append by entry count, but entries range from a few bytes to 1 MiB. With a count that is
+// safe for large entries, a lagging follower would get only four small ones per round trip and fsync, and might never
+// catch up. So the transport adds entries up to a byte limit.
+const (
+	appendEntries    = 4       // the library's limit, regardless of size
+	appendBytes      = 1 << 20 // extend stops when an append has this many bytes
+	maxAppendEntries = 64      // bounds the Apply calls that a heartbeat can wait behind on a slow follower
+)
+
+// prepareAppend extends a full append, and returns ErrNotLeader if its term has ended. The log is read without a lock,
+// so a new leader may have replaced its tail meanwhile, and a follower still in the old term would accept the mixture.
+func (inst *instance) prepareAppend(args *hraft.AppendEntriesRequest) error {
+	if len(args.Entries) == 0 {
+		return nil
+	}
+	if inst.group.instance() != inst {
+		return ErrNotLeader
+	}
+	if len(args.Entries) == appendEntries {
+		args.Entries = inst.extend(args.Entries) // the library reads the sent entries from args
+	}
+	if inst.raft.CurrentTerm() != args.Term {
+		return ErrNotLeader
+	}
+	return nil
+}
+
+// extend appends the following log entries to entries, up to appendBytes and maxAppendEntries.
+func (inst *instance) extend(entries []*hraft.Log) []*hraft.Log {
+	bytes := 0
+	for _, e := range entries {
+		bytes += len(e.Data)
+	}
+	next, last := entries[len(entries)-1].Index+1, inst.raft.LastIndex()
+	for ; next <= last && bytes < appendBytes && len(entries) < maxAppendEntries; next++ {
+		e := new(hraft.Log)
+		if inst.logs.GetLog(next, e) != nil {
+			break // the library handles the error in its next append
+		}
+		entries, bytes = append(entries, e), bytes+len(e.Data)
+	}
+	return entries
+}

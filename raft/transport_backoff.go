@@ -1,0 +1,96 @@
+package raft
+
+import (
+	"sync"
+	"time"
+
+	hraft "github.com/hashicorp/raft"
+)
+
+// heartbeatAcks records the last successful heartbeat to each follower.
+//
+// hashicorp/raft backs off for up to 10 s after a failed append, so a follower that comes back would get no entries for
+// that long, and a leader failure in that time would take longer to recover from. Heartbeats back off for at most half
+// a heartbeat timeout. The transport therefore holds back an append's error until a heartbeat succeeds, which keeps the
+// library's backoff short.
+type heartbeatAcks struct {
+	mu      sync.Mutex
+	sentAt  map[hraft.ServerID]time.Time // send time of the last acknowledged heartbeat
+	changed chan struct{}                // closed and replaced at each acknowledgement
+}
+
+func newHeartbeatAcks() *heartbeatAcks {
+	return &heartbeatAcks{sentAt: map[hraft.ServerID]time.Time{}, changed: make(chan struct{})}
+}
+
+func (a *heartbeatAcks) record(id hraft.ServerID, sent time.Time) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.sentAt[id] = sent
+	close(a.changed)
+	a.changed = make(chan struct{})
+}
+
+func (a *heartbeatAcks) last(id hraft.ServerID) (sent time.Time, changed <-chan struct{}) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.sentAt[id], a.changed
+}
+
+// isHeartbeat reports whether args is a heartbeat, in which the library leaves these fields zero.
+func isHeartbeat(args *hraft.AppendEntriesRequest) bool {
+	return len(args.Entries) == 0 && args.PrevLogEntry == 0 && args.LeaderCommitIndex == 0
+}
+
+// AppendEntries adds entries to the request (see prepareAppend) and sends it. If a request other than a heartbeat
+// fails, it releases the entries and blocks in awaitFollower before it returns the error.
+func (t *transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress, args *hraft.AppendEntriesRequest, resp *hraft.AppendEntriesResponse) error {
+	if err := t.inst.prepareAppend(args); err != nil {
+		return err
+	}
+	sent := time.Now()
+	err := t.NetworkTransport.AppendEntries(id, target, args, resp)
+	switch {
+	case isHeartbeat(args):
+		if err == nil {
+			t.acks.record(id, sent)
+		}
+	case err != nil:
+		args.Entries = nil
+		t.awaitFollower(id, args.Term)
+	}
+	return err
+}
+
+// awaitFollower blocks until the follower acknowledges a new heartbeat, or this replica stops leading it in term.
+func (t *transport) awaitFollower(id hraft.ServerID, term uint64) {
+	failed := time.Now()
+	tick := time.NewTicker(max(t.inst.group.cfg.HeartbeatTimeout/6, 10*time.Millisecond))
+	defer tick.Stop()
+	for t.inst.leads(id, term) {
+		sent, changed := t.acks.last(id)
+		if sent.After(failed) {
+			return
+		}
+		select {
+		case <-t.inst.ctx.Done():
+			return
+		case <-changed:
+		case <-tick.C:
+		}
+	}
+}
+
+// leads reports whether this replica is the leader of replica id in term.
+func (inst *instance) leads(id hraft.ServerID, term uint64) bool {
+	r := inst.group.instance()
+	if r != inst || r.raft.State() != hraft.Leader || r.raft.CurrentTerm() != term {
+		return false
+	}
+	for _, s := range r.raft.GetConfiguration().Configuration().Servers {
+		if s.ID == id {
+			return true
+		}
+	}
+	return false
+}

@@ -1,0 +1,110 @@
+package raft
+
+import (
+	"fmt"
+
+	hraft "github.com/hashicorp/raft"
+)
+
+// snapshotPoint is the index and term of the durable snapshot record.
+type snapshotPoint struct{ index, term uint64 }
+
+// admit checks and adjusts an RPC before Raft's main goroutine sees it. It returns false if it has already responded.
+func (t *transport) admit(rpc hraft.RPC) bool {
+	g := t.inst.group
+	if g.fenced.Load() {
+		rpc.Respond(nil, errFenced)
+		return false
+	}
+	switch req := rpc.Command.(type) {
+	case *hraft.AppendEntriesRequest:
+		if err := validateAppend(req); err != nil {
+			rpc.Respond(nil, err)
+			return false
+		}
+		adaptAppend(req, g.log.First(), g.lastSnapshot())
+	case *hraft.InstallSnapshotRequest:
+		return t.admitSnapshot(rpc, req)
+	}
+	return true
+}
+
+func (t *transport) admitSnapshot(rpc hraft.RPC, req *hraft.InstallSnapshotRequest) bool {
+	g := t.inst.group
+	if req.Size != 0 {
+		// Raft would read the body on its main goroutine, and block forever if the sender went quiet.
+		rpc.Respond(nil, errSnapshotBody)
+		return false
+	}
+	if _, err := decodeConfiguration(req.Configuration); err != nil {
+		rpc.Respond(nil, err)
+		return false
+	}
+	term := t.inst.raft.CurrentTerm()
+	switch {
+	case req.Term < term: // from a deposed leader; Raft rejects it
+		return true
+	case req.LastLogIndex <= g.lastSnapshot().index:
+		// This replica has that snapshot or a newer one. Installing it would move Raft's indexes and configuration
+		// backwards.
+		rpc.Respond(&hraft.InstallSnapshotResponse{RPCHeader: hraft.RPCHeader{ProtocolVersion: 3}, Term: term, Success: true}, nil)
+		return false
+	case !g.canInstall(req.LastLogIndex):
+		rpc.Respond(nil, errNotStaged)
+		return false
+	}
+	return true
+}
+
+// validateAppend rejects an append with an undecodable configuration. Raft would write it to the log, and then panic on
+// it at every start.
+func validateAppend(req *hraft.AppendEntriesRequest) error {
+	for _, e := range req.Entries {
+		if e.Type != hraft.LogConfiguration {
+			continue
+		}
+		if _, err := decodeConfiguration(e.Data); err != nil {
+			return fmt.Errorf("entry %d: %w", e.Index, err)
+		}
+	}
+	return nil
+}
+
+// adaptAppend works around two faults in hashicorp/raft's follower.
+//
+// First, the follower advances its commit index to the end of its own log, although the request only proves the entries
+// that it carries; later ones may conflict with the leader's log. Figure 2 of the Raft paper requires the minimum of
+// the leader's commit index and the last new entry.
+//
+// Second, the follower rejects a request whose previous entry is covered by its snapshot, because it cannot compare
+// terms. A leader backs up that far after a few transient failures, and would then keep sending its own, possibly
+// older, snapshot. Everything in a snapshot is committed, so any leader of the same or a later term has it. adaptAppend
+// drops the covered entries and checks only the snapshot's term.
+func adaptAppend(req *hraft.AppendEntriesRequest, first uint64, snap snapshotPoint) {
+	prev, n := req.PrevLogEntry, uint64(len(req.Entries))
+	req.LeaderCommitIndex = min(req.LeaderCommitIndex, prev+n)
+	if prev == 0 && n == 0 {
+		return // a heartbeat
+	}
+	if prev > snap.index || first != 0 && first <= prev {
+		return // Raft can compare the previous entry
+	}
+	covered := min(snap.index-prev, n) // entries that the snapshot covers
+	switch {
+	case covered > 0 && prev+covered == snap.index && req.Entries[covered-1].Term != snap.term,
+		covered == 0 && prev == snap.index && req.PrevLogTerm != snap.term:
+		return // conflicts with committed entries; let Raft reject it
+	}
+	req.Entries = req.Entries[covered:]
+	req.PrevLogEntry, req.PrevLogTerm = 0, 0 // nothing to compare
+}
+
+// lastSnapshot returns the position of the durable snapshot record, or zero if there is none.
+func (g *Group) lastSnapshot() snapshotPoint {
+	if m := g.snapshotAt.Load(); m != nil {
+		return *m
+	}
+	return snapshotPoint{}
+}
+
+func (g *Group) setLastSnapshot(index, term uint64) { g.snapshotAt.Store(&snapshotPoint{index, term}) }
