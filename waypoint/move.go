@@ -8,7 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/waypoint/client"
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
-	"github.com/posthouse/posthouse/waypoint/shard"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // mover takes messages from the shards that are led here to other addresses, the way that a publisher's take: through this node's agent.
@@ -16,8 +16,8 @@ type mover struct{ w *Waypoint }
 
 // DeadLetters goes by the policy in this node's replica of meta, which is there as soon as a shard is, and, since that may be behind, by the one that its agent has
 // confirmed to know.
-func (m mover) DeadLetters(address string, cause shard.Cause) string {
-	expired := cause == shard.CauseExpired
+func (m mover) DeadLetters(address string, cause model.Cause) string {
+	expired := cause == model.CauseExpired
 	if policy, _ := m.w.meta.machine.Policy(); policy != nil {
 		if to := policy.DeadLetterAddressFor(address, expired); to != "" {
 			return to

@@ -878,8 +878,8 @@ func TestGapIsTold(t *testing.T) {
 		c.allow(s, 5, false)
 		c.take()
 		w.shard.mu.Lock()
-		l.session.Send(&rpc.Deliver{Sub: 100, Gen: 1, Seq: 9, Address: "a", Gap: &rpc.Gap{Version: 77, Messages: 8,
-			Causes: []rpc.GapCause{{Cause: model.CauseMaxAge, Messages: 8}}, Ranges: []rpc.GapRange{{From: 1, Through: 8, Messages: 8, Cause: model.CauseMaxAge}}}})
+		l.session.Send(&rpc.Deliver{Sub: 100, Gen: 1, Seq: 9, Address: "a", Gap: &model.Gap{Version: 77, Messages: 8,
+			Causes: [model.NumCauses]uint64{model.CauseMaxAge: 8}, Ranges: []model.GapRange{{From: 1, Through: 8, Messages: 8, Cause: model.CauseMaxAge}}}})
 		l.session.Flush()
 		w.shard.mu.Unlock()
 		want(t, c.take(), "deliver 9")

@@ -3,6 +3,7 @@ package client
 import (
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -101,8 +102,10 @@ func (s *Subscription) stored(d *delivery) Stored {
 
 func gapOf(m *rpc.Deliver, shard uint32) *Gap {
 	g := &Gap{Messages: m.Gap.Messages, Causes: make(map[string]uint64, len(m.Gap.Causes)), Address: m.Address, Shard: shard}
-	for _, c := range m.Gap.Causes {
-		g.Causes[c.Cause.String()] += c.Messages
+	for cause, n := range m.Gap.Causes {
+		if n > 0 {
+			g.Causes[model.Cause(cause).String()] = n
+		}
 	}
 	for _, r := range m.Gap.Ranges {
 		g.Ranges = append(g.Ranges, GapRange{r.From, r.Through, r.Messages, r.Cause.String()})

@@ -18,8 +18,8 @@ const Unlimited uint64 = math.MaxUint64
 // Limits bounds a subscription's backlog and deliveries.
 //
 // A zero field is unset: the next source in the order of precedence (operator, client, policy, built-in default)
-// supplies the value. Unlimited overrides those sources. Code that enforces a limit treats both as "no bound"; see Bound
-// and the duration methods.
+// supplies the value. Unlimited overrides those sources. Code that enforces a limit treats both as "no bound"; see
+// Enforced.
 type Limits struct {
 	MaxMessages    uint64
 	MaxBytes       uint64
@@ -133,6 +133,9 @@ func (l Limits) AckTimeout() time.Duration { return duration(l.AckTimeoutMS) }
 // ExpiresAfter returns ExpiresAfterMS as a duration, or 0 if there is no bound.
 func (l Limits) ExpiresAfter() time.Duration { return duration(l.ExpiresAfterMS) }
 
+// MaxFailures returns MaxDeliveries in the range of a failure count, or 0 if there is no bound.
+func (l Limits) MaxFailures() uint32 { return uint32(min(Bound(l.MaxDeliveries), 1<<31)) }
+
 // Or returns l with every unset field taken from fallback.
 func (l Limits) Or(fallback Limits) Limits {
 	for _, f := range limitFields {
@@ -150,12 +153,19 @@ func (l Limits) Bounds() Limits {
 	return l
 }
 
+// Enforced returns the form in which a shard stores and enforces l: a limit is a bound if and only if it is not zero, and
+// Overflow is set.
+func (l Limits) Enforced() Limits {
+	l.Overflow = cmp.Or(l.Overflow, OverflowDropOldest)
+	return l.Bounds()
+}
+
 // Overflow selects what happens when a backlog reaches one of its limits.
 type Overflow uint8
 
 // The values are part of the storage and wire formats.
 const (
-	OverflowUnset      Overflow = 0 // inherited; enforced like OverflowDropOldest
+	OverflowUnset      Overflow = 0 // inherited
 	OverflowDropOldest Overflow = 1 // drop the oldest messages to make room
 	OverflowReject     Overflow = 2 // reject publishes to the address
 	OverflowDropNewest Overflow = 3 // drop new messages until there is room
@@ -182,9 +192,6 @@ func (o Overflow) String() string {
 	}
 	return "overflow-" + strconv.Itoa(int(o))
 }
-
-// DropsOldest reports whether a full backlog makes room by dropping its oldest messages.
-func (o Overflow) DropsOldest() bool { return o == OverflowDropOldest || o == OverflowUnset }
 
 // MarshalText returns the name.
 func (o Overflow) MarshalText() ([]byte, error) { return []byte(o.String()), nil }

@@ -36,7 +36,7 @@ func samples() []Message {
 		&Credit{Sub: 1, Gen: 2, Limit: 3, Drain: true},
 		&Drained{Sub: 1, Gen: 2, Limit: 3},
 		&Deliver{Sub: 1, Gen: 2, Seq: 3, Attempts: 4, Interrupted: 8, Redelivered: true, Time: 5, Address: "a", Payload: []byte("p"), AgeMS: 6, TailSize: 7, Annotations: []byte("n"),
-			Gap: &Gap{Version: 1, Messages: 2, Causes: []GapCause{{model.CauseMaxAge, 3}}, Ranges: []GapRange{{4, 5, 6, model.CauseMaxBytes}}}},
+			Gap: &model.Gap{Version: 1, Messages: 2, Causes: [model.NumCauses]uint64{model.CauseMaxAge: 3}, Ranges: []model.GapRange{{From: 4, Through: 5, Messages: 6, Cause: model.CauseMaxBytes}}}},
 		&Outcome{Sub: 1, Gen: 2, Items: []OutcomeItem{{Seq: 3, Attempts: 4, GapVersion: 5, State: Modified, Flags: FlagFailed, Encoded: []byte("e")},
 			{Seq: 6, State: Modified, Flags: FlagUndeliverable | FlagOversized, Encoded: []byte("e"), Size: 7, Limit: 8}}},
 		&OutcomeAck{Sub: 1, Gen: 2, Items: []DeliveryID{{3, 4}}},

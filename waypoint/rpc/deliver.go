@@ -87,40 +87,16 @@ type Drained struct {
 type Deliver struct {
 	Sub, Gen    uint64
 	Seq         uint64
-	Attempts    uint32 // unsuccessful attempts reported before this one; with Seq it identifies the delivery
-	Interrupted uint32 // further attempts that may have been lost with a router; delivery-count includes both
-	Redelivered bool   // it may have been seen before: first-acquirer=false
-	Time        int64  // when it was kept, Unix milliseconds
-	Gap         *Gap   // what was given up and not heard of yet, if that has grown since it was last told
+	Attempts    uint32     // unsuccessful attempts reported before this one; with Seq it identifies the delivery
+	Interrupted uint32     // further attempts that may have been lost with a router; delivery-count includes both
+	Redelivered bool       // it may have been seen before: first-acquirer=false
+	Time        int64      // when it was kept, Unix milliseconds
+	Gap         *model.Gap // what was given up and not heard of yet, if that has grown since it was last told
 	Address     string
 	Payload     []byte
 	TailSize    uint64 // how many bytes follow Payload in a large message, to be asked for with Fetch; else 0
 	AgeMS       uint64 // how long it was kept, in milliseconds, if it has a time to live; else 0
 	Annotations []byte // what earlier outcomes have put into its annotations: a modified outcome, encoded; at most MaxExtra
-}
-
-// MaxGapRanges bounds the ranges that a Gap lists.
-const MaxGapRanges = 16
-
-// Gap is what a subscription gave up and has not told yet.
-type Gap struct {
-	Version  uint64 // the entry that last grew it
-	Messages uint64
-	Causes   []GapCause
-	Ranges   []GapRange // at most MaxGapRanges, the newest
-}
-
-// GapCause counts the messages given up for one cause.
-type GapCause struct {
-	Cause    model.Cause
-	Messages uint64
-}
-
-// GapRange is a range of positions given up.
-type GapRange struct {
-	From, Through uint64
-	Messages      uint64
-	Cause         model.Cause
 }
 
 // OutcomeState is the state that a delivery ended in.

@@ -150,7 +150,7 @@ func (m *Deliver) appendTo(b []byte) []byte {
 	b = appendUint(b, uint64(m.Time))
 	b = appendBool(b, m.Gap != nil)
 	if m.Gap != nil {
-		b = m.Gap.appendTo(b)
+		b = appendGap(b, m.Gap)
 	}
 	b = appendString(b, m.Address)
 	b = appendBytes(b, m.Payload)
@@ -169,8 +169,8 @@ func (m *Deliver) decode(r *reader) {
 	m.Redelivered = r.bool()
 	m.Time = int64(r.uint())
 	if r.bool() {
-		m.Gap = new(Gap)
-		m.Gap.decode(r)
+		m.Gap = new(model.Gap)
+		decodeGap(r, m.Gap)
 	}
 	m.Address = r.string()
 	m.Payload = r.bytes()
@@ -185,13 +185,11 @@ func (m *Deliver) decode(r *reader) {
 	}
 }
 
-func (g *Gap) appendTo(b []byte) []byte {
+func appendGap(b []byte, g *model.Gap) []byte {
 	b = appendUint(b, g.Version)
 	b = appendUint(b, g.Messages)
-	b = appendList(b, g.Causes, func(b []byte, v *GapCause) []byte {
-		return appendUint(append(b, byte(v.Cause)), v.Messages)
-	})
-	return appendList(b, g.Ranges, func(b []byte, v *GapRange) []byte {
+	b = appendList(b, g.Causes[:], func(b []byte, n *uint64) []byte { return appendUint(b, *n) })
+	return appendList(b, g.Ranges, func(b []byte, v *model.GapRange) []byte {
 		b = appendUint(b, v.From)
 		b = appendUint(b, v.Through)
 		b = appendUint(b, v.Messages)
@@ -199,14 +197,11 @@ func (g *Gap) appendTo(b []byte) []byte {
 	})
 }
 
-func (g *Gap) decode(r *reader) {
+func decodeGap(r *reader, g *model.Gap) {
 	g.Version = r.uint()
 	g.Messages = r.uint()
-	g.Causes = readList(r, 2, func(v *GapCause) {
-		v.Cause = model.Cause(r.byte())
-		v.Messages = r.uint()
-	})
-	g.Ranges = readList(r, 4, func(v *GapRange) {
+	copy(g.Causes[:], readList(r, 1, func(n *uint64) { *n = r.uint() }))
+	g.Ranges = readList(r, 4, func(v *model.GapRange) {
 		v.From = r.uint()
 		v.Through = r.uint()
 		v.Messages = r.uint()

@@ -21,7 +21,7 @@ import (
 // rankAge says that c has no message from before since.
 func (m *Machine) rankAge(c *cursor, since int64) {
 	m.unrankAge(c)
-	if c.limits.MaxAge > 0 {
+	if c.limits.MaxAge() > 0 {
 		m.setAge(c, since)
 	}
 }
@@ -38,7 +38,7 @@ func (m *Machine) since(c *cursor) int64 {
 		return c.topic.awakened
 	case c.parked:
 		return m.time
-	case c.limits.MaxAge > 0:
+	case c.limits.MaxAge() > 0:
 		return c.since
 	}
 	return 0
@@ -76,7 +76,7 @@ func (m *Machine) unrankAge(c *cursor) {
 
 // deadline is when a message of that time has passed max-age.
 func (m *Machine) deadline(c *cursor, time int64) uint64 {
-	return uint64(m.timeline.Deadline(time, max(c.limits.MaxAge.Milliseconds(), 1)))
+	return uint64(m.timeline.Deadline(time, max(c.limits.MaxAge().Milliseconds(), 1)))
 }
 
 // Reschedule recomputes the max-age deadlines and forgets the expiry times reported through Looked. A leader calls it
@@ -265,7 +265,7 @@ func (m *Machine) moveOn(look *ageLook, due []dueCursor, now int64) (expired []*
 
 // unranked says whether a cursor that was taken out is still nowhere.
 func (m *Machine) unranked(c *cursor) bool {
-	return m.cursors[c.sub] == c && !c.parked && c.limits.MaxAge > 0 && c.heapIndex[byAge] == 0 && c.due == 0
+	return m.cursors[c.sub] == c && !c.parked && c.limits.MaxAge() > 0 && c.heapIndex[byAge] == 0 && c.due == 0
 }
 
 func (m *Machine) endLook(look *ageLook, now int64) {

@@ -4,6 +4,8 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Whoever looks at little at a time, and deals with less, comes to everybody all the same: those that were due before others, before
@@ -13,7 +15,7 @@ func TestEveryoneThatHasExpiredHasItsTurn(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
 	for sub := uint64(1); sub <= all; sub++ {
-		r.start(sub, "a", Limits{MaxAge: time.Second + time.Duration(all-sub)*time.Millisecond}) // the last one first
+		r.start(sub, "a", model.Limits{MaxAgeMS: uint64((time.Second + time.Duration(all-sub)*time.Millisecond).Milliseconds())}) // the last one first
 	}
 	r.publish(stream, "a", 1)
 	r.now += 10_000
@@ -63,7 +65,7 @@ func TestEveryoneThatHasExpiredHasItsTurn(t *testing.T) {
 	var first []uint64
 	err := r.ScanMaxAge(r.now, 10, func(subs []uint64) (int, bool) {
 		first = slices.Clone(subs)
-		r.fits(Command{DeleteCursor: subs[:2], SetLimits: []SetLimits{{Sub: subs[2], Limits: Limits{MaxAge: time.Hour}}, {Sub: subs[3]}}})
+		r.fits(Command{DeleteCursor: subs[:2], SetLimits: []SetLimits{{Sub: subs[2], Limits: model.Limits{MaxAgeMS: 3_600_000}}, {Sub: subs[3]}}})
 		return 5, false
 	})
 	if err != nil {
@@ -86,7 +88,7 @@ func TestALookAfterARestartIsBounded(t *testing.T) {
 	stream := r.lane()
 	for sub := uint64(1); sub <= all; sub++ {
 		address := string(rune('a'+sub%26)) + string(rune('a'+sub/26))
-		r.start(sub, address, Limits{MaxAge: time.Hour})
+		r.start(sub, address, model.Limits{MaxAgeMS: 3_600_000})
 		r.publish(stream, address, 1)
 	}
 	r.restart()
@@ -117,8 +119,8 @@ func TestALookAfterARestartIsBounded(t *testing.T) {
 func TestWhatIsReadOfAgesIsKnown(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{MaxAge: time.Hour})
-	r.start(2, "a", Limits{})
+	r.start(1, "a", model.Limits{MaxAgeMS: 3_600_000})
+	r.start(2, "a", model.Limits{})
 	began := r.now
 	r.now += 1000
 	r.publish(stream, "a", 1)

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Check verifies what must hold at every index, of memory alone: confirmed + given up + backlog = captured, among others.
@@ -112,7 +113,7 @@ func (c *cursor) check() error {
 			return fmt.Errorf("failed deliveries of %d are counted, which is settled or out of order", f.seq)
 		}
 	}
-	if len(c.gap) > MaxGapRanges {
+	if len(c.gap) > model.MaxGapRanges {
 		return fmt.Errorf("the gap has %d ranges", len(c.gap))
 	}
 	for i := range c.gap {

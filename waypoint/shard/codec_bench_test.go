@@ -1,6 +1,10 @@
 package shard
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+)
 
 // benchmarkCommands returns commands like those of a busy leader.
 func benchmarkCommands() map[string]*Command {
@@ -45,7 +49,7 @@ func BenchmarkDecode(b *testing.B) {
 func BenchmarkApplySingle(b *testing.B) {
 	r := newReplica(b, openStore(b), 1)
 	c := publishes(r.lane(), 0, 1, 128, "a")
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	var to null
 	var data []byte
 	b.ReportAllocs()
@@ -65,7 +69,7 @@ func BenchmarkApplyEvict(b *testing.B) {
 	r.crowd(cursors, "a")
 	ranges := make([]Range, 1)
 	for sub := range uint64(cursors) {
-		c.Evict = append(c.Evict, Drop{Sub: sub + 1, Cause: CauseMessages, Ranges: ranges})
+		c.Evict = append(c.Evict, Drop{Sub: sub + 1, Cause: model.CauseMaxMessages, Ranges: ranges})
 	}
 	var to null
 	var data []byte

@@ -1,6 +1,9 @@
 package shard
 
-import "github.com/posthouse/posthouse/raft/clustertime"
+import (
+	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
 
 // Command is one change of a shard, made by its leader and applied by all replicas. Its parts are applied in the
 // order of its fields; a part that does not fit (any more) is left out, on every replica alike, and the Result says so.
@@ -50,7 +53,7 @@ type OpenStream struct {
 type CreateCursor struct {
 	Sub      uint64 // the subscription's id, never used twice
 	Address  string
-	Limits   Limits
+	Limits   model.Limits
 	Owner    string
 	Name     string
 	Selector string // "": it has all that comes to the address
@@ -61,7 +64,7 @@ func (s *CreateCursor) view() View { return View{s.Address, s.Selector} }
 // SetLimits replaces the limits of a subscription. What they no longer allow stays until it is given up.
 type SetLimits struct {
 	Sub    uint64
-	Limits Limits
+	Limits model.Limits
 }
 
 // Attach makes a router's link the one that gets the subscription's deliveries. Only a higher generation than the
@@ -111,7 +114,7 @@ type Ack struct {
 // Drop gives ranges up for a cause. What is confirmed or given up already stays what it is.
 type Drop struct {
 	Sub    uint64
-	Cause  Cause
+	Cause  model.Cause
 	Ranges []Range
 }
 
@@ -119,7 +122,7 @@ type Drop struct {
 // settled must lie before. One that is cut off already stays as it is.
 type SuspendCursor struct {
 	Sub   uint64
-	Cause Cause
+	Cause model.Cause
 	At    Position
 }
 
@@ -216,8 +219,8 @@ type SelectorTopic struct {
 
 // DedupKey is what a producer calls a message.
 type DedupKey struct {
-	Producer Digest // of one user
-	ID       Digest
+	Producer model.Digest // of one user
+	ID       model.Digest
 	// Page begins another page of what the producer has published to the topic, with this window. The zero Window: the message goes into the last one.
 	Page DedupWindow
 }

@@ -7,13 +7,14 @@ import (
 	"math"
 	"reflect"
 	"testing"
-	"time"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // fullCommand has every part, and in it values at the ends of what is possible.
 func fullCommand() Command {
-	limits := Limits{MaxMessages: 5, MaxBytes: math.MaxUint64, MaxAge: time.Hour, MaxDeliveries: 3, MaxInFlight: 4,
-		AckTimeout: time.Second, ExpiresAfter: time.Minute, Overflow: Reject}
+	limits := model.Limits{MaxMessages: 5, MaxBytes: math.MaxUint64, MaxAgeMS: 3_600_000, MaxDeliveries: 3, MaxInFlight: 4,
+		AckTimeoutMS: 1000, ExpiresAfterMS: 60_000, Overflow: model.OverflowReject}
 	ranges := []Range{
 		{From: 1, Through: 9, Before: totals(1, 100), After: totals(4, 900)},
 		{From: 9, Through: 1, Before: totals(4, 900), After: totals(1, 100)}, // makes no sense, and passes
@@ -37,18 +38,18 @@ func fullCommand() Command {
 		Interrupt:          []Interrupt{{Sub: 1, Through: 7}},
 		Annotate:           []Annotate{{Sub: 1, Seq: 2, Annotations: []byte("notes")}, {math.MaxUint64, math.MaxUint64, []byte{}}},
 		Rejected:           []Ack{{Sub: 1, Ranges: ranges[:1]}},
-		Drop:               []Drop{{Sub: 1, Cause: CauseAge, Ranges: ranges}, {Sub: 1, Cause: CauseOperator, Ranges: ranges[1:]}},
+		Drop:               []Drop{{Sub: 1, Cause: model.CauseMaxAge, Ranges: ranges}, {Sub: 1, Cause: model.CauseOperator, Ranges: ranges[1:]}},
 		AckGap:             []AckGap{{Sub: 1, Version: 2}},
 		RaiseHighWaterMark: []RaiseHighWaterMark{{Sub: 1, HighWaterMark: 2}},
 		Trim:               []Trim{{Topic: 1, Range: ranges[0]}},
 		AbortUpload:        []AbortUpload{{Stream: 1, Upload: 2}, {math.MaxUint64, math.MaxUint64}},
 		DeleteDedupPage:    []uint64{1, math.MaxUint64},
-		Evict:              []Drop{{Sub: 9, Cause: CauseMessages, Ranges: ranges[:1]}},
+		Evict:              []Drop{{Sub: 9, Cause: model.CauseMaxMessages, Ranges: ranges[:1]}},
 		Part:               []Part{{Stream: 1, Upload: 2, Offset: 3, Payload: []byte("part")}, {math.MaxUint64, math.MaxUint64, math.MaxUint64, []byte{}}},
 		SetStatus:          []SetStatus{{Sub: math.MaxUint64, Status: SubscriptionStatus{Paused: math.MaxInt64}}, {}},
 		Rename:             []Rename{{Sub: 1, Name: "n"}, {}},
 		ResumeCursor:       []uint64{1, math.MaxUint64},
-		SuspendCursor:      []SuspendCursor{{Sub: 1, Cause: CauseSuspended, At: Position{Seq: 2, Totals: totals(3, 400)}}, {}},
+		SuspendCursor:      []SuspendCursor{{Sub: 1, Cause: model.CauseSuspended, At: Position{Seq: 2, Totals: totals(3, 400)}}, {}},
 	}
 	for i := range 20 { // more addresses than a look along a list is good for
 		c.Publish = append(c.Publish, Publish{Stream: 1, Number: uint64(i), Address: fmt.Sprint("address-", i%12), Payload: []byte{byte(i)}})
@@ -58,7 +59,7 @@ func fullCommand() Command {
 	c.Publish[17].Expiry = Expiry{TTL: 1, Until: 1}
 	c.Publish[17].Upload, c.Publish[17].TailSize = 1, math.MaxUint64
 	c.Publish[19].Upload = 2
-	c.Publish[5].Key = &DedupKey{Producer: Digest{1}, ID: Digest{15: 2}, Page: DedupWindow{Millis: 3, Messages: math.MaxUint64}}
+	c.Publish[5].Key = &DedupKey{Producer: model.Digest{1}, ID: model.Digest{15: 2}, Page: DedupWindow{Millis: 3, Messages: math.MaxUint64}}
 	c.Publish[19].Key = &DedupKey{}
 	c.Publish[6].Decision, c.Publish[6].SelectorTopics, c.Publish[6].SharedTailSize = DecisionStoreSelected, []SelectorTopic{{Topic: 1, Page: DedupWindow{Millis: 2, Messages: 3}}, {Topic: math.MaxUint64}}, 1
 	c.Publish[19].SelectorTopics = []SelectorTopic{{}}
@@ -116,7 +117,7 @@ func TestCommandsOfNewerVersionsAreRefused(t *testing.T) {
 		"part":     {commandVersion, 0, tagQuit + 1, 1, 0},
 		"standing": {commandVersion, 0, tagStand, 1, 1, 0x40, 0},
 		"verdict":  {commandVersion, 0, tagAddresses, 1, 1, 'a', tagPublish, 1, 1, 1, byte(DecisionStoreSelected) + 1, 0, 0},
-		"cause":    {commandVersion, 0, tagGiveUp, 1, 1, byte(Causes), 0},
+		"cause":    {commandVersion, 0, tagGiveUp, 1, 1, byte(model.NumCauses), 0},
 	} {
 		var c Command
 		if err := c.Decode(data); !errors.Is(err, ErrNewer) || errors.Is(err, ErrMalformed) || !c.Empty() {

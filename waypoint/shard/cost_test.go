@@ -3,7 +3,8 @@ package shard
 import (
 	"fmt"
 	"testing"
-	"time"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // null is a batch that writes nowhere.
@@ -20,7 +21,7 @@ func (r *replica) crowd(n int, address string) {
 		var c Command
 		for ; sub <= n && len(c.CreateCursor) < 1000; sub++ {
 			c.CreateCursor = append(c.CreateCursor, CreateCursor{Sub: uint64(sub), Address: address, Owner: "owner", Name: fmt.Sprint("name-", sub),
-				Limits: Limits{MaxMessages: uint64(1_000_000_000 + sub), MaxBytes: 1 << 50, MaxAge: time.Hour}})
+				Limits: model.Limits{MaxMessages: uint64(1_000_000_000 + sub), MaxBytes: 1 << 50, MaxAgeMS: 3_600_000}})
 		}
 		r.fits(c)
 	}
@@ -58,8 +59,8 @@ func TestAPublishCostsTheSameHoweverManySubscribe(t *testing.T) {
 func TestApplyAllocatesLittle(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{MaxMessages: 10})
-	r.start(2, "b", Limits{MaxAge: time.Second})
+	r.start(1, "a", model.Limits{MaxMessages: 10})
+	r.start(2, "b", model.Limits{MaxAgeMS: 1000})
 	next := uint64(1)
 	var data [12][]byte
 	for i := range data {
@@ -118,7 +119,7 @@ func benchmarkPublishes(b *testing.B, r *replica, stream uint64) {
 func BenchmarkPublishCommit(b *testing.B) {
 	r := newReplica(b, openStore(b), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	var data []byte
 	next := uint64(1)
 	b.ReportAllocs()

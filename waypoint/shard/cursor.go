@@ -3,6 +3,8 @@ package shard
 import (
 	"cmp"
 	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // cursor is a subscription's place in a topic. What is up to the floor, and what is in ranges, is settled: confirmed or
@@ -13,7 +15,7 @@ type cursor struct {
 	owner string
 	name  string
 
-	limits  Limits
+	limits  model.Limits
 	start   Position
 	gen     uint64
 	holders []Holder
@@ -23,7 +25,7 @@ type cursor struct {
 	ranges        spans
 	highWaterMark uint64
 	acked         Totals
-	dropped       [Causes]Totals
+	dropped       [model.NumCauses]Totals
 	done          Totals // start + confirmed + all that was given up
 	suspension    suspension
 	lostSince     int64 // when the first message was lost to a limit; 0: none was
@@ -105,13 +107,13 @@ func (c *cursor) subtract(r Range, buf []Range) ([]Range, bool) {
 }
 
 // settle takes a range that rest gave out as confirmed (cause zero) or given up.
-func (c *cursor) settle(r Range, cause Cause, index uint64) {
+func (c *cursor) settle(r Range, cause model.Cause, index uint64) {
 	t := r.Totals()
 	if cause == 0 {
 		c.acked = c.acked.Add(t)
 	} else {
 		c.dropped[cause] = c.dropped[cause].Add(t)
-		if cause.Told() {
+		if cause.Reported() {
 			c.gap = c.gap.grow(index, c.topic.id, r, cause)
 			c.dirty |= dirtyGap
 		}

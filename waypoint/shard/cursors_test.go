@@ -5,13 +5,15 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func TestInOrderConfirmMovesTheFloorAndWritesOneRecord(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
-	r.start(2, "a", Limits{})
+	r.start(1, "a", model.Limits{})
+	r.start(2, "a", model.Limits{})
 	m := r.publish(stream, "a", 10, 20, 30, 40)
 	r.fits(Command{Ack: []Ack{{Sub: 1, Ranges: m[:2]}, {Sub: 2, Ranges: []Range{over(m[0], m[3])}}}})
 	if len(r.put.writes) != 1 || r.put.writes[keyProgress] != 2 {
@@ -30,8 +32,8 @@ func TestInOrderConfirmMovesTheFloorAndWritesOneRecord(t *testing.T) {
 func TestOutOfOrderConfirmsBecomeRangesThatMerge(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
-	r.start(2, "b", Limits{}) // so that the topic's seqs have holes
+	r.start(1, "a", model.Limits{})
+	r.start(2, "b", model.Limits{}) // so that the topic's seqs have holes
 	var m []Range
 	for range 6 {
 		m = append(m, r.publish(stream, "a", 5)...)
@@ -70,13 +72,13 @@ func TestOutOfOrderConfirmsBecomeRangesThatMerge(t *testing.T) {
 func TestConfirmAndGiveUpOverlap(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	m := r.publish(stream, "a", 1, 2, 3, 4, 5, 6, 7, 8)
 	r.confirm(1, m[3])
 	// A give-up over what was confirmed takes only the rest.
-	r.fits(Command{Drop: []Drop{{Sub: 1, Cause: CauseMessages, Ranges: []Range{over(m[2], m[4])}}}})
+	r.fits(Command{Drop: []Drop{{Sub: 1, Cause: model.CauseMaxMessages, Ranges: []Range{over(m[2], m[4])}}}})
 	c := r.cursor(1)
-	if c.Acked.Messages != 1 || c.ByCause[CauseMessages] != totals(2, 3+5+2*Overhead) || c.Ranges != 3 {
+	if c.Acked.Messages != 1 || c.ByCause[model.CauseMaxMessages] != totals(2, 3+5+2*Overhead) || c.Ranges != 3 {
 		t.Fatalf("cursor %+v", c)
 	}
 	// A confirm of what was given up is ignored.
@@ -95,7 +97,7 @@ func TestConfirmAndGiveUpOverlap(t *testing.T) {
 	before := c.Gap
 	r.fits(Command{Rejected: []Ack{{Sub: 1, Ranges: m[6:7]}}})
 	c = r.cursor(1)
-	if c.ByCause[CauseRejected].Messages != 1 || c.Gap.Messages != before.Messages || c.Gap.Messages != 2 {
+	if c.ByCause[model.CauseRejected].Messages != 1 || c.Gap.Messages != before.Messages || c.Gap.Messages != 2 {
 		t.Fatalf("cursor %+v", c)
 	}
 	r.sameAfterRestore()
@@ -104,7 +106,7 @@ func TestConfirmAndGiveUpOverlap(t *testing.T) {
 func TestRangesThatCantBeRightAreLeftOut(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	m := r.publish(stream, "a", 10, 10, 10, 10, 10)
 	r.confirm(1, m[0], m[2])
 	before := r.memory()
@@ -138,7 +140,7 @@ func TestRangesThatCantBeRightAreLeftOut(t *testing.T) {
 
 func TestAttachTakesOnlyHigherGenerations(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	attach := func(gen, mark uint64, router string) bool {
 		return r.fits(Command{Attach: []Attach{{Sub: 1, Gen: gen, Router: router, Incarnation: gen, HighWaterMark: mark}}}).Attached[0]
 	}
@@ -192,7 +194,7 @@ func TestAttachTakesOnlyHigherGenerations(t *testing.T) {
 func TestFailedDeliveriesAreForgottenWithTheirMessage(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	m := r.publish(stream, "a", 1, 1, 1, 1)
 	r.fits(Command{FailDelivery: []FailDelivery{{1, m[0].From, 1, 1}, {1, m[1].From, 3, 3}, {1, m[2].From, 1, 1}, {1, m[3].From, 1, 1}}})
 	r.fits(Command{FailDelivery: []FailDelivery{{1, m[1].From, 2, 2}, {1, m[3].From + 1, 9, 9}, {2, m[1].From, 9, 9}, {1, m[2].From, 2, 2}}})
@@ -203,7 +205,7 @@ func TestFailedDeliveriesAreForgottenWithTheirMessage(t *testing.T) {
 	}
 	r.sameAfterRestore()
 	r.confirm(1, m[1])
-	r.fits(Command{Drop: []Drop{{Sub: 1, Cause: CauseDeliveries, Ranges: []Range{over(m[2], m[3])}}}})
+	r.fits(Command{Drop: []Drop{{Sub: 1, Cause: model.CauseMaxDeliveries, Ranges: []Range{over(m[2], m[3])}}}})
 	r.fits(Command{FailDelivery: []FailDelivery{{1, m[1].From, 7, 7}}})
 	for i, want := range []uint32{1, 0, 0, 0} {
 		if got := r.Failures(1, m[i].From); got != want {
@@ -223,8 +225,8 @@ func TestFailedDeliveriesAreForgottenWithTheirMessage(t *testing.T) {
 func TestNotesAreForgottenWithTheirMessage(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
-	r.start(2, "a", Limits{})
+	r.start(1, "a", model.Limits{})
+	r.start(2, "a", model.Limits{})
 	m := r.publish(stream, "a", 1, 1, 1, 1)
 	annotations := func(sub uint64, want ...string) {
 		t.Helper()
@@ -246,7 +248,7 @@ func TestNotesAreForgottenWithTheirMessage(t *testing.T) {
 	}
 	r.sameAfterRestore()
 	r.confirm(1, m[1])
-	r.fits(Command{Drop: []Drop{{Sub: 1, Cause: CauseAge, Ranges: []Range{m[2]}}}, Annotate: []Annotate{note(1, 1, "too late")}})
+	r.fits(Command{Drop: []Drop{{Sub: 1, Cause: model.CauseMaxAge, Ranges: []Range{m[2]}}}, Annotate: []Annotate{note(1, 1, "too late")}})
 	annotations(1, "first", "", "", "")
 	annotations(2, "", "other", "", "")
 	r.sameAfterRestore()
@@ -260,8 +262,8 @@ func TestNotesAreForgottenWithTheirMessage(t *testing.T) {
 func TestFailedDeliveriesOfNoMessageGoToo(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
-	r.start(2, "b", Limits{})
+	r.start(1, "a", model.Limits{})
+	r.start(2, "b", model.Limits{})
 	var m []Range
 	for range 3 {
 		m = append(m, r.publish(stream, "a", 1)...)
@@ -281,12 +283,12 @@ func TestStartIsIdempotentAndEndTakesAllAway(t *testing.T) {
 	empty := r.dump()
 	stream := r.lane()
 	before := r.dump()
-	first := r.fits(Command{CreateCursor: []CreateCursor{{Sub: 7, Address: "a", Limits: Limits{MaxMessages: 3}}}}).Created[0]
+	first := r.fits(Command{CreateCursor: []CreateCursor{{Sub: 7, Address: "a", Limits: model.Limits{MaxMessages: 3}}}}).Created[0]
 	if first.Found || first.Refused || first.Topic == 0 {
 		t.Errorf("started %+v", first)
 	}
 	m := r.publish(stream, "a", 1, 1, 1, 1)
-	again := r.fits(Command{CreateCursor: []CreateCursor{{Sub: 7, Address: "a", Limits: Limits{MaxMessages: 9}}, {Sub: 7, Address: "b"}}}).Created
+	again := r.fits(Command{CreateCursor: []CreateCursor{{Sub: 7, Address: "a", Limits: model.Limits{MaxMessages: 9}}, {Sub: 7, Address: "b"}}}).Created
 	if !again[0].Found || again[0].Start != first.Start || again[0].Refused || !again[1].Refused {
 		t.Errorf("started again %+v", again)
 	}
@@ -294,12 +296,12 @@ func TestStartIsIdempotentAndEndTakesAllAway(t *testing.T) {
 		t.Errorf("cursor %+v", c)
 	}
 	// A second cursor begins at the end of the topic.
-	r.start(8, "a", Limits{})
+	r.start(8, "a", model.Limits{})
 	if c := r.cursor(8); c.Start.Seq != m[3].From || c.Backlog.Messages != 0 {
 		t.Errorf("cursor %+v", c)
 	}
 	r.confirm(7, m[1])
-	r.fits(Command{FailDelivery: []FailDelivery{{7, m[2].From, 1, 1}}, Drop: []Drop{{Sub: 7, Cause: CauseAge, Ranges: m[3:4]}}})
+	r.fits(Command{FailDelivery: []FailDelivery{{7, m[2].From, 1, 1}}, Drop: []Drop{{Sub: 7, Cause: model.CauseMaxAge, Ranges: m[3:4]}}})
 	r.fits(Command{DeleteCursor: []uint64{7, 99}})
 	if _, ok := r.Cursor(7); ok {
 		t.Error("the cursor is still there")
@@ -330,11 +332,11 @@ func TestStartIsIdempotentAndEndTakesAllAway(t *testing.T) {
 func TestATopicsSecondLifeIsAnother(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	r.publish(stream, "a", 1, 1)
 	first, _ := r.FindTopic(Unfiltered("a"))
 	r.fits(Command{DeleteCursor: []uint64{1}, CreateCursor: []CreateCursor{{Sub: 2, Address: "b"}}})
-	r.start(3, "a", Limits{})
+	r.start(3, "a", model.Limits{})
 	second, _ := r.FindTopic(Unfiltered("a"))
 	if first.ID == second.ID || second.Head.Totals != totals(0, 0) || second.Stored != totals(0, 0) {
 		t.Errorf("first %+v, second %+v", first, second)
@@ -348,7 +350,7 @@ func TestATopicsSecondLifeIsAnother(t *testing.T) {
 func TestOldest(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	if _, ok, err := r.Oldest(1); ok || err != nil {
 		t.Errorf("an empty backlog has an oldest message: %v %v", ok, err)
 	}

@@ -1,10 +1,12 @@
 package shard
 
+import "github.com/posthouse/posthouse/waypoint/model"
+
 // suspension is a place behind which a cursor holds nothing of its topic: what comes there counts as given up for the cause, and pins nothing. It costs no
 // publish anything, however many cursors are cut off. When the cursor goes on all of it is one range.
 type suspension struct {
 	at    Position
-	cause Cause // 0: the cursor holds all
+	cause model.Cause // 0: the cursor holds all
 	time  int64
 }
 

@@ -3,15 +3,17 @@ package shard
 import (
 	"slices"
 	"testing"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // What comes behind a cut pins nothing, costs no write, and is one range of the gap when the cursor goes on.
 func TestCutOff(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{MaxMessages: 3, Overflow: Suspend})
+	r.start(1, "a", model.Limits{MaxMessages: 3, Overflow: model.OverflowSuspend})
 	held := r.publish(stream, "a", 10, 10, 10)
-	r.fits(Command{SuspendCursor: []SuspendCursor{{Sub: 1, Cause: CauseSuspended, At: held[2].end()}}})
+	r.fits(Command{SuspendCursor: []SuspendCursor{{Sub: 1, Cause: model.CauseSuspended, At: held[2].end()}}})
 	var missed []Range
 	for range 50 {
 		missed = append(missed, r.publish(stream, "a", 10)...)
@@ -21,7 +23,7 @@ func TestCutOff(t *testing.T) {
 	}
 	c := r.cursor(1)
 	if c.Backlog != over(held[0], held[2]).Totals() || c.Missed != over(missed[0], missed[49]).Totals() || c.Dropped != c.Missed || c.Gap.Messages != 0 ||
-		c.SuspendCause != CauseSuspended || c.End != held[2].end() || c.LostSince != r.now {
+		c.SuspendCause != model.CauseSuspended || c.End != held[2].end() || c.LostSince != r.now {
 		t.Fatalf("%+v", c)
 	}
 	if got := r.Trimmable(1); len(got) != 1 || got[0].Totals() != c.Missed {
@@ -43,10 +45,10 @@ func TestCutOff(t *testing.T) {
 	r.fits(Command{ResumeCursor: []uint64{1}})
 	more := r.publish(stream, "a", 10)
 	c = r.cursor(1)
-	if !slices.Equal(r.pending(1, 0), []uint64{more[0].From}) || c.Acked.Messages != 3 || c.ByCause[CauseSuspended].Messages != 50 || c.Ranges != 0 || c.SuspendCause != 0 {
+	if !slices.Equal(r.pending(1, 0), []uint64{more[0].From}) || c.Acked.Messages != 3 || c.ByCause[model.CauseSuspended].Messages != 50 || c.Ranges != 0 || c.SuspendCause != 0 {
 		t.Fatalf("%+v, pending %v", c, r.pending(1, 0))
 	}
-	if g := c.Gap; g.Messages != 50 || len(g.Ranges) != 1 || g.Ranges[0].From != missed[0].From || g.Ranges[0].Cause != CauseSuspended {
+	if g := c.Gap; g.Messages != 50 || len(g.Ranges) != 1 || g.Ranges[0].From != missed[0].From || g.Ranges[0].Cause != model.CauseSuspended {
 		t.Fatalf("gap %+v", g)
 	}
 	r.sameAfterRestore()
@@ -61,10 +63,10 @@ func TestCutsThatCannotBe(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			r := newReplica(t, openStore(t), 1)
 			stream := r.lane()
-			r.start(1, "a", Limits{})
+			r.start(1, "a", model.Limits{})
 			list := r.publish(stream, "a", 10, 10, 10, 10)
 			r.confirm(1, list[1])
-			if got := r.do(Command{SuspendCursor: []SuspendCursor{{Sub: 1, Cause: CauseMessages, At: at(list)}}}); len(got.Faults) != 1 || r.cursor(1).SuspendCause != 0 {
+			if got := r.do(Command{SuspendCursor: []SuspendCursor{{Sub: 1, Cause: model.CauseMaxMessages, At: at(list)}}}); len(got.Faults) != 1 || r.cursor(1).SuspendCause != 0 {
 				t.Errorf("faults %v, cursor %+v", got.Faults, r.cursor(1))
 			}
 		})

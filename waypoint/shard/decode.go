@@ -3,6 +3,8 @@ package shard
 import (
 	"errors"
 	"fmt"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // ErrNewer says that a command was made by a newer version, whose meaning is not known here. It must not be
@@ -100,7 +102,7 @@ func (d *decoder) section(c *Command, tag byte) {
 	case tagEnd:
 		c.DeleteCursor = items(d, c.DeleteCursor, 1, d.Uint)
 	case tagLimits:
-		c.SetLimits = items(d, c.SetLimits, 9, func() SetLimits { return SetLimits{Sub: d.Uint(), Limits: d.Limits()} })
+		c.SetLimits = items(d, c.SetLimits, 2, func() SetLimits { return SetLimits{Sub: d.Uint(), Limits: d.Limits()} })
 	case tagAttach:
 		c.Attach = items(d, c.Attach, 5, func() Attach {
 			return Attach{Sub: d.Uint(), Gen: d.Uint(), Incarnation: d.Uint(), HighWaterMark: d.Uint(), Router: d.Text()}
@@ -260,9 +262,9 @@ func (d *decoder) giveUp() Drop {
 	return Drop{Sub: d.Uint(), Cause: d.cause(), Ranges: d.spans()}
 }
 
-func (d *decoder) cause() Cause {
-	c := Cause(d.Byte())
-	if c >= Causes {
+func (d *decoder) cause() model.Cause {
+	c := model.Cause(d.Byte())
+	if c >= model.NumCauses {
 		d.Fail(fmt.Errorf("%w: cause %d", ErrNewer, c))
 	}
 	return c

@@ -1,6 +1,10 @@
 package shard
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+)
 
 // FlagRejected and Exhausted, added to Fail.Failures, say that the message was its subscriber's for the last time, who has rejected it, or failed too often: it is to
 // be given up when it is where its address's dead letters go. Whatever the limit is by then, and whoever is attached: nobody has it.
@@ -12,23 +16,23 @@ const (
 )
 
 // deadLetterCause is the cause for which a message is not to be delivered any more; 0: there is none.
-func (f *failedMessage) deadLetterCause(limit uint32) Cause {
+func (f *failedMessage) deadLetterCause(limit uint32) model.Cause {
 	switch {
 	case f.failures&FlagRejected != 0:
-		return CauseRejected
+		return model.CauseRejected
 	case f.failures&FlagExhausted != 0 || f.exhausted(limit):
-		return CauseDeliveries
+		return model.CauseMaxDeliveries
 	}
 	return 0
 }
 
 // DeadLetterCause is the cause for which a message of a backlog is not to be delivered any more, and will be given up; 0: there is none.
-func (m *Machine) DeadLetterCause(sub, seq uint64) Cause {
+func (m *Machine) DeadLetterCause(sub, seq uint64) model.Cause {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if c := m.cursors[sub]; c != nil {
 		if i, ok := c.findFailed(seq); ok {
-			return c.failed[i].deadLetterCause(c.limits.MaxDeliveries)
+			return c.failed[i].deadLetterCause(c.limits.MaxFailures())
 		}
 	}
 	return 0
@@ -41,7 +45,7 @@ func (m *Machine) PendingDeadLetters(sub uint64, all bool) (seqs []uint64) {
 	defer m.mu.RUnlock()
 	if c := m.cursors[sub]; c != nil {
 		for i := range c.failed {
-			if f := &c.failed[i]; f.failures&deadLetterFlags != 0 || all && f.deadLetterCause(c.limits.MaxDeliveries) != 0 {
+			if f := &c.failed[i]; f.failures&deadLetterFlags != 0 || all && f.deadLetterCause(c.limits.MaxFailures()) != 0 {
 				seqs = append(seqs, f.seq)
 			}
 		}
@@ -54,7 +58,7 @@ func (m *Machine) WithPendingDeadLetters() (subs []uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	for sub, c := range m.cursors {
-		if slices.ContainsFunc(c.failed, func(f failedMessage) bool { return f.deadLetterCause(c.limits.MaxDeliveries) != 0 }) {
+		if slices.ContainsFunc(c.failed, func(f failedMessage) bool { return f.deadLetterCause(c.limits.MaxFailures()) != 0 }) {
 			subs = append(subs, sub)
 		}
 	}

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"slices"
 	"testing"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func TestLifeExpires(t *testing.T) {
@@ -35,7 +37,7 @@ func (r *replica) publishFor(stream uint64, address string, ttl uint32) Range {
 func TestTheRecordHoldsTheExpiry(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	r.publishFor(stream, "a", 0)
 	r.publishFor(stream, "a", 1500)
 	for range 2 {
@@ -61,9 +63,9 @@ func TestTheRecordHoldsTheExpiry(t *testing.T) {
 func TestLooks(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
-	r.start(2, "a", Limits{})
-	r.start(3, "b", Limits{})
+	r.start(1, "a", model.Limits{})
+	r.start(2, "a", model.Limits{})
+	r.start(3, "b", model.Limits{})
 	begin := r.now
 	check := func(at int64, subs ...uint64) {
 		t.Helper()

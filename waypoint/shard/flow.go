@@ -1,5 +1,7 @@
 package shard
 
+import "github.com/posthouse/posthouse/waypoint/model"
+
 // Throughput is what has come to a subscription since it was made, and what its subscriber has done with: messages that were lost to a limit, or that an operator
 // took out, are not in Out. Through is up to where nothing is left: while that stands still, so does the oldest message.
 type Throughput struct {
@@ -8,8 +10,8 @@ type Throughput struct {
 }
 
 func (c *cursor) throughput() Throughput {
-	f := Throughput{In: c.topic.head.Totals.Sub(c.start.Totals).Sub(c.dropped[CauseElsewhere]), Out: c.acked, Through: c.floor.Seq}
-	for _, cause := range [...]Cause{CauseRejected, CauseDeliveries, CauseExpired, CauseRequeued} {
+	f := Throughput{In: c.topic.head.Totals.Sub(c.start.Totals).Sub(c.dropped[model.CauseElsewhere]), Out: c.acked, Through: c.floor.Seq}
+	for _, cause := range [...]model.Cause{model.CauseRejected, model.CauseMaxDeliveries, model.CauseExpired, model.CauseRequeued} {
 		f.Out = f.Out.Add(c.dropped[cause])
 	}
 	return f

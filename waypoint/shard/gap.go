@@ -1,6 +1,10 @@
 package shard
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+)
 
 // gap is what a cursor gave up and its subscriber has not confirmed to have heard, in pieces from old to new. Each entry
 // that gives something up makes pieces of its own, so that confirming an older version leaves the newer pieces.
@@ -12,7 +16,7 @@ import "slices"
 type gap []GapPiece
 
 // grow adds what the entry at version gave up.
-func (g gap) grow(version, topic uint64, r Range, cause Cause) gap {
+func (g gap) grow(version, topic uint64, r Range, cause model.Cause) gap {
 	t := r.Totals()
 	if n := len(g) - 1; n >= 0 && g[n].First == version && g[n].Topic == topic && g[n].After == r.Before.Messages {
 		p := &g[n]
@@ -26,7 +30,7 @@ func (g gap) grow(version, topic uint64, r Range, cause Cause) gap {
 		After: r.After.Messages, Messages: t.Messages, Bytes: t.Bytes}
 	p.Causes[cause] = t.Messages
 	g = append(g, p)
-	if len(g) > MaxGapRanges {
+	if len(g) > model.MaxGapRanges {
 		g = g.collapse()
 	}
 	return g
@@ -62,21 +66,21 @@ func (g gap) ack(version uint64) gap {
 }
 
 // describe is the gap as it is told.
-func (g gap) describe() Gap {
-	var t Gap
+func (g gap) describe() model.Gap {
+	var t model.Gap
 	for i := range g {
 		p := &g[i]
 		t.Version = p.Version
 		t.Messages += p.Messages
 		t.Bytes += p.Bytes
-		limit := Cause(0)
+		limit := model.Cause(0)
 		for cause, n := range p.Causes {
 			t.Causes[cause] += n
 			if n > p.Causes[limit] {
-				limit = Cause(cause)
+				limit = model.Cause(cause)
 			}
 		}
-		t.Ranges = append(t.Ranges, GapRange{Version: p.Version, Topic: p.Topic, From: p.From, Through: p.Through,
+		t.Ranges = append(t.Ranges, model.GapRange{Version: p.Version, Topic: p.Topic, From: p.From, Through: p.Through,
 			Messages: p.Messages, Bytes: p.Bytes, Cause: limit})
 	}
 	return t

@@ -1,9 +1,13 @@
 package shard
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+)
 
 // giveUp gives ranges up at the next index, which becomes the gap's version.
-func (r *replica) giveUp(sub uint64, cause Cause, ranges ...Range) uint64 {
+func (r *replica) giveUp(sub uint64, cause model.Cause, ranges ...Range) uint64 {
 	r.t.Helper()
 	r.fits(Command{Drop: []Drop{{Sub: sub, Cause: cause, Ranges: ranges}}})
 	return r.index
@@ -12,17 +16,17 @@ func (r *replica) giveUp(sub uint64, cause Cause, ranges ...Range) uint64 {
 func TestHeardClearsOnlyWhatThatVersionHad(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	m := r.publish(stream, "a", 1, 2, 3, 4, 5, 6)
-	v1 := r.giveUp(1, CauseMessages, m[0], m[1])
+	v1 := r.giveUp(1, model.CauseMaxMessages, m[0], m[1])
 	if g := r.cursor(1).Gap; g.Version != v1 || g.Messages != 2 || g.Bytes != 3+2*Overhead || len(g.Ranges) != 1 ||
-		g.Ranges[0] != (GapRange{Version: v1, Topic: 1, From: m[0].From, Through: m[1].From, Messages: 2, Bytes: 3 + 2*Overhead,
-			Cause: CauseMessages}) {
+		g.Ranges[0] != (model.GapRange{Version: v1, Topic: 1, From: m[0].From, Through: m[1].From, Messages: 2, Bytes: 3 + 2*Overhead,
+			Cause: model.CauseMaxMessages}) {
 		t.Errorf("gap %+v", g)
 	}
-	v2 := r.giveUp(1, CauseAge, m[2], m[4])
+	v2 := r.giveUp(1, model.CauseMaxAge, m[2], m[4])
 	r.sameAfterRestore()
-	if g := r.cursor(1).Gap; g.Version != v2 || g.Messages != 4 || g.Causes[CauseMessages] != 2 || g.Causes[CauseAge] != 2 || len(g.Ranges) != 3 {
+	if g := r.cursor(1).Gap; g.Version != v2 || g.Messages != 4 || g.Causes[model.CauseMaxMessages] != 2 || g.Causes[model.CauseMaxAge] != 2 || len(g.Ranges) != 3 {
 		t.Errorf("gap %+v", g)
 	}
 	r.fits(Command{AckGap: []AckGap{{1, v1 - 1}, {9, v2}}})
@@ -30,7 +34,7 @@ func TestHeardClearsOnlyWhatThatVersionHad(t *testing.T) {
 		t.Errorf("gap %+v", g)
 	}
 	r.fits(Command{AckGap: []AckGap{{1, v1}}})
-	if g := r.cursor(1).Gap; g.Version != v2 || g.Messages != 2 || g.Causes[CauseMessages] != 0 || g.Causes[CauseAge] != 2 {
+	if g := r.cursor(1).Gap; g.Version != v2 || g.Messages != 2 || g.Causes[model.CauseMaxMessages] != 0 || g.Causes[model.CauseMaxAge] != 2 {
 		t.Errorf("gap %+v", g)
 	}
 	r.sameAfterRestore()
@@ -57,16 +61,16 @@ func TestAGapThatGrowsAllTheTimeIsHeard(t *testing.T) {
 	for version := uint64(1); version <= rounds; version++ {
 		r := Range{From: version * 10, Through: version*10 + 3, Before: totals(at, at*100), After: totals(at+2, (at+2)*100)}
 		at += 2
-		g = g.grow(version, 1, r, CauseMessages)
+		g = g.grow(version, 1, r, model.CauseMaxMessages)
 		if version > late {
 			g = g.ack(version - late)
 		}
-		if len(g) > MaxGapRanges {
+		if len(g) > model.MaxGapRanges {
 			t.Fatalf("%d ranges", len(g))
 		}
 		told := g.describe()
 		since := 2 * min(version, late)
-		if told.Version != version || told.Messages < since || told.Causes[CauseMessages] != told.Messages {
+		if told.Version != version || told.Messages < since || told.Causes[model.CauseMaxMessages] != told.Messages {
 			t.Fatalf("version %d: told %+v, want at least %d messages", version, told, since)
 		}
 		if told.Messages > since+since/4+4 {
@@ -78,15 +82,15 @@ func TestAGapThatGrowsAllTheTimeIsHeard(t *testing.T) {
 func TestAGapsRangesEncloseWhatWasGivenUp(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	sizes := make([]int, 100)
 	m := r.publish(stream, "a", sizes...)
 	want := uint64(0)
 	for i := 1; i < 100; i += 2 {
-		r.giveUp(1, CauseExpired, m[i])
+		r.giveUp(1, model.CauseExpired, m[i])
 		want++
 		g := r.cursor(1).Gap
-		if g.Messages != want || len(g.Ranges) > MaxGapRanges {
+		if g.Messages != want || len(g.Ranges) > model.MaxGapRanges {
 			t.Fatalf("gap %+v, want %d messages", g, want)
 		}
 		sum := uint64(0)

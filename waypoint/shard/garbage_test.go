@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // TestGarbageBreaksNothing applies commands that no leader would make: every number is any, from a few. Whatever gets
@@ -57,7 +58,7 @@ func garbage(rng *rand.Rand, a *replica) Command {
 	spans := func() []Range { return []Range{span(), span()}[:1+rng.IntN(2)] }
 	sub := func() uint64 { return rng.Uint64N(4) }
 	address := func() string { return []string{"", "a", "a", "a", "a", "a", "a", "b"}[rng.IntN(8)] }
-	limits := Limits{MaxMessages: num(), MaxBytes: num(), MaxAge: time.Duration(num()) * time.Second}
+	limits := model.Limits{MaxMessages: num(), MaxBytes: num(), MaxAgeMS: uint64((time.Duration(num()) * time.Second).Milliseconds())}
 	var c Command
 	parts := []func(){
 		func() { c.OpenStream = append(c.OpenStream, OpenStream{address(), num()}) },
@@ -77,7 +78,7 @@ func garbage(rng *rand.Rand, a *replica) Command {
 		},
 		func() { c.Interrupt = append(c.Interrupt, Interrupt{sub(), num()}) },
 		func() { c.Rejected = append(c.Rejected, Ack{sub(), spans()}) },
-		func() { c.Drop = append(c.Drop, Drop{sub(), Cause(rng.IntN(int(Causes))), spans()}) },
+		func() { c.Drop = append(c.Drop, Drop{sub(), model.Cause(rng.IntN(int(model.NumCauses))), spans()}) },
 		func() { c.AckGap = append(c.AckGap, AckGap{sub(), rng.Uint64N(a.index + 2)}) },
 		func() { c.RaiseHighWaterMark = append(c.RaiseHighWaterMark, RaiseHighWaterMark{sub(), num()}) },
 		func() { c.Trim = append(c.Trim, Trim{1 + rng.Uint64N(a.header.LastTopic+1), span()}) },
@@ -88,11 +89,11 @@ func garbage(rng *rand.Rand, a *replica) Command {
 					Decision: Decision(max(0, rng.IntN(14)-9)), Address: address(), Payload: make([]byte, rng.IntN(10)/9),
 					Upload: num() * rng.Uint64N(2), TailSize: rng.Uint64N(10) / 8})
 				if rng.IntN(3) == 0 {
-					c.Publish[len(c.Publish)-1].Key = &DedupKey{Digest{byte(num())}, Digest{byte(num())}, DedupWindow{Millis: num(), Messages: num()}}
+					c.Publish[len(c.Publish)-1].Key = &DedupKey{model.Digest{byte(num())}, model.Digest{byte(num())}, DedupWindow{Millis: num(), Messages: num()}}
 				}
 			}
 		},
-		func() { c.Evict = append(c.Evict, Drop{sub(), Cause(rng.IntN(int(Causes))), spans()}) },
+		func() { c.Evict = append(c.Evict, Drop{sub(), model.Cause(rng.IntN(int(model.NumCauses))), spans()}) },
 		func() { c.DeleteDedupPage = append(c.DeleteDedupPage, rng.Uint64N(last+2)) },
 		func() { c.AbortUpload = append(c.AbortUpload, AbortUpload{num(), num()}) },
 		func() { c.Part = append(c.Part, Part{1, num(), rng.Uint64N(3), make([]byte, rng.IntN(3))}) },
@@ -114,7 +115,7 @@ func TestReadersBesideApply(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
 	for sub := uint64(1); sub <= 5; sub++ {
-		r.start(sub, "a", Limits{MaxMessages: 50, MaxAge: time.Second})
+		r.start(sub, "a", model.Limits{MaxMessages: 50, MaxAgeMS: 1000})
 	}
 	m := r.Machine
 	stop := make(chan struct{})

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // openStore opens a store for one test. Its groups are replicas.
@@ -195,7 +196,7 @@ func (r *replica) topicID(address string) uint64 {
 	return t.ID
 }
 
-func (r *replica) start(sub uint64, address string, limits Limits) {
+func (r *replica) start(sub uint64, address string, limits model.Limits) {
 	r.t.Helper()
 	r.fits(Command{CreateCursor: []CreateCursor{{Sub: sub, Address: address, Limits: limits, Owner: "me", Name: fmt.Sprint("s", sub)}}})
 }

@@ -6,12 +6,13 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func TestALaneTakesOnlyItsNextNumber(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	one := func(stream, n uint64) PublishResult {
 		t.Helper()
 		return r.fits(Command{Publish: []Publish{{Stream: stream, Number: n, Address: "a", Payload: []byte("x")}}}).Publish[0]
@@ -49,7 +50,7 @@ func TestALaneTakesOnlyItsNextNumber(t *testing.T) {
 func TestRepeatsInsideOneCommand(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	p := func(n uint64) Publish { return Publish{Stream: stream, Number: n, Address: "a"} }
 	got := r.fits(Command{Publish: []Publish{p(1), p(2), p(2), p(4), p(3), p(4)}}).Publish
 	for i, want := range []PublishStatus{StatusStored, StatusStored, StatusRepeated, StatusOutOfOrder, StatusStored, StatusStored} {
@@ -65,7 +66,7 @@ func TestRepeatsInsideOneCommand(t *testing.T) {
 func TestRefusalsStayUntilAcknowledged(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	limit := Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s1", Reason: 1, Limit: 10, Used: 9, RetryAfterMS: 100}
 	result := r.fits(Command{Publish: []Publish{
 		{Stream: stream, Number: 1, Address: "a", Payload: []byte("kept")},
@@ -112,7 +113,7 @@ func TestOneLaneForEachIncarnation(t *testing.T) {
 	if lanes[0].ID == lanes[1].ID || lanes[0].ID == lanes[2].ID || lanes[0].ID != lanes[3].ID {
 		t.Errorf("lanes %+v", lanes)
 	}
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	r.now += 1000
 	r.publish(lanes[0].ID, "a", 1, 2, 3)
 	again := r.fits(Command{OpenStream: []OpenStream{{"r", 1}}}).Streams[0]
@@ -190,7 +191,7 @@ func TestRestoreRefusesWhatDoesNotFitTogether(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			r := newReplica(t, openStore(t), 1)
 			stream := r.lane()
-			r.start(1, "a", Limits{})
+			r.start(1, "a", model.Limits{})
 			m := r.publish(stream, "a", 6, 6, 6)
 			r.fits(Command{Publish: []Publish{{Stream: stream, Number: 4, Decision: DecisionVoid}}})
 			r.confirm(1, m[0], m[2])

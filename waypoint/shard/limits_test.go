@@ -7,15 +7,16 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func TestOverflowingFindsWhoIsOverTheLimit(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{MaxMessages: 3})
-	r.start(2, "a", Limits{MaxBytes: 4 * Overhead})
-	r.start(3, "a", Limits{})
-	r.start(4, "a", Limits{MaxMessages: 100, MaxBytes: 1})
+	r.start(1, "a", model.Limits{MaxMessages: 3})
+	r.start(2, "a", model.Limits{MaxBytes: 4 * Overhead})
+	r.start(3, "a", model.Limits{})
+	r.start(4, "a", model.Limits{MaxMessages: 100, MaxBytes: 1})
 	head := func(add ...int) Totals {
 		at := r.topic("a").Head.Totals
 		for _, size := range add {
@@ -39,10 +40,10 @@ func TestOverflowingFindsWhoIsOverTheLimit(t *testing.T) {
 	r.confirm(1, m[2]) // also out of order
 	check(head(0), 4)
 	check(head(0, 0), 1, 2, 4)
-	r.giveUp(4, CauseBytes, over(m[0], m[2]))
+	r.giveUp(4, model.CauseMaxBytes, over(m[0], m[2]))
 	check(head())
-	r.fits(Command{SetLimits: []SetLimits{{Sub: 1, Limits: Limits{MaxMessages: 1}}, {Sub: 3, Limits: Limits{MaxMessages: 2}},
-		{Sub: 2, Limits: Limits{}}, {Sub: 99}}})
+	r.fits(Command{SetLimits: []SetLimits{{Sub: 1, Limits: model.Limits{MaxMessages: 1}}, {Sub: 3, Limits: model.Limits{MaxMessages: 2}},
+		{Sub: 2, Limits: model.Limits{}}, {Sub: 99}}})
 	check(head(), 1, 3)
 	r.sameAfterRestore()
 	check(head(), 1, 3)
@@ -128,9 +129,9 @@ func TestAges(t *testing.T) {
 	if _, ok := r.NextAgeDeadline(); ok {
 		t.Error("a deadline without cursors")
 	}
-	r.start(1, "a", Limits{MaxAge: 10 * time.Second})
-	r.start(2, "a", Limits{MaxAge: 20 * time.Second})
-	r.start(3, "a", Limits{})
+	r.start(1, "a", model.Limits{MaxAgeMS: 10000})
+	r.start(2, "a", model.Limits{MaxAgeMS: 20000})
+	r.start(3, "a", model.Limits{})
 	begin := r.now
 	r.deadline(begin + 10_000)
 	m := r.publish(stream, "a", 1)
@@ -142,7 +143,7 @@ func TestAges(t *testing.T) {
 	r.now = begin + 10_000
 	r.expired(1)
 	r.expired(1) // until it is given up
-	r.giveUp(1, CauseAge, m[0])
+	r.giveUp(1, model.CauseMaxAge, m[0])
 	r.expired()
 	r.deadline(begin + 14_000)
 	r.confirm(1, m[1])
@@ -161,8 +162,8 @@ func TestAges(t *testing.T) {
 	r.now = begin + 35_000
 	r.expired(1)
 	// Shorter and longer limits.
-	r.fits(Command{SetLimits: []SetLimits{{Sub: 1, Limits: Limits{MaxAge: time.Hour}}, {Sub: 2, Limits: Limits{MaxAge: time.Second}},
-		{Sub: 3, Limits: Limits{MaxAge: time.Second}}}})
+	r.fits(Command{SetLimits: []SetLimits{{Sub: 1, Limits: model.Limits{MaxAgeMS: 3_600_000}}, {Sub: 2, Limits: model.Limits{MaxAgeMS: 1000}},
+		{Sub: 3, Limits: model.Limits{MaxAgeMS: 1000}}}})
 	r.expired(2, 3)
 	r.restart()
 	r.expired(2, 3)
@@ -178,14 +179,14 @@ func TestParkedCursorsMayEndAndChange(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
 	for sub := uint64(1); sub <= 4; sub++ {
-		r.start(sub, "a", Limits{MaxAge: time.Second})
+		r.start(sub, "a", model.Limits{MaxAgeMS: 1000})
 	}
 	r.now += 5_000
 	r.expired()
 	if n := len(r.topics[Unfiltered("a")].parked); n != 4 {
 		t.Fatalf("%d parked, want 4", n)
 	}
-	r.fits(Command{DeleteCursor: []uint64{2}, SetLimits: []SetLimits{{Sub: 3, Limits: Limits{MaxAge: 2 * time.Second}}, {Sub: 4}}})
+	r.fits(Command{DeleteCursor: []uint64{2}, SetLimits: []SetLimits{{Sub: 3, Limits: model.Limits{MaxAgeMS: 2000}}, {Sub: 4}}})
 	r.publish(stream, "a", 1)
 	r.deadline(r.now + 1_000)
 	r.now += 1_000
@@ -202,8 +203,8 @@ func TestParkedCursorsMayEndAndChange(t *testing.T) {
 func TestForecastIsWhatApplyDoes(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
-	r.start(2, "b", Limits{})
+	r.start(1, "a", model.Limits{})
+	r.start(2, "b", model.Limits{})
 	r.publish(stream, "a", 1, 2)
 	last, _ := r.Stream(stream)
 	c := Command{CreateCursor: []CreateCursor{{Sub: 3, Address: "c"}, {Sub: 2, Address: "x"}, {Sub: 4, Address: "d"}}, DeleteCursor: []uint64{2, 4, 99}}
@@ -242,8 +243,8 @@ func TestForecastIsWhatApplyDoes(t *testing.T) {
 func TestEvictInTheSameCommand(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{MaxMessages: 2})
-	r.start(2, "a", Limits{})
+	r.start(1, "a", model.Limits{MaxMessages: 2})
+	r.start(2, "a", model.Limits{})
 	m := r.publish(stream, "a", 1, 1)
 	f := r.NewProjection()
 	c := Command{}
@@ -256,7 +257,7 @@ func TestEvictInTheSameCommand(t *testing.T) {
 	if got := r.Overflowing(r.topicID("a"), at.Totals); !slices.Equal(got, []uint64{1}) {
 		t.Fatalf("overflowing %v", got)
 	}
-	c.Evict = []Drop{{Sub: 1, Cause: CauseMessages, Ranges: []Range{over(m[0], m[3])}}}
+	c.Evict = []Drop{{Sub: 1, Cause: model.CauseMaxMessages, Ranges: []Range{over(m[0], m[3])}}}
 	r.fits(c)
 	if got := r.pending(1, 0); !slices.Equal(got, seqs(m[4:]...)) {
 		t.Errorf("pending %v, want %v", got, seqs(m[4:]...))
@@ -274,8 +275,8 @@ func TestEvictInTheSameCommand(t *testing.T) {
 func TestEvictionsThatWereForeseenWrong(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
-	r.start(2, "b", Limits{})
+	r.start(1, "a", model.Limits{})
+	r.start(2, "b", model.Limits{})
 	m := r.publish(stream, "a", 1, 1)
 	right := Command{Publish: []Publish{
 		{Stream: stream, Number: 3, Address: "a", Payload: make([]byte, 5)},
@@ -294,10 +295,10 @@ func TestEvictionsThatWereForeseenWrong(t *testing.T) {
 		return x
 	}
 	right.Evict = []Drop{
-		{Sub: 1, Cause: CauseMessages, Ranges: []Range{change(over(m[2], m[4]), 1)}},
-		{Sub: 1, Cause: CauseMessages, Ranges: []Range{{From: m[3].From, Through: m[4].From, Before: m[1].After, After: m[4].After}}},
-		{Sub: 1, Cause: CauseMessages, Ranges: []Range{{From: m[0].From, Through: m[5].From, Before: m[0].Before, After: m[4].After}}},
-		{Sub: 1, Cause: CauseMessages, Ranges: []Range{over(m[0], m[4])}},
+		{Sub: 1, Cause: model.CauseMaxMessages, Ranges: []Range{change(over(m[2], m[4]), 1)}},
+		{Sub: 1, Cause: model.CauseMaxMessages, Ranges: []Range{{From: m[3].From, Through: m[4].From, Before: m[1].After, After: m[4].After}}},
+		{Sub: 1, Cause: model.CauseMaxMessages, Ranges: []Range{{From: m[0].From, Through: m[5].From, Before: m[0].Before, After: m[4].After}}},
+		{Sub: 1, Cause: model.CauseMaxMessages, Ranges: []Range{over(m[0], m[4])}},
 	}
 	if got := r.do(right).Faults; len(got) != 3 || got[2].Item != 2 {
 		t.Errorf("faults %+v, want one for each of the first three", got)

@@ -3,10 +3,12 @@ package shard
 import (
 	"maps"
 	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// model is a shard as simple as can be: for each cursor it knows of each message what became of it, one by one.
-type model struct {
+// reference is a shard as simple as can be: for each cursor it knows of each message what became of it, one by one.
+type reference struct {
 	seq     uint64
 	topicID uint64
 	laneID  uint64
@@ -36,20 +38,20 @@ type modelMessage struct {
 type modelCursor struct {
 	sub     uint64
 	topic   *modelTopic
-	limits  Limits
+	limits  model.Limits
 	gen     uint64
 	holders []Holder
 	shared  bool
 	mark    uint64
 	start   int // messages of the topic before it
-	settled map[uint64]Cause
+	settled map[uint64]model.Cause
 	failed  map[uint64]uint32
 	notes   map[uint64]modelNotes
 	unheard []modelGiven
 	stands  SubscriptionStatus
 	name    string
-	cut     Cause  // 0: it holds all
-	cutAt   uint64 // ... behind this it holds nothing
+	cut     model.Cause // 0: it holds all
+	cutAt   uint64      // ... behind this it holds nothing
 }
 
 // misses says whether a message lies where the cursor holds nothing.
@@ -62,7 +64,7 @@ type modelNotes struct {
 
 type modelGiven struct {
 	version, seq uint64
-	cause        Cause
+	cause        model.Cause
 	size         int
 }
 
@@ -90,13 +92,13 @@ func (u *modelUpload) bytes() (n int) {
 	return n
 }
 
-func newModel() *model {
-	return &model{topics: make(map[View]*modelTopic), cursors: make(map[uint64]*modelCursor), lanes: make(map[uint64]*modelLane),
+func newModel() *reference {
+	return &reference{topics: make(map[View]*modelTopic), cursors: make(map[uint64]*modelCursor), lanes: make(map[uint64]*modelLane),
 		pages: make(map[uint64]*modelPage)}
 }
 
 // apply does what a command says, for an entry at index and now. Ranges must be right; they may overlap what is settled.
-func (m *model) apply(c *Command, index uint64, now int64) {
+func (m *reference) apply(c *Command, index uint64, now int64) {
 	for _, x := range c.OpenStream {
 		m.lane(streamOwner{x.Router, x.Incarnation}).active = now
 	}
@@ -168,7 +170,7 @@ func (m *model) apply(c *Command, index uint64, now int64) {
 		}
 	}
 	for _, x := range c.Rejected {
-		m.settle(x.Sub, x.Ranges, CauseRejected, index)
+		m.settle(x.Sub, x.Ranges, model.CauseRejected, index)
 	}
 	for _, x := range c.Drop {
 		m.settle(x.Sub, x.Ranges, x.Cause, index)
@@ -235,7 +237,7 @@ func without(holders []Holder, x JoinShared) []Holder {
 	return slices.DeleteFunc(slices.Clone(holders), func(h Holder) bool { return h.Router == x.Router && h.Incarnation == x.Incarnation })
 }
 
-func (m *model) lane(owner streamOwner) *modelLane {
+func (m *reference) lane(owner streamOwner) *modelLane {
 	for _, l := range m.lanes {
 		if l.owner == owner {
 			return l
@@ -247,7 +249,7 @@ func (m *model) lane(owner streamOwner) *modelLane {
 	return l
 }
 
-func (m *model) start(x CreateCursor) {
+func (m *reference) start(x CreateCursor) {
 	if m.cursors[x.Sub] != nil {
 		return
 	}
@@ -258,10 +260,10 @@ func (m *model) start(x CreateCursor) {
 		m.topics[x.view()] = t
 	}
 	m.cursors[x.Sub] = &modelCursor{sub: x.Sub, topic: t, name: x.Name, limits: x.Limits, start: len(t.messages),
-		settled: make(map[uint64]Cause), failed: make(map[uint64]uint32), notes: make(map[uint64]modelNotes)}
+		settled: make(map[uint64]model.Cause), failed: make(map[uint64]uint32), notes: make(map[uint64]modelNotes)}
 }
 
-func (m *model) end(sub uint64) {
+func (m *reference) end(sub uint64) {
 	k := m.cursors[sub]
 	if k == nil {
 		return
@@ -274,7 +276,7 @@ func (m *model) end(sub uint64) {
 }
 
 // on lists the cursors on a topic, by id.
-func (m *model) on(t *modelTopic) []*modelCursor {
+func (m *reference) on(t *modelTopic) []*modelCursor {
 	var list []*modelCursor
 	for _, sub := range slices.Sorted(maps.Keys(m.cursors)) {
 		if m.cursors[sub].topic == t {
@@ -284,7 +286,7 @@ func (m *model) on(t *modelTopic) []*modelCursor {
 	return list
 }
 
-func (m *model) settle(sub uint64, ranges []Range, cause Cause, index uint64) {
+func (m *reference) settle(sub uint64, ranges []Range, cause model.Cause, index uint64) {
 	k := m.cursors[sub]
 	if k == nil {
 		return
@@ -297,14 +299,14 @@ func (m *model) settle(sub uint64, ranges []Range, cause Cause, index uint64) {
 			k.settled[x.seq] = cause
 			delete(k.failed, x.seq)
 			delete(k.notes, x.seq)
-			if cause != 0 && cause.Told() {
+			if cause != 0 && cause.Reported() {
 				k.unheard = append(k.unheard, modelGiven{index, x.seq, cause, x.size})
 			}
 		}
 	}
 }
 
-func (m *model) trim(x Trim) {
+func (m *reference) trim(x Trim) {
 	for _, t := range m.topics {
 		if t.id != x.Topic {
 			continue
@@ -323,7 +325,7 @@ func (m *model) trim(x Trim) {
 	}
 }
 
-func (m *model) part(x Part, now int64) {
+func (m *reference) part(x Part, now int64) {
 	l := m.lanes[x.Stream]
 	if l == nil {
 		return
@@ -342,7 +344,7 @@ func (m *model) part(x Part, now int64) {
 }
 
 // parts lists what lies in parts and belongs to something, by id.
-func (m *model) parts() map[uint64]*modelUpload {
+func (m *reference) parts() map[uint64]*modelUpload {
 	all := make(map[uint64]*modelUpload)
 	for _, l := range m.lanes {
 		for _, u := range l.uploads {
@@ -359,7 +361,7 @@ func (m *model) parts() map[uint64]*modelUpload {
 	return all
 }
 
-func (m *model) publish(p Publish, now int64) {
+func (m *reference) publish(p Publish, now int64) {
 	l := m.lanes[p.Stream]
 	if l == nil {
 		return
@@ -404,7 +406,7 @@ type modelKeeper struct {
 }
 
 // keepers lists the topics that keep a publish, in their order.
-func (m *model) keepers(p Publish) (list []modelKeeper) {
+func (m *reference) keepers(p Publish) (list []modelKeeper) {
 	if t := m.topics[Unfiltered(p.Address)]; t != nil && p.Decision == DecisionStore {
 		list = append(list, modelKeeper{topic: t})
 		if p.Key != nil {
@@ -457,7 +459,7 @@ func (k *modelCursor) pending() []uint64 {
 }
 
 // counts sums up what became of the messages: by cause, zero is confirmed.
-func (k *modelCursor) counts() (by [Causes]Totals, backlog Totals) {
+func (k *modelCursor) counts() (by [model.NumCauses]Totals, backlog Totals) {
 	for _, x := range k.topic.messages[k.start:] {
 		if cause, done := k.settled[x.seq]; done {
 			by[cause] = by[cause].Add(Size(x.size))

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func (r *replica) part(stream, upload, offset uint64, payload string) uint64 {
@@ -89,7 +90,7 @@ func TestAnUploadTakesOnlyItsNextPart(t *testing.T) {
 func TestALargeMessageIsKeptWhole(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	before := r.publish(stream, "a", 10)[0]
 	x := r.large(stream, "a")
 	after := r.publish(stream, "a", 10)[0]
@@ -126,7 +127,7 @@ func TestALargeMessageIsKeptWhole(t *testing.T) {
 func TestPartsAreCutAndJoined(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	body := make([]byte, 2*maxTailReadBytes+maxPartRecordBytes+100)
 	for i := range body {
 		body[i] = byte(i % 251)
@@ -157,7 +158,7 @@ func TestPartsAreCutAndJoined(t *testing.T) {
 func TestG10PartsAreReadAsTheyLie(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	body := strings.Repeat("0123456", maxTailReadBytes)[:2*maxTailReadBytes]
 	kept := r.part(stream, 1, r.part(stream, 1, 0, body[:maxTailReadBytes]), body[maxTailReadBytes:])
 	seq := r.fits(Command{Publish: []Publish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("head"), Upload: 1, TailSize: kept}}}).Publish[0].At.Seq
@@ -205,7 +206,7 @@ func TestAPublishEndsItsUpload(t *testing.T) {
 		t.Run(s.name, func(t *testing.T) {
 			r := newReplica(t, openStore(t), 1)
 			stream := r.lane()
-			r.start(1, "a", Limits{})
+			r.start(1, "a", model.Limits{})
 			r.publish(stream, "a", 1)
 			r.part(stream, 1, 0, "abc")
 			if s.p.Stream = stream; s.p.Number == 0 {
@@ -238,7 +239,7 @@ func TestNothingIsLeftOfPartsThatNobodyNeeds(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			r := newReplica(t, openStore(t), 1)
 			stream := r.lane()
-			r.start(1, "a", Limits{})
+			r.start(1, "a", model.Limits{})
 			m := []Range{r.publish(stream, "a", 1)[0], r.large(stream, "a"), r.publish(stream, "a", 1)[0]}
 			r.trim("a", over(m[0], m[2])) // all is needed
 			if len(r.parts()) != 1 {
@@ -257,7 +258,7 @@ func TestNothingIsLeftOfPartsThatNobodyNeeds(t *testing.T) {
 	t.Run("the lane is forgotten", func(t *testing.T) {
 		r := newReplica(t, openStore(t), 1)
 		stream := r.lane()
-		r.start(1, "a", Limits{})
+		r.start(1, "a", model.Limits{})
 		m := r.large(stream, "a")
 		r.part(stream, 1, 0, "abc")
 		r.part(stream, 2, 0, "abc")
@@ -279,13 +280,13 @@ func TestNothingIsLeftOfPartsThatNobodyNeeds(t *testing.T) {
 func TestPartsComeAfterWhatWasForeseen(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	f := r.NewProjection()
 	at, _ := f.Append(Unfiltered("a"), 5)
 	r.fits(Command{
 		Part:    []Part{{Stream: stream, Upload: 1, Payload: []byte("part")}},
 		Publish: []Publish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("12345")}},
-		Evict:   []Drop{{Sub: 1, Cause: CauseMessages, Ranges: []Range{SingleRange(at.Seq, at.Totals, 5)}}},
+		Evict:   []Drop{{Sub: 1, Cause: model.CauseMaxMessages, Ranges: []Range{SingleRange(at.Seq, at.Totals, 5)}}},
 	})
 	if c := r.cursor(1); c.Dropped != Size(5) || c.Floor != at {
 		t.Errorf("cursor %+v, want everything up to %v given up", c, at)
@@ -295,7 +296,7 @@ func TestPartsComeAfterWhatWasForeseen(t *testing.T) {
 func TestCheckFindsPartsOfTwo(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	r.large(stream, "a")
 	r.part(stream, 1, 0, "abc")
 	for name, damage := range map[string]func(){
@@ -315,7 +316,7 @@ func TestCheckFindsPartsOfTwo(t *testing.T) {
 func TestAPublishMovesNoParts(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	part := string(bytes.Repeat([]byte("x"), 100_000))
 	for i := range uint64(5) {
 		r.part(stream, 1, i*100_000, part)

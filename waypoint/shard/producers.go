@@ -5,6 +5,8 @@ import (
 	"encoding/binary"
 	"math"
 	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Producers. A publisher that names its messages may send one again whose outcome it does not know: it is kept once. What a producer has published to
@@ -36,7 +38,7 @@ func DedupBytes(messages uint64) int64 { return int64(messages) * dedupEntryByte
 
 // producer is one who names the messages that it publishes to a topic.
 type producer struct {
-	id    Digest
+	id    model.Digest
 	topic *topic
 	pages []*dedupPage // the oldest first; there is one
 }
@@ -46,14 +48,14 @@ type dedupPage struct {
 	number      uint64 // the seq of its first message
 	producer    *producer
 	window      DedupWindow
-	first, last int64             // when its first and last message came
-	seqs        map[Digest]uint32 // how far after the page's number a message's seq is
-	highest     uint64            // of the numbers that its messages have for IDs; 0: they have none
-	highestAt   uint64            // its seq
+	first, last int64                   // when its first and last message came
+	seqs        map[model.Digest]uint32 // how far after the page's number a message's seq is
+	highest     uint64                  // of the numbers that its messages have for IDs; 0: they have none
+	highestAt   uint64                  // its seq
 }
 
 // Ordinal is the number that an ID is: one that begins with eight zeros, as no other does. Who gives such IDs to his messages publishes them in their order. 0: it is none.
-func Ordinal(id Digest) uint64 {
+func Ordinal(id model.Digest) uint64 {
 	if binary.BigEndian.Uint64(id[:8]) != 0 {
 		return 0
 	}
@@ -61,23 +63,23 @@ func Ordinal(id Digest) uint64 {
 }
 
 // addPage begins a page, and the producer if it has none.
-func (m *Machine) addPage(t *topic, number uint64, producerID Digest, window DedupWindow) *dedupPage {
+func (m *Machine) addPage(t *topic, number uint64, producerID model.Digest, window DedupWindow) *dedupPage {
 	p := t.producers[producerID]
 	if p == nil {
 		if t.producers == nil {
-			t.producers = make(map[Digest]*producer)
+			t.producers = make(map[model.Digest]*producer)
 		}
 		p = &producer{id: producerID, topic: t}
 		t.producers[producerID] = p
 	}
-	g := &dedupPage{number: number, producer: p, window: window, seqs: make(map[Digest]uint32)}
+	g := &dedupPage{number: number, producer: p, window: window, seqs: make(map[model.Digest]uint32)}
 	p.pages = append(p.pages, g)
 	m.pages[number] = g
 	m.known += pageBytes
 	return g
 }
 
-func (m *Machine) addKnown(g *dedupPage, id Digest, seq uint64, time int64) {
+func (m *Machine) addKnown(g *dedupPage, id model.Digest, seq uint64, time int64) {
 	if len(g.seqs) == 0 {
 		g.first = time
 	}
@@ -108,7 +110,7 @@ func (g *dedupPage) expired(now int64) bool {
 }
 
 // contains says whether the page has a message that was kept after a seq.
-func (g *dedupPage) contains(id Digest, after uint64) bool {
+func (g *dedupPage) contains(id model.Digest, after uint64) bool {
 	at, is := g.seqs[id]
 	return is && g.number+uint64(at) > after
 }

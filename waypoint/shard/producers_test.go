@@ -7,6 +7,8 @@ import (
 	"maps"
 	"slices"
 	"testing"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // named publishes messages of a producer, each in an entry of its own, as a leader would: what is known is not kept again. It returns how many were kept.
@@ -33,7 +35,7 @@ func (r *replica) named(stream uint64, address, producer string, window DedupWin
 	return kept
 }
 
-func digest(s string) (d Digest) {
+func digest(s string) (d model.Digest) {
 	copy(d[:], s)
 	return d
 }
@@ -50,8 +52,8 @@ var tenMinutes = DedupWindow{Millis: 600_000, Messages: 1000}
 func TestAMessageThatComesAgainIsKnown(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
-	r.start(2, "b", Limits{})
+	r.start(1, "a", model.Limits{})
+	r.start(2, "b", model.Limits{})
 	for _, s := range []struct {
 		name, address, producer, id string
 		kept                        int
@@ -80,8 +82,8 @@ func TestAMessageThatComesAgainIsKnown(t *testing.T) {
 func TestWhatIsKnownGoesWithItsTopic(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
-	r.start(2, "a", Limits{})
+	r.start(1, "a", model.Limits{})
+	r.start(2, "a", model.Limits{})
 	r.named(stream, "a", "p", tenMinutes, ids(0, 300)...) // three pages
 	front, _ := r.TrimmableFront(1)
 	r.confirm(1, over(front, front))
@@ -94,7 +96,7 @@ func TestWhatIsKnownGoesWithItsTopic(t *testing.T) {
 	if n := r.records(keyDedupPage) + r.records(keyDedupEntry); n != 0 {
 		t.Errorf("%d records are left of a topic that has ended", n)
 	}
-	r.start(3, "a", Limits{})
+	r.start(3, "a", model.Limits{})
 	if got := r.named(stream, "a", "p", tenMinutes, "m1"); got != 1 {
 		t.Error("a later subscription misses what was sent to an earlier one")
 	}
@@ -104,9 +106,9 @@ func TestWhatIsKnownGoesWithItsTopic(t *testing.T) {
 func TestWhatNobodyIsThereForAnyMoreIsNotKnown(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	r.named(stream, "a", "p", tenMinutes, "1", "2")
-	r.start(2, "a", Limits{})
+	r.start(2, "a", model.Limits{})
 	r.named(stream, "a", "p", tenMinutes, "3")
 	if got := r.named(stream, "a", "p", tenMinutes, "1", "2", "3"); got != 0 {
 		t.Errorf("%d were kept again while the first subscription has them", got)
@@ -147,7 +149,7 @@ func (r *replica) forgetAt(now, limit int64) int {
 func TestAWindowEndsByTime(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	began := r.now
 	for i := range 16 {
 		r.now = began + int64(i)*60_000
@@ -177,7 +179,7 @@ func TestAWindowEndsByTime(t *testing.T) {
 func TestAWindowEndsByCount(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	window := DedupWindow{Millis: 600_000, Messages: 80}
 	r.named(stream, "a", "other", window, ids(0, 40)...)
 	for n := 0; n < 400; n += 20 {
@@ -202,7 +204,7 @@ func TestAWindowEndsByCount(t *testing.T) {
 func TestMemoryOfProducersIsBounded(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	for i := range 10 {
 		r.named(stream, "a", fmt.Sprint("slow", i), tenMinutes, ids(0, 5)...)
 	}
@@ -240,7 +242,7 @@ func TestMemoryOfProducersIsBounded(t *testing.T) {
 func TestNobodyLosesWhatItHasJustSent(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	window := DedupWindow{Millis: 600_000, Messages: 100_000}
 	const producers, step, rounds = 8, 50, 30
 	for n := range rounds {
@@ -271,7 +273,7 @@ func TestNobodyLosesWhatItHasJustSent(t *testing.T) {
 // A message that is new is looked for in each page, so there are few, however many messages there are.
 func TestPagesGrow(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	window, key := DedupWindow{Millis: 600_000, Messages: 100_000}, DedupKey{Producer: digest("p")}
 	for n := range uint64(window.Messages) {
 		binary.BigEndian.PutUint64(key.ID[:], n)
@@ -290,7 +292,7 @@ func TestPagesGrow(t *testing.T) {
 func TestNamesCostOthersNothing(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	r.fits(publishes(stream, 1, 10, 100, "a"))
 	if w := r.put.writes; len(w) != 3 {
 		t.Errorf("wrote %v, want messages, lane and header", w)
@@ -300,13 +302,13 @@ func TestNamesCostOthersNothing(t *testing.T) {
 // modelPage is what a page has, by the messages' ids.
 type modelPage struct {
 	topic    *modelTopic
-	producer Digest
+	producer model.Digest
 	window   DedupWindow
 	last     int64
-	ids      map[Digest]uint64 // their seqs
+	ids      map[model.Digest]uint64 // their seqs
 }
 
-func (m *model) remember(t *modelTopic, k *DedupKey, window DedupWindow, now int64) {
+func (m *reference) remember(t *modelTopic, k *DedupKey, window DedupWindow, now int64) {
 	if k == nil {
 		return
 	}
@@ -317,7 +319,7 @@ func (m *model) remember(t *modelTopic, k *DedupKey, window DedupWindow, now int
 		}
 	}
 	if into == nil || window != (DedupWindow{}) {
-		into = &modelPage{topic: t, producer: k.Producer, window: window, ids: make(map[Digest]uint64)}
+		into = &modelPage{topic: t, producer: k.Producer, window: window, ids: make(map[model.Digest]uint64)}
 		m.pages[m.seq] = into
 	}
 	into.ids[k.ID] = m.seq
@@ -325,13 +327,13 @@ func (m *model) remember(t *modelTopic, k *DedupKey, window DedupWindow, now int
 }
 
 // has says whether a subscription is there for which the topic has kept what has this seq.
-func (m *model) has(t *modelTopic, seq uint64) bool {
+func (m *reference) has(t *modelTopic, seq uint64) bool {
 	i, _ := slices.BinarySearchFunc(t.messages, seq, func(x modelMessage, seq uint64) int { return cmp.Compare(x.seq, seq) })
 	return slices.ContainsFunc(m.on(t), func(k *modelCursor) bool { return k.start <= i })
 }
 
 // knows says whether a message is in a page, whatever its time.
-func (m *model) knows(t *modelTopic, k *DedupKey) bool {
+func (m *reference) knows(t *modelTopic, k *DedupKey) bool {
 	for _, g := range m.pages {
 		if k != nil && g.topic == t && g.producer == k.Producer && g.ids[k.ID] != 0 && m.has(t, g.ids[k.ID]) {
 			return true
@@ -345,7 +347,7 @@ func (h *history) name(p *Publish) {
 	if h.rng.IntN(3) != 0 {
 		return
 	}
-	p.Key = &DedupKey{Producer: Digest{byte(h.rng.IntN(3))}, ID: Digest{byte(h.rng.IntN(40))}}
+	p.Key = &DedupKey{Producer: model.Digest{byte(h.rng.IntN(3))}, ID: model.Digest{byte(h.rng.IntN(40))}}
 	if h.rng.IntN(4) == 0 {
 		p.Key.Page = DedupWindow{Millis: 1 + h.rng.Uint64N(5000), Messages: 1 + h.rng.Uint64N(20)}
 	}

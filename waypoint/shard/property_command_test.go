@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // command makes a random command. It knows the model, as a leader knows its state: its ranges are right, if often late.
@@ -207,7 +209,7 @@ func (h *history) confirm() Ack {
 
 func (h *history) giveUp() Drop {
 	sub := h.anySub()
-	return Drop{Sub: sub, Cause: 1 + Cause(h.rng.IntN(int(Causes)-1)), Ranges: h.spans(sub)}
+	return Drop{Sub: sub, Cause: 1 + model.Cause(h.rng.IntN(int(model.NumCauses)-1)), Ranges: h.spans(sub)}
 }
 
 // positions are messages of a subscription's topic, from its start on.
@@ -315,7 +317,7 @@ func (h *history) publish(c *Command) {
 	}
 	for _, k := range h.model.cursors {
 		if list := kept[k.topic.view]; len(list) > 0 && h.rng.IntN(4) == 0 && !slices.Contains(c.DeleteCursor, k.sub) {
-			c.Evict = append(c.Evict, Drop{Sub: k.sub, Cause: CauseMessages, Ranges: []Range{over(list[0], list[h.rng.IntN(len(list))])}})
+			c.Evict = append(c.Evict, Drop{Sub: k.sub, Cause: model.CauseMaxMessages, Ranges: []Range{over(list[0], list[h.rng.IntN(len(list))])}})
 		}
 	}
 	for _, sub := range slices.Sorted(maps.Keys(h.model.cursors)) {
@@ -356,6 +358,6 @@ func (h *history) cut(c *Command, k *modelCursor, kept []Range) {
 	}
 	places = slices.DeleteFunc(places, func(p Position) bool { return p.Seq < last })
 	if len(places) > 0 {
-		c.SuspendCursor = append(c.SuspendCursor, SuspendCursor{Sub: k.sub, Cause: CauseMessages + Cause(h.rng.IntN(2)), At: places[h.rng.IntN(len(places))]})
+		c.SuspendCursor = append(c.SuspendCursor, SuspendCursor{Sub: k.sub, Cause: model.CauseMaxMessages + model.Cause(h.rng.IntN(2)), At: places[h.rng.IntN(len(places))]})
 	}
 }

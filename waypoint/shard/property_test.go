@@ -7,10 +7,10 @@ import (
 	"math/rand/v2"
 	"slices"
 	"testing"
-	"time"
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 var rounds = flag.Int("rounds", 8, "random histories to try")
@@ -35,7 +35,7 @@ type history struct {
 	store *storage.Store
 	group *uint32
 	rng   *rand.Rand
-	model *model
+	model *reference
 	a, b  *replica
 
 	late   *replica // a copy that was left behind, as after a crash
@@ -326,12 +326,12 @@ func (h *history) compareCursor(k *modelCursor) {
 func (h *history) compareDoomed(k *modelCursor) {
 	var marked, all []uint64
 	for _, seq := range slices.Sorted(maps.Keys(k.failed)) {
-		count, want := k.failed[seq], Cause(0)
-		switch limit := k.limits.MaxDeliveries; {
+		count, want := k.failed[seq], model.Cause(0)
+		switch limit := k.limits.MaxFailures(); {
 		case count >= FlagRejected:
-			want = CauseRejected
+			want = model.CauseRejected
 		case count >= FlagExhausted || limit > 0 && count >= limit:
-			want = CauseDeliveries
+			want = model.CauseMaxDeliveries
 		}
 		if got := h.a.DeadLetterCause(k.sub, seq); got != want {
 			h.t.Fatalf("subscription %d: message %d is doomed by %v, want %v", k.sub, seq, got, want)
@@ -357,16 +357,16 @@ func sameHolders(a, b []Holder) bool {
 }
 
 // compareGap: exactly what was not heard, or more if ranges had to collapse since the gap began.
-func (h *history) compareGap(k *modelCursor, g Gap) {
+func (h *history) compareGap(k *modelCursor, g model.Gap) {
 	h.t.Helper()
-	var want Gap
+	var want model.Gap
 	for _, x := range k.unheard {
 		want.Version = x.version
 		want.Messages++
 		want.Bytes += Size(x.size).Bytes
 		want.Causes[x.cause]++
 	}
-	if len(g.Ranges) == MaxGapRanges {
+	if len(g.Ranges) == model.MaxGapRanges {
 		h.collapsed[k.sub] = true
 	}
 	ranges := g.Ranges
@@ -384,7 +384,7 @@ func (h *history) compareGap(k *modelCursor, g Gap) {
 		}
 	}
 	for _, x := range k.unheard {
-		if !slices.ContainsFunc(ranges, func(r GapRange) bool { return r.From <= x.seq && x.seq <= r.Through }) {
+		if !slices.ContainsFunc(ranges, func(r model.GapRange) bool { return r.From <= x.seq && x.seq <= r.Through }) {
 			h.t.Fatalf("subscription %d: message %d is in no range of the gap %+v", k.sub, x.seq, ranges)
 		}
 	}
@@ -399,11 +399,11 @@ func (h *history) compareAges() {
 	for _, sub := range slices.Sorted(maps.Keys(h.model.cursors)) {
 		k := h.model.cursors[sub]
 		pending := k.pending()
-		if k.limits.MaxAge == 0 || len(pending) == 0 {
+		if k.limits.MaxAge() == 0 || len(pending) == 0 {
 			continue
 		}
 		i := slices.IndexFunc(k.topic.messages, func(x modelMessage) bool { return x.seq == pending[0] })
-		deadline := k.topic.messages[i].time + k.limits.MaxAge.Milliseconds()
+		deadline := k.topic.messages[i].time + k.limits.MaxAge().Milliseconds()
 		if next < 0 || deadline < next {
 			next = deadline
 		}
@@ -425,8 +425,8 @@ func (h *history) compareAges() {
 	}
 }
 
-func (h *history) limits() Limits {
-	var l Limits
+func (h *history) limits() model.Limits {
+	var l model.Limits
 	if h.rng.IntN(2) == 0 {
 		l.MaxMessages = 1 + h.rng.Uint64N(30)
 	}
@@ -434,10 +434,10 @@ func (h *history) limits() Limits {
 		l.MaxBytes = 1 + h.rng.Uint64N(4000)
 	}
 	if h.rng.IntN(2) == 0 {
-		l.MaxAge = time.Duration(1+h.rng.IntN(3000)) * time.Millisecond
+		l.MaxAgeMS = uint64(1 + h.rng.IntN(3000))
 	}
 	if h.rng.IntN(2) == 0 {
-		l.MaxDeliveries = 1 + h.rng.Uint32N(5)
+		l.MaxDeliveries = uint64(1 + h.rng.Uint32N(5))
 	}
 	return l
 }

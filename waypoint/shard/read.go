@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"maps"
 	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Index is the last index of Applied, Time that of the last command, Last the last seq that was given.
@@ -166,12 +168,12 @@ func (m *Machine) Backlog(sub uint64) (Totals, bool) {
 }
 
 // Usage is what a subscription has neither confirmed nor given up, and its limits.
-func (m *Machine) Usage(sub uint64) (backlog Totals, limits Limits, ok bool) {
+func (m *Machine) Usage(sub uint64) (backlog Totals, limits model.Limits, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	c := m.cursors[sub]
 	if c == nil {
-		return Totals{}, Limits{}, false
+		return Totals{}, model.Limits{}, false
 	}
 	return c.backlog(), c.limits, true
 }

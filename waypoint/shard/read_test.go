@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"slices"
 	"testing"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Whoever lists all cursors, or topics, lets commands in between: they may end some of those that are still to come.
@@ -11,7 +13,7 @@ func TestCommandsDoNotWaitForAList(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	const all = 3*readChunkSize + 10
 	for sub := uint64(1); sub <= all; sub++ {
-		r.start(sub, fmt.Sprint("topic", sub%700), Limits{})
+		r.start(sub, fmt.Sprint("topic", sub%700), model.Limits{})
 	}
 	var seen []uint64
 	calls := 0

@@ -2,7 +2,8 @@ package shard
 
 import (
 	"encoding/binary"
-	"time"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // CursorRecord says what a subscription is. It is written when that changes, not when it moves on.
@@ -10,7 +11,7 @@ type CursorRecord struct {
 	Topic    uint64
 	Owner    string
 	Name     string
-	Limits   Limits
+	Limits   model.Limits
 	StartSeq uint64 // where it began
 	Start    Totals // there
 	Gen      uint64 // of the last link that was attached
@@ -89,22 +90,15 @@ func (c *CursorRecord) Decode(b []byte) error {
 }
 
 // AppendLimits appends what Limits reads.
-func AppendLimits(b []byte, l Limits) []byte {
-	b = binary.AppendUvarint(b, l.MaxMessages)
-	b = binary.AppendUvarint(b, l.MaxBytes)
-	b = binary.AppendUvarint(b, uint64(l.MaxAge))
-	b = binary.AppendUvarint(b, uint64(l.MaxDeliveries))
-	b = binary.AppendUvarint(b, uint64(l.MaxInFlight))
-	b = binary.AppendUvarint(b, uint64(l.AckTimeout))
-	b = binary.AppendUvarint(b, uint64(l.ExpiresAfter))
-	return append(b, byte(l.Overflow))
+func AppendLimits(b []byte, l model.Limits) []byte {
+	enc := l.Encode()
+	return append(binary.AppendUvarint(b, uint64(len(enc))), enc...)
 }
 
 // Limits reads Limits.
-func (f *Fields) Limits() Limits {
-	return Limits{MaxMessages: f.Uint(), MaxBytes: f.Uint(), MaxAge: time.Duration(f.Uint()), MaxDeliveries: f.Uint32(),
-		MaxInFlight: f.Uint32(), AckTimeout: time.Duration(f.Uint()), ExpiresAfter: time.Duration(f.Uint()),
-		Overflow: Overflow(f.Byte())}
+func (f *Fields) Limits() model.Limits {
+	l, _ := model.DecodeLimits([]byte(f.Text()))
+	return l
 }
 
 // PlaceRecord says how far a cursor is: all that an ordinary confirmation changes.
@@ -113,7 +107,7 @@ type PlaceRecord struct {
 	Floor         Totals // of the topic, there
 	HighWaterMark uint64 // up to here positions may have been handed out
 	Acked         Totals
-	Dropped       [Causes]Totals
+	Dropped       [model.NumCauses]Totals
 }
 
 // Append appends the record.

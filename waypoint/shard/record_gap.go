@@ -1,6 +1,10 @@
 package shard
 
-import "encoding/binary"
+import (
+	"encoding/binary"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+)
 
 // GapRecord is what a cursor gave up and its subscriber was not heard of, in pieces from old to new.
 type GapRecord struct {
@@ -18,7 +22,7 @@ type GapPiece struct {
 	After    uint64 // the topic's messages up to Through
 	Messages uint64
 	Bytes    uint64
-	Causes   [Causes]uint64 // messages; their sum is Messages
+	Causes   [model.NumCauses]uint64 // messages; their sum is Messages
 }
 
 // Append appends the record.

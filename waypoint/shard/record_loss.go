@@ -1,12 +1,16 @@
 package shard
 
-import "encoding/binary"
+import (
+	"encoding/binary"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+)
 
 // LossRecord says what its limits do to a cursor that has lost something to them.
 type LossRecord struct {
 	Since int64 // when the first message was lost, Unix milliseconds
 	// Cause is why the cursor holds nothing of its topic behind a place, and CutTime since when. Zero: it holds all.
-	Cause   Cause
+	Cause   model.Cause
 	CutSeq  uint64 // the place
 	Cut     Totals // of the topic, there
 	CutTime int64

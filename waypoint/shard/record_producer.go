@@ -1,9 +1,10 @@
 package shard
 
-import "encoding/binary"
+import (
+	"encoding/binary"
 
-// Digest stands for a name of any length: the first 16 bytes of its SHA-256. Two names never have the same one.
-type Digest [16]byte
+	"github.com/posthouse/posthouse/waypoint/model"
+)
 
 // DedupWindow says for how long it is remembered that a producer's message was kept: for that time, and while the producer has published no
 // more messages to the topic since.
@@ -16,7 +17,7 @@ type DedupWindow struct {
 // oldest of it is forgotten a page at a time.
 type PageRecord struct {
 	Topic    uint64
-	Producer Digest
+	Producer model.Digest
 	Window   DedupWindow
 }
 
@@ -35,8 +36,8 @@ func (p *PageRecord) Decode(b []byte) error {
 
 // SeenRecord is a message of a page.
 type SeenRecord struct {
-	Time int64  // of the entry that brought it, Unix milliseconds
-	ID   Digest // what its producer calls it
+	Time int64        // of the entry that brought it, Unix milliseconds
+	ID   model.Digest // what its producer calls it
 }
 
 // Append appends the record.
@@ -60,7 +61,7 @@ func AppendWindow(b []byte, w DedupWindow) []byte {
 func (f *Fields) Window() DedupWindow { return DedupWindow{Millis: f.Uint(), Messages: f.Uint()} }
 
 // Digest reads a Digest.
-func (f *Fields) Digest() (d Digest) {
+func (f *Fields) Digest() (d model.Digest) {
 	if len(f.subtract) < len(d) {
 		f.Fail(errShort)
 		return d

@@ -8,9 +8,9 @@ import (
 	"reflect"
 	"slices"
 	"testing"
-	"time"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // record is what all records have in common.
@@ -36,21 +36,21 @@ func (r *partRecord) Decode(b []byte) (err error) {
 // records has at least one of each kind, empty and full.
 func records() []record {
 	t := func(m, b uint64) Totals { return Totals{Messages: m, Bytes: b} }
-	limits := Limits{MaxMessages: 1, MaxBytes: math.MaxUint64, MaxAge: time.Hour, MaxDeliveries: math.MaxUint32,
-		MaxInFlight: 7, AckTimeout: time.Nanosecond, ExpiresAfter: math.MaxInt64, Overflow: Suspend}
+	limits := model.Limits{MaxMessages: 1, MaxBytes: math.MaxUint64, MaxAgeMS: 3_600_000, MaxDeliveries: math.MaxUint32,
+		MaxInFlight: 7, AckTimeoutMS: 1, ExpiresAfterMS: math.MaxInt64, Overflow: model.OverflowSuspend}
 	place := PlaceRecord{FloorSeq: 9, Floor: t(3, 300), HighWaterMark: 1 << 40, Acked: t(2, 200)}
-	place.Dropped[CauseMessages] = t(1, 100)
-	place.Dropped[CauseOperator] = t(math.MaxUint64, math.MaxUint64)
+	place.Dropped[model.CauseMaxMessages] = t(1, 100)
+	place.Dropped[model.CauseOperator] = t(math.MaxUint64, math.MaxUint64)
 	piece := GapPiece{First: 1, Version: 2, Topic: 3, From: 4, Through: 5, After: 6, Messages: 7, Bytes: 8}
-	piece.Causes[CauseAge] = 6
-	piece.Causes[CauseOperator] = 1
+	piece.Causes[model.CauseMaxAge] = 6
+	piece.Causes[model.CauseOperator] = 1
 	return []record{
 		&HeaderRecord{}, &HeaderRecord{LastSeq: math.MaxUint64, LastTopic: 2, LastLane: 3, Time: math.MaxInt64},
 		&TopicRecord{}, &TopicRecord{Address: "a/b", TailSeq: 12, Tail: t(4, 400)}, &TopicRecord{Address: "a/b", Selector: "x = 1"},
 		&MessageRecord{Time: 1, At: t(1, Overhead), Payload: []byte{}},
 		&MessageRecord{Time: 1763900000000, At: t(5, 1000), Payload: []byte("payload")},
 		&MessageRecord{Time: 1763900000000, At: t(5, 1000), Until: math.MaxInt64, Payload: []byte("payload")},
-		&SpanRecord{}, &SpanRecord{Through: 9, Before: t(1, 100), At: t(5, 500), Cause: CauseRejected},
+		&SpanRecord{}, &SpanRecord{Through: 9, Before: t(1, 100), At: t(5, 500), Cause: model.CauseRejected},
 		&CursorRecord{}, &CursorRecord{Topic: 4, Owner: "me", Name: "mine", Limits: limits, StartSeq: 4, Start: t(1, 64),
 			Gen: 5, Holders: []HolderRecord{{Router: "a", Incarnation: 1, Gen: 5}, {Router: "b", Incarnation: math.MaxUint64, Gen: 4}}},
 		&PlaceRecord{}, &place,
@@ -64,11 +64,11 @@ func records() []record {
 		&PartsRecord{}, &PartsRecord{ID: math.MaxUint64, Bytes: 300},
 		&partRecord{Payload: []byte("part")},
 		&NotesRecord{Annotations: []byte{}}, &NotesRecord{Version: math.MaxUint32, Annotations: []byte("notes")},
-		&PageRecord{}, &PageRecord{Topic: math.MaxUint64, Producer: Digest{1, 15: 2}, Window: DedupWindow{Millis: 600000, Messages: 100000}},
-		&SeenRecord{}, &SeenRecord{Time: 1763900000000, ID: Digest{3, 15: 4}},
+		&PageRecord{}, &PageRecord{Topic: math.MaxUint64, Producer: model.Digest{1, 15: 2}, Window: DedupWindow{Millis: 600000, Messages: 100000}},
+		&SeenRecord{}, &SeenRecord{Time: 1763900000000, ID: model.Digest{3, 15: 4}},
 		&CursorRecord{Topic: 4, Shared: true, Holders: []HolderRecord{{Router: "a", Incarnation: 1}}},
 		&StandingRecord{}, &StandingRecord{SubscriptionStatus{Paused: UntilResumed}}, &StandingRecord{SubscriptionStatus{Paused: 1, PausedAt: 2, Version: 300, Removed: true}}, &StandingRecord{SubscriptionStatus{AtLimit: true}}, &StandingRecord{SubscriptionStatus{AtMaxAge: true}},
-		&LossRecord{}, &LossRecord{Since: math.MaxInt64}, &LossRecord{Since: 1, Cause: CauseSuspended, CutSeq: 2, Cut: t(3, 300), CutTime: 4},
+		&LossRecord{}, &LossRecord{Since: math.MaxInt64}, &LossRecord{Since: 1, Cause: model.CauseSuspended, CutSeq: 2, Cut: t(3, 300), CutTime: 4},
 	}
 }
 

@@ -1,6 +1,10 @@
 package shard
 
-import "encoding/binary"
+import (
+	"encoding/binary"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+)
 
 // HeaderRecord holds the counters of a shard.
 type HeaderRecord struct {
@@ -73,7 +77,7 @@ type SpanRecord struct {
 	Through uint64
 	Before  Totals
 	At      Totals
-	Cause   Cause
+	Cause   model.Cause
 }
 
 // Append appends the record.
@@ -97,9 +101,9 @@ func (s *SpanRecord) Decode(b []byte) error {
 }
 
 // cause reads a Cause.
-func (f *Fields) cause() Cause {
-	c := Cause(f.Byte())
-	if c >= Causes {
+func (f *Fields) cause() model.Cause {
+	c := model.Cause(f.Byte())
+	if c >= model.NumCauses {
 		f.Fail(ErrNewerRecord)
 		return 0
 	}

@@ -1,6 +1,10 @@
 package shard
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+)
 
 // spans are ranges of one topic's positions, sorted and apart. Neighbours that touch (no message lies between) and have
 // the same cause are one.
@@ -50,7 +54,7 @@ func appendPiece(buf []Range, r Range) []Range {
 }
 
 // add puts in a range that rest gave out.
-func (s spans) add(r Range, cause Cause) spans {
+func (s spans) add(r Range, cause model.Cause) spans {
 	from := s.search(r.From)
 	to := from
 	if from > 0 && s[from-1].Cause == cause && s[from-1].After.Messages == r.Before.Messages {

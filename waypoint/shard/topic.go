@@ -3,6 +3,8 @@ package shard
 import (
 	"cmp"
 	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // topic is what is kept in memory of a topic.
@@ -17,7 +19,7 @@ type topic struct {
 	firstStart uint64    // the seq after which the first of them began
 	heaps      [byAge]heap
 
-	producers map[Digest]*producer // who name their messages; nil: nobody has
+	producers map[model.Digest]*producer // who name their messages; nil: nobody has
 
 	// Cursors that had no backlog when their age was last looked at; and when the first message since came, if one did.
 	parked   []*cursor

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // stored lists the seqs of a topic's messages on disk.
@@ -51,8 +52,8 @@ func seqs(ranges ...Range) []uint64 {
 func TestTrimAtTheFront(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
-	r.start(2, "a", Limits{})
+	r.start(1, "a", model.Limits{})
+	r.start(2, "a", model.Limits{})
 	m := r.publish(stream, "a", 1, 2, 3, 4, 5)
 	if _, ok := r.TrimmableFront(1); ok || len(r.Trimmable(1)) != 0 {
 		t.Error("something may be trimmed that nobody has confirmed")
@@ -92,9 +93,9 @@ func TestTrimAtTheFront(t *testing.T) {
 func TestTrimInsideLeavesAHole(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
-	r.start(2, "a", Limits{})
-	r.start(3, "b", Limits{})
+	r.start(1, "a", model.Limits{})
+	r.start(2, "a", model.Limits{})
+	r.start(3, "b", model.Limits{})
 	var m []Range
 	for range 8 {
 		m = append(m, r.publish(stream, "a", 10)...)
@@ -169,7 +170,7 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 func TestAHoleAtTheEnd(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	m := r.publish(stream, "a", 1, 2, 3)
 	r.confirm(1, over(m[1], m[2]))
 	r.trim("a", over(m[0], m[2]))
@@ -190,7 +191,7 @@ func TestAHoleAtTheEnd(t *testing.T) {
 func TestTrimsThatCantBeRightAreLeftOut(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	m := r.publish(stream, "a", 10, 10, 10, 10)
 	r.confirm(1, over(m[1], m[2]))
 	before := r.memory()
@@ -215,7 +216,7 @@ func TestTrimsThatCantBeRightAreLeftOut(t *testing.T) {
 func TestAWalkSeesWhatWasThereAtItsStart(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	r.start(1, "a", Limits{})
+	r.start(1, "a", model.Limits{})
 	m := r.publish(stream, "a", 1, 1, 1, 1)
 	w, err := r.Pending(1, m[1].From)
 	if err != nil {

@@ -1,5 +1,7 @@
 package shard
 
+import "github.com/posthouse/posthouse/waypoint/model"
+
 // applyContext is the application of one command: where it writes, what it has changed in memory and must still write, and what
 // it tells. Records are written once, at its end, however often a command changes them.
 type applyContext struct {
@@ -73,7 +75,7 @@ func (t *applyContext) run(c *Command) {
 		t.annotate(&c.Annotate[i])
 	}
 	for i := range c.Rejected {
-		t.settle("Rejected", i, c.Rejected[i].Sub, c.Rejected[i].Ranges, CauseRejected)
+		t.settle("Rejected", i, c.Rejected[i].Sub, c.Rejected[i].Ranges, model.CauseRejected)
 	}
 	for i := range c.Drop {
 		t.drop("GiveUp", i, &c.Drop[i])

@@ -3,6 +3,8 @@ package shard
 import (
 	"cmp"
 	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // createCursor makes a cursor. A second start of a subscription finds the first one's.
@@ -213,7 +215,7 @@ func (t *applyContext) matchesProjection(topic *topic, seq uint64, at Totals) bo
 }
 
 // settle takes what is not settled yet of the ranges as confirmed (cause zero) or given up.
-func (t *applyContext) settle(part string, item int, sub uint64, ranges []Range, cause Cause) {
+func (t *applyContext) settle(part string, item int, sub uint64, ranges []Range, cause model.Cause) {
 	c := t.m.cursors[sub]
 	if c == nil {
 		return
@@ -228,7 +230,7 @@ func (t *applyContext) settle(part string, item int, sub uint64, ranges []Range,
 		for _, piece := range t.pieces {
 			c.settle(piece, cause, t.result.Index)
 		}
-		if len(t.pieces) > 0 && cause.OfLimit() {
+		if len(t.pieces) > 0 && cause.IsLimit() {
 			c.recordLoss(t.m.time)
 		}
 	}

@@ -1,5 +1,7 @@
 package shard
 
+import "github.com/posthouse/posthouse/waypoint/model"
+
 // View is what a subscription holds of an address: all of it, or the messages that its selector selects (package selector). Each has a topic of its own.
 type View struct {
 	Address  string
@@ -27,7 +29,7 @@ type Cursor struct {
 	View
 	Owner         string
 	Name          string
-	Limits        Limits
+	Limits        model.Limits
 	Gen           uint64
 	Shared        bool     // several links may have deliveries
 	Holders       []Holder // who may hold deliveries
@@ -38,9 +40,9 @@ type Cursor struct {
 	Ranges  int      // above the floor
 	Backlog Totals
 	Acked   Totals
-	Dropped Totals         // sum of ByCause
-	ByCause [Causes]Totals // given up
-	Gap     Gap
+	Dropped Totals                  // sum of ByCause
+	ByCause [model.NumCauses]Totals // given up
+	Gap     model.Gap
 	Status  SubscriptionStatus
 
 	Throughput Throughput
@@ -49,7 +51,7 @@ type Cursor struct {
 	// End is up to where the cursor holds what its topic has: its last message, or, with a cause in Cut, where it was cut off. What has come behind that
 	// is in GivenUp, and in no gap yet.
 	End          Position
-	SuspendCause Cause
+	SuspendCause model.Cause
 	SuspendedAt  int64
 	Missed       Totals
 }
@@ -64,31 +66,7 @@ type Holder struct {
 // Settled is a range of a cursor above its floor: confirmed if Cause is zero, else given up.
 type Settled struct {
 	Range
-	Cause Cause
-}
-
-// Gap is what a cursor gave up and its subscriber has not confirmed to have heard.
-type Gap struct {
-	Version  uint64 // the entry that last grew it; zero if there is none
-	Messages uint64
-	Bytes    uint64
-	Causes   [Causes]uint64 // messages
-	Ranges   []GapRange     // oldest first, at most MaxGapRanges
-}
-
-// MaxGapRanges is how many ranges a Gap has at most; beyond that neighbours collapse into one that covers both.
-const MaxGapRanges = 16
-
-// GapRange is one part of a gap. From and Through enclose it; it has Messages messages, which may be fewer than lie
-// between if ranges collapsed.
-type GapRange struct {
-	Version  uint64
-	Topic    uint64
-	From     uint64
-	Through  uint64
-	Messages uint64
-	Bytes    uint64
-	Cause    Cause // the one with most messages in it
+	Cause model.Cause
 }
 
 // PublishStream describes a router's lane.

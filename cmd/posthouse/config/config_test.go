@@ -153,7 +153,7 @@ func TestBadSettingsSayWhereWhatAndWhatInstead(t *testing.T) {
 		"missing field":     {text: "cluster:\n  nodes:\n    - {name: a}\n", want: []string{"node.yaml:3:7:", "cluster.nodes", "is missing"}},
 		"same key twice":    {text: "node: a\nnode: b\n", want: []string{"node.yaml:2:1:", "node"}},
 		"broken syntax":     {text: "node: [a\n", want: []string{"node.yaml:1:"}},
-		"bad pattern":       {text: "policies:\n  - pattern: a/#/b\n", want: []string{"node.yaml:2:14:", "# stands only at the end"}},
+		"bad pattern":       {text: "policies:\n  - pattern: a/#/b\n", want: []string{"node.yaml:2:14:", "# must be the last segment"}},
 		"a limit of 0":      {args: []string{"--limits.default.max-age=0s"}, want: []string{"--limits.default.max-age", `"0s" would keep nothing`, "write none"}},
 		"no window":         {text: "policies:\n  - {pattern: a, deduplicate-window: 0s}\n", want: []string{"node.yaml:2:38: policies: deduplicate-window:", "leave it out"}},
 		"a pattern's, too":  {text: "policies:\n  - {pattern: a, max-messages: 0}\n", want: []string{"node.yaml:2:32: policies: max-messages:", "write none"}},

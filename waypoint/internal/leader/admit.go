@@ -135,7 +135,7 @@ func (r *reign) mayRefuse(topic, sub uint64) {
 // refusesYet says whether a subscription that has refused still does, and why.
 func (r *reign) refusesYet(sub uint64) (model.Refusal, bool) {
 	cur, ok := r.m.Cursor(sub)
-	if !ok || cur.Limits.Overflow != shard.Reject {
+	if !ok || cur.Limits.Overflow != model.OverflowReject {
 		return model.Refusal{}, false
 	}
 	f := model.Refusal{Condition: condLimit, Subscription: cur.Name, Reason: model.ReasonLimit, RetryAfterMs: r.retryAfter()}

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -278,8 +279,10 @@ func show(m rpc.Message) string {
 		}
 		if m.Gap != nil {
 			s += fmt.Sprintf(" gap %d", m.Gap.Messages)
-			for _, c := range m.Gap.Causes {
-				s += fmt.Sprintf(" %s:%d", c.Cause, c.Messages)
+			for cause, n := range m.Gap.Causes {
+				if n > 0 {
+					s += fmt.Sprintf(" %s:%d", model.Cause(cause), n)
+				}
 			}
 		}
 		return s

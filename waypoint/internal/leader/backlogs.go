@@ -9,6 +9,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -67,7 +68,7 @@ func newBacklogs(m *shard.Machine, clock Clock, leading func() bool, rates *rate
 	own("given_up_messages_total", "Messages given up, for whatever cause.", prometheus.CounterValue, func(b *backlog) (float64, bool) { return always(b.Dropped.Messages) })
 	own("limit_messages", "Limit of the backlog; none, no series.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return limit(float64(b.Limits.MaxMessages)) })
 	own("limit_bytes", "Limit of the backlog; none, no series.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return limit(float64(b.Limits.MaxBytes)) })
-	own("limit_age_seconds", "Limit of the oldest message's age; none, no series.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return limit(b.Limits.MaxAge.Seconds()) })
+	own("limit_age_seconds", "Limit of the oldest message's age; none, no series.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return limit(b.Limits.MaxAge().Seconds()) })
 	return b
 }
 
@@ -136,7 +137,7 @@ func (b *backlogs) choose(all []backlog) (chosen map[int]bool) {
 		again := false
 		for i := range chosen {
 			x := &all[i]
-			if x.read || x.Limits.MaxAge <= 0 {
+			if x.read || x.Limits.MaxAge() <= 0 {
 				continue
 			}
 			x.read = true
@@ -190,7 +191,7 @@ func urgency(b *backlog) float64 {
 // lost is what a subscription's limits have cost.
 func lost(cur *shard.Cursor) (t shard.Totals) {
 	for cause, x := range cur.ByCause {
-		if shard.Cause(cause).OfLimit() {
+		if model.Cause(cause).IsLimit() {
 			t = t.Add(x)
 		}
 	}

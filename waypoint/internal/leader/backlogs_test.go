@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -16,14 +17,14 @@ func TestFewSubscriptionsHaveSeriesOfTheirOwn(t *testing.T) {
 	for i := range uint64(10_000) {
 		b := backlog{pinned: 1000}
 		b.Sub = i
-		b.Limits = shard.Limits{MaxMessages: 1000, MaxBytes: 1 << 20}
+		b.Limits = model.Limits{MaxMessages: 1000, MaxBytes: 1 << 20}
 		b.Backlog = shard.Totals{Messages: i % 100, Bytes: 1000 * (i % 100)}
 		all = append(all, b)
 	}
 	all[17].Backlog.Messages = 900
 	all[18].Backlog.Bytes = 1 << 20
 	all[19].pinned = 1 << 30 // and a backlog of 19 messages
-	all[20].Limits, all[20].Backlog = shard.Limits{}, shard.Totals{Messages: 1 << 40, Bytes: 1 << 50}
+	all[20].Limits, all[20].Backlog = model.Limits{}, shard.Totals{Messages: 1 << 40, Bytes: 1 << 50}
 	all[20].pinned = 1 << 50
 	all[21].next, all[21].left = true, time.Hour
 	got := worst(all)

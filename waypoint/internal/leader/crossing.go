@@ -3,6 +3,7 @@ package leader
 import (
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -15,7 +16,7 @@ type crossing struct {
 	told map[uint64]bool // what is to be committed: that a subscription is at its limit, or not
 
 	noted func(*shard.SubscriptionStatus) *bool                                       // where that is
-	below func(sub uint64, l shard.Limits, backlog shard.Totals, last time.Time) bool // it has left it
+	below func(sub uint64, l model.Limits, backlog shard.Totals, last time.Time) bool // it has left it
 	limit func(cur *shard.Cursor) (name string, limit, used uint64, overflow string)
 }
 
@@ -119,7 +120,7 @@ func (c *crossing) take(r *reign, t *turn) {
 func (r *reign) bySize() crossing {
 	return crossing{
 		noted: func(s *shard.SubscriptionStatus) *bool { return &s.AtLimit },
-		below: func(sub uint64, l shard.Limits, backlog shard.Totals, _ time.Time) bool {
+		below: func(sub uint64, l model.Limits, backlog shard.Totals, _ time.Time) bool {
 			_, cutOff := r.cuts[sub]
 			return !cutOff && !aboveLowMark(l, backlog)
 		},
@@ -135,11 +136,11 @@ func (r *reign) bySize() crossing {
 func (r *reign) byAge() crossing {
 	return crossing{
 		noted: func(s *shard.SubscriptionStatus) *bool { return &s.AtMaxAge },
-		below: func(_ uint64, l shard.Limits, _ shard.Totals, last time.Time) bool {
-			return l.MaxAge == 0 || r.now.Sub(last) >= max(l.MaxAge/10, leastQuiet)
+		below: func(_ uint64, l model.Limits, _ shard.Totals, last time.Time) bool {
+			return l.MaxAge() == 0 || r.now.Sub(last) >= max(l.MaxAge()/10, leastQuiet)
 		},
 		limit: func(cur *shard.Cursor) (string, uint64, uint64, string) {
-			return shard.CauseAge.String(), uint64(cur.Limits.MaxAge / time.Second), 0, ""
+			return model.CauseMaxAge.String(), uint64(cur.Limits.MaxAge() / time.Second), 0, ""
 		},
 	}
 }

@@ -3,6 +3,7 @@ package leader
 import (
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -16,7 +17,7 @@ type cursor struct {
 	sub    uint64
 	name   string
 	topic  *topic
-	limits shard.Limits
+	limits model.Limits
 
 	gen    uint64       // the newest generation that is applied
 	holder shard.Holder // ... and who has it

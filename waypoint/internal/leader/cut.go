@@ -4,6 +4,7 @@ import (
 	"slices"
 	"sort"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -21,8 +22,8 @@ type resumed struct {
 }
 
 // holdsOldest says whether a subscription at its limit keeps what it has, and not what comes.
-func holdsOldest(l shard.Limits) bool {
-	return l.Overflow == shard.DropNewest || l.Overflow == shard.Suspend
+func holdsOldest(l model.Limits) bool {
+	return l.Overflow == model.OverflowDropNewest || l.Overflow == model.OverflowSuspend
 }
 
 // beginCuts finds who is cut off.
@@ -53,15 +54,15 @@ func (r *reign) cut(t *turn, at *topicTurn) {
 		if n == len(at.kept) {
 			continue
 		}
-		x := shard.SuspendCursor{Sub: cur.Sub, Cause: shard.CauseBytes, At: at.head}
+		x := shard.SuspendCursor{Sub: cur.Sub, Cause: model.CauseMaxBytes, At: at.head}
 		if n > 0 {
 			x.At = shard.Position{Seq: at.kept[n-1].seq, Totals: at.kept[n-1].at}
 		}
 		switch {
-		case l.Overflow == shard.Suspend:
-			x.Cause = shard.CauseSuspended
+		case l.Overflow == model.OverflowSuspend:
+			x.Cause = model.CauseSuspended
 		case l.MaxMessages > 0 && with(n).Messages > l.MaxMessages:
-			x.Cause = shard.CauseMessages
+			x.Cause = model.CauseMaxMessages
 		}
 		t.cmd.SuspendCursor = append(t.cmd.SuspendCursor, x)
 	}
@@ -74,7 +75,7 @@ func (r *reign) cutsApplied(t *turn) {
 		x := &t.resumed[i]
 		r.l.metrics.given.WithLabelValues(x.SuspendCause.String()).Add(float64(x.Missed.Messages))
 		r.hasLost(sub, x.SuspendCause, x.Missed.Messages)
-		if x.SuspendCause == shard.CauseSuspended {
+		if x.SuspendCause == model.CauseSuspended {
 			r.l.log.Info("a subscription goes on that its limit had suspended", "subscription", x.Name, "address", x.Address, "missed", x.Missed.Messages)
 		}
 		if c := r.cursors[sub]; c != nil {
@@ -94,7 +95,7 @@ func (r *reign) cutsApplied(t *turn) {
 			c.until = cur.End.Seq
 			r.changed(c)
 		}
-		if x.Cause == shard.CauseSuspended {
+		if x.Cause == model.CauseSuspended {
 			r.l.log.Warn("a subscription is at its limit and suspended: what comes is not held for it until it is resumed",
 				"subscription", cur.Name, "address", cur.Address, "messages", cur.Backlog.Messages, "bytes", cur.Backlog.Bytes)
 		}
@@ -111,8 +112,8 @@ func (r *reign) mayGoOn(sub uint64) {
 	switch l := cur.Limits; {
 	case !ok:
 		delete(r.cuts, sub)
-	case l.Overflow == shard.Suspend:
-	case l.Overflow == shard.DropNewest && aboveLowMark(l, cur.Backlog):
+	case l.Overflow == model.OverflowSuspend:
+	case l.Overflow == model.OverflowDropNewest && aboveLowMark(l, cur.Backlog):
 	case !slices.Contains(r.resuming, sub):
 		r.resuming = append(r.resuming, sub)
 	}
@@ -167,17 +168,17 @@ func (r *reign) freedByCuts() {
 // cutDownNewest brings a backlog down to limits that were lowered: the newest goes first, what is in flight last.
 func (e *eviction) cutDownNewest(need shard.Totals) []shard.Drop {
 	if need.Messages > 0 {
-		taken := e.takeNewest(shard.CauseMessages, shard.Totals{Messages: need.Messages})
+		taken := e.takeNewest(model.CauseMaxMessages, shard.Totals{Messages: need.Messages})
 		need.Bytes -= min(need.Bytes, taken.Bytes)
 	}
 	if need.Bytes > 0 {
-		e.takeNewest(shard.CauseBytes, shard.Totals{Bytes: need.Bytes})
+		e.takeNewest(model.CauseMaxBytes, shard.Totals{Bytes: need.Bytes})
 	}
 	return e.finish()
 }
 
 // takeNewest gives up the newest for a cause until that much is given up, of messages or of bytes.
-func (e *eviction) takeNewest(cause shard.Cause, need shard.Totals) (taken shard.Totals) {
+func (e *eviction) takeNewest(cause model.Cause, need shard.Totals) (taken shard.Totals) {
 	enough := func() bool { return taken.Messages >= need.Messages && taken.Bytes >= need.Bytes }
 	for len(e.free) > 0 && !enough() {
 		last := &e.free[len(e.free)-1]
@@ -209,18 +210,18 @@ func (e *eviction) takeNewest(cause shard.Cause, need shard.Totals) (taken shard
 			break
 		}
 		taken = taken.Add(x.Totals())
-		e.give(shard.CauseInFlight, x)
+		e.give(model.CauseInFlight, x)
 	}
 	return taken
 }
 
 // giveNewest gives up what lies in the middle or at the end, where dispatch has to ask from then on.
-func (e *eviction) giveNewest(cause shard.Cause, x shard.Range) {
+func (e *eviction) giveNewest(cause model.Cause, x shard.Range) {
 	if e.c != nil {
 		e.c.older = max(e.c.older, x.Through)
 	}
 	if x.From <= e.unsure {
-		cause = shard.CauseInFlight // perhaps
+		cause = model.CauseInFlight // perhaps
 	}
 	e.give(cause, x)
 }

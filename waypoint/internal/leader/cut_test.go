@@ -117,7 +117,7 @@ func TestG06Suspend(t *testing.T) {
 		}
 		p.publishN("news", 2, 10)
 		d := wantSeqs(t, c, "113 114")
-		if g := d[0].Gap; g == nil || g.Messages != 107 || len(g.Ranges) != 1 || g.Causes[0] != (rpc.GapCause{Cause: model.CauseSuspended, Messages: 107}) {
+		if g := d[0].Gap; g == nil || g.Messages != 107 || len(g.Ranges) != 1 || g.Causes[model.CauseSuspended] != 107 {
 			t.Fatalf("told of %+v", g)
 		}
 	})

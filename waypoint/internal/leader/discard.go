@@ -1,13 +1,14 @@
 package leader
 
 import (
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // discard adds to the command what goes for its own sake: what its subscriber has rejected (CauseRejected) or failed too often (CauseDeliveries), and
 // what has expired (CauseExpired). Every such message comes by here, and nothing that a backlog's limits give up.
-func (r *reign) discard(t *turn, sub uint64, cause shard.Cause, ranges []shard.Range) {
-	if cause == shard.CauseRejected {
+func (r *reign) discard(t *turn, sub uint64, cause model.Cause, ranges []shard.Range) {
+	if cause == model.CauseRejected {
 		t.cmd.Rejected = append(t.cmd.Rejected, shard.Ack{Sub: sub, Ranges: ranges})
 		return
 	}
@@ -17,7 +18,7 @@ func (r *reign) discard(t *turn, sub uint64, cause shard.Cause, ranges []shard.R
 // giveUp adds to the command what an eviction has found.
 func (r *reign) giveUp(t *turn, list []shard.Drop) {
 	for i := range list {
-		if g := &list[i]; g.Cause == shard.CauseExpired {
+		if g := &list[i]; g.Cause == model.CauseExpired {
 			r.discard(t, g.Sub, g.Cause, g.Ranges)
 		} else {
 			t.cmd.Drop = append(t.cmd.Drop, *g)
@@ -27,7 +28,7 @@ func (r *reign) giveUp(t *turn, list []shard.Drop) {
 
 // exhausted reports whether a message would reach max-deliveries with extra more failures than are committed.
 func (r *reign) exhausted(c *cursor, seq uint64, extra uint32) bool {
-	return c.limits.MaxDeliveries > 0 && r.m.Failures(c.sub, seq)+extra >= c.limits.MaxDeliveries
+	return c.limits.MaxDeliveries > 0 && r.m.Failures(c.sub, seq)+extra >= c.limits.MaxFailures()
 }
 
 // fail adds an unsuccessful delivery to the command. failures is the message's new failure count.
@@ -72,7 +73,7 @@ func (r *reign) discardReached(t *turn, c *cursor) bool {
 }
 
 // discardOne gives up a message for a cause, or has it moved to the dead letters; false if the command has nothing of that.
-func (r *reign) discardOne(t *turn, sub uint64, cause shard.Cause, x shard.Range) bool {
+func (r *reign) discardOne(t *turn, sub uint64, cause model.Cause, x shard.Range) bool {
 	if r.m.IsSettled(sub, x.From) {
 		return false
 	}

@@ -329,7 +329,7 @@ func (r *reign) deliver(c *cursor, k *link, m message, it *item) {
 	}
 	if c.gap > c.told {
 		if cur, ok := r.m.Cursor(c.sub); ok && cur.Gap.Version != 0 {
-			d.Gap = toPeerGap(cur.Gap)
+			d.Gap = new(cur.Gap)
 			c.told, it.told = cur.Gap.Version, cur.Gap.Version
 		}
 	}

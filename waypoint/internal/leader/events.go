@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -17,7 +18,7 @@ type news struct {
 	size  crossing
 	age   crossing
 	grown []*topic // have messages since the last look
-	given map[uint64]map[shard.Cause]uint64
+	given map[uint64]map[model.Cause]uint64
 
 	nextLook, nextGiven time.Time
 }
@@ -32,7 +33,7 @@ const (
 )
 
 func (r *reign) beginNews() {
-	r.news = news{size: r.bySize(), age: r.byAge(), given: map[uint64]map[shard.Cause]uint64{}}
+	r.news = news{size: r.bySize(), age: r.byAge(), given: map[uint64]map[model.Cause]uint64{}}
 	r.news.size.begin(r.m.AtLimit(), r.now)
 	r.news.age.begin(r.m.AtMaxAge(), r.now)
 	r.news.nextGiven = r.now.Add(givenEvery)
@@ -50,22 +51,22 @@ func (r *reign) hasGrown(t *topic) {
 func (r *reign) atLimit(sub uint64) { r.news.size.reached(sub, r.now) }
 
 // hasLost notes that a subscription does not get so many messages.
-func (r *reign) hasLost(sub uint64, cause shard.Cause, n uint64) {
+func (r *reign) hasLost(sub uint64, cause model.Cause, n uint64) {
 	if n == 0 {
 		return
 	}
 	r.l.metrics.given.WithLabelValues(cause.String()).Add(float64(n))
-	if cause == shard.CauseElsewhere {
+	if cause == model.CauseElsewhere {
 		return // it was never for this one
 	}
 	if r.news.given[sub] == nil {
-		r.news.given[sub] = map[shard.Cause]uint64{}
+		r.news.given[sub] = map[model.Cause]uint64{}
 	}
 	r.news.given[sub][cause] += n
 	switch cause {
-	case shard.CauseMessages, shard.CauseBytes:
+	case model.CauseMaxMessages, model.CauseMaxBytes:
 		r.atLimit(sub)
-	case shard.CauseAge:
+	case model.CauseMaxAge:
 		r.news.age.reached(sub, r.now)
 	}
 }
@@ -112,7 +113,7 @@ func (r *reign) takeNews(t *turn) {
 
 // tellGivenUp tells of those first that have lost most; the others' losses add up until they are told.
 func (r *reign) tellGivenUp() {
-	sum := func(by map[shard.Cause]uint64) (n uint64) {
+	sum := func(by map[model.Cause]uint64) (n uint64) {
 		for _, m := range by {
 			n += m
 		}
@@ -148,9 +149,9 @@ func newsworthy(cur *shard.Cursor) bool {
 }
 
 // nearest is the limit that a backlog uses most of.
-func nearest(l shard.Limits, b shard.Totals) (name string, limit, used uint64) {
+func nearest(l model.Limits, b shard.Totals) (name string, limit, used uint64) {
 	if l.MaxMessages > 0 && (l.MaxBytes == 0 || float64(b.Messages)/float64(l.MaxMessages) >= float64(b.Bytes)/float64(l.MaxBytes)) {
-		return shard.CauseMessages.String(), l.MaxMessages, b.Messages
+		return model.CauseMaxMessages.String(), l.MaxMessages, b.Messages
 	}
-	return shard.CauseBytes.String(), l.MaxBytes, b.Bytes
+	return model.CauseMaxBytes.String(), l.MaxBytes, b.Bytes
 }

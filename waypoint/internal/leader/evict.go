@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -75,7 +76,7 @@ func (e *eviction) addFree(after shard.Position, through uint64, at shard.Totals
 }
 
 // take gives up the oldest for a cause until that much is given up: what is in flight last. It returns how much it was.
-func (e *eviction) take(cause shard.Cause, need shard.Totals) (taken shard.Totals) {
+func (e *eviction) take(cause model.Cause, need shard.Totals) (taken shard.Totals) {
 	enough := func(t shard.Totals) bool { return t.Messages >= need.Messages && t.Bytes >= need.Bytes }
 	for len(e.free) > 0 && !enough(taken) {
 		x := e.free[0]
@@ -94,7 +95,7 @@ func (e *eviction) take(cause shard.Cause, need shard.Totals) (taken shard.Total
 	e.eachInFlight(func(it *item) {
 		if !enough(taken) {
 			taken = taken.Add(it.rng().Totals())
-			e.give(shard.CauseInFlight, it.rng())
+			e.give(model.CauseInFlight, it.rng())
 		}
 	})
 	return taken
@@ -109,7 +110,7 @@ func (e *eviction) takeOlder(cutoff int64) {
 			x.Through, x.After = m.seq-1, m.before
 		}
 		if x.After.Messages > x.Before.Messages {
-			e.giveFront(shard.CauseAge, x)
+			e.giveFront(model.CauseMaxAge, x)
 		}
 		if ok || e.look.failed {
 			break
@@ -117,7 +118,7 @@ func (e *eviction) takeOlder(cutoff int64) {
 	}
 	e.eachInFlight(func(it *item) {
 		if it.time <= cutoff {
-			e.give(shard.CauseInFlight, it.rng())
+			e.give(model.CauseInFlight, it.rng())
 		}
 	})
 }
@@ -136,7 +137,7 @@ func (e *eviction) eachInFlight(fn func(*item)) {
 }
 
 // giveFront gives up x, which begins the first free stretch.
-func (e *eviction) giveFront(cause shard.Cause, x shard.Range) {
+func (e *eviction) giveFront(cause model.Cause, x shard.Range) {
 	first := &e.free[0]
 	if x.Through >= first.Through {
 		e.free = e.free[1:]
@@ -151,7 +152,7 @@ func (e *eviction) giveFront(cause shard.Cause, x shard.Range) {
 				x.Through, x.After = m.seq-1, m.before
 			}
 		}
-		e.give(shard.CauseInFlight, x)
+		e.give(model.CauseInFlight, x)
 		sure.From, sure.Before = x.Through+1, x.After
 		x = sure
 	}
@@ -159,7 +160,7 @@ func (e *eviction) giveFront(cause shard.Cause, x shard.Range) {
 }
 
 // give gives up a range, if it holds anything.
-func (e *eviction) give(cause shard.Cause, x shard.Range) {
+func (e *eviction) give(cause model.Cause, x shard.Range) {
 	if x.After.Messages == x.Before.Messages {
 		return
 	}

@@ -35,7 +35,7 @@ func (r *reign) lookForIdle() {
 			x = idling{r.now, head}
 		}
 		r.idle[cur.Sub] = x
-		if after := cur.Limits.ExpiresAfter; after > 0 && r.now.Sub(x.since) >= after {
+		if after := cur.Limits.ExpiresAfter(); after > 0 && r.now.Sub(x.since) >= after {
 			over = append(over, cur.Sub)
 		}
 	})

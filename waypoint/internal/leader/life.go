@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/deadletter"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -146,11 +147,11 @@ func (e *eviction) takeExpired(now int64) int64 {
 		case run.next != 0:
 			return run.next // not one
 		}
-		if e.r.l.cfg.Mover.DeadLetters(e.cur.Address, shard.CauseExpired) != "" {
+		if e.r.l.cfg.Mover.DeadLetters(e.cur.Address, model.CauseExpired) != "" {
 			e.moveExpired(x)
 			e.skipTo(x.Through+1, x.After)
 		} else {
-			e.giveFront(shard.CauseExpired, x)
+			e.giveFront(model.CauseExpired, x)
 		}
 		if run.next != 0 {
 			return run.next

@@ -131,7 +131,7 @@ func TestDispatchGivesUpWhatHasExpired(t *testing.T) {
 			if d[0].AgeMS != 0 || d[1].AgeMS != 60_000 || d[2].AgeMS != 0 {
 				t.Fatalf("held %d, %d and %d ms", d[0].AgeMS, d[1].AgeMS, d[2].AgeMS)
 			}
-			if g := d[1].Gap; g == nil || g.Messages != 2 || g.Causes[0] != (rpc.GapCause{Cause: model.CauseExpired, Messages: 2}) {
+			if g := d[1].Gap; g == nil || g.Messages != 2 || g.Causes[model.CauseExpired] != 2 {
 				t.Fatalf("the delivery behind them tells of %+v", g)
 			}
 			if g := d[2].Gap; g == nil || g.Messages != 3 {

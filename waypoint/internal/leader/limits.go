@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -36,7 +37,7 @@ func (r *reign) recheckLimits(t *turn) {
 				continue
 			}
 			r.atLimit(sub)
-			if cur.Limits.Overflow == shard.Reject {
+			if cur.Limits.Overflow == model.OverflowReject {
 				r.mayRefuse(topic, sub) // it holds what it has taken, and takes no more
 				continue
 			}
@@ -69,11 +70,11 @@ func (r *reign) cutDown(t *turn, cur shard.Cursor, backlog shard.Totals, end sha
 		return e.cutDownNewest(need)
 	}
 	if need.Messages > 0 {
-		taken := e.take(shard.CauseMessages, shard.Totals{Messages: need.Messages})
+		taken := e.take(model.CauseMaxMessages, shard.Totals{Messages: need.Messages})
 		need.Bytes -= min(need.Bytes, taken.Bytes)
 	}
 	if need.Bytes > 0 {
-		e.take(shard.CauseBytes, shard.Totals{Bytes: need.Bytes})
+		e.take(model.CauseMaxBytes, shard.Totals{Bytes: need.Bytes})
 	}
 	return e.finish()
 }
@@ -155,12 +156,12 @@ func (r *reign) expireAges(t *turn, now int64) {
 
 func (r *reign) expireAge(a *allowance, sub uint64, now int64) {
 	cur, ok := r.m.Cursor(sub)
-	if !ok || cur.Limits.MaxAge <= 0 {
+	if !ok || cur.Limits.MaxAge() <= 0 {
 		return
 	}
 	if st, ok := r.m.Topic(cur.Topic); ok {
 		e := r.newEviction(a.t, cur, st.Head, nil)
-		e.takeOlder(r.l.cfg.Raft.Timeline().Cutoff(now, max(cur.Limits.MaxAge.Milliseconds(), 1)))
+		e.takeOlder(r.l.cfg.Raft.Timeline().Cutoff(now, max(cur.Limits.MaxAge().Milliseconds(), 1)))
 		a.spend(e.finish())
 	}
 }

@@ -36,7 +36,7 @@ func (w *world) causes(sub uint64) string {
 	var out []string
 	for cause, t := range w.cursor(sub).ByCause {
 		if t.Messages > 0 {
-			out = append(out, fmt.Sprintf("%s:%d", shard.Cause(cause), t.Messages))
+			out = append(out, fmt.Sprintf("%s:%d", model.Cause(cause), t.Messages))
 		}
 	}
 	return strings.Join(out, " ")
@@ -420,7 +420,7 @@ func TestG06NewLeaderRechecks(t *testing.T) {
 		p.publishN("news", 100, 10)
 		w.depose()
 		// The limits are changed, and the leader dies before it gives anything up.
-		w.apply(shard.Command{SetLimits: []shard.SetLimits{{Sub: sub, Limits: shard.Limits{MaxMessages: 10}}}})
+		w.apply(shard.Command{SetLimits: []shard.SetLimits{{Sub: sub, Limits: model.Limits{MaxMessages: 10}}}})
 		w.elect()
 		w.wantPending(sub, span(91, 100))
 		if got := w.causes(sub); got != "max-messages:90" {
@@ -555,7 +555,7 @@ func TestGapListsRanges(t *testing.T) {
 		c.deliveries()
 		p.publish("news", "z")
 		d := c.deliveries()
-		if len(d) != 1 || d[0].Gap == nil || len(d[0].Gap.Ranges) > rpc.MaxGapRanges || len(d[0].Gap.Ranges) == 0 {
+		if len(d) != 1 || d[0].Gap == nil || len(d[0].Gap.Ranges) > model.MaxGapRanges || len(d[0].Gap.Ranges) == 0 {
 			t.Fatalf("deliveries %+v", d)
 		}
 		sum := uint64(0)
@@ -702,7 +702,7 @@ func chance(t *testing.T, w *world, seed uint64) {
 			if oldest := s.limits.Overflow == model.OverflowDropOldest || s.limits.Overflow == model.OverflowUnset; published && !oldest && s.limits.MaxAgeMS == 0 && !startsWith(pending, before[s.id]) {
 				t.Fatalf("subscription %d had %v, and has %v: its overflow keeps what it has", s.id, before[s.id], pending)
 			}
-			if lost := cur.ByCause[shard.CauseMessages].Messages + cur.ByCause[shard.CauseBytes].Messages; s.limits.Overflow == model.OverflowReject && lost > s.lost && changed != s.id {
+			if lost := cur.ByCause[model.CauseMaxMessages].Messages + cur.ByCause[model.CauseMaxBytes].Messages; s.limits.Overflow == model.OverflowReject && lost > s.lost && changed != s.id {
 				t.Fatalf("subscription %d has lost %d more to its limits, and refuses what is above them", s.id, lost-s.lost)
 			} else {
 				s.lost = lost

@@ -50,13 +50,13 @@ func TestG06TenThousandSubscriptions(t *testing.T) {
 		}
 		for i := range uint64(2 * each) {
 			keeps := 10 + 15*(i%each)
-			cause := shard.CauseMessages
+			cause := model.CauseMaxMessages
 			if i >= each {
-				cause = shard.CauseBytes
+				cause = model.CauseMaxBytes
 			}
 			w.wantExactly(i+1, published, min(keeps, published), cause)
 		}
-		w.wantExactly(2*each+1, published, published, shard.CauseAge)
+		w.wantExactly(2*each+1, published, published, model.CauseMaxAge)
 		time.Sleep(25 * time.Second) // half of the aging ones' time is over
 		w.settle()
 		for i := range uint64(each) {
@@ -64,7 +64,7 @@ func TestG06TenThousandSubscriptions(t *testing.T) {
 			if 20_000+100*i > 25_000 {
 				keeps = published
 			}
-			w.wantExactly(2*each+i+1, published, keeps, shard.CauseAge)
+			w.wantExactly(2*each+i+1, published, keeps, model.CauseMaxAge)
 		}
 		for _, sub := range []uint64{3*each + 1, all / 2, all} {
 			w.wantExactly(sub, published, published, 0)
@@ -77,7 +77,7 @@ func TestG06TenThousandSubscriptions(t *testing.T) {
 }
 
 // wantExactly compares what a subscription holds, and what it is told to have lost, with what it must be.
-func (w *world) wantExactly(sub, captured, keeps uint64, cause shard.Cause) {
+func (w *world) wantExactly(sub, captured, keeps uint64, cause model.Cause) {
 	w.t.Helper()
 	cur := w.cursor(sub)
 	lost := captured - keeps

@@ -5,9 +5,11 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
-	"github.com/prometheus/client_golang/prometheus"
 )
 
 // metrics counts what a leader does. Labels are bounded: a shard's number, verdicts, outcomes, causes, and a few subscriptions (backlogs).
@@ -156,7 +158,7 @@ func (m *metrics) delivered(again bool) {
 
 func (m *metrics) outcome(o *rpc.OutcomeItem) { m.outcomes.WithLabelValues(o.State.String()).Inc() }
 
-func (m *metrics) moved(cause shard.Cause) { m.dead.WithLabelValues(cause.String()).Inc() }
+func (m *metrics) moved(cause model.Cause) { m.dead.WithLabelValues(cause.String()).Inc() }
 
 func (m *metrics) turn(t *turn, now time.Time) {
 	m.turnTime.Observe(now.Sub(t.began).Seconds())

@@ -16,7 +16,7 @@ import (
 // Mover takes messages to other addresses.
 type Mover interface {
 	// DeadLetters is where a message goes that a subscription on an address gives up for a cause; "": nowhere. It must not block.
-	DeadLetters(address string, cause shard.Cause) string
+	DeadLetters(address string, cause model.Cause) string
 	// Move publishes messages in their order, and says of each why it is not kept; nil: it is. It may block until ctx is done.
 	Move(ctx context.Context, list []Letter) []error
 }
@@ -40,7 +40,7 @@ type Rest interface {
 // stays is the Mover of a leader without one.
 type stays struct{}
 
-func (stays) DeadLetters(string, shard.Cause) string        { return "" }
+func (stays) DeadLetters(string, model.Cause) string        { return "" }
 func (stays) Move(_ context.Context, list []Letter) []error { return make([]error, len(list)) }
 
 const (
@@ -94,20 +94,20 @@ func (r *reign) moves(c *cursor) {
 }
 
 // cause is that for which a message leaves that is moved for a verdict.
-func (v verdict) cause() shard.Cause {
+func (v verdict) cause() model.Cause {
 	switch v {
 	case reject:
-		return shard.CauseRejected
+		return model.CauseRejected
 	case exhaust:
-		return shard.CauseDeliveries
+		return model.CauseMaxDeliveries
 	case lapse:
-		return shard.CauseExpired
+		return model.CauseExpired
 	}
-	return shard.CauseRequeued
+	return model.CauseRequeued
 }
 
-func verdictOf(cause shard.Cause) verdict {
-	if cause == shard.CauseRejected {
+func verdictOf(cause model.Cause) verdict {
+	if cause == model.CauseRejected {
 		return reject
 	}
 	return exhaust
@@ -219,14 +219,14 @@ func (r *reign) takeMoved(t *turn) {
 		if r.cursors[c.sub] != c {
 			continue
 		}
-		by := map[shard.Cause][]shard.Range{}
+		by := map[model.Cause][]shard.Range{}
 		c.flight.each(func(it *item) {
 			if it.stage == moving && it.moved && !r.m.IsSettled(c.sub, it.seq) {
 				cause := it.verdict.cause()
 				by[cause] = append(by[cause], it.rng())
 			}
 		})
-		for cause := range shard.Cause(shard.Causes) {
+		for cause := range model.Cause(model.NumCauses) {
 			for _, x := range by[cause] {
 				r.leaves(t, c.sub, x)
 			}
@@ -253,7 +253,7 @@ func (r *reign) leaves(t *turn, sub uint64, x shard.Range) {
 
 // movesMost says that as many messages of a cursor are on their way as may be because they have expired.
 func (r *reign) movesMost(c *cursor) bool {
-	return c.flight.in(moving) >= maxExpiring && r.l.cfg.Mover.DeadLetters(c.topic.view.Address, shard.CauseExpired) != ""
+	return c.flight.in(moving) >= maxExpiring && r.l.cfg.Mover.DeadLetters(c.topic.view.Address, model.CauseExpired) != ""
 }
 
 // moveExpired has messages of a stretch that have expired leave, as many as may be on their way at a time.

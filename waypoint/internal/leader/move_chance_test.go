@@ -14,7 +14,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/deadletter"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // TestDeadLettersUnderChance rejects, fails, expires and sends back at random, while limits, leaders and the dead letters come and go. What is dead
@@ -193,9 +192,9 @@ func chanceOfDeath(t *testing.T, w *world, o *otherShard, seed uint64) {
 			t.Errorf("subscription %d keeps %v: %+v", s.id, left, w.stats(s.id))
 		}
 		by := w.cursor(s.id).ByCause
-		for _, cause := range []shard.Cause{shard.CauseRejected, shard.CauseDeliveries, shard.CauseExpired} {
+		for _, cause := range []model.Cause{model.CauseRejected, model.CauseMaxDeliveries, model.CauseExpired} {
 			// What has expired has no mark: a limit of the next leader's may give it up first.
-			if n := letters[gone{s.id, cause.String()}]; n < by[cause].Messages || n > by[cause].Messages && cause != shard.CauseExpired {
+			if n := letters[gone{s.id, cause.String()}]; n < by[cause].Messages || n > by[cause].Messages && cause != model.CauseExpired {
 				t.Errorf("subscription %d has given up %d as %v, and there are %d dead letters: %s", s.id, by[cause].Messages, cause, n, w.causes(s.id))
 			}
 		}

@@ -16,7 +16,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/deadletter"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // otherShard takes what is moved, once by its key.
@@ -31,11 +30,11 @@ type otherShard struct {
 	asked   int // where dead letters go
 }
 
-func (o *otherShard) DeadLetters(_ string, cause shard.Cause) string {
+func (o *otherShard) DeadLetters(_ string, cause model.Cause) string {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.asked++
-	if cause == shard.CauseExpired && !o.expired {
+	if cause == model.CauseExpired && !o.expired {
 		return ""
 	}
 	return o.to

@@ -80,7 +80,7 @@ func (r *reign) leaveToOne(t *turn, at *topicTurn) {
 		if len(ranges) == 0 {
 			continue
 		}
-		t.cmd.Evict = append(t.cmd.Evict, shard.Drop{Sub: sub, Cause: shard.CauseElsewhere, Ranges: ranges})
+		t.cmd.Evict = append(t.cmd.Evict, shard.Drop{Sub: sub, Cause: model.CauseElsewhere, Ranges: ranges})
 		t.bytes += 16 + rangeBytes*len(ranges)
 		p := t.plan(sub)
 		p.given = slices.Concat(p.given, ranges)

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -71,7 +72,7 @@ func (g *giveUp) UnmarshalJSON(b []byte) error { return json.Unmarshal(b, &g.in)
 func (g *giveUp) sub() uint64                  { return g.in.Sub }
 
 func (g *giveUp) answer(cur *shard.Cursor) any {
-	return rpc.DropMessagesResponse{Total: cur.ByCause[shard.CauseOperator].Messages, Gone: g.gone}
+	return rpc.DropMessagesResponse{Total: cur.ByCause[model.CauseOperator].Messages, Gone: g.gone}
 }
 
 func (g *giveUp) take(r *reign, t *turn, cur *shard.Cursor) bool {
@@ -100,14 +101,14 @@ func (e *eviction) takeOne(seq uint64) bool {
 		}
 		m, ok := e.look.first(shard.Range{From: seq, Through: seq}, goal{})
 		if ok {
-			e.give(shard.CauseOperator, shard.Range{From: seq, Through: seq, Before: m.before, After: m.at})
+			e.give(model.CauseOperator, shard.Range{From: seq, Through: seq, Before: m.before, After: m.at})
 		}
 		return ok
 	}
 	found := false
 	e.eachStaying(func(it *item) {
 		if it.seq == seq {
-			e.give(shard.CauseOperator, it.rng())
+			e.give(model.CauseOperator, it.rng())
 			found = true
 		}
 	})
@@ -161,7 +162,7 @@ func (e *eviction) takeThrough(seq uint64) {
 	// In their order they make few ranges.
 	slices.SortFunc(list, func(a, b shard.Range) int { return cmp.Compare(a.From, b.From) })
 	for _, x := range list {
-		e.give(shard.CauseOperator, x)
+		e.give(model.CauseOperator, x)
 	}
 	e.plan.through = max(e.plan.through, seq)
 }

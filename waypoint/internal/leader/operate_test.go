@@ -101,7 +101,7 @@ func TestSkip(t *testing.T) {
 		c.want("committed 1.1 2")
 		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 100})
 		got := wantSeqs(t, c, "5 7 8")
-		if g := got[0].Gap; g == nil || g.Messages != 2 || g.Causes[0].Cause.String() != "operator" {
+		if g := got[0].Gap; g == nil || g.Messages != 2 || g.Causes[model.CauseOperator] != g.Messages {
 			t.Fatalf("told of the gap %+v", g)
 		}
 		c.accept(sub, 1, append(got, d[2])...)

@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -67,7 +68,7 @@ func (r *reign) settle(k *link, m *rpc.Outcome) {
 		case o.State == rpc.Accepted:
 			r.settles(c, it, confirm)
 		case o.State == rpc.Rejected:
-			if r.l.cfg.Mover.DeadLetters(c.topic.view.Address, shard.CauseRejected) != "" {
+			if r.l.cfg.Mover.DeadLetters(c.topic.view.Address, model.CauseRejected) != "" {
 				r.note(c, o)
 			}
 			r.settles(c, it, reject)
@@ -206,10 +207,10 @@ func (r *reign) takeOutcomesOf(t *turn, c *cursor) {
 		t.cmd.Ack = append(t.cmd.Ack, shard.Ack{Sub: c.sub, Ranges: confirmed})
 	}
 	if len(rejected) > 0 {
-		r.discard(t, c.sub, shard.CauseRejected, rejected)
+		r.discard(t, c.sub, model.CauseRejected, rejected)
 	}
 	if len(exhausted) > 0 {
-		r.discard(t, c.sub, shard.CauseDeliveries, exhausted)
+		r.discard(t, c.sub, model.CauseMaxDeliveries, exhausted)
 	}
 	if heard > 0 {
 		t.cmd.AckGap = append(t.cmd.AckGap, shard.AckGap{Sub: c.sub, Version: heard})

@@ -4,14 +4,15 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // names are the messages that a command keeps of one topic's producers.
-type names map[shard.Digest]*named
+type names map[model.Digest]*named
 
 type named struct {
-	ids     map[shard.Digest]struct{}
+	ids     map[model.Digest]struct{}
 	highest uint64 // of those that are numbers (shard.Ordinal)
 }
 
@@ -21,7 +22,7 @@ func (n *names) add(k *shard.DedupKey) {
 	}
 	x := (*n)[k.Producer]
 	if x == nil {
-		x = &named{ids: map[shard.Digest]struct{}{}}
+		x = &named{ids: map[model.Digest]struct{}{}}
 		(*n)[k.Producer] = x
 	}
 	x.ids[k.ID] = struct{}{}
@@ -39,7 +40,7 @@ func (r *reign) passed(into []*topicTurn, k *shard.DedupKey) bool {
 // name has a publish say what it is known by, in each of the topics that would keep it, and says whether it is: whether one of them has kept it before, or does by this command.
 func (r *reign) name(t *turn, x *take, p *shard.Publish) (known bool) {
 	of := x.item.Key
-	p.Key = &shard.DedupKey{Producer: shard.Digest(of.Producer), ID: shard.Digest(of.ID)}
+	p.Key = &shard.DedupKey{Producer: model.Digest(of.Producer), ID: model.Digest(of.ID)}
 	also := p.SelectorTopics
 	for _, at := range x.into {
 		page, before := r.pageIn(t, at, p.Key, shard.DedupWindow(of.Window))
@@ -54,7 +55,7 @@ func (r *reign) name(t *turn, x *take, p *shard.Publish) (known bool) {
 
 // pageIn is the window of the page that a message begins in a topic, the zero Window if it begins none; or says that it is known there.
 func (r *reign) pageIn(t *turn, at *topicTurn, key *shard.DedupKey, window shard.DedupWindow) (begins shard.DedupWindow, known bool) {
-	var ids map[shard.Digest]struct{}
+	var ids map[model.Digest]struct{}
 	if x := at.names[key.Producer]; x != nil {
 		ids = x.ids
 	}

@@ -254,7 +254,7 @@ func (r *reign) lookAt(t *turn, at *topicTurn) {
 		case !ok:
 		case holdsOldest(cur.Limits):
 			at.holders = append(at.holders, cur)
-		case cur.Limits.Overflow == shard.Reject:
+		case cur.Limits.Overflow == model.OverflowReject:
 			at.rejectors = append(at.rejectors, r.newRejector(cur, t.plans[sub]))
 		default:
 			at.droppers = append(at.droppers, cur)

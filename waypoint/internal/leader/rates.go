@@ -4,6 +4,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -98,36 +99,36 @@ func (x *rates) outlook(cur *shard.Cursor, now time.Time, oldest time.Duration) 
 
 // nextLimit is the cause for which a backlog gives something up first, and how soon; 0: there is no limit, or none in sight. The oldest message may be
 // stuck while others go.
-func nextLimit(cur *shard.Cursor, o *rpc.Forecast, oldest time.Duration, stuck bool) (limit shard.Cause, left time.Duration) {
+func nextLimit(cur *shard.Cursor, o *rpc.Forecast, oldest time.Duration, stuck bool) (limit model.Cause, left time.Duration) {
 	if cur.SuspendCause != 0 {
 		return cur.SuspendCause, 0
 	}
-	if l := cur.Limits.MaxAge; o.Out.Messages > 0 && cur.Backlog.Messages <= uint64(cur.Limits.MaxInFlight) {
+	if l := cur.Limits.MaxAge(); o.Out.Messages > 0 && cur.Backlog.Messages <= cur.Limits.MaxInFlight {
 		// Its subscriber keeps pace: all there is may be on its way, and that goes up and down.
 		if stuck && l > 0 {
-			return shard.CauseAge, max(l-oldest, 0)
+			return model.CauseMaxAge, max(l-oldest, 0)
 		}
 		return 0, 0
 	}
 	best := farAway.Seconds()
-	reaches := func(cause shard.Cause, left, speed float64) {
+	reaches := func(cause model.Cause, left, speed float64) {
 		if left = max(left, 0); speed > 0 && left/speed < best {
 			limit, best = cause, left/speed
 		}
 	}
 	if l := cur.Limits.MaxMessages; l > 0 {
-		reaches(shard.CauseMessages, float64(l)-float64(cur.Backlog.Messages), o.In.Messages-o.Out.Messages)
+		reaches(model.CauseMaxMessages, float64(l)-float64(cur.Backlog.Messages), o.In.Messages-o.Out.Messages)
 	}
 	if l := cur.Limits.MaxBytes; l > 0 {
-		reaches(shard.CauseBytes, float64(l)-float64(cur.Backlog.Bytes), o.In.Bytes-o.Out.Bytes)
+		reaches(model.CauseMaxBytes, float64(l)-float64(cur.Backlog.Bytes), o.In.Bytes-o.Out.Bytes)
 	}
-	if l := cur.Limits.MaxAge; l > 0 && oldest > 0 && cur.Backlog.Messages > 0 {
+	if l := cur.Limits.MaxAge(); l > 0 && oldest > 0 && cur.Backlog.Messages > 0 {
 		// The oldest message ages by a second each second, less by how much younger the one is that takes its place.
 		speed := 1 - o.Out.Messages*oldest.Seconds()/float64(cur.Backlog.Messages)
 		if stuck {
 			speed = 1
 		}
-		reaches(shard.CauseAge, (l - oldest).Seconds(), speed)
+		reaches(model.CauseMaxAge, (l - oldest).Seconds(), speed)
 	}
 	if limit == 0 {
 		return 0, 0

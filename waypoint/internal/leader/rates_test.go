@@ -95,28 +95,28 @@ func TestAStuckMessageHasAnOutlook(t *testing.T) {
 }
 
 func TestWhichLimitComesFirst(t *testing.T) {
-	limits := shard.Limits{MaxMessages: 1000, MaxBytes: 100_000, MaxAge: time.Hour, MaxInFlight: 100}
+	limits := model.Limits{MaxMessages: 1000, MaxBytes: 100_000, MaxAgeMS: 3_600_000, MaxInFlight: 100}
 	for name, test := range map[string]struct {
 		messages, bytes uint64
 		in, out         rpc.Rate
 		oldest          time.Duration
 		stuck           bool
-		cut             shard.Cause
-		limit           shard.Cause
+		cut             model.Cause
+		limit           model.Cause
 		left            time.Duration
 	}{
-		"messages":             {messages: 500, bytes: 1000, in: rpc.Rate{Messages: 10, Bytes: 20}, limit: shard.CauseMessages, left: 50 * time.Second},
-		"bytes":                {messages: 500, bytes: 60_000, in: rpc.Rate{Messages: 10, Bytes: 4000}, limit: shard.CauseBytes, left: 10 * time.Second},
-		"slower than it comes": {messages: 500, bytes: 1000, in: rpc.Rate{Messages: 10}, out: rpc.Rate{Messages: 5}, limit: shard.CauseMessages, left: 100 * time.Second},
+		"messages":             {messages: 500, bytes: 1000, in: rpc.Rate{Messages: 10, Bytes: 20}, limit: model.CauseMaxMessages, left: 50 * time.Second},
+		"bytes":                {messages: 500, bytes: 60_000, in: rpc.Rate{Messages: 10, Bytes: 4000}, limit: model.CauseMaxBytes, left: 10 * time.Second},
+		"slower than it comes": {messages: 500, bytes: 1000, in: rpc.Rate{Messages: 10}, out: rpc.Rate{Messages: 5}, limit: model.CauseMaxMessages, left: 100 * time.Second},
 		"as fast as it comes":  {messages: 500, bytes: 1000, in: rpc.Rate{Messages: 10}, out: rpc.Rate{Messages: 10}},
 		"on its way":           {messages: 100, bytes: 1000, in: rpc.Rate{Messages: 10}, out: rpc.Rate{Messages: 9}},
-		"age":                  {messages: 100, bytes: 1000, oldest: 20 * time.Minute, limit: shard.CauseAge, left: 40 * time.Minute},
-		"age, slowly":          {messages: 1200 / 2, bytes: 1000, in: rpc.Rate{Messages: .2}, out: rpc.Rate{Messages: .25}, oldest: 20 * time.Minute, limit: shard.CauseAge, left: 80 * time.Minute},
+		"age":                  {messages: 100, bytes: 1000, oldest: 20 * time.Minute, limit: model.CauseMaxAge, left: 40 * time.Minute},
+		"age, slowly":          {messages: 1200 / 2, bytes: 1000, in: rpc.Rate{Messages: .2}, out: rpc.Rate{Messages: .25}, oldest: 20 * time.Minute, limit: model.CauseMaxAge, left: 80 * time.Minute},
 		"age, never":           {messages: 600, bytes: 1000, in: rpc.Rate{Messages: .5}, out: rpc.Rate{Messages: .5}, oldest: 20 * time.Minute},
-		"age, stuck":           {messages: 600, bytes: 1000, in: rpc.Rate{Messages: .5}, out: rpc.Rate{Messages: .5}, oldest: 20 * time.Minute, stuck: true, limit: shard.CauseAge, left: 40 * time.Minute},
-		"age, the only one":    {messages: 1, bytes: 100, in: rpc.Rate{Messages: 10}, out: rpc.Rate{Messages: 10}, oldest: 20 * time.Minute, stuck: true, limit: shard.CauseAge, left: 40 * time.Minute},
-		"there already":        {messages: 1001, bytes: 1000, in: rpc.Rate{Messages: 1}, limit: shard.CauseMessages},
-		"cut off":              {messages: 10, cut: shard.CauseSuspended, limit: shard.CauseSuspended},
+		"age, stuck":           {messages: 600, bytes: 1000, in: rpc.Rate{Messages: .5}, out: rpc.Rate{Messages: .5}, oldest: 20 * time.Minute, stuck: true, limit: model.CauseMaxAge, left: 40 * time.Minute},
+		"age, the only one":    {messages: 1, bytes: 100, in: rpc.Rate{Messages: 10}, out: rpc.Rate{Messages: 10}, oldest: 20 * time.Minute, stuck: true, limit: model.CauseMaxAge, left: 40 * time.Minute},
+		"there already":        {messages: 1001, bytes: 1000, in: rpc.Rate{Messages: 1}, limit: model.CauseMaxMessages},
+		"cut off":              {messages: 10, cut: model.CauseSuspended, limit: model.CauseSuspended},
 		"in a hundred years":   {messages: 10, in: rpc.Rate{Messages: 1e-7}},
 	} {
 		cur := shard.Cursor{Limits: limits, Backlog: shard.Totals{Messages: test.messages, Bytes: test.bytes}, SuspendCause: test.cut}

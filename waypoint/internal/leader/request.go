@@ -90,7 +90,7 @@ func (r *reign) takeRequests(t *turn) {
 		q.starts = len(t.cmd.CreateCursor)
 		for _, s := range q.cursors.Start {
 			t.cmd.CreateCursor = append(t.cmd.CreateCursor, shard.CreateCursor{
-				Sub: s.Sub, Address: s.Address, Limits: toShardLimits(s.Limits), Owner: s.Owner, Name: s.Name, Selector: s.Selector})
+				Sub: s.Sub, Address: s.Address, Limits: s.Limits.Enforced(), Owner: s.Owner, Name: s.Name, Selector: s.Selector})
 			if cur, is := r.m.Cursor(s.Sub); s.Shared && (!is || cur.Shared) {
 				t.cmd.Share = append(t.cmd.Share, s.Sub)
 			}

@@ -9,7 +9,6 @@ import (
 
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // share makes a cursor for whose messages links compete.
@@ -414,7 +413,7 @@ func TestSharedMaxDeliveries(t *testing.T) {
 			a.outcome(sub, got[0].Gen, rpc.Modified, rpc.FlagFailed, got[0])
 		}
 		wantSeqs(t, a, "")
-		if cur := w.cursor(sub); cur.Backlog.Messages != 0 || cur.ByCause[shard.CauseDeliveries].Messages != 1 {
+		if cur := w.cursor(sub); cur.Backlog.Messages != 0 || cur.ByCause[model.CauseMaxDeliveries].Messages != 1 {
 			t.Errorf("cursor %+v", cur)
 		}
 	})

@@ -3,6 +3,7 @@ package leader
 import (
 	"encoding/json"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -119,8 +120,8 @@ func (r *reign) wakeRested() {
 
 // limitsSaid is what meta says that a subscription's limits are, and adds to the command whether it was removed or is back, and what it is called
 // now. What is older than that changes nothing.
-func (r *reign) limitsSaid(t *turn, x *rpc.CursorLimits) shard.Limits {
-	limits := toShardLimits(x.Limits)
+func (r *reign) limitsSaid(t *turn, x *rpc.CursorLimits) model.Limits {
+	limits := x.Limits.Enforced()
 	cur, ok := r.m.Cursor(x.Sub)
 	switch {
 	case !ok:

@@ -7,7 +7,6 @@ import (
 
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 func (w *world) pause(sub uint64, until int64) {
@@ -139,7 +138,7 @@ func TestRemovedAndBack(t *testing.T) {
 		say(false, 20, "other")
 		say(true, 10, "s1") // late, by a leader of meta that is no more
 		cur := w.cursor(sub)
-		if cur.Name != "other" || cur.Status.Removed || cur.Limits.Overflow != shard.Reject {
+		if cur.Name != "other" || cur.Status.Removed || cur.Limits.Overflow != model.OverflowReject {
 			t.Fatalf("cursor %+v", cur)
 		}
 		c.attach(sub, 2, 9)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -85,7 +86,7 @@ func readStats(m *shard.Machine, rates *rates, s *rpc.CursorStats, clock Clock) 
 			if s.Causes == nil {
 				s.Causes = map[string]uint64{}
 			}
-			s.Causes[shard.Cause(cause).String()] = t.Messages
+			s.Causes[model.Cause(cause).String()] = t.Messages
 		}
 	}
 	if t, ok := m.Topic(cur.Topic); ok {

@@ -3,6 +3,7 @@ package leader
 import (
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -25,7 +26,7 @@ func (r *reign) subState(c *cursor, old oldest) rpc.SubscriptionStatus {
 	s := rpc.SubscriptionStatus{
 		Messages: cur.Backlog.Messages, Bytes: cur.Backlog.Bytes,
 		GapVersion: cur.Gap.Version, GapMessages: cur.Gap.Messages + cur.Missed.Messages, GapTotal: forIt(&cur),
-		Limits: toPeerLimits(cur.Limits), PausedUntil: uint64(r.pausedUntil(c)),
+		Limits: reportedLimits(cur.Limits), PausedUntil: uint64(r.pausedUntil(c)),
 	}
 	if old.is {
 		s.OldestMs = uint64(age(r.l.cfg.Raft, old.time))
@@ -82,7 +83,7 @@ func (r *reign) material(c *cursor, t *telling, b shard.Totals) bool {
 		return a == 0 && b > 0 || b-a > a/10
 	}
 	return differs(was.Messages, b.Messages) || differs(was.Bytes, b.Bytes) || was.GapVersion != c.gap ||
-		was.Limits != toPeerLimits(c.limits) || was.PausedUntil != uint64(r.pausedUntil(c)) || c.until != everything && differs(was.GapTotal, r.givenUp(c.sub))
+		was.Limits != reportedLimits(c.limits) || was.PausedUntil != uint64(r.pausedUntil(c)) || c.until != everything && differs(was.GapTotal, r.givenUp(c.sub))
 }
 
 func (r *reign) givenUp(sub uint64) uint64 {
@@ -92,7 +93,7 @@ func (r *reign) givenUp(sub uint64) uint64 {
 
 // forIt is how much was given up of what was for a subscription.
 func forIt(cur *shard.Cursor) uint64 {
-	return cur.Dropped.Messages - cur.ByCause[shard.CauseElsewhere].Messages
+	return cur.Dropped.Messages - cur.ByCause[model.CauseElsewhere].Messages
 }
 
 // tellState reads the age of the oldest message and tells the state.

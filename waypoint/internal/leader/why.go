@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -101,7 +102,7 @@ func stoppedStalls(cur *shard.Cursor, clock Clock) (list []rpc.Stall) {
 	if until := pauseEnd(clock, cur.Status); until != 0 {
 		list = append(list, rpc.Stall{Reason: rpc.StallPaused, Until: until})
 	}
-	if cur.SuspendCause == shard.CauseSuspended {
+	if cur.SuspendCause == model.CauseSuspended {
 		since := clock.Timeline().Wall(cur.SuspendedAt)
 		list = append(list, rpc.Stall{Reason: rpc.StallSuspended, Since: since, Count: cur.Missed.Messages})
 	}

@@ -3,6 +3,7 @@ package leader
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -13,7 +14,7 @@ func (r *reign) answerWould(q *request) {
 	began := r.l.cfg.Clock()
 	for _, x := range q.would.Limits {
 		messages, causes := uint64(0), map[string]rpc.Amount{}
-		for _, g := range r.wouldGiveUp(x.Sub, toShardLimits(x.Limits)) {
+		for _, g := range r.wouldGiveUp(x.Sub, x.Limits.Enforced()) {
 			a := causes[g.Cause.String()]
 			t := g.Totals()
 			messages += t.Messages
@@ -31,7 +32,7 @@ func (r *reign) answerWould(q *request) {
 }
 
 // wouldGiveUp is what a subscription would lose at once under other limits. It does as turns would, and forgets them.
-func (r *reign) wouldGiveUp(sub uint64, limits shard.Limits) (list []shard.Drop) {
+func (r *reign) wouldGiveUp(sub uint64, limits model.Limits) (list []shard.Drop) {
 	cur, ok := r.m.Cursor(sub)
 	if !ok {
 		return nil
@@ -43,12 +44,12 @@ func (r *reign) wouldGiveUp(sub uint64, limits shard.Limits) (list []shard.Drop)
 	clear(r.found) // holds for one turn
 	t := &turn{}
 	cur.Limits = limits
-	if limits.Overflow != shard.Reject {
+	if limits.Overflow != model.OverflowReject {
 		list = r.cutDown(t, cur, cur.Backlog, st.Head, nil)
 	}
-	if limits.MaxAge > 0 {
+	if limits.MaxAge() > 0 {
 		e := r.newEviction(t, cur, st.Head, nil)
-		e.takeOlder(r.l.cfg.Raft.Timeline().Cutoff(r.l.cfg.Raft.Now(), limits.MaxAge.Milliseconds()))
+		e.takeOlder(r.l.cfg.Raft.Timeline().Cutoff(r.l.cfg.Raft.Now(), limits.MaxAge().Milliseconds()))
 		list = append(list, e.finish()...)
 	}
 	if limits.MaxDeliveries > 0 {
@@ -61,9 +62,9 @@ func (r *reign) wouldGiveUp(sub uint64, limits shard.Limits) (list []shard.Drop)
 
 // wouldDiscard is what has failed as often as the limit says, and is in nobody's hands.
 func (r *reign) wouldDiscard(t *turn, cur shard.Cursor) shard.Drop {
-	out := shard.Drop{Sub: cur.Sub, Cause: shard.CauseDeliveries}
+	out := shard.Drop{Sub: cur.Sub, Cause: model.CauseMaxDeliveries}
 	e := r.newEviction(t, cur, cur.End, nil)
-	for _, seq := range r.m.ExhaustedBy(cur.Sub, cur.Limits.MaxDeliveries) {
+	for _, seq := range r.m.ExhaustedBy(cur.Sub, cur.Limits.MaxFailures()) {
 		for _, x := range e.free {
 			if x.From <= seq && seq <= x.Through {
 				if m, err := r.m.Message(cur.Topic, seq); err == nil {
