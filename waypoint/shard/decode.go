@@ -96,7 +96,7 @@ func (d *decoder) section(c *Command, tag byte) {
 	case tagLaneForget:
 		c.DeleteStream = items(d, c.DeleteStream, 1, d.Uint)
 	case tagStart:
-		c.CreateCursor = items(d, c.CreateCursor, 12, func() CreateCursor {
+		c.CreateCursor = items(d, c.CreateCursor, 5, func() CreateCursor {
 			return CreateCursor{Sub: d.Uint(), Address: d.Text(), Limits: d.Limits(), Owner: d.Text(), Name: d.Text()}
 		})
 	case tagEnd:
