@@ -16,10 +16,10 @@ import (
 // Neighbours are nodes with a connection that goes through no other: those that this one has the address of, and those at the other end of a
 // carrier. All others are reached by them.
 
-func (m *nodes) newCarriers() *tunnel.Carriers {
+func (m *nodes) newCarriers() *tunnel.Manager {
 	cfg := &m.router.cfg
 	return tunnel.New(tunnel.Config{
-		Router: cfg.Node, Start: m.start, Network: cfg.Cluster, Patience: cfg.PeerIdleTimeout, Logger: cfg.Logger,
+		Router: cfg.Node, Incarnation: m.start, Network: cfg.Cluster, Timeout: cfg.PeerIdleTimeout, Logger: cfg.Logger,
 		Check: func(nc net.Conn, name string) error {
 			if err := m.admitNode(nc, name); err != nil {
 				return err

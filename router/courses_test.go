@@ -301,7 +301,7 @@ func TestTheTableIsFreeWhileAWayChanges(t *testing.T) {
 	by := "b"
 	a := newTable("a", func(string, uint64) {}, func(to []string) (next []mesh.Branch, _ []string) {
 		for _, node := range to {
-			next = append(next, mesh.Branch{Router: by, Next: []mesh.Branch{{Router: node, For: true}}})
+			next = append(next, mesh.Branch{Router: by, Next: []mesh.Branch{{Router: node, Recipient: true}}})
 		}
 		return next, nil
 	}, func(*address) *anycast { return nil })

@@ -89,7 +89,7 @@ func network(t *testing.T, n int, links [][2]int, change func(*Config)) ([]*Rout
 	eventually(t, "every link is in the topology", func() bool {
 		for _, l := range links {
 			from, to := routers[l[0]], routers[l[1]]
-			if topology(from).Neighbours(from.cfg.Node)[to.cfg.Node] == 0 {
+			if topology(from).Neighbors(from.cfg.Node)[to.cfg.Node] == 0 {
 				return false
 			}
 		}
@@ -414,7 +414,7 @@ func TestWhatNodesTellFits(t *testing.T) {
 	for i := range 500 {
 		name := fmt.Sprint(long, i)
 		linked[name], seeks[name] = true, seek{Waiting: 1}
-		guides = append(guides, &mesh.Message{Wants: []mesh.Wanted{{Set: map[string]uint64{name: 1, name + "0": 1}}}})
+		guides = append(guides, &mesh.Message{Interest: []mesh.InterestUpdate{{Set: map[string]uint64{name: 1, name + "0": 1}}}})
 	}
 	said := &control{Linked: some(linked, 500), Gone: some(linked, 500), Seek: some(seeks, 500), Ways: atATime(guides)}
 	if len(said.Linked) == 0 || len(said.Seek) == 0 || len(said.Ways) == 0 {

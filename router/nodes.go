@@ -53,7 +53,7 @@ type control struct {
 type nodes struct {
 	router    *Router
 	start     uint64 // of this node, in microseconds since 1970
-	carriers  *tunnel.Carriers
+	carriers  *tunnel.Manager
 	ways      *ways
 	known     atomic.Pointer[map[string]*node] // replaced when one more is known, or one is forgotten
 	twinAfter time.Duration                    // set before run

@@ -34,7 +34,7 @@ type outbound struct {
 func (n *node) serve(ctx context.Context, nc net.Conn, cost uint32, conns *sync.WaitGroup) *outbound {
 	x := &outbound{node: n, cost: cost, known: make(chan struct{}), over: make(chan struct{})}
 	cfg := n.nodes.config()
-	if tunnel.Carries(nc) {
+	if tunnel.IsStream(nc) {
 		cfg = n.nodes.carried()
 	}
 	x.conn = endpoint.Client(nc, cfg, x)

@@ -125,8 +125,8 @@ func converged(routers []*Router) bool {
 			heard := n.source != nil
 			n.mu.Unlock()
 			view := topology(r)
-			neighbours := view.Neighbours(name)
-			if !heard || !view.Reaches(name) || !maps.Equal(neighbours, topology(other).Neighbours(name)) {
+			neighbours := view.Neighbors(name)
+			if !heard || !view.Reaches(name) || !maps.Equal(neighbours, topology(other).Neighbors(name)) {
 				return false
 			}
 			if direct := out.cost > 0 && back.cost > 0; direct && neighbours[r.cfg.Node] == 0 {

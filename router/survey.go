@@ -28,7 +28,7 @@ func (r *Router) Nodes() []NodeInfo {
 	slices.Sort(names)
 	all := make([]NodeInfo, 0, len(names))
 	for _, name := range names {
-		n := NodeInfo{Name: name, Neighbours: table.Neighbours(name), Path: table.Path(r.cfg.Node, name), Connected: connected[name] || name == r.cfg.Node, Edges: edges[name]}
+		n := NodeInfo{Name: name, Neighbours: table.Neighbors(name), Path: table.Path(r.cfg.Node, name), Connected: connected[name] || name == r.cfg.Node, Edges: edges[name]}
 		_, n.Cost, _ = table.Next(name)
 		all = append(all, n)
 	}
@@ -93,7 +93,7 @@ func (r *Router) Path(from, to string) (path []string, cost uint64) {
 	table := r.nodes.ways.table.Load()
 	path = table.Path(from, to)
 	for i := 1; i < len(path); i++ {
-		cost += uint64(table.Neighbours(path[i-1])[path[i]])
+		cost += uint64(table.Neighbors(path[i-1])[path[i]])
 	}
 	return path, cost
 }

@@ -97,8 +97,8 @@ func atATime(guides []*mesh.Message) []*mesh.Message {
 	const mostMessages = 30
 	size := 0
 	for i, x := range guides {
-		for j := range x.Wants {
-			for address := range x.Wants[j].Set {
+		for j := range x.Interest {
+			for address := range x.Interest[j].Set {
 				size += len(address)
 			}
 		}

@@ -132,7 +132,7 @@ func (t *table) leadToLocked(nodes []string) (next []mesh.Branch, none int) {
 		if t.links[node] == nil {
 			none++
 		} else {
-			next = append(next, mesh.Branch{Router: node, For: true})
+			next = append(next, mesh.Branch{Router: node, Recipient: true})
 		}
 	}
 	return next, none
@@ -146,7 +146,7 @@ func (t *table) waysLocked(alone *amqp.Change, next []mesh.Branch) (ways []way, 
 		switch {
 		case link == nil:
 			lost += recipients(b)
-		case b.For && len(b.Next) == 0:
+		case b.Recipient && len(b.Next) == 0:
 			ways = append(ways, way{link, alone, true})
 		default:
 			ways = append(ways, way{link, noteOf(alone, b), false})
@@ -156,7 +156,7 @@ func (t *table) waysLocked(alone *amqp.Change, next []mesh.Branch) (ways []way, 
 }
 
 func recipients(b *mesh.Branch) (n int) {
-	if b.For {
+	if b.Recipient {
 		n++
 	}
 	for i := range b.Next {
@@ -176,7 +176,7 @@ func noteOf(alone *amqp.Change, b *mesh.Branch) *amqp.Change {
 // to b, c and e. Names have no slashes and no blanks.
 func appendWay(text []byte, b *mesh.Branch) []byte {
 	text = append(text, ' ')
-	if !b.For {
+	if !b.Recipient {
 		text = append(text, '/')
 	}
 	text = append(text, b.Router...)
@@ -241,7 +241,7 @@ func readWays(words []string, hops int) (next []mesh.Branch, rest []string) {
 	}
 	for len(words) > 0 && words[0] != "/" {
 		name, passes := strings.CutPrefix(words[0], "/")
-		b := mesh.Branch{Router: name, For: !passes}
+		b := mesh.Branch{Router: name, Recipient: !passes}
 		b.Next, words = readWays(words[1:], hops+1)
 		next = append(next, b)
 	}

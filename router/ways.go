@@ -32,7 +32,7 @@ const forgetAfter = 10 * time.Minute
 
 func newWays(m *nodes) *ways {
 	now := time.Now()
-	core, err := mesh.New(mesh.Config{Router: m.router.cfg.Node, Boot: uint64(now.UnixMicro()), ForgetAfter: forgetAfter}, now)
+	core, err := mesh.New(mesh.Config{Router: m.router.cfg.Node, Incarnation: uint64(now.UnixMicro()), ForgetAfter: forgetAfter}, now)
 	if err != nil {
 		panic(err) // Config.Validate has seen to it
 	}
@@ -47,7 +47,7 @@ func (w *ways) want(name string, value uint64) {
 }
 
 // spread says by what ways copies for some nodes go, and to whom there is none.
-func (w *ways) spread(to []string) ([]mesh.Branch, []string) { return w.table.Load().Spread(to) }
+func (w *ways) spread(to []string) ([]mesh.Branch, []string) { return w.table.Load().MulticastTree(to) }
 
 // cost is that of the way to another node.
 func (w *ways) cost(node string) int {
@@ -103,7 +103,7 @@ func (w *ways) hear(l mesh.Link, all []*mesh.Message) {
 	w.post(func(m *mesh.Mesh, now time.Time) {
 		for _, x := range all {
 			if x != nil {
-				m.Hear(l, x, now)
+				m.Receive(l, x, now)
 			}
 		}
 	})
@@ -139,7 +139,7 @@ func (w *ways) turn(now time.Time, ticks bool) {
 	if ticks {
 		for name, n := range w.nodes.all() {
 			if n.isThere() {
-				w.core.There(name, now)
+				w.core.MarkAlive(name, now)
 			}
 		}
 		w.core.Tick(now)
@@ -158,7 +158,7 @@ func (w *ways) tell() {
 			n.guide(x.Link, x.Message)
 		}
 	}
-	for _, who := range news.Clashes {
+	for _, who := range news.Conflicts {
 		w.nodes.router.cfg.Logger.Error("another node has this one's name: names must be unique in a network", "node", w.nodes.router.cfg.Node, "heard-from", who)
 	}
 	for _, name := range news.Forgotten {
@@ -167,12 +167,12 @@ func (w *ways) tell() {
 	if news.Table {
 		table := w.core.Table()
 		w.table.Store(table)
-		for _, name := range table.Reached() {
+		for _, name := range table.Reachable() {
 			w.nodes.meet(name).look()
 		}
 		w.nodes.router.table.reroute()
 	}
-	for _, x := range news.Wants {
+	for _, x := range news.Interest {
 		if edge, ok := strings.CutPrefix(x.Address, edgeHome); ok {
 			w.nodes.router.table.house(edge, x.Router, x.Value)
 			w.nodes.router.temporaries.arrives(edge)

@@ -1,6 +1,6 @@
-// Package websocket accepts AMQP over WebSocket (OASIS AMQP WebSocket Binding 1.0): an HTTP handler at one end, a net.Listener at the other,
-// whose connections are streams of AMQP's bytes like those of TCP.
+// Package websocket accepts AMQP over WebSocket (OASIS AMQP WebSocket Binding 1.0). A Listener is both an http.Handler
+// and a net.Listener, whose connections are byte streams like TCP connections.
 //
-// It owns the handshake (subprotocol, origin), the messages, and the farewell at the end. It knows nothing of AMQP: its frames may be cut
-// into messages, and messages into fragments, anywhere. Nor does it listen or count: that is the HTTP server's and the router's.
+// The package handles the upgrade, the origin check, message framing and the close handshake. It does not parse AMQP,
+// whose frames may span messages. Listening and connection limits are left to the HTTP server and the router.
 package websocket

@@ -6,7 +6,7 @@ import (
 	"net/http"
 )
 
-// hijacker remembers the socket that is taken from the HTTP server: its deadlines bound what the WebSocket's own calls would wait for.
+// hijacker captures the hijacked connection, so that its deadlines can bound the WebSocket library's calls.
 type hijacker struct {
 	http.ResponseWriter
 	socket net.Conn

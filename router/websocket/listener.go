@@ -11,46 +11,48 @@ import (
 	"github.com/coder/websocket"
 )
 
-// Subprotocol is what clients ask for (2.1).
+// Subprotocol is the WebSocket subprotocol that clients must request (section 2.1 of the binding).
 const Subprotocol = "amqp"
 
-// Listener is a net.Listener of the WebSockets that come to it as HTTP requests. Make it with New.
+// Listener upgrades HTTP requests to WebSockets and returns them from Accept. It is safe for concurrent use.
 type Listener struct {
-	addr    net.Addr
-	origins Origins
-	arrived chan net.Conn
-	closed  chan struct{}
-	sockets sync.WaitGroup
+	addr     net.Addr
+	origins  Origins
+	accepted chan net.Conn
+	closed   chan struct{}
+	sockets  sync.WaitGroup
 
-	mu   sync.Mutex
-	shut bool // closed is closed
+	mu       sync.Mutex
+	isClosed bool // the closed channel has been closed
 }
 
-// New makes a Listener. addr is what Addr is to say; origins are those of web pages that may connect, besides pages of the host itself.
+// New returns a Listener whose Addr is addr. Web pages may connect if they come from the requested host or match
+// origins.
 func New(addr net.Addr, origins Origins) *Listener {
-	return &Listener{addr: addr, origins: origins, arrived: make(chan net.Conn), closed: make(chan struct{})}
+	return &Listener{addr: addr, origins: origins, accepted: make(chan net.Conn), closed: make(chan struct{})}
 }
 
-// ServeHTTP makes the request a WebSocket that Accept returns, or refuses it. Its path does not matter.
+// ServeHTTP upgrades the request, whatever its path, or responds with an HTTP error. It blocks until Accept takes the
+// connection or the Listener closes.
 func (l *Listener) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	if status, why := l.refusal(r); status != 0 {
+	if status, reason := l.validate(r); status != 0 {
 		if status == http.StatusUpgradeRequired {
 			w.Header().Set("Connection", "Upgrade")
 			w.Header().Set("Upgrade", "websocket")
 		}
-		http.Error(w, why, status)
+		http.Error(w, reason, status)
 		return
 	}
 	if !l.begin() {
-		http.Error(w, "the node is stopping: connect to another", http.StatusServiceUnavailable)
+		http.Error(w, "this node is stopping; connect to another one", http.StatusServiceUnavailable)
 		return
 	}
 	h := &hijacker{ResponseWriter: w}
-	// The origin has been looked at.
+	// validate has checked the origin.
 	ws, err := websocket.Accept(h, r, &websocket.AcceptOptions{Subprotocols: []string{Subprotocol}, InsecureSkipVerify: true})
 	if err != nil {
 		l.sockets.Done()
-		return // it has answered
+		return // Accept has written the response
 	}
 	s := newSocket(ws, h.socket, l.sockets.Done)
 	var nc net.Conn = s
@@ -58,19 +60,19 @@ func (l *Listener) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		nc = &secureSocket{s, *r.TLS}
 	}
 	select {
-	case l.arrived <- nc:
+	case l.accepted <- nc:
 	case <-l.closed:
-		s.closeWith(websocket.StatusGoingAway, "the node is stopping: connect to another")
+		s.closeWith(websocket.StatusGoingAway, "this node is stopping; connect to another one")
 	}
 }
 
-// refusal says what is wrong with a request; status 0: nothing that would be told better here than by whoever reads it next.
-func (l *Listener) refusal(r *http.Request) (status int, why string) {
+// validate returns the HTTP status and message for an unacceptable request, or 0. The library checks the rest.
+func (l *Listener) validate(r *http.Request) (status int, reason string) {
 	if !slices.ContainsFunc(tokens(r.Header, "Upgrade"), func(t string) bool { return strings.EqualFold(t, "websocket") }) {
-		return http.StatusUpgradeRequired, "this is where AMQP 1.0 clients connect by WebSocket, with the subprotocol " + Subprotocol
+		return http.StatusUpgradeRequired, "this endpoint accepts AMQP 1.0 over WebSocket, with the subprotocol " + Subprotocol
 	}
-	if asked := tokens(r.Header, "Sec-WebSocket-Protocol"); !slices.Contains(asked, Subprotocol) {
-		return http.StatusBadRequest, fmt.Sprintf("Sec-WebSocket-Protocol is %q: ask for %s (AMQP 1.0)", strings.Join(asked, ", "), Subprotocol)
+	if requested := tokens(r.Header, "Sec-WebSocket-Protocol"); !slices.Contains(requested, Subprotocol) {
+		return http.StatusBadRequest, fmt.Sprintf("Sec-WebSocket-Protocol is %q; request %s (AMQP 1.0)", strings.Join(requested, ", "), Subprotocol)
 	}
 	if err := l.origins.check(r); err != nil {
 		return http.StatusForbidden, err.Error()
@@ -78,7 +80,7 @@ func (l *Listener) refusal(r *http.Request) (status int, why string) {
 	return 0, ""
 }
 
-// tokens are the parts of a header that is a list.
+// tokens returns the elements of a comma-separated header.
 func tokens(h http.Header, key string) []string {
 	var all []string
 	for _, line := range h.Values(key) {
@@ -89,43 +91,43 @@ func tokens(h http.Header, key string) []string {
 	return all
 }
 
-// begin counts a socket that is being made; false if no more are.
+// begin counts a new socket. It returns false if the Listener is closed.
 func (l *Listener) begin() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.shut {
+	if l.isClosed {
 		return false
 	}
 	l.sockets.Add(1)
 	return true
 }
 
-// Accept returns the next connection. One that has come by TLS has the method ConnectionState, as *tls.Conn has.
+// Accept returns the next connection. A connection over TLS has a ConnectionState method, like *tls.Conn.
 func (l *Listener) Accept() (net.Conn, error) {
 	select {
-	case nc := <-l.arrived:
+	case nc := <-l.accepted:
 		return nc, nil
 	case <-l.closed:
 		return nil, net.ErrClosed
 	}
 }
 
-// Close has Accept return net.ErrClosed, and further requests refused. Connections that were accepted live on.
+// Close makes Accept return net.ErrClosed and refuses further requests. Accepted connections stay open.
 func (l *Listener) Close() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if !l.shut {
-		l.shut = true
+	if !l.isClosed {
+		l.isClosed = true
 		close(l.closed)
 	}
 	return nil
 }
 
-// Wait returns when the Listener is closed, and all connections have been closed, and a moment has passed in which their peers could say farewell.
+// Wait blocks until the Listener and all its connections are closed, including their close handshakes.
 func (l *Listener) Wait() {
 	<-l.closed
 	l.sockets.Wait()
 }
 
-// Addr is what New was told.
+// Addr returns the address that was passed to New.
 func (l *Listener) Addr() net.Addr { return l.addr }

@@ -23,7 +23,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// server is a Listener behind a real HTTP server.
+// server returns a Listener behind a real HTTP server.
 func server(t *testing.T, origins ...string) (*Listener, *httptest.Server) {
 	t.Helper()
 	l := New(&net.TCPAddr{}, origins)
@@ -36,17 +36,17 @@ func server(t *testing.T, origins ...string) (*Listener, *httptest.Server) {
 	return l, s
 }
 
-func soon(t *testing.T) context.Context {
+func testContext(t *testing.T) context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	t.Cleanup(cancel)
 	return ctx
 }
 
-// connect makes a pair of ends.
+// connect returns both ends of a new connection.
 func connect(t *testing.T) (*websocket.Conn, net.Conn) {
 	t.Helper()
 	l, s := server(t)
-	ws, _, err := websocket.Dial(soon(t), s.URL, &websocket.DialOptions{Subprotocols: []string{"binary", Subprotocol}})
+	ws, _, err := websocket.Dial(testContext(t), s.URL, &websocket.DialOptions{Subprotocols: []string{"binary", Subprotocol}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -62,7 +62,7 @@ func connect(t *testing.T) (*websocket.Conn, net.Conn) {
 	return ws, nc
 }
 
-// Whatever messages the bytes come in, and whatever pieces they are read in, they are the same bytes; and likewise back.
+// The byte stream is the same in both directions, however it is split into messages and reads.
 func TestBytesAreAStream(t *testing.T) {
 	ws, nc := connect(t)
 	reads, writes := testenv.Rand(0), testenv.Rand(1)
@@ -72,7 +72,7 @@ func TestBytesAreAStream(t *testing.T) {
 	}
 	go func() {
 		for b := sent; len(b) > 0; {
-			n := min(len(b), writes.IntN(3*readSize)) // now and then nothing
+			n := min(len(b), writes.IntN(3*readSize)) // sometimes empty
 			if err := ws.Write(context.Background(), websocket.MessageBinary, b[:n]); err != nil {
 				t.Error(err)
 				return
@@ -90,28 +90,28 @@ func TestBytesAreAStream(t *testing.T) {
 		got = append(got, b[:n]...)
 	}
 	if !bytes.Equal(got, sent) {
-		t.Error("other bytes have come")
+		t.Error("the server read different bytes")
 	}
 	go func() {
 		if n, err := nc.Write(sent); err != nil || n != len(sent) {
 			t.Errorf("wrote %d: %v", n, err)
 		}
 	}()
-	ws.SetReadLimit(65535) // what Qpid JMS takes if it is not told otherwise
+	ws.SetReadLimit(65535) // the default limit of Qpid JMS
 	for got = got[:0]; len(got) < len(sent); {
-		kind, b, err := ws.Read(soon(t))
+		kind, b, err := ws.Read(testContext(t))
 		if err != nil || kind != websocket.MessageBinary {
 			t.Fatal(kind, err)
 		}
 		got = append(got, b...)
 	}
 	if !bytes.Equal(got, sent) {
-		t.Error("other bytes have come back")
+		t.Error("the client read different bytes")
 	}
 }
 
-// A deadline that passes interrupts a read and ends nothing: the engine wakes its reader so, and goes on.
-func TestReadDeadlineEndsNothing(t *testing.T) {
+// A read deadline interrupts a read without closing the connection.
+func TestReadDeadlineKeepsConnection(t *testing.T) {
 	ws, nc := connect(t)
 	b := make([]byte, 8)
 	for range 3 {
@@ -125,16 +125,16 @@ func TestReadDeadlineEndsNothing(t *testing.T) {
 			t.Fatalf("a read whose deadline has passed: %v", err)
 		}
 		nc.SetReadDeadline(time.Time{})
-		if err := ws.Write(soon(t), websocket.MessageBinary, []byte("go on")); err != nil {
+		if err := ws.Write(testContext(t), websocket.MessageBinary, []byte("hello")); err != nil {
 			t.Fatal(err)
 		}
-		if n, err := nc.Read(b); err != nil || string(b[:n]) != "go on" {
+		if n, err := nc.Read(b); err != nil || string(b[:n]) != "hello" {
 			t.Fatalf("after it: %q, %v", b[:n], err)
 		}
 	}
 }
 
-// A deadline for writes is forgotten when the write is over: pings are answered long after it.
+// Pings are still answered after a write deadline has passed.
 func TestPingsAreAnsweredAfterAWriteDeadline(t *testing.T) {
 	ws, nc := connect(t)
 	deadline := time.Now().Add(time.Second)
@@ -142,11 +142,11 @@ func TestPingsAreAnsweredAfterAWriteDeadline(t *testing.T) {
 	if _, err := nc.Write([]byte("x")); err != nil {
 		t.Fatal(err)
 	}
-	if _, _, err := ws.Read(soon(t)); err != nil {
+	if _, _, err := ws.Read(testContext(t)); err != nil {
 		t.Fatal(err)
 	}
-	time.Sleep(time.Until(deadline) + 10*time.Millisecond) // the deadline passes while nobody writes
-	if err := ws.Ping(ws.CloseRead(soon(t))); err != nil {
+	time.Sleep(time.Until(deadline) + 10*time.Millisecond) // the deadline passes between writes
+	if err := ws.Ping(ws.CloseRead(testContext(t))); err != nil {
 		t.Fatalf("ping: %v", err)
 	}
 }
@@ -155,19 +155,19 @@ func TestPingsAreAnsweredAfterAWriteDeadline(t *testing.T) {
 func TestWriteDeadline(t *testing.T) {
 	_, nc := connect(t)
 	nc.SetWriteDeadline(time.Now().Add(100 * time.Millisecond))
-	began := time.Now()
+	start := time.Now()
 	var err error
-	for err == nil && time.Since(began) < 10*time.Second {
+	for err == nil && time.Since(start) < 10*time.Second {
 		_, err = nc.Write(make([]byte, 1<<20))
 	}
 	var timeout net.Error
 	if !errors.As(err, &timeout) || !timeout.Timeout() {
-		t.Errorf("nobody reads: %v", err)
+		t.Errorf("got %v, want a timeout", err)
 	}
 }
 
-// The time-outs that the HTTP server has for requests are not for what a request has become.
-func TestServerTimeoutsEndNothing(t *testing.T) {
+// The HTTP server's timeouts do not apply to an upgraded connection.
+func TestServerTimeoutsDoNotApply(t *testing.T) {
 	l := New(&net.TCPAddr{}, nil)
 	s := httptest.NewUnstartedServer(l)
 	const timeout = 100 * time.Millisecond
@@ -178,7 +178,7 @@ func TestServerTimeoutsEndNothing(t *testing.T) {
 		l.Close()
 		l.Wait()
 	}()
-	ws, _, err := websocket.Dial(soon(t), s.URL, &websocket.DialOptions{Subprotocols: []string{Subprotocol}})
+	ws, _, err := websocket.Dial(testContext(t), s.URL, &websocket.DialOptions{Subprotocols: []string{Subprotocol}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -189,8 +189,8 @@ func TestServerTimeoutsEndNothing(t *testing.T) {
 	}
 	defer nc.Close()
 	time.Sleep(3 * timeout)
-	s.Config.Shutdown(soon(t)) // nor does it know of it when it stops
-	if err := ws.Write(soon(t), websocket.MessageBinary, []byte("x")); err != nil {
+	s.Config.Shutdown(testContext(t)) // nor does its shutdown
+	if err := ws.Write(testContext(t), websocket.MessageBinary, []byte("x")); err != nil {
 		t.Fatal(err)
 	}
 	b := make([]byte, 8)
@@ -200,34 +200,34 @@ func TestServerTimeoutsEndNothing(t *testing.T) {
 	if _, err := nc.Write(b[:1]); err != nil {
 		t.Fatal(err)
 	}
-	if _, got, err := ws.Read(soon(t)); err != nil || len(got) != 1 {
+	if _, got, err := ws.Read(testContext(t)); err != nil || len(got) != 1 {
 		t.Errorf("got %q, %v", got, err)
 	}
 }
 
-// A text message ends the connection, with the status that RFC 6455 has for it.
+// A text message closes the connection with the status from RFC 6455.
 func TestTextIsRefused(t *testing.T) {
 	ws, nc := connect(t)
-	if err := ws.Write(soon(t), websocket.MessageText, []byte("hello")); err != nil {
+	if err := ws.Write(testContext(t), websocket.MessageText, []byte("hello")); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := nc.Read(make([]byte, 8)); err == nil || errors.Is(err, io.EOF) {
 		t.Errorf("read: %v", err)
 	}
-	_, _, err := ws.Read(soon(t))
+	_, _, err := ws.Read(testContext(t))
 	if websocket.CloseStatus(err) != websocket.StatusUnsupportedData || !strings.Contains(err.Error(), "binary") {
-		t.Errorf("the client is told %v", err)
+		t.Errorf("the client got %v", err)
 	}
 }
 
-// Each end may say farewell first; a peer that does not answer is not waited for.
-func TestFarewell(t *testing.T) {
+// Either end may start the close handshake, and a silent peer does not block it.
+func TestCloseHandshake(t *testing.T) {
 	t.Run("ours", func(t *testing.T) {
 		ws, nc := connect(t)
 		nc.Close()
 		nc.Close()
-		if _, _, err := ws.Read(soon(t)); websocket.CloseStatus(err) != websocket.StatusNormalClosure {
-			t.Errorf("the client is told %v", err)
+		if _, _, err := ws.Read(testContext(t)); websocket.CloseStatus(err) != websocket.StatusNormalClosure {
+			t.Errorf("the client got %v", err)
 		}
 		if _, err := nc.Read(make([]byte, 1)); err == nil {
 			t.Error("a closed connection can be read")
@@ -258,20 +258,20 @@ func TestFarewell(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		began := time.Now()
+		start := time.Now()
 		nc.Close()
-		if took := time.Since(began); took > farewell/2 {
+		if took := time.Since(start); took > closeTimeout/2 {
 			t.Errorf("Close takes %v", took)
 		}
 		l.Close()
 		l.Wait()
-		if took := time.Since(began); took > 5*farewell {
-			t.Errorf("it takes %v to give the peer up", took)
+		if took := time.Since(start); took > 5*closeTimeout {
+			t.Errorf("closing a silent peer took %v", took)
 		}
 	})
 }
 
-// handshake begins a WebSocket by hand.
+// handshake opens a WebSocket without the library.
 func handshake(t *testing.T, address, headers string) net.Conn {
 	t.Helper()
 	c, err := net.Dial("tcp", address)
@@ -280,23 +280,23 @@ func handshake(t *testing.T, address, headers string) net.Conn {
 	}
 	c.SetDeadline(time.Now().Add(20 * time.Second))
 	fmt.Fprintf(c, "GET / HTTP/1.1\r\nHost: node:80\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\nSec-WebSocket-Protocol: amqp\r\n%s\r\n", headers)
-	answer := make([]byte, 0, 1024)
-	for !bytes.HasSuffix(answer, []byte("\r\n\r\n")) {
-		if len(answer) == cap(answer) {
-			t.Fatalf("answered %s", answer)
+	response := make([]byte, 0, 1024)
+	for !bytes.HasSuffix(response, []byte("\r\n\r\n")) {
+		if len(response) == cap(response) {
+			t.Fatalf("unexpected response %s", response)
 		}
-		if _, err := c.Read(answer[len(answer) : len(answer)+1]); err != nil {
-			t.Fatalf("%v after %q", err, answer)
+		if _, err := c.Read(response[len(response) : len(response)+1]); err != nil {
+			t.Fatalf("%v after %q", err, response)
 		}
-		answer = answer[:len(answer)+1]
+		response = response[:len(response)+1]
 	}
-	if !bytes.HasPrefix(answer, []byte("HTTP/1.1 101 ")) {
-		t.Fatalf("answered %s", answer)
+	if !bytes.HasPrefix(response, []byte("HTTP/1.1 101 ")) {
+		t.Fatalf("unexpected response %s", response)
 	}
 	return c
 }
 
-// What can't be a connection is refused by HTTP, with what is wrong and what to do.
+// An unacceptable request gets an HTTP error that names the problem and the remedy.
 func TestRefusals(t *testing.T) {
 	_, s := server(t)
 	header := func(lines ...string) http.Header {
@@ -309,16 +309,16 @@ func TestRefusals(t *testing.T) {
 	}
 	upgrade := []string{"Connection: Upgrade", "Upgrade: websocket", "Sec-WebSocket-Version: 13", "Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA=="}
 	for name, x := range map[string]struct {
-		method string
-		header http.Header
-		status int
-		says   string
+		method  string
+		header  http.Header
+		status  int
+		message string
 	}{
-		"a browser that looks":        {"GET", nil, http.StatusUpgradeRequired, "where AMQP 1.0 clients connect by WebSocket"},
-		"no subprotocol":              {"GET", header(upgrade...), http.StatusBadRequest, `Sec-WebSocket-Protocol is "": ask for amqp`},
+		"plain GET":                   {"GET", nil, http.StatusUpgradeRequired, "accepts AMQP 1.0 over WebSocket"},
+		"no subprotocol":              {"GET", header(upgrade...), http.StatusBadRequest, `Sec-WebSocket-Protocol is ""; request amqp`},
 		"another":                     {"GET", header(append(upgrade, "Sec-WebSocket-Protocol: mqtt, binary")...), http.StatusBadRequest, `"mqtt, binary"`},
-		"another's name within ours":  {"GET", header(append(upgrade, "Sec-WebSocket-Protocol: amqp091")...), http.StatusBadRequest, `"amqp091"`},
-		"a page from elsewhere":       {"GET", header(append(upgrade, "Sec-WebSocket-Protocol: amqp", "Origin: https://evil.example.com")...), http.StatusForbidden, "amqp.websocket.origins"},
+		"subprotocol with our prefix": {"GET", header(append(upgrade, "Sec-WebSocket-Protocol: amqp091")...), http.StatusBadRequest, `"amqp091"`},
+		"foreign origin":              {"GET", header(append(upgrade, "Sec-WebSocket-Protocol: amqp", "Origin: https://evil.example.com")...), http.StatusForbidden, "amqp.websocket.origins"},
 		"an old version of WebSocket": {"GET", header("Connection: Upgrade", "Upgrade: websocket", "Sec-WebSocket-Version: 8", "Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==", "Sec-WebSocket-Protocol: amqp"), http.StatusBadRequest, "version"},
 		"a POST":                      {"POST", header(append(upgrade, "Sec-WebSocket-Protocol: amqp")...), http.StatusMethodNotAllowed, "GET"},
 	} {
@@ -336,8 +336,8 @@ func TestRefusals(t *testing.T) {
 			}
 			defer resp.Body.Close()
 			body, err := io.ReadAll(resp.Body)
-			if err != nil || resp.StatusCode != x.status || !strings.Contains(string(body), x.says) {
-				t.Errorf("%d %s %v, want %d and %q", resp.StatusCode, body, err, x.status, x.says)
+			if err != nil || resp.StatusCode != x.status || !strings.Contains(string(body), x.message) {
+				t.Errorf("%d %s %v, want %d and %q", resp.StatusCode, body, err, x.status, x.message)
 			}
 		})
 	}
@@ -350,23 +350,23 @@ func TestClosedListener(t *testing.T) {
 	if _, err := l.Accept(); !errors.Is(err, net.ErrClosed) {
 		t.Errorf("accept: %v", err)
 	}
-	_, resp, err := websocket.Dial(soon(t), s.URL, &websocket.DialOptions{Subprotocols: []string{Subprotocol}})
+	_, resp, err := websocket.Dial(testContext(t), s.URL, &websocket.DialOptions{Subprotocols: []string{Subprotocol}})
 	if err == nil || resp.StatusCode != http.StatusServiceUnavailable {
-		t.Errorf("a client is answered %v", resp)
+		t.Errorf("got response %v, want 503", resp)
 	}
 }
 
-// A client that waits to be accepted when the listener closes is told.
+// A client that has not been accepted gets a close frame when the listener closes.
 func TestClosedBeforeAccept(t *testing.T) {
 	l, s := server(t)
-	ws, _, err := websocket.Dial(soon(t), s.URL, &websocket.DialOptions{Subprotocols: []string{Subprotocol}})
+	ws, _, err := websocket.Dial(testContext(t), s.URL, &websocket.DialOptions{Subprotocols: []string{Subprotocol}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer ws.CloseNow()
 	l.Close()
-	if _, _, err := ws.Read(soon(t)); websocket.CloseStatus(err) != websocket.StatusGoingAway {
-		t.Errorf("the client is told %v", err)
+	if _, _, err := ws.Read(testContext(t)); websocket.CloseStatus(err) != websocket.StatusGoingAway {
+		t.Errorf("the client got %v", err)
 	}
 }
 
@@ -378,7 +378,7 @@ func TestSecureConnection(t *testing.T) {
 		l.Close()
 		l.Wait()
 	}()
-	ws, _, err := websocket.Dial(soon(t), s.URL, &websocket.DialOptions{Subprotocols: []string{Subprotocol}, HTTPClient: s.Client()})
+	ws, _, err := websocket.Dial(testContext(t), s.URL, &websocket.DialOptions{Subprotocols: []string{Subprotocol}, HTTPClient: s.Client()})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -390,7 +390,7 @@ func TestSecureConnection(t *testing.T) {
 	defer nc.Close()
 	secure, ok := nc.(interface{ ConnectionState() tls.ConnectionState })
 	if !ok || !secure.ConnectionState().HandshakeComplete {
-		t.Error("it does not say that it has come by TLS")
+		t.Error("the connection has no TLS state")
 	}
 }
 
@@ -434,7 +434,7 @@ func TestOrigins(t *testing.T) {
 	}
 	for _, bad := range []string{"[", "https://app.example.com/", "app.example.com/page"} {
 		if _, err := ParseOrigins(bad); err == nil {
-			t.Errorf("%q is taken", bad)
+			t.Errorf("ParseOrigins(%q) succeeded", bad)
 		}
 	}
 }

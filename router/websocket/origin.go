@@ -8,11 +8,11 @@ import (
 	"strings"
 )
 
-// Origins are patterns of the origins of web pages that may connect: a host (app.example.com, *.example.com:8443), or one with its scheme
-// (https://app.example.com), or * for all. Make them with ParseOrigins.
+// Origins lists the origins of web pages that may connect. A pattern is a host (app.example.com, *.example.com:8443), a
+// host with a scheme (https://app.example.com), or * for any origin.
 type Origins []string
 
-// ParseOrigins reads a list with commas between the patterns.
+// ParseOrigins parses a comma-separated list of patterns.
 func ParseOrigins(list string) (Origins, error) {
 	var all Origins
 	for p := range strings.SplitSeq(list, ",") {
@@ -21,15 +21,15 @@ func ParseOrigins(list string) (Origins, error) {
 			continue
 		}
 		if _, err := path.Match(p, ""); err != nil || strings.Contains(strings.TrimPrefix(strings.TrimPrefix(p, "https://"), "http://"), "/") {
-			return nil, fmt.Errorf("%q is not the origin of a web page; write e.g. https://app.example.com or *.example.com", p)
+			return nil, fmt.Errorf("invalid origin %q; use a form such as https://app.example.com or *.example.com", p)
 		}
 		all = append(all, p)
 	}
 	return all, nil
 }
 
-// check refuses the requests of web pages that may not connect. A browser says whose page it is that asks, and would let any page in the
-// world speak with a node that its user can reach; clients that are no browsers say nothing, or name the host that they connect to.
+// check returns an error if the request comes from a web page that may not connect. Without it, any page could reach a
+// node through its visitor's browser. Other clients send no Origin, or the host that they connect to.
 func (o Origins) check(r *http.Request) error {
 	origin := strings.ToLower(r.Header.Get("Origin"))
 	if origin == "" {
@@ -48,5 +48,5 @@ func (o Origins) check(r *http.Request) error {
 			return nil
 		}
 	}
-	return fmt.Errorf("the page's Origin %q is another than the host %q, and not in amqp.websocket.origins", origin, r.Host)
+	return fmt.Errorf("the Origin %q differs from the host %q, and is not in amqp.websocket.origins", origin, r.Host)
 }

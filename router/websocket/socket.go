@@ -14,61 +14,62 @@ import (
 )
 
 const (
-	// mostMessage is the largest message that is sent: some clients take no frame of 64 KiB.
-	mostMessage = 32 << 10
-	// readSize is how much of a message is taken in at once.
+	// maxMessageSize is the size of the largest message sent. Qpid JMS rejects frames of 64 KiB.
+	maxMessageSize = 32 << 10
+	// readSize is the size of a read buffer.
 	readSize = 16 << 10
-	// farewell is how long a peer has to answer our close frame. It answers behind AMQP's close: most have gone before.
-	farewell = time.Second
+	// closeTimeout is how long the peer has to respond to a close frame. Most peers have disconnected by then.
+	closeTimeout = time.Second
 )
 
-// readBuffers are those of sockets that are in the middle of a message: one that is idle holds none.
+// readBuffers holds the buffers of sockets that are reading a message. An idle socket has none.
 var readBuffers = sync.Pool{New: func() any { return new([readSize]byte) }}
 
-// errNotBinary ends a connection: AMQP comes in binary messages (2.4).
-var errNotBinary = errors.New("AMQP comes in binary messages, not in text")
+// errNotBinary ends a connection that sends text messages (section 2.4 of the binding).
+var errNotBinary = errors.New("AMQP requires binary messages, not text")
 
-// socket is a WebSocket as a net.Conn. The library's own ends a connection whose deadline passes in a read, while a net.Conn goes on, as its
-// owner needs it to: so a goroutine reads, and hands over what it has through a pipe, whose deadlines harm nobody.
+// socket adapts a WebSocket to net.Conn. The library's own adapter closes the connection when a read deadline passes,
+// but the AMQP engine uses deadlines to wake its reader. So a goroutine reads the messages into a pipe, and read
+// deadlines apply to the pipe.
 type socket struct {
 	ws   *websocket.Conn
-	raw  net.Conn // beneath
-	in   net.Conn // what has come, for Read
-	feed net.Conn // the other end of in
+	raw  net.Conn // the underlying connection
+	in   net.Conn // the read end of the pipe
+	feed net.Conn // the write end of the pipe
 
 	received chan struct{} // closed when receive has returned
-	over     func()        // called when all is over
+	onClosed func()        // called after the socket has fully closed
 
-	mu      sync.Mutex
-	err     error // why nothing more comes in
-	writing bool
-	writeBy time.Time
-	closing bool
+	mu            sync.Mutex
+	err           error // why reading has ended
+	writing       bool
+	writeDeadline time.Time
+	closing       bool
 }
 
-// newSocket begins to read. over is called when the last goroutine ends, after Close.
-func newSocket(ws *websocket.Conn, raw net.Conn, over func()) *socket {
-	ws.SetReadLimit(-1) // what a message holds is looked at as it comes
-	s := &socket{ws: ws, raw: raw, received: make(chan struct{}), over: over}
+// newSocket starts reading from ws. onClosed is called after Close, when the last goroutine ends.
+func newSocket(ws *websocket.Conn, raw net.Conn, onClosed func()) *socket {
+	ws.SetReadLimit(-1) // messages are streamed, so their size does not matter
+	s := &socket{ws: ws, raw: raw, received: make(chan struct{}), onClosed: onClosed}
 	s.in, s.feed = net.Pipe()
 	go s.receive()
 	return s
 }
 
-// receive hands over what comes until nothing more does.
+// receive copies incoming messages to the pipe until the connection ends.
 func (s *socket) receive() {
 	defer close(s.received)
-	err := s.messages()
+	err := s.readMessages()
 	s.mu.Lock()
 	s.err = err
 	s.mu.Unlock()
 	if errors.Is(err, errNotBinary) {
-		s.closeWith(websocket.StatusUnsupportedData, err.Error()) // before whoever reads closes it for another reason
+		s.closeWith(websocket.StatusUnsupportedData, err.Error()) // before the reader closes it with a normal status
 	}
 	s.feed.Close()
 }
 
-func (s *socket) messages() error {
+func (s *socket) readMessages() error {
 	for {
 		kind, r, err := s.ws.Reader(context.Background())
 		switch {
@@ -79,13 +80,13 @@ func (s *socket) messages() error {
 		case kind != websocket.MessageBinary:
 			return errNotBinary
 		}
-		if err := s.message(r); err != nil {
+		if err := s.readMessage(r); err != nil {
 			return err
 		}
 	}
 }
 
-func (s *socket) message(r io.Reader) error {
+func (s *socket) readMessage(r io.Reader) error {
 	buf := readBuffers.Get().(*[readSize]byte)
 	defer readBuffers.Put(buf)
 	_, err := io.CopyBuffer(s.feed, r, buf[:])
@@ -103,12 +104,12 @@ func (s *socket) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// Write implements net.Conn. What it writes is one message, or some if it is large.
+// Write implements net.Conn. It sends b as one message, or as several if b is large.
 func (s *socket) Write(b []byte) (n int, err error) {
-	s.writes(true)
-	defer s.writes(false)
+	s.setWriting(true)
+	defer s.setWriting(false)
 	for n < len(b) {
-		m := b[n:min(len(b), n+mostMessage)]
+		m := b[n:min(len(b), n+maxMessageSize)]
 		if err := s.ws.Write(context.Background(), websocket.MessageBinary, m); err != nil {
 			return n, fmt.Errorf("write to WebSocket: %w", err)
 		}
@@ -117,21 +118,21 @@ func (s *socket) Write(b []byte) (n int, err error) {
 	return n, nil
 }
 
-// writes puts the deadline for writes in force while there is one: pongs, which nobody here has asked for, are not to meet one that has passed.
-func (s *socket) writes(begin bool) {
+// setWriting applies the write deadline only during Write, so that an expired deadline cannot fail the library's pongs.
+func (s *socket) setWriting(writing bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.writing = begin
+	s.writing = writing
 	if !s.closing {
-		by := time.Time{}
-		if begin {
-			by = s.writeBy
+		deadline := time.Time{}
+		if writing {
+			deadline = s.writeDeadline
 		}
-		_ = s.raw.SetWriteDeadline(by)
+		_ = s.raw.SetWriteDeadline(deadline)
 	}
 }
 
-// Close implements net.Conn. It does not wait: the peer is told, and what it still says is read for a moment, in the background.
+// Close implements net.Conn. The close handshake continues in the background.
 func (s *socket) Close() error {
 	s.closeWith(websocket.StatusNormalClosure, "")
 	return nil
@@ -144,23 +145,23 @@ func (s *socket) closeWith(code websocket.StatusCode, reason string) {
 		return
 	}
 	s.closing = true
-	_ = s.raw.SetDeadline(time.Now().Add(farewell))
+	_ = s.raw.SetDeadline(time.Now().Add(closeTimeout))
 	s.in.Close()
 	go func() {
-		defer s.over()
+		defer s.onClosed()
 		_ = s.ws.Close(code, reason)
 		_ = s.raw.Close()
 		<-s.received
 	}()
 }
 
-// NetConn is the connection beneath, as *tls.Conn has it. It must not be read, written or closed.
+// NetConn returns the underlying connection, like tls.Conn.NetConn. The caller must not read, write or close it.
 func (s *socket) NetConn() net.Conn { return s.raw }
 
 // LocalAddr implements net.Conn.
 func (s *socket) LocalAddr() net.Addr { return s.raw.LocalAddr() }
 
-// RemoteAddr implements net.Conn. It is that of a proxy, if there is one.
+// RemoteAddr implements net.Conn. Behind a proxy it returns the proxy's address.
 func (s *socket) RemoteAddr() net.Addr { return s.raw.RemoteAddr() }
 
 // SetDeadline implements net.Conn.
@@ -175,18 +176,18 @@ func (s *socket) SetReadDeadline(t time.Time) error { return s.in.SetReadDeadlin
 func (s *socket) SetWriteDeadline(t time.Time) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.writeBy = t
+	s.writeDeadline = t
 	if !s.writing || s.closing {
 		return nil
 	}
 	return s.raw.SetWriteDeadline(t)
 }
 
-// secureSocket is a socket that has come by TLS.
+// secureSocket is a socket over TLS.
 type secureSocket struct {
 	*socket
 	state tls.ConnectionState
 }
 
-// ConnectionState is what the handshake of TLS has led to.
+// ConnectionState returns the result of the TLS handshake.
 func (s *secureSocket) ConnectionState() tls.ConnectionState { return s.state }

@@ -118,7 +118,7 @@ func TestG10HungDiskEndsTheProcess(t *testing.T) {
 	gate := make(chan struct{})
 	c.Node(leader).FS.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Sync, Hang: gate})
 	msg := await(t, "the end of the process", fatal)
-	if !strings.HasPrefix(msg, leader+": the disk hangs") {
+	if !strings.HasPrefix(msg, leader+": the disk is not responding") {
 		t.Errorf("the message is %q", msg)
 	}
 	c.Node(leader).FS.Clear()

@@ -166,7 +166,7 @@ func TestBadSettingsSayWhereWhatAndWhatInstead(t *testing.T) {
 		"small frames":      {text: "amqp: {max-frame-size: 100}\n", want: []string{"node.yaml:1:24: amqp.max-frame-size: 100 is not", "512", "64KiB"}},
 		"a long farewell":   {text: "amqp: {drain: 2h}\n", want: []string{"node.yaml:1:15: amqp.drain: 2h is above 1h", "30s"}},
 		"nowhere to go":     {text: "amqp: {advertise: \"0.0.0.0:5672\"}\n", want: []string{"node.yaml:1:19: amqp.advertise: ", "nowhere that a client could connect to", "a.example.com:5672"}},
-		"not an origin":     {text: "amqp:\n  websocket:\n    origins: https://app.example.com/page\n", want: []string{"node.yaml:3:14: amqp.websocket.origins: ", "not the origin of a web page", "*.example.com"}},
+		"not an origin":     {text: "amqp:\n  websocket:\n    origins: https://app.example.com/page\n", want: []string{"node.yaml:3:14: amqp.websocket.origins: ", "invalid origin", "*.example.com"}},
 		"marks crossed":     {text: "disk: {low: 1MiB, full: 2MiB}\n", want: []string{"node.yaml:1:25: disk.full: 2MiB is above disk.low", "raise disk.low"}},
 		"warned too late":   {text: "disk: {low: 3GiB}\n", want: []string{"node.yaml:1:13: disk.low: 3GiB is above disk.warn (2GiB)", "raise disk.warn"}},
 		"reserved user":     {args: []string{"--users=name=anonymous,password=x"}, want: []string{"--users", "take another"}},

@@ -1,11 +1,11 @@
-// Package mesh lets routers find each other and the shortest ways between them. Each router tells its neighbours what it knows: who its neighbours
-// are and at what cost, and which addresses are wanted or served at it. From that each computes the same trees.
+// Package mesh is a link-state routing protocol. Each router floods its neighbors with their costs, and its interest:
+// the addresses that it consumes or serves. From that, all routers compute the same shortest-path trees.
 //
-// It does no I/O and has no clock: connections, time and what is said come in as calls, and what is to be said goes out by Take.
+// The package does no I/O and has no clock. The caller reports connections, messages and time, and collects the output:
 //
-//	router --Up, Down, Hear, Tick, Set--> Mesh --Take--> what to send, and what is new
-//	                                        '----Table-> ways, for any goroutine
+//	router --Up, Down, Receive, Tick, Set--> Mesh --Take--> messages to send, changes
+//	                                           '----Table-> paths, for any goroutine
 //
-// What a router says of itself has a version: its start, and a number within. News goes from neighbour to neighbour, each once. What is lost on the way, or
-// was missed, is made up for with the next Hello, which says what its sender has.
+// A router's state has a version that consists of its incarnation and a sequence number. Each update is flooded once.
+// The periodic Hello lists the versions that its sender has, so that the receiver can resend anything that was lost.
 package mesh

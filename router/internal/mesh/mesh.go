@@ -7,150 +7,150 @@ import (
 	"time"
 )
 
-// Config is what New needs. Zero times take the defaults named.
+// Config configures a Mesh. Zero durations take their defaults.
 type Config struct {
-	Router string // this one's name, unique in the network
-	Boot   uint64 // higher at each of its starts, or else it takes a moment longer until it is heard
+	Router      string // this router's name, unique in the network
+	Incarnation uint64 // should increase at each start; otherwise convergence takes one more round
 
-	HelloEvery  time.Duration // default 5 s
-	SilentAfter time.Duration // a neighbour that says nothing for so long is not there; default four Hellos
-	MissFor     time.Duration // what is wanted at a router that can't be reached still counts for so long; default 30 s
-	ForgetAfter time.Duration // a router that can't be reached is forgotten; default 10 min
+	HelloInterval time.Duration // default 5 s
+	DeadInterval  time.Duration // a neighbor that is silent this long is down; default four hello intervals
+	InterestGrace time.Duration // how long an unreachable router's interest still counts; default 30 s
+	ForgetAfter   time.Duration // when an unreachable router is removed; default 10 min
 }
 
-// Link names a connection to a neighbour. There may be several to the same one.
+// Link identifies a connection to a neighbor. There may be several to the same neighbor.
 type Link uint64
 
-// Mesh is what one router knows of the network. It is not safe for concurrent use; its Table is.
+// Mesh is one router's view of the network. It is not safe for concurrent use, but its Table is.
 type Mesh struct {
-	cfg     Config
-	links   map[Link]*link
-	routers map[string]*router // by name, this one included
-	own     *router
-	lives   int       // see mostLives
-	lived   time.Time // when it took the last
+	cfg      Config
+	links    map[Link]*link
+	routers  map[string]*router // by name, including this router
+	own      *router
+	bumps    int       // recent incarnation increases; see maxBumps
+	lastBump time.Time // time of the last increase
 
-	pending map[string]uint64 // of Set, to be told by the next Take
+	pending map[string]uint64 // changes from Set, flooded by the next Take
 	out     []Send
-	news    News
+	changes Changes
 	table   *Table
-	stale   bool // the table is
+	stale   bool // the table must be recomputed
 }
 
-// link is a connection to a neighbour.
+// link is a connection to a neighbor.
 type link struct {
-	cost  uint32
-	peer  string    // "": it has not said yet, or nothing for long
-	heard time.Time // the last Hello
-	asked time.Time // our own last one
+	cost          uint32
+	peer          string    // "" before the first Hello, and after DeadInterval
+	helloReceived time.Time // when the last Hello arrived
+	helloSent     time.Time // when the last Hello was sent
 
 	// withheld holds the peer's versions of the routers that were unreachable when its last Hello was answered. The
-	// answer left them out, so they are sent when they become reachable.
-	withheld map[string]Heard
+	// response left them out, so they are sent when they become reachable.
+	withheld map[string]Digest
 }
 
-// router is what is known of a router.
+// router is the last known state and interest of a router.
 type router struct {
-	state State
-	wants wants
-	told  bool      // they are in News
-	lost  time.Time // since when it can't be reached; zero: it can
+	state    State
+	interest interestSet
+	reported bool      // its interest has been reported in Changes
+	lost     time.Time // when it became unreachable; zero if it is reachable
 }
 
-// Send is a message for a neighbour. It may be shared, and must not be changed.
+// Send is a message to send on a link. The message may be shared, and must not be modified.
 type Send struct {
 	Link    Link
 	Message *Message
 }
 
-// News is what has changed for others.
-type News struct {
-	Table   bool     // ways have changed
-	Wants   []Want   // addresses at routers that can be reached, or could be a short while ago, or, with Value 0, no longer
-	Clashes []string // another router has this one's name: who says so
+// Changes lists what has changed since the last Take.
+type Changes struct {
+	Table     bool       // paths have changed
+	Interest  []Interest // interest of routers that are reachable, or were until recently
+	Conflicts []string   // neighbors that report another router with this router's name
 
-	Forgotten []string // routers that can't be reached for long
+	Forgotten []string // routers removed after ForgetAfter
 }
 
-// Want is an address that is wanted or served at another router.
-type Want struct {
+// Interest is an address that another router consumes or serves.
+type Interest struct {
 	Router  string
 	Address string
-	Value   uint64 // what Set said; 0: no longer
+	Value   uint64 // the value passed to Set; 0 withdraws the interest
 }
 
-// New begins with this router alone.
+// New returns a Mesh that contains only this router.
 func New(cfg Config, now time.Time) (*Mesh, error) {
-	if cfg.Router == "" || cfg.Boot == 0 {
-		return nil, fmt.Errorf("mesh: Config.Router is %q and Boot %d; both are needed", cfg.Router, cfg.Boot)
+	if cfg.Router == "" || cfg.Incarnation == 0 {
+		return nil, fmt.Errorf("mesh: Config.Router (%q) and Config.Incarnation (%d) are required", cfg.Router, cfg.Incarnation)
 	}
 	for _, d := range []struct {
 		v   *time.Duration
 		def time.Duration
-	}{{&cfg.HelloEvery, 5 * time.Second}, {&cfg.SilentAfter, 0}, {&cfg.MissFor, 30 * time.Second}, {&cfg.ForgetAfter, 10 * time.Minute}} {
+	}{{&cfg.HelloInterval, 5 * time.Second}, {&cfg.DeadInterval, 0}, {&cfg.InterestGrace, 30 * time.Second}, {&cfg.ForgetAfter, 10 * time.Minute}} {
 		if *d.v == 0 {
 			*d.v = d.def
 		}
 	}
-	if cfg.SilentAfter == 0 {
-		cfg.SilentAfter = 4 * cfg.HelloEvery
+	if cfg.DeadInterval == 0 {
+		cfg.DeadInterval = 4 * cfg.HelloInterval
 	}
-	own := &router{state: State{Router: cfg.Router, Version: Version{Boot: cfg.Boot, Seq: 1}, Neighbours: map[string]uint32{}}}
+	own := &router{state: State{Router: cfg.Router, Version: Version{Incarnation: cfg.Incarnation, Seq: 1}, Neighbors: map[string]uint32{}}}
 	m := &Mesh{cfg: cfg, links: map[Link]*link{}, routers: map[string]*router{cfg.Router: own}, own: own, pending: map[string]uint64{}}
 	m.table = newTable(cfg.Router, m.routers)
 	return m, nil
 }
 
-// Up tells of a connection that stands, and what it costs to use it, at least 1. It is of use when the neighbour has said who it is.
+// Up adds a connection with a cost of at least 1. It is used once the neighbor's Hello has arrived.
 func (m *Mesh) Up(l Link, cost uint32, now time.Time) {
 	m.links[l] = &link{cost: max(cost, 1)}
 	m.hello(l, now)
 }
 
-// Down tells that a connection is gone.
+// Down removes a connection.
 func (m *Mesh) Down(l Link, now time.Time) {
 	if m.links[l] != nil {
 		delete(m.links, l)
-		m.neighbours()
+		m.updateNeighbors()
 	}
 }
 
-// Set says what is wanted or served here: any number but 0, which ends it. The same again changes nothing.
+// Set sets this router's interest in an address. The value is opaque, and 0 withdraws the interest.
 func (m *Mesh) Set(address string, value uint64) { m.pending[address] = value }
 
-// Hear takes in what a neighbour has said.
-func (m *Mesh) Hear(l Link, msg *Message, now time.Time) {
+// Receive processes a message from a neighbor.
+func (m *Mesh) Receive(l Link, msg *Message, now time.Time) {
 	k := m.links[l]
 	if k == nil {
 		return
 	}
-	if h := msg.Hello; h != nil && !m.greeted(l, k, h, now) {
+	if h := msg.Hello; h != nil && !m.handleHello(l, k, h, now) {
 		return
 	}
 	for i := range msg.States {
-		m.takeState(l, &msg.States[i], now)
+		m.handleState(l, &msg.States[i], now)
 	}
-	for i := range msg.Wants {
-		m.takeWants(l, &msg.Wants[i], now)
+	for i := range msg.Interest {
+		m.handleUpdate(l, &msg.Interest[i], now)
 	}
 }
 
-// There says that a router is there, though there may be no way to it: it is neither given up nor forgotten, as if it had been reached until now.
-func (m *Mesh) There(name string, now time.Time) {
+// MarkAlive restarts the timeouts of an unreachable router that the caller knows to be running.
+func (m *Mesh) MarkAlive(name string, now time.Time) {
 	if r := m.routers[name]; r != nil && !r.lost.IsZero() {
 		r.lost = now
 	}
 }
 
-// Tick is to be called every now and then, a few times in a HelloEvery.
+// Tick sends hellos and handles timeouts. Call it several times per HelloInterval.
 func (m *Mesh) Tick(now time.Time) {
 	for _, l := range slices.Sorted(maps.Keys(m.links)) {
 		k := m.links[l]
-		if k.peer != "" && now.Sub(k.heard) > m.cfg.SilentAfter {
+		if k.peer != "" && now.Sub(k.helloReceived) > m.cfg.DeadInterval {
 			k.peer = ""
-			m.neighbours()
+			m.updateNeighbors()
 		}
-		if now.Sub(k.asked) >= m.cfg.HelloEvery {
+		if now.Sub(k.helloSent) >= m.cfg.HelloInterval {
 			m.hello(l, now)
 		}
 	}
@@ -162,64 +162,66 @@ func (m *Mesh) Tick(now time.Time) {
 		case r.lost.IsZero():
 			r.lost = now
 		case now.Sub(r.lost) > m.cfg.ForgetAfter:
-			m.tellWants(name, r, false)
+			m.reportInterest(name, r, false)
 			delete(m.routers, name)
-			m.stale = true // Table knows the name
-			m.news.Forgotten = append(m.news.Forgotten, name)
-		case now.Sub(r.lost) > m.cfg.MissFor:
-			m.tellWants(name, r, false)
+			m.stale = true // the table contains the name
+			m.changes.Forgotten = append(m.changes.Forgotten, name)
+		case now.Sub(r.lost) > m.cfg.InterestGrace:
+			m.reportInterest(name, r, false)
 		}
 	}
 }
 
-// Take returns what is to be sent, in this order, and what is new since the last call.
-func (m *Mesh) Take() ([]Send, News) {
-	for _, change := range m.own.wants.set(m.pending) {
-		change.Router, change.Boot = m.cfg.Router, m.own.state.Version.Boot
-		m.flood(0, &Message{Wants: []Wanted{change}})
+// Take returns the messages to send, in order, and the changes since the last call.
+func (m *Mesh) Take() ([]Send, Changes) {
+	for _, change := range m.own.interest.set(m.pending) {
+		change.Router, change.Incarnation = m.cfg.Router, m.own.state.Version.Incarnation
+		m.flood(0, &Message{Interest: []InterestUpdate{change}})
 	}
 	clear(m.pending)
 	m.refresh()
-	out, news := m.out, m.news
-	m.out, m.news = nil, News{}
-	return out, news
+	out, changes := m.out, m.changes
+	m.out, m.changes = nil, Changes{}
+	return out, changes
 }
 
-// Table is the ways as they are now. It never changes, and any goroutine may use it.
+// Table returns the current paths. The result is immutable.
 func (m *Mesh) Table() *Table {
 	m.refresh()
 	return m.table
 }
 
-// hello says who we are and what we have. Of routers that can't be reached nothing is said, so that they are forgotten everywhere.
+// hello sends this router's name and the versions that it has. It omits unreachable routers, so that all routers
+// eventually forget them.
 func (m *Mesh) hello(l Link, now time.Time) {
 	m.refresh()
-	h := &Hello{Router: m.cfg.Router, Boot: m.own.state.Version.Boot, Hears: m.links[l].peer, Has: map[string]Heard{}}
+	h := &Hello{Router: m.cfg.Router, Incarnation: m.own.state.Version.Incarnation, Peer: m.links[l].peer, Has: map[string]Digest{}}
 	for name, r := range m.routers {
 		if r == m.own || m.table.Reaches(name) {
-			h.Has[name] = Heard{Version: r.state.Version, Wants: r.wants.seq}
+			h.Has[name] = Digest{Version: r.state.Version, InterestSeq: r.interest.seq}
 		}
 	}
-	m.links[l].asked = now
+	m.links[l].helloSent = now
 	m.send(l, &Message{Hello: h})
 }
 
-// greeted takes a Hello, and answers with what its sender has not heard. False: the connection leads nowhere.
-func (m *Mesh) greeted(l Link, k *link, h *Hello, now time.Time) bool {
+// handleHello processes a Hello and sends the updates that its sender lacks. It returns false if the sender's name is
+// invalid.
+func (m *Mesh) handleHello(l Link, k *link, h *Hello, now time.Time) bool {
 	if h.Router == m.cfg.Router || h.Router == "" {
-		m.news.Clashes = append(m.news.Clashes, fmt.Sprintf("the other end of connection %d", l))
+		m.changes.Conflicts = append(m.changes.Conflicts, fmt.Sprintf("the other end of connection %d", l))
 		return false
 	}
-	k.heard = now
+	k.helloReceived = now
 	if k.peer != h.Router {
 		k.peer = h.Router
-		m.neighbours()
-		m.hello(l, now) // it may not have had this connection when we said so first
-	} else if h.Hears != m.cfg.Router {
-		m.hello(l, now) // it has begun anew, which was not noticed here
+		m.updateNeighbors()
+		m.hello(l, now) // the peer may have missed the first Hello
+	} else if h.Peer != m.cfg.Router {
+		m.hello(l, now) // the peer has reset its end of the link
 	}
 	m.refresh()
-	k.withheld = map[string]Heard{}
+	k.withheld = map[string]Digest{}
 	for name := range m.routers {
 		k.withheld[name] = h.Has[name]
 	}
@@ -230,8 +232,8 @@ func (m *Mesh) greeted(l Link, k *link, h *Hello, now time.Time) bool {
 // sendWithheld sends a peer the state and addresses that it lacks of each withheld router that is now reachable.
 func (m *Mesh) sendWithheld(l Link) {
 	withheld := m.links[l].withheld
-	var tell Message
-	var wants []Wanted
+	var states Message
+	var updates []InterestUpdate
 	for _, name := range slices.Sorted(maps.Keys(withheld)) {
 		r, has := m.routers[name], withheld[name]
 		if r != m.own && !m.table.Reaches(name) {
@@ -239,55 +241,55 @@ func (m *Mesh) sendWithheld(l Link) {
 		}
 		delete(withheld, name)
 		if has.Version.Compare(r.state.Version) < 0 {
-			tell.States = append(tell.States, r.state)
+			states.States = append(states.States, r.state)
 		}
-		if has.Version.Boot != r.state.Version.Boot {
-			has.Wants = 0
+		if has.Version.Incarnation != r.state.Version.Incarnation {
+			has.InterestSeq = 0
 		}
-		if has.Wants < r.wants.seq {
-			for _, change := range r.wants.since(has.Wants) {
-				change.Router, change.Boot = name, r.state.Version.Boot
-				wants = append(wants, change)
+		if has.InterestSeq < r.interest.seq {
+			for _, change := range r.interest.since(has.InterestSeq) {
+				change.Router, change.Incarnation = name, r.state.Version.Incarnation
+				updates = append(updates, change)
 			}
 		}
 	}
-	if len(tell.States) > 0 {
-		m.send(l, &tell)
+	if len(states.States) > 0 {
+		m.send(l, &states)
 	}
-	for i := range wants {
-		m.send(l, &Message{Wants: wants[i : i+1]})
+	for i := range updates {
+		m.send(l, &Message{Interest: updates[i : i+1]})
 	}
 }
 
-// neighbours says anew who the neighbours are, if that has changed.
-func (m *Mesh) neighbours() {
-	now := map[string]uint32{}
+// updateNeighbors floods this router's state if its set of neighbors has changed.
+func (m *Mesh) updateNeighbors() {
+	current := map[string]uint32{}
 	for _, k := range m.links {
-		if cost, ok := now[k.peer]; k.peer != "" && (!ok || k.cost < cost) {
-			now[k.peer] = k.cost
+		if cost, ok := current[k.peer]; k.peer != "" && (!ok || k.cost < cost) {
+			current[k.peer] = k.cost
 		}
 	}
-	if maps.Equal(now, m.own.state.Neighbours) {
+	if maps.Equal(current, m.own.state.Neighbors) {
 		return
 	}
-	m.own.state.Neighbours = now
+	m.own.state.Neighbors = current
 	m.own.state.Version.Seq++
 	m.stale = true
 	m.flood(0, &Message{States: []State{m.own.state}})
 }
 
-// mostRouters is how many are known at a time: what a neighbour makes up takes no more.
-const mostRouters = 10_000
+// maxRouters bounds the memory that a faulty neighbor can use by inventing routers.
+const maxRouters = 10_000
 
-// takeState takes what a router says of its neighbours, and hands it on if it is new.
-func (m *Mesh) takeState(from Link, s *State, now time.Time) {
+// handleState stores and floods a router's state, if it is new.
+func (m *Mesh) handleState(from Link, s *State, now time.Time) {
 	if s.Router == m.cfg.Router {
-		m.contradict(from, s.Version, now)
+		m.handleOwnState(from, s.Version, now)
 		return
 	}
 	r := m.routers[s.Router]
 	if r == nil {
-		if len(m.routers) == mostRouters {
+		if len(m.routers) == maxRouters {
 			return
 		}
 		r = &router{}
@@ -296,31 +298,33 @@ func (m *Mesh) takeState(from Link, s *State, now time.Time) {
 	if r.state.Version.Compare(s.Version) >= 0 {
 		return
 	}
-	m.newLife(s.Router, r, s.Version.Boot)
+	m.resetIfRestarted(s.Router, r, s.Version.Incarnation)
 	r.state = *s
 	m.stale = true
 	m.flood(from, &Message{States: []State{*s}})
 }
 
-// mostLives is how often a router takes a higher number for its start, since that of an earlier one was higher: its clock was set back. Whoever goes on to have
-// a higher one lives, and has the same name. He may go: after Config.MissFor this one tries again.
-const mostLives = 3
+// maxBumps limits how often a router raises its incarnation above one that the network remembers, which is needed after
+// its clock was set back. If higher ones keep appearing, another live router has the same name. That router may stop,
+// so the count resets after Config.InterestGrace.
+const maxBumps = 3
 
-// contradict answers what somebody believes of this router: an earlier life is put right by the next Hello, unless it seems to be a later one.
-func (m *Mesh) contradict(from Link, v Version, now time.Time) {
-	if now.Sub(m.lived) >= m.cfg.MissFor {
-		m.lives = 0
+// handleOwnState handles a state that carries this router's name. If it is newer than the real one, this router floods
+// its state with a higher version.
+func (m *Mesh) handleOwnState(from Link, v Version, now time.Time) {
+	if now.Sub(m.lastBump) >= m.cfg.InterestGrace {
+		m.bumps = 0
 	}
 	switch own := &m.own.state; {
-	case v.Boot > own.Version.Boot && m.lives == mostLives:
-		m.news.Clashes = append(m.news.Clashes, m.links[from].peer)
-	case v.Boot > own.Version.Boot:
-		m.lives++
-		m.lived = now
-		own.Version = Version{Boot: v.Boot + 1, Seq: 1}
-		again := &Message{States: []State{*own}, Wants: m.own.wants.since(0)}
-		for i := range again.Wants {
-			again.Wants[i].Router, again.Wants[i].Boot = own.Router, own.Version.Boot
+	case v.Incarnation > own.Version.Incarnation && m.bumps == maxBumps:
+		m.changes.Conflicts = append(m.changes.Conflicts, m.links[from].peer)
+	case v.Incarnation > own.Version.Incarnation:
+		m.bumps++
+		m.lastBump = now
+		own.Version = Version{Incarnation: v.Incarnation + 1, Seq: 1}
+		again := &Message{States: []State{*own}, Interest: m.own.interest.since(0)}
+		for i := range again.Interest {
+			again.Interest[i].Router, again.Interest[i].Incarnation = own.Router, own.Version.Incarnation
 		}
 		m.flood(0, again)
 	case v.Compare(own.Version) > 0:
@@ -329,42 +333,43 @@ func (m *Mesh) contradict(from Link, v Version, now time.Time) {
 	}
 }
 
-// newLife forgets what a router wanted before it started anew.
-func (m *Mesh) newLife(name string, r *router, boot uint64) {
-	if r.state.Version.Boot == boot {
+// resetIfRestarted drops a router's interest if it has a new incarnation.
+func (m *Mesh) resetIfRestarted(name string, r *router, incarnation uint64) {
+	if r.state.Version.Incarnation == incarnation {
 		return
 	}
-	m.tellWants(name, r, false)
-	r.wants = wants{}
+	m.reportInterest(name, r, false)
+	r.interest = interestSet{}
 }
 
-// gapAgain is how long a Hello is waited for: what comes behind a gap tells of the same one.
-const gapAgain = 100 * time.Millisecond
+// resyncInterval rate-limits the hellos that request missing updates, since every update after a gap shows the same
+// gap.
+const resyncInterval = 100 * time.Millisecond
 
-// takeWants takes a change of a router's addresses, and hands it on if it is new.
-func (m *Mesh) takeWants(from Link, w *Wanted, now time.Time) {
+// handleUpdate applies and floods a change of a router's interest, if it is new.
+func (m *Mesh) handleUpdate(from Link, w *InterestUpdate, now time.Time) {
 	r := m.routers[w.Router]
 	if r == m.own {
 		return
 	}
-	if r == nil || r.state.Version.Boot < w.Boot {
-		return // what it is a part of comes with the answer to a Hello
+	if r == nil || r.state.Version.Incarnation < w.Incarnation {
+		return // the response to the next Hello brings the state and the interest together
 	}
-	if r.state.Version.Boot > w.Boot || w.Seq <= r.wants.seq {
+	if r.state.Version.Incarnation > w.Incarnation || w.Seq <= r.interest.seq {
 		return
 	}
-	if w.From > r.wants.seq {
-		if now.Sub(m.links[from].asked) > gapAgain {
-			m.hello(from, now) // something is missing in between
+	if w.From > r.interest.seq {
+		if now.Sub(m.links[from].helloSent) > resyncInterval {
+			m.hello(from, now) // request the missing updates
 		}
 		return
 	}
-	r.wants.apply(w, func(address string, value uint64) {
-		if r.told {
-			m.news.Wants = append(m.news.Wants, Want{Router: w.Router, Address: address, Value: value})
+	r.interest.apply(w, func(address string, value uint64) {
+		if r.reported {
+			m.changes.Interest = append(m.changes.Interest, Interest{Router: w.Router, Address: address, Value: value})
 		}
 	})
-	m.flood(from, &Message{Wants: []Wanted{*w}})
+	m.flood(from, &Message{Interest: []InterestUpdate{*w}})
 }
 
 // flood sends msg on every link but the one that it arrived on. It uses all links to a peer, because one of them may be
@@ -379,33 +384,33 @@ func (m *Mesh) flood(from Link, msg *Message) {
 
 func (m *Mesh) send(l Link, msg *Message) { m.out = append(m.out, Send{l, msg}) }
 
-// refresh makes the table anew if it is stale, and tells what is wanted at routers that have come with it.
+// refresh recomputes a stale table, and reports the interest of routers that became reachable.
 func (m *Mesh) refresh() {
 	if !m.stale {
 		return
 	}
 	m.stale = false
 	m.table = newTable(m.cfg.Router, m.routers)
-	m.news.Table = true
-	for _, name := range m.table.Reached() {
-		m.tellWants(name, m.routers[name], true)
+	m.changes.Table = true
+	for _, name := range m.table.Reachable() {
+		m.reportInterest(name, m.routers[name], true)
 	}
 	for _, l := range slices.Sorted(maps.Keys(m.links)) {
 		m.sendWithheld(l)
 	}
 }
 
-// tellWants tells all that is wanted at a router, or that it is no longer.
-func (m *Mesh) tellWants(name string, r *router, begin bool) {
-	if r.told == begin {
+// reportInterest adds all of a router's interest to the changes, as either present or withdrawn.
+func (m *Mesh) reportInterest(name string, r *router, present bool) {
+	if r.reported == present {
 		return
 	}
-	r.told = begin
-	for _, address := range slices.Sorted(maps.Keys(r.wants.live)) {
+	r.reported = present
+	for _, address := range slices.Sorted(maps.Keys(r.interest.live)) {
 		value := uint64(0)
-		if begin {
-			value = r.wants.live[address]
+		if present {
+			value = r.interest.live[address]
 		}
-		m.news.Wants = append(m.news.Wants, Want{Router: name, Address: address, Value: value})
+		m.changes.Interest = append(m.changes.Interest, Interest{Router: name, Address: address, Value: value})
 	}
 }

@@ -18,13 +18,13 @@ var (
 
 func name(i int) string { return fmt.Sprintf("r%03d", i) }
 
-// A random network, in which connections come and go and routers start anew, always agrees with itself soon after, and nobody ever gets a message twice.
+// In a random network with link changes and restarts, the routers converge quickly, and none gets a message twice.
 func TestG05RandomNetworks(t *testing.T) {
-	defer func(was int) { mostSaid = was }(mostSaid)
+	defer func(was int) { maxUpdateBytes = was }(maxUpdateBytes)
 	for i, loss := range []float64{0, 0.1, 0, 0.1} {
 		t.Run(fmt.Sprintf("loss %v", loss), func(t *testing.T) {
 			if i > 1 {
-				mostSaid = 20 // an address or two
+				maxUpdateBytes = 20 // one or two addresses per update
 			}
 			w := newWorld(t, testenv.Seed())
 			w.loss = loss
@@ -39,38 +39,39 @@ func TestG05RandomNetworks(t *testing.T) {
 				w.connectSome()
 			}
 			w.settle(time.Minute)
-			said, bytes := w.said, w.bytes
+			sent, bytes := w.sent, w.bytes
 			messages := 0
 			for range *rounds {
 				for range 1 + w.rnd.IntN(4) {
 					w.change()
 				}
-				for range 20 { // while it is not settled
+				for range 20 { // publish before the network has converged
 					messages++
 					w.publish(messages, name(w.rnd.IntN(*routers)), "all")
 					w.run(time.Duration(w.rnd.IntN(20)) * time.Millisecond)
 				}
 				w.settle(time.Minute)
-				saidThen, bytesThen := w.said, w.bytes
-				w.run(40 * time.Second) // what is under way arrives, and who can't be reached is given up
-				said, bytes = said+w.said-saidThen, bytes+w.bytes-bytesThen
+				sentBefore, bytesBefore := w.sent, w.bytes
+				w.run(40 * time.Second) // let copies arrive and the interest of unreachable routers expire
+				sent, bytes = sent+w.sent-sentBefore, bytes+w.bytes-bytesBefore
 				messages++
 				w.check(messages)
 			}
 			if loss == 0 && w.slowest > time.Second/2 {
-				t.Errorf("news took %v, though none was lost", w.slowest)
+				t.Errorf("convergence took %v without message loss", w.slowest)
 			}
 			for to, n := range w.reached {
 				if n > 1 {
 					t.Errorf("%s got message %d %d times", to.router, to.message, n)
 				}
 			}
-			t.Logf("%d routers, %d connections: settled in %v at most; %d messages and %d KiB a change", *routers, len(w.links), w.slowest, (w.said-said) / *rounds, (w.bytes-bytes) / *rounds >> 10)
+			t.Logf("%d routers, %d connections: converged within %v; %d messages and %d KiB per change", *routers, len(w.links), w.slowest, (w.sent-sent) / *rounds, (w.bytes-bytes) / *rounds >> 10)
 		})
 	}
 }
 
-// check publishes in a settled network: everybody who can be reached gets it, and no connection carries it twice.
+// check publishes in a converged network. Every reachable recipient must get the message, and no link may carry it
+// twice.
 func (w *world) check(id int) {
 	w.t.Helper()
 	names, d := w.distances()
@@ -87,7 +88,7 @@ func (w *world) check(id int) {
 		}
 	}
 	if reached != to || w.lost[id] != 0 {
-		w.t.Errorf("message %d was for %d, of whom %d can be reached, and %d were given up", id, to, reached, w.lost[id])
+		w.t.Errorf("message %d had %d recipients, but %d are reachable and %d copies were lost", id, to, reached, w.lost[id])
 	}
 	for _, x := range w.links {
 		n := 0
@@ -107,7 +108,7 @@ func (w *world) connectSome() {
 	}
 }
 
-// change does something to the network.
+// change makes a random change to the network.
 func (w *world) change() {
 	links := make([]Link, 0, len(w.links))
 	for l := range w.links {
@@ -120,7 +121,7 @@ func (w *world) change() {
 		w.connectSome()
 	case 2, 3:
 		if len(links) > 0 {
-			w.cut(links[w.rnd.IntN(len(links))])
+			w.disconnect(links[w.rnd.IntN(len(links))])
 		}
 	case 4:
 		w.set(some, fmt.Sprint("address", w.rnd.IntN(20)), uint64(w.rnd.IntN(3)))
@@ -135,8 +136,8 @@ func (w *world) change() {
 	}
 }
 
-// The clock of a router was set back while it was down: its number is lower than that of its life before, which all others remember.
-func TestARouterWhoseClockWasSetBackIsHeard(t *testing.T) {
+// A router whose clock was set back restarts with a lower incarnation than the others remember.
+func TestRestartWithLowerIncarnation(t *testing.T) {
 	w := newWorld(t, 1)
 	for _, name := range []string{"a", "b", "c"} {
 		w.start(name)
@@ -152,96 +153,97 @@ func TestARouterWhoseClockWasSetBackIsHeard(t *testing.T) {
 	join()
 	w.set("c", "before", 1)
 	w.settle(time.Minute)
-	w.nodes["c"].boot = 1
+	w.nodes["c"].incarnation = 1
 	w.start("c")
 	w.set("c", "now", 1)
 	w.connect("a", "c", 1)
 	w.connect("b", "c", 1)
 	if took := w.settle(time.Minute); took > time.Second {
-		t.Errorf("it took %v", took)
+		t.Errorf("convergence took %v", took)
 	}
 	w.set("c", "later", 1)
 	w.settle(time.Second)
 }
 
-// Two routers of one name don't outbid each other for ever, and are told.
-func TestTwoRoutersOfOneName(t *testing.T) {
+// Two routers with the same name report the conflict instead of raising their incarnations forever.
+func TestDuplicateRouterName(t *testing.T) {
 	var both [2]*Mesh
 	now := time.Unix(1e9, 0)
 	for i := range both {
 		var err error
-		if both[i], err = New(Config{Router: "a", Boot: uint64(i + 1)}, now); err != nil {
+		if both[i], err = New(Config{Router: "a", Incarnation: uint64(i + 1)}, now); err != nil {
 			t.Fatal(err)
 		}
 		both[i].Up(1, 1, now)
-		both[i].Hear(1, &Message{Hello: &Hello{Router: "b", Boot: 1}}, now)
+		both[i].Receive(1, &Message{Hello: &Hello{Router: "b", Incarnation: 1}}, now)
 	}
-	clashes, said := 0, 0
-	for range 100 { // b hands on what each says
+	conflicts, sent := 0, 0
+	for range 100 { // b forwards each one's states to the other
 		for i := range both {
-			out, news := both[i].Take()
-			clashes += len(news.Clashes)
+			out, changes := both[i].Take()
+			conflicts += len(changes.Conflicts)
 			for _, x := range out {
 				if len(x.Message.States) > 0 {
-					said++
-					both[1-i].Hear(1, &Message{States: x.Message.States}, now)
+					sent++
+					both[1-i].Receive(1, &Message{States: x.Message.States}, now)
 				}
 			}
 		}
 	}
-	if clashes == 0 || said > 20 {
-		t.Errorf("%d clashes are told, after %d states", clashes, said)
+	if conflicts == 0 || sent > 20 {
+		t.Errorf("got %d conflicts after %d states", conflicts, sent)
 	}
 }
 
-// One end has a connection anew, which the other one has not noticed to be gone. It is heard at once, and not with the next greeting.
-func TestOneEndBeginsAnew(t *testing.T) {
+// One end replaces a connection that the other end still believes to be up. They converge without waiting for the next
+// periodic Hello.
+func TestOneEndResetsLink(t *testing.T) {
 	now := time.Unix(1e9, 0)
-	a, errA := New(Config{Router: "a", Boot: 1}, now)
-	b, errB := New(Config{Router: "b", Boot: 1}, now)
+	a, errA := New(Config{Router: "a", Incarnation: 1}, now)
+	b, errB := New(Config{Router: "b", Incarnation: 1}, now)
 	if errA != nil || errB != nil {
 		t.Fatal(errA, errB)
 	}
-	link := map[*Mesh]Link{a: 1, b: 1} // as each calls it
-	talk := func() (said int) {
+	link := map[*Mesh]Link{a: 1, b: 1} // each router's own link ID
+	exchange := func() (sent int) {
 		for quiet := false; !quiet; {
 			quiet = true
 			for _, x := range [][2]*Mesh{{a, b}, {b, a}} {
 				out, _ := x[0].Take()
 				for _, s := range out {
-					if said++; said > 100 {
-						t.Fatal("they never fall silent")
+					if sent++; sent > 100 {
+						t.Fatal("the routers keep exchanging messages")
 					}
 					if quiet = false; s.Link == link[x[0]] {
-						x[1].Hear(link[x[1]], s.Message, now)
+						x[1].Receive(link[x[1]], s.Message, now)
 					}
 				}
 			}
 		}
-		return said
+		return sent
 	}
 	a.Up(1, 1, now)
 	b.Up(1, 1, now)
 	b.Set("news", 1)
-	talk()
+	exchange()
 	if !a.Table().Reaches("b") || !b.Table().Reaches("a") {
-		t.Fatal("they don't know each other")
+		t.Fatal("the routers do not reach each other")
 	}
 	a.Down(1, now)
 	link[a] = 2
 	a.Up(2, 1, now)
-	said := talk()
+	sent := exchange()
 	if !a.Table().Reaches("b") || !b.Table().Reaches("a") {
-		t.Error("they have lost each other")
+		t.Error("the routers do not reach each other after the reset")
 	}
-	t.Logf("%d messages", said)
+	t.Logf("%d messages", sent)
 }
 
-// Who hears of many addresses hears of them bit by bit, and ends up with the same, whatever it had before.
+// A large interest set is sent in bounded updates, and the receiver ends up with the same set from any starting point.
 func TestManyAddresses(t *testing.T) {
 	rnd := testenv.Rand(1)
-	var source, late wants
-	has := func(w *wants, all []Wanted) {
+	var source, late interestSet
+	receive := func(w *interestSet, all []InterestUpdate) {
 		for i := range all {
 			if all[i].From > w.seq {
 				t.Fatalf("a gap from %d to %d", w.seq, all[i].From)
@@ -253,8 +255,8 @@ func TestManyAddresses(t *testing.T) {
 			for address := range all[i].Set {
 				size += len(address)
 			}
-			if late.seq == 0 && size > 2*mostSaid {
-				t.Errorf("%d bytes are said at a time", size)
+			if late.seq == 0 && size > 2*maxUpdateBytes {
+				t.Errorf("an update has %d bytes", size)
 			}
 		}
 	}
@@ -263,74 +265,74 @@ func TestManyAddresses(t *testing.T) {
 		for range rnd.IntN(12_000) {
 			change[fmt.Sprint("some.address.", rnd.IntN(20_000))] = uint64(rnd.IntN(2))
 		}
-		said := source.set(change)
-		var fresh wants
-		has(&fresh, source.since(0))
+		sent := source.set(change)
+		var fresh interestSet
+		receive(&fresh, source.since(0))
 		if !maps.Equal(fresh.live, source.live) || fresh.seq != source.seq {
-			t.Fatalf("round %d: it has %d addresses of %d", round, len(fresh.live), len(source.live))
+			t.Fatalf("round %d: got %d addresses, want %d", round, len(fresh.live), len(source.live))
 		}
 		switch rnd.IntN(3) {
 		case 0:
-			if late.seq > 0 && said != nil && said[0].From == late.seq {
-				has(&late, said)
+			if late.seq > 0 && sent != nil && sent[0].From == late.seq {
+				receive(&late, sent)
 			}
 		case 1:
-			has(&late, source.since(late.seq))
+			receive(&late, source.since(late.seq))
 			if !maps.Equal(late.live, source.live) {
-				t.Fatalf("round %d: who was behind has %d addresses of %d", round, len(late.live), len(source.live))
+				t.Fatalf("round %d: the lagging set has %d addresses, want %d", round, len(late.live), len(source.live))
 			}
 		}
 	}
 }
 
-// Routers come and go under ever new names, and a neighbour makes some up: nothing is left of them after a while.
+// Routers that a neighbor invents are bounded in number, and are forgotten after a while.
 func TestRoutersAreForgotten(t *testing.T) {
 	now := time.Unix(1e9, 0)
-	m, err := New(Config{Router: "a", Boot: 1}, now)
+	m, err := New(Config{Router: "a", Incarnation: 1}, now)
 	if err != nil {
 		t.Fatal(err)
 	}
 	m.Up(1, 1, now)
-	m.Hear(1, &Message{Hello: &Hello{Router: "b", Boot: 1}}, now)
-	for i := range 2 * mostRouters {
-		m.Hear(1, &Message{States: []State{{Router: name(i), Version: Version{1, 1}, Neighbours: map[string]uint32{"b": 1}}}}, now)
+	m.Receive(1, &Message{Hello: &Hello{Router: "b", Incarnation: 1}}, now)
+	for i := range 2 * maxRouters {
+		m.Receive(1, &Message{States: []State{{Router: name(i), Version: Version{1, 1}, Neighbors: map[string]uint32{"b": 1}}}}, now)
 		if i%1000 == 0 {
 			m.Take()
 		}
 	}
-	if n := len(m.Table().Routers()); n > mostRouters {
+	if n := len(m.Table().Routers()); n > maxRouters {
 		t.Errorf("%d routers are known", n)
 	}
 	m.Tick(now)
 	m.Tick(now.Add(time.Hour))
-	_, news := m.Take()
-	if known := m.Table().Routers(); len(known) > 2 || !news.Table || len(news.Forgotten) < mostRouters-2 {
-		t.Errorf("%d routers are known after an hour, and %d were forgotten", len(known), len(news.Forgotten))
+	_, changes := m.Take()
+	if known := m.Table().Routers(); len(known) > 2 || !changes.Table || len(changes.Forgotten) < maxRouters-2 {
+		t.Errorf("%d routers are known after an hour, and %d were forgotten", len(known), len(changes.Forgotten))
 	}
 }
 
-// Somebody has started a router with another one's name, and stopped it again. The first one is found as before, soon after, and without its doing.
-func TestARouterOutlivesItsTwin(t *testing.T) {
+// After a second router with the same name has stopped, the first one is reachable again without a restart.
+func TestRouterOutlivesDuplicate(t *testing.T) {
 	now := time.Unix(1e9, 0)
-	const first, second = 1, 2 // of one name, and how b calls the connections to them
+	const first, second = 1, 2 // the two routers named a, and b's link IDs for them
 	var all [3]*Mesh
 	for i, name := range []string{"b", "a", "a"} {
 		var err error
-		if all[i], err = New(Config{Router: name, Boot: uint64(i + 1)}, now); err != nil {
+		if all[i], err = New(Config{Router: name, Incarnation: uint64(i + 1)}, now); err != nil {
 			t.Fatal(err)
 		}
 	}
 	b, gone := all[0], false
-	talk := func() {
+	exchange := func() {
 		for range 100 {
 			for i, m := range all {
 				out, _ := m.Take()
 				for _, s := range out {
 					switch {
 					case m == b && !(gone && s.Link == second):
-						all[s.Link].Hear(1, s.Message, now)
+						all[s.Link].Receive(1, s.Message, now)
 					case m != b && !(gone && i == second):
-						b.Hear(Link(i), s.Message, now)
+						b.Receive(Link(i), s.Message, now)
 					}
 				}
 			}
@@ -341,7 +343,7 @@ func TestARouterOutlivesItsTwin(t *testing.T) {
 			for _, m := range all {
 				m.Tick(now)
 			}
-			talk()
+			exchange()
 		}
 	}
 	for _, i := range []Link{first, second} {
@@ -353,8 +355,8 @@ func TestARouterOutlivesItsTwin(t *testing.T) {
 	b.Down(second, now)
 	pass(time.Minute)
 	all[first].Set("news", 1)
-	talk()
-	if !b.Table().Reaches("a") || b.routers["a"].wants.live["news"] != 1 {
+	exchange()
+	if !b.Table().Reaches("a") || b.routers["a"].interest.live["news"] != 1 {
 		t.Errorf("b knows of %+v", b.routers["a"])
 	}
 }

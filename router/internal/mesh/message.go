@@ -2,51 +2,52 @@ package mesh
 
 import "cmp"
 
-// Message is what one router says to a neighbour. Each part may be missing.
+// Message is sent from a router to a neighbor. All parts are optional.
 type Message struct {
-	Hello  *Hello   `json:"hello,omitempty"`
-	States []State  `json:"states,omitempty"`
-	Wants  []Wanted `json:"wants,omitempty"`
+	Hello    *Hello           `json:"hello,omitempty"`
+	States   []State          `json:"states,omitempty"`
+	Interest []InterestUpdate `json:"interest,omitempty"`
 }
 
-// Hello says who speaks, and what it has heard of others: whoever has heard more says so. It is the first word on a connection, and comes again all the time.
+// Hello names its sender and lists the versions that it has, so that the receiver can send newer ones. It is the first
+// message on a connection, and is repeated periodically.
 type Hello struct {
-	Router string           `json:"router"`
-	Boot   uint64           `json:"boot"`
-	Hears  string           `json:"hears,omitempty"` // who is at the other end of this connection, if that has said so
-	Has    map[string]Heard `json:"has,omitempty"`   // by router, itself included
+	Router      string            `json:"router"`
+	Incarnation uint64            `json:"boot"`
+	Peer        string            `json:"peer,omitempty"` // the receiver's name, once the sender knows it
+	Has         map[string]Digest `json:"has,omitempty"`  // by router, including the sender
 }
 
-// Heard is how much has been heard of a router.
-type Heard struct {
-	Version Version `json:"v"`
-	Wants   uint64  `json:"w,omitempty"` // the number of its last change of addresses
+// Digest is the version of a router's state and interest that the sender of a Hello has.
+type Digest struct {
+	Version     Version `json:"v"`
+	InterestSeq uint64  `json:"w,omitempty"` // the sequence number of the last interest update
 }
 
-// Version orders what a router says of itself: by its start, which has a higher number each time, and by a number within.
+// Version orders the states of one router.
 type Version struct {
-	Boot uint64 `json:"b"`
-	Seq  uint64 `json:"s"`
+	Incarnation uint64 `json:"b"`
+	Seq         uint64 `json:"s"`
 }
 
-// Compare orders versions, the older one first.
+// Compare returns -1 if v is older than w, 0 if they are equal, and +1 otherwise.
 func (v Version) Compare(w Version) int {
-	return cmp.Or(cmp.Compare(v.Boot, w.Boot), cmp.Compare(v.Seq, w.Seq))
+	return cmp.Or(cmp.Compare(v.Incarnation, w.Incarnation), cmp.Compare(v.Seq, w.Seq))
 }
 
-// State is a router's neighbours, with the cost of the way to each. A way counts only if both say so.
+// State lists a router's neighbors and their costs. A link counts only if both ends list it.
 type State struct {
-	Router     string            `json:"router"`
-	Version    Version           `json:"v"`
-	Neighbours map[string]uint32 `json:"to"`
+	Router    string            `json:"router"`
+	Version   Version           `json:"v"`
+	Neighbors map[string]uint32 `json:"to"`
 }
 
-// Wanted is a change of the addresses that are wanted or served at a router. Set has all that has changed after From and up to Seq, as it is then; from 0 on
-// it is all there is.
-type Wanted struct {
-	Router string            `json:"router"`
-	Boot   uint64            `json:"boot"`
-	From   uint64            `json:"from,omitempty"`
-	Seq    uint64            `json:"seq"`
-	Set    map[string]uint64 `json:"set,omitempty"` // 0: no longer
+// InterestUpdate holds the current value of every address whose interest changed in (From, Seq]. If From is 0, it
+// replaces the router's whole interest.
+type InterestUpdate struct {
+	Router      string            `json:"router"`
+	Incarnation uint64            `json:"boot"`
+	From        uint64            `json:"from,omitempty"`
+	Seq         uint64            `json:"seq"`
+	Set         map[string]uint64 `json:"set,omitempty"` // 0 withdraws the interest
 }

@@ -13,16 +13,20 @@ import (
 	"time"
 )
 
-var rewrite = flag.Bool("rewrite", false, "write what the scripts in testdata print anew")
+var rewrite = flag.Bool("rewrite", false, "rewrite the expected output in testdata")
 
-// Scripts are networks in words. Each line is a command, and what it prints follows, indented:
+// TestScripts runs the scripts in testdata. Each command is followed by its expected output, indented:
 //
-//	start A...            begin routers, or begin them anew
-//	connect A B [COST]    cut A B     lose SHARE    run DURATION
-//	want A ADDRESS VALUE  wants A ADDRESS
-//	ways A                to whom, by whom, at what cost
-//	path A FROM TO        as A sees it
-//	spread A TO...        by what ways A sends a message; in brackets who only hands it on
+//	start A...              start or restart routers
+//	connect A B [COST]      add a link
+//	disconnect A B          remove links
+//	lose FRACTION           drop routing messages
+//	run DURATION            advance time
+//	set A ADDRESS VALUE     set A's interest
+//	interest A ADDRESS      print the remote interest that A knows
+//	routes A                print A's next hops and costs
+//	path A FROM TO          print a path from A's table
+//	tree A TO...            print A's multicast tree, with transit routers in parentheses
 func TestScripts(t *testing.T) {
 	files, err := filepath.Glob("testdata/*.txt")
 	if err != nil || len(files) == 0 {
@@ -52,7 +56,7 @@ func TestScripts(t *testing.T) {
 					t.Fatal(err)
 				}
 			} else if !bytes.Equal(got.Bytes(), want) {
-				t.Errorf("%s prints something else now (-rewrite writes it anew):\n%s", file, got.Bytes())
+				t.Errorf("unexpected output for %s (update it with -rewrite):\n%s", file, got.Bytes())
 			}
 		})
 	}
@@ -77,10 +81,10 @@ func (w *world) do(words []string) (out []string) {
 		}
 	case "connect":
 		w.connect(args[0], args[1], uint32(number(args[2], 1)))
-	case "cut":
+	case "disconnect":
 		for l, x := range w.links {
 			if slices.Contains(x.ends[:], args[0]) && slices.Contains(x.ends[:], args[1]) {
-				w.cut(l)
+				w.disconnect(l)
 			}
 		}
 	case "lose":
@@ -91,45 +95,45 @@ func (w *world) do(words []string) (out []string) {
 			w.t.Fatal(err)
 		}
 		w.run(d)
-	case "want":
+	case "set":
 		w.set(args[0], args[1], number(args[2], 1))
-	case "wants":
-		for router, value := range w.nodes[args[0]].wants[args[1]] {
+	case "interest":
+		for router, value := range w.nodes[args[0]].interest[args[1]] {
 			out = append(out, fmt.Sprintf("%s %d", router, value))
 		}
 		slices.Sort(out)
-	case "ways":
+	case "routes":
 		table := w.nodes[args[0]].Table()
 		for _, to := range table.names {
 			if next, cost, ok := table.Next(to); ok {
-				out = append(out, fmt.Sprintf("%s by %s, %d", to, next, cost))
+				out = append(out, fmt.Sprintf("%s via %s, %d", to, next, cost))
 			}
 		}
 	case "path":
 		out = append(out, strings.Join(w.nodes[args[0]].Table().Path(args[1], args[2]), " "))
-	case "spread":
-		next, lost := w.nodes[args[0]].Table().Spread(words[2:])
+	case "tree":
+		next, lost := w.nodes[args[0]].Table().MulticastTree(words[2:])
 		for i := range next {
-			out = append(out, next[i].words())
+			out = append(out, next[i].format())
 		}
 		if len(lost) > 0 {
 			out = append(out, "lost: "+strings.Join(lost, " "))
 		}
 	default:
-		w.t.Fatalf("there is no command %q", cmd)
+		w.t.Fatalf("unknown command %q", cmd)
 	}
 	return out
 }
 
-// words are a way as text: behind each router come those that it hands a copy to.
-func (b *Branch) words() string {
+// format prints a multicast tree.
+func (b *Branch) format() string {
 	text := b.Router
-	if !b.For {
+	if !b.Recipient {
 		text = "(" + text + ")"
 	}
 	var next []string
 	for i := range b.Next {
-		next = append(next, b.Next[i].words())
+		next = append(next, b.Next[i].format())
 	}
 	switch len(next) {
 	case 0:

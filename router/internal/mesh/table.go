@@ -7,14 +7,14 @@ import (
 	"sync/atomic"
 )
 
-// Table is the shortest ways between routers, as one of them sees them at a moment. It never changes. Routers that have heard the same have the same
-// trees: the shortest ways from a router to all others, and of several that are equally short those by the neighbours whose names come first.
+// Table is an immutable snapshot of the shortest paths between routers. Ties are broken by router name, so routers with
+// the same link state compute the same trees.
 type Table struct {
 	self  int
 	names []string // sorted
 	index map[string]int
 	edges [][]edge
-	trees []atomic.Pointer[tree] // by root, made when they are asked for
+	trees []atomic.Pointer[tree] // by root; computed on demand
 }
 
 type edge struct {
@@ -22,11 +22,11 @@ type edge struct {
 	cost uint32
 }
 
-// tree is the shortest ways from one router.
+// tree holds the shortest paths from one router.
 type tree struct {
-	parent []int // -1: the root, or not reached
+	parent []int // -1 for the root and for unreachable routers
 	cost   []uint64
-	next   []int // where this router sends on what is for another one; -1: it is not on the way
+	next   []int // this router's next hop; -1 if it is not on the path
 }
 
 func newTable(self string, routers map[string]*router) *Table {
@@ -37,12 +37,12 @@ func newTable(self string, routers map[string]*router) *Table {
 	t.self = t.index[self]
 	t.edges, t.trees = make([][]edge, len(t.names)), make([]atomic.Pointer[tree], len(t.names))
 	for i, name := range t.names {
-		for peer, cost := range routers[name].state.Neighbours {
+		for peer, cost := range routers[name].state.Neighbors {
 			other, known := t.index[peer]
 			if !known {
 				continue
 			}
-			if _, both := routers[peer].state.Neighbours[name]; both {
+			if _, both := routers[peer].state.Neighbors[name]; both {
 				t.edges[i] = append(t.edges[i], edge{other, max(cost, 1)})
 			}
 		}
@@ -50,14 +50,14 @@ func newTable(self string, routers map[string]*router) *Table {
 	return t
 }
 
-// Reaches tells whether there is a way to a router.
+// Reaches reports whether there is a path to a router.
 func (t *Table) Reaches(router string) bool {
 	_, _, ok := t.Next(router)
 	return ok
 }
 
-// Reached is all routers that there is a way to, sorted.
-func (t *Table) Reached() []string {
+// Reachable returns the reachable routers, sorted.
+func (t *Table) Reachable() []string {
 	var all []string
 	for i, next := range t.tree(t.self).next {
 		if next >= 0 {
@@ -67,17 +67,17 @@ func (t *Table) Reached() []string {
 	return all
 }
 
-// Routers is all that are known, reached or not, this one too, sorted.
+// Routers returns all known routers, including this one and unreachable ones, sorted.
 func (t *Table) Routers() []string { return slices.Clone(t.names) }
 
-// Knows tells whether a router has been heard of, reached or not.
+// Knows reports whether a router is known, even if it is unreachable.
 func (t *Table) Knows(router string) bool {
 	_, known := t.index[router]
 	return known
 }
 
-// Neighbours is a router's, with what it says that the way to each costs.
-func (t *Table) Neighbours(router string) map[string]uint32 {
+// Neighbors returns a router's neighbors and their costs.
+func (t *Table) Neighbors(router string) map[string]uint32 {
 	all := map[string]uint32{}
 	if i, ok := t.index[router]; ok {
 		for _, e := range t.edges[i] {
@@ -87,8 +87,8 @@ func (t *Table) Neighbours(router string) map[string]uint32 {
 	return all
 }
 
-// Next is the neighbour by whom a router is reached, and what the way costs in all.
-func (t *Table) Next(router string) (neighbour string, cost uint64, ok bool) {
+// Next returns the next hop to a router and the total cost of the path.
+func (t *Table) Next(router string) (neighbor string, cost uint64, ok bool) {
 	i, known := t.index[router]
 	if !known || i == t.self {
 		return "", 0, false
@@ -100,7 +100,7 @@ func (t *Table) Next(router string) (neighbour string, cost uint64, ok bool) {
 	return t.names[own.next[i]], own.cost[i], true
 }
 
-// Path is the way from one router to another, both included; nil: there is none.
+// Path returns the path between two routers, including both, or nil if there is none.
 func (t *Table) Path(from, to string) []string {
 	i, ok := t.index[from]
 	j, also := t.index[to]
@@ -117,28 +117,31 @@ func (t *Table) Path(from, to string) []string {
 	return path
 }
 
-// Branch is a router on a message's way, and where that goes on from there.
+// Branch is a node of a message's multicast tree.
 type Branch struct {
-	Router string
-	For    bool // the message is for this one, and does not only pass it
-	Next   []Branch
+	Router    string
+	Recipient bool // the router is a recipient, not only a transit router
+	Next      []Branch
 }
 
-// Spread says how a message goes from this router to others: one copy to each neighbour by whom some are reached, with its whole way. Whoever hands a copy on keeps to that,
-// whatever he believes of the ways himself: so nobody is in two copies, none runs in a circle, and all that go to one router stay behind each other until this one says otherwise.
-func (t *Table) Spread(to []string) (next []Branch, lost []string) {
+// MulticastTree returns the tree from this router to the recipients, with one branch per neighbor, and the recipients
+// that are unreachable.
+//
+// Each copy of a message carries its branch, and transit routers follow it instead of their own tables. So even while
+// tables disagree, no recipient gets two copies, no copy loops, and all copies to one recipient take the same path.
+func (t *Table) MulticastTree(to []string) (next []Branch, unreachable []string) {
 	tree, root := t.tree(t.self), &Branch{}
 	for _, name := range to {
 		if i, ok := t.index[name]; ok && tree.next[i] >= 0 {
-			t.branch(root, tree, i).For = true
+			t.branch(root, tree, i).Recipient = true
 		} else {
-			lost = append(lost, name)
+			unreachable = append(unreachable, name)
 		}
 	}
-	return root.Next, lost
+	return root.Next, unreachable
 }
 
-// branch finds a router's, or makes it, with all in front of it.
+// branch returns a router's branch, and creates it and its ancestors if necessary.
 func (t *Table) branch(root *Branch, x *tree, router int) *Branch {
 	if router == t.self {
 		return root
@@ -153,7 +156,7 @@ func (t *Table) branch(root *Branch, x *tree, router int) *Branch {
 	return &from.Next[len(from.Next)-1]
 }
 
-// tree finds the shortest ways from a router. Two goroutines may both do it, and find the same.
+// tree returns the shortest paths from root. Concurrent callers may each compute it, with the same result.
 func (t *Table) tree(root int) *tree {
 	if known := t.trees[root].Load(); known != nil {
 		return known
@@ -167,12 +170,12 @@ func (t *Table) newTree(root int) *tree {
 	n := len(t.names)
 	x := &tree{parent: make([]int, n), cost: make([]uint64, n), next: make([]int, n)}
 	for i := range n {
-		x.parent[i], x.cost[i], x.next[i] = -1, far, -1
+		x.parent[i], x.cost[i], x.next[i] = -1, infiniteCost, -1
 	}
 	x.cost[root] = 0
 	done := make([]bool, n)
 	for q := (&queue{{root, 0}}); q.Len() > 0; {
-		at := heap.Pop(q).(place)
+		at := heap.Pop(q).(queueItem)
 		if done[at.router] {
 			continue
 		}
@@ -187,7 +190,7 @@ func (t *Table) newTree(root int) *tree {
 			cost := at.cost + uint64(e.cost)
 			if cost < x.cost[e.to] || cost == x.cost[e.to] && at.router < x.parent[e.to] {
 				if cost < x.cost[e.to] {
-					heap.Push(q, place{e.to, cost})
+					heap.Push(q, queueItem{e.to, cost})
 				}
 				x.cost[e.to], x.parent[e.to] = cost, at.router
 			}
@@ -196,12 +199,12 @@ func (t *Table) newTree(root int) *tree {
 	return x
 }
 
-const far = 1<<64 - 1
+const infiniteCost = 1<<64 - 1
 
-// queue is routers to go on from, the nearest first.
-type queue []place
+// queue is the priority queue of Dijkstra's algorithm.
+type queue []queueItem
 
-type place struct {
+type queueItem struct {
 	router int
 	cost   uint64
 }
@@ -209,7 +212,7 @@ type place struct {
 func (q queue) Len() int           { return len(q) }
 func (q queue) Less(i, j int) bool { return q[i].cost < q[j].cost }
 func (q queue) Swap(i, j int)      { q[i], q[j] = q[j], q[i] }
-func (q *queue) Push(x any)        { *q = append(*q, x.(place)) }
+func (q *queue) Push(x any)        { *q = append(*q, x.(queueItem)) }
 func (q *queue) Pop() any {
 	old := *q
 	x := old[len(old)-1]

@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// world is many routers in simulated time, with connections that can be cut and lose messages, and copies of messages under way.
+// world simulates a network of routers, with lossy links and multicast messages.
 type world struct {
 	t     *testing.T
 	now   time.Time
@@ -23,24 +23,24 @@ type world struct {
 	order int
 	loss  float64
 
-	index map[string]int // of distances: a router's place
-	near  [][]uint64     // likewise: what connections cost
+	index map[string]int // router index in distances
+	near  [][]uint64     // direct link costs, by index
 
-	said, bytes int // messages between routers
+	sent, bytes int // routing messages sent
 	slowest     time.Duration
 
-	copies  int // made of messages
+	copies  int // multicast copies sent
 	reached map[delivered]int
-	lost    map[int]int // by message: recipients that were given up
+	lost    map[int]int // unreachable recipients, by message
 }
 
-// node is a router, with what it has made of the news.
+// node is a simulated router and the remote interest that it has learned.
 type node struct {
 	*Mesh
-	name  string
-	boot  uint64
-	wants map[string]map[string]uint64 // address -> router -> value
-	own   map[string]uint64
+	name        string
+	incarnation uint64
+	interest    map[string]map[string]uint64 // address -> router -> value
+	own         map[string]uint64
 }
 
 type wire struct {
@@ -48,7 +48,7 @@ type wire struct {
 	cost   uint32
 	delay  time.Duration
 	carry  map[carried]int // copies by message and direction
-	latest [2]time.Time    // connections keep the order
+	latest [2]time.Time    // last arrival time per direction, to preserve order
 }
 
 type delivered struct {
@@ -86,13 +86,13 @@ func newWorld(t *testing.T, seed uint64) *world {
 		reached: map[delivered]int{}, lost: map[int]int{}}
 }
 
-// later does something after a while.
+// later schedules do after d.
 func (w *world) later(d time.Duration, do func()) {
 	w.order++
 	heap.Push(&w.queue, event{w.now.Add(d), w.order, do})
 }
 
-// run lets time pass.
+// run advances time by d.
 func (w *world) run(d time.Duration) {
 	until := w.now.Add(d)
 	for len(w.queue) > 0 && !w.queue[0].at.After(until) {
@@ -103,19 +103,19 @@ func (w *world) run(d time.Duration) {
 	w.now = until
 }
 
-// start begins a router, or begins it anew with nothing.
+// start starts or restarts a router.
 func (w *world) start(name string) *node {
-	n := &node{name: name, boot: 1, wants: map[string]map[string]uint64{}, own: map[string]uint64{}}
+	n := &node{name: name, incarnation: 1, interest: map[string]map[string]uint64{}, own: map[string]uint64{}}
 	if before := w.nodes[name]; before != nil {
-		n.boot = before.boot + 1
-		for _, l := range slices.Sorted(maps.Keys(w.links)) { // cut draws random numbers, so the order must be fixed
+		n.incarnation = before.incarnation + 1
+		for _, l := range slices.Sorted(maps.Keys(w.links)) { // disconnect draws random numbers, so the order must be fixed
 			if slices.Contains(w.links[l].ends[:], name) {
-				w.cut(l)
+				w.disconnect(l)
 			}
 		}
 	}
 	var err error
-	if n.Mesh, err = New(Config{Router: name, Boot: n.boot}, w.now); err != nil {
+	if n.Mesh, err = New(Config{Router: name, Incarnation: n.incarnation}, w.now); err != nil {
 		w.t.Fatal(err)
 	}
 	w.nodes[name] = n
@@ -144,12 +144,12 @@ func (w *world) connect(a, b string, cost uint32) Link {
 	return l
 }
 
-func (w *world) cut(l Link) {
+func (w *world) disconnect(l Link) {
 	x := w.links[l]
 	delete(w.links, l)
 	for _, name := range x.ends {
 		n := w.nodes[name]
-		w.later(time.Duration(w.rnd.IntN(50))*time.Millisecond, func() { // each notices in its own time
+		w.later(time.Duration(w.rnd.IntN(50))*time.Millisecond, func() { // each end notices after its own delay
 			n.Down(l, w.now)
 			w.take(n)
 		})
@@ -165,21 +165,21 @@ func (w *world) set(name, address string, value uint64) {
 	w.take(n)
 }
 
-// take sends what a router has to say, and notes what is new to it.
+// take sends a router's messages and records its changes.
 func (w *world) take(n *node) {
-	out, news := n.Take()
+	out, changes := n.Take()
 	for _, s := range out {
 		w.send(n, s)
 	}
-	for _, clash := range news.Clashes {
-		w.t.Errorf("%s hears of another one of its name, from %s", n.name, clash)
+	for _, clash := range changes.Conflicts {
+		w.t.Errorf("%s reports a name conflict from %s", n.name, clash)
 	}
-	for _, x := range news.Wants {
-		if n.wants[x.Address] == nil {
-			n.wants[x.Address] = map[string]uint64{}
+	for _, x := range changes.Interest {
+		if n.interest[x.Address] == nil {
+			n.interest[x.Address] = map[string]uint64{}
 		}
-		if n.wants[x.Address][x.Router] = x.Value; x.Value == 0 {
-			delete(n.wants[x.Address], x.Router)
+		if n.interest[x.Address][x.Router] = x.Value; x.Value == 0 {
+			delete(n.interest[x.Address], x.Router)
 		}
 	}
 }
@@ -190,7 +190,7 @@ func (w *world) send(n *node, s Send) {
 	if err != nil {
 		w.t.Fatal(err)
 	}
-	w.said++
+	w.sent++
 	w.bytes += len(data)
 	if x == nil || w.rnd.Float64() < w.loss {
 		return
@@ -200,12 +200,12 @@ func (w *world) send(n *node, s Send) {
 		if err := json.Unmarshal(data, &m); err != nil {
 			w.t.Fatal(err)
 		}
-		to.Hear(s.Link, &m, w.now)
+		to.Receive(s.Link, &m, w.now)
 		w.take(to)
 	})
 }
 
-// pass has something arrive at the other end of a connection, unless that is cut by then.
+// pass schedules an arrival at the other end of a link, unless the link is removed first.
 func (w *world) pass(x *wire, from string, arrives func(to *node)) {
 	other := 0
 	if x.ends[0] == from {
@@ -226,36 +226,36 @@ func (w *world) pass(x *wire, from string, arrives func(to *node)) {
 	})
 }
 
-// publish sends a message from a router to all that want an address, as far as that router knows. It returns how many these are.
+// publish sends a message to all routers with known interest in the address, and returns their number.
 func (w *world) publish(id int, from, address string) int {
 	n := w.nodes[from]
-	to := slices.Sorted(maps.Keys(n.wants[address]))
-	next, lost := n.Table().Spread(to)
+	to := slices.Sorted(maps.Keys(n.interest[address]))
+	next, lost := n.Table().MulticastTree(to)
 	w.lost[id] += len(lost)
 	w.forward(id, n, next)
 	return len(to)
 }
 
-func (w *world) forward(id int, n *node, ways []Branch) {
-	for _, way := range ways {
-		x := w.between(n.name, way.Router)
+func (w *world) forward(id int, n *node, branches []Branch) {
+	for _, branch := range branches {
+		x := w.between(n.name, branch.Router)
 		if x == nil {
-			w.lost[id] += way.recipients()
+			w.lost[id] += branch.recipients()
 			continue
 		}
 		w.copies++
-		x.carry[carried{id, way.Router}]++
+		x.carry[carried{id, branch.Router}]++
 		w.pass(x, n.name, func(next *node) {
-			if way.For {
+			if branch.Recipient {
 				w.reached[delivered{id, next.name}]++
 			}
-			w.forward(id, next, way.Next)
+			w.forward(id, next, branch.Next)
 		})
 	}
 }
 
 func (b *Branch) recipients() (n int) {
-	if b.For {
+	if b.Recipient {
 		n++
 	}
 	for i := range b.Next {
@@ -264,7 +264,7 @@ func (b *Branch) recipients() (n int) {
 	return n
 }
 
-// between is the cheapest connection of two routers.
+// between returns the cheapest link between two routers.
 func (w *world) between(a, b string) (best *wire) {
 	for _, l := range slices.Sorted(maps.Keys(w.links)) {
 		if x := w.links[l]; x.ends == [2]string{a, b} || x.ends == [2]string{b, a} {
@@ -276,7 +276,7 @@ func (w *world) between(a, b string) (best *wire) {
 	return best
 }
 
-// distances is what each way costs, as a plain look at all connections has it.
+// distances computes all shortest-path costs with Floyd-Warshall.
 func (w *world) distances() (names []string, d [][]uint64) {
 	names = slices.Sorted(maps.Keys(w.nodes))
 	w.index, w.near = map[string]int{}, nil
@@ -306,28 +306,28 @@ func (w *world) distances() (names []string, d [][]uint64) {
 	return names, d
 }
 
-// differs says what a router has wrong, if anything.
+// differs describes a router's deviation from the real network, or returns "".
 func (w *world) differs(names []string, d [][]uint64) string {
 	for i, name := range names {
 		n := w.nodes[name]
 		for j, other := range names {
 			next, cost, ok := n.Table().Next(other)
-			switch is := i != j && d[i][j] < 1<<40; {
-			case ok != is:
+			switch live := i != j && d[i][j] < 1<<40; {
+			case ok != live:
 				return fmt.Sprintf("%s reaches %s: %t", name, other, ok)
 			case ok && cost != d[i][j]:
 				return fmt.Sprintf("from %s to %s, by %s, costs %d and not %d", name, other, next, cost, d[i][j])
-			case ok && w.near[i][w.index[next]]+d[w.index[next]][j] != cost: // so whatever goes from one to the next arrives, and in no circle
-				return fmt.Sprintf("from %s to %s it goes by %s, which is not on the shortest way", name, other, next)
+			case ok && w.near[i][w.index[next]]+d[w.index[next]][j] != cost: // hop-by-hop forwarding must arrive without a loop
+				return fmt.Sprintf("the next hop from %s to %s is %s, which is not on a shortest path", name, other, next)
 			}
 			for address, value := range w.nodes[other].own {
-				if ok && n.wants[address][other] != value {
-					return fmt.Sprintf("%s has %d of %s for %q, which is %d there", name, n.wants[address][other], other, address, value)
+				if ok && n.interest[address][other] != value {
+					return fmt.Sprintf("%s has %d of %s for %q, which is %d there", name, n.interest[address][other], other, address, value)
 				}
 			}
 		}
-		for address, at := range n.wants {
-			for other := range at { // of who can't be reached it is not known
+		for address, at := range n.interest {
+			for other := range at { // the interest of unreachable routers may be outdated
 				if w.nodes[other].own[address] == 0 && n.Table().Reaches(other) {
 					return fmt.Sprintf("%s believes that %s wants %q", name, other, address)
 				}
@@ -337,18 +337,18 @@ func (w *world) differs(names []string, d [][]uint64) string {
 	return ""
 }
 
-// settle waits until all routers agree with what is so.
-func (w *world) settle(most time.Duration) time.Duration {
+// settle runs until all routers have converged, and returns how long that took.
+func (w *world) settle(timeout time.Duration) time.Duration {
 	w.t.Helper()
 	names, d := w.distances()
-	began := w.now
+	start := w.now
 	for w.differs(names, d) != "" {
-		if w.now.Sub(began) > most {
-			w.t.Fatalf("after %v %s", most, w.differs(names, d))
+		if w.now.Sub(start) > timeout {
+			w.t.Fatalf("after %v %s", timeout, w.differs(names, d))
 		}
 		w.run(10 * time.Millisecond)
 	}
-	took := w.now.Sub(began)
+	took := w.now.Sub(start)
 	w.slowest = max(w.slowest, took)
 	return took
 }

@@ -1,10 +1,10 @@
-// Package tunnel takes connections from router to router, through those that lie between. Two neighbours have one connection, a carrier, with any
-// number of streams in it, and each stream is a connection of some router with another one:
+// Package tunnel carries connections between routers through transit routers. A tunnel is one connection between two
+// neighbors, multiplexed with yamux. An end-to-end connection is a chain of streams, one in each tunnel on its path:
 //
-//	a --Dial(c)--> stream of a-b == b: hands on ==> stream of b-c --> c: Config.Accept
+//	a --Dial(c)--> stream in a-b --> b relays --> stream in b-c --> c: Config.Accept
 //
-// What is said on a stream is nobody's business but its ends'. It has a window of its own on each carrier, so one that nobody reads holds up no other, and a
-// router in between holds no more than these windows, and of all together no more than Config.Memory. When a carrier breaks, so do the streams that it takes.
+// Transit routers do not interpret the bytes. Each stream has its own window, so an unread stream blocks no other, and
+// a transit router buffers at most Config.Memory in total. When a tunnel breaks, all its streams break.
 //
-// It does not know the ways, but asks for the next hop.
+// The package does no routing. It gets each next hop from Config.Next.
 package tunnel

@@ -13,26 +13,26 @@ import (
 	"github.com/libp2p/go-yamux/v5"
 )
 
-// maxVia is how many routers a stream may go through. More of them means that it runs in circles, while the routers learn new ways.
+// maxVia limits the hops of a stream, which could loop while routes converge.
 const maxVia = 64
 
-// Dial opens a stream to another router, near or far, within Config.Patience. Its error is ErrNoWay if none is known.
-func (c *Carriers) Dial(ctx context.Context, router string) (net.Conn, error) {
-	ctx, cancel := context.WithTimeout(ctx, c.cfg.Patience)
+// Dial opens a connection to another router within Config.Timeout. It returns ErrNoRoute if this router knows no path.
+func (c *Manager) Dial(ctx context.Context, router string) (net.Conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, c.cfg.Timeout)
 	defer cancel()
 	return c.open(ctx, request{From: c.cfg.Router, To: router}, "")
 }
 
-// open sends a stream on its way. It must not go back to the neighbour that it has come from.
-func (c *Carriers) open(ctx context.Context, q request, from string) (net.Conn, error) {
+// open opens a stream to the next hop for q. The next hop must not be from, the previous one.
+func (c *Manager) open(ctx context.Context, q request, from string) (net.Conn, error) {
 	next, ok := q.To, c.to(q.To) != nil
 	if !ok {
 		next, ok = c.cfg.Next(q.To)
 	}
 	if !ok || next == from || slices.Contains(q.Via, next) {
-		return nil, fmt.Errorf("%s: %w from router %s", q.To, ErrNoWay, c.cfg.Router)
+		return nil, fmt.Errorf("%s: %w from router %s", q.To, ErrNoRoute, c.cfg.Router)
 	}
-	k, err := c.carrier(ctx, next)
+	k, err := c.tunnelTo(ctx, next)
 	if err != nil {
 		return nil, err
 	}
@@ -40,7 +40,7 @@ func (c *Carriers) open(ctx context.Context, q request, from string) (net.Conn, 
 	if err != nil {
 		return nil, fmt.Errorf("router %s: %w", next, err)
 	}
-	s := k.own(raw)
+	s := k.track(raw)
 	stop := context.AfterFunc(ctx, func() { s.Close() })
 	var r reply
 	if err = write(s, &q); err == nil {
@@ -53,23 +53,23 @@ func (c *Carriers) open(ctx context.Context, q request, from string) (net.Conn, 
 	}
 	if err != nil {
 		s.Close()
-		return nil, fmt.Errorf("by router %s: %w", next, err)
+		return nil, fmt.Errorf("via router %s: %w", next, err)
 	}
 	return s, nil
 }
 
-// Carries tells whether a connection is one that Dial has made or Config.Accept was given.
-func Carries(nc net.Conn) bool {
+// IsStream reports whether nc was returned by Dial or passed to Config.Accept.
+func IsStream(nc net.Conn) bool {
 	_, ok := nc.(*stream)
 	return ok
 }
 
-// BytesAcked is how many bytes the carrier has taken to the neighbour, of this stream and others.
-func (s *stream) BytesAcked() (bytes uint64, ok bool) { return s.on.confirmed(), true }
+// BytesAcked returns the bytes that the neighbor has acknowledged for all streams of the tunnel.
+func (s *stream) BytesAcked() (bytes uint64, ok bool) { return s.tunnel.bytesAcked(), true }
 
 func (s *stream) Read(b []byte) (int, error) {
 	n, err := s.Stream.Read(b)
-	s.took(int64(n))
+	s.onRead(int64(n))
 	if errors.Is(err, yamux.ErrTimeout) {
 		err = os.ErrDeadlineExceeded
 	}
@@ -77,53 +77,53 @@ func (s *stream) Read(b []byte) (int, error) {
 }
 
 func (s *stream) Close() error {
-	s.forget()
+	s.untrack()
 	s.release()
 	return s.Stream.Close()
 }
 
-// carrier finds the one to a neighbour, or connects. Only one at a time does so.
-func (c *Carriers) carrier(ctx context.Context, neighbour string) (*carrier, error) {
+// tunnelTo returns the tunnel to a neighbor, and opens one if necessary. Concurrent callers share one dial.
+func (c *Manager) tunnelTo(ctx context.Context, neighbor string) (*tunnel, error) {
 	for {
-		if k := c.to(neighbour); k != nil {
+		if k := c.to(neighbor); k != nil {
 			return k, nil
 		}
 		c.mu.Lock()
-		over, busy := c.wait[neighbour]
+		done, busy := c.dialing[neighbor]
 		if !busy {
-			over = make(chan struct{})
-			c.wait[neighbour] = over
+			done = make(chan struct{})
+			c.dialing[neighbor] = done
 		}
 		c.mu.Unlock()
 		if busy {
 			select {
-			case <-over:
+			case <-done:
 				continue
 			case <-ctx.Done():
 				return nil, context.Cause(ctx)
 			}
 		}
 		var err error
-		k := c.to(neighbour) // another caller may have finished connecting since the check above
+		k := c.to(neighbor) // another caller may have finished connecting since the check above
 		if k == nil {
-			k, err = c.connect(ctx, neighbour)
+			k, err = c.connect(ctx, neighbor)
 		}
 		c.mu.Lock()
-		delete(c.wait, neighbour)
+		delete(c.dialing, neighbor)
 		c.mu.Unlock()
-		close(over)
+		close(done)
 		return k, err
 	}
 }
 
-// connect makes a carrier to a neighbour that has none. It lives on by itself.
-func (c *Carriers) connect(ctx context.Context, neighbour string) (*carrier, error) {
-	nc, can, err := c.cfg.Connect(ctx, neighbour)
+// connect opens a tunnel to a neighbor, and serves it in the background.
+func (c *Manager) connect(ctx context.Context, neighbor string) (*tunnel, error) {
+	nc, can, err := c.cfg.Connect(ctx, neighbor)
 	switch {
 	case !can:
-		return nil, fmt.Errorf("%s: %w: its carrier is gone", neighbour, ErrNoWay)
+		return nil, fmt.Errorf("%s: %w: the tunnel has closed", neighbor, ErrNoRoute)
 	case err != nil:
-		return nil, fmt.Errorf("connect to router %s: %w", neighbour, err)
+		return nil, fmt.Errorf("connect to router %s: %w", neighbor, err)
 	}
 	k, err := c.begin(ctx, nc, true, 1)
 	if err != nil {
@@ -132,7 +132,7 @@ func (c *Carriers) connect(ctx context.Context, neighbour string) (*carrier, err
 	c.mu.Lock()
 	running := c.running
 	if running != nil && running.Err() == nil {
-		c.own.Add(1)
+		c.dialed.Add(1)
 	} else {
 		running = nil
 	}
@@ -143,22 +143,22 @@ func (c *Carriers) connect(ctx context.Context, neighbour string) (*carrier, err
 		return nil, fmt.Errorf("router %s is stopping", c.cfg.Router)
 	}
 	go func() {
-		defer c.own.Done()
+		defer c.dialed.Done()
 		_ = c.serve(running, k)
 	}()
 	return k, nil
 }
 
-// take serves a stream that a neighbour has opened: it ends here, or is handed on. full: there are too many.
-func (c *Carriers) take(ctx context.Context, k *carrier, in net.Conn, full bool) {
+// serveStream accepts or relays a stream that a neighbor has opened. If full is set, it refuses the stream.
+func (c *Manager) serveStream(ctx context.Context, k *tunnel, in net.Conn, full bool) {
 	defer in.Close()
 	var q request
-	if in.SetReadDeadline(time.Now().Add(c.cfg.Patience)) != nil || read(in, &q) != nil || in.SetReadDeadline(time.Time{}) != nil {
+	if in.SetReadDeadline(time.Now().Add(c.cfg.Timeout)) != nil || read(in, &q) != nil || in.SetReadDeadline(time.Time{}) != nil {
 		return
 	}
 	if full {
-		_ = in.SetWriteDeadline(time.Now().Add(c.cfg.Patience))
-		_ = write(in, &reply{Error: fmt.Sprintf("router %s takes no more than %d streams from router %s. %s", c.cfg.Router, c.cfg.MaxStreams, k.neighbour, remedy)})
+		_ = in.SetWriteDeadline(time.Now().Add(c.cfg.Timeout))
+		_ = write(in, &reply{Error: fmt.Sprintf("router %s accepts at most %d streams from router %s. %s", c.cfg.Router, c.cfg.MaxStreams, k.neighbor, remedy)})
 		return
 	}
 	if q.To == c.cfg.Router {
@@ -167,7 +167,7 @@ func (c *Carriers) take(ctx context.Context, k *carrier, in net.Conn, full bool)
 		}
 		return
 	}
-	out, err := c.handOn(ctx, k, q)
+	out, err := c.openNextHop(ctx, k, q)
 	if err != nil {
 		_ = write(in, &reply{Error: err.Error()})
 		return
@@ -178,17 +178,17 @@ func (c *Carriers) take(ctx context.Context, k *carrier, in net.Conn, full bool)
 	}
 }
 
-func (c *Carriers) handOn(ctx context.Context, k *carrier, q request) (net.Conn, error) {
+func (c *Manager) openNextHop(ctx context.Context, k *tunnel, q request) (net.Conn, error) {
 	if len(q.Via) >= maxVia {
-		return nil, fmt.Errorf("%s: %w: it has gone through %d routers", q.To, ErrNoWay, len(q.Via))
+		return nil, fmt.Errorf("%s: %w: the path exceeds %d hops", q.To, ErrNoRoute, len(q.Via))
 	}
 	q.Via = append(q.Via, c.cfg.Router)
-	ctx, cancel := context.WithTimeout(ctx, c.cfg.Patience)
+	ctx, cancel := context.WithTimeout(ctx, c.cfg.Timeout)
 	defer cancel()
-	return c.open(ctx, q, k.neighbour)
+	return c.open(ctx, q, k.neighbor)
 }
 
-// join hands on all that comes on either until one of them ends, and closes both.
+// join relays in both directions until either connection ends, and then closes both.
 func join(ctx context.Context, a, b net.Conn) {
 	end := func() {
 		a.Close()
@@ -206,21 +206,21 @@ func join(ctx context.Context, a, b net.Conn) {
 	<-back
 }
 
-// relays are for what is on its way from one stream to another.
-var relays = sync.Pool{New: func() any { return new([32 << 10]byte) }}
+// relayBuffers holds the copy buffers of relay.
+var relayBuffers = sync.Pool{New: func() any { return new([32 << 10]byte) }}
 
-// relay hands on what comes. Of thousands of streams most are idle, so it has a buffer only while there is something.
+// relay copies from one stream to another. Most streams are idle, so it holds a buffer only while there is data.
 func relay(to, from net.Conn) {
 	for {
-		if _, err := from.Read(nil); err != nil { // yamux waits here, too
+		if _, err := from.Read(nil); err != nil { // yamux blocks even on an empty read
 			return
 		}
-		b := relays.Get().(*[32 << 10]byte)
+		b := relayBuffers.Get().(*[32 << 10]byte)
 		n, err := from.Read(b[:])
 		if err == nil {
 			_, err = to.Write(b[:n])
 		}
-		relays.Put(b)
+		relayBuffers.Put(b)
 		if err != nil {
 			return
 		}

@@ -8,35 +8,36 @@ import (
 	"io"
 )
 
-// Preface is what a carrier begins with on the side that has dialled it, where others begin with AMQP's header or TLS.
+// Preface is the first thing that the dialer of a tunnel sends. It distinguishes tunnels from AMQP and TLS on a shared
+// port.
 const Preface = "PHCR"
 
 const version = 1
 
-// greeting is the first word on a carrier, from both ends.
+// greeting is the first message from each end of a tunnel.
 type greeting struct {
-	Router  string `json:"router"`
-	Network string `json:"network"`
-	Version int    `json:"version"`
-	Cost    uint32 `json:"cost,omitempty"` // as this end has it
-	Start   uint64 `json:"start"`          // Config.Start
+	Router      string `json:"router"`
+	Network     string `json:"network"`
+	Version     int    `json:"version"`
+	Cost        uint32 `json:"cost,omitempty"` // as configured at the sender
+	Incarnation uint64 `json:"start"`
 }
 
-// request begins a stream.
+// request is the first message on a stream.
 type request struct {
 	From string   `json:"from"`
 	To   string   `json:"to"`
-	Via  []string `json:"via,omitempty"` // routers that have handed it on
+	Via  []string `json:"via,omitempty"` // transit routers so far
 }
 
-// reply is the answer to it, from its end or from where it can't go on.
+// reply is the response to a request, from the destination or from the router where it failed.
 type reply struct {
 	Error string `json:"error,omitempty"`
 }
 
-const maxWord = 64 << 10
+const maxMessageSize = 64 << 10
 
-// write writes a word: its length, and JSON.
+// write writes a message as a 32-bit length followed by JSON.
 func write(w io.Writer, v any) error {
 	data, err := json.Marshal(v)
 	if err != nil {
@@ -46,18 +47,18 @@ func write(w io.Writer, v any) error {
 	return err
 }
 
-// read reads a word, and nothing that is behind it.
+// read reads exactly one message.
 func read(r io.Reader, v any) error {
 	var size [4]byte
 	if _, err := io.ReadFull(r, size[:]); err != nil {
 		return err
 	}
 	if string(size[:]) == "AMQP" {
-		return errors.New("clients connect there; nodes have another port")
+		return errors.New("that is the client port; routers connect on the router port")
 	}
 	n := binary.BigEndian.Uint32(size[:])
-	if n > maxWord {
-		return fmt.Errorf("a word of %d bytes, where %d are the most", n, maxWord)
+	if n > maxMessageSize {
+		return fmt.Errorf("message of %d bytes exceeds the limit of %d", n, maxMessageSize)
 	}
 	data := make([]byte, n)
 	if _, err := io.ReadFull(r, data); err != nil {

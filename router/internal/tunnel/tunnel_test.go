@@ -20,28 +20,28 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// world is some routers with ways between them that the test says.
+// world is a set of routers with routes that the test configures.
 type world struct {
 	t       *testing.T
 	ctx     context.Context
 	running sync.WaitGroup
-	all     map[string]*Carriers
+	all     map[string]*Manager
 
 	mu   sync.Mutex
-	next map[[2]string]string // from, to -> neighbour
-	can  map[[2]string]bool   // from, to: may connect
+	next map[[2]string]string // next hop by (from, to)
+	can  map[[2]string]bool   // pairs (from, to) that may dial
 }
 
 func newWorld(t *testing.T, names ...string) *world {
 	ctx, cancel := context.WithCancel(t.Context())
-	w := &world{t: t, ctx: ctx, all: map[string]*Carriers{}, next: map[[2]string]string{}, can: map[[2]string]bool{}}
+	w := &world{t: t, ctx: ctx, all: map[string]*Manager{}, next: map[[2]string]string{}, can: map[[2]string]bool{}}
 	t.Cleanup(func() {
 		cancel()
 		w.running.Wait()
 	})
 	for _, name := range names {
 		c := New(Config{
-			Router: name, Network: "test", Patience: time.Second, MaxStreams: 100, OnChange: func(string, bool) {},
+			Router: name, Network: "test", Timeout: time.Second, MaxStreams: 100, OnChange: func(string, bool) {},
 			Next: func(to string) (string, bool) {
 				w.mu.Lock()
 				defer w.mu.Unlock()
@@ -58,8 +58,8 @@ func newWorld(t *testing.T, names ...string) *world {
 				w.running.Go(func() { _ = w.accept(to, far) })
 				return near, true, nil
 			},
-			Accept: func(_ context.Context, nc net.Conn, from string) { // says who calls, and then what it hears
-				fmt.Fprintf(nc, "%s hears %s\n", name, from)
+			Accept: func(_ context.Context, nc net.Conn, from string) { // sends a banner, and then echoes
+				fmt.Fprintf(nc, "%s accepted %s\n", name, from)
 				_, _ = io.Copy(nc, nc)
 			},
 		})
@@ -89,7 +89,7 @@ func (w *world) pipe() (near, far net.Conn) {
 	return near, far
 }
 
-// accept serves a connection from its preface on, as a listener does.
+// accept reads the preface and serves the tunnel, as a listener does.
 func (w *world) accept(name string, nc net.Conn) error {
 	preface := make([]byte, len(Preface))
 	if _, err := io.ReadFull(nc, preface); err != nil || string(preface) != Preface {
@@ -98,8 +98,8 @@ func (w *world) accept(name string, nc net.Conn) error {
 	return w.all[name].Serve(w.ctx, nc, false, 1)
 }
 
-// line joins neighbours, and returns what cuts the connection.
-func (w *world) join(a, b string) (cut func()) {
+// join connects two neighbors, and returns a function that disconnects them.
+func (w *world) join(a, b string) (disconnect func()) {
 	near, far := w.pipe()
 	w.running.Go(func() { _ = w.all[a].Serve(w.ctx, near, true, 1) })
 	w.running.Go(func() { _ = w.accept(b, far) })
@@ -107,7 +107,7 @@ func (w *world) join(a, b string) (cut func()) {
 	return func() { near.Close() }
 }
 
-func (w *world) way(from, to, next string) {
+func (w *world) route(from, to, next string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.next[[2]string{from, to}] = next
@@ -117,13 +117,13 @@ func (w *world) until(ok func() bool) {
 	w.t.Helper()
 	for end := time.Now().Add(10 * time.Second); !ok(); time.Sleep(time.Millisecond) {
 		if time.Now().After(end) {
-			w.t.Fatal("it never comes to that")
+			w.t.Fatal("timed out waiting for the condition")
 		}
 	}
 }
 
-// talk has a router say something to another one, and returns what it hears.
-func (w *world) talk(from, to, what string) string {
+// echo sends text from one router to another, and returns the echo.
+func (w *world) echo(from, to, what string) string {
 	w.t.Helper()
 	nc, err := w.all[from].Dial(w.ctx, to)
 	if err != nil {
@@ -131,7 +131,7 @@ func (w *world) talk(from, to, what string) string {
 	}
 	defer nc.Close()
 	go io.WriteString(nc, what)
-	head := fmt.Sprintf("%s hears %s\n", to, from)
+	head := fmt.Sprintf("%s accepted %s\n", to, from)
 	got := make([]byte, len(head)+len(what))
 	if _, err := io.ReadFull(nc, got); err != nil {
 		w.t.Fatal(err)
@@ -142,88 +142,88 @@ func (w *world) talk(from, to, what string) string {
 	return string(got[len(head):])
 }
 
-// A stream goes to a neighbour, either way, and through others to whoever is far away, with as much as it likes.
-func TestStreamsGoThrough(t *testing.T) {
+// Streams carry large amounts of data in both directions, directly and through transit routers.
+func TestStreamsAcrossHops(t *testing.T) {
 	w := newWorld(t, "a", "b", "c", "d")
 	w.join("a", "b")
 	w.join("c", "b")
 	w.join("c", "d")
-	w.way("a", "d", "b")
-	w.way("b", "d", "c")
-	w.way("d", "a", "c")
-	w.way("c", "a", "b")
-	much := strings.Repeat("0123456789abcdef", 1<<17)
+	w.route("a", "d", "b")
+	w.route("b", "d", "c")
+	w.route("d", "a", "c")
+	w.route("c", "a", "b")
+	large := strings.Repeat("0123456789abcdef", 1<<17)
 	for _, x := range [][2]string{{"a", "b"}, {"b", "a"}, {"a", "d"}, {"d", "a"}} {
-		if w.talk(x[0], x[1], much) != much {
-			t.Errorf("%s hears something else from %s", x[0], x[1])
+		if w.echo(x[0], x[1], large) != large {
+			t.Errorf("%s got a different echo from %s", x[0], x[1])
 		}
 	}
 }
 
-// A neighbour without a carrier is connected to when a stream is for it, or goes through it: once, however many come at a time.
+// Concurrent streams to a neighbor without a tunnel share one dial.
 func TestConnectsWhenNeeded(t *testing.T) {
 	w := newWorld(t, "a", "b", "c")
 	w.can[[2]string{"b", "c"}] = true
 	w.join("a", "b")
-	w.way("a", "c", "b")
-	w.way("b", "c", "c")
+	w.route("a", "c", "b")
+	w.route("b", "c", "c")
 	var all sync.WaitGroup
 	for range 20 {
-		all.Go(func() { w.talk("a", "c", "hello") })
+		all.Go(func() { w.echo("a", "c", "hello") })
 	}
 	all.Wait()
 	w.all["b"].mu.Lock()
 	defer w.all["b"].mu.Unlock()
-	if n := len(w.all["b"].all["c"]); n != 1 {
-		t.Errorf("there are %d carriers", n)
+	if n := len(w.all["b"].tunnels["c"]); n != 1 {
+		t.Errorf("got %d tunnels, want 1", n)
 	}
 }
 
-// Who can't be reached is said at once, also where it is found out on the way, and nothing runs in circles.
-func TestNoWay(t *testing.T) {
+// Dial fails at once without a route, also if a transit router finds that out, and never loops.
+func TestNoRoute(t *testing.T) {
 	w := newWorld(t, "a", "b", "c")
 	w.join("a", "b")
 	w.join("b", "c")
 	w.join("c", "a")
-	if _, err := w.all["a"].Dial(w.ctx, "x"); !errors.Is(err, ErrNoWay) {
+	if _, err := w.all["a"].Dial(w.ctx, "x"); !errors.Is(err, ErrNoRoute) {
 		t.Errorf("%v", err)
 	}
 	for _, x := range [][2]string{{"a", "b"}, {"b", "c"}, {"c", "a"}} {
-		w.way(x[0], "x", x[1])
+		w.route(x[0], "x", x[1])
 	}
-	if _, err := w.all["a"].Dial(w.ctx, "x"); err == nil || !strings.Contains(err.Error(), "no way") {
+	if _, err := w.all["a"].Dial(w.ctx, "x"); err == nil || !strings.Contains(err.Error(), "no route") {
 		t.Errorf("%v", err)
 	}
 }
 
-// When a carrier breaks, both ends of what it took are told.
-func TestBrokenCarrier(t *testing.T) {
+// A broken tunnel ends its streams, and no others.
+func TestBrokenTunnel(t *testing.T) {
 	w := newWorld(t, "a", "b", "c")
 	w.join("a", "b")
-	cut := w.join("b", "c")
-	w.way("a", "c", "b")
+	disconnect := w.join("b", "c")
+	w.route("a", "c", "b")
 	nc, err := w.all["a"].Dial(w.ctx, "c")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer nc.Close()
-	cut()
+	disconnect()
 	if _, err := io.Copy(io.Discard, nc); err != nil && !errors.Is(err, io.EOF) {
 		t.Logf("it ends with %v", err)
 	}
 	w.until(func() bool { return w.all["c"].Cost("b") == 0 && w.all["b"].Cost("c") == 0 })
-	if w.talk("a", "b", "still here") != "still here" {
+	if w.echo("a", "b", "still here") != "still here" {
 		t.Error("another stream is broken")
 	}
 }
 
-// A write that waits for its window fails when a carrier further along the path breaks. The transit router closes the
+// A write that waits for its window fails when a tunnel further along the path breaks. The transit router closes the
 // stream, so the window never reopens. Data that arrived before the close remains readable.
 func TestG08WriteFailsWhenPeerCloses(t *testing.T) {
 	w := newWorld(t, "a", "b", "c")
 	w.join("a", "b")
 	disconnect := w.join("b", "c")
-	w.way("a", "c", "b")
+	w.route("a", "c", "b")
 	nc, err := w.all["a"].Dial(w.ctx, "c")
 	if err != nil {
 		t.Fatal(err)
@@ -239,18 +239,18 @@ func TestG08WriteFailsWhenPeerCloses(t *testing.T) {
 		written <- err
 	}()
 	s := nc.(*stream)
-	w.until(func() bool { return s.BytesSent() >= window && s.holds() >= window/2 })
+	w.until(func() bool { return s.BytesSent() >= window && s.bufferedBytes() >= window/2 })
 	disconnect()
 	if err := <-written; !errors.Is(err, syscall.EPIPE) {
 		t.Fatalf("Write returned %v, want EPIPE", err)
 	}
-	if got, err := io.ReadAll(nc); err != nil || !strings.HasPrefix(string(got), "c hears a\n") {
+	if got, err := io.ReadAll(nc); err != nil || !strings.HasPrefix(string(got), "c accepted a\n") {
 		t.Errorf("read %.20q, %v; want the data sent before the close", got, err)
 	}
 }
 
-// Strangers are refused, and are told nothing but who they speak to.
-func TestStrangersAreRefused(t *testing.T) {
+// A peer with the wrong network, version or name is refused.
+func TestInvalidGreetingIsRefused(t *testing.T) {
 	w := newWorld(t, "a")
 	for name, other := range map[string]greeting{
 		"another network": {Router: "b", Network: "other", Version: version},
@@ -271,25 +271,25 @@ func TestStrangersAreRefused(t *testing.T) {
 	}
 }
 
-// Whoever has connected to the port of clients is told so.
-func TestClientsPort(t *testing.T) {
+// Dialing the client port gives an error that says so.
+func TestDialClientPort(t *testing.T) {
 	w := newWorld(t, "a")
 	near, far := w.pipe()
 	defer far.Close()
 	if _, err := io.WriteString(far, "AMQP\x00\x01\x00\x00"); err != nil {
 		t.Fatal(err)
 	}
-	if err := w.all["a"].Serve(w.ctx, near, true, 1); err == nil || !strings.Contains(err.Error(), "clients connect there") {
+	if err := w.all["a"].Serve(w.ctx, near, true, 1); err == nil || !strings.Contains(err.Error(), "that is the client port") {
 		t.Errorf("%v", err)
 	}
 }
 
-// Who needs more streams than there may be is told what to do, and keeps those that he has.
+// A stream above the limit is refused with advice, and existing streams keep working.
 func TestTooManyStreams(t *testing.T) {
 	w := newWorld(t, "a", "b", "c")
 	w.join("a", "b")
 	w.join("b", "c")
-	w.way("a", "c", "b")
+	w.route("a", "c", "b")
 	var all []net.Conn
 	for range w.all["b"].cfg.MaxStreams {
 		nc, err := w.all["a"].Dial(w.ctx, "c")
@@ -300,12 +300,12 @@ func TestTooManyStreams(t *testing.T) {
 		all = append(all, nc)
 	}
 	for range 10 {
-		if _, err := w.all["a"].Dial(w.ctx, "c"); err == nil || !strings.Contains(err.Error(), "router b takes no more than 100 streams from router a. "+remedy) {
+		if _, err := w.all["a"].Dial(w.ctx, "c"); err == nil || !strings.Contains(err.Error(), "router b accepts at most 100 streams from router a. "+remedy) {
 			t.Fatal(err)
 		}
 	}
 	for _, nc := range all {
-		if _, err := io.ReadFull(nc, make([]byte, len("c hears a\n"))); err != nil {
+		if _, err := io.ReadFull(nc, make([]byte, len("c accepted a\n"))); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -319,12 +319,12 @@ func TestTooManyStreams(t *testing.T) {
 	})
 }
 
-// What has come and nobody reads takes no more memory than it may, on however many streams, and is given back with them.
+// Unread data stays within the memory limit, and is released when the streams close.
 func TestG07UnreadStreams(t *testing.T) {
 	w := newWorld(t, "a", "b")
 	a := w.all["a"]
 	var used atomic.Int64
-	a.held.most, a.held.count = 1<<20, func(bytes int64) { used.Add(bytes) }
+	a.buffers.limit, a.buffers.count = 1<<20, func(bytes int64) { used.Add(bytes) }
 	w.join("a", "b")
 	var writers sync.WaitGroup
 	var ended atomic.Int64
@@ -335,21 +335,21 @@ func TestG07UnreadStreams(t *testing.T) {
 			t.Fatal(err)
 		}
 		all = append(all, nc)
-		writers.Go(func() { // b says all of it again, and a does not listen
+		writers.Go(func() { // b echoes everything, and a does not read
 			for b := make([]byte, 16<<10); ; {
 				if _, err := nc.Write(b); err != nil {
 					ended.Add(1)
 					return
 				}
 				if n := used.Load(); n > 1<<20+256<<10 {
-					t.Errorf("%d bytes are held", n)
+					t.Errorf("%d bytes are buffered", n)
 				}
 			}
 		})
 	}
 	w.until(func() bool { return ended.Load() >= 10 })
-	if w.talk("b", "a", "still here") != "still here" {
-		t.Error("the carrier is broken")
+	if w.echo("b", "a", "still here") != "still here" {
+		t.Error("the tunnel is broken")
 	}
 	for _, nc := range all {
 		nc.Close()
@@ -358,15 +358,15 @@ func TestG07UnreadStreams(t *testing.T) {
 	w.until(func() bool { return used.Load() == 0 })
 }
 
-// A router in between holds nothing for streams on which nothing comes.
-func TestIdleStreamsTakeLittle(t *testing.T) {
+// Idle streams have no buffers at a transit router.
+func TestIdleStreamMemory(t *testing.T) {
 	w := newWorld(t, "a", "b", "c")
 	for _, c := range w.all {
 		c.cfg.MaxStreams = 5000
 	}
 	w.join("a", "b")
 	w.join("b", "c")
-	w.way("a", "c", "b")
+	w.route("a", "c", "b")
 	var before, after runtime.MemStats
 	runtime.GC()
 	runtime.ReadMemStats(&before)
@@ -381,13 +381,13 @@ func TestIdleStreamsTakeLittle(t *testing.T) {
 	runtime.GC()
 	runtime.ReadMemStats(&after)
 	each := (after.HeapInuse + after.StackInuse - before.HeapInuse - before.StackInuse) / n
-	t.Logf("all three routers together take %d bytes for each", each)
-	if each > 100<<10 { // a third of it is the test's own
-		t.Error("that is too much")
+	t.Logf("%d bytes per stream across the three routers", each)
+	if each > 100<<10 { // a third of this is the test's own
+		t.Error("too much memory per stream")
 	}
 }
 
-// slow is a cable that takes so many bytes in a millisecond, and holds nothing.
+// slow is an unbuffered link that carries the given bytes per millisecond.
 type slow struct {
 	net.Conn
 	bytes int
@@ -403,8 +403,8 @@ func (s slow) Write(b []byte) (total int, err error) {
 	return total, err
 }
 
-// Whoever opens a stream by a poor line gets it, and an answer, though others have sent much more than that takes; and these go on.
-func TestAPoorLineAnswers(t *testing.T) {
+// On a saturated slow link, a new stream still opens and gets a response, and the other streams continue.
+func TestSlowLinkStaysResponsive(t *testing.T) {
 	w := newWorld(t, "a", "b")
 	near, far := w.pipe()
 	w.running.Go(func() { _ = w.all["a"].Serve(w.ctx, slow{near, 200}, true, 1) })
@@ -431,19 +431,19 @@ func TestAPoorLineAnswers(t *testing.T) {
 	}
 	w.until(func() bool { return sent.Load() >= 256<<10 })
 	for range 5 {
-		if w.talk("a", "b", "hello") != "hello" {
-			t.Error("it hears something else")
+		if w.echo("a", "b", "hello") != "hello" {
+			t.Error("wrong echo")
 		}
 	}
 	before := sent.Load()
 	w.until(func() bool { return sent.Load() > before })
 }
 
-// mute is a neighbour that is there, and answers nothing that is asked on a stream but what the test says.
-func (w *world) mute(name, neighbour string) *carrier {
+// mute opens a tunnel that does not serve its streams.
+func (w *world) mute(name, neighbor string) *tunnel {
 	w.t.Helper()
 	near, far := w.pipe()
-	w.running.Go(func() { _ = w.accept(neighbour, near) })
+	w.running.Go(func() { _ = w.accept(neighbor, near) })
 	k, err := w.all[name].begin(w.ctx, far, true, 1)
 	if err != nil {
 		w.t.Fatal(err)
@@ -452,23 +452,23 @@ func (w *world) mute(name, neighbour string) *carrier {
 		k.session.Close()
 		w.all[name].remove(k)
 	})
-	w.until(func() bool { return w.all[neighbour].Cost(name) > 0 })
+	w.until(func() bool { return w.all[neighbor].Cost(name) > 0 })
 	return k
 }
 
-// Who does not answer is not waited for longer than Patience, though its carrier stands.
-func TestWhoNeverAnswers(t *testing.T) {
+// Dial times out if the neighbor never responds, even though its tunnel is up.
+func TestDialTimeout(t *testing.T) {
 	w := newWorld(t, "a", "b")
 	w.mute("b", "a")
 	w.until(func() bool { return w.all["a"].Cost("b") > 0 })
-	began := time.Now()
-	if _, err := w.all["a"].Dial(w.ctx, "b"); err == nil || time.Since(began) > 5*time.Second {
-		t.Errorf("%v after %v", err, time.Since(began))
+	start := time.Now()
+	if _, err := w.all["a"].Dial(w.ctx, "b"); err == nil || time.Since(start) > 5*time.Second {
+		t.Errorf("%v after %v", err, time.Since(start))
 	}
 }
 
-// A neighbour whose router hangs is not there, though its system still confirms what is sent.
-func TestANeighbourThatHangs(t *testing.T) {
+// A hung neighbor is detected, even though its kernel acknowledges data.
+func TestHungNeighbor(t *testing.T) {
 	w := newWorld(t, "a", "b")
 	a, b := w.all["a"], w.all["b"]
 	var sent atomic.Uint64
@@ -483,18 +483,18 @@ func TestANeighbourThatHangs(t *testing.T) {
 	if _, err := io.ReadFull(far, make([]byte, len(Preface))); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := b.greet(far, false, 1); err != nil {
+	if _, err := b.handshake(far, false, 1); err != nil {
 		t.Fatal(err)
 	}
 	w.until(over.Load)
 }
 
-// A carrier that breaks is over at once, also if the other end of a stream that it took says nothing: who has dialled it dials again when it is.
-func TestABrokenCarrierIsOver(t *testing.T) {
+// A broken tunnel is removed at once, even if the far end of one of its streams is silent.
+func TestBrokenTunnelIsRemoved(t *testing.T) {
 	w := newWorld(t, "a", "b", "c")
-	cut := w.join("a", "b")
+	disconnect := w.join("a", "b")
 	c := w.mute("c", "b")
-	w.way("a", "c", "b")
+	w.route("a", "c", "b")
 	go func() {
 		if s, err := c.session.AcceptStream(); err == nil {
 			_ = write(s, &reply{})
@@ -505,19 +505,19 @@ func TestABrokenCarrierIsOver(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer nc.Close()
-	cut()
+	disconnect()
 	w.until(func() bool {
 		w.all["b"].mu.Lock()
 		defer w.all["b"].mu.Unlock()
-		return len(w.all["b"].all["a"]) == 0
+		return len(w.all["b"].tunnels["a"]) == 0
 	})
 }
 
-// When a carrier breaks, so do all the streams that it takes, at once, however many there are: a router in the middle of a large network has thousands.
+// A broken tunnel ends all of its streams promptly.
 func TestManyStreamsBreakAtOnce(t *testing.T) {
 	w := newWorld(t, "a", "b")
 	w.all["a"].cfg.MaxStreams, w.all["b"].cfg.MaxStreams = 1000, 1000
-	cut := w.join("a", "b")
+	disconnect := w.join("a", "b")
 	var readers sync.WaitGroup
 	for range 500 {
 		nc, err := w.all["a"].Dial(w.ctx, "b")
@@ -529,20 +529,20 @@ func TestManyStreamsBreakAtOnce(t *testing.T) {
 			_, _ = io.Copy(io.Discard, nc)
 		})
 	}
-	cut()
-	began := time.Now()
+	disconnect()
+	start := time.Now()
 	readers.Wait()
 	w.until(func() bool {
 		w.all["b"].mu.Lock()
 		defer w.all["b"].mu.Unlock()
-		return len(w.all["b"].all["a"]) == 0
+		return len(w.all["b"].tunnels["a"]) == 0
 	})
-	if took := time.Since(began); took > 5*time.Second {
-		t.Errorf("it took %v", took)
+	if took := time.Since(start); took > 5*time.Second {
+		t.Errorf("closing took %v", took)
 	}
 }
 
-// A deadline is no end: whoever has woken his own reader by it reads on.
+// A stream stays usable after a read deadline has passed.
 func TestDeadlines(t *testing.T) {
 	w := newWorld(t, "a", "b")
 	w.join("a", "b")
@@ -551,7 +551,7 @@ func TestDeadlines(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer nc.Close()
-	head := make([]byte, len("b hears a\n"))
+	head := make([]byte, len("b accepted a\n"))
 	if _, err := io.ReadFull(nc, head); err != nil {
 		t.Fatal(err)
 	}

@@ -1,0 +1,114 @@
+package mesh
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+)
+
+// interestSet is one router's interest. It records when each address changed, so that a lagging neighbor gets only the
+// changes that it missed.
+type interestSet struct {
+	seq       uint64            // the sequence number of the last update
+	live      map[string]uint64 // value by address
+	changed   map[string]uint64 // sequence number of each address's last change, including withdrawals
+	compacted uint64            // withdrawals up to this sequence number were removed from changed
+}
+
+// minTombstones is the number of withdrawn addresses that are always remembered. A neighbor that lags further gets the
+// whole set.
+const minTombstones = 1024
+
+// maxUpdateBytes is the approximate size limit of one update, so that a large set does not block the receiver.
+var maxUpdateBytes = 64 << 10
+
+// set applies local changes and returns the updates to flood.
+func (w *interestSet) set(values map[string]uint64) (all []InterestUpdate) {
+	size := 0
+	for address, value := range values {
+		if w.live[address] == value {
+			continue
+		}
+		if len(all) == 0 || size > maxUpdateBytes {
+			at := w.seq + uint64(len(all))
+			all, size = append(all, InterestUpdate{From: at, Seq: at + 1, Set: map[string]uint64{}}), 0
+		}
+		all[len(all)-1].Set[address] = value
+		size += len(address) + 10
+	}
+	for i := range all {
+		w.apply(&all[i], func(string, uint64) {})
+	}
+	return all
+}
+
+// apply applies an update that starts at or before w.seq, and calls fn for each changed value.
+func (w *interestSet) apply(change *InterestUpdate, fn func(address string, value uint64)) {
+	if w.live == nil {
+		w.live, w.changed = map[string]uint64{}, map[string]uint64{}
+	}
+	set := func(address string, value uint64) {
+		if w.live[address] == value {
+			return
+		}
+		if value == 0 {
+			delete(w.live, address)
+		} else {
+			w.live[address] = value
+		}
+		w.changed[address] = change.Seq
+		fn(address, value)
+	}
+	if change.From == 0 {
+		for _, address := range slices.Sorted(maps.Keys(w.live)) {
+			if change.Set[address] == 0 {
+				set(address, 0)
+			}
+		}
+	}
+	for _, address := range slices.Sorted(maps.Keys(change.Set)) {
+		set(address, change.Set[address])
+	}
+	w.seq = change.Seq
+	if len(w.changed) > 2*len(w.live)+2*minTombstones {
+		w.compact()
+	}
+}
+
+func (w *interestSet) compact() {
+	for address := range w.changed {
+		if _, live := w.live[address]; !live {
+			delete(w.changed, address)
+		}
+	}
+	w.compacted = w.seq
+}
+
+// since returns the updates after seq, in order.
+func (w *interestSet) since(seq uint64) (all []InterestUpdate) {
+	from := seq
+	if seq < w.compacted {
+		from = 0
+	}
+	var changed []string
+	for address, at := range w.changed {
+		if _, live := w.live[address]; at > from && (live || from > 0) {
+			changed = append(changed, address)
+		}
+	}
+	slices.SortFunc(changed, func(a, b string) int { return cmp.Compare(w.changed[a], w.changed[b]) })
+	part, size, last := InterestUpdate{From: from, Set: map[string]uint64{}}, 0, from
+	for _, address := range changed {
+		// The first update must end after seq, or the receiver would ignore it.
+		if at := w.changed[address]; size > maxUpdateBytes && at != last && last > seq {
+			part.Seq = last
+			all = append(all, part)
+			part, size = InterestUpdate{From: last, Set: map[string]uint64{}}, 0
+		}
+		part.Set[address] = w.live[address]
+		size += len(address) + 10
+		last = w.changed[address]
+	}
+	part.Seq = w.seq
+	return append(all, part)
+}

@@ -1,0 +1,299 @@
+package tunnel
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/libp2p/go-yamux/v5"
+)
+
+// Config configures a Manager. Router, Incarnation, Network, Next, Connect, Accept and OnChange are required.
+type Config struct {
+	Router      string // this router's name
+	Incarnation uint64 // differs at each start, and between two routers with the same name
+	Network     string // routers of other networks are refused
+
+	// Check verifies that the peer of nc may use the given router name. If it is nil, any name is accepted.
+	Check func(nc net.Conn, router string) error
+	// Prepare, if not nil, is called with each connection to a neighbor before it is used.
+	Prepare func(nc net.Conn)
+	// BytesAcked, if not nil, returns the number of bytes that the peer's TCP stack has acknowledged, or false if that
+	// is unknown.
+	BytesAcked func(nc net.Conn) (bytes uint64, ok bool)
+	// Next returns the next hop to a router.
+	Next func(router string) (neighbor string, ok bool)
+	// Connect dials a neighbor that has no tunnel. It returns false if this router has no address for it.
+	Connect func(ctx context.Context, neighbor string) (nc net.Conn, can bool, err error)
+	// Accept serves a stream that ends at this router, until ctx is done.
+	Accept func(ctx context.Context, nc net.Conn, from string)
+	// OnChange is called when the first tunnel to a neighbor opens and when the last one closes. It must not block.
+	OnChange func(neighbor string, up bool)
+
+	// MaxStreams limits the streams that a neighbor may open in one tunnel. Each pair of routers uses two. The default
+	// is 16384.
+	MaxStreams int
+	// Memory limits the unread bytes of all streams together; the default is 64 MiB. Above it, the stream with the most
+	// unread bytes is reset. Count, if not nil, is called with each change of that total.
+	Memory int64
+	Count  func(bytes int64)
+
+	Timeout time.Duration // for handshakes, and for a silent neighbor; default 3 s
+	Logger  *slog.Logger  // default: no logging
+}
+
+// Manager owns a router's tunnels. It is safe for concurrent use.
+type Manager struct {
+	cfg     Config
+	buffers bufferAccount
+
+	dialed sync.WaitGroup // tunnels that connect opened
+
+	mu      sync.Mutex
+	running context.Context          // Run's context; nil before and after Run
+	tunnels map[string][]*tunnel     // by neighbor, oldest first
+	dialing map[string]chan struct{} // dials in progress, by neighbor; closed when they end
+}
+
+// tunnel is a multiplexed connection to a neighbor.
+type tunnel struct {
+	neighbor    string
+	incarnation uint64 // the neighbor's
+	cost        uint32
+	session     *yamux.Session
+	nc          *meteredConn
+	cfg         *Config
+	buffers     *bufferAccount
+	streams     sync.Map // *stream by ID
+	queue       writeQueue
+	limitLogged time.Time // when the stream limit was last logged
+}
+
+// bytesAcked returns the bytes that the neighbor has acknowledged or, if that is unknown, the bytes written.
+func (k *tunnel) bytesAcked() uint64 {
+	if k.cfg.BytesAcked != nil {
+		if n, ok := k.cfg.BytesAcked(k.nc.Conn); ok {
+			return n
+		}
+	}
+	return k.nc.written.Load()
+}
+
+// ErrNoRoute means that there is currently no path to a router.
+var ErrNoRoute = errors.New("no route")
+
+// New returns a Manager. The caller must call Run.
+func New(cfg Config) *Manager {
+	if cfg.Timeout == 0 {
+		cfg.Timeout = 3 * time.Second
+	}
+	if cfg.MaxStreams == 0 {
+		cfg.MaxStreams = 16384
+	}
+	if cfg.Memory == 0 {
+		cfg.Memory = 64 << 20
+	}
+	if cfg.Logger == nil {
+		cfg.Logger = slog.New(slog.DiscardHandler)
+	}
+	c := &Manager{cfg: cfg, tunnels: map[string][]*tunnel{}, dialing: map[string]chan struct{}{}}
+	c.buffers = bufferAccount{limit: cfg.Memory, count: cfg.Count, all: map[*stream]struct{}{}, onReset: func(s *stream, bytes int64) {
+		cfg.Logger.Warn("reset a stream because unread data exceeds the tunnel memory limit; its receiver is too slow", "neighbor", s.tunnel.neighbor, "bytes", bytes, "limit", cfg.Memory)
+	}}
+	return c
+}
+
+// Run allows Dial to open tunnels until ctx is done, and then waits for those tunnels to close. Call it once.
+func (c *Manager) Run(ctx context.Context) {
+	c.mu.Lock()
+	c.running = ctx
+	c.mu.Unlock()
+	<-ctx.Done()
+	c.mu.Lock()
+	c.running = nil // refuse new tunnels
+	c.mu.Unlock()
+	c.dialed.Wait()
+}
+
+// Serve runs a tunnel on nc until it breaks or ctx is done, and closes nc. dialed must be true at exactly one end. The
+// tunnel's cost is the higher of the two ends' costs, and at least 1.
+func (c *Manager) Serve(ctx context.Context, nc net.Conn, dialed bool, cost uint32) error {
+	k, err := c.begin(ctx, nc, dialed, cost)
+	if err != nil {
+		return err
+	}
+	return c.serve(ctx, k)
+}
+
+// begin performs the handshake and registers the tunnel.
+func (c *Manager) begin(ctx context.Context, nc net.Conn, dialed bool, cost uint32) (*tunnel, error) {
+	stop := context.AfterFunc(ctx, func() { nc.Close() })
+	defer stop()
+	if c.cfg.Prepare != nil {
+		c.cfg.Prepare(nc)
+	}
+	other, err := c.handshake(nc, dialed, cost)
+	k := &tunnel{neighbor: other.Router, incarnation: other.Incarnation, cost: max(cost, other.Cost, 1), nc: &meteredConn{Conn: nc}, cfg: &c.cfg, buffers: &c.buffers}
+	k.nc.tunnel = k
+	k.queue.wake, k.queue.limit = make(chan struct{}), minQueue
+	if err == nil {
+		k.session, err = c.session(k.nc, dialed)
+	}
+	if err != nil {
+		nc.Close()
+		return nil, err
+	}
+	c.add(k)
+	return k, nil
+}
+
+// serve accepts a tunnel's streams until it closes.
+func (c *Manager) serve(ctx context.Context, k *tunnel) error {
+	defer c.remove(k)
+	ctx, cancel := context.WithCancel(ctx)
+	var streams sync.WaitGroup
+	var open atomic.Int64
+	defer streams.Wait()
+	defer cancel()
+	streams.Go(func() { k.watch(c.cfg.Timeout) })
+	defer k.session.Close()
+	defer context.AfterFunc(ctx, func() { k.session.Close() })()
+	for {
+		s, err := k.session.AcceptStream()
+		if err != nil {
+			return fmt.Errorf("tunnel to router %s: %w", k.neighbor, err)
+		}
+		full := open.Add(1) > int64(c.cfg.MaxStreams)
+		if full {
+			c.logStreamLimit(k)
+		}
+		streams.Go(func() {
+			defer open.Add(-1)
+			c.serveStream(ctx, k, k.track(s), full)
+		})
+	}
+}
+
+// logStreamLimit logs at most once a minute that a tunnel is at its stream limit.
+func (c *Manager) logStreamLimit(k *tunnel) {
+	if now := time.Now(); now.Sub(k.limitLogged) >= time.Minute {
+		k.limitLogged = now
+		c.cfg.Logger.Warn("a tunnel has reached its stream limit because too many routers connect through it. "+remedy, "neighbor", k.neighbor, "streams", c.cfg.MaxStreams)
+	}
+}
+
+// remedy is the advice for two large parts of a network that share one tunnel.
+const remedy = "Add connectors between other routers, or run routers without a waypoint as edges"
+
+// handshake exchanges greetings and validates the neighbor's.
+func (c *Manager) handshake(nc net.Conn, dialed bool, cost uint32) (other greeting, err error) {
+	if err := nc.SetDeadline(time.Now().Add(c.cfg.Timeout)); err != nil {
+		return other, err
+	}
+	own := greeting{Router: c.cfg.Router, Network: c.cfg.Network, Version: version, Cost: cost, Incarnation: c.cfg.Incarnation}
+	if dialed {
+		if _, err := io.WriteString(nc, Preface); err != nil {
+			return other, err
+		}
+	}
+	if err := write(nc, &own); err != nil {
+		return other, err
+	}
+	if err := read(nc, &other); err != nil {
+		return other, fmt.Errorf("no greeting from the peer: %w", err)
+	}
+	switch {
+	case other.Network != own.Network:
+		return other, fmt.Errorf("router %q belongs to network %q, but this router belongs to %q", other.Router, other.Network, own.Network)
+	case other.Version != own.Version:
+		return other, fmt.Errorf("router %q uses tunnel protocol version %d, but this router uses %d", other.Router, other.Version, own.Version)
+	case strings.ContainsAny(other.Router, " \t\n/"):
+		return other, fmt.Errorf("invalid peer name %q: names must not contain spaces or slashes", other.Router)
+	case other.Router == "" || other.Router == own.Router:
+		return other, fmt.Errorf("the peer's name %q is empty or the same as this router's; names must be unique", other.Router)
+	}
+	if c.cfg.Check != nil {
+		if err := c.cfg.Check(nc, other.Router); err != nil {
+			return other, fmt.Errorf("the peer may not use the name %q: %w", other.Router, err)
+		}
+	}
+	return other, nc.SetDeadline(time.Time{})
+}
+
+func (c *Manager) session(nc net.Conn, dialed bool) (*yamux.Session, error) {
+	cfg := yamux.DefaultConfig()
+	cfg.EnableKeepAlive = false // see watch
+	// a blocked ping must fail early enough for the next one to arrive in time
+	cfg.ConnectionWriteTimeout = c.cfg.Timeout / checksPerTimeout / 2
+	cfg.MaxStreamWindowSize = cfg.InitialStreamWindowSize // otherwise it grows to 16 MiB
+	// leaves serve a margin to refuse streams with an error message
+	cfg.MaxIncomingStreams = uint32(c.cfg.MaxStreams + cfg.AcceptBacklog)
+	cfg.LogOutput = slog.NewLogLogger(c.cfg.Logger.Handler(), slog.LevelDebug).Writer()
+	if dialed {
+		return yamux.Client(nc, cfg, nil)
+	}
+	return yamux.Server(nc, cfg, nil)
+}
+
+func (c *Manager) add(k *tunnel) {
+	c.mu.Lock()
+	// a closed tunnel may still be listed
+	first := !slices.ContainsFunc(c.tunnels[k.neighbor], func(x *tunnel) bool { return !x.session.IsClosed() })
+	c.tunnels[k.neighbor] = append(c.tunnels[k.neighbor], k)
+	c.mu.Unlock()
+	if first {
+		c.cfg.OnChange(k.neighbor, true)
+	}
+}
+
+func (c *Manager) remove(k *tunnel) {
+	c.mu.Lock()
+	rest := slices.DeleteFunc(slices.Clone(c.tunnels[k.neighbor]), func(x *tunnel) bool { return x == k })
+	if c.tunnels[k.neighbor] = rest; len(rest) == 0 {
+		delete(c.tunnels, k.neighbor)
+	}
+	c.mu.Unlock()
+	if len(rest) == 0 {
+		c.cfg.OnChange(k.neighbor, false)
+	}
+}
+
+// Cost returns the cost of the cheapest tunnel to a neighbor, or 0 if there is none.
+func (c *Manager) Cost(neighbor string) uint32 {
+	if k := c.to(neighbor); k != nil {
+		return k.cost
+	}
+	return 0
+}
+
+// Written returns the bytes written to the open tunnels to a neighbor.
+func (c *Manager) Written(neighbor string) (bytes uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, k := range c.tunnels[neighbor] {
+		bytes += k.nc.written.Load()
+	}
+	return bytes
+}
+
+// to returns the cheapest tunnel to a neighbor, or nil. If two routers have that name, the one that connected first
+// wins.
+func (c *Manager) to(neighbor string) *tunnel {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	var best *tunnel
+	for _, k := range c.tunnels[neighbor] {
+		if !k.session.IsClosed() && (best == nil || k.incarnation == best.incarnation && k.cost < best.cost) {
+			best = k
+		}
+	}
+	return best
+}
