@@ -153,7 +153,7 @@ func TestAContainerIsKilled(t *testing.T) {
 		m.Header = &goamqp.MessageHeader{Durable: true}
 		m.Properties = &goamqp.MessageProperties{MessageID: id}
 		err := publisher.Publish(ctx, m, func(o amqpclient.Outcome, _ error) {
-			page.Answered(n, map[amqpclient.Outcome]check.Outcome{amqpclient.Accepted: check.Accepted, amqpclient.Refused: check.Refused, amqpclient.Unknown: check.Unknown}[o])
+			page.Settle(n, map[amqpclient.Outcome]check.Outcome{amqpclient.Accepted: check.Accepted, amqpclient.Refused: check.Refused, amqpclient.Unknown: check.Unknown}[o])
 		})
 		if err != nil {
 			t.Fatalf("publish %d: %v", i, err)
@@ -168,7 +168,7 @@ func TestAContainerIsKilled(t *testing.T) {
 		if err != nil {
 			t.Fatalf("after %d messages: %v", owed.Len(), err)
 		}
-		owed.Received(check.Delivery{ID: m.Properties.MessageID.(string), Count: m.Header.DeliveryCount, Again: !m.Header.FirstAcquirer})
+		owed.Received(check.Delivery{ID: m.Properties.MessageID.(string), Count: m.Header.DeliveryCount, Redelivered: !m.Header.FirstAcquirer})
 		if err := sub.AcceptMessage(ctx, m); err != nil {
 			t.Fatal(err)
 		}

@@ -8,7 +8,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 )
 
-// body is the id, and as many bytes made from it as are wanted.
+// body returns the ID followed by pseudo-random bytes that are derived from it.
 func body(id string, size int) []byte {
 	size = max(size, len(id)+1)
 	b := make([]byte, 0, size+7)
@@ -17,7 +17,7 @@ func body(id string, size int) []byte {
 	for _, c := range []byte(id) {
 		state = (state ^ uint64(c)) * 1099511628211
 	}
-	for state |= 1; len(b) < size; { // xorshift: as good as random to who compresses, and made at once
+	for state |= 1; len(b) < size; { // xorshift is fast and incompressible
 		state ^= state << 13
 		state ^= state >> 7
 		state ^= state << 17
@@ -26,7 +26,7 @@ func body(id string, size int) []byte {
 	return b[:size]
 }
 
-// message is one that carries its id twice, where routers look and where they don't.
+// message returns a message with the ID in both its properties and its body.
 func message(id string, size int, durable bool) *goamqp.Message {
 	return &goamqp.Message{
 		Header:     &goamqp.MessageHeader{Durable: durable},
@@ -35,21 +35,21 @@ func message(id string, size int, durable bool) *goamqp.Message {
 	}
 }
 
-// idOf reads a message's id and makes sure that it is whole.
+// idOf returns a message's ID, and an error if its body is corrupt.
 func idOf(m *goamqp.Message) (string, error) {
 	if m.Properties == nil {
 		return "", fmt.Errorf("a message without properties")
 	}
 	id, ok := m.Properties.MessageID.(string)
-	if _, numbered := m.Properties.MessageID.(uint64); numbered { // a Producer's
+	if _, numbered := m.Properties.MessageID.(uint64); numbered { // from a Producer
 		first, _, _ := bytes.Cut(m.GetData(), []byte{'\n'})
 		id, ok = string(first), true
 	}
 	if !ok {
-		return "", fmt.Errorf("message-id %v is no string", m.Properties.MessageID)
+		return "", fmt.Errorf("message-id %v is not a string", m.Properties.MessageID)
 	}
 	if got := m.GetData(); !bytes.Equal(got, body(id, len(got))) || len(got) <= len(id) {
-		return id, fmt.Errorf("message %s: the body of %d bytes is not what was sent", id, len(got))
+		return id, fmt.Errorf("message %s: the body of %d bytes is corrupt", id, len(got))
 	}
 	return id, nil
 }

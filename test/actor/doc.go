@@ -1,7 +1,6 @@
-// Package actor is who plays in the tests of whole clusters: publishers, durable subscribers and direct receivers.
-// They are ordinary go-amqp clients, each on a connection of its own to one node, and write all that they send, learn and
-// get into a check.Ledger.
+// Package actor provides the clients for cluster tests: publishers, durable subscribers and direct receivers. Each is a
+// go-amqp client with its own connection, and records what it sends and receives in a check.Ledger.
 //
-// A Story is one test's cast. Whatever a test did not announce, such as a link that ends, a publish that is
-// refused, a body that is not what was sent, fails it in Story.End, as does every broken promise that the ledger knows of.
+// A Scenario owns the actors of one test. It fails the test on any event that the test has not allowed, such as a
+// detached link, a refused publish or a corrupt body, and on any violation in the ledger.
 package actor

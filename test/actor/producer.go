@@ -16,16 +16,17 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// Producer is a publisher with a name, which may send messages again. Its connection is cut at random points, and then it goes to the next node and
-// begins there with all that has no outcome. It numbers its messages from 0: two producers give the same message-ids.
+// Producer is a named publisher that relies on deduplication. Its connection breaks at random points; it then connects
+// to the next node and resends all messages without an outcome. Its message-ids count from 0, so two producers use the
+// same ones.
 type Producer struct {
 	*Publisher
 	proxies []*proc.Proxy
 	window  int
 
-	rng        *rand.Rand // chooses where each connection is cut; owned by the producer's goroutine
-	unanswered []produced // in order; owned by its goroutine
-	again      int        // messages that were sent more than once; guarded by mu
+	rng       *rand.Rand // chooses when each connection breaks; owned by the producer's goroutine
+	unsettled []produced // in order; owned by the producer's goroutine
+	resent    int        // messages sent more than once; guarded by mu
 }
 
 // produced is a message of a Producer.
@@ -35,62 +36,62 @@ type produced struct {
 }
 
 // Produce starts a producer.
-func (s *Story) Produce(name, address string, window int) *Producer {
+func (s *Scenario) Produce(name, address string, window int) *Producer {
 	s.T.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
 	p := &Producer{window: window, rng: testenv.Rand(uint64(crc32.ChecksumIEEE([]byte(name)))),
-		Publisher: &Publisher{story: s, name: name, node: s.Cluster.Nodes[0], address: address, cancel: cancel,
-			done: make(chan struct{}), answered: map[check.Outcome]int{}}}
+		Publisher: &Publisher{scenario: s, name: name, node: s.Cluster.Nodes[0], address: address, cancel: cancel,
+			done: make(chan struct{}), outcomes: map[check.Outcome]int{}}}
 	for _, n := range s.Cluster.Nodes {
 		p.proxies = append(p.proxies, proc.NewProxy(s.T, n.AMQP))
 	}
-	s.onStop(p.Stop)
+	s.onStop(p.Pause)
 	go p.produce(ctx, s.Ledger.Publisher(s.unique(name), address))
 	return p
 }
 
-// Again is how many messages it has sent more than once.
-func (p *Producer) Again() int {
+// Resent returns the number of messages that were sent more than once.
+func (p *Producer) Resent() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.again
+	return p.resent
 }
 
-// produce goes on until it is stopped and everything is accepted.
-func (p *Producer) produce(ctx context.Context, page *check.Publisher) {
+// produce runs until ctx is done and every message has an outcome.
+func (p *Producer) produce(ctx context.Context, record *check.Publisher) {
 	defer close(p.done)
-	patience := time.Now().Add(Patience)
-	for i := 0; len(p.unanswered) > 0 || ctx.Err() == nil; i++ {
+	deadline := time.Now().Add(Timeout)
+	for i := 0; len(p.unsettled) > 0 || ctx.Err() == nil; i++ {
 		before := p.Accepted()
-		err := p.over(ctx, p.proxies[i%len(p.proxies)], page)
+		err := p.sendUntilBroken(ctx, p.proxies[i%len(p.proxies)], record)
 		if p.Accepted() > before {
-			patience = time.Now().Add(Patience)
+			deadline = time.Now().Add(Timeout)
 		}
-		if time.Now().After(patience) {
-			p.story.errorf("producer %s: %d messages have no outcome: %v", p.name, len(p.unanswered), err)
+		if time.Now().After(deadline) {
+			p.scenario.errorf("producer %s: %d messages have no outcome: %v", p.name, len(p.unsettled), err)
 			return
 		}
 	}
 }
 
-// over sends over one connection, until that is cut.
-func (p *Producer) over(ctx context.Context, proxy *proc.Proxy, page *check.Publisher) error {
-	dialling, cancel := soon()
+// sendUntilBroken publishes on one connection until it breaks.
+func (p *Producer) sendUntilBroken(ctx context.Context, proxy *proc.Proxy, record *check.Publisher) error {
+	dialing, cancel := requestContext()
 	defer cancel()
-	conn, err := goamqp.Dial(dialling, "amqp://"+proxy.Address(), nil)
+	conn, err := goamqp.Dial(dialing, "amqp://"+proxy.Address(), nil)
 	if err != nil {
-		time.Sleep(10 * time.Millisecond) // its node is down
+		time.Sleep(10 * time.Millisecond) // the node is down
 		return err
 	}
 	defer conn.Close()
-	link, err := amqpclient.NewProducer(dialling, conn, p.address, p.name, p.window)
+	link, err := amqpclient.NewProducer(dialing, conn, p.address, p.name, p.window)
 	if err != nil {
 		return err
 	}
 	var mu sync.Mutex
 	var left []produced
 	send := func(m produced) error {
-		sending, cancel := soon()
+		sending, cancel := requestContext()
 		defer cancel()
 		err := link.Publish(sending, m.message, func(o amqpclient.Outcome, err error) {
 			if o == amqpclient.Unknown {
@@ -99,7 +100,7 @@ func (p *Producer) over(ctx context.Context, proxy *proc.Proxy, page *check.Publ
 				mu.Unlock()
 				return
 			}
-			p.answer(page, m.n, o, err)
+			p.settle(record, m.n, o, err)
 		})
 		if err != nil {
 			mu.Lock()
@@ -108,37 +109,37 @@ func (p *Producer) over(ctx context.Context, proxy *proc.Proxy, page *check.Publ
 		}
 		return err
 	}
-	again := p.unanswered
-	p.unanswered = nil
-	cut := p.rng.IntN(2 * p.window)
+	resend := p.unsettled
+	p.unsettled = nil
+	breakAt := p.rng.IntN(2 * p.window)
 	sent := 0
 	for err = nil; err == nil; sent++ {
-		if sent == cut && ctx.Err() == nil {
+		if sent == breakAt && ctx.Err() == nil {
 			go proxy.Break()
 		}
-		if len(again) > 0 {
-			err = send(again[0])
-			again = again[1:]
+		if len(resend) > 0 {
+			err = send(resend[0])
+			resend = resend[1:]
 			p.mu.Lock()
-			p.again++
+			p.resent++
 			p.mu.Unlock()
 			continue
 		}
 		if ctx.Err() != nil {
 			break
 		}
-		err = send(p.next(page))
+		err = send(p.next(record))
 	}
-	closing, cancel := soon()
+	closing, cancel := requestContext()
 	defer cancel()
-	link.Close(closing) // waits for all answers
+	link.Close(closing) // waits for all outcomes
 	slices.SortFunc(left, func(a, b produced) int { return a.n - b.n })
-	p.unanswered = append(left, again...)
+	p.unsettled = append(left, resend...)
 	return err
 }
 
-func (p *Producer) next(page *check.Publisher) produced {
-	n, id := page.Send()
+func (p *Producer) next(record *check.Publisher) produced {
+	n, id := record.Send()
 	p.mu.Lock()
 	p.sent++
 	p.mu.Unlock()

@@ -14,43 +14,43 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// Load is what a publisher sends. The zero value is as fast as it can, for ever.
+// Load configures a publisher. The zero value sends as fast as possible until Stop.
 type Load struct {
-	Window int           // messages on their way; default 1000
-	Size   int           // bytes of a body; default 100
-	Count  int           // it stops by itself after so many; 0: it goes on until Stop
-	Every  time.Duration // pause between messages; 0: none
-	TTL    time.Duration // time to live; 0: none
-	// MayBreak: its node may be lost. The outcomes are unknown then, and it connects again, with a new link, until it stops.
+	Window int           // unsettled messages; default 1000
+	Size   int           // body bytes; default 100
+	Count  int           // messages to send; 0 for no limit
+	Every  time.Duration // pause between messages
+	TTL    time.Duration // 0 for none
+	// MayBreak allows the connection to fail. Pending outcomes become unknown, and the publisher reconnects.
 	MayBreak bool
-	// Settled: messages are sent settled, and nothing is learned of them.
+	// Settled sends messages pre-settled, so their outcomes are unknown.
 	Settled bool
-	// MayBeRefused: rejected messages are no fault.
+	// MayBeRefused allows rejected messages.
 	MayBeRefused bool
-	// MayBeReleased: nor are those that nobody took. Somebody may have got them all the same: their outcome is unknown.
+	// MayBeReleased allows released messages. Their outcome is unknown, since a receiver may still have got them.
 	MayBeReleased bool
 }
 
 // Publisher sends to one address at one node.
 type Publisher struct {
-	story   *Story
-	name    string
-	node    *proc.Node
-	address string
-	load    Load
+	scenario *Scenario
+	name     string
+	node     *proc.Node
+	address  string
+	load     Load
 
-	cancel context.CancelFunc // ends publishing
+	cancel context.CancelFunc // stops publishing
 	done   chan struct{}
 
 	mu       sync.Mutex
 	sent     int
-	answered map[check.Outcome]int
-	last     time.Time // of the last accepted one
-	refusal  error     // of the last refused one
+	outcomes map[check.Outcome]int
+	last     time.Time // when the last message was accepted
+	refusal  error     // the error of the last refused message
 }
 
 // Publish starts a publisher.
-func (s *Story) Publish(name string, n *proc.Node, address string, l Load) *Publisher {
+func (s *Scenario) Publish(name string, n *proc.Node, address string, l Load) *Publisher {
 	s.T.Helper()
 	if l.Window == 0 {
 		l.Window = 1000
@@ -59,8 +59,8 @@ func (s *Story) Publish(name string, n *proc.Node, address string, l Load) *Publ
 		l.Size = 100
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	p := &Publisher{story: s, name: name, node: n, address: address, load: l, cancel: cancel, done: make(chan struct{}), answered: map[check.Outcome]int{}}
-	s.onStop(p.Stop)
+	p := &Publisher{scenario: s, name: name, node: n, address: address, load: l, cancel: cancel, done: make(chan struct{}), outcomes: map[check.Outcome]int{}}
+	s.onStop(p.Pause)
 	go p.run(ctx)
 	return p
 }
@@ -68,37 +68,37 @@ func (s *Story) Publish(name string, n *proc.Node, address string, l Load) *Publ
 func (p *Publisher) run(ctx context.Context) {
 	defer close(p.done)
 	for {
-		err := p.play(ctx)
+		err := p.runLink(ctx)
 		switch {
 		case ctx.Err() != nil || err == nil:
 			return
 		case !p.load.MayBreak:
-			p.story.errorf("publisher %s at node %s: %v", p.name, p.node.Name, err)
+			p.scenario.errorf("publisher %s at node %s: %v", p.name, p.node.Name, err)
 			return
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(50 * time.Millisecond): // its node may be down for a while
+		case <-time.After(50 * time.Millisecond): // the node may be down for a while
 		}
 	}
 }
 
-// play is the life of one link.
-func (p *Publisher) play(ctx context.Context) error {
+// runLink publishes on one link until it ends.
+func (p *Publisher) runLink(ctx context.Context) error {
 	conn, err := Dial(p.node, "", User{})
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
-	attach, cancel := soon()
+	attach, cancel := requestContext()
 	defer cancel()
 	link, err := p.attach(attach, conn)
 	if err != nil {
 		return err
 	}
-	page := p.story.Ledger.Publisher(p.story.unique(p.name), p.address)
-	err = p.send(ctx, link, page)
-	closing, cancel := soon()
+	record := p.scenario.Ledger.Publisher(p.scenario.unique(p.name), p.address)
+	err = p.send(ctx, link, record)
+	closing, cancel := requestContext()
 	defer cancel()
 	closeErr := link.Close(closing) // waits for all answers
 	if err == nil && !p.load.MayBreak {
@@ -107,13 +107,13 @@ func (p *Publisher) play(ctx context.Context) error {
 	return err
 }
 
-// sending is a link that sends.
-type sending interface {
-	Publish(ctx context.Context, m *goamqp.Message, answered func(amqpclient.Outcome, error)) error
+// sender is a link that publishes.
+type sender interface {
+	Publish(ctx context.Context, m *goamqp.Message, onOutcome func(amqpclient.Outcome, error)) error
 	Close(ctx context.Context) error
 }
 
-func (p *Publisher) attach(ctx context.Context, conn *goamqp.Conn) (sending, error) {
+func (p *Publisher) attach(ctx context.Context, conn *goamqp.Conn) (sender, error) {
 	if !p.load.Settled {
 		return amqpclient.NewPublisher(ctx, conn, p.address, "", p.load.Window)
 	}
@@ -121,32 +121,32 @@ func (p *Publisher) attach(ctx context.Context, conn *goamqp.Conn) (sending, err
 	if err != nil {
 		return nil, err
 	}
-	sender, err := session.NewSender(ctx, p.address, &goamqp.SenderOptions{SettlementMode: goamqp.SenderSettleModeSettled.Ptr()})
-	return settled{sender}, err
+	link, err := session.NewSender(ctx, p.address, &goamqp.SenderOptions{SettlementMode: goamqp.SenderSettleModeSettled.Ptr()})
+	return settled{link}, err
 }
 
-// settled sends what nobody answers.
+// settled is a sender of pre-settled messages.
 type settled struct{ *goamqp.Sender }
 
-func (s settled) Publish(ctx context.Context, m *goamqp.Message, answered func(amqpclient.Outcome, error)) error {
+func (s settled) Publish(ctx context.Context, m *goamqp.Message, onOutcome func(amqpclient.Outcome, error)) error {
 	err := s.Send(ctx, m, nil)
 	if err == nil {
-		answered(amqpclient.Unknown, nil)
+		onOutcome(amqpclient.Unknown, nil)
 	}
 	return err
 }
 
-func (p *Publisher) send(ctx context.Context, link sending, page *check.Publisher) error {
+func (p *Publisher) send(ctx context.Context, link sender, record *check.Publisher) error {
 	for i := 0; (p.load.Count == 0 || i < p.load.Count) && ctx.Err() == nil; i++ {
-		n, id := page.Send()
+		n, id := record.Send()
 		p.mu.Lock()
 		p.sent++
 		p.mu.Unlock()
 		m := message(id, p.load.Size, true)
 		m.Header.TTL = p.load.TTL
-		err := link.Publish(ctx, m, func(o amqpclient.Outcome, err error) { p.answer(page, n, o, err) })
+		err := link.Publish(ctx, m, func(o amqpclient.Outcome, err error) { p.settle(record, n, o, err) })
 		if err != nil {
-			page.Answered(n, check.Unknown) // it may have been sent as ctx ended
+			record.Settle(n, check.Unknown) // it may have been sent just as ctx ended
 			p.count(check.Unknown, nil)
 			if ctx.Err() != nil {
 				return nil
@@ -163,32 +163,32 @@ func (p *Publisher) send(ctx context.Context, link sending, page *check.Publishe
 	return nil
 }
 
-var outcomes = map[amqpclient.Outcome]check.Outcome{amqpclient.Accepted: check.Accepted, amqpclient.Refused: check.Refused, amqpclient.Unknown: check.Unknown}
+var ledgerOutcomes = map[amqpclient.Outcome]check.Outcome{amqpclient.Accepted: check.Accepted, amqpclient.Refused: check.Refused, amqpclient.Unknown: check.Unknown}
 
-func (p *Publisher) answer(page *check.Publisher, n int, o amqpclient.Outcome, err error) {
-	outcome := outcomes[o]
+func (p *Publisher) settle(record *check.Publisher, n int, o amqpclient.Outcome, err error) {
+	outcome := ledgerOutcomes[o]
 	var amqpErr *goamqp.Error
 	if p.load.MayBeReleased && outcome == check.Refused && !errors.As(err, &amqpErr) {
 		outcome = check.Unknown
 	}
-	page.Answered(n, outcome)
+	record.Settle(n, outcome)
 	p.count(outcome, err)
 	p.mu.Lock()
-	enough := p.answered[outcome] > 3 // one cause, told often enough
+	enough := p.outcomes[outcome] > 3 // report only the first few errors
 	p.mu.Unlock()
 	switch {
 	case enough:
 	case outcome == check.Refused && !p.load.MayBeRefused:
-		p.story.errorf("publisher %s at node %s: message %d was refused: %v", p.name, p.node.Name, n, err)
+		p.scenario.errorf("publisher %s at node %s: message %d was refused: %v", p.name, p.node.Name, n, err)
 	case outcome == check.Unknown && !p.load.MayBreak && !p.load.MayBeReleased && !p.load.Settled:
-		p.story.errorf("publisher %s at node %s: the outcome of message %d is unknown: %v", p.name, p.node.Name, n, err)
+		p.scenario.errorf("publisher %s at node %s: the outcome of message %d is unknown: %v", p.name, p.node.Name, n, err)
 	}
 }
 
 func (p *Publisher) count(o check.Outcome, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.answered[o]++
+	p.outcomes[o]++
 	switch o {
 	case check.Accepted:
 		p.last = time.Now()
@@ -197,7 +197,7 @@ func (p *Publisher) count(o check.Outcome, err error) {
 	}
 }
 
-// Accepted, Refused and Sent count messages so far.
+// Accepted, Refused and Sent return message counts.
 func (p *Publisher) Accepted() int { return p.counted(check.Accepted) }
 func (p *Publisher) Refused() int  { return p.counted(check.Refused) }
 func (p *Publisher) Sent() int {
@@ -209,10 +209,10 @@ func (p *Publisher) Sent() int {
 func (p *Publisher) counted(o check.Outcome) int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.answered[o]
+	return p.outcomes[o]
 }
 
-// Refusal is the error of the last message that was refused.
+// Refusal returns the error of the last refused message.
 func (p *Publisher) Refusal() *goamqp.Error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -221,19 +221,19 @@ func (p *Publisher) Refusal() *goamqp.Error {
 	return e
 }
 
-// More waits until so many more messages than now are accepted.
+// More waits until n more messages are accepted.
 func (p *Publisher) More(n int) {
-	p.story.T.Helper()
+	p.scenario.T.Helper()
 	want := p.Accepted() + n
-	p.story.Eventually(func() bool { return p.Accepted() >= want }, func() string {
+	p.scenario.Eventually(func() bool { return p.Accepted() >= want }, func() string {
 		return fmt.Sprintf("publisher %s at node %s: only %d of %d messages accepted (%d sent, %d refused)", p.name, p.node.Name, p.Accepted(), want, p.Sent(), p.Refused())
 	})
 }
 
-// Wait waits until it has sent its Count, and all is answered.
+// Wait waits until Load.Count messages are sent and settled.
 func (p *Publisher) Wait() {
-	p.story.T.Helper()
-	p.story.Eventually(func() bool {
+	p.scenario.T.Helper()
+	p.scenario.Eventually(func() bool {
 		select {
 		case <-p.done:
 			return true
@@ -241,12 +241,12 @@ func (p *Publisher) Wait() {
 			return false
 		}
 	}, func() string {
-		return fmt.Sprintf("publisher %s at node %s has not ended: %d sent, %d accepted", p.name, p.node.Name, p.Sent(), p.Accepted())
+		return fmt.Sprintf("publisher %s at node %s has not finished: %d sent, %d accepted", p.name, p.node.Name, p.Sent(), p.Accepted())
 	})
 }
 
-// Ended waits for at most so long until it has sent its Count, and all is answered.
-func (p *Publisher) Ended(timeout time.Duration) bool {
+// Finished is like Wait, but returns false after the timeout.
+func (p *Publisher) Finished(timeout time.Duration) bool {
 	select {
 	case <-p.done:
 		return true
@@ -255,12 +255,12 @@ func (p *Publisher) Ended(timeout time.Duration) bool {
 	}
 }
 
-// Stop ends publishing and waits for all answers.
-func (p *Publisher) Stop() {
+// Pause stops publishing and waits for all outcomes.
+func (p *Publisher) Pause() {
 	p.cancel()
 	select {
 	case <-p.done:
-	case <-time.After(Patience):
-		p.story.errorf("publisher %s at node %s: not all is answered: %d sent, %d accepted, %d refused", p.name, p.node.Name, p.Sent(), p.Accepted(), p.Refused())
+	case <-time.After(Timeout):
+		p.scenario.errorf("publisher %s at node %s: outcomes are missing: %d sent, %d accepted, %d refused", p.name, p.node.Name, p.Sent(), p.Accepted(), p.Refused())
 	}
 }

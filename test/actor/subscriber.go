@@ -15,45 +15,45 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// Subscription is what a durable subscriber asks for, and how it takes what it gets.
+// Subscription configures a durable subscriber.
 type Subscription struct {
-	Name    string // of the subscription; default: the actor's name, made unique in the cluster
+	Name    string // default: the actor's name, made unique by Scenario.Name
 	Address string
 	Limits  map[string]any // link properties
 	Credit  int32          // default 200
-	Hold    int            // so many deliveries are kept unsettled, for as long as Release is not called
-	// Stuck says whether a delivery is one that this subscriber never gets done with: it stays unsettled, whatever comes behind it, until
-	// Release is called or the link ends. Deliveries are numbered from 0 on, over all links.
+	Hold    int            // deliveries left unsettled until Release
+	// Stuck selects deliveries that stay unsettled until Release or the end of the link. n counts from 0 over all
+	// links.
 	Stuck  func(n int) bool
-	Second bool // receiver settle mode second: it is told when an acceptance is kept, and writes that down
+	Second bool // use receiver settle mode second, and record committed acknowledgements
 	User   User
-	// MayGiveUp: the test has messages given up, by a limit or an operator. What it is told of as a gap is not lost then.
-	MayGiveUp bool
-	// MayBreak lists nodes that it goes to, one after the other, when its link is lost. Deliveries may be repeated then.
+	// MayDrop allows messages to be missing if a gap reports them.
+	MayDrop bool
+	// MayBreak lists the nodes to try in turn when the link is lost. It allows redeliveries.
 	MayBreak []*proc.Node
 }
 
 // Subscriber is a durable subscription with at most one link.
 type Subscriber struct {
-	Page *check.Subscriber // what it got
+	Record *check.Subscriber
 
-	story *Story
-	actor string
-	s     Subscription
+	scenario *Scenario
+	actor    string
+	config   Subscription
 
 	mu    sync.Mutex
 	link  *link
 	links int
 	hold  int
 	stuck func(n int) bool
-	gaps  []amqpclient.Gap // as deliveries told them
-	state map[string]any   // flow properties, as they came last
-	gone  bool             // it left, on purpose
+	gaps  []amqpclient.Gap // from delivery annotations
+	state map[string]any   // the latest flow properties
+	left  bool             // Leave or Unsubscribe was called
 }
 
-// Subscribe attaches to a durable subscription, which is new or holds nothing from before: what publishers send from now on is owed to
-// it.
-func (s *Story) Subscribe(name string, n *proc.Node, sub Subscription) *Subscriber {
+// Subscribe attaches to a durable subscription, which must be new or empty. It must get every message that is sent from
+// now on.
+func (s *Scenario) Subscribe(name string, n *proc.Node, sub Subscription) *Subscriber {
 	s.T.Helper()
 	if sub.Name == "" {
 		sub.Name = s.Name(name)
@@ -61,46 +61,46 @@ func (s *Story) Subscribe(name string, n *proc.Node, sub Subscription) *Subscrib
 	if sub.Credit == 0 {
 		sub.Credit = 200
 	}
-	b := &Subscriber{story: s, actor: name, s: sub, hold: sub.Hold, stuck: sub.Stuck}
+	b := &Subscriber{scenario: s, actor: name, config: sub, hold: sub.Hold, stuck: sub.Stuck}
 	if err := b.attach(n); err != nil {
 		s.T.Fatalf("subscriber %s at node %s: %v", name, n.Name, err)
 	}
-	page := s.Ledger.Subscriber(s.unique(name), sub.Address)
+	record := s.Ledger.Subscriber(s.unique(name), sub.Address)
 	b.mu.Lock()
-	b.Page = page
+	b.Record = record
 	b.mu.Unlock()
 	if len(sub.MayBreak) > 0 {
-		b.Page.MayRepeat()
+		b.Record.MayRepeat()
 	}
-	if sub.MayGiveUp {
-		b.Page.MayGiveUp()
+	if sub.MayDrop {
+		b.Record.MayDrop()
 	}
 	b.link.start()
 	s.onStop(func() { b.Leave() })
 	return b
 }
 
-// Name is the subscription's.
-func (b *Subscriber) Name() string { return b.s.Name }
+// Name returns the subscription's name.
+func (b *Subscriber) Name() string { return b.config.Name }
 
-// attach makes a link, which does not read yet.
+// attach opens a link without starting to read.
 func (b *Subscriber) attach(n *proc.Node) error {
 	b.mu.Lock()
 	b.links++
-	l := &link{of: b, node: n, number: b.links, done: make(chan struct{})}
+	l := &link{subscriber: b, node: n, number: b.links, done: make(chan struct{})}
 	b.mu.Unlock()
 	if err := l.open(); err != nil {
 		return err
 	}
 	b.mu.Lock()
-	b.link, b.gone = l, false
+	b.link, b.left = l, false
 	b.mu.Unlock()
 	return nil
 }
 
-// Attach continues the subscription after Leave, or takes it over from the link that it has.
+// Attach resumes the subscription after Leave, or steals it from the current link.
 func (b *Subscriber) Attach(n *proc.Node) {
-	b.story.T.Helper()
+	b.scenario.T.Helper()
 	b.mu.Lock()
 	before := b.link
 	b.mu.Unlock()
@@ -108,126 +108,126 @@ func (b *Subscriber) Attach(n *proc.Node) {
 		before.expect(goamqp.ErrCondStolen)
 	}
 	if err := b.attach(n); err != nil {
-		b.story.T.Fatalf("subscriber %s at node %s: %v", b.actor, n.Name, err)
+		b.scenario.T.Fatalf("subscriber %s at node %s: %v", b.actor, n.Name, err)
 	}
 	b.current().start()
 }
 
-// Leave ends the link and keeps the subscription.
+// Leave ends the link without deleting the subscription.
 func (b *Subscriber) Leave() {
 	b.mu.Lock()
 	l := b.link
-	b.link, b.gone = nil, true
+	b.link, b.left = nil, true
 	b.mu.Unlock()
 	if l != nil {
 		l.leave()
 	}
 }
 
-// Unsubscribe ends the link and the subscription.
+// Unsubscribe ends the link and deletes the subscription.
 func (b *Subscriber) Unsubscribe() {
-	b.story.T.Helper()
+	b.scenario.T.Helper()
 	b.mu.Lock()
 	l := b.link
-	b.link, b.gone = nil, true
+	b.link, b.left = nil, true
 	b.mu.Unlock()
 	if err := l.unsubscribe(); err != nil {
-		b.story.T.Errorf("subscriber %s unsubscribes: %v", b.actor, err)
+		b.scenario.T.Errorf("unsubscribe %s: %v", b.actor, err)
 	}
 }
 
-// Release settles what is held, and holds nothing more.
+// Release accepts all unsettled deliveries, and turns off Hold and Stuck.
 func (b *Subscriber) Release() {
 	b.mu.Lock()
 	b.hold, b.stuck = 0, nil
 	b.mu.Unlock()
 	if l := b.current(); l != nil {
 		l.mu.Lock()
-		l.held, l.stuck = append(l.stuck, l.held...), nil
+		l.unsettled, l.stuck = append(l.stuck, l.unsettled...), nil
 		l.mu.Unlock()
 		l.settle()
 	}
 }
 
-// MayPassBy says that a publisher's node was cut off when the subscription was made, and Whole that it is no longer: what is sent in
-// between may pass the subscription by, as far as it is told.
-func (b *Subscriber) MayPassBy(p *Publisher) { b.Page.MayPassBy(p.name) }
-func (b *Subscriber) Whole()                 { b.story.Ledger.Whole(b.Page) }
+// MayLoseToPartition declares that p's router was partitioned when the subscription was created. Until EndPartition,
+// its messages may be missing if that is reported.
+func (b *Subscriber) MayLoseToPartition(p *Publisher) { b.Record.MayLoseToPartition(p.name) }
+func (b *Subscriber) EndPartition()                   { b.scenario.Ledger.EndPartition(b.Record) }
 
-// Got counts the different messages that it has got from a publisher.
-func (b *Subscriber) Got(p *Publisher) int { return b.story.Ledger.Got(b.Page, p.name) }
+// Got returns the number of distinct messages received from p.
+func (b *Subscriber) Got(p *Publisher) int { return b.scenario.Ledger.Got(b.Record, p.name) }
 
-// Until waits until it has got so many deliveries, all its links together.
+// Until waits until there have been n deliveries, over all links.
 func (b *Subscriber) Until(n int) {
-	b.story.T.Helper()
-	b.story.Eventually(func() bool { return b.Page.Len() >= n }, func() string {
-		return fmt.Sprintf("subscriber %s got only %d of %d deliveries", b.actor, b.Page.Len(), n)
+	b.scenario.T.Helper()
+	b.scenario.Eventually(func() bool { return b.Record.Len() >= n }, func() string {
+		return fmt.Sprintf("subscriber %s got only %d of %d deliveries", b.actor, b.Record.Len(), n)
 	})
 }
 
-// More waits for so many more deliveries than it has now.
+// More waits for n more deliveries.
 func (b *Subscriber) More(n int) {
-	b.story.T.Helper()
-	b.Until(b.Page.Len() + n)
+	b.scenario.T.Helper()
+	b.Until(b.Record.Len() + n)
 }
 
-// CatchUp waits until all is answered that publishers have sent, and it has, or was told of, all that was accepted; then until
-// the cluster knows that nothing is left. It is for when publishers have stopped, or End was called.
+// CatchUp waits until every publish has an outcome, every accepted message is delivered or reported as lost, and the
+// backlog is empty. The publishers must have stopped.
 func (b *Subscriber) CatchUp() {
-	b.story.T.Helper()
+	b.scenario.T.Helper()
 	b.Release()
-	var missing, unanswered int
-	proc.Eventually(b.story.T, 2*Patience, func() bool {
-		missing, unanswered = b.story.Ledger.Owed(b.Page)
-		if unanswered > 0 || missing > b.Page.ToldOf() {
-			time.Sleep(20 * time.Millisecond) // to count is work
+	var missing, pending int
+	proc.Eventually(b.scenario.T, 2*Timeout, func() bool {
+		missing, pending = b.scenario.Ledger.Outstanding(b.Record)
+		if pending > 0 || missing > b.Record.ReportedLoss() {
+			time.Sleep(20 * time.Millisecond) // counting is expensive
 			return false
 		}
 		return true
 	}, func() string {
-		return fmt.Sprintf("subscriber %s still misses %d accepted messages (%d told as lost, %d not answered), and has got %d", b.actor, missing, b.Page.ToldOf(), unanswered, b.Page.Len())
+		return fmt.Sprintf("subscriber %s still lacks %d accepted messages (%d reported lost, %d without an outcome), and has received %d", b.actor, missing, b.Record.ReportedLoss(), pending, b.Record.Len())
 	})
-	b.Empty()
+	b.WaitEmpty()
 }
 
-// Empty waits until the cluster says that the subscription's backlog is empty: nothing more can come of it.
-func (b *Subscriber) Empty() {
-	b.story.T.Helper()
-	n := b.story.running()
-	var why string
-	b.story.Eventually(func() bool {
-		s, err := b.story.Show(n, b.s.Name)
-		why = fmt.Sprintf("subscriber %s: %d messages left, %d in flight; %s", b.actor, s.Messages, s.InFlight, errorText(err, s))
+// WaitEmpty waits until the subscription's backlog is empty.
+func (b *Subscriber) WaitEmpty() {
+	b.scenario.T.Helper()
+	n := b.scenario.running()
+	var state string
+	b.scenario.Eventually(func() bool {
+		s, err := b.scenario.Show(n, b.config.Name)
+		state = fmt.Sprintf("subscriber %s: %d messages left, %d in flight; %s", b.actor, s.Messages, s.InFlight, errorText(err, s))
 		return err == nil && s.Error == "" && s.Messages == 0
-	}, func() string { return why })
+	}, func() string { return state })
 }
 
-// End removes the subscription when it has got all that was published until now.
+// End waits for all messages published so far, and then deletes the subscription.
 func (b *Subscriber) End() {
-	b.story.T.Helper()
-	b.story.Ledger.End(b.Page)
+	b.scenario.T.Helper()
+	b.scenario.Ledger.End(b.Record)
 	b.Release()
-	var missing, unanswered int
-	b.story.Eventually(func() bool {
-		missing, unanswered = b.story.Ledger.Owed(b.Page)
-		return unanswered == 0 && missing <= b.Page.ToldOf()
+	var missing, pending int
+	b.scenario.Eventually(func() bool {
+		missing, pending = b.scenario.Ledger.Outstanding(b.Record)
+		return pending == 0 && missing <= b.Record.ReportedLoss()
 	}, func() string {
-		return fmt.Sprintf("subscriber %s misses %d accepted messages from before its end (%d told as lost, %d not answered)", b.actor, missing, b.Page.ToldOf(), unanswered)
+		return fmt.Sprintf("subscriber %s lacks %d accepted messages from before its end (%d reported lost, %d without an outcome)", b.actor, missing, b.Record.ReportedLoss(), pending)
 	})
 	b.Unsubscribe()
 }
 
-// Properties are those of the last attach's answer.
+// Properties returns the properties of the last attach response.
 func (b *Subscriber) Properties() map[string]any { return b.current().receiver.Properties() }
 
-// State is what flows have told last, if they have.
+// State returns the latest flow properties, or nil.
 func (b *Subscriber) State() map[string]any {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.state
 }
 
-// Gaps are those that deliveries have told, in order.
+// Gaps returns the gaps that deliveries have reported, in order.
 func (b *Subscriber) Gaps() []amqpclient.Gap {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -240,31 +240,31 @@ func (b *Subscriber) current() *link {
 	return b.link
 }
 
-// lost is called by a link that ended without being told to.
+// lost handles the unexpected end of a link.
 func (b *Subscriber) lost(l *link, err error) {
 	b.mu.Lock()
-	ours := b.link == l && !b.gone
+	ours := b.link == l && !b.left
 	b.mu.Unlock()
 	if !ours {
 		return
 	}
-	if len(b.s.MayBreak) == 0 {
-		b.story.errorf("subscriber %s at node %s: its link has ended: %v", b.actor, l.node.Name, err)
+	if len(b.config.MayBreak) == 0 {
+		b.scenario.errorf("subscriber %s at node %s: the link ended: %v", b.actor, l.node.Name, err)
 		return
 	}
-	go b.comeBack()
+	go b.reattach()
 }
 
-// comeBack attaches at one node after the other until one takes it.
-func (b *Subscriber) comeBack() {
+// reattach tries the nodes in MayBreak until one accepts the link.
+func (b *Subscriber) reattach() {
 	for i := 0; ; i++ {
 		b.mu.Lock()
-		gone := b.gone
+		gone := b.left
 		b.mu.Unlock()
 		if gone || i > 2000 {
 			return
 		}
-		n := b.s.MayBreak[i%len(b.s.MayBreak)]
+		n := b.config.MayBreak[i%len(b.config.MayBreak)]
 		if err := b.attach(n); err == nil {
 			b.current().start()
 			return
@@ -275,40 +275,40 @@ func (b *Subscriber) comeBack() {
 
 var errLeft = errors.New("left")
 
-// link is one link of a subscriber, on a connection of its own.
+// link is one link of a subscriber, with its own connection.
 type link struct {
-	of       *Subscriber
-	node     *proc.Node
-	number   int
-	conn     *goamqp.Conn
-	session  *goamqp.Session
-	receiver *goamqp.Receiver
-	cancel   context.CancelCauseFunc
-	done     chan struct{} // closed when nothing more is read
-	started  bool
+	subscriber *Subscriber
+	node       *proc.Node
+	number     int
+	conn       *goamqp.Conn
+	session    *goamqp.Session
+	receiver   *goamqp.Receiver
+	cancel     context.CancelCauseFunc
+	done       chan struct{} // closed when the reader has stopped
+	started    bool
 
-	mu       sync.Mutex
-	held     []*goamqp.Message
-	stuck    []*goamqp.Message
-	expected goamqp.ErrCond // how it may be ended
-	ended    error
-	settling sync.Mutex
-	second   sync.WaitGroup
+	mu        sync.Mutex
+	unsettled []*goamqp.Message
+	stuck     []*goamqp.Message
+	expected  goamqp.ErrCond // the detach condition that the test expects
+	ended     error
+	settling  sync.Mutex
+	second    sync.WaitGroup
 }
 
 func (l *link) open(options ...func(*goamqp.ReceiverOptions)) (err error) {
-	s := &l.of.s
+	s := &l.subscriber.config
 	if l.conn, err = Dial(l.node, "", s.User); err != nil {
 		return err
 	}
-	ctx, cancel := soon()
+	ctx, cancel := requestContext()
 	defer cancel()
 	if l.session, err = l.conn.NewSession(ctx, nil); err != nil {
 		l.conn.Close()
 		return err
 	}
 	o := &goamqp.ReceiverOptions{Name: s.Name, Credit: s.Credit, SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever,
-		Properties: map[string]any{amqpclient.PropSubscription: s.Name}, OnLinkStateProperties: l.flowed}
+		Properties: map[string]any{amqpclient.PropSubscription: s.Name}, OnLinkStateProperties: l.onFlow}
 	for k, v := range s.Limits {
 		o.Properties[k] = v
 	}
@@ -324,28 +324,28 @@ func (l *link) open(options ...func(*goamqp.ReceiverOptions)) (err error) {
 	return err
 }
 
-func (l *link) flowed(properties map[string]any) {
-	b := l.of
+func (l *link) onFlow(properties map[string]any) {
+	b := l.subscriber
 	b.mu.Lock()
 	b.state = properties
 	b.mu.Unlock()
-	b.toldBy(properties)
+	b.recordLoss(properties)
 }
 
-// toldBy takes what properties of a flow, or of an attach's answer, tell of losses.
-func (b *Subscriber) toldBy(properties map[string]any) {
+// recordLoss records the gap totals in flow or attach properties.
+func (b *Subscriber) recordLoss(properties map[string]any) {
 	b.mu.Lock()
-	page := b.Page
+	record := b.Record
 	b.mu.Unlock()
 	total, ok := properties[amqpclient.PropGapTotal].(uint64)
-	isolated, _ := properties[amqpclient.PropGapIsolated].(uint64)
-	if ok && page != nil {
-		page.ToldInAll(int(total - isolated))
-		page.ToldAtMost(int(isolated))
+	partitionLoss, _ := properties[amqpclient.PropGapIsolated].(uint64)
+	if ok && record != nil {
+		record.SetGapTotal(int(total - partitionLoss))
+		record.SetPartitionLoss(int(partitionLoss))
 	}
 }
 
-// expect says that the other side will end the link, with that condition.
+// expect declares that the server will detach the link with condition c.
 func (l *link) expect(c goamqp.ErrCond) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -356,7 +356,7 @@ func (l *link) start() {
 	var ctx context.Context
 	ctx, l.cancel = context.WithCancelCause(context.Background())
 	l.started = true
-	l.of.toldBy(l.receiver.Properties())
+	l.subscriber.recordLoss(l.receiver.Properties())
 	go l.read(ctx)
 }
 
@@ -379,38 +379,38 @@ func (l *link) read(ctx context.Context) {
 			case context.Cause(ctx) == errLeft:
 			case expected != "" && errors.As(err, &linkErr) && linkErr.RemoteErr != nil && linkErr.RemoteErr.Condition == expected:
 			case expected != "":
-				l.of.story.errorf("subscriber %s at node %s: its link was to end with %s, and ended with %v", l.of.actor, l.node.Name, expected, err)
+				l.subscriber.scenario.errorf("subscriber %s at node %s: want a detach with %s, got %v", l.subscriber.actor, l.node.Name, expected, err)
 			default:
-				l.of.lost(l, err)
+				l.subscriber.lost(l, err)
 			}
 			return
 		}
-		l.took(m)
+		l.onMessage(m)
 	}
 }
 
-func (l *link) took(m *goamqp.Message) {
-	b := l.of
+func (l *link) onMessage(m *goamqp.Message) {
+	b := l.subscriber
 	id, err := idOf(m)
 	if err != nil {
-		b.story.errorf("subscriber %s at node %s: %v", b.actor, l.node.Name, err)
+		b.scenario.errorf("subscriber %s at node %s: %v", b.actor, l.node.Name, err)
 	}
 	d := check.Delivery{ID: id, Link: l.number}
 	if m.Header != nil {
-		d.Count, d.Again = m.Header.DeliveryCount, !m.Header.FirstAcquirer
+		d.Count, d.Redelivered = m.Header.DeliveryCount, !m.Header.FirstAcquirer
 	}
 	if g, ok := amqpclient.GapOf(m); ok {
 		b.mu.Lock()
 		b.gaps = append(b.gaps, g)
 		b.mu.Unlock()
 	}
-	n := b.Page.Len()
-	b.Page.Received(d)
+	n := b.Record.Len()
+	b.Record.Received(d)
 	l.mu.Lock()
 	if b.isStuck(n) {
 		l.stuck = append(l.stuck, m)
 	} else {
-		l.held = append(l.held, m)
+		l.unsettled = append(l.unsettled, m)
 	}
 	l.mu.Unlock()
 	l.settle()
@@ -422,45 +422,45 @@ func (b *Subscriber) isStuck(n int) bool {
 	return b.stuck != nil && b.stuck(n)
 }
 
-// settle accepts, from the oldest on, what is more than is to be held.
+// settle accepts the oldest deliveries until only Hold of them are unsettled.
 func (l *link) settle() {
 	l.settling.Lock()
 	defer l.settling.Unlock()
 	for {
-		l.of.mu.Lock()
-		hold := l.of.hold
-		l.of.mu.Unlock()
+		l.subscriber.mu.Lock()
+		hold := l.subscriber.hold
+		l.subscriber.mu.Unlock()
 		l.mu.Lock()
-		if len(l.held) <= hold {
+		if len(l.unsettled) <= hold {
 			l.mu.Unlock()
 			return
 		}
-		m := l.held[0]
-		l.held = l.held[1:]
+		m := l.unsettled[0]
+		l.unsettled = l.unsettled[1:]
 		l.mu.Unlock()
-		if l.of.s.Second {
+		if l.subscriber.config.Second {
 			l.second.Add(1)
 			go l.acceptSecond(m)
 			continue
 		}
 		if err := l.receiver.AcceptMessage(context.Background(), m); err != nil {
-			return // the reader sees how the link has ended
+			return // the reader reports the error
 		}
 	}
 }
 
-// acceptSecond waits until the acceptance is settled by the other side.
+// acceptSecond accepts a message and waits for the server to settle it.
 func (l *link) acceptSecond(m *goamqp.Message) {
 	defer l.second.Done()
 	if err := l.receiver.AcceptMessage(context.Background(), m); err == nil {
-		l.of.Page.Confirmed(m.Properties.MessageID.(string))
+		l.subscriber.Record.AckCommitted(m.Properties.MessageID.(string))
 	}
 }
 
-// leave ends the session, not the link: go-amqp's Receiver.Close would delete the subscription.
+// leave ends the session instead of the link, because go-amqp's Receiver.Close would delete the subscription.
 func (l *link) leave() {
 	l.stopReading()
-	ctx, cancel := soon()
+	ctx, cancel := requestContext()
 	defer cancel()
 	l.session.Close(ctx)
 	l.conn.Close()
@@ -469,7 +469,7 @@ func (l *link) leave() {
 
 func (l *link) unsubscribe() error {
 	l.stopReading()
-	ctx, cancel := soon()
+	ctx, cancel := requestContext()
 	defer cancel()
 	err := l.receiver.Close(ctx)
 	l.conn.Close()

@@ -11,10 +11,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// What an operator does with subscriptions, by the API of a node.
-
-// Create makes a durable subscription that nobody has attached to, and returns what the API says of it.
-func (s *Story) Create(n *proc.Node, name, address string, l admin.Limits) admin.Subscription {
+// Create creates a durable subscription through the admin API.
+func (s *Scenario) Create(n *proc.Node, name, address string, l admin.Limits) admin.Subscription {
 	s.T.Helper()
 	var out admin.Subscription
 	if err := call(n, http.MethodPost, admin.PathSubscriptions, admin.CreateSubscriptionRequest{Name: name, Address: address, Limits: l}, &out); err != nil {
@@ -23,14 +21,14 @@ func (s *Story) Create(n *proc.Node, name, address string, l admin.Limits) admin
 	return out
 }
 
-// Show asks for a subscription; err is nil if there is one.
-func (s *Story) Show(n *proc.Node, name string) (out admin.Subscription, err error) {
+// Show returns a subscription from the admin API.
+func (s *Scenario) Show(n *proc.Node, name string) (out admin.Subscription, err error) {
 	err = call(n, http.MethodGet, path(name), nil, &out)
 	return out, err
 }
 
-// MustShow asks for a subscription until there is an answer with its figures.
-func (s *Story) MustShow(n *proc.Node, name string) admin.Subscription {
+// MustShow retries Show until it returns the subscription with its statistics.
+func (s *Scenario) MustShow(n *proc.Node, name string) admin.Subscription {
 	s.T.Helper()
 	var out admin.Subscription
 	var err error
@@ -48,8 +46,8 @@ func errorText(err error, s admin.Subscription) string {
 	return s.Error
 }
 
-// Set changes limits.
-func (s *Story) Set(n *proc.Node, name string, l admin.Limits) admin.Subscription {
+// Set changes a subscription's limits.
+func (s *Scenario) Set(n *proc.Node, name string, l admin.Limits) admin.Subscription {
 	s.T.Helper()
 	var out admin.Subscription
 	if err := s.TrySet(n, name, l, &out); err != nil {
@@ -58,33 +56,33 @@ func (s *Story) Set(n *proc.Node, name string, l admin.Limits) admin.Subscriptio
 	return out
 }
 
-// TrySet is Set that may be refused.
-func (s *Story) TrySet(n *proc.Node, name string, l admin.Limits, out *admin.Subscription) error {
+// TrySet is like Set, but returns the error.
+func (s *Scenario) TrySet(n *proc.Node, name string, l admin.Limits, out *admin.Subscription) error {
 	return call(n, http.MethodPatch, path(name), admin.CreateSubscriptionRequest{Limits: l}, out)
 }
 
 // Remove removes a subscription.
-func (s *Story) Remove(n *proc.Node, name string) {
+func (s *Scenario) Remove(n *proc.Node, name string) {
 	s.T.Helper()
 	if err := call(n, http.MethodDelete, path(name), nil, nil); err != nil {
 		s.T.Fatalf("remove subscription %s at node %s: %v", name, n.Name, err)
 	}
 }
 
-// LeaderOf is the node that leads the shard of a subscription.
-func (s *Story) LeaderOf(name string) *proc.Node {
+// LeaderOf returns the leader of a subscription's shard.
+func (s *Scenario) LeaderOf(name string) *proc.Node {
 	s.T.Helper()
-	return s.Cluster.Leader(s.MustShow(s.running(), name).Shard, Patience)
+	return s.Cluster.Leader(s.MustShow(s.running(), name).Shard, Timeout)
 }
 
-// running is a node that runs.
-func (s *Story) running() *proc.Node {
+// running returns any running node.
+func (s *Scenario) running() *proc.Node {
 	for _, n := range s.Cluster.Nodes {
 		if n.Running() {
 			return n
 		}
 	}
-	s.T.Fatal("no node runs")
+	s.T.Fatal("no node is running")
 	return nil
 }
 
@@ -100,13 +98,13 @@ func call(n *proc.Node, method, path string, in, out any) error {
 	return n.Call(method, path, body, out)
 }
 
-// AddressPerShard finds an address in each of the cluster's shards, the lowest shard first.
-func (s *Story) AddressPerShard(name string, shards int) []string {
+// AddressPerShard returns one address for each shard, in shard order.
+func (s *Scenario) AddressPerShard(name string, shards int) []string {
 	s.T.Helper()
 	found := map[uint32]string{}
 	for i := 0; len(found) < shards; i++ {
 		if i == 100 {
-			s.T.Fatalf("no address in some of the shards: %v", found)
+			s.T.Fatalf("found no address for some shards: %v", found)
 		}
 		address := s.Name(fmt.Sprint(name, i))
 		probe := s.Create(s.running(), address+".probe", address, admin.Limits{})
@@ -122,8 +120,8 @@ func (s *Story) AddressPerShard(name string, shards int) []string {
 	return addresses
 }
 
-// Isolated tells whether a node says that it has no lease.
-func (s *Story) Isolated(n *proc.Node) bool {
+// Partitioned reports whether a node has no lease.
+func (s *Scenario) Partitioned(n *proc.Node) bool {
 	var out admin.Node
 	return n.Get(admin.PathNode, &out) == nil && out.Partitioned
 }

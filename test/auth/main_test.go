@@ -73,7 +73,7 @@ func user(t *testing.T, name string) certs.Made {
 	return made
 }
 
-func begin(t *testing.T) *actor.Story {
+func begin(t *testing.T) *actor.Scenario {
 	t.Helper()
 	return actor.Begin(t, cluster.For(t))
 }

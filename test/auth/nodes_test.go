@@ -74,7 +74,7 @@ func TestCertificatesAreReadAgain(t *testing.T) {
 	for _, n := range nodes {
 		before[n] = serial(t, n)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), actor.Patience)
+	ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
 	defer cancel()
 	dial := func(n *proc.Node) *goamqp.Conn {
 		conn, err := goamqp.Dial(ctx, "amqps://"+n.AMQPS, &goamqp.ConnOptions{TLSConfig: roots(t), SASLType: goamqp.SASLTypePlain("alice", "open sesame")})
@@ -130,7 +130,7 @@ func TestCertificatesAreReadAgain(t *testing.T) {
 	s.Step("a node starts anew among those that have never stopped")
 	nodes[2].Terminate()
 	nodes[2].Restart()
-	s.Cluster.WaitReady(actor.Patience)
+	s.Cluster.WaitReady(actor.Timeout)
 	roundTrip(t, ctx, conn, address+".after")
 }
 

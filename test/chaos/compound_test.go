@@ -21,7 +21,7 @@ import (
 // outage is a cluster in which one node, the victim, suffers several faults at once. Clients of the victim publish to a
 // topic with a durable subscription and to a queue that no configuration file mentions.
 type outage struct {
-	*actor.Story
+	*actor.Scenario
 	victim       *proc.Node
 	topic, queue string
 	durable      *actor.Subscriber
@@ -45,7 +45,7 @@ func newOutage(t *testing.T, victim string) *outage {
 		options.Routers = []proc.Router{{Name: victim, To: []string{"a"}, Edge: victim == "edge"}}
 	}
 	s := actor.Begin(t, proc.Start(t, options))
-	o := &outage{Story: s, victim: s.Cluster.Named(victim), topic: s.Name("orders"), queue: s.Name("jobs")}
+	o := &outage{Scenario: s, victim: s.Cluster.Named(victim), topic: s.Name("orders"), queue: s.Name("jobs")}
 	o.jobs = s.Ledger.Subscriber("jobs", o.queue)
 	a := s.Cluster.Nodes[0]
 	policy := fmt.Sprintf("addresses: [{pattern: %s, type: queue}]\n", o.queue)
@@ -60,9 +60,9 @@ func newOutage(t *testing.T, victim string) *outage {
 
 func (o *outage) partition() {
 	if i := slices.Index(o.Cluster.Nodes, o.victim); i >= 0 {
-		o.Cluster.Isolate(i)
+		o.Cluster.Partition(i)
 	} else {
-		o.Cluster.Way(o.victim.Name, "a").Cut()
+		o.Cluster.Connector(o.victim.Name, "a").Disconnect()
 	}
 }
 
@@ -70,13 +70,13 @@ func (o *outage) heal() {
 	if i := slices.Index(o.Cluster.Nodes, o.victim); i >= 0 {
 		o.Cluster.Rejoin(i)
 	} else {
-		o.Cluster.Way(o.victim.Name, "a").Heal()
+		o.Cluster.Connector(o.victim.Name, "a").Heal()
 	}
 }
 
 // awaitPartitioned waits until the victim is up and has stopped waiting for the cluster.
 func (o *outage) awaitPartitioned() {
-	o.Eventually(func() bool { return o.Isolated(o.victim) }, func() string { return "the victim is not partitioned" })
+	o.Eventually(func() bool { return o.Partitioned(o.victim) }, func() string { return "the victim is not partitioned" })
 }
 
 // publish starts a publisher to the topic and one to the queue.
@@ -106,7 +106,7 @@ func (o *outage) mustReject(name string) {
 
 // verify waits for the cluster and checks that every accepted message is delivered.
 func (o *outage) verify() {
-	o.Cluster.WaitReady(actor.Patience)
+	o.Cluster.WaitReady(actor.Timeout)
 	o.mustPublish("after")
 	b := o.Cluster.Nodes[1]
 	o.Consume(o.jobs, b, o.queue)
@@ -153,7 +153,7 @@ func TestG01AutoCreatedQueueAfterRestartWhilePartitioned(t *testing.T) {
 }
 
 func (o *outage) autoCreateQueue() {
-	ctx, cancel := context.WithTimeout(o.T.Context(), actor.Patience)
+	ctx, cancel := context.WithTimeout(o.T.Context(), actor.Timeout)
 	defer cancel()
 	options := &goamqp.SenderOptions{TargetCapabilities: []string{"queue"}}
 	if _, err := o.session(ctx, o.victim).NewSender(ctx, o.queue, options); err != nil {
@@ -179,7 +179,7 @@ func TestG01EmptyDiskWhilePartitioned(t *testing.T) {
 	forEachVictim(t, func(o *outage) {
 		o.partition()
 		o.victim.Kill()
-		o.victim.Empty()
+		o.victim.Wipe()
 		o.victim.Restart()
 		o.awaitPartitioned()
 		o.mustReject("empty")
@@ -224,10 +224,10 @@ func TestG01CrashLoop(t *testing.T) {
 				o.heal()
 			}
 		}
-		o.Cluster.WaitReady(actor.Patience)
+		o.Cluster.WaitReady(actor.Timeout)
 		for _, p := range publishers {
 			p.More(50)
-			p.Stop()
+			p.Pause()
 		}
 		o.verify()
 	})
@@ -239,7 +239,7 @@ func TestG02QueueConsumerIsNotifiedOfAPartitionGap(t *testing.T) {
 		o.partition()
 		o.awaitPartitioned()
 		address, b := o.Name("auto"), o.Cluster.Nodes[1]
-		ctx, cancel := context.WithTimeout(o.T.Context(), actor.Patience)
+		ctx, cancel := context.WithTimeout(o.T.Context(), actor.Timeout)
 		defer cancel()
 		consumer, err := o.session(ctx, b).NewReceiver(ctx, address, &goamqp.ReceiverOptions{SourceCapabilities: []string{"queue"}})
 		if err != nil {

@@ -59,8 +59,8 @@ func TestG10OneWayCuts(t *testing.T) {
 		mute(c, w, others[1], victim)
 	}
 	apart := func(c *proc.Cluster, w wire, victim int, others [2]int) {
-		c.Link(victim, others[0], w.on((*proc.Proxy).Cut))
-		c.Link(others[0], victim, w.on((*proc.Proxy).Cut))
+		c.Link(victim, others[0], w.on((*proc.Proxy).Disconnect))
+		c.Link(others[0], victim, w.on((*proc.Proxy).Disconnect))
 	}
 	for _, x := range []struct {
 		name   string
@@ -103,12 +103,12 @@ func TestG10OneWayCuts(t *testing.T) {
 			billing.More(500)
 			s.Step("the others go on; it is healed")
 			c.Rejoin(index(c, victim))
-			c.WaitReady(actor.Patience)
+			c.WaitReady(actor.Timeout)
 			local.More(200)
 			shop.More(200)
 			whole(s, victim)
-			local.Stop()
-			shop.Stop()
+			local.Pause()
+			shop.Pause()
 			billing.CatchUp()
 			s.End()
 		})

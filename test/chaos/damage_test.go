@@ -150,16 +150,16 @@ func replicaID(t testing.TB, n *proc.Node) string {
 
 // backlogged is a shop that publishes to a subscription, of whose messages a part is read and a part stays on the nodes.
 type backlogged struct {
-	*actor.Story
+	*actor.Scenario
 	reader, away *actor.Subscriber
 	shop, quiet  *actor.Publisher
 }
 
 // backlog starts publishers at one node, and a subscriber at another; one more subscription is away.
-func backlog(s *actor.Story, shop, reader *proc.Node) *backlogged {
+func backlog(s *actor.Scenario, shop, reader *proc.Node) *backlogged {
 	s.T.Helper()
 	orders, archive := s.Name("orders"), s.Name("archive")
-	b := &backlogged{Story: s}
+	b := &backlogged{Scenario: s}
 	b.reader = s.Subscribe("reader", reader, actor.Subscription{Address: orders, Limits: roomy, MayBreak: []*proc.Node{reader, shop}})
 	b.away = s.Subscribe("away", reader, actor.Subscription{Address: archive, Limits: roomy, MayBreak: s.Cluster.Nodes})
 	b.away.Leave()
@@ -174,10 +174,10 @@ func backlog(s *actor.Story, shop, reader *proc.Node) *backlogged {
 // that came back lacks is missed now.
 func (b *backlogged) end(returned, without *proc.Node) {
 	b.T.Helper()
-	b.shop.Stop()
-	b.quiet.Stop()
+	b.shop.Pause()
+	b.quiet.Pause()
 	b.reader.CatchUp()
-	whole(b.Story, returned)
+	whole(b.Scenario, returned)
 	b.Step("node %s is killed; node %s is needed now", without.Name, returned.Name)
 	without.Kill()
 	b.away.Attach(returned)
@@ -192,8 +192,8 @@ func (b *backlogged) empty(n *proc.Node, before string) {
 		b.T.Fatal(err)
 	}
 	n.Restart()
-	b.Cluster.WaitReady(actor.Patience)
-	whole(b.Story, n)
+	b.Cluster.WaitReady(actor.Timeout)
+	whole(b.Scenario, n)
 	if replicaID(b.T, n) == before {
 		b.T.Errorf("node %s has come back as the replica that it was, without its data", n.Name)
 	}
@@ -282,7 +282,7 @@ func (b *backlogged) stop(n *proc.Node, pattern string) {
 			return
 		}
 		n.Restart()
-		b.Cluster.WaitReady(actor.Patience)
+		b.Cluster.WaitReady(actor.Timeout)
 		b.quiet.More(100)
 	}
 	b.T.Fatalf("node %s never leaves a file like %s", n.Name, pattern)
@@ -344,7 +344,7 @@ func (b *backlogged) verdictOf(n *proc.Node, said func() string, path string) (g
 // refusal waits for the end of a node that refuses, with a word on what is damaged and what to do.
 func (b *backlogged) refusal(n *proc.Node, said func() string, path string) {
 	b.T.Helper()
-	code := exitCode(n.WaitExit(actor.Patience))
+	code := exitCode(n.WaitExit(actor.Timeout))
 	if code != cli.ExitFatal {
 		b.T.Errorf("exit code %d, not %d", code, cli.ExitFatal)
 	}
@@ -373,7 +373,7 @@ func told(log string) string {
 func TestG10EmptyDirectory(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
-	victim := s.Cluster.Leader(0, actor.Patience)
+	victim := s.Cluster.Leader(0, actor.Timeout)
 	others := s.Cluster.Others(victim)
 	b := backlog(s, others[0], others[1])
 	before := replicaID(t, victim)

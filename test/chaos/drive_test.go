@@ -92,7 +92,7 @@ func mustFail(t testing.TB, n *proc.Node, said func() string, why ...string) {
 }
 
 // says waits until a node has logged a text.
-func says(s *actor.Story, said func() string, text string) {
+func says(s *actor.Scenario, said func() string, text string) {
 	s.T.Helper()
 	s.Eventually(func() bool { return strings.Contains(said(), text) }, func() string { return fmt.Sprintf("nobody says %q", text) })
 }

@@ -56,7 +56,7 @@ func TestG10DiskLow(t *testing.T) {
 	s.Eventually(func() bool { return pressed(nodes[1]) == 0 }, func() string { return "the publisher does not have its credit again" })
 	s.Step("there is room")
 	shop.More(500)
-	shop.Stop()
+	shop.Pause()
 	billing.CatchUp()
 	s.End()
 }
@@ -114,7 +114,7 @@ func TestG10DiskNearlyFull(t *testing.T) {
 	s.Step("refused; direct traffic flows; the subscriber comes")
 	billing.Attach(other)
 	billing.Until(accepted)
-	billing.Empty()
+	billing.WaitEmpty()
 	if more := shop.Accepted() - accepted; more > 0 {
 		t.Errorf("%d messages were accepted while the disk was full", more)
 	}
@@ -123,8 +123,8 @@ func TestG10DiskNearlyFull(t *testing.T) {
 	s.Step("there is space")
 	shop.More(500)
 	direct.More(100)
-	shop.Stop()
-	direct.Stop()
+	shop.Pause()
+	direct.Pause()
 	for i, n := range []*proc.Node{leader, poor, other} {
 		if n.PID() != pids[i] {
 			t.Errorf("node %s was restarted", n.Name)
@@ -167,9 +167,9 @@ func TestG10WritesWaitForSpace(t *testing.T) {
 			}
 			s.Step("there is space")
 			shop.More(50)
-			shop.Stop()
-			direct.Stop()
-			s.Cluster.WaitReady(actor.Patience)
+			shop.Pause()
+			direct.Pause()
+			s.Cluster.WaitReady(actor.Timeout)
 			for i, n := range nodes {
 				if n.PID() != pids[i] || !n.Running() {
 					t.Errorf("node %s has ended", n.Name)
@@ -211,7 +211,7 @@ func TestG10OneLogFull(t *testing.T) {
 	if now := s.LeaderOf(billing.Name()); now == leader {
 		t.Errorf("node %s still leads though it can't write", leader.Name)
 	}
-	billing.Empty()
+	billing.WaitEmpty()
 	s.Step("others have taken over, and the subscriber has all")
 
 	drive(t, leader, "clear")
@@ -221,7 +221,7 @@ func TestG10OneLogFull(t *testing.T) {
 	if leader.PID() != pid || !leader.Running() {
 		t.Errorf("node %s has ended", leader.Name)
 	}
-	shop.Stop()
+	shop.Pause()
 	billing.CatchUp()
 	s.End()
 }
@@ -259,13 +259,13 @@ func TestG10FullAtStart(t *testing.T) {
 			}
 			drive(t, leader, x.space)
 			s.Step("there is space")
-			s.Cluster.WaitReady(actor.Patience)
+			s.Cluster.WaitReady(actor.Timeout)
 			whole(s, leader)
 			shop.More(100)
 			if leader.PID() != pid || !leader.Running() {
 				t.Errorf("node %s has ended", leader.Name)
 			}
-			shop.Stop()
+			shop.Pause()
 			billing.CatchUp()
 			s.End()
 
@@ -273,7 +273,7 @@ func TestG10FullAtStart(t *testing.T) {
 			driveAtStart(t, leader, "clear")
 			leader.Kill()
 			leader.Restart()
-			s.Cluster.WaitReady(actor.Patience)
+			s.Cluster.WaitReady(actor.Timeout)
 		})
 	}
 }

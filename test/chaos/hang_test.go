@@ -47,7 +47,7 @@ func TestG10LeaderDiskHangs(t *testing.T) {
 					mustFail(t, leader, said, "the disk is not responding")
 					s.Step("node %s has ended; it is started again", leader.Name)
 					leader.Restart()
-					s.Cluster.WaitReady(actor.Patience)
+					s.Cluster.WaitReady(actor.Timeout)
 					break
 				}
 				local.More(100) // its router works
@@ -58,8 +58,8 @@ func TestG10LeaderDiskHangs(t *testing.T) {
 			local.More(500)
 			s.Step("all goes on")
 			whole(s, leader)
-			local.Stop()
-			shop.Stop()
+			local.Pause()
+			shop.Pause()
 			billing.CatchUp()
 			s.End()
 		})
@@ -103,7 +103,7 @@ func TestG10FollowerDiskHangs(t *testing.T) {
 				shop.More(1000)
 				billing.More(500)
 				follower.Restart()
-				s.Cluster.WaitReady(actor.Patience)
+				s.Cluster.WaitReady(actor.Timeout)
 			} else {
 				time.Sleep(time.Until(until))
 				drive(t, follower, "release")
@@ -112,8 +112,8 @@ func TestG10FollowerDiskHangs(t *testing.T) {
 			local.More(100)
 			shop.More(200)
 			whole(s, follower)
-			shop.Stop()
-			local.Stop()
+			shop.Pause()
+			local.Pause()
 			billing.CatchUp()
 			s.End()
 		})

@@ -35,7 +35,7 @@ func run(m *testing.M) int {
 }
 
 // begin opens a story on the cluster, whose disks work again when it is over.
-func begin(t *testing.T) *actor.Story {
+func begin(t *testing.T) *actor.Scenario {
 	t.Helper()
 	s := actor.Begin(t, cluster.For(t))
 	t.Cleanup(func() { // before the actors are stopped, who may wait for what hangs

@@ -96,7 +96,7 @@ func TestRequestsCompleteWithoutQuorum(t *testing.T) {
 
 		o.partition()
 		o.awaitPartitioned()
-		ctx, cancel := context.WithTimeout(setup, actor.Patience)
+		ctx, cancel := context.WithTimeout(setup, actor.Timeout)
 		defer cancel()
 		var wg sync.WaitGroup
 		for name, do := range requests {

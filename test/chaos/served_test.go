@@ -39,17 +39,17 @@ func TestG10DamageIsNeverServed(t *testing.T) {
 			t.Fatalf("node %s does not lead, and does not end", victim.Name)
 		}
 		calm(s, victim)
-		leader := s.Cluster.Leader(s.MustShow(others[0], away.Name()).Shard, actor.Patience)
+		leader := s.Cluster.Leader(s.MustShow(others[0], away.Name()).Shard, actor.Timeout)
 		if leader == victim {
 			s.Step("node %s leads; the subscriber comes", victim.Name)
 			away.Attach(others[0])
 			break
 		}
 		leader.Kill()
-		s.Eventually(func() bool { return !victim.Running() || s.Cluster.Led(0) }, func() string { return "no leader" })
+		s.Eventually(func() bool { return !victim.Running() || s.Cluster.HasLeader(0) }, func() string { return "no leader" })
 		leader.Restart()
 	}
-	code := exitCode(victim.WaitExit(actor.Patience))
+	code := exitCode(victim.WaitExit(actor.Timeout))
 	s.Step("node %s has ended with exit code %d: %s", victim.Name, code, told(said()))
 	if code != cli.ExitFatal {
 		t.Errorf("exit code %d, not %d", code, cli.ExitFatal)
@@ -59,7 +59,7 @@ func TestG10DamageIsNeverServed(t *testing.T) {
 			t.Errorf("the node did not say %q", word)
 		}
 	}
-	b := &backlogged{Story: s}
+	b := &backlogged{Scenario: s}
 	b.empty(victim, before)
 	away.Attach(victim)
 	away.CatchUp()
@@ -67,7 +67,7 @@ func TestG10DamageIsNeverServed(t *testing.T) {
 }
 
 // calm waits until a node is whole, or has ended.
-func calm(s *actor.Story, n *proc.Node) {
+func calm(s *actor.Scenario, n *proc.Node) {
 	s.T.Helper()
 	var why string
 	s.Eventually(func() bool {

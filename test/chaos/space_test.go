@@ -27,7 +27,7 @@ func TestSpaceIsGivenBack(t *testing.T) {
 	c, away := s.Cluster, s.Cluster.Nodes[2]
 	others := c.Others(away)
 	away.Kill()
-	v := &volume{Story: s, nodes: others}
+	v := &volume{Scenario: s, nodes: others}
 	for i, address := range s.AddressPerShard("orders", 3)[:v.shards()] {
 		reader := s.Subscribe(fmt.Sprint("reader", i), others[0], actor.Subscription{Address: address, Limits: roomy})
 		v.readers = append(v.readers, reader)
@@ -61,7 +61,7 @@ func TestSpaceIsGivenBack(t *testing.T) {
 	whole(s, away)
 	s.Step("node %s is whole", away.Name)
 	for i := range loads {
-		loads[i].Stop()
+		loads[i].Pause()
 		v.readers[i].CatchUp()
 	}
 	v.until(*spaceMiB << 20)
@@ -97,7 +97,7 @@ const (
 
 // volume publishes a lot, a little at a time, each of which is confirmed before the next.
 type volume struct {
-	*actor.Story
+	*actor.Scenario
 	nodes     []*proc.Node
 	addresses []string            // one a shard
 	readers   []*actor.Subscriber // one an address
@@ -121,7 +121,7 @@ func (v *volume) until(bytes int64) {
 	const some = 320 // what is not confirmed counts against the state, and is not what this is about
 	for ; int64(v.rounds)*some*volumeBody < bytes; v.rounds++ {
 		i := v.rounds % len(v.readers)
-		got := v.readers[i].Page.Len()
+		got := v.readers[i].Record.Len()
 		v.Publish(fmt.Sprint("shop", v.rounds), v.nodes[v.rounds%2], v.addresses[i], actor.Load{Window: 200, Size: volumeBody, Count: some}).Wait()
 		v.readers[i].Until(got + some)
 		if v.rounds%max(int(*spaceMiB)/128, 1) == 0 {
@@ -137,8 +137,8 @@ func (v *volume) short(nodes []*proc.Node) {
 	v.T.Helper()
 	for _, reader := range v.readers {
 		shard := v.MustShow(nodes[0], reader.Name()).Shard
-		v.Eventually(func() bool { return logBytes(v.Story, nodes, shard)>>20 <= logHolds }, func() string {
-			return fmt.Sprintf("the log of shard %d has %d MiB; it is to be cut before %d", shard, logBytes(v.Story, nodes, shard)>>20, logHolds)
+		v.Eventually(func() bool { return logBytes(v.Scenario, nodes, shard)>>20 <= logHolds }, func() string {
+			return fmt.Sprintf("the log of shard %d has %d MiB; it is to be cut before %d", shard, logBytes(v.Scenario, nodes, shard)>>20, logHolds)
 		})
 	}
 }

@@ -22,7 +22,7 @@ func TestStuckDeliveriesPinThemselves(t *testing.T) {
 	stuck := []int{1, inFlight - 20}
 	limits := maps.Clone(roomy)
 	limits[amqpclient.PropMaxInFlight] = uint64(inFlight)
-	v := &volume{Story: s, nodes: nodes}
+	v := &volume{Scenario: s, nodes: nodes}
 	for i, n := range stuck {
 		reader := s.Subscribe(fmt.Sprint("reader", i), nodes[i], actor.Subscription{
 			Address: orders, Limits: limits, Stuck: func(number int) bool { return number%2 == 0 && number < 2*n },
@@ -54,15 +54,15 @@ func TestStuckDeliveriesPinThemselves(t *testing.T) {
 	leader := s.LeaderOf(v.readers[0].Name())
 	for _, reader := range v.readers {
 		reader.Leave()
-		reader.Page.MayRepeat()
+		reader.Record.MayRepeat()
 	}
 	s.Step("node %s, which leads, is killed", leader.Name)
 	leader.Kill()
 	for i, reader := range v.readers {
-		got := reader.Page.Len()
+		got := reader.Record.Len()
 		reader.Attach(s.Cluster.Others(leader)[i])
 		reader.CatchUp()
-		if again := reader.Page.Len() - got; again != stuck[i] {
+		if again := reader.Record.Len() - got; again != stuck[i] {
 			t.Errorf("%d deliveries came again, not the %d that were stuck", again, stuck[i])
 		}
 	}

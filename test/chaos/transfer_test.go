@@ -39,7 +39,7 @@ func TestG10TransferGoneSilent(t *testing.T) {
 		t.Fatal(err)
 	}
 	victim.Restart()
-	c.WaitReady(actor.Patience)
+	c.WaitReady(actor.Timeout)
 	whole(s, victim)
 	if replicaID(t, victim) == before {
 		t.Errorf("node %s has come back as the replica that it was, without its data", victim.Name)
@@ -56,7 +56,7 @@ func (b *backlogged) cutLog(nodes []*proc.Node) {
 	for range 2 {
 		b.Publish("bulk", nodes[0], b.Name("archive"), actor.Load{Window: 20, Size: 300_000, Count: 300}).Wait()
 	}
-	b.Eventually(func() bool { return logBytes(b.Story, nodes, shard) < 100<<20 }, func() string { return "the log is not cut" })
+	b.Eventually(func() bool { return logBytes(b.Scenario, nodes, shard) < 100<<20 }, func() string { return "the log is not cut" })
 	b.Step("the log is cut")
 }
 
@@ -71,12 +71,12 @@ func (b *backlogged) startFilling(n *proc.Node, by time.Duration) (said func() s
 	said = lines(n)
 	driveAtStart(b.T, n, fmt.Sprint("slow class=staging op=write by=", by)) // or it would be over too soon
 	n.Restart()
-	says(b.Story, said, fmt.Sprintf("%s\" part=raft group=%d ", stateComing, shard))
+	says(b.Scenario, said, fmt.Sprintf("%s\" part=raft group=%d ", stateComing, shard))
 	return said
 }
 
 // logBytes is the most that the nodes keep of a shard's log.
-func logBytes(s *actor.Story, nodes []*proc.Node, shard uint32) int64 {
+func logBytes(s *actor.Scenario, nodes []*proc.Node, shard uint32) int64 {
 	most := int64(0)
 	for _, n := range nodes {
 		var view admin.Cluster

@@ -9,7 +9,7 @@ import (
 )
 
 // whole waits until a node's replicas of all groups vote and have all that their leaders have, by the word of each leader.
-func whole(s *actor.Story, n *proc.Node) {
+func whole(s *actor.Scenario, n *proc.Node) {
 	s.T.Helper()
 	var why string
 	s.Eventually(func() bool {

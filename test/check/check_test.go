@@ -5,86 +5,86 @@ import (
 	"testing"
 )
 
-// Each way of breaking a promise is seen, and what is allowed is not taken for one.
+// Verify reports each kind of violation, and nothing that is allowed.
 func TestVerify(t *testing.T) {
 	for name, test := range map[string]struct {
 		play func(l *Ledger, p *Publisher, s *Subscriber)
-		want string // part of the only fault; empty for none
+		want string // part of the only violation; empty for none
 	}{
-		"all there": {func(l *Ledger, p *Publisher, s *Subscriber) {
+		"all delivered": {func(l *Ledger, p *Publisher, s *Subscriber) {
 			send(p, Accepted, Accepted)
 			receive(s, "p/0", "p/1")
 		}, ""},
-		"nothing owed from before": {func(l *Ledger, p *Publisher, s *Subscriber) {
+		"sent before the subscription": {func(l *Ledger, p *Publisher, s *Subscriber) {
 			send(p, Accepted)
 			l.Subscriber("late", "a")
 			receive(s, "p/0")
 		}, ""},
-		"all owed to a replica": {func(l *Ledger, p *Publisher, s *Subscriber) {
+		"a replica needs everything": {func(l *Ledger, p *Publisher, s *Subscriber) {
 			send(p, Accepted)
 			receive(s, "p/0")
 			receive(l.Replica("r", "a"), "p/0")
 			l.Replica("r", "a")
 		}, "r: LOST 1 accepted"},
-		"nothing owed after the end": {func(l *Ledger, p *Publisher, s *Subscriber) {
+		"sent after the end": {func(l *Ledger, p *Publisher, s *Subscriber) {
 			l.End(s)
 			send(p, Accepted)
 		}, ""},
-		"nothing owed by who came after the end": {func(l *Ledger, p *Publisher, s *Subscriber) {
+		"publisher started after the end": {func(l *Ledger, p *Publisher, s *Subscriber) {
 			l.End(s)
 			send(l.Publisher("late", "a"), Accepted)
 		}, ""},
-		"lost":          {func(l *Ledger, p *Publisher, s *Subscriber) { send(p, Accepted, Accepted); receive(s, "p/0") }, "LOST 1 accepted"},
-		"lost and told": {func(l *Ledger, p *Publisher, s *Subscriber) { send(p, Accepted); s.Told(1) }, "LOST 1 accepted"},
-		"given up and told": {func(l *Ledger, p *Publisher, s *Subscriber) {
-			s.MayGiveUp()
+		"lost":           {func(l *Ledger, p *Publisher, s *Subscriber) { send(p, Accepted, Accepted); receive(s, "p/0") }, "LOST 1 accepted"},
+		"unexpected gap": {func(l *Ledger, p *Publisher, s *Subscriber) { send(p, Accepted); s.AddGap(1) }, "LOST 1 accepted"},
+		"dropped and reported": {func(l *Ledger, p *Publisher, s *Subscriber) {
+			s.MayDrop()
 			send(p, Accepted, Accepted)
 			receive(s, "p/1")
-			s.Told(1)
+			s.AddGap(1)
 		}, ""},
-		"told too little": {func(l *Ledger, p *Publisher, s *Subscriber) { s.MayGiveUp(); send(p, Accepted, Accepted); s.Told(1) }, "LOST 1 accepted"},
-		"passed by and told": {func(l *Ledger, p *Publisher, s *Subscriber) {
-			s.MayPassBy("p")
+		"gap too small": {func(l *Ledger, p *Publisher, s *Subscriber) { s.MayDrop(); send(p, Accepted, Accepted); s.AddGap(1) }, "LOST 1 accepted"},
+		"lost to a partition and reported": {func(l *Ledger, p *Publisher, s *Subscriber) {
+			s.MayLoseToPartition("p")
 			send(p, Accepted, Accepted)
-			s.ToldAtMost(5)
-			l.Whole(s)
+			s.SetPartitionLoss(5)
+			l.EndPartition(s)
 			send(p, Accepted)
 			receive(s, "p/2")
 		}, ""},
-		"more passed by than was told": {func(l *Ledger, p *Publisher, s *Subscriber) {
-			s.MayPassBy("p")
+		"partition loss exceeds the report": {func(l *Ledger, p *Publisher, s *Subscriber) {
+			s.MayLoseToPartition("p")
 			send(p, Accepted, Accepted)
-			s.ToldAtMost(1)
-		}, "2 messages have passed it by, and it was told of at most 1"},
-		"passed by when all was whole": {func(l *Ledger, p *Publisher, s *Subscriber) {
-			s.MayPassBy("p")
-			l.Whole(s)
+			s.SetPartitionLoss(1)
+		}, "2 messages were lost to a partition, but at most 1 were reported"},
+		"lost after the partition": {func(l *Ledger, p *Publisher, s *Subscriber) {
+			s.MayLoseToPartition("p")
+			l.EndPartition(s)
 			send(p, Accepted)
-			s.ToldAtMost(5)
+			s.SetPartitionLoss(5)
 		}, "LOST 1 accepted"},
-		"passed by at a node that was not cut off": {func(l *Ledger, p *Publisher, s *Subscriber) {
-			s.MayPassBy("q")
+		"lost at a connected router": {func(l *Ledger, p *Publisher, s *Subscriber) {
+			s.MayLoseToPartition("q")
 			send(p, Accepted)
-			s.ToldAtMost(5)
+			s.SetPartitionLoss(5)
 		}, "LOST 1 accepted"},
-		"unknown may be missing": {func(l *Ledger, p *Publisher, s *Subscriber) { send(p, Unknown) }, ""},
-		"unknown may be there":   {func(l *Ledger, p *Publisher, s *Subscriber) { send(p, Unknown); receive(s, "p/0") }, ""},
-		"pending may be there":   {func(l *Ledger, p *Publisher, s *Subscriber) { p.Send(); receive(s, "p/0") }, ""},
-		"refused must not":       {func(l *Ledger, p *Publisher, s *Subscriber) { send(p, Refused); receive(s, "p/0") }, "was refused"},
-		"out of order":           {func(l *Ledger, p *Publisher, s *Subscriber) { send(p, Accepted, Accepted); receive(s, "p/1", "p/0") }, "out of order"},
-		"doubled":                {func(l *Ledger, p *Publisher, s *Subscriber) { send(p, Accepted); receive(s, "p/0", "p/0") }, "delivered twice"},
-		"invented":               {func(l *Ledger, p *Publisher, s *Subscriber) { receive(s, "p/0") }, "nobody sent"},
-		"another address":        {func(l *Ledger, p *Publisher, s *Subscriber) { send(l.Publisher("q", "b"), Accepted); receive(s, "q/0") }, "not to a"},
+		"unknown may be missing":   {func(l *Ledger, p *Publisher, s *Subscriber) { send(p, Unknown) }, ""},
+		"unknown may be delivered": {func(l *Ledger, p *Publisher, s *Subscriber) { send(p, Unknown); receive(s, "p/0") }, ""},
+		"pending may be delivered": {func(l *Ledger, p *Publisher, s *Subscriber) { p.Send(); receive(s, "p/0") }, ""},
+		"refused but delivered":    {func(l *Ledger, p *Publisher, s *Subscriber) { send(p, Refused); receive(s, "p/0") }, "was refused"},
+		"out of order":             {func(l *Ledger, p *Publisher, s *Subscriber) { send(p, Accepted, Accepted); receive(s, "p/1", "p/0") }, "out of order"},
+		"duplicated":               {func(l *Ledger, p *Publisher, s *Subscriber) { send(p, Accepted); receive(s, "p/0", "p/0") }, "delivered twice"},
+		"invented":                 {func(l *Ledger, p *Publisher, s *Subscriber) { receive(s, "p/0") }, "never sent"},
+		"another address":          {func(l *Ledger, p *Publisher, s *Subscriber) { send(l.Publisher("q", "b"), Accepted); receive(s, "q/0") }, "not to a"},
 		"silent repeat": {func(l *Ledger, p *Publisher, s *Subscriber) {
 			s.MayRepeat()
 			send(p, Accepted)
 			receive(s, "p/0", "p/0")
-		}, "without saying so"},
-		"repeat that says so": {func(l *Ledger, p *Publisher, s *Subscriber) {
+		}, "without a redelivery flag"},
+		"flagged repeat": {func(l *Ledger, p *Publisher, s *Subscriber) {
 			s.MayRepeat()
 			send(p, Accepted)
 			receive(s, "p/0")
-			s.Received(Delivery{ID: "p/0", Again: true})
+			s.Received(Delivery{ID: "p/0", Redelivered: true})
 		}, ""},
 		"repeat after a failure": {func(l *Ledger, p *Publisher, s *Subscriber) {
 			s.MayRepeat()
@@ -92,23 +92,23 @@ func TestVerify(t *testing.T) {
 			receive(s, "p/0")
 			s.Received(Delivery{ID: "p/0", Count: 1})
 		}, ""},
-		"repeat after it was kept": {func(l *Ledger, p *Publisher, s *Subscriber) {
+		"repeat after the committed ack": {func(l *Ledger, p *Publisher, s *Subscriber) {
 			s.MayRepeat()
 			send(p, Accepted)
 			receive(s, "p/0")
-			s.Confirmed("p/0")
-			s.Received(Delivery{ID: "p/0", Again: true})
-		}, "after its acceptance was told"},
-		"missing where it may be": {func(l *Ledger, p *Publisher, s *Subscriber) {
+			s.AckCommitted("p/0")
+			s.Received(Delivery{ID: "p/0", Redelivered: true})
+		}, "after its acknowledgement was committed"},
+		"allowed to miss": {func(l *Ledger, p *Publisher, s *Subscriber) {
 			s.MayMiss()
 			send(p, Accepted, Accepted)
 			receive(s, "p/1")
 		}, ""},
-		"said to be a repeat, and is not": {func(l *Ledger, p *Publisher, s *Subscriber) {
+		"false redelivery flag": {func(l *Ledger, p *Publisher, s *Subscriber) {
 			s.Exact()
 			send(p, Accepted)
-			s.Received(Delivery{ID: "p/0", Again: true})
-		}, "and is not"},
+			s.Received(Delivery{ID: "p/0", Redelivered: true})
+		}, "flagged as a redelivery"},
 		"an earlier link read late": {func(l *Ledger, p *Publisher, s *Subscriber) {
 			send(p, Accepted, Accepted)
 			s.Received(Delivery{ID: "p/1", Link: 2})
@@ -119,10 +119,10 @@ func TestVerify(t *testing.T) {
 			s.Received(Delivery{ID: "p/1", Link: 1})
 			s.Received(Delivery{ID: "p/0", Link: 2})
 		}, "out of order"},
-		"repeat where none may be": {func(l *Ledger, p *Publisher, s *Subscriber) {
+		"unexpected repeat": {func(l *Ledger, p *Publisher, s *Subscriber) {
 			send(p, Accepted)
 			receive(s, "p/0")
-			s.Received(Delivery{ID: "p/0", Again: true})
+			s.Received(Delivery{ID: "p/0", Redelivered: true})
 		}, "delivered twice"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -132,15 +132,15 @@ func TestVerify(t *testing.T) {
 			v := l.Verify()
 			switch {
 			case test.want == "" && !v.OK():
-				t.Errorf("faults: %s", v)
-			case test.want != "" && (len(v.Faults) != 1 || !strings.Contains(v.Faults[0], test.want)):
-				t.Errorf("want one fault with %q, got %s", test.want, v)
+				t.Errorf("unexpected violations: %s", v)
+			case test.want != "" && (len(v.Violations) != 1 || !strings.Contains(v.Violations[0], test.want)):
+				t.Errorf("want one violation with %q, got %s", test.want, v)
 			}
 		})
 	}
 }
 
-func TestOwed(t *testing.T) {
+func TestOutstanding(t *testing.T) {
 	l := New()
 	p := l.Publisher("p", "a")
 	send(p, Accepted) // before the subscription
@@ -148,39 +148,39 @@ func TestOwed(t *testing.T) {
 	send(l.Publisher("q", "b"), Accepted) // to another address
 	send(p, Accepted, Refused, Unknown, Accepted)
 	p.Send()
-	want := func(missing, unanswered int) {
+	want := func(missing, pending int) {
 		t.Helper()
-		if m, u := l.Owed(s); m != missing || u != unanswered {
-			t.Errorf("owed %d missing and %d unanswered, want %d and %d", m, u, missing, unanswered)
+		if m, u := l.Outstanding(s); m != missing || u != pending {
+			t.Errorf("got %d missing and %d pending, want %d and %d", m, u, missing, pending)
 		}
 	}
 	want(2, 1)
 	receive(s, "p/4")
 	want(1, 1)
 	l.End(s)
-	p.Answered(5, Accepted)
+	p.Settle(5, Accepted)
 	send(p, Accepted) // after the end
 	want(2, 0)
 	receive(s, "p/1", "p/5")
 	want(0, 0)
 }
 
-func TestAnsweredTwiceIsAFault(t *testing.T) {
+func TestSettleTwicePanics(t *testing.T) {
 	p := New().Publisher("p", "a")
 	n, _ := p.Send()
-	p.Answered(n, Accepted)
+	p.Settle(n, Accepted)
 	defer func() {
 		if recover() == nil {
-			t.Error("a second answer was taken")
+			t.Error("a second outcome did not panic")
 		}
 	}()
-	p.Answered(n, Refused)
+	p.Settle(n, Refused)
 }
 
 func send(p *Publisher, outcomes ...Outcome) {
 	for _, o := range outcomes {
 		n, _ := p.Send()
-		p.Answered(n, o)
+		p.Settle(n, o)
 	}
 }
 

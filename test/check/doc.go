@@ -1,8 +1,6 @@
-// Package check is the one judge of all tests, whatever they break: publishers write down what they sent and what
-// they were answered, subscribers what they were given (or replicas of a log what they hold), and the Ledger says what was lost,
-// doubled or out of order.
+// Package check verifies delivery guarantees. Publishers record what they sent and its outcome in a Ledger, and
+// subscribers record what they received. Verify then reports lost, duplicated and reordered messages.
 //
-// Lost means: accepted, and neither delivered nor inside a gap that the test has brought about and the subscriber was told of.
-// Messages that a node let pass a subscription by, because it was cut off when that was made, are told as an upper bound, and only that
-// excuses them. The package knows nothing of AMQP, processes or clusters.
+// A message is lost if it was accepted but neither delivered nor covered by a gap that the test expects and the
+// subscriber was notified of. The package does not depend on AMQP, processes or clusters.
 package check

@@ -8,21 +8,21 @@ import (
 	"sync"
 )
 
-// Outcome is what a publisher learned of one message.
+// Outcome is the result of a publish, as seen by the publisher.
 type Outcome uint8
 
 const (
-	Pending  Outcome = iota // sent, not answered: counts as Unknown
-	Accepted                // promised: must be there
-	Refused                 // rejected or released: must not be there
-	Unknown                 // may be there
+	Pending  Outcome = iota // no response yet; counts as Unknown
+	Accepted                // must be delivered
+	Refused                 // rejected or released; must not be delivered
+	Unknown                 // may be delivered
 )
 
 func (o Outcome) String() string {
 	return [...]string{"pending", "accepted", "refused", "unknown"}[o]
 }
 
-// Ledger is what was sent and what was received in one test. It is safe for concurrent use.
+// Ledger records the messages sent and received in one test. It is safe for concurrent use.
 type Ledger struct {
 	mu          sync.Mutex
 	publishers  map[string]*Publisher
@@ -34,7 +34,7 @@ func New() *Ledger {
 	return &Ledger{publishers: map[string]*Publisher{}, subscribers: map[string]*Subscriber{}}
 }
 
-// Publisher is one publisher link: its messages are numbered from 0 in the order in which they were sent.
+// Publisher records one publisher link. Its messages are numbered from 0, in the order sent.
 type Publisher struct {
 	mu       sync.Mutex
 	name     string
@@ -42,19 +42,19 @@ type Publisher struct {
 	outcomes []Outcome
 }
 
-// Publisher opens the page of a publisher that sends to address. The name must be new and must hold no slash.
+// Publisher registers a publisher to address. It panics if the name is in use or contains a slash.
 func (l *Ledger) Publisher(name, address string) *Publisher {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.publishers[name] != nil || strings.Contains(name, "/") {
-		panic("publisher " + name + " is taken or no name")
+		panic("publisher " + name + " is in use or contains a slash")
 	}
 	p := &Publisher{name: name, address: address}
 	l.publishers[name] = p
 	return p
 }
 
-// Send writes down that the next message goes out now and returns its number and its id, which the message must carry.
+// Send records the next message, and returns its number and the ID that it must carry.
 func (p *Publisher) Send() (n int, id string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -63,12 +63,12 @@ func (p *Publisher) Send() (n int, id string) {
 	return n, p.name + "/" + strconv.Itoa(n)
 }
 
-// Answered writes down what the publisher learned of message n. The first answer stands; another one is a fault.
-func (p *Publisher) Answered(n int, o Outcome) {
+// Settle records the outcome of message n. It panics if the message already has one.
+func (p *Publisher) Settle(n int, o Outcome) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.outcomes[n] != Pending {
-		panic(fmt.Sprintf("%s/%d answered twice: %s, then %s", p.name, n, p.outcomes[n], o))
+		panic(fmt.Sprintf("%s/%d has two outcomes: %s, then %s", p.name, n, p.outcomes[n], o))
 	}
 	p.outcomes[n] = o
 }
@@ -84,45 +84,44 @@ func (p *Publisher) Counts() map[Outcome]int {
 	return counts
 }
 
-// Delivery is what a subscriber was given.
+// Delivery is a message as a subscriber received it.
 type Delivery struct {
-	ID        string
-	Count     uint32 // header.delivery-count
-	Again     bool   // first-acquirer=false
-	Confirmed bool   // the subscriber's accepted was settled by the other side, or sent on a link that lived on
-	Link      int    // which of the subscription's links it came on: what an earlier link got counts as got before
+	ID          string
+	Count       uint32 // header.delivery-count
+	Redelivered bool   // first-acquirer=false
+
+	Link int // the link's number; deliveries on earlier links are ordered first
 }
 
-// Subscriber is one durable subscription (or one direct receiver), whatever links it used.
+// Subscriber records one durable subscription, over all its links, or one direct receiver.
 type Subscriber struct {
-	mu         sync.Mutex
-	name       string
-	address    string
-	from       map[string]int // publisher -> first number that the subscription must have
-	until      map[string]int // publisher -> number from which on it need not have any, if it has ended
-	ended      bool
-	deliveries []Delivery
-	seen       map[string][]bool // publisher -> number -> delivered
-	confirmed  map[string]bool   // ids whose acceptance was told to be kept
-	afterward  []string          // ids delivered in spite of that
-	told       int               // messages in gaps that it was told of
-	atMost     int               // messages that it was told may have passed it by
-	passing    map[string]int    // publisher -> number up to which its messages may have passed it by
-	mayRepeat  bool
-	mayMiss    bool
-	mayGiveUp  bool
-	exact      bool
+	mu                sync.Mutex
+	name              string
+	address           string
+	from              map[string]int // by publisher: the first number that must be delivered
+	until             map[string]int // by publisher: the first number sent after End
+	ended             bool
+	deliveries        []Delivery
+	seen              map[string][]bool // by publisher and number
+	acked             map[string]bool   // IDs whose acknowledgement the server has settled
+	deliveredAfterAck []string          // IDs that were delivered after that
+	dropped           int               // messages reported as dropped
+	partitionLoss     int               // reported upper bound of the messages lost to partitions
+	partitioned       map[string]int    // by publisher: numbers below this may be lost to a partition
+	mayRepeat         bool
+	mayMiss           bool
+	mayDrop           bool
+	exact             bool
 }
 
-// Subscriber opens the page of a subscription on address that exists from now on: what publishers have already sent
-// is not owed to it.
+// Subscriber registers a subscription on address. It must receive the messages that are sent from now on.
 func (l *Ledger) Subscriber(name, address string) *Subscriber {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.subscribers[name] != nil {
-		panic("subscriber " + name + " is taken")
+		panic("subscriber " + name + " is in use")
 	}
-	s := &Subscriber{name: name, address: address, from: map[string]int{}, until: map[string]int{}, seen: map[string][]bool{}, confirmed: map[string]bool{}}
+	s := &Subscriber{name: name, address: address, from: map[string]int{}, until: map[string]int{}, seen: map[string][]bool{}, acked: map[string]bool{}}
 	for _, p := range l.publishers {
 		s.from[p.name] = p.sent()
 	}
@@ -130,12 +129,12 @@ func (l *Ledger) Subscriber(name, address string) *Subscriber {
 	return s
 }
 
-// Replica opens the page of a replica of what is sent to address: it is owed all that was ever sent there. Two of the same name are
-// fine: each is what it held when it was looked at.
+// Replica registers a replica's contents, which must include every message ever sent to address. A name may be reused
+// for a later check.
 func (l *Ledger) Replica(name, address string) *Subscriber {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	s := &Subscriber{name: name, address: address, from: map[string]int{}, until: map[string]int{}, seen: map[string][]bool{}, confirmed: map[string]bool{}}
+	s := &Subscriber{name: name, address: address, from: map[string]int{}, until: map[string]int{}, seen: map[string][]bool{}, acked: map[string]bool{}}
 	for i := 0; l.subscribers[name] != nil; i++ {
 		name = s.name + "#" + strconv.Itoa(i)
 	}
@@ -143,7 +142,7 @@ func (l *Ledger) Replica(name, address string) *Subscriber {
 	return s
 }
 
-// End writes down that the subscription is being removed: what is sent from now on is not owed to it.
+// End records that the subscription is being removed, so later messages need not be delivered.
 func (l *Ledger) End(s *Subscriber) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -155,8 +154,8 @@ func (l *Ledger) End(s *Subscriber) {
 	}
 }
 
-// owed is the range of a publisher's messages that the subscription must have.
-func (s *Subscriber) owed(p *Publisher) (from, until int) {
+// expected returns the range of p's messages that the subscription must receive.
+func (s *Subscriber) expected(p *Publisher) (from, until int) {
 	if s.ended {
 		return s.from[p.name], s.until[p.name]
 	}
@@ -169,18 +168,18 @@ func (p *Publisher) sent() int {
 	return len(p.outcomes)
 }
 
-// Received writes down a delivery, in the order in which they came.
+// Received records a delivery. Call it in order of arrival.
 func (s *Subscriber) Received(d Delivery) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.confirmed[d.ID] {
-		s.afterward = append(s.afterward, d.ID)
+	if s.acked[d.ID] {
+		s.deliveredAfterAck = append(s.deliveredAfterAck, d.ID)
 	}
 	s.deliveries = append(s.deliveries, d)
 	name, number, _ := strings.Cut(d.ID, "/")
 	n, err := strconv.Atoi(number)
 	if err != nil || n < 0 {
-		return // Verify says what is wrong with it
+		return // Verify reports the invalid ID
 	}
 	if seen := s.seen[name]; n >= len(seen) {
 		s.seen[name] = append(seen, make([]bool, n+1-len(seen))...)
@@ -188,7 +187,7 @@ func (s *Subscriber) Received(d Delivery) {
 	s.seen[name][n] = true
 }
 
-// Got counts the different messages of a publisher that a subscriber has got.
+// Got returns the number of distinct messages that s has received from a publisher.
 func (l *Ledger) Got(s *Subscriber, publisher string) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -201,17 +200,17 @@ func (l *Ledger) Got(s *Subscriber, publisher string) int {
 	return n
 }
 
-// Confirmed writes down that the other side has told that it keeps the acceptance of a message (it has settled it, in
-// receiver settle mode second): from now on any delivery of it is a fault, MayRepeat or not.
-func (s *Subscriber) Confirmed(id string) {
+// AckCommitted records that the server has settled an acknowledgement in receiver settle mode second. Any later
+// delivery of the message is a violation, even with MayRepeat.
+func (s *Subscriber) AckCommitted(id string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.confirmed[id] = true
+	s.acked[id] = true
 }
 
-// Owed counts what is still to come: messages that were accepted and are not delivered, told as lost or not, and
-// messages whose publisher waits for an answer.
-func (l *Ledger) Owed(s *Subscriber) (missing, unanswered int) {
+// Outstanding counts the accepted messages that s has not received, including dropped ones, and the messages without an
+// outcome.
+func (l *Ledger) Outstanding(s *Subscriber) (missing, pending int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	s.mu.Lock()
@@ -220,101 +219,100 @@ func (l *Ledger) Owed(s *Subscriber) (missing, unanswered int) {
 		if p.address != s.address {
 			continue
 		}
-		from, until := s.owed(p)
+		from, until := s.expected(p)
 		seen := s.seen[name]
 		p.mu.Lock()
 		for n := from; n < until; n++ {
 			switch {
 			case p.outcomes[n] == Pending:
-				unanswered++
+				pending++
 			case p.outcomes[n] == Accepted && (n >= len(seen) || !seen[n]):
 				missing++
 			}
 		}
 		p.mu.Unlock()
 	}
-	return missing, unanswered
+	return missing, pending
 }
 
-// Told writes down that the subscriber was told of a gap of that many messages.
-func (s *Subscriber) Told(messages int) {
+// AddGap records a reported gap of the given number of messages.
+func (s *Subscriber) AddGap(messages int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.told += messages
+	s.dropped += messages
 }
 
-// ToldInAll writes down that the subscriber was told how many messages it has lost in all, since it exists.
-func (s *Subscriber) ToldInAll(messages int) {
+// SetGapTotal records the reported total of dropped messages.
+func (s *Subscriber) SetGapTotal(messages int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.told = max(s.told, messages)
+	s.dropped = max(s.dropped, messages)
 }
 
-// ToldAtMost writes down that the subscriber was told how many messages at most have passed it by at nodes that were cut off.
-func (s *Subscriber) ToldAtMost(messages int) {
+// SetPartitionLoss records the reported upper bound of messages that partitioned routers did not store.
+func (s *Subscriber) SetPartitionLoss(messages int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.atMost = max(s.atMost, messages)
+	s.partitionLoss = max(s.partitionLoss, messages)
 }
 
-// MayPassBy says that a publisher's node was cut off when the subscription was made: its messages may pass it by, as many as the
-// subscriber is told (ToldAtMost), until Whole. Nobody else's may.
-func (s *Subscriber) MayPassBy(publisher string) {
+// MayLoseToPartition declares that the publisher's router was partitioned when the subscription was created. Until
+// EndPartition its messages may be missing, up to the number passed to SetPartitionLoss.
+func (s *Subscriber) MayLoseToPartition(publisher string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.passing == nil {
-		s.passing = map[string]int{}
+	if s.partitioned == nil {
+		s.partitioned = map[string]int{}
 	}
-	s.passing[publisher] = math.MaxInt
+	s.partitioned[publisher] = math.MaxInt
 }
 
-// Whole says that no node is cut off any more: what is sent from now on passes the subscription by no longer.
-func (l *Ledger) Whole(s *Subscriber) {
+// EndPartition declares that all routers are connected again, so later messages must be delivered.
+func (l *Ledger) EndPartition(s *Subscriber) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for name := range s.passing {
-		s.passing[name] = l.publishers[name].sent()
+	for name := range s.partitioned {
+		s.partitioned[name] = l.publishers[name].sent()
 	}
 }
 
-// MayRepeat allows this subscriber deliveries that say that they are repeated (because the test lost its router and
-// its leader, cut its link, or released messages). Without it any second delivery is a fault.
+// MayRepeat allows redeliveries that are flagged as such. Without it, any second delivery is a violation.
 func (s *Subscriber) MayRepeat() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.mayRepeat = true
 }
 
-// MayMiss says that nothing is owed to this one (a direct receiver): what is missing is counted and no fault.
+// MayMiss allows any message to be missing, as for a direct receiver.
 func (s *Subscriber) MayMiss() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.mayMiss = true
 }
 
-// MayGiveUp says that the test drives this subscription to a limit, or has an operator give messages up: as many may be missing as it is told of.
-// Without it a gap excuses nothing, or a node that lost a message would only have to say so.
-func (s *Subscriber) MayGiveUp() {
+// MayDrop declares that a limit or an operator drops messages, so reported gaps excuse missing ones. Without it they do
+// not, or a node could hide a loss by reporting it.
+func (s *Subscriber) MayDrop() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.mayGiveUp = true
+	s.mayDrop = true
 }
 
-// Exact says that nothing happens that could leave the other side in doubt what was delivered: a message that says
-// that it is delivered again, and is not, is a fault.
+// Exact declares that the server is never in doubt about a delivery, so a first delivery must not be flagged as a
+// redelivery.
 func (s *Subscriber) Exact() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.exact = true
 }
 
-// ToldOf returns how many messages the subscriber was told of as lost or passed by.
-func (s *Subscriber) ToldOf() int {
+// ReportedLoss returns the number of messages reported as dropped or lost to partitions.
+func (s *Subscriber) ReportedLoss() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.told + s.atMost
+	return s.dropped + s.partitionLoss
 }
 
 // Len returns the number of deliveries so far.

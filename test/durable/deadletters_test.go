@@ -23,14 +23,14 @@ func TestDeadLetters(t *testing.T) {
 	orders := s.Name("doomed.orders")
 	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders})
 	audit := s.Subscribe("audit", nodes[0], actor.Subscription{Address: orders})
-	billing.Page.MayRepeat()
-	billing.Page.MayMiss()
+	billing.Record.MayRepeat()
+	billing.Record.MayMiss()
 	billing.Leave()
 	audit.Leave()
 	leader := s.LeaderOf(billing.Name())
 	others := s.Cluster.Others(leader)
 	s.Publish("shop", others[1], orders, actor.Load{Count: all}).Wait()
-	h := s.Attach1By1(billing, others[0])
+	h := s.AttachManual(billing, others[0])
 	for i := range all {
 		m := h.Next()
 		if i == rejected {
@@ -55,7 +55,7 @@ func TestDeadLetters(t *testing.T) {
 		t.Fatalf("%d dead letters, want %d", d.Messages, rejected)
 	}
 	leader.Restart()
-	s.Cluster.WaitReady(actor.Patience)
+	s.Cluster.WaitReady(actor.Timeout)
 	command(t, others[0], "rejected (shop:unknown: no such customer) by "+billing.Name()+", from "+orders, "dlq", "show", graves, "--count", "1")
 	command(t, others[0], graves, "dlq", "ls")
 
@@ -105,7 +105,7 @@ func TestDeadLetters(t *testing.T) {
 	if got := s.MustShow(alive[1], billing.Name()).Messages; got != rejected-1 {
 		t.Fatalf("%d are back, want %d", got, rejected-1)
 	}
-	h = s.Attach1By1(billing, alive[1])
+	h = s.AttachManual(billing, alive[1])
 	if err := h.IssueCredit(rejected); err != nil {
 		t.Fatal(err)
 	}
@@ -128,7 +128,7 @@ func TestDeadLetters(t *testing.T) {
 	}
 	h.Leave()
 	undertaker.Restart()
-	s.Cluster.WaitReady(actor.Patience)
+	s.Cluster.WaitReady(actor.Timeout)
 	audit.Attach(alive[0])
 	audit.CatchUp()
 	s.End()
@@ -142,12 +142,12 @@ func TestDeadLettersFull(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := s.Name("buried.orders")
 	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{amqpclient.PropMaxDeliveries: 1}})
-	billing.Page.MayMiss()
+	billing.Record.MayMiss()
 	billing.Leave()
 	leader := s.LeaderOf(billing.Name())
 	others := s.Cluster.Others(leader)
 	s.Publish("shop", others[0], orders, actor.Load{Count: 5}).Wait()
-	h := s.Attach1By1(billing, others[1])
+	h := s.AttachManual(billing, others[1])
 	for range 5 {
 		if err := h.ModifyMessage(context.Background(), h.Next(), &goamqp.ModifyMessageOptions{DeliveryFailed: true}); err != nil {
 			t.Fatal(err)

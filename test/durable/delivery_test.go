@@ -85,7 +85,7 @@ func TestG04NodeFailuresRaiseDeliveryCount(t *testing.T) {
 				n.Start()
 			}
 		}
-		s.Cluster.WaitReady(actor.Patience)
+		s.Cluster.WaitReady(actor.Timeout)
 		h := attachLimited(t, nodes[(i+1)%3], name, orders, 0).take("shop/0")[0].Header
 		if h.FirstAcquirer || h.DeliveryCount <= count {
 			t.Fatalf("after stop %d the header is %+v, want a delivery-count above %d", i+1, *h, count)

@@ -15,7 +15,7 @@ func TestG06LimitsChangeAtOnce(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: roomy, Hold: 10, Credit: 10})
+	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: roomy, Hold: 10, Credit: 10})
 	leader := s.LeaderOf(sub.Name())
 	others := s.Cluster.Others(leader)
 	sub.Attach(others[0])
@@ -46,8 +46,8 @@ func TestG06LimitsChangeAtOnce(t *testing.T) {
 		t.Errorf("after raising: %+v", show)
 	}
 	sub.CatchUp()
-	if v := s.End(); v.Told != 5000 {
-		t.Errorf("told of %d lost messages, want 5000", v.Told)
+	if v := s.End(); v.Dropped != 5000 {
+		t.Errorf("told of %d lost messages, want 5000", v.Dropped)
 	}
 }
 
@@ -57,7 +57,7 @@ func TestG06Caps(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := "capped." + s.Name("orders")
-	sub := s.Subscribe("greedy", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{
+	sub := s.Subscribe("greedy", nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: map[string]any{
 		amqpclient.PropMaxMessages: 1_000_000, amqpclient.PropMaxBytes: "10GiB", amqpclient.PropMaxAge: "1000h", amqpclient.PropMaxInFlight: 500, amqpclient.PropOverflow: "reject",
 	}})
 	wantCaps := func() {
@@ -73,7 +73,7 @@ func TestG06Caps(t *testing.T) {
 	}
 	wantCaps()
 	sub.Leave()
-	leader := s.Cluster.Leader(0, actor.Patience)
+	leader := s.Cluster.Leader(0, actor.Timeout)
 	others := s.Cluster.Others(leader)
 	s.Step("node %s, which leads meta, is killed", leader.Name)
 	leader.Kill()

@@ -18,7 +18,7 @@ func TestG06DropOldestByMessages(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{amqpclient.PropMaxMessages: 1000}})
+	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: map[string]any{amqpclient.PropMaxMessages: 1000}})
 	patient := s.Subscribe("patient", nodes[1], actor.Subscription{Address: orders, Limits: roomy})
 	if got := limited.Properties()[amqpclient.PropMaxMessages]; got != uint64(1000) {
 		t.Errorf("the attach was answered with max-messages %v", got)
@@ -43,8 +43,8 @@ func TestG06DropOldestByMessages(t *testing.T) {
 	wantFigures(t, s.MustShow(others[1], limited.Name()), 5000, 1000, 4000, 0, map[string]uint64{"max-messages": 4000})
 	patient.Attach(others[1])
 	patient.CatchUp()
-	if v := s.End(); v.Missing != 4000 || v.Told != 4000 {
-		t.Errorf("%d missing, %d told; want 4000 of each", v.Missing, v.Told)
+	if v := s.End(); v.Missing != 4000 || v.Dropped != 4000 {
+		t.Errorf("%d missing, %d told; want 4000 of each", v.Missing, v.Dropped)
 	}
 }
 
@@ -54,7 +54,7 @@ func TestG06DropOldestByBytes(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	const limit = 500_000
-	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{amqpclient.PropMaxBytes: limit}})
+	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: map[string]any{amqpclient.PropMaxBytes: limit}})
 	limited.Leave()
 	within := func(show admin.Subscription) error {
 		if show.Bytes > limit {
@@ -88,7 +88,7 @@ func TestG06DropOldestInFlightLast(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	limited := s.Subscribe("limited", nodes[0], actor.Subscription{
-		Address: orders, MayGiveUp: true, Hold: 50, Credit: 50, Limits: map[string]any{amqpclient.PropMaxMessages: 100, amqpclient.PropMaxInFlight: 50},
+		Address: orders, MayDrop: true, Hold: 50, Credit: 50, Limits: map[string]any{amqpclient.PropMaxMessages: 100, amqpclient.PropMaxInFlight: 50},
 	})
 	first := s.Publish("first", nodes[1], orders, actor.Load{Count: 50})
 	first.Wait()
@@ -113,7 +113,7 @@ func TestG06AgeActsAlone(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{amqpclient.PropMaxAge: 3000}})
+	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: map[string]any{amqpclient.PropMaxAge: 3000}})
 	patient := s.Subscribe("patient", nodes[0], actor.Subscription{Address: s.Name("other"), Limits: roomy})
 	limited.Leave()
 	patient.Leave()
@@ -153,7 +153,7 @@ func TestG06AgeActsAlone(t *testing.T) {
 }
 
 // fill publishes at a node while it looks at a subscription's backlog again and again. The leader is killed in the middle, if it still runs.
-func fill(s *actor.Story, name, address, subscription string, leader *proc.Node, l actor.Load, check func(admin.Subscription) error) {
+func fill(s *actor.Scenario, name, address, subscription string, leader *proc.Node, l actor.Load, check func(admin.Subscription) error) {
 	s.T.Helper()
 	others := s.Cluster.Others(leader)
 	p := s.Publish(name, others[0], address, l)
@@ -185,7 +185,7 @@ func wantFigures(t *testing.T, got admin.Subscription, captured, confirmed, give
 }
 
 // wantFiguresSoon waits until the backlog is as wanted, and then wants the other figures.
-func wantFiguresSoon(t *testing.T, s *actor.Story, name string, captured, confirmed, givenUp, messages uint64, causes map[string]uint64) {
+func wantFiguresSoon(t *testing.T, s *actor.Scenario, name string, captured, confirmed, givenUp, messages uint64, causes map[string]uint64) {
 	t.Helper()
 	var got admin.Subscription
 	running := s.Cluster.Nodes[slices.IndexFunc(s.Cluster.Nodes, (*proc.Node).Running)]

@@ -58,7 +58,7 @@ func TestG06Reject(t *testing.T) {
 	}
 
 	s.Step("the subscriber takes some: the backlog goes down, not yet to 90 %%")
-	limited := s.Attach1By1(strict, others[1])
+	limited := s.AttachManual(strict, others[1])
 	limited.Take(99)
 	s.Eventually(func() bool { return s.MustShow(others[0], strict.Name()).Messages == 901 }, func() string { return "not 901 left" })
 	probe := s.Publish("probe", others[0], orders, actor.Load{Count: 20, MayBeRefused: true})

@@ -30,12 +30,12 @@ func TestG07BoundedMemory(t *testing.T) {
 	for i, l := range []admin.Limits{{MaxBytes: 32 << 20}, {MaxMessages: 2000}, {MaxBytes: 16 << 20, MaxInFlight: 10_000}, {MaxBytes: 1 << 30}} {
 		sub := s.Subscribe(fmt.Sprint("sub", i), nodes[i%3], actor.Subscription{Name: s.Create(nodes[0], s.Name(fmt.Sprint("limited", i)), orders, l).Name, Address: orders})
 		sub.Leave()
-		sub.Page.MayMiss()
+		sub.Record.MayMiss()
 		switch i {
 		case 0: // no credit, ever
-			s.Attach1By1(sub, nodes[1])
+			s.AttachManual(sub, nodes[1])
 		case 1: // credit for all, nothing settled
-			if err := s.Attach1By1(sub, nodes[2]).IssueCredit(1_000_000); err != nil {
+			if err := s.AttachManual(sub, nodes[2]).IssueCredit(1_000_000); err != nil {
 				t.Fatal(err)
 			}
 		case 2: // credit for all, and a socket that is not read
@@ -61,7 +61,7 @@ func TestG07BoundedMemory(t *testing.T) {
 		shops = append(shops, s.Publish(fmt.Sprint("shop", i), n, orders, actor.Load{Count: count / 3, Size: size}))
 	}
 	for _, p := range shops {
-		for !p.Ended(actor.Patience) { // as long as it takes, if it goes on
+		for !p.Finished(actor.Timeout) { // as long as it takes, if it goes on
 			p.More(1)
 		}
 	}

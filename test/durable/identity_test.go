@@ -136,7 +136,7 @@ func TestNameAlone(t *testing.T) {
 	made := s.Create(nodes[0], s.Name("billing"), orders, admin.Limits{}).Name
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 5}).Wait()
 	for i, name := range []string{made, s.Name("new"), made} {
-		ctx, cancel := context.WithTimeout(t.Context(), actor.Patience)
+		ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
 		defer cancel()
 		conn, err := actor.Dial(nodes[i], "", actor.User{})
 		if err != nil {
@@ -247,7 +247,7 @@ func TestTakeover(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: roomy, Hold: 50, Credit: 100})
-	sub.Page.MayRepeat()
+	sub.Record.MayRepeat()
 	pub := s.Publish("shop", nodes[1], orders, actor.Load{Window: 100, Every: 200 * time.Microsecond})
 	for i := range 6 {
 		sub.More(100)
@@ -255,7 +255,7 @@ func TestTakeover(t *testing.T) {
 		sub.Attach(nodes[(i+1)%3])
 	}
 	sub.More(100)
-	pub.Stop()
+	pub.Pause()
 	sub.CatchUp()
 	s.End()
 }
@@ -289,7 +289,7 @@ func wantAttachError(t *testing.T, n *proc.Node, u actor.User, name, address str
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	ctx, cancel := context.WithTimeout(context.Background(), actor.Patience)
+	ctx, cancel := context.WithTimeout(context.Background(), actor.Timeout)
 	defer cancel()
 	_, err = amqpclient.Subscribe(ctx, conn, amqpclient.Subscription{Address: address, Durable: name})
 	var e *goamqp.Error
@@ -312,7 +312,7 @@ func wantSource(t *testing.T, src *amqp.Source, address string) {
 }
 
 // wantGone waits until all nodes that run say that there is no such subscription.
-func wantGone(s *actor.Story, name string) {
+func wantGone(s *actor.Scenario, name string) {
 	s.T.Helper()
 	for _, n := range s.Cluster.Nodes {
 		if !n.Running() {

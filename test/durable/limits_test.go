@@ -36,13 +36,13 @@ func TestMaxDeliveriesAndAckTimeout(t *testing.T) {
 	if p := sub.Properties(); p[amqpclient.PropMaxDeliveries] != uint64(3) || p[amqpclient.PropAckTimeout] != uint64(2500) {
 		t.Errorf("attached with %v", p)
 	}
-	sub.Page.MayRepeat()
-	sub.Page.MayMiss()
+	sub.Record.MayRepeat()
+	sub.Record.MayMiss()
 	sub.Leave()
 	leader := s.LeaderOf(sub.Name())
 	others := s.Cluster.Others(leader)
 	s.Publish("shop", others[1], orders, actor.Load{Count: 4}).Wait()
-	h := s.Attach1By1(sub, others[0])
+	h := s.AttachManual(sub, others[0])
 	fails := h.Next()
 	wantMessage(t, fails, "shop/0", true, 0)
 	kept := h.Next()
@@ -88,7 +88,7 @@ func TestG06DropNewestAndSuspend(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	limited := func(overflow string) *actor.Subscriber {
-		return s.Subscribe(overflow, nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: map[string]any{amqpclient.PropMaxMessages: 100, amqpclient.PropOverflow: overflow}})
+		return s.Subscribe(overflow, nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: map[string]any{amqpclient.PropMaxMessages: 100, amqpclient.PropOverflow: overflow}})
 	}
 	newest, suspended := limited("drop-newest"), limited("suspend")
 	newest.Leave()
@@ -109,10 +109,10 @@ func TestG06DropNewestAndSuspend(t *testing.T) {
 
 	newest.Attach(others[0])
 	newest.Until(100)
-	newest.Empty()
+	newest.WaitEmpty()
 	suspended.Attach(others[1])
 	suspended.Until(100)
-	suspended.Empty()
+	suspended.WaitEmpty()
 	s.Publish("second", others[0], orders, actor.Load{Count: 50}).Wait()
 	newest.CatchUp()
 	wantGaps(t, newest, 2900)
@@ -122,7 +122,7 @@ func TestG06DropNewestAndSuspend(t *testing.T) {
 	newest.CatchUp()
 	suspended.CatchUp()
 	wantGaps(t, suspended, 2950)
-	if n, m := newest.Page.Len(), suspended.Page.Len(); n != 200 || m != 150 {
+	if n, m := newest.Record.Len(), suspended.Record.Len(); n != 200 || m != 150 {
 		t.Errorf("they got %d and %d messages, want 200 and 150", n, m)
 	}
 	s.End()
@@ -132,7 +132,7 @@ func TestG06DropNewestAndSuspend(t *testing.T) {
 // knows who is there is killed, and for longer than the limit nobody leads.
 func TestExpiresAfter(t *testing.T) {
 	s := beginIsolated(t)
-	leader := s.Cluster.Leader(0, actor.Patience)
+	leader := s.Cluster.Leader(0, actor.Timeout)
 	nodes := s.Cluster.Others(leader)
 	orders := s.Name("orders")
 	goes := s.Subscribe("goes", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{amqpclient.PropExpiresAfter: 500}})
@@ -148,7 +148,7 @@ func TestExpiresAfter(t *testing.T) {
 	stays.Attach(nodes[0])
 	stays.CatchUp()
 	there.CatchUp()
-	goes.Page.MayMiss()
+	goes.Record.MayMiss()
 	s.End()
 }
 
@@ -190,11 +190,11 @@ func TestCapsOfAUser(t *testing.T) {
 	subscribe("other", bob, nodes[1], 6<<20).Leave()
 	first.Leave()
 	second.Leave()
-	leader := s.Cluster.Leader(0, actor.Patience)
+	leader := s.Cluster.Leader(0, actor.Timeout)
 	s.Step("node %s, which leads meta, is restarted", leader.Name)
 	leader.Kill()
 	leader.Restart()
-	s.Cluster.WaitReady(actor.Patience)
+	s.Cluster.WaitReady(actor.Timeout)
 	wantAttachError(t, nodes[2], carol, s.Name("third"), orders, goamqp.ErrCondResourceLimitExceeded)
 	first.Attach(nodes[1])
 	first.Unsubscribe()

@@ -43,22 +43,22 @@ func TestMain(m *testing.M) {
 }
 
 // begin starts a test on the shared cluster. The test must not stop any node.
-func begin(t *testing.T) *actor.Story {
+func begin(t *testing.T) *actor.Scenario {
 	t.Helper()
 	return actor.Begin(t, cluster.For(t))
 }
 
 // beginBalanced is begin for tests that check first-acquirer. It waits until the leaders have settled, because a new
 // leader can clear that flag on messages that were never delivered.
-func beginBalanced(t *testing.T) *actor.Story {
+func beginBalanced(t *testing.T) *actor.Scenario {
 	t.Helper()
 	s := begin(t)
-	s.Cluster.WaitBalanced(actor.Patience)
+	s.Cluster.WaitBalanced(actor.Timeout)
 	return s
 }
 
 // beginIsolated marks the test as parallel and starts it on a cluster of its own, whose nodes it may stop.
-func beginIsolated(t *testing.T) *actor.Story {
+func beginIsolated(t *testing.T) *actor.Scenario {
 	t.Helper()
 	t.Parallel()
 	options := cluster.Options

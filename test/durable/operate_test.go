@@ -28,7 +28,7 @@ func TestPeekSkipPurge(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Hold: 10, Credit: 10})
+	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, MayDrop: true, Hold: 10, Credit: 10})
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 2000}).Wait()
 	sub.Until(10)
 
@@ -51,7 +51,7 @@ func TestPeekSkipPurge(t *testing.T) {
 	leader := s.LeaderOf(sub.Name())
 	other := s.Cluster.Others(leader)[0]
 	s.Step("node %s, which leads, is killed, and the backlog purged at %s", leader.Name, other.Name)
-	sub.Page.MayRepeat()
+	sub.Record.MayRepeat()
 	sub.Leave()
 	leader.Kill()
 	command(t, other, "gave up 1_999 messages", "subscription", "purge", sub.Name(), "--yes")
@@ -60,8 +60,8 @@ func TestPeekSkipPurge(t *testing.T) {
 	s.Publish("later", other, orders, actor.Load{Count: 100}).Wait()
 	sub.Attach(other)
 	sub.CatchUp()
-	if v := s.End(); v.Told != 2000 {
-		t.Errorf("told of %d lost messages, want 2000", v.Told)
+	if v := s.End(); v.Dropped != 2000 {
+		t.Errorf("told of %d lost messages, want 2000", v.Dropped)
 	}
 }
 
@@ -89,7 +89,7 @@ func TestPause(t *testing.T) {
 	s.Publish("meanwhile", others[0], orders, actor.Load{Count: 1000}).Wait()
 	witness.CatchUp()
 	command(t, others[0], "an operator has paused it", "subscription", "why", sub.Name())
-	if n := sub.Page.Len(); n != 100 {
+	if n := sub.Record.Len(); n != 100 {
 		t.Errorf("the paused subscriber got %d messages", n-100)
 	}
 	s.Step("it is resumed")
@@ -123,7 +123,7 @@ func TestUndelete(t *testing.T) {
 	leader.Kill()
 	s.Publish("after", others[1], orders, actor.Load{Count: 500}).Wait()
 	command(t, others[1], "is back, with ", "subscription", "undelete", sub.Name())
-	sub.Page.MayRepeat() // what it had when it closed its link
+	sub.Record.MayRepeat() // what it had when it closed its link
 	sub.Attach(others[0])
 	sub.CatchUp()
 	s.End()
@@ -143,7 +143,7 @@ func TestEvents(t *testing.T) {
 	name := s.Create(nodes[0], s.Name("billing"), orders, admin.Limits{MaxMessages: 100}).Name
 	leader := s.LeaderOf(name)
 	others := s.Cluster.Others(leader)
-	ctx, cancel := context.WithTimeout(context.Background(), actor.Patience)
+	ctx, cancel := context.WithTimeout(context.Background(), actor.Timeout)
 	defer cancel()
 	conn, err := actor.Dial(others[0], s.Name("monitor"), actor.User{})
 	if err != nil {

@@ -22,17 +22,17 @@ func TestOutcomes(t *testing.T) {
 	}
 	for _, test := range []struct {
 		name    string
-		outcome func(*actor.Handheld, *goamqp.Message) error
+		outcome func(*actor.ManualLink, *goamqp.Message) error
 		want    again
 		lost    map[string]uint64
 	}{
-		{"accepted", func(h *actor.Handheld, m *goamqp.Message) error { return h.AcceptMessage(ctx, m) }, again{}, nil},
-		{"released", func(h *actor.Handheld, m *goamqp.Message) error { return h.ReleaseMessage(ctx, m) }, again{comes: true}, nil},
-		{"modified", func(h *actor.Handheld, m *goamqp.Message) error { return h.ModifyMessage(ctx, m, nil) }, again{comes: true}, nil},
-		{"modified, failed", func(h *actor.Handheld, m *goamqp.Message) error {
+		{"accepted", func(h *actor.ManualLink, m *goamqp.Message) error { return h.AcceptMessage(ctx, m) }, again{}, nil},
+		{"released", func(h *actor.ManualLink, m *goamqp.Message) error { return h.ReleaseMessage(ctx, m) }, again{comes: true}, nil},
+		{"modified", func(h *actor.ManualLink, m *goamqp.Message) error { return h.ModifyMessage(ctx, m, nil) }, again{comes: true}, nil},
+		{"modified, failed", func(h *actor.ManualLink, m *goamqp.Message) error {
 			return h.ModifyMessage(ctx, m, &goamqp.ModifyMessageOptions{DeliveryFailed: true})
 		}, again{comes: true, count: 1}, nil},
-		{"rejected", func(h *actor.Handheld, m *goamqp.Message) error {
+		{"rejected", func(h *actor.ManualLink, m *goamqp.Message) error {
 			return h.RejectMessage(ctx, m, &goamqp.Error{Condition: "app:unreadable"})
 		}, again{}, map[string]uint64{"rejected": 1}},
 	} {
@@ -43,7 +43,7 @@ func TestOutcomes(t *testing.T) {
 			sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders})
 			sub.Leave()
 			s.Publish("shop", nodes[1], orders, actor.Load{Count: 5}).Wait()
-			h := s.Attach1By1(sub, nodes[2])
+			h := s.AttachManual(sub, nodes[2])
 			wantMessage(t, h.Next(), "shop/0", true, 0)
 			held := h.Next()
 			wantMessage(t, held, "shop/1", true, 0)
@@ -57,12 +57,12 @@ func TestOutcomes(t *testing.T) {
 				if err := h.AcceptMessage(ctx, m); err != nil {
 					t.Fatal(err)
 				}
-				sub.Page.MayRepeat()
+				sub.Record.MayRepeat()
 			}
 			wantMessage(t, h.Next(), "shop/3", true, 0)
 			h.Leave() // unsettled messages come again with a higher delivery-count
-			sub.Page.MayRepeat()
-			h = s.Attach1By1(sub, nodes[0])
+			sub.Record.MayRepeat()
+			h = s.AttachManual(sub, nodes[0])
 			for _, want := range []struct {
 				id    string
 				count uint32
@@ -75,7 +75,7 @@ func TestOutcomes(t *testing.T) {
 			}
 			h.Leave()
 			if test.lost != nil {
-				sub.Page.MayMiss()
+				sub.Record.MayMiss()
 				wantFiguresSoon(t, s, sub.Name(), 5, 4, 1, 0, test.lost)
 			} else {
 				wantFiguresSoon(t, s, sub.Name(), 5, 5, 0, 0, nil)
@@ -91,7 +91,7 @@ func TestDeliveryCountLives(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders})
-	sub.Page.MayRepeat()
+	sub.Record.MayRepeat()
 	sub.Leave()
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 1}).Wait()
 	for i := range 6 {
@@ -100,9 +100,9 @@ func TestDeliveryCountLives(t *testing.T) {
 			s.Step("node %s, which leads, is restarted", leader.Name)
 			leader.Kill()
 			leader.Restart()
-			s.Cluster.WaitReady(actor.Patience)
+			s.Cluster.WaitReady(actor.Timeout)
 		}
-		h := s.Attach1By1(sub, nodes[i%3])
+		h := s.AttachManual(sub, nodes[i%3])
 		m := h.Next()
 		wantMessage(t, m, "shop/0", i == 0, uint32(i))
 		if err := h.ModifyMessage(context.Background(), m, &goamqp.ModifyMessageOptions{DeliveryFailed: true}); err != nil {
@@ -122,10 +122,10 @@ func TestUndeliverableHere(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders})
-	sub.Page.MayRepeat()
+	sub.Record.MayRepeat()
 	sub.Leave()
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 3}).Wait()
-	h := s.Attach1By1(sub, nodes[1])
+	h := s.AttachManual(sub, nodes[1])
 	m := h.Next()
 	wantMessage(t, m, "shop/0", true, 0)
 	if err := h.ModifyMessage(context.Background(), m, &goamqp.ModifyMessageOptions{DeliveryFailed: true, UndeliverableHere: true}); err != nil {
@@ -134,7 +134,7 @@ func TestUndeliverableHere(t *testing.T) {
 	h.Take(2) // 1 and 2
 	drained(t, h)
 	h.Leave()
-	h = s.Attach1By1(sub, nodes[2])
+	h = s.AttachManual(sub, nodes[2])
 	m = h.Next()
 	wantMessage(t, m, "shop/0", false, 1)
 	if err := h.AcceptMessage(context.Background(), m); err != nil {
@@ -188,9 +188,9 @@ func TestDrainOfGoAMQP(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders})
-	sub.Page.MayRepeat() // what it has not read when it leaves
+	sub.Record.MayRepeat() // what it has not read when it leaves
 	sub.Leave()
-	h := s.Attach1By1(sub, nodes[1])
+	h := s.AttachManual(sub, nodes[1])
 	drained(t, h)
 	for round := range 20 {
 		s.Publish(fmt.Sprint("shop", round), nodes[2], orders, actor.Load{Count: 3}).Wait()
@@ -217,7 +217,7 @@ func TestPresettledSubscriber(t *testing.T) {
 	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders})
 	sub.Leave()
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 10}).Wait()
-	h := s.Attach1By1(sub, nodes[2], func(o *goamqp.ReceiverOptions) { o.RequestedSenderSettleMode = goamqp.SenderSettleModeSettled.Ptr() })
+	h := s.AttachManual(sub, nodes[2], func(o *goamqp.ReceiverOptions) { o.RequestedSenderSettleMode = goamqp.SenderSettleModeSettled.Ptr() })
 	for i := range 10 {
 		wantMessage(t, h.Next(), fmt.Sprint("shop/", i), true, 0)
 	}
@@ -282,7 +282,7 @@ func wantMessage(t *testing.T, m *goamqp.Message, id string, fresh bool, count u
 }
 
 // drained wants that there is nothing to be had.
-func drained(t *testing.T, h *actor.Handheld) {
+func drained(t *testing.T, h *actor.ManualLink) {
 	t.Helper()
 	if err := h.IssueCredit(1); err != nil {
 		t.Fatal(err)

@@ -25,7 +25,7 @@ func TestPolicyIsAppliedWhileMetasLeaderDies(t *testing.T) {
 	if err := nodes[0].Get(admin.PathPolicy, &before); err != nil {
 		t.Fatal(err)
 	}
-	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, MayGiveUp: true, Limits: roomy})
+	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: roomy})
 	sub.Leave()
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 1000}).Wait()
 
@@ -49,7 +49,7 @@ func TestPolicyIsAppliedWhileMetasLeaderDies(t *testing.T) {
 	if show := s.MustShow(nodes[1], sub.Name()); show.Messages != 1000 {
 		t.Fatalf("a dry run gives something up: %+v", show)
 	}
-	leader := s.Cluster.Leader(0, actor.Patience)
+	leader := s.Cluster.Leader(0, actor.Timeout)
 	other := s.Cluster.Others(leader)[0]
 	s.Step("node %s, which leads meta, is killed while the policy is applied at node %s", leader.Name, other.Name)
 	applied := make(chan error, 1)
@@ -65,7 +65,7 @@ func TestPolicyIsAppliedWhileMetasLeaderDies(t *testing.T) {
 		t.Fatal(err)
 	}
 	leader.Restart()
-	s.Cluster.WaitReady(actor.Patience)
+	s.Cluster.WaitReady(actor.Timeout)
 	for i, n := range nodes {
 		p := s.Publish(fmt.Sprint("nobody", i), n, unwanted, actor.Load{Count: 5, MayBeReleased: true})
 		p.Wait()
@@ -88,7 +88,7 @@ func TestPolicyIsAppliedWhileMetasLeaderDies(t *testing.T) {
 	s.Eventually(func() bool { return s.MustShow(nodes[0], sub.Name()).Limits.MaxMessages == 5_000_000 }, func() string { return "its limit stays down" })
 	sub.Attach(nodes[2])
 	sub.CatchUp()
-	if v := s.End(); v.Told != 900 {
-		t.Errorf("told of %d lost messages, want 900", v.Told)
+	if v := s.End(); v.Dropped != 900 {
+		t.Errorf("told of %d lost messages, want 900", v.Dropped)
 	}
 }

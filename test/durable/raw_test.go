@@ -123,7 +123,7 @@ func (r *raw) wantAttached() *amqp.Attach {
 		return answer
 	case d := <-r.detached:
 		r.t.Fatalf("refused: %v", d.Err)
-	case <-time.After(actor.Patience):
+	case <-time.After(actor.Timeout):
 		r.t.Fatal("the attach is not answered")
 	}
 	return nil
@@ -139,7 +139,7 @@ func (r *raw) wantRefused(condition amqp.Symbol) {
 		if d.Err == nil || d.Err.Condition != condition || !d.Closed {
 			r.t.Fatalf("refused with closed=%t, %v; want %s", d.Closed, d.Err, condition)
 		}
-	case <-time.After(actor.Patience):
+	case <-time.After(actor.Timeout):
 		r.t.Fatal("the attach is not answered")
 	}
 }
@@ -175,7 +175,7 @@ func within[T any](t *testing.T, c <-chan T, what string) (v T) {
 	t.Helper()
 	select {
 	case v = <-c:
-	case <-time.After(actor.Patience):
+	case <-time.After(actor.Timeout):
 		t.Fatalf("no %s", what)
 	}
 	return v

@@ -17,7 +17,7 @@ import (
 // TestSelector: a subscription with a selector holds what that selects, and nothing else: also while its leader is killed. Its limits count that alone, and refuse that
 // alone. Who continues it by name need not say it again, and if it matches nothing, `why` says so.
 func TestSelector(t *testing.T) {
-	ctx, cancel := context.WithTimeout(context.Background(), 2*actor.Patience)
+	ctx, cancel := context.WithTimeout(context.Background(), 2*actor.Timeout)
 	defer cancel()
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
@@ -109,7 +109,7 @@ func TestSelector(t *testing.T) {
 // TestSelectedForeign: what several subscriptions hold of a message that is not AMQP's, and not small, comes as it was published.
 func TestSelectedForeign(t *testing.T) {
 	s := beginIsolated(t)
-	ctx, cancel := context.WithTimeout(context.Background(), 2*actor.Patience)
+	ctx, cancel := context.WithTimeout(context.Background(), 2*actor.Timeout)
 	defer cancel()
 	conn, err := actor.Dial(s.Cluster.Nodes[0], "", actor.User{})
 	if err != nil {

@@ -19,7 +19,7 @@ func TestTimeToLive(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders})
-	sub.Page.MayMiss()
+	sub.Record.MayMiss()
 	sub.Leave()
 	leader := s.LeaderOf(sub.Name())
 	others := s.Cluster.Others(leader)
@@ -31,7 +31,7 @@ func TestTimeToLive(t *testing.T) {
 	publish("plain", 1, 0)
 	publish("behind", 1, time.Millisecond)
 	probe := s.Subscribe("probe", others[0], actor.Subscription{Address: orders})
-	probe.Page.MayMiss()
+	probe.Record.MayMiss()
 	probe.Leave()
 	publish("last", 1, time.Second) // when the probe has lost it, all of the short ones have expired
 	s.Step("node %s, which leads, is killed", leader.Name)
@@ -45,7 +45,7 @@ func TestTimeToLive(t *testing.T) {
 	wantFigures(t, s.MustShow(others[0], sub.Name()), 7, 0, 3, 4, map[string]uint64{"expired": 3})
 	wantFigures(t, s.MustShow(others[0], probe.Name()), 1, 0, 1, 0, map[string]uint64{"expired": 1})
 
-	h := s.Attach1By1(sub, others[1])
+	h := s.AttachManual(sub, others[1])
 	long := h.Next()
 	wantMessage(t, long, "long/0", true, 0)
 	if ttl := long.Header.TTL; ttl <= 0 || ttl >= time.Hour {

@@ -39,14 +39,14 @@ func TestG01AllKilled(t *testing.T) {
 		for _, n := range nodes {
 			n.Restart()
 		}
-		s.Cluster.WaitReady(actor.Patience)
+		s.Cluster.WaitReady(actor.Timeout)
 	}
 	for _, p := range publishers {
 		p.More(20)
 	}
 	s.Step("the publishers stop")
 	for _, p := range publishers {
-		p.Stop()
+		p.Pause()
 		// A publish waits 5 s for a leader. Recovering within that time is a timing bound, so only the soak requires it.
 		if e := p.Refusal(); p.Refused() > 0 && (e == nil || e.Info["reason"] != "no-quorum") {
 			t.Errorf("a publish was rejected for a reason other than no-quorum: %v", e)

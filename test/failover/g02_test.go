@@ -30,7 +30,7 @@ func TestG02SubscribedMeansFromNowOn(t *testing.T) {
 	}
 	all.Wait()
 
-	meta := s.Cluster.Leader(0, actor.Patience)
+	meta := s.Cluster.Leader(0, actor.Timeout)
 	still := s.Cluster.Others(meta)[0]
 	s.Step("node %s stands still while a subscription is made", still.Name)
 	// On an address of its own, which nobody has captured yet: so the activation has to wait for that node.
@@ -41,7 +41,7 @@ func TestG02SubscribedMeansFromNowOn(t *testing.T) {
 	// Slow enough that its windows last as long as the activation may take: that of its session is 64 transfers after the first 16.
 	witness := s.Publish("witness", still, fresh, actor.Load{Window: 1000, Every: 200 * time.Millisecond, MayBreak: true})
 	witness.More(20)
-	still.Stop()
+	still.Pause()
 	across := s.Subscribe("across", meta, actor.Subscription{Address: fresh, Limits: roomy})
 	s.Step("subscribed; what the publisher at node %s sends now waits in its socket", still.Name)
 	sent := witness.Sent()
@@ -50,14 +50,14 @@ func TestG02SubscribedMeansFromNowOn(t *testing.T) {
 	witness.More(50)
 	across.End()
 
-	s.Cluster.WaitReady(actor.Patience)
-	meta = s.Cluster.Leader(0, actor.Patience)
+	s.Cluster.WaitReady(actor.Timeout)
+	meta = s.Cluster.Leader(0, actor.Timeout)
 	s.Step("the leader of meta, node %s, is killed while subscriptions are made", meta.Name)
 	others := s.Cluster.Others(meta)
 	// An activation is over in milliseconds. That of a new address waits for the node that stands still, so the kill comes in the middle of it.
 	halfway := s.Name("halfway")
 	s.Publish("halfway", others[0], halfway, actor.Load{Window: 200, Every: max(pace(), time.Millisecond), MayBreak: true}).More(10)
-	others[1].Stop()
+	others[1].Pause()
 	for i, to := range []string{halfway, address, address, address} {
 		all.Go(func() {
 			sub := s.Subscribe(fmt.Sprint("heir", i), others[i%2], actor.Subscription{Address: to, Limits: roomy})
@@ -73,13 +73,13 @@ func TestG02SubscribedMeansFromNowOn(t *testing.T) {
 	others[1].Continue()
 	all.Wait()
 	meta.Restart()
-	s.Cluster.WaitReady(actor.Patience)
+	s.Cluster.WaitReady(actor.Timeout)
 	comeAndGo(s, "last", 0, address, 3)
 	s.End()
 }
 
 // comeAndGo is a guest's stays at different nodes: each a subscription made, read for a while and removed.
-func comeAndGo(s *actor.Story, name string, i int, address string, stays int) {
+func comeAndGo(s *actor.Scenario, name string, i int, address string, stays int) {
 	for stay := range stays {
 		sub := s.Subscribe(fmt.Sprintf("%s-%d", name, stay), s.Cluster.Nodes[(i+stay)%3], actor.Subscription{Address: address, Limits: roomy})
 		sub.More(200)

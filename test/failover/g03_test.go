@@ -14,7 +14,7 @@ func TestG03OrderAcrossReattach(t *testing.T) {
 	s := begin(t, proc.Options{})
 	nodes, orders := s.Cluster.Nodes, s.Name("orders")
 	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: roomy, Hold: 50})
-	billing.Page.MayRepeat()
+	billing.Record.MayRepeat()
 	var publishers []*actor.Publisher
 	for i, n := range nodes {
 		publishers = append(publishers, s.Publish(fmt.Sprint("shop", i), n, orders, actor.Load{Window: 100, Every: pace()}))
@@ -25,7 +25,7 @@ func TestG03OrderAcrossReattach(t *testing.T) {
 		billing.Attach(next)
 	}
 	for _, p := range publishers {
-		p.Stop()
+		p.Pause()
 	}
 	billing.CatchUp()
 	if v := s.End(); v.Repeated == 0 {

@@ -20,7 +20,7 @@ func TestG04LeaderChangeIsInvisible(t *testing.T) {
 	}{
 		{"killed", (*proc.Node).Kill, (*proc.Node).Restart},
 		{"stopped in an orderly way", func(n *proc.Node) { n.Terminate() }, (*proc.Node).Restart},
-		{"standing still", (*proc.Node).Stop, (*proc.Node).Continue},
+		{"standing still", (*proc.Node).Pause, (*proc.Node).Continue},
 	}[:testenv.Size(2, 3)] {
 		t.Run(way.name, func(t *testing.T) {
 			s := begin(t, proc.Options{})
@@ -40,11 +40,11 @@ func TestG04LeaderChangeIsInvisible(t *testing.T) {
 			sub.More(2000)
 			s.Step("all goes on without it; it comes back")
 			way.return_(leader)
-			s.Cluster.WaitReady(actor.Patience)
+			s.Cluster.WaitReady(actor.Timeout)
 			pub.More(1000)
 
 			s.Step("the publisher stops")
-			pub.Stop()
+			pub.Pause()
 			sub.CatchUp()
 			s.End()
 		})
@@ -70,9 +70,9 @@ func TestG04LeadershipMovedIsInvisible(t *testing.T) {
 				sub.Leave()
 			}
 			heir.Kill()
-			s.Eventually(func() bool { return s.Cluster.Led(made.Shard) }, func() string { return "no leader" })
+			s.Eventually(func() bool { return s.Cluster.HasLeader(made.Shard) }, func() string { return "no leader" })
 			heir.Restart()
-			s.Cluster.WaitReady(actor.Patience)
+			s.Cluster.WaitReady(actor.Timeout)
 		}
 		leader := s.LeaderOf(made.Name)
 		if leader == heir {
@@ -82,7 +82,7 @@ func TestG04LeadershipMovedIsInvisible(t *testing.T) {
 		s.Step("node %s leads, and is to give it to %s", leader.Name, heir.Name)
 		from, pid := len(leader.Log()), leader.PID()
 		if pub != nil {
-			pub.Stop()
+			pub.Pause()
 		}
 		if sub == nil {
 			sub = s.Subscribe("billing", heir, actor.Subscription{Name: made.Name, Address: address, Credit: 1000, Hold: 500})
@@ -108,7 +108,7 @@ func TestG04LeadershipMovedIsInvisible(t *testing.T) {
 		break
 	}
 	s.Step("the publisher stops")
-	pub.Stop()
+	pub.Pause()
 	sub.CatchUp()
 	s.End()
 }

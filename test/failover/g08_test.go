@@ -20,7 +20,7 @@ func TestG08OneNodeDownIsABlink(t *testing.T) {
 			s := begin(t, proc.Options{OnDisk: true})
 			lost := s.Cluster.Nodes[i]
 			if !testenv.Soak() {
-				lost = s.Cluster.Leader(1, actor.Patience) // of a shard
+				lost = s.Cluster.Leader(1, actor.Timeout) // of a shard
 			}
 			others := s.Cluster.Others(lost)
 
@@ -51,9 +51,9 @@ func TestG08OneNodeDownIsABlink(t *testing.T) {
 			screen.More(200)
 			s.Step("all of them go on, %v after the kill", time.Since(killed).Round(time.Millisecond))
 
-			ticker.Stop()
+			ticker.Pause()
 			for i := range publishers {
-				publishers[i].Stop()
+				publishers[i].Pause()
 				subscribers[i].CatchUp()
 			}
 			s.End()

@@ -36,11 +36,11 @@ func TestG09DirectStaysDirect(t *testing.T) {
 			for _, n := range s.Cluster.Others(left) {
 				n.Kill()
 			}
-			s.Eventually(func() bool { return s.Isolated(left) }, func() string { return "the node that is left does not know that it is alone" })
+			s.Eventually(func() bool { return s.Partitioned(left) }, func() string { return "the node that is left does not know that it is alone" })
 			for _, name := range []string{"settled", "unsettled"} { // each by itself: one of them would be enough for the other
-				got := s.Ledger.Got(screen.Page, name)
-				s.Eventually(func() bool { return s.Ledger.Got(screen.Page, name) > got+500 }, func() string {
-					return fmt.Sprintf("%d %s messages have come, %d before", s.Ledger.Got(screen.Page, name), name, got)
+				got := s.Ledger.Got(screen.Record, name)
+				s.Eventually(func() bool { return s.Ledger.Got(screen.Record, name) > got+500 }, func() string {
+					return fmt.Sprintf("%d %s messages have come, %d before", s.Ledger.Got(screen.Record, name), name, got)
 				})
 			}
 			reader := s.Receive("reader", left, news, 0)
@@ -64,11 +64,11 @@ func TestG09DirectStaysDirect(t *testing.T) {
 			for _, n := range s.Cluster.Others(left) {
 				n.Restart()
 			}
-			s.Cluster.WaitReady(actor.Patience)
+			s.Cluster.WaitReady(actor.Timeout)
 			shop.More(500)
-			shop.Stop()
-			settled.Stop()
-			unsettled.Stop()
+			shop.Pause()
+			settled.Pause()
+			unsettled.Pause()
 			billing.Attach(s.Cluster.Others(left)[0])
 			billing.CatchUp()
 			s.End()

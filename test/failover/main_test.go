@@ -19,7 +19,7 @@ func TestMain(m *testing.M) {
 }
 
 // begin starts a parallel test on a new cluster of three nodes.
-func begin(t *testing.T, o proc.Options) *actor.Story {
+func begin(t *testing.T, o proc.Options) *actor.Scenario {
 	t.Helper()
 	t.Parallel()
 	return actor.Begin(t, proc.Start(t, o))

@@ -30,14 +30,14 @@ func TestG04WhatIsPublishedAgainIsKeptOnce(t *testing.T) {
 		producers[0].More(500)
 		producers[1].More(500)
 		leader.Restart()
-		s.Cluster.WaitReady(actor.Patience)
+		s.Cluster.WaitReady(actor.Timeout)
 	}
 	sent := 0
 	for _, p := range producers {
-		p.Stop()
-		s.Step("%d messages are accepted, %d were sent again", p.Accepted(), p.Again())
-		if p.Accepted() != p.Sent() || p.Again() == 0 {
-			t.Errorf("of %d messages %d are accepted, %d were sent again", p.Sent(), p.Accepted(), p.Again())
+		p.Pause()
+		s.Step("%d messages are accepted, %d were sent again", p.Accepted(), p.Resent())
+		if p.Accepted() != p.Sent() || p.Resent() == 0 {
+			t.Errorf("of %d messages %d are accepted, %d were sent again", p.Sent(), p.Accepted(), p.Resent())
 		}
 		sent += p.Sent()
 	}

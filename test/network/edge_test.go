@@ -35,15 +35,15 @@ func TestBelowEdges(t *testing.T) {
 		}
 		billing.More(n)
 		audit.More(n)
-		had := s.Ledger.Got(screen.Page, "press")
-		s.Eventually(func() bool { return s.Ledger.Got(screen.Page, "press") > had+50 }, func() string { return "the screen gets no more news" })
+		had := s.Ledger.Got(screen.Record, "press")
+		s.Eventually(func() bool { return s.Ledger.Got(screen.Record, "press") > had+50 }, func() string { return "the screen gets no more news" })
 	}
 	all(300)
 	s.Step("the node above east is killed")
 	c.Named("r").Kill()
 	all(500)
 	s.Step("the way from west to a is cut")
-	c.Way("west", "a").Cut()
+	c.Connector("west", "a").Disconnect()
 	c.Named("r").Restart()
 	all(500)
 	leader := s.LeaderOf(billing.Name())
@@ -55,11 +55,11 @@ func TestBelowEdges(t *testing.T) {
 	leader.Kill()
 	all(500)
 	leader.Restart()
-	c.WaitReady(actor.Patience)
-	c.Way("west", "a").Heal()
+	c.WaitReady(actor.Timeout)
+	c.Connector("west", "a").Heal()
 	all(500)
 	for _, p := range append(publishers, press) {
-		p.Stop()
+		p.Pause()
 	}
 	billing.CatchUp()
 	audit.CatchUp()

@@ -12,7 +12,7 @@ import (
 )
 
 // missed is what the API says that a subscription may have missed.
-func missed(s *actor.Story, b *actor.Subscriber) admin.PartitionLoss {
+func missed(s *actor.Scenario, b *actor.Subscriber) admin.PartitionLoss {
 	if i := s.MustShow(s.Cluster.Nodes[0], b.Name()).PartitionLoss; i != nil {
 		return *i
 	}
@@ -34,11 +34,11 @@ func TestG02ARouterIsCutOff(t *testing.T) {
 
 	before := shop.Sent()
 	s.Step("far is cut off, and a subscription is made")
-	s.Cluster.Way("far", "near").Cut()
+	s.Cluster.Connector("far", "near").Disconnect()
 	s.Receive("screen", far, orders, 0) // without a live subscriber far would reject the messages
-	s.Eventually(func() bool { return s.Isolated(far) }, func() string { return "far does not know that it is alone" })
+	s.Eventually(func() bool { return s.Partitioned(far) }, func() string { return "far does not know that it is alone" })
 	billing := s.Subscribe("billing", a, actor.Subscription{Address: orders})
-	billing.MayPassBy(shop)
+	billing.MayLoseToPartition(shop)
 	shop.More(200)
 	desk.More(200)
 	billing.More(200)
@@ -47,19 +47,19 @@ func TestG02ARouterIsCutOff(t *testing.T) {
 	}
 
 	s.Step("far is back")
-	s.Cluster.Way("far", "near").Heal()
-	s.Cluster.WaitReady(actor.Patience)
+	s.Cluster.Connector("far", "near").Heal()
+	s.Cluster.WaitReady(actor.Timeout)
 	var told admin.PartitionLoss
 	s.Eventually(func() bool { told = missed(s, billing); return told.PendingNodes == 0 }, func() string {
 		return fmt.Sprintf("what passed the subscription by does not become known: %+v", told)
 	})
-	billing.Whole()
+	billing.EndPartition()
 	if most := uint64(shop.Sent() - before + window); told.AtMost < 200 || told.AtMost > most {
 		t.Errorf("told of at most %d messages; 200 were let through for certain, and no more than %d were sent", told.AtMost, most)
 	}
 	shop.More(200)
-	shop.Stop()
-	desk.Stop()
+	shop.Pause()
+	desk.Pause()
 	billing.CatchUp()
 	gaps := billing.Gaps()
 	var most uint64
@@ -69,7 +69,7 @@ func TestG02ARouterIsCutOff(t *testing.T) {
 	if len(gaps) == 0 || gaps[0].IsolatedUnknown != 1 || gaps[0].Messages != 0 || most != told.AtMost {
 		t.Errorf("deliveries have told %+v, want first that it is unknown, and then %d", gaps, told.AtMost)
 	}
-	if v := s.End(); v.PassedBy == 0 {
+	if v := s.End(); v.PartitionLoss == 0 {
 		t.Error("nothing was let through: the test has shown nothing")
 	}
 }
@@ -87,8 +87,8 @@ func TestG02ARouterIsCutOffAndStrict(t *testing.T) {
 	screen.More(10)
 
 	s.Step("far is cut off, and a subscription is made")
-	s.Cluster.Way("far", "near").Cut()
-	s.Eventually(func() bool { return s.Isolated(far) && shop.Refused() > 0 }, func() string { return "nothing is refused" })
+	s.Cluster.Connector("far", "near").Disconnect()
+	s.Eventually(func() bool { return s.Partitioned(far) && shop.Refused() > 0 }, func() string { return "nothing is refused" })
 	if e := shop.Refusal(); e == nil || e.Info["reason"] != "isolated" {
 		t.Errorf("refused with %v, want the reason isolated", e)
 	}
@@ -102,16 +102,16 @@ func TestG02ARouterIsCutOffAndStrict(t *testing.T) {
 	screen.More(100)
 
 	s.Step("far is back")
-	s.Cluster.Way("far", "near").Heal()
-	s.Cluster.WaitReady(actor.Patience)
+	s.Cluster.Connector("far", "near").Heal()
+	s.Cluster.WaitReady(actor.Timeout)
 	shop.More(200)
 	s.Eventually(func() bool { return missed(s, billing) == (admin.PartitionLoss{}) }, func() string {
 		return fmt.Sprintf("the API says that messages passed the subscription by: %+v", missed(s, billing))
 	})
-	shop.Stop()
-	ticker.Stop()
+	shop.Pause()
+	ticker.Pause()
 	billing.CatchUp()
-	if v := s.End(); v.PassedBy > 0 {
-		t.Errorf("%d messages passed the subscription by", v.PassedBy)
+	if v := s.End(); v.PartitionLoss > 0 {
+		t.Errorf("%d messages passed the subscription by", v.PartitionLoss)
 	}
 }

@@ -45,8 +45,8 @@ func TestPoliciesStayInForce(t *testing.T) {
 
 	began := time.Now()
 	s.Step("far is cut off, and the policy is changed")
-	s.Cluster.Way("far", "near").Cut()
-	s.Eventually(func() bool { return s.Isolated(far) }, func() string { return "far does not know that it is alone" })
+	s.Cluster.Connector("far", "near").Disconnect()
+	s.Eventually(func() bool { return s.Partitioned(far) }, func() string { return "far does not know that it is alone" })
 	var p files.Policy
 	if err := a.Get(admin.PathPolicy, &p); err != nil {
 		t.Fatal(err)
@@ -84,8 +84,8 @@ func TestPoliciesStayInForce(t *testing.T) {
 	logIn(t, far)
 
 	s.Step("far is back")
-	s.Cluster.Way("far", "near").Heal()
-	s.Cluster.WaitReady(actor.Patience)
+	s.Cluster.Connector("far", "near").Heal()
+	s.Cluster.WaitReady(actor.Timeout)
 	s.Eventually(func() bool { return unconfirmed(t, far) == nil && age() == 0 && explained(t, far).StaleSince == nil }, func() string { return "far still says that its policies are old" })
 	if n := accepted("again"); n != 5 {
 		t.Errorf("the policy that was changed is not in force: %d of 5 messages are accepted", n)
@@ -99,13 +99,13 @@ func TestAnEdgeKeepsItsPolicies(t *testing.T) {
 	o.Routers = []proc.Router{{Name: "edge", To: []string{"a"}, Edge: true, Config: alice}}
 	s := begin(t, o)
 	edge := s.Cluster.Named("edge")
-	s.Cluster.Way("edge", "a").Cut()
-	s.Eventually(func() bool { return s.Isolated(edge) && unconfirmed(t, edge) != nil }, func() string { return "the edge does not know that it is alone" })
+	s.Cluster.Connector("edge", "a").Disconnect()
+	s.Eventually(func() bool { return s.Partitioned(edge) && unconfirmed(t, edge) != nil }, func() string { return "the edge does not know that it is alone" })
 	if since, e := unconfirmed(t, edge), explained(t, edge); since == nil || e.StaleSince == nil || e.Rule != "strict/#" {
 		t.Errorf("alone since %v, it explains its policy so: %+v", since, e)
 	}
 	logIn(t, edge)
-	s.Cluster.Way("edge", "a").Heal()
+	s.Cluster.Connector("edge", "a").Heal()
 	s.Eventually(func() bool { return unconfirmed(t, edge) == nil && explained(t, edge).StaleSince == nil }, func() string { return "the edge still says that its policies are old" })
 	s.End()
 }

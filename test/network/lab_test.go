@@ -13,7 +13,7 @@ import (
 
 // lab is a story on nodes that are hosts of their own.
 type lab struct {
-	*actor.Story
+	*actor.Scenario
 	*proc.Lab
 	nodes []*proc.Node
 	news  string
@@ -24,7 +24,7 @@ type lab struct {
 func inLab(t *testing.T, nodes ...proc.LabNode) *lab {
 	t.Helper()
 	l := &lab{Lab: proc.StartLab(t, nodes)}
-	l.Story = actor.Begin(t, l.Lab.Cluster)
+	l.Scenario = actor.Begin(t, l.Lab.Cluster)
 	for _, n := range nodes {
 		l.nodes = append(l.nodes, l.Named(n.Name))
 	}
@@ -64,7 +64,7 @@ func (l *lab) all(more int) {
 	l.T.Helper()
 	type pair struct{ reader, publisher int }
 	had := map[pair]int{}
-	count := func(p pair) int { return l.Ledger.Got(l.reads[p.reader].Page, "press at "+l.nodes[p.publisher].Name) }
+	count := func(p pair) int { return l.Ledger.Got(l.reads[p.reader].Record, "press at "+l.nodes[p.publisher].Name) }
 	for i := range l.nodes {
 		for j := range l.nodes {
 			had[pair{i, j}] = count(pair{i, j})
@@ -80,14 +80,14 @@ func (l *lab) all(more int) {
 func (l *lab) end() {
 	l.T.Helper()
 	for _, p := range l.tells {
-		p.Stop()
+		p.Pause()
 	}
 	l.End()
 }
 
 // Five hosts in a line: from one end to the other, direct and durable, and back.
 func TestLineOfFive(t *testing.T) {
-	l := inLab(t, proc.LabNode{Name: "a"}, proc.LabNode{Name: "b", To: []string{"a", "c"}}, proc.LabNode{Name: "c", Keeps: true}, proc.LabNode{Name: "d", To: []string{"c", "e"}}, proc.LabNode{Name: "e"})
+	l := inLab(t, proc.LabNode{Name: "a"}, proc.LabNode{Name: "b", To: []string{"a", "c"}}, proc.LabNode{Name: "c", Waypoint: true}, proc.LabNode{Name: "d", To: []string{"c", "e"}}, proc.LabNode{Name: "e"})
 	l.converses()
 	orders := l.Name("orders")
 	billing := l.Subscribe("billing", l.Named("a"), actor.Subscription{Address: orders})
@@ -98,7 +98,7 @@ func TestLineOfFive(t *testing.T) {
 }
 
 func ring() []proc.LabNode {
-	return []proc.LabNode{{Name: "a", Keeps: true}, {Name: "b", To: []string{"a"}}, {Name: "c", To: []string{"b"}}, {Name: "d", To: []string{"c", "a"}}}
+	return []proc.LabNode{{Name: "a", Waypoint: true}, {Name: "b", To: []string{"a"}}, {Name: "c", To: []string{"b"}}, {Name: "d", To: []string{"c", "a"}}}
 }
 
 // A ring under load loses each of its cables in turn, without a word from anybody, and then what goes one way on one of them. All goes on by the other way, nobody has
@@ -108,15 +108,15 @@ func TestRingLosesEachCable(t *testing.T) {
 	l.converses()
 	for _, c := range l.Cables() {
 		l.Step("the cable %s-%s is cut", c[0], c[1])
-		l.Cut(c[0], c[1])
+		l.Disconnect(c[0], c[1])
 		l.all(200)
-		l.Join(c[0], c[1])
+		l.Reconnect(c[0], c[1])
 		l.all(50)
 	}
 	l.Step("what a says to b is lost")
 	l.Lose("a", "b", 100)
 	l.all(200)
-	l.Join("a", "b")
+	l.Reconnect("a", "b")
 	l.all(50)
 	l.end()
 }
@@ -125,29 +125,29 @@ func TestRingLosesEachCable(t *testing.T) {
 func TestPartitionHeals(t *testing.T) {
 	l := inLab(t, ring()...)
 	l.converses()
-	l.Cut("b", "c")
-	l.Cut("a", "d")
+	l.Disconnect("b", "c")
+	l.Disconnect("a", "d")
 	half := func(from, to string) {
 		t.Helper()
 		i := slices.IndexFunc(l.nodes, func(n *proc.Node) bool { return n.Name == to })
 		name := "press at " + from
-		got := l.Ledger.Got(l.reads[i].Page, name)
-		l.Eventually(func() bool { return l.Ledger.Got(l.reads[i].Page, name) > got+200 }, func() string { return to + " hears no more from " + from })
+		got := l.Ledger.Got(l.reads[i].Record, name)
+		l.Eventually(func() bool { return l.Ledger.Got(l.reads[i].Record, name) > got+200 }, func() string { return to + " hears no more from " + from })
 	}
 	half("a", "b")
 	half("b", "a")
 	half("c", "d")
 	half("d", "c")
 	l.Step("the halves are joined")
-	l.Join("b", "c")
-	l.Join("a", "d")
+	l.Reconnect("b", "c")
+	l.Reconnect("a", "d")
 	l.all(200)
 	l.end()
 }
 
 // Two hosts are alone, and what goes one way is lost. What is published at either while it does not reach the other, where the only subscriber is, is accepted by nobody.
 func TestOneWayIsLost(t *testing.T) {
-	l := inLab(t, proc.LabNode{Name: "a", Keeps: true}, proc.LabNode{Name: "b", To: []string{"a"}})
+	l := inLab(t, proc.LabNode{Name: "a", Waypoint: true}, proc.LabNode{Name: "b", To: []string{"a"}})
 	a, b := l.Named("a"), l.Named("b")
 	for i, x := range [][2]*proc.Node{{a, b}, {b, a}} {
 		from, to := x[0], x[1]
@@ -168,7 +168,7 @@ func TestOneWayIsLost(t *testing.T) {
 			if n := p.Accepted(); n > 0 {
 				t.Errorf("%d messages were accepted at %s while nobody got them", n, from.Name)
 			}
-			l.Join("a", "b")
+			l.Reconnect("a", "b")
 		}
 	}
 	l.End()
@@ -182,17 +182,17 @@ func TestANodeIsReplaced(t *testing.T) {
 	l.reads[2].Leave()
 	c.Kill()
 	l.Step("c is killed, and comes back without its disk")
-	c.Empty()
+	c.Wipe()
 	c.Restart()
-	l.WaitReady(actor.Patience)
+	l.WaitReady(actor.Timeout)
 	l.reads[2] = l.Receive("another screen", c, l.news, 0)
 	l.tells[2] = l.Publish("press at c again", c, l.news, actor.Load{Window: 100, Every: 2 * time.Millisecond, MayBeReleased: true})
 	for i, r := range l.reads {
-		got := l.Ledger.Got(r.Page, "press at c again")
-		l.Eventually(func() bool { return l.Ledger.Got(r.Page, "press at c again") > got+100 }, func() string { return l.nodes[i].Name + " hears nothing from the new c" })
+		got := l.Ledger.Got(r.Record, "press at c again")
+		l.Eventually(func() bool { return l.Ledger.Got(r.Record, "press at c again") > got+100 }, func() string { return l.nodes[i].Name + " hears nothing from the new c" })
 	}
-	got := l.Ledger.Got(l.reads[2].Page, "press at a")
-	l.Eventually(func() bool { return l.Ledger.Got(l.reads[2].Page, "press at a") > got+100 }, func() string { return "the new c hears nothing from a" })
+	got := l.Ledger.Got(l.reads[2].Record, "press at a")
+	l.Eventually(func() bool { return l.Ledger.Got(l.reads[2].Record, "press at a") > got+100 }, func() string { return "the new c hears nothing from a" })
 	l.end()
 }
 
@@ -200,12 +200,12 @@ func TestANodeIsReplaced(t *testing.T) {
 func TestFarNeighbours(t *testing.T) {
 	nodes := ring()
 	for i := range nodes {
-		nodes[i].Far = true
+		nodes[i].Proxied = true
 	}
 	l := inLab(t, nodes...)
 	for _, n := range nodes {
 		for _, to := range n.To {
-			l.Way(n.Name, to).Delay(50*time.Millisecond, 20*time.Millisecond)
+			l.Connector(n.Name, to).Delay(50*time.Millisecond, 20*time.Millisecond)
 		}
 	}
 	for _, c := range l.Cables() {

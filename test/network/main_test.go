@@ -15,7 +15,7 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-func begin(t *testing.T, o proc.Options) *actor.Story {
+func begin(t *testing.T, o proc.Options) *actor.Scenario {
 	t.Helper()
 	return actor.Begin(t, proc.Start(t, o))
 }

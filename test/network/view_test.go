@@ -53,7 +53,7 @@ func TestTheTrafficIsSeen(t *testing.T) {
 	if x := seen.Addresses[0]; x.Address != news || x.In == 0 || x.Out == 0 {
 		t.Errorf("addresses: %s", out)
 	}
-	press.Stop()
+	press.Pause()
 	s.End()
 }
 
@@ -80,9 +80,9 @@ func TestTheNetworkIsSeen(t *testing.T) {
 		}, func() string { return "the way is never what it should be" })
 	}
 	want(news, "far", "near", "a")
-	s.Cluster.Way("near", "a").Cut()
+	s.Cluster.Connector("near", "a").Disconnect()
 	want(news, "far", "near", "b", "a")
-	s.Cluster.Way("near", "a").Heal()
+	s.Cluster.Connector("near", "a").Heal()
 	want(news, "far", "near", "a")
 
 	leader, said := "", (*admin.StorePath)(nil)

@@ -17,13 +17,14 @@ import (
 
 var (
 	buildMu sync.Mutex
-	built   = map[string]string{} // build tags -> binary
+	built   = map[string]string{} // path by build tags
 )
 
-// Binary builds posthouse as it is shipped (no cgo, no race detector), with the given build tags, once a test
-// process, and returns its path. All test processes of a checkout build to one place, one after the other, so that the go command
-// finds it there and has nothing to link again; what is run is a name of its own for the same file.
-// POSTHOUSE_TEST_BINARY names one to be tested instead, such as an installed one (where no tags are asked for).
+// Binary builds posthouse as it is shipped, with the given build tags, and returns its path. It builds once per test
+// process. All test processes of a checkout share one output file, so that the go command links only once, and each
+// runs its own hard link to it.
+//
+// If no tags are given, POSTHOUSE_TEST_BINARY can name a binary to test instead.
 func Binary(t testing.TB, tags ...string) string {
 	t.Helper()
 	if path := os.Getenv("POSTHOUSE_TEST_BINARY"); path != "" && len(tags) == 0 {
@@ -47,7 +48,7 @@ func Binary(t testing.TB, tags ...string) string {
 	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Fatalf("build posthouse: %v\n%s", err, out)
 	}
-	os.Remove(path) // of a process that had this number before
+	os.Remove(path) // left by an earlier process with this pid
 	if err := os.Link(common, path); err != nil {
 		t.Fatal(err)
 	}
@@ -73,7 +74,7 @@ func lock(t testing.TB, path string) *os.File {
 	return f
 }
 
-// RemoveBinaries removes what Binary built. A package that uses it calls it from TestMain.
+// RemoveBinaries removes the files that Binary created. Call it from TestMain.
 func RemoveBinaries() {
 	buildMu.Lock()
 	defer buildMu.Unlock()

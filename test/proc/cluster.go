@@ -16,17 +16,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Options say what kind of cluster to start. The zero value is three nodes.
+// Options configures a cluster. The zero value is three nodes.
 type Options struct {
 	Nodes     int               // default 3
 	Tags      []string          // build tags of the binary
-	Config    string            // YAML lines added to every node's file, top level
-	Env       map[string]string // environment of every process, besides the test's own
+	Config    string            // top-level YAML appended to every node's configuration
+	Env       map[string]string // added to every process's environment; $NODE expands to its name
 	Proxies   bool              // nodes reach each other through proxies
 	NoWait    bool              // do not wait until the cluster is ready
-	WebSocket bool              // nodes have a listener for WebSockets alone
-	AMQPS     bool              // nodes listen for clients that begin with TLS; the certificates are for Env to name
-	Routers   []Router          // further nodes, which keep nothing
+	WebSocket bool              // add a dedicated WebSocket listener
+	AMQPS     bool              // add a TLS listener; Env must name the certificates
+	Routers   []Router          // additional nodes without a waypoint
 
 	// ShortTimeouts makes the nodes detect failures and rebalance timeScale times faster, except in the soak. Use it only
 	// with light load: a node that is short of CPU misses the shorter heartbeat timeout and causes an election.
@@ -50,27 +50,27 @@ func (o Options) environment(node string) []string {
 	return env
 }
 
-// Router is a node that keeps nothing, and connects to others by their names. Its connectors go through proxies.
+// Router is a node without a waypoint. It connects to the nodes named in To, through proxies.
 type Router struct {
 	Name string
 	To   []string
-	Edge bool // it is below the first of them that it reaches
+	Edge bool // an edge router, with To as its uplinks
 
-	Config string // YAML lines added to its file, top level
+	Config string // top-level YAML appended to its configuration
 }
 
-// Cluster is some nodes that know each other.
+// Cluster is a set of running nodes.
 type Cluster struct {
-	Nodes   []*Node
-	Routers []*Node              // of Options
-	ways    map[[2]string]*Proxy // of connectors: from, to
-	t       testing.TB
-	quiet   bool                // the logs of nodes are shown by somebody else
-	links   map[[2]int][]*Proxy // from, to -> its proxies (raft, router)
+	Nodes      []*Node
+	Routers    []*Node              // from Options.Routers
+	connectors map[[2]string]*Proxy // by (from, to)
+	t          testing.TB
+	quiet      bool                // do not print logs on failure; Shared does
+	links      map[[2]int][]*Proxy // the Raft and router proxies, by (from, to)
 }
 
-// Start starts the nodes and waits until all are ready. Everything ends with the test;
-// if it failed, the logs are kept and shown in part.
+// Start starts the nodes and waits until all are ready. They stop with the test. If it has failed, the end of each log
+// is printed.
 func Start(t testing.TB, o Options) *Cluster {
 	t.Helper()
 	binary := Binary(t, o.Tags...)
@@ -83,7 +83,7 @@ func Start(t testing.TB, o Options) *Cluster {
 		name := string(rune('a' + i))
 		n := &Node{Name: name, Dir: filepath.Join(base, name), AMQP: Address(t), Admin: Address(t), raft: Address(t), router: Address(t), t: t, binary: binary,
 			config: filepath.Join(base, name+".yaml"), log: filepath.Join(base, name+".log")}
-		n.env = []string{"POSTHOUSE_LIMITS_UNDELETE=0s"} // what a test has removed is to be gone; Env may say otherwise
+		n.env = []string{"POSTHOUSE_LIMITS_UNDELETE=0s"} // remove subscriptions at once, unless Env overrides it
 		if o.AMQPS {
 			n.AMQPS = Address(t)
 			n.env = append(n.env, "POSTHOUSE_AMQP_TLS_LISTEN="+n.AMQPS)
@@ -107,7 +107,7 @@ func Start(t testing.TB, o Options) *Cluster {
 	}
 	for i, n := range c.Routers {
 		if o.Routers[i].Edge && !o.NoWait {
-			c.WaitReady(60 * time.Second) // it stays below the first node that takes it
+			c.WaitReady(60 * time.Second) // so that the edge connects to its first uplink
 		}
 		n.Start()
 	}
@@ -140,7 +140,7 @@ func (c *Cluster) configuration(self int, o Options) string {
 }
 
 func (c *Cluster) addRouters(base, binary string, o Options) {
-	c.ways = map[[2]string]*Proxy{}
+	c.connectors = map[[2]string]*Proxy{}
 	for _, r := range o.Routers {
 		n := &Node{Name: r.Name, Dir: filepath.Join(base, r.Name), AMQP: Address(c.t), Admin: Address(c.t), router: Address(c.t), t: c.t, binary: binary,
 			config: filepath.Join(base, r.Name+".yaml"), log: filepath.Join(base, r.Name+".log")}
@@ -154,9 +154,9 @@ func (c *Cluster) addRouters(base, binary string, o Options) {
 		}
 		text += "connectors:\n"
 		for _, to := range r.To {
-			way := NewProxy(c.t, c.Named(to).router)
-			c.ways[[2]string{r.Name, to}] = way
-			text += fmt.Sprintf("  - {address: \"%s\", role: %s}\n", way.Address(), role)
+			proxy := NewProxy(c.t, c.Named(to).router)
+			c.connectors[[2]string{r.Name, to}] = proxy
+			text += fmt.Sprintf("  - {address: \"%s\", role: %s}\n", proxy.Address(), role)
 		}
 		if err := os.WriteFile(n.config, []byte(text+r.Config), 0o600); err != nil {
 			c.t.Fatal(err)
@@ -164,44 +164,44 @@ func (c *Cluster) addRouters(base, binary string, o Options) {
 	}
 }
 
-// Named finds a node.
+// Named returns the node with the given name.
 func (c *Cluster) Named(name string) *Node {
 	for _, n := range slices.Concat(c.Nodes, c.Routers) {
 		if n.Name == name {
 			return n
 		}
 	}
-	c.t.Fatalf("there is no node %s", name)
+	c.t.Fatalf("no node named %s", name)
 	return nil
 }
 
-// Way is the proxy of a router's connector.
-func (c *Cluster) Way(from, to string) *Proxy { return c.ways[[2]string{from, to}] }
+// Connector returns the proxy of a router's connector.
+func (c *Cluster) Connector(from, to string) *Proxy { return c.connectors[[2]string{from, to}] }
 
-// Link applies f to the proxies through which one node reaches another.
+// Link calls f with each proxy through which one node reaches another.
 func (c *Cluster) Link(from, to int, f func(*Proxy)) {
 	for _, p := range c.links[[2]int{from, to}] {
 		f(p)
 	}
 }
 
-// RouterLink is the proxy through which one node's router reaches another's.
+// RouterLink returns the proxy through which one node's router reaches another's.
 func (c *Cluster) RouterLink(from, to int) *Proxy { return c.links[[2]int{from, to}][1] }
 
-// Isolate cuts a node off from all others, both ways; Rejoin undoes it.
-func (c *Cluster) Isolate(i int) { c.around(i, (*Proxy).Cut) }
+// Partition disconnects a node from all others, in both directions.
+func (c *Cluster) Partition(i int) { c.forEachLink(i, (*Proxy).Disconnect) }
 
-// Rejoin heals all connections of a node.
-func (c *Cluster) Rejoin(i int) { c.around(i, (*Proxy).Heal) }
+// Rejoin undoes Partition.
+func (c *Cluster) Rejoin(i int) { c.forEachLink(i, (*Proxy).Heal) }
 
-func (c *Cluster) around(i int, f func(*Proxy)) {
+func (c *Cluster) forEachLink(i int, f func(*Proxy)) {
 	for j := range c.Nodes {
 		c.Link(i, j, f)
 		c.Link(j, i, f)
 	}
 }
 
-// WaitReady waits until every running node takes durable publishers and subscribers.
+// WaitReady waits until every running node reports that it is ready.
 func (c *Cluster) WaitReady(timeout time.Duration) {
 	c.t.Helper()
 	if err := c.waitReady(timeout); err != nil {
@@ -212,23 +212,23 @@ func (c *Cluster) WaitReady(timeout time.Duration) {
 func (c *Cluster) waitReady(timeout time.Duration) error {
 	for deadline := time.Now().Add(timeout); ; time.Sleep(10 * time.Millisecond) {
 		err := c.notReady()
-		if err == nil || errors.Is(err, errEnded) || time.Now().After(deadline) {
+		if err == nil || errors.Is(err, errExited) || time.Now().After(deadline) {
 			return err
 		}
 	}
 }
 
-// errEnded says that a node has ended that nobody stopped.
-var errEnded = errors.New("ended by itself")
+// errExited means that a node exited without being stopped.
+var errExited = errors.New("exited unexpectedly")
 
-// notReady says why not every running node takes durable publishers and subscribers; nil if they all do.
+// notReady returns an error for the first started node that is not ready.
 func (c *Cluster) notReady() error {
 	for _, n := range slices.Concat(c.Nodes, c.Routers) {
 		if n.PID() == 0 {
 			continue
 		}
 		if !n.Running() {
-			return fmt.Errorf("node %s %w:\n%s", n.Name, errEnded, tail(n.Log(), 40))
+			return fmt.Errorf("node %s %w:\n%s", n.Name, errExited, tail(n.Log(), 40))
 		}
 		if err := n.Get(admin.PathReady, nil); err != nil {
 			return fmt.Errorf("node %s is not ready: %w", n.Name, err)
@@ -237,7 +237,7 @@ func (c *Cluster) notReady() error {
 	return nil
 }
 
-// Leader is the node that leads a group (0 is meta), by the word of a majority of the nodes that run.
+// Leader waits until the running nodes agree on a live leader of a group, and returns it. Group 0 is meta.
 func (c *Cluster) Leader(group uint32, timeout time.Duration) *Node {
 	c.t.Helper()
 	var leader *Node
@@ -248,13 +248,14 @@ func (c *Cluster) Leader(group uint32, timeout time.Duration) *Node {
 	return leader
 }
 
-// Led tells whether a group has a leader that runs, as far as the nodes that run know.
-func (c *Cluster) Led(group uint32) bool {
+// HasLeader reports whether the running nodes know a live leader of a group.
+func (c *Cluster) HasLeader(group uint32) bool {
 	leader := c.leader(group)
 	return leader != nil && leader.Running()
 }
 
-// WaitBalanced waits until each group is led by the node that is to lead it (raft/balance.go): until somebody is killed no leadership moves.
+// WaitBalanced waits until each group is led by its preferred node (see raft/balance.go). After that, leadership moves
+// only on a failure.
 func (c *Cluster) WaitBalanced(timeout time.Duration) {
 	c.t.Helper()
 	Eventually(c.t, timeout, func() bool {
@@ -264,7 +265,7 @@ func (c *Cluster) WaitBalanced(timeout time.Duration) {
 			}
 		}
 		return true
-	}, func() string { return "leaderships are not where they belong" })
+	}, func() string { return "leaders are not balanced" })
 }
 
 func (c *Cluster) leader(group uint32) *Node {
@@ -288,7 +289,7 @@ func (c *Cluster) leader(group uint32) *Node {
 	return nil
 }
 
-// Others are all nodes but the given ones.
+// Others returns all nodes except the given ones.
 func (c *Cluster) Others(not ...*Node) []*Node {
 	var others []*Node
 next:
@@ -317,21 +318,19 @@ func tail(s string, lines int) string {
 	return strings.Join(all[max(0, len(all)-lines):], "\n")
 }
 
-// Eventually waits until a condition holds, looking every few milliseconds, and fails the test with why() if it
-// doesn't within the timeout.
-func Eventually(t testing.TB, timeout time.Duration, condition func() bool, why func() string) {
+// Eventually polls condition until it holds. After the timeout it fails the test with the result of describe.
+func Eventually(t testing.TB, timeout time.Duration, condition func() bool, describe func() string) {
 	t.Helper()
 	deadline := time.Now().Add(timeout)
 	for !condition() {
 		if time.Now().After(deadline) {
-			t.Fatalf("after %v: %s", timeout, why())
+			t.Fatalf("after %v: %s", timeout, describe())
 		}
 		time.Sleep(10 * time.Millisecond)
 	}
 }
 
-// KillAll ends the processes of all nodes with SIGKILL at once, as a power cut ends them (but for what the kernel has
-// not written yet).
+// KillAll sends SIGKILL to all nodes at once. Unlike a power loss, it does not lose the kernel's page cache.
 func (c *Cluster) KillAll() {
 	for _, n := range c.Nodes {
 		n.signal(syscall.SIGKILL)

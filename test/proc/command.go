@@ -7,7 +7,7 @@ import (
 	"os/exec"
 )
 
-// Command runs the command line against this node, as an operator would, and returns what it printed.
+// Command runs the CLI against this node and returns its standard output.
 func (n *Node) Command(args ...string) (string, error) {
 	var out, errOut bytes.Buffer
 	cmd := exec.Command(n.binary, args...)

@@ -1,7 +1,5 @@
-// Package proc runs whole clusters for tests: real posthouse processes on 127.0.0.1, each reaching each other
-// through a proxy of its own that a test can cut, slow down or silence in one direction, and each under the test's
-// hand: killed, stopped, continued, restarted, its disk made to fail.
+// Package proc runs clusters of real posthouse processes for tests. Nodes listen on 127.0.0.1, and can reach each other
+// through proxies that a test disconnects, delays or stalls. A test can also kill, pause and restart nodes.
 //
-// It knows the command line and the admin API, as an operator does, and nothing of what runs inside. Everything it
-// starts ends with the test.
+// The package uses only the command line and the admin API. Everything that it starts stops with the test.
 package proc

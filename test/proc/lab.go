@@ -17,21 +17,22 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// Lab is nodes that are hosts of their own: each has a network namespace, and cables to its neighbours that can be cut, or lose what goes one way.
+// Lab is a cluster in which each node has its own network namespace. Neighbors are connected by veth pairs, called
+// cables, that can drop packets.
 type Lab struct {
 	*Cluster
 	t      testing.TB
 	id     string
-	cables map[[2]string]int         // by its ends, the lesser name first: its number
-	losses map[string]map[string]int // at a host, of a hundred packets from another
+	cables map[[2]string]int         // cable number by its ends, in name order
+	losses map[string]map[string]int // packet loss in percent, by receiver and sender
 }
 
-// LabNode is one of them.
+// LabNode configures a node of a Lab.
 type LabNode struct {
-	Name  string
-	To    []string // neighbours that it has connectors to
-	Keeps bool     // messages: one node of a lab, all others are routers alone
-	Far   bool     // its connectors go through proxies at its end of the cables (Cluster.Way), which can delay what goes there
+	Name     string
+	To       []string // neighbors that it dials
+	Waypoint bool     // run a waypoint; set on exactly one node
+	Proxied  bool     // dial through proxies (Cluster.Connector), which can add delay
 }
 
 // StartLab starts the nodes and waits until all are ready. It skips the test outside the soak, and where network
@@ -40,17 +41,17 @@ func StartLab(t testing.TB, nodes []LabNode) *Lab {
 	t.Helper()
 	testenv.SoakOnly(t)
 	if _, err := exec.LookPath("nft"); err != nil {
-		t.Skipf("packets can't be dropped here (Debian: nftables): %v", err)
+		t.Skipf("cannot drop packets without nft (Debian: nftables): %v", err)
 	}
 	exclusive := lock(t, filepath.Join(os.TempDir(), "posthouse-test-lab.lock"))
 	t.Cleanup(func() { exclusive.Close() })
 	if out, err := exec.Command("ip", "netns", "add", "posthouse-try").CombinedOutput(); err != nil {
-		t.Skipf("network namespaces can't be made here (they need root and iproute2): %v %s", err, out)
+		t.Skipf("cannot create network namespaces (they need root and iproute2): %v %s", err, out)
 	}
 	l := &Lab{t: t, id: fmt.Sprint(os.Getpid() % 100_000), cables: map[[2]string]int{}, losses: map[string]map[string]int{}}
 	l.run("ip", "netns", "del", "posthouse-try")
 	binary := Binary(t)
-	l.Cluster = &Cluster{t: t, ways: map[[2]string]*Proxy{}}
+	l.Cluster = &Cluster{t: t, connectors: map[[2]string]*Proxy{}}
 	base := t.TempDir()
 	for i, n := range nodes {
 		l.addHost(i, n.Name)
@@ -64,23 +65,23 @@ func StartLab(t testing.TB, nodes []LabNode) *Lab {
 		at := fmt.Sprintf("10.200.%d.2", i)
 		x := &Node{Name: n.Name, Dir: filepath.Join(base, n.Name), AMQP: at + ":5672", Admin: at + ":8672", t: t, binary: binary, host: l.host(n.Name),
 			config: filepath.Join(base, n.Name+".yaml"), log: filepath.Join(base, n.Name+".log")}
-		text := fmt.Sprintf("node: %s\ndata: %s\nwaypoint: %v\namqp:\n  listen: %s\nadmin:\n  listen: %s\nlisteners:\n  - address: 0.0.0.0:7101\n", n.Name, x.Dir, n.Keeps, x.AMQP, x.Admin)
+		text := fmt.Sprintf("node: %s\ndata: %s\nwaypoint: %v\namqp:\n  listen: %s\nadmin:\n  listen: %s\nlisteners:\n  - address: 0.0.0.0:7101\n", n.Name, x.Dir, n.Waypoint, x.AMQP, x.Admin)
 		if len(n.To) > 0 {
 			text += "connectors:\n"
 		}
 		for _, to := range n.To {
 			address := l.address(n.Name, to, to) + ":7101"
-			if n.Far {
-				way := newProxy(t, address, func(f func()) { l.at(n.Name, f) })
-				l.ways[[2]string{n.Name, to}] = way
-				address = way.Address()
+			if n.Proxied {
+				proxy := newProxy(t, address, func(f func()) { l.inNamespace(n.Name, f) })
+				l.connectors[[2]string{n.Name, to}] = proxy
+				address = proxy.Address()
 			}
 			text += fmt.Sprintf("  - address: %s\n", address)
 		}
 		if err := os.WriteFile(x.config, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if n.Keeps {
+		if n.Waypoint {
 			l.Nodes = append(l.Nodes, x)
 		} else {
 			l.Routers = append(l.Routers, x)
@@ -108,12 +109,12 @@ func (l *Lab) inside(name string, args ...string) {
 	l.run("ip", append([]string{"netns", "exec", l.host(name)}, args...)...)
 }
 
-// at has f make its sockets at a host.
-func (l *Lab) at(name string, f func()) {
+// inNamespace runs f in a node's network namespace.
+func (l *Lab) inNamespace(name string, f func()) {
 	l.t.Helper()
 	done := make(chan error)
 	go func() {
-		runtime.LockOSThread() // for good: the thread ends with this goroutine, so that no other one finds itself at the host
+		runtime.LockOSThread() // never unlocked, so the thread exits with this goroutine and is not reused
 		host, err := os.Open("/run/netns/" + l.host(name))
 		if err == nil {
 			err = unix.Setns(int(host.Fd()), unix.CLONE_NEWNET)
@@ -125,17 +126,17 @@ func (l *Lab) at(name string, f func()) {
 		done <- err
 	}()
 	if err := <-done; err != nil {
-		l.t.Errorf("make a socket at host %s: %v", name, err)
+		l.t.Errorf("enter the namespace of %s: %v", name, err)
 	}
 }
 
-// addHost makes a namespace, which the test reaches by a cable of its own.
+// addHost creates a namespace, with a veth pair to the test's own.
 func (l *Lab) addHost(i int, name string) {
 	l.t.Helper()
 	host, near, far := l.host(name), fmt.Sprintf("pt%s-%d", l.id, i), "test"
 	l.run("ip", "netns", "add", host)
 	l.t.Cleanup(func() {
-		_ = exec.Command("ip", "link", "del", near).Run() // at once, while the namespace may live on for a moment
+		_ = exec.Command("ip", "link", "del", near).Run() // the namespace may outlive its deletion briefly
 		_ = exec.Command("ip", "netns", "del", host).Run()
 	})
 	l.run("ip", "link", "add", near, "type", "veth", "peer", "name", far, "netns", host)
@@ -147,10 +148,10 @@ func (l *Lab) addHost(i int, name string) {
 	l.inside(name, "nft", "add table inet lab; add chain inet lab in { type filter hook input priority 0; }")
 }
 
-// addCable joins two hosts.
+// addCable connects two hosts.
 func (l *Lab) addCable(a, b string) {
 	l.t.Helper()
-	if _, there := l.cables[cable(a, b)]; there {
+	if _, exists := l.cables[cable(a, b)]; exists {
 		l.t.Fatalf("there are two cables between %s and %s", a, b)
 	}
 	n := len(l.cables)
@@ -164,7 +165,7 @@ func (l *Lab) addCable(a, b string) {
 
 func cable(a, b string) [2]string { return [2]string{min(a, b), max(a, b)} }
 
-// address is that of one end of a cable.
+// address returns the IP address of one end of a cable.
 func (l *Lab) address(a, b, end string) string {
 	last := 1
 	if end == max(a, b) {
@@ -173,26 +174,26 @@ func (l *Lab) address(a, b, end string) string {
 	return fmt.Sprintf("10.201.%d.%d", l.cables[cable(a, b)], last)
 }
 
-// Cables are all there are, by the names of their ends.
+// Cables returns the ends of all cables.
 func (l *Lab) Cables() [][2]string {
 	return slices.SortedFunc(maps.Keys(l.cables), func(a, b [2]string) int { return l.cables[a] - l.cables[b] })
 }
 
-// Cut has a cable take nothing any more: nobody is told, as when a switch between dies. Join undoes that, and Lose.
-func (l *Lab) Cut(a, b string) {
+// Disconnect silently drops all packets between two hosts, like a failed switch.
+func (l *Lab) Disconnect(a, b string) {
 	l.t.Helper()
 	l.Lose(a, b, 100)
 	l.Lose(b, a, 100)
 }
 
-// Join makes a cable whole.
-func (l *Lab) Join(a, b string) {
+// Reconnect undoes Disconnect and Lose.
+func (l *Lab) Reconnect(a, b string) {
 	l.t.Helper()
 	l.Lose(a, b, 0)
 	l.Lose(b, a, 0)
 }
 
-// Lose has so many of a hundred packets get lost that go from one end of a cable to the other.
+// Lose drops the given percentage of packets from one host to another.
 func (l *Lab) Lose(from, to string, percent int) {
 	l.t.Helper()
 	rules := "flush chain inet lab in"

@@ -20,34 +20,34 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Node is one posthouse process and its place on this machine, which outlives the process.
+// Node is a posthouse node: its configuration and data directory, and its current process.
 type Node struct {
 	Name   string
-	Dir    string // its data directory
-	AMQP   string // where clients connect
-	AMQPS  string // where those connect that begin with TLS; with Options.AMQPS
-	WS     string // where nothing but WebSockets connect; with Options.WebSocket
-	Admin  string // where its API listens
+	Dir    string // data directory
+	AMQP   string // client address
+	AMQPS  string // client TLS address, with Options.AMQPS
+	WS     string // WebSocket address, with Options.WebSocket
+	Admin  string // admin API address
 	raft   string
 	router string
 
 	t      testing.TB
 	binary string
 	config string
-	host   string // the network namespace that it runs in; empty: the test's own
+	host   string // network namespace; empty for the test's own
 	env    []string
 	log    string
 
 	mu     sync.Mutex
 	cmd    *exec.Cmd
-	exited chan struct{} // closed when the process has ended
-	err    error         // of Wait; after exited
+	exited chan struct{} // closed when the process has exited
+	err    error         // the result of Wait; valid after exited
 }
 
-// RaftAddress is where other nodes' groups connect.
+// RaftAddress returns the address of the Raft listener.
 func (n *Node) RaftAddress() string { return n.raft }
 
-// RouterAddress is where other nodes' routers connect.
+// RouterAddress returns the address of the inter-router listener.
 func (n *Node) RouterAddress() string { return n.router }
 
 // Start starts the process. It does not wait until it is ready.
@@ -56,7 +56,7 @@ func (n *Node) Start() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.cmd != nil {
-		n.t.Fatalf("node %s runs already", n.Name)
+		n.t.Fatalf("node %s is already running", n.Name)
 	}
 	log, err := os.OpenFile(n.log, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	if err != nil {
@@ -66,7 +66,8 @@ func (n *Node) Start() {
 	fmt.Fprintf(log, "--- start %s\n", time.Now().Format(time.RFC3339Nano))
 	cmd := exec.Command(n.binary, "serve", "--config", n.config)
 	if n.host != "" {
-		cmd = exec.Command("ip", append([]string{"netns", "exec", n.host}, cmd.Args...)...) // which becomes the node
+		// ip execs the node, so the pid is the same
+		cmd = exec.Command("ip", append([]string{"netns", "exec", n.host}, cmd.Args...)...)
 	}
 	cmd.Stdout, cmd.Stderr = log, log
 	cmd.Env = append(append(os.Environ(), "GOTRACEBACK=all"), n.env...)
@@ -85,14 +86,14 @@ func (n *Node) Start() {
 	}()
 }
 
-// Setenv puts a variable into the environment of every later start, until the test t ends.
+// Setenv sets an environment variable for later starts, until t ends.
 func (n *Node) Setenv(t testing.TB, key, value string) {
 	before := n.env
 	n.env = append(slices.Clone(before), key+"="+value)
 	t.Cleanup(func() { n.env = before })
 }
 
-// PID is the process id, 0 if none runs.
+// PID returns the process ID, or 0 if the node is not started.
 func (n *Node) PID() int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -102,7 +103,7 @@ func (n *Node) PID() int {
 	return n.cmd.Process.Pid
 }
 
-// Running tells whether the process has been started and has not ended.
+// Running reports whether the process has started and not exited.
 func (n *Node) Running() bool {
 	n.mu.Lock()
 	cmd, exited := n.cmd, n.exited
@@ -118,8 +119,8 @@ func (n *Node) Running() bool {
 	}
 }
 
-// endedByItself tells whether the process has ended, and how, though nobody ended it and nobody has waited for its end.
-func (n *Node) endedByItself() (ended bool, err error) {
+// exitedUnexpectedly reports whether the process has exited without being stopped or waited for.
+func (n *Node) exitedUnexpectedly() (ended bool, err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.cmd == nil {
@@ -133,19 +134,19 @@ func (n *Node) endedByItself() (ended bool, err error) {
 	}
 }
 
-// Kill ends the process with SIGKILL and waits for its end.
+// Kill sends SIGKILL and waits for the process to exit.
 func (n *Node) Kill() { n.signalAndWait(syscall.SIGKILL) }
 
-// Terminate asks the process to stop and waits for its end; it returns the process's error.
+// Terminate sends SIGTERM, waits for the process to exit, and returns its error.
 func (n *Node) Terminate() error { return n.signalAndWait(syscall.SIGTERM) }
 
-// AskToStop asks the process to stop and does not wait: WaitExit does. It may be called again, as an operator may who is in a hurry.
-func (n *Node) AskToStop() { n.signal(syscall.SIGTERM) }
+// SignalTerm sends SIGTERM without waiting. It may be called repeatedly; use WaitExit afterwards.
+func (n *Node) SignalTerm() { n.signal(syscall.SIGTERM) }
 
-// Stop halts the process without its knowing (SIGSTOP); Continue lets it go on.
-func (n *Node) Stop() { n.signal(syscall.SIGSTOP) }
+// Pause suspends the process with SIGSTOP.
+func (n *Node) Pause() { n.signal(syscall.SIGSTOP) }
 
-// Continue undoes Stop.
+// Continue undoes Pause.
 func (n *Node) Continue() { n.signal(syscall.SIGCONT) }
 
 func (n *Node) signal(s os.Signal) {
@@ -153,7 +154,7 @@ func (n *Node) signal(s os.Signal) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.cmd == nil {
-		n.t.Fatalf("node %s does not run", n.Name)
+		n.t.Fatalf("node %s is not running", n.Name)
 	}
 	if err := n.cmd.Process.Signal(s); err != nil && n.Name != "" {
 		n.t.Logf("signal %v to node %s: %v", s, n.Name, err)
@@ -168,7 +169,7 @@ func (n *Node) signalAndWait(s os.Signal) error {
 		return nil
 	}
 	cmd.Process.Signal(s)
-	cmd.Process.Signal(syscall.SIGCONT) // a stopped process takes no SIGTERM
+	cmd.Process.Signal(syscall.SIGCONT) // a paused process does not handle SIGTERM
 	<-exited
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -176,7 +177,7 @@ func (n *Node) signalAndWait(s os.Signal) error {
 	return n.err
 }
 
-// WaitExit waits until the process ends by itself, and returns its error.
+// WaitExit waits for the process to exit, and returns its error.
 func (n *Node) WaitExit(timeout time.Duration) error {
 	n.t.Helper()
 	n.mu.Lock()
@@ -185,7 +186,7 @@ func (n *Node) WaitExit(timeout time.Duration) error {
 	select {
 	case <-exited:
 	case <-time.After(timeout):
-		n.t.Fatalf("node %s still runs after %v", n.Name, timeout)
+		n.t.Fatalf("node %s is still running after %v", n.Name, timeout)
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -196,13 +197,13 @@ func (n *Node) WaitExit(timeout time.Duration) error {
 // Restart starts the process again after Kill or Terminate.
 func (n *Node) Restart() { n.Start() }
 
-// Log is what the process has written so far, all its lives together.
+// Log returns the output of all of the node's processes so far.
 func (n *Node) Log() string {
 	b, _ := os.ReadFile(n.log)
 	return string(b)
 }
 
-// RSS is the process's resident memory in bytes.
+// RSS returns the resident memory in bytes.
 func (n *Node) RSS() int64 {
 	var size, resident int64
 	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/statm", n.PID()))
@@ -213,7 +214,8 @@ func (n *Node) RSS() int64 {
 	return resident * int64(os.Getpagesize())
 }
 
-// Metric is the sum of the node's metrics whose name and labels begin so. It is false if there is none, or the node can't be asked.
+// Metric returns the sum of the samples whose name and labels start with prefix. It returns false if there are none or
+// the scrape fails.
 func (n *Node) Metric(prefix string) (sum float64, ok bool) {
 	var metrics string
 	if n.Get(admin.PathMetrics, &metrics) != nil {
@@ -229,13 +231,13 @@ func (n *Node) Metric(prefix string) (sum float64, ok bool) {
 	return sum, ok
 }
 
-// Heap is the bytes of the process's heap that are in use, as its metrics say; 0 if they can't be had.
+// Heap returns the heap bytes in use, or 0 if the scrape fails.
 func (n *Node) Heap() int64 {
 	f, _ := n.Metric("go_memstats_heap_inuse_bytes ")
 	return int64(f)
 }
 
-// DiskUsage is the bytes under the data directory, or a part of it.
+// DiskUsage returns the size of the files in the data directory, or in a subdirectory of it.
 func (n *Node) DiskUsage(part ...string) int64 {
 	var total int64
 	filepath.Walk(filepath.Join(append([]string{n.Dir}, part...)...), func(_ string, info os.FileInfo, err error) error {
@@ -249,10 +251,10 @@ func (n *Node) DiskUsage(part ...string) int64 {
 
 var client = &http.Client{Timeout: 5 * time.Second}
 
-// Get asks the node's API and decodes the answer into out.
+// Get sends a GET request to the admin API and decodes the response into out.
 func (n *Node) Get(path string, out any) error { return n.Call(http.MethodGet, path, nil, out) }
 
-// Call sends a request to the node's API.
+// Call sends a request to the admin API. It decodes the response into out, or stores its text if out is a *string.
 func (n *Node) Call(method, path string, body io.Reader, out any) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
@@ -286,8 +288,8 @@ func (n *Node) Call(method, path string, body io.Reader, out any) error {
 	return json.Unmarshal(data, out)
 }
 
-// Empty removes a stopped node's data.
-func (n *Node) Empty() {
+// Wipe removes the data directory of a stopped node.
+func (n *Node) Wipe() {
 	n.t.Helper()
 	if err := os.RemoveAll(n.Dir); err != nil {
 		n.t.Fatal(err)

@@ -35,7 +35,7 @@ func FreePort(t testing.TB) int {
 	return 0
 }
 
-// Address is 127.0.0.1 with a free port.
+// Address returns a loopback address with a port from FreePort.
 func Address(t testing.TB) string {
 	return fmt.Sprintf("127.0.0.1:%d", FreePort(t))
 }

@@ -10,33 +10,32 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// Proxy forwards TCP connections of one directed pair: From dials it to reach To. What flows back on those
-// connections passes through it too, so that each direction can be broken by itself.
+// Proxy forwards TCP connections to a target, and can disturb each direction separately.
 type Proxy struct {
-	listener net.Listener
-	target   string
-	at       func(func()) // has sockets made where the proxy is
+	listener    net.Listener
+	target      string
+	inNamespace func(func()) // runs a function in the proxy's network namespace
 
 	mu     sync.Mutex
 	change *sync.Cond
-	conns  map[net.Conn]net.Conn // dialled by From -> dialled to To
-	to     way                   // what From sends
-	back   way                   // what To answers
+	conns  map[net.Conn]net.Conn // the target connection of each client connection
+	to     direction             // from client to target
+	back   direction             // from target to client
 	refuse bool
 	closed bool
 	wg     sync.WaitGroup
 }
 
-// way is the state of one direction.
-type way struct {
-	silent bool // bytes are held, connections stay
+// direction is the state of one direction of a Proxy.
+type direction struct {
+	silent bool // bytes are buffered, and connections stay open
 	delay  time.Duration
 	jitter time.Duration
 	rng    *rand.Rand // draws the jitter
 }
 
-// due is when what comes now is to go on.
-func (w *way) due() time.Time {
+// due returns the time at which bytes received now are forwarded.
+func (w *direction) due() time.Time {
 	d := w.delay
 	if w.jitter > 0 {
 		d += time.Duration(w.rng.Int64N(2*int64(w.jitter))) - w.jitter
@@ -44,17 +43,17 @@ func (w *way) due() time.Time {
 	return time.Now().Add(d)
 }
 
-// NewProxy listens on a port of its own and forwards to target. It is closed with the test.
+// NewProxy starts a proxy to target on a free port. It is closed with the test.
 func NewProxy(t testing.TB, target string) *Proxy {
 	t.Helper()
 	return newProxy(t, target, func(f func()) { f() })
 }
 
-func newProxy(t testing.TB, target string, at func(func())) *Proxy {
+func newProxy(t testing.TB, target string, inNamespace func(func())) *Proxy {
 	t.Helper()
-	p := &Proxy{target: target, at: at, conns: map[net.Conn]net.Conn{}}
+	p := &Proxy{target: target, inNamespace: inNamespace, conns: map[net.Conn]net.Conn{}}
 	var err error
-	at(func() { p.listener, err = net.Listen("tcp", "127.0.0.1:0") })
+	inNamespace(func() { p.listener, err = net.Listen("tcp", "127.0.0.1:0") })
 	if err != nil {
 		t.Fatalf("proxy: %v", err)
 	}
@@ -65,11 +64,11 @@ func newProxy(t testing.TB, target string, at func(func())) *Proxy {
 	return p
 }
 
-// Address is what From dials.
+// Address returns the proxy's listening address.
 func (p *Proxy) Address() string { return p.listener.Addr().String() }
 
-// Cut breaks all connections and refuses new ones, until Heal.
-func (p *Proxy) Cut() {
+// Disconnect closes all connections and refuses new ones, until Heal.
+func (p *Proxy) Disconnect() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.refuse = true
@@ -79,7 +78,7 @@ func (p *Proxy) Cut() {
 	}
 }
 
-// Break breaks all connections that there are; new ones may come.
+// Break closes all connections, but accepts new ones.
 func (p *Proxy) Break() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -89,8 +88,7 @@ func (p *Proxy) Break() {
 	}
 }
 
-// Silence holds what From sends (forward) or what it is answered (back), without breaking a connection: the other
-// end just hears nothing more. New connections are accepted and as silent.
+// Silence stalls the bytes to the target (forward) or from it (back), on current and new connections.
 func (p *Proxy) Silence(forward, back bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -98,24 +96,24 @@ func (p *Proxy) Silence(forward, back bool) {
 	p.change.Broadcast()
 }
 
-// Delay makes every byte take that much longer, each way, give or take the jitter. None overtakes another.
+// Delay adds a latency of d plus or minus jitter in each direction. Bytes stay in order.
 func (p *Proxy) Delay(d, jitter time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for i, w := range []*way{&p.to, &p.back} {
+	for i, w := range []*direction{&p.to, &p.back} {
 		w.delay, w.jitter, w.rng = d, jitter, testenv.Rand(uint64(i))
 	}
 }
 
-// Heal undoes Cut, Silence and Delay.
+// Heal undoes Disconnect, Silence and Delay.
 func (p *Proxy) Heal() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.refuse, p.to, p.back = false, way{}, way{}
+	p.refuse, p.to, p.back = false, direction{}, direction{}
 	p.change.Broadcast()
 }
 
-// Close ends the proxy and waits for its goroutines.
+// Close stops the proxy and waits for its goroutines.
 func (p *Proxy) Close() {
 	p.listener.Close()
 	p.mu.Lock()
@@ -153,7 +151,7 @@ func (p *Proxy) forward(in net.Conn) {
 	}
 	var out net.Conn
 	var err error
-	p.at(func() { out, err = net.DialTimeout("tcp", p.target, 5*time.Second) })
+	p.inNamespace(func() { out, err = net.DialTimeout("tcp", p.target, 5*time.Second) })
 	if err != nil {
 		return
 	}
@@ -178,15 +176,15 @@ func (p *Proxy) forward(in net.Conn) {
 	p.mu.Unlock()
 }
 
-// copy moves bytes one way as that way's state allows.
-func (p *Proxy) copy(dst, src net.Conn, w *way, done chan<- struct{}) {
+// copy forwards bytes in one direction.
+func (p *Proxy) copy(dst, src net.Conn, w *direction, done chan<- struct{}) {
 	defer p.wg.Done()
 	defer func() { done <- struct{}{} }()
 	type piece struct {
 		bytes []byte
 		due   time.Time
 	}
-	queue := make(chan piece, 1024) // delay must not lower the throughput: pieces wait beside each other
+	queue := make(chan piece, 1024) // pieces wait concurrently, so that delay does not limit throughput
 	written := make(chan struct{})
 	go func() {
 		defer close(written)
@@ -223,8 +221,8 @@ func (p *Proxy) copy(dst, src net.Conn, w *way, done chan<- struct{}) {
 	}
 }
 
-// mayPass waits while the way is silent. It returns false when the proxy is closed.
-func (p *Proxy) mayPass(w *way) bool {
+// mayPass blocks while the direction is silent. It returns false if the proxy is closed.
+func (p *Proxy) mayPass(w *direction) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for w.silent && !p.closed {

@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// echo answers each line with itself.
+// echo starts a server that echoes lines, and returns its address.
 func echo(t *testing.T) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -35,15 +35,15 @@ func echo(t *testing.T) string {
 	return l.Addr().String()
 }
 
-// say sends a line and waits for its echo for at most that long.
-func say(c net.Conn, line string, wait time.Duration) error {
+// roundTrip sends a line and waits for its echo.
+func roundTrip(c net.Conn, line string, wait time.Duration) error {
 	if _, err := fmt.Fprintln(c, line); err != nil {
 		return err
 	}
-	return hear(c, line, wait)
+	return expectLine(c, line, wait)
 }
 
-func hear(c net.Conn, line string, wait time.Duration) error {
+func expectLine(c net.Conn, line string, wait time.Duration) error {
 	c.SetReadDeadline(time.Now().Add(wait))
 	buffer := make([]byte, len(line)+1)
 	n, err := c.Read(buffer)
@@ -51,7 +51,7 @@ func hear(c net.Conn, line string, wait time.Duration) error {
 		return err
 	}
 	if string(buffer[:n]) != line+"\n" {
-		return fmt.Errorf("heard %q", buffer[:n])
+		return fmt.Errorf("read %q", buffer[:n])
 	}
 	return nil
 }
@@ -66,45 +66,45 @@ func dial(t *testing.T, address string) net.Conn {
 	return c
 }
 
-func TestProxyForwardsCutsAndHeals(t *testing.T) {
+func TestProxyDisconnectAndHeal(t *testing.T) {
 	p := NewProxy(t, echo(t))
 	c := dial(t, p.Address())
-	if err := say(c, "one", 5*time.Second); err != nil {
+	if err := roundTrip(c, "one", 5*time.Second); err != nil {
 		t.Fatal(err)
 	}
-	p.Cut()
-	if err := say(c, "two", 5*time.Second); err == nil {
-		t.Error("a cut connection answered")
+	p.Disconnect()
+	if err := roundTrip(c, "two", 5*time.Second); err == nil {
+		t.Error("a disconnected connection still works")
 	}
-	if c, err := net.Dial("tcp", p.Address()); err == nil { // else the reset came while it was still connecting
-		if say(c, "three", 5*time.Second) == nil {
-			t.Error("a refused connection answered")
+	if c, err := net.Dial("tcp", p.Address()); err == nil { // otherwise the reset arrived during the dial
+		if roundTrip(c, "three", 5*time.Second) == nil {
+			t.Error("a refused connection works")
 		}
 		c.Close()
 	}
 	p.Heal()
-	if err := say(dial(t, p.Address()), "four", 5*time.Second); err != nil {
+	if err := roundTrip(dial(t, p.Address()), "four", 5*time.Second); err != nil {
 		t.Errorf("after healing: %v", err)
 	}
 }
 
-func TestProxySilenceHoldsAndLosesNothing(t *testing.T) {
-	for _, way := range []struct {
+func TestProxySilenceLosesNothing(t *testing.T) {
+	for _, tc := range []struct {
 		name          string
 		forward, back bool
 	}{{"forward", true, false}, {"back", false, true}, {"both", true, true}} {
-		t.Run(way.name, func(t *testing.T) {
+		t.Run(tc.name, func(t *testing.T) {
 			p := NewProxy(t, echo(t))
 			c := dial(t, p.Address())
-			if err := say(c, "one", 5*time.Second); err != nil {
+			if err := roundTrip(c, "one", 5*time.Second); err != nil {
 				t.Fatal(err)
 			}
-			p.Silence(way.forward, way.back)
-			if err := say(c, "two", 50*time.Millisecond); !errors.Is(err, os.ErrDeadlineExceeded) {
-				t.Errorf("silent, but heard %v", err)
+			p.Silence(tc.forward, tc.back)
+			if err := roundTrip(c, "two", 50*time.Millisecond); !errors.Is(err, os.ErrDeadlineExceeded) {
+				t.Errorf("got %v, want a timeout", err)
 			}
 			p.Heal()
-			if err := hear(c, "two", 5*time.Second); err != nil {
+			if err := expectLine(c, "two", 5*time.Second); err != nil {
 				t.Errorf("after healing: %v", err)
 			}
 		})
@@ -116,10 +116,10 @@ func TestProxyDelays(t *testing.T) {
 	p.Delay(60*time.Millisecond, 20*time.Millisecond)
 	c := dial(t, p.Address())
 	start := time.Now()
-	if err := say(c, "one", 5*time.Second); err != nil {
+	if err := roundTrip(c, "one", 5*time.Second); err != nil {
 		t.Fatal(err)
 	}
 	if took := time.Since(start); took < 80*time.Millisecond {
-		t.Errorf("there and back took %v", took)
+		t.Errorf("the round trip took only %v", took)
 	}
 }

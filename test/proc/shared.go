@@ -8,25 +8,25 @@ import (
 	"time"
 )
 
-// Shared is a cluster that the tests of a package use one after the other, or at the same time if they are parallel: these break
-// nothing. Each test finds all nodes running, all connections whole and everybody ready; what other tests publish and subscribe may
-// be there, so addresses and names should be a test's own.
+// Shared is a cluster that a package's tests share. Tests that inject faults must not run in parallel. Each test starts
+// with all nodes running, connected and ready. Data from other tests may be present, so tests should use unique names
+// and addresses.
 type Shared struct {
 	Options Options
 
-	mu      sync.Mutex // while the cluster is given to a test
-	life    *life
+	mu      sync.Mutex // held during For
+	tb      *sharedTB
 	cluster *Cluster
-	failed  bool // the test that has ended last
+	failed  bool // whether the most recent test failed
 }
 
-// life is the testing.TB of what outlives a test: it fails the test that has come last, and cleans up in End.
-type life struct {
-	testing.TB // the test that has come last: the only one that runs, or one of those that break nothing
+// sharedTB is the testing.TB of a cluster that outlives a test. It defers cleanups until End.
+type sharedTB struct {
+	testing.TB // the most recent test, which receives failures
 	cleanups   []func()
 }
 
-func (l *life) Cleanup(f func()) { l.cleanups = append(l.cleanups, f) }
+func (l *sharedTB) Cleanup(f func()) { l.cleanups = append(l.cleanups, f) }
 
 // SetParallelism lets n parallel tests run at once, unless the -parallel flag is given. The default of one per CPU is too
 // low for tests that mostly wait. Call it from TestMain.
@@ -41,7 +41,7 @@ func SetParallelism(n int) {
 	}
 }
 
-// For gives the cluster to a test, for as long as that runs. The first call starts it.
+// For returns the cluster for use during t. The first call starts it.
 func (s *Shared) For(t testing.TB) *Cluster {
 	t.Helper()
 	t.Cleanup(func() { s.ended(t) })
@@ -50,13 +50,13 @@ func (s *Shared) For(t testing.TB) *Cluster {
 	if s.cluster == nil {
 		s.start(t)
 	} else {
-		complain := t.Errorf
+		report := t.Errorf
 		if s.failed {
-			complain = t.Logf // it has been reported once
+			report = t.Logf // the failure was already reported
 		}
-		s.life.TB = t
-		if err := s.mend(); err != nil {
-			complain("what the test before this one left can't be mended, so a new cluster is started: %v", err)
+		s.tb.TB = t
+		if err := s.repair(); err != nil {
+			report("cannot repair the cluster after the previous test; starting a new one: %v", err)
 			s.start(t)
 		}
 	}
@@ -68,20 +68,20 @@ func (s *Shared) For(t testing.TB) *Cluster {
 	}
 	t.Cleanup(func() {
 		for _, n := range c.Nodes {
-			if ended, err := n.endedByItself(); ended {
-				t.Errorf("node %s has ended by itself: %v", n.Name, err)
+			if ended, err := n.exitedUnexpectedly(); ended {
+				t.Errorf("node %s exited unexpectedly: %v", n.Name, err)
 			}
 		}
 		if t.Failed() {
 			for _, n := range c.Nodes {
-				t.Logf("node %s's log of this test ends:\n%s", n.Name, tail(n.Log()[logs[n]:], 60))
+				t.Logf("end of node %s's log for this test:\n%s", n.Name, tail(n.Log()[logs[n]:], 60))
 			}
 		}
 	})
 	return &c
 }
 
-// ended notes how a test has ended, while it can be asked.
+// ended records whether t has failed.
 func (s *Shared) ended(t testing.TB) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -90,17 +90,17 @@ func (s *Shared) ended(t testing.TB) {
 
 func (s *Shared) start(t testing.TB) {
 	t.Helper()
-	s.End() // of a start that failed
-	s.life = &life{TB: t}
+	s.End() // clean up a failed start
+	s.tb = &sharedTB{TB: t}
 	options := s.Options
-	options.NoWait = true // a cluster that does not get ready is to be ended all the same
-	s.cluster = Start(s.life, options)
+	options.NoWait = true // wait below, when End can already stop the cluster
+	s.cluster = Start(s.tb, options)
 	s.cluster.quiet = true
 	s.cluster.WaitReady(90 * time.Second)
 }
 
-// mend undoes what a test may have left broken, as far as nodes that start again do.
-func (s *Shared) mend() error {
+// repair heals all connections, and resumes or restarts all nodes.
+func (s *Shared) repair() error {
 	for i := range s.cluster.Nodes {
 		s.cluster.Rejoin(i)
 	}
@@ -108,7 +108,7 @@ func (s *Shared) mend() error {
 		if n.Running() {
 			n.Continue()
 		} else {
-			n.Kill() // forget that it ended
+			n.Kill() // reap the exited process
 			n.Restart()
 		}
 	}
@@ -117,11 +117,11 @@ func (s *Shared) mend() error {
 
 // End stops the cluster. A package that has a Shared calls it from TestMain.
 func (s *Shared) End() {
-	if s.life == nil {
+	if s.tb == nil {
 		return
 	}
-	for i := len(s.life.cleanups) - 1; i >= 0; i-- {
-		s.life.cleanups[i]()
+	for i := len(s.tb.cleanups) - 1; i >= 0; i-- {
+		s.tb.cleanups[i]()
 	}
-	s.life, s.cluster = nil, nil
+	s.tb, s.cluster = nil, nil
 }

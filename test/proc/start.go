@@ -9,8 +9,7 @@ var starts = make(chan func(), 1)
 
 func init() {
 	go func() {
-		// A child with Pdeathsig is killed when the *thread* that started it ends, so one locked thread that
-		// lives as long as the test process starts them all.
+		// Pdeathsig kills a child when the thread that started it exits, so one permanent thread starts all children.
 		runtime.LockOSThread()
 		for start := range starts {
 			start()

@@ -1,6 +1,6 @@
-// Package proton compiles clients that use Qpid Proton's libraries for C and for C++, with the system's compilers, for tests to run.
+// Package proton compiles test clients that use Qpid Proton's C and C++ libraries, with the system's compilers.
 //
-// include/tell.h is for those in C: it writes what they have to tell.
+// The C clients print their results with include/report.h.
 package proton
 
 import (
@@ -16,19 +16,19 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// Language is a language that Proton has a library for.
+// Language is a language with a Proton library.
 type Language struct {
-	name     string // the compiler's
+	name     string // for the compiler's -x flag
 	compiler []string
 	library  string
-	header   string // one of the library
-	packages string // Debian's
+	header   string // any header of the library
+	packages string // the Debian packages to install
 
-	look    sync.Once
+	probe   sync.Once
 	missing error
 }
 
-// C and CPP are the languages. C's programs have to be free of warnings.
+// The supported languages. C programs must compile without warnings.
 var (
 	C = &Language{
 		name:     "c",
@@ -44,26 +44,27 @@ var (
 
 var (
 	mu       sync.Mutex
-	dir      string                // where the programs are; "" if there are none
-	programs = map[string]string{} // source -> program
+	dir      string                // holds the programs; "" if there are none
+	programs = map[string]string{} // path by source file
 
-	ctx, stop = context.WithCancel(context.Background()) // ends what is still being compiled when nobody needs it any more
+	ctx, stop = context.WithCancel(context.Background()) // cancels background compilation
 )
 
-// Missing says why nothing can be compiled in the language here; nil if it can.
+// Missing returns an error if the compiler or the library is not installed.
 func (l *Language) Missing() error {
-	l.look.Do(func() {
+	l.probe.Do(func() {
 		cmd := l.command("-fsyntax-only", "-x", l.name, "-")
 		cmd.Stdin = strings.NewReader("#include <" + l.header + ">\n")
 		if out, err := cmd.CombinedOutput(); err != nil {
 			lines := strings.Split(strings.TrimSpace(string(out)), "\n")
-			l.missing = fmt.Errorf("%s can't compile with Proton (Debian: %s): %v %s", l.compiler[0], l.packages, err, lines[len(lines)-1])
+			l.missing = fmt.Errorf("%s cannot compile with Proton (Debian: %s): %v %s", l.compiler[0], l.packages, err, lines[len(lines)-1])
 		}
 	})
 	return l.missing
 }
 
-// Program compiles a source file, once a test process, and returns the program's path. Where that can't be done it skips the test.
+// Program compiles a source file, once per test process, and returns the program's path. It skips the test if the tools
+// are missing.
 func (l *Language) Program(t testing.TB, source string) string {
 	t.Helper()
 	if err := l.Missing(); err != nil {
@@ -76,12 +77,12 @@ func (l *Language) Program(t testing.TB, source string) string {
 	return path
 }
 
-// Prepare begins to compile what Program will be asked for, in the background, while the cluster starts.
+// Prepare compiles sources in the background, so that later calls to Program are fast.
 func (l *Language) Prepare(sources ...string) {
 	go func() {
 		for _, source := range sources {
 			if l.Missing() == nil {
-				l.compile(source) // Program tries again what fails, and says why
+				l.compile(source) // Program retries and reports the error
 			}
 		}
 	}()
@@ -114,7 +115,7 @@ func (l *Language) command(args ...string) *exec.Cmd {
 	return exec.CommandContext(ctx, l.compiler[0], append(l.compiler[1:len(l.compiler):len(l.compiler)], args...)...)
 }
 
-// RemovePrograms removes what was compiled. A package that uses Program calls it from TestMain.
+// RemovePrograms removes the compiled programs. Call it from TestMain.
 func RemovePrograms() {
 	stop()
 	mu.Lock()

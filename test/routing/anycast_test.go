@@ -49,7 +49,7 @@ func TestWorkQueue(t *testing.T) {
 	consume(nodes[0])
 	consume(nodes[1])
 	publish := func(round int, n *proc.Node) (accepted int) {
-		ctx, cancel := context.WithTimeout(t.Context(), actor.Patience)
+		ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
 		defer cancel()
 		sender, err := dial(t, n).NewSender(ctx, address, nil)
 		if err != nil {
@@ -100,7 +100,7 @@ func TestWorkQueue(t *testing.T) {
 	}
 	mu.Unlock()
 	nodes[1].Restart()
-	s.Cluster.WaitReady(actor.Patience)
+	s.Cluster.WaitReady(actor.Timeout)
 }
 
 // A client whose node dies, or stands still while its socket lives on, attaches its link again at another: the job that it had comes back to its publisher, new ones
@@ -109,12 +109,12 @@ func TestWorkerMovesFromALostNode(t *testing.T) {
 	t.Parallel()
 	for name, lost := range map[string]struct{ lose, find func(*proc.Node) }{
 		"killed":         {(*proc.Node).Kill, (*proc.Node).Restart},
-		"standing still": {(*proc.Node).Stop, (*proc.Node).Continue},
+		"standing still": {(*proc.Node).Pause, (*proc.Node).Continue},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := beginParallel(t)
 			address, nodes := s.Name("jobs"), s.Cluster.Nodes
-			ctx, cancel := context.WithTimeout(t.Context(), actor.Patience)
+			ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
 			defer cancel()
 			attach := func(n *proc.Node) *goamqp.Receiver {
 				t.Helper()
@@ -185,7 +185,7 @@ func TestWorkerMovesFromALostNode(t *testing.T) {
 			work("second")
 			s.Step("it is back")
 			lost.find(nodes[1])
-			s.Cluster.WaitReady(actor.Patience)
+			s.Cluster.WaitReady(actor.Timeout)
 			_ = old.Close(ctx) // links with equal names coexist, so it lives on unless its node was killed
 			for i := range 10 {
 				work(fmt.Sprint(i))
@@ -202,7 +202,7 @@ func dial(t *testing.T, n *proc.Node) *goamqp.Session {
 // dialAs connects as a container.
 func dialAs(t *testing.T, n *proc.Node, container string) *goamqp.Session {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), actor.Patience)
+	ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
 	defer cancel()
 	conn, err := goamqp.Dial(ctx, "amqp://"+n.AMQP, &goamqp.ConnOptions{ContainerID: container})
 	if err != nil {

@@ -6,7 +6,7 @@ import (
 )
 
 // connected tells whether each node says that it reaches all others.
-func connected(s *actor.Story) bool {
+func connected(s *actor.Scenario) bool {
 	for _, n := range s.Cluster.Nodes {
 		var c admin.Cluster
 		if n.Get(admin.PathCluster, &c) != nil {

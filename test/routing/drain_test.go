@@ -21,7 +21,7 @@ import (
 // crowd connects so many clients to a node.
 func crowd(t *testing.T, n *proc.Node, size int) []*goamqp.Conn {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), actor.Patience)
+	ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
 	defer cancel()
 	all := make([]*goamqp.Conn, size)
 	for i := range all {
@@ -70,7 +70,7 @@ func condition(err error) goamqp.ErrCond {
 // alternatives are the nodes that a node names to a client.
 func alternatives(t *testing.T, n *proc.Node) []string {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), actor.Patience)
+	ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
 	defer cancel()
 	conn, err := goamqp.Dial(ctx, "amqp://"+n.AMQP, nil)
 	if err != nil {
@@ -108,12 +108,12 @@ func TestG12ClientsAreShedGradually(t *testing.T) {
 
 	s.Step("SIGTERM")
 	ends, began := leaving(t, clients), time.Now()
-	b.AskToStop()
+	b.SignalTerm()
 	s.Eventually(func() bool { return b.Get(admin.PathReady, nil) != nil }, func() string { return "the node is ready though it stops" })
 	if err := b.Get(admin.PathReady, nil); !strings.Contains(err.Error(), "stopping") {
 		t.Errorf("it is not ready: %v", err)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), actor.Patience)
+	ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
 	defer cancel()
 	late, err := goamqp.Dial(ctx, "amqp://"+b.AMQP, nil)
 	if err == nil {
@@ -128,7 +128,7 @@ func TestG12ClientsAreShedGradually(t *testing.T) {
 	}
 
 	at := ends()
-	if err := b.WaitExit(actor.Patience); err != nil {
+	if err := b.WaitExit(actor.Timeout); err != nil {
 		t.Errorf("it ended with %v", err)
 	}
 	s.Step("the first client was let go after %v, the last after %v; the process ended %v after that", at[0], at[size-1], time.Since(began)-at[size-1])
@@ -149,7 +149,7 @@ func TestG12ClientsAreShedGradually(t *testing.T) {
 
 func publisher(t *testing.T, conn *goamqp.Conn, address string) *goamqp.Sender {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), actor.Patience)
+	ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
 	defer cancel()
 	session, err := conn.NewSession(ctx, nil)
 	if err != nil {
@@ -164,7 +164,7 @@ func publisher(t *testing.T, conn *goamqp.Conn, address string) *goamqp.Sender {
 
 // publishWhileItLasts counts what was accepted.
 func publishWhileItLasts(t *testing.T, sender *goamqp.Sender) (accepted int) {
-	ctx, cancel := context.WithTimeout(context.Background(), actor.Patience)
+	ctx, cancel := context.WithTimeout(context.Background(), actor.Timeout)
 	defer cancel()
 	for {
 		if err := sender.Send(ctx, goamqp.NewMessage([]byte("x")), nil); err != nil {
@@ -186,12 +186,12 @@ func TestDrainInAHurry(t *testing.T) {
 	s.Step("two signals")
 	clients := crowd(t, b, 100)
 	ends := leaving(t, clients)
-	b.AskToStop()
+	b.SignalTerm()
 	s.Eventually(func() bool { return b.Get(admin.PathReady, nil) != nil }, func() string { return "the node is ready though it stops" })
-	b.AskToStop()
+	b.SignalTerm()
 	hurried := time.Now()
 	at := ends()
-	if err := b.WaitExit(actor.Patience); err != nil {
+	if err := b.WaitExit(actor.Timeout); err != nil {
 		t.Errorf("it ended with %v", err)
 	}
 	s.Step("the last client was let go after %v, and the process has ended %v after the second signal", at[len(at)-1], time.Since(hurried))
@@ -201,7 +201,7 @@ func TestDrainInAHurry(t *testing.T) {
 
 	s.Step("nobody there")
 	b.Restart()
-	s.Cluster.WaitReady(actor.Patience)
+	s.Cluster.WaitReady(actor.Timeout)
 	began := time.Now()
 	if err := b.Terminate(); err != nil {
 		t.Errorf("it ended with %v", err)

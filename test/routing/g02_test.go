@@ -30,11 +30,11 @@ func TestG02CutOff(t *testing.T) {
 
 	before := shop.Sent()
 	s.Step("node c is cut off")
-	s.Cluster.Isolate(2)
+	s.Cluster.Partition(2)
 	screen := s.Receive("screen", nodes[2], orders, 0) // without a live subscriber node c would reject the messages
-	s.Eventually(func() bool { return s.Isolated(nodes[2]) }, func() string { return "node c does not know that it is alone" })
+	s.Eventually(func() bool { return s.Partitioned(nodes[2]) }, func() string { return "node c does not know that it is alone" })
 	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: roomy})
-	billing.MayPassBy(shop)
+	billing.MayLoseToPartition(shop)
 	s.Step("a subscription is made; node c goes on letting messages through")
 	wantTold(t, "the attach's answer", billing.Properties(), 0, 1)
 	shop.More(200)
@@ -47,13 +47,13 @@ func TestG02CutOff(t *testing.T) {
 
 	s.Step("node c is back")
 	s.Cluster.Rejoin(2)
-	s.Cluster.WaitReady(actor.Patience)
+	s.Cluster.WaitReady(actor.Timeout)
 	var told admin.PartitionLoss
 	s.Eventually(func() bool {
 		told = isolatedOf(s, billing)
 		return told.PendingNodes == 0
 	}, func() string { return fmt.Sprintf("what passed the subscription by does not become known: %+v", told) })
-	billing.Whole()
+	billing.EndPartition()
 	after := shop.Sent()
 	if most := uint64(after - before + window); told.AtMost < 200 || told.AtMost > most {
 		t.Errorf("told of at most %d messages; 200 were let through for certain, and no more than %d were sent", told.AtMost, most)
@@ -63,8 +63,8 @@ func TestG02CutOff(t *testing.T) {
 	})
 	screen.Leave()
 	shop.More(200)
-	shop.Stop()
-	desk.Stop()
+	shop.Pause()
+	desk.Pause()
 	billing.CatchUp()
 	heard := admin.PartitionLoss{AtMost: told.AtMost}
 	s.Eventually(func() bool { return isolatedOf(s, billing) == heard }, func() string {
@@ -73,10 +73,10 @@ func TestG02CutOff(t *testing.T) {
 	wantGaps(t, billing.Gaps(), told.AtMost)
 	billing.Leave()
 
-	meta := s.Cluster.Leader(0, actor.Patience)
+	meta := s.Cluster.Leader(0, actor.Timeout)
 	s.Step("node %s, which leads meta, is killed, and all of them after it", meta.Name)
 	meta.Kill()
-	s.Cluster.Leader(0, actor.Patience)
+	s.Cluster.Leader(0, actor.Timeout)
 	wantIsolated(t, s, billing, "with another leader of meta", heard)
 	for _, n := range s.Cluster.Others(meta) {
 		n.Kill()
@@ -84,7 +84,7 @@ func TestG02CutOff(t *testing.T) {
 	for _, n := range nodes {
 		n.Restart()
 	}
-	s.Cluster.WaitReady(actor.Patience)
+	s.Cluster.WaitReady(actor.Timeout)
 	wantIsolated(t, s, billing, "after a restart", heard)
 	gaps := len(billing.Gaps())
 	billing.Attach(nodes[2])
@@ -94,7 +94,7 @@ func TestG02CutOff(t *testing.T) {
 	if again := billing.Gaps()[gaps:]; len(again) > 0 {
 		t.Errorf("what was heard is told again: %+v", again)
 	}
-	if v := s.End(); v.PassedBy == 0 {
+	if v := s.End(); v.PartitionLoss == 0 {
 		t.Error("nothing was let through: the test has shown nothing")
 	}
 }
@@ -104,7 +104,7 @@ func TestG02CutOff(t *testing.T) {
 func TestG02CutOffAndStrict(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := beginParallel(t)
-	alone := s.Cluster.Leader(0, actor.Patience)
+	alone := s.Cluster.Leader(0, actor.Timeout)
 	others := s.Cluster.Others(alone)
 	orders, prices := s.Name("refusing/orders"), s.Name("prices")
 	screen := s.Receive("screen", alone, prices, 0)
@@ -117,8 +117,8 @@ func TestG02CutOffAndStrict(t *testing.T) {
 
 	s.Step("node %s, which leads meta, is cut off", alone.Name)
 	i := slices.Index(s.Cluster.Nodes, alone)
-	s.Cluster.Isolate(i)
-	s.Eventually(func() bool { return s.Isolated(alone) && shop.Refused() > 0 }, func() string { return "nothing is refused" })
+	s.Cluster.Partition(i)
+	s.Eventually(func() bool { return s.Partitioned(alone) && shop.Refused() > 0 }, func() string { return "nothing is refused" })
 	if e := shop.Refusal(); e == nil || e.Info["reason"] != "isolated" {
 		t.Errorf("refused with %v, want the reason isolated", e)
 	}
@@ -135,22 +135,22 @@ func TestG02CutOffAndStrict(t *testing.T) {
 
 	s.Step("node %s is back", alone.Name)
 	s.Cluster.Rejoin(i)
-	s.Cluster.WaitReady(actor.Patience)
+	s.Cluster.WaitReady(actor.Timeout)
 	shop.More(200)
 	s.Eventually(func() bool { return isolatedOf(s, billing) == (admin.PartitionLoss{}) }, func() string {
 		return fmt.Sprintf("the API says that messages passed the subscription by: %+v", isolatedOf(s, billing))
 	})
 	for _, p := range []*actor.Publisher{shop, desk, ticker} {
-		p.Stop()
+		p.Pause()
 	}
 	billing.CatchUp()
-	if v := s.End(); v.PassedBy > 0 {
-		t.Errorf("%d messages passed the subscription by", v.PassedBy)
+	if v := s.End(); v.PartitionLoss > 0 {
+		t.Errorf("%d messages passed the subscription by", v.PartitionLoss)
 	}
 }
 
 // isolatedOf is what the API says that a subscription may have missed.
-func isolatedOf(s *actor.Story, b *actor.Subscriber) admin.PartitionLoss {
+func isolatedOf(s *actor.Scenario, b *actor.Subscriber) admin.PartitionLoss {
 	running := slices.IndexFunc(s.Cluster.Nodes, (*proc.Node).Running)
 	if i := s.MustShow(s.Cluster.Nodes[running], b.Name()).PartitionLoss; i != nil {
 		return *i
@@ -158,7 +158,7 @@ func isolatedOf(s *actor.Story, b *actor.Subscriber) admin.PartitionLoss {
 	return admin.PartitionLoss{}
 }
 
-func wantIsolated(t *testing.T, s *actor.Story, b *actor.Subscriber, when string, want admin.PartitionLoss) {
+func wantIsolated(t *testing.T, s *actor.Scenario, b *actor.Subscriber, when string, want admin.PartitionLoss) {
 	t.Helper()
 	if got := isolatedOf(s, b); got != want {
 		t.Errorf("%s the API says %+v, want %+v", when, got, want)

@@ -34,7 +34,7 @@ func TestG04ConnectionsBreak(t *testing.T) {
 	}
 	s.Step("the publishers stop")
 	for _, p := range publishers {
-		p.Stop()
+		p.Pause()
 	}
 	s.Step("the subscribers catch up")
 	for _, b := range subscribers {

@@ -30,7 +30,7 @@ func on(name string) func(*amqp.Attach) {
 }
 
 // keepFilm begins to take a film from a subscription.
-func keepFilm(s *actor.Story, wg *sync.WaitGroup, n *proc.Node, name string, f film, rate int64) *atomic.Int64 {
+func keepFilm(s *actor.Scenario, wg *sync.WaitGroup, n *proc.Node, name string, f film, rate int64) *atomic.Int64 {
 	seen := &atomic.Int64{}
 	wg.Go(func() {
 		w, err := attachWire(n, amqp.RoleReceiver, name, 32, on(name))
@@ -69,7 +69,7 @@ func TestG07LargeMessagesAreKept(t *testing.T) {
 }
 
 // keepFilms publishes films at the first node, all at once, and has them received as their names say.
-func keepFilms(s *actor.Story, films map[string]film, rate int64) {
+func keepFilms(s *actor.Scenario, films map[string]film, rate int64) {
 	nodes := s.Cluster.Nodes
 	for x := range films {
 		s.Create(nodes[0], s.Name(x), s.Name(x), admin.Limits{MaxBytes: 4 << 30})
@@ -143,7 +143,7 @@ func TestG04ALeaderDiesInALargeMessage(t *testing.T) {
 	if state, err := w.shoot(f, f.size/2, f.size, func() error { return die(client) }); err != nil || state != (amqp.Accepted{}) {
 		t.Fatalf("answered %v, %v", state, err)
 	}
-	s.Cluster.WaitReady(actor.Patience)
+	s.Cluster.WaitReady(actor.Timeout)
 	if b := s.MustShow(s.Cluster.Nodes[0], name); b.Messages != 1 {
 		t.Errorf("%d messages are kept", b.Messages)
 	}
@@ -163,12 +163,12 @@ func TestG04ALeaderDiesInALargeMessage(t *testing.T) {
 	var received sync.WaitGroup
 	client = s.Cluster.Others(s.LeaderOf(name))[0]
 	seen := keepFilm(s, &received, client, name, f, f.size/4)
-	if err := goesOut([]*atomic.Int64{seen}, f.size/4, actor.Patience); err != nil {
+	if err := goesOut([]*atomic.Int64{seen}, f.size/4, actor.Timeout); err != nil {
 		t.Fatal(err)
 	}
 	_ = die(client)
 	received.Wait()
-	s.Cluster.WaitReady(actor.Patience)
+	s.Cluster.WaitReady(actor.Timeout)
 	s.Eventually(func() bool { return s.MustShow(s.Cluster.Nodes[0], name).Messages == 0 }, func() string { return "it is still there" })
 	s.End()
 }

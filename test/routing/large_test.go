@@ -63,7 +63,7 @@ func TestG07LargeMessagesStream(t *testing.T) {
 			return goesOut(seen, probe.size, 100*time.Millisecond) == nil
 		}, func() string { return "not all receivers of " + address + " are reached" })
 		wg.Go(func() {
-			state, err := w.shoot(f, f.size/2, end, func() error { return goesOut(seen, f.size/4, actor.Patience) })
+			state, err := w.shoot(f, f.size/2, end, func() error { return goesOut(seen, f.size/4, actor.Timeout) })
 			if err != nil || state != want {
 				t.Errorf("%s is answered %v, %v", address, state, err)
 			}
@@ -132,7 +132,7 @@ func watchMemory(nodes []*proc.Node) (end func() []int64) {
 }
 
 // grew compares what nodes had with what they had before, and may have more.
-func grew(s *actor.Story, before, most []int64, more int64) {
+func grew(s *actor.Scenario, before, most []int64, more int64) {
 	s.T.Helper()
 	for i, n := range s.Cluster.Nodes {
 		growth := most[i] - before[i]

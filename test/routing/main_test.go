@@ -31,13 +31,13 @@ func TestMain(m *testing.M) {
 }
 
 // begin starts a test with heavy load on a new cluster.
-func begin(t *testing.T) *actor.Story {
+func begin(t *testing.T) *actor.Scenario {
 	t.Helper()
 	return actor.Begin(t, proc.Start(t, options))
 }
 
 // beginParallel starts a test with light load on a new cluster, in parallel with other such tests.
-func beginParallel(t *testing.T) *actor.Story {
+func beginParallel(t *testing.T) *actor.Scenario {
 	t.Helper()
 	t.Parallel()
 	short := options

@@ -20,7 +20,7 @@ func TestNobodyThere(t *testing.T) {
 		t.Fatal(err)
 	}
 	mute.Restart()
-	s.Cluster.WaitReady(actor.Patience)
+	s.Cluster.WaitReady(actor.Timeout)
 	for _, n := range s.Cluster.Nodes {
 		wantReleased(t, s, n, released)
 		s.Publish("tolerant", n, accepted, actor.Load{Count: 10}).Wait() // a refusal fails the test
@@ -35,7 +35,7 @@ func TestNobodyThere(t *testing.T) {
 }
 
 // wantReleased publishes and fails the test unless all is released, which go-amqp tells only those who ask for it.
-func wantReleased(t *testing.T, s *actor.Story, n *proc.Node, address string) {
+func wantReleased(t *testing.T, s *actor.Scenario, n *proc.Node, address string) {
 	t.Helper()
 	const count = 10
 	p := s.Publish("strict", n, address, actor.Load{Count: count, MayBeReleased: true})

@@ -86,7 +86,7 @@ func (w *wire) flow() *amqp.Flow {
 func (w *wire) say(p amqp.Performative, payload []byte) error {
 	b := amqp.BeginFrame(make([]byte, 0, len(payload)+100), amqp.FrameAMQP, 0)
 	b = append(p.Append(b), payload...)
-	_ = w.nc.SetWriteDeadline(time.Now().Add(actor.Patience))
+	_ = w.nc.SetWriteDeadline(time.Now().Add(actor.Timeout))
 	_, err := w.nc.Write(amqp.EndFrame(b, 0, 0))
 	return err
 }
@@ -96,7 +96,7 @@ func (w *wire) fill() error {
 		w.buf = append(w.buf[:0], w.buf[w.from:]...)
 		w.from = 0
 	}
-	_ = w.nc.SetReadDeadline(time.Now().Add(actor.Patience))
+	_ = w.nc.SetReadDeadline(time.Now().Add(actor.Timeout))
 	n, err := w.nc.Read(w.buf[len(w.buf):cap(w.buf)])
 	w.buf = w.buf[:len(w.buf)+n]
 	if n > 0 {

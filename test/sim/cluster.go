@@ -50,7 +50,7 @@ type Cluster struct {
 
 	mu    sync.Mutex
 	nodes map[string]*Node
-	loads []interface{ Stop() }
+	loads []interface{ Pause() }
 	armed int // crashes armed before the last Disarm count no more
 	over  bool
 }
@@ -410,7 +410,7 @@ func (c *Cluster) Close() {
 		}
 	}
 	for _, l := range c.loads {
-		l.Stop()
+		l.Pause()
 	}
 	c.Peers.Close()
 }

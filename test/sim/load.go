@@ -94,7 +94,7 @@ func (l *Load) propose(node *Node, g *raft.Group) {
 	if !ok {
 		l.c.T.Errorf("proposal %s: %v is none of the classes", id, err)
 	}
-	l.page.Answered(n, outcome)
+	l.page.Settle(n, outcome)
 	switch outcome {
 	case check.Accepted:
 		l.acked.Add(1)
@@ -124,8 +124,8 @@ func outcomeOf(err error) (check.Outcome, bool) {
 // Acked is the number of commands accepted so far.
 func (l *Load) Acked() int { return int(l.acked.Load()) }
 
-// Stop ends the load and waits for it. A second Stop does nothing.
-func (l *Load) Stop() {
+// Pause ends the load and waits for it. A second Stop does nothing.
+func (l *Load) Pause() {
 	l.once.Do(func() { close(l.stop) })
 	await(l.c.T, "the end of load "+l.name, l.done)
 }

@@ -38,8 +38,8 @@ func TestPartitionsHealUnderLoad(t *testing.T) {
 		c.heal()
 		a.AwaitMore(20)
 		b.AwaitMore(20)
-		a.Stop()
-		b.Stop()
+		a.Pause()
+		b.Pause()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -67,7 +67,7 @@ func TestLeadershipMovesEverySecond(t *testing.T) {
 		}
 		a.AwaitMore(10)
 		for _, l := range []*Load{a, b} {
-			l.Stop()
+			l.Pause()
 		}
 		c.Settle(1)
 		c.Check(1)
@@ -121,7 +121,7 @@ func TestHeartbeatsRaceWithAppends(t *testing.T) {
 				sent++
 				g.Propose(turn, command(id, 50), func(_ any, err error) {
 					outcome, _ := outcomeOf(err)
-					page.Answered(n, outcome)
+					page.Settle(n, outcome)
 					answered <- struct{}{}
 				})
 			}
@@ -143,7 +143,7 @@ func TestHeartbeatsRaceWithAppends(t *testing.T) {
 				await(t, "an answer", answered)
 			}
 		}
-		l.Stop()
+		l.Pause()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -173,7 +173,7 @@ func TestIsolatedFollowerDeposesNobody(t *testing.T) {
 				t.Errorf("%s leads no more after %s came back: %+v", leader, name, s)
 			}
 		}
-		l.Stop()
+		l.Pause()
 	})
 }
 
@@ -202,7 +202,7 @@ func TestG08LeaderLost(t *testing.T) {
 		}
 		c.Net.Heal(leader, c.Names()...)
 		l.AwaitMore(10)
-		l.Stop()
+		l.Pause()
 		c.Settle(1)
 		c.Check(1)
 	})

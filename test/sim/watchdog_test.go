@@ -127,7 +127,7 @@ func (l *link) setCredit(n uint32) { l.sub.CreditAt(l.received(), n, false) }
 func (c *stallCluster) checkLedger(l *link) {
 	c.t.Helper()
 	c.Await("the consumer has every accepted message", func() bool {
-		missing, unanswered := c.Ledger.Owed(l.load.page)
+		missing, unanswered := c.Ledger.Outstanding(l.load.page)
 		return missing+unanswered == 0
 	})
 	if v := c.Ledger.Verify(); !v.OK() {
@@ -170,7 +170,7 @@ func TestG08StalledLeaderHandsOver(t *testing.T) {
 				}
 				c.resumes("every group", fault, func() bool { return c.leaders() == x.leaders })
 				c.stay("after the handover", x.leaders, 5*time.Second)
-				publisher.Stop()
+				publisher.Pause()
 				c.checkLedger(consumer)
 			})
 		})
@@ -194,7 +194,7 @@ func TestG08StalledDeliveryHandsOver(t *testing.T) {
 				await(t, "the detach", detached)
 				publisher := c.StartPublisher("a", c.topic)
 				c.Await("there is a backlog", func() bool { return publisher.kept.Load() > 2 })
-				publisher.Stop()
+				publisher.Pause()
 				consumer := &link{load: first.load, number: 1, ended: make(chan struct{}), ids: map[client.Handle]string{}}
 				consumer.join(c.Node("c").Waypoint().Agent())
 				consumer.setCredit(0)

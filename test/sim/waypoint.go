@@ -95,8 +95,8 @@ func (p *PublisherLoad) run() {
 	}
 }
 
-// Stop ends the load and waits until all is answered. A second Stop does nothing.
-func (p *PublisherLoad) Stop() {
+// Pause ends the load and waits until all is answered. A second Stop does nothing.
+func (p *PublisherLoad) Pause() {
 	p.once.Do(func() {
 		close(p.stop)
 		await(p.c.T, "the end of the publisher at "+p.node, p.done)
@@ -115,12 +115,12 @@ type receipt struct {
 func (r *receipt) Answered(a client.Answer) {
 	switch a.Kind {
 	case client.KeptAnswer:
-		r.page.Answered(r.n, check.Accepted)
+		r.page.Settle(r.n, check.Accepted)
 		r.load.kept.Add(1)
 	case client.RefusedAnswer:
-		r.page.Answered(r.n, check.Refused)
+		r.page.Settle(r.n, check.Refused)
 	case client.UnknownAnswer:
-		r.page.Answered(r.n, check.Unknown)
+		r.page.Settle(r.n, check.Unknown)
 	default:
 		r.load.c.T.Errorf("%s to %s: message %d: %s, though there is a subscription", r.load.node, r.load.topic, r.n, a.Kind)
 	}
@@ -169,8 +169,8 @@ func (s *SubscriberLoad) run() {
 	}
 }
 
-// Stop ends the load. The subscription stays.
-func (s *SubscriberLoad) Stop() {
+// Pause ends the load. The subscription stays.
+func (s *SubscriberLoad) Pause() {
 	s.once.Do(func() { close(s.stop) })
 	await(s.c.T, "the end of "+s.name, s.done)
 }
@@ -212,7 +212,7 @@ func (l *link) Deliver(d client.Stored) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	id, _, _ := bytes.Cut(d.Payload, []byte{0})
-	l.load.page.Received(check.Delivery{ID: string(id), Count: d.DeliveryCount, Again: !d.FirstAcquirer, Link: l.number})
+	l.load.page.Received(check.Delivery{ID: string(id), Count: d.DeliveryCount, Redelivered: !d.FirstAcquirer, Link: l.number})
 	l.got++
 	l.ids[d.Handle] = string(id)
 	d.Release()
@@ -224,7 +224,7 @@ func (l *link) Settled(list []client.Handle) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, h := range list {
-		l.load.page.Confirmed(l.ids[h])
+		l.load.page.AckCommitted(l.ids[h])
 	}
 }
 
@@ -242,10 +242,10 @@ func (c *Cluster) SettleWaypoints(subscribers ...*SubscriberLoad) {
 	c.T.Helper()
 	for _, s := range subscribers {
 		c.Await(s.name+" has all that it is owed", func() bool {
-			missing, unanswered := c.Ledger.Owed(s.page)
+			missing, unanswered := c.Ledger.Outstanding(s.page)
 			return missing+unanswered == 0
 		})
-		s.Stop()
+		s.Pause()
 	}
 	c.Await("all replicas are equal", func() bool {
 		synctest.Wait()
@@ -344,8 +344,8 @@ func (m *MetaLoad) set(name string, there bool) {
 	m.there[name] = there
 }
 
-// Stop ends the load.
-func (m *MetaLoad) Stop() {
+// Pause ends the load.
+func (m *MetaLoad) Pause() {
 	m.once.Do(func() { close(m.stop) })
 	await(m.c.T, "the end of the load on meta", m.done)
 }

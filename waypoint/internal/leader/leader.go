@@ -169,7 +169,7 @@ func (l *Leader) run() {
 		if more {
 			continue
 		}
-		l.iteration.Stop()
+		l.iteration.Pause()
 		timer.Reset(wait)
 		select {
 		case <-l.box.ready:

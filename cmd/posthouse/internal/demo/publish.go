@@ -134,13 +134,13 @@ func (p *publisher) oneLink(ctx context.Context) error {
 		m.Properties = &goamqp.MessageProperties{MessageID: id}
 		sendCtx, cancel := context.WithTimeout(ctx, 20*time.Second)
 		err = link.Publish(sendCtx, m, func(o amqpclient.Outcome, _ error) {
-			page.Answered(n, outcomes[o])
+			page.Settle(n, outcomes[o])
 			p.progress()
 		})
 		cancel()
 		p.left--
 		if err != nil {
-			page.Answered(n, check.Unknown)
+			page.Settle(n, check.Unknown)
 			p.progress()
 		}
 	}

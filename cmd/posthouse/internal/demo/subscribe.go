@@ -69,12 +69,12 @@ func (d *demo) replay(ctx context.Context) error {
 		return err
 	}
 	count := 0
-	whole := func() bool { missing, _ := d.ledger.Owed(d.sub); return missing == 0 }
+	whole := func() bool { missing, _ := d.ledger.Outstanding(d.sub); return missing == 0 }
 	err = drain(ctx, sub, whole, func(m *goamqp.Message) {
 		id, _ := m.Properties.MessageID.(string)
-		d.sub.Received(check.Delivery{ID: id, Count: m.Header.DeliveryCount, Again: !m.Header.FirstAcquirer, Confirmed: true})
+		d.sub.Received(check.Delivery{ID: id, Count: m.Header.DeliveryCount, Redelivered: !m.Header.FirstAcquirer})
 		if gap, ok := amqpclient.GapOf(m); ok {
-			d.sub.Told(int(gap.Messages))
+			d.sub.AddGap(int(gap.Messages))
 		}
 		count++
 	})
