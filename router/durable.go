@@ -267,7 +267,7 @@ func storedHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, 
 		edit.MessageAnnotations = noted(m.Annotations)
 	}
 	if m.Gap != nil {
-		edit.MessageAnnotations = append(edit.MessageAnnotations, amqp.Set(AnnotationGap, gapValue(m.Gap)))
+		edit.MessageAnnotations = append(edit.MessageAnnotations, amqp.Set(AnnotationGap, m.Gap.Annotation()))
 	}
 	head, err = edit.AppendHead(b, &s)
 	if err != nil && m.Annotations != nil {
@@ -290,23 +290,6 @@ func noted(outcome []byte) (changes []amqp.Change) {
 		changes = append(changes, amqp.Set(key, m.MessageAnnotations[key]))
 	}
 	return changes
-}
-
-// gapValue is a gap as an annotation: a map that every client can read.
-func gapValue(g *store.Gap) amqp.Map {
-	causes := amqp.Map{}
-	for _, cause := range slices.Sorted(maps.Keys(g.Causes)) {
-		causes = append(causes, amqp.MapEntry{Key: cause, Value: g.Causes[cause]})
-	}
-	var ranges []any
-	for _, r := range g.Ranges {
-		ranges = append(ranges, amqp.Map{{Key: "from", Value: r.From}, {Key: "through", Value: r.Through}, {Key: "messages", Value: r.Messages}, {Key: "cause", Value: r.Cause}})
-	}
-	m := amqp.Map{{Key: "messages", Value: g.Messages}, {Key: "address", Value: g.Address}, {Key: "shard", Value: g.Shard}, {Key: "causes", Value: causes}, {Key: "ranges", Value: ranges}}
-	if g.Unknown > 0 {
-		m = append(m, amqp.MapEntry{Key: "isolated-unknown", Value: g.Unknown})
-	}
-	return m
 }
 
 // Settled: the outcomes are committed, so a client in mode second may forget its deliveries (2.6.12).

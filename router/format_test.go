@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A message of another format comes as it is, here and at other nodes, with its format.
@@ -64,7 +65,7 @@ func TestWrapped(t *testing.T) {
 		if d.size() != len(d.payload()) {
 			t.Errorf("%d bytes are said to be %d", len(d.payload()), d.size())
 		}
-		head, tail, format, err := storedHead(nil, &store.Delivery{Payload: d.payload(), Redelivered: true, Gap: &store.Gap{Messages: 1}})
+		head, tail, format, err := storedHead(nil, &store.Delivery{Payload: d.payload(), Redelivered: true, Gap: &store.GapReport{Gap: model.Gap{Messages: 1}}})
 		if err != nil || len(head) > 0 || string(tail) != content || format != d.format {
 			t.Errorf("kept: %q, %q of format %#x, %v", head, tail, format, err)
 		}

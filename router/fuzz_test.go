@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // FuzzHead has any message come in. What is taken can be handed to clients, to other nodes and, read back from a store, to a durable
@@ -42,7 +43,7 @@ func FuzzHead(f *testing.F) {
 			t.Fatal("the bare message has changed")
 		}
 		notes := amqp.AppendState(nil, amqp.Modified{MessageAnnotations: map[amqp.Symbol]any{"a": "b", "x-opt-a": nil}})
-		front, tail, _, err := storedHead(nil, &store.Delivery{Payload: d.payload(), Redelivered: true, DeliveryCount: 3, StoredAt: time.Now(), Gap: &store.Gap{Messages: 1}, Annotations: notes})
+		front, tail, _, err := storedHead(nil, &store.Delivery{Payload: d.payload(), Redelivered: true, DeliveryCount: 3, StoredAt: time.Now(), Gap: &store.GapReport{Gap: model.Gap{Messages: 1}}, Annotations: notes})
 		if err != nil {
 			t.Fatalf("what was taken can't be delivered: %v", err)
 		}

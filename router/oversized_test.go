@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // An exclusive subscriber gets and settles what precedes an oversized message, and then loses its link.
@@ -36,7 +37,7 @@ func TestG01OversizedMessageIsReturnedToTheQueue(t *testing.T) {
 	w.say(durableFlow(false))
 	credit := func() string { return fmt.Sprint(sub.credit, " after ", sub.seen) }
 	sub.has(t, "credit", "10 after 0", credit)
-	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("1"), Gap: &store.Gap{Messages: 1, Address: "jobs"}})
+	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("1"), Gap: &store.GapReport{Gap: model.Gap{Messages: 1}, Address: "jobs"}})
 	if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != "[1 exceeds 100]" {
 		t.Fatalf("outcomes %s, want the message returned", got)
 	}

@@ -19,6 +19,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // fakeStore is a Store under a test's hand.
@@ -422,11 +423,11 @@ func TestAnnotationsOfTheSubscriberAreMerged(t *testing.T) {
 	for what, x := range map[string]struct {
 		old, want amqp.Map
 		notes     []byte
-		gap       *store.Gap
+		gap       *store.GapReport
 	}{
 		"merged":              {old, merged, amqp.AppendState(nil, amqp.Modified{DeliveryFailed: true, MessageAnnotations: notes}), nil},
 		"to none":             {nil, merged[1:], amqp.AppendState(nil, amqp.Modified{MessageAnnotations: notes}), nil},
-		"with a gap":          {old, append(merged[:4:4], annotation(AnnotationGap, nil)), amqp.AppendState(nil, amqp.Modified{MessageAnnotations: notes}), &store.Gap{Messages: 1}},
+		"with a gap":          {old, append(merged[:4:4], annotation(AnnotationGap, nil)), amqp.AppendState(nil, amqp.Modified{MessageAnnotations: notes}), &store.GapReport{Gap: model.Gap{Messages: 1}}},
 		"none":                {old, old, nil, nil},
 		"a changed one twice": {twice, twice, amqp.AppendState(nil, amqp.Modified{MessageAnnotations: notes}), nil},
 		"of another state":    {old, old, amqp.AppendState(nil, amqp.Accepted{}), nil},
@@ -438,7 +439,7 @@ func TestAnnotationsOfTheSubscriberAreMerged(t *testing.T) {
 			t.Fatalf("%s: %v", what, err)
 		}
 		if x.gap != nil {
-			x.want[4].Value = gapValue(x.gap)
+			x.want[4].Value = x.gap.Annotation()
 		}
 		m.MessageAnnotations = x.want
 		if want := m.Append([]byte("front")); !bytes.Equal(append(head, tail...), want) {
@@ -481,7 +482,8 @@ func TestADurableLink(t *testing.T) {
 	}
 	eventually(t, "credit is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
 
-	gap := &store.Gap{Messages: 12, Unknown: 2, Address: "a", Causes: map[string]uint64{"max-messages": 12}, Ranges: []store.GapRange{{From: 3, Through: 14, Messages: 12, Cause: "max-messages"}}}
+	gap := &store.GapReport{Unknown: 2, Address: "a", Gap: model.Gap{Messages: 12, Causes: [model.NumCauses]uint64{model.CauseMaxMessages: 12},
+		Ranges: []model.GapRange{{From: 3, Through: 14, Messages: 12, Cause: model.CauseMaxMessages}}}}
 	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 15}, Payload: payload("one")})
 	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 16, Count: 2}, DeliveryCount: 2, Payload: payload("two"), Redelivered: true, Gap: gap})
 	one, two := receive(t, rcv), receive(t, rcv)

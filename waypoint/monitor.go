@@ -27,7 +27,7 @@ const sampleInterval = 500 * time.Millisecond
 type monitor struct {
 	raft   *raft.Node
 	hub    *rpc.Hub
-	agent  *client.Agent
+	agent  *client.Client
 	log    *slog.Logger
 	groups []*groupMonitor      // meta first
 	paths  map[string]pathState // by member
@@ -52,7 +52,7 @@ type groupMonitor struct {
 
 // startMonitor starts the monitor of a node that has replicas. stop waits for its goroutine.
 func (w *Waypoint) startMonitor() (stop func()) {
-	m := &monitor{raft: w.cfg.Raft, hub: w.hub, agent: w.agent, log: w.cfg.Logger.With("part", "monitor")}
+	m := &monitor{raft: w.cfg.Raft, hub: w.hub, agent: w.client, log: w.cfg.Logger.With("part", "monitor")}
 	m.groups = append(m.groups, &groupMonitor{group: w.meta.group, busy: w.meta.leader.Busy})
 	for _, s := range w.shards {
 		m.groups = append(m.groups, &groupMonitor{group: s.group, busy: s.leader.Busy})

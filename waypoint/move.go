@@ -6,7 +6,7 @@ import (
 	"io"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/client"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -25,7 +25,7 @@ func (m mover) DeadLetters(address string, cause model.Cause) string {
 	}
 	select {
 	case <-m.w.opened:
-		return m.w.agent.DeadLetters(address, expired)
+		return m.w.client.DeadLetterAddress(address, expired)
 	default:
 		return ""
 	}
@@ -55,12 +55,12 @@ func (m mover) Move(ctx context.Context, list []leader.Letter) []error {
 			continue
 		}
 		waits[i] = true
-		p := client.Publish{Address: l.Address, Payload: l.Payload, Key: &l.Key, Only: l.Only, Receipt: receipt{i, answers}, Over: ctx.Done()}
+		p := store.Publish{Address: l.Address, Payload: l.Payload, Key: &l.Key, TargetSub: l.Only, Receipt: receipt{i, answers}, Cancel: ctx.Done()}
 		if l.Rest != nil {
-			p.Rest = rest{l.Rest, receipt{i, answers}}
+			p.Tail = rest{l.Rest, receipt{i, answers}}
 		}
 		errs[i] = errUnknown
-		m.w.agent.Publish(p)
+		m.w.client.Publish(p)
 	}
 	for len(waits) > 0 {
 		select {
@@ -87,7 +87,7 @@ type receipt struct {
 	to chan<- answer // has room for all
 }
 
-func (r receipt) Answered(a client.Answer) { r.to <- answer{r.of, errorOf(a)} }
+func (r receipt) Done(a store.Result) { r.to <- answer{r.of, errorOf(a)} }
 
 // rest answers for its publish when it fails, which the agent does not: the message was given up while it was read.
 type rest struct {
@@ -106,12 +106,12 @@ func (r rest) Read(b []byte) (int, error) {
 // admit waits until a message can be handed over, or is not to be.
 func (m mover) admit(ctx context.Context, address string) error {
 	for {
-		switch a := m.w.agent.Admit(address); a.Verdict {
-		case client.Captured:
+		switch a := m.w.client.Admit(address); a.Kind {
+		case store.Durable:
 			return nil
-		case client.Refuse:
+		case store.Reject:
 			return a.Err
-		case client.Direct:
+		case store.Direct:
 			return errNobody
 		}
 		select {
@@ -122,11 +122,11 @@ func (m mover) admit(ctx context.Context, address string) error {
 	}
 }
 
-func errorOf(a client.Answer) error {
+func errorOf(a store.Result) error {
 	switch {
-	case a.Kind == client.KeptAnswer:
+	case a.Kind == store.Committed:
 		return nil
-	case a.Kind == client.NoViewAnswer:
+	case a.Kind == store.Unmatched:
 		return errNobody
 	case a.Err != nil:
 		return a.Err

@@ -48,8 +48,8 @@ func (w *Waypoint) Behind() (groups []uint32) {
 	return groups
 }
 
-// AgentStatus describes this node's agent: its lease, its lanes.
-func (w *Waypoint) AgentStatus() client.Status { return w.agent.Status() }
+// ClientStatus describes this node's agent: its lease, its lanes.
+func (w *Waypoint) ClientStatus() client.Status { return w.client.Status() }
 
 // Subscriptions asks meta's leader, wherever it is, for operators' requests. Every call may be made at any node.
 func (w *Waypoint) Subscriptions() meta.Client { return meta.Client{Caller: w.hub} }

@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/client"
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
@@ -88,7 +89,7 @@ type Waypoint struct {
 	share  shares
 	boot   uint64 // this router's incarnation
 	hub    *rpc.Hub
-	agent  *client.Agent
+	client *client.Client
 	edge   *client.EdgeState
 	meta   *metaReplica
 	shards []*shardReplica
@@ -171,7 +172,7 @@ func (w *Waypoint) open() (err error) {
 		w.edge = client.OpenEdgeState(client.Config{Hub: w.hub, Boot: w.boot, Dir: cfg.Dir, Logger: cfg.Logger.With("part", "agent")})
 		return nil
 	}
-	w.agent, err = client.New(client.Config{Hub: w.hub, Boot: w.boot, Logger: cfg.Logger.With("part", "agent"), Registerer: cfg.Registerer, Shards: cfg.Shards, Policy: cfg.Policy, Clock: cfg.Clock,
+	w.client, err = client.New(client.Config{Hub: w.hub, Boot: w.boot, Logger: cfg.Logger.With("part", "agent"), Registerer: cfg.Registerer, Shards: cfg.Shards, Policy: cfg.Policy, Clock: cfg.Clock,
 		TimeScale: cfg.TimeScale, Dir: cfg.Dir,
 		LaneBytes: w.share.lane, UploadBytes: w.share.uploads, DeliveryWindow: w.share.window, HeldBytes: w.share.heldByOne, HeldTotal: w.share.held, KnownMessages: w.share.knownMessages()})
 	if err != nil {
@@ -247,8 +248,19 @@ func (w *Waypoint) testHook(group uint32) func(step string) {
 	return func(step string) { w.cfg.TestHook(group, step) }
 }
 
-// Agent is how this node's router reaches the memory; an edge has none.
-func (w *Waypoint) Agent() *client.Agent { return w.agent }
+// Store returns the store for this node's router. It returns nil on an edge, which has an EdgeState instead.
+func (w *Waypoint) Store() store.Store {
+	if w.client == nil {
+		return nil
+	}
+	return w.client
+}
+
+// Locate reports whether publishes to an address are stored, as far as this node knows, and returns the address's shard
+// and the shard's leader, which is "" if there is none. It must not be called on an edge.
+func (w *Waypoint) Locate(address string) (shard uint32, leader string, stored bool) {
+	return w.client.Locate(address)
+}
 
 // EdgeState is the persistent state of an edge; other nodes have none.
 func (w *Waypoint) EdgeState() *client.EdgeState { return w.edge }
@@ -265,11 +277,11 @@ func (w *Waypoint) close(ctx context.Context) (err error) {
 	if w.stopMonitor != nil {
 		w.stopMonitor()
 	}
-	if w.agent != nil {
-		if err = w.agent.Drain(ctx); err != nil {
+	if w.client != nil {
+		if err = w.client.Drain(ctx); err != nil {
 			err = fmt.Errorf("some outcomes may not be committed; their messages are delivered again: %w", err)
 		}
-		w.agent.Close()
+		w.client.Close()
 		// Its router lets nothing through any more: nobody needs to wait until its lease has run out.
 		withdraw, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()

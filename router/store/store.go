@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Distribution says who gets a message to an address.
@@ -151,23 +152,17 @@ type Publish struct {
 	Settled bool // the publisher wants no answer; the receipt is answered all the same
 	Receipt Receipt
 	// Key is what the message is known by if it is published again; nil: it never is.
-	Key *Key
+	Key *model.DedupKey
+	// TargetSub, if not zero, restricts the message to one of the address's subscriptions.
+	TargetSub uint64
+	// Cancel, if not nil, is closed when the caller stops waiting. The message is then not sent to a shard, or not resent.
+	Cancel <-chan struct{}
 }
-
-// Key names a message: who publishes it again gives the same one. An ID that begins with eight zeros is a number, and the producer's messages to an address come in the order of
-// these: one that was not kept the first time is refused when it comes again behind a later one that was.
-type Key struct {
-	Producer, ID [16]byte
-	Window       KeyWindow
-}
-
-// KeyWindow is for how long a message is known: for that time, and while its producer has published no more to the address since.
-type KeyWindow struct{ Millis, Messages uint64 }
 
 // Deduplication says whose messages have a Key.
 type Deduplication struct {
 	All    bool // everybody's; else only those of links that name their producer
-	Window KeyWindow
+	Window model.DedupWindow
 }
 
 // Tail is what follows the beginning of a large message. Of a publish the store reads it as it comes in, and closes it when it is done. If the rest fails, its publisher
@@ -195,11 +190,11 @@ type Receipt interface{ Done(Result) }
 type ResultKind uint8
 
 const (
-	Committed ResultKind = iota // on a majority of disks
-	Unmatched                   // no subscription wants it: what direct subscribers say counts
-	Rejected                    // it is not kept, and never will be
-	Unknown                     // it may be kept or not
-	Forwarded                   // it is not kept, and this is what others have made of it than this router's clients
+	Committed ResultKind = iota + 1 // on a majority of disks
+	Unmatched                       // no subscription wants it: what direct subscribers say counts
+	Rejected                        // it is not kept, and never will be
+	Unknown                         // it may be kept or not
+	Forwarded                       // it is not kept, and this is what others have made of it than this router's clients
 )
 
 // Result is what became of a message given to the store.
@@ -253,7 +248,7 @@ type Delivery struct {
 	DeliveryCount uint32
 	// StoredAt is when it was kept, by this node's clock, of a message with a time to live; else zero.
 	StoredAt time.Time
-	Gap      *Gap
+	Gap      *GapReport
 	// Annotations is what its subscriber has put into its annotations with earlier outcomes: a modified one, encoded. Nil: nothing.
 	Annotations []byte
 	// Ready: Payload is all that the client gets, in Format; what is said of it above is in it already.
@@ -269,23 +264,6 @@ func (m *Delivery) Discard() {
 	if m.Buffer != nil {
 		m.Buffer.Release()
 	}
-}
-
-// Gap is what a subscription gave up to its limits and its subscriber has not confirmed to know.
-type Gap struct {
-	Address  string
-	Shard    uint32
-	Messages uint64
-	Causes   map[string]uint64 // messages by cause
-	Unknown  uint64            // routers that were cut off and have not said how much they let past the subscription
-	Ranges   []GapRange        // at most 16
-}
-
-// GapRange is a part of a gap.
-type GapRange struct {
-	From, Through uint64 // positions in the shard
-	Messages      uint64
-	Cause         string
 }
 
 // SubscriptionInfo is what is really in force.
@@ -441,3 +419,15 @@ func (NoSubscription) ParentEnded(EndEvent) {}
 func (l PressureLevel) String() string {
 	return [...]string{"ok", "warn", "low", "full"}[min(l, PressureFull)]
 }
+
+// String returns the name used in metrics.
+func (k ResultKind) String() string {
+	return [...]string{"none", "stored", "unmatched", "rejected", "unknown", "forwarded"}[k]
+}
+
+func (k AdmissionKind) String() string { return [...]string{"direct", "durable", "wait", "reject"}[k] }
+
+type (
+	Key       = model.DedupKey
+	KeyWindow = model.DedupWindow
+)

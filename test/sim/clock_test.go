@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/rafttest"
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/client"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/meta"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
@@ -191,9 +191,9 @@ func startWaypointsToday(t *testing.T, nodes ...string) *Cluster {
 	return c
 }
 
-type answerChan chan client.Answer
+type answerChan chan store.Result
 
-func (c answerChan) Answered(a client.Answer) { c <- a }
+func (c answerChan) Done(a store.Result) { c <- a }
 
 func (c *Cluster) startTimeLimits(prefix string, limit time.Duration) timeLimits {
 	c.T.Helper()
@@ -217,8 +217,8 @@ func (c *Cluster) startTimeLimits(prefix string, limit time.Duration) timeLimits
 		}
 		answer := make(answerChan, 1)
 		m.Value = kind
-		w.Agent().Publish(client.Publish{Address: info.Address, Payload: m.Append(nil), Receipt: answer})
-		if a := await(c.T, "an answer", answer); a.Kind != client.KeptAnswer {
+		w.Store().Publish(store.Publish{Address: info.Address, Payload: m.Append(nil), Receipt: answer})
+		if a := await(c.T, "an answer", answer); a.Kind != store.Committed {
 			c.T.Fatalf("publish to %s: %+v", info.Address, a)
 		}
 		return info

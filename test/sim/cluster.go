@@ -453,7 +453,7 @@ func (c *Cluster) describe() string {
 			for _, g := range w.Groups() {
 				s += fmt.Sprintf("%s group %d: %+v\n", name, g.ID, g.Status)
 			}
-			s += fmt.Sprintf("%s agent: %+v\n", name, w.AgentStatus())
+			s += fmt.Sprintf("%s agent: %+v\n", name, w.ClientStatus())
 		}
 		if r := n.Raft(); r != nil {
 			s += fmt.Sprintf("%s trouble: %q\n", name, r.Problem())

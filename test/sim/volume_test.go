@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/client"
 	"github.com/posthouse/posthouse/waypoint/meta"
 )
 
@@ -37,9 +37,9 @@ func TestG10SmallVolumeRecovers(t *testing.T) {
 				payload[i] = byte(rng.Uint32()) // incompressible
 			}
 			answer := make(answerChan, 1)
-			w.Agent().Publish(client.Publish{Address: address, Payload: payload, Receipt: answer})
+			w.Store().Publish(store.Publish{Address: address, Payload: payload, Receipt: answer})
 			time.Sleep(50 * time.Millisecond)
-			return await(t, "an answer", answer).Kind == client.KeptAnswer
+			return await(t, "an answer", answer).Kind == store.Committed
 		}
 		subscribe("backlog")
 		subscribe("next")

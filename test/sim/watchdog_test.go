@@ -8,8 +8,8 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint"
-	"github.com/posthouse/posthouse/waypoint/client"
 	"github.com/posthouse/posthouse/waypoint/meta"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
@@ -109,8 +109,8 @@ func (c *stallCluster) reportsStall(node string, group uint32) bool {
 func (c *stallCluster) consume(node, name string) *link {
 	load := &SubscriberLoad{c: c.Cluster, name: name, topic: c.topic, made: make(chan struct{}),
 		page: c.Ledger.Subscriber(name, c.topic)}
-	l := &link{load: load, ended: make(chan struct{}), ids: map[client.Handle]string{}}
-	l.join(c.Node(node).Waypoint().Agent())
+	l := &link{load: load, ended: make(chan struct{}), ids: map[store.Handle]string{}}
+	l.join(c.Node(node).Waypoint().Store())
 	await(c.t, "the subscription "+name, load.made)
 	return l
 }
@@ -121,7 +121,7 @@ func (l *link) received() uint64 {
 	return l.got
 }
 
-func (l *link) setCredit(n uint32) { l.sub.CreditAt(l.received(), n, false) }
+func (l *link) setCredit(n uint32) { l.sub.Credit(l.received(), n, false) }
 
 // checkLedger waits until the consumer has every accepted message, and checks order and duplicates.
 func (c *stallCluster) checkLedger(l *link) {
@@ -190,13 +190,13 @@ func TestG08StalledDeliveryHandsOver(t *testing.T) {
 				// Messages that arrive while no consumer is attached are not cached, so they have to be read.
 				first := c.consume("c", "billing")
 				detached := make(chan *amqp.Error, 1)
-				first.sub.Detach(client.Ending{Event: client.ConnectionClose}, func(err *amqp.Error) { detached <- err })
+				first.sub.Detach(store.DetachInfo{Event: store.ConnectionClose}, func(err *amqp.Error) { detached <- err })
 				await(t, "the detach", detached)
 				publisher := c.StartPublisher("a", c.topic)
 				c.Await("there is a backlog", func() bool { return publisher.kept.Load() > 2 })
 				publisher.Pause()
-				consumer := &link{load: first.load, number: 1, ended: make(chan struct{}), ids: map[client.Handle]string{}}
-				consumer.join(c.Node("c").Waypoint().Agent())
+				consumer := &link{load: first.load, number: 1, ended: make(chan struct{}), ids: map[store.Handle]string{}}
+				consumer.join(c.Node("c").Waypoint().Store())
 				consumer.setCredit(0)
 				time.Sleep(time.Second)
 				if consumer.received() > 0 {
@@ -292,7 +292,7 @@ func TestG08BackpressureAndIdlenessAreNotStalls(t *testing.T) {
 		}
 
 		c.Node("b").FS.SetFree(512 << 10)
-		c.Await("the disk is full", func() bool { return w.AgentStatus().Shards[0].Pressure.Level == rpc.LevelFull })
+		c.Await("the disk is full", func() bool { return w.ClientStatus().Shards[0].Pressure.Level == rpc.LevelFull })
 		if err := w.Subscriptions().DropNow(t.Context(), meta.Ref{ID: full.ID, AnyOwner: true}); err != nil {
 			t.Fatal(err)
 		}

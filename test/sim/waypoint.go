@@ -13,10 +13,10 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/test/check"
 	"github.com/posthouse/posthouse/waypoint"
-	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 // waypointGroups are the groups of Options.Waypoint: meta and the shards.
@@ -77,7 +77,7 @@ func (p *PublisherLoad) run() {
 	var page *check.Publisher
 	for life := 0; wait(p.stop, p.c.opts.Think); {
 		w := p.c.Node(p.node).Waypoint()
-		if w == nil || w.Agent().Admit(p.topic).Verdict != client.Captured {
+		if w == nil || w.Store().Admit(p.topic).Kind != store.Durable {
 			// Direct is possible, too: a router that knows no captures yet, and gets no lease.
 			continue
 		}
@@ -91,7 +91,7 @@ func (p *PublisherLoad) run() {
 			return
 		}
 		n, id := page.Send()
-		w.Agent().Publish(client.Publish{Address: p.topic, Payload: command(id, 300), Receipt: &receipt{p, page, n}})
+		w.Store().Publish(store.Publish{Address: p.topic, Payload: command(id, 300), Receipt: &receipt{p, page, n}})
 	}
 }
 
@@ -112,14 +112,14 @@ type receipt struct {
 	n    int
 }
 
-func (r *receipt) Answered(a client.Answer) {
+func (r *receipt) Done(a store.Result) {
 	switch a.Kind {
-	case client.KeptAnswer:
+	case store.Committed:
 		r.page.Settle(r.n, check.Accepted)
 		r.load.kept.Add(1)
-	case client.RefusedAnswer:
+	case store.Rejected:
 		r.page.Settle(r.n, check.Refused)
-	case client.UnknownAnswer:
+	case store.Unknown:
 		r.page.Settle(r.n, check.Unknown)
 	default:
 		r.load.c.T.Errorf("%s to %s: message %d: %s, though there is a subscription", r.load.node, r.load.topic, r.n, a.Kind)
@@ -158,14 +158,14 @@ func (s *SubscriberLoad) run() {
 		if w == nil {
 			continue
 		}
-		l := &link{load: s, number: i, ended: make(chan struct{}), ids: map[client.Handle]string{}}
-		l.join(w.Agent())
+		l := &link{load: s, number: i, ended: make(chan struct{}), ids: map[store.Handle]string{}}
+		l.join(w.Store())
 		select {
 		case <-l.ended:
 		case <-s.stop:
 		case <-time.After(time.Duration(s.rng.Int64N(int64(5 * time.Second)))): // then elsewhere, or here again
 		}
-		l.sub.Detach(client.Ending{Event: client.ConnectionClose}, nil)
+		l.sub.Detach(store.DetachInfo{Event: store.ConnectionClose}, nil)
 	}
 }
 
@@ -183,24 +183,24 @@ type link struct {
 	once   sync.Once
 
 	mu  sync.Mutex
-	sub *client.Subscription
+	sub store.Subscription
 	got uint64
-	ids map[client.Handle]string
+	ids map[store.Handle]string
 }
 
 const linkCredit = 20
 
-func (l *link) join(a *client.Agent) {
+func (l *link) join(a store.Store) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.sub = a.Subscribe(client.SubscribeRequest{
-		Owner: "o", ContainerID: "c", LinkName: l.load.name, Address: l.load.topic,
-		Source: amqp.Source{Address: l.load.topic, Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever},
+	l.sub = a.Subscribe(store.SubscribeRequest{
+		Owner: "o", ContainerID: "c", LinkName: l.load.name,
+		Source: &amqp.Source{Address: l.load.topic, Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever},
 	}, l)
-	l.sub.CreditAt(0, linkCredit, false)
+	l.sub.Credit(0, linkCredit, false)
 }
 
-func (l *link) Attached(client.SubscriptionInfo) {
+func (l *link) Attached(store.SubscriptionInfo) {
 	select {
 	case <-l.load.made:
 	default:
@@ -208,19 +208,19 @@ func (l *link) Attached(client.SubscriptionInfo) {
 	}
 }
 
-func (l *link) Deliver(d client.Stored) {
+func (l *link) Deliver(d store.Delivery) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	id, _, _ := bytes.Cut(d.Payload, []byte{0})
-	l.load.page.Received(check.Delivery{ID: string(id), Count: d.DeliveryCount, Redelivered: !d.FirstAcquirer, Link: l.number})
+	l.load.page.Received(check.Delivery{ID: string(id), Count: d.DeliveryCount, Redelivered: d.Redelivered, Link: l.number})
 	l.got++
 	l.ids[d.Handle] = string(id)
-	d.Release()
+	d.Buffer.Release()
 	l.sub.Outcome(d.Handle, amqp.Accepted{})
-	l.sub.CreditAt(l.got, linkCredit, false)
+	l.sub.Credit(l.got, linkCredit, false)
 }
 
-func (l *link) Settled(list []client.Handle) {
+func (l *link) Settled(list []store.Handle) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, h := range list {
@@ -228,11 +228,11 @@ func (l *link) Settled(list []client.Handle) {
 	}
 }
 
-func (l *link) Refused(*amqp.Error)            { l.end() }
-func (l *link) Ended(*amqp.Error)              { l.end() }
-func (l *link) Drained()                       {}
-func (l *link) Overdue([]client.Handle)        {}
-func (l *link) State(client.SubscriptionState) {}
+func (l *link) Refused(*amqp.Error)           { l.end() }
+func (l *link) Ended(*amqp.Error)             { l.end() }
+func (l *link) Drained()                      {}
+func (l *link) Overdue([]store.Handle)        {}
+func (l *link) State(store.SubscriptionState) {}
 
 func (l *link) end() { l.once.Do(func() { close(l.ended) }) }
 
@@ -307,9 +307,9 @@ func (m *MetaLoad) run() {
 		}
 		name := fmt.Sprint("passing-", i)
 		k := &passing{answer: make(chan bool, 1)}
-		sub := w.Agent().Subscribe(client.SubscribeRequest{
-			Owner: "o", ContainerID: "c", LinkName: name, Address: fmt.Sprint("nobody/", i),
-			Source: amqp.Source{Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever},
+		sub := w.Store().Subscribe(store.SubscribeRequest{
+			Owner: "o", ContainerID: "c", LinkName: name,
+			Source: &amqp.Source{Address: fmt.Sprint("nobody/", i), Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever},
 		}, k)
 		made, _ := hear(k.answer, node, w)
 		remove := m.rng.IntN(2) == 0
@@ -317,7 +317,7 @@ func (m *MetaLoad) run() {
 			m.set(name, true)
 		}
 		gone := make(chan *amqp.Error, 1)
-		sub.Detach(client.Ending{Closed: remove, Event: client.ConnectionClose}, func(err *amqp.Error) { gone <- err })
+		sub.Detach(store.DetachInfo{Closed: remove, Event: store.ConnectionClose}, func(err *amqp.Error) { gone <- err })
 		if err, alive := hear(gone, node, w); made && remove && alive && err == nil {
 			m.set(name, false)
 		}
@@ -376,11 +376,11 @@ type passing struct {
 	answer chan bool
 }
 
-func (p *passing) Attached(client.SubscriptionInfo) { p.once.Do(func() { p.answer <- true }) }
-func (p *passing) Refused(*amqp.Error)              { p.once.Do(func() { p.answer <- false }) }
-func (p *passing) Ended(*amqp.Error)                { p.once.Do(func() { p.answer <- false }) }
-func (p *passing) Deliver(client.Stored)            {}
-func (p *passing) Settled([]client.Handle)          {}
-func (p *passing) Drained()                         {}
-func (p *passing) Overdue([]client.Handle)          {}
-func (p *passing) State(client.SubscriptionState)   {}
+func (p *passing) Attached(store.SubscriptionInfo) { p.once.Do(func() { p.answer <- true }) }
+func (p *passing) Refused(*amqp.Error)             { p.once.Do(func() { p.answer <- false }) }
+func (p *passing) Ended(*amqp.Error)               { p.once.Do(func() { p.answer <- false }) }
+func (p *passing) Deliver(store.Delivery)          {}
+func (p *passing) Settled([]store.Handle)          {}
+func (p *passing) Drained()                        {}
+func (p *passing) Overdue([]store.Handle)          {}
+func (p *passing) State(store.SubscriptionState)   {}

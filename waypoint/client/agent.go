@@ -8,12 +8,13 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// Agent is one node's. All methods may be called on any goroutine; none blocks but Drain and Close.
-type Agent struct {
+// Client is one node's. All methods may be called on any goroutine; none blocks but Drain and Close.
+type Client struct {
 	cfg      Config
 	log      *slog.Logger
 	ctx      context.Context // ends with Close
@@ -36,13 +37,15 @@ type Agent struct {
 	wg     sync.WaitGroup
 }
 
+var _ store.Store = (*Client)(nil)
+
 // New starts an agent: it looks for the leaders of meta and of the shards at once. Close it before its hub.
-func New(cfg Config) (*Agent, error) {
+func New(cfg Config) (*Client, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
 	cfg.setDefaults()
-	a := &Agent{cfg: cfg, log: cfg.Logger, shards: map[uint32]*shard{}}
+	a := &Client{cfg: cfg, log: cfg.Logger, shards: map[uint32]*shard{}}
 	a.ctx, a.cancel = context.WithCancel(context.Background())
 	a.lease = newLease(a)
 	a.held.total, a.held.opened = cfg.HeldTotal, a.kickShards
@@ -70,7 +73,7 @@ func New(cfg Config) (*Agent, error) {
 
 // Close ends everything: what is unanswered in a lane is answered as unknown, what has no number yet is refused, detaches are answered. Outcomes
 // that are not committed are lost, so Drain first.
-func (a *Agent) Close() {
+func (a *Client) Close() {
 	a.mu.Lock()
 	if a.closed {
 		a.mu.Unlock()
@@ -99,7 +102,7 @@ func (a *Agent) Close() {
 }
 
 // Drain waits until all publishes are answered and all links that have left are gone, or ctx ends.
-func (a *Agent) Drain(ctx context.Context) error {
+func (a *Client) Drain(ctx context.Context) error {
 	t := time.NewTicker(20 * time.Millisecond)
 	defer t.Stop()
 	for {
@@ -114,7 +117,7 @@ func (a *Agent) Drain(ctx context.Context) error {
 	}
 }
 
-func (a *Agent) idle() bool {
+func (a *Client) idle() bool {
 	a.mu.Lock()
 	shards := a.shardList()
 	a.mu.Unlock()
@@ -126,18 +129,18 @@ func (a *Agent) idle() bool {
 	return true
 }
 
-// OnChange sets the function that is called when an address for which Admit said Withhold or Refuse may be admitted now, or the other way
+// OnAdmissionChange sets the function that is called when an address for which Admit said Withhold or Refuse may be admitted now, or the other way
 // round. It must not block. Set it before the first Admit.
-func (a *Agent) OnChange(f func()) { a.onChange.Store(&f) }
+func (a *Client) OnAdmissionChange(f func()) { a.onChange.Store(&f) }
 
-func (a *Agent) changed() {
+func (a *Client) changed() {
 	if f := a.onChange.Load(); f != nil {
 		(*f)()
 	}
 }
 
 // Admit says what to do with a publish that begins now. It is to be asked once for each publish, and again for one withheld.
-func (a *Agent) Admit(address string) Admission {
+func (a *Client) Admit(address string) store.Admission {
 	l := a.lease
 	t := l.table.Load()
 	is := t.capture(address)
@@ -145,9 +148,9 @@ func (a *Agent) Admit(address string) Admission {
 	if t.origin == fromConfig || t.origin == fromDisk && (is != free || keeps) {
 		// The address is or may be durable, and meta has not sent the shard map yet.
 		if l.is() == isolated {
-			return Admission{Verdict: Withhold, Err: errNoQuorum, Timeout: a.cfg.WaitForLeader}
+			return store.Admission{Kind: store.Wait, Err: errNoQuorum, Timeout: a.cfg.WaitForLeader}
 		}
-		return Admission{Verdict: Withhold}
+		return store.Admission{Kind: store.Wait}
 	}
 	if is != free && !keeps {
 		return t.admit(address)
@@ -157,10 +160,10 @@ func (a *Agent) Admit(address string) Admission {
 		if keeps {
 			return a.admitKept(rpc.OpenQueueRequest{Address: address})
 		}
-		return Admission{Verdict: Direct}
+		return store.Admission{Kind: store.Direct}
 	}
 	if l.is() != isolated {
-		return Admission{Verdict: Withhold}
+		return store.Admission{Kind: store.Wait}
 	}
 	if keeps {
 		return t.admit(address) // nobody is left to ask: the shard knows whether it is kept
@@ -168,88 +171,60 @@ func (a *Agent) Admit(address string) Admission {
 	grace := max(time.Duration(l.strict.Load())-a.cfg.Clock(), 0)
 	switch {
 	case t.policy.For(address).Isolated != model.IsolatedRefuse:
-		return Admission{Verdict: Direct, Partitioned: true, Err: errNoSubscriber, Timeout: grace}
+		return store.Admission{Kind: store.Direct, Partitioned: true, Err: errNoSubscriber, Timeout: grace}
 	case grace > 0:
-		return Admission{Verdict: Withhold}
+		return store.Admission{Kind: store.Wait}
 	}
-	return Admission{Verdict: Refuse, Err: l.refused}
+	return store.Admission{Kind: store.Reject, Err: l.refused}
 }
 
-// Pass counts a publish that Admit has called Direct and Partitioned and that goes to live subscribers. If it returns
+// CountPartitioned counts a publish that Admit has called Direct and Partitioned and that goes to live subscribers. If it returns
 // false, the publish must be withheld and admitted again.
-func (a *Agent) Pass(address string) bool { return a.lease.loss.pass(address) }
+func (a *Client) CountPartitioned(address string) bool { return a.lease.loss.pass(address) }
 
 // admit asks the shard of a captured address.
-func (t *table) admit(address string) Admission {
+func (t *table) admit(address string) store.Admission {
 	a := t.shardOf(address).admit(address)
-	a.Queue = a.Verdict == Captured && t.isQueue(address)
+	a.Queue = a.Kind == store.Durable && t.isQueue(address)
 	return a
 }
 
 // admit says whether there is room for a captured publish.
-func (s *shard) admit(address string) Admission {
-	var selected Selected
+func (s *shard) admit(address string) store.Admission {
+	var selected refusedSelectors
 	if r := s.refusing.Load(); r != nil {
 		if err := r.refuses(address); err != nil {
-			return Admission{Verdict: Refuse, Err: err}
+			return store.Admission{Kind: store.Reject, Err: err}
 		}
 		selected = r.selected[address]
 	}
 	if !s.full.Load() {
-		a := Admission{Verdict: Captured, Selected: selected}
+		a := store.Admission{Kind: store.Durable}
+		if len(selected) > 0 {
+			a.Check = selected.check
+		}
 		if s.disconnected.Load() {
 			a.Partitioned, a.Err, a.Timeout = true, s.noLeader, s.agent.cfg.WaitForLeader
 		}
 		return a
 	}
 	if s.leaderless.Load() {
-		return Admission{Verdict: Refuse, Err: s.noLeader}
+		return store.Admission{Kind: store.Reject, Err: s.noLeader}
 	}
-	return Admission{Verdict: Withhold}
+	return store.Admission{Kind: store.Wait}
 }
 
 // Publish hands a captured publish to its shard. The receipt hears what became of it.
-func (a *Agent) Publish(p Publish) {
+func (a *Client) Publish(p store.Publish) {
 	t := a.lease.table.Load()
-	p.Queue = p.Queue || t.isQueue(p.Address)
+	if t.isQueue(p.Address) {
+		p.Type = store.QueueType
+	}
 	t.shardOf(p.Address).publish(&p)
 }
 
-// Policy is how publishes to an address are treated, as far as the cluster has told.
-func (a *Agent) Policy(address string) model.Rule {
-	return *a.lease.table.Load().policy.For(address)
-}
-
-// Policies is the whole that Policy answers from, as peer.ParsePolicy reads it.
-func (a *Agent) Policies() []byte {
-	return a.lease.table.Load().policy.Encode()
-}
-
-// DeadLetters is where a message goes that a subscription on an address gives up for its own sake, or because it has expired; "": nowhere.
-func (a *Agent) DeadLetters(address string, expired bool) string {
-	return a.lease.table.Load().policy.DeadLetterAddressFor(address, expired)
-}
-
-// Deduplication says whether all who publish to an address are to name their messages (Publish.Key), and not only those that ask for it; and
-// for how long such messages are known.
-func (a *Agent) Deduplication(address string) (all bool, window model.DedupWindow) {
-	p := a.lease.table.Load().policy.For(address)
-	window = p.DedupWindow()
-	window.Messages = min(window.Messages, a.cfg.KnownMessages)
-	return p.Deduplicate == model.DeduplicateContainer, window
-}
-
-// OnPolicy sets the function that is called when Policy may answer differently. It must not block. Set it before the first Admit.
-func (a *Agent) OnPolicy(f func()) { a.policy.Store(&f) }
-
-func (a *Agent) policyChanged() {
-	if f := a.policy.Load(); f != nil {
-		(*f)()
-	}
-}
-
 // shardOf gives the agent's end of a shard, making it when it is asked for first.
-func (a *Agent) shardOf(id uint32) *shard {
+func (a *Client) shardOf(id uint32) *shard {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	s := a.shards[id]
@@ -267,7 +242,7 @@ func (a *Agent) shardOf(id uint32) *shard {
 }
 
 // kickShards has every shard take a turn.
-func (a *Agent) kickShards() {
+func (a *Client) kickShards() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, s := range a.shards {
@@ -276,7 +251,7 @@ func (a *Agent) kickShards() {
 }
 
 // shardList lists the shards that have been started. The lock is held.
-func (a *Agent) shardList() []*shard {
+func (a *Client) shardList() []*shard {
 	list := make([]*shard, 0, len(a.shards))
 	for _, s := range a.shards {
 		if s.dialer != nil {
@@ -287,7 +262,7 @@ func (a *Agent) shardList() []*shard {
 }
 
 // begin runs f on a goroutine that Close waits for. False: closing.
-func (a *Agent) begin(f func()) bool {
+func (a *Client) begin(f func()) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.closed {
@@ -298,7 +273,7 @@ func (a *Agent) begin(f func()) bool {
 }
 
 // noticed passes on meta's word that links are no more.
-func (a *Agent) noticed(n *rpc.Notice) {
+func (a *Client) noticed(n *rpc.Notice) {
 	a.mu.Lock()
 	shards := a.shardList()
 	a.mu.Unlock()

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
 )
@@ -30,7 +31,7 @@ func (acceptor) Closed(*rpc.Session, error) {}
 
 type done struct{ wg *sync.WaitGroup }
 
-func (d done) Answered(Answer) { d.wg.Done() }
+func (d done) Done(store.Result) { d.wg.Done() }
 
 // BenchmarkPublish is a publish from the router to a leader on another node and its answer, without what the leader has to do, a thousand at
 // a time.
@@ -61,7 +62,7 @@ func BenchmarkPublish(b *testing.B) {
 	var wg sync.WaitGroup
 	for b.Loop() {
 		wg.Add(1)
-		a.Publish(Publish{Address: "a", Payload: payload, Receipt: done{&wg}})
+		a.Publish(store.Publish{Address: "a", Payload: payload, Receipt: done{&wg}})
 		if n++; n%window == 0 {
 			wg.Wait()
 		}

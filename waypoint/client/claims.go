@@ -4,21 +4,16 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
-
-// Claim is what a client that has lost its link says of a delivery that it had there (AMQP 2.6.13).
-type Claim struct {
-	Handle Handle
-	State  amqp.DeliveryState // nil, or none that is terminal: it has not decided
-}
 
 // claim takes what the client says before the shard is joined. What it has decided about is held, with its outcome, as if it had come on this
 // link; the attach is answered when that is committed. What it may have released goes out again anyway.
 func (s *Subscription) claim() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, c := range s.req.Claims {
+	for _, c := range s.req.Unsettled {
 		h := c.Handle
 		if h.Shard != s.shard.id || h.Seq == 0 || len(s.held) == rpc.MaxUnackedPerMessage {
 			continue
@@ -42,7 +37,7 @@ func (s *Subscription) claim() {
 		s.held[h.Seq] = d
 		s.settle(d, c.State)
 	}
-	s.req.Claims = nil
+	s.req.Unsettled = nil
 	s.undecided = slices.DeleteFunc(s.undecided, func(seq uint64) bool { return s.held[seq] != nil })
 	slices.Sort(s.undecided)
 	s.undecided = slices.Compact(s.undecided)
@@ -54,7 +49,7 @@ func (s *Subscription) claim() {
 func (s *Subscription) known(seqs []uint64) {
 	s.undecided = nil
 	for _, seq := range seqs {
-		s.info.Undecided = append(s.info.Undecided, Handle{Shard: s.shard.id, Seq: seq})
+		s.info.Undecided = append(s.info.Undecided, store.Handle{Shard: s.shard.id, Seq: seq})
 	}
 }
 

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -18,21 +19,21 @@ func TestG04Claims(t *testing.T) {
 		w.shard.fill(id, 7)
 		c.allow(s, 7, false)
 		c.take()
-		s.Detach(Ending{Mistaken: true}, nil)
+		s.Detach(store.DetachInfo{Abnormal: true}, nil)
 		c.take()
 
-		claim := func(seq uint64, count uint32, state amqp.DeliveryState) Claim {
-			return Claim{Handle{Shard: 1, Seq: seq, Count: count}, state}
+		claim := func(seq uint64, count uint32, state amqp.DeliveryState) store.Unsettled {
+			return store.Unsettled{store.Handle{Shard: 1, Seq: seq, Count: count}, state}
 		}
 		req := request()
-		req.Claims = []Claim{
+		req.Unsettled = []store.Unsettled{
 			claim(1, 0, amqp.Accepted{}), claim(2, 0, nil), claim(3, 0, amqp.Modified{DeliveryFailed: true}), claim(4, 0, amqp.Rejected{}), claim(5, 0, amqp.Released{}),
-			claim(99, 0, nil), claim(1, 1, nil), claim(0, 0, amqp.Accepted{}), {Handle{Shard: 7, Seq: 6}, amqp.Accepted{}}, claim(6, 0, amqp.Received{}),
+			claim(99, 0, nil), claim(1, 1, nil), claim(0, 0, amqp.Accepted{}), {store.Handle{Shard: 7, Seq: 6}, amqp.Accepted{}}, claim(6, 0, amqp.Received{}),
 			claim(7, 0, amqp.Modified{MessageAnnotations: map[amqp.Symbol]any{"x-opt-a": "b"}}),
 		}
 		l.early = true // what it commits it does not say
 		c = &consumer{t: t}
-		s = w.agent.Subscribe(req, c)
+		s = w.agent.Subscribe(req, c).(*Subscription)
 		w.wait("the outcomes", func() bool { return len(w.shard.cursor(id).confirmed) == 2 })
 		if calls := c.take(); len(calls) != 0 {
 			t.Fatalf("called before the outcomes are known to be committed: %q", calls)
@@ -44,7 +45,7 @@ func TestG04Claims(t *testing.T) {
 		}
 		c.allow(s, 10, false)
 		want(t, c.take(), "attached", "deliver 2", "deliver 3", "deliver 5", "deliver 6", "deliver 7")
-		if len(c.got[4].Notes) == 0 {
+		if len(c.got[4].Annotations) == 0 {
 			t.Error("the annotations of 7 are lost")
 		}
 		for _, m := range w.shard.messages(rpc.KindOutcome) {

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -13,7 +14,7 @@ import (
 // the property posthouse:on-close=keep; every other ending leaves it. Deliveries without an Outcome come again
 // with a higher delivery-count and no failure counted. done, which may be nil, is called once, when the detach may be answered: the outcomes before it are committed or have had
 // their time, or the subscription is removed; the error is why it could not be removed. It may be called inside Detach.
-func (s *Subscription) Detach(e Ending, done func(*amqp.Error)) {
+func (s *Subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	if done == nil {
 		done = func(*amqp.Error) {}
 	}
@@ -54,8 +55,8 @@ func (s *Subscription) Detach(e Ending, done func(*amqp.Error)) {
 	}
 }
 
-// Later tells that the session or connection of a detached link has ended, too: a timeout may begin with it.
-func (s *Subscription) Later(e Event) {
+// ParentEnded tells that the session or connection of a detached link has ended, too: a timeout may begin with it.
+func (s *Subscription) ParentEnded(e store.EndEvent) {
 	s.mu.Lock()
 	gone := s.detached && s.shard != nil && s.expires
 	s.mu.Unlock()
@@ -66,7 +67,7 @@ func (s *Subscription) Later(e Event) {
 
 // removes tells whether the ending of the link removes the subscription.
 func (s *Subscription) removes() bool {
-	return s.ending.Closed && !s.ending.Mistaken && !keepsOnClose(s.req.Properties) && !s.req.Kept
+	return s.ending.Closed && !s.ending.Abnormal && !keepsOnClose(s.req.Properties) && !s.req.Queue
 }
 
 // settleAll returns all deliveries that have no outcome. It does not apply the source's default outcome, which could

@@ -8,12 +8,13 @@ import (
 	"testing/synctest"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // receipts notes answers.
 type receipts struct {
 	mu   sync.Mutex
-	got  map[string]Answer
+	got  map[string]store.Result
 	list []string
 }
 
@@ -22,7 +23,7 @@ type receipt struct {
 	name string
 }
 
-func (r *receipt) Answered(a Answer) {
+func (r *receipt) Done(a store.Result) {
 	r.all.mu.Lock()
 	defer r.all.mu.Unlock()
 	if _, again := r.all.got[r.name]; again {
@@ -32,7 +33,7 @@ func (r *receipt) Answered(a Answer) {
 	r.all.list = append(r.all.list, r.name+" "+a.Kind.String())
 }
 
-func newReceipts() *receipts { return &receipts{got: map[string]Answer{}} }
+func newReceipts() *receipts { return &receipts{got: map[string]store.Result{}} }
 
 func (r *receipts) count() int {
 	r.mu.Lock()
@@ -46,23 +47,23 @@ func (r *receipts) names() []string {
 	return slices.Clone(r.list)
 }
 
-func (r *receipts) of(name string) Answer {
+func (r *receipts) of(name string) store.Result {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.got[name]
 }
 
 func (w *world) publish(r *receipts, name string) {
-	w.agent.Publish(Publish{Address: "a", Payload: []byte(name), Receipt: &receipt{r, name}})
+	w.agent.Publish(store.Publish{Address: "a", Payload: []byte(name), Receipt: &receipt{r, name}})
 }
 
 // consumer notes its calls.
 type consumer struct {
 	mu     sync.Mutex
 	calls  []string
-	got    []Stored
-	info   SubscriptionInfo
-	state  SubscriptionState
+	got    []store.Delivery
+	info   store.SubscriptionInfo
+	state  store.SubscriptionState
 	err    *amqp.Error
 	credit uint32 // taken off by each delivery; a delivery without is an error
 	keep   bool   // doesn't release
@@ -76,7 +77,7 @@ func (c *consumer) note(format string, args ...any) {
 	c.calls = append(c.calls, fmt.Sprintf(format, args...))
 }
 
-func (c *consumer) Attached(i SubscriptionInfo) {
+func (c *consumer) Attached(i store.SubscriptionInfo) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.info = i
@@ -90,7 +91,7 @@ func (c *consumer) Refused(err *amqp.Error) {
 	c.note("refused %s", err.Condition)
 }
 
-func (c *consumer) Deliver(d Stored) {
+func (c *consumer) Deliver(d store.Delivery) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	// One call may have been on its way when the credit was lowered. A router keeps that one for the next credit.
@@ -105,11 +106,11 @@ func (c *consumer) Deliver(d Stored) {
 	c.got = append(c.got, d)
 	c.note("deliver %d", d.Handle.Seq)
 	if !c.keep {
-		d.Release()
+		d.Buffer.Release()
 	}
 }
 
-func (c *consumer) Settled(handles []Handle) {
+func (c *consumer) Settled(handles []store.Handle) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, h := range handles {
@@ -117,7 +118,7 @@ func (c *consumer) Settled(handles []Handle) {
 	}
 }
 
-func (c *consumer) Overdue(handles []Handle) {
+func (c *consumer) Overdue(handles []store.Handle) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, h := range handles {
@@ -134,7 +135,7 @@ func (c *consumer) Drained() {
 	c.note("drained")
 }
 
-func (c *consumer) State(s SubscriptionState) {
+func (c *consumer) State(s store.SubscriptionState) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.state = s
@@ -156,7 +157,7 @@ func (c *consumer) take() []string {
 	return calls
 }
 
-func (c *consumer) deliveries() []Stored {
+func (c *consumer) deliveries() []store.Delivery {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return slices.Clone(c.got)
@@ -168,7 +169,7 @@ func (c *consumer) allow(s *Subscription, n uint32, drain bool) {
 	defer c.mu.Unlock()
 	n, c.over = n-min(n, c.over), c.over-min(n, c.over)
 	c.credit, c.draining = n, drain
-	s.CreditAt(uint64(len(c.got)), n, drain)
+	s.Credit(uint64(len(c.got)), n, drain)
 }
 
 func want(t *testing.T, got []string, want ...string) {

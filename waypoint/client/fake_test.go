@@ -22,7 +22,7 @@ type world struct {
 	t      *testing.T
 	fabric *rpctest.Fabric
 	hubs   map[string]*rpc.Hub
-	agent  *Agent
+	agent  *Client
 	meta   *fakeMeta
 	shard  *fakeShard
 	jump   atomic.Int64 // added to the agent's clock: time in which the process stood still
@@ -46,7 +46,7 @@ func run(t *testing.T, cfg Config, f func(t *testing.T, w *world)) {
 			t.Fatal(err)
 		}
 		w.agent = a
-		a.OnChange(func() { w.change.Add(1) })
+		a.OnAdmissionChange(func() { w.change.Add(1) })
 		defer func() {
 			a.Close()
 			for _, h := range w.hubs {

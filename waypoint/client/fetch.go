@@ -112,7 +112,7 @@ func (f *fetched) forgetAsked() {
 }
 
 // wants is how much is to be asked for now: when half of what there is room for is read, and one piece after the other.
-func (f *fetched) wants(a *Agent) uint64 {
+func (f *fetched) wants(a *Client) uint64 {
 	ahead := f.got - f.read
 	most := uint64(rpc.MaxFetchBytes)
 	if a.held.scarce() {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -21,14 +22,14 @@ func (w *world) holds(seq uint64, rest []byte) {
 }
 
 // drink reads what there is of a large delivery, up to so many bytes.
-func drink(d Stored, most int) ([]byte, error) {
+func drink(d store.Delivery, most int) ([]byte, error) {
 	synctest.Wait()
 	var all []byte
 	b := make([]byte, 50000)
 	for len(all) < most {
-		n, err := d.Rest.Read(b[:min(len(b), most-len(all))])
+		n, err := d.Tail.Read(b[:min(len(b), most-len(all))])
 		all = append(all, b[:n]...)
-		d.Rest.Written(n)
+		d.Tail.Written(n)
 		if err != nil || n == 0 {
 			return all, err
 		}
@@ -47,14 +48,14 @@ func TestLargeDelivery(t *testing.T) {
 		w.shard.fill(100, 2)
 		synctest.Wait()
 		list := c.deliveries()
-		if len(list) != 2 || list[0].RestSize != uint64(len(all)) || list[1].Rest != nil {
+		if len(list) != 2 || list[0].TailSize != uint64(len(all)) || list[1].Tail != nil {
 			t.Fatalf("%+v", list)
 		}
 		if n := w.agent.held.bytes.Load(); n != 0 {
 			t.Errorf("%d bytes are held before anybody reads", n)
 		}
 		d, told := list[0], 0
-		d.Rest.OnReadable(func() { told++ })
+		d.Tail.OnReadable(func() { told++ })
 		if b, err := drink(d, 1); len(b) != 0 || err != nil {
 			t.Fatalf("%d bytes, %v", len(b), err)
 		}
@@ -79,7 +80,7 @@ func TestLargeDelivery(t *testing.T) {
 		if err != io.EOF || !bytes.Equal(got, all) {
 			t.Errorf("got %d bytes, %v", len(got), err)
 		}
-		d.Rest.Close()
+		d.Tail.Close()
 		accept(s, list...)
 		synctest.Wait()
 		if n := w.agent.held.bytes.Load(); n != 0 || s.bytes != 0 || len(w.shard.cursor(100).confirmed) != 2 {
@@ -90,8 +91,8 @@ func TestLargeDelivery(t *testing.T) {
 
 // Whatever ends a large delivery in the middle, its memory is free, and who waits for more hears of it.
 func TestLargeDeliveryEnds(t *testing.T) {
-	for name, end := range map[string]func(w *world, s *Subscription, d Stored){
-		"given up": func(w *world, _ *Subscription, _ Stored) {
+	for name, end := range map[string]func(w *world, s *Subscription, d store.Delivery){
+		"given up": func(w *world, _ *Subscription, _ store.Delivery) {
 			w.shard.mu.Lock()
 			w.shard.parts.mute = false
 			delete(w.shard.parts.rests, 1)
@@ -99,10 +100,10 @@ func TestLargeDeliveryEnds(t *testing.T) {
 			w.shard.lead("c", 2)
 			pass(time.Second)
 		},
-		"an answer": func(_ *world, s *Subscription, d Stored) { s.Outcome(d.Handle, amqp.Released{}) },
-		"closed":    func(_ *world, _ *Subscription, d Stored) { d.Rest.Close() },
-		"detached":  func(_ *world, s *Subscription, _ Stored) { s.Detach(Ending{Mistaken: true}, nil) },
-		"removed": func(_ *world, s *Subscription, _ Stored) {
+		"an answer": func(_ *world, s *Subscription, d store.Delivery) { s.Outcome(d.Handle, amqp.Released{}) },
+		"closed":    func(_ *world, _ *Subscription, d store.Delivery) { d.Tail.Close() },
+		"detached":  func(_ *world, s *Subscription, _ store.Delivery) { s.Detach(store.DetachInfo{Abnormal: true}, nil) },
+		"removed": func(_ *world, s *Subscription, _ store.Delivery) {
 			s.ended(string(amqp.ErrCondResourceDeleted), "removed")
 		},
 	} {
@@ -115,7 +116,7 @@ func TestLargeDeliveryEnds(t *testing.T) {
 				w.shard.fill(100, 1)
 				synctest.Wait()
 				d, told := c.deliveries()[0], 0
-				d.Rest.OnReadable(func() { told++ })
+				d.Tail.OnReadable(func() { told++ })
 				_, _ = drink(d, 1)
 				if b, err := drink(d, 100000); len(b) != 100000 || err != nil {
 					t.Fatalf("%d bytes, %v", len(b), err)
@@ -158,7 +159,7 @@ func TestG07FetchesAreBounded(t *testing.T) {
 		w.wait("deliveries", func() bool { return len(c.deliveries()) == links })
 		list := c.deliveries()
 		for _, d := range list {
-			d.Rest.OnReadable(func() {})
+			d.Tail.OnReadable(func() {})
 			_, _ = drink(d, 1)
 		}
 		synctest.Wait()
@@ -199,16 +200,16 @@ func TestG07WhoIsKeptWaitingIsNotEnded(t *testing.T) {
 		hoarding.allow(hoards, 2, false)
 		w.wait("deliveries", func() bool { return len(waiting.deliveries()) == 2 && len(hoarding.deliveries()) == 2 })
 		d, b := hoarding.deliveries()[1], make([]byte, 1)
-		d.Rest.OnReadable(func() {})
-		_, _ = d.Rest.Read(b)
+		d.Tail.OnReadable(func() {})
+		_, _ = d.Tail.Read(b)
 		synctest.Wait()
 		if !w.agent.held.full() {
 			t.Fatal("there is memory left")
 		}
 		var told atomic.Bool
 		d = waiting.deliveries()[1]
-		d.Rest.OnReadable(func() { told.Store(true) })
-		_, _ = d.Rest.Read(b)
+		d.Tail.OnReadable(func() { told.Store(true) })
+		_, _ = d.Tail.Read(b)
 		w.wait("more", told.Load)
 		if calls := hoarding.take(); calls[len(calls)-1] != "ended amqp:resource-limit-exceeded" || waiting.err != nil {
 			t.Errorf("who holds it: %v; who waits: %v", calls, waiting.err)

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // held counts the payloads of deliveries that are in the router's memory until its consumers have them.
@@ -41,7 +42,7 @@ type look struct {
 }
 
 // watchHeld ends, while memory is scarce, the links that stand still.
-func (a *Agent) watchHeld() {
+func (a *Client) watchHeld() {
 	t := time.NewTicker(heldPatience)
 	defer t.Stop()
 	for round := uint64(1); ; round++ {
@@ -64,7 +65,7 @@ func (a *Agent) watchHeld() {
 				if sub.standsStill(round) {
 					s.log.Warn("a link holds memory that is scarce and takes nothing; it is ended", "subscription", sub.info.Name)
 					sub.noticed(string(amqp.ErrCondResourceLimitExceeded), "this node's memory for deliveries is used up, and this link has taken nothing of what it holds for "+heldPatience.String())
-					sub.tellMeta(LinkDetach)
+					sub.tellMeta(store.LinkDetach)
 				}
 			}
 		}

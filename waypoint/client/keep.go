@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -51,7 +52,7 @@ func (k *keeping) over() bool {
 }
 
 // ask returns what is known of an address that meta is asked for, or was; fresh: what it has said before does not count.
-func (a *Agent) ask(request rpc.OpenQueueRequest, fresh bool) *keeping {
+func (a *Client) ask(request rpc.OpenQueueRequest, fresh bool) *keeping {
 	r := &a.keeper
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -104,7 +105,7 @@ func (r *keeper) next() *keeping {
 }
 
 // askKeeps asks meta for one address after the other.
-func (a *Agent) askKeeps() {
+func (a *Client) askKeeps() {
 	for k := a.keeper.next(); k != nil; k = a.keeper.next() {
 		err := a.askKeep(k)
 		if err != nil {
@@ -116,7 +117,7 @@ func (a *Agent) askKeeps() {
 }
 
 // askKeep asks until there is an answer. While there is none, because meta has no leader, publishers wait; a router without a lease needs none.
-func (a *Agent) askKeep(k *keeping) *amqp.Error {
+func (a *Client) askKeep(k *keeping) *amqp.Error {
 	for {
 		ctx, cancel := context.WithTimeout(a.ctx, a.cfg.OpenTimeout)
 		err := a.askMeta(ctx, rpc.OpKeep, &k.request, &k.answer)
@@ -135,7 +136,7 @@ func (a *Agent) askKeep(k *keeping) *amqp.Error {
 }
 
 // awaitKept waits until the table says so, which it does as soon as meta has answered, but for a router that is only getting its lease.
-func (a *Agent) awaitKept(address string) {
+func (a *Client) awaitKept(address string) {
 	for range 50 {
 		if a.lease.table.Load().capture(address) == kept {
 			return
@@ -149,37 +150,45 @@ func (a *Agent) awaitKept(address string) {
 }
 
 // admitKept says what to do with a publish to an address that is to be kept, and is not known to be.
-func (a *Agent) admitKept(request rpc.OpenQueueRequest) Admission {
+func (a *Client) admitKept(request rpc.OpenQueueRequest) store.Admission {
 	if k := a.ask(request, true); k.over() && k.err != nil {
-		return Admission{Verdict: Refuse, Err: k.err}
+		return store.Admission{Kind: store.Reject, Err: k.err}
 	}
-	return Admission{Verdict: Withhold, Err: errNoQuorum, Timeout: a.createTimeout()}
+	return store.Admission{Kind: store.Wait, Err: errNoQuorum, Timeout: a.createTimeout()}
 }
 
 // createTimeout is how long a client waits for a queue to be created.
-func (a *Agent) createTimeout() time.Duration {
+func (a *Client) createTimeout() time.Duration {
 	if a.lease.is() == isolated {
 		return a.cfg.WaitForLeader
 	}
 	return a.cfg.OpenTimeout
 }
 
-// IsQueue reports whether an address is a queue, declared by the policy or auto-created, as far as this router knows.
-func (a *Agent) IsQueue(address string) bool { return a.lease.table.Load().isQueue(address) }
+// isQueue reports whether an address is a queue, declared by the policy or auto-created, as far as this router knows.
+func (a *Client) isQueue(address string) bool { return a.lease.table.Load().isQueue(address) }
 
 // AdmitQueue is Admit for a publish that must go to a queue. It has the queue auto-created, and never returns Direct.
-func (a *Agent) AdmitQueue(address string) Admission {
-	if a.IsQueue(address) {
-		if admission := a.Admit(address); admission.Queue || admission.Verdict == Withhold || admission.Verdict == Refuse {
+func (a *Client) AdmitQueue(address string) store.Admission {
+	if a.isQueue(address) {
+		if admission := a.Admit(address); admission.Queue || admission.Kind == store.Wait || admission.Kind == store.Reject {
 			return admission
 		}
 	}
 	return a.admitKept(rpc.OpenQueueRequest{Address: address, AutoCreate: true})
 }
 
-// CreateQueue auto-creates the queue at an address. It calls done on another goroutine, within Config.OpenTimeout. After
+// ResolveQueue implements store.Store. The address table already lists every queue, so only creation needs a request.
+func (a *Client) ResolveQueue(address string, create bool, done func(bool, *amqp.Error)) bool {
+	if create {
+		a.createQueue(address, func(err *amqp.Error) { done(err == nil, err) })
+	}
+	return create
+}
+
+// createQueue auto-creates the queue at an address. It calls done on another goroutine, within Config.OpenTimeout. After
 // a nil error, every router with a lease stores publishes to the address.
-func (a *Agent) CreateQueue(address string, done func(*amqp.Error)) {
+func (a *Client) createQueue(address string, done func(*amqp.Error)) {
 	k := a.ask(rpc.OpenQueueRequest{Address: address, AutoCreate: true}, true)
 	started := a.begin(func() {
 		ctx, cancel := context.WithTimeout(a.ctx, a.createTimeout())
@@ -197,13 +206,13 @@ func (a *Agent) CreateQueue(address string, done func(*amqp.Error)) {
 }
 
 // OnQueue sets the function that is called when an address has become a queue without a policy change. It must not block.
-func (a *Agent) OnQueue(f func(address string)) { a.keeper.onQueue.Store(&f) }
+func (a *Client) OnQueue(f func(address string)) { a.keeper.onQueue.Store(&f) }
 
 // notifyQueues calls the OnQueue function for the queues that a change of the table added.
-func (a *Agent) notifyQueues(added []string) {
+func (a *Client) notifyQueues(added []string) {
 	if f := a.keeper.onQueue.Load(); f != nil {
 		for _, address := range added {
-			if a.IsQueue(address) {
+			if a.isQueue(address) {
 				(*f)(address)
 			}
 		}
@@ -214,9 +223,9 @@ func (a *Agent) notifyQueues(added []string) {
 func (s *Subscription) openKept(ctx context.Context) error {
 	if s.asked.limits != (model.Limits{}) {
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "%q is a queue, and one consumer cannot set its limits; "+
-			"remove the posthouse: link properties, and use a policy or `posthouse subscription set`", s.req.Address)
+			"remove the posthouse: link properties, and use a policy or `posthouse subscription set`", s.req.Source.Address)
 	}
-	k := s.agent.ask(rpc.OpenQueueRequest{Address: s.req.Address}, false)
+	k := s.agent.ask(rpc.OpenQueueRequest{Address: s.req.Source.Address}, false)
 	select {
 	case <-k.done:
 	case <-ctx.Done():
@@ -225,7 +234,7 @@ func (s *Subscription) openKept(ctx context.Context) error {
 	if k.err != nil {
 		return k.err
 	}
-	s.info = SubscriptionInfo{Name: k.answer.Name, Source: s.req.Source, Limits: limitsOf(&k.answer.Limits)}
+	s.info = store.SubscriptionInfo{Name: k.answer.Name, Source: *s.req.Source}
 	s.missed, s.heard = k.answer.Loss, k.answer.AckedLoss // the answer may be old; join applies later notices
 	s.link = link{k.answer.Sub, s.agent.links.Add(1)}
 	s.join(s.agent.shardOf(k.answer.Shard))
@@ -234,7 +243,7 @@ func (s *Subscription) openKept(ctx context.Context) error {
 
 // reopen looks for another subscription on a kept address when the one that was remembered is gone; false if that has been tried. The lock is held.
 func (s *Subscription) reopenLocked() bool {
-	if !s.req.Kept || s.phase != joining || s.reopened || s.detached {
+	if !s.req.Queue || s.phase != joining || s.reopened || s.detached {
 		return false
 	}
 	s.reopened = true
@@ -242,7 +251,7 @@ func (s *Subscription) reopenLocked() bool {
 	r := &s.agent.keeper
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if k := r.all[rpc.OpenQueueRequest{Address: s.req.Address}]; k != nil && k.over() && k.answer.Sub == s.link.sub {
+	if k := r.all[rpc.OpenQueueRequest{Address: s.req.Source.Address}]; k != nil && k.over() && k.answer.Sub == s.link.sub {
 		delete(r.all, k.request)
 	}
 	return true

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -42,30 +43,30 @@ func TestKeepIsAskedOnce(t *testing.T) {
 		for _, address := range []string{"notify.a", "notify.b"} {
 			w.meta.set(func() { w.meta.mayKeep = false })
 			for range 100 {
-				if v := w.verdict(address); v != Withhold {
-					t.Fatalf("%s: %v before it is kept", address, v)
+				if v := w.verdict(address); v != store.Wait {
+					t.Fatalf("%s: %v before it is stored", address, v)
 				}
 			}
 			synctest.Wait()
 			w.asked(address)
 			before := w.change.Load()
 			w.meta.set(func() { w.meta.mayKeep = true })
-			w.wait("it is captured", func() bool { return w.verdict(address) == Captured }) // asked again, when there was no answer
+			w.wait("it is captured", func() bool { return w.verdict(address) == store.Durable }) // asked again, when there was no answer
 			if w.change.Load() == before {
 				t.Error("nobody was told that publishes may go on")
 			}
 			w.asked(address)
 		}
-		if v := w.verdict("other"); v != Direct {
-			t.Errorf("%v to an address that is not to be kept", v)
+		if v := w.verdict("other"); v != store.Direct {
+			t.Errorf("%v to an address that is not to be stored", v)
 		}
 		// One that nobody has used ends; the next publish asks for another.
 		w.meta.capture(nil, []string{"notify.a"})
 		synctest.Wait()
-		if v := w.verdict("notify.a"); v != Withhold {
+		if v := w.verdict("notify.a"); v != store.Wait {
 			t.Errorf("%v when it is gone", v)
 		}
-		w.wait("it is captured", func() bool { return w.verdict("notify.a") == Captured })
+		w.wait("it is captured", func() bool { return w.verdict("notify.a") == store.Durable })
 		w.asked("notify.a")
 	})
 }
@@ -77,7 +78,7 @@ func TestKeepRefused(t *testing.T) {
 		w.verdict("notify.a")
 		synctest.Wait()
 		for range 10 {
-			if a := w.agent.Admit("notify.a"); a.Verdict != Refuse || a.Err.Condition != amqp.ErrCondResourceLimitExceeded || a.Err.Description != "too many subscriptions" {
+			if a := w.agent.Admit("notify.a"); a.Kind != store.Reject || a.Err.Condition != amqp.ErrCondResourceLimitExceeded || a.Err.Description != "too many subscriptions" {
 				t.Fatalf("%+v", a)
 			}
 		}
@@ -86,7 +87,7 @@ func TestKeepRefused(t *testing.T) {
 		pass(refusedFor)
 		w.verdict("notify.a")
 		synctest.Wait()
-		if v := w.verdict("notify.a"); v != Captured {
+		if v := w.verdict("notify.a"); v != store.Durable {
 			t.Errorf("%v when there is room again", v)
 		}
 	})
@@ -98,7 +99,7 @@ func TestG07KeepingIsBounded(t *testing.T) {
 		w.meta.set(func() { w.meta.mayKeep = false })
 		refused := 0
 		for i := range 2 * maxKeepings {
-			if w.verdict(fmt.Sprint("notify.", i)) == Refuse {
+			if w.verdict(fmt.Sprint("notify.", i)) == store.Reject {
 				refused++
 			}
 		}
@@ -109,11 +110,11 @@ func TestG07KeepingIsBounded(t *testing.T) {
 			}
 			w.meta.mayKeep = true
 		})
-		w.wait("all are kept", func() bool { return w.verdict(fmt.Sprint("notify.", maxKeepings-1)) == Captured })
+		w.wait("all are stored", func() bool { return w.verdict(fmt.Sprint("notify.", maxKeepings-1)) == store.Durable })
 		w.verdict("notify.more")
 		synctest.Wait()
-		if v := w.verdict("notify.more"); v != Captured {
-			t.Errorf("%v when the others are kept", v)
+		if v := w.verdict("notify.more"); v != store.Durable {
+			t.Errorf("%v when the others are stored", v)
 		}
 	})
 }
@@ -124,21 +125,21 @@ func TestG09KeptWhileIsolated(t *testing.T) {
 	keepsNotify(t, func(t *testing.T, w *world) {
 		l := w.led()
 		w.meta.depose()
-		w.wait("it is isolated", func() bool { return w.verdict("other") == Direct && w.agent.lease.is() == isolated })
-		if v := w.verdict("notify.a"); v != Captured {
-			t.Fatalf("%v to an address that is to be kept", v)
+		w.wait("it is isolated", func() bool { return w.verdict("other") == store.Direct && w.agent.lease.is() == isolated })
+		if v := w.verdict("notify.a"); v != store.Durable {
+			t.Fatalf("%v to an address that is to be stored", v)
 		}
 		w.shard.mu.Lock()
 		l.publish = func(uint64, *rpc.PublishItem) fate { return noView }
 		w.shard.mu.Unlock()
 		r := newReceipts()
-		w.agent.Publish(Publish{Address: "notify.a", Payload: []byte("x"), Receipt: &receipt{r, "x"}})
-		w.agent.Publish(Publish{Address: "other", Payload: []byte("y"), Receipt: &receipt{r, "y"}})
+		w.agent.Publish(store.Publish{Address: "notify.a", Payload: []byte("x"), Receipt: &receipt{r, "x"}})
+		w.agent.Publish(store.Publish{Address: "other", Payload: []byte("y"), Receipt: &receipt{r, "y"}})
 		w.wait("they are answered", func() bool { return r.count() == 2 })
-		if a := r.of("x"); a.Kind != RefusedAnswer || a.Err.Info[infoReason] != "removed" {
+		if a := r.of("x"); a.Kind != store.Rejected || a.Err.Info[infoReason] != "removed" {
 			t.Errorf("%+v", a)
 		}
-		if a := r.of("y"); a.Kind != NoViewAnswer {
+		if a := r.of("y"); a.Kind != store.Unmatched {
 			t.Errorf("%+v", a)
 		}
 	})
@@ -150,7 +151,7 @@ func TestReceiveKept(t *testing.T) {
 	keepsNotify(t, func(t *testing.T, w *world) {
 		w.led()
 		receive := func() (*Subscription, *consumer) {
-			s, c := w.subscribe(SubscribeRequest{Owner: "anna", ContainerID: "c", LinkName: "l", Address: "notify.a", Kept: true, Source: amqp.Source{Address: "notify.a"}})
+			s, c := w.subscribe(store.SubscribeRequest{Owner: "anna", ContainerID: "c", LinkName: "l", Queue: true, Source: &amqp.Source{Address: "notify.a"}})
 			c.allow(s, 10, false)
 			return s, c
 		}
@@ -162,7 +163,7 @@ func TestReceiveKept(t *testing.T) {
 		w.shard.leader.dispatch()
 		w.wait("it gets them", func() bool { return len(c.deliveries()) == 2 })
 		detached := false
-		s.Detach(Ending{Closed: true}, func(*amqp.Error) { detached = true })
+		s.Detach(store.DetachInfo{Closed: true}, func(*amqp.Error) { detached = true })
 		w.wait("it has left", func() bool { return detached })
 		s, c = receive()
 		w.wait("it is attached", func() bool { return slices.Contains(c.take(), "attached") })
@@ -170,7 +171,7 @@ func TestReceiveKept(t *testing.T) {
 		if s.link.sub != first || s.link.gen == 1 {
 			t.Errorf("the second is %+v, the first was of subscription %d", s.link, first)
 		}
-		s.Detach(Ending{Closed: true}, nil)
+		s.Detach(store.DetachInfo{Closed: true}, nil)
 		synctest.Wait()
 		w.shard.mu.Lock()
 		delete(w.shard.cursors, first)
@@ -227,8 +228,8 @@ func TestG01QueueIsNotCreatedWithoutQuorum(t *testing.T) {
 		w.meta.depose()
 		w.wait("it is isolated", func() bool { return w.agent.lease.is() == isolated })
 		created := make(chan *amqp.Error, 1)
-		w.agent.CreateQueue("work", func(err *amqp.Error) { created <- err })
-		if a := w.agent.AdmitQueue("work"); a.Verdict != Withhold || a.Timeout == 0 {
+		w.agent.createQueue("work", func(err *amqp.Error) { created <- err })
+		if a := w.agent.AdmitQueue("work"); a.Kind != store.Wait || a.Timeout == 0 {
 			t.Errorf("got %+v, want the publish withheld with a timeout", a)
 		}
 		if err := <-created; err == nil || err.Info[infoReason] != "no-quorum" {

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -37,14 +38,21 @@ type lane struct {
 type entry struct {
 	address string
 	payload []byte
-	receipt Receipt   // nil when it has been told that the outcome is unknown
-	since   time.Time // when it was sent first, or, without a number, put in
-	upload  uint64    // has what follows payload in a large one; 0: nothing does
-	rest    uint64    // ... and so many bytes of it
+	receipt store.Receipt // nil when it has been told that the outcome is unknown
+	since   time.Time     // when it was sent first, or, without a number, put in
+	upload  uint64        // has what follows payload in a large one; 0: nothing does
+	rest    uint64        // ... and so many bytes of it
 	key     *model.DedupKey
 	queue   bool   // Publish.Queue
 	only    uint64 // the subscription that it is for; 0: all
 	over    <-chan struct{}
+}
+
+func newEntry(p *store.Publish) entry {
+	return entry{
+		address: p.Address, payload: p.Payload, receipt: p.Receipt, since: time.Now(),
+		key: p.Key, queue: p.Type == store.QueueType, only: p.TargetSub, over: p.Cancel,
+	}
 }
 
 // withdrawn says that the entry is as good as void.
@@ -64,8 +72,8 @@ func (e *entry) bytes() int64 { return int64(len(e.payload)+len(e.address)) + en
 
 // answered is a receipt with its answer.
 type answered struct {
-	receipt Receipt
-	answer  Answer
+	receipt store.Receipt
+	answer  store.Result
 	reason  model.Reason // of a refusal
 }
 
@@ -87,13 +95,13 @@ func (l *lane) put(e entry) {
 }
 
 // pop takes the front entry away and answers it, unless it is void.
-func (l *lane) pop(a Answer, reason model.Reason) {
+func (l *lane) pop(a store.Result, reason model.Reason) {
 	e := l.at(0)
 	l.bytes -= e.bytes()
 	if e.receipt != nil {
 		l.out = append(l.out, answered{e.receipt, a, reason})
 	}
-	l.owesUploads = l.owesUploads || e.upload != 0 && a.Kind != KeptAnswer
+	l.owesUploads = l.owesUploads || e.upload != 0 && a.Kind != store.Committed
 	*e = entry{}
 	l.head++
 	l.numbered--
@@ -138,10 +146,10 @@ func (l *lane) welcome(w *rpc.Welcome) error {
 // answer answers the front entry: kept, if there is no refusal.
 func (l *lane) answer(r *model.Refusal) {
 	if r == nil {
-		l.pop(Answer{Kind: KeptAnswer}, 0)
+		l.pop(store.Result{Kind: store.Committed}, 0)
 		return
 	}
-	l.pop(Answer{Kind: RefusedAnswer, Err: refusalError(l.shard, r)}, r.Reason)
+	l.pop(store.Result{Kind: store.Rejected, Err: refusalError(l.shard, r)}, r.Reason)
 }
 
 // answers takes the leader's answers.
@@ -166,7 +174,7 @@ func (l *lane) answers(m *rpc.PublishAck) error {
 		case x == nil:
 			l.answer(nil)
 		case x.Unmatched():
-			l.pop(Answer{Kind: NoViewAnswer}, 0)
+			l.pop(store.Result{Kind: store.Unmatched}, 0)
 		default:
 			l.answer(x.Refusal)
 		}
@@ -177,7 +185,7 @@ func (l *lane) answers(m *rpc.PublishAck) error {
 // forget gives the lane up: what has a number is unknown, the rest waits for another lane.
 func (l *lane) forget() {
 	for l.numbered > 0 {
-		l.pop(Answer{Kind: UnknownAnswer, Err: unknownError(l.shard)}, 0)
+		l.pop(store.Result{Kind: store.Unknown, Err: unknownError(l.shard)}, 0)
 	}
 	l.id, l.last, l.void, l.sent, l.ack = 0, 0, 0, 0, 0
 	l.uploads, l.owesUploads = 0, false
@@ -213,7 +221,7 @@ func (l *lane) refuseWaiting(before time.Time) {
 	for i := l.numbered; i < n; i++ {
 		e := l.at(i)
 		l.bytes -= e.bytes()
-		l.out = append(l.out, answered{e.receipt, Answer{Kind: RefusedAnswer, Err: err}, model.ReasonNoQuorum})
+		l.out = append(l.out, answered{e.receipt, store.Result{Kind: store.Rejected, Err: err}, model.ReasonNoQuorum})
 	}
 	rest := l.queue[:l.head+l.numbered]
 	end := len(l.queue)
@@ -230,7 +238,7 @@ func (l *lane) voidUnknown(before time.Time) {
 	for l.void < l.numbered && !l.at(l.void).since.After(before) {
 		e := l.at(l.void)
 		l.bytes -= e.bytes()
-		l.out = append(l.out, answered{e.receipt, Answer{Kind: UnknownAnswer, Err: unknownError(l.shard)}, 0})
+		l.out = append(l.out, answered{e.receipt, store.Result{Kind: store.Unknown, Err: unknownError(l.shard)}, 0})
 		*e = entry{since: e.since, upload: e.upload}
 		l.bytes += e.bytes()
 		l.void++

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
@@ -42,16 +43,16 @@ func check(t *testing.T, s *fakeShard, r *receipts, order []string) {
 	}
 	for _, name := range order {
 		switch a := r.got[name]; a.Kind {
-		case KeptAnswer:
+		case store.Committed:
 			// One that nobody wanted, and whose answer was lost, is at or below Last like any other.
 			if !in[name] && !s.nobody[name] {
 				t.Errorf("%s was accepted and is not there", name)
 			}
-		case RefusedAnswer, NoViewAnswer:
+		case store.Rejected, store.Unmatched:
 			if in[name] {
 				t.Errorf("%s was answered %v and is there", name, a.Kind)
 			}
-		case UnknownAnswer:
+		case store.Unknown:
 		default:
 			t.Errorf("%s has no answer", name)
 		}
@@ -125,10 +126,10 @@ func TestG04LaneIsExactlyOnceInOrder(t *testing.T) {
 			w.wait("all are answered", func() bool { return r.count() == len(order) })
 			check(t, w.shard, r, order)
 			for name, a := range r.got {
-				if a.Kind == UnknownAnswer {
+				if a.Kind == store.Unknown {
 					t.Errorf("%s is unknown", name)
 				}
-				if a.Kind == RefusedAnswer && a.Err.Condition != amqp.ErrCondResourceLimitExceeded && a.Err.Condition != amqp.ErrCondInternalError {
+				if a.Kind == store.Rejected && a.Err.Condition != amqp.ErrCondResourceLimitExceeded && a.Err.Condition != amqp.ErrCondInternalError {
 					t.Errorf("%s: %v", name, a.Err)
 				}
 			}
@@ -164,7 +165,7 @@ func TestAnswersAreTold(t *testing.T) {
 			w.publish(r, name)
 		}
 		synctest.Wait()
-		want(t, r.names(), "kept kept", "refused refused", "unwanted no-view")
+		want(t, r.names(), "kept stored", "refused rejected", "unwanted unmatched")
 		w.shard.mu.Lock()
 		for _, lane := range w.shard.lanes {
 			if len(lane.refused) != 0 {
@@ -191,14 +192,14 @@ func TestG09NoLeaderRefuses(t *testing.T) {
 			t.Fatalf("answered at once: %q", r.names())
 		}
 		pass(1100 * time.Millisecond)
-		want(t, r.names(), "a refused")
+		want(t, r.names(), "a rejected")
 		err := r.of("a").Err
 		if err.Condition != amqp.ErrCondInternalError || err.Info[infoReason] != "no-quorum" || err.Info[infoShard] != uint32(1) {
 			t.Errorf("%+v", err)
 		}
 		w.shard.lead("b", 1)
-		w.wait("b is kept", func() bool { return r.count() == 2 })
-		want(t, r.names(), "a refused", "b kept")
+		w.wait("b is stored", func() bool { return r.count() == 2 })
+		want(t, r.names(), "a rejected", "b stored")
 		w.publish(r, "c")
 		synctest.Wait()
 		check(t, w.shard, r, []string{"a", "b", "c"})
@@ -219,18 +220,18 @@ func TestUnknownBecomesVoid(t *testing.T) {
 		synctest.Wait()
 		w.publish(r, "c") // sent to a leader that is silent by now
 		synctest.Wait()
-		want(t, r.names(), "a kept")
+		want(t, r.names(), "a stored")
 		pass(29 * time.Second)
 		w.publish(r, "d")
-		want(t, r.names(), "a kept")
+		want(t, r.names(), "a stored")
 		pass(1100 * time.Millisecond)
-		want(t, r.names(), "a kept", "b unknown", "c unknown")
+		want(t, r.names(), "a stored", "b unknown", "c unknown")
 		if s := w.agent.Status().Shards[0]; s.Unanswered != 3 {
 			t.Errorf("%+v", s)
 		}
 		w.shard.lead("c", 2)
-		w.wait("d is kept", func() bool { return r.count() == 4 })
-		want(t, r.names(), "a kept", "b unknown", "c unknown", "d kept")
+		w.wait("d is stored", func() bool { return r.count() == 4 })
+		want(t, r.names(), "a stored", "b unknown", "c unknown", "d stored")
 		// b was in before it was void; c was not, and is not kept.
 		var log []string
 		for _, m := range w.shard.log {
@@ -262,7 +263,7 @@ func TestForgottenLane(t *testing.T) {
 				w.shard.forgets = explicit
 				w.shard.lead("c", 2)
 				w.wait("both are answered", func() bool { return r.count() == 2 })
-				want(t, r.names(), "a unknown", "b kept")
+				want(t, r.names(), "a unknown", "b stored")
 				if s := w.agent.Status().Shards[0]; s.Lane == lane || s.Lane == 0 {
 					t.Errorf("lane %d after %d", s.Lane, lane)
 				}
@@ -294,7 +295,7 @@ func TestLaneThatDoesNotFitIsUnknown(t *testing.T) {
 		w.shard.mu.Unlock()
 		w.shard.lead("c", 2)
 		w.wait("all are answered", func() bool { return r.count() == 3 })
-		want(t, r.names(), "a kept", "b kept", "c unknown")
+		want(t, r.names(), "a stored", "b stored", "c unknown")
 	})
 }
 
@@ -312,18 +313,18 @@ func TestWindowWithholds(t *testing.T) {
 			run(t, test.cfg, func(t *testing.T, w *world) {
 				w.meta.captures["a"] = true
 				w.meta.lead("b", 1)
-				w.wait("captured", func() bool { return w.agent.Admit("a").Verdict == Captured })
+				w.wait("captured", func() bool { return w.agent.Admit("a").Kind == store.Durable })
 				r := newReceipts()
 				put := func(i int) {
-					w.agent.Publish(Publish{Address: "a", Payload: make([]byte, test.size), Receipt: &receipt{r, fmt.Sprint(i)}})
+					w.agent.Publish(store.Publish{Address: "a", Payload: make([]byte, test.size), Receipt: &receipt{r, fmt.Sprint(i)}})
 				}
 				for i := range test.n {
-					if v := w.agent.Admit("a").Verdict; v != Captured {
+					if v := w.agent.Admit("a").Kind; v != store.Durable {
 						t.Fatalf("publish %d: %v", i, v)
 					}
 					put(i)
 				}
-				if v := w.agent.Admit("a").Verdict; v != Withhold {
+				if v := w.agent.Admit("a").Kind; v != store.Wait {
 					t.Fatalf("full, but %v", v)
 				}
 				// It waits for a leader, counted though it has no number; with one there is room, and the router is told.
@@ -334,7 +335,7 @@ func TestWindowWithholds(t *testing.T) {
 				if w.change.Load() == before {
 					t.Error("OnChange was not called")
 				}
-				if v := w.agent.Admit("a").Verdict; v != Captured {
+				if v := w.agent.Admit("a").Kind; v != store.Durable {
 					t.Errorf("empty, but %v", v)
 				}
 			})
@@ -356,7 +357,7 @@ func TestLaneIsBoundedAgainstThoseWhoDoNotAsk(t *testing.T) {
 			t.Errorf("%+v", err)
 		}
 		big := newReceipts()
-		w.agent.Publish(Publish{Address: "a", Payload: make([]byte, rpc.MaxInlineBytes+1), Receipt: &receipt{big, "big"}})
+		w.agent.Publish(store.Publish{Address: "a", Payload: make([]byte, rpc.MaxInlineBytes+1), Receipt: &receipt{big, "big"}})
 		if err := big.of("big").Err; err == nil || err.Condition != amqp.ErrCondMessageSizeExceeded {
 			t.Errorf("%+v", err)
 		}
@@ -368,7 +369,7 @@ func TestRefusingTopics(t *testing.T) {
 		w.meta.captures["a"] = true
 		w.meta.lead("b", 1)
 		l := w.shard.lead("b", 1)
-		w.wait("captured", func() bool { return w.agent.Admit("a").Verdict == Captured })
+		w.wait("captured", func() bool { return w.agent.Admit("a").Kind == store.Durable })
 		send := func(m rpc.Message) {
 			w.shard.mu.Lock()
 			defer w.shard.mu.Unlock()
@@ -380,31 +381,31 @@ func TestRefusingTopics(t *testing.T) {
 		synctest.Wait()
 		before := w.change.Load()
 		a := w.agent.Admit("a")
-		if a.Verdict != Refuse || a.Err.Info[infoSubscription] != "s" {
+		if a.Kind != store.Reject || a.Err.Info[infoSubscription] != "s" {
 			t.Fatalf("%+v", a)
 		}
 		send(&rpc.TopicStatus{Cleared: []string{"a"}})
 		synctest.Wait()
-		if a := w.agent.Admit("a"); a.Verdict != Captured || w.change.Load() == before {
+		if a := w.agent.Admit("a"); a.Kind != store.Durable || w.change.Load() == before {
 			t.Fatalf("%+v, %d changes", a, w.change.Load()-before)
 		}
 		// Some messages alone, and until it is said otherwise, whatever is said of whole addresses.
 		send(&rpc.SelectorStatus{Address: "a", Refusing: []rpc.SelectorRefusal{{Selector: "JMSPriority = 4", Refusal: model.Refusal{Subscription: "s"}}}})
 		send(&rpc.TopicStatus{Cleared: []string{"b"}})
 		synctest.Wait()
-		if a := w.agent.Admit("a"); a.Verdict != Captured || a.Selected.Refuses(new(amqp.Sections)) == nil {
+		if a := w.agent.Admit("a"); a.Kind != store.Durable || a.Check == nil || a.Check(new(amqp.Sections)) == nil {
 			t.Fatalf("%+v", a)
 		}
 		send(&rpc.SelectorStatus{Address: "a"})
 		synctest.Wait()
-		if a := w.agent.Admit("a"); a.Verdict != Captured || len(a.Selected) > 0 {
+		if a := w.agent.Admit("a"); a.Kind != store.Durable || a.Check != nil {
 			t.Fatalf("%+v", a)
 		}
 		// A new leader begins with none.
 		send(&rpc.TopicStatus{Refusing: []rpc.TopicRefusal{{Address: "a"}}})
 		synctest.Wait()
 		w.shard.lead("c", 2)
-		w.wait("admitted by the new leader", func() bool { return w.agent.Admit("a").Verdict == Captured })
+		w.wait("admitted by the new leader", func() bool { return w.agent.Admit("a").Kind == store.Durable })
 	})
 }
 
@@ -418,9 +419,9 @@ func TestCloseAnswersEverything(t *testing.T) {
 		w.shard.depose()
 		w.publish(r, "waiting")
 		w.agent.Close()
-		want(t, r.names(), "sent unknown", "waiting refused")
+		want(t, r.names(), "sent unknown", "waiting rejected")
 		w.publish(r, "late")
-		want(t, r.names(), "sent unknown", "waiting refused", "late refused")
+		want(t, r.names(), "sent unknown", "waiting rejected", "late rejected")
 	})
 }
 
@@ -455,7 +456,7 @@ func TestResendIsWholeAndInOrder(t *testing.T) {
 		}
 		synctest.Wait()
 		w.shard.lead("c", 2)
-		w.wait("all kept", func() bool { return r.count() == len(order) })
+		w.wait("all stored", func() bool { return r.count() == len(order) })
 		check(t, w.shard, r, order)
 		if len(w.shard.log) != len(order) {
 			t.Fatalf("%d in the log", len(w.shard.log))
@@ -517,7 +518,7 @@ func TestG09FullLaneWithoutLeaderRefuses(t *testing.T) {
 		w.meta.captures["a"] = true
 		w.leased()
 		l := w.shard.lead("b", 1)
-		w.wait("admitted", func() bool { return w.verdict("a") == Captured })
+		w.wait("admitted", func() bool { return w.verdict("a") == store.Durable })
 		l.publish = func(uint64, *rpc.PublishItem) fate { return lost }
 		r := newReceipts()
 		for i := range 8 {
@@ -526,25 +527,25 @@ func TestG09FullLaneWithoutLeaderRefuses(t *testing.T) {
 		synctest.Wait()
 		w.shard.depose()
 		pass(4900 * time.Millisecond)
-		if v := w.verdict("a"); v != Withhold {
+		if v := w.verdict("a"); v != store.Wait {
 			t.Fatalf("before a publish has waited long enough for a leader: %v", v)
 		}
 		before := w.change.Load()
 		pass(200 * time.Millisecond)
 		a := w.agent.Admit("a")
-		if a.Verdict != Refuse || a.Err.Condition != amqp.ErrCondInternalError || a.Err.Info[infoReason] != "no-quorum" {
+		if a.Kind != store.Reject || a.Err.Condition != amqp.ErrCondInternalError || a.Err.Info[infoReason] != "no-quorum" {
 			t.Fatalf("%+v %+v", a, a.Err)
 		}
 		if w.change.Load() == before {
 			t.Error("the router is not told")
 		}
 		pass(time.Minute) // all are void by now, and still there
-		if v := w.verdict("a"); v != Refuse {
+		if v := w.verdict("a"); v != store.Reject {
 			t.Errorf("a minute later: %v", v)
 		}
 		before = w.change.Load()
 		w.shard.lead("c", 2)
-		w.wait("admitted again", func() bool { return w.verdict("a") == Captured && w.change.Load() > before })
+		w.wait("admitted again", func() bool { return w.verdict("a") == store.Durable && w.change.Load() > before })
 	})
 }
 
@@ -554,7 +555,7 @@ func TestWithdrawnIsVoid(t *testing.T) {
 		r := newReceipts()
 		over := make(chan struct{})
 		publish := func(name string) {
-			w.agent.Publish(Publish{Address: "a", Payload: []byte(name), Receipt: &receipt{r, name}, Over: over})
+			w.agent.Publish(store.Publish{Address: "a", Payload: []byte(name), Receipt: &receipt{r, name}, Cancel: over})
 		}
 		first := w.shard.lead("b", 1)
 		first.publish = func(uint64, *rpc.PublishItem) fate { return lost }

@@ -39,7 +39,7 @@ const (
 
 // lease is the agent's session with meta: the table of captures, and how long it may be trusted.
 type lease struct {
-	agent   *Agent
+	agent   *Client
 	log     *slog.Logger
 	dialer  *rpc.Dialer
 	file    *stateFile // the persisted table
@@ -72,7 +72,7 @@ type lease struct {
 	awake time.Duration // since the last stop of this process, or its start
 }
 
-func newLease(a *Agent) *lease {
+func newLease(a *Client) *lease {
 	l := &lease{
 		agent: a, log: a.log,
 		file:    newStateFile(a.cfg.Dir, tableFile, a.log),

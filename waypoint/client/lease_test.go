@@ -6,18 +6,19 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // verdict admits one publish that has a live subscriber.
-func (w *world) verdict(address string) Verdict {
+func (w *world) verdict(address string) store.AdmissionKind {
 	a := w.agent.Admit(address)
-	if a.Verdict == Direct && a.Partitioned && !w.agent.Pass(address) {
-		return Withhold
+	if a.Kind == store.Direct && a.Partitioned && !w.agent.CountPartitioned(address) {
+		return store.Wait
 	}
-	return a.Verdict
+	return a.Kind
 }
 
 // leased has meta lead and waits for the lease.
@@ -31,12 +32,12 @@ func TestStartWithholdsUntilTheFirstLease(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *world) {
 		w.meta.captures["a"] = true
 		pass(9 * time.Second)
-		if v := w.verdict("a"); v != Withhold {
+		if v := w.verdict("a"); v != store.Wait {
 			t.Fatalf("the table is empty, but %v", v)
 		}
 		before := w.change.Load()
 		w.leased()
-		if w.verdict("a") != Captured || w.verdict("x") != Direct || w.change.Load() == before {
+		if w.verdict("a") != store.Durable || w.verdict("x") != store.Direct || w.change.Load() == before {
 			t.Fatal(w.verdict("a"), w.verdict("x"))
 		}
 		if n := len(w.meta.reports); n != 0 {
@@ -51,7 +52,7 @@ func TestG09StartWithoutACluster(t *testing.T) {
 	run(t, cfg, func(t *testing.T, w *world) { w.leased() })
 	run(t, cfg, func(t *testing.T, w *world) {
 		pass(10*time.Second + 2*tick)
-		w.wait("direct", func() bool { return w.verdict("x") == Direct })
+		w.wait("direct", func() bool { return w.verdict("x") == store.Direct })
 		if st := w.agent.Status(); !st.Isolated || st.LetThrough != 1 {
 			t.Fatalf("%+v", st)
 		}
@@ -73,7 +74,7 @@ func TestG02CaptureIsInPlaceBeforeItIsConfirmed(t *testing.T) {
 			w.meta.onRenew = func(r rpc.RenewLease) {
 				epochs++
 				for address, epoch := range captured {
-					if is := w.verdict(address) == Captured; is != (r.AckedEpoch >= epoch) {
+					if is := w.verdict(address) == store.Durable; is != (r.AckedEpoch >= epoch) {
 						t.Errorf("epoch %d is confirmed; %s, of %d, is captured: %v", r.AckedEpoch, address, epoch, is)
 					}
 				}
@@ -108,7 +109,7 @@ func TestCapturesGo(t *testing.T) {
 		w.leased()
 		w.meta.capture([]string{"c"}, []string{"a"})
 		synctest.Wait()
-		for address, want := range map[string]Verdict{"a": Direct, "b": Captured, "c": Captured} {
+		for address, want := range map[string]store.AdmissionKind{"a": store.Direct, "b": store.Durable, "c": store.Durable} {
 			if v := w.verdict(address); v != want {
 				t.Errorf("%s: %v", address, v)
 			}
@@ -146,7 +147,7 @@ func TestWithheldGoesOnWhenTheLeaseComesJustTooLate(t *testing.T) {
 		pass(tick / 4) // between two ticks
 		l := w.agent.lease
 		l.expiry.Store(int64(w.agent.cfg.Clock()))
-		if v := w.verdict("x"); v != Withhold || l.is() != leased {
+		if v := w.verdict("x"); v != store.Wait || l.is() != leased {
 			t.Fatal(v, l.is())
 		}
 		before := w.change.Load()
@@ -156,7 +157,7 @@ func TestWithheldGoesOnWhenTheLeaseComesJustTooLate(t *testing.T) {
 		l.asked[id] = w.agent.cfg.Clock()
 		l.mu.Unlock()
 		l.Received(session, []rpc.Message{&rpc.LeaseUpdate{Id: id, DurationMs: 1500, Epoch: l.table.Load().epoch}})
-		if v := w.verdict("x"); v != Direct || w.change.Load() == before {
+		if v := w.verdict("x"); v != store.Direct || w.change.Load() == before {
 			t.Errorf("%v, and nobody was told", v)
 		}
 	})
@@ -175,36 +176,36 @@ func TestIsolation(t *testing.T) {
 		if d := time.Since(at); d > 1500*time.Millisecond+tick || d < 500*time.Millisecond {
 			t.Errorf("isolated after %v", d)
 		}
-		if v := w.verdict("a"); v != Captured {
+		if v := w.verdict("a"); v != store.Durable {
 			t.Errorf("known as captured: %v", v)
 		}
-		if v := w.verdict("strict/x"); v != Withhold {
+		if v := w.verdict("strict/x"); v != store.Wait {
 			t.Errorf("%v at once, though meta may only be changing its leader", v)
 		}
 		for _, address := range []string{"x", "y", "x", "z", "x"} {
-			if v := w.verdict(address); v != Direct {
+			if v := w.verdict(address); v != store.Direct {
 				t.Errorf("%s: %v", address, v)
 			}
 		}
-		if a := w.agent.Admit("x"); a.Verdict != Direct { // which is not counted
+		if a := w.agent.Admit("x"); a.Kind != store.Direct { // which is not counted
 			t.Errorf("%+v", a)
 		}
 		since := w.agent.Status().Unconfirmed
 		pass(time.Second)
-		if d := w.agent.Status().Unconfirmed; d != since+time.Second || w.agent.Policy("strict/x").Isolated != model.IsolatedRefuse {
+		if d := w.agent.Status().Unconfirmed; d != since+time.Second || w.agent.policyView().For("strict/x").Isolated != model.IsolatedRefuse {
 			t.Errorf("policies are unconfirmed for %v, and a second before for %v; they are %+v", d, since, w.agent.Policies())
 		}
 		before := w.change.Load()
 		pass(w.agent.cfg.WaitForLeader)
-		if a := w.agent.Admit("strict/x"); a.Verdict != Refuse || a.Err.Info[infoReason] != "isolated" || w.change.Load() == before {
+		if a := w.agent.Admit("strict/x"); a.Kind != store.Reject || a.Err.Info[infoReason] != "isolated" || w.change.Load() == before {
 			t.Errorf("%+v; told of %d changes", a, w.change.Load()-before)
 		}
 		w.meta.capture([]string{"x"}, nil) // it does not hear of it
-		if v := w.verdict("x"); v != Direct {
+		if v := w.verdict("x"); v != store.Direct {
 			t.Error(v)
 		}
 		w.fabric.Heal("r", "b")
-		w.wait("captured", func() bool { return w.verdict("x") == Captured })
+		w.wait("captured", func() bool { return w.verdict("x") == store.Durable })
 		w.wait("the report", func() bool { return len(w.meta.reports) == 1 })
 		r := w.meta.reports[0]
 		if fmt.Sprint(r.Counts) != "[{x 4} {y 1}]" || r.Other != 1 || r.Period != 1 || r.Until <= r.From {
@@ -224,10 +225,10 @@ func TestG02WakingWithholds(t *testing.T) {
 		before := w.change.Load()
 		w.jump.Store(int64(10 * time.Second))
 		// A publish may come before any goroutine of the agent's has run again.
-		if v := w.verdict("x"); v != Withhold {
+		if v := w.verdict("x"); v != store.Wait {
 			t.Fatalf("with a lease that ran out: %v", v)
 		}
-		w.wait("a lease", func() bool { return w.verdict("x") == Direct })
+		w.wait("a lease", func() bool { return w.verdict("x") == store.Direct })
 		if w.change.Load() == before {
 			t.Error("OnChange was not called")
 		}
@@ -249,7 +250,7 @@ func TestWakingIsBounded(t *testing.T) {
 		w.fabric.Cut("r", "b")
 		w.jump.Store(int64(10 * time.Second))
 		at := time.Now()
-		w.wait("let through", func() bool { return w.verdict("x") == Direct })
+		w.wait("let through", func() bool { return w.verdict("x") == store.Direct })
 		if d := time.Since(at); d < time.Second-tick || d > time.Second+3*tick {
 			t.Errorf("withheld for %v", d)
 		}
@@ -281,12 +282,12 @@ func TestLeaseSurvivesALeaderChange(t *testing.T) {
 		w.meta.capture([]string{"c"}, nil)
 		w.meta.lead("c", 2)
 		for range 100 {
-			if v := w.verdict("x"); v != Direct {
+			if v := w.verdict("x"); v != store.Direct {
 				t.Fatal(v)
 			}
 			pass(20 * time.Millisecond)
 		}
-		if v := w.verdict("c"); v != Captured {
+		if v := w.verdict("c"); v != store.Durable {
 			t.Error(v)
 		}
 		if h := w.meta.hellos[1]; h.Router != "r" || h.Incarnation != 1 || h.Term != 1 {
@@ -313,12 +314,12 @@ func TestChangeThatDoesNotFit(t *testing.T) {
 					w.meta.sessions[0].Flush()
 				})
 				synctest.Wait()
-				if w.verdict("x") != Direct || w.verdict("a") != Captured {
+				if w.verdict("x") != store.Direct || w.verdict("a") != store.Durable {
 					t.Error(w.verdict("x"), w.verdict("a"))
 				}
 				w.wait("another session", func() bool { return len(w.meta.hellos) == 2 })
 				w.meta.capture([]string{"x"}, nil)
-				w.wait("everything", func() bool { return w.verdict("x") == Captured })
+				w.wait("everything", func() bool { return w.verdict("x") == store.Durable })
 				whole := 0
 				for _, confirmed := range w.meta.confirms {
 					if confirmed == 0 {
@@ -441,7 +442,7 @@ func TestSleepClock(t *testing.T) {
 
 func BenchmarkAdmit(b *testing.B) {
 	t := &table{base: map[string]capture{"orders/eu": captured}, policy: &model.Policy{}, shards: new([rpc.Slots]*shard)}
-	a := &Agent{cfg: Config{Clock: BootClock()}}
+	a := &Client{cfg: Config{Clock: BootClock()}}
 	a.lease = &lease{agent: a}
 	a.lease.table.Store(t)
 	a.lease.expiry.Store(1<<63 - 1)
@@ -449,7 +450,7 @@ func BenchmarkAdmit(b *testing.B) {
 		t.shards[i] = &shard{}
 	}
 	for _, address := range []string{"orders/eu", "orders/us"} {
-		b.Run(a.Admit(address).Verdict.String(), func(b *testing.B) {
+		b.Run(a.Admit(address).Kind.String(), func(b *testing.B) {
 			b.ReportAllocs()
 			for b.Loop() {
 				a.Admit(address)

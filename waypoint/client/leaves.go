@@ -3,6 +3,7 @@ package client
 import (
 	"sync"
 
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -10,25 +11,25 @@ import (
 // neither end it in time nor show that nobody is there. Few are told at a time, since a node may lose all its clients while meta has no leader.
 type leaves struct {
 	mu      sync.Mutex
-	waiting map[link]Event
+	waiting map[link]store.EndEvent
 	tellers int
 }
 
 const maxTellers = 16
 
 // tellMeta tells meta that the link is gone, and by what.
-func (s *Subscription) tellMeta(e Event) {
-	if s.req.Kept {
+func (s *Subscription) tellMeta(e store.EndEvent) {
+	if s.req.Queue {
 		return // meta does not know the links of these
 	}
 	a, l := s.agent, &s.agent.leaves
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.waiting == nil {
-		l.waiting = map[link]Event{}
+		l.waiting = map[link]store.EndEvent{}
 	}
 	if e == 0 {
-		e = ConnectionClose
+		e = store.ConnectionClose
 	}
 	l.waiting[s.link] = max(l.waiting[s.link], e)
 	if l.tellers < maxTellers && a.begin(a.tellLeaves) {
@@ -37,7 +38,7 @@ func (s *Subscription) tellMeta(e Event) {
 }
 
 // take gives out one of them; false if there is none, and the teller is done.
-func (l *leaves) take() (gone link, e Event, ok bool) {
+func (l *leaves) take() (gone link, e store.EndEvent, ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for gone, e = range l.waiting {
@@ -48,9 +49,9 @@ func (l *leaves) take() (gone link, e Event, ok bool) {
 	return gone, e, false
 }
 
-var eventNames = map[Event]string{LinkDetach: rpc.EventLinkDetach, SessionEnd: rpc.EventSessionEnd, ConnectionClose: rpc.EventConnectionClose}
+var eventNames = map[store.EndEvent]string{store.LinkDetach: rpc.EventLinkDetach, store.SessionEnd: rpc.EventSessionEnd, store.ConnectionClose: rpc.EventConnectionClose}
 
-func (a *Agent) tellLeaves() {
+func (a *Client) tellLeaves() {
 	for {
 		gone, e, ok := a.leaves.take()
 		if !ok {

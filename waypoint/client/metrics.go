@@ -6,6 +6,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -23,19 +24,19 @@ const reasons = 16
 
 func (c *counters) answered(a *answered) {
 	switch a.answer.Kind {
-	case KeptAnswer:
+	case store.Committed:
 		c.kept.Add(1)
-	case NoViewAnswer:
+	case store.Unmatched:
 		c.noView.Add(1)
-	case UnknownAnswer:
+	case store.Unknown:
 		c.unknown.Add(1)
-	case RefusedAnswer:
+	case store.Rejected:
 		c.refused[min(int(a.reason), len(c.refused)-1)].Add(1)
 	}
 }
 
 // collector gives the agent's metrics to Prometheus, read when they are asked for.
-type collector struct{ a *Agent }
+type collector struct{ a *Client }
 
 func desc(name, help string, labels ...string) *prometheus.Desc {
 	return prometheus.NewDesc("posthouse_agent_"+name, help, labels, nil)
@@ -79,9 +80,9 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, float64(v), labels...)
 	}
 	n := &c.a.counters
-	count(descAnswers, n.kept.Load(), KeptAnswer.String())
-	count(descAnswers, n.noView.Load(), NoViewAnswer.String())
-	count(descAnswers, n.unknown.Load(), UnknownAnswer.String())
+	count(descAnswers, n.kept.Load(), store.Committed.String())
+	count(descAnswers, n.noView.Load(), store.Unmatched.String())
+	count(descAnswers, n.unknown.Load(), store.Unknown.String())
 	for i := range n.refused {
 		if v := n.refused[i].Load(); v > 0 {
 			count(descRefused, v, model.Reason(i).String())

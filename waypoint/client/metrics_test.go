@@ -42,7 +42,7 @@ func TestMetrics(t *testing.T) {
 		for name, want := range map[string]float64{
 			"captures": 1, "isolated": 0, "epoch": 1, "held_bytes": 0, "upload_bytes": 0, "let_through_total": 0,
 			"lane_unanswered{shard=1}": 1, "lane_full{shard=1}": 0, "links{shard=1}": 1, "shard_leader_known{shard=1}": 1,
-			"publish_answers_total{answer=kept}": 2, "publish_answers_total{answer=no-view}": 1, "publish_answers_total{answer=unknown}": 0,
+			"publish_answers_total{answer=stored}": 2, "publish_answers_total{answer=unmatched}": 1, "publish_answers_total{answer=unknown}": 0,
 			"publish_refused_total{reason=limit}": 1,
 			"credit_stalls_total{reason=window}":  0, "credit_stalls_total{reason=disk}": 0, "credit_stalls_total{reason=memory}": 0,
 			"shard_pressure{reason=disk}{shard=1}": 0, "shard_pressure{reason=memory}{shard=1}": 0,

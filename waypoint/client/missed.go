@@ -4,6 +4,7 @@ import (
 	"context"
 	"math"
 
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -16,7 +17,7 @@ const maxEarly = 1024
 
 // missed takes meta's word of what a subscription has missed. It may come before the link does, whose attach was answered
 // on another way: so it is kept first, and looked for second.
-func (a *Agent) missed(n *rpc.PartitionLossUpdate) {
+func (a *Client) missed(n *rpc.PartitionLossUpdate) {
 	a.mu.Lock()
 	if a.early == nil || len(a.early) >= maxEarly {
 		a.early = map[uint64]*rpc.PartitionLossUpdate{}
@@ -33,7 +34,7 @@ func (a *Agent) missed(n *rpc.PartitionLossUpdate) {
 
 // takeEarly gives a link the last notice of its subscription, if one has come. It stays: older or newer than what the link
 // knows, nothing is lost by taking it.
-func (a *Agent) takeEarly(s *Subscription) {
+func (a *Client) takeEarly(s *Subscription) {
 	a.mu.Lock()
 	n := a.early[s.link.sub]
 	a.mu.Unlock()
@@ -58,7 +59,7 @@ func (s *Subscription) learn(missed, heard rpc.PartitionLoss) {
 }
 
 // stateNow is what is told of the subscription: the shard's word, and meta's.
-func (s *Subscription) stateNow() SubscriptionState {
+func (s *Subscription) stateNow() subscriptionState {
 	st := s.state
 	st.GapMessages += s.unheard()
 	st.GapTotal += s.missed.AtMost
@@ -72,7 +73,7 @@ func (s *Subscription) unheard() uint64 {
 
 // sayMissed adds to a delivery what the subscription has missed, if the subscriber has not heard of it and no earlier
 // delivery of this link has told it.
-func (s *Subscription) sayMissed(st *Stored) {
+func (s *Subscription) sayMissed(st *store.Delivery) {
 	if !s.missed.Exceeds(s.heard) || !s.missed.Exceeds(s.said) {
 		return
 	}
@@ -82,12 +83,12 @@ func (s *Subscription) sayMissed(st *Stored) {
 	}
 	s.carriers[st.Handle.Seq] = s.missed
 	if st.Gap == nil {
-		st.Gap = &Gap{Causes: map[string]uint64{}, Address: st.Address, Shard: st.Handle.Shard}
+		st.Gap = &store.GapReport{Address: st.Address, Shard: st.Handle.Shard}
 	}
 	st.Gap.Unknown = s.missed.Unknown
 	if n := s.unheard(); n > 0 {
 		st.Gap.Messages += n
-		st.Gap.Causes[model.CauseIsolated.String()] += n
+		st.Gap.Causes[model.CauseIsolated] += n
 	}
 }
 

@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -16,7 +18,7 @@ func (w *world) notice(n rpc.PartitionLossUpdate) {
 	})
 }
 
-func (c *consumer) last() SubscriptionState {
+func (c *consumer) last() store.SubscriptionState {
 	c.take()
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -37,7 +39,7 @@ func TestG02WhatWasMissedIsTold(t *testing.T) {
 		w.shard.fill(100, 9)
 		c.allow(s, 2, false)
 		want(t, c.take(), "attached", "deliver 1", "deliver 2")
-		if g := c.got[0].Gap; g == nil || g.Messages != 0 || g.Unknown != 1 || len(g.Causes) != 0 {
+		if g := c.got[0].Gap; g == nil || g.Messages != 0 || g.Unknown != 1 || g.Causes != [model.NumCauses]uint64{} {
 			t.Errorf("the first delivery tells %+v", g)
 		}
 		if g := c.got[1].Gap; g != nil {
@@ -45,14 +47,14 @@ func TestG02WhatWasMissedIsTold(t *testing.T) {
 		}
 
 		w.notice(rpc.PartitionLossUpdate{Sub: 100, Loss: rpc.PartitionLoss{AtMost: 7}})
-		if st := c.last(); st.GapMessages != 7 || st.GapTotal != 7 || st.Isolated != 7 || st.IsolatedUnknown != 0 {
+		if st := c.last(); st.Properties[PropertyGapMessages] != uint64(7) || st.Properties[PropertyGapTotal] != uint64(7) || st.Properties[PropertyGapIsolated] != uint64(7) || st.Properties[PropertyGapIsolatedUnknown] != uint64(0) {
 			t.Errorf("the router is back: %+v", st)
 		}
 		accept(s, c.got...)
 		want(t, c.take(), "settled 1", "settled 2")
 		c.allow(s, 1, false)
 		want(t, c.take(), "deliver 3")
-		if g := c.got[2].Gap; g == nil || g.Messages != 7 || g.Causes["isolated"] != 7 || g.Unknown != 0 {
+		if g := c.got[2].Gap; g == nil || g.Messages != 7 || g.Causes[model.CauseIsolated] != 7 || g.Unknown != 0 {
 			t.Errorf("what is known now is told as %+v", g)
 		}
 		s.Outcome(c.got[2].Handle, amqp.Released{})
@@ -62,7 +64,7 @@ func TestG02WhatWasMissedIsTold(t *testing.T) {
 			t.Errorf("it was released, and then the next tells %+v", g)
 		}
 		accept(s, c.got[3])
-		if st := c.last(); st.GapMessages != 0 || st.GapTotal != 7 {
+		if st := c.last(); st.Properties[PropertyGapMessages] != uint64(0) || st.Properties[PropertyGapTotal] != uint64(7) {
 			t.Errorf("it was heard: %+v", st)
 		}
 		w.wait("meta knows that it was heard", func() bool {
@@ -85,10 +87,10 @@ func TestAnEarlyNoticeIsKept(t *testing.T) {
 		w.notice(rpc.PartitionLossUpdate{Sub: 100, Loss: rpc.PartitionLoss{AtMost: 7}})
 		pass(time.Second)
 		_, c := w.subscribe(request())
-		if st := c.info.State; st.Isolated != 7 || st.IsolatedUnknown != 0 {
+		if st := c.info; st.Properties[PropertyGapIsolated] != uint64(7) || st.Properties[PropertyGapIsolatedUnknown] != uint64(0) {
 			t.Errorf("%+v", st)
 		}
-		_, c = w.subscribe(SubscribeRequest{Owner: "alice", ContainerID: "c1", LinkName: "l1", Lookup: true})
+		_, c = w.subscribe(store.SubscribeRequest{Owner: "alice", ContainerID: "c1", LinkName: "l1", Lookup: true})
 		if p := c.info.Properties; p[PropertyGapIsolatedUnknown] != uint64(1) {
 			t.Errorf("a lookup says %v", p)
 		}

@@ -9,12 +9,18 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Subscribe joins a link to a durable subscription, making that if need be, or looks one up. It returns at once; the answer is the
 // consumer's first call.
-func (a *Agent) Subscribe(req SubscribeRequest, c Consumer) *Subscription {
+func (a *Client) Subscribe(req store.SubscribeRequest, c store.Consumer) store.Subscription {
+	var source amqp.Source // a copy, and empty for a lookup
+	if req.Source != nil {
+		source = *req.Source
+	}
+	req.Source = &source
 	s := &Subscription{agent: a, req: req, consumer: c, size: firstSize, held: map[uint64]*delivery{}}
 	if !a.begin(s.open) {
 		s.phase = over // closing: there is nobody left to call
@@ -31,11 +37,8 @@ func (s *Subscription) open() {
 		s.refuse(err)
 		return
 	}
-	if s.req.Name != "" {
-		s.asked.name = s.req.Name
-	}
 	switch {
-	case s.req.Kept:
+	case s.req.Queue:
 		err = s.openKept(ctx)
 	case s.req.Lookup:
 		err = s.lookup(ctx)
@@ -52,17 +55,13 @@ func (s *Subscription) identity() rpc.Identity {
 }
 
 func (s *Subscription) openLink(ctx context.Context) error {
-	src := &s.req.Source
-	address := s.req.Address
-	if address == "" {
-		address = src.Address
-	}
+	src := s.req.Source
 	selects, said, err := selector.FromFilters(src.Filter)
 	if err != nil {
 		return err
 	}
 	req := rpc.OpenRequest{
-		Identity: s.identity(), Address: address, Selector: selects, KeepSelector: !said && s.asked.name != "",
+		Identity: s.identity(), Address: src.Address, Selector: selects, KeepSelector: !said && s.asked.name != "",
 		Terminus: rpc.Terminus{Durable: uint32(src.Durable), ExpiryPolicy: string(src.ExpiryPolicy), Timeout: src.Timeout, Capabilities: symbolStrings(src.Capabilities)},
 		Limits:   s.asked.limits, Router: s.agent.cfg.Router, Incarnation: s.agent.cfg.Boot,
 	}
@@ -73,7 +72,7 @@ func (s *Subscription) openLink(ctx context.Context) error {
 	if len(r.Shards) != 1 {
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "a subscription in %d shards", len(r.Shards))
 	}
-	s.info = SubscriptionInfo{Name: r.Name, Source: sourceOf(src, r.Address, r.Selector, &r.Terminus), Limits: limitsOf(&r.Limits), Created: r.Created}
+	s.info = store.SubscriptionInfo{Name: r.Name, Source: sourceOf(src, r.Address, r.Selector, &r.Terminus)}
 	s.missed, s.heard = r.Loss, r.AckedLoss
 	s.expires = r.Terminus.ExpiryPolicy != string(amqp.ExpireNever)
 	s.link = link{r.Sub, r.Gen}
@@ -120,7 +119,7 @@ func (s *Subscription) attachTimedOut() {
 	s.owed.ended = unavailable()
 	s.mu.Unlock()
 	s.shard.markReady(s)
-	s.tellMeta(ConnectionClose)
+	s.tellMeta(store.ConnectionClose)
 	s.leave(nil)
 }
 
@@ -137,10 +136,9 @@ func (s *Subscription) lookup(ctx context.Context) error {
 	}
 	s.mu.Lock()
 	s.link = link{sub: r.Sub}
-	limits := limitsOf(&r.Limits)
-	s.state, s.missed, s.heard = SubscriptionState{Limits: limits}, r.Loss, r.AckedLoss
-	s.info = SubscriptionInfo{Name: r.Name, Source: sourceOf(&s.req.Source, r.Address, r.Selector, &r.Terminus), Limits: limits,
-		Properties: attachProperties(r.Name, limits, s.stateNow())}
+	s.state, s.missed, s.heard = subscriptionState{Limits: r.Limits}, r.Loss, r.AckedLoss
+	s.info = store.SubscriptionInfo{Name: r.Name, Source: sourceOf(s.req.Source, r.Address, r.Selector, &r.Terminus),
+		Properties: attachProperties(r.Name, s.stateNow())}
 	gone := s.detached
 	if !gone {
 		s.phase = attached
@@ -177,7 +175,7 @@ func (s *Subscription) refuse(err error) {
 }
 
 // askMeta asks meta's leader, wherever it is, until ctx ends. The error is one for the client.
-func (a *Agent) askMeta(ctx context.Context, op string, req, resp any) error {
+func (a *Client) askMeta(ctx context.Context, op string, req, resp any) error {
 	body, err := json.Marshal(req)
 	if err != nil {
 		return err

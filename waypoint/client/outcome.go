@@ -2,13 +2,14 @@ package client
 
 import (
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Outcome tells how a delivery ended; the consumer hears of it again with Settled. A nil state is a delivery that was settled without an
 // outcome: the source's default outcome applies (3.5.3). A state that is not terminal changes nothing; nor does an outcome of a delivery that is
 // not held (any more).
-func (s *Subscription) Outcome(h Handle, state amqp.DeliveryState) {
+func (s *Subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	d := s.unsettled(h)
@@ -25,7 +26,7 @@ func (s *Subscription) Outcome(h Handle, state amqp.DeliveryState) {
 
 // Oversized is the outcome of a delivery whose size exceeds the link's max-message-size. The message stays stored, with
 // its counts unchanged, for other links.
-func (s *Subscription) Oversized(h Handle, size, limit uint64) {
+func (s *Subscription) Oversized(h store.Handle, size, limit uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if d := s.unsettled(h); d != nil {
@@ -37,7 +38,7 @@ func (s *Subscription) Oversized(h Handle, size, limit uint64) {
 }
 
 // unsettled returns the delivery that h names, or nil unless it waits for the consumer's outcome.
-func (s *Subscription) unsettled(h Handle) *delivery {
+func (s *Subscription) unsettled(h store.Handle) *delivery {
 	if d := s.held[h.Seq]; d != nil && d.msg.Attempts == h.Count && d.outcome == nil && d.told {
 		return d
 	}

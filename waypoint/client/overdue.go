@@ -14,7 +14,7 @@ type handed struct {
 
 // watch notes that the consumer gets a delivery now. The lock is held.
 func (s *Subscription) watch(d *delivery) {
-	if s.state.Limits.AckTimeout <= 0 {
+	if s.state.Limits.AckTimeout() <= 0 {
 		return
 	}
 	if len(s.handed) > 64 && len(s.handed) > 2*len(s.held) {
@@ -22,7 +22,7 @@ func (s *Subscription) watch(d *delivery) {
 	}
 	s.handed = append(s.handed, handed{delivery: d, since: time.Now()})
 	if len(s.handed) == 1 {
-		s.watchNext(s.state.Limits.AckTimeout)
+		s.watchNext(s.state.Limits.AckTimeout())
 	}
 }
 
@@ -53,7 +53,7 @@ func (s *Subscription) watchNext(after time.Duration) {
 func (s *Subscription) lookOverdue() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	timeout, now := s.state.Limits.AckTimeout, time.Now()
+	timeout, now := s.state.Limits.AckTimeout(), time.Now()
 	if s.phase != attached || s.detached || timeout <= 0 {
 		s.handed = nil
 		return
@@ -82,7 +82,7 @@ func (s *Subscription) lookOverdue() {
 
 // rewatch begins anew when the ack-timeout has changed: it holds for what the consumer has, too, from now on if there was none.
 func (s *Subscription) rewatch(before time.Duration) {
-	timeout := s.state.Limits.AckTimeout
+	timeout := s.state.Limits.AckTimeout()
 	switch {
 	case timeout == before:
 	case timeout <= 0:

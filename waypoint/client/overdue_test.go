@@ -17,7 +17,7 @@ func TestAckTimeout(t *testing.T) {
 		w.led()
 		s, c := w.subscribe(request())
 		want(t, c.take(), "attached")
-		if c.info.Properties[PropertyAckTimeout] != uint64(10_000) {
+		if c.info.Properties["posthouse:ack-timeout"] != uint64(10_000) {
 			t.Errorf("the client is told %v", c.info.Properties)
 		}
 		c.allow(s, 3, false)
@@ -41,7 +41,7 @@ func TestAckTimeout(t *testing.T) {
 		want(t, c.take(), "settled 1", "settled 3")
 		c.allow(s, 10, false)
 		want(t, c.take(), "deliver 1", "deliver 3")
-		if d := c.deliveries()[4]; d.DeliveryCount != 1 || d.FirstAcquirer {
+		if d := c.deliveries()[4]; d.DeliveryCount != 1 || !d.Redelivered {
 			t.Errorf("delivered again: %+v", d)
 		}
 		if o := w.shard.cursors[100].outcomes; fmt.Sprint(o) != "map[1:[modified] 2:[accepted] 3:[modified]]" {

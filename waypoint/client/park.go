@@ -3,6 +3,7 @@ package client
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -25,7 +26,7 @@ func (s *Subscription) park(d *delivery) {
 		s.parked = slices.Insert(s.parked, i, d.seq)
 	}
 	most := uint64(maxParked)
-	if n := s.state.Limits.MaxInFlight; n > 0 {
+	if n := model.Bound(s.state.Limits.MaxInFlight); n > 0 {
 		most = min(most, 2*max(n, 1))
 	}
 	if over := len(s.parked) - int(most); over > 0 {

@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -23,7 +24,7 @@ func (w *world) wantRejected(addresses ...string) {
 	w.t.Helper()
 	for _, address := range addresses {
 		a := w.agent.Admit(address)
-		if a.Verdict != Withhold || a.Timeout == 0 || a.Err.Info[infoReason] != "no-quorum" {
+		if a.Kind != store.Wait || a.Timeout == 0 || a.Err.Info[infoReason] != "no-quorum" {
 			w.t.Errorf("%s: admitted without a quorum: %+v", address, a)
 		}
 	}
@@ -63,11 +64,11 @@ func TestG01RestartWithoutQuorum(t *testing.T) {
 	run(t, Config{Dir: image}, func(t *testing.T, w *world) {
 		w.waitIsolated()
 		w.wantRejected("orders", "jobs")
-		if a := w.agent.Admit("news"); a.Verdict != Direct || !a.Partitioned {
+		if a := w.agent.Admit("news"); a.Kind != store.Direct || !a.Partitioned {
 			t.Errorf("news: %+v", a)
 		}
 		w.leased() // this meta has an older epoch and no addresses
-		if a := w.agent.Admit("orders"); a.Verdict != Direct || a.Partitioned {
+		if a := w.agent.Admit("orders"); a.Kind != store.Direct || a.Partitioned {
 			t.Errorf("the persisted table outlived the first lease: %+v", a)
 		}
 	})
@@ -93,7 +94,7 @@ func TestG01NothingPersisted(t *testing.T) {
 				w.waitIsolated()
 				w.wantRejected("news")
 				w.leased()
-				if v := w.verdict("news"); v != Direct {
+				if v := w.verdict("news"); v != store.Direct {
 					t.Errorf("with a lease: %v", v)
 				}
 			})
@@ -129,9 +130,9 @@ func TestG02LossIsReportedAfterRestart(t *testing.T) {
 		w.leased()
 		w.fabric.Cut("r", "b")
 		w.waitIsolated()
-		w.wait("the first publish", func() bool { return w.agent.Pass("news") })
+		w.wait("the first publish", func() bool { return w.agent.CountPartitioned("news") })
 		image = crashImage(t, dir)
-		w.agent.Pass("news")
+		w.agent.CountPartitioned("news")
 	})
 	for _, c := range []struct {
 		dir        string

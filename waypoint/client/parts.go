@@ -8,23 +8,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// Rest is what follows the beginning of a large message: of a publish the agent reads it, of a delivery the consumer does.
-type Rest interface {
-	// Read is that of io.Reader, but never waits: 0 without an error says that there is nothing yet. io.EOF is the message's end, any other error says that
-	// there will be no more of it.
-	Read(b []byte) (int, error)
-	// OnReadable sets what is called, on any goroutine, when there is more after a Read that found nothing. To be set before the first.
-	OnReadable(func())
-	// Close lets go of what was not read. It may be called again, but not while Read runs.
-	Close()
-}
-
-// StoredRest is the rest of a delivery. What was read of it counts as held until Written says that it is out of the consumer's memory.
-type StoredRest interface {
-	Rest
-	Written(n int)
-}
-
 // errGone ends a Rest of a delivery that is over.
 var errGone = errors.New("agent: the delivery is over")
 

@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -18,19 +19,19 @@ type refusing struct {
 	all    *amqp.Error // everything, for this reason
 	topics map[string]*amqp.Error
 	// selected are the messages to an address that are refused, where others are not.
-	selected map[string]Selected
+	selected map[string]refusedSelectors
 }
 
-// Selected says why messages are refused that certain selectors select. It is never changed.
-type Selected []refusedSelection
+// refusedSelectors says why messages are refused that certain selectors select. It is never changed.
+type refusedSelectors []refusedSelection
 
 type refusedSelection struct {
 	by  *selector.Selector
 	err *amqp.Error
 }
 
-// Refuses says why a message is refused, nil if it is not. Its head has been scanned.
-func (s Selected) Refuses(head *amqp.Sections) *amqp.Error {
+// check says why a message is refused, nil if it is not. Its head has been scanned.
+func (s refusedSelectors) check(head *amqp.Sections) *amqp.Error {
 	for _, x := range s {
 		if x.by.Match(head) {
 			return x.err
@@ -53,24 +54,33 @@ type pressureWatch struct {
 }
 
 // OnPressure sets the function that is called when Pressure may answer differently. It must not block. Set it before the first Admit.
-func (a *Agent) OnPressure(f func()) { a.pressure.f.Store(&f) }
+func (a *Client) OnPressure(f func()) { a.pressure.f.Store(&f) }
 
-func (a *Agent) pressureChanged() {
+func (a *Client) pressureChanged() {
 	if f := a.pressure.f.Load(); f != nil {
 		(*f)()
 	}
 }
 
 // capturesChanged: addresses may have come to a shard that is under pressure, or may be no longer captured.
-func (a *Agent) capturesChanged() {
+func (a *Client) capturesChanged() {
 	if a.pressure.shards.Load() > 0 {
 		a.pressureChanged()
 	}
 }
 
-// Pressure says whether publishers to an address are to be warned or to have less credit, as far as its shard's leader has told. It is not to be asked for each
+// Pressure implements store.Store.
+func (a *Client) Pressure(address string) store.Pressure {
+	p := a.shardPressure(address)
+	if p.Level == rpc.LevelOK {
+		return store.Pressure{}
+	}
+	return store.Pressure{Level: min(store.PressureLevel(p.Level), store.PressureFull), Reason: p.Reason.String()}
+}
+
+// shardPressure says whether publishers to an address are to be warned or to have less credit, as far as its shard's leader has told. It is not to be asked for each
 // publish: Admit refuses what is to be refused.
-func (a *Agent) Pressure(address string) rpc.Pressure {
+func (a *Client) shardPressure(address string) rpc.Pressure {
 	if a.pressure.shards.Load() == 0 {
 		return rpc.Pressure{}
 	}
@@ -109,8 +119,8 @@ func (s *shard) topics(m *rpc.TopicStatus) {
 }
 
 // refusedNow copies what is refused for limits. The lock is held.
-func (s *shard) refusedNow() (topics map[string]*amqp.Error, selected map[string]Selected) {
-	topics, selected = map[string]*amqp.Error{}, map[string]Selected{}
+func (s *shard) refusedNow() (topics map[string]*amqp.Error, selected map[string]refusedSelectors) {
+	topics, selected = map[string]*amqp.Error{}, map[string]refusedSelectors{}
 	if old := s.refusing.Load(); old != nil {
 		maps.Copy(topics, old.topics)
 		maps.Copy(selected, old.selected)
@@ -120,7 +130,7 @@ func (s *shard) refusedNow() (topics map[string]*amqp.Error, selected map[string
 
 // selections takes what is refused of an address, where not all is.
 func (s *shard) selections(m *rpc.SelectorStatus) {
-	var list Selected
+	var list refusedSelectors
 	for i := range m.Refusing {
 		x := &m.Refusing[i]
 		by, err := selector.Parse(x.Selector)
@@ -140,7 +150,7 @@ func (s *shard) selections(m *rpc.SelectorStatus) {
 }
 
 // setRefusing exchanges what the shard refuses, and how much may wait for it. The lock is held; the router is told by the next turn.
-func (s *shard) setRefusing(topics map[string]*amqp.Error, selected map[string]Selected, p rpc.Pressure) {
+func (s *shard) setRefusing(topics map[string]*amqp.Error, selected map[string]refusedSelectors, p rpc.Pressure) {
 	var next *refusing
 	if p.Level >= rpc.LevelFull {
 		next = &refusing{all: refusalError(s.id, &model.Refusal{Reason: p.Reason, RetryAfterMs: p.RetryAfterMS}), topics: topics, selected: selected}

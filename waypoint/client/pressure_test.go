@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -41,13 +42,13 @@ func TestG10LowNarrowsTheLane(t *testing.T) {
 		s.mu.Lock()
 		n, _ := s.bounds()
 		s.mu.Unlock()
-		if n != 640 || w.agent.Pressure("a") != warnDisk {
-			t.Fatalf("warned: a lane of %d, %+v", n, w.agent.Pressure("a"))
+		if n != 640 || w.agent.shardPressure("a") != warnDisk {
+			t.Fatalf("warned: a lane of %d, %+v", n, w.agent.shardPressure("a"))
 		}
 		w.agent.OnPressure(func() { told.Add(1) })
 		w.press(l, lowDisk)
-		if told.Load() != 1 || w.agent.Pressure("a") != lowDisk || w.agent.Pressure("other") != (rpc.Pressure{}) {
-			t.Fatalf("told %d times; a %+v, other %+v", told.Load(), w.agent.Pressure("a"), w.agent.Pressure("other"))
+		if told.Load() != 1 || w.agent.shardPressure("a") != lowDisk || w.agent.shardPressure("other") != (rpc.Pressure{}) {
+			t.Fatalf("told %d times; a %+v, other %+v", told.Load(), w.agent.shardPressure("a"), w.agent.shardPressure("other"))
 		}
 		r := newReceipts()
 		l.publish = func(uint64, *rpc.PublishItem) fate { return lost }
@@ -55,20 +56,20 @@ func TestG10LowNarrowsTheLane(t *testing.T) {
 			t.Helper()
 			for range n {
 				i := w.agent.Status().Shards[0].Unanswered
-				if v := w.agent.Admit("a").Verdict; v != Captured {
+				if v := w.agent.Admit("a").Kind; v != store.Durable {
 					t.Fatalf("publish %d: %v", i, v)
 				}
 				w.publish(r, fmt.Sprint(i))
 			}
 			synctest.Wait()
-			if v := w.agent.Admit("a").Verdict; v != Withhold {
+			if v := w.agent.Admit("a").Kind; v != store.Wait {
 				t.Fatalf("after %d: %v", n, v)
 			}
 		}
 		fill(10)
 		before := w.change.Load()
 		w.press(l, rpc.Pressure{})
-		if v := w.agent.Admit("a").Verdict; v != Captured || w.change.Load() == before || told.Load() != 2 {
+		if v := w.agent.Admit("a").Kind; v != store.Durable || w.change.Load() == before || told.Load() != 2 {
 			t.Fatalf("%v; %d changes, told %d times", v, w.change.Load()-before, told.Load())
 		}
 		fill(630)
@@ -90,18 +91,18 @@ func TestG10FullRefusesBeforeTheLane(t *testing.T) {
 		w.meta.captures["a"] = true
 		w.leased()
 		l := w.shard.lead("b", 1)
-		w.wait("admitted", func() bool { return w.agent.Admit("a").Verdict == Captured })
+		w.wait("admitted", func() bool { return w.agent.Admit("a").Kind == store.Durable })
 		w.press(l, fullDisk)
 		a := w.agent.Admit("a")
-		if a.Verdict != Refuse || a.Err.Condition != amqp.ErrCondResourceLimitExceeded || a.Err.Info[infoReason] != "disk" || a.Err.Info[infoRetryAfter] != uint32(1000) {
+		if a.Kind != store.Reject || a.Err.Condition != amqp.ErrCondResourceLimitExceeded || a.Err.Info[infoReason] != "disk" || a.Err.Info[infoRetryAfter] != uint32(1000) {
 			t.Fatalf("%+v %+v", a, a.Err)
 		}
-		if a := w.agent.Admit("other"); a.Verdict != Direct {
+		if a := w.agent.Admit("other"); a.Kind != store.Direct {
 			t.Errorf("what nobody keeps: %+v", a)
 		}
 		before := w.change.Load()
 		w.press(l, lowDisk)
-		if a := w.agent.Admit("a"); a.Verdict != Captured || w.change.Load() == before {
+		if a := w.agent.Admit("a"); a.Kind != store.Durable || w.change.Load() == before {
 			t.Errorf("%+v, %d changes", a, w.change.Load()-before)
 		}
 	})
@@ -113,19 +114,19 @@ func TestPressureGoesWithItsLeader(t *testing.T) {
 		w.meta.captures["a"] = true
 		w.leased()
 		l := w.shard.lead("b", 1)
-		w.wait("admitted", func() bool { return w.agent.Admit("a").Verdict == Captured })
+		w.wait("admitted", func() bool { return w.agent.Admit("a").Kind == store.Durable })
 		told := atomic.Int64{}
 		w.agent.OnPressure(func() { told.Add(1) })
 		w.press(l, fullDisk)
 		w.shard.pressure = lowDisk
 		w.shard.lead("c", 2)
 		w.wait("the new leader", func() bool { return w.agent.Status().Shards[0].Leader == "c" })
-		if v := w.agent.Admit("a").Verdict; v != Captured || w.agent.Pressure("a") != lowDisk || told.Load() != 2 {
-			t.Errorf("%v, %+v, told %d times", v, w.agent.Pressure("a"), told.Load())
+		if v := w.agent.Admit("a").Kind; v != store.Durable || w.agent.shardPressure("a") != lowDisk || told.Load() != 2 {
+			t.Errorf("%v, %+v, told %d times", v, w.agent.shardPressure("a"), told.Load())
 		}
 		w.shard.pressure = rpc.Pressure{}
 		w.shard.lead("b", 3)
-		w.wait("credit", func() bool { return w.agent.Pressure("a") == rpc.Pressure{} })
+		w.wait("credit", func() bool { return w.agent.shardPressure("a") == rpc.Pressure{} })
 		if n := w.agent.pressure.shards.Load(); n != 0 || told.Load() != 3 {
 			t.Errorf("%d shards under pressure, told %d times", n, told.Load())
 		}
@@ -142,8 +143,8 @@ func TestPressureFollowsCaptures(t *testing.T) {
 		told := atomic.Int64{}
 		w.agent.OnPressure(func() { told.Add(1) })
 		w.meta.capture([]string{"a"}, nil)
-		w.wait("captured", func() bool { return w.agent.Pressure("a") == lowDisk && told.Load() == 1 })
+		w.wait("captured", func() bool { return w.agent.shardPressure("a") == lowDisk && told.Load() == 1 })
 		w.meta.capture(nil, []string{"a"})
-		w.wait("no longer captured", func() bool { return w.agent.Pressure("a") == rpc.Pressure{} && told.Load() == 2 })
+		w.wait("no longer captured", func() bool { return w.agent.shardPressure("a") == rpc.Pressure{} && told.Load() == 2 })
 	})
 }

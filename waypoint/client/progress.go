@@ -12,7 +12,7 @@ import (
 // A refusal is an answer, and work that backpressure keeps from being sent is not outstanding.
 //
 // Only one goroutine may call Waiting.
-func (a *Agent) Waiting() (groups []uint32) {
+func (a *Client) Waiting() (groups []uint32) {
 	if a.lease.waiting() {
 		groups = append(groups, rpc.MetaGroup)
 	}

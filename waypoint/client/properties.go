@@ -11,21 +11,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// Link properties of an attach. The limits are repeated in the answer's properties, as they are in force. "none" asks for no limit.
+// Link properties of an attach request. In addition, each limit in model.LimitFields has a property; see limitProperty.
 const (
 	propertyPrefix       = "posthouse:"
-	PropertySubscription = amqp.Symbol("posthouse:subscription") // the subscription's name, for clients with random container-ids
-	PropertyMaxMessages  = amqp.Symbol("posthouse:max-messages") // a number
-	PropertyMaxBytes     = amqp.Symbol("posthouse:max-bytes")    // a number, or a string with a unit: "64MiB"
-	PropertyMaxAge       = amqp.Symbol("posthouse:max-age")      // milliseconds, or a string with a unit: "36h"
-	PropertyMaxInFlight  = amqp.Symbol("posthouse:max-in-flight")
-	PropertyOverflow     = amqp.Symbol("posthouse:overflow") // "drop-oldest", "drop-newest", "suspend" or "reject"
-	PropertyOnClose      = amqp.Symbol("posthouse:on-close") // "keep" or "remove"
-
-	PropertyMaxDeliveries = amqp.Symbol("posthouse:max-deliveries") // a number
-	PropertyAckTimeout    = amqp.Symbol("posthouse:ack-timeout")    // as max-age
-	PropertyExpiresAfter  = amqp.Symbol("posthouse:expires-after")  // likewise
+	PropertySubscription = amqp.Symbol("posthouse:subscription") // names the subscription, for clients with random container-ids
+	PropertyOverflow     = amqp.Symbol("posthouse:overflow")     // the name of a model.Overflow
+	PropertyOnClose      = amqp.Symbol("posthouse:on-close")     // "keep" or "remove"
 )
+
+// limitProperty returns the link property that requests a limit and, in the attach response, reports its effective value.
+func limitProperty(f *model.LimitField) amqp.Symbol { return amqp.Symbol(propertyPrefix + f.Name) }
 
 // Properties of a flow, and of the attach's answer.
 const (
@@ -62,20 +57,6 @@ func parseProperties(props map[amqp.Symbol]any) (asked, error) {
 			if err == nil && a.name == "" {
 				err = fmt.Errorf("is empty")
 			}
-		case PropertyMaxMessages:
-			a.limits.MaxMessages, err = limitOf(countOf, value)
-		case PropertyMaxBytes:
-			a.limits.MaxBytes, err = limitOf(bytesOf, value)
-		case PropertyMaxAge:
-			a.limits.MaxAgeMS, err = limitOf(millisOf, value)
-		case PropertyMaxInFlight:
-			a.limits.MaxInFlight, err = countOf(value)
-		case PropertyMaxDeliveries:
-			a.limits.MaxDeliveries, err = limitOf(countOf, value)
-		case PropertyAckTimeout:
-			a.limits.AckTimeoutMS, err = limitOf(millisOf, value)
-		case PropertyExpiresAfter:
-			a.limits.ExpiresAfterMS, err = limitOf(millisOf, value)
 		case PropertyOverflow:
 			var s string
 			if s, err = textOf(value); err == nil {
@@ -87,13 +68,37 @@ func parseProperties(props map[amqp.Symbol]any) (asked, error) {
 				err = fmt.Errorf("%q: must be keep or remove", s)
 			}
 		default:
-			err = fmt.Errorf("is not known; known are subscription, max-messages, max-bytes, max-age, max-in-flight, max-deliveries, ack-timeout, expires-after, overflow and on-close")
+			err = parseLimit(&a.limits, key, value)
 		}
 		if err != nil {
 			return asked{}, propertyError(amqp.ErrCondInvalidField, key, err.Error())
 		}
 	}
 	return a, nil
+}
+
+// parseLimit stores the limit that a link property requests. The value is an integer in the limit's unit, a string with
+// digits or with a unit suffix ("64MiB", "36h"), or "none".
+func parseLimit(limits *model.Limits, key amqp.Symbol, value any) (err error) {
+	var names []string
+	for _, f := range model.LimitFields() {
+		if names = append(names, f.Name); limitProperty(&f) != key {
+			continue
+		}
+		to := f.At(limits)
+		switch text, _ := textOf(value); {
+		case text == "none" && to != &limits.MaxInFlight: // max-in-flight is always bounded
+			*to = model.Unlimited
+		case f.Unit == model.Bytes:
+			*to, err = bytesOf(value)
+		case f.Unit == model.Millis:
+			*to, err = millisOf(value)
+		default:
+			*to, err = countOf(value)
+		}
+		return err
+	}
+	return fmt.Errorf("is not known; use subscription, %s, overflow or on-close", strings.Join(names, ", "))
 }
 
 func propertyError(condition amqp.Symbol, key amqp.Symbol, text string) *amqp.Error {
@@ -116,14 +121,6 @@ func textOf(v any) (string, error) {
 		return string(v), nil
 	}
 	return "", fmt.Errorf("must be a string")
-}
-
-// limitOf reads a limit as read does, or that there is to be none.
-func limitOf(read func(any) (uint64, error), v any) (uint64, error) {
-	if s, err := textOf(v); err == nil && s == "none" {
-		return model.Unlimited, nil
-	}
-	return read(v)
 }
 
 // countOf reads a number of at least 1 from any of the integer types that clients choose, or from digits.
@@ -196,49 +193,40 @@ func millisOf(v any) (uint64, error) {
 	return uint64(d.Milliseconds()), nil
 }
 
-func limitsOf(l *model.Limits) Limits {
-	bound := func(n uint64) uint64 {
-		if n == model.Unlimited {
-			return 0
-		}
-		return n
-	}
-	duration := func(ms uint64) time.Duration {
-		const longest = uint64(1<<63-1) / uint64(time.Millisecond)
-		return time.Duration(min(bound(ms), longest)) * time.Millisecond
-	}
-	return Limits{
-		MaxMessages: bound(l.MaxMessages), MaxBytes: bound(l.MaxBytes), MaxAge: duration(l.MaxAgeMS),
-		MaxInFlight: bound(l.MaxInFlight), Overflow: l.Overflow.String(),
-		MaxDeliveries: bound(l.MaxDeliveries), AckTimeout: duration(l.AckTimeoutMS), ExpiresAfter: duration(l.ExpiresAfterMS),
-	}
+// subscriptionState is what a subscriber is told about its subscription.
+type subscriptionState struct {
+	Messages, Bytes uint64        // the backlog
+	Oldest          time.Duration // age of the oldest message in the backlog
+	GapMessages     uint64        // dropped and not yet acknowledged by the subscriber
+	GapTotal        uint64        // dropped since the subscription was created
+	Isolated        uint64        // the part of GapTotal that bypassed the subscription during partitions; an upper bound
+	IsolatedUnknown uint64        // partitioned routers that have not reported their count yet
+	Limits          model.Limits
+	Paused          bool
 }
 
-func stateOf(s *rpc.SubscriptionStatus) SubscriptionState {
-	return SubscriptionState{
+func stateOf(s *rpc.SubscriptionStatus) subscriptionState {
+	return subscriptionState{
 		Messages: s.Messages, Bytes: s.Bytes, Oldest: time.Duration(s.OldestMs) * time.Millisecond,
-		GapMessages: s.GapMessages, GapTotal: s.GapTotal, Limits: limitsOf(&s.Limits), Paused: s.PausedUntil != 0,
+		GapMessages: s.GapMessages, GapTotal: s.GapTotal, Limits: s.Limits, Paused: s.PausedUntil != 0,
 	}
 }
 
-// attachProperties are for the attach's answer.
-func attachProperties(name string, l Limits, s SubscriptionState) map[amqp.Symbol]any {
+// attachProperties returns the properties of the attach response. Limits without a bound are omitted.
+func attachProperties(name string, s subscriptionState) map[amqp.Symbol]any {
 	p := s.FlowProperties()
 	p[PropertySubscription] = name
-	p[PropertyOverflow] = l.Overflow
-	for key, n := range map[amqp.Symbol]uint64{
-		PropertyMaxMessages: l.MaxMessages, PropertyMaxBytes: l.MaxBytes, PropertyMaxAge: uint64(l.MaxAge.Milliseconds()), PropertyMaxInFlight: l.MaxInFlight,
-		PropertyMaxDeliveries: l.MaxDeliveries, PropertyAckTimeout: uint64(l.AckTimeout.Milliseconds()), PropertyExpiresAfter: uint64(l.ExpiresAfter.Milliseconds()),
-	} {
-		if n != 0 {
-			p[key] = n
+	p[PropertyOverflow] = s.Limits.Overflow.String()
+	for _, f := range model.LimitFields() {
+		if n := model.Bound(*f.At(&s.Limits)); n != 0 {
+			p[limitProperty(&f)] = n
 		}
 	}
 	return p
 }
 
 // FlowProperties are for the flow's properties: some clients can't read anything else.
-func (s SubscriptionState) FlowProperties() map[amqp.Symbol]any {
+func (s subscriptionState) FlowProperties() map[amqp.Symbol]any {
 	return map[amqp.Symbol]any{
 		PropertyBacklogMessages: s.Messages, PropertyBacklogBytes: s.Bytes, PropertyBacklogAge: uint64(s.Oldest.Milliseconds()),
 		PropertyGapMessages: s.GapMessages, PropertyGapTotal: s.GapTotal,

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -20,7 +21,7 @@ import (
 // Locks: a Subscription's mu may be held when the shard's is taken, never the other way round.
 type shard struct {
 	id       uint32
-	agent    *Agent
+	agent    *Client
 	log      *slog.Logger
 	dialer   *rpc.Dialer
 	noLeader *amqp.Error
@@ -68,7 +69,7 @@ type window struct {
 	told     uint64
 }
 
-func newShard(a *Agent, id uint32) *shard {
+func newShard(a *Client, id uint32) *shard {
 	s := &shard{
 		id: id, agent: a, log: a.log.With("shard", id),
 		noLeader: localRefusal(id, model.ReasonNoQuorum, retryAfter),
@@ -169,7 +170,7 @@ func (s *shard) turn(now time.Time) (wait time.Duration, more bool) {
 	}
 	for i := range out {
 		s.agent.counters.answered(&out[i])
-		out[i].receipt.Answered(out[i].answer)
+		out[i].receipt.Done(out[i].answer)
 	}
 	clear(out)
 	s.spare = out
@@ -258,13 +259,13 @@ func (s *shard) noteFull() {
 }
 
 // publish puts a captured publish into the lane.
-func (s *shard) publish(p *Publish) {
+func (s *shard) publish(p *store.Publish) {
 	if len(p.Payload) > rpc.MaxInlineBytes {
 		s.refuse(p, model.ReasonSize, 0)
 		return
 	}
 	var u *upload
-	if p.Rest != nil {
+	if p.Tail != nil {
 		u = s.newUpload(p)
 	}
 	cfg := &s.agent.cfg
@@ -276,7 +277,7 @@ func (s *shard) publish(p *Publish) {
 		if u != nil {
 			s.begin(u)
 		} else {
-			s.lane.put(entry{address: p.Address, payload: p.Payload, receipt: p.Receipt, since: time.Now(), key: p.Key, queue: p.Queue, only: p.Only, over: p.Over})
+			s.lane.put(newEntry(p))
 		}
 		s.noteFull()
 	}
@@ -292,13 +293,13 @@ func (s *shard) publish(p *Publish) {
 }
 
 // refuse answers a publish that never got into the lane.
-func (s *shard) refuse(p *Publish, reason model.Reason, retry time.Duration) {
-	a := answered{p.Receipt, Answer{Kind: RefusedAnswer, Err: localRefusal(s.id, reason, retry)}, reason}
+func (s *shard) refuse(p *store.Publish, reason model.Reason, retry time.Duration) {
+	a := answered{p.Receipt, store.Result{Kind: store.Rejected, Err: localRefusal(s.id, reason, retry)}, reason}
 	s.agent.counters.answered(&a)
-	if p.Rest != nil {
-		p.Rest.Close()
+	if p.Tail != nil {
+		p.Tail.Close()
 	}
-	p.Receipt.Answered(a.answer)
+	p.Receipt.Done(a.answer)
 }
 
 // markDirty has the subscription send what it owes; markReady has it make the calls that it owes. Both may be called with the
@@ -364,7 +365,7 @@ func (s *shard) close() {
 	s.lane.out = nil
 	err := localRefusal(s.id, model.ReasonNoQuorum, 0)
 	for i := range s.lane.len() {
-		out = append(out, answered{s.lane.at(i).receipt, Answer{Kind: RefusedAnswer, Err: err}, model.ReasonNoQuorum})
+		out = append(out, answered{s.lane.at(i).receipt, store.Result{Kind: store.Rejected, Err: err}, model.ReasonNoQuorum})
 	}
 	s.lane = lane{shard: s.id}
 	links := s.linkList()
@@ -377,7 +378,7 @@ func (s *shard) close() {
 	}
 	for i := range out {
 		s.agent.counters.answered(&out[i])
-		out[i].receipt.Answered(out[i].answer)
+		out[i].receipt.Done(out[i].answer)
 	}
 }
 

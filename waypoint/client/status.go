@@ -37,7 +37,7 @@ type ShardStatus struct {
 }
 
 // Status tells how things are now.
-func (a *Agent) Status() Status {
+func (a *Client) Status() Status {
 	t := a.lease.table.Load()
 	st := Status{
 		Mode: a.lease.is().String(), Isolated: a.lease.is() == isolated,
@@ -54,11 +54,11 @@ func (a *Agent) Status() Status {
 	return st
 }
 
-// Unconfirmed is what Status says of it.
-func (a *Agent) Unconfirmed() time.Duration { return a.lease.unconfirmed() }
+// PartitionedFor is what Status says of it.
+func (a *Client) PartitionedFor() time.Duration { return a.lease.unconfirmed() }
 
-// Keeper tells whether publishes to an address are kept, as far as this router knows, in which shard, and by whom that is led; "": it has no leader now.
-func (a *Agent) Keeper(address string) (shard uint32, leader string, kept bool) {
+// Locate tells whether publishes to an address are kept, as far as this router knows, in which shard, and by whom that is led; "": it has no leader now.
+func (a *Client) Locate(address string) (shard uint32, leader string, kept bool) {
 	t := a.lease.table.Load()
 	if t.capture(address) == free && !t.toKeep(address) {
 		return 0, "", false

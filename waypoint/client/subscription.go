@@ -6,22 +6,22 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Subscription is one link's end of a durable subscription. Its methods may be called on any goroutine, also inside the consumer's; they never
 // block and never call the consumer.
 type Subscription struct {
-	agent    *Agent
-	req      SubscribeRequest
+	agent    *Client
+	req      store.SubscribeRequest
 	asked    asked
-	consumer Consumer
+	consumer store.Consumer
 
 	// Set once when it is opened, before it joins its shard.
 	shard   *shard
 	link    link
-	info    SubscriptionInfo
+	info    store.SubscriptionInfo
 	expires bool // by its terminus: meta must know when the session and the connection of the link are gone, too
 
 	// Guarded by shard.mu.
@@ -63,7 +63,7 @@ type Subscription struct {
 	watcher *time.Timer
 
 	owed  owed
-	state SubscriptionState // by the shard
+	state subscriptionState // by the shard
 
 	// By meta: what was missed, what of it the subscriber has heard of, and what this link has told.
 	missed, heard, said rpc.PartitionLoss
@@ -78,7 +78,7 @@ type Subscription struct {
 
 	// Of the detach.
 	detached bool // the consumer is not called any more
-	ending   Ending
+	ending   store.DetachInfo
 	done     func(*amqp.Error) // nil when it was called
 	timer    *time.Timer       // bounds the wait for the shard: first for the attach, then for the detach
 }
@@ -98,8 +98,8 @@ const (
 // owed is what the consumer is to be told, beside the deliveries that wait.
 type owed struct {
 	attached bool
-	settled  []Handle
-	overdue  []Handle
+	settled  []store.Handle
+	overdue  []store.Handle
 	state    bool
 	drained  bool
 	more     []func() // to be called: there is more of a large message
@@ -171,8 +171,9 @@ func (s *Subscription) deliver(session *rpc.Session, m *rpc.Deliver) {
 	s.refill()
 }
 
-// release takes a payload off the books.
-func (s *Subscription) release(d *delivery) {
+// Release stops counting the payload against the memory budget. It is the store.Delivery.Buffer of the delivery.
+func (d *delivery) Release() {
+	s := d.sub
 	n := d.size.Swap(0)
 	if n == 0 {
 		return
@@ -227,24 +228,10 @@ func (s *Subscription) credit() uint64 {
 	return min(n, room)
 }
 
-// Credit sets how many deliveries the consumer takes from now on, all in all. With drain, Drained follows when there are no more or they
-// are used up.
-//
-// Deliver may be running while it is called, so credit that counted the delivery of that call allows one more; CreditAt is exact.
-func (s *Subscription) Credit(n uint32, drain bool) {
+// Credit implements store.Subscription.
+func (s *Subscription) Credit(seen uint64, n uint32, drain bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.setCredit(s.begun, n, drain)
-}
-
-// CreditAt is Credit for a consumer that counts the calls of Deliver: n was right when it had seen so many.
-func (s *Subscription) CreditAt(seen uint64, n uint32, drain bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.setCredit(seen, n, drain)
-}
-
-func (s *Subscription) setCredit(seen uint64, n uint32, drain bool) {
 	if s.phase >= removing {
 		return
 	}
@@ -282,11 +269,7 @@ func (s *Subscription) attached(st *rpc.SubscriptionStatus, known []uint64) {
 	case joining:
 		s.phase = attached
 		s.state = stateOf(st)
-		s.info.State = s.stateNow()
-		if st.Limits != (model.Limits{}) {
-			s.info.Limits = s.info.State.Limits
-		}
-		s.info.Properties = attachProperties(s.info.Name, s.info.Limits, s.info.State)
+		s.info.Properties = attachProperties(s.info.Name, s.stateNow())
 		s.known(known)
 		s.greet()
 	case attached:
@@ -308,7 +291,7 @@ func (s *Subscription) changed(st *rpc.SubscriptionStatus) {
 }
 
 func (s *Subscription) setState(st *rpc.SubscriptionStatus) {
-	before := s.state.Limits.AckTimeout
+	before := s.state.Limits.AckTimeout()
 	s.state = stateOf(st)
 	s.owed.state = true
 	s.rewatch(before)
@@ -364,6 +347,6 @@ func (s *Subscription) committed(items []rpc.DeliveryID) {
 	}
 }
 
-func (s *Subscription) handle(d *delivery) Handle {
-	return Handle{Shard: s.shard.id, Seq: d.seq, Count: d.msg.Attempts}
+func (s *Subscription) handle(d *delivery) store.Handle {
+	return store.Handle{Shard: s.shard.id, Seq: d.seq, Count: d.msg.Attempts}
 }

@@ -10,23 +10,24 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-func request() SubscribeRequest {
-	return SubscribeRequest{
-		Owner: "alice", ContainerID: "c1", LinkName: "l1", Address: "a",
-		Source: amqp.Source{Address: "a", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever},
+func request() store.SubscribeRequest {
+	return store.SubscribeRequest{
+		Owner: "alice", ContainerID: "c1", LinkName: "l1",
+		Source: &amqp.Source{Address: "a", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever},
 	}
 }
 
 // subscribe opens a link and waits for its answer.
-func (w *world) subscribe(req SubscribeRequest) (*Subscription, *consumer) {
+func (w *world) subscribe(req store.SubscribeRequest) (*Subscription, *consumer) {
 	w.t.Helper()
 	c := &consumer{t: w.t}
-	s := w.agent.Subscribe(req, c)
+	s := w.agent.Subscribe(req, c).(*Subscription)
 	w.wait("an answer", func() bool { c.mu.Lock(); defer c.mu.Unlock(); return len(c.calls) > 0 })
 	return s, c
 }
@@ -37,7 +38,7 @@ func (w *world) led() *fakeLeader {
 	return w.shard.lead("b", 1)
 }
 
-func accept(s *Subscription, list ...Stored) {
+func accept(s *Subscription, list ...store.Delivery) {
 	for _, d := range list {
 		s.Outcome(d.Handle, amqp.Accepted{})
 	}
@@ -45,9 +46,10 @@ func accept(s *Subscription, list ...Stored) {
 
 func TestSubscribe(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *world) {
+		w.shard.limits = model.Limits{MaxMessages: 1000, MaxAgeMS: model.Unlimited}
 		w.led()
 		req := request()
-		req.Properties = map[amqp.Symbol]any{PropertyMaxMessages: int32(5), PropertyOverflow: "reject", "other": 1}
+		req.Properties = map[amqp.Symbol]any{"posthouse:max-messages": int32(5), PropertyOverflow: "reject", "other": 1}
 		req.Source.Filter = amqp.FilterSet{{Name: "f"}}
 		s, c := w.subscribe(req)
 		want(t, c.take(), "attached")
@@ -56,10 +58,10 @@ func TestSubscribe(t *testing.T) {
 			t.Errorf("%+v", o)
 		}
 		i := c.info
-		if !i.Created || i.Name != "name" || i.Source.Address != "a" || i.Source.Durable != 2 || i.Source.ExpiryPolicy != "never" || len(i.Source.Filter) != 0 {
+		if i.Name != "name" || i.Source.Address != "a" || i.Source.Durable != 2 || i.Source.ExpiryPolicy != "never" || len(i.Source.Filter) != 0 {
 			t.Errorf("%+v", i)
 		}
-		if i.Limits.MaxMessages != 1000 || i.Limits.MaxAge != 0 || i.Properties[PropertyMaxMessages] != uint64(1000) || i.Properties[PropertyMaxAge] != nil {
+		if i.Properties["posthouse:max-messages"] != uint64(1000) || i.Properties["posthouse:max-age"] != nil {
 			t.Errorf("%+v", i)
 		}
 		w.shard.fill(100, 5)
@@ -71,7 +73,7 @@ func TestSubscribe(t *testing.T) {
 		c.allow(s, 10, false)
 		want(t, c.take(), "deliver 4", "deliver 5")
 		d := c.got[3]
-		if string(d.Payload) != "m4" || !d.FirstAcquirer || d.DeliveryCount != 0 || d.Handle.Shard != 1 || d.Time.UnixMilli() != 5 {
+		if string(d.Payload) != "m4" || d.Redelivered || d.DeliveryCount != 0 || d.Handle.Shard != 1 {
 			t.Errorf("%+v", d)
 		}
 		if n := w.agent.Status().HeldBytes; n != 0 {
@@ -89,7 +91,7 @@ func TestSubscribeRefused(t *testing.T) {
 		text  string
 	}{
 		{"unknown property", map[amqp.Symbol]any{"posthouse:max-msgs": 1}, nil, "refused amqp:invalid-field", "posthouse:max-msgs"},
-		{"bad value", map[amqp.Symbol]any{PropertyMaxAge: "soon"}, nil, "refused amqp:invalid-field", "7d"},
+		{"bad value", map[amqp.Symbol]any{"posthouse:max-age": "soon"}, nil, "refused amqp:invalid-field", "7d"},
 		{"by meta", nil, &rpc.Error{Condition: "amqp:unauthorized-access", Description: "not yours", Info: map[string]string{"k": "v"}}, "refused amqp:unauthorized-access", "not yours"},
 	} {
 		t.Run(test.name, func(t *testing.T) {
@@ -138,7 +140,7 @@ func TestG04LeaderMoveIsInvisible(t *testing.T) {
 			c.take()
 			const total = 200
 			filled, term := 0, uint64(1)
-			unsettled := []Stored{}
+			unsettled := []store.Delivery{}
 			taken := 0
 			elect := func() {
 				term++
@@ -236,7 +238,7 @@ func TestUnsettledIsHandedOver(t *testing.T) {
 		w.shard.lead("c", 2)
 		want(t, c.take(), "settled 1", "settled 2")
 		a := w.shard.messages(rpc.KindAttach)[0].(*rpc.Attach)
-		if fmt.Sprintf("%+v", a.Unacked) != "[{Seq:2 Count:0 GapVersion:0} {Seq:3 Count:0 GapVersion:0} {Seq:4 Count:0 GapVersion:0} {Seq:5 Count:0 GapVersion:0}]" || a.Credit != 5 || a.Name != "name" {
+		if fmt.Sprintf("%+v", a.Unacked) != "[{Seq:2 Attempts:0 GapVersion:0} {Seq:3 Attempts:0 GapVersion:0} {Seq:4 Attempts:0 GapVersion:0} {Seq:5 Attempts:0 GapVersion:0}]" || a.Credit != 5 || a.Name != "name" {
 			t.Errorf("%+v", a)
 		}
 		o := w.shard.messages(rpc.KindOutcome)
@@ -343,9 +345,9 @@ func TestOutcomes(t *testing.T) {
 		} {
 			s.Outcome(c.got[i].Handle, state)
 		}
-		s.Outcome(c.got[0].Handle, amqp.Released{})          // said already
-		s.Outcome(Handle{Seq: 99}, amqp.Accepted{})          // never delivered
-		s.Outcome(Handle{Seq: 6, Count: 3}, amqp.Accepted{}) // another attempt
+		s.Outcome(c.got[0].Handle, amqp.Released{})                // said already
+		s.Outcome(store.Handle{Seq: 99}, amqp.Accepted{})          // never delivered
+		s.Outcome(store.Handle{Seq: 6, Count: 3}, amqp.Accepted{}) // another attempt
 		synctest.Wait()
 		var got []string
 		extras := map[uint64][]byte{}
@@ -362,7 +364,7 @@ func TestOutcomes(t *testing.T) {
 		// The ones given back come again, flagged.
 		c.allow(s, 10, false)
 		want(t, c.take(), "settled 1", "settled 2", "settled 3", "settled 4", "settled 5", "settled 7", "deliver 2", "deliver 4", "deliver 5")
-		if d := c.got[8]; d.FirstAcquirer || d.DeliveryCount != 1 || !bytes.Equal(d.Notes, extras[4]) || c.got[9].Notes != nil {
+		if d := c.got[8]; !d.Redelivered || d.DeliveryCount != 1 || !bytes.Equal(d.Annotations, extras[4]) || c.got[9].Annotations != nil {
 			t.Errorf("%+v", d)
 		}
 	})
@@ -483,7 +485,7 @@ func TestG07HeldBytesAreBounded(t *testing.T) {
 		for range 2000 {
 			list := stuck[0].deliveries()
 			for _, d := range list {
-				d.Release()
+				d.Buffer.Release()
 			}
 			synctest.Wait()
 			if len(list) == 1000 {
@@ -555,7 +557,7 @@ func TestG07SlowLinkIsNotEnded(t *testing.T) {
 			t.Fatal("there is memory enough")
 		}
 		for i := range 20 {
-			slow.deliveries()[i].Release()
+			slow.deliveries()[i].Buffer.Release()
 			pass(heldPatience * 3 / 4)
 		}
 		if slow.err != nil {
@@ -568,20 +570,20 @@ func TestDetach(t *testing.T) {
 	keep := map[amqp.Symbol]any{PropertyOnClose: "keep"}
 	for _, test := range []struct {
 		name    string
-		ending  Ending
+		ending  store.DetachInfo
 		props   map[amqp.Symbol]any
 		expiry  amqp.ExpiryPolicy
 		removes bool
 		event   string
 	}{
-		{"detach", Ending{Event: LinkDetach}, nil, amqp.ExpireNever, false, rpc.EventLinkDetach},
-		{"close", Ending{Closed: true, Event: LinkDetach}, nil, amqp.ExpireNever, true, ""},
-		{"close by mistake", Ending{Closed: true, Mistaken: true}, nil, amqp.ExpireNever, false, rpc.EventConnectionClose},
-		{"close, but keep", Ending{Closed: true}, keep, amqp.ExpireNever, false, rpc.EventConnectionClose},
-		{"connection lost", Ending{Mistaken: true, Event: ConnectionClose}, nil, amqp.ExpireNever, false, rpc.EventConnectionClose},
-		{"detach, with a timeout", Ending{Event: LinkDetach}, nil, amqp.ExpireSessionEnd, false, rpc.EventLinkDetach},
-		{"session end, with a timeout", Ending{Event: SessionEnd}, nil, amqp.ExpireSessionEnd, false, rpc.EventSessionEnd},
-		{"connection lost, with a timeout", Ending{Mistaken: true}, nil, amqp.ExpireSessionEnd, false, rpc.EventConnectionClose},
+		{"detach", store.DetachInfo{Event: store.LinkDetach}, nil, amqp.ExpireNever, false, rpc.EventLinkDetach},
+		{"close", store.DetachInfo{Closed: true, Event: store.LinkDetach}, nil, amqp.ExpireNever, true, ""},
+		{"close by mistake", store.DetachInfo{Closed: true, Abnormal: true}, nil, amqp.ExpireNever, false, rpc.EventConnectionClose},
+		{"close, but keep", store.DetachInfo{Closed: true}, keep, amqp.ExpireNever, false, rpc.EventConnectionClose},
+		{"connection lost", store.DetachInfo{Abnormal: true, Event: store.ConnectionClose}, nil, amqp.ExpireNever, false, rpc.EventConnectionClose},
+		{"detach, with a timeout", store.DetachInfo{Event: store.LinkDetach}, nil, amqp.ExpireSessionEnd, false, rpc.EventLinkDetach},
+		{"session end, with a timeout", store.DetachInfo{Event: store.SessionEnd}, nil, amqp.ExpireSessionEnd, false, rpc.EventSessionEnd},
+		{"connection lost, with a timeout", store.DetachInfo{Abnormal: true}, nil, amqp.ExpireSessionEnd, false, rpc.EventConnectionClose},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			run(t, Config{}, func(t *testing.T, w *world) {
@@ -621,7 +623,7 @@ func TestDetach(t *testing.T) {
 				if st := w.agent.Status(); st.Shards[0].Links != 0 || st.HeldBytes != 0 {
 					t.Errorf("%+v", st)
 				}
-				s.Detach(Ending{}, func(*amqp.Error) { done++ })
+				s.Detach(store.DetachInfo{}, func(*amqp.Error) { done++ })
 				if done != 2 {
 					t.Error("a second detach is not answered")
 				}
@@ -646,7 +648,7 @@ func TestDetachReturnsUnsettledDeliveries(t *testing.T) {
 		pass(60 * time.Millisecond)
 		want(t, c.take(), "deliver 1", "deliver 2")
 		accept(s, c.got[0])
-		s.Detach(Ending{Mistaken: true}, nil)
+		s.Detach(store.DetachInfo{Abnormal: true}, nil)
 		pass(time.Second)
 		cur := w.shard.cursors[100]
 		if got := fmt.Sprint(cur.outcomes); got != "map[1:[accepted] 2:[modified] 3:[released] 4:[released]]" {
@@ -670,7 +672,7 @@ func TestOutcomesOutliveTheLink(t *testing.T) {
 		synctest.Wait()
 		accept(s, c.got...)
 		at, done := time.Now(), make(chan time.Duration, 1)
-		s.Detach(Ending{}, func(*amqp.Error) { done <- time.Since(at) })
+		s.Detach(store.DetachInfo{}, func(*amqp.Error) { done <- time.Since(at) })
 		if d := <-done; d != 5*time.Second {
 			t.Fatalf("answered after %v, with nothing committed", d)
 		}
@@ -692,9 +694,9 @@ func TestReattachAfterOutcomes(t *testing.T) {
 		w.shard.depose()
 		synctest.Wait()
 		accept(s, c.got[:2]...)
-		s.Detach(Ending{Mistaken: true}, nil)
+		s.Detach(store.DetachInfo{Abnormal: true}, nil)
 		c2 := &consumer{t: t}
-		s2 := w.agent.Subscribe(request(), c2)
+		s2 := w.agent.Subscribe(request(), c2).(*Subscription)
 		pass(10 * time.Second)
 		c2.allow(s2, 10, false)
 		w.shard.lead("c", 2)
@@ -729,7 +731,7 @@ func TestStolen(t *testing.T) {
 				s.Outcome(c.got[0].Handle, amqp.Accepted{}) // late
 				c.allow(s, 5, false)
 				done := false
-				s.Detach(Ending{Closed: true}, func(*amqp.Error) { done = true })
+				s.Detach(store.DetachInfo{Closed: true}, func(*amqp.Error) { done = true })
 				pass(time.Second)
 				if !done || len(w.meta.removed) != 0 {
 					t.Error(done, w.meta.removed)
@@ -755,7 +757,7 @@ func TestMetaHearsOfALinkThatCouldNotRemove(t *testing.T) {
 				s := w.agent.Subscribe(request(), &consumer{t: t})
 				pass(time.Second)
 				var failed *amqp.Error
-				s.Detach(Ending{Closed: true, Event: LinkDetach}, func(err *amqp.Error) { failed = err })
+				s.Detach(store.DetachInfo{Closed: true, Event: store.LinkDetach}, func(err *amqp.Error) { failed = err })
 				w.meta.set(func() { w.meta.hold = false })
 				pass(10 * time.Second)
 				if failed == nil {
@@ -800,7 +802,7 @@ func TestLookup(t *testing.T) {
 		want(t, c.take(), "refused amqp:not-found")
 
 		s, _ := w.subscribe(request())
-		s.Detach(Ending{}, nil)
+		s.Detach(store.DetachInfo{}, nil)
 		s, c = w.subscribe(req)
 		want(t, c.take(), "attached")
 		if c.info.Source.Address != "a" || c.info.Source.ExpiryPolicy != "never" {
@@ -808,7 +810,7 @@ func TestLookup(t *testing.T) {
 		}
 		c.allow(s, 5, false)
 		done := false
-		s.Detach(Ending{Closed: true}, func(err *amqp.Error) { done = err == nil })
+		s.Detach(store.DetachInfo{Closed: true}, func(err *amqp.Error) { done = err == nil })
 		synctest.Wait()
 		if !done || len(w.meta.removed) != 1 || w.meta.removed[0] != (rpc.RemoveRequest{Sub: 100, Owner: "alice"}) {
 			t.Error(done, w.meta.removed)
@@ -823,10 +825,10 @@ func TestDetachWhileOpening(t *testing.T) {
 				w.led()
 				w.meta.hold = true
 				c := &consumer{t: t}
-				s := w.agent.Subscribe(request(), c)
+				s := w.agent.Subscribe(request(), c).(*Subscription)
 				pass(time.Second)
 				done := false
-				s.Detach(Ending{Closed: closed}, func(err *amqp.Error) { done = true })
+				s.Detach(store.DetachInfo{Closed: closed}, func(err *amqp.Error) { done = true })
 				if done == closed {
 					t.Errorf("answered at once: %v", done)
 				}
@@ -883,7 +885,7 @@ func TestGapIsTold(t *testing.T) {
 		l.session.Flush()
 		w.shard.mu.Unlock()
 		want(t, c.take(), "deliver 9")
-		if g := c.got[0].Gap; g == nil || g.Messages != 8 || g.Causes["max-age"] != 8 || len(g.Ranges) != 1 || g.Address != "a" || g.Shard != 1 {
+		if g := c.got[0].Gap; g == nil || g.Messages != 8 || g.Causes[model.CauseMaxAge] != 8 || len(g.Ranges) != 1 || g.Address != "a" || g.Shard != 1 {
 			t.Errorf("%+v", g)
 		}
 		accept(s, c.got[0])

@@ -1,9 +1,7 @@
 package client
 
 import (
-	"time"
-
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -70,7 +68,7 @@ func (s *Subscription) tellNext() bool {
 		state := s.stateNow()
 		o.state = false
 		s.mu.Unlock()
-		s.consumer.State(state)
+		s.consumer.State(store.SubscriptionState{Backlog: state.Messages, Properties: state.FlowProperties()})
 	case o.drained:
 		o.drained = false
 		s.mu.Unlock()
@@ -82,33 +80,20 @@ func (s *Subscription) tellNext() bool {
 	return true
 }
 
-func (s *Subscription) stored(d *delivery) Stored {
+func (s *Subscription) stored(d *delivery) store.Delivery {
 	m := d.msg
-	st := Stored{
-		Handle: s.handle(d), Address: m.Address, Payload: m.Payload, DeliveryCount: m.Attempts + m.Interrupted, FirstAcquirer: !m.Redelivered,
-		Notes: m.Annotations, Time: time.UnixMilli(m.Time), Since: d.since, delivery: d,
+	st := store.Delivery{
+		Handle: s.handle(d), Address: m.Address, Payload: m.Payload, DeliveryCount: m.Attempts + m.Interrupted, Redelivered: m.Redelivered,
+		Annotations: m.Annotations, StoredAt: d.since, Buffer: d,
 	}
 	if m.Gap != nil {
-		st.Gap = gapOf(m, s.shard.id)
+		st.Gap = &store.GapReport{Gap: *m.Gap, Address: m.Address, Shard: s.shard.id}
 	}
 	if d.rest != nil {
-		st.Rest, st.RestSize = d.rest, d.rest.size
+		st.Tail, st.TailSize = d.rest, d.rest.size
 	}
 	s.sayMissed(&st)
 	// What is kept for the outcome needs no bytes: those are the consumer's now.
 	d.msg = &rpc.Deliver{Seq: m.Seq, Attempts: m.Attempts}
 	return st
-}
-
-func gapOf(m *rpc.Deliver, shard uint32) *Gap {
-	g := &Gap{Messages: m.Gap.Messages, Causes: make(map[string]uint64, len(m.Gap.Causes)), Address: m.Address, Shard: shard}
-	for cause, n := range m.Gap.Causes {
-		if n > 0 {
-			g.Causes[model.Cause(cause).String()] = n
-		}
-	}
-	for _, r := range m.Gap.Ranges {
-		g.Ranges = append(g.Ranges, GapRange{r.From, r.Through, r.Messages, r.Cause.String()})
-	}
-	return g
 }

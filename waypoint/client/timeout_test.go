@@ -3,11 +3,14 @@ package client
 import (
 	"testing"
 	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 func TestAttachTimesOutWithoutShardLeader(t *testing.T) {
-	queue := SubscribeRequest{Address: "notify.a", Kept: true}
-	for name, req := range map[string]SubscribeRequest{"durable": request(), "queue": queue} {
+	queue := store.SubscribeRequest{Source: &amqp.Source{Address: "notify.a"}, Queue: true}
+	for name, req := range map[string]store.SubscribeRequest{"durable": request(), "queue": queue} {
 		t.Run(name, func(t *testing.T) {
 			keepsNotify(t, func(t *testing.T, w *world) {
 				_, c := w.subscribe(req)
@@ -15,7 +18,7 @@ func TestAttachTimesOutWithoutShardLeader(t *testing.T) {
 				if n := w.agent.Status().Shards[0].Links; n != 0 {
 					t.Errorf("%d links are left", n)
 				}
-				if !req.Kept {
+				if !req.Queue {
 					w.wait("meta learns that the link is gone", func() bool { return len(w.meta.left) == 1 })
 				}
 			})

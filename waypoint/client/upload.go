@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -17,7 +18,7 @@ import (
 // It is guarded by its shard's lock. Only the shard's goroutine reads, and lets go of it, without that.
 type upload struct {
 	entry
-	from  Rest
+	from  store.Tail
 	lane  uint64        // that its number is of; 0: no leader has heard of it
 	parts []*uploadPart // read, and not known to be kept
 	sent  int           // of these, how many went to the present leader
@@ -45,9 +46,9 @@ const (
 )
 
 // newUpload makes an upload of a publish.
-func (s *shard) newUpload(p *Publish) *upload {
-	u := &upload{entry: entry{address: p.Address, payload: p.Payload, receipt: p.Receipt, since: time.Now(), key: p.Key, queue: p.Queue, only: p.Only, over: p.Over}, from: p.Rest}
-	p.Rest.OnReadable(func() {
+func (s *shard) newUpload(p *store.Publish) *upload {
+	u := &upload{entry: newEntry(p), from: p.Tail}
+	p.Tail.OnReadable(func() {
 		s.mu.Lock()
 		u.idle = false
 		s.mu.Unlock()
@@ -228,7 +229,7 @@ func (s *shard) stored(session *rpc.Session, m *rpc.UploadAck) error {
 	}
 	u := s.uploads[i]
 	if m.Refusal != nil {
-		s.lane.out = append(s.lane.out, answered{u.receipt, Answer{Kind: RefusedAnswer, Err: refusalError(s.id, m.Refusal)}, m.Refusal.Reason})
+		s.lane.out = append(s.lane.out, answered{u.receipt, store.Result{Kind: store.Rejected, Err: refusalError(s.id, m.Refusal)}, m.Refusal.Reason})
 		s.endUpload(u)
 		return nil
 	}
@@ -264,7 +265,7 @@ func (s *shard) reopenUploads() {
 
 // refuseUpload refuses what can't be kept. The lock is held.
 func (s *shard) refuseUpload(u *upload) {
-	s.lane.out = append(s.lane.out, answered{u.receipt, Answer{Kind: RefusedAnswer, Err: localRefusal(s.id, model.ReasonNoQuorum, retryAfter)}, model.ReasonNoQuorum})
+	s.lane.out = append(s.lane.out, answered{u.receipt, store.Result{Kind: store.Rejected, Err: localRefusal(s.id, model.ReasonNoQuorum, retryAfter)}, model.ReasonNoQuorum})
 	s.endUpload(u)
 }
 
@@ -299,7 +300,7 @@ func (l *lane) refuseUploaded() {
 			return false
 		}
 		l.bytes -= e.bytes()
-		l.out = append(l.out, answered{e.receipt, Answer{Kind: RefusedAnswer, Err: localRefusal(l.shard, model.ReasonNoQuorum, retryAfter)}, model.ReasonNoQuorum})
+		l.out = append(l.out, answered{e.receipt, store.Result{Kind: store.Rejected, Err: localRefusal(l.shard, model.ReasonNoQuorum, retryAfter)}, model.ReasonNoQuorum})
 		return true
 	})
 	l.queue = l.queue[:l.head+len(left)]

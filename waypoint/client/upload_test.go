@@ -12,6 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -66,7 +67,7 @@ func (s *source) state() (read, closed int) {
 // large publishes a message that begins with its name, of which nothing more is there yet.
 func (w *world) large(r *receipts, name string) *source {
 	src := &source{}
-	w.agent.Publish(Publish{Address: "a", Payload: []byte(name), Rest: src, Receipt: &receipt{r, name}})
+	w.agent.Publish(store.Publish{Address: "a", Payload: []byte(name), Tail: src, Receipt: &receipt{r, name}})
 	return src
 }
 
@@ -123,7 +124,7 @@ func TestLargePublish(t *testing.T) {
 		synctest.Wait()
 		src.put(nil, io.EOF)
 		synctest.Wait()
-		want(t, r.names(), "small kept", "large  kept")
+		want(t, r.names(), "small stored", "large  stored")
 		if got := w.kept(); len(got) != 2 || got[1] != "large "+string(all) {
 			t.Error("it is not kept as it was published")
 		}
@@ -187,7 +188,7 @@ func TestG04LargePublishesAreExactlyOnce(t *testing.T) {
 						n++
 					}
 				}
-				if a := r.of(names[i]).Kind; a == KeptAnswer && n != 1 || a == RefusedAnswer && n != 0 || n > 1 {
+				if a := r.of(names[i]).Kind; a == store.Committed && n != 1 || a == store.Rejected && n != 0 || n > 1 {
 					t.Errorf("seed %d: %sis answered %v and there %d times", seed, names[i], a, n)
 				}
 			}
@@ -207,7 +208,7 @@ func TestLargePublishIsRefusedAtItsFirstPart(t *testing.T) {
 		src := w.large(r, "large")
 		src.put(pattern(100<<10), nil)
 		synctest.Wait()
-		want(t, r.names(), "large refused")
+		want(t, r.names(), "large rejected")
 		if e := r.of("large").Err; e.Info[infoSubscription] != "s" {
 			t.Errorf("%v", e)
 		}
@@ -237,7 +238,7 @@ func TestLargePublishIsAborted(t *testing.T) {
 		}
 		other.put([]byte("end"), io.EOF)
 		synctest.Wait()
-		want(t, r.names(), "other kept")
+		want(t, r.names(), "other stored")
 		w.wantNoneHeld()
 	})
 }
@@ -249,7 +250,7 @@ func TestLargePublishWithoutALeader(t *testing.T) {
 		r := newReceipts()
 		w.large(r, "early").put(pattern(1<<20), nil)
 		pass(6 * time.Second)
-		want(t, r.names(), "early refused")
+		want(t, r.names(), "early rejected")
 		w.shard.lead("b", 1)
 		pass(time.Second)
 		half := w.large(r, "half")
@@ -257,17 +258,17 @@ func TestLargePublishWithoutALeader(t *testing.T) {
 		pass(time.Second)
 		w.shard.depose()
 		pass(20 * time.Second)
-		want(t, r.names(), "early refused")
+		want(t, r.names(), "early rejected")
 		w.shard.lead("c", 2)
 		half.put([]byte("end"), io.EOF)
 		pass(time.Second)
-		want(t, r.names(), "early refused", "half kept")
+		want(t, r.names(), "early rejected", "half stored")
 		gone := w.large(r, "gone")
 		gone.put(pattern(1<<20), nil)
 		pass(time.Second)
 		w.shard.depose()
 		pass(40 * time.Second)
-		want(t, r.names(), "early refused", "half kept", "gone refused")
+		want(t, r.names(), "early rejected", "half stored", "gone rejected")
 		w.shard.lead("d", 3)
 		pass(time.Second)
 		w.wantNoneHeld()
@@ -289,7 +290,7 @@ func TestLargePublishInALaneThatIsForgotten(t *testing.T) {
 		half.put(pattern(1<<20), nil)
 		pass(time.Second)
 		late := &source{}
-		w.agent.Publish(Publish{Address: "late", Payload: []byte("late"), Rest: late, Receipt: &receipt{r, "late"}})
+		w.agent.Publish(store.Publish{Address: "late", Payload: []byte("late"), Tail: late, Receipt: &receipt{r, "late"}})
 		late.put(pattern(300<<10), nil)
 		pass(time.Second)
 		w.shard.mu.Lock()
@@ -300,9 +301,9 @@ func TestLargePublishInALaneThatIsForgotten(t *testing.T) {
 		pass(2 * time.Second)
 		late.put([]byte("end"), io.EOF)
 		pass(time.Second)
-		want(t, r.names(), "half refused", "late kept")
+		want(t, r.names(), "half rejected", "late stored")
 		if got := w.kept(); len(got) != 1 || got[0] != "late"+string(pattern(300<<10))+"end" {
-			t.Errorf("%d are kept", len(got))
+			t.Errorf("%d are stored", len(got))
 		}
 		w.wantNoneHeld()
 	})
@@ -355,14 +356,14 @@ func TestG06SlowUploadsDoNotFillTheLane(t *testing.T) {
 	run(t, Config{LaneBytes: rpc.MaxInlineBytes}, func(t *testing.T, w *world) {
 		w.meta.captures["a"] = true
 		w.led()
-		w.wait("captured", func() bool { return w.agent.Admit("a").Verdict == Captured })
+		w.wait("captured", func() bool { return w.agent.Admit("a").Kind == store.Durable })
 		r := newReceipts()
 		for i := range 30 {
 			w.large(r, fmt.Sprint(i, string(pattern(100_000))))
 		}
 		synctest.Wait()
-		if a := w.agent.Admit("a"); a.Verdict != Captured {
-			t.Errorf("others are told to %v", a.Verdict)
+		if a := w.agent.Admit("a"); a.Kind != store.Durable {
+			t.Errorf("others are told to %v", a.Kind)
 		}
 	})
 }

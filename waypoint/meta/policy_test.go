@@ -45,7 +45,7 @@ func TestAPolicyIsChangedByOneAtATime(t *testing.T) {
 		wantRefused(t, err, amqp.ErrCondInvalidField, `add a rule for "a/b"`)
 		tied.Rules[1].Pattern = "a/*"
 		_, err = c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: tied})
-		wantRefused(t, err, amqp.ErrCondInvalidField, "stands twice")
+		wantRefused(t, err, amqp.ErrCondInvalidField, "duplicate pattern")
 	})
 }
 

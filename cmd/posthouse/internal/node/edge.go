@@ -14,31 +14,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// edgePolicies are the cluster's, as an edge has heard of them.
-type edgePolicies struct{ *model.Policy }
-
+// readPolicies decodes the policy that an edge receives from its interior router.
 func readPolicies(document []byte) (router.Policies, error) {
 	p, err := model.DecodePolicy(document)
-	return edgePolicies{p}, err
-}
-
-func (p edgePolicies) Unrouted(address string) store.Unrouted { return unrouted(p.For(address)) }
-
-func (p edgePolicies) EndToEnd(address string) bool {
-	return p.For(address).Settlement == model.SettlementEndToEnd
-}
-
-func (p edgePolicies) Distribution(address string) store.Distribution {
-	return distribution(p.For(address))
-}
-
-func (p edgePolicies) Deduplication(address string) store.Deduplication {
-	rule := p.For(address)
-	return store.Deduplication{All: rule.Deduplicate == model.DeduplicateContainer, Window: store.KeyWindow(rule.DedupWindow())}
-}
-
-func (p edgePolicies) Refuses(address string) bool {
-	return p.For(address).Isolated == model.IsolatedRefuse
+	return store.PolicyView{Policy: p}, err
 }
 
 // network answers requests about the network. An edge knows nothing of it, and has the node above it answer.

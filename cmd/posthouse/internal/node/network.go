@@ -85,9 +85,9 @@ func (a *adminServer) paths(r *http.Request) (*admin.NetworkPaths, error) {
 		path, cost := n.Path(from, node)
 		return admin.NetworkPath{Node: node, Path: path, Cost: cost}
 	}
-	agent := a.node.waypoint.Agent()
-	out := &admin.NetworkPaths{Address: address, From: from, Distribution: distributions[storeAdapter{agent}.Distribution(address)], To: []admin.NetworkPath{}}
-	if shard, leader, kept := agent.Keeper(address); kept {
+	agent := a.node.waypoint
+	out := &admin.NetworkPaths{Address: address, From: from, Distribution: distributions[a.node.waypoint.Store().Distribution(address)], To: []admin.NetworkPath{}}
+	if shard, leader, kept := agent.Locate(address); kept {
 		out.Store = &admin.StorePath{Shard: shard, NetworkPath: to(leader)}
 	}
 	nodes, _ := n.Receivers(address)

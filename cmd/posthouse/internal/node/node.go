@@ -119,8 +119,8 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	}
 	n.questions = newQuestions(n)
 	n.waypoint.HandleNode(n.questions.handle)
-	if agent := n.waypoint.Agent(); agent != nil {
-		n.router.SetStore(storeAdapter{agent}, n.drain)
+	if st := n.waypoint.Store(); st != nil {
+		n.router.SetStore(st, n.drain)
 	} else if err := n.router.SetEdgeState(n.waypoint.EdgeState()); err != nil {
 		return fmt.Errorf("load the policies in %s: %w", n.cfg.Data, err)
 	}
@@ -353,7 +353,7 @@ func (n *Node) view() admin.Node {
 
 // memoryReasons is why this node's clients can't have all that the cluster keeps for them.
 func (n *Node) memoryReasons(v *admin.Node) (reasons []string) {
-	agent := n.waypoint.AgentStatus()
+	agent := n.waypoint.ClientStatus()
 	v.Partitioned = agent.Isolated
 	if agent.Mode != "leased" {
 		reasons = append(reasons, fmt.Sprintf("no lease from meta's leader (%s, for %v)", agent.Mode, agent.Unconfirmed.Truncate(time.Second)))

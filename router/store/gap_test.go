@@ -1,0 +1,27 @@
+package store
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// After `dlq requeue`, a subscriber of the dead-letter queue was once told "cause-13".
+func TestGapAnnotationNamesEveryCause(t *testing.T) {
+	annotation := func(c model.Cause) string {
+		g := GapReport{Gap: model.Gap{Messages: 2, Ranges: []model.GapRange{{From: 1, Through: 2, Messages: 2, Cause: c}}}}
+		g.Causes[c] = 2
+		return fmt.Sprint(g.Annotation())
+	}
+	want := "[{messages 2} {address } {shard 0} {causes [{requeued 2}]} {ranges [[{from 1} {through 2} {messages 2} {cause requeued}]]}]"
+	if got := annotation(model.CauseRequeued); got != want {
+		t.Errorf("got %s, want %s", got, want)
+	}
+	for c := model.Cause(1); c < model.NumCauses; c++ {
+		if got := annotation(c); strings.Contains(got, "cause-") || strings.Contains(got, "{cause }") {
+			t.Errorf("cause %d has no name: %s", c, got)
+		}
+	}
+}

@@ -1,0 +1,44 @@
+package store
+
+import "github.com/posthouse/posthouse/waypoint/model"
+
+// PolicyView answers the router's questions about an address from a policy alone. A waypoint's store builds on it, and an
+// edge router uses it with the policy that its interior router has sent. The methods are documented in Store.
+type PolicyView struct{ *model.Policy }
+
+// Unrouted implements Store.Unrouted.
+func (p PolicyView) Unrouted(address string) Unrouted {
+	if p.For(address).Unrouted == model.UnroutedRelease {
+		return UnroutedRelease
+	}
+	return UnroutedAccept
+}
+
+// EndToEnd implements Store.EndToEnd.
+func (p PolicyView) EndToEnd(address string) bool {
+	return p.For(address).Settlement == model.SettlementEndToEnd
+}
+
+// Distribution implements Store.Distribution, except that it does not know auto-created queues.
+func (p PolicyView) Distribution(address string) Distribution {
+	switch rule := p.For(address); {
+	case rule.IsQueue():
+		return Queue
+	case rule.Distribution == model.Closest:
+		return Closest
+	case rule.Distribution == model.Balanced:
+		return Balanced
+	}
+	return Multicast
+}
+
+// Deduplication implements Store.Deduplication.
+func (p PolicyView) Deduplication(address string) Deduplication {
+	rule := p.For(address)
+	return Deduplication{All: rule.Deduplicate == model.DeduplicateContainer, Window: rule.DedupWindow()}
+}
+
+// Refuses reports whether a disconnected edge rejects publishes to address instead of delivering them to its own clients.
+func (p PolicyView) Refuses(address string) bool {
+	return p.For(address).Isolated == model.IsolatedRefuse
+}
