@@ -228,7 +228,7 @@ func (w *Waypoint) openShard(id uint32) error {
 	}
 	s.leader, err = leader.New(leader.Config{
 		Shard: id, Machine: s.machine, Raft: s.group,
-		Serve:    func(term uint64, server rpc.Server) func() { return w.hub.Serve(id, term, server).Pause },
+		Serve:    func(term uint64, server rpc.Server) func() { return w.hub.Serve(id, term, server).Stop },
 		Registry: meta.Client{Caller: w.hub}, Mover: mover{w}, Pressure: s.pressure, Events: w.cfg.Events, Memory: w.memory, Logger: log, Registerer: w.cfg.Registerer,
 		HotBytes: w.share.hot, KnownBytes: w.share.known, ReadBytes: w.share.reads, TestHook: w.testHook(id),
 	})

@@ -29,8 +29,8 @@ func (c *Clock) Set(d time.Duration) {
 	c.offset, c.stoppedAt = d, time.Time{}
 }
 
-// Pause stops the clock.
-func (c *Clock) Pause() {
+// Stop stops the clock.
+func (c *Clock) Stop() {
 	now := c.Now()
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -45,7 +45,7 @@ func (s *Scenario) Produce(name, address string, window int) *Producer {
 	for _, n := range s.Cluster.Nodes {
 		p.proxies = append(p.proxies, proc.NewProxy(s.T, n.AMQP))
 	}
-	s.onStop(p.Pause)
+	s.onStop(p.Stop)
 	go p.produce(ctx, s.Ledger.Publisher(s.unique(name), address))
 	return p
 }

@@ -60,7 +60,7 @@ func (s *Scenario) Publish(name string, n *proc.Node, address string, l Load) *P
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	p := &Publisher{scenario: s, name: name, node: n, address: address, load: l, cancel: cancel, done: make(chan struct{}), outcomes: map[check.Outcome]int{}}
-	s.onStop(p.Pause)
+	s.onStop(p.Stop)
 	go p.run(ctx)
 	return p
 }
@@ -255,8 +255,8 @@ func (p *Publisher) Finished(timeout time.Duration) bool {
 	}
 }
 
-// Pause stops publishing and waits for all outcomes.
-func (p *Publisher) Pause() {
+// Stop stops publishing and waits for all outcomes.
+func (p *Publisher) Stop() {
 	p.cancel()
 	select {
 	case <-p.done:

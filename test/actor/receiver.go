@@ -82,5 +82,5 @@ func (s *Scenario) Reaches(name string, n *proc.Node, address string, receivers 
 			return fmt.Sprintf("none of %d messages published at node %s reached node %s", p.Sent(), n.Name, r.link.node.Name)
 		})
 	}
-	p.Pause()
+	p.Stop()
 }

@@ -227,7 +227,7 @@ func TestG01CrashLoop(t *testing.T) {
 		o.Cluster.WaitReady(actor.Timeout)
 		for _, p := range publishers {
 			p.More(50)
-			p.Pause()
+			p.Stop()
 		}
 		o.verify()
 	})

@@ -174,8 +174,8 @@ func backlog(s *actor.Scenario, shop, reader *proc.Node) *backlogged {
 // that came back lacks is missed now.
 func (b *backlogged) end(returned, without *proc.Node) {
 	b.T.Helper()
-	b.shop.Pause()
-	b.quiet.Pause()
+	b.shop.Stop()
+	b.quiet.Stop()
 	b.reader.CatchUp()
 	whole(b.Scenario, returned)
 	b.Step("node %s is killed; node %s is needed now", without.Name, returned.Name)

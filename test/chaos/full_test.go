@@ -56,7 +56,7 @@ func TestG10DiskLow(t *testing.T) {
 	s.Eventually(func() bool { return pressed(nodes[1]) == 0 }, func() string { return "the publisher does not have its credit again" })
 	s.Step("there is room")
 	shop.More(500)
-	shop.Pause()
+	shop.Stop()
 	billing.CatchUp()
 	s.End()
 }
@@ -123,8 +123,8 @@ func TestG10DiskNearlyFull(t *testing.T) {
 	s.Step("there is space")
 	shop.More(500)
 	direct.More(100)
-	shop.Pause()
-	direct.Pause()
+	shop.Stop()
+	direct.Stop()
 	for i, n := range []*proc.Node{leader, poor, other} {
 		if n.PID() != pids[i] {
 			t.Errorf("node %s was restarted", n.Name)
@@ -167,8 +167,8 @@ func TestG10WritesWaitForSpace(t *testing.T) {
 			}
 			s.Step("there is space")
 			shop.More(50)
-			shop.Pause()
-			direct.Pause()
+			shop.Stop()
+			direct.Stop()
 			s.Cluster.WaitReady(actor.Timeout)
 			for i, n := range nodes {
 				if n.PID() != pids[i] || !n.Running() {
@@ -221,7 +221,7 @@ func TestG10OneLogFull(t *testing.T) {
 	if leader.PID() != pid || !leader.Running() {
 		t.Errorf("node %s has ended", leader.Name)
 	}
-	shop.Pause()
+	shop.Stop()
 	billing.CatchUp()
 	s.End()
 }
@@ -265,7 +265,7 @@ func TestG10FullAtStart(t *testing.T) {
 			if leader.PID() != pid || !leader.Running() {
 				t.Errorf("node %s has ended", leader.Name)
 			}
-			shop.Pause()
+			shop.Stop()
 			billing.CatchUp()
 			s.End()
 

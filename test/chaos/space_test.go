@@ -61,7 +61,7 @@ func TestSpaceIsGivenBack(t *testing.T) {
 	whole(s, away)
 	s.Step("node %s is whole", away.Name)
 	for i := range loads {
-		loads[i].Pause()
+		loads[i].Stop()
 		v.readers[i].CatchUp()
 	}
 	v.until(*spaceMiB << 20)

@@ -255,7 +255,7 @@ func TestTakeover(t *testing.T) {
 		sub.Attach(nodes[(i+1)%3])
 	}
 	sub.More(100)
-	pub.Pause()
+	pub.Stop()
 	sub.CatchUp()
 	s.End()
 }

@@ -46,7 +46,7 @@ func TestG01AllKilled(t *testing.T) {
 	}
 	s.Step("the publishers stop")
 	for _, p := range publishers {
-		p.Pause()
+		p.Stop()
 		// A publish waits 5 s for a leader. Recovering within that time is a timing bound, so only the soak requires it.
 		if e := p.Refusal(); p.Refused() > 0 && (e == nil || e.Info["reason"] != "no-quorum") {
 			t.Errorf("a publish was rejected for a reason other than no-quorum: %v", e)

@@ -25,7 +25,7 @@ func TestG03OrderAcrossReattach(t *testing.T) {
 		billing.Attach(next)
 	}
 	for _, p := range publishers {
-		p.Pause()
+		p.Stop()
 	}
 	billing.CatchUp()
 	if v := s.End(); v.Repeated == 0 {

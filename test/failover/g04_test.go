@@ -44,7 +44,7 @@ func TestG04LeaderChangeIsInvisible(t *testing.T) {
 			pub.More(1000)
 
 			s.Step("the publisher stops")
-			pub.Pause()
+			pub.Stop()
 			sub.CatchUp()
 			s.End()
 		})
@@ -82,7 +82,7 @@ func TestG04LeadershipMovedIsInvisible(t *testing.T) {
 		s.Step("node %s leads, and is to give it to %s", leader.Name, heir.Name)
 		from, pid := len(leader.Log()), leader.PID()
 		if pub != nil {
-			pub.Pause()
+			pub.Stop()
 		}
 		if sub == nil {
 			sub = s.Subscribe("billing", heir, actor.Subscription{Name: made.Name, Address: address, Credit: 1000, Hold: 500})
@@ -108,7 +108,7 @@ func TestG04LeadershipMovedIsInvisible(t *testing.T) {
 		break
 	}
 	s.Step("the publisher stops")
-	pub.Pause()
+	pub.Stop()
 	sub.CatchUp()
 	s.End()
 }

@@ -51,9 +51,9 @@ func TestG08OneNodeDownIsABlink(t *testing.T) {
 			screen.More(200)
 			s.Step("all of them go on, %v after the kill", time.Since(killed).Round(time.Millisecond))
 
-			ticker.Pause()
+			ticker.Stop()
 			for i := range publishers {
-				publishers[i].Pause()
+				publishers[i].Stop()
 				subscribers[i].CatchUp()
 			}
 			s.End()

@@ -66,9 +66,9 @@ func TestG09DirectStaysDirect(t *testing.T) {
 			}
 			s.Cluster.WaitReady(actor.Timeout)
 			shop.More(500)
-			shop.Pause()
-			settled.Pause()
-			unsettled.Pause()
+			shop.Stop()
+			settled.Stop()
+			unsettled.Stop()
 			billing.Attach(s.Cluster.Others(left)[0])
 			billing.CatchUp()
 			s.End()

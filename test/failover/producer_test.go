@@ -34,7 +34,7 @@ func TestG04WhatIsPublishedAgainIsKeptOnce(t *testing.T) {
 	}
 	sent := 0
 	for _, p := range producers {
-		p.Pause()
+		p.Stop()
 		s.Step("%d messages are accepted, %d were sent again", p.Accepted(), p.Resent())
 		if p.Accepted() != p.Sent() || p.Resent() == 0 {
 			t.Errorf("of %d messages %d are accepted, %d were sent again", p.Sent(), p.Accepted(), p.Resent())

@@ -59,7 +59,7 @@ func TestBelowEdges(t *testing.T) {
 	c.Connector("west", "a").Heal()
 	all(500)
 	for _, p := range append(publishers, press) {
-		p.Pause()
+		p.Stop()
 	}
 	billing.CatchUp()
 	audit.CatchUp()

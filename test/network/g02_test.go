@@ -58,8 +58,8 @@ func TestG02ARouterIsCutOff(t *testing.T) {
 		t.Errorf("told of at most %d messages; 200 were let through for certain, and no more than %d were sent", told.AtMost, most)
 	}
 	shop.More(200)
-	shop.Pause()
-	desk.Pause()
+	shop.Stop()
+	desk.Stop()
 	billing.CatchUp()
 	gaps := billing.Gaps()
 	var most uint64
@@ -108,8 +108,8 @@ func TestG02ARouterIsCutOffAndStrict(t *testing.T) {
 	s.Eventually(func() bool { return missed(s, billing) == (admin.PartitionLoss{}) }, func() string {
 		return fmt.Sprintf("the API says that messages passed the subscription by: %+v", missed(s, billing))
 	})
-	shop.Pause()
-	ticker.Pause()
+	shop.Stop()
+	ticker.Stop()
 	billing.CatchUp()
 	if v := s.End(); v.PartitionLoss > 0 {
 		t.Errorf("%d messages passed the subscription by", v.PartitionLoss)

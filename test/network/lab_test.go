@@ -80,7 +80,7 @@ func (l *lab) all(more int) {
 func (l *lab) end() {
 	l.T.Helper()
 	for _, p := range l.tells {
-		p.Pause()
+		p.Stop()
 	}
 	l.End()
 }

@@ -53,7 +53,7 @@ func TestTheTrafficIsSeen(t *testing.T) {
 	if x := seen.Addresses[0]; x.Address != news || x.In == 0 || x.Out == 0 {
 		t.Errorf("addresses: %s", out)
 	}
-	press.Pause()
+	press.Stop()
 	s.End()
 }
 

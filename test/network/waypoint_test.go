@@ -44,7 +44,7 @@ func TestTheWaypointIsReachedFromAnywhere(t *testing.T) {
 	c.Connector("other", "c").Heal()
 	all(500)
 	for _, p := range publishers {
-		p.Pause()
+		p.Stop()
 	}
 	billing.CatchUp()
 	s.End()

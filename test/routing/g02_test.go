@@ -63,8 +63,8 @@ func TestG02CutOff(t *testing.T) {
 	})
 	screen.Leave()
 	shop.More(200)
-	shop.Pause()
-	desk.Pause()
+	shop.Stop()
+	desk.Stop()
 	billing.CatchUp()
 	heard := admin.PartitionLoss{AtMost: told.AtMost}
 	s.Eventually(func() bool { return isolatedOf(s, billing) == heard }, func() string {
@@ -141,7 +141,7 @@ func TestG02CutOffAndStrict(t *testing.T) {
 		return fmt.Sprintf("the API says that messages passed the subscription by: %+v", isolatedOf(s, billing))
 	})
 	for _, p := range []*actor.Publisher{shop, desk, ticker} {
-		p.Pause()
+		p.Stop()
 	}
 	billing.CatchUp()
 	if v := s.End(); v.PartitionLoss > 0 {

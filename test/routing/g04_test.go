@@ -34,7 +34,7 @@ func TestG04ConnectionsBreak(t *testing.T) {
 	}
 	s.Step("the publishers stop")
 	for _, p := range publishers {
-		p.Pause()
+		p.Stop()
 	}
 	s.Step("the subscribers catch up")
 	for _, b := range subscribers {

@@ -46,7 +46,7 @@ func TestG05OneCopy(t *testing.T) {
 	}
 	s.Step("all connections are whole; what is sent now gets everywhere")
 	for _, p := range publishers {
-		p.Pause()
+		p.Stop()
 	}
 	s.Eventually(func() bool { return connected(s) }, func() string { return "the nodes do not find each other again" })
 	for i, n := range s.Cluster.Nodes {

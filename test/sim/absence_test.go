@@ -31,7 +31,7 @@ func TestWhoIsBackCatchesUpAtOnce(t *testing.T) {
 				t.Errorf("%s has what it lacked after %v of the bubble's time", name, took)
 			}
 		}
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -56,7 +56,7 @@ func TestWhoDiedBeingFilledIsFilledAtOnce(t *testing.T) {
 		if took := time.Since(began); took > 1500*time.Millisecond {
 			t.Errorf("c is filled after %v of the bubble's time", took)
 		}
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -99,7 +99,7 @@ func TestSilenceWhileAReplicaIsFilled(t *testing.T) {
 		c.Up("c")
 		for i, l := range loads {
 			c.Await("it has all", func() bool { return c.Node("c").Group(uint32(i + 1)).CaughtUp() })
-			l.Pause()
+			l.Stop()
 			c.Settle(uint32(i + 1))
 			c.Check(uint32(i + 1))
 		}
@@ -114,7 +114,7 @@ func TestCatchingUpGoesOnInAnIdleGroup(t *testing.T) {
 		l.AwaitMore(10)
 		c.Crash("c", 0, 1)
 		l.AwaitMore(1000)
-		l.Pause()
+		l.Stop()
 		c.Net.Delay(c.Leader(1), "c", 10*time.Millisecond) // so that there is a middle
 		c.Up("c")
 		g := c.Node("c").Group(1)
@@ -147,7 +147,7 @@ func TestAFarReplicaKeepsPace(t *testing.T) {
 		if lag := c.Node(leader).Group(1).Status().Applied - has; lag > 200 { // 35 come in the time of an append
 			t.Errorf("%s lacks %d of 1000 entries", far, lag)
 		}
-		l.Pause()
+		l.Stop()
 		c.Net.DelayAll(delay)
 		c.Settle(1)
 		c.Check(1)

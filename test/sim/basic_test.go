@@ -72,7 +72,7 @@ func TestElectsProposesRestarts(t *testing.T) {
 			c.Up(name)
 			l.AwaitMore(20)
 		}
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -87,7 +87,7 @@ func TestClusterOfOne(t *testing.T) {
 		c.Crash("a", 0, 1)
 		c.Up("a")
 		l.AwaitMore(200)
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -112,7 +112,7 @@ func TestManyGroups(t *testing.T) {
 		c.Up("b")
 		for i, l := range loads {
 			l.AwaitMore(30)
-			l.Pause()
+			l.Stop()
 			c.Settle(groups[i])
 			c.Check(groups[i])
 		}

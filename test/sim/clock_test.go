@@ -27,7 +27,7 @@ func TestOneWrongClock(t *testing.T) {
 	for name, wrong := range map[string]func(k *rafttest.Clock, by time.Duration){
 		"ahead":   func(k *rafttest.Clock, by time.Duration) { k.Set(by) },
 		"behind":  func(k *rafttest.Clock, by time.Duration) { k.Set(-by) },
-		"stopped": func(k *rafttest.Clock, _ time.Duration) { k.Pause() },
+		"stopped": func(k *rafttest.Clock, _ time.Duration) { k.Stop() },
 	} {
 		for _, whose := range []string{"leader", "follower"} {
 			t.Run(fmt.Sprintf("%s %s", whose, name), func(t *testing.T) {
@@ -67,7 +67,7 @@ func TestOneWrongClock(t *testing.T) {
 					if off := c.off(1); off.Abs() > 2*time.Second {
 						t.Fatalf("the group's clock is off by %v after an election", off)
 					}
-					l.Pause()
+					l.Stop()
 					c.Settle(1)
 					c.Check(1)
 				})
@@ -82,7 +82,7 @@ func TestClockAfterOutage(t *testing.T) {
 		c := Start(t, Options{Think: 200 * time.Millisecond})
 		l := c.StartLoad(1, "l", 50)
 		l.AwaitMore(10)
-		l.Pause()
+		l.Stop()
 		for _, name := range c.Names() {
 			c.Down(name)
 		}
@@ -123,7 +123,7 @@ func TestElapsedTimeSurvivesRestarts(t *testing.T) {
 		load := func(name string, commands int) {
 			l := c.StartLoad(1, name, 1000)
 			l.AwaitMore(commands)
-			l.Pause()
+			l.Stop()
 		}
 		load("first", 1)
 		last := leader().Status().LastIndex

@@ -50,7 +50,7 @@ type Cluster struct {
 
 	mu    sync.Mutex
 	nodes map[string]*Node
-	loads []interface{ Pause() }
+	loads []interface{ Stop() }
 	armed int // crashes armed before the last Disarm count no more
 	over  bool
 }
@@ -410,7 +410,7 @@ func (c *Cluster) Close() {
 		}
 	}
 	for _, l := range c.loads {
-		l.Pause()
+		l.Stop()
 	}
 	c.Peers.Close()
 }

@@ -46,7 +46,7 @@ func TestG08HangingDiskCostsTheLeadership(t *testing.T) {
 		close(gate)
 		c.Await("the streams are back", func() bool { return !c.Node(old).Group(1).Status().Suspended })
 		l.AwaitMore(20)
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -91,7 +91,7 @@ func TestHangingApplyCostsTheLeadership(t *testing.T) {
 		mu.Unlock()
 		close(gate)
 		l.AwaitMore(20)
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -123,7 +123,7 @@ func TestG10HungDiskEndsTheProcess(t *testing.T) {
 	}
 	c.Node(leader).FS.Clear()
 	close(gate)
-	l.Pause()
+	l.Stop()
 }
 
 // A failed fsync ends the process, and nothing of what was being written is acknowledged.
@@ -142,7 +142,7 @@ func TestG10FailedSyncEndsTheProcess(t *testing.T) {
 		t.Errorf("the message is %q", msg)
 	}
 	c.Net.Unplug(leader) // the process would be gone
-	l.Pause()
+	l.Stop()
 }
 
 // A replica that is opened again writes to its log before it may stand for election: one whose disk does not take it ends at once, alone as
@@ -164,7 +164,7 @@ func TestG10FailedDiskStandsForNothing(t *testing.T) {
 	}
 	l := c.StartLoad(1, "l", 200)
 	l.AwaitMore(5)
-	l.Pause()
+	l.Stop()
 	for _, name := range c.Names() {
 		c.Down(name)
 	}
@@ -196,7 +196,7 @@ func TestG10FullDiskHeals(t *testing.T) {
 			c.Node(name).FS.SetFree(-1)
 		}
 		l.AwaitMore(50)
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -222,7 +222,7 @@ func TestG10FullDiskVotes(t *testing.T) {
 	c.Node(full).FS.SetFree(-1)
 	c.Up(dead)
 	l.AwaitMore(20)
-	l.Pause()
+	l.Stop()
 	c.Await("all have all of group 2", func() bool {
 		last := c.Node(c.Leader(2)).Group(2).Status().LastIndex
 		return !slices.ContainsFunc(c.Names(), func(name string) bool { return c.Node(name).Group(2).Status().LastIndex < last })
@@ -276,7 +276,7 @@ func TestCloseDoesNotWaitForAFullDisk(t *testing.T) {
 			c.CrashTo(name, after)
 			c.Up(name)
 			l.AwaitMore(20)
-			l.Pause()
+			l.Stop()
 			c.Await("it has all", func() bool {
 				return c.Node(name).Group(1).Status().Applied >= c.Node(c.Leader(1)).Group(1).Status().CommitIndex
 			})
@@ -333,7 +333,7 @@ func TestG07LeaderTakesNoMoreThanItsBounds(t *testing.T) {
 		close(gate)
 		l := c.StartLoad(1, "l", 200)
 		l.AwaitMore(20)
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -370,7 +370,7 @@ func TestDamagedLogIsSeededAgain(t *testing.T) {
 		c.Await("it comes back under another id", func() bool { return c.Node(name).Group(1).Status().Replica != was })
 		c.replaced(name)
 		l.AwaitMore(20)
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -383,7 +383,7 @@ func TestDamagedLogWaitsForALeader(t *testing.T) {
 		l := c.StartLoad(1, "l", 300)
 		l.AwaitMore(100)
 		time.Sleep(time.Second)
-		l.Pause()
+		l.Stop()
 		c.PowerLoss(100, 1, c.Names()...)
 		damage(t, c.Node("a").FS)
 		c.Up("a")
@@ -408,7 +408,7 @@ func TestDamagedLogOfOne(t *testing.T) {
 		c := Start(t, Options{Nodes: []string{"a"}, Tune: small})
 		l := c.StartLoad(1, "l", 300)
 		l.AwaitMore(100)
-		l.Pause()
+		l.Stop()
 		time.Sleep(time.Second)
 		c.Crash("a", 100, 1)
 		damage(t, c.Node("a").FS)
@@ -536,7 +536,7 @@ func TestCloseHandsOver(t *testing.T) {
 			c.Up(leader)
 			l.AwaitMore(5)
 		}
-		l.Pause()
+		l.Stop()
 		if l.unknown.Load() > 0 {
 			t.Errorf("%d outcomes unknown after graceful stops", l.unknown.Load())
 		}

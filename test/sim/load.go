@@ -124,8 +124,8 @@ func outcomeOf(err error) (check.Outcome, bool) {
 // Acked is the number of commands accepted so far.
 func (l *Load) Acked() int { return int(l.acked.Load()) }
 
-// Pause ends the load and waits for it. A second Stop does nothing.
-func (l *Load) Pause() {
+// Stop ends the load and waits for it. A second Stop does nothing.
+func (l *Load) Stop() {
 	l.once.Do(func() { close(l.stop) })
 	await(l.c.T, "the end of load "+l.name, l.done)
 }

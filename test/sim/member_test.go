@@ -85,7 +85,7 @@ func TestCrashWhileForming(t *testing.T) {
 			default:
 			}
 		}
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 		for _, name := range names {
@@ -120,7 +120,7 @@ func TestEmptiedDirectoryIsANewReplica(t *testing.T) {
 				l.AwaitMore(10)
 			}
 		}
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -151,7 +151,7 @@ func TestEmptiedDirectoryDoesNotVote(t *testing.T) {
 		c.Up(down)
 		c.replaced(emptied)
 		l.AwaitMore(20)
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -163,7 +163,7 @@ func TestTwoEmptiedDirectoriesFormNothing(t *testing.T) {
 		c := Start(t, Options{})
 		l := c.StartLoad(1, "l", 100)
 		l.AwaitMore(20)
-		l.Pause()
+		l.Stop()
 		c.PowerLoss(100, 1, "a", "b", "c")
 		c.Wipe("b")
 		c.Wipe("c")
@@ -215,7 +215,7 @@ func TestReplacedDirectoryIsTold(t *testing.T) {
 		if err := c.Node("c").Group(1).Err(); !errors.Is(err, raft.ErrRemoved) {
 			t.Errorf("after a restart: %v", err)
 		}
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -248,7 +248,7 @@ func TestOlderCopyTakesNoPart(t *testing.T) {
 		}
 		c.Up("b")
 		l.AwaitMore(20)
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -289,7 +289,7 @@ func TestRevertedNodeTakesNoPart(t *testing.T) {
 				c.Wipe("c")
 				c.Up("c")
 				c.replaced("c")
-				l.Pause()
+				l.Stop()
 				c.Settle(1)
 				c.Check(1)
 			})
@@ -330,7 +330,7 @@ func TestGrowAndShrink(t *testing.T) {
 			t.Fatalf("voters are %v", v)
 		}
 		l.AwaitMore(10)
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})

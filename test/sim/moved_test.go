@@ -24,7 +24,7 @@ func TestDirectoriesMovedAway(t *testing.T) {
 		c.Await("it comes back under another id", func() bool { return c.Node("c").Group(1).Status().Replica != was })
 		c.replaced("c")
 		l.AwaitMore(10)
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		if err := c.Node("c").Group(1).Err(); err != nil {
 			t.Errorf("without its state c takes no part: %v", err)
@@ -45,7 +45,7 @@ func TestStateOfOneMovedAway(t *testing.T) {
 		c := Start(t, Options{Nodes: []string{"a"}, Tune: small})
 		l := c.StartLoad(1, "l", 2000)
 		l.AwaitMore(100)
-		l.Pause()
+		l.Stop()
 		c.releaseFront("a")
 		c.Down("a")
 		kept := c.Node("a").FS.Kill()

@@ -38,8 +38,8 @@ func TestPartitionsHealUnderLoad(t *testing.T) {
 		c.heal()
 		a.AwaitMore(20)
 		b.AwaitMore(20)
-		a.Pause()
-		b.Pause()
+		a.Stop()
+		b.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -67,7 +67,7 @@ func TestLeadershipMovesEverySecond(t *testing.T) {
 		}
 		a.AwaitMore(10)
 		for _, l := range []*Load{a, b} {
-			l.Pause()
+			l.Stop()
 		}
 		c.Settle(1)
 		c.Check(1)
@@ -143,7 +143,7 @@ func TestHeartbeatsRaceWithAppends(t *testing.T) {
 				await(t, "an answer", answered)
 			}
 		}
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -173,7 +173,7 @@ func TestIsolatedFollowerDeposesNobody(t *testing.T) {
 				t.Errorf("%s leads no more after %s came back: %+v", leader, name, s)
 			}
 		}
-		l.Pause()
+		l.Stop()
 	})
 }
 
@@ -202,7 +202,7 @@ func TestG08LeaderLost(t *testing.T) {
 		}
 		c.Net.Heal(leader, c.Names()...)
 		l.AwaitMore(10)
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})

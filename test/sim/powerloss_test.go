@@ -52,9 +52,9 @@ func TestG01PowerLossOfAllNodes(t *testing.T) {
 		losePower(c, seed, rng, hit, more)
 		more(20)
 		for _, p := range publishers {
-			p.Pause()
+			p.Stop()
 		}
-		meta.Pause()
+		meta.Stop()
 		c.SettleWaypoints(subscribers...)
 		c.CheckWaypoints()
 		meta.Check(t.Context())
@@ -80,7 +80,7 @@ func TestG01PowerLossOfAllReplicas(t *testing.T) {
 		losePower(c, seed, random(seed), hit, more)
 		more(20)
 		for i, l := range loads {
-			l.Pause()
+			l.Stop()
 			c.Settle(groups[i])
 			c.Check(groups[i])
 		}
@@ -257,7 +257,7 @@ func TestCrashAtEachPoint(t *testing.T) {
 				l.AwaitMore(20)
 				c.Up(name)
 				l.AwaitMore(20)
-				l.Pause()
+				l.Stop()
 				c.Settle(1)
 				c.Check(1)
 			})
@@ -323,7 +323,7 @@ func TestPowerLossBesidesPartition(t *testing.T) {
 			}
 		}
 		l.AwaitMore(10)
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})

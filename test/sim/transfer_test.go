@@ -31,7 +31,7 @@ func TestStoppedFollowerCatchesUp(t *testing.T) {
 		}
 		c.Up("c")
 		l.AwaitMore(50)
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 		if s := c.Node("c").Group(1).Status(); s.Installed > 1 {
@@ -61,7 +61,7 @@ func TestLogIsCutWithoutTheLostFollower(t *testing.T) {
 		})
 		c.Up("c")
 		l.AwaitMore(10)
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -77,7 +77,7 @@ func TestLogIsCutByBytes(t *testing.T) {
 		for _, x := range []struct{ size, count int }{{20, 500}, {large, 28}} {
 			l := c.StartLoad(1, fmt.Sprint("l", x.size), x.size)
 			l.AwaitMore(x.count)
-			l.Pause()
+			l.Stop()
 		}
 		c.Settle(1)
 		for _, name := range c.Names() {
@@ -145,7 +145,7 @@ func TestDivergentFollowerGetsSnapshot(t *testing.T) {
 				l.AwaitMore(10 + rng.IntN(40))
 				tail, beyond := sizes(rng)
 				old := c.diverge(l, tail, beyond)
-				l.Pause()
+				l.Stop()
 				// What a leader waits before it tries a follower again grows to ten seconds: meanwhile it would pass the tail's end.
 				time.Sleep(15 * time.Second)
 				end := c.Node(old).Group(1).Status().LastIndex
@@ -156,7 +156,7 @@ func TestDivergentFollowerGetsSnapshot(t *testing.T) {
 				}
 				l = c.StartLoad(1, "after", 100)
 				l.AwaitMore(20)
-				l.Pause()
+				l.Stop()
 				c.Await("all logs end alike", func() bool {
 					last := map[uint64]bool{}
 					for _, n := range c.Names() {
@@ -219,7 +219,7 @@ func TestStagedStateWithoutTicketDoesNotKeepTheLog(t *testing.T) {
 		}
 		c.Net.Plug("a")
 		l.AwaitMore(20)
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -236,7 +236,7 @@ func TestStagedStateIsDroppedWhenTheSenderStaysSilent(t *testing.T) {
 		c.Await("what was staged is dropped", func() bool { return staging() == 0 })
 		c.heal()
 		l.AwaitMore(50)
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})
@@ -258,7 +258,7 @@ func TestAnImportThatTheLogOvertakesIsRemoved(t *testing.T) {
 			t.Errorf("c has installed %d states; the log was to be enough", n)
 		}
 		c.Net.Plug("a")
-		l.Pause()
+		l.Stop()
 		c.Settle(1)
 		c.Check(1)
 	})

@@ -170,7 +170,7 @@ func TestG08StalledLeaderHandsOver(t *testing.T) {
 				}
 				c.resumes("every group", fault, func() bool { return c.leaders() == x.leaders })
 				c.stay("after the handover", x.leaders, 5*time.Second)
-				publisher.Pause()
+				publisher.Stop()
 				c.checkLedger(consumer)
 			})
 		})
@@ -194,7 +194,7 @@ func TestG08StalledDeliveryHandsOver(t *testing.T) {
 				await(t, "the detach", detached)
 				publisher := c.StartPublisher("a", c.topic)
 				c.Await("there is a backlog", func() bool { return publisher.kept.Load() > 2 })
-				publisher.Pause()
+				publisher.Stop()
 				consumer := &link{load: first.load, number: 1, ended: make(chan struct{}), ids: map[store.Handle]string{}}
 				consumer.join(c.Node("c").Waypoint().Store())
 				consumer.setCredit(0)

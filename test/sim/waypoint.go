@@ -95,8 +95,8 @@ func (p *PublisherLoad) run() {
 	}
 }
 
-// Pause ends the load and waits until all is answered. A second Stop does nothing.
-func (p *PublisherLoad) Pause() {
+// Stop ends the load and waits until all is answered. A second Stop does nothing.
+func (p *PublisherLoad) Stop() {
 	p.once.Do(func() {
 		close(p.stop)
 		await(p.c.T, "the end of the publisher at "+p.node, p.done)
@@ -169,8 +169,8 @@ func (s *SubscriberLoad) run() {
 	}
 }
 
-// Pause ends the load. The subscription stays.
-func (s *SubscriberLoad) Pause() {
+// Stop ends the load. The subscription stays.
+func (s *SubscriberLoad) Stop() {
 	s.once.Do(func() { close(s.stop) })
 	await(s.c.T, "the end of "+s.name, s.done)
 }
@@ -245,7 +245,7 @@ func (c *Cluster) SettleWaypoints(subscribers ...*SubscriberLoad) {
 			missing, unanswered := c.Ledger.Outstanding(s.page)
 			return missing+unanswered == 0
 		})
-		s.Pause()
+		s.Stop()
 	}
 	c.Await("all replicas are equal", func() bool {
 		synctest.Wait()
@@ -344,8 +344,8 @@ func (m *MetaLoad) set(name string, there bool) {
 	m.there[name] = there
 }
 
-// Pause ends the load.
-func (m *MetaLoad) Pause() {
+// Stop ends the load.
+func (m *MetaLoad) Stop() {
 	m.once.Do(func() { close(m.stop) })
 	await(m.c.T, "the end of the load on meta", m.done)
 }

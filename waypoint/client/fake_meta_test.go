@@ -68,7 +68,7 @@ func (m *fakeMeta) depose() {
 	m.mu.Unlock()
 	if v != nil {
 		m.w.hub(node).Handle(rpc.MetaGroup, nil)
-		v.Pause()
+		v.Stop()
 	}
 }
 

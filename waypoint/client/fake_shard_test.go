@@ -121,7 +121,7 @@ func (s *fakeShard) depose() {
 	s.leader = nil
 	s.mu.Unlock()
 	if l != nil {
-		l.service.Pause()
+		l.service.Stop()
 		synctest.Wait()
 	}
 }

@@ -42,7 +42,7 @@ func OnHub(h *rpc.Hub) Hub { return onHub{h} }
 type onHub struct{ *rpc.Hub }
 
 func (h onHub) Serve(term uint64, s rpc.Server) func() {
-	return h.Hub.Serve(rpc.MetaGroup, term, s).Pause
+	return h.Hub.Serve(rpc.MetaGroup, term, s).Stop
 }
 func (h onHub) Handle(f rpc.Handler) { h.Hub.Handle(rpc.MetaGroup, f) }
 

@@ -266,7 +266,7 @@ func TestServiceStopResets(t *testing.T) {
 		v := w.hub("b").Serve(shard, 3, sv)
 		w.hub("a").Dial(shard, cl)
 		synctest.Wait()
-		v.Pause()
+		v.Stop()
 		synctest.Wait()
 		want(t, "server", sv.take(), "opened by a") // no Closed
 		want(t, "client", cl.take(), "welcome by b term 3 lane 7 last 3", "closed: "+rpc.ErrReset.Error())

@@ -37,8 +37,8 @@ var stopwatchEpoch = time.Now()
 // Start starts timing from zero.
 func (s *Stopwatch) Start() { s.started.Store(int64(time.Since(stopwatchEpoch)) | 1) }
 
-// Pause ends the step.
-func (s *Stopwatch) Pause() { s.started.Store(0) }
+// Stop ends the step.
+func (s *Stopwatch) Stop() { s.started.Store(0) }
 
 // Elapsed returns the duration of the current step, or 0 if there is none.
 func (s *Stopwatch) Elapsed() time.Duration {

@@ -25,9 +25,9 @@ func (h *Hub) Serve(group uint32, term uint64, server Server) *Service {
 	return v
 }
 
-// Pause withdraws the address and resets the sessions. No call to the server begins after it (one under way may still return), Closed is
+// Stop withdraws the address and resets the sessions. No call to the server begins after it (one under way may still return), Closed is
 // not called.
-func (v *Service) Pause() {
+func (v *Service) Stop() {
 	h := v.hub
 	h.mu.Lock()
 	current := h.services[v.group] == v

@@ -77,7 +77,7 @@ func newUnrest(t *testing.T, w *world, seed uint64) *unrest {
 	w.raft.set(func(f *fakeRaft) { f.term = 10 })
 	for _, node := range []string{"a", "b"} {
 		cfg := w.config
-		cfg.Serve = func(term uint64, s rpc.Server) func() { return u.hubs[node].Serve(1, term, s).Pause }
+		cfg.Serve = func(term uint64, s rpc.Server) func() { return u.hubs[node].Serve(1, term, s).Stop }
 		l, err := New(cfg)
 		if err != nil {
 			t.Fatal(err)

@@ -169,7 +169,7 @@ func (l *Leader) run() {
 		if more {
 			continue
 		}
-		l.iteration.Pause()
+		l.iteration.Stop()
 		timer.Reset(wait)
 		select {
 		case <-l.box.ready:

@@ -77,7 +77,7 @@ func (d *reader) run(running *rpc.Stopwatch) {
 		running.Start()
 		d.hook("read")
 		job(d.machine)
-		running.Pause()
+		running.Stop()
 	}
 }
 

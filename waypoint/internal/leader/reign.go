@@ -161,7 +161,7 @@ func (r *reign) end(reason string) {
 	}
 	r.over = true
 	r.l.reign = nil
-	r.l.command.Pause()
+	r.l.command.Stop()
 	r.l.account(0)
 	r.l.metrics.leading(nil)
 	r.l.log.Info("no longer leading", "term", r.term, "reason", reason)

@@ -177,7 +177,7 @@ func (r *reign) proposed(result any, err error) {
 // applied acts on a command that every replica has or will have applied: answer, settle, and let dispatch go on.
 func (r *reign) applied(t *turn, res *shard.Result) {
 	r.flying = nil
-	r.l.command.Pause()
+	r.l.command.Stop()
 	r.l.metrics.turn(t, r.now)
 	for i, s := range t.opens {
 		r.welcome(s, res.Streams[i])

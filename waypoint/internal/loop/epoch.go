@@ -142,7 +142,7 @@ func (e *Epoch) proposalDone(result any, err error) {
 	default:
 		applied := e.applied
 		e.data, e.applied = nil, nil
-		e.stopwatch.Pause()
+		e.stopwatch.Stop()
 		applied(result)
 	}
 }

@@ -137,7 +137,7 @@ func (l *Loop[S]) run() {
 		if sleep <= 0 {
 			continue
 		}
-		l.iteration.Pause()
+		l.iteration.Stop()
 		timer.Reset(sleep)
 		select {
 		case <-l.inbox.ready:
@@ -161,7 +161,7 @@ func (l *Loop[S]) shutDown() {
 	for _, f := range l.inbox.close() {
 		f() // there is no epoch, so this only fails the requests that are left
 	}
-	l.iteration.Pause()
+	l.iteration.Stop()
 }
 
 // followLeadership ends or begins an epoch according to the latest report.
@@ -190,7 +190,7 @@ func (l *Loop[S]) endEpoch(reason string) {
 	}
 	var none S
 	l.epoch, l.state = nil, none
-	l.proposal.Pause()
+	l.proposal.Stop()
 	e.ended = true
 	e.cancel()
 	state.End(reason)
