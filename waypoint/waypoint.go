@@ -198,7 +198,7 @@ func (w *Waypoint) openMeta() error {
 	seed := meta.Seed{Policy: w.cfg.Policy, Shards: w.cfg.Shards}
 	l, err := meta.NewLeader(meta.Config{Machine: m.machine, Group: m.group, Hub: meta.OnHub(w.hub), Shards: meta.RemoteShards(w.hub), Seed: seed, TimeScale: w.cfg.TimeScale,
 		TestHook:         w.testHook(rpc.MetaGroup),
-		MaxSubscriptions: w.cfg.MaxSubscriptions, Events: w.cfg.Events, Undelete: w.cfg.Undelete, Pressed: func() bool { return diskPressure(m.group) > rpc.LevelOK }, Logger: log, Registerer: w.cfg.Registerer})
+		MaxSubscriptions: w.cfg.MaxSubscriptions, Events: w.cfg.Events, UndeleteWindow: w.cfg.Undelete, DiskPressure: func() bool { return diskPressure(m.group) > rpc.LevelOK }, Logger: log, Registerer: w.cfg.Registerer})
 	if err != nil {
 		return err
 	}

@@ -40,13 +40,13 @@ func (as *adminService) create(q *request, in *CreateRequest) {
 		return
 	}
 	policy, _ := as.machine.Policy()
-	if err := checkKept(policy, in.Address); err != nil {
+	if err := checkStorable(policy, in.Address); err != nil {
 		q.fail(err)
 		return
 	}
 	limits, adjusted := Resolve(policy, in.Address, in.Limits)
 	if len(adjusted) > 0 {
-		q.fail(overCap(adjusted))
+		q.fail(errOverCap(adjusted))
 		return
 	}
 	c := &create{identity: i, address: in.Address, selector: in.Selector, terminus: terminus, operator: in.Limits, limits: limits, by: "operator"}
@@ -69,10 +69,10 @@ func (as *adminService) continueCreate(q *request, c *create, awaits uint64) {
 	case has == nil:
 		again := func() { as.continueCreate(q, c, awaits) }
 		if as.quotas.admitToCluster(q, again) && as.quotas.admitSelector(q, c) && as.quotas.admitNew(q, c, c.operator.MaxBytes != 0, again) {
-			as.lifecycle.create(c, func(out Outcome) { as.continueCreate(q, c, out.ID) })
+			as.lifecycle.create(c, func(out outcome) { as.continueCreate(q, c, out.id) })
 		}
 	case has.Identity.Owner != c.identity.Owner:
-		q.fail(notYours(has))
+		q.fail(errNotOwner(has))
 	case has.Address != c.address:
 		q.fail(refusal(amqp.ErrCondPreconditionFailed, "the subscription %q is on the address %q already", has.Name(), has.Address))
 	case has.Selector != c.selector:
@@ -91,20 +91,20 @@ func (as *adminService) resolve(ref Ref) (*Subscription, error) {
 		s := as.machine.sub(ref.ID)
 		switch {
 		case s == nil:
-			return nil, notFound(fmt.Sprintf("with the id %d", ref.ID))
+			return nil, errNotFound(fmt.Sprintf("with the id %d", ref.ID))
 		case !ref.AnyOwner && s.Identity.Owner != ref.Owner:
-			return nil, notYours(s)
+			return nil, errNotOwner(s)
 		}
 		return s, nil
 	}
-	list := as.machine.named(ref.Name)
+	list := as.machine.findByName(ref.Name)
 	if len(list) == 0 {
-		return nil, notFound(fmt.Sprintf("called %q", ref.Name))
+		return nil, errNotFound(fmt.Sprintf("called %q", ref.Name))
 	}
 	if !ref.AnyOwner {
 		mine := slices.DeleteFunc(slices.Clone(list), func(s *Subscription) bool { return s.Identity.Owner != ref.Owner })
 		if len(mine) == 0 {
-			return nil, notYours(list[0])
+			return nil, errNotOwner(list[0])
 		}
 		list = mine
 	}
@@ -138,7 +138,7 @@ func (as *adminService) setLimits(q *request, in *SetRequest) {
 	// What was adjusted before stays adjusted; what is asked for now must be allowed.
 	adjusted = slices.DeleteFunc(adjusted, func(a Adjustment) bool { return !names(in.Limits, a.Limit) })
 	if len(adjusted) > 0 {
-		q.fail(overCap(adjusted))
+		q.fail(errOverCap(adjusted))
 		return
 	}
 	limits, ok := as.lifecycle.planLimits(q, s, wanted, func() { as.setLimits(q, in) })
@@ -155,8 +155,8 @@ func (as *adminService) setLimits(q *request, in *SetRequest) {
 		q.respond(info)
 		return
 	}
-	as.lifecycle.changeLimits(s, limits, &setLimits{id: s.ID, operator: operator, client: s.ClientLimits, limits: limits}, func(out Outcome) {
-		if out.Fit != Done {
+	as.lifecycle.changeLimits(s, limits, &setLimits{id: s.ID, operator: operator, client: s.ClientLimits, limits: limits}, func(out outcome) {
+		if out.code != codeOK {
 			q.fail(refusal(amqp.ErrCondResourceDeleted, "the subscription %q is being removed", s.Name()))
 			return
 		}
@@ -189,7 +189,7 @@ func (as *adminService) awaitLimits(q *request, id uint64) {
 	switch {
 	case s == nil:
 		q.fail(refusal(amqp.ErrCondResourceDeleted, "the subscription was removed"))
-	case s.State == Active && s.LimitsKept == s.LimitsVersion:
+	case s.State == Active && s.ShardLimitsVersion == s.LimitsVersion:
 		q.respond(as.info(s))
 	default:
 		as.lifecycle.park(id, q, func() { as.awaitLimits(q, id) })
@@ -218,7 +218,7 @@ const (
 	maxPage      = 500
 	maxPageBytes = 1 << 20
 	statsBytes   = 1024 // what is added to one of them, about
-	statsTime    = 3 * time.Second
+	statsTimeout = 3 * time.Second
 )
 
 func jsonSize(i Info) int {
@@ -244,7 +244,7 @@ func (as *adminService) list(q *request, in *ListRequest) {
 		if limit <= 0 || limit > maxPage {
 			limit = maxPage
 		}
-		page := as.machine.Subscriptions(in.After, limit)
+		page := as.machine.listSubscriptions(in.After, limit)
 		if len(page) == limit {
 			out.Next = page[limit-1].ID
 		}
@@ -273,7 +273,7 @@ func (as *adminService) list(q *request, in *ListRequest) {
 
 // addStats asks each shard once, all at the same time.
 func addStats(ctx context.Context, shards Shards, list []Info) {
-	ctx, cancel := context.WithTimeout(ctx, statsTime)
+	ctx, cancel := context.WithTimeout(ctx, statsTimeout)
 	defer cancel()
 	by := map[uint32][]uint64{}
 	for _, i := range list {
@@ -318,20 +318,20 @@ func (as *adminService) info(s *Subscription) Info {
 	i := Info{
 		ID: s.ID, Name: s.Name(), Owner: s.Identity.Owner, ContainerID: s.Identity.ContainerId, LinkName: s.Identity.LinkName,
 		Address: s.Address, Selector: s.Selector, Shard: as.machine.shard(s.Address), State: s.State.String(), Reason: s.Reason, Terminus: s.Terminus,
-		Limits: s.Limits, Asked: s.requested(), LimitsAt: s.LimitsKept == s.LimitsVersion, Generation: s.Gen, Left: timeline.Wall(s.away()),
-		Created: timeline.Wall(s.Created), CreatedBy: s.CreatedBy, Missed: s.Missed(), Heard: s.Heard, Kept: s.Identity.Queue, Unkept: s.retires() && !as.machine.keeps(s),
+		Limits: s.Limits, Asked: s.requested(), LimitsAt: s.ShardLimitsVersion == s.LimitsVersion, Generation: s.Gen, Left: timeline.Wall(s.unlinkedSince()),
+		Created: timeline.Wall(s.CreatedAt), CreatedBy: s.CreatedBy, Missed: s.loss(), Heard: s.AckedLoss, Kept: s.Identity.Queue, Unkept: s.isRetiring() && !as.machine.allowsQueue(s),
 		Deleted: deletion.At, DeletedUntil: deletion.Until, AutoCreated: s.autoCreated(),
 	}
-	if s.Left == 0 && !s.State.ended() {
-		i.Router = s.Holder.Router
+	if s.DetachedAt == 0 && !s.State.ended() {
+		i.Router = s.LinkRouter.Router
 	}
 	return i
 }
 
 func (as *adminService) status() Status {
-	st := Status{Term: as.loop.Term(), Epoch: as.machine.Epoch(), Captures: as.machine.captureCount(), Subscriptions: map[string]int{}, Waiting: as.leases.waiterCount()}
-	st.IsolatedMessages, st.IsolatedReports = as.machine.Isolated()
-	for state, n := range as.machine.Counts() {
+	st := Status{Term: as.loop.Term(), Epoch: as.machine.Epoch(), Captures: as.machine.interestCount(), Subscriptions: map[string]int{}, Waiting: as.leases.waiterCount()}
+	st.IsolatedMessages, st.IsolatedReports = as.machine.lossTotals()
+	for state, n := range as.machine.countByState() {
 		st.Subscriptions[state.String()] = n
 	}
 	st.Routers = as.leases.routerStatus()
@@ -363,22 +363,22 @@ func (as *adminService) undelete(q *request, in *UndeleteRequest) {
 	if in.As != "" {
 		identity = rpc.Identity{Owner: s.Identity.Owner, Name: in.As}
 	}
-	if len(in.As) > maxText {
-		q.fail(refusal(amqp.ErrCondInvalidField, "the name has %d bytes; %d are allowed", len(in.As), maxText))
+	if len(in.As) > maxNameBytes {
+		q.fail(refusal(amqp.ErrCondInvalidField, "the name has %d bytes; %d are allowed", len(in.As), maxNameBytes))
 		return
 	}
 	if !as.quotas.admitNew(q, &create{identity: s.Identity, limits: s.Limits}, true, func() { as.undelete(q, in) }) {
 		return
 	}
 	over := as.quotas.reserve(s.Identity.Owner, 1, s.Limits.MaxBytes)
-	as.proposer.add(&unshelve{id: s.ID, identity: identity}, func(out Outcome) {
+	as.proposer.add(&unshelve{id: s.ID, identity: identity}, func(out outcome) {
 		defer over()
-		switch out.Fit {
-		case Done:
+		switch out.code {
+		case codeOK:
 			as.log.Info("a deleted subscription is back", "subscription", displayName(identity), "id", s.ID, "address", s.Address)
 			as.awaitLimits(q, s.ID)
 			as.lifecycle.advance(s.ID)
-		case Taken:
+		case codeNameTaken:
 			q.fail(refusal(amqp.ErrCondPreconditionFailed, "there is another subscription %q by now: this one can come back under another name", displayName(identity)))
 		default:
 			q.fail(refusal(amqp.ErrCondNotFound, "the subscription %q is gone for good", s.Name()))

@@ -9,36 +9,36 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// Result is what Apply tells the proposer of a command.
-type Result struct {
+// applyResult is what Apply tells the proposer of a command.
+type applyResult struct {
 	Index    uint64
 	Time     int64
-	Epoch    uint64 // after the command
-	Outcomes []Outcome
-	Err      error // nothing was applied: the bytes make no sense
+	epoch    uint64 // after the command
+	outcomes []outcome
+	err      error // nothing was applied: the bytes make no sense
 }
 
-// Fit says whether an operation did what it says.
-type Fit uint8
+// outcomeCode says whether an operation did what it says.
+type outcomeCode uint8
 
 const (
-	Done    Fit = iota // it did, or it had been done before
-	Missing            // there is no such subscription, or it is not in the state for it
-	Taken              // the names belong to Outcome.ID already
-	Late               // a newer link, period or entry has come before
-	Early              // its time has not come
+	codeOK        outcomeCode = iota // it did, or it had been done before
+	codeNotFound                     // there is no such subscription, or it is not in the state for it
+	codeNameTaken                    // the names belong to Outcome.ID already
+	codeStale                        // a newer link, period or entry has come before
+	codeTooEarly                     // its time has not come
 )
 
-// Outcome is what became of one operation.
-type Outcome struct {
-	Fit    Fit
-	ID     uint64 // create: the new subscription, or whose the names are
-	Gen    uint64 // attach: the new generation
-	Before Holder // attach: who had the link, if there still was one
+// outcome is what became of one operation.
+type outcome struct {
+	code     outcomeCode
+	id       uint64   // create: the new subscription, or whose the names are
+	gen      uint64   // attach: the new generation
+	previous routerID // attach: who had the link, if there still was one
 }
 
-// application is one command being applied. It gathers which records have changed, so that each is written once.
-type application struct {
+// applyContext is one command being applied. It gathers which records have changed, so that each is written once.
+type applyContext struct {
 	*Machine
 	index    uint64
 	time     int64
@@ -49,62 +49,62 @@ type application struct {
 
 	changedSubs     map[uint64]struct{}
 	changedCaptures map[string]struct{}
-	changedRouters  map[Holder]struct{}
+	changedRouters  map[routerID]struct{}
 }
 
 // change takes a subscription out of all indexes, has it changed and enters it again. What is Active was handed out, so a copy
 // takes its place.
-func (a *application) change(id uint64, fn func(s *Subscription)) {
+func (a *applyContext) change(id uint64, fn func(s *Subscription)) {
 	s := *a.subs[id]
-	a.unindex(a.subs[id])
+	a.removeFromIndexes(a.subs[id])
 	fn(&s)
 	a.subs[id] = &s
-	a.Machine.index(&s)
+	a.Machine.addToIndexes(&s)
 	a.touch(id)
 }
 
-func (a *application) touch(id uint64) {
+func (a *applyContext) touch(id uint64) {
 	if a.changedSubs == nil {
 		a.changedSubs = map[uint64]struct{}{}
 	}
 	a.changedSubs[id] = struct{}{}
 }
 
-func (a *application) touchRouter(h Holder) {
+func (a *applyContext) touchRouter(h routerID) {
 	if a.changedRouters == nil {
-		a.changedRouters = map[Holder]struct{}{}
+		a.changedRouters = map[routerID]struct{}{}
 	}
 	a.changedRouters[h] = struct{}{}
 }
 
 // newEpoch makes this entry the epoch.
-func (a *application) newEpoch() {
+func (a *applyContext) newEpoch() {
 	a.header.epoch = a.index
 	a.headerChanged = true
 }
 
 // noteCapture writes down that the capture of an address has appeared or vanished.
-func (a *application) noteCapture(address string) {
+func (a *applyContext) noteCapture(address string) {
 	a.newEpoch()
 	if a.changedCaptures == nil {
 		a.changedCaptures = map[string]struct{}{}
 	}
 	a.changedCaptures[address] = struct{}{}
-	a.changes = append(a.changes, captureChange{a.index, address})
-	if over := len(a.changes) - maxChanges; over > 0 {
-		a.forgotten = a.changes[over-1].epoch
-		a.changes = slices.Delete(a.changes, 0, over)
+	a.interestLog = append(a.interestLog, interestChange{a.index, address})
+	if over := len(a.interestLog) - maxInterestLog; over > 0 {
+		a.trimmedEpoch = a.interestLog[over-1].epoch
+		a.interestLog = slices.Delete(a.interestLog, 0, over)
 	}
 }
 
 // write puts what has changed into the batch, in the order of keys.
-func (a *application) write(w writer) {
+func (a *applyContext) write(w writer) {
 	var k, v []byte
 	if a.headerChanged {
 		w.Set(AppendMetaKey(nil, MetaHeader), a.header.append(nil))
 	}
 	if a.policyChanged {
-		w.Set(AppendMetaKey(nil, MetaPolicy), appendPolicy(nil, a.rawJSON))
+		w.Set(AppendMetaKey(nil, MetaPolicy), appendPolicy(nil, a.encodedPolicy))
 	}
 	if a.slotsChanged {
 		w.Set(AppendMetaKey(nil, MetaSlots), a.slots.append(nil))
@@ -120,15 +120,15 @@ func (a *application) write(w writer) {
 	}
 	for _, address := range slices.Sorted(maps.Keys(a.changedCaptures)) {
 		k = AppendCaptureKey(k[:0], address)
-		if c := a.captures[address]; c != nil {
+		if c := a.interests[address]; c != nil {
 			v = c.append(v[:0])
 			w.Set(k, v)
 		} else {
 			w.Delete(k)
 		}
 	}
-	for _, h := range slices.SortedFunc(maps.Keys(a.changedRouters), compareHolders) {
-		k = AppendRouterKey(k[:0], h.Router, h.Boot)
+	for _, h := range slices.SortedFunc(maps.Keys(a.changedRouters), compareRouters) {
+		k = AppendRouterKey(k[:0], h.Router, h.Incarnation)
 		if r := a.routers[h]; r != nil {
 			v = r.append(v[:0])
 			w.Set(k, v)
@@ -138,36 +138,36 @@ func (a *application) write(w writer) {
 	}
 }
 
-func compareHolders(a, b Holder) int {
-	return cmp.Or(cmp.Compare(a.Router, b.Router), cmp.Compare(a.Boot, b.Boot))
+func compareRouters(a, b routerID) int {
+	return cmp.Or(cmp.Compare(a.Router, b.Router), cmp.Compare(a.Incarnation, b.Incarnation))
 }
 
-func (o *seed) apply(a *application) Outcome {
+func (o *seed) apply(a *applyContext) outcome {
 	policy, err := model.DecodePolicy(o.policy)
 	if a.header.seeded || err != nil {
-		return Outcome{Fit: Late}
+		return outcome{code: codeStale}
 	}
 	a.header.seeded = true
 	a.slots, a.slotsChanged = o.slots, true
 	a.setPolicy(policy, o.policy)
-	return Outcome{}
+	return outcome{}
 }
 
-func (o *setPolicy) apply(a *application) Outcome {
+func (o *setPolicy) apply(a *applyContext) outcome {
 	policy, err := model.DecodePolicy(o.policy)
 	switch {
 	case err != nil:
-		return Outcome{Fit: Missing}
-	case o.based && o.base != policyVersion(a.rawJSON):
-		return Outcome{Fit: Late}
+		return outcome{code: codeNotFound}
+	case o.based && o.base != policyVersion(a.encodedPolicy):
+		return outcome{code: codeStale}
 	}
-	if !samePolicy(a.rawJSON, o.policy) {
+	if !samePolicy(a.encodedPolicy, o.policy) {
 		a.setPolicy(policy, o.policy)
 	}
-	return Outcome{}
+	return outcome{}
 }
 
-func (a *application) setPolicy(policy *model.Policy, raw []byte) {
-	a.policy, a.rawJSON, a.policyChanged, a.policyAt = policy, raw, true, a.index
+func (a *applyContext) setPolicy(policy *model.Policy, raw []byte) {
+	a.policy, a.encodedPolicy, a.policyChanged, a.policyEpoch = policy, raw, true, a.index
 	a.newEpoch()
 }

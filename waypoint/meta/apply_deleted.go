@@ -31,18 +31,18 @@ type (
 	}
 )
 
-// Deletion is when a Deleted subscription was removed, and until when it can come back, both in the entries' time.
-type Deletion struct{ At, Until int64 }
+// deletion is when a Deleted subscription was removed, and until when it can come back, both in the entries' time.
+type deletion struct{ At, Until int64 }
 
 // deadline returns the elapsed time at which the undelete window closes.
-func (d Deletion) deadline(timeline *clustertime.Timeline) int64 {
+func (d deletion) deadline(timeline *clustertime.Timeline) int64 {
 	return timeline.Deadline(d.At, d.Until-d.At)
 }
 
 // wall converts both times to Unix milliseconds.
-func (d Deletion) wall(timeline *clustertime.Timeline) Deletion {
+func (d deletion) wall(timeline *clustertime.Timeline) deletion {
 	at := timeline.Wall(d.At)
-	return Deletion{At: at, Until: at + d.Until - d.At}
+	return deletion{At: at, Until: at + d.Until - d.At}
 }
 
 func (*shelve) kind() opKind   { return kindShelve }
@@ -66,67 +66,67 @@ func (o *unshelve) read(f *Fields)         { o.id, o.identity = f.Uint(), readId
 func (o *discard) append(b []byte) []byte { return AppendText(appendUint(b, o.id), o.early) }
 func (o *discard) read(f *Fields)         { o.id, o.early = f.Uint(), f.Text() }
 
-func (o *shelve) apply(a *application) Outcome {
+func (o *shelve) apply(a *applyContext) outcome {
 	s := a.subs[o.id]
 	if s == nil || s.State.ended() {
-		return Outcome{}
+		return outcome{}
 	}
 	if o.gen != 0 && o.gen != s.Gen {
-		return Outcome{Fit: Late, Gen: s.Gen}
+		return outcome{code: codeStale, gen: s.Gen}
 	}
-	out := Outcome{Gen: s.Gen, Before: s.linkedAt()}
+	out := outcome{gen: s.Gen, previous: s.attachedRouter()}
 	a.startDeleting(o.id, o.reason, o.keep)
 	return out
 }
 
-func (o *replace) apply(a *application) Outcome { return a.activate(o.id, o.keep) }
+func (o *replace) apply(a *applyContext) outcome { return a.activate(o.id, o.keep) }
 
 // startDeleting frees the names at once, as startRemoving does. Nobody can have published for a subscription that was never active. A kept address goes at once:
 // it begins anew with the next message, and there is one of it.
-func (a *application) startDeleting(id uint64, reason string, keep int64) {
+func (a *applyContext) startDeleting(id uint64, reason string, keep int64) {
 	if s := a.subs[id]; s.State != Active || s.Identity.Queue || keep <= 0 {
 		a.startRemoving(id, reason)
 		return
 	}
 	a.change(id, func(s *Subscription) {
-		s.State, s.Reason, s.Deletion = Deleted, reason, Deletion{a.time, a.time + keep}
+		s.State, s.Reason, s.Deletion = Deleted, reason, deletion{a.time, a.time + keep}
 		s.LimitsVersion = a.index // the shard has to know
 	})
 }
 
-func (o *unshelve) apply(a *application) Outcome {
+func (o *unshelve) apply(a *applyContext) outcome {
 	s := a.subs[o.id]
 	if s == nil || s.State != Deleted {
-		return Outcome{Fit: Missing}
+		return outcome{code: codeNotFound}
 	}
-	k := keyOf(o.identity)
+	k := nameKeyOf(o.identity)
 	if id, taken := a.names[k]; taken {
-		return Outcome{Fit: Taken, ID: id}
+		return outcome{code: codeNameTaken, id: id}
 	}
-	if id, taken := a.incoming[k]; taken {
-		return Outcome{Fit: Taken, ID: id}
+	if id, taken := a.replacements[k]; taken {
+		return outcome{code: codeNameTaken, id: id}
 	}
 	a.change(o.id, func(s *Subscription) {
-		s.State, s.Reason, s.Deletion, s.Identity = Active, "", Deletion{}, o.identity
-		s.LimitsVersion, s.Left, s.LeftBy = a.index, a.time, ConnectionClosed
+		s.State, s.Reason, s.Deletion, s.Identity = Active, "", deletion{}, o.identity
+		s.LimitsVersion, s.DetachedAt, s.DetachEvent = a.index, a.time, connectionClosed
 		// Whoever brings it back need not be there at once. The next link says anew how long it is to live.
 		s.Terminus.Durable, s.Terminus.ExpiryPolicy = 2, "never"
 	})
-	return Outcome{}
+	return outcome{}
 }
 
-func (o *discard) apply(a *application) Outcome {
+func (o *discard) apply(a *applyContext) outcome {
 	s := a.subs[o.id]
 	switch {
 	case s == nil || s.State != Deleted:
-		return Outcome{Fit: Missing}
+		return outcome{code: codeNotFound}
 	case o.early == "" && a.time < s.Deletion.deadline(a.timeline):
-		return Outcome{Fit: Early}
+		return outcome{code: codeTooEarly}
 	}
 	reason := s.Reason
 	if o.early != "" {
 		reason += "; " + o.early
 	}
 	a.startRemoving(o.id, reason)
-	return Outcome{}
+	return outcome{}
 }

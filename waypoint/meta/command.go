@@ -13,7 +13,7 @@ import (
 const commandVersion = 1
 
 // maxOps bounds the operations of one command, so that ids have a place for each.
-const maxOps = maxPlaces
+const maxOps = maxCreatesPerEntry
 
 var (
 	errCommand = errors.New("command makes no sense")
@@ -64,7 +64,7 @@ type op interface {
 	kind() opKind
 	append(b []byte) []byte
 	read(f *Fields)
-	apply(a *application) Outcome
+	apply(a *applyContext) outcome
 }
 
 type (
@@ -79,11 +79,11 @@ type (
 		base   string // that version
 	}
 
-	register struct{ holder Holder }
-	lost     struct{ holder Holder }
-	forget   struct{ holder Holder }
+	register struct{ holder routerID }
+	lost     struct{ holder routerID }
+	forget   struct{ holder routerID }
 	isolated struct {
-		holder     Holder
+		holder     routerID
 		period     uint64
 		counts     []rpc.AddressCount
 		other      uint64
@@ -107,13 +107,13 @@ type (
 	activate struct{ id uint64 }
 	attach   struct {
 		id       uint64
-		holder   Holder
+		holder   routerID
 		terminus rpc.Terminus
 		keeps    bool // the terminus stays as it is: none is said (kindAttachKeep)
 	}
 	leave struct {
 		id, gen uint64
-		event   Event
+		event   detachEvent
 	}
 	setLimits struct {
 		id                       uint64

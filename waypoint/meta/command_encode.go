@@ -165,7 +165,7 @@ func (o *attach) read(f *Fields) {
 func (o *leave) append(b []byte) []byte {
 	return append(appendUint(appendUint(b, o.id), o.gen), byte(o.event))
 }
-func (o *leave) read(f *Fields) { o.id, o.gen, o.event = f.Uint(), f.Uint(), Event(f.Byte()) }
+func (o *leave) read(f *Fields) { o.id, o.gen, o.event = f.Uint(), f.Uint(), detachEvent(f.Byte()) }
 
 func (o *setLimits) append(b []byte) []byte {
 	b = appendLimits(appendUint(b, o.id), o.operator)

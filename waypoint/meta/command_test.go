@@ -14,20 +14,20 @@ var (
 	someTerminus = rpc.Terminus{Durable: 2, ExpiryPolicy: "never", Timeout: 7, Capabilities: []string{"topic", "x"}}
 	someLimits   = model.Limits{MaxMessages: 1, MaxBytes: model.Unlimited, MaxAgeMS: 3, MaxInFlight: 4, Overflow: model.OverflowReject}
 	laterLimits  = model.Limits{MaxMessages: 1, MaxDeliveries: 5, AckTimeoutMS: model.Unlimited, ExpiresAfterMS: 7}
-	someHolder   = Holder{"router", 1 << 40}
+	someHolder   = routerID{"router", 1 << 40}
 	allOps       = []op{
-		&seed{policy: []byte("{}"), slots: Spread(7)},
+		&seed{policy: []byte("{}"), slots: spreadSlots(7)},
 		&setPolicy{policy: []byte("{}")},
 		&register{someHolder}, &lost{someHolder}, &forget{someHolder},
 		&isolated{holder: someHolder, period: 3, counts: []rpc.AddressCount{{Address: "a", Messages: 1}, {Address: "b", Messages: 1 << 50}}, other: 4, epoch: 5, incomplete: true},
 		&heard{1 << 40, rpc.PartitionLoss{AtMost: 2, Unknown: 3}},
 		&create{identity: someIdentity, address: "a/b", terminus: someTerminus, operator: someLimits, client: model.Limits{}, limits: someLimits, by: "link", replaces: 77},
 		&capture{1, 2}, &activate{3}, &attach{id: 4, holder: someHolder, terminus: someTerminus}, &attach{id: 4, holder: someHolder, keeps: true},
-		&leave{id: 5, gen: 6, event: SessionEnded}, &setLimits{id: 7, operator: someLimits, limits: someLimits},
+		&leave{id: 5, gen: 6, event: sessionEnded}, &setLimits{id: 7, operator: someLimits, limits: someLimits},
 		&create{identity: someIdentity, address: "a", operator: someLimits, limits: laterLimits, by: "link"}, &setLimits{id: 7, client: laterLimits, limits: someLimits},
 		&setPolicy{policy: []byte("{}"), based: true, base: "12ab"}, &adapt{15, laterLimits},
 		&create{identity: someIdentity, address: "a", selector: "x = 1", by: "link"},
-		&create{identity: keptIdentity("a"), address: "a", operator: laterLimits, limits: someLimits, by: "policy"},
+		&create{identity: queueIdentity("a"), address: "a", operator: laterLimits, limits: someLimits, by: "policy"},
 		&limitsKept{8, 9}, &expire{10}, &remove{id: 11, gen: 12, reason: "because"}, &uncapture{13}, &deleteSub{14},
 		&markRetiring{9}, &shelve{id: 11, gen: 12, reason: "because", keep: 600_000}, &replace{id: 3, keep: 5}, &unshelve{id: 4, identity: someIdentity}, &discard{id: 5, early: "why"},
 	}
@@ -99,7 +99,7 @@ func FuzzCommand(f *testing.F) {
 		l.active("orders", "a")
 		l.index++
 		l.m.apply(l.state, l.index, l.time, nil, b)
-		if err := l.m.Check(); err != nil {
+		if err := l.m.checkInvariants(); err != nil {
 			t.Fatal(err)
 		}
 		if got, want := dump(t, l.restored()), dump(t, l.m); got != want {
@@ -110,12 +110,12 @@ func FuzzCommand(f *testing.F) {
 
 func FuzzRecords(f *testing.F) {
 	s := &Subscription{ID: 1, Identity: someIdentity, Address: "a", Selector: "x = 1", Terminus: someTerminus, OperatorLimits: someLimits, ClientLimits: laterLimits, Limits: someLimits, LimitsVersion: 2,
-		LimitsKept: 1, State: Active, Captured: true, Epoch: 3, Activated: 4, Gen: 5, Holder: someHolder, Left: -1, LeftBy: RouterLost, Created: 6,
-		Retiring: true, CreatedBy: "link", Replaces: 7, Reason: "why", Gaps: []IsolatedGap{{someHolder, true, 3}, {Holder{"x", 1}, false, 0}}, Heard: rpc.PartitionLoss{AtMost: 3, Unknown: 1}, Deletion: Deletion{1, 1 << 50}}
+		ShardLimitsVersion: 1, State: Active, HasInterest: true, Epoch: 3, ActivatedIndex: 4, Gen: 5, LinkRouter: someHolder, DetachedAt: -1, DetachEvent: routerLost, CreatedAt: 6,
+		Retiring: true, CreatedBy: "link", Replaces: 7, Reason: "why", Losses: []routerLoss{{someHolder, true, 3}, {routerID{"x", 1}, false, 0}}, AckedLoss: rpc.PartitionLoss{AtMost: 3, Unknown: 1}, Deletion: deletion{1, 1 << 50}}
 	r := &Router{Name: "r", Boot: 1, Registered: 2, Lost: 3, Seen: 4, Periods: 5, Messages: 6}
 	c := &Capture{Address: "a", Count: 1, Appeared: 2}
 	h := header{seeded: true, epoch: 2, isolated: 3, reports: 4}
-	slots := Spread(3)
+	slots := spreadSlots(3)
 	for i, b := range [][]byte{s.append(nil), r.append(nil), c.append(nil), h.append(nil), slots.append(nil), appendPolicy(nil, []byte("{}"))} {
 		f.Add(byte(i), b)
 	}

@@ -73,15 +73,15 @@ type Config struct {
 	TimeScale int
 	// ForgetAfter is how long a lost router is remembered. Default 10 min.
 	ForgetAfter time.Duration
-	// RequestFor is how long a request is worked at before its caller is told to ask again. Default 10 s.
-	RequestFor time.Duration
+	// RequestTimeout is how long a request is worked at before its caller is told to ask again. Default 10 s.
+	RequestTimeout time.Duration
 	// MaxSubscriptions in the whole cluster; above, new ones are refused. Default 100 000.
 	MaxSubscriptions int
 
-	// Undelete is for how long a subscription that was removed can come back with its backlog. Default: not at all.
-	Undelete time.Duration
-	// Pressed says whether the disks need the space that such subscriptions take. It must not block. Default: never.
-	Pressed func() bool
+	// UndeleteWindow is for how long a subscription that was removed can come back with its backlog. Default: not at all.
+	UndeleteWindow time.Duration
+	// DiskPressure says whether the disks need the space that such subscriptions take. It must not block. Default: never.
+	DiskPressure func() bool
 
 	// Events is told which subscriptions come and go. It must not block. Default: nobody is told.
 	Events func(rpc.Event)
@@ -104,16 +104,16 @@ type Seed struct {
 }
 
 func (c Config) withDefaults() Config {
-	def(&c.Lease, 2*time.Second/time.Duration(max(c.TimeScale, 1)))
-	def(&c.LeaseSlack, c.Lease/10)
-	def(&c.ForgetAfter, 10*time.Minute)
-	def(&c.RequestFor, 10*time.Second)
-	def(&c.MaxSubscriptions, 100_000)
+	setDefault(&c.Lease, 2*time.Second/time.Duration(max(c.TimeScale, 1)))
+	setDefault(&c.LeaseSlack, c.Lease/10)
+	setDefault(&c.ForgetAfter, 10*time.Minute)
+	setDefault(&c.RequestTimeout, 10*time.Second)
+	setDefault(&c.MaxSubscriptions, 100_000)
 	if c.Events == nil {
 		c.Events = func(rpc.Event) {}
 	}
-	if c.Pressed == nil {
-		c.Pressed = func() bool { return false }
+	if c.DiskPressure == nil {
+		c.DiskPressure = func() bool { return false }
 	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
@@ -121,7 +121,7 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-func def[T comparable](v *T, d T) {
+func setDefault[T comparable](v *T, d T) {
 	var zero T
 	if *v == zero {
 		*v = d
@@ -145,9 +145,9 @@ func (c Config) Validate() error {
 	if _, err := model.DecodePolicy(c.Seed.Policy.Encode()); err != nil {
 		bad(true, "Seed.Policy: %v", err)
 	}
-	bad(len(c.Seed.Policy.Encode()) > maxPolicy, "Seed.Policy has more than %d bytes when encoded", maxPolicy)
+	bad(len(c.Seed.Policy.Encode()) > maxPolicyBytes, "Seed.Policy has more than %d bytes when encoded", maxPolicyBytes)
 	bad(c.Lease < 30*time.Millisecond || c.Lease > 2*time.Second, "Lease %v is not between 30 ms and 2 s", c.Lease)
-	bad(c.LeaseSlack < 0 || c.ForgetAfter < 0 || c.RequestFor < 0, "a time is negative")
+	bad(c.LeaseSlack < 0 || c.ForgetAfter < 0 || c.RequestTimeout < 0, "a time is negative")
 	bad(c.MaxSubscriptions < 0, "MaxSubscriptions is negative")
 	return errors.Join(errs...)
 }

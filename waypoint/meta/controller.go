@@ -60,7 +60,7 @@ func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
 	if c.machine.isSeeded() {
 		c.serve()
 	} else {
-		c.proposer.add(&seed{policy: cfg.Seed.Policy.Encode(), slots: Spread(cfg.Seed.Shards)}, func(Outcome) { c.serve() })
+		c.proposer.add(&seed{policy: cfg.Seed.Policy.Encode(), slots: spreadSlots(cfg.Seed.Shards)}, func(outcome) { c.serve() })
 	}
 	return c
 }

@@ -9,33 +9,33 @@ import (
 	"slices"
 )
 
-// Dump writes the whole state as text, in an order that depends on nothing but the state: two replicas are equal if and
+// dump writes the whole state as text, in an order that depends on nothing but the state: two replicas are equal if and
 // only if their dumps are.
-func (m *Machine) Dump(w io.Writer) error {
+func (m *Machine) dump(w io.Writer) error {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	b := bufio.NewWriter(w)
 	fmt.Fprintf(b, "header %+v\n", m.header)
-	fmt.Fprintf(b, "policy %s\n", m.rawJSON)
+	fmt.Fprintf(b, "policy %s\n", m.encodedPolicy)
 	fmt.Fprintf(b, "slots %v\n", m.slots)
 	for _, id := range slices.Sorted(maps.Keys(m.subs)) {
 		fmt.Fprintf(b, "subscription %+v\n", *m.subs[id])
 	}
-	for _, address := range slices.Sorted(maps.Keys(m.captures)) {
-		fmt.Fprintf(b, "capture %+v\n", *m.captures[address])
+	for _, address := range slices.Sorted(maps.Keys(m.interests)) {
+		fmt.Fprintf(b, "capture %+v\n", *m.interests[address])
 	}
-	for _, h := range slices.SortedFunc(maps.Keys(m.routers), compareHolders) {
+	for _, h := range slices.SortedFunc(maps.Keys(m.routers), compareRouters) {
 		fmt.Fprintf(b, "router %+v\n", *m.routers[h])
 	}
 	return b.Flush()
 }
 
-// Check verifies what must hold at every index. It is for tests.
-func (m *Machine) Check() error {
+// checkInvariants verifies what must hold at every index. It is for tests.
+func (m *Machine) checkInvariants() error {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	counts, kept := map[string]uint64{}, map[string]uint64{}
-	owners, used := map[key]uint64{}, map[string]usage{}
+	owners, used := map[nameKey]uint64{}, map[string]usage{}
 	for _, id := range slices.Sorted(maps.Keys(m.subs)) {
 		s := m.subs[id]
 		if !s.State.ended() {
@@ -43,28 +43,28 @@ func (m *Machine) Check() error {
 			u.add(s.Limits.MaxBytes)
 			used[s.Identity.Owner] = u
 		}
-		if s.Captured {
+		if s.HasInterest {
 			counts[s.Address]++
 		}
-		if s.Captured && s.Identity.Queue {
+		if s.HasInterest && s.Identity.Queue {
 			kept[s.Address]++
 		}
-		if (s.State == Active && !s.retires() || s.State == Deleted) && !s.Captured {
+		if (s.State == Active && !s.isRetiring() || s.State == Deleted) && !s.HasInterest {
 			return fmt.Errorf("subscription %d is active and its address is not captured", id)
 		}
-		if c := m.captures[s.Address]; s.Captured && s.State == Creating && s.Epoch != c.Appeared && !(s.Identity.Queue && s.Epoch == c.KeptSince) {
+		if c := m.interests[s.Address]; s.HasInterest && s.State == Creating && s.Epoch != c.Appeared && !(s.Identity.Queue && s.Epoch == c.KeptSince) {
 			return fmt.Errorf("subscription %d waits for epoch %d, its capture is %+v", id, s.Epoch, *c)
 		}
 		if !s.State.ended() && (s.State == Active || s.Replaces == 0) {
-			if other := owners[keyOf(s.Identity)]; other != 0 {
+			if other := owners[nameKeyOf(s.Identity)]; other != 0 {
 				return fmt.Errorf("subscriptions %d and %d have the same names", other, id)
 			}
-			owners[keyOf(s.Identity)] = id
+			owners[nameKeyOf(s.Identity)] = id
 		}
-		if s.LimitsKept > s.LimitsVersion {
+		if s.ShardLimitsVersion > s.LimitsVersion {
 			return fmt.Errorf("subscription %d: limits kept are newer than those in force", id)
 		}
-		if s.Heard.AtMost > s.Missed().AtMost {
+		if s.AckedLoss.AtMost > s.loss().AtMost {
 			return fmt.Errorf("subscription %d has heard of more than it may have missed", id)
 		}
 	}
@@ -74,8 +74,8 @@ func (m *Machine) Check() error {
 	if !maps.Equal(used, m.usage) {
 		return fmt.Errorf("users take %v, by the subscriptions %v", m.usage, used)
 	}
-	for _, address := range slices.Sorted(maps.Keys(m.captures)) {
-		if c := m.captures[address]; c.Count != counts[address] || c.Count == 0 || c.Kept != kept[address] || c.Appeared > m.header.epoch {
+	for _, address := range slices.Sorted(maps.Keys(m.interests)) {
+		if c := m.interests[address]; c.Count != counts[address] || c.Count == 0 || c.Kept != kept[address] || c.Appeared > m.header.epoch {
 			return fmt.Errorf("capture %+v, %d subscriptions, epoch %d", *c, counts[address], m.header.epoch)
 		}
 		delete(counts, address)
@@ -83,7 +83,7 @@ func (m *Machine) Check() error {
 	if len(counts) > 0 {
 		return fmt.Errorf("captures are missing: %v", counts)
 	}
-	if !slices.IsSortedFunc(m.changes, func(a, b captureChange) int { return cmp.Compare(a.epoch, b.epoch) }) {
+	if !slices.IsSortedFunc(m.interestLog, func(a, b interestChange) int { return cmp.Compare(a.epoch, b.epoch) }) {
 		return fmt.Errorf("changes of captures are not in order")
 	}
 	return nil

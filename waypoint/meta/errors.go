@@ -12,8 +12,8 @@ func refusal(condition amqp.Symbol, format string, args ...any) *rpc.Error {
 	return rpc.Errorf(string(condition), format, args...)
 }
 
-// overCap refuses limits that the policy does not allow, naming each and its cap.
-func overCap(list []Adjustment) *rpc.Error {
+// errOverCap refuses limits that the policy does not allow, naming each and its cap.
+func errOverCap(list []Adjustment) *rpc.Error {
 	texts, info := make([]string, len(list)), map[string]string{}
 	for i, a := range list {
 		texts[i] = a.String()
@@ -24,12 +24,12 @@ func overCap(list []Adjustment) *rpc.Error {
 	return e
 }
 
-// notYours refuses another user.
-func notYours(s *Subscription) *rpc.Error {
+// errNotOwner refuses another user.
+func errNotOwner(s *Subscription) *rpc.Error {
 	return refusal(amqp.ErrCondUnauthorizedAccess, "the subscription %q belongs to another user", s.Name())
 }
 
-func notFound(what string) *rpc.Error {
+func errNotFound(what string) *rpc.Error {
 	return refusal(amqp.ErrCondNotFound, "there is no subscription %s", what)
 }
 

@@ -14,8 +14,8 @@ func newEventReporter(e *env) *eventReporter {
 
 // tellChange tells operators of subscriptions that have come or gone with an operation of this leader's. What another one had committed
 // and not told is not told.
-func (er *eventReporter) opApplied(o op, out Outcome) {
-	if out.Fit != Done {
+func (er *eventReporter) opApplied(o op, out outcome) {
+	if out.code != codeOK {
 		return
 	}
 	switch o := o.(type) {
@@ -52,7 +52,7 @@ func (er *eventReporter) reportActive(id uint64, kind rpc.EventKind) {
 
 func (er *eventReporter) reportRemoved(id uint64) {
 	s := er.machine.sub(id)
-	if there, told := er.reported[id]; s == nil || !s.State.ended() || s.Activated == 0 || told && !there {
+	if there, told := er.reported[id]; s == nil || !s.State.ended() || s.ActivatedIndex == 0 || told && !there {
 		return
 	}
 	er.reported[id] = false

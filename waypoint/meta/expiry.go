@@ -23,11 +23,11 @@ func (ex *expirer) expireSubscriptions(now time.Time) {
 	lost, at := map[uint32][]uint64{}, ex.cfg.Group.Now() // by shard
 	for _, id := range ex.machine.expired(at, ex.cfg.Group.Timeline()) {
 		s := ex.machine.sub(id)
-		if _, ok := ex.pending[id]; ok || now.Sub(ex.loop.Started()) < timeToReturn(s) || s.LeftBy == RouterLost && at < s.Left+timeToJoin.Milliseconds() {
+		if _, ok := ex.pending[id]; ok || now.Sub(ex.loop.Started()) < leaderGrace(s) || s.DetachEvent == routerLost && at < s.DetachedAt+joinGrace.Milliseconds() {
 			continue
 		}
 		ex.pending[id] = struct{}{}
-		if s.LeftBy == RouterLost {
+		if s.DetachEvent == routerLost {
 			shard := ex.machine.shard(s.Address)
 			lost[shard] = append(lost[shard], id)
 		} else {
@@ -35,32 +35,32 @@ func (ex *expirer) expireSubscriptions(now time.Time) {
 		}
 	}
 	for shard, ids := range lost {
-		for some := range slices.Chunk(ids, errandsAtOnce) {
+		for some := range slices.Chunk(ids, maxOpsPerCall) {
 			ex.loop.Go(func() { ex.expireUnlinked(shard, some) })
 		}
 	}
 }
 
 func (ex *expirer) expire(id uint64) {
-	ex.proposer.add(&expire{id}, func(out Outcome) {
+	ex.proposer.add(&expire{id}, func(out outcome) {
 		delete(ex.pending, id)
-		if s := ex.machine.sub(id); out.Fit == Done && s != nil {
+		if s := ex.machine.sub(id); out.code == codeOK && s != nil {
 			ex.log.Info("a durable subscription has expired", "subscription", s.Name(), "id", id, "address", s.Address)
 			ex.lifecycle.advance(id)
 		}
 	})
 }
 
-// timeToJoin is how long a link may take from meta to its shard: before that the shard can't say that there is none.
-const timeToJoin = 10 * time.Second
+// joinGrace is how long a link may take from meta to its shard: before that the shard can't say that there is none.
+const joinGrace = 10 * time.Second
 
-// askAgain is when a shard is asked again about subscriptions that it has links of, or could not tell about.
-const askAgain = time.Minute
+// recheckInterval is when a shard is asked again about subscriptions that it has links of, or could not tell about.
+const recheckInterval = time.Minute
 
 // expireUnlinked removes those that their shard has no link of. That a router was lost says only that it can't reach meta: its clients may be
 // consuming all the while.
 func (ex *expirer) expireUnlinked(shard uint32, ids []uint64) {
-	ctx, cancel := context.WithTimeout(ex.loop.Context(), statsTime)
+	ctx, cancel := context.WithTimeout(ex.loop.Context(), statsTimeout)
 	defer cancel()
 	stats, err := ex.cfg.Shards.Stats(ctx, shard, ids)
 	stay := map[uint64]bool{}
@@ -76,7 +76,7 @@ func (ex *expirer) expireUnlinked(shard uint32, ids []uint64) {
 	})
 	select {
 	case <-ex.loop.Context().Done():
-	case <-time.After(askAgain):
+	case <-time.After(recheckInterval):
 		ex.loop.Post(func() {
 			for _, id := range ids {
 				delete(ex.pending, id)
@@ -85,14 +85,14 @@ func (ex *expirer) expireUnlinked(shard uint32, ids []uint64) {
 	}
 }
 
-// mostToReturn is the longest that a new leader waits for those who are away.
-const mostToReturn = 5 * time.Minute
+// maxLeaderGrace is the longest that a new leader waits for those who are away.
+const maxLeaderGrace = 5 * time.Minute
 
-// timeToReturn is how long a leader must have been there before it removes a subscription. Before it there may have been none, for hours, and nobody
+// leaderGrace is how long a leader must have been there before it removes a subscription. Before it there may have been none, for hours, and nobody
 // could attach: that time is not the subscriber's. One who may stay away for a minute only has to be back within one.
-func timeToReturn(s *Subscription) time.Duration {
+func leaderGrace(s *Subscription) time.Duration {
 	at, _ := s.expiresAt(nil) // the configured timeout, whatever the clocks did
-	return min(time.Duration(at-s.away())*time.Millisecond, mostToReturn)
+	return min(time.Duration(at-s.unlinkedSince())*time.Millisecond, maxLeaderGrace)
 }
 
 // discardDeleted ends the time in which deleted subscriptions can come back: of those whose time is over; of all, if the disks need their
@@ -102,7 +102,7 @@ func (ex *expirer) purgeDeleted() {
 	if len(list) == 0 {
 		return
 	}
-	now, pressed := ex.cfg.Group.Now(), ex.cfg.Pressed()
+	now, pressed := ex.cfg.Group.Now(), ex.cfg.DiskPressure()
 	noRoom := ex.quotas.overQuota(list)
 	tooMany := len(list) + ex.machine.count() - ex.cfg.MaxSubscriptions
 	for i, s := range list {
@@ -128,9 +128,9 @@ func (ex *expirer) purge(s *Subscription, early string, done func()) {
 		return
 	}
 	ex.pending[s.ID] = struct{}{}
-	ex.proposer.add(&discard{id: s.ID, early: early}, func(out Outcome) {
+	ex.proposer.add(&discard{id: s.ID, early: early}, func(out outcome) {
 		delete(ex.pending, s.ID)
-		if out.Fit == Done {
+		if out.code == codeOK {
 			ex.log.Info("a deleted subscription is gone for good", "subscription", s.Name(), "id", s.ID, "address", s.Address, "early", early)
 			ex.lifecycle.advance(s.ID)
 		}

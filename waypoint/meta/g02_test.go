@@ -16,7 +16,7 @@ type world struct {
 	addresses []string
 
 	mu         sync.Mutex
-	live       map[string]map[uint64]map[Holder]uint64 // address -> subscription -> let through by isolated routers
+	live       map[string]map[uint64]map[routerID]uint64 // address -> subscription -> let through by isolated routers
 	violations []string
 	untold     []string
 	isolated   uint64 // let through by routers that knew that they were isolated, captured by somebody's subscription or not
@@ -28,7 +28,7 @@ type world struct {
 }
 
 func newWorld(addresses int) *world {
-	w := &world{live: map[string]map[uint64]map[Holder]uint64{}}
+	w := &world{live: map[string]map[uint64]map[routerID]uint64{}}
 	for i := range addresses {
 		w.addresses = append(w.addresses, fmt.Sprintf("topic/%d", i))
 	}
@@ -45,14 +45,14 @@ func (w *world) active(sub uint64, address string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.live[address] == nil {
-		w.live[address] = map[uint64]map[Holder]uint64{}
+		w.live[address] = map[uint64]map[routerID]uint64{}
 	}
-	w.live[address][sub] = map[Holder]uint64{}
+	w.live[address][sub] = map[routerID]uint64{}
 	w.answered++
 }
 
 // leaving: nobody counts on it any more. It returns what isolated routers have let past it.
-func (w *world) leaving(sub uint64, address string) map[Holder]uint64 {
+func (w *world) leaving(sub uint64, address string) map[routerID]uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	missed := w.live[address][sub]
@@ -61,7 +61,7 @@ func (w *world) leaving(sub uint64, address string) map[Holder]uint64 {
 }
 
 // direct: a router lets a publish through to direct subscribers only.
-func (w *world) direct(by Holder, address string, isolated bool) {
+func (w *world) direct(by routerID, address string, isolated bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if isolated {
@@ -121,7 +121,7 @@ func subscriber(s *sim, w *world, r *simRouter, i int, over chan struct{}) {
 		time.Sleep(s.within(300 * time.Millisecond))
 		address := w.address(s)
 		in := rpc.OpenRequest{Identity: rpc.Identity{Owner: "anna", ContainerId: fmt.Sprint("c", i), LinkName: fmt.Sprint(n % 3)}, Address: address,
-			Terminus: rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.holder.Router, Incarnation: r.holder.Boot}
+			Terminus: rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.holder.Router, Incarnation: r.holder.Incarnation}
 		began := time.Now()
 		out, err := ask[rpc.OpenResponse](s, r.hub, rpc.OpOpen, in)
 		if err != nil {
@@ -147,7 +147,7 @@ func subscriber(s *sim, w *world, r *simRouter, i int, over chan struct{}) {
 }
 
 // checkTold: what isolated routers have let past a subscription it is told of, as soon as they have reported.
-func checkTold(s *sim, w *world, h *rpc.Hub, sub uint64, missed map[Holder]uint64) {
+func checkTold(s *sim, w *world, h *rpc.Hub, sub uint64, missed map[routerID]uint64) {
 	if len(missed) == 0 {
 		return
 	}
@@ -159,8 +159,8 @@ func checkTold(s *sim, w *world, h *rpc.Hub, sub uint64, missed map[Holder]uint6
 		}
 		for by, n := range missed {
 			found := false
-			for _, g := range now.Gaps {
-				found = found || g.Holder == by && g.AtMost >= n
+			for _, g := range now.Losses {
+				found = found || g.routerID == by && g.AtMost >= n
 			}
 			if !found {
 				return false
@@ -222,7 +222,7 @@ func (s *sim) trouble(routers []*simRouter, over chan struct{}) {
 // settled checks that nothing is left half done, or forgotten.
 func (s *sim) settled(w *world, routers []*simRouter) {
 	m := s.nodes[0].machine
-	s.until("nothing is left of what was removed", func() bool { return m.count() == 0 && len(m.Captures()) == 0 })
+	s.until("nothing is left of what was removed", func() bool { return m.count() == 0 && len(m.listInterests()) == 0 })
 	s.until("all shards are empty", func() bool {
 		s.shards.mu.Lock()
 		defer s.shards.mu.Unlock()

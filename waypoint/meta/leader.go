@@ -39,7 +39,7 @@ func (l *Leader) Run(ctx context.Context) error {
 	stop := l.cfg.Group.Watch(l.loop.Lead)
 	select {
 	case <-l.cfg.Machine.Seeded():
-		l.compare()
+		l.warnIfConfigDiffers()
 		<-ctx.Done()
 	case <-ctx.Done():
 	}
@@ -49,9 +49,9 @@ func (l *Leader) Run(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// compare says loudly in what this node's configuration is another than the cluster's state, whoever leads. What is in force is the cluster's. A
+// warnIfConfigDiffers says loudly in what this node's configuration is another than the cluster's state, whoever leads. What is in force is the cluster's. A
 // configuration that says nothing of addresses contradicts nothing.
-func (l *Leader) compare() {
+func (l *Leader) warnIfConfigDiffers() {
 	policy, _ := l.cfg.Machine.Policy()
 	own := &l.cfg.Seed.Policy
 	if keys := policyDifferences(own, policy); len(keys) > 0 && len(policyDifferences(own, new(model.Policy))) > 0 {

@@ -43,7 +43,7 @@ func inCluster(t *testing.T, routers int, config func(*Config), test func(*testi
 		}
 		c.allLeased()
 		c.until("all have reported that they began without a lease", func() bool {
-			_, reports := c.machine().Isolated()
+			_, reports := c.machine().lossTotals()
 			return reports == uint64(routers)
 		})
 		test(t, c)
@@ -68,7 +68,7 @@ func (c *cluster) machine() *Machine { return c.nodes[0].machine }
 
 func attachRequest(name, address string, r *simRouter) rpc.OpenRequest {
 	return rpc.OpenRequest{Identity: rpc.Identity{Owner: "anna", ContainerId: "c", LinkName: name}, Address: address,
-		Terminus: rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.holder.Router, Incarnation: r.holder.Boot}
+		Terminus: rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.holder.Router, Incarnation: r.holder.Incarnation}
 }
 
 func (c *cluster) open(in rpc.OpenRequest) *rpc.OpenResponse {
@@ -150,13 +150,13 @@ func TestAStoppedRouterHoldsAnActivationUpForItsLeaseAndNoLonger(t *testing.T) {
 		if late := time.Since(lease); late > simLease {
 			t.Errorf("answered %v after the lease had run out", late)
 		}
-		known := c.machine().Routers()[2]
+		known := c.machine().listRouters()[2]
 		sub, _ := c.machine().Subscription(out.Sub)
-		if known.Lost == 0 || known.Lost > sub.Activated {
-			t.Errorf("lost by entry %d, active by entry %d", known.Lost, sub.Activated)
+		if known.Lost == 0 || known.Lost > sub.ActivatedIndex {
+			t.Errorf("lost by entry %d, active by entry %d", known.Lost, sub.ActivatedIndex)
 		}
-		if len(sub.Gaps) != 1 || sub.Gaps[0].Holder != asleep.holder {
-			t.Errorf("gaps: %+v", sub.Gaps)
+		if len(sub.Losses) != 1 || sub.Losses[0].routerID != asleep.holder {
+			t.Errorf("gaps: %+v", sub.Losses)
 		}
 		began := time.Now()
 		c.open(attachRequest("fourth", "newer", c.routers[0]))
@@ -165,7 +165,7 @@ func TestAStoppedRouterHoldsAnActivationUpForItsLeaseAndNoLonger(t *testing.T) {
 		}
 		c.until("it is back, and has reported", func() bool {
 			sub, _ := c.machine().Subscription(out.Sub)
-			return c.machine().Routers()[2].Lost == 0 && sub.Gaps[0].Known
+			return c.machine().listRouters()[2].Lost == 0 && sub.Losses[0].Known
 		})
 	})
 }
@@ -254,7 +254,7 @@ func TestASecondAttachTakesOver(t *testing.T) {
 		if err := tell(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: first.Sub, Gen: first.Gen, Event: "link-detach"}); err != nil {
 			t.Error(err)
 		}
-		if s, _ := c.machine().Subscription(first.Sub); s.Left != 0 || s.State != Active {
+		if s, _ := c.machine().Subscription(first.Sub); s.DetachedAt != 0 || s.State != Active {
 			t.Errorf("the first link's end concerned the second: %+v", s)
 		}
 		if err := c.meta.Drop(c.ctx, Ref{ID: first.Sub, AnyOwner: true}); err != nil {
@@ -329,7 +329,7 @@ func TestAnotherAddressIsAnotherSubscription(t *testing.T) {
 			t.Errorf("%+v", next)
 		}
 		c.gone(old.Sub)
-		if captures := c.machine().Captures(); len(captures) != 1 || captures[0].Address != "d" {
+		if captures := c.machine().listInterests(); len(captures) != 1 || captures[0].Address != "d" {
 			t.Errorf("%+v", captures)
 		}
 	})
@@ -365,7 +365,7 @@ func TestARefusalOfTheShardLeavesNothingBehind(t *testing.T) {
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "no room")
 		_, err = c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "n", Address: "full"})
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "no room")
-		c.until("nothing is left", func() bool { return c.machine().count() == 0 && len(c.machine().Captures()) == 0 })
+		c.until("nothing is left", func() bool { return c.machine().count() == 0 && len(c.machine().listInterests()) == 0 })
 	})
 }
 
@@ -432,7 +432,7 @@ func TestStepsGoOnUnderAnotherLeader(t *testing.T) {
 			c.elect(c.nodes[(i+1)%3], time.Second)
 			time.Sleep(700 * time.Millisecond)
 		}
-		if n := c.machine().Counts()[Removing]; n != 1 {
+		if n := c.machine().countByState()[Removing]; n != 1 {
 			t.Errorf("%d are being removed, want 1", n)
 		}
 		set(false)
@@ -483,8 +483,8 @@ func TestWhatWasBegunIsFinishedWithoutItsCreator(t *testing.T) {
 		c.shards.mu.Lock()
 		c.shards.down = false
 		c.shards.mu.Unlock()
-		c.until("it is active", func() bool { return c.machine().Counts()[Active] == 1 })
-		if s := c.machine().Subscriptions(0, 1)[0]; s.Gen > 1 || s.Left == 0 && s.Gen == 0 {
+		c.until("it is active", func() bool { return c.machine().countByState()[Active] == 1 })
+		if s := c.machine().listSubscriptions(0, 1)[0]; s.Gen > 1 || s.DetachedAt == 0 && s.Gen == 0 {
 			t.Errorf("%+v", s)
 		}
 	})
@@ -512,7 +512,7 @@ func TestTenThousandSubscriptions(t *testing.T) {
 		c.shards.mu.Lock()
 		calls, cursors := c.shards.calls, len(c.shards.cursors)
 		c.shards.mu.Unlock()
-		if active := c.machine().Counts()[Active]; active != n || cursors != n {
+		if active := c.machine().countByState()[Active]; active != n || cursors != n {
 			t.Errorf("%d are active, with %d cursors", active, cursors)
 		}
 		t.Logf("%d entries, %d calls of shards, %v", entries, calls, time.Since(began))
@@ -570,8 +570,8 @@ func TestExpiryOfWhoeverIsAway(t *testing.T) {
 			t.Errorf("%+v", again)
 		}
 		time.Sleep(9 * time.Second)
-		if c.machine().Counts()[Active] != 3 {
-			t.Errorf("%v after 29 s", c.machine().Counts())
+		if c.machine().countByState()[Active] != 3 {
+			t.Errorf("%v after 29 s", c.machine().countByState())
 		}
 		c.gone(goes.Sub)
 		c.routers[1].stop()
@@ -586,7 +586,7 @@ func TestExpiryOfWhoeverIsAway(t *testing.T) {
 		}
 		c.until("the dead router is forgotten", func() bool {
 			time.Sleep(time.Second)
-			return len(c.machine().Routers()) == 1
+			return len(c.machine().listRouters()) == 1
 		})
 	})
 }
@@ -687,7 +687,7 @@ func TestShardsLearnWhatIsOver(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.gone(over.Sub)
-		later := SubscriptionID(1<<40, 0) // of a leader that this one has not heard of
+		later := subscriptionID(1<<40, 0) // of a leader that this one has not heard of
 		got, err := c.meta.Ended(c.ctx, []uint64{there.Sub, over.Sub, later})
 		if err != nil || !slices.Equal(got, []uint64{over.Sub}) {
 			t.Errorf("%v %v, want %d", got, err, over.Sub)
@@ -781,8 +781,8 @@ func TestARouterThatStopsAndStartsAgain(t *testing.T) {
 			t.Error("a killed router may still have had a lease")
 		}
 		for _, id := range []uint64{first.Sub, second.Sub} {
-			if s, _ := c.machine().Subscription(id); len(s.Gaps) != 0 {
-				t.Errorf("gaps: %+v", s.Gaps)
+			if s, _ := c.machine().Subscription(id); len(s.Losses) != 0 {
+				t.Errorf("gaps: %+v", s.Losses)
 			}
 		}
 	})

@@ -24,20 +24,20 @@ import (
 //     may have let something through.
 type leaseTable struct {
 	*env
-	routers  map[Holder]*seat
-	sessions map[*rpc.Session]*seat
+	routers  map[routerID]*routerLease
+	sessions map[*rpc.Session]*routerLease
 	epochs   []epochAt // when this leader first saw each recent epoch, oldest first
 	waits    []epochWait
 }
 
 // newLeaseTable assumes that the previous leader has just granted a lease to every router that is not lost.
 func newLeaseTable(e *env) *leaseTable {
-	lt := &leaseTable{env: e, routers: map[Holder]*seat{}, sessions: map[*rpc.Session]*seat{}}
+	lt := &leaseTable{env: e, routers: map[routerID]*routerLease{}, sessions: map[*rpc.Session]*routerLease{}}
 	started := e.loop.Started()
 	lt.epochs = []epochAt{{e.machine.Epoch(), started}}
-	for _, r := range e.machine.Routers() {
+	for _, r := range e.machine.listRouters() {
 		if r.Lost == 0 {
-			lt.routers[r.Holder()] = &seat{holder: r.Holder(), counted: true, leased: true, until: lt.leaseEnd(started)}
+			lt.routers[r.Holder()] = &routerLease{id: r.Holder(), registered: true, leased: true, expires: lt.leaseEnd(started)}
 		}
 	}
 	return lt
@@ -63,20 +63,20 @@ func (s sessionServer) Closed(session *rpc.Session, _ error) {
 	s.leases.loop.Post(func() { s.leases.sessionClosed(session) })
 }
 
-// seat is one incarnation of a router.
-type seat struct {
-	holder  Holder
+// routerLease is one incarnation of a router.
+type routerLease struct {
+	id      routerID
 	session *rpc.Session // nil: none
 	// counted: activations wait for it: it is registered, and not lost, by what is applied.
-	counted bool
-	leased  bool      // it may have had a lease since it was registered
-	until   time.Time // it may have one until then
-	losing  bool      // that it has run out is being committed: it gets no other before
+	registered bool
+	leased     bool      // it may have had a lease since it was registered
+	expires    time.Time // it may have one until then
+	expiring   bool      // that it has run out is being committed: it gets no other before
 
-	registering bool // that is being committed
-	confirmed   uint64
-	base        uint64 // the epoch that the session's router is at, with what was sent to it
-	knowsBase   bool   // its first Renew has come
+	registering    bool // that is being committed
+	ackedEpoch     uint64
+	sentEpoch      uint64 // the epoch that the session's router is at, with what was sent to it
+	sentEpochKnown bool   // its first Renew has come
 }
 
 type epochAt struct {
@@ -100,7 +100,7 @@ func (lt *leaseTable) sessionOpened(s *rpc.Session, hello *rpc.Hello) {
 		s.Refuse("")
 		return
 	}
-	h := Holder{Router: hello.Router, Boot: hello.Incarnation}
+	h := routerID{Router: hello.Router, Incarnation: hello.Incarnation}
 	if h.Router == "" || h.Router != s.Node() {
 		lt.log.Error("an agent names itself as another node", "node", s.Node(), "router", h.Router)
 		s.Close("the router is not that node's")
@@ -108,26 +108,26 @@ func (lt *leaseTable) sessionOpened(s *rpc.Session, hello *rpc.Hello) {
 	}
 	t := lt.routers[h]
 	if t == nil {
-		t = &seat{holder: h}
+		t = &routerLease{id: h}
 		lt.routers[h] = t
 	}
 	if t.session != nil {
 		delete(lt.sessions, t.session)
 		t.session.Close("opened again")
 	}
-	t.session, t.base, t.knowsBase = s, 0, false
+	t.session, t.sentEpoch, t.sentEpochKnown = s, 0, false
 	lt.sessions[s] = t
 	s.Send(&rpc.Welcome{Term: lt.loop.Term()})
 	s.Flush()
-	for _, sub := range lt.machine.missedAt(h) { // what was told by another leader may not have come
-		t.sendMissed(sub)
+	for _, sub := range lt.machine.withLossFor(h) { // what was told by another leader may not have come
+		t.sendLoss(sub)
 	}
 }
 
 func (lt *leaseTable) sessionClosed(s *rpc.Session) {
 	if t := lt.sessions[s]; t != nil {
 		delete(lt.sessions, s)
-		t.session, t.knowsBase = nil, false
+		t.session, t.sentEpochKnown = nil, false
 	}
 }
 
@@ -142,9 +142,9 @@ func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 		lt.disconnect(t, "confirmed an epoch that is not known here")
 		return
 	}
-	t.confirmed = max(t.confirmed, renew.AckedEpoch)
-	if !t.knowsBase || renew.AckedEpoch == 0 { // 0 also asks for everything anew
-		t.base, t.knowsBase = renew.AckedEpoch, true
+	t.ackedEpoch = max(t.ackedEpoch, renew.AckedEpoch)
+	if !t.sentEpochKnown || renew.AckedEpoch == 0 { // 0 also asks for everything anew
+		t.sentEpoch, t.sentEpochKnown = renew.AckedEpoch, true
 	}
 	answer := func() {
 		lt.verifier.whenVerified(func() {
@@ -154,9 +154,9 @@ func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 		})
 	}
 	switch {
-	case t.counted && !t.losing:
+	case t.registered && !t.expiring:
 		answer()
-	case t.confirmed < lt.machine.Epoch():
+	case t.ackedEpoch < lt.machine.Epoch():
 		lt.sendLease(t, renew.Id, 0)
 	case !t.registering:
 		lt.register(t, answer)
@@ -165,27 +165,27 @@ func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 
 // register counts a router from here on. It has no lease yet, and a little time to get one: nothing becomes active without
 // it in that time, so that nobody is isolated for coming a moment too late.
-func (lt *leaseTable) register(t *seat, answer func()) {
+func (lt *leaseTable) register(t *routerLease, answer func()) {
 	t.registering = true
 	// Behind a `lost` that is on its way, if there is one: it begins anew.
-	lt.proposer.add(&register{t.holder}, func(Outcome) {
-		t.counted, t.leased, t.losing, t.registering, t.until = true, false, false, false, lt.leaseEnd(time.Now())
-		lt.routers[t.holder] = t
+	lt.proposer.add(&register{t.id}, func(outcome) {
+		t.registered, t.leased, t.expiring, t.registering, t.expires = true, false, false, false, lt.leaseEnd(time.Now())
+		lt.routers[t.id] = t
 		answer()
 	})
 }
 
-func (lt *leaseTable) disconnect(t *seat, reason string) {
+func (lt *leaseTable) disconnect(t *routerLease, reason string) {
 	if t.session != nil {
 		delete(lt.sessions, t.session)
 		t.session.Close(reason)
-		t.session, t.knowsBase = nil, false
+		t.session, t.sentEpochKnown = nil, false
 	}
 }
 
 // grant answers a renewal that came at a time, after a majority has confirmed the leadership.
-func (lt *leaseTable) grant(t *seat, id uint64, at time.Time) {
-	if t.losing || !t.counted {
+func (lt *leaseTable) grant(t *routerLease, id uint64, at time.Time) {
+	if t.expiring || !t.registered {
 		return
 	}
 	needed := lt.machine.Epoch()
@@ -193,10 +193,10 @@ func (lt *leaseTable) grant(t *seat, id uint64, at time.Time) {
 		needed = lt.epochBefore(at.Add(-lt.cfg.Lease))
 	}
 	var millis uint32
-	if t.confirmed >= needed {
+	if t.ackedEpoch >= needed {
 		t.leased = true
-		if until := lt.leaseEnd(at); until.After(t.until) {
-			t.until = until
+		if until := lt.leaseEnd(at); until.After(t.expires) {
+			t.expires = until
 		}
 		millis = uint32(lt.cfg.Lease / time.Millisecond)
 		lt.metrics.leases.Inc()
@@ -207,18 +207,18 @@ func (lt *leaseTable) grant(t *seat, id uint64, at time.Time) {
 }
 
 // tell sends a router the epoch, what it does not know yet, and perhaps a lease.
-func (lt *leaseTable) sendLease(t *seat, id uint64, millis uint32) {
-	d := lt.machine.since(t.base)
-	since := t.base
+func (lt *leaseTable) sendLease(t *routerLease, id uint64, millis uint32) {
+	d := lt.machine.deltaSince(t.sentEpoch)
+	since := t.sentEpoch
 	if d.full {
 		since = 0
 	}
 	for {
 		l := &rpc.LeaseUpdate{Epoch: d.epoch, Full: d.full, Since: since}
 		l.Add, d.add = split(d.add, rpc.MaxLeaseAddresses)
-		l.Queues, d.kept = split(d.kept, rpc.MaxLeaseAddresses-len(l.Add))
-		l.Remove, d.del = split(d.del, rpc.MaxLeaseAddresses-len(l.Add)-len(l.Queues))
-		l.More = len(d.add)+len(d.kept)+len(d.del) > 0
+		l.Queues, d.queues = split(d.queues, rpc.MaxLeaseAddresses-len(l.Add))
+		l.Remove, d.remove = split(d.remove, rpc.MaxLeaseAddresses-len(l.Add)-len(l.Queues))
+		l.More = len(d.add)+len(d.queues)+len(d.remove) > 0
 		if !l.More {
 			// All of it takes effect with the last one, and so does the lease.
 			l.Id, l.DurationMs, l.Policy = id, millis, d.policy
@@ -232,7 +232,7 @@ func (lt *leaseTable) sendLease(t *seat, id uint64, millis uint32) {
 			break
 		}
 	}
-	t.base = d.epoch
+	t.sentEpoch = d.epoch
 	t.session.Flush()
 }
 
@@ -253,7 +253,7 @@ func (lt *leaseTable) announceEpoch(epoch uint64) {
 		lt.epochs = lt.epochs[1:]
 	}
 	for _, t := range lt.sessions {
-		if t.knowsBase && t.base < epoch {
+		if t.sentEpochKnown && t.sentEpoch < epoch {
 			lt.sendLease(t, 0, 0)
 		}
 	}
@@ -273,30 +273,30 @@ func (lt *leaseTable) epochBefore(at time.Time) uint64 {
 func (lt *leaseTable) expireLeases(now time.Time) (next time.Time) {
 	for h, t := range lt.routers {
 		switch {
-		case !t.counted || t.losing:
-			if !t.counted && !t.registering && t.session == nil {
+		case !t.registered || t.expiring:
+			if !t.registered && !t.registering && t.session == nil {
 				delete(lt.routers, h)
 			}
-		case !t.until.After(now):
+		case !t.expires.After(now):
 			lt.expireLease(t)
-		case next.IsZero() || t.until.Before(next):
-			next = t.until
+		case next.IsZero() || t.expires.Before(next):
+			next = t.expires
 		}
 	}
 	return next
 }
 
-func (lt *leaseTable) expireLease(t *seat) {
-	t.losing = true
+func (lt *leaseTable) expireLease(t *routerLease) {
+	t.expiring = true
 	s := t.session
-	lt.proposer.add(&lost{t.holder}, func(Outcome) {
-		if lt.machine.superseded(t.holder) {
-			lt.log.Info("the lease of a router's earlier incarnation has run out", "router", t.holder.Router, "boot", t.holder.Boot)
+	lt.proposer.add(&lost{t.id}, func(outcome) {
+		if lt.machine.superseded(t.id) {
+			lt.log.Info("the lease of a router's earlier incarnation has run out", "router", t.id.Router, "boot", t.id.Incarnation)
 		} else {
-			lt.log.Warn("a router's lease has run out; subscriptions become active without it", "router", t.holder.Router, "boot", t.holder.Boot)
+			lt.log.Warn("a router's lease has run out; subscriptions become active without it", "router", t.id.Router, "boot", t.id.Incarnation)
 		}
 		lt.metrics.lost.Inc()
-		t.counted, t.losing, t.leased, t.confirmed = false, false, false, 0
+		t.registered, t.expiring, t.leased, t.ackedEpoch = false, false, false, 0
 		if t.session == s {
 			lt.disconnect(t, "its lease has run out") // if it is there after all it comes again
 		}
@@ -305,15 +305,15 @@ func (lt *leaseTable) expireLease(t *seat) {
 
 // withdraw takes a router's word that it lets nothing through any more: it need not be waited for, and nothing passes by it.
 func (lt *leaseTable) withdraw(q *request, in *withdrawal) {
-	h := Holder{Router: in.Router, Boot: in.Boot}
+	h := routerID{Router: in.Router, Incarnation: in.Boot}
 	t := lt.routers[h]
 	if t != nil {
-		t.losing = true
+		t.expiring = true
 	}
 	lt.proposer.add(&lost{h}, nil)
-	lt.proposer.add(&forget{h}, func(Outcome) {
+	lt.proposer.add(&forget{h}, func(outcome) {
 		if t != nil {
-			t.counted, t.losing, t.leased, t.confirmed = false, false, false, 0
+			t.registered, t.expiring, t.leased, t.ackedEpoch = false, false, false, 0
 			lt.disconnect(t, "withdrawn")
 		}
 		q.respond(nil)
@@ -327,8 +327,8 @@ func (lt *leaseTable) minConfirmedEpoch() uint64 {
 	}
 	least := uint64(math.MaxUint64)
 	for _, t := range lt.routers {
-		if t.counted {
-			least = min(least, t.confirmed)
+		if t.registered {
+			least = min(least, t.ackedEpoch)
 		}
 	}
 	return least
@@ -357,7 +357,7 @@ func (lt *leaseTable) releaseWaiters() {
 }
 
 // notice tells the node that had a link that it is over, if it is connected. The shard tells it, too.
-func (lt *leaseTable) notifyLinkEnded(to Holder, sub, gen uint64, condition amqp.Symbol, text string) {
+func (lt *leaseTable) notifyLinkEnded(to routerID, sub, gen uint64, condition amqp.Symbol, text string) {
 	t := lt.routers[to]
 	if t == nil || t.session == nil {
 		return
@@ -373,11 +373,11 @@ func (lt *leaseTable) waiterCount() int { return len(lt.waits) }
 // routerStatus describes every router incarnation in the state.
 func (lt *leaseTable) routerStatus() (list []RouterStatus) {
 	now := time.Now()
-	for _, r := range lt.machine.Routers() {
+	for _, r := range lt.machine.listRouters() {
 		status := RouterStatus{Name: r.Name, Boot: r.Boot, Lost: r.Lost != 0, IsolatedPeriods: r.Periods, IsolatedMessages: r.Messages}
 		if t := lt.routers[r.Holder()]; t != nil {
-			status.Connected, status.Confirmed = t.session != nil, t.confirmed
-			status.LeaseMS = max(0, t.until.Sub(now).Milliseconds())
+			status.Connected, status.Confirmed = t.session != nil, t.ackedEpoch
+			status.LeaseMS = max(0, t.expires.Sub(now).Milliseconds())
 		}
 		list = append(list, status)
 	}
@@ -388,33 +388,33 @@ func (lt *leaseTable) routerStatus() (list []RouterStatus) {
 // consumers are, so for a queue it notifies every router.
 func (lt *leaseTable) notifyLoss(s *Subscription) {
 	if !s.Identity.Queue {
-		lt.routers[s.Holder].sendMissed(s)
+		lt.routers[s.LinkRouter].sendLoss(s)
 		return
 	}
 	for _, t := range lt.routers {
-		t.sendMissed(s)
+		t.sendLoss(s)
 	}
 }
 
-// sendMissed sends a subscription's gap, if it has one, to a connected router. t may be nil.
-func (t *seat) sendMissed(s *Subscription) {
-	if t == nil || t.session == nil || len(s.Gaps) == 0 {
+// sendLoss sends a subscription's gap, if it has one, to a connected router. t may be nil.
+func (t *routerLease) sendLoss(s *Subscription) {
+	if t == nil || t.session == nil || len(s.Losses) == 0 {
 		return
 	}
-	t.session.Send(&rpc.PartitionLossUpdate{Sub: s.ID, Loss: s.Missed(), AckedLoss: s.Heard})
+	t.session.Send(&rpc.PartitionLossUpdate{Sub: s.ID, Loss: s.loss(), AckedLoss: s.AckedLoss})
 	t.session.Flush()
 }
 
 // tellRemoved tells the link of a subscription that is being removed.
-func (lt *leaseTable) notifyRemoved(id uint64, out Outcome, reason string) {
-	if out.Before != (Holder{}) {
-		lt.notifyLinkEnded(out.Before, id, out.Gen, amqp.ErrCondResourceDeleted, reason)
+func (lt *leaseTable) notifyRemoved(id uint64, out outcome, reason string) {
+	if out.previous != (routerID{}) {
+		lt.notifyLinkEnded(out.previous, id, out.gen, amqp.ErrCondResourceDeleted, reason)
 	}
 }
 
 func (lt *leaseTable) forgetRouters() {
 	before := lt.cfg.Group.Now() - lt.cfg.ForgetAfter.Milliseconds()
-	for _, known := range lt.machine.Routers() {
+	for _, known := range lt.machine.listRouters() {
 		if known.Lost != 0 && known.Seen < before {
 			lt.proposer.add(&forget{known.Holder()}, nil)
 		}

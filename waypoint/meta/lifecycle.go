@@ -74,20 +74,20 @@ func (lc *lifecycle) advance(id uint64) {
 		return
 	}
 	switch {
-	case s.State == Creating && !s.Captured:
+	case s.State == Creating && !s.HasInterest:
 		lc.startCursor(t, s)
 	case s.State == Creating:
 		lc.whenEpochConfirmed(t, s, func() { lc.commitStep(t, id, lc.activation(s)) })
 	case s.State == Active && lc.quotas.allowedLimits(s) != s.Limits:
 		limits := lc.quotas.allowedLimits(s) // the policy has changed, or its user's other subscriptions leave more
-		lc.changeLimits(s, limits, &adapt{id, limits}, func(Outcome) {})
-	case (s.State == Active || s.State == Deleted) && s.LimitsKept != s.LimitsVersion:
+		lc.changeLimits(s, limits, &adapt{id, limits}, func(outcome) {})
+	case (s.State == Active || s.State == Deleted) && s.ShardLimitsVersion != s.LimitsVersion:
 		lc.sendLimits(t, s)
 	case s.State == Deleted:
 		delete(lc.tasks, id)
-	case s.State == Active && s.Identity.Queue && s.Captured && !lc.machine.keeps(s):
+	case s.State == Active && s.Identity.Queue && s.HasInterest && !lc.machine.allowsQueue(s):
 		lc.commitStep(t, id, &uncapture{id}) // the policy has changed while it was being made
-	case s.retires():
+	case s.isRetiring():
 		lc.retire(t, s)
 	case s.State == Active:
 		delete(lc.tasks, id)
@@ -95,7 +95,7 @@ func (lc *lifecycle) advance(id uint64) {
 		if s.Replaces != 0 && lc.machine.sub(s.Replaces) != nil {
 			lc.advance(s.Replaces)
 		}
-	case s.Captured:
+	case s.HasInterest:
 		lc.commitStep(t, id, &uncapture{id})
 	default:
 		lc.whenEpochConfirmed(t, s, func() { lc.endCursor(t, s) })
@@ -106,7 +106,7 @@ func (lc *lifecycle) advance(id uint64) {
 // step commits one operation and goes on.
 func (lc *lifecycle) commitStep(t *task, id uint64, o op) {
 	t.busy = true
-	lc.proposer.add(o, func(Outcome) {
+	lc.proposer.add(o, func(outcome) {
 		t.busy = false
 		lc.advance(id)
 	})
@@ -128,7 +128,7 @@ func (lc *lifecycle) whenEpochConfirmed(t *task, s *Subscription, fn func()) {
 func (lc *lifecycle) startCursor(t *task, s *Subscription) {
 	version := s.LimitsVersion
 	start := rpc.StartCursor{Sub: s.ID, Address: s.Address, Selector: s.Selector, Owner: s.Identity.Owner, Name: s.Name(), Limits: s.Limits, Shared: s.Identity.Queue}
-	lc.callShard(t, s, errand{start: &start, done: func(refusal *rpc.Error) {
+	lc.callShard(t, s, shardOp{start: &start, done: func(refusal *rpc.Error) {
 		if refusal != nil {
 			lc.log.Warn("a shard refuses a new subscription", "subscription", s.Name(), "id", s.ID, "error", refusal)
 			lc.startErrors[s.ID] = refusal
@@ -141,7 +141,7 @@ func (lc *lifecycle) startCursor(t *task, s *Subscription) {
 
 func (lc *lifecycle) sendLimits(t *task, s *Subscription) {
 	version := s.LimitsVersion
-	lc.callShard(t, s, errand{limits: cursorLimits(s), done: func(refusal *rpc.Error) {
+	lc.callShard(t, s, shardOp{limits: cursorLimits(s), done: func(refusal *rpc.Error) {
 		if refusal != nil {
 			// They were held against the policy before, so this is a disagreement between versions. Asking for ever would not
 			// settle it.
@@ -152,10 +152,10 @@ func (lc *lifecycle) sendLimits(t *task, s *Subscription) {
 }
 
 func (lc *lifecycle) endCursor(t *task, s *Subscription) {
-	lc.callShard(t, s, errand{end: s.ID, done: func(*rpc.Error) { lc.commitStep(t, s.ID, &deleteSub{s.ID}) }})
+	lc.callShard(t, s, shardOp{end: s.ID, done: func(*rpc.Error) { lc.commitStep(t, s.ID, &deleteSub{s.ID}) }})
 }
 
-func (lc *lifecycle) callShard(t *task, s *Subscription, e errand) {
+func (lc *lifecycle) callShard(t *task, s *Subscription, e shardOp) {
 	t.busy = true
 	done := e.done
 	e.done = func(refusal *rpc.Error) {
@@ -218,10 +218,10 @@ func (lc *lifecycle) planLimits(q *request, s *Subscription, wanted model.Limits
 }
 
 // change commits other limits for a subscription, one after the other: each counts from those before. The next step waits for it.
-func (lc *lifecycle) changeLimits(s *Subscription, limits model.Limits, o op, done func(Outcome)) {
+func (lc *lifecycle) changeLimits(s *Subscription, limits model.Limits, o op, done func(outcome)) {
 	lc.changing[s.ID] = struct{}{}
 	over := lc.quotas.reserve(s.Identity.Owner, 0, limits.MaxBytes-min(limits.MaxBytes, s.Limits.MaxBytes))
-	lc.proposer.add(o, func(out Outcome) {
+	lc.proposer.add(o, func(out outcome) {
 		delete(lc.changing, s.ID)
 		lc.advance(s.ID)
 		done(out)
@@ -237,15 +237,15 @@ func (lc *lifecycle) ensureTask(id uint64) {
 }
 
 // make commits a new subscription and goes to work at it.
-func (lc *lifecycle) create(c *create, done func(Outcome)) {
+func (lc *lifecycle) create(c *create, done func(outcome)) {
 	began := time.Now()
 	release := lc.quotas.reserveCreation(c)
-	lc.proposer.add(c, func(out Outcome) {
+	lc.proposer.add(c, func(out outcome) {
 		lc.quotas.creationApplied(c)
 		defer release()
-		if out.Fit == Done {
-			lc.createdAt[out.ID] = began
-			lc.advance(out.ID)
+		if out.code == codeOK {
+			lc.createdAt[out.id] = began
+			lc.advance(out.id)
 		}
 		done(out)
 	})
@@ -253,8 +253,8 @@ func (lc *lifecycle) create(c *create, done func(Outcome)) {
 
 // commitRemoval ends a subscription, whoever asks.
 func (lc *lifecycle) commitRemoval(q *request, s *Subscription, how op, reason string) {
-	lc.proposer.add(how, func(out Outcome) {
-		if out.Fit == Late {
+	lc.proposer.add(how, func(out outcome) {
+		if out.code == codeStale {
 			q.fail(refusal(amqp.ErrCondStolen, "the subscription %q was attached elsewhere since", s.Name()))
 			return
 		}
@@ -291,7 +291,7 @@ func (lc *lifecycle) resumeUnfinished() {
 
 // removal is the operation that ends a subscription: for good at once, or after the time in which it can come back.
 func (lc *lifecycle) removal(id, gen uint64, reason string, now bool) op {
-	if keep := lc.cfg.Undelete.Milliseconds(); keep > 0 && !now {
+	if keep := lc.cfg.UndeleteWindow.Milliseconds(); keep > 0 && !now {
 		return &shelve{id: id, gen: gen, reason: reason, keep: keep}
 	}
 	return &remove{id: id, gen: gen, reason: reason}
@@ -299,7 +299,7 @@ func (lc *lifecycle) removal(id, gen uint64, reason string, now bool) op {
 
 // activation is the operation that makes a subscription active.
 func (lc *lifecycle) activation(s *Subscription) op {
-	if keep := lc.cfg.Undelete.Milliseconds(); keep > 0 && s.Replaces != 0 {
+	if keep := lc.cfg.UndeleteWindow.Milliseconds(); keep > 0 && s.Replaces != 0 {
 		return &replace{id: s.ID, keep: keep}
 	}
 	return &activate{s.ID}

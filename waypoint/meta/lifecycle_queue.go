@@ -18,8 +18,8 @@ func beginRetiring(s *Subscription) op {
 
 // endKeeping takes out what a policy does not keep any more. It goes before the policy, into the same command: so no router keeps for nobody what is published.
 func (lc *lifecycle) retireUndeclaredQueues(policy *model.Policy) {
-	for _, s := range lc.machine.keptOtherwise(policy) {
-		lc.proposer.add(&uncapture{s.ID}, func(Outcome) { lc.advance(s.ID) })
+	for _, s := range lc.machine.queuesNotAllowedBy(policy) {
+		lc.proposer.add(&uncapture{s.ID}, func(outcome) { lc.advance(s.ID) })
 	}
 }
 
@@ -27,14 +27,14 @@ func (lc *lifecycle) retireUndeclaredQueues(policy *model.Policy) {
 // somebody removes it, or has it kept again.
 func (lc *lifecycle) retire(t *task, s *Subscription) {
 	lc.whenEpochConfirmed(t, s, func() {
-		lc.callShard(t, s, errand{idle: s.ID, done: func(busy *rpc.Error) {
+		lc.callShard(t, s, shardOp{endIfIdle: s.ID, done: func(busy *rpc.Error) {
 			switch {
 			case busy == nil:
 				lc.log.Info("a kept address is removed, which nobody uses", "address", s.Address, "id", s.ID)
 				lc.commitStep(t, s.ID, &remove{id: s.ID, reason: "nobody used it"})
-			case lc.machine.keeps(s):
+			case lc.machine.allowsQueue(s):
 				delete(lc.orphans, s.ID)
-				lc.commitStep(t, s.ID, &capture{s.ID, s.LimitsKept})
+				lc.commitStep(t, s.ID, &capture{s.ID, s.ShardLimitsVersion})
 			default:
 				lc.warnOrphan(s)
 				delete(lc.tasks, s.ID) // the next tick asks again
@@ -60,9 +60,9 @@ func (lc *lifecycle) removeQueueIfEmpty(q *request, s *Subscription) {
 	}
 	t := &task{busy: true} // nobody else takes a step of it meanwhile
 	lc.tasks[s.ID] = t
-	lc.proposer.add(beginRetiring(s), func(Outcome) {
+	lc.proposer.add(beginRetiring(s), func(outcome) {
 		lc.leases.whenConfirmed(lc.machine.Epoch(), func() {
-			lc.callShard(t, s, errand{empty: s.ID, done: func(full *rpc.Error) { lc.finishQueueRemoval(q, t, s, full) }})
+			lc.callShard(t, s, shardOp{endIfEmpty: s.ID, done: func(full *rpc.Error) { lc.finishQueueRemoval(q, t, s, full) }})
 		})
 	})
 }

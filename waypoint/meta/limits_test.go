@@ -88,7 +88,7 @@ func TestNoPolicyIsNoLicence(t *testing.T) {
 func TestAnErrorNamesTheCap(t *testing.T) {
 	policy := &model.Policy{Rules: []model.Rule{{Pattern: "a/*", Caps: model.Limits{MaxMessages: 10, MaxBytes: 1 << 30, MaxAgeMS: 60_000}}}}
 	_, adjusted := Resolve(policy, "a/b", model.Limits{MaxMessages: 11, MaxBytes: 2 << 30, MaxAgeMS: model.Unlimited, Overflow: model.OverflowReject})
-	err := overCap(adjusted)
+	err := errOverCap(adjusted)
 	if err.Condition != string(amqp.ErrCondInvalidField) || err.Info["max-messages"] != "10" {
 		t.Errorf("%+v", err)
 	}
@@ -125,7 +125,7 @@ func TestPolicyDifferencesNameTheKeys(t *testing.T) {
 }
 
 func TestAReportIsBounded(t *testing.T) {
-	counts := []rpc.AddressCount{{Address: strings.Repeat("x", maxText+1), Messages: 7}}
+	counts := []rpc.AddressCount{{Address: strings.Repeat("x", maxNameBytes+1), Messages: 7}}
 	for i := range 1000 {
 		counts = append(counts, rpc.AddressCount{Address: strings.Repeat("y", 1000), Messages: uint64(i)})
 	}
@@ -136,7 +136,7 @@ func TestAReportIsBounded(t *testing.T) {
 		sum += c.Messages
 		bytes += len(c.Address)
 	}
-	if sum != 1+7+999*1000/2 || bytes > maxReported || len(kept) < 100 || kept[0].Messages != 999 {
+	if sum != 1+7+999*1000/2 || bytes > maxReportBytes || len(kept) < 100 || kept[0].Messages != 999 {
 		t.Errorf("%d messages in all, %d addresses of %d bytes, the first with %d", sum, len(kept), bytes, kept[0].Messages)
 	}
 }

@@ -20,7 +20,7 @@ type linkService struct {
 
 // Bounds of names, addresses and capabilities, so that hundreds of subscriptions fit into a message.
 const (
-	maxText         = 1024
+	maxNameBytes    = 1024
 	maxCapabilities = 16
 )
 
@@ -32,7 +32,7 @@ func (ls *linkService) open(q *request, in *rpc.OpenRequest) {
 		return
 	}
 	in.Identity = canonical(in.Identity)
-	ls.continueOpen(q, &opening{in: in})
+	ls.continueOpen(q, &pendingOpen{in: in})
 }
 
 // canonical leaves of an identity what makes it one: with a name, container-id and link name only say who asks.
@@ -43,12 +43,12 @@ func canonical(i rpc.Identity) rpc.Identity {
 	return i
 }
 
-// opening is how far an attach is.
-type opening struct {
-	in      *rpc.OpenRequest
-	created bool
-	named   bool   // the limits that it names are in force, or were when it was made
-	awaits  uint64 // the subscription that it was waiting for
+// pendingOpen is how far an attach is.
+type pendingOpen struct {
+	in             *rpc.OpenRequest
+	created        bool
+	limitsRecorded bool   // the limits that it names are in force, or were when it was made
+	awaited        uint64 // the subscription that it was waiting for
 }
 
 func checkOpen(in *rpc.OpenRequest) error {
@@ -71,14 +71,14 @@ func checkSubscription(i rpc.Identity, address, selector string, t rpc.Terminus)
 		return refusal(amqp.ErrCondNotAllowed, "%q can't be subscribed to durably: addresses that begin with $ belong to the routers", address)
 	}
 	for what, text := range map[string]string{"owner": i.Owner, "subscription": i.Name, "container-id": i.ContainerId, "link name": i.LinkName, "address": address} {
-		if len(text) > maxText {
-			return refusal(amqp.ErrCondInvalidField, "the %s has %d bytes; %d are allowed", what, len(text), maxText)
+		if len(text) > maxNameBytes {
+			return refusal(amqp.ErrCondInvalidField, "the %s has %d bytes; %d are allowed", what, len(text), maxNameBytes)
 		}
 	}
 	if err := checkSelector(selector); err != nil {
 		return err
 	}
-	if len(t.Capabilities) > maxCapabilities || slices.ContainsFunc(t.Capabilities, func(c string) bool { return len(c) > maxText }) {
+	if len(t.Capabilities) > maxCapabilities || slices.ContainsFunc(t.Capabilities, func(c string) bool { return len(c) > maxNameBytes }) {
 		return refusal(amqp.ErrCondInvalidField, "the source has too many capabilities, or too long ones")
 	}
 	switch t.ExpiryPolicy {
@@ -88,8 +88,8 @@ func checkSubscription(i rpc.Identity, address, selector string, t rpc.Terminus)
 	return refusal(amqp.ErrCondInvalidField, "there is no expiry-policy %q", t.ExpiryPolicy)
 }
 
-// checkKept refuses an address of which nothing is kept.
-func checkKept(policy *model.Policy, address string) *rpc.Error {
+// checkStorable refuses an address of which nothing is kept.
+func checkStorable(policy *model.Policy, address string) *rpc.Error {
 	if d := policy.For(address).Distribution; d.Anycast() {
 		return refusal(amqp.ErrCondNotAllowed, "%q can't be subscribed to durably: each message to it goes to one consumer (distribution: %s in the address's policy)", address, d)
 	}
@@ -97,18 +97,18 @@ func checkKept(policy *model.Policy, address string) *rpc.Error {
 }
 
 // goOn takes an attach one step further. It looks at the state anew each time, whatever happened in between.
-func (ls *linkService) continueOpen(q *request, o *opening) {
+func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	if q.answered {
 		return
 	}
-	if err := ls.lifecycle.startError(o.awaits); err != nil {
+	if err := ls.lifecycle.startError(o.awaited); err != nil {
 		q.fail(err)
 		return
 	}
 	has, coming := ls.machine.find(o.in.Identity)
 	for _, s := range []*Subscription{has, coming} {
 		if s != nil && s.Identity.Owner != o.in.Owner {
-			q.fail(notYours(s))
+			q.fail(errNotOwner(s))
 			return
 		}
 	}
@@ -127,9 +127,9 @@ func (ls *linkService) continueOpen(q *request, o *opening) {
 		// JMS: changing the topic or the selector of a durable subscription replaces it. The old backlog is removed
 		// only once the new subscription is active.
 		ls.create(q, o, has.ID)
-	case !o.named && has.ClientLimits != overlay(has.ClientLimits, o.in.Limits):
+	case !o.limitsRecorded && has.ClientLimits != overlay(has.ClientLimits, o.in.Limits):
 		ls.applyClientLimits(q, o, has)
-	case has.LimitsKept != has.LimitsVersion, ls.quotas.allowedLimits(has) != has.Limits:
+	case has.ShardLimitsVersion != has.LimitsVersion, ls.quotas.allowedLimits(has) != has.Limits:
 		ls.await(q, o, has.ID)
 	default:
 		ls.attach(q, o, has)
@@ -147,24 +147,24 @@ func errRedefined(s *Subscription, in *rpc.OpenRequest) *rpc.Error {
 		s.Name(), field, has, got, field)
 }
 
-func (ls *linkService) await(q *request, o *opening, id uint64) {
-	o.awaits = id
+func (ls *linkService) await(q *request, o *pendingOpen, id uint64) {
+	o.awaited = id
 	ls.lifecycle.park(id, q, func() { ls.continueOpen(q, o) })
 	ls.lifecycle.ensureTask(id)
 }
 
-func (ls *linkService) create(q *request, o *opening, replaces uint64) {
+func (ls *linkService) create(q *request, o *pendingOpen, replaces uint64) {
 	if !ls.quotas.admitToCluster(q, func() { ls.continueOpen(q, o) }) {
 		return
 	}
 	policy, _ := ls.machine.Policy()
-	if err := checkKept(policy, o.in.Address); err != nil {
+	if err := checkStorable(policy, o.in.Address); err != nil {
 		q.fail(err)
 		return
 	}
 	limits, _ := Resolve(policy, o.in.Address, o.in.Limits)
 	terminus := o.in.Terminus
-	if saysNothing(terminus) {
+	if leavesLifetimeOpen(terminus) {
 		terminus.Durable, terminus.ExpiryPolicy = 2, "never"
 	}
 	c := &create{identity: o.in.Identity, address: o.in.Address, selector: o.in.Selector, terminus: terminus, client: o.in.Limits,
@@ -172,12 +172,12 @@ func (ls *linkService) create(q *request, o *opening, replaces uint64) {
 	if !ls.quotas.admitSelector(q, c) || !ls.quotas.admitNew(q, c, false, func() { ls.continueOpen(q, o) }) {
 		return
 	}
-	ls.lifecycle.create(c, func(out Outcome) {
-		if out.Fit == Done {
-			o.created, o.named, o.awaits = true, true, out.ID
+	ls.lifecycle.create(c, func(out outcome) {
+		if out.code == codeOK {
+			o.created, o.limitsRecorded, o.awaited = true, true, out.id
 			if old := ls.machine.sub(replaces); old != nil {
 				ls.log.Warn("a link is replacing a durable subscription; the old backlog will be removed",
-					"subscription", old.Name(), "id", old.ID, "new-id", out.ID,
+					"subscription", old.Name(), "id", old.ID, "new-id", out.id,
 					"address", old.Address, "new-address", c.address, "selector", old.Selector, "new-selector", c.selector)
 			}
 		}
@@ -186,7 +186,7 @@ func (ls *linkService) create(q *request, o *opening, replaces uint64) {
 }
 
 // rename records the limits that a link requests. They take effect except where the operator has set a limit.
-func (ls *linkService) applyClientLimits(q *request, o *opening, s *Subscription) {
+func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscription) {
 	policy, _ := ls.machine.Policy()
 	client := overlay(s.ClientLimits, o.in.Limits)
 	wanted, _ := Resolve(policy, s.Address, overlay(client, s.OperatorLimits))
@@ -194,38 +194,38 @@ func (ls *linkService) applyClientLimits(q *request, o *opening, s *Subscription
 	if !ok {
 		return
 	}
-	ls.lifecycle.changeLimits(s, limits, &setLimits{id: s.ID, operator: s.OperatorLimits, client: client, limits: limits}, func(Outcome) {
-		o.named = true
+	ls.lifecycle.changeLimits(s, limits, &setLimits{id: s.ID, operator: s.OperatorLimits, client: client, limits: limits}, func(outcome) {
+		o.limitsRecorded = true
 		ls.continueOpen(q, o)
 	})
 }
 
-// saysNothing tells whether a link leaves open how long its subscription is to live: one that names it by a property only. Its source
+// leavesLifetimeOpen tells whether a link leaves open how long its subscription is to live: one that names it by a property only. Its source
 // is that of any link, which 3.5.3 has end with the session; taken as meant, each such link would end what its name is to keep.
-func saysNothing(t rpc.Terminus) bool {
+func leavesLifetimeOpen(t rpc.Terminus) bool {
 	return t.Durable == 0 && t.Timeout == 0 && (t.ExpiryPolicy == "" || t.ExpiryPolicy == "session-end")
 }
 
-func (ls *linkService) attach(q *request, o *opening, s *Subscription) {
-	act := &attach{id: s.ID, holder: Holder{Router: o.in.Router, Boot: o.in.Incarnation}, keeps: saysNothing(o.in.Terminus)}
+func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
+	act := &attach{id: s.ID, holder: routerID{Router: o.in.Router, Incarnation: o.in.Incarnation}, keeps: leavesLifetimeOpen(o.in.Terminus)}
 	if !act.keeps {
 		act.terminus = o.in.Terminus
 	}
-	ls.proposer.add(act, func(out Outcome) {
-		if out.Fit != Done {
+	ls.proposer.add(act, func(out outcome) {
+		if out.code != codeOK {
 			ls.continueOpen(q, o)
 			return
 		}
-		if out.Before != (Holder{}) {
-			ls.leases.notifyLinkEnded(out.Before, s.ID, out.Gen-1, amqp.ErrCondStolen, "the subscription was attached elsewhere")
+		if out.previous != (routerID{}) {
+			ls.leases.notifyLinkEnded(out.previous, s.ID, out.gen-1, amqp.ErrCondStolen, "the subscription was attached elsewhere")
 		}
 		now := ls.machine.sub(s.ID)
 		if now == nil {
 			now = s
 		}
 		q.respond(rpc.OpenResponse{
-			Sub: s.ID, Gen: out.Gen, Name: s.Name(), Address: s.Address, Selector: s.Selector, Terminus: now.Terminus, Limits: now.Limits,
-			Shards: []uint32{ls.machine.shard(s.Address)}, Created: o.created, Loss: now.Missed(), AckedLoss: now.Heard,
+			Sub: s.ID, Gen: out.gen, Name: s.Name(), Address: s.Address, Selector: s.Selector, Terminus: now.Terminus, Limits: now.Limits,
+			Shards: []uint32{ls.machine.shard(s.Address)}, Created: o.created, Loss: now.loss(), AckedLoss: now.AckedLoss,
 		})
 	})
 }
@@ -238,15 +238,15 @@ func (ls *linkService) lookup(q *request, in *rpc.LookupRequest) {
 	has, _ := ls.machine.find(in.Identity)
 	switch {
 	case has == nil:
-		q.fail(notFound(displayName(in.Identity)))
+		q.fail(errNotFound(displayName(in.Identity)))
 	case has.Identity.Owner != in.Owner:
-		q.fail(notYours(has))
+		q.fail(errNotOwner(has))
 	case has.State == Creating:
 		ls.lifecycle.park(has.ID, q, func() { ls.lookup(q, in) })
 		ls.lifecycle.ensureTask(has.ID)
 	default:
 		q.respond(rpc.LookupResponse{Sub: has.ID, Name: has.Name(), Address: has.Address, Selector: has.Selector, Terminus: has.Terminus, Limits: has.Limits,
-			Loss: has.Missed(), AckedLoss: has.Heard})
+			Loss: has.loss(), AckedLoss: has.AckedLoss})
 	}
 }
 
@@ -258,22 +258,22 @@ func (ls *linkService) remove(q *request, in *rpc.RemoveRequest) {
 	case s == nil:
 		q.respond(nil)
 	case s.Identity.Owner != in.Owner:
-		q.fail(notYours(s))
+		q.fail(errNotOwner(s))
 	default:
 		ls.lifecycle.commitRemoval(q, s, ls.lifecycle.removal(s.ID, in.Gen, "unsubscribed", false), "unsubscribed")
 	}
 }
 
-var events = map[string]Event{"link-detach": LinkDetached, "session-end": SessionEnded, "connection-close": ConnectionClosed}
+var detachEvents = map[string]detachEvent{"link-detach": linkDetached, "session-end": sessionEnded, "connection-close": connectionClosed}
 
 // leaveSubscription notes that a link is gone.
 func (ls *linkService) leave(q *request, in *rpc.ReportDetachRequest) {
-	event, ok := events[in.Event]
+	event, ok := detachEvents[in.Event]
 	if !ok {
 		q.fail(refusal(amqp.ErrCondInvalidField, "there is no event %q", in.Event))
 		return
 	}
-	ls.proposer.add(&leave{id: in.Sub, gen: in.Gen, event: event}, func(Outcome) { q.respond(nil) })
+	ls.proposer.add(&leave{id: in.Sub, gen: in.Gen, event: event}, func(outcome) { q.respond(nil) })
 }
 
 func checkSelector(text string) error {

@@ -21,7 +21,7 @@ type lossService struct {
 
 // hear notes what a subscriber has heard of.
 func (lo *lossService) ack(q *request, in *rpc.AckLossRequest) {
-	lo.proposer.add(&heard{in.Sub, in.Loss}, func(Outcome) {
+	lo.proposer.add(&heard{in.Sub, in.Loss}, func(outcome) {
 		q.respond(nil)
 		if s := lo.machine.sub(in.Sub); s != nil {
 			lo.leases.notifyLoss(s)
@@ -31,15 +31,15 @@ func (lo *lossService) ack(q *request, in *rpc.AckLossRequest) {
 
 // takeReport notes what a router has let through without a lease.
 func (lo *lossService) report(q *request, in *rpc.ReportLossRequest) {
-	o := &isolated{holder: Holder{Router: in.Router, Boot: in.Incarnation}, period: in.Period, other: in.Other,
+	o := &isolated{holder: routerID{Router: in.Router, Incarnation: in.Incarnation}, period: in.Period, other: in.Other,
 		epoch: in.Epoch, incomplete: in.Incomplete}
 	o.counts = boundReport(in.Counts, &o.other)
 	lo.queues.ensureDeclaredQueues(q, o.counts, func() { lo.commitReport(q, in, o) })
 }
 
 func (lo *lossService) commitReport(q *request, in *rpc.ReportLossRequest, o *isolated) {
-	lo.proposer.add(o, func(out Outcome) {
-		if out.Fit == Missing {
+	lo.proposer.add(o, func(out outcome) {
+		if out.code == codeNotFound {
 			q.fail(&rpc.UnavailableError{Text: "the router is not registered"})
 			return
 		}
@@ -47,14 +47,14 @@ func (lo *lossService) commitReport(q *request, in *rpc.ReportLossRequest, o *is
 			"from", time.UnixMilli(in.From), "until", time.UnixMilli(in.Until), "addresses", len(in.Counts), "others", in.Other,
 			"incomplete", in.Incomplete)
 		q.respond(nil)
-		for _, s := range lo.machine.missedBy(o.holder.Router) {
+		for _, s := range lo.machine.withLossFrom(o.holder.Router) {
 			lo.leases.notifyLoss(s)
 		}
 	})
 }
 
-// maxReported bounds the bytes of a report's addresses in the log.
-const maxReported = 256 << 10
+// maxReportBytes bounds the bytes of a report's addresses in the log.
+const maxReportBytes = 256 << 10
 
 // boundReport leaves out what is too much, the lowest numbers, so that as little as possible is said to concern everybody.
 func boundReport(counts []rpc.AddressCount, other *uint64) []rpc.AddressCount {
@@ -63,7 +63,7 @@ func boundReport(counts []rpc.AddressCount, other *uint64) []rpc.AddressCount {
 	var kept []rpc.AddressCount
 	bytes := 0
 	for _, c := range counts {
-		if size := len(c.Address) + 16; len(c.Address) > maxText || bytes+size > maxReported {
+		if size := len(c.Address) + 16; len(c.Address) > maxNameBytes || bytes+size > maxReportBytes {
 			*other += c.Messages
 		} else {
 			kept = append(kept, c)

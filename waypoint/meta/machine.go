@@ -35,45 +35,45 @@ type Machine struct {
 	log   *slog.Logger
 	fatal func(string, error)
 
-	seeded  chan struct{} // closed when there is a cluster
-	seeding sync.Once
+	seeded   chan struct{} // closed when there is a cluster
+	seedOnce sync.Once
 
-	mu       sync.RWMutex
-	header   header
-	policy   *model.Policy
-	rawJSON  []byte // the policy as it is kept and sent
-	slots    Slots
-	subs     map[uint64]*Subscription
-	names    map[key]uint64 // who has these names: Creating or Active
-	incoming map[key]uint64 // who will have them once it is active (Replaces)
-	captures map[string]*Capture
-	routers  map[Holder]*Router
-	applied  uint64
+	mu            sync.RWMutex
+	header        header
+	policy        *model.Policy
+	encodedPolicy []byte // the policy as it is kept and sent
+	slots         Slots
+	subs          map[uint64]*Subscription
+	names         map[nameKey]uint64 // who has these names: Creating or Active
+	replacements  map[nameKey]uint64 // who will have them once it is active (Replaces)
+	interests     map[string]*Capture
+	routers       map[routerID]*Router
+	applied       uint64
 
 	// What the leader looks after, so that it need not look through everything.
-	unfinished map[uint64]struct{}            // a step is due: not Active, or limits that the shard does not have
-	leaving    map[uint64]struct{}            // has no link, and ends some time after
-	soonest    int64                          // none of these ends before
-	soonestOn  *clustertime.Timeline          // the timeline that soonest was computed on
-	deleted    map[uint64]struct{}            // may come back
-	held       map[Holder]map[uint64]struct{} // subscriptions by Holder
-	gapsOf     map[Holder]map[uint64]struct{} // subscriptions made while a router was cut off
-	onAddress  map[string]map[uint64]struct{} // active subscriptions by address, and deleted ones
-	selecting  map[string]map[string]int      // by address, how many subscriptions have each selector
-	usage      map[string]usage               // by owner
-	changes    []captureChange                // of captures, oldest first
-	forgotten  uint64                         // changes up to and including this epoch are not known any more
-	policyAt   uint64                         // epoch of the policy
+	unfinished         map[uint64]struct{}              // a step is due: not Active, or limits that the shard does not have
+	expiring           map[uint64]struct{}              // has no link, and ends some time after
+	nextExpiry         int64                            // none of these ends before
+	nextExpiryTimeline *clustertime.Timeline            // the timeline that soonest was computed on
+	deleted            map[uint64]struct{}              // may come back
+	byLinkRouter       map[routerID]map[uint64]struct{} // subscriptions by Holder
+	byLossRouter       map[routerID]map[uint64]struct{} // subscriptions made while a router was cut off
+	byAddress          map[string]map[uint64]struct{}   // active subscriptions by address, and deleted ones
+	selectorCounts     map[string]map[string]int        // by address, how many subscriptions have each selector
+	usage              map[string]usage                 // by owner
+	interestLog        []interestChange                 // of captures, oldest first
+	trimmedEpoch       uint64                           // changes up to and including this epoch are not known any more
+	policyEpoch        uint64                           // epoch of the policy
 }
 
-// captureChange says that the capture of an address appeared or vanished at an epoch.
-type captureChange struct {
+// interestChange says that the capture of an address appeared or vanished at an epoch.
+type interestChange struct {
 	epoch   uint64
 	address string
 }
 
-// maxChanges bounds the changes that are remembered. A router that is further behind gets the whole set.
-const maxChanges = 1 << 16
+// maxInterestLog bounds the changes that are remembered. A router that is further behind gets the whole set.
+const maxInterestLog = 1 << 16
 
 var _ raft.StateMachine = (*Machine)(nil)
 
@@ -88,16 +88,16 @@ func NewMachine(cfg MachineConfig) *Machine {
 }
 
 func (m *Machine) clear() {
-	m.header, m.policy, m.rawJSON, m.slots, m.applied = header{}, new(model.Policy), nil, Slots{}, 0
-	m.subs, m.names, m.incoming = map[uint64]*Subscription{}, map[key]uint64{}, map[key]uint64{}
-	m.captures, m.routers = map[string]*Capture{}, map[Holder]*Router{}
-	m.unfinished, m.leaving, m.soonest = map[uint64]struct{}{}, map[uint64]struct{}{}, math.MaxInt64
+	m.header, m.policy, m.encodedPolicy, m.slots, m.applied = header{}, new(model.Policy), nil, Slots{}, 0
+	m.subs, m.names, m.replacements = map[uint64]*Subscription{}, map[nameKey]uint64{}, map[nameKey]uint64{}
+	m.interests, m.routers = map[string]*Capture{}, map[routerID]*Router{}
+	m.unfinished, m.expiring, m.nextExpiry = map[uint64]struct{}{}, map[uint64]struct{}{}, math.MaxInt64
 	m.deleted = map[uint64]struct{}{}
-	m.held, m.gapsOf = map[Holder]map[uint64]struct{}{}, map[Holder]map[uint64]struct{}{}
-	m.onAddress = map[string]map[uint64]struct{}{}
-	m.selecting = map[string]map[string]int{}
+	m.byLinkRouter, m.byLossRouter = map[routerID]map[uint64]struct{}{}, map[routerID]map[uint64]struct{}{}
+	m.byAddress = map[string]map[uint64]struct{}{}
+	m.selectorCounts = map[string]map[string]int{}
 	m.usage = map[string]usage{}
-	m.changes, m.forgotten, m.policyAt = nil, 0, 0
+	m.interestLog, m.trimmedEpoch, m.policyEpoch = nil, 0, 0
 }
 
 // Apply applies one command. The result is a *Result.
@@ -111,7 +111,7 @@ type writer interface {
 	Delete(key []byte)
 }
 
-func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertime.Timeline, data []byte) *Result {
+func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertime.Timeline, data []byte) *applyResult {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.applied = index
@@ -119,18 +119,18 @@ func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertim
 	if errors.Is(err, ErrNewer) {
 		m.fatal("meta has a command that this version does not know; run the version that the other nodes run", err)
 	}
-	r := &Result{Index: index, Time: time, Err: err}
+	r := &applyResult{Index: index, Time: time, err: err}
 	if err != nil {
 		m.log.Error("meta left out a command", "index", index, "error", err)
 		return r
 	}
-	a := &application{Machine: m, index: index, time: time, timeline: timeline}
+	a := &applyContext{Machine: m, index: index, time: time, timeline: timeline}
 	for _, o := range ops {
-		r.Outcomes = append(r.Outcomes, o.apply(a))
+		r.outcomes = append(r.outcomes, o.apply(a))
 	}
 	a.write(w)
-	r.Epoch = m.header.epoch
-	m.noteSeeded()
+	r.epoch = m.header.epoch
+	m.signalSeeded()
 	return r
 }
 
@@ -159,20 +159,20 @@ func (m *Machine) Restore() error {
 	if err = errors.Join(err, bad); err != nil {
 		return err
 	}
-	m.forgotten, m.applied = m.header.epoch, m.state.Applied()
+	m.trimmedEpoch, m.applied = m.header.epoch, m.state.Applied()
 	for _, s := range m.subs {
-		m.index(s)
+		m.addToIndexes(s)
 	}
-	m.noteSeeded()
+	m.signalSeeded()
 	return nil
 }
 
 // Seeded is closed as soon as the state is that of a cluster: policy and slots are there.
 func (m *Machine) Seeded() <-chan struct{} { return m.seeded }
 
-func (m *Machine) noteSeeded() {
+func (m *Machine) signalSeeded() {
 	if m.header.seeded {
-		m.seeding.Do(func() { close(m.seeded) })
+		m.seedOnce.Do(func() { close(m.seeded) })
 	}
 }
 
@@ -185,8 +185,8 @@ func (m *Machine) restore(k, v []byte) (err error) {
 	case MetaHeader:
 		m.header, err = parseHeader(v)
 	case MetaPolicy:
-		if m.rawJSON, err = parsePolicy(v); err == nil {
-			m.policy, err = model.DecodePolicy(m.rawJSON)
+		if m.encodedPolicy, err = parsePolicy(v); err == nil {
+			m.policy, err = model.DecodePolicy(m.encodedPolicy)
 		}
 		// A router that comes gets the policy once more, whatever it has confirmed: harmless.
 	case MetaSlots:
@@ -198,76 +198,76 @@ func (m *Machine) restore(k, v []byte) (err error) {
 		}
 		m.subs[mk.Number] = s
 	case MetaCapture:
-		m.captures[mk.Text], err = parseCapture(mk.Text, v)
+		m.interests[mk.Text], err = parseCapture(mk.Text, v)
 	case MetaRouter:
 		var r *Router
 		r, err = parseRouter(mk.Text, mk.Number, v)
-		m.routers[Holder{Router: mk.Text, Boot: mk.Number}] = r
+		m.routers[routerID{Router: mk.Text, Incarnation: mk.Number}] = r
 	}
 	return err
 }
 
-// index enters a subscription where it is looked for; unindex takes it away again, before it changes. Both are called for
+// addToIndexes enters a subscription where it is looked for; unindex takes it away again, before it changes. Both are called for
 // each change, so that there is one place that knows what belongs where.
-func (m *Machine) index(s *Subscription) {
+func (m *Machine) addToIndexes(s *Subscription) {
 	m.countUsage(s)
-	k := keyOf(s.Identity)
+	k := nameKeyOf(s.Identity)
 	switch {
 	case s.State == Creating && s.Replaces != 0:
-		m.incoming[k] = s.ID
+		m.replacements[k] = s.ID
 	case !s.State.ended():
 		m.names[k] = s.ID
 	}
-	if s.State != Active && s.State != Deleted || s.LimitsKept != s.LimitsVersion || s.retires() {
+	if s.State != Active && s.State != Deleted || s.ShardLimitsVersion != s.LimitsVersion || s.isRetiring() {
 		m.unfinished[s.ID] = struct{}{}
 	}
-	if at, ends := s.expiresAt(m.soonestOn); ends {
-		m.leaving[s.ID] = struct{}{}
-		m.soonest = min(m.soonest, at)
+	if at, ends := s.expiresAt(m.nextExpiryTimeline); ends {
+		m.expiring[s.ID] = struct{}{}
+		m.nextExpiry = min(m.nextExpiry, at)
 	}
 	if s.State == Deleted {
 		m.deleted[s.ID] = struct{}{}
 	}
-	if s.Holder != (Holder{}) && !s.State.ended() {
-		enter(m.held, s.Holder, s.ID)
+	if s.LinkRouter != (routerID{}) && !s.State.ended() {
+		addToSet(m.byLinkRouter, s.LinkRouter, s.ID)
 	}
-	for _, g := range s.Gaps {
-		enter(m.gapsOf, g.Holder, s.ID)
+	for _, g := range s.Losses {
+		addToSet(m.byLossRouter, g.routerID, s.ID)
 	}
 	if s.State == Active || s.State == Deleted {
-		enter(m.onAddress, s.Address, s.ID)
+		addToSet(m.byAddress, s.Address, s.ID)
 	}
 	m.countSelector(s, 1)
 }
 
-func (m *Machine) unindex(s *Subscription) {
+func (m *Machine) removeFromIndexes(s *Subscription) {
 	m.uncountUsage(s)
-	k := keyOf(s.Identity)
-	if m.incoming[k] == s.ID {
-		delete(m.incoming, k)
+	k := nameKeyOf(s.Identity)
+	if m.replacements[k] == s.ID {
+		delete(m.replacements, k)
 	}
 	if m.names[k] == s.ID {
 		delete(m.names, k)
 	}
 	delete(m.unfinished, s.ID)
 	delete(m.deleted, s.ID)
-	delete(m.leaving, s.ID)
-	leaveSet(m.held, s.Holder, s.ID)
-	for _, g := range s.Gaps {
-		leaveSet(m.gapsOf, g.Holder, s.ID)
+	delete(m.expiring, s.ID)
+	removeFromSet(m.byLinkRouter, s.LinkRouter, s.ID)
+	for _, g := range s.Losses {
+		removeFromSet(m.byLossRouter, g.routerID, s.ID)
 	}
-	leaveSet(m.onAddress, s.Address, s.ID)
+	removeFromSet(m.byAddress, s.Address, s.ID)
 	m.countSelector(s, -1)
 }
 
-func enter[K comparable](sets map[K]map[uint64]struct{}, h K, id uint64) {
+func addToSet[K comparable](sets map[K]map[uint64]struct{}, h K, id uint64) {
 	if sets[h] == nil {
 		sets[h] = map[uint64]struct{}{}
 	}
 	sets[h][id] = struct{}{}
 }
 
-func leaveSet[K comparable](sets map[K]map[uint64]struct{}, h K, id uint64) {
+func removeFromSet[K comparable](sets map[K]map[uint64]struct{}, h K, id uint64) {
 	delete(sets[h], id)
 	if len(sets[h]) == 0 {
 		delete(sets, h)
@@ -281,16 +281,16 @@ func (m *Machine) countSelector(s *Subscription, n int) {
 	if s.Selector == "" {
 		return
 	}
-	on := m.selecting[s.Address]
+	on := m.selectorCounts[s.Address]
 	if on == nil {
 		on = map[string]int{}
-		m.selecting[s.Address] = on
+		m.selectorCounts[s.Address] = on
 	}
 	if on[s.Selector] += n; on[s.Selector] == 0 {
 		delete(on, s.Selector)
 	}
 	if len(on) == 0 {
-		delete(m.selecting, s.Address)
+		delete(m.selectorCounts, s.Address)
 	}
 }
 

@@ -46,11 +46,11 @@ func newLog(t testing.TB) *testLog {
 	m := NewMachine(MachineConfig{State: state, Fatal: func(msg string, err error) { t.Fatalf("fatal: %s: %v", msg, err) }})
 	l := &testLog{t: t, m: m, state: state, time: 1_000_000}
 	policy := model.Policy{}
-	l.one(&seed{policy: policy.Encode(), slots: Spread(3)})
+	l.one(&seed{policy: policy.Encode(), slots: spreadSlots(3)})
 	return l
 }
 
-func (l *testLog) entry(ops ...op) []Outcome {
+func (l *testLog) entry(ops ...op) []outcome {
 	l.t.Helper()
 	data := beginCommand(nil)
 	for _, o := range ops {
@@ -60,25 +60,25 @@ func (l *testLog) entry(ops ...op) []Outcome {
 	l.time += 1000
 	r := l.m.apply(l.state, l.index, l.time, nil, data)
 	l.state.applied = l.index
-	if r.Err != nil {
-		l.t.Fatal(r.Err)
+	if r.err != nil {
+		l.t.Fatal(r.err)
 	}
-	if err := l.m.Check(); err != nil {
+	if err := l.m.checkInvariants(); err != nil {
 		l.t.Fatalf("after entry %d: %v", l.index, err)
 	}
-	return r.Outcomes
+	return r.outcomes
 }
 
-func (l *testLog) one(o op) Outcome {
+func (l *testLog) one(o op) outcome {
 	l.t.Helper()
 	return l.entry(o)[0]
 }
 
-func (l *testLog) want(o op, fit Fit) Outcome {
+func (l *testLog) want(o op, fit outcomeCode) outcome {
 	l.t.Helper()
 	out := l.one(o)
-	if out.Fit != fit {
-		l.t.Fatalf("%T: fit %d, want %d", o, out.Fit, fit)
+	if out.code != fit {
+		l.t.Fatalf("%T: fit %d, want %d", o, out.code, fit)
 	}
 	return out
 }
@@ -95,9 +95,9 @@ func (l *testLog) sub(id uint64) *Subscription {
 // active makes a subscription in all its steps.
 func (l *testLog) active(name, address string) uint64 {
 	l.t.Helper()
-	id := l.want(creation(name, address), Done).ID
-	l.want(&capture{id, l.sub(id).LimitsVersion}, Done)
-	l.want(&activate{id}, Done)
+	id := l.want(creation(name, address), codeOK).id
+	l.want(&capture{id, l.sub(id).LimitsVersion}, codeOK)
+	l.want(&activate{id}, codeOK)
 	return id
 }
 
@@ -108,7 +108,7 @@ func creation(name, address string) *create {
 func dump(t testing.TB, m *Machine) string {
 	t.Helper()
 	var b strings.Builder
-	if err := m.Dump(&b); err != nil {
+	if err := m.dump(&b); err != nil {
 		t.Fatal(err)
 	}
 	return b.String()
@@ -121,7 +121,7 @@ func (l *testLog) restored() *Machine {
 	if err := m.Restore(); err != nil {
 		l.t.Fatal(err)
 	}
-	if err := m.Check(); err != nil {
+	if err := m.checkInvariants(); err != nil {
 		l.t.Fatalf("restored: %v", err)
 	}
 	return m
@@ -130,47 +130,47 @@ func (l *testLog) restored() *Machine {
 func TestTheStepsOfASubscription(t *testing.T) {
 	l := newLog(t)
 	before := l.m.Epoch()
-	id := l.want(creation("orders", "a"), Done).ID
-	if id != SubscriptionID(l.index, 0) {
+	id := l.want(creation("orders", "a"), codeOK).id
+	if id != subscriptionID(l.index, 0) {
 		t.Errorf("id %d, made by entry %d", id, l.index)
 	}
 	if got := l.m.Epoch(); got != before {
 		t.Errorf("creating moved the epoch to %d: nothing is captured yet", got)
 	}
-	l.want(&activate{id}, Missing) // not before its capture
-	l.want(&attach{id: id}, Missing)
-	l.want(&capture{id, l.sub(id).LimitsVersion}, Done)
+	l.want(&activate{id}, codeNotFound) // not before its capture
+	l.want(&attach{id: id}, codeNotFound)
+	l.want(&capture{id, l.sub(id).LimitsVersion}, codeOK)
 	if s := l.sub(id); s.Epoch != l.index || l.m.Epoch() != l.index {
 		t.Errorf("it waits for epoch %d, the epoch is %d, want %d", s.Epoch, l.m.Epoch(), l.index)
 	}
 	epoch := l.m.Epoch()
-	l.want(&capture{id, 0}, Done) // again: nothing
-	if c := l.m.Captures(); len(c) != 1 || c[0].Count != 1 || l.m.Epoch() != epoch {
+	l.want(&capture{id, 0}, codeOK) // again: nothing
+	if c := l.m.listInterests(); len(c) != 1 || c[0].Count != 1 || l.m.Epoch() != epoch {
 		t.Errorf("captured twice: %+v", c)
 	}
-	l.want(&activate{id}, Done)
-	l.want(&activate{id}, Done)
-	if s := l.sub(id); s.State != Active || s.Activated != l.index-1 {
+	l.want(&activate{id}, codeOK)
+	l.want(&activate{id}, codeOK)
+	if s := l.sub(id); s.State != Active || s.ActivatedIndex != l.index-1 {
 		t.Errorf("%+v", s)
 	}
-	l.want(&deleteSub{id}, Missing)
-	l.want(&remove{id: id, reason: "test"}, Done)
+	l.want(&deleteSub{id}, codeNotFound)
+	l.want(&remove{id: id, reason: "test"}, codeOK)
 	if _, ok := l.m.Find(rpc.Identity{Name: "orders"}); ok {
 		t.Error("what is being removed still has its name")
 	}
-	l.want(&deleteSub{id}, Missing) // not while it is captured
-	l.want(&activate{id}, Missing)  // no way back
-	l.want(&uncapture{id}, Done)
-	if s := l.sub(id); s.Epoch != l.index || s.Captured || len(l.m.Captures()) != 0 {
-		t.Errorf("%+v, captures %v", s, l.m.Captures())
+	l.want(&deleteSub{id}, codeNotFound) // not while it is captured
+	l.want(&activate{id}, codeNotFound)  // no way back
+	l.want(&uncapture{id}, codeOK)
+	if s := l.sub(id); s.Epoch != l.index || s.HasInterest || len(l.m.listInterests()) != 0 {
+		t.Errorf("%+v, captures %v", s, l.m.listInterests())
 	}
-	l.want(&uncapture{id}, Done)
-	l.want(&deleteSub{id}, Done)
-	l.want(&deleteSub{id}, Done)
+	l.want(&uncapture{id}, codeOK)
+	l.want(&deleteSub{id}, codeOK)
+	l.want(&deleteSub{id}, codeOK)
 	if l.m.count() != 0 || len(l.m.unfinished) != 0 || len(l.m.names) != 0 {
 		t.Errorf("left over: %v %v", l.m.unfinished, l.m.names)
 	}
-	if got := l.m.ended([]uint64{id, SubscriptionID(l.index+1, 0)}); !slices.Equal(got, []uint64{id}) {
+	if got := l.m.ended([]uint64{id, subscriptionID(l.index+1, 0)}); !slices.Equal(got, []uint64{id}) {
 		t.Errorf("ended: %v: a later entry's may be on its way", got)
 	}
 }
@@ -181,21 +181,21 @@ func TestACaptureIsCountedAndItsEpochIsWhenItAppeared(t *testing.T) {
 	a := l.active("a", "x")
 	appeared := l.m.Epoch()
 	l.active("other", "y")
-	b := l.want(creation("b", "x"), Done).ID
-	l.want(&capture{b, 0}, Done)
+	b := l.want(creation("b", "x"), codeOK).id
+	l.want(&capture{b, 0}, codeOK)
 	if got := l.sub(b).Epoch; got != appeared {
 		t.Errorf("the second waits for epoch %d, want %d", got, appeared)
 	}
 	epoch := l.m.Epoch()
-	l.want(&remove{id: a}, Done)
-	l.want(&uncapture{a}, Done)
+	l.want(&remove{id: a}, codeOK)
+	l.want(&uncapture{a}, codeOK)
 	if got := l.sub(a).Epoch; got != 0 || l.m.Epoch() != epoch {
 		t.Errorf("removing one of two waits for epoch %d, epoch %d", got, l.m.Epoch())
 	}
-	l.want(&remove{id: b}, Done)
-	l.want(&uncapture{b}, Done)
-	c := l.want(creation("c", "x"), Done).ID
-	l.want(&capture{c, 0}, Done)
+	l.want(&remove{id: b}, codeOK)
+	l.want(&uncapture{b}, codeOK)
+	c := l.want(creation("c", "x"), codeOK).id
+	l.want(&capture{c, 0}, codeOK)
 	if got := l.sub(c).Epoch; got != l.index {
 		t.Errorf("after it had vanished, the capture appeared at %d, want %d", got, l.index)
 	}
@@ -204,17 +204,17 @@ func TestACaptureIsCountedAndItsEpochIsWhenItAppeared(t *testing.T) {
 func TestNamesAreUnique(t *testing.T) {
 	l := newLog(t)
 	id := l.active("orders", "a")
-	if out := l.want(creation("orders", "a"), Taken); out.ID != id {
-		t.Errorf("taken by %d, want %d", out.ID, id)
+	if out := l.want(creation("orders", "a"), codeNameTaken); out.id != id {
+		t.Errorf("taken by %d, want %d", out.id, id)
 	}
 	other := creation("orders", "a")
 	other.identity.Owner = "bert"
-	l.want(other, Taken) // whoever owns it: he is to be refused, not to get another
+	l.want(other, codeNameTaken) // whoever owns it: he is to be refused, not to get another
 	link := creation("", "a")
 	link.identity.ContainerId, link.identity.LinkName = "orders", ""
-	l.want(link, Done) // a link's names are another thing than NAME
+	l.want(link, codeOK) // a link's names are another thing than NAME
 	outs := l.entry(creation("p", "a"), creation("p", "a"), creation("q", "a"))
-	if outs[0].Fit != Done || outs[1].Fit != Taken || outs[1].ID != outs[0].ID || outs[2].ID != SubscriptionID(l.index, 1) {
+	if outs[0].code != codeOK || outs[1].code != codeNameTaken || outs[1].id != outs[0].id || outs[2].id != subscriptionID(l.index, 1) {
 		t.Errorf("in one entry: %+v", outs)
 	}
 }
@@ -224,20 +224,20 @@ func TestReplacingEndsTheOldWhenTheNewIsActive(t *testing.T) {
 	old := l.active("orders", "a")
 	next := creation("orders", "b")
 	next.replaces = old
-	id := l.want(next, Done).ID
+	id := l.want(next, codeOK).id
 	if has, coming := l.m.find(next.identity); has.ID != old || coming.ID != id {
 		t.Fatalf("%+v %+v", has, coming)
 	}
 	third := creation("orders", "c")
 	third.replaces = old
-	if out := l.want(third, Taken); out.ID != id {
-		t.Errorf("taken by %d", out.ID)
+	if out := l.want(third, codeNameTaken); out.id != id {
+		t.Errorf("taken by %d", out.id)
 	}
-	l.want(&capture{id, 0}, Done)
+	l.want(&capture{id, 0}, codeOK)
 	if l.sub(old).State != Active {
 		t.Error("the old one ended before the new one was active")
 	}
-	l.want(&activate{id}, Done)
+	l.want(&activate{id}, codeOK)
 	if has, coming := l.m.find(next.identity); has.ID != id || coming != nil || l.sub(old).State != Removing {
 		t.Errorf("%+v %+v", has, coming)
 	}
@@ -245,36 +245,36 @@ func TestReplacingEndsTheOldWhenTheNewIsActive(t *testing.T) {
 	// Undone, it leaves the old one as it was.
 	back := creation("orders", "a")
 	back.replaces = id
-	undone := l.want(back, Done).ID
-	l.want(&remove{id: undone}, Done)
+	undone := l.want(back, codeOK).id
+	l.want(&remove{id: undone}, codeOK)
 	if has, coming := l.m.find(next.identity); has == nil || has.ID != id || coming != nil || has.State != Active {
 		t.Errorf("%+v %+v", has, coming)
 	}
 	gone := creation("nobody", "a")
 	gone.replaces = 12345
-	l.want(gone, Missing)
+	l.want(gone, codeNotFound)
 }
 
 func TestGenerations(t *testing.T) {
 	l := newLog(t)
 	id := l.active("orders", "a")
-	one, two := Holder{"r1", 1}, Holder{"r2", 7}
-	if out := l.want(&attach{id: id, holder: one}, Done); out.Gen != 1 || out.Before != (Holder{}) {
+	one, two := routerID{"r1", 1}, routerID{"r2", 7}
+	if out := l.want(&attach{id: id, holder: one}, codeOK); out.gen != 1 || out.previous != (routerID{}) {
 		t.Errorf("%+v", out)
 	}
-	if out := l.want(&attach{id: id, holder: two}, Done); out.Gen != 2 || out.Before != one {
+	if out := l.want(&attach{id: id, holder: two}, codeOK); out.gen != 2 || out.previous != one {
 		t.Errorf("%+v", out)
 	}
-	l.want(&leave{id: id, gen: 1, event: LinkDetached}, Late)
-	l.want(&leave{id: id, gen: 2, event: LinkDetached}, Done)
-	if out := l.want(&attach{id: id, holder: one}, Done); out.Gen != 3 || out.Before != (Holder{}) {
+	l.want(&leave{id: id, gen: 1, event: linkDetached}, codeStale)
+	l.want(&leave{id: id, gen: 2, event: linkDetached}, codeOK)
+	if out := l.want(&attach{id: id, holder: one}, codeOK); out.gen != 3 || out.previous != (routerID{}) {
 		t.Errorf("after it had left: %+v", out)
 	}
-	l.want(&remove{id: id, gen: 2}, Late)
+	l.want(&remove{id: id, gen: 2}, codeStale)
 	if l.sub(id).State != Active {
 		t.Error("an old link removed a subscription that another had taken over")
 	}
-	if out := l.want(&remove{id: id, gen: 3}, Done); out.Before != one {
+	if out := l.want(&remove{id: id, gen: 3}, codeOK); out.previous != one {
 		t.Errorf("%+v", out)
 	}
 }
@@ -282,35 +282,35 @@ func TestGenerations(t *testing.T) {
 func TestExpiry(t *testing.T) {
 	for _, c := range []struct {
 		policy string
-		event  Event
+		event  detachEvent
 		ends   bool
 	}{
-		{"never", ConnectionClosed, false},
-		{"link-detach", LinkDetached, true},
-		{"session-end", LinkDetached, false},
-		{"session-end", SessionEnded, true},
-		{"", LinkDetached, false}, // 3.5.3: the default is session-end
-		{"", ConnectionClosed, true},
-		{"connection-close", SessionEnded, false},
-		{"connection-close", ConnectionClosed, true},
-		{"connection-close", RouterLost, true},
+		{"never", connectionClosed, false},
+		{"link-detach", linkDetached, true},
+		{"session-end", linkDetached, false},
+		{"session-end", sessionEnded, true},
+		{"", linkDetached, false}, // 3.5.3: the default is session-end
+		{"", connectionClosed, true},
+		{"connection-close", sessionEnded, false},
+		{"connection-close", connectionClosed, true},
+		{"connection-close", routerLost, true},
 	} {
 		t.Run(fmt.Sprintf("%q event %d", c.policy, c.event), func(t *testing.T) {
 			l := newLog(t)
 			terminus := rpc.Terminus{Durable: 1, ExpiryPolicy: c.policy, Timeout: 5}
 			new := creation("orders", "a")
 			new.terminus = terminus
-			id := l.want(new, Done).ID
-			l.want(&capture{id, 0}, Done)
-			l.want(&activate{id}, Done)
-			holder := Holder{"r", 1}
-			l.want(&register{holder}, Done)
-			l.want(&attach{id: id, holder: holder, terminus: terminus}, Done)
-			l.want(&expire{id}, Late) // attached
-			if c.event == RouterLost {
-				l.want(&lost{holder}, Done)
+			id := l.want(new, codeOK).id
+			l.want(&capture{id, 0}, codeOK)
+			l.want(&activate{id}, codeOK)
+			holder := routerID{"r", 1}
+			l.want(&register{holder}, codeOK)
+			l.want(&attach{id: id, holder: holder, terminus: terminus}, codeOK)
+			l.want(&expire{id}, codeStale) // attached
+			if c.event == routerLost {
+				l.want(&lost{holder}, codeOK)
 			} else {
-				l.want(&leave{id: id, gen: 1, event: c.event}, Done)
+				l.want(&leave{id: id, gen: 1, event: c.event}, codeOK)
 			}
 			left := l.time
 			if got := l.m.expired(left+4999, nil); len(got) != 0 {
@@ -322,9 +322,9 @@ func TestExpiry(t *testing.T) {
 			if !c.ends {
 				return
 			}
-			l.want(&expire{id}, Early) // the entry's clock decides
+			l.want(&expire{id}, codeTooEarly) // the entry's clock decides
 			l.time = left + 5000
-			l.want(&expire{id}, Done)
+			l.want(&expire{id}, codeOK)
 			if l.sub(id).State != Removing {
 				t.Error("it did not go")
 			}
@@ -351,13 +351,13 @@ func TestExpiresAfter(t *testing.T) {
 			l := newLog(t)
 			new := creation("orders", "a")
 			new.terminus, new.limits.ExpiresAfterMS = c.terminus, c.limit
-			id := l.want(new, Done).ID
-			l.want(&capture{id, 0}, Done)
-			l.want(&activate{id}, Done)
-			l.want(&register{Holder{"r", 1}}, Done)
-			l.want(&attach{id: id, holder: Holder{"r", 1}, keeps: true}, Done)
+			id := l.want(new, codeOK).id
+			l.want(&capture{id, 0}, codeOK)
+			l.want(&activate{id}, codeOK)
+			l.want(&register{routerID{"r", 1}}, codeOK)
+			l.want(&attach{id: id, holder: routerID{"r", 1}, keeps: true}, codeOK)
 			l.time += 100_000
-			l.want(&leave{id: id, gen: 1, event: LinkDetached}, Done)
+			l.want(&leave{id: id, gen: 1, event: linkDetached}, codeOK)
 			left := l.time
 			if got := l.m.expired(left+max(c.want, 1_000_000)-1, nil); (len(got) > 0) != (c.want > 0) {
 				t.Errorf("expired: %v", got)
@@ -373,7 +373,7 @@ func TestExpiresAfter(t *testing.T) {
 				t.Errorf("in time: %v", got)
 			}
 			l.time = left + c.want
-			l.want(&expire{id}, Done)
+			l.want(&expire{id}, codeOK)
 		})
 	}
 }
@@ -385,9 +385,9 @@ func TestG01SubscriptionSurvivesAPendingClockJump(t *testing.T) {
 	l.time = 1_700_000_000_000 // a jump from a date before 1980 only sets the clock
 	c := creation("orders", "a")
 	c.terminus, c.limits.ExpiresAfterMS = rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, hour
-	id := l.want(c, Done).ID
-	l.want(&capture{id, 0}, Done)
-	l.want(&activate{id}, Done)
+	id := l.want(c, codeOK).id
+	l.want(&capture{id, 0}, codeOK)
+	l.want(&activate{id}, codeOK)
 
 	now := l.time + 1000
 	pending := new(clustertime.Timeline).WithJump(clustertime.Jump{After: l.time, Size: 2 * hour, Seen: now})
@@ -402,20 +402,20 @@ func TestG01SubscriptionSurvivesAPendingClockJump(t *testing.T) {
 // The terminus' timer may begin with the end of the session; expires-after counts from when the link went, and anew only after another.
 func TestExpiresAfterCountsFromTheLink(t *testing.T) {
 	l := newLog(t)
-	new, h := creation("orders", "a"), Holder{"r", 1}
+	new, h := creation("orders", "a"), routerID{"r", 1}
 	new.limits.ExpiresAfterMS = 5000
-	id := l.want(new, Done).ID
-	l.want(&capture{id, 0}, Done)
-	l.want(&activate{id}, Done)
-	l.want(&register{h}, Done)
+	id := l.want(new, codeOK).id
+	l.want(&capture{id, 0}, codeOK)
+	l.want(&activate{id}, codeOK)
+	l.want(&register{h}, codeOK)
 	for gen := uint64(1); gen <= 2; gen++ {
-		l.want(&attach{id: id, holder: h, terminus: rpc.Terminus{ExpiryPolicy: "session-end", Timeout: 60}}, Done)
+		l.want(&attach{id: id, holder: h, terminus: rpc.Terminus{ExpiryPolicy: "session-end", Timeout: 60}}, codeOK)
 		l.time += 100_000
-		l.want(&leave{id: id, gen: gen, event: LinkDetached}, Done)
+		l.want(&leave{id: id, gen: gen, event: linkDetached}, codeOK)
 		left := l.time
-		for _, event := range []Event{SessionEnded, ConnectionClosed} {
+		for _, event := range []detachEvent{sessionEnded, connectionClosed} {
 			l.time += 1000
-			l.want(&leave{id: id, gen: gen, event: event}, Done)
+			l.want(&leave{id: id, gen: gen, event: event}, codeOK)
 		}
 		m := l.restored()
 		if early, then := m.expired(left+4999, nil), m.expired(left+5000, nil); len(early) != 0 || len(then) != 1 {
@@ -428,105 +428,105 @@ func TestExpiresAfterCountsFromTheLink(t *testing.T) {
 func TestARouterThatComesBackHasItsLinksBack(t *testing.T) {
 	l := newLog(t)
 	id := l.active("orders", "a")
-	h := Holder{"r", 1}
-	l.want(&register{h}, Done)
-	l.want(&attach{id: id, holder: h, terminus: rpc.Terminus{Timeout: 1, ExpiryPolicy: "link-detach"}}, Done)
-	l.want(&lost{h}, Done)
-	if s := l.sub(id); s.Left != l.time || s.LeftBy != RouterLost {
+	h := routerID{"r", 1}
+	l.want(&register{h}, codeOK)
+	l.want(&attach{id: id, holder: h, terminus: rpc.Terminus{Timeout: 1, ExpiryPolicy: "link-detach"}}, codeOK)
+	l.want(&lost{h}, codeOK)
+	if s := l.sub(id); s.DetachedAt != l.time || s.DetachEvent != routerLost {
 		t.Errorf("%+v", s)
 	}
-	l.want(&register{h}, Done)
-	if s := l.sub(id); s.Left != 0 {
+	l.want(&register{h}, codeOK)
+	if s := l.sub(id); s.DetachedAt != 0 {
 		t.Errorf("%+v", s)
 	}
-	l.want(&leave{id: id, gen: 1, event: LinkDetached}, Done)
-	l.want(&lost{h}, Done)
-	l.want(&register{h}, Done)
-	if s := l.sub(id); s.Left == 0 {
+	l.want(&leave{id: id, gen: 1, event: linkDetached}, codeOK)
+	l.want(&lost{h}, codeOK)
+	l.want(&register{h}, codeOK)
+	if s := l.sub(id); s.DetachedAt == 0 {
 		t.Error("a link that had left is back with its router")
 	}
-	l.want(&forget{h}, Late)
-	l.want(&lost{h}, Done)
-	l.want(&forget{h}, Done)
-	if len(l.m.Routers()) != 0 {
-		t.Errorf("%v", l.m.Routers())
+	l.want(&forget{h}, codeStale)
+	l.want(&lost{h}, codeOK)
+	l.want(&forget{h}, codeOK)
+	if len(l.m.listRouters()) != 0 {
+		t.Errorf("%v", l.m.listRouters())
 	}
 }
 
 // A link may come before its router is registered, or while it is taken as lost. If the router is never heard of again, the link is gone with it.
 func TestALinkOfARouterThatIsNotRegistered(t *testing.T) {
 	l := newLog(t)
-	id, h := l.active("orders", "a"), Holder{"r", 1}
+	id, h := l.active("orders", "a"), routerID{"r", 1}
 	ends := func() bool { return len(l.m.expired(l.time+1000, nil)) == 1 }
 	link := &attach{id: id, holder: h, terminus: rpc.Terminus{Timeout: 1, ExpiryPolicy: "link-detach"}}
-	l.want(link, Done)
+	l.want(link, codeOK)
 	if !ends() {
 		t.Error("a link of a router that never was registered stays for ever")
 	}
-	l.want(&register{h}, Done)
+	l.want(&register{h}, codeOK)
 	if ends() {
 		t.Error("the link is taken as gone, and its router is there")
 	}
-	l.want(&lost{h}, Done)
-	if out := l.want(link, Done); out.Before != h || !ends() {
+	l.want(&lost{h}, codeOK)
+	if out := l.want(link, codeOK); out.previous != h || !ends() {
 		t.Errorf("a link of a lost router stays for ever, or takes over from nobody: %+v", out)
 	}
 }
 
 func TestIsolatedReports(t *testing.T) {
 	l := newLog(t)
-	h, other := Holder{"r", 1}, Holder{"s", 1}
+	h, other := routerID{"r", 1}, routerID{"s", 1}
 	l.entry(&register{h}, &register{other})
-	l.want(&isolated{holder: Holder{"t", 1}, period: 1}, Missing)
+	l.want(&isolated{holder: routerID{"t", 1}, period: 1}, codeNotFound)
 	early := l.active("early", "a")
-	l.want(&lost{h}, Done)
+	l.want(&lost{h}, codeOK)
 	id := l.active("orders", "a")
 	elsewhere := l.active("elsewhere", "b")
-	if g := l.sub(id).Gaps; len(g) != 1 || g[0].Holder != h || g[0].Known {
+	if g := l.sub(id).Losses; len(g) != 1 || g[0].routerID != h || g[0].Known {
 		t.Errorf("made while a router is cut off: %+v", g)
 	}
-	if g := l.sub(early).Gaps; len(g) != 0 {
+	if g := l.sub(early).Losses; len(g) != 0 {
 		t.Errorf("made before: %+v", g)
 	}
-	l.want(&isolated{holder: h, period: 1, counts: []rpc.AddressCount{{Address: "a", Messages: 10}}}, Done)
-	if g := l.sub(id).Gaps; g[0].Known || g[0].AtMost != 10 {
+	l.want(&isolated{holder: h, period: 1, counts: []rpc.AddressCount{{Address: "a", Messages: 10}}}, codeOK)
+	if g := l.sub(id).Losses; g[0].Known || g[0].AtMost != 10 {
 		t.Errorf("a late report, while the router is still cut off: %+v", g)
 	}
-	l.want(&register{h}, Done)
+	l.want(&register{h}, codeOK)
 	report := &isolated{holder: h, period: 2, counts: []rpc.AddressCount{{Address: "a", Messages: 5}, {Address: "c", Messages: 2}}, other: 1}
-	l.want(report, Done)
-	l.want(report, Late) // told again
-	if g := l.sub(id).Gaps; !g[0].Known || g[0].AtMost != 16 {
+	l.want(report, codeOK)
+	l.want(report, codeStale) // told again
+	if g := l.sub(id).Losses; !g[0].Known || g[0].AtMost != 16 {
 		t.Errorf("%+v", g)
 	}
-	if g := l.sub(early).Gaps; len(g) != 1 || !g[0].Known || g[0].AtMost != 16 {
+	if g := l.sub(early).Losses; len(g) != 1 || !g[0].Known || g[0].AtMost != 16 {
 		t.Errorf("made before, but on an address that is reported: %+v", g)
 	}
-	if g := l.sub(elsewhere).Gaps; !g[0].Known || g[0].AtMost != 1 {
+	if g := l.sub(elsewhere).Losses; !g[0].Known || g[0].AtMost != 1 {
 		t.Errorf("%+v", g)
 	}
 	// What was heard stays, and what can't have been heard is not taken for it. Both are there after a restart.
-	l.want(&heard{id: id, missed: rpc.PartitionLoss{AtMost: 10, Unknown: 1}}, Done)
-	l.want(&heard{id: id, missed: rpc.PartitionLoss{AtMost: 4}}, Done)
-	l.want(&heard{id: early, missed: rpc.PartitionLoss{AtMost: 1000}}, Done)
-	l.want(&heard{id: 99}, Missing)
+	l.want(&heard{id: id, missed: rpc.PartitionLoss{AtMost: 10, Unknown: 1}}, codeOK)
+	l.want(&heard{id: id, missed: rpc.PartitionLoss{AtMost: 4}}, codeOK)
+	l.want(&heard{id: early, missed: rpc.PartitionLoss{AtMost: 1000}}, codeOK)
+	l.want(&heard{id: 99}, codeNotFound)
 	for _, m := range []*Machine{l.m, l.restored()} {
 		for id, want := range map[uint64]rpc.PartitionLoss{id: {AtMost: 10, Unknown: 1}, early: {AtMost: 16}, elsewhere: {}} {
-			if s, _ := m.Subscription(id); s.Heard != want {
-				t.Errorf("subscription %d has heard %+v, want %+v", id, s.Heard, want)
+			if s, _ := m.Subscription(id); s.AckedLoss != want {
+				t.Errorf("subscription %d has heard %+v, want %+v", id, s.AckedLoss, want)
 			}
 		}
-		if s, _ := m.Subscription(id); s.Missed() != (rpc.PartitionLoss{AtMost: 16}) {
-			t.Errorf("missed: %+v", s.Missed())
+		if s, _ := m.Subscription(id); s.loss() != (rpc.PartitionLoss{AtMost: 16}) {
+			t.Errorf("missed: %+v", s.loss())
 		}
-		if atMost, unknown := m.missed(); atMost != 33 || unknown != 0 {
+		if atMost, unknown := m.totalLoss(); atMost != 33 || unknown != 0 {
 			t.Errorf("missed in all: %d, not known for %d", atMost, unknown)
 		}
 	}
-	if messages, reports := l.m.Isolated(); messages != 18 || reports != 2 {
+	if messages, reports := l.m.lossTotals(); messages != 18 || reports != 2 {
 		t.Errorf("%d messages in %d reports", messages, reports)
 	}
-	if r := l.m.Routers()[0]; r.Messages != 18 || r.Periods != 2 {
+	if r := l.m.listRouters()[0]; r.Messages != 18 || r.Periods != 2 {
 		t.Errorf("%+v", r)
 	}
 }
@@ -539,70 +539,70 @@ func TestG02ReportOfUnknownRouter(t *testing.T) {
 	orders, other := l.active("orders", "b"), l.active("other", "c")
 	want := func(when string, id uint64, want rpc.PartitionLoss) {
 		t.Helper()
-		if got := l.sub(id).Missed(); got != want {
+		if got := l.sub(id).loss(); got != want {
 			t.Errorf("%s: %s missed %+v, want %+v", when, l.sub(id).Name(), got, want)
 		}
 	}
 	counts := []rpc.AddressCount{{Address: "b", Messages: 2}}
-	l.want(&isolated{holder: Holder{"edge", 1}, counts: counts}, Done)
+	l.want(&isolated{holder: routerID{"edge", 1}, counts: counts}, codeOK)
 	want("complete report", orders, rpc.PartitionLoss{AtMost: 2})
 
 	for boot := range uint64(3) {
-		before := l.sub(orders).Missed()
-		l.want(&isolated{holder: Holder{"edge", 1 + boot}, counts: counts, incomplete: true}, Done)
+		before := l.sub(orders).loss()
+		l.want(&isolated{holder: routerID{"edge", 1 + boot}, counts: counts, incomplete: true}, codeOK)
 		want("crash", orders, rpc.PartitionLoss{AtMost: before.AtMost + 2, Unknown: 1})
-		if now := l.sub(orders).Missed(); before.Latest(now) != now || !now.Exceeds(before) {
+		if now := l.sub(orders).loss(); before.Latest(now) != now || !now.Exceeds(before) {
 			t.Errorf("a subscriber that knows %+v ignores %+v", before, now)
 		}
 	}
 	want("crash", other, rpc.PartitionLoss{})
 
-	l.want(&isolated{holder: Holder{"r", 1}, other: 5, epoch: epoch}, Done)
+	l.want(&isolated{holder: routerID{"r", 1}, other: 5, epoch: epoch}, codeOK)
 	want("counts without an address", other, rpc.PartitionLoss{AtMost: 5})
 	want("counts without an address", known, rpc.PartitionLoss{})
 }
 
 func TestGapsOfManyRoutersAreAddedUp(t *testing.T) {
 	l := newLog(t)
-	away := Holder{"away", 1}
-	l.want(&register{away}, Done)
-	l.want(&lost{away}, Done)
+	away := routerID{"away", 1}
+	l.want(&register{away}, codeOK)
+	l.want(&lost{away}, codeOK)
 	id := l.active("orders", "a")
 	for boot := range uint64(100) {
-		h := Holder{"r", boot + 1}
-		l.want(&register{h}, Done)
-		l.want(&isolated{holder: h, period: 1, counts: []rpc.AddressCount{{Address: "a", Messages: 2}}, other: 1000, epoch: l.m.Epoch()}, Done)
+		h := routerID{"r", boot + 1}
+		l.want(&register{h}, codeOK)
+		l.want(&isolated{holder: h, period: 1, counts: []rpc.AddressCount{{Address: "a", Messages: 2}}, other: 1000, epoch: l.m.Epoch()}, codeOK)
 	}
 	var sum uint64
-	gaps := l.sub(id).Gaps
+	gaps := l.sub(id).Losses
 	for _, g := range gaps {
 		sum += g.AtMost
-		if g.Known == (g.Holder == away) {
+		if g.Known == (g.routerID == away) {
 			t.Errorf("%+v", g)
 		}
 	}
-	if sum != 200 || len(gaps) != maxGaps {
+	if sum != 200 || len(gaps) != maxLosses {
 		t.Errorf("%d messages in %d gaps", sum, len(gaps))
 	}
 }
 
 func TestLimitsAreSentUntilTheShardHasThem(t *testing.T) {
 	l := newLog(t)
-	id := l.want(creation("orders", "a"), Done).ID
+	id := l.want(creation("orders", "a"), codeOK).id
 	first := l.sub(id).LimitsVersion
-	l.want(&setLimits{id: id, limits: model.Limits{MaxMessages: 5}}, Done) // while the cursor is being started
-	l.want(&capture{id, first}, Done)
-	l.want(&activate{id}, Done)
-	if s := l.sub(id); s.LimitsKept != first || s.LimitsVersion == first || !slices.Contains(l.m.listUnfinished(), id) {
+	l.want(&setLimits{id: id, limits: model.Limits{MaxMessages: 5}}, codeOK) // while the cursor is being started
+	l.want(&capture{id, first}, codeOK)
+	l.want(&activate{id}, codeOK)
+	if s := l.sub(id); s.ShardLimitsVersion != first || s.LimitsVersion == first || !slices.Contains(l.m.listUnfinished(), id) {
 		t.Errorf("the shard has the first limits only, and nobody knows: %+v", s)
 	}
-	l.want(&limitsKept{id, l.sub(id).LimitsVersion}, Done)
-	l.want(&limitsKept{id, first}, Done) // late
-	if s := l.sub(id); s.LimitsKept != s.LimitsVersion || len(l.m.listUnfinished()) != 0 {
+	l.want(&limitsKept{id, l.sub(id).LimitsVersion}, codeOK)
+	l.want(&limitsKept{id, first}, codeOK) // late
+	if s := l.sub(id); s.ShardLimitsVersion != s.LimitsVersion || len(l.m.listUnfinished()) != 0 {
 		t.Errorf("%+v", s)
 	}
-	l.want(&setLimits{id: id, limits: model.Limits{MaxMessages: 5}, client: model.Limits{MaxMessages: 9}}, Done)
-	if s := l.sub(id); s.LimitsKept != s.LimitsVersion {
+	l.want(&setLimits{id: id, limits: model.Limits{MaxMessages: 5}, client: model.Limits{MaxMessages: 9}}, codeOK)
+	if s := l.sub(id); s.ShardLimitsVersion != s.LimitsVersion {
 		t.Error("the same limits are sent again")
 	}
 }
@@ -613,33 +613,33 @@ func TestSeedAndPolicy(t *testing.T) {
 		t.Error("the machine is not seeded")
 	}
 	raw := (&model.Policy{Default: model.Rule{AllowReject: true}}).Encode()
-	l.want(&seed{policy: raw, slots: Spread(5)}, Late)
+	l.want(&seed{policy: raw, slots: spreadSlots(5)}, codeStale)
 	slots := l.m.Slots()
 	if slots.Shard("x") != 1+uint32(rpc.Slot("x"))%3 {
 		t.Error("a second seed changed the slots")
 	}
 	epoch := l.m.Epoch()
-	l.want(&setPolicy{policy: raw}, Done)
+	l.want(&setPolicy{policy: raw}, codeOK)
 	if p, _ := l.m.Policy(); !p.Default.AllowReject || l.m.Epoch() != l.index {
 		t.Error("the policy is not in force, or no epoch says so")
 	}
-	if d := l.m.since(epoch); d.full || string(d.policy) != string(raw) {
+	if d := l.m.deltaSince(epoch); d.full || string(d.policy) != string(raw) {
 		t.Errorf("who is at the epoch before does not learn it: %+v", d)
 	}
-	l.want(&setPolicy{policy: raw}, Done)
+	l.want(&setPolicy{policy: raw}, codeOK)
 	if l.m.Epoch() == l.index {
 		t.Error("the same policy is a new epoch")
 	}
-	l.want(&setPolicy{policy: (&model.Policy{Default: model.Rule{Isolated: "perhaps"}}).Encode()}, Missing)
+	l.want(&setPolicy{policy: (&model.Policy{Default: model.Rule{Isolated: "perhaps"}}).Encode()}, codeNotFound)
 }
 
 func TestRestoreIsWhatWasWritten(t *testing.T) {
 	l := newLog(t)
-	l.want(&register{Holder{"r", 1}}, Done)
-	l.want(&lost{Holder{"r", 1}}, Done)
+	l.want(&register{routerID{"r", 1}}, codeOK)
+	l.want(&lost{routerID{"r", 1}}, codeOK)
 	l.active("orders", "a")
-	l.want(creation("half", "b"), Done)
-	ids := []uint64{SubscriptionID(1, 0), SubscriptionID(l.index, 3), SubscriptionID(l.index+1, 0)}
+	l.want(creation("half", "b"), codeOK)
+	ids := []uint64{subscriptionID(1, 0), subscriptionID(l.index, 3), subscriptionID(l.index+1, 0)}
 	if got := l.restored().ended(ids); !slices.Equal(got, ids[:2]) {
 		t.Errorf("over: %v, want %v", got, ids[:2])
 	}
@@ -666,20 +666,20 @@ func TestANewerCommandStopsTheReplica(t *testing.T) {
 		t.Error("an unknown version was left out")
 	}
 	fatal = ""
-	if r := m.apply(newMemory(), 3, 1, nil, []byte{commandVersion, byte(kindActivate), 9, 1}); r.Err == nil || fatal != "" {
-		t.Errorf("garbage: %v, fatal %q", r.Err, fatal)
+	if r := m.apply(newMemory(), 3, 1, nil, []byte{commandVersion, byte(kindActivate), 9, 1}); r.err == nil || fatal != "" {
+		t.Errorf("garbage: %v, fatal %q", r.err, fatal)
 	}
 }
 
 // TestGoneRouters: only one that may still let its clients settle something is there.
 func TestGoneRouters(t *testing.T) {
 	l := newLog(t)
-	for _, h := range []Holder{{"live", 1}, {"cut off", 1}, {"again", 1}, {"again", 2}, {"stopped", 1}} {
+	for _, h := range []routerID{{"live", 1}, {"cut off", 1}, {"again", 1}, {"again", 2}, {"stopped", 1}} {
 		l.one(&register{h})
 	}
-	l.entry(&lost{Holder{"cut off", 1}}, &lost{Holder{"stopped", 1}}, &forget{Holder{"stopped", 1}})
+	l.entry(&lost{routerID{"cut off", 1}}, &lost{routerID{"stopped", 1}}, &forget{routerID{"stopped", 1}})
 	all := []rpc.RouterIncarnation{{Router: "live", Incarnation: 1}, {Router: "cut off", Incarnation: 1}, {Router: "again", Incarnation: 1}, {Router: "again", Incarnation: 2}, {Router: "stopped", Incarnation: 1}}
-	if got, want := l.m.gone(all), []rpc.RouterIncarnation{all[1], all[2], all[4]}; !slices.Equal(got, want) {
+	if got, want := l.m.deadRouters(all), []rpc.RouterIncarnation{all[1], all[2], all[4]}; !slices.Equal(got, want) {
 		t.Errorf("gone are %v, want %v", got, want)
 	}
 }

@@ -43,25 +43,25 @@ func newMetrics(r prometheus.Registerer, m *Machine) (*metrics, error) {
 	}
 	met.list = []prometheus.Collector{met.activation, met.lost, met.leases, met.withheld, met.notices, newUserMetrics(m),
 		gauge("epoch", "Index of the last entry that changed captures or policy.", nil, func() float64 { return float64(m.Epoch()) }),
-		gauge("captures", "Addresses that are captured.", nil, func() float64 { return float64(m.captureCount()) }),
+		gauge("captures", "Addresses that are captured.", nil, func() float64 { return float64(m.interestCount()) }),
 		gauge("isolated_messages", "Messages that routers have reported to have let through without a lease.", nil, func() float64 {
-			n, _ := m.Isolated()
+			n, _ := m.lossTotals()
 			return float64(n)
 		}),
 		gauge("gap_messages", "Messages that present subscriptions may have missed at most, by cause, summed over subscriptions.",
 			prometheus.Labels{"cause": model.CauseIsolated.String()}, func() float64 {
-				n, _ := m.missed()
+				n, _ := m.totalLoss()
 				return float64(n)
 			}),
-		gauge("unkept_addresses", "Addresses that the policy keeps no longer, and that have messages left, which nobody gets.", nil, func() float64 { return float64(m.unkept()) }),
+		gauge("unkept_addresses", "Addresses that the policy keeps no longer, and that have messages left, which nobody gets.", nil, func() float64 { return float64(m.orphanCount()) }),
 		gauge("gap_unknown", "Subscriptions that a router may have let messages past which has not reported yet.", nil, func() float64 {
-			_, n := m.missed()
+			_, n := m.totalLoss()
 			return float64(n)
 		}),
 	}
 	for _, s := range []State{Creating, Active, Removing, Deleted} {
 		met.list = append(met.list, gauge("subscriptions", "Durable subscriptions by state.", prometheus.Labels{"state": s.String()},
-			func() float64 { return float64(m.Counts()[s]) }))
+			func() float64 { return float64(m.countByState()[s]) }))
 	}
 	if r == nil {
 		return met, nil

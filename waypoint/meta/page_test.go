@@ -13,7 +13,7 @@ import (
 func TestAPageOfTheListIsNoLargerThanItMayBe(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		const all = 200
-		long := strings.Repeat("\x01", maxText-3)
+		long := strings.Repeat("\x01", maxNameBytes-3)
 		for i := range all {
 			in := attachRequest(fmt.Sprintf("%s%03d", long, i), long, c.routers[0])
 			in.ContainerId, in.Terminus.Capabilities = long, []string{long, long}

@@ -24,8 +24,8 @@ func (as *adminService) getPolicy(q *request) {
 
 // CheckPolicy says what is wrong with a policy that is to be put in force. The error is a *peer.Error.
 func CheckPolicy(p *model.Policy) error {
-	if n := len(p.Encode()); n > maxPolicy {
-		return refusal(amqp.ErrCondInvalidField, "the policy has %d bytes; %d are allowed", n, maxPolicy)
+	if n := len(p.Encode()); n > maxPolicyBytes {
+		return refusal(amqp.ErrCondInvalidField, "the policy has %d bytes; %d are allowed", n, maxPolicyBytes)
 	}
 	if err := p.Check(); err != nil {
 		return refusal(amqp.ErrCondInvalidField, "%v", err)
@@ -47,7 +47,7 @@ func (as *adminService) checkStranded(policy *model.Policy) error {
 	n := 0
 	for _, id := range as.machine.ids() {
 		s := as.machine.sub(id)
-		if s == nil || s.State == Removing || s.Identity.Queue || checkKept(policy, s.Address) == nil || checkKept(now, s.Address) != nil {
+		if s == nil || s.State == Removing || s.Identity.Queue || checkStorable(policy, s.Address) == nil || checkStorable(now, s.Address) != nil {
 			continue
 		}
 		if n++; first == nil {
@@ -83,9 +83,9 @@ func (as *adminService) setPolicy(q *request, in *PolicyRequest) {
 	}
 	in.Policy.Prepare()
 	as.lifecycle.retireUndeclaredQueues(&in.Policy)
-	as.proposer.add(&setPolicy{policy: raw, based: in.Base != "", base: in.Base}, func(out Outcome) {
+	as.proposer.add(&setPolicy{policy: raw, based: in.Base != "", base: in.Base}, func(out outcome) {
 		_, now := as.machine.Policy()
-		if out.Fit == Late && !samePolicy(now, raw) { // else it is this one's own doing: its answer was lost
+		if out.code == codeStale && !samePolicy(now, raw) { // else it is this one's own doing: its answer was lost
 			q.fail(PolicyConflict(policyVersion(now), in.Base))
 			return
 		}
@@ -97,8 +97,8 @@ func (as *adminService) setPolicy(q *request, in *PolicyRequest) {
 	})
 }
 
-// maxPolicy bounds a policy as JSON: it goes to every router in one message (peer.MaxBody), and into an entry. Ten thousand rules have room.
-const maxPolicy = 2 << 20
+// maxPolicyBytes bounds a policy as JSON: it goes to every router in one message (peer.MaxBody), and into an entry. Ten thousand rules have room.
+const maxPolicyBytes = 2 << 20
 
 // maxDifferences bounds what is said of two policies that have little in common.
 const maxDifferences = 20

@@ -15,10 +15,10 @@ type policySweep struct {
 }
 
 const (
-	// followAtOnce bounds what is looked at in one go, so that leases and requests wait for a moment at most.
-	followAtOnce = 1000
-	// followQueue bounds how many operations wait on account of the policy: an attach waits behind them.
-	followQueue = 500
+	// sweepBatch bounds what is looked at in one go, so that leases and requests wait for a moment at most.
+	sweepBatch = 1000
+	// maxSweepBacklog bounds how many operations wait on account of the policy: an attach waits behind them.
+	maxSweepBacklog = 500
 )
 
 // followPolicy begins to look.
@@ -30,7 +30,7 @@ func (ps *policySweep) step(now time.Time) (next time.Time) {
 		return time.Time{}
 	}
 	n := 0
-	for ; n < min(followAtOnce, len(ps.pending)) && ps.proposer.backlog() < followQueue; n++ {
+	for ; n < min(sweepBatch, len(ps.pending)) && ps.proposer.backlog() < maxSweepBacklog; n++ {
 		if s := ps.machine.sub(ps.pending[n]); s != nil && s.State == Active && ps.quotas.allowedLimits(s) != s.Limits {
 			ps.changed++
 			ps.lifecycle.advance(s.ID)
@@ -38,7 +38,7 @@ func (ps *policySweep) step(now time.Time) (next time.Time) {
 	}
 	ps.pending = ps.pending[n:]
 	switch {
-	case ps.proposer.backlog() >= followQueue:
+	case ps.proposer.backlog() >= maxSweepBacklog:
 		return time.Time{} // when the command is applied that is on its way
 	case len(ps.pending) > 0:
 		return now

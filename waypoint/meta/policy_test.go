@@ -98,7 +98,7 @@ func TestAKeptAddressMayBecomeAQueue(t *testing.T) {
 		queue := rule(model.Rule{Pattern: "jobs", Distribution: model.Balanced})
 		_, err = c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: queue, Base: first.Version})
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, "somebody else")
-		if s, _ := c.machine().Subscription(kept.Sub); !s.Captured || c.machine().Epoch() != before {
+		if s, _ := c.machine().Subscription(kept.Sub); !s.HasInterest || c.machine().Epoch() != before {
 			t.Errorf("a policy that was refused has ended what is kept: %+v", s)
 		}
 		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: queue}); err != nil {
@@ -124,7 +124,7 @@ func TestLimitsFollowThePolicy(t *testing.T) {
 				for i, id := range subs {
 					s, _ := c.machine().Subscription(id)
 					cur, _ := c.shards.cursor(id)
-					if s.Limits.MaxMessages != want[i] || cur.limits != s.Limits || s.LimitsKept != s.LimitsVersion {
+					if s.Limits.MaxMessages != want[i] || cur.limits != s.Limits || s.ShardLimitsVersion != s.LimitsVersion {
 						return false
 					}
 				}
@@ -168,7 +168,7 @@ func TestLimitsOfManyFollowUnderAnotherLeader(t *testing.T) {
 			for _, s := range m.subs {
 				if s.Limits.MaxMessages == most {
 					decided++
-					if s.LimitsKept == s.LimitsVersion {
+					if s.ShardLimitsVersion == s.LimitsVersion {
 						kept++
 					}
 				}

@@ -18,14 +18,14 @@ func randomOp(rnd *rand.Rand, m *Machine) op {
 		if ids := slices.Sorted(maps.Keys(m.subs)); len(ids) > 0 && rnd.IntN(20) > 0 {
 			return ids[rnd.IntN(len(ids))]
 		}
-		return SubscriptionID(uint64(rnd.IntN(50)), 0)
+		return subscriptionID(uint64(rnd.IntN(50)), 0)
 	}
-	holder := Holder{fmt.Sprintf("r%d", rnd.IntN(4)), uint64(rnd.IntN(2))}
+	holder := routerID{fmt.Sprintf("r%d", rnd.IntN(4)), uint64(rnd.IntN(2))}
 	address := fmt.Sprintf("a%d", rnd.IntN(6))
 	limits := model.Limits{MaxMessages: uint64(1 + rnd.IntN(3)), MaxBytes: []uint64{1, 1 << 40, model.Unlimited}[rnd.IntN(3)]}
 	switch rnd.IntN(27) {
 	case 0:
-		return newKept(new(model.Policy), address)
+		return newQueue(new(model.Policy), address)
 	case 1, 2:
 		c := creation(fmt.Sprintf("s%d", rnd.IntN(12)), address)
 		c.limits = limits
@@ -41,7 +41,7 @@ func randomOp(rnd *rand.Rand, m *Machine) op {
 	case 7:
 		return &attach{id: id(), holder: holder, terminus: rpc.Terminus{ExpiryPolicy: "link-detach", Timeout: 3}}
 	case 8:
-		return &leave{id: id(), gen: uint64(rnd.IntN(3)), event: Event(1 + rnd.IntN(3))}
+		return &leave{id: id(), gen: uint64(rnd.IntN(3)), event: detachEvent(1 + rnd.IntN(3))}
 	case 9:
 		return &setLimits{id: id(), operator: limits, client: limits, limits: limits}
 	case 19:
@@ -122,7 +122,7 @@ func TestRandomCommands(t *testing.T) {
 					if err := l.m.Restore(); err != nil {
 						t.Fatal(err)
 					}
-					if err := l.m.Check(); err != nil {
+					if err := l.m.checkInvariants(); err != nil {
 						t.Fatal(err)
 					}
 				}
@@ -133,7 +133,7 @@ func TestRandomCommands(t *testing.T) {
 			if got, want := dump(t, l.restored()), dump(t, l.m); got != want {
 				t.Errorf("restored:\n%s\nwant:\n%s", got, want)
 			}
-			counts := l.m.Counts()
+			counts := l.m.countByState()
 			if counts[Creating] == 0 || counts[Active] == 0 || counts[Removing] == 0 {
 				t.Errorf("nothing much has happened: %v", counts)
 			}
@@ -151,24 +151,24 @@ type follower struct {
 // follow brings it to the present.
 func (f *follower) follow(t *testing.T, m *Machine) {
 	t.Helper()
-	d := m.since(f.at)
+	d := m.deltaSince(f.at)
 	if d.full {
 		clear(f.set)
 	}
 	for _, a := range d.add {
 		f.set[a] = false
 	}
-	for _, a := range d.kept {
+	for _, a := range d.queues {
 		f.set[a] = true
 	}
-	for _, a := range d.del {
+	for _, a := range d.remove {
 		delete(f.set, a) // or it came and went
 	}
 	if d.policy != nil {
 		f.policy = string(d.policy)
 	}
 	want := map[string]bool{}
-	for _, c := range m.Captures() {
+	for _, c := range m.listInterests() {
 		want[c.Address] = c.Kept > 0
 	}
 	if !maps.Equal(f.set, want) {
@@ -183,17 +183,17 @@ func (f *follower) follow(t *testing.T, m *Machine) {
 func TestTooManyChangesMeanTheWholeSet(t *testing.T) {
 	l := newLog(t)
 	at := l.m.Epoch()
-	for i := range maxChanges + 10 {
-		l.m.changes = append(l.m.changes, captureChange{epoch: at, address: fmt.Sprint(i)})
+	for i := range maxInterestLog + 10 {
+		l.m.interestLog = append(l.m.interestLog, interestChange{epoch: at, address: fmt.Sprint(i)})
 	}
 	l.active("orders", "a") // trims
-	if d := l.m.since(at - 1); !d.full || len(d.add) != 1 {
+	if d := l.m.deltaSince(at - 1); !d.full || len(d.add) != 1 {
 		t.Errorf("%+v", d)
 	}
-	if d := l.m.since(l.m.Epoch()); d.full || len(d.add) != 0 {
+	if d := l.m.deltaSince(l.m.Epoch()); d.full || len(d.add) != 0 {
 		t.Errorf("%+v", d)
 	}
-	if len(l.m.changes) > maxChanges {
+	if len(l.m.interestLog) > maxInterestLog {
 		t.Error("changes are remembered without bound")
 	}
 }

@@ -14,14 +14,14 @@ type proposer struct {
 	log  *slog.Logger
 	// When a command has been applied, onEpoch is called first, and then onOp before each operation's own callback.
 	onEpoch func(epoch uint64)
-	onOp    func(op, Outcome)
+	onOp    func(op, outcome)
 
 	queue []proposal // not proposed yet
 }
 
 type proposal struct {
 	op   op
-	done func(Outcome) // may be nil
+	done func(outcome) // may be nil
 }
 
 // maxCommandBytes is the size at which a command takes no further operations.
@@ -29,7 +29,7 @@ const maxCommandBytes = 512 << 10
 
 // add queues an operation. Operations are applied in the order added. done, if not nil, receives the outcome; it is
 // never called if the leadership ends first.
-func (p *proposer) add(o op, done func(Outcome)) {
+func (p *proposer) add(o op, done func(outcome)) {
 	p.queue = append(p.queue, proposal{o, done})
 }
 
@@ -49,18 +49,18 @@ func (p *proposer) flush() {
 	}
 	batch := p.queue[:n:n]
 	p.queue = p.queue[n:]
-	p.loop.Propose(data, func(result any) { p.applied(batch, result.(*Result)) })
+	p.loop.Propose(data, func(result any) { p.applied(batch, result.(*applyResult)) })
 }
 
-func (p *proposer) applied(batch []proposal, result *Result) {
-	if result.Err != nil {
-		p.log.Error("meta could not decode its own command", "error", result.Err)
+func (p *proposer) applied(batch []proposal, result *applyResult) {
+	if result.err != nil {
+		p.log.Error("meta could not decode its own command", "error", result.err)
 	}
-	p.onEpoch(result.Epoch)
+	p.onEpoch(result.epoch)
 	for i, proposed := range batch {
-		out := Outcome{Fit: Missing}
-		if i < len(result.Outcomes) {
-			out = result.Outcomes[i]
+		out := outcome{code: codeNotFound}
+		if i < len(result.outcomes) {
+			out = result.outcomes[i]
 		}
 		p.onOp(proposed.op, out)
 		if proposed.done != nil {

@@ -41,10 +41,10 @@ func (s *Subscription) queueAllowedBy(policy *model.Policy) bool {
 // Operator owns what policies make. No user's name begins with $.
 const Operator = "$operator"
 
-// idleKept is how long a kept address may be unused where the policy does not say: so that addresses with random names don't fill the cluster.
-const idleKept = 24 * time.Hour
+// defaultQueueExpiry is how long a kept address may be unused where the policy does not say: so that addresses with random names don't fill the cluster.
+const defaultQueueExpiry = 24 * time.Hour
 
-func keptIdentity(address string) rpc.Identity {
+func queueIdentity(address string) rpc.Identity {
 	return rpc.Identity{Owner: Operator, Name: address, Queue: true}
 }
 
@@ -58,11 +58,11 @@ func (qs *queueService) open(q *request, in *rpc.OpenQueueRequest, awaits uint64
 		return
 	}
 	address := in.Address
-	if err := checkSubscription(keptIdentity(address), address, "", rpc.Terminus{}); err != nil {
+	if err := checkSubscription(queueIdentity(address), address, "", rpc.Terminus{}); err != nil {
 		q.fail(err)
 		return
 	}
-	s, _ := qs.machine.find(keptIdentity(address))
+	s, _ := qs.machine.find(queueIdentity(address))
 	if err := qs.checkQueue(in, s); err != nil {
 		q.fail(err)
 		return
@@ -75,16 +75,16 @@ func (qs *queueService) open(q *request, in *rpc.OpenQueueRequest, awaits uint64
 		}
 		if qs.quotas.admitToCluster(q, func() { qs.open(q, in, 0) }) {
 			policy, _ := qs.machine.Policy()
-			qs.lifecycle.create(newKept(policy, address), func(out Outcome) { qs.open(q, in, out.ID) })
+			qs.lifecycle.create(newQueue(policy, address), func(out outcome) { qs.open(q, in, out.id) })
 		}
-	case s.State == Creating || s.retires() || !qs.machine.keeps(s):
+	case s.State == Creating || s.isRetiring() || !qs.machine.allowsQueue(s):
 		qs.lifecycle.park(s.ID, q, func() { qs.open(q, in, s.ID) })
 		qs.lifecycle.ensureTask(s.ID)
 	case s.Epoch > qs.leases.minConfirmedEpoch(): // it was out of the capture
 		qs.leases.whenConfirmed(s.Epoch, func() { qs.open(q, in, s.ID) })
 	default:
 		q.respond(rpc.OpenQueueResponse{
-			Sub: s.ID, Name: s.Name(), Limits: s.Limits, Shard: qs.machine.shard(address), Loss: s.Missed(), AckedLoss: s.Heard,
+			Sub: s.ID, Name: s.Name(), Limits: s.Limits, Shard: qs.machine.shard(address), Loss: s.loss(), AckedLoss: s.AckedLoss,
 		})
 	}
 }
@@ -110,7 +110,7 @@ func (qs *queueService) ensureDeclaredQueues(q *request, reported []rpc.AddressC
 		qs.lifecycle.ensureTask(id)
 	}
 	for _, c := range reported {
-		identity := keptIdentity(c.Address)
+		identity := queueIdentity(c.Address)
 		if !policy.For(c.Address).IsQueue() || checkSubscription(identity, c.Address, "", rpc.Terminus{}) != nil {
 			continue
 		}
@@ -119,7 +119,7 @@ func (qs *queueService) ensureDeclaredQueues(q *request, reported []rpc.AddressC
 			await(s.ID)
 		} else if qs.quotas.checkQueueCount() == nil && qs.quotas.hasFreeSlot() {
 			pending++
-			qs.lifecycle.create(newKept(policy, c.Address), func(out Outcome) { await(out.ID) })
+			qs.lifecycle.create(newQueue(policy, c.Address), func(out outcome) { await(out.id) })
 		}
 	}
 	done()
@@ -146,7 +146,7 @@ func (qs *queueService) checkQueue(in *rpc.OpenQueueRequest, s *Subscription) *r
 			return nil // the old queue is about to be removed
 		}
 		reason = "the policy stopped declaring it while it was in use; restore type: queue, or remove the old queue"
-	case qs.machine.subscribed(in.Address):
+	case qs.machine.hasSubscribers(in.Address):
 		reason = "it is a topic with durable subscriptions; use it as a topic, or set type: queue in the policy"
 	default:
 		return nil
@@ -154,8 +154,8 @@ func (qs *queueService) checkQueue(in *rpc.OpenQueueRequest, s *Subscription) *r
 	return refusal(amqp.ErrCondNotAllowed, "%q is not a queue: %s", in.Address, reason)
 }
 
-func newKept(policy *model.Policy, address string) *create {
-	c := &create{identity: keptIdentity(address), address: address, by: createdByLink}
+func newQueue(policy *model.Policy, address string) *create {
+	c := &create{identity: queueIdentity(address), address: address, by: createdByLink}
 	c.terminus = rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}
 	declared := policy.For(address).IsQueue()
 	if declared {
@@ -176,7 +176,7 @@ func ResolveKept(policy *model.Policy, address string) model.Limits {
 func resolveFor(policy *model.Policy, address string, asked model.Limits, policyQueue bool) (model.Limits, []Adjustment) {
 	limits, adjusted := Resolve(policy, address, asked)
 	if policyQueue && limits.ExpiresAfterMS == model.Unlimited && asked.ExpiresAfterMS == 0 {
-		limits.ExpiresAfterMS = uint64(idleKept.Milliseconds())
+		limits.ExpiresAfterMS = uint64(defaultQueueExpiry.Milliseconds())
 	}
 	return limits, adjusted
 }
@@ -185,8 +185,8 @@ func resolveFor(policy *model.Policy, address string, asked model.Limits, policy
 // accepted goes with them.
 func (qs *queueService) retireIdle(q *request, in *rpc.ReportIdleRequest) {
 	for _, id := range in.Subs {
-		if s := qs.machine.sub(id); s != nil && s.Identity.Queue && s.State == Active && !s.retires() {
-			qs.proposer.add(beginRetiring(s), func(Outcome) { qs.lifecycle.advance(s.ID) })
+		if s := qs.machine.sub(id); s != nil && s.Identity.Queue && s.State == Active && !s.isRetiring() {
+			qs.proposer.add(beginRetiring(s), func(outcome) { qs.lifecycle.advance(s.ID) })
 		}
 	}
 	q.respond(nil)

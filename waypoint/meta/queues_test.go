@@ -319,8 +319,8 @@ func TestG02UnusedDeclaredQueueGetsItsGap(t *testing.T) {
 		if err := tell(c.sim, c.client, rpc.OpIsolated, report); err != nil {
 			t.Fatal(err)
 		}
-		if s, _ := c.machine().Subscription(c.keep("notify.a").Sub); s.Missed().AtMost != 3 {
-			t.Errorf("the queue's gap is %+v, want at most 3 messages", s.Missed())
+		if s, _ := c.machine().Subscription(c.keep("notify.a").Sub); s.loss().AtMost != 3 {
+			t.Errorf("the queue's gap is %+v, want at most 3 messages", s.loss())
 		}
 		if got := c.keep("notify.a").Loss; got.AtMost != 3 {
 			t.Errorf("a consumer's router learns the gap %+v, want at most 3 messages", got)

@@ -12,13 +12,13 @@ import (
 // request fails only because of reservations, it waits until those operations have been applied and is then decided again.
 type quotaLedger struct {
 	*env
-	reserved    map[string]*promises // by owner
-	creating    map[*create]struct{} // creations that have not been applied yet
-	slotWaiters []func()             // creations that wait for those in creating
+	reserved    map[string]*reservation // by owner
+	creating    map[*create]struct{}    // creations that have not been applied yet
+	slotWaiters []func()                // creations that wait for those in creating
 }
 
 func newQuotaLedger(e *env) *quotaLedger {
-	return &quotaLedger{env: e, reserved: map[string]*promises{}, creating: map[*create]struct{}{}}
+	return &quotaLedger{env: e, reserved: map[string]*reservation{}, creating: map[*create]struct{}{}}
 }
 
 // reserveCreation reserves a slot and the owner's quota for a new subscription. When the operation has been applied, the
@@ -51,11 +51,11 @@ func (ql *quotaLedger) admitLimits(q *request, s *Subscription, wanted model.Lim
 	return limits, true
 }
 
-// promises are what a user's operations on their way may take.
-type promises struct {
+// reservation are what a user's operations on their way may take.
+type reservation struct {
 	usage
-	n       int // operations
-	waiting []func()
+	ops     int // operations
+	waiters []func()
 }
 
 // pledge counts what an operation may take until the function that it returns is called.
@@ -65,36 +65,36 @@ func (ql *quotaLedger) reserve(owner string, subs, bytes uint64) (over func()) {
 	}
 	p := ql.reserved[owner]
 	if p == nil {
-		p = &promises{}
+		p = &reservation{}
 		ql.reserved[owner] = p
 	}
-	p.n++
+	p.ops++
 	p.subs += subs
 	p.grow(bytes)
 	return func() {
-		p.n--
+		p.ops--
 		p.subs -= subs
 		p.shrink(bytes)
-		if p.n > 0 {
+		if p.ops > 0 {
 			return
 		}
 		delete(ql.reserved, owner)
-		for _, again := range p.waiting {
+		for _, again := range p.waiters {
 			again()
 		}
 	}
 }
 
-func (p *promises) wait(q *request, again func()) {
-	p.waiting = append(p.waiting, func() {
+func (p *reservation) wait(q *request, again func()) {
+	p.waiters = append(p.waiters, func() {
 		if !q.answered {
 			again()
 		}
 	})
 }
 
-// leastBytes is what is worth having: less would not hold a message of some size, and who asked for more would lose all in silence.
-const leastBytes = 1 << 20
+// minGrantBytes is what is worth having: less would not hold a message of some size, and who asked for more would lose all in silence.
+const minGrantBytes = 1 << 20
 
 // cutNew cuts a new subscription down to what its user's caps leave, or refuses it: if it is strict, also where it would only be cut. replaces is the one
 // that ends when it begins. It has again called, and returns false, if that can't be said yet.
@@ -116,7 +116,7 @@ func (ql *quotaLedger) admitNew(q *request, c *create, strict bool, again func()
 	switch {
 	case caps.MaxSubscriptions != model.Unlimited && used.subs >= caps.MaxSubscriptions:
 		err = refusal(amqp.ErrCondResourceLimitExceeded, "the user %q may have %d durable subscriptions (max-subscriptions of users in the policy), and has them", owner, caps.MaxSubscriptions)
-	case gets < c.limits.MaxBytes && (strict || gets < leastBytes):
+	case gets < c.limits.MaxBytes && (strict || gets < minGrantBytes):
 		err = ql.errUserBytes(owner, caps, gets)
 	}
 	switch {

@@ -132,7 +132,7 @@ func TestWhatTheCapsOfAUserLeave(t *testing.T) {
 // What was deleted and can come back counts to a user's caps: it goes for good when there is no room for it any more, the first one first. Who comes back has all its
 // limits, or stays away.
 func TestDeletedSubscriptionsAreWithinTheCapsOfAUser(t *testing.T) {
-	inCluster(t, 1, func(c *Config) { c.Undelete = 10 * time.Minute }, func(t *testing.T, c *cluster) {
+	inCluster(t, 1, func(c *Config) { c.UndeleteWindow = 10 * time.Minute }, func(t *testing.T, c *cluster) {
 		c.capUsers(model.UserPolicy{DefaultUser: model.UserCaps{MaxBytes: 10 * mib}})
 		create := func(name string, mibs uint64) {
 			t.Helper()

@@ -39,18 +39,18 @@ func (m *Machine) Find(i rpc.Identity) (Subscription, bool) {
 func (m *Machine) find(i rpc.Identity) (has, coming *Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	k := keyOf(i)
+	k := nameKeyOf(i)
 	if id, ok := m.names[k]; ok {
 		has = m.subs[id]
 	}
-	if id, ok := m.incoming[k]; ok {
+	if id, ok := m.replacements[k]; ok {
 		coming = m.subs[id]
 	}
 	return has, coming
 }
 
-// Subscriptions lists at most limit subscriptions with higher ids than after, by id.
-func (m *Machine) Subscriptions(after uint64, limit int) []Subscription {
+// listSubscriptions lists at most limit subscriptions with higher ids than after, by id.
+func (m *Machine) listSubscriptions(after uint64, limit int) []Subscription {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	ids := make([]uint64, 0, len(m.subs))
@@ -74,8 +74,8 @@ func (m *Machine) ids() []uint64 {
 	return slices.Sorted(maps.Keys(m.subs))
 }
 
-// Counts says how many subscriptions there are in each state.
-func (m *Machine) Counts() map[State]int {
+// countByState says how many subscriptions there are in each state.
+func (m *Machine) countByState() map[State]int {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	counts := map[State]int{Creating: 0, Active: 0, Removing: 0, Deleted: 0}
@@ -110,7 +110,7 @@ func (m *Machine) isSeeded() bool {
 func (m *Machine) Policy() (*model.Policy, []byte) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return m.policy, m.rawJSON
+	return m.policy, m.encodedPolicy
 }
 
 // Slots says which shard has which addresses. All are 0 until the cluster is seeded.
@@ -127,58 +127,58 @@ func (m *Machine) shard(address string) uint32 {
 	return m.slots.Shard(address)
 }
 
-// Captures lists what is captured, by address.
-func (m *Machine) Captures() []Capture {
+// listInterests lists what is captured, by address.
+func (m *Machine) listInterests() []Capture {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	list := make([]Capture, 0, len(m.captures))
-	for _, c := range m.captures {
+	list := make([]Capture, 0, len(m.interests))
+	for _, c := range m.interests {
 		list = append(list, *c)
 	}
 	slices.SortFunc(list, func(a, b Capture) int { return cmp.Compare(a.Address, b.Address) })
 	return list
 }
 
-func (m *Machine) captureCount() int {
+func (m *Machine) interestCount() int {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return len(m.captures)
+	return len(m.interests)
 }
 
-// Routers lists all incarnations of routers that are known.
-func (m *Machine) Routers() []Router {
+// listRouters lists all incarnations of routers that are known.
+func (m *Machine) listRouters() []Router {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	list := make([]Router, 0, len(m.routers))
 	for _, r := range m.routers {
 		list = append(list, *r)
 	}
-	slices.SortFunc(list, func(a, b Router) int { return compareHolders(a.Holder(), b.Holder()) })
+	slices.SortFunc(list, func(a, b Router) int { return compareRouters(a.Holder(), b.Holder()) })
 	return list
 }
 
 // superseded says whether a later incarnation of the same router is known.
-func (m *Machine) superseded(h Holder) bool {
+func (m *Machine) superseded(h routerID) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.supersededLocked(h)
 }
 
-func (m *Machine) supersededLocked(h Holder) bool {
+func (m *Machine) supersededLocked(h routerID) bool {
 	for other := range m.routers {
-		if other.Router == h.Router && other.Boot > h.Boot {
+		if other.Router == h.Router && other.Incarnation > h.Incarnation {
 			return true
 		}
 	}
 	return false
 }
 
-// gone lists those of these incarnations that have no lease and will not get one again without registering anew.
-func (m *Machine) gone(list []rpc.RouterIncarnation) (gone []rpc.RouterIncarnation) {
+// deadRouters lists those of these incarnations that have no lease and will not get one again without registering anew.
+func (m *Machine) deadRouters(list []rpc.RouterIncarnation) (gone []rpc.RouterIncarnation) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	for _, i := range list {
-		h := (Holder{i.Router, i.Incarnation})
+		h := (routerID{i.Router, i.Incarnation})
 		if r := m.routers[h]; r == nil || r.Lost != 0 || m.supersededLocked(h) {
 			gone = append(gone, i)
 		}
@@ -186,54 +186,54 @@ func (m *Machine) gone(list []rpc.RouterIncarnation) (gone []rpc.RouterIncarnati
 	return gone
 }
 
-// Isolated is how many messages routers have reported to have let through without a lease, in how many reports.
-func (m *Machine) Isolated() (messages, reports uint64) {
+// lossTotals is how many messages routers have reported to have let through without a lease, in how many reports.
+func (m *Machine) lossTotals() (messages, reports uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.header.isolated, m.header.reports
 }
 
-// captureDelta is what a router must learn to be at epoch.
-type captureDelta struct {
-	epoch    uint64
-	full     bool
-	add, del []string
-	kept     []string // as add, of kept addresses
-	policy   []byte   // nil: as before
+// interestDelta is what a router must learn to be at epoch.
+type interestDelta struct {
+	epoch       uint64
+	full        bool
+	add, remove []string
+	queues      []string // as add, of kept addresses
+	policy      []byte   // nil: as before
 }
 
-// say adds what has become of an address.
-func (d *captureDelta) say(address string, c *Capture) {
+// include adds what has become of an address.
+func (d *interestDelta) include(address string, c *Capture) {
 	switch {
 	case c == nil:
-		d.del = append(d.del, address)
+		d.remove = append(d.remove, address)
 	case c.Kept > 0:
-		d.kept = append(d.kept, address)
+		d.queues = append(d.queues, address)
 	default:
 		d.add = append(d.add, address)
 	}
 }
 
-// since says what has changed since an epoch; everything, if that is 0 or too long ago.
-func (m *Machine) since(epoch uint64) captureDelta {
+// deltaSince says what has changed since an epoch; everything, if that is 0 or too long ago.
+func (m *Machine) deltaSince(epoch uint64) interestDelta {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	d := captureDelta{epoch: m.header.epoch}
-	if epoch == 0 || epoch < m.forgotten {
-		d.full, d.policy = true, m.rawJSON
-		for _, address := range slices.Sorted(maps.Keys(m.captures)) {
-			d.say(address, m.captures[address])
+	d := interestDelta{epoch: m.header.epoch}
+	if epoch == 0 || epoch < m.trimmedEpoch {
+		d.full, d.policy = true, m.encodedPolicy
+		for _, address := range slices.Sorted(maps.Keys(m.interests)) {
+			d.include(address, m.interests[address])
 		}
 		return d
 	}
-	if epoch < m.policyAt {
-		d.policy = m.rawJSON
+	if epoch < m.policyEpoch {
+		d.policy = m.encodedPolicy
 	}
-	first, _ := slices.BinarySearchFunc(m.changes, epoch+1, func(c captureChange, e uint64) int { return cmp.Compare(c.epoch, e) })
+	first, _ := slices.BinarySearchFunc(m.interestLog, epoch+1, func(c interestChange, e uint64) int { return cmp.Compare(c.epoch, e) })
 	seen := map[string]bool{}
-	for _, c := range m.changes[first:] {
+	for _, c := range m.interestLog[first:] {
 		if !seen[c.address] {
-			d.say(c.address, m.captures[c.address])
+			d.include(c.address, m.interests[c.address])
 		}
 		seen[c.address] = true
 	}
@@ -247,7 +247,7 @@ func (m *Machine) ended(ids []uint64) []uint64 {
 	defer m.mu.RUnlock()
 	var list []uint64
 	for _, id := range ids {
-		if m.subs[id] == nil && createdAt(id) <= m.applied {
+		if m.subs[id] == nil && creationIndex(id) <= m.applied {
 			list = append(list, id)
 		}
 	}
@@ -264,17 +264,17 @@ func (m *Machine) listUnfinished() []uint64 {
 func (m *Machine) expired(now int64, timeline *clustertime.Timeline) []uint64 {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if now < m.soonest && timeline == m.soonestOn {
+	if now < m.nextExpiry && timeline == m.nextExpiryTimeline {
 		return nil
 	}
-	m.soonest, m.soonestOn = math.MaxInt64, timeline
+	m.nextExpiry, m.nextExpiryTimeline = math.MaxInt64, timeline
 	var list []uint64
-	for id := range m.leaving {
+	for id := range m.expiring {
 		at, _ := m.subs[id].expiresAt(timeline)
 		if at <= now {
 			list = append(list, id)
 		}
-		m.soonest = min(m.soonest, at)
+		m.nextExpiry = min(m.nextExpiry, at)
 	}
 	slices.Sort(list)
 	return list
@@ -285,7 +285,7 @@ func (m *Machine) Named(ref Ref) (Subscription, bool) {
 	if ref.ID != 0 {
 		return m.Subscription(ref.ID)
 	}
-	for _, s := range m.named(ref.Name) {
+	for _, s := range m.findByName(ref.Name) {
 		if ref.AnyOwner || s.Identity.Owner == ref.Owner {
 			return *s, true
 		}
@@ -293,17 +293,17 @@ func (m *Machine) Named(ref Ref) (Subscription, bool) {
 	return Subscription{}, false
 }
 
-// named lists the subscriptions that are called so, by id. Those named by a link need a look at all.
-func (m *Machine) named(name string) []*Subscription {
+// findByName lists the subscriptions that are called so, by id. Those named by a link need a look at all.
+func (m *Machine) findByName(name string) []*Subscription {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	var list []*Subscription
 	for _, kept := range []bool{false, true} {
-		if id, ok := m.names[key{name: name, kept: kept}]; ok {
+		if id, ok := m.names[nameKey{name: name, queue: kept}]; ok {
 			list = append(list, m.subs[id])
 		}
 	}
-	if id, ok := m.names[key{name: amqp.CanonicalAddress(name), kept: true}]; ok && len(list) == 0 {
+	if id, ok := m.names[nameKey{name: amqp.CanonicalAddress(name), queue: true}]; ok && len(list) == 0 {
 		list = append(list, m.subs[id]) // a queue is named by its address
 	}
 	if len(list) > 0 {
@@ -318,11 +318,11 @@ func (m *Machine) named(name string) []*Subscription {
 	return list
 }
 
-// subscribed reports whether an address has an active subscription.
-func (m *Machine) subscribed(address string) bool {
+// hasSubscribers reports whether an address has an active subscription.
+func (m *Machine) hasSubscribers(address string) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	for id := range m.onAddress[address] {
+	for id := range m.byAddress[address] {
 		if m.subs[id].State == Active {
 			return true
 		}
@@ -330,42 +330,42 @@ func (m *Machine) subscribed(address string) bool {
 	return false
 }
 
-// keeps reports whether the queue s may go on under the policy in force.
-func (m *Machine) keeps(s *Subscription) bool {
+// allowsQueue reports whether the queue s may go on under the policy in force.
+func (m *Machine) allowsQueue(s *Subscription) bool {
 	policy, _ := m.Policy()
 	return s.queueAllowedBy(policy)
 }
 
-// unkept counts the addresses that were kept, and still have messages or receivers.
-func (m *Machine) unkept() (n int) {
+// orphanCount counts the addresses that were kept, and still have messages or receivers.
+func (m *Machine) orphanCount() (n int) {
 	policy, _ := m.Policy()
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	for _, s := range m.subs {
-		if s.retires() && !s.queueAllowedBy(policy) {
+		if s.isRetiring() && !s.queueAllowedBy(policy) {
 			n++
 		}
 	}
 	return n
 }
 
-// keptOtherwise lists the kept addresses that a policy does not keep.
-func (m *Machine) keptOtherwise(policy *model.Policy) (list []*Subscription) {
+// queuesNotAllowedBy lists the kept addresses that a policy does not keep.
+func (m *Machine) queuesNotAllowedBy(policy *model.Policy) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	for _, s := range m.subs {
-		if s.Identity.Queue && s.State == Active && s.Captured && !s.queueAllowedBy(policy) {
+		if s.Identity.Queue && s.State == Active && s.HasInterest && !s.queueAllowedBy(policy) {
 			list = append(list, s)
 		}
 	}
 	return list
 }
 
-// missedBy lists the subscriptions that any incarnation of a router may have let messages past.
-func (m *Machine) missedBy(router string) (list []*Subscription) {
+// withLossFrom lists the subscriptions that any incarnation of a router may have let messages past.
+func (m *Machine) withLossFrom(router string) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	for h, ids := range m.gapsOf {
+	for h, ids := range m.byLossRouter {
 		if h.Router == router {
 			for id := range ids {
 				list = append(list, m.subs[id])
@@ -375,18 +375,18 @@ func (m *Machine) missedBy(router string) (list []*Subscription) {
 	return list
 }
 
-// missedAt lists the subscriptions with a gap that a router must know of: those that it has or had a link to, and all
+// withLossFor lists the subscriptions with a gap that a router must know of: those that it has or had a link to, and all
 // queues.
-func (m *Machine) missedAt(h Holder) (list []*Subscription) {
+func (m *Machine) withLossFor(h routerID) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	for id := range m.held[h] {
-		if s := m.subs[id]; len(s.Gaps) > 0 {
+	for id := range m.byLinkRouter[h] {
+		if s := m.subs[id]; len(s.Losses) > 0 {
 			list = append(list, s)
 		}
 	}
 	queues := map[uint64]*Subscription{}
-	for _, ids := range m.gapsOf {
+	for _, ids := range m.byLossRouter {
 		for id := range ids {
 			if s := m.subs[id]; s.Identity.Queue {
 				queues[id] = s
@@ -396,12 +396,12 @@ func (m *Machine) missedAt(h Holder) (list []*Subscription) {
 	return slices.AppendSeq(list, maps.Values(queues))
 }
 
-// missed sums up what subscriptions may have missed, and counts those for which that is not known yet.
-func (m *Machine) missed() (atMost uint64, unknown int) {
+// totalLoss sums up what subscriptions may have missed, and counts those for which that is not known yet.
+func (m *Machine) totalLoss() (atMost uint64, unknown int) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	for _, s := range m.subs {
-		sum := s.Missed()
+		sum := s.loss()
 		atMost += sum.AtMost
 		if sum.Unknown > 0 {
 			unknown++
@@ -415,7 +415,7 @@ func (m *Machine) selectors(address string) map[string]struct{} {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	has := map[string]struct{}{}
-	for selector := range m.selecting[address] {
+	for selector := range m.selectorCounts[address] {
 		has[selector] = struct{}{}
 	}
 	return has

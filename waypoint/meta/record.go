@@ -123,21 +123,21 @@ func readTerminus(f *Fields) rpc.Terminus {
 	return t
 }
 
-func appendHolder(b []byte, h Holder) []byte {
-	return appendUint(AppendText(b, h.Router), h.Boot)
+func appendHolder(b []byte, h routerID) []byte {
+	return appendUint(AppendText(b, h.Router), h.Incarnation)
 }
 
-func readHolder(f *Fields) Holder { return Holder{Router: f.Text(), Boot: f.Uint()} }
+func readHolder(f *Fields) routerID { return routerID{Router: f.Text(), Incarnation: f.Uint()} }
 
 func (s *Subscription) append(b []byte) []byte {
 	features := uint64(0)
-	if s.Heard != (rpc.PartitionLoss{}) {
+	if s.AckedLoss != (rpc.PartitionLoss{}) {
 		features |= featureHeard
 	}
 	if hasLater(s.OperatorLimits, s.ClientLimits, s.Limits) {
 		features |= featureLimits
 	}
-	if s.Away != 0 {
+	if s.FirstDetachedAt != 0 {
 		features |= featureAway
 	}
 	if s.Identity.Queue {
@@ -146,7 +146,7 @@ func (s *Subscription) append(b []byte) []byte {
 	if s.Retiring {
 		features |= featureRetiring
 	}
-	if s.Deletion != (Deletion{}) {
+	if s.Deletion != (deletion{}) {
 		features |= featureDeletion
 	}
 	if s.Selector != "" {
@@ -161,33 +161,33 @@ func (s *Subscription) append(b []byte) []byte {
 	b = appendLimits(b, s.ClientLimits)
 	b = appendLimits(b, s.Limits)
 	b = appendUint(b, s.LimitsVersion)
-	b = appendUint(b, s.LimitsKept)
+	b = appendUint(b, s.ShardLimitsVersion)
 	b = append(b, byte(s.State))
-	b = appendBool(b, s.Captured)
+	b = appendBool(b, s.HasInterest)
 	b = appendUint(b, s.Epoch)
-	b = appendUint(b, s.Activated)
+	b = appendUint(b, s.ActivatedIndex)
 	b = appendUint(b, s.Gen)
-	b = appendHolder(b, s.Holder)
-	b = appendInt(b, s.Left)
-	b = append(b, byte(s.LeftBy))
-	b = appendInt(b, s.Created)
+	b = appendHolder(b, s.LinkRouter)
+	b = appendInt(b, s.DetachedAt)
+	b = append(b, byte(s.DetachEvent))
+	b = appendInt(b, s.CreatedAt)
 	b = AppendText(b, s.CreatedBy)
 	b = appendUint(b, s.Replaces)
 	b = AppendText(b, s.Reason)
-	b = appendUint(b, uint64(len(s.Gaps)))
-	for _, g := range s.Gaps {
-		b = appendHolder(b, g.Holder)
+	b = appendUint(b, uint64(len(s.Losses)))
+	for _, g := range s.Losses {
+		b = appendHolder(b, g.routerID)
 		b = appendBool(b, g.Known)
 		b = appendUint(b, g.AtMost)
 	}
 	if features&featureHeard != 0 {
-		b = appendUint(appendUint(b, s.Heard.AtMost), s.Heard.Unknown)
+		b = appendUint(appendUint(b, s.AckedLoss.AtMost), s.AckedLoss.Unknown)
 	}
 	if features&featureLimits != 0 {
 		b = appendLater(b, s.OperatorLimits, s.ClientLimits, s.Limits)
 	}
 	if features&featureAway != 0 {
-		b = appendInt(b, s.Away)
+		b = appendInt(b, s.FirstDetachedAt)
 	}
 	if features&featureDeletion != 0 {
 		b = appendInt(appendInt(b, s.Deletion.At), s.Deletion.Until)
@@ -202,30 +202,30 @@ func parseSubscription(b []byte) (*Subscription, error) {
 	f, features := openFeatures(b, featureHeard|featureLimits|featureAway|featureDeletion|featureRetiring|featureKept|featureSelector)
 	s := &Subscription{ID: f.Uint(), Identity: readIdentity(&f), Address: f.Text(), Terminus: readTerminus(&f)}
 	s.OperatorLimits, s.ClientLimits, s.Limits = readLimits(&f), readLimits(&f), readLimits(&f)
-	s.LimitsVersion, s.LimitsKept = f.Uint(), f.Uint()
+	s.LimitsVersion, s.ShardLimitsVersion = f.Uint(), f.Uint()
 	if s.State = State(f.Byte()); f.Err() == nil && (s.State < Creating || s.State > Deleted) {
 		f.Fail(errState)
 	}
-	s.Captured, s.Epoch, s.Activated = f.Byte() != 0, f.Uint(), f.Uint()
-	s.Gen, s.Holder = f.Uint(), readHolder(&f)
-	s.Left, s.LeftBy = f.Int(), Event(f.Byte())
-	s.Created, s.CreatedBy, s.Replaces, s.Reason = f.Int(), f.Text(), f.Uint(), f.Text()
+	s.HasInterest, s.Epoch, s.ActivatedIndex = f.Byte() != 0, f.Uint(), f.Uint()
+	s.Gen, s.LinkRouter = f.Uint(), readHolder(&f)
+	s.DetachedAt, s.DetachEvent = f.Int(), detachEvent(f.Byte())
+	s.CreatedAt, s.CreatedBy, s.Replaces, s.Reason = f.Int(), f.Text(), f.Uint(), f.Text()
 	for n := f.Count(4); n > 0 && f.Err() == nil; n-- {
-		s.Gaps = append(s.Gaps, IsolatedGap{Holder: readHolder(&f), Known: f.Byte() != 0, AtMost: f.Uint()})
+		s.Losses = append(s.Losses, routerLoss{routerID: readHolder(&f), Known: f.Byte() != 0, AtMost: f.Uint()})
 	}
 	if features&featureHeard != 0 {
-		s.Heard = rpc.PartitionLoss{AtMost: f.Uint(), Unknown: f.Uint()}
+		s.AckedLoss = rpc.PartitionLoss{AtMost: f.Uint(), Unknown: f.Uint()}
 	}
 	if features&featureLimits != 0 {
 		readLater(&f, &s.OperatorLimits, &s.ClientLimits, &s.Limits)
 	}
 	if features&featureAway != 0 {
-		s.Away = f.Int()
+		s.FirstDetachedAt = f.Int()
 	}
 	s.Identity.Queue = features&featureKept != 0
 	s.Retiring = features&featureRetiring != 0
 	if features&featureDeletion != 0 {
-		s.Deletion = Deletion{At: f.Int(), Until: f.Int()}
+		s.Deletion = deletion{At: f.Int(), Until: f.Int()}
 	}
 	if features&featureSelector != 0 {
 		s.Selector = f.Text()

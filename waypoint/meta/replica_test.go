@@ -132,7 +132,7 @@ func TestG01SubscriptionsSurvivePowerLoss(t *testing.T) {
 			if active != 19 {
 				t.Errorf("%d of 19 are there: %+v", active, list)
 			}
-			if err := again.machine.Check(); err != nil {
+			if err := again.machine.checkInvariants(); err != nil {
 				t.Error(err)
 			}
 			if info, err := again.meta.Create(ctx, CreateRequest{Owner: "anna", Name: "1", Address: "t/1"}); err != nil || info.ID != ids[1] {

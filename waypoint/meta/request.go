@@ -67,7 +67,7 @@ func (rt *requestTable) admit(q *request, start func()) {
 		q.reply(nil, &rpc.UnavailableError{Text: "meta has too many requests in progress"})
 		return
 	}
-	q.table, q.deadline = rt, time.Now().Add(rt.cfg.RequestFor)
+	q.table, q.deadline = rt, time.Now().Add(rt.cfg.RequestTimeout)
 	rt.loop.PostOr(func() {
 		rt.open[q] = struct{}{}
 		start()
@@ -119,7 +119,7 @@ func (c *controller) dispatch(q *request) {
 		decode(q, c.queues.retireIdle)
 	case rpc.OpGone:
 		decode(q, func(q *request, in *rpc.FindDeadRoutersRequest) {
-			q.respond(rpc.FindDeadRoutersResponse{Dead: c.machine.gone(in.Routers)})
+			q.respond(rpc.FindDeadRoutersResponse{Dead: c.machine.deadRouters(in.Routers)})
 		})
 	case rpc.OpIsolated:
 		decode(q, c.losses.report)

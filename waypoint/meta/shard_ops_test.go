@@ -11,13 +11,13 @@ import (
 
 // A call that is too large would fail again and again, and no subscription of the shard would come or go.
 func TestErrandsFitIntoACall(t *testing.T) {
-	var e errands
-	for range errandsAtOnce {
-		e.add(errand{start: &rpc.StartCursor{Address: strings.Repeat("a", maxText), Selector: strings.Repeat("<", selector.MaxLength), Name: "n"}})
+	var e shardQueue
+	for range maxOpsPerCall {
+		e.add(shardOp{start: &rpc.StartCursor{Address: strings.Repeat("a", maxNameBytes), Selector: strings.Repeat("<", selector.MaxLength), Name: "n"}})
 	}
-	for len(e.queue) > 0 {
+	for len(e.ops) > 0 {
 		var c rpc.UpdateCursorsRequest
-		for _, x := range e.take() {
+		for _, x := range e.nextBatch() {
 			c.Start = append(c.Start, *x.start)
 		}
 		if body, err := json.Marshal(c); err != nil || len(body) > rpc.MaxPacketBytes-1024 {

@@ -47,7 +47,7 @@ type sim struct {
 // flight is a command that was handed to the consensus.
 type flight struct {
 	data    []byte
-	result  *Result
+	result  *applyResult
 	decided bool
 	done    func(any, error)
 }
@@ -192,7 +192,7 @@ func (s *sim) applyLocked(f *flight) {
 	for _, n := range s.nodes {
 		r := n.machine.apply(n.state, s.index, time.Now().UnixMilli(), nil, f.data)
 		f.result = r
-		if err := n.machine.Check(); err != nil {
+		if err := n.machine.checkInvariants(); err != nil {
 			s.t.Errorf("%s after entry %d: %v", n.name, s.index, err)
 		}
 		if s.after != nil {

@@ -14,7 +14,7 @@ type simRouter struct {
 	sim    *sim
 	world  *world
 	hub    *rpc.Hub
-	holder Holder
+	holder routerID
 	dialer *rpc.Dialer
 	wake   chan struct{}
 	ended  chan struct{}
@@ -47,7 +47,7 @@ type simRouter struct {
 const simLease = 1500 * time.Millisecond
 
 func (s *sim) router(w *world, name string, boot uint64) *simRouter {
-	r := &simRouter{sim: s, world: w, hub: s.hub(name), holder: Holder{name, boot}, wake: make(chan struct{}, 1), ended: make(chan struct{}),
+	r := &simRouter{sim: s, world: w, hub: s.hub(name), holder: routerID{name, boot}, wake: make(chan struct{}, 1), ended: make(chan struct{}),
 		captured: map[string]bool{}, kept: map[string]bool{}, sent: map[uint64]time.Time{}, isolated: map[string]uint64{}}
 	r.dialer = r.hub.Dial(rpc.MetaGroup, r)
 	go r.run()
@@ -76,7 +76,7 @@ func (r *simRouter) post(f func()) {
 }
 
 func (r *simRouter) Hello() *rpc.Hello {
-	return &rpc.Hello{Router: r.holder.Router, Incarnation: r.holder.Boot}
+	return &rpc.Hello{Router: r.holder.Router, Incarnation: r.holder.Incarnation}
 }
 func (r *simRouter) Opened(s *rpc.Session, _ *rpc.Welcome) { r.post(func() { r.opened(s) }) }
 func (r *simRouter) Received(s *rpc.Session, list []rpc.Message) {
@@ -175,7 +175,7 @@ func (r *simRouter) regained() {
 		return
 	}
 	r.period++
-	report := rpc.ReportLossRequest{Router: r.holder.Router, Incarnation: r.holder.Boot, Period: r.period}
+	report := rpc.ReportLossRequest{Router: r.holder.Router, Incarnation: r.holder.Incarnation, Period: r.period}
 	for a, n := range r.isolated {
 		report.Counts = append(report.Counts, rpc.AddressCount{Address: a, Messages: n})
 	}

@@ -2,8 +2,8 @@ package meta
 
 import "github.com/posthouse/posthouse/waypoint/rpc"
 
-// Spread gives the slots to shards 1 to n in turn, as a new cluster does.
-func Spread(n uint32) Slots {
+// spreadSlots gives the slots to shards 1 to n in turn, as a new cluster does.
+func spreadSlots(n uint32) Slots {
 	var s Slots
 	for i := range s {
 		s[i] = 1 + uint32(i)%n

@@ -53,46 +53,46 @@ type Subscription struct {
 	Limits         model.Limits // in force
 
 	// LimitsVersion is the index of the entry that set Limits, LimitsKept the one whose limits the shard is known to have.
-	LimitsVersion, LimitsKept uint64
+	LimitsVersion, ShardLimitsVersion uint64
 
 	State State
-	// Captured says that it counts in the capture of its address, as every Active one does; but a kept address that is not used or not kept any more is
+	// HasInterest says that it counts in the capture of its address, as every Active one does; but a kept address that is not used or not kept any more is
 	// first taken out of the capture, and ends when nothing is left of it. Epoch is what routers must have confirmed before the next
 	// step: that at which the capture last appeared, or vanished; 0: none.
-	Captured  bool
-	Epoch     uint64
-	Activated uint64 // index of the entry that made it Active; 0: not yet
+	HasInterest    bool
+	Epoch          uint64
+	ActivatedIndex uint64 // index of the entry that made it Active; 0: not yet
 
 	// Retiring marks an auto-created queue that is to be removed if its shard finds it unused. It stays Captured.
 	Retiring bool
 
-	Gen    uint64 // of the newest link; 0: none yet
-	Holder Holder // who has or had that link
-	// Left is when the link went away (or, without one, when the subscription was made), in the entry's time; 0 while
+	Gen        uint64   // of the newest link; 0: none yet
+	LinkRouter routerID // who has or had that link
+	// DetachedAt is when the link went away (or, without one, when the subscription was made), in the entry's time; 0 while
 	// there is a link. LeftBy is what ended it.
-	Left   int64
-	LeftBy Event
-	// Away is when the link went away, if Left is when its session or connection ended, later; else 0.
-	Away int64
+	DetachedAt  int64
+	DetachEvent detachEvent
+	// FirstDetachedAt is when the link went away, if Left is when its session or connection ended, later; else 0.
+	FirstDetachedAt int64
 
-	Created   int64  // the entry's elapsed time
+	CreatedAt int64  // the entry's elapsed time
 	CreatedBy string // who asked: "link" or "operator"
 	Replaces  uint64 // the subscription that ends when this one becomes active; 0: none
 	Reason    string // why it is Removing, or Deleted
 
-	// Gaps are the routers that were cut off when it became active. Heard is what its subscriber knows of them.
-	Gaps  []IsolatedGap
-	Heard rpc.PartitionLoss
+	// Losses are the routers that were cut off when it became active. Heard is what its subscriber knows of them.
+	Losses    []routerLoss
+	AckedLoss rpc.PartitionLoss
 
-	Deletion Deletion // of a Deleted one
+	Deletion deletion // of a Deleted one
 }
 
 // requested returns the limits before policy defaults and caps apply. The operator's settings override the client's.
 func (s *Subscription) requested() model.Limits { return overlay(s.ClientLimits, s.OperatorLimits) }
 
-// Missed adds the gaps up.
-func (s *Subscription) Missed() (m rpc.PartitionLoss) {
-	for _, g := range s.Gaps {
+// loss adds the gaps up.
+func (s *Subscription) loss() (m rpc.PartitionLoss) {
+	for _, g := range s.Losses {
 		m.AtMost += g.AtMost
 		if !g.Known {
 			m.Unknown++
@@ -101,41 +101,41 @@ func (s *Subscription) Missed() (m rpc.PartitionLoss) {
 	return m
 }
 
-// Holder is where a link is.
-type Holder struct {
-	Router string
-	Boot   uint64
+// routerID is where a link is.
+type routerID struct {
+	Router      string
+	Incarnation uint64
 }
 
-// IsolatedGap says what a router that was cut off may have let through past a new subscription.
-type IsolatedGap struct {
-	Holder
+// routerLoss says what a router that was cut off may have let through past a new subscription.
+type routerLoss struct {
+	routerID
 	Known  bool   // the router is back and has reported
 	AtMost uint64 // messages reported so far
 }
 
-// Event is what ended a link, in the order of the terminus expiry policies (3.5.3).
-type Event uint8
+// detachEvent is what ended a link, in the order of the terminus expiry policies (3.5.3).
+type detachEvent uint8
 
 // Events. Numbers are part of the format.
 const (
-	LinkDetached     Event = 1
-	SessionEnded     Event = 2
-	ConnectionClosed Event = 3
-	RouterLost       Event = 4 // its connection is taken as closed, until the router is back
+	linkDetached     detachEvent = 1
+	sessionEnded     detachEvent = 2
+	connectionClosed detachEvent = 3
+	routerLost       detachEvent = 4 // its connection is taken as closed, until the router is back
 )
 
-// placeBits is how much of an id is the place in the entry.
-const placeBits = 12
+// positionBits is how much of an id is the place in the entry.
+const positionBits = 12
 
-// maxPlaces is how many subscriptions one entry may make.
-const maxPlaces = 1 << placeBits
+// maxCreatesPerEntry is how many subscriptions one entry may make.
+const maxCreatesPerEntry = 1 << positionBits
 
-// SubscriptionID is the id of the subscription that the entry at index has made as its n-th, from 0.
-func SubscriptionID(index uint64, n int) uint64 { return index<<placeBits | uint64(n) }
+// subscriptionID is the id of the subscription that the entry at index has made as its n-th, from 0.
+func subscriptionID(index uint64, n int) uint64 { return index<<positionBits | uint64(n) }
 
-// createdAt is the index of the entry that made the subscription.
-func createdAt(id uint64) uint64 { return id >> placeBits }
+// creationIndex is the index of the entry that made the subscription.
+func creationIndex(id uint64) uint64 { return id >> positionBits }
 
 // Name is what log, metrics and the CLI call the subscription.
 func (s *Subscription) Name() string { return displayName(s.Identity) }
@@ -147,21 +147,21 @@ func displayName(i rpc.Identity) string {
 	return i.ContainerId + "/" + i.LinkName
 }
 
-// away is since when there has been no link; 0: there is one.
-func (s *Subscription) away() int64 { return cmp.Or(s.Away, s.Left) }
+// unlinkedSince is since when there has been no link; 0: there is one.
+func (s *Subscription) unlinkedSince() int64 { return cmp.Or(s.FirstDetachedAt, s.DetachedAt) }
 
-// linkedAt is who has the link, or may still have it; nobody: it has left.
-func (s *Subscription) linkedAt() Holder {
-	if s.Left == 0 || s.LeftBy == RouterLost {
-		return s.Holder
+// attachedRouter is who has the link, or may still have it; nobody: it has left.
+func (s *Subscription) attachedRouter() routerID {
+	if s.DetachedAt == 0 || s.DetachEvent == routerLost {
+		return s.LinkRouter
 	}
-	return Holder{}
+	return routerID{}
 }
 
-// ExpiresAfter is how long the subscription outlives its link by its terminus, in milliseconds; false: for ever.
+// terminusTimeout is how long the subscription outlives its link by its terminus, in milliseconds; false: for ever.
 //
 // 3.5.3: the timer starts with the event that the expiry policy names, and an absent policy is session-end.
-func (s *Subscription) ExpiresAfter() (int64, bool) {
+func (s *Subscription) terminusTimeout() (int64, bool) {
 	if s.Terminus.ExpiryPolicy == "never" {
 		return 0, false
 	}
@@ -170,49 +170,49 @@ func (s *Subscription) ExpiresAfter() (int64, bool) {
 
 // expiresAt is when the subscription ends if nobody attaches, in the entries' time: by its terminus or by its limits, whichever is first.
 func (s *Subscription) expiresAt(timeline *clustertime.Timeline) (int64, bool) {
-	if s.Left == 0 || s.State != Active || s.Identity.Queue { // whose links only the shard knows: it says when nobody uses it
+	if s.DetachedAt == 0 || s.State != Active || s.Identity.Queue { // whose links only the shard knows: it says when nobody uses it
 		return 0, false
 	}
-	at, ends := s.terminusEnds(timeline)
+	at, ends := s.terminusDeadline(timeline)
 	if after := s.Limits.ExpiresAfterMS; after != 0 && after < 1<<62 {
-		if byLimit := timeline.Deadline(s.away(), int64(after)); !ends || byLimit < at {
+		if byLimit := timeline.Deadline(s.unlinkedSince(), int64(after)); !ends || byLimit < at {
 			return byLimit, true
 		}
 	}
 	return at, ends
 }
 
-// terminusEnds is when the subscription ends by its terminus.
-func (s *Subscription) terminusEnds(timeline *clustertime.Timeline) (int64, bool) {
-	after, ends := s.ExpiresAfter()
+// terminusDeadline is when the subscription ends by its terminus.
+func (s *Subscription) terminusDeadline(timeline *clustertime.Timeline) (int64, bool) {
+	after, ends := s.terminusTimeout()
 	if !ends {
 		return 0, false
 	}
-	starts := SessionEnded
+	starts := sessionEnded
 	switch s.Terminus.ExpiryPolicy {
 	case "link-detach":
-		starts = LinkDetached
+		starts = linkDetached
 	case "connection-close":
-		starts = ConnectionClosed
+		starts = connectionClosed
 	}
-	if s.LeftBy < starts {
+	if s.DetachEvent < starts {
 		return 0, false
 	}
-	return timeline.Deadline(s.Left, after), true
+	return timeline.Deadline(s.DetachedAt, after), true
 }
 
-// key is what makes a subscription's names unique: NAME, or container-id and link name. The owner is not part of it, so
+// nameKey is what makes a subscription's names unique: NAME, or container-id and link name. The owner is not part of it, so
 // that another user with the same names is refused instead of getting a backlog of his own.
-type key struct {
+type nameKey struct {
 	name, container, link string
-	kept                  bool
+	queue                 bool
 }
 
-func keyOf(i rpc.Identity) key {
+func nameKeyOf(i rpc.Identity) nameKey {
 	if i.Name != "" {
-		return key{name: i.Name, kept: i.Queue}
+		return nameKey{name: i.Name, queue: i.Queue}
 	}
-	return key{container: i.ContainerId, link: i.LinkName}
+	return nameKey{container: i.ContainerId, link: i.LinkName}
 }
 
 // Router is an incarnation of a router as it is kept.
@@ -229,7 +229,7 @@ type Router struct {
 }
 
 // Holder is the router's incarnation as subscriptions name it.
-func (r *Router) Holder() Holder { return Holder{Router: r.Name, Boot: r.Boot} }
+func (r *Router) Holder() routerID { return routerID{Router: r.Name, Incarnation: r.Boot} }
 
 // Capture says that publishes to an address go to its shard.
 type Capture struct {

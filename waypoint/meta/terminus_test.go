@@ -26,7 +26,7 @@ func TestALinkThatSaysNothingEndsNoSubscription(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			inCluster(t, 1, nil, func(t *testing.T, cl *cluster) {
 				in := rpc.OpenRequest{Identity: rpc.Identity{Owner: "anna", Name: "billing"}, Address: "orders", Terminus: c.first,
-					Router: cl.routers[0].holder.Router, Incarnation: cl.routers[0].holder.Boot}
+					Router: cl.routers[0].holder.Router, Incarnation: cl.routers[0].holder.Incarnation}
 				if c.name == "made by an operator" {
 					if _, err := cl.meta.Create(cl.ctx, CreateRequest{Owner: "anna", Name: "billing", Address: "orders"}); err != nil {
 						t.Fatal(err)

@@ -17,44 +17,44 @@ import (
 func TestTheStepsOfADeletion(t *testing.T) {
 	l := newLog(t)
 	id := l.active("s", "a")
-	l.want(&attach{id: id, holder: Holder{"r", 1}}, Done)
-	l.want(&shelve{id: id, gen: 7, reason: "late", keep: 5000}, Late)
-	if out := l.want(&shelve{id: id, reason: "by mistake", keep: 5000}, Done); out.Before != (Holder{"r", 1}) {
-		t.Errorf("the link was at %+v", out.Before)
+	l.want(&attach{id: id, holder: routerID{"r", 1}}, codeOK)
+	l.want(&shelve{id: id, gen: 7, reason: "late", keep: 5000}, codeStale)
+	if out := l.want(&shelve{id: id, reason: "by mistake", keep: 5000}, codeOK); out.previous != (routerID{"r", 1}) {
+		t.Errorf("the link was at %+v", out.previous)
 	}
 	s := l.sub(id)
-	if s.State != Deleted || !s.Captured || s.Deletion != (Deletion{l.time, l.time + 5000}) || s.LimitsKept == s.LimitsVersion {
+	if s.State != Deleted || !s.HasInterest || s.Deletion != (deletion{l.time, l.time + 5000}) || s.ShardLimitsVersion == s.LimitsVersion {
 		t.Fatalf("%+v", s)
 	}
 	if has, _ := l.m.find(s.Identity); has != nil || l.m.count() != 0 {
 		t.Errorf("it still has its names, or counts")
 	}
-	l.want(&attach{id: id}, Missing)
-	l.want(&activate{id}, Missing)
-	l.want(&uncapture{id}, Missing)
-	l.want(&discard{id: id}, Early)
+	l.want(&attach{id: id}, codeNotFound)
+	l.want(&activate{id}, codeNotFound)
+	l.want(&uncapture{id}, codeNotFound)
+	l.want(&discard{id: id}, codeTooEarly)
 	other := l.active("s", "a")
-	if out := l.want(&unshelve{id: id, identity: s.Identity}, Taken); out.ID != other {
-		t.Errorf("the names belong to %d, not %d", out.ID, other)
+	if out := l.want(&unshelve{id: id, identity: s.Identity}, codeNameTaken); out.id != other {
+		t.Errorf("the names belong to %d, not %d", out.id, other)
 	}
-	l.want(&unshelve{id: id, identity: rpc.Identity{Owner: "anna", Name: "old"}}, Done)
-	if s := l.sub(id); s.State != Active || s.Name() != "old" || s.Deletion != (Deletion{}) || s.Terminus.ExpiryPolicy != "never" {
+	l.want(&unshelve{id: id, identity: rpc.Identity{Owner: "anna", Name: "old"}}, codeOK)
+	if s := l.sub(id); s.State != Active || s.Name() != "old" || s.Deletion != (deletion{}) || s.Terminus.ExpiryPolicy != "never" {
 		t.Errorf("%+v", s)
 	}
-	l.want(&shelve{id: id, reason: "again", keep: 1}, Done)
+	l.want(&shelve{id: id, reason: "again", keep: 1}, codeOK)
 	if got := dump(t, l.restored()); got != dump(t, l.m) {
 		t.Errorf("restored:\n%s", got)
 	}
-	l.want(&discard{id: id}, Done)
-	l.want(&unshelve{id: id, identity: rpc.Identity{Name: "old"}}, Missing)
-	l.want(&uncapture{id}, Done)
-	l.want(&deleteSub{id}, Done)
-	if c := l.m.Captures(); len(c) != 1 || c[0].Count != 1 {
+	l.want(&discard{id: id}, codeOK)
+	l.want(&unshelve{id: id, identity: rpc.Identity{Name: "old"}}, codeNotFound)
+	l.want(&uncapture{id}, codeOK)
+	l.want(&deleteSub{id}, codeOK)
+	if c := l.m.listInterests(); len(c) != 1 || c[0].Count != 1 {
 		t.Errorf("captures %+v", c)
 	}
 	// One that never was active has nothing to come back to.
-	made := l.want(creation("new", "b"), Done).ID
-	l.want(&shelve{id: made, keep: 5000}, Done)
+	made := l.want(creation("new", "b"), codeOK).id
+	l.want(&shelve{id: made, keep: 5000}, codeOK)
 	if s := l.sub(made); s.State != Removing {
 		t.Errorf("%+v", s)
 	}
@@ -62,9 +62,9 @@ func TestTheStepsOfADeletion(t *testing.T) {
 
 func inClusterWithUndelete(t *testing.T, pressed *atomic.Bool, test func(*testing.T, *cluster)) {
 	inCluster(t, 1, func(c *Config) {
-		c.Undelete, c.MaxSubscriptions = 10*time.Minute, 3
+		c.UndeleteWindow, c.MaxSubscriptions = 10*time.Minute, 3
 		if pressed != nil {
-			c.Pressed = pressed.Load
+			c.DiskPressure = pressed.Load
 		}
 	}, test)
 }
@@ -180,7 +180,7 @@ func TestNewsOfSubscriptions(t *testing.T) {
 	var mu sync.Mutex
 	var told []string
 	inCluster(t, 1, func(c *Config) {
-		c.Undelete = 10 * time.Minute
+		c.UndeleteWindow = 10 * time.Minute
 		c.Events = func(e rpc.Event) {
 			mu.Lock()
 			defer mu.Unlock()
