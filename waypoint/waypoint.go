@@ -100,6 +100,9 @@ type Waypoint struct {
 	closeOnce   sync.Once
 }
 
+// ErrNewer means that a command or stored record needs a higher feature level than this node has.
+var ErrNewer = pb.ErrNewer
+
 // metaReplica is this node's replica of meta.
 type metaReplica struct {
 	machine *meta.Machine

@@ -206,7 +206,7 @@ func (m *fakeMeta) handle(from, op string, body []byte, reply func([]byte, error
 			reply(nil, m.openErr)
 			return
 		}
-		key := r.Owner + "|" + r.ContainerId + "|" + r.LinkName + "|" + r.Name
+		key := r.Identity.Owner + "|" + r.Identity.ContainerId + "|" + r.Identity.LinkName + "|" + r.Identity.Name
 		if m.subs == nil {
 			m.subs = map[string]*fakeSub{}
 		}
@@ -242,7 +242,7 @@ func (m *fakeMeta) handle(from, op string, body []byte, reply func([]byte, error
 	case rpc.OpLookup:
 		var r rpc.LookupRequest
 		_ = json.Unmarshal(body, &r)
-		sub := m.subs[r.Owner+"|"+r.ContainerId+"|"+r.LinkName+"|"+r.Name]
+		sub := m.subs[r.Identity.Owner+"|"+r.Identity.ContainerId+"|"+r.Identity.LinkName+"|"+r.Identity.Name]
 		if sub == nil {
 			reply(nil, rpc.Errorf("amqp:not-found", "no subscription"))
 			return

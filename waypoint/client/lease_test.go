@@ -6,8 +6,11 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -58,7 +61,7 @@ func TestG09StartWithoutACluster(t *testing.T) {
 		}
 		w.leased()
 		w.wait("the report", func() bool { return len(w.meta.reports) == 1 })
-		if r := w.meta.reports[0]; r.Period != 1 || r.Router != "r" || r.Incarnation != 1 || len(r.Counts) != 1 || r.Counts[0] != (rpc.AddressCount{Address: "x", Messages: 1}) {
+		if r := w.meta.reports[0]; r.Period != 1 || r.Router != "r" || r.Incarnation != 1 || len(r.Counts) != 1 || !proto.Equal(r.Counts[0], &pb.AddressCount{Address: "x", Messages: 1}) {
 			t.Errorf("%+v", r)
 		}
 	})
@@ -208,7 +211,11 @@ func TestIsolation(t *testing.T) {
 		w.wait("captured", func() bool { return w.verdict("x") == store.Durable })
 		w.wait("the report", func() bool { return len(w.meta.reports) == 1 })
 		r := w.meta.reports[0]
-		if fmt.Sprint(r.Counts) != "[{x 4} {y 1}]" || r.Other != 1 || r.Period != 1 || r.Until <= r.From {
+		var counts []any
+		for _, c := range r.Counts {
+			counts = append(counts, c.Address, c.Messages)
+		}
+		if fmt.Sprint(counts) != "[x 4 y 1]" || r.Other != 1 || r.Period != 1 || r.Until <= r.From {
 			t.Errorf("%+v", r)
 		}
 		if st := w.agent.Status(); st.Isolated || st.Unconfirmed != 0 || st.LetThrough != 6 {

@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -146,7 +147,7 @@ func (p *lossPeriod) snapshot(incomplete bool) *rpc.ReportLossRequest {
 		if address == "" {
 			r.Other = n
 		} else if n > 0 {
-			r.Counts = append(r.Counts, rpc.AddressCount{Address: address, Messages: n})
+			r.Counts = append(r.Counts, &pb.AddressCount{Address: address, Messages: n})
 		}
 	}
 	return &r
@@ -205,7 +206,7 @@ func merge(a, b *rpc.ReportLossRequest) *rpc.ReportLossRequest {
 	}
 	out.Counts = nil
 	for _, address := range slices.Sorted(maps.Keys(counts)) {
-		out.Counts = append(out.Counts, rpc.AddressCount{Address: address, Messages: counts[address]})
+		out.Counts = append(out.Counts, &pb.AddressCount{Address: address, Messages: counts[address]})
 	}
 	return &out
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -50,8 +51,8 @@ func (s *Subscription) open() {
 	}
 }
 
-func (s *Subscription) identity() rpc.Identity {
-	return rpc.Identity{Owner: s.req.Owner, ContainerId: s.req.ContainerID, LinkName: s.req.LinkName, Name: s.asked.name}
+func (s *Subscription) identity() *pb.Identity {
+	return &pb.Identity{Owner: s.req.Owner, ContainerId: s.req.ContainerID, LinkName: s.req.LinkName, Name: s.asked.name}
 }
 
 func (s *Subscription) openLink(ctx context.Context) error {
@@ -62,7 +63,7 @@ func (s *Subscription) openLink(ctx context.Context) error {
 	}
 	req := rpc.OpenRequest{
 		Identity: s.identity(), Address: src.Address, Selector: selects, KeepSelector: !said && s.asked.name != "",
-		Terminus: rpc.Terminus{Durable: uint32(src.Durable), ExpiryPolicy: string(src.ExpiryPolicy), Timeout: src.Timeout, Capabilities: symbolStrings(src.Capabilities)},
+		Terminus: &pb.Terminus{Durable: uint32(src.Durable), ExpiryPolicy: string(src.ExpiryPolicy), Timeout: src.Timeout, Capabilities: symbolStrings(src.Capabilities)},
 		Limits:   s.asked.limits, Router: s.agent.cfg.Router, Incarnation: s.agent.cfg.Boot,
 	}
 	var r rpc.OpenResponse
@@ -72,9 +73,9 @@ func (s *Subscription) openLink(ctx context.Context) error {
 	if len(r.Shards) != 1 {
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "a subscription in %d shards", len(r.Shards))
 	}
-	s.info = store.SubscriptionInfo{Name: r.Name, Source: sourceOf(src, r.Address, r.Selector, &r.Terminus)}
+	s.info = store.SubscriptionInfo{Name: r.Name, Source: sourceOf(src, r.Address, r.Selector, r.Terminus)}
 	s.missed, s.heard = r.Loss, r.AckedLoss
-	s.expires = r.Terminus.ExpiryPolicy != string(amqp.ExpireNever)
+	s.expires = r.Terminus.GetExpiryPolicy() != string(amqp.ExpireNever)
 	s.link = link{r.Sub, r.Gen}
 	s.join(s.agent.shardOf(r.Shards[0]))
 	return nil
@@ -137,7 +138,7 @@ func (s *Subscription) lookup(ctx context.Context) error {
 	s.mu.Lock()
 	s.link = link{sub: r.Sub}
 	s.state, s.missed, s.heard = subscriptionState{Limits: r.Limits}, r.Loss, r.AckedLoss
-	s.info = store.SubscriptionInfo{Name: r.Name, Source: sourceOf(s.req.Source, r.Address, r.Selector, &r.Terminus),
+	s.info = store.SubscriptionInfo{Name: r.Name, Source: sourceOf(s.req.Source, r.Address, r.Selector, r.Terminus),
 		Properties: attachProperties(r.Name, s.stateNow())}
 	gone := s.detached
 	if !gone {
@@ -216,7 +217,7 @@ func symbolStrings(list []amqp.Symbol) []string {
 var outcomes = []amqp.Symbol{amqp.OutcomeAccepted, amqp.OutcomeRejected, amqp.OutcomeReleased, amqp.OutcomeModified}
 
 // sourceOf is the source that the link really has (3.5.3).
-func sourceOf(asked *amqp.Source, address, selects string, t *rpc.Terminus) amqp.Source {
+func sourceOf(asked *amqp.Source, address, selects string, t *pb.Terminus) amqp.Source {
 	src := amqp.Source{
 		Address: address, Durable: amqp.Durability(t.Durable), ExpiryPolicy: amqp.ExpiryPolicy(t.ExpiryPolicy), Timeout: t.Timeout,
 		Filter: selector.ResponseFilters(asked.Filter, selects), DistributionMode: amqp.DistributionCopy, DefaultOutcome: asked.DefaultOutcome, Outcomes: slices.Clone(outcomes),

@@ -4,12 +4,15 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
-	"reflect"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -142,8 +145,8 @@ func TestG02LossIsReportedAfterRestart(t *testing.T) {
 		run(t, Config{Dir: c.dir}, func(t *testing.T, w *world) {
 			w.leased()
 			w.wait("the report", func() bool { return len(w.meta.reports) == 1 })
-			want := []rpc.AddressCount{{Address: "news", Messages: c.messages}}
-			if r := w.meta.reports[0]; !reflect.DeepEqual(r.Counts, want) || r.Incomplete != c.incomplete || r.Period != 0 {
+			want := []*pb.AddressCount{{Address: "news", Messages: c.messages}}
+			if r := w.meta.reports[0]; !slices.EqualFunc(r.Counts, want, func(a, b *pb.AddressCount) bool { return proto.Equal(a, b) }) || r.Incomplete != c.incomplete || r.Period != 0 {
 				t.Errorf("reported %+v, want %v, incomplete: %t", r, want, c.incomplete)
 			}
 		})

@@ -53,7 +53,7 @@ func TestSubscribe(t *testing.T) {
 		req.Source.Filter = amqp.FilterSet{{Name: "f"}}
 		s, c := w.subscribe(req)
 		want(t, c.take(), "attached")
-		if o := w.meta.opened[0]; o.Limits.MaxMessages != 5 || o.Limits.Overflow != model.OverflowReject || o.Owner != "alice" || o.Terminus.Durable != 2 ||
+		if o := w.meta.opened[0]; o.Limits.MaxMessages != 5 || o.Limits.Overflow != model.OverflowReject || o.Identity.Owner != "alice" || o.Terminus.Durable != 2 ||
 			o.Terminus.ExpiryPolicy != "never" || o.Router != "r" || o.Incarnation != 1 {
 			t.Errorf("%+v", o)
 		}

@@ -3,6 +3,7 @@ package meta
 import (
 	"context"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -37,7 +38,7 @@ type CreateRequest struct {
 	Name     string       `json:"name"`
 	Address  string       `json:"address"`
 	Selector string       `json:"selector,omitempty"` // "": all that comes to the address
-	Terminus rpc.Terminus `json:"terminus"`           // zero: for ever
+	Terminus *pb.Terminus `json:"terminus"`           // zero: for ever
 	Limits   model.Limits `json:"limits"`             // above a cap: refused
 }
 
@@ -90,7 +91,7 @@ type Info struct {
 	Shard       uint32       `json:"shard"`
 	State       string       `json:"state"`
 	Reason      string       `json:"reason,omitempty"` // why it is being removed
-	Terminus    rpc.Terminus `json:"terminus"`
+	Terminus    *pb.Terminus `json:"terminus"`
 	Limits      model.Limits `json:"limits"`          // in force
 	Asked       model.Limits `json:"asked"`           // 0: the policy's default
 	LimitsAt    bool         `json:"limits_at_shard"` // the shard has them

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -26,10 +27,10 @@ type adminService struct {
 // createSubscription makes a subscription without a link, for an operator. To ask again for one that is there, at the same
 // address, is a success.
 func (as *adminService) create(q *request, in *CreateRequest) {
-	i := rpc.Identity{Owner: in.Owner, Name: in.Name}
+	i := &pb.Identity{Owner: in.Owner, Name: in.Name}
 	terminus := in.Terminus
-	if terminus.Durable == 0 && terminus.ExpiryPolicy == "" {
-		terminus.Durable, terminus.ExpiryPolicy = 2, "never"
+	if terminus.GetDurable() == 0 && terminus.GetExpiryPolicy() == "" {
+		terminus = neverExpiring(terminus)
 	}
 	if in.Name == "" {
 		q.fail(refusal(amqp.ErrCondInvalidField, "the subscription has no name"))
@@ -49,11 +50,11 @@ func (as *adminService) create(q *request, in *CreateRequest) {
 		q.fail(errOverCap(adjusted))
 		return
 	}
-	c := &create{identity: i, address: in.Address, selector: in.Selector, terminus: terminus, operator: in.Limits, limits: limits, by: "operator"}
+	c := &pb.MetaCreate{Identity: i, Address: in.Address, Selector: in.Selector, Terminus: terminus, OperatorLimits: in.Limits.Encode(), Limits: limits.Encode(), CreatedBy: "operator"}
 	as.continueCreate(q, c, 0)
 }
 
-func (as *adminService) continueCreate(q *request, c *create, awaits uint64) {
+func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaits uint64) {
 	if q.answered {
 		return
 	}
@@ -61,21 +62,21 @@ func (as *adminService) continueCreate(q *request, c *create, awaits uint64) {
 		q.fail(err)
 		return
 	}
-	has, coming := as.machine.find(c.identity)
+	has, coming := as.machine.find(c.Identity)
 	if coming != nil {
 		has = coming
 	}
 	switch {
 	case has == nil:
 		again := func() { as.continueCreate(q, c, awaits) }
-		if as.quotas.admitToCluster(q, again) && as.quotas.admitSelector(q, c) && as.quotas.admitNew(q, c, c.operator.MaxBytes != 0, again) {
+		if as.quotas.admitToCluster(q, again) && as.quotas.admitSelector(q, c) && as.quotas.admitNew(q, c, limitsOf(c.OperatorLimits).MaxBytes != 0, again) {
 			as.lifecycle.create(c, func(out outcome) { as.continueCreate(q, c, out.id) })
 		}
-	case has.Identity.Owner != c.identity.Owner:
+	case has.Identity.Owner != c.Identity.Owner:
 		q.fail(errNotOwner(has))
-	case has.Address != c.address:
+	case has.Address != c.Address:
 		q.fail(refusal(amqp.ErrCondPreconditionFailed, "the subscription %q is on the address %q already", has.Name(), has.Address))
-	case has.Selector != c.selector:
+	case has.Selector != c.Selector:
 		q.fail(refusal(amqp.ErrCondPreconditionFailed, "the subscription %q has the selector %q already", has.Name(), has.Selector))
 	case has.State == Creating:
 		as.lifecycle.park(has.ID, q, func() { as.continueCreate(q, c, has.ID) })
@@ -155,7 +156,7 @@ func (as *adminService) setLimits(q *request, in *SetRequest) {
 		q.respond(info)
 		return
 	}
-	as.lifecycle.changeLimits(s, limits, &setLimits{id: s.ID, operator: operator, client: s.ClientLimits, limits: limits}, func(out outcome) {
+	as.lifecycle.changeLimits(s, limits, &pb.MetaSetLimits{Id: s.ID, OperatorLimits: operator.Encode(), ClientLimits: s.ClientLimits.Encode(), Limits: limits.Encode()}, func(out outcome) {
 		if out.code != codeOK {
 			q.fail(refusal(amqp.ErrCondResourceDeleted, "the subscription %q is being removed", s.Name()))
 			return
@@ -210,7 +211,7 @@ func (as *adminService) remove(q *request, in *DropRequest) {
 		as.lifecycle.removeQueueIfEmpty(q, s)
 		return
 	}
-	as.lifecycle.commitRemoval(q, s, as.lifecycle.removal(s.ID, 0, removedByOperator, false), removedByOperator)
+	as.lifecycle.commitRemoval(q, s, &pb.MetaRemove{Id: s.ID, Reason: removedByOperator, UndeleteMs: as.cfg.UndeleteWindow.Milliseconds()})
 }
 
 // Bounds of one page.
@@ -361,17 +362,17 @@ func (as *adminService) undelete(q *request, in *UndeleteRequest) {
 	}
 	identity := s.Identity
 	if in.As != "" {
-		identity = rpc.Identity{Owner: s.Identity.Owner, Name: in.As}
+		identity = &pb.Identity{Owner: s.Identity.Owner, Name: in.As}
 	}
 	if len(in.As) > maxNameBytes {
 		q.fail(refusal(amqp.ErrCondInvalidField, "the name has %d bytes; %d are allowed", len(in.As), maxNameBytes))
 		return
 	}
-	if !as.quotas.admitNew(q, &create{identity: s.Identity, limits: s.Limits}, true, func() { as.undelete(q, in) }) {
+	if !as.quotas.admitNew(q, &pb.MetaCreate{Identity: s.Identity, Limits: s.Limits.Encode()}, true, func() { as.undelete(q, in) }) {
 		return
 	}
 	over := as.quotas.reserve(s.Identity.Owner, 1, s.Limits.MaxBytes)
-	as.proposer.add(&unshelve{id: s.ID, identity: identity}, func(out outcome) {
+	as.proposer.add(&pb.MetaUndelete{Id: s.ID, Identity: identity}, func(out outcome) {
 		defer over()
 		switch out.code {
 		case codeOK:
@@ -401,5 +402,5 @@ func (as *adminService) removeNow(q *request, in *DropRequest) {
 		as.expirer.purge(s, "an operator has ended its time to come back", func() { q.respond(nil) })
 		return
 	}
-	as.lifecycle.commitRemoval(q, s, as.lifecycle.removal(s.ID, 0, removedByOperator, true), removedByOperator)
+	as.lifecycle.commitRemoval(q, s, &pb.MetaRemove{Id: s.ID, Reason: removedByOperator})
 }

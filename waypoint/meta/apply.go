@@ -1,173 +1,204 @@
 package meta
 
 import (
-	"cmp"
+	"bytes"
+	"fmt"
 	"maps"
 	"slices"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// applyResult is what Apply tells the proposer of a command.
+// applyResult is what Apply returns to the proposer of a command.
 type applyResult struct {
-	Index    uint64
-	Time     int64
-	epoch    uint64 // after the command
-	outcomes []outcome
-	err      error // nothing was applied: the bytes make no sense
+	epoch    uint64    // after the command
+	outcomes []outcome // one for each operation
+	err      error     // the command is malformed, and nothing was applied
 }
 
-// outcomeCode says whether an operation did what it says.
+// outcome is the result of one operation. Every operation checks its own preconditions. If they do not hold it changes
+// nothing, on every replica alike, so the leader may safely propose on the basis of stale state.
+type outcome struct {
+	code     outcomeCode
+	id       uint64   // create: the new subscription, or with codeNameTaken the one that has the name
+	gen      uint64   // attach: the new generation; remove: the current one
+	previous routerID // attach, remove: the router that had the link, if any
+}
+
 type outcomeCode uint8
 
 const (
-	codeOK        outcomeCode = iota // it did, or it had been done before
-	codeNotFound                     // there is no such subscription, or it is not in the state for it
-	codeNameTaken                    // the names belong to Outcome.ID already
-	codeStale                        // a newer link, period or entry has come before
-	codeTooEarly                     // its time has not come
+	codeOK        outcomeCode = iota // applied, now or before
+	codeNotFound                     // the subject does not exist, or is in the wrong state
+	codeNameTaken                    // another subscription has the name
+	codeStale                        // superseded by a newer link, report or entry
+	codeTooEarly                     // the deadline has not been reached
 )
 
-// outcome is what became of one operation.
-type outcome struct {
-	code     outcomeCode
-	id       uint64   // create: the new subscription, or whose the names are
-	gen      uint64   // attach: the new generation
-	previous routerID // attach: who had the link, if there still was one
-}
-
-// applyContext is one command being applied. It gathers which records have changed, so that each is written once.
+// applyContext applies one command. It tracks which records have changed, so that each is written once.
 type applyContext struct {
 	*Machine
-	index    uint64
-	time     int64
+	index    uint64 // of the entry
+	time     int64  // of the entry
 	timeline *clustertime.Timeline
-	made     int // subscriptions made by this entry so far
+	created  int // subscriptions that the entry has created so far
 
 	headerChanged, policyChanged, slotsChanged bool
 
-	changedSubs     map[uint64]struct{}
-	changedCaptures map[string]struct{}
-	changedRouters  map[routerID]struct{}
+	changedSubs      set[uint64]
+	changedInterests set[string]
+	changedRouters   set[routerID]
 }
 
-// change takes a subscription out of all indexes, has it changed and enters it again. What is Active was handed out, so a copy
-// takes its place.
-func (a *applyContext) change(id uint64, fn func(s *Subscription)) {
+// set is a set whose zero value is empty and ready for use.
+type set[K comparable] map[K]struct{}
+
+func (s *set[K]) add(key K) {
+	if *s == nil {
+		*s = set[K]{}
+	}
+	(*s)[key] = struct{}{}
+}
+
+func (a *applyContext) applyOp(o op) outcome {
+	switch o := o.(type) {
+	case *pb.MetaSeed:
+		return a.seed(o)
+	case *pb.MetaSetPolicy:
+		return a.setPolicy(o)
+	case *pb.MetaRegisterRouter:
+		return a.registerRouter(routerOf(o))
+	case *pb.MetaExpireLease:
+		return a.expireLease(routerOf(o))
+	case *pb.MetaForgetRouter:
+		return a.forgetRouter(routerOf(o))
+	case *pb.MetaReportLoss:
+		return a.reportLoss(o)
+	case *pb.MetaAckLoss:
+		return a.ackLoss(o)
+	case *pb.MetaCreate:
+		return a.create(o)
+	case *pb.MetaAddInterest:
+		return a.addInterest(o)
+	case *pb.MetaActivate:
+		return a.activate(o)
+	case *pb.MetaAttach:
+		return a.attach(o)
+	case *pb.MetaDetach:
+		return a.detach(o)
+	case *pb.MetaSetLimits:
+		return a.setLimits(o)
+	case *pb.MetaAdjustLimits:
+		return a.adjustLimits(o)
+	case *pb.MetaLimitsApplied:
+		return a.limitsApplied(o)
+	case *pb.MetaExpire:
+		return a.expire(o)
+	case *pb.MetaRemove:
+		return a.remove(o)
+	case *pb.MetaUndelete:
+		return a.undelete(o)
+	case *pb.MetaPurge:
+		return a.purge(o)
+	case *pb.MetaRetireQueue:
+		return a.retireQueue(o)
+	case *pb.MetaRemoveInterest:
+		return a.removeInterest(o)
+	case *pb.MetaFinishRemoval:
+		return a.finishRemoval(o)
+	}
+	panic(fmt.Sprintf("meta: no handler for operation %T", o))
+}
+
+// update replaces a subscription with a copy that fn has modified, and updates the indexes. Readers may still hold the
+// original.
+func (a *applyContext) update(id uint64, fn func(s *Subscription)) {
 	s := *a.subs[id]
 	a.removeFromIndexes(a.subs[id])
 	fn(&s)
 	a.subs[id] = &s
-	a.Machine.addToIndexes(&s)
-	a.touch(id)
+	a.addToIndexes(&s)
+	a.changedSubs.add(id)
 }
 
-func (a *applyContext) touch(id uint64) {
-	if a.changedSubs == nil {
-		a.changedSubs = map[uint64]struct{}{}
-	}
-	a.changedSubs[id] = struct{}{}
-}
-
-func (a *applyContext) touchRouter(h routerID) {
-	if a.changedRouters == nil {
-		a.changedRouters = map[routerID]struct{}{}
-	}
-	a.changedRouters[h] = struct{}{}
-}
-
-// newEpoch makes this entry the epoch.
-func (a *applyContext) newEpoch() {
-	a.header.epoch = a.index
+// startEpoch makes this entry the current epoch.
+func (a *applyContext) startEpoch() {
+	a.header.Epoch = a.index
 	a.headerChanged = true
 }
 
-// noteCapture writes down that the capture of an address has appeared or vanished.
-func (a *applyContext) noteCapture(address string) {
-	a.newEpoch()
-	if a.changedCaptures == nil {
-		a.changedCaptures = map[string]struct{}{}
-	}
-	a.changedCaptures[address] = struct{}{}
+// logInterestChange records a change of an address's interest that routers must learn of, and starts a new epoch.
+func (a *applyContext) logInterestChange(address string) {
+	a.startEpoch()
 	a.interestLog = append(a.interestLog, interestChange{a.index, address})
-	if over := len(a.interestLog) - maxInterestLog; over > 0 {
-		a.trimmedEpoch = a.interestLog[over-1].epoch
-		a.interestLog = slices.Delete(a.interestLog, 0, over)
+	if excess := len(a.interestLog) - maxInterestLog; excess > 0 {
+		a.trimmedEpoch = a.interestLog[excess-1].epoch
+		a.interestLog = slices.Delete(a.interestLog, 0, excess)
 	}
 }
 
-// write puts what has changed into the batch, in the order of keys.
+// write writes the changed records, in a deterministic order.
 func (a *applyContext) write(w writer) {
-	var k, v []byte
 	if a.headerChanged {
-		w.Set(AppendMetaKey(nil, MetaHeader), a.header.append(nil))
+		w.Set([]byte{prefixHeader}, encodeRecord(a.header))
 	}
 	if a.policyChanged {
-		w.Set(AppendMetaKey(nil, MetaPolicy), appendPolicy(nil, a.encodedPolicy))
+		w.Set([]byte{prefixPolicy}, encodeRecord(&pb.MetaPolicyRecord{MinVersion: pb.BaseVersion, Policy: a.encodedPolicy}))
 	}
 	if a.slotsChanged {
-		w.Set(AppendMetaKey(nil, MetaSlots), a.slots.append(nil))
+		w.Set([]byte{prefixSlots}, encodeRecord(&pb.MetaSlotsRecord{MinVersion: pb.BaseVersion, Slots: a.slots[:]}))
 	}
 	for _, id := range slices.Sorted(maps.Keys(a.changedSubs)) {
-		k = AppendSubscriptionKey(k[:0], id)
 		if s := a.subs[id]; s != nil {
-			v = s.append(v[:0])
-			w.Set(k, v)
+			w.Set(subscriptionKey(id), encodeRecord(s.record()))
 		} else {
-			w.Delete(k)
+			w.Delete(subscriptionKey(id))
 		}
 	}
-	for _, address := range slices.Sorted(maps.Keys(a.changedCaptures)) {
-		k = AppendCaptureKey(k[:0], address)
-		if c := a.interests[address]; c != nil {
-			v = c.append(v[:0])
-			w.Set(k, v)
+	for _, address := range slices.Sorted(maps.Keys(a.changedInterests)) {
+		if interest := a.interests[address]; interest != nil {
+			w.Set(interestKey(address), encodeRecord(interest))
 		} else {
-			w.Delete(k)
+			w.Delete(interestKey(address))
 		}
 	}
-	for _, h := range slices.SortedFunc(maps.Keys(a.changedRouters), compareRouters) {
-		k = AppendRouterKey(k[:0], h.Router, h.Incarnation)
-		if r := a.routers[h]; r != nil {
-			v = r.append(v[:0])
-			w.Set(k, v)
+	for _, id := range slices.SortedFunc(maps.Keys(a.changedRouters), compareRouters) {
+		if r := a.routers[id]; r != nil {
+			w.Set(routerKey(id), encodeRecord(r))
 		} else {
-			w.Delete(k)
+			w.Delete(routerKey(id))
 		}
 	}
 }
 
-func compareRouters(a, b routerID) int {
-	return cmp.Or(cmp.Compare(a.Router, b.Router), cmp.Compare(a.Incarnation, b.Incarnation))
-}
-
-func (o *seed) apply(a *applyContext) outcome {
-	policy, err := model.DecodePolicy(o.policy)
-	if a.header.seeded || err != nil {
+func (a *applyContext) seed(o *pb.MetaSeed) outcome {
+	policy, err := model.DecodePolicy(o.Policy)
+	if a.header.Seeded || err != nil {
 		return outcome{code: codeStale}
 	}
-	a.header.seeded = true
-	a.slots, a.slotsChanged = o.slots, true
-	a.setPolicy(policy, o.policy)
+	a.header.Seeded = true
+	a.slots, a.slotsChanged = Slots(o.Slots), true
+	a.installPolicy(policy, o.Policy)
 	return outcome{}
 }
 
-func (o *setPolicy) apply(a *applyContext) outcome {
-	policy, err := model.DecodePolicy(o.policy)
+func (a *applyContext) setPolicy(o *pb.MetaSetPolicy) outcome {
+	policy, err := model.DecodePolicy(o.Policy)
 	switch {
 	case err != nil:
 		return outcome{code: codeNotFound}
-	case o.based && o.base != policyVersion(a.encodedPolicy):
+	case o.BaseVersion != "" && o.BaseVersion != policyVersion(a.encodedPolicy):
 		return outcome{code: codeStale}
 	}
-	if !samePolicy(a.encodedPolicy, o.policy) {
-		a.setPolicy(policy, o.policy)
+	if !bytes.Equal(a.encodedPolicy, o.Policy) {
+		a.installPolicy(policy, o.Policy)
 	}
 	return outcome{}
 }
 
-func (a *applyContext) setPolicy(policy *model.Policy, raw []byte) {
-	a.policy, a.encodedPolicy, a.policyChanged, a.policyEpoch = policy, raw, true, a.index
-	a.newEpoch()
+func (a *applyContext) installPolicy(policy *model.Policy, encoded []byte) {
+	a.policy, a.encodedPolicy, a.policyChanged, a.policyEpoch = policy, encoded, true, a.index
+	a.startEpoch()
 }

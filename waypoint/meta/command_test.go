@@ -2,181 +2,168 @@ package meta
 
 import (
 	"bytes"
-	"reflect"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
 	"testing"
 
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 var (
-	someIdentity = rpc.Identity{Owner: "anna", Name: "n", ContainerId: "c", LinkName: "l"}
-	someTerminus = rpc.Terminus{Durable: 2, ExpiryPolicy: "never", Timeout: 7, Capabilities: []string{"topic", "x"}}
-	someLimits   = model.Limits{MaxMessages: 1, MaxBytes: model.Unlimited, MaxAgeMS: 3, MaxInFlight: 4, Overflow: model.OverflowReject}
-	laterLimits  = model.Limits{MaxMessages: 1, MaxDeliveries: 5, AckTimeoutMS: model.Unlimited, ExpiresAfterMS: 7}
-	someHolder   = routerID{"router", 1 << 40}
-	allOps       = []op{
-		&seed{policy: []byte("{}"), slots: spreadSlots(7)},
-		&setPolicy{policy: []byte("{}")},
-		&register{someHolder}, &lost{someHolder}, &forget{someHolder},
-		&isolated{holder: someHolder, period: 3, counts: []rpc.AddressCount{{Address: "a", Messages: 1}, {Address: "b", Messages: 1 << 50}}, other: 4, epoch: 5, incomplete: true},
-		&heard{1 << 40, rpc.PartitionLoss{AtMost: 2, Unknown: 3}},
-		&create{identity: someIdentity, address: "a/b", terminus: someTerminus, operator: someLimits, client: model.Limits{}, limits: someLimits, by: "link", replaces: 77},
-		&capture{1, 2}, &activate{3}, &attach{id: 4, holder: someHolder, terminus: someTerminus}, &attach{id: 4, holder: someHolder, keeps: true},
-		&leave{id: 5, gen: 6, event: sessionEnded}, &setLimits{id: 7, operator: someLimits, limits: someLimits},
-		&create{identity: someIdentity, address: "a", operator: someLimits, limits: laterLimits, by: "link"}, &setLimits{id: 7, client: laterLimits, limits: someLimits},
-		&setPolicy{policy: []byte("{}"), based: true, base: "12ab"}, &adapt{15, laterLimits},
-		&create{identity: someIdentity, address: "a", selector: "x = 1", by: "link"},
-		&create{identity: queueIdentity("a"), address: "a", operator: laterLimits, limits: someLimits, by: "policy"},
-		&limitsKept{8, 9}, &expire{10}, &remove{id: 11, gen: 12, reason: "because"}, &uncapture{13}, &deleteSub{14},
-		&markRetiring{9}, &shelve{id: 11, gen: 12, reason: "because", keep: 600_000}, &replace{id: 3, keep: 5}, &unshelve{id: 4, identity: someIdentity}, &discard{id: 5, early: "why"},
-	}
+	testIdentity = &pb.Identity{Owner: "anna", Name: "n", ContainerId: "c", LinkName: "l"}
+	testTerminus = &pb.Terminus{Durable: 2, ExpiryPolicy: "never", Timeout: 7, Capabilities: []string{"topic", "x"}}
+	testLimits   = model.Limits{MaxMessages: 1, MaxBytes: model.Unlimited, MaxAgeMS: 3, MaxDeliveries: 5, Overflow: model.OverflowReject}
+	testRouter   = routerID{"router", 1 << 40}
 )
 
-func encode(ops ...op) []byte {
-	b := beginCommand(nil)
-	for _, o := range ops {
-		b = appendOp(b, o)
+// allOps returns at least one operation of each type. id is the subscription that they refer to.
+func allOps(id uint64) []op {
+	policy, limits := new(model.Policy).Encode(), testLimits.Encode()
+	return []op{
+		&pb.MetaSeed{Policy: policy, Slots: spreadSlots(7)},
+		&pb.MetaSetPolicy{Policy: policy, BaseVersion: "12ab"},
+		registerOp(testRouter), expireLeaseOp(testRouter), forgetOp(testRouter),
+		&pb.MetaReportLoss{Router: "r", Counts: []*pb.AddressCount{{Address: "a", Messages: 1 << 50}}, Other: 4, Epoch: 5, Incomplete: true},
+		&pb.MetaAckLoss{Id: id, Loss: &pb.PartitionLoss{AtMost: 2, Unknown: 3}},
+		&pb.MetaCreate{Identity: testIdentity, Address: "a/b", Selector: "x = 1", Terminus: testTerminus, OperatorLimits: limits, Limits: limits},
+		&pb.MetaCreate{Identity: queueIdentity("a"), Address: "a", CreatedBy: "policy"},
+		&pb.MetaAddInterest{Id: id, ShardLimitsVersion: 2},
+		&pb.MetaActivate{Id: id, UndeleteMs: 5},
+		&pb.MetaAttach{Id: id, Router: "r", Incarnation: 1, Terminus: testTerminus},
+		&pb.MetaDetach{Id: id, Gen: 1, Event: uint32(sessionEnded)},
+		&pb.MetaSetLimits{Id: id, ClientLimits: limits, Limits: limits},
+		&pb.MetaAdjustLimits{Id: id, Limits: limits},
+		&pb.MetaLimitsApplied{Id: id, Version: 9},
+		&pb.MetaExpire{Id: id},
+		&pb.MetaRemove{Id: id, Gen: 1, Reason: "test", UndeleteMs: 600_000},
+		&pb.MetaUndelete{Id: id, Identity: testIdentity},
+		&pb.MetaPurge{Id: id, EarlyReason: "test"},
+		&pb.MetaRetireQueue{Id: id},
+		&pb.MetaRemoveInterest{Id: id},
+		&pb.MetaFinishRemoval{Id: id},
+	}
+}
+
+func mustEncode(t testing.TB, ops ...op) []byte {
+	t.Helper()
+	b, err := encodeCommand(ops...)
+	if err != nil {
+		t.Fatal(err)
 	}
 	return b
 }
 
-func TestCommandsComeBackAsTheyWere(t *testing.T) {
-	kinds := map[opKind]bool{}
-	for _, o := range allOps {
-		kinds[o.kind()] = true
+// withVarint returns a copy of an encoded message with one more field. It overrides an earlier value of that field.
+func withVarint(b []byte, field protowire.Number, value uint64) []byte {
+	return protowire.AppendVarint(protowire.AppendTag(bytes.Clone(b), field, protowire.VarintType), value)
+}
+
+const (
+	minVersionField = 100
+	unknownField    = 99
+)
+
+func TestCommandRoundTrip(t *testing.T) {
+	ops := allOps(1)
+	got, err := decodeCommand(mustEncode(t, ops...))
+	if err != nil || !slices.EqualFunc(got, ops, proto.Equal) {
+		t.Errorf("got %v, %v, want %v", got, err, ops)
 	}
-	more := map[opKind]opKind{kindCreateMore: kindCreate, kindLimitsMore: kindLimits, kindCreateSome: kindCreate} // what they are while they say nothing more
-	for k := opKind(0); k < 255; k++ {
-		if o := newOp(k); (o != nil) != kinds[k] || (o != nil && o.kind() != k && o.kind() != more[k]) {
-			t.Errorf("operation %d: not in this test, or not what it says", k)
-		}
+}
+
+func TestEveryOperationHasAHandler(t *testing.T) {
+	if got, want := len(opFields), opOneof.Fields().Len(); got != want {
+		t.Errorf("MetaOp has %d members but only %d message types", want, got)
 	}
-	got, err := parseCommand(encode(allOps...))
-	if err != nil {
-		t.Fatal(err)
+	l := newLog(t)
+	untested := maps.Clone(opFields)
+	for _, o := range allOps(l.active("orders", "a")) {
+		l.one(o) // panics without a handler
+		delete(untested, proto.MessageName(o))
 	}
-	if !reflect.DeepEqual(got, allOps) {
-		for i := range got {
-			if !reflect.DeepEqual(got[i], allOps[i]) {
-				t.Errorf("%T: %+v, want %+v", got[i], got[i], allOps[i])
-			}
-		}
+	for name := range untested {
+		t.Errorf("allOps has no %s", name)
 	}
-	for i := range encode(allOps...) {
-		if _, err := parseCommand(encode(allOps...)[:i]); err == nil && i > 1 && !endsAnOp(i) {
-			t.Errorf("the first %d bytes are taken for a command", i)
+}
+
+func TestMalformedCommandIsSkipped(t *testing.T) {
+	emptyOp, _ := proto.Marshal(&pb.MetaCommand{MinVersion: pb.BaseVersion, Ops: []*pb.MetaOp{{}}})
+	cases := map[string][]byte{
+		"garbage":         {0xff, 0xff},
+		"empty operation": emptyOp,
+		"too many":        mustEncode(t, slices.Repeat([]op{&pb.MetaExpire{}}, maxOps+1)...),
+	}
+	for name, o := range map[string]op{
+		"too few slots":             &pb.MetaSeed{Slots: []uint32{1}},
+		"create without identity":   &pb.MetaCreate{},
+		"undelete without identity": &pb.MetaUndelete{},
+		"create with bad limits":    &pb.MetaCreate{Identity: testIdentity, ClientLimits: []byte{0xff}},
+		"set bad limits":            &pb.MetaSetLimits{Limits: []byte{0xff}},
+		"adjust to bad limits":      &pb.MetaAdjustLimits{Limits: []byte{0xff}},
+	} {
+		cases[name] = mustEncode(t, creation("valid", "a"), o)
+	}
+	whole := mustEncode(t, allOps(1)...)
+	for n := range whole {
+		cases[fmt.Sprint("truncated to ", n)] = whole[:n]
+	}
+	l := newLog(t) // its Fatal fails the test
+	before := dump(t, l.m)
+	for name, data := range cases {
+		if r := l.m.apply(l.state, 2, 1, nil, data); r.err == nil || dump(t, l.m) != before {
+			t.Fatalf("%s: got error %v, want an error and an unchanged state", name, r.err)
 		}
 	}
 }
 
-// endsAnOp says whether the command of all operations may be cut off there.
-func endsAnOp(at int) bool {
-	for n := range allOps {
-		if len(encode(allOps[:n]...)) == at {
-			return true
+func TestNewerCommandStopsTheReplica(t *testing.T) {
+	command := func(unknown func(*pb.MetaOp) proto.Message) []byte {
+		wrapper := &pb.MetaOp{Op: &pb.MetaOp_Create{Create: creation("orders", "a")}}
+		unknown(wrapper).ProtoReflect().SetUnknown(withVarint(nil, unknownField, 1))
+		b, _ := proto.Marshal(&pb.MetaCommand{MinVersion: pb.BaseVersion, Ops: []*pb.MetaOp{wrapper}})
+		return b
+	}
+	for name, data := range map[string][]byte{
+		"higher min_version": withVarint(mustEncode(t, creation("orders", "a")), minVersionField, pb.FeatureLevel+1),
+		"unknown operation":  command(func(o *pb.MetaOp) proto.Message { o.Op = nil; return o }),
+		"unknown field":      command(func(o *pb.MetaOp) proto.Message { return o.GetCreate().Identity }),
+	} {
+		var fatal error
+		m := NewMachine(MachineConfig{State: newMemory(), Fatal: func(_ string, err error) { fatal = err }})
+		m.apply(newMemory(), 1, 1, nil, data)
+		if !errors.Is(fatal, pb.ErrNewer) || m.count() != 0 {
+			t.Errorf("%s: got fatal error %v and %d subscriptions, want ErrNewer and none", name, fatal, m.count())
 		}
 	}
-	return false
 }
 
 func FuzzCommand(f *testing.F) {
-	for _, o := range allOps {
-		f.Add(encode(o))
+	ops := allOps(subscriptionID(2, 0))
+	for _, o := range ops {
+		f.Add(mustEncode(f, o))
 	}
-	f.Add(encode(allOps...))
+	f.Add(mustEncode(f, ops...))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		ops, err := parseCommand(b)
+		ops, err := decodeCommand(b)
 		if err != nil {
 			return
 		}
-		again, err := parseCommand(encode(ops...))
-		if err != nil || !reflect.DeepEqual(ops, again) {
-			t.Fatalf("%+v came back as %+v (%v)", ops, again, err)
+		again, err := decodeCommand(mustEncode(t, ops...))
+		if err != nil || !slices.EqualFunc(ops, again, proto.Equal) {
+			t.Fatalf("round trip: got %v, %v, want %v", again, err, ops)
 		}
-		// Whatever it says, the state stays sound.
+		// No command that decodes may break an invariant.
 		l := newLog(t)
 		l.active("orders", "a")
-		l.index++
-		l.m.apply(l.state, l.index, l.time, nil, b)
-		if err := l.m.checkInvariants(); err != nil {
-			t.Fatal(err)
-		}
+		l.entry(ops...)
 		if got, want := dump(t, l.restored()), dump(t, l.m); got != want {
 			t.Fatalf("restored:\n%s\nwant:\n%s", got, want)
 		}
 	})
-}
-
-func FuzzRecords(f *testing.F) {
-	s := &Subscription{ID: 1, Identity: someIdentity, Address: "a", Selector: "x = 1", Terminus: someTerminus, OperatorLimits: someLimits, ClientLimits: laterLimits, Limits: someLimits, LimitsVersion: 2,
-		ShardLimitsVersion: 1, State: Active, HasInterest: true, Epoch: 3, ActivatedIndex: 4, Gen: 5, LinkRouter: someHolder, DetachedAt: -1, DetachEvent: routerLost, CreatedAt: 6,
-		Retiring: true, CreatedBy: "link", Replaces: 7, Reason: "why", Losses: []routerLoss{{someHolder, true, 3}, {routerID{"x", 1}, false, 0}}, AckedLoss: rpc.PartitionLoss{AtMost: 3, Unknown: 1}, Deletion: deletion{1, 1 << 50}}
-	r := &Router{Name: "r", Boot: 1, Registered: 2, Lost: 3, Seen: 4, Periods: 5, Messages: 6}
-	c := &Capture{Address: "a", Count: 1, Appeared: 2}
-	h := header{seeded: true, epoch: 2, isolated: 3, reports: 4}
-	slots := spreadSlots(3)
-	for i, b := range [][]byte{s.append(nil), r.append(nil), c.append(nil), h.append(nil), slots.append(nil), appendPolicy(nil, []byte("{}"))} {
-		f.Add(byte(i), b)
-	}
-	f.Add(byte(2), (&Capture{Count: 2, Appeared: 2, Kept: 1, KeptSince: 3}).append(nil))
-	f.Add(byte(2), []byte{recordVersion, captureKept, 1, 2, 0, 3}) // kept since 3, by nobody
-	f.Fuzz(func(t *testing.T, kind byte, b []byte) {
-		again := func(got any, err error, encoded []byte, parse func([]byte) (any, error)) {
-			if err != nil {
-				return
-			}
-			back, err := parse(encoded)
-			if err != nil || !reflect.DeepEqual(got, back) {
-				t.Fatalf("%+v came back as %+v (%v)", got, back, err)
-			}
-		}
-		switch kind % 6 {
-		case 0:
-			v, err := parseSubscription(b)
-			if err == nil {
-				again(v, err, v.append(nil), func(b []byte) (any, error) { return parseSubscription(b) })
-			}
-		case 1:
-			v, err := parseRouter("r", 1, b)
-			if err == nil {
-				again(v, err, v.append(nil), func(b []byte) (any, error) { return parseRouter("r", 1, b) })
-			}
-		case 2:
-			v, err := parseCapture("a", b)
-			if err == nil {
-				again(v, err, v.append(nil), func(b []byte) (any, error) { return parseCapture("a", b) })
-			}
-		case 3:
-			v, err := parseHeader(b)
-			again(v, err, v.append(nil), func(b []byte) (any, error) { return parseHeader(b) })
-		case 4:
-			v, err := parseSlots(b)
-			again(v, err, v.append(nil), func(b []byte) (any, error) { return parseSlots(b) })
-		case 5:
-			v, err := parsePolicy(b)
-			again(v, err, appendPolicy(nil, v), func(b []byte) (any, error) { return parsePolicy(b) })
-		}
-	})
-}
-
-func TestRecordsOfANewerVersionAreRefused(t *testing.T) {
-	c := &Capture{Count: 1}
-	b := c.append(nil)
-	newer := bytes.Clone(b)
-	newer[0]++
-	if _, err := parseCapture("a", newer); err == nil {
-		t.Error("a newer version is taken for this one")
-	}
-	feature := bytes.Clone(b)
-	feature[1] = 1
-	if _, err := parseCapture("a", feature); err == nil {
-		t.Error("an unknown feature is left out")
-	}
-	if _, err := parseCapture("a", append(b, 0)); err == nil {
-		t.Error("bytes are left over")
-	}
-	if k, ok := ParseMetaKey(AppendCaptureKey(nil, "a/b")); !ok || k.Text != "a/b" {
-		t.Errorf("%+v", k)
-	}
 }

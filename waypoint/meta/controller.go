@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
 // controller is the meta leader's in-memory state for one period of leadership. It is built from the applied state when
@@ -60,7 +61,7 @@ func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
 	if c.machine.isSeeded() {
 		c.serve()
 	} else {
-		c.proposer.add(&seed{policy: cfg.Seed.Policy.Encode(), slots: spreadSlots(cfg.Seed.Shards)}, func(outcome) { c.serve() })
+		c.proposer.add(&pb.MetaSeed{Policy: cfg.Seed.Policy.Encode(), Slots: spreadSlots(cfg.Seed.Shards)}, func(outcome) { c.serve() })
 	}
 	return c
 }

@@ -22,10 +22,10 @@ func (m *Machine) dump(w io.Writer) error {
 		fmt.Fprintf(b, "subscription %+v\n", *m.subs[id])
 	}
 	for _, address := range slices.Sorted(maps.Keys(m.interests)) {
-		fmt.Fprintf(b, "capture %+v\n", *m.interests[address])
+		fmt.Fprintf(b, "interest %q %v\n", address, m.interests[address])
 	}
 	for _, h := range slices.SortedFunc(maps.Keys(m.routers), compareRouters) {
-		fmt.Fprintf(b, "router %+v\n", *m.routers[h])
+		fmt.Fprintf(b, "router %+v\n", m.routers[h])
 	}
 	return b.Flush()
 }
@@ -52,8 +52,8 @@ func (m *Machine) checkInvariants() error {
 		if (s.State == Active && !s.isRetiring() || s.State == Deleted) && !s.HasInterest {
 			return fmt.Errorf("subscription %d is active and its address is not captured", id)
 		}
-		if c := m.interests[s.Address]; s.HasInterest && s.State == Creating && s.Epoch != c.Appeared && !(s.Identity.Queue && s.Epoch == c.KeptSince) {
-			return fmt.Errorf("subscription %d waits for epoch %d, its capture is %+v", id, s.Epoch, *c)
+		if c := m.interests[s.Address]; s.HasInterest && s.State == Creating && s.Epoch != c.Since && !(s.Identity.Queue && s.Epoch == c.QueueSince) {
+			return fmt.Errorf("subscription %d waits for epoch %d, its capture is %+v", id, s.Epoch, c)
 		}
 		if !s.State.ended() && (s.State == Active || s.Replaces == 0) {
 			if other := owners[nameKeyOf(s.Identity)]; other != 0 {
@@ -75,8 +75,8 @@ func (m *Machine) checkInvariants() error {
 		return fmt.Errorf("users take %v, by the subscriptions %v", m.usage, used)
 	}
 	for _, address := range slices.Sorted(maps.Keys(m.interests)) {
-		if c := m.interests[address]; c.Count != counts[address] || c.Count == 0 || c.Kept != kept[address] || c.Appeared > m.header.epoch {
-			return fmt.Errorf("capture %+v, %d subscriptions, epoch %d", *c, counts[address], m.header.epoch)
+		if c := m.interests[address]; c.Count != counts[address] || c.Count == 0 || c.Queues != kept[address] || c.Since > m.header.Epoch {
+			return fmt.Errorf("capture %+v, %d subscriptions, epoch %d", c, counts[address], m.header.Epoch)
 		}
 		delete(counts, address)
 	}

@@ -1,6 +1,9 @@
 package meta
 
-import "github.com/posthouse/posthouse/waypoint/rpc"
+import (
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
 
 // eventReporter emits an event when a subscription is created, restored or removed.
 type eventReporter struct {
@@ -19,20 +22,16 @@ func (er *eventReporter) opApplied(o op, out outcome) {
 		return
 	}
 	switch o := o.(type) {
-	case *activate:
-		er.reportActive(o.id, rpc.EventCreated)
-	case *replace:
-		er.reportActive(o.id, rpc.EventCreated)
-	case *unshelve:
-		er.reportActive(o.id, rpc.EventRestored)
-	case *remove:
-		er.reportRemoved(o.id)
-	case *shelve:
-		er.reportRemoved(o.id)
-	case *expire:
-		er.reportRemoved(o.id)
-	case *deleteSub:
-		delete(er.reported, o.id)
+	case *pb.MetaActivate:
+		er.reportActive(o.Id, rpc.EventCreated)
+	case *pb.MetaUndelete:
+		er.reportActive(o.Id, rpc.EventRestored)
+	case *pb.MetaRemove:
+		er.reportRemoved(o.Id)
+	case *pb.MetaExpire:
+		er.reportRemoved(o.Id)
+	case *pb.MetaFinishRemoval:
+		delete(er.reported, o.Id)
 	}
 }
 

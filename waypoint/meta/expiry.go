@@ -4,6 +4,8 @@ import (
 	"context"
 	"slices"
 	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
 // expirer removes subscriptions that have had no link for too long, and purges deleted ones that can no longer be restored.
@@ -42,7 +44,7 @@ func (ex *expirer) expireSubscriptions(now time.Time) {
 }
 
 func (ex *expirer) expire(id uint64) {
-	ex.proposer.add(&expire{id}, func(out outcome) {
+	ex.proposer.add(&pb.MetaExpire{Id: id}, func(out outcome) {
 		delete(ex.pending, id)
 		if s := ex.machine.sub(id); out.code == codeOK && s != nil {
 			ex.log.Info("a durable subscription has expired", "subscription", s.Name(), "id", id, "address", s.Address)
@@ -128,7 +130,7 @@ func (ex *expirer) purge(s *Subscription, early string, done func()) {
 		return
 	}
 	ex.pending[s.ID] = struct{}{}
-	ex.proposer.add(&discard{id: s.ID, early: early}, func(out outcome) {
+	ex.proposer.add(&pb.MetaPurge{Id: s.ID, EarlyReason: early}, func(out outcome) {
 		delete(ex.pending, s.ID)
 		if out.code == codeOK {
 			ex.log.Info("a deleted subscription is gone for good", "subscription", s.Name(), "id", s.ID, "address", s.Address, "early", early)

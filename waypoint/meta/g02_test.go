@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -120,8 +121,8 @@ func subscriber(s *sim, w *world, r *simRouter, i int, over chan struct{}) {
 		}
 		time.Sleep(s.within(300 * time.Millisecond))
 		address := w.address(s)
-		in := rpc.OpenRequest{Identity: rpc.Identity{Owner: "anna", ContainerId: fmt.Sprint("c", i), LinkName: fmt.Sprint(n % 3)}, Address: address,
-			Terminus: rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.holder.Router, Incarnation: r.holder.Incarnation}
+		in := rpc.OpenRequest{Identity: &pb.Identity{Owner: "anna", ContainerId: fmt.Sprint("c", i), LinkName: fmt.Sprint(n % 3)}, Address: address,
+			Terminus: &pb.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.holder.Router, Incarnation: r.holder.Incarnation}
 		began := time.Now()
 		out, err := ask[rpc.OpenResponse](s, r.hub, rpc.OpOpen, in)
 		if err != nil {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -67,8 +68,8 @@ func (c *cluster) allLeased() {
 func (c *cluster) machine() *Machine { return c.nodes[0].machine }
 
 func attachRequest(name, address string, r *simRouter) rpc.OpenRequest {
-	return rpc.OpenRequest{Identity: rpc.Identity{Owner: "anna", ContainerId: "c", LinkName: name}, Address: address,
-		Terminus: rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.holder.Router, Incarnation: r.holder.Incarnation}
+	return rpc.OpenRequest{Identity: &pb.Identity{Owner: "anna", ContainerId: "c", LinkName: name}, Address: address,
+		Terminus: &pb.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.holder.Router, Incarnation: r.holder.Incarnation}
 }
 
 func (c *cluster) open(in rpc.OpenRequest) *rpc.OpenResponse {
@@ -152,8 +153,8 @@ func TestAStoppedRouterHoldsAnActivationUpForItsLeaseAndNoLonger(t *testing.T) {
 		}
 		known := c.machine().listRouters()[2]
 		sub, _ := c.machine().Subscription(out.Sub)
-		if known.Lost == 0 || known.Lost > sub.ActivatedIndex {
-			t.Errorf("lost by entry %d, active by entry %d", known.Lost, sub.ActivatedIndex)
+		if known.LostIndex == 0 || known.LostIndex > sub.ActivatedIndex {
+			t.Errorf("lost by entry %d, active by entry %d", known.LostIndex, sub.ActivatedIndex)
 		}
 		if len(sub.Losses) != 1 || sub.Losses[0].routerID != asleep.holder {
 			t.Errorf("gaps: %+v", sub.Losses)
@@ -165,7 +166,7 @@ func TestAStoppedRouterHoldsAnActivationUpForItsLeaseAndNoLonger(t *testing.T) {
 		}
 		c.until("it is back, and has reported", func() bool {
 			sub, _ := c.machine().Subscription(out.Sub)
-			return c.machine().listRouters()[2].Lost == 0 && sub.Losses[0].Known
+			return c.machine().listRouters()[2].LostIndex == 0 && sub.Losses[0].Known
 		})
 	})
 }
@@ -274,7 +275,7 @@ func TestAnotherUserIsRefused(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		mine := c.open(attachRequest("l", "a", c.routers[0]))
 		other := attachRequest("l", "a", c.routers[0])
-		other.Owner = "bert"
+		other.Identity.Owner = "bert"
 		_, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, other)
 		wantRefused(t, err, amqp.ErrCondUnauthorizedAccess, "another user")
 		_, err = ask[rpc.LookupResponse](c.sim, c.client, rpc.OpLookup, rpc.LookupRequest{Identity: other.Identity})
@@ -329,7 +330,7 @@ func TestAnotherAddressIsAnotherSubscription(t *testing.T) {
 			t.Errorf("%+v", next)
 		}
 		c.gone(old.Sub)
-		if captures := c.machine().listInterests(); len(captures) != 1 || captures[0].Address != "d" {
+		if captures := c.machine().listInterests(); len(captures) != 1 || captures["d"] == nil {
 			t.Errorf("%+v", captures)
 		}
 	})
@@ -343,7 +344,7 @@ func TestG01NamedSubscriptionIsNotReplaced(t *testing.T) {
 			t.Fatal(err)
 		}
 		in := attachRequest("l", "ordres", c.routers[0])
-		in.Name, in.Selector, in.Limits.MaxMessages = "s", "x = 1", 900
+		in.Identity.Name, in.Selector, in.Limits.MaxMessages = "s", "x = 1", 900
 		_, err = ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, `has the address "orders", not "ordres"`)
 
@@ -553,11 +554,11 @@ func TestTenThousandSubscriptions(t *testing.T) {
 func TestExpiryOfWhoeverIsAway(t *testing.T) {
 	inCluster(t, 2, nil, func(t *testing.T, c *cluster) {
 		in := attachRequest("l", "a", c.routers[0])
-		in.Terminus = rpc.Terminus{Durable: 1, ExpiryPolicy: "link-detach", Timeout: 30}
+		in.Terminus = &pb.Terminus{Durable: 1, ExpiryPolicy: "link-detach", Timeout: 30}
 		stays := c.open(in)
-		in.LinkName = "m"
+		in.Identity.LinkName = "m"
 		goes := c.open(in)
-		in.LinkName, in.Router = "n", c.routers[1].holder.Router
+		in.Identity.LinkName, in.Router = "n", c.routers[1].holder.Router
 		dies := c.open(in)
 		for _, o := range []*rpc.OpenResponse{stays, goes} {
 			if err := tell(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
@@ -565,7 +566,7 @@ func TestExpiryOfWhoeverIsAway(t *testing.T) {
 			}
 		}
 		time.Sleep(20 * time.Second)
-		in.LinkName, in.Router = "l", c.routers[0].holder.Router
+		in.Identity.LinkName, in.Router = "l", c.routers[0].holder.Router
 		if again := c.open(in); again.Sub != stays.Sub {
 			t.Errorf("%+v", again)
 		}
@@ -598,7 +599,7 @@ func TestExpiresAfterWhoeverLeads(t *testing.T) {
 		in := attachRequest("l", "a", c.routers[0])
 		in.Limits.ExpiresAfterMS = 60_000
 		goes := c.open(in)
-		in.LinkName, in.Limits = "m", model.Limits{}
+		in.Identity.LinkName, in.Limits = "m", model.Limits{}
 		later := c.open(in)
 		for _, o := range []*rpc.OpenResponse{goes, later} {
 			if err := tell(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
@@ -636,7 +637,7 @@ func TestNothingExpiresWhileNobodyCanAttach(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		limited, timed := attachRequest("l", "a", c.routers[0]), attachRequest("m", "a", c.routers[0])
 		limited.Limits.ExpiresAfterMS = 600_000
-		timed.Terminus = rpc.Terminus{Durable: 1, ExpiryPolicy: "link-detach", Timeout: 600}
+		timed.Terminus = &pb.Terminus{Durable: 1, ExpiryPolicy: "link-detach", Timeout: 600}
 		away := []*rpc.OpenResponse{c.open(limited), c.open(timed)}
 		for _, o := range away {
 			if err := tell(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
@@ -662,7 +663,7 @@ func TestWhatIsAttachedAtTheShardDoesNotExpire(t *testing.T) {
 		in := attachRequest("l", "a", c.routers[1])
 		in.Limits.ExpiresAfterMS = 60_000
 		works := c.open(in)
-		in.LinkName = "m"
+		in.Identity.LinkName = "m"
 		gone := c.open(in)
 		c.shards.link(works.Sub, "r1")
 		c.routers[1].stop()
@@ -795,7 +796,7 @@ func TestWhatCanNotBeSubscribedTo(t *testing.T) {
 			condition amqp.Symbol
 			text      string
 		}{
-			"no name":      {func(in *rpc.OpenRequest) { in.LinkName = "" }, amqp.ErrCondInvalidField, "no name"},
+			"no name":      {func(in *rpc.OpenRequest) { in.Identity.LinkName = "" }, amqp.ErrCondInvalidField, "no name"},
 			"no address":   {func(in *rpc.OpenRequest) { in.Address = "" }, amqp.ErrCondInvalidField, "no address"},
 			"ours":         {func(in *rpc.OpenRequest) { in.Address = "$waypoint/meta" }, amqp.ErrCondNotAllowed, "routers"},
 			"long address": {func(in *rpc.OpenRequest) { in.Address = strings.Repeat("x", 2000) }, amqp.ErrCondInvalidField, "2000 bytes"},

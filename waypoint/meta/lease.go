@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -36,8 +37,8 @@ func newLeaseTable(e *env) *leaseTable {
 	started := e.loop.Started()
 	lt.epochs = []epochAt{{e.machine.Epoch(), started}}
 	for _, r := range e.machine.listRouters() {
-		if r.Lost == 0 {
-			lt.routers[r.Holder()] = &routerLease{id: r.Holder(), registered: true, leased: true, expires: lt.leaseEnd(started)}
+		if r.LostIndex == 0 {
+			lt.routers[routerOf(r)] = &routerLease{id: routerOf(r), registered: true, leased: true, expires: lt.leaseEnd(started)}
 		}
 	}
 	return lt
@@ -168,7 +169,7 @@ func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 func (lt *leaseTable) register(t *routerLease, answer func()) {
 	t.registering = true
 	// Behind a `lost` that is on its way, if there is one: it begins anew.
-	lt.proposer.add(&register{t.id}, func(outcome) {
+	lt.proposer.add(registerOp(t.id), func(outcome) {
 		t.registered, t.leased, t.expiring, t.registering, t.expires = true, false, false, false, lt.leaseEnd(time.Now())
 		lt.routers[t.id] = t
 		answer()
@@ -289,7 +290,7 @@ func (lt *leaseTable) expireLeases(now time.Time) (next time.Time) {
 func (lt *leaseTable) expireLease(t *routerLease) {
 	t.expiring = true
 	s := t.session
-	lt.proposer.add(&lost{t.id}, func(outcome) {
+	lt.proposer.add(expireLeaseOp(t.id), func(outcome) {
 		if lt.machine.superseded(t.id) {
 			lt.log.Info("the lease of a router's earlier incarnation has run out", "router", t.id.Router, "boot", t.id.Incarnation)
 		} else {
@@ -310,8 +311,8 @@ func (lt *leaseTable) withdraw(q *request, in *withdrawal) {
 	if t != nil {
 		t.expiring = true
 	}
-	lt.proposer.add(&lost{h}, nil)
-	lt.proposer.add(&forget{h}, func(outcome) {
+	lt.proposer.add(expireLeaseOp(h), nil)
+	lt.proposer.add(forgetOp(h), func(outcome) {
 		if t != nil {
 			t.registered, t.expiring, t.leased, t.ackedEpoch = false, false, false, 0
 			lt.disconnect(t, "withdrawn")
@@ -374,8 +375,8 @@ func (lt *leaseTable) waiterCount() int { return len(lt.waits) }
 func (lt *leaseTable) routerStatus() (list []RouterStatus) {
 	now := time.Now()
 	for _, r := range lt.machine.listRouters() {
-		status := RouterStatus{Name: r.Name, Boot: r.Boot, Lost: r.Lost != 0, IsolatedPeriods: r.Periods, IsolatedMessages: r.Messages}
-		if t := lt.routers[r.Holder()]; t != nil {
+		status := RouterStatus{Name: r.Router, Boot: r.Incarnation, Lost: r.LostIndex != 0, IsolatedPeriods: r.LossPeriods, IsolatedMessages: r.LossMessages}
+		if t := lt.routers[routerOf(r)]; t != nil {
 			status.Connected, status.Confirmed = t.session != nil, t.ackedEpoch
 			status.LeaseMS = max(0, t.expires.Sub(now).Milliseconds())
 		}
@@ -415,8 +416,18 @@ func (lt *leaseTable) notifyRemoved(id uint64, out outcome, reason string) {
 func (lt *leaseTable) forgetRouters() {
 	before := lt.cfg.Group.Now() - lt.cfg.ForgetAfter.Milliseconds()
 	for _, known := range lt.machine.listRouters() {
-		if known.Lost != 0 && known.Seen < before {
-			lt.proposer.add(&forget{known.Holder()}, nil)
+		if known.LostIndex != 0 && known.ChangedAt < before {
+			lt.proposer.add(forgetOp(routerOf(known)), nil)
 		}
 	}
+}
+
+func registerOp(id routerID) op {
+	return &pb.MetaRegisterRouter{Router: id.Router, Incarnation: id.Incarnation}
+}
+func expireLeaseOp(id routerID) op {
+	return &pb.MetaExpireLease{Router: id.Router, Incarnation: id.Incarnation}
+}
+func forgetOp(id routerID) op {
+	return &pb.MetaForgetRouter{Router: id.Router, Incarnation: id.Incarnation}
 }

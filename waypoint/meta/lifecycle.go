@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -77,16 +78,18 @@ func (lc *lifecycle) advance(id uint64) {
 	case s.State == Creating && !s.HasInterest:
 		lc.startCursor(t, s)
 	case s.State == Creating:
-		lc.whenEpochConfirmed(t, s, func() { lc.commitStep(t, id, lc.activation(s)) })
+		lc.whenEpochConfirmed(t, s, func() {
+			lc.commitStep(t, id, &pb.MetaActivate{Id: id, UndeleteMs: lc.cfg.UndeleteWindow.Milliseconds()})
+		})
 	case s.State == Active && lc.quotas.allowedLimits(s) != s.Limits:
 		limits := lc.quotas.allowedLimits(s) // the policy has changed, or its user's other subscriptions leave more
-		lc.changeLimits(s, limits, &adapt{id, limits}, func(outcome) {})
+		lc.changeLimits(s, limits, &pb.MetaAdjustLimits{Id: id, Limits: limits.Encode()}, func(outcome) {})
 	case (s.State == Active || s.State == Deleted) && s.ShardLimitsVersion != s.LimitsVersion:
 		lc.sendLimits(t, s)
 	case s.State == Deleted:
 		delete(lc.tasks, id)
 	case s.State == Active && s.Identity.Queue && s.HasInterest && !lc.machine.allowsQueue(s):
-		lc.commitStep(t, id, &uncapture{id}) // the policy has changed while it was being made
+		lc.commitStep(t, id, &pb.MetaRemoveInterest{Id: id}) // the policy has changed while it was being made
 	case s.isRetiring():
 		lc.retire(t, s)
 	case s.State == Active:
@@ -96,7 +99,7 @@ func (lc *lifecycle) advance(id uint64) {
 			lc.advance(s.Replaces)
 		}
 	case s.HasInterest:
-		lc.commitStep(t, id, &uncapture{id})
+		lc.commitStep(t, id, &pb.MetaRemoveInterest{Id: id})
 	default:
 		lc.whenEpochConfirmed(t, s, func() { lc.endCursor(t, s) })
 	}
@@ -132,10 +135,10 @@ func (lc *lifecycle) startCursor(t *task, s *Subscription) {
 		if refusal != nil {
 			lc.log.Warn("a shard refuses a new subscription", "subscription", s.Name(), "id", s.ID, "error", refusal)
 			lc.startErrors[s.ID] = refusal
-			lc.commitStep(t, s.ID, &remove{id: s.ID, reason: "refused by the shard: " + refusal.Error()})
+			lc.commitStep(t, s.ID, &pb.MetaRemove{Id: s.ID, Reason: "refused by the shard: " + refusal.Error()})
 			return
 		}
-		lc.commitStep(t, s.ID, &capture{s.ID, version})
+		lc.commitStep(t, s.ID, &pb.MetaAddInterest{Id: s.ID, ShardLimitsVersion: version})
 	}})
 }
 
@@ -147,12 +150,12 @@ func (lc *lifecycle) sendLimits(t *task, s *Subscription) {
 			// settle it.
 			lc.log.Error("a shard refuses limits", "subscription", s.Name(), "id", s.ID, "error", refusal)
 		}
-		lc.commitStep(t, s.ID, &limitsKept{s.ID, version})
+		lc.commitStep(t, s.ID, &pb.MetaLimitsApplied{Id: s.ID, Version: version})
 	}})
 }
 
 func (lc *lifecycle) endCursor(t *task, s *Subscription) {
-	lc.callShard(t, s, shardOp{end: s.ID, done: func(*rpc.Error) { lc.commitStep(t, s.ID, &deleteSub{s.ID}) }})
+	lc.callShard(t, s, shardOp{end: s.ID, done: func(*rpc.Error) { lc.commitStep(t, s.ID, &pb.MetaFinishRemoval{Id: s.ID}) }})
 }
 
 func (lc *lifecycle) callShard(t *task, s *Subscription, e shardOp) {
@@ -237,7 +240,7 @@ func (lc *lifecycle) ensureTask(id uint64) {
 }
 
 // make commits a new subscription and goes to work at it.
-func (lc *lifecycle) create(c *create, done func(outcome)) {
+func (lc *lifecycle) create(c *pb.MetaCreate, done func(outcome)) {
 	began := time.Now()
 	release := lc.quotas.reserveCreation(c)
 	lc.proposer.add(c, func(out outcome) {
@@ -252,8 +255,9 @@ func (lc *lifecycle) create(c *create, done func(outcome)) {
 }
 
 // commitRemoval ends a subscription, whoever asks.
-func (lc *lifecycle) commitRemoval(q *request, s *Subscription, how op, reason string) {
-	lc.proposer.add(how, func(out outcome) {
+func (lc *lifecycle) commitRemoval(q *request, s *Subscription, o *pb.MetaRemove) {
+	reason := o.Reason
+	lc.proposer.add(o, func(out outcome) {
 		if out.code == codeStale {
 			q.fail(refusal(amqp.ErrCondStolen, "the subscription %q was attached elsewhere since", s.Name()))
 			return
@@ -287,22 +291,6 @@ func (lc *lifecycle) resumeUnfinished() {
 			lc.advance(id)
 		}
 	}
-}
-
-// removal is the operation that ends a subscription: for good at once, or after the time in which it can come back.
-func (lc *lifecycle) removal(id, gen uint64, reason string, now bool) op {
-	if keep := lc.cfg.UndeleteWindow.Milliseconds(); keep > 0 && !now {
-		return &shelve{id: id, gen: gen, reason: reason, keep: keep}
-	}
-	return &remove{id: id, gen: gen, reason: reason}
-}
-
-// activation is the operation that makes a subscription active.
-func (lc *lifecycle) activation(s *Subscription) op {
-	if keep := lc.cfg.UndeleteWindow.Milliseconds(); keep > 0 && s.Replaces != 0 {
-		return &replace{id: s.ID, keep: keep}
-	}
-	return &activate{s.ID}
 }
 
 // cursorLimits is what a shard has to know of a subscription that may change. A deleted one stops no publisher.

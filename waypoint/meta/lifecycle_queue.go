@@ -2,6 +2,7 @@ package meta
 
 import (
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -11,15 +12,15 @@ import (
 // its shard refuses the publishes that arrive after it has ended the cursor.
 func beginRetiring(s *Subscription) op {
 	if s.autoCreated() {
-		return &markRetiring{s.ID}
+		return &pb.MetaRetireQueue{Id: s.ID}
 	}
-	return &uncapture{s.ID}
+	return &pb.MetaRemoveInterest{Id: s.ID}
 }
 
 // endKeeping takes out what a policy does not keep any more. It goes before the policy, into the same command: so no router keeps for nobody what is published.
 func (lc *lifecycle) retireUndeclaredQueues(policy *model.Policy) {
 	for _, s := range lc.machine.queuesNotAllowedBy(policy) {
-		lc.proposer.add(&uncapture{s.ID}, func(outcome) { lc.advance(s.ID) })
+		lc.proposer.add(&pb.MetaRemoveInterest{Id: s.ID}, func(outcome) { lc.advance(s.ID) })
 	}
 }
 
@@ -31,10 +32,10 @@ func (lc *lifecycle) retire(t *task, s *Subscription) {
 			switch {
 			case busy == nil:
 				lc.log.Info("a kept address is removed, which nobody uses", "address", s.Address, "id", s.ID)
-				lc.commitStep(t, s.ID, &remove{id: s.ID, reason: "nobody used it"})
+				lc.commitStep(t, s.ID, &pb.MetaRemove{Id: s.ID, Reason: "nobody used it"})
 			case lc.machine.allowsQueue(s):
 				delete(lc.orphans, s.ID)
-				lc.commitStep(t, s.ID, &capture{s.ID, s.ShardLimitsVersion})
+				lc.commitStep(t, s.ID, &pb.MetaAddInterest{Id: s.ID, ShardLimitsVersion: s.ShardLimitsVersion})
 			default:
 				lc.warnOrphan(s)
 				delete(lc.tasks, s.ID) // the next tick asks again
@@ -76,7 +77,7 @@ func (lc *lifecycle) finishQueueRemoval(q *request, t *task, s *Subscription, fu
 	}
 	lc.log.Info("a kept address is removed", "address", s.Address, "id", s.ID, "reason", removedByOperator)
 	lc.respondWhenRemoved(q, s.ID)
-	lc.commitStep(t, s.ID, &remove{id: s.ID, reason: removedByOperator})
+	lc.commitStep(t, s.ID, &pb.MetaRemove{Id: s.ID, Reason: removedByOperator})
 }
 
 func (lc *lifecycle) warnOrphan(s *Subscription) {

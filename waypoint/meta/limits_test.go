@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 func TestResolve(t *testing.T) {
@@ -125,9 +125,9 @@ func TestPolicyDifferencesNameTheKeys(t *testing.T) {
 }
 
 func TestAReportIsBounded(t *testing.T) {
-	counts := []rpc.AddressCount{{Address: strings.Repeat("x", maxNameBytes+1), Messages: 7}}
+	counts := []*pb.AddressCount{{Address: strings.Repeat("x", maxNameBytes+1), Messages: 7}}
 	for i := range 1000 {
-		counts = append(counts, rpc.AddressCount{Address: strings.Repeat("y", 1000), Messages: uint64(i)})
+		counts = append(counts, &pb.AddressCount{Address: strings.Repeat("y", 1000), Messages: uint64(i)})
 	}
 	other := uint64(1)
 	kept := boundReport(counts, &other)

@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -36,9 +37,9 @@ func (ls *linkService) open(q *request, in *rpc.OpenRequest) {
 }
 
 // canonical leaves of an identity what makes it one: with a name, container-id and link name only say who asks.
-func canonical(i rpc.Identity) rpc.Identity {
+func canonical(i *pb.Identity) *pb.Identity {
 	if i.Name != "" {
-		i.ContainerId, i.LinkName = "", ""
+		return &pb.Identity{Owner: i.Owner, Name: i.Name, Queue: i.Queue}
 	}
 	return i
 }
@@ -61,9 +62,9 @@ func checkOpen(in *rpc.OpenRequest) error {
 	return nil
 }
 
-func checkSubscription(i rpc.Identity, address, selector string, t rpc.Terminus) error {
+func checkSubscription(i *pb.Identity, address, selector string, t *pb.Terminus) error {
 	switch {
-	case i.Name == "" && i.LinkName == "":
+	case i.GetName() == "" && i.GetLinkName() == "":
 		return refusal(amqp.ErrCondInvalidField, "the subscription has no name")
 	case address == "":
 		return refusal(amqp.ErrCondInvalidField, "the source has no address")
@@ -78,14 +79,14 @@ func checkSubscription(i rpc.Identity, address, selector string, t rpc.Terminus)
 	if err := checkSelector(selector); err != nil {
 		return err
 	}
-	if len(t.Capabilities) > maxCapabilities || slices.ContainsFunc(t.Capabilities, func(c string) bool { return len(c) > maxNameBytes }) {
+	if len(t.GetCapabilities()) > maxCapabilities || slices.ContainsFunc(t.GetCapabilities(), func(c string) bool { return len(c) > maxNameBytes }) {
 		return refusal(amqp.ErrCondInvalidField, "the source has too many capabilities, or too long ones")
 	}
-	switch t.ExpiryPolicy {
+	switch t.GetExpiryPolicy() {
 	case "", "link-detach", "session-end", "connection-close", "never":
 		return nil
 	}
-	return refusal(amqp.ErrCondInvalidField, "there is no expiry-policy %q", t.ExpiryPolicy)
+	return refusal(amqp.ErrCondInvalidField, "there is no expiry-policy %q", t.GetExpiryPolicy())
 }
 
 // checkStorable refuses an address of which nothing is kept.
@@ -107,7 +108,7 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	}
 	has, coming := ls.machine.find(o.in.Identity)
 	for _, s := range []*Subscription{has, coming} {
-		if s != nil && s.Identity.Owner != o.in.Owner {
+		if s != nil && s.Identity.Owner != o.in.Identity.Owner {
 			q.fail(errNotOwner(s))
 			return
 		}
@@ -165,10 +166,9 @@ func (ls *linkService) create(q *request, o *pendingOpen, replaces uint64) {
 	limits, _ := Resolve(policy, o.in.Address, o.in.Limits)
 	terminus := o.in.Terminus
 	if leavesLifetimeOpen(terminus) {
-		terminus.Durable, terminus.ExpiryPolicy = 2, "never"
+		terminus = neverExpiring(terminus)
 	}
-	c := &create{identity: o.in.Identity, address: o.in.Address, selector: o.in.Selector, terminus: terminus, client: o.in.Limits,
-		limits: limits, by: createdByLink, replaces: replaces}
+	c := &pb.MetaCreate{Identity: o.in.Identity, Address: o.in.Address, Selector: o.in.Selector, Terminus: terminus, ClientLimits: o.in.Limits.Encode(), Limits: limits.Encode(), CreatedBy: createdByLink, Replaces: replaces}
 	if !ls.quotas.admitSelector(q, c) || !ls.quotas.admitNew(q, c, false, func() { ls.continueOpen(q, o) }) {
 		return
 	}
@@ -178,7 +178,7 @@ func (ls *linkService) create(q *request, o *pendingOpen, replaces uint64) {
 			if old := ls.machine.sub(replaces); old != nil {
 				ls.log.Warn("a link is replacing a durable subscription; the old backlog will be removed",
 					"subscription", old.Name(), "id", old.ID, "new-id", out.id,
-					"address", old.Address, "new-address", c.address, "selector", old.Selector, "new-selector", c.selector)
+					"address", old.Address, "new-address", c.Address, "selector", old.Selector, "new-selector", c.Selector)
 			}
 		}
 		ls.continueOpen(q, o)
@@ -194,7 +194,7 @@ func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscrip
 	if !ok {
 		return
 	}
-	ls.lifecycle.changeLimits(s, limits, &setLimits{id: s.ID, operator: s.OperatorLimits, client: client, limits: limits}, func(outcome) {
+	ls.lifecycle.changeLimits(s, limits, &pb.MetaSetLimits{Id: s.ID, OperatorLimits: s.OperatorLimits.Encode(), ClientLimits: client.Encode(), Limits: limits.Encode()}, func(outcome) {
 		o.limitsRecorded = true
 		ls.continueOpen(q, o)
 	})
@@ -202,14 +202,14 @@ func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscrip
 
 // leavesLifetimeOpen tells whether a link leaves open how long its subscription is to live: one that names it by a property only. Its source
 // is that of any link, which 3.5.3 has end with the session; taken as meant, each such link would end what its name is to keep.
-func leavesLifetimeOpen(t rpc.Terminus) bool {
-	return t.Durable == 0 && t.Timeout == 0 && (t.ExpiryPolicy == "" || t.ExpiryPolicy == "session-end")
+func leavesLifetimeOpen(t *pb.Terminus) bool {
+	return t.GetDurable() == 0 && t.GetTimeout() == 0 && (t.GetExpiryPolicy() == "" || t.GetExpiryPolicy() == "session-end")
 }
 
 func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
-	act := &attach{id: s.ID, holder: routerID{Router: o.in.Router, Incarnation: o.in.Incarnation}, keeps: leavesLifetimeOpen(o.in.Terminus)}
-	if !act.keeps {
-		act.terminus = o.in.Terminus
+	act := &pb.MetaAttach{Id: s.ID, Router: o.in.Router, Incarnation: o.in.Incarnation}
+	if !leavesLifetimeOpen(o.in.Terminus) {
+		act.Terminus = o.in.Terminus
 	}
 	ls.proposer.add(act, func(out outcome) {
 		if out.code != codeOK {
@@ -239,7 +239,7 @@ func (ls *linkService) lookup(q *request, in *rpc.LookupRequest) {
 	switch {
 	case has == nil:
 		q.fail(errNotFound(displayName(in.Identity)))
-	case has.Identity.Owner != in.Owner:
+	case has.Identity.Owner != in.Identity.GetOwner():
 		q.fail(errNotOwner(has))
 	case has.State == Creating:
 		ls.lifecycle.park(has.ID, q, func() { ls.lookup(q, in) })
@@ -260,7 +260,9 @@ func (ls *linkService) remove(q *request, in *rpc.RemoveRequest) {
 	case s.Identity.Owner != in.Owner:
 		q.fail(errNotOwner(s))
 	default:
-		ls.lifecycle.commitRemoval(q, s, ls.lifecycle.removal(s.ID, in.Gen, "unsubscribed", false), "unsubscribed")
+		ls.lifecycle.commitRemoval(q, s, &pb.MetaRemove{
+			Id: s.ID, Gen: in.Gen, Reason: "unsubscribed", UndeleteMs: ls.cfg.UndeleteWindow.Milliseconds(),
+		})
 	}
 }
 
@@ -273,7 +275,7 @@ func (ls *linkService) leave(q *request, in *rpc.ReportDetachRequest) {
 		q.fail(refusal(amqp.ErrCondInvalidField, "there is no event %q", in.Event))
 		return
 	}
-	ls.proposer.add(&leave{id: in.Sub, gen: in.Gen, event: event}, func(outcome) { q.respond(nil) })
+	ls.proposer.add(&pb.MetaDetach{Id: in.Sub, Gen: in.Gen, Event: uint32(event)}, func(outcome) { q.respond(nil) })
 }
 
 func checkSelector(text string) error {

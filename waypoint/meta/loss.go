@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -21,7 +22,7 @@ type lossService struct {
 
 // hear notes what a subscriber has heard of.
 func (lo *lossService) ack(q *request, in *rpc.AckLossRequest) {
-	lo.proposer.add(&heard{in.Sub, in.Loss}, func(outcome) {
+	lo.proposer.add(&pb.MetaAckLoss{Id: in.Sub, Loss: in.Loss.Proto()}, func(outcome) {
 		q.respond(nil)
 		if s := lo.machine.sub(in.Sub); s != nil {
 			lo.leases.notifyLoss(s)
@@ -31,13 +32,12 @@ func (lo *lossService) ack(q *request, in *rpc.AckLossRequest) {
 
 // takeReport notes what a router has let through without a lease.
 func (lo *lossService) report(q *request, in *rpc.ReportLossRequest) {
-	o := &isolated{holder: routerID{Router: in.Router, Incarnation: in.Incarnation}, period: in.Period, other: in.Other,
-		epoch: in.Epoch, incomplete: in.Incomplete}
-	o.counts = boundReport(in.Counts, &o.other)
-	lo.queues.ensureDeclaredQueues(q, o.counts, func() { lo.commitReport(q, in, o) })
+	o := &pb.MetaReportLoss{Router: in.Router, Incarnation: in.Incarnation, Period: in.Period, Other: in.Other, Epoch: in.Epoch, Incomplete: in.Incomplete}
+	o.Counts = boundReport(in.Counts, &o.Other)
+	lo.queues.ensureDeclaredQueues(q, o.Counts, func() { lo.commitReport(q, in, o) })
 }
 
-func (lo *lossService) commitReport(q *request, in *rpc.ReportLossRequest, o *isolated) {
+func (lo *lossService) commitReport(q *request, in *rpc.ReportLossRequest, o *pb.MetaReportLoss) {
 	lo.proposer.add(o, func(out outcome) {
 		if out.code == codeNotFound {
 			q.fail(&rpc.UnavailableError{Text: "the router is not registered"})
@@ -47,7 +47,7 @@ func (lo *lossService) commitReport(q *request, in *rpc.ReportLossRequest, o *is
 			"from", time.UnixMilli(in.From), "until", time.UnixMilli(in.Until), "addresses", len(in.Counts), "others", in.Other,
 			"incomplete", in.Incomplete)
 		q.respond(nil)
-		for _, s := range lo.machine.withLossFrom(o.holder.Router) {
+		for _, s := range lo.machine.withLossFrom(o.Router) {
 			lo.leases.notifyLoss(s)
 		}
 	})
@@ -57,10 +57,10 @@ func (lo *lossService) commitReport(q *request, in *rpc.ReportLossRequest, o *is
 const maxReportBytes = 256 << 10
 
 // boundReport leaves out what is too much, the lowest numbers, so that as little as possible is said to concern everybody.
-func boundReport(counts []rpc.AddressCount, other *uint64) []rpc.AddressCount {
+func boundReport(counts []*pb.AddressCount, other *uint64) []*pb.AddressCount {
 	counts = slices.Clone(counts)
-	slices.SortStableFunc(counts, func(a, b rpc.AddressCount) int { return cmp.Compare(b.Messages, a.Messages) })
-	var kept []rpc.AddressCount
+	slices.SortStableFunc(counts, func(a, b *pb.AddressCount) int { return cmp.Compare(b.Messages, a.Messages) })
+	var kept []*pb.AddressCount
 	bytes := 0
 	for _, c := range counts {
 		if size := len(c.Address) + 16; len(c.Address) > maxNameBytes || bytes+size > maxReportBytes {

@@ -1,7 +1,6 @@
 package meta
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -11,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -39,15 +39,15 @@ type Machine struct {
 	seedOnce sync.Once
 
 	mu            sync.RWMutex
-	header        header
+	header        *pb.MetaHeaderRecord
 	policy        *model.Policy
 	encodedPolicy []byte // the policy as it is kept and sent
 	slots         Slots
 	subs          map[uint64]*Subscription
 	names         map[nameKey]uint64 // who has these names: Creating or Active
 	replacements  map[nameKey]uint64 // who will have them once it is active (Replaces)
-	interests     map[string]*Capture
-	routers       map[routerID]*Router
+	interests     map[string]*pb.MetaInterestRecord
+	routers       map[routerID]*pb.MetaRouterRecord
 	applied       uint64
 
 	// What the leader looks after, so that it need not look through everything.
@@ -88,9 +88,9 @@ func NewMachine(cfg MachineConfig) *Machine {
 }
 
 func (m *Machine) clear() {
-	m.header, m.policy, m.encodedPolicy, m.slots, m.applied = header{}, new(model.Policy), nil, Slots{}, 0
+	m.header, m.policy, m.encodedPolicy, m.slots, m.applied = &pb.MetaHeaderRecord{MinVersion: pb.BaseVersion}, new(model.Policy), nil, Slots{}, 0
 	m.subs, m.names, m.replacements = map[uint64]*Subscription{}, map[nameKey]uint64{}, map[nameKey]uint64{}
-	m.interests, m.routers = map[string]*Capture{}, map[routerID]*Router{}
+	m.interests, m.routers = map[string]*pb.MetaInterestRecord{}, map[routerID]*pb.MetaRouterRecord{}
 	m.unfinished, m.expiring, m.nextExpiry = map[uint64]struct{}{}, map[uint64]struct{}{}, math.MaxInt64
 	m.deleted = map[uint64]struct{}{}
 	m.byLinkRouter, m.byLossRouter = map[routerID]map[uint64]struct{}{}, map[routerID]map[uint64]struct{}{}
@@ -115,21 +115,21 @@ func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertim
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.applied = index
-	ops, err := parseCommand(data)
-	if errors.Is(err, ErrNewer) {
+	ops, err := decodeCommand(data)
+	if errors.Is(err, pb.ErrNewer) {
 		m.fatal("meta has a command that this version does not know; run the version that the other nodes run", err)
 	}
-	r := &applyResult{Index: index, Time: time, err: err}
+	r := &applyResult{err: err}
 	if err != nil {
 		m.log.Error("meta left out a command", "index", index, "error", err)
 		return r
 	}
 	a := &applyContext{Machine: m, index: index, time: time, timeline: timeline}
 	for _, o := range ops {
-		r.outcomes = append(r.outcomes, o.apply(a))
+		r.outcomes = append(r.outcomes, a.applyOp(o))
 	}
 	a.write(w)
-	r.epoch = m.header.epoch
+	r.epoch = m.header.Epoch
 	m.signalSeeded()
 	return r
 }
@@ -151,7 +151,7 @@ func (m *Machine) Restore() error {
 		if k[0] == 0 {
 			return true // not ours
 		}
-		if err := m.restore(k, v); err != nil {
+		if err := m.loadRecord(k, v); err != nil {
 			bad = fmt.Errorf("restore meta: key %q: %w", k, err)
 		}
 		return bad == nil
@@ -159,7 +159,7 @@ func (m *Machine) Restore() error {
 	if err = errors.Join(err, bad); err != nil {
 		return err
 	}
-	m.trimmedEpoch, m.applied = m.header.epoch, m.state.Applied()
+	m.trimmedEpoch, m.applied = m.header.Epoch, m.state.Applied()
 	for _, s := range m.subs {
 		m.addToIndexes(s)
 	}
@@ -171,40 +171,9 @@ func (m *Machine) Restore() error {
 func (m *Machine) Seeded() <-chan struct{} { return m.seeded }
 
 func (m *Machine) signalSeeded() {
-	if m.header.seeded {
+	if m.header.Seeded {
 		m.seedOnce.Do(func() { close(m.seeded) })
 	}
-}
-
-func (m *Machine) restore(k, v []byte) (err error) {
-	mk, ok := ParseMetaKey(k)
-	if !ok {
-		return errors.New("there is no such kind of key")
-	}
-	switch mk.Kind {
-	case MetaHeader:
-		m.header, err = parseHeader(v)
-	case MetaPolicy:
-		if m.encodedPolicy, err = parsePolicy(v); err == nil {
-			m.policy, err = model.DecodePolicy(m.encodedPolicy)
-		}
-		// A router that comes gets the policy once more, whatever it has confirmed: harmless.
-	case MetaSlots:
-		m.slots, err = parseSlots(v)
-	case MetaSubscription:
-		var s *Subscription
-		if s, err = parseSubscription(v); err == nil && s.ID != mk.Number {
-			err = fmt.Errorf("its record is that of subscription %d", s.ID)
-		}
-		m.subs[mk.Number] = s
-	case MetaCapture:
-		m.interests[mk.Text], err = parseCapture(mk.Text, v)
-	case MetaRouter:
-		var r *Router
-		r, err = parseRouter(mk.Text, mk.Number, v)
-		m.routers[routerID{Router: mk.Text, Incarnation: mk.Number}] = r
-	}
-	return err
 }
 
 // addToIndexes enters a subscription where it is looked for; unindex takes it away again, before it changes. Both are called for
@@ -273,9 +242,6 @@ func removeFromSet[K comparable](sets map[K]map[uint64]struct{}, h K, id uint64)
 		delete(sets, h)
 	}
 }
-
-// samePolicy compares policies as they are kept.
-func samePolicy(a, b []byte) bool { return bytes.Equal(a, b) }
 
 func (m *Machine) countSelector(s *Subscription, n int) {
 	if s.Selector == "" {

@@ -7,7 +7,10 @@ import (
 	"strings"
 	"testing"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -46,16 +49,13 @@ func newLog(t testing.TB) *testLog {
 	m := NewMachine(MachineConfig{State: state, Fatal: func(msg string, err error) { t.Fatalf("fatal: %s: %v", msg, err) }})
 	l := &testLog{t: t, m: m, state: state, time: 1_000_000}
 	policy := model.Policy{}
-	l.one(&seed{policy: policy.Encode(), slots: spreadSlots(3)})
+	l.one(&pb.MetaSeed{Policy: policy.Encode(), Slots: spreadSlots(3)})
 	return l
 }
 
 func (l *testLog) entry(ops ...op) []outcome {
 	l.t.Helper()
-	data := beginCommand(nil)
-	for _, o := range ops {
-		data = appendOp(data, o)
-	}
+	data := mustEncode(l.t, ops...)
 	l.index++
 	l.time += 1000
 	r := l.m.apply(l.state, l.index, l.time, nil, data)
@@ -96,13 +96,24 @@ func (l *testLog) sub(id uint64) *Subscription {
 func (l *testLog) active(name, address string) uint64 {
 	l.t.Helper()
 	id := l.want(creation(name, address), codeOK).id
-	l.want(&capture{id, l.sub(id).LimitsVersion}, codeOK)
-	l.want(&activate{id}, codeOK)
+	l.want(&pb.MetaAddInterest{Id: id, ShardLimitsVersion: l.sub(id).LimitsVersion}, codeOK)
+	l.want(&pb.MetaActivate{Id: id}, codeOK)
 	return id
 }
 
-func creation(name, address string) *create {
-	return &create{identity: rpc.Identity{Owner: "anna", Name: name}, address: address, limits: model.Limits{MaxMessages: 10}, by: "link"}
+// listInterests returns a copy of the interests, by address.
+func (m *Machine) listInterests() map[string]*pb.MetaInterestRecord {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	interests := map[string]*pb.MetaInterestRecord{}
+	for address, interest := range m.interests {
+		interests[address] = proto.CloneOf(interest)
+	}
+	return interests
+}
+
+func creation(name, address string) *pb.MetaCreate {
+	return &pb.MetaCreate{Identity: &pb.Identity{Owner: "anna", Name: name}, Address: address, Limits: model.Limits{MaxMessages: 10}.Encode(), CreatedBy: "link"}
 }
 
 func dump(t testing.TB, m *Machine) string {
@@ -137,36 +148,36 @@ func TestTheStepsOfASubscription(t *testing.T) {
 	if got := l.m.Epoch(); got != before {
 		t.Errorf("creating moved the epoch to %d: nothing is captured yet", got)
 	}
-	l.want(&activate{id}, codeNotFound) // not before its capture
-	l.want(&attach{id: id}, codeNotFound)
-	l.want(&capture{id, l.sub(id).LimitsVersion}, codeOK)
+	l.want(&pb.MetaActivate{Id: id}, codeNotFound) // not before its capture
+	l.want(&pb.MetaAttach{Id: id}, codeNotFound)
+	l.want(&pb.MetaAddInterest{Id: id, ShardLimitsVersion: l.sub(id).LimitsVersion}, codeOK)
 	if s := l.sub(id); s.Epoch != l.index || l.m.Epoch() != l.index {
 		t.Errorf("it waits for epoch %d, the epoch is %d, want %d", s.Epoch, l.m.Epoch(), l.index)
 	}
 	epoch := l.m.Epoch()
-	l.want(&capture{id, 0}, codeOK) // again: nothing
-	if c := l.m.listInterests(); len(c) != 1 || c[0].Count != 1 || l.m.Epoch() != epoch {
+	l.want(&pb.MetaAddInterest{Id: id, ShardLimitsVersion: 0}, codeOK) // again: nothing
+	if c := l.m.listInterests(); len(c) != 1 || c["a"].Count != 1 || l.m.Epoch() != epoch {
 		t.Errorf("captured twice: %+v", c)
 	}
-	l.want(&activate{id}, codeOK)
-	l.want(&activate{id}, codeOK)
+	l.want(&pb.MetaActivate{Id: id}, codeOK)
+	l.want(&pb.MetaActivate{Id: id}, codeOK)
 	if s := l.sub(id); s.State != Active || s.ActivatedIndex != l.index-1 {
 		t.Errorf("%+v", s)
 	}
-	l.want(&deleteSub{id}, codeNotFound)
-	l.want(&remove{id: id, reason: "test"}, codeOK)
-	if _, ok := l.m.Find(rpc.Identity{Name: "orders"}); ok {
+	l.want(&pb.MetaFinishRemoval{Id: id}, codeNotFound)
+	l.want(&pb.MetaRemove{Id: id, Reason: "test"}, codeOK)
+	if s, _ := l.m.find(&pb.Identity{Name: "orders"}); s != nil {
 		t.Error("what is being removed still has its name")
 	}
-	l.want(&deleteSub{id}, codeNotFound) // not while it is captured
-	l.want(&activate{id}, codeNotFound)  // no way back
-	l.want(&uncapture{id}, codeOK)
+	l.want(&pb.MetaFinishRemoval{Id: id}, codeNotFound) // not while it is captured
+	l.want(&pb.MetaActivate{Id: id}, codeNotFound)      // no way back
+	l.want(&pb.MetaRemoveInterest{Id: id}, codeOK)
 	if s := l.sub(id); s.Epoch != l.index || s.HasInterest || len(l.m.listInterests()) != 0 {
 		t.Errorf("%+v, captures %v", s, l.m.listInterests())
 	}
-	l.want(&uncapture{id}, codeOK)
-	l.want(&deleteSub{id}, codeOK)
-	l.want(&deleteSub{id}, codeOK)
+	l.want(&pb.MetaRemoveInterest{Id: id}, codeOK)
+	l.want(&pb.MetaFinishRemoval{Id: id}, codeOK)
+	l.want(&pb.MetaFinishRemoval{Id: id}, codeOK)
 	if l.m.count() != 0 || len(l.m.unfinished) != 0 || len(l.m.names) != 0 {
 		t.Errorf("left over: %v %v", l.m.unfinished, l.m.names)
 	}
@@ -182,20 +193,20 @@ func TestACaptureIsCountedAndItsEpochIsWhenItAppeared(t *testing.T) {
 	appeared := l.m.Epoch()
 	l.active("other", "y")
 	b := l.want(creation("b", "x"), codeOK).id
-	l.want(&capture{b, 0}, codeOK)
+	l.want(&pb.MetaAddInterest{Id: b, ShardLimitsVersion: 0}, codeOK)
 	if got := l.sub(b).Epoch; got != appeared {
 		t.Errorf("the second waits for epoch %d, want %d", got, appeared)
 	}
 	epoch := l.m.Epoch()
-	l.want(&remove{id: a}, codeOK)
-	l.want(&uncapture{a}, codeOK)
+	l.want(&pb.MetaRemove{Id: a}, codeOK)
+	l.want(&pb.MetaRemoveInterest{Id: a}, codeOK)
 	if got := l.sub(a).Epoch; got != 0 || l.m.Epoch() != epoch {
 		t.Errorf("removing one of two waits for epoch %d, epoch %d", got, l.m.Epoch())
 	}
-	l.want(&remove{id: b}, codeOK)
-	l.want(&uncapture{b}, codeOK)
+	l.want(&pb.MetaRemove{Id: b}, codeOK)
+	l.want(&pb.MetaRemoveInterest{Id: b}, codeOK)
 	c := l.want(creation("c", "x"), codeOK).id
-	l.want(&capture{c, 0}, codeOK)
+	l.want(&pb.MetaAddInterest{Id: c, ShardLimitsVersion: 0}, codeOK)
 	if got := l.sub(c).Epoch; got != l.index {
 		t.Errorf("after it had vanished, the capture appeared at %d, want %d", got, l.index)
 	}
@@ -208,10 +219,10 @@ func TestNamesAreUnique(t *testing.T) {
 		t.Errorf("taken by %d, want %d", out.id, id)
 	}
 	other := creation("orders", "a")
-	other.identity.Owner = "bert"
+	other.Identity.Owner = "bert"
 	l.want(other, codeNameTaken) // whoever owns it: he is to be refused, not to get another
 	link := creation("", "a")
-	link.identity.ContainerId, link.identity.LinkName = "orders", ""
+	link.Identity.ContainerId, link.Identity.LinkName = "orders", ""
 	l.want(link, codeOK) // a link's names are another thing than NAME
 	outs := l.entry(creation("p", "a"), creation("p", "a"), creation("q", "a"))
 	if outs[0].code != codeOK || outs[1].code != codeNameTaken || outs[1].id != outs[0].id || outs[2].id != subscriptionID(l.index, 1) {
@@ -223,35 +234,35 @@ func TestReplacingEndsTheOldWhenTheNewIsActive(t *testing.T) {
 	l := newLog(t)
 	old := l.active("orders", "a")
 	next := creation("orders", "b")
-	next.replaces = old
+	next.Replaces = old
 	id := l.want(next, codeOK).id
-	if has, coming := l.m.find(next.identity); has.ID != old || coming.ID != id {
+	if has, coming := l.m.find(next.Identity); has.ID != old || coming.ID != id {
 		t.Fatalf("%+v %+v", has, coming)
 	}
 	third := creation("orders", "c")
-	third.replaces = old
+	third.Replaces = old
 	if out := l.want(third, codeNameTaken); out.id != id {
 		t.Errorf("taken by %d", out.id)
 	}
-	l.want(&capture{id, 0}, codeOK)
+	l.want(&pb.MetaAddInterest{Id: id, ShardLimitsVersion: 0}, codeOK)
 	if l.sub(old).State != Active {
 		t.Error("the old one ended before the new one was active")
 	}
-	l.want(&activate{id}, codeOK)
-	if has, coming := l.m.find(next.identity); has.ID != id || coming != nil || l.sub(old).State != Removing {
+	l.want(&pb.MetaActivate{Id: id}, codeOK)
+	if has, coming := l.m.find(next.Identity); has.ID != id || coming != nil || l.sub(old).State != Removing {
 		t.Errorf("%+v %+v", has, coming)
 	}
 
 	// Undone, it leaves the old one as it was.
 	back := creation("orders", "a")
-	back.replaces = id
+	back.Replaces = id
 	undone := l.want(back, codeOK).id
-	l.want(&remove{id: undone}, codeOK)
-	if has, coming := l.m.find(next.identity); has == nil || has.ID != id || coming != nil || has.State != Active {
+	l.want(&pb.MetaRemove{Id: undone}, codeOK)
+	if has, coming := l.m.find(next.Identity); has == nil || has.ID != id || coming != nil || has.State != Active {
 		t.Errorf("%+v %+v", has, coming)
 	}
 	gone := creation("nobody", "a")
-	gone.replaces = 12345
+	gone.Replaces = 12345
 	l.want(gone, codeNotFound)
 }
 
@@ -259,22 +270,22 @@ func TestGenerations(t *testing.T) {
 	l := newLog(t)
 	id := l.active("orders", "a")
 	one, two := routerID{"r1", 1}, routerID{"r2", 7}
-	if out := l.want(&attach{id: id, holder: one}, codeOK); out.gen != 1 || out.previous != (routerID{}) {
+	if out := l.want(&pb.MetaAttach{Id: id, Router: one.Router, Incarnation: one.Incarnation}, codeOK); out.gen != 1 || out.previous != (routerID{}) {
 		t.Errorf("%+v", out)
 	}
-	if out := l.want(&attach{id: id, holder: two}, codeOK); out.gen != 2 || out.previous != one {
+	if out := l.want(&pb.MetaAttach{Id: id, Router: two.Router, Incarnation: two.Incarnation}, codeOK); out.gen != 2 || out.previous != one {
 		t.Errorf("%+v", out)
 	}
-	l.want(&leave{id: id, gen: 1, event: linkDetached}, codeStale)
-	l.want(&leave{id: id, gen: 2, event: linkDetached}, codeOK)
-	if out := l.want(&attach{id: id, holder: one}, codeOK); out.gen != 3 || out.previous != (routerID{}) {
+	l.want(&pb.MetaDetach{Id: id, Gen: 1, Event: uint32(linkDetached)}, codeStale)
+	l.want(&pb.MetaDetach{Id: id, Gen: 2, Event: uint32(linkDetached)}, codeOK)
+	if out := l.want(&pb.MetaAttach{Id: id, Router: one.Router, Incarnation: one.Incarnation}, codeOK); out.gen != 3 || out.previous != (routerID{}) {
 		t.Errorf("after it had left: %+v", out)
 	}
-	l.want(&remove{id: id, gen: 2}, codeStale)
+	l.want(&pb.MetaRemove{Id: id, Gen: 2}, codeStale)
 	if l.sub(id).State != Active {
 		t.Error("an old link removed a subscription that another had taken over")
 	}
-	if out := l.want(&remove{id: id, gen: 3}, codeOK); out.previous != one {
+	if out := l.want(&pb.MetaRemove{Id: id, Gen: 3}, codeOK); out.previous != one {
 		t.Errorf("%+v", out)
 	}
 }
@@ -297,20 +308,20 @@ func TestExpiry(t *testing.T) {
 	} {
 		t.Run(fmt.Sprintf("%q event %d", c.policy, c.event), func(t *testing.T) {
 			l := newLog(t)
-			terminus := rpc.Terminus{Durable: 1, ExpiryPolicy: c.policy, Timeout: 5}
+			terminus := &pb.Terminus{Durable: 1, ExpiryPolicy: c.policy, Timeout: 5}
 			new := creation("orders", "a")
-			new.terminus = terminus
+			new.Terminus = terminus
 			id := l.want(new, codeOK).id
-			l.want(&capture{id, 0}, codeOK)
-			l.want(&activate{id}, codeOK)
+			l.want(&pb.MetaAddInterest{Id: id, ShardLimitsVersion: 0}, codeOK)
+			l.want(&pb.MetaActivate{Id: id}, codeOK)
 			holder := routerID{"r", 1}
-			l.want(&register{holder}, codeOK)
-			l.want(&attach{id: id, holder: holder, terminus: terminus}, codeOK)
-			l.want(&expire{id}, codeStale) // attached
+			l.want(registerOp(holder), codeOK)
+			l.want(&pb.MetaAttach{Id: id, Router: holder.Router, Incarnation: holder.Incarnation, Terminus: terminus}, codeOK)
+			l.want(&pb.MetaExpire{Id: id}, codeStale) // attached
 			if c.event == routerLost {
-				l.want(&lost{holder}, codeOK)
+				l.want(expireLeaseOp(holder), codeOK)
 			} else {
-				l.want(&leave{id: id, gen: 1, event: c.event}, codeOK)
+				l.want(&pb.MetaDetach{Id: id, Gen: 1, Event: uint32(c.event)}, codeOK)
 			}
 			left := l.time
 			if got := l.m.expired(left+4999, nil); len(got) != 0 {
@@ -322,9 +333,9 @@ func TestExpiry(t *testing.T) {
 			if !c.ends {
 				return
 			}
-			l.want(&expire{id}, codeTooEarly) // the entry's clock decides
+			l.want(&pb.MetaExpire{Id: id}, codeTooEarly) // the entry's clock decides
 			l.time = left + 5000
-			l.want(&expire{id}, codeOK)
+			l.want(&pb.MetaExpire{Id: id}, codeOK)
 			if l.sub(id).State != Removing {
 				t.Error("it did not go")
 			}
@@ -336,28 +347,28 @@ func TestExpiry(t *testing.T) {
 func TestExpiresAfter(t *testing.T) {
 	for _, c := range []struct {
 		name     string
-		terminus rpc.Terminus
+		terminus *pb.Terminus
 		limit    uint64
 		want     int64 // ms after the link is gone
 	}{
-		{"never, but the limit", rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, 5000, 5000},
-		{"the terminus is first", rpc.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 3}, 5000, 3000},
-		{"the limit is first", rpc.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 7}, 5000, 5000},
-		{"the terminus waits for the session's end", rpc.Terminus{Durable: 2, ExpiryPolicy: "session-end"}, 5000, 5000},
-		{"no limit", rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, model.Unlimited, -1},
-		{"written before there was one", rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, 0, -1},
+		{"never, but the limit", &pb.Terminus{Durable: 2, ExpiryPolicy: "never"}, 5000, 5000},
+		{"the terminus is first", &pb.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 3}, 5000, 3000},
+		{"the limit is first", &pb.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 7}, 5000, 5000},
+		{"the terminus waits for the session's end", &pb.Terminus{Durable: 2, ExpiryPolicy: "session-end"}, 5000, 5000},
+		{"no limit", &pb.Terminus{Durable: 2, ExpiryPolicy: "never"}, model.Unlimited, -1},
+		{"written before there was one", &pb.Terminus{Durable: 2, ExpiryPolicy: "never"}, 0, -1},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			l := newLog(t)
 			new := creation("orders", "a")
-			new.terminus, new.limits.ExpiresAfterMS = c.terminus, c.limit
+			new.Terminus, new.Limits = c.terminus, model.Limits{ExpiresAfterMS: c.limit}.Encode()
 			id := l.want(new, codeOK).id
-			l.want(&capture{id, 0}, codeOK)
-			l.want(&activate{id}, codeOK)
-			l.want(&register{routerID{"r", 1}}, codeOK)
-			l.want(&attach{id: id, holder: routerID{"r", 1}, keeps: true}, codeOK)
+			l.want(&pb.MetaAddInterest{Id: id, ShardLimitsVersion: 0}, codeOK)
+			l.want(&pb.MetaActivate{Id: id}, codeOK)
+			l.want(registerOp(routerID{"r", 1}), codeOK)
+			l.want(&pb.MetaAttach{Id: id, Router: "r", Incarnation: 1}, codeOK)
 			l.time += 100_000
-			l.want(&leave{id: id, gen: 1, event: linkDetached}, codeOK)
+			l.want(&pb.MetaDetach{Id: id, Gen: 1, Event: uint32(linkDetached)}, codeOK)
 			left := l.time
 			if got := l.m.expired(left+max(c.want, 1_000_000)-1, nil); (len(got) > 0) != (c.want > 0) {
 				t.Errorf("expired: %v", got)
@@ -373,7 +384,7 @@ func TestExpiresAfter(t *testing.T) {
 				t.Errorf("in time: %v", got)
 			}
 			l.time = left + c.want
-			l.want(&expire{id}, codeOK)
+			l.want(&pb.MetaExpire{Id: id}, codeOK)
 		})
 	}
 }
@@ -384,10 +395,10 @@ func TestG01SubscriptionSurvivesAPendingClockJump(t *testing.T) {
 	l := newLog(t)
 	l.time = 1_700_000_000_000 // a jump from a date before 1980 only sets the clock
 	c := creation("orders", "a")
-	c.terminus, c.limits.ExpiresAfterMS = rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, hour
+	c.Terminus, c.Limits = neverExpiring(nil), model.Limits{ExpiresAfterMS: hour}.Encode()
 	id := l.want(c, codeOK).id
-	l.want(&capture{id, 0}, codeOK)
-	l.want(&activate{id}, codeOK)
+	l.want(&pb.MetaAddInterest{Id: id, ShardLimitsVersion: 0}, codeOK)
+	l.want(&pb.MetaActivate{Id: id}, codeOK)
 
 	now := l.time + 1000
 	pending := new(clustertime.Timeline).WithJump(clustertime.Jump{After: l.time, Size: 2 * hour, Seen: now})
@@ -403,19 +414,19 @@ func TestG01SubscriptionSurvivesAPendingClockJump(t *testing.T) {
 func TestExpiresAfterCountsFromTheLink(t *testing.T) {
 	l := newLog(t)
 	new, h := creation("orders", "a"), routerID{"r", 1}
-	new.limits.ExpiresAfterMS = 5000
+	new.Limits = model.Limits{ExpiresAfterMS: 5000}.Encode()
 	id := l.want(new, codeOK).id
-	l.want(&capture{id, 0}, codeOK)
-	l.want(&activate{id}, codeOK)
-	l.want(&register{h}, codeOK)
+	l.want(&pb.MetaAddInterest{Id: id, ShardLimitsVersion: 0}, codeOK)
+	l.want(&pb.MetaActivate{Id: id}, codeOK)
+	l.want(registerOp(h), codeOK)
 	for gen := uint64(1); gen <= 2; gen++ {
-		l.want(&attach{id: id, holder: h, terminus: rpc.Terminus{ExpiryPolicy: "session-end", Timeout: 60}}, codeOK)
+		l.want(&pb.MetaAttach{Id: id, Router: h.Router, Incarnation: h.Incarnation, Terminus: &pb.Terminus{ExpiryPolicy: "session-end", Timeout: 60}}, codeOK)
 		l.time += 100_000
-		l.want(&leave{id: id, gen: gen, event: linkDetached}, codeOK)
+		l.want(&pb.MetaDetach{Id: id, Gen: gen, Event: uint32(linkDetached)}, codeOK)
 		left := l.time
 		for _, event := range []detachEvent{sessionEnded, connectionClosed} {
 			l.time += 1000
-			l.want(&leave{id: id, gen: gen, event: event}, codeOK)
+			l.want(&pb.MetaDetach{Id: id, Gen: gen, Event: uint32(event)}, codeOK)
 		}
 		m := l.restored()
 		if early, then := m.expired(left+4999, nil), m.expired(left+5000, nil); len(early) != 0 || len(then) != 1 {
@@ -429,25 +440,25 @@ func TestARouterThatComesBackHasItsLinksBack(t *testing.T) {
 	l := newLog(t)
 	id := l.active("orders", "a")
 	h := routerID{"r", 1}
-	l.want(&register{h}, codeOK)
-	l.want(&attach{id: id, holder: h, terminus: rpc.Terminus{Timeout: 1, ExpiryPolicy: "link-detach"}}, codeOK)
-	l.want(&lost{h}, codeOK)
+	l.want(registerOp(h), codeOK)
+	l.want(&pb.MetaAttach{Id: id, Router: h.Router, Incarnation: h.Incarnation, Terminus: &pb.Terminus{Timeout: 1, ExpiryPolicy: "link-detach"}}, codeOK)
+	l.want(expireLeaseOp(h), codeOK)
 	if s := l.sub(id); s.DetachedAt != l.time || s.DetachEvent != routerLost {
 		t.Errorf("%+v", s)
 	}
-	l.want(&register{h}, codeOK)
+	l.want(registerOp(h), codeOK)
 	if s := l.sub(id); s.DetachedAt != 0 {
 		t.Errorf("%+v", s)
 	}
-	l.want(&leave{id: id, gen: 1, event: linkDetached}, codeOK)
-	l.want(&lost{h}, codeOK)
-	l.want(&register{h}, codeOK)
+	l.want(&pb.MetaDetach{Id: id, Gen: 1, Event: uint32(linkDetached)}, codeOK)
+	l.want(expireLeaseOp(h), codeOK)
+	l.want(registerOp(h), codeOK)
 	if s := l.sub(id); s.DetachedAt == 0 {
 		t.Error("a link that had left is back with its router")
 	}
-	l.want(&forget{h}, codeStale)
-	l.want(&lost{h}, codeOK)
-	l.want(&forget{h}, codeOK)
+	l.want(forgetOp(h), codeStale)
+	l.want(expireLeaseOp(h), codeOK)
+	l.want(forgetOp(h), codeOK)
 	if len(l.m.listRouters()) != 0 {
 		t.Errorf("%v", l.m.listRouters())
 	}
@@ -458,16 +469,16 @@ func TestALinkOfARouterThatIsNotRegistered(t *testing.T) {
 	l := newLog(t)
 	id, h := l.active("orders", "a"), routerID{"r", 1}
 	ends := func() bool { return len(l.m.expired(l.time+1000, nil)) == 1 }
-	link := &attach{id: id, holder: h, terminus: rpc.Terminus{Timeout: 1, ExpiryPolicy: "link-detach"}}
+	link := &pb.MetaAttach{Id: id, Router: h.Router, Incarnation: h.Incarnation, Terminus: &pb.Terminus{Timeout: 1, ExpiryPolicy: "link-detach"}}
 	l.want(link, codeOK)
 	if !ends() {
 		t.Error("a link of a router that never was registered stays for ever")
 	}
-	l.want(&register{h}, codeOK)
+	l.want(registerOp(h), codeOK)
 	if ends() {
 		t.Error("the link is taken as gone, and its router is there")
 	}
-	l.want(&lost{h}, codeOK)
+	l.want(expireLeaseOp(h), codeOK)
 	if out := l.want(link, codeOK); out.previous != h || !ends() {
 		t.Errorf("a link of a lost router stays for ever, or takes over from nobody: %+v", out)
 	}
@@ -476,10 +487,10 @@ func TestALinkOfARouterThatIsNotRegistered(t *testing.T) {
 func TestIsolatedReports(t *testing.T) {
 	l := newLog(t)
 	h, other := routerID{"r", 1}, routerID{"s", 1}
-	l.entry(&register{h}, &register{other})
-	l.want(&isolated{holder: routerID{"t", 1}, period: 1}, codeNotFound)
+	l.entry(registerOp(h), registerOp(other))
+	l.want(&pb.MetaReportLoss{Router: "t", Incarnation: 1, Period: 1}, codeNotFound)
 	early := l.active("early", "a")
-	l.want(&lost{h}, codeOK)
+	l.want(expireLeaseOp(h), codeOK)
 	id := l.active("orders", "a")
 	elsewhere := l.active("elsewhere", "b")
 	if g := l.sub(id).Losses; len(g) != 1 || g[0].routerID != h || g[0].Known {
@@ -488,12 +499,12 @@ func TestIsolatedReports(t *testing.T) {
 	if g := l.sub(early).Losses; len(g) != 0 {
 		t.Errorf("made before: %+v", g)
 	}
-	l.want(&isolated{holder: h, period: 1, counts: []rpc.AddressCount{{Address: "a", Messages: 10}}}, codeOK)
+	l.want(&pb.MetaReportLoss{Router: h.Router, Incarnation: h.Incarnation, Period: 1, Counts: []*pb.AddressCount{{Address: "a", Messages: 10}}}, codeOK)
 	if g := l.sub(id).Losses; g[0].Known || g[0].AtMost != 10 {
 		t.Errorf("a late report, while the router is still cut off: %+v", g)
 	}
-	l.want(&register{h}, codeOK)
-	report := &isolated{holder: h, period: 2, counts: []rpc.AddressCount{{Address: "a", Messages: 5}, {Address: "c", Messages: 2}}, other: 1}
+	l.want(registerOp(h), codeOK)
+	report := &pb.MetaReportLoss{Router: h.Router, Incarnation: h.Incarnation, Period: 2, Counts: []*pb.AddressCount{{Address: "a", Messages: 5}, {Address: "c", Messages: 2}}, Other: 1}
 	l.want(report, codeOK)
 	l.want(report, codeStale) // told again
 	if g := l.sub(id).Losses; !g[0].Known || g[0].AtMost != 16 {
@@ -506,10 +517,10 @@ func TestIsolatedReports(t *testing.T) {
 		t.Errorf("%+v", g)
 	}
 	// What was heard stays, and what can't have been heard is not taken for it. Both are there after a restart.
-	l.want(&heard{id: id, missed: rpc.PartitionLoss{AtMost: 10, Unknown: 1}}, codeOK)
-	l.want(&heard{id: id, missed: rpc.PartitionLoss{AtMost: 4}}, codeOK)
-	l.want(&heard{id: early, missed: rpc.PartitionLoss{AtMost: 1000}}, codeOK)
-	l.want(&heard{id: 99}, codeNotFound)
+	l.want(&pb.MetaAckLoss{Id: id, Loss: rpc.PartitionLoss{AtMost: 10, Unknown: 1}.Proto()}, codeOK)
+	l.want(&pb.MetaAckLoss{Id: id, Loss: rpc.PartitionLoss{AtMost: 4}.Proto()}, codeOK)
+	l.want(&pb.MetaAckLoss{Id: early, Loss: rpc.PartitionLoss{AtMost: 1000}.Proto()}, codeOK)
+	l.want(&pb.MetaAckLoss{Id: 99}, codeNotFound)
 	for _, m := range []*Machine{l.m, l.restored()} {
 		for id, want := range map[uint64]rpc.PartitionLoss{id: {AtMost: 10, Unknown: 1}, early: {AtMost: 16}, elsewhere: {}} {
 			if s, _ := m.Subscription(id); s.AckedLoss != want {
@@ -526,7 +537,7 @@ func TestIsolatedReports(t *testing.T) {
 	if messages, reports := l.m.lossTotals(); messages != 18 || reports != 2 {
 		t.Errorf("%d messages in %d reports", messages, reports)
 	}
-	if r := l.m.listRouters()[0]; r.Messages != 18 || r.Periods != 2 {
+	if r := l.m.listRouters()[0]; r.LossMessages != 18 || r.LossPeriods != 2 {
 		t.Errorf("%+v", r)
 	}
 }
@@ -543,13 +554,13 @@ func TestG02ReportOfUnknownRouter(t *testing.T) {
 			t.Errorf("%s: %s missed %+v, want %+v", when, l.sub(id).Name(), got, want)
 		}
 	}
-	counts := []rpc.AddressCount{{Address: "b", Messages: 2}}
-	l.want(&isolated{holder: routerID{"edge", 1}, counts: counts}, codeOK)
+	counts := []*pb.AddressCount{{Address: "b", Messages: 2}}
+	l.want(&pb.MetaReportLoss{Router: "edge", Incarnation: 1, Counts: counts}, codeOK)
 	want("complete report", orders, rpc.PartitionLoss{AtMost: 2})
 
 	for boot := range uint64(3) {
 		before := l.sub(orders).loss()
-		l.want(&isolated{holder: routerID{"edge", 1 + boot}, counts: counts, incomplete: true}, codeOK)
+		l.want(&pb.MetaReportLoss{Router: "edge", Incarnation: 1 + boot, Counts: counts, Incomplete: true}, codeOK)
 		want("crash", orders, rpc.PartitionLoss{AtMost: before.AtMost + 2, Unknown: 1})
 		if now := l.sub(orders).loss(); before.Latest(now) != now || !now.Exceeds(before) {
 			t.Errorf("a subscriber that knows %+v ignores %+v", before, now)
@@ -557,7 +568,7 @@ func TestG02ReportOfUnknownRouter(t *testing.T) {
 	}
 	want("crash", other, rpc.PartitionLoss{})
 
-	l.want(&isolated{holder: routerID{"r", 1}, other: 5, epoch: epoch}, codeOK)
+	l.want(&pb.MetaReportLoss{Router: "r", Incarnation: 1, Other: 5, Epoch: epoch}, codeOK)
 	want("counts without an address", other, rpc.PartitionLoss{AtMost: 5})
 	want("counts without an address", known, rpc.PartitionLoss{})
 }
@@ -565,13 +576,13 @@ func TestG02ReportOfUnknownRouter(t *testing.T) {
 func TestGapsOfManyRoutersAreAddedUp(t *testing.T) {
 	l := newLog(t)
 	away := routerID{"away", 1}
-	l.want(&register{away}, codeOK)
-	l.want(&lost{away}, codeOK)
+	l.want(registerOp(away), codeOK)
+	l.want(expireLeaseOp(away), codeOK)
 	id := l.active("orders", "a")
 	for boot := range uint64(100) {
 		h := routerID{"r", boot + 1}
-		l.want(&register{h}, codeOK)
-		l.want(&isolated{holder: h, period: 1, counts: []rpc.AddressCount{{Address: "a", Messages: 2}}, other: 1000, epoch: l.m.Epoch()}, codeOK)
+		l.want(registerOp(h), codeOK)
+		l.want(&pb.MetaReportLoss{Router: h.Router, Incarnation: h.Incarnation, Period: 1, Counts: []*pb.AddressCount{{Address: "a", Messages: 2}}, Other: 1000, Epoch: l.m.Epoch()}, codeOK)
 	}
 	var sum uint64
 	gaps := l.sub(id).Losses
@@ -590,18 +601,18 @@ func TestLimitsAreSentUntilTheShardHasThem(t *testing.T) {
 	l := newLog(t)
 	id := l.want(creation("orders", "a"), codeOK).id
 	first := l.sub(id).LimitsVersion
-	l.want(&setLimits{id: id, limits: model.Limits{MaxMessages: 5}}, codeOK) // while the cursor is being started
-	l.want(&capture{id, first}, codeOK)
-	l.want(&activate{id}, codeOK)
+	l.want(&pb.MetaSetLimits{Id: id, Limits: model.Limits{MaxMessages: 5}.Encode()}, codeOK) // while the cursor is being started
+	l.want(&pb.MetaAddInterest{Id: id, ShardLimitsVersion: first}, codeOK)
+	l.want(&pb.MetaActivate{Id: id}, codeOK)
 	if s := l.sub(id); s.ShardLimitsVersion != first || s.LimitsVersion == first || !slices.Contains(l.m.listUnfinished(), id) {
 		t.Errorf("the shard has the first limits only, and nobody knows: %+v", s)
 	}
-	l.want(&limitsKept{id, l.sub(id).LimitsVersion}, codeOK)
-	l.want(&limitsKept{id, first}, codeOK) // late
+	l.want(&pb.MetaLimitsApplied{Id: id, Version: l.sub(id).LimitsVersion}, codeOK)
+	l.want(&pb.MetaLimitsApplied{Id: id, Version: first}, codeOK) // late
 	if s := l.sub(id); s.ShardLimitsVersion != s.LimitsVersion || len(l.m.listUnfinished()) != 0 {
 		t.Errorf("%+v", s)
 	}
-	l.want(&setLimits{id: id, limits: model.Limits{MaxMessages: 5}, client: model.Limits{MaxMessages: 9}}, codeOK)
+	l.want(&pb.MetaSetLimits{Id: id, Limits: model.Limits{MaxMessages: 5}.Encode(), ClientLimits: model.Limits{MaxMessages: 9}.Encode()}, codeOK)
 	if s := l.sub(id); s.ShardLimitsVersion != s.LimitsVersion {
 		t.Error("the same limits are sent again")
 	}
@@ -613,30 +624,30 @@ func TestSeedAndPolicy(t *testing.T) {
 		t.Error("the machine is not seeded")
 	}
 	raw := (&model.Policy{Default: model.Rule{AllowReject: true}}).Encode()
-	l.want(&seed{policy: raw, slots: spreadSlots(5)}, codeStale)
+	l.want(&pb.MetaSeed{Policy: raw, Slots: spreadSlots(5)}, codeStale)
 	slots := l.m.Slots()
 	if slots.Shard("x") != 1+uint32(rpc.Slot("x"))%3 {
 		t.Error("a second seed changed the slots")
 	}
 	epoch := l.m.Epoch()
-	l.want(&setPolicy{policy: raw}, codeOK)
+	l.want(&pb.MetaSetPolicy{Policy: raw}, codeOK)
 	if p, _ := l.m.Policy(); !p.Default.AllowReject || l.m.Epoch() != l.index {
 		t.Error("the policy is not in force, or no epoch says so")
 	}
 	if d := l.m.deltaSince(epoch); d.full || string(d.policy) != string(raw) {
 		t.Errorf("who is at the epoch before does not learn it: %+v", d)
 	}
-	l.want(&setPolicy{policy: raw}, codeOK)
+	l.want(&pb.MetaSetPolicy{Policy: raw}, codeOK)
 	if l.m.Epoch() == l.index {
 		t.Error("the same policy is a new epoch")
 	}
-	l.want(&setPolicy{policy: (&model.Policy{Default: model.Rule{Isolated: "perhaps"}}).Encode()}, codeNotFound)
+	l.want(&pb.MetaSetPolicy{Policy: (&model.Policy{Default: model.Rule{Isolated: "perhaps"}}).Encode()}, codeNotFound)
 }
 
 func TestRestoreIsWhatWasWritten(t *testing.T) {
 	l := newLog(t)
-	l.want(&register{routerID{"r", 1}}, codeOK)
-	l.want(&lost{routerID{"r", 1}}, codeOK)
+	l.want(registerOp(routerID{"r", 1}), codeOK)
+	l.want(expireLeaseOp(routerID{"r", 1}), codeOK)
 	l.active("orders", "a")
 	l.want(creation("half", "b"), codeOK)
 	ids := []uint64{subscriptionID(1, 0), subscriptionID(l.index, 3), subscriptionID(l.index+1, 0)}
@@ -653,31 +664,13 @@ func TestRestoreIsWhatWasWritten(t *testing.T) {
 	}
 }
 
-func TestANewerCommandStopsTheReplica(t *testing.T) {
-	fatal := ""
-	m := NewMachine(MachineConfig{State: newMemory(), Fatal: func(msg string, err error) { fatal = msg }})
-	m.apply(newMemory(), 1, 1, nil, AppendText([]byte{commandVersion, 200}, "?"))
-	if fatal == "" {
-		t.Error("an unknown operation was left out")
-	}
-	fatal = ""
-	m.apply(newMemory(), 2, 1, nil, []byte{commandVersion + 1})
-	if fatal == "" {
-		t.Error("an unknown version was left out")
-	}
-	fatal = ""
-	if r := m.apply(newMemory(), 3, 1, nil, []byte{commandVersion, byte(kindActivate), 9, 1}); r.err == nil || fatal != "" {
-		t.Errorf("garbage: %v, fatal %q", r.err, fatal)
-	}
-}
-
 // TestGoneRouters: only one that may still let its clients settle something is there.
 func TestGoneRouters(t *testing.T) {
 	l := newLog(t)
 	for _, h := range []routerID{{"live", 1}, {"cut off", 1}, {"again", 1}, {"again", 2}, {"stopped", 1}} {
-		l.one(&register{h})
+		l.one(registerOp(h))
 	}
-	l.entry(&lost{routerID{"cut off", 1}}, &lost{routerID{"stopped", 1}}, &forget{routerID{"stopped", 1}})
+	l.entry(expireLeaseOp(routerID{"cut off", 1}), expireLeaseOp(routerID{"stopped", 1}), forgetOp(routerID{"stopped", 1}))
 	all := []rpc.RouterIncarnation{{Router: "live", Incarnation: 1}, {Router: "cut off", Incarnation: 1}, {Router: "again", Incarnation: 1}, {Router: "again", Incarnation: 2}, {Router: "stopped", Incarnation: 1}}
 	if got, want := l.m.deadRouters(all), []rpc.RouterIncarnation{all[1], all[2], all[4]}; !slices.Equal(got, want) {
 		t.Errorf("gone are %v, want %v", got, want)

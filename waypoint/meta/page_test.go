@@ -16,7 +16,7 @@ func TestAPageOfTheListIsNoLargerThanItMayBe(t *testing.T) {
 		long := strings.Repeat("\x01", maxNameBytes-3)
 		for i := range all {
 			in := attachRequest(fmt.Sprintf("%s%03d", long, i), long, c.routers[0])
-			in.ContainerId, in.Terminus.Capabilities = long, []string{long, long}
+			in.Identity.ContainerId, in.Terminus.Capabilities = long, []string{long, long}
 			c.open(in)
 		}
 		seen := 0

@@ -1,11 +1,13 @@
 package meta
 
 import (
+	"bytes"
 	"crypto/sha256"
 	"encoding/hex"
 	"fmt"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -73,7 +75,7 @@ func (as *adminService) setPolicy(q *request, in *PolicyRequest) {
 	}
 	raw := in.Policy.Encode()
 	_, now := as.machine.Policy()
-	if version := policyVersion(now); in.Base != "" && in.Base != version && !samePolicy(now, raw) {
+	if version := policyVersion(now); in.Base != "" && in.Base != version && !bytes.Equal(now, raw) {
 		q.fail(PolicyConflict(version, in.Base)) // before anything ends for its sake
 		return
 	}
@@ -83,9 +85,9 @@ func (as *adminService) setPolicy(q *request, in *PolicyRequest) {
 	}
 	in.Policy.Prepare()
 	as.lifecycle.retireUndeclaredQueues(&in.Policy)
-	as.proposer.add(&setPolicy{policy: raw, based: in.Base != "", base: in.Base}, func(out outcome) {
+	as.proposer.add(&pb.MetaSetPolicy{Policy: raw, BaseVersion: in.Base}, func(out outcome) {
 		_, now := as.machine.Policy()
-		if out.code == codeStale && !samePolicy(now, raw) { // else it is this one's own doing: its answer was lost
+		if out.code == codeStale && !bytes.Equal(now, raw) { // else it is this one's own doing: its answer was lost
 			q.fail(PolicyConflict(policyVersion(now), in.Base))
 			return
 		}

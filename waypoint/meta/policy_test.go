@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -188,7 +189,7 @@ func TestLimitsOfManyFollowUnderAnotherLeader(t *testing.T) {
 		}
 		change(10)
 		in := attachRequest("", "t/999", c.routers[0])
-		in.Identity = rpc.Identity{Owner: "anna", Name: fmt.Sprint("s", n-1)}
+		in.Identity = &pb.Identity{Owner: "anna", Name: fmt.Sprint("s", n-1)}
 		if out := c.open(in); out.Limits.MaxMessages != 10 {
 			t.Errorf("who comes back is told %+v", out.Limits)
 		}

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -28,73 +29,73 @@ func randomOp(rnd *rand.Rand, m *Machine) op {
 		return newQueue(new(model.Policy), address)
 	case 1, 2:
 		c := creation(fmt.Sprintf("s%d", rnd.IntN(12)), address)
-		c.limits = limits
-		if has, _ := m.find(c.identity); has != nil && rnd.IntN(3) > 0 {
-			c.replaces = has.ID
+		c.Limits = limits.Encode()
+		if has, _ := m.find(c.Identity); has != nil && rnd.IntN(3) > 0 {
+			c.Replaces = has.ID
 		}
-		c.terminus = rpc.Terminus{ExpiryPolicy: []string{"never", "link-detach", ""}[rnd.IntN(3)], Timeout: uint32(rnd.IntN(10))}
+		c.Terminus = &pb.Terminus{ExpiryPolicy: []string{"never", "link-detach", ""}[rnd.IntN(3)], Timeout: uint32(rnd.IntN(10))}
 		return c
 	case 3, 4:
-		return &capture{id(), uint64(rnd.IntN(1000))}
+		return &pb.MetaAddInterest{Id: id(), ShardLimitsVersion: uint64(rnd.IntN(1000))}
 	case 5, 6:
-		return &activate{id()}
+		return &pb.MetaActivate{Id: id()}
 	case 7:
-		return &attach{id: id(), holder: holder, terminus: rpc.Terminus{ExpiryPolicy: "link-detach", Timeout: 3}}
+		return &pb.MetaAttach{Id: id(), Router: holder.Router, Incarnation: holder.Incarnation, Terminus: &pb.Terminus{ExpiryPolicy: "link-detach", Timeout: 3}}
 	case 8:
-		return &leave{id: id(), gen: uint64(rnd.IntN(3)), event: detachEvent(1 + rnd.IntN(3))}
+		return &pb.MetaDetach{Id: id(), Gen: uint64(rnd.IntN(3)), Event: uint32(detachEvent(1 + rnd.IntN(3)))}
 	case 9:
-		return &setLimits{id: id(), operator: limits, client: limits, limits: limits}
+		return &pb.MetaSetLimits{Id: id(), OperatorLimits: limits.Encode(), ClientLimits: limits.Encode(), Limits: limits.Encode()}
 	case 19:
-		return &adapt{id(), limits}
+		return &pb.MetaAdjustLimits{Id: id(), Limits: limits.Encode()}
 	case 10:
-		return &limitsKept{id(), uint64(rnd.IntN(1000))}
+		return &pb.MetaLimitsApplied{Id: id(), Version: uint64(rnd.IntN(1000))}
 	case 11:
-		return &expire{id()}
+		return &pb.MetaExpire{Id: id()}
 	case 12:
-		return &remove{id: id(), gen: uint64(rnd.IntN(2)), reason: "random"}
+		return &pb.MetaRemove{Id: id(), Gen: uint64(rnd.IntN(2)), Reason: "random"}
 	case 13, 14:
-		return &uncapture{id()}
+		return &pb.MetaRemoveInterest{Id: id()}
 	case 15:
-		return &deleteSub{id()}
+		return &pb.MetaFinishRemoval{Id: id()}
 	case 16:
-		return &register{holder}
+		return registerOp(holder)
 	case 17:
 		if rnd.IntN(3) == 0 {
-			return &forget{holder}
+			return forgetOp(holder)
 		}
-		return &lost{holder}
+		return expireLeaseOp(holder)
 	case 21:
-		return &shelve{id: id(), reason: "random", keep: int64(rnd.IntN(20_000))}
+		return &pb.MetaRemove{Id: id(), Reason: "random", UndeleteMs: int64(rnd.IntN(20_000))}
 	case 22:
-		return &replace{id: id(), keep: int64(rnd.IntN(2) * 10_000)}
+		return &pb.MetaActivate{Id: id(), UndeleteMs: int64(rnd.IntN(2) * 10_000)}
 	case 23:
-		return &unshelve{id: id(), identity: creation(fmt.Sprintf("s%d", rnd.IntN(12)), "").identity}
+		return &pb.MetaUndelete{Id: id(), Identity: creation(fmt.Sprintf("s%d", rnd.IntN(12)), "").Identity}
 	case 24:
-		return &discard{id: id(), early: []string{"", "early"}[rnd.IntN(2)]}
+		return &pb.MetaPurge{Id: id(), EarlyReason: []string{"", "early"}[rnd.IntN(2)]}
 	case 25:
 		return randomPolicy(rnd, m)
 	case 18:
-		return &heard{id(), rpc.PartitionLoss{AtMost: uint64(rnd.IntN(9)), Unknown: uint64(rnd.IntN(3))}}
+		return &pb.MetaAckLoss{Id: id(), Loss: rpc.PartitionLoss{AtMost: uint64(rnd.IntN(9)), Unknown: uint64(rnd.IntN(3))}.Proto()}
 	}
-	return &isolated{holder: holder, period: uint64(rnd.IntN(9)), counts: []rpc.AddressCount{{Address: address, Messages: 2}}, other: 1}
+	return &pb.MetaReportLoss{Router: holder.Router, Incarnation: holder.Incarnation, Period: uint64(rnd.IntN(9)), Counts: []*pb.AddressCount{{Address: address, Messages: 2}}, Other: 1}
 }
 
 // randomPolicy is one of few, so that the same comes again, now and then made from another one than is in force, or from a later version.
-func randomPolicy(rnd *rand.Rand, m *Machine) *setPolicy {
+func randomPolicy(rnd *rand.Rand, m *Machine) *pb.MetaSetPolicy {
 	policy := model.Policy{Rules: []model.Rule{{Pattern: fmt.Sprintf("a%d", rnd.IntN(2)), Type: []model.AddressType{model.Queue, ""}[rnd.IntN(2)]}}}
 	if rnd.IntN(2) == 0 {
 		policy.Default.Caps.MaxMessages = uint64(1 + rnd.IntN(2))
 	}
-	o := &setPolicy{policy: policy.Encode()}
+	o := &pb.MetaSetPolicy{Policy: policy.Encode()}
 	if rnd.IntN(2) == 0 {
 		_, raw := m.Policy()
-		o.based, o.base = true, policyVersion(raw)
+		o.BaseVersion = policyVersion(raw)
 	}
 	switch rnd.IntN(10) {
 	case 0:
-		o.based, o.base = true, "another"
+		o.BaseVersion = "another"
 	case 1:
-		o.policy = (&model.Policy{Default: model.Rule{Isolated: "perhaps"}}).Encode()
+		o.Policy = (&model.Policy{Default: model.Rule{Isolated: "perhaps"}}).Encode()
 	}
 	return o
 }
@@ -168,8 +169,8 @@ func (f *follower) follow(t *testing.T, m *Machine) {
 		f.policy = string(d.policy)
 	}
 	want := map[string]bool{}
-	for _, c := range m.listInterests() {
-		want[c.Address] = c.Kept > 0
+	for address, interest := range m.listInterests() {
+		want[address] = interest.Queues > 0
 	}
 	if !maps.Equal(f.set, want) {
 		t.Fatalf("who was at epoch %d has %v, want %v", f.at, f.set, want)

@@ -3,6 +3,8 @@ package meta
 import (
 	"log/slog"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 )
 
@@ -24,8 +26,10 @@ type proposal struct {
 	done func(outcome) // may be nil
 }
 
-// maxCommandBytes is the size at which a command takes no further operations.
-const maxCommandBytes = 512 << 10
+const (
+	maxCommandBytes = 512 << 10 // the size at which a command takes no further operations
+	opFramingBytes  = 8         // approximate size of the tags and lengths around an operation
+)
 
 // add queues an operation. Operations are applied in the order added. done, if not nil, receives the outcome; it is
 // never called if the leadership ends first.
@@ -41,14 +45,22 @@ func (p *proposer) flush() {
 	if p.loop.Proposing() || len(p.queue) == 0 {
 		return
 	}
-	data := beginCommand(nil)
-	n := 0
-	for n < len(p.queue) && n < maxOps && len(data) < maxCommandBytes {
-		data = appendOp(data, p.queue[n].op)
-		n++
+	var ops []op
+	for size := 0; len(ops) < min(len(p.queue), maxOps) && size < maxCommandBytes; {
+		o := p.queue[len(ops)].op
+		ops = append(ops, o)
+		size += proto.Size(o) + opFramingBytes
 	}
-	batch := p.queue[:n:n]
-	p.queue = p.queue[n:]
+	batch := p.queue[:len(ops):len(ops)]
+	p.queue = p.queue[len(ops):]
+	data, err := encodeCommand(ops...)
+	if err != nil {
+		// Requests are decoded from formats that guarantee UTF-8, so this is a bug. Starting over fails the pending
+		// requests and leaves no component waiting for an outcome.
+		p.log.Error("meta could not encode a command", "error", err)
+		p.loop.Restart("a command could not be encoded")
+		return
+	}
 	p.loop.Propose(data, func(result any) { p.applied(batch, result.(*applyResult)) })
 }
 

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -29,6 +30,11 @@ const createdByLink = "link"
 // autoCreated reports whether s is an auto-created queue.
 func (s *Subscription) autoCreated() bool { return s.Identity.Queue && s.CreatedBy == createdByLink }
 
+// isRetiring reports whether s is a queue that will be removed, or put back into service if it is still in use.
+func (s *Subscription) isRetiring() bool {
+	return s.Identity.Queue && s.State == Active && (!s.HasInterest || s.Retiring)
+}
+
 // policyQueue reports whether s is a queue that was created because the policy declared it.
 func (s *Subscription) policyQueue() bool { return s.Identity.Queue && !s.autoCreated() }
 
@@ -44,8 +50,8 @@ const Operator = "$operator"
 // defaultQueueExpiry is how long a kept address may be unused where the policy does not say: so that addresses with random names don't fill the cluster.
 const defaultQueueExpiry = 24 * time.Hour
 
-func queueIdentity(address string) rpc.Identity {
-	return rpc.Identity{Owner: Operator, Name: address, Queue: true}
+func queueIdentity(address string) *pb.Identity {
+	return &pb.Identity{Owner: Operator, Name: address, Queue: true}
 }
 
 // keep finds or creates the queue at an address, and responds when every router with a lease captures it.
@@ -58,7 +64,7 @@ func (qs *queueService) open(q *request, in *rpc.OpenQueueRequest, awaits uint64
 		return
 	}
 	address := in.Address
-	if err := checkSubscription(queueIdentity(address), address, "", rpc.Terminus{}); err != nil {
+	if err := checkSubscription(queueIdentity(address), address, "", nil); err != nil {
 		q.fail(err)
 		return
 	}
@@ -92,7 +98,7 @@ func (qs *queueService) open(q *request, in *rpc.OpenQueueRequest, awaits uint64
 // ensureDeclaredQueues calls then once the queues that the policy declares at the addresses of a partition report are
 // active. A declared queue exists only from its first use, and the report needs it to record the gap. A queue that cannot
 // be created is skipped.
-func (qs *queueService) ensureDeclaredQueues(q *request, reported []rpc.AddressCount, then func()) {
+func (qs *queueService) ensureDeclaredQueues(q *request, reported []*pb.AddressCount, then func()) {
 	policy, _ := qs.machine.Policy()
 	pending := 1
 	done := func() {
@@ -111,7 +117,7 @@ func (qs *queueService) ensureDeclaredQueues(q *request, reported []rpc.AddressC
 	}
 	for _, c := range reported {
 		identity := queueIdentity(c.Address)
-		if !policy.For(c.Address).IsQueue() || checkSubscription(identity, c.Address, "", rpc.Terminus{}) != nil {
+		if !policy.For(c.Address).IsQueue() || checkSubscription(identity, c.Address, "", nil) != nil {
 			continue
 		}
 		if s, _ := qs.machine.find(identity); s != nil {
@@ -154,14 +160,15 @@ func (qs *queueService) checkQueue(in *rpc.OpenQueueRequest, s *Subscription) *r
 	return refusal(amqp.ErrCondNotAllowed, "%q is not a queue: %s", in.Address, reason)
 }
 
-func newQueue(policy *model.Policy, address string) *create {
-	c := &create{identity: queueIdentity(address), address: address, by: createdByLink}
-	c.terminus = rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}
+func newQueue(policy *model.Policy, address string) *pb.MetaCreate {
+	c := &pb.MetaCreate{Identity: queueIdentity(address), Address: address, CreatedBy: createdByLink}
+	c.Terminus = neverExpiring(nil)
 	declared := policy.For(address).IsQueue()
 	if declared {
-		c.by = "policy"
+		c.CreatedBy = "policy"
 	}
-	c.limits, _ = resolveFor(policy, address, model.Limits{}, declared)
+	limits, _ := resolveFor(policy, address, model.Limits{}, declared)
+	c.Limits = limits.Encode()
 	return c
 }
 

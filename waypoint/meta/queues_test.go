@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -50,7 +51,7 @@ func (c *cluster) capturing(address string, kept bool) {
 func TestAKeptAddressIsMadeOnce(t *testing.T) {
 	inKeepingCluster(t, func(t *testing.T, c *cluster) {
 		in := attachRequest("", "notify.a", c.routers[0])
-		in.Identity = rpc.Identity{Owner: "anna", Name: "notify.a"}
+		in.Identity = &pb.Identity{Owner: "anna", Name: "notify.a"}
 		other := c.open(in)
 		c.capturing("notify.a", false)
 		var wg sync.WaitGroup
@@ -315,7 +316,7 @@ func TestAutoCreationDoesNotTakeOverAnOldBacklog(t *testing.T) {
 func TestG02UnusedDeclaredQueueGetsItsGap(t *testing.T) {
 	inKeepingCluster(t, func(t *testing.T, c *cluster) {
 		c.keep("notify.other") // waits for a leader
-		report := rpc.ReportLossRequest{Router: "edge", Incarnation: 1, Counts: []rpc.AddressCount{{Address: "notify.a", Messages: 3}}}
+		report := rpc.ReportLossRequest{Router: "edge", Incarnation: 1, Counts: []*pb.AddressCount{{Address: "notify.a", Messages: 3}}}
 		if err := tell(c.sim, c.client, rpc.OpIsolated, report); err != nil {
 			t.Fatal(err)
 		}

@@ -2,6 +2,7 @@ package meta
 
 import (
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -12,20 +13,20 @@ import (
 // request fails only because of reservations, it waits until those operations have been applied and is then decided again.
 type quotaLedger struct {
 	*env
-	reserved    map[string]*reservation // by owner
-	creating    map[*create]struct{}    // creations that have not been applied yet
-	slotWaiters []func()                // creations that wait for those in creating
+	reserved    map[string]*reservation     // by owner
+	creating    map[*pb.MetaCreate]struct{} // creations that have not been applied yet
+	slotWaiters []func()                    // creations that wait for those in creating
 }
 
 func newQuotaLedger(e *env) *quotaLedger {
-	return &quotaLedger{env: e, reserved: map[string]*reservation{}, creating: map[*create]struct{}{}}
+	return &quotaLedger{env: e, reserved: map[string]*reservation{}, creating: map[*pb.MetaCreate]struct{}{}}
 }
 
 // reserveCreation reserves a slot and the owner's quota for a new subscription. When the operation has been applied, the
 // caller must call creationApplied at once, and release after it has handled the outcome.
-func (ql *quotaLedger) reserveCreation(c *create) (release func()) {
+func (ql *quotaLedger) reserveCreation(c *pb.MetaCreate) (release func()) {
 	ql.creating[c] = struct{}{}
-	releaseQuota := ql.reserve(c.identity.Owner, 1, c.limits.MaxBytes)
+	releaseQuota := ql.reserve(c.Identity.Owner, 1, limitsOf(c.Limits).MaxBytes)
 	return func() {
 		releaseQuota()
 		ql.wakeSlotWaiters()
@@ -33,7 +34,7 @@ func (ql *quotaLedger) reserveCreation(c *create) (release func()) {
 }
 
 // creationApplied stops counting a creation as pending, because the state now counts it.
-func (ql *quotaLedger) creationApplied(c *create) { delete(ql.creating, c) }
+func (ql *quotaLedger) creationApplied(c *pb.MetaCreate) { delete(ql.creating, c) }
 
 // hasFreeSlot reports whether one more subscription fits into the cluster even if all pending creations succeed.
 func (ql *quotaLedger) hasFreeSlot() bool {
@@ -98,12 +99,12 @@ const minGrantBytes = 1 << 20
 
 // cutNew cuts a new subscription down to what its user's caps leave, or refuses it: if it is strict, also where it would only be cut. replaces is the one
 // that ends when it begins. It has again called, and returns false, if that can't be said yet.
-func (ql *quotaLedger) admitNew(q *request, c *create, strict bool, again func()) bool {
+func (ql *quotaLedger) admitNew(q *request, c *pb.MetaCreate, strict bool, again func()) bool {
 	policy, _ := ql.machine.Policy()
-	owner := c.identity.Owner
+	owner, limits := c.Identity.Owner, limitsOf(c.Limits)
 	caps := policy.CapsFor(owner)
 	used, has := ql.machine.usageOf(owner), uint64(0)
-	if old := ql.machine.sub(c.replaces); old != nil && !old.State.ended() {
+	if old := ql.machine.sub(c.Replaces); old != nil && !old.State.ended() {
 		used.subs--
 		has = old.Limits.MaxBytes
 	}
@@ -111,23 +112,24 @@ func (ql *quotaLedger) admitNew(q *request, c *create, strict bool, again func()
 	if promised != nil {
 		used = used.with(promised.usage)
 	}
-	gets := used.grant(caps, has, c.limits.MaxBytes)
+	gets := used.grant(caps, has, limits.MaxBytes)
 	var err *rpc.Error
 	switch {
 	case caps.MaxSubscriptions != model.Unlimited && used.subs >= caps.MaxSubscriptions:
 		err = refusal(amqp.ErrCondResourceLimitExceeded, "the user %q may have %d durable subscriptions (max-subscriptions of users in the policy), and has them", owner, caps.MaxSubscriptions)
-	case gets < c.limits.MaxBytes && (strict || gets < minGrantBytes):
+	case gets < limits.MaxBytes && (strict || gets < minGrantBytes):
 		err = ql.errUserBytes(owner, caps, gets)
 	}
 	switch {
-	case promised != nil && (err != nil || gets < c.limits.MaxBytes):
+	case promised != nil && (err != nil || gets < limits.MaxBytes):
 		promised.wait(q, again)
 		return false
 	case err != nil:
 		q.fail(err)
 		return false
 	}
-	c.limits.MaxBytes = gets
+	limits.MaxBytes = gets
+	c.Limits = limits.Encode()
 	return true
 }
 
@@ -219,19 +221,19 @@ func (ql *quotaLedger) wakeSlotWaiters() {
 const maxSelectors = 250
 
 // selectable says whether a subscription may have its selector, and refuses the request if not.
-func (ql *quotaLedger) admitSelector(q *request, c *create) bool {
-	if c.selector == "" {
+func (ql *quotaLedger) admitSelector(q *request, c *pb.MetaCreate) bool {
+	if c.Selector == "" {
 		return true
 	}
-	has := ql.machine.selectors(c.address)
+	has := ql.machine.selectors(c.Address)
 	for coming := range ql.creating {
-		if coming.address == c.address && coming.selector != "" {
-			has[coming.selector] = struct{}{}
+		if coming.Address == c.Address && coming.Selector != "" {
+			has[coming.Selector] = struct{}{}
 		}
 	}
-	if _, known := has[c.selector]; known || len(has) < maxSelectors {
+	if _, known := has[c.Selector]; known || len(has) < maxSelectors {
 		return true
 	}
-	q.fail(refusal(amqp.ErrCondResourceLimitExceeded, "the subscriptions on %q have %d different selectors, and no more are taken: use one that is there, or an address for each kind of message", c.address, len(has)))
+	q.fail(refusal(amqp.ErrCondResourceLimitExceeded, "the subscriptions on %q have %d different selectors, and no more are taken: use one that is there, or an address for each kind of message", c.Address, len(has)))
 	return false
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -42,7 +43,7 @@ func TestTheCapsOfAUserHoldWhateverComesAtOnce(t *testing.T) {
 					switch rnd.IntN(5) {
 					case 0, 1:
 						in := attachRequest("l", "a", c.routers[0])
-						in.Identity, in.Limits = rpc.Identity{Owner: "anna", Name: name}, limits
+						in.Identity, in.Limits = &pb.Identity{Owner: "anna", Name: name}, limits
 						ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
 					case 2:
 						c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: name, Address: "a", Limits: limits})
@@ -108,8 +109,8 @@ func TestWhatTheCapsOfAUserLeave(t *testing.T) {
 			c.capUsers(next.UserPolicy)
 			gives := Follow(&next, list.Subscriptions)
 			c.until(fmt.Sprintf("the subscriptions have followed a cap of %d MiB", step.cap), func() bool {
-				one, _ := c.machine().find(rpc.Identity{ContainerId: "c", LinkName: "one"})
-				two, _ := c.machine().find(rpc.Identity{ContainerId: "c", LinkName: "two"})
+				one, _ := c.machine().find(&pb.Identity{ContainerId: "c", LinkName: "one"})
+				two, _ := c.machine().find(&pb.Identity{ContainerId: "c", LinkName: "two"})
 				for i := range list.Subscriptions {
 					if s := c.machine().sub(list.Subscriptions[i].ID); s != nil && s.State == Active && s.Limits != gives[i] {
 						return false

@@ -6,8 +6,11 @@ import (
 	"math"
 	"slices"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -27,16 +30,8 @@ func (m *Machine) sub(id uint64) *Subscription {
 	return m.subs[id]
 }
 
-// Find finds the subscription that has these names, whoever owns it; one that is Removing has none any more.
-func (m *Machine) Find(i rpc.Identity) (Subscription, bool) {
-	if s, _ := m.find(i); s != nil {
-		return *s, true
-	}
-	return Subscription{}, false
-}
-
 // find also finds the one that will take these names over when it is active.
-func (m *Machine) find(i rpc.Identity) (has, coming *Subscription) {
+func (m *Machine) find(i *pb.Identity) (has, coming *Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	k := nameKeyOf(i)
@@ -96,14 +91,14 @@ func (m *Machine) count() int {
 func (m *Machine) Epoch() uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return m.header.epoch
+	return m.header.Epoch
 }
 
 // isSeeded reports whether the cluster has been initialized.
 func (m *Machine) isSeeded() bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return m.header.seeded
+	return m.header.Seeded
 }
 
 // Policy is the policy in force, and the same as JSON. Neither may be changed.
@@ -127,18 +122,6 @@ func (m *Machine) shard(address string) uint32 {
 	return m.slots.Shard(address)
 }
 
-// listInterests lists what is captured, by address.
-func (m *Machine) listInterests() []Capture {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	list := make([]Capture, 0, len(m.interests))
-	for _, c := range m.interests {
-		list = append(list, *c)
-	}
-	slices.SortFunc(list, func(a, b Capture) int { return cmp.Compare(a.Address, b.Address) })
-	return list
-}
-
 func (m *Machine) interestCount() int {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -146,14 +129,13 @@ func (m *Machine) interestCount() int {
 }
 
 // listRouters lists all incarnations of routers that are known.
-func (m *Machine) listRouters() []Router {
+func (m *Machine) listRouters() []*pb.MetaRouterRecord {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	list := make([]Router, 0, len(m.routers))
-	for _, r := range m.routers {
-		list = append(list, *r)
+	list := make([]*pb.MetaRouterRecord, 0, len(m.routers))
+	for _, id := range slices.SortedFunc(maps.Keys(m.routers), compareRouters) {
+		list = append(list, proto.CloneOf(m.routers[id]))
 	}
-	slices.SortFunc(list, func(a, b Router) int { return compareRouters(a.Holder(), b.Holder()) })
 	return list
 }
 
@@ -179,7 +161,7 @@ func (m *Machine) deadRouters(list []rpc.RouterIncarnation) (gone []rpc.RouterIn
 	defer m.mu.RUnlock()
 	for _, i := range list {
 		h := (routerID{i.Router, i.Incarnation})
-		if r := m.routers[h]; r == nil || r.Lost != 0 || m.supersededLocked(h) {
+		if r := m.routers[h]; r == nil || r.LostIndex != 0 || m.supersededLocked(h) {
 			gone = append(gone, i)
 		}
 	}
@@ -190,7 +172,7 @@ func (m *Machine) deadRouters(list []rpc.RouterIncarnation) (gone []rpc.RouterIn
 func (m *Machine) lossTotals() (messages, reports uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return m.header.isolated, m.header.reports
+	return m.header.LossMessages, m.header.LossReports
 }
 
 // interestDelta is what a router must learn to be at epoch.
@@ -203,11 +185,11 @@ type interestDelta struct {
 }
 
 // include adds what has become of an address.
-func (d *interestDelta) include(address string, c *Capture) {
+func (d *interestDelta) include(address string, c *pb.MetaInterestRecord) {
 	switch {
 	case c == nil:
 		d.remove = append(d.remove, address)
-	case c.Kept > 0:
+	case c.Queues > 0:
 		d.queues = append(d.queues, address)
 	default:
 		d.add = append(d.add, address)
@@ -218,7 +200,7 @@ func (d *interestDelta) include(address string, c *Capture) {
 func (m *Machine) deltaSince(epoch uint64) interestDelta {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	d := interestDelta{epoch: m.header.epoch}
+	d := interestDelta{epoch: m.header.Epoch}
 	if epoch == 0 || epoch < m.trimmedEpoch {
 		d.full, d.policy = true, m.encodedPolicy
 		for _, address := range slices.Sorted(maps.Keys(m.interests)) {

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -177,7 +178,7 @@ func (r *simRouter) regained() {
 	r.period++
 	report := rpc.ReportLossRequest{Router: r.holder.Router, Incarnation: r.holder.Incarnation, Period: r.period}
 	for a, n := range r.isolated {
-		report.Counts = append(report.Counts, rpc.AddressCount{Address: a, Messages: n})
+		report.Counts = append(report.Counts, &pb.AddressCount{Address: a, Messages: n})
 	}
 	clear(r.isolated)
 	if r.world != nil {

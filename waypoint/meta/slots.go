@@ -2,9 +2,12 @@ package meta
 
 import "github.com/posthouse/posthouse/waypoint/rpc"
 
+// Slots holds the shard of each address slot.
+type Slots [rpc.Slots]uint32
+
 // spreadSlots gives the slots to shards 1 to n in turn, as a new cluster does.
-func spreadSlots(n uint32) Slots {
-	var s Slots
+func spreadSlots(n uint32) []uint32 {
+	s := make([]uint32, len(Slots{}))
 	for i := range s {
 		s[i] = 1 + uint32(i)%n
 	}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -43,10 +44,10 @@ type Subscription struct {
 	// ID is the index of the entry that made it and its place among those made by the same entry, in one number
 	// (SubscriptionID): it never comes back.
 	ID       uint64
-	Identity rpc.Identity
+	Identity *pb.Identity
 	Address  string
 	Selector string       // what it has of that; "": all
-	Terminus rpc.Terminus // as attached last by a link that said something
+	Terminus *pb.Terminus // as attached last by a link that said something
 
 	OperatorLimits model.Limits // set by the operator; 0 means unset
 	ClientLimits   model.Limits // requested by the subscriber's links; 0 means unset
@@ -107,6 +108,18 @@ type routerID struct {
 	Incarnation uint64
 }
 
+// routerOf returns the router that a message names.
+func routerOf(m interface {
+	GetRouter() string
+	GetIncarnation() uint64
+}) routerID {
+	return routerID{m.GetRouter(), m.GetIncarnation()}
+}
+
+func compareRouters(a, b routerID) int {
+	return cmp.Or(cmp.Compare(a.Router, b.Router), cmp.Compare(a.Incarnation, b.Incarnation))
+}
+
 // routerLoss says what a router that was cut off may have let through past a new subscription.
 type routerLoss struct {
 	routerID
@@ -140,11 +153,11 @@ func creationIndex(id uint64) uint64 { return id >> positionBits }
 // Name is what log, metrics and the CLI call the subscription.
 func (s *Subscription) Name() string { return displayName(s.Identity) }
 
-func displayName(i rpc.Identity) string {
-	if i.Name != "" {
-		return i.Name
+func displayName(i *pb.Identity) string {
+	if i.GetName() != "" {
+		return i.GetName()
 	}
-	return i.ContainerId + "/" + i.LinkName
+	return i.GetContainerId() + "/" + i.GetLinkName()
 }
 
 // unlinkedSince is since when there has been no link; 0: there is one.
@@ -162,10 +175,10 @@ func (s *Subscription) attachedRouter() routerID {
 //
 // 3.5.3: the timer starts with the event that the expiry policy names, and an absent policy is session-end.
 func (s *Subscription) terminusTimeout() (int64, bool) {
-	if s.Terminus.ExpiryPolicy == "never" {
+	if s.Terminus.GetExpiryPolicy() == "never" {
 		return 0, false
 	}
-	return int64(s.Terminus.Timeout) * 1000, true
+	return int64(s.Terminus.GetTimeout()) * 1000, true
 }
 
 // expiresAt is when the subscription ends if nobody attaches, in the entries' time: by its terminus or by its limits, whichever is first.
@@ -189,7 +202,7 @@ func (s *Subscription) terminusDeadline(timeline *clustertime.Timeline) (int64, 
 		return 0, false
 	}
 	starts := sessionEnded
-	switch s.Terminus.ExpiryPolicy {
+	switch s.Terminus.GetExpiryPolicy() {
 	case "link-detach":
 		starts = linkDetached
 	case "connection-close":
@@ -208,35 +221,28 @@ type nameKey struct {
 	queue                 bool
 }
 
-func nameKeyOf(i rpc.Identity) nameKey {
-	if i.Name != "" {
-		return nameKey{name: i.Name, queue: i.Queue}
+func nameKeyOf(i *pb.Identity) nameKey {
+	if i.GetName() != "" {
+		return nameKey{name: i.GetName(), queue: i.GetQueue()}
 	}
-	return nameKey{container: i.ContainerId, link: i.LinkName}
+	return nameKey{container: i.GetContainerId(), link: i.GetLinkName()}
 }
 
-// Router is an incarnation of a router as it is kept.
-type Router struct {
-	Name       string
-	Boot       uint64
-	Registered uint64 // index of the entry that registered it last
-	Lost       uint64 // index of the entry that said that its lease has run out; 0: it may have one
-	Seen       int64  // when it was registered or lost last, in the entry's time
-
-	// What it has reported to have let through while it was cut off.
-	Periods  uint64 // the last period reported
-	Messages uint64
+// neverExpiring returns a copy of t, which may be nil, that is durable and never expires.
+func neverExpiring(t *pb.Terminus) *pb.Terminus {
+	return &pb.Terminus{Durable: 2, ExpiryPolicy: "never", Timeout: t.GetTimeout(), Capabilities: t.GetCapabilities()}
 }
 
-// Holder is the router's incarnation as subscriptions name it.
-func (r *Router) Holder() routerID { return routerID{Router: r.Name, Incarnation: r.Boot} }
+// deletion holds when a subscription was deleted and until when it can be restored, in elapsed time.
+type deletion struct{ At, Until int64 }
 
-// Capture says that publishes to an address go to its shard.
-type Capture struct {
-	Address  string
-	Count    uint64 // subscriptions that need it
-	Appeared uint64 // epoch since which it has been there without a break
+// deadline returns the elapsed time at which the undelete window closes.
+func (d deletion) deadline(timeline *clustertime.Timeline) int64 {
+	return timeline.Deadline(d.At, d.Until-d.At)
+}
 
-	Kept      uint64 // of these, the kept address's own: more than one while another takes its place
-	KeptSince uint64 // epoch since which there has been one
+// wall converts both times to Unix milliseconds.
+func (d deletion) wall(timeline *clustertime.Timeline) deletion {
+	at := timeline.Wall(d.At)
+	return deletion{At: at, Until: at + d.Until - d.At}
 }

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -12,20 +13,20 @@ import (
 func TestALinkThatSaysNothingEndsNoSubscription(t *testing.T) {
 	for _, c := range []struct {
 		name  string
-		first rpc.Terminus // of who makes it; nothing: the operator
-		then  rpc.Terminus // of the link by name
-		want  rpc.Terminus
+		first *pb.Terminus // of who makes it; nothing: the operator
+		then  *pb.Terminus // of the link by name
+		want  *pb.Terminus
 		ends  bool
 	}{
-		{"made by an operator", rpc.Terminus{}, rpc.Terminus{ExpiryPolicy: "session-end"}, rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, false},
-		{"made by a link", rpc.Terminus{Durable: 1, ExpiryPolicy: "never"}, rpc.Terminus{}, rpc.Terminus{Durable: 1, ExpiryPolicy: "never"}, false},
-		{"made by such a link", rpc.Terminus{ExpiryPolicy: "session-end"}, rpc.Terminus{}, rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, false},
-		{"with a timeout", rpc.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 60}, rpc.Terminus{}, rpc.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 60}, true},
-		{"what is said acts", rpc.Terminus{Durable: 2, ExpiryPolicy: "never"}, rpc.Terminus{Durable: 2, Timeout: 60}, rpc.Terminus{Durable: 2, Timeout: 60}, true},
+		{"made by an operator", &pb.Terminus{}, &pb.Terminus{ExpiryPolicy: "session-end"}, &pb.Terminus{Durable: 2, ExpiryPolicy: "never"}, false},
+		{"made by a link", &pb.Terminus{Durable: 1, ExpiryPolicy: "never"}, &pb.Terminus{}, &pb.Terminus{Durable: 1, ExpiryPolicy: "never"}, false},
+		{"made by such a link", &pb.Terminus{ExpiryPolicy: "session-end"}, &pb.Terminus{}, &pb.Terminus{Durable: 2, ExpiryPolicy: "never"}, false},
+		{"with a timeout", &pb.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 60}, &pb.Terminus{}, &pb.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 60}, true},
+		{"what is said acts", &pb.Terminus{Durable: 2, ExpiryPolicy: "never"}, &pb.Terminus{Durable: 2, Timeout: 60}, &pb.Terminus{Durable: 2, Timeout: 60}, true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			inCluster(t, 1, nil, func(t *testing.T, cl *cluster) {
-				in := rpc.OpenRequest{Identity: rpc.Identity{Owner: "anna", Name: "billing"}, Address: "orders", Terminus: c.first,
+				in := rpc.OpenRequest{Identity: &pb.Identity{Owner: "anna", Name: "billing"}, Address: "orders", Terminus: c.first,
 					Router: cl.routers[0].holder.Router, Incarnation: cl.routers[0].holder.Incarnation}
 				if c.name == "made by an operator" {
 					if _, err := cl.meta.Create(cl.ctx, CreateRequest{Owner: "anna", Name: "billing", Address: "orders"}); err != nil {
@@ -36,7 +37,7 @@ func TestALinkThatSaysNothingEndsNoSubscription(t *testing.T) {
 				}
 				in.Terminus = c.then
 				out := cl.open(in)
-				same := func(a, b rpc.Terminus) bool {
+				same := func(a, b *pb.Terminus) bool {
 					return a.Durable == b.Durable && a.ExpiryPolicy == b.ExpiryPolicy && a.Timeout == b.Timeout
 				}
 				if !same(out.Terminus, c.want) {

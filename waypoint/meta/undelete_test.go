@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -17,9 +18,9 @@ import (
 func TestTheStepsOfADeletion(t *testing.T) {
 	l := newLog(t)
 	id := l.active("s", "a")
-	l.want(&attach{id: id, holder: routerID{"r", 1}}, codeOK)
-	l.want(&shelve{id: id, gen: 7, reason: "late", keep: 5000}, codeStale)
-	if out := l.want(&shelve{id: id, reason: "by mistake", keep: 5000}, codeOK); out.previous != (routerID{"r", 1}) {
+	l.want(&pb.MetaAttach{Id: id, Router: "r", Incarnation: 1}, codeOK)
+	l.want(&pb.MetaRemove{Id: id, Gen: 7, Reason: "late", UndeleteMs: 5000}, codeStale)
+	if out := l.want(&pb.MetaRemove{Id: id, Reason: "by mistake", UndeleteMs: 5000}, codeOK); out.previous != (routerID{"r", 1}) {
 		t.Errorf("the link was at %+v", out.previous)
 	}
 	s := l.sub(id)
@@ -29,32 +30,32 @@ func TestTheStepsOfADeletion(t *testing.T) {
 	if has, _ := l.m.find(s.Identity); has != nil || l.m.count() != 0 {
 		t.Errorf("it still has its names, or counts")
 	}
-	l.want(&attach{id: id}, codeNotFound)
-	l.want(&activate{id}, codeNotFound)
-	l.want(&uncapture{id}, codeNotFound)
-	l.want(&discard{id: id}, codeTooEarly)
+	l.want(&pb.MetaAttach{Id: id}, codeNotFound)
+	l.want(&pb.MetaActivate{Id: id}, codeNotFound)
+	l.want(&pb.MetaRemoveInterest{Id: id}, codeNotFound)
+	l.want(&pb.MetaPurge{Id: id}, codeTooEarly)
 	other := l.active("s", "a")
-	if out := l.want(&unshelve{id: id, identity: s.Identity}, codeNameTaken); out.id != other {
+	if out := l.want(&pb.MetaUndelete{Id: id, Identity: s.Identity}, codeNameTaken); out.id != other {
 		t.Errorf("the names belong to %d, not %d", out.id, other)
 	}
-	l.want(&unshelve{id: id, identity: rpc.Identity{Owner: "anna", Name: "old"}}, codeOK)
+	l.want(&pb.MetaUndelete{Id: id, Identity: &pb.Identity{Owner: "anna", Name: "old"}}, codeOK)
 	if s := l.sub(id); s.State != Active || s.Name() != "old" || s.Deletion != (deletion{}) || s.Terminus.ExpiryPolicy != "never" {
 		t.Errorf("%+v", s)
 	}
-	l.want(&shelve{id: id, reason: "again", keep: 1}, codeOK)
+	l.want(&pb.MetaRemove{Id: id, Reason: "again", UndeleteMs: 1}, codeOK)
 	if got := dump(t, l.restored()); got != dump(t, l.m) {
 		t.Errorf("restored:\n%s", got)
 	}
-	l.want(&discard{id: id}, codeOK)
-	l.want(&unshelve{id: id, identity: rpc.Identity{Name: "old"}}, codeNotFound)
-	l.want(&uncapture{id}, codeOK)
-	l.want(&deleteSub{id}, codeOK)
-	if c := l.m.listInterests(); len(c) != 1 || c[0].Count != 1 {
+	l.want(&pb.MetaPurge{Id: id}, codeOK)
+	l.want(&pb.MetaUndelete{Id: id, Identity: &pb.Identity{Name: "old"}}, codeNotFound)
+	l.want(&pb.MetaRemoveInterest{Id: id}, codeOK)
+	l.want(&pb.MetaFinishRemoval{Id: id}, codeOK)
+	if c := l.m.listInterests(); len(c) != 1 || c["a"].Count != 1 {
 		t.Errorf("captures %+v", c)
 	}
 	// One that never was active has nothing to come back to.
 	made := l.want(creation("new", "b"), codeOK).id
-	l.want(&shelve{id: made, keep: 5000}, codeOK)
+	l.want(&pb.MetaRemove{Id: made, UndeleteMs: 5000}, codeOK)
 	if s := l.sub(made); s.State != Removing {
 		t.Errorf("%+v", s)
 	}
@@ -216,7 +217,7 @@ func TestNewsOfSubscriptions(t *testing.T) {
 		want(`c/l restored on a by "link" because "", may come back false`)
 		c.open(attachRequest("l", "b", c.routers[0]))
 		want(`c/l created on b by "link" because "", may come back false`,
-			`c/l removed on a by "" because "replaced: the same names were attached to another address", may come back true`)
+			`c/l removed on a by "" because "replaced: the same name was attached with another address or selector", may come back true`)
 		if err := c.meta.DropNow(c.ctx, Ref{Name: "c/l", AnyOwner: true}); err != nil {
 			t.Fatal(err)
 		}

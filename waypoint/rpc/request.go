@@ -1,6 +1,9 @@
 package rpc
 
-import "github.com/posthouse/posthouse/waypoint/model"
+import (
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
 
 // Requests to meta's leader: their op, and the JSON bodies of request and response. All are idempotent by content, so a
 // caller that got no answer simply asks again.
@@ -29,33 +32,14 @@ const (
 	OpHeard = "heard"
 )
 
-// Identity says which subscription is meant: owner and name, or owner, container-id and link name.
-type Identity struct {
-	Owner       string `json:"owner"`
-	ContainerId string `json:"container_id,omitempty"`
-	LinkName    string `json:"link_name,omitempty"`
-	Name        string `json:"name,omitempty"` // if set, ContainerID and LinkName say only who asks
-	// Kept: it is what the policy keeps of the address Name, and the operator's. Nobody else can ask for it by a name.
-	Queue bool `json:"kept,omitempty"`
-}
-
-// Terminus is what a durable source was attached as.
-type Terminus struct {
-	Durable      uint32 `json:"durable"`       // terminus-durability
-	ExpiryPolicy string `json:"expiry_policy"` // terminus-expiry-policy
-	Timeout      uint32 `json:"timeout,omitempty"`
-	// Capabilities of the source that were honoured.
-	Capabilities []string `json:"capabilities,omitempty"`
-}
-
 // OpenRequest is the body of OpOpen.
 type OpenRequest struct {
-	Identity
-	Address  string `json:"address"`
-	Selector string `json:"selector,omitempty"` // what it has of that; "": all
+	Identity *pb.Identity `json:"identity"`
+	Address  string       `json:"address"`
+	Selector string       `json:"selector,omitempty"` // what it has of that; "": all
 	// KeepsSelector: the link says nothing of it, and a subscription that is there stays as it is.
 	KeepSelector bool         `json:"keeps_selector,omitempty"`
-	Terminus     Terminus     `json:"terminus"`
+	Terminus     *pb.Terminus `json:"terminus"`
 	Limits       model.Limits `json:"limits"` // what the subscriber named
 	Router       string       `json:"router"`
 	Incarnation  uint64       `json:"boot"`
@@ -68,7 +52,7 @@ type OpenResponse struct {
 	Name      string        `json:"name"` // what log, metrics and the CLI call it
 	Address   string        `json:"address"`
 	Selector  string        `json:"selector,omitempty"` // what it has of that; "": all
-	Terminus  Terminus      `json:"terminus"`
+	Terminus  *pb.Terminus  `json:"terminus"`
 	Limits    model.Limits  `json:"limits"` // in force: as adjusted to the policy's caps
 	Shards    []uint32      `json:"shards"` // where its cursors are
 	Created   bool          `json:"created"`
@@ -78,7 +62,7 @@ type OpenResponse struct {
 
 // LookupRequest is the body of OpLookup.
 type LookupRequest struct {
-	Identity
+	Identity *pb.Identity `json:"identity"`
 }
 
 // LookupResponse is the answer to OpLookup. A subscription that is not there is refused with amqp:not-found.
@@ -87,7 +71,7 @@ type LookupResponse struct {
 	Name      string        `json:"name"`
 	Address   string        `json:"address"`
 	Selector  string        `json:"selector,omitempty"` // what it has of that; "": all
-	Terminus  Terminus      `json:"terminus"`
+	Terminus  *pb.Terminus  `json:"terminus"`
 	Limits    model.Limits  `json:"limits"`
 	Loss      PartitionLoss `json:"missed,omitzero"`
 	AckedLoss PartitionLoss `json:"heard,omitzero"`
@@ -180,16 +164,10 @@ type ReportLossRequest struct {
 	// Epoch is the newest epoch that the router knew during the period; 0: none.
 	Epoch uint64 `json:"epoch,omitempty"`
 	// Incomplete says that the router died during the period, so the counts are too low.
-	Incomplete bool           `json:"incomplete,omitempty"`
-	From       int64          `json:"from"` // Unix milliseconds, by the router's clock
-	Until      int64          `json:"until"`
-	Counts     []AddressCount `json:"counts,omitempty"`
+	Incomplete bool               `json:"incomplete,omitempty"`
+	From       int64              `json:"from"` // Unix milliseconds, by the router's clock
+	Until      int64              `json:"until"`
+	Counts     []*pb.AddressCount `json:"counts,omitempty"`
 	// Other counts what was let through to addresses that the bounded table had no room for.
 	Other uint64 `json:"other,omitempty"`
-}
-
-// AddressCount counts what was let through to one address.
-type AddressCount struct {
-	Address  string `json:"address"`
-	Messages uint64 `json:"messages"`
 }

@@ -462,7 +462,7 @@ type Refusal struct {
 	Condition string `protobuf:"bytes,1,opt,name=condition,proto3" json:"condition,omitempty"`
 	// subscription is the name of the subscription that is at its limit, if any.
 	Subscription string `protobuf:"bytes,2,opt,name=subscription,proto3" json:"subscription,omitempty"`
-	// reason is an model.Reason.
+	// reason is an rpc.Reason.
 	Reason uint32 `protobuf:"varint,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	// limit and used are the limit that was reached and its current usage, in messages or bytes.
 	Limit         uint64 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`

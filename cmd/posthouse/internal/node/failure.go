@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -23,7 +23,7 @@ func Damaged(err error) bool {
 
 // DiskIsSound reports whether an error from the store or a replica has a known cause other than the disk or its data.
 func DiskIsSound(err error) bool {
-	return storage.IsDenied(err) || errors.Is(err, shard.ErrNewer) || errors.Is(err, meta.ErrNewer)
+	return storage.IsDenied(err) || errors.Is(err, shard.ErrNewer) || errors.Is(err, waypoint.ErrNewer)
 }
 
 // dataError describes a failure to open the data directory.

@@ -1,0 +1,142 @@
+package meta
+
+import (
+	"cmp"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
+
+// This file applies the operations that remove and restore a subscription. They are documented in meta.proto.
+//
+// A subscription is easily removed by mistake, because clients close a link when they only mean to detach it. A removal
+// can therefore be soft: the name is freed at once, but the backlog and the interest stay for an undelete window.
+
+func (a *applyContext) expire(o *pb.MetaExpire) outcome {
+	s := a.subs[o.Id]
+	if s == nil || s.State != Active {
+		return outcome{code: codeNotFound}
+	}
+	deadline, expires := s.expiresAt(a.timeline)
+	if !expires {
+		return outcome{code: codeStale} // a link has attached
+	}
+	if a.time < deadline {
+		return outcome{code: codeTooEarly}
+	}
+	a.startRemoving(o.Id, "expired: no link was attached within its terminus timeout or expires-after")
+	return outcome{}
+}
+
+func (a *applyContext) remove(o *pb.MetaRemove) outcome {
+	s := a.subs[o.Id]
+	if s == nil || s.State == Removing || s.State == Deleted && o.UndeleteMs > 0 {
+		return outcome{}
+	}
+	if o.Gen != 0 && o.Gen != s.Gen {
+		return outcome{code: codeStale, gen: s.Gen}
+	}
+	a.softDelete(o.Id, o.Reason, o.UndeleteMs)
+	return outcome{gen: s.Gen, previous: s.attachedRouter()}
+}
+
+// softDelete frees a subscription's name and lets it be restored for windowMS. It removes the subscription for good if
+// there is no window; if the subscription is not active, since one that never was has no backlog; and if it is a queue,
+// since an address has only one and the next publish creates it again.
+func (a *applyContext) softDelete(id uint64, reason string, windowMS int64) {
+	if s := a.subs[id]; s.State != Active || s.Identity.Queue || windowMS <= 0 {
+		a.startRemoving(id, reason)
+		return
+	}
+	a.update(id, func(s *Subscription) {
+		s.State, s.Reason, s.Deletion = Deleted, reason, deletion{a.time, a.time + windowMS}
+		s.LimitsVersion = a.index // the shard learns of the deletion with the limits
+	})
+}
+
+// startRemoving frees a subscription's name at once. A link that attaches with the name gets a new subscription.
+func (a *applyContext) startRemoving(id uint64, reason string) {
+	a.update(id, func(s *Subscription) { s.State, s.Reason, s.Epoch = Removing, reason, 0 })
+}
+
+func (a *applyContext) undelete(o *pb.MetaUndelete) outcome {
+	s := a.subs[o.Id]
+	if s == nil || s.State != Deleted {
+		return outcome{code: codeNotFound}
+	}
+	name := nameKeyOf(o.Identity)
+	if id := cmp.Or(a.names[name], a.replacements[name]); id != 0 {
+		return outcome{code: codeNameTaken, id: id}
+	}
+	a.update(o.Id, func(s *Subscription) {
+		s.State, s.Reason, s.Deletion, s.Identity = Active, "", deletion{}, o.Identity
+		s.LimitsVersion, s.DetachedAt, s.DetachEvent = a.index, a.time, connectionClosed
+		// The subscriber may not return at once, so the subscription must not expire. The next link sets a new terminus.
+		s.Terminus = neverExpiring(s.Terminus)
+	})
+	return outcome{}
+}
+
+func (a *applyContext) purge(o *pb.MetaPurge) outcome {
+	s := a.subs[o.Id]
+	switch {
+	case s == nil || s.State != Deleted:
+		return outcome{code: codeNotFound}
+	case o.EarlyReason == "" && a.time < s.Deletion.deadline(a.timeline):
+		return outcome{code: codeTooEarly}
+	}
+	reason := s.Reason
+	if o.EarlyReason != "" {
+		reason += "; " + o.EarlyReason
+	}
+	a.startRemoving(o.Id, reason)
+	return outcome{}
+}
+
+func (a *applyContext) retireQueue(o *pb.MetaRetireQueue) outcome {
+	if s := a.subs[o.Id]; s == nil || s.State != Active || !s.Identity.Queue {
+		return outcome{code: codeNotFound}
+	}
+	a.update(o.Id, func(s *Subscription) { s.Retiring = true })
+	return outcome{}
+}
+
+func (a *applyContext) removeInterest(o *pb.MetaRemoveInterest) outcome {
+	s := a.subs[o.Id]
+	if s == nil || s.State != Removing && !(s.State == Active && s.Identity.Queue) {
+		return outcome{code: codeNotFound}
+	}
+	if !s.HasInterest {
+		return outcome{}
+	}
+	interest := a.interests[s.Address]
+	if interest.Count--; interest.Count == 0 {
+		delete(a.interests, s.Address)
+	}
+	if s.Identity.Queue {
+		if interest.Queues--; interest.Queues == 0 {
+			interest.QueueSince = 0
+		}
+	}
+	epoch := s.Epoch
+	if interest.Count == 0 || s.Identity.Queue && interest.Queues == 0 {
+		a.logInterestChange(s.Address)
+		epoch = a.index
+	}
+	a.changedInterests.add(s.Address)
+	a.update(o.Id, func(s *Subscription) { s.HasInterest, s.Epoch = false, epoch })
+	return outcome{}
+}
+
+func (a *applyContext) finishRemoval(o *pb.MetaFinishRemoval) outcome {
+	s := a.subs[o.Id]
+	if s == nil {
+		return outcome{}
+	}
+	if s.State != Removing || s.HasInterest {
+		return outcome{code: codeNotFound}
+	}
+	a.removeFromIndexes(s)
+	delete(a.subs, o.Id)
+	a.changedSubs.add(o.Id)
+	return outcome{}
+}
