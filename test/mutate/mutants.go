@@ -47,13 +47,13 @@ var mutants = []mutant{
 		name: "not-opened-again", guarantee: "G1",
 		edits: []edit{{"raft/fsm.go", `if past || g.snapshotting.Load() {`, `if past && g.snapshotting.Load() {`}},
 		pkg:   "./test/sim", test: "TestDivergentFollowerGetsSnapshot",
-		assertion: `not within a minute: all logs end alike`,
+		assertion: `not within a minute: all logs have the same last index`,
 	},
 	{
 		name: "stranded-leader-stays", guarantee: "G8",
 		edits: []edit{{"raft/control.go", ` Stalls: n.ownStalls(),`, ``}},
 		pkg:   "./test/sim", test: "TestG08StrandedNodeTransfersLeadership",
-		assertion: `during the cut: the leaders are "abc", want`,
+		assertion: `during the fault: the leaders are "abc", want`,
 	},
 	{
 		name: "stalled-leader-stays", guarantee: "G8",
@@ -73,8 +73,8 @@ var mutants = []mutant{
 		err = g.probeLog()
 	}
 `, ``}},
-		pkg: "./test/sim", test: "TestG10FailedDiskStandsForNothing",
-		assertion: `not within a minute: the end of a process whose log can't be written`,
+		pkg: "./test/sim", test: "TestG10FailedDiskDoesNotCampaign",
+		assertion: `not within a minute: the fatal error from the unwritable log`,
 	},
 	{
 		name: "lease-ignored", guarantee: "G2",

@@ -11,9 +11,9 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-var roundsFlag = flag.Int("rounds", 0, "rounds of each random scenario (0: its default)")
+var roundsFlag = flag.Int("rounds", 0, "rounds of each random scenario (0 for its default)")
 
-// rounds runs a scenario with many seeds, each in a world of its own, whose time passes at once when everybody waits.
+// rounds runs a scenario with n seeds, each in its own synctest bubble.
 func rounds(t *testing.T, n int, f func(t *testing.T, rng *rand.Rand)) {
 	t.Helper()
 	seeds(t, n, func(t *testing.T, seed uint64) { f(t, random(seed)) })
@@ -41,20 +41,22 @@ func bubble(t *testing.T, f func(t *testing.T)) {
 	testenv.Synctest(t, f)
 }
 
-// small makes logs short, so that snapshots, truncation and transfers happen all the time.
-func small(_ string, c *raft.Config) {
+// shortLog limits the log, so that snapshots, truncation and transfers are frequent.
+func shortLog(_ string, c *raft.Config) {
 	c.SnapshotBytes = 16 << 10
 	c.TrailingBytes = 4 << 10
 	c.TrailingMin = 2
 	c.TrailingMax = 32
 }
 
-// nap lets some of the bubble's time pass.
-func nap(rng *rand.Rand, most time.Duration) { time.Sleep(time.Duration(rng.Int64N(int64(most)))) }
+// sleepRandom sleeps for a random time below limit.
+func sleepRandom(rng *rand.Rand, limit time.Duration) {
+	time.Sleep(time.Duration(rng.Int64N(int64(limit))))
+}
 
-// survives draws which share of the blocks that were not synced is there after a crash, in percent: none most often, which breaks what wasn't synced in
-// time, and now and then any, which breaks what counts on an order.
-func survives(rng *rand.Rand) int {
+// survivingPercent picks the percentage of unsynced blocks that survive a crash. It is usually 0, which exposes missing
+// syncs, and otherwise random, which exposes assumptions about write order.
+func survivingPercent(rng *rand.Rand) int {
 	if rng.IntN(5) < 3 {
 		return 0
 	}
@@ -78,10 +80,10 @@ func TestElectsProposesRestarts(t *testing.T) {
 	})
 }
 
-// One node is a cluster by itself, formed at once.
+// A single node forms a cluster at once.
 func TestClusterOfOne(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		c := Start(t, Options{Nodes: []string{"a"}, Tune: small})
+		c := Start(t, Options{Nodes: []string{"a"}, Tune: shortLog})
 		l := c.StartLoad(1, "l", 500)
 		l.AwaitMore(200)
 		c.Crash("a", 0, 1)
@@ -97,7 +99,7 @@ func TestClusterOfOne(t *testing.T) {
 func TestManyGroups(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		groups := []uint32{0, 1, 2}
-		c := Start(t, Options{Groups: groups, Tune: small, Think: 30 * time.Millisecond})
+		c := Start(t, Options{Groups: groups, Tune: shortLog, Think: 30 * time.Millisecond})
 		var loads []*Load
 		for _, g := range groups {
 			loads = append(loads, c.StartLoad(g, "l", 300))

@@ -14,12 +14,12 @@ import (
 
 func after() <-chan time.Time { return time.After(5 * time.Millisecond) }
 
-// Settle waits until all replicas that are up and take part have the same log and have applied it, under a leader, and nothing
-// moves any more at this moment. Its test runs in a bubble.
+// Settle waits until the group has a leader and all running replicas have applied the same log. It must run in a
+// bubble.
 func (c *Cluster) Settle(group uint32) {
 	c.T.Helper()
 	c.Await("all replicas are equal", func() bool {
-		leader := c.leaderNow(group)
+		leader := c.currentLeader(group)
 		if leader == "" {
 			return false
 		}
@@ -37,7 +37,7 @@ func (c *Cluster) Settle(group uint32) {
 		}
 		for _, name := range c.Names() {
 			n := c.Node(name)
-			if !n.takesPart(group) {
+			if !n.running(group) {
 				continue
 			}
 			if n.Machine(group).Count() != want || n.Store().Log(group).Last() != last {
@@ -61,54 +61,54 @@ func (n *Node) position(group uint32) string {
 	return string(value)
 }
 
-// takesPart says that a node is up and its replica of the group has not given up.
-func (n *Node) takesPart(group uint32) bool {
+// running reports whether the node is up and its replica has not stopped.
+func (n *Node) running(group uint32) bool {
 	if w := n.Waypoint(); w != nil {
-		return true // a replica that gives up does not come to rest either
+		return true // a stopped replica makes SettleWaypoints time out
 	}
 	g := n.Group(group)
 	return g != nil && g.Err() == nil
 }
 
-// Check wants that every replica has what publishers were told, as the ledger judges it, and that all are equal: state by state,
-// and log by log to the last entry. Call Settle before, on the same goroutine.
+// Check verifies every replica against the ledger, and that all have the same state and log. Call Settle first, on the
+// same goroutine.
 func (c *Cluster) Check(group uint32) {
 	c.T.Helper()
 	c.equal(group, func(n *Node) string {
-		page := c.Ledger.Replica(fmt.Sprintf("group %d at %s", group, n.Name), address(group))
-		defer c.Ledger.End(page) // what is sent after this look is not owed
-		return c.dump(n, group, page)
+		record := c.Ledger.Replica(fmt.Sprintf("group %d at %s", group, n.Name), address(group))
+		defer c.Ledger.End(record) // later commands are not expected in this dump
+		return c.dump(n, group, record)
 	})
 	if v := c.Ledger.Verify(); !v.OK() {
 		c.T.Error(v)
 	}
 }
 
-// equal wants that all replicas of a group have the same state, in dump's words, and the same log.
+// equal verifies that all replicas of a group have the same dump and the same log.
 func (c *Cluster) equal(group uint32, dump func(n *Node) string) {
 	c.T.Helper()
 	var first string
 	var want string
 	for _, name := range c.Names() {
 		n := c.Node(name)
-		if !n.takesPart(group) {
+		if !n.running(group) {
 			continue
 		}
 		got := dump(n)
 		if first == "" {
 			first, want = name, got
 		} else if got != want {
-			c.T.Errorf("group %d: state of %s and %s differ:\n%s\n%s", group, first, name, want, got)
+			c.T.Errorf("group %d: the states of %s and %s differ:\n%s\n%s", group, first, name, want, got)
 		}
 	}
 	if first == "" {
-		c.T.Errorf("group %d: nobody is there to be checked", group)
+		c.T.Errorf("group %d: no replica is running", group)
 	}
 	c.checkLogs(group)
 }
 
-// dump is a replica's logical state, as a hash of all keys. The commands in it are written down in the order of the log.
-func (c *Cluster) dump(n *Node, group uint32, page *check.Subscriber) string {
+// dump returns a hash of a replica's state. If record is not nil, it records the applied commands in log order.
+func (c *Cluster) dump(n *Node, group uint32, record *check.Subscriber) string {
 	c.T.Helper()
 	state, err := n.Store().State(group)
 	if err != nil {
@@ -121,9 +121,9 @@ func (c *Cluster) dump(n *Node, group uint32, page *check.Subscriber) string {
 		h.Write(key)
 		h.Write(value)
 		keys++
-		if page != nil && key[0] == 'e' {
+		if record != nil && key[0] == 'e' {
 			id, _, _ := bytes.Cut(value[16:], []byte{0})
-			page.Received(check.Delivery{ID: string(id)})
+			record.Received(check.Delivery{ID: string(id)})
 		}
 		return true
 	})
@@ -133,8 +133,8 @@ func (c *Cluster) dump(n *Node, group uint32, page *check.Subscriber) string {
 	return fmt.Sprintf("%d keys, %x", keys, h.Sum(nil)[:8])
 }
 
-// checkLogs compares the logs of all replicas, entry by entry, by term and hash, to the last: committed or not, all have it. Only
-// where they begin may differ, since each cuts its own.
+// checkLogs compares the term and hash of every entry, committed or not, across all replicas. Only the first index may
+// differ.
 func (c *Cluster) checkLogs(group uint32) {
 	c.T.Helper()
 	type seen struct {
@@ -146,7 +146,7 @@ func (c *Cluster) checkLogs(group uint32) {
 	last := map[uint64]string{}
 	for _, name := range c.Names() {
 		n := c.Node(name)
-		if !n.takesPart(group) {
+		if !n.running(group) {
 			continue
 		}
 		log := n.Store().Log(group)

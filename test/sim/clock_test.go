@@ -16,33 +16,34 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// off is how far the group's clock is from the bubble's.
-func (c *Cluster) off(group uint32) time.Duration {
+// skew returns how far the group's wall clock is from the bubble's.
+func (c *Cluster) skew(group uint32) time.Duration {
 	m := c.Node(c.Leader(group)).Machine(group)
 	return time.Until(time.UnixMilli(c.Node(c.Leader(group)).Group(group).Timeline().Wall(m.Clock())))
 }
 
-// One wrong clock, the leader's or a follower's, an hour off or another time, neither moves the group's time nor stops it.
+// One wrong clock, on the leader or a follower, neither moves nor stops the group's time.
 func TestOneWrongClock(t *testing.T) {
 	for name, wrong := range map[string]func(k *rafttest.Clock, by time.Duration){
 		"ahead":   func(k *rafttest.Clock, by time.Duration) { k.Set(by) },
 		"behind":  func(k *rafttest.Clock, by time.Duration) { k.Set(-by) },
 		"stopped": func(k *rafttest.Clock, _ time.Duration) { k.Stop() },
 	} {
-		for _, whose := range []string{"leader", "follower"} {
-			t.Run(fmt.Sprintf("%s %s", whose, name), func(t *testing.T) {
+		for _, role := range []string{"leader", "follower"} {
+			t.Run(fmt.Sprintf("%s %s", role, name), func(t *testing.T) {
 				seeds(t, 3, func(t *testing.T, seed uint64) {
 					rng := random(seed)
-					by := []time.Duration{time.Hour, 3 * time.Second, 24 * time.Hour}[(seed-1)%3] // each of them by default
+					// the default seeds cover all three
+					by := []time.Duration{time.Hour, 3 * time.Second, 24 * time.Hour}[(seed-1)%3]
 					c := Start(t, Options{Think: 200 * time.Millisecond})
 					l := c.StartLoad(1, "l", 50)
 					l.AwaitMore(10)
-					nap(rng, time.Second)
+					sleepRandom(rng, time.Second)
 					leader := c.Leader(1)
 					names := c.Names()
 					rng.Shuffle(len(names), func(i, j int) { names[i], names[j] = names[j], names[i] })
 					for _, node := range names {
-						if (node == leader) == (whose == "leader") {
+						if (node == leader) == (role == "leader") {
 							wrong(c.Node(node).Clock, by)
 							break
 						}
@@ -50,7 +51,7 @@ func TestOneWrongClock(t *testing.T) {
 					for range 10 {
 						time.Sleep(time.Second)
 						l.AwaitMore(1)
-						if off := c.off(1); off.Abs() > 2*time.Second {
+						if off := c.skew(1); off.Abs() > 2*time.Second {
 							t.Fatalf("the group's clock is off by %v", off)
 						}
 					}
@@ -58,13 +59,13 @@ func TestOneWrongClock(t *testing.T) {
 					old := c.Leader(1)
 					c.Crash(old, 100, 1)
 					l.AwaitMore(5)
-					if off := c.off(1); off.Abs() > 2*time.Second {
+					if off := c.skew(1); off.Abs() > 2*time.Second {
 						t.Fatalf("the group's clock is off by %v after an election", off)
 					}
 					c.Up(old)
 					time.Sleep(time.Second)
 					l.AwaitMore(5)
-					if off := c.off(1); off.Abs() > 2*time.Second {
+					if off := c.skew(1); off.Abs() > 2*time.Second {
 						t.Fatalf("the group's clock is off by %v after an election", off)
 					}
 					l.Stop()
@@ -94,10 +95,10 @@ func TestClockAfterOutage(t *testing.T) {
 		done := make(chan error, 1)
 		g := c.Node(leader).Group(1)
 		g.Propose(g.Leadership().Epoch, []byte("first"), func(_ any, err error) { done <- err })
-		if err := await(t, "an answer", done); err != nil {
+		if err := await(t, "a response", done); err != nil {
 			t.Fatal(err)
 		}
-		if off := c.off(1); off.Abs() > 2*time.Second {
+		if off := c.skew(1); off.Abs() > 2*time.Second {
 			t.Fatalf("the first command's time is off by %v", off)
 		}
 	})
@@ -118,7 +119,7 @@ func (c *Cluster) setClocks(off time.Duration) {
 // across leader changes and a crash of all nodes, and a replica that gets a snapshot gets the timeline with it.
 func TestElapsedTimeSurvivesRestarts(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		c := Start(t, Options{Tune: func(node string, rc *raft.Config) { small(node, rc); shortJumpDelay(node, rc) }})
+		c := Start(t, Options{Tune: func(node string, rc *raft.Config) { shortLog(node, rc); shortJumpDelay(node, rc) }})
 		leader := func() *raft.Group { return c.Node(c.Leader(1)).Group(1) }
 		load := func(name string, commands int) {
 			l := c.StartLoad(1, name, 1000)
@@ -207,18 +208,18 @@ func (c *Cluster) startTimeLimits(prefix string, limit time.Duration) timeLimits
 	w, ms := c.Node("a").Waypoint(), limit.Milliseconds()
 	created := map[string]time.Time{}
 	add := func(kind string, limits model.Limits, m amqp.Message) meta.Info {
-		began := time.Now().Add(today)
+		start := time.Now().Add(today)
 		info, err := w.Subscriptions().Create(ctx, meta.CreateRequest{Name: prefix + kind, Address: prefix + kind, Limits: limits})
 		must(err)
 		// A wrong clock shows in the creation time until it is corrected, so use the true time within the call.
-		created[kind] = began
-		if at := time.UnixMilli(info.Created); at.After(began) && at.Before(time.Now().Add(today)) {
+		created[kind] = start
+		if at := time.UnixMilli(info.Created); at.After(start) && at.Before(time.Now().Add(today)) {
 			created[kind] = at
 		}
-		answer := make(answerChan, 1)
+		result := make(answerChan, 1)
 		m.Value = kind
-		w.Store().Publish(store.Publish{Address: info.Address, Payload: m.Append(nil), Receipt: answer})
-		if a := await(c.T, "an answer", answer); a.Kind != store.Committed {
+		w.Store().Publish(store.Publish{Address: info.Address, Payload: m.Append(nil), Receipt: result})
+		if a := await(c.T, "a response", result); a.Kind != store.Committed {
 			c.T.Fatalf("publish to %s: %+v", info.Address, a)
 		}
 		return info

@@ -18,41 +18,41 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
 )
 
-// Options shape a Cluster. Zero fields take the defaults named.
+// Options configures a Cluster. Zero fields take their defaults.
 type Options struct {
 	Nodes  []string // default: a, b, c
 	Groups []uint32 // default: 1
-	// Waypoint runs a whole waypoint on each node instead of Groups: meta, three shards, their leaders and an agent.
+	// Waypoint runs a full waypoint on each node instead of Groups: meta, three shards and a waypoint client.
 	Waypoint bool
-	// Tune changes a node's configuration before it is opened.
+	// Tune adjusts a node's Raft configuration before it is opened.
 	Tune func(node string, c *raft.Config)
-	// TuneWaypoint changes its waypoint's.
+	// TuneWaypoint adjusts its waypoint configuration.
 	TuneWaypoint func(node string, c *waypoint.Config)
-	// Store changes its storage's.
+	// Store adjusts its storage configuration.
 	Store func(node string, c *storage.Config)
-	// Machine changes a group's machine before it is opened.
+	// Machine adjusts a group's state machine before it is opened.
 	Machine func(node string, group uint32, m *Machine)
-	// Fatal is called where a process would end; default: the test fails.
+	// Fatal is called where a process would exit. By default the test fails.
 	Fatal func(node, msg string, err error)
 	Log   slog.Level // default: slog.LevelWarn
-	// Think is the time between an answer and a load's next command; default 10 ms.
+	// Think is the pause between two commands of a load. The default is 10 ms.
 	Think time.Duration
 }
 
-// Cluster is a set of nodes. Its methods belong to the test's goroutine, except those of Propose.
+// Cluster is a set of simulated nodes. Use it from the test's goroutine.
 type Cluster struct {
 	T     testing.TB
 	Net   *rafttest.Network
-	Peers *rpctest.Fabric // of the waypoints
-	// Ledger is what all loads were told, and what replicas were seen to hold.
+	Peers *rpctest.Fabric // the network between waypoints
+	// Ledger records the loads' outcomes and the replicas' contents.
 	Ledger *check.Ledger
 	opts   Options
 
-	mu    sync.Mutex
-	nodes map[string]*Node
-	loads []interface{ Stop() }
-	armed int // crashes armed before the last Disarm count no more
-	over  bool
+	mu     sync.Mutex
+	nodes  map[string]*Node
+	loads  []interface{ Stop() }
+	armed  int // incremented by Disarm, which cancels earlier CrashAt calls
+	closed bool
 }
 
 // Node is one node of a Cluster. It may be down.
@@ -66,11 +66,12 @@ type Node struct {
 	raft     *raft.Node
 	groups   map[uint32]*raft.Group
 	machines map[uint32]*Machine
-	waypoint *waypoint.Waypoint // nil without Options.Waypoint
-	died     chan struct{}      // closed when it has called Fatal: parts of it stand still for ever, and it is left as it is
+	waypoint *waypoint.Waypoint // nil unless Options.Waypoint is set
+	// closed when the node calls Fatal; it is then never closed, because some goroutines block forever
+	died chan struct{}
 }
 
-// New makes a cluster of empty nodes, all down.
+// New returns a cluster of empty nodes, all down.
 func New(t testing.TB, o Options) *Cluster {
 	if o.Nodes == nil {
 		o.Nodes = []string{"a", "b", "c"}
@@ -88,7 +89,7 @@ func New(t testing.TB, o Options) *Cluster {
 	for _, name := range o.Nodes {
 		c.nodes[name] = &Node{Name: name, FS: storagetest.New(), Clock: &rafttest.Clock{}, died: make(chan struct{})}
 	}
-	// In a bubble time passes only while everybody waits.
+	// Without a delay, time in a bubble would never advance.
 	c.Net.DelayAll(delay)
 	for _, from := range o.Nodes {
 		for _, to := range o.Nodes {
@@ -101,7 +102,7 @@ func New(t testing.TB, o Options) *Cluster {
 
 const delay = 200 * time.Microsecond
 
-// Start makes a cluster and starts all of it.
+// Start returns a cluster with all nodes up.
 func Start(t testing.TB, o Options) *Cluster {
 	c := New(t, o)
 	for _, name := range c.Names() {
@@ -110,7 +111,7 @@ func Start(t testing.TB, o Options) *Cluster {
 	return c
 }
 
-// Names are the names of all nodes, sorted.
+// Names returns the names of all nodes, sorted.
 func (c *Cluster) Names() []string {
 	names := append([]string(nil), c.opts.Nodes...)
 	sort.Strings(names)
@@ -124,7 +125,7 @@ func (c *Cluster) Node(name string) *Node {
 	return c.nodes[name]
 }
 
-// Add makes one more node, down. It is not among the peers of those that are up.
+// Add adds a node, which is down. Running nodes learn of it when they restart.
 func (c *Cluster) Add(name string) {
 	c.opts.Nodes = append(c.opts.Nodes, name)
 	c.mu.Lock()
@@ -148,7 +149,7 @@ func (c *Cluster) Up(name string) {
 	}
 }
 
-// TryUp is Up with an error.
+// TryUp is like Up, but returns the error.
 func (c *Cluster) TryUp(name string) error {
 	n := c.Node(name)
 	logger := slog.New(slog.NewTextHandler(logWriter{c, name}, &slog.HandlerOptions{Level: c.opts.Log}))
@@ -204,23 +205,23 @@ func (c *Cluster) TryUp(name string) error {
 	return nil
 }
 
-// take makes the node have none of its parts any more, and returns them.
-func (n *Node) take() parts {
+// detach removes and returns the node's running components.
+func (n *Node) detach() components {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	p := parts{n.waypoint, n.raft, n.store}
+	p := components{n.waypoint, n.raft, n.store}
 	n.waypoint, n.raft, n.store, n.groups, n.machines = nil, nil, nil, nil, nil
 	return p
 }
 
-type parts struct {
+type components struct {
 	waypoint *waypoint.Waypoint
 	raft     *raft.Node
 	store    *storage.Store
 }
 
-// drop closes them as they are, whatever they were doing.
-func (p parts) drop() {
+// abort closes the components without waiting for pending work.
+func (p components) abort() {
 	gone, cancel := context.WithCancel(context.Background())
 	cancel()
 	if p.waypoint != nil {
@@ -231,8 +232,8 @@ func (p parts) drop() {
 	}
 }
 
-// darken has nobody hear of a node, nor the node of anybody, from now on.
-func (c *Cluster) darken(name string) {
+// unplug disconnects a node from both networks.
+func (c *Cluster) unplug(name string) {
 	c.Net.Unplug(name)
 	c.Peers.Crash(name)
 }
@@ -244,14 +245,14 @@ func (c *Cluster) fatal(name, msg string, err error) {
 		close(n.died)
 	}
 	n.mu.Unlock()
-	c.darken(name)
+	c.unplug(name)
 	if c.opts.Fatal != nil {
 		c.opts.Fatal(name, msg, err)
 		return
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !c.over {
+	if !c.closed {
 		c.T.Errorf("%s: fatal: %s: %v", name, msg, err)
 	}
 }
@@ -268,7 +269,7 @@ func (n *Node) dead() bool {
 // Down stops a node gracefully.
 func (c *Cluster) Down(name string) {
 	c.T.Helper()
-	p := c.Node(name).take()
+	p := c.Node(name).detach()
 	if p.raft == nil {
 		return
 	}
@@ -287,31 +288,31 @@ func (c *Cluster) Down(name string) {
 	}
 }
 
-// Crash ends a node at this moment. What of its unsynced writes survives is drawn: 0 percent is a power loss that takes all of
-// them, 100 a killed process. The node is down after.
+// Crash stops a node abruptly. The given percentage of its unsynced writes survives: 0 for a power loss, 100 for a
+// killed process.
 func (c *Cluster) Crash(name string, unsyncedPercent int, seed uint64) {
 	c.T.Helper()
 	n := c.Node(name)
-	c.darken(name)
+	c.unplug(name)
 	c.CrashTo(name, n.FS.Crash(unsyncedPercent, seed))
 }
 
-// CrashTo is Crash to a file system that was taken before (storagetest.FS.CrashAt).
+// CrashTo is like Crash, but restores a file system image that was captured earlier.
 func (c *Cluster) CrashTo(name string, after *storagetest.FS) {
 	c.T.Helper()
 	n := c.Node(name)
-	// Nobody hears of it from now on. What it does until it is stopped, it does to the old file system.
-	c.darken(name)
+	// Anything that the node does from here on affects only the old file system.
+	c.unplug(name)
 	c.Net.Reset(name)
 	n.FS.Clear()
-	p := n.take()
+	p := n.detach()
 	n.FS = after
-	p.drop()
+	p.abort()
 	c.Net.Plug(name)
 }
 
-// CrashAt arms a crash: when the node reaches one of storage's crash points for the skip+1st time, nobody hears of it any
-// more, and the channel gets the file system for CrashTo.
+// CrashAt arms a crash. When the node reaches the storage crash point for the (skip+1)th time, it is unplugged, and the
+// channel receives the image for CrashTo.
 func (c *Cluster) CrashAt(name, point string, skip, unsyncedPercent int, seed uint64) <-chan *storagetest.FS {
 	fs := c.Node(name).FS
 	ch := make(chan *storagetest.FS, 1)
@@ -325,13 +326,13 @@ func (c *Cluster) CrashAt(name, point string, skip, unsyncedPercent int, seed ui
 		if !valid {
 			return
 		}
-		c.darken(name)
+		c.unplug(name)
 		ch <- fs.Crash(unsyncedPercent, seed)
 	})
 	return ch
 }
 
-// Disarm makes all CrashAt that have not happened yet do nothing.
+// Disarm cancels all pending CrashAt calls.
 func (c *Cluster) Disarm() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -343,7 +344,7 @@ func (c *Cluster) PowerLoss(unsyncedPercent int, seed uint64, names ...string) {
 	c.T.Helper()
 	after := map[string]*storagetest.FS{}
 	for i, name := range names {
-		c.darken(name)
+		c.unplug(name)
 		after[name] = c.Node(name).FS.Crash(unsyncedPercent, seed+uint64(i))
 	}
 	for _, name := range names {
@@ -351,7 +352,7 @@ func (c *Cluster) PowerLoss(unsyncedPercent int, seed uint64, names ...string) {
 	}
 }
 
-// Wipe empties a node's disk. It must be down.
+// Wipe empties the disk of a node that is down.
 func (c *Cluster) Wipe(name string) { c.Node(name).FS = storagetest.New() }
 
 // heal ends all partitions and delays.
@@ -362,35 +363,35 @@ func (c *Cluster) heal() {
 	c.Net.DelayAll(delay)
 }
 
-// Group returns a node's replica of a group, nil if the node is down.
+// Group returns the node's replica of a group, or nil if the node is down.
 func (n *Node) Group(id uint32) *raft.Group {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.groups[id]
 }
 
-// Machine returns its state machine, nil if the node is down.
+// Machine returns a group's state machine, or nil if the node is down.
 func (n *Node) Machine(id uint32) *Machine {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.machines[id]
 }
 
-// Raft returns the node's part in all groups, nil if it is down.
+// Raft returns the Raft node, or nil if the node is down.
 func (n *Node) Raft() *raft.Node {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.raft
 }
 
-// Store returns its storage, nil if it is down.
+// Store returns the storage, or nil if the node is down.
 func (n *Node) Store() *storage.Store {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.store
 }
 
-// Waypoint returns the node's, nil if it is down.
+// Waypoint returns the waypoint, or nil if the node is down.
 func (n *Node) Waypoint() *waypoint.Waypoint {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -400,13 +401,13 @@ func (n *Node) Waypoint() *waypoint.Waypoint {
 // Close stops everything.
 func (c *Cluster) Close() {
 	c.mu.Lock()
-	c.over = true
+	c.closed = true
 	c.mu.Unlock()
 	for _, name := range c.Names() {
 		n := c.Node(name)
 		n.FS.Clear()
-		if p := n.take(); !n.dead() {
-			p.drop()
+		if p := n.detach(); !n.dead() {
+			p.abort()
 		}
 	}
 	for _, l := range c.loads {
@@ -415,7 +416,7 @@ func (c *Cluster) Close() {
 	c.Peers.Close()
 }
 
-// Await waits for a condition, for a minute at most.
+// Await waits up to a minute for a condition.
 func (c *Cluster) Await(what string, cond func() bool) {
 	c.T.Helper()
 	end := time.Now().Add(time.Minute)
@@ -423,11 +424,11 @@ func (c *Cluster) Await(what string, cond func() bool) {
 		if time.Now().After(end) {
 			c.T.Fatalf("not within a minute: %s\n%s", what, c.describe())
 		}
-		time.Sleep(pause) // between two looks
+		time.Sleep(pause)
 	}
 }
 
-// await takes the next value of a channel, or its end, within a minute: a test must fail by what it waits for, and not hang.
+// await receives from ch, and fails the test after a minute.
 func await[T any](t testing.TB, what string, ch <-chan T) (v T) {
 	t.Helper()
 	select {
@@ -453,10 +454,10 @@ func (c *Cluster) describe() string {
 			for _, g := range w.Groups() {
 				s += fmt.Sprintf("%s group %d: %+v\n", name, g.ID, g.Status)
 			}
-			s += fmt.Sprintf("%s agent: %+v\n", name, w.ClientStatus())
+			s += fmt.Sprintf("%s client: %+v\n", name, w.ClientStatus())
 		}
 		if r := n.Raft(); r != nil {
-			s += fmt.Sprintf("%s trouble: %q\n", name, r.Problem())
+			s += fmt.Sprintf("%s problem: %q\n", name, r.Problem())
 		}
 	}
 	return s
@@ -467,13 +468,13 @@ func (c *Cluster) Leader(group uint32) string {
 	c.T.Helper()
 	var leader string
 	c.Await(fmt.Sprintf("a leader of group %d", group), func() bool {
-		leader = c.leaderNow(group)
+		leader = c.currentLeader(group)
 		return leader != ""
 	})
 	return leader
 }
 
-func (c *Cluster) leaderNow(group uint32) string {
+func (c *Cluster) currentLeader(group uint32) string {
 	for _, name := range c.Names() {
 		if g := c.Node(name).Group(group); g != nil && g.Leadership().Leader {
 			return name
@@ -490,7 +491,7 @@ type logWriter struct {
 func (w logWriter) Write(p []byte) (int, error) {
 	w.c.mu.Lock()
 	defer w.c.mu.Unlock()
-	if !w.c.over {
+	if !w.c.closed {
 		w.c.T.Logf("%s: %s", w.name, p)
 	}
 	return len(p), nil

@@ -16,16 +16,16 @@ import (
 	"github.com/posthouse/posthouse/storage/storagetest"
 )
 
-// A leader whose disk hangs does not stay leader: the watchdog cuts its streams, and the others go on (hashicorp/raft#503).
-func TestG08HangingDiskCostsTheLeadership(t *testing.T) {
+// The watchdog disconnects a leader whose disk hangs, and the others elect a new one (hashicorp/raft#503).
+func TestG08HungDiskDeposesLeader(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		c := Start(t, Options{Tune: small})
+		c := Start(t, Options{Tune: shortLog})
 		l := c.StartLoad(1, "l", 200)
 		l.AwaitMore(20)
 		old := c.Leader(1)
 		gate := make(chan struct{})
 		remove := c.Node(old).FS.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Sync, Hang: gate})
-		began := time.Now()
+		start := time.Now()
 		c.Await("another node leads", func() bool {
 			for _, name := range c.Names() {
 				if name != old && c.Node(name).Group(1).Leadership().Leader {
@@ -34,17 +34,17 @@ func TestG08HangingDiskCostsTheLeadership(t *testing.T) {
 			}
 			return false
 		})
-		// The stall limit of a second, and an election.
-		if took := time.Since(began); took > 4*time.Second {
+		// Allow for the stall limit of 1 s and an election.
+		if took := time.Since(start); took > 4*time.Second {
 			t.Errorf("no other leader for %v", took)
 		}
 		if !c.Node(old).Group(1).Status().Suspended {
-			t.Error("the watchdog has not cut the streams")
+			t.Error("the watchdog has not suspended the replica")
 		}
-		// In less than the hang limit the disk is back, and so is the replica.
+		// The disk recovers before the hang limit, and so does the replica.
 		remove()
 		close(gate)
-		c.Await("the streams are back", func() bool { return !c.Node(old).Group(1).Status().Suspended })
+		c.Await("the replica is reconnected", func() bool { return !c.Node(old).Group(1).Status().Suspended })
 		l.AwaitMore(20)
 		l.Stop()
 		c.Settle(1)
@@ -52,8 +52,8 @@ func TestG08HangingDiskCostsTheLeadership(t *testing.T) {
 	})
 }
 
-// The same for a state machine that hangs.
-func TestHangingApplyCostsTheLeadership(t *testing.T) {
+// The same holds for a hung state machine.
+func TestHungApplyDeposesLeader(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		var mu sync.Mutex
 		var hang chan struct{}
@@ -97,8 +97,7 @@ func TestHangingApplyCostsTheLeadership(t *testing.T) {
 	})
 }
 
-// A disk that does not come back ends the process, with a message. (Not in a bubble: where a process would end, goroutines
-// stand still for ever.)
+// A disk that stays hung ends the process. This test cannot use a bubble, because Fatal blocks goroutines forever.
 func TestG10HungDiskEndsTheProcess(t *testing.T) {
 	fatal := make(chan string, 16)
 	var watched atomic.Value
@@ -117,7 +116,7 @@ func TestG10HungDiskEndsTheProcess(t *testing.T) {
 	watched.Store(leader)
 	gate := make(chan struct{})
 	c.Node(leader).FS.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Sync, Hang: gate})
-	msg := await(t, "the end of the process", fatal)
+	msg := await(t, "the fatal error", fatal)
 	if !strings.HasPrefix(msg, leader+": the disk is not responding") {
 		t.Errorf("the message is %q", msg)
 	}
@@ -126,7 +125,7 @@ func TestG10HungDiskEndsTheProcess(t *testing.T) {
 	l.Stop()
 }
 
-// A failed fsync ends the process, and nothing of what was being written is acknowledged.
+// A failed fsync ends the process.
 func TestG10FailedSyncEndsTheProcess(t *testing.T) {
 	fatal := make(chan string, 16)
 	c := New(t, Options{Fatal: func(node, msg string, err error) { fatal <- node + ": " + msg + ": " + err.Error() }})
@@ -137,23 +136,23 @@ func TestG10FailedSyncEndsTheProcess(t *testing.T) {
 	l.AwaitMore(5)
 	leader := c.Leader(1)
 	c.Node(leader).FS.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Sync, Err: syscall.EIO})
-	msg := await(t, "the end of the process", fatal)
+	msg := await(t, "the fatal error", fatal)
 	if !strings.HasPrefix(msg, leader+": ") || !strings.Contains(msg, "input/output error") {
 		t.Errorf("the message is %q", msg)
 	}
-	c.Net.Unplug(leader) // the process would be gone
+	c.Net.Unplug(leader) // simulate the exit
 	l.Stop()
 }
 
-// A replica that is opened again writes to its log before it may stand for election: one whose disk does not take it ends at once, alone as
-// it is, and not when it was elected. (The others would elect it again and again, hashicorp/raft#614.)
-func TestG10FailedDiskStandsForNothing(t *testing.T) {
+// A replica writes to its log before it campaigns. With a failed disk it exits at once, instead of being elected
+// repeatedly (hashicorp/raft#614).
+func TestG10FailedDiskDoesNotCampaign(t *testing.T) {
 	fatal := make(chan string, 16)
 	var fails atomic.Bool
 	var c *Cluster
 	c = New(t, Options{
 		Fatal: func(node, msg string, err error) { fatal <- node + ": " + msg + ": " + err.Error() },
-		Machine: func(node string, _ uint32, _ *Machine) { // the store is open, the group is not
+		Machine: func(node string, _ uint32, _ *Machine) { // the store is open, but the group is not
 			if fails.Load() {
 				c.Node(node).FS.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Sync, Err: syscall.EIO})
 			}
@@ -170,17 +169,16 @@ func TestG10FailedDiskStandsForNothing(t *testing.T) {
 	}
 	fails.Store(true)
 	c.Up("a")
-	msg := await(t, "the end of a process whose log can't be written", fatal)
+	msg := await(t, "the fatal error from the unwritable log", fatal)
 	if !strings.HasPrefix(msg, "a: ") || !strings.Contains(msg, "input/output error") {
 		t.Errorf("the message is %q", msg)
 	}
 }
 
-// A full disk is no error: writes wait, the leadership moves, and when there is space everything goes on, however long it
-// took (time waiting for space counts for no hang).
-func TestG10FullDiskHeals(t *testing.T) {
+// On a full disk writes wait without a time limit, and continue when there is space.
+func TestG10FullDiskRecovers(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		c := Start(t, Options{Tune: small, Think: 50 * time.Millisecond})
+		c := Start(t, Options{Tune: shortLog, Think: 50 * time.Millisecond})
 		l := c.StartLoad(1, "l", 2000)
 		l.AwaitMore(20)
 		for _, name := range c.Names() {
@@ -190,7 +188,7 @@ func TestG10FullDiskHeals(t *testing.T) {
 		had := l.Acked()
 		time.Sleep(time.Minute)
 		if l.Acked() != had {
-			t.Error("commands are accepted without any space")
+			t.Error("commands were accepted on full disks")
 		}
 		for _, name := range c.Names() {
 			c.Node(name).FS.SetFree(-1)
@@ -202,8 +200,7 @@ func TestG10FullDiskHeals(t *testing.T) {
 	})
 }
 
-// A node whose disk somebody else has filled to the last byte still votes, for one that can write. It does not stand for election
-// itself: it would win, and then wait with its first entry. (Not in a bubble, as the next one.)
+// A node with a full disk still votes, but does not campaign. Like the next test, this one cannot use a bubble.
 func TestG10FullDiskVotes(t *testing.T) {
 	t.Parallel()
 	c := Start(t, Options{Groups: []uint32{1, 2}})
@@ -211,67 +208,67 @@ func TestG10FullDiskVotes(t *testing.T) {
 	l.AwaitMore(20)
 	dead := c.Leader(2)
 	others := slices.DeleteFunc(c.Names(), func(name string) bool { return name == dead })
-	full, sound := others[0], others[1]
-	c.Await("all have all of group 2", func() bool {
+	full, healthy := others[0], others[1]
+	c.Await("all replicas have the log of group 2", func() bool {
 		return c.Node(full).Group(2).Status().LastIndex == c.Node(dead).Group(2).Status().LastIndex
 	})
 	c.Node(full).FS.SetFree(0)
 	c.Await("writes to group 1 wait", func() bool { return c.Node(full).Store().Space().Waiting })
 	c.Crash(dead, 0, 1)
-	c.Await(sound+" leads group 2, by the vote of "+full, func() bool { return c.Node(sound).Group(2).Status().State == "leader" })
+	c.Await(healthy+" leads group 2 with the vote of "+full, func() bool { return c.Node(healthy).Group(2).Status().State == "leader" })
 	c.Node(full).FS.SetFree(-1)
 	c.Up(dead)
 	l.AwaitMore(20)
 	l.Stop()
-	c.Await("all have all of group 2", func() bool {
+	c.Await("all replicas have the log of group 2", func() bool {
 		last := c.Node(c.Leader(2)).Group(2).Status().LastIndex
 		return !slices.ContainsFunc(c.Names(), func(name string) bool { return c.Node(name).Group(2).Status().LastIndex < last })
 	})
 }
 
-// A node whose disk is full can be stopped, in the time that it is given; it leaves what a crash would leave. (Not in a bubble: one whose
-// goroutines wait for a lock stands still, and behind a full disk writers wait for each other.)
+// A node with a full disk closes within its deadline, and leaves its data as a crash would. This test cannot use a
+// bubble: writers wait for each other's locks, which stops the bubble's clock.
 func TestCloseDoesNotWaitForAFullDisk(t *testing.T) {
-	const patience = 2 * time.Second
-	for _, whose := range []string{"leader", "follower"} {
-		t.Run(whose, func(t *testing.T) {
+	const timeout = 2 * time.Second
+	for _, role := range []string{"leader", "follower"} {
+		t.Run(role, func(t *testing.T) {
 			t.Parallel()
-			c := Start(t, Options{Tune: small})
+			c := Start(t, Options{Tune: shortLog})
 			l := c.StartLoad(1, "l", 2000)
 			l.AwaitMore(20)
 			name := c.Leader(1)
-			if whose == "follower" {
+			if role == "follower" {
 				name = c.Names()[(slices.Index(c.Names(), name)+1)%3]
 			}
 			n := c.Node(name)
 			full := n.FS
 			full.SetFree(0)
 			c.Await("its writes wait", func() bool { return n.Store().Space().Waiting })
-			if whose == "leader" {
+			if role == "leader" {
 				// So far only a background write may be waiting, while the log still reuses an old file.
 				c.Await("its log is stalled", func() bool { return n.Group(1).Status().Suspended })
 			}
-			p := n.take()
-			ctx, cancel := context.WithTimeout(context.Background(), patience)
+			p := n.detach()
+			ctx, cancel := context.WithTimeout(context.Background(), timeout)
 			defer cancel()
 			closed := make(chan error, 1)
 			go func() { closed <- errors.Join(p.raft.Close(ctx), p.store.Close()) }()
 			select {
 			case err := <-closed:
-				// A follower whose log has nothing to write when it is closed has a Raft that waits for nothing.
-				if err == nil || !strings.Contains(err.Error(), "storage is left as it is") || whose == "leader" && !strings.Contains(err.Error(), "raft did not stop cleanly because the disk is full") {
-					t.Errorf("it does not say why: %v", err)
+				// A follower's Raft may have had nothing to write, and then closes cleanly.
+				if err == nil || !strings.Contains(err.Error(), "storage is left as it is") || role == "leader" && !strings.Contains(err.Error(), "raft did not stop cleanly because the disk is full") {
+					t.Errorf("Close returned %v, want an error about the full disk", err)
 				}
-			case <-time.After(10 * patience):
+			case <-time.After(10 * timeout):
 				full.SetFree(-1)
-				t.Fatal("it waits for its disk")
+				t.Fatal("Close is waiting for the disk")
 			}
 			if err := p.raft.Close(ctx); err != nil {
-				t.Errorf("closed again: %v", err)
+				t.Errorf("second Close: %v", err)
 			}
-			c.darken(name)
+			c.unplug(name)
 			after := full.Crash(0, 1)
-			full.SetFree(-1) // what stands still there is nobody's any more, and tells the load so
+			full.SetFree(-1) // unblock the old process, so that it completes the load's proposal
 			l.AwaitMore(20)
 			c.CrashTo(name, after)
 			c.Up(name)
@@ -284,11 +281,11 @@ func TestCloseDoesNotWaitForAFullDisk(t *testing.T) {
 	}
 }
 
-// A leader takes no more than its bounds while its followers' disks stand still, and says so at once.
-func TestG07LeaderTakesNoMoreThanItsBounds(t *testing.T) {
+// While its followers' disks hang, a leader refuses proposals beyond its limits at once.
+func TestG07LeaderBoundsProposals(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		const most = 1 << 20
-		c := Start(t, Options{Tune: func(_ string, rc *raft.Config) { rc.MaxProposalBytes = most }})
+		const limit = 1 << 20
+		c := Start(t, Options{Tune: func(_ string, rc *raft.Config) { rc.MaxProposalBytes = limit }})
 		leader := c.Leader(1)
 		g := c.Node(leader).Group(1)
 		gate := make(chan struct{})
@@ -298,34 +295,34 @@ func TestG07LeaderTakesNoMoreThanItsBounds(t *testing.T) {
 			}
 		}
 		const size, n = 32 << 10, 2000
-		turn := g.Leadership().Epoch
+		epoch := g.Leadership().Epoch
 		before := c.Node(leader).Store().Log(1).Bytes()
 		var overloaded, other atomic.Int64
-		page := c.Ledger.Publisher("flood", address(1))
+		record := c.Ledger.Publisher("flood", address(1))
 		for range n {
-			sent, id := page.Send()
-			g.Propose(turn, command(id, size), func(_ any, err error) {
+			sent, id := record.Send()
+			g.Propose(epoch, command(id, size), func(_ any, err error) {
 				outcome, ok := outcomeOf(err)
 				if !ok {
-					t.Errorf("proposal %s: %v is none of the classes", id, err)
+					t.Errorf("proposal %s: unexpected error %v", id, err)
 				}
-				page.Settle(sent, outcome)
+				record.Settle(sent, outcome)
 				if errors.Is(err, raft.ErrOverloaded) {
 					overloaded.Add(1)
 				} else {
 					other.Add(1)
 				}
 			})
-			if _, bytes := g.Status().Proposals, g.Status().ProposalBytes; bytes > most {
-				t.Fatalf("%d bytes wait, the bound is %d", bytes, most)
+			if _, bytes := g.Status().Proposals, g.Status().ProposalBytes; bytes > limit {
+				t.Fatalf("%d bytes are queued, above the limit of %d", bytes, limit)
 			}
 		}
-		if got := overloaded.Load(); got < n-most/size-10 {
+		if got := overloaded.Load(); got < n-limit/size-10 {
 			t.Errorf("only %d of %d commands were refused", got, n)
 		}
-		c.Await("the others are answered", func() bool { return other.Load()+overloaded.Load() == n })
+		c.Await("all proposals have completed", func() bool { return other.Load()+overloaded.Load() == n })
 		if grown := c.Node(leader).Store().Log(1).Bytes() - before; grown > 8*size {
-			t.Errorf("the log grew by %d bytes that nobody else has", grown)
+			t.Errorf("the log grew by %d uncommitted bytes", grown)
 		}
 		for _, name := range c.Names() {
 			c.Node(name).FS.Clear()
@@ -339,16 +336,16 @@ func TestG07LeaderTakesNoMoreThanItsBounds(t *testing.T) {
 	})
 }
 
-// A replica that has lost entries that it had acknowledged, or its votes, neither votes nor serves; when the others demonstrably go on without it,
-// it comes back as a new member, and catches up. It may crash on the way.
-func TestDamagedLogIsSeededAgain(t *testing.T) {
+// A replica that has lost acknowledged entries or its votes stays out until the others have a leader. It then rejoins
+// as a new member, even if it crashes on the way.
+func TestDamagedLogIsReseeded(t *testing.T) {
 	rounds(t, 4, func(t *testing.T, rng *rand.Rand) {
-		c := Start(t, Options{Tune: small})
+		c := Start(t, Options{Tune: shortLog})
 		l := c.StartLoad(1, "l", 300)
 		l.AwaitMore(100)
 		name := pick(rng, c.Names())
 		was := c.Node(name).Group(1).Status().Replica
-		time.Sleep(time.Second) // the marks are written
+		time.Sleep(time.Second) // let storage write its watermarks
 		c.Crash(name, 100, 1)
 		if rng.IntN(2) == 0 {
 			damage(t, c.Node(name).FS)
@@ -358,7 +355,7 @@ func TestDamagedLogIsSeededAgain(t *testing.T) {
 		points := []string{"reseed.marked", "reseed.before", "reseed.synced", "reseed.done", "vote.written", "append.before"}
 		point := points[rng.IntN(len(points))]
 		t.Logf("%s crashes at %s", name, point)
-		crashed := c.CrashAt(name, point, 0, survives(rng), rng.Uint64())
+		crashed := c.CrashAt(name, point, 0, survivingPercent(rng), rng.Uint64())
 		c.Up(name)
 		select {
 		case fs := <-crashed:
@@ -367,8 +364,8 @@ func TestDamagedLogIsSeededAgain(t *testing.T) {
 		case <-time.After(5 * time.Second):
 			c.Disarm()
 		}
-		c.Await("it comes back under another id", func() bool { return c.Node(name).Group(1).Status().Replica != was })
-		c.replaced(name)
+		c.Await("the replica rejoins under a new ID", func() bool { return c.Node(name).Group(1).Status().Replica != was })
+		c.awaitReplaced(name)
 		l.AwaitMore(20)
 		l.Stop()
 		c.Settle(1)
@@ -376,10 +373,10 @@ func TestDamagedLogIsSeededAgain(t *testing.T) {
 	})
 }
 
-// While nobody else leads, a damaged log is left alone: it may be the best there is.
+// Without another leader a damaged log is not discarded, because it may be the best copy.
 func TestDamagedLogWaitsForALeader(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		c := Start(t, Options{Tune: small})
+		c := Start(t, Options{Tune: shortLog})
 		l := c.StartLoad(1, "l", 300)
 		l.AwaitMore(100)
 		time.Sleep(time.Second)
@@ -389,23 +386,23 @@ func TestDamagedLogWaitsForALeader(t *testing.T) {
 		c.Up("a")
 		c.Up("b")
 		time.Sleep(time.Minute)
-		if leader := c.leaderNow(1); leader != "" {
+		if leader := c.currentLeader(1); leader != "" {
 			t.Fatalf("%s leads with the vote of a damaged log", leader)
 		}
 		if c.Node("a").Store().Log(1).Damage() == nil {
-			t.Fatal("discarded the damaged log, with nobody to take its place")
+			t.Fatal("the damaged log was discarded without a leader")
 		}
 		c.Up("c")
-		c.replaced("a")
+		c.awaitReplaced("a")
 		c.Settle(1)
 		c.Check(1)
 	})
 }
 
-// A cluster of one with a damaged log has nobody to be seeded by: it says so, and touches nothing.
-func TestDamagedLogOfOne(t *testing.T) {
+// A single node with a damaged log reports an error and leaves the log alone.
+func TestDamagedLogOnSingleNode(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		c := Start(t, Options{Nodes: []string{"a"}, Tune: small})
+		c := Start(t, Options{Nodes: []string{"a"}, Tune: shortLog})
 		l := c.StartLoad(1, "l", 300)
 		l.AwaitMore(100)
 		l.Stop()
@@ -414,14 +411,14 @@ func TestDamagedLogOfOne(t *testing.T) {
 		damage(t, c.Node("a").FS)
 		c.Up("a")
 		g := c.Node("a").Group(1)
-		c.Await("it says so", func() bool { return errors.Is(g.Err(), raft.ErrInconsistent) })
+		c.Await("the replica reports the damage", func() bool { return errors.Is(g.Err(), raft.ErrInconsistent) })
 		if c.Node("a").Store().Log(1).Damage() == nil {
-			t.Error("discarded the damaged log")
+			t.Error("the damaged log was discarded")
 		}
 	})
 }
 
-// damage cuts the end off the write-ahead log in use, further back than a torn write would.
+// damage truncates the current write-ahead log by more than a torn write would.
 func damage(t testing.TB, fs *storagetest.FS) {
 	t.Helper()
 	var last string
@@ -437,7 +434,7 @@ func damage(t testing.TB, fs *storagetest.FS) {
 	fs.Cut(t, last, size-size/3)
 }
 
-// Leaders are spread over the nodes, and again when a node goes or comes.
+// Leaders are rebalanced when a node leaves or returns.
 func TestLeadersAreSpread(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		groups := []uint32{0, 1, 2, 3, 4, 5}
@@ -445,16 +442,16 @@ func TestLeadersAreSpread(t *testing.T) {
 		spread := func() map[string]int {
 			n := map[string]int{}
 			for _, g := range groups {
-				n[c.leaderNow(g)]++
+				n[c.currentLeader(g)]++
 			}
 			return n
 		}
-		c.Await("two leaders a node", func() bool { s := spread(); return s["a"] == 2 && s["b"] == 2 && s["c"] == 2 })
+		c.Await("two leaders per node", func() bool { s := spread(); return s["a"] == 2 && s["b"] == 2 && s["c"] == 2 })
 		c.Down("b")
-		c.Await("three leaders a node", func() bool { s := spread(); return s["a"] == 3 && s["c"] == 3 })
+		c.Await("three leaders per node", func() bool { s := spread(); return s["a"] == 3 && s["c"] == 3 })
 		c.Up("b")
-		c.Await("two leaders a node", func() bool { s := spread(); return s["a"] == 2 && s["b"] == 2 && s["c"] == 2 })
-		// And there they stay.
+		c.Await("two leaders per node", func() bool { s := spread(); return s["a"] == 2 && s["b"] == 2 && s["c"] == 2 })
+		// They then stay where they are.
 		terms := func() (ts []uint64) {
 			for _, g := range groups {
 				ts = append(ts, c.Node(c.Leader(g)).Group(g).Status().Term)
@@ -465,20 +462,20 @@ func TestLeadersAreSpread(t *testing.T) {
 		time.Sleep(15 * time.Second)
 		for i, term := range terms() {
 			if term != before[i] {
-				t.Errorf("group %d: the leadership moved for nothing (term %d, was %d)", groups[i], term, before[i])
+				t.Errorf("group %d: leadership moved without a reason (term %d, was %d)", groups[i], term, before[i])
 			}
 		}
 	})
 }
 
-// A node whose disk is full gets no leadership: it could soon write nothing of what it leads.
+// The balancer gives no leadership to a node with a full disk.
 func TestNoLeadershipMovesToAFullDisk(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		groups := []uint32{0, 1, 2}
 		c := Start(t, Options{Groups: groups, Tune: func(_ string, rc *raft.Config) { rc.NoBalance = false }})
-		led := func() (n int) { // by b
+		led := func() (n int) { // groups led by b
 			for _, g := range groups {
-				if c.leaderNow(g) == "b" {
+				if c.currentLeader(g) == "b" {
 					n++
 				}
 			}
@@ -487,7 +484,7 @@ func TestNoLeadershipMovesToAFullDisk(t *testing.T) {
 		c.Await("b leads a group", func() bool { return led() == 1 })
 		c.Down("b")
 		c.Up("b")
-		c.Node("b").FS.SetFree(512 << 10) // enough for what is written here
+		c.Node("b").FS.SetFree(512 << 10) // enough for this test's writes
 		time.Sleep(time.Minute)
 		if led() != 0 {
 			t.Error("b leads a group, and its disk is full")
@@ -497,11 +494,11 @@ func TestNoLeadershipMovesToAFullDisk(t *testing.T) {
 	})
 }
 
-// A node is back soon after another has taken over. The leadership goes straight back to it, not to the third, which has been there for longer.
-func TestALeadershipReturnsInOneMove(t *testing.T) {
+// When the preferred node returns, leadership goes straight back to it, not through the third node.
+func TestLeadershipReturnsInOneTransfer(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{Tune: func(_ string, rc *raft.Config) { rc.NoBalance, rc.BalanceStable = false, 0 }})
-		c.Await("b leads", func() bool { return c.leaderNow(1) == "b" })
+		c.Await("b leads", func() bool { return c.currentLeader(1) == "b" })
 		c.Settle(1)
 		if err := c.Node("b").Group(1).TransferLeadership(t.Context(), "c"); err != nil { // without b, a is preferred
 			t.Fatal(err)
@@ -510,15 +507,15 @@ func TestALeadershipReturnsInOneMove(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		c.Up("b")
 		c.Await("b leads again", func() bool {
-			if c.leaderNow(1) == "a" {
-				t.Fatal("the leadership has gone to a, though b is back")
+			if c.currentLeader(1) == "a" {
+				t.Fatal("leadership moved to a, although b is back")
 			}
-			return c.leaderNow(1) == "b"
+			return c.currentLeader(1) == "b"
 		})
 	})
 }
 
-// Closing a leader hands the leadership over first: nobody has to notice its absence.
+// A leader hands over before it closes, so no election timeout is needed.
 func TestCloseHandsOver(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{})
@@ -526,11 +523,11 @@ func TestCloseHandsOver(t *testing.T) {
 		l.AwaitMore(20)
 		for range 3 {
 			leader := c.Leader(1)
-			began := time.Now()
+			start := time.Now()
 			c.Down(leader)
 			c.Leader(1)
-			if took := time.Since(began); took > 500*time.Millisecond {
-				t.Errorf("no leader for %v after a graceful stop; the election time-out is 600 ms", took)
+			if took := time.Since(start); took > 500*time.Millisecond {
+				t.Errorf("no leader for %v after a graceful stop; the election timeout is 600 ms", took)
 			}
 			l.AwaitMore(5)
 			c.Up(leader)
@@ -545,9 +542,9 @@ func TestCloseHandsOver(t *testing.T) {
 	})
 }
 
-// A node may be closed while it hands a leadership over. The second transfer must wait for the first: were it refused, the node
-// would go in the middle of that.
-func TestTransfersOfLeadershipTakeTurns(t *testing.T) {
+// A second leadership transfer waits for the first. If it were refused, a closing node would stop in the middle of the
+// first.
+func TestLeadershipTransfersAreSerialized(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{})
 		for range 10 {
@@ -559,7 +556,7 @@ func TestTransfersOfLeadershipTakeTurns(t *testing.T) {
 					go func() {
 						err := g.TransferLeadership(t.Context(), to)
 						if g.Status().State == "leader" {
-							t.Errorf("a transfer has ended with %v, and %s leads still", err, leader)
+							t.Errorf("a transfer returned %v, and %s still leads", err, leader)
 						}
 						errs <- err
 					}()
@@ -567,13 +564,13 @@ func TestTransfersOfLeadershipTakeTurns(t *testing.T) {
 			}
 			one, other := <-errs, <-errs
 			if (one == nil) == (other == nil) || !errors.Is(errors.Join(one, other), raft.ErrNotLeader) {
-				t.Fatalf("two transfers at once: %v, and %v; want one to succeed, and the other to find no leader", one, other)
+				t.Fatalf("concurrent transfers returned %v and %v; want one success and one ErrNotLeader", one, other)
 			}
 		}
 	})
 }
 
-// VerifyLeader says no when a majority is out of reach.
+// VerifyLeader fails without a quorum.
 func TestVerifyLeader(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{})
@@ -591,7 +588,7 @@ func TestVerifyLeader(t *testing.T) {
 		}
 		c.Net.Partition(leader, c.Names()...)
 		if err := g.VerifyLeader(context.Background()); err == nil {
-			t.Error("an isolated leader is confirmed")
+			t.Error("VerifyLeader succeeded on a partitioned leader")
 		}
 	})
 }

@@ -1,8 +1,6 @@
-// Package sim runs whole Raft clusters in one process and in simulated time: three nodes on a network in memory, file
-// systems in memory that lose power, and clocks that can be set wrong. A simple state machine logs what it applies; test/check, the
-// checker of all tests, judges every replica by what the publishers of commands were told, and all replicas' logs and states must be
-// equal.
+// Package sim runs Raft clusters in one process and in simulated time, with an in-memory network, file systems that can
+// lose power, and clocks that can be skewed. A simple state machine records what it applies. Every replica is verified
+// against the proposals' outcomes with test/check, and all replicas must have the same log and state.
 //
-// With Options.Waypoint each node runs all that is durable but AMQP: meta, shards, their leaders and an agent, over a second network
-// in memory; then messages and subscriptions are what is judged.
+// With Options.Waypoint each node runs a full waypoint, without AMQP, and the tests verify messages and subscriptions.
 package sim

@@ -11,25 +11,24 @@ import (
 	"github.com/posthouse/posthouse/test/check"
 )
 
-// Load proposes commands to a group from one publisher, one after the other, wherever it is led, until it is stopped. What
-// became of each is in the cluster's ledger.
+// Load proposes one command at a time to a group's current leader, and records the outcomes in the ledger.
 type Load struct {
-	c     *Cluster
-	group uint32
-	name  string
-	size  int
-	page  *check.Publisher
-	stop  chan struct{}
-	once  sync.Once
-	done  chan struct{}
+	c      *Cluster
+	group  uint32
+	name   string
+	size   int
+	record *check.Publisher
+	stop   chan struct{}
+	once   sync.Once
+	done   chan struct{}
 
 	acked, unknown atomic.Int64
 }
 
-// StartLoad begins to propose commands of about size bytes.
+// StartLoad starts proposing commands of about size bytes.
 func (c *Cluster) StartLoad(group uint32, name string, size int) *Load {
 	l := &Load{c: c, group: group, name: name, size: size, stop: make(chan struct{}), done: make(chan struct{}),
-		page: c.Ledger.Publisher(fmt.Sprintf("%s@%d", name, group), address(group))}
+		record: c.Ledger.Publisher(fmt.Sprintf("%s@%d", name, group), address(group))}
 	c.mu.Lock()
 	c.loads = append(c.loads, l)
 	c.mu.Unlock()
@@ -37,7 +36,7 @@ func (c *Cluster) StartLoad(group uint32, name string, size int) *Load {
 	return l
 }
 
-// address is a group's in the ledger.
+// address returns a group's address in the ledger.
 func address(group uint32) string { return fmt.Sprint("group ", group) }
 
 func (l *Load) run() {
@@ -46,18 +45,19 @@ func (l *Load) run() {
 		select {
 		case <-l.stop:
 			return
-		case <-time.After(l.c.opts.Think): // in a bubble time passes only while everybody waits
+		case <-time.After(l.c.opts.Think): // lets the bubble's time advance
 		}
-		if !l.one() {
+		if !l.proposeNext() {
 			return
 		}
 	}
 }
 
-// one proposes the next command to whoever leads and waits for its outcome.
-func (l *Load) one() bool {
+// proposeNext waits for a leader, proposes a command and waits for its outcome. It returns false if the load was
+// stopped.
+func (l *Load) proposeNext() bool {
 	for {
-		leader := l.c.leaderNow(l.group)
+		leader := l.c.currentLeader(l.group)
 		if leader != "" {
 			node := l.c.Node(leader)
 			if g := node.Group(l.group); g != nil {
@@ -81,20 +81,20 @@ func (l *Load) pause() bool {
 }
 
 func (l *Load) propose(node *Node, g *raft.Group) {
-	n, id := l.page.Send()
-	answer := make(chan error, 1)
-	g.Propose(g.Leadership().Epoch, command(id, l.size), func(_ any, err error) { answer <- err })
+	n, id := l.record.Send()
+	result := make(chan error, 1)
+	g.Propose(g.Leadership().Epoch, command(id, l.size), func(_ any, err error) { result <- err })
 	var err error
 	select {
-	case err = <-answer:
-	case <-node.died: // never answered: the process is gone
+	case err = <-result:
+	case <-node.died: // the process has exited
 		err = raft.ErrUnknown
 	}
 	outcome, ok := outcomeOf(err)
 	if !ok {
 		l.c.T.Errorf("proposal %s: %v is none of the classes", id, err)
 	}
-	l.page.Settle(n, outcome)
+	l.record.Settle(n, outcome)
 	switch outcome {
 	case check.Accepted:
 		l.acked.Add(1)
@@ -103,14 +103,14 @@ func (l *Load) propose(node *Node, g *raft.Group) {
 	}
 }
 
-// command is one that carries an id of the ledger, of that size if the id leaves room.
+// command returns a command of at least size bytes that carries a ledger ID.
 func command(id string, size int) []byte {
 	data := make([]byte, max(size, len(id)+1))
 	copy(data, id)
 	return data
 }
 
-// outcomeOf is what an answer to a proposal promises. False: raft promises none such.
+// outcomeOf maps the result of a proposal to its outcome. It returns false for an error that Propose does not document.
 func outcomeOf(err error) (check.Outcome, bool) {
 	switch {
 	case err == nil:
@@ -121,10 +121,10 @@ func outcomeOf(err error) (check.Outcome, bool) {
 	return check.Unknown, errors.Is(err, raft.ErrUnknown)
 }
 
-// Acked is the number of commands accepted so far.
+// Acked returns the number of accepted commands.
 func (l *Load) Acked() int { return int(l.acked.Load()) }
 
-// Stop ends the load and waits for it. A second Stop does nothing.
+// Stop stops the load and waits for it. It may be called repeatedly.
 func (l *Load) Stop() {
 	l.once.Do(func() { close(l.stop) })
 	await(l.c.T, "the end of load "+l.name, l.done)

@@ -11,15 +11,15 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Keys of the machine's state: 'c' the count and the chain's hash; 'e' and an index: what was applied there.
+// chainKey holds the command count and the hash chain. Each command is stored under entryKey.
 var chainKey = []byte("c")
 
 func entryKey(index uint64) []byte {
 	return binary.BigEndian.AppendUint64([]byte("e"), index)
 }
 
-// Machine is a state machine that remembers what it was given: per entry its term, time and bytes, and a hash chained over
-// all of them, so that two states are equal only if the same commands were applied in the same order.
+// Machine is a state machine that stores each command with its term and time, and a hash chain over all of them. Two
+// states are equal only if they applied the same commands in the same order.
 type Machine struct {
 	state *storage.State
 	fail  func(format string, args ...any)
@@ -34,7 +34,7 @@ type Machine struct {
 	loads   int
 }
 
-// NewMachine returns a machine over a group's state. fail is told what must never happen.
+// NewMachine returns a Machine on a group's state. It calls fail when an invariant is violated.
 func NewMachine(state *storage.State, fail func(format string, args ...any)) *Machine {
 	return &Machine{state: state, fail: fail}
 }
@@ -47,7 +47,7 @@ func (m *Machine) Apply(b *storage.Batch, e raft.Entry) any {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if e.Time < m.clock {
-		m.fail("entry %d: time runs backwards: %d after %d", e.Index, e.Time, m.clock)
+		m.fail("entry %d: time went backwards: %d after %d", e.Index, e.Time, m.clock)
 	}
 	if e.Index <= m.applied {
 		m.fail("entry %d applied after %d", e.Index, m.applied)
@@ -78,12 +78,12 @@ func (m *Machine) Applied(index uint64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if index <= m.applied {
-		m.fail("applied runs backwards: %d after %d", index, m.applied)
+		m.fail("the applied index went backwards: %d after %d", index, m.applied)
 	}
 	m.applied = index
 }
 
-// Restore implements raft.StateMachine: memory is read again, and must be what was written.
+// Restore implements raft.StateMachine.
 func (m *Machine) Restore() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -106,11 +106,11 @@ func (m *Machine) Restore() error {
 	return nil
 }
 
-// Count is the number of commands applied, Loads how often the state was read anew.
+// Count returns the number of applied commands.
 func (m *Machine) Count() uint64 { m.mu.Lock(); defer m.mu.Unlock(); return m.count }
 
-// Loads is how often Restore was called.
+// Loads returns the number of calls to Restore.
 func (m *Machine) Loads() int { m.mu.Lock(); defer m.mu.Unlock(); return m.loads }
 
-// Clock is the time of the last command applied.
+// Clock returns the time of the last applied command.
 func (m *Machine) Clock() int64 { m.mu.Lock(); defer m.mu.Unlock(); return m.clock }

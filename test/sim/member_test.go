@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint"
 )
 
-// voters are the replicas of a group that have the vote, as a node knows them.
+// voters returns the sorted IDs of a group's voters.
 func voters(g *raft.Group) []string {
 	var v []string
 	for _, m := range g.Members() {
@@ -26,12 +26,12 @@ func voters(g *raft.Group) []string {
 	return v
 }
 
-// replaced waits until a node's present replica has the vote and no other one of its name is a member.
-func (c *Cluster) replaced(name string) {
+// awaitReplaced waits until the node's current replica is a voter, and its only member.
+func (c *Cluster) awaitReplaced(name string) {
 	c.T.Helper()
-	c.Await(name+" has the vote under its new id", func() bool {
+	c.Await(name+" is a voter under its new ID", func() bool {
 		me := c.Node(name).Group(1).Status().Replica
-		leader := c.leaderNow(1)
+		leader := c.currentLeader(1)
 		if leader == "" {
 			return false
 		}
@@ -48,7 +48,7 @@ func (c *Cluster) replaced(name string) {
 	})
 }
 
-// Nodes start in any order, crash while the cluster forms, and it forms once.
+// The cluster forms exactly once, even if nodes start in any order and crash meanwhile.
 func TestCrashWhileForming(t *testing.T) {
 	points := []string{"create.log", "create.state", "create.complete", "append.before", "append.synced", "term.before", "term.synced"}
 	rounds(t, 10, func(t *testing.T, rng *rand.Rand) {
@@ -58,10 +58,10 @@ func TestCrashWhileForming(t *testing.T) {
 		rng.Shuffle(3, func(i, j int) { names[i], names[j] = names[j], names[i] })
 		for _, name := range names {
 			if rng.IntN(2) == 0 {
-				crashed[name] = c.CrashAt(name, points[rng.IntN(len(points))], rng.IntN(3), survives(rng), rng.Uint64())
+				crashed[name] = c.CrashAt(name, points[rng.IntN(len(points))], rng.IntN(3), survivingPercent(rng), rng.Uint64())
 			}
 			c.Up(name)
-			nap(rng, time.Second)
+			sleepRandom(rng, time.Second)
 		}
 		l := c.StartLoad(1, "l", 100)
 		c.Await("the cluster forms and works", func() bool {
@@ -69,7 +69,7 @@ func TestCrashWhileForming(t *testing.T) {
 				select {
 				case fs := <-ch:
 					c.CrashTo(name, fs)
-					nap(rng, time.Second)
+					sleepRandom(rng, time.Second)
 					c.Up(name)
 				default:
 				}
@@ -96,10 +96,10 @@ func TestCrashWhileForming(t *testing.T) {
 	})
 }
 
-// An emptied directory is a new replica: it gets its vote when it has caught up, and the cluster can then do without another.
+// An emptied directory becomes a new voter once it has caught up, and can then complete a quorum.
 func TestEmptiedDirectoryIsANewReplica(t *testing.T) {
 	rounds(t, 2, func(t *testing.T, rng *rand.Rand) {
-		c := Start(t, Options{Tune: small})
+		c := Start(t, Options{Tune: shortLog})
 		l := c.StartLoad(1, "l", 300)
 		l.AwaitMore(50)
 		name := pick(rng, c.Names())
@@ -107,9 +107,9 @@ func TestEmptiedDirectoryIsANewReplica(t *testing.T) {
 		c.Crash(name, 100, 1)
 		c.Wipe(name)
 		c.Up(name)
-		c.replaced(name)
+		c.awaitReplaced(name)
 		if now := c.Node(name).Group(1).Status().Replica; now == was {
-			t.Fatalf("%s is back under its old id %s", name, now)
+			t.Fatalf("%s rejoined under its old ID %s", name, now)
 		}
 		l.AwaitMore(20)
 		for _, other := range c.Names() {
@@ -126,7 +126,7 @@ func TestEmptiedDirectoryIsANewReplica(t *testing.T) {
 	})
 }
 
-// An emptied directory neither votes nor acknowledges in its predecessor's name: with another node down, nothing is committed.
+// An emptied directory does not vote or acknowledge as its predecessor, so with another node down nothing is committed.
 func TestEmptiedDirectoryDoesNotVote(t *testing.T) {
 	rounds(t, 2, func(t *testing.T, rng *rand.Rand) {
 		c := Start(t, Options{})
@@ -134,22 +134,22 @@ func TestEmptiedDirectoryDoesNotVote(t *testing.T) {
 		l.AwaitMore(20)
 		names := c.Names()
 		rng.Shuffle(3, func(i, j int) { names[i], names[j] = names[j], names[i] })
-		alone, down, emptied := names[0], names[1], names[2]
+		survivor, down, emptied := names[0], names[1], names[2]
 		c.PowerLoss(100, 1, down, emptied)
 		c.Wipe(emptied)
 		c.Up(emptied)
 		time.Sleep(2 * time.Second)
 		had := l.Acked()
-		commit := c.Node(alone).Group(1).Status().CommitIndex
+		commit := c.Node(survivor).Group(1).Status().CommitIndex
 		time.Sleep(30 * time.Second)
 		if got := l.Acked(); got != had {
-			t.Fatalf("%d commands were accepted by one replica with its memory and one without", got-had)
+			t.Fatalf("%d commands were accepted by one intact and one emptied replica", got-had)
 		}
-		if got := c.Node(alone).Group(1).Status().CommitIndex; got != commit {
-			t.Fatalf("commit index of %s went from %d to %d", alone, commit, got)
+		if got := c.Node(survivor).Group(1).Status().CommitIndex; got != commit {
+			t.Fatalf("commit index of %s went from %d to %d", survivor, commit, got)
 		}
 		c.Up(down)
-		c.replaced(emptied)
+		c.awaitReplaced(emptied)
 		l.AwaitMore(20)
 		l.Stop()
 		c.Settle(1)
@@ -157,8 +157,8 @@ func TestEmptiedDirectoryDoesNotVote(t *testing.T) {
 	})
 }
 
-// Two emptied directories of three do not form a second cluster, whether the third is away or not.
-func TestTwoEmptiedDirectoriesFormNothing(t *testing.T) {
+// Two emptied directories of three do not form a second cluster, whether or not the third is up.
+func TestTwoEmptiedDirectoriesDoNotForm(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{})
 		l := c.StartLoad(1, "l", 100)
@@ -180,28 +180,28 @@ func TestTwoEmptiedDirectoriesFormNothing(t *testing.T) {
 		c.Up("a")
 		await(t, "b joins", c.Node("b").Raft().Formed())
 		time.Sleep(time.Minute)
-		if leader := c.leaderNow(1); leader != "" {
-			t.Fatalf("%s leads with one of three memories", leader)
+		if leader := c.currentLeader(1); leader != "" {
+			t.Fatalf("%s leads with only one intact replica", leader)
 		}
 	})
 }
 
-// A directory that was replaced while it was away is told so when it comes back, and nobody takes it in again.
-func TestReplacedDirectoryIsTold(t *testing.T) {
+// A directory that was replaced while it was down detects its removal, and is not added again.
+func TestReplacedDirectoryStops(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		c := Start(t, Options{Tune: small})
+		c := Start(t, Options{Tune: shortLog})
 		l := c.StartLoad(1, "l", 300)
 		l.AwaitMore(20)
 		c.Crash("c", 100, 1)
 		old := c.Node("c").FS
 		c.Wipe("c")
 		c.Up("c")
-		c.replaced("c")
+		c.awaitReplaced("c")
 		newer := c.Node("c").Group(1).Status().Replica
 		c.Down("c")
 		c.Node("c").FS = old
 		c.Up("c")
-		c.Await("the old directory is told", func() bool { return errors.Is(c.Node("c").Group(1).Err(), raft.ErrRemoved) })
+		c.Await("the old directory detects its removal", func() bool { return errors.Is(c.Node("c").Group(1).Err(), raft.ErrRemoved) })
 		if got := c.Node("c").Group(1).Err().Error(); !strings.Contains(got, "move the data directory away") {
 			t.Errorf("the message does not say what to do: %s", got)
 		}
@@ -209,7 +209,7 @@ func TestReplacedDirectoryIsTold(t *testing.T) {
 		if v := voters(c.Node(c.Leader(1)).Group(1)); !slices.Contains(v, newer) || len(v) != 3 {
 			t.Errorf("voters are %v; the replacement was %s", v, newer)
 		}
-		// It remembers, too.
+		// The removal is persisted.
 		c.Down("c")
 		c.Up("c")
 		if err := c.Node("c").Group(1).Err(); !errors.Is(err, raft.ErrRemoved) {
@@ -221,8 +221,8 @@ func TestReplacedDirectoryIsTold(t *testing.T) {
 	})
 }
 
-// A directory restored from an older copy has forgotten what it acknowledged since: it is told, and takes no part.
-func TestOlderCopyTakesNoPart(t *testing.T) {
+// A directory restored from an older copy detects the rollback and stays out.
+func TestRestoredCopyStops(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{})
 		l := c.StartLoad(1, "l", 300)
@@ -234,17 +234,17 @@ func TestOlderCopyTakesNoPart(t *testing.T) {
 		c.Down("c")
 		c.Node("c").FS = backup
 		c.Up("c")
-		c.Await("the copy is told", func() bool { return errors.Is(c.Node("c").Group(1).Err(), raft.ErrRemoved) })
+		c.Await("the rollback is detected", func() bool { return errors.Is(c.Node("c").Group(1).Err(), raft.ErrRemoved) })
 		if got := c.Node("c").Raft().Problem(); !strings.Contains(got, "older copy") {
-			t.Errorf("trouble is %q", got)
+			t.Errorf("Problem() = %q", got)
 		}
-		// Even if it is the only one that could make a majority.
+		// It stays out even if it is needed for a quorum.
 		c.Crash("b", 100, 1)
 		time.Sleep(2 * time.Second)
 		had := l.Acked()
 		time.Sleep(20 * time.Second)
 		if l.Acked() != had {
-			t.Error("commands were accepted by a majority with the copy")
+			t.Error("commands were accepted by a quorum that includes the copy")
 		}
 		c.Up("b")
 		l.AwaitMore(20)
@@ -254,41 +254,41 @@ func TestOlderCopyTakesNoPart(t *testing.T) {
 	})
 }
 
-// A copy that was taken while the node ran, as of a virtual machine that is reverted, comes back like a restart. What it has forgotten was
-// acknowledged by it; with it alone nothing more may be, and nothing is lost.
-func TestRevertedNodeTakesNoPart(t *testing.T) {
-	for _, told := range []string{"by who has seen it go", "by who was restarted since"} {
-		t.Run(told, func(t *testing.T) {
+// A copy of a running node, such as a reverted virtual machine, looks like a restart. It must still not count towards a
+// quorum.
+func TestRevertedNodeStops(t *testing.T) {
+	for _, detectedBy := range []string{"by a running peer", "by a restarted peer"} {
+		t.Run(detectedBy, func(t *testing.T) {
 			bubble(t, func(t *testing.T) {
 				c := Start(t, Options{})
 				l := c.StartLoad(1, "l", 300)
 				l.AwaitMore(20)
-				backup := c.Node("c").FS.Kill() // of a running node
+				backup := c.Node("c").FS.Kill() // a copy of the running node
 				c.Down("b")
-				l.AwaitMore(50) // by a and c
+				l.AwaitMore(50) // acknowledged by a and c
 				time.Sleep(3 * time.Second)
 				c.Crash("c", 100, 1)
 				time.Sleep(3 * time.Second)
-				if told == "by who was restarted since" {
+				if detectedBy == "by a restarted peer" {
 					c.Down("a")
 					c.Up("a")
 				}
 				c.Node("c").FS = backup
 				c.Up("c")
-				c.Await("the copy is told", func() bool { return errors.Is(c.Node("c").Group(1).Err(), raft.ErrRemoved) })
+				c.Await("the rollback is detected", func() bool { return errors.Is(c.Node("c").Group(1).Err(), raft.ErrRemoved) })
 				had := l.Acked()
 				c.Down("a")
 				c.Up("b")
-				time.Sleep(20 * time.Second) // b and c would be a majority, and lack what a and c have acknowledged
+				time.Sleep(20 * time.Second) // b and c would be a quorum without those commands
 				if l.Acked() != had {
-					t.Error("commands were accepted by a majority with the copy")
+					t.Error("commands were accepted by a quorum that includes the copy")
 				}
 				c.Up("a")
 				l.AwaitMore(20)
 				c.Down("c")
 				c.Wipe("c")
 				c.Up("c")
-				c.replaced("c")
+				c.awaitReplaced("c")
 				l.Stop()
 				c.Settle(1)
 				c.Check(1)
@@ -297,20 +297,20 @@ func TestRevertedNodeTakesNoPart(t *testing.T) {
 	}
 }
 
-// A node that is gone for good is taken out, and one that was added to everybody's peers comes in.
+// A node joins after it is added to every peer list, and a lost node can be removed.
 func TestGrowAndShrink(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		c := Start(t, Options{Tune: small})
+		c := Start(t, Options{Tune: shortLog})
 		l := c.StartLoad(1, "l", 300)
 		l.AwaitMore(50)
 		c.Add("d")
 		for _, name := range []string{"a", "b", "c"} {
 			c.Down(name)
-			c.Up(name) // with four peers
+			c.Up(name) // now with four peers
 			l.AwaitMore(10)
 		}
 		c.Up("d")
-		c.replaced("d")
+		c.awaitReplaced("d")
 		if v := voters(c.Node(c.Leader(1)).Group(1)); len(v) != 4 {
 			t.Fatalf("voters are %v", v)
 		}

@@ -12,10 +12,10 @@ import (
 	"github.com/posthouse/posthouse/raft"
 )
 
-// Links come and go, in one direction or both, slow and fast, under load from two publishers.
+// Links are blocked, delayed and reset at random, under load from two publishers.
 func TestPartitionsHealUnderLoad(t *testing.T) {
 	rounds(t, 10, func(t *testing.T, rng *rand.Rand) {
-		c := Start(t, Options{Tune: small, Think: 40 * time.Millisecond})
+		c := Start(t, Options{Tune: shortLog, Think: 40 * time.Millisecond})
 		a, b := c.StartLoad(1, "a", 600), c.StartLoad(1, "b", 100)
 		a.AwaitMore(10)
 		for range 10 {
@@ -30,7 +30,7 @@ func TestPartitionsHealUnderLoad(t *testing.T) {
 			case 3:
 				c.Net.Reset(from)
 			}
-			nap(rng, 3*time.Second)
+			sleepRandom(rng, 3*time.Second)
 			if rng.IntN(3) == 0 {
 				c.heal()
 			}
@@ -45,11 +45,11 @@ func TestPartitionsHealUnderLoad(t *testing.T) {
 	})
 }
 
-// The leadership moves every second while commands flow: some are refused, none is lost, doubled or in doubt.
+// Leadership moves every second under load. Some commands are refused, but none is lost, duplicated or unknown.
 func TestLeadershipMovesEverySecond(t *testing.T) {
 	rounds(t, 10, func(t *testing.T, rng *rand.Rand) {
 		const times = 10
-		c := Start(t, Options{Tune: small, Think: time.Duration(5+rng.IntN(50)) * time.Millisecond})
+		c := Start(t, Options{Tune: shortLog, Think: time.Duration(5+rng.IntN(50)) * time.Millisecond})
 		a, b := c.StartLoad(1, "a", 600), c.StartLoad(1, "b", 300)
 		a.AwaitMore(1 + rng.IntN(20))
 		moves := 0
@@ -72,7 +72,7 @@ func TestLeadershipMovesEverySecond(t *testing.T) {
 		c.Settle(1)
 		c.Check(1)
 		if moves < times-1 {
-			t.Errorf("the leadership was moved %d times of %d", moves, times)
+			t.Errorf("only %d of %d transfers succeeded", moves, times)
 		}
 		for _, l := range []*Load{a, b} {
 			if l.unknown.Load() > 0 {
@@ -82,20 +82,20 @@ func TestLeadershipMovesEverySecond(t *testing.T) {
 	})
 }
 
-// A leader that is cut off, and has not noticed, hears of its successor first by a heartbeat, while commands come in. None of them may
-// be appended under the successor's term (hashicorp/raft#695): two logs would hold two entries of one index and term, for good. (The
-// moment for that is microseconds long; that heartbeats have no way of their own is TestHeartbeatsTakeNoFastPath in raft.)
+// A partitioned leader first learns of its successor from a heartbeat, while commands keep arriving. None of them may
+// be appended in the successor's term (hashicorp/raft#695). The window is only microseconds, so raft's
+// TestHeartbeatsTakeNoFastPath also checks the mechanism.
 func TestHeartbeatsRaceWithAppends(t *testing.T) {
-	var ran, met atomic.Int64
+	var ran, overlaps atomic.Int64
 	t.Cleanup(func() {
-		if ran.Load() >= 10 && met.Load() == 0 {
-			t.Error("no two leaders ever met: this test tests nothing")
+		if ran.Load() >= 10 && overlaps.Load() == 0 {
+			t.Error("two leaders never overlapped, so the test is ineffective")
 		}
 	})
 	rounds(t, 10, func(t *testing.T, rng *rand.Rand) {
 		c := Start(t, Options{Tune: func(node string, rc *raft.Config) {
-			small(node, rc)
-			rc.MaxInFlight = 1 << 20 // what waits for its commit keeps nothing else from being appended
+			shortLog(node, rc)
+			rc.MaxInFlight = 1 << 20 // uncommitted commands must not block further appends
 		}})
 		l := c.StartLoad(1, "l", 100)
 		ran.Add(1)
@@ -103,34 +103,34 @@ func TestHeartbeatsRaceWithAppends(t *testing.T) {
 			l.AwaitMore(10)
 			old := c.Leader(1)
 			g := c.Node(old).Group(1)
-			turn := g.Leadership().Epoch
-			page := c.Ledger.Publisher(fmt.Sprint("stale ", i), address(1))
+			epoch := g.Leadership().Epoch
+			record := c.Ledger.Publisher(fmt.Sprint("stale ", i), address(1))
 			others := slices.DeleteFunc(c.Names(), func(name string) bool { return name == old })
-			// Answers come late, so the lease ends later than the others' patience.
+			// Delay the responses, so that the leader's lease outlasts the followers' election timeout.
 			for _, name := range others {
 				c.Net.Delay(name, old, time.Duration(350+rng.IntN(100))*time.Millisecond)
 			}
-			nap(rng, 2*time.Second)
+			sleepRandom(rng, 2*time.Second)
 			for _, name := range others {
 				c.Net.Block(old, name)
 			}
-			answered := make(chan struct{}, 1<<20)
+			completed := make(chan struct{}, 1<<20)
 			sent := 0
 			propose := func() {
-				n, id := page.Send()
+				n, id := record.Send()
 				sent++
-				g.Propose(turn, command(id, 50), func(_ any, err error) {
+				g.Propose(epoch, command(id, 50), func(_ any, err error) {
 					outcome, _ := outcomeOf(err)
-					page.Settle(n, outcome)
-					answered <- struct{}{}
+					record.Settle(n, outcome)
+					completed <- struct{}{}
 				})
 			}
-			c.Await("another one leads", func() bool {
+			c.Await("another node leads", func() bool {
 				propose()
 				return c.Node(others[0]).Group(1).Leadership().Leader || c.Node(others[1]).Group(1).Leadership().Leader
 			})
-			if g.Leadership().Epoch == turn {
-				met.Add(1) // both believe that they lead
+			if g.Leadership().Epoch == epoch {
+				overlaps.Add(1) // both act as leader
 			}
 			c.heal()
 			for range 500 {
@@ -140,7 +140,7 @@ func TestHeartbeatsRaceWithAppends(t *testing.T) {
 				time.Sleep(time.Duration(1+rng.IntN(20)) * time.Microsecond)
 			}
 			for range sent {
-				await(t, "an answer", answered)
+				await(t, "an answer", completed)
 			}
 		}
 		l.Stop()
@@ -149,9 +149,8 @@ func TestHeartbeatsRaceWithAppends(t *testing.T) {
 	})
 }
 
-// A follower that is cut off asks for votes without raising its term: pre-vote is on. Else it would depose the leader when it
-// comes back.
-func TestIsolatedFollowerDeposesNobody(t *testing.T) {
+// With pre-vote, a partitioned follower does not raise its term, so it does not depose the leader when it returns.
+func TestPartitionedFollowerDoesNotDeposeLeader(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{Think: time.Second})
 		leader := c.Leader(1)
@@ -165,27 +164,27 @@ func TestIsolatedFollowerDeposesNobody(t *testing.T) {
 			c.Net.Partition(name, c.Names()...)
 			time.Sleep(30 * time.Second)
 			if got := c.Node(name).Group(1).Status().Term; got != term {
-				t.Errorf("term of the isolated %s: %d, was %d", name, got, term)
+				t.Errorf("term of the partitioned %s: %d, was %d", name, got, term)
 			}
 			c.Net.Heal(name, c.Names()...)
 			time.Sleep(5 * time.Second)
 			if s := c.Node(leader).Group(1).Status(); !s.Leader || s.Term != term {
-				t.Errorf("%s leads no more after %s came back: %+v", leader, name, s)
+				t.Errorf("%s no longer leads after %s returned: %+v", leader, name, s)
 			}
 		}
 		l.Stop()
 	})
 }
 
-// The loss of a leader costs less than three seconds.
+// A new leader is elected within three seconds.
 func TestG08LeaderLost(t *testing.T) {
 	rounds(t, 5, func(t *testing.T, rng *rand.Rand) {
 		c := Start(t, Options{})
 		l := c.StartLoad(1, "l", 100)
 		l.AwaitMore(10)
-		nap(rng, time.Second)
+		sleepRandom(rng, time.Second)
 		leader := c.Leader(1)
-		began := time.Now() // the bubble's time: nothing of the machine's speed is in it
+		start := time.Now() // simulated time, independent of the machine
 		c.Net.Partition(leader, c.Names()...)
 		n := 0
 		c.Await("another leader", func() bool {
@@ -197,7 +196,7 @@ func TestG08LeaderLost(t *testing.T) {
 			}
 			return false
 		})
-		if took := time.Since(began); took > 3*time.Second {
+		if took := time.Since(start); took > 3*time.Second {
 			t.Errorf("no leader for %v", took)
 		}
 		c.Net.Heal(leader, c.Names()...)

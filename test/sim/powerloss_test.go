@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// Points at which one node is when all lose their power: while it writes, and while it is restored.
+// Crash points at which one node is when all lose power: during writes, and during a snapshot installation.
 var (
 	writing = []string{
 		"append.before", "append.synced", "commit.before", "commit.done", "record.committed", "record.durable", "flush.before", "flush.done",
@@ -26,14 +26,13 @@ var (
 	}
 )
 
-// Power loss of every node at the same moment loses nothing that was accepted, of all groups and under everything durable: meta, three
-// shards, their leaders and agents. It comes at any time, and in the middle of an append, a snapshot, a truncation, the restoring of a
-// shard. What publishers and subscribers were told is judged by the ledger, and all replicas are equal.
+// A simultaneous power loss on all nodes loses no accepted message or subscription. It happens at random times, and
+// during appends, snapshots, truncations and snapshot installations.
 func TestG01PowerLossOfAllNodes(t *testing.T) {
 	hit := newPointsHit(t)
 	seeds(t, lossRounds, func(t *testing.T, seed uint64) {
 		rng := random(seed)
-		c := startLosing(t, Options{Waypoint: true, Think: 30 * time.Millisecond})
+		c := startLowOnSpace(t, Options{Waypoint: true, Think: 30 * time.Millisecond})
 		var publishers []*PublisherLoad
 		var subscribers []*SubscriberLoad
 		for i, topic := range topics {
@@ -41,11 +40,11 @@ func TestG01PowerLossOfAllNodes(t *testing.T) {
 			publishers = append(publishers, c.StartPublisher(c.Names()[i], topic))
 		}
 		meta := c.StartMetaLoad(rng)
-		more := func(n int) { // at each publisher whose node is up
+		more := func(n int) { // waits for n more messages from each running publisher
 			for _, p := range publishers {
-				goal := p.kept.Load() + int64(n)
+				goal := p.accepted.Load() + int64(n)
 				c.Await(fmt.Sprintf("%d more messages of %s", n, p.node), func() bool {
-					return p.kept.Load() >= goal || c.Node(p.node).Waypoint() == nil
+					return p.accepted.Load() >= goal || c.Node(p.node).Waypoint() == nil
 				})
 			}
 		}
@@ -61,13 +60,13 @@ func TestG01PowerLossOfAllNodes(t *testing.T) {
 	})
 }
 
-// The same with a machine that shows more: what it is given, in which order, at which time, is in its state, and a second application
-// would be seen. (One round by default: the disks of four busy groups cost a minute of it under the race detector.)
+// The same with Machine, whose state reveals reordered or repeated commands. It runs one round by default, because a
+// round takes a minute under the race detector.
 func TestG01PowerLossOfAllReplicas(t *testing.T) {
 	hit := newPointsHit(t)
 	groups := []uint32{0, 1, 2, 3}
 	seeds(t, 1, func(t *testing.T, seed uint64) {
-		c := startLosing(t, Options{Groups: groups, Think: 30 * time.Millisecond})
+		c := startLowOnSpace(t, Options{Groups: groups, Think: 30 * time.Millisecond})
 		var loads []*Load
 		for _, g := range groups {
 			loads = append(loads, c.StartLoad(g, "l", 400))
@@ -87,7 +86,7 @@ func TestG01PowerLossOfAllReplicas(t *testing.T) {
 	})
 }
 
-// topics lie in shards 1, 2 and 3.
+// topics has one address in each of shards 1, 2 and 3.
 var topics = func() []string {
 	var list []string
 	for i := 0; len(list) < 3; i++ {
@@ -99,14 +98,14 @@ var topics = func() []string {
 }()
 
 const (
-	losses     = 10 // of a round
+	losses     = 10 // per round
 	lossRounds = 50 / losses
 )
 
-// startLosing starts a cluster whose logs are cut all the time and whose disks are always low, so that space is handed back at once.
-func startLosing(t *testing.T, o Options) *Cluster {
+// startLowOnSpace starts a cluster that truncates its logs often and, being low on space, releases them at once.
+func startLowOnSpace(t *testing.T, o Options) *Cluster {
 	const free = 1 << 40
-	o.Tune = small
+	o.Tune = shortLog
 	var c *Cluster
 	o.Store = func(node string, sc *storage.Config) {
 		c.Node(node).FS.SetFree(free)
@@ -119,24 +118,24 @@ func startLosing(t *testing.T, o Options) *Cluster {
 	return c
 }
 
-// losePower takes the power of all nodes again and again. more waits until work has gone on.
+// losePower repeatedly crashes all nodes. more waits for progress.
 func losePower(c *Cluster, seed uint64, rng *rand.Rand, hit *pointsHit, more func(n int)) {
 	c.T.Helper()
 	for loss := range losses {
 		more(10 + rng.IntN(30))
-		turn := int(seed)*(losses/3) + loss/3 // over the rounds each point has its turn
+		index := int(seed)*(losses/3) + loss/3 // cycles through the crash points over all rounds
 		switch loss % 3 {
-		case 0: // at any time
-			nap(rng, 500*time.Millisecond)
-			c.PowerLoss(survives(rng), rng.Uint64(), c.Names()...)
+		case 0: // at a random time
+			sleepRandom(rng, 500*time.Millisecond)
+			c.PowerLoss(survivingPercent(rng), rng.Uint64(), c.Names()...)
 		case 1:
-			lossAt(c, rng, pick(rng, c.Names()), writing[turn%len(writing)], rng.IntN(4), hit)
+			lossAt(c, rng, pick(rng, c.Names()), writing[index%len(writing)], rng.IntN(4), hit)
 		case 2:
 			name := pick(rng, c.Names())
 			c.Crash(name, 0, rng.Uint64())
-			more(90) // the others cut their logs
+			more(90) // the others truncate their logs
 			c.Up(name)
-			lossAt(c, rng, name, restoring[turn%len(restoring)], rng.IntN(2), hit)
+			lossAt(c, rng, name, restoring[index%len(restoring)], rng.IntN(2), hit)
 		}
 		for _, name := range c.Names() {
 			if c.Node(name).Raft() == nil {
@@ -146,10 +145,10 @@ func losePower(c *Cluster, seed uint64, rng *rand.Rand, hit *pointsHit, more fun
 	}
 }
 
-// lossAt takes the power from all nodes when one reaches a crash point for the skip+1st time, or after a while if it does not.
+// lossAt crashes all nodes when one reaches a crash point for the (skip+1)th time, or after a timeout.
 func lossAt(c *Cluster, rng *rand.Rand, name, point string, skip int, hit *pointsHit) {
 	c.T.Helper()
-	seed, percent := rng.Uint64(), survives(rng)
+	seed, percent := rng.Uint64(), survivingPercent(rng)
 	after := make(chan map[string]*storagetest.FS, 1)
 	var late atomic.Bool
 	c.Node(name).FS.At(point, skip, func() {
@@ -158,27 +157,27 @@ func lossAt(c *Cluster, rng *rand.Rand, name, point string, skip int, hit *point
 		}
 		m := map[string]*storagetest.FS{}
 		for i, n := range c.Names() {
-			// Others may have acknowledged more by the time that theirs is taken; never less.
-			c.darken(n)
+			// Nodes that are captured later may have acknowledged more, but never less.
+			c.unplug(n)
 			m[n] = c.Node(n).FS.Crash(percent, seed+uint64(i))
 		}
 		after <- m
 	})
 	select {
 	case m := <-after:
-		hit.note(point, true)
+		hit.record(point, true)
 		for n, fs := range m {
 			c.CrashTo(n, fs)
 		}
 	case <-time.After(10 * time.Second):
-		hit.note(point, false)
+		hit.record(point, false)
 		late.Store(true)
 		c.PowerLoss(percent, seed, c.Names()...)
 	}
 }
 
-// pointsHit counts which crash points losses were meant for and which they hit, over all rounds of a test. A test that had losses
-// enough for all points, and missed one each time, does not test what it says: it fails.
+// pointsHit counts the hits and misses of each crash point over all rounds. The test fails if it had enough rounds and
+// still never hit a point.
 type pointsHit struct {
 	mu        sync.Mutex
 	hit, miss map[string]int
@@ -203,7 +202,7 @@ func newPointsHit(t *testing.T) *pointsHit {
 	return h
 }
 
-func (h *pointsHit) note(point string, hit bool) {
+func (h *pointsHit) record(point string, hit bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if hit {
@@ -213,22 +212,22 @@ func (h *pointsHit) note(point string, hit bool) {
 	}
 }
 
-// A node that crashes at any of storage's crash points comes back and agrees with the others.
+// A node recovers from a crash at each of storage's crash points.
 func TestCrashAtEachPoint(t *testing.T) {
 	for _, point := range storagetest.Points {
 		kind, _, _ := strings.Cut(point, ".")
 		var reach func(t *testing.T, c *Cluster, l *Load, point string, rng *rand.Rand) (string, <-chan *storagetest.FS)
-		o := Options{Tune: small}
+		o := Options{Tune: shortLog}
 		switch kind {
 		case "create", "reseed":
-			continue // TestCrashWhileForming, TestDamagedLogIsSeededAgain
+			continue // see TestCrashWhileForming and TestDamagedLogIsReseeded
 		case "append", "commit", "flush", "record":
 			reach = whileRunning
 		case "release":
 			reach = whileRunning
-			o.Store = func(_ string, sc *storage.Config) { sc.LowSpace = 1 << 40 } // always low: space is handed back at once
+			o.Store = func(_ string, sc *storage.Config) { sc.LowSpace = 1 << 40 } // always low, so space is released at once
 		case "import":
-			reach = whileSeeded
+			reach = whileInstallingSnapshot
 		case "term", "vote":
 			reach = whileElecting
 		case "truncate":
@@ -251,7 +250,7 @@ func TestCrashAtEachPoint(t *testing.T) {
 				case fs := <-crashed:
 					c.CrashTo(name, fs)
 				case <-time.After(30 * time.Second):
-					t.Fatal("it was never reached: this test tests nothing")
+					t.Fatal("the crash point was never reached")
 				}
 				c.heal()
 				l.AwaitMore(20)
@@ -267,24 +266,24 @@ func TestCrashAtEachPoint(t *testing.T) {
 
 func whileRunning(_ *testing.T, c *Cluster, _ *Load, point string, rng *rand.Rand) (string, <-chan *storagetest.FS) {
 	name := pick(rng, c.Names())
-	return name, c.CrashAt(name, point, rng.IntN(2), survives(rng), rng.Uint64())
+	return name, c.CrashAt(name, point, rng.IntN(2), survivingPercent(rng), rng.Uint64())
 }
 
-func whileSeeded(_ *testing.T, c *Cluster, l *Load, point string, rng *rand.Rand) (string, <-chan *storagetest.FS) {
+func whileInstallingSnapshot(_ *testing.T, c *Cluster, l *Load, point string, rng *rand.Rand) (string, <-chan *storagetest.FS) {
 	name := pick(rng, c.Names())
 	c.Crash(name, 50, rng.Uint64())
-	l.AwaitMore(120) // a second: the others cut their logs
-	crashed := c.CrashAt(name, point, 0, survives(rng), rng.Uint64())
+	l.AwaitMore(120) // long enough for the others to truncate their logs
+	crashed := c.CrashAt(name, point, 0, survivingPercent(rng), rng.Uint64())
 	c.Up(name)
 	return name, crashed
 }
 
-// whileElecting takes the leader away; of the two others the one that is armed votes, for itself or for the other.
+// whileElecting partitions the leader, so that the armed follower has to vote.
 func whileElecting(_ *testing.T, c *Cluster, _ *Load, point string, rng *rand.Rand) (string, <-chan *storagetest.FS) {
 	leader := c.Leader(1)
 	for _, name := range c.Names() {
 		if name != leader {
-			crashed := c.CrashAt(name, point, 0, survives(rng), rng.Uint64())
+			crashed := c.CrashAt(name, point, 0, survivingPercent(rng), rng.Uint64())
 			c.Net.Partition(leader, c.Names()...)
 			return name, crashed
 		}
@@ -294,24 +293,24 @@ func whileElecting(_ *testing.T, c *Cluster, _ *Load, point string, rng *rand.Ra
 
 func whileConflicting(t *testing.T, c *Cluster, l *Load, point string, rng *rand.Rand) (string, <-chan *storagetest.FS) {
 	old := c.diverge(l, 20, 100)
-	crashed := c.CrashAt(old, point, 0, survives(rng), rng.Uint64())
+	crashed := c.CrashAt(old, point, 0, survivingPercent(rng), rng.Uint64())
 	c.heal()
 	return old, crashed
 }
 
-// One node loses its power while another is cut off; the third waits, and goes on with whoever comes first.
-func TestPowerLossBesidesPartition(t *testing.T) {
+// One node loses power while another is partitioned. The third continues with whichever returns first.
+func TestPowerLossDuringPartition(t *testing.T) {
 	rounds(t, 3, func(t *testing.T, rng *rand.Rand) {
-		c := Start(t, Options{Tune: small})
+		c := Start(t, Options{Tune: shortLog})
 		l := c.StartLoad(1, "l", 300)
 		for range 4 {
 			l.AwaitMore(30)
 			names := c.Names()
 			rng.Shuffle(3, func(i, j int) { names[i], names[j] = names[j], names[i] })
 			c.Net.Partition(names[0], names...)
-			nap(rng, 2*time.Second)
-			c.Crash(names[1], survives(rng), rng.Uint64())
-			nap(rng, 2*time.Second)
+			sleepRandom(rng, 2*time.Second)
+			c.Crash(names[1], survivingPercent(rng), rng.Uint64())
+			sleepRandom(rng, 2*time.Second)
 			if rng.IntN(2) == 0 {
 				c.Net.Heal(names[0], names...)
 				l.AwaitMore(10)

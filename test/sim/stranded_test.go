@@ -8,28 +8,28 @@ import (
 	"github.com/posthouse/posthouse/raft"
 )
 
-// Raft's connections work all the time; those by which leaders are used do not. Each of a, b and c leads one group at first.
+// Raft's connections work throughout, but the routers' do not. At first a, b and c each lead one group.
 func TestG08StrandedNodeTransfersLeadership(t *testing.T) {
 	for _, x := range []struct {
 		name    string
-		missed  string // "ab": a does not reach b
-		leaders string // of the groups, meanwhile
+		noRoute string // "ab" means that a has no route to b
+		leaders string // the groups' leaders during the fault
 	}{
 		{"deaf", "ab ac", "bbc"},
 		{"mute", "ab cb", "aac"},
-		{"two apart", "ab ba", "abc"},
-		{"all apart", "ab ac ba bc ca cb", "abc"},
+		{"two disconnected", "ab ba", "abc"},
+		{"all disconnected", "ab ac ba bc ca cb", "abc"},
 	} {
 		t.Run(x.name, func(t *testing.T) {
 			bubble(t, func(t *testing.T) {
 				groups := []uint32{0, 1, 2}
 				c := Start(t, Options{Groups: groups, Tune: func(_ string, rc *raft.Config) {
-					rc.NoBalance, rc.BalanceInterval, rc.BalanceStable = false, 0, 0 // as it is shipped
+					rc.NoBalance, rc.BalanceInterval, rc.BalanceStable = false, 0, 0 // the defaults
 				}})
-				cut := func(on bool) {
+				setFault := func(on bool) {
 					for _, node := range c.Names() {
 						var stalls []raft.Stall
-						for _, pair := range strings.Fields(x.missed) {
+						for _, pair := range strings.Fields(x.noRoute) {
 							if on && pair[:1] == node {
 								stalls = append(stalls, raft.Stall{Node: pair[1:], Group: raft.AllGroups, NoRoute: true})
 							}
@@ -39,7 +39,7 @@ func TestG08StrandedNodeTransfersLeadership(t *testing.T) {
 				}
 				leaders := func() (all string) {
 					for _, g := range groups {
-						all += c.leaderNow(g)
+						all += c.currentLeader(g)
 					}
 					return all
 				}
@@ -51,18 +51,18 @@ func TestG08StrandedNodeTransfersLeadership(t *testing.T) {
 					}
 				}
 				c.Await("leaders are spread", func() bool { return leaders() == "abc" })
-				// Half-way between two looks, so that all have heard of the cut by the next.
+				// Start halfway between two balancer runs, so that every node has the reports by the next one.
 				time.Sleep(time.Until(time.Now().Truncate(time.Second).Add(1500 * time.Millisecond)))
-				cut(true)
-				time.Sleep(2 * time.Second) // simulated; publishers wait 5 for a leader
-				stay("during the cut", 25*time.Second)
+				setFault(true)
+				time.Sleep(2 * time.Second) // publishers wait 5 s for a leader
+				stay("during the fault", 25*time.Second)
 				for range 2 {
-					cut(false)
+					setFault(false)
 					stay("healed for a moment", 6*time.Second)
-					cut(true)
-					stay("cut again", 2*time.Second)
+					setFault(true)
+					stay("during the second fault", 2*time.Second)
 				}
-				cut(false)
+				setFault(false)
 				c.Await("leaders are spread again", func() bool { return leaders() == "abc" })
 			})
 		})

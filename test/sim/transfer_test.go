@@ -11,11 +11,11 @@ import (
 	"github.com/posthouse/posthouse/storage/storagetest"
 )
 
-// A follower that was away from the start catches up under load, though it is killed twice on the way.
+// A follower that was down from the start catches up under load, although it crashes twice on the way.
 func TestStoppedFollowerCatchesUp(t *testing.T) {
 	rounds(t, 1, func(t *testing.T, rng *rand.Rand) {
 		c := Start(t, Options{Think: 20 * time.Millisecond, Tune: func(node string, rc *raft.Config) {
-			small(node, rc)
+			shortLog(node, rc)
 			rc.SnapshotBytes, rc.TrailingBytes = 256<<10, 64<<10
 			rc.TransferRate = 1 << 20
 		}})
@@ -25,8 +25,8 @@ func TestStoppedFollowerCatchesUp(t *testing.T) {
 		l.AwaitMore(150)
 		for range 2 {
 			c.Up("c")
-			nap(rng, 2*time.Second)
-			c.Crash("c", survives(rng), rng.Uint64())
+			sleepRandom(rng, 2*time.Second)
+			c.Crash("c", survivingPercent(rng), rng.Uint64())
 			l.AwaitMore(10)
 		}
 		c.Up("c")
@@ -35,27 +35,26 @@ func TestStoppedFollowerCatchesUp(t *testing.T) {
 		c.Settle(1)
 		c.Check(1)
 		if s := c.Node("c").Group(1).Status(); s.Installed > 1 {
-			t.Errorf("c needed %d states in one life: the log behind the first was not kept for it", s.Installed)
+			t.Errorf("c installed %d snapshots in one run: the log after the first was not pinned", s.Installed)
 		}
 	})
 }
 
-// The state is kept on the leader's side only as long as there is somebody to be seeded: a follower that stays away does not
-// keep the log from being cut.
-func TestLogIsCutWithoutTheLostFollower(t *testing.T) {
+// A follower that stays down after a partial transfer does not prevent log truncation.
+func TestLostFollowerDoesNotPinLog(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		c := Start(t, Options{Tune: small, Think: 40 * time.Millisecond})
+		c := Start(t, Options{Tune: shortLog, Think: 40 * time.Millisecond})
 		l := c.StartLoad(1, "l", 2000)
 		l.AwaitMore(10)
 		c.Crash("c", 0, 1)
 		l.AwaitMore(50)
 		c.Up("c")
-		// It dies in the middle of its catching up.
-		fs := await(t, "a state is taken", c.CrashAt("c", "import.before", 0, 100, 1))
+		// It crashes while catching up.
+		fs := await(t, "the snapshot import", c.CrashAt("c", "import.before", 0, 100, 1))
 		c.CrashTo("c", fs)
 		l.AwaitMore(50)
 		leader := c.Leader(1)
-		c.Await("the log is cut again", func() bool {
+		c.Await("the log is truncated again", func() bool {
 			s := c.Node(leader).Group(1).Status()
 			return s.FirstIndex > 50 && s.LastIndex-s.FirstIndex < 200 && s.LogBytes < 128<<10
 		})
@@ -67,8 +66,8 @@ func TestLogIsCutWithoutTheLostFollower(t *testing.T) {
 	})
 }
 
-// Logs are cut by bytes, not by the number of entries that were small until now.
-func TestLogIsCutByBytes(t *testing.T) {
+// The log is truncated by size, even after many small entries.
+func TestLogIsTruncatedBySize(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		const snapshot, trailing, large = 256 << 10, 64 << 10, 16 << 10
 		c := Start(t, Options{Tune: func(_ string, rc *raft.Config) {
@@ -89,15 +88,15 @@ func TestLogIsCutByBytes(t *testing.T) {
 	})
 }
 
-// longTail lets a leader without followers append a lot, and everybody keep next to nothing.
+// longTail lets a leader append many uncommitted entries, and retains almost no log before a snapshot.
 func longTail(node string, rc *raft.Config) {
-	small(node, rc)
+	shortLog(node, rc)
 	rc.MaxInFlight, rc.TrailingMin, rc.TrailingMax, rc.TrailingBytes = 1<<20, 1, 1, 1
 	rc.SnapshotBytes = 4 << 10
 }
 
-// diverge makes a leader append what nobody else gets, and lets the others go on, beyond entries, until they have cut their
-// logs. The node that led is returned, still cut off.
+// diverge partitions the leader and makes it append tail entries. The others commit beyond more commands and truncate
+// their logs. It returns the old leader, still partitioned.
 func (c *Cluster) diverge(l *Load, tail, beyond int) string {
 	t := c.T
 	t.Helper()
@@ -105,21 +104,21 @@ func (c *Cluster) diverge(l *Load, tail, beyond int) string {
 	g := c.Node(old).Group(1)
 	c.Net.Partition(old, c.Names()...)
 	before := g.Status().LastIndex
-	turn := g.Leadership().Epoch
-	answered := make(chan error, tail)
+	epoch := g.Leadership().Epoch
+	completed := make(chan error, tail)
 	for range tail {
-		g.Propose(turn, []byte("only here"), func(_ any, err error) { answered <- err })
+		g.Propose(epoch, []byte("only here"), func(_ any, err error) { completed <- err })
 	}
 	for range tail {
-		if err := await(t, "an answer", answered); err == nil {
-			t.Fatal("accepted by one of three")
+		if err := await(t, "an answer", completed); err == nil {
+			t.Fatal("a command was accepted without a quorum")
 		}
 	}
 	if got := g.Status().LastIndex; got < before+uint64(tail)/2 {
 		t.Fatalf("the log of %s has not grown: %d, was %d", old, got, before)
 	}
 	l.AwaitMore(beyond)
-	c.Await("the others have cut their logs", func() bool {
+	c.Await("the others have truncated their logs", func() bool {
 		for _, name := range c.Names() {
 			if s := c.Node(name).Group(1).Status(); name != old && s.FirstIndex <= before+1 {
 				return false
@@ -130,9 +129,9 @@ func (c *Cluster) diverge(l *Load, tail, beyond int) string {
 	return old
 }
 
-// A follower with a tail that conflicts with the leader's gets a snapshot and loses the tail, whether it ends before the
-// snapshot or reaches past it (hashicorp/raft#697 keeps it, and rejects the leader's entries for ever, or until they pass its end: so few
-// come after, and the logs are compared before anything else is proposed).
+// A follower with a conflicting log suffix drops it when it installs a snapshot, whether or not the suffix extends past
+// the snapshot. hashicorp/raft#697 keeps it, and rejects the leader's entries until they pass its end. So the test adds
+// only a few entries before it compares the logs.
 func TestDivergentFollowerGetsSnapshot(t *testing.T) {
 	for name, sizes := range map[string]func(rng *rand.Rand) (tail, beyond int){
 		"shorter": func(rng *rand.Rand) (int, int) { return 1 + rng.IntN(20), 80 + rng.IntN(60) },
@@ -146,18 +145,18 @@ func TestDivergentFollowerGetsSnapshot(t *testing.T) {
 				tail, beyond := sizes(rng)
 				old := c.diverge(l, tail, beyond)
 				l.Stop()
-				// What a leader waits before it tries a follower again grows to ten seconds: meanwhile it would pass the tail's end.
+				// Let the leader's backoff reach its maximum while the log does not grow.
 				time.Sleep(15 * time.Second)
 				end := c.Node(old).Group(1).Status().LastIndex
 				c.heal()
-				c.Await("the state is installed", func() bool { return c.Node(old).Group(1).Status().Installed > 0 })
+				c.Await("the snapshot is installed", func() bool { return c.Node(old).Group(1).Status().Installed > 0 })
 				if at := c.Node(old).Group(1).Status().SnapshotIndex; end > at != (name == "longer") {
-					t.Fatalf("the tail ended at %d, and the snapshot at %d: not what this test is about", end, at)
+					t.Fatalf("bad setup: the suffix ends at %d, and the snapshot at %d", end, at)
 				}
 				l = c.StartLoad(1, "after", 100)
 				l.AwaitMore(20)
 				l.Stop()
-				c.Await("all logs end alike", func() bool {
+				c.Await("all logs have the same last index", func() bool {
 					last := map[uint64]bool{}
 					for _, n := range c.Names() {
 						last[c.Node(n).Group(1).Status().LastIndex], last[c.Node(n).Store().Log(1).Last()] = true, true
@@ -172,11 +171,11 @@ func TestDivergentFollowerGetsSnapshot(t *testing.T) {
 	}
 }
 
-// stageWithoutTicket has node a seed c, which was away from the start, and calls f when c has all of the state on disk and has
-// not said so yet. b keeps its whole log.
-func stageWithoutTicket(t *testing.T, f func(c *Cluster)) (*Cluster, *Load) {
+// stageSnapshot makes node a send a snapshot to c, and calls f when c has it on disk but has not reported that yet. b
+// retains its whole log.
+func stageSnapshot(t *testing.T, f func(c *Cluster)) (*Cluster, *Load) {
 	c := Start(t, Options{Think: 20 * time.Millisecond, Tune: func(node string, rc *raft.Config) {
-		small(node, rc)
+		shortLog(node, rc)
 		if node == "b" {
 			rc.SnapshotBytes, rc.TrailingBytes, rc.TrailingMin, rc.TrailingMax = 1<<30, 1<<30, 1<<20, 1<<20
 		}
@@ -185,37 +184,37 @@ func stageWithoutTicket(t *testing.T, f func(c *Cluster)) (*Cluster, *Load) {
 	l.AwaitMore(10)
 	c.Crash("c", 0, 1)
 	c.Await("a leads", func() bool {
-		leader := c.leaderNow(1)
+		leader := c.currentLeader(1)
 		if leader == "b" {
 			_ = c.Node("b").Group(1).TransferLeadership(context.Background(), "a")
 		}
 		return leader == "a"
 	})
 	l.AwaitMore(50)
-	c.Await("a has cut its log", func() bool { return c.Node("a").Group(1).Status().FirstIndex > 20 })
+	c.Await("a has truncated its log", func() bool { return c.Node("a").Group(1).Status().FirstIndex > 20 })
 	staged := make(chan struct{})
 	c.Node("c").FS.At("import.progress", 0, func() {
 		f(c)
 		close(staged)
 	})
 	c.Up("c")
-	await(t, "the state is staged", staged)
+	await(t, "the snapshot is staged", staged)
 	return c, l
 }
 
-// A state was staged and its sender died before it sent the ticket. The next leader has the log still: the replica follows by it,
-// drops what is staged and cuts its log as ever.
-func TestStagedStateWithoutTicketDoesNotKeepTheLog(t *testing.T) {
+// The sender of a staged snapshot dies before InstallSnapshot. The replica catches up from the next leader's log, drops
+// the snapshot and truncates its log again.
+func TestUninstalledSnapshotDoesNotPinLog(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		c, l := stageWithoutTicket(t, func(c *Cluster) { c.Net.Unplug("a") })
+		c, l := stageSnapshot(t, func(c *Cluster) { c.Net.Unplug("a") })
 		c.Await("b leads", func() bool { return c.Node("b").Group(1).Leadership().Leader })
 		l.AwaitMore(50)
-		c.Await("c cuts its log", func() bool {
+		c.Await("c truncates its log", func() bool {
 			s := c.Node("c").Group(1).Status()
 			return s.FirstIndex > 60 && s.LogBytes < 128<<10
 		})
 		if n := c.Node("c").Group(1).Status().Installed; n != 0 {
-			t.Errorf("c has installed %d states; the log was to be enough", n)
+			t.Errorf("c installed %d snapshots, want 0", n)
 		}
 		c.Net.Plug("a")
 		l.AwaitMore(20)
@@ -225,15 +224,15 @@ func TestStagedStateWithoutTicketDoesNotKeepTheLog(t *testing.T) {
 	})
 }
 
-// A replica that has staged a state and then hears nobody drops it after a while, and takes another when it is heard again.
-func TestStagedStateIsDroppedWhenTheSenderStaysSilent(t *testing.T) {
+// A partitioned replica drops its staged snapshot after a while, and gets another when it is reconnected.
+func TestStagedSnapshotExpires(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		c, l := stageWithoutTicket(t, func(c *Cluster) { c.Net.Partition("c", "a", "b") })
+		c, l := stageSnapshot(t, func(c *Cluster) { c.Net.Partition("c", "a", "b") })
 		staging := func() int { return len(c.Node("c").FS.Files(t, "data/staging/00000001", storagetest.Staging)) }
 		if staging() == 0 {
 			t.Error("nothing is staged")
 		}
-		c.Await("what was staged is dropped", func() bool { return staging() == 0 })
+		c.Await("the staged snapshot is dropped", func() bool { return staging() == 0 })
 		c.heal()
 		l.AwaitMore(50)
 		l.Stop()
@@ -242,10 +241,10 @@ func TestStagedStateIsDroppedWhenTheSenderStaysSilent(t *testing.T) {
 	})
 }
 
-// A transfer is broken off, and the next leader has the log still. Nobody will offer that state again: what there is of it takes no disk for ever.
-func TestAnImportThatTheLogOvertakesIsRemoved(t *testing.T) {
+// The files of an interrupted transfer are removed once the replica has caught up from the log.
+func TestObsoleteImportIsRemoved(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		c, l := stageWithoutTicket(t, func(c *Cluster) { c.Net.Unplug("a") })
+		c, l := stageSnapshot(t, func(c *Cluster) { c.Net.Unplug("a") })
 		c.Crash("c", 0, 1)
 		staging := func() int { return len(c.Node("c").FS.Files(t, "data/staging/00000001", storagetest.Staging)) }
 		c.Up("c")
@@ -253,9 +252,9 @@ func TestAnImportThatTheLogOvertakesIsRemoved(t *testing.T) {
 			t.Fatal("nothing is staged")
 		}
 		l.AwaitMore(50)
-		c.Await("what was staged is removed", func() bool { return staging() == 0 })
+		c.Await("the staged files are removed", func() bool { return staging() == 0 })
 		if n := c.Node("c").Group(1).Status().Installed; n != 0 {
-			t.Errorf("c has installed %d states; the log was to be enough", n)
+			t.Errorf("c installed %d snapshots, want 0", n)
 		}
 		c.Net.Plug("a")
 		l.Stop()

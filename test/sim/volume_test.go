@@ -36,10 +36,10 @@ func TestG10SmallVolumeRecovers(t *testing.T) {
 			for i := range payload {
 				payload[i] = byte(rng.Uint32()) // incompressible
 			}
-			answer := make(answerChan, 1)
-			w.Store().Publish(store.Publish{Address: address, Payload: payload, Receipt: answer})
+			result := make(answerChan, 1)
+			w.Store().Publish(store.Publish{Address: address, Payload: payload, Receipt: result})
 			time.Sleep(50 * time.Millisecond)
-			return await(t, "an answer", answer).Kind == store.Committed
+			return await(t, "an answer", result).Kind == store.Committed
 		}
 		subscribe("backlog")
 		subscribe("next")

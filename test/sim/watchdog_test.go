@@ -107,11 +107,11 @@ func (c *stallCluster) reportsStall(node string, group uint32) bool {
 
 // consume attaches a consumer of topic that stays at one node. It accepts every message.
 func (c *stallCluster) consume(node, name string) *link {
-	load := &SubscriberLoad{c: c.Cluster, name: name, topic: c.topic, made: make(chan struct{}),
-		page: c.Ledger.Subscriber(name, c.topic)}
+	load := &SubscriberLoad{c: c.Cluster, name: name, topic: c.topic, created: make(chan struct{}),
+		record: c.Ledger.Subscriber(name, c.topic)}
 	l := &link{load: load, ended: make(chan struct{}), ids: map[store.Handle]string{}}
 	l.join(c.Node(node).Waypoint().Store())
-	await(c.t, "the subscription "+name, load.made)
+	await(c.t, "the subscription "+name, load.created)
 	return l
 }
 
@@ -127,8 +127,8 @@ func (l *link) setCredit(n uint32) { l.sub.Credit(l.received(), n, false) }
 func (c *stallCluster) checkLedger(l *link) {
 	c.t.Helper()
 	c.Await("the consumer has every accepted message", func() bool {
-		missing, unanswered := c.Ledger.Outstanding(l.load.page)
-		return missing+unanswered == 0
+		missing, pending := c.Ledger.Outstanding(l.load.record)
+		return missing+pending == 0
 	})
 	if v := c.Ledger.Verify(); !v.OK() {
 		c.t.Error(v)
@@ -162,8 +162,8 @@ func TestG08StalledLeaderHandsOver(t *testing.T) {
 				x.fault(c)
 				fault := time.Now()
 				c.stay("before the timeout", "abca", 4*time.Second)
-				accepted, received := publisher.kept.Load(), consumer.received()
-				c.resumes("publishing", fault, func() bool { return publisher.kept.Load() > accepted })
+				accepted, received := publisher.accepted.Load(), consumer.received()
+				c.resumes("publishing", fault, func() bool { return publisher.accepted.Load() > accepted })
 				c.resumes("consuming", fault, func() bool { return consumer.received() > received })
 				if !c.reportsStall("b", stalledShard) {
 					t.Error("the stalled node does not report the stall")
@@ -193,7 +193,7 @@ func TestG08StalledDeliveryHandsOver(t *testing.T) {
 				first.sub.Detach(store.DetachInfo{Event: store.ConnectionClose}, func(err *amqp.Error) { detached <- err })
 				await(t, "the detach", detached)
 				publisher := c.StartPublisher("a", c.topic)
-				c.Await("there is a backlog", func() bool { return publisher.kept.Load() > 2 })
+				c.Await("there is a backlog", func() bool { return publisher.accepted.Load() > 2 })
 				publisher.Stop()
 				consumer := &link{load: first.load, number: 1, ended: make(chan struct{}), ids: map[store.Handle]string{}}
 				consumer.join(c.Node("c").Waypoint().Store())
@@ -233,7 +233,7 @@ func TestG08StalledMetaLeaderHandsOver(t *testing.T) {
 	})
 }
 
-// Node c hears no other router. It gives up its own shard, and its reports move no other group.
+// Node c receives nothing from other routers. It hands over its own shard, and its reports move no other group.
 func TestG08FaultySenderMovesNoHealthyLeader(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := startStallCluster(t)
@@ -287,7 +287,7 @@ func TestG08BackpressureAndIdlenessAreNotStalls(t *testing.T) {
 		}
 		publisher := c.StartPublisher("a", c.topic)
 		steady("no credit, paused and at a reject limit")
-		if n, got := publisher.kept.Load(), consumer.received()+paused.received(); n != 3 || got != 0 {
+		if n, got := publisher.accepted.Load(), consumer.received()+paused.received(); n != 3 || got != 0 {
 			t.Fatalf("%d messages were accepted and %d delivered, want 3 and 0", n, got)
 		}
 
@@ -297,7 +297,7 @@ func TestG08BackpressureAndIdlenessAreNotStalls(t *testing.T) {
 			t.Fatal(err)
 		}
 		steady("the leader's disk is full")
-		if n := publisher.kept.Load(); n != 3 {
+		if n := publisher.accepted.Load(); n != 3 {
 			t.Fatalf("%d messages were accepted, want 3", n)
 		}
 	})
@@ -309,11 +309,11 @@ func TestG08HandoversAreRateLimited(t *testing.T) {
 		c := Start(t, Options{Tune: func(_ string, rc *raft.Config) { rc.NoBalance = false }})
 		stall := func(node string) (next string, at time.Time) {
 			c.Node(node).Raft().ReportStalls([]raft.Stall{{Node: node, Group: 1, For: raft.StallTimeout}})
-			c.Await(node+" hands over", func() bool { next = c.leaderNow(1); return next != "" && next != node })
+			c.Await(node+" hands over", func() bool { next = c.currentLeader(1); return next != "" && next != node })
 			c.Node(node).Raft().ReportStalls(nil)
 			return next, time.Now()
 		}
-		c.Await("b leads", func() bool { return c.leaderNow(1) == "b" })
+		c.Await("b leads", func() bool { return c.currentLeader(1) == "b" })
 		second, first := stall("b")
 		third, at := stall(second)
 		if gap := at.Sub(first); gap < 29*time.Second || gap > 32*time.Second || third == "b" {
@@ -326,23 +326,23 @@ func TestG08HandoversAreRateLimited(t *testing.T) {
 func TestG08GroupReturnsOnlyAfterThePenalty(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{Tune: func(_ string, rc *raft.Config) { rc.NoBalance = false }})
-		c.Await("b leads", func() bool { return c.leaderNow(1) == "b" })
+		c.Await("b leads", func() bool { return c.currentLeader(1) == "b" })
 		c.Node("b").Raft().ReportStalls([]raft.Stall{{Node: "b", Group: 1, For: raft.StallTimeout}})
-		c.Await("b hands over", func() bool { return c.leaderNow(1) != "b" })
+		c.Await("b hands over", func() bool { return c.currentLeader(1) != "b" })
 		c.Node("b").Raft().ReportStalls(nil)
 		time.Sleep(59 * time.Second)
-		if c.leaderNow(1) == "b" {
+		if c.currentLeader(1) == "b" {
 			t.Error("the group returned to b within a minute")
 		}
-		c.Await("b leads again", func() bool { return c.leaderNow(1) == "b" })
+		c.Await("b leads again", func() bool { return c.currentLeader(1) == "b" })
 	})
 }
 
 // The leader's proposer is stuck, so that it cannot transfer its leadership. The watchdog forces an election.
-func TestG08StalledLeaderThatCannotTransferIsCutOff(t *testing.T) {
+func TestG08StuckLeaderIsSuspended(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{Tune: func(_ string, rc *raft.Config) { rc.NoBalance = false }})
-		c.Await("b leads", func() bool { return c.leaderNow(1) == "b" })
+		c.Await("b leads", func() bool { return c.currentLeader(1) == "b" })
 		release := make(chan struct{})
 		defer close(release)
 		g := c.Node("b").Group(1)
@@ -351,7 +351,7 @@ func TestG08StalledLeaderThatCannotTransferIsCutOff(t *testing.T) {
 		}
 		c.Node("b").Raft().ReportStalls([]raft.Stall{{Node: "b", Group: 1, For: raft.StallTimeout}})
 		reported := time.Now()
-		c.Await("another node leads", func() bool { return c.leaderNow(1) != "" && c.leaderNow(1) != "b" })
+		c.Await("another node leads", func() bool { return c.currentLeader(1) != "" && c.currentLeader(1) != "b" })
 		if took := time.Since(reported); took > 4*time.Second {
 			t.Errorf("the election came %v after the report", took)
 		}

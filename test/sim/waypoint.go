@@ -19,13 +19,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint"
 )
 
-// waypointGroups are the groups of Options.Waypoint: meta and the shards.
+// waypointGroups holds the IDs of meta and the shards.
 var waypointGroups = []uint32{0, 1, 2, 3}
 
 // undeleteWindow is how long a removed subscription can be restored.
 const undeleteWindow = time.Hour
 
-// openWaypoint starts a node's waypoint, whose router goes by the bubble's time.
+// openWaypoint starts a node's waypoint on the bubble's clock.
 func (c *Cluster) openWaypoint(name string, store *storage.Store, node *raft.Node, logger *slog.Logger, fatal func(string, error)) (*waypoint.Waypoint, error) {
 	start := time.Now()
 	cfg := waypoint.Config{
@@ -38,7 +38,7 @@ func (c *Cluster) openWaypoint(name string, store *storage.Store, node *raft.Nod
 	return waypoint.Open(cfg)
 }
 
-// wait lets the bubble's time pass. False: stop is closed.
+// wait sleeps for d. It returns false if stop is closed first.
 func wait(stop <-chan struct{}, d time.Duration) bool {
 	select {
 	case <-stop:
@@ -50,20 +50,20 @@ func wait(stop <-chan struct{}, d time.Duration) bool {
 
 func pick(rng *rand.Rand, names []string) string { return names[rng.IntN(len(names))] }
 
-// PublisherLoad publishes at one node, some at a time, as long as the node is up and until it is stopped. Each life of the node is a
-// publisher in the ledger.
+// PublisherLoad publishes at one node while that node is up. Each run of the node is a separate publisher in the
+// ledger.
 type PublisherLoad struct {
-	c      *Cluster
-	node   string
-	topic  string
-	stop   chan struct{}
-	once   sync.Once
-	done   chan struct{}
-	window chan struct{} // what is unanswered
-	kept   atomic.Int64
+	c        *Cluster
+	node     string
+	topic    string
+	stop     chan struct{}
+	once     sync.Once
+	done     chan struct{}
+	window   chan struct{} // one slot per pending publish
+	accepted atomic.Int64
 }
 
-// StartPublisher begins to publish to a topic that has a subscription.
+// StartPublisher starts publishing to a topic that has a subscription.
 func (c *Cluster) StartPublisher(node, topic string) *PublisherLoad {
 	p := &PublisherLoad{c: c, node: node, topic: topic, stop: make(chan struct{}), done: make(chan struct{}), window: make(chan struct{}, 8)}
 	c.loads = append(c.loads, p)
@@ -74,28 +74,28 @@ func (c *Cluster) StartPublisher(node, topic string) *PublisherLoad {
 func (p *PublisherLoad) run() {
 	defer close(p.done)
 	var at *waypoint.Waypoint
-	var page *check.Publisher
-	for life := 0; wait(p.stop, p.c.opts.Think); {
+	var record *check.Publisher
+	for run := 0; wait(p.stop, p.c.opts.Think); {
 		w := p.c.Node(p.node).Waypoint()
 		if w == nil || w.Store().Admit(p.topic).Kind != store.Durable {
-			// Direct is possible, too: a router that knows no captures yet, and gets no lease.
+			// A router without a lease may not know of the subscription yet.
 			continue
 		}
 		if w != at {
-			at, page = w, p.c.Ledger.Publisher(fmt.Sprintf("%s to %s, life %d", p.node, p.topic, life), p.topic)
-			life++
+			at, record = w, p.c.Ledger.Publisher(fmt.Sprintf("%s to %s, run %d", p.node, p.topic, run), p.topic)
+			run++
 		}
 		select {
 		case p.window <- struct{}{}:
 		case <-p.stop:
 			return
 		}
-		n, id := page.Send()
-		w.Store().Publish(store.Publish{Address: p.topic, Payload: command(id, 300), Receipt: &receipt{p, page, n}})
+		n, id := record.Send()
+		w.Store().Publish(store.Publish{Address: p.topic, Payload: command(id, 300), Receipt: &receipt{p, record, n}})
 	}
 }
 
-// Stop ends the load and waits until all is answered. A second Stop does nothing.
+// Stop stops the load and waits for all outcomes. It may be called repeatedly.
 func (p *PublisherLoad) Stop() {
 	p.once.Do(func() {
 		close(p.stop)
@@ -107,47 +107,47 @@ func (p *PublisherLoad) Stop() {
 }
 
 type receipt struct {
-	load *PublisherLoad
-	page *check.Publisher
-	n    int
+	load   *PublisherLoad
+	record *check.Publisher
+	n      int
 }
 
 func (r *receipt) Done(a store.Result) {
 	switch a.Kind {
 	case store.Committed:
-		r.page.Settle(r.n, check.Accepted)
-		r.load.kept.Add(1)
+		r.record.Settle(r.n, check.Accepted)
+		r.load.accepted.Add(1)
 	case store.Rejected:
-		r.page.Settle(r.n, check.Refused)
+		r.record.Settle(r.n, check.Refused)
 	case store.Unknown:
-		r.page.Settle(r.n, check.Unknown)
+		r.record.Settle(r.n, check.Unknown)
 	default:
-		r.load.c.T.Errorf("%s to %s: message %d: %s, though there is a subscription", r.load.node, r.load.topic, r.n, a.Kind)
+		r.load.c.T.Errorf("%s to %s: message %d: got %v, although there is a subscription", r.load.node, r.load.topic, r.n, a.Kind)
 	}
 	<-r.load.window
 }
 
-// SubscriberLoad is a durable subscription that is read at one node or another, as long as there is one.
+// SubscriberLoad consumes a durable subscription at random nodes.
 type SubscriberLoad struct {
-	c     *Cluster
-	name  string
-	topic string
-	rng   *rand.Rand
-	page  *check.Subscriber
-	made  chan struct{} // closed when it exists
-	stop  chan struct{}
-	once  sync.Once
-	done  chan struct{}
+	c       *Cluster
+	name    string
+	topic   string
+	rng     *rand.Rand
+	record  *check.Subscriber
+	created chan struct{} // closed when the subscription exists
+	stop    chan struct{}
+	once    sync.Once
+	done    chan struct{}
 }
 
-// StartSubscriber makes a subscription and reads it until it is stopped. It returns when the subscription is there.
+// StartSubscriber creates a subscription and starts consuming it. It returns once the subscription exists.
 func (c *Cluster) StartSubscriber(name, topic string, rng *rand.Rand) *SubscriberLoad {
-	s := &SubscriberLoad{c: c, name: name, topic: topic, rng: rand.New(rand.NewPCG(rng.Uint64(), 1)), made: make(chan struct{}),
-		stop: make(chan struct{}), done: make(chan struct{}), page: c.Ledger.Subscriber(name, topic)}
-	s.page.MayRepeat() // the router's memory of what it has handed out is lost with it
+	s := &SubscriberLoad{c: c, name: name, topic: topic, rng: rand.New(rand.NewPCG(rng.Uint64(), 1)), created: make(chan struct{}),
+		stop: make(chan struct{}), done: make(chan struct{}), record: c.Ledger.Subscriber(name, topic)}
+	s.record.MayRepeat() // a crashed router forgets what it has delivered
 	c.loads = append(c.loads, s)
 	go s.run()
-	await(c.T, "the subscription "+name, s.made)
+	await(c.T, "the subscription "+name, s.created)
 	return s
 }
 
@@ -163,19 +163,19 @@ func (s *SubscriberLoad) run() {
 		select {
 		case <-l.ended:
 		case <-s.stop:
-		case <-time.After(time.Duration(s.rng.Int64N(int64(5 * time.Second)))): // then elsewhere, or here again
+		case <-time.After(time.Duration(s.rng.Int64N(int64(5 * time.Second)))): // then move to a random node
 		}
 		l.sub.Detach(store.DetachInfo{Event: store.ConnectionClose}, nil)
 	}
 }
 
-// Stop ends the load. The subscription stays.
+// Stop stops the load without deleting the subscription.
 func (s *SubscriberLoad) Stop() {
 	s.once.Do(func() { close(s.stop) })
 	await(s.c.T, "the end of "+s.name, s.done)
 }
 
-// link is one attach of a SubscriberLoad. It accepts all that it gets.
+// link is one attachment of a SubscriberLoad. It accepts every message.
 type link struct {
 	load   *SubscriberLoad
 	number int
@@ -202,9 +202,9 @@ func (l *link) join(a store.Store) {
 
 func (l *link) Attached(store.SubscriptionInfo) {
 	select {
-	case <-l.load.made:
+	case <-l.load.created:
 	default:
-		close(l.load.made)
+		close(l.load.created)
 	}
 }
 
@@ -212,7 +212,7 @@ func (l *link) Deliver(d store.Delivery) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	id, _, _ := bytes.Cut(d.Payload, []byte{0})
-	l.load.page.Received(check.Delivery{ID: string(id), Count: d.DeliveryCount, Redelivered: d.Redelivered, Link: l.number})
+	l.load.record.Received(check.Delivery{ID: string(id), Count: d.DeliveryCount, Redelivered: d.Redelivered, Link: l.number})
 	l.got++
 	l.ids[d.Handle] = string(id)
 	d.Buffer.Release()
@@ -224,7 +224,7 @@ func (l *link) Settled(list []store.Handle) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, h := range list {
-		l.load.page.AckCommitted(l.ids[h])
+		l.load.record.AckCommitted(l.ids[h])
 	}
 }
 
@@ -236,14 +236,14 @@ func (l *link) State(store.SubscriptionState) {}
 
 func (l *link) end() { l.once.Do(func() { close(l.ended) }) }
 
-// SettleWaypoints waits until all that was accepted is delivered, and all replicas of all groups have the same log and have applied it,
-// and nothing moves any more at this moment. Publishers must have stopped, all nodes be up.
+// SettleWaypoints waits until all accepted messages are delivered and all replicas have committed the same log.
+// Publishers must have stopped, and all nodes must be up.
 func (c *Cluster) SettleWaypoints(subscribers ...*SubscriberLoad) {
 	c.T.Helper()
 	for _, s := range subscribers {
-		c.Await(s.name+" has all that it is owed", func() bool {
-			missing, unanswered := c.Ledger.Outstanding(s.page)
-			return missing+unanswered == 0
+		c.Await(s.name+" has received every accepted message", func() bool {
+			missing, pending := c.Ledger.Outstanding(s.record)
+			return missing+pending == 0
 		})
 		s.Stop()
 	}
@@ -262,8 +262,8 @@ func (c *Cluster) SettleWaypoints(subscribers ...*SubscriberLoad) {
 	})
 }
 
-// CheckWaypoints wants that publishers and subscribers were told the truth, and that all replicas are equal. Call SettleWaypoints
-// before, on the same goroutine.
+// CheckWaypoints verifies the ledger, and that all replicas are equal. Call SettleWaypoints first, on the same
+// goroutine.
 func (c *Cluster) CheckWaypoints() {
 	c.T.Helper()
 	for _, group := range waypointGroups {
@@ -276,8 +276,7 @@ func (c *Cluster) CheckWaypoints() {
 	c.T.Log(v)
 }
 
-// MetaLoad makes subscriptions, and removes some of them, at one node or another until it is stopped: what it was told is what meta must
-// have.
+// MetaLoad creates and deletes subscriptions at random nodes. Meta must reflect every acknowledged operation.
 type MetaLoad struct {
 	c    *Cluster
 	rng  *rand.Rand
@@ -285,13 +284,13 @@ type MetaLoad struct {
 	once sync.Once
 	done chan struct{}
 
-	mu    sync.Mutex
-	there map[string]bool // by link name: made, or removed; those in doubt are not there
+	mu     sync.Mutex
+	exists map[string]bool // by link name; operations with an unknown outcome are omitted
 }
 
-// StartMetaLoad begins it.
+// StartMetaLoad starts a MetaLoad.
 func (c *Cluster) StartMetaLoad(rng *rand.Rand) *MetaLoad {
-	m := &MetaLoad{c: c, rng: rand.New(rand.NewPCG(rng.Uint64(), 2)), stop: make(chan struct{}), done: make(chan struct{}), there: map[string]bool{}}
+	m := &MetaLoad{c: c, rng: rand.New(rand.NewPCG(rng.Uint64(), 2)), stop: make(chan struct{}), done: make(chan struct{}), exists: map[string]bool{}}
 	c.loads = append(c.loads, m)
 	go m.run()
 	return m
@@ -306,29 +305,30 @@ func (m *MetaLoad) run() {
 			continue
 		}
 		name := fmt.Sprint("passing-", i)
-		k := &passing{answer: make(chan bool, 1)}
+		k := &attachProbe{result: make(chan bool, 1)}
 		sub := w.Store().Subscribe(store.SubscribeRequest{
 			Owner: "o", ContainerID: "c", LinkName: name,
 			Source: &amqp.Source{Address: fmt.Sprint("nobody/", i), Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever},
 		}, k)
-		made, _ := hear(k.answer, node, w)
+		made, _ := awaitResponse(k.result, node, w)
 		remove := m.rng.IntN(2) == 0
 		if made && !remove {
 			m.set(name, true)
 		}
 		gone := make(chan *amqp.Error, 1)
 		sub.Detach(store.DetachInfo{Closed: remove, Event: store.ConnectionClose}, func(err *amqp.Error) { gone <- err })
-		if err, alive := hear(gone, node, w); made && remove && alive && err == nil {
+		if err, alive := awaitResponse(gone, node, w); made && remove && alive && err == nil {
 			m.set(name, false)
 		}
 	}
 }
 
-// hear waits for an answer, or for the end of the waypoint that owes it: what is said after that is worth nothing.
-func hear[T any](answer <-chan T, node *Node, w *waypoint.Waypoint) (t T, alive bool) {
+// awaitResponse waits for a response. It returns false if the waypoint has stopped, which makes the response
+// meaningless.
+func awaitResponse[T any](result <-chan T, node *Node, w *waypoint.Waypoint) (t T, alive bool) {
 	for {
 		select {
-		case t = <-answer:
+		case t = <-result:
 			return t, node.Waypoint() == w
 		case <-time.After(50 * time.Millisecond):
 			if node.Waypoint() != w {
@@ -338,19 +338,19 @@ func hear[T any](answer <-chan T, node *Node, w *waypoint.Waypoint) (t T, alive 
 	}
 }
 
-func (m *MetaLoad) set(name string, there bool) {
+func (m *MetaLoad) set(name string, exists bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.there[name] = there
+	m.exists[name] = exists
 }
 
-// Stop ends the load.
+// Stop stops the load.
 func (m *MetaLoad) Stop() {
 	m.once.Do(func() { close(m.stop) })
 	await(m.c.T, "the end of the load on meta", m.done)
 }
 
-// Check compares what the load was told with what meta has.
+// Check compares the acknowledged operations with meta's state.
 func (m *MetaLoad) Check(ctx context.Context) {
 	m.c.T.Helper()
 	list, err := m.c.Node(m.c.Names()[0]).Waypoint().List(ctx)
@@ -363,24 +363,24 @@ func (m *MetaLoad) Check(ctx context.Context) {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for name, there := range m.there {
-		if has[name] != there {
-			m.c.T.Errorf("subscription %s: it is there: %t, was told: %t", name, has[name], there)
+	for name, exists := range m.exists {
+		if has[name] != exists {
+			m.c.T.Errorf("subscription %s exists: %t, want %t", name, has[name], exists)
 		}
 	}
 }
 
-// passing is a link that wants to know only whether it came to be.
-type passing struct {
+// attachProbe is a consumer that only reports whether its attach succeeded.
+type attachProbe struct {
 	once   sync.Once
-	answer chan bool
+	result chan bool
 }
 
-func (p *passing) Attached(store.SubscriptionInfo) { p.once.Do(func() { p.answer <- true }) }
-func (p *passing) Refused(*amqp.Error)             { p.once.Do(func() { p.answer <- false }) }
-func (p *passing) Ended(*amqp.Error)               { p.once.Do(func() { p.answer <- false }) }
-func (p *passing) Deliver(store.Delivery)          {}
-func (p *passing) Settled([]store.Handle)          {}
-func (p *passing) Drained()                        {}
-func (p *passing) Overdue([]store.Handle)          {}
-func (p *passing) State(store.SubscriptionState)   {}
+func (p *attachProbe) Attached(store.SubscriptionInfo) { p.once.Do(func() { p.result <- true }) }
+func (p *attachProbe) Refused(*amqp.Error)             { p.once.Do(func() { p.result <- false }) }
+func (p *attachProbe) Ended(*amqp.Error)               { p.once.Do(func() { p.result <- false }) }
+func (p *attachProbe) Deliver(store.Delivery)          {}
+func (p *attachProbe) Settled([]store.Handle)          {}
+func (p *attachProbe) Drained()                        {}
+func (p *attachProbe) Overdue([]store.Handle)          {}
+func (p *attachProbe) State(store.SubscriptionState)   {}
