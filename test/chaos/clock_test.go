@@ -12,7 +12,7 @@ import (
 
 // A clock that is an hour ahead ages no message, even on the leader, and time limits keep working. The same holds for
 // a quorum of wrong clocks during the first five minutes.
-func TestOneWrongClockGivesNothingUp(t *testing.T) {
+func TestWrongClockDropsNothing(t *testing.T) {
 	testenv.SoakOnly(t)
 	cluster.End() // clock jumps stay in the replicated state, so this test has its own cluster
 	s := actor.Begin(t, proc.Start(t, proc.Options{Tags: cluster.Options.Tags, Env: cluster.Options.Env}))
@@ -28,7 +28,7 @@ func TestOneWrongClockGivesNothingUp(t *testing.T) {
 			drive(t, s.Cluster.Others(leader)[0], "clock 1h")
 		}
 		s.Publish(fmt.Sprint("shop", round), nodes[1], orders, actor.Load{Count: 100}).Wait()
-		s.Eventually(func() bool { return s.MustShow(nodes[2], hasty).Messages == 0 }, func() string { return "time stands still" })
+		s.Eventually(func() bool { return s.MustShow(nodes[2], hasty).Messages == 0 }, func() string { return "max-age has not dropped the messages" })
 	}
 	if left := s.MustShow(nodes[2], patient); left.Messages != 400 || left.Dropped != 0 {
 		t.Errorf("with wrong clocks, %d messages are left and %d were dropped", left.Messages, left.Dropped)

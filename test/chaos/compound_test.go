@@ -25,7 +25,7 @@ type outage struct {
 	victim       *proc.Node
 	topic, queue string
 	durable      *actor.Subscriber
-	jobs         *check.Subscriber // what the queue owes its consumer
+	jobs         *check.Subscriber // the messages that the queue must deliver
 }
 
 // forEachVictim runs a test for a waypoint node, a plain router and an edge.
@@ -52,7 +52,7 @@ func newOutage(t *testing.T, victim string) *outage {
 	if err := a.Call(http.MethodPut, admin.PathPolicy, strings.NewReader(policy), nil); err != nil {
 		t.Fatal(err)
 	}
-	o.durable = s.Subscribe("billing", a, actor.Subscription{Address: o.topic, Limits: roomy})
+	o.durable = s.Subscribe("billing", a, actor.Subscription{Address: o.topic, Limits: highLimits})
 	o.durable.Leave()
 	o.mustPublish("before")
 	return o

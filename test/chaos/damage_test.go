@@ -18,38 +18,38 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// A verdict is what a node makes of a damaged file at its start.
-type verdict int
+// reaction is what a node does about a damaged file at startup.
+type reaction int
 
 const (
-	none     verdict = iota // there is nothing to damage
-	refuses                 // it ends, and names what is wrong and what to do; and so again at the next start
-	heals                   // it repairs itself from the others, and says so
-	harmless                // nothing that counts is lost: the file is made anew
+	none     reaction = iota // the damage does not apply to this file
+	refuses                  // it exits with the cause and a remedy, at every start
+	heals                    // it logs the damage and recovers from its peers
+	harmless                 // it recreates the file, and loses nothing
 )
 
-// classes are the kinds of files in a data directory: patterns of names, and what each of the damages comes to. Where it depends on
-// what of the log a table holds already, there are two verdicts.
+// classes lists the kinds of files in a data directory, and the expected reaction to each damage. There are two
+// reactions where the result depends on how much of the log has been flushed to tables.
 var classes = []struct {
 	name, pattern string
-	want          [3][]verdict // of damages
+	want          [3][]reaction // indexed like damages
 }{
-	{"log wal", logWAL, [3][]verdict{{refuses, heals}, {refuses, heals}, {refuses, heals}}},
-	{"log table", "log/*.sst", [3][]verdict{{refuses}, {refuses}, {refuses}}},
-	{"log manifest", "log/MANIFEST-*", [3][]verdict{{refuses}, {refuses}, {refuses}}},
-	{"log marker", "log/marker.manifest.*", [3][]verdict{{none}, {none}, {refuses}}}, // it is empty: its name is what it says
-	{"state table", "state/*.sst", [3][]verdict{{refuses}, {refuses}, {refuses}}},
-	{"state manifest", "state/MANIFEST-*", [3][]verdict{{refuses}, {refuses}, {refuses}}},
-	{"state marker", "state/marker.manifest.*", [3][]verdict{{none}, {none}, {refuses}}},
-	{"identity", "identity", [3][]verdict{{refuses}, {refuses}, {refuses}}},
-	{"marks", "marks", [3][]verdict{{harmless}, {harmless}, {refuses}}},  // there are two copies of them
-	{"votes", "votes", [3][]verdict{{harmless}, {harmless}, {heals}}},    // and of these
-	{"reserve", "reserve", [3][]verdict{{none}, {harmless}, {harmless}}}, // nobody reads it
-	{"staging", "staging/*/progress", [3][]verdict{{heals}, {heals}, {heals}}},
-	{"staged table", stagedTables, [3][]verdict{{heals}, {heals}, {heals}}},
+	{"log wal", logWAL, [3][]reaction{{refuses, heals}, {refuses, heals}, {refuses, heals}}},
+	{"log table", "log/*.sst", [3][]reaction{{refuses}, {refuses}, {refuses}}},
+	{"log manifest", "log/MANIFEST-*", [3][]reaction{{refuses}, {refuses}, {refuses}}},
+	{"log marker", "log/marker.manifest.*", [3][]reaction{{none}, {none}, {refuses}}}, // empty; its name is its content
+	{"state table", "state/*.sst", [3][]reaction{{refuses}, {refuses}, {refuses}}},
+	{"state manifest", "state/MANIFEST-*", [3][]reaction{{refuses}, {refuses}, {refuses}}},
+	{"state marker", "state/marker.manifest.*", [3][]reaction{{none}, {none}, {refuses}}},
+	{"identity", "identity", [3][]reaction{{refuses}, {refuses}, {refuses}}},
+	{"marks", "marks", [3][]reaction{{harmless}, {harmless}, {refuses}}},  // holds two copies
+	{"votes", "votes", [3][]reaction{{harmless}, {harmless}, {heals}}},    // holds two copies
+	{"reserve", "reserve", [3][]reaction{{none}, {harmless}, {harmless}}}, // never read
+	{"staging", "staging/*/progress", [3][]reaction{{heals}, {heals}, {heals}}},
+	{"staged table", stagedTables, [3][]reaction{{heals}, {heals}, {heals}}},
 }
 
-// victimOf is the file of a class that most depends on: the manifest in use, the write-ahead log in use, else the largest.
+// victimOf returns the most important file of a class: the current manifest or write-ahead log, or else the largest.
 func victimOf(t testing.TB, n *proc.Node, pattern string) string {
 	t.Helper()
 	if dir, ok := strings.CutSuffix(pattern, "/MANIFEST-*"); ok {
@@ -62,10 +62,10 @@ func victimOf(t testing.TB, n *proc.Node, pattern string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	best, most := "", int64(-1)
+	best, limit := "", int64(-1)
 	for _, path := range found {
-		if info, err := os.Stat(path); err == nil && info.Size() > most {
-			best, most = path, info.Size()
+		if info, err := os.Stat(path); err == nil && info.Size() > limit {
+			best, limit = path, info.Size()
 		}
 	}
 	if best == "" {
@@ -77,21 +77,22 @@ func victimOf(t testing.TB, n *proc.Node, pattern string) string {
 // logWAL is the pattern of the write-ahead logs.
 const logWAL = "log/*.log"
 
-// stagedTables is the pattern of the tables of a state that is being taken.
+// stagedTables matches the tables of a snapshot that is being received.
 const stagedTables = "staging/*/*.sst"
 
-// newestWAL is the write-ahead log in use. The older ones are in tables already, and only wait for their removal.
+// newestWAL returns the current write-ahead log. Older ones are obsolete.
 func newestWAL(t testing.TB, n *proc.Node) string {
 	t.Helper()
 	found, err := filepath.Glob(filepath.Join(n.Dir, logWAL))
 	if err != nil || len(found) == 0 {
 		t.Fatalf("node %s has no write-ahead log: %v", n.Name, err)
 	}
-	return slices.Max(found) // their numbers have leading zeros
+	return slices.Max(found) // the numbers have leading zeros
 }
 
-// inUse reads a file, and says how much of its beginning counts. A write-ahead log may be written over an older one, whose rest is behind
-// it and is missed by nobody: each block begins with checksum 4, length 2, kind 1, and the number of the log that it was written for.
+// inUse reads a file and returns how many of its leading bytes are in use. A write-ahead log may reuse an older file,
+// whose remaining blocks are ignored. Each block starts with a checksum (4 bytes), a length (2), a type (1) and its
+// log's number.
 func inUse(t testing.TB, path string) (b []byte, used int) {
 	t.Helper()
 	b, err := os.ReadFile(path)
@@ -109,7 +110,7 @@ func inUse(t testing.TB, path string) (b []byte, used int) {
 	return b, used
 }
 
-// manifestOf is the manifest that a database uses: its marker is the one with the highest number, and names it.
+// manifestOf returns a database's current manifest, which the marker with the highest number names.
 func manifestOf(t testing.TB, dir string) string {
 	t.Helper()
 	markers, err := filepath.Glob(filepath.Join(dir, "marker.manifest.*"))
@@ -120,7 +121,7 @@ func manifestOf(t testing.TB, dir string) string {
 	return filepath.Join(dir, "MANIFEST-"+name)
 }
 
-// damages are what disks and people do to files, of which so many bytes are in use.
+// damages lists the ways to damage a file whose first used bytes are in use.
 var damages = []struct {
 	name string
 	do   func(path string, b []byte, used int) error
@@ -129,11 +130,11 @@ var damages = []struct {
 		b[used/3] ^= 0x10
 		return os.WriteFile(path, b, 0o600)
 	}},
-	{"cut", func(path string, _ []byte, used int) error { return os.Truncate(path, int64(used/2)) }},
+	{"truncated", func(path string, _ []byte, used int) error { return os.Truncate(path, int64(used/2)) }},
 	{"deleted", func(path string, _ []byte, _ int) error { return os.Remove(path) }},
 }
 
-// replicaID is the random name of a data directory.
+// replicaID returns the random ID of a data directory.
 func replicaID(t testing.TB, n *proc.Node) string {
 	t.Helper()
 	text, err := os.ReadFile(filepath.Join(n.Dir, "identity"))
@@ -148,20 +149,20 @@ func replicaID(t testing.TB, n *proc.Node) string {
 	return id.Replica
 }
 
-// backlogged is a shop that publishes to a subscription, of whose messages a part is read and a part stays on the nodes.
+// backlogged is a scenario with one subscription that is consumed and one that builds a backlog.
 type backlogged struct {
 	*actor.Scenario
 	reader, away *actor.Subscriber
 	shop, quiet  *actor.Publisher
 }
 
-// backlog starts publishers at one node, and a subscriber at another; one more subscription is away.
+// backlog starts the publishers at node shop and the subscriber at node reader.
 func backlog(s *actor.Scenario, shop, reader *proc.Node) *backlogged {
 	s.T.Helper()
 	orders, archive := s.Name("orders"), s.Name("archive")
 	b := &backlogged{Scenario: s}
-	b.reader = s.Subscribe("reader", reader, actor.Subscription{Address: orders, Limits: roomy, MayBreak: []*proc.Node{reader, shop}})
-	b.away = s.Subscribe("away", reader, actor.Subscription{Address: archive, Limits: roomy, MayBreak: s.Cluster.Nodes})
+	b.reader = s.Subscribe("reader", reader, actor.Subscription{Address: orders, Limits: highLimits, MayBreak: []*proc.Node{reader, shop}})
+	b.away = s.Subscribe("away", reader, actor.Subscription{Address: archive, Limits: highLimits, MayBreak: s.Cluster.Nodes})
 	b.away.Leave()
 	b.quiet = s.Publish("quiet", shop, archive, actor.Load{Window: 50, Size: 5000, Every: 2 * time.Millisecond})
 	b.shop = s.Publish("shop", shop, orders, actor.Load{Window: 50, Size: 500, Every: 2 * time.Millisecond})
@@ -170,38 +171,38 @@ func backlog(s *actor.Scenario, shop, reader *proc.Node) *backlogged {
 	return b
 }
 
-// end stops publishing, takes away a node that always was whole, and reads all on what is left: what a replica
-// that came back lacks is missed now.
+// end stops publishing, kills a node that was never damaged, and consumes the backlog at the repaired one. That exposes
+// any data that the repaired replica lacks.
 func (b *backlogged) end(returned, without *proc.Node) {
 	b.T.Helper()
 	b.shop.Stop()
 	b.quiet.Stop()
 	b.reader.CatchUp()
-	whole(b.Scenario, returned)
-	b.Step("node %s is killed; node %s is needed now", without.Name, returned.Name)
+	awaitCaughtUp(b.Scenario, returned)
+	b.Step("kill node %s, so that node %s is needed", without.Name, returned.Name)
 	without.Kill()
 	b.away.Attach(returned)
 	b.away.CatchUp()
 	b.End()
 }
 
-// empty puts an empty directory in the place of a stopped node's data, and starts it: a new replica under the old name.
-func (b *backlogged) empty(n *proc.Node, before string) {
+// wipe deletes a stopped node's data and starts it as a new replica.
+func (b *backlogged) wipe(n *proc.Node, before string) {
 	b.T.Helper()
 	if err := os.RemoveAll(n.Dir); err != nil {
 		b.T.Fatal(err)
 	}
 	n.Restart()
 	b.Cluster.WaitReady(actor.Timeout)
-	whole(b.Scenario, n)
+	awaitCaughtUp(b.Scenario, n)
 	if replicaID(b.T, n) == before {
-		b.T.Errorf("node %s has come back as the replica that it was, without its data", n.Name)
+		b.T.Errorf("node %s rejoined under its old replica ID without its data", n.Name)
 	}
 }
 
-// A file of a stopped node is damaged. The node does not start, and names what is wrong and what to do; or it repairs itself
-// from the others, and says so; or nothing depends on the file, and it is made anew. One that refuses is emptied and comes back as a
-// new replica, filled by the others. Nothing that was accepted is lost, and no client at another node notices.
+// A file of a stopped node is damaged. The node refuses to start and gives a remedy, recovers from its peers, or
+// recreates the file. A node that refuses is wiped and rejoins as a new replica. No accepted message is lost, and
+// clients at other nodes see no error.
 func TestG10DamagedFiles(t *testing.T) {
 	testenv.SoakOnly(t)
 	for i, class := range classes {
@@ -223,46 +224,46 @@ func TestG10DamagedFiles(t *testing.T) {
 					t.Fatal(err)
 				}
 				s.Step("node %s, %s (%d of %d bytes in use): %s", victim.Name, filepath.Base(path), used, len(text), damage.name)
-				said := lines(victim)
+				logged := logFromNow(victim)
 				victim.Restart()
-				got := b.verdictOf(victim, said, path)
+				got := b.reactionOf(victim, logged, path)
 				if !slices.Contains(want, got) {
-					t.Errorf("the node %s, but %v is right: %s", got, want, told(said()))
+					t.Errorf("the node %s, want one of %v: %s", got, want, damageLines(logged()))
 				}
 				if got == refuses {
-					b.refusal(victim, said, path)
-					said := lines(victim)
+					b.refusal(victim, logged, path)
+					logged := logFromNow(victim)
 					victim.Restart()
-					b.refusal(victim, said, path)
+					b.refusal(victim, logged, path)
 					b.shop.More(100)
-					b.empty(victim, before)
+					b.wipe(victim, before)
 				}
 				b.shop.More(100)
-				whole(s, victim)
+				awaitCaughtUp(s, victim)
 				b.end(victim, others[0])
 			})
 		}
 	}
 }
 
-func (v verdict) String() string {
-	return [...]string{"does nothing", "refuses", "heals", "makes the file anew"}[v]
+func (v reaction) String() string {
+	return [...]string{"does nothing", "refuses", "heals", "recreates the file"}[v]
 }
 
-// stop stops a node so that it leaves a file of a kind behind: in an orderly way, so that all it has is in its place, or while
-// it is being filled.
+// stop stops a node so that it leaves a file that matches pattern: during a snapshot transfer for staging files, and
+// otherwise gracefully.
 func (b *backlogged) stop(n *proc.Node, pattern string) {
 	b.T.Helper()
 	if strings.HasPrefix(pattern, "staging/") {
-		b.cutLog(b.Cluster.Others(n))
+		b.truncateLog(b.Cluster.Others(n))
 		n.Kill()
 		by := 200 * time.Millisecond
 		if pattern == stagedTables {
-			// The first counts when there is a second: until then it is not in the progress, and made anew in any case.
+			// The first table is recorded in the progress file only once the second exists.
 			pattern, by = "staging/*/00000001.sst", time.Millisecond
 		}
-		b.startFilling(n, by)
-		// What is small is over soon: the file must be one of a large state, to be there when the node is gone.
+		b.startSlowTransfer(n, by)
+		// Wait for a file of the large shard, because small transfers finish before the kill.
 		pattern = strings.Replace(pattern, "*", fmt.Sprintf("%08x", b.MustShow(b.Cluster.Others(n)[0], b.away.Name()).Shard), 1)
 		b.Eventually(func() bool {
 			found, err := filepath.Glob(filepath.Join(n.Dir, pattern))
@@ -274,7 +275,7 @@ func (b *backlogged) stop(n *proc.Node, pattern string) {
 		}
 		return
 	}
-	for range 5 { // the tables of the log are made at a start, of what the last life has left in the write-ahead log
+	for range 5 { // the log's tables are written at startup, from the previous write-ahead log
 		if err := n.Terminate(); err != nil {
 			b.T.Fatal(err)
 		}
@@ -288,8 +289,7 @@ func (b *backlogged) stop(n *proc.Node, pattern string) {
 	b.T.Fatalf("node %s never leaves a file like %s", n.Name, pattern)
 }
 
-// left says whether a stopped node has left a file of a kind behind on which something depends: a write-ahead log may be one that has
-// just been begun.
+// left reports whether a stopped node has a matching file with data in it. A write-ahead log may be almost empty.
 func (b *backlogged) left(n *proc.Node, pattern string) bool {
 	b.T.Helper()
 	if pattern == logWAL {
@@ -300,63 +300,63 @@ func (b *backlogged) left(n *proc.Node, pattern string) bool {
 	return err != nil || len(found) > 0
 }
 
-// healed is what a node says that repairs itself: a log below its mark, a transfer that was cut off.
-var healed = []string{"discarded the damaged log", "staged files of a finished, damaged or older import are removed"}
+// repairMessages are the log messages of a node that recovers from a damaged log or an interrupted transfer.
+var repairMessages = []string{"discarded the damaged log", "staged files of a finished, damaged or older import are removed"}
 
-// verdictOf waits until a node has ended, or is whole and has read all its tables, and says which way it went. A file that nothing
-// depends on must be there again, and not as it was damaged, before it counts as made anew.
-func (b *backlogged) verdictOf(n *proc.Node, said func() string, path string) (got verdict) {
+// reactionOf waits until a node has exited, or has caught up and scrubbed its tables, and returns its reaction. The
+// damage counts as harmless only if the file was recreated.
+func (b *backlogged) reactionOf(n *proc.Node, logged func() string, path string) (got reaction) {
 	b.T.Helper()
 	damaged, err := os.ReadFile(path)
 	if err != nil && !os.IsNotExist(err) {
 		b.T.Fatal(err)
 	}
-	var why string
+	var reason string
 	b.Eventually(func() bool {
 		if !n.Running() {
 			got = refuses
 			return true
 		}
-		if why = missing(b.Cluster, n); why != "" {
+		if reason = missing(b.Cluster, n); reason != "" {
 			return false
 		}
-		if !strings.Contains(said(), "all tables were read and are sound") {
-			why = "it has not read all tables"
+		if !strings.Contains(logged(), "all tables were read and are sound") {
+			reason = "it has not read all tables"
 			return false
 		}
-		if slices.ContainsFunc(healed, func(text string) bool { return strings.Contains(said(), text) }) {
+		if slices.ContainsFunc(repairMessages, func(text string) bool { return strings.Contains(logged(), text) }) {
 			got = heals
 			return true
 		}
 		if now, err := os.ReadFile(path); err != nil || bytes.Equal(now, damaged) {
-			why = "it says nothing, and " + path + " is as the damage has left it"
+			reason = "it logged nothing, and " + path + " is still damaged"
 			return false
 		}
 		got = harmless
 		return true
 	}, func() string {
-		return fmt.Sprintf("node %s neither ends nor is whole: %s: %s", n.Name, why, told(said()))
+		return fmt.Sprintf("node %s has neither exited nor caught up: %s: %s", n.Name, reason, damageLines(logged()))
 	})
-	b.Step("node %s %s: %s", n.Name, got, told(said()))
+	b.Step("node %s %s: %s", n.Name, got, damageLines(logged()))
 	return got
 }
 
-// refusal waits for the end of a node that refuses, with a word on what is damaged and what to do.
-func (b *backlogged) refusal(n *proc.Node, said func() string, path string) {
+// refusal waits for a node to exit, and checks that it names the damage and a remedy.
+func (b *backlogged) refusal(n *proc.Node, logged func() string, path string) {
 	b.T.Helper()
 	code := exitCode(n.WaitExit(actor.Timeout))
 	if code != cli.ExitFatal {
 		b.T.Errorf("exit code %d, not %d", code, cli.ExitFatal)
 	}
 	for _, words := range [][]string{{path, filepath.Dir(path), "data directory"}, {"is damaged"}, {"start again", "start with an empty one"}} {
-		if !slices.ContainsFunc(words, func(w string) bool { return strings.Contains(said(), w) }) {
-			b.T.Errorf("the node did not say %q: %s", words, told(said()))
+		if !slices.ContainsFunc(words, func(w string) bool { return strings.Contains(logged(), w) }) {
+			b.T.Errorf("the node did not log any of %q: %s", words, damageLines(logged()))
 		}
 	}
 }
 
-// told is what of a log is about damage.
-func told(log string) string {
+// damageLines returns the first log lines that mention damage.
+func damageLines(log string) string {
 	var found []string
 	for line := range strings.Lines(log) {
 		for _, word := range []string{"damaged", "corrupt", "missing", "start node", "too short"} {
@@ -369,7 +369,7 @@ func told(log string) string {
 	return strings.Join(found[:min(len(found), 5)], "\n    ")
 }
 
-// An empty data directory under an old name: a new replica joins, is filled by the others, and counts as the old one did.
+// An empty data directory under an old name joins as a new replica, and can then complete a quorum.
 func TestG10EmptyDirectory(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
@@ -379,7 +379,7 @@ func TestG10EmptyDirectory(t *testing.T) {
 	before := replicaID(t, victim)
 	victim.Kill()
 	b.shop.More(100)
-	b.empty(victim, before)
+	b.wipe(victim, before)
 	s.Step("node %s is a new replica", victim.Name)
 	b.shop.More(100)
 	b.end(victim, others[1])

@@ -18,7 +18,7 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// drive tells a node's disk what to do (storage/internal/faultfs.Controller says what there is).
+// drive sends a command to a node's faulty disk. See faultfs.Controller for the commands.
 func drive(t testing.TB, n *proc.Node, command string) {
 	t.Helper()
 	if err := tryDrive(n, command); err != nil {
@@ -26,7 +26,7 @@ func drive(t testing.TB, n *proc.Node, command string) {
 	}
 }
 
-// driveToEnd is drive with a fault that ends the node, perhaps before it has answered. That it ends, and why, is for mustFail to see.
+// driveToEnd is like drive, for a fault that may end the node before it responds.
 func driveToEnd(t testing.TB, n *proc.Node, command string) {
 	t.Helper()
 	if err := tryDrive(n, command); err != nil && !errors.Is(err, io.EOF) {
@@ -46,14 +46,14 @@ func tryDrive(n *proc.Node, command string) error {
 	if _, err := fmt.Fprintln(conn, command); err != nil {
 		return err
 	}
-	answer, err := bufio.NewReader(conn).ReadString('\n')
-	if err == nil && answer != "ok\n" {
-		err = errors.New(strings.TrimSpace(answer))
+	response, err := bufio.NewReader(conn).ReadString('\n')
+	if err == nil && response != "ok\n" {
+		err = errors.New(strings.TrimSpace(response))
 	}
 	return err
 }
 
-// atStart is the file with what a node's disk does from its first operation on.
+// atStart returns the path of the file with the disk commands that apply from startup.
 func atStart(n *proc.Node) string { return filepath.Join(sockets, n.Name+".start") }
 
 func driveAtStart(t testing.TB, n *proc.Node, commands ...string) {
@@ -63,13 +63,13 @@ func driveAtStart(t testing.TB, n *proc.Node, commands ...string) {
 	}
 }
 
-// lines is what a node logs from now on.
-func lines(n *proc.Node) func() string {
+// logFromNow returns a function that returns the node's log since this call.
+func logFromNow(n *proc.Node) func() string {
 	from := len(n.Log())
 	return func() string { return n.Log()[from:] }
 }
 
-// exitCode is that of a process that has ended, from its error.
+// exitCode returns the exit code in the error of a finished process.
 func exitCode(err error) int {
 	var exit *exec.ExitError
 	if errors.As(err, &exit) {
@@ -78,21 +78,21 @@ func exitCode(err error) int {
 	return 0
 }
 
-// mustFail waits until a node ends by itself, as one does that must not go on, and says why.
-func mustFail(t testing.TB, n *proc.Node, said func() string, why ...string) {
+// mustFail waits for a node to exit with a fatal error, and checks that it has logged each of the texts.
+func mustFail(t testing.TB, n *proc.Node, logged func() string, texts ...string) {
 	t.Helper()
 	if code := exitCode(n.WaitExit(60 * time.Second)); code != cli.ExitFatal {
 		t.Errorf("node %s ended with exit code %d, not %d", n.Name, code, cli.ExitFatal)
 	}
-	for _, w := range append(why, "the node can't go on") {
-		if !strings.Contains(said(), w) {
-			t.Errorf("node %s did not say %q when it ended", n.Name, w)
+	for _, w := range append(texts, "the node can't go on") {
+		if !strings.Contains(logged(), w) {
+			t.Errorf("node %s did not log %q before it exited", n.Name, w)
 		}
 	}
 }
 
-// says waits until a node has logged a text.
-func says(s *actor.Scenario, said func() string, text string) {
+// awaitLog waits until the log contains text.
+func awaitLog(s *actor.Scenario, logged func() string, text string) {
 	s.T.Helper()
-	s.Eventually(func() bool { return strings.Contains(said(), text) }, func() string { return fmt.Sprintf("nobody says %q", text) })
+	s.Eventually(func() bool { return strings.Contains(logged(), text) }, func() string { return fmt.Sprintf("%q was not logged", text) })
 }

@@ -9,15 +9,15 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// One sync of a node's log fails. Nothing is believed of that log any more: the process ends, says why, and is started again,
-// and what is on its disk then is a replica like any other. Clients at other nodes see no error.
+// One fsync of a node's log fails. The process exits with the cause, and rejoins normally after a restart. Clients at
+// other nodes see no error.
 func TestG10FsyncError(t *testing.T) {
-	for i, who := range []string{"leader", "follower"}[:testenv.Size(1, 2)] {
-		t.Run(who, func(t *testing.T) {
+	for i, role := range []string{"leader", "follower"}[:testenv.Size(1, 2)] {
+		t.Run(role, func(t *testing.T) {
 			s := begin(t)
 			orders := s.Name("orders")
 			nodes := s.Cluster.Nodes
-			billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: roomy, MayBreak: nodes})
+			billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: highLimits, MayBreak: nodes})
 			leader := s.LeaderOf(billing.Name())
 			victim := []*proc.Node{leader, s.Cluster.Others(leader)[0]}[i]
 			others := s.Cluster.Others(victim)
@@ -27,17 +27,17 @@ func TestG10FsyncError(t *testing.T) {
 			shop.More(200)
 			local.More(200)
 
-			said := lines(victim)
+			logged := logFromNow(victim)
 			driveToEnd(t, victim, "fail class=log-wal op=sync err=EIO times=1")
-			mustFail(t, victim, said, "input/output error")
-			s.Step("node %s has ended", victim.Name)
+			mustFail(t, victim, logged, "input/output error")
+			s.Step("node %s has exited", victim.Name)
 			shop.More(500)
 			victim.Restart()
 			s.Cluster.WaitReady(actor.Timeout)
 			s.Step("it is back")
 			local.More(200)
 			shop.More(200)
-			whole(s, victim)
+			awaitCaughtUp(s, victim)
 			local.Stop()
 			shop.Stop()
 			billing.CatchUp()

@@ -13,25 +13,25 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// little is less than the nodes of this test call full, and enough to confirm and to delete.
-const little = "free 30000000"
+// belowFull is below the nodes' disk.full threshold, but enough to acknowledge and delete messages.
+const belowFull = "free 30000000"
 
-// some is less than the nodes of this test call low, and more than they call full.
-const some = "free 50000000"
+// belowLow is between the disk.low and disk.full thresholds.
+const belowLow = "free 50000000"
 
-// less is less than the nodes of this test warn at, and more than they call low.
-const less = "free 90000000"
+// belowWarn is between the disk.warn and disk.low thresholds.
+const belowWarn = "free 90000000"
 
-// A follower's disk has less and less room. Publishers of what is kept are warned, then they have less credit, and are told why; nothing is refused, and
-// all is as before when there is room.
+// A follower's disk fills up gradually. Publishers to stored addresses are warned and then get less credit, but nothing
+// is refused. Credit returns with the space.
 func TestG10DiskLow(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
 	orders := s.Name("orders")
 	nodes := s.Cluster.Nodes
-	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: roomy})
+	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: highLimits})
 	leader := s.LeaderOf(billing.Name())
-	poor := s.Cluster.Others(leader)[0]
+	constrained := s.Cluster.Others(leader)[0]
 	shop := s.Publish("shop", nodes[1], orders, actor.Load{Window: 200})
 	shop.More(300)
 	narrowed := func() float64 {
@@ -39,30 +39,31 @@ func TestG10DiskLow(t *testing.T) {
 		return n
 	}
 	before := narrowed()
-	drive(t, poor, less)
-	defer tryDrive(poor, "free off")
-	s.Eventually(func() bool { return pressed(nodes[1]) == 1 }, func() string { return "the publisher's node is not warned" })
-	s.Eventually(func() bool { return diskOf(nodes[2], poor) == "warn" }, func() string { return "the disk is " + diskOf(nodes[2], poor) })
+	drive(t, constrained, belowWarn)
+	defer tryDrive(constrained, "free off")
+	s.Eventually(func() bool { return diskPressure(nodes[1]) == 1 }, func() string { return "the publisher's node is not warned" })
+	s.Eventually(func() bool { return diskOf(nodes[2], constrained) == "warn" }, func() string { return "the disk is " + diskOf(nodes[2], constrained) })
 	if n := narrowed() - before; n != 0 {
 		t.Errorf("%v publishers have less credit", n)
 	}
-	drive(t, poor, some)
-	s.Eventually(func() bool { return diskOf(nodes[2], poor) == "low" }, func() string { return "the disk is " + diskOf(nodes[2], poor) })
-	s.Eventually(func() bool { return pressed(nodes[1]) == 2 }, func() string { return "the publisher's node has not heard of it" })
+	drive(t, constrained, belowLow)
+	s.Eventually(func() bool { return diskOf(nodes[2], constrained) == "low" }, func() string { return "the disk is " + diskOf(nodes[2], constrained) })
+	s.Eventually(func() bool { return diskPressure(nodes[1]) == 2 }, func() string { return "the publisher's node does not report low space" })
 	s.Eventually(func() bool { return narrowed() > before }, func() string { return "the publisher has all its credit" })
-	s.Step("the disk of %s is low; the publisher has less credit", poor.Name)
+	s.Step("the disk of %s is low; the publisher has less credit", constrained.Name)
 	shop.More(200)
-	drive(t, poor, "free off")
-	s.Eventually(func() bool { return pressed(nodes[1]) == 0 }, func() string { return "the publisher does not have its credit again" })
-	s.Step("there is room")
+	drive(t, constrained, "free off")
+	s.Eventually(func() bool { return diskPressure(nodes[1]) == 0 }, func() string { return "the publisher's credit has not returned" })
+	s.Step("there is space")
 	shop.More(500)
 	shop.Stop()
 	billing.CatchUp()
 	s.End()
 }
 
-// pressed is the worst that a node's publishers are told of the shards' disks: 1 for a warning, 2 for less credit, 3 for none; below 0 if that is not known.
-func pressed(n *proc.Node) float64 {
+// diskPressure returns the highest disk pressure level that a node sees on any shard: 1 for warn, 2 for low, 3 for
+// full, or -1 if it is unknown.
+func diskPressure(n *proc.Node) float64 {
 	worst := -1.0
 	for _, shard := range []string{"1", "2", "3"} {
 		if level, ok := n.Metric(fmt.Sprintf(`posthouse_agent_shard_pressure{reason="disk",shard=%q}`, shard)); ok {
@@ -72,7 +73,7 @@ func pressed(n *proc.Node) float64 {
 	return worst
 }
 
-// diskOf is the level of a node's disk, as another one sees it.
+// diskOf returns the disk level of node of, as seen by node at.
 func diskOf(at, of *proc.Node) string {
 	var view admin.Cluster
 	if err := at.Get(admin.PathCluster, &view); err != nil {
@@ -86,24 +87,24 @@ func diskOf(at, of *proc.Node) string {
 	return "unknown"
 }
 
-// A follower's disk is nearly full. Durable publishes are refused and told why, or get no credit; what is direct goes on; what is
-// stored is delivered and confirmed. Space is back, and so is the service, without a restart.
+// A follower's disk is nearly full. Stored publishes are rejected with the reason, direct traffic continues, and the
+// backlog can be consumed. Service returns with the space, without a restart.
 func TestG10DiskNearlyFull(t *testing.T) {
 	s := begin(t)
 	orders, prices := s.Name("orders"), s.Name("prices")
 	nodes := s.Cluster.Nodes
-	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: roomy, Second: true})
+	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: highLimits, Second: true})
 	leader := s.LeaderOf(billing.Name())
-	poor, other := s.Cluster.Others(leader)[0], s.Cluster.Others(leader)[1]
+	constrained, other := s.Cluster.Others(leader)[0], s.Cluster.Others(leader)[1]
 	billing.Leave()
-	screen := s.Receive("screen", poor, prices, 0)
+	screen := s.Receive("screen", constrained, prices, 0)
 	direct := s.Publish("direct", other, prices, actor.Load{Window: 50, Every: time.Millisecond})
 	shop := s.Publish("shop", other, orders, actor.Load{Window: 50, Every: time.Millisecond, MayBeRefused: true})
 	shop.More(300)
-	pids := []int{leader.PID(), poor.PID(), other.PID()}
+	pids := []int{leader.PID(), constrained.PID(), other.PID()}
 
-	drive(t, poor, little)
-	s.Step("the disk of %s is nearly full", poor.Name)
+	drive(t, constrained, belowFull)
+	s.Step("the disk of %s is nearly full", constrained.Name)
 	s.Eventually(func() bool { return shop.Refused() > 0 }, func() string { return "nothing is refused" })
 	if e := shop.Refusal(); e == nil || e.Info["reason"] != "disk" {
 		t.Errorf("refused with %v, want the reason disk", e)
@@ -111,7 +112,7 @@ func TestG10DiskNearlyFull(t *testing.T) {
 	accepted := shop.Accepted()
 	direct.More(300)
 	screen.More(100)
-	s.Step("refused; direct traffic flows; the subscriber comes")
+	s.Step("publishes are refused and direct traffic flows; attach the subscriber")
 	billing.Attach(other)
 	billing.Until(accepted)
 	billing.WaitEmpty()
@@ -119,24 +120,24 @@ func TestG10DiskNearlyFull(t *testing.T) {
 		t.Errorf("%d messages were accepted while the disk was full", more)
 	}
 
-	drive(t, poor, "free off")
+	drive(t, constrained, "free off")
 	s.Step("there is space")
 	shop.More(500)
 	direct.More(100)
 	shop.Stop()
 	direct.Stop()
-	for i, n := range []*proc.Node{leader, poor, other} {
+	for i, n := range []*proc.Node{leader, constrained, other} {
 		if n.PID() != pids[i] {
 			t.Errorf("node %s was restarted", n.Name)
 		}
 	}
-	whole(s, poor)
+	awaitCaughtUp(s, constrained)
 	billing.CatchUp()
 	s.End()
 }
 
-// Nothing more can be written to the logs of all nodes, then to the tables of their states. Direct traffic goes on. There is space,
-// and the service is back without a restart; all that was accepted is there.
+// Writes to the log, or to the state's tables, fail with ENOSPC on all nodes. Direct traffic continues. Service returns
+// with the space, without a restart or a loss.
 func TestG10WritesWaitForSpace(t *testing.T) {
 	testenv.SoakOnly(t)
 	for what, fault := range map[string]string{"log": "fail class=log-wal,log-table op=write err=ENOSPC", "state": "fail class=state-table op=write err=ENOSPC"} {
@@ -144,21 +145,21 @@ func TestG10WritesWaitForSpace(t *testing.T) {
 			s := begin(t)
 			orders, prices := s.Name("orders"), s.Name("prices")
 			nodes := s.Cluster.Nodes
-			billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: roomy, MayBreak: nodes})
+			billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: highLimits, MayBreak: nodes})
 			billing.Leave()
 			screen := s.Receive("screen", nodes[0], prices, 0)
 			direct := s.Publish("direct", nodes[0], prices, actor.Load{Window: 50, Every: time.Millisecond, MayBeRefused: true})
 			shop := s.Publish("shop", nodes[1], orders, actor.Load{Window: 20, Size: 300_000, MayBeRefused: true, MayBreak: true})
 			shop.More(20)
 			var pids []int
-			var said []func() string
+			var logged []func() string
 			for _, n := range nodes {
-				pids, said = append(pids, n.PID()), append(said, lines(n))
+				pids, logged = append(pids, n.PID()), append(logged, logFromNow(n))
 				drive(t, n, fault)
 			}
 			s.Step("nothing more can be written")
 			s.Eventually(func() bool {
-				return slices.ContainsFunc(said, func(log func() string) bool { return strings.Contains(log(), "writes wait for space") })
+				return slices.ContainsFunc(logged, func(log func() string) bool { return strings.Contains(log(), "writes wait for space") })
 			}, func() string { return "no node waits for space" })
 			s.Step("writes wait")
 			screen.More(200)
@@ -174,7 +175,7 @@ func TestG10WritesWaitForSpace(t *testing.T) {
 				if n.PID() != pids[i] || !n.Running() {
 					t.Errorf("node %s has ended", n.Name)
 				}
-				whole(s, n)
+				awaitCaughtUp(s, n)
 			}
 			billing.Attach(nodes[2])
 			billing.CatchUp()
@@ -183,24 +184,23 @@ func TestG10WritesWaitForSpace(t *testing.T) {
 	}
 }
 
-// The log of one node, a leader, is full. Others take over; durable publishes are refused with the reason, since all nodes
-// must be able to keep what is kept; what is stored is delivered and confirmed. There is space, and the service is back without a
-// restart.
+// The leader's log is full. Another node takes over, and the backlog can be consumed. Stored publishes are rejected,
+// because every live replica must be able to store them. Service returns with the space, without a restart.
 func TestG10OneLogFull(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
 	orders := s.Name("orders")
 	nodes := s.Cluster.Nodes
-	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: roomy, MayBreak: nodes})
+	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: highLimits, MayBreak: nodes})
 	leader := s.LeaderOf(billing.Name())
 	others := s.Cluster.Others(leader)
 	billing.Leave()
 	shop := s.Publish("shop", others[1], orders, actor.Load{Window: 100, Size: 2000, Every: time.Millisecond, MayBeRefused: true})
 	shop.More(500)
-	said, pid := lines(leader), leader.PID()
+	logged, pid := logFromNow(leader), leader.PID()
 	drive(t, leader, "fail class=log-wal op=write err=ENOSPC")
 	s.Step("the log of %s is full", leader.Name)
-	says(s, said, "writes wait for space")
+	awaitLog(s, logged, "writes wait for space")
 	refused := shop.Refused()
 	s.Eventually(func() bool { return shop.Refused() > refused+10 }, func() string { return "nothing is refused" })
 	if e := shop.Refusal(); e == nil || e.Info["reason"] != "disk" {
@@ -209,15 +209,15 @@ func TestG10OneLogFull(t *testing.T) {
 	billing.Attach(others[0])
 	billing.Until(500)
 	if now := s.LeaderOf(billing.Name()); now == leader {
-		t.Errorf("node %s still leads though it can't write", leader.Name)
+		t.Errorf("node %s still leads although it cannot write", leader.Name)
 	}
 	billing.WaitEmpty()
-	s.Step("others have taken over, and the subscriber has all")
+	s.Step("another node leads, and the subscriber has caught up")
 
 	drive(t, leader, "clear")
 	shop.More(500)
 	s.Step("there is space")
-	whole(s, leader)
+	awaitCaughtUp(s, leader)
 	if leader.PID() != pid || !leader.Running() {
 		t.Errorf("node %s has ended", leader.Name)
 	}
@@ -226,19 +226,19 @@ func TestG10OneLogFull(t *testing.T) {
 	s.End()
 }
 
-// A node is started with a disk that has no room but its reserve, or none at all. It says so and waits; the others go on, or
-// refuse with the reason once they know; it is a member again as soon as there is space, without a restart.
+// A node starts on a disk that has only its reserve left, or no space at all. It logs that and waits, and rejoins
+// without a restart when there is space.
 func TestG10FullAtStart(t *testing.T) {
 	testenv.SoakOnly(t)
 	for _, x := range []struct{ name, full, space string }{
 		{"reserve left", "free 0", "free off"},
-		{"no room at all", "fail op=write err=ENOSPC", "clear"},
+		{"no space at all", "fail op=write err=ENOSPC", "clear"},
 	} {
 		t.Run(x.name, func(t *testing.T) {
 			s := begin(t)
 			orders := s.Name("orders")
 			nodes := s.Cluster.Nodes
-			billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: roomy, MayBreak: nodes})
+			billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: highLimits, MayBreak: nodes})
 			leader := s.LeaderOf(billing.Name())
 			others := s.Cluster.Others(leader)
 			billing.Attach(others[0])
@@ -246,21 +246,21 @@ func TestG10FullAtStart(t *testing.T) {
 			shop.More(200)
 			leader.Kill()
 			shop.More(200)
-			said := lines(leader)
+			logged := logFromNow(leader)
 			driveAtStart(t, leader, x.full)
 			leader.Restart()
 			pid := leader.PID()
 			s.Step("%s starts with a full disk", leader.Name)
-			says(s, said, "disk is full")
-			answered := shop.Accepted() + shop.Refused()
-			s.Eventually(func() bool { return shop.Accepted()+shop.Refused() > answered+200 }, func() string { return "publishes are not answered" })
+			awaitLog(s, logged, "disk is full")
+			settled := shop.Accepted() + shop.Refused()
+			s.Eventually(func() bool { return shop.Accepted()+shop.Refused() > settled+200 }, func() string { return "publishes get no outcome" })
 			if e := shop.Refusal(); e != nil && e.Info["reason"] != "disk" {
 				t.Errorf("refused with %v, want the reason disk", e)
 			}
 			drive(t, leader, x.space)
 			s.Step("there is space")
 			s.Cluster.WaitReady(actor.Timeout)
-			whole(s, leader)
+			awaitCaughtUp(s, leader)
 			shop.More(100)
 			if leader.PID() != pid || !leader.Running() {
 				t.Errorf("node %s has ended", leader.Name)

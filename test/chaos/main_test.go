@@ -1,5 +1,5 @@
-// Package chaos breaks the disks and the connections of real clusters, and what stopped nodes have on their disks, and
-// finds every promise kept. The nodes are built with the tag posthouse_faults: their disks do what the test says.
+// Package chaos injects disk, network and file faults into real clusters, and verifies the guarantees. The nodes are
+// built with the tag posthouse_faults, which lets a test control their disks.
 package chaos
 
 import (
@@ -13,10 +13,10 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// cluster is three nodes, for all tests of the package. Its nodes are reached through proxies.
+// cluster is shared by the package's tests. Its nodes reach each other through proxies.
 var cluster = proc.Shared{Options: proc.Options{Tags: []string{"posthouse_faults"}, Proxies: true, ShortTimeouts: true, OnDisk: true}}
 
-// sockets is where the nodes listen for what their disks are to do. The paths of sockets must be short.
+// sockets is the directory of the nodes' fault control sockets. Socket paths must be short.
 var sockets string
 
 func TestMain(m *testing.M) { os.Exit(run(m)) }
@@ -34,11 +34,11 @@ func run(m *testing.M) int {
 	return m.Run()
 }
 
-// begin opens a story on the cluster, whose disks work again when it is over.
+// begin starts a scenario on the shared cluster, and clears all faults when it ends.
 func begin(t *testing.T) *actor.Scenario {
 	t.Helper()
 	s := actor.Begin(t, cluster.For(t))
-	t.Cleanup(func() { // before the actors are stopped, who may wait for what hangs
+	t.Cleanup(func() { // runs before the actors stop, which may be waiting on a fault
 		for i, n := range s.Cluster.Nodes {
 			s.Cluster.Rejoin(i)
 			os.Remove(atStart(n))
@@ -51,5 +51,5 @@ func begin(t *testing.T) *actor.Scenario {
 	return s
 }
 
-// roomy limits let a backlog grow as far as any test here lets it.
-var roomy = map[string]any{amqpclient.PropMaxMessages: uint64(5_000_000), amqpclient.PropMaxBytes: uint64(4 << 30)}
+// highLimits are high enough for any backlog in these tests.
+var highLimits = map[string]any{amqpclient.PropMaxMessages: uint64(5_000_000), amqpclient.PropMaxBytes: uint64(4 << 30)}

@@ -86,7 +86,7 @@ func TestRequestsCompleteWithoutQuorum(t *testing.T) {
 			"publish to a queue":          publish(o.queue, 10),
 			"publish by the relay":        publish("", 10),
 			"publish a large message":     publish(o.topic, 5<<20),
-			"publish to nobody":           publish("nobody", 10),
+			"publish without subscribers": publish("nobody", 10),
 			"list subscriptions":          call(http.MethodGet, admin.PathSubscriptions, ""),
 			"create a subscription":       call(http.MethodPost, admin.PathSubscriptions, `{"name": "x", "address": "x"}`),
 			"remove a subscription":       call(http.MethodDelete, admin.PathSubscriptions+"/x", ""),

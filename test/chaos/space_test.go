@@ -12,16 +12,15 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-var spaceMiB = flag.Int64("space", 512, "MiB that TestSpaceIsGivenBack publishes, and, if it is a lot, TestStuckDeliveriesPinThemselves")
+var spaceMiB = flag.Int64("space", 512, "MiB that TestSpaceIsReclaimed publishes; from 2048 on, also TestUnackedDeliveriesPinOnlyThemselves")
 
-// What is published and confirmed leaves the disks: however much it is, the log stays short and the state small. A node that
-// was away from the start is not waited for with the log: it catches up by a snapshot, under load, though it is killed twice
-// while it takes the state.
-func TestSpaceIsGivenBack(t *testing.T) {
+// Acknowledged messages leave the disks, so the log and the state stay small. A node that was down from the start does
+// not pin the log. It catches up from a snapshot under load, although it is killed twice during the transfer.
+func TestSpaceIsReclaimed(t *testing.T) {
 	testenv.SoakOnly(t)
-	cluster.End() // what other tests have left there takes space
-	if *spaceMiB < aLot {
-		t.Setenv("GOGC", "200") // nodes that need not be sparing with memory take half the time, and write the same
+	cluster.End() // other tests' data would take space
+	if *spaceMiB < largeVolumeMiB {
+		t.Setenv("GOGC", "200") // halves the run time without changing what is written
 	}
 	s := actor.Begin(t, proc.Start(t, proc.Options{Tags: cluster.Options.Tags, Env: cluster.Options.Env}))
 	c, away := s.Cluster, s.Cluster.Nodes[2]
@@ -29,49 +28,49 @@ func TestSpaceIsGivenBack(t *testing.T) {
 	away.Kill()
 	v := &volume{Scenario: s, nodes: others}
 	for i, address := range s.AddressPerShard("orders", 3)[:v.shards()] {
-		reader := s.Subscribe(fmt.Sprint("reader", i), others[0], actor.Subscription{Address: address, Limits: roomy})
+		reader := s.Subscribe(fmt.Sprint("reader", i), others[0], actor.Subscription{Address: address, Limits: highLimits})
 		v.readers = append(v.readers, reader)
 		v.addresses = append(v.addresses, address)
 	}
 	sizes := watchSizes(c.Nodes)
 	v.until(*spaceMiB << 20 / 2)
-	v.short(others)
+	v.awaitTruncated(others)
 
 	var loads []*actor.Publisher
 	for i, address := range v.addresses {
 		loads = append(loads, s.Publish(fmt.Sprint("load", i), others[1], address, actor.Load{Window: 100, Size: volumeBody, Every: time.Duration(v.shards()) * 5 * time.Millisecond}))
 	}
-	driveAtStart(t, away, "slow class=staging op=write by=200ms") // or it would have it all before it can be killed
+	driveAtStart(t, away, "slow class=staging op=write by=200ms") // so that the transfer can be interrupted
 	for range 2 {
-		said := lines(away)
+		logged := logFromNow(away)
 		away.Restart()
-		says(s, said, stateComing)
+		awaitLog(s, logged, snapshotStarted)
 		loads[0].More(10)
 		away.Kill()
-		s.Step("node %s is killed while it takes the state", away.Name)
-		if strings.Count(said(), stateComing) <= strings.Count(said(), stateTaken) {
-			t.Error("it had the state of each shard that it was taking")
+		s.Step("node %s is killed during the snapshot transfer", away.Name)
+		if strings.Count(logged(), snapshotStarted) <= strings.Count(logged(), snapshotInstalled) {
+			t.Error("the transfer finished before the kill")
 		}
 	}
 	driveAtStart(t, away, "clear")
-	said := lines(away)
+	logged := logFromNow(away)
 	away.Restart()
-	says(s, said, stateTaken)
-	s.Step("node %s has the state", away.Name)
-	whole(s, away)
-	s.Step("node %s is whole", away.Name)
+	awaitLog(s, logged, snapshotInstalled)
+	s.Step("node %s has installed the snapshot", away.Name)
+	awaitCaughtUp(s, away)
+	s.Step("node %s has caught up", away.Name)
 	for i := range loads {
 		loads[i].Stop()
 		v.readers[i].CatchUp()
 	}
 	v.until(*spaceMiB << 20)
-	whole(s, away)
-	v.short(c.Nodes)
-	v.given(c.Nodes, v.shards())
+	awaitCaughtUp(s, away)
+	v.awaitTruncated(c.Nodes)
+	v.awaitReclaimed(c.Nodes, v.shards())
 
 	log, state := sizes()
 	s.Step("the log took up to %d MiB, the state up to %d MiB, on each node", log>>20, state>>20)
-	if bound := max(*spaceMiB/10, logFloor+int64(v.shards()-1)*logMore); log>>20 > bound {
+	if bound := max(*spaceMiB/10, peakLogMiB+int64(v.shards()-1)*logPerShard); log>>20 > bound {
 		t.Errorf("the log took %d MiB; the bound for %d MiB is %d", log>>20, *spaceMiB, bound)
 	}
 	if state>>20 > stateBound {
@@ -81,82 +80,81 @@ func TestSpaceIsGivenBack(t *testing.T) {
 }
 
 const (
-	stateComing = "receiving a snapshot from the leader"
-	stateTaken  = "installed a snapshot from the leader"
-	// A shard's log holds 128 MiB, half of it to be cut next; twice that is on the disk until the database has thrown away its
-	// own log and old tables; and while a replica is seeded the log is kept for it. Several shards do not do all that at once.
-	logHolds = 128 + 32
-	logFloor = 640
-	logMore  = 64 // each shard more
-	// When all is confirmed and nobody is seeded any more, the database gives back the rest by and by: its write-ahead log, and tables
-	// of which a part is in use. That is far less than was published, however little that is.
-	logRest    = 128 // beside what the shards' logs hold
-	stateBound = 100
-	volumeBody = 50_000
+	snapshotStarted   = "receiving a snapshot from the leader"
+	snapshotInstalled = "installed a snapshot from the leader"
+	// A shard's log holds up to 128 MiB. It takes twice that on disk until the database has compacted, and more while a
+	// transfer pins it. Several shards do not peak at the same time.
+	maxLogMiB   = 128 + 32
+	peakLogMiB  = 640
+	logPerShard = 64 // for each additional shard
+	// After everything is acknowledged, the database still holds its write-ahead log and partly used tables.
+	logOverhead = 128 // in addition to the shards' logs
+	stateBound  = 100
+	volumeBody  = 50_000
 )
 
-// volume publishes a lot, a little at a time, each of which is confirmed before the next.
+// volume publishes a large amount in rounds, each of which is consumed before the next.
 type volume struct {
 	*actor.Scenario
 	nodes     []*proc.Node
-	addresses []string            // one a shard
-	readers   []*actor.Subscriber // one an address
+	addresses []string            // one per shard
+	readers   []*actor.Subscriber // one per address
 	rounds    int
 }
 
-// aLot is more MiB than the logs of all shards hold anyway.
-const aLot = 2048
+// largeVolumeMiB is more than the logs of all shards can hold.
+const largeVolumeMiB = 2048
 
-// shards is how many are written to.
+// shards returns the number of shards to publish to.
 func (v *volume) shards() int {
-	if *spaceMiB < aLot {
+	if *spaceMiB < largeVolumeMiB {
 		return 1
 	}
 	return 3
 }
 
-// until publishes until there have been so many bytes.
+// until publishes until the total reaches bytes.
 func (v *volume) until(bytes int64) {
 	v.T.Helper()
-	const some = 320 // what is not confirmed counts against the state, and is not what this is about
-	for ; int64(v.rounds)*some*volumeBody < bytes; v.rounds++ {
+	const perRound = 320 // a small round keeps the backlog out of the state's size
+	for ; int64(v.rounds)*perRound*volumeBody < bytes; v.rounds++ {
 		i := v.rounds % len(v.readers)
 		got := v.readers[i].Record.Len()
-		v.Publish(fmt.Sprint("shop", v.rounds), v.nodes[v.rounds%2], v.addresses[i], actor.Load{Window: 200, Size: volumeBody, Count: some}).Wait()
-		v.readers[i].Until(got + some)
+		v.Publish(fmt.Sprint("shop", v.rounds), v.nodes[v.rounds%2], v.addresses[i], actor.Load{Window: 200, Size: volumeBody, Count: perRound}).Wait()
+		v.readers[i].Until(got + perRound)
 		if v.rounds%max(int(*spaceMiB)/128, 1) == 0 {
 			for _, n := range v.nodes {
-				v.Step("%d MiB; node %s: log %d MiB, state %d MiB, resident %d MiB", v.rounds*some*volumeBody>>20, n.Name, n.DiskUsage("log")>>20, n.DiskUsage("state")>>20, n.RSS()>>20)
+				v.Step("%d MiB; node %s: log %d MiB, state %d MiB, resident %d MiB", v.rounds*perRound*volumeBody>>20, n.Name, n.DiskUsage("log")>>20, n.DiskUsage("state")>>20, n.RSS()>>20)
 			}
 		}
 	}
 }
 
-// short waits until the nodes' logs have been cut.
-func (v *volume) short(nodes []*proc.Node) {
+// awaitTruncated waits until the nodes have truncated their logs.
+func (v *volume) awaitTruncated(nodes []*proc.Node) {
 	v.T.Helper()
 	for _, reader := range v.readers {
 		shard := v.MustShow(nodes[0], reader.Name()).Shard
-		v.Eventually(func() bool { return logBytes(v.Scenario, nodes, shard)>>20 <= logHolds }, func() string {
-			return fmt.Sprintf("the log of shard %d has %d MiB; it is to be cut before %d", shard, logBytes(v.Scenario, nodes, shard)>>20, logHolds)
+		v.Eventually(func() bool { return logBytes(v.Scenario, nodes, shard)>>20 <= maxLogMiB }, func() string {
+			return fmt.Sprintf("the log of shard %d has %d MiB, want at most %d", shard, logBytes(v.Scenario, nodes, shard)>>20, maxLogMiB)
 		})
 	}
 }
 
-// given waits until the disks keep little more than what the logs of the shards hold that were written to.
-func (v *volume) given(nodes []*proc.Node, shards int) {
+// awaitReclaimed waits until the log directories hold little more than the given number of shard logs.
+func (v *volume) awaitReclaimed(nodes []*proc.Node, shards int) {
 	v.T.Helper()
-	most := int64(shards*logHolds + logRest)
+	limit := int64(shards*maxLogMiB + logOverhead)
 	for _, n := range nodes {
-		v.Eventually(func() bool { return n.DiskUsage("log")>>20 <= most }, func() string {
-			return fmt.Sprintf("node %s keeps %d MiB of log; it is to keep no more than %d", n.Name, n.DiskUsage("log")>>20, most)
+		v.Eventually(func() bool { return n.DiskUsage("log")>>20 <= limit }, func() string {
+			return fmt.Sprintf("node %s has %d MiB of log, want at most %d", n.Name, n.DiskUsage("log")>>20, limit)
 		})
-		v.Step("node %s keeps %d MiB of log, %d MiB of state", n.Name, n.DiskUsage("log")>>20, n.DiskUsage("state")>>20)
+		v.Step("node %s has %d MiB of log and %d MiB of state", n.Name, n.DiskUsage("log")>>20, n.DiskUsage("state")>>20)
 	}
 }
 
-// watchSizes looks at the nodes' disks until it is asked for the most that a node's log and state have taken.
-func watchSizes(nodes []*proc.Node) (most func() (log, state int64)) {
+// watchSizes samples disk usage until peak is called, which returns the largest log and state seen on any node.
+func watchSizes(nodes []*proc.Node) (peak func() (log, state int64)) {
 	stop, done := make(chan struct{}), make(chan struct{})
 	var log, state int64
 	go func() {

@@ -11,16 +11,16 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// What subscribers don't get done with pins itself on the disks, and not what is confirmed behind it, however much that is: one has a single
-// delivery stuck at the head, the other hundreds, with a confirmed one between any two. These come again when the subscribers do, and nothing else.
-func TestStuckDeliveriesPinThemselves(t *testing.T) {
+// Unacknowledged deliveries pin only themselves on disk, not the acknowledged messages after them. One subscriber
+// leaves one delivery unsettled, and the other leaves every second one of hundreds. Only those are redelivered.
+func TestUnackedDeliveriesPinOnlyThemselves(t *testing.T) {
 	testenv.SoakOnly(t)
 	cluster.End() // what other tests have left there takes space
 	s := actor.Begin(t, proc.Start(t, proc.Options{Tags: cluster.Options.Tags, Env: cluster.Options.Env}))
 	nodes, orders := s.Cluster.Nodes, s.Name("orders")
-	const inFlight = 200 // less the few with which the second one goes on
+	const inFlight = 200 // the second subscriber leaves a few slots free to make progress
 	stuck := []int{1, inFlight - 20}
-	limits := maps.Clone(roomy)
+	limits := maps.Clone(highLimits)
 	limits[amqpclient.PropMaxInFlight] = uint64(inFlight)
 	v := &volume{Scenario: s, nodes: nodes}
 	for i, n := range stuck {
@@ -30,8 +30,8 @@ func TestStuckDeliveriesPinThemselves(t *testing.T) {
 		v.readers, v.addresses = append(v.readers, reader), append(v.addresses, orders)
 	}
 	sizes := watchSizes(nodes)
-	behind := int64(128) // more than the state may take
-	if *spaceMiB >= aLot {
+	behind := int64(128) // more than stateBound
+	if *spaceMiB >= largeVolumeMiB {
 		behind = *spaceMiB
 	}
 	v.until(behind << 20)
@@ -40,30 +40,30 @@ func TestStuckDeliveriesPinThemselves(t *testing.T) {
 
 	for i, reader := range v.readers {
 		s.Eventually(func() bool { return s.MustShow(nodes[2], reader.Name()).Messages == uint64(stuck[i]) }, func() string {
-			return fmt.Sprintf("%d messages are left, not the %d that are stuck", s.MustShow(nodes[2], reader.Name()).Messages, stuck[i])
+			return fmt.Sprintf("%d messages are left, want %d", s.MustShow(nodes[2], reader.Name()).Messages, stuck[i])
 		})
 	}
 	for _, n := range nodes {
 		s.Eventually(func() bool { return n.DiskUsage("state")>>20 <= stateBound }, func() string {
-			return fmt.Sprintf("node %s keeps %d MiB of state; the bound is %d", n.Name, n.DiskUsage("state")>>20, stateBound)
+			return fmt.Sprintf("node %s has %d MiB of state, want at most %d", n.Name, n.DiskUsage("state")>>20, stateBound)
 		})
 	}
-	v.short(nodes)
-	v.given(nodes, 1)
+	v.awaitTruncated(nodes)
+	v.awaitReclaimed(nodes, 1)
 
 	leader := s.LeaderOf(v.readers[0].Name())
 	for _, reader := range v.readers {
 		reader.Leave()
 		reader.Record.MayRepeat()
 	}
-	s.Step("node %s, which leads, is killed", leader.Name)
+	s.Step("kill the leader, node %s", leader.Name)
 	leader.Kill()
 	for i, reader := range v.readers {
 		got := reader.Record.Len()
 		reader.Attach(s.Cluster.Others(leader)[i])
 		reader.CatchUp()
 		if again := reader.Record.Len() - got; again != stuck[i] {
-			t.Errorf("%d deliveries came again, not the %d that were stuck", again, stuck[i])
+			t.Errorf("%d messages were redelivered, want %d", again, stuck[i])
 		}
 	}
 	leader.Restart()

@@ -10,15 +10,14 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// Publishers at all three nodes, two subscriptions of which one is read all the time; all nodes are killed at once at a random
-// point, and started again, round after round: every accepted message is there, and what was told to be
-// confirmed does not come again.
+// All nodes are repeatedly killed at once, under load at each node. Every accepted message is delivered, and no
+// committed acknowledgement is lost.
 func TestG01AllKilled(t *testing.T) {
 	s := begin(t, proc.Options{})
 	nodes := s.Cluster.Nodes
 	busy, quiet := s.Name("busy"), s.Name("quiet")
-	reader := s.Subscribe("reader", nodes[0], actor.Subscription{Address: busy, Limits: roomy, Second: true, MayBreak: nodes})
-	away := s.Subscribe("away", nodes[1], actor.Subscription{Address: quiet, Limits: roomy})
+	reader := s.Subscribe("reader", nodes[0], actor.Subscription{Address: busy, Limits: highLimits, Second: true, MayBreak: nodes})
+	away := s.Subscribe("away", nodes[1], actor.Subscription{Address: quiet, Limits: highLimits})
 	away.Leave()
 
 	var publishers []*actor.Publisher
@@ -33,7 +32,7 @@ func TestG01AllKilled(t *testing.T) {
 			p.More(20)
 		}
 		point := time.Duration(rng.Int64N(int64(1500 * time.Millisecond)))
-		time.Sleep(point) // the random point
+		time.Sleep(point)
 		s.Step("round %d: all nodes are killed, %v into the load", round+1, point)
 		s.Cluster.KillAll()
 		for _, n := range nodes {

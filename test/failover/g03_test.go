@@ -13,7 +13,7 @@ import (
 func TestG03OrderAcrossReattach(t *testing.T) {
 	s := begin(t, proc.Options{})
 	nodes, orders := s.Cluster.Nodes, s.Name("orders")
-	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: roomy, Hold: 50})
+	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: highLimits, Hold: 50})
 	billing.Record.MayRepeat()
 	var publishers []*actor.Publisher
 	for i, n := range nodes {

@@ -10,22 +10,22 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// A publisher with a window of 1000 and a subscriber with 500 unsettled deliveries, at two nodes, while the third,
-// which leads their shard, goes away and comes back: nothing doubled, nothing missing, nothing out of order, no error.
+// The shard's leader goes down and returns, while a publisher with a window of 1000 and a subscriber with 500 unsettled
+// deliveries use the other two nodes. They see no error, loss, duplicate or reordering.
 func TestG04LeaderChangeIsInvisible(t *testing.T) {
 	t.Parallel()
-	for _, way := range []struct {
-		name          string
-		away, return_ func(*proc.Node)
+	for _, tc := range []struct {
+		name     string
+		down, up func(*proc.Node)
 	}{
 		{"killed", (*proc.Node).Kill, (*proc.Node).Restart},
-		{"stopped in an orderly way", func(n *proc.Node) { n.Terminate() }, (*proc.Node).Restart},
-		{"standing still", (*proc.Node).Pause, (*proc.Node).Continue},
+		{"stopped gracefully", func(n *proc.Node) { n.Terminate() }, (*proc.Node).Restart},
+		{"paused", (*proc.Node).Pause, (*proc.Node).Continue},
 	}[:testenv.Size(2, 3)] {
-		t.Run(way.name, func(t *testing.T) {
+		t.Run(tc.name, func(t *testing.T) {
 			s := begin(t, proc.Options{})
 			address := s.Name("orders")
-			name := s.Create(s.Cluster.Nodes[0], s.Name("billing"), address, roomyLimits).Name
+			name := s.Create(s.Cluster.Nodes[0], s.Name("billing"), address, highAdminLimits).Name
 			leader := s.LeaderOf(name)
 			others := s.Cluster.Others(leader)
 
@@ -34,12 +34,12 @@ func TestG04LeaderChangeIsInvisible(t *testing.T) {
 			pub.More(2000)
 			sub.More(1500)
 
-			s.Step("node %s leads; it goes away", leader.Name)
-			way.away(leader)
+			s.Step("take down the leader, node %s", leader.Name)
+			tc.down(leader)
 			pub.More(3000)
 			sub.More(2000)
-			s.Step("all goes on without it; it comes back")
-			way.return_(leader)
+			s.Step("traffic has continued; bring the node back")
+			tc.up(leader)
 			s.Cluster.WaitReady(actor.Timeout)
 			pub.More(1000)
 
@@ -51,59 +51,58 @@ func TestG04LeaderChangeIsInvisible(t *testing.T) {
 	}
 }
 
-// The same while nobody goes away: the leader gives the shard to the node that should lead it, as each does when leaders are
-// spread over the nodes again, and stays.
+// The same holds when the balancer moves leadership and the old leader stays up.
 func TestG04LeadershipMovedIsInvisible(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t, proc.Options{})
 	nodes := s.Cluster.Nodes
 	address := s.Name("orders")
-	made := s.Create(nodes[0], s.Name("billing"), address, roomyLimits)
-	heir := nodes[int(made.Shard)%len(nodes)] // raft/balance.go
+	created := s.Create(nodes[0], s.Name("billing"), address, highAdminLimits)
+	preferred := nodes[int(created.Shard)%len(nodes)] // see raft/balance.go
 	pub, sub := (*actor.Publisher)(nil), (*actor.Subscriber)(nil)
 	for tries := 0; ; tries++ {
 		if tries == 5 {
-			t.Fatal("the leadership always moves before the load is there")
+			t.Fatal("leadership always moved before the load started")
 		}
-		if s.LeaderOf(made.Name) == heir {
+		if s.LeaderOf(created.Name) == preferred {
 			if sub != nil {
 				sub.Leave()
 			}
-			heir.Kill()
-			s.Eventually(func() bool { return s.Cluster.HasLeader(made.Shard) }, func() string { return "no leader" })
-			heir.Restart()
+			preferred.Kill()
+			s.Eventually(func() bool { return s.Cluster.HasLeader(created.Shard) }, func() string { return "no leader" })
+			preferred.Restart()
 			s.Cluster.WaitReady(actor.Timeout)
 		}
-		leader := s.LeaderOf(made.Name)
-		if leader == heir {
+		leader := s.LeaderOf(created.Name)
+		if leader == preferred {
 			continue
 		}
-		other := s.Cluster.Others(leader, heir)[0]
-		s.Step("node %s leads, and is to give it to %s", leader.Name, heir.Name)
+		other := s.Cluster.Others(leader, preferred)[0]
+		s.Step("node %s leads, and should hand over to %s", leader.Name, preferred.Name)
 		from, pid := len(leader.Log()), leader.PID()
 		if pub != nil {
 			pub.Stop()
 		}
 		if sub == nil {
-			sub = s.Subscribe("billing", heir, actor.Subscription{Name: made.Name, Address: address, Credit: 1000, Hold: 500})
+			sub = s.Subscribe("billing", preferred, actor.Subscription{Name: created.Name, Address: address, Credit: 1000, Hold: 500})
 		} else {
-			sub.Attach(heir)
+			sub.Attach(preferred)
 		}
 		pub = s.Publish(fmt.Sprint("shop", tries), other, address, actor.Load{Window: 1000})
 		pub.More(2000)
 		sub.More(1500)
 		moving := func() bool {
-			return strings.Contains(leader.Log()[from:], fmt.Sprintf(`msg="transferring leadership" part=raft group=%d `, made.Shard))
+			return strings.Contains(leader.Log()[from:], fmt.Sprintf(`msg="transferring leadership" part=raft group=%d `, created.Shard))
 		}
 		if moving() {
 			continue // too early
 		}
-		s.Eventually(func() bool { return moving() && s.LeaderOf(made.Name) == heir }, func() string { return "the leadership does not move" })
+		s.Eventually(func() bool { return moving() && s.LeaderOf(created.Name) == preferred }, func() string { return "the leadership does not move" })
 		s.Step("it has moved")
 		pub.More(3000)
 		sub.More(2000)
 		if leader.PID() != pid || !leader.Running() {
-			t.Errorf("node %s has not lived on", leader.Name)
+			t.Errorf("node %s has exited", leader.Name)
 		}
 		break
 	}

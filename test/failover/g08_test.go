@@ -10,24 +10,23 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// A shard's leader is killed, and in the soak each node in turn, whatever it leads. Durable publishers and subscribers in every shard and a direct pair, all at the other two nodes,
-// go on, on the connections and links that they have.
-// This test always uses the default timeouts. The failover benchmark bounds the length of the pause.
-func TestG08OneNodeDownIsABlink(t *testing.T) {
+// A shard's leader is killed; the soak kills each node in turn. Durable and direct clients at the other two nodes
+// continue on their existing links. The test uses the default timeouts, and the failover benchmark bounds the pause.
+func TestG08TrafficResumesAfterNodeLoss(t *testing.T) {
 	t.Parallel()
 	for i := range testenv.Size(1, 3) {
 		t.Run(fmt.Sprint("case ", i+1), func(t *testing.T) {
 			s := begin(t, proc.Options{OnDisk: true})
 			lost := s.Cluster.Nodes[i]
 			if !testenv.Soak() {
-				lost = s.Cluster.Leader(1, actor.Timeout) // of a shard
+				lost = s.Cluster.Leader(1, actor.Timeout)
 			}
 			others := s.Cluster.Others(lost)
 
 			var publishers []*actor.Publisher
 			var subscribers []*actor.Subscriber
 			for shard, address := range s.AddressPerShard("orders", 3) {
-				sub := s.Subscribe(fmt.Sprint("billing", shard), others[shard%2], actor.Subscription{Address: address, Limits: roomy})
+				sub := s.Subscribe(fmt.Sprint("billing", shard), others[shard%2], actor.Subscription{Address: address, Limits: highLimits})
 				pub := s.Publish(fmt.Sprint("shop", shard), others[(shard+1)%2], address, actor.Load{Window: 200})
 				publishers, subscribers = append(publishers, pub), append(subscribers, sub)
 			}
@@ -49,7 +48,7 @@ func TestG08OneNodeDownIsABlink(t *testing.T) {
 			}
 			ticker.More(200)
 			screen.More(200)
-			s.Step("all of them go on, %v after the kill", time.Since(killed).Round(time.Millisecond))
+			s.Step("all clients have resumed, %v after the kill", time.Since(killed).Round(time.Millisecond))
 
 			ticker.Stop()
 			for i := range publishers {

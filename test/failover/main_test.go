@@ -1,4 +1,4 @@
-// Package failover breaks nodes of real clusters, and finds every promise kept.
+// Package failover kills and pauses nodes of real clusters, and verifies the guarantees.
 package failover
 
 import (

@@ -8,9 +8,9 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// Two producers give their messages the same ids. Their connections are cut at random points, they go from node to node and send again all that has no
-// outcome, and the leader of their shard is killed twice meanwhile: each subscription has every message once, in order.
-func TestG04WhatIsPublishedAgainIsKeptOnce(t *testing.T) {
+// Two producers use the same message-ids. Their connections break at random, they resend at other nodes, and the
+// shard's leader is killed twice. Each subscription gets every message once, in order.
+func TestG04ResentMessagesAreStoredOnce(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t, proc.Options{})
 	nodes := s.Cluster.Nodes
@@ -25,7 +25,7 @@ func TestG04WhatIsPublishedAgainIsKeptOnce(t *testing.T) {
 	for i := range 2 {
 		producers[i].More(500)
 		leader := s.LeaderOf(subs[0].Name())
-		s.Step("node %s leads, and is killed", leader.Name)
+		s.Step("kill the leader, node %s", leader.Name)
 		leader.Kill()
 		producers[0].More(500)
 		producers[1].More(500)
@@ -35,9 +35,9 @@ func TestG04WhatIsPublishedAgainIsKeptOnce(t *testing.T) {
 	sent := 0
 	for _, p := range producers {
 		p.Stop()
-		s.Step("%d messages are accepted, %d were sent again", p.Accepted(), p.Resent())
+		s.Step("%d messages were accepted, %d were resent", p.Accepted(), p.Resent())
 		if p.Accepted() != p.Sent() || p.Resent() == 0 {
-			t.Errorf("of %d messages %d are accepted, %d were sent again", p.Sent(), p.Accepted(), p.Resent())
+			t.Errorf("of %d messages %d were accepted and %d resent", p.Sent(), p.Accepted(), p.Resent())
 		}
 		sent += p.Sent()
 	}

@@ -187,7 +187,7 @@ var mutants = []mutant{
 		name: "direct-needs-a-quorum", guarantee: "G9",
 		edits: []edit{{"waypoint/client/agent.go", `if l.is() != isolated {`, `if l.is() != leased {`}},
 		pkg:   "./test/failover", test: "TestG09DirectStaysDirect",
-		assertion: `\d+ settled messages have come, \d+ before`,
+		assertion: `\d+ settled messages have arrived, \d+ before`,
 	},
 	{
 		name: "message-not-validated", guarantee: "G11",

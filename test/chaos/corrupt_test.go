@@ -14,34 +14,34 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// A bit is flipped in nearly each message on a stopped node's disk, and the node looks for no damage by itself. It is made to lead: it
-// ends with a word on the damage as soon as it has to read what is damaged, and serves none of it. Emptied, it is a new replica.
+// Most stored messages on a stopped node get a flipped bit, and its scrubber is off. When the node leads and has to
+// read them, it exits with an error and delivers none. It then rejoins as a new replica.
 func TestG10DamageIsNeverServed(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
 	archive := s.Name("archive")
 	nodes := s.Cluster.Nodes
 	victim, others := nodes[0], nodes[1:]
-	away := s.Subscribe("away", others[0], actor.Subscription{Address: archive, Limits: roomy, MayBreak: others})
+	away := s.Subscribe("away", others[0], actor.Subscription{Address: archive, Limits: highLimits, MayBreak: others})
 	away.Leave()
 	s.Publish("quiet", others[1], archive, actor.Load{Window: 100, Size: 5000, Count: 1000}).Wait()
-	whole(s, victim)
-	if err := victim.Terminate(); err != nil { // what it has applied is in tables then
+	awaitCaughtUp(s, victim)
+	if err := victim.Terminate(); err != nil { // a graceful stop flushes the state to tables
 		t.Fatal(err)
 	}
 	before := replicaID(t, victim)
-	riddle(t, victim, "state/*.sst", "quiet")
-	said := lines(victim)
+	corruptMessages(t, victim, "state/*.sst", "quiet")
+	logged := logFromNow(victim)
 	victim.Setenv(t, "POSTHOUSE_DISK_SCRUB", "0s")
 	victim.Restart()
 	for tries := 0; victim.Running(); tries++ {
 		if tries == 20 {
-			t.Fatalf("node %s does not lead, and does not end", victim.Name)
+			t.Fatalf("node %s neither leads nor exits", victim.Name)
 		}
-		calm(s, victim)
+		awaitCaughtUpOrExit(s, victim)
 		leader := s.Cluster.Leader(s.MustShow(others[0], away.Name()).Shard, actor.Timeout)
 		if leader == victim {
-			s.Step("node %s leads; the subscriber comes", victim.Name)
+			s.Step("node %s leads; attach the subscriber", victim.Name)
 			away.Attach(others[0])
 			break
 		}
@@ -50,34 +50,34 @@ func TestG10DamageIsNeverServed(t *testing.T) {
 		leader.Restart()
 	}
 	code := exitCode(victim.WaitExit(actor.Timeout))
-	s.Step("node %s has ended with exit code %d: %s", victim.Name, code, told(said()))
+	s.Step("node %s has exited with code %d: %s", victim.Name, code, damageLines(logged()))
 	if code != cli.ExitFatal {
 		t.Errorf("exit code %d, not %d", code, cli.ExitFatal)
 	}
 	for _, word := range []string{"damaged", filepath.Join(victim.Dir, "state")} {
-		if !strings.Contains(said(), word) {
-			t.Errorf("the node did not say %q", word)
+		if !strings.Contains(logged(), word) {
+			t.Errorf("the node did not log %q", word)
 		}
 	}
 	b := &backlogged{Scenario: s}
-	b.empty(victim, before)
+	b.wipe(victim, before)
 	away.Attach(victim)
 	away.CatchUp()
 	s.End()
 }
 
-// calm waits until a node is whole, or has ended.
-func calm(s *actor.Scenario, n *proc.Node) {
+// awaitCaughtUpOrExit waits until a node has caught up or exited.
+func awaitCaughtUpOrExit(s *actor.Scenario, n *proc.Node) {
 	s.T.Helper()
-	var why string
+	var reason string
 	s.Eventually(func() bool {
-		why = missing(s.Cluster, n)
-		return !n.Running() || why == ""
-	}, func() string { return "node " + n.Name + " neither ends nor is whole: " + why })
+		reason = missing(s.Cluster, n)
+		return !n.Running() || reason == ""
+	}, func() string { return "node " + n.Name + " has neither exited nor caught up: " + reason })
 }
 
-// riddle flips a bit in the messages of a publisher that it finds in files of a kind, and in nothing else.
-func riddle(t testing.TB, n *proc.Node, pattern, publisher string) {
+// corruptMessages flips a bit in the bodies of a publisher's messages in the matching files.
+func corruptMessages(t testing.TB, n *proc.Node, pattern, publisher string) {
 	t.Helper()
 	found, err := filepath.Glob(filepath.Join(n.Dir, pattern))
 	if err != nil {
@@ -86,16 +86,16 @@ func riddle(t testing.TB, n *proc.Node, pattern, publisher string) {
 	flipped := 0
 	for _, path := range found {
 		b, err := os.ReadFile(path)
-		var places []int
+		var offsets []int
 		for i := 0; ; {
 			at := bytes.Index(b[i:], []byte(publisher+"/"))
 			if i += at + inBody; at < 0 || i >= len(b) {
 				break
 			}
-			places = append(places, i)
+			offsets = append(offsets, i)
 		}
-		for i := shared; i < len(places)-shared; i++ {
-			b[places[i]] ^= 0x10
+		for i := skipAtEnds; i < len(offsets)-skipAtEnds; i++ {
+			b[offsets[i]] ^= 0x10
 			flipped++
 		}
 		if err := errors.Join(err, os.WriteFile(path, b, 0o600)); err != nil {
@@ -109,6 +109,6 @@ func riddle(t testing.TB, n *proc.Node, pattern, publisher string) {
 }
 
 const (
-	inBody = 2000 // a place in a message's body, as far from its id
-	shared = 20   // messages at both ends of a file that may be beside something else in a block, which the start reads
+	inBody     = 2000 // offset from a message's ID to a byte of its body
+	skipAtEnds = 20   // messages at each end of a file that may share a block with records read at startup
 )

@@ -8,17 +8,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// whole waits until a node's replicas of all groups vote and have all that their leaders have, by the word of each leader.
-func whole(s *actor.Scenario, n *proc.Node) {
+// awaitCaughtUp waits until each group's leader reports the node as a live voter with little lag.
+func awaitCaughtUp(s *actor.Scenario, n *proc.Node) {
 	s.T.Helper()
-	var why string
+	var reason string
 	s.Eventually(func() bool {
-		why = missing(s.Cluster, n)
-		return why == ""
-	}, func() string { return fmt.Sprintf("node %s is not whole: %s", n.Name, why) })
+		reason = missing(s.Cluster, n)
+		return reason == ""
+	}, func() string { return fmt.Sprintf("node %s has not caught up: %s", n.Name, reason) })
 }
 
-// missing says what a node lacks.
+// missing describes why a node has not caught up, or returns "".
 func missing(c *proc.Cluster, n *proc.Node) string {
 	var own admin.Cluster
 	if err := n.Get(admin.PathCluster, &own); err != nil {
@@ -31,8 +31,8 @@ func missing(c *proc.Cluster, n *proc.Node) string {
 		if g.Leader == "" {
 			return "no leader of " + g.Name
 		}
-		if why := missingIn(c, g, n); why != "" {
-			return fmt.Sprintf("%s, led by %s: %s", g.Name, g.Leader, why)
+		if reason := missingIn(c, g, n); reason != "" {
+			return fmt.Sprintf("%s, led by %s: %s", g.Name, g.Leader, reason)
 		}
 	}
 	return ""
@@ -59,5 +59,5 @@ func missingIn(c *proc.Cluster, g admin.Group, n *proc.Node) string {
 			return fmt.Sprintf("%+v", seen.Replicas)
 		}
 	}
-	return "it can't be asked"
+	return "the leader is not a node of this cluster"
 }

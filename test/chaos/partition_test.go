@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// wire is what a proxied connection is for; a pair of nodes has one proxy for each, in this order.
+// wire selects the connections between two nodes: Raft's, the routers' or both.
 type wire int
 
 const (
@@ -18,7 +18,7 @@ const (
 	bothWires
 )
 
-// on applies f to one wire only.
+// on wraps f for Cluster.Link, so that it applies only to w.
 func (w wire) on(f func(*proc.Proxy)) func(*proc.Proxy) {
 	i := raftWire
 	return func(p *proc.Proxy) {
@@ -29,7 +29,7 @@ func (w wire) on(f func(*proc.Proxy)) func(*proc.Proxy) {
 	}
 }
 
-// mute holds all that a node sends to another, whoever has dialled.
+// mute stalls all bytes from one node to another, whichever of them dialed.
 func mute(c *proc.Cluster, w wire, from, to int) {
 	c.Link(from, to, w.on(func(p *proc.Proxy) { p.Silence(true, false) }))
 	c.Link(to, from, w.on(func(p *proc.Proxy) { p.Silence(false, true) }))
@@ -41,15 +41,14 @@ func index(c *proc.Cluster, n *proc.Node) int {
 			return i
 		}
 	}
-	panic("no node of this cluster")
+	panic("the node is not in this cluster")
 }
 
-// A node is heard by nobody, or hears nobody, though its connections stand, on both wires or one of them; or two nodes lose each
-// other and both have the third. Clients at the other nodes see no error and go on; what is held arrives late, when
-// it is healed, and does no harm.
-func TestG10OneWayCuts(t *testing.T) {
+// A node cannot send, or cannot receive, although its connections stay open; or two nodes lose each other but both
+// reach the third. Clients at the other nodes see no error, and the stalled bytes do no harm when they arrive late.
+func TestG10OneWayPartitions(t *testing.T) {
 	testenv.SoakOnly(t)
-	type breaking func(c *proc.Cluster, w wire, victim int, others [2]int)
+	type fault func(c *proc.Cluster, w wire, victim int, others [2]int)
 	muted := func(c *proc.Cluster, w wire, victim int, others [2]int) {
 		mute(c, w, victim, others[0])
 		mute(c, w, victim, others[1])
@@ -64,27 +63,27 @@ func TestG10OneWayCuts(t *testing.T) {
 	}
 	for _, x := range []struct {
 		name   string
-		do     breaking
+		do     fault
 		wire   wire
 		leader bool
 	}{
-		{"leader mute", muted, bothWires, true},
-		{"leader deaf", deaf, bothWires, true},
-		{"leader mute to raft", muted, raftWire, true},
-		{"leader deaf to raft", deaf, raftWire, true},
-		{"leader mute to routers", muted, routerWire, true},
-		{"leader deaf to routers", deaf, routerWire, true},
-		{"follower mute", muted, bothWires, false},
-		{"follower deaf", deaf, bothWires, false},
-		{"follower mute to routers", muted, routerWire, false},
-		{"follower deaf to routers", deaf, routerWire, false},
-		{"leader and follower apart, in raft", apart, raftWire, true},
+		{"leader cannot send", muted, bothWires, true},
+		{"leader cannot receive", deaf, bothWires, true},
+		{"leader cannot send raft", muted, raftWire, true},
+		{"leader cannot receive raft", deaf, raftWire, true},
+		{"leader cannot send to routers", muted, routerWire, true},
+		{"leader cannot receive from routers", deaf, routerWire, true},
+		{"follower cannot send", muted, bothWires, false},
+		{"follower cannot receive", deaf, bothWires, false},
+		{"follower cannot send to routers", muted, routerWire, false},
+		{"follower cannot receive from routers", deaf, routerWire, false},
+		{"leader and follower disconnected in raft", apart, raftWire, true},
 	} {
 		t.Run(x.name, func(t *testing.T) {
 			s := begin(t)
 			c := s.Cluster
 			orders := s.Name("orders")
-			billing := s.Subscribe("billing", c.Nodes[0], actor.Subscription{Address: orders, Limits: roomy, MayBreak: c.Nodes})
+			billing := s.Subscribe("billing", c.Nodes[0], actor.Subscription{Address: orders, Limits: highLimits, MayBreak: c.Nodes})
 			leader := s.LeaderOf(billing.Name())
 			victim := leader
 			if !x.leader {
@@ -101,12 +100,12 @@ func TestG10OneWayCuts(t *testing.T) {
 			x.do(c, x.wire, index(c, victim), [2]int{index(c, others[0]), index(c, others[1])})
 			shop.More(1500)
 			billing.More(500)
-			s.Step("the others go on; it is healed")
+			s.Step("the others have continued; heal the network")
 			c.Rejoin(index(c, victim))
 			c.WaitReady(actor.Timeout)
 			local.More(200)
 			shop.More(200)
-			whole(s, victim)
+			awaitCaughtUp(s, victim)
 			local.Stop()
 			shop.Stop()
 			billing.CatchUp()
