@@ -46,9 +46,9 @@ type Subscriber struct {
 	links int
 	hold  int
 	stuck func(n int) bool
-	gaps  []amqpclient.Gap // from delivery annotations
-	state map[string]any   // the latest flow properties
-	left  bool             // Leave or Unsubscribe was called
+	gaps  []amqpclient.GapAnnotation // from delivery annotations
+	state map[string]any             // the latest flow properties
+	left  bool                       // Leave or Unsubscribe was called
 }
 
 // Subscribe attaches to a durable subscription, which must be new or empty. It must get every message that is sent from
@@ -228,7 +228,7 @@ func (b *Subscriber) State() map[string]any {
 }
 
 // Gaps returns the gaps that deliveries have reported, in order.
-func (b *Subscriber) Gaps() []amqpclient.Gap {
+func (b *Subscriber) Gaps() []amqpclient.GapAnnotation {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return slices.Clone(b.gaps)

@@ -173,7 +173,7 @@ func wantTold(t *testing.T, who string, properties map[string]any, atMost, unkno
 }
 
 // wantGaps: deliveries have told first that it is not known, and then how much.
-func wantGaps(t *testing.T, gaps []amqpclient.Gap, atMost uint64) {
+func wantGaps(t *testing.T, gaps []amqpclient.GapAnnotation, atMost uint64) {
 	t.Helper()
 	var told uint64
 	for _, g := range gaps {

@@ -45,7 +45,7 @@ func (as *adminService) create(q *request, in *CreateRequest) {
 		q.fail(err)
 		return
 	}
-	limits, adjusted := Resolve(policy, in.Address, in.Limits)
+	limits, adjusted := policy.Resolve(in.Address, in.Limits)
 	if len(adjusted) > 0 {
 		q.fail(errOverCap(adjusted))
 		return
@@ -133,11 +133,11 @@ func (as *adminService) setLimits(q *request, in *SetRequest) {
 	policy, _ := as.machine.Policy()
 	operator := in.Limits
 	if !in.Reset {
-		operator = overlay(s.OperatorLimits, in.Limits)
+		operator = in.Limits.Or(s.OperatorLimits)
 	}
-	wanted, adjusted := resolveFor(policy, s.Address, overlay(s.ClientLimits, operator), s.policyQueue())
+	wanted, adjusted := resolveFor(policy, s.Address, operator.Or(s.ClientLimits), s.policyQueue())
 	// What was adjusted before stays adjusted; what is asked for now must be allowed.
-	adjusted = slices.DeleteFunc(adjusted, func(a Adjustment) bool { return !names(in.Limits, a.Limit) })
+	adjusted = slices.DeleteFunc(adjusted, func(a model.Adjustment) bool { return !in.Limits.IsSet(a.Limit) })
 	if len(adjusted) > 0 {
 		q.fail(errOverCap(adjusted))
 		return
@@ -163,26 +163,6 @@ func (as *adminService) setLimits(q *request, in *SetRequest) {
 		}
 		as.awaitLimits(q, s.ID)
 	})
-}
-
-func names(l model.Limits, limit string) bool {
-	switch limit {
-	case "max-messages":
-		return l.MaxMessages != 0
-	case "max-bytes":
-		return l.MaxBytes != 0
-	case "max-age":
-		return l.MaxAgeMS != 0
-	case "max-in-flight":
-		return l.MaxInFlight != 0
-	case "max-deliveries":
-		return l.MaxDeliveries != 0
-	case "ack-timeout":
-		return l.AckTimeoutMS != 0
-	case "expires-after":
-		return l.ExpiresAfterMS != 0
-	}
-	return l.Overflow != model.OverflowUnset
 }
 
 func (as *adminService) awaitLimits(q *request, id uint64) {

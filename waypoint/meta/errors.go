@@ -4,6 +4,7 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -13,11 +14,11 @@ func refusal(condition amqp.Symbol, format string, args ...any) *rpc.Error {
 }
 
 // errOverCap refuses limits that the policy does not allow, naming each and its cap.
-func errOverCap(list []Adjustment) *rpc.Error {
+func errOverCap(list []model.Adjustment) *rpc.Error {
 	texts, info := make([]string, len(list)), map[string]string{}
 	for i, a := range list {
 		texts[i] = a.String()
-		info[a.Limit] = a.Given
+		info[a.Limit] = a.Granted
 	}
 	e := refusal(amqp.ErrCondInvalidField, "%s", strings.Join(texts, "; "))
 	e.Info = info

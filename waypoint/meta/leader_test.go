@@ -880,7 +880,7 @@ func TestAnotherConfigurationIsSaidLoudly(t *testing.T) {
 	config := func(c *Config) {
 		c.Seed.Policy.Rules = []model.Rule{{Pattern: "b/#", AllowReject: true}}
 		if nodes++; nodes == 3 { // says nothing of addresses, and contradicts nothing
-			c.Seed.Policy = model.Policy{Default: model.Rule{Defaults: Builtin().Defaults, Caps: Builtin().Caps}}
+			c.Seed.Policy = model.Policy{Default: model.Rule{Defaults: model.BuiltinRule().Defaults, Caps: model.BuiltinRule().Caps}}
 			c.Logger = slog.New(slog.NewTextHandler(logWriter(func(b []byte) { mu.Lock(); said.Write(b); mu.Unlock() }), nil))
 		}
 		if nodes == 2 {

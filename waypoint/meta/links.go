@@ -128,7 +128,7 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 		// JMS: changing the topic or the selector of a durable subscription replaces it. The old backlog is removed
 		// only once the new subscription is active.
 		ls.create(q, o, has.ID)
-	case !o.limitsRecorded && has.ClientLimits != overlay(has.ClientLimits, o.in.Limits):
+	case !o.limitsRecorded && has.ClientLimits != o.in.Limits.Or(has.ClientLimits):
 		ls.applyClientLimits(q, o, has)
 	case has.ShardLimitsVersion != has.LimitsVersion, ls.quotas.allowedLimits(has) != has.Limits:
 		ls.await(q, o, has.ID)
@@ -163,7 +163,7 @@ func (ls *linkService) create(q *request, o *pendingOpen, replaces uint64) {
 		q.fail(err)
 		return
 	}
-	limits, _ := Resolve(policy, o.in.Address, o.in.Limits)
+	limits, _ := policy.Resolve(o.in.Address, o.in.Limits)
 	terminus := o.in.Terminus
 	if leavesLifetimeOpen(terminus) {
 		terminus = neverExpiring(terminus)
@@ -188,8 +188,8 @@ func (ls *linkService) create(q *request, o *pendingOpen, replaces uint64) {
 // rename records the limits that a link requests. They take effect except where the operator has set a limit.
 func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscription) {
 	policy, _ := ls.machine.Policy()
-	client := overlay(s.ClientLimits, o.in.Limits)
-	wanted, _ := Resolve(policy, s.Address, overlay(client, s.OperatorLimits))
+	client := o.in.Limits.Or(s.ClientLimits)
+	wanted, _ := policy.Resolve(s.Address, s.OperatorLimits.Or(client))
 	limits, ok := ls.lifecycle.planLimits(q, s, wanted, func() { ls.continueOpen(q, o) })
 	if !ok {
 		return

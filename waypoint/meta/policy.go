@@ -109,7 +109,7 @@ const maxDifferences = 20
 func policyDifferences(own, cluster *model.Policy) []string {
 	var list []string
 	a, b := *cluster, *own
-	a.Default, b.Default = OwnLimits(a.Default), OwnLimits(b.Default)
+	a.Default, b.Default = a.Default.WithoutBuiltinLimits(), b.Default.WithoutBuiltinLimits()
 	b.UserPolicy = a.UserPolicy // a node's file says nothing of them
 	for _, d := range model.Diff(&a, &b) {
 		where := "default"

@@ -180,8 +180,8 @@ func ResolveKept(policy *model.Policy, address string) model.Limits {
 
 // resolveFor is Resolve with a default expiry for a queue that the policy declares, which its next use creates again.
 // An auto-created queue has no default expiry: its address would silently turn into a topic.
-func resolveFor(policy *model.Policy, address string, asked model.Limits, policyQueue bool) (model.Limits, []Adjustment) {
-	limits, adjusted := Resolve(policy, address, asked)
+func resolveFor(policy *model.Policy, address string, asked model.Limits, policyQueue bool) (model.Limits, []model.Adjustment) {
+	limits, adjusted := policy.Resolve(address, asked)
 	if policyQueue && limits.ExpiresAfterMS == model.Unlimited && asked.ExpiresAfterMS == 0 {
 		limits.ExpiresAfterMS = uint64(defaultQueueExpiry.Milliseconds())
 	}

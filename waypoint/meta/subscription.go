@@ -89,7 +89,7 @@ type Subscription struct {
 }
 
 // requested returns the limits before policy defaults and caps apply. The operator's settings override the client's.
-func (s *Subscription) requested() model.Limits { return overlay(s.ClientLimits, s.OperatorLimits) }
+func (s *Subscription) requested() model.Limits { return s.OperatorLimits.Or(s.ClientLimits) }
 
 // loss adds the gaps up.
 func (s *Subscription) loss() (m rpc.PartitionLoss) {

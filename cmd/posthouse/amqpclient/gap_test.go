@@ -8,7 +8,7 @@ func TestGapReasons(t *testing.T) {
 		"max-age":                {"max-age": 7},
 		"40 max-age, 2 rejected": {"rejected": 2, "max-age": 40},
 	} {
-		if got := (Gap{Causes: causes}).Reasons(); got != want {
+		if got := (GapAnnotation{Causes: causes}).Reasons(); got != want {
 			t.Errorf("%v: %q, want %q", causes, got, want)
 		}
 	}

@@ -96,21 +96,21 @@ func (s *Subscriber) Unsubscribe(ctx context.Context) error {
 	return err
 }
 
-// Gap is what a delivery tells of messages given up since the last one that was confirmed. Of the cause `isolated` the number
+// GapAnnotation is what a delivery tells of messages given up since the last one that was confirmed. Of the cause `isolated` the number
 // is an upper bound.
-type Gap struct {
+type GapAnnotation struct {
 	Messages        uint64            `json:"messages"`
 	Causes          map[string]uint64 `json:"causes"`
 	IsolatedUnknown uint64            `json:"isolatedUnknown,omitempty"` // nodes that were cut off and have not said how much they let past the subscription
 }
 
 // GapOf reads the gap that a message carries, if any.
-func GapOf(m *goamqp.Message) (Gap, bool) {
+func GapOf(m *goamqp.Message) (GapAnnotation, bool) {
 	annotation, ok := m.Annotations[AnnotationGap].(map[string]any)
 	if !ok {
-		return Gap{}, false
+		return GapAnnotation{}, false
 	}
-	g := Gap{Messages: number(annotation["messages"]), Causes: map[string]uint64{}, IsolatedUnknown: number(annotation["isolated-unknown"])}
+	g := GapAnnotation{Messages: number(annotation["messages"]), Causes: map[string]uint64{}, IsolatedUnknown: number(annotation["isolated-unknown"])}
 	causes, _ := annotation["causes"].(map[string]any)
 	for cause, n := range causes {
 		g.Causes[cause] = number(n)
@@ -119,7 +119,7 @@ func GapOf(m *goamqp.Message) (Gap, bool) {
 }
 
 // Reasons lists the causes for people: "40 max-age, 2 rejected", or "max-age" if there is one only.
-func (g Gap) Reasons() string {
+func (g GapAnnotation) Reasons() string {
 	causes := slices.Sorted(maps.Keys(g.Causes))
 	if len(causes) == 1 {
 		return causes[0]

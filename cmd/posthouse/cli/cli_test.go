@@ -318,7 +318,7 @@ func TestSnippetsEscape(t *testing.T) {
 }
 
 func TestGapsArePrinted(t *testing.T) {
-	for want, g := range map[string]amqpclient.Gap{
+	for want, g := range map[string]amqpclient.GapAnnotation{
 		"-- 1_500 messages before this one were given up: max-age\n": {Messages: 1500, Causes: map[string]uint64{"max-age": 1500}},
 		"-- 2 messages before this one were given up: max-age\n-- at most 3 messages have passed the subscription by, at nodes that were cut off when it was made\n": {
 			Messages: 5, Causes: map[string]uint64{"max-age": 2, "isolated": 3}},

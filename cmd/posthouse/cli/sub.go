@@ -35,14 +35,14 @@ type sub struct {
 
 // subMessage is a message as --output json prints it, one a line.
 type subMessage struct {
-	Body          string          `json:"body"`
-	BodyEncoding  string          `json:"bodyEncoding,omitempty"` // "base64" if the body is not UTF-8
-	Subject       string          `json:"subject,omitempty"`
-	MessageID     any             `json:"messageId,omitempty"`
-	Properties    map[string]any  `json:"properties,omitempty"`
-	DeliveryCount uint32          `json:"deliveryCount,omitempty"`
-	Redelivered   bool            `json:"redelivered,omitempty"`
-	Gap           *amqpclient.Gap `json:"gap,omitempty"`
+	Body          string                    `json:"body"`
+	BodyEncoding  string                    `json:"bodyEncoding,omitempty"` // "base64" if the body is not UTF-8
+	Subject       string                    `json:"subject,omitempty"`
+	MessageID     any                       `json:"messageId,omitempty"`
+	Properties    map[string]any            `json:"properties,omitempty"`
+	DeliveryCount uint32                    `json:"deliveryCount,omitempty"`
+	Redelivered   bool                      `json:"redelivered,omitempty"`
+	Gap           *amqpclient.GapAnnotation `json:"gap,omitempty"`
 }
 
 func newSub(c *common) *cobra.Command {
@@ -250,10 +250,10 @@ func bodyText(m *goamqp.Message) string {
 
 // printGap says what was lost before a message. What nodes that were cut off let past the subscription is an upper bound, and may
 // not be known yet.
-func printGap(w io.Writer, g *amqpclient.Gap) {
+func printGap(w io.Writer, g *amqpclient.GapAnnotation) {
 	isolated := g.Causes[amqpclient.CauseIsolated]
 	if known := g.Messages - min(g.Messages, isolated); known > 0 {
-		limits := amqpclient.Gap{Causes: maps.Clone(g.Causes)}
+		limits := amqpclient.GapAnnotation{Causes: maps.Clone(g.Causes)}
 		delete(limits.Causes, amqpclient.CauseIsolated)
 		fmt.Fprintf(w, "-- %s messages before this one were given up: %s\n", thousands(known), limits.Reasons())
 	}

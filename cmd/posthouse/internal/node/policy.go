@@ -16,7 +16,7 @@ import (
 
 // policy is what the configuration says of addresses. A new cluster begins with it.
 func policy(c *config.Config) model.Policy {
-	return model.Policy{Default: meta.OwnLimits(model.Rule{Defaults: c.Limits.Default, Caps: c.Limits.Max}), Rules: c.Policy}
+	return model.Policy{Default: model.Rule{Defaults: c.Limits.Default, Caps: c.Limits.Max}.WithoutBuiltinLimits(), Rules: c.Policy}
 }
 
 // maxPolicyBody bounds a policy as text. What the cluster keeps of it is bounded, too.
@@ -159,7 +159,7 @@ func explanation(p *model.Policy, version, address string) admin.Explanation {
 			out.Shadowed = append(out.Shadowed, pattern)
 		}
 	}
-	builtin := meta.Builtin()
+	builtin := model.BuiltinRule()
 	for _, f := range model.Fields()[1:] {
 		e := admin.ExplainedField{Name: f.Name, Value: f.Get(rule), Source: "rule"}
 		if e.Value == "" && !f.RuleOnly {
@@ -174,7 +174,7 @@ func explanation(p *model.Policy, version, address string) admin.Explanation {
 		out.Fields = append(out.Fields, e)
 	}
 	if !counts.Distribution.Anycast() {
-		limits, _ := meta.Resolve(p, address, model.Limits{})
+		limits, _ := p.Resolve(address, model.Limits{})
 		view := limitsView(limits)
 		out.Limits = &view
 	}

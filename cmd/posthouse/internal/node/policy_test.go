@@ -90,7 +90,7 @@ func TestPolicyThroughTheAPI(t *testing.T) {
 	if code := n.call("GET", admin.PathExplain+"?address=orders/audit", "", &e); code != 200 || e.Rule != "orders/audit" || fmt.Sprint(e.Shadowed) != "[orders/#]" || e.Limits.MaxMessages != 6 {
 		t.Errorf("%d %+v", code, e)
 	}
-	for _, want := range []admin.ExplainedField{{Name: "max-messages", Value: "6", Source: "rule"}, {Name: "max-bytes", Value: "100GiB", Source: "built in"}, {Name: "distribution", Value: "multicast", Source: "built in"}, {Name: "kept", Value: "false", Source: "built in"}} {
+	for _, want := range []admin.ExplainedField{{Name: "max-messages", Value: "6", Source: "rule"}, {Name: "max-bytes", Value: "100GiB", Source: "built in"}, {Name: "distribution", Value: "multicast", Source: "built in"}, {Name: "type", Value: "topic", Source: "built in"}} {
 		if !strings.Contains(fmt.Sprint(e.Fields), fmt.Sprint(want)) {
 			t.Errorf("%+v is not in %+v", want, e.Fields)
 		}

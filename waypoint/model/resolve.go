@@ -1,0 +1,89 @@
+package model
+
+import "fmt"
+
+// maxInFlight caps max-in-flight regardless of policy: a cursor stores up to twice as many ranges, each in its own record.
+const maxInFlight = 1_000_000
+
+// BuiltinRule returns the values that apply where neither a rule nor the policy's default sets a field.
+func BuiltinRule() Rule {
+	r := Rule{
+		Type: Topic, Isolated: IsolatedDirect, Unrouted: UnroutedAccept, Settlement: SettlementOnEnqueue, Distribution: Multicast,
+		Priority: PriorityOwn, AutoCreateQueues: "true", Defaults: Limits{Overflow: OverflowDropOldest},
+		Deduplicate: DeduplicateProducer, DedupWindowMS: DefaultDedupWindow.Millis, DedupMessages: DefaultDedupWindow.Messages,
+	}
+	for _, f := range limitFields {
+		*f.At(&r.Defaults), *f.At(&r.Caps) = f.Default, f.Cap
+	}
+	return r
+}
+
+var builtin = BuiltinRule()
+
+// WithoutBuiltinLimits returns r with the limits unset that equal the built-in ones, so that a policy records only what an
+// operator has decided.
+func (r Rule) WithoutBuiltinLimits() Rule {
+	for _, f := range limitFields {
+		if v := f.At(&r.Defaults); *v == f.Default {
+			*v = 0
+		}
+		if v := f.At(&r.Caps); *v == f.Cap {
+			*v = 0
+		}
+	}
+	if r.Defaults.Overflow == builtin.Defaults.Overflow {
+		r.Defaults.Overflow = OverflowUnset
+	}
+	return r
+}
+
+// Adjustment records that the policy did not grant a requested limit.
+type Adjustment struct {
+	Limit     string // the limit's name
+	Requested string
+	Granted   string
+	Reason    string // names the rule that forbids the request
+}
+
+func (a Adjustment) String() string {
+	return fmt.Sprintf("%s %s is not allowed: %s", a.Limit, a.Requested, a.Reason)
+}
+
+// Resolve returns the effective limits of a subscription on address. Unset limits take the policy's defaults, and limits
+// above the policy's caps are lowered and listed as adjustments. Every field of the result is set.
+func (p *Policy) Resolve(address string, requested Limits) (effective Limits, adjusted []Adjustment) {
+	rule := p.For(address)
+	defaults := rule.Defaults.Or(p.Default.Defaults).Or(builtin.Defaults)
+	caps := rule.Caps.Or(p.Default.Caps).Or(builtin.Caps)
+	caps.MaxInFlight = min(caps.MaxInFlight, maxInFlight)
+
+	// By default at most half of the backlog is in flight, so that a limit always finds a message that it can drop safely.
+	maxMessages := min(requested.Or(defaults).MaxMessages, caps.MaxMessages)
+	defaults.MaxInFlight = min(defaults.MaxInFlight, max(1, maxMessages/2))
+
+	effective = requested.Or(defaults)
+	for _, f := range limitFields {
+		limit := *f.At(&caps)
+		*f.At(&effective) = min(*f.At(&effective), limit)
+		if *f.At(&requested) > limit {
+			granted := f.Get(&caps)
+			adjusted = append(adjusted, Adjustment{f.Name, f.Get(&requested), granted, "the " + rule.name() + " caps it at " + granted})
+		}
+	}
+	if requested.Overflow == OverflowReject && !rule.AllowReject && defaults.Overflow != OverflowReject {
+		effective.Overflow = defaults.Overflow
+		reason := "the " + rule.name() + " does not allow reject"
+		adjusted = append(adjusted, Adjustment{"overflow", requested.Overflow.String(), defaults.Overflow.String(), reason})
+	}
+	return effective, adjusted
+}
+
+// IsSet reports whether l sets the limit with the given name, which may be "overflow".
+func (l Limits) IsSet(name string) bool {
+	for _, f := range limitFields {
+		if f.Name == name {
+			return *f.At(&l) != 0
+		}
+	}
+	return name == "overflow" && l.Overflow != OverflowUnset
+}

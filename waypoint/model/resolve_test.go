@@ -1,0 +1,82 @@
+package model
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"time"
+)
+
+func TestResolve(t *testing.T) {
+	hour := uint64(time.Hour / time.Millisecond)
+	policy := &Policy{
+		Default: Rule{Defaults: Limits{MaxMessages: 5000}, Caps: Limits{MaxMessages: 20_000, MaxAgeMS: hour}},
+		Rules: []Rule{
+			{Pattern: "orders/#", AllowReject: true, Caps: Limits{MaxMessages: Unlimited, MaxInFlight: Unlimited}},
+			{Pattern: "audit", Defaults: Limits{MaxMessages: Unlimited, Overflow: OverflowReject}, Caps: Limits{MaxMessages: Unlimited}},
+			{Pattern: "tiny", Caps: Limits{MaxMessages: 10}},
+			{Pattern: "jobs", Defaults: Limits{MaxDeliveries: 5, AckTimeoutMS: hour}, Caps: Limits{AckTimeoutMS: 3 * hour, ExpiresAfterMS: 2 * hour}},
+		},
+	}
+	builtin := func(change func(*Limits)) Limits {
+		l := Limits{MaxMessages: 5000, MaxBytes: 1 << 30, MaxAgeMS: hour, MaxInFlight: 1000, Overflow: OverflowDropOldest,
+			MaxDeliveries: Unlimited, AckTimeoutMS: Unlimited, ExpiresAfterMS: Unlimited}
+		change(&l)
+		return l
+	}
+	for _, c := range []struct {
+		name, address string
+		asked         Limits
+		want          Limits
+		adjusted      string // the limits, with a space between
+	}{
+		{"nothing asked", "x", Limits{}, builtin(func(*Limits) {}), ""},
+		{"in flight follows half of max-messages", "x", Limits{MaxMessages: 100},
+			builtin(func(l *Limits) { l.MaxMessages, l.MaxInFlight = 100, 50 }), ""},
+		{"one message, one in flight", "x", Limits{MaxMessages: 1},
+			builtin(func(l *Limits) { l.MaxMessages, l.MaxInFlight = 1, 1 }), ""},
+		{"in flight as asked", "x", Limits{MaxMessages: 100, MaxInFlight: 100},
+			builtin(func(l *Limits) { l.MaxMessages, l.MaxInFlight = 100, 100 }), ""},
+		{"above the caps", "x", Limits{MaxMessages: 20_001, MaxBytes: 1 << 50, MaxAgeMS: 2 * hour, MaxInFlight: 1 << 40},
+			builtin(func(l *Limits) { l.MaxMessages, l.MaxBytes, l.MaxInFlight = 20_000, 100<<30, 10_000 }), "max-messages max-bytes max-age max-in-flight"},
+		{"unlimited is above any cap", "x", Limits{MaxMessages: Unlimited}, builtin(func(l *Limits) { l.MaxMessages = 20_000 }), "max-messages"},
+		{"unlimited where the operator says so", "orders/eu/1", Limits{MaxMessages: Unlimited, Overflow: OverflowReject},
+			builtin(func(l *Limits) { l.MaxMessages, l.Overflow = Unlimited, OverflowReject }), ""},
+		{"in flight is bounded in any case", "orders", Limits{MaxInFlight: Unlimited},
+			builtin(func(l *Limits) { l.MaxInFlight = maxInFlight }), "max-in-flight"},
+		{"reject is not for everybody", "x", Limits{Overflow: OverflowReject}, builtin(func(*Limits) {}), "overflow"},
+		{"reject by default", "audit", Limits{}, builtin(func(l *Limits) { l.MaxMessages, l.Overflow = Unlimited, OverflowReject }), ""},
+		{"reject where it is the default", "audit", Limits{MaxMessages: 7, Overflow: OverflowReject},
+			builtin(func(l *Limits) { l.MaxMessages, l.MaxInFlight, l.Overflow = 7, 3, OverflowReject }), ""},
+		{"a default above the cap is the cap, and nobody's fault", "tiny", Limits{}, builtin(func(l *Limits) { l.MaxMessages, l.MaxInFlight = 10, 5 }), ""},
+		{"what becomes of deliveries, by default", "jobs", Limits{}, builtin(func(l *Limits) { l.MaxDeliveries, l.AckTimeoutMS, l.ExpiresAfterMS = 5, hour, 2*hour }), ""},
+		{"... and as asked", "jobs", Limits{MaxDeliveries: Unlimited, AckTimeoutMS: 4 * hour, ExpiresAfterMS: Unlimited},
+			builtin(func(l *Limits) { l.AckTimeoutMS, l.ExpiresAfterMS = 3*hour, 2*hour }), "ack-timeout expires-after"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			got, adjusted := (policy).Resolve(c.address, c.asked)
+			if got != c.want {
+				t.Errorf("got  %+v\nwant %+v", got, c.want)
+			}
+			var names []string
+			for _, a := range adjusted {
+				names = append(names, a.Limit)
+			}
+			if !slices.Equal(names, strings.Fields(c.adjusted)) {
+				t.Errorf("adjusted %v, want %v", adjusted, c.adjusted)
+			}
+		})
+	}
+}
+
+func TestNoPolicyIsNoLicence(t *testing.T) {
+	got, _ := (&Policy{}).Resolve("x", Limits{})
+	if got != (Limits{MaxMessages: 100_000, MaxBytes: 1 << 30, MaxAgeMS: 7 * dayMS, MaxInFlight: 1000, Overflow: OverflowDropOldest,
+		MaxDeliveries: Unlimited, AckTimeoutMS: Unlimited, ExpiresAfterMS: Unlimited}) {
+		t.Errorf("%+v", got)
+	}
+	got, _ = (&Policy{}).Resolve("x", Limits{MaxMessages: Unlimited, MaxBytes: Unlimited, MaxAgeMS: Unlimited})
+	if got.MaxMessages == Unlimited || got.MaxBytes == Unlimited || got.MaxAgeMS == Unlimited {
+		t.Errorf("unlimited without the operator's word: %+v", got)
+	}
+}
