@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"os"
 	"os/signal"
+	"strings"
 	"syscall"
 
 	"github.com/spf13/cobra"
@@ -18,33 +19,39 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/node"
 )
 
-// newServe makes the command; hurry ends when the node is to stop without delay.
+// newServe returns the serve command. Canceling hurry ends the gradual part of the shutdown.
 func newServe(hurry context.Context, stderr *logqueue.Queue) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "serve",
 		Short: "Run a node",
-		Long: `Run a node until it is told to stop (SIGTERM, Ctrl-C). Without flags it is a node of its own, useful at once: AMQP on
-127.0.0.1:5672, the admin API and metrics on 127.0.0.1:8672, data in ./posthouse-data.
+		Long: `Run a node until SIGTERM or Ctrl-C. Without flags it is a single-node cluster, with AMQP on 127.0.0.1:5672,
+the admin API and metrics on 127.0.0.1:8672, and data in ./posthouse-data.
 
-Every setting has the same name in the YAML file (--config), as a flag and as an environment variable; a flag wins over
-a variable, a variable over the file. The nodes of a cluster have the same cluster.nodes, are started in any order, and
-need no other command to form it.
+Each flag is also a key in the YAML file (--config) and an environment variable: --amqp.listen is POSTHOUSE_AMQP_LISTEN.
+Flags override the environment, which overrides the file. Write sizes as 64KiB or 1GiB, and durations as 30s or 7d.
 
-Told to stop, a node lets its clients go one after another (amqp.drain), and what is on its way be committed (shutdown-timeout); told
-again it lets them all go at once, and told a third time it ends where it is, which loses nothing that was accepted.
+To form a cluster, give every member the same cluster.nodes and start them in any order.
 
-SIGHUP reloads the certificate, key and CA files. It does not reload the configuration.
+Signals:
+  SIGTERM  Disconnect clients gradually (amqp.drain) and commit pending work (shutdown-timeout). A second SIGTERM
+           disconnects all clients at once, and a third exits immediately. No accepted message is lost.
+  SIGHUP   Reload the certificate, key and CA files, but not the configuration.
 
-Exit codes: 0 it was told to stop; 1 it could not start (the configuration, a port, the data directory of another node), or
-its ports failed; 2 the command line is wrong; 4 its disk has failed, or what is on it is damaged, at the start or later:
-another start ends the same until that is mended as the message says.`,
+Exit codes:
+  0  stopped by a signal
+  1  could not start (configuration, port or data directory), or a listener failed
+  2  invalid command line
+  4  disk failure or corrupt data; restarting does not help until it is repaired as the log describes`,
 		Example: `  posthouse serve
   posthouse serve --config node-a.yaml
   posthouse serve --node a --cluster.nodes name=a,raft=10.0.0.1:7100,router=10.0.0.1:7101 --cluster.nodes name=b,...
   POSTHOUSE_LOG_LEVEL=debug posthouse serve`,
 		Args: cobra.NoArgs,
 	}
-	file := cmd.Flags().String("config", os.Getenv("POSTHOUSE_CONFIG"), "configuration file [$POSTHOUSE_CONFIG]")
+	file := cmd.Flags().String("config", os.Getenv("POSTHOUSE_CONFIG"), "YAML configuration `FILE` [$POSTHOUSE_CONFIG]")
+	// Cobra would list the settings alphabetically, all with the type "string".
+	flagHelp := strings.TrimRight(cmd.Flags().FlagUsages(), "\n") + config.FlagUsages()
+	cmd.SetUsageTemplate(strings.Replace(cmd.UsageTemplate(), "{{.LocalFlags.FlagUsages | trimTrailingWhitespaces}}", flagHelp, 1))
 	flags := config.AddFlags(cmd.Flags())
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		signal.Ignore(syscall.SIGPIPE) // the node outlives the reader of its log

@@ -40,22 +40,22 @@ const dayMS = 24 * 60 * 60 * 1000
 var limitFields = []LimitField{
 	{
 		Name: "max-messages", number: 1, Unit: Count, Default: 100_000, Cap: 10_000_000,
-		Usage: "maximum number of messages in the backlog",
+		Usage: "messages in the backlog",
 		At:    func(l *Limits) *uint64 { return &l.MaxMessages },
 	},
 	{
 		Name: "max-bytes", number: 2, Unit: Bytes, Default: 1 << 30, Cap: 100 << 30,
-		Usage: "maximum size of the backlog",
+		Usage: "size of the backlog",
 		At:    func(l *Limits) *uint64 { return &l.MaxBytes },
 	},
 	{
 		Name: "max-age", number: 3, Unit: Millis, Default: 7 * dayMS, Cap: 90 * dayMS,
-		Usage: "maximum age of a message in the backlog",
+		Usage: "age of the oldest message",
 		At:    func(l *Limits) *uint64 { return &l.MaxAgeMS },
 	},
 	{
 		Name: "max-in-flight", number: 4, Unit: Count, Default: 1000, Cap: 10_000,
-		Usage: "maximum number of unacknowledged deliveries",
+		Usage: "unacknowledged deliveries",
 		At:    func(l *Limits) *uint64 { return &l.MaxInFlight },
 	},
 	{

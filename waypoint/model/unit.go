@@ -161,3 +161,6 @@ func (q Unit) Format(n uint64) string {
 	}
 	return strconv.FormatUint(n, 10)
 }
+
+// String returns the placeholder for a value of this unit in help texts.
+func (q Unit) String() string { return [...]string{"N", "SIZE", "DURATION"}[q] }

@@ -13,30 +13,30 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// LeastMemory is the least that a node can be configured to take.
-const LeastMemory = 192 << 20
+// MinMemory is the lowest valid value of Config.Memory.
+const MinMemory = 192 << 20
 
-// MostDrain is the longest that a node can be told to take for letting its clients go.
-const MostDrain = time.Hour
+// MaxDrain is the highest valid value of AMQP.Drain.
+const MaxDrain = time.Hour
 
-// Config is everything that can be set for one node. Sizes are in bytes.
+// Config is the configuration of one node. Sizes are in bytes. The table in settings.go documents each field.
 type Config struct {
-	Node  string // this node's name, unique in its network
-	Data  string // directory of everything durable
-	Keeps bool   // it keeps messages; else it is a router alone
+	Node     string
+	Data     string
+	Waypoint bool // false for a node that runs only a router
 
 	AMQP    AMQP
 	Admin   Admin
 	Cluster Cluster
-	// Listeners are for other routers and for clients, beside AMQP.Listen and the one in Cluster.Nodes.
-	Listeners  []Listener
-	Connectors []Connector
-	Users      []User
-	Limits     Limits
-	Policy     []model.Rule // a rule a pattern
-	Memory     int64        // bound on what the node takes, whatever its peers do; LeastMemory or more
-	Disk       Disk
-	Log        Log
+	// Listeners are in addition to AMQP.Listen and to this node's router address in Cluster.Nodes.
+	Listeners     []Listener
+	Connectors    []Connector
+	Users         []User
+	Subscriptions Subscriptions
+	Policies      []model.Rule
+	Memory        int64
+	Disk          Disk
+	Log           Log
 
 	// MemorySet and MaxConnectionsSet report whether the operator set Memory and AMQP.MaxConnections. The node may
 	// lower the defaults to fit the machine.
@@ -54,124 +54,124 @@ type Config struct {
 // no flag and no key in the file, and the help does not list it.
 const TimeScaleEnv = "POSTHOUSE_TEST_TIME_SCALE"
 
-// AMQP is what clients meet.
+// AMQP configures the listeners for clients and the limits on clients.
 type AMQP struct {
-	Listen         string
-	MaxFrameSize   int64
-	MaxMessageSize int64
-	IdleTimeout    time.Duration
-	LinkCredit     int
-	MaxSessions    int // a connection
-	MaxLinks       int // a connection
-	MaxConnections int // of all clients
-	MaxNodeLinks   int // of all clients
-	Anonymous      bool
-	PlainAnywhere  bool // passwords may come without TLS
-	Drain          time.Duration
-	Advertise      string // host:port where clients reach this node; "": see Entrance
-	TLS            ClientTLS
-	WebSocket      WebSocket
+	Listen          string
+	MaxFrameSize    int64
+	MaxMessageSize  int64
+	IdleTimeout     time.Duration
+	LinkCredit      int
+	MaxSessions     int
+	MaxLinks        int
+	MaxConnections  int
+	MaxNodeLinks    int
+	Anonymous       bool
+	PlainWithoutTLS bool
+	Drain           time.Duration
+	Advertise       string // host:port announced to clients; if empty, it is derived from the listeners
+	TLS             ClientTLS
+	WebSocket       WebSocket
 }
 
-// TLS is PEM files; none: no TLS.
+// TLS names PEM files. The zero value turns TLS off.
 type TLS struct{ Cert, Key, CA string }
 
-// On tells whether there is TLS.
-func (t TLS) On() bool { return t.Cert != "" }
+// Enabled reports whether TLS is configured.
+func (t TLS) Enabled() bool { return t.Cert != "" }
 
-// ClientTLS is TLS for clients. They may begin it on the listener of AMQP, with its TLS header; Listen is for those that
-// begin with TLS (amqps). CA are the authorities of clients' certificates; none: they are not asked for one. Those who ask for a name that
-// is in one of More get that certificate.
+// ClientTLS configures TLS for clients. Listen accepts connections that start with a TLS handshake (amqps); AMQP.Listen
+// accepts those that start with the AMQP TLS header. Clients are asked for a certificate only if CA is set. SNI holds
+// additional certificates, which are selected by the server name that a client requests.
 type ClientTLS struct {
 	TLS
 	Listen string
-	More   []Certificate
+	SNI    []Certificate
 }
 
-// Certificate is the PEM files of one.
+// Certificate names the PEM files of a certificate and its private key.
 type Certificate struct{ Cert, Key string }
 
-// WebSocket is for clients that come by it. They may do so on the HTTP listener of the API; Listen is for nobody else, with
-// TLS (wss) if there is TLS for clients.
+// WebSocket configures AMQP over WebSocket. The admin listener always serves it; Listen is an optional dedicated
+// listener, which uses TLS if clients have TLS.
 type WebSocket struct {
 	Listen  string
 	Origins websocket.Origins
 }
 
-// Admin is the HTTP listener of the API and the metrics.
+// Admin configures the HTTP listener of the admin API and the metrics.
 type Admin struct {
 	Listen string
 	Hosts  []string // additional DNS names under which the API answers
 }
 
-// Cluster is who keeps messages together. Without nodes the node is a cluster of its own.
+// Cluster describes the nodes that replicate messages. If Nodes is empty, this node is a single-node cluster.
 type Cluster struct {
 	ID     string
-	Bind   string // host to listen on in place of the host in Nodes
+	Bind   string // host to listen on instead of the host in Nodes
 	Shards int
 	Nodes  []Node
-	// Routers are the names of nodes that may join the network beside Nodes, if there is TLS; * at the end of one stands for anything.
+	// Routers are the names of non-members that may join the network when TLS is on. A final * matches any suffix.
 	Routers []string
-	TLS     TLS // between nodes, both ways; CA is who has signed the nodes' certificates
+	TLS     TLS // mutual TLS between nodes
 }
 
-// Node is a member of the cluster as all members see it.
+// Node is a member of the cluster.
 type Node struct {
 	Name   string
-	Raft   string // host:port of consensus
-	Router string // host:port of the other routers' AMQP
+	Raft   string // host:port for Raft
+	Router string // host:port for inter-router AMQP
 }
 
-// Role says who is at the other end of a listener.
+// Role is the kind of peer at the other end of a listener or connector.
 type Role string
 
-// Roles.
 const (
 	RoleNormal      Role = "normal"       // clients
-	RoleInterRouter Role = "inter-router" // other routers, and edges
-	RoleEdge        Role = "edge"         // edges alone; of a connector: this node is one
+	RoleInterRouter Role = "inter-router" // interior routers; a listener also accepts edges
+	RoleEdge        Role = "edge"         // a listener accepts only edges; a connector makes this node an edge
 )
 
-// Listener is one more address that is listened on.
+// Listener is an additional address to listen on.
 type Listener struct {
 	Address string
 	Role    Role
-	Cost    int // of ways that come there, 0 for clients and edges
+	Cost    int // minimum routing cost of accepted connections; 0 for clients and edges
 }
 
-// Connector is a way to another router.
+// Connector is an outgoing connection to another router.
 type Connector struct {
 	Address string
-	Role    Role // inter-router or edge
-	Cost    int  // of using it, 1 or more: the higher one of its two ends holds
+	Role    Role // RoleInterRouter or RoleEdge
+	Cost    int  // routing cost, at least 1; the higher of the two ends' costs applies
 }
 
-// User may log in with SASL PLAIN.
+// User is an account that authenticates with a password.
 type User struct{ Name, Password string }
 
-// Limits are those of subscriptions that name none (Default) and the most that any may ask for (Max), where no policy says otherwise.
-type Limits struct {
+// Subscriptions configures durable subscriptions; its keys start with "limits.". Default and Max become the defaults
+// and caps of a new cluster's policy.
+type Subscriptions struct {
 	Default, Max     model.Limits
-	MaxSubscriptions int // of the whole cluster
+	MaxSubscriptions int // in the whole cluster
 	Undelete         time.Duration
 }
 
-// Disk is when a node stops keeping before its disk is full. Sizes that the operator did not set are zero, and storage
-// fits them to the volume.
+// Disk holds the free-space thresholds and the scrub schedule. Sizes that the operator did not set are zero, and
+// storage fits them to the volume.
 type Disk struct {
-	Reserve int64 // ballast that is freed so that confirming and deleting still work
-	Warn    int64 // free bytes below which people and publishers of what is kept are told
-	Low     int64 // free bytes below which publishers of what is kept have less credit
-	Full    int64 // free bytes below which durable publishes are refused
+	Reserve int64 // ballast, released so that acknowledgments and deletions work on a full disk
+	Warn    int64 // free bytes below which publishers and the log get a warning
+	Low     int64 // free bytes below which publishers get less credit
+	Full    int64 // free bytes below which durable publishes are rejected
 
-	Scrub     time.Duration // how often all tables are read to find damage
-	ScrubRate int64         // bytes a second read for that at most
+	Scrub     time.Duration // interval between scans for corruption
+	ScrubRate int64         // bytes per second
 }
 
-// Log is where the log goes: always standard error.
+// Log configures the log, which goes to standard error.
 type Log struct{ Level, Format string }
 
-// Self returns this node's entry in the cluster, or ok=false for a node that is alone.
+// Self returns this node's entry in Cluster.Nodes, if it has one.
 func (c *Config) Self() (Node, bool) {
 	for _, n := range c.Cluster.Nodes {
 		if n.Name == c.Node {
@@ -181,9 +181,9 @@ func (c *Config) Self() (Node, bool) {
 	return Node{}, false
 }
 
-// conflict is what no single value shows: what is wrong with it, and which settings it comes from, the one to be named first. Of a list, item
-// is the record.
-type conflict struct {
+// validationError is an error found after all sources have been read. keys lists the settings involved, starting with
+// the one to name in the message. If that one is a list, item is the index of the offending record.
+type validationError struct {
 	keys keys
 	item int
 	text string
@@ -191,91 +191,96 @@ type conflict struct {
 
 type keys []string
 
-func (k keys) wrong(format string, args ...any) *conflict {
-	return &conflict{keys: k, text: fmt.Sprintf(format, args...)}
+func (k keys) errorf(format string, args ...any) *validationError {
+	return &validationError{keys: k, text: fmt.Sprintf(format, args...)}
 }
 
-// validate checks what no single value shows.
-func (c *Config) validate() *conflict {
+// validate checks ranges and the constraints between settings.
+func (c *Config) validate() *validationError {
 	if c.Data == "" {
-		return keys{"data"}.wrong("is empty; name a directory, e.g. /var/lib/posthouse")
+		return keys{"data"}.errorf("is empty; name a directory, e.g. /var/lib/posthouse")
 	}
 	if _, _, err := net.SplitHostPort(c.Cluster.Bind); err == nil {
-		return keys{"cluster.bind"}.wrong("%q has a port, but the ports come from cluster.nodes; write e.g. 0.0.0.0", c.Cluster.Bind)
+		return keys{"cluster.bind"}.errorf("%q has a port, but the ports come from cluster.nodes; write e.g. 0.0.0.0", c.Cluster.Bind)
 	}
 	if c.Cluster.Shards > 64 {
-		return keys{"cluster.shards"}.wrong("%d is not between 1 and 64; 3 is a good number", c.Cluster.Shards)
+		return keys{"cluster.shards"}.errorf("%d is not between 1 and 64; 3 suits most clusters", c.Cluster.Shards)
 	}
 	if _, ok := c.Self(); len(c.Cluster.Nodes) > 0 && !ok {
-		return keys{"node", "cluster.nodes"}.wrong("%q is not in cluster.nodes (%s); set node to one of them", c.Node, strings.Join(c.Cluster.names(), ", "))
+		return keys{"node", "cluster.nodes"}.errorf("%q is not in cluster.nodes (%s); set node to one of them", c.Node, strings.Join(c.Cluster.names(), ", "))
 	}
-	if wrong := c.validateNetwork(); wrong != nil {
-		return wrong
+	if invalid := c.validateNetwork(); invalid != nil {
+		return invalid
 	}
 	if c.Disk.Full > c.Disk.Low {
-		return keys{"disk.full", "disk.low"}.wrong("%s is above disk.low (%s): publishers would be refused before they lose credit; raise disk.low or lower disk.full", FormatSize(c.Disk.Full), FormatSize(c.Disk.Low))
+		return keys{"disk.full", "disk.low"}.errorf("%s is above disk.low (%s), so publishers would be rejected before they are throttled; "+
+			"raise disk.low or lower disk.full", FormatSize(c.Disk.Full), FormatSize(c.Disk.Low))
 	}
 	if c.Disk.Low > c.Disk.Warn {
-		return keys{"disk.low", "disk.warn"}.wrong("%s is above disk.warn (%s): publishers would lose credit before anybody is warned; raise disk.warn or lower disk.low", FormatSize(c.Disk.Low), FormatSize(c.Disk.Warn))
+		return keys{"disk.low", "disk.warn"}.errorf("%s is above disk.warn (%s), so publishers would be throttled without a warning; "+
+			"raise disk.warn or lower disk.low", FormatSize(c.Disk.Low), FormatSize(c.Disk.Warn))
 	}
 	if c.AMQP.MaxFrameSize < 512 || c.AMQP.MaxFrameSize > 1<<30 {
-		return keys{"amqp.max-frame-size"}.wrong("%d is not between 512 (the least that AMQP allows) and 1GiB; write e.g. 64KiB", c.AMQP.MaxFrameSize)
+		return keys{"amqp.max-frame-size"}.errorf("%d is not between 512 (the AMQP minimum) and 1GiB; 64KiB is typical", c.AMQP.MaxFrameSize)
 	}
-	if c.AMQP.Drain > MostDrain {
-		return keys{"amqp.drain"}.wrong("%s is above %s: whoever stops a node waits for it; write e.g. 30s", FormatDuration(c.AMQP.Drain), FormatDuration(MostDrain))
+	if c.AMQP.Drain > MaxDrain {
+		return keys{"amqp.drain"}.errorf("%s is above the maximum of %s; it delays every shutdown, so use a value such as 30s", FormatDuration(c.AMQP.Drain), FormatDuration(MaxDrain))
 	}
-	if c.Memory < LeastMemory {
-		return keys{"memory"}.wrong("%s is too little; a node needs at least %s", FormatSize(c.Memory), FormatSize(LeastMemory))
+	if c.Memory < MinMemory {
+		return keys{"memory"}.errorf("%s is too little; a node needs at least %s", FormatSize(c.Memory), FormatSize(MinMemory))
 	}
 	if !c.AMQP.Anonymous && len(c.Users) == 0 && c.AMQP.TLS.CA == "" {
-		return keys{"users", "amqp.anonymous"}.wrong("is empty and amqp.anonymous is false: nobody could log in; add a user, allow anonymous clients, or let clients come with certificates (amqp.tls.client-ca)")
+		return keys{"users", "amqp.anonymous"}.errorf("is empty and amqp.anonymous is false, so no client could connect; " +
+			"add a user, allow anonymous clients, or set amqp.tls.client-ca")
 	}
-	if wrong := validateRules("policies", c.Policy); wrong != nil {
-		return wrong
+	if invalid := validateRules("policies", c.Policies); invalid != nil {
+		return invalid
 	}
 	return c.validateTLS()
 }
 
-// Edge tells whether the node is one: it is below another, in place of being a full member of the network.
+// Edge reports whether this node is an edge router, which connects to one interior router and takes no part in routing.
 func (c *Config) Edge() bool {
 	return slices.ContainsFunc(c.Connectors, func(x Connector) bool { return x.Role == RoleEdge })
 }
 
-// validateNetwork keeps who is a member of a waypoint cluster apart from who only finds it by the network.
-func (c *Config) validateNetwork() *conflict {
+// validateNetwork checks that the node has one consistent role: cluster member, interior router or edge router.
+func (c *Config) validateNetwork() *validationError {
 	switch {
-	case !c.Keeps && len(c.Cluster.Nodes) > 0:
-		return keys{"waypoint", "cluster.nodes"}.wrong("false is for a node that keeps nothing, and the nodes of cluster.nodes keep messages together; give this one connectors in place of cluster.nodes")
-	case c.Edge() && c.Keeps:
-		return keys{"connectors", "waypoint"}.wrong("a connector of role edge makes this node an edge, which keeps no messages; set waypoint: false")
+	case !c.Waypoint && len(c.Cluster.Nodes) > 0:
+		return keys{"waypoint", "cluster.nodes"}.errorf("is false, but members of cluster.nodes store messages; " +
+			"give this node connectors instead of cluster.nodes")
+	case c.Edge() && c.Waypoint:
+		return keys{"connectors", "waypoint"}.errorf("role edge makes this node an edge router, which stores nothing; set waypoint: false")
 	case c.Edge() && slices.ContainsFunc(c.Connectors, func(x Connector) bool { return x.Role != RoleEdge }):
-		return keys{"connectors"}.wrong("roles edge and inter-router don't go together: an edge has one node above it, and no neighbours; give all connectors role edge, the best first, or none")
+		return keys{"connectors"}.errorf("roles edge and inter-router cannot be mixed; give all connectors role edge, in order of preference, or none")
 	case c.Edge() && slices.ContainsFunc(c.Listeners, func(x Listener) bool { return x.Role != RoleNormal }):
-		return keys{"listeners", "connectors"}.wrong("this node is an edge (connectors, role edge), and no other node can be below it; listeners of an edge have role normal")
-	case !c.Keeps && len(c.Connectors)+len(c.Listeners) == 0:
-		return keys{"waypoint", "connectors"}.wrong("false is for a node that is a part of a network, and this one is alone; give it connectors, or listeners that others connect to")
-	case c.Keeps && len(c.Cluster.Nodes) == 0 && len(c.Connectors) > 0:
-		return keys{"connectors", "waypoint"}.wrong("a network has one cluster that keeps messages, and this node would be a second one; set waypoint: false, or have the others connect to this one")
+		return keys{"listeners", "connectors"}.errorf("an edge router cannot accept other routers; its listeners must have role normal")
+	case !c.Waypoint && len(c.Connectors)+len(c.Listeners) == 0:
+		return keys{"waypoint", "connectors"}.errorf("is false, but the node is not part of a network; add connectors or listeners")
+	case c.Waypoint && len(c.Cluster.Nodes) == 0 && len(c.Connectors) > 0:
+		return keys{"connectors", "waypoint"}.errorf("a network can have only one cluster, and this node would be a second; " +
+			"set waypoint: false, or make the other nodes connect to this one")
 	}
 	return nil
 }
 
-// validateRules finds rules between which it is open which counts.
-func validateRules(key string, rules []model.Rule) *conflict {
-	ties := (&model.Policy{Rules: rules}).Conflicts(1)
-	if len(ties) == 0 {
+// validateRules reports the first pair of ambiguous patterns.
+func validateRules(key string, rules []model.Rule) *validationError {
+	conflicts := (&model.Policy{Rules: rules}).Conflicts(1)
+	if len(conflicts) == 0 {
 		return nil
 	}
-	wrong := keys{key}.wrong("%s", ties[0])
-	for i := range rules { // the later one, whose place says more than the list's
-		if slices.Contains(ties[0].Patterns[:], rules[i].Pattern) {
-			wrong.item = i
+	invalid := keys{key}.errorf("%s", conflicts[0])
+	for i := range rules { // point at the later of the two rules
+		if slices.Contains(conflicts[0].Patterns[:], rules[i].Pattern) {
+			invalid.item = i
 		}
 	}
-	return wrong
+	return invalid
 }
 
-func (c *Config) validateTLS() *conflict {
+func (c *Config) validateTLS() *validationError {
 	for _, x := range []struct {
 		prefix string
 		tls    TLS
@@ -283,19 +288,19 @@ func (c *Config) validateTLS() *conflict {
 	}{{"amqp.tls.", c.AMQP.TLS.TLS, "client-ca"}, {"cluster.tls.", c.Cluster.TLS, "ca"}} {
 		switch all := (keys{x.prefix + "cert", x.prefix + "key", x.prefix + x.ca}); {
 		case (x.tls.Cert == "") != (x.tls.Key == ""):
-			return all[:2].wrong("a certificate and its key belong together; set both %scert and %skey", x.prefix, x.prefix)
-		case x.tls.CA != "" && !x.tls.On():
-			return keys{all[2], all[0]}.wrong("is of no use without %scert and %skey", x.prefix, x.prefix)
+			return all[:2].errorf("a certificate needs its key; set both %scert and %skey", x.prefix, x.prefix)
+		case x.tls.CA != "" && !x.tls.Enabled():
+			return keys{all[2], all[0]}.errorf("requires %scert and %skey", x.prefix, x.prefix)
 		}
 	}
-	if t := c.Cluster.TLS; t.On() && t.CA == "" {
-		return keys{"cluster.tls.ca", "cluster.tls.cert"}.wrong("is missing: nodes let in who shows a certificate that it has signed; `posthouse cert init` makes one")
+	if t := c.Cluster.TLS; t.Enabled() && t.CA == "" {
+		return keys{"cluster.tls.ca", "cluster.tls.cert"}.errorf("is required to verify other nodes; `posthouse cert init` creates a CA")
 	}
-	if len(c.AMQP.TLS.More) > 0 && !c.AMQP.TLS.On() {
-		return keys{"amqp.tls.certs"}.wrong("is of no use without amqp.tls.cert and amqp.tls.key, which are for clients that ask for no other name")
+	if len(c.AMQP.TLS.SNI) > 0 && !c.AMQP.TLS.Enabled() {
+		return keys{"amqp.tls.certs"}.errorf("requires amqp.tls.cert and amqp.tls.key, the certificate for all other server names")
 	}
-	if c.AMQP.TLS.Listen != "" && !c.AMQP.TLS.On() {
-		return keys{"amqp.tls.listen"}.wrong("is of no use without amqp.tls.cert and amqp.tls.key; `posthouse cert issue` makes them")
+	if c.AMQP.TLS.Listen != "" && !c.AMQP.TLS.Enabled() {
+		return keys{"amqp.tls.listen"}.errorf("requires amqp.tls.cert and amqp.tls.key; `posthouse cert issue` creates them")
 	}
 	return nil
 }
@@ -308,12 +313,12 @@ func (cl *Cluster) names() []string {
 	return names
 }
 
-// OnOneMachine tells whether all nodes reach each other by loopback.
+// OnOneMachine reports whether all members have loopback addresses.
 func (cl *Cluster) OnOneMachine() bool {
 	return !slices.ContainsFunc(cl.Nodes, func(n Node) bool { return !IsLoopback(n.Router) })
 }
 
-// BindAddress is where to listen for an address that others are given.
+// BindAddress returns the address to listen on for one of this node's addresses in Nodes.
 func (cl *Cluster) BindAddress(address string) string {
 	if cl.Bind == "" {
 		return address
@@ -325,8 +330,8 @@ func (cl *Cluster) BindAddress(address string) string {
 	return net.JoinHostPort(cl.Bind, port)
 }
 
-// Load reads the file (if path is not empty), the environment and the flags into the defaults, in this order, and
-// validates the whole.
+// Load returns the validated configuration. It starts from the defaults and applies the file (unless path is empty),
+// the environment and the flags (unless nil), in that order.
 func Load(path string, environ []string, flags *Flags) (*Config, error) {
 	c := &Config{}
 	t := newTable(c)
@@ -353,15 +358,15 @@ func Load(path string, environ []string, flags *Flags) (*Config, error) {
 			return nil, err
 		}
 	}
-	c.MemorySet = t.byKey["memory"].from != ""
-	c.MaxConnectionsSet = t.byKey["amqp.max-connections"].from != ""
-	if wrong := c.validate(); wrong != nil {
-		return nil, t.locate(wrong)
+	c.MemorySet = t.byKey["memory"].source != ""
+	c.MaxConnectionsSet = t.byKey["amqp.max-connections"].source != ""
+	if invalid := c.validate(); invalid != nil {
+		return nil, t.locate(invalid)
 	}
 	for key, size := range map[string]*int64{
 		"disk.reserve": &c.Disk.Reserve, "disk.warn": &c.Disk.Warn, "disk.low": &c.Disk.Low, "disk.full": &c.Disk.Full,
 	} {
-		if t.byKey[key].from == "" {
+		if t.byKey[key].source == "" {
 			*size = 0
 		}
 	}

@@ -63,8 +63,8 @@ func TestDefaultsAloneAreANode(t *testing.T) {
 	if _, ok := c.Self(); ok {
 		t.Error("a node without cluster.nodes is in a cluster")
 	}
-	if c.Limits.Default.MaxAgeMS != 7*24*3600*1000 || c.Limits.Default.MaxBytes != 1<<30 || c.Limits.Default.Overflow != model.OverflowDropOldest {
-		t.Errorf("default limits: %+v", c.Limits.Default)
+	if c.Subscriptions.Default.MaxAgeMS != 7*24*3600*1000 || c.Subscriptions.Default.MaxBytes != 1<<30 || c.Subscriptions.Default.Overflow != model.OverflowDropOldest {
+		t.Errorf("default limits: %+v", c.Subscriptions.Default)
 	}
 }
 
@@ -77,8 +77,8 @@ func TestThreeNodeFile(t *testing.T) {
 	if !ok || self.Raft != "10.0.0.2:7100" || len(c.Cluster.Nodes) != 3 || c.Cluster.ID != "orders" {
 		t.Errorf("cluster: %+v", c.Cluster)
 	}
-	if len(c.Policy) != 1 || c.Policy[0].Caps.MaxAgeMS != 14*24*3600*1000 || !c.Policy[0].AllowReject {
-		t.Errorf("policies: %+v", c.Policy)
+	if len(c.Policies) != 1 || c.Policies[0].Caps.MaxAgeMS != 14*24*3600*1000 || !c.Policies[0].AllowReject {
+		t.Errorf("policies: %+v", c.Policies)
 	}
 }
 
@@ -97,8 +97,8 @@ func TestSourcesInOrder(t *testing.T) {
 // Caps can be set in each of the ways in which everything can.
 func TestCaps(t *testing.T) {
 	c, err := load(t, "amqp: {max-connections: 11}\n", []string{"POSTHOUSE_AMQP_MAX_NODE_LINKS=12"}, "--limits.max-subscriptions=13")
-	if err != nil || c.AMQP.MaxConnections != 11 || c.AMQP.MaxNodeLinks != 12 || c.Limits.MaxSubscriptions != 13 {
-		t.Errorf("%v: %+v %+v", err, c.AMQP, c.Limits)
+	if err != nil || c.AMQP.MaxConnections != 11 || c.AMQP.MaxNodeLinks != 12 || c.Subscriptions.MaxSubscriptions != 13 {
+		t.Errorf("%v: %+v %+v", err, c.AMQP, c.Subscriptions)
 	}
 	if _, err := load(t, "", nil, "--amqp.max-connections=0"); err == nil {
 		t.Error("a node that takes no connection was taken")
@@ -108,11 +108,11 @@ func TestCaps(t *testing.T) {
 // Further certificates come in pairs, and beside the one for who asks for no other name.
 func TestFurtherCertificates(t *testing.T) {
 	c, err := load(t, "amqp:\n  tls: {cert: a.crt, key: a.key, certs: [{cert: b.crt, key: b.key}, {cert: c.crt, key: c.key}]}\n", nil)
-	if err != nil || len(c.AMQP.TLS.More) != 2 || c.AMQP.TLS.More[1] != (Certificate{"c.crt", "c.key"}) {
+	if err != nil || len(c.AMQP.TLS.SNI) != 2 || c.AMQP.TLS.SNI[1] != (Certificate{"c.crt", "c.key"}) {
 		t.Errorf("%v: %+v", err, c)
 	}
 	for text, want := range map[string]string{
-		"amqp:\n  tls: {certs: [{cert: b.crt, key: b.key}]}\n":              "without amqp.tls.cert",
+		"amqp:\n  tls: {certs: [{cert: b.crt, key: b.key}]}\n":              "requires amqp.tls.cert",
 		"amqp:\n  tls: {cert: a.crt, key: a.key, certs: [{cert: b.crt}]}\n": "belong together",
 	} {
 		if _, err := load(t, text, nil); err == nil || !strings.Contains(err.Error(), want) {
@@ -141,15 +141,15 @@ func TestBadSettingsSayWhereWhatAndWhatInstead(t *testing.T) {
 		want    []string
 	}{
 		"unknown key":       {text: "node: a\namqp:\n  lisen: 127.0.0.1:1\n", want: []string{"node.yaml:3:3:", "amqp.lisen", "did you mean amqp.listen?"}},
-		"unknown section":   {text: "qqqqqqqqqqqqqqqqqqq: 1\n", want: []string{"node.yaml:1:1:", "no such setting"}},
+		"unknown section":   {text: "qqqqqqqqqqqqqqqqqqq: 1\n", want: []string{"node.yaml:1:1:", "unknown setting"}},
 		"bad duration":      {text: "amqp:\n  idle-timeout: 60\n", want: []string{"node.yaml:2:17:", "amqp.idle-timeout", `"60" is not a duration`, "30s"}},
 		"bad size":          {text: "memory: much\n", want: []string{"node.yaml:1:9:", "memory", "not a size", "512MiB"}},
 		"list for a value":  {text: "memory: [1, 2]\n", want: []string{"node.yaml:1:1:", "memory: takes one value"}},
 		"value for section": {text: "amqp: yes\n", want: []string{"node.yaml:1:7:", "amqp: is a section"}},
-		"duplicate id":      {text: strings.Replace(three, "name: c", "name: a", 1), want: []string{"node.yaml:8:7:", `the name "a" stands twice`}},
-		"duplicate address": {text: strings.Replace(three, "10.0.0.3:7100", "10.0.0.1:7100", 1), want: []string{"node.yaml:8:7: cluster.nodes: 10.0.0.1:7100 stands twice (for a and c); each needs a port of its own"}},
+		"duplicate id":      {text: strings.Replace(three, "name: c", "name: a", 1), want: []string{"node.yaml:8:7:", `duplicate name "a"`}},
+		"duplicate address": {text: strings.Replace(three, "10.0.0.3:7100", "10.0.0.1:7100", 1), want: []string{"node.yaml:8:7: cluster.nodes: duplicate address 10.0.0.1:7100 (nodes a and c)"}},
 		"not a member":      {text: strings.Replace(three, "node: b", "node: d", 1), want: []string{`node.yaml:2:7: node: "d" is not in cluster.nodes (a, b, c); set node to one of them`}},
-		"unknown field":     {text: strings.Replace(three, "raft: \"10.0.0.1", "rift: \"10.0.0.1", 1), want: []string{"node.yaml:6:17:", `"rift" is no field`, "name, raft, router"}},
+		"unknown field":     {text: strings.Replace(three, "raft: \"10.0.0.1", "rift: \"10.0.0.1", 1), want: []string{"node.yaml:6:17:", `unknown field "rift"`, "name, raft, router"}},
 		"missing field":     {text: "cluster:\n  nodes:\n    - {name: a}\n", want: []string{"node.yaml:3:7:", "cluster.nodes", "is missing"}},
 		"same key twice":    {text: "node: a\nnode: b\n", want: []string{"node.yaml:2:1:", "node"}},
 		"broken syntax":     {text: "node: [a\n", want: []string{"node.yaml:1:"}},
@@ -159,31 +159,31 @@ func TestBadSettingsSayWhereWhatAndWhatInstead(t *testing.T) {
 		"a pattern's, too":  {text: "policies:\n  - {pattern: a, max-messages: 0}\n", want: []string{"node.yaml:2:32: policies: max-messages:", "write none"}},
 		"empty data":        {environ: []string{"POSTHOUSE_DATA="}, want: []string{"POSTHOUSE_DATA", "data: is empty"}},
 		"bind with a port":  {text: "cluster: {bind: '0.0.0.0:7100'}\n", want: []string{"cluster.bind", "has a port"}},
-		"bad variable":      {environ: []string{"POSTHOUSE_NODDE=a"}, want: []string{"environment variable POSTHOUSE_NODDE", "no such setting"}},
+		"bad variable":      {environ: []string{"POSTHOUSE_NODDE=a"}, want: []string{"environment variable POSTHOUSE_NODDE", "unknown setting"}},
 		"bad variable text": {environ: []string{"POSTHOUSE_MEMORY=-1"}, want: []string{"environment variable POSTHOUSE_MEMORY", "not a size"}},
 		"bad flag":          {args: []string{"--amqp.listen=5672"}, want: []string{"--amqp.listen", "not HOST:PORT"}},
 		"bad flag record":   {args: []string{"--cluster.nodes=a"}, want: []string{"--cluster.nodes", "not FIELD=VALUE"}},
 		"small frames":      {text: "amqp: {max-frame-size: 100}\n", want: []string{"node.yaml:1:24: amqp.max-frame-size: 100 is not", "512", "64KiB"}},
-		"a long farewell":   {text: "amqp: {drain: 2h}\n", want: []string{"node.yaml:1:15: amqp.drain: 2h is above 1h", "30s"}},
-		"nowhere to go":     {text: "amqp: {advertise: \"0.0.0.0:5672\"}\n", want: []string{"node.yaml:1:19: amqp.advertise: ", "nowhere that a client could connect to", "a.example.com:5672"}},
+		"a long farewell":   {text: "amqp: {drain: 2h}\n", want: []string{"node.yaml:1:15: amqp.drain: 2h is above the maximum of 1h", "30s"}},
+		"nowhere to go":     {text: "amqp: {advertise: \"0.0.0.0:5672\"}\n", want: []string{"node.yaml:1:19: amqp.advertise: ", "not an address that others can connect to", "a.example.com:5672"}},
 		"not an origin":     {text: "amqp:\n  websocket:\n    origins: https://app.example.com/page\n", want: []string{"node.yaml:3:14: amqp.websocket.origins: ", "invalid origin", "*.example.com"}},
 		"marks crossed":     {text: "disk: {low: 1MiB, full: 2MiB}\n", want: []string{"node.yaml:1:25: disk.full: 2MiB is above disk.low", "raise disk.low"}},
 		"warned too late":   {text: "disk: {low: 3GiB}\n", want: []string{"node.yaml:1:13: disk.low: 3GiB is above disk.warn (2GiB)", "raise disk.warn"}},
-		"reserved user":     {args: []string{"--users=name=anonymous,password=x"}, want: []string{"--users", "take another"}},
-		"operator's user":   {args: []string{"--users=name=$operator,password=x"}, want: []string{"--users", "begins with $", "take another"}},
+		"reserved user":     {args: []string{"--users=name=anonymous,password=x"}, want: []string{"--users", "reserved"}},
+		"operator's user":   {args: []string{"--users=name=$operator,password=x"}, want: []string{"--users", "begins with $", "reserved"}},
 		"no node at all":    {text: strings.Replace(three, "node: b\n", "", 1), want: []string{`node.yaml:4:3: node: "posthouse" is not in cluster.nodes`, "set node"}},
-		"one port":          {text: strings.Replace(three, "10.0.0.3:7101", "10.0.0.3:7100", 1), want: []string{"node.yaml:8:7: cluster.nodes: 10.0.0.3:7100 stands twice (for c and c)"}},
+		"one port":          {text: strings.Replace(three, "10.0.0.3:7101", "10.0.0.3:7100", 1), want: []string{"node.yaml:8:7: cluster.nodes: duplicate address 10.0.0.3:7100 (nodes c and c)"}},
 		"low beside full":   {text: "disk: {low: 1MiB}\n", want: []string{"node.yaml:1:13: disk.full: 256MiB is above disk.low (1MiB)"}},
 		"little memory":     {text: "log: {level: info}\nmemory: 1MiB\n", want: []string{"node.yaml:2:9: memory: 1MiB is too little", "192MiB"}},
 		"many shards":       {text: "cluster: {shards: 100}\n", want: []string{"node.yaml:1:19: cluster.shards: 100 is not between 1 and 64"}},
 		"a flag beside":     {text: "disk: {low: 1GiB}\n", args: []string{"--disk.full=2GiB"}, want: []string{"--disk.full: disk.full: 2GiB is above disk.low"}},
 		"a variable beside": {text: "node: a\n", environ: []string{"POSTHOUSE_MEMORY=1MiB"}, want: []string{"environment variable POSTHOUSE_MEMORY: memory: 1MiB is too little"}},
-		"two documents":     {text: "node: a\n---\nmemory: 1GiB\n", want: []string{"node.yaml:3:1: holds 2 documents", "above the ---"}},
-		"same pattern":      {text: "policies:\n  - pattern: a\n  - {pattern: a, isolated: refuse}\n", want: []string{"node.yaml:3:5: policies: the pattern \"a\" stands twice", "in one entry"}},
+		"two documents":     {text: "node: a\n---\nmemory: 1GiB\n", want: []string{"node.yaml:3:1: the file has 2 YAML documents", "above the ---"}},
+		"same pattern":      {text: "policies:\n  - pattern: a\n  - {pattern: a, isolated: refuse}\n", want: []string{"node.yaml:3:5: policies: duplicate pattern \"a\"", "in one entry"}},
 		"tied patterns":     {text: "policies:\n  - pattern: '*/eu'\n  - {pattern: orders/*}\n", want: []string{"node.yaml:3:5: policies: ", `"*/eu" and "orders/*" both match "orders/eu"`, `add a rule for "orders/eu"`}},
 		"tied in flags":     {args: []string{"--policies=pattern=*/eu", "--policies=pattern=orders/*"}, want: []string{"--policies: ", "neither is more specific"}},
-		"same user":         {text: "users:\n  - {name: a, password: x}\n  - {name: a, password: y}\n", want: []string{"node.yaml:3:5: users: the name \"a\" stands twice", "give each user one entry"}},
-		"nobody can log in": {text: "amqp: {anonymous: false}\n", want: []string{"node.yaml:1:19: users: ", "nobody could log in", "add a user"}},
+		"same user":         {text: "users:\n  - {name: a, password: x}\n  - {name: a, password: y}\n", want: []string{"node.yaml:3:5: users: duplicate name \"a\"", "give each user one entry"}},
+		"nobody can log in": {text: "amqp: {anonymous: false}\n", want: []string{"node.yaml:1:19: users: ", "no client could connect", "add a user"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := load(t, test.text, test.environ, test.args...)
@@ -220,7 +220,7 @@ func TestNetworkSettings(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if c.Keeps || !slices.Equal(c.Connectors, []Connector{{"a.example.com:7101", RoleInterRouter, 5}, {"b.example.com:7101", RoleInterRouter, 1}}) ||
+	if c.Waypoint || !slices.Equal(c.Connectors, []Connector{{"a.example.com:7101", RoleInterRouter, 5}, {"b.example.com:7101", RoleInterRouter, 1}}) ||
 		!slices.Equal(c.Listeners, []Listener{{"0.0.0.0:7101", RoleInterRouter, 1}, {"0.0.0.0:7102", RoleInterRouter, 7}, {"0.0.0.0:5673", RoleNormal, 0}}) || !slices.Equal(c.Cluster.Routers, []string{"edge-*", "r7"}) {
 		t.Errorf("%+v", c)
 	}
@@ -231,16 +231,16 @@ func TestNetworkSettings(t *testing.T) {
 	for text, want := range map[string]string{
 		"connectors:\n  - {address: 'a:1', role: edge}\n":                                                    "set waypoint: false",
 		"waypoint: false\nconnectors:\n  - {address: 'a:1', role: edge}\n  - {address: 'b:1'}\n":             "give all connectors role edge",
-		"waypoint: false\nconnectors:\n  - {address: 'a:1', role: edge}\nlisteners:\n  - {address: 'b:1'}\n": "no other node can be below it",
-		"waypoint: false\nconnectors:\n  - {address: 'a:1', role: edge, cost: 2}\n":                          "put the best one first",
-		"waypoint: false\n":                                                                          "posthouse.yaml:1:11: waypoint: false is for a node that is a part of a network",
-		"connectors:\n  - {address: 'a:1'}\n":                                                        "connectors: a network has one cluster that keeps messages",
+		"waypoint: false\nconnectors:\n  - {address: 'a:1', role: edge}\nlisteners:\n  - {address: 'b:1'}\n": "cannot accept other routers",
+		"waypoint: false\nconnectors:\n  - {address: 'a:1', role: edge, cost: 2}\n":                          "order of preference",
+		"waypoint: false\n":                                                                          "posthouse.yaml:1:11: waypoint: is false, but the node is not part of a network",
+		"connectors:\n  - {address: 'a:1'}\n":                                                        "connectors: a network can have only one cluster",
 		"connectors:\n  - {address: 'a:1', cost: 0}\n":                                               "cost: ",
 		"connectors:\n  - {address: 'a:1', cost: 1000001}\n":                                         "is above 1000000",
 		"listeners:\n  - {address: 'a:1', role: edgy}\n":                                             "normal, inter-router",
-		"listeners:\n  - {address: 'a:1', role: normal, cost: 2}\n":                                  "only ways between nodes cost something",
-		"cluster: {routers: 'a*b'}\n":                                                                "neither a name nor the beginning",
-		"waypoint: false\ncluster:\n  nodes:\n    - {name: posthouse, raft: 'a:1', router: 'a:2'}\n": "give this one connectors in place",
+		"listeners:\n  - {address: 'a:1', role: normal, cost: 2}\n":                                  "only inter-router listeners have a cost",
+		"cluster: {routers: 'a*b'}\n":                                                                "neither a node name nor a prefix",
+		"waypoint: false\ncluster:\n  nodes:\n    - {name: posthouse, raft: 'a:1', router: 'a:2'}\n": "give this node connectors instead",
 	} {
 		if _, err := load(text); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q\n got %v\nwant %s", text, err, want)
@@ -255,6 +255,20 @@ func TestTimeScale(t *testing.T) {
 	for _, text := range []string{"", "0", "11", "0.5", "fast"} {
 		if _, err := load(t, "", []string{TimeScaleEnv + "=" + text}); err == nil || !strings.Contains(err.Error(), TimeScaleEnv) {
 			t.Errorf("%q: got error %v, want one that names the variable", text, err)
+		}
+	}
+}
+
+func TestFlagUsagesAreShortAndTyped(t *testing.T) {
+	help := FlagUsages()
+	for _, s := range Settings() {
+		if s.Type == "" || s.Group == "" || !strings.Contains(help, "\n  --"+s.Key+" "+s.Type+" ") {
+			t.Errorf("the help does not show the type and group of %+v", s)
+		}
+	}
+	for line := range strings.Lines(help) {
+		if len(line) > 120 {
+			t.Errorf("got %d columns, want at most 120: %s", len(line), line)
 		}
 	}
 }

@@ -1,7 +1,8 @@
-// Package config holds what an operator may set, in one table: each setting has one key, which is its place in
-// the YAML file, its flag (--amqp.listen) and its environment variable (POSTHOUSE_AMQP_LISTEN). A later source
-// wins: default, file, environment, flag.
+// Package config reads and validates a node's configuration and policy files.
 //
-// It owns the reading and checking of values and says where a bad one came from (file, line and column; variable;
-// flag), what is wrong and what to write instead. It does not know what the settings are for.
+// One table (settings.go) declares every setting. A setting's key is its path in the YAML file, its flag
+// (--amqp.listen) and, in upper case, its environment variable (POSTHOUSE_AMQP_LISTEN). Flags override the environment,
+// which overrides the file.
+//
+// An error names the source of the bad value (file, line and column; variable; or flag) and suggests a fix.
 package config

@@ -26,10 +26,10 @@ func TestKubernetesServiceVariablesAreIgnored(t *testing.T) {
 	}
 	services := []string{"POSTHOUSE", "POSTHOUSE_0", "POSTHOUSE_ADMIN", "POSTHOUSE_CLUSTER", "POSTHOUSE_AMQP_TLS"}
 	for _, s := range newTable(&Config{}).settings {
-		services = append(services, s.env())
+		services = append(services, s.Env())
 		for _, value := range []string{"=10.96.0.7", "=5672", "=tcp://10.96.0.7:5672"} {
-			if serviceVariable.MatchString(s.env() + value) {
-				t.Errorf("a Service could overwrite the setting %s", s.key)
+			if serviceVariable.MatchString(s.Env() + value) {
+				t.Errorf("a Service could overwrite the setting %s", s.Key)
 			}
 		}
 	}
@@ -42,8 +42,8 @@ func TestKubernetesServiceVariablesAreIgnored(t *testing.T) {
 
 func TestMistypedVariablesAreReported(t *testing.T) {
 	for variable, want := range map[string]string{
-		"POSTHOUSE_PORT=5672":                "POSTHOUSE_PORT: there is no such setting",
-		"POSTHOUSE_ADMIN_PORT=8672":          "POSTHOUSE_ADMIN_PORT: there is no such setting",
+		"POSTHOUSE_PORT=5672":                "POSTHOUSE_PORT: unknown setting",
+		"POSTHOUSE_ADMIN_PORT=8672":          "POSTHOUSE_ADMIN_PORT: unknown setting",
 		"POSTHOUSE_ADMIN_LISTN=0.0.0.0:8672": "did you mean POSTHOUSE_ADMIN_LISTEN?",
 	} {
 		_, err := Load("", append(serviceLinks("POSTHOUSE_ADMIN"), variable), nil)

@@ -2,44 +2,64 @@ package config
 
 import (
 	"fmt"
+	"strings"
 
 	"github.com/spf13/pflag"
 )
 
-// Flags is one flag a setting, on a command's flag set.
+// Flags holds the command-line flags of all settings.
 type Flags struct {
 	set    *pflag.FlagSet
 	values map[string]*string
 	lists  map[string]*[]string
 }
 
-// AddFlags declares a flag for each setting.
+// AddFlags declares a flag for each setting. The flags hold text, which Load parses like that of any other source.
 func AddFlags(set *pflag.FlagSet) *Flags {
 	f := &Flags{set: set, values: map[string]*string{}, lists: map[string]*[]string{}}
 	for _, s := range newTable(&Config{}).settings {
-		usage := fmt.Sprintf("%s [$%s]", s.usage, s.env())
 		if s.isList() {
-			f.lists[s.key] = set.StringArray(s.key, nil, fmt.Sprintf("%s, once an entry: %s", usage, s.example()))
+			f.lists[s.Key] = set.StringArray(s.Key, nil, s.Usage)
 		} else {
-			f.values[s.key] = set.String(s.key, s.def, usage)
+			f.values[s.Key] = set.String(s.Key, s.Default, s.Usage)
 		}
 	}
 	return f
 }
 
+// FlagUsages returns the help for the flags of AddFlags: a heading for each group, and one line for each flag.
+func FlagUsages() string {
+	var b strings.Builder
+	group := ""
+	for _, s := range Settings() {
+		if s.Group != group {
+			group = s.Group
+			fmt.Fprintf(&b, "\n\n%s:", group)
+		}
+		fmt.Fprintf(&b, "\n  %-42s %s", "--"+s.Key+" "+s.Type, s.Usage)
+		switch {
+		case s.Fields != nil:
+			b.WriteString(" (repeatable)")
+		case s.Default != "":
+			fmt.Fprintf(&b, " (default %s)", s.Default)
+		}
+	}
+	return b.String()
+}
+
 func (t *table) readFlags(f *Flags) error {
 	for _, s := range t.settings {
-		if !f.set.Changed(s.key) {
+		if !f.set.Changed(s.Key) {
 			continue
 		}
-		texts := f.lists[s.key]
+		texts := f.lists[s.Key]
 		if !s.isList() {
-			texts = &[]string{*f.values[s.key]}
+			texts = &[]string{*f.values[s.Key]}
 		}
 		if err := s.apply(*texts); err != nil {
-			return fmt.Errorf("--%s: %w", s.key, err)
+			return fmt.Errorf("--%s: %w", s.Key, err)
 		}
-		s.from = "--" + s.key
+		s.source = "--" + s.Key
 	}
 	return nil
 }

@@ -23,16 +23,16 @@ type Policy struct {
 func ReadPolicy(file string, data []byte) (*Policy, error) {
 	p := &Policy{}
 	t := &table{byKey: map[string]*setting{}, help: "`posthouse policy apply --help` shows what a policy can say"}
-	t.value("version", "", "", text(&p.Version))
+	t.value("version", "", "", text("", &p.Version))
 	for _, f := range model.Fields() {
-		t.value("default."+f.Name, "", "", func(text string) error {
+		t.value("default."+f.Name, "", "", value{set: func(text string) error {
 			if f.RuleOnly {
 				return fmt.Errorf("only a rule can say that; one for the pattern \"#\" counts where no other does")
 			}
 			return f.Set(&p.Default, text)
-		})
+		}})
 	}
-	t.list("addresses", policyFields, "", func() { p.Rules = nil }, addRule(&p.Rules))
+	t.list("addresses", ruleFields(), "", func() { p.Rules = nil }, addRule(&p.Rules))
 	t.users(&p.UserPolicy)
 	if err := t.readYAML(file, data); err != nil {
 		return nil, err
@@ -40,8 +40,8 @@ func ReadPolicy(file string, data []byte) (*Policy, error) {
 	if t.empty() {
 		return nil, fmt.Errorf("%s: it says nothing; a policy without rules is `addresses: []`", file)
 	}
-	if wrong := validateRules("addresses", p.Rules); wrong != nil {
-		return nil, t.locate(wrong)
+	if invalid := validateRules("addresses", p.Rules); invalid != nil {
+		return nil, t.locate(invalid)
 	}
 	return p, nil
 }
@@ -49,7 +49,7 @@ func ReadPolicy(file string, data []byte) (*Policy, error) {
 // empty tells whether nothing has been set.
 func (t *table) empty() bool {
 	for _, s := range t.settings {
-		if s.from != "" {
+		if s.source != "" {
 			return false
 		}
 	}

@@ -65,13 +65,13 @@ func TestPolicyComesBackAsItWas(t *testing.T) {
 
 func TestBadPoliciesSayWhereWhatAndWhatInstead(t *testing.T) {
 	for name, test := range map[string]struct{ text, want string }{
-		"unknown section": {"adresses: []\n", "policy.yaml:1:1: adresses: there is no such setting; did you mean addresses?"},
-		"unknown key":     {"addresses:\n  - pattern: a\n    max-mesages: 5\n", `policy.yaml:3:5: addresses: "max-mesages" is no field of it`},
-		"unknown default": {"default: {max-size: 5}\n", "policy.yaml:1:11: default.max-size: there is no such setting; did you mean default.max-age?"},
+		"unknown section": {"adresses: []\n", "policy.yaml:1:1: adresses: unknown setting; did you mean addresses?"},
+		"unknown key":     {"addresses:\n  - pattern: a\n    max-mesages: 5\n", `policy.yaml:3:5: addresses: unknown field "max-mesages"`},
+		"unknown default": {"default: {max-size: 5}\n", "policy.yaml:1:11: default.max-size: unknown setting; did you mean default.max-age?"},
 		"bad duration":    {"addresses:\n  - pattern: a\n    max-age: 5\n", `policy.yaml:3:14: addresses: max-age: "5" is not a duration; write`},
 		"bad word":        {"addresses:\n  - {pattern: a, unrouted: drop}\n", `policy.yaml:2:28: addresses: unrouted: "drop" is not one of accept, release`},
 		"no pattern":      {"addresses:\n  - type: queue\n", "policy.yaml:2:5: addresses: pattern is missing"},
-		"twice":           {"addresses:\n  - pattern: a\n  - pattern: a\n", `policy.yaml:3:5: addresses: the pattern "a" stands twice; put all`},
+		"twice":           {"addresses:\n  - pattern: a\n  - pattern: a\n", `policy.yaml:3:5: addresses: duplicate pattern "a"; put all`},
 		"tie":             {"addresses:\n  - pattern: a/*\n  - pattern: '*/b'\n", `policy.yaml:3:5: addresses: the patterns "*/b" and "a/*" both match "a/b", and neither is more specific; add a rule for "a/b"`},
 		"kept by default": {"default:\n  type: queue\n", `policy.yaml:2:9: default.type: only a rule can say that; one for the pattern "#"`},
 		"nobody":          {"users:\n  - max-bytes: 1GiB\n", `policy.yaml:2:5: users: the name "" is nobody's; write`},

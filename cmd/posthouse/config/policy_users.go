@@ -20,7 +20,7 @@ func UserFieldNames() []string {
 // users declares what a policy says of users.
 func (t *table) users(u *model.UserPolicy) {
 	for _, f := range model.UserFields() {
-		t.value("default-user."+f.Name, "", "", func(text string) error { return f.Set(&u.DefaultUser, text) })
+		t.value("default-user."+f.Name, "", "", value{set: func(text string) error { return f.Set(&u.DefaultUser, text) }})
 	}
 	t.list("users", UserFieldNames(), "", func() { u.Users = nil }, func(r map[string]string) error {
 		var rule model.UserRule

@@ -13,14 +13,14 @@ func (c *Config) addUser(r map[string]string) error {
 		return fmt.Errorf("a user needs a name and a password")
 	}
 	if r["name"] == "anonymous" {
-		return fmt.Errorf("the name \"anonymous\" is that of clients that have not logged in; take another")
+		return fmt.Errorf("the name \"anonymous\" is reserved for unauthenticated clients")
 	}
 	if strings.HasPrefix(r["name"], "$") {
-		return fmt.Errorf("the name %q begins with $, as those do that own what the cluster makes for itself; take another", r["name"])
+		return fmt.Errorf("the name %q begins with $, which is reserved for the system", r["name"])
 	}
 	for _, u := range c.Users {
 		if u.Name == r["name"] {
-			return fmt.Errorf("the name %q stands twice; give each user one entry", u.Name)
+			return fmt.Errorf("duplicate name %q; give each user one entry", u.Name)
 		}
 	}
 	c.Users = append(c.Users, User{Name: r["name"], Password: r["password"]})
@@ -29,26 +29,26 @@ func (c *Config) addUser(r map[string]string) error {
 
 func (c *Config) addCertificate(r map[string]string) error {
 	if r["cert"] == "" || r["key"] == "" {
-		return fmt.Errorf("a certificate and its key belong together; write e.g. cert=b.crt,key=b.key")
+		return fmt.Errorf("a certificate needs its key, for example cert=b.crt,key=b.key")
 	}
-	c.AMQP.TLS.More = append(c.AMQP.TLS.More, Certificate{Cert: r["cert"], Key: r["key"]})
+	c.AMQP.TLS.SNI = append(c.AMQP.TLS.SNI, Certificate{Cert: r["cert"], Key: r["key"]})
 	return nil
 }
 
 func (c *Config) addNode(r map[string]string) error {
 	var n Node
-	for field, set := range map[string]func(string) error{"name": name(&n.Name), "raft": hostPort(&n.Raft), "router": hostPort(&n.Router)} {
-		value, ok := r[field]
+	for field, v := range map[string]value{"name": name(&n.Name), "raft": hostPort(&n.Raft), "router": hostPort(&n.Router)} {
+		text, ok := r[field]
 		if !ok {
-			return fmt.Errorf("%s is missing; write e.g. name=a,raft=10.0.0.1:7100,router=10.0.0.1:7101", field)
+			return fmt.Errorf("%s is missing; for example name=a,raft=10.0.0.1:7100,router=10.0.0.1:7101", field)
 		}
-		if err := set(value); err != nil {
+		if err := v.set(text); err != nil {
 			return fmt.Errorf("%s: %w", field, err)
 		}
 	}
 	for _, other := range c.Cluster.Nodes {
 		if other.Name == n.Name {
-			return fmt.Errorf("the name %q stands twice; names are unique in a cluster", n.Name)
+			return fmt.Errorf("duplicate name %q", n.Name)
 		}
 	}
 	taken := map[string]string{}
@@ -57,7 +57,7 @@ func (c *Config) addNode(r map[string]string) error {
 	}
 	for _, address := range []string{n.Raft, n.Router} {
 		if other, is := taken[address]; is {
-			return fmt.Errorf("%s stands twice (for %s and %s); each needs a port of its own", address, other, n.Name)
+			return fmt.Errorf("duplicate address %s (nodes %s and %s)", address, other, n.Name)
 		}
 		taken[address] = n.Name
 	}
@@ -67,7 +67,7 @@ func (c *Config) addNode(r map[string]string) error {
 
 func (c *Config) addListener(r map[string]string) error {
 	l := Listener{Role: RoleInterRouter}
-	if err := hostPort(&l.Address)(r["address"]); err != nil {
+	if err := hostPort(&l.Address).set(r["address"]); err != nil {
 		return &fieldError{"address", err}
 	}
 	if role, ok := r["role"]; ok {
@@ -78,7 +78,7 @@ func (c *Config) addListener(r map[string]string) error {
 	if l.Role == RoleInterRouter {
 		l.Cost = 1
 	}
-	if err := setCost(&l.Cost, r, l.Role, "only ways between nodes cost something: this listener has role "+string(l.Role)); err != nil {
+	if err := setCost(&l.Cost, r, l.Role, "only inter-router listeners have a cost; this one has role "+string(l.Role)); err != nil {
 		return err
 	}
 	c.Listeners = append(c.Listeners, l)
@@ -87,7 +87,7 @@ func (c *Config) addListener(r map[string]string) error {
 
 func (c *Config) addConnector(r map[string]string) error {
 	k := Connector{Role: RoleInterRouter, Cost: 1}
-	if err := reachable(&k.Address)(r["address"]); err != nil {
+	if err := reachable(&k.Address).set(r["address"]); err != nil {
 		return &fieldError{"address", err}
 	}
 	if role, ok := r["role"]; ok {
@@ -95,28 +95,28 @@ func (c *Config) addConnector(r map[string]string) error {
 			return &fieldError{"role", fmt.Errorf("%q is not one of inter-router, edge", role)}
 		}
 	}
-	if err := setCost(&k.Cost, r, k.Role, "an edge takes the first connector that answers; put the best one first"); err != nil {
+	if err := setCost(&k.Cost, r, k.Role, "an edge uses the first connector that responds; list them in order of preference"); err != nil {
 		return err
 	}
 	for _, other := range c.Connectors {
 		if other.Address == k.Address {
-			return fmt.Errorf("the address %s stands twice; one connector is enough", k.Address)
+			return fmt.Errorf("duplicate address %s", k.Address)
 		}
 	}
 	c.Connectors = append(c.Connectors, k)
 	return nil
 }
 
-// setCost takes the cost of a way between nodes, if one is given. Of other roles it is refused.
-func setCost(to *int, r map[string]string, role Role, refusal string) error {
+// setCost parses the record's cost, if it has one. Roles other than inter-router get roleError.
+func setCost(to *int, r map[string]string, role Role, roleError string) error {
 	text, ok := r["cost"]
 	if !ok {
 		return nil
 	}
 	if role != RoleInterRouter {
-		return &fieldError{"cost", errors.New(refusal)}
+		return &fieldError{"cost", errors.New(roleError)}
 	}
-	if err := positive(to)(text); err != nil {
+	if err := positive(to).set(text); err != nil {
 		return &fieldError{"cost", err}
 	}
 	if *to > 1_000_000 {
@@ -125,25 +125,21 @@ func setCost(to *int, r map[string]string, role Role, refusal string) error {
 	return nil
 }
 
-// policyFields are what a rule can say.
-var policyFields = fieldNames(func(model.Field) bool { return true })
-
-func fieldNames(wanted func(model.Field) bool) (names []string) {
+// ruleFields returns the names of an address rule's fields.
+func ruleFields() (names []string) {
 	for _, f := range model.Fields() {
-		if wanted(f) {
-			names = append(names, f.Name)
-		}
+		names = append(names, f.Name)
 	}
 	return names
 }
 
-// addRule adds a rule of addresses to a list.
+// addRule returns a function that parses a record as an address rule and appends it to *to.
 func addRule(to *[]model.Rule) func(map[string]string) error {
 	patterns := map[string]bool{}
 	return func(r map[string]string) error {
 		var rule model.Rule
 		if _, ok := r["pattern"]; !ok {
-			return fmt.Errorf("pattern is missing; write e.g. pattern=orders/#")
+			return fmt.Errorf("pattern is missing; for example pattern=orders/#")
 		}
 		for _, f := range model.Fields() {
 			if text, ok := r[f.Name]; ok {
@@ -153,10 +149,10 @@ func addRule(to *[]model.Rule) func(map[string]string) error {
 			}
 		}
 		if len(*to) == 0 {
-			clear(patterns) // the list has begun anew
+			clear(patterns) // a later source has replaced the list
 		}
 		if patterns[rule.Pattern] {
-			return fmt.Errorf("the pattern %q stands twice; put all its fields in one entry", rule.Pattern)
+			return fmt.Errorf("duplicate pattern %q; put all its fields in one entry", rule.Pattern)
 		}
 		patterns[rule.Pattern] = true
 		*to = append(*to, rule)
@@ -164,7 +160,7 @@ func addRule(to *[]model.Rule) func(map[string]string) error {
 	}
 }
 
-// fieldError says which field of a record is wrong.
+// fieldError is an error in one field of a record.
 type fieldError struct {
 	field string
 	err   error

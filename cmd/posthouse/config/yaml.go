@@ -3,6 +3,7 @@ package config
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/goccy/go-yaml"
@@ -10,19 +11,19 @@ import (
 	"github.com/goccy/go-yaml/parser"
 )
 
-// at is where in a file something stands.
-type at struct {
+// position is a location in a file.
+type position struct {
 	file         string
 	line, column int
 }
 
-func (a at) String() string { return fmt.Sprintf("%s:%d:%d", a.file, a.line, a.column) }
+func (a position) String() string { return fmt.Sprintf("%s:%d:%d", a.file, a.line, a.column) }
 
-func (a at) errorf(format string, args ...any) error {
+func (a position) errorf(format string, args ...any) error {
 	return fmt.Errorf("%s: %w", a, fmt.Errorf(format, args...))
 }
 
-func place(file string, n ast.Node) at {
+func positionOf(file string, n ast.Node) position {
 	if m, ok := n.(*ast.MappingNode); ok && !m.IsFlowStyle && len(m.Values) > 0 {
 		n = m.Values[0]
 	}
@@ -30,26 +31,26 @@ func place(file string, n ast.Node) at {
 		n = pair.Key // the pair's own token is the colon
 	}
 	p := n.GetToken().Position
-	return at{file, p.Line, p.Column}
+	return position{file, p.Line, p.Column}
 }
 
-// readYAML walks the file's own tree, so that each error can say its line and key.
+// readYAML applies a file. It walks the syntax tree instead of unmarshaling, so that errors can name the line and key.
 func (t *table) readYAML(file string, data []byte) error {
 	tree, err := parser.ParseBytes(data, 0)
 	if err != nil {
 		var syntax *yaml.SyntaxError
 		if errors.As(err, &syntax) {
 			p := syntax.GetToken().Position
-			return at{file, p.Line, p.Column}.errorf("%s", syntax.GetMessage())
+			return position{file, p.Line, p.Column}.errorf("%s", syntax.GetMessage())
 		}
 		return fmt.Errorf("%s: %w", file, err)
 	}
 	if len(tree.Docs) > 1 {
-		where := at{file, 1, 1}
+		pos := position{file, 1, 1}
 		if second := tree.Docs[1].Body; second != nil {
-			where = place(file, second)
+			pos = positionOf(file, second)
 		}
-		return where.errorf("holds %d documents; a configuration is one: put all settings above the ---", len(tree.Docs))
+		return pos.errorf("the file has %d YAML documents; put all settings above the ---", len(tree.Docs))
 	}
 	for _, doc := range tree.Docs {
 		if doc.Body == nil {
@@ -62,7 +63,7 @@ func (t *table) readYAML(file string, data []byte) error {
 	return nil
 }
 
-// entries returns the pairs of a map.
+// entries returns the key-value pairs of a mapping.
 func entries(file, key string, n ast.Node) ([]*ast.MappingValueNode, error) {
 	switch n := n.(type) {
 	case *ast.MappingNode:
@@ -73,9 +74,9 @@ func entries(file, key string, n ast.Node) ([]*ast.MappingValueNode, error) {
 		return nil, nil
 	}
 	if key == "" {
-		return nil, place(file, n).errorf("a configuration is a map of settings, e.g. `node: a`")
+		return nil, positionOf(file, n).errorf("expected a mapping of settings, such as `node: a`")
 	}
-	return nil, place(file, n).errorf("%s: is a section of settings, not a value", key)
+	return nil, positionOf(file, n).errorf("%s: is a section of settings, not a value", key)
 }
 
 func (t *table) readSection(file, prefix string, n ast.Node) error {
@@ -85,28 +86,28 @@ func (t *table) readSection(file, prefix string, n ast.Node) error {
 	}
 	for _, pair := range pairs {
 		key := prefix + pair.Key.GetToken().Value
-		where := place(file, pair.Key)
+		pos := positionOf(file, pair.Key)
 		switch s := t.byKey[key]; {
 		case s == nil && t.isSection(key):
 			if err := t.readSection(file, key+".", pair.Value); err != nil {
 				return err
 			}
 		case s == nil:
-			return where.errorf("%w", t.unknown(key))
+			return pos.errorf("%w", t.unknownKey(key))
 		case s.isList():
 			if err := s.readList(file, pair.Value); err != nil {
 				return err
 			}
-			s.from = where.String()
+			s.source = pos.String()
 		default:
 			value, ok := scalar(pair.Value)
 			if !ok {
-				return where.errorf("%s: takes one value, not a %s", key, strings.ToLower(pair.Value.Type().String()))
+				return pos.errorf("%s: takes one value, not a %s", key, strings.ToLower(pair.Value.Type().String()))
 			}
 			if err := s.set(value); err != nil {
-				return place(file, pair.Value).errorf("%s: %w", key, err)
+				return positionOf(file, pair.Value).errorf("%s: %w", key, err)
 			}
-			s.from = place(file, pair.Value).String()
+			s.source = positionOf(file, pair.Value).String()
 		}
 	}
 	return nil
@@ -114,52 +115,52 @@ func (t *table) readSection(file, prefix string, n ast.Node) error {
 
 func (s *setting) readList(file string, n ast.Node) error {
 	s.reset()
-	s.items = nil
+	s.itemSources = nil
 	list, ok := n.(*ast.SequenceNode)
 	if !ok {
 		if _, null := n.(*ast.NullNode); null {
 			return nil
 		}
-		return place(file, n).errorf("%s: is a list; begin each entry with a dash, e.g. `- {%s: ...}`", s.key, s.fields[0])
+		return positionOf(file, n).errorf("%s: is a list; begin each entry with a dash, as in `- {%s: ...}`", s.Key, s.Fields[0])
 	}
 	for _, item := range list.Values {
 		if err := s.readRecord(file, item); err != nil {
 			return err
 		}
-		s.items = append(s.items, place(file, item).String())
+		s.itemSources = append(s.itemSources, positionOf(file, item).String())
 	}
 	return nil
 }
 
 func (s *setting) readRecord(file string, item ast.Node) error {
-	pairs, err := entries(file, s.key, item)
+	pairs, err := entries(file, s.Key, item)
 	if err != nil {
 		return err
 	}
-	record, places := map[string]string{}, map[string]at{}
+	record, positions := map[string]string{}, map[string]position{}
 	for _, pair := range pairs {
 		field := pair.Key.GetToken().Value
-		if !s.hasField(field) {
-			return place(file, pair.Key).errorf("%s: %q is no field of it; its fields are %s", s.key, field, strings.Join(s.fields, ", "))
+		if !slices.Contains(s.Fields, field) {
+			return positionOf(file, pair.Key).errorf("%s: unknown field %q; the fields are %s", s.Key, field, strings.Join(s.Fields, ", "))
 		}
 		value, ok := scalar(pair.Value)
 		if !ok {
-			return place(file, pair.Value).errorf("%s: %s: takes one value", s.key, field)
+			return positionOf(file, pair.Value).errorf("%s: %s: takes one value", s.Key, field)
 		}
-		record[field], places[field] = value, place(file, pair.Value)
+		record[field], positions[field] = value, positionOf(file, pair.Value)
 	}
 	if err := s.add(record); err != nil {
-		where := place(file, item)
-		var wrong *fieldError
-		if errors.As(err, &wrong) {
-			where = places[wrong.field]
+		pos := positionOf(file, item)
+		var invalid *fieldError
+		if errors.As(err, &invalid) {
+			pos = positions[invalid.field]
 		}
-		return where.errorf("%s: %w", s.key, err)
+		return pos.errorf("%s: %w", s.Key, err)
 	}
 	return nil
 }
 
-// scalar returns a single value as it is written.
+// scalar returns the text of a scalar node.
 func scalar(n ast.Node) (string, bool) {
 	switch n := n.(type) {
 	case *ast.StringNode:

@@ -42,7 +42,7 @@ func (n *Node) meaning() []string {
 		}
 	}
 	kept := "data in " + cfg.Data
-	if !cfg.Keeps {
+	if !cfg.Waypoint {
 		node, kept = fmt.Sprintf("node %s of network %s, a router alone", cfg.Node, cfg.Cluster.ID), "nothing is kept here but a number in "+cfg.Data
 	}
 	if cfg.Edge() {
@@ -72,8 +72,8 @@ func (n *Node) meaning() []string {
 	if cfg.AMQP.Anonymous {
 		login += "; clients that do not log in are let in"
 	}
-	addresses := fmt.Sprintf("rules for addresses: %d", len(cfg.Policy))
-	if len(cfg.Policy) > 0 {
+	addresses := fmt.Sprintf("rules for addresses: %d", len(cfg.Policies))
+	if len(cfg.Policies) > 0 {
 		addresses += "; a new cluster begins with them, one that exists keeps its own (posthouse policy)"
 	}
 	return []string{

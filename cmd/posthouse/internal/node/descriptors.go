@@ -38,14 +38,14 @@ func divideDescriptors(cfg *config.Config, limit int) (descriptorBudget, error) 
 	b.members = others * routerConnsPerMember
 	fixed := processFiles + 2*len(cfg.Listeners) + 4*(others+len(cfg.Connectors)) + 2*(b.raft+b.members)
 	need := fixed + minPeerFiles
-	if cfg.Keeps {
+	if cfg.Waypoint {
 		need += minStoreFiles
 	}
 	if limit < need {
 		return b, fmt.Errorf("the open file limit is %d, but this node needs at least %d; "+
 			"raise it with ulimit -n, LimitNOFILE (systemd) or --ulimit nofile (Docker)", limit, need)
 	}
-	if cfg.Keeps {
+	if cfg.Waypoint {
 		b.store = min(max(limit/4, minStoreFiles), maxStoreFiles, limit-fixed-minPeerFiles)
 	}
 	rest := limit - fixed - b.store

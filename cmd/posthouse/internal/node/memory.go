@@ -63,14 +63,14 @@ func FitMemory(cfg *config.Config, log *slog.Logger) {
 func fitMemory(cfg *config.Config, available int64, source string, log *slog.Logger) {
 	limitLog := log.With("limit", config.FormatSize(available), "source", source)
 	// The remaining fifth is for what the kernel charges to the cgroup: socket buffers and dirty pages.
-	if fits := max(available/5*4, config.LeastMemory); !cfg.MemorySet && fits < cfg.Memory {
+	if fits := max(available/5*4, config.MinMemory); !cfg.MemorySet && fits < cfg.Memory {
 		cfg.Memory = fits
 		limitLog.Info("lowered the default memory bound to fit the limit", "memory", config.FormatSize(cfg.Memory))
 	}
 	if cfg.Memory > available {
 		limitLog.Warn("the memory bound exceeds the limit, so the node may be killed under load; "+
 			"raise the limit or lower the memory setting",
-			"memory", config.FormatSize(cfg.Memory), "minimum", config.FormatSize(config.LeastMemory))
+			"memory", config.FormatSize(cfg.Memory), "minimum", config.FormatSize(config.MinMemory))
 	}
 	fits := int((cfg.Memory - idleMemory) / memoryPerConnection)
 	if !cfg.MaxConnectionsSet && fits < cfg.AMQP.MaxConnections {

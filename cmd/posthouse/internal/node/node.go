@@ -95,7 +95,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	registry.MustRegister(certExpiry{n}, logqueue.Dropped)
 	var started uint64
-	if !n.cfg.Keeps {
+	if !n.cfg.Waypoint {
 		if started, err = incarnation(n.cfg.Data, n.started); err != nil {
 			return dataError(n.cfg, err)
 		}
@@ -104,7 +104,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	if err := n.openRouter(registry, started); err != nil {
 		return err
 	}
-	if n.cfg.Keeps {
+	if n.cfg.Waypoint {
 		if err := n.openGroups(ctx, registry, fatal); err != nil {
 			return err
 		}
@@ -113,7 +113,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	shards := uint32(n.cfg.Cluster.Shards)
 	n.waypoint, err = waypoint.Open(waypoint.Config{Store: n.store, Raft: n.raft, Incarnation: started, Edge: n.cfg.Edge(), Network: n.router.Network(),
 		Dir:       n.cfg.Data,
-		TimeScale: n.cfg.TimeScale, Shards: shards, Policy: policy(n.cfg), MaxSubscriptions: n.cfg.Limits.MaxSubscriptions, Undelete: n.cfg.Limits.Undelete, Events: n.events.tell, Memory: waypointMemory(n.cfg.Memory), Logger: n.log, Registerer: registry, Fatal: fatal})
+		TimeScale: n.cfg.TimeScale, Shards: shards, Policy: policy(n.cfg), MaxSubscriptions: n.cfg.Subscriptions.MaxSubscriptions, Undelete: n.cfg.Subscriptions.Undelete, Events: n.events.tell, Memory: waypointMemory(n.cfg.Memory), Logger: n.log, Registerer: registry, Fatal: fatal})
 	if err != nil {
 		return err
 	}
@@ -147,7 +147,7 @@ func (n *Node) listen(ctx context.Context) error {
 		{"amqp.tls.listen", n.cfg.AMQP.TLS.Listen, &n.secureClients, &s.clientHandshakes, n.cfg.AMQP.TLS.Listen != ""},
 		{"amqp.websocket.listen", n.cfg.AMQP.WebSocket.Listen, &n.webClients, &s.clientHandshakes, n.cfg.AMQP.WebSocket.Listen != ""},
 		{"admin.listen", n.cfg.Admin.Listen, &n.adminListener, &s.adminIdle, true},
-		{"the port of consensus", "127.0.0.1:0", &n.raftListener, &s.raftHandshakes, !clustered && n.cfg.Keeps},
+		{"the port of consensus", "127.0.0.1:0", &n.raftListener, &s.raftHandshakes, !clustered && n.cfg.Waypoint},
 	} {
 		if l.wanted {
 			if err := n.bind(ctx, l.to, l.pool, l.key, l.address); err != nil {
@@ -335,7 +335,7 @@ func (n *Node) view() admin.Node {
 			v.Reasons = append(v.Reasons, "node "+v.Upstream+", which this edge is below, is cut off from the cluster")
 		}
 	} else {
-		if !n.cfg.Keeps && !slices.Contains(slices.Collect(maps.Values(n.router.Connected())), true) {
+		if !n.cfg.Waypoint && !slices.Contains(slices.Collect(maps.Values(n.router.Connected())), true) {
 			v.Reasons = append(v.Reasons, "no other node is connected (connectors, listeners)")
 		}
 		v.Reasons = append(v.Reasons, n.memoryReasons(&v)...)
@@ -381,7 +381,7 @@ func (n *Node) formed() bool {
 
 // cluster is the cluster that keeps messages, as this node sees it, or, if it is no member, the one that leads meta.
 func (n *Node) cluster(ctx context.Context) (c admin.Cluster, err error) {
-	if n.cfg.Keeps {
+	if n.cfg.Waypoint {
 		return n.clusterView(), nil
 	}
 	leader, ok := n.router.Network().Resolve(rpc.Address(rpc.MetaGroup))

@@ -16,7 +16,7 @@ import (
 
 // policy is what the configuration says of addresses. A new cluster begins with it.
 func policy(c *config.Config) model.Policy {
-	return model.Policy{Default: model.Rule{Defaults: c.Limits.Default, Caps: c.Limits.Max}.WithoutBuiltinLimits(), Rules: c.Policy}
+	return model.Policy{Default: model.Rule{Defaults: c.Subscriptions.Default, Caps: c.Subscriptions.Max}.WithoutBuiltinLimits(), Rules: c.Policies}
 }
 
 // maxPolicyBody bounds a policy as text. What the cluster keeps of it is bounded, too.

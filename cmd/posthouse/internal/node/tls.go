@@ -19,9 +19,9 @@ const lookAtCerts = 2 * time.Second
 // secure reads the certificates, and puts TLS on the listeners that have it from the first byte.
 func (n *Node) secure() (err error) {
 	cfg, log := n.cfg, n.log.With("part", "tls")
-	if t := cfg.AMQP.TLS; t.On() {
+	if t := cfg.AMQP.TLS; t.Enabled() {
 		var more []certs.Pair
-		for _, c := range t.More {
+		for _, c := range t.SNI {
 			more = append(more, certs.Pair(c))
 		}
 		if n.clientCerts, err = certs.Load(certs.Files(t.TLS), log, more...); err != nil {
@@ -34,7 +34,7 @@ func (n *Node) secure() (err error) {
 	if n.webClients != nil && n.clientCerts != nil {
 		n.webClients = tls.NewListener(n.webClients, n.clientCerts.Server())
 	}
-	if t := cfg.Cluster.TLS; t.On() {
+	if t := cfg.Cluster.TLS; t.Enabled() {
 		if n.nodeCerts, err = certs.Load(certs.Files(t), log); err != nil {
 			return fmt.Errorf("cluster.tls: %w", err)
 		}

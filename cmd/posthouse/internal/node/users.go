@@ -25,7 +25,7 @@ type users struct {
 
 // authentication lets users in by their passwords or certificates, and others if the operator wants.
 func authentication(cfg *config.Config) (*endpoint.Authentication, error) {
-	a := &endpoint.Authentication{Anonymous: cfg.AMQP.Anonymous, AllowNoSASL: cfg.AMQP.Anonymous, PlainNeedsTLS: !cfg.AMQP.PlainAnywhere}
+	a := &endpoint.Authentication{Anonymous: cfg.AMQP.Anonymous, AllowNoSASL: cfg.AMQP.Anonymous, PlainNeedsTLS: !cfg.AMQP.PlainWithoutTLS}
 	if cfg.AMQP.TLS.CA != "" {
 		a.External = certs.User
 	}

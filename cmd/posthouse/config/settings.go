@@ -1,0 +1,152 @@
+package config
+
+import (
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// newTable declares every setting of a node and binds it to c. The order is that of the help.
+func newTable(c *Config) *table {
+	t := &table{byKey: map[string]*setting{}, help: "see `posthouse serve --help`"}
+	t.nodeSettings(c)
+	t.clientSettings(&c.AMQP)
+	t.securitySettings(c)
+	t.clusterSettings(c)
+	t.limitSettings(c)
+	t.resourceSettings(c)
+	return t
+}
+
+func (t *table) nodeSettings(c *Config) {
+	t.group = "Node"
+	t.value("node", "posthouse", "node name, unique in the network", name(&c.Node))
+	t.value("data", "./posthouse-data", "data directory", text("DIR", &c.Data))
+	t.value("waypoint", "true", "store messages; false runs only a router", boolean(&c.Waypoint)).
+		detail("A waypoint node replicates queues and durable subscriptions with the other members of cluster.nodes.",
+			"A router-only node reaches them through its connectors.")
+	t.value("admin.listen", "127.0.0.1:8672", "address of the admin API and metrics", hostPort(&c.Admin.Listen))
+	t.value("admin.hosts", "", "extra DNS names of the admin API, or *", hostNames(&c.Admin.Hosts)).
+		detail("IP addresses, localhost, the machine's name and the hosts in cluster.nodes are always accepted.",
+			"Requests for other names are refused, to keep web pages from reaching the API.")
+	t.value("log.level", "info", "debug, info, warn or error", oneOf("LEVEL", &c.Log.Level, "debug", "info", "warn", "error"))
+	t.value("log.format", "text", "text or json", oneOf("FORMAT", &c.Log.Format, "text", "json"))
+	t.value("shutdown-timeout", "10s", "time to commit pending work at shutdown", duration(&c.ShutdownTimeout))
+}
+
+func (t *table) clientSettings(a *AMQP) {
+	t.group = "AMQP clients"
+	t.value("amqp.listen", "127.0.0.1:5672", "address for AMQP clients", hostPort(&a.Listen))
+	t.value("amqp.advertise", "", "address announced to clients for failover", optional(reachable(&a.Advertise))).
+		detail("Other nodes list it in failover-server-list. Its host also applies to amqp.tls.listen and amqp.websocket.listen.",
+			"By default each listener's own address is announced, unless it is a wildcard,",
+			"or loopback in a cluster that spans machines.")
+	t.value("amqp.websocket.listen", "", "dedicated address for WebSocket clients", optional(hostPort(&a.WebSocket.Listen))).
+		detail("It uses TLS (wss) if amqp.tls.cert is set. WebSocket clients can also connect to /amqp on admin.listen.")
+	t.value("amqp.websocket.origins", "", "web origins that may connect, or *", origins(&a.WebSocket.Origins)).
+		detail("For example https://app.example.com,*.example.org. The node's own host and port are always allowed.")
+	t.value("amqp.max-frame-size", "64KiB", "largest frame accepted", size(&a.MaxFrameSize))
+	t.value("amqp.max-message-size", "256MiB", "largest message accepted", size(&a.MaxMessageSize))
+	t.value("amqp.idle-timeout", "60s", "close connections that are silent this long", duration(&a.IdleTimeout))
+	t.value("amqp.link-credit", "1000", "unsettled messages per publisher link", positive(&a.LinkCredit))
+	t.value("amqp.max-sessions", "1024", "sessions per connection", positive(&a.MaxSessions))
+	t.value("amqp.max-links", "8192", "links per connection", positive(&a.MaxLinks)).
+		detail("One more link ends its session.")
+	t.value("amqp.max-connections", "10000", "client connections per node", positive(&a.MaxConnections)).
+		detail("Further connections are closed with amqp:resource-limit-exceeded.",
+			"A low open file limit lowers this value, and less than 1GiB of memory lowers the default.")
+	t.value("amqp.max-node-links", "200000", "client links per node", positive(&a.MaxNodeLinks)).
+		detail("Further links are refused with amqp:resource-limit-exceeded.")
+	t.value("amqp.drain", "5s", "time over which to disconnect clients at shutdown", duration(&a.Drain)).
+		detail("Clients are disconnected in random order, at least ten per second.",
+			"With 0s, or after a second SIGTERM, all are disconnected at once.")
+}
+
+func (t *table) securitySettings(c *Config) {
+	t.group = "Client authentication and TLS"
+	a := &c.AMQP
+	t.value("amqp.anonymous", "true", "allow clients that do not authenticate", boolean(&a.Anonymous))
+	t.list("users", []string{"name", "password"}, "user with a password", func() { c.Users = nil }, c.addUser).
+		detail("Users authenticate with SASL SCRAM-SHA-256, SCRAM-SHA-512 or PLAIN.")
+	t.value("amqp.plain-without-tls", "false", "allow SASL PLAIN without TLS", boolean(&a.PlainWithoutTLS)).
+		detail("This exposes passwords to anyone on the network path. SCRAM never needs TLS.")
+	t.value("amqp.tls.listen", "", "address for amqps clients", optional(hostPort(&a.TLS.Listen))).
+		detail("For example 0.0.0.0:5671. Clients can also start TLS on amqp.listen with the AMQP TLS header.")
+	t.value("amqp.tls.cert", "", "PEM certificate chain shown to clients", text("FILE", &a.TLS.Cert)).
+		detail("The file is reloaded when it changes.")
+	t.value("amqp.tls.key", "", "PEM private key of amqp.tls.cert", text("FILE", &a.TLS.Key))
+	t.list("amqp.tls.certs", []string{"cert", "key"}, "extra certificate, chosen by SNI", func() { a.TLS.SNI = nil }, c.addCertificate)
+	t.value("amqp.tls.client-ca", "", "PEM CAs for client certificates", text("FILE", &a.TLS.CA)).
+		detail("A client with a valid certificate can authenticate with SASL EXTERNAL, as the certificate's common name.")
+}
+
+func (t *table) clusterSettings(c *Config) {
+	t.group = "Cluster and network"
+	cl := &c.Cluster
+	t.value("cluster.id", "posthouse", "cluster name; nodes with another are refused", name(&cl.ID))
+	t.list("cluster.nodes", []string{"name", "raft", "router"}, "cluster member", func() { cl.Nodes = nil }, c.addNode).
+		detail("List every member, including this node, identically on all members. raft and router are HOST:PORT.")
+	t.value("cluster.bind", "", "host to listen on, if not that in cluster.nodes", text("HOST", &cl.Bind)).
+		detail("For example 0.0.0.0. The ports still come from cluster.nodes.")
+	t.value("cluster.shards", "3", "number of shards; fixed at the first start", positive(&cl.Shards))
+	t.list("listeners", []string{"address", "role", "cost"}, "extra listener", func() { c.Listeners = nil }, c.addListener).
+		detail("role is inter-router (the default; accepts routers and edges), edge (only edges) or normal (clients).",
+			"cost (default 1) is the minimum cost of an inter-router connection accepted here.")
+	t.list("connectors", []string{"address", "role", "cost"}, "router to connect to", func() { c.Connectors = nil }, c.addConnector).
+		detail("address is a member's router address or an inter-router listener. Other nodes are discovered from there.",
+			"Messages take the path with the lowest total cost (default 1 per connection).",
+			"With role edge this node is an edge router, and uses the first connector that responds.")
+	t.value("cluster.routers", "", "non-members allowed to join, such as edge-*,r7", names(&cl.Routers)).
+		detail("It applies only with cluster.tls. A final * matches any suffix.")
+	t.value("cluster.tls.cert", "", "PEM certificate shown to other nodes", text("FILE", &cl.TLS.Cert)).
+		detail("Its DNS names must include the node name. The file is reloaded when it changes.")
+	t.value("cluster.tls.key", "", "PEM private key of cluster.tls.cert", text("FILE", &cl.TLS.Key))
+	t.value("cluster.tls.ca", "", "PEM CA that signed all node certificates", text("FILE", &cl.TLS.CA)).
+		detail("With cert, key and ca set, all traffic between nodes uses mutual TLS.")
+}
+
+func (t *table) limitSettings(c *Config) {
+	l := &c.Subscriptions
+	t.group = "Default subscription limits"
+	for _, f := range model.LimitFields() {
+		t.value("limits.default."+f.Name, f.Unit.FormatLimit(f.Default), f.Usage, limit(f, &l.Default)).
+			detail("It applies if neither the subscriber nor a policy rule sets the limit. none turns it off.")
+	}
+	overflow := value{"MODE", func(s string) (err error) {
+		l.Default.Overflow, err = model.ParseOverflow(s)
+		return err
+	}}
+	t.value("limits.default.overflow", "drop-oldest", "drop-oldest, drop-newest, suspend or reject", overflow).
+		detail("It selects what happens when a backlog reaches a limit.")
+
+	t.group = "Highest limits that a subscriber may request"
+	for _, f := range model.LimitFields() {
+		t.value("limits.max."+f.Name, f.Unit.FormatLimit(f.Cap), f.Usage, limit(f, &l.Max)).
+			detail("Higher requests are lowered to this value. none allows any.")
+	}
+
+	t.group = "Subscriptions and policies"
+	t.value("limits.max-subscriptions", "100000", "durable subscriptions in the cluster", positive(&l.MaxSubscriptions)).
+		detail("Further subscriptions are refused with amqp:resource-limit-exceeded. Set it identically on all members.")
+	t.value("limits.undelete", "10m", "how long a deleted subscription can be restored", duration(&l.Undelete)).
+		detail("This includes subscriptions deleted by their clients. 0s turns it off. Set it identically on all members.")
+	t.list("policies", ruleFields(), "rule for the addresses matching a pattern", func() { c.Policies = nil }, addRule(&c.Policies)).
+		detail("The most specific pattern wins. Rules have the same fields as in a policy file.")
+}
+
+func (t *table) resourceSettings(c *Config) {
+	t.group = "Memory and disk"
+	d := &c.Disk
+	t.value("memory", "1GiB", "memory limit, at least 192MiB", size(&c.Memory)).
+		detail("No peer can make the node exceed it.",
+			"Unless set, it is lowered to 80% of the container's limit or the machine's memory.")
+	t.value("disk.warn", "2GiB", "free space below which publishers are warned", size(&d.Warn)).
+		detail("The thresholds apply to every node that stores the message. Unless set, it is twice disk.low.")
+	t.value("disk.low", "1GiB", "free space below which publishers are throttled", size(&d.Low)).
+		detail("Publishers get 1/64 of their credit. Unless set, it is at most 1/4 of the volume.")
+	t.value("disk.full", "256MiB", "free space below which nothing more is stored", size(&d.Full)).
+		detail("Publishes that need storage are rejected; others still flow. Unless set, it is at most 1/8 of the volume.")
+	t.value("disk.reserve", "64MiB", "ballast file, released when the disk is full", size(&d.Reserve)).
+		detail("It keeps acknowledgments and deletions working. Unless set, it is at most 1/16 of the volume.")
+	t.value("disk.scrub", "24h", "interval between scans for corruption", duration(&d.Scrub)).
+		detail("A scan also runs after each start. A node that finds corruption logs its location and exits. 0s turns scans off.")
+	t.value("disk.scrub-rate", "64MiB", "bytes per second read by a scan", size(&d.ScrubRate))
+}
