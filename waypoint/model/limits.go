@@ -60,7 +60,7 @@ var limitFields = []LimitField{
 	},
 	{
 		Name: "max-deliveries", number: 6, Unit: Count, Default: Unlimited, Cap: Unlimited,
-		Usage: "failed deliveries before a message is dropped",
+		Usage: "failed deliveries per message",
 		At:    func(l *Limits) *uint64 { return &l.MaxDeliveries },
 	},
 	{
@@ -70,7 +70,7 @@ var limitFields = []LimitField{
 	},
 	{
 		Name: "expires-after", number: 8, Unit: Millis, Default: Unlimited, Cap: Unlimited,
-		Usage: "idle time before the subscription is deleted",
+		Usage: "time without a subscriber before deletion",
 		At:    func(l *Limits) *uint64 { return &l.ExpiresAfterMS },
 	},
 }

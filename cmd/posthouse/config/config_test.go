@@ -113,7 +113,7 @@ func TestFurtherCertificates(t *testing.T) {
 	}
 	for text, want := range map[string]string{
 		"amqp:\n  tls: {certs: [{cert: b.crt, key: b.key}]}\n":              "requires amqp.tls.cert",
-		"amqp:\n  tls: {cert: a.crt, key: a.key, certs: [{cert: b.crt}]}\n": "belong together",
+		"amqp:\n  tls: {cert: a.crt, key: a.key, certs: [{cert: b.crt}]}\n": "needs its key",
 	} {
 		if _, err := load(t, text, nil); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v, want %q", text, err, want)

@@ -36,7 +36,7 @@ func FlagUsages() string {
 			group = s.Group
 			fmt.Fprintf(&b, "\n\n%s:", group)
 		}
-		fmt.Fprintf(&b, "\n  %-42s %s", "--"+s.Key+" "+s.Type, s.Usage)
+		fmt.Fprintf(&b, "\n  %-44s %s", "--"+s.Key+" "+s.Type, s.Usage)
 		switch {
 		case s.Fields != nil:
 			b.WriteString(" (repeatable)")

@@ -113,7 +113,7 @@ func TestBadPolicyRequests(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	for name, test := range map[string]struct{ method, path, body, want string }{
-		"unknown key":  {"PUT", admin.PathPolicy, "addresses:\n  - {pattern: a, max-size: 5}", "body:2:18: addresses: \"max-size\" is no field"},
+		"unknown key":  {"PUT", admin.PathPolicy, "addresses:\n  - {pattern: a, max-size: 5}", "body:2:18: addresses: unknown field \"max-size\""},
 		"tie":          {"PUT", admin.PathPolicy, `{"addresses": [{"pattern": "a/*"}, {"pattern": "*/b"}]}`, "add a rule for \"a/b\""},
 		"nothing":      {"PUT", admin.PathPolicy, "", "it says nothing"},
 		"perhaps":      {"PUT", admin.PathPolicy + "?dry-run=perhaps", "addresses: []", "dry-run"},
