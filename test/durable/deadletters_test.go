@@ -13,14 +13,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// What a subscriber rejects goes to the dead letters, each message once, while the leaders of both are killed. Any client can take them from there and sees where they
-// come from; what an operator sends back gets to that subscriber alone.
+// Rejected messages move to the dead-letter queue exactly once, even if either shard's leader is killed. Any client can
+// consume them and see their origin. A requeued message goes only to its original subscription.
 func TestDeadLetters(t *testing.T) {
-	const graves, all, rejected = "graves", 40, 20
+	const dlq, all, rejected = "dlq", 40, 20
 	ctx := context.Background()
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
-	orders := s.Name("doomed.orders")
+	orders := s.Name("failing.orders")
 	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders})
 	audit := s.Subscribe("audit", nodes[0], actor.Subscription{Address: orders})
 	billing.Record.MayRepeat()
@@ -34,7 +34,7 @@ func TestDeadLetters(t *testing.T) {
 	for i := range all {
 		m := h.Next()
 		if i == rejected {
-			s.Step("node %s is killed, which leads", leader.Name)
+			s.Step("kill the leader, node %s", leader.Name)
 			leader.Kill()
 		}
 		var err error
@@ -48,16 +48,16 @@ func TestDeadLetters(t *testing.T) {
 		}
 	}
 	h.Leave()
-	dead := func() admin.Subscription { return s.MustShow(others[0], graves) }
-	s.Eventually(func() bool { return s.MustShow(others[1], billing.Name()).Messages == 0 }, func() string { return "dead letters are left in the backlog" })
-	wantFigures(t, s.MustShow(others[1], billing.Name()), all, all-rejected, rejected, 0, map[string]uint64{"rejected": rejected})
+	dead := func() admin.Subscription { return s.MustShow(others[0], dlq) }
+	s.Eventually(func() bool { return s.MustShow(others[1], billing.Name()).Messages == 0 }, func() string { return "dead letters remain in the backlog" })
+	wantCounts(t, s.MustShow(others[1], billing.Name()), all, all-rejected, rejected, 0, map[string]uint64{"rejected": rejected})
 	if d := dead(); d.Messages != rejected || !d.Queue {
 		t.Fatalf("%d dead letters, want %d", d.Messages, rejected)
 	}
 	leader.Restart()
 	s.Cluster.WaitReady(actor.Timeout)
-	command(t, others[0], "rejected (shop:unknown: no such customer) by "+billing.Name()+", from "+orders, "dlq", "show", graves, "--count", "1")
-	command(t, others[0], graves, "dlq", "ls")
+	command(t, others[0], "rejected (shop:unknown: no such customer) by "+billing.Name()+", from "+orders, "dlq", "show", dlq, "--count", "1")
+	command(t, others[0], dlq, "dlq", "ls")
 
 	conn, err := actor.Dial(others[1], "", actor.User{})
 	if err != nil {
@@ -68,7 +68,7 @@ func TestDeadLetters(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	rcv, err := session.NewReceiver(ctx, graves, &goamqp.ReceiverOptions{Credit: -1})
+	rcv, err := session.NewReceiver(ctx, dlq, &goamqp.ReceiverOptions{Credit: -1})
 	if err == nil {
 		err = rcv.IssueCredit(1)
 	}
@@ -81,7 +81,7 @@ func TestDeadLetters(t *testing.T) {
 	}
 	from, _ := m.Annotations["x-opt-posthouse-dead-letter"].(map[string]any)
 	if from["reason"] != "rejected" || from["address"] != orders || from["subscription"] != billing.Name() || from["deliveries"] != uint32(1) {
-		t.Errorf("it says of itself: %v", m.Annotations)
+		t.Errorf("unexpected annotations: %v", m.Annotations)
 	}
 	if err := rcv.AcceptMessage(ctx, m); err != nil {
 		t.Fatal(err)
@@ -90,20 +90,20 @@ func TestDeadLetters(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	undertaker := s.LeaderOf(graves)
-	s.Step("node %s is killed, which leads where they are", undertaker.Name)
-	undertaker.Kill()
-	alive := s.Cluster.Others(undertaker)
+	dlqLeader := s.LeaderOf(dlq)
+	s.Step("kill the dead-letter queue's leader, node %s", dlqLeader.Name)
+	dlqLeader.Kill()
+	alive := s.Cluster.Others(dlqLeader)
 	s.Eventually(func() bool {
-		out, err := alive[0].Command("dlq", "requeue", graves)
+		out, err := alive[0].Command("dlq", "requeue", dlq)
 		if err != nil || !strings.Contains(out, "sent") {
 			t.Logf("requeue: %v: %s", err, out)
 		}
-		d, err := s.Show(alive[0], graves)
+		d, err := s.Show(alive[0], dlq)
 		return err == nil && d.Messages == 0
 	}, func() string { return "dead letters are left" })
 	if got := s.MustShow(alive[1], billing.Name()).Messages; got != rejected-1 {
-		t.Fatalf("%d are back, want %d", got, rejected-1)
+		t.Fatalf("%d messages were requeued, want %d", got, rejected-1)
 	}
 	h = s.AttachManual(billing, alive[1])
 	if err := h.IssueCredit(rejected); err != nil {
@@ -111,36 +111,36 @@ func TestDeadLetters(t *testing.T) {
 	}
 	seen := map[string]bool{}
 	for range rejected - 1 {
-		m, err := h.Receive(ctx, nil) // they come as new ones, and the ledger has them
+		m, err := h.Receive(ctx, nil) // bypass the ledger, which would count these as duplicates
 		if err != nil {
 			t.Fatal(err)
 		}
 		seen[fmt.Sprint(m.Properties.MessageID)] = true
 		if len(m.Annotations) > 0 {
-			t.Errorf("%v is not as it was: %v", m.Properties.MessageID, m.Annotations)
+			t.Errorf("%v has leftover annotations: %v", m.Properties.MessageID, m.Annotations)
 		}
 		if err := h.AcceptMessage(ctx, m); err != nil {
 			t.Fatal(err)
 		}
 	}
 	if len(seen) != rejected-1 {
-		t.Errorf("%d of %d are different ones", len(seen), rejected-1)
+		t.Errorf("got %d distinct messages, want %d", len(seen), rejected-1)
 	}
 	h.Leave()
-	undertaker.Restart()
+	dlqLeader.Restart()
 	s.Cluster.WaitReady(actor.Timeout)
 	audit.Attach(alive[0])
 	audit.CatchUp()
 	s.End()
 }
 
-// While the dead letters are full what is rejected stays in the backlog, and everybody who asks is told why. When there is room it goes on by itself, also
-// when the leader is another by then.
+// While the dead-letter queue is full, messages stay in the backlog and "subscription why" explains that. They move as
+// soon as there is space, also under a new leader.
 func TestDeadLettersFull(t *testing.T) {
-	const crypt = "crypt"
+	const dlq = "small-dlq"
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
-	orders := s.Name("buried.orders")
+	orders := s.Name("blocked.orders")
 	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{amqpclient.PropMaxDeliveries: 1}})
 	billing.Record.MayMiss()
 	billing.Leave()
@@ -153,25 +153,25 @@ func TestDeadLettersFull(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	stuck := func() {
+	wantBlocked := func() {
 		t.Helper()
 		s.Eventually(func() bool {
 			out, err := others[0].Command("subscription", "why", billing.Name())
-			return err == nil && strings.Contains(out, "can't go to the dead letters") && strings.Contains(out, crypt)
-		}, func() string { return "nobody says why" })
+			return err == nil && strings.Contains(out, "can't go to the dead letters") && strings.Contains(out, dlq)
+		}, func() string { return "subscription why does not mention the dead-letter queue" })
 		if n := s.MustShow(others[0], billing.Name()).Messages; n != 3 {
-			t.Errorf("%d wait in the backlog, want 3", n)
+			t.Errorf("%d messages are in the backlog, want 3", n)
 		}
 	}
-	stuck()
-	s.Step("node %s, which leads, is killed", leader.Name)
+	wantBlocked()
+	s.Step("kill the leader, node %s", leader.Name)
 	leader.Kill()
-	stuck()
-	command(t, others[0], "gave up 2 messages", "dlq", "purge", crypt, "--yes")
-	s.Eventually(func() bool { return s.MustShow(others[0], billing.Name()).Messages == 1 }, func() string { return "there is room, and they don't go" })
-	command(t, others[0], "gave up 2 messages", "dlq", "purge", crypt, "--yes")
+	wantBlocked()
+	command(t, others[0], "gave up 2 messages", "dlq", "purge", dlq, "--yes")
+	s.Eventually(func() bool { return s.MustShow(others[0], billing.Name()).Messages == 1 }, func() string { return "messages did not move after the purge" })
+	command(t, others[0], "gave up 2 messages", "dlq", "purge", dlq, "--yes")
 	s.Eventually(func() bool { return s.MustShow(others[0], billing.Name()).Messages == 0 }, func() string { return "one is left" })
-	command(t, others[0], "gave up 1 messages", "dlq", "purge", crypt, "--yes")
+	command(t, others[0], "gave up 1 messages", "dlq", "purge", dlq, "--yes")
 	h.Leave()
 	s.End()
 }

@@ -42,7 +42,7 @@ func TestG06OnlyTheMessageThatCrashesItsConsumerIsDropped(t *testing.T) {
 			t.Errorf("%v has delivery-count %d, want 2", m.Properties.MessageID, m.Header.DeliveryCount)
 		}
 	}
-	wantFigures(t, s.MustShow(nodes[0], name), 3, 0, 1, 2, map[string]uint64{"max-deliveries": 1})
+	wantCounts(t, s.MustShow(nodes[0], name), 3, 0, 1, 2, map[string]uint64{"max-deliveries": 1})
 }
 
 func TestG01OversizedMessageStaysStored(t *testing.T) {
@@ -54,11 +54,11 @@ func TestG01OversizedMessageStaysStored(t *testing.T) {
 	if d := within(t, c.detached, "detach"); d.Err == nil || d.Err.Condition != amqp.ErrCondMessageSizeExceeded {
 		t.Fatalf("the link ends with %v", d.Err)
 	}
-	var why string
+	var output string
 	s.Eventually(func() bool {
-		why, _ = nodes[2].Command("subscription", "why", name)
-		return strings.Contains(why, "max-message-size is 1000")
-	}, func() string { return "why answers " + why })
+		output, _ = nodes[2].Command("subscription", "why", name)
+		return strings.Contains(output, "max-message-size is 1000")
+	}, func() string { return "subscription why printed " + output })
 	if m := attachLimited(t, nodes[1], name, orders, 0).take("shop/0")[0]; m.Header.DeliveryCount != 0 {
 		t.Errorf("delivery-count %d, want 0", m.Header.DeliveryCount)
 	}

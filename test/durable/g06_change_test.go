@@ -9,36 +9,36 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Limits are changed by the command line and by the API while publishers and the subscriber go on: they act at once, downwards
-// too, also when the leader was killed right before, and the subscriber's link does not notice, but for what it is told.
+// New limits from the CLI or the API take effect at once, even right after a leader failure, without detaching the
+// subscriber.
 func TestG06LimitsChangeAtOnce(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: roomy, Hold: 10, Credit: 10})
+	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: highLimits, Hold: 10, Credit: 10})
 	leader := s.LeaderOf(sub.Name())
 	others := s.Cluster.Others(leader)
 	sub.Attach(others[0])
 	s.Publish("first", others[1], orders, actor.Load{Count: 5000}).Wait()
 	sub.Until(10)
 
-	s.Step("fewer messages")
+	s.Step("lower max-messages")
 	command(t, nodes[2], "3_000", "subscription", "set", sub.Name(), "--max-messages", "2000", "--dry-run")
-	wantFigures(t, s.MustShow(nodes[1], sub.Name()), 5000, 0, 0, 5000, nil)
+	wantCounts(t, s.MustShow(nodes[1], sub.Name()), 5000, 0, 0, 5000, nil)
 	if out, err := nodes[2].Command("subscription", "set", sub.Name(), "--max-messages", "2000", "--yes"); err != nil || !strings.Contains(out, "max-messages 2_000") {
 		t.Fatalf("%v: %s", err, out)
 	}
-	wantFigures(t, s.MustShow(nodes[1], sub.Name()), 5000, 0, 3000, 2000, map[string]uint64{"max-messages": 3000})
-	s.Step("fewer bytes, as node %s is killed, which leads", leader.Name)
+	wantCounts(t, s.MustShow(nodes[1], sub.Name()), 5000, 0, 3000, 2000, map[string]uint64{"max-messages": 3000})
+	s.Step("kill the leader, node %s, and lower max-bytes", leader.Name)
 	leader.Kill()
 	show := s.Set(others[1], sub.Name(), admin.Limits{MaxBytes: 100_000})
 	if show.Bytes > 100_000 || show.Bytes < 99_000 || show.Dropped+show.Messages != 5000 {
 		t.Errorf("after max-bytes: %+v", show)
 	}
-	s.Step("a lower age, which all have reached")
+	s.Step("lower max-age below the age of all messages")
 	s.Set(others[1], sub.Name(), admin.Limits{MaxAge: "10ms"})
-	s.Eventually(func() bool { return s.MustShow(others[0], sub.Name()).Messages == 0 }, func() string { return "max-age does not act" })
-	s.Step("limits that are raised hold what comes then")
+	s.Eventually(func() bool { return s.MustShow(others[0], sub.Name()).Messages == 0 }, func() string { return "max-age has not dropped the messages" })
+	s.Step("raise the limits")
 	s.Set(others[0], sub.Name(), admin.Limits{MaxAge: "1h", MaxBytes: 1 << 30, MaxMessages: 100_000})
 	s.Publish("second", others[1], orders, actor.Load{Count: 5000}).Wait()
 	show = s.MustShow(others[0], sub.Name())
@@ -47,12 +47,12 @@ func TestG06LimitsChangeAtOnce(t *testing.T) {
 	}
 	sub.CatchUp()
 	if v := s.End(); v.Dropped != 5000 {
-		t.Errorf("told of %d lost messages, want 5000", v.Dropped)
+		t.Errorf("%d dropped messages were reported, want 5000", v.Dropped)
 	}
 }
 
-// Caps by address: a subscriber that asks for more gets the cap, and is told so in the attach's answer; so does the operator. The leader that
-// has told them is killed, and another one says the same.
+// A subscriber that requests more than a policy cap gets the cap in the attach response. An operator gets an error.
+// Both hold under a new leader.
 func TestG06Caps(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
@@ -64,10 +64,10 @@ func TestG06Caps(t *testing.T) {
 		t.Helper()
 		for property, want := range map[string]any{
 			amqpclient.PropMaxMessages: uint64(100), amqpclient.PropMaxBytes: uint64(1 << 20), amqpclient.PropMaxAge: uint64(3_600_000), amqpclient.PropMaxInFlight: uint64(20),
-			amqpclient.PropOverflow: "drop-oldest", // reject is not allowed here
+			amqpclient.PropOverflow: "drop-oldest", // the policy does not allow reject
 		} {
 			if got := sub.Properties()[property]; got != want {
-				t.Errorf("the attach was answered with %s %v, want %v", property, got, want)
+				t.Errorf("the attach response has %s %v, want %v", property, got, want)
 			}
 		}
 	}
@@ -75,17 +75,17 @@ func TestG06Caps(t *testing.T) {
 	sub.Leave()
 	leader := s.Cluster.Leader(0, actor.Timeout)
 	others := s.Cluster.Others(leader)
-	s.Step("node %s, which leads meta, is killed", leader.Name)
+	s.Step("kill meta's leader, node %s", leader.Name)
 	leader.Kill()
 	s.Publish("shop", others[0], orders, actor.Load{Count: 500}).Wait()
-	wantFigures(t, s.MustShow(others[1], sub.Name()), 500, 0, 400, 100, map[string]uint64{"max-messages": 400})
+	wantCounts(t, s.MustShow(others[1], sub.Name()), 500, 0, 400, 100, map[string]uint64{"max-messages": 400})
 
 	for _, limits := range []admin.Limits{{MaxMessages: 101}, {MaxBytes: 2 << 20}, {MaxAge: "2h"}, {MaxInFlight: 21}, {Overflow: "reject"}} {
 		var out admin.Subscription
 		if err := s.TrySet(others[1], sub.Name(), limits, &out); err == nil {
-			t.Errorf("the operator asks for more than the cap, %+v, and gets %+v", limits, out.Limits)
+			t.Errorf("setting %+v above the cap succeeded with %+v", limits, out.Limits)
 		} else if !strings.Contains(err.Error(), "capped.#") {
-			t.Errorf("the operator asks for more than the cap, %+v, and is told %q, which does not name the policy", limits, err)
+			t.Errorf("setting %+v above the cap: the error %q does not name the policy", limits, err)
 		}
 	}
 	if show := s.MustShow(others[0], sub.Name()); show.Limits.MaxMessages != 100 {

@@ -12,8 +12,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// A subscription with overflow=reject comes to its limit: publishers at all nodes are rejected, and are told by whom and why; nothing
-// rejected gets to anybody. Down to 90 % they are accepted again, and not before. All this holds when the leader is killed meanwhile.
+// At the limit of a subscription with overflow=reject, publishes at all nodes are rejected with the subscription's
+// name, and reach no subscriber. They are accepted again once the backlog is down to 90%. All of this survives a leader
+// change.
 func TestG06Reject(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
@@ -21,14 +22,14 @@ func TestG06Reject(t *testing.T) {
 	strict := s.Subscribe("strict", nodes[0], actor.Subscription{
 		Address: orders, Limits: map[string]any{amqpclient.PropMaxMessages: 1000, amqpclient.PropOverflow: "reject"}, Credit: 20,
 	})
-	patient := s.Subscribe("patient", nodes[1], actor.Subscription{Address: orders, Limits: roomy})
+	unlimited := s.Subscribe("patient", nodes[1], actor.Subscription{Address: orders, Limits: highLimits})
 	if got := strict.Properties()[amqpclient.PropOverflow]; got != "reject" {
-		t.Errorf("the attach was answered with overflow %v", got)
+		t.Errorf("the attach response has overflow %v", got)
 	}
 	strict.Leave()
 	leader := s.LeaderOf(strict.Name())
 	others := s.Cluster.Others(leader)
-	patient.Attach(others[1])
+	unlimited.Attach(others[1])
 
 	var publishers []*actor.Publisher
 	for i, n := range nodes {
@@ -43,11 +44,11 @@ func TestG06Reject(t *testing.T) {
 	if accepted != 1000 {
 		t.Errorf("%d messages were accepted, want the 1000 that fit", accepted)
 	}
-	wantFigures(t, s.MustShow(others[1], strict.Name()), 1000, 0, 0, 1000, nil)
+	wantCounts(t, s.MustShow(others[1], strict.Name()), 1000, 0, 0, 1000, nil)
 
 	s.Step("node %s, which leads, is killed", leader.Name)
 	leader.Kill()
-	wantFigures(t, s.MustShow(others[1], strict.Name()), 1000, 0, 0, 1000, nil) // another leads now
+	wantCounts(t, s.MustShow(others[1], strict.Name()), 1000, 0, 0, 1000, nil) // waits for the new leader
 	for i, n := range others {
 		late := s.Publish(fmt.Sprint("late", i), n, orders, actor.Load{Count: 20, MayBeRefused: true})
 		late.Wait()
@@ -57,7 +58,7 @@ func TestG06Reject(t *testing.T) {
 		wantLimitRefusal(t, late.Refusal(), strict.Name(), 1000, "at node "+n.Name+", by a new leader")
 	}
 
-	s.Step("the subscriber takes some: the backlog goes down, not yet to 90 %%")
+	s.Step("consume until the backlog is just above 90%%")
 	limited := s.AttachManual(strict, others[1])
 	limited.Take(99)
 	s.Eventually(func() bool { return s.MustShow(others[0], strict.Name()).Messages == 901 }, func() string { return "not 901 left" })
@@ -66,7 +67,7 @@ func TestG06Reject(t *testing.T) {
 	if probe.Accepted() > 0 {
 		t.Errorf("%d messages were accepted at a backlog of 901 of 1000", probe.Accepted())
 	}
-	s.Step("it takes one more")
+	s.Step("consume one more")
 	limited.Take(1)
 	s.Eventually(func() bool {
 		again := s.Publish("again", others[0], orders, actor.Load{Count: 1, MayBeRefused: true})
@@ -77,12 +78,12 @@ func TestG06Reject(t *testing.T) {
 
 	strict.Attach(others[1])
 	strict.CatchUp()
-	patient.CatchUp()
+	unlimited.CatchUp()
 	s.End()
 }
 
-// The limit by bytes refuses the message that does not fit, and the leader is killed on the way there: what is kept is what was accepted. The operator
-// raises it: publishers go on at once; another policy instead: they go on, and the oldest are dropped.
+// max-bytes rejects the first message that does not fit, also across a leader change. Publishing resumes at once when
+// the operator raises the limit or changes the overflow policy.
 func TestG06RejectIsLiftedByTheOperator(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes

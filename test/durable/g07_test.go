@@ -16,12 +16,11 @@ import (
 
 var backlogMiB = flag.Int("backlog", 128, "MiB that TestG07 publishes into backlogs")
 
-// memoryMiB is configured on the nodes that all tests of this package share. They are processes of their own, built as they are
-// shipped: the race detector of the test has no part in it.
-var memoryMiB = flag.Int64("memory", 512, "MiB of memory that each node is configured to take")
+// memoryMiB is the memory limit of the shared cluster's nodes. They are built without the race detector.
+var memoryMiB = flag.Int64("memory", 512, "memory limit of each node, in MiB")
 
-// Much goes into backlogs with limits, of consumers that never take credit, or take it and read nothing, or settle
-// nothing. A direct receiver never reads its socket. No node's memory grows with any of it.
+// A large volume goes to subscribers that give no credit, do not read or never settle, and to a direct receiver that
+// does not read. Every node stays within its memory limit.
 func TestG07BoundedMemory(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
@@ -32,23 +31,23 @@ func TestG07BoundedMemory(t *testing.T) {
 		sub.Leave()
 		sub.Record.MayMiss()
 		switch i {
-		case 0: // no credit, ever
+		case 0: // no credit
 			s.AttachManual(sub, nodes[1])
-		case 1: // credit for all, nothing settled
+		case 1: // unlimited credit, no settlement
 			if err := s.AttachManual(sub, nodes[2]).IssueCredit(1_000_000); err != nil {
 				t.Fatal(err)
 			}
-		case 2: // credit for all, and a socket that is not read
-			deaf := dialRaw(t, nodes[0], s.Name("deaf"))
-			deaf.named(sub.Name(), orders, 1_000_000)
-			deaf.wantAttached()
-			deaf.socket.deafen()
+		case 2: // unlimited credit, and an unread socket
+			stalled := dialRaw(t, nodes[0], s.Name("deaf"))
+			stalled.named(sub.Name(), orders, 1_000_000)
+			stalled.wantAttached()
+			stalled.socket.stall()
 		}
 	}
-	deaf := dialRaw(t, nodes[0], s.Name("deaf"))
-	deaf.named("", news, 1_000_000)
-	deaf.wantAttached()
-	deaf.socket.deafen()
+	stalled := dialRaw(t, nodes[0], s.Name("deaf"))
+	stalled.named("", news, 1_000_000)
+	stalled.wantAttached()
+	stalled.socket.stall()
 
 	stop := make(chan struct{})
 	watched := make(chan []memory)
@@ -61,11 +60,11 @@ func TestG07BoundedMemory(t *testing.T) {
 		shops = append(shops, s.Publish(fmt.Sprint("shop", i), n, orders, actor.Load{Count: count / 3, Size: size}))
 	}
 	for _, p := range shops {
-		for !p.Finished(actor.Timeout) { // as long as it takes, if it goes on
+		for !p.Finished(actor.Timeout) { // wait as long as there is progress
 			p.More(1)
 		}
 	}
-	deaf.socket.Close() // its node would do so after 30 s: until then nobody says what became of these messages
+	stalled.socket.Close() // otherwise the outcomes wait for the node's 30 s timeout
 	press.Wait()
 	close(stop)
 	bound := *memoryMiB << 20
@@ -75,22 +74,22 @@ func TestG07BoundedMemory(t *testing.T) {
 		case peak.resident == 0 || peak.heap == 0:
 			t.Errorf("node %s was not measured", nodes[i].Name)
 		case max(peak.resident, peak.heap) > bound:
-			t.Errorf("node %s had %d MiB resident and %d MiB of heap; it is configured to take %d", nodes[i].Name, peak.resident>>20, peak.heap>>20, bound>>20)
+			t.Errorf("node %s had %d MiB resident and %d MiB of heap, above its limit of %d", nodes[i].Name, peak.resident>>20, peak.heap>>20, bound>>20)
 		}
 	}
 	s.End()
 }
 
-// memory is what a process has, in bytes.
+// memory is a process's memory use in bytes.
 type memory struct{ resident, heap int64 }
 
-// watchMemory looks at the nodes' memory until it is stopped, and returns the peaks.
+// watchMemory samples the nodes' memory until stop is closed, and returns the peaks.
 func watchMemory(nodes []*proc.Node, stop <-chan struct{}) []memory {
 	peaks := make([]memory, len(nodes))
 	for round := 0; ; round++ {
 		for i, n := range nodes {
 			peaks[i].resident = max(peaks[i].resident, n.RSS())
-			if round%10 == 0 { // reading the metrics costs the node something
+			if round%10 == 0 { // scraping is expensive for the node
 				peaks[i].heap = max(peaks[i].heap, n.Heap())
 			}
 		}
@@ -102,39 +101,39 @@ func watchMemory(nodes []*proc.Node, stop <-chan struct{}) []memory {
 	}
 }
 
-// deafConn is a socket that can stop reading.
-type deafConn struct {
+// stallConn is a connection that can stop reading.
+type stallConn struct {
 	net.Conn
-	deaf chan struct{} // closed from when on nothing more is read
-	done chan struct{}
-	once sync.Once
+	stalled chan struct{} // closed to stop reading
+	done    chan struct{}
+	once    sync.Once
 }
 
-func newDeafConn(c net.Conn) *deafConn {
-	return &deafConn{Conn: c, deaf: make(chan struct{}), done: make(chan struct{})}
+func newStallConn(c net.Conn) *stallConn {
+	return &stallConn{Conn: c, stalled: make(chan struct{}), done: make(chan struct{})}
 }
 
-func (c *deafConn) deafen() { close(c.deaf) }
+func (c *stallConn) stall() { close(c.stalled) }
 
-func (c *deafConn) isDeaf() bool {
+func (c *stallConn) isStalled() bool {
 	select {
-	case <-c.deaf:
+	case <-c.stalled:
 		return true
 	default:
 		return false
 	}
 }
 
-// Read heeds no deadline once it is deaf: only Close ends it.
-func (c *deafConn) Read(b []byte) (int, error) {
-	if !c.isDeaf() {
+// Read blocks until Close once the connection is stalled, ignoring deadlines.
+func (c *stallConn) Read(b []byte) (int, error) {
+	if !c.isStalled() {
 		return c.Conn.Read(b)
 	}
 	<-c.done
 	return 0, net.ErrClosed
 }
 
-func (c *deafConn) Close() error {
+func (c *stallConn) Close() error {
 	c.once.Do(func() { close(c.done) })
 	return c.Conn.Close()
 }

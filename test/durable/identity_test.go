@@ -16,8 +16,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// What Qpid JMS does: a durable subscriber leaves by a detach that does not close; unsubscribing is an attach by name, with a null
-// source, that is closed. Each may come to another node.
+// Qpid JMS leaves a durable subscription with a non-closing detach, and unsubscribes by attaching with a null source
+// and closing. Each step may go to a different node.
 func TestLookupAndUnsubscribeAsJMSDoes(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
@@ -34,10 +34,10 @@ func TestLookupAndUnsubscribeAsJMSDoes(t *testing.T) {
 		src.Outcomes = []amqp.Symbol{amqp.OutcomeAccepted, amqp.OutcomeRejected, amqp.OutcomeReleased, amqp.OutcomeModified}
 		src.Capabilities = []amqp.Symbol{"topic"}
 	})
-	answer := c.wantAttached()
-	wantSource(t, answer.Source, orders)
-	if answer.Source.DistributionMode != "copy" {
-		t.Errorf("distribution-mode %q", answer.Source.DistributionMode)
+	response := c.wantAttached()
+	wantSource(t, response.Source, orders)
+	if response.Source.DistributionMode != "copy" {
+		t.Errorf("distribution-mode %q", response.Source.DistributionMode)
 	}
 
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 5}).Wait()
@@ -46,20 +46,20 @@ func TestLookupAndUnsubscribeAsJMSDoes(t *testing.T) {
 		l.Settle(m.ref, amqp.Accepted{}, nil)
 	}
 	c.detach(l, false, nil)
-	wantFigures(t, s.MustShow(nodes[2], name), 5, 3, 0, 2, nil) // the answer to the detach comes when outcomes before it are committed
+	wantCounts(t, s.MustShow(nodes[2], name), 5, 3, 0, 2, nil) // the detach response follows the commit of earlier outcomes
 
-	s.Step("it comes back at another node: what it had not settled comes again, failed once")
+	s.Step("reattach at another node, and get the unsettled messages with delivery-count 1")
 	c = dialRaw(t, nodes[2], container)
 	l = c.durable("billing", orders, 10, nil)
 	c.wantAttached()
 	for _, m := range c.take("shop/3", "shop/4") {
 		if m.Header.FirstAcquirer || m.Header.DeliveryCount != 1 {
-			t.Errorf("%v comes again with %+v", m.Properties.MessageID, *m.Header)
+			t.Errorf("%v was redelivered with %+v", m.Properties.MessageID, *m.Header)
 		}
 	}
 	c.detach(l, false, nil)
 
-	s.Step("it is looked up at a third node, and removed")
+	s.Step("look it up at a third node, and remove it")
 	c = dialRaw(t, nodes[1], container)
 	l = c.lookup("billing")
 	wantSource(t, c.wantAttached().Source, orders)
@@ -69,8 +69,8 @@ func TestLookupAndUnsubscribeAsJMSDoes(t *testing.T) {
 	c.wantRefused(amqp.ErrCondNotFound)
 }
 
-// A lookup that leaves without closing removes nothing.
-func TestLookupAlone(t *testing.T) {
+// A lookup followed by a non-closing detach removes nothing.
+func TestLookupDoesNotRemove(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	name := s.Create(s.Cluster.Nodes[0], s.Name("billing"), s.Name("orders"), admin.Limits{}).Name
@@ -81,9 +81,8 @@ func TestLookupAlone(t *testing.T) {
 	s.MustShow(s.Cluster.Nodes[2], name)
 }
 
-// How a link ends decides whether the subscription does: closed=true removes it, unless it is a mistake's, or the subscriber has
-// said that its closing is a leaving.
-func TestHowALinkEnds(t *testing.T) {
+// A closing detach removes the subscription, unless it carries an error or the link has on-close=keep.
+func TestLinkEndAndSubscriptionLifetime(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
@@ -116,26 +115,26 @@ func TestHowALinkEnds(t *testing.T) {
 				wantGone(s, container+"/billing")
 				return
 			}
-			// It goes on capturing.
+			// The subscription still stores new messages.
 			before := s.MustShow(nodes[1], container+"/billing").Enqueued
 			s.Publish("after "+test.name, nodes[1], orders, actor.Load{Count: 3}).Wait()
 			if show := s.MustShow(nodes[2], container+"/billing"); show.Enqueued != before+3 {
-				t.Errorf("%d messages captured, want %d", show.Enqueued, before+3)
+				t.Errorf("%d messages enqueued, want %d", show.Enqueued, before+3)
 			}
 		})
 	}
 }
 
-// go-amqp at its defaults names a subscription by nothing but the link property. It takes one message and goes without a word: the
-// subscription that an operator made to last is there, with what was not confirmed, and so is one that such a link made.
-func TestNameAlone(t *testing.T) {
+// With go-amqp's defaults, only the link property names the subscription. Closing the connection keeps the subscription
+// and its backlog, whether an operator or such a link created it.
+func TestSubscriptionByLinkProperty(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	made := s.Create(nodes[0], s.Name("billing"), orders, admin.Limits{}).Name
+	created := s.Create(nodes[0], s.Name("billing"), orders, admin.Limits{}).Name
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 5}).Wait()
-	for i, name := range []string{made, s.Name("new"), made} {
+	for i, name := range []string{created, s.Name("new"), created} {
 		ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
 		defer cancel()
 		conn, err := actor.Dial(nodes[i], "", actor.User{})
@@ -150,7 +149,7 @@ func TestNameAlone(t *testing.T) {
 		if err != nil {
 			t.Fatalf("attach to %s: %v", name, err)
 		}
-		if name == made {
+		if name == created {
 			if err := r.IssueCredit(1); err != nil {
 				t.Fatal(err)
 			}
@@ -161,7 +160,7 @@ func TestNameAlone(t *testing.T) {
 			if err := r.AcceptMessage(ctx, m); err != nil {
 				t.Fatal(err)
 			}
-			s.Eventually(func() bool { return s.MustShow(nodes[2], name).Acknowledged == uint64(1+i/2) }, func() string { return "it is not confirmed" })
+			s.Eventually(func() bool { return s.MustShow(nodes[2], name).Acknowledged == uint64(1+i/2) }, func() string { return "the message is not acknowledged" })
 		}
 		if err := conn.Close(); err != nil {
 			t.Fatal(err)
@@ -169,18 +168,18 @@ func TestNameAlone(t *testing.T) {
 	}
 	s.Publish("late", nodes[1], orders, actor.Load{Count: 1}).Wait()
 
-	s.Step("a subscription that was to end with its link, and was left last, is gone")
+	s.Step("wait for a subscription that was detached later to expire")
 	c := dialRaw(t, nodes[0], s.Name("client"))
 	l := c.durable("other", orders, 10, func(src *amqp.Source) { src.ExpiryPolicy, src.Timeout = amqp.ExpireLinkDetach, 1 })
 	c.wantAttached()
 	c.detach(l, false, nil)
 	wantGone(s, s.Name("client")+"/other")
-	wantFigures(t, s.MustShow(nodes[2], made), 6, 2, 0, 4, nil)
-	wantFigures(t, s.MustShow(nodes[2], s.Name("new")), 1, 0, 0, 1, nil)
+	wantCounts(t, s.MustShow(nodes[2], created), 6, 2, 0, 4, nil)
+	wantCounts(t, s.MustShow(nodes[2], s.Name("new")), 1, 0, 0, 1, nil)
 }
 
-// A timeout on a subscription that does not live for ever: it goes when that has passed after the event it is to be counted from, and no
-// earlier event starts it. Three, with the same timeout, lose their link, their session and their connection together.
+// A subscription expires when its timeout has passed after the event that its expiry policy names, and not after an
+// earlier event.
 func TestExpiry(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
@@ -196,7 +195,7 @@ func TestExpiry(t *testing.T) {
 		}
 	}
 	name := func(policy amqp.ExpiryPolicy) string { return container + "/" + string(policy) }
-	// One that had been started too early would be gone with, or before, the one that was to go.
+	// A timer that started too early would have fired by now.
 	wantLeft := func(policies ...amqp.ExpiryPolicy) {
 		t.Helper()
 		for _, policy := range policies {
@@ -219,8 +218,8 @@ func TestExpiry(t *testing.T) {
 	wantGone(s, name(amqp.ExpireConnectionClose))
 }
 
-// What expires with the connection outlives the end of a session, by which another one's time was up.
-func TestExpiryGoesByItsOwnEvent(t *testing.T) {
+// A subscription that expires with its connection outlives one that expires with its session.
+func TestExpiryFollowsItsOwnEvent(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
@@ -239,19 +238,19 @@ func TestExpiryGoesByItsOwnEvent(t *testing.T) {
 	wantGone(s, container+"/stays")
 }
 
-// A second link takes over at once, wherever it is: the first is told amqp:link:stolen. What the first held comes first, in
-// order, and says that it is seen again.
-func TestTakeover(t *testing.T) {
+// A second link at any node steals the subscription. It first gets the old link's unsettled messages, in order and
+// flagged as redelivered.
+func TestLinkStealing(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: roomy, Hold: 50, Credit: 100})
+	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: highLimits, Hold: 50, Credit: 100})
 	sub.Record.MayRepeat()
 	pub := s.Publish("shop", nodes[1], orders, actor.Load{Window: 100, Every: 200 * time.Microsecond})
 	for i := range 6 {
 		sub.More(100)
-		s.Step("taken over by node %s", nodes[(i+1)%3].Name)
+		s.Step("steal the link from node %s", nodes[(i+1)%3].Name)
 		sub.Attach(nodes[(i+1)%3])
 	}
 	sub.More(100)
@@ -260,7 +259,7 @@ func TestTakeover(t *testing.T) {
 	s.End()
 }
 
-// Another user with the same names gets neither the subscription nor its backlog.
+// Another user cannot attach to a subscription by using the same names.
 func TestOwner(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
@@ -275,10 +274,10 @@ func TestOwner(t *testing.T) {
 		wantAttachError(t, nodes[2], u, sub.Name(), orders, goamqp.ErrCondUnauthorizedAccess)
 	}
 	if _, err := actor.Dial(nodes[0], "", actor.User{Name: "alice", Password: "secret-b"}); err == nil {
-		t.Error("logged in with another's password")
+		t.Error("logged in with another user's password")
 	}
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 10}).Wait()
-	sub.CatchUp() // its link was not touched
+	sub.CatchUp() // the owner's link is unaffected
 	s.End()
 }
 
@@ -311,7 +310,7 @@ func wantSource(t *testing.T, src *amqp.Source, address string) {
 	}
 }
 
-// wantGone waits until all nodes that run say that there is no such subscription.
+// wantGone waits until every running node reports that the subscription does not exist.
 func wantGone(s *actor.Scenario, name string) {
 	s.T.Helper()
 	for _, n := range s.Cluster.Nodes {
@@ -322,6 +321,6 @@ func wantGone(s *actor.Scenario, name string) {
 			_, err := s.Show(n, name)
 			var e *admin.Error
 			return errors.As(err, &e) && e.Condition == string(goamqp.ErrCondNotFound)
-		}, func() string { return "subscription " + name + " is still there" })
+		}, func() string { return "subscription " + name + " still exists" })
 	}
 }

@@ -18,16 +18,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// toldOf wants that a delivery tells of so many lost messages, by their cause.
-func toldOf(t *testing.T, m *goamqp.Message, cause string, messages uint64) {
+// wantGapCause checks that a delivery reports a gap with the given cause and size.
+func wantGapCause(t *testing.T, m *goamqp.Message, cause string, messages uint64) {
 	t.Helper()
 	if g, ok := amqpclient.GapOf(m); !ok || g.Messages != messages || g.Causes[cause] != messages {
-		t.Errorf("%v tells of %+v (%v), want %d %s", m.Properties.MessageID, g, ok, messages, cause)
+		t.Errorf("%v has gap %+v (%v), want %d %s", m.Properties.MessageID, g, ok, messages, cause)
 	}
 }
 
-// A message that its subscriber fails at is given up after three times, and one that it keeps to itself is taken back and sent again, while the leader is
-// killed under both. What the subscriber says too late changes nothing, its link goes on, and nothing new overtakes what comes again.
+// A message is dropped after three failures, and an unsettled one is redelivered after the ack timeout, across a leader
+// change. A late outcome changes nothing, and redeliveries come before new messages.
 func TestMaxDeliveriesAndAckTimeout(t *testing.T) {
 	ctx := context.Background()
 	s := beginIsolated(t)
@@ -45,8 +45,8 @@ func TestMaxDeliveriesAndAckTimeout(t *testing.T) {
 	h := s.AttachManual(sub, others[0])
 	fails := h.Next()
 	wantMessage(t, fails, "shop/0", true, 0)
-	kept := h.Next()
-	wantMessage(t, kept, "shop/1", true, 0)
+	unsettled := h.Next()
+	wantMessage(t, unsettled, "shop/1", true, 0)
 	for i := range 3 {
 		if i == 2 {
 			s.Step("node %s, which leads, is killed", leader.Name)
@@ -63,26 +63,27 @@ func TestMaxDeliveriesAndAckTimeout(t *testing.T) {
 	s.Eventually(func() bool {
 		show := s.MustShow(others[1], sub.Name())
 		return show.AttachedNode != "" && show.Dropped == 1 && show.InFlight == 0
-	}, func() string { return "what it keeps is not taken back" })
-	s.Step("what it kept is taken back")
+	}, func() string { return "the ack timeout has not fired" })
+	s.Step("the ack timeout has fired")
 	again := h.Next()
 	wantMessage(t, again, "shop/1", false, 1)
-	toldOf(t, again, "max-deliveries", 1)
-	if err := h.AcceptMessage(ctx, kept); err != nil {
-		t.Errorf("a late outcome is answered with %v", err)
+	wantGapCause(t, again, "max-deliveries", 1)
+	if err := h.AcceptMessage(ctx, unsettled); err != nil {
+		t.Errorf("late outcome: %v", err)
 	}
 	if err := h.RejectMessage(ctx, again, nil); err != nil {
 		t.Fatal(err)
 	}
 	h.Take(2)
 	h.Leave()
-	s.Eventually(func() bool { return s.MustShow(others[1], sub.Name()).Messages == 0 }, func() string { return "something is left" })
-	wantFigures(t, s.MustShow(others[1], sub.Name()), 4, 2, 2, 0, map[string]uint64{"max-deliveries": 1, "rejected": 1})
+	s.Eventually(func() bool { return s.MustShow(others[1], sub.Name()).Messages == 0 }, func() string { return "the backlog is not empty" })
+	wantCounts(t, s.MustShow(others[1], sub.Name()), 4, 2, 2, 0, map[string]uint64{"max-deliveries": 1, "rejected": 1})
 	s.End()
 }
 
-// Two subscribers are away while more is published than they may have, and the leader is killed in the middle. One drops the newest, the other is suspended: both
-// have the first hundred, to the message, and hear of one gap. The first goes on when it has read, the other when its operator says so.
+// Two detached subscriptions overflow across a leader change, one with drop-newest and one with suspend. Both retain
+// exactly the first 100 messages and report one gap. The first resumes when it is consumed, and the second when the
+// operator resumes it.
 func TestG06DropNewestAndSuspend(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
@@ -100,12 +101,12 @@ func TestG06DropNewestAndSuspend(t *testing.T) {
 	s.Step("node %s, which leads, is killed", leader.Name)
 	leader.Kill()
 	shop.Wait()
-	wantFigures(t, s.MustShow(others[1], newest.Name()), 3000, 0, 2900, 100, map[string]uint64{"max-messages": 2900})
-	wantFigures(t, s.MustShow(others[1], suspended.Name()), 3000, 0, 2900, 100, map[string]uint64{"suspended": 2900})
+	wantCounts(t, s.MustShow(others[1], newest.Name()), 3000, 0, 2900, 100, map[string]uint64{"max-messages": 2900})
+	wantCounts(t, s.MustShow(others[1], suspended.Name()), 3000, 0, 2900, 100, map[string]uint64{"suspended": 2900})
 	s.Eventually(func() bool {
 		out, err := others[1].Command("subscription", "ls", "--risk")
 		return err == nil && strings.Contains(out, newest.Name()) && strings.Contains(out, suspended.Name())
-	}, func() string { return "no risk is seen in what has come true" })
+	}, func() string { return "ls --risk does not list the full subscriptions" })
 
 	newest.Attach(others[0])
 	newest.Until(100)
@@ -128,33 +129,33 @@ func TestG06DropNewestAndSuspend(t *testing.T) {
 	s.End()
 }
 
-// A subscription that nobody has been attached to for its limit is removed; one without that limit stays, and so does one whose subscriber is there. The leader that
-// knows who is there is killed, and for longer than the limit nobody leads.
+// A subscription is removed after expires-after without a link. One without the limit stays, and so does an attached
+// one, even if meta has no leader for longer than the limit.
 func TestExpiresAfter(t *testing.T) {
 	s := beginIsolated(t)
 	leader := s.Cluster.Leader(0, actor.Timeout)
 	nodes := s.Cluster.Others(leader)
 	orders := s.Name("orders")
-	goes := s.Subscribe("goes", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{amqpclient.PropExpiresAfter: 500}})
+	expiring := s.Subscribe("goes", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{amqpclient.PropExpiresAfter: 500}})
 	stays := s.Subscribe("stays", nodes[1], actor.Subscription{Address: orders})
-	there := s.Subscribe("there", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{amqpclient.PropExpiresAfter: 500}})
+	attached := s.Subscribe("there", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{amqpclient.PropExpiresAfter: 500}})
 	stays.Leave()
-	goes.Leave()
+	expiring.Leave()
 	s.Step("node %s, which leads meta, is killed", leader.Name)
 	leader.Kill()
-	wantGone(s, goes.Name())
+	wantGone(s, expiring.Name())
 	command(t, nodes[1], stays.Name(), "subscription", "ls", "--idle")
 	s.Publish("shop", nodes[0], orders, actor.Load{Count: 10}).Wait()
 	stays.Attach(nodes[0])
 	stays.CatchUp()
-	there.CatchUp()
-	goes.Record.MayMiss()
+	attached.CatchUp()
+	expiring.Record.MayMiss()
 	s.End()
 }
 
-// What a user may have is in the policy: the second subscription gets what the first has left, the third nothing, and another user all that he asks for. It holds at
-// every node, whoever leads.
-func TestCapsOfAUser(t *testing.T) {
+// A user's subscriptions share that user's cap: the second gets the remainder, and the third is refused. Other users
+// are unaffected. This holds at every node and under a new leader.
+func TestUserCaps(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
@@ -182,7 +183,7 @@ func TestCapsOfAUser(t *testing.T) {
 		t.Helper()
 		sub := s.Subscribe(name, n, actor.Subscription{Address: orders, User: u, Limits: map[string]any{amqpclient.PropMaxBytes: 6 << 20}})
 		if got := sub.Properties()[amqpclient.PropMaxBytes]; got != want {
-			t.Errorf("%s may have %v bytes, want %d", name, got, want)
+			t.Errorf("%s has max-bytes %v, want %d", name, got, want)
 		}
 		return sub
 	}
@@ -191,7 +192,7 @@ func TestCapsOfAUser(t *testing.T) {
 	first.Leave()
 	second.Leave()
 	leader := s.Cluster.Leader(0, actor.Timeout)
-	s.Step("node %s, which leads meta, is restarted", leader.Name)
+	s.Step("restart meta's leader, node %s", leader.Name)
 	leader.Kill()
 	leader.Restart()
 	s.Cluster.WaitReady(actor.Timeout)
@@ -200,7 +201,7 @@ func TestCapsOfAUser(t *testing.T) {
 	first.Unsubscribe()
 	third := subscribe("third", carol, nodes[2], 6<<20)
 	third.Leave()
-	for _, sub := range []*actor.Subscriber{second, third} { // the caps are for all that a user has
+	for _, sub := range []*actor.Subscriber{second, third} { // free the user's quota
 		s.Remove(nodes[0], sub.Name())
 	}
 }

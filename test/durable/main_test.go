@@ -1,5 +1,5 @@
-// Package durable shows what a durable subscription is to its subscriber, its publishers and its operator, on a real
-// cluster: limits, outcomes, identity, memory and disk.
+// Package durable tests durable subscriptions and queues on real clusters: limits, outcomes, identity, memory and disk
+// use.
 package durable
 
 import (
@@ -12,8 +12,7 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// config lets subscribers of strict.# choose overflow=reject, caps those of capped.#, knows publishers to once.# by their container-ids,
-// and keeps queued.# for whoever comes. What nobody could do anything with of doomed.# goes to graves, and of buried.# to crypt, which is soon full.
+// config has one policy for each feature that the tests select by address prefix.
 const config = `
 memory: %dMiB
 users:
@@ -25,10 +24,10 @@ policies:
   - {pattern: capped.#, max-messages: 100, max-bytes: 1MiB, max-age: 1h, max-in-flight: 20}
   - {pattern: once.#, deduplicate: container, deduplicate-messages: 5000}
   - {pattern: queued.#, type: queue}
-  - {pattern: doomed.#, dead-letter-address: graves}
-  - {pattern: graves, type: queue}
-  - {pattern: buried.#, dead-letter-address: crypt}
-  - {pattern: crypt, type: queue, allow-reject: true, default-max-messages: 2, default-overflow: reject}
+  - {pattern: failing.#, dead-letter-address: dlq}
+  - {pattern: dlq, type: queue}
+  - {pattern: blocked.#, dead-letter-address: small-dlq}
+  - {pattern: small-dlq, type: queue, allow-reject: true, default-max-messages: 2, default-overflow: reject}
 `
 
 var cluster proc.Shared
@@ -66,5 +65,5 @@ func beginIsolated(t *testing.T) *actor.Scenario {
 	return actor.Begin(t, proc.Start(t, options))
 }
 
-// roomy limits let a backlog grow as far as any test here lets it.
-var roomy = map[string]any{amqpclient.PropMaxMessages: uint64(5_000_000), amqpclient.PropMaxBytes: uint64(4 << 30)}
+// highLimits are high enough for any backlog in these tests.
+var highLimits = map[string]any{amqpclient.PropMaxMessages: uint64(5_000_000), amqpclient.PropMaxBytes: uint64(4 << 30)}

@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// command runs the command line at a node and wants words in what it prints.
+// command runs the CLI against a node, and checks that its output contains want.
 func command(t *testing.T, n *proc.Node, want string, args ...string) string {
 	t.Helper()
 	out, err := n.Command(args...)
@@ -22,8 +22,8 @@ func command(t *testing.T, n *proc.Node, want string, args ...string) string {
 	return out
 }
 
-// An operator looks at a backlog, gives up one message and then all of them, while the shard's leader is killed: so many are given up as there
-// were, the subscriber is told of each, and gets what is published later.
+// An operator peeks at a backlog, skips one message and purges the rest, across a leader change. Every dropped message
+// is counted and reported.
 func TestPeekSkipPurge(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
@@ -40,33 +40,33 @@ func TestPeekSkipPurge(t *testing.T) {
 	if first.State != "in-flight" || first.Since == nil || eleventh.State != "waiting" || !strings.Contains(first.Text, "message-id=\"shop/0\"") {
 		t.Errorf("peek: %+v, %+v", first, eleventh)
 	}
-	for _, n := range nodes { // whoever leads, and whoever is asked: nothing goes
+	for _, n := range nodes { // a dry run at any node drops nothing
 		command(t, n, "would give up 2_000 messages", "subscription", "purge", sub.Name(), "--dry-run")
 		command(t, n, "would give up message", "subscription", "skip", sub.Name(), fmt.Sprint(eleventh.Seq), "--dry-run")
 		command(t, n, "would remove", "subscription", "rm", sub.Name(), "--now", "--dry-run")
 	}
 	command(t, nodes[2], "gave up message", "subscription", "skip", sub.Name(), fmt.Sprint(eleventh.Seq))
-	wantFigures(t, s.MustShow(nodes[1], sub.Name()), 2000, 0, 1, 1999, map[string]uint64{"operator": 1})
+	wantCounts(t, s.MustShow(nodes[1], sub.Name()), 2000, 0, 1, 1999, map[string]uint64{"operator": 1})
 
 	leader := s.LeaderOf(sub.Name())
 	other := s.Cluster.Others(leader)[0]
-	s.Step("node %s, which leads, is killed, and the backlog purged at %s", leader.Name, other.Name)
+	s.Step("kill the leader, node %s, and purge at %s", leader.Name, other.Name)
 	sub.Record.MayRepeat()
 	sub.Leave()
 	leader.Kill()
 	command(t, other, "gave up 1_999 messages", "subscription", "purge", sub.Name(), "--yes")
 	s.Step("purged")
-	wantFigures(t, s.MustShow(other, sub.Name()), 2000, 0, 2000, 0, map[string]uint64{"operator": 2000})
+	wantCounts(t, s.MustShow(other, sub.Name()), 2000, 0, 2000, 0, map[string]uint64{"operator": 2000})
 	s.Publish("later", other, orders, actor.Load{Count: 100}).Wait()
 	sub.Attach(other)
 	sub.CatchUp()
 	if v := s.End(); v.Dropped != 2000 {
-		t.Errorf("told of %d lost messages, want 2000", v.Dropped)
+		t.Errorf("%d dropped messages were reported, want 2000", v.Dropped)
 	}
 }
 
-// A paused subscriber keeps its link and gets nothing, over a change of leader, while another on the same address gets everything; resumed, it gets
-// all of it on the same link.
+// A paused subscriber keeps its link and gets nothing, across a leader change, while another subscription is
+// unaffected. After resume it gets the whole backlog.
 func TestPause(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
@@ -81,7 +81,7 @@ func TestPause(t *testing.T) {
 	command(t, others[1], "an operator has paused it, until", "subscription", "pause", sub.Name())
 	paused := func(want bool) {
 		t.Helper()
-		s.Eventually(func() bool { return sub.State()["posthouse:paused"] == want }, func() string { return fmt.Sprintf("the client is told %v", sub.State()) })
+		s.Eventually(func() bool { return sub.State()["posthouse:paused"] == want }, func() string { return fmt.Sprintf("the flow properties are %v", sub.State()) })
 	}
 	paused(true)
 	s.Step("node %s, which leads, is killed", leader.Name)
@@ -92,15 +92,15 @@ func TestPause(t *testing.T) {
 	if n := sub.Record.Len(); n != 100 {
 		t.Errorf("the paused subscriber got %d messages", n-100)
 	}
-	s.Step("it is resumed")
+	s.Step("resume the subscription")
 	command(t, others[0], "it gets its messages", "subscription", "resume", sub.Name())
 	paused(false)
 	sub.CatchUp()
 	s.End()
 }
 
-// A client closes its link where it meant to leave, which removes its subscription. An operator takes it back: nothing is missing, neither of what was
-// kept before nor of what was published since, although the nodes that led meta and the shard are gone.
+// A client removes its subscription by closing its link. After undelete nothing is missing, including messages
+// published meanwhile, although the shard's leader was killed.
 func TestUndelete(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
@@ -116,26 +116,27 @@ func TestUndelete(t *testing.T) {
 	sub.Attach(others[0])
 	sub.Unsubscribe()
 	if _, err := s.Show(others[1], sub.Name()); err == nil {
-		t.Error("the subscription is still there")
+		t.Error("the subscription still exists")
 	}
 	command(t, others[0], sub.Name(), "subscription", "ls", "--deleted")
 	s.Step("node %s, which leads, is killed", leader.Name)
 	leader.Kill()
 	s.Publish("after", others[1], orders, actor.Load{Count: 500}).Wait()
 	command(t, others[1], "is back, with ", "subscription", "undelete", sub.Name())
-	sub.Record.MayRepeat() // what it had when it closed its link
+	sub.Record.MayRepeat() // messages that were unsettled at the close
 	sub.Attach(others[0])
 	sub.CatchUp()
 	s.End()
-	// For good this time.
+	// Remove it permanently.
 	sub.Leave()
 	command(t, others[1], "removed", "subscription", "rm", sub.Name(), "--now")
 	if out, err := others[0].Command("subscription", "undelete", sub.Name()); err == nil {
-		t.Errorf("it came back: %s", out)
+		t.Errorf("undelete succeeded after rm --now: %s", out)
 	}
 }
 
-// A monitor at one node hears what the leaders at others tell: once that a subscription has reached its limit, and, from whoever leads then, once that it has left it.
+// A monitor at one node receives the events of leaders at other nodes: one when a limit is reached, and one from the
+// next leader when it is left.
 func TestEvents(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
@@ -163,7 +164,7 @@ func TestEvents(t *testing.T) {
 		for e.Subscription != name {
 			m, err := receiver.Receive(ctx, nil)
 			if err != nil {
-				t.Fatalf("nothing is heard of %s: %v", name, err)
+				t.Fatalf("no event for %s: %v", name, err)
 			}
 			if err := json.Unmarshal(m.GetData(), &e); err != nil {
 				t.Fatal(err)
@@ -173,17 +174,17 @@ func TestEvents(t *testing.T) {
 	}
 	s.Publish("shop", others[1], orders, actor.Load{Count: 100}).Wait()
 	if e := next(); e.Event != "limit-reached" || e.Node != leader.Name || e.Used != 100 {
-		t.Errorf("heard %+v", e)
+		t.Errorf("got event %+v", e)
 	}
 	s.Step("node %s, which leads, is killed", leader.Name)
 	leader.Kill()
 	command(t, others[1], "gave up 100 messages", "subscription", "purge", name, "--yes")
 	e := next()
 	if e.Event == "limit-reached" {
-		e = next() // said again: the old leader had no time to note that it had
+		e = next() // repeated, because the old leader died before it persisted the alarm
 	}
 	if e.Event != "limit-left" || e.Node == leader.Name || e.Used != 0 {
-		t.Errorf("heard %+v", e)
+		t.Errorf("got event %+v", e)
 	}
-	s.Step("and it is said")
+	s.Step("done")
 }

@@ -11,30 +11,30 @@ import (
 	"github.com/posthouse/posthouse/test/actor"
 )
 
-// Each outcome does what 3.4 says: released and modified come again, in their place and before anything new, and say what has happened;
-// accepted and rejected never do, and rejected is counted as lost.
+// Outcomes follow AMQP section 3.4. Released and modified messages are redelivered before new ones, with the right
+// header. Accepted and rejected ones are not, and a rejected one counts as dropped.
 func TestOutcomes(t *testing.T) {
 	t.Parallel()
 	ctx := context.Background()
-	type again struct {
-		comes, fresh bool // fresh: first-acquirer is true
-		count        uint32
+	type redelivery struct {
+		redelivered, fresh bool // fresh is first-acquirer
+		count              uint32
 	}
 	for _, test := range []struct {
 		name    string
 		outcome func(*actor.ManualLink, *goamqp.Message) error
-		want    again
+		want    redelivery
 		lost    map[string]uint64
 	}{
-		{"accepted", func(h *actor.ManualLink, m *goamqp.Message) error { return h.AcceptMessage(ctx, m) }, again{}, nil},
-		{"released", func(h *actor.ManualLink, m *goamqp.Message) error { return h.ReleaseMessage(ctx, m) }, again{comes: true}, nil},
-		{"modified", func(h *actor.ManualLink, m *goamqp.Message) error { return h.ModifyMessage(ctx, m, nil) }, again{comes: true}, nil},
+		{"accepted", func(h *actor.ManualLink, m *goamqp.Message) error { return h.AcceptMessage(ctx, m) }, redelivery{}, nil},
+		{"released", func(h *actor.ManualLink, m *goamqp.Message) error { return h.ReleaseMessage(ctx, m) }, redelivery{redelivered: true}, nil},
+		{"modified", func(h *actor.ManualLink, m *goamqp.Message) error { return h.ModifyMessage(ctx, m, nil) }, redelivery{redelivered: true}, nil},
 		{"modified, failed", func(h *actor.ManualLink, m *goamqp.Message) error {
 			return h.ModifyMessage(ctx, m, &goamqp.ModifyMessageOptions{DeliveryFailed: true})
-		}, again{comes: true, count: 1}, nil},
+		}, redelivery{redelivered: true, count: 1}, nil},
 		{"rejected", func(h *actor.ManualLink, m *goamqp.Message) error {
 			return h.RejectMessage(ctx, m, &goamqp.Error{Condition: "app:unreadable"})
-		}, again{}, map[string]uint64{"rejected": 1}},
+		}, redelivery{}, map[string]uint64{"rejected": 1}},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			s := beginBalanced(t)
@@ -51,7 +51,7 @@ func TestOutcomes(t *testing.T) {
 			if err := test.outcome(h, held); err != nil {
 				t.Fatal(err)
 			}
-			if test.want.comes {
+			if test.want.redelivered {
 				m := h.Next()
 				wantMessage(t, m, "shop/1", test.want.fresh, test.want.count)
 				if err := h.AcceptMessage(ctx, m); err != nil {
@@ -76,17 +76,17 @@ func TestOutcomes(t *testing.T) {
 			h.Leave()
 			if test.lost != nil {
 				sub.Record.MayMiss()
-				wantFiguresSoon(t, s, sub.Name(), 5, 4, 1, 0, test.lost)
+				awaitCounts(t, s, sub.Name(), 5, 4, 1, 0, test.lost)
 			} else {
-				wantFiguresSoon(t, s, sub.Name(), 5, 5, 0, 0, nil)
+				awaitCounts(t, s, sub.Name(), 5, 5, 0, 0, nil)
 			}
 			s.End()
 		})
 	}
 }
 
-// A message that failed again and again counts it, over links, leaders and nodes.
-func TestDeliveryCountLives(t *testing.T) {
+// The delivery-count survives changes of link, node and leader.
+func TestDeliveryCountPersists(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
@@ -97,7 +97,7 @@ func TestDeliveryCountLives(t *testing.T) {
 	for i := range 6 {
 		if i == 3 {
 			leader := s.LeaderOf(sub.Name())
-			s.Step("node %s, which leads, is restarted", leader.Name)
+			s.Step("restart the leader, node %s", leader.Name)
 			leader.Kill()
 			leader.Restart()
 			s.Cluster.WaitReady(actor.Timeout)
@@ -115,7 +115,7 @@ func TestDeliveryCountLives(t *testing.T) {
 	s.End()
 }
 
-// Undeliverable here: the message does not come to this link again, and does to the next.
+// With undeliverable-here, a message skips this link but goes to the next.
 func TestUndeliverableHere(t *testing.T) {
 	t.Parallel()
 	s := beginBalanced(t)
@@ -131,8 +131,8 @@ func TestUndeliverableHere(t *testing.T) {
 	if err := h.ModifyMessage(context.Background(), m, &goamqp.ModifyMessageOptions{DeliveryFailed: true, UndeliverableHere: true}); err != nil {
 		t.Fatal(err)
 	}
-	h.Take(2) // 1 and 2
-	drained(t, h)
+	h.Take(2) // messages 1 and 2
+	wantDrained(t, h)
 	h.Leave()
 	h = s.AttachManual(sub, nodes[2])
 	m = h.Next()
@@ -141,10 +141,10 @@ func TestUndeliverableHere(t *testing.T) {
 		t.Fatal(err)
 	}
 	h.Leave()
-	wantFiguresSoon(t, s, sub.Name(), 3, 3, 0, 0, nil)
+	awaitCounts(t, s, sub.Name(), 3, 3, 0, 0, nil)
 }
 
-// A drain is answered: with what there is within the credit, or with nothing.
+// A drain gets the available messages within its credit, and then a response.
 func TestDrain(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
@@ -165,8 +165,8 @@ func TestDrain(t *testing.T) {
 			continue
 		}
 		l.Grant(uint32(credit), nil)
-		if l.Drain(nil) { // else all of the credit has been used already
-			within(t, c.drained, "answer to the drain")
+		if l.Drain(nil) { // false if the credit is already used up
+			within(t, c.drained, "drain response")
 		}
 		for range min(credit, len(waiting)) {
 			for _, m := range c.take(waiting[0]) {
@@ -181,17 +181,17 @@ func TestDrain(t *testing.T) {
 	c.detach(l, true, nil)
 }
 
-// go-amqp's own drain takes back its credit, too, so what comes before the answer is chance. It is answered, and nothing is lost.
-func TestDrainOfGoAMQP(t *testing.T) {
+// go-amqp's drain also revokes its credit, so it may or may not get messages. The drain completes, and nothing is lost.
+func TestDrainWithGoAMQP(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders})
-	sub.Record.MayRepeat() // what it has not read when it leaves
+	sub.Record.MayRepeat() // prefetched messages
 	sub.Leave()
 	h := s.AttachManual(sub, nodes[1])
-	drained(t, h)
+	wantDrained(t, h)
 	for round := range 20 {
 		s.Publish(fmt.Sprint("shop", round), nodes[2], orders, actor.Load{Count: 3}).Wait()
 		h.Take(1)
@@ -208,7 +208,7 @@ func TestDrainOfGoAMQP(t *testing.T) {
 	s.End()
 }
 
-// A subscriber that wants its messages settled gets them so, and they are confirmed by being sent.
+// Pre-settled deliveries are acknowledged when they are sent.
 func TestPresettledSubscriber(t *testing.T) {
 	t.Parallel()
 	s := beginBalanced(t)
@@ -222,7 +222,7 @@ func TestPresettledSubscriber(t *testing.T) {
 		wantMessage(t, h.Next(), fmt.Sprint("shop/", i), true, 0)
 	}
 	h.Leave()
-	s.Eventually(func() bool { return s.MustShow(nodes[0], sub.Name()).Acknowledged == 10 }, func() string { return "not all are confirmed" })
+	s.Eventually(func() bool { return s.MustShow(nodes[0], sub.Name()).Acknowledged == 10 }, func() string { return "not all messages are acknowledged" })
 	s.End()
 }
 
@@ -233,10 +233,10 @@ func TestDefaultOutcome(t *testing.T) {
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	for _, test := range []struct {
-		name    string
-		outcome amqp.DeliveryState
-		count   uint32
-		comes   bool
+		name        string
+		outcome     amqp.DeliveryState
+		count       uint32
+		redelivered bool
 	}{
 		{"none", nil, 1, true},
 		{"released", amqp.Released{}, 0, true},
@@ -261,7 +261,7 @@ func TestDefaultOutcome(t *testing.T) {
 			c.durable("billing", orders, 10, nil)
 			c.wantAttached()
 			s.Publish(publisher, nodes[1], orders, actor.Load{Count: 1}).Wait()
-			if test.comes {
+			if test.redelivered {
 				for i, m := range c.take(publisher+"/0", publisher+"/1") {
 					if m.Header.FirstAcquirer || m.Header.DeliveryCount != []uint32{1, test.count}[i] {
 						t.Errorf("%v comes again with %+v", m.Properties.MessageID, *m.Header)
@@ -281,8 +281,8 @@ func wantMessage(t *testing.T, m *goamqp.Message, id string, fresh bool, count u
 	}
 }
 
-// drained wants that there is nothing to be had.
-func drained(t *testing.T, h *actor.ManualLink) {
+// wantDrained checks that no message is available.
+func wantDrained(t *testing.T, h *actor.ManualLink) {
 	t.Helper()
 	if err := h.IssueCredit(1); err != nil {
 		t.Fatal(err)

@@ -15,9 +15,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// An operator applies a policy at one node, and meta's leader is killed under it. The policy is in force at all nodes all the same, also at the
-// one that comes back, and a subscription that exists has the limit that it gives.
-func TestPolicyIsAppliedWhileMetasLeaderDies(t *testing.T) {
+// Meta's leader is killed while a policy is applied. The policy still takes effect at every node, including the
+// restarted one, and on an existing subscription.
+func TestPolicyApplyAcrossMetaFailover(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders, unwanted := s.Name("ruled.orders"), s.Name("ruled.unwanted")
@@ -25,7 +25,7 @@ func TestPolicyIsAppliedWhileMetasLeaderDies(t *testing.T) {
 	if err := nodes[0].Get(admin.PathPolicy, &before); err != nil {
 		t.Fatal(err)
 	}
-	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: roomy})
+	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: highLimits})
 	sub.Leave()
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 1000}).Wait()
 
@@ -47,16 +47,17 @@ func TestPolicyIsAppliedWhileMetasLeaderDies(t *testing.T) {
 		t.Fatalf("%v: %s", err, out)
 	}
 	if show := s.MustShow(nodes[1], sub.Name()); show.Messages != 1000 {
-		t.Fatalf("a dry run gives something up: %+v", show)
+		t.Fatalf("the dry run dropped messages: %+v", show)
 	}
 	leader := s.Cluster.Leader(0, actor.Timeout)
 	other := s.Cluster.Others(leader)[0]
-	s.Step("node %s, which leads meta, is killed while the policy is applied at node %s", leader.Name, other.Name)
+	s.Step("kill meta's leader, node %s, while the policy is applied at node %s", leader.Name, other.Name)
 	applied := make(chan error, 1)
 	go func() {
 		text, err := os.ReadFile(file)
 		if err == nil {
-			err = other.Call(http.MethodPut, admin.PathPolicy, bytes.NewReader(text), nil) // at once, as no new process can
+			// starting the CLI would be too slow for the race
+			err = other.Call(http.MethodPut, admin.PathPolicy, bytes.NewReader(text), nil)
 		}
 		applied <- err
 	}()
@@ -70,25 +71,25 @@ func TestPolicyIsAppliedWhileMetasLeaderDies(t *testing.T) {
 		p := s.Publish(fmt.Sprint("nobody", i), n, unwanted, actor.Load{Count: 5, MayBeReleased: true})
 		p.Wait()
 		if got := p.Accepted(); got != 0 {
-			t.Errorf("node %s treats addresses by another policy: %d of 5 messages that nobody wants are accepted, not released", n.Name, got)
+			t.Errorf("node %s does not use the new policy: %d of 5 unrouted messages were accepted", n.Name, got)
 		}
 	}
 	s.Eventually(func() bool {
 		show := s.MustShow(nodes[2], sub.Name())
 		return show.Limits.MaxMessages == 100 && show.Messages == 100 && show.Dropped == 900
 	}, func() string {
-		return fmt.Sprintf("the subscription does not follow: %+v", s.MustShow(nodes[2], sub.Name()))
+		return fmt.Sprintf("the subscription does not have the new limit: %+v", s.MustShow(nodes[2], sub.Name()))
 	})
 
-	s.Step("the policy is as it was, and so is what the subscriber asked for")
+	s.Step("restore the policy, which restores the subscriber's requested limit")
 	before.Version = ""
 	if _, err := nodes[1].Command(apply(before)...); err != nil {
 		t.Fatal(err)
 	}
-	s.Eventually(func() bool { return s.MustShow(nodes[0], sub.Name()).Limits.MaxMessages == 5_000_000 }, func() string { return "its limit stays down" })
+	s.Eventually(func() bool { return s.MustShow(nodes[0], sub.Name()).Limits.MaxMessages == 5_000_000 }, func() string { return "the limit is still lowered" })
 	sub.Attach(nodes[2])
 	sub.CatchUp()
 	if v := s.End(); v.Dropped != 900 {
-		t.Errorf("told of %d lost messages, want 900", v.Dropped)
+		t.Errorf("%d dropped messages were reported, want 900", v.Dropped)
 	}
 }

@@ -10,8 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Who a producer is: a user with a name, or, where the policy says so, with a container-id. What one sends again, at any node, is kept once, also if
-// it is large; the types of message-ids count, and nobody's message is taken for another's.
+// A producer is identified by its user and name, or by its container-id if the policy says so. A resent message, even a
+// large one, is stored once. Message-ids of different types or from different producers are distinct.
 func TestProducers(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
@@ -21,7 +21,7 @@ func TestProducers(t *testing.T) {
 	for _, kind := range []struct {
 		address, container, other string
 		properties                map[string]any
-		most                      uint64 // less where a node has little memory
+		maxWindow                 uint64 // the window can be smaller on a node with little memory
 	}{
 		{s.Name("orders"), "", "", named, 100_000},
 		{s.Name("once"), "shop", "store", nil, 5000},
@@ -43,8 +43,8 @@ func TestProducers(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if got, _ := sender.Properties()["posthouse:producer-messages"].(uint64); got < 5000 || got > kind.most {
-				t.Errorf("%s: the window has %d messages, want %d at most", kind.address, got, kind.most)
+			if got, _ := sender.Properties()["posthouse:producer-messages"].(uint64); got < 5000 || got > kind.maxWindow {
+				t.Errorf("%s: the window has %d messages, want %d at most", kind.address, got, kind.maxWindow)
 			}
 			m := goamqp.NewMessage(make([]byte, size))
 			m.Properties = &goamqp.MessageProperties{MessageID: id}
@@ -64,7 +64,7 @@ func TestProducers(t *testing.T) {
 			want++
 		}
 		if got := s.MustShow(nodes[1], sub).Messages; got != want {
-			t.Errorf("%s: %d messages are kept, want %d", kind.address, got, want)
+			t.Errorf("%s: %d messages are stored, want %d", kind.address, got, want)
 		}
 	}
 	s.End()

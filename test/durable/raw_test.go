@@ -13,22 +13,21 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// raw is a client that can say what go-amqp can't: attaches with a null source, detaches that don't close, default
-// outcomes.
+// raw is a client for what go-amqp cannot send: null sources, non-closing detaches and default outcomes.
 type raw struct {
 	endpoint.BaseHandler
 	t       *testing.T
 	conn    *endpoint.Conn
 	session *endpoint.Session
 	run     chan error
-	socket  *deafConn
+	socket  *stallConn
 
 	opened   chan struct{}
 	attached chan *amqp.Attach
 	detached chan endpoint.Detached
 	drained  chan struct{}
 	messages chan rawMessage
-	resumed  chan []byte // tags
+	resumed  chan []byte // delivery tags
 }
 
 type rawMessage struct {
@@ -44,13 +43,13 @@ func dialRaw(t *testing.T, n *proc.Node, container string) *raw {
 	if err != nil {
 		t.Fatal(err)
 	}
-	socket := newDeafConn(nc)
+	socket := newStallConn(nc)
 	r := &raw{t: t, socket: socket, run: make(chan error, 1), opened: make(chan struct{}), attached: make(chan *amqp.Attach, 10), detached: make(chan endpoint.Detached, 10), drained: make(chan struct{}, 10), messages: make(chan rawMessage, 10_000), resumed: make(chan []byte, 100)}
 	r.conn = endpoint.Client(socket, endpoint.Config{ContainerID: container, SASL: &endpoint.Credentials{}}, r)
 	go func() { r.run <- r.conn.Run(context.Background()) }()
 	t.Cleanup(func() {
-		if socket.isDeaf() {
-			socket.Close() // it would wait for ever for the answer to its close
+		if socket.isStalled() {
+			socket.Close() // it could not read the close response
 		}
 		r.conn.Close(nil)
 		<-r.run
@@ -69,7 +68,7 @@ func (r *raw) Detached(_ endpoint.Link, d endpoint.Detached) { r.detached <- d }
 func (r *raw) Delivered(_ *endpoint.Receiver, d *endpoint.Delivery) {
 	m, err := amqp.DecodeMessage(append([]byte(nil), d.Message.Bytes()...))
 	if err != nil {
-		r.t.Errorf("a delivery can't be read: %v", err)
+		r.t.Errorf("cannot decode a delivery: %v", err)
 		return
 	}
 	r.messages <- rawMessage{m, d.Ref, append([]byte(nil), d.Tag...)}
@@ -95,7 +94,7 @@ func (r *raw) durable(name, address string, credit uint32, change func(*amqp.Sou
 	return r.attach(amqp.Attach{Name: name, Source: source, Target: &amqp.Target{}}, credit)
 }
 
-// named attaches to a durable subscription by its name, or to an address if that is empty.
+// named attaches to a durable subscription by name, or without durability if name is empty.
 func (r *raw) named(name, address string, credit uint32) *endpoint.Receiver {
 	r.t.Helper()
 	a := amqp.Attach{Name: "link " + name, Source: &amqp.Source{Address: address}, Target: &amqp.Target{}}
@@ -115,16 +114,16 @@ func (r *raw) attach(a amqp.Attach, credit uint32) *endpoint.Receiver {
 	return l
 }
 
-// wantAttached waits for the answer.
+// wantAttached waits for the attach response.
 func (r *raw) wantAttached() *amqp.Attach {
 	r.t.Helper()
 	select {
-	case answer := <-r.attached:
-		return answer
+	case response := <-r.attached:
+		return response
 	case d := <-r.detached:
 		r.t.Fatalf("refused: %v", d.Err)
 	case <-time.After(actor.Timeout):
-		r.t.Fatal("the attach is not answered")
+		r.t.Fatal("no attach response")
 	}
 	return nil
 }
@@ -133,26 +132,26 @@ func (r *raw) wantAttached() *amqp.Attach {
 func (r *raw) wantRefused(condition amqp.Symbol) {
 	r.t.Helper()
 	select {
-	case answer := <-r.attached:
-		r.t.Fatalf("attached: %+v", answer)
+	case response := <-r.attached:
+		r.t.Fatalf("attached: %+v", response)
 	case d := <-r.detached:
 		if d.Err == nil || d.Err.Condition != condition || !d.Closed {
 			r.t.Fatalf("refused with closed=%t, %v; want %s", d.Closed, d.Err, condition)
 		}
 	case <-time.After(actor.Timeout):
-		r.t.Fatal("the attach is not answered")
+		r.t.Fatal("no attach response")
 	}
 }
 
-// detach ends a link and waits for the answer.
+// detach ends a link and waits for the response.
 func (r *raw) detach(l endpoint.Link, closed bool, reason *amqp.Error) endpoint.Detached {
 	r.t.Helper()
 	if !l.Detach(closed, reason) {
 		r.t.Fatal("the link is gone")
 	}
-	d := within(r.t, r.detached, "answer to the detach")
+	d := within(r.t, r.detached, "detach response")
 	if d.Err != nil || d.Closed != closed {
-		r.t.Errorf("the detach is answered with closed=%t, %v", d.Closed, d.Err)
+		r.t.Errorf("the detach response has closed=%t, %v", d.Closed, d.Err)
 	}
 	return d
 }

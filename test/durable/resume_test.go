@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/test/actor"
 )
 
-// 2.6.13: a subscriber that has lost its connection says at another node what it had made of its messages. What it had decided holds, though nobody
-// had heard of it; what it is still busy with goes on with its tag; the rest comes again.
+// A subscriber resumes at another node with its unsettled map (AMQP 2.6.13). Its outcomes apply, a delivery without one
+// resumes under its tag, and the others are redelivered.
 func TestG04SubscriberComesBackWithItsUnsettledMap(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
@@ -43,8 +43,8 @@ func TestG04SubscriberComesBackWithItsUnsettledMap(t *testing.T) {
 		l.Settle(m.ref, amqp.Accepted{}, nil)
 	}
 	if tag := within(t, c.resumed, "resumed delivery"); !bytes.Equal(tag, had[3].tag) {
-		t.Errorf("%x goes on, want %x", tag, had[3].tag)
+		t.Errorf("resumed %x, want %x", tag, had[3].tag)
 	}
 	c.detach(l, false, nil)
-	wantFigures(t, s.MustShow(nodes[1], name), 6, 5, 1, 0, map[string]uint64{"rejected": 1})
+	wantCounts(t, s.MustShow(nodes[1], name), 6, 5, 1, 0, map[string]uint64{"rejected": 1})
 }

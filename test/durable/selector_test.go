@@ -14,8 +14,8 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// TestSelector: a subscription with a selector holds what that selects, and nothing else: also while its leader is killed. Its limits count that alone, and refuse that
-// alone. Who continues it by name need not say it again, and if it matches nothing, `why` says so.
+// A subscription with a selector stores only matching messages, across a leader change, and its limits count only
+// those. A reattach by name keeps the selector. "subscription why" reports a selector that matches nothing.
 func TestSelector(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*actor.Timeout)
 	defer cancel()
@@ -39,7 +39,7 @@ func TestSelector(t *testing.T) {
 	red, blue := s.Name("red"), s.Name("blue")
 	r, leave := subscribe(nodes[0], red, amqpclient.Subscription{Selector: selects("red")})
 	if v := r.LinkSourceFilterValue("apache.org:selector-filter:string"); v != *selects("red") {
-		t.Errorf("the answer has the selector %v", v)
+		t.Errorf("the attach response has the selector %v", v)
 	}
 	leave()
 	_, leave = subscribe(nodes[0], blue, amqpclient.Subscription{Selector: selects("blue"), Limits: map[string]any{amqpclient.PropMaxMessages: 20, amqpclient.PropOverflow: "reject"}})
@@ -80,7 +80,7 @@ func TestSelector(t *testing.T) {
 		}
 	}
 	if accepted["red"] != n || accepted["blue"] != 20 {
-		t.Errorf("accepted are %v, want all red ones and 20 blue ones", accepted)
+		t.Errorf("accepted %v, want all red messages and 20 blue ones", accepted)
 	}
 	if got := s.MustShow(others[1], blue); got.Messages != 20 || got.Selector != *selects("blue") {
 		t.Errorf("blue holds %d messages by the selector %q", got.Messages, got.Selector)
@@ -99,15 +99,15 @@ func TestSelector(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	s.Eventually(func() bool { return s.MustShow(others[0], red).Acknowledged == n }, func() string { return "not all red ones are confirmed" })
-	wantFigures(t, s.MustShow(others[0], red), n, n, 0, 0, nil)
-	s.Step("all is read")
+	s.Eventually(func() bool { return s.MustShow(others[0], red).Acknowledged == n }, func() string { return "not all red messages are acknowledged" })
+	wantCounts(t, s.MustShow(others[0], red), n, n, 0, 0, nil)
+	s.Step("all messages are consumed")
 	command(t, others[1], "its selector matches nothing: ", "subscription", "why", green)
 	s.End()
 }
 
-// TestSelectedForeign: what several subscriptions hold of a message that is not AMQP's, and not small, comes as it was published.
-func TestSelectedForeign(t *testing.T) {
+// A large message in a foreign format arrives unchanged at subscriptions with and without a selector.
+func TestSelectorWithForeignFormat(t *testing.T) {
 	s := beginIsolated(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 2*actor.Timeout)
 	defer cancel()

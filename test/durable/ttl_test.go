@@ -12,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/test/actor"
 )
 
-// A message whose time to live has passed is given up: by itself at the old end, where it is reached behind one that stays. It is counted
-// and told as a gap; what lives says how long it still does. The leader that has taken them is killed before the time comes.
+// An expired message is dropped when it is the oldest, or when dispatch reaches it, and is reported as a gap. A
+// delivered message has its remaining TTL. The leader is killed before anything expires.
 func TestTimeToLive(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
@@ -33,23 +33,23 @@ func TestTimeToLive(t *testing.T) {
 	probe := s.Subscribe("probe", others[0], actor.Subscription{Address: orders})
 	probe.Record.MayMiss()
 	probe.Leave()
-	publish("last", 1, time.Second) // when the probe has lost it, all of the short ones have expired
+	publish("last", 1, time.Second) // once the probe has dropped this, all short messages have expired
 	s.Step("node %s, which leads, is killed", leader.Name)
 	leader.Kill()
 	for _, b := range []*actor.Subscriber{sub, probe} {
 		want := map[*actor.Subscriber]uint64{sub: 4}[b]
 		s.Eventually(func() bool { return s.MustShow(others[1], b.Name()).Messages == want }, func() string {
-			return fmt.Sprintf("what has expired stays: %+v", s.MustShow(others[1], b.Name()))
+			return fmt.Sprintf("expired messages remain: %+v", s.MustShow(others[1], b.Name()))
 		})
 	}
-	wantFigures(t, s.MustShow(others[0], sub.Name()), 7, 0, 3, 4, map[string]uint64{"expired": 3})
-	wantFigures(t, s.MustShow(others[0], probe.Name()), 1, 0, 1, 0, map[string]uint64{"expired": 1})
+	wantCounts(t, s.MustShow(others[0], sub.Name()), 7, 0, 3, 4, map[string]uint64{"expired": 3})
+	wantCounts(t, s.MustShow(others[0], probe.Name()), 1, 0, 1, 0, map[string]uint64{"expired": 1})
 
 	h := s.AttachManual(sub, others[1])
 	long := h.Next()
 	wantMessage(t, long, "long/0", true, 0)
 	if ttl := long.Header.TTL; ttl <= 0 || ttl >= time.Hour {
-		t.Errorf("of its hour %v is left", ttl)
+		t.Errorf("the remaining TTL is %v, want less than an hour", ttl)
 	}
 	wantGap(t, long, 3)
 	plain := h.Next()
@@ -58,7 +58,7 @@ func TestTimeToLive(t *testing.T) {
 		t.Errorf("a message without a time to live has %v", plain.Header.TTL)
 	}
 	publish("late", 1, 0)
-	late := h.Next() // comes next: the two before it are given up
+	late := h.Next() // the two messages before it have expired
 	wantMessage(t, late, "late/0", true, 0)
 	wantGap(t, late, 5)
 	for _, m := range []*goamqp.Message{long, plain, late} {
@@ -67,14 +67,14 @@ func TestTimeToLive(t *testing.T) {
 		}
 	}
 	h.Leave()
-	wantFiguresSoon(t, s, sub.Name(), 8, 3, 5, 0, map[string]uint64{"expired": 5})
+	awaitCounts(t, s, sub.Name(), 8, 3, 5, 0, map[string]uint64{"expired": 5})
 	s.End()
 }
 
-// wantGap wants that a delivery tells of so many messages that have expired.
+// wantGap checks that a delivery reports the given number of expired messages.
 func wantGap(t *testing.T, m *goamqp.Message, expired uint64) {
 	t.Helper()
 	if g, ok := amqpclient.GapOf(m); !ok || g.Messages != expired || g.Causes["expired"] != expired {
-		t.Errorf("a delivery tells of %+v (%v), want %d expired", g, ok, expired)
+		t.Errorf("got gap %+v (%v), want %d expired", g, ok, expired)
 	}
 }

@@ -7,34 +7,34 @@ import (
 	"github.com/posthouse/posthouse/test/actor"
 )
 
-// Any node says why nothing flows to a subscriber: also when there is no majority that could be asked.
+// Any node can explain why a subscriber gets no messages, even without a quorum.
 func TestWhy(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Hold: 5, Credit: 5})
-	why := func(node int, wants ...string) {
+	wantDiagnosis := func(node int, wants ...string) {
 		t.Helper()
-		said := ""
+		output := ""
 		s.Eventually(func() bool {
 			out, err := nodes[node].Command("subscription", "why", sub.Name())
-			said = out
+			output = out
 			for _, want := range wants {
 				if err != nil || !strings.Contains(out, want) {
 					return false
 				}
 			}
 			return strings.Count(out, "\n") == 1
-		}, func() string { return "why is answered with " + said })
+		}, func() string { return "subscription why printed " + output })
 	}
-	why(1, sub.Name()+`: no message has come for "`+orders+`" since it was made, `, " ago: is that the address that is published to?")
+	wantDiagnosis(1, sub.Name()+`: no message has come for "`+orders+`" since it was made, `, " ago: is that the address that is published to?")
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 8}).Wait()
-	why(2, "no credit, and has 5 messages unconfirmed, the oldest (", "for ", "its client is ", "(connection a/")
+	wantDiagnosis(2, "no credit, and has 5 messages unconfirmed, the oldest (", "for ", "its client is ", "(connection a/")
 	sub.Leave()
-	why(0, "nobody is attached")
-	s.Step("two of three nodes are gone")
+	wantDiagnosis(0, "nobody is attached")
+	s.Step("kill two of three nodes")
 	nodes[0].Kill()
 	nodes[1].Kill()
-	why(2, "has no majority: nothing is heard of ")
+	wantDiagnosis(2, "has no majority: nothing is heard of ")
 	s.Step("and it is said")
 }

@@ -9,9 +9,9 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// Publishers and durable subscribers are below edges. The nodes above are killed and cut off, and so is a shard's leader: the edges go on below others, and each accepted
-// message comes once and in order.
-func TestBelowEdges(t *testing.T) {
+// Publishers and durable subscribers use edges while their interior routers and a shard's leader fail. The edges fail
+// over, and each accepted message arrives once and in order.
+func TestClientsAtEdges(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t, proc.Options{Routers: []proc.Router{
 		{Name: "r", To: []string{"a", "b"}},
@@ -36,13 +36,13 @@ func TestBelowEdges(t *testing.T) {
 		billing.More(n)
 		audit.More(n)
 		had := s.Ledger.Got(screen.Record, "press")
-		s.Eventually(func() bool { return s.Ledger.Got(screen.Record, "press") > had+50 }, func() string { return "the screen gets no more news" })
+		s.Eventually(func() bool { return s.Ledger.Got(screen.Record, "press") > had+50 }, func() string { return "direct traffic has stopped" })
 	}
 	all(300)
-	s.Step("the node above east is killed")
+	s.Step("kill east's interior router")
 	c.Named("r").Kill()
 	all(500)
-	s.Step("the way from west to a is cut")
+	s.Step("disconnect west from a")
 	c.Connector("west", "a").Disconnect()
 	c.Named("r").Restart()
 	all(500)
@@ -51,7 +51,7 @@ func TestBelowEdges(t *testing.T) {
 		audit.Leave()
 		audit.Attach(c.Named("c"))
 	}
-	s.Step("node %s leads, and is killed", leader.Name)
+	s.Step("kill the leader, node %s", leader.Name)
 	leader.Kill()
 	all(500)
 	leader.Restart()

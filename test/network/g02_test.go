@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// missed is what the API says that a subscription may have missed.
+// missed returns a subscription's partition loss from the API.
 func missed(s *actor.Scenario, b *actor.Subscriber) admin.PartitionLoss {
 	if i := s.MustShow(s.Cluster.Nodes[0], b.Name()).PartitionLoss; i != nil {
 		return *i
@@ -19,9 +19,9 @@ func missed(s *actor.Scenario, b *actor.Subscriber) admin.PartitionLoss {
 	return admin.PartitionLoss{}
 }
 
-// A subscription is made while a router far from the cluster is cut off. What the router lets through meanwhile is told: first that it is not known, and then how much at most.
-// From its return on nothing is missing.
-func TestG02ARouterIsCutOff(t *testing.T) {
+// A subscription is created while a distant router is partitioned. The loss is first reported as unknown, and then with
+// an upper bound. Nothing is missing after the router returns.
+func TestG02PartitionedRouterReportsLoss(t *testing.T) {
 	testenv.SoakOnly(t)
 	const window = 50
 	s := begin(t, distant)
@@ -33,49 +33,49 @@ func TestG02ARouterIsCutOff(t *testing.T) {
 	desk.More(10)
 
 	before := shop.Sent()
-	s.Step("far is cut off, and a subscription is made")
+	s.Step("partition far, and create a subscription")
 	s.Cluster.Connector("far", "near").Disconnect()
 	s.Receive("screen", far, orders, 0) // without a live subscriber far would reject the messages
-	s.Eventually(func() bool { return s.Partitioned(far) }, func() string { return "far does not know that it is alone" })
+	s.Eventually(func() bool { return s.Partitioned(far) }, func() string { return "far does not report the partition" })
 	billing := s.Subscribe("billing", a, actor.Subscription{Address: orders})
 	billing.MayLoseToPartition(shop)
 	shop.More(200)
 	desk.More(200)
 	billing.More(200)
 	if got := missed(s, billing); got != (admin.PartitionLoss{PendingNodes: 1}) {
-		t.Errorf("while far is away the API says %+v", got)
+		t.Errorf("during the partition the API reports %+v", got)
 	}
 
 	s.Step("far is back")
 	s.Cluster.Connector("far", "near").Heal()
 	s.Cluster.WaitReady(actor.Timeout)
-	var told admin.PartitionLoss
-	s.Eventually(func() bool { told = missed(s, billing); return told.PendingNodes == 0 }, func() string {
-		return fmt.Sprintf("what passed the subscription by does not become known: %+v", told)
+	var reported admin.PartitionLoss
+	s.Eventually(func() bool { reported = missed(s, billing); return reported.PendingNodes == 0 }, func() string {
+		return fmt.Sprintf("the partition loss is still unknown: %+v", reported)
 	})
 	billing.EndPartition()
-	if most := uint64(shop.Sent() - before + window); told.AtMost < 200 || told.AtMost > most {
-		t.Errorf("told of at most %d messages; 200 were let through for certain, and no more than %d were sent", told.AtMost, most)
+	if bound := uint64(shop.Sent() - before + window); reported.AtMost < 200 || reported.AtMost > bound {
+		t.Errorf("the reported bound is %d, want between 200 and %d", reported.AtMost, bound)
 	}
 	shop.More(200)
 	shop.Stop()
 	desk.Stop()
 	billing.CatchUp()
 	gaps := billing.Gaps()
-	var most uint64
+	var bound uint64
 	for _, g := range gaps {
-		most = max(most, g.Causes[amqpclient.CauseIsolated])
+		bound = max(bound, g.Causes[amqpclient.CauseIsolated])
 	}
-	if len(gaps) == 0 || gaps[0].IsolatedUnknown != 1 || gaps[0].Messages != 0 || most != told.AtMost {
-		t.Errorf("deliveries have told %+v, want first that it is unknown, and then %d", gaps, told.AtMost)
+	if len(gaps) == 0 || gaps[0].IsolatedUnknown != 1 || gaps[0].Messages != 0 || bound != reported.AtMost {
+		t.Errorf("got gaps %+v, want an unknown loss and then %d", gaps, reported.AtMost)
 	}
 	if v := s.End(); v.PartitionLoss == 0 {
-		t.Error("nothing was let through: the test has shown nothing")
+		t.Error("no message was lost to the partition, so the test is ineffective")
 	}
 }
 
-// Where the policy says `isolated: refuse`, a router that is cut off takes nothing, and nothing passes a subscription by.
-func TestG02ARouterIsCutOffAndStrict(t *testing.T) {
+// With "isolated: refuse", a partitioned router rejects publishes, so a new subscription misses nothing.
+func TestG02PartitionedRouterRefuses(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t, distant)
 	far, a := s.Cluster.Named("far"), s.Cluster.Nodes[0]
@@ -86,7 +86,7 @@ func TestG02ARouterIsCutOffAndStrict(t *testing.T) {
 	shop.More(10)
 	screen.More(10)
 
-	s.Step("far is cut off, and a subscription is made")
+	s.Step("partition far, and create a subscription")
 	s.Cluster.Connector("far", "near").Disconnect()
 	s.Eventually(func() bool { return s.Partitioned(far) && shop.Refused() > 0 }, func() string { return "nothing is refused" })
 	if e := shop.Refusal(); e == nil || e.Info["reason"] != "isolated" {
@@ -97,7 +97,7 @@ func TestG02ARouterIsCutOffAndStrict(t *testing.T) {
 	refused := shop.Refused()
 	s.Eventually(func() bool { return shop.Refused() > refused+100 }, func() string { return "nothing more is refused" })
 	if n := shop.Accepted() - accepted; n > 0 {
-		t.Errorf("%d messages were accepted at the router that is cut off", n)
+		t.Errorf("the partitioned router accepted %d messages", n)
 	}
 	screen.More(100)
 
@@ -106,12 +106,12 @@ func TestG02ARouterIsCutOffAndStrict(t *testing.T) {
 	s.Cluster.WaitReady(actor.Timeout)
 	shop.More(200)
 	s.Eventually(func() bool { return missed(s, billing) == (admin.PartitionLoss{}) }, func() string {
-		return fmt.Sprintf("the API says that messages passed the subscription by: %+v", missed(s, billing))
+		return fmt.Sprintf("the API reports a partition loss: %+v", missed(s, billing))
 	})
 	shop.Stop()
 	ticker.Stop()
 	billing.CatchUp()
 	if v := s.End(); v.PartitionLoss > 0 {
-		t.Errorf("%d messages passed the subscription by", v.PartitionLoss)
+		t.Errorf("%d messages were lost to the partition", v.PartitionLoss)
 	}
 }

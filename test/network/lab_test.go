@@ -11,14 +11,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// lab is a story on nodes that are hosts of their own.
+// lab is a scenario whose nodes run in their own network namespaces.
 type lab struct {
 	*actor.Scenario
 	*proc.Lab
-	nodes []*proc.Node
-	news  string
-	reads []*actor.Receiver
-	tells []*actor.Publisher
+	nodes      []*proc.Node
+	address    string
+	receivers  []*actor.Receiver
+	publishers []*actor.Publisher
 }
 
 func inLab(t *testing.T, nodes ...proc.LabNode) *lab {
@@ -31,40 +31,43 @@ func inLab(t *testing.T, nodes ...proc.LabNode) *lab {
 	return l
 }
 
-// converses has everybody publish to everybody, settled and not. The publisher at one node may lose it.
-func (l *lab) converses(lost ...string) {
+// startTraffic starts a publisher and a receiver at every node. The publishers at the nodes in lost may be
+// disconnected.
+func (l *lab) startTraffic(lost ...string) {
 	l.T.Helper()
-	l.news = l.Name("news")
+	l.address = l.Name("news")
 	for _, n := range l.nodes {
-		l.reads = append(l.reads, l.Receive("screen at "+n.Name, n, l.news, 0))
+		l.receivers = append(l.receivers, l.Receive("screen at "+n.Name, n, l.address, 0))
 	}
-	l.settled()
+	l.awaitConverged()
 	for i, n := range l.nodes {
-		l.tells = append(l.tells, l.Publish(fmt.Sprint("press at ", n.Name), n, l.news, actor.Load{Window: 100, Every: 2 * time.Millisecond, Settled: i%2 == 0, MayBeReleased: true, MayBreak: slices.Contains(lost, n.Name)}))
+		l.publishers = append(l.publishers, l.Publish(fmt.Sprint("press at ", n.Name), n, l.address, actor.Load{Window: 100, Every: 2 * time.Millisecond, Settled: i%2 == 0, MayBeReleased: true, MayBreak: slices.Contains(lost, n.Name)}))
 	}
 	l.all(50)
 }
 
-// settled waits until every node reaches every other one, by the cheapest way, and knows that everybody receives.
-func (l *lab) settled() {
+// awaitConverged waits until every node has a path to every receiver.
+func (l *lab) awaitConverged() {
 	l.T.Helper()
 	l.Eventually(func() bool {
 		for _, n := range l.nodes {
 			var p admin.NetworkPaths
-			if n.Get(admin.PathNetworkPaths+"?address="+l.news, &p) != nil || len(p.To) != len(l.nodes) || slices.ContainsFunc(p.To, func(x admin.NetworkPath) bool { return len(x.Path) == 0 }) {
+			if n.Get(admin.PathNetworkPaths+"?address="+l.address, &p) != nil || len(p.To) != len(l.nodes) || slices.ContainsFunc(p.To, func(x admin.NetworkPath) bool { return len(x.Path) == 0 }) {
 				return false
 			}
 		}
 		return true
-	}, func() string { return "the nodes do not find each other" })
+	}, func() string { return "the network has not converged" })
 }
 
-// all waits until everybody has got so many more from each.
+// all waits until every receiver has more messages from every publisher.
 func (l *lab) all(more int) {
 	l.T.Helper()
 	type pair struct{ reader, publisher int }
 	had := map[pair]int{}
-	count := func(p pair) int { return l.Ledger.Got(l.reads[p.reader].Record, "press at "+l.nodes[p.publisher].Name) }
+	count := func(p pair) int {
+		return l.Ledger.Got(l.receivers[p.reader].Record, "press at "+l.nodes[p.publisher].Name)
+	}
 	for i := range l.nodes {
 		for j := range l.nodes {
 			had[pair{i, j}] = count(pair{i, j})
@@ -79,16 +82,16 @@ func (l *lab) all(more int) {
 
 func (l *lab) end() {
 	l.T.Helper()
-	for _, p := range l.tells {
+	for _, p := range l.publishers {
 		p.Stop()
 	}
 	l.End()
 }
 
-// Five hosts in a line: from one end to the other, direct and durable, and back.
+// Direct and durable traffic crosses a line of five hosts.
 func TestLineOfFive(t *testing.T) {
 	l := inLab(t, proc.LabNode{Name: "a"}, proc.LabNode{Name: "b", To: []string{"a", "c"}}, proc.LabNode{Name: "c", Waypoint: true}, proc.LabNode{Name: "d", To: []string{"c", "e"}}, proc.LabNode{Name: "e"})
-	l.converses()
+	l.startTraffic()
 	orders := l.Name("orders")
 	billing := l.Subscribe("billing", l.Named("a"), actor.Subscription{Address: orders})
 	shop := l.Publish("shop", l.Named("e"), orders, actor.Load{Window: 100, Count: 1000})
@@ -101,19 +104,19 @@ func ring() []proc.LabNode {
 	return []proc.LabNode{{Name: "a", Waypoint: true}, {Name: "b", To: []string{"a"}}, {Name: "c", To: []string{"b"}}, {Name: "d", To: []string{"c", "a"}}}
 }
 
-// A ring under load loses each of its cables in turn, without a word from anybody, and then what goes one way on one of them. All goes on by the other way, nobody has
-// anything twice, and publishers have their answers.
+// A ring under load silently loses each cable in turn, and then one direction of a cable. Traffic takes the other path
+// without duplicates.
 func TestRingLosesEachCable(t *testing.T) {
 	l := inLab(t, ring()...)
-	l.converses()
+	l.startTraffic()
 	for _, c := range l.Cables() {
-		l.Step("the cable %s-%s is cut", c[0], c[1])
+		l.Step("disconnect %s-%s", c[0], c[1])
 		l.Disconnect(c[0], c[1])
 		l.all(200)
 		l.Reconnect(c[0], c[1])
 		l.all(50)
 	}
-	l.Step("what a says to b is lost")
+	l.Step("drop packets from a to b")
 	l.Lose("a", "b", 100)
 	l.all(200)
 	l.Reconnect("a", "b")
@@ -121,18 +124,19 @@ func TestRingLosesEachCable(t *testing.T) {
 	l.end()
 }
 
-// A ring falls into two halves. Each goes on by itself, and when they are one again everybody has everything, once.
+// A ring splits into halves, each of which keeps working. After they rejoin, traffic flows everywhere without
+// duplicates.
 func TestPartitionHeals(t *testing.T) {
 	l := inLab(t, ring()...)
-	l.converses()
+	l.startTraffic()
 	l.Disconnect("b", "c")
 	l.Disconnect("a", "d")
 	half := func(from, to string) {
 		t.Helper()
 		i := slices.IndexFunc(l.nodes, func(n *proc.Node) bool { return n.Name == to })
 		name := "press at " + from
-		got := l.Ledger.Got(l.reads[i].Record, name)
-		l.Eventually(func() bool { return l.Ledger.Got(l.reads[i].Record, name) > got+200 }, func() string { return to + " hears no more from " + from })
+		got := l.Ledger.Got(l.receivers[i].Record, name)
+		l.Eventually(func() bool { return l.Ledger.Got(l.receivers[i].Record, name) > got+200 }, func() string { return to + " gets no more messages from " + from })
 	}
 	half("a", "b")
 	half("b", "a")
@@ -145,8 +149,8 @@ func TestPartitionHeals(t *testing.T) {
 	l.end()
 }
 
-// Two hosts are alone, and what goes one way is lost. What is published at either while it does not reach the other, where the only subscriber is, is accepted by nobody.
-func TestOneWayIsLost(t *testing.T) {
+// Two hosts lose one direction of their cable. Neither accepts a message whose only subscriber is at the other.
+func TestOneDirectionIsLost(t *testing.T) {
 	l := inLab(t, proc.LabNode{Name: "a", Waypoint: true}, proc.LabNode{Name: "b", To: []string{"a"}})
 	a, b := l.Named("a"), l.Named("b")
 	for i, x := range [][2]*proc.Node{{a, b}, {b, a}} {
@@ -158,15 +162,15 @@ func TestOneWayIsLost(t *testing.T) {
 			return from.Get(admin.PathNetworkPaths+"?address="+news, &p) == nil && len(p.To) == 1 && len(p.To[0].Path) > 0
 		}
 		for _, lost := range [][2]string{{"a", "b"}, {"b", "a"}} {
-			l.Eventually(reached, func() string { return "the nodes do not find each other" })
+			l.Eventually(reached, func() string { return "the network has not converged" })
 			l.Reaches(fmt.Sprint("press", i, lost[0]), from, news, screen)
-			l.Step("what %s says to %s is lost", lost[0], lost[1])
+			l.Step("drop packets from %s to %s", lost[0], lost[1])
 			l.Lose(lost[0], lost[1], 100)
-			l.Eventually(func() bool { return !reached() }, func() string { return from.Name + " believes that there is a way" })
+			l.Eventually(func() bool { return !reached() }, func() string { return from.Name + " still has a path" })
 			p := l.Publish("nobody", from, news, actor.Load{Count: 100, MayBeReleased: true, MayBeRefused: true})
 			p.Wait()
 			if n := p.Accepted(); n > 0 {
-				t.Errorf("%d messages were accepted at %s while nobody got them", n, from.Name)
+				t.Errorf("%d undeliverable messages were accepted at %s", n, from.Name)
 			}
 			l.Reconnect("a", "b")
 		}
@@ -174,30 +178,30 @@ func TestOneWayIsLost(t *testing.T) {
 	l.End()
 }
 
-// A node is killed, and another one takes its place and its name.
-func TestANodeIsReplaced(t *testing.T) {
+// A killed node is replaced by an empty one with the same name.
+func TestNodeIsReplaced(t *testing.T) {
 	l := inLab(t, ring()...)
-	l.converses("c")
+	l.startTraffic("c")
 	c := l.Named("c")
-	l.reads[2].Leave()
+	l.receivers[2].Leave()
 	c.Kill()
 	l.Step("c is killed, and comes back without its disk")
 	c.Wipe()
 	c.Restart()
 	l.WaitReady(actor.Timeout)
-	l.reads[2] = l.Receive("another screen", c, l.news, 0)
-	l.tells[2] = l.Publish("press at c again", c, l.news, actor.Load{Window: 100, Every: 2 * time.Millisecond, MayBeReleased: true})
-	for i, r := range l.reads {
+	l.receivers[2] = l.Receive("another screen", c, l.address, 0)
+	l.publishers[2] = l.Publish("press at c again", c, l.address, actor.Load{Window: 100, Every: 2 * time.Millisecond, MayBeReleased: true})
+	for i, r := range l.receivers {
 		got := l.Ledger.Got(r.Record, "press at c again")
-		l.Eventually(func() bool { return l.Ledger.Got(r.Record, "press at c again") > got+100 }, func() string { return l.nodes[i].Name + " hears nothing from the new c" })
+		l.Eventually(func() bool { return l.Ledger.Got(r.Record, "press at c again") > got+100 }, func() string { return l.nodes[i].Name + " gets nothing from the new c" })
 	}
-	got := l.Ledger.Got(l.reads[2].Record, "press at a")
-	l.Eventually(func() bool { return l.Ledger.Got(l.reads[2].Record, "press at a") > got+100 }, func() string { return "the new c hears nothing from a" })
+	got := l.Ledger.Got(l.receivers[2].Record, "press at a")
+	l.Eventually(func() bool { return l.Ledger.Got(l.receivers[2].Record, "press at a") > got+100 }, func() string { return "the new c gets nothing from a" })
 	l.end()
 }
 
-// Everybody is 30 to 70 ms away from their neighbours, by cables that lose packets, too. All that goes to everybody, or is kept, comes once and in order.
-func TestFarNeighbours(t *testing.T) {
+// With a latency of 30 to 70 ms and packet loss on every cable, messages arrive once and in order.
+func TestHighLatency(t *testing.T) {
 	nodes := ring()
 	for i := range nodes {
 		nodes[i].Proxied = true
@@ -212,7 +216,7 @@ func TestFarNeighbours(t *testing.T) {
 		l.Lose(c[0], c[1], 1)
 		l.Lose(c[1], c[0], 1)
 	}
-	l.converses()
+	l.startTraffic()
 	orders := l.Name("orders")
 	billing := l.Subscribe("billing", l.Named("c"), actor.Subscription{Address: orders})
 	shop := l.Publish("shop", l.Named("b"), orders, actor.Load{Window: 100, Count: 1000})
@@ -222,14 +226,14 @@ func TestFarNeighbours(t *testing.T) {
 	l.end()
 }
 
-// Cables lose some packets of a hundred.
+// Traffic flows with 2% packet loss on every cable.
 func TestLossyCables(t *testing.T) {
 	l := inLab(t, ring()...)
 	for _, c := range l.Cables() {
 		l.Lose(c[0], c[1], 2)
 		l.Lose(c[1], c[0], 2)
 	}
-	l.converses()
+	l.startTraffic()
 	l.all(500)
 	l.end()
 }

@@ -1,4 +1,4 @@
-// Package network has messages go through routers that find their own ways.
+// Package network tests multi-hop networks of routers and edges.
 package network
 
 import (

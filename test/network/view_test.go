@@ -12,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Any node tells what goes through all of them, between neighbours, and to which addresses; an edge has the one above it asked.
-func TestTheTrafficIsSeen(t *testing.T) {
+// "network top" at an edge shows the traffic of all nodes, links and addresses.
+func TestNetworkTop(t *testing.T) {
 	s := begin(t, proc.Options{Nodes: 1, Routers: []proc.Router{{Name: "near", To: []string{"a"}}, {Name: "far", To: []string{"near"}}, {Name: "edge", To: []string{"near"}, Edge: true}}})
 	far, news := s.Cluster.Named("far"), s.Name("news")
 	r := s.Receive("screen", s.Cluster.Nodes[0], news, 0)
@@ -46,8 +46,8 @@ func TestTheTrafficIsSeen(t *testing.T) {
 		t.Errorf("nodes: %s", out)
 	}
 	for _, b := range seen.Between {
-		if way := b.From + b.To; (way == "farnear" || way == "neara") != (b.Messages > 0) || b.Bytes == 0 {
-			t.Errorf("from %s to %s go %v", b.From, b.To, b.flow)
+		if link := b.From + b.To; (link == "farnear" || link == "neara") != (b.Messages > 0) || b.Bytes == 0 {
+			t.Errorf("from %s to %s: got %v", b.From, b.To, b.flow)
 		}
 	}
 	if x := seen.Addresses[0]; x.Address != news || x.In == 0 || x.Out == 0 {
@@ -57,8 +57,8 @@ func TestTheTrafficIsSeen(t *testing.T) {
 	s.End()
 }
 
-// Any node tells who is there and where a message goes, as it is: by the cheapest way, and another one when that is cut.
-func TestTheNetworkIsSeen(t *testing.T) {
+// Any node shows the topology and the current path of an address, before and after a link fails.
+func TestNetworkStatusAndPaths(t *testing.T) {
 	s := begin(t, proc.Options{Routers: []proc.Router{{Name: "near", To: []string{"a", "b"}}, {Name: "far", To: []string{"near"}}, {Name: "van", To: []string{"far"}, Edge: true}}})
 	far, van := s.Cluster.Named("far"), s.Cluster.Named("van")
 	orders, news := s.Name("orders"), s.Name("news")
@@ -77,7 +77,7 @@ func TestTheNetworkIsSeen(t *testing.T) {
 		s.Eventually(func() bool {
 			got = path(address)
 			return len(got.To) == 1 && slices.Equal(got.To[0].Path, want)
-		}, func() string { return "the way is never what it should be" })
+		}, func() string { return "the path does not converge" })
 	}
 	want(news, "far", "near", "a")
 	s.Cluster.Connector("near", "a").Disconnect()
@@ -85,11 +85,11 @@ func TestTheNetworkIsSeen(t *testing.T) {
 	s.Cluster.Connector("near", "a").Heal()
 	want(news, "far", "near", "a")
 
-	leader, said := "", (*admin.StorePath)(nil)
-	s.Eventually(func() bool { // it may have moved just now
-		leader, said = s.LeaderOf(billing.Name()).Name, path(orders).Store
-		return said != nil && said.Node == leader && said.Path[0] == "far" && said.Path[len(said.Path)-1] == leader
-	}, func() string { return fmt.Sprintf("%s is kept by %s, and said to be by %+v", orders, leader, said) })
+	leader, reported := "", (*admin.StorePath)(nil)
+	s.Eventually(func() bool { // the leader may just have moved
+		leader, reported = s.LeaderOf(billing.Name()).Name, path(orders).Store
+		return reported != nil && reported.Node == leader && reported.Path[0] == "far" && reported.Path[len(reported.Path)-1] == leader
+	}, func() string { return fmt.Sprintf("%s is stored at %s, but the path is %+v", orders, leader, reported) })
 	var n admin.Network
 	if err := far.Get(admin.PathNetwork, &n); err != nil || len(n.Nodes) != 5 {
 		t.Fatalf("%+v, %v", n, err)
@@ -108,18 +108,18 @@ func TestTheNetworkIsSeen(t *testing.T) {
 			t.Errorf("%+v", h)
 		}
 	}
-	for _, asked := range []struct {
+	for _, tc := range []struct {
 		node  *proc.Node
 		query string
-	}{{s.Cluster.Nodes[1], "from=van&address=" + news}, {van, "address=" + news}} { // an edge asks from where it is itself
+	}{{s.Cluster.Nodes[1], "from=van&address=" + news}, {van, "address=" + news}} { // an edge traces from itself
 		var traced admin.NetworkTrace
-		if err := asked.node.Get(admin.PathNetworkTrace+"?"+asked.query, &traced); err != nil || len(traced.Hops) != 3 || len(traced.To) != 1 || !slices.Equal(traced.To[0].Path, []string{"van", "far", "near", "a"}) {
-			t.Errorf("asked at %s: %+v, %v", asked.node.Name, traced, err)
+		if err := tc.node.Get(admin.PathNetworkTrace+"?"+tc.query, &traced); err != nil || len(traced.Hops) != 3 || len(traced.To) != 1 || !slices.Equal(traced.To[0].Path, []string{"van", "far", "near", "a"}) {
+			t.Errorf("trace at %s: %+v, %v", tc.node.Name, traced, err)
 		}
 	}
 	var c admin.Cluster
 	if err := far.Get(admin.PathCluster, &c); err != nil || len(c.Nodes) != 3 || len(c.Groups) == 0 {
-		t.Errorf("of the cluster far knows %+v, %v", c, err)
+		t.Errorf("cluster status at far: %+v, %v", c, err)
 	}
 	s.End()
 }

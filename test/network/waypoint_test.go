@@ -9,9 +9,9 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// A subscriber and publishers are two hops away from the cluster that keeps their messages, and a leader is killed, and a connector cut: each accepted message comes
-// once and in order.
-func TestTheWaypointIsReachedFromAnywhere(t *testing.T) {
+// Clients are two hops from the waypoint cluster while a leader is killed and connectors fail. Each accepted message
+// arrives once and in order.
+func TestWaypointAcrossHops(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t, proc.Options{Routers: []proc.Router{{Name: "near", To: []string{"a", "b"}}, {Name: "far", To: []string{"near"}}, {Name: "other", To: []string{"c", "near"}}}})
 	c := s.Cluster
@@ -36,7 +36,7 @@ func TestTheWaypointIsReachedFromAnywhere(t *testing.T) {
 	all(500)
 	leader.Restart()
 	c.WaitReady(actor.Timeout)
-	s.Step("a connector of near is cut, and the one of other to the cluster")
+	s.Step("disconnect near from a, and other from c")
 	c.Connector("near", "a").Disconnect()
 	c.Connector("other", "c").Disconnect()
 	all(500)

@@ -13,9 +13,9 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// Where the cluster's policy says so each message goes to one consumer, at whichever node, and what a consumer does not take, another does.
-// A node that is killed takes its own with it, and nobody else's.
-func TestWorkQueue(t *testing.T) {
+// On a balanced address each message goes to one consumer, at any node. Killing a node loses only that node's
+// deliveries.
+func TestBalancedAddress(t *testing.T) {
 	s := beginParallel(t)
 	address := s.Name("jobs")
 	nodes := s.Cluster.Nodes
@@ -77,7 +77,7 @@ func TestWorkQueue(t *testing.T) {
 		}
 		return accepted
 	}
-	s.Step("messages at each node")
+	s.Step("publish at each node")
 	var wg sync.WaitGroup
 	for _, n := range nodes {
 		wg.Go(func() {
@@ -88,14 +88,14 @@ func TestWorkQueue(t *testing.T) {
 	}
 	wg.Wait()
 	s.Eventually(func() bool { return count() == 1500 }, func() string { return fmt.Sprint(count(), " of 1500 are done") })
-	s.Step("node %s, with one of the two consumers, is killed", nodes[1].Name)
+	s.Step("kill node %s, which has one of the two consumers", nodes[1].Name)
 	nodes[1].Kill()
-	round, accepted := 1, 0 // what the node had is not accepted, and no other has it
+	round, accepted := 1, 0 // messages sent to the dead node are not accepted, so retry
 	s.Eventually(func() bool { round++; accepted = publish(round, nodes[2]); return accepted == 500 }, func() string { return fmt.Sprint(accepted, " of 500 are accepted") })
 	mu.Lock()
 	for m, n := range done {
 		if n != 1 {
-			t.Errorf("%s was done %d times", m, n)
+			t.Errorf("%s was processed %d times", m, n)
 		}
 	}
 	mu.Unlock()
@@ -103,13 +103,13 @@ func TestWorkQueue(t *testing.T) {
 	s.Cluster.WaitReady(actor.Timeout)
 }
 
-// A client whose node dies, or stands still while its socket lives on, attaches its link again at another: the job that it had comes back to its publisher, new ones
-// go to the new link, and so it stays when the node is back.
+// A worker moves to another node after its own was killed or paused. Its unsettled job returns to the publisher, and
+// new jobs go to the new link, also after the old node returns.
 func TestWorkerMovesFromALostNode(t *testing.T) {
 	t.Parallel()
-	for name, lost := range map[string]struct{ lose, find func(*proc.Node) }{
-		"killed":         {(*proc.Node).Kill, (*proc.Node).Restart},
-		"standing still": {(*proc.Node).Pause, (*proc.Node).Continue},
+	for name, lost := range map[string]struct{ lose, restore func(*proc.Node) }{
+		"killed": {(*proc.Node).Kill, (*proc.Node).Restart},
+		"paused": {(*proc.Node).Pause, (*proc.Node).Continue},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := beginParallel(t)
@@ -141,28 +141,28 @@ func TestWorkerMovesFromALostNode(t *testing.T) {
 			if _, err := old.Receive(ctx, nil); err != nil {
 				t.Fatal(err)
 			}
-			s.Step("node %s is lost, with the worker's first link", nodes[1].Name)
+			s.Step("take down node %s, which has the worker's first link", nodes[1].Name)
 			lost.lose(nodes[1])
 			now := attach(nodes[2])
 			if state, err := first.Wait(ctx); err != nil {
 				t.Fatal(err)
 			} else if _, ok := state.(*goamqp.StateModified); !ok {
-				t.Errorf("the job that it had is answered %T", state)
+				t.Errorf("the unsettled job has the outcome %T", state)
 			}
-			// A job that comes before its node has heard of a consumer is released, and sent again.
+			// A job is released if its node does not know the consumer yet, so resend it.
 			work := func(text string) {
 				t.Helper()
-				answered := make(chan any, 1)
+				outcome := make(chan any, 1)
 				go func() {
 					for {
 						receipt, err := sender.SendWithReceipt(ctx, goamqp.NewMessage([]byte(text)), nil)
 						if err != nil {
-							answered <- err
+							outcome <- err
 							return
 						}
 						state, err := receipt.Wait(ctx)
 						if _, released := state.(*goamqp.StateReleased); err != nil || !released {
-							answered <- cmp.Or[any](err, state)
+							outcome <- cmp.Or[any](err, state)
 							return
 						}
 					}
@@ -172,19 +172,19 @@ func TestWorkerMovesFromALostNode(t *testing.T) {
 					t.Fatal(err)
 				}
 				if string(m.GetData()) != text {
-					t.Errorf("%q came in place of %q", m.GetData(), text)
+					t.Errorf("got %q, want %q", m.GetData(), text)
 				}
 				if err := now.AcceptMessage(ctx, m); err != nil {
 					t.Fatal(err)
 				}
-				state := <-answered
+				state := <-outcome
 				if _, ok := state.(*goamqp.StateAccepted); !ok {
-					t.Errorf("%q is answered %T", text, state)
+					t.Errorf("%q has the outcome %T", text, state)
 				}
 			}
 			work("second")
 			s.Step("it is back")
-			lost.find(nodes[1])
+			lost.restore(nodes[1])
 			s.Cluster.WaitReady(actor.Timeout)
 			_ = old.Close(ctx) // links with equal names coexist, so it lives on unless its node was killed
 			for i := range 10 {
@@ -199,7 +199,7 @@ func dial(t *testing.T, n *proc.Node) *goamqp.Session {
 	return dialAs(t, n, "")
 }
 
-// dialAs connects as a container.
+// dialAs connects with the given container-id.
 func dialAs(t *testing.T, n *proc.Node, container string) *goamqp.Session {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)

@@ -5,7 +5,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// connected tells whether each node says that it reaches all others.
+// connected reports whether every node is connected to all others.
 func connected(s *actor.Scenario) bool {
 	for _, n := range s.Cluster.Nodes {
 		var c admin.Cluster

@@ -18,8 +18,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// crowd connects so many clients to a node.
-func crowd(t *testing.T, n *proc.Node, size int) []*goamqp.Conn {
+// dialMany opens size connections to a node.
+func dialMany(t *testing.T, n *proc.Node, size int) []*goamqp.Conn {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
 	defer cancel()
@@ -35,9 +35,10 @@ func crowd(t *testing.T, n *proc.Node, size int) []*goamqp.Conn {
 	return all
 }
 
-// leaving notes when each client's connection has ended, in order of time and reckoned from now, and fails the test if one was not told why.
-func leaving(t *testing.T, clients []*goamqp.Conn) func() []time.Duration {
-	began := time.Now()
+// watchCloses returns a function that waits for all connections to close, and returns the delays in order. Each must be
+// closed with amqp:connection:forced.
+func watchCloses(t *testing.T, clients []*goamqp.Conn) func() []time.Duration {
+	start := time.Now()
 	var mu sync.Mutex
 	var ends []time.Duration
 	var wg sync.WaitGroup
@@ -46,9 +47,9 @@ func leaving(t *testing.T, clients []*goamqp.Conn) func() []time.Duration {
 			<-c.Done()
 			mu.Lock()
 			defer mu.Unlock()
-			ends = append(ends, time.Since(began))
+			ends = append(ends, time.Since(start))
 			if condition(c.Err()) != goamqp.ErrCondConnectionForced {
-				t.Errorf("a client is told %v", c.Err())
+				t.Errorf("a connection was closed with %v", c.Err())
 			}
 		})
 	}
@@ -58,7 +59,7 @@ func leaving(t *testing.T, clients []*goamqp.Conn) func() []time.Duration {
 	}
 }
 
-// condition is that with which the node closed the connection.
+// condition returns the error condition with which the node closed a connection.
 func condition(err error) goamqp.ErrCond {
 	var e *goamqp.ConnError
 	if errors.As(err, &e) && e.RemoteErr != nil {
@@ -67,8 +68,8 @@ func condition(err error) goamqp.ErrCond {
 	return ""
 }
 
-// alternatives are the nodes that a node names to a client.
-func alternatives(t *testing.T, n *proc.Node) []string {
+// failoverList returns the failover-server-list that a node sends to clients.
+func failoverList(t *testing.T, n *proc.Node) []string {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
 	defer cancel()
@@ -86,8 +87,8 @@ func alternatives(t *testing.T, n *proc.Node) []string {
 	return all
 }
 
-// G12. A node that is told to stop lets its clients go one after another. Until it is a client's turn all is as it was for it; one that
-// comes is told that the node is stopping, and the other nodes send nobody there.
+// A stopping node closes its connections gradually, and serves each until then. It refuses new clients, and the other
+// nodes stop advertising it.
 func TestG12ClientsAreShedGradually(t *testing.T) {
 	s := beginParallel(t)
 	a, b, c := s.Cluster.Nodes[0], s.Cluster.Nodes[1], s.Cluster.Nodes[2]
@@ -96,22 +97,22 @@ func TestG12ClientsAreShedGradually(t *testing.T) {
 		for _, other := range s.Cluster.Others(n) {
 			want = append(want, other.AMQP)
 		}
-		s.Eventually(func() bool { return slices.Equal(alternatives(t, n), want) }, func() string { return fmt.Sprintf("node %s names %v, not %v", n.Name, alternatives(t, n), want) })
+		s.Eventually(func() bool { return slices.Equal(failoverList(t, n), want) }, func() string { return fmt.Sprintf("node %s advertises %v, want %v", n.Name, failoverList(t, n), want) })
 	}
 	const size = 40
-	clients := crowd(t, b, size)
+	clients := dialMany(t, b, size)
 	publishers := make(chan int, size)
 	for _, conn := range clients {
 		sender := publisher(t, conn, s.Name("orders"))
-		go func() { publishers <- publishWhileItLasts(t, sender) }()
+		go func() { publishers <- publishUntilClosed(t, sender) }()
 	}
 
 	s.Step("SIGTERM")
-	ends, began := leaving(t, clients), time.Now()
+	ends, start := watchCloses(t, clients), time.Now()
 	b.SignalTerm()
-	s.Eventually(func() bool { return b.Get(admin.PathReady, nil) != nil }, func() string { return "the node is ready though it stops" })
+	s.Eventually(func() bool { return b.Get(admin.PathReady, nil) != nil }, func() string { return "the stopping node is still ready" })
 	if err := b.Get(admin.PathReady, nil); !strings.Contains(err.Error(), "stopping") {
-		t.Errorf("it is not ready: %v", err)
+		t.Errorf("readiness error: %v", err)
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
 	defer cancel()
@@ -121,29 +122,29 @@ func TestG12ClientsAreShedGradually(t *testing.T) {
 		_, err = late.NewSession(ctx, nil)
 	}
 	if condition(err) != goamqp.ErrCondConnectionForced {
-		t.Errorf("a client that comes late is told %v", err)
+		t.Errorf("a new client got %v", err)
 	}
 	for n, want := range map[*proc.Node]string{a: c.AMQP, c: a.AMQP} {
-		s.Eventually(func() bool { return slices.Equal(alternatives(t, n), []string{want}) }, func() string { return "node " + n.Name + " still sends clients to one that stops" })
+		s.Eventually(func() bool { return slices.Equal(failoverList(t, n), []string{want}) }, func() string { return "node " + n.Name + " still advertises the stopping node" })
 	}
 
 	at := ends()
 	if err := b.WaitExit(actor.Timeout); err != nil {
-		t.Errorf("it ended with %v", err)
+		t.Errorf("the node exited with %v", err)
 	}
-	s.Step("the first client was let go after %v, the last after %v; the process ended %v after that", at[0], at[size-1], time.Since(began)-at[size-1])
+	s.Step("the first connection closed after %v and the last after %v; the process exited %v later", at[0], at[size-1], time.Since(start)-at[size-1])
 	if at[size-1]-at[0] < 3*time.Second {
-		t.Errorf("they were let go within %v", at[size-1]-at[0])
+		t.Errorf("all connections closed within %v", at[size-1]-at[0])
 	}
 	if half := at[size/2]; half < time.Second {
-		t.Errorf("half of them were let go within %v", half)
+		t.Errorf("half of the connections closed within %v", half)
 	}
-	most := 0
+	peak := 0
 	for range size {
-		most = max(most, <-publishers)
+		peak = max(peak, <-publishers)
 	}
-	if most < 20 {
-		t.Errorf("no client has published more than %d messages while the node stopped", most)
+	if peak < 20 {
+		t.Errorf("no client has published more than %d messages while the node stopped", peak)
 	}
 }
 
@@ -162,8 +163,8 @@ func publisher(t *testing.T, conn *goamqp.Conn, address string) *goamqp.Sender {
 	return sender
 }
 
-// publishWhileItLasts counts what was accepted.
-func publishWhileItLasts(t *testing.T, sender *goamqp.Sender) (accepted int) {
+// publishUntilClosed publishes until the connection closes, and returns the number of accepted messages.
+func publishUntilClosed(t *testing.T, sender *goamqp.Sender) (accepted int) {
 	ctx, cancel := context.WithTimeout(context.Background(), actor.Timeout)
 	defer cancel()
 	for {
@@ -178,36 +179,36 @@ func publishWhileItLasts(t *testing.T, sender *goamqp.Sender) (accepted int) {
 	}
 }
 
-// A second SIGTERM is from somebody who can't wait; and a node without clients has nobody to wait for.
-func TestDrainInAHurry(t *testing.T) {
+// A second SIGTERM ends the drain early, and a node without clients stops at once.
+func TestSecondSignalEndsDrain(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := beginParallel(t)
 	b := s.Cluster.Nodes[1]
 	s.Step("two signals")
-	clients := crowd(t, b, 100)
-	ends := leaving(t, clients)
+	clients := dialMany(t, b, 100)
+	ends := watchCloses(t, clients)
 	b.SignalTerm()
-	s.Eventually(func() bool { return b.Get(admin.PathReady, nil) != nil }, func() string { return "the node is ready though it stops" })
+	s.Eventually(func() bool { return b.Get(admin.PathReady, nil) != nil }, func() string { return "the stopping node is still ready" })
 	b.SignalTerm()
 	hurried := time.Now()
 	at := ends()
 	if err := b.WaitExit(actor.Timeout); err != nil {
-		t.Errorf("it ended with %v", err)
+		t.Errorf("the node exited with %v", err)
 	}
-	s.Step("the last client was let go after %v, and the process has ended %v after the second signal", at[len(at)-1], time.Since(hurried))
+	s.Step("the last connection closed after %v, and the process exited %v after the second signal", at[len(at)-1], time.Since(hurried))
 	if at[len(at)-1] > 4*time.Second {
-		t.Errorf("clients were let go until %v after the first signal", at[len(at)-1])
+		t.Errorf("the last connection closed %v after the first signal", at[len(at)-1])
 	}
 
-	s.Step("nobody there")
+	s.Step("no clients")
 	b.Restart()
 	s.Cluster.WaitReady(actor.Timeout)
-	began := time.Now()
+	start := time.Now()
 	if err := b.Terminate(); err != nil {
-		t.Errorf("it ended with %v", err)
+		t.Errorf("the node exited with %v", err)
 	}
-	s.Step("the process has ended after %v", time.Since(began))
-	if took := time.Since(began); took > 4*time.Second {
-		t.Errorf("without clients it takes %v to stop", took)
+	s.Step("the process exited after %v", time.Since(start))
+	if took := time.Since(start); took > 4*time.Second {
+		t.Errorf("stopping without clients took %v", took)
 	}
 }

@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// A durable publisher and subscriber at each node, on addresses of all shards, while the routers' connections break again and again:
-// lanes and hand-overs go on where they were. Nothing is doubled, missing or out of order, and no client gets an error.
+// The connections between routers break repeatedly under durable load on all shards. Nothing is lost, duplicated or
+// reordered, and no client sees an error.
 func TestG04ConnectionsBreak(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
@@ -18,7 +18,7 @@ func TestG04ConnectionsBreak(t *testing.T) {
 	var subscribers []*actor.Subscriber
 	for shard, address := range s.AddressPerShard("orders", 3) {
 		for i, n := range s.Cluster.Nodes {
-			subscribers = append(subscribers, s.Subscribe(fmt.Sprint("billing", shard, i), n, actor.Subscription{Address: address, Limits: roomy, Hold: 50}))
+			subscribers = append(subscribers, s.Subscribe(fmt.Sprint("billing", shard, i), n, actor.Subscription{Address: address, Limits: highLimits, Hold: 50}))
 			publishers = append(publishers, s.Publish(fmt.Sprint("shop", shard, i), n, address, actor.Load{Window: 100, Every: 2 * time.Millisecond}))
 		}
 	}

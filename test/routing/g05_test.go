@@ -9,10 +9,10 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-var rounds = flag.Int("rounds", 6, "how often connections between nodes are broken")
+var rounds = flag.Int("rounds", 6, "number of times that connections between nodes are broken")
 
-// Direct publishers and receivers at all nodes, all on one address, while connections between nodes are cut, one way or both, broken and
-// restored: each receiver gets each message once at most, in order, and when all is whole again everything gets everywhere.
+// Connections between nodes break and heal under direct load. Each receiver gets each message at most once and in
+// order, and afterwards every node reaches every other.
 func TestG05OneCopy(t *testing.T) {
 	s := begin(t)
 	address := s.Name("prices")
@@ -44,11 +44,11 @@ func TestG05OneCopy(t *testing.T) {
 			p.More(50)
 		}
 	}
-	s.Step("all connections are whole; what is sent now gets everywhere")
+	s.Step("all connections are healed")
 	for _, p := range publishers {
 		p.Stop()
 	}
-	s.Eventually(func() bool { return connected(s) }, func() string { return "the nodes do not find each other again" })
+	s.Eventually(func() bool { return connected(s) }, func() string { return "the nodes do not reconnect" })
 	for i, n := range s.Cluster.Nodes {
 		s.Reaches(fmt.Sprint("after", i), n, address, receivers...)
 	}

@@ -1,4 +1,4 @@
-// Package routing breaks connections between the nodes of a real cluster, while the nodes live.
+// Package routing tests forwarding between the nodes of a real cluster, while their connections break.
 package routing
 
 import (
@@ -19,12 +19,13 @@ policies:
   - {pattern: jobs.#, distribution: balanced}
 `}
 
-// roomy limits let a backlog grow as far as any test here lets it.
-var roomy = map[string]any{amqpclient.PropMaxMessages: uint64(5_000_000), amqpclient.PropMaxBytes: uint64(4 << 30)}
+// highLimits are high enough for any backlog in these tests.
+var highLimits = map[string]any{amqpclient.PropMaxMessages: uint64(5_000_000), amqpclient.PropMaxBytes: uint64(4 << 30)}
 
 func TestMain(m *testing.M) {
 	proc.SetParallelism(3)
-	options.Env = map[string]string{"POSTHOUSE_AMQP_MAX_MESSAGE_SIZE": fmt.Sprintf("%dMiB", *largeMiB+8)} // one that is too large need not be much larger
+	// keeps the oversized message small
+	options.Env = map[string]string{"POSTHOUSE_AMQP_MAX_MESSAGE_SIZE": fmt.Sprintf("%dMiB", *largeMiB+8)}
 	code := m.Run()
 	proc.RemoveBinaries()
 	os.Exit(code)

@@ -7,25 +7,25 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// What nobody wants is answered as the cluster's policy of its address says: released or accepted, at each node alike, also at one
-// whose own file says nothing about it, since that only seeds an empty cluster; and accepted as soon as somebody is there.
-func TestNobodyThere(t *testing.T) {
+// A message without subscribers is released or accepted according to the cluster's policy, even at a node whose own
+// file has no policies. It is accepted once a subscriber attaches.
+func TestUnroutedPolicy(t *testing.T) {
 	s := beginParallel(t)
 	released, accepted := s.Name("strict"), s.Name("orders")
-	mute := s.Cluster.Nodes[2]
-	s.Step("node %s starts again with a configuration that has no policies", mute.Name)
-	mute.Setenv(t, "POSTHOUSE_POLICIES", "")
-	t.Cleanup(mute.Kill) // what comes later finds it with its own again
-	if err := mute.Terminate(); err != nil {
+	unconfigured := s.Cluster.Nodes[2]
+	s.Step("node %s starts again with a configuration that has no policies", unconfigured.Name)
+	unconfigured.Setenv(t, "POSTHOUSE_POLICIES", "")
+	t.Cleanup(unconfigured.Kill) // later tests restart it with its normal configuration
+	if err := unconfigured.Terminate(); err != nil {
 		t.Fatal(err)
 	}
-	mute.Restart()
+	unconfigured.Restart()
 	s.Cluster.WaitReady(actor.Timeout)
 	for _, n := range s.Cluster.Nodes {
 		wantReleased(t, s, n, released)
 		s.Publish("tolerant", n, accepted, actor.Load{Count: 10}).Wait() // a refusal fails the test
 	}
-	s.Step("somebody comes")
+	s.Step("a subscriber attaches")
 	receivers := []*actor.Receiver{s.Receive("screen", s.Cluster.Nodes[0], released, 0)}
 	for _, n := range s.Cluster.Nodes {
 		s.Reaches("at "+n.Name, n, released, receivers...)
@@ -34,7 +34,7 @@ func TestNobodyThere(t *testing.T) {
 	s.End()
 }
 
-// wantReleased publishes and fails the test unless all is released, which go-amqp tells only those who ask for it.
+// wantReleased publishes messages and checks that all are released.
 func wantReleased(t *testing.T, s *actor.Scenario, n *proc.Node, address string) {
 	t.Helper()
 	const count = 10

@@ -12,20 +12,20 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// wire is a client with one link that says and hears single frames: it sends and takes messages that it never holds.
+// wire is a frame-level client with one link. It sends and receives large messages without holding them in memory.
 type wire struct {
-	nc     net.Conn
-	buf    []byte
-	from   int // buf[from:] is not taken in yet
-	window uint32
-	taken  uint32 // transfers
-	count  uint32 // deliveries
+	nc        net.Conn
+	buf       []byte
+	from      int // buf[from:] is unparsed
+	window    uint32
+	transfers uint32 // transfer frames so far
+	count     uint32 // deliveries so far
 }
 
-// maxFrame is that of the nodes, and of the wires.
+// maxFrame is the max-frame-size of both ends.
 const maxFrame = 64 << 10
 
-// attachWire attaches a link of that role to an address. A receiver has credit, and takes so many frames ahead.
+// attachWire attaches a link with the given role. A receiver gets credit and a session window of window frames.
 func attachWire(n *proc.Node, role amqp.Role, address string, window uint32, options ...func(*amqp.Attach)) (*wire, error) {
 	nc, err := net.Dial("tcp", n.AMQP)
 	if err != nil {
@@ -79,11 +79,11 @@ func attachWire(n *proc.Node, role amqp.Role, address string, window uint32, opt
 }
 
 func (w *wire) flow() *amqp.Flow {
-	return &amqp.Flow{NextIncomingID: amqp.Some(w.taken), IncomingWindow: w.window, OutgoingWindow: 1 << 30,
+	return &amqp.Flow{NextIncomingID: amqp.Some(w.transfers), IncomingWindow: w.window, OutgoingWindow: 1 << 30,
 		Handle: amqp.Some(uint32(0)), DeliveryCount: amqp.Some(w.count), LinkCredit: amqp.Some(uint32(1))}
 }
 
-func (w *wire) say(p amqp.Performative, payload []byte) error {
+func (w *wire) send(p amqp.Performative, payload []byte) error {
 	b := amqp.BeginFrame(make([]byte, 0, len(payload)+100), amqp.FrameAMQP, 0)
 	b = append(p.Append(b), payload...)
 	_ = w.nc.SetWriteDeadline(time.Now().Add(actor.Timeout))
@@ -105,7 +105,7 @@ func (w *wire) fill() error {
 	return err
 }
 
-// next is the next frame; its payload is valid until the one after it.
+// next returns the next frame. Its payload is valid until the next call.
 func (w *wire) next() (amqp.Performative, []byte, error) {
 	for {
 		f, rest, ok, err := amqp.NextFrame(w.buf[w.from:], maxFrame)
@@ -125,21 +125,22 @@ func (w *wire) next() (amqp.Performative, []byte, error) {
 	}
 }
 
-// film is a message of so many bytes of body, made and checked piece by piece.
-type film struct{ size int64 }
+// largeMessage is a message with a body of size bytes, which are generated and checked on the fly.
+type largeMessage struct{ size int64 }
 
-func (f film) head() []byte {
+func (f largeMessage) head() []byte {
 	return []byte{0x00, 0x53, byte(amqp.CodeData), 0xb0, byte(f.size >> 24), byte(f.size >> 16), byte(f.size >> 8), byte(f.size)}
 }
 
-// at is the byte at a place of the body.
-func (f film) at(i int64) byte { return byte(i ^ i>>8 ^ i>>16 ^ f.size) }
+// at returns byte i of the body.
+func (f largeMessage) at(i int64) byte { return byte(i ^ i>>8 ^ i>>16 ^ f.size) }
 
-// probe is one that tells whether there is a way.
-var probe = film{1}
+// probe is a one-byte message that tests for a route.
+var probe = largeMessage{1}
 
-// shoot sends a film: up to the offset half, where it waits for goOn, and then up to end. It returns the outcome if all is sent; else it aborts it.
-func (w *wire) shoot(f film, half, end int64, goOn func() error) (amqp.DeliveryState, error) {
+// publish sends the first end bytes of a message, and calls atHalf at offset half. It returns the outcome, or aborts
+// the message if end is short of its size.
+func (w *wire) publish(f largeMessage, half, end int64, atHalf func() error) (amqp.DeliveryState, error) {
 	const piece = maxFrame - 512
 	p := append(make([]byte, 0, maxFrame), f.head()...)
 	t := &amqp.Transfer{DeliveryID: amqp.Some(w.count), DeliveryTag: []byte{byte(w.count)}, MessageFormat: amqp.Some(uint32(0))}
@@ -153,24 +154,24 @@ func (w *wire) shoot(f film, half, end int64, goOn func() error) (amqp.DeliveryS
 		for len(p) < piece && sent < end {
 			p = append(p, f.at(sent))
 			if sent++; sent == half {
-				if err := goOn(); err != nil {
+				if err := atHalf(); err != nil {
 					return nil, err
 				}
 			}
 		}
 		t.More = sent < f.size
-		if err := w.say(t, p); err != nil {
-			if told := w.listen(); told != nil {
-				return nil, told // why it is closed
+		if err := w.send(t, p); err != nil {
+			if reason := w.listen(); reason != nil {
+				return nil, reason // the reason for the disconnect
 			}
 			return nil, err
 		}
 		w.window--
-		w.taken++
+		w.transfers++
 		p, t = p[:0], &amqp.Transfer{}
 	}
 	if end < f.size {
-		return nil, w.say(&amqp.Transfer{Aborted: true}, nil)
+		return nil, w.send(&amqp.Transfer{Aborted: true}, nil)
 	}
 	for {
 		d, _, err := w.next()
@@ -183,25 +184,25 @@ func (w *wire) shoot(f film, half, end int64, goOn func() error) (amqp.DeliveryS
 	}
 }
 
-// listen takes in a frame that comes to a sender.
+// listen handles one frame on a sending link.
 func (w *wire) listen() error {
 	p, _, err := w.next()
 	switch p := p.(type) {
 	case *amqp.Flow:
-		w.window = p.NextIncomingID.Value + p.IncomingWindow - w.taken
+		w.window = p.NextIncomingID.Value + p.IncomingWindow - w.transfers
 	case *amqp.Detach:
 		return p.Error
 	}
 	return err
 }
 
-// slowFor is how much of a message a slow receiver takes slowly: many times what the nodes may have of it. The rest would show the same again.
+// slowFor is how many bytes a slow receiver reads slowly. It is many times the nodes' buffers.
 const slowFor = 64 << 20
 
-// watch takes one message, at a rate in bytes per second (0: as fast as it comes), and counts what has come in seen. It returns io.ErrUnexpectedEOF
-// for one that is aborted. A message of one byte in front of it only tells that there is a way.
-func (w *wire) watch(f film, rate int64, seen *atomic.Int64) error {
-	began := time.Now()
+// receive reads one message at rate bytes per second, or at full speed if rate is 0, and stores its progress in seen.
+// It skips probes, and returns io.ErrUnexpectedEOF for an aborted message.
+func (w *wire) receive(f largeMessage, rate int64, seen *atomic.Int64) error {
+	start := time.Now()
 	at := int64(-8)
 	var id uint32
 	for {
@@ -219,7 +220,7 @@ func (w *wire) watch(f film, rate int64, seen *atomic.Int64) error {
 			if _, err := s.ScanHead(payload); err != nil {
 				return err
 			}
-			payload = s.Tail() // one that was kept has a header
+			payload = s.Tail() // a stored message has a header
 		}
 		for _, b := range payload {
 			if at > 0 && b != f.at(at) {
@@ -228,17 +229,17 @@ func (w *wire) watch(f film, rate int64, seen *atomic.Int64) error {
 			at++
 		}
 		seen.Store(max(at, seen.Load()))
-		w.taken++
+		w.transfers++
 		if !t.More {
 			w.count++
 		}
-		if w.taken%max(w.window/2, 1) == 0 || !t.More {
-			if err := w.say(w.flow(), nil); err != nil {
+		if w.transfers%max(w.window/2, 1) == 0 || !t.More {
+			if err := w.send(w.flow(), nil); err != nil {
 				return err
 			}
 		}
 		if rate > 0 && at <= slowFor {
-			time.Sleep(time.Until(began.Add(time.Duration(float64(at) / float64(rate) * float64(time.Second)))))
+			time.Sleep(time.Until(start.Add(time.Duration(float64(at) / float64(rate) * float64(time.Second)))))
 		}
 		switch {
 		case t.Aborted:
@@ -246,12 +247,12 @@ func (w *wire) watch(f film, rate int64, seen *atomic.Int64) error {
 		case t.More:
 			continue
 		case at != f.size && at != probe.size:
-			return fmt.Errorf("%d bytes came of %d", at, f.size)
+			return fmt.Errorf("got %d of %d bytes", at, f.size)
 		}
-		err = w.say(&amqp.Disposition{Role: amqp.RoleReceiver, First: id, Last: id, Settled: true, State: amqp.Accepted{}}, nil)
+		err = w.send(&amqp.Disposition{Role: amqp.RoleReceiver, First: id, Last: id, Settled: true, State: amqp.Accepted{}}, nil)
 		if err != nil || at == f.size {
 			return err
 		}
-		at, began = -8, time.Now()
+		at, start = -8, time.Now()
 	}
 }

@@ -13,22 +13,22 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// workers are ordinary queue clients: they open a receiver, ask for nothing durable, and know of nothing but their messages.
+// workers are plain queue consumers that request no durability.
 type workers struct {
-	t    *testing.T
-	ctx  context.Context
-	wg   sync.WaitGroup
-	mu   sync.Mutex
-	seen map[string]int // deliveries that were accepted
-	by   map[string]int // ... by node
-	wild []string       // came again and did not say so
-	gave map[string]bool
-	came map[string]bool
+	t         *testing.T
+	ctx       context.Context
+	wg        sync.WaitGroup
+	mu        sync.Mutex
+	seen      map[string]int // accepted deliveries, by message ID
+	byNode    map[string]int // accepted deliveries, by node
+	unflagged []string       // redeliveries that were not flagged
+	released  map[string]bool
+	delivered map[string]bool
 }
 
 func newWorkers(t *testing.T) *workers {
 	ctx, cancel := context.WithCancel(context.Background())
-	w := &workers{t: t, ctx: ctx, seen: map[string]int{}, by: map[string]int{}, gave: map[string]bool{}, came: map[string]bool{}}
+	w := &workers{t: t, ctx: ctx, seen: map[string]int{}, byNode: map[string]int{}, released: map[string]bool{}, delivered: map[string]bool{}}
 	t.Cleanup(func() {
 		cancel()
 		w.wg.Wait()
@@ -36,7 +36,7 @@ func newWorkers(t *testing.T) *workers {
 	return w
 }
 
-// start has one work at a node, until the test or the node ends.
+// start runs a worker at a node until the test or the node ends.
 func (w *workers) start(n *proc.Node, address string) {
 	w.t.Helper()
 	conn, err := actor.Dial(n, "", actor.User{})
@@ -62,16 +62,16 @@ func (w *workers) start(n *proc.Node, address string) {
 	})
 }
 
-// work accepts a message; every tenth one is given back when it comes first.
+// work accepts a message, except that it releases every tenth one once.
 func (w *workers) work(rcv *goamqp.Receiver, m *goamqp.Message, node string) error {
 	id := fmt.Sprint(m.Properties.MessageID)
 	w.mu.Lock()
-	if w.came[id] && m.Header.FirstAcquirer {
-		w.wild = append(w.wild, id)
+	if w.delivered[id] && m.Header.FirstAcquirer {
+		w.unflagged = append(w.unflagged, id)
 	}
-	w.came[id] = true
-	release := !w.gave[id] && strings.HasSuffix(id, "7")
-	w.gave[id] = w.gave[id] || release
+	w.delivered[id] = true
+	release := !w.released[id] && strings.HasSuffix(id, "7")
+	w.released[id] = w.released[id] || release
 	w.mu.Unlock()
 	if release {
 		return rcv.ReleaseMessage(w.ctx, m)
@@ -82,7 +82,7 @@ func (w *workers) work(rcv *goamqp.Receiver, m *goamqp.Message, node string) err
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.seen[id]++
-	w.by[node]++
+	w.byNode[node]++
 	return nil
 }
 
@@ -92,16 +92,16 @@ func (w *workers) count() int {
 	return len(w.seen)
 }
 
-// Queue clients, who ask for nothing durable, share what is kept of an address, also what was published before any of them came; and when the node dies that
-// hands it out, with workers of its own, every message is worked on, once but for those that say that somebody may have had them.
-func TestG04KeptAddressIsAQueue(t *testing.T) {
+// Workers share a queue, including the messages published before they attached. When the leader dies with its own
+// workers, every message is still processed, and every redelivery is flagged.
+func TestG04QueueSurvivesLeaderLoss(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	jobs := s.Name("queued.jobs")
 	const early, late = 300, 3000
 	s.Publish("early", nodes[0], jobs, actor.Load{Count: early}).Wait()
 	if show := s.MustShow(nodes[1], jobs); !show.Queue || show.Messages != early || show.Owner != "$operator" {
-		t.Fatalf("nobody has come yet: %+v", show)
+		t.Fatalf("before any worker attached: %+v", show)
 	}
 	leader := s.LeaderOf(jobs)
 	others := s.Cluster.Others(leader)
@@ -111,12 +111,12 @@ func TestG04KeptAddressIsAQueue(t *testing.T) {
 		w.start(n, jobs)
 	}
 	shop := s.Publish("late", others[0], jobs, actor.Load{Count: late, Window: 100})
-	s.Eventually(func() bool { return w.count() > early+late/4 }, func() string { return fmt.Sprintf("%d worked on", w.count()) })
-	s.Step("node %s is killed, which leads and has two of six workers; %d are worked on", leader.Name, w.count())
+	s.Eventually(func() bool { return w.count() > early+late/4 }, func() string { return fmt.Sprintf("%d processed", w.count()) })
+	s.Step("kill the leader, node %s, with two of six workers; %d messages are processed", leader.Name, w.count())
 	leader.Kill()
 	shop.Wait()
 	s.Eventually(func() bool { return w.count() == early+late }, func() string {
-		return fmt.Sprintf("%d of %d are worked on: %+v", w.count(), early+late, s.MustShow(others[0], jobs))
+		return fmt.Sprintf("%d of %d are processed: %+v", w.count(), early+late, s.MustShow(others[0], jobs))
 	})
 	s.Eventually(func() bool {
 		show := s.MustShow(others[1], jobs)
@@ -124,16 +124,16 @@ func TestG04KeptAddressIsAQueue(t *testing.T) {
 	}, func() string {
 		return fmt.Sprintf("%+v", s.MustShow(others[1], jobs))
 	})
-	s.Step("all are worked on")
+	s.Step("all messages are processed")
 	leader.Restart()
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if len(w.wild) > 0 {
-		t.Errorf("%d came again and did not say so: %.10q", len(w.wild), w.wild)
+	if len(w.unflagged) > 0 {
+		t.Errorf("%d redeliveries were not flagged: %.10q", len(w.unflagged), w.unflagged)
 	}
 	for _, n := range nodes {
-		if w.by[n.Name] == 0 {
-			t.Errorf("nobody has worked at node %s: %v", n.Name, w.by)
+		if w.byNode[n.Name] == 0 {
+			t.Errorf("no message was processed at node %s: %v", n.Name, w.byNode)
 		}
 	}
 	s.End()

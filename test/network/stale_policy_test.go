@@ -17,7 +17,7 @@ import (
 
 const alice = "users:\n  - {name: alice, password: open sesame}\n"
 
-// distant is a router that reaches the node that keeps messages by another one, and can be cut off from both.
+// distant has a router, far, that reaches the waypoint only through another router.
 var distant = proc.Options{
 	Nodes:         1,
 	ShortTimeouts: true,
@@ -29,9 +29,9 @@ var distant = proc.Options{
 	Routers: []proc.Router{{Name: "near", To: []string{"a"}}, {Name: "far", To: []string{"near"}, Config: alice}},
 }
 
-// A router that is cut off goes on by the cluster's policies and its own users, and says since when it has heard nothing. What has changed meanwhile is in force as soon as
-// it is back.
-func TestPoliciesStayInForce(t *testing.T) {
+// A partitioned router keeps using the cluster's policies and its own users, and reports since when they may be stale.
+// Changes take effect when it reconnects.
+func TestPartitionedRouterKeepsPolicies(t *testing.T) {
 	s := begin(t, distant)
 	far, a := s.Cluster.Named("far"), s.Cluster.Nodes[0]
 	accepted := func(when string) int {
@@ -40,11 +40,11 @@ func TestPoliciesStayInForce(t *testing.T) {
 		return p.Accepted()
 	}
 	if n := accepted("first"); n > 0 {
-		t.Fatalf("the policy is not in force: %d messages that nobody wants are accepted", n)
+		t.Fatalf("the policy is not in effect: %d unrouted messages were accepted", n)
 	}
 
 	began := time.Now()
-	s.Step("far is cut off, and the policy is changed")
+	s.Step("partition far, and change the policy")
 	s.Cluster.Connector("far", "near").Disconnect()
 	s.Eventually(func() bool { return s.Partitioned(far) }, func() string { return "far does not know that it is alone" })
 	var p files.Policy
@@ -60,16 +60,16 @@ func TestPoliciesStayInForce(t *testing.T) {
 		t.Fatal(err)
 	}
 	if n := accepted("alone"); n > 0 {
-		t.Errorf("far has forgotten the policy: %d messages that nobody wants are accepted", n)
+		t.Errorf("far has lost the policy: %d unrouted messages were accepted", n)
 	}
-	if since := unconfirmed(t, far); since == nil || since.Before(began) || since.After(time.Now()) {
-		t.Errorf("far was cut off at %v, and goes by the policies of %v", began, since)
+	if since := staleSince(t, far); since == nil || since.Before(began) || since.After(time.Now()) {
+		t.Errorf("far was partitioned at %v, but reports stale policies since %v", began, since)
 	}
 	if e := explained(t, far); e.StaleSince == nil || e.Rule != "strict/#" {
-		t.Errorf("far explains its policy so: %+v", e)
+		t.Errorf("unexpected explanation: %+v", e)
 	}
 	if out, _ := far.Command("network", "status"); !strings.Contains(out, "has been cut off from the cluster for") {
-		t.Errorf("far says of the network:\n%s", out)
+		t.Errorf("unexpected network status:\n%s", out)
 	}
 	age := func() float64 {
 		v, ok := far.Metric("posthouse_agent_policy_unconfirmed_seconds")
@@ -79,39 +79,39 @@ func TestPoliciesStayInForce(t *testing.T) {
 		return v
 	}
 	if age() == 0 {
-		t.Error("its metrics say that far knows of every change")
+		t.Error("the metric reports that far's policies are current")
 	}
 	logIn(t, far)
 
 	s.Step("far is back")
 	s.Cluster.Connector("far", "near").Heal()
 	s.Cluster.WaitReady(actor.Timeout)
-	s.Eventually(func() bool { return unconfirmed(t, far) == nil && age() == 0 && explained(t, far).StaleSince == nil }, func() string { return "far still says that its policies are old" })
+	s.Eventually(func() bool { return staleSince(t, far) == nil && age() == 0 && explained(t, far).StaleSince == nil }, func() string { return "far still reports stale policies" })
 	if n := accepted("again"); n != 5 {
-		t.Errorf("the policy that was changed is not in force: %d of 5 messages are accepted", n)
+		t.Errorf("the new policy is not in effect: %d of 5 messages were accepted", n)
 	}
 	s.End()
 }
 
-// An edge without a node above it does the same.
-func TestAnEdgeKeepsItsPolicies(t *testing.T) {
+// The same holds for a disconnected edge.
+func TestDisconnectedEdgeKeepsPolicies(t *testing.T) {
 	o := distant
 	o.Routers = []proc.Router{{Name: "edge", To: []string{"a"}, Edge: true, Config: alice}}
 	s := begin(t, o)
 	edge := s.Cluster.Named("edge")
 	s.Cluster.Connector("edge", "a").Disconnect()
-	s.Eventually(func() bool { return s.Partitioned(edge) && unconfirmed(t, edge) != nil }, func() string { return "the edge does not know that it is alone" })
-	if since, e := unconfirmed(t, edge), explained(t, edge); since == nil || e.StaleSince == nil || e.Rule != "strict/#" {
-		t.Errorf("alone since %v, it explains its policy so: %+v", since, e)
+	s.Eventually(func() bool { return s.Partitioned(edge) && staleSince(t, edge) != nil }, func() string { return "the edge does not report the partition" })
+	if since, e := staleSince(t, edge), explained(t, edge); since == nil || e.StaleSince == nil || e.Rule != "strict/#" {
+		t.Errorf("stale since %v, with the explanation %+v", since, e)
 	}
 	logIn(t, edge)
 	s.Cluster.Connector("edge", "a").Heal()
-	s.Eventually(func() bool { return unconfirmed(t, edge) == nil && explained(t, edge).StaleSince == nil }, func() string { return "the edge still says that its policies are old" })
+	s.Eventually(func() bool { return staleSince(t, edge) == nil && explained(t, edge).StaleSince == nil }, func() string { return "the edge still reports stale policies" })
 	s.End()
 }
 
-// unconfirmed is since when a node says that it goes by old policies.
-func unconfirmed(t *testing.T, n *proc.Node) *time.Time {
+// staleSince returns the time since which a node's policies may be stale, or nil.
+func staleSince(t *testing.T, n *proc.Node) *time.Time {
 	t.Helper()
 	var view admin.Node
 	if err := n.Get(admin.PathNode, &view); err != nil {
@@ -128,17 +128,17 @@ func explained(t *testing.T, n *proc.Node) (e admin.Explanation) {
 	return e
 }
 
-// logIn has alice log in, and nobody else as her.
+// logIn checks that alice can log in, but not with a wrong password.
 func logIn(t *testing.T, n *proc.Node) {
 	t.Helper()
 	conn, err := actor.Dial(n, "office", actor.User{Name: "alice", Password: "open sesame"})
 	if err != nil {
-		t.Errorf("alice can't log in: %v", err)
+		t.Errorf("alice cannot log in: %v", err)
 	} else {
 		conn.Close()
 	}
 	if conn, err := actor.Dial(n, "thief", actor.User{Name: "alice", Password: "open"}); err == nil {
 		conn.Close()
-		t.Error("anybody can log in as alice")
+		t.Error("a wrong password was accepted")
 	}
 }
