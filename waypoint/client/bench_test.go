@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
 )
@@ -13,8 +14,8 @@ import (
 // acceptor is a leader that keeps everything at once.
 type acceptor struct{}
 
-func (acceptor) Opened(s *rpc.Session, _ *rpc.Hello) {
-	s.Send(&rpc.Welcome{Term: 1, Stream: 1})
+func (acceptor) Opened(s *rpc.Session, _ *pb.Hello) {
+	s.Send(&pb.Welcome{Term: 1, Stream: 1})
 	s.Flush()
 }
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -33,7 +34,7 @@ type Client struct {
 	mu     sync.Mutex // taken last of all locks
 	closed bool
 	shards map[uint32]*shard
-	early  map[uint64]*rpc.PartitionLossUpdate // the last of each subscription
+	early  map[uint64]*pb.PartitionLossUpdate // the last of each subscription
 	wg     sync.WaitGroup
 }
 
@@ -273,7 +274,7 @@ func (a *Client) begin(f func()) bool {
 }
 
 // noticed passes on meta's word that links are no more.
-func (a *Client) noticed(n *rpc.Notice) {
+func (a *Client) noticed(n *pb.LinkEnded) {
 	a.mu.Lock()
 	shards := a.shardList()
 	a.mu.Unlock()

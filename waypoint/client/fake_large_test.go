@@ -3,6 +3,7 @@ package client
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -45,7 +46,7 @@ func (l *fakeLeader) part(m *rpc.UploadPart) {
 		return
 	case f == refuse:
 		delete(sh.parts.uploads[l.lane], m.Upload)
-		l.session.Send(&rpc.UploadAck{Upload: m.Upload, Refusal: &model.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: model.ReasonLimit, Limit: 10, Used: 11}})
+		l.session.Send(&pb.UploadAck{Upload: m.Upload, Refusal: &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: uint32(model.ReasonLimit), Limit: 10, Used: 11}})
 		return
 	case m.Offset > uint64(len(have)) || len(m.Payload) > rpc.MaxPartBytes || len(m.Payload) == 0:
 		sh.w.t.Errorf("part of %d bytes at %d, after %d", len(m.Payload), m.Offset, len(have))
@@ -56,7 +57,7 @@ func (l *fakeLeader) part(m *rpc.UploadPart) {
 		l.silent = true
 		return
 	}
-	l.session.Send(&rpc.UploadAck{Upload: m.Upload, Through: max(m.Offset+uint64(len(m.Payload)), uint64(len(have)))})
+	l.session.Send(&pb.UploadAck{Upload: m.Upload, Through: max(m.Offset+uint64(len(m.Payload)), uint64(len(have)))})
 }
 
 // whole is what a publish is with its upload, which is used up.
@@ -72,7 +73,7 @@ func (l *fakeLeader) whole(item *rpc.PublishItem) string {
 	return string(item.Payload) + string(rest)
 }
 
-func (l *fakeLeader) uploads(m *rpc.ActiveUploads) {
+func (l *fakeLeader) uploads(m *pb.ActiveUploads) {
 	for id := range l.shard.parts.uploads[l.lane] {
 		if !slices.Contains(m.Uploads, id) {
 			delete(l.shard.parts.uploads[l.lane], id)
@@ -80,7 +81,7 @@ func (l *fakeLeader) uploads(m *rpc.ActiveUploads) {
 	}
 }
 
-func (l *fakeLeader) fetch(m *rpc.FetchTail) {
+func (l *fakeLeader) fetch(m *pb.FetchTail) {
 	rest, ok := l.shard.parts.rests[m.Seq]
 	if l.shard.parts.mute {
 		return

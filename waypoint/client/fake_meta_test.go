@@ -6,6 +6,9 @@ import (
 	"slices"
 	"sync"
 
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -18,7 +21,7 @@ type fakeMeta struct {
 	service  *rpc.Service
 	node     string
 	sessions []*rpc.Session
-	hellos   []rpc.Hello
+	hellos   []*pb.Hello
 	lease    uint32 // milliseconds; 0 grants none
 	mute     bool   // answers no renewal
 	epoch    uint64
@@ -36,7 +39,7 @@ type fakeMeta struct {
 	openErr  error
 	remErr   error // of removals
 	hold     bool  // opens are not answered
-	onRenew  func(rpc.RenewLease)
+	onRenew  func(*pb.RenewLease)
 	max      int // Add of one Lease; 0: no bound
 
 	kept    map[string]uint64 // addresses that are kept, by whom
@@ -77,12 +80,12 @@ type metaServer struct {
 	term uint64
 }
 
-func (v *metaServer) Opened(s *rpc.Session, h *rpc.Hello) {
+func (v *metaServer) Opened(s *rpc.Session, h *pb.Hello) {
 	v.m.mu.Lock()
-	v.m.hellos = append(v.m.hellos, *h)
+	v.m.hellos = append(v.m.hellos, &*h)
 	v.m.sessions = append(v.m.sessions, s)
 	v.m.mu.Unlock()
-	s.Send(&rpc.Welcome{Term: v.term})
+	s.Send(&pb.Welcome{Term: v.term})
 	s.Flush()
 }
 
@@ -91,25 +94,25 @@ func (v *metaServer) Received(s *rpc.Session, list []rpc.Message) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, msg := range list {
-		r := msg.(*rpc.RenewLease)
+		r := msg.(*pb.RenewLease)
 		m.confirms = append(m.confirms, r.AckedEpoch)
 		if m.onRenew != nil {
-			m.onRenew(*r)
+			m.onRenew(r)
 		}
 		if m.mute {
 			continue
 		}
-		l := rpc.LeaseUpdate{Id: r.Id, Epoch: m.epoch}
+		l := &pb.LeaseUpdate{Id: r.Id, Epoch: m.epoch}
 		if r.AckedEpoch == m.epoch {
 			l.DurationMs = m.lease
 		}
 		if _, known := m.sent[s]; !known {
-			m.whole(&l)
+			m.whole(l)
 		} else {
 			l.Since = m.sent[s]
 		}
 		m.sent[s] = m.epoch
-		s.Send(&l)
+		s.Send(l)
 		s.Flush()
 	}
 }
@@ -121,7 +124,7 @@ func (v *metaServer) Closed(s *rpc.Session, err error) {
 	delete(v.m.sent, s)
 }
 
-func (m *fakeMeta) whole(l *rpc.LeaseUpdate) {
+func (m *fakeMeta) whole(l *pb.LeaseUpdate) {
 	l.Full = true
 	for a := range m.captures {
 		if m.kept[a] == 0 {
@@ -149,24 +152,24 @@ func (m *fakeMeta) capture(add, del []string) {
 		delete(m.captures, a)
 		delete(m.kept, a)
 	}
-	m.push(rpc.LeaseUpdate{Add: add, Remove: del})
+	m.push(&pb.LeaseUpdate{Add: add, Remove: del})
 }
 
 // push sends a change to all sessions. The lock is held.
-func (m *fakeMeta) push(change rpc.LeaseUpdate) {
+func (m *fakeMeta) push(change *pb.LeaseUpdate) {
 	m.epoch++
 	for _, s := range m.sessions {
 		if since, ok := m.sent[s]; ok {
 			m.sent[s] = m.epoch
-			l := change
+			l := proto.CloneOf(change)
 			l.Epoch, l.Since = m.epoch, since
 			for m.max > 0 && len(l.Add) > m.max {
-				part := l
+				part := proto.CloneOf(l)
 				part.Add, part.Remove, part.More = l.Add[:m.max], nil, true
-				s.Send(&part)
+				s.Send(part)
 				l.Add = l.Add[m.max:]
 			}
-			s.Send(&l)
+			s.Send(l)
 			s.Flush()
 		}
 	}
@@ -236,7 +239,7 @@ func (m *fakeMeta) handle(from, op string, body []byte, reply func([]byte, error
 			}
 			m.kept[r.Address] = 500 + m.epoch
 			m.w.shard.cursor(m.kept[r.Address])
-			m.push(rpc.LeaseUpdate{Queues: []string{r.Address}})
+			m.push(&pb.LeaseUpdate{Queues: []string{r.Address}})
 		}
 		answer(rpc.OpenQueueResponse{Sub: m.kept[r.Address], Name: r.Address, Shard: 1})
 	case rpc.OpLookup:

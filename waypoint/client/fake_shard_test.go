@@ -5,6 +5,7 @@ import (
 	"sync"
 	"testing/synctest"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -22,7 +23,7 @@ type fakeShard struct {
 	forgets bool            // says Forgotten of a lane that is not known
 	cursors map[uint64]*fakeCursor
 	seen    []rpc.Message // all that leaders got, but publishes
-	helloed []rpc.Hello
+	helloed []*pb.Hello
 	parts   fakeParts
 
 	pressure rpc.Pressure // what leaders welcome with; set while nobody opens a session
@@ -31,7 +32,7 @@ type fakeShard struct {
 
 type fakeLane struct {
 	last    uint64
-	refused map[uint64]model.Refusal
+	refused map[uint64]*pb.Refusal
 }
 
 type fakeMessage struct {
@@ -85,16 +86,16 @@ func (s *fakeShard) setLimits(id uint64, limits model.Limits) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.limits = limits
-	s.leader.session.Send(&rpc.StatusUpdate{Sub: id, Gen: s.cursors[id].gen, Status: rpc.SubscriptionStatus{Limits: limits}})
+	s.leader.session.Send(&pb.StatusUpdate{Sub: id, Gen: s.cursors[id].gen, Status: &pb.SubscriptionStatus{Limits: limits.Encode()}})
 	s.leader.session.Flush()
 }
 
-func (s *fakeShard) messages(kind rpc.Kind) []rpc.Message {
+func (s *fakeShard) messages(kind string) []rpc.Message {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var out []rpc.Message
 	for _, m := range s.seen {
-		if m.Kind() == kind {
+		if rpc.Name(m) == kind {
 			out = append(out, m)
 		}
 	}
@@ -165,28 +166,28 @@ const (
 	keepSilent // committed, not answered
 )
 
-func (l *fakeLeader) Opened(s *rpc.Session, h *rpc.Hello) {
+func (l *fakeLeader) Opened(s *rpc.Session, h *pb.Hello) {
 	sh := l.shard
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
-	sh.helloed = append(sh.helloed, *h)
+	sh.helloed = append(sh.helloed, &*h)
 	id := h.Stream
 	if sh.lanes[id] == nil {
 		if id != 0 && sh.forgets {
-			s.Send(&rpc.StreamExpired{})
+			s.Send(&pb.StreamExpired{})
 			s.Flush()
 			return
 		}
 		sh.index++
 		id = sh.index
-		sh.lanes[id] = &fakeLane{refused: map[uint64]model.Refusal{}}
+		sh.lanes[id] = &fakeLane{refused: map[uint64]*pb.Refusal{}}
 	}
 	l.session, l.lane = s, id
 	l.window, l.sentB = 0, 0
 	clear(l.links)
-	w := &rpc.Welcome{Term: l.term, Stream: id, LastSeq: sh.lanes[id].last, Pressure: sh.pressure}
+	w := &pb.Welcome{Term: l.term, Stream: id, LastSeq: sh.lanes[id].last, Pressure: sh.pressure.Proto()}
 	for n, r := range sh.lanes[id].refused {
-		w.Refused = append(w.Refused, rpc.RefusedPublish{StreamSeq: n, Refusal: r})
+		w.Refused = append(w.Refused, &pb.RefusedPublish{StreamSeq: n, Refusal: r})
 	}
 	s.Send(w)
 	s.Flush()
@@ -209,28 +210,28 @@ func (l *fakeLeader) Received(s *rpc.Session, list []rpc.Message) {
 		case *rpc.UploadPart:
 			l.part(m)
 			continue
-		case *rpc.ActiveUploads:
+		case *pb.ActiveUploads:
 			l.uploads(m)
-		case *rpc.FetchTail:
+		case *pb.FetchTail:
 			l.fetch(m)
-		case *rpc.AckRefusals:
+		case *pb.AckRefusals:
 			for n := range sh.lanes[l.lane].refused {
 				if n <= m.Through {
 					delete(sh.lanes[l.lane].refused, n)
 				}
 			}
-		case *rpc.DeliveryWindow:
+		case *pb.DeliveryWindow:
 			l.window = m.Bytes
-		case *rpc.Attach:
+		case *pb.Attach:
 			l.attach(m)
-		case *rpc.Credit:
+		case *pb.Credit:
 			if k := l.links[m.Sub]; k != nil && k.gen == m.Gen {
 				k.limit, k.drain = m.Limit, m.Drain
 			}
 		case *rpc.Outcome:
 			l.outcome(m)
-		case *rpc.Detach:
-			s.Send(&rpc.Detached{Sub: m.Sub, Gen: m.Gen})
+		case *pb.Detach:
+			s.Send(&pb.Detached{Sub: m.Sub, Gen: m.Gen})
 			delete(l.links, m.Sub)
 		}
 		sh.seen = append(sh.seen, m)
@@ -268,14 +269,14 @@ func (l *fakeLeader) published(m *rpc.PublishBatch) {
 		case keep, keepSilent:
 			sh.log = append(sh.log, fakeMessage{l.lane, item.StreamSeq, l.whole(item), item.Key})
 		case refuse:
-			r := model.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: model.ReasonLimit, Limit: 10, Used: 11}
+			r := &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: uint32(model.ReasonLimit), Limit: 10, Used: 11}
 			lane.refused[item.StreamSeq] = r
-			a.Exceptions = append(a.Exceptions, rpc.PublishException{StreamSeq: item.StreamSeq, Refusal: &r})
+			a.Exceptions = append(a.Exceptions, rpc.PublishException{StreamSeq: item.StreamSeq, Refusal: r})
 		case noView:
 			if item.ToQueue { // a leader refuses what is for whoever comes
-				r := model.Refusal{Condition: "amqp:internal-error", Reason: model.ReasonRemoved}
+				r := &pb.Refusal{Condition: "amqp:internal-error", Reason: uint32(model.ReasonRemoved)}
 				lane.refused[item.StreamSeq] = r
-				a.Exceptions = append(a.Exceptions, rpc.PublishException{StreamSeq: item.StreamSeq, Refusal: &r})
+				a.Exceptions = append(a.Exceptions, rpc.PublishException{StreamSeq: item.StreamSeq, Refusal: r})
 				break
 			}
 			sh.nobody[string(item.Payload)] = true
@@ -293,18 +294,18 @@ func (l *fakeLeader) published(m *rpc.PublishBatch) {
 	}
 }
 
-func (l *fakeLeader) attach(m *rpc.Attach) {
+func (l *fakeLeader) attach(m *pb.Attach) {
 	c := l.shard.cursors[m.Sub]
 	if c == nil {
-		l.session.Send(&rpc.LinkEnded{Sub: m.Sub, Gen: m.Gen, Condition: "amqp:resource-deleted", Description: "gone"})
+		l.session.Send(&pb.LinkEnded{Sub: m.Sub, Gen: m.Gen, Condition: "amqp:resource-deleted", Description: "gone"})
 		return
 	}
 	if m.Gen < c.gen {
-		l.session.Send(&rpc.LinkEnded{Sub: m.Sub, Gen: m.Gen, Condition: "amqp:link:stolen", Description: "late"})
+		l.session.Send(&pb.LinkEnded{Sub: m.Sub, Gen: m.Gen, Condition: "amqp:link:stolen", Description: "late"})
 		return
 	}
 	if old := l.links[m.Sub]; old != nil && old.gen < m.Gen {
-		l.session.Send(&rpc.LinkEnded{Sub: m.Sub, Gen: old.gen, Condition: "amqp:link:stolen", Description: "taken over"})
+		l.session.Send(&pb.LinkEnded{Sub: m.Sub, Gen: old.gen, Condition: "amqp:link:stolen", Description: "taken over"})
 	}
 	claims := m.Gen > c.gen // a new link may report outcomes of earlier attempts
 	c.gen = m.Gen
@@ -323,7 +324,7 @@ func (l *fakeLeader) attach(m *rpc.Attach) {
 		}
 	}
 	l.links[m.Sub] = &fakeLink{gen: m.Gen, limit: m.Credit, drain: m.Drain}
-	l.session.Send(&rpc.Attached{Sub: m.Sub, Gen: m.Gen, Status: rpc.SubscriptionStatus{Messages: uint64(len(c.open)), Limits: l.shard.limits}, Pending: known})
+	l.session.Send(&pb.Attached{Sub: m.Sub, Gen: m.Gen, Status: &pb.SubscriptionStatus{Messages: uint64(len(c.open)), Limits: l.shard.limits.Encode()}, Pending: known})
 }
 
 func (l *fakeLeader) outcome(m *rpc.Outcome) {
@@ -379,7 +380,7 @@ func (l *fakeLeader) dispatchLocked() {
 				if k.drain && k.drained != k.limit {
 					k.drained = k.limit
 					k.used = k.limit
-					l.session.Send(&rpc.Drained{Sub: id, Gen: k.gen, Limit: k.limit})
+					l.session.Send(&pb.Drained{Sub: id, Gen: k.gen, Limit: k.limit})
 				}
 				break
 			}
@@ -397,7 +398,7 @@ func (l *fakeLeader) dispatchLocked() {
 		}
 		if k.drain && k.used == k.limit && k.drained != k.limit {
 			k.drained = k.limit
-			l.session.Send(&rpc.Drained{Sub: id, Gen: k.gen, Limit: k.limit})
+			l.session.Send(&pb.Drained{Sub: id, Gen: k.gen, Limit: k.limit})
 		}
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"math"
 
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -17,10 +18,10 @@ const maxEarly = 1024
 
 // missed takes meta's word of what a subscription has missed. It may come before the link does, whose attach was answered
 // on another way: so it is kept first, and looked for second.
-func (a *Client) missed(n *rpc.PartitionLossUpdate) {
+func (a *Client) missed(n *pb.PartitionLossUpdate) {
 	a.mu.Lock()
 	if a.early == nil || len(a.early) >= maxEarly {
-		a.early = map[uint64]*rpc.PartitionLossUpdate{}
+		a.early = map[uint64]*pb.PartitionLossUpdate{}
 	}
 	a.early[n.Sub] = n
 	shards := a.shardList()
@@ -39,7 +40,7 @@ func (a *Client) takeEarly(s *Subscription) {
 	n := a.early[s.link.sub]
 	a.mu.Unlock()
 	if n != nil {
-		s.learn(n.Loss, n.AckedLoss)
+		s.learn(rpc.PartitionLossFromProto(n.Loss), rpc.PartitionLossFromProto(n.AckedLoss))
 	}
 }
 

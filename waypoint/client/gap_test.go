@@ -6,14 +6,15 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // notice tells what a subscription has missed, as meta does.
-func (w *world) notice(n rpc.PartitionLossUpdate) {
+func (w *world) notice(n *pb.PartitionLossUpdate) {
 	w.meta.set(func() {
-		w.meta.sessions[0].Send(&n)
+		w.meta.sessions[0].Send(n)
 		w.meta.sessions[0].Flush()
 	})
 }
@@ -46,7 +47,7 @@ func TestG02WhatWasMissedIsTold(t *testing.T) {
 			t.Errorf("the second tells %+v again", g)
 		}
 
-		w.notice(rpc.PartitionLossUpdate{Sub: 100, Loss: rpc.PartitionLoss{AtMost: 7}})
+		w.notice(&pb.PartitionLossUpdate{Sub: 100, Loss: rpc.PartitionLoss{AtMost: 7}.Proto()})
 		if st := c.last(); st.Properties[PropertyGapMessages] != uint64(7) || st.Properties[PropertyGapTotal] != uint64(7) || st.Properties[PropertyGapIsolated] != uint64(7) || st.Properties[PropertyGapIsolatedUnknown] != uint64(0) {
 			t.Errorf("the router is back: %+v", st)
 		}
@@ -84,7 +85,7 @@ func TestAnEarlyNoticeIsKept(t *testing.T) {
 		w.led()
 		w.wait("a lease", func() bool { return w.agent.lease.is() == leased })
 		w.meta.missed = rpc.PartitionLoss{Unknown: 1}
-		w.notice(rpc.PartitionLossUpdate{Sub: 100, Loss: rpc.PartitionLoss{AtMost: 7}})
+		w.notice(&pb.PartitionLossUpdate{Sub: 100, Loss: rpc.PartitionLoss{AtMost: 7}.Proto()})
 		pass(time.Second)
 		_, c := w.subscribe(request())
 		if st := c.info; st.Properties[PropertyGapIsolated] != uint64(7) || st.Properties[PropertyGapIsolatedUnknown] != uint64(0) {

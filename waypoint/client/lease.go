@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -183,21 +184,21 @@ func (l *lease) renewLocked(now time.Duration) {
 	delete(l.asked, l.lastID-renewals)
 	l.asked[l.lastID] = now
 	l.renewed = now
-	m := rpc.RenewLease{Id: l.lastID, AckedEpoch: l.persisted}
+	m := &pb.RenewLease{Id: l.lastID, AckedEpoch: l.persisted}
 	if l.wantWhole {
 		m.AckedEpoch = 0
 	}
-	l.session.Send(&m)
+	l.session.Send(m)
 	l.session.Flush()
 }
 
 // Hello registers the router.
-func (l *lease) Hello() *rpc.Hello {
-	return &rpc.Hello{Router: l.agent.cfg.Router, Incarnation: l.agent.cfg.Boot}
+func (l *lease) Hello() *pb.Hello {
+	return &pb.Hello{Router: l.agent.cfg.Router, Incarnation: l.agent.cfg.Boot}
 }
 
 // Opened asks for a lease.
-func (l *lease) Opened(s *rpc.Session, w *rpc.Welcome) {
+func (l *lease) Opened(s *rpc.Session, w *pb.Welcome) {
 	l.log.Debug("session with meta's leader", "node", s.Node(), "term", w.Term)
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -222,7 +223,7 @@ func (l *lease) Closed(s *rpc.Session, _ error) {
 func (l *lease) Received(s *rpc.Session, list []rpc.Message) {
 	for _, m := range list {
 		switch m := m.(type) {
-		case *rpc.LeaseUpdate:
+		case *pb.LeaseUpdate:
 			l.progress.responded.Store(true)
 			before := l.table.Load()
 			changed, err := l.take(s, m)
@@ -241,18 +242,18 @@ func (l *lease) Received(s *rpc.Session, list []rpc.Message) {
 				l.agent.capturesChanged()
 				l.agent.changed()
 			}
-		case *rpc.Notice:
+		case *pb.LinkEnded:
 			l.agent.noticed(m)
-		case *rpc.PartitionLossUpdate:
+		case *pb.PartitionLossUpdate:
 			l.agent.missed(m)
 		default:
-			l.log.Error("meta's leader sends what it should not", "node", s.Node(), "kind", m.Kind())
+			l.log.Error("meta's leader sends what it should not", "node", s.Node(), "kind", rpc.Name(m))
 		}
 	}
 }
 
 // take exchanges the table, if there is a change, and persists it, which confirms it; and counts the lease, if there is one.
-func (l *lease) take(s *rpc.Session, m *rpc.LeaseUpdate) (changed bool, err error) {
+func (l *lease) take(s *rpc.Session, m *pb.LeaseUpdate) (changed bool, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.session != s {
@@ -293,7 +294,7 @@ func (l *lease) take(s *rpc.Session, m *rpc.LeaseUpdate) (changed bool, err erro
 
 // grant counts a lease from when its renewal was sent. It tells whether publishes may be treated otherwise than just before: the mode has changed,
 // or the lease before had run out already, though no tick has seen it, and they were withheld.
-func (l *lease) grant(m *rpc.LeaseUpdate) bool {
+func (l *lease) grant(m *pb.LeaseUpdate) bool {
 	sent, known := l.asked[m.Id]
 	if !known || m.DurationMs == 0 {
 		return false

@@ -74,7 +74,7 @@ func TestG02CaptureIsInPlaceBeforeItIsConfirmed(t *testing.T) {
 		w.leased()
 		captured, epochs := map[string]uint64{}, 0
 		w.meta.set(func() {
-			w.meta.onRenew = func(r rpc.RenewLease) {
+			w.meta.onRenew = func(r *pb.RenewLease) {
 				epochs++
 				for address, epoch := range captured {
 					if is := w.verdict(address) == store.Durable; is != (r.AckedEpoch >= epoch) {
@@ -125,7 +125,7 @@ func TestLeaseCountsFromSending(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *world) {
 		w.fabric.Delay("r", "b", 400*time.Millisecond)
 		var sent time.Time
-		w.meta.set(func() { w.meta.onRenew = func(rpc.RenewLease) { sent = time.Now().Add(-400 * time.Millisecond) } })
+		w.meta.set(func() { w.meta.onRenew = func(*pb.RenewLease) { sent = time.Now().Add(-400 * time.Millisecond) } })
 		w.leased()
 		// This was the last renewal that is answered.
 		w.meta.set(func() { w.meta.mute = true })
@@ -159,7 +159,7 @@ func TestWithheldGoesOnWhenTheLeaseComesJustTooLate(t *testing.T) {
 		l.lastID++
 		l.asked[id] = w.agent.cfg.Clock()
 		l.mu.Unlock()
-		l.Received(session, []rpc.Message{&rpc.LeaseUpdate{Id: id, DurationMs: 1500, Epoch: l.table.Load().epoch}})
+		l.Received(session, []rpc.Message{&pb.LeaseUpdate{Id: id, DurationMs: 1500, Epoch: l.table.Load().epoch}})
 		if v := w.verdict("x"); v != store.Direct || w.change.Load() == before {
 			t.Errorf("%v, and nobody was told", v)
 		}
@@ -305,7 +305,7 @@ func TestLeaseSurvivesALeaderChange(t *testing.T) {
 
 // A change that does not follow what is known is not taken; the next session brings everything.
 func TestChangeThatDoesNotFit(t *testing.T) {
-	for name, bad := range map[string]rpc.LeaseUpdate{
+	for name, bad := range map[string]*pb.LeaseUpdate{
 		"of another epoch": {Epoch: 9, Since: 7, Add: []string{"x"}},
 		"old":              {Epoch: 0, Full: true, Add: []string{"x"}},
 		"bad policy":       {Epoch: 9, Since: 1, Policy: []byte("{")},
@@ -317,7 +317,7 @@ func TestChangeThatDoesNotFit(t *testing.T) {
 				w.meta.captures["a"] = true
 				w.leased()
 				w.meta.set(func() {
-					w.meta.sessions[0].Send(&bad)
+					w.meta.sessions[0].Send(bad)
 					w.meta.sessions[0].Flush()
 				})
 				synctest.Wait()

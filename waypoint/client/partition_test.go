@@ -14,7 +14,6 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 func (w *world) waitIsolated() {
@@ -55,7 +54,7 @@ func TestG01RestartWithoutQuorum(t *testing.T) {
 		w.leased()
 		w.meta.set(func() {
 			epoch := w.meta.epoch + 1
-			w.meta.onRenew = func(r rpc.RenewLease) {
+			w.meta.onRenew = func(r *pb.RenewLease) {
 				if r.AckedEpoch == epoch && image == "" {
 					image = crashImage(t, dir)
 				}

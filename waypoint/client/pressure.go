@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/store"
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -104,18 +104,17 @@ func (s *shard) bounds() (messages int, bytes int64) {
 }
 
 // topics takes what has changed in what the shard refuses.
-func (s *shard) topics(m *rpc.TopicStatus) {
+func (s *shard) topics(m *pb.TopicStatus) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	next, selected := s.refusedNow()
 	for _, address := range m.Cleared {
 		delete(next, address)
 	}
-	for i := range m.Refusing {
-		t := &m.Refusing[i]
-		next[t.Address] = refusalError(s.id, &t.Refusal)
+	for _, t := range m.Refusing {
+		next[t.Address] = refusalError(s.id, t.Refusal)
 	}
-	s.setRefusing(next, selected, m.Pressure)
+	s.setRefusing(next, selected, rpc.PressureFromProto(m.Pressure))
 }
 
 // refusedNow copies what is refused for limits. The lock is held.
@@ -129,16 +128,15 @@ func (s *shard) refusedNow() (topics map[string]*amqp.Error, selected map[string
 }
 
 // selections takes what is refused of an address, where not all is.
-func (s *shard) selections(m *rpc.SelectorStatus) {
+func (s *shard) selections(m *pb.SelectorStatus) {
 	var list refusedSelectors
-	for i := range m.Refusing {
-		x := &m.Refusing[i]
+	for _, x := range m.Refusing {
 		by, err := selector.Parse(x.Selector)
 		if err != nil {
 			s.log.Error("a selector can't be read: the shard refuses its messages, and direct subscribers get a copy of each attempt", "address", m.Address, "selector", x.Selector, "error", err)
 			continue
 		}
-		list = append(list, refusedSelection{by, refusalError(s.id, &x.Refusal)})
+		list = append(list, refusedSelection{by, refusalError(s.id, x.Refusal)})
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -153,7 +151,7 @@ func (s *shard) selections(m *rpc.SelectorStatus) {
 func (s *shard) setRefusing(topics map[string]*amqp.Error, selected map[string]refusedSelectors, p rpc.Pressure) {
 	var next *refusing
 	if p.Level >= rpc.LevelFull {
-		next = &refusing{all: refusalError(s.id, &model.Refusal{Reason: p.Reason, RetryAfterMs: p.RetryAfterMS}), topics: topics, selected: selected}
+		next = &refusing{all: refusalError(s.id, &pb.Refusal{Reason: uint32(p.Reason), RetryAfterMs: p.RetryAfterMS}), topics: topics, selected: selected}
 	} else if len(topics)+len(selected) > 0 {
 		next = &refusing{topics: topics, selected: selected}
 	}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -16,7 +17,7 @@ import (
 func (w *world) press(l *fakeLeader, p rpc.Pressure) {
 	w.t.Helper()
 	w.shard.mu.Lock()
-	l.session.Send(&rpc.TopicStatus{Pressure: p})
+	l.session.Send(&pb.TopicStatus{Pressure: p.Proto()})
 	l.session.Flush()
 	w.shard.mu.Unlock()
 	synctest.Wait()

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"sync/atomic"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -52,7 +53,7 @@ func (p *shardProgress) received(m rpc.Message) {
 	switch m.(type) {
 	case *rpc.PublishAck:
 		p.publishes.responded.Store(true)
-	case *rpc.UploadAck:
+	case *pb.UploadAck:
 		p.parts.responded.Store(true)
 	case *rpc.OutcomeAck:
 		p.outcomes.responded.Store(true)

@@ -1,14 +1,15 @@
 package client
 
 import (
+	"cmp"
 	"fmt"
 	"strconv"
 	"strings"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Link properties of an attach request. In addition, each limit in model.LimitFields has a property; see limitProperty.
@@ -205,10 +206,12 @@ type subscriptionState struct {
 	Paused          bool
 }
 
-func stateOf(s *rpc.SubscriptionStatus) subscriptionState {
+func stateOf(s *pb.SubscriptionStatus) subscriptionState {
+	s = cmp.Or(s, new(pb.SubscriptionStatus))
+	limits, _ := model.DecodeLimits(s.Limits) // Unreadable limits count as unset; the shard enforces its own.
 	return subscriptionState{
 		Messages: s.Messages, Bytes: s.Bytes, Oldest: time.Duration(s.OldestMs) * time.Millisecond,
-		GapMessages: s.GapMessages, GapTotal: s.GapTotal, Limits: s.Limits, Paused: s.PausedUntil != 0,
+		GapMessages: s.GapMessages, GapTotal: s.GapTotal, Limits: limits, Paused: s.PausedUntil != 0,
 	}
 }
 

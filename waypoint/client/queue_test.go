@@ -207,14 +207,14 @@ func TestAllHeldIsSaidLast(t *testing.T) {
 			w.shard.seen = nil
 			w.shard.mu.Unlock()
 			w.shard.lead("c", term+7)
-			w.wait("all is said", func() bool { return len(w.shard.messages(rpc.KindAllHeld)) == 1 })
+			w.wait("all is said", func() bool { return len(w.shard.messages("ReattachDone")) == 1 })
 			w.shard.mu.Lock()
 			attached := 0
 			for _, m := range w.shard.seen {
-				if m.Kind() == rpc.KindAttach {
+				if rpc.Name(m) == "Attach" {
 					attached++
 				}
-				if m.Kind() == rpc.KindAllHeld && attached != 3 {
+				if rpc.Name(m) == "ReattachDone" && attached != 3 {
 					t.Errorf("it is said after %d of 3 links", attached)
 				}
 			}

@@ -5,18 +5,19 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Hello names the lane that is to be gone on with.
-func (s *shard) Hello() *rpc.Hello {
+func (s *shard) Hello() *pb.Hello {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return &rpc.Hello{Router: s.agent.cfg.Router, Incarnation: s.agent.cfg.Boot, Stream: s.lane.id}
+	return &pb.Hello{Router: s.agent.cfg.Router, Incarnation: s.agent.cfg.Boot, Stream: s.lane.id}
 }
 
 // Opened begins a session: the lane is agreed on, and every subscription attaches again.
-func (s *shard) Opened(session *rpc.Session, w *rpc.Welcome) {
+func (s *shard) Opened(session *rpc.Session, w *pb.Welcome) {
 	s.mu.Lock()
 	lane, waiting := s.lane.id, s.lane.numbered
 	err := s.lane.welcome(w)
@@ -30,7 +31,7 @@ func (s *shard) Opened(session *rpc.Session, w *rpc.Welcome) {
 		}
 		// What an earlier generation has to tell goes before a later one's attach.
 		slices.SortFunc(s.dirty, func(a, b *Subscription) int { return a.link.compare(b.link) })
-		s.setRefusing(nil, nil, w.Pressure)
+		s.setRefusing(nil, nil, rpc.PressureFromProto(w.Pressure))
 		s.leaderless.Store(false)
 		s.disconnected.Store(false)
 		s.changed = true
@@ -83,13 +84,13 @@ func (s *shard) receive(session *rpc.Session, m rpc.Message) error {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		return s.lane.answers(m)
-	case *rpc.UploadAck:
+	case *pb.UploadAck:
 		return s.stored(session, m)
-	case *rpc.StreamExpired:
+	case *pb.StreamExpired:
 		s.forgotten(session)
-	case *rpc.TopicStatus:
+	case *pb.TopicStatus:
 		s.topics(m)
-	case *rpc.SelectorStatus:
+	case *pb.SelectorStatus:
 		s.selections(m)
 	case *rpc.Deliver:
 		s.mu.Lock()
@@ -98,20 +99,20 @@ func (s *shard) receive(session *rpc.Session, m rpc.Message) error {
 		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.deliver(session, m) })
 	case *rpc.TailChunk:
 		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.piece(session, m) })
-	case *rpc.Attached:
-		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.attached(&m.Status, m.Pending) })
-	case *rpc.StatusUpdate:
-		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.changed(&m.Status) })
-	case *rpc.Drained:
+	case *pb.Attached:
+		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.attached(m.Status, m.Pending) })
+	case *pb.StatusUpdate:
+		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.changed(m.Status) })
+	case *pb.Drained:
 		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.drained(session, m.Limit) })
 	case *rpc.OutcomeAck:
 		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.committed(m.Items) })
-	case *rpc.Detached:
+	case *pb.Detached:
 		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.left() })
-	case *rpc.LinkEnded:
+	case *pb.LinkEnded:
 		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.ended(m.Condition, m.Description) })
 	default:
-		return fmt.Errorf("a shard's leader sends no %v", m.Kind())
+		return fmt.Errorf("a shard's leader sends no %v", rpc.Name(m))
 	}
 	return nil
 }

@@ -1,10 +1,12 @@
 package client
 
 import (
+	"cmp"
 	"fmt"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -20,8 +22,10 @@ const (
 )
 
 // refusalError is what a publisher is told of a refusal.
-func refusalError(shard uint32, r *model.Refusal) *amqp.Error {
-	e := &amqp.Error{Condition: amqp.Symbol(r.Condition), Info: map[amqp.Symbol]any{infoReason: r.Reason.String(), infoShard: shard}}
+func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
+	r = cmp.Or(r, new(pb.Refusal))
+	reason := model.Reason(r.Reason)
+	e := &amqp.Error{Condition: amqp.Symbol(r.Condition), Info: map[amqp.Symbol]any{infoReason: reason.String(), infoShard: shard}}
 	if e.Condition == "" {
 		e.Condition = amqp.ErrCondResourceLimitExceeded
 	}
@@ -36,14 +40,14 @@ func refusalError(shard uint32, r *model.Refusal) *amqp.Error {
 		e.Info[infoRetryAfter] = r.RetryAfterMs
 	}
 	switch {
-	case r.Reason == model.ReasonLimit && r.Subscription != "":
+	case reason == model.ReasonLimit && r.Subscription != "":
 		e.Description = fmt.Sprintf("subscription %s has %d of %d and refuses more", r.Subscription, r.Used, r.Limit)
-	case r.Reason == model.ReasonRemoved:
+	case reason == model.ReasonRemoved:
 		e.Description = "not kept: what was kept of the address has just been removed; publish it again"
-	case r.Reason == model.ReasonOutOfOrder:
+	case reason == model.ReasonOutOfOrder:
 		e.Description = "not kept: it was refused or wanted by nobody before, the answer was lost, and a later message is kept by now; publish it again"
 	default:
-		e.Description = "not kept: " + r.Reason.String()
+		e.Description = "not kept: " + reason.String()
 	}
 	return e
 }

@@ -48,7 +48,7 @@ func TestG04Claims(t *testing.T) {
 		if len(c.got[4].Annotations) == 0 {
 			t.Error("the annotations of 7 are lost")
 		}
-		for _, m := range w.shard.messages(rpc.KindOutcome) {
+		for _, m := range w.shard.messages("Outcome") {
 			for _, o := range m.(*rpc.Outcome).Items {
 				if o.Seq == 99 || o.Seq == 0 {
 					t.Errorf("an outcome of %d", o.Seq)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -23,7 +24,7 @@ func (s *Subscription) send(session *rpc.Session) {
 	s.sendOutcomes(session)
 	if s.phase == leaving && !s.leaveSent {
 		s.leaveSent = true
-		session.Send(&rpc.Detach{Sub: s.link.sub, Gen: s.link.gen})
+		session.Send(&pb.Detach{Sub: s.link.sub, Gen: s.link.gen})
 	}
 	if s.phase == leaving {
 		return
@@ -33,7 +34,7 @@ func (s *Subscription) send(session *rpc.Session) {
 	limit, drain := s.used+credit, s.drain && credit > 0
 	if limit != s.allowed || drain != s.draining {
 		s.allowed, s.draining = limit, drain
-		session.Send(&rpc.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: limit, Drain: drain})
+		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: limit, Drain: drain})
 	}
 }
 
@@ -45,23 +46,23 @@ func (s *Subscription) attachTo(session *rpc.Session) {
 	s.refetch()
 	credit := s.credit()
 	s.allowed, s.draining = credit, s.drain && credit > 0
-	held := make([]rpc.UnackedDelivery, 0, len(s.held))
+	held := make([]*pb.UnackedDelivery, 0, len(s.held))
 	s.unsent = s.unsent[:0]
 	for _, d := range s.held {
-		held = append(held, rpc.UnackedDelivery{Seq: d.seq, Attempts: d.msg.Attempts, GapVersion: d.gap})
+		held = append(held, &pb.UnackedDelivery{Seq: d.seq, Attempts: d.msg.Attempts, GapVersion: d.gap})
 		if d.outcome != nil {
 			s.unsent = append(s.unsent, d)
 		}
 	}
-	slices.SortFunc(held, func(a, b rpc.UnackedDelivery) int { return cmp.Compare(a.Seq, b.Seq) })
+	slices.SortFunc(held, func(a, b *pb.UnackedDelivery) int { return cmp.Compare(a.Seq, b.Seq) })
 	slices.SortFunc(s.unsent, func(a, b *delivery) int { return cmp.Compare(a.seq, b.seq) })
 	parked := s.parkedHere()
 	for len(held) > rpc.MaxUnackedPerMessage || len(parked) > rpc.MaxUnackedPerMessage {
 		h, p := min(len(held), rpc.MaxUnackedPerMessage), min(len(parked), rpc.MaxUnackedPerMessage)
-		session.Send(&rpc.AttachPrefix{Sub: s.link.sub, Gen: s.link.gen, Unacked: held[:h], Parked: parked[:p]})
+		session.Send(&pb.AttachPrefix{Sub: s.link.sub, Gen: s.link.gen, Unacked: held[:h], Parked: parked[:p]})
 		held, parked = held[h:], parked[p:]
 	}
-	session.Send(&rpc.Attach{Sub: s.link.sub, Gen: s.link.gen, Name: s.info.Name, Credit: credit, Drain: s.draining, Unacked: held, Parked: parked, InDoubt: s.undecided})
+	session.Send(&pb.Attach{Sub: s.link.sub, Gen: s.link.gen, Name: s.info.Name, Credit: credit, Drain: s.draining, Unacked: held, Parked: parked, InDoubt: s.undecided})
 }
 
 func (s *Subscription) sendOutcomes(session *rpc.Session) {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -155,7 +156,7 @@ func (s *shard) turn(now time.Time) (wait time.Duration, more bool) {
 			sub.send(session)
 		}
 		if naming {
-			session.Send(&rpc.ReattachDone{})
+			session.Send(&pb.ReattachDone{})
 		}
 	} else if s.leaderless.Load() {
 		for _, sub := range dirty {
@@ -201,7 +202,7 @@ func (s *shard) takeMarked() (dirty, ready []*Subscription) {
 // sendLane sends unsent publishes, in messages of about a body's size.
 func (s *shard) sendLane(session *rpc.Session, now time.Time) (more bool) {
 	if s.lane.ack != 0 {
-		session.Send(&rpc.AckRefusals{Through: s.lane.ack})
+		session.Send(&pb.AckRefusals{Through: s.lane.ack})
 		s.lane.ack = 0
 	}
 	for range laneTurn / rpc.BatchBytes {
@@ -223,7 +224,7 @@ func (s *shard) sendWindow(session *rpc.Session) {
 	size := uint64(s.agent.cfg.DeliveryWindow)
 	if open := s.window.received + size; s.window.told == 0 || open-s.window.told >= size/4 {
 		s.window.told = open
-		session.Send(&rpc.DeliveryWindow{Bytes: open})
+		session.Send(&pb.DeliveryWindow{Bytes: open})
 	}
 }
 

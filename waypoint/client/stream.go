@@ -1,10 +1,12 @@
 package client
 
 import (
+	"cmp"
 	"fmt"
 	"time"
 
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -115,7 +117,7 @@ func (l *lane) pop(a store.Result, reason model.Reason) {
 // welcome takes what a new leader knows of the lane: what is at or below Last is answered, the rest is to be sent again. One that no subscription
 // wanted, and whose answer was lost, counts as kept: the state does not keep which these were. An error means that the session must
 // be given up; the next one asks for a new lane.
-func (l *lane) welcome(w *rpc.Welcome) error {
+func (l *lane) welcome(w *pb.Welcome) error {
 	l.sent = 0
 	if w.Stream != l.id {
 		l.forget()
@@ -130,9 +132,9 @@ func (l *lane) welcome(w *rpc.Welcome) error {
 		l.forget()
 		return err
 	}
-	refused := make(map[uint64]*model.Refusal, len(w.Refused))
-	for i := range w.Refused {
-		refused[w.Refused[i].StreamSeq] = &w.Refused[i].Refusal
+	refused := make(map[uint64]*pb.Refusal, len(w.Refused))
+	for _, r := range w.Refused {
+		refused[r.StreamSeq] = cmp.Or(r.Refusal, new(pb.Refusal))
 	}
 	for l.numbered > 0 && l.first() <= w.LastSeq {
 		l.answer(refused[l.first()])
@@ -144,12 +146,12 @@ func (l *lane) welcome(w *rpc.Welcome) error {
 }
 
 // answer answers the front entry: kept, if there is no refusal.
-func (l *lane) answer(r *model.Refusal) {
+func (l *lane) answer(r *pb.Refusal) {
 	if r == nil {
 		l.pop(store.Result{Kind: store.Committed}, 0)
 		return
 	}
-	l.pop(store.Result{Kind: store.Rejected, Err: refusalError(l.shard, r)}, r.Reason)
+	l.pop(store.Result{Kind: store.Rejected, Err: refusalError(l.shard, r)}, model.Reason(r.Reason))
 }
 
 // answers takes the leader's answers.

@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -377,32 +378,32 @@ func TestRefusingTopics(t *testing.T) {
 			l.session.Flush()
 		}
 		w.wait("a session", func() bool { return w.agent.Status().Shards[0].Leader == "b" })
-		send(&rpc.TopicStatus{Refusing: []rpc.TopicRefusal{{Address: "a", Refusal: model.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: model.ReasonLimit}}}})
+		send(&pb.TopicStatus{Refusing: []*pb.TopicRefusal{{Address: "a", Refusal: &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: uint32(model.ReasonLimit)}}}})
 		synctest.Wait()
 		before := w.change.Load()
 		a := w.agent.Admit("a")
 		if a.Kind != store.Reject || a.Err.Info[infoSubscription] != "s" {
 			t.Fatalf("%+v", a)
 		}
-		send(&rpc.TopicStatus{Cleared: []string{"a"}})
+		send(&pb.TopicStatus{Cleared: []string{"a"}})
 		synctest.Wait()
 		if a := w.agent.Admit("a"); a.Kind != store.Durable || w.change.Load() == before {
 			t.Fatalf("%+v, %d changes", a, w.change.Load()-before)
 		}
 		// Some messages alone, and until it is said otherwise, whatever is said of whole addresses.
-		send(&rpc.SelectorStatus{Address: "a", Refusing: []rpc.SelectorRefusal{{Selector: "JMSPriority = 4", Refusal: model.Refusal{Subscription: "s"}}}})
-		send(&rpc.TopicStatus{Cleared: []string{"b"}})
+		send(&pb.SelectorStatus{Address: "a", Refusing: []*pb.SelectorRefusal{{Selector: "JMSPriority = 4", Refusal: &pb.Refusal{Subscription: "s"}}}})
+		send(&pb.TopicStatus{Cleared: []string{"b"}})
 		synctest.Wait()
 		if a := w.agent.Admit("a"); a.Kind != store.Durable || a.Check == nil || a.Check(new(amqp.Sections)) == nil {
 			t.Fatalf("%+v", a)
 		}
-		send(&rpc.SelectorStatus{Address: "a"})
+		send(&pb.SelectorStatus{Address: "a"})
 		synctest.Wait()
 		if a := w.agent.Admit("a"); a.Kind != store.Durable || a.Check != nil {
 			t.Fatalf("%+v", a)
 		}
 		// A new leader begins with none.
-		send(&rpc.TopicStatus{Refusing: []rpc.TopicRefusal{{Address: "a"}}})
+		send(&pb.TopicStatus{Refusing: []*pb.TopicRefusal{{Address: "a"}}})
 		synctest.Wait()
 		w.shard.lead("c", 2)
 		w.wait("admitted by the new leader", func() bool { return w.agent.Admit("a").Kind == store.Durable })
@@ -500,7 +501,7 @@ func TestLaneQueue(t *testing.T) {
 			}
 		case 4:
 			n := rng.IntN(l.numbered + 1)
-			if err := l.welcome(&rpc.Welcome{Stream: 9, LastSeq: l.first() + uint64(n) - 1}); err != nil {
+			if err := l.welcome(&pb.Welcome{Stream: 9, LastSeq: l.first() + uint64(n) - 1}); err != nil {
 				t.Fatal(err)
 			}
 			model = model[n:]

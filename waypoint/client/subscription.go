@@ -7,6 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -262,7 +263,7 @@ func (s *Subscription) abandonDrain() {
 }
 
 // attached takes the leader's answer to an attach: the first one is the consumer's.
-func (s *Subscription) attached(st *rpc.SubscriptionStatus, known []uint64) {
+func (s *Subscription) attached(st *pb.SubscriptionStatus, known []uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch s.phase {
@@ -280,7 +281,7 @@ func (s *Subscription) attached(st *rpc.SubscriptionStatus, known []uint64) {
 	s.shard.markReady(s)
 }
 
-func (s *Subscription) changed(st *rpc.SubscriptionStatus) {
+func (s *Subscription) changed(st *pb.SubscriptionStatus) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.phase != attached {
@@ -290,7 +291,7 @@ func (s *Subscription) changed(st *rpc.SubscriptionStatus) {
 	s.shard.markReady(s)
 }
 
-func (s *Subscription) setState(st *rpc.SubscriptionStatus) {
+func (s *Subscription) setState(st *pb.SubscriptionStatus) {
 	before := s.state.Limits.AckTimeout()
 	s.state = stateOf(st)
 	s.owed.state = true

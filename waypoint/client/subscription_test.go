@@ -9,9 +9,12 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -237,11 +240,12 @@ func TestUnsettledIsHandedOver(t *testing.T) {
 		w.shard.mu.Unlock()
 		w.shard.lead("c", 2)
 		want(t, c.take(), "settled 1", "settled 2")
-		a := w.shard.messages(rpc.KindAttach)[0].(*rpc.Attach)
-		if fmt.Sprintf("%+v", a.Unacked) != "[{Seq:2 Attempts:0 GapVersion:0} {Seq:3 Attempts:0 GapVersion:0} {Seq:4 Attempts:0 GapVersion:0} {Seq:5 Attempts:0 GapVersion:0}]" || a.Credit != 5 || a.Name != "name" {
+		a := w.shard.messages("Attach")[0].(*pb.Attach)
+		unacked := []*pb.UnackedDelivery{{Seq: 2}, {Seq: 3}, {Seq: 4}, {Seq: 5}}
+		if !proto.Equal(&pb.Attach{Unacked: a.Unacked}, &pb.Attach{Unacked: unacked}) || a.Credit != 5 || a.Name != "name" {
 			t.Errorf("%+v", a)
 		}
-		o := w.shard.messages(rpc.KindOutcome)
+		o := w.shard.messages("Outcome")
 		if len(o) != 1 || len(o[0].(*rpc.Outcome).Items) != 1 || o[0].(*rpc.Outcome).Items[0].Seq != 2 {
 			t.Errorf("%+v", o)
 		}
@@ -275,8 +279,8 @@ func TestUndeliverableHereIsHandedOver(t *testing.T) {
 			w.shard.seen = nil
 			w.shard.mu.Unlock()
 			w.shard.lead("c", term)
-			w.wait("attached", func() bool { return len(w.shard.messages(rpc.KindAttach)) > 0 })
-			if a := w.shard.messages(rpc.KindAttach)[0].(*rpc.Attach); fmt.Sprint(a.Parked) != parked {
+			w.wait("attached", func() bool { return len(w.shard.messages("Attach")) > 0 })
+			if a := w.shard.messages("Attach")[0].(*pb.Attach); fmt.Sprint(a.Parked) != parked {
 				t.Errorf("parked: %v, want %s", a.Parked, parked)
 			}
 		}
@@ -314,13 +318,13 @@ func TestMuchIsHandedOverInParts(t *testing.T) {
 		}
 		s.mu.Unlock()
 		w.shard.lead("c", 2)
-		w.wait("attached", func() bool { return len(w.shard.messages(rpc.KindAttach)) > 1 })
-		a := w.shard.messages(rpc.KindAttach)[1].(*rpc.Attach)
-		before := w.shard.messages(rpc.KindHeld)
+		w.wait("attached", func() bool { return len(w.shard.messages("Attach")) > 1 })
+		a := w.shard.messages("Attach")[1].(*pb.Attach)
+		before := w.shard.messages("AttachPrefix")
 		held, all := len(a.Unacked), []uint64{}
 		for _, m := range before {
-			held += len(m.(*rpc.AttachPrefix).Unacked)
-			all = append(all, m.(*rpc.AttachPrefix).Parked...)
+			held += len(m.(*pb.AttachPrefix).Unacked)
+			all = append(all, m.(*pb.AttachPrefix).Parked...)
 		}
 		all = append(all, a.Parked...)
 		if len(before) != 2 || held != 5 || len(all) != parked || !slices.IsSorted(all) || len(a.Parked) > rpc.MaxUnackedPerMessage {
@@ -351,7 +355,7 @@ func TestOutcomes(t *testing.T) {
 		synctest.Wait()
 		var got []string
 		extras := map[uint64][]byte{}
-		for _, m := range w.shard.messages(rpc.KindOutcome) { // one or several, as the shard's turns fall
+		for _, m := range w.shard.messages("Outcome") { // one or several, as the shard's turns fall
 			for _, i := range m.(*rpc.Outcome).Items {
 				got = append(got, fmt.Sprintf("%d %v %d %v", i.Seq, i.State, i.Flags, len(i.Encoded) > 0))
 				extras[i.Seq] = i.Encoded
@@ -607,7 +611,7 @@ func TestDetach(t *testing.T) {
 				if done != 1 {
 					t.Errorf("done %d times", done)
 				}
-				if n := len(w.shard.messages(rpc.KindLeave)); (n == 0) != test.removes {
+				if n := len(w.shard.messages("Detach")); (n == 0) != test.removes {
 					t.Errorf("%d leaves", n)
 				}
 				if test.removes != (len(w.meta.removed) == 1) {
@@ -720,7 +724,7 @@ func TestStolen(t *testing.T) {
 				c.take()
 				if notice {
 					w.meta.set(func() {
-						w.meta.sessions[0].Send(&rpc.Notice{Sub: 100, Gen: 1, Condition: "amqp:link:stolen", Description: "elsewhere"})
+						w.meta.sessions[0].Send(&pb.LinkEnded{Sub: 100, Gen: 1, Condition: "amqp:link:stolen", Description: "elsewhere"})
 						w.meta.sessions[0].Flush()
 					})
 				} else {
@@ -777,7 +781,7 @@ func TestRemovedByOperator(t *testing.T) {
 		_, c := w.subscribe(request())
 		c.take()
 		w.shard.mu.Lock()
-		l.session.Send(&rpc.LinkEnded{Sub: 100, Gen: 1, Condition: "amqp:resource-deleted", Description: "by the operator"})
+		l.session.Send(&pb.LinkEnded{Sub: 100, Gen: 1, Condition: "amqp:resource-deleted", Description: "by the operator"})
 		l.session.Flush()
 		w.shard.mu.Unlock()
 		want(t, c.take(), "ended amqp:resource-deleted")
@@ -838,7 +842,7 @@ func TestDetachWhileOpening(t *testing.T) {
 					t.Error(done, w.meta.removed)
 				}
 				want(t, c.take())
-				if n := len(w.shard.messages(rpc.KindAttach)); n != 0 {
+				if n := len(w.shard.messages("Attach")); n != 0 {
 					t.Errorf("%d attaches", n)
 				}
 			})
@@ -855,8 +859,8 @@ func TestLateMessagesAreDropped(t *testing.T) {
 		c.take()
 		w.shard.mu.Lock()
 		for _, m := range []rpc.Message{
-			&rpc.Deliver{Sub: 100, Gen: 7, Seq: 1}, &rpc.Deliver{Sub: 7, Gen: 1, Seq: 1}, &rpc.LinkEnded{Sub: 100, Gen: 0, Condition: "x"},
-			&rpc.OutcomeAck{Sub: 100, Gen: 1, Items: []rpc.DeliveryID{{Seq: 3}}}, &rpc.Detached{Sub: 100, Gen: 1},
+			&rpc.Deliver{Sub: 100, Gen: 7, Seq: 1}, &rpc.Deliver{Sub: 7, Gen: 1, Seq: 1}, &pb.LinkEnded{Sub: 100, Gen: 0, Condition: "x"},
+			&rpc.OutcomeAck{Sub: 100, Gen: 1, Items: []rpc.DeliveryID{{Seq: 3}}}, &pb.Detached{Sub: 100, Gen: 1},
 		} {
 			l.session.Send(m)
 		}
@@ -890,7 +894,7 @@ func TestGapIsTold(t *testing.T) {
 		}
 		accept(s, c.got[0])
 		synctest.Wait()
-		if o := w.shard.messages(rpc.KindOutcome)[0].(*rpc.Outcome).Items[0]; o.GapVersion != 77 {
+		if o := w.shard.messages("Outcome")[0].(*rpc.Outcome).Items[0]; o.GapVersion != 77 {
 			t.Errorf("%+v", o)
 		}
 	})

@@ -5,6 +5,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -144,7 +145,7 @@ type change struct {
 }
 
 // gather adds a Lease to what the ones before it have begun. It tells whether the change is whole.
-func (c *change) gather(begun bool, m *rpc.LeaseUpdate) (whole bool, err error) {
+func (c *change) gather(begun bool, m *pb.LeaseUpdate) (whole bool, err error) {
 	if begun && (c.epoch != m.Epoch || c.full != m.Full || c.since != m.Since) {
 		return false, fmt.Errorf("a change to epoch %d goes on as one to %d", c.epoch, m.Epoch)
 	}

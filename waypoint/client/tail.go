@@ -3,6 +3,7 @@ package client
 import (
 	"io"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -140,7 +141,7 @@ func (s *Subscription) fetch(session *rpc.Session) {
 		default:
 			f.asked = f.got + n
 			s.agent.held.take(int64(n))
-			session.Send(&rpc.FetchTail{Sub: s.link.sub, Gen: s.link.gen, Seq: f.delivery.seq, Offset: f.got, Bytes: n})
+			session.Send(&pb.FetchTail{Sub: s.link.sub, Gen: s.link.gen, Seq: f.delivery.seq, Offset: f.got, Bytes: n})
 		}
 	}
 	clear(s.large[len(left):])

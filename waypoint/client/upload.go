@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -85,7 +86,7 @@ func (s *shard) tendUploads(session *rpc.Session, now time.Time) (next time.Time
 	}
 	if session != nil && s.lane.owesUploads {
 		s.lane.owesUploads = false
-		session.Send(&rpc.ActiveUploads{Uploads: s.liveUploads()})
+		session.Send(&pb.ActiveUploads{Uploads: s.liveUploads()})
 	}
 	return next
 }
@@ -217,7 +218,7 @@ func (s *shard) sendParts(u *upload, session *rpc.Session) (kept bool) {
 }
 
 // stored takes the leader's word that parts are kept, or that none of them will be.
-func (s *shard) stored(session *rpc.Session, m *rpc.UploadAck) error {
+func (s *shard) stored(session *rpc.Session, m *pb.UploadAck) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.session != session {
@@ -229,7 +230,7 @@ func (s *shard) stored(session *rpc.Session, m *rpc.UploadAck) error {
 	}
 	u := s.uploads[i]
 	if m.Refusal != nil {
-		s.lane.out = append(s.lane.out, answered{u.receipt, store.Result{Kind: store.Rejected, Err: refusalError(s.id, m.Refusal)}, m.Refusal.Reason})
+		s.lane.out = append(s.lane.out, answered{u.receipt, store.Result{Kind: store.Rejected, Err: refusalError(s.id, m.Refusal)}, model.Reason(m.Refusal.Reason)})
 		s.endUpload(u)
 		return nil
 	}

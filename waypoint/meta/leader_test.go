@@ -11,6 +11,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -181,21 +183,21 @@ func TestG02WhatWasMissedIsToldWhoeverLeads(t *testing.T) {
 		if out.Loss != (rpc.PartitionLoss{Unknown: 1}) || out.AckedLoss != (rpc.PartitionLoss{}) {
 			t.Errorf("the attach's answer says %+v, heard %+v", out.Loss, out.AckedLoss)
 		}
-		told := func(want rpc.PartitionLossUpdate) {
+		told := func(want *pb.PartitionLossUpdate) {
 			t.Helper()
 			c.until(fmt.Sprintf("the router is told %+v", want), func() bool {
-				return look(at, func() bool { return len(at.missed) > 0 && at.missed[len(at.missed)-1] == want })
+				return look(at, func() bool { return len(at.missed) > 0 && proto.Equal(at.missed[len(at.missed)-1], want) })
 			})
 		}
 		missed := rpc.PartitionLoss{AtMost: 7}
-		told(rpc.PartitionLossUpdate{Sub: out.Sub, Loss: missed})
+		told(&pb.PartitionLossUpdate{Sub: out.Sub, Loss: missed.Proto()})
 		if err := tell(c.sim, c.client, rpc.OpHeard, rpc.AckLossRequest{Sub: out.Sub, Loss: missed}); err != nil {
 			t.Fatal(err)
 		}
-		told(rpc.PartitionLossUpdate{Sub: out.Sub, Loss: missed, AckedLoss: missed})
+		told(&pb.PartitionLossUpdate{Sub: out.Sub, Loss: missed.Proto(), AckedLoss: missed.Proto()})
 		look(at, func() bool { at.missed = nil; return true }) // before: the new leader may be quick
 		c.elect(c.nodes[1], 0)
-		told(rpc.PartitionLossUpdate{Sub: out.Sub, Loss: missed, AckedLoss: missed})
+		told(&pb.PartitionLossUpdate{Sub: out.Sub, Loss: missed.Proto(), AckedLoss: missed.Proto()})
 		if again := c.open(attachRequest("l", "new", at)); again.Loss != missed || again.AckedLoss != missed {
 			t.Errorf("the new leader says %+v, heard %+v", again.Loss, again.AckedLoss)
 		}
@@ -246,7 +248,7 @@ func TestASecondAttachTakesOver(t *testing.T) {
 			t.Errorf("%+v", second)
 		}
 		c.until("the first is told", func() bool { return look(c.routers[0], func() bool { return len(c.routers[0].notices) > 0 }) })
-		n := look(c.routers[0], func() *rpc.Notice { return c.routers[0].notices[0] })
+		n := look(c.routers[0], func() *pb.LinkEnded { return c.routers[0].notices[0] })
 		if n.Sub != first.Sub || n.Gen != first.Gen || n.Condition != string(amqp.ErrCondStolen) {
 			t.Errorf("%+v", n)
 		}

@@ -47,7 +47,7 @@ func newLeaseTable(e *env) *leaseTable {
 // sessionServer implements rpc.Server. It forwards the events of the routers' sessions to the loop.
 type sessionServer struct{ leases *leaseTable }
 
-func (s sessionServer) Opened(session *rpc.Session, hello *rpc.Hello) {
+func (s sessionServer) Opened(session *rpc.Session, hello *pb.Hello) {
 	s.leases.loop.Post(func() { s.leases.sessionOpened(session, hello) })
 }
 
@@ -96,7 +96,7 @@ func (lt *leaseTable) leaseEnd(at time.Time) time.Time {
 }
 
 // hello takes a new session of a router's agent.
-func (lt *leaseTable) sessionOpened(s *rpc.Session, hello *rpc.Hello) {
+func (lt *leaseTable) sessionOpened(s *rpc.Session, hello *pb.Hello) {
 	if hello.Term > lt.loop.Term() {
 		s.Refuse("")
 		return
@@ -118,7 +118,7 @@ func (lt *leaseTable) sessionOpened(s *rpc.Session, hello *rpc.Hello) {
 	}
 	t.session, t.sentEpoch, t.sentEpochKnown = s, 0, false
 	lt.sessions[s] = t
-	s.Send(&rpc.Welcome{Term: lt.loop.Term()})
+	s.Send(&pb.Welcome{Term: lt.loop.Term()})
 	s.Flush()
 	for _, sub := range lt.machine.withLossFor(h) { // what was told by another leader may not have come
 		t.sendLoss(sub)
@@ -134,7 +134,7 @@ func (lt *leaseTable) sessionClosed(s *rpc.Session) {
 
 func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 	t := lt.sessions[s]
-	renew, ok := m.(*rpc.RenewLease)
+	renew, ok := m.(*pb.RenewLease)
 	if t == nil || !ok {
 		return
 	}
@@ -215,7 +215,7 @@ func (lt *leaseTable) sendLease(t *routerLease, id uint64, millis uint32) {
 		since = 0
 	}
 	for {
-		l := &rpc.LeaseUpdate{Epoch: d.epoch, Full: d.full, Since: since}
+		l := &pb.LeaseUpdate{Epoch: d.epoch, Full: d.full, Since: since}
 		l.Add, d.add = split(d.add, rpc.MaxLeaseAddresses)
 		l.Queues, d.queues = split(d.queues, rpc.MaxLeaseAddresses-len(l.Add))
 		l.Remove, d.remove = split(d.remove, rpc.MaxLeaseAddresses-len(l.Add)-len(l.Queues))
@@ -363,7 +363,7 @@ func (lt *leaseTable) notifyLinkEnded(to routerID, sub, gen uint64, condition am
 	if t == nil || t.session == nil {
 		return
 	}
-	t.session.Send(&rpc.Notice{Sub: sub, Gen: gen, Condition: string(condition), Description: text})
+	t.session.Send(&pb.LinkEnded{Sub: sub, Gen: gen, Condition: string(condition), Description: text})
 	t.session.Flush()
 	lt.metrics.notices.Inc()
 }
@@ -402,7 +402,7 @@ func (t *routerLease) sendLoss(s *Subscription) {
 	if t == nil || t.session == nil || len(s.Losses) == 0 {
 		return
 	}
-	t.session.Send(&rpc.PartitionLossUpdate{Sub: s.ID, Loss: s.loss(), AckedLoss: s.AckedLoss})
+	t.session.Send(&pb.PartitionLossUpdate{Sub: s.ID, Loss: s.loss().Proto(), AckedLoss: s.AckedLoss.Proto()})
 	t.session.Flush()
 }
 

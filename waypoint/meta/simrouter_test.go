@@ -38,8 +38,8 @@ type simRouter struct {
 	period    uint64
 	isolated  map[string]uint64 // let through in this period
 	reporting chan struct{}     // closed when the last report has arrived
-	notices   []*rpc.Notice
-	missed    []rpc.PartitionLossUpdate
+	notices   []*pb.LinkEnded
+	missed    []*pb.PartitionLossUpdate
 	policy    string
 	slots     []uint32
 	publishes int
@@ -76,10 +76,10 @@ func (r *simRouter) post(f func()) {
 	}
 }
 
-func (r *simRouter) Hello() *rpc.Hello {
-	return &rpc.Hello{Router: r.holder.Router, Incarnation: r.holder.Incarnation}
+func (r *simRouter) Hello() *pb.Hello {
+	return &pb.Hello{Router: r.holder.Router, Incarnation: r.holder.Incarnation}
 }
-func (r *simRouter) Opened(s *rpc.Session, _ *rpc.Welcome) { r.post(func() { r.opened(s) }) }
+func (r *simRouter) Opened(s *rpc.Session, _ *pb.Welcome) { r.post(func() { r.opened(s) }) }
 func (r *simRouter) Received(s *rpc.Session, list []rpc.Message) {
 	r.post(func() { r.received(s, list) })
 }
@@ -104,26 +104,26 @@ func (r *simRouter) renew() {
 	}
 	r.nextID++
 	r.sent[r.nextID] = r.renewed
-	r.session.Send(&rpc.RenewLease{Id: r.nextID, AckedEpoch: r.epoch})
+	r.session.Send(&pb.RenewLease{Id: r.nextID, AckedEpoch: r.epoch})
 	r.session.Flush()
 }
 
 func (r *simRouter) received(s *rpc.Session, list []rpc.Message) {
 	for _, m := range list {
 		switch m := m.(type) {
-		case *rpc.LeaseUpdate:
+		case *pb.LeaseUpdate:
 			if r.session == s {
 				r.leased(m)
 			}
-		case *rpc.Notice:
+		case *pb.LinkEnded:
 			r.notices = append(r.notices, m)
-		case *rpc.PartitionLossUpdate:
-			r.missed = append(r.missed, *m)
+		case *pb.PartitionLossUpdate:
+			r.missed = append(r.missed, &*m)
 		}
 	}
 }
 
-func (r *simRouter) leased(m *rpc.LeaseUpdate) {
+func (r *simRouter) leased(m *pb.LeaseUpdate) {
 	if !m.Full && m.Since != r.epoch {
 		r.sim.t.Errorf("%v at epoch %d gets changes since %d", r.holder, r.epoch, m.Since)
 	}

@@ -27,7 +27,7 @@ type DedupWindow struct {
 // 100,000 lines again.
 var DefaultDedupWindow = DedupWindow{Millis: 600_000, Messages: 100_000}
 
-// Reason classifies a Refusal.
+// Reason classifies the refusal of a publish.
 type Reason uint8
 
 // The values are part of the storage and wire formats.
@@ -55,13 +55,4 @@ func (r Reason) String() string {
 		return reasonNames[r]
 	}
 	return "reason-" + strconv.Itoa(int(r))
-}
-
-// Refusal explains why a publish was not stored.
-type Refusal struct {
-	Condition    string // AMQP error condition
-	Subscription string // name of the subscription that is at its limit, if any
-	Reason       Reason
-	Limit, Used  uint64
-	RetryAfterMs uint32
 }

@@ -2,21 +2,56 @@ package rpc
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// pendingCall waits for the response of a node.
-type pendingCall struct {
-	node   string
-	answer chan *response // capacity 1
+// PBHandler serves requests, typically with a type switch that ends in Unsupported. It must not block. It calls reply
+// once, from any goroutine, with a result (nil if the operation has none) or an error. The caller receives *Error and
+// *NotLeaderError as they are, and any other error as an *UnavailableError.
+type PBHandler func(from string, req proto.Message, reply func(proto.Message, error))
+
+// Caller sends requests to the leader of a group. Hub implements it.
+type Caller interface {
+	CallLeaderPB(ctx context.Context, group uint32, req proto.Message) (proto.Message, error)
 }
 
-// Handle sets the handler of requests to a group's leader on this node; nil takes it away. Without one requests are answered NotLeader.
-func (h *Hub) Handle(group uint32, handler Handler) {
+// Call is Hub.CallLeaderPB for an operation whose result has type Resp.
+func Call[Resp proto.Message](ctx context.Context, c Caller, group uint32, req proto.Message) (Resp, error) {
+	result, err := c.CallLeaderPB(ctx, group, req)
+	resp, ok := result.(Resp)
+	if err == nil && !ok {
+		err = fmt.Errorf("%s: unexpected response to %s", Address(group), Name(req))
+	}
+	return resp, err
+}
+
+// Unsupported returns the error for a request that a Handler has no case for.
+func Unsupported(req proto.Message) *Error { return unsupported(string(proto.MessageName(req))) }
+
+func unsupported(name string) *Error {
+	return Errorf(amqp.ErrCondNotImplemented, "unsupported request %q; the node may run an older version of Posthouse", name)
+}
+
+// pendingCall is a request that awaits its response.
+type pendingCall struct {
+	node     string
+	response chan *pb.Response // capacity 1
+}
+
+// HandlePB sets this node's handler for requests to a group; nil removes it. Without a handler, requests fail with
+// *NotLeaderError.
+func (h *Hub) HandlePB(group uint32, handler PBHandler) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if handler == nil {
@@ -26,28 +61,32 @@ func (h *Hub) Handle(group uint32, handler Handler) {
 	h.handlers[group] = handler
 }
 
-// Call asks one node once. It blocks until the answer or the end of ctx. An error other than *Error and *NotLeaderError leaves open whether the
-// request had an effect.
-func (h *Hub) Call(ctx context.Context, node string, group uint32, op string, body []byte) ([]byte, error) {
-	id, p := newID(), &pendingCall{node: node, answer: make(chan *response, 1)}
+// CallNode sends req to one node, once, and waits for the response or the end of ctx. After an error other than *Error
+// or *NotLeaderError, the request may or may not have had an effect.
+func (h *Hub) CallNode(ctx context.Context, node string, group uint32, req proto.Message) (proto.Message, error) {
+	id, pending := newID(), &pendingCall{node: node, response: make(chan *pb.Response, 1)}
+	packet, err := requestPacket(header{dir: call, group: group, session: id}, req)
+	if err != nil {
+		return nil, Errorf(amqp.ErrCondInvalidField, "invalid request: %v", err)
+	}
 	h.mu.Lock()
 	if h.closed {
 		h.mu.Unlock()
 		return nil, ErrClosed
 	}
-	h.calls[id] = p
+	h.calls[id] = pending
 	h.mu.Unlock()
 	defer func() {
 		h.mu.Lock()
 		delete(h.calls, id)
 		h.mu.Unlock()
 	}()
-	if !h.net.Send(node, callBody(group, id, &request{Op: op, Body: body})) {
+	if !h.net.Send(node, packet) {
 		return nil, ErrNoRoute
 	}
 	select {
-	case r := <-p.answer:
-		return r.result()
+	case resp := <-pending.response:
+		return decodeResponse(resp)
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	case <-h.done:
@@ -55,80 +94,82 @@ func (h *Hub) Call(ctx context.Context, node string, group uint32, op string, bo
 	}
 }
 
-// CallLeader asks the leader of a group, wherever it is, again and again until it answers with success or a *Error, or ctx ends. So a request must be idempotent.
-func (h *Hub) CallLeader(ctx context.Context, group uint32, op string, body []byte) ([]byte, error) {
+// CallLeaderPB sends req to the leader of a group, and retries until it succeeds, fails with an *Error, or ctx ends.
+// Requests must therefore be idempotent.
+func (h *Hub) CallLeaderPB(ctx context.Context, group uint32, req proto.Message) (proto.Message, error) {
 	var hint string
-	last := ErrNoLeader
-	for fails := 0; ; fails++ {
+	lastErr := ErrNoLeader
+	for failures := 0; ; failures++ {
 		node, ok := hint, hint != ""
 		if hint = ""; !ok {
 			node, ok = h.Resolve(group)
 		}
 		if ok {
-			answer, err := h.try(ctx, node, group, op, body)
+			result, err := h.attempt(ctx, node, group, req)
 			var refused *Error
 			var notLeader *NotLeaderError
 			switch {
 			case err == nil, errors.As(err, &refused), errors.Is(err, ErrClosed):
-				return answer, err
+				return result, err
 			case errors.As(err, &notLeader):
 				hint = notLeader.Leader
 			}
-			last = err
+			lastErr = err
 		}
-		if err := h.pause(ctx, fails, group, node); err != nil {
+		if err := h.waitToRetry(ctx, failures, group, node); err != nil {
 			if errors.Is(err, ErrClosed) {
 				return nil, err
 			}
-			return nil, fmt.Errorf("%s: %w: %w", Address(group), err, last)
+			return nil, fmt.Errorf("%s: %w: %w", Address(group), err, lastErr)
 		}
 	}
 }
 
-// try asks one node, until it answers, TryFor is over, or the network knows another leader.
-func (h *Hub) try(ctx context.Context, node string, group uint32, op string, body []byte) ([]byte, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, h.cfg.AttemptTimeout, errNoAnswer)
+// attempt calls one node. It stops waiting after AttemptTimeout, or when the network learns of another leader.
+func (h *Hub) attempt(ctx context.Context, node string, group uint32, req proto.Message) (proto.Message, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, h.cfg.AttemptTimeout, errAttemptTimeout)
 	defer cancel()
 	before, _ := h.Resolve(group)
-	watch, moved := context.WithCancelCause(ctx)
+	callCtx, abort := context.WithCancelCause(ctx)
 	var wg sync.WaitGroup
 	wg.Go(func() {
 		for {
-			change := h.changes()
-			if now, ok := h.Resolve(group); ok && now != node && now != before {
-				moved(ErrMoved)
+			changed := h.networkChanged()
+			if leader, ok := h.Resolve(group); ok && leader != node && leader != before {
+				abort(ErrMoved)
 				return
 			}
 			select {
-			case <-change:
-			case <-watch.Done():
+			case <-changed:
+			case <-callCtx.Done():
 				return
 			}
 		}
 	})
-	answer, err := h.Call(watch, node, group, op, body)
-	if cause := context.Cause(watch); err != nil && cause != nil && errors.Is(err, context.Canceled) {
+	result, err := h.CallNode(callCtx, node, group, req)
+	if cause := context.Cause(callCtx); err != nil && cause != nil && errors.Is(err, context.Canceled) {
 		err = cause
 	}
-	moved(nil)
+	abort(nil)
 	wg.Wait()
-	return answer, err
+	return result, err
 }
 
-var errNoAnswer = errors.New("no answer in time")
+var errAttemptTimeout = errors.New("request timed out")
 
-// pause waits before the next attempt: for the back-off's time, or until the network has changed.
-func (h *Hub) pause(ctx context.Context, fails int, group uint32, asked string) error {
-	change := h.changes()
-	if node, ok := h.Resolve(group); ok && node != asked && fails < 3 {
+// waitToRetry waits until the backoff has passed or the network changes. The first few retries do not wait if the
+// leader is already known to be a node other than the one tried.
+func (h *Hub) waitToRetry(ctx context.Context, failures int, group uint32, tried string) error {
+	changed := h.networkChanged()
+	if node, ok := h.Resolve(group); ok && node != tried && failures < 3 {
 		return ctx.Err()
 	}
-	timer := time.NewTimer(h.backoff(fails + 1))
+	timer := time.NewTimer(h.backoff(failures + 1))
 	defer timer.Stop()
 	select {
 	case <-timer.C:
 		return nil
-	case <-change:
+	case <-changed:
 		return nil
 	case <-ctx.Done():
 		return ctx.Err()
@@ -137,75 +178,103 @@ func (h *Hub) pause(ctx context.Context, fails int, group uint32, asked string) 
 	}
 }
 
-// changes is closed at the next change of the network.
-func (h *Hub) changes() <-chan struct{} {
+// networkChanged returns a channel that is closed at the next change of the network.
+func (h *Hub) networkChanged() <-chan struct{} {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.changed
 }
 
-func (h *Hub) receiveCall(from string, hd header, m Message) {
-	switch m := m.(type) {
-	case *request:
-		h.mu.Lock()
-		handler := h.handlers[hd.group]
-		h.mu.Unlock()
-		var once sync.Once
-		reply := func(body []byte, err error) {
-			once.Do(func() { h.net.Send(from, callBody(hd.group, hd.session, newResponse(body, err))) })
-		}
-		if handler == nil {
-			reply(nil, &NotLeaderError{})
-			return
-		}
-		handler(from, m.Op, m.Body, reply)
-	case *response:
-		h.mu.Lock()
-		h.noteProgressLocked(from, m)
-		p := h.calls[hd.session]
-		delete(h.calls, hd.session)
-		h.mu.Unlock()
-		if p != nil && p.node == from {
-			p.answer <- m
-		}
+// serveRequest passes a request to its group's handler.
+func (h *Hub) serveRequest(from string, hd header, m *pb.Request) {
+	h.mu.Lock()
+	handler := h.handlers[hd.group]
+	h.mu.Unlock()
+	var once sync.Once
+	reply := func(result proto.Message, err error) {
+		once.Do(func() { h.net.Send(from, responsePacket(hd, result, err)) })
+	}
+	if handler == nil {
+		reply(nil, &NotLeaderError{})
+		return
+	}
+	switch req, err := decodeBody(m.Type, m.Body); {
+	case errors.Is(err, protoregistry.NotFound):
+		reply(nil, unsupported(m.Type))
+	case err != nil:
+		reply(nil, Errorf(amqp.ErrCondDecodeError, "malformed request %q: %v", m.Type, err))
+	default:
+		handler(from, req, reply)
 	}
 }
 
-func callBody(group uint32, id uint64, m Message) []byte {
-	b := appendHeader(make([]byte, 0, minBody), header{dir: call, group: group, session: id})
-	return appendMessage(b, m)
+// completeCall passes a response to the call that waits for it, if any.
+func (h *Hub) completeCall(from string, id uint64, m *pb.Response) {
+	h.mu.Lock()
+	h.recordProgressLocked(from, m)
+	pending := h.calls[id]
+	delete(h.calls, id)
+	h.mu.Unlock()
+	if pending != nil && pending.node == from {
+		pending.response <- m
+	}
 }
 
-func newResponse(body []byte, err error) *response {
+func decodeBody(typeName string, body []byte) (proto.Message, error) {
+	t, err := protoregistry.GlobalTypes.FindMessageByName(protoreflect.FullName(typeName))
+	if err != nil {
+		return nil, err
+	}
+	m := t.New().Interface()
+	return m, proto.Unmarshal(body, m)
+}
+
+func requestPacket(hd header, req proto.Message) ([]byte, error) {
+	body, err := proto.Marshal(req)
+	if err != nil {
+		return nil, err
+	}
+	return newPacket(hd, &pb.Request{Type: string(proto.MessageName(req)), Body: body})
+}
+
+// responsePacket encodes a handler's reply. A reply that cannot be encoded becomes an *UnavailableError.
+func responsePacket(hd header, result proto.Message, err error) []byte {
+	resp := new(pb.Response)
+	if err == nil && result != nil {
+		resp.Type = string(proto.MessageName(result))
+		resp.Body, err = proto.Marshal(result)
+	}
 	var refused *Error
 	var notLeader *NotLeaderError
 	switch {
-	case err == nil && len(body) > MaxPacketBytes-minBody:
-		return &response{Code: codeUnavailable, Body: []byte("the answer is too large")}
-	case err == nil:
-		return &response{Code: codeOK, Body: body}
 	case errors.As(err, &refused):
-		if b, err := json.Marshal(refused); err == nil {
-			return &response{Code: codeRefused, Body: b}
-		}
+		resp = &pb.Response{Refused: refused.Proto()}
 	case errors.As(err, &notLeader):
-		return &response{Code: codeNotLeader, Body: []byte(notLeader.Leader)}
+		resp = &pb.Response{NotLeader: &pb.NotLeader{Leader: notLeader.Leader}}
+	case err != nil:
+		resp = &pb.Response{Unavailable: proto.String(strings.ToValidUTF8(err.Error(), "\uFFFD"))}
 	}
-	return &response{Code: codeUnavailable, Body: []byte(err.Error())}
+	packet, err := newPacket(hd, resp)
+	if err != nil {
+		return responsePacket(hd, nil, err)
+	}
+	return packet
 }
 
-func (m *response) result() ([]byte, error) {
-	switch m.Code {
-	case codeOK:
-		return m.Body, nil
-	case codeNotLeader:
-		return nil, &NotLeaderError{Leader: string(m.Body)}
-	case codeRefused:
-		e := new(Error)
-		if err := json.Unmarshal(m.Body, e); err != nil {
-			return nil, &UnavailableError{Text: "unreadable refusal: " + err.Error()}
-		}
-		return nil, e
+func decodeResponse(m *pb.Response) (proto.Message, error) {
+	switch {
+	case m.Refused != nil:
+		return nil, ErrorFromProto(m.Refused)
+	case m.NotLeader != nil:
+		return nil, &NotLeaderError{Leader: m.NotLeader.Leader}
+	case m.Unavailable != nil:
+		return nil, &UnavailableError{Text: *m.Unavailable}
+	case m.Type == "":
+		return nil, nil
 	}
-	return nil, &UnavailableError{Text: string(m.Body)}
+	result, err := decodeBody(m.Type, m.Body)
+	if err != nil {
+		return nil, &UnavailableError{Text: fmt.Sprintf("cannot decode response %q: %v", m.Type, err)}
+	}
+	return result, nil
 }

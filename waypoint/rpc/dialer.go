@@ -3,25 +3,40 @@ package rpc
 import (
 	"math/rand/v2"
 	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Dialer keeps a Client's session.
+// Client is implemented by the waypoint client to maintain a session with the leader of a group. Its methods are called
+// under the same rules as those of Server.
+type Client interface {
+	// Hello returns a new message for each attempt to open a session. The Dialer fills in Term.
+	Hello() *pb.Hello
+	// Opened reports that the leader has accepted the session.
+	Opened(s *Session, welcome *pb.Welcome)
+	// Received delivers messages in order. A StreamExpired may arrive before Opened.
+	Received(s *Session, messages []Message)
+	// Closed reports the end of a session for which Opened was called, unless the client itself closed it.
+	Closed(s *Session, err error)
+}
+
+// Dialer keeps a Client connected to the current leader of a group.
 type Dialer struct {
 	hub    *Hub
 	group  uint32
 	client Client
 
 	// Guarded by hub.mu.
-	closed  bool
-	session *Session // the present one, open or not
-	term    uint64   // the highest welcomed in
-	hint    string   // the node that the last one asked named as the leader
-	tried   string   // the node asked last
-	fails   int      // attempts since a session lasted
-	retryAt time.Time
+	closed   bool
+	session  *Session // the current session, welcomed or not
+	term     uint64   // the highest term of any Welcome
+	hint     string   // the leader named by the last NotLeader
+	tried    string   // the node of the last attempt
+	failures int      // attempts since the last session that lasted at least RetryMax
+	retryAt  time.Time
 }
 
-// Dial holds a session to the leader of a group for the client, opening it again whenever it ends, until Close.
+// Dial opens a session to the leader of a group, and reopens it whenever it ends, until the Dialer is closed.
 func (h *Hub) Dial(group uint32, client Client) *Dialer {
 	d := &Dialer{hub: h, group: group, client: client}
 	h.mu.Lock()
@@ -31,11 +46,11 @@ func (h *Hub) Dial(group uint32, client Client) *Dialer {
 		h.dialers[d] = struct{}{}
 	}
 	h.mu.Unlock()
-	h.kick()
+	h.wakeUp()
 	return d
 }
 
-// Close ends the session and the attempts. No call to the client begins after it; one under way may still return.
+// Close ends the session and stops dialing. No call to the client starts afterwards, but one may still be running.
 func (d *Dialer) Close() {
 	h := d.hub
 	h.mu.Lock()
@@ -44,149 +59,147 @@ func (d *Dialer) Close() {
 	delete(h.dialers, d)
 	h.mu.Unlock()
 	if s != nil {
-		s.end(ErrClosed, "closing")
+		s.Close("closing")
 	}
 }
 
-// tend opens a session if it is time to, and says how long until it is otherwise. It is called by the hub's goroutine only.
-func (d *Dialer) tend(now time.Time, moved bool) (wait time.Duration, waits bool) {
+// maybeDial opens a session if there is none and an attempt is due. It returns the time until the next attempt, or 0 if
+// none is scheduled. It runs on the hub's goroutine.
+func (d *Dialer) maybeDial(now time.Time, networkChanged bool) time.Duration {
 	h := d.hub
 	h.mu.Lock()
 	if d.closed || d.session != nil {
 		h.mu.Unlock()
-		return 0, false
+		return 0
 	}
 	node, ok := d.hint, d.hint != ""
-	resolved, found := h.net.Resolve(Address(d.group))
+	resolved, found := h.Resolve(d.group)
 	if !ok {
 		node, ok = resolved, found
 	}
-	if moved && ok && node != d.tried {
-		d.retryAt = now
-	}
 	if !ok {
 		h.mu.Unlock()
-		return 0, false // the network tells when there is one
+		return 0 // The network wakes the hub when a leader appears.
 	}
-	if wait = d.retryAt.Sub(now); wait > 0 {
+	if networkChanged && node != d.tried {
+		d.retryAt = now
+	}
+	if wait := d.retryAt.Sub(now); wait > 0 {
 		h.mu.Unlock()
-		return wait, true
+		return wait
 	}
 	d.hint, d.tried = "", node
 	term := d.term
 	h.mu.Unlock()
 
-	hello := *d.client.Hello()
+	hello := d.client.Hello()
 	hello.Term = term
-	s := newSession(h, node, d.group, newID(), up)
+	s := newSession(h, node, d.group, newID(), toLeader)
 	s.dialer = d
 	s.resolved = resolved
 	h.mu.Lock()
 	if d.closed || h.closed {
 		h.mu.Unlock()
-		return 0, false
+		return 0
 	}
 	d.session = s
 	h.dialed[s.id] = s
 	h.mu.Unlock()
-	s.Send(&hello)
+	s.Send(hello)
 	s.Flush()
-	return 0, false
+	return 0
 }
 
-// follow ends the session when the address has moved to another node since it was opened.
-func (s *Session) follow() {
-	node, ok := s.hub.net.Resolve(Address(s.group))
+// checkLeader ends a client's session if the group's address has moved to another node since the session was opened.
+func (s *Session) checkLeader() {
+	node, ok := s.hub.Resolve(s.group)
 	s.mu.Lock()
-	stay := !ok || node == s.node || node == s.resolved
-	if ok && node == s.node {
+	defer s.mu.Unlock()
+	switch {
+	case !ok:
+	case node == s.node:
 		s.resolved = node
-	}
-	s.mu.Unlock()
-	if !stay {
-		s.reset("the leader is another node")
-		s.fail(ErrMoved)
+	case node != s.resolved:
+		s.abortLocked(ErrMoved, ErrMoved.Error())
 	}
 }
 
-// forgetDialed takes an ended session away, tells the client, and sets when to try again.
-func (h *Hub) forgetDialed(s *Session, now time.Time, err error) {
+// removeDialed removes a client's ended session, notifies the client and schedules the next attempt.
+func (h *Hub) removeDialed(s *Session, now time.Time, err error) {
 	d := s.dialer
 	h.mu.Lock()
 	delete(h.dialed, s.id)
 	h.mu.Unlock()
 	s.mu.Lock()
-	open := s.open
-	lasted := open && now.Sub(s.since) >= h.cfg.RetryMax
+	welcomed := s.welcomed
+	lasted := welcomed && now.Sub(s.welcomedAt) >= h.cfg.RetryMax
 	s.mu.Unlock()
-	if open {
+	if welcomed {
 		h.log.Debug("session ended", "group", s.group, "node", s.node, "error", err)
-		s.tell()
+		s.notifyClosed()
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	d.session = nil
 	if lasted {
-		d.fails = 0
+		d.failures = 0
 	}
-	d.retryAt = now.Add(h.backoff(d.fails))
-	d.fails++
+	d.retryAt = now.Add(h.backoff(d.failures))
+	d.failures++
 }
 
-// backoff is how long to wait after so many failures in a row: nothing at first, then doubling, with chance so that nodes don't ask in step.
-func (h *Hub) backoff(fails int) time.Duration {
-	if fails == 0 {
+// backoff returns the delay after a number of consecutive failures: zero at first, then exponential with jitter.
+func (h *Hub) backoff(failures int) time.Duration {
+	if failures == 0 {
 		return 0
 	}
-	d := min(h.cfg.RetryMin<<min(fails-1, 10), h.cfg.RetryMax)
+	d := min(h.cfg.RetryMin<<min(failures-1, 10), h.cfg.RetryMax)
 	return d/2 + time.Duration(rand.Int64N(int64(d/2)+1))
 }
 
-// received takes what the leader sent. The session's in is held.
-func (d *Dialer) received(s *Session, list []Message) {
+// receive completes the handshake if necessary, and passes messages to the client. The caller holds s.callbackMu.
+func (d *Dialer) receive(s *Session, messages []Message) {
 	s.mu.Lock()
-	open := s.open
+	welcomed := s.welcomed
 	s.mu.Unlock()
-	if !open {
-		switch m := list[0].(type) {
-		case *NotLeader:
+	if !welcomed {
+		switch m := messages[0].(type) {
+		case *pb.NotLeader:
 			d.hub.mu.Lock()
 			d.hint = m.Leader
 			d.hub.mu.Unlock()
-			s.finish(ErrNoLeader)
+			s.endSilently(ErrNoLeader)
 			return
-		case *StreamExpired:
-		case *Welcome:
-			if !d.welcome(s, m) {
+		case *pb.StreamExpired:
+		case *pb.Welcome:
+			if !d.acceptWelcome(s, m) {
 				return
 			}
 			d.client.Opened(s, m)
-			list = list[1:]
+			messages = messages[1:]
 		default:
-			s.reset("expected welcome")
-			s.fail(ErrMalformed)
+			s.abort(ErrMalformed, "expected Welcome")
 			return
 		}
 	}
-	if len(list) > 0 && s.failure() == nil {
-		d.client.Received(s, list)
+	if len(messages) > 0 && !s.Ended() {
+		d.client.Received(s, messages)
 	}
 }
 
-// welcome marks the session as open, unless its leader is one of an older term than was seen already: what that one says may be wrong.
-func (d *Dialer) welcome(s *Session, m *Welcome) bool {
+// acceptWelcome marks the session as welcomed. It ends the session instead if a higher term has been seen, because a
+// deposed leader may have stale state.
+func (d *Dialer) acceptWelcome(s *Session, m *pb.Welcome) bool {
 	d.hub.mu.Lock()
-	old := m.Term < d.term
+	stale := m.Term < d.term
 	d.term = max(d.term, m.Term)
 	d.hub.mu.Unlock()
-	if old {
-		s.reset("old term")
-		s.fail(ErrStaleTerm)
+	if stale {
+		s.abort(ErrStaleTerm, ErrStaleTerm.Error())
 		return false
 	}
 	s.mu.Lock()
-	s.open = true
-	s.since = d.hub.cfg.Now()
+	s.welcomed, s.welcomedAt = true, d.hub.cfg.Now()
 	s.mu.Unlock()
 	return true
 }

@@ -3,23 +3,26 @@ package rpc
 import (
 	"errors"
 	"fmt"
+	"strings"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Why a session ended, or a call failed.
+// Reasons for the end of a session or the failure of a call.
 var (
-	ErrNoRoute    = errors.New("no path to the node")
-	ErrMoved      = errors.New("the leader is another node now")
-	ErrTimeout    = errors.New("the other side is silent")
-	ErrPacketLost = errors.New("a body was lost")
-	ErrReset      = errors.New("the other side reset the session")
-	ErrMalformed  = errors.New("malformed body")
-	ErrStaleTerm  = errors.New("the leader's term is an old one")
-	ErrReplaced   = errors.New("the other side opened another session")
+	ErrNoRoute    = errors.New("no route to node")
+	ErrMoved      = errors.New("leader changed")
+	ErrTimeout    = errors.New("session timed out")
+	ErrPacketLost = errors.New("packet lost")
+	ErrReset      = errors.New("session reset by peer")
+	ErrMalformed  = errors.New("malformed packet")
+	ErrStaleTerm  = errors.New("leader has a stale term")
+	ErrReplaced   = errors.New("session replaced by a newer one")
 	ErrClosed     = errors.New("closed")
-	ErrNoLeader   = errors.New("no leader is known")
+	ErrNoLeader   = errors.New("no known leader")
 )
 
-// Error refuses a request for good. It travels in a response.
+// Error is the permanent failure of a request. Retrying does not help.
 type Error struct {
 	Condition   string            `json:"condition"` // AMQP error condition
 	Description string            `json:"description,omitempty"`
@@ -33,24 +36,34 @@ func (e *Error) Error() string {
 	return e.Condition + ": " + e.Description
 }
 
-// Errorf makes an Error.
-func Errorf(condition, format string, args ...any) *Error {
-	return &Error{Condition: condition, Description: fmt.Sprintf(format, args...)}
+// Errorf returns an Error with the given AMQP condition and a formatted description.
+func Errorf[S ~string](condition S, format string, args ...any) *Error {
+	return &Error{Condition: string(condition), Description: fmt.Sprintf(format, args...)}
 }
 
-// NotLeaderError is the error of a request to a node that does not lead the group (any more). Leader may be empty. The request had no effect.
+// Proto returns the wire form of e.
+func (e *Error) Proto() *pb.RequestError {
+	return &pb.RequestError{Condition: e.Condition, Description: strings.ToValidUTF8(e.Description, "\uFFFD"), Info: e.Info}
+}
+
+// ErrorFromProto is the inverse of Error.Proto.
+func ErrorFromProto(p *pb.RequestError) *Error {
+	return &Error{Condition: p.GetCondition(), Description: p.GetDescription(), Info: p.GetInfo()}
+}
+
+// NotLeaderError reports that the called node does not lead the group. The request had no effect.
 type NotLeaderError struct {
-	Leader string
+	Leader string // the node to try next, or empty if unknown
 }
 
 func (e *NotLeaderError) Error() string {
 	if e.Leader == "" {
 		return "not the leader"
 	}
-	return "not the leader: ask " + e.Leader
+	return "not the leader; try " + e.Leader
 }
 
-// UnavailableError is any other failure of the node asked: whether the request had an effect is not known. Ask again.
+// UnavailableError is a temporary failure of the called node. The request may have had an effect, and can be retried.
 type UnavailableError struct {
 	Text string
 }

@@ -1,121 +1,116 @@
 package rpc
 
 import (
+	"cmp"
 	"errors"
 	"log/slog"
+	"maps"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"time"
 )
 
-// Config of a Hub.
+// Config configures a Hub. Network and Logger are required.
 type Config struct {
 	Network Network
 	Logger  *slog.Logger
-	// PingInterval is how long a session may be silent before its agent pings. Default 1 s.
+	// PingInterval is how long a session may be idle before the client pings. The default is 1s.
 	PingInterval time.Duration
-	// SessionTimeout ends a session whose other side has been silent for so long. Default 3 s.
+	// SessionTimeout ends a session that has received nothing for this long. The default is 3s.
 	SessionTimeout time.Duration
-	// RetryMin and RetryMax bound the pause between attempts to open a session or to ask a leader. Default 50 ms and 1 s.
+	// RetryMin and RetryMax bound the backoff between attempts to open a session or to call a leader. The defaults are
+	// 50ms and 1s.
 	RetryMin, RetryMax time.Duration
-	// AttemptTimeout is how long CallLeader waits for one node's answer before it asks again. Default 5 s.
+	// AttemptTimeout is how long a call waits for one node before it retries. The default is 5s.
 	AttemptTimeout time.Duration
-	// Now is the time. Default time.Now.
+	// Now returns the current time. The default is time.Now.
 	Now func() time.Time
-	// TimeScale divides the defaults of PingEvery, DeadAfter and RetryMax. It is for tests. Zero means 1.
+	// TimeScale divides the defaults of PingInterval, SessionTimeout and RetryMax. It is for tests. Zero means 1.
 	TimeScale int
 }
 
 func (c *Config) setDefaults() {
 	scale := time.Duration(max(c.TimeScale, 1))
-	for _, d := range []struct {
-		p   *time.Duration
-		def time.Duration
-	}{
-		{&c.PingInterval, time.Second / scale}, {&c.SessionTimeout, 3 * time.Second / scale},
-		{&c.RetryMin, 50 * time.Millisecond}, {&c.RetryMax, time.Second / scale}, {&c.AttemptTimeout, 5 * time.Second},
-	} {
-		if *d.p == 0 {
-			*d.p = d.def
-		}
-	}
+	c.PingInterval = cmp.Or(c.PingInterval, time.Second/scale)
+	c.SessionTimeout = cmp.Or(c.SessionTimeout, 3*time.Second/scale)
+	c.RetryMin = cmp.Or(c.RetryMin, 50*time.Millisecond)
+	c.RetryMax = cmp.Or(c.RetryMax, time.Second/scale)
+	c.AttemptTimeout = cmp.Or(c.AttemptTimeout, 5*time.Second)
 	if c.Now == nil {
 		c.Now = time.Now
 	}
 }
 
-// Validate says what is wrong with the configuration.
-func (c Config) Validate() error {
-	c.setDefaults()
+func (c *Config) validate() error {
 	switch {
-	case c.Network == nil:
-		return errors.New("peer: no network")
-	case c.Logger == nil:
-		return errors.New("peer: no logger")
+	case c.Network == nil || c.Logger == nil:
+		return errors.New("rpc: Config.Network and Config.Logger are required")
 	case c.PingInterval < 0 || c.RetryMin < 0 || c.AttemptTimeout < 0:
-		return errors.New("peer: a negative time")
+		return errors.New("rpc: Config has a negative duration")
 	case c.SessionTimeout < 2*c.PingInterval:
-		return errors.New("peer: dead-after must be at least twice ping-every")
+		return errors.New("rpc: Config.SessionTimeout must be at least twice PingInterval")
 	case c.RetryMax < c.RetryMin:
-		return errors.New("peer: retry-max is below retry-min")
+		return errors.New("rpc: Config.RetryMax is less than RetryMin")
 	}
 	return nil
 }
 
-// Hub is one node's end of all sessions and requests. There is one per node, shared by agent, leaders and meta.
+// Hub is a node's endpoint for all sessions and calls. The node's waypoint client and its leaders share one Hub.
 //
-// Bodies come in on the network's goroutines; one goroutine of the hub's own watches the time, opens sessions and tells
-// their owners when they end, so that no call to an owner is ever made from inside one of its own calls.
+// Packets arrive on the network's goroutines. The hub's own goroutine handles timeouts, dials, and reports ended sessions
+// to their owners, so that an owner is never called back from inside its own call to a Session.
 type Hub struct {
-	cfg     Config
-	net     Network
-	log     *slog.Logger
-	wake    chan struct{} // capacity 1: the goroutine has something to do
-	done    chan struct{} // closed by Close
-	stopped chan struct{} // closed by the goroutine
-	last    time.Time     // owned by the goroutine: its last beat
+	cfg       Config
+	net       Network
+	log       *slog.Logger
+	wake      chan struct{} // capacity 1; requests a sweep
+	done      chan struct{} // closed by Close
+	stopped   chan struct{} // closed when run returns
+	lastSweep time.Time     // owned by run
 
-	mu       sync.Mutex
-	closed   bool
-	changed  chan struct{} // closed and replaced when the network has changed
-	moved    bool          // the network has changed since the last sweep
-	services map[uint32]*Service
-	served   map[servedKey]*Session
-	dialers  map[*Dialer]struct{}
-	dialed   map[uint64]*Session
-	handlers map[uint32]Handler
-	calls    map[uint64]*pendingCall
-	probed   map[string]bool // by node passed to Probe: there was progress since that call
+	mu                sync.Mutex
+	closed            bool
+	changed           chan struct{} // closed and replaced when the network changes
+	changedSinceSweep bool
+	services          map[uint32]*Service    // by group
+	served            map[servedKey]*Session // the leaders' ends
+	dialers           map[*Dialer]struct{}
+	dialed            map[uint64]*Session     // the client's ends, by ID
+	handlers          map[uint32]PBHandler    // by group
+	calls             map[uint64]*pendingCall // by ID
+	probed            map[string]bool         // by node passed to Probe: whether there was progress since that call
 }
 
-// servedKey names a session at its leader.
+// servedKey identifies a session at the leader.
 type servedKey struct {
 	node  string
 	group uint32
 	id    uint64
 }
 
-// Open starts a hub on the network, whose Receive and OnChange it takes.
+// Open starts a hub. It registers the network's Receive and OnChange callbacks.
 func Open(cfg Config) (*Hub, error) {
-	if err := cfg.Validate(); err != nil {
+	cfg.setDefaults()
+	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
-	cfg.setDefaults()
 	h := &Hub{
 		cfg: cfg, net: cfg.Network, log: cfg.Logger,
 		wake: make(chan struct{}, 1), done: make(chan struct{}), stopped: make(chan struct{}),
 		changed:  make(chan struct{}),
 		services: map[uint32]*Service{}, served: map[servedKey]*Session{},
 		dialers: map[*Dialer]struct{}{}, dialed: map[uint64]*Session{},
-		handlers: map[uint32]Handler{}, calls: map[uint64]*pendingCall{}, probed: map[string]bool{},
+		handlers: map[uint32]PBHandler{}, calls: map[uint64]*pendingCall{}, probed: map[string]bool{},
 	}
 	h.net.Receive(h.receive)
-	h.net.OnChange(h.onChange)
+	h.net.OnChange(h.onNetworkChange)
 	go h.run()
 	return h, nil
 }
 
-// Close ends all sessions and calls and waits for the hub's goroutine. Calls to servers and clients that are under way may still return.
+// Close ends all sessions and calls, and waits for the hub's goroutine. A call to a Server or Client may still be
+// running on one of the network's goroutines.
 func (h *Hub) Close() {
 	h.mu.Lock()
 	if h.closed {
@@ -124,13 +119,7 @@ func (h *Hub) Close() {
 		return
 	}
 	h.closed = true
-	var sessions []*Session
-	for _, s := range h.served {
-		sessions = append(sessions, s)
-	}
-	for _, s := range h.dialed {
-		sessions = append(sessions, s)
-	}
+	sessions := h.sessionsLocked()
 	clear(h.served)
 	clear(h.dialed)
 	clear(h.dialers)
@@ -142,27 +131,32 @@ func (h *Hub) Close() {
 		h.net.Withdraw(Address(group))
 	}
 	for _, s := range sessions {
-		s.end(ErrClosed, "closing")
+		s.Close("closing")
 	}
 	<-h.stopped
 }
 
-// Node is the name of this node.
+// Node returns the name of this node.
 func (h *Hub) Node() string { return h.net.Node() }
 
-// Resolve finds the node that leads a group, as far as the network knows.
+// Resolve returns the node that the network believes to lead a group.
 func (h *Hub) Resolve(group uint32) (node string, ok bool) { return h.net.Resolve(Address(group)) }
 
-func (h *Hub) onChange() {
+// sessionsLocked returns all sessions, the leaders' ends first.
+func (h *Hub) sessionsLocked() []*Session {
+	return slices.AppendSeq(slices.Collect(maps.Values(h.served)), maps.Values(h.dialed))
+}
+
+func (h *Hub) onNetworkChange() {
 	h.mu.Lock()
-	h.moved = true
+	h.changedSinceSweep = true
 	close(h.changed)
 	h.changed = make(chan struct{})
 	h.mu.Unlock()
-	h.kick()
+	h.wakeUp()
 }
 
-func (h *Hub) kick() {
+func (h *Hub) wakeUp() {
 	select {
 	case h.wake <- struct{}{}:
 	default:
@@ -181,80 +175,52 @@ func (h *Hub) run() {
 		case <-timer.C:
 		case <-h.wake:
 		}
-		timer.Reset(h.beat(h.cfg.Now()))
+		timer.Reset(h.sweep(h.cfg.Now()))
 	}
 }
 
-// beat sweeps, and says when to at the latest again: often enough to tell that this process itself stood still.
-func (h *Hub) beat(now time.Time) time.Duration {
-	every := h.cfg.PingInterval / 2
-	// After a stop (a suspended process, a starved machine) the silence was ours.
-	if !h.last.IsZero() && now.Sub(h.last) > every+h.cfg.SessionTimeout/2 {
-		h.forgive(now)
-	}
-	h.last = now
-	return min(every, h.sweep(now))
-}
-
-// sweep tells of ended sessions, ends silent ones, pings, and opens what is to be opened. It returns how long until an
-// attempt to open is due.
+// sweep checks every session and dialer, and returns the time until the next sweep.
 func (h *Hub) sweep(now time.Time) time.Duration {
-	served, dialed, dialers, moved := h.take()
-	for _, s := range served {
-		s.watch(now)
-		if s.failure() != nil {
-			h.forgetServed(s)
-			s.tell()
+	next := h.cfg.PingInterval / 2
+	// A late sweep means that this process was suspended or starved. The peers are not to blame for the silence, so their
+	// timeouts restart.
+	wasPaused := !h.lastSweep.IsZero() && now.Sub(h.lastSweep) > next+h.cfg.SessionTimeout/2
+	h.lastSweep = now
+
+	// Work on a snapshot, because owners are called without the lock.
+	h.mu.Lock()
+	sessions, dialers, networkChanged := h.sessionsLocked(), slices.Collect(maps.Keys(h.dialers)), h.changedSinceSweep
+	h.changedSinceSweep = false
+	h.mu.Unlock()
+
+	for _, s := range sessions {
+		if wasPaused {
+			s.mu.Lock()
+			s.lastReceived = now
+			s.mu.Unlock()
+		}
+		s.checkAlive(now)
+		if s.dir == toLeader && networkChanged {
+			s.checkLeader()
+		}
+		switch err := s.failure(); {
+		case err == nil:
+		case s.dir == toLeader:
+			h.removeDialed(s, now, err)
+		default:
+			h.removeServed(s)
+			s.notifyClosed()
 		}
 	}
-	for _, s := range dialed {
-		s.watch(now)
-		if moved {
-			s.follow()
-		}
-		if err := s.failure(); err != nil {
-			h.forgetDialed(s, now, err)
-		}
-	}
-	next := time.Duration(1<<63 - 1)
 	for _, d := range dialers {
-		if wait, waits := d.tend(now, moved); waits {
+		if wait := d.maybeDial(now, networkChanged); wait > 0 {
 			next = min(next, wait)
 		}
 	}
 	return next
 }
 
-// take copies what sweep looks at, since it calls owners.
-func (h *Hub) take() (served, dialed []*Session, dialers []*Dialer, moved bool) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for _, s := range h.served {
-		served = append(served, s)
-	}
-	for _, s := range h.dialed {
-		dialed = append(dialed, s)
-	}
-	for d := range h.dialers {
-		dialers = append(dialers, d)
-	}
-	moved, h.moved = h.moved, false
-	return served, dialed, dialers, moved
-}
-
-// forgive lets all sessions count the other side's silence from now.
-func (h *Hub) forgive(now time.Time) {
-	served, dialed, _, moved := h.take()
-	for _, s := range append(served, dialed...) {
-		s.mu.Lock()
-		s.lastGot = now
-		s.mu.Unlock()
-	}
-	h.mu.Lock()
-	h.moved = h.moved || moved
-	h.mu.Unlock()
-}
-
+// newID returns a random, non-zero ID for a session or a call.
 func newID() uint64 {
 	for {
 		if id := rand.Uint64(); id != 0 {

@@ -2,7 +2,6 @@ package rpc_test
 
 import (
 	"context"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -14,8 +13,10 @@ import (
 	"time"
 
 	"go.uber.org/goleak"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
 )
@@ -68,7 +69,7 @@ type recorder struct {
 	mu      sync.Mutex
 	events  []string
 	session *rpc.Session
-	hellos  []*rpc.Hello
+	hellos  []*pb.Hello
 }
 
 func (r *recorder) note(format string, args ...any) {
@@ -95,7 +96,7 @@ func (r *recorder) current() *rpc.Session {
 
 type server struct{ *recorder }
 
-func (r server) Opened(s *rpc.Session, hello *rpc.Hello) {
+func (r server) Opened(s *rpc.Session, hello *pb.Hello) {
 	r.note("opened by %s", s.Node())
 	r.mu.Lock()
 	r.session = s
@@ -105,7 +106,7 @@ func (r server) Opened(s *rpc.Session, hello *rpc.Hello) {
 		s.Refuse(r.leader)
 		return
 	}
-	s.Send(&rpc.Welcome{Term: r.term, Stream: 7, LastSeq: 3})
+	s.Send(&pb.Welcome{Term: r.term, Stream: 7, LastSeq: 3})
 	s.Flush()
 }
 
@@ -116,9 +117,9 @@ func (r server) Closed(s *rpc.Session, err error)            { r.note("closed: %
 
 type client struct{ *recorder }
 
-func (r client) Hello() *rpc.Hello { return &rpc.Hello{Router: "r", Incarnation: r.boot} }
+func (r client) Hello() *pb.Hello { return &pb.Hello{Router: "r", Incarnation: r.boot} }
 
-func (r client) Opened(s *rpc.Session, w *rpc.Welcome) {
+func (r client) Opened(s *rpc.Session, w *pb.Welcome) {
 	r.mu.Lock()
 	r.session = s
 	r.mu.Unlock()
@@ -138,7 +139,7 @@ func (r *recorder) received(list []rpc.Message) {
 		case *rpc.PublishAck:
 			r.note("answers %d", m.Through)
 		default:
-			r.note("%v", m.Kind())
+			r.note("%v", rpc.Name(m))
 		}
 	}
 }
@@ -526,17 +527,20 @@ func TestMalformedBodyEndsTheSession(t *testing.T) {
 		synctest.Wait()
 		sv.take()
 		cl.take()
-		body := func(dir byte, id uint64, rest ...byte) []byte {
-			b := append([]byte{rpc.Version, dir, 0, 0, 0, byte(shard)}, binary.BigEndian.AppendUint64(nil, id)...)
-			return append(binary.BigEndian.AppendUint64(b, 2), rest...)
+		packet := func(dir pb.Direction, id uint64, messages ...byte) []byte {
+			return append(marshalPacket(t, &pb.Packet{MinVersion: pb.BaseVersion, Direction: dir, Group: shard, Session: id, Seq: 2}), messages...)
 		}
+		const toLeader, toClient = pb.Direction_DIRECTION_TO_LEADER, pb.Direction_DIRECTION_TO_CLIENT
+		const unknownField, deliverField = 15<<3 | 2, 7<<3 | 2
 		a, id := w.fabric.Node("a"), sv.current().ID()
-		for _, bad := range [][]byte{nil, {1, 2, 3}, body(9, id), body(1, 12345, 200, 0, 0, 0, 0), body(1, 12345), body(2, id, byte(rpc.KindAnswers), 0, 0, 0, 0)} {
+		for _, bad := range [][]byte{
+			nil, {1, 2, 3}, packet(9, id), packet(toLeader, 12345, unknownField, 0), packet(toLeader, 12345), packet(toClient, id, deliverField, 0),
+		} {
 			a.Send("b", bad)
 		}
 		synctest.Wait()
 		want(t, "server", sv.take())
-		a.Send("b", body(1, id, 200, 0, 0, 0, 0)) // a kind that there is not
+		a.Send("b", packet(toLeader, id, unknownField, 0))
 		synctest.Wait()
 		got := sv.take()
 		if len(got) != 2 || !strings.Contains(got[0], rpc.ErrMalformed.Error()) || got[1] != "opened by a" {
@@ -544,4 +548,44 @@ func TestMalformedBodyEndsTheSession(t *testing.T) {
 		}
 		want(t, "client", cl.take(), "closed: "+rpc.ErrReset.Error(), "welcome by b term 3 lane 7 last 3")
 	})
+}
+
+func marshalPacket(t *testing.T, p *pb.Packet) []byte {
+	t.Helper()
+	b, err := proto.Marshal(p)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return b
+}
+
+// A node explains why it cannot serve a request that is unknown, malformed or too new.
+func TestUnreadableRequestIsRefused(t *testing.T) {
+	for _, test := range []struct {
+		minVersion      uint32
+		request         *pb.Request
+		condition, text string
+	}{
+		{pb.BaseVersion, &pb.Request{Type: "posthouse.DanceRequest"}, "amqp:not-implemented", `unsupported request "posthouse.DanceRequest"`},
+		{pb.BaseVersion, &pb.Request{Type: "posthouse.NodeQueryRequest", Body: []byte{0xff}}, "amqp:decode-error", "malformed request"},
+		{pb.FeatureLevel + 1, &pb.Request{Type: "posthouse.NodeQueryRequest"}, "amqp:not-implemented", "newer version"},
+	} {
+		world(t, func(t *testing.T, w *testWorld) {
+			w.hub("b").HandlePB(shard, func(string, proto.Message, func(proto.Message, error)) { t.Error("the handler was called") })
+			var reply pb.Packet
+			a := w.fabric.Node("a")
+			a.Receive(func(_ string, packet []byte) {
+				if err := pb.Unmarshal(packet, &reply); err != nil {
+					t.Error(err)
+				}
+			})
+			a.Send("b", marshalPacket(t, &pb.Packet{
+				MinVersion: test.minVersion, Direction: pb.Direction_DIRECTION_CALL, Group: shard, Session: 1, Seq: 1, Request: test.request,
+			}))
+			synctest.Wait()
+			if e := reply.GetResponse().GetRefused(); e.GetCondition() != test.condition || !strings.Contains(e.GetDescription(), test.text) {
+				t.Errorf("got %v, want %s with %q", e, test.condition, test.text)
+			}
+		})
+	}
 }

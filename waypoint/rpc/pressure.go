@@ -3,17 +3,18 @@ package rpc
 import (
 	"log/slog"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// Level says how near a shard is to not being able to keep more.
+// Level is how close a shard is to running out of disk space or memory.
 type Level uint8
 
-// Levels. Numbers are part of the format, and a higher one is worse.
+// A higher level is worse. The values are part of the wire format.
 const (
 	LevelOK   Level = 0
-	LevelWarn Level = 1 // publishers are told, and nothing else changes
-	LevelLow  Level = 2 // publishers have less credit, and nothing is refused
+	LevelWarn Level = 1 // publishers are warned
+	LevelLow  Level = 2 // publishers get less credit
 	LevelFull Level = 3 // publishes are refused
 )
 
@@ -26,47 +27,46 @@ func (l Level) String() string {
 	case LevelLow:
 		return "low"
 	}
-	return "full" // what a later version adds can only be worse
+	return "full" // A level added by a later version can only be worse.
 }
 
-// Pressure says why publishers of a shard are warned, have less credit, or are refused: the nodes that keep it run out of something.
+// Pressure describes a shard's shortage of disk space or memory. The zero value means none.
 type Pressure struct {
 	Level        Level
-	Reason       model.Reason // of what: ReasonDisk, ReasonMemory; 0 at LevelOK
-	RetryAfterMS uint32       // told to publishers that are refused
+	Reason       model.Reason // ReasonDisk or ReasonMemory
+	RetryAfterMS uint32       // passed on to refused publishers
 }
 
-// Log tells people what v means for publishers, and what it meant before.
-func (v *Pressure) Log(log *slog.Logger, was Pressure) {
-	reason := v.Reason
-	if v.Level == LevelOK {
-		reason = was.Reason
+// Log logs the change from previous to p in terms of its effect on publishers.
+func (p Pressure) Log(log *slog.Logger, previous Pressure) {
+	reason := p.Reason
+	if p.Level == LevelOK {
+		reason = previous.Reason
 	}
-	args := []any{"reason", reason.String(), "level", v.Level.String(), "was", was.Level.String()}
+	args := []any{"reason", reason.String(), "level", p.Level.String(), "was", previous.Level.String()}
 	switch {
-	case v.Level >= LevelFull:
+	case p.Level >= LevelFull:
 		log.Warn("publishes are refused", args...)
-	case v.Level == LevelLow:
+	case p.Level == LevelLow:
 		log.Warn("publishers have less credit", args...)
-	case was.Level >= LevelLow:
+	case previous.Level >= LevelLow:
 		log.Info("publishers have their credit again", args...)
-	case v.Level == LevelWarn:
+	case p.Level == LevelWarn:
 		log.Warn("room for messages is getting short: publishers are told", args...)
 	default:
 		log.Info("there is room for messages again", args...)
 	}
 }
 
-func (v *Pressure) appendTo(b []byte) []byte {
-	return appendUint(append(b, byte(v.Level), byte(v.Reason)), uint64(v.RetryAfterMS))
+// Proto returns the wire form of p, or nil if p is zero.
+func (p Pressure) Proto() *pb.Pressure {
+	if p == (Pressure{}) {
+		return nil
+	}
+	return &pb.Pressure{Level: uint32(p.Level), Reason: uint32(p.Reason), RetryAfterMs: p.RetryAfterMS}
 }
 
-// decode reads one, or leaves it as it is where the message ends: it came later than the fields before it.
-func (v *Pressure) decode(r *reader) {
-	if len(r.b) == 0 {
-		return
-	}
-	v.Level = Level(r.byte())
-	v.Reason = model.Reason(r.byte())
-	v.RetryAfterMS = r.uint32()
+// PressureFromProto is the inverse of Pressure.Proto.
+func PressureFromProto(p *pb.Pressure) Pressure {
+	return Pressure{Level: Level(p.GetLevel()), Reason: model.Reason(p.GetReason()), RetryAfterMS: p.GetRetryAfterMs()}
 }

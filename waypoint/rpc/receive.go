@@ -1,93 +1,99 @@
 package rpc
 
-// receive is called by the network for each body.
-func (h *Hub) receive(from string, body []byte) {
-	hd, rest, err := parseHeader(body)
-	var list []Message
-	if err == nil {
-		list, err = parseMessages(rest)
-	}
-	if err != nil {
-		h.malformed(from, hd, err)
-		return
-	}
-	if len(list) == 0 {
-		return
-	}
-	switch hd.dir {
-	case up:
-		h.receiveUp(from, hd, list)
-	case down:
-		h.receiveDown(from, hd, list)
-	case call:
-		h.receiveCall(from, hd, list[0])
+import (
+	"errors"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
+
+// receive is the network's callback for an incoming packet.
+func (h *Hub) receive(from string, packet []byte) {
+	hd, messages, err := parsePacket(packet)
+	switch {
+	case err != nil:
+		h.rejectPacket(from, hd, err)
+	case len(messages) == 0:
+	case hd.dir == call:
+		switch m := messages[0].(type) {
+		case *pb.Request:
+			h.serveRequest(from, hd, m)
+		case *pb.Response:
+			h.completeCall(from, hd.session, m)
+		}
+	default:
+		h.receiveSession(from, hd, messages)
 	}
 }
 
-// malformed ends the session that the body is of, if that can be told: what it brought is lost.
-func (h *Hub) malformed(from string, hd header, err error) {
-	h.log.Error("a waypoint sent what can't be read", "node", from, "error", err)
-	var s *Session
+// rejectPacket handles a packet that cannot be decoded. Its messages are lost, so the session that its header names
+// must end. A call of a newer version fails with an explanation instead of timing out.
+func (h *Hub) rejectPacket(from string, hd header, err error) {
+	h.log.Error("cannot decode a packet from another waypoint", "node", from, "error", err)
 	h.mu.Lock()
-	switch hd.dir {
-	case up:
-		s = h.served[servedKey{from, hd.group, hd.session}]
-	case down:
-		s = h.dialed[hd.session]
-	}
+	s := h.sessionLocked(from, hd)
+	_, isResponse := h.calls[hd.session]
 	h.mu.Unlock()
-	if s != nil && s.node == from {
-		s.reset("malformed body")
-		s.fail(err)
-		s.tell()
+	switch {
+	case s != nil:
+		s.abort(err, err.Error())
+		s.notifyClosed()
+	case hd.dir != call || !errors.Is(err, pb.ErrNewer):
+	case isResponse:
+		h.completeCall(from, hd.session, &pb.Response{Refused: Errorf(amqp.ErrCondNotImplemented, "response %v", err).Proto()})
+	default:
+		h.net.Send(from, responsePacket(hd, nil, Errorf(amqp.ErrCondNotImplemented, "request %v", err)))
 	}
 }
 
-func (h *Hub) receiveUp(from string, hd header, list []Message) {
+// sessionLocked returns the session that a packet belongs to, or nil.
+func (h *Hub) sessionLocked(from string, hd header) *Session {
+	switch hd.dir {
+	case toLeader:
+		return h.served[servedKey{from, hd.group, hd.session}]
+	case toClient:
+		if s := h.dialed[hd.session]; s != nil && s.node == from && s.group == hd.group {
+			return s
+		}
+	}
+	return nil
+}
+
+// receiveSession passes messages to their session, or opens a session if they start with Hello.
+func (h *Hub) receiveSession(from string, hd header, messages []Message) {
 	h.mu.Lock()
-	s := h.served[servedKey{from, hd.group, hd.session}]
+	s := h.sessionLocked(from, hd)
 	if s != nil {
-		h.noteProgressLocked(from, list[0])
+		h.recordProgressLocked(from, messages[0])
 	}
 	closed := h.closed
 	h.mu.Unlock()
-	switch {
-	case closed:
-	case s != nil:
-		s.arrive(hd.seq, list)
-	default:
-		if hello, ok := list[0].(*Hello); ok && hd.seq == 1 {
-			h.opened(from, hd, hello, list[1:])
+	if closed {
+		return
+	}
+	if s != nil {
+		s.receive(hd.seq, messages)
+		return
+	}
+	switch m := messages[0].(type) {
+	case *pb.SessionReset, *pb.NotLeader:
+		return // The peer has already ended the session.
+	case *pb.Hello:
+		if hd.dir == toLeader && hd.seq == 1 {
+			h.accept(from, hd, m, messages[1:])
 			return
 		}
-		h.unknown(from, down, hd, list[0])
 	}
+	reverse := toLeader
+	if hd.dir == toLeader {
+		reverse = toClient
+	}
+	h.sendReset(from, header{dir: reverse, group: hd.group, session: hd.session}, "unknown session")
 }
 
-func (h *Hub) receiveDown(from string, hd header, list []Message) {
-	h.mu.Lock()
-	s := h.dialed[hd.session]
-	if s != nil {
-		h.noteProgressLocked(from, list[0])
+// sendReset sends a SessionReset on a best-effort basis. If it is lost, the peer's session times out.
+func (h *Hub) sendReset(node string, hd header, reason string) {
+	if packet, err := newPacket(hd, &pb.SessionReset{Reason: reason}); err == nil {
+		h.net.Send(node, packet)
 	}
-	closed := h.closed
-	h.mu.Unlock()
-	switch {
-	case closed:
-	case s != nil && s.node == from && s.group == hd.group:
-		s.arrive(hd.seq, list)
-	default:
-		h.unknown(from, up, hd, list[0])
-	}
-}
-
-// unknown answers what came for a session that this node doesn't know (any more).
-func (h *Hub) unknown(from string, dir direction, hd header, first Message) {
-	if _, ok := first.(*SessionReset); ok {
-		return
-	}
-	if _, ok := first.(*NotLeader); ok {
-		return
-	}
-	h.net.Send(from, resetBody(dir, hd.group, hd.session, "unknown session"))
 }

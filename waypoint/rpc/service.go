@@ -1,61 +1,78 @@
 package rpc
 
-// Service is a group served by this node.
+import "github.com/posthouse/posthouse/waypoint/internal/pb"
+
+// Server is implemented by a leader to accept sessions.
+//
+// The calls for one session are serialized. They come from the network's or the hub's goroutine, never from inside a
+// call to this package, and must not block.
+type Server interface {
+	// Opened reports a new session. The server eventually sends Welcome or calls Session.Refuse. A node has one session
+	// per group at a time, so Closed has been called for its previous one.
+	Opened(s *Session, hello *pb.Hello)
+	// Received delivers messages in order. The server takes ownership of the slice and the messages.
+	Received(s *Session, messages []Message)
+	// Closed is the last call for a session. It is not called if the server itself closed or refused the session.
+	Closed(s *Session, err error)
+}
+
+// Service is the registration of a Server for a group.
 type Service struct {
 	hub    *Hub
 	group  uint32
 	server Server
 }
 
-// Serve takes sessions for a group that this node leads since term, and advertises its address. A group has one server at a time: an earlier one is stopped.
+// Serve accepts sessions for a group that this node leads in term, and advertises the group's address. It stops the
+// group's previous Service, if any.
 func (h *Hub) Serve(group uint32, term uint64, server Server) *Service {
-	v := &Service{hub: h, group: group, server: server}
+	svc := &Service{hub: h, group: group, server: server}
 	h.mu.Lock()
-	before := h.services[group]
+	previous := h.services[group]
 	if h.closed {
 		h.mu.Unlock()
-		return v
+		return svc
 	}
-	h.services[group] = v
+	h.services[group] = svc
 	h.mu.Unlock()
-	if before != nil {
-		h.endSessions(before)
+	if previous != nil {
+		previous.closeSessions()
 	}
 	h.net.Advertise(Address(group), term)
-	return v
+	return svc
 }
 
-// Stop withdraws the address and resets the sessions. No call to the server begins after it (one under way may still return), Closed is
-// not called.
-func (v *Service) Stop() {
-	h := v.hub
+// Stop withdraws the group's address and resets the sessions, without calling Closed. No call to the server starts
+// afterwards, but one may still be running.
+func (svc *Service) Stop() {
+	h := svc.hub
 	h.mu.Lock()
-	current := h.services[v.group] == v
+	current := h.services[svc.group] == svc
 	if current {
-		delete(h.services, v.group)
+		delete(h.services, svc.group)
 	}
 	h.mu.Unlock()
 	if current {
-		h.net.Withdraw(Address(v.group))
+		h.net.Withdraw(Address(svc.group))
 	}
-	h.endSessions(v)
+	svc.closeSessions()
 }
 
-func (h *Hub) endSessions(v *Service) {
+func (svc *Service) closeSessions() {
 	var sessions []*Session
-	h.mu.Lock()
-	for _, s := range h.served {
-		if s.service == v {
+	svc.hub.mu.Lock()
+	for _, s := range svc.hub.served {
+		if s.service == svc {
 			sessions = append(sessions, s)
 		}
 	}
-	h.mu.Unlock()
+	svc.hub.mu.Unlock()
 	for _, s := range sessions {
-		s.end(ErrClosed, "not the leader")
+		s.Close("not the leader")
 	}
 }
 
-func (h *Hub) forgetServed(s *Session) {
+func (h *Hub) removeServed(s *Session) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	key := servedKey{s.node, s.group, s.id}
@@ -64,18 +81,18 @@ func (h *Hub) forgetServed(s *Session) {
 	}
 }
 
-// opened makes a leader's end of a new session. A node has one session to a group at a time: an older one, whose end may have been lost
-// on the way, ends first.
-func (h *Hub) opened(from string, hd header, hello *Hello, rest []Message) {
-	s := newSession(h, from, hd.group, hd.session, down)
-	s.got = hd.seq
+// accept creates the leader's end of a new session. It first ends any older session of the same node and group, whose
+// SessionReset may have been lost.
+func (h *Hub) accept(from string, hd header, hello *pb.Hello, following []Message) {
+	s := newSession(h, from, hd.group, hd.session, toClient)
+	s.receivedSeq = hd.seq
 	h.mu.Lock()
-	v := h.services[hd.group]
+	svc := h.services[hd.group]
 	if h.closed {
 		h.mu.Unlock()
 		return
 	}
-	if v == nil {
+	if svc == nil {
 		h.mu.Unlock()
 		s.Refuse("")
 		return
@@ -86,19 +103,19 @@ func (h *Hub) opened(from string, hd header, hello *Hello, rest []Message) {
 			older = append(older, o)
 		}
 	}
-	s.service = v
+	s.service = svc
 	h.served[servedKey{from, hd.group, hd.session}] = s
 	h.mu.Unlock()
 	for _, o := range older {
 		o.fail(ErrReplaced)
-		o.tell()
+		o.notifyClosed()
 	}
-	s.in.Lock()
-	defer s.in.Unlock()
-	if s.failure() == nil {
-		v.server.Opened(s, hello)
+	s.callbackMu.Lock()
+	defer s.callbackMu.Unlock()
+	if !s.Ended() {
+		svc.server.Opened(s, hello)
 	}
-	if len(rest) > 0 && s.failure() == nil {
-		v.server.Received(s, rest)
+	if len(following) > 0 && !s.Ended() {
+		svc.server.Received(s, following)
 	}
 }

@@ -3,130 +3,134 @@ package rpc
 import (
 	"sync"
 	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Session is one end of a session. Its methods may be called by any goroutine.
+// Session is one end of a session. Its owner is a Server at the leader and a Client at the other end. Its methods are
+// safe for concurrent use, never block and never call the owner.
 type Session struct {
-	// Data is for the owner's use, who sets it in Opened.
+	// Data is for the owner, which sets it in Opened.
 	Data any
 
 	hub     *Hub
 	node    string
 	group   uint32
 	id      uint64
-	dir     direction // of what this end sends
-	service *Service  // of a leader's end
-	dialer  *Dialer   // of an agent's end
+	dir     pb.Direction // of the packets that this end sends
+	service *Service     // set at the leader's end
+	dialer  *Dialer      // set at the client's end
 
-	// in is held while the owner is called, so that calls come one after the other. It is taken before mu.
-	in   sync.Mutex
-	told bool   // guarded by in: the last call was made
-	got  uint64 // guarded by in: seq of the last body received
+	// callbackMu serializes calls to the owner. It is acquired before mu.
+	callbackMu  sync.Mutex
+	notified    bool   // the final call to the owner was made or skipped
+	receivedSeq uint64 // of the last packet received
 
-	mu       sync.Mutex
-	body     []byte // under construction; empty if there is none
-	lastSize int    // of the body before it: this one may become as large
-	sent     uint64 // seq of the last body sent
-	lastSent time.Time
-	lastGot  time.Time
-	lastPing time.Time
-	err      error // why it ended
-	silent   bool  // the owner ended it and wants no call
-	open     bool  // welcomed
-	since    time.Time
-	resolved string // agent's end: what the address resolved to when it was opened
+	mu           sync.Mutex
+	packet       []byte // under construction; empty if there is none
+	lastSize     int    // of the previous packet, as a capacity hint for the next
+	sentSeq      uint64 // of the last packet sent
+	lastSent     time.Time
+	lastReceived time.Time
+	lastPing     time.Time
+	err          error // the reason for the end of the session; nil while it lasts
+	silent       bool  // the owner's Closed is not to be called
+	welcomed     bool  // client's end: Welcome has arrived
+	welcomedAt   time.Time
+	resolved     string // client's end: the node that the group's address resolved to when the session was opened
 }
 
-func newSession(h *Hub, node string, group uint32, id uint64, dir direction) *Session {
+func newSession(h *Hub, node string, group uint32, id uint64, dir pb.Direction) *Session {
 	now := h.cfg.Now()
-	return &Session{hub: h, node: node, group: group, id: id, dir: dir, lastSent: now, lastGot: now, since: now}
+	return &Session{hub: h, node: node, group: group, id: id, dir: dir, lastSent: now, lastReceived: now}
 }
 
-// Node is the node at the other end.
+// Node returns the name of the node at the other end.
 func (s *Session) Node() string { return s.node }
 
-// Group is the group that the session is with.
+// Group returns the group whose leader is at one end of the session.
 func (s *Session) Group() uint32 { return s.group }
 
-// ID is the session's id: random, chosen by the agent.
+// ID returns the session's ID, which the client chose at random.
 func (s *Session) ID() uint64 { return s.id }
 
-// Send adds a message to the body under construction, which goes out when it is full or at Flush. It never blocks and never calls back;
-// the message is encoded at once and stays the caller's. After the session has ended it does nothing.
+func (s *Session) header() header { return header{dir: s.dir, group: s.group, session: s.id} }
+
+// Send adds m to the current packet, which is sent when it is full or on Flush. Send encodes m before it returns, so the
+// caller may reuse m. A message that cannot be encoded ends the session. Send does nothing once the session has ended.
 func (s *Session) Send(m Message) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.err != nil {
 		return
 	}
-	if len(s.body) == 0 {
-		s.body = s.appendHeader(s.body)
+	if len(s.packet) == 0 {
+		capacity := min(max(s.lastSize, minPacketCap), BatchBytes+minPacketCap)
+		s.packet = appendHeader(make([]byte, 0, capacity), s.header())
 	}
-	at := len(s.body)
-	s.body = appendMessage(s.body, m)
-	switch {
-	case len(s.body) <= BatchBytes:
-	case at == headerSize:
-		s.flushLocked() // a large message goes alone
-	default:
-		rest := s.appendHeader(make([]byte, 0, max(headerSize+len(s.body)-at, minBody)))
-		rest = append(rest, s.body[at:]...)
-		s.body = s.body[:at]
+	start := len(s.packet)
+	var err error
+	if s.packet, err = appendMessage(s.packet, m); err != nil {
+		s.hub.log.Error("cannot encode a message for another waypoint", "node", s.node, "error", err)
+		s.abortLocked(err, err.Error())
+		return
+	}
+	if len(s.packet) > BatchBytes && start > headerSize {
+		// m does not fit, so it moves to a new packet.
+		next := appendHeader(make([]byte, 0, max(headerSize+len(s.packet)-start, minPacketCap)), s.header())
+		next = append(next, s.packet[start:]...)
+		s.packet = s.packet[:start]
 		s.flushLocked()
-		s.body = rest
-		if len(s.body) > BatchBytes {
-			s.flushLocked()
-		}
+		s.packet = next
+	}
+	if len(s.packet) > BatchBytes {
+		s.flushLocked()
 	}
 }
 
-// minBody is the capacity that a body starts with.
-const minBody = 512
-
-func (s *Session) appendHeader(b []byte) []byte {
-	if b == nil {
-		b = make([]byte, 0, min(max(s.lastSize, minBody), BatchBytes+minBody))
-	}
-	return appendHeader(b, header{dir: s.dir, group: s.group, session: s.id})
-}
-
-// Flush sends what waits. It never blocks and never calls back.
+// Flush sends the current packet, if there is one.
 func (s *Session) Flush() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.flushLocked()
 }
 
-// flushLocked numbers the body and hands it to the network in one step, so that a Ping or Pong, which names the last number, never
-// overtakes it. The network never blocks or calls back.
+// flushLocked numbers the packet and sends it under one lock, so that a Ping or Pong that repeats the number cannot
+// overtake it.
 func (s *Session) flushLocked() {
-	if len(s.body) == 0 || s.err != nil {
+	if len(s.packet) == 0 || s.err != nil {
 		return
 	}
-	s.sent++
-	setSeq(s.body, s.sent)
-	body := s.body
-	s.body, s.lastSize = nil, len(body) // the network owns it now
+	s.sentSeq++
+	setSeq(s.packet, s.sentSeq)
+	packet := s.packet
+	s.packet, s.lastSize = nil, len(packet) // The network takes ownership.
 	s.lastSent = s.hub.cfg.Now()
-	if !s.hub.net.Send(s.node, body) {
+	if !s.hub.net.Send(s.node, packet) {
 		s.failLocked(ErrNoRoute)
 	}
 }
 
-// Refuse answers NotLeader and ends the session: for a Server, instead of Welcome.
+// Refuse sends NotLeader and ends the session. A Server calls it instead of sending Welcome. leader may be empty.
 func (s *Session) Refuse(leader string) {
 	s.mu.Lock()
-	s.body = s.body[:0]
+	s.packet = nil
 	s.mu.Unlock()
-	s.Send(&NotLeader{Leader: leader})
+	s.Send(&pb.NotLeader{Leader: leader})
 	s.Flush()
-	s.finish(ErrClosed)
+	s.endSilently(ErrClosed)
 }
 
-// Close resets the session, telling the other side why. No call for it begins afterwards. An agent's Dialer opens another.
-func (s *Session) Close(reason string) { s.end(ErrClosed, reason) }
+// Close resets the session and sends the reason to the peer. No callback for the session starts afterwards. At the
+// client's end, the Dialer opens a new session.
+func (s *Session) Close(reason string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.abortLocked(ErrClosed, reason)
+	s.silent = true
+}
 
-// Ended tells whether the session is over.
+// Ended reports whether the session has ended.
 func (s *Session) Ended() bool { return s.failure() != nil }
 
 func (s *Session) failure() error {
@@ -135,24 +139,16 @@ func (s *Session) failure() error {
 	return s.err
 }
 
-// end is the owner's way to end it: the other side is reset, the owner not called.
-func (s *Session) end(err error, reason string) {
-	s.reset(reason)
-	s.finish(err)
-}
-
-// finish ends it without a word to anyone.
-func (s *Session) finish(err error) {
+// endSilently ends the session without notifying the peer or the owner.
+func (s *Session) endSilently(err error) {
 	s.mu.Lock()
-	if s.err == nil {
-		s.err = err
-	}
+	defer s.mu.Unlock()
+	s.failLocked(err)
 	s.silent = true
-	s.mu.Unlock()
-	s.hub.kick()
 }
 
-// fail ends it for a cause that the owner must hear of.
+// fail ends the session without notifying the peer. The owner is notified by notifyClosed, at the latest in the hub's
+// next sweep.
 func (s *Session) fail(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -162,126 +158,124 @@ func (s *Session) fail(err error) {
 func (s *Session) failLocked(err error) {
 	if s.err == nil {
 		s.err = err
-		s.hub.kick()
+		s.hub.wakeUp()
 	}
 }
 
-// reset tells the other side that the session is over, if it is not over yet.
-func (s *Session) reset(reason string) {
+// abort is like fail, but also sends a SessionReset to the peer.
+func (s *Session) abort(err error, reason string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.abortLocked(err, reason)
+}
+
+func (s *Session) abortLocked(err error, reason string) {
 	if s.err == nil {
-		s.hub.net.Send(s.node, resetBody(s.dir, s.group, s.id, reason))
+		s.hub.sendReset(s.node, s.header(), reason)
+		s.failLocked(err)
 	}
 }
 
-func resetBody(dir direction, group uint32, id uint64, reason string) []byte {
-	b := appendHeader(make([]byte, 0, headerSize+8+len(reason)), header{dir: dir, group: group, session: id})
-	return appendMessage(b, &SessionReset{Reason: reason})
-}
-
-// controlLocked sends a message that has no number of its own. The caller holds mu.
-func (s *Session) controlLocked(m Message, now time.Time) {
-	b := appendHeader(make([]byte, 0, headerSize+8), header{dir: s.dir, group: s.group, session: s.id, seq: s.sent})
+// sendKeepaliveLocked sends a Ping or Pong, in a packet that repeats the last sequence number.
+func (s *Session) sendKeepaliveLocked(m Message, now time.Time) {
+	hd := s.header()
+	hd.seq = s.sentSeq
 	s.lastSent = now
-	if !s.hub.net.Send(s.node, appendMessage(b, m)) {
+	if packet, err := newPacket(hd, m); err != nil || !s.hub.net.Send(s.node, packet) {
 		s.failLocked(ErrNoRoute)
 	}
 }
 
-// watch ends the session when the other side is silent, and pings at the agent's end: the leader hears something at least
-// so often, and answers.
-func (s *Session) watch(now time.Time) {
+// checkAlive ends the session if nothing has arrived for SessionTimeout. At the client's end it also pings when either
+// direction is idle, which keeps both ends from timing out.
+func (s *Session) checkAlive(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.err != nil {
 		return
 	}
-	if now.Sub(s.lastGot) >= s.hub.cfg.SessionTimeout {
-		s.hub.net.Send(s.node, resetBody(s.dir, s.group, s.id, "silent"))
-		s.failLocked(ErrTimeout)
+	if now.Sub(s.lastReceived) >= s.hub.cfg.SessionTimeout {
+		s.abortLocked(ErrTimeout, ErrTimeout.Error())
 		return
 	}
-	every := s.hub.cfg.PingInterval
-	idle := now.Sub(s.lastSent) >= every || now.Sub(s.lastGot) >= every
-	if s.dir == up && idle && now.Sub(s.lastPing) >= every {
+	interval := s.hub.cfg.PingInterval
+	idle := now.Sub(s.lastSent) >= interval || now.Sub(s.lastReceived) >= interval
+	if s.dir == toLeader && idle && now.Sub(s.lastPing) >= interval {
 		s.lastPing = now
-		s.controlLocked(&Ping{}, now)
+		s.sendKeepaliveLocked(&pb.Ping{}, now)
 	}
 }
 
-// tell makes the last call to the owner, unless there was one or it wants none.
-func (s *Session) tell() {
-	s.in.Lock()
-	defer s.in.Unlock()
-	s.tellLocked()
+// notifyClosed calls the owner's Closed if the session has ended, at most once.
+func (s *Session) notifyClosed() {
+	s.callbackMu.Lock()
+	defer s.callbackMu.Unlock()
+	s.notifyClosedLocked()
 }
 
-// tellLocked is tell for who holds in.
-func (s *Session) tellLocked() {
+// notifyClosedLocked is notifyClosed for a caller that holds callbackMu.
+func (s *Session) notifyClosedLocked() {
 	s.mu.Lock()
-	err, silent := s.err, s.silent
-	if s.dir == up && !s.open {
-		silent = true // an attempt that failed is the dialer's affair
-	}
+	// A Client never learns of a session that was not welcomed; its Dialer just retries.
+	err, silent := s.err, s.silent || s.dir == toLeader && !s.welcomed
 	s.mu.Unlock()
-	if s.told || err == nil {
+	if s.notified || err == nil {
 		return
 	}
-	s.told = true
+	s.notified = true
 	switch {
 	case silent:
-	case s.dir == up:
+	case s.dir == toLeader:
 		s.dialer.client.Closed(s, err)
 	default:
 		s.service.server.Closed(s, err)
 	}
 }
 
-// arrive takes a body that came in for this session.
-func (s *Session) arrive(seq uint64, list []Message) {
-	s.in.Lock()
-	defer s.in.Unlock()
+// receive processes the messages of the packet numbered seq.
+func (s *Session) receive(seq uint64, messages []Message) {
+	s.callbackMu.Lock()
+	defer s.callbackMu.Unlock()
 	now := s.hub.cfg.Now()
 	s.mu.Lock()
-	over := s.err != nil
-	s.lastGot = now
+	ended := s.err != nil
+	s.lastReceived = now
 	s.mu.Unlock()
-	if over || s.told {
+	if ended || s.notified {
 		return
 	}
-	switch m := list[0].(type) {
-	case *SessionReset:
-		s.hub.log.Debug("session reset by the other side", "group", s.group, "node", s.node, "reason", m.Reason)
+	switch m := messages[0].(type) {
+	case *pb.SessionReset:
+		s.hub.log.Debug("session reset by peer", "group", s.group, "node", s.node, "reason", m.Reason)
 		s.fail(ErrReset)
-		s.tellLocked()
+		s.notifyClosedLocked()
 		return
-	case *Ping, *Pong:
-		if seq > s.got {
-			s.lostLocked()
-		} else if _, asked := m.(*Ping); asked {
+	case *pb.Ping, *pb.Pong:
+		if seq > s.receivedSeq {
+			s.packetLost()
+		} else if _, isPing := m.(*pb.Ping); isPing {
 			s.mu.Lock()
 			if s.err == nil {
-				s.controlLocked(&Pong{}, now)
+				s.sendKeepaliveLocked(&pb.Pong{}, now)
 			}
 			s.mu.Unlock()
 		}
 		return
 	}
-	if seq != s.got+1 {
-		s.lostLocked()
+	if seq != s.receivedSeq+1 {
+		s.packetLost()
 		return
 	}
-	s.got = seq
-	if s.dir == down {
-		s.service.server.Received(s, list)
+	s.receivedSeq = seq
+	if s.dir == toClient {
+		s.service.server.Received(s, messages)
 		return
 	}
-	s.dialer.received(s, list)
+	s.dialer.receive(s, messages)
 }
 
-func (s *Session) lostLocked() {
-	s.reset("a body was lost")
-	s.fail(ErrPacketLost)
-	s.tellLocked()
+// packetLost ends the session after a gap in the sequence numbers. The caller holds callbackMu.
+func (s *Session) packetLost() {
+	s.abort(ErrPacketLost, ErrPacketLost.Error())
+	s.notifyClosedLocked()
 }

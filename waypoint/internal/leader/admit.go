@@ -4,6 +4,7 @@ import (
 	"log/slog"
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -35,7 +36,7 @@ func (j *rejector) take(size shard.Totals) {
 // refusal is why a message of that size is not taken, nil if it is.
 func (j *rejector) refusal(size shard.Totals, retry uint32) *shard.Refusal {
 	l, with := j.cur.Limits, j.backlog.Add(size)
-	f := model.Refusal{Condition: condLimit, Subscription: j.cur.Name, Reason: model.ReasonLimit, RetryAfterMs: retry}
+	f := &pb.Refusal{Condition: condLimit, Subscription: j.cur.Name, Reason: uint32(model.ReasonLimit), RetryAfterMs: retry}
 	switch {
 	case l.MaxMessages > 0 && with.Messages > l.MaxMessages:
 		f.Limit, f.Used = l.MaxMessages, j.backlog.Messages
@@ -68,7 +69,7 @@ func (r *reign) refusedBy(into []*topicTurn, only uint64, size shard.Totals) *sh
 }
 
 // refusal names one of those who refuse: always the same one, while it does.
-func (p *topic) refusal() model.Refusal {
+func (p *topic) refusal() *pb.Refusal {
 	lowest := uint64(1<<64 - 1)
 	for sub := range p.refusing {
 		lowest = min(lowest, sub)
@@ -118,11 +119,11 @@ func (r *reign) beginRefusing() {
 func (r *reign) mayRefuse(topic, sub uint64) {
 	p := r.topic(topic)
 	f, refuses := r.refusesYet(sub)
-	if p == nil || !refuses || p.refusing[sub] != (model.Refusal{}) {
+	if p == nil || !refuses || p.refusing[sub] != nil {
 		return
 	}
 	if len(p.refusing) == 0 {
-		p.refusing = map[uint64]model.Refusal{}
+		p.refusing = map[uint64]*pb.Refusal{}
 		r.refusing = append(r.refusing, p)
 	}
 	p.refusing[sub] = f
@@ -133,12 +134,12 @@ func (r *reign) mayRefuse(topic, sub uint64) {
 }
 
 // refusesYet says whether a subscription that has refused still does, and why.
-func (r *reign) refusesYet(sub uint64) (model.Refusal, bool) {
+func (r *reign) refusesYet(sub uint64) (*pb.Refusal, bool) {
 	cur, ok := r.m.Cursor(sub)
 	if !ok || cur.Limits.Overflow != model.OverflowReject {
-		return model.Refusal{}, false
+		return nil, false
 	}
-	f := model.Refusal{Condition: condLimit, Subscription: cur.Name, Reason: model.ReasonLimit, RetryAfterMs: r.retryAfter()}
+	f := &pb.Refusal{Condition: condLimit, Subscription: cur.Name, Reason: uint32(model.ReasonLimit), RetryAfterMs: r.retryAfter()}
 	switch l, b := cur.Limits, cur.Backlog; {
 	case l.MaxMessages > 0 && b.Messages > lowMark(l.MaxMessages):
 		f.Limit, f.Used = l.MaxMessages, b.Messages
@@ -152,10 +153,10 @@ func (r *reign) refusesYet(sub uint64) (model.Refusal, bool) {
 
 // refusingChanged tells all agents whether a topic refuses now.
 func (r *reign) refusingChanged(p *topic) {
-	m, selector := &rpc.TopicStatus{}, slog.String("selector", p.view.Selector)
+	m, selector := &pb.TopicStatus{}, slog.String("selector", p.view.Selector)
 	if len(p.refusing) > 0 {
 		f := p.refusal()
-		m.Refusing = []rpc.TopicRefusal{{Address: p.view.Address, Refusal: f}}
+		m.Refusing = []*pb.TopicRefusal{{Address: p.view.Address, Refusal: f}}
 		r.l.log.Warn("topic refuses publishes", "address", p.view.Address, selector, "subscription", f.Subscription, "limit", f.Limit, "used", f.Used)
 	} else {
 		m.Cleared = []string{p.view.Address}
@@ -169,8 +170,8 @@ func (r *reign) refusingChanged(p *topic) {
 }
 
 // tellTopics tells all agents something about topics, and with it the pressure.
-func (r *reign) tellTopics(m *rpc.TopicStatus) {
-	m.Pressure = r.pressure
+func (r *reign) tellTopics(m *pb.TopicStatus) {
+	m.Pressure = r.pressure.Proto()
 	r.tellAll(m)
 }
 
@@ -184,7 +185,7 @@ func (r *reign) tellAll(m rpc.Message) {
 
 // tellRefusing tells a new session all topics that refuse.
 func (r *reign) tellRefusing(s *session) {
-	m, bytes := &rpc.TopicStatus{Pressure: r.pressure}, 0
+	m, bytes := &pb.TopicStatus{Pressure: r.pressure.Proto()}, 0
 	selecting := map[string]bool{}
 	for _, p := range r.refusing {
 		if p.view.Selector != "" {
@@ -194,10 +195,10 @@ func (r *reign) tellRefusing(s *session) {
 			}
 			continue
 		}
-		f := rpc.TopicRefusal{Address: p.view.Address, Refusal: p.refusal()}
-		if bytes += len(f.Address) + refusalBytes(&f.Refusal); bytes > listBytes && len(m.Refusing) > 0 {
+		f := &pb.TopicRefusal{Address: p.view.Address, Refusal: p.refusal()}
+		if bytes += len(f.Address) + refusalBytes(f.Refusal); bytes > listBytes && len(m.Refusing) > 0 {
 			s.say(m)
-			m, bytes = &rpc.TopicStatus{Pressure: r.pressure}, len(f.Address)+refusalBytes(&f.Refusal)
+			m, bytes = &pb.TopicStatus{Pressure: r.pressure.Proto()}, len(f.Address)+refusalBytes(f.Refusal)
 		}
 		m.Refusing = append(m.Refusing, f)
 	}

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -41,7 +42,7 @@ func (a *agent) Send(m rpc.Message) {
 	if p, ok := m.(*rpc.TailChunk); ok {
 		a.pieces = append(a.pieces, p.Payload...)
 	}
-	if w, ok := m.(*rpc.Welcome); ok {
+	if w, ok := m.(*pb.Welcome); ok {
 		a.lane, a.welcomed = w.Stream, true
 	}
 	a.unsent = append(a.unsent, show(m))
@@ -131,10 +132,10 @@ func (w *world) reopen(old *agent) *agent {
 	if server == nil {
 		w.t.Fatal("nobody leads")
 	}
-	a.s = server.open(a, &rpc.Hello{Router: a.name, Incarnation: a.boot, Stream: a.lane, Term: 1})
+	a.s = server.open(a, &pb.Hello{Router: a.name, Incarnation: a.boot, Stream: a.lane, Term: 1})
 	w.settle()
 	if a.welcomed {
-		a.say(&rpc.DeliveryWindow{Bytes: 1 << 40})
+		a.say(&pb.DeliveryWindow{Bytes: 1 << 40})
 	}
 	return a
 }
@@ -142,7 +143,7 @@ func (w *world) reopen(old *agent) *agent {
 // narrow opens a session that takes no deliveries yet.
 func (w *world) narrow(name string) *agent {
 	a := &agent{w: w, name: name, boot: 1}
-	a.s = w.server.open(a, &rpc.Hello{Router: name, Incarnation: 1})
+	a.s = w.server.open(a, &pb.Hello{Router: name, Incarnation: 1})
 	w.settle()
 	return a
 }
@@ -178,8 +179,8 @@ func (a *agent) publishN(address string, n, size int) {
 	a.publish(address, bodies...)
 }
 
-func (a *agent) attach(sub, gen, credit uint64, held ...rpc.UnackedDelivery) {
-	a.say(&rpc.Attach{Sub: sub, Gen: gen, Credit: credit, Unacked: held})
+func (a *agent) attach(sub, gen, credit uint64, held ...*pb.UnackedDelivery) {
+	a.say(&pb.Attach{Sub: sub, Gen: gen, Credit: credit, Unacked: held})
 }
 
 // outcome tells the same outcome of several deliveries.
@@ -209,12 +210,12 @@ func showPressure(p rpc.Pressure) string {
 // show writes a message as a line.
 func show(m rpc.Message) string {
 	switch m := m.(type) {
-	case *rpc.Welcome:
+	case *pb.Welcome:
 		s := fmt.Sprintf("welcome lane %d last %d", m.Stream, m.LastSeq)
 		for _, f := range m.Refused {
-			s += fmt.Sprintf(" refused %d(%s)", f.StreamSeq, f.Refusal.Reason)
+			s += fmt.Sprintf(" refused %d(%s)", f.StreamSeq, model.Reason(f.Refusal.Reason))
 		}
-		return s + showPressure(m.Pressure)
+		return s + showPressure(rpc.PressureFromProto(m.Pressure))
 	case *rpc.PublishAck:
 		s := fmt.Sprintf("answers through %d", m.Through)
 		for _, e := range m.Exceptions {
@@ -222,20 +223,20 @@ func show(m rpc.Message) string {
 				s += fmt.Sprintf(" no-view %d", e.StreamSeq)
 				continue
 			}
-			s += fmt.Sprintf(" refused %d(%s", e.StreamSeq, e.Refusal.Reason)
+			s += fmt.Sprintf(" refused %d(%s", e.StreamSeq, model.Reason(e.Refusal.Reason))
 			if e.Refusal.Subscription != "" {
 				s += fmt.Sprintf(" %s %d/%d", e.Refusal.Subscription, e.Refusal.Used, e.Refusal.Limit)
 			}
 			s += ")"
 		}
 		return s
-	case *rpc.SelectorStatus:
+	case *pb.SelectorStatus:
 		s := "selections of " + m.Address
 		for _, f := range m.Refusing {
 			s += fmt.Sprintf(" refusing %s(%s %d/%d)", f.Selector, f.Refusal.Subscription, f.Refusal.Used, f.Refusal.Limit)
 		}
 		return s
-	case *rpc.TopicStatus:
+	case *pb.TopicStatus:
 		s := "topics"
 		for _, f := range m.Refusing {
 			s += fmt.Sprintf(" refusing %s(%s %d/%d)", f.Address, f.Refusal.Subscription, f.Refusal.Used, f.Refusal.Limit)
@@ -243,22 +244,22 @@ func show(m rpc.Message) string {
 		for _, address := range m.Cleared {
 			s += " cleared " + address
 		}
-		return s + showPressure(m.Pressure)
-	case *rpc.Attached:
+		return s + showPressure(rpc.PressureFromProto(m.Pressure))
+	case *pb.Attached:
 		s := fmt.Sprintf("attached %d.%d backlog %d", m.Sub, m.Gen, m.Status.Messages)
 		if len(m.Pending) > 0 {
 			s += fmt.Sprintf(" known %d", m.Pending)
 		}
 		return s
-	case *rpc.StatusUpdate:
+	case *pb.StatusUpdate:
 		s := fmt.Sprintf("state %d.%d backlog %d gap %d", m.Sub, m.Gen, m.Status.Messages, m.Status.GapMessages)
 		if m.Status.PausedUntil != 0 {
 			s += " paused"
 		}
 		return s
-	case *rpc.UploadAck:
+	case *pb.UploadAck:
 		if m.Refusal != nil {
-			return fmt.Sprintf("upload %d refused(%s)", m.Upload, m.Refusal.Reason)
+			return fmt.Sprintf("upload %d refused(%s)", m.Upload, model.Reason(m.Refusal.Reason))
 		}
 		return fmt.Sprintf("upload %d stored %d", m.Upload, m.Through)
 	case *rpc.TailChunk:
@@ -292,14 +293,14 @@ func show(m rpc.Message) string {
 			s += fmt.Sprintf(" %d", x.Seq)
 		}
 		return s
-	case *rpc.Drained:
+	case *pb.Drained:
 		return fmt.Sprintf("drained %d.%d limit %d", m.Sub, m.Gen, m.Limit)
-	case *rpc.Detached:
+	case *pb.Detached:
 		return fmt.Sprintf("left %d.%d", m.Sub, m.Gen)
-	case *rpc.LinkEnded:
+	case *pb.LinkEnded:
 		return fmt.Sprintf("ended %d.%d %s", m.Sub, m.Gen, m.Condition)
-	case *rpc.StreamExpired:
+	case *pb.StreamExpired:
 		return "forgotten"
 	}
-	return fmt.Sprintf("%s %+v", m.Kind(), m)
+	return fmt.Sprintf("%s %+v", rpc.Name(m), m)
 }

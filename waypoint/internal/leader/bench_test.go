@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -70,11 +71,11 @@ func (s *benchSession) Send(m rpc.Message) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch m := m.(type) {
-	case *rpc.Welcome:
+	case *pb.Welcome:
 		s.lane = m.Stream
 	case *rpc.PublishAck:
 		s.count = m.Through
-	case *rpc.UploadAck:
+	case *pb.UploadAck:
 		s.count = m.Through
 	case *rpc.Deliver:
 		s.count++
@@ -146,7 +147,7 @@ func benchLeader(b *testing.B, subs int, limits model.Limits) *server {
 // openBench opens a session.
 func openBench(v *server, router string) (*benchSession, *session) {
 	bs := newBenchSession()
-	s := v.open(bs, &rpc.Hello{Router: router, Incarnation: 1})
+	s := v.open(bs, &pb.Hello{Router: router, Incarnation: 1})
 	bs.until(func() bool { return bs.lane != 0 })
 	return bs, s
 }
@@ -231,7 +232,7 @@ func BenchmarkReplay(b *testing.B) {
 			b.SetBytes(int64(size))
 			b.ReportAllocs()
 			b.ResetTimer()
-			v.receive(c, []rpc.Message{&rpc.DeliveryWindow{Bytes: 1 << 60}, &rpc.Attach{Sub: 1, Gen: 1, Credit: 1000}})
+			v.receive(c, []rpc.Message{&pb.DeliveryWindow{Bytes: 1 << 60}, &pb.Attach{Sub: 1, Gen: 1, Credit: 1000}})
 			confirmAll(v, cs, c, uint64(b.N))
 			b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "msg/s")
 		})
@@ -243,7 +244,7 @@ func confirmAll(v *server, cs *benchSession, c *session, n uint64) {
 	for got := uint64(0); got < n; {
 		list := cs.until(func() bool { return len(cs.list) > 0 })
 		got += uint64(len(list))
-		v.receive(c, []rpc.Message{&rpc.Outcome{Sub: 1, Gen: 1, Items: list}, &rpc.Credit{Sub: 1, Gen: 1, Limit: got + 1000}})
+		v.receive(c, []rpc.Message{&rpc.Outcome{Sub: 1, Gen: 1, Items: list}, &pb.Credit{Sub: 1, Gen: 1, Limit: got + 1000}})
 	}
 }
 
@@ -252,7 +253,7 @@ func BenchmarkPublishAndConsume(b *testing.B) {
 	v := benchLeader(b, 1, model.Limits{MaxInFlight: 1000})
 	bs, s := openBench(v, "r1")
 	cs, c := openBench(v, "r2")
-	v.receive(c, []rpc.Message{&rpc.DeliveryWindow{Bytes: 1 << 60}, &rpc.Attach{Sub: 1, Gen: 1, Credit: 1000}})
+	v.receive(c, []rpc.Message{&pb.DeliveryWindow{Bytes: 1 << 60}, &pb.Attach{Sub: 1, Gen: 1, Credit: 1000}})
 	b.ReportAllocs()
 	b.ResetTimer()
 	var wg sync.WaitGroup

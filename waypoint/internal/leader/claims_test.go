@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -21,18 +22,18 @@ func TestG04ClaimsOfAnEarlierGeneration(t *testing.T) {
 				d := wantSeqs(t, c, "1 2 3 4 5 6")
 				c.accept(sub, 1, d[0])
 				c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[1:]...) // its default outcome
-				c.say(&rpc.Detach{Sub: sub, Gen: 1})
+				c.say(&pb.Detach{Sub: sub, Gen: 1})
 				if restarted {
 					w.restart()
 				}
 				other := w.agent("r3", 1)
 				other.hear()
 				other.say(
-					&rpc.Attach{Sub: sub, Gen: 2, Unacked: []rpc.UnackedDelivery{{Seq: 2}, {Seq: 4, Attempts: 1}, {Seq: 5}, {Seq: 6, Attempts: 7}, {Seq: 7}, {Seq: 99}}, InDoubt: []uint64{1, 3, 8, 99}},
+					&pb.Attach{Sub: sub, Gen: 2, Unacked: []*pb.UnackedDelivery{{Seq: 2}, {Seq: 4, Attempts: 1}, {Seq: 5}, {Seq: 6, Attempts: 7}, {Seq: 7}, {Seq: 99}}, InDoubt: []uint64{1, 3, 8, 99}},
 					&rpc.Outcome{Sub: sub, Gen: 2, Items: []rpc.OutcomeItem{{Seq: 2, State: rpc.Accepted}, {Seq: 4, Attempts: 1, State: rpc.Accepted},
 						{Seq: 5, State: rpc.Modified, Flags: rpc.FlagFailed}, {Seq: 6, Attempts: 7, State: rpc.Accepted}, {Seq: 7, State: rpc.Accepted}, {Seq: 99, State: rpc.Accepted}}})
 				other.want("attached 1.2 backlog 7 known [3]", "committed 1.2 6 7 99", "committed 1.2 2 4 5")
-				other.say(&rpc.Credit{Sub: sub, Gen: 2, Limit: 10})
+				other.say(&pb.Credit{Sub: sub, Gen: 2, Limit: 10})
 				other.want("deliver 1.2 #5 5 count 1 again", "deliver 1.2 #3 3 count 1 again", "deliver 1.2 #6 6 count 1 again", "deliver 1.2 #7 7", "deliver 1.2 #8 8")
 			})
 		})
@@ -47,15 +48,15 @@ func TestG01ClaimsAreAskedAgain(t *testing.T) {
 		c.attach(sub, 1, 3)
 		p.publish("news", "1", "2", "3")
 		wantSeqs(t, c, "1 2 3")
-		c.say(&rpc.Detach{Sub: sub, Gen: 1})
+		c.say(&pb.Detach{Sub: sub, Gen: 1})
 		for range 2 {
 			other := w.agent("r3", 1)
 			other.hear()
-			other.say(&rpc.Attach{Sub: sub, Gen: 2, InDoubt: []uint64{2}})
+			other.say(&pb.Attach{Sub: sub, Gen: 2, InDoubt: []uint64{2}})
 			other.want("attached 1.2 backlog 3 known [2]")
 			c = other
 		}
-		c.say(&rpc.Credit{Sub: sub, Gen: 2, Limit: 10})
+		c.say(&pb.Credit{Sub: sub, Gen: 2, Limit: 10})
 		c.want("deliver 1.2 #1 1 again", "deliver 1.2 #2 2 again", "deliver 1.2 #3 3 again")
 	})
 }
@@ -69,9 +70,9 @@ func TestClaimsBoundRanges(t *testing.T) {
 		p.publishN("news", 100, 1)
 		w.restart() // below the mark all may have been handed out
 		c = w.agent("r2", 2)
-		m, o := &rpc.Attach{Sub: sub, Gen: 2}, &rpc.Outcome{Sub: sub, Gen: 2}
+		m, o := &pb.Attach{Sub: sub, Gen: 2}, &rpc.Outcome{Sub: sub, Gen: 2}
 		for seq := uint64(2); seq <= 100; seq += 2 {
-			m.Unacked = append(m.Unacked, rpc.UnackedDelivery{Seq: seq})
+			m.Unacked = append(m.Unacked, &pb.UnackedDelivery{Seq: seq})
 			o.Items = append(o.Items, rpc.OutcomeItem{Seq: seq, State: rpc.Accepted})
 		}
 		c.say(m, o)

@@ -1,20 +1,21 @@
 package leader
 
 import (
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // What travels between waypoints and what is kept are formats of their own; here one becomes the other.
 
-func toPeerRefusal(f shard.Refusal) model.Refusal {
-	return model.Refusal{
-		Condition: f.Condition, Subscription: f.Subscription, Reason: model.Reason(f.Reason),
+func toPeerRefusal(f shard.Refusal) *pb.Refusal {
+	return &pb.Refusal{
+		Condition: f.Condition, Subscription: f.Subscription, Reason: uint32(f.Reason),
 		Limit: f.Limit, Used: f.Used, RetryAfterMs: f.RetryAfterMS,
 	}
 }
 
-func toShardRefusal(f model.Refusal) *shard.Refusal {
+func toShardRefusal(f *pb.Refusal) *shard.Refusal {
 	return &shard.Refusal{
 		Condition: f.Condition, Subscription: f.Subscription, Reason: shard.Reason(f.Reason),
 		Limit: f.Limit, Used: f.Used, RetryAfterMS: f.RetryAfterMs,

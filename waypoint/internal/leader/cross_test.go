@@ -3,8 +3,8 @@ package leader
 import (
 	"testing"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -34,7 +34,7 @@ func TestG04ReadCrossesConfirm(t *testing.T) {
 		})
 		w.settle()
 		c.accept(sub, 1, d...)
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 10})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		c.hear()
 		w.server.post(func(r *reign) {
 			cur := r.cursors[sub]

@@ -3,6 +3,7 @@ package leader
 import (
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -108,7 +109,7 @@ type link struct {
 	sent  uint64 // ... and that were, or were drained
 	drain bool
 
-	held   []rpc.UnackedDelivery // what its router said to hold
+	held   []*pb.UnackedDelivery // what its router said to hold
 	parked []uint64              // ... and to be undeliverable to it
 	asked  []uint64              // ... and to be in the hands of its client, who is undecided; in order
 	known  []uint64              // of these, those that are still to be confirmed
@@ -130,7 +131,7 @@ type link struct {
 
 // telling is what subscribers were last told about a subscription.
 type telling struct {
-	told   rpc.SubscriptionStatus
+	told   *pb.SubscriptionStatus
 	toldAt time.Time
 	asking bool // its state is being read
 }
@@ -246,7 +247,7 @@ func (r *reign) finish(k *link, condition, text string) {
 	if k.state == over {
 		return
 	}
-	k.s.say(&rpc.LinkEnded{Sub: k.sub, Gen: k.gen, Condition: condition, Description: text})
+	k.s.say(&pb.LinkEnded{Sub: k.sub, Gen: k.gen, Condition: condition, Description: text})
 	r.unlink(k)
 }
 

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -48,7 +49,7 @@ func TestG06DropNewest(t *testing.T) {
 			t.Fatalf("gap %+v", g)
 		}
 		c.accept(sub, 1, d[2:]...)
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 100})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
 		want := ""
 		for n := 6; n <= 20; n++ {
 			want += fmt.Sprint(n, "! ") // an earlier leader may have sent them
@@ -171,7 +172,7 @@ func TestNewestInFlightGoLast(t *testing.T) {
 		}
 		c.accept(sub, 1, d...)
 		p.publishN("news", 1, 10)
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 9})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 9})
 		wantSeqs(t, c, "9")
 		w.wantPending(sub, span(9, 9))
 	})

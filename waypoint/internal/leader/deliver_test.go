@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -38,9 +39,9 @@ func wantSeqs(t *testing.T, a *agent, want string) []rpc.Deliver {
 }
 
 // held is what a router says to hold.
-func held(list ...rpc.Deliver) (out []rpc.UnackedDelivery) {
+func held(list ...rpc.Deliver) (out []*pb.UnackedDelivery) {
 	for _, d := range list {
-		h := rpc.UnackedDelivery{Seq: d.Seq, Attempts: d.Attempts}
+		h := &pb.UnackedDelivery{Seq: d.Seq, Attempts: d.Attempts}
 		if d.Gap != nil {
 			h.GapVersion = d.Gap.Version
 		}
@@ -60,7 +61,7 @@ func TestDeliverBacklogThenLive(t *testing.T) {
 		c.want("attached 1.1 backlog 2", "deliver 1.1 #1 a", "deliver 1.1 #2 b")
 		p.publish("news", "c", "d")
 		c.want("deliver 1.1 #3 c")
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 4})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 4})
 		c.want("deliver 1.1 #4 d")
 		list := []rpc.Deliver{{Seq: 1}, {Seq: 2}, {Seq: 4}}
 		c.accept(sub, 1, list...)
@@ -116,7 +117,7 @@ func TestOutcomes(t *testing.T) {
 		c.want("committed 1.1 1")
 		c.outcome(sub, 1, rpc.Rejected, 0, d[3])
 		c.want("committed 1.1 4")
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 9})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 9})
 		// What goes out again goes before anything new, in its order, and says so.
 		again := wantSeqs(t, c, "1x1! 2! 3! 6")
 		// Of an attempt that is passed: answered and ignored.
@@ -153,7 +154,7 @@ func TestG03FailedIsNotOvertaken(t *testing.T) {
 		w.raft.set(func(f *fakeRaft) { f.hold = true })
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
 		c.outcome(sub, 1, rpc.Released, 0, d[1])
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 10})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		c.want("committed 1.1 2")
 		w.raft.release()
 		c.want("committed 1.1 1", "deliver 1.1 #1 1 count 1 again", "deliver 1.1 #2 2 again", "deliver 1.1 #4 4")
@@ -200,7 +201,7 @@ func TestUndeliverableHereOutlivesTheLeader(t *testing.T) {
 				// The router has not heard what became of 3, and settles it again; of 5 it settles nothing yet.
 				c = w.reopen(c)
 				c.hear()
-				c.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 100, Unacked: held(d[2], d[4]), Parked: []uint64{1, 2, 3, 4, 99}})
+				c.say(&pb.Attach{Sub: sub, Gen: 1, Credit: 100, Unacked: held(d[2], d[4]), Parked: []uint64{1, 2, 3, 4, 99}})
 				c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable|rpc.FlagFailed, d[2])
 				p = w.reopen(p)
 				p.publish("news", "6")
@@ -330,13 +331,13 @@ func TestDrain(t *testing.T) {
 		c.attach(sub, 1, 0)
 		p.publish("news", "1", "2")
 		c.hear()
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 5, Drain: true})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 5, Drain: true})
 		c.want("deliver 1.1 #1 1", "deliver 1.1 #2 2", "drained 1.1 limit 5")
 		p.publish("news", "3", "4", "5")
 		c.want() // the credit is gone
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 6, Drain: true})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 6, Drain: true})
 		c.want("deliver 1.1 #3 3") // used up: that says it
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 10, Drain: true})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10, Drain: true})
 		c.want("deliver 1.1 #4 4", "drained 1.1 limit 10") // max-in-flight: nothing more can be sent
 		if len(w.pending(sub)) != 5 {
 			t.Fatal("not all pending")
@@ -356,15 +357,15 @@ func TestWindow(t *testing.T) {
 		if n := len(c.deliveries()); n != 0 {
 			t.Fatalf("%d deliveries without a window", n)
 		}
-		c.say(&rpc.DeliveryWindow{Bytes: 4500})
+		c.say(&pb.DeliveryWindow{Bytes: 4500})
 		list := c.deliveries()
 		if len(list) != 5 { // one may pass it
 			t.Fatalf("%d deliveries in a window of 4500", len(list))
 		}
-		c.say(&rpc.DeliveryWindow{Bytes: 1000}) // never backwards
+		c.say(&pb.DeliveryWindow{Bytes: 1000}) // never backwards
 		by := map[uint64]int{}
 		for bytes := uint64(10_000); bytes <= 200_000; bytes += 10_000 {
-			c.say(&rpc.DeliveryWindow{Bytes: bytes})
+			c.say(&pb.DeliveryWindow{Bytes: bytes})
 			for _, d := range c.deliveries() {
 				by[d.Sub]++
 			}
@@ -458,7 +459,7 @@ func TestG04ManyHeldAreNotSentAgain(t *testing.T) {
 		w.restart()
 		c = w.reopen(c)
 		c.hear()
-		c.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 2 * many, Unacked: held(d...)})
+		c.say(&pb.Attach{Sub: sub, Gen: 1, Credit: 2 * many, Unacked: held(d...)})
 		c.accept(sub, 1, d...)
 		if again := c.deliveries(); len(again) != 0 {
 			t.Errorf("%d of %d were delivered again", len(again), many)
@@ -482,10 +483,10 @@ func TestEarlierGenerationHasItsSay(t *testing.T) {
 		c = w.reopen(c)
 		c.hear()
 		c.say(
-			&rpc.Attach{Sub: sub, Gen: 1, Unacked: held(d...)},
+			&pb.Attach{Sub: sub, Gen: 1, Unacked: held(d...)},
 			&rpc.Outcome{Sub: sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: 1, State: rpc.Accepted}, {Seq: 3, State: rpc.Accepted}}},
-			&rpc.Detach{Sub: sub, Gen: 1},
-			&rpc.Attach{Sub: sub, Gen: 2, Credit: 10},
+			&pb.Detach{Sub: sub, Gen: 1},
+			&pb.Attach{Sub: sub, Gen: 2, Credit: 10},
 		)
 		c.want("attached 1.1 backlog 4", "committed 1.1 1 3", "ended 1.1 amqp:link:stolen", "attached 1.2 backlog 2",
 			"deliver 1.2 #2 2 again", "deliver 1.2 #4 4 again")
@@ -530,12 +531,12 @@ func TestSessionLostAndBack(t *testing.T) {
 		}
 		c = w.reopen(c)
 		w.raft.release()
-		c.say(&rpc.DeliveryWindow{Bytes: 1 << 40})
+		c.say(&pb.DeliveryWindow{Bytes: 1 << 40})
 		c.hear()
 		c.attach(sub, 1, 1, held(d[0], d[2])...)
 		c.accept(sub, 1, d[0])
 		c.want("attached 1.1 backlog 4", "deliver 1.1 #2 2", "committed 1.1 1")
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 5})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 5})
 		wantSeqs(t, c, "2 4 5")
 	})
 }
@@ -553,7 +554,7 @@ func TestOutcomeOfALinkThatIsGone(t *testing.T) {
 		c.hear()
 		c.accept(sub, 1, d[1])
 		c.want("committed 1.1 2")
-		c.say(&rpc.Detach{Sub: sub, Gen: 1})
+		c.say(&pb.Detach{Sub: sub, Gen: 1})
 		c.want("left 1.1")
 		cur := w.cursor(sub)
 		if cur.Acked.Messages != 1 || len(cur.Holders) != 0 {
@@ -574,7 +575,7 @@ func TestLeave(t *testing.T) {
 		d := wantSeqs(t, c, "1 2 3")
 		w.raft.set(func(f *fakeRaft) { f.hold = true })
 		c.accept(sub, 1, d[0])
-		c.say(&rpc.Detach{Sub: sub, Gen: 1})
+		c.say(&pb.Detach{Sub: sub, Gen: 1})
 		c.want()
 		w.raft.release()
 		c.want("committed 1.1 1", "left 1.1")
@@ -584,7 +585,7 @@ func TestLeave(t *testing.T) {
 		p.publish("news", "5")
 		c.want()
 		// Twice is answered twice.
-		c.say(&rpc.Detach{Sub: sub, Gen: 1})
+		c.say(&pb.Detach{Sub: sub, Gen: 1})
 		c.want("left 1.1")
 		c.attach(sub, 2, 10)
 		c.want("attached 1.2 backlog 4", "deliver 1.2 #2 2 again", "deliver 1.2 #3 3 again", "deliver 1.2 #4 4", "deliver 1.2 #5 5")
@@ -600,14 +601,14 @@ func TestG04NotSeenByAnybody(t *testing.T) {
 		c.attach(sub, 1, 2)
 		p.publish("news", "1", "2", "3")
 		wantSeqs(t, c, "1 2")
-		c.say(&rpc.Detach{Sub: sub, Gen: 1})
+		c.say(&pb.Detach{Sub: sub, Gen: 1})
 		p.publish("news", "4")
 		w.restart()
 		p, c = w.reopen(p), w.reopen(c)
 		p.publish("news", "5")
 		c.attach(sub, 2, 3)
 		wantSeqs(t, c, "1! 2! 3")
-		c.say(&rpc.Detach{Sub: sub, Gen: 2})
+		c.say(&pb.Detach{Sub: sub, Gen: 2})
 		w.restart()
 		c = w.reopen(c)
 		c.attach(sub, 3, 10)
@@ -615,7 +616,7 @@ func TestG04NotSeenByAnybody(t *testing.T) {
 		// One who has got nothing leaves everything as it was.
 		none := w.start("news", model.Limits{})
 		c.attach(none, 1, 0)
-		c.say(&rpc.Detach{Sub: none, Gen: 1})
+		c.say(&pb.Detach{Sub: none, Gen: 1})
 		w.reopen(p).publish("news", "6")
 		w.restart()
 		c = w.reopen(c)
@@ -707,7 +708,7 @@ func TestMarksComeByThemselves(t *testing.T) {
 			c.attach(sub, 1, 0)
 			p.publishN("news", 5000, 10)
 			began := time.Now()
-			c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 1 << 40})
+			c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 1 << 40})
 			if n := len(c.deliveries()); n != 5000 || time.Since(began) > 0 {
 				t.Fatalf("%d deliveries in %v: %+v", n, time.Since(began), w.stats(sub))
 			}
@@ -842,7 +843,7 @@ func TestReadsAreBounded(t *testing.T) {
 		}
 		got := 0
 		for window := uint64(0); got < 30*500; window += 100_000 {
-			c.say(&rpc.DeliveryWindow{Bytes: window})
+			c.say(&pb.DeliveryWindow{Bytes: window})
 			got += len(c.deliveries())
 			if n := w.leader.Status().Reading; n > limit+readBytes {
 				t.Fatalf("%d bytes read ahead", n)

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -46,7 +47,7 @@ func TestMaxDeliveriesLowered(t *testing.T) {
 	}{
 		{"nobody attached", func(w *world, a *agent, sub uint64, d []rpc.Deliver) {
 			a.outcome(sub, 1, rpc.Released, 0, d...)
-			a.say(&rpc.Detach{Sub: sub, Gen: 1})
+			a.say(&pb.Detach{Sub: sub, Gen: 1})
 			w.setLimits(sub, model.Limits{MaxDeliveries: 2})
 		}},
 		{"in flight", func(w *world, a *agent, sub uint64, d []rpc.Deliver) {
@@ -55,14 +56,14 @@ func TestMaxDeliveriesLowered(t *testing.T) {
 			a.outcome(sub, 1, rpc.Released, 0, d...)
 		}},
 		{"waiting for credit", func(w *world, a *agent, sub uint64, d []rpc.Deliver) {
-			a.say(&rpc.Credit{Sub: sub, Gen: 1})
+			a.say(&pb.Credit{Sub: sub, Gen: 1})
 			a.outcome(sub, 1, rpc.Released, 0, d...)
 			w.setLimits(sub, model.Limits{MaxDeliveries: 2})
-			a.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 100})
+			a.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
 		}},
 		{"after a new leader", func(w *world, a *agent, sub uint64, d []rpc.Deliver) {
 			a.outcome(sub, 1, rpc.Released, 0, d...)
-			a.say(&rpc.Detach{Sub: sub, Gen: 1})
+			a.say(&pb.Detach{Sub: sub, Gen: 1})
 			w.raft.set(func(f *fakeRaft) { f.hold = true })
 			go w.tryRequest(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: model.Limits{MaxDeliveries: 2}}}}, nil)
 			w.settle()

@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -354,7 +355,7 @@ func (r *reign) drained(k *link) {
 	k.drain = false
 	if k.limit > k.sent {
 		k.sent = k.limit
-		k.s.say(&rpc.Drained{Sub: k.sub, Gen: k.gen, Limit: k.limit})
+		k.s.say(&pb.Drained{Sub: k.sub, Gen: k.gen, Limit: k.limit})
 	}
 	k.ranks()
 }

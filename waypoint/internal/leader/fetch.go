@@ -4,6 +4,7 @@ import (
 	"errors"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -18,7 +19,7 @@ type fetch struct {
 const maxFetches = 256
 
 // fetch takes a Fetch. It needs nothing that a leader remembers: what a link holds may have been sent by another one.
-func (r *reign) fetch(s *session, m *rpc.FetchTail) {
+func (r *reign) fetch(s *session, m *pb.FetchTail) {
 	k := s.links[linkKey{m.Sub, m.Gen}]
 	if k == nil || k.silent {
 		s.say(&rpc.TailChunk{Sub: m.Sub, Gen: m.Gen, Seq: m.Seq, Offset: m.Offset, Gone: true})

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -28,8 +29,8 @@ func TestAFetchIsAnsweredInPieces(t *testing.T) {
 		c.attach(sub, 1, 1)
 		rest := p.uploadLarge(1, 2)
 		wantSeqs(t, c, "2")
-		c.say(&rpc.FetchTail{Sub: sub, Gen: 1, Seq: 2, Bytes: 300_000})
-		c.say(&rpc.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: 300_000, Bytes: 300_000})
+		c.say(&pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Bytes: 300_000})
+		c.say(&pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: 300_000, Bytes: 300_000})
 		c.want("piece 1.1 #2 0+262144", "piece 1.1 #2 262144+37856", "piece 1.1 #2 300000+224288")
 		if !bytes.Equal(c.pieces, partAt(0, int(rest))) {
 			t.Error("the pieces are not the message")
@@ -46,14 +47,14 @@ func TestWhatIsGivenUpCanNotBeFetched(t *testing.T) {
 		p.uploadLarge(1, 2)
 		p.publish("news", "small")
 		d := wantSeqs(t, c, "2 3")
-		c.say(&rpc.FetchTail{Sub: sub, Gen: 2, Seq: 2, Bytes: 10})
-		c.say(&rpc.FetchTail{Sub: sub, Gen: 1, Seq: 2, Bytes: 10})
+		c.say(&pb.FetchTail{Sub: sub, Gen: 2, Seq: 2, Bytes: 10})
+		c.say(&pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Bytes: 10})
 		c.want("piece 1.2 #2 gone", "piece 1.1 #2 0+10")
 		w.setLimits(sub, model.Limits{MaxMessages: 1, MaxInFlight: 2})
 		time.Sleep(5 * time.Second)
 		w.settle()
 		c.hear()
-		c.say(&rpc.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: 10, Bytes: 10})
+		c.say(&pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: 10, Bytes: 10})
 		c.want("piece 1.1 #2 gone")
 		c.accept(sub, 1, d...)
 		c.want("committed 1.1 2", "committed 1.1 3")
@@ -61,7 +62,7 @@ func TestWhatIsGivenUpCanNotBeFetched(t *testing.T) {
 		other := w.agent("r3", 1)
 		other.attach(sub, 2, 1)
 		c.want("ended 1.1 amqp:link:stolen")
-		c.say(&rpc.FetchTail{Sub: sub, Gen: 1, Seq: 3, Bytes: 10})
+		c.say(&pb.FetchTail{Sub: sub, Gen: 1, Seq: 3, Bytes: 10})
 		c.want("piece 1.1 #3 gone")
 	})
 }
@@ -86,10 +87,10 @@ func TestFetchesShareTheMemoryForReading(t *testing.T) {
 			a.hear()
 		}
 		c := w.agent("r2", 1)
-		list := []rpc.Message{&rpc.Attach{Sub: replay, Gen: 1, Credit: 2000}}
+		list := []rpc.Message{&pb.Attach{Sub: replay, Gen: 1, Credit: 2000}}
 		for i, a := range agents {
-			w.server.receive(a.s, []rpc.Message{&rpc.FetchTail{Sub: subs[i], Gen: 1, Seq: 2, Bytes: rpc.MaxFetchBytes},
-				&rpc.FetchTail{Sub: subs[i], Gen: 1, Seq: 2, Offset: rpc.MaxFetchBytes, Bytes: rpc.MaxFetchBytes}})
+			w.server.receive(a.s, []rpc.Message{&pb.FetchTail{Sub: subs[i], Gen: 1, Seq: 2, Bytes: rpc.MaxFetchBytes},
+				&pb.FetchTail{Sub: subs[i], Gen: 1, Seq: 2, Offset: rpc.MaxFetchBytes, Bytes: rpc.MaxFetchBytes}})
 		}
 		c.say(list...)
 		if n := len(c.deliveries()); n != 901 {

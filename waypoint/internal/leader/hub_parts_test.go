@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -73,17 +74,17 @@ const (
 	testPartBytes = 3000
 )
 
-func (p *uploader) Hello() *rpc.Hello {
+func (p *uploader) Hello() *pb.Hello {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return &rpc.Hello{Router: "r1", Incarnation: 1, Stream: p.lane}
+	return &pb.Hello{Router: "r1", Incarnation: 1, Stream: p.lane}
 }
 
-func (p *uploader) Opened(s *rpc.Session, w *rpc.Welcome) {
+func (p *uploader) Opened(s *rpc.Session, w *pb.Welcome) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.lane, p.answered, p.published = w.Stream, w.LastSeq, w.LastSeq
-	live := &rpc.ActiveUploads{}
+	live := &pb.ActiveUploads{}
 	for i, m := range p.list {
 		m.sent = m.stored
 		if n := uint64(i + 1); n > w.LastSeq && m.size > 0 {
@@ -104,7 +105,7 @@ func (p *uploader) Received(s *rpc.Session, list []rpc.Message) {
 				p.t.Errorf("answers %+v", m.Exceptions)
 			}
 			p.answered = max(p.answered, m.Through)
-		case *rpc.UploadAck:
+		case *pb.UploadAck:
 			x := p.list[m.Upload-1]
 			if m.Refusal != nil || m.Through < x.stored || m.Through > x.sent {
 				p.t.Errorf("upload %d: stored %d, refusal %+v; %d were, %d are sent", m.Upload, m.Through, m.Refusal, x.stored, x.sent)
@@ -164,21 +165,21 @@ type fetched struct {
 	count uint32
 }
 
-func (c *fetcher) Hello() *rpc.Hello {
+func (c *fetcher) Hello() *pb.Hello {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return &rpc.Hello{Router: "r2", Incarnation: 1, Stream: c.lane}
+	return &pb.Hello{Router: "r2", Incarnation: 1, Stream: c.lane}
 }
 
-func (c *fetcher) Opened(s *rpc.Session, w *rpc.Welcome) {
+func (c *fetcher) Opened(s *rpc.Session, w *pb.Welcome) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.lane, c.used = w.Stream, 0
-	a := &rpc.Attach{Sub: c.sub, Gen: 1, Credit: 3}
+	a := &pb.Attach{Sub: c.sub, Gen: 1, Credit: 3}
 	for seq, h := range c.held {
-		a.Unacked = append(a.Unacked, rpc.UnackedDelivery{Seq: seq, Attempts: h.count})
+		a.Unacked = append(a.Unacked, &pb.UnackedDelivery{Seq: seq, Attempts: h.count})
 	}
-	s.Send(&rpc.DeliveryWindow{Bytes: 1 << 40})
+	s.Send(&pb.DeliveryWindow{Bytes: 1 << 40})
 	s.Send(a)
 	for seq, h := range c.held {
 		c.goOn(s, seq, h)
@@ -217,8 +218,8 @@ func (c *fetcher) Received(s *rpc.Session, list []rpc.Message) {
 					c.done++
 				}
 			}
-			s.Send(&rpc.Credit{Sub: c.sub, Gen: 1, Limit: c.used + 3})
-		case *rpc.LinkEnded:
+			s.Send(&pb.Credit{Sub: c.sub, Gen: 1, Limit: c.used + 3})
+		case *pb.LinkEnded:
 			c.t.Errorf("ended: %+v", m)
 		}
 	}
@@ -231,7 +232,7 @@ const fetchBytes = 5000
 // goOn asks for more of a message, or accepts it.
 func (c *fetcher) goOn(s *rpc.Session, seq uint64, h *fetched) {
 	if at := uint64(len(h.got)); at < h.rest {
-		s.Send(&rpc.FetchTail{Sub: c.sub, Gen: 1, Seq: seq, Offset: at, Bytes: fetchBytes - at%fetchBytes})
+		s.Send(&pb.FetchTail{Sub: c.sub, Gen: 1, Seq: seq, Offset: at, Bytes: fetchBytes - at%fetchBytes})
 		return
 	}
 	if !bytes.Equal(h.got, partAt(uint64(h.index), int(h.rest))) {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
@@ -149,13 +150,13 @@ type publisher struct {
 	sent     uint64 // in this session
 }
 
-func (p *publisher) Hello() *rpc.Hello {
+func (p *publisher) Hello() *pb.Hello {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return &rpc.Hello{Router: p.router, Incarnation: 1, Stream: p.lane}
+	return &pb.Hello{Router: p.router, Incarnation: 1, Stream: p.lane}
 }
 
-func (p *publisher) Opened(s *rpc.Session, w *rpc.Welcome) {
+func (p *publisher) Opened(s *rpc.Session, w *pb.Welcome) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.session, p.lane, p.answered, p.sent = s, w.Stream, w.LastSeq, w.LastSeq
@@ -231,25 +232,25 @@ type holding struct {
 	outcome rpc.OutcomeState // 0: none yet
 }
 
-func (c *consumer) Hello() *rpc.Hello {
+func (c *consumer) Hello() *pb.Hello {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return &rpc.Hello{Router: c.router, Incarnation: 1, Stream: c.lane}
+	return &pb.Hello{Router: c.router, Incarnation: 1, Stream: c.lane}
 }
 
-func (c *consumer) Opened(s *rpc.Session, w *rpc.Welcome) {
+func (c *consumer) Opened(s *rpc.Session, w *pb.Welcome) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.session, c.lane, c.used = s, w.Stream, 0
-	a := &rpc.Attach{Sub: c.sub, Gen: c.gen, Credit: 50}
+	a := &pb.Attach{Sub: c.sub, Gen: c.gen, Credit: 50}
 	var outcomes rpc.Outcome
 	for seq, h := range c.held {
-		a.Unacked = append(a.Unacked, rpc.UnackedDelivery{Seq: seq, Attempts: h.count})
+		a.Unacked = append(a.Unacked, &pb.UnackedDelivery{Seq: seq, Attempts: h.count})
 		if h.outcome != 0 {
 			outcomes.Items = append(outcomes.Items, rpc.OutcomeItem{Seq: seq, Attempts: h.count, State: h.outcome})
 		}
 	}
-	s.Send(&rpc.DeliveryWindow{Bytes: 1 << 40})
+	s.Send(&pb.DeliveryWindow{Bytes: 1 << 40})
 	s.Send(a)
 	outcomes.Sub, outcomes.Gen = c.sub, c.gen
 	s.Send(&outcomes)
@@ -272,7 +273,7 @@ func (c *consumer) Received(_ *rpc.Session, list []rpc.Message) {
 					}
 				}
 			}
-		case *rpc.LinkEnded:
+		case *pb.LinkEnded:
 			c.t.Errorf("ended: %+v", m)
 		}
 	}
@@ -327,7 +328,7 @@ func (c *consumer) settle(n int) {
 	}
 	if c.session != nil {
 		c.session.Send(m)
-		c.session.Send(&rpc.Credit{Sub: c.sub, Gen: c.gen, Limit: c.used + 50})
+		c.session.Send(&pb.Credit{Sub: c.sub, Gen: c.gen, Limit: c.used + 50})
 		c.session.Flush()
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -39,7 +40,7 @@ func TestG04RouterDeathRaisesDeliveryCount(t *testing.T) {
 					for i := range uint64(4) {
 						c := w.agent("c", i+1)
 						c.attach(sub, i+1, 10)
-						c.say(&rpc.ReattachDone{})
+						c.say(&pb.ReattachDone{})
 						time.Sleep(time.Second) // a tick finds that the previous process is gone
 						wantCounts(t, c, fmt.Sprint([]uint64{i, i}))
 						c.lost()
@@ -82,7 +83,7 @@ func TestG04ReplacedLinkGetsNothingMore(t *testing.T) {
 		wantCounts(t, old, "[0]")
 		w.raft.set(func(f *fakeRaft) { f.hold = true })
 		next.attach(sub, 2, 10)
-		old.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 10})
+		old.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		w.raft.release()
 		wantCounts(t, old, "[]")
 		wantCounts(t, next, "[1 0]")
@@ -108,7 +109,7 @@ func TestG06OnlyCountedFailuresReachMaxDeliveries(t *testing.T) {
 			c = w.reopen(c)
 			c.attach(sub, 1, 0, held(d...)...)
 			report()
-			c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 2})
+			c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
 		}
 		if s := w.stats(sub); s.Causes["max-deliveries"] != 1 || s.Messages != 1 {
 			t.Fatalf("dropped %v with %d left, want only the poison message dropped", s.Causes, s.Messages)

@@ -3,7 +3,7 @@ package leader
 import (
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -161,7 +161,7 @@ func (r *reign) part(k *link) bool {
 		return false
 	}
 	r.forsake(c, func(m *member) bool { return m == k.member })
-	k.s.say(&rpc.Detached{Sub: k.sub, Gen: k.gen})
+	k.s.say(&pb.Detached{Sub: k.sub, Gen: k.gen})
 	r.unlink(k)
 	r.wake(c)
 	return true

@@ -3,13 +3,14 @@ package leader
 import (
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // opened takes a Hello: at a moment when everything that this reign has proposed before is still to be applied, so the
 // answer waits for a turn in which nothing is in flight.
-func (r *reign) opened(s *session, hello *rpc.Hello) {
+func (r *reign) opened(s *session, hello *pb.Hello) {
 	switch other := r.byRouter[hello.Router]; {
 	case hello.Term > r.term:
 		s.Refuse("")
@@ -44,7 +45,7 @@ func (r *reign) openLanes(t *turn) {
 		if o.lane != 0 {
 			lane, ok := r.m.Stream(o.lane)
 			if !ok || lane.Router != o.s.router || lane.Incarnation != o.s.boot {
-				o.s.Send(&rpc.StreamExpired{})
+				o.s.Send(&pb.StreamExpired{})
 				o.s.Flush()
 				r.reset(o.s, "the lane is forgotten")
 				continue
@@ -68,9 +69,9 @@ func (r *reign) welcome(s *session, lane shard.PublishStream) {
 	if s.over {
 		return
 	}
-	w := &rpc.Welcome{Term: r.term, Stream: lane.ID, LastSeq: lane.Last, Pressure: r.pressure}
+	w := &pb.Welcome{Term: r.term, Stream: lane.ID, LastSeq: lane.Last, Pressure: r.pressure.Proto()}
 	for _, f := range r.m.Refusals(lane.ID) {
-		w.Refused = append(w.Refused, rpc.RefusedPublish{StreamSeq: f.Number, Refusal: toPeerRefusal(f.Refusal)})
+		w.Refused = append(w.Refused, &pb.RefusedPublish{StreamSeq: f.Number, Refusal: toPeerRefusal(f.Refusal)})
 	}
 	boundRefused(w.Refused)
 	s.lane = lane.ID
@@ -126,7 +127,7 @@ func (r *reign) answerRepeated(s *session, from uint64) {
 	for _, f := range r.m.Refusals(s.lane) {
 		if f.Number >= from {
 			refusal := toPeerRefusal(f.Refusal)
-			a.Exceptions = append(a.Exceptions, rpc.PublishException{StreamSeq: f.Number, Refusal: &refusal})
+			a.Exceptions = append(a.Exceptions, rpc.PublishException{StreamSeq: f.Number, Refusal: refusal})
 		}
 	}
 	s.sayAnswers(a)

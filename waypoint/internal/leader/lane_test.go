@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -162,7 +163,7 @@ func TestRefusalsAreRemembered(t *testing.T) {
 		w.restart()
 		b := w.reopen(a)
 		b.want("welcome lane 1 last 4 refused 3(limit) refused 4(void)", "topics refusing news(s1 2/2)")
-		b.say(&rpc.AckRefusals{Through: 3})
+		b.say(&pb.AckRefusals{Through: 3})
 		b.lost()
 		c := w.reopen(b)
 		c.want("welcome lane 1 last 4 refused 4(void)", "topics refusing news(s1 2/2)")
@@ -243,12 +244,12 @@ func TestHello(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
 		first := w.agent("r1", 5)
 		older := &agent{w: w, name: "r1", boot: 4}
-		older.s = w.server.open(older, &rpc.Hello{Router: "r1", Incarnation: 4})
+		older.s = w.server.open(older, &pb.Hello{Router: "r1", Incarnation: 4})
 		if why := older.why(); !strings.Contains(why, "later incarnation") {
 			t.Errorf("an older incarnation: %q", why)
 		}
 		newer := &agent{w: w, name: "r2", boot: 1}
-		newer.s = w.server.open(newer, &rpc.Hello{Router: "r2", Incarnation: 1, Term: 9})
+		newer.s = w.server.open(newer, &pb.Hello{Router: "r2", Incarnation: 1, Term: 9})
 		if why := newer.why(); !strings.HasPrefix(why, "refused") {
 			t.Errorf("who has seen a newer leader: %q", why)
 		}

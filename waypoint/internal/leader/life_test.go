@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -126,7 +127,7 @@ func TestDispatchGivesUpWhatHasExpired(t *testing.T) {
 			time.Sleep(time.Minute)
 			c.hear()
 			w.wantPending(sub, span(1, 6))
-			c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 10})
+			c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 			d := wantSeqs(t, c, "1 4 6")
 			if d[0].AgeMS != 0 || d[1].AgeMS != 60_000 || d[2].AgeMS != 0 {
 				t.Fatalf("held %d, %d and %d ms", d[0].AgeMS, d[1].AgeMS, d[2].AgeMS)
@@ -143,11 +144,11 @@ func TestDispatchGivesUpWhatHasExpired(t *testing.T) {
 				t.Fatalf("given up: %s", got)
 			}
 			// With a drain, the credit is given back when they are gone.
-			c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 3})
+			c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
 			p.publish("news", lived(time.Second))
 			time.Sleep(time.Minute)
 			c.hear()
-			c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 5, Drain: true})
+			c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 5, Drain: true})
 			c.want("drained 1.1 limit 5")
 		})
 	}
@@ -168,7 +169,7 @@ func TestExpiredInFlightStays(t *testing.T) {
 		c.outcome(sub, 1, rpc.Released, 0, d[1])
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[2])
 		c.hear()
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 10})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		wantSeqs(t, c, "5")
 		w.wantPending(sub, []uint64{5})
 		if cur := w.cursor(sub); cur.Acked.Messages != 1 || w.causes(sub) != "expired:3" {
@@ -190,7 +191,7 @@ func TestExpiredReleasedWithoutCredit(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		w.settle()
 		w.wantPending(sub, span(2, 2))
-		c.say(&rpc.Detach{Sub: sub, Gen: 1})
+		c.say(&pb.Detach{Sub: sub, Gen: 1})
 		time.Sleep(2 * time.Second)
 		w.settle()
 		w.wantPending(sub, nil)
@@ -217,7 +218,7 @@ func TestTTLAfterALeaderChange(t *testing.T) {
 				w.wantPending(away, span(4, 4))
 				w.wantPending(held, span(1, 4)) // its router may come back, and does
 				c = w.reopen(c)
-				c.attach(held, 1, 0, rpc.UnackedDelivery{Seq: 1}, rpc.UnackedDelivery{Seq: 2})
+				c.attach(held, 1, 0, &pb.UnackedDelivery{Seq: 1}, &pb.UnackedDelivery{Seq: 2})
 				time.Sleep(3 * time.Second)
 				w.settle()
 				w.wantPending(held, []uint64{1, 2, 4})

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -168,7 +169,7 @@ func TestMaxAgeInFlight(t *testing.T) {
 		c.accept(sub, 1, d...)
 		c.want("committed 1.1 1 2")
 		p.publish("news", "5")
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 3})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
 		c.want("deliver 1.1 #5 5 gap 4 max-age:2 limit-in-flight:2")
 	})
 }
@@ -237,7 +238,7 @@ func TestNothingGivenUpGoesOut(t *testing.T) {
 		c.hear()
 		w.raft.set(func(f *fakeRaft) { f.hold = true })
 		p.publishN("news", 5, 2)
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 3})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
 		c.want() // which ones are left is being decided
 		w.raft.release()
 		wantSeqs(t, c, "6 7 8")
@@ -471,7 +472,7 @@ func TestGivenUpWhileWhatIsHeldIsRead(t *testing.T) {
 		w.restart()
 		c = w.reopen(c)
 		c.hear()
-		c.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 0, Unacked: held(d...)}, &rpc.PublishBatch{Items: []rpc.PublishItem{
+		c.say(&pb.Attach{Sub: sub, Gen: 1, Credit: 0, Unacked: held(d...)}, &rpc.PublishBatch{Items: []rpc.PublishItem{
 			{StreamSeq: 1, Address: "news", Payload: []byte("11")}, {StreamSeq: 2, Address: "news", Payload: []byte("12")}}})
 		if got := w.causes(sub); got != "limit-in-flight:2" {
 			t.Fatalf("given up: %s", got)
@@ -506,12 +507,12 @@ func TestG06GapIsToldUntilHeard(t *testing.T) {
 		d := c.deliveries()
 		// Released: not heard. It comes with the next one.
 		c.outcome(sub, 1, rpc.Released, 0, d[0])
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 2})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
 		c.want("committed 1.1 3", "deliver 1.1 #3 3 again gap 2 max-messages:2")
 		d = c.deliveries()
 		// It grows before it is heard: the next delivery tells all of it.
 		p.publish("news", "7")
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 3})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
 		c.want("deliver 1.1 #5 5 gap 3 max-messages:3")
 		newer := c.deliveries()
 		// Confirming the one that told of two leaves the third.
@@ -531,7 +532,7 @@ func TestG06GapIsToldUntilHeard(t *testing.T) {
 		if n := w.stats(sub).Unreported; n != 0 {
 			t.Fatalf("%d not heard of", n)
 		}
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 2})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
 		c.want("deliver 1.1 #7 7 again") // below the mark of the leader before
 		if s := w.stats(sub); s.Dropped != 3 || s.Stored != 7 {
 			t.Fatalf("stats %+v", s)
@@ -681,7 +682,7 @@ func chance(t *testing.T, w *world, seed uint64) {
 		default:
 			if s.gen > 0 {
 				take()
-				c.say(&rpc.Detach{Sub: s.id, Gen: s.gen})
+				c.say(&pb.Detach{Sub: s.id, Gen: s.gen})
 				s.gen++ // the next attach
 				s.holds = map[uint64]rpc.Deliver{}
 				c.attach(s.id, s.gen, 5)

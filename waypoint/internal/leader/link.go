@@ -3,12 +3,12 @@ package leader
 import (
 	"slices"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // attach takes an Attach. Whether its generation is the newest is looked at between two commands.
-func (r *reign) attach(s *session, m *rpc.Attach) {
+func (r *reign) attach(s *session, m *pb.Attach) {
 	key := linkKey{m.Sub, m.Gen}
 	if more := s.before[key]; more != nil {
 		delete(s.before, key)
@@ -28,14 +28,14 @@ func (r *reign) attach(s *session, m *rpc.Attach) {
 }
 
 // heldBefore keeps a part of what an Attach is about to name.
-func (s *session) heldBefore(m *rpc.AttachPrefix) {
+func (s *session) heldBefore(m *pb.AttachPrefix) {
 	key := linkKey{m.Sub, m.Gen}
 	if before := s.before[key]; before != nil {
 		before.Unacked, before.Parked = append(before.Unacked, m.Unacked...), append(before.Parked, m.Parked...)
 		return
 	}
 	if s.before == nil {
-		s.before = map[linkKey]*rpc.AttachPrefix{}
+		s.before = map[linkKey]*pb.AttachPrefix{}
 	}
 	s.before[key] = m
 }
@@ -50,7 +50,7 @@ func (r *reign) silentLink(s *session, sub, gen uint64) *link {
 }
 
 // credit sets how many deliveries may be made.
-func (r *reign) credit(s *session, m *rpc.Credit) {
+func (r *reign) credit(s *session, m *pb.Credit) {
 	k := s.links[linkKey{m.Sub, m.Gen}]
 	if k == nil || k.silent {
 		return // it has ended; the agent will hear
@@ -63,7 +63,7 @@ func (r *reign) credit(s *session, m *rpc.Credit) {
 }
 
 // leave takes a Leave: it is answered when the outcomes before it are committed.
-func (r *reign) leave(s *session, m *rpc.Detach) {
+func (r *reign) leave(s *session, m *pb.Detach) {
 	k := s.links[linkKey{m.Sub, m.Gen}]
 	if k == nil {
 		k = r.silentLink(s, m.Sub, m.Gen)
@@ -120,7 +120,7 @@ func (r *reign) turnAway(k *link, condition, text string) {
 	}
 	if k.silent {
 		if k.leaves {
-			k.s.say(&rpc.Detached{Sub: k.sub, Gen: k.gen})
+			k.s.say(&pb.Detached{Sub: k.sub, Gen: k.gen})
 		}
 		r.unlink(k)
 		return
@@ -188,7 +188,7 @@ func (r *reign) reconcile(c *cursor, k *link, missing []uint64) []uint64 {
 	if k.silent {
 		return missing
 	}
-	held := make(map[uint64]rpc.UnackedDelivery, len(k.held))
+	held := make(map[uint64]*pb.UnackedDelivery, len(k.held))
 	for _, h := range k.held {
 		held[h.Seq] = h
 	}
@@ -243,7 +243,7 @@ func (r *reign) heldRead(c *cursor, k *link, list []message, state oldest) {
 	if k.state != loading || c.link != k && k.member == nil {
 		return
 	}
-	counts := make(map[uint64]rpc.UnackedDelivery, len(k.held))
+	counts := make(map[uint64]*pb.UnackedDelivery, len(k.held))
 	for _, h := range k.held {
 		counts[h.Seq] = h
 	}
@@ -266,14 +266,14 @@ func (r *reign) heldRead(c *cursor, k *link, list []message, state oldest) {
 		}
 		it := item{seq: m.seq, before: m.before, at: m.at, time: m.time, life: m.life, since: r.now.UnixMilli(), count: failed, again: true}
 		switch {
-		case not && (!is || h.Attempts != failed):
+		case not && (!is || h.GetAttempts() != failed):
 			it.stage = parked // its outcome is known, if not answered
 		case k.claims:
-			it.stage, it.count = sent, h.Attempts
-		case is && h.Attempts != failed:
+			it.stage, it.count = sent, h.GetAttempts()
+		case is && h.GetAttempts() != failed:
 			continue // an attempt that is passed: it goes out again
 		default:
-			it.stage, it.told = sent, h.GapVersion
+			it.stage, it.told = sent, h.GetGapVersion()
 		}
 		if k.member != nil {
 			c.shared.add(c, it, k.member)
@@ -291,7 +291,7 @@ func (r *reign) heldRead(c *cursor, k *link, list []message, state oldest) {
 	c.resumed = c.resumed || c.shared == nil
 	if !k.silent {
 		k.told, k.toldAt = r.subState(c, state), r.now
-		k.s.say(&rpc.Attached{Sub: k.sub, Gen: k.gen, Status: k.told, Pending: k.known})
+		k.s.say(&pb.Attached{Sub: k.sub, Gen: k.gen, Status: k.told, Pending: k.known})
 		k.known = nil
 	}
 	queue := k.queue
@@ -311,7 +311,7 @@ func (r *reign) heldRead(c *cursor, k *link, list []message, state oldest) {
 
 // credible tells whether a client can have what it says to have from an earlier generation, and whether there is room for its outcome. That the
 // attempt has been counted as failed meanwhile, when its link was lost, does not matter: what became of it the client knows best.
-func (r *reign) credible(c *cursor, h rpc.UnackedDelivery) bool {
+func (r *reign) credible(c *cursor, h *pb.UnackedDelivery) bool {
 	return h.Attempts <= r.m.Attempts(c.sub, h.Seq) && !r.outOfOrder(c, h.Seq)
 }
 
@@ -344,7 +344,7 @@ func (r *reign) leaveApplied(k *link) {
 	if k.state != leaving {
 		return // taken over, or its session ended: nobody waits
 	}
-	k.s.say(&rpc.Detached{Sub: k.sub, Gen: k.gen})
+	k.s.say(&pb.Detached{Sub: k.sub, Gen: k.gen})
 	c := k.c
 	r.unlink(k)
 	cur, ok := r.m.Cursor(k.sub)

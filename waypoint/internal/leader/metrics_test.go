@@ -7,6 +7,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -57,7 +58,7 @@ func TestMetrics(t *testing.T) {
 		d := wantSeqs(t, c, "3 4 5")
 		c.outcome(sub, 1, rpc.Released, 0, d[1])
 		c.accept(sub, 1, d[0])
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 4})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 4})
 		time.Sleep(2 * tickEvery)
 		for _, x := range []struct {
 			name, value string

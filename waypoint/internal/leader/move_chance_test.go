@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/deadletter"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -59,7 +60,7 @@ func chanceOfDeath(t *testing.T, w *world, o *otherShard, seed uint64) {
 		}
 		subs = append(subs, s)
 	}
-	c.say(&rpc.ReattachDone{})
+	c.say(&pb.ReattachDone{})
 	take := func() {
 		for _, d := range c.deliveries() {
 			s := subs[d.Sub-1]
@@ -78,7 +79,7 @@ func chanceOfDeath(t *testing.T, w *world, o *otherShard, seed uint64) {
 	attach := func(s *mortal, credit uint64) {
 		take()
 		if s.gen > 0 && (s.shared || rnd.IntN(2) == 0) { // else it is taken over
-			c.say(&rpc.Detach{Sub: s.id, Gen: s.gen})
+			c.say(&pb.Detach{Sub: s.id, Gen: s.gen})
 		}
 		s.gen++
 		s.holds = map[uint64]rpc.Deliver{}
@@ -137,7 +138,7 @@ func chanceOfDeath(t *testing.T, w *world, o *otherShard, seed uint64) {
 					c.attach(s.id, s.gen, uint64(rnd.IntN(60)), held(list...)...)
 				}
 			}
-			c.say(&rpc.ReattachDone{})
+			c.say(&pb.ReattachDone{})
 		case k < 22:
 			fail := error(nil)
 			if rnd.IntN(2) == 0 {

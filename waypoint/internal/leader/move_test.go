@@ -14,6 +14,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/deadletter"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -158,7 +159,7 @@ func TestDeadLettersOutliveLeaders(t *testing.T) {
 		"the same link": func(w *world, a *agent, sub uint64) { w.reopen(a).attach(sub, 1, 10) },
 		"another link":  func(w *world, a *agent, sub uint64) { w.agent("r3", 1).attach(sub, 2, 10) },
 		"nobody": func(w *world, a *agent, sub uint64) {
-			w.reopen(a).say(&rpc.Attach{Sub: sub, Gen: 1}, &rpc.Detach{Sub: sub, Gen: 1})
+			w.reopen(a).say(&pb.Attach{Sub: sub, Gen: 1}, &pb.Detach{Sub: sub, Gen: 1})
 		},
 		"a router that is away": func(*world, *agent, uint64) {},
 		"a link without credit": func(w *world, a *agent, sub uint64) { w.reopen(a).attach(sub, 1, 0) },
@@ -391,7 +392,7 @@ func TestDeadLettersThatWaitCostNothing(t *testing.T) {
 		p.publish("jobs", bodies...)
 		d := wantSeqs(t, a, "1")
 		w.rest(time.Minute)
-		a.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 10})
+		a.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		a.outcome(sub, 1, rpc.Released, 0, d...) // it has expired as well
 		w.rest(time.Minute)
 		o.set(func(o *otherShard) { o.asked = 0 })

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -59,7 +60,7 @@ func TestAnnotationsOfOutcomesStay(t *testing.T) {
 					c.attach(sub, 1, 3)
 					p.publish("news", "1", "2", "3", "4")
 					d := wantNoted(t, c, "1, 2, 3")
-					c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 100})
+					c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
 					d = append(d, wantNoted(t, c, "4")...)
 					c.modify(sub, 1, 0, annotations{"a": "1", "b": "1"}, d[0], d[2])
 					d = append(wantNoted(t, c, "1! a=1 b=1, 3! a=1 b=1"), d[1], d[3])
@@ -73,7 +74,7 @@ func TestAnnotationsOfOutcomesStay(t *testing.T) {
 					c.lost()
 					change(w)
 					c = w.reopen(c)
-					c.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 100, Unacked: held(d[0], d[3]), Parked: []uint64{2}})
+					c.say(&pb.Attach{Sub: sub, Gen: 1, Credit: 100, Unacked: held(d[0], d[3]), Parked: []uint64{2}})
 					wantNoted(t, c, "")
 					c.modify(sub, 1, 0, annotations{"a": "3"}, d[0])
 					wantNoted(t, c, "1x2! a=3 b=2 c=2")
@@ -149,7 +150,7 @@ func TestAnnotationsInManyCommands(t *testing.T) {
 		if n := len(w.machine.AnnotatedFrom(sub, 0)); n != 21 {
 			t.Errorf("%d messages have notes", n)
 		}
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 100})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
 		for i, d := range c.deliveries() {
 			if d.Seq != uint64(i+1) || (d.Annotations != nil) != (i < 21) {
 				t.Errorf("delivery %d is of %d, with %d bytes of notes", i, d.Seq, len(d.Annotations))

@@ -3,6 +3,7 @@ package leader
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -40,7 +41,7 @@ func (r *reign) isFor(t *turn, x *take, size shard.Totals) (sub uint64, refusal 
 func (r *reign) noRoom(t *turn, at *topicTurn, cur shard.Cursor, size shard.Totals) *shard.Refusal {
 	j := r.newRejector(cur, t.plans[cur.Sub])
 	if cur.SuspendCause != 0 && !slices.Contains(t.cmd.ResumeCursor, cur.Sub) {
-		return toShardRefusal(model.Refusal{Condition: condLimit, Subscription: cur.Name, Reason: model.ReasonLimit, Limit: cur.Limits.MaxMessages, Used: j.backlog.Messages,
+		return toShardRefusal(&pb.Refusal{Condition: condLimit, Subscription: cur.Name, Reason: uint32(model.ReasonLimit), Limit: cur.Limits.MaxMessages, Used: j.backlog.Messages,
 			RetryAfterMs: r.retryAfter()})
 	}
 	j.backlog = j.backlog.Add(at.added).Sub(at.elsewhere(cur.Sub, everything))

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -99,7 +100,7 @@ func TestSkip(t *testing.T) {
 		c.hear()
 		c.accept(sub, 1, d[1]) // too late: answered, and nothing changes
 		c.want("committed 1.1 2")
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 100})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
 		got := wantSeqs(t, c, "5 7 8")
 		if g := got[0].Gap; g == nil || g.Messages != 2 || g.Causes[model.CauseOperator] != g.Messages {
 			t.Fatalf("told of the gap %+v", g)
@@ -133,7 +134,7 @@ func TestSkipPoison(t *testing.T) {
 		if got := <-done; got.Total != 1 || got.Gone {
 			t.Fatalf("skip: %+v", got)
 		}
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 100})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
 		wantSeqs(t, c, "2 3")
 	})
 }
@@ -168,14 +169,14 @@ func TestPurge(t *testing.T) {
 		c.hear()
 		c.accept(sub, 1, d[1], d[4])
 		c.want("committed 1.1 2 5")
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 7})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 7})
 		if got := wantSeqs(t, c, "11 12"); got[0].Gap == nil || got[0].Gap.Messages != 8 {
 			t.Fatalf("told of the gap %+v", got[0].Gap)
 		}
 		if got := w.giveUp(rpc.DropMessagesRequest{Sub: sub, Through: 1 << 60}); got.Total != 18 || len(w.pending(sub)) != 0 {
 			t.Fatalf("purge of all: %+v, left %v", got, w.pending(sub))
 		}
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 8})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 8})
 		p.publishN("news", 1, 10)
 		c.accept(sub, 1, wantSeqs(t, c, "23")...) // what comes after it goes out
 		time.Sleep(5 * time.Second)

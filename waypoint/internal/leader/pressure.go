@@ -3,7 +3,7 @@ package leader
 import (
 	"sync/atomic"
 
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -22,16 +22,16 @@ func (r *reign) lookAtPressure() {
 	r.pressure = now
 	r.l.metrics.pressure.Set(float64(now.Level))
 	now.Log(r.l.log, was)
-	r.tellTopics(&rpc.TopicStatus{})
+	r.tellTopics(&pb.TopicStatus{})
 }
 
 // pressureRefusal is why nothing is kept now, nil if something is.
-func (r *reign) pressureRefusal() *model.Refusal {
+func (r *reign) pressureRefusal() *pb.Refusal {
 	p := r.pressure
 	if p.Level < rpc.LevelFull {
 		return nil
 	}
-	return &model.Refusal{Condition: condLimit, Reason: p.Reason, RetryAfterMs: p.RetryAfterMS}
+	return &pb.Refusal{Condition: condLimit, Reason: uint32(p.Reason), RetryAfterMs: p.RetryAfterMS}
 }
 
 // Memory bounds what the publishes that wait at all leaders of a node take together. Each router's window bounds what it

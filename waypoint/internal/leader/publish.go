@@ -3,6 +3,7 @@ package leader
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -134,7 +135,7 @@ func (r *reign) decide(t *turn) {
 }
 
 // judge decides on one publish.
-func (r *reign) judge(t *turn, x *take, f *shard.Projection, pressed *model.Refusal) shard.Publish {
+func (r *reign) judge(t *turn, x *take, f *shard.Projection, pressed *pb.Refusal) shard.Publish {
 	p := shard.Publish{Stream: x.s.lane, Number: x.item.StreamSeq, Address: x.item.Address, Payload: x.item.Payload, Upload: x.item.Upload, TailSize: x.item.TailSize}
 	if x.item.Canceled {
 		p.Decision, p.Payload = shard.DecisionVoid, nil
@@ -165,7 +166,7 @@ func (r *reign) judge(t *turn, x *take, f *shard.Projection, pressed *model.Refu
 		// It was admitted with its first part, but for those whose selectors had not seen its beginning then.
 		refusal = r.refusedBy(x.into[len(x.into)-len(p.SelectorTopics):], only, p.Size())
 	case pressed != nil:
-		refusal = toShardRefusal(*pressed)
+		refusal = toShardRefusal(pressed)
 	default:
 		refusal = r.refusedBy(x.into, only, p.Size())
 	}
@@ -290,11 +291,11 @@ func (r *reign) publishesApplied(t *turn, res *shard.Result) {
 		case shard.StatusNoSubscribers:
 			answer.Exceptions = append(answer.Exceptions, rpc.PublishException{StreamSeq: x.item.StreamSeq})
 		case shard.StatusRefused:
-			refusal := model.Refusal{Condition: condLimit, Reason: model.ReasonCanceled}
+			refusal := &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonCanceled)}
 			if f := t.cmd.Publish[i].Refusal; f != nil {
 				refusal = toPeerRefusal(*f)
 			}
-			answer.Exceptions = append(answer.Exceptions, rpc.PublishException{StreamSeq: x.item.StreamSeq, Refusal: &refusal})
+			answer.Exceptions = append(answer.Exceptions, rpc.PublishException{StreamSeq: x.item.StreamSeq, Refusal: refusal})
 		default:
 			// The lane was forgotten, or another command took the number: they have to agree again.
 			answer.Through = 0

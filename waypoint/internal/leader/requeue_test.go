@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -120,7 +121,7 @@ func TestRequeueThatFails(t *testing.T) {
 			p.publishValues("dead", "a")
 			a.attach(sub, 1, 1)
 			a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, wantSeqs(t, a, "1")...)
-			a.say(&rpc.Detach{Sub: sub, Gen: 1})
+			a.say(&pb.Detach{Sub: sub, Gen: 1})
 			wantAnswer(t, w.requeue(rpc.RequeueRequest{Sub: sub, Count: 10, To: "x"}), fmt.Sprintf(wants, 1))
 			a.attach(sub, 2, 1)
 			wantSeqs(t, a, "1x1!")
@@ -182,9 +183,9 @@ func TestRequeueAheadOfDispatch(t *testing.T) {
 		a.attach(sub, 1, 1)
 		first := wantSeqs(t, a, "1")
 		wantAnswer(t, w.requeue(rpc.RequeueRequest{Sub: sub, From: 3, Count: 1, To: "x"}), "{Requeued:0 Busy:0 Failed:[{Seq:3 Error:gone}] Next:0} <nil>")
-		a.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 2})
+		a.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
 		a.accept(sub, 1, wantSeqs(t, a, "3")...)
-		a.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 10})
+		a.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		a.accept(sub, 1, append(first, wantSeqs(t, a, "2")...)...)
 		w.wantPending(sub, nil)
 	})
@@ -202,7 +203,7 @@ func TestRequeueBeyondTheMark(t *testing.T) {
 		wantSeqs(t, a, "1")
 		w.requeue(rpc.RequeueRequest{Sub: sub, From: last, Count: 1, To: "x"})
 		w.raft.set(func(f *fakeRaft) { f.hold = true })
-		a.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 2})
+		a.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
 		wantSeqs(t, a, "")
 		w.raft.release()
 		wantSeqs(t, a, fmt.Sprint(last))

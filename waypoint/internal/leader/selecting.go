@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -89,11 +89,11 @@ func (r *reign) selectorOf(topic uint64) *selector.Selector {
 }
 
 // selections says whose selected messages an address refuses now.
-func (r *reign) selections(address string) *rpc.SelectorStatus {
-	m := &rpc.SelectorStatus{Address: address}
+func (r *reign) selections(address string) *pb.SelectorStatus {
+	m := &pb.SelectorStatus{Address: address}
 	for _, p := range r.refusing {
 		if p.view.Address == address && p.view.Selector != "" && len(p.refusing) > 0 {
-			m.Refusing = append(m.Refusing, rpc.SelectorRefusal{Selector: p.view.Selector, Refusal: p.refusal()})
+			m.Refusing = append(m.Refusing, &pb.SelectorRefusal{Selector: p.view.Selector, Refusal: p.refusal()})
 		}
 	}
 	return m

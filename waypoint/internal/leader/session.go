@@ -4,6 +4,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -25,7 +26,7 @@ type session struct {
 	uploads map[uint64]*upload // parts that wait for a turn, by their upload
 	ack     uint64             // refusals that its router knows, to be told to the shard
 	links   map[linkKey]*link
-	before  map[linkKey]*rpc.AttachPrefix // what came before the Attach of the same generation
+	before  map[linkKey]*pb.AttachPrefix // what came before the Attach of the same generation
 
 	window  uint64  // bytes of deliveries that it takes
 	sent    uint64  // ... and has got
@@ -36,13 +37,13 @@ type session struct {
 // server is what peer calls. Every call goes into the mailbox.
 type server struct{ reign *reign }
 
-func (v *server) Opened(s *rpc.Session, hello *rpc.Hello) { s.Data = v.open(s, hello) }
+func (v *server) Opened(s *rpc.Session, hello *pb.Hello) { s.Data = v.open(s, hello) }
 func (v *server) Received(s *rpc.Session, list []rpc.Message) {
 	v.receive(s.Data.(*session), list)
 }
 func (v *server) Closed(s *rpc.Session, err error) { v.close(s.Data.(*session), err) }
 
-func (v *server) open(of Session, hello *rpc.Hello) *session {
+func (v *server) open(of Session, hello *pb.Hello) *session {
 	s := &session{Session: of, reign: v.reign, router: hello.Router, boot: hello.Incarnation, links: map[linkKey]*link{}}
 	v.post(func(r *reign) { r.opened(s, hello) })
 	return s
@@ -106,28 +107,28 @@ func (r *reign) received(s *session, list []rpc.Message) {
 			r.published(s, m.Items)
 		case *rpc.UploadPart:
 			r.uploaded(s, m)
-		case *rpc.ActiveUploads:
+		case *pb.ActiveUploads:
 			r.keepUploads(s, m.Uploads)
-		case *rpc.FetchTail:
+		case *pb.FetchTail:
 			r.fetch(s, m)
-		case *rpc.AckRefusals:
+		case *pb.AckRefusals:
 			r.acked(s, m.Through)
-		case *rpc.AttachPrefix:
+		case *pb.AttachPrefix:
 			s.heldBefore(m)
-		case *rpc.Attach:
+		case *pb.Attach:
 			r.attach(s, m)
-		case *rpc.Credit:
+		case *pb.Credit:
 			r.credit(s, m)
 		case *rpc.Outcome:
 			r.outcome(s, m)
-		case *rpc.ReattachDone:
+		case *pb.ReattachDone:
 			r.allHeld(s)
-		case *rpc.Detach:
+		case *pb.Detach:
 			r.leave(s, m)
-		case *rpc.DeliveryWindow:
+		case *pb.DeliveryWindow:
 			r.widen(s, m.Bytes)
 		default:
-			r.reset(s, "a shard's leader takes no "+m.Kind().String())
+			r.reset(s, "a shard's leader takes no "+rpc.Name(m))
 			return
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"container/heap"
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -241,10 +242,10 @@ func (h *shared) add(c *cursor, it item, m *member) {
 }
 
 // tellAll tells all links the same.
-func (h *shared) tellAll(s rpc.SubscriptionStatus) {
+func (h *shared) tellAll(s *pb.SubscriptionStatus) {
 	for _, m := range h.members {
 		if k := m.link; k != nil && k.state == attached {
-			k.s.say(&rpc.StatusUpdate{Sub: k.sub, Gen: k.gen, Status: s})
+			k.s.say(&pb.StatusUpdate{Sub: k.sub, Gen: k.gen, Status: s})
 		}
 	}
 }

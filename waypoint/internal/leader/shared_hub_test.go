@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -107,31 +108,31 @@ type slink struct {
 	attached bool // in this session
 }
 
-func (c *competitors) Hello() *rpc.Hello {
+func (c *competitors) Hello() *pb.Hello {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return &rpc.Hello{Router: c.router, Incarnation: c.boot, Stream: c.lane}
+	return &pb.Hello{Router: c.router, Incarnation: c.boot, Stream: c.lane}
 }
 
-func (c *competitors) Opened(s *rpc.Session, w *rpc.Welcome) {
+func (c *competitors) Opened(s *rpc.Session, w *pb.Welcome) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.session, c.lane = s, w.Stream
-	s.Send(&rpc.DeliveryWindow{Bytes: 1 << 40})
+	s.Send(&pb.DeliveryWindow{Bytes: 1 << 40})
 	for _, k := range c.links {
 		k.attach()
 	}
-	s.Send(&rpc.ReattachDone{})
+	s.Send(&pb.ReattachDone{})
 	s.Flush()
 }
 
 func (k *slink) attach() {
 	k.used, k.attached = 0, true
-	a := &rpc.Attach{Sub: k.c.sub, Gen: k.gen, Credit: 20}
+	a := &pb.Attach{Sub: k.c.sub, Gen: k.gen, Credit: 20}
 	outcomes := &rpc.Outcome{Sub: k.c.sub, Gen: k.gen}
 	for _, seq := range slices.Sorted(maps.Keys(k.held)) {
 		h := k.held[seq]
-		a.Unacked = append(a.Unacked, rpc.UnackedDelivery{Seq: seq, Attempts: h.count})
+		a.Unacked = append(a.Unacked, &pb.UnackedDelivery{Seq: seq, Attempts: h.count})
 		if h.outcome != 0 {
 			outcomes.Items = append(outcomes.Items, rpc.OutcomeItem{Seq: seq, Attempts: h.count, State: h.outcome})
 		}
@@ -139,7 +140,7 @@ func (k *slink) attach() {
 	k.c.session.Send(a)
 	k.c.session.Send(outcomes)
 	if k.leaving {
-		k.c.session.Send(&rpc.Detach{Sub: k.c.sub, Gen: k.gen})
+		k.c.session.Send(&pb.Detach{Sub: k.c.sub, Gen: k.gen})
 	}
 }
 
@@ -170,13 +171,13 @@ func (c *competitors) Received(_ *rpc.Session, list []rpc.Message) {
 				}
 				k.drop(x.Seq)
 			}
-		case *rpc.Detached:
+		case *pb.Detached:
 			k := c.links[m.Gen]
 			for seq := range k.held {
 				k.drop(seq)
 			}
 			delete(c.links, m.Gen)
-		case *rpc.LinkEnded:
+		case *pb.LinkEnded:
 			c.t.Errorf("ended: %+v", m)
 		}
 	}
@@ -235,7 +236,7 @@ func (c *competitors) act() {
 		k.leaving = c.rnd.IntN(60) == 0
 		k.settle(c.rnd.IntN(20))
 		if k.leaving {
-			c.session.Send(&rpc.Detach{Sub: c.sub, Gen: k.gen})
+			c.session.Send(&pb.Detach{Sub: c.sub, Gen: k.gen})
 		}
 	}
 	c.session.Flush()
@@ -259,7 +260,7 @@ func (k *slink) settle(n int) {
 		m.Items = append(m.Items, item)
 	}
 	k.c.session.Send(m)
-	k.c.session.Send(&rpc.Credit{Sub: k.c.sub, Gen: k.gen, Limit: k.used + 20})
+	k.c.session.Send(&pb.Credit{Sub: k.c.sub, Gen: k.gen, Limit: k.used + 20})
 }
 
 // die ends the router's process: what it had is seen by nobody any more.

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -36,7 +37,7 @@ func (a *agent) attachAll(sub uint64, links int, credit uint64) {
 	for i := range links {
 		a.attach(sub, uint64(i)+1, credit)
 	}
-	a.say(&rpc.ReattachDone{})
+	a.say(&pb.ReattachDone{})
 }
 
 // TestSharedAmongAll: each message goes to one link, whoever has least, at whichever router.
@@ -144,7 +145,7 @@ func TestSharedReleased(t *testing.T) {
 		a.hear()
 		a.outcome(sub, 1, rpc.Released, 0, got[1])
 		a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, got[0])
-		a.say(&rpc.Credit{Sub: sub, Gen: 2, Limit: 3})
+		a.say(&pb.Credit{Sub: sub, Gen: 2, Limit: 3})
 		a.want("committed 1.1 2", "committed 1.1 1", "deliver 1.2 #1 one count 1 again", "deliver 1.2 #2 two again", "deliver 1.2 #4 four")
 	})
 }
@@ -163,7 +164,7 @@ func TestSharedUndeliverableHere(t *testing.T) {
 		a.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable|rpc.FlagFailed, got[1])
 		a.publish("jobs", "three")
 		wantSeqs(t, a, "3")
-		b.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 10})
+		b.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		b.want("deliver 1.1 #1 one again", "deliver 1.1 #2 two count 1 again")
 		b.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, got[0])
 		b.deliveries()
@@ -177,8 +178,8 @@ func TestSharedUndeliverableHere(t *testing.T) {
 		// A new leader is told by the routers.
 		w.restart()
 		a, b = w.reopen(a), w.reopen(b)
-		a.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []rpc.UnackedDelivery{{Seq: 3}}, Parked: []uint64{1, 2}}, &rpc.ReattachDone{})
-		b.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []rpc.UnackedDelivery{{Seq: 2, Attempts: 1}, {Seq: 4}}, Parked: []uint64{1}}, &rpc.ReattachDone{})
+		a.say(&pb.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []*pb.UnackedDelivery{{Seq: 3}}, Parked: []uint64{1, 2}}, &pb.ReattachDone{})
+		b.say(&pb.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []*pb.UnackedDelivery{{Seq: 2, Attempts: 1}, {Seq: 4}}, Parked: []uint64{1}}, &pb.ReattachDone{})
 		if more := append(a.deliveries(), b.deliveries()...); len(more) > 0 {
 			t.Errorf("got %+v", more)
 		}
@@ -200,7 +201,7 @@ func TestSharedLeave(t *testing.T) {
 		before := w.raft.count()
 		for gen := uint64(2); gen < 100; gen++ {
 			a.attach(sub, gen, 1)
-			a.say(&rpc.Detach{Sub: sub, Gen: gen - 1})
+			a.say(&pb.Detach{Sub: sub, Gen: gen - 1})
 			a.want(fmt.Sprintf("attached 1.%d backlog 1", gen), fmt.Sprintf("left 1.%d", gen-1), fmt.Sprintf("deliver 1.%d #1 one again", gen))
 		}
 		if n := w.raft.count() - before; n != 0 {
@@ -209,7 +210,7 @@ func TestSharedLeave(t *testing.T) {
 		// An outcome before it is committed first.
 		w.raft.set(func(f *fakeRaft) { f.hold = true })
 		a.accept(sub, 99, rpc.Deliver{Seq: 1})
-		a.say(&rpc.Detach{Sub: sub, Gen: 99})
+		a.say(&pb.Detach{Sub: sub, Gen: 99})
 		a.want()
 		w.raft.release()
 		a.want("committed 1.99 1", "left 1.99")
@@ -226,7 +227,7 @@ func TestSharedLeave(t *testing.T) {
 		a.attachAll(sub, 1, 1)
 		a.want("attached 1.1 backlog 1", "deliver 1.1 #2 two")
 		// What somebody was there for is not.
-		a.say(&rpc.Detach{Sub: sub, Gen: 1})
+		a.say(&pb.Detach{Sub: sub, Gen: 1})
 		time.Sleep(2 * time.Second)
 		w.restart()
 		a = w.reopen(a)
@@ -247,24 +248,24 @@ func TestSharedSessionLost(t *testing.T) {
 		a.publish("jobs", "one", "two", "three", "four")
 		got := by(a.deliveries())
 		a.lost()
-		b.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 10})
+		b.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		b.publish("jobs", "five")
 		time.Sleep(10 * time.Second)
 		wantSeqs(t, b, "5")
 		// Of one link it has both, of the other one was lost on its way; and one is settled.
 		a = w.reopen(a)
 		a.attach(sub, 1, 0, held(got[1]...)...)
-		a.say(&rpc.Attach{Sub: sub, Gen: 2, Unacked: held(got[2][1])})
+		a.say(&pb.Attach{Sub: sub, Gen: 2, Unacked: held(got[2][1])})
 		a.accept(sub, 2, got[2][1])
 		if more := by(a.deliveries()); len(more) != 0 {
 			t.Errorf("got %+v", more)
 		}
-		a.say(&rpc.ReattachDone{})
+		a.say(&pb.ReattachDone{})
 		wantSeqs(t, b, fmt.Sprint(got[2][0].Seq, "!"))
 		// The same router's next process knows of nothing.
 		a.lost()
 		c := w.agent("a", 2)
-		c.say(&rpc.ReattachDone{})
+		c.say(&pb.ReattachDone{})
 		time.Sleep(time.Second)
 		wantSeqs(t, b, fmt.Sprint(got[1][0].Seq, "! ", got[1][1].Seq, "!"))
 		w.settle()
@@ -291,7 +292,7 @@ func TestG04SharedLeaderChange(t *testing.T) {
 		w.restart()
 		a = w.reopen(a)
 		a.attach(sub, 1, 10, held(fromA...)...)
-		a.say(&rpc.ReattachDone{})
+		a.say(&pb.ReattachDone{})
 		a.accept(sub, 1, fromA[0])
 		a.publishN("jobs", 1, 10)
 		wantSeqs(t, a, "9")
@@ -309,7 +310,7 @@ func TestG04SharedLeaderChange(t *testing.T) {
 		// b comes back after all. What it says of what went to others is answered, and changes nothing; what nobody has yet stays its own.
 		b = w.reopen(b)
 		a.outcome(sub, 1, rpc.Released, 0, rest[2])
-		a.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 0})
+		a.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 0})
 		b.attach(sub, 1, 0, held(fromB...)...)
 		b.accept(sub, 1, fromB...)
 		w.settle()
@@ -328,7 +329,7 @@ func TestSharedWindow(t *testing.T) {
 		b.attachAll(sub, 1, 10)
 		b.publishN("jobs", 4, 1000)
 		wantSeqs(t, b, "1 2 3 4")
-		a.say(&rpc.DeliveryWindow{Bytes: 1500})
+		a.say(&pb.DeliveryWindow{Bytes: 1500})
 		b.publishN("jobs", 4, 1000)
 		wantSeqs(t, a, "5 6")
 		wantSeqs(t, b, "7 8")
@@ -342,14 +343,14 @@ func TestSharedDrain(t *testing.T) {
 		a := w.agent("a", 1)
 		a.attachAll(sub, 3, 0)
 		a.hear()
-		a.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 5, Drain: true}, &rpc.Credit{Sub: sub, Gen: 2, Limit: 5, Drain: true})
+		a.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 5, Drain: true}, &pb.Credit{Sub: sub, Gen: 2, Limit: 5, Drain: true})
 		a.want("drained 1.1 limit 5", "drained 1.2 limit 5")
 		a.publishN("jobs", 10, 3)
-		a.say(&rpc.Credit{Sub: sub, Gen: 3, Limit: 100})
+		a.say(&pb.Credit{Sub: sub, Gen: 3, Limit: 100})
 		if got := a.deliveries(); len(got) != 5 {
 			t.Fatalf("got %d", len(got))
 		}
-		a.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 7, Drain: true})
+		a.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 7, Drain: true})
 		a.want("deliver 1.1 #6 6.x", "drained 1.1 limit 7")
 	})
 }
@@ -383,7 +384,7 @@ func TestSharedGivenUp(t *testing.T) {
 		a.publishN("jobs", 13, 3)
 		w.wantPending(sub, append([]uint64{1, 2}, span(8, 15)...))
 		a.accept(sub, got[0].Gen, got[0])
-		a.say(&rpc.Credit{Sub: sub, Gen: got[0].Gen, Limit: 2})
+		a.say(&pb.Credit{Sub: sub, Gen: got[0].Gen, Limit: 2})
 		if next := a.deliveries(); len(next) != 1 || next[0].Seq != 8 || next[0].Gap == nil || next[0].Gap.Messages != 5 {
 			t.Errorf("got %+v", next)
 		}
@@ -393,7 +394,7 @@ func TestSharedGivenUp(t *testing.T) {
 		if cur := w.cursor(sub); cur.Backlog.Messages != 10 || cur.ByCause[4].Messages == 0 {
 			t.Errorf("cursor %+v", cur)
 		}
-		a.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 100}, &rpc.ReattachDone{})
+		a.say(&pb.Attach{Sub: sub, Gen: 1, Credit: 100}, &pb.ReattachDone{})
 		wantSeqs(t, a, "11! 12! 13!")
 	})
 }
@@ -451,7 +452,7 @@ func TestSharedOneOfTwoIsGone(t *testing.T) {
 		d.hear()
 		a.lost()
 		b.lost()
-		w.agent("a", 2).say(&rpc.ReattachDone{})
+		w.agent("a", 2).say(&pb.ReattachDone{})
 		time.Sleep(time.Second)
 		wantSeqs(t, d, fmt.Sprint(got[0].Seq, "!"))
 	})
@@ -471,13 +472,13 @@ func TestSharedExpiredElsewhere(t *testing.T) {
 		w.restart()
 		a = w.reopen(a)
 		a.attach(sub, 1, 5, held(first...)...)
-		a.say(&rpc.ReattachDone{})
+		a.say(&pb.ReattachDone{})
 		time.Sleep(4 * time.Second)
 		a.outcome(sub, 1, rpc.Released, 0, first[0])
 		w.settle()
 		b = w.reopen(b)
 		b.attach(sub, 1, 1, held(second...)...)
-		b.say(&rpc.ReattachDone{})
+		b.say(&pb.ReattachDone{})
 		b.accept(sub, 1, second...)
 		w.settle()
 		if cur := w.cursor(sub); cur.Acked.Messages != 1 || cur.Dropped.Messages != 1 {
@@ -493,7 +494,7 @@ func TestSharedIdle(t *testing.T) {
 		limits := model.Limits{ExpiresAfterMS: 60_000}
 		used, unused, backlog, forever := w.share("used", limits), w.share("unused", limits), w.share("backlog", limits), w.share("forever", model.Limits{})
 		a := w.agent("a", 1)
-		a.say(&rpc.ReattachDone{})
+		a.say(&pb.ReattachDone{})
 		a.publish("backlog", "one")
 		idle := func(want ...uint64) {
 			t.Helper()
@@ -511,7 +512,7 @@ func TestSharedIdle(t *testing.T) {
 			a.publish("used", "something")
 			got := a.deliveries()
 			a.accept(used, gen+1, got...)
-			a.say(&rpc.Detach{Sub: used, Gen: gen + 1})
+			a.say(&pb.Detach{Sub: used, Gen: gen + 1})
 			time.Sleep(10 * time.Second)
 		}
 		time.Sleep(10 * time.Second)
@@ -556,7 +557,7 @@ func TestSharedCutOff(t *testing.T) {
 		a.hear()
 		a.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, got...)
 		a.hear()
-		a.say(&rpc.Credit{Sub: sub, Gen: 2, Limit: 10})
+		a.say(&pb.Credit{Sub: sub, Gen: 2, Limit: 10})
 		wantSeqs(t, a, "1! 2!")
 	})
 }

@@ -1,7 +1,7 @@
 package leader
 
 import (
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -14,7 +14,7 @@ const (
 )
 
 // refusalBytes is about what a refusal takes.
-func refusalBytes(f *model.Refusal) int { return 48 + len(f.Condition) + len(f.Subscription) }
+func refusalBytes(f *pb.Refusal) int { return 48 + len(f.Condition) + len(f.Subscription) }
 
 // sayAnswers answers publishes, in as many messages as it takes.
 func (s *session) sayAnswers(a *rpc.PublishAck) {
@@ -33,10 +33,10 @@ func (s *session) sayAnswers(a *rpc.PublishAck) {
 }
 
 // boundRefused takes from refusals, which a Welcome must list all, who is to blame, once what was said of that is enough.
-func boundRefused(list []rpc.RefusedPublish) {
+func boundRefused(list []*pb.RefusedPublish) {
 	bytes := 0
 	for i := range list {
-		if bytes += refusalBytes(&list[i].Refusal); bytes > namedBytes {
+		if bytes += refusalBytes(list[i].Refusal); bytes > namedBytes {
 			list[i].Refusal.Subscription = ""
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -26,11 +27,11 @@ func (s *sizes) Send(m rpc.Message) {
 				n += 40 + len(x.Refusal.Condition) + len(x.Refusal.Subscription)
 			}
 		}
-	case *rpc.TopicStatus:
+	case *pb.TopicStatus:
 		for _, x := range m.Refusing {
 			n += 40 + len(x.Address) + len(x.Refusal.Condition) + len(x.Refusal.Subscription)
 		}
-	case *rpc.Welcome:
+	case *pb.Welcome:
 		for _, x := range m.Refused {
 			n += 40 + len(x.Refusal.Condition) + len(x.Refusal.Subscription)
 		}
@@ -56,7 +57,7 @@ func TestWhatIsListedIsSplit(t *testing.T) {
 		w.request(rpc.OpCursors, q, nil)
 		open := func(a *agent) (*agent, *sizes) {
 			v := &sizes{Session: a}
-			a.s = w.server.open(v, &rpc.Hello{Router: a.name, Incarnation: a.boot, Stream: a.lane, Term: 1})
+			a.s = w.server.open(v, &pb.Hello{Router: a.name, Incarnation: a.boot, Stream: a.lane, Term: 1})
 			w.settle()
 			return a, v
 		}
@@ -81,11 +82,11 @@ func TestWhatIsListedIsSplit(t *testing.T) {
 						answers[x.StreamSeq] = true
 					}
 					through = m.Through
-				case *rpc.TopicStatus:
+				case *pb.TopicStatus:
 					for _, x := range m.Refusing {
 						addresses[x.Address] = true
 					}
-				case *rpc.Welcome:
+				case *pb.Welcome:
 					for _, x := range m.Refused {
 						answers[x.StreamSeq] = true
 					}
@@ -123,12 +124,12 @@ func TestMuchHeldIsTakenInParts(t *testing.T) {
 		w.restart()
 		v := &sizes{Session: &agent{w: w, name: "r2", boot: 1, lane: c.lane}}
 		c = v.Session.(*agent)
-		c.s = w.server.open(v, &rpc.Hello{Router: "r2", Incarnation: 1, Stream: c.lane, Term: 1})
+		c.s = w.server.open(v, &pb.Hello{Router: "r2", Incarnation: 1, Stream: c.lane, Term: 1})
 		w.settle()
-		c.say(&rpc.DeliveryWindow{Bytes: 1 << 40})
+		c.say(&pb.DeliveryWindow{Bytes: 1 << 40})
 		h := held(d[10:]...)
-		c.say(&rpc.AttachPrefix{Sub: sub, Gen: 1, Unacked: h[:4000], Parked: []uint64{1, 2, 3, 4}}, &rpc.AttachPrefix{Sub: sub, Gen: 1, Unacked: h[4000:9000]},
-			&rpc.Attach{Sub: sub, Gen: 1, Credit: 100, Unacked: h[9000:], Parked: []uint64{5, 6, 7, 8, 9, 10}})
+		c.say(&pb.AttachPrefix{Sub: sub, Gen: 1, Unacked: h[:4000], Parked: []uint64{1, 2, 3, 4}}, &pb.AttachPrefix{Sub: sub, Gen: 1, Unacked: h[4000:9000]},
+			&pb.Attach{Sub: sub, Gen: 1, Credit: 100, Unacked: h[9000:], Parked: []uint64{5, 6, 7, 8, 9, 10}})
 		if s := w.stats(sub); s.InFlight != n-10 || s.Parked != 10 {
 			t.Fatalf("stats %+v", s)
 		}

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -47,7 +48,7 @@ func TestPause(t *testing.T) {
 		c.want("state 1.1 backlog 3 gap 0 paused")
 		c.accept(sub, 1, d...)
 		c.want("committed 1.1 1") // what it has counts
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 100, Drain: true})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 100, Drain: true})
 		c.want("drained 1.1 limit 100")
 
 		w.restart()
@@ -88,7 +89,7 @@ func TestPauseShared(t *testing.T) {
 		a.attachAll(sub, 3, 10)
 		a.hear()
 		p.publishN("jobs", 6, 10)
-		a.say(&rpc.Credit{Sub: sub, Gen: 2, Limit: 10, Drain: true})
+		a.say(&pb.Credit{Sub: sub, Gen: 2, Limit: 10, Drain: true})
 		if got := a.hear(); got != "drained 1.2 limit 10" {
 			t.Fatalf("heard %s", got)
 		}

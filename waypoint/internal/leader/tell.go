@@ -1,10 +1,12 @@
 package leader
 
 import (
+	"bytes"
+	"cmp"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -21,12 +23,12 @@ func (r *reign) topicChanged(t *topic) {
 }
 
 // subState is what a subscriber is told.
-func (r *reign) subState(c *cursor, old oldest) rpc.SubscriptionStatus {
+func (r *reign) subState(c *cursor, old oldest) *pb.SubscriptionStatus {
 	cur, _ := r.m.Cursor(c.sub)
-	s := rpc.SubscriptionStatus{
+	s := &pb.SubscriptionStatus{
 		Messages: cur.Backlog.Messages, Bytes: cur.Backlog.Bytes,
 		GapVersion: cur.Gap.Version, GapMessages: cur.Gap.Messages + cur.Missed.Messages, GapTotal: forIt(&cur),
-		Limits: reportedLimits(cur.Limits), PausedUntil: uint64(r.pausedUntil(c)),
+		Limits: reportedLimits(cur.Limits).Encode(), PausedUntil: uint64(r.pausedUntil(c)),
 	}
 	if old.is {
 		s.OldestMs = uint64(age(r.l.cfg.Raft, old.time))
@@ -75,7 +77,7 @@ func (c *cursor) telling() *telling {
 // material says whether a backlog differs from the one told by more than a tenth, or in being there at all, or something
 // was given up or heard of.
 func (r *reign) material(c *cursor, t *telling, b shard.Totals) bool {
-	was := t.told
+	was := cmp.Or(t.told, new(pb.SubscriptionStatus))
 	differs := func(a, b uint64) bool {
 		if a > b {
 			a, b = b, a
@@ -83,7 +85,7 @@ func (r *reign) material(c *cursor, t *telling, b shard.Totals) bool {
 		return a == 0 && b > 0 || b-a > a/10
 	}
 	return differs(was.Messages, b.Messages) || differs(was.Bytes, b.Bytes) || was.GapVersion != c.gap ||
-		was.Limits != reportedLimits(c.limits) || was.PausedUntil != uint64(r.pausedUntil(c)) || c.until != everything && differs(was.GapTotal, r.givenUp(c.sub))
+		!bytes.Equal(was.Limits, reportedLimits(c.limits).Encode()) || was.PausedUntil != uint64(r.pausedUntil(c)) || c.until != everything && differs(was.GapTotal, r.givenUp(c.sub))
 }
 
 func (r *reign) givenUp(sub uint64) uint64 {
@@ -127,7 +129,7 @@ func (r *reign) sayState(c *cursor, t *telling, old oldest) {
 		c.shared.tellAll(t.told)
 		return
 	}
-	c.link.s.say(&rpc.StatusUpdate{Sub: c.sub, Gen: c.link.gen, Status: t.told})
+	c.link.s.say(&pb.StatusUpdate{Sub: c.sub, Gen: c.link.gen, Status: t.told})
 }
 
 // tickEvery is how often a reign looks after what nothing else wakes it for.

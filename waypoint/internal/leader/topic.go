@@ -2,7 +2,7 @@ package leader
 
 import (
 	"github.com/posthouse/posthouse/router/amqp/selector"
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -23,7 +23,7 @@ type topic struct {
 	tail    []*cursor
 	minMark uint64 // the lowest mark of tail
 
-	refusing map[uint64]model.Refusal // subscriptions that are at a limit with overflow `reject`
+	refusing map[uint64]*pb.Refusal // subscriptions that are at a limit with overflow `reject`
 }
 
 // topic returns the record of a topic, made from the state if need be; nil if there is none.

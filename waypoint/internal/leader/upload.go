@@ -3,6 +3,7 @@ package leader
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -140,7 +141,7 @@ func (r *reign) takePart(t *turn, u *upload, m *rpc.UploadPart) bool {
 	next := max(stored, u.taken)
 	if m.Offset < next {
 		if u.taken == 0 {
-			u.s.say(&rpc.UploadAck{Upload: u.number, Through: stored})
+			u.s.say(&pb.UploadAck{Upload: u.number, Through: stored})
 		}
 		return false
 	}
@@ -153,7 +154,7 @@ func (r *reign) takePart(t *turn, u *upload, m *rpc.UploadPart) bool {
 		if stored > 0 {
 			r.drops = append(r.drops, shard.AbortUpload{Stream: u.s.lane, Upload: u.number})
 		}
-		u.s.say(&rpc.UploadAck{Upload: u.number, Refusal: refusal})
+		u.s.say(&pb.UploadAck{Upload: u.number, Refusal: refusal})
 		u.forget()
 		return false
 	}
@@ -165,16 +166,16 @@ func (r *reign) takePart(t *turn, u *upload, m *rpc.UploadPart) bool {
 
 // refusesPart says why a part is not kept, nil if it is. With its first part a message is admitted, or not; what comes later is refused only
 // for want of disk, so that what may never be whole does not take the last of it.
-func (r *reign) refusesPart(t *turn, m *rpc.UploadPart, first bool) *model.Refusal {
+func (r *reign) refusesPart(t *turn, m *rpc.UploadPart, first bool) *pb.Refusal {
 	pressed := r.pressureRefusal()
 	switch {
-	case pressed != nil && (first || pressed.Reason == model.ReasonDisk):
+	case pressed != nil && (first || model.Reason(pressed.Reason) == model.ReasonDisk):
 		return pressed
 	case !first:
 		return nil
 	case m.Offset != 0:
 		// Its beginning was refused, or went with something that its router should know of.
-		return &model.Refusal{Condition: condLimit, Reason: model.ReasonCanceled}
+		return &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonCanceled)}
 	}
 	// How large it becomes is not known: there must be room for what there is of it.
 	at := r.topicsOn(m.Address) // its own: who selects has to see its beginning first
@@ -190,7 +191,7 @@ func (r *reign) refusesPart(t *turn, m *rpc.UploadPart, first bool) *model.Refus
 		}
 	}
 	f := toPeerRefusal(*refusal)
-	return &f
+	return f
 }
 
 // partsApplied tells how much is kept.
@@ -198,7 +199,7 @@ func (r *reign) partsApplied(t *turn) {
 	for _, u := range t.parts {
 		if u.taken != 0 {
 			u.taken = 0
-			u.s.say(&rpc.UploadAck{Upload: u.number, Through: r.m.UploadedBytes(u.s.lane, u.number)})
+			u.s.say(&pb.UploadAck{Upload: u.number, Through: r.m.UploadedBytes(u.s.lane, u.number)})
 		}
 	}
 }

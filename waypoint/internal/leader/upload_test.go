@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -54,8 +55,8 @@ func TestALargeMessage(t *testing.T) {
 		if b := w.cursor(sub).Backlog; b != shard.Size(1504) {
 			t.Errorf("backlog %v", b)
 		}
-		c.say(&rpc.FetchTail{Sub: sub, Gen: 1, Seq: 2, Bytes: 1200})
-		c.say(&rpc.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: 1200, Bytes: 1200})
+		c.say(&pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Bytes: 1200})
+		c.say(&pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: 1200, Bytes: 1200})
 		c.want("piece 1.1 #2 0+1200", "piece 1.1 #2 1200+300")
 		if !bytes.Equal(c.pieces, partAt(0, 1500)) {
 			t.Error("the pieces are not the message")
@@ -81,7 +82,7 @@ func TestG05AnUploadOutlivesItsLeader(t *testing.T) {
 		w.raft.release()
 		w.restart()
 		p = w.reopen(p)
-		p.say(&rpc.ActiveUploads{Uploads: []uint64{1}})
+		p.say(&pb.ActiveUploads{Uploads: []uint64{1}})
 		p.part(1, 100, 100)
 		p.part(1, 200, 100)
 		p.want("welcome lane 1 last 0", "upload 1 stored 200", "upload 1 stored 300")
@@ -94,7 +95,7 @@ func TestG05AnUploadOutlivesItsLeader(t *testing.T) {
 		// What a router holds it may ask for at any leader, and before that has looked up what it holds.
 		w.restart()
 		c = w.reopen(c)
-		c.say(&rpc.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []rpc.UnackedDelivery{{Seq: 2}}}, &rpc.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: 50, Bytes: 1000})
+		c.say(&pb.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []*pb.UnackedDelivery{{Seq: 2}}}, &pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: 50, Bytes: 1000})
 		c.want("welcome lane 2 last 0", "attached 1.1 backlog 1", "piece 1.1 #2 50+250")
 		if !bytes.Equal(c.pieces, partAt(50, 250)) {
 			t.Error("the pieces are not the message")
@@ -165,7 +166,7 @@ func TestUploadsThatNobodyWantsAreDropped(t *testing.T) {
 		p.part(3, 0, 100) // in flight
 		p.part(3, 100, 100)
 		p.part(4, 0, 100)
-		p.say(&rpc.ActiveUploads{Uploads: []uint64{2, 4}})
+		p.say(&pb.ActiveUploads{Uploads: []uint64{2, 4}})
 		p.part(5, 0, 100)
 		w.raft.release()
 		if got := fmt.Sprint(w.machine.Uploads(p.lane), w.machine.Uploads(other.lane)); got != "[{2 100} {4 100} {5 100}] [{1 7}]" {
@@ -177,7 +178,7 @@ func TestUploadsThatNobodyWantsAreDropped(t *testing.T) {
 		}
 		// In a session that begins with none, nothing is left of the last one.
 		p = w.reopen(p)
-		p.say(&rpc.ActiveUploads{})
+		p.say(&pb.ActiveUploads{})
 		w.settle()
 		if list := w.machine.Uploads(p.lane); len(list) != 0 {
 			t.Errorf("uploads %v", list)
@@ -299,7 +300,7 @@ func TestG07PartsThatWaitAreCounted(t *testing.T) {
 		if waits := w.leader.Status().WaitingBytes; waits < 3*rpc.MaxPartBytes || waits != w.memory.Used() {
 			t.Errorf("%d bytes wait, the node counts %d", waits, w.memory.Used())
 		}
-		p.say(&rpc.ActiveUploads{Uploads: []uint64{1, 4}})
+		p.say(&pb.ActiveUploads{Uploads: []uint64{1, 4}})
 		if waits := w.leader.Status().WaitingBytes; waits > rpc.MaxPartBytes+100 {
 			t.Errorf("%d bytes wait after two uploads were given up", waits)
 		}
@@ -351,7 +352,7 @@ func TestG07ALargeMessageTakesLittleMemory(t *testing.T) {
 		c.hear()
 		for at := uint64(0); at < size; at += rpc.MaxFetchBytes {
 			c.pieces = nil
-			c.say(&rpc.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: at, Bytes: rpc.MaxFetchBytes})
+			c.say(&pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: at, Bytes: rpc.MaxFetchBytes})
 			if !bytes.Equal(c.pieces, partAt(at, rpc.MaxFetchBytes)) {
 				t.Fatalf("the pieces from %d on are not the message", at)
 			}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -57,10 +58,10 @@ func TestWhy(t *testing.T) {
 		w.pause(sub, 0)
 		c.attach(sub, 1, 0)
 		want("no-credit #0 0/0")
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 1})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 1})
 		d := c.deliveries()
 		want("no-credit #1 1/0")
-		c.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 100})
+		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
 		d = append(d, c.deliveries()...)
 		since := w.stats(sub).Stalls[0].Since
 		if since == 0 || since >= time.Now().UnixMilli() {
@@ -127,7 +128,7 @@ func TestWhySlowReader(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
 		sub := w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.narrow("r2")
-		c.say(&rpc.DeliveryWindow{Bytes: 15})
+		c.say(&pb.DeliveryWindow{Bytes: 15})
 		c.attach(sub, 1, 100)
 		p.publishN("news", 5, 10)
 		if n := len(c.deliveries()); n != 2 {
@@ -136,7 +137,7 @@ func TestWhySlowReader(t *testing.T) {
 		if got := showStalls(w.stats(sub).Stalls); got != "slow-reader #0 0/0" {
 			t.Fatalf("nothing flows because of [%s]", got)
 		}
-		c.say(&rpc.DeliveryWindow{Bytes: 1000})
+		c.say(&pb.DeliveryWindow{Bytes: 1000})
 		if got := showStalls(w.stats(sub).Stalls); got != "unconfirmed #1 5/0" {
 			t.Fatalf("nothing flows because of [%s]", got)
 		}
@@ -161,7 +162,7 @@ func TestWhyShared(t *testing.T) {
 		b.attachAll(sub, 1, 2)
 		got := b.deliveries()
 		want("no-credit #1 2/0")
-		b.say(&rpc.Credit{Sub: sub, Gen: 1, Limit: 10})
+		b.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		got = append(got, b.deliveries()...)
 		want("unconfirmed #1 3/0")
 		b.accept(sub, 1, got...)

@@ -101,6 +101,7 @@ type Packet struct {
 	OutcomeAck   [][]byte `protobuf:"bytes,9,rep,name=outcome_ack,json=outcomeAck,proto3" json:"outcome_ack,omitempty"`
 	UploadPart   [][]byte `protobuf:"bytes,10,rep,name=upload_part,json=uploadPart,proto3" json:"upload_part,omitempty"`
 	TailChunk    [][]byte `protobuf:"bytes,11,rep,name=tail_chunk,json=tailChunk,proto3" json:"tail_chunk,omitempty"`
+	PublishAck   [][]byte `protobuf:"bytes,12,rep,name=publish_ack,json=publishAck,proto3" json:"publish_ack,omitempty"`
 	// A request or response is alone in its packet.
 	Request             *Request               `protobuf:"bytes,16,opt,name=request,proto3" json:"request,omitempty"`
 	Response            *Response              `protobuf:"bytes,17,opt,name=response,proto3" json:"response,omitempty"`
@@ -110,7 +111,6 @@ type Packet struct {
 	Hello               []*Hello               `protobuf:"bytes,23,rep,name=hello,proto3" json:"hello,omitempty"`
 	Welcome             []*Welcome             `protobuf:"bytes,24,rep,name=welcome,proto3" json:"welcome,omitempty"`
 	NotLeader           []*NotLeader           `protobuf:"bytes,25,rep,name=not_leader,json=notLeader,proto3" json:"not_leader,omitempty"`
-	PublishAck          []*PublishAck          `protobuf:"bytes,30,rep,name=publish_ack,json=publishAck,proto3" json:"publish_ack,omitempty"`
 	AckRefusals         []*AckRefusals         `protobuf:"bytes,31,rep,name=ack_refusals,json=ackRefusals,proto3" json:"ack_refusals,omitempty"`
 	TopicStatus         []*TopicStatus         `protobuf:"bytes,32,rep,name=topic_status,json=topicStatus,proto3" json:"topic_status,omitempty"`
 	SelectorStatus      []*SelectorStatus      `protobuf:"bytes,33,rep,name=selector_status,json=selectorStatus,proto3" json:"selector_status,omitempty"`
@@ -243,6 +243,13 @@ func (x *Packet) GetTailChunk() [][]byte {
 	return nil
 }
 
+func (x *Packet) GetPublishAck() [][]byte {
+	if x != nil {
+		return x.PublishAck
+	}
+	return nil
+}
+
 func (x *Packet) GetRequest() *Request {
 	if x != nil {
 		return x.Request
@@ -295,13 +302,6 @@ func (x *Packet) GetWelcome() []*Welcome {
 func (x *Packet) GetNotLeader() []*NotLeader {
 	if x != nil {
 		return x.NotLeader
-	}
-	return nil
-}
-
-func (x *Packet) GetPublishAck() []*PublishAck {
-	if x != nil {
-		return x.PublishAck
 	}
 	return nil
 }
@@ -752,7 +752,7 @@ var File_packet_proto protoreflect.FileDescriptor
 
 const file_packet_proto_rawDesc = "" +
 	"\n" +
-	"\fpacket.proto\x12\tposthouse\x1a\rsession.proto\"\xb4\x0f\n" +
+	"\fpacket.proto\x12\tposthouse\x1a\rsession.proto\"\x9d\x0f\n" +
 	"\x06Packet\x12\x1f\n" +
 	"\vmin_version\x18\x01 \x01(\rR\n" +
 	"minVersion\x122\n" +
@@ -769,7 +769,9 @@ const file_packet_proto_rawDesc = "" +
 	" \x03(\fR\n" +
 	"uploadPart\x12\x1d\n" +
 	"\n" +
-	"tail_chunk\x18\v \x03(\fR\ttailChunk\x12,\n" +
+	"tail_chunk\x18\v \x03(\fR\ttailChunk\x12\x1f\n" +
+	"\vpublish_ack\x18\f \x03(\fR\n" +
+	"publishAck\x12,\n" +
 	"\arequest\x18\x10 \x01(\v2\x12.posthouse.RequestR\arequest\x12/\n" +
 	"\bresponse\x18\x11 \x01(\v2\x13.posthouse.ResponseR\bresponse\x12<\n" +
 	"\rsession_reset\x18\x14 \x03(\v2\x17.posthouse.SessionResetR\fsessionReset\x12#\n" +
@@ -778,9 +780,7 @@ const file_packet_proto_rawDesc = "" +
 	"\x05hello\x18\x17 \x03(\v2\x10.posthouse.HelloR\x05hello\x12,\n" +
 	"\awelcome\x18\x18 \x03(\v2\x12.posthouse.WelcomeR\awelcome\x123\n" +
 	"\n" +
-	"not_leader\x18\x19 \x03(\v2\x14.posthouse.NotLeaderR\tnotLeader\x126\n" +
-	"\vpublish_ack\x18\x1e \x03(\v2\x15.posthouse.PublishAckR\n" +
-	"publishAck\x129\n" +
+	"not_leader\x18\x19 \x03(\v2\x14.posthouse.NotLeaderR\tnotLeader\x129\n" +
 	"\fack_refusals\x18\x1f \x03(\v2\x16.posthouse.AckRefusalsR\vackRefusals\x129\n" +
 	"\ftopic_status\x18  \x03(\v2\x16.posthouse.TopicStatusR\vtopicStatus\x12B\n" +
 	"\x0fselector_status\x18! \x03(\v2\x19.posthouse.SelectorStatusR\x0eselectorStatus\x12?\n" +
@@ -864,28 +864,27 @@ var file_packet_proto_goTypes = []any{
 	(*Hello)(nil),               // 11: posthouse.Hello
 	(*Welcome)(nil),             // 12: posthouse.Welcome
 	(*NotLeader)(nil),           // 13: posthouse.NotLeader
-	(*PublishAck)(nil),          // 14: posthouse.PublishAck
-	(*AckRefusals)(nil),         // 15: posthouse.AckRefusals
-	(*TopicStatus)(nil),         // 16: posthouse.TopicStatus
-	(*SelectorStatus)(nil),      // 17: posthouse.SelectorStatus
-	(*StreamExpired)(nil),       // 18: posthouse.StreamExpired
-	(*UploadAck)(nil),           // 19: posthouse.UploadAck
-	(*ActiveUploads)(nil),       // 20: posthouse.ActiveUploads
-	(*Attach)(nil),              // 21: posthouse.Attach
-	(*AttachPrefix)(nil),        // 22: posthouse.AttachPrefix
-	(*ReattachDone)(nil),        // 23: posthouse.ReattachDone
-	(*Attached)(nil),            // 24: posthouse.Attached
-	(*StatusUpdate)(nil),        // 25: posthouse.StatusUpdate
-	(*Credit)(nil),              // 26: posthouse.Credit
-	(*Drained)(nil),             // 27: posthouse.Drained
-	(*DeliveryWindow)(nil),      // 28: posthouse.DeliveryWindow
-	(*FetchTail)(nil),           // 29: posthouse.FetchTail
-	(*Detach)(nil),              // 30: posthouse.Detach
-	(*Detached)(nil),            // 31: posthouse.Detached
-	(*LinkEnded)(nil),           // 32: posthouse.LinkEnded
-	(*RenewLease)(nil),          // 33: posthouse.RenewLease
-	(*LeaseUpdate)(nil),         // 34: posthouse.LeaseUpdate
-	(*PartitionLossUpdate)(nil), // 35: posthouse.PartitionLossUpdate
+	(*AckRefusals)(nil),         // 14: posthouse.AckRefusals
+	(*TopicStatus)(nil),         // 15: posthouse.TopicStatus
+	(*SelectorStatus)(nil),      // 16: posthouse.SelectorStatus
+	(*StreamExpired)(nil),       // 17: posthouse.StreamExpired
+	(*UploadAck)(nil),           // 18: posthouse.UploadAck
+	(*ActiveUploads)(nil),       // 19: posthouse.ActiveUploads
+	(*Attach)(nil),              // 20: posthouse.Attach
+	(*AttachPrefix)(nil),        // 21: posthouse.AttachPrefix
+	(*ReattachDone)(nil),        // 22: posthouse.ReattachDone
+	(*Attached)(nil),            // 23: posthouse.Attached
+	(*StatusUpdate)(nil),        // 24: posthouse.StatusUpdate
+	(*Credit)(nil),              // 25: posthouse.Credit
+	(*Drained)(nil),             // 26: posthouse.Drained
+	(*DeliveryWindow)(nil),      // 27: posthouse.DeliveryWindow
+	(*FetchTail)(nil),           // 28: posthouse.FetchTail
+	(*Detach)(nil),              // 29: posthouse.Detach
+	(*Detached)(nil),            // 30: posthouse.Detached
+	(*LinkEnded)(nil),           // 31: posthouse.LinkEnded
+	(*RenewLease)(nil),          // 32: posthouse.RenewLease
+	(*LeaseUpdate)(nil),         // 33: posthouse.LeaseUpdate
+	(*PartitionLossUpdate)(nil), // 34: posthouse.PartitionLossUpdate
 }
 var file_packet_proto_depIdxs = []int32{
 	0,  // 0: posthouse.Packet.direction:type_name -> posthouse.Direction
@@ -897,36 +896,35 @@ var file_packet_proto_depIdxs = []int32{
 	11, // 6: posthouse.Packet.hello:type_name -> posthouse.Hello
 	12, // 7: posthouse.Packet.welcome:type_name -> posthouse.Welcome
 	13, // 8: posthouse.Packet.not_leader:type_name -> posthouse.NotLeader
-	14, // 9: posthouse.Packet.publish_ack:type_name -> posthouse.PublishAck
-	15, // 10: posthouse.Packet.ack_refusals:type_name -> posthouse.AckRefusals
-	16, // 11: posthouse.Packet.topic_status:type_name -> posthouse.TopicStatus
-	17, // 12: posthouse.Packet.selector_status:type_name -> posthouse.SelectorStatus
-	18, // 13: posthouse.Packet.stream_expired:type_name -> posthouse.StreamExpired
-	19, // 14: posthouse.Packet.upload_ack:type_name -> posthouse.UploadAck
-	20, // 15: posthouse.Packet.active_uploads:type_name -> posthouse.ActiveUploads
-	21, // 16: posthouse.Packet.attach:type_name -> posthouse.Attach
-	22, // 17: posthouse.Packet.attach_prefix:type_name -> posthouse.AttachPrefix
-	23, // 18: posthouse.Packet.reattach_done:type_name -> posthouse.ReattachDone
-	24, // 19: posthouse.Packet.attached:type_name -> posthouse.Attached
-	25, // 20: posthouse.Packet.status_update:type_name -> posthouse.StatusUpdate
-	26, // 21: posthouse.Packet.credit:type_name -> posthouse.Credit
-	27, // 22: posthouse.Packet.drained:type_name -> posthouse.Drained
-	28, // 23: posthouse.Packet.delivery_window:type_name -> posthouse.DeliveryWindow
-	29, // 24: posthouse.Packet.fetch_tail:type_name -> posthouse.FetchTail
-	30, // 25: posthouse.Packet.detach:type_name -> posthouse.Detach
-	31, // 26: posthouse.Packet.detached:type_name -> posthouse.Detached
-	32, // 27: posthouse.Packet.link_ended:type_name -> posthouse.LinkEnded
-	33, // 28: posthouse.Packet.renew_lease:type_name -> posthouse.RenewLease
-	34, // 29: posthouse.Packet.lease_update:type_name -> posthouse.LeaseUpdate
-	35, // 30: posthouse.Packet.partition_loss_update:type_name -> posthouse.PartitionLossUpdate
-	4,  // 31: posthouse.Response.refused:type_name -> posthouse.RequestError
-	13, // 32: posthouse.Response.not_leader:type_name -> posthouse.NotLeader
-	7,  // 33: posthouse.RequestError.info:type_name -> posthouse.RequestError.InfoEntry
-	34, // [34:34] is the sub-list for method output_type
-	34, // [34:34] is the sub-list for method input_type
-	34, // [34:34] is the sub-list for extension type_name
-	34, // [34:34] is the sub-list for extension extendee
-	0,  // [0:34] is the sub-list for field type_name
+	14, // 9: posthouse.Packet.ack_refusals:type_name -> posthouse.AckRefusals
+	15, // 10: posthouse.Packet.topic_status:type_name -> posthouse.TopicStatus
+	16, // 11: posthouse.Packet.selector_status:type_name -> posthouse.SelectorStatus
+	17, // 12: posthouse.Packet.stream_expired:type_name -> posthouse.StreamExpired
+	18, // 13: posthouse.Packet.upload_ack:type_name -> posthouse.UploadAck
+	19, // 14: posthouse.Packet.active_uploads:type_name -> posthouse.ActiveUploads
+	20, // 15: posthouse.Packet.attach:type_name -> posthouse.Attach
+	21, // 16: posthouse.Packet.attach_prefix:type_name -> posthouse.AttachPrefix
+	22, // 17: posthouse.Packet.reattach_done:type_name -> posthouse.ReattachDone
+	23, // 18: posthouse.Packet.attached:type_name -> posthouse.Attached
+	24, // 19: posthouse.Packet.status_update:type_name -> posthouse.StatusUpdate
+	25, // 20: posthouse.Packet.credit:type_name -> posthouse.Credit
+	26, // 21: posthouse.Packet.drained:type_name -> posthouse.Drained
+	27, // 22: posthouse.Packet.delivery_window:type_name -> posthouse.DeliveryWindow
+	28, // 23: posthouse.Packet.fetch_tail:type_name -> posthouse.FetchTail
+	29, // 24: posthouse.Packet.detach:type_name -> posthouse.Detach
+	30, // 25: posthouse.Packet.detached:type_name -> posthouse.Detached
+	31, // 26: posthouse.Packet.link_ended:type_name -> posthouse.LinkEnded
+	32, // 27: posthouse.Packet.renew_lease:type_name -> posthouse.RenewLease
+	33, // 28: posthouse.Packet.lease_update:type_name -> posthouse.LeaseUpdate
+	34, // 29: posthouse.Packet.partition_loss_update:type_name -> posthouse.PartitionLossUpdate
+	4,  // 30: posthouse.Response.refused:type_name -> posthouse.RequestError
+	13, // 31: posthouse.Response.not_leader:type_name -> posthouse.NotLeader
+	7,  // 32: posthouse.RequestError.info:type_name -> posthouse.RequestError.InfoEntry
+	33, // [33:33] is the sub-list for method output_type
+	33, // [33:33] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_packet_proto_init() }

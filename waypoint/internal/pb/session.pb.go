@@ -229,7 +229,7 @@ type Welcome struct {
 	// last_seq is the last sequence number of the stream that the shard has applied.
 	LastSeq uint64 `protobuf:"varint,3,opt,name=last_seq,json=lastSeq,proto3" json:"last_seq,omitempty"`
 	// refused lists the publishes up to last_seq that were refused and are not yet covered by an AckRefusals.
-	Refused []*PublishException `protobuf:"bytes,4,rep,name=refused,proto3" json:"refused,omitempty"`
+	Refused []*RefusedPublish `protobuf:"bytes,4,rep,name=refused,proto3" json:"refused,omitempty"`
 	// pressure is the initial value. TopicStatus reports changes.
 	Pressure      *Pressure `protobuf:"bytes,5,opt,name=pressure,proto3" json:"pressure,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -287,7 +287,7 @@ func (x *Welcome) GetLastSeq() uint64 {
 	return 0
 }
 
-func (x *Welcome) GetRefused() []*PublishException {
+func (x *Welcome) GetRefused() []*RefusedPublish {
 	if x != nil {
 		return x.Refused
 	}
@@ -347,30 +347,29 @@ func (x *NotLeader) GetLeader() string {
 	return ""
 }
 
-// PublishAck acknowledges all publishes of the stream up to and including `through` (leader to client). They are
-// stored, except for those listed.
-type PublishAck struct {
+// RefusedPublish identifies a publish that was refused.
+type RefusedPublish struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Through       uint64                 `protobuf:"varint,1,opt,name=through,proto3" json:"through,omitempty"`
-	Exceptions    []*PublishException    `protobuf:"bytes,2,rep,name=exceptions,proto3" json:"exceptions,omitempty"`
+	StreamSeq     uint64                 `protobuf:"varint,1,opt,name=stream_seq,json=streamSeq,proto3" json:"stream_seq,omitempty"`
+	Refusal       *Refusal               `protobuf:"bytes,2,opt,name=refusal,proto3" json:"refusal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *PublishAck) Reset() {
-	*x = PublishAck{}
+func (x *RefusedPublish) Reset() {
+	*x = RefusedPublish{}
 	mi := &file_session_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *PublishAck) String() string {
+func (x *RefusedPublish) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*PublishAck) ProtoMessage() {}
+func (*RefusedPublish) ProtoMessage() {}
 
-func (x *PublishAck) ProtoReflect() protoreflect.Message {
+func (x *RefusedPublish) ProtoReflect() protoreflect.Message {
 	mi := &file_session_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -382,73 +381,19 @@ func (x *PublishAck) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use PublishAck.ProtoReflect.Descriptor instead.
-func (*PublishAck) Descriptor() ([]byte, []int) {
+// Deprecated: Use RefusedPublish.ProtoReflect.Descriptor instead.
+func (*RefusedPublish) Descriptor() ([]byte, []int) {
 	return file_session_proto_rawDescGZIP(), []int{6}
 }
 
-func (x *PublishAck) GetThrough() uint64 {
-	if x != nil {
-		return x.Through
-	}
-	return 0
-}
-
-func (x *PublishAck) GetExceptions() []*PublishException {
-	if x != nil {
-		return x.Exceptions
-	}
-	return nil
-}
-
-// PublishException identifies a publish that was not stored.
-type PublishException struct {
-	state     protoimpl.MessageState `protogen:"open.v1"`
-	StreamSeq uint64                 `protobuf:"varint,1,opt,name=stream_seq,json=streamSeq,proto3" json:"stream_seq,omitempty"`
-	// refusal is absent if no subscription matched the message. The rules for direct messages then apply.
-	Refusal       *Refusal `protobuf:"bytes,2,opt,name=refusal,proto3" json:"refusal,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *PublishException) Reset() {
-	*x = PublishException{}
-	mi := &file_session_proto_msgTypes[7]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *PublishException) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*PublishException) ProtoMessage() {}
-
-func (x *PublishException) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[7]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use PublishException.ProtoReflect.Descriptor instead.
-func (*PublishException) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{7}
-}
-
-func (x *PublishException) GetStreamSeq() uint64 {
+func (x *RefusedPublish) GetStreamSeq() uint64 {
 	if x != nil {
 		return x.StreamSeq
 	}
 	return 0
 }
 
-func (x *PublishException) GetRefusal() *Refusal {
+func (x *RefusedPublish) GetRefusal() *Refusal {
 	if x != nil {
 		return x.Refusal
 	}
@@ -462,7 +407,7 @@ type Refusal struct {
 	Condition string `protobuf:"bytes,1,opt,name=condition,proto3" json:"condition,omitempty"`
 	// subscription is the name of the subscription that is at its limit, if any.
 	Subscription string `protobuf:"bytes,2,opt,name=subscription,proto3" json:"subscription,omitempty"`
-	// reason is an rpc.Reason.
+	// reason is a model.Reason.
 	Reason uint32 `protobuf:"varint,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	// limit and used are the limit that was reached and its current usage, in messages or bytes.
 	Limit         uint64 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
@@ -474,7 +419,7 @@ type Refusal struct {
 
 func (x *Refusal) Reset() {
 	*x = Refusal{}
-	mi := &file_session_proto_msgTypes[8]
+	mi := &file_session_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -486,7 +431,7 @@ func (x *Refusal) String() string {
 func (*Refusal) ProtoMessage() {}
 
 func (x *Refusal) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[8]
+	mi := &file_session_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -499,7 +444,7 @@ func (x *Refusal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Refusal.ProtoReflect.Descriptor instead.
 func (*Refusal) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{8}
+	return file_session_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Refusal) GetCondition() string {
@@ -554,7 +499,7 @@ type AckRefusals struct {
 
 func (x *AckRefusals) Reset() {
 	*x = AckRefusals{}
-	mi := &file_session_proto_msgTypes[9]
+	mi := &file_session_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -566,7 +511,7 @@ func (x *AckRefusals) String() string {
 func (*AckRefusals) ProtoMessage() {}
 
 func (x *AckRefusals) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[9]
+	mi := &file_session_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -579,7 +524,7 @@ func (x *AckRefusals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AckRefusals.ProtoReflect.Descriptor instead.
 func (*AckRefusals) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{9}
+	return file_session_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *AckRefusals) GetThrough() uint64 {
@@ -601,7 +546,7 @@ type Pressure struct {
 
 func (x *Pressure) Reset() {
 	*x = Pressure{}
-	mi := &file_session_proto_msgTypes[10]
+	mi := &file_session_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -613,7 +558,7 @@ func (x *Pressure) String() string {
 func (*Pressure) ProtoMessage() {}
 
 func (x *Pressure) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[10]
+	mi := &file_session_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -626,7 +571,7 @@ func (x *Pressure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Pressure.ProtoReflect.Descriptor instead.
 func (*Pressure) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{10}
+	return file_session_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Pressure) GetLevel() uint32 {
@@ -664,7 +609,7 @@ type TopicStatus struct {
 
 func (x *TopicStatus) Reset() {
 	*x = TopicStatus{}
-	mi := &file_session_proto_msgTypes[11]
+	mi := &file_session_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -676,7 +621,7 @@ func (x *TopicStatus) String() string {
 func (*TopicStatus) ProtoMessage() {}
 
 func (x *TopicStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[11]
+	mi := &file_session_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -689,7 +634,7 @@ func (x *TopicStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicStatus.ProtoReflect.Descriptor instead.
 func (*TopicStatus) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{11}
+	return file_session_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *TopicStatus) GetRefusing() []*TopicRefusal {
@@ -724,7 +669,7 @@ type TopicRefusal struct {
 
 func (x *TopicRefusal) Reset() {
 	*x = TopicRefusal{}
-	mi := &file_session_proto_msgTypes[12]
+	mi := &file_session_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -736,7 +681,7 @@ func (x *TopicRefusal) String() string {
 func (*TopicRefusal) ProtoMessage() {}
 
 func (x *TopicRefusal) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[12]
+	mi := &file_session_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -749,7 +694,7 @@ func (x *TopicRefusal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicRefusal.ProtoReflect.Descriptor instead.
 func (*TopicRefusal) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{12}
+	return file_session_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *TopicRefusal) GetAddress() string {
@@ -778,7 +723,7 @@ type SelectorStatus struct {
 
 func (x *SelectorStatus) Reset() {
 	*x = SelectorStatus{}
-	mi := &file_session_proto_msgTypes[13]
+	mi := &file_session_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -790,7 +735,7 @@ func (x *SelectorStatus) String() string {
 func (*SelectorStatus) ProtoMessage() {}
 
 func (x *SelectorStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[13]
+	mi := &file_session_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -803,7 +748,7 @@ func (x *SelectorStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SelectorStatus.ProtoReflect.Descriptor instead.
 func (*SelectorStatus) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{13}
+	return file_session_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *SelectorStatus) GetAddress() string {
@@ -831,7 +776,7 @@ type SelectorRefusal struct {
 
 func (x *SelectorRefusal) Reset() {
 	*x = SelectorRefusal{}
-	mi := &file_session_proto_msgTypes[14]
+	mi := &file_session_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -843,7 +788,7 @@ func (x *SelectorRefusal) String() string {
 func (*SelectorRefusal) ProtoMessage() {}
 
 func (x *SelectorRefusal) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[14]
+	mi := &file_session_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -856,7 +801,7 @@ func (x *SelectorRefusal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SelectorRefusal.ProtoReflect.Descriptor instead.
 func (*SelectorRefusal) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{14}
+	return file_session_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SelectorRefusal) GetSelector() string {
@@ -884,7 +829,7 @@ type StreamExpired struct {
 
 func (x *StreamExpired) Reset() {
 	*x = StreamExpired{}
-	mi := &file_session_proto_msgTypes[15]
+	mi := &file_session_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -896,7 +841,7 @@ func (x *StreamExpired) String() string {
 func (*StreamExpired) ProtoMessage() {}
 
 func (x *StreamExpired) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[15]
+	mi := &file_session_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -909,7 +854,7 @@ func (x *StreamExpired) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamExpired.ProtoReflect.Descriptor instead.
 func (*StreamExpired) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{15}
+	return file_session_proto_rawDescGZIP(), []int{14}
 }
 
 // UploadAck acknowledges the bytes of an upload before offset `through` (leader to client). A stale one, for an upload
@@ -926,7 +871,7 @@ type UploadAck struct {
 
 func (x *UploadAck) Reset() {
 	*x = UploadAck{}
-	mi := &file_session_proto_msgTypes[16]
+	mi := &file_session_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -938,7 +883,7 @@ func (x *UploadAck) String() string {
 func (*UploadAck) ProtoMessage() {}
 
 func (x *UploadAck) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[16]
+	mi := &file_session_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -951,7 +896,7 @@ func (x *UploadAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UploadAck.ProtoReflect.Descriptor instead.
 func (*UploadAck) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{16}
+	return file_session_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *UploadAck) GetUpload() uint64 {
@@ -988,7 +933,7 @@ type ActiveUploads struct {
 
 func (x *ActiveUploads) Reset() {
 	*x = ActiveUploads{}
-	mi := &file_session_proto_msgTypes[17]
+	mi := &file_session_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1000,7 +945,7 @@ func (x *ActiveUploads) String() string {
 func (*ActiveUploads) ProtoMessage() {}
 
 func (x *ActiveUploads) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[17]
+	mi := &file_session_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1013,7 +958,7 @@ func (x *ActiveUploads) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActiveUploads.ProtoReflect.Descriptor instead.
 func (*ActiveUploads) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{17}
+	return file_session_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ActiveUploads) GetUploads() []uint64 {
@@ -1040,7 +985,7 @@ type FetchTail struct {
 
 func (x *FetchTail) Reset() {
 	*x = FetchTail{}
-	mi := &file_session_proto_msgTypes[18]
+	mi := &file_session_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1052,7 +997,7 @@ func (x *FetchTail) String() string {
 func (*FetchTail) ProtoMessage() {}
 
 func (x *FetchTail) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[18]
+	mi := &file_session_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1065,7 +1010,7 @@ func (x *FetchTail) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchTail.ProtoReflect.Descriptor instead.
 func (*FetchTail) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{18}
+	return file_session_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *FetchTail) GetSub() uint64 {
@@ -1127,7 +1072,7 @@ type Attach struct {
 
 func (x *Attach) Reset() {
 	*x = Attach{}
-	mi := &file_session_proto_msgTypes[19]
+	mi := &file_session_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1139,7 +1084,7 @@ func (x *Attach) String() string {
 func (*Attach) ProtoMessage() {}
 
 func (x *Attach) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[19]
+	mi := &file_session_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1152,7 +1097,7 @@ func (x *Attach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attach.ProtoReflect.Descriptor instead.
 func (*Attach) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{19}
+	return file_session_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Attach) GetSub() uint64 {
@@ -1223,7 +1168,7 @@ type UnackedDelivery struct {
 
 func (x *UnackedDelivery) Reset() {
 	*x = UnackedDelivery{}
-	mi := &file_session_proto_msgTypes[20]
+	mi := &file_session_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1235,7 +1180,7 @@ func (x *UnackedDelivery) String() string {
 func (*UnackedDelivery) ProtoMessage() {}
 
 func (x *UnackedDelivery) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[20]
+	mi := &file_session_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1248,7 +1193,7 @@ func (x *UnackedDelivery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnackedDelivery.ProtoReflect.Descriptor instead.
 func (*UnackedDelivery) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{20}
+	return file_session_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *UnackedDelivery) GetSeq() uint64 {
@@ -1286,7 +1231,7 @@ type AttachPrefix struct {
 
 func (x *AttachPrefix) Reset() {
 	*x = AttachPrefix{}
-	mi := &file_session_proto_msgTypes[21]
+	mi := &file_session_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1298,7 +1243,7 @@ func (x *AttachPrefix) String() string {
 func (*AttachPrefix) ProtoMessage() {}
 
 func (x *AttachPrefix) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[21]
+	mi := &file_session_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1311,7 +1256,7 @@ func (x *AttachPrefix) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachPrefix.ProtoReflect.Descriptor instead.
 func (*AttachPrefix) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{21}
+	return file_session_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *AttachPrefix) GetSub() uint64 {
@@ -1352,7 +1297,7 @@ type ReattachDone struct {
 
 func (x *ReattachDone) Reset() {
 	*x = ReattachDone{}
-	mi := &file_session_proto_msgTypes[22]
+	mi := &file_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1364,7 +1309,7 @@ func (x *ReattachDone) String() string {
 func (*ReattachDone) ProtoMessage() {}
 
 func (x *ReattachDone) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[22]
+	mi := &file_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1377,7 +1322,7 @@ func (x *ReattachDone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReattachDone.ProtoReflect.Descriptor instead.
 func (*ReattachDone) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{22}
+	return file_session_proto_rawDescGZIP(), []int{21}
 }
 
 // Attached accepts an Attach (leader to client). Deliveries follow it.
@@ -1394,7 +1339,7 @@ type Attached struct {
 
 func (x *Attached) Reset() {
 	*x = Attached{}
-	mi := &file_session_proto_msgTypes[23]
+	mi := &file_session_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1406,7 +1351,7 @@ func (x *Attached) String() string {
 func (*Attached) ProtoMessage() {}
 
 func (x *Attached) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[23]
+	mi := &file_session_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1419,7 +1364,7 @@ func (x *Attached) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attached.ProtoReflect.Descriptor instead.
 func (*Attached) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{23}
+	return file_session_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Attached) GetSub() uint64 {
@@ -1473,7 +1418,7 @@ type SubscriptionStatus struct {
 
 func (x *SubscriptionStatus) Reset() {
 	*x = SubscriptionStatus{}
-	mi := &file_session_proto_msgTypes[24]
+	mi := &file_session_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1485,7 +1430,7 @@ func (x *SubscriptionStatus) String() string {
 func (*SubscriptionStatus) ProtoMessage() {}
 
 func (x *SubscriptionStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[24]
+	mi := &file_session_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1498,7 +1443,7 @@ func (x *SubscriptionStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionStatus.ProtoReflect.Descriptor instead.
 func (*SubscriptionStatus) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{24}
+	return file_session_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SubscriptionStatus) GetMessages() uint64 {
@@ -1569,7 +1514,7 @@ type StatusUpdate struct {
 
 func (x *StatusUpdate) Reset() {
 	*x = StatusUpdate{}
-	mi := &file_session_proto_msgTypes[25]
+	mi := &file_session_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1581,7 +1526,7 @@ func (x *StatusUpdate) String() string {
 func (*StatusUpdate) ProtoMessage() {}
 
 func (x *StatusUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[25]
+	mi := &file_session_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1594,7 +1539,7 @@ func (x *StatusUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusUpdate.ProtoReflect.Descriptor instead.
 func (*StatusUpdate) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{25}
+	return file_session_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *StatusUpdate) GetSub() uint64 {
@@ -1633,7 +1578,7 @@ type Credit struct {
 
 func (x *Credit) Reset() {
 	*x = Credit{}
-	mi := &file_session_proto_msgTypes[26]
+	mi := &file_session_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1645,7 +1590,7 @@ func (x *Credit) String() string {
 func (*Credit) ProtoMessage() {}
 
 func (x *Credit) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[26]
+	mi := &file_session_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1658,7 +1603,7 @@ func (x *Credit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Credit.ProtoReflect.Descriptor instead.
 func (*Credit) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{26}
+	return file_session_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Credit) GetSub() uint64 {
@@ -1702,7 +1647,7 @@ type Drained struct {
 
 func (x *Drained) Reset() {
 	*x = Drained{}
-	mi := &file_session_proto_msgTypes[27]
+	mi := &file_session_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1714,7 +1659,7 @@ func (x *Drained) String() string {
 func (*Drained) ProtoMessage() {}
 
 func (x *Drained) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[27]
+	mi := &file_session_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1727,7 +1672,7 @@ func (x *Drained) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Drained.ProtoReflect.Descriptor instead.
 func (*Drained) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{27}
+	return file_session_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Drained) GetSub() uint64 {
@@ -1762,7 +1707,7 @@ type DeliveryWindow struct {
 
 func (x *DeliveryWindow) Reset() {
 	*x = DeliveryWindow{}
-	mi := &file_session_proto_msgTypes[28]
+	mi := &file_session_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1774,7 +1719,7 @@ func (x *DeliveryWindow) String() string {
 func (*DeliveryWindow) ProtoMessage() {}
 
 func (x *DeliveryWindow) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[28]
+	mi := &file_session_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1787,7 +1732,7 @@ func (x *DeliveryWindow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryWindow.ProtoReflect.Descriptor instead.
 func (*DeliveryWindow) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{28}
+	return file_session_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DeliveryWindow) GetBytes() uint64 {
@@ -1808,7 +1753,7 @@ type Detach struct {
 
 func (x *Detach) Reset() {
 	*x = Detach{}
-	mi := &file_session_proto_msgTypes[29]
+	mi := &file_session_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1820,7 +1765,7 @@ func (x *Detach) String() string {
 func (*Detach) ProtoMessage() {}
 
 func (x *Detach) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[29]
+	mi := &file_session_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1833,7 +1778,7 @@ func (x *Detach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Detach.ProtoReflect.Descriptor instead.
 func (*Detach) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{29}
+	return file_session_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Detach) GetSub() uint64 {
@@ -1861,7 +1806,7 @@ type Detached struct {
 
 func (x *Detached) Reset() {
 	*x = Detached{}
-	mi := &file_session_proto_msgTypes[30]
+	mi := &file_session_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1873,7 +1818,7 @@ func (x *Detached) String() string {
 func (*Detached) ProtoMessage() {}
 
 func (x *Detached) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[30]
+	mi := &file_session_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1886,7 +1831,7 @@ func (x *Detached) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Detached.ProtoReflect.Descriptor instead.
 func (*Detached) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{30}
+	return file_session_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Detached) GetSub() uint64 {
@@ -1919,7 +1864,7 @@ type LinkEnded struct {
 
 func (x *LinkEnded) Reset() {
 	*x = LinkEnded{}
-	mi := &file_session_proto_msgTypes[31]
+	mi := &file_session_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1931,7 +1876,7 @@ func (x *LinkEnded) String() string {
 func (*LinkEnded) ProtoMessage() {}
 
 func (x *LinkEnded) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[31]
+	mi := &file_session_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1944,7 +1889,7 @@ func (x *LinkEnded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LinkEnded.ProtoReflect.Descriptor instead.
 func (*LinkEnded) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{31}
+	return file_session_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *LinkEnded) GetSub() uint64 {
@@ -1989,7 +1934,7 @@ type RenewLease struct {
 
 func (x *RenewLease) Reset() {
 	*x = RenewLease{}
-	mi := &file_session_proto_msgTypes[32]
+	mi := &file_session_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2001,7 +1946,7 @@ func (x *RenewLease) String() string {
 func (*RenewLease) ProtoMessage() {}
 
 func (x *RenewLease) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[32]
+	mi := &file_session_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2014,7 +1959,7 @@ func (x *RenewLease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewLease.ProtoReflect.Descriptor instead.
 func (*RenewLease) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{32}
+	return file_session_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *RenewLease) GetId() uint64 {
@@ -2064,7 +2009,7 @@ type LeaseUpdate struct {
 
 func (x *LeaseUpdate) Reset() {
 	*x = LeaseUpdate{}
-	mi := &file_session_proto_msgTypes[33]
+	mi := &file_session_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2076,7 +2021,7 @@ func (x *LeaseUpdate) String() string {
 func (*LeaseUpdate) ProtoMessage() {}
 
 func (x *LeaseUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[33]
+	mi := &file_session_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2089,7 +2034,7 @@ func (x *LeaseUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseUpdate.ProtoReflect.Descriptor instead.
 func (*LeaseUpdate) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{33}
+	return file_session_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *LeaseUpdate) GetId() uint64 {
@@ -2183,7 +2128,7 @@ type PartitionLossUpdate struct {
 
 func (x *PartitionLossUpdate) Reset() {
 	*x = PartitionLossUpdate{}
-	mi := &file_session_proto_msgTypes[34]
+	mi := &file_session_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2195,7 +2140,7 @@ func (x *PartitionLossUpdate) String() string {
 func (*PartitionLossUpdate) ProtoMessage() {}
 
 func (x *PartitionLossUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[34]
+	mi := &file_session_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2208,7 +2153,7 @@ func (x *PartitionLossUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionLossUpdate.ProtoReflect.Descriptor instead.
 func (*PartitionLossUpdate) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{34}
+	return file_session_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *PartitionLossUpdate) GetSub() uint64 {
@@ -2245,22 +2190,16 @@ const file_session_proto_rawDesc = "" +
 	"\x06router\x18\x01 \x01(\tR\x06router\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x16\n" +
 	"\x06stream\x18\x03 \x01(\x04R\x06stream\x12\x12\n" +
-	"\x04term\x18\x04 \x01(\x04R\x04term\"\xb8\x01\n" +
+	"\x04term\x18\x04 \x01(\x04R\x04term\"\xb6\x01\n" +
 	"\aWelcome\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\x04R\x06stream\x12\x19\n" +
-	"\blast_seq\x18\x03 \x01(\x04R\alastSeq\x125\n" +
-	"\arefused\x18\x04 \x03(\v2\x1b.posthouse.PublishExceptionR\arefused\x12/\n" +
+	"\blast_seq\x18\x03 \x01(\x04R\alastSeq\x123\n" +
+	"\arefused\x18\x04 \x03(\v2\x19.posthouse.RefusedPublishR\arefused\x12/\n" +
 	"\bpressure\x18\x05 \x01(\v2\x13.posthouse.PressureR\bpressure\"#\n" +
 	"\tNotLeader\x12\x16\n" +
-	"\x06leader\x18\x01 \x01(\tR\x06leader\"c\n" +
-	"\n" +
-	"PublishAck\x12\x18\n" +
-	"\athrough\x18\x01 \x01(\x04R\athrough\x12;\n" +
-	"\n" +
-	"exceptions\x18\x02 \x03(\v2\x1b.posthouse.PublishExceptionR\n" +
-	"exceptions\"_\n" +
-	"\x10PublishException\x12\x1d\n" +
+	"\x06leader\x18\x01 \x01(\tR\x06leader\"]\n" +
+	"\x0eRefusedPublish\x12\x1d\n" +
 	"\n" +
 	"stream_seq\x18\x01 \x01(\x04R\tstreamSeq\x12,\n" +
 	"\arefusal\x18\x02 \x01(\v2\x12.posthouse.RefusalR\arefusal\"\xb3\x01\n" +
@@ -2401,7 +2340,7 @@ func file_session_proto_rawDescGZIP() []byte {
 	return file_session_proto_rawDescData
 }
 
-var file_session_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
+var file_session_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_session_proto_goTypes = []any{
 	(*SessionReset)(nil),        // 0: posthouse.SessionReset
 	(*Ping)(nil),                // 1: posthouse.Ping
@@ -2409,59 +2348,57 @@ var file_session_proto_goTypes = []any{
 	(*Hello)(nil),               // 3: posthouse.Hello
 	(*Welcome)(nil),             // 4: posthouse.Welcome
 	(*NotLeader)(nil),           // 5: posthouse.NotLeader
-	(*PublishAck)(nil),          // 6: posthouse.PublishAck
-	(*PublishException)(nil),    // 7: posthouse.PublishException
-	(*Refusal)(nil),             // 8: posthouse.Refusal
-	(*AckRefusals)(nil),         // 9: posthouse.AckRefusals
-	(*Pressure)(nil),            // 10: posthouse.Pressure
-	(*TopicStatus)(nil),         // 11: posthouse.TopicStatus
-	(*TopicRefusal)(nil),        // 12: posthouse.TopicRefusal
-	(*SelectorStatus)(nil),      // 13: posthouse.SelectorStatus
-	(*SelectorRefusal)(nil),     // 14: posthouse.SelectorRefusal
-	(*StreamExpired)(nil),       // 15: posthouse.StreamExpired
-	(*UploadAck)(nil),           // 16: posthouse.UploadAck
-	(*ActiveUploads)(nil),       // 17: posthouse.ActiveUploads
-	(*FetchTail)(nil),           // 18: posthouse.FetchTail
-	(*Attach)(nil),              // 19: posthouse.Attach
-	(*UnackedDelivery)(nil),     // 20: posthouse.UnackedDelivery
-	(*AttachPrefix)(nil),        // 21: posthouse.AttachPrefix
-	(*ReattachDone)(nil),        // 22: posthouse.ReattachDone
-	(*Attached)(nil),            // 23: posthouse.Attached
-	(*SubscriptionStatus)(nil),  // 24: posthouse.SubscriptionStatus
-	(*StatusUpdate)(nil),        // 25: posthouse.StatusUpdate
-	(*Credit)(nil),              // 26: posthouse.Credit
-	(*Drained)(nil),             // 27: posthouse.Drained
-	(*DeliveryWindow)(nil),      // 28: posthouse.DeliveryWindow
-	(*Detach)(nil),              // 29: posthouse.Detach
-	(*Detached)(nil),            // 30: posthouse.Detached
-	(*LinkEnded)(nil),           // 31: posthouse.LinkEnded
-	(*RenewLease)(nil),          // 32: posthouse.RenewLease
-	(*LeaseUpdate)(nil),         // 33: posthouse.LeaseUpdate
-	(*PartitionLossUpdate)(nil), // 34: posthouse.PartitionLossUpdate
-	(*PartitionLoss)(nil),       // 35: posthouse.PartitionLoss
+	(*RefusedPublish)(nil),      // 6: posthouse.RefusedPublish
+	(*Refusal)(nil),             // 7: posthouse.Refusal
+	(*AckRefusals)(nil),         // 8: posthouse.AckRefusals
+	(*Pressure)(nil),            // 9: posthouse.Pressure
+	(*TopicStatus)(nil),         // 10: posthouse.TopicStatus
+	(*TopicRefusal)(nil),        // 11: posthouse.TopicRefusal
+	(*SelectorStatus)(nil),      // 12: posthouse.SelectorStatus
+	(*SelectorRefusal)(nil),     // 13: posthouse.SelectorRefusal
+	(*StreamExpired)(nil),       // 14: posthouse.StreamExpired
+	(*UploadAck)(nil),           // 15: posthouse.UploadAck
+	(*ActiveUploads)(nil),       // 16: posthouse.ActiveUploads
+	(*FetchTail)(nil),           // 17: posthouse.FetchTail
+	(*Attach)(nil),              // 18: posthouse.Attach
+	(*UnackedDelivery)(nil),     // 19: posthouse.UnackedDelivery
+	(*AttachPrefix)(nil),        // 20: posthouse.AttachPrefix
+	(*ReattachDone)(nil),        // 21: posthouse.ReattachDone
+	(*Attached)(nil),            // 22: posthouse.Attached
+	(*SubscriptionStatus)(nil),  // 23: posthouse.SubscriptionStatus
+	(*StatusUpdate)(nil),        // 24: posthouse.StatusUpdate
+	(*Credit)(nil),              // 25: posthouse.Credit
+	(*Drained)(nil),             // 26: posthouse.Drained
+	(*DeliveryWindow)(nil),      // 27: posthouse.DeliveryWindow
+	(*Detach)(nil),              // 28: posthouse.Detach
+	(*Detached)(nil),            // 29: posthouse.Detached
+	(*LinkEnded)(nil),           // 30: posthouse.LinkEnded
+	(*RenewLease)(nil),          // 31: posthouse.RenewLease
+	(*LeaseUpdate)(nil),         // 32: posthouse.LeaseUpdate
+	(*PartitionLossUpdate)(nil), // 33: posthouse.PartitionLossUpdate
+	(*PartitionLoss)(nil),       // 34: posthouse.PartitionLoss
 }
 var file_session_proto_depIdxs = []int32{
-	7,  // 0: posthouse.Welcome.refused:type_name -> posthouse.PublishException
-	10, // 1: posthouse.Welcome.pressure:type_name -> posthouse.Pressure
-	7,  // 2: posthouse.PublishAck.exceptions:type_name -> posthouse.PublishException
-	8,  // 3: posthouse.PublishException.refusal:type_name -> posthouse.Refusal
-	12, // 4: posthouse.TopicStatus.refusing:type_name -> posthouse.TopicRefusal
-	10, // 5: posthouse.TopicStatus.pressure:type_name -> posthouse.Pressure
-	8,  // 6: posthouse.TopicRefusal.refusal:type_name -> posthouse.Refusal
-	14, // 7: posthouse.SelectorStatus.refusing:type_name -> posthouse.SelectorRefusal
-	8,  // 8: posthouse.SelectorRefusal.refusal:type_name -> posthouse.Refusal
-	8,  // 9: posthouse.UploadAck.refusal:type_name -> posthouse.Refusal
-	20, // 10: posthouse.Attach.unacked:type_name -> posthouse.UnackedDelivery
-	20, // 11: posthouse.AttachPrefix.unacked:type_name -> posthouse.UnackedDelivery
-	24, // 12: posthouse.Attached.status:type_name -> posthouse.SubscriptionStatus
-	24, // 13: posthouse.StatusUpdate.status:type_name -> posthouse.SubscriptionStatus
-	35, // 14: posthouse.PartitionLossUpdate.loss:type_name -> posthouse.PartitionLoss
-	35, // 15: posthouse.PartitionLossUpdate.acked_loss:type_name -> posthouse.PartitionLoss
-	16, // [16:16] is the sub-list for method output_type
-	16, // [16:16] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	6,  // 0: posthouse.Welcome.refused:type_name -> posthouse.RefusedPublish
+	9,  // 1: posthouse.Welcome.pressure:type_name -> posthouse.Pressure
+	7,  // 2: posthouse.RefusedPublish.refusal:type_name -> posthouse.Refusal
+	11, // 3: posthouse.TopicStatus.refusing:type_name -> posthouse.TopicRefusal
+	9,  // 4: posthouse.TopicStatus.pressure:type_name -> posthouse.Pressure
+	7,  // 5: posthouse.TopicRefusal.refusal:type_name -> posthouse.Refusal
+	13, // 6: posthouse.SelectorStatus.refusing:type_name -> posthouse.SelectorRefusal
+	7,  // 7: posthouse.SelectorRefusal.refusal:type_name -> posthouse.Refusal
+	7,  // 8: posthouse.UploadAck.refusal:type_name -> posthouse.Refusal
+	19, // 9: posthouse.Attach.unacked:type_name -> posthouse.UnackedDelivery
+	19, // 10: posthouse.AttachPrefix.unacked:type_name -> posthouse.UnackedDelivery
+	23, // 11: posthouse.Attached.status:type_name -> posthouse.SubscriptionStatus
+	23, // 12: posthouse.StatusUpdate.status:type_name -> posthouse.SubscriptionStatus
+	34, // 13: posthouse.PartitionLossUpdate.loss:type_name -> posthouse.PartitionLoss
+	34, // 14: posthouse.PartitionLossUpdate.acked_loss:type_name -> posthouse.PartitionLoss
+	15, // [15:15] is the sub-list for method output_type
+	15, // [15:15] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_session_proto_init() }
@@ -2476,7 +2413,7 @@ func file_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_session_proto_rawDesc), len(file_session_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   35,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

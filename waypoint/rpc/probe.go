@@ -3,6 +3,8 @@ package rpc
 import (
 	"sync/atomic"
 	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
 // probeGroup addresses probes. It has no handler, so every node answers NotLeader at once.
@@ -16,13 +18,19 @@ func (h *Hub) Probe(node string) (progress, route bool) {
 	progress = h.probed[node]
 	h.probed[node] = false
 	h.mu.Unlock()
-	return progress, h.net.Send(node, callBody(probeGroup, 0, &request{}))
+	packet, err := newPacket(header{dir: call, group: probeGroup}, &pb.Request{})
+	return progress, err == nil && h.net.Send(node, packet)
 }
 
-// noteProgressLocked records that m arrived from node. A peer sends Ping and Reset even if it receives nothing.
-func (h *Hub) noteProgressLocked(node string, m Message) {
-	if progress, probed := h.probed[node]; probed && !progress && m.Kind() != KindPing && m.Kind() != KindReset {
-		h.probed[node] = true
+// recordProgressLocked records that m arrived from node.
+func (h *Hub) recordProgressLocked(node string, m Message) {
+	switch m.(type) {
+	case *pb.Ping, *pb.SessionReset:
+		// A peer sends these even if it receives nothing.
+	default:
+		if progress, probed := h.probed[node]; probed && !progress {
+			h.probed[node] = true
+		}
 	}
 }
 

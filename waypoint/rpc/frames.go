@@ -1,0 +1,263 @@
+package rpc
+
+import (
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// framed is a message that is encoded by hand, inside a bytes field of pb.Packet.
+//
+// These are the messages that carry payloads or have an entry per AMQP message. Generated code would copy every payload
+// and allocate every entry, whereas these decoders alias the packet and allocate one slice per batch. New fields go at
+// the end of a frame: decoders ignore trailing bytes.
+type framed interface {
+	Message
+	field() protowire.Number
+	appendTo(b []byte) []byte
+	decode(r *reader)
+}
+
+// Field numbers in pb.Packet. They are below 16, so their tags take one byte.
+const (
+	fieldPublishBatch protowire.Number = 6 + iota
+	fieldDeliver
+	fieldOutcome
+	fieldOutcomeAck
+	fieldUploadPart
+	fieldTailChunk
+	fieldPublishAck
+)
+
+func (*PublishBatch) field() protowire.Number { return fieldPublishBatch }
+func (*Deliver) field() protowire.Number      { return fieldDeliver }
+func (*Outcome) field() protowire.Number      { return fieldOutcome }
+func (*OutcomeAck) field() protowire.Number   { return fieldOutcomeAck }
+func (*UploadPart) field() protowire.Number   { return fieldUploadPart }
+func (*TailChunk) field() protowire.Number    { return fieldTailChunk }
+func (*PublishAck) field() protowire.Number   { return fieldPublishAck }
+
+func (m *PublishBatch) Reset() { *m = PublishBatch{} }
+func (m *Deliver) Reset()      { *m = Deliver{} }
+func (m *Outcome) Reset()      { *m = Outcome{} }
+func (m *OutcomeAck) Reset()   { *m = OutcomeAck{} }
+func (m *UploadPart) Reset()   { *m = UploadPart{} }
+func (m *TailChunk) Reset()    { *m = TailChunk{} }
+func (m *PublishAck) Reset()   { *m = PublishAck{} }
+
+// newFramed returns an empty message for a field, or nil if the field does not hold a framed message.
+func newFramed(field protowire.Number) framed {
+	switch field {
+	case fieldPublishBatch:
+		return new(PublishBatch)
+	case fieldDeliver:
+		return new(Deliver)
+	case fieldOutcome:
+		return new(Outcome)
+	case fieldOutcomeAck:
+		return new(OutcomeAck)
+	case fieldUploadPart:
+		return new(UploadPart)
+	case fieldTailChunk:
+		return new(TailChunk)
+	case fieldPublishAck:
+		return new(PublishAck)
+	}
+	return nil
+}
+
+func (m *PublishBatch) appendTo(b []byte) []byte {
+	b = appendUint(b, uint64(len(m.Items)))
+	for i := range m.Items {
+		v := &m.Items[i]
+		b = appendUint(b, v.StreamSeq)
+		b = appendFlags(b, v.Canceled, v.ToQueue, v.TargetSub != 0, v.Key != nil)
+		if v.TargetSub != 0 {
+			b = appendUint(b, v.TargetSub)
+		}
+		if k := v.Key; k != nil {
+			b = append(append(b, k.Producer[:]...), k.ID[:]...)
+			b = appendUint(appendUint(b, k.Window.Millis), k.Window.Messages)
+		}
+		b = appendBytes(appendBytes(b, v.Address), v.Payload)
+		b = appendUint(appendUint(b, v.Upload), v.TailSize)
+	}
+	return b
+}
+
+func (m *PublishBatch) decode(r *reader) {
+	m.Items = makeList[PublishItem](r, 6)
+	for i := range m.Items {
+		v := &m.Items[i]
+		v.StreamSeq = r.uint()
+		flags := r.byte()
+		v.Canceled, v.ToQueue = flags&1 != 0, flags&2 != 0
+		if flags&4 != 0 {
+			v.TargetSub = r.uint()
+		}
+		if flags&8 != 0 {
+			v.Key = new(model.DedupKey)
+			r.fill(v.Key.Producer[:])
+			r.fill(v.Key.ID[:])
+			v.Key.Window.Millis, v.Key.Window.Messages = r.uint(), r.uint()
+		}
+		v.Address, v.Payload = r.string(), r.bytes()
+		v.Upload, v.TailSize = r.uint(), r.uint()
+	}
+}
+
+func (m *PublishAck) appendTo(b []byte) []byte {
+	b = appendUint(appendUint(b, m.Through), uint64(len(m.Exceptions)))
+	var refusal []byte
+	for _, v := range m.Exceptions {
+		b = appendFlags(appendUint(b, v.StreamSeq), v.Refusal != nil)
+		if v.Refusal != nil {
+			var err error
+			if refusal, err = (proto.MarshalOptions{}).MarshalAppend(refusal[:0], v.Refusal); err != nil {
+				refusal = nil // The publish is still refused, without the details.
+			}
+			b = appendBytes(b, refusal)
+		}
+	}
+	return b
+}
+
+func (m *PublishAck) decode(r *reader) {
+	m.Through = r.uint()
+	m.Exceptions = makeList[PublishException](r, 2)
+	for i := range m.Exceptions {
+		v := &m.Exceptions[i]
+		v.StreamSeq = r.uint()
+		if r.byte()&1 != 0 {
+			v.Refusal = new(pb.Refusal)
+			if err := proto.Unmarshal(r.bytes(), v.Refusal); err != nil {
+				r.fail(err)
+			}
+		}
+	}
+}
+
+func (m *Deliver) appendTo(b []byte) []byte {
+	b = appendUint(appendUint(appendUint(b, m.Sub), m.Gen), m.Seq)
+	b = appendUint(appendUint(b, uint64(m.Attempts)), uint64(m.Interrupted))
+	b = appendUint(b, uint64(m.Time))
+	b = appendFlags(b, m.Redelivered, m.Gap != nil)
+	if m.Gap != nil {
+		b = appendGap(b, m.Gap)
+	}
+	b = appendBytes(appendBytes(b, m.Address), m.Payload)
+	b = appendUint(appendUint(b, m.AgeMS), m.TailSize)
+	return appendBytes(b, m.Annotations)
+}
+
+func (m *Deliver) decode(r *reader) {
+	m.Sub, m.Gen, m.Seq = r.uint(), r.uint(), r.uint()
+	m.Attempts, m.Interrupted = r.uint32(), r.uint32()
+	m.Time = int64(r.uint())
+	flags := r.byte()
+	m.Redelivered = flags&1 != 0
+	if flags&2 != 0 {
+		m.Gap = readGap(r)
+	}
+	m.Address, m.Payload = r.string(), r.bytes()
+	m.AgeMS, m.TailSize = r.uint(), r.uint()
+	m.Annotations = r.bytes()
+}
+
+func appendGap(b []byte, g *model.Gap) []byte {
+	b = appendUint(appendUint(b, g.Version), g.Messages)
+	b = appendUint(b, uint64(len(g.Causes)))
+	for _, n := range g.Causes {
+		b = appendUint(b, n)
+	}
+	b = appendUint(b, uint64(len(g.Ranges)))
+	for _, v := range g.Ranges {
+		b = appendUint(appendUint(appendUint(b, v.From), v.Through), v.Messages)
+		b = append(b, byte(v.Cause))
+	}
+	return b
+}
+
+func readGap(r *reader) *model.Gap {
+	g := &model.Gap{Version: r.uint(), Messages: r.uint()}
+	causes := makeList[uint64](r, 1)
+	for i := range causes {
+		causes[i] = r.uint()
+	}
+	copy(g.Causes[:], causes)
+	g.Ranges = makeList[model.GapRange](r, 4)
+	for i := range g.Ranges {
+		g.Ranges[i] = model.GapRange{From: r.uint(), Through: r.uint(), Messages: r.uint(), Cause: model.Cause(r.byte())}
+	}
+	return g
+}
+
+func (m *Outcome) appendTo(b []byte) []byte {
+	b = appendUint(appendUint(b, m.Sub), m.Gen)
+	b = appendUint(b, uint64(len(m.Items)))
+	for i := range m.Items {
+		v := &m.Items[i]
+		b = appendUint(appendUint(appendUint(b, v.Seq), uint64(v.Attempts)), v.GapVersion)
+		b = append(b, byte(v.State), v.Flags)
+		if v.Flags&FlagOversized != 0 {
+			b = appendUint(appendUint(b, v.Size), v.Limit)
+		}
+		b = appendBytes(b, v.Encoded)
+	}
+	return b
+}
+
+func (m *Outcome) decode(r *reader) {
+	m.Sub, m.Gen = r.uint(), r.uint()
+	m.Items = makeList[OutcomeItem](r, 6)
+	for i := range m.Items {
+		v := &m.Items[i]
+		v.Seq, v.Attempts, v.GapVersion = r.uint(), r.uint32(), r.uint()
+		v.State, v.Flags = OutcomeState(r.byte()), r.byte()
+		if v.Flags&FlagOversized != 0 {
+			v.Size, v.Limit = r.uint(), r.uint()
+		}
+		v.Encoded = r.bytes()
+	}
+}
+
+func (m *OutcomeAck) appendTo(b []byte) []byte {
+	b = appendUint(appendUint(b, m.Sub), m.Gen)
+	b = appendUint(b, uint64(len(m.Items)))
+	for _, v := range m.Items {
+		b = appendUint(appendUint(b, v.Seq), uint64(v.Attempts))
+	}
+	return b
+}
+
+func (m *OutcomeAck) decode(r *reader) {
+	m.Sub, m.Gen = r.uint(), r.uint()
+	m.Items = makeList[DeliveryID](r, 2)
+	for i := range m.Items {
+		m.Items[i] = DeliveryID{Seq: r.uint(), Attempts: r.uint32()}
+	}
+}
+
+func (m *UploadPart) appendTo(b []byte) []byte {
+	b = appendUint(appendUint(b, m.Upload), m.Offset)
+	return appendBytes(appendBytes(b, m.Address), m.Payload)
+}
+
+func (m *UploadPart) decode(r *reader) {
+	m.Upload, m.Offset = r.uint(), r.uint()
+	m.Address, m.Payload = r.string(), r.bytes()
+}
+
+func (m *TailChunk) appendTo(b []byte) []byte {
+	b = appendUint(appendUint(b, m.Sub), m.Gen)
+	b = appendUint(appendUint(b, m.Seq), m.Offset)
+	return appendFlags(appendBytes(b, m.Payload), m.Gone)
+}
+
+func (m *TailChunk) decode(r *reader) {
+	m.Sub, m.Gen = r.uint(), r.uint()
+	m.Seq, m.Offset = r.uint(), r.uint()
+	m.Payload, m.Gone = r.bytes(), r.byte()&1 != 0
+}

@@ -1,0 +1,176 @@
+package rpc
+
+import (
+	"strconv"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// This file defines the session messages that are framed by hand; see framed. All others are in pb/session.proto.
+//
+// A message larger than MaxInlineBytes is split into a head, which has everything that the waypoint must inspect, and a
+// tail. The router first uploads the tail in UploadParts, which are committed one by one. It then publishes the head like
+// any other message, with a reference to the upload. On the way out, Deliver carries the head, and the router fetches the
+// tail in TailChunks as its consumer reads it.
+
+// Size limits of session messages.
+const (
+	// MaxInlineBytes is the size of the largest message that is published without an upload.
+	MaxInlineBytes = 1 << 20
+	// MaxPartBytes bounds the payload of an UploadPart or a TailChunk.
+	MaxPartBytes = 256 << 10
+	// MaxFetchBytes bounds the range that one pb.FetchTail requests.
+	MaxFetchBytes = 1 << 20
+	// MaxOutcomeBytes bounds OutcomeItem.Encoded and Deliver.Annotations.
+	MaxOutcomeBytes = 4 << 10
+	// MaxUnackedPerMessage bounds the lists of a pb.Attach or pb.AttachPrefix, so that it fits into a packet.
+	MaxUnackedPerMessage = 32 << 10
+	// MaxLeaseAddresses bounds the addresses in a pb.LeaseUpdate, so that it fits into a packet whatever their lengths.
+	MaxLeaseAddresses = 1000
+)
+
+// PublishBatch carries consecutive messages of the session's publish stream (client to leader).
+type PublishBatch struct {
+	Items []PublishItem
+}
+
+// PublishItem is one message of a PublishBatch.
+type PublishItem struct {
+	// StreamSeq is the message's sequence number in the publish stream. The numbers have no gaps.
+	StreamSeq uint64
+	// Canceled means that the router has already reported an unknown outcome to the publisher. Unless the shard has applied
+	// StreamSeq, it records a refusal. Address and Payload are empty.
+	Canceled bool
+	// ToQueue means that the address is a queue. The shard refuses the message if the queue no longer exists, even if
+	// other subscriptions match.
+	ToQueue bool
+	Address string
+	// Payload is the encoded AMQP message, or the head of a large one.
+	Payload []byte
+	// Upload identifies the completed upload with the tail of a large message, and TailSize is its length in bytes. Both
+	// are 0 if Payload is the whole message.
+	Upload, TailSize uint64
+	// TargetSub restricts the message to one subscription; 0 means all. If that subscription is gone, the message goes to
+	// the address's queue, or is refused.
+	TargetSub uint64
+	// Key identifies the message for deduplication. It may be nil.
+	Key *model.DedupKey
+}
+
+// PublishAck acknowledges all publishes of the stream up to and including Through (leader to client). They are stored,
+// except for those listed.
+type PublishAck struct {
+	Through    uint64
+	Exceptions []PublishException
+}
+
+// PublishException identifies a publish that was not stored.
+type PublishException struct {
+	StreamSeq uint64
+	Refusal   *pb.Refusal // nil if the message was unmatched
+}
+
+// Unmatched reports whether no subscription matched the message. The rules for direct messages then apply.
+func (e PublishException) Unmatched() bool { return e.Refusal == nil }
+
+// UploadPart carries part of the tail of a large message (client to leader). The parts of an upload are contiguous and in
+// order; a repeated part is acknowledged again.
+//
+// The first part is subject to admission, in place of the later publish. Further parts are refused only if a disk is
+// full or the shard has dropped the upload.
+type UploadPart struct {
+	Upload  uint64 // rises from 1 within a publish stream, and is never reused
+	Offset  uint64 // of Payload within the tail
+	Address string // to which the message will be published
+	Payload []byte // at most MaxPartBytes
+}
+
+// Deliver carries one message to a link (leader to client).
+type Deliver struct {
+	Sub, Gen    uint64
+	Seq         uint64     // the message's position in the shard
+	Attempts    uint32     // unsuccessful attempts reported before this one; with Seq it identifies the delivery
+	Interrupted uint32     // further attempts that may have been lost with a router; delivery-count includes both
+	Redelivered bool       // the consumer may have seen the message: first-acquirer=false
+	Time        int64      // when the message was stored, in Unix milliseconds
+	Gap         *model.Gap // the unacknowledged gap, if it has grown since it was last sent; byte counts are not sent
+	Address     string
+	Payload     []byte // the encoded AMQP message, or the head of a large one
+	TailSize    uint64 // bytes that follow Payload, to be requested with pb.FetchTail
+	AgeMS       uint64 // how long the message was stored, if it has a TTL; otherwise 0
+	Annotations []byte // an encoded modified outcome with the annotations of earlier outcomes
+}
+
+// TailChunk responds to pb.FetchTail (leader to client).
+type TailChunk struct {
+	Sub, Gen uint64
+	Seq      uint64
+	Offset   uint64 // of Payload within the tail
+	Payload  []byte // at most MaxPartBytes
+	Gone     bool   // the message was dropped meanwhile, so no more chunks follow
+}
+
+// Outcome reports the outcomes of deliveries (client to leader). The leader acknowledges every item with an OutcomeAck,
+// even if the delivery no longer exists.
+type Outcome struct {
+	Sub, Gen uint64
+	Items    []OutcomeItem
+}
+
+// OutcomeItem is the outcome of one delivery.
+type OutcomeItem struct {
+	Seq        uint64
+	Attempts   uint32 // as in the Deliver; the outcome of a superseded attempt is acknowledged and ignored
+	GapVersion uint64 // of the gap that came with the delivery, or 0; acknowledging the delivery acknowledges the gap
+	State      OutcomeState
+	Flags      uint8
+	Encoded    []byte // the consumer's AMQP outcome, if it has more than State and Flags express
+
+	Size, Limit uint64 // with FlagOversized: the size of the delivery and the link's max-message-size, in bytes
+}
+
+// OutcomeState is a terminal delivery state (AMQP 3.4).
+type OutcomeState uint8
+
+// The values are part of the wire format.
+const (
+	Accepted OutcomeState = 1
+	Released OutcomeState = 2
+	Modified OutcomeState = 3
+	Rejected OutcomeState = 4
+)
+
+func (s OutcomeState) String() string {
+	switch s {
+	case Accepted:
+		return "accepted"
+	case Released:
+		return "released"
+	case Modified:
+		return "modified"
+	case Rejected:
+		return "rejected"
+	}
+	return "outcome-" + strconv.Itoa(int(s))
+}
+
+// Flags of a modified outcome (AMQP 3.4.5).
+const (
+	FlagFailed        uint8 = 1 // delivery-failed: raises delivery-count and, without FlagUncounted, the failure count
+	FlagUndeliverable uint8 = 2 // undeliverable-here: the message must not go to this link again
+	FlagUncounted     uint8 = 4 // the consumer did not report the failure, so it does not count toward max-deliveries
+	FlagOversized     uint8 = 8 // with FlagUndeliverable: the router did not send it, because of the link's max-message-size
+)
+
+// OutcomeAck reports that outcomes are committed (leader to client).
+type OutcomeAck struct {
+	Sub, Gen uint64
+	Items    []DeliveryID
+}
+
+// DeliveryID identifies one attempt to deliver a message to a subscription.
+type DeliveryID struct {
+	Seq      uint64
+	Attempts uint32
+}
