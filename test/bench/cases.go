@@ -9,51 +9,51 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// benchCase is one line of the table.
+// benchCase is one row of the table.
 type benchCase struct {
 	name string
-	size int    // bytes a message, for the throughput
-	base string // the case that its ratios are to
+	size int    // bytes per message
+	base string // the case that its ratios refer to
 	run  func(e *environment) (result, error)
 
 	boundBytes bool // the case fails if it writes many more bytes per message than its base; see checkBytes
 }
 
-// environment is what cases share.
+// environment is the state that all cases share.
 type environment struct {
 	t       testing.TB
 	nodes   []*proc.Node
-	routers []*proc.Node // behind the first one, and each other
+	routers []*proc.Node // a chain that starts at the first node
 	dir     string
 	scale   scale
 	topic   int
 }
 
-// scale is how large the cases are.
+// scale sets the size of the cases.
 type scale struct {
-	length  time.Duration // how long each publishes
-	backlog int           // messages that are replayed
-	long    int           // messages of a long backlog, which nobody reads
+	length  time.Duration // how long each case publishes
+	backlog int           // messages to replay
+	long    int           // messages in a long, unread backlog
 	many    int           // subscriptions on one topic
 }
 
 var (
 	full  = scale{length: 3 * time.Second, backlog: 100_000, long: 5_000_000, many: 10_000}
-	quick = scale{length: 200 * time.Millisecond, backlog: 2000, long: 10_000, many: 200} // shows that all cases work, and little else
+	quick = scale{length: 200 * time.Millisecond, backlog: 2000, long: 10_000, many: 200} // only checks that every case works
 )
 
-// newTopic is an address that no case has used.
+// newTopic returns an unused address.
 func (e *environment) newTopic() string {
 	e.topic++
 	return fmt.Sprintf("bench.%d", e.topic)
 }
 
-// timed calls op from n goroutines until the time is over, and counts.
+// timed calls op from n goroutines for the configured time, and counts the calls.
 func (e *environment) timed(n int, op func(worker int) error) (result, error) {
 	return e.load(n, false, op)
 }
 
-// timedEach does the same and takes the time of each call.
+// timedEach is like timed, but also records the latency of each call.
 func (e *environment) timedEach(n int, op func(worker int) error) (result, error) {
 	return e.load(n, true, op)
 }
@@ -61,11 +61,11 @@ func (e *environment) timedEach(n int, op func(worker int) error) (result, error
 func (e *environment) load(n int, each bool, op func(worker int) error) (result, error) {
 	var wg sync.WaitGroup
 	parts, errs := make([]result, n), make([]error, n)
-	began := time.Now()
+	start := time.Now()
 	for w := range n {
 		wg.Go(func() {
 			now := time.Now()
-			for errs[w] == nil && now.Sub(began) < e.scale.length {
+			for errs[w] == nil && now.Sub(start) < e.scale.length {
 				start := now
 				errs[w] = op(w)
 				now = time.Now()
@@ -80,7 +80,7 @@ func (e *environment) load(n int, each bool, op func(worker int) error) (result,
 		})
 	}
 	wg.Wait()
-	r := result{took: time.Since(began)}
+	r := result{took: time.Since(start)}
 	for w := range n {
 		if errs[w] != nil {
 			return r, errs[w]
@@ -91,7 +91,7 @@ func (e *environment) load(n int, each bool, op func(worker int) error) (result,
 	return r, nil
 }
 
-func allCases(of scale) []benchCase {
+func allCases(s scale) []benchCase {
 	const fsyncs = "machine/fsync-4KiB"
 	cases := []benchCase{
 		{name: fsyncs, size: 4096, run: fsync},
@@ -131,16 +131,16 @@ func allCases(of scale) []benchCase {
 		name := map[bool]string{false: "durable/attach/new-address", true: "durable/attach/known-address"}[known]
 		cases = append(cases, benchCase{name: name, base: fsyncs, run: attach(known)})
 	}
-	for _, backlog := range []int{0, 1, of.long} {
+	for _, backlog := range []int{0, 1, s.long} {
 		cases = append(cases, benchCase{name: fmt.Sprintf("durable/attach/backlog-%d", backlog), base: "durable/attach/backlog-1", run: attachTo(backlog)})
 	}
-	for _, n := range []int{1, 100, of.many} {
-		add := func(what string, run func(*environment) (result, error)) {
-			cases = append(cases, benchCase{name: fmt.Sprintf("durable/fan-out/%d-%s/128B", n, what), size: 128, base: "durable/fan-out/1-idle/128B", run: run,
-				boundBytes: what == "idle"})
+	for _, n := range []int{1, 100, s.many} {
+		add := func(command string, run func(*environment) (result, error)) {
+			cases = append(cases, benchCase{name: fmt.Sprintf("durable/fan-out/%d-%s/128B", n, command), size: 128, base: "durable/fan-out/1-idle/128B", run: run,
+				boundBytes: command == "idle"})
 		}
-		add("idle", idle(128, n, roomy))
-		add("overflowing", idle(128, n, tight))
+		add("idle", idle(128, n, highLimits))
+		add("overflowing", idle(128, n, lowLimits))
 		add("consuming", consuming(128, n))
 	}
 	return append(cases, benchCase{name: "durable/ten-subscriptions/128B", size: 128, base: "durable/publish/1-publishers/window-1000/128B", run: ten(128)})

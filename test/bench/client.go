@@ -13,30 +13,30 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// client is a connection of the load: one sending or receiving link.
+// client is a connection with one sending or receiving link.
 type client struct {
 	endpoint.BaseHandler
 	conn *endpoint.Conn
 	done chan struct{}
-	up   chan error // the link is attached, or was refused
+	up   chan error // the result of the attach
 
-	// of a publisher
+	// Publisher state.
 	sender   *endpoint.Sender
 	mu       sync.Mutex
-	room     *sync.Cond
-	flying   int
+	changed  *sync.Cond
+	inFlight int
 	window   int
 	settled  bool
 	failed   error
 	accepted atomic.Int64
-	refused  atomic.Int64 // answered, but with something else
+	refused  atomic.Int64 // outcomes other than accepted
 
-	// of a subscriber
-	receiver *endpoint.Receiver
-	asked    time.Time     // when the attach was sent
-	answered time.Duration // how long its answer took
-	received atomic.Int64
-	keeps    bool // it settles nothing, and gives no more credit
+	// Subscriber state.
+	receiver      *endpoint.Receiver
+	attachSent    time.Time // when the attach was sent
+	attachLatency time.Duration
+	received      atomic.Int64
+	passive       bool // never settle or replenish credit
 }
 
 func dial(address string, c *client, begin func(s *endpoint.Session) error) error {
@@ -50,19 +50,19 @@ func dial(address string, c *client, begin func(s *endpoint.Session) error) erro
 	case err := <-c.up:
 		return err
 	case <-time.After(30 * time.Second):
-		return fmt.Errorf("no answer to the attach at %s", address)
+		return fmt.Errorf("no attach response from %s", address)
 	}
 }
 
-// run runs a client's connection.
+// run starts a client's connection.
 func run(nc net.Conn, c *client, cfg endpoint.Config, h endpoint.Handler) {
-	c.room = sync.NewCond(&c.mu)
+	c.changed = sync.NewCond(&c.mu)
 	c.done = make(chan struct{})
 	c.conn = endpoint.Client(nc, cfg, h)
 	go func() { defer close(c.done); c.conn.Run(context.Background()) }()
 }
 
-// opener begins the session and link when the connection is open.
+// opener starts the session and link once the connection is open.
 type opener struct {
 	*client
 	begin func(s *endpoint.Session) error
@@ -83,7 +83,7 @@ func (c *client) Attached(l endpoint.Link) {
 	case *endpoint.Sender:
 		c.sender = l
 	case *endpoint.Receiver:
-		c.receiver, c.answered = l, time.Since(c.asked)
+		c.receiver, c.attachLatency = l, time.Since(c.attachSent)
 	}
 	c.up <- nil
 }
@@ -96,11 +96,11 @@ func (c *client) Detached(_ endpoint.Link, d endpoint.Detached) {
 	}
 	c.mu.Lock()
 	c.failed = err
-	c.room.Broadcast()
+	c.changed.Broadcast()
 	c.mu.Unlock()
 }
 
-// failure is why a link was detached, nil if none was.
+// failure returns the error with which the link was detached, or nil.
 func (c *client) failure() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -109,7 +109,7 @@ func (c *client) failure() error {
 
 func (c *client) Credit(*endpoint.Sender) {
 	c.mu.Lock()
-	c.room.Broadcast()
+	c.changed.Broadcast()
 	c.mu.Unlock()
 }
 
@@ -123,13 +123,13 @@ func (c *client) Outcome(_ *endpoint.Sender, o *endpoint.Outcome) {
 		c.refused.Add(1)
 	}
 	c.mu.Lock()
-	c.flying--
-	c.room.Broadcast()
+	c.inFlight--
+	c.changed.Broadcast()
 	c.mu.Unlock()
 }
 
 func (c *client) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
-	if !c.keeps {
+	if !c.passive {
 		b := r.Conn().Batch()
 		if !d.Settled {
 			r.Settle(d.Ref, amqp.Accepted{}, b)
@@ -144,7 +144,7 @@ func (c *client) close() {
 	<-c.done
 }
 
-// newPublisher attaches a link that sends to a topic with a window of messages unanswered.
+// newPublisher attaches a sender with at most window unsettled messages.
 func newPublisher(node, topic string, window int, settled bool) (*client, error) {
 	c := &client{window: window, settled: settled}
 	mode := amqp.SenderUnsettled
@@ -158,19 +158,19 @@ func newPublisher(node, topic string, window int, settled bool) (*client, error)
 	return c, err
 }
 
-// publish sends one message and returns when it is on its way.
+// publish sends a message without waiting for its outcome.
 func (c *client) publish(payload []byte) error {
 	for {
 		c.mu.Lock()
-		for c.failed == nil && c.flying >= c.window && !c.settled {
-			c.room.Wait()
+		for c.failed == nil && c.inFlight >= c.window && !c.settled {
+			c.changed.Wait()
 		}
 		if c.failed != nil {
 			defer c.mu.Unlock()
 			return c.failed
 		}
 		if !c.settled {
-			c.flying++
+			c.inFlight++
 		}
 		c.mu.Unlock()
 		_, err := c.sender.Send(&endpoint.Outgoing{Tail: payload, Settled: c.settled}, nil)
@@ -179,21 +179,21 @@ func (c *client) publish(payload []byte) error {
 		}
 		c.mu.Lock()
 		if !c.settled {
-			c.flying--
+			c.inFlight--
 		}
 		if c.sender.Credit() == 0 && c.failed == nil {
-			c.room.Wait()
+			c.changed.Wait()
 		}
 		c.mu.Unlock()
 	}
 }
 
-// flush waits for all answers. It is an error if one was anything but accepted.
+// flush waits for all outcomes, and returns an error unless all were accepted.
 func (c *client) flush() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for c.failed == nil && c.flying > 0 {
-		c.room.Wait()
+	for c.failed == nil && c.inFlight > 0 {
+		c.changed.Wait()
 	}
 	if n := c.refused.Load(); n > 0 && c.failed == nil {
 		return fmt.Errorf("%d messages were not accepted", n)
@@ -201,15 +201,15 @@ func (c *client) flush() error {
 	return c.failed
 }
 
-// ask publishes one message and waits for its answer.
-func (c *client) ask(payload []byte) error {
+// publishSync sends a message and waits for its outcome.
+func (c *client) publishSync(payload []byte) error {
 	if err := c.publish(payload); err != nil {
 		return err
 	}
 	return c.flush()
 }
 
-// newSubscriber attaches a link that receives from a topic; a name makes it durable.
+// newSubscriber attaches a receiver, which is durable if name is not empty.
 func newSubscriber(node, topic, name string, credit uint32) (*client, error) {
 	c := &client{}
 	return c, c.subscribe(node, topic, name, credit)
@@ -221,13 +221,13 @@ func (c *client) subscribe(node, topic, name string, credit uint32) error {
 		a = durableAttach(topic, name)
 	}
 	return dial(node, c, func(s *endpoint.Session) error {
-		c.asked = time.Now()
+		c.attachSent = time.Now()
 		_, err := s.NewReceiver(a, credit, nil)
 		return err
 	})
 }
 
-// durableAttach is the attach to a durable subscription, which makes it if there is none.
+// durableAttach returns the attach that creates or resumes a durable subscription.
 func durableAttach(topic, name string) amqp.Attach {
 	return amqp.Attach{
 		Name: name, Source: &amqp.Source{Address: topic, Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}, Target: &amqp.Target{Address: "bench"},
@@ -235,7 +235,7 @@ func durableAttach(topic, name string) amqp.Attach {
 	}
 }
 
-// message is an encoded message with a body of size bytes.
+// message returns an encoded message with a body of size bytes.
 func message(size int) []byte {
 	body := make([]byte, size)
 	binary.LittleEndian.PutUint64(body, uint64(size))

@@ -11,9 +11,9 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// crowd measures what many clients cost one node: how fast they come, and the memory of each. It fails if a node with all the connections has more
-// than so many MiB; 0: never.
-func crowd(t testing.TB, o tableOptions, most float64) error {
+// crowd measures the attach rate and the memory per client with many clients on one node. It fails if the node uses
+// more than bound MiB, unless bound is 0.
+func crowd(t testing.TB, o tableOptions, bound float64) error {
 	connections, links := 10_000, 5_000
 	if o.scale == quick {
 		connections, links = 500, 500
@@ -26,19 +26,19 @@ func crowd(t testing.TB, o tableOptions, most float64) error {
 	for _, c := range []struct {
 		name, what string
 		count      int
-		come       func(n *proc.Node, count int) (leave func(), err error)
+		connect    func(n *proc.Node, count int) (leave func(), err error)
 	}{
 		{"connections", "connections with one subscriber each", connections, oneLinkEach},
 		{"links", "subscribers on one connection", links, linksOnOne},
 	} {
 		before := settledRSS(n)
-		began := time.Now()
-		leave, err := c.come(n, c.count)
+		start := time.Now()
+		leave, err := c.connect(n, c.count)
 		if err != nil {
 			leave()
 			return fmt.Errorf("%s: %w", c.what, err)
 		}
-		took := time.Since(began)
+		took := time.Since(start)
 		rss := settledRSS(n)
 		each, rate := (rss-before)/int64(c.count), float64(c.count)/took.Seconds()
 		if o.format == "go" {
@@ -47,8 +47,8 @@ func crowd(t testing.TB, o tableOptions, most float64) error {
 			fmt.Printf("%-44s %10d %14.0f %14d %8d MiB\n", c.what, c.count, rate, each, rss>>20)
 		}
 		leave()
-		if most > 0 && float64(rss)/(1<<20) > most {
-			return fmt.Errorf("a node with %d %s has %d MiB, more than %.0f", c.count, c.what, rss>>20, most)
+		if bound > 0 && float64(rss)/(1<<20) > bound {
+			return fmt.Errorf("a node with %d %s uses %d MiB, more than %.0f", c.count, c.what, rss>>20, bound)
 		}
 		n.Kill()
 		n.Restart()
@@ -57,7 +57,7 @@ func crowd(t testing.TB, o tableOptions, most float64) error {
 	return nil
 }
 
-// settledRSS is a node's memory when it has stopped changing.
+// settledRSS returns a node's memory once it has stopped changing.
 func settledRSS(n *proc.Node) int64 {
 	last := n.RSS()
 	for range 20 {

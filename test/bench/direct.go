@@ -2,7 +2,7 @@ package main
 
 import "time"
 
-// direct is a publisher and some subscribers at one node.
+// direct measures one publisher and subs subscribers at one node.
 func direct(size, subs int, settled bool) func(*environment) (result, error) {
 	return func(e *environment) (result, error) {
 		topic, node := e.newTopic(), e.nodes[0].AMQP
@@ -19,7 +19,8 @@ func direct(size, subs int, settled bool) func(*environment) (result, error) {
 	}
 }
 
-// publishDirect publishes at a node until the time is over. What came through to a subscriber counts, if the messages are presettled: those that it can't take are dropped.
+// publishDirect publishes for the configured time. For pre-settled messages it counts only those that reach the
+// subscriber, since the rest are dropped.
 func publishDirect(e *environment, node, topic string, size int, settled bool, to *client) (result, error) {
 	p, err := newPublisher(node, topic, 1000, settled)
 	if err != nil {
@@ -31,11 +32,11 @@ func publishDirect(e *environment, node, topic string, size int, settled bool, t
 	if err != nil {
 		return result{}, err
 	}
-	began := time.Now()
+	start := time.Now()
 	if err := p.flush(); err != nil {
 		return result{}, err
 	}
-	sent.took += time.Since(began)
+	sent.took += time.Since(start)
 	if !settled {
 		return sent, nil
 	}
@@ -46,7 +47,7 @@ func publishDirect(e *environment, node, topic string, size int, settled bool, t
 	return sent, nil
 }
 
-// directOneByOne is how long a message takes to its subscriber and the subscriber's outcome to the publisher, who waits for it.
+// directOneByOne measures the end-to-end round trip of a message and its outcome.
 func directOneByOne(size int) func(*environment) (result, error) {
 	return func(e *environment) (result, error) {
 		topic, node := "end-to-end."+e.newTopic(), e.nodes[0].AMQP
@@ -61,6 +62,6 @@ func directOneByOne(size int) func(*environment) (result, error) {
 		}
 		defer p.close()
 		payload := message(size)
-		return e.timedEach(1, func(int) error { return p.ask(payload) })
+		return e.timedEach(1, func(int) error { return p.publishSync(payload) })
 	}
 }

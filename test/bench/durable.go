@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// captured makes a durable subscription on a topic that nobody reads.
-func captured(e *environment, topic string) error {
+// createSubscription creates a durable subscription on a topic and detaches from it.
+func createSubscription(e *environment, topic string) error {
 	s, err := newSubscriber(e.nodes[0].AMQP, topic, "sub-"+topic, 0)
 	if err != nil {
 		return err
@@ -17,19 +17,19 @@ func captured(e *environment, topic string) error {
 	return nil
 }
 
-// durable is publishing to a durable subscription whose subscriber is away. Publishers are spread over the nodes. With a window
-// of 1, each message's answer is timed.
+// durable measures publishing to a detached durable subscription, with the publishers spread over the nodes. With a
+// window of 1 it also records latencies.
 func durable(size, publishers, window int) func(*environment) (result, error) {
 	return func(e *environment) (result, error) {
 		topic := e.newTopic()
-		if err := captured(e, topic); err != nil {
+		if err := createSubscription(e, topic); err != nil {
 			return result{}, err
 		}
 		return publishing(e, topic, size, publishers, window)
 	}
 }
 
-// publishing is the load of durable, and what it costs.
+// publishing runs the load of durable, and records its disk cost.
 func publishing(e *environment, topic string, size, publishers, window int) (result, error) {
 	all := make([]*client, publishers)
 	for i := range all {
@@ -42,45 +42,45 @@ func publishing(e *environment, topic string, size, publishers, window int) (res
 	payload := message(size)
 	return e.costing(func() (result, error) {
 		if window == 1 {
-			return e.timedEach(publishers, func(w int) error { return all[w].ask(payload) })
+			return e.timedEach(publishers, func(w int) error { return all[w].publishSync(payload) })
 		}
 		r, err := e.timed(publishers, func(w int) error { return all[w].publish(payload) })
 		if err != nil {
 			return r, err
 		}
-		began := time.Now()
+		start := time.Now()
 		for _, p := range all {
 			if err := p.flush(); err != nil {
 				return r, err
 			}
 		}
-		r.took += time.Since(began)
+		r.took += time.Since(start)
 		return r, nil
 	})
 }
 
-// replay is reading a backlog, each message confirmed.
+// replay measures consuming a backlog, with an acknowledgement for each message.
 func replay(size int) func(*environment) (result, error) {
 	return func(e *environment) (result, error) {
 		topic := e.newTopic()
-		if err := captured(e, topic); err != nil {
+		if err := createSubscription(e, topic); err != nil {
 			return result{}, err
 		}
 		backlog := e.scale.backlog
 		if err := fill(e, topic, size, backlog); err != nil {
 			return result{}, err
 		}
-		began := time.Now()
+		start := time.Now()
 		s, err := newSubscriber(e.nodes[1%len(e.nodes)].AMQP, topic, "sub-"+topic, 5000)
 		if err != nil {
 			return result{}, err
 		}
 		defer s.close()
-		return result{ops: backlog, took: wait(s, int64(backlog), began)}, nil
+		return result{ops: backlog, took: wait(s, int64(backlog), start)}, nil
 	}
 }
 
-// fill publishes a backlog, at all nodes at once.
+// fill publishes a backlog at all nodes concurrently.
 func fill(e *environment, topic string, size, messages int) error {
 	var wg sync.WaitGroup
 	errs := make([]error, len(e.nodes))
@@ -106,14 +106,14 @@ func publishAll(node, topic string, size, messages int) error {
 	return p.flush()
 }
 
-func wait(s *client, n int64, began time.Time) time.Duration {
+func wait(s *client, n int64, start time.Time) time.Duration {
 	for s.received.Load() < n {
 		time.Sleep(time.Millisecond)
 	}
-	return time.Since(began)
+	return time.Since(start)
 }
 
-// ten is one topic with ten durable subscriptions, published to and consumed at once: operations are deliveries.
+// ten measures deliveries per second on a topic with ten consumed durable subscriptions.
 func ten(size int) func(*environment) (result, error) {
 	return func(e *environment) (result, error) {
 		topic := e.newTopic()
@@ -132,7 +132,7 @@ func ten(size int) func(*environment) (result, error) {
 		}
 		defer p.close()
 		payload := message(size)
-		began := time.Now()
+		start := time.Now()
 		sent, err := e.timed(1, func(int) error { return p.publish(payload) })
 		if err != nil {
 			return result{}, err
@@ -142,7 +142,7 @@ func ten(size int) func(*environment) (result, error) {
 		}
 		r := result{}
 		for _, s := range subs {
-			r.took = wait(s, int64(sent.ops), began)
+			r.took = wait(s, int64(sent.ops), start)
 			r.ops += sent.ops
 		}
 		return r, nil

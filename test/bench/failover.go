@@ -20,22 +20,22 @@ type failoverOptions struct {
 const maxPause = 10 * time.Second
 
 // checkPauses returns an error if the median of the pauses exceeds bound, or if any of them exceeds maxPause.
-func checkPauses(what string, pauses []time.Duration, bound time.Duration) error {
+func checkPauses(command string, pauses []time.Duration, bound time.Duration) error {
 	switch median, worst := percentile(pauses, 50), percentile(pauses, 100); {
 	case bound == 0:
 	case median > bound:
-		return fmt.Errorf("the median pause in %s is %v; the limit is %v", what, median.Round(time.Millisecond), bound)
+		return fmt.Errorf("the median pause in %s is %v; the limit is %v", command, median.Round(time.Millisecond), bound)
 	case worst > max(bound, maxPause):
-		return fmt.Errorf("the longest pause in %s is %v; the limit is %v", what, worst.Round(time.Millisecond), max(bound, maxPause))
+		return fmt.Errorf("the longest pause in %s is %v; the limit is %v", command, worst.Round(time.Millisecond), max(bound, maxPause))
 	}
 	return nil
 }
 
-// stop is what one leader's death did to a publisher and a subscriber at the other nodes.
-type stop struct {
-	publishing time.Duration // the longest time in which no message was accepted
-	delivery   time.Duration // the longest time in which none was delivered
-	elections  uint64        // terms of the shard that began
+// outage is the effect of one leader failure on clients at the other nodes.
+type outage struct {
+	publishing time.Duration // the longest time without an accepted message
+	delivery   time.Duration // the longest time without a delivery
+	elections  uint64        // new terms of the shard
 }
 
 // failover kills the leader of a topic's shard repeatedly, and checks the pauses that clients of the other nodes see.
@@ -66,30 +66,29 @@ func failover(t testing.TB, o failoverOptions) error {
 	return errors.Join(errs...)
 }
 
-// oneFailover kills the leader of the topic's shard under a publisher and a subscriber at the two other nodes, looks for as long as
-// it takes, and starts the node again.
-func oneFailover(c *proc.Cluster, topic string) (stop, error) {
-	const watched = 5 * time.Second // at least: a second stop, as the leaders settle, counts as well
+// oneFailover kills the leader of the topic's shard under load, waits for traffic to resume, and restarts the node.
+func oneFailover(c *proc.Cluster, topic string) (outage, error) {
+	const watched = 5 * time.Second // minimum observation time, which also catches a second pause
 	name := "sub-" + topic
 	s, err := makeSubscription(c.Nodes[0], name, topic, admin.Limits{})
 	if err != nil {
-		return stop{}, err
+		return outage{}, err
 	}
 	leader := c.Leader(s.Shard, 30*time.Second)
 	others := c.Others(leader)
 	sub, err := newSubscriber(others[0].AMQP, topic, name, 1000)
 	if err != nil {
-		return stop{}, err
+		return outage{}, err
 	}
 	defer sub.close()
 	p, err := newPublisher(others[1].AMQP, topic, 10, false)
 	if err != nil {
-		return stop{}, err
+		return outage{}, err
 	}
 	defer p.close()
 	before, err := term(others[0], s.Shard)
 	if err != nil {
-		return stop{}, err
+		return outage{}, err
 	}
 	halt, failed := make(chan struct{}), make(chan error, 1)
 	go func() {
@@ -110,49 +109,49 @@ func oneFailover(c *proc.Cluster, topic string) (stop, error) {
 	accepted, delivered := &pause{count: &p.accepted}, &pause{count: &sub.received}
 	for end := time.Now().Add(time.Minute); sub.received.Load() < 1000; time.Sleep(time.Millisecond) {
 		if time.Now().After(end) {
-			return stop{}, fmt.Errorf("nothing flows before the leader is killed")
+			return outage{}, fmt.Errorf("no traffic before the leader is killed")
 		}
 	}
 	leader.Kill()
-	began := time.Now()
-	accepted.start(began)
-	delivered.start(began)
+	start := time.Now()
+	accepted.start(start)
+	delivered.start(start)
 	for {
 		now := time.Now()
-		accepted.look(now)
-		delivered.look(now)
-		if took := now.Sub(began); took > watched && accepted.moving(now) && delivered.moving(now) {
+		accepted.sample(now)
+		delivered.sample(now)
+		if took := now.Sub(start); took > watched && accepted.moving(now) && delivered.moving(now) {
 			break
 		} else if took > time.Minute {
-			return stop{}, fmt.Errorf("a minute after the leader's death, the last message was accepted %v and the last delivered %v ago",
+			return outage{}, fmt.Errorf("a minute after the kill, the last accept was %v ago and the last delivery %v ago",
 				now.Sub(accepted.last), now.Sub(delivered.last))
 		}
 		time.Sleep(time.Millisecond)
 	}
 	close(halt)
 	if err := <-failed; err != nil {
-		return stop{}, err
+		return outage{}, err
 	}
 	after, err := term(others[0], s.Shard)
 	if err != nil {
-		return stop{}, err
+		return outage{}, err
 	}
 	leader.Restart()
 	c.WaitReady(60 * time.Second)
-	return stop{publishing: accepted.longest, delivery: delivered.longest, elections: after - before}, nil
+	return outage{publishing: accepted.longest, delivery: delivered.longest, elections: after - before}, nil
 }
 
-// pause finds the longest time in which a count did not grow.
+// pause tracks the longest time in which a counter did not grow.
 type pause struct {
 	count   interface{ Load() int64 }
 	seen    int64
-	last    time.Time // it grew
+	last    time.Time // when the counter last grew
 	longest time.Duration
 }
 
 func (p *pause) start(now time.Time) { p.seen, p.last = p.count.Load(), now }
 
-func (p *pause) look(now time.Time) {
+func (p *pause) sample(now time.Time) {
 	p.longest = max(p.longest, now.Sub(p.last))
 	if n := p.count.Load(); n != p.seen {
 		p.seen, p.last = n, now
@@ -161,7 +160,7 @@ func (p *pause) look(now time.Time) {
 
 func (p *pause) moving(now time.Time) bool { return now.Sub(p.last) < 100*time.Millisecond }
 
-// term is the shard's term, as a node knows it.
+// term returns a shard's Raft term, as seen by a node.
 func term(n *proc.Node, shard uint32) (uint64, error) {
 	var s admin.Cluster
 	if err := n.Get(admin.PathCluster, &s); err != nil {

@@ -16,19 +16,19 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// alternations is how often a client is measured with each neighbour and without, in turn: a machine that others use too slows down now and then.
+// alternations is how often each measurement alternates with its baseline, which cancels out the machine's noise.
 const alternations = 5
 
-// isolation measures how long a message takes from one client to another of the same node, alone and beside one that behaves badly. It fails if
-// the p99 beside a neighbour is more than so many times that alone, in the median of the alternations; 0: never. The first case burns a core without sending
-// anything: what that costs, on a machine of two, is the load's fault and not the node's, and a neighbour may cost as much.
-func isolation(t testing.TB, o tableOptions, most float64) error {
+// isolation measures a client's latency with and without a misbehaving neighbor on the same node. It fails if the
+// median ratio of the p99 latencies exceeds bound, unless bound is 0. The first case only burns a core. That cost is
+// not the node's fault, so it raises the bound.
+func isolation(t testing.TB, o tableOptions, bound float64) error {
 	n, length := proc.Start(t, proc.Options{Nodes: 1, OnDisk: true}).Nodes[0], o.scale.length/3
 	fmt.Printf("%-44s %10s %10s %10s %8s %12s\n", "BESIDE", "P50", "P99", "P99 ALONE", "P99 TO", "NODE'S RSS")
 	var failed []error
 	for _, x := range []struct {
 		what   string
-		behave neighbour
+		behave neighbor
 	}{
 		{busyCore, burn},
 		{"a flood of flows", flood(func(h *hostile) []byte {
@@ -48,7 +48,7 @@ func isolation(t testing.TB, o tableOptions, most float64) error {
 		{"a flood of empty frames", flood(func(*hostile) []byte { return []byte{0, 0, 0, 8, 2, 0, 0, 0} })},
 		{"a subscriber that reads a byte a second", subscriber(func(nc net.Conn) { _, _ = nc.Read(make([]byte, 1)); time.Sleep(time.Second) })},
 		{"a subscriber that never reads", subscriber(func(net.Conn) { time.Sleep(time.Second) })},
-		{"500 connections that say nothing", silent(500)},
+		{"500 silent connections", silent(500)},
 		{"5,000 links on one connection", crowded(linksOnOne, 5000)},
 		{"2,000 connections with a link each", crowded(oneLinkEach, 2000)},
 	} {
@@ -57,7 +57,7 @@ func isolation(t testing.TB, o tableOptions, most float64) error {
 		}
 		var alone, p50, p99, ratios []float64
 		for range alternations {
-			without, err := probeBeside(n, nobody, length)
+			without, err := probeBeside(n, noNeighbor, length)
 			if err != nil {
 				return err
 			}
@@ -73,30 +73,30 @@ func isolation(t testing.TB, o tableOptions, most float64) error {
 		fmt.Printf("%-44s %10v %10v %10v %8.2f %8d MiB\n", x.what, short(time.Duration(median(p50))), short(time.Duration(median(p99))),
 			short(time.Duration(median(alone))), times, n.RSS()>>20)
 		switch {
-		case most == 0:
+		case bound == 0:
 		case x.what == busyCore:
-			most = max(most, times)
-		case times > most:
-			failed = append(failed, fmt.Errorf("beside %s a message takes %.2f times as long (p99), more than %.2f", x.what, times, most))
+			bound = max(bound, times)
+		case times > bound:
+			failed = append(failed, fmt.Errorf("beside %s the p99 latency is %.2f times the baseline, more than %.2f", x.what, times, bound))
 		}
 	}
-	fmt.Printf("\nP99 TO  that alone; all are medians of %d. It fails above %s.\n", alternations, cmp.Or(strings.TrimPrefix(fmt.Sprintf("%.2f", most), "0.00"), "nothing"))
+	fmt.Printf("\nP99 TO is the ratio to P99 ALONE. All values are medians of %d. The limit is %s.\n", alternations, cmp.Or(strings.TrimPrefix(fmt.Sprintf("%.2f", bound), "0.00"), "nothing"))
 	return errors.Join(failed...)
 }
 
-const busyCore = "a core that is busy with nothing"
+const busyCore = "a busy core"
 
-// neighbour behaves in its own way until stop is closed. It calls here when it has begun.
-type neighbour func(n *proc.Node, here func(), stop <-chan struct{}) error
+// neighbor generates load until stop is closed. It calls started once it has begun.
+type neighbor func(n *proc.Node, started func(), stop <-chan struct{}) error
 
-func nobody(_ *proc.Node, here func(), stop <-chan struct{}) error {
-	here()
+func noNeighbor(_ *proc.Node, started func(), stop <-chan struct{}) error {
+	started()
 	<-stop
 	return nil
 }
 
-// probeBeside probes a node beside a neighbour.
-func probeBeside(n *proc.Node, behave neighbour, length time.Duration) ([]time.Duration, error) {
+// probeBeside runs probe while a neighbor is active.
+func probeBeside(n *proc.Node, behave neighbor, length time.Duration) ([]time.Duration, error) {
 	begun, stop, ended := make(chan struct{}), make(chan struct{}), make(chan error, 1)
 	go func() { ended <- behave(n, func() { close(begun) }, stop) }()
 	select {
@@ -115,20 +115,20 @@ func median(all []float64) float64 {
 	return sorted[len(sorted)/2]
 }
 
-// crowded is many clients, or links, that have come and stay.
-func crowded(come func(*proc.Node, int) (func(), error), count int) neighbour {
-	return func(n *proc.Node, here func(), stop <-chan struct{}) error {
-		leave, err := come(n, count)
+// crowded returns a neighbor with many idle connections or links.
+func crowded(connect func(*proc.Node, int) (func(), error), count int) neighbor {
+	return func(n *proc.Node, started func(), stop <-chan struct{}) error {
+		leave, err := connect(n, count)
 		defer leave()
 		if err == nil {
-			here()
+			started()
 			<-stop
 		}
 		return err
 	}
 }
 
-// probe sends one message after the other to a subscriber, and returns how long each took to be accepted.
+// probe sends messages one at a time to a subscriber, and returns their latencies.
 func probe(n *proc.Node, length time.Duration) ([]time.Duration, error) {
 	sub, err := newSubscriber(n.AMQP, "probe", "", 100)
 	if err != nil {
@@ -143,16 +143,16 @@ func probe(n *proc.Node, length time.Duration) ([]time.Duration, error) {
 	payload := message(128)
 	var took []time.Duration
 	for end := time.Now().Add(length); time.Now().Before(end); {
-		began := time.Now()
-		if err := pub.ask(payload); err != nil {
+		start := time.Now()
+		if err := pub.publishSync(payload); err != nil {
 			return nil, err
 		}
-		took = append(took, time.Since(began))
+		took = append(took, time.Since(start))
 	}
 	return took, nil
 }
 
-// hostile is a connection that sends what it likes, in frames of its own making.
+// hostile is a connection that writes raw frames.
 type hostile struct {
 	nc    net.Conn
 	links int
@@ -166,8 +166,8 @@ func (h *hostile) on(channel uint16, p amqp.Performative) []byte {
 	return append([]byte{byte(size >> 24), byte(size >> 16), byte(size >> 8), byte(size), 2, 0, byte(channel >> 8), byte(channel)}, body...)
 }
 
-// come connects and begins a session.
-func come(n *proc.Node) (*hostile, error) {
+// dialHostile connects and begins a session.
+func dialHostile(n *proc.Node) (*hostile, error) {
 	nc, err := net.DialTimeout("tcp", n.AMQP, 5*time.Second)
 	if err != nil {
 		return nil, err
@@ -178,12 +178,12 @@ func come(n *proc.Node) (*hostile, error) {
 	return h, err
 }
 
-// flood sends the same again and again, as fast as it is taken, and reads what comes. It comes again when it is thrown out.
-func flood(of func(*hostile) []byte) neighbour {
-	return func(n *proc.Node, here func(), stop <-chan struct{}) error {
-		here()
+// flood returns a neighbor that sends frames as fast as possible, and reconnects when it is disconnected.
+func flood(of func(*hostile) []byte) neighbor {
+	return func(n *proc.Node, started func(), stop <-chan struct{}) error {
+		started()
 		for {
-			h, err := come(n)
+			h, err := dialHostile(n)
 			if err != nil {
 				return err
 			}
@@ -212,10 +212,10 @@ func flood(of func(*hostile) []byte) neighbour {
 	}
 }
 
-// subscriber has all the credit there is, and a publisher that sends as much as it may; it reads as it likes.
-func subscriber(read func(net.Conn)) neighbour {
-	return func(n *proc.Node, here func(), stop <-chan struct{}) error {
-		h, err := come(n)
+// subscriber returns a neighbor with unlimited credit and a busy publisher, which reads with the given function.
+func subscriber(read func(net.Conn)) neighbor {
+	return func(n *proc.Node, started func(), stop <-chan struct{}) error {
+		h, err := dialHostile(n)
 		if err != nil {
 			return err
 		}
@@ -230,11 +230,11 @@ func subscriber(read func(net.Conn)) neighbour {
 		if err != nil {
 			return err
 		}
-		here()
+		started()
 		var wg sync.WaitGroup
 		wg.Go(func() {
 			for payload := message(1024); pub.publish(payload) == nil; {
-				time.Sleep(100 * time.Microsecond) // so that it is not the flood that is measured
+				time.Sleep(100 * time.Microsecond) // so that the test measures the slow reader, not a flood
 			}
 		})
 		for {
@@ -250,9 +250,9 @@ func subscriber(read func(net.Conn)) neighbour {
 	}
 }
 
-// silent is so many connections that begin a header and stop there.
-func silent(count int) neighbour {
-	return func(n *proc.Node, here func(), stop <-chan struct{}) error {
+// silent returns a neighbor whose connections stop in the middle of the protocol header.
+func silent(count int) neighbor {
+	return func(n *proc.Node, started func(), stop <-chan struct{}) error {
 		for range count {
 			nc, err := net.DialTimeout("tcp", n.AMQP, 5*time.Second)
 			if err != nil {
@@ -263,14 +263,14 @@ func silent(count int) neighbour {
 				return err
 			}
 		}
-		here()
+		started()
 		<-stop
 		return nil
 	}
 }
 
-func burn(_ *proc.Node, here func(), stop <-chan struct{}) error {
-	here()
+func burn(_ *proc.Node, started func(), stop <-chan struct{}) error {
+	started()
 	sum := sha256.Sum256(nil)
 	for {
 		select {

@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// many is a client with many receiving links on one connection.
-type many struct {
+// multiLink is a client with many receiving links on one connection.
+type multiLink struct {
 	*client
 	count    int
 	credit   uint32
@@ -19,13 +19,13 @@ type many struct {
 	done     chan error
 }
 
-// attachMany makes a connection with so many links and waits until all are attached. The client is nil if there is no connection.
-func attachMany(node string, count int, credit uint32, link func(i int) amqp.Attach) (*many, error) {
+// attachMany connects and attaches count links. The client is nil if the dial fails.
+func attachMany(node string, count int, credit uint32, link func(i int) amqp.Attach) (*multiLink, error) {
 	nc, err := net.DialTimeout("tcp", node, 5*time.Second)
 	if err != nil {
 		return nil, err
 	}
-	m := &many{client: &client{}, count: count, credit: credit, link: link, done: make(chan error, 1)}
+	m := &multiLink{client: &client{}, count: count, credit: credit, link: link, done: make(chan error, 1)}
 	run(nc, m.client, endpoint.Config{ContainerID: fmt.Sprintf("bench-%p", m), SessionWindow: 1 << 16, HandleMax: uint32(count), MaxLinks: count, MaxAttachBytes: 64 << 20}, m)
 	select {
 	case err := <-m.done:
@@ -35,7 +35,7 @@ func attachMany(node string, count int, credit uint32, link func(i int) amqp.Att
 	}
 }
 
-func (m *many) Opened(c *endpoint.Conn, _ *amqp.Open) {
+func (m *multiLink) Opened(c *endpoint.Conn, _ *amqp.Open) {
 	s, err := c.Begin()
 	for i := 0; i < m.count && err == nil; i++ {
 		_, err = s.NewReceiver(m.link(i), m.credit, nil)
@@ -45,13 +45,13 @@ func (m *many) Opened(c *endpoint.Conn, _ *amqp.Open) {
 	}
 }
 
-func (m *many) Attached(endpoint.Link) {
+func (m *multiLink) Attached(endpoint.Link) {
 	if m.attached++; m.attached == m.count {
 		m.done <- nil
 	}
 }
 
-func (m *many) Detached(l endpoint.Link, d endpoint.Detached) {
+func (m *multiLink) Detached(l endpoint.Link, d endpoint.Detached) {
 	m.client.Detached(l, d)
 	select {
 	case m.done <- m.failure():

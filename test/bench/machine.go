@@ -13,9 +13,7 @@ import (
 	"github.com/posthouse/posthouse/storage/storagetest"
 )
 
-// The machine's own limits, and our log as the first thing built on them.
-
-// fsync is how often the disk can be made to keep 4 KiB.
+// fsync measures synced writes of 4 KiB.
 func fsync(e *environment) (result, error) {
 	f, err := os.Create(filepath.Join(e.dir, "fsync"))
 	if err != nil {
@@ -31,7 +29,7 @@ func fsync(e *environment) (result, error) {
 	})
 }
 
-// loopback is a message there and back over TCP, with nothing in between.
+// loopback measures a round trip over TCP.
 func loopback(e *environment) (result, error) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -59,7 +57,7 @@ func loopback(e *environment) (result, error) {
 	})
 }
 
-// pebbleCommit is the database that log and state are kept in, with nothing of ours: batches of one value.
+// pebbleCommit measures plain Pebble batches of one value.
 func pebbleCommit(size int, synced bool) func(*environment) (result, error) {
 	return func(e *environment) (result, error) {
 		dir, err := os.MkdirTemp(e.dir, "pebble-")
@@ -76,7 +74,7 @@ func pebbleCommit(size int, synced bool) func(*environment) (result, error) {
 	}
 }
 
-// logAppend is our log alone: batches of one entry, synced.
+// logAppend measures synced appends of one entry to the Raft log.
 func logAppend(size int) func(*environment) (result, error) {
 	return func(e *environment) (result, error) {
 		dir, err := os.MkdirTemp(e.dir, "log-")

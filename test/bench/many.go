@@ -14,12 +14,12 @@ import (
 )
 
 var (
-	roomy = admin.Limits{MaxMessages: 3_000_000, MaxBytes: 10 << 30}
-	tight = admin.Limits{MaxMessages: 1000, MaxBytes: 10 << 30}
+	highLimits = admin.Limits{MaxMessages: 3_000_000, MaxBytes: 10 << 30}
+	lowLimits  = admin.Limits{MaxMessages: 1000, MaxBytes: 10 << 30}
 )
 
-// idle is publishing to a topic with n durable subscriptions whose subscribers are all away. While they have room, a message costs the same
-// however many there are, in bytes and in time. At its limit each gives up a message for each that comes.
+// idle measures publishing to n detached durable subscriptions. Below their limits the cost does not depend on n. At
+// its limit, each drops one message per publish.
 func idle(size, n int, l admin.Limits) func(*environment) (result, error) {
 	return func(e *environment) (result, error) {
 		topic := e.newTopic()
@@ -30,11 +30,12 @@ func idle(size, n int, l admin.Limits) func(*environment) (result, error) {
 	}
 }
 
-// consuming is the same with subscribers that are all there, and confirm each message. An operation is a message that all of them have got.
+// consuming is like idle, but all subscribers acknowledge every message. An operation is a message that all have
+// received.
 func consuming(size, n int) func(*environment) (result, error) {
 	return func(e *environment) (result, error) {
 		topic := e.newTopic()
-		if err := subscribeMany(e, topic, n, roomy); err != nil {
+		if err := subscribeMany(e, topic, n, highLimits); err != nil {
 			return result{}, err
 		}
 		readers, err := readAll(e, topic, n)
@@ -51,8 +52,8 @@ func consuming(size, n int) func(*environment) (result, error) {
 		defer p.close()
 		payload, sent := message(size), 0
 		return e.costing(func() (result, error) {
-			const ahead = 100_000 // deliveries that may be on their way
-			began := time.Now()
+			const ahead = 100_000 // deliveries that may be outstanding
+			start := time.Now()
 			r, err := e.timed(1, func(int) error {
 				sent++
 				if err := p.publish(payload); err != nil {
@@ -66,16 +67,16 @@ func consuming(size, n int) func(*environment) (result, error) {
 			if err == nil {
 				err = readers.until(sent * n)
 			}
-			r.took = time.Since(began)
+			r.took = time.Since(start)
 			return r, err
 		})
 	}
 }
 
-// readers are connections that have a topic's subscribers together.
-type readers []*many
+// readers are the connections that carry a topic's subscribers.
+type readers []*multiLink
 
-// readAll attaches to the subscriptions that subscribeMany has made.
+// readAll attaches to the subscriptions that subscribeMany created.
 func readAll(e *environment, topic string, n int) (all readers, err error) {
 	for c := range min(n, 2*len(e.nodes)) {
 		var names []string
@@ -84,7 +85,8 @@ func readAll(e *environment, topic string, n int) (all readers, err error) {
 		}
 		m, err := attachMany(e.nodes[c%len(e.nodes)].AMQP, len(names), 1000, func(i int) amqp.Attach {
 			a := durableAttach(topic, names[i])
-			a.Properties = map[amqp.Symbol]any{"posthouse:subscription": names[i]} // it keeps its limits
+			// without limits, so that the existing ones stay
+			a.Properties = map[amqp.Symbol]any{"posthouse:subscription": names[i]}
 			return a
 		})
 		if m != nil {
@@ -97,7 +99,7 @@ func readAll(e *environment, topic string, n int) (all readers, err error) {
 	return all, nil
 }
 
-// until waits until all of them together have received so much.
+// until waits for the given total of deliveries.
 func (all readers) until(deliveries int) error {
 	for {
 		got := int64(0)
@@ -116,8 +118,7 @@ func (all readers) until(deliveries int) error {
 	}
 }
 
-// subscribeMany makes subscriptions as an operator does, many at a time, so that they share their entries. They differ in their
-// limits, which are a little above the given ones.
+// subscribeMany creates n subscriptions concurrently through the admin API. Each has slightly higher limits than l.
 func subscribeMany(e *environment, topic string, n int, l admin.Limits) error {
 	const atOnce = 64
 	numbers, errs := make(chan int), make([]error, atOnce)
@@ -145,10 +146,10 @@ func subscribeMany(e *environment, topic string, n int, l admin.Limits) error {
 	return nil
 }
 
-// nameOf is what subscribeMany calls a subscription.
+// nameOf returns the name of subscribeMany's i-th subscription.
 func nameOf(topic string, i int) string { return fmt.Sprintf("sub-%s-%d", topic, i) }
 
-// makeSubscription makes a durable subscription that nobody has attached to.
+// makeSubscription creates a durable subscription through the admin API.
 func makeSubscription(n *proc.Node, name, topic string, l admin.Limits) (s admin.Subscription, err error) {
 	body, err := json.Marshal(admin.CreateSubscriptionRequest{Name: name, Address: topic, Limits: l})
 	if err != nil {

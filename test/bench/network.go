@@ -9,10 +9,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// routers lead away from the cluster's first node, one behind the other.
+// routers form a chain that starts at the first node.
 var routers = []proc.Router{{Name: "r1", To: []string{"a"}}, {Name: "r2", To: []string{"r1"}}}
 
-// through is a publisher whose messages go through so many nodes to their subscriber.
+// through measures direct traffic across the given number of nodes.
 func through(size, nodes int, settled bool) func(*environment) (result, error) {
 	return func(e *environment) (result, error) {
 		at := append([]*proc.Node{e.nodes[0]}, e.routers...)
@@ -28,7 +28,7 @@ func through(size, nodes int, settled bool) func(*environment) (result, error) {
 				break
 			}
 			if time.Now().After(deadline) {
-				return result{}, fmt.Errorf("node %s does not hear of the subscriber", from.Name)
+				return result{}, fmt.Errorf("node %s has no path to the subscriber", from.Name)
 			}
 		}
 		return publishDirect(e, from.AMQP, topic, size, settled, s)

@@ -8,18 +8,18 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// result is what a case measured.
+// result is the measurement of one case.
 type result struct {
 	ops  int
-	took time.Duration   // all of them together
-	each []time.Duration // every one, if they were timed one by one
-	cost cost            // of all of them, if it was taken
+	took time.Duration   // total time
+	each []time.Duration // latencies, if recorded
+	cost cost            // total disk cost, if recorded
 }
 
-// rate is operations a second.
+// rate returns operations per second.
 func (r result) rate() float64 { return float64(r.ops) / r.took.Seconds() }
 
-// mean and p99 are of operations that were timed one by one, 0 else.
+// mean returns the mean latency, or 0 if none was recorded.
 func (r result) mean() time.Duration {
 	var sum time.Duration
 	for _, d := range r.each {
@@ -30,7 +30,7 @@ func (r result) mean() time.Duration {
 
 func (r result) p99() time.Duration { return percentile(r.each, 99) }
 
-// percentile is the smallest of the durations that p percent of them do not exceed; 0 if there are none.
+// percentile returns the p-th percentile of the durations, or 0 if there are none.
 func percentile(all []time.Duration, p int) time.Duration {
 	if len(all) == 0 {
 		return 0
@@ -39,26 +39,26 @@ func percentile(all []time.Duration, p int) time.Duration {
 	return sorted[(len(sorted)*p+99)/100-1]
 }
 
-// cost is what nodes asked of their disks, all nodes together.
+// cost is the disk work of all nodes together.
 type cost struct {
 	fsyncs float64
-	bytes  float64 // committed to their logs and states, before the databases write them
+	bytes  float64 // committed to logs and states, before write amplification
 }
 
-// perOp is what one operation cost; zero if it was not taken.
+// perOp returns the cost of one operation.
 func (r result) perOp() cost {
 	n := float64(max(1, r.ops))
 	return cost{fsyncs: r.cost.fsyncs / n, bytes: r.cost.bytes / n}
 }
 
-// spent is what the nodes have cost since they started.
+// spent returns the nodes' cost since they started.
 func spent(nodes []*proc.Node) (cost, error) {
 	var c cost
 	for _, n := range nodes {
 		for name, sum := range map[string]*float64{"posthouse_storage_fsync_seconds_count": &c.fsyncs, "posthouse_storage_committed_bytes_total": &c.bytes} {
 			v, ok := n.Metric(name)
 			if !ok {
-				return c, fmt.Errorf("node %s does not tell %s", n.Name, name)
+				return c, fmt.Errorf("node %s has no metric %s", n.Name, name)
 			}
 			*sum += v
 		}
@@ -66,7 +66,7 @@ func spent(nodes []*proc.Node) (cost, error) {
 	return c, nil
 }
 
-// costing takes what the nodes spend during run.
+// costing adds the nodes' cost during run to its result.
 func (e *environment) costing(run func() (result, error)) (result, error) {
 	before, err := spent(e.nodes)
 	if err != nil {

@@ -13,16 +13,16 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// tableOptions say which cases are run, and how.
+// tableOptions selects and configures the cases.
 type tableOptions struct {
-	run    string // a part of the names
-	format string // table, go
+	run    string // substring of the case names
+	format string // "table" or "go"
 	scale  scale
 	count  int
 	bound  float64 // see checkBytes
 }
 
-// table runs the cases one after the other and prints a line for each.
+// table runs the cases in order and prints a row for each.
 func table(t testing.TB, o tableOptions) error {
 	c := proc.Start(t, proc.Options{
 		OnDisk: true, Routers: routers,
@@ -91,14 +91,14 @@ func checkBytes(x benchCase, r, base result, bound float64) error {
 }
 
 const legend = `
-op         a message, if consuming one that all have got; of ten-subscriptions a delivery; of attach an attach
-mean, p99  of operations that were timed one by one
-fsyncs/op  of all three nodes together: 3 and more would be one fsync a message on each
-B/op       committed to the logs and states of all three nodes together
-ratio      op/s to those of another case; B ratio: B/op to its
+op         a message; in ten-subscriptions a delivery; in attach an attach
+mean, p99  latency, where operations are timed individually
+fsyncs/op  summed over all three nodes
+B/op       bytes committed to logs and states, summed over all three nodes
+ratio      op/s relative to the case under "to"; B ratio is the same for B/op
 `
 
-// line is a case's line of the table.
+// line formats a case's row of the table.
 func line(x benchCase, r, base result) string {
 	b := &strings.Builder{}
 	fmt.Fprintf(b, "%s\t%.0f\t", x.name, r.rate())
@@ -121,7 +121,7 @@ func line(x benchCase, r, base result) string {
 	return b.String()
 }
 
-// short is a time with three digits or so.
+// short rounds a duration to about three digits.
 func short(d time.Duration) time.Duration {
 	switch {
 	case d > 100*time.Millisecond:
@@ -132,7 +132,7 @@ func short(d time.Duration) time.Duration {
 	return d.Round(100 * time.Nanosecond)
 }
 
-// goLine is a case's line as benchmarks of Go print it.
+// goLine formats a result like a Go benchmark.
 func goLine(x benchCase, r result) string {
 	b := &strings.Builder{}
 	fmt.Fprintf(b, "Benchmark%s %d %.1f ns/op %.0f op/s", x.name, r.ops, float64(r.took.Nanoseconds())/float64(max(r.ops, 1)), r.rate())
