@@ -84,7 +84,7 @@ func waitChange(s *meta.Info, now, wanted *model.Policy) (c WaitChange) {
 
 // previewLimits says which subscriptions get other limits than are in force, and what that would cost them.
 func (w *Waypoint) previewLimits(ctx context.Context, policy *model.Policy, all []meta.Info) (changes []LimitChange) {
-	limits := meta.Follow(policy, all)
+	limits := meta.PreviewLimits(policy, all)
 	costly := map[uint32][]int{}
 	for i := range all {
 		to := limits[i]

@@ -56,7 +56,7 @@ func TestPolicy(t *testing.T) {
 	wants(t, run(t, b, "policy", "get", "-o", "json"), `"pattern": "`+address+`"`)
 
 	write(before + "  - {pattern: x, max-messages: 9}\n")
-	fails(t, a, 1, []string{"changed by somebody else"}, "policy", "apply", "-f", file) // made from the one before
+	fails(t, a, 1, []string{"the policy has changed"}, "policy", "apply", "-f", file) // made from the one before
 	write("addresses:\n  - pattern: x\n    max-age: 5\n")
 	fails(t, a, 1, []string{file + ":3:14", "max-age", "not a duration"}, "policy", "apply", "-f", file)
 	fails(t, a, 2, []string{"max-age"}, "policy", "diff", "-f", file)

@@ -24,8 +24,8 @@ type adminService struct {
 	expirer   *expirer
 }
 
-// createSubscription makes a subscription without a link, for an operator. To ask again for one that is there, at the same
-// address, is a success.
+// create creates a subscription without a link. It also succeeds if the subscription exists with the same address and
+// selector.
 func (as *adminService) create(q *request, in *CreateRequest) {
 	i := &pb.Identity{Owner: in.Owner, Name: in.Name}
 	terminus := in.Terminus
@@ -54,45 +54,46 @@ func (as *adminService) create(q *request, in *CreateRequest) {
 	as.continueCreate(q, c, 0)
 }
 
-func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaits uint64) {
+// continueCreate takes the next step of a create request. awaited is the subscription that the request last waited for.
+func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uint64) {
 	if q.answered {
 		return
 	}
-	if err := as.lifecycle.startError(awaits); err != nil {
+	if err := as.lifecycle.startError(awaited); err != nil {
 		q.fail(err)
 		return
 	}
-	has, coming := as.machine.find(c.Identity)
-	if coming != nil {
-		has = coming
+	current, replacement := as.machine.find(c.Identity)
+	if replacement != nil {
+		current = replacement
 	}
 	switch {
-	case has == nil:
-		again := func() { as.continueCreate(q, c, awaits) }
-		if as.quotas.admitToCluster(q, again) && as.quotas.admitSelector(q, c) && as.quotas.admitNew(q, c, limitsOf(c.OperatorLimits).MaxBytes != 0, again) {
+	case current == nil:
+		retry := func() { as.continueCreate(q, c, awaited) }
+		if as.quotas.admitToCluster(q, retry) && as.quotas.admitSelector(q, c) && as.quotas.admitNew(q, c, limitsOf(c.OperatorLimits).MaxBytes != 0, retry) {
 			as.lifecycle.create(c, func(out outcome) { as.continueCreate(q, c, out.id) })
 		}
-	case has.Identity.Owner != c.Identity.Owner:
-		q.fail(errNotOwner(has))
-	case has.Address != c.Address:
-		q.fail(refusal(amqp.ErrCondPreconditionFailed, "the subscription %q is on the address %q already", has.Name(), has.Address))
-	case has.Selector != c.Selector:
-		q.fail(refusal(amqp.ErrCondPreconditionFailed, "the subscription %q has the selector %q already", has.Name(), has.Selector))
-	case has.State == Creating:
-		as.lifecycle.park(has.ID, q, func() { as.continueCreate(q, c, has.ID) })
-		as.lifecycle.ensureTask(has.ID)
+	case current.Identity.Owner != c.Identity.Owner:
+		q.fail(errNotOwner(current))
+	case current.Address != c.Address:
+		q.fail(refusal(amqp.ErrCondPreconditionFailed, "subscription %q already exists on the address %q", current.Name(), current.Address))
+	case current.Selector != c.Selector:
+		q.fail(refusal(amqp.ErrCondPreconditionFailed, "subscription %q already exists with the selector %q", current.Name(), current.Selector))
+	case current.State == Creating:
+		as.lifecycle.park(current.ID, q, func() { as.continueCreate(q, c, current.ID) })
+		as.lifecycle.ensureTask(current.ID)
 	default:
-		q.respond(as.info(has))
+		q.respond(as.info(current))
 	}
 }
 
-// resolve finds whom an operator means.
+// resolve returns the one subscription that an operator's reference selects.
 func (as *adminService) resolve(ref Ref) (*Subscription, error) {
 	if ref.ID != 0 {
 		s := as.machine.sub(ref.ID)
 		switch {
 		case s == nil:
-			return nil, errNotFound(fmt.Sprintf("with the id %d", ref.ID))
+			return nil, errNotFound(fmt.Sprintf("with ID %d", ref.ID))
 		case !ref.AnyOwner && s.Identity.Owner != ref.Owner:
 			return nil, errNotOwner(s)
 		}
@@ -100,26 +101,26 @@ func (as *adminService) resolve(ref Ref) (*Subscription, error) {
 	}
 	list := as.machine.findByName(ref.Name)
 	if len(list) == 0 {
-		return nil, errNotFound(fmt.Sprintf("called %q", ref.Name))
+		return nil, errNotFound(fmt.Sprintf("named %q", ref.Name))
 	}
 	if !ref.AnyOwner {
-		mine := slices.DeleteFunc(slices.Clone(list), func(s *Subscription) bool { return s.Identity.Owner != ref.Owner })
-		if len(mine) == 0 {
+		owned := slices.DeleteFunc(slices.Clone(list), func(s *Subscription) bool { return s.Identity.Owner != ref.Owner })
+		if len(owned) == 0 {
 			return nil, errNotOwner(list[0])
 		}
-		list = mine
+		list = owned
 	}
 	if len(list) > 1 {
 		ids := make([]uint64, len(list))
 		for i, s := range list {
 			ids[i] = s.ID
 		}
-		return nil, refusal(amqp.ErrCondPreconditionFailed, "%d subscriptions are called %q; name one by its id: %v", len(list), ref.Name, ids)
+		return nil, refusal(amqp.ErrCondPreconditionFailed, "%d subscriptions are named %q; select one by its ID: %v", len(list), ref.Name, ids)
 	}
 	return list[0], nil
 }
 
-// changeLimits is answered when the shard has them.
+// setLimits changes the operator's limits on a subscription, and responds when the shard has them.
 func (as *adminService) setLimits(q *request, in *SetRequest) {
 	s, err := as.resolve(in.Ref)
 	if err != nil {
@@ -127,7 +128,7 @@ func (as *adminService) setLimits(q *request, in *SetRequest) {
 		return
 	}
 	if s.State.ended() {
-		q.fail(refusal(amqp.ErrCondResourceDeleted, "the subscription %q is being removed", s.Name()))
+		q.fail(refusal(amqp.ErrCondResourceDeleted, "subscription %q is being removed", s.Name()))
 		return
 	}
 	policy, _ := as.machine.Policy()
@@ -136,7 +137,7 @@ func (as *adminService) setLimits(q *request, in *SetRequest) {
 		operator = in.Limits.Or(s.OperatorLimits)
 	}
 	wanted, adjusted := resolveFor(policy, s.Address, operator.Or(s.ClientLimits), s.policyQueue())
-	// What was adjusted before stays adjusted; what is asked for now must be allowed.
+	// Limits that were requested earlier may stay capped. Only those in this request must be within the caps.
 	adjusted = slices.DeleteFunc(adjusted, func(a model.Adjustment) bool { return !in.Limits.IsSet(a.Limit) })
 	if len(adjusted) > 0 {
 		q.fail(errOverCap(adjusted))
@@ -158,13 +159,14 @@ func (as *adminService) setLimits(q *request, in *SetRequest) {
 	}
 	as.lifecycle.changeLimits(s, limits, &pb.MetaSetLimits{Id: s.ID, OperatorLimits: operator.Encode(), ClientLimits: s.ClientLimits.Encode(), Limits: limits.Encode()}, func(out outcome) {
 		if out.code != codeOK {
-			q.fail(refusal(amqp.ErrCondResourceDeleted, "the subscription %q is being removed", s.Name()))
+			q.fail(refusal(amqp.ErrCondResourceDeleted, "subscription %q is being removed", s.Name()))
 			return
 		}
 		as.awaitLimits(q, s.ID)
 	})
 }
 
+// awaitLimits responds once the subscription is active and its shard has the current limits.
 func (as *adminService) awaitLimits(q *request, id uint64) {
 	s := as.machine.sub(id)
 	switch {
@@ -194,11 +196,11 @@ func (as *adminService) remove(q *request, in *DropRequest) {
 	as.lifecycle.commitRemoval(q, s, &pb.MetaRemove{Id: s.ID, Reason: removedByOperator, UndeleteMs: as.cfg.UndeleteWindow.Milliseconds()})
 }
 
-// Bounds of one page.
+// Bounds of one page of a list.
 const (
 	maxPage      = 500
 	maxPageBytes = 1 << 20
-	statsBytes   = 1024 // what is added to one of them, about
+	statsBytes   = 1024 // approximate size of one subscription's stats
 	statsTimeout = 3 * time.Second
 )
 
@@ -238,7 +240,7 @@ func (as *adminService) list(q *request, in *ListRequest) {
 			if (in.AnyOwner || s.Identity.Owner == in.Owner) && (s.State == Deleted) == in.Deleted {
 				info := as.info(s)
 				out.Subscriptions = append(out.Subscriptions, info)
-				bytes += statsBytes + jsonSize(info) // what is escaped takes up to six times as much
+				bytes += statsBytes + jsonSize(info) // escaping can take six times the raw size
 			}
 		}
 	}
@@ -252,40 +254,40 @@ func (as *adminService) list(q *request, in *ListRequest) {
 	})
 }
 
-// addStats asks each shard once, all at the same time.
+// addStats fills in the cursor statistics, with one concurrent call per shard.
 func addStats(ctx context.Context, shards Shards, list []Info) {
 	ctx, cancel := context.WithTimeout(ctx, statsTimeout)
 	defer cancel()
-	by := map[uint32][]uint64{}
+	byShard := map[uint32][]uint64{}
 	for _, i := range list {
-		by[i.Shard] = append(by[i.Shard], i.ID)
+		byShard[i.Shard] = append(byShard[i.Shard], i.ID)
 	}
-	type answer struct {
+	type response struct {
 		shard uint32
 		stats []rpc.CursorStats
 		err   error
 	}
-	answers := make(chan answer, len(by))
-	for shard, ids := range by {
+	responses := make(chan response, len(byShard))
+	for shard, ids := range byShard {
 		go func() {
 			stats, err := shards.Stats(ctx, shard, ids)
-			answers <- answer{shard, stats, err}
+			responses <- response{shard, stats, err}
 		}()
 	}
-	got, failed := map[uint64]*rpc.CursorStats{}, map[uint32]error{}
-	for range by {
-		a := <-answers
+	stats, failed := map[uint64]*rpc.CursorStats{}, map[uint32]error{}
+	for range byShard {
+		a := <-responses
 		failed[a.shard] = a.err
 		for i := range a.stats {
-			got[a.stats[i].Sub] = &a.stats[i]
+			stats[a.stats[i].Sub] = &a.stats[i]
 		}
 	}
 	for i := range list {
-		if list[i].Stats = got[list[i].ID]; list[i].Stats != nil {
-			// meta hears of a link's end a little later.
+		if list[i].Stats = stats[list[i].ID]; list[i].Stats != nil {
+			// The shard learns of a link's end before meta does.
 			list[i].Router = list[i].Stats.Router
 		} else {
-			list[i].StatsError = "the shard has no cursor of it"
+			list[i].StatsError = "the shard has no cursor for this subscription"
 			if err := failed[list[i].Shard]; err != nil {
 				list[i].StatsError, list[i].ShardLost = err.Error(), true
 			}
@@ -319,7 +321,8 @@ func (as *adminService) status() Status {
 	return st
 }
 
-// resolveDeleted finds which deleted subscription an operator means: of several that were called so, the last.
+// resolveDeleted returns the deleted subscription that an operator's reference selects, or the last deleted if it
+// selects several.
 func (as *adminService) resolveDeleted(ref Ref) (*Subscription, error) {
 	var found *Subscription
 	for _, s := range as.machine.deletedSubs() {
@@ -328,12 +331,12 @@ func (as *adminService) resolveDeleted(ref Ref) (*Subscription, error) {
 		}
 	}
 	if found == nil {
-		return nil, refusal(amqp.ErrCondNotFound, "no subscription %q was deleted that could come back", cmp.Or(ref.Name, "with that id"))
+		return nil, refusal(amqp.ErrCondNotFound, "no deleted subscription %q can be restored", cmp.Or(ref.Name, "with that ID"))
 	}
 	return found, nil
 }
 
-// undelete is answered when the subscription is as it was before it was deleted.
+// undelete restores a deleted subscription, and responds when its shard has restored the cursor's limits.
 func (as *adminService) undelete(q *request, in *UndeleteRequest) {
 	s, err := as.resolveDeleted(in.Ref)
 	if err != nil {
@@ -345,41 +348,41 @@ func (as *adminService) undelete(q *request, in *UndeleteRequest) {
 		identity = &pb.Identity{Owner: s.Identity.Owner, Name: in.As}
 	}
 	if len(in.As) > maxNameBytes {
-		q.fail(refusal(amqp.ErrCondInvalidField, "the name has %d bytes; %d are allowed", len(in.As), maxNameBytes))
+		q.fail(refusal(amqp.ErrCondInvalidField, "the name has %d bytes; at most %d are allowed", len(in.As), maxNameBytes))
 		return
 	}
 	if !as.quotas.admitNew(q, &pb.MetaCreate{Identity: s.Identity, Limits: s.Limits.Encode()}, true, func() { as.undelete(q, in) }) {
 		return
 	}
-	over := as.quotas.reserve(s.Identity.Owner, 1, s.Limits.MaxBytes)
+	release := as.quotas.reserve(s.Identity.Owner, 1, s.Limits.MaxBytes)
 	as.proposer.add(&pb.MetaUndelete{Id: s.ID, Identity: identity}, func(out outcome) {
-		defer over()
+		defer release()
 		switch out.code {
 		case codeOK:
-			as.log.Info("a deleted subscription is back", "subscription", displayName(identity), "id", s.ID, "address", s.Address)
+			as.log.Info("restored a deleted subscription", "subscription", displayName(identity), "id", s.ID, "address", s.Address)
 			as.awaitLimits(q, s.ID)
 			as.lifecycle.advance(s.ID)
 		case codeNameTaken:
-			q.fail(refusal(amqp.ErrCondPreconditionFailed, "there is another subscription %q by now: this one can come back under another name", displayName(identity)))
+			q.fail(refusal(amqp.ErrCondPreconditionFailed, "another subscription is now named %q; restore this one under another name", displayName(identity)))
 		default:
-			q.fail(refusal(amqp.ErrCondNotFound, "the subscription %q is gone for good", s.Name()))
+			q.fail(refusal(amqp.ErrCondNotFound, "subscription %q has been purged", s.Name()))
 		}
 	})
 }
 
-// dropNow ends a subscription for good, also one that could come back.
+// removeNow removes a subscription without an undelete window, or purges a deleted one.
 func (as *adminService) removeNow(q *request, in *DropRequest) {
 	s, err := as.resolve(in.Ref)
 	if err != nil {
-		deleted, none := as.resolveDeleted(in.Ref)
-		if none != nil {
+		deleted, notDeleted := as.resolveDeleted(in.Ref)
+		if notDeleted != nil {
 			q.fail(err)
 			return
 		}
 		s = deleted
 	}
 	if s.State == Deleted {
-		as.expirer.purge(s, "an operator has ended its time to come back", func() { q.respond(nil) })
+		as.expirer.purge(s, "purged by an operator", func() { q.respond(nil) })
 		return
 	}
 	as.lifecycle.commitRemoval(q, s, &pb.MetaRemove{Id: s.ID, Reason: removedByOperator})

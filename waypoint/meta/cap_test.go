@@ -10,13 +10,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// Many are made at once, half of them by links: there are never more than the cap, what can be made is, and whoever asks for one that is
-// just being made has it.
-func TestTheCapHoldsWhenManyAreMadeAtOnce(t *testing.T) {
-	const most = 10
-	inCluster(t, 1, func(c *Config) { c.MaxSubscriptions = most }, func(t *testing.T, c *cluster) {
+// Concurrent creations, half of them by links, fill the cluster's limit exactly. A request for a subscription that is
+// being created succeeds even at the limit.
+func TestMaxSubscriptionsUnderConcurrentCreation(t *testing.T) {
+	const limit = 10
+	inCluster(t, 1, func(c *Config) { c.MaxSubscriptions = limit }, func(t *testing.T, c *cluster) {
 		var wg sync.WaitGroup
-		var made, same atomic.Int32
+		var created, same atomic.Int32
 		for i := range 200 {
 			wg.Go(func() {
 				name := fmt.Sprint("n", i)
@@ -27,7 +27,7 @@ func TestTheCapHoldsWhenManyAreMadeAtOnce(t *testing.T) {
 				if i%2 == 0 {
 					_, err = c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: name, Address: "a"})
 				} else {
-					_, err = ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest(name, "a", c.routers[0]))
+					_, err = callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest(name, "a", c.routers[0]))
 				}
 				switch {
 				case err != nil:
@@ -35,16 +35,16 @@ func TestTheCapHoldsWhenManyAreMadeAtOnce(t *testing.T) {
 				case name == "same":
 					same.Add(1)
 				default:
-					made.Add(1)
+					created.Add(1)
 				}
 			})
 		}
 		wg.Wait()
-		if n := c.machine().count(); n != most {
-			t.Errorf("%d subscriptions, want %d", n, most)
+		if n := c.machine().count(); n != limit {
+			t.Errorf("got %d subscriptions, want %d", n, limit)
 		}
-		if made, same := made.Load(), same.Load(); made != most-1 && made != most || made == most-1 && same != 10 {
-			t.Errorf("%d were made, and %d of the same", made, same)
+		if created, same := created.Load(), same.Load(); created != limit-1 && created != limit || created == limit-1 && same != 10 {
+			t.Errorf("created %d distinct subscriptions, and %d requests for the shared name succeeded", created, same)
 		}
 	})
 }

@@ -84,7 +84,7 @@ func TestEveryOperationHasAHandler(t *testing.T) {
 	l := newLog(t)
 	untested := maps.Clone(opFields)
 	for _, o := range allOps(l.active("orders", "a")) {
-		l.one(o) // panics without a handler
+		l.apply(o) // panics without a handler
 		delete(untested, proto.MessageName(o))
 	}
 	for name := range untested {
@@ -154,14 +154,14 @@ func FuzzCommand(f *testing.F) {
 		if err != nil {
 			return
 		}
-		again, err := decodeCommand(mustEncode(t, ops...))
-		if err != nil || !slices.EqualFunc(ops, again, proto.Equal) {
-			t.Fatalf("round trip: got %v, %v, want %v", again, err, ops)
+		retry, err := decodeCommand(mustEncode(t, ops...))
+		if err != nil || !slices.EqualFunc(ops, retry, proto.Equal) {
+			t.Fatalf("round trip: got %v, %v, want %v", retry, err, ops)
 		}
 		// No command that decodes may break an invariant.
 		l := newLog(t)
 		l.active("orders", "a")
-		l.entry(ops...)
+		l.applyAll(ops...)
 		if got, want := dump(t, l.restored()), dump(t, l.m); got != want {
 			t.Fatalf("restored:\n%s\nwant:\n%s", got, want)
 		}

@@ -16,7 +16,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// Group is what a Leader needs of its replica of group 0: a *raft.Group, whose method comments apply.
+// Group is the part of *raft.Group that a Leader uses.
 type Group interface {
 	Propose(turn uint64, data []byte, done func(result any, err error))
 	VerifyLeader(ctx context.Context) error
@@ -30,13 +30,13 @@ var (
 	_ Scanner = (*storage.State)(nil)
 )
 
-// Hub is what a Leader needs of its node's *peer.Hub. Serve's result is a *peer.Service's Stop.
+// Hub is the part of the node's *rpc.Hub that a Leader uses, bound to the meta group.
 type Hub interface {
 	Serve(term uint64, s rpc.Server) (stop func())
 	Handle(h rpc.Handler)
 }
 
-// OnHub makes a *peer.Hub a Hub.
+// OnHub adapts an *rpc.Hub to Hub.
 func OnHub(h *rpc.Hub) Hub { return onHub{h} }
 
 type onHub struct{ *rpc.Hub }
@@ -46,61 +46,61 @@ func (h onHub) Serve(term uint64, s rpc.Server) func() {
 }
 func (h onHub) Handle(f rpc.Handler) { h.Hub.Handle(rpc.MetaGroup, f) }
 
-// Config is what NewLeader needs. Zero fields other than Machine, Group, Hub, Shards and Seed take the defaults named.
+// Config configures a Leader. Machine, Group, Hub, Shards and Seed are required.
 type Config struct {
 	Machine *Machine
 	Group   Group
 	Hub     Hub
 	Shards  Shards
 
-	// Seed makes a new cluster; in one that exists its policy is compared with the one in force, and what differs is
-	// logged as a warning.
+	// Seed initializes a new cluster. In an existing cluster it is only compared with the state, and differences are
+	// logged as warnings.
 	Seed Seed
 
 	// TestHook is called before each iteration of the loop ("loop"). Tests block in it.
 	TestHook func(step string)
 
-	Logger     *slog.Logger          // default: discards
+	Logger     *slog.Logger          // default: discard
 	Registerer prometheus.Registerer // default: no metrics
 
-	// Lease is how long a router may go on without hearing from a leader; it asks again every third of it. Default and
-	// most: 2 s, so that a change of meta's leader leaves most routers with a live one.
+	// Lease is how long a router may go without hearing from the leader. Routers renew it after a third of that. The
+	// default and maximum is 2 s, so that most routers keep a valid lease across a change of leader.
 	Lease time.Duration
-	// LeaseSlack is how much longer than Lease the leader takes a router to have it, for clocks that do not run
-	// alike. Default a tenth of Lease.
+	// LeaseSlack is how much longer than Lease the leader assumes a lease to last, to allow for clock drift. Default: a
+	// tenth of Lease.
 	LeaseSlack time.Duration
 	// TimeScale divides the default of Lease. It is for tests. Zero means 1.
 	TimeScale int
-	// ForgetAfter is how long a lost router is remembered. Default 10 min.
+	// ForgetAfter is how long a lost router stays in the state. Default: 10 minutes.
 	ForgetAfter time.Duration
-	// RequestTimeout is how long a request is worked at before its caller is told to ask again. Default 10 s.
+	// RequestTimeout is how long a request may take before its caller is told to retry. Default: 10 s.
 	RequestTimeout time.Duration
-	// MaxSubscriptions in the whole cluster; above, new ones are refused. Default 100 000.
+	// MaxSubscriptions bounds the subscriptions in the cluster, including queues. Default: 100,000.
 	MaxSubscriptions int
 
-	// UndeleteWindow is for how long a subscription that was removed can come back with its backlog. Default: not at all.
+	// UndeleteWindow is how long a removed subscription can be restored with its backlog. Zero disables undelete.
 	UndeleteWindow time.Duration
-	// DiskPressure says whether the disks need the space that such subscriptions take. It must not block. Default: never.
+	// DiskPressure, if set, reports whether the disks need the space that deleted subscriptions take. It must not
+	// block.
 	DiskPressure func() bool
 
-	// Events is told which subscriptions come and go. It must not block. Default: nobody is told.
+	// Events, if set, is called when a subscription is created, removed or restored. It must not block.
 	Events func(rpc.Event)
 
-	// Unsafe takes guards away, so that tests can show what they are for. Nobody else sets it.
+	// Unsafe is for tests only.
 	Unsafe Unsafe
 }
 
-// Unsafe names the guards that a test can take away.
+// Unsafe disables safety mechanisms, so that tests can show that they are needed.
 type Unsafe struct {
-	// IgnoreLeases makes subscriptions active without asking whether every router captures by then: G2 no longer
-	// holds.
+	// IgnoreLeases activates subscriptions without waiting for the routers, which breaks G2.
 	IgnoreLeases bool
 }
 
-// Seed is what a new cluster begins with.
+// Seed is the initial state of a new cluster.
 type Seed struct {
 	Policy model.Policy
-	Shards uint32 // groups 1 to Shards hold messages
+	Shards uint32 // groups 1 to Shards store messages
 }
 
 func (c Config) withDefaults() Config {
@@ -128,26 +128,26 @@ func setDefault[T comparable](v *T, d T) {
 	}
 }
 
-// Validate says what is wrong with c, naming every field at fault. NewLeader calls it.
+// Validate returns an error that names every invalid field. NewLeader calls it.
 func (c Config) Validate() error {
 	c = c.withDefaults()
 	var errs []error
-	bad := func(wrong bool, format string, args ...any) {
-		if wrong {
+	check := func(invalid bool, format string, args ...any) {
+		if invalid {
 			errs = append(errs, fmt.Errorf("meta: "+format, args...))
 		}
 	}
-	bad(c.Machine == nil, "Machine is missing")
-	bad(c.Group == nil, "Group is missing")
-	bad(c.Hub == nil, "Hub is missing")
-	bad(c.Shards == nil, "Shards is missing")
-	bad(c.Seed.Shards == 0, "Seed.Shards is 0")
+	check(c.Machine == nil, "Machine is missing")
+	check(c.Group == nil, "Group is missing")
+	check(c.Hub == nil, "Hub is missing")
+	check(c.Shards == nil, "Shards is missing")
+	check(c.Seed.Shards == 0, "Seed.Shards is 0")
 	if _, err := model.DecodePolicy(c.Seed.Policy.Encode()); err != nil {
-		bad(true, "Seed.Policy: %v", err)
+		check(true, "Seed.Policy: %v", err)
 	}
-	bad(len(c.Seed.Policy.Encode()) > maxPolicyBytes, "Seed.Policy has more than %d bytes when encoded", maxPolicyBytes)
-	bad(c.Lease < 30*time.Millisecond || c.Lease > 2*time.Second, "Lease %v is not between 30 ms and 2 s", c.Lease)
-	bad(c.LeaseSlack < 0 || c.ForgetAfter < 0 || c.RequestTimeout < 0, "a time is negative")
-	bad(c.MaxSubscriptions < 0, "MaxSubscriptions is negative")
+	check(len(c.Seed.Policy.Encode()) > maxPolicyBytes, "Seed.Policy has more than %d bytes when encoded", maxPolicyBytes)
+	check(c.Lease < 30*time.Millisecond || c.Lease > 2*time.Second, "Lease %v is not between 30 ms and 2 s", c.Lease)
+	check(c.LeaseSlack < 0 || c.ForgetAfter < 0 || c.RequestTimeout < 0, "a duration is negative")
+	check(c.MaxSubscriptions < 0, "MaxSubscriptions is negative")
 	return errors.Join(errs...)
 }

@@ -1,8 +1,15 @@
-// Package meta keeps what the whole cluster must agree on: the durable subscriptions, the addresses that they capture,
-// the policies of addresses, the routers, and which shard has which address.
+// Package meta holds the state that the whole cluster must agree on: durable subscriptions and queues, the addresses
+// whose publishes must be stored, the policy, the routers, and the shard of each address. It is Raft group 0. It knows
+// nothing of messages, cursors or links.
 //
-// It owns the state of group 0 (Machine, its commands and records) and what its leader does (Leader): it makes and
-// removes subscriptions step by step, grants the routers their leases, and answers open, lookup, create, list, set and
-// remove. It does not know messages, cursors or links: shards and agents do. DESIGN.md beside this file has the rules and
-// what was chosen where they leave a choice.
+// Machine is the replicated state machine. Its commands and records are defined in meta.proto in package pb; see
+// command.go, apply*.go and record.go.
+//
+// Leader runs a controller while the replica leads the group. The controller grants leases to routers (lease.go), takes
+// subscriptions through creation and removal (lifecycle.go), enforces quotas (quota.go), and handles the requests of
+// routers (links.go, queues.go, loss.go) and operators (admin_service.go, policy.go).
+//
+// An address has an interest while some subscription needs its publishes. The epoch is the index of the last log entry
+// that added or removed an interest or changed the policy; routers acknowledge it when they renew their leases.
+// DESIGN.md gives the reasoning.
 package meta

@@ -9,8 +9,8 @@ import (
 	"slices"
 )
 
-// dump writes the whole state as text, in an order that depends on nothing but the state: two replicas are equal if and
-// only if their dumps are.
+// dump writes the whole state as text, in a deterministic order. Within one process, two replicas are equal if and only
+// if their dumps are.
 func (m *Machine) dump(w io.Writer) error {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -24,18 +24,18 @@ func (m *Machine) dump(w io.Writer) error {
 	for _, address := range slices.Sorted(maps.Keys(m.interests)) {
 		fmt.Fprintf(b, "interest %q %v\n", address, m.interests[address])
 	}
-	for _, h := range slices.SortedFunc(maps.Keys(m.routers), compareRouters) {
-		fmt.Fprintf(b, "router %+v\n", m.routers[h])
+	for _, router := range slices.SortedFunc(maps.Keys(m.routers), compareRouters) {
+		fmt.Fprintf(b, "router %+v\n", m.routers[router])
 	}
 	return b.Flush()
 }
 
-// checkInvariants verifies what must hold at every index. It is for tests.
+// checkInvariants verifies what must hold after every entry.
 func (m *Machine) checkInvariants() error {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	counts, kept := map[string]uint64{}, map[string]uint64{}
-	owners, used := map[nameKey]uint64{}, map[string]usage{}
+	counts, queues := map[string]uint64{}, map[string]uint64{}
+	names, used := map[nameKey]uint64{}, map[string]usage{}
 	for _, id := range slices.Sorted(maps.Keys(m.subs)) {
 		s := m.subs[id]
 		if !s.State.ended() {
@@ -47,44 +47,44 @@ func (m *Machine) checkInvariants() error {
 			counts[s.Address]++
 		}
 		if s.HasInterest && s.Identity.Queue {
-			kept[s.Address]++
+			queues[s.Address]++
 		}
 		if (s.State == Active && !s.isRetiring() || s.State == Deleted) && !s.HasInterest {
-			return fmt.Errorf("subscription %d is active and its address is not captured", id)
+			return fmt.Errorf("subscription %d is active but has no interest", id)
 		}
-		if c := m.interests[s.Address]; s.HasInterest && s.State == Creating && s.Epoch != c.Since && !(s.Identity.Queue && s.Epoch == c.QueueSince) {
-			return fmt.Errorf("subscription %d waits for epoch %d, its capture is %+v", id, s.Epoch, c)
+		if interest := m.interests[s.Address]; s.HasInterest && s.State == Creating && s.Epoch != interest.Since && !(s.Identity.Queue && s.Epoch == interest.QueueSince) {
+			return fmt.Errorf("subscription %d waits for epoch %d, but its interest is %v", id, s.Epoch, interest)
 		}
 		if !s.State.ended() && (s.State == Active || s.Replaces == 0) {
-			if other := owners[nameKeyOf(s.Identity)]; other != 0 {
-				return fmt.Errorf("subscriptions %d and %d have the same names", other, id)
+			if other := names[nameKeyOf(s.Identity)]; other != 0 {
+				return fmt.Errorf("subscriptions %d and %d have the same name", other, id)
 			}
-			owners[nameKeyOf(s.Identity)] = id
+			names[nameKeyOf(s.Identity)] = id
 		}
 		if s.ShardLimitsVersion > s.LimitsVersion {
-			return fmt.Errorf("subscription %d: limits kept are newer than those in force", id)
+			return fmt.Errorf("subscription %d: the shard's limits are newer than those in force", id)
 		}
 		if s.AckedLoss.AtMost > s.loss().AtMost {
-			return fmt.Errorf("subscription %d has heard of more than it may have missed", id)
+			return fmt.Errorf("subscription %d has acknowledged more than its partition loss", id)
 		}
 	}
-	if !maps.Equal(owners, m.names) {
-		return fmt.Errorf("names are %v, by the subscriptions %v", m.names, owners)
+	if !maps.Equal(names, m.names) {
+		return fmt.Errorf("name index is %v, want %v", m.names, names)
 	}
 	if !maps.Equal(used, m.usage) {
-		return fmt.Errorf("users take %v, by the subscriptions %v", m.usage, used)
+		return fmt.Errorf("usage is %v, want %v", m.usage, used)
 	}
 	for _, address := range slices.Sorted(maps.Keys(m.interests)) {
-		if c := m.interests[address]; c.Count != counts[address] || c.Count == 0 || c.Queues != kept[address] || c.Since > m.header.Epoch {
-			return fmt.Errorf("capture %+v, %d subscriptions, epoch %d", c, counts[address], m.header.Epoch)
+		if interest := m.interests[address]; interest.Count != counts[address] || interest.Count == 0 || interest.Queues != queues[address] || interest.Since > m.header.Epoch {
+			return fmt.Errorf("interest %v is inconsistent with %d subscriptions at epoch %d", interest, counts[address], m.header.Epoch)
 		}
 		delete(counts, address)
 	}
 	if len(counts) > 0 {
-		return fmt.Errorf("captures are missing: %v", counts)
+		return fmt.Errorf("interests are missing: %v", counts)
 	}
 	if !slices.IsSortedFunc(m.interestLog, func(a, b interestChange) int { return cmp.Compare(a.epoch, b.epoch) }) {
-		return fmt.Errorf("changes of captures are not in order")
+		return fmt.Errorf("the interest log is not in order")
 	}
 	return nil
 }

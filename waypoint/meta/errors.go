@@ -8,12 +8,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// refusal makes an error that travels to whoever asked, with a condition of the specification.
+// refusal returns an error for the caller, with an AMQP error condition.
 func refusal(condition amqp.Symbol, format string, args ...any) *rpc.Error {
 	return rpc.Errorf(string(condition), format, args...)
 }
 
-// errOverCap refuses limits that the policy does not allow, naming each and its cap.
+// errOverCap refuses limits that the policy does not allow, and names each limit and its cap.
 func errOverCap(list []model.Adjustment) *rpc.Error {
 	texts, info := make([]string, len(list)), map[string]string{}
 	for i, a := range list {
@@ -25,13 +25,13 @@ func errOverCap(list []model.Adjustment) *rpc.Error {
 	return e
 }
 
-// errNotOwner refuses another user.
+// errNotOwner refuses access to another user's subscription.
 func errNotOwner(s *Subscription) *rpc.Error {
-	return refusal(amqp.ErrCondUnauthorizedAccess, "the subscription %q belongs to another user", s.Name())
+	return refusal(amqp.ErrCondUnauthorizedAccess, "subscription %q belongs to another user", s.Name())
 }
 
 func errNotFound(what string) *rpc.Error {
 	return refusal(amqp.ErrCondNotFound, "there is no subscription %s", what)
 }
 
-var errDeposed = &rpc.UnavailableError{Text: "meta has got another leader"}
+var errDeposed = &rpc.UnavailableError{Text: "meta's leader has changed"}

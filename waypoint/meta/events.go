@@ -15,8 +15,8 @@ func newEventReporter(e *env) *eventReporter {
 	return &eventReporter{env: e, reported: map[uint64]bool{}}
 }
 
-// tellChange tells operators of subscriptions that have come or gone with an operation of this leader's. What another one had committed
-// and not told is not told.
+// opApplied emits the events for one of this leader's operations. Events are best effort: if a leader fails between
+// committing an operation and emitting its event, the event is lost.
 func (er *eventReporter) opApplied(o op, out outcome) {
 	if out.code != codeOK {
 		return
@@ -37,8 +37,8 @@ func (er *eventReporter) opApplied(o op, out outcome) {
 
 func (er *eventReporter) reportActive(id uint64, kind rpc.EventKind) {
 	s := er.machine.sub(id)
-	if there, told := er.reported[id]; s == nil || s.State != Active || told && there {
-		return // it was done before
+	if active, reported := er.reported[id]; s == nil || s.State != Active || reported && active {
+		return // the operation was a repetition
 	}
 	er.reported[id] = true
 	e := er.event(kind, s)
@@ -51,7 +51,7 @@ func (er *eventReporter) reportActive(id uint64, kind rpc.EventKind) {
 
 func (er *eventReporter) reportRemoved(id uint64) {
 	s := er.machine.sub(id)
-	if there, told := er.reported[id]; s == nil || !s.State.ended() || s.ActivatedIndex == 0 || told && !there {
+	if active, reported := er.reported[id]; s == nil || !s.State.ended() || s.ActivatedIndex == 0 || reported && !active {
 		return
 	}
 	er.reported[id] = false

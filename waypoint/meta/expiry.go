@@ -19,26 +19,26 @@ type expirer struct {
 	pending map[uint64]struct{}
 }
 
-// expireSubscriptions removes those whose link has been gone for longer than their timeout, by the time of entries: the entry
-// that says so decides, not this node's clock.
+// expireSubscriptions proposes to remove the subscriptions that have had no link for too long. The time of the entry
+// decides whether they are removed, not this node's clock.
 func (ex *expirer) expireSubscriptions(now time.Time) {
-	lost, at := map[uint32][]uint64{}, ex.cfg.Group.Now() // by shard
-	for _, id := range ex.machine.expired(at, ex.cfg.Group.Timeline()) {
+	atLostRouters, elapsed := map[uint32][]uint64{}, ex.cfg.Group.Now() // by shard
+	for _, id := range ex.machine.expired(elapsed, ex.cfg.Group.Timeline()) {
 		s := ex.machine.sub(id)
-		if _, ok := ex.pending[id]; ok || now.Sub(ex.loop.Started()) < leaderGrace(s) || s.DetachEvent == routerLost && at < s.DetachedAt+joinGrace.Milliseconds() {
+		if _, ok := ex.pending[id]; ok || now.Sub(ex.loop.Started()) < leaderGrace(s) || s.DetachEvent == routerLost && elapsed < s.DetachedAt+joinGrace.Milliseconds() {
 			continue
 		}
 		ex.pending[id] = struct{}{}
 		if s.DetachEvent == routerLost {
 			shard := ex.machine.shard(s.Address)
-			lost[shard] = append(lost[shard], id)
+			atLostRouters[shard] = append(atLostRouters[shard], id)
 		} else {
 			ex.expire(id)
 		}
 	}
-	for shard, ids := range lost {
-		for some := range slices.Chunk(ids, maxOpsPerCall) {
-			ex.loop.Go(func() { ex.expireUnlinked(shard, some) })
+	for shard, ids := range atLostRouters {
+		for chunk := range slices.Chunk(ids, maxOpsPerCall) {
+			ex.loop.Go(func() { ex.expireUnlinked(shard, chunk) })
 		}
 	}
 }
@@ -47,31 +47,32 @@ func (ex *expirer) expire(id uint64) {
 	ex.proposer.add(&pb.MetaExpire{Id: id}, func(out outcome) {
 		delete(ex.pending, id)
 		if s := ex.machine.sub(id); out.code == codeOK && s != nil {
-			ex.log.Info("a durable subscription has expired", "subscription", s.Name(), "id", id, "address", s.Address)
+			ex.log.Info("durable subscription expired", "subscription", s.Name(), "id", id, "address", s.Address)
 			ex.lifecycle.advance(id)
 		}
 	})
 }
 
-// joinGrace is how long a link may take from meta to its shard: before that the shard can't say that there is none.
+// joinGrace is how long a link may take to reach its shard after meta has attached it. Before that, its absence from
+// the shard means nothing.
 const joinGrace = 10 * time.Second
 
-// recheckInterval is when a shard is asked again about subscriptions that it has links of, or could not tell about.
+// recheckInterval is how long the expirer skips a subscription whose shard had a link for it or did not respond.
 const recheckInterval = time.Minute
 
-// expireUnlinked removes those that their shard has no link of. That a router was lost says only that it can't reach meta: its clients may be
-// consuming all the while.
+// expireUnlinked expires those subscriptions of lost routers for which the shard has no link either. A router that
+// cannot reach meta may still be serving its consumers. It blocks, so it must not run on the loop's goroutine.
 func (ex *expirer) expireUnlinked(shard uint32, ids []uint64) {
 	ctx, cancel := context.WithTimeout(ex.loop.Context(), statsTimeout)
 	defer cancel()
 	stats, err := ex.cfg.Shards.Stats(ctx, shard, ids)
-	stay := map[uint64]bool{}
+	linked := map[uint64]bool{}
 	for _, s := range stats {
-		stay[s.Sub] = s.Router != ""
+		linked[s.Sub] = s.Router != ""
 	}
 	ex.loop.Post(func() {
 		for _, id := range ids {
-			if err == nil && !stay[id] {
+			if err == nil && !linked[id] {
 				ex.expire(id)
 			}
 		}
@@ -87,53 +88,53 @@ func (ex *expirer) expireUnlinked(shard uint32, ids []uint64) {
 	}
 }
 
-// maxLeaderGrace is the longest that a new leader waits for those who are away.
+// maxLeaderGrace bounds leaderGrace.
 const maxLeaderGrace = 5 * time.Minute
 
-// leaderGrace is how long a leader must have been there before it removes a subscription. Before it there may have been none, for hours, and nobody
-// could attach: that time is not the subscriber's. One who may stay away for a minute only has to be back within one.
+// leaderGrace returns how long a leader must have been in office before it expires s. There may have been no leader for
+// hours, during which the subscriber could not attach. So it gets its own timeout again, up to maxLeaderGrace.
 func leaderGrace(s *Subscription) time.Duration {
 	at, _ := s.expiresAt(nil) // the configured timeout, whatever the clocks did
 	return min(time.Duration(at-s.unlinkedSince())*time.Millisecond, maxLeaderGrace)
 }
 
-// discardDeleted ends the time in which deleted subscriptions can come back: of those whose time is over; of all, if the disks need their
-// space; and of the oldest, if there are more subscriptions than there may be, in all or of their user.
+// purgeDeleted purges the deleted subscriptions whose undelete window has closed. It purges all of them under disk
+// pressure, and the oldest ones if the cluster or their owner has too many subscriptions.
 func (ex *expirer) purgeDeleted() {
 	list := ex.machine.deletedSubs()
 	if len(list) == 0 {
 		return
 	}
-	now, pressed := ex.cfg.Group.Now(), ex.cfg.DiskPressure()
-	noRoom := ex.quotas.overQuota(list)
-	tooMany := len(list) + ex.machine.count() - ex.cfg.MaxSubscriptions
+	now, diskPressure := ex.cfg.Group.Now(), ex.cfg.DiskPressure()
+	overQuota := ex.quotas.overQuota(list)
+	excess := len(list) + ex.machine.count() - ex.cfg.MaxSubscriptions
 	for i, s := range list {
-		early := ""
+		earlyReason := ""
 		switch {
 		case s.Deletion.deadline(ex.cfg.Group.Timeline()) <= now:
-		case pressed:
-			early = "its time to come back was cut short: the disks are nearly full"
-		case i < tooMany:
-			early = "its time to come back was cut short: there are too many subscriptions"
-		case noRoom[s.ID]:
-			early = "its time to come back was cut short: its user may not have so much"
+		case diskPressure:
+			earlyReason = "undelete window closed early: the disks are nearly full"
+		case i < excess:
+			earlyReason = "undelete window closed early: too many subscriptions"
+		case overQuota[s.ID]:
+			earlyReason = "undelete window closed early: the owner is over quota"
 		default:
 			continue
 		}
-		ex.purge(s, early, nil)
+		ex.purge(s, earlyReason, nil)
 	}
 }
 
-// discard ends it for one of them.
-func (ex *expirer) purge(s *Subscription, early string, done func()) {
+// purge proposes to remove a deleted subscription for good, and then calls done, if not nil.
+func (ex *expirer) purge(s *Subscription, earlyReason string, done func()) {
 	if _, ok := ex.pending[s.ID]; ok && done == nil {
 		return
 	}
 	ex.pending[s.ID] = struct{}{}
-	ex.proposer.add(&pb.MetaPurge{Id: s.ID, EarlyReason: early}, func(out outcome) {
+	ex.proposer.add(&pb.MetaPurge{Id: s.ID, EarlyReason: earlyReason}, func(out outcome) {
 		delete(ex.pending, s.ID)
 		if out.code == codeOK {
-			ex.log.Info("a deleted subscription is gone for good", "subscription", s.Name(), "id", s.ID, "address", s.Address, "early", early)
+			ex.log.Info("purged a deleted subscription", "subscription", s.Name(), "id", s.ID, "address", s.Address, "early-reason", earlyReason)
 			ex.lifecycle.advance(s.ID)
 		}
 		if done != nil {

@@ -11,49 +11,50 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// world is what an observer sees who knows everything at once: which subscriptions have been answered, and what routers
-// let past them.
-type world struct {
+// observer has a global view of a simulation: which subscriptions have been acknowledged, and which publishes bypassed
+// them.
+type observer struct {
 	addresses []string
 
-	mu         sync.Mutex
-	live       map[string]map[uint64]map[routerID]uint64 // address -> subscription -> let through by isolated routers
-	violations []string
-	untold     []string
-	isolated   uint64 // let through by routers that knew that they were isolated, captured by somebody's subscription or not
-	missed     int    // ... past a live subscription
-	trusted    uint64 // let through with a lease
-	due, told  int    // reports
-	answered   int
-	healthy    []time.Duration
+	mu sync.Mutex
+	// by address and subscription: the publishes that each router without a lease did not store
+	live                             map[string]map[uint64]map[routerID]uint64
+	violations                       []string
+	unreported                       []string
+	withoutLease                     uint64 // publishes not stored by routers without a lease
+	bypassed                         int    // those of them that bypassed a live subscription
+	withLease                        uint64 // publishes not stored by routers with a lease
+	reportsStarted, reportsDelivered int    // loss reports started and delivered
+	subscriptions                    int
+	latencies                        []time.Duration
 }
 
-func newWorld(addresses int) *world {
-	w := &world{live: map[string]map[uint64]map[routerID]uint64{}}
+func newObserver(addresses int) *observer {
+	w := &observer{live: map[string]map[uint64]map[routerID]uint64{}}
 	for i := range addresses {
 		w.addresses = append(w.addresses, fmt.Sprintf("topic/%d", i))
 	}
 	return w
 }
 
-func (w *world) address(s *sim) string { return w.addresses[s.pick(len(w.addresses))] }
+func (w *observer) address(s *sim) string { return w.addresses[s.pick(len(w.addresses))] }
 
-func (w *world) reports()  { w.mu.Lock(); w.due++; w.mu.Unlock() }
-func (w *world) reported() { w.mu.Lock(); w.told++; w.mu.Unlock() }
+func (w *observer) reportStarted()   { w.mu.Lock(); w.reportsStarted++; w.mu.Unlock() }
+func (w *observer) reportDelivered() { w.mu.Lock(); w.reportsDelivered++; w.mu.Unlock() }
 
-// active: the answer that the subscription is there has arrived. Every publish that begins from here on is to be captured.
-func (w *world) active(sub uint64, address string) {
+// subscribed records that a subscription has been acknowledged. Every later publish must be stored for it.
+func (w *observer) subscribed(sub uint64, address string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.live[address] == nil {
 		w.live[address] = map[uint64]map[routerID]uint64{}
 	}
 	w.live[address][sub] = map[routerID]uint64{}
-	w.answered++
+	w.subscriptions++
 }
 
-// leaving: nobody counts on it any more. It returns what isolated routers have let past it.
-func (w *world) leaving(sub uint64, address string) map[routerID]uint64 {
+// unsubscribing stops tracking a subscription, and returns the publishes that bypassed it.
+func (w *observer) unsubscribing(sub uint64, address string) map[routerID]uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	missed := w.live[address][sub]
@@ -61,98 +62,98 @@ func (w *world) leaving(sub uint64, address string) map[routerID]uint64 {
 	return missed
 }
 
-// direct: a router lets a publish through to direct subscribers only.
-func (w *world) direct(by routerID, address string, isolated bool) {
+// notStored records that a router delivered a publish without storing it.
+func (w *observer) notStored(by routerID, address string, isolated bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if isolated {
-		w.isolated++
+		w.withoutLease++
 	} else {
-		w.trusted++
+		w.withLease++
 	}
 	for sub, missed := range w.live[address] {
 		if isolated {
-			w.missed++
+			w.bypassed++
 			missed[by]++
 			continue
 		}
-		w.violations = append(w.violations, fmt.Sprintf("%v: %v let a publish to %s past subscription %d, trusting in its lease", time.Now(), by, address, sub))
+		w.violations = append(w.violations, fmt.Sprintf("%v: %v had a lease, but its publish to %s bypassed subscription %d", time.Now(), by, address, sub))
 	}
 }
 
-// airtight runs publishers, subscribers, failures of routers and changes of meta's leader against each other.
-func airtight(t *testing.T, seed uint64, config func(*Config)) *world {
+// runG02Simulation runs publishers and subscribers against router failures and leader changes.
+func runG02Simulation(t *testing.T, seed uint64, config func(*Config)) *observer {
 	s := newSim(t, seed, config)
 	defer s.close()
-	w := newWorld(6)
-	s.shards.fails = 20
+	w := newObserver(6)
+	s.shards.failOneIn = 20
 	s.elect(s.nodes[0], 0)
 	var routers []*simRouter
 	for i := range 5 {
 		routers = append(routers, s.router(w, fmt.Sprintf("r%d", i), 1))
 		for _, n := range s.nodes {
-			s.fabric.Delay(routers[i].holder.Router, n.name, s.within(time.Duration(1+i*i*6)*time.Millisecond))
+			s.fabric.Delay(routers[i].id.Router, n.name, s.within(time.Duration(1+i*i*6)*time.Millisecond))
 		}
 	}
-	over := make(chan struct{})
-	var subscribers, troubles sync.WaitGroup
+	stop := make(chan struct{})
+	var subscribers, faults sync.WaitGroup
 	for i := range 6 {
-		subscribers.Go(func() { subscriber(s, w, routers[i%len(routers)], i, over) })
+		subscribers.Go(func() { subscriber(s, w, routers[i%len(routers)], i, stop) })
 	}
-	troubles.Go(func() { s.trouble(routers, over) })
+	faults.Go(func() { s.injectFaults(routers, stop) })
 	time.Sleep(40 * time.Second)
-	close(over)
-	troubles.Wait()
+	close(stop)
+	faults.Wait()
 	subscribers.Wait()
-	s.settled(w, routers)
+	s.checkSettled(w, routers)
 	for _, r := range routers {
 		r.stop()
 	}
 	return w
 }
 
-// subscriber makes subscriptions and removes them again.
-func subscriber(s *sim, w *world, r *simRouter, i int, over chan struct{}) {
+// subscriber repeatedly creates and removes subscriptions.
+func subscriber(s *sim, w *observer, r *simRouter, i int, stop chan struct{}) {
 	for n := 0; ; n++ {
 		select {
-		case <-over:
+		case <-stop:
 			return
 		default:
 		}
 		time.Sleep(s.within(300 * time.Millisecond))
 		address := w.address(s)
 		in := rpc.OpenRequest{Identity: &pb.Identity{Owner: "anna", ContainerId: fmt.Sprint("c", i), LinkName: fmt.Sprint(n % 3)}, Address: address,
-			Terminus: &pb.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.holder.Router, Incarnation: r.holder.Incarnation}
+			Terminus: &pb.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.id.Router, Incarnation: r.id.Incarnation}
 		began := time.Now()
-		out, err := ask[rpc.OpenResponse](s, r.hub, rpc.OpOpen, in)
+		out, err := callMeta[rpc.OpenResponse](s, r.hub, rpc.OpOpen, in)
 		if err != nil {
 			s.t.Errorf("open %d.%d: %v", i, n, err)
 			continue
 		}
-		w.active(out.Sub, address)
+		w.subscribed(out.Sub, address)
 		w.mu.Lock()
-		w.healthy = append(w.healthy, time.Since(began))
+		w.latencies = append(w.latencies, time.Since(began))
 		w.mu.Unlock()
 		if _, ok := s.shards.cursor(out.Sub); !ok {
-			s.t.Errorf("subscription %d was answered without a cursor", out.Sub)
+			s.t.Errorf("subscription %d was acknowledged without a cursor", out.Sub)
 		}
 		time.Sleep(s.within(3 * time.Second))
-		missed := w.leaving(out.Sub, address)
+		missed := w.unsubscribing(out.Sub, address)
 		if s.chance(2) {
-			checkTold(s, w, r.hub, out.Sub, missed)
+			checkLossReported(s, w, r.hub, out.Sub, missed)
 		}
-		if err := tell(s, r.hub, rpc.OpRemove, rpc.RemoveRequest{Sub: out.Sub, Owner: "anna", Gen: out.Gen}); err != nil {
+		if err := send(s, r.hub, rpc.OpRemove, rpc.RemoveRequest{Sub: out.Sub, Owner: "anna", Gen: out.Gen}); err != nil {
 			s.t.Errorf("remove %d: %v", out.Sub, err)
 		}
 	}
 }
 
-// checkTold: what isolated routers have let past a subscription it is told of, as soon as they have reported.
-func checkTold(s *sim, w *world, h *rpc.Hub, sub uint64, missed map[routerID]uint64) {
+// checkLossReported checks that the publishes that bypassed a subscription eventually appear in its losses.
+func checkLossReported(s *sim, w *observer, h *rpc.Hub, sub uint64, missed map[routerID]uint64) {
 	if len(missed) == 0 {
 		return
 	}
-	told := s.eventually(func() bool {
+	reported := s.eventually(func() bool {
 		now, ok := s.nodes[0].machine.Subscription(sub)
 		if !ok {
 			s.t.Errorf("subscription %d is gone", sub)
@@ -169,18 +170,18 @@ func checkTold(s *sim, w *world, h *rpc.Hub, sub uint64, missed map[routerID]uin
 		}
 		return true
 	})
-	if !told {
+	if !reported {
 		w.mu.Lock()
 		defer w.mu.Unlock()
-		w.untold = append(w.untold, fmt.Sprintf("subscription %d never learned what has passed it by: %v", sub, missed))
+		w.unreported = append(w.unreported, fmt.Sprintf("subscription %d never learned of its loss: %v", sub, missed))
 	}
 }
 
-// trouble stops routers and changes leaders.
-func (s *sim) trouble(routers []*simRouter, over chan struct{}) {
+// injectFaults pauses and partitions routers and changes leaders, until stop is closed.
+func (s *sim) injectFaults(routers []*simRouter, stop chan struct{}) {
 	for {
 		select {
-		case <-over:
+		case <-stop:
 			return
 		case <-time.After(s.within(1500 * time.Millisecond)):
 		}
@@ -192,38 +193,38 @@ func (s *sim) trouble(routers []*simRouter, over chan struct{}) {
 		switch s.pick(6) {
 		case 0, 1: // SIGSTOP
 			wake := time.Now().Add(s.within(4 * time.Second))
-			r.post(func() { r.stopped = wake })
-		case 2: // a new leader, and the old one goes on believing for a while
+			r.post(func() { r.pausedUntil = wake })
+		case 2: // a new leader, of which the old one learns late
 			s.elect(n, s.within(time.Second))
-		case 3: // a router keeps to the old leader, because it can't reach the new one
+		case 3: // a router stays with the old leader, because it cannot reach the new one
 			if n != leader {
-				s.fabric.Cut(r.holder.Router, n.name)
+				s.fabric.Cut(r.id.Router, n.name)
 				s.elect(n, s.within(1500*time.Millisecond))
 				s.wg.Go(func() {
 					time.Sleep(s.within(3 * time.Second))
-					s.fabric.Heal(r.holder.Router, n.name)
+					s.fabric.Heal(r.id.Router, n.name)
 				})
 			}
-		case 4: // a router can reach nobody
+		case 4: // a router is partitioned from all nodes
 			for _, n := range s.nodes {
-				s.fabric.Lose(r.holder.Router, n.name)
+				s.fabric.Lose(r.id.Router, n.name)
 			}
 			s.wg.Go(func() {
 				time.Sleep(s.within(5 * time.Second))
 				for _, n := range s.nodes {
-					s.fabric.Heal(r.holder.Router, n.name)
+					s.fabric.Heal(r.id.Router, n.name)
 				}
 			})
-		case 5: // the same leader begins again
+		case 5: // the same node is elected again
 			s.elect(leader, 0)
 		}
 	}
 }
 
-// settled checks that nothing is left half done, or forgotten.
-func (s *sim) settled(w *world, routers []*simRouter) {
+// checkSettled checks that all removals finish and all routers converge.
+func (s *sim) checkSettled(w *observer, routers []*simRouter) {
 	m := s.nodes[0].machine
-	s.until("nothing is left of what was removed", func() bool { return m.count() == 0 && len(m.listInterests()) == 0 })
+	s.until("all subscriptions and interests are removed", func() bool { return m.count() == 0 && len(m.listInterests()) == 0 })
 	s.until("all shards are empty", func() bool {
 		s.shards.mu.Lock()
 		defer s.shards.mu.Unlock()
@@ -232,13 +233,13 @@ func (s *sim) settled(w *world, routers []*simRouter) {
 	s.until("all reports have arrived", func() bool {
 		w.mu.Lock()
 		defer w.mu.Unlock()
-		return w.due == w.told
+		return w.reportsStarted == w.reportsDelivered
 	})
-	// All are healthy again: what every router thinks of captures is what is so.
+	// All faults have healed, so every router must agree with meta.
 	for _, r := range routers {
-		s.until(fmt.Sprintf("%v has a lease and nothing captured", r.holder), func() bool {
+		s.until(fmt.Sprintf("%v has a lease and no interests", r.id), func() bool {
 			ok := make(chan bool)
-			r.post(func() { ok <- time.Now().Before(r.lease) && len(r.captured) == 0 && r.epoch == m.Epoch() })
+			r.post(func() { ok <- time.Now().Before(r.lease) && len(r.interests) == 0 && r.epoch == m.Epoch() })
 			return <-ok
 		})
 	}
@@ -247,32 +248,32 @@ func (s *sim) settled(w *world, routers []*simRouter) {
 	}
 }
 
-// TestG02NothingPassesASubscriptionThatWasAnswered: whatever happens to routers and to meta's leader, once a subscription is
-// answered no router lets a publish past it while it trusts in its lease; and what one lets past that knows better is told.
-func TestG02NothingPassesASubscriptionThatWasAnswered(t *testing.T) {
+// Whatever happens to the routers and to meta's leader, no publish bypasses an acknowledged subscription at a router
+// that has a lease. Publishes that bypass it at a router without a lease are reported.
+func TestG02NoPublishBypassesAnAcknowledgedSubscription(t *testing.T) {
 	for seed := range testenv.Seeds(6) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			testenv.Synctest(t, func(t *testing.T) {
-				w := airtight(t, seed, nil)
-				for _, v := range append(w.violations, w.untold...) {
+				w := runG02Simulation(t, seed, nil)
+				for _, v := range append(w.violations, w.unreported...) {
 					t.Error(v)
 				}
-				t.Logf("%d answered; let through: %d with a lease, %d without, of which %d past a subscription; %d reports", w.answered, w.trusted, w.isolated, w.missed, w.due)
-				if w.answered < 50 || w.trusted == 0 || w.isolated == 0 {
-					t.Error("too little has happened")
+				t.Logf("%d subscriptions; not stored: %d with a lease, %d without, of which %d bypassed a subscription; %d reports", w.subscriptions, w.withLease, w.withoutLease, w.bypassed, w.reportsStarted)
+				if w.subscriptions < 50 || w.withLease == 0 || w.withoutLease == 0 {
+					t.Error("the simulation exercised too little")
 				}
 			})
 		})
 	}
 }
 
-// TestG02FailsWithoutLeases shows that the test above sees what leases are for.
+// TestG02FailsWithoutLeases shows that the simulation detects the failure that leases prevent.
 func TestG02FailsWithoutLeases(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
-		w := airtight(t, 1, func(c *Config) { c.Unsafe.IgnoreLeases = true })
+		w := runG02Simulation(t, 1, func(c *Config) { c.Unsafe.IgnoreLeases = true })
 		if len(w.violations) == 0 {
-			t.Error("leases are ignored, and nothing has passed a subscription by: the test above proves nothing")
+			t.Error("no publish bypassed a subscription although leases were ignored, so the simulation proves nothing")
 		}
-		t.Logf("%d publishes have passed a subscription, as they should here; %d subscriptions were not told", len(w.violations), len(w.untold))
+		t.Logf("%d publishes bypassed a subscription, as expected; %d losses were not reported", len(w.violations), len(w.unreported))
 	})
 }

@@ -49,17 +49,18 @@ func (l *Leader) Run(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// warnIfConfigDiffers says loudly in what this node's configuration is another than the cluster's state, whoever leads. What is in force is the cluster's. A
-// configuration that says nothing of addresses contradicts nothing.
+// warnIfConfigDiffers logs where this node's configuration differs from the cluster's state, which takes precedence. A
+// configuration without any policy settings differs in nothing.
 func (l *Leader) warnIfConfigDiffers() {
 	policy, _ := l.cfg.Machine.Policy()
 	own := &l.cfg.Seed.Policy
 	if keys := policyDifferences(own, policy); len(keys) > 0 && len(policyDifferences(own, new(model.Policy))) > 0 {
-		l.cfg.Logger.Warn("what this node's configuration says of addresses (policies, limits) is not what is in force in the cluster, and is ignored; apply it, or take it out", "differences", keys)
+		l.cfg.Logger.Warn("ignoring this node's policies and limits, which differ from the cluster's; apply them with posthouse policy apply, "+
+			"or remove them from the configuration", "differences", keys)
 	}
 	slots := l.cfg.Machine.Slots()
 	if n := slices.Max(slots[:]); n != l.cfg.Seed.Shards {
-		l.cfg.Logger.Warn("this node is configured for another number of shards than the cluster was made with, and that is ignored",
+		l.cfg.Logger.Warn("ignoring this node's configured number of shards, which differs from the cluster's",
 			"configured", l.cfg.Seed.Shards, "in-force", n)
 	}
 }

@@ -20,7 +20,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// cluster is a sim with quiet routers and a leader.
+// cluster is a simulation with a leader, and with routers that do not publish.
 type cluster struct {
 	*sim
 	routers []*simRouter
@@ -45,7 +45,7 @@ func inCluster(t *testing.T, routers int, config func(*Config), test func(*testi
 			c.routers = append(c.routers, s.router(nil, fmt.Sprintf("r%d", i), 1))
 		}
 		c.allLeased()
-		c.until("all have reported that they began without a lease", func() bool {
+		c.until("every router has reported its initial period without a lease", func() bool {
 			_, reports := c.machine().lossTotals()
 			return reports == uint64(routers)
 		})
@@ -53,8 +53,8 @@ func inCluster(t *testing.T, routers int, config func(*Config), test func(*testi
 	})
 }
 
-// look reads something of a router's on its own goroutine.
-func look[T any](r *simRouter, get func() T) T {
+// inspect runs get on a router's goroutine.
+func inspect[T any](r *simRouter, get func() T) T {
 	got := make(chan T)
 	r.post(func() { got <- get() })
 	return <-got
@@ -63,7 +63,7 @@ func look[T any](r *simRouter, get func() T) T {
 func (c *cluster) allLeased() {
 	c.t.Helper()
 	for _, r := range c.routers {
-		c.until(fmt.Sprintf("%v has a lease", r.holder), func() bool { return look(r, func() bool { return time.Now().Before(r.lease) }) })
+		c.until(fmt.Sprintf("%v has a lease", r.id), func() bool { return inspect(r, func() bool { return time.Now().Before(r.lease) }) })
 	}
 }
 
@@ -71,28 +71,28 @@ func (c *cluster) machine() *Machine { return c.nodes[0].machine }
 
 func attachRequest(name, address string, r *simRouter) rpc.OpenRequest {
 	return rpc.OpenRequest{Identity: &pb.Identity{Owner: "anna", ContainerId: "c", LinkName: name}, Address: address,
-		Terminus: &pb.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.holder.Router, Incarnation: r.holder.Incarnation}
+		Terminus: &pb.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.id.Router, Incarnation: r.id.Incarnation}
 }
 
 func (c *cluster) open(in rpc.OpenRequest) *rpc.OpenResponse {
 	c.t.Helper()
-	out, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
+	out, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
 	if err != nil {
 		c.t.Fatal(err)
 	}
 	return out
 }
 
-// wantRefused wants an error with that condition that says text.
+// wantRefused checks that err has the given condition and contains text.
 func wantRefused(t *testing.T, err error, condition amqp.Symbol, text string) {
 	t.Helper()
 	var refused *rpc.Error
 	if !errors.As(err, &refused) || refused.Condition != string(condition) || !strings.Contains(refused.Description, text) {
-		t.Errorf("error %v, want %s: ...%s...", err, condition, text)
+		t.Errorf("got error %v, want %s containing %q", err, condition, text)
 	}
 }
 
-func (c *cluster) gone(id uint64) {
+func (c *cluster) awaitRemoved(id uint64) {
 	c.t.Helper()
 	c.until(fmt.Sprintf("subscription %d is gone", id), func() bool {
 		_, record := c.machine().Subscription(id)
@@ -101,175 +101,177 @@ func (c *cluster) gone(id uint64) {
 	})
 }
 
-func TestAnActivationIsAFewEntriesWhenAllAreWell(t *testing.T) {
+func TestActivationTakesFourEntries(t *testing.T) {
 	inCluster(t, 5, nil, func(t *testing.T, c *cluster) {
 		c.mu.Lock()
 		before := c.index
 		c.mu.Unlock()
 		began := time.Now()
 		out := c.open(attachRequest("l", "a", c.routers[0]))
-		took := time.Since(began) // of the bubble's time: the sum of the delays that it has waited for
+		took := time.Since(began) // virtual time: the sum of the simulated delays
 		c.mu.Lock()
 		entries := c.index - before
 		c.mu.Unlock()
 		if entries != 4 {
-			t.Errorf("%d entries, want 4: created, captured, active, attached", entries)
+			t.Errorf("got %d entries, want 4: create, add interest, activate, attach", entries)
 		}
 		if took > 10*c.commit {
-			t.Errorf("it took %v, with at most %v for an entry and %v for a call to the shard: somebody waited for a renewal", took, c.commit, c.commit)
+			t.Errorf("took %v, with at most %v per entry and %v per shard call; the activation waited for a renewal", took, c.commit, c.commit)
 		}
 		if !out.Created || out.Gen != 1 || out.Name != "c/l" || out.Limits.MaxMessages != 100_000 || out.Shards[0] != 1+uint32(rpc.Slot("a"))%3 {
 			t.Errorf("%+v", out)
 		}
 		for _, r := range c.routers {
-			if !look(r, func() bool { return r.captured["a"] }) {
-				t.Errorf("%v does not capture it", r.holder)
+			if !inspect(r, func() bool { return r.interests["a"] }) {
+				t.Errorf("%v does not know the interest", r.id)
 			}
 		}
 		if cur, ok := c.shards.cursor(out.Sub); !ok || cur.shard != out.Shards[0] || cur.limits != out.Limits {
 			t.Errorf("%+v", cur)
 		}
-		again := c.open(attachRequest("l", "a", c.routers[0]))
-		if again.Created || again.Sub != out.Sub || again.Gen != 2 {
-			t.Errorf("%+v", again)
+		retry := c.open(attachRequest("l", "a", c.routers[0]))
+		if retry.Created || retry.Sub != out.Sub || retry.Gen != 2 {
+			t.Errorf("%+v", retry)
 		}
 	})
 }
 
-func TestAStoppedRouterHoldsAnActivationUpForItsLeaseAndNoLonger(t *testing.T) {
+func TestPausedRouterDelaysActivationByItsLease(t *testing.T) {
 	inCluster(t, 3, nil, func(t *testing.T, c *cluster) {
 		c.open(attachRequest("first", "known", c.routers[0]))
-		asleep := c.routers[2]
-		lease := look(asleep, func() time.Time { return asleep.lease })
-		asleep.post(func() { asleep.stopped = time.Now().Add(20 * time.Second) })
+		paused := c.routers[2]
+		lease := inspect(paused, func() time.Time { return paused.lease })
+		paused.post(func() { paused.pausedUntil = time.Now().Add(20 * time.Second) })
 		c.open(attachRequest("second", "known", c.routers[0]))
 		if !time.Now().Before(lease) {
-			t.Error("an address that all have confirmed already waited for the router that is asleep")
+			t.Error("a subscription on an acknowledged address waited for the paused router")
 		}
 		out := c.open(attachRequest("third", "new", c.routers[0]))
 		if time.Now().Before(lease) {
-			t.Error("answered while a router had a lease and had not confirmed")
+			t.Error("responded while a router that had not acknowledged the epoch still had a lease")
 		}
 		if late := time.Since(lease); late > simLease {
-			t.Errorf("answered %v after the lease had run out", late)
+			t.Errorf("responded %v after the lease expired", late)
 		}
 		known := c.machine().listRouters()[2]
 		sub, _ := c.machine().Subscription(out.Sub)
 		if known.LostIndex == 0 || known.LostIndex > sub.ActivatedIndex {
-			t.Errorf("lost by entry %d, active by entry %d", known.LostIndex, sub.ActivatedIndex)
+			t.Errorf("lost at entry %d, activated at entry %d", known.LostIndex, sub.ActivatedIndex)
 		}
-		if len(sub.Losses) != 1 || sub.Losses[0].routerID != asleep.holder {
-			t.Errorf("gaps: %+v", sub.Losses)
+		if len(sub.Losses) != 1 || sub.Losses[0].routerID != paused.id {
+			t.Errorf("losses: %+v", sub.Losses)
 		}
 		began := time.Now()
 		c.open(attachRequest("fourth", "newer", c.routers[0]))
 		if time.Since(began) > 10*c.commit {
-			t.Error("a lost router holds up the next one, too")
+			t.Error("a lost router delayed the next activation too")
 		}
-		c.until("it is back, and has reported", func() bool {
+		c.until("the router has rejoined and reported", func() bool {
 			sub, _ := c.machine().Subscription(out.Sub)
 			return c.machine().listRouters()[2].LostIndex == 0 && sub.Losses[0].Known
 		})
 	})
 }
 
-// What a subscription has missed is told with the attach's answer, by a notice when the router that was away has reported, and
-// again by a new leader, who knows what the subscriber has heard of, too.
-func TestG02WhatWasMissedIsToldWhoeverLeads(t *testing.T) {
+// A partition loss is sent with the response to an attach, in a notice when the lost router has reported, and again by
+// a new leader, which also knows what the subscriber has acknowledged.
+func TestG02PartitionLossSurvivesLeaderChange(t *testing.T) {
 	inCluster(t, 3, nil, func(t *testing.T, c *cluster) {
-		asleep, at := c.routers[2], c.routers[0]
-		asleep.post(func() { asleep.stopped, asleep.isolated["new"] = time.Now().Add(20*time.Second), 7 })
+		paused, at := c.routers[2], c.routers[0]
+		paused.post(func() { paused.pausedUntil, paused.unstored["new"] = time.Now().Add(20*time.Second), 7 })
 		out := c.open(attachRequest("l", "new", at))
 		if out.Loss != (rpc.PartitionLoss{Unknown: 1}) || out.AckedLoss != (rpc.PartitionLoss{}) {
-			t.Errorf("the attach's answer says %+v, heard %+v", out.Loss, out.AckedLoss)
+			t.Errorf("attach response: loss %+v, acknowledged %+v", out.Loss, out.AckedLoss)
 		}
-		told := func(want *pb.PartitionLossUpdate) {
+		awaitUpdate := func(want *pb.PartitionLossUpdate) {
 			t.Helper()
-			c.until(fmt.Sprintf("the router is told %+v", want), func() bool {
-				return look(at, func() bool { return len(at.missed) > 0 && proto.Equal(at.missed[len(at.missed)-1], want) })
+			c.until(fmt.Sprintf("the router receives %+v", want), func() bool {
+				return inspect(at, func() bool {
+					return len(at.lossUpdates) > 0 && proto.Equal(at.lossUpdates[len(at.lossUpdates)-1], want)
+				})
 			})
 		}
 		missed := rpc.PartitionLoss{AtMost: 7}
-		told(&pb.PartitionLossUpdate{Sub: out.Sub, Loss: missed.Proto()})
-		if err := tell(c.sim, c.client, rpc.OpHeard, rpc.AckLossRequest{Sub: out.Sub, Loss: missed}); err != nil {
+		awaitUpdate(&pb.PartitionLossUpdate{Sub: out.Sub, Loss: missed.Proto()})
+		if err := send(c.sim, c.client, rpc.OpHeard, rpc.AckLossRequest{Sub: out.Sub, Loss: missed}); err != nil {
 			t.Fatal(err)
 		}
-		told(&pb.PartitionLossUpdate{Sub: out.Sub, Loss: missed.Proto(), AckedLoss: missed.Proto()})
-		look(at, func() bool { at.missed = nil; return true }) // before: the new leader may be quick
+		awaitUpdate(&pb.PartitionLossUpdate{Sub: out.Sub, Loss: missed.Proto(), AckedLoss: missed.Proto()})
+		inspect(at, func() bool { at.lossUpdates = nil; return true }) // before the election, since the new leader sends at once
 		c.elect(c.nodes[1], 0)
-		told(&pb.PartitionLossUpdate{Sub: out.Sub, Loss: missed.Proto(), AckedLoss: missed.Proto()})
-		if again := c.open(attachRequest("l", "new", at)); again.Loss != missed || again.AckedLoss != missed {
-			t.Errorf("the new leader says %+v, heard %+v", again.Loss, again.AckedLoss)
+		awaitUpdate(&pb.PartitionLossUpdate{Sub: out.Sub, Loss: missed.Proto(), AckedLoss: missed.Proto()})
+		if retry := c.open(attachRequest("l", "new", at)); retry.Loss != missed || retry.AckedLoss != missed {
+			t.Errorf("new leader: loss %+v, acknowledged %+v", retry.Loss, retry.AckedLoss)
 		}
 		list, err := c.meta.List(c.ctx, ListRequest{AnyOwner: true})
 		if err != nil || len(list.Subscriptions) != 1 || list.Subscriptions[0].Missed != missed || list.Subscriptions[0].Heard != missed {
 			t.Errorf("%+v %v", list, err)
 		}
-		look, err := ask[rpc.LookupResponse](c.sim, c.client, rpc.OpLookup, rpc.LookupRequest{Identity: attachRequest("l", "new", at).Identity})
-		if err != nil || look.Loss != missed || look.AckedLoss != missed {
-			t.Errorf("%+v %v", look, err)
+		found, err := callMeta[rpc.LookupResponse](c.sim, c.client, rpc.OpLookup, rpc.LookupRequest{Identity: attachRequest("l", "new", at).Identity})
+		if err != nil || found.Loss != missed || found.AckedLoss != missed {
+			t.Errorf("%+v %v", found, err)
 		}
 	})
 }
 
-func TestANewLeaderWaitsForLeasesThatItDoesNotKnow(t *testing.T) {
+func TestNewLeaderWaitsForEarlierLeases(t *testing.T) {
 	inCluster(t, 2, nil, func(t *testing.T, c *cluster) {
-		// One router can't reach the new leader, and has a lease of the old one.
-		alone := c.routers[1]
-		c.fabric.Cut(alone.holder.Router, "n1")
-		c.fabric.Cut(alone.holder.Router, "n0")
+		// One router has a lease from the old leader and cannot reach the new one.
+		partitioned := c.routers[1]
+		c.fabric.Cut(partitioned.id.Router, "n1")
+		c.fabric.Cut(partitioned.id.Router, "n0")
 		elected := time.Now()
-		lease := look(alone, func() time.Time { return alone.lease })
+		lease := inspect(partitioned, func() time.Time { return partitioned.lease })
 		c.elect(c.nodes[1], 0)
 		c.open(attachRequest("l", "a", c.routers[0]))
 		if now := time.Now(); now.Before(lease) || now.Sub(elected) < simLease {
-			t.Errorf("answered %v after the election; the lease ran out after %v", now.Sub(elected), lease.Sub(elected))
+			t.Errorf("responded %v after the election; the lease expired after %v", now.Sub(elected), lease.Sub(elected))
 		}
-		c.elect(c.nodes[2], 0) // this one both can reach
-		c.until("both are there", func() bool {
+		c.elect(c.nodes[2], 0) // both routers can reach this node
+		c.until("both routers are connected", func() bool {
 			st, err := c.meta.Status(c.ctx)
 			return err == nil && len(st.Routers) == 2 && st.Routers[0].Connected && st.Routers[1].Connected && !st.Routers[1].Lost
 		})
 		c.elect(c.nodes[0], 0)
-		c.fabric.Heal(alone.holder.Router, "n0")
+		c.fabric.Heal(partitioned.id.Router, "n0")
 		elected = time.Now()
 		c.open(attachRequest("m", "b", c.routers[0]))
 		if took := time.Since(elected); took >= simLease {
-			t.Errorf("all had confirmed to the new leader, and it took %v", took)
+			t.Errorf("took %v although all routers had acknowledged to the new leader", took)
 		}
 	})
 }
 
-func TestASecondAttachTakesOver(t *testing.T) {
+func TestSecondAttachStealsTheSubscription(t *testing.T) {
 	inCluster(t, 2, nil, func(t *testing.T, c *cluster) {
 		first := c.open(attachRequest("l", "a", c.routers[0]))
 		second := c.open(attachRequest("l", "a", c.routers[1]))
 		if second.Gen != first.Gen+1 || second.Sub != first.Sub {
 			t.Errorf("%+v", second)
 		}
-		c.until("the first is told", func() bool { return look(c.routers[0], func() bool { return len(c.routers[0].notices) > 0 }) })
-		n := look(c.routers[0], func() *pb.LinkEnded { return c.routers[0].notices[0] })
+		c.until("the first router is notified", func() bool { return inspect(c.routers[0], func() bool { return len(c.routers[0].notices) > 0 }) })
+		n := inspect(c.routers[0], func() *pb.LinkEnded { return c.routers[0].notices[0] })
 		if n.Sub != first.Sub || n.Gen != first.Gen || n.Condition != string(amqp.ErrCondStolen) {
 			t.Errorf("%+v", n)
 		}
-		err := tell(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: first.Sub, Owner: "anna", Gen: first.Gen})
-		wantRefused(t, err, amqp.ErrCondStolen, "attached elsewhere")
-		if err := tell(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: first.Sub, Gen: first.Gen, Event: "link-detach"}); err != nil {
+		err := send(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: first.Sub, Owner: "anna", Gen: first.Gen})
+		wantRefused(t, err, amqp.ErrCondStolen, "attached by another link")
+		if err := send(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: first.Sub, Gen: first.Gen, Event: "link-detach"}); err != nil {
 			t.Error(err)
 		}
 		if s, _ := c.machine().Subscription(first.Sub); s.DetachedAt != 0 || s.State != Active {
-			t.Errorf("the first link's end concerned the second: %+v", s)
+			t.Errorf("the end of the first link affected the second: %+v", s)
 		}
 		if err := c.meta.Drop(c.ctx, Ref{ID: first.Sub, AnyOwner: true}); err != nil {
 			t.Fatal(err)
 		}
-		c.until("the second is told", func() bool {
-			return look(c.routers[1], func() bool {
+		c.until("the second router is notified", func() bool {
+			return inspect(c.routers[1], func() bool {
 				l := c.routers[1].notices
 				return len(l) == 1 && l[0].Condition == string(amqp.ErrCondResourceDeleted) && l[0].Gen == second.Gen
 			})
 		})
-		c.gone(first.Sub)
+		c.awaitRemoved(first.Sub)
 	})
 }
 
@@ -278,11 +280,11 @@ func TestAnotherUserIsRefused(t *testing.T) {
 		mine := c.open(attachRequest("l", "a", c.routers[0]))
 		other := attachRequest("l", "a", c.routers[0])
 		other.Identity.Owner = "bert"
-		_, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, other)
+		_, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, other)
 		wantRefused(t, err, amqp.ErrCondUnauthorizedAccess, "another user")
-		_, err = ask[rpc.LookupResponse](c.sim, c.client, rpc.OpLookup, rpc.LookupRequest{Identity: other.Identity})
+		_, err = callMeta[rpc.LookupResponse](c.sim, c.client, rpc.OpLookup, rpc.LookupRequest{Identity: other.Identity})
 		wantRefused(t, err, amqp.ErrCondUnauthorizedAccess, "another user")
-		err = tell(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: mine.Sub, Owner: "bert"})
+		err = send(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: mine.Sub, Owner: "bert"})
 		wantRefused(t, err, amqp.ErrCondUnauthorizedAccess, "another user")
 		_, err = c.meta.Set(c.ctx, SetRequest{Ref: Ref{ID: mine.Sub, Owner: "bert"}})
 		wantRefused(t, err, amqp.ErrCondUnauthorizedAccess, "another user")
@@ -301,37 +303,37 @@ func TestAnotherUserIsRefused(t *testing.T) {
 func TestLookup(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		in := attachRequest("l", "a", c.routers[0])
-		_, err := ask[rpc.LookupResponse](c.sim, c.client, rpc.OpLookup, rpc.LookupRequest{Identity: in.Identity})
+		_, err := callMeta[rpc.LookupResponse](c.sim, c.client, rpc.OpLookup, rpc.LookupRequest{Identity: in.Identity})
 		wantRefused(t, err, amqp.ErrCondNotFound, "c/l")
 		out := c.open(in)
-		got, err := ask[rpc.LookupResponse](c.sim, c.client, rpc.OpLookup, rpc.LookupRequest{Identity: in.Identity})
+		got, err := callMeta[rpc.LookupResponse](c.sim, c.client, rpc.OpLookup, rpc.LookupRequest{Identity: in.Identity})
 		if err != nil || got.Sub != out.Sub || got.Address != "a" || got.Limits != out.Limits || got.Terminus.ExpiryPolicy != "never" {
 			t.Errorf("%+v %v", got, err)
 		}
 		if s, _ := c.machine().Subscription(out.Sub); s.Gen != 1 {
-			t.Error("a lookup has taken the link over")
+			t.Error("a lookup changed the generation")
 		}
 	})
 }
 
-// JMS: a durable subscription whose topic changes is another one. The old one, with its backlog, goes when the new one is
-// there, not before.
-func TestAnotherAddressIsAnotherSubscription(t *testing.T) {
+// JMS: changing a durable subscription's topic replaces it. The old one and its backlog are removed only once the new
+// one is active.
+func TestChangingTheAddressReplacesTheSubscription(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		old := c.open(attachRequest("l", "a", c.routers[0]))
 		c.shards.mu.Lock()
 		c.shards.refuse = "b"
 		c.shards.mu.Unlock()
-		_, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest("l", "b", c.routers[0]))
-		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "no room")
+		_, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest("l", "b", c.routers[0]))
+		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "no capacity")
 		if back := c.open(attachRequest("l", "a", c.routers[0])); back.Sub != old.Sub {
-			t.Errorf("the old one is gone though there is no new one: %+v", back)
+			t.Errorf("the old subscription was removed although its replacement failed: %+v", back)
 		}
 		next := c.open(attachRequest("l", "d", c.routers[0]))
 		if next.Sub == old.Sub || !next.Created || next.Address != "d" {
 			t.Errorf("%+v", next)
 		}
-		c.gone(old.Sub)
+		c.awaitRemoved(old.Sub)
 		if captures := c.machine().listInterests(); len(captures) != 1 || captures["d"] == nil {
 			t.Errorf("%+v", captures)
 		}
@@ -347,11 +349,11 @@ func TestG01NamedSubscriptionIsNotReplaced(t *testing.T) {
 		}
 		in := attachRequest("l", "ordres", c.routers[0])
 		in.Identity.Name, in.Selector, in.Limits.MaxMessages = "s", "x = 1", 900
-		_, err = ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
+		_, err = callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, `has the address "orders", not "ordres"`)
 
 		in.Address, in.Selector = "orders", "x = 2"
-		_, err = ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
+		_, err = callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, `has the selector "x = 1", not "x = 2"`)
 
 		in.Selector, in.KeepSelector = "", true
@@ -361,14 +363,14 @@ func TestG01NamedSubscriptionIsNotReplaced(t *testing.T) {
 	})
 }
 
-func TestARefusalOfTheShardLeavesNothingBehind(t *testing.T) {
+func TestShardRefusalUndoesCreation(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		c.shards.refuse = "full"
-		_, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest("l", "full", c.routers[0]))
-		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "no room")
+		_, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest("l", "full", c.routers[0]))
+		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "no capacity")
 		_, err = c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "n", Address: "full"})
-		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "no room")
-		c.until("nothing is left", func() bool { return c.machine().count() == 0 && len(c.machine().listInterests()) == 0 })
+		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "no capacity")
+		c.until("all subscriptions and interests are removed", func() bool { return c.machine().count() == 0 && len(c.machine().listInterests()) == 0 })
 	})
 }
 
@@ -381,7 +383,7 @@ func TestLimitsOfLinksAndOperators(t *testing.T) {
 		in.Limits.MaxMessages = 5000
 		out := c.open(in)
 		if out.Limits.MaxMessages != 1000 {
-			t.Errorf("a link's limits above the cap are the cap: %+v", out.Limits)
+			t.Errorf("got %+v, want the link's limit reduced to the cap", out.Limits)
 		}
 		ref := Ref{Name: "c/l", Owner: "anna"}
 		_, err := c.meta.Set(c.ctx, SetRequest{Ref: ref, Limits: model.Limits{MaxMessages: 1001}})
@@ -391,17 +393,17 @@ func TestLimitsOfLinksAndOperators(t *testing.T) {
 			t.Errorf("%+v %v", info, err)
 		}
 		if cur, _ := c.shards.cursor(out.Sub); cur.limits != info.Limits {
-			t.Errorf("answered before the shard had them: %+v", cur)
+			t.Errorf("responded before the shard had the limits: %+v", cur)
 		}
-		if again := c.open(in); again.Limits != info.Limits {
-			t.Errorf("a link that names what it named before undid what the operator has set: %+v", again.Limits)
+		if retry := c.open(in); retry.Limits != info.Limits {
+			t.Errorf("repeating the link's request overrode the operator's limits: %+v", retry.Limits)
 		}
 		in.Limits = model.Limits{MaxMessages: 20, MaxAgeMS: 7000}
-		if again := c.open(in); again.Limits.MaxMessages != 10 || again.Limits.MaxAgeMS != 7000 {
-			t.Errorf("want the operator's max-messages and the client's max-age, got %+v", again.Limits)
+		if retry := c.open(in); retry.Limits.MaxMessages != 10 || retry.Limits.MaxAgeMS != 7000 {
+			t.Errorf("want the operator's max-messages and the client's max-age, got %+v", retry.Limits)
 		}
 		if cur, _ := c.shards.cursor(out.Sub); cur.limits.MaxAgeMS != 7000 {
-			t.Errorf("the attach was answered before the shard had its limits: %+v", cur)
+			t.Errorf("responded to the attach before the shard had its limits: %+v", cur)
 		}
 		if info, err = c.meta.Set(c.ctx, SetRequest{Ref: ref, Reset: true}); err != nil || info.Limits.MaxMessages != 20 {
 			t.Errorf("after a reset, want the client's max-messages 20, got %+v, %v", info, err)
@@ -413,8 +415,8 @@ func TestLimitsOfLinksAndOperators(t *testing.T) {
 	})
 }
 
-// A shard that is down holds up what needs it, and nothing else; a new leader goes on where the old one was.
-func TestStepsGoOnUnderAnotherLeader(t *testing.T) {
+// A shard that is down delays only the steps that need it, and a new leader resumes them.
+func TestNewLeaderResumesSteps(t *testing.T) {
 	inCluster(t, 2, nil, func(t *testing.T, c *cluster) {
 		out := c.open(attachRequest("l", "a", c.routers[0]))
 		set := func(down bool) {
@@ -423,27 +425,27 @@ func TestStepsGoOnUnderAnotherLeader(t *testing.T) {
 			c.shards.mu.Unlock()
 		}
 		set(true)
-		if err := tell(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: out.Sub, Owner: "anna"}); err != nil {
-			t.Fatal(err) // decided, though not done
+		if err := send(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: out.Sub, Owner: "anna"}); err != nil {
+			t.Fatal(err) // committed, though not finished
 		}
 		var wg sync.WaitGroup
 		var created *rpc.OpenResponse
-		wg.Go(func() { created = c.open(attachRequest("l", "a", c.routers[0])) }) // the same names again
+		wg.Go(func() { created = c.open(attachRequest("l", "a", c.routers[0])) }) // the same name again
 		var changed Info
-		c.until("there is a new one", func() bool { return c.machine().count() == 2 })
+		c.until("the new subscription exists", func() bool { return c.machine().count() == 2 })
 		for i := range 3 {
 			c.elect(c.nodes[(i+1)%3], time.Second)
 			time.Sleep(700 * time.Millisecond)
 		}
 		if n := c.machine().countByState()[Removing]; n != 1 {
-			t.Errorf("%d are being removed, want 1", n)
+			t.Errorf("got %d subscriptions in state removing, want 1", n)
 		}
 		set(false)
 		wg.Wait()
 		if created.Sub == out.Sub {
-			t.Error("what was removed is there again")
+			t.Error("the removed subscription came back")
 		}
-		c.gone(out.Sub)
+		c.awaitRemoved(out.Sub)
 		set(true)
 		wg.Go(func() {
 			var err error
@@ -451,7 +453,7 @@ func TestStepsGoOnUnderAnotherLeader(t *testing.T) {
 				t.Error(err)
 			}
 		})
-		c.until("the limits are decided", func() bool {
+		c.until("the limits are committed", func() bool {
 			s, _ := c.machine().Subscription(created.Sub)
 			return s.Limits.MaxMessages == 7
 		})
@@ -465,8 +467,8 @@ func TestStepsGoOnUnderAnotherLeader(t *testing.T) {
 	})
 }
 
-// A `creating` that nobody waits for any more is finished: its sender may come back for it.
-func TestWhatWasBegunIsFinishedWithoutItsCreator(t *testing.T) {
+// A creation is finished even if its requester is gone, because the requester may retry.
+func TestCreationFinishesWithoutItsRequester(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		c.shards.mu.Lock()
 		c.shards.down = true
@@ -474,11 +476,11 @@ func TestWhatWasBegunIsFinishedWithoutItsCreator(t *testing.T) {
 		creator := c.hub("creator")
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			if _, err := ask[rpc.OpenResponse](c.sim, creator, rpc.OpOpen, attachRequest("l", "a", c.routers[0])); err == nil {
-				t.Error("answered without a cursor")
+			if _, err := callMeta[rpc.OpenResponse](c.sim, creator, rpc.OpOpen, attachRequest("l", "a", c.routers[0])); err == nil {
+				t.Error("responded without a cursor")
 			}
 		})
-		c.until("it is begun", func() bool { return c.machine().count() == 1 })
+		c.until("the creation has started", func() bool { return c.machine().count() == 1 })
 		creator.Close()
 		wg.Wait()
 		c.elect(c.nodes[1], 0)
@@ -486,7 +488,7 @@ func TestWhatWasBegunIsFinishedWithoutItsCreator(t *testing.T) {
 		c.shards.mu.Lock()
 		c.shards.down = false
 		c.shards.mu.Unlock()
-		c.until("it is active", func() bool { return c.machine().countByState()[Active] == 1 })
+		c.until("the subscription is active", func() bool { return c.machine().countByState()[Active] == 1 })
 		if s := c.machine().listSubscriptions(0, 1)[0]; s.Gen > 1 || s.DetachedAt == 0 && s.Gen == 0 {
 			t.Errorf("%+v", s)
 		}
@@ -516,23 +518,23 @@ func TestTenThousandSubscriptions(t *testing.T) {
 		calls, cursors := c.shards.calls, len(c.shards.cursors)
 		c.shards.mu.Unlock()
 		if active := c.machine().countByState()[Active]; active != n || cursors != n {
-			t.Errorf("%d are active, with %d cursors", active, cursors)
+			t.Errorf("got %d active subscriptions and %d cursors", active, cursors)
 		}
-		t.Logf("%d entries, %d calls of shards, %v", entries, calls, time.Since(began))
+		t.Logf("%d entries, %d shard calls, %v", entries, calls, time.Since(began))
 		if entries > n/20 || calls > n/20 {
-			t.Errorf("%d entries and %d calls for %d subscriptions: they were not made together", entries, calls, n)
+			t.Errorf("%d entries and %d calls for %d subscriptions: the creations were not batched", entries, calls, n)
 		}
 		for _, r := range c.routers {
-			if got := look(r, func() int { return len(r.captured) }); got != 1000 {
-				t.Errorf("%v captures %d addresses", r.holder, got)
+			if got := inspect(r, func() int { return len(r.interests) }); got != 1000 {
+				t.Errorf("%v knows %d interests, want 1000", r.id, got)
 			}
 		}
-		// A router that is new learns all of it, in parts, before its first lease.
+		// A new router receives all interests, in parts, before its first lease.
 		late := c.router(nil, "late", 1)
 		c.routers = append(c.routers, late)
 		c.allLeased()
-		if got := look(late, func() int { return len(late.captured) }); got != 1000 {
-			t.Errorf("the late one captures %d addresses", got)
+		if got := inspect(late, func() int { return len(late.interests) }); got != 1000 {
+			t.Errorf("the new router knows %d interests, want 1000", got)
 		}
 		var after uint64
 		seen := 0
@@ -548,44 +550,44 @@ func TestTenThousandSubscriptions(t *testing.T) {
 			after = page.Next
 		}
 		if seen != n {
-			t.Errorf("%d are listed", seen)
+			t.Errorf("listed %d subscriptions", seen)
 		}
 	})
 }
 
-func TestExpiryOfWhoeverIsAway(t *testing.T) {
+func TestDetachedSubscriptionsExpire(t *testing.T) {
 	inCluster(t, 2, nil, func(t *testing.T, c *cluster) {
 		in := attachRequest("l", "a", c.routers[0])
 		in.Terminus = &pb.Terminus{Durable: 1, ExpiryPolicy: "link-detach", Timeout: 30}
 		stays := c.open(in)
 		in.Identity.LinkName = "m"
 		goes := c.open(in)
-		in.Identity.LinkName, in.Router = "n", c.routers[1].holder.Router
+		in.Identity.LinkName, in.Router = "n", c.routers[1].id.Router
 		dies := c.open(in)
 		for _, o := range []*rpc.OpenResponse{stays, goes} {
-			if err := tell(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
+			if err := send(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
 				t.Fatal(err)
 			}
 		}
 		time.Sleep(20 * time.Second)
-		in.Identity.LinkName, in.Router = "l", c.routers[0].holder.Router
-		if again := c.open(in); again.Sub != stays.Sub {
-			t.Errorf("%+v", again)
+		in.Identity.LinkName, in.Router = "l", c.routers[0].id.Router
+		if retry := c.open(in); retry.Sub != stays.Sub {
+			t.Errorf("%+v", retry)
 		}
 		time.Sleep(9 * time.Second)
 		if c.machine().countByState()[Active] != 3 {
 			t.Errorf("%v after 29 s", c.machine().countByState())
 		}
-		c.gone(goes.Sub)
+		c.awaitRemoved(goes.Sub)
 		c.routers[1].stop()
 		c.routers = c.routers[:1]
 		died := time.Now()
-		c.gone(dies.Sub)
+		c.awaitRemoved(dies.Sub)
 		if took := time.Since(died); took < 30*time.Second {
-			t.Errorf("what a dead router had was gone after %v", took)
+			t.Errorf("a dead router's subscription expired after only %v", took)
 		}
 		if _, ok := c.machine().Subscription(stays.Sub); !ok {
-			t.Error("what is attached expired")
+			t.Error("an attached subscription expired")
 		}
 		c.until("the dead router is forgotten", func() bool {
 			time.Sleep(time.Second)
@@ -594,9 +596,9 @@ func TestExpiryOfWhoeverIsAway(t *testing.T) {
 	})
 }
 
-// Whoever leads meta removes a subscription that nobody was attached to for its expires-after, counted from when the last link went; a limit that is
-// set later holds for the time before, too.
-func TestExpiresAfterWhoeverLeads(t *testing.T) {
+// Any leader removes a subscription that has had no link for its expires-after. A limit that is set later also counts
+// the time before it was set.
+func TestExpiresAfterAcrossLeaderChange(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		in := attachRequest("l", "a", c.routers[0])
 		in.Limits.ExpiresAfterMS = 60_000
@@ -604,7 +606,7 @@ func TestExpiresAfterWhoeverLeads(t *testing.T) {
 		in.Identity.LinkName, in.Limits = "m", model.Limits{}
 		later := c.open(in)
 		for _, o := range []*rpc.OpenResponse{goes, later} {
-			if err := tell(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
+			if err := send(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -612,37 +614,37 @@ func TestExpiresAfterWhoeverLeads(t *testing.T) {
 		time.Sleep(40 * time.Second)
 		c.elect(c.nodes[1], 0)
 		time.Sleep(15 * time.Second)
-		if _, there := c.machine().Subscription(goes.Sub); !there {
-			t.Errorf("it went after %v", time.Since(left))
+		if _, exists := c.machine().Subscription(goes.Sub); !exists {
+			t.Errorf("expired after only %v", time.Since(left))
 		}
-		c.gone(goes.Sub)
+		c.awaitRemoved(goes.Sub)
 		if took := time.Since(left); took < 100*time.Second || took > 110*time.Second {
-			t.Errorf("it went after %v, want its minute under the new leader", took)
+			t.Errorf("expired after %v, want a full minute under the new leader", took)
 		}
 		time.Sleep(time.Hour)
-		if _, there := c.machine().Subscription(later.Sub); !there {
-			t.Error("one without a limit has gone")
+		if _, exists := c.machine().Subscription(later.Sub); !exists {
+			t.Error("a subscription without a limit expired")
 		}
 		if _, err := c.meta.Set(c.ctx, SetRequest{Ref: Ref{ID: later.Sub, AnyOwner: true}, Limits: model.Limits{ExpiresAfterMS: 60_000}}); err != nil {
 			t.Fatal(err)
 		}
 		set := time.Now()
-		c.gone(later.Sub)
+		c.awaitRemoved(later.Sub)
 		if took := time.Since(set); took > 10*time.Second {
-			t.Errorf("it took %v from when the limit was set", took)
+			t.Errorf("expired %v after the limit was set", took)
 		}
 	})
 }
 
-// Time in which there was no leader, and nobody could attach, ends no subscription: whoever comes back soon after it finds his own.
-func TestNothingExpiresWhileNobodyCanAttach(t *testing.T) {
+// Time without a leader expires no subscription, because no link could attach.
+func TestNoExpiryWithoutALeader(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		limited, timed := attachRequest("l", "a", c.routers[0]), attachRequest("m", "a", c.routers[0])
 		limited.Limits.ExpiresAfterMS = 600_000
 		timed.Terminus = &pb.Terminus{Durable: 1, ExpiryPolicy: "link-detach", Timeout: 600}
 		away := []*rpc.OpenResponse{c.open(limited), c.open(timed)}
 		for _, o := range away {
-			if err := tell(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
+			if err := send(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -651,16 +653,17 @@ func TestNothingExpiresWhileNobodyCanAttach(t *testing.T) {
 		c.elect(c.nodes[1], 0)
 		c.allLeased()
 		time.Sleep(time.Minute)
-		if again := c.open(limited); again.Sub != away[0].Sub {
-			t.Error("the subscription, with its backlog, was removed before its subscriber could come")
+		if retry := c.open(limited); retry.Sub != away[0].Sub {
+			t.Error("the subscription expired before its subscriber could attach")
 		}
 		time.Sleep(4 * time.Minute)
-		c.gone(away[1].Sub) // who does not come is not waited for again as long
+		c.awaitRemoved(away[1].Sub) // the grace period is shorter than the timeout
 	})
 }
 
-// A router that meta can't hear may have links that work: none of their subscriptions ends before the shard has lost them, too.
-func TestWhatIsAttachedAtTheShardDoesNotExpire(t *testing.T) {
+// A router that cannot reach meta may still serve its links. Their subscriptions expire only when the shard has lost
+// the links too.
+func TestNoExpiryWhileTheShardHasALink(t *testing.T) {
 	inCluster(t, 2, nil, func(t *testing.T, c *cluster) {
 		in := attachRequest("l", "a", c.routers[1])
 		in.Limits.ExpiresAfterMS = 60_000
@@ -671,65 +674,65 @@ func TestWhatIsAttachedAtTheShardDoesNotExpire(t *testing.T) {
 		c.routers[1].stop()
 		c.routers = c.routers[:1]
 		time.Sleep(time.Minute)
-		c.gone(gone.Sub)
+		c.awaitRemoved(gone.Sub)
 		time.Sleep(time.Hour)
 		if s, ok := c.machine().Subscription(works.Sub); !ok || s.State != Active {
-			t.Error("the subscription was removed from under its subscriber")
+			t.Error("the subscription expired while its shard had a link")
 		}
 		c.shards.link(works.Sub, "")
 		time.Sleep(time.Minute)
-		c.gone(works.Sub)
+		c.awaitRemoved(works.Sub)
 	})
 }
 
-func TestShardsLearnWhatIsOver(t *testing.T) {
+func TestFindEndedSubscriptions(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
-		there := c.open(attachRequest("l", "a", c.routers[0]))
-		over := c.open(attachRequest("m", "a", c.routers[0]))
+		exists := c.open(attachRequest("l", "a", c.routers[0]))
+		removed := c.open(attachRequest("m", "a", c.routers[0]))
 		if err := c.meta.Drop(c.ctx, Ref{Name: "c/m", AnyOwner: true}); err != nil {
 			t.Fatal(err)
 		}
-		c.gone(over.Sub)
-		later := subscriptionID(1<<40, 0) // of a leader that this one has not heard of
-		got, err := c.meta.Ended(c.ctx, []uint64{there.Sub, over.Sub, later})
-		if err != nil || !slices.Equal(got, []uint64{over.Sub}) {
-			t.Errorf("%v %v, want %d", got, err, over.Sub)
+		c.awaitRemoved(removed.Sub)
+		later := subscriptionID(1<<40, 0) // from a leader that this one does not know of
+		got, err := c.meta.Ended(c.ctx, []uint64{exists.Sub, removed.Sub, later})
+		if err != nil || !slices.Equal(got, []uint64{removed.Sub}) {
+			t.Errorf("got %v, %v, want %d", got, err, removed.Sub)
 		}
 	})
 }
 
-func TestAPolicyIsAnsweredWhenAllRoutersHaveIt(t *testing.T) {
+func TestSetPolicyWaitsForRouters(t *testing.T) {
 	inCluster(t, 2, nil, func(t *testing.T, c *cluster) {
 		refuse := model.Policy{Default: model.Rule{Isolated: model.IsolatedRefuse}}
-		asleep := c.routers[1]
-		lease := look(asleep, func() time.Time { return asleep.lease })
-		asleep.post(func() { asleep.stopped = time.Now().Add(10 * time.Second) })
+		paused := c.routers[1]
+		lease := inspect(paused, func() time.Time { return paused.lease })
+		paused.post(func() { paused.pausedUntil = time.Now().Add(10 * time.Second) })
 		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: refuse}); err != nil {
 			t.Fatal(err)
 		}
 		if time.Now().Before(lease) {
-			t.Error("answered while a router with a lease still had the old policy")
+			t.Error("responded while a router with a lease still had the old policy")
 		}
-		if got := look(c.routers[0], func() string { return c.routers[0].policy }); got != string(refuse.Encode()) {
-			t.Errorf("the router has %s", got)
+		if got := inspect(c.routers[0], func() string { return c.routers[0].policy }); got != string(refuse.Encode()) {
+			t.Errorf("the router has the policy %q", got)
 		}
-		c.until("the other has it when it wakes", func() bool {
-			return look(asleep, func() bool { return asleep.policy == string(refuse.Encode()) })
+		c.until("the paused router gets the policy when it resumes", func() bool {
+			return inspect(paused, func() bool { return paused.policy == string(refuse.Encode()) })
 		})
 		_, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: model.Policy{Default: model.Rule{Isolated: "perhaps"}}})
 		wantRefused(t, err, amqp.ErrCondInvalidField, "perhaps")
 	})
 }
 
-func TestWhatAnOperatorSees(t *testing.T) {
+func TestAdminCreateAndList(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		out := c.open(attachRequest("l", "a", c.routers[0]))
 		created, err := c.meta.Create(c.ctx, CreateRequest{Owner: "bert", Name: "n", Address: "b"})
 		if err != nil || created.State != "active" || created.CreatedBy != "operator" || created.Terminus.ExpiryPolicy != "never" || created.Router != "" {
 			t.Errorf("%+v %v", created, err)
 		}
-		if again, err := c.meta.Create(c.ctx, CreateRequest{Owner: "bert", Name: "n", Address: "b"}); err != nil || again.ID != created.ID {
-			t.Errorf("%+v %v", again, err)
+		if retry, err := c.meta.Create(c.ctx, CreateRequest{Owner: "bert", Name: "n", Address: "b"}); err != nil || retry.ID != created.ID {
+			t.Errorf("%+v %v", retry, err)
 		}
 		_, err = c.meta.Create(c.ctx, CreateRequest{Owner: "bert", Name: "n", Address: "c"})
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, `on the address "b"`)
@@ -751,15 +754,15 @@ func TestWhatAnOperatorSees(t *testing.T) {
 		}
 		_, err = c.meta.List(c.ctx, ListRequest{Ref: &Ref{Name: "x", AnyOwner: true}})
 		wantRefused(t, err, amqp.ErrCondNotFound, `"x"`)
-		err = tell(c.sim, c.client, "dance", struct{}{})
+		err = send(c.sim, c.client, "dance", struct{}{})
 		wantRefused(t, err, amqp.ErrCondNotImplemented, "dance")
-		_, err = ask[Info](c.sim, c.client, opCreate, "not an object")
+		_, err = callMeta[Info](c.sim, c.client, opCreate, "not an object")
 		wantRefused(t, err, amqp.ErrCondDecodeError, opCreate)
 	})
 }
 
-// A router that stops in order holds nobody up, and one that starts again is no gap as it was before.
-func TestARouterThatStopsAndStartsAgain(t *testing.T) {
+// A router that shuts down cleanly delays no activation, and a superseded incarnation causes no loss.
+func TestRouterRestart(t *testing.T) {
 	inCluster(t, 2, nil, func(t *testing.T, c *cluster) {
 		restart := func(boot uint64) {
 			c.fabric.Crash("r1")
@@ -773,25 +776,25 @@ func TestARouterThatStopsAndStartsAgain(t *testing.T) {
 		began := time.Now()
 		first := c.open(attachRequest("l", "a", c.routers[0]))
 		if time.Since(began) > 10*c.commit {
-			t.Error("a router that has withdrawn was waited for")
+			t.Error("the activation waited for a router that had withdrawn")
 		}
 		restart(2)
-		c.routers[1].stop() // killed, this time
+		c.routers[1].stop() // without withdrawing
 		restart(3)
 		began = time.Now()
 		second := c.open(attachRequest("m", "b", c.routers[0]))
 		if time.Since(began) < simLease/2 {
-			t.Error("a killed router may still have had a lease")
+			t.Error("the activation did not wait for the killed router's lease")
 		}
 		for _, id := range []uint64{first.Sub, second.Sub} {
 			if s, _ := c.machine().Subscription(id); len(s.Losses) != 0 {
-				t.Errorf("gaps: %+v", s.Losses)
+				t.Errorf("losses: %+v", s.Losses)
 			}
 		}
 	})
 }
 
-func TestWhatCanNotBeSubscribedTo(t *testing.T) {
+func TestInvalidOpenIsRefused(t *testing.T) {
 	inCluster(t, 1, func(c *Config) { c.MaxSubscriptions = 1 }, func(t *testing.T, c *cluster) {
 		for name, x := range map[string]struct {
 			change    func(*rpc.OpenRequest)
@@ -807,52 +810,52 @@ func TestWhatCanNotBeSubscribedTo(t *testing.T) {
 		} {
 			in := attachRequest("l", "a", c.routers[0])
 			x.change(&in)
-			_, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
+			_, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
 			t.Logf("%s: %v", name, err)
 			wantRefused(t, err, x.condition, x.text)
 		}
 		c.open(attachRequest("l", "a", c.routers[0]))
-		_, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest("m", "a", c.routers[0]))
+		_, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest("m", "a", c.routers[0]))
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "limits.max-subscriptions")
 		c.open(attachRequest("l", "a", c.routers[0]))
 	})
 }
 
-// However many come at once, no more are taken than there may be.
+// Concurrent attaches do not exceed MaxSubscriptions.
 func TestG07SubscriptionsAreCapped(t *testing.T) {
-	const most, asked = 10, 60
-	inCluster(t, 1, func(c *Config) { c.MaxSubscriptions = most }, func(t *testing.T, c *cluster) {
-		errs := make(chan error, asked)
-		for i := range asked {
+	const limit, requests = 10, 60
+	inCluster(t, 1, func(c *Config) { c.MaxSubscriptions = limit }, func(t *testing.T, c *cluster) {
+		errs := make(chan error, requests)
+		for i := range requests {
 			go func() {
-				_, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest(fmt.Sprint("l", i), "a", c.routers[0]))
+				_, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest(fmt.Sprint("l", i), "a", c.routers[0]))
 				errs <- err
 			}()
 		}
 		taken := 0
-		for range asked {
+		for range requests {
 			if err := <-errs; err == nil {
 				taken++
 			} else {
 				wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "limits.max-subscriptions")
 			}
 		}
-		if taken != most || c.machine().count() != most {
-			t.Errorf("%d were taken, and %d are there", taken, c.machine().count())
+		if taken != limit || c.machine().count() != limit {
+			t.Errorf("%d attaches succeeded, and %d subscriptions exist", taken, c.machine().count())
 		}
 	})
 }
 
-// Nor are more selectors, and many subscriptions with one are no more than one.
+// Concurrent attaches do not exceed maxSelectors. Subscriptions with the same selector count once.
 func TestSelectorsAreCapped(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
-		ask := func(n int, selector func(i int) string) (taken int) {
+		attach := func(n int, selector func(i int) string) (taken int) {
 			errs := make(chan error, n)
 			for i := range n {
 				go func() {
 					in := attachRequest(fmt.Sprint("l", selector(i), i), "a", c.routers[0])
 					in.Selector = selector(i)
-					_, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
+					_, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
 					errs <- err
 				}()
 			}
@@ -865,44 +868,44 @@ func TestSelectorsAreCapped(t *testing.T) {
 			}
 			return taken
 		}
-		if n := ask(maxSelectors+50, func(int) string { return "x = 0" }); n != maxSelectors+50 {
-			t.Errorf("%d subscriptions with one selector were taken", n)
+		if n := attach(maxSelectors+50, func(int) string { return "x = 0" }); n != maxSelectors+50 {
+			t.Errorf("only %d subscriptions with the same selector were accepted", n)
 		}
-		if n := ask(maxSelectors+50, func(i int) string { return fmt.Sprint("x = ", i+1) }); n != maxSelectors-1 {
-			t.Errorf("%d more selectors were taken, want %d", n, maxSelectors-1)
+		if n := attach(maxSelectors+50, func(i int) string { return fmt.Sprint("x = ", i+1) }); n != maxSelectors-1 {
+			t.Errorf("%d more selectors were accepted, want %d", n, maxSelectors-1)
 		}
 	})
 }
 
-// Every node compares its configuration with what the cluster was made with, not only the one that leads.
-func TestAnotherConfigurationIsSaidLoudly(t *testing.T) {
+// Every node compares its configuration with the cluster's state, not only the leader.
+func TestDifferingConfigurationIsLogged(t *testing.T) {
 	var mu sync.Mutex
-	var said strings.Builder
+	var logged strings.Builder
 	nodes := 0
 	config := func(c *Config) {
 		c.Seed.Policy.Rules = []model.Rule{{Pattern: "b/#", AllowReject: true}}
-		if nodes++; nodes == 3 { // says nothing of addresses, and contradicts nothing
+		if nodes++; nodes == 3 { // only built-in values, which cause no warning
 			c.Seed.Policy = model.Policy{Default: model.Rule{Defaults: model.BuiltinRule().Defaults, Caps: model.BuiltinRule().Caps}}
-			c.Logger = slog.New(slog.NewTextHandler(logWriter(func(b []byte) { mu.Lock(); said.Write(b); mu.Unlock() }), nil))
+			c.Logger = slog.New(slog.NewTextHandler(logWriter(func(b []byte) { mu.Lock(); logged.Write(b); mu.Unlock() }), nil))
 		}
 		if nodes == 2 {
 			c.Seed.Shards = 5
 			c.Seed.Policy.Rules = []model.Rule{{Pattern: "a/#", AllowReject: true}}
-			c.Logger = slog.New(slog.NewTextHandler(logWriter(func(b []byte) { mu.Lock(); said.Write(b); mu.Unlock() }), nil))
+			c.Logger = slog.New(slog.NewTextHandler(logWriter(func(b []byte) { mu.Lock(); logged.Write(b); mu.Unlock() }), nil))
 		}
 	}
 	inCluster(t, 0, config, func(t *testing.T, c *cluster) {
-		c.until("it is seeded", func() bool { return c.machine().isSeeded() })
+		c.until("the cluster is seeded", func() bool { return c.machine().isSeeded() })
 		synctest.Wait()
 		mu.Lock()
 		defer mu.Unlock()
-		for _, want := range []string{`\"a/#\" is only here`, "configured=5 in-force=3"} {
-			if !strings.Contains(said.String(), want) {
-				t.Errorf("%q is not in the log:\n%s", want, said.String())
+		for _, want := range []string{`\"a/#\" is only in this node's configuration`, "configured=5 in-force=3"} {
+			if !strings.Contains(logged.String(), want) {
+				t.Errorf("%q is not in the log:\n%s", want, logged.String())
 			}
 		}
-		if strings.Count(said.String(), "level=WARN") != 2 {
-			t.Errorf("%s", said.String())
+		if strings.Count(logged.String(), "level=WARN") != 2 {
+			t.Errorf("%s", logged.String())
 		}
 	})
 }

@@ -9,20 +9,21 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// leases is what the leader knows of routers. The rules, each with what would go wrong without it:
+// leaseTable grants leases to routers and tracks which epoch each router has acknowledged. A router with a lease trusts
+// that it knows every address whose publishes must be stored. A subscription therefore becomes active only when every
+// router that may hold a lease has acknowledged the epoch of its interest (G2). These rules make that safe:
 //
-//   - A router counts its lease from sending the renewal, the leader from receiving it (and some slack longer): so the
-//     leader never takes a lease as over that the router still trusts in.
-//   - A lease is granted only after a majority has confirmed the leadership since the renewal came: so a leader that was
-//     deposed meanwhile grants none that its successor does not know of; the successor takes every registered router as
-//     having one from its own beginning on.
-//   - The first lease is granted only at the newest epoch: activations did not count this router before. It is registered by
-//     an entry before that, and not before it has confirmed the newest epoch either: who comes and then says nothing holds
-//     up nobody.
-//   - No renewal for a router that has not confirmed an epoch that is older than a lease: so an activation waits for at most
-//     two.
-//   - That a lease has run out is committed before anything becomes active without the router: so whoever leads knows who
-//     may have let something through.
+//   - A router counts its lease from sending the renewal. The leader counts it from receiving the renewal, and adds
+//     LeaseSlack. So the leader never considers a lease expired while the router still trusts it.
+//   - A lease is granted only after a quorum has verified the leadership since the renewal arrived, and a new leader
+//     assumes that every registered router got a lease at its election. So no lease of a deposed leader outlasts what
+//     its successor assumes.
+//   - A router is registered, and gets its first lease, only when it has acknowledged the newest epoch. Earlier
+//     activations did not wait for it, and a router that connects and then hangs delays none.
+//   - A lease is not renewed while the router has not acknowledged an epoch that is older than one lease. So an
+//     activation waits for at most two leases.
+//   - The expiry of a lease is committed before any subscription becomes active without that router. So every later
+//     leader knows which routers may have bypassed the subscription.
 type leaseTable struct {
 	*env
 	routers  map[routerID]*routerLease
@@ -64,20 +65,20 @@ func (s sessionServer) Closed(session *rpc.Session, _ error) {
 	s.leases.loop.Post(func() { s.leases.sessionClosed(session) })
 }
 
-// routerLease is one incarnation of a router.
+// routerLease is the leader's state for one incarnation of a router.
 type routerLease struct {
 	id      routerID
-	session *rpc.Session // nil: none
-	// counted: activations wait for it: it is registered, and not lost, by what is applied.
+	session *rpc.Session // nil while disconnected
+	// registered means that the applied state has the router and does not mark it as lost, so activations wait for it.
 	registered bool
-	leased     bool      // it may have had a lease since it was registered
-	expires    time.Time // it may have one until then
-	expiring   bool      // that it has run out is being committed: it gets no other before
+	leased     bool      // it may have held a lease since it was registered
+	expires    time.Time // when its lease has certainly ended
+	expiring   bool      // the expiry is being committed; no lease is granted meanwhile
 
-	registering    bool // that is being committed
+	registering    bool // the registration is being committed
 	ackedEpoch     uint64
-	sentEpoch      uint64 // the epoch that the session's router is at, with what was sent to it
-	sentEpochKnown bool   // its first Renew has come
+	sentEpoch      uint64 // the router's epoch once it has processed everything sent on the session
+	sentEpochKnown bool   // the session's first renewal has arrived
 }
 
 type epochAt struct {
@@ -90,151 +91,153 @@ type epochWait struct {
 	fn    func()
 }
 
-// leaseFrom is until when a router may have a lease whose renewal came at a time.
+// leaseEnd returns the time by which a lease has certainly ended if its renewal arrived at the given time.
 func (lt *leaseTable) leaseEnd(at time.Time) time.Time {
 	return at.Add(lt.cfg.Lease + lt.cfg.LeaseSlack)
 }
 
-// hello takes a new session of a router's agent.
+// sessionOpened accepts a router's session, which replaces any earlier one of the same incarnation.
 func (lt *leaseTable) sessionOpened(s *rpc.Session, hello *pb.Hello) {
 	if hello.Term > lt.loop.Term() {
 		s.Refuse("")
 		return
 	}
-	h := routerID{Router: hello.Router, Incarnation: hello.Incarnation}
-	if h.Router == "" || h.Router != s.Node() {
-		lt.log.Error("an agent names itself as another node", "node", s.Node(), "router", h.Router)
-		s.Close("the router is not that node's")
+	router := routerID{Router: hello.Router, Incarnation: hello.Incarnation}
+	if router.Router == "" || router.Router != s.Node() {
+		lt.log.Error("refused a session whose router name differs from its node name", "node", s.Node(), "router", router.Router)
+		s.Close("router name does not match node name")
 		return
 	}
-	t := lt.routers[h]
-	if t == nil {
-		t = &routerLease{id: h}
-		lt.routers[h] = t
+	lease := lt.routers[router]
+	if lease == nil {
+		lease = &routerLease{id: router}
+		lt.routers[router] = lease
 	}
-	if t.session != nil {
-		delete(lt.sessions, t.session)
-		t.session.Close("opened again")
+	if lease.session != nil {
+		delete(lt.sessions, lease.session)
+		lease.session.Close("replaced by a new session")
 	}
-	t.session, t.sentEpoch, t.sentEpochKnown = s, 0, false
-	lt.sessions[s] = t
+	lease.session, lease.sentEpoch, lease.sentEpochKnown = s, 0, false
+	lt.sessions[s] = lease
 	s.Send(&pb.Welcome{Term: lt.loop.Term()})
 	s.Flush()
-	for _, sub := range lt.machine.withLossFor(h) { // what was told by another leader may not have come
-		t.sendLoss(sub)
+	for _, sub := range lt.machine.withLossFor(router) { // Notices from the previous session or leader may have been lost.
+		lease.sendLoss(sub)
 	}
 }
 
 func (lt *leaseTable) sessionClosed(s *rpc.Session) {
-	if t := lt.sessions[s]; t != nil {
+	if lease := lt.sessions[s]; lease != nil {
 		delete(lt.sessions, s)
-		t.session, t.sentEpochKnown = nil, false
+		lease.session, lease.sentEpochKnown = nil, false
 	}
 }
 
+// receive handles a message that arrived on a router's session at the given time. Routers send only renewals.
 func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
-	t := lt.sessions[s]
+	lease := lt.sessions[s]
 	renew, ok := m.(*pb.RenewLease)
-	if t == nil || !ok {
+	if lease == nil || !ok {
 		return
 	}
 	if renew.AckedEpoch > lt.machine.Epoch() {
-		// Another leader has told it so. This one will learn that it is deposed; until then it has nothing to say.
-		lt.disconnect(t, "confirmed an epoch that is not known here")
+		// The router has heard from a newer leader, so this one is deposed and must not respond.
+		lt.disconnect(lease, "acknowledged an epoch that this leader does not know")
 		return
 	}
-	t.ackedEpoch = max(t.ackedEpoch, renew.AckedEpoch)
-	if !t.sentEpochKnown || renew.AckedEpoch == 0 { // 0 also asks for everything anew
-		t.sentEpoch, t.sentEpochKnown = renew.AckedEpoch, true
+	lease.ackedEpoch = max(lease.ackedEpoch, renew.AckedEpoch)
+	if !lease.sentEpochKnown || renew.AckedEpoch == 0 { // 0 requests the full state
+		lease.sentEpoch, lease.sentEpochKnown = renew.AckedEpoch, true
 	}
-	answer := func() {
+	respond := func() {
 		lt.verifier.whenVerified(func() {
-			if t.session == s {
-				lt.grant(t, renew.Id, at)
+			if lease.session == s {
+				lt.grant(lease, renew.Id, at)
 			}
 		})
 	}
 	switch {
-	case t.registered && !t.expiring:
-		answer()
-	case t.ackedEpoch < lt.machine.Epoch():
-		lt.sendLease(t, renew.Id, 0)
-	case !t.registering:
-		lt.register(t, answer)
+	case lease.registered && !lease.expiring:
+		respond()
+	case lease.ackedEpoch < lt.machine.Epoch():
+		lt.sendLease(lease, renew.Id, 0)
+	case !lease.registering:
+		lt.register(lease, respond)
 	}
 }
 
-// register counts a router from here on. It has no lease yet, and a little time to get one: nothing becomes active without
-// it in that time, so that nobody is isolated for coming a moment too late.
-func (lt *leaseTable) register(t *routerLease, answer func()) {
-	t.registering = true
-	// Behind a `lost` that is on its way, if there is one: it begins anew.
-	lt.proposer.add(registerOp(t.id), func(outcome) {
-		t.registered, t.leased, t.expiring, t.registering, t.expires = true, false, false, false, lt.leaseEnd(time.Now())
-		lt.routers[t.id] = t
-		answer()
+// register commits a router's registration and then calls done. Activations wait for the router for one lease from then
+// on, so that it is not treated as partitioned just before it gets its first lease.
+func (lt *leaseTable) register(lease *routerLease, done func()) {
+	lease.registering = true
+	// This is applied after any pending expiry, so the router's state starts afresh.
+	lt.proposer.add(registerOp(lease.id), func(outcome) {
+		lease.registered, lease.leased, lease.expiring, lease.registering, lease.expires = true, false, false, false, lt.leaseEnd(time.Now())
+		lt.routers[lease.id] = lease
+		done()
 	})
 }
 
-func (lt *leaseTable) disconnect(t *routerLease, reason string) {
-	if t.session != nil {
-		delete(lt.sessions, t.session)
-		t.session.Close(reason)
-		t.session, t.sentEpochKnown = nil, false
+func (lt *leaseTable) disconnect(lease *routerLease, reason string) {
+	if lease.session != nil {
+		delete(lt.sessions, lease.session)
+		lease.session.Close(reason)
+		lease.session, lease.sentEpochKnown = nil, false
 	}
 }
 
-// grant answers a renewal that came at a time, after a majority has confirmed the leadership.
-func (lt *leaseTable) grant(t *routerLease, id uint64, at time.Time) {
-	if t.expiring || !t.registered {
+// grant responds to a renewal that arrived at the given time. The caller has verified the leadership since then.
+func (lt *leaseTable) grant(lease *routerLease, renewalID uint64, at time.Time) {
+	if lease.expiring || !lease.registered {
 		return
 	}
 	needed := lt.machine.Epoch()
-	if t.leased {
+	if lease.leased {
 		needed = lt.epochBefore(at.Add(-lt.cfg.Lease))
 	}
-	var millis uint32
-	if t.ackedEpoch >= needed {
-		t.leased = true
-		if until := lt.leaseEnd(at); until.After(t.expires) {
-			t.expires = until
+	var durationMS uint32
+	if lease.ackedEpoch >= needed {
+		lease.leased = true
+		if until := lt.leaseEnd(at); until.After(lease.expires) {
+			lease.expires = until
 		}
-		millis = uint32(lt.cfg.Lease / time.Millisecond)
+		durationMS = uint32(lt.cfg.Lease / time.Millisecond)
 		lt.metrics.leases.Inc()
 	} else {
 		lt.metrics.withheld.Inc()
 	}
-	lt.sendLease(t, id, millis)
+	lt.sendLease(lease, renewalID, durationMS)
 }
 
-// tell sends a router the epoch, what it does not know yet, and perhaps a lease.
-func (lt *leaseTable) sendLease(t *routerLease, id uint64, millis uint32) {
-	d := lt.machine.deltaSince(t.sentEpoch)
-	since := t.sentEpoch
-	if d.full {
+// sendLease sends a router the changes that it needs to reach the current epoch. If durationMS is not 0, it also grants
+// the renewal.
+func (lt *leaseTable) sendLease(lease *routerLease, renewalID uint64, durationMS uint32) {
+	delta := lt.machine.deltaSince(lease.sentEpoch)
+	since := lease.sentEpoch
+	if delta.full {
 		since = 0
 	}
 	for {
-		l := &pb.LeaseUpdate{Epoch: d.epoch, Full: d.full, Since: since}
-		l.Add, d.add = split(d.add, rpc.MaxLeaseAddresses)
-		l.Queues, d.queues = split(d.queues, rpc.MaxLeaseAddresses-len(l.Add))
-		l.Remove, d.remove = split(d.remove, rpc.MaxLeaseAddresses-len(l.Add)-len(l.Queues))
-		l.More = len(d.add)+len(d.queues)+len(d.remove) > 0
-		if !l.More {
-			// All of it takes effect with the last one, and so does the lease.
-			l.Id, l.DurationMs, l.Policy = id, millis, d.policy
-			if d.full {
+		update := &pb.LeaseUpdate{Epoch: delta.epoch, Full: delta.full, Since: since}
+		update.Add, delta.add = split(delta.add, rpc.MaxLeaseAddresses)
+		update.Queues, delta.queues = split(delta.queues, rpc.MaxLeaseAddresses-len(update.Add))
+		update.Remove, delta.remove = split(delta.remove, rpc.MaxLeaseAddresses-len(update.Add)-len(update.Queues))
+		update.More = len(delta.add)+len(delta.queues)+len(delta.remove) > 0
+		if !update.More {
+			// The router applies all parts, and the lease, when the last part arrives.
+			update.Id, update.DurationMs, update.Policy = renewalID, durationMS, delta.policy
+			if delta.full {
 				slots := lt.machine.Slots()
-				l.Slots = slots[:]
+				update.Slots = slots[:]
 			}
 		}
-		t.session.Send(l)
-		if !l.More {
+		lease.session.Send(update)
+		if !update.More {
 			break
 		}
 	}
-	t.sentEpoch = d.epoch
-	t.session.Flush()
+	lease.sentEpoch = delta.epoch
+	lease.session.Flush()
 }
 
 func split(list []string, n int) (head, tail []string) {
@@ -242,25 +245,25 @@ func split(list []string, n int) (head, tail []string) {
 	return list[:n:n], list[n:]
 }
 
-// noteEpoch tells all routers of a new epoch at once: an activation with all nodes healthy waits for nobody's renewal.
+// announceEpoch sends a new epoch to all routers at once, so that an activation need not wait for their next renewals.
 func (lt *leaseTable) announceEpoch(epoch uint64) {
 	if epoch <= lt.epochs[len(lt.epochs)-1].epoch {
 		return
 	}
 	now := time.Now()
 	lt.epochs = append(lt.epochs, epochAt{epoch, now})
-	// Those but the last that are older than a lease say nothing more.
+	// grant never looks back this far, except at the newest such entry.
 	for len(lt.epochs) > 1 && now.Sub(lt.epochs[1].at) > 2*lt.cfg.Lease {
 		lt.epochs = lt.epochs[1:]
 	}
-	for _, t := range lt.sessions {
-		if t.sentEpochKnown && t.sentEpoch < epoch {
-			lt.sendLease(t, 0, 0)
+	for _, lease := range lt.sessions {
+		if lease.sentEpochKnown && lease.sentEpoch < epoch {
+			lt.sendLease(lease, 0, 0)
 		}
 	}
 }
 
-// epochBefore is the newest epoch that was there at a time; 0 if none of this leader's was.
+// epochBefore returns the epoch that was current at the given time, or 0 if that was before this leader's election.
 func (lt *leaseTable) epochBefore(at time.Time) uint64 {
 	for i := len(lt.epochs) - 1; i >= 0; i-- {
 		if !lt.epochs[i].at.After(at) {
@@ -270,86 +273,88 @@ func (lt *leaseTable) epochBefore(at time.Time) uint64 {
 	return 0
 }
 
-// endLeases commits that leases have run out. It says when the next one will.
+// expireLeases proposes the expiry of the leases that have ended. It returns the time of the next expiry, or zero.
 func (lt *leaseTable) expireLeases(now time.Time) (next time.Time) {
-	for h, t := range lt.routers {
+	for router, lease := range lt.routers {
 		switch {
-		case !t.registered || t.expiring:
-			if !t.registered && !t.registering && t.session == nil {
-				delete(lt.routers, h)
+		case !lease.registered || lease.expiring:
+			if !lease.registered && !lease.registering && lease.session == nil {
+				delete(lt.routers, router)
 			}
-		case !t.expires.After(now):
-			lt.expireLease(t)
-		case next.IsZero() || t.expires.Before(next):
-			next = t.expires
+		case !lease.expires.After(now):
+			lt.expireLease(lease)
+		case next.IsZero() || lease.expires.Before(next):
+			next = lease.expires
 		}
 	}
 	return next
 }
 
-func (lt *leaseTable) expireLease(t *routerLease) {
-	t.expiring = true
-	s := t.session
-	lt.proposer.add(expireLeaseOp(t.id), func(outcome) {
-		if lt.machine.superseded(t.id) {
-			lt.log.Info("the lease of a router's earlier incarnation has run out", "router", t.id.Router, "boot", t.id.Incarnation)
+func (lt *leaseTable) expireLease(lease *routerLease) {
+	lease.expiring = true
+	s := lease.session
+	lt.proposer.add(expireLeaseOp(lease.id), func(outcome) {
+		if lt.machine.superseded(lease.id) {
+			lt.log.Info("lease of a router's previous incarnation expired", "router", lease.id.Router, "incarnation", lease.id.Incarnation)
 		} else {
-			lt.log.Warn("a router's lease has run out; subscriptions become active without it", "router", t.id.Router, "boot", t.id.Incarnation)
+			lt.log.Warn("router lease expired; subscriptions no longer wait for this router", "router", lease.id.Router, "incarnation", lease.id.Incarnation)
 		}
 		lt.metrics.lost.Inc()
-		t.registered, t.expiring, t.leased, t.ackedEpoch = false, false, false, 0
-		if t.session == s {
-			lt.disconnect(t, "its lease has run out") // if it is there after all it comes again
+		lease.registered, lease.expiring, lease.leased, lease.ackedEpoch = false, false, false, 0
+		if lease.session == s {
+			lt.disconnect(lease, "lease expired") // a live router reconnects
 		}
 	})
 }
 
-// withdraw takes a router's word that it lets nothing through any more: it need not be waited for, and nothing passes by it.
+// withdraw handles a router's clean shutdown. The router accepts no more publishes, so activations neither wait for it
+// nor record a loss for it.
 func (lt *leaseTable) withdraw(q *request, in *withdrawal) {
-	h := routerID{Router: in.Router, Incarnation: in.Boot}
-	t := lt.routers[h]
-	if t != nil {
-		t.expiring = true
+	router := routerID{Router: in.Router, Incarnation: in.Boot}
+	lease := lt.routers[router]
+	if lease != nil {
+		lease.expiring = true
 	}
-	lt.proposer.add(expireLeaseOp(h), nil)
-	lt.proposer.add(forgetOp(h), func(outcome) {
-		if t != nil {
-			t.registered, t.expiring, t.leased, t.ackedEpoch = false, false, false, 0
-			lt.disconnect(t, "withdrawn")
+	lt.proposer.add(expireLeaseOp(router), nil)
+	lt.proposer.add(forgetOp(router), func(outcome) {
+		if lease != nil {
+			lease.registered, lease.expiring, lease.leased, lease.ackedEpoch = false, false, false, 0
+			lt.disconnect(lease, "withdrawn")
 		}
 		q.respond(nil)
 	})
 }
 
-// confirmedByAll is the epoch that every router has confirmed that may have a lease.
-func (lt *leaseTable) minConfirmedEpoch() uint64 {
+// minAckedEpoch returns the newest epoch that all routers that may hold a lease have acknowledged.
+func (lt *leaseTable) minAckedEpoch() uint64 {
 	if lt.cfg.Unsafe.IgnoreLeases {
 		return math.MaxUint64
 	}
-	least := uint64(math.MaxUint64)
-	for _, t := range lt.routers {
-		if t.registered {
-			least = min(least, t.ackedEpoch)
+	oldest := uint64(math.MaxUint64)
+	for _, lease := range lt.routers {
+		if lease.registered {
+			oldest = min(oldest, lease.ackedEpoch)
 		}
 	}
-	return least
+	return oldest
 }
 
-// whenConfirmed has fn called when every router that may have a lease has confirmed an epoch. fn asks again, if it must be
-// sure at a later time.
-func (lt *leaseTable) whenConfirmed(epoch uint64, fn func()) {
+// whenAcked calls fn once all routers that may hold a lease have acknowledged the epoch. The state may have changed by
+// then.
+func (lt *leaseTable) whenAcked(epoch uint64, fn func()) {
 	lt.waits = append(lt.waits, epochWait{epoch, fn})
 }
 
+// releaseWaiters runs the whenAcked callbacks that are due.
 func (lt *leaseTable) releaseWaiters() {
 	if len(lt.waits) == 0 {
 		return
 	}
-	all := lt.minConfirmedEpoch()
+	acked := lt.minAckedEpoch()
 	waits := lt.waits
 	lt.waits = nil
 	for _, w := range waits {
-		if w.epoch <= all {
+		if w.epoch <= acked {
 			w.fn()
 		} else {
 			lt.waits = append(lt.waits, w)
@@ -357,14 +362,15 @@ func (lt *leaseTable) releaseWaiters() {
 	}
 }
 
-// notice tells the node that had a link that it is over, if it is connected. The shard tells it, too.
+// notifyLinkEnded tells a router, if it is connected, to detach a link. This is best effort: the shard notifies the
+// router too.
 func (lt *leaseTable) notifyLinkEnded(to routerID, sub, gen uint64, condition amqp.Symbol, text string) {
-	t := lt.routers[to]
-	if t == nil || t.session == nil {
+	lease := lt.routers[to]
+	if lease == nil || lease.session == nil {
 		return
 	}
-	t.session.Send(&pb.LinkEnded{Sub: sub, Gen: gen, Condition: string(condition), Description: text})
-	t.session.Flush()
+	lease.session.Send(&pb.LinkEnded{Sub: sub, Gen: gen, Condition: string(condition), Description: text})
+	lease.session.Flush()
 	lt.metrics.notices.Inc()
 }
 
@@ -376,48 +382,49 @@ func (lt *leaseTable) routerStatus() (list []RouterStatus) {
 	now := time.Now()
 	for _, r := range lt.machine.listRouters() {
 		status := RouterStatus{Name: r.Router, Boot: r.Incarnation, Lost: r.LostIndex != 0, IsolatedPeriods: r.LossPeriods, IsolatedMessages: r.LossMessages}
-		if t := lt.routers[routerOf(r)]; t != nil {
-			status.Connected, status.Confirmed = t.session != nil, t.ackedEpoch
-			status.LeaseMS = max(0, t.expires.Sub(now).Milliseconds())
+		if lease := lt.routers[routerOf(r)]; lease != nil {
+			status.Connected, status.Confirmed = lease.session != nil, lease.ackedEpoch
+			status.LeaseMS = max(0, lease.expires.Sub(now).Milliseconds())
 		}
 		list = append(list, status)
 	}
 	return list
 }
 
-// tellMissed notifies the router that has, or had last, a subscription's link. Meta does not know where a queue's
+// notifyLoss sends a subscription's partition loss to the router of its latest link. Meta does not know where a queue's
 // consumers are, so for a queue it notifies every router.
 func (lt *leaseTable) notifyLoss(s *Subscription) {
 	if !s.Identity.Queue {
 		lt.routers[s.LinkRouter].sendLoss(s)
 		return
 	}
-	for _, t := range lt.routers {
-		t.sendLoss(s)
+	for _, lease := range lt.routers {
+		lease.sendLoss(s)
 	}
 }
 
-// sendLoss sends a subscription's gap, if it has one, to a connected router. t may be nil.
-func (t *routerLease) sendLoss(s *Subscription) {
-	if t == nil || t.session == nil || len(s.Losses) == 0 {
+// sendLoss sends a subscription's partition loss, if it has any, to a connected router. lease may be nil.
+func (lease *routerLease) sendLoss(s *Subscription) {
+	if lease == nil || lease.session == nil || len(s.Losses) == 0 {
 		return
 	}
-	t.session.Send(&pb.PartitionLossUpdate{Sub: s.ID, Loss: s.loss().Proto(), AckedLoss: s.AckedLoss.Proto()})
-	t.session.Flush()
+	lease.session.Send(&pb.PartitionLossUpdate{Sub: s.ID, Loss: s.loss().Proto(), AckedLoss: s.AckedLoss.Proto()})
+	lease.session.Flush()
 }
 
-// tellRemoved tells the link of a subscription that is being removed.
+// notifyRemoved tells the router that had a removed subscription's link to detach it.
 func (lt *leaseTable) notifyRemoved(id uint64, out outcome, reason string) {
 	if out.previous != (routerID{}) {
 		lt.notifyLinkEnded(out.previous, id, out.gen, amqp.ErrCondResourceDeleted, reason)
 	}
 }
 
+// forgetRouters proposes to delete the routers that have been lost for longer than Config.ForgetAfter.
 func (lt *leaseTable) forgetRouters() {
-	before := lt.cfg.Group.Now() - lt.cfg.ForgetAfter.Milliseconds()
-	for _, known := range lt.machine.listRouters() {
-		if known.LostIndex != 0 && known.ChangedAt < before {
-			lt.proposer.add(forgetOp(routerOf(known)), nil)
+	cutoff := lt.cfg.Group.Now() - lt.cfg.ForgetAfter.Milliseconds()
+	for _, r := range lt.machine.listRouters() {
+		if r.LostIndex != 0 && r.ChangedAt < cutoff {
+			lt.proposer.add(forgetOp(routerOf(r)), nil)
 		}
 	}
 }

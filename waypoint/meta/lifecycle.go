@@ -10,16 +10,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// work is what the leader does for subscriptions, one step after the other:
+// lifecycle takes each subscription through its steps:
 //
-//	creating:  cursor at its start position (shard) -> captured (meta) -> every lease at that epoch -> active (meta)
-//	kept address that nobody uses:  not captured (meta) -> every lease at that epoch -> cursor ended, if nobody is there (shard) -> removing
-//	removing:  not captured (meta) -> every lease at that epoch -> cursor ended (shard) -> gone (meta)
+//	creating:    start cursor (shard), add interest (meta), wait for routers, activate (meta)
+//	removing:    remove interest (meta), wait for routers, end cursor (shard), delete record (meta)
+//	idle queue:  remove interest (meta), wait for routers, end cursor if idle (shard), then removing
 //
-// Each step can be done again without harm, and what comes next is read from the state, so a new leader goes on where the last
-// one was. What is `creating` is always finished, whether or not anybody still waits for it: an attach that was sent and not
-// answered may have worked, and its sender finds the subscription when it asks again. It is undone only if the shard refuses
-// it, or somebody removes it.
+// "Wait for routers" lasts until every router that may hold a lease has acknowledged the change of interest.
+//
+// Every step is idempotent and the next one is derived from the state, so a new leader continues where the last one
+// stopped. A creation is finished even if no request waits for it any more: an attach without a response may have
+// succeeded, and the client finds the subscription when it retries. Only a removal, or a refusal by the shard, undoes a
+// creation.
 type lifecycle struct {
 	*env
 	leases   *leaseTable
@@ -52,10 +54,10 @@ func (lc *lifecycle) isOrphan(id uint64) bool {
 	return ok
 }
 
-// task is a step of a subscription that is under way.
+// task exists while a subscription has steps left. It is busy while a step is in progress.
 type task struct{ busy bool }
 
-// advance takes the next step of a subscription, unless one is under way, and then lets those who wait for it look again.
+// advance starts a subscription's next step, unless one is in progress, and retries the requests that are parked on it.
 func (lc *lifecycle) advance(id uint64) {
 	s := lc.machine.sub(id)
 	if s == nil {
@@ -78,18 +80,18 @@ func (lc *lifecycle) advance(id uint64) {
 	case s.State == Creating && !s.HasInterest:
 		lc.startCursor(t, s)
 	case s.State == Creating:
-		lc.whenEpochConfirmed(t, s, func() {
+		lc.whenEpochAcked(t, s, func() {
 			lc.commitStep(t, id, &pb.MetaActivate{Id: id, UndeleteMs: lc.cfg.UndeleteWindow.Milliseconds()})
 		})
 	case s.State == Active && lc.quotas.allowedLimits(s) != s.Limits:
-		limits := lc.quotas.allowedLimits(s) // the policy has changed, or its user's other subscriptions leave more
+		limits := lc.quotas.allowedLimits(s) // the policy or the owner's free quota has changed
 		lc.changeLimits(s, limits, &pb.MetaAdjustLimits{Id: id, Limits: limits.Encode()}, func(outcome) {})
 	case (s.State == Active || s.State == Deleted) && s.ShardLimitsVersion != s.LimitsVersion:
 		lc.sendLimits(t, s)
 	case s.State == Deleted:
 		delete(lc.tasks, id)
 	case s.State == Active && s.Identity.Queue && s.HasInterest && !lc.machine.allowsQueue(s):
-		lc.commitStep(t, id, &pb.MetaRemoveInterest{Id: id}) // the policy has changed while it was being made
+		lc.commitStep(t, id, &pb.MetaRemoveInterest{Id: id}) // the policy changed during the creation
 	case s.isRetiring():
 		lc.retire(t, s)
 	case s.State == Active:
@@ -101,12 +103,12 @@ func (lc *lifecycle) advance(id uint64) {
 	case s.HasInterest:
 		lc.commitStep(t, id, &pb.MetaRemoveInterest{Id: id})
 	default:
-		lc.whenEpochConfirmed(t, s, func() { lc.endCursor(t, s) })
+		lc.whenEpochAcked(t, s, func() { lc.endCursor(t, s) })
 	}
 	lc.unpark(id)
 }
 
-// step commits one operation and goes on.
+// commitStep commits an operation and then advances the subscription.
 func (lc *lifecycle) commitStep(t *task, id uint64, o op) {
 	t.busy = true
 	lc.proposer.add(o, func(outcome) {
@@ -115,16 +117,17 @@ func (lc *lifecycle) commitStep(t *task, id uint64, o op) {
 	})
 }
 
-// whenAll has fn called when the epoch that the subscription needs is confirmed, and it is still the same then.
-func (lc *lifecycle) whenEpochConfirmed(t *task, s *Subscription, fn func()) {
-	if s.Epoch <= lc.leases.minConfirmedEpoch() {
+// whenEpochAcked calls fn at once if the routers have acknowledged s.Epoch. Otherwise it waits for them and advances
+// the subscription again instead, because its state may have changed meanwhile.
+func (lc *lifecycle) whenEpochAcked(t *task, s *Subscription, fn func()) {
+	if s.Epoch <= lc.leases.minAckedEpoch() {
 		fn()
 		return
 	}
 	t.busy = true
-	lc.leases.whenConfirmed(s.Epoch, func() {
+	lc.leases.whenAcked(s.Epoch, func() {
 		t.busy = false
-		lc.advance(s.ID) // from the state as it is then
+		lc.advance(s.ID)
 	})
 }
 
@@ -133,7 +136,7 @@ func (lc *lifecycle) startCursor(t *task, s *Subscription) {
 	start := rpc.StartCursor{Sub: s.ID, Address: s.Address, Selector: s.Selector, Owner: s.Identity.Owner, Name: s.Name(), Limits: s.Limits, Shared: s.Identity.Queue}
 	lc.callShard(t, s, shardOp{start: &start, done: func(refusal *rpc.Error) {
 		if refusal != nil {
-			lc.log.Warn("a shard refuses a new subscription", "subscription", s.Name(), "id", s.ID, "error", refusal)
+			lc.log.Warn("shard refused a new subscription", "subscription", s.Name(), "id", s.ID, "error", refusal)
 			lc.startErrors[s.ID] = refusal
 			lc.commitStep(t, s.ID, &pb.MetaRemove{Id: s.ID, Reason: "refused by the shard: " + refusal.Error()})
 			return
@@ -146,9 +149,9 @@ func (lc *lifecycle) sendLimits(t *task, s *Subscription) {
 	version := s.LimitsVersion
 	lc.callShard(t, s, shardOp{limits: cursorLimits(s), done: func(refusal *rpc.Error) {
 		if refusal != nil {
-			// They were held against the policy before, so this is a disagreement between versions. Asking for ever would not
-			// settle it.
-			lc.log.Error("a shard refuses limits", "subscription", s.Name(), "id", s.ID, "error", refusal)
+			// The limits were checked against the policy, so the nodes' versions must disagree. Retrying would not
+			// help.
+			lc.log.Error("shard refused a subscription's limits", "subscription", s.Name(), "id", s.ID, "error", refusal)
 		}
 		lc.commitStep(t, s.ID, &pb.MetaLimitsApplied{Id: s.ID, Version: version})
 	}})
@@ -158,33 +161,35 @@ func (lc *lifecycle) endCursor(t *task, s *Subscription) {
 	lc.callShard(t, s, shardOp{end: s.ID, done: func(*rpc.Error) { lc.commitStep(t, s.ID, &pb.MetaFinishRemoval{Id: s.ID}) }})
 }
 
-func (lc *lifecycle) callShard(t *task, s *Subscription, e shardOp) {
+// callShard sends an operation to the subscription's shard, and keeps the task busy until it is done.
+func (lc *lifecycle) callShard(t *task, s *Subscription, o shardOp) {
 	t.busy = true
-	done := e.done
-	e.done = func(refusal *rpc.Error) {
+	done := o.done
+	o.done = func(refusal *rpc.Error) {
 		t.busy = false
 		done(refusal)
 	}
-	lc.shardOps.add(lc.machine.shard(s.Address), e)
+	lc.shardOps.add(lc.machine.shard(s.Address), o)
 }
 
+// observeActive logs and measures the activation of a subscription that this leader created.
 func (lc *lifecycle) observeActive(s *Subscription) {
-	if began, ok := lc.createdAt[s.ID]; ok {
+	if started, ok := lc.createdAt[s.ID]; ok {
 		delete(lc.createdAt, s.ID)
-		lc.metrics.activation.Observe(time.Since(began).Seconds())
-		lc.log.Info("a durable subscription is active", "subscription", s.Name(), "id", s.ID, "address", s.Address, "owner", s.Identity.Owner)
+		lc.metrics.activation.Observe(time.Since(started).Seconds())
+		lc.log.Info("durable subscription is active", "subscription", s.Name(), "id", s.ID, "address", s.Address, "owner", s.Identity.Owner)
 	}
 }
 
-// parked waits for a subscription to take a step.
+// parked is a request that waits for a subscription's next step.
 type parked struct {
 	q     *request
-	again func()
+	retry func()
 }
 
-// park has again called when the subscription has taken a step, if the request is not answered by then.
-func (lc *lifecycle) park(id uint64, q *request, again func()) {
-	lc.parked[id] = append(lc.parked[id], parked{q, again})
+// park calls retry after the subscription's next step, unless the request is complete by then.
+func (lc *lifecycle) park(id uint64, q *request, retry func()) {
+	lc.parked[id] = append(lc.parked[id], parked{q, retry})
 }
 
 func (lc *lifecycle) unpark(id uint64) {
@@ -195,7 +200,7 @@ func (lc *lifecycle) unpark(id uint64) {
 	delete(lc.parked, id)
 	for _, p := range list {
 		if !p.q.answered {
-			p.again()
+			p.retry()
 		}
 	}
 }
@@ -211,61 +216,63 @@ func (lc *lifecycle) dropFinishedWaiters() {
 	}
 }
 
-// changeable tells whether other limits for a subscription can be decided now, and what they come to. If not it has again called later.
-func (lc *lifecycle) planLimits(q *request, s *Subscription, wanted model.Limits, again func()) (limits model.Limits, ok bool) {
-	if _, is := lc.changing[s.ID]; is {
-		lc.park(s.ID, q, again)
+// planLimits returns the wanted limits, reduced to the owner's quota. If that depends on pending operations, it returns
+// false and calls retry later.
+func (lc *lifecycle) planLimits(q *request, s *Subscription, wanted model.Limits, retry func()) (limits model.Limits, ok bool) {
+	if _, changing := lc.changing[s.ID]; changing {
+		lc.park(s.ID, q, retry)
 		return limits, false
 	}
-	return lc.quotas.admitLimits(q, s, wanted, again)
+	return lc.quotas.admitLimits(q, s, wanted, retry)
 }
 
-// change commits other limits for a subscription, one after the other: each counts from those before. The next step waits for it.
+// changeLimits commits o, which sets the subscription's limits to limits. Each change is computed from the previous
+// one, so further changes and steps wait until it has been applied.
 func (lc *lifecycle) changeLimits(s *Subscription, limits model.Limits, o op, done func(outcome)) {
 	lc.changing[s.ID] = struct{}{}
-	over := lc.quotas.reserve(s.Identity.Owner, 0, limits.MaxBytes-min(limits.MaxBytes, s.Limits.MaxBytes))
+	release := lc.quotas.reserve(s.Identity.Owner, 0, limits.MaxBytes-min(limits.MaxBytes, s.Limits.MaxBytes))
 	lc.proposer.add(o, func(out outcome) {
 		delete(lc.changing, s.ID)
 		lc.advance(s.ID)
 		done(out)
-		over()
+		release()
 	})
 }
 
-// tend makes sure that somebody works at a subscription that is waited for.
+// ensureTask makes sure that a subscription advances, so that the requests parked on it are retried.
 func (lc *lifecycle) ensureTask(id uint64) {
 	if lc.tasks[id] == nil {
 		lc.loop.Post(func() { lc.advance(id) })
 	}
 }
 
-// make commits a new subscription and goes to work at it.
+// create commits a new subscription and starts its first step.
 func (lc *lifecycle) create(c *pb.MetaCreate, done func(outcome)) {
-	began := time.Now()
+	started := time.Now()
 	release := lc.quotas.reserveCreation(c)
 	lc.proposer.add(c, func(out outcome) {
 		lc.quotas.creationApplied(c)
 		defer release()
 		if out.code == codeOK {
-			lc.createdAt[out.id] = began
+			lc.createdAt[out.id] = started
 			lc.advance(out.id)
 		}
 		done(out)
 	})
 }
 
-// commitRemoval ends a subscription, whoever asks.
+// commitRemoval commits the removal of a subscription and responds to the request.
 func (lc *lifecycle) commitRemoval(q *request, s *Subscription, o *pb.MetaRemove) {
 	reason := o.Reason
 	lc.proposer.add(o, func(out outcome) {
 		if out.code == codeStale {
-			q.fail(refusal(amqp.ErrCondStolen, "the subscription %q was attached elsewhere since", s.Name()))
+			q.fail(refusal(amqp.ErrCondStolen, "subscription %q has since been attached by another link", s.Name()))
 			return
 		}
-		if reason == removedByOperator { // a link that ends its own subscription knows
+		if reason == removedByOperator { // a link that unsubscribes needs no notice
 			lc.leases.notifyRemoved(s.ID, out, reason)
 		}
-		lc.log.Info("a durable subscription is being removed", "subscription", s.Name(), "id", s.ID, "address", s.Address, "reason", reason)
+		lc.log.Info("removing a durable subscription", "subscription", s.Name(), "id", s.ID, "address", s.Address, "reason", reason)
 		if s.Identity.Queue {
 			lc.respondWhenRemoved(q, s.ID)
 		} else {
@@ -275,7 +282,8 @@ func (lc *lifecycle) commitRemoval(q *request, s *Subscription, o *pb.MetaRemove
 	})
 }
 
-// answerWhenGone answers the removal of a kept address. Until its capture is out at all routers they keep for it what is published, which would go with it.
+// respondWhenRemoved responds once a queue's record is gone. Until then routers may still store publishes in the queue,
+// which would be removed with it.
 func (lc *lifecycle) respondWhenRemoved(q *request, id uint64) {
 	if lc.machine.sub(id) == nil {
 		q.respond(nil)
@@ -284,7 +292,7 @@ func (lc *lifecycle) respondWhenRemoved(q *request, id uint64) {
 	lc.park(id, q, func() { lc.respondWhenRemoved(q, id) })
 }
 
-// goOnWithSteps sees to it that somebody works at whatever is not finished, however it came about.
+// resumeUnfinished advances every subscription that has steps left but no task.
 func (lc *lifecycle) resumeUnfinished() {
 	for _, id := range lc.machine.listUnfinished() {
 		if lc.tasks[id] == nil {
@@ -293,7 +301,7 @@ func (lc *lifecycle) resumeUnfinished() {
 	}
 }
 
-// cursorLimits is what a shard has to know of a subscription that may change. A deleted one stops no publisher.
+// cursorLimits returns the mutable settings of a subscription's cursor. A deleted subscription never blocks publishers.
 func cursorLimits(s *Subscription) *rpc.CursorLimits {
 	c := &rpc.CursorLimits{Sub: s.ID, Limits: s.Limits, Version: s.LimitsVersion, Name: s.Name()}
 	if s.State == Deleted {

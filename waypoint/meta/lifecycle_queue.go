@@ -7,9 +7,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// beginRetiring returns the first step in removing a queue if it is empty. Without a capture, routers withhold publishes
-// to a queue that the policy declares, but would treat an auto-created one as a topic. So that one stays captured, and
-// its shard refuses the publishes that arrive after it has ended the cursor.
+// beginRetiring returns the first step in removing a queue if it is empty. Without an interest, routers withhold
+// publishes to a queue that the policy declares, but would treat an auto-created one as a topic. So that one keeps its
+// interest, and its shard refuses the publishes that arrive after it has ended the cursor.
 func beginRetiring(s *Subscription) op {
 	if s.autoCreated() {
 		return &pb.MetaRetireQueue{Id: s.ID}
@@ -17,74 +17,76 @@ func beginRetiring(s *Subscription) op {
 	return &pb.MetaRemoveInterest{Id: s.ID}
 }
 
-// endKeeping takes out what a policy does not keep any more. It goes before the policy, into the same command: so no router keeps for nobody what is published.
+// retireUndeclaredQueues removes the interest of the queues that policy does not allow. Called just before a policy is
+// proposed, it takes effect no later than the policy, so no router stores messages that cannot be consumed.
 func (lc *lifecycle) retireUndeclaredQueues(policy *model.Policy) {
 	for _, s := range lc.machine.queuesNotAllowedBy(policy) {
 		lc.proposer.add(&pb.MetaRemoveInterest{Id: s.ID}, func(outcome) { lc.advance(s.ID) })
 	}
 }
 
-// retire ends a kept address that is out of the capture, if nobody is there and nothing is left. Else it goes on, if it is still to be kept, or waits until
-// somebody removes it, or has it kept again.
+// retire removes a retiring queue if its shard finds neither links nor a backlog. Otherwise the queue returns to
+// service if the policy allows it. If not, it stays as an orphan until it is empty, removed or declared again.
 func (lc *lifecycle) retire(t *task, s *Subscription) {
-	lc.whenEpochConfirmed(t, s, func() {
+	lc.whenEpochAcked(t, s, func() {
 		lc.callShard(t, s, shardOp{endIfIdle: s.ID, done: func(busy *rpc.Error) {
 			switch {
 			case busy == nil:
-				lc.log.Info("a kept address is removed, which nobody uses", "address", s.Address, "id", s.ID)
-				lc.commitStep(t, s.ID, &pb.MetaRemove{Id: s.ID, Reason: "nobody used it"})
+				lc.log.Info("removing an unused queue", "address", s.Address, "id", s.ID)
+				lc.commitStep(t, s.ID, &pb.MetaRemove{Id: s.ID, Reason: "unused"})
 			case lc.machine.allowsQueue(s):
 				delete(lc.orphans, s.ID)
 				lc.commitStep(t, s.ID, &pb.MetaAddInterest{Id: s.ID, ShardLimitsVersion: s.ShardLimitsVersion})
 			default:
 				lc.warnOrphan(s)
-				delete(lc.tasks, s.ID) // the next tick asks again
+				delete(lc.tasks, s.ID) // the next tick checks again
 				lc.unpark(s.ID)
 			}
 		}})
 	})
 }
 
-// removeEmpty removes a kept address for an operator, unless something is kept of it, which could not come back. As in retire, it is out of the capture before the shard
-// looks: so what is accepted until then is found, and the address goes on.
+// removeQueueIfEmpty removes a queue at an operator's request, unless it has a backlog: a queue cannot be undeleted. As
+// in retire, routers stop publishing before the shard checks, so the check sees every accepted message.
 func (lc *lifecycle) removeQueueIfEmpty(q *request, s *Subscription) {
 	if s.State == Creating || lc.tasks[s.ID] != nil {
 		lc.park(s.ID, q, func() {
-			if now := lc.machine.sub(s.ID); now == nil || now.State == Removing {
+			if current := lc.machine.sub(s.ID); current == nil || current.State == Removing {
 				lc.respondWhenRemoved(q, s.ID)
 			} else {
-				lc.removeQueueIfEmpty(q, now)
+				lc.removeQueueIfEmpty(q, current)
 			}
 		})
 		lc.ensureTask(s.ID)
 		return
 	}
-	t := &task{busy: true} // nobody else takes a step of it meanwhile
+	t := &task{busy: true} // blocks other steps
 	lc.tasks[s.ID] = t
 	lc.proposer.add(beginRetiring(s), func(outcome) {
-		lc.leases.whenConfirmed(lc.machine.Epoch(), func() {
-			lc.callShard(t, s, shardOp{endIfEmpty: s.ID, done: func(full *rpc.Error) { lc.finishQueueRemoval(q, t, s, full) }})
+		lc.leases.whenAcked(lc.machine.Epoch(), func() {
+			lc.callShard(t, s, shardOp{endIfEmpty: s.ID, done: func(notEmpty *rpc.Error) { lc.finishQueueRemoval(q, t, s, notEmpty) }})
 		})
 	})
 }
 
-func (lc *lifecycle) finishQueueRemoval(q *request, t *task, s *Subscription, full *rpc.Error) {
-	if full != nil {
+func (lc *lifecycle) finishQueueRemoval(q *request, t *task, s *Subscription, notEmpty *rpc.Error) {
+	if notEmpty != nil {
 		q.fail(refusal(amqp.ErrCondPreconditionFailed,
-			"%q is kept for all receivers there, and can't come back once it is removed: its backlog would be gone for good; say now (--now) if that is meant", s.Address))
-		lc.advance(s.ID) // it goes on, as retire has it
+			"queue %q has a backlog, and a removed queue cannot be restored; pass --now to remove it with its messages", s.Address))
+		lc.advance(s.ID) // retire returns it to service
 		return
 	}
-	lc.log.Info("a kept address is removed", "address", s.Address, "id", s.ID, "reason", removedByOperator)
+	lc.log.Info("removing a queue", "address", s.Address, "id", s.ID, "reason", removedByOperator)
 	lc.respondWhenRemoved(q, s.ID)
 	lc.commitStep(t, s.ID, &pb.MetaRemove{Id: s.ID, Reason: removedByOperator})
 }
 
 func (lc *lifecycle) warnOrphan(s *Subscription) {
-	if _, told := lc.orphans[s.ID]; told {
+	if _, warned := lc.orphans[s.ID]; warned {
 		return
 	}
 	lc.orphans[s.ID] = struct{}{}
-	lc.log.Warn("no policy keeps this address any more, and it has messages left, or receivers: remove it (posthouse subscription rm --now), or have it kept again",
+	lc.log.Warn("the policy no longer declares this queue, but it still has messages or consumers; declare it again, "+
+		"or remove it with posthouse subscription rm --now",
 		"address", s.Address, "id", s.ID)
 }

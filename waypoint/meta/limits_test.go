@@ -36,7 +36,7 @@ func TestPolicyDifferencesNameTheKeys(t *testing.T) {
 		{"keys", model.Policy{Rules: []model.Rule{one}}, model.Policy{Rules: []model.Rule{other}},
 			[]string{`"a" max-bytes`, `"a" default-max-age`, `"a" isolated`}},
 		{"patterns", model.Policy{Rules: []model.Rule{{Pattern: "x"}}}, model.Policy{Rules: []model.Rule{{Pattern: "y"}}},
-			[]string{`"x" is only here`, `"y" is only in the cluster`}},
+			[]string{`"x" is only in this node's configuration`, `"y" is only in the cluster`}},
 		{"order means nothing", model.Policy{Rules: []model.Rule{{Pattern: "x"}, {Pattern: "y"}}}, model.Policy{Rules: []model.Rule{{Pattern: "y"}, {Pattern: "x"}}},
 			nil},
 		{"default", model.Policy{Default: model.Rule{Unrouted: model.UnroutedRelease}}, model.Policy{}, []string{"default unrouted"}},

@@ -19,14 +19,14 @@ type linkService struct {
 	lifecycle *lifecycle
 }
 
-// Bounds of names, addresses and capabilities, so that hundreds of subscriptions fit into a message.
+// Bounds on names, addresses and capabilities, so that hundreds of subscriptions fit into one message.
 const (
 	maxNameBytes    = 1024
 	maxCapabilities = 16
 )
 
-// openSubscription attaches a link: it finds the subscription or makes it, waits until it is active and has the limits that
-// are asked for, and takes a new generation.
+// open attaches a link. It finds or creates the subscription, waits until it is active and its shard has the requested
+// limits, and commits a new generation.
 func (ls *linkService) open(q *request, in *rpc.OpenRequest) {
 	if err := checkOpen(in); err != nil {
 		q.fail(err)
@@ -36,7 +36,8 @@ func (ls *linkService) open(q *request, in *rpc.OpenRequest) {
 	ls.continueOpen(q, &pendingOpen{in: in})
 }
 
-// canonical leaves of an identity what makes it one: with a name, container-id and link name only say who asks.
+// canonical drops the container-id and link name from an identity that has a name, since they then only describe the
+// requesting link.
 func canonical(i *pb.Identity) *pb.Identity {
 	if i.Name != "" {
 		return &pb.Identity{Owner: i.Owner, Name: i.Name, Queue: i.Queue}
@@ -44,12 +45,12 @@ func canonical(i *pb.Identity) *pb.Identity {
 	return i
 }
 
-// pendingOpen is how far an attach is.
+// pendingOpen is the progress of an open request.
 type pendingOpen struct {
 	in             *rpc.OpenRequest
 	created        bool
-	limitsRecorded bool   // the limits that it names are in force, or were when it was made
-	awaited        uint64 // the subscription that it was waiting for
+	limitsRecorded bool   // the link's requested limits have been committed
+	awaited        uint64 // the subscription that the request last waited for
 }
 
 func checkOpen(in *rpc.OpenRequest) error {
@@ -57,47 +58,48 @@ func checkOpen(in *rpc.OpenRequest) error {
 		return err
 	}
 	if in.Router == "" {
-		return refusal(amqp.ErrCondInvalidField, "the router is missing")
+		return refusal(amqp.ErrCondInvalidField, "the request names no router")
 	}
 	return nil
 }
 
-func checkSubscription(i *pb.Identity, address, selector string, t *pb.Terminus) error {
+func checkSubscription(identity *pb.Identity, address, selector string, terminus *pb.Terminus) error {
 	switch {
-	case i.GetName() == "" && i.GetLinkName() == "":
+	case identity.GetName() == "" && identity.GetLinkName() == "":
 		return refusal(amqp.ErrCondInvalidField, "the subscription has no name")
 	case address == "":
 		return refusal(amqp.ErrCondInvalidField, "the source has no address")
 	case strings.HasPrefix(address, "$") && !strings.HasPrefix(address, rpc.EventsPrefix):
-		return refusal(amqp.ErrCondNotAllowed, "%q can't be subscribed to durably: addresses that begin with $ belong to the routers", address)
+		return refusal(amqp.ErrCondNotAllowed, "cannot subscribe durably to %q: addresses that begin with $ belong to the routers", address)
 	}
-	for what, text := range map[string]string{"owner": i.Owner, "subscription": i.Name, "container-id": i.ContainerId, "link name": i.LinkName, "address": address} {
+	for field, text := range map[string]string{"owner": identity.Owner, "subscription": identity.Name, "container-id": identity.ContainerId, "link name": identity.LinkName, "address": address} {
 		if len(text) > maxNameBytes {
-			return refusal(amqp.ErrCondInvalidField, "the %s has %d bytes; %d are allowed", what, len(text), maxNameBytes)
+			return refusal(amqp.ErrCondInvalidField, "the %s has %d bytes; at most %d are allowed", field, len(text), maxNameBytes)
 		}
 	}
 	if err := checkSelector(selector); err != nil {
 		return err
 	}
-	if len(t.GetCapabilities()) > maxCapabilities || slices.ContainsFunc(t.GetCapabilities(), func(c string) bool { return len(c) > maxNameBytes }) {
-		return refusal(amqp.ErrCondInvalidField, "the source has too many capabilities, or too long ones")
+	if len(terminus.GetCapabilities()) > maxCapabilities || slices.ContainsFunc(terminus.GetCapabilities(), func(c string) bool { return len(c) > maxNameBytes }) {
+		return refusal(amqp.ErrCondInvalidField, "the source has too many capabilities, or one that is too long")
 	}
-	switch t.GetExpiryPolicy() {
+	switch terminus.GetExpiryPolicy() {
 	case "", "link-detach", "session-end", "connection-close", "never":
 		return nil
 	}
-	return refusal(amqp.ErrCondInvalidField, "there is no expiry-policy %q", t.GetExpiryPolicy())
+	return refusal(amqp.ErrCondInvalidField, "unknown expiry-policy %q", terminus.GetExpiryPolicy())
 }
 
-// checkStorable refuses an address of which nothing is kept.
+// checkStorable refuses an address whose messages are never stored.
 func checkStorable(policy *model.Policy, address string) *rpc.Error {
 	if d := policy.For(address).Distribution; d.Anycast() {
-		return refusal(amqp.ErrCondNotAllowed, "%q can't be subscribed to durably: each message to it goes to one consumer (distribution: %s in the address's policy)", address, d)
+		return refusal(amqp.ErrCondNotAllowed, "cannot subscribe durably to %q: each of its messages goes to one consumer (distribution: %s in its policy)", address, d)
 	}
 	return nil
 }
 
-// goOn takes an attach one step further. It looks at the state anew each time, whatever happened in between.
+// continueOpen takes the next step of an open request. It reads the state afresh each time, because anything may have
+// changed since the last step.
 func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	if q.answered {
 		return
@@ -106,46 +108,46 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 		q.fail(err)
 		return
 	}
-	has, coming := ls.machine.find(o.in.Identity)
-	for _, s := range []*Subscription{has, coming} {
+	current, replacement := ls.machine.find(o.in.Identity)
+	for _, s := range []*Subscription{current, replacement} {
 		if s != nil && s.Identity.Owner != o.in.Identity.Owner {
 			q.fail(errNotOwner(s))
 			return
 		}
 	}
 	switch {
-	case coming != nil:
-		ls.await(q, o, coming.ID) // another one is about to take its place: ours is decided after that
-	case has == nil:
+	case replacement != nil:
+		ls.await(q, o, replacement.ID) // decide once the replacement is active or has failed
+	case current == nil:
 		ls.create(q, o, 0)
-	case has.State == Creating:
-		ls.await(q, o, has.ID)
-	case has.Address != o.in.Address, has.Selector != o.in.Selector && !o.in.KeepSelector:
-		if has.Identity.Name != "" {
-			q.fail(errRedefined(has, o.in))
+	case current.State == Creating:
+		ls.await(q, o, current.ID)
+	case current.Address != o.in.Address, current.Selector != o.in.Selector && !o.in.KeepSelector:
+		if current.Identity.Name != "" {
+			q.fail(errRedefined(current, o.in))
 			return
 		}
 		// JMS: changing the topic or the selector of a durable subscription replaces it. The old backlog is removed
 		// only once the new subscription is active.
-		ls.create(q, o, has.ID)
-	case !o.limitsRecorded && has.ClientLimits != o.in.Limits.Or(has.ClientLimits):
-		ls.applyClientLimits(q, o, has)
-	case has.ShardLimitsVersion != has.LimitsVersion, ls.quotas.allowedLimits(has) != has.Limits:
-		ls.await(q, o, has.ID)
+		ls.create(q, o, current.ID)
+	case !o.limitsRecorded && current.ClientLimits != o.in.Limits.Or(current.ClientLimits):
+		ls.applyClientLimits(q, o, current)
+	case current.ShardLimitsVersion != current.LimitsVersion, ls.quotas.allowedLimits(current) != current.Limits:
+		ls.await(q, o, current.ID)
 	default:
-		ls.attach(q, o, has)
+		ls.attach(q, o, current)
 	}
 }
 
 // errRedefined refuses a link that would replace a subscription named by posthouse:subscription, and drop its backlog.
 func errRedefined(s *Subscription, in *rpc.OpenRequest) *rpc.Error {
-	field, has, got := "address", s.Address, in.Address
-	if has == got {
-		field, has, got = "selector", s.Selector, in.Selector
+	field, stored, requested := "address", s.Address, in.Address
+	if stored == requested {
+		field, stored, requested = "selector", s.Selector, in.Selector
 	}
 	return refusal(amqp.ErrCondPreconditionFailed,
 		"subscription %q has the %s %q, not %q; correct the %s, use another name, or remove the subscription first",
-		s.Name(), field, has, got, field)
+		s.Name(), field, stored, requested, field)
 }
 
 func (ls *linkService) await(q *request, o *pendingOpen, id uint64) {
@@ -185,7 +187,7 @@ func (ls *linkService) create(q *request, o *pendingOpen, replaces uint64) {
 	})
 }
 
-// rename records the limits that a link requests. They take effect except where the operator has set a limit.
+// applyClientLimits records the limits that a link requests. They take effect except where the operator has set a limit.
 func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscription) {
 	policy, _ := ls.machine.Policy()
 	client := o.in.Limits.Or(s.ClientLimits)
@@ -200,58 +202,59 @@ func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscrip
 	})
 }
 
-// leavesLifetimeOpen tells whether a link leaves open how long its subscription is to live: one that names it by a property only. Its source
-// is that of any link, which 3.5.3 has end with the session; taken as meant, each such link would end what its name is to keep.
+// leavesLifetimeOpen reports whether a link says nothing about its subscription's lifetime, like one that only sets
+// posthouse:subscription. Its source has the defaults, by which it would end with the session (3.5.3). Taking that
+// literally would remove the backlog that the name is meant to preserve.
 func leavesLifetimeOpen(t *pb.Terminus) bool {
 	return t.GetDurable() == 0 && t.GetTimeout() == 0 && (t.GetExpiryPolicy() == "" || t.GetExpiryPolicy() == "session-end")
 }
 
 func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
-	act := &pb.MetaAttach{Id: s.ID, Router: o.in.Router, Incarnation: o.in.Incarnation}
+	attach := &pb.MetaAttach{Id: s.ID, Router: o.in.Router, Incarnation: o.in.Incarnation}
 	if !leavesLifetimeOpen(o.in.Terminus) {
-		act.Terminus = o.in.Terminus
+		attach.Terminus = o.in.Terminus
 	}
-	ls.proposer.add(act, func(out outcome) {
+	ls.proposer.add(attach, func(out outcome) {
 		if out.code != codeOK {
 			ls.continueOpen(q, o)
 			return
 		}
 		if out.previous != (routerID{}) {
-			ls.leases.notifyLinkEnded(out.previous, s.ID, out.gen-1, amqp.ErrCondStolen, "the subscription was attached elsewhere")
+			ls.leases.notifyLinkEnded(out.previous, s.ID, out.gen-1, amqp.ErrCondStolen, "the subscription was attached by another link")
 		}
-		now := ls.machine.sub(s.ID)
-		if now == nil {
-			now = s
+		current := ls.machine.sub(s.ID)
+		if current == nil {
+			current = s
 		}
 		q.respond(rpc.OpenResponse{
-			Sub: s.ID, Gen: out.gen, Name: s.Name(), Address: s.Address, Selector: s.Selector, Terminus: now.Terminus, Limits: now.Limits,
-			Shards: []uint32{ls.machine.shard(s.Address)}, Created: o.created, Loss: now.loss(), AckedLoss: now.AckedLoss,
+			Sub: s.ID, Gen: out.gen, Name: s.Name(), Address: s.Address, Selector: s.Selector, Terminus: current.Terminus, Limits: current.Limits,
+			Shards: []uint32{ls.machine.shard(s.Address)}, Created: o.created, Loss: current.loss(), AckedLoss: current.AckedLoss,
 		})
 	})
 }
 
-// lookup finds without attaching: the null source of a link.
+// lookup finds a subscription without attaching to it, for a link with a null source.
 func (ls *linkService) lookup(q *request, in *rpc.LookupRequest) {
 	if q.answered {
 		return
 	}
-	has, _ := ls.machine.find(in.Identity)
+	s, _ := ls.machine.find(in.Identity)
 	switch {
-	case has == nil:
+	case s == nil:
 		q.fail(errNotFound(displayName(in.Identity)))
-	case has.Identity.Owner != in.Identity.GetOwner():
-		q.fail(errNotOwner(has))
-	case has.State == Creating:
-		ls.lifecycle.park(has.ID, q, func() { ls.lookup(q, in) })
-		ls.lifecycle.ensureTask(has.ID)
+	case s.Identity.Owner != in.Identity.GetOwner():
+		q.fail(errNotOwner(s))
+	case s.State == Creating:
+		ls.lifecycle.park(s.ID, q, func() { ls.lookup(q, in) })
+		ls.lifecycle.ensureTask(s.ID)
 	default:
-		q.respond(rpc.LookupResponse{Sub: has.ID, Name: has.Name(), Address: has.Address, Selector: has.Selector, Terminus: has.Terminus, Limits: has.Limits,
-			Loss: has.loss(), AckedLoss: has.AckedLoss})
+		q.respond(rpc.LookupResponse{Sub: s.ID, Name: s.Name(), Address: s.Address, Selector: s.Selector, Terminus: s.Terminus, Limits: s.Limits,
+			Loss: s.loss(), AckedLoss: s.AckedLoss})
 	}
 }
 
-// removeSubscription ends a subscription for its link. It is answered when that is committed: its names are free, and whoever
-// leads from then on takes the rest of the steps.
+// remove unsubscribes a link. It responds once the removal is committed and the name is free. The remaining steps
+// follow under whichever leader.
 func (ls *linkService) remove(q *request, in *rpc.RemoveRequest) {
 	s := ls.machine.sub(in.Sub)
 	switch {
@@ -268,11 +271,11 @@ func (ls *linkService) remove(q *request, in *rpc.RemoveRequest) {
 
 var detachEvents = map[string]detachEvent{"link-detach": linkDetached, "session-end": sessionEnded, "connection-close": connectionClosed}
 
-// leaveSubscription notes that a link is gone.
-func (ls *linkService) leave(q *request, in *rpc.ReportDetachRequest) {
+// detach records that a link has ended.
+func (ls *linkService) detach(q *request, in *rpc.ReportDetachRequest) {
 	event, ok := detachEvents[in.Event]
 	if !ok {
-		q.fail(refusal(amqp.ErrCondInvalidField, "there is no event %q", in.Event))
+		q.fail(refusal(amqp.ErrCondInvalidField, "unknown detach event %q", in.Event))
 		return
 	}
 	ls.proposer.add(&pb.MetaDetach{Id: in.Sub, Gen: in.Gen, Event: uint32(event)}, func(outcome) { q.respond(nil) })
@@ -283,7 +286,7 @@ func checkSelector(text string) error {
 		return nil
 	}
 	if _, err := selector.Parse(text); err != nil {
-		return refusal(amqp.ErrCondInvalidField, "the selector %q can't be read: %v", text, err)
+		return refusal(amqp.ErrCondInvalidField, "invalid selector %q: %v", text, err)
 	}
 	return nil
 }

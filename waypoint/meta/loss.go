@@ -20,7 +20,7 @@ type lossService struct {
 	queues *queueService
 }
 
-// hear notes what a subscriber has heard of.
+// ack records how much of its partition loss a subscriber has acknowledged.
 func (lo *lossService) ack(q *request, in *rpc.AckLossRequest) {
 	lo.proposer.add(&pb.MetaAckLoss{Id: in.Sub, Loss: in.Loss.Proto()}, func(outcome) {
 		q.respond(nil)
@@ -30,7 +30,7 @@ func (lo *lossService) ack(q *request, in *rpc.AckLossRequest) {
 	})
 }
 
-// takeReport notes what a router has let through without a lease.
+// report records the publishes that a router accepted without storing them while it had no lease.
 func (lo *lossService) report(q *request, in *rpc.ReportLossRequest) {
 	o := &pb.MetaReportLoss{Router: in.Router, Incarnation: in.Incarnation, Period: in.Period, Other: in.Other, Epoch: in.Epoch, Incomplete: in.Incomplete}
 	o.Counts = boundReport(in.Counts, &o.Other)
@@ -43,7 +43,7 @@ func (lo *lossService) commitReport(q *request, in *rpc.ReportLossRequest, o *pb
 			q.fail(&rpc.UnavailableError{Text: "the router is not registered"})
 			return
 		}
-		lo.log.Warn("a router reports what it let through while it was isolated", "router", in.Router, "boot", in.Incarnation, "period", in.Period,
+		lo.log.Warn("router reported publishes that were not stored during a partition", "router", in.Router, "incarnation", in.Incarnation, "period", in.Period,
 			"from", time.UnixMilli(in.From), "until", time.UnixMilli(in.Until), "addresses", len(in.Counts), "others", in.Other,
 			"incomplete", in.Incomplete)
 		q.respond(nil)
@@ -53,22 +53,23 @@ func (lo *lossService) commitReport(q *request, in *rpc.ReportLossRequest, o *pb
 	})
 }
 
-// maxReportBytes bounds the bytes of a report's addresses in the log.
+// maxReportBytes bounds the addresses of one report in the log.
 const maxReportBytes = 256 << 10
 
-// boundReport leaves out what is too much, the lowest numbers, so that as little as possible is said to concern everybody.
+// boundReport returns the counts that fit into maxReportBytes, and adds the remainder to other. It keeps the highest
+// counts, because other is charged to many subscriptions.
 func boundReport(counts []*pb.AddressCount, other *uint64) []*pb.AddressCount {
 	counts = slices.Clone(counts)
 	slices.SortStableFunc(counts, func(a, b *pb.AddressCount) int { return cmp.Compare(b.Messages, a.Messages) })
-	var kept []*pb.AddressCount
+	var bounded []*pb.AddressCount
 	bytes := 0
 	for _, c := range counts {
 		if size := len(c.Address) + 16; len(c.Address) > maxNameBytes || bytes+size > maxReportBytes {
 			*other += c.Messages
 		} else {
-			kept = append(kept, c)
+			bounded = append(bounded, c)
 			bytes += size
 		}
 	}
-	return kept
+	return bounded
 }

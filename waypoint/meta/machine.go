@@ -14,70 +14,72 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// Scanner is what a Machine reads its state from: a *storage.State.
+// Scanner is the part of *storage.State from which a Machine restores itself.
 type Scanner interface {
 	Scan(lower, upper []byte, fn func(key, value []byte) bool) error
 	Applied() uint64
 }
 
-// MachineConfig is what a Machine needs.
+// MachineConfig configures a Machine.
 type MachineConfig struct {
 	State  Scanner
 	Logger *slog.Logger
-	// Fatal ends the process: this replica cannot go on without becoming another than the others. It must not return.
+	// Fatal ends the process when this replica cannot continue without diverging from the others. It must not return.
 	Fatal func(msg string, err error)
 }
 
-// Machine is the state of the meta group, all of it in memory. It implements raft.StateMachine; what else it has may be called
-// from any goroutine, blocks at most for the Apply of one command, and sees a command as soon as Apply has returned.
+// Machine is the meta group's state machine. It holds the whole state in memory and implements raft.StateMachine.
+//
+// Its readers are safe for concurrent use. They block for at most one Apply, and see a command as soon as Apply has
+// returned.
 type Machine struct {
 	state Scanner
 	log   *slog.Logger
 	fatal func(string, error)
 
-	seeded   chan struct{} // closed when there is a cluster
+	seeded   chan struct{} // closed once the cluster is initialized
 	seedOnce sync.Once
 
 	mu            sync.RWMutex
 	header        *pb.MetaHeaderRecord
 	policy        *model.Policy
-	encodedPolicy []byte // the policy as it is kept and sent
+	encodedPolicy []byte // as stored and as sent to routers
 	slots         Slots
 	subs          map[uint64]*Subscription
-	names         map[nameKey]uint64 // who has these names: Creating or Active
-	replacements  map[nameKey]uint64 // who will have them once it is active (Replaces)
+	names         map[nameKey]uint64 // the Creating or Active subscription that has each name
+	replacements  map[nameKey]uint64 // the Creating subscription that takes each name over when it becomes active
 	interests     map[string]*pb.MetaInterestRecord
 	routers       map[routerID]*pb.MetaRouterRecord
 	applied       uint64
 
-	// What the leader looks after, so that it need not look through everything.
-	unfinished         map[uint64]struct{}              // a step is due: not Active, or limits that the shard does not have
-	expiring           map[uint64]struct{}              // has no link, and ends some time after
-	nextExpiry         int64                            // none of these ends before
-	nextExpiryTimeline *clustertime.Timeline            // the timeline that soonest was computed on
-	deleted            map[uint64]struct{}              // may come back
-	byLinkRouter       map[routerID]map[uint64]struct{} // subscriptions by Holder
-	byLossRouter       map[routerID]map[uint64]struct{} // subscriptions made while a router was cut off
-	byAddress          map[string]map[uint64]struct{}   // active subscriptions by address, and deleted ones
-	selectorCounts     map[string]map[string]int        // by address, how many subscriptions have each selector
+	// Indexes, derived from the fields above, so that the controller need not scan all subscriptions.
+	unfinished         map[uint64]struct{}              // subscriptions with a lifecycle step left
+	expiring           map[uint64]struct{}              // subscriptions that have no link and will expire
+	nextExpiry         int64                            // a lower bound on their deadlines
+	nextExpiryTimeline *clustertime.Timeline            // the timeline that nextExpiry was computed on
+	deleted            map[uint64]struct{}              // subscriptions that can be restored
+	byLinkRouter       map[routerID]map[uint64]struct{} // subscriptions by LinkRouter
+	byLossRouter       map[routerID]map[uint64]struct{} // subscriptions by each router in their Losses
+	byAddress          map[string]map[uint64]struct{}   // Active and Deleted subscriptions by address
+	selectorCounts     map[string]map[string]int        // subscription counts by address and selector
 	usage              map[string]usage                 // by owner
-	interestLog        []interestChange                 // of captures, oldest first
-	trimmedEpoch       uint64                           // changes up to and including this epoch are not known any more
-	policyEpoch        uint64                           // epoch of the policy
+	interestLog        []interestChange                 // recent changes, oldest first; not stored
+	trimmedEpoch       uint64                           // interestLog lacks the changes up to and including this epoch
+	policyEpoch        uint64                           // the epoch of the last policy change, or 0 after Restore
 }
 
-// interestChange says that the capture of an address appeared or vanished at an epoch.
+// interestChange records that an address's interest changed at an epoch.
 type interestChange struct {
 	epoch   uint64
 	address string
 }
 
-// maxInterestLog bounds the changes that are remembered. A router that is further behind gets the whole set.
+// maxInterestLog bounds Machine.interestLog. A router that is further behind gets the full state.
 const maxInterestLog = 1 << 16
 
 var _ raft.StateMachine = (*Machine)(nil)
 
-// NewMachine makes a Machine, which must be Restored first.
+// NewMachine returns an empty Machine. Call Restore before using it.
 func NewMachine(cfg MachineConfig) *Machine {
 	m := &Machine{state: cfg.State, log: cfg.Logger, fatal: cfg.Fatal, seeded: make(chan struct{})}
 	if m.log == nil {
@@ -100,12 +102,13 @@ func (m *Machine) clear() {
 	m.interestLog, m.trimmedEpoch, m.policyEpoch = nil, 0, 0
 }
 
-// Apply applies one command. The result is a *Result.
+// Apply implements raft.StateMachine. It skips a malformed command, as every replica does, and calls Fatal for one that
+// needs a higher feature level. The result is an *applyResult.
 func (m *Machine) Apply(b *storage.Batch, e raft.Entry) any {
 	return m.apply(b, e.Index, e.Time, e.Timeline, e.Data)
 }
 
-// writer is the part of a storage.Batch that is used.
+// writer is the part of *storage.Batch that Apply uses.
 type writer interface {
 	Set(key, value []byte)
 	Delete(key []byte)
@@ -117,11 +120,11 @@ func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertim
 	m.applied = index
 	ops, err := decodeCommand(data)
 	if errors.Is(err, pb.ErrNewer) {
-		m.fatal("meta has a command that this version does not know; run the version that the other nodes run", err)
+		m.fatal("meta's log has a command from a newer version; upgrade this node to the version that the others run", err)
 	}
 	r := &applyResult{err: err}
 	if err != nil {
-		m.log.Error("meta left out a command", "index", index, "error", err)
+		m.log.Error("meta skipped a malformed command", "index", index, "error", err)
 		return r
 	}
 	a := &applyContext{Machine: m, index: index, time: time, timeline: timeline}
@@ -134,29 +137,30 @@ func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertim
 	return r
 }
 
-// Applied is told by the group; nothing waits for it here.
+// Applied implements raft.StateMachine.
 func (m *Machine) Applied(index uint64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.applied = max(m.applied, index)
 }
 
-// Restore forgets everything and reads it again.
+// Restore implements raft.StateMachine. It discards the in-memory state and reads the stored one. The error wraps
+// pb.ErrNewer if a record needs a higher feature level.
 func (m *Machine) Restore() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.clear()
-	var bad error
+	var loadErr error
 	err := m.state.Scan(nil, nil, func(k, v []byte) bool {
 		if k[0] == 0 {
-			return true // not ours
+			return true // not one of meta's records
 		}
 		if err := m.loadRecord(k, v); err != nil {
-			bad = fmt.Errorf("restore meta: key %q: %w", k, err)
+			loadErr = fmt.Errorf("restore meta: key %q: %w", k, err)
 		}
-		return bad == nil
+		return loadErr == nil
 	})
-	if err = errors.Join(err, bad); err != nil {
+	if err = errors.Join(err, loadErr); err != nil {
 		return err
 	}
 	m.trimmedEpoch, m.applied = m.header.Epoch, m.state.Applied()
@@ -167,7 +171,7 @@ func (m *Machine) Restore() error {
 	return nil
 }
 
-// Seeded is closed as soon as the state is that of a cluster: policy and slots are there.
+// Seeded returns a channel that is closed once the state has a policy and slots.
 func (m *Machine) Seeded() <-chan struct{} { return m.seeded }
 
 func (m *Machine) signalSeeded() {
@@ -176,8 +180,8 @@ func (m *Machine) signalSeeded() {
 	}
 }
 
-// addToIndexes enters a subscription where it is looked for; unindex takes it away again, before it changes. Both are called for
-// each change, so that there is one place that knows what belongs where.
+// addToIndexes adds a subscription to every index that it belongs in. Each change to a subscription is bracketed by
+// removeFromIndexes and addToIndexes, so only these two know the indexes.
 func (m *Machine) addToIndexes(s *Subscription) {
 	m.countUsage(s)
 	k := nameKeyOf(s.Identity)
@@ -229,38 +233,38 @@ func (m *Machine) removeFromIndexes(s *Subscription) {
 	m.countSelector(s, -1)
 }
 
-func addToSet[K comparable](sets map[K]map[uint64]struct{}, h K, id uint64) {
-	if sets[h] == nil {
-		sets[h] = map[uint64]struct{}{}
+func addToSet[K comparable](sets map[K]map[uint64]struct{}, key K, id uint64) {
+	if sets[key] == nil {
+		sets[key] = map[uint64]struct{}{}
 	}
-	sets[h][id] = struct{}{}
+	sets[key][id] = struct{}{}
 }
 
-func removeFromSet[K comparable](sets map[K]map[uint64]struct{}, h K, id uint64) {
-	delete(sets[h], id)
-	if len(sets[h]) == 0 {
-		delete(sets, h)
+func removeFromSet[K comparable](sets map[K]map[uint64]struct{}, key K, id uint64) {
+	delete(sets[key], id)
+	if len(sets[key]) == 0 {
+		delete(sets, key)
 	}
 }
 
-func (m *Machine) countSelector(s *Subscription, n int) {
+func (m *Machine) countSelector(s *Subscription, delta int) {
 	if s.Selector == "" {
 		return
 	}
-	on := m.selectorCounts[s.Address]
-	if on == nil {
-		on = map[string]int{}
-		m.selectorCounts[s.Address] = on
+	counts := m.selectorCounts[s.Address]
+	if counts == nil {
+		counts = map[string]int{}
+		m.selectorCounts[s.Address] = counts
 	}
-	if on[s.Selector] += n; on[s.Selector] == 0 {
-		delete(on, s.Selector)
+	if counts[s.Selector] += delta; counts[s.Selector] == 0 {
+		delete(counts, s.Selector)
 	}
-	if len(on) == 0 {
+	if len(counts) == 0 {
 		delete(m.selectorCounts, s.Address)
 	}
 }
 
-// count notes a subscription in its owner's usage, and uncount takes it out.
+// countUsage adds a subscription to its owner's usage.
 func (m *Machine) countUsage(s *Subscription) {
 	if !s.State.ended() {
 		u := m.usage[s.Identity.Owner]

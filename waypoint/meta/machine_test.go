@@ -15,7 +15,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// memory is a state in memory: what a batch writes, and what a Scanner reads.
+// memory is an in-memory key space. It implements writer and Scanner.
 type memory struct {
 	m       map[string]string
 	applied uint64
@@ -35,7 +35,7 @@ func (s *memory) Scan(_, _ []byte, fn func(k, v []byte) bool) error {
 	return nil
 }
 
-// log applies commands to a machine, one entry after the other, a second apart.
+// testLog applies commands to a Machine, in entries that are one second apart, and checks the invariants after each.
 type testLog struct {
 	t     testing.TB
 	m     *Machine
@@ -49,11 +49,11 @@ func newLog(t testing.TB) *testLog {
 	m := NewMachine(MachineConfig{State: state, Fatal: func(msg string, err error) { t.Fatalf("fatal: %s: %v", msg, err) }})
 	l := &testLog{t: t, m: m, state: state, time: 1_000_000}
 	policy := model.Policy{}
-	l.one(&pb.MetaSeed{Policy: policy.Encode(), Slots: spreadSlots(3)})
+	l.apply(&pb.MetaSeed{Policy: policy.Encode(), Slots: spreadSlots(3)})
 	return l
 }
 
-func (l *testLog) entry(ops ...op) []outcome {
+func (l *testLog) applyAll(ops ...op) []outcome {
 	l.t.Helper()
 	data := mustEncode(l.t, ops...)
 	l.index++
@@ -69,16 +69,16 @@ func (l *testLog) entry(ops ...op) []outcome {
 	return r.outcomes
 }
 
-func (l *testLog) one(o op) outcome {
+func (l *testLog) apply(o op) outcome {
 	l.t.Helper()
-	return l.entry(o)[0]
+	return l.applyAll(o)[0]
 }
 
-func (l *testLog) want(o op, fit outcomeCode) outcome {
+func (l *testLog) want(o op, code outcomeCode) outcome {
 	l.t.Helper()
-	out := l.one(o)
-	if out.code != fit {
-		l.t.Fatalf("%T: fit %d, want %d", o, out.code, fit)
+	out := l.apply(o)
+	if out.code != code {
+		l.t.Fatalf("%T: got code %d, want %d", o, out.code, code)
 	}
 	return out
 }
@@ -92,7 +92,7 @@ func (l *testLog) sub(id uint64) *Subscription {
 	return s
 }
 
-// active makes a subscription in all its steps.
+// active creates and activates a subscription.
 func (l *testLog) active(name, address string) uint64 {
 	l.t.Helper()
 	id := l.want(creation(name, address), codeOK).id
@@ -125,7 +125,7 @@ func dump(t testing.TB, m *Machine) string {
 	return b.String()
 }
 
-// restored is a machine that has read what this one has written.
+// restored returns a new Machine that is restored from the records that l has written.
 func (l *testLog) restored() *Machine {
 	l.t.Helper()
 	m := NewMachine(MachineConfig{State: l.state})
@@ -138,26 +138,26 @@ func (l *testLog) restored() *Machine {
 	return m
 }
 
-func TestTheStepsOfASubscription(t *testing.T) {
+func TestSubscriptionSteps(t *testing.T) {
 	l := newLog(t)
 	before := l.m.Epoch()
 	id := l.want(creation("orders", "a"), codeOK).id
 	if id != subscriptionID(l.index, 0) {
-		t.Errorf("id %d, made by entry %d", id, l.index)
+		t.Errorf("got ID %d from entry %d", id, l.index)
 	}
 	if got := l.m.Epoch(); got != before {
-		t.Errorf("creating moved the epoch to %d: nothing is captured yet", got)
+		t.Errorf("the creation moved the epoch to %d before any interest was added", got)
 	}
-	l.want(&pb.MetaActivate{Id: id}, codeNotFound) // not before its capture
+	l.want(&pb.MetaActivate{Id: id}, codeNotFound) // not before its interest is added
 	l.want(&pb.MetaAttach{Id: id}, codeNotFound)
 	l.want(&pb.MetaAddInterest{Id: id, ShardLimitsVersion: l.sub(id).LimitsVersion}, codeOK)
 	if s := l.sub(id); s.Epoch != l.index || l.m.Epoch() != l.index {
-		t.Errorf("it waits for epoch %d, the epoch is %d, want %d", s.Epoch, l.m.Epoch(), l.index)
+		t.Errorf("the subscription waits for epoch %d and the epoch is %d, want %d for both", s.Epoch, l.m.Epoch(), l.index)
 	}
 	epoch := l.m.Epoch()
-	l.want(&pb.MetaAddInterest{Id: id, ShardLimitsVersion: 0}, codeOK) // again: nothing
+	l.want(&pb.MetaAddInterest{Id: id, ShardLimitsVersion: 0}, codeOK) // idempotent
 	if c := l.m.listInterests(); len(c) != 1 || c["a"].Count != 1 || l.m.Epoch() != epoch {
-		t.Errorf("captured twice: %+v", c)
+		t.Errorf("the interest was counted twice: %+v", c)
 	}
 	l.want(&pb.MetaActivate{Id: id}, codeOK)
 	l.want(&pb.MetaActivate{Id: id}, codeOK)
@@ -167,13 +167,13 @@ func TestTheStepsOfASubscription(t *testing.T) {
 	l.want(&pb.MetaFinishRemoval{Id: id}, codeNotFound)
 	l.want(&pb.MetaRemove{Id: id, Reason: "test"}, codeOK)
 	if s, _ := l.m.find(&pb.Identity{Name: "orders"}); s != nil {
-		t.Error("what is being removed still has its name")
+		t.Error("a removing subscription still has its name")
 	}
-	l.want(&pb.MetaFinishRemoval{Id: id}, codeNotFound) // not while it is captured
-	l.want(&pb.MetaActivate{Id: id}, codeNotFound)      // no way back
+	l.want(&pb.MetaFinishRemoval{Id: id}, codeNotFound) // not while it has an interest
+	l.want(&pb.MetaActivate{Id: id}, codeNotFound)      // removal is final
 	l.want(&pb.MetaRemoveInterest{Id: id}, codeOK)
 	if s := l.sub(id); s.Epoch != l.index || s.HasInterest || len(l.m.listInterests()) != 0 {
-		t.Errorf("%+v, captures %v", s, l.m.listInterests())
+		t.Errorf("%+v, interests %v", s, l.m.listInterests())
 	}
 	l.want(&pb.MetaRemoveInterest{Id: id}, codeOK)
 	l.want(&pb.MetaFinishRemoval{Id: id}, codeOK)
@@ -182,12 +182,12 @@ func TestTheStepsOfASubscription(t *testing.T) {
 		t.Errorf("left over: %v %v", l.m.unfinished, l.m.names)
 	}
 	if got := l.m.ended([]uint64{id, subscriptionID(l.index+1, 0)}); !slices.Equal(got, []uint64{id}) {
-		t.Errorf("ended: %v: a later entry's may be on its way", got)
+		t.Errorf("got ended IDs %v; an ID from a later entry must not be included", got)
 	}
 }
 
-// A subscription to an address that is captured already needs no epoch that is newer than the capture's first.
-func TestACaptureIsCountedAndItsEpochIsWhenItAppeared(t *testing.T) {
+// A second subscription on an address waits only for the epoch at which the interest appeared.
+func TestInterestIsCounted(t *testing.T) {
 	l := newLog(t)
 	a := l.active("a", "x")
 	appeared := l.m.Epoch()
@@ -195,20 +195,20 @@ func TestACaptureIsCountedAndItsEpochIsWhenItAppeared(t *testing.T) {
 	b := l.want(creation("b", "x"), codeOK).id
 	l.want(&pb.MetaAddInterest{Id: b, ShardLimitsVersion: 0}, codeOK)
 	if got := l.sub(b).Epoch; got != appeared {
-		t.Errorf("the second waits for epoch %d, want %d", got, appeared)
+		t.Errorf("the second subscription waits for epoch %d, want %d", got, appeared)
 	}
 	epoch := l.m.Epoch()
 	l.want(&pb.MetaRemove{Id: a}, codeOK)
 	l.want(&pb.MetaRemoveInterest{Id: a}, codeOK)
 	if got := l.sub(a).Epoch; got != 0 || l.m.Epoch() != epoch {
-		t.Errorf("removing one of two waits for epoch %d, epoch %d", got, l.m.Epoch())
+		t.Errorf("removing one of two subscriptions waits for epoch %d; the epoch is %d", got, l.m.Epoch())
 	}
 	l.want(&pb.MetaRemove{Id: b}, codeOK)
 	l.want(&pb.MetaRemoveInterest{Id: b}, codeOK)
 	c := l.want(creation("c", "x"), codeOK).id
 	l.want(&pb.MetaAddInterest{Id: c, ShardLimitsVersion: 0}, codeOK)
 	if got := l.sub(c).Epoch; got != l.index {
-		t.Errorf("after it had vanished, the capture appeared at %d, want %d", got, l.index)
+		t.Errorf("the interest reappeared at epoch %d, want %d", got, l.index)
 	}
 }
 
@@ -220,24 +220,24 @@ func TestNamesAreUnique(t *testing.T) {
 	}
 	other := creation("orders", "a")
 	other.Identity.Owner = "bert"
-	l.want(other, codeNameTaken) // whoever owns it: he is to be refused, not to get another
+	l.want(other, codeNameTaken) // the owner is not part of the name
 	link := creation("", "a")
 	link.Identity.ContainerId, link.Identity.LinkName = "orders", ""
-	l.want(link, codeOK) // a link's names are another thing than NAME
-	outs := l.entry(creation("p", "a"), creation("p", "a"), creation("q", "a"))
+	l.want(link, codeOK) // a container-id does not collide with a name
+	outs := l.applyAll(creation("p", "a"), creation("p", "a"), creation("q", "a"))
 	if outs[0].code != codeOK || outs[1].code != codeNameTaken || outs[1].id != outs[0].id || outs[2].id != subscriptionID(l.index, 1) {
 		t.Errorf("in one entry: %+v", outs)
 	}
 }
 
-func TestReplacingEndsTheOldWhenTheNewIsActive(t *testing.T) {
+func TestReplacementTakesEffectOnActivation(t *testing.T) {
 	l := newLog(t)
 	old := l.active("orders", "a")
 	next := creation("orders", "b")
 	next.Replaces = old
 	id := l.want(next, codeOK).id
-	if has, coming := l.m.find(next.Identity); has.ID != old || coming.ID != id {
-		t.Fatalf("%+v %+v", has, coming)
+	if has, replacement := l.m.find(next.Identity); has.ID != old || replacement.ID != id {
+		t.Fatalf("%+v %+v", has, replacement)
 	}
 	third := creation("orders", "c")
 	third.Replaces = old
@@ -246,20 +246,20 @@ func TestReplacingEndsTheOldWhenTheNewIsActive(t *testing.T) {
 	}
 	l.want(&pb.MetaAddInterest{Id: id, ShardLimitsVersion: 0}, codeOK)
 	if l.sub(old).State != Active {
-		t.Error("the old one ended before the new one was active")
+		t.Error("the old subscription ended before the new one was active")
 	}
 	l.want(&pb.MetaActivate{Id: id}, codeOK)
-	if has, coming := l.m.find(next.Identity); has.ID != id || coming != nil || l.sub(old).State != Removing {
-		t.Errorf("%+v %+v", has, coming)
+	if has, replacement := l.m.find(next.Identity); has.ID != id || replacement != nil || l.sub(old).State != Removing {
+		t.Errorf("%+v %+v", has, replacement)
 	}
 
-	// Undone, it leaves the old one as it was.
+	// Undoing a replacement leaves the old subscription unchanged.
 	back := creation("orders", "a")
 	back.Replaces = id
 	undone := l.want(back, codeOK).id
 	l.want(&pb.MetaRemove{Id: undone}, codeOK)
-	if has, coming := l.m.find(next.Identity); has == nil || has.ID != id || coming != nil || has.State != Active {
-		t.Errorf("%+v %+v", has, coming)
+	if has, replacement := l.m.find(next.Identity); has == nil || has.ID != id || replacement != nil || has.State != Active {
+		t.Errorf("%+v %+v", has, replacement)
 	}
 	gone := creation("nobody", "a")
 	gone.Replaces = 12345
@@ -279,11 +279,11 @@ func TestGenerations(t *testing.T) {
 	l.want(&pb.MetaDetach{Id: id, Gen: 1, Event: uint32(linkDetached)}, codeStale)
 	l.want(&pb.MetaDetach{Id: id, Gen: 2, Event: uint32(linkDetached)}, codeOK)
 	if out := l.want(&pb.MetaAttach{Id: id, Router: one.Router, Incarnation: one.Incarnation}, codeOK); out.gen != 3 || out.previous != (routerID{}) {
-		t.Errorf("after it had left: %+v", out)
+		t.Errorf("attach after a detach: %+v", out)
 	}
 	l.want(&pb.MetaRemove{Id: id, Gen: 2}, codeStale)
 	if l.sub(id).State != Active {
-		t.Error("an old link removed a subscription that another had taken over")
+		t.Error("a stale link removed a subscription that another link had taken over")
 	}
 	if out := l.want(&pb.MetaRemove{Id: id, Gen: 3}, codeOK); out.previous != one {
 		t.Errorf("%+v", out)
@@ -309,81 +309,81 @@ func TestExpiry(t *testing.T) {
 		t.Run(fmt.Sprintf("%q event %d", c.policy, c.event), func(t *testing.T) {
 			l := newLog(t)
 			terminus := &pb.Terminus{Durable: 1, ExpiryPolicy: c.policy, Timeout: 5}
-			new := creation("orders", "a")
-			new.Terminus = terminus
-			id := l.want(new, codeOK).id
+			create := creation("orders", "a")
+			create.Terminus = terminus
+			id := l.want(create, codeOK).id
 			l.want(&pb.MetaAddInterest{Id: id, ShardLimitsVersion: 0}, codeOK)
 			l.want(&pb.MetaActivate{Id: id}, codeOK)
-			holder := routerID{"r", 1}
-			l.want(registerOp(holder), codeOK)
-			l.want(&pb.MetaAttach{Id: id, Router: holder.Router, Incarnation: holder.Incarnation, Terminus: terminus}, codeOK)
+			router := routerID{"r", 1}
+			l.want(registerOp(router), codeOK)
+			l.want(&pb.MetaAttach{Id: id, Router: router.Router, Incarnation: router.Incarnation, Terminus: terminus}, codeOK)
 			l.want(&pb.MetaExpire{Id: id}, codeStale) // attached
 			if c.event == routerLost {
-				l.want(expireLeaseOp(holder), codeOK)
+				l.want(expireLeaseOp(router), codeOK)
 			} else {
 				l.want(&pb.MetaDetach{Id: id, Gen: 1, Event: uint32(c.event)}, codeOK)
 			}
-			left := l.time
-			if got := l.m.expired(left+4999, nil); len(got) != 0 {
-				t.Errorf("expired a moment early: %v", got)
+			detachedAt := l.time
+			if got := l.m.expired(detachedAt+4999, nil); len(got) != 0 {
+				t.Errorf("expired 1 ms early: %v", got)
 			}
-			if got := l.m.expired(left+5000, nil); (len(got) == 1) != c.ends {
+			if got := l.m.expired(detachedAt+5000, nil); (len(got) == 1) != c.ends {
 				t.Fatalf("expired after 5 s: %v, want %v", got, c.ends)
 			}
 			if !c.ends {
 				return
 			}
-			l.want(&pb.MetaExpire{Id: id}, codeTooEarly) // the entry's clock decides
-			l.time = left + 5000
+			l.want(&pb.MetaExpire{Id: id}, codeTooEarly) // the entry's time decides
+			l.time = detachedAt + 5000
 			l.want(&pb.MetaExpire{Id: id}, codeOK)
 			if l.sub(id).State != Removing {
-				t.Error("it did not go")
+				t.Error("the subscription did not expire")
 			}
 		})
 	}
 }
 
-// A subscription that nobody is attached to ends by its limits, too, whatever its terminus says and however the link went.
+// expires-after applies whatever the terminus says and however the link ended.
 func TestExpiresAfter(t *testing.T) {
 	for _, c := range []struct {
 		name     string
 		terminus *pb.Terminus
 		limit    uint64
-		want     int64 // ms after the link is gone
+		want     int64 // milliseconds after the detach; -1 for never
 	}{
-		{"never, but the limit", &pb.Terminus{Durable: 2, ExpiryPolicy: "never"}, 5000, 5000},
-		{"the terminus is first", &pb.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 3}, 5000, 3000},
-		{"the limit is first", &pb.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 7}, 5000, 5000},
-		{"the terminus waits for the session's end", &pb.Terminus{Durable: 2, ExpiryPolicy: "session-end"}, 5000, 5000},
+		{"limit only", &pb.Terminus{Durable: 2, ExpiryPolicy: "never"}, 5000, 5000},
+		{"terminus is earlier", &pb.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 3}, 5000, 3000},
+		{"limit is earlier", &pb.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 7}, 5000, 5000},
+		{"terminus timer not started", &pb.Terminus{Durable: 2, ExpiryPolicy: "session-end"}, 5000, 5000},
 		{"no limit", &pb.Terminus{Durable: 2, ExpiryPolicy: "never"}, model.Unlimited, -1},
-		{"written before there was one", &pb.Terminus{Durable: 2, ExpiryPolicy: "never"}, 0, -1},
+		{"unset limit", &pb.Terminus{Durable: 2, ExpiryPolicy: "never"}, 0, -1},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			l := newLog(t)
-			new := creation("orders", "a")
-			new.Terminus, new.Limits = c.terminus, model.Limits{ExpiresAfterMS: c.limit}.Encode()
-			id := l.want(new, codeOK).id
+			create := creation("orders", "a")
+			create.Terminus, create.Limits = c.terminus, model.Limits{ExpiresAfterMS: c.limit}.Encode()
+			id := l.want(create, codeOK).id
 			l.want(&pb.MetaAddInterest{Id: id, ShardLimitsVersion: 0}, codeOK)
 			l.want(&pb.MetaActivate{Id: id}, codeOK)
 			l.want(registerOp(routerID{"r", 1}), codeOK)
 			l.want(&pb.MetaAttach{Id: id, Router: "r", Incarnation: 1}, codeOK)
 			l.time += 100_000
 			l.want(&pb.MetaDetach{Id: id, Gen: 1, Event: uint32(linkDetached)}, codeOK)
-			left := l.time
-			if got := l.m.expired(left+max(c.want, 1_000_000)-1, nil); (len(got) > 0) != (c.want > 0) {
+			detachedAt := l.time
+			if got := l.m.expired(detachedAt+max(c.want, 1_000_000)-1, nil); (len(got) > 0) != (c.want > 0) {
 				t.Errorf("expired: %v", got)
 			}
 			if c.want < 0 {
 				return
 			}
-			m := l.restored() // another leader, which looks at the same time
-			if got := m.expired(left+c.want-1, nil); len(got) != 0 {
-				t.Errorf("a moment early: %v", got)
+			m := l.restored() // a restored replica computes the same deadline
+			if got := m.expired(detachedAt+c.want-1, nil); len(got) != 0 {
+				t.Errorf("expired 1 ms early: %v", got)
 			}
-			if got := m.expired(left+c.want, nil); len(got) != 1 {
-				t.Errorf("in time: %v", got)
+			if got := m.expired(detachedAt+c.want, nil); len(got) != 1 {
+				t.Errorf("at the deadline: got %v, want one subscription", got)
 			}
-			l.time = left + c.want
+			l.time = detachedAt + c.want
 			l.want(&pb.MetaExpire{Id: id}, codeOK)
 		})
 	}
@@ -410,113 +410,115 @@ func TestG01SubscriptionSurvivesAPendingClockJump(t *testing.T) {
 	}
 }
 
-// The terminus' timer may begin with the end of the session; expires-after counts from when the link went, and anew only after another.
+// expires-after counts from the link's detach, even if the session and the connection end later. Only a new link resets
+// it.
 func TestExpiresAfterCountsFromTheLink(t *testing.T) {
 	l := newLog(t)
-	new, h := creation("orders", "a"), routerID{"r", 1}
-	new.Limits = model.Limits{ExpiresAfterMS: 5000}.Encode()
-	id := l.want(new, codeOK).id
+	create, router := creation("orders", "a"), routerID{"r", 1}
+	create.Limits = model.Limits{ExpiresAfterMS: 5000}.Encode()
+	id := l.want(create, codeOK).id
 	l.want(&pb.MetaAddInterest{Id: id, ShardLimitsVersion: 0}, codeOK)
 	l.want(&pb.MetaActivate{Id: id}, codeOK)
-	l.want(registerOp(h), codeOK)
+	l.want(registerOp(router), codeOK)
 	for gen := uint64(1); gen <= 2; gen++ {
-		l.want(&pb.MetaAttach{Id: id, Router: h.Router, Incarnation: h.Incarnation, Terminus: &pb.Terminus{ExpiryPolicy: "session-end", Timeout: 60}}, codeOK)
+		l.want(&pb.MetaAttach{Id: id, Router: router.Router, Incarnation: router.Incarnation, Terminus: &pb.Terminus{ExpiryPolicy: "session-end", Timeout: 60}}, codeOK)
 		l.time += 100_000
 		l.want(&pb.MetaDetach{Id: id, Gen: gen, Event: uint32(linkDetached)}, codeOK)
-		left := l.time
+		detachedAt := l.time
 		for _, event := range []detachEvent{sessionEnded, connectionClosed} {
 			l.time += 1000
 			l.want(&pb.MetaDetach{Id: id, Gen: gen, Event: uint32(event)}, codeOK)
 		}
 		m := l.restored()
-		if early, then := m.expired(left+4999, nil), m.expired(left+5000, nil); len(early) != 0 || len(then) != 1 {
-			t.Errorf("link %d: expired a moment early %v, in time %v", gen, early, then)
+		if early, then := m.expired(detachedAt+4999, nil), m.expired(detachedAt+5000, nil); len(early) != 0 || len(then) != 1 {
+			t.Errorf("link %d: expired 1 ms early: %v; at the deadline: %v", gen, early, then)
 		}
 	}
 }
 
-// The links of a router that is lost are taken as gone, until it is back.
-func TestARouterThatComesBackHasItsLinksBack(t *testing.T) {
+// The links of a lost router count as detached until it registers again.
+func TestRegistrationRevivesLinks(t *testing.T) {
 	l := newLog(t)
 	id := l.active("orders", "a")
-	h := routerID{"r", 1}
-	l.want(registerOp(h), codeOK)
-	l.want(&pb.MetaAttach{Id: id, Router: h.Router, Incarnation: h.Incarnation, Terminus: &pb.Terminus{Timeout: 1, ExpiryPolicy: "link-detach"}}, codeOK)
-	l.want(expireLeaseOp(h), codeOK)
+	router := routerID{"r", 1}
+	l.want(registerOp(router), codeOK)
+	l.want(&pb.MetaAttach{Id: id, Router: router.Router, Incarnation: router.Incarnation, Terminus: &pb.Terminus{Timeout: 1, ExpiryPolicy: "link-detach"}}, codeOK)
+	l.want(expireLeaseOp(router), codeOK)
 	if s := l.sub(id); s.DetachedAt != l.time || s.DetachEvent != routerLost {
 		t.Errorf("%+v", s)
 	}
-	l.want(registerOp(h), codeOK)
+	l.want(registerOp(router), codeOK)
 	if s := l.sub(id); s.DetachedAt != 0 {
 		t.Errorf("%+v", s)
 	}
 	l.want(&pb.MetaDetach{Id: id, Gen: 1, Event: uint32(linkDetached)}, codeOK)
-	l.want(expireLeaseOp(h), codeOK)
-	l.want(registerOp(h), codeOK)
+	l.want(expireLeaseOp(router), codeOK)
+	l.want(registerOp(router), codeOK)
 	if s := l.sub(id); s.DetachedAt == 0 {
-		t.Error("a link that had left is back with its router")
+		t.Error("a detached link was revived by its router's registration")
 	}
-	l.want(forgetOp(h), codeStale)
-	l.want(expireLeaseOp(h), codeOK)
-	l.want(forgetOp(h), codeOK)
+	l.want(forgetOp(router), codeStale)
+	l.want(expireLeaseOp(router), codeOK)
+	l.want(forgetOp(router), codeOK)
 	if len(l.m.listRouters()) != 0 {
 		t.Errorf("%v", l.m.listRouters())
 	}
 }
 
-// A link may come before its router is registered, or while it is taken as lost. If the router is never heard of again, the link is gone with it.
-func TestALinkOfARouterThatIsNotRegistered(t *testing.T) {
+// A link may attach before its router is registered, or while it is lost. If the router never registers, the link must
+// not keep the subscription alive.
+func TestLinkOnUnregisteredRouter(t *testing.T) {
 	l := newLog(t)
-	id, h := l.active("orders", "a"), routerID{"r", 1}
+	id, router := l.active("orders", "a"), routerID{"r", 1}
 	ends := func() bool { return len(l.m.expired(l.time+1000, nil)) == 1 }
-	link := &pb.MetaAttach{Id: id, Router: h.Router, Incarnation: h.Incarnation, Terminus: &pb.Terminus{Timeout: 1, ExpiryPolicy: "link-detach"}}
+	link := &pb.MetaAttach{Id: id, Router: router.Router, Incarnation: router.Incarnation, Terminus: &pb.Terminus{Timeout: 1, ExpiryPolicy: "link-detach"}}
 	l.want(link, codeOK)
 	if !ends() {
-		t.Error("a link of a router that never was registered stays for ever")
+		t.Error("the link of an unregistered router prevents expiry")
 	}
-	l.want(registerOp(h), codeOK)
+	l.want(registerOp(router), codeOK)
 	if ends() {
-		t.Error("the link is taken as gone, and its router is there")
+		t.Error("the link counts as detached although its router is registered")
 	}
-	l.want(expireLeaseOp(h), codeOK)
-	if out := l.want(link, codeOK); out.previous != h || !ends() {
-		t.Errorf("a link of a lost router stays for ever, or takes over from nobody: %+v", out)
+	l.want(expireLeaseOp(router), codeOK)
+	if out := l.want(link, codeOK); out.previous != router || !ends() {
+		t.Errorf("the link of a lost router prevents expiry, or the previous router is not reported: %+v", out)
 	}
 }
 
-func TestIsolatedReports(t *testing.T) {
+func TestLossReports(t *testing.T) {
 	l := newLog(t)
-	h, other := routerID{"r", 1}, routerID{"s", 1}
-	l.entry(registerOp(h), registerOp(other))
+	router, other := routerID{"r", 1}, routerID{"s", 1}
+	l.applyAll(registerOp(router), registerOp(other))
 	l.want(&pb.MetaReportLoss{Router: "t", Incarnation: 1, Period: 1}, codeNotFound)
 	early := l.active("early", "a")
-	l.want(expireLeaseOp(h), codeOK)
+	l.want(expireLeaseOp(router), codeOK)
 	id := l.active("orders", "a")
 	elsewhere := l.active("elsewhere", "b")
-	if g := l.sub(id).Losses; len(g) != 1 || g[0].routerID != h || g[0].Known {
-		t.Errorf("made while a router is cut off: %+v", g)
+	if g := l.sub(id).Losses; len(g) != 1 || g[0].routerID != router || g[0].Known {
+		t.Errorf("created while a router was lost: %+v", g)
 	}
 	if g := l.sub(early).Losses; len(g) != 0 {
-		t.Errorf("made before: %+v", g)
+		t.Errorf("created before the router was lost: %+v", g)
 	}
-	l.want(&pb.MetaReportLoss{Router: h.Router, Incarnation: h.Incarnation, Period: 1, Counts: []*pb.AddressCount{{Address: "a", Messages: 10}}}, codeOK)
+	l.want(&pb.MetaReportLoss{Router: router.Router, Incarnation: router.Incarnation, Period: 1, Counts: []*pb.AddressCount{{Address: "a", Messages: 10}}}, codeOK)
 	if g := l.sub(id).Losses; g[0].Known || g[0].AtMost != 10 {
-		t.Errorf("a late report, while the router is still cut off: %+v", g)
+		t.Errorf("after a report from a router that is still lost: %+v", g)
 	}
-	l.want(registerOp(h), codeOK)
-	report := &pb.MetaReportLoss{Router: h.Router, Incarnation: h.Incarnation, Period: 2, Counts: []*pb.AddressCount{{Address: "a", Messages: 5}, {Address: "c", Messages: 2}}, Other: 1}
+	l.want(registerOp(router), codeOK)
+	report := &pb.MetaReportLoss{Router: router.Router, Incarnation: router.Incarnation, Period: 2, Counts: []*pb.AddressCount{{Address: "a", Messages: 5}, {Address: "c", Messages: 2}}, Other: 1}
 	l.want(report, codeOK)
-	l.want(report, codeStale) // told again
+	l.want(report, codeStale) // repeated
 	if g := l.sub(id).Losses; !g[0].Known || g[0].AtMost != 16 {
 		t.Errorf("%+v", g)
 	}
 	if g := l.sub(early).Losses; len(g) != 1 || !g[0].Known || g[0].AtMost != 16 {
-		t.Errorf("made before, but on an address that is reported: %+v", g)
+		t.Errorf("created earlier, on a reported address: %+v", g)
 	}
 	if g := l.sub(elsewhere).Losses; !g[0].Known || g[0].AtMost != 1 {
 		t.Errorf("%+v", g)
 	}
-	// What was heard stays, and what can't have been heard is not taken for it. Both are there after a restart.
+	// An acknowledgement never shrinks, is capped at the reported loss, and survives a restart.
 	l.want(&pb.MetaAckLoss{Id: id, Loss: rpc.PartitionLoss{AtMost: 10, Unknown: 1}.Proto()}, codeOK)
 	l.want(&pb.MetaAckLoss{Id: id, Loss: rpc.PartitionLoss{AtMost: 4}.Proto()}, codeOK)
 	l.want(&pb.MetaAckLoss{Id: early, Loss: rpc.PartitionLoss{AtMost: 1000}.Proto()}, codeOK)
@@ -524,14 +526,14 @@ func TestIsolatedReports(t *testing.T) {
 	for _, m := range []*Machine{l.m, l.restored()} {
 		for id, want := range map[uint64]rpc.PartitionLoss{id: {AtMost: 10, Unknown: 1}, early: {AtMost: 16}, elsewhere: {}} {
 			if s, _ := m.Subscription(id); s.AckedLoss != want {
-				t.Errorf("subscription %d has heard %+v, want %+v", id, s.AckedLoss, want)
+				t.Errorf("subscription %d: got acknowledged loss %+v, want %+v", id, s.AckedLoss, want)
 			}
 		}
 		if s, _ := m.Subscription(id); s.loss() != (rpc.PartitionLoss{AtMost: 16}) {
-			t.Errorf("missed: %+v", s.loss())
+			t.Errorf("got loss %+v, want at most 16", s.loss())
 		}
 		if atMost, unknown := m.totalLoss(); atMost != 33 || unknown != 0 {
-			t.Errorf("missed in all: %d, not known for %d", atMost, unknown)
+			t.Errorf("got a total loss of %d and %d unknown, want 33 and 0", atMost, unknown)
 		}
 	}
 	if messages, reports := l.m.lossTotals(); messages != 18 || reports != 2 {
@@ -558,9 +560,9 @@ func TestG02ReportOfUnknownRouter(t *testing.T) {
 	l.want(&pb.MetaReportLoss{Router: "edge", Incarnation: 1, Counts: counts}, codeOK)
 	want("complete report", orders, rpc.PartitionLoss{AtMost: 2})
 
-	for boot := range uint64(3) {
+	for incarnation := range uint64(3) {
 		before := l.sub(orders).loss()
-		l.want(&pb.MetaReportLoss{Router: "edge", Incarnation: 1 + boot, Counts: counts, Incomplete: true}, codeOK)
+		l.want(&pb.MetaReportLoss{Router: "edge", Incarnation: 1 + incarnation, Counts: counts, Incomplete: true}, codeOK)
 		want("crash", orders, rpc.PartitionLoss{AtMost: before.AtMost + 2, Unknown: 1})
 		if now := l.sub(orders).loss(); before.Latest(now) != now || !now.Exceeds(before) {
 			t.Errorf("a subscriber that knows %+v ignores %+v", before, now)
@@ -573,27 +575,27 @@ func TestG02ReportOfUnknownRouter(t *testing.T) {
 	want("counts without an address", known, rpc.PartitionLoss{})
 }
 
-func TestGapsOfManyRoutersAreAddedUp(t *testing.T) {
+func TestLossesOfManyRoutersAreMerged(t *testing.T) {
 	l := newLog(t)
-	away := routerID{"away", 1}
-	l.want(registerOp(away), codeOK)
-	l.want(expireLeaseOp(away), codeOK)
+	lost := routerID{"away", 1}
+	l.want(registerOp(lost), codeOK)
+	l.want(expireLeaseOp(lost), codeOK)
 	id := l.active("orders", "a")
-	for boot := range uint64(100) {
-		h := routerID{"r", boot + 1}
-		l.want(registerOp(h), codeOK)
-		l.want(&pb.MetaReportLoss{Router: h.Router, Incarnation: h.Incarnation, Period: 1, Counts: []*pb.AddressCount{{Address: "a", Messages: 2}}, Other: 1000, Epoch: l.m.Epoch()}, codeOK)
+	for incarnation := range uint64(100) {
+		router := routerID{"r", incarnation + 1}
+		l.want(registerOp(router), codeOK)
+		l.want(&pb.MetaReportLoss{Router: router.Router, Incarnation: router.Incarnation, Period: 1, Counts: []*pb.AddressCount{{Address: "a", Messages: 2}}, Other: 1000, Epoch: l.m.Epoch()}, codeOK)
 	}
 	var sum uint64
-	gaps := l.sub(id).Losses
-	for _, g := range gaps {
+	losses := l.sub(id).Losses
+	for _, g := range losses {
 		sum += g.AtMost
-		if g.Known == (g.routerID == away) {
+		if g.Known == (g.routerID == lost) {
 			t.Errorf("%+v", g)
 		}
 	}
-	if sum != 200 || len(gaps) != maxLosses {
-		t.Errorf("%d messages in %d gaps", sum, len(gaps))
+	if sum != 200 || len(losses) != maxLosses {
+		t.Errorf("got %d messages in %d losses", sum, len(losses))
 	}
 }
 
@@ -605,16 +607,16 @@ func TestLimitsAreSentUntilTheShardHasThem(t *testing.T) {
 	l.want(&pb.MetaAddInterest{Id: id, ShardLimitsVersion: first}, codeOK)
 	l.want(&pb.MetaActivate{Id: id}, codeOK)
 	if s := l.sub(id); s.ShardLimitsVersion != first || s.LimitsVersion == first || !slices.Contains(l.m.listUnfinished(), id) {
-		t.Errorf("the shard has the first limits only, and nobody knows: %+v", s)
+		t.Errorf("the shard has outdated limits, but no step is pending: %+v", s)
 	}
 	l.want(&pb.MetaLimitsApplied{Id: id, Version: l.sub(id).LimitsVersion}, codeOK)
-	l.want(&pb.MetaLimitsApplied{Id: id, Version: first}, codeOK) // late
+	l.want(&pb.MetaLimitsApplied{Id: id, Version: first}, codeOK) // stale
 	if s := l.sub(id); s.ShardLimitsVersion != s.LimitsVersion || len(l.m.listUnfinished()) != 0 {
 		t.Errorf("%+v", s)
 	}
 	l.want(&pb.MetaSetLimits{Id: id, Limits: model.Limits{MaxMessages: 5}.Encode(), ClientLimits: model.Limits{MaxMessages: 9}.Encode()}, codeOK)
 	if s := l.sub(id); s.ShardLimitsVersion != s.LimitsVersion {
-		t.Error("the same limits are sent again")
+		t.Error("unchanged limits got a new version")
 	}
 }
 
@@ -632,19 +634,19 @@ func TestSeedAndPolicy(t *testing.T) {
 	epoch := l.m.Epoch()
 	l.want(&pb.MetaSetPolicy{Policy: raw}, codeOK)
 	if p, _ := l.m.Policy(); !p.Default.AllowReject || l.m.Epoch() != l.index {
-		t.Error("the policy is not in force, or no epoch says so")
+		t.Error("the policy is not in force, or did not start an epoch")
 	}
 	if d := l.m.deltaSince(epoch); d.full || string(d.policy) != string(raw) {
-		t.Errorf("who is at the epoch before does not learn it: %+v", d)
+		t.Errorf("the delta from the previous epoch lacks the policy: %+v", d)
 	}
 	l.want(&pb.MetaSetPolicy{Policy: raw}, codeOK)
 	if l.m.Epoch() == l.index {
-		t.Error("the same policy is a new epoch")
+		t.Error("an unchanged policy started an epoch")
 	}
 	l.want(&pb.MetaSetPolicy{Policy: (&model.Policy{Default: model.Rule{Isolated: "perhaps"}}).Encode()}, codeNotFound)
 }
 
-func TestRestoreIsWhatWasWritten(t *testing.T) {
+func TestRestore(t *testing.T) {
 	l := newLog(t)
 	l.want(registerOp(routerID{"r", 1}), codeOK)
 	l.want(expireLeaseOp(routerID{"r", 1}), codeOK)
@@ -652,27 +654,27 @@ func TestRestoreIsWhatWasWritten(t *testing.T) {
 	l.want(creation("half", "b"), codeOK)
 	ids := []uint64{subscriptionID(1, 0), subscriptionID(l.index, 3), subscriptionID(l.index+1, 0)}
 	if got := l.restored().ended(ids); !slices.Equal(got, ids[:2]) {
-		t.Errorf("over: %v, want %v", got, ids[:2])
+		t.Errorf("got ended IDs %v, want %v", got, ids[:2])
 	}
-	l.state.Set([]byte{0}, []byte("the group's own"))
+	l.state.Set([]byte{0}, []byte("not a meta record"))
 	if got, want := dump(t, l.restored()), dump(t, l.m); got != want {
 		t.Errorf("got\n%s\nwant\n%s", got, want)
 	}
 	l.state.Set([]byte{'?'}, nil)
 	if err := NewMachine(MachineConfig{State: l.state}).Restore(); err == nil {
-		t.Error("an unknown key was taken for nothing")
+		t.Error("Restore ignored an unknown key")
 	}
 }
 
-// TestGoneRouters: only one that may still let its clients settle something is there.
-func TestGoneRouters(t *testing.T) {
+// A router is dead unless its clients may still settle deliveries.
+func TestDeadRouters(t *testing.T) {
 	l := newLog(t)
-	for _, h := range []routerID{{"live", 1}, {"cut off", 1}, {"again", 1}, {"again", 2}, {"stopped", 1}} {
-		l.one(registerOp(h))
+	for _, router := range []routerID{{"live", 1}, {"partitioned", 1}, {"again", 1}, {"again", 2}, {"stopped", 1}} {
+		l.apply(registerOp(router))
 	}
-	l.entry(expireLeaseOp(routerID{"cut off", 1}), expireLeaseOp(routerID{"stopped", 1}), forgetOp(routerID{"stopped", 1}))
-	all := []rpc.RouterIncarnation{{Router: "live", Incarnation: 1}, {Router: "cut off", Incarnation: 1}, {Router: "again", Incarnation: 1}, {Router: "again", Incarnation: 2}, {Router: "stopped", Incarnation: 1}}
+	l.applyAll(expireLeaseOp(routerID{"partitioned", 1}), expireLeaseOp(routerID{"stopped", 1}), forgetOp(routerID{"stopped", 1}))
+	all := []rpc.RouterIncarnation{{Router: "live", Incarnation: 1}, {Router: "partitioned", Incarnation: 1}, {Router: "again", Incarnation: 1}, {Router: "again", Incarnation: 2}, {Router: "stopped", Incarnation: 1}}
 	if got, want := l.m.deadRouters(all), []rpc.RouterIncarnation{all[1], all[2], all[4]}; !slices.Equal(got, want) {
-		t.Errorf("gone are %v, want %v", got, want)
+		t.Errorf("got dead routers %v, want %v", got, want)
 	}
 }

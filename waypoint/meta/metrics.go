@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// metrics of one node's part in meta. What replicas know alike is read when it is asked for; what only the leader knows is
-// zero elsewhere.
+// metrics holds one node's meta metrics. The gauges are read from the replica's state on each scrape. The counters and
+// the histogram advance only while the node leads.
 type metrics struct {
 	registerer prometheus.Registerer
 	list       []prometheus.Collector
@@ -33,28 +33,28 @@ func newMetrics(r prometheus.Registerer, m *Machine) (*metrics, error) {
 		registerer: r,
 		activation: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Namespace: namespace, Subsystem: subsystem, Name: "activation_seconds",
-			Help:    "Time from a subscription's first entry to the one that made it active, on the leader that saw both.",
+			Help:    "Time from proposing a subscription until it is active, on the leader that did both.",
 			Buckets: prometheus.ExponentialBuckets(0.001, 2, 13),
 		}),
-		lost:     counter("routers_lost_total", "Routers whose lease ran out, as committed by this node."),
+		lost:     counter("routers_lost_total", "Router leases whose expiry this node committed."),
 		leases:   counter("leases_total", "Leases granted by this node."),
-		withheld: counter("leases_withheld_total", "Renewals that got no lease, because the router had not confirmed an epoch in time."),
-		notices:  counter("notices_total", "Links told that they are over."),
+		withheld: counter("leases_withheld_total", "Lease renewals refused because the router had not acknowledged an epoch in time."),
+		notices:  counter("notices_total", "Notices sent to routers that a link was stolen or its subscription removed."),
 	}
 	met.list = []prometheus.Collector{met.activation, met.lost, met.leases, met.withheld, met.notices, newUserMetrics(m),
-		gauge("epoch", "Index of the last entry that changed captures or policy.", nil, func() float64 { return float64(m.Epoch()) }),
-		gauge("captures", "Addresses that are captured.", nil, func() float64 { return float64(m.interestCount()) }),
-		gauge("isolated_messages", "Messages that routers have reported to have let through without a lease.", nil, func() float64 {
+		gauge("epoch", "Index of the last log entry that changed the stored addresses or the policy.", nil, func() float64 { return float64(m.Epoch()) }),
+		gauge("stored_addresses", "Addresses whose publishes are stored for a queue or a durable subscription.", nil, func() float64 { return float64(m.interestCount()) }),
+		gauge("partition_loss_messages", "Messages that routers reported as accepted but not stored during a partition.", nil, func() float64 {
 			n, _ := m.lossTotals()
 			return float64(n)
 		}),
-		gauge("gap_messages", "Messages that present subscriptions may have missed at most, by cause, summed over subscriptions.",
+		gauge("gap_messages", "Upper bound on the messages that existing subscriptions have missed, summed over subscriptions, by cause.",
 			prometheus.Labels{"cause": model.CauseIsolated.String()}, func() float64 {
 				n, _ := m.totalLoss()
 				return float64(n)
 			}),
-		gauge("unkept_addresses", "Addresses that the policy keeps no longer, and that have messages left, which nobody gets.", nil, func() float64 { return float64(m.orphanCount()) }),
-		gauge("gap_unknown", "Subscriptions that a router may have let messages past which has not reported yet.", nil, func() float64 {
+		gauge("orphaned_queues", "Queues that the policy no longer declares, but that still have messages or consumers.", nil, func() float64 { return float64(m.orphanCount()) }),
+		gauge("gap_unknown", "Subscriptions that may have missed messages at a partitioned router that has not reported yet.", nil, func() float64 {
 			_, n := m.totalLoss()
 			return float64(n)
 		}),

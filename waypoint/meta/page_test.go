@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// Names that JSON writes with six bytes for one make short pages, not large ones.
-func TestAPageOfTheListIsNoLargerThanItMayBe(t *testing.T) {
+// Long names make a page shorter, not larger.
+func TestListPageSizeIsBounded(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		const all = 200
 		long := strings.Repeat("\x01", maxNameBytes-3)
@@ -21,13 +21,13 @@ func TestAPageOfTheListIsNoLargerThanItMayBe(t *testing.T) {
 		}
 		seen := 0
 		for after := uint64(0); ; {
-			page, err := ask[ListResponse](c.sim, c.client, opList, ListRequest{After: after, AnyOwner: true, Stats: true})
+			page, err := callMeta[ListResponse](c.sim, c.client, opList, ListRequest{After: after, AnyOwner: true, Stats: true})
 			if err != nil {
 				t.Fatal(err)
 			}
 			b, err := json.Marshal(page)
 			if err != nil || len(b) > rpc.MaxPacketBytes/2 {
-				t.Fatalf("a page of %d has %d bytes, %v", len(page.Subscriptions), len(b), err)
+				t.Fatalf("a page of %d subscriptions has %d bytes, %v", len(page.Subscriptions), len(b), err)
 			}
 			seen += len(page.Subscriptions)
 			if after = page.Next; after == 0 {
@@ -35,7 +35,7 @@ func TestAPageOfTheListIsNoLargerThanItMayBe(t *testing.T) {
 			}
 		}
 		if seen != all {
-			t.Errorf("%d are listed", seen)
+			t.Errorf("listed %d subscriptions", seen)
 		}
 	})
 }

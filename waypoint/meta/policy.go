@@ -12,22 +12,22 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// policyVersion names a policy by what it says, so that whoever changes it can tell what he has seen.
-func policyVersion(raw []byte) string {
-	sum := sha256.Sum256(raw)
+// policyVersion returns a hash of an encoded policy. Operators use it for compare-and-set.
+func policyVersion(encoded []byte) string {
+	sum := sha256.Sum256(encoded)
 	return hex.EncodeToString(sum[:6])
 }
 
-// tellPolicy tells the policy in force.
+// getPolicy responds with the policy in force.
 func (as *adminService) getPolicy(q *request) {
-	policy, raw := as.machine.Policy()
-	q.respond(PolicyResponse{Version: policyVersion(raw), Policy: *policy})
+	policy, encoded := as.machine.Policy()
+	q.respond(PolicyResponse{Version: policyVersion(encoded), Policy: *policy})
 }
 
-// CheckPolicy says what is wrong with a policy that is to be put in force. The error is a *peer.Error.
+// CheckPolicy validates a policy that is to be put in force. The error is an *rpc.Error.
 func CheckPolicy(p *model.Policy) error {
 	if n := len(p.Encode()); n > maxPolicyBytes {
-		return refusal(amqp.ErrCondInvalidField, "the policy has %d bytes; %d are allowed", n, maxPolicyBytes)
+		return refusal(amqp.ErrCondInvalidField, "the policy has %d bytes; at most %d are allowed", n, maxPolicyBytes)
 	}
 	if err := p.Check(); err != nil {
 		return refusal(amqp.ErrCondInvalidField, "%v", err)
@@ -35,21 +35,22 @@ func CheckPolicy(p *model.Policy) error {
 	return nil
 }
 
-// PolicyConflict is the refusal of a policy that was made from another one than is in force.
+// PolicyConflict returns the error for a policy change that is based on a version other than the one in force.
 func PolicyConflict(inForce, base string) *rpc.Error {
-	return refusal(amqp.ErrCondPreconditionFailed, "the policy was changed by somebody else: version %s is in force, not %s; look at the difference, and apply again without a version, or with this one", inForce, base)
+	return refusal(amqp.ErrCondPreconditionFailed, "the policy has changed: version %s is in force, not %s; review the difference, "+
+		"then apply again with the current version or without one", inForce, base)
 }
 
-// stranded refuses a policy that hands the messages to one consumer each on an address that is subscribed to durably: the subscription would
-// get nothing from then on, and nobody would say so. What a policy keeps by itself is no subscriber's, and ends by keep.go's rules.
+// checkStranded refuses a policy that makes an address anycast while it has durable subscriptions, which would silently
+// stop receiving messages. Queues are exempt, because retireUndeclaredQueues handles them.
 func (as *adminService) checkStranded(policy *model.Policy) error {
-	now, _ := as.machine.Policy()
+	current, _ := as.machine.Policy()
 	policy.Prepare()
 	var first *Subscription
 	n := 0
 	for _, id := range as.machine.ids() {
 		s := as.machine.sub(id)
-		if s == nil || s.State == Removing || s.Identity.Queue || checkStorable(policy, s.Address) == nil || checkStorable(now, s.Address) != nil {
+		if s == nil || s.State == Removing || s.Identity.Queue || checkStorable(policy, s.Address) == nil || checkStorable(current, s.Address) != nil {
 			continue
 		}
 		if n++; first == nil {
@@ -59,11 +60,13 @@ func (as *adminService) checkStranded(policy *model.Policy) error {
 	if n == 0 {
 		return nil
 	}
-	return refusal(amqp.ErrCondNotAllowed, "durable subscriptions that would get nothing any more: %d, e.g. %q on %q, where each message would go to one consumer (distribution: %s); remove them first",
+	return refusal(amqp.ErrCondNotAllowed, "durable subscriptions would stop receiving messages: %d, e.g. %q on %q, where each message would go to one consumer "+
+		"(distribution: %s); remove them first",
 		n, first.Name(), first.Address, policy.For(first.Address).Distribution)
 }
 
-// changePolicy is answered when every router that has a lease treats publishes by the new policy. The limits of subscriptions follow then.
+// setPolicy replaces the policy, and responds when every router with a lease has it. The limits of subscriptions are
+// adjusted afterwards.
 func (as *adminService) setPolicy(q *request, in *PolicyRequest) {
 	if err := CheckPolicy(&in.Policy); err != nil {
 		q.fail(err)
@@ -73,10 +76,10 @@ func (as *adminService) setPolicy(q *request, in *PolicyRequest) {
 		q.fail(err)
 		return
 	}
-	raw := in.Policy.Encode()
-	_, now := as.machine.Policy()
-	if version := policyVersion(now); in.Base != "" && in.Base != version && !bytes.Equal(now, raw) {
-		q.fail(PolicyConflict(version, in.Base)) // before anything ends for its sake
+	encoded := in.Policy.Encode()
+	_, current := as.machine.Policy()
+	if version := policyVersion(current); in.Base != "" && in.Base != version && !bytes.Equal(current, encoded) {
+		q.fail(PolicyConflict(version, in.Base)) // Apply checks this too, but by then queues would have been retired.
 		return
 	}
 	if in.DryRun {
@@ -85,32 +88,34 @@ func (as *adminService) setPolicy(q *request, in *PolicyRequest) {
 	}
 	in.Policy.Prepare()
 	as.lifecycle.retireUndeclaredQueues(&in.Policy)
-	as.proposer.add(&pb.MetaSetPolicy{Policy: raw, BaseVersion: in.Base}, func(out outcome) {
-		_, now := as.machine.Policy()
-		if out.code == codeStale && !bytes.Equal(now, raw) { // else it is this one's own doing: its answer was lost
-			q.fail(PolicyConflict(policyVersion(now), in.Base))
+	as.proposer.add(&pb.MetaSetPolicy{Policy: encoded, BaseVersion: in.Base}, func(out outcome) {
+		_, current := as.machine.Policy()
+		// If the policies are equal, this is a retry of a request that succeeded.
+		if out.code == codeStale && !bytes.Equal(current, encoded) {
+			q.fail(PolicyConflict(policyVersion(current), in.Base))
 			return
 		}
-		version := policyVersion(raw)
-		as.log.Info("the policy of addresses has changed", "version", version, "rules", len(in.Policy.Rules))
+		version := policyVersion(encoded)
+		as.log.Info("policy changed", "version", version, "rules", len(in.Policy.Rules))
 		as.sweep.restart()
-		as.lifecycle.retireUndeclaredQueues(&in.Policy) // what was made or taken back meanwhile
-		as.leases.whenConfirmed(as.machine.Epoch(), func() { q.respond(PolicyResponse{Version: version, Policy: in.Policy}) })
+		as.lifecycle.retireUndeclaredQueues(&in.Policy) // queues created or returned to service meanwhile
+		as.leases.whenAcked(as.machine.Epoch(), func() { q.respond(PolicyResponse{Version: version, Policy: in.Policy}) })
 	})
 }
 
-// maxPolicyBytes bounds a policy as JSON: it goes to every router in one message (peer.MaxBody), and into an entry. Ten thousand rules have room.
+// maxPolicyBytes bounds an encoded policy, which must fit into one packet (rpc.MaxPacketBytes) and one log entry. It
+// allows for more than ten thousand rules.
 const maxPolicyBytes = 2 << 20
 
-// maxDifferences bounds what is said of two policies that have little in common.
+// maxDifferences bounds the result of policyDifferences.
 const maxDifferences = 20
 
-// policyDifferences names the fields in which a node's own policy differs from the cluster's, by pattern.
+// policyDifferences lists the fields, by pattern, in which a node's configured policy differs from the cluster's.
 func policyDifferences(own, cluster *model.Policy) []string {
 	var list []string
 	a, b := *cluster, *own
 	a.Default, b.Default = a.Default.WithoutBuiltinLimits(), b.Default.WithoutBuiltinLimits()
-	b.UserPolicy = a.UserPolicy // a node's file says nothing of them
+	b.UserPolicy = a.UserPolicy // a node's configuration has no user caps
 	for _, d := range model.Diff(&a, &b) {
 		where := "default"
 		if d.Pattern != "" {
@@ -120,7 +125,7 @@ func policyDifferences(own, cluster *model.Policy) []string {
 		case len(list) == maxDifferences:
 			return append(list, "and more")
 		case d.Added:
-			list = append(list, where+" is only here")
+			list = append(list, where+" is only in this node's configuration")
 		case d.Removed:
 			list = append(list, where+" is only in the cluster")
 		default:

@@ -2,29 +2,31 @@ package meta
 
 import "time"
 
-// following is the leader's look at the limits of all subscriptions after the policy has changed, and when it begins: what the policy gives
-// for what was asked for, and what is in force. That is all there is to know, so a new leader finishes what another had begun. What is made or
-// changed meanwhile is looked at when it takes its next step (advance).
+// policySweep brings the limits of all subscriptions in line with the policy. It runs after a policy change and when a
+// leader starts. It only compares the allowed limits with those in force, so its progress need not be stored.
+// Subscriptions that are created or changed during a sweep are checked by lifecycle.advance.
 type policySweep struct {
 	*env
 	quotas    *quotaLedger
 	lifecycle *lifecycle
 
-	pending []uint64 // not looked at yet
+	pending []uint64 // subscriptions not checked yet
 	changed int
 }
 
 const (
-	// sweepBatch bounds what is looked at in one go, so that leases and requests wait for a moment at most.
+	// sweepBatch bounds the subscriptions checked in one step, so that leases and requests are not delayed.
 	sweepBatch = 1000
-	// maxSweepBacklog bounds how many operations wait on account of the policy: an attach waits behind them.
+	// maxSweepBacklog is the proposer's backlog at which the sweep pauses, because attaches queue behind its
+	// operations.
 	maxSweepBacklog = 500
 )
 
-// followPolicy begins to look.
+// restart starts a sweep from the beginning.
 func (ps *policySweep) restart() { ps.pending = ps.machine.ids() }
 
-// lookBehind goes on with it. It says when it wants to be called again at the latest, if nothing happens before.
+// step checks the next batch. It returns when it must be called again, or zero if it can wait for the loop's next
+// iteration.
 func (ps *policySweep) step(now time.Time) (next time.Time) {
 	if len(ps.pending) == 0 {
 		return time.Time{}
@@ -39,12 +41,12 @@ func (ps *policySweep) step(now time.Time) (next time.Time) {
 	ps.pending = ps.pending[n:]
 	switch {
 	case ps.proposer.backlog() >= maxSweepBacklog:
-		return time.Time{} // when the command is applied that is on its way
+		return time.Time{} // the command in flight wakes the loop
 	case len(ps.pending) > 0:
 		return now
 	}
 	if ps.changed > 0 {
-		ps.log.Info("limits of subscriptions follow the policy", "changed", ps.changed)
+		ps.log.Info("adjusted subscription limits to the policy", "changed", ps.changed)
 	}
 	ps.pending, ps.changed = nil, 0
 	return time.Time{}

@@ -11,16 +11,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// capped is a policy that caps max-messages everywhere, and sets its default on one address.
-func capped(most uint64) model.Policy {
+// capped returns a policy that caps max-messages everywhere and sets its default on one address.
+func capped(limit uint64) model.Policy {
 	return model.Policy{
-		Default: model.Rule{Caps: model.Limits{MaxMessages: most}},
+		Default: model.Rule{Caps: model.Limits{MaxMessages: limit}},
 		Rules:   []model.Rule{{Pattern: "news", Defaults: model.Limits{MaxMessages: 7}}},
 	}
 }
 
-// Who changes the policy may say which one he has seen; an answer that was lost is no reason to refuse.
-func TestAPolicyIsChangedByOneAtATime(t *testing.T) {
+// A policy change with a base version is a compare-and-set. Retrying a change that succeeded is not a conflict.
+func TestPolicyCompareAndSet(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		first, err := c.meta.Policy(c.ctx)
 		if err != nil || first.Version == "" {
@@ -32,14 +32,14 @@ func TestAPolicyIsChangedByOneAtATime(t *testing.T) {
 		}
 		_, err = c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: capped(20), Base: first.Version})
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, anna.Version+" is in force, not "+first.Version)
-		if again, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: capped(10), Base: first.Version}); err != nil || again.Version != anna.Version {
-			t.Errorf("asked again: %+v %v", again, err)
+		if retry, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: capped(10), Base: first.Version}); err != nil || retry.Version != anna.Version {
+			t.Errorf("retry: %+v, %v", retry, err)
 		}
 		if now, err := c.meta.Policy(c.ctx); err != nil || now.Version != anna.Version || now.Policy.Default.Caps.MaxMessages != 10 {
 			t.Errorf("%+v %v", now, err)
 		}
 		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: capped(20)}); err != nil {
-			t.Errorf("whatever is in force: %v", err)
+			t.Errorf("without a base version: %v", err)
 		}
 		tied := model.Policy{Rules: []model.Rule{{Pattern: "a/*"}, {Pattern: "*/b"}}}
 		_, err = c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: tied})
@@ -50,7 +50,7 @@ func TestAPolicyIsChangedByOneAtATime(t *testing.T) {
 	})
 }
 
-// An address that is subscribed to durably can't become one whose messages go to one consumer each: the subscription would get nothing.
+// An address with a durable subscription cannot become anycast, because the subscription would receive nothing.
 func TestNoPolicyStrandsASubscription(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		info, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "billing", Address: "jobs/1"})
@@ -70,7 +70,7 @@ func TestNoPolicyStrandsASubscription(t *testing.T) {
 			t.Error(err)
 		}
 		if now, _ := c.meta.Policy(c.ctx); now.Version != before.Version {
-			t.Error("a dry run has changed the policy")
+			t.Error("a dry run changed the policy")
 		}
 		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: jobs}); err != nil {
 			t.Error(err)
@@ -80,8 +80,8 @@ func TestNoPolicyStrandsASubscription(t *testing.T) {
 	})
 }
 
-// What a policy keeps is no subscriber's: it may become a queue. And a policy that is refused ends nothing.
-func TestAKeptAddressMayBecomeAQueue(t *testing.T) {
+// A queue does not prevent its address from becoming anycast. A refused policy retires no queue.
+func TestQueueMayBecomeAnycast(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		first, err := c.meta.Policy(c.ctx)
 		if err != nil {
@@ -91,28 +91,28 @@ func TestAKeptAddressMayBecomeAQueue(t *testing.T) {
 		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: rule(model.Rule{Pattern: "jobs", Type: model.Queue})}); err != nil {
 			t.Fatal(err)
 		}
-		kept, err := ask[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: "jobs"})
+		opened, err := callMeta[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: "jobs"})
 		if err != nil {
 			t.Fatal(err)
 		}
 		before := c.machine().Epoch()
-		queue := rule(model.Rule{Pattern: "jobs", Distribution: model.Balanced})
-		_, err = c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: queue, Base: first.Version})
-		wantRefused(t, err, amqp.ErrCondPreconditionFailed, "somebody else")
-		if s, _ := c.machine().Subscription(kept.Sub); !s.HasInterest || c.machine().Epoch() != before {
-			t.Errorf("a policy that was refused has ended what is kept: %+v", s)
+		balanced := rule(model.Rule{Pattern: "jobs", Distribution: model.Balanced})
+		_, err = c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: balanced, Base: first.Version})
+		wantRefused(t, err, amqp.ErrCondPreconditionFailed, "the policy has changed")
+		if s, _ := c.machine().Subscription(opened.Sub); !s.HasInterest || c.machine().Epoch() != before {
+			t.Errorf("a refused policy retired the queue: %+v", s)
 		}
-		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: queue}); err != nil {
+		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: balanced}); err != nil {
 			t.Error(err)
 		}
 	})
 }
 
-// What was asked for is held against the new policy: limits go down and up again with it, at the shard, too.
+// Limits are resolved again after a policy change. They fall and rise with its caps, on the shard too.
 func TestLimitsFollowThePolicy(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
-		create := func(name, address string, asked uint64) uint64 {
-			info, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: name, Address: address, Limits: model.Limits{MaxMessages: asked}})
+		create := func(name, address string, requested uint64) uint64 {
+			info, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: name, Address: address, Limits: model.Limits{MaxMessages: requested}})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -132,7 +132,7 @@ func TestLimitsFollowThePolicy(t *testing.T) {
 				return true
 			})
 		}
-		wants("as they were made", 5000, 100_000, 3, 100_000)
+		wants("the initial limits apply", 5000, 100_000, 3, 100_000)
 		for _, step := range []struct {
 			cap  uint64
 			want []uint64
@@ -143,14 +143,13 @@ func TestLimitsFollowThePolicy(t *testing.T) {
 			wants(fmt.Sprint("capped at ", step.cap), step.want...)
 		}
 		if s, _ := c.machine().Subscription(subs[0]); s.requested().MaxMessages != 5000 {
-			t.Errorf("what was asked for has changed: %+v", s.requested())
+			t.Errorf("the requested limits changed: %+v", s.requested())
 		}
 	})
 }
 
-// A leader that dies in the middle leaves limits of the old policy behind; the next one finds them. Meanwhile others get on, and those who
-// attach are told the new limits.
-func TestLimitsOfManyFollowUnderAnotherLeader(t *testing.T) {
+// A new leader finishes an interrupted policy sweep. Links that attach during a sweep get the new limits.
+func TestNewLeaderFinishesPolicySweep(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		const n = 2000
 		var wg sync.WaitGroup
@@ -162,41 +161,41 @@ func TestLimitsOfManyFollowUnderAnotherLeader(t *testing.T) {
 			})
 		}
 		wg.Wait()
-		follow := func(most uint64) (decided, kept int) {
+		countAdjusted := func(limit uint64) (committed, atShard int) {
 			m := c.machine()
 			m.mu.RLock()
 			defer m.mu.RUnlock()
 			for _, s := range m.subs {
-				if s.Limits.MaxMessages == most {
-					decided++
+				if s.Limits.MaxMessages == limit {
+					committed++
 					if s.ShardLimitsVersion == s.LimitsVersion {
-						kept++
+						atShard++
 					}
 				}
 			}
-			return decided, kept
+			return committed, atShard
 		}
 		c.mu.Lock()
 		before := c.index
 		c.mu.Unlock()
-		change := func(most uint64) {
+		change := func(limit uint64) {
 			wg.Go(func() {
-				if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: capped(most)}); err != nil {
+				if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: capped(limit)}); err != nil {
 					t.Error(err)
 				}
 			})
-			c.until("the policy is in force", func() bool { p, _ := c.machine().Policy(); return p.Default.Caps.MaxMessages == most })
+			c.until("the policy is in force", func() bool { p, _ := c.machine().Policy(); return p.Default.Caps.MaxMessages == limit })
 		}
 		change(10)
 		in := attachRequest("", "t/999", c.routers[0])
 		in.Identity = &pb.Identity{Owner: "anna", Name: fmt.Sprint("s", n-1)}
 		if out := c.open(in); out.Limits.MaxMessages != 10 {
-			t.Errorf("who comes back is told %+v", out.Limits)
+			t.Errorf("an existing subscription attached with %+v", out.Limits)
 		}
 		if out := c.open(attachRequest("new", "t/1", c.routers[0])); out.Limits.MaxMessages != 10 {
-			t.Errorf("who comes new is told %+v", out.Limits)
+			t.Errorf("a new subscription attached with %+v", out.Limits)
 		}
-		c.until("all follow", func() bool { _, kept := follow(10); return kept == n+1 })
+		c.until("all limits are adjusted", func() bool { _, atShard := countAdjusted(10); return atShard == n+1 })
 		c.mu.Lock()
 		if entries := c.index - before; entries > n/20 {
 			t.Errorf("%d entries for %d subscriptions", entries, n)
@@ -205,10 +204,10 @@ func TestLimitsOfManyFollowUnderAnotherLeader(t *testing.T) {
 
 		change(5)
 		c.elect(c.nodes[1], 0)
-		if decided, _ := follow(5); decided > n {
-			t.Error("the leader did not die in the middle")
+		if committed, _ := countAdjusted(5); committed > n {
+			t.Error("the leader change did not interrupt the sweep")
 		}
-		c.until("all follow under the next leader", func() bool { _, kept := follow(5); return kept == n+1 })
+		c.until("the next leader has adjusted all limits", func() bool { _, atShard := countAdjusted(5); return atShard == n+1 })
 		wg.Wait()
 	})
 }

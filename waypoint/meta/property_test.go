@@ -13,7 +13,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// randomOp makes an operation that may or may not fit.
+// randomOp returns an operation whose preconditions may or may not hold.
 func randomOp(rnd *rand.Rand, m *Machine) op {
 	id := func() uint64 {
 		if ids := slices.Sorted(maps.Keys(m.subs)); len(ids) > 0 && rnd.IntN(20) > 0 {
@@ -21,7 +21,7 @@ func randomOp(rnd *rand.Rand, m *Machine) op {
 		}
 		return subscriptionID(uint64(rnd.IntN(50)), 0)
 	}
-	holder := routerID{fmt.Sprintf("r%d", rnd.IntN(4)), uint64(rnd.IntN(2))}
+	router := routerID{fmt.Sprintf("r%d", rnd.IntN(4)), uint64(rnd.IntN(2))}
 	address := fmt.Sprintf("a%d", rnd.IntN(6))
 	limits := model.Limits{MaxMessages: uint64(1 + rnd.IntN(3)), MaxBytes: []uint64{1, 1 << 40, model.Unlimited}[rnd.IntN(3)]}
 	switch rnd.IntN(27) {
@@ -30,8 +30,8 @@ func randomOp(rnd *rand.Rand, m *Machine) op {
 	case 1, 2:
 		c := creation(fmt.Sprintf("s%d", rnd.IntN(12)), address)
 		c.Limits = limits.Encode()
-		if has, _ := m.find(c.Identity); has != nil && rnd.IntN(3) > 0 {
-			c.Replaces = has.ID
+		if current, _ := m.find(c.Identity); current != nil && rnd.IntN(3) > 0 {
+			c.Replaces = current.ID
 		}
 		c.Terminus = &pb.Terminus{ExpiryPolicy: []string{"never", "link-detach", ""}[rnd.IntN(3)], Timeout: uint32(rnd.IntN(10))}
 		return c
@@ -40,7 +40,7 @@ func randomOp(rnd *rand.Rand, m *Machine) op {
 	case 5, 6:
 		return &pb.MetaActivate{Id: id()}
 	case 7:
-		return &pb.MetaAttach{Id: id(), Router: holder.Router, Incarnation: holder.Incarnation, Terminus: &pb.Terminus{ExpiryPolicy: "link-detach", Timeout: 3}}
+		return &pb.MetaAttach{Id: id(), Router: router.Router, Incarnation: router.Incarnation, Terminus: &pb.Terminus{ExpiryPolicy: "link-detach", Timeout: 3}}
 	case 8:
 		return &pb.MetaDetach{Id: id(), Gen: uint64(rnd.IntN(3)), Event: uint32(detachEvent(1 + rnd.IntN(3)))}
 	case 9:
@@ -58,12 +58,12 @@ func randomOp(rnd *rand.Rand, m *Machine) op {
 	case 15:
 		return &pb.MetaFinishRemoval{Id: id()}
 	case 16:
-		return registerOp(holder)
+		return registerOp(router)
 	case 17:
 		if rnd.IntN(3) == 0 {
-			return forgetOp(holder)
+			return forgetOp(router)
 		}
-		return expireLeaseOp(holder)
+		return expireLeaseOp(router)
 	case 21:
 		return &pb.MetaRemove{Id: id(), Reason: "random", UndeleteMs: int64(rnd.IntN(20_000))}
 	case 22:
@@ -77,10 +77,10 @@ func randomOp(rnd *rand.Rand, m *Machine) op {
 	case 18:
 		return &pb.MetaAckLoss{Id: id(), Loss: rpc.PartitionLoss{AtMost: uint64(rnd.IntN(9)), Unknown: uint64(rnd.IntN(3))}.Proto()}
 	}
-	return &pb.MetaReportLoss{Router: holder.Router, Incarnation: holder.Incarnation, Period: uint64(rnd.IntN(9)), Counts: []*pb.AddressCount{{Address: address, Messages: 2}}, Other: 1}
+	return &pb.MetaReportLoss{Router: router.Router, Incarnation: router.Incarnation, Period: uint64(rnd.IntN(9)), Counts: []*pb.AddressCount{{Address: address, Messages: 2}}, Other: 1}
 }
 
-// randomPolicy is one of few, so that the same comes again, now and then made from another one than is in force, or from a later version.
+// randomPolicy returns one of a few policies, so that they repeat. Some are invalid, or have a stale base version.
 func randomPolicy(rnd *rand.Rand, m *Machine) *pb.MetaSetPolicy {
 	policy := model.Policy{Rules: []model.Rule{{Pattern: fmt.Sprintf("a%d", rnd.IntN(2)), Type: []model.AddressType{model.Queue, ""}[rnd.IntN(2)]}}}
 	if rnd.IntN(2) == 0 {
@@ -100,8 +100,8 @@ func randomPolicy(rnd *rand.Rand, m *Machine) *pb.MetaSetPolicy {
 	return o
 }
 
-// Whatever comes: the invariants hold after each entry (testLog checks them), what is written is what is in memory, a
-// second replica is equal, and whoever follows the changes of captures and of the policy has both.
+// Under random commands the invariants hold, the records match the memory, a second replica stays equal, and a router
+// that applies the deltas has the current interests and policy.
 func TestRandomCommands(t *testing.T) {
 	for s := range testenv.Seeds(8) {
 		t.Run(fmt.Sprint("seed ", s), func(t *testing.T) {
@@ -113,13 +113,13 @@ func TestRandomCommands(t *testing.T) {
 				for i := range ops {
 					ops[i] = randomOp(rnd, l.m)
 				}
-				l.entry(ops...)
-				twin.entry(ops...)
+				l.applyAll(ops...)
+				twin.applyAll(ops...)
 				if rnd.IntN(3) == 0 {
 					follower.follow(t, l.m)
 				}
 				if rnd.IntN(50) == 0 {
-					// The replica starts again: what was remembered of changes is gone, and nobody must miss one.
+					// A restart discards the interest log. The follower must still miss no change.
 					if err := l.m.Restore(); err != nil {
 						t.Fatal(err)
 					}
@@ -136,23 +136,23 @@ func TestRandomCommands(t *testing.T) {
 			}
 			counts := l.m.countByState()
 			if counts[Creating] == 0 || counts[Active] == 0 || counts[Removing] == 0 {
-				t.Errorf("nothing much has happened: %v", counts)
+				t.Errorf("the run exercised too little: %v", counts)
 			}
 		})
 	}
 }
 
-// follower is a router: what it has been told.
+// follower is a router's copy of the interests and the policy.
 type follower struct {
-	at     uint64
+	epoch  uint64
 	set    map[string]bool
 	policy string
 }
 
-// follow brings it to the present.
+// follow applies the delta since the follower's epoch and checks the result.
 func (f *follower) follow(t *testing.T, m *Machine) {
 	t.Helper()
-	d := m.deltaSince(f.at)
+	d := m.deltaSince(f.epoch)
 	if d.full {
 		clear(f.set)
 	}
@@ -163,7 +163,7 @@ func (f *follower) follow(t *testing.T, m *Machine) {
 		f.set[a] = true
 	}
 	for _, a := range d.remove {
-		delete(f.set, a) // or it came and went
+		delete(f.set, a) // it may have been added and removed since
 	}
 	if d.policy != nil {
 		f.policy = string(d.policy)
@@ -173,21 +173,21 @@ func (f *follower) follow(t *testing.T, m *Machine) {
 		want[address] = interest.Queues > 0
 	}
 	if !maps.Equal(f.set, want) {
-		t.Fatalf("who was at epoch %d has %v, want %v", f.at, f.set, want)
+		t.Fatalf("follower from epoch %d: got interests %v, want %v", f.epoch, f.set, want)
 	}
 	if _, raw := m.Policy(); f.policy != string(raw) {
-		t.Fatalf("who was at epoch %d has the policy %s, want %s", f.at, f.policy, raw)
+		t.Fatalf("follower from epoch %d: got policy %q, want %q", f.epoch, f.policy, raw)
 	}
-	f.at = d.epoch
+	f.epoch = d.epoch
 }
 
-func TestTooManyChangesMeanTheWholeSet(t *testing.T) {
+func TestTrimmedInterestLogYieldsFullState(t *testing.T) {
 	l := newLog(t)
 	at := l.m.Epoch()
 	for i := range maxInterestLog + 10 {
 		l.m.interestLog = append(l.m.interestLog, interestChange{epoch: at, address: fmt.Sprint(i)})
 	}
-	l.active("orders", "a") // trims
+	l.active("orders", "a") // trims the log
 	if d := l.m.deltaSince(at - 1); !d.full || len(d.add) != 1 {
 		t.Errorf("%+v", d)
 	}
@@ -195,6 +195,6 @@ func TestTooManyChangesMeanTheWholeSet(t *testing.T) {
 		t.Errorf("%+v", d)
 	}
 	if len(l.m.interestLog) > maxInterestLog {
-		t.Error("changes are remembered without bound")
+		t.Error("the interest log exceeds its bound")
 	}
 }

@@ -24,7 +24,7 @@ type queueService struct {
 	lifecycle *lifecycle
 }
 
-// createdByLink is Subscription.CreatedBy of what a client caused to be created.
+// createdByLink is Subscription.CreatedBy of a subscription or queue that a client's link created.
 const createdByLink = "link"
 
 // autoCreated reports whether s is an auto-created queue.
@@ -44,22 +44,23 @@ func (s *Subscription) queueAllowedBy(policy *model.Policy) bool {
 	return rule.IsQueue() || s.autoCreated() && rule.AllowsQueue()
 }
 
-// Operator owns what policies make. No user's name begins with $.
+// Operator is the owner of all queues. No user name begins with $.
 const Operator = "$operator"
 
-// defaultQueueExpiry is how long a kept address may be unused where the policy does not say: so that addresses with random names don't fill the cluster.
+// defaultQueueExpiry is how long a declared queue may stay unused if the policy sets no expires-after. It keeps
+// addresses with random names from filling the cluster.
 const defaultQueueExpiry = 24 * time.Hour
 
 func queueIdentity(address string) *pb.Identity {
 	return &pb.Identity{Owner: Operator, Name: address, Queue: true}
 }
 
-// keep finds or creates the queue at an address, and responds when every router with a lease captures it.
-func (qs *queueService) open(q *request, in *rpc.OpenQueueRequest, awaits uint64) {
+// open finds or creates the queue at an address, and responds when every router with a lease knows of it.
+func (qs *queueService) open(q *request, in *rpc.OpenQueueRequest, awaited uint64) {
 	if q.answered {
 		return
 	}
-	if err := qs.lifecycle.startError(awaits); err != nil {
+	if err := qs.lifecycle.startError(awaited); err != nil {
 		q.fail(err)
 		return
 	}
@@ -86,8 +87,8 @@ func (qs *queueService) open(q *request, in *rpc.OpenQueueRequest, awaits uint64
 	case s.State == Creating || s.isRetiring() || !qs.machine.allowsQueue(s):
 		qs.lifecycle.park(s.ID, q, func() { qs.open(q, in, s.ID) })
 		qs.lifecycle.ensureTask(s.ID)
-	case s.Epoch > qs.leases.minConfirmedEpoch(): // it was out of the capture
-		qs.leases.whenConfirmed(s.Epoch, func() { qs.open(q, in, s.ID) })
+	case s.Epoch > qs.leases.minAckedEpoch(): // its interest was removed and has been added again
+		qs.leases.whenAcked(s.Epoch, func() { qs.open(q, in, s.ID) })
 	default:
 		q.respond(rpc.OpenQueueResponse{
 			Sub: s.ID, Name: s.Name(), Limits: s.Limits, Shard: qs.machine.shard(address), Loss: s.loss(), AckedLoss: s.AckedLoss,
@@ -140,7 +141,7 @@ func (qs *queueService) checkQueue(in *rpc.OpenQueueRequest, s *Subscription) *r
 	case rule.IsQueue() || s != nil && s.queueAllowedBy(policy):
 		return nil
 	case !in.AutoCreate:
-		return refusal(amqp.ErrCondPreconditionFailed, "the address %q is not kept (any more), by its policy", in.Address)
+		return refusal(amqp.ErrCondPreconditionFailed, "%q is not a queue under the current policy", in.Address)
 	case strings.HasPrefix(in.Address, "$"):
 		reason = "addresses that begin with $ are topics of the routers; use it as a topic"
 	case !rule.AllowsQueue():
@@ -160,6 +161,7 @@ func (qs *queueService) checkQueue(in *rpc.OpenQueueRequest, s *Subscription) *r
 	return refusal(amqp.ErrCondNotAllowed, "%q is not a queue: %s", in.Address, reason)
 }
 
+// newQueue returns the operation that creates the queue at an address.
 func newQueue(policy *model.Policy, address string) *pb.MetaCreate {
 	c := &pb.MetaCreate{Identity: queueIdentity(address), Address: address, CreatedBy: createdByLink}
 	c.Terminus = neverExpiring(nil)
@@ -172,8 +174,8 @@ func newQueue(policy *model.Policy, address string) *pb.MetaCreate {
 	return c
 }
 
-// ResolveKept is Resolve for what the policy keeps of an address, for all who share it.
-func ResolveKept(policy *model.Policy, address string) model.Limits {
+// ResolveQueue returns the limits that the policy gives a declared queue.
+func ResolveQueue(policy *model.Policy, address string) model.Limits {
 	limits, _ := resolveFor(policy, address, model.Limits{}, true)
 	return limits
 }
@@ -188,8 +190,8 @@ func resolveFor(policy *model.Policy, address string, asked model.Limits, policy
 	return limits, adjusted
 }
 
-// takeIdle takes a shard's word that nobody uses some kept addresses. Their publishers have to ask anew before they end: so nothing that is
-// accepted goes with them.
+// retireIdle starts to retire the queues that a shard reports as unused. Routers stop publishing to a queue before it
+// is removed, so no accepted message is removed with it.
 func (qs *queueService) retireIdle(q *request, in *rpc.ReportIdleRequest) {
 	for _, id := range in.Subs {
 		if s := qs.machine.sub(id); s != nil && s.Identity.Queue && s.State == Active && !s.isRetiring() {

@@ -10,12 +10,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-var keepsNotify = model.Policy{Rules: []model.Rule{{Pattern: "notify.#", Type: model.Queue}}}
+var notifyQueues = model.Policy{Rules: []model.Rule{{Pattern: "notify.#", Type: model.Queue}}}
 
-// inKeepingCluster is a cluster that keeps notify.#.
-func inKeepingCluster(t *testing.T, test func(*testing.T, *cluster)) {
+// inClusterWithQueues runs test in a cluster whose policy declares notify.# as queues.
+func inClusterWithQueues(t *testing.T, test func(*testing.T, *cluster)) {
 	inCluster(t, 3, nil, func(t *testing.T, c *cluster) {
-		c.setPolicy(keepsNotify)
+		c.setPolicy(notifyQueues)
 		test(t, c)
 	})
 }
@@ -27,43 +27,43 @@ func (c *cluster) setPolicy(p model.Policy) {
 	}
 }
 
-func (c *cluster) keep(address string) *rpc.OpenQueueResponse {
+func (c *cluster) openQueue(address string) *rpc.OpenQueueResponse {
 	c.t.Helper()
-	out, err := ask[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: address})
+	out, err := callMeta[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: address})
 	if err != nil {
-		c.t.Fatalf("keep %s: %v", address, err)
+		c.t.Fatalf("open queue %s: %v", address, err)
 	}
 	return out
 }
 
-// capturing wants all routers to take an address for kept, or not.
-func (c *cluster) capturing(address string, kept bool) {
+// wantQueue checks whether all routers know the address as a queue.
+func (c *cluster) wantQueue(address string, want bool) {
 	c.t.Helper()
 	for _, r := range c.routers {
-		if got := look(r, func() bool { return r.kept[address] }); got != kept {
-			c.t.Errorf("%v takes %s for kept: %v, want %v", r.holder, address, got, kept)
+		if got := inspect(r, func() bool { return r.queues[address] }); got != want {
+			c.t.Errorf("%v knows %s as a queue: got %v, want %v", r.id, address, got, want)
 		}
 	}
 }
 
-// However many ask for it, a kept address has one subscription, which is the operator's, and every router knows of it when they are answered. Whoever else is on the
-// address, or has a subscription of that name, has nothing to do with it.
-func TestAKeptAddressIsMadeOnce(t *testing.T) {
-	inKeepingCluster(t, func(t *testing.T, c *cluster) {
+// Concurrent requests create a queue once. Operator owns it, and every router knows it by the time of the response. A
+// user's subscription with the same name or address is independent of it.
+func TestQueueIsCreatedOnce(t *testing.T) {
+	inClusterWithQueues(t, func(t *testing.T, c *cluster) {
 		in := attachRequest("", "notify.a", c.routers[0])
 		in.Identity = &pb.Identity{Owner: "anna", Name: "notify.a"}
 		other := c.open(in)
-		c.capturing("notify.a", false)
+		c.wantQueue("notify.a", false)
 		var wg sync.WaitGroup
 		subs := make([]uint64, 20)
 		for i := range subs {
-			wg.Go(func() { subs[i] = c.keep("notify.a").Sub })
+			wg.Go(func() { subs[i] = c.openQueue("notify.a").Sub })
 		}
 		wg.Wait()
-		c.capturing("notify.a", true)
+		c.wantQueue("notify.a", true)
 		for _, sub := range subs {
 			if sub != subs[0] || sub == other.Sub {
-				t.Fatalf("%v are one subscription, %d is another", subs, other.Sub)
+				t.Fatalf("got queue IDs %v, want one ID other than %d", subs, other.Sub)
 			}
 		}
 		s, _ := c.machine().Subscription(subs[0])
@@ -71,7 +71,7 @@ func TestAKeptAddressIsMadeOnce(t *testing.T) {
 			t.Errorf("%+v", s)
 		}
 		for address, condition := range map[string]amqp.Symbol{"other": amqp.ErrCondPreconditionFailed, "$notify.a": amqp.ErrCondNotAllowed, "": amqp.ErrCondInvalidField} {
-			_, err := ask[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: address})
+			_, err := callMeta[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: address})
 			wantRefused(t, err, condition, "")
 		}
 		err := c.meta.Drop(c.ctx, Ref{Name: "notify.a", AnyOwner: true})
@@ -79,100 +79,103 @@ func TestAKeptAddressIsMadeOnce(t *testing.T) {
 		if err := c.meta.Drop(c.ctx, Ref{Name: "notify.a", Owner: Operator}); err != nil {
 			t.Fatal(err)
 		}
-		c.gone(subs[0])
-		c.capturing("notify.a", false)
-		if again := c.keep("notify.a"); again.Sub == subs[0] {
-			t.Error("it is the one that was removed")
+		c.awaitRemoved(subs[0])
+		c.wantQueue("notify.a", false)
+		if retry := c.openQueue("notify.a"); retry.Sub == subs[0] {
+			t.Error("got the ID of the removed queue")
 		}
-		c.capturing("notify.a", true)
+		c.wantQueue("notify.a", true)
 	})
 }
 
-// A kept address that nobody uses goes, whoever leads meta; but first all routers have to ask for it anew, and if somebody has used it meanwhile it stays.
-func TestAnIdleKeptAddressGoes(t *testing.T) {
-	inKeepingCluster(t, func(t *testing.T, c *cluster) {
-		used, unused := c.keep("notify.used").Sub, c.keep("notify.unused").Sub
+// An idle queue is removed, also across a leader change. A queue that is used meanwhile stays.
+func TestIdleQueueIsRemoved(t *testing.T) {
+	inClusterWithQueues(t, func(t *testing.T, c *cluster) {
+		used, unused := c.openQueue("notify.used").Sub, c.openQueue("notify.unused").Sub
 		c.shards.setBusy(used, true)
 		if err := c.meta.Idle(c.ctx, []uint64{used, unused, 77}); err != nil {
 			t.Fatal(err)
 		}
-		if again := c.keep("notify.used"); again.Sub != used {
-			t.Errorf("it is %d now, was %d", again.Sub, used)
+		if retry := c.openQueue("notify.used"); retry.Sub != used {
+			t.Errorf("got ID %d, want %d", retry.Sub, used)
 		}
-		c.capturing("notify.used", true)
+		c.wantQueue("notify.used", true)
 		c.elect(c.nodes[1], 0)
-		if err := c.meta.Idle(c.ctx, []uint64{unused}); err != nil { // as the shard does every few seconds: the first leader may have committed nothing
+		// The shard repeats its report every few seconds. The first leader may have committed nothing.
+		if err := c.meta.Idle(c.ctx, []uint64{unused}); err != nil {
 			t.Fatal(err)
 		}
-		c.gone(unused)
-		c.capturing("notify.unused", false)
-		if again := c.keep("notify.unused"); again.Sub == unused {
-			t.Error("it is the one that was removed")
+		c.awaitRemoved(unused)
+		c.wantQueue("notify.unused", false)
+		if retry := c.openQueue("notify.unused"); retry.Sub == unused {
+			t.Error("got the ID of the removed queue")
 		}
 	})
 }
 
-// An operator who saw a kept address empty may be late: what was accepted since is not removed with it, and nothing is accepted any more when the shard looks.
-func TestAKeptAddressIsRemovedOnlyIfItIsEmpty(t *testing.T) {
-	inKeepingCluster(t, func(t *testing.T, c *cluster) {
-		id := c.keep("notify.a").Sub
-		looked := 0
+// A queue that an operator saw empty may have received a message since. Routers stop publishing before the shard
+// checks, so that message prevents the removal.
+func TestQueueIsRemovedOnlyIfEmpty(t *testing.T) {
+	inClusterWithQueues(t, func(t *testing.T, c *cluster) {
+		id := c.openQueue("notify.a").Sub
+		checks := 0
 		c.shards.mu.Lock()
 		c.shards.onEmpty = func() {
-			looked++
-			c.capturing("notify.a", false)
+			checks++
+			c.wantQueue("notify.a", false)
 		}
 		c.shards.mu.Unlock()
-		c.shards.setBusy(id, true) // a message comes in
+		c.shards.setBusy(id, true) // a message arrives
 		ref := Ref{Name: "notify.a", Owner: Operator}
-		wantRefused(t, c.meta.Drop(c.ctx, ref), amqp.ErrCondPreconditionFailed, "say now (--now)")
-		if again := c.keep("notify.a"); again.Sub != id {
-			t.Errorf("its backlog is lost: %d, was %d", again.Sub, id)
+		wantRefused(t, c.meta.Drop(c.ctx, ref), amqp.ErrCondPreconditionFailed, "pass --now")
+		if retry := c.openQueue("notify.a"); retry.Sub != id {
+			t.Errorf("the backlog was lost: got ID %d, want %d", retry.Sub, id)
 		}
-		c.capturing("notify.a", true)
+		c.wantQueue("notify.a", true)
 		c.shards.setBusy(id, false)
 		if err := c.meta.Drop(c.ctx, ref); err != nil {
 			t.Fatal(err)
 		}
-		c.gone(id)
-		if again := c.keep("notify.a"); again.Sub == id {
-			t.Error("it is the one that was removed")
+		c.awaitRemoved(id)
+		if retry := c.openQueue("notify.a"); retry.Sub == id {
+			t.Error("got the ID of the removed queue")
 		}
-		c.shards.setBusy(c.keep("notify.a").Sub, true)
+		c.shards.setBusy(c.openQueue("notify.a").Sub, true)
 		if err := c.meta.DropNow(c.ctx, ref); err != nil {
-			t.Errorf("with its backlog: %v", err)
+			t.Errorf("remove with a backlog: %v", err)
 		}
-		if looked < 2 {
-			t.Errorf("the shard was asked %d times", looked)
+		if checks < 2 {
+			t.Errorf("the shard checked %d times, want at least 2", checks)
 		}
 	})
 }
 
-// What a policy does not keep any more takes nothing more from the moment that it is in force. What is left of it stays until it is removed, or kept again.
-func TestAPolicyEndsKeeping(t *testing.T) {
-	inKeepingCluster(t, func(t *testing.T, c *cluster) {
-		full, empty := c.keep("notify.full").Sub, c.keep("notify.empty").Sub
+// A queue that the policy stops declaring accepts nothing more. Its backlog stays until it is removed or declared
+// again.
+func TestPolicyRetiresQueues(t *testing.T) {
+	inClusterWithQueues(t, func(t *testing.T, c *cluster) {
+		full, empty := c.openQueue("notify.full").Sub, c.openQueue("notify.empty").Sub
 		c.shards.setBusy(full, true)
 		c.setPolicy(model.Policy{})
-		c.capturing("notify.full", false)
-		c.capturing("notify.empty", false)
-		c.gone(empty)
-		_, err := ask[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: "notify.full"})
-		wantRefused(t, err, amqp.ErrCondPreconditionFailed, "not kept")
-		c.setPolicy(keepsNotify)
-		if again := c.keep("notify.full"); again.Sub != full {
-			t.Errorf("its backlog is lost: %d, was %d", again.Sub, full)
+		c.wantQueue("notify.full", false)
+		c.wantQueue("notify.empty", false)
+		c.awaitRemoved(empty)
+		_, err := callMeta[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: "notify.full"})
+		wantRefused(t, err, amqp.ErrCondPreconditionFailed, "not a queue")
+		c.setPolicy(notifyQueues)
+		if retry := c.openQueue("notify.full"); retry.Sub != full {
+			t.Errorf("the backlog was lost: got ID %d, want %d", retry.Sub, full)
 		}
-		c.capturing("notify.full", true)
+		c.wantQueue("notify.full", true)
 		c.setPolicy(model.Policy{})
 		c.shards.setBusy(full, false)
-		c.gone(full)
+		c.awaitRemoved(full)
 	})
 }
 
-// An address that is being made when its policy ends is not captured for long: nobody could take from it what is published.
-func TestAPolicyEndsWhileAnAddressIsMade(t *testing.T) {
-	inKeepingCluster(t, func(t *testing.T, c *cluster) {
+// If the policy stops declaring a queue during its creation, the queue is removed, because it could not be consumed.
+func TestPolicyChangesDuringQueueCreation(t *testing.T) {
+	inClusterWithQueues(t, func(t *testing.T, c *cluster) {
 		down := func(is bool) {
 			c.shards.mu.Lock()
 			defer c.shards.mu.Unlock()
@@ -181,58 +184,58 @@ func TestAPolicyEndsWhileAnAddressIsMade(t *testing.T) {
 		down(true)
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			if _, err := ask[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: "notify.a"}); err == nil {
-				t.Error("it is said to be kept")
+			if _, err := callMeta[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: "notify.a"}); err == nil {
+				t.Error("the request for the queue succeeded")
 			}
 		})
-		c.until("it is begun", func() bool { return c.machine().count() == 1 })
+		c.until("the creation has started", func() bool { return c.machine().count() == 1 })
 		c.setPolicy(model.Policy{})
 		down(false)
-		c.until("it is gone", func() bool { return c.machine().count() == 0 })
+		c.until("the queue is removed", func() bool { return c.machine().count() == 0 })
 		wg.Wait()
-		c.capturing("notify.a", false)
+		c.wantQueue("notify.a", false)
 	})
 }
 
-// Random addresses leave half of the room to subscriptions.
-func TestKeptAddressesLeaveRoom(t *testing.T) {
+// Queues may use only half of MaxSubscriptions.
+func TestQueueCountIsBounded(t *testing.T) {
 	inCluster(t, 1, func(c *Config) { c.MaxSubscriptions = 4 }, func(t *testing.T, c *cluster) {
-		c.setPolicy(keepsNotify)
-		c.keep("notify.a")
-		c.keep("notify.b")
-		_, err := ask[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: "notify.c"})
+		c.setPolicy(notifyQueues)
+		c.openQueue("notify.a")
+		c.openQueue("notify.b")
+		_, err := callMeta[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: "notify.c"})
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "half of limits.max-subscriptions")
 		c.open(attachRequest("l", "a", c.routers[0]))
 	})
 }
 
-// How long a kept address may be unused is the policy's to say, now and later, and an operator's. Where nobody says it, it is a day.
-func TestHowLongAKeptAddressMayBeUnused(t *testing.T) {
-	inKeepingCluster(t, func(t *testing.T, c *cluster) {
-		id := c.keep("notify.a").Sub
-		follows := func(what string, want uint64) {
+// A declared queue expires after a day, unless the policy or an operator sets expires-after.
+func TestQueueExpiry(t *testing.T) {
+	inClusterWithQueues(t, func(t *testing.T, c *cluster) {
+		id := c.openQueue("notify.a").Sub
+		awaitExpiry := func(what string, want uint64) {
 			t.Helper()
 			c.until(what, func() bool {
 				cur, _ := c.shards.cursor(id)
 				return cur.limits.ExpiresAfterMS == want
 			})
 		}
-		follows("nobody says it", days(1))
-		says := keepsNotify
-		says.Default.Defaults.ExpiresAfterMS = days(3)
-		c.setPolicy(says)
-		follows("the policy says it", days(3))
-		c.setPolicy(keepsNotify)
-		follows("the policy does not say it any more", days(1))
+		awaitExpiry("the default applies", days(1))
+		policy := notifyQueues
+		policy.Default.Defaults.ExpiresAfterMS = days(3)
+		c.setPolicy(policy)
+		awaitExpiry("the policy's value applies", days(3))
+		c.setPolicy(notifyQueues)
+		awaitExpiry("the default applies again", days(1))
 		if _, err := c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "notify.a", AnyOwner: true}, Limits: model.Limits{ExpiresAfterMS: model.Unlimited}}); err != nil {
 			t.Fatal(err)
 		}
-		follows("an operator says never", model.Unlimited)
+		awaitExpiry("the operator's value applies", model.Unlimited)
 	})
 }
 
 func (c *cluster) autoCreate(address string) (*rpc.OpenQueueResponse, error) {
-	return ask[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: address, AutoCreate: true})
+	return callMeta[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: address, AutoCreate: true})
 }
 
 func TestAutoCreationRules(t *testing.T) {
@@ -251,7 +254,7 @@ func TestAutoCreationRules(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		c.capturing("work", true)
+		c.wantQueue("work", true)
 		if queue.Limits.ExpiresAfterMS != model.Unlimited {
 			t.Errorf("expires-after is %d ms, want none", queue.Limits.ExpiresAfterMS)
 		}
@@ -260,17 +263,18 @@ func TestAutoCreationRules(t *testing.T) {
 		c.elect(c.nodes[1], 0)
 		c.open(attachRequest("audit", "work", c.routers[0]))
 		c.setPolicy(model.Policy{Default: model.Rule{AutoCreateQueues: "false"}})
-		if again := c.keep("work"); again.Sub != queue.Sub {
-			t.Errorf("the queue is subscription %d, was %d", again.Sub, queue.Sub)
+		if retry := c.openQueue("work"); retry.Sub != queue.Sub {
+			t.Errorf("the queue is subscription %d, was %d", retry.Sub, queue.Sub)
 		}
 		c.setPolicy(model.Policy{Default: model.Rule{Distribution: model.Multicast}})
-		c.capturing("work", false)
-		c.gone(queue.Sub)
+		c.wantQueue("work", false)
+		c.awaitRemoved(queue.Sub)
 	})
 }
 
-// If routers lost the capture while the shard checks whether the queue is empty, they would accept and discard messages.
-func TestG01AutoCreatedQueueStaysCapturedUntilRemoved(t *testing.T) {
+// If routers lost the interest while the shard checks whether the queue is empty, they would accept and discard
+// messages.
+func TestG01AutoCreatedQueueKeepsInterestUntilRemoved(t *testing.T) {
 	inCluster(t, 2, nil, func(t *testing.T, c *cluster) {
 		queue, err := c.autoCreate("work")
 		if err != nil {
@@ -280,32 +284,32 @@ func TestG01AutoCreatedQueueStaysCapturedUntilRemoved(t *testing.T) {
 		c.shards.setBusy(queue.Sub, true)
 		ref := Ref{Name: "/work", AnyOwner: true}
 		wantRefused(t, c.meta.Drop(c.ctx, ref), amqp.ErrCondPreconditionFailed, "--now")
-		c.keep("work")
+		c.openQueue("work")
 		if err := c.meta.Idle(c.ctx, []uint64{queue.Sub}); err != nil {
 			t.Fatal(err)
 		}
-		if again := c.keep("work"); again.Sub != queue.Sub || c.machine().Epoch() != epoch {
-			t.Errorf("the capture changed: subscription %d at epoch %d, was %d at %d",
-				again.Sub, c.machine().Epoch(), queue.Sub, epoch)
+		if retry := c.openQueue("work"); retry.Sub != queue.Sub || c.machine().Epoch() != epoch {
+			t.Errorf("the interest changed: subscription %d at epoch %d, was %d at %d",
+				retry.Sub, c.machine().Epoch(), queue.Sub, epoch)
 		}
 		c.shards.setBusy(queue.Sub, false)
 		if err := c.meta.Drop(c.ctx, ref); err != nil {
 			t.Fatal(err)
 		}
-		c.gone(queue.Sub)
-		c.capturing("work", false)
+		c.awaitRemoved(queue.Sub)
+		c.wantQueue("work", false)
 	})
 }
 
 func TestAutoCreationDoesNotTakeOverAnOldBacklog(t *testing.T) {
-	inKeepingCluster(t, func(t *testing.T, c *cluster) {
-		old := c.keep("notify.a").Sub
+	inClusterWithQueues(t, func(t *testing.T, c *cluster) {
+		old := c.openQueue("notify.a").Sub
 		c.shards.setBusy(old, true)
 		c.setPolicy(model.Policy{})
 		_, err := c.autoCreate("notify.a")
 		wantRefused(t, err, amqp.ErrCondNotAllowed, "remove the old queue")
 		c.shards.setBusy(old, false)
-		c.gone(old)
+		c.awaitRemoved(old)
 		if _, err := c.autoCreate("notify.a"); err != nil {
 			t.Error(err)
 		}
@@ -314,16 +318,16 @@ func TestAutoCreationDoesNotTakeOverAnOldBacklog(t *testing.T) {
 
 // A partitioned router may not know a policy that declares a queue, and the queue exists only from its first use.
 func TestG02UnusedDeclaredQueueGetsItsGap(t *testing.T) {
-	inKeepingCluster(t, func(t *testing.T, c *cluster) {
-		c.keep("notify.other") // waits for a leader
+	inClusterWithQueues(t, func(t *testing.T, c *cluster) {
+		c.openQueue("notify.other") // waits for a leader
 		report := rpc.ReportLossRequest{Router: "edge", Incarnation: 1, Counts: []*pb.AddressCount{{Address: "notify.a", Messages: 3}}}
-		if err := tell(c.sim, c.client, rpc.OpIsolated, report); err != nil {
+		if err := send(c.sim, c.client, rpc.OpIsolated, report); err != nil {
 			t.Fatal(err)
 		}
-		if s, _ := c.machine().Subscription(c.keep("notify.a").Sub); s.loss().AtMost != 3 {
+		if s, _ := c.machine().Subscription(c.openQueue("notify.a").Sub); s.loss().AtMost != 3 {
 			t.Errorf("the queue's gap is %+v, want at most 3 messages", s.loss())
 		}
-		if got := c.keep("notify.a").Loss; got.AtMost != 3 {
+		if got := c.openQueue("notify.a").Loss; got.AtMost != 3 {
 			t.Errorf("a consumer's router learns the gap %+v, want at most 3 messages", got)
 		}
 	})

@@ -52,188 +52,196 @@ func (ql *quotaLedger) admitLimits(q *request, s *Subscription, wanted model.Lim
 	return limits, true
 }
 
-// reservation are what a user's operations on their way may take.
+// reservation is the quota that a user's pending operations may use.
 type reservation struct {
 	usage
-	ops     int // operations
+	ops     int // pending operations
 	waiters []func()
 }
 
-// pledge counts what an operation may take until the function that it returns is called.
-func (ql *quotaLedger) reserve(owner string, subs, bytes uint64) (over func()) {
+// reserve counts subscriptions and bytes against a user's caps until release is called.
+func (ql *quotaLedger) reserve(owner string, subs, bytes uint64) (release func()) {
 	if subs == 0 && bytes == 0 {
 		return func() {}
 	}
-	p := ql.reserved[owner]
-	if p == nil {
-		p = &reservation{}
-		ql.reserved[owner] = p
+	r := ql.reserved[owner]
+	if r == nil {
+		r = &reservation{}
+		ql.reserved[owner] = r
 	}
-	p.ops++
-	p.subs += subs
-	p.grow(bytes)
+	r.ops++
+	r.subs += subs
+	r.grow(bytes)
 	return func() {
-		p.ops--
-		p.subs -= subs
-		p.shrink(bytes)
-		if p.ops > 0 {
+		r.ops--
+		r.subs -= subs
+		r.shrink(bytes)
+		if r.ops > 0 {
 			return
 		}
 		delete(ql.reserved, owner)
-		for _, again := range p.waiters {
-			again()
+		for _, retry := range r.waiters {
+			retry()
 		}
 	}
 }
 
-func (p *reservation) wait(q *request, again func()) {
-	p.waiters = append(p.waiters, func() {
+// wait calls retry once all of the user's pending operations have been applied, unless the request is complete by then.
+func (r *reservation) wait(q *request, retry func()) {
+	r.waiters = append(r.waiters, func() {
 		if !q.answered {
-			again()
+			retry()
 		}
 	})
 }
 
-// minGrantBytes is what is worth having: less would not hold a message of some size, and who asked for more would lose all in silence.
+// minGrantBytes is the least max-bytes that a new subscription is reduced to. A smaller backlog could not hold one
+// large message, so the subscriber would lose messages instead of being refused.
 const minGrantBytes = 1 << 20
 
-// cutNew cuts a new subscription down to what its user's caps leave, or refuses it: if it is strict, also where it would only be cut. replaces is the one
-// that ends when it begins. It has again called, and returns false, if that can't be said yet.
-func (ql *quotaLedger) admitNew(q *request, c *pb.MetaCreate, strict bool, again func()) bool {
+// admitNew checks a new subscription against its owner's caps, and reduces c's max-bytes to what is left. If strict, it
+// refuses instead of reducing. The subscription that c replaces does not count. If admitNew returns false, it has
+// failed the request or will call retry later.
+func (ql *quotaLedger) admitNew(q *request, c *pb.MetaCreate, strict bool, retry func()) bool {
 	policy, _ := ql.machine.Policy()
 	owner, limits := c.Identity.Owner, limitsOf(c.Limits)
 	caps := policy.CapsFor(owner)
-	used, has := ql.machine.usageOf(owner), uint64(0)
+	used, inherited := ql.machine.usageOf(owner), uint64(0)
 	if old := ql.machine.sub(c.Replaces); old != nil && !old.State.ended() {
 		used.subs--
-		has = old.Limits.MaxBytes
+		inherited = old.Limits.MaxBytes
 	}
-	promised := ql.reserved[owner]
-	if promised != nil {
-		used = used.with(promised.usage)
+	pending := ql.reserved[owner]
+	if pending != nil {
+		used = used.plus(pending.usage)
 	}
-	gets := used.grant(caps, has, limits.MaxBytes)
+	granted := used.grant(caps, inherited, limits.MaxBytes)
 	var err *rpc.Error
 	switch {
 	case caps.MaxSubscriptions != model.Unlimited && used.subs >= caps.MaxSubscriptions:
-		err = refusal(amqp.ErrCondResourceLimitExceeded, "the user %q may have %d durable subscriptions (max-subscriptions of users in the policy), and has them", owner, caps.MaxSubscriptions)
-	case gets < limits.MaxBytes && (strict || gets < minGrantBytes):
-		err = ql.errUserBytes(owner, caps, gets)
+		err = refusal(amqp.ErrCondResourceLimitExceeded, "user %q has reached the limit of %d durable subscriptions (max-subscriptions under users in the policy)", owner, caps.MaxSubscriptions)
+	case granted < limits.MaxBytes && (strict || granted < minGrantBytes):
+		err = ql.errUserBytes(owner, caps, granted)
 	}
 	switch {
-	case promised != nil && (err != nil || gets < limits.MaxBytes):
-		promised.wait(q, again)
+	case pending != nil && (err != nil || granted < limits.MaxBytes):
+		pending.wait(q, retry)
 		return false
 	case err != nil:
 		q.fail(err)
 		return false
 	}
-	limits.MaxBytes = gets
+	limits.MaxBytes = granted
 	c.Limits = limits.Encode()
 	return true
 }
 
 func (ql *quotaLedger) errUserBytes(owner string, caps model.UserCaps, left uint64) *rpc.Error {
-	return refusal(amqp.ErrCondResourceLimitExceeded, "all backlogs of the user %q may have %d bytes together (max-bytes of users in the policy), of which %d are left for this one",
+	return refusal(amqp.ErrCondResourceLimitExceeded, "the backlogs of user %q are limited to %d bytes in total (max-bytes under users in the policy), of which %d are left for this one",
 		owner, caps.MaxBytes, left)
 }
 
-// cutTo cuts other limits for a subscription down to what its user's caps leave now.
+// capLimits reduces new limits for a subscription to what its owner's caps leave.
 func (ql *quotaLedger) capLimits(s *Subscription, limits model.Limits) model.Limits {
 	policy, _ := ql.machine.Policy()
 	used := ql.machine.usageOf(s.Identity.Owner)
 	if p := ql.reserved[s.Identity.Owner]; p != nil {
-		used = used.with(p.usage)
+		used = used.plus(p.usage)
 	}
 	limits.MaxBytes = used.grant(policy.CapsFor(s.Identity.Owner), s.Limits.MaxBytes, limits.MaxBytes)
 	return limits
 }
 
-// noRoom finds those deleted subscriptions that their users' caps leave no room for, the first ones first: who is there goes before who could come back.
+// overQuota returns the deleted subscriptions that must be purged, in the order given, for the rest to fit into their
+// owners' caps. Live subscriptions take precedence.
 func (ql *quotaLedger) overQuota(deleted []*Subscription) map[uint64]bool {
 	policy, _ := ql.machine.Policy()
-	with := map[string]usage{}
+	total := map[string]usage{}
 	for _, s := range deleted {
-		u, found := with[s.Identity.Owner]
+		u, found := total[s.Identity.Owner]
 		if !found {
 			u = ql.machine.usageOf(s.Identity.Owner)
 		}
 		u.add(s.Limits.MaxBytes)
-		with[s.Identity.Owner] = u
+		total[s.Identity.Owner] = u
 	}
-	none := map[uint64]bool{}
+	excess := map[uint64]bool{}
 	for _, s := range deleted {
-		if u := with[s.Identity.Owner]; u.above(policy.CapsFor(s.Identity.Owner)) {
-			none[s.ID] = true
+		if u := total[s.Identity.Owner]; u.exceeds(policy.CapsFor(s.Identity.Owner)) {
+			excess[s.ID] = true
 			u.remove(s.Limits.MaxBytes)
-			with[s.Identity.Owner] = u
+			total[s.Identity.Owner] = u
 		}
 	}
-	return none
+	return excess
 }
 
-// allowed is what the policy gives a subscription for what was asked for, beside what its user has else.
+// allowedLimits returns the limits that a subscription should have under the current policy and its owner's caps.
 func (ql *quotaLedger) allowedLimits(s *Subscription) model.Limits {
 	policy, _ := ql.machine.Policy()
 	limits, _ := resolveFor(policy, s.Address, s.requested(), s.policyQueue())
 	return ql.capLimits(s, limits)
 }
 
-// tooManyKept bounds the addresses that are made because somebody uses them: random ones must leave room for subscriptions.
+// checkQueueCount bounds the queues, which are created on first use, so that random addresses leave capacity for
+// subscriptions.
 func (ql *quotaLedger) checkQueueCount() *rpc.Error {
-	if n, most := ql.machine.usageOf(Operator).subs, max(ql.cfg.MaxSubscriptions/2, 1); int(n) >= most {
-		return refusal(amqp.ErrCondResourceLimitExceeded, "%d addresses are kept, and no more than %d are (half of limits.max-subscriptions)", n, most)
+	if n, limit := ql.machine.usageOf(Operator).subs, max(ql.cfg.MaxSubscriptions/2, 1); int(n) >= limit {
+		return refusal(amqp.ErrCondResourceLimitExceeded, "the cluster has %d queues and allows at most %d (half of limits.max-subscriptions)", n, limit)
 	}
 	return nil
 }
 
 func (ql *quotaLedger) errTooManySubscriptions() *rpc.Error {
-	return refusal(amqp.ErrCondResourceLimitExceeded, "the cluster has %d subscriptions, and takes no more than %d (limits.max-subscriptions)", ql.machine.count(), ql.cfg.MaxSubscriptions)
+	return refusal(amqp.ErrCondResourceLimitExceeded, "the cluster has %d subscriptions and allows at most %d (limits.max-subscriptions)", ql.machine.count(), ql.cfg.MaxSubscriptions)
 }
 
-// room says whether there is room for one more subscription. If there is none it refuses the request, or, if only those on their way
-// may leave none, has it look again when they are there: one of them may be the very same.
-func (ql *quotaLedger) admitToCluster(q *request, again func()) bool {
+// admitToCluster reports whether the cluster can take one more subscription. If the cluster is full, it fails the
+// request. If only pending creations may fill it, it calls retry later, because one of them may be the requested
+// subscription.
+func (ql *quotaLedger) admitToCluster(q *request, retry func()) bool {
 	switch n := ql.machine.count(); {
 	case n >= ql.cfg.MaxSubscriptions:
 		q.fail(ql.errTooManySubscriptions())
 	case n+len(ql.creating) >= ql.cfg.MaxSubscriptions:
-		ql.slotWaiters = append(ql.slotWaiters, again)
+		ql.slotWaiters = append(ql.slotWaiters, retry)
 	default:
 		return true
 	}
 	return false
 }
 
-// uncrowd has those look again that waited for room, when there is none or nobody else can take it.
+// wakeSlotWaiters retries the creations that wait in admitToCluster, once pending creations no longer affect the
+// result.
 func (ql *quotaLedger) wakeSlotWaiters() {
 	if len(ql.creating) > 0 && ql.machine.count() < ql.cfg.MaxSubscriptions {
 		return
 	}
-	crowd := ql.slotWaiters
+	waiters := ql.slotWaiters
 	ql.slotWaiters = nil
-	for _, again := range crowd {
-		again()
+	for _, retry := range waiters {
+		retry()
 	}
 }
 
-// maxSelectors is how many selectors the subscriptions on one address have at most: each is evaluated for each message.
+// maxSelectors bounds the distinct selectors on one address, because each is evaluated for every message.
 const maxSelectors = 250
 
-// selectable says whether a subscription may have its selector, and refuses the request if not.
+// admitSelector reports whether the address can take c's selector, and fails the request if not.
 func (ql *quotaLedger) admitSelector(q *request, c *pb.MetaCreate) bool {
 	if c.Selector == "" {
 		return true
 	}
-	has := ql.machine.selectors(c.Address)
-	for coming := range ql.creating {
-		if coming.Address == c.Address && coming.Selector != "" {
-			has[coming.Selector] = struct{}{}
+	selectors := ql.machine.selectors(c.Address)
+	for replacement := range ql.creating {
+		if replacement.Address == c.Address && replacement.Selector != "" {
+			selectors[replacement.Selector] = struct{}{}
 		}
 	}
-	if _, known := has[c.Selector]; known || len(has) < maxSelectors {
+	if _, known := selectors[c.Selector]; known || len(selectors) < maxSelectors {
 		return true
 	}
-	q.fail(refusal(amqp.ErrCondResourceLimitExceeded, "the subscriptions on %q have %d different selectors, and no more are taken: use one that is there, or an address for each kind of message", c.Address, len(has)))
+	q.fail(refusal(amqp.ErrCondResourceLimitExceeded, "the subscriptions on %q already have %d different selectors, which is the maximum; "+
+		"reuse one, or use a separate address for each kind of message", c.Address, len(selectors)))
 	return false
 }

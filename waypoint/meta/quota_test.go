@@ -22,14 +22,15 @@ func (c *cluster) capUsers(u model.UserPolicy) {
 	}
 }
 
-// Subscriptions of a user are made, changed and removed at once, by links and operators: the caps hold at any time, and what fits is taken.
-func TestTheCapsOfAUserHoldWhateverComesAtOnce(t *testing.T) {
+// Links and operators create, change and remove a user's subscriptions concurrently. The caps hold after every entry,
+// and no reservation leaks.
+func TestUserCapsUnderConcurrentRequests(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		c.capUsers(model.UserPolicy{Users: []model.UserRule{{Name: "anna", UserCaps: model.UserCaps{MaxSubscriptions: 20, MaxBytes: 100 * mib}}}})
 		c.mu.Lock()
 		c.after = func(m *Machine) {
 			if u := m.usageOf("anna"); u.subs > 20 || u.high > 0 || u.low > 100*mib {
-				t.Errorf("she has %d subscriptions, with %d bytes", u.subs, u.low)
+				t.Errorf("the user has %d subscriptions with %d bytes", u.subs, u.low)
 			}
 		}
 		c.mu.Unlock()
@@ -44,7 +45,7 @@ func TestTheCapsOfAUserHoldWhateverComesAtOnce(t *testing.T) {
 					case 0, 1:
 						in := attachRequest("l", "a", c.routers[0])
 						in.Identity, in.Limits = &pb.Identity{Owner: "anna", Name: name}, limits
-						ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
+						callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
 					case 2:
 						c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: name, Address: "a", Limits: limits})
 					case 3:
@@ -58,47 +59,48 @@ func TestTheCapsOfAUserHoldWhateverComesAtOnce(t *testing.T) {
 		wg.Wait()
 		last := attachRequest("last", "a", c.routers[0])
 		last.Limits.MaxBytes = 100 * mib
-		_, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, last)
+		_, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, last)
 		if u := c.machine().usageOf("anna"); u.subs < 20 && u.low <= 99*mib {
-			t.Errorf("she wants all that there is, and has %d subscriptions with %d bytes: %v", u.subs, u.low, err)
+			t.Errorf("a request for all free quota left the user with %d subscriptions and %d bytes: %v", u.subs, u.low, err)
 		}
 	})
 }
 
-// A link gets what is left, an operator hears what there is; what is given back goes to who asks next; another address takes its subscription's place.
-func TestWhatTheCapsOfAUserLeave(t *testing.T) {
+// A link's request is reduced to the free quota, while an operator's is refused. Released quota goes to the next
+// request, and a replacement inherits the quota of the subscription that it replaces.
+func TestUserCapsReduceLimits(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		rule := model.UserRule{Name: "anna", UserCaps: model.UserCaps{MaxBytes: 10 * mib}}
 		c.capUsers(model.UserPolicy{Users: []model.UserRule{rule}, DefaultUser: model.UserCaps{MaxSubscriptions: 3}})
 		open := func(name, address string, mibs uint64) (uint64, error) {
 			in := attachRequest(name, address, c.routers[0])
 			in.Limits.MaxBytes = mibs * mib
-			out, err := ask[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
+			out, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
 			if err != nil {
 				return 0, err
 			}
 			return out.Limits.MaxBytes / mib, nil
 		}
-		gets := func(name, address string, wants, want uint64) {
+		wantGrant := func(name, address string, requested, want uint64) {
 			t.Helper()
-			if got, err := open(name, address, wants); err != nil || got != want {
-				t.Errorf("%s asks for %d MiB and gets %d (%v), want %d", name, wants, got, err, want)
+			if got, err := open(name, address, requested); err != nil || got != want {
+				t.Errorf("%s requested %d MiB: got %d (%v), want %d", name, requested, got, err, want)
 			}
 		}
-		gets("one", "a", 7, 7)
+		wantGrant("one", "a", 7, 7)
 		_, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "op", Address: "a", Limits: model.Limits{MaxBytes: 4 * mib}})
-		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "10485760 bytes together (max-bytes of users in the policy), of which 3145728 are left")
-		gets("two", "a", 5, 3)
+		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "10485760 bytes in total (max-bytes under users in the policy), of which 3145728 are left")
+		wantGrant("two", "a", 5, 3)
 		_, err = open("three", "a", 1)
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "of which 0 are left")
-		gets("one", "b", 8, 7) // the one on a ends
+		wantGrant("one", "b", 8, 7) // replaces the subscription on a
 		_, err = c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "c/two", AnyOwner: true}, Limits: model.Limits{MaxBytes: 4 * mib}})
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "of which 3145728 are left")
 		if _, err := c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "c/one", AnyOwner: true}, Limits: model.Limits{MaxBytes: 6 * mib}}); err != nil {
 			t.Error(err)
 		}
-		gets("two", "a", 5, 4)
-		// What the policy says next holds for who comes. A lower cap takes nothing away; a higher one gives what was asked for.
+		wantGrant("two", "a", 5, 4)
+		// A lower cap shrinks no subscription. A higher one grants what was requested.
 		for _, step := range []struct{ cap, one, two uint64 }{{1, 6, 4}, {20, 6, 5}} {
 			rule.MaxBytes = step.cap * mib
 			next := model.Policy{UserPolicy: model.UserPolicy{Users: []model.UserRule{rule}, DefaultUser: model.UserCaps{MaxSubscriptions: 3}}}
@@ -107,12 +109,12 @@ func TestWhatTheCapsOfAUserLeave(t *testing.T) {
 				t.Fatal(err)
 			}
 			c.capUsers(next.UserPolicy)
-			gives := Follow(&next, list.Subscriptions)
-			c.until(fmt.Sprintf("the subscriptions have followed a cap of %d MiB", step.cap), func() bool {
+			preview := PreviewLimits(&next, list.Subscriptions)
+			c.until(fmt.Sprintf("the limits are adjusted to a cap of %d MiB", step.cap), func() bool {
 				one, _ := c.machine().find(&pb.Identity{ContainerId: "c", LinkName: "one"})
 				two, _ := c.machine().find(&pb.Identity{ContainerId: "c", LinkName: "two"})
 				for i := range list.Subscriptions {
-					if s := c.machine().sub(list.Subscriptions[i].ID); s != nil && s.State == Active && s.Limits != gives[i] {
+					if s := c.machine().sub(list.Subscriptions[i].ID); s != nil && s.State == Active && s.Limits != preview[i] {
 						return false
 					}
 				}
@@ -124,15 +126,15 @@ func TestWhatTheCapsOfAUserLeave(t *testing.T) {
 			if i < 3 && err != nil {
 				t.Error(err)
 			} else if i == 3 {
-				wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, `the user "bela" may have 3 durable subscriptions`)
+				wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, `user "bela" has reached the limit of 3 durable subscriptions`)
 			}
 		}
 	})
 }
 
-// What was deleted and can come back counts to a user's caps: it goes for good when there is no room for it any more, the first one first. Who comes back has all its
-// limits, or stays away.
-func TestDeletedSubscriptionsAreWithinTheCapsOfAUser(t *testing.T) {
+// Deleted subscriptions are purged, oldest first, when their owner needs the quota. An undelete restores the full
+// limits or fails.
+func TestUserCapsPurgeDeletedSubscriptions(t *testing.T) {
 	inCluster(t, 1, func(c *Config) { c.UndeleteWindow = 10 * time.Minute }, func(t *testing.T, c *cluster) {
 		c.capUsers(model.UserPolicy{DefaultUser: model.UserCaps{MaxBytes: 10 * mib}})
 		create := func(name string, mibs uint64) {
@@ -154,7 +156,7 @@ func TestDeletedSubscriptionsAreWithinTheCapsOfAUser(t *testing.T) {
 			}
 			return names
 		}
-		c.until("the oldest is gone for good", func() bool { return fmt.Sprint(deleted()) == "[two three]" })
+		c.until("the oldest deleted subscription is purged", func() bool { return fmt.Sprint(deleted()) == "[two three]" })
 		if _, err := c.meta.Undelete(c.ctx, UndeleteRequest{Ref: Ref{Name: "two", Owner: "anna"}}); err != nil {
 			t.Error(err)
 		}

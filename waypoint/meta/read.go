@@ -15,7 +15,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// Subscription finds a subscription by its id.
+// Subscription returns a copy of the subscription with the given ID.
 func (m *Machine) Subscription(id uint64) (Subscription, bool) {
 	if s := m.sub(id); s != nil {
 		return *s, true
@@ -23,28 +23,30 @@ func (m *Machine) Subscription(id uint64) (Subscription, bool) {
 	return Subscription{}, false
 }
 
-// sub is the subscription itself, which is never changed, only replaced; nil if there is none.
+// sub returns the subscription with the given ID, or nil. The result is immutable: Apply replaces it instead of
+// changing it.
 func (m *Machine) sub(id uint64) *Subscription {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.subs[id]
 }
 
-// find also finds the one that will take these names over when it is active.
-func (m *Machine) find(i *pb.Identity) (has, coming *Subscription) {
+// find returns the subscription that has an identity's name, whoever owns it, and the one that is being created to
+// replace it. Either may be nil.
+func (m *Machine) find(i *pb.Identity) (current, replacement *Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	k := nameKeyOf(i)
 	if id, ok := m.names[k]; ok {
-		has = m.subs[id]
+		current = m.subs[id]
 	}
 	if id, ok := m.replacements[k]; ok {
-		coming = m.subs[id]
+		replacement = m.subs[id]
 	}
-	return has, coming
+	return current, replacement
 }
 
-// listSubscriptions lists at most limit subscriptions with higher ids than after, by id.
+// listSubscriptions returns at most limit subscriptions with IDs above after, in order.
 func (m *Machine) listSubscriptions(after uint64, limit int) []Subscription {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -62,14 +64,14 @@ func (m *Machine) listSubscriptions(after uint64, limit int) []Subscription {
 	return list
 }
 
-// ids lists all subscriptions.
+// ids returns the IDs of all subscriptions, in order.
 func (m *Machine) ids() []uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return slices.Sorted(maps.Keys(m.subs))
 }
 
-// countByState says how many subscriptions there are in each state.
+// countByState returns the number of subscriptions in each state.
 func (m *Machine) countByState() map[State]int {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -80,14 +82,14 @@ func (m *Machine) countByState() map[State]int {
 	return counts
 }
 
-// count is how many subscriptions there are; what may come back does not keep anybody out.
+// count returns the number of subscriptions that count against Config.MaxSubscriptions, which deleted ones do not.
 func (m *Machine) count() int {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return len(m.subs) - len(m.deleted)
 }
 
-// Epoch is the index of the last entry that changed captures or policy.
+// Epoch returns the index of the last entry that changed an interest or the policy.
 func (m *Machine) Epoch() uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -101,21 +103,21 @@ func (m *Machine) isSeeded() bool {
 	return m.header.Seeded
 }
 
-// Policy is the policy in force, and the same as JSON. Neither may be changed.
+// Policy returns the policy in force and its encoding. The caller must not modify either.
 func (m *Machine) Policy() (*model.Policy, []byte) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.policy, m.encodedPolicy
 }
 
-// Slots says which shard has which addresses. All are 0 until the cluster is seeded.
+// Slots returns the shard of each address slot. All are 0 until the cluster is seeded.
 func (m *Machine) Slots() Slots {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.slots
 }
 
-// shard is the shard that has an address.
+// shard returns the shard that stores an address.
 func (m *Machine) shard(address string) uint32 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -128,7 +130,7 @@ func (m *Machine) interestCount() int {
 	return len(m.interests)
 }
 
-// listRouters lists all incarnations of routers that are known.
+// listRouters returns copies of the records of all router incarnations, in order.
 func (m *Machine) listRouters() []*pb.MetaRouterRecord {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -139,7 +141,7 @@ func (m *Machine) listRouters() []*pb.MetaRouterRecord {
 	return list
 }
 
-// superseded says whether a later incarnation of the same router is known.
+// superseded reports whether a later incarnation of the same router is known.
 func (m *Machine) superseded(h routerID) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -155,48 +157,48 @@ func (m *Machine) supersededLocked(h routerID) bool {
 	return false
 }
 
-// deadRouters lists those of these incarnations that have no lease and will not get one again without registering anew.
-func (m *Machine) deadRouters(list []rpc.RouterIncarnation) (gone []rpc.RouterIncarnation) {
+// deadRouters returns those of the incarnations that hold no lease and cannot get one without registering again.
+func (m *Machine) deadRouters(list []rpc.RouterIncarnation) (dead []rpc.RouterIncarnation) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	for _, i := range list {
 		h := (routerID{i.Router, i.Incarnation})
 		if r := m.routers[h]; r == nil || r.LostIndex != 0 || m.supersededLocked(h) {
-			gone = append(gone, i)
+			dead = append(dead, i)
 		}
 	}
-	return gone
+	return dead
 }
 
-// lossTotals is how many messages routers have reported to have let through without a lease, in how many reports.
+// lossTotals returns how many unstored publishes the routers have reported, and in how many reports.
 func (m *Machine) lossTotals() (messages, reports uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.header.LossMessages, m.header.LossReports
 }
 
-// interestDelta is what a router must learn to be at epoch.
+// interestDelta holds the changes that bring a router to epoch. If full is set, they replace the router's state.
 type interestDelta struct {
 	epoch       uint64
 	full        bool
 	add, remove []string
-	queues      []string // as add, of kept addresses
-	policy      []byte   // nil: as before
+	queues      []string // like add, for addresses that are queues
+	policy      []byte   // nil if unchanged
 }
 
-// include adds what has become of an address.
-func (d *interestDelta) include(address string, c *pb.MetaInterestRecord) {
+// include adds the current state of an address, whose interest may be nil.
+func (d *interestDelta) include(address string, interest *pb.MetaInterestRecord) {
 	switch {
-	case c == nil:
+	case interest == nil:
 		d.remove = append(d.remove, address)
-	case c.Queues > 0:
+	case interest.Queues > 0:
 		d.queues = append(d.queues, address)
 	default:
 		d.add = append(d.add, address)
 	}
 }
 
-// deltaSince says what has changed since an epoch; everything, if that is 0 or too long ago.
+// deltaSince returns the changes since an epoch, or the full state if the epoch is 0 or too old.
 func (m *Machine) deltaSince(epoch uint64) interestDelta {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -222,8 +224,8 @@ func (m *Machine) deltaSince(epoch uint64) interestDelta {
 	return d
 }
 
-// ended lists those of ids that are over: made by an entry that is applied here, and not there any more. What a later entry
-// may have made is not known to be over.
+// ended returns those IDs whose subscriptions are gone for good: created by an applied entry, and no longer present. An
+// ID from a later entry is not included, because that subscription may yet appear.
 func (m *Machine) ended(ids []uint64) []uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -242,7 +244,7 @@ func (m *Machine) listUnfinished() []uint64 {
 	return slices.Sorted(maps.Keys(m.unfinished))
 }
 
-// expired lists the subscriptions whose time is over at now.
+// expired returns the subscriptions whose deadline has passed at the elapsed time now.
 func (m *Machine) expired(now int64, timeline *clustertime.Timeline) []uint64 {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -262,7 +264,7 @@ func (m *Machine) expired(now int64, timeline *clustertime.Timeline) []uint64 {
 	return list
 }
 
-// Named finds a subscription as an operator names it, or the first of those that are called so.
+// Named returns the subscription that an operator's reference selects, or the first if it selects several.
 func (m *Machine) Named(ref Ref) (Subscription, bool) {
 	if ref.ID != 0 {
 		return m.Subscription(ref.ID)
@@ -275,13 +277,14 @@ func (m *Machine) Named(ref Ref) (Subscription, bool) {
 	return Subscription{}, false
 }
 
-// findByName lists the subscriptions that are called so, by id. Those named by a link need a look at all.
+// findByName returns the subscriptions that are displayed with the given name. Finding one that is identified by
+// container-id and link name scans all subscriptions.
 func (m *Machine) findByName(name string) []*Subscription {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	var list []*Subscription
-	for _, kept := range []bool{false, true} {
-		if id, ok := m.names[nameKey{name: name, queue: kept}]; ok {
+	for _, queue := range []bool{false, true} {
+		if id, ok := m.names[nameKey{name: name, queue: queue}]; ok {
 			list = append(list, m.subs[id])
 		}
 	}
@@ -318,7 +321,7 @@ func (m *Machine) allowsQueue(s *Subscription) bool {
 	return s.queueAllowedBy(policy)
 }
 
-// orphanCount counts the addresses that were kept, and still have messages or receivers.
+// orphanCount returns the number of queues that the policy no longer allows, but that still have messages or consumers.
 func (m *Machine) orphanCount() (n int) {
 	policy, _ := m.Policy()
 	m.mu.RLock()
@@ -331,7 +334,7 @@ func (m *Machine) orphanCount() (n int) {
 	return n
 }
 
-// queuesNotAllowedBy lists the kept addresses that a policy does not keep.
+// queuesNotAllowedBy returns the queues in service that policy does not allow.
 func (m *Machine) queuesNotAllowedBy(policy *model.Policy) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -343,7 +346,7 @@ func (m *Machine) queuesNotAllowedBy(policy *model.Policy) (list []*Subscription
 	return list
 }
 
-// withLossFrom lists the subscriptions that any incarnation of a router may have let messages past.
+// withLossFrom returns the subscriptions that have a partition loss from any incarnation of a router.
 func (m *Machine) withLossFrom(router string) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -357,8 +360,8 @@ func (m *Machine) withLossFrom(router string) (list []*Subscription) {
 	return list
 }
 
-// withLossFor lists the subscriptions with a gap that a router must know of: those that it has or had a link to, and all
-// queues.
+// withLossFor returns the subscriptions with a partition loss that a router must know of: those that it has or had a
+// link to, and all queues.
 func (m *Machine) withLossFor(h routerID) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -378,7 +381,7 @@ func (m *Machine) withLossFor(h routerID) (list []*Subscription) {
 	return slices.AppendSeq(list, maps.Values(queues))
 }
 
-// totalLoss sums up what subscriptions may have missed, and counts those for which that is not known yet.
+// totalLoss sums the partition losses of all subscriptions, and counts the subscriptions whose loss is still unknown.
 func (m *Machine) totalLoss() (atMost uint64, unknown int) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -392,18 +395,18 @@ func (m *Machine) totalLoss() (atMost uint64, unknown int) {
 	return atMost, unknown
 }
 
-// selectors are those of the subscriptions on an address.
+// selectors returns the distinct selectors of the subscriptions on an address.
 func (m *Machine) selectors(address string) map[string]struct{} {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	has := map[string]struct{}{}
+	selectors := map[string]struct{}{}
 	for selector := range m.selectorCounts[address] {
-		has[selector] = struct{}{}
+		selectors[selector] = struct{}{}
 	}
-	return has
+	return selectors
 }
 
-// deletedSubs lists the subscriptions that can come back, those first that were deleted first.
+// deletedSubs returns the subscriptions that can be restored, in the order of their deletion.
 func (m *Machine) deletedSubs() []*Subscription {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -417,7 +420,7 @@ func (m *Machine) deletedSubs() []*Subscription {
 	return list
 }
 
-// usageOf is what a user's subscriptions take.
+// usageOf returns what a user's subscriptions count against the user's caps.
 func (m *Machine) usageOf(owner string) usage {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

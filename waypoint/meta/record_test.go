@@ -14,7 +14,7 @@ import (
 // storedRecords returns a state that has a record of every kind.
 func storedRecords(t testing.TB) map[string]string {
 	l := newLog(t)
-	l.entry(registerOp(testRouter), expireLeaseOp(testRouter))
+	l.applyAll(registerOp(testRouter), expireLeaseOp(testRouter))
 	l.active("orders", "a")
 	return l.state.m
 }
@@ -121,11 +121,11 @@ func FuzzRecords(f *testing.F) {
 		}
 		state := newMemory()
 		a.write(state)
-		again := NewMachine(MachineConfig{State: state})
-		if err := again.Restore(); err != nil {
+		retry := NewMachine(MachineConfig{State: state})
+		if err := retry.Restore(); err != nil {
 			t.Fatal(err)
 		}
-		if got, want := dump(t, again), dump(t, m); got != want {
+		if got, want := dump(t, retry), dump(t, m); got != want {
 			t.Fatalf("round trip:\n%s\nwant:\n%s", got, want)
 		}
 	})

@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
 )
 
-// replica is a cluster of one node: its real log and state on a disk in memory.
+// replica is a one-node cluster with a real log and state, on an in-memory disk.
 type replica struct {
 	t       *testing.T
 	fabric  *rpctest.Fabric
@@ -50,7 +50,7 @@ func openReplica(t *testing.T, fs *storagetest.FS) *replica {
 		t.Fatal(err)
 	}
 	r.meta = Client{r.hub}
-	l, err := NewLeader(Config{Machine: r.machine, Group: group, Hub: OnHub(r.hub), Shards: someShards{}, Seed: Seed{Shards: 3}})
+	l, err := NewLeader(Config{Machine: r.machine, Group: group, Hub: OnHub(r.hub), Shards: stubShards{}, Seed: Seed{Shards: 3}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -76,18 +76,17 @@ func (r *replica) close() {
 	r.fabric.Close()
 }
 
-// someShards do whatever they are asked.
-type someShards struct{}
+// stubShards accepts every operation.
+type stubShards struct{}
 
-func (someShards) Change(context.Context, uint32, rpc.UpdateCursorsRequest) ([]rpc.CursorRefusal, error) {
+func (stubShards) Change(context.Context, uint32, rpc.UpdateCursorsRequest) ([]rpc.CursorRefusal, error) {
 	return nil, nil
 }
-func (someShards) Stats(context.Context, uint32, []uint64) ([]rpc.CursorStats, error) {
+func (stubShards) Stats(context.Context, uint32, []uint64) ([]rpc.CursorStats, error) {
 	return nil, nil
 }
 
-// TestG01SubscriptionsSurvivePowerLoss: what was answered is there after the only node has lost power, whether its state was on disk
-// or is made again from the log.
+// Acknowledged subscriptions survive a power loss, whether the state was flushed or is replayed from the log.
 func TestG01SubscriptionsSurvivePowerLoss(t *testing.T) {
 	for _, flushed := range []bool{false, true} {
 		t.Run(fmt.Sprint("flushed ", flushed), func(t *testing.T) {
@@ -114,12 +113,12 @@ func TestG01SubscriptionsSurvivePowerLoss(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			killed := fs.Crash(0, 1) // nothing that was not synced is left
+			killed := fs.Crash(0, 1) // drops everything that was not synced
 			r.close()
 
-			again := openReplica(t, killed)
-			defer again.close()
-			list, err := again.meta.List(ctx, ListRequest{AnyOwner: true})
+			retry := openReplica(t, killed)
+			defer retry.close()
+			list, err := retry.meta.List(ctx, ListRequest{AnyOwner: true})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -130,13 +129,13 @@ func TestG01SubscriptionsSurvivePowerLoss(t *testing.T) {
 				}
 			}
 			if active != 19 {
-				t.Errorf("%d of 19 are there: %+v", active, list)
+				t.Errorf("got %d active subscriptions, want 19: %+v", active, list)
 			}
-			if err := again.machine.checkInvariants(); err != nil {
+			if err := retry.machine.checkInvariants(); err != nil {
 				t.Error(err)
 			}
-			if info, err := again.meta.Create(ctx, CreateRequest{Owner: "anna", Name: "1", Address: "t/1"}); err != nil || info.ID != ids[1] {
-				t.Errorf("%+v %v, want the subscription %d", info, err, ids[1])
+			if info, err := retry.meta.Create(ctx, CreateRequest{Owner: "anna", Name: "1", Address: "t/1"}); err != nil || info.ID != ids[1] {
+				t.Errorf("got %+v, %v, want subscription %d", info, err, ids[1])
 			}
 		})
 	}

@@ -108,7 +108,7 @@ func (c *controller) dispatch(q *request) {
 	case rpc.OpRemove:
 		decode(q, c.links.remove)
 	case rpc.OpLeave:
-		decode(q, c.links.leave)
+		decode(q, c.links.detach)
 	case rpc.OpHeld:
 		decode(q, func(q *request, in *rpc.FindEndedRequest) {
 			q.respond(rpc.FindEndedResponse{Ended: c.machine.ended(in.Subs)})

@@ -14,13 +14,15 @@ type shardCaller struct {
 	queues map[uint32]*shardQueue
 }
 
-func newShardCaller(e *env) *shardCaller {
-	return &shardCaller{env: e, queues: map[uint32]*shardQueue{}}
+func newShardCaller(queue *env) *shardCaller {
+	return &shardCaller{env: queue, queues: map[uint32]*shardQueue{}}
 }
 
-// shardQueue gathers what one shard is to do. One call is under way at a time, with everything that had come up before it: so
-// the shard commits many cursors in one entry. But for limits: a change of policy may change all of them, and each may have a backlog cut down,
-// so there are few in one call, and nothing else waits for them.
+// shardQueue holds the operations for one shard. One call is in flight at a time and carries everything queued before
+// it, so that the shard commits many cursors in one entry.
+//
+// Changes of limits are queued separately, and each call takes only a few. A policy change may affect every cursor and
+// trim every backlog, and other operations must not wait behind that.
 type shardQueue struct {
 	shard    uint32
 	ops      []shardOp
@@ -30,7 +32,9 @@ type shardQueue struct {
 	retryAt  time.Time
 }
 
-// shardOp is one of start, end, idle (end it if nobody is there), empty (end it if nothing is kept) and limits. done is called when the shard has it, or refuses it for good.
+// shardOp is one operation on a cursor; exactly one of the fields before done is set. endIfIdle requires that the
+// cursor has neither links nor a backlog, endIfEmpty only the latter. done is called when the shard has applied the
+// operation, or has refused it for good.
 type shardOp struct {
 	start      *rpc.StartCursor
 	end        uint64
@@ -40,7 +44,7 @@ type shardOp struct {
 	done       func(refusal *rpc.Error)
 }
 
-// Bounds of one call.
+// Bounds of one call to a shard.
 const (
 	maxOpsPerCall    = 1000
 	maxLimitsPerCall = 100
@@ -58,48 +62,48 @@ func (sc *shardCaller) add(shard uint32, op shardOp) {
 	queue.add(op)
 }
 
-func (e *shardQueue) add(list ...shardOp) {
-	for _, x := range list {
-		if x.limits != nil {
-			e.limits = append(e.limits, x)
+func (queue *shardQueue) add(list ...shardOp) {
+	for _, o := range list {
+		if o.limits != nil {
+			queue.limits = append(queue.limits, o)
 		} else {
-			e.ops = append(e.ops, x)
+			queue.ops = append(queue.ops, o)
 		}
 	}
 }
 
-// nextBatch takes out what goes into one call.
-func (e *shardQueue) nextBatch() []shardOp {
+// nextBatch removes and returns the operations for the next call.
+func (queue *shardQueue) nextBatch() []shardOp {
 	n, size := 0, 0
-	for n < len(e.ops) && n < maxOpsPerCall && size < maxCallBytes {
-		size += e.ops[n].size()
+	for n < len(queue.ops) && n < maxOpsPerCall && size < maxCallBytes {
+		size += queue.ops[n].size()
 		n++
 	}
-	m := min(len(e.limits), maxLimitsPerCall)
-	batch := slices.Concat(e.ops[:n], e.limits[:m])
-	e.ops, e.limits = e.ops[n:], e.limits[m:]
+	m := min(len(queue.limits), maxLimitsPerCall)
+	batch := slices.Concat(queue.ops[:n], queue.limits[:m])
+	queue.ops, queue.limits = queue.ops[n:], queue.limits[m:]
 	return batch
 }
 
-func (x *shardOp) sub() uint64 {
+func (o *shardOp) sub() uint64 {
 	switch {
-	case x.start != nil:
-		return x.start.Sub
-	case x.limits != nil:
-		return x.limits.Sub
+	case o.start != nil:
+		return o.start.Sub
+	case o.limits != nil:
+		return o.limits.Sub
 	}
-	return x.end + x.endIfIdle + x.endIfEmpty
+	return o.end + o.endIfIdle + o.endIfEmpty
 }
 
-// size is about what it takes in a request.
-func (x *shardOp) size() int {
-	if x.limits != nil {
-		return 256 + len(x.limits.Name)
+// size estimates the operation's encoded size in bytes.
+func (o *shardOp) size() int {
+	if o.limits != nil {
+		return 256 + len(o.limits.Name)
 	}
-	if x.start == nil {
+	if o.start == nil {
 		return 128
 	}
-	return 256 + len(x.start.Address) + len(x.start.Selector) + len(x.start.Owner) + len(x.start.Name)
+	return 256 + len(o.start.Address) + len(o.start.Selector) + len(o.start.Owner) + len(o.start.Name)
 }
 
 // flush starts a call to every shard that has operations queued and no call in flight. It returns the time of the next
@@ -117,50 +121,50 @@ func (sc *shardCaller) flush(now time.Time) (next time.Time) {
 	return next
 }
 
-func (sc *shardCaller) call(e *shardQueue) {
-	var c rpc.UpdateCursorsRequest
-	batch := e.nextBatch()
+func (sc *shardCaller) call(queue *shardQueue) {
+	var request rpc.UpdateCursorsRequest
+	batch := queue.nextBatch()
 	for i := range batch {
-		switch x := &batch[i]; {
-		case x.start != nil:
-			c.Start = append(c.Start, *x.start)
-		case x.limits != nil:
-			c.Limits = append(c.Limits, *x.limits)
-		case x.endIfIdle != 0:
-			c.EndIdle = append(c.EndIdle, x.endIfIdle)
-		case x.endIfEmpty != 0:
-			c.EndEmpty = append(c.EndEmpty, x.endIfEmpty)
+		switch o := &batch[i]; {
+		case o.start != nil:
+			request.Start = append(request.Start, *o.start)
+		case o.limits != nil:
+			request.Limits = append(request.Limits, *o.limits)
+		case o.endIfIdle != 0:
+			request.EndIdle = append(request.EndIdle, o.endIfIdle)
+		case o.endIfEmpty != 0:
+			request.EndEmpty = append(request.EndEmpty, o.endIfEmpty)
 		default:
-			c.End = append(c.End, x.end)
+			request.End = append(request.End, o.end)
 		}
 	}
-	e.inFlight = true
+	queue.inFlight = true
 	sc.loop.Go(func() {
 		ctx, cancel := context.WithTimeout(sc.loop.Context(), callTimeout)
 		defer cancel()
-		refused, err := sc.cfg.Shards.Change(ctx, e.shard, c)
-		sc.loop.Post(func() { sc.callDone(e, batch, refused, err) })
+		refused, err := sc.cfg.Shards.Change(ctx, queue.shard, request)
+		sc.loop.Post(func() { sc.callDone(queue, batch, refused, err) })
 	})
 }
 
-func (sc *shardCaller) callDone(e *shardQueue, batch []shardOp, refused []rpc.CursorRefusal, err error) {
-	e.inFlight = false
+func (sc *shardCaller) callDone(queue *shardQueue, batch []shardOp, refused []rpc.CursorRefusal, err error) {
+	queue.inFlight = false
 	if err != nil {
-		if e.failures == 0 {
-			sc.log.Warn("a shard can't be reached for changes of subscriptions; trying on", "shard", e.shard, "error", err)
+		if queue.failures == 0 {
+			sc.log.Warn("cannot reach a shard to update subscriptions; retrying", "shard", queue.shard, "error", err)
 		}
-		wait := min(time.Second, 50*time.Millisecond<<min(e.failures, 5))
-		e.failures++
-		e.add(batch...) // a subscription has one at a time, so their order means nothing
-		e.retryAt = time.Now().Add(wait)
+		backoff := min(time.Second, 50*time.Millisecond<<min(queue.failures, 5))
+		queue.failures++
+		queue.add(batch...) // order is irrelevant, since a subscription has one operation at a time
+		queue.retryAt = time.Now().Add(backoff)
 		return
 	}
-	e.failures = 0
+	queue.failures = 0
 	refusals := make(map[uint64]*rpc.Error, len(refused))
 	for i := range refused {
 		refusals[refused[i].Sub] = &refused[i].Error
 	}
-	for _, x := range batch {
-		x.done(refusals[x.sub()])
+	for _, o := range batch {
+		o.done(refusals[o.sub()])
 	}
 }

@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// A call that is too large would fail again and again, and no subscription of the shard would come or go.
-func TestErrandsFitIntoACall(t *testing.T) {
+// An oversized call would fail forever and block every later operation on the shard.
+func TestShardOpsFitIntoOneCall(t *testing.T) {
 	var e shardQueue
 	for range maxOpsPerCall {
 		e.add(shardOp{start: &rpc.StartCursor{Address: strings.Repeat("a", maxNameBytes), Selector: strings.Repeat("<", selector.MaxLength), Name: "n"}})
@@ -21,7 +21,7 @@ func TestErrandsFitIntoACall(t *testing.T) {
 			c.Start = append(c.Start, *x.start)
 		}
 		if body, err := json.Marshal(c); err != nil || len(body) > rpc.MaxPacketBytes-1024 {
-			t.Fatalf("a call of %d bytes, %v; %d are allowed", len(body), err, rpc.MaxPacketBytes)
+			t.Fatalf("got a call of %d bytes, %v; the maximum is %d", len(body), err, rpc.MaxPacketBytes)
 		}
 	}
 }

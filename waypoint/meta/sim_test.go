@@ -20,8 +20,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
 )
 
-// sim is a cluster in one synctest bubble: some nodes that replicate meta by a consensus that is a mutex and some delays,
-// shards that are maps, and a network that can be told to misbehave.
+// sim is a simulated cluster in a synctest bubble. Consensus is a mutex and random delays, the shards are maps, and the
+// network can inject faults.
 type sim struct {
 	t      *testing.T
 	fabric *rpctest.Fabric
@@ -31,21 +31,21 @@ type sim struct {
 	wg     sync.WaitGroup
 	shards *simShards
 	nodes  []*simNode
-	config func(*Config) // changes the leaders' configuration
+	config func(*Config) // if set, modifies each leader's configuration
 
-	mu     sync.Mutex
-	rnd    *rand.Rand
-	index  uint64
-	term   uint64
-	turn   uint64
-	leader *simNode // whom a majority takes for the leader; nil: nobody
-	flying []*flight
-	commit time.Duration  // the longest that a commit takes
-	after  func(*Machine) // if set, looks at each replica after each entry
+	mu       sync.Mutex
+	rnd      *rand.Rand
+	index    uint64
+	term     uint64
+	epoch    uint64
+	leader   *simNode // the quorum's leader, or nil
+	inFlight []*simProposal
+	commit   time.Duration  // maximum commit latency
+	after    func(*Machine) // if set, is called for each replica after each entry
 }
 
-// flight is a command that was handed to the consensus.
-type flight struct {
+// simProposal is a command in flight.
+type simProposal struct {
 	data    []byte
 	result  *applyResult
 	decided bool
@@ -67,7 +67,7 @@ func newSim(t *testing.T, seed uint64, config func(*Config)) *sim {
 	return s
 }
 
-// close ends everything and waits for it.
+// close stops the simulation and waits for its goroutines.
 func (s *sim) close() {
 	s.cancel()
 	for _, n := range s.nodes {
@@ -78,7 +78,7 @@ func (s *sim) close() {
 	s.fabric.Close()
 }
 
-// within is a random time below max.
+// within returns a random duration below max.
 func (s *sim) within(max time.Duration) time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -97,7 +97,7 @@ func (s *sim) pick(n int) int {
 	return s.rnd.IntN(n)
 }
 
-// simNode is one replica of meta: its Group, its Machine and its Leader.
+// simNode is one replica of meta. It implements Group.
 type simNode struct {
 	sim     *sim
 	name    string
@@ -106,8 +106,8 @@ type simNode struct {
 	state   *memory
 	ended   chan struct{}
 
-	told  raft.Leadership // guarded by sim.mu: what it believes
-	watch chan raft.Leadership
+	leadership raft.Leadership // the node's view of the leadership; guarded by sim.mu
+	watch      chan raft.Leadership
 }
 
 func (s *sim) newNode(name string) *simNode {
@@ -137,57 +137,57 @@ func (s *sim) hub(name string) *rpc.Hub {
 	return h
 }
 
-// elect makes n the leader. The old one hears of it after some time only; what it had in flight the new one may have, as
-// far as it likes but in order.
-func (s *sim) elect(n *simNode, oldHears time.Duration) {
+// elect makes n the leader. The old leader learns of it after noticeDelay. A random prefix of its proposals in flight
+// is committed.
+func (s *sim) elect(n *simNode, noticeDelay time.Duration) {
 	s.mu.Lock()
 	old := s.leader
 	s.leader = nil
-	for _, f := range s.flying {
+	for _, f := range s.inFlight {
 		if f.decided = true; s.rnd.IntN(2) == 0 {
 			break
 		}
 		s.applyLocked(f)
 	}
-	for _, f := range s.flying {
+	for _, f := range s.inFlight {
 		f.decided = true
 	}
-	s.flying = nil
+	s.inFlight = nil
 	s.term++
-	s.turn++
+	s.epoch++
 	s.leader = n
-	now := raft.Leadership{Leader: true, Term: s.term, Epoch: s.turn, LeaderNode: n.name}
-	n.told = now
+	now := raft.Leadership{Leader: true, Term: s.term, Epoch: s.epoch, LeaderNode: n.name}
+	n.leadership = now
 	n.watch <- now
 	s.mu.Unlock()
 	if old == nil || old == n {
 		return
 	}
 	s.wg.Go(func() {
-		time.Sleep(oldHears)
+		time.Sleep(noticeDelay)
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		if s.leader != old {
-			old.told = raft.Leadership{LeaderNode: n.name, Term: s.term}
-			old.watch <- old.told
+			old.leadership = raft.Leadership{LeaderNode: n.name, Term: s.term}
+			old.watch <- old.leadership
 		}
 	})
 }
 
-// depose leaves the cluster without a leader, as one without a majority is.
+// depose leaves the cluster without a leader, as after the loss of its quorum.
 func (s *sim) depose() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, f := range s.flying {
+	for _, f := range s.inFlight {
 		f.decided = true
 	}
-	s.flying = nil
-	s.leader.told = raft.Leadership{Term: s.term}
-	s.leader.watch <- s.leader.told
+	s.inFlight = nil
+	s.leader.leadership = raft.Leadership{Term: s.term}
+	s.leader.watch <- s.leader.leadership
 	s.leader = nil
 }
 
-func (s *sim) applyLocked(f *flight) {
+func (s *sim) applyLocked(f *simProposal) {
 	s.index++
 	for _, n := range s.nodes {
 		r := n.machine.apply(n.state, s.index, time.Now().UnixMilli(), nil, f.data)
@@ -201,28 +201,28 @@ func (s *sim) applyLocked(f *flight) {
 	}
 }
 
-func (n *simNode) Propose(turn uint64, data []byte, done func(any, error)) {
+func (n *simNode) Propose(epoch uint64, data []byte, done func(any, error)) {
 	s := n.sim
-	f := &flight{data: data, done: done}
+	f := &simProposal{data: data, done: done}
 	s.mu.Lock()
-	if !n.told.Leader || n.told.Epoch != turn {
+	if !n.leadership.Leader || n.leadership.Epoch != epoch {
 		s.mu.Unlock()
 		done(nil, raft.ErrNotLeader)
 		return
 	}
-	if s.leader != n { // it does not know yet: nobody will ever answer
+	if s.leader != n { // deposed without knowing it, so the command is never committed
 		f.decided = true
 	} else {
-		s.flying = append(s.flying, f)
+		s.inFlight = append(s.inFlight, f)
 	}
 	s.mu.Unlock()
 	s.wg.Go(func() {
 		time.Sleep(s.within(s.commit))
 		s.mu.Lock()
 		if !f.decided {
-			for len(s.flying) > 0 && !f.decided {
-				first := s.flying[0]
-				s.flying = s.flying[1:]
+			for len(s.inFlight) > 0 && !f.decided {
+				first := s.inFlight[0]
+				s.inFlight = s.inFlight[1:]
 				first.decided = true
 				s.applyLocked(first)
 			}
@@ -231,18 +231,18 @@ func (n *simNode) Propose(turn uint64, data []byte, done func(any, error)) {
 			return
 		}
 		s.mu.Unlock()
-		n.hears(turn)
+		n.awaitEpochEnd(epoch)
 		done(nil, raft.ErrUnknown)
 	})
 }
 
-// hears waits until the node knows that a turn is over.
-func (n *simNode) hears(turn uint64) {
+// awaitEpochEnd waits until the node knows that a leadership epoch has ended.
+func (n *simNode) awaitEpochEnd(epoch uint64) {
 	for {
 		n.sim.mu.Lock()
-		over := n.told.Epoch != turn
+		ended := n.leadership.Epoch != epoch
 		n.sim.mu.Unlock()
-		if over || n.sim.ctx.Err() != nil {
+		if ended || n.sim.ctx.Err() != nil {
 			return
 		}
 		time.Sleep(time.Millisecond)
@@ -252,13 +252,13 @@ func (n *simNode) hears(turn uint64) {
 func (n *simNode) VerifyLeader(ctx context.Context) error {
 	s := n.sim
 	s.mu.Lock()
-	turn := n.told.Epoch
+	epoch := n.leadership.Epoch
 	s.mu.Unlock()
 	time.Sleep(s.within(3 * time.Millisecond))
 	s.mu.Lock()
-	leads := s.leader == n && n.told.Epoch == turn
+	leads := s.leader == n && n.leadership.Epoch == epoch
 	s.mu.Unlock()
-	time.Sleep(s.within(3 * time.Millisecond)) // the answer's way back: a lot may happen
+	time.Sleep(s.within(3 * time.Millisecond)) // the leadership may change while the response travels
 	if !leads {
 		return raft.ErrNotLeader
 	}
@@ -288,19 +288,19 @@ func (n *simNode) Timeline() *clustertime.Timeline { return nil }
 
 func (n *simNode) Now() int64 { return time.Now().UnixMilli() }
 
-// simShards is all shards. Calls take time, fail, and may have worked all the same.
+// simShards simulates all shards. Calls take time and may fail, before or after taking effect.
 type simShards struct {
 	sim *sim
 
-	mu      sync.Mutex
-	cursors map[uint64]cursor
-	links   map[uint64]string // by subscription: the router that has one
-	busy    map[uint64]bool   // have a backlog, or links
-	refuse  string            // addresses with this are refused
-	fails   int               // one call in so many; 0: none
-	calls   int
-	down    bool
-	onEmpty func() // called before it looks whether something is empty
+	mu        sync.Mutex
+	cursors   map[uint64]cursor
+	links     map[uint64]string // the router that has each subscription's link
+	busy      map[uint64]bool   // subscriptions with a backlog or links
+	refuse    string            // cursors on this address are refused
+	failOneIn int               // one in this many calls fails; 0 for none
+	calls     int
+	down      bool
+	onEmpty   func() // called before the shard checks whether a cursor is empty
 }
 
 type cursor struct {
@@ -321,13 +321,13 @@ func (s *simShards) Change(ctx context.Context, shard uint32, c rpc.UpdateCursor
 	if s.down {
 		return nil, errShard
 	}
-	if s.fails > 0 && s.sim.chance(s.fails) {
+	if s.failOneIn > 0 && s.sim.chance(s.failOneIn) {
 		return nil, errShard
 	}
 	var refused []rpc.CursorRefusal
 	for _, x := range c.Start {
 		if s.refuse != "" && x.Address == s.refuse {
-			refused = append(refused, rpc.CursorRefusal{Sub: x.Sub, Error: rpc.Error{Condition: "amqp:resource-limit-exceeded", Description: "no room"}})
+			refused = append(refused, rpc.CursorRefusal{Sub: x.Sub, Error: rpc.Error{Condition: "amqp:resource-limit-exceeded", Description: "no capacity"}})
 			continue
 		}
 		if _, ok := s.cursors[x.Sub]; !ok {
@@ -353,8 +353,8 @@ func (s *simShards) Change(ctx context.Context, shard uint32, c rpc.UpdateCursor
 			s.cursors[x.Sub] = cur
 		}
 	}
-	if s.fails > 0 && s.sim.chance(s.fails) {
-		return nil, errShard // it has worked
+	if s.failOneIn > 0 && s.sim.chance(s.failOneIn) {
+		return nil, errShard // after taking effect
 	}
 	return refused, ctx.Err()
 }
@@ -374,7 +374,7 @@ func (s *simShards) Stats(_ context.Context, shard uint32, subs []uint64) ([]rpc
 	return list, nil
 }
 
-// link says where a subscription has a link; "": it has none.
+// link sets the router that has a subscription's link, or "" for none.
 func (s *simShards) link(id uint64, router string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -397,8 +397,8 @@ func (s *simShards) cursor(id uint64) (cursor, bool) {
 	return c, ok
 }
 
-// ask sends a request to whoever leads.
-func ask[T any](s *sim, h *rpc.Hub, op string, in any) (*T, error) {
+// callMeta sends a request to meta's leader.
+func callMeta[T any](s *sim, h *rpc.Hub, op string, in any) (*T, error) {
 	ctx, cancel := context.WithTimeout(s.ctx, 30*time.Second)
 	defer cancel()
 	out := new(T)
@@ -406,8 +406,8 @@ func ask[T any](s *sim, h *rpc.Hub, op string, in any) (*T, error) {
 	return out, err
 }
 
-// tell is ask for operations that answer nothing.
-func tell(s *sim, h *rpc.Hub, op string, in any) error {
+// send is callMeta for operations without a response body.
+func send(s *sim, h *rpc.Hub, op string, in any) error {
 	ctx, cancel := context.WithTimeout(s.ctx, 30*time.Second)
 	defer cancel()
 	body, err := json.Marshal(in)
@@ -418,11 +418,11 @@ func tell(s *sim, h *rpc.Hub, op string, in any) error {
 	return err
 }
 
-// until waits, in the bubble's time, for something to become true.
+// until waits, in virtual time, until ok returns true.
 func (s *sim) until(what string, ok func() bool) {
 	s.t.Helper()
 	if !s.eventually(ok) {
-		s.t.Errorf("never: %s", what)
+		s.t.Errorf("timed out waiting until %s", what)
 	}
 }
 

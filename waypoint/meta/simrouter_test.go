@@ -9,53 +9,53 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// simRouter is the part of a router and its agent that G2 depends on: it follows the captures, keeps a lease by its own
-// clock from sending the renewal, and lets publishes through that are not captured.
+// simRouter is the part of a router that G2 depends on. It tracks the interests, counts its lease from sending the
+// renewal, and does not store publishes to addresses without an interest.
 type simRouter struct {
-	sim    *sim
-	world  *world
-	hub    *rpc.Hub
-	holder routerID
-	dialer *rpc.Dialer
-	wake   chan struct{}
-	ended  chan struct{}
+	sim      *sim
+	observer *observer
+	hub      *rpc.Hub
+	id       routerID
+	dialer   *rpc.Dialer
+	wake     chan struct{}
+	ended    chan struct{}
 
-	mu   sync.Mutex
-	box  []func()
-	kill bool
+	mu    sync.Mutex
+	inbox []func()
+	kill  bool
 
-	// Owned by run.
-	session   *rpc.Session
-	stopped   time.Time // until then the process stands still
-	captured  map[string]bool
-	kept      map[string]bool // of these
-	add, del  []string        // of Leases with More
-	epoch     uint64
-	lease     time.Time // until then
-	renewed   time.Time
-	nextID    uint64
-	sent      map[uint64]time.Time
-	period    uint64
-	isolated  map[string]uint64 // let through in this period
-	reporting chan struct{}     // closed when the last report has arrived
-	notices   []*pb.LinkEnded
-	missed    []*pb.PartitionLossUpdate
-	policy    string
-	slots     []uint32
-	publishes int
+	// Owned by the goroutine of run.
+	session     *rpc.Session
+	pausedUntil time.Time // the process is paused until then
+	interests   map[string]bool
+	queues      map[string]bool // the interests that are queues
+	add, del    []string        // from the parts of an unfinished update
+	epoch       uint64
+	lease       time.Time // when the lease ends
+	renewed     time.Time
+	nextID      uint64
+	sent        map[uint64]time.Time
+	period      uint64
+	unstored    map[string]uint64 // publishes not stored in the current period without a lease
+	reporting   chan struct{}     // closed when the latest report has been delivered
+	notices     []*pb.LinkEnded
+	lossUpdates []*pb.PartitionLossUpdate
+	policy      string
+	slots       []uint32
+	publishes   int
 }
 
 const simLease = 1500 * time.Millisecond
 
-func (s *sim) router(w *world, name string, boot uint64) *simRouter {
-	r := &simRouter{sim: s, world: w, hub: s.hub(name), holder: routerID{name, boot}, wake: make(chan struct{}, 1), ended: make(chan struct{}),
-		captured: map[string]bool{}, kept: map[string]bool{}, sent: map[uint64]time.Time{}, isolated: map[string]uint64{}}
+func (s *sim) router(w *observer, name string, incarnation uint64) *simRouter {
+	r := &simRouter{sim: s, observer: w, hub: s.hub(name), id: routerID{name, incarnation}, wake: make(chan struct{}, 1), ended: make(chan struct{}),
+		interests: map[string]bool{}, queues: map[string]bool{}, sent: map[uint64]time.Time{}, unstored: map[string]uint64{}}
 	r.dialer = r.hub.Dial(rpc.MetaGroup, r)
 	go r.run()
 	return r
 }
 
-// stop ends the router for good.
+// stop terminates the router.
 func (r *simRouter) stop() {
 	r.mu.Lock()
 	r.kill = true
@@ -68,7 +68,7 @@ func (r *simRouter) stop() {
 
 func (r *simRouter) post(f func()) {
 	r.mu.Lock()
-	r.box = append(r.box, f)
+	r.inbox = append(r.inbox, f)
 	r.mu.Unlock()
 	select {
 	case r.wake <- struct{}{}:
@@ -77,7 +77,7 @@ func (r *simRouter) post(f func()) {
 }
 
 func (r *simRouter) Hello() *pb.Hello {
-	return &pb.Hello{Router: r.holder.Router, Incarnation: r.holder.Incarnation}
+	return &pb.Hello{Router: r.id.Router, Incarnation: r.id.Incarnation}
 }
 func (r *simRouter) Opened(s *rpc.Session, _ *pb.Welcome) { r.post(func() { r.opened(s) }) }
 func (r *simRouter) Received(s *rpc.Session, list []rpc.Message) {
@@ -113,35 +113,35 @@ func (r *simRouter) received(s *rpc.Session, list []rpc.Message) {
 		switch m := m.(type) {
 		case *pb.LeaseUpdate:
 			if r.session == s {
-				r.leased(m)
+				r.applyUpdate(m)
 			}
 		case *pb.LinkEnded:
 			r.notices = append(r.notices, m)
 		case *pb.PartitionLossUpdate:
-			r.missed = append(r.missed, &*m)
+			r.lossUpdates = append(r.lossUpdates, &*m)
 		}
 	}
 }
 
-func (r *simRouter) leased(m *pb.LeaseUpdate) {
+func (r *simRouter) applyUpdate(m *pb.LeaseUpdate) {
 	if !m.Full && m.Since != r.epoch {
-		r.sim.t.Errorf("%v at epoch %d gets changes since %d", r.holder, r.epoch, m.Since)
+		r.sim.t.Errorf("%v is at epoch %d but got changes since %d", r.id, r.epoch, m.Since)
 	}
 	r.add, r.del = append(append(r.add, m.Add...), m.Queues...), append(r.del, m.Remove...)
 	for _, a := range append(m.Add, m.Remove...) {
-		delete(r.kept, a)
+		delete(r.queues, a)
 	}
 	for _, a := range m.Queues {
-		r.kept[a] = true
+		r.queues[a] = true
 	}
 	if m.More {
 		return
 	}
 	if m.Full {
-		clear(r.captured)
-		clear(r.kept)
+		clear(r.interests)
+		clear(r.queues)
 		if len(m.Slots) != rpc.Slots || len(m.Policy) == 0 {
-			r.sim.t.Errorf("the whole set comes without slots or policy")
+			r.sim.t.Errorf("a full update lacks the slots or the policy")
 		}
 		r.slots = m.Slots
 	}
@@ -149,42 +149,42 @@ func (r *simRouter) leased(m *pb.LeaseUpdate) {
 		r.policy = string(m.Policy)
 	}
 	for _, a := range r.add {
-		r.captured[a] = true
+		r.interests[a] = true
 	}
 	for _, a := range r.del {
-		delete(r.captured, a)
+		delete(r.interests, a)
 	}
 	r.add, r.del = nil, nil
-	news := m.Epoch != r.epoch
+	newEpoch := m.Epoch != r.epoch
 	r.epoch = m.Epoch
 	if at, ok := r.sent[m.Id]; ok && m.DurationMs > 0 {
 		delete(r.sent, m.Id)
 		if until := at.Add(time.Duration(m.DurationMs) * time.Millisecond); until.After(r.lease) {
-			r.regained()
+			r.reportLoss()
 			r.lease = until
 		}
 	}
-	if news {
+	if newEpoch {
 		r.renew()
 	}
 }
 
-// regained reports what was let through while there was no lease.
-func (r *simRouter) regained() {
+// reportLoss reports the period without a lease, if there was one.
+func (r *simRouter) reportLoss() {
 	now := time.Now()
 	if now.Before(r.lease) {
 		return
 	}
 	r.period++
-	report := rpc.ReportLossRequest{Router: r.holder.Router, Incarnation: r.holder.Incarnation, Period: r.period}
-	for a, n := range r.isolated {
+	report := rpc.ReportLossRequest{Router: r.id.Router, Incarnation: r.id.Incarnation, Period: r.period}
+	for a, n := range r.unstored {
 		report.Counts = append(report.Counts, &pb.AddressCount{Address: a, Messages: n})
 	}
-	clear(r.isolated)
-	if r.world != nil {
-		r.world.reports()
+	clear(r.unstored)
+	if r.observer != nil {
+		r.observer.reportStarted()
 	}
-	// One after the other: meta takes a report for told if a later one was.
+	// Reports must arrive in order, because meta takes an earlier period for a repetition.
 	before, after := r.reporting, make(chan struct{})
 	r.reporting = after
 	r.sim.wg.Go(func() {
@@ -193,9 +193,9 @@ func (r *simRouter) regained() {
 			<-before
 		}
 		for r.sim.ctx.Err() == nil {
-			err := tell(r.sim, r.hub, rpc.OpIsolated, report)
-			if err == nil && r.world != nil {
-				r.world.reported()
+			err := send(r.sim, r.hub, rpc.OpIsolated, report)
+			if err == nil && r.observer != nil {
+				r.observer.reportDelivered()
 			}
 			if err == nil || errors.Is(err, rpc.ErrClosed) {
 				return
@@ -209,28 +209,28 @@ func (r *simRouter) run() {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for {
-		if wait := time.Until(r.stopped); wait > 0 {
+		if wait := time.Until(r.pausedUntil); wait > 0 {
 			time.Sleep(wait)
 		}
 		r.mu.Lock()
-		box, kill := r.box, r.kill
-		r.box = nil
+		inbox, kill := r.inbox, r.kill
+		r.inbox = nil
 		r.mu.Unlock()
 		if kill {
 			return
 		}
-		// A process that wakes finds its timers due before it reads its sockets, or after: here before.
-		if r.world != nil {
+		// A resumed process may run its timers before it reads its sockets, which is the worse order.
+		if r.observer != nil {
 			r.publish()
 		}
-		for _, f := range box {
+		for _, f := range inbox {
 			f()
 		}
 		if time.Since(r.renewed) >= simLease/3 {
 			r.renew()
 		}
 		next := simLease / 3
-		if r.world != nil {
+		if r.observer != nil {
 			next = r.sim.within(10 * time.Millisecond)
 		}
 		timer.Reset(next)
@@ -241,16 +241,16 @@ func (r *simRouter) run() {
 	}
 }
 
-// publish is one publish that begins now, at this router.
+// publish simulates one publish at this router.
 func (r *simRouter) publish() {
-	address := r.world.address(r.sim)
+	address := r.observer.address(r.sim)
 	r.publishes++
-	if r.captured[address] {
-		return // to the shard
+	if r.interests[address] {
+		return // stored
 	}
-	isolated := !time.Now().Before(r.lease)
-	if isolated {
-		r.isolated[address]++
+	noLease := !time.Now().Before(r.lease)
+	if noLease {
+		r.unstored[address]++
 	}
-	r.world.direct(r.holder, address, isolated)
+	r.observer.notStored(r.id, address, noLease)
 }

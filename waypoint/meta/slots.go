@@ -5,7 +5,7 @@ import "github.com/posthouse/posthouse/waypoint/rpc"
 // Slots holds the shard of each address slot.
 type Slots [rpc.Slots]uint32
 
-// spreadSlots gives the slots to shards 1 to n in turn, as a new cluster does.
+// spreadSlots assigns the slots to shards 1 to n, round-robin.
 func spreadSlots(n uint32) []uint32 {
 	s := make([]uint32, len(Slots{}))
 	for i := range s {
@@ -14,5 +14,5 @@ func spreadSlots(n uint32) []uint32 {
 	return s
 }
 
-// Shard is the shard that has an address.
+// Shard returns the shard that stores an address.
 func (s *Slots) Shard(address string) uint32 { return s[rpc.Slot(address)] }

@@ -10,11 +10,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// State says how far a subscription is. Numbers are part of the format.
+// State is a subscription's stage in its lifecycle. The values are part of the storage format.
 type State uint8
 
-// A subscription is Creating until every router captures its address, then Active, then Removing until nothing is left
-// of it. From there is no way back; in between it may be Deleted for a while, and from there is one.
+// A subscription is Creating until every router knows its address's interest, then Active, and finally Removing until
+// its record is deleted. Between Active and Removing it may be Deleted, from which it can return to Active.
 const (
 	Creating State = 1
 	Active   State = 2
@@ -22,7 +22,7 @@ const (
 	Deleted  State = 4
 )
 
-// ended says whether nobody can attach any more, and the names are free.
+// ended reports whether the subscription has released its name and accepts no more links.
 func (s State) ended() bool { return s == Removing || s == Deleted }
 
 func (s State) String() string {
@@ -39,59 +39,61 @@ func (s State) String() string {
 	return fmt.Sprintf("state-%d", uint8(s))
 }
 
-// Subscription is a durable subscription as it is kept. Copies are handed out; Gaps is shared and never changed.
+// Subscription is a durable subscription or a queue. Copies share Identity, Terminus and Losses, which must not be
+// modified. Times are the cluster's elapsed time in milliseconds.
 type Subscription struct {
-	// ID is the index of the entry that made it and its place among those made by the same entry, in one number
-	// (SubscriptionID): it never comes back.
+	// ID is never reused. See subscriptionID.
 	ID       uint64
 	Identity *pb.Identity
 	Address  string
-	Selector string       // what it has of that; "": all
-	Terminus *pb.Terminus // as attached last by a link that said something
+	Selector string       // empty selects all messages
+	Terminus *pb.Terminus // from the last link that specified a lifetime; may be nil
 
 	OperatorLimits model.Limits // set by the operator; 0 means unset
 	ClientLimits   model.Limits // requested by the subscriber's links; 0 means unset
 	Limits         model.Limits // in force
 
-	// LimitsVersion is the index of the entry that set Limits, LimitsKept the one whose limits the shard is known to have.
+	// LimitsVersion is the index of the entry that last changed Limits. ShardLimitsVersion is the version that the
+	// shard is known to have.
 	LimitsVersion, ShardLimitsVersion uint64
 
 	State State
-	// HasInterest says that it counts in the capture of its address, as every Active one does; but a kept address that is not used or not kept any more is
-	// first taken out of the capture, and ends when nothing is left of it. Epoch is what routers must have confirmed before the next
-	// step: that at which the capture last appeared, or vanished; 0: none.
+	// HasInterest means that the subscription counts in its address's interest. Every Active subscription does, except
+	// for a queue that is being retired. Epoch is what the routers must acknowledge before the next step: the epoch at
+	// which the interest appeared or disappeared, or 0.
 	HasInterest    bool
 	Epoch          uint64
-	ActivatedIndex uint64 // index of the entry that made it Active; 0: not yet
+	ActivatedIndex uint64 // the entry that made it Active, or 0
 
-	// Retiring marks an auto-created queue that is to be removed if its shard finds it unused. It stays Captured.
+	// Retiring marks an auto-created queue that is to be removed if its shard finds it unused. It keeps its interest.
 	Retiring bool
 
-	Gen        uint64   // of the newest link; 0: none yet
-	LinkRouter routerID // who has or had that link
-	// DetachedAt is when the link went away (or, without one, when the subscription was made), in the entry's time; 0 while
-	// there is a link. LeftBy is what ended it.
+	Gen        uint64   // generation of the latest link, or 0
+	LinkRouter routerID // the router that has or had that link
+	// DetachedAt is the time of DetachEvent, the widest scope around the latest link that has ended. It is 0 while a
+	// link is attached. A subscription that has had no link yet counts as detached by a closed connection.
 	DetachedAt  int64
 	DetachEvent detachEvent
-	// FirstDetachedAt is when the link went away, if Left is when its session or connection ended, later; else 0.
+	// FirstDetachedAt is when the link itself ended, if a later event has overwritten DetachedAt. Otherwise it is 0.
 	FirstDetachedAt int64
 
-	CreatedAt int64  // the entry's elapsed time
-	CreatedBy string // who asked: "link" or "operator"
-	Replaces  uint64 // the subscription that ends when this one becomes active; 0: none
-	Reason    string // why it is Removing, or Deleted
+	CreatedAt int64
+	CreatedBy string // "link", "operator" or "policy"
+	Replaces  uint64 // the subscription to remove when this one becomes active, or 0
+	Reason    string // why it is Removing or Deleted
 
-	// Losses are the routers that were cut off when it became active. Heard is what its subscriber knows of them.
+	// Losses bounds, for each router, the publishes that bypassed the subscription during a partition. AckedLoss is how
+	// much of their sum the subscriber has acknowledged.
 	Losses    []routerLoss
 	AckedLoss rpc.PartitionLoss
 
-	Deletion deletion // of a Deleted one
+	Deletion deletion // set if Deleted
 }
 
 // requested returns the limits before policy defaults and caps apply. The operator's settings override the client's.
 func (s *Subscription) requested() model.Limits { return s.OperatorLimits.Or(s.ClientLimits) }
 
-// loss adds the gaps up.
+// loss returns the sum of s.Losses.
 func (s *Subscription) loss() (m rpc.PartitionLoss) {
 	for _, g := range s.Losses {
 		m.AtMost += g.AtMost
@@ -102,7 +104,7 @@ func (s *Subscription) loss() (m rpc.PartitionLoss) {
 	return m
 }
 
-// routerID is where a link is.
+// routerID identifies one incarnation of a router.
 type routerID struct {
 	Router      string
 	Incarnation uint64
@@ -120,37 +122,37 @@ func compareRouters(a, b routerID) int {
 	return cmp.Or(cmp.Compare(a.Router, b.Router), cmp.Compare(a.Incarnation, b.Incarnation))
 }
 
-// routerLoss says what a router that was cut off may have let through past a new subscription.
+// routerLoss bounds the publishes that one partitioned router accepted without storing them for a subscription.
 type routerLoss struct {
 	routerID
-	Known  bool   // the router is back and has reported
+	Known  bool   // the router has rejoined and made its final report
 	AtMost uint64 // messages reported so far
 }
 
-// detachEvent is what ended a link, in the order of the terminus expiry policies (3.5.3).
+// detachEvent is what ended a link. The events are ordered like the terminus expiry policies (3.5.3).
 type detachEvent uint8
 
-// Events. Numbers are part of the format.
+// The values are part of the storage format.
 const (
 	linkDetached     detachEvent = 1
 	sessionEnded     detachEvent = 2
 	connectionClosed detachEvent = 3
-	routerLost       detachEvent = 4 // its connection is taken as closed, until the router is back
+	routerLost       detachEvent = 4 // counts as a closed connection until the router registers again
 )
 
-// positionBits is how much of an id is the place in the entry.
+// positionBits is the width of the position within its entry in a subscription ID.
 const positionBits = 12
 
-// maxCreatesPerEntry is how many subscriptions one entry may make.
+// maxCreatesPerEntry is how many subscriptions one entry can create.
 const maxCreatesPerEntry = 1 << positionBits
 
-// subscriptionID is the id of the subscription that the entry at index has made as its n-th, from 0.
+// subscriptionID returns the ID of the nth subscription, counted from 0, that the entry at index creates.
 func subscriptionID(index uint64, n int) uint64 { return index<<positionBits | uint64(n) }
 
-// creationIndex is the index of the entry that made the subscription.
+// creationIndex returns the index of the entry that created a subscription.
 func creationIndex(id uint64) uint64 { return id >> positionBits }
 
-// Name is what log, metrics and the CLI call the subscription.
+// Name returns the subscription's name in logs, metrics and the CLI.
 func (s *Subscription) Name() string { return displayName(s.Identity) }
 
 func displayName(i *pb.Identity) string {
@@ -160,10 +162,10 @@ func displayName(i *pb.Identity) string {
 	return i.GetContainerId() + "/" + i.GetLinkName()
 }
 
-// unlinkedSince is since when there has been no link; 0: there is one.
+// unlinkedSince returns when the latest link ended, or 0 if it is attached.
 func (s *Subscription) unlinkedSince() int64 { return cmp.Or(s.FirstDetachedAt, s.DetachedAt) }
 
-// attachedRouter is who has the link, or may still have it; nobody: it has left.
+// attachedRouter returns the router that has or may still have the link, or the zero value if the link has ended.
 func (s *Subscription) attachedRouter() routerID {
 	if s.DetachedAt == 0 || s.DetachEvent == routerLost {
 		return s.LinkRouter
@@ -171,9 +173,8 @@ func (s *Subscription) attachedRouter() routerID {
 	return routerID{}
 }
 
-// terminusTimeout is how long the subscription outlives its link by its terminus, in milliseconds; false: for ever.
-//
-// 3.5.3: the timer starts with the event that the expiry policy names, and an absent policy is session-end.
+// terminusTimeout returns how many milliseconds the terminus lets the subscription outlive its link, or false if it
+// never expires.
 func (s *Subscription) terminusTimeout() (int64, bool) {
 	if s.Terminus.GetExpiryPolicy() == "never" {
 		return 0, false
@@ -181,21 +182,24 @@ func (s *Subscription) terminusTimeout() (int64, bool) {
 	return int64(s.Terminus.GetTimeout()) * 1000, true
 }
 
-// expiresAt is when the subscription ends if nobody attaches, in the entries' time: by its terminus or by its limits, whichever is first.
+// expiresAt returns when the subscription expires if no link attaches: by its terminus or by expires-after, whichever
+// is earlier. It returns false if neither applies.
 func (s *Subscription) expiresAt(timeline *clustertime.Timeline) (int64, bool) {
-	if s.DetachedAt == 0 || s.State != Active || s.Identity.Queue { // whose links only the shard knows: it says when nobody uses it
+	// Only the shard knows a queue's links, and it reports when the queue is idle.
+	if s.DetachedAt == 0 || s.State != Active || s.Identity.Queue {
 		return 0, false
 	}
-	at, ends := s.terminusDeadline(timeline)
+	at, expires := s.terminusDeadline(timeline)
 	if after := s.Limits.ExpiresAfterMS; after != 0 && after < 1<<62 {
-		if byLimit := timeline.Deadline(s.unlinkedSince(), int64(after)); !ends || byLimit < at {
+		if byLimit := timeline.Deadline(s.unlinkedSince(), int64(after)); !expires || byLimit < at {
 			return byLimit, true
 		}
 	}
-	return at, ends
+	return at, expires
 }
 
-// terminusDeadline is when the subscription ends by its terminus.
+// terminusDeadline returns when the terminus expires, or false if its timer has not started. The timer starts with the
+// event that the expiry policy names, and the default policy is session-end (3.5.3).
 func (s *Subscription) terminusDeadline(timeline *clustertime.Timeline) (int64, bool) {
 	after, ends := s.terminusTimeout()
 	if !ends {
@@ -214,8 +218,9 @@ func (s *Subscription) terminusDeadline(timeline *clustertime.Timeline) (int64, 
 	return timeline.Deadline(s.DetachedAt, after), true
 }
 
-// nameKey is what makes a subscription's names unique: NAME, or container-id and link name. The owner is not part of it, so
-// that another user with the same names is refused instead of getting a backlog of his own.
+// nameKey is what must be unique among subscriptions: the name, or the container-id and link name. Queues have a
+// namespace of their own. The owner is not part of the key, so that a second user with the same name is refused instead
+// of silently getting a separate backlog.
 type nameKey struct {
 	name, container, link string
 	queue                 bool

@@ -14,21 +14,21 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// A deleted subscription's names are free at once; its capture counts until its time is over, or it is back.
-func TestTheStepsOfADeletion(t *testing.T) {
+// A deleted subscription releases its name at once, but keeps its interest until it is purged.
+func TestDeletionSteps(t *testing.T) {
 	l := newLog(t)
 	id := l.active("s", "a")
 	l.want(&pb.MetaAttach{Id: id, Router: "r", Incarnation: 1}, codeOK)
 	l.want(&pb.MetaRemove{Id: id, Gen: 7, Reason: "late", UndeleteMs: 5000}, codeStale)
 	if out := l.want(&pb.MetaRemove{Id: id, Reason: "by mistake", UndeleteMs: 5000}, codeOK); out.previous != (routerID{"r", 1}) {
-		t.Errorf("the link was at %+v", out.previous)
+		t.Errorf("got previous router %+v", out.previous)
 	}
 	s := l.sub(id)
 	if s.State != Deleted || !s.HasInterest || s.Deletion != (deletion{l.time, l.time + 5000}) || s.ShardLimitsVersion == s.LimitsVersion {
 		t.Fatalf("%+v", s)
 	}
 	if has, _ := l.m.find(s.Identity); has != nil || l.m.count() != 0 {
-		t.Errorf("it still has its names, or counts")
+		t.Errorf("the deleted subscription still has its name, or counts against the limit")
 	}
 	l.want(&pb.MetaAttach{Id: id}, codeNotFound)
 	l.want(&pb.MetaActivate{Id: id}, codeNotFound)
@@ -36,7 +36,7 @@ func TestTheStepsOfADeletion(t *testing.T) {
 	l.want(&pb.MetaPurge{Id: id}, codeTooEarly)
 	other := l.active("s", "a")
 	if out := l.want(&pb.MetaUndelete{Id: id, Identity: s.Identity}, codeNameTaken); out.id != other {
-		t.Errorf("the names belong to %d, not %d", out.id, other)
+		t.Errorf("the name is taken by %d, want %d", out.id, other)
 	}
 	l.want(&pb.MetaUndelete{Id: id, Identity: &pb.Identity{Owner: "anna", Name: "old"}}, codeOK)
 	if s := l.sub(id); s.State != Active || s.Name() != "old" || s.Deletion != (deletion{}) || s.Terminus.ExpiryPolicy != "never" {
@@ -51,9 +51,9 @@ func TestTheStepsOfADeletion(t *testing.T) {
 	l.want(&pb.MetaRemoveInterest{Id: id}, codeOK)
 	l.want(&pb.MetaFinishRemoval{Id: id}, codeOK)
 	if c := l.m.listInterests(); len(c) != 1 || c["a"].Count != 1 {
-		t.Errorf("captures %+v", c)
+		t.Errorf("interests %+v", c)
 	}
-	// One that never was active has nothing to come back to.
+	// A subscription that was never active cannot be restored.
 	made := l.want(creation("new", "b"), codeOK).id
 	l.want(&pb.MetaRemove{Id: made, UndeleteMs: 5000}, codeOK)
 	if s := l.sub(made); s.State != Removing {
@@ -61,19 +61,19 @@ func TestTheStepsOfADeletion(t *testing.T) {
 	}
 }
 
-func inClusterWithUndelete(t *testing.T, pressed *atomic.Bool, test func(*testing.T, *cluster)) {
+func inClusterWithUndelete(t *testing.T, diskPressure *atomic.Bool, test func(*testing.T, *cluster)) {
 	inCluster(t, 1, func(c *Config) {
 		c.UndeleteWindow, c.MaxSubscriptions = 10*time.Minute, 3
-		if pressed != nil {
-			c.DiskPressure = pressed.Load
+		if diskPressure != nil {
+			c.DiskPressure = diskPressure.Load
 		}
 	}, test)
 }
 
-// cursorIs waits until the shard knows what a subscription is.
-func (c *cluster) cursorIs(id uint64, want func(cursor) bool) {
+// awaitCursor waits until a subscription's cursor satisfies want.
+func (c *cluster) awaitCursor(id uint64, want func(cursor) bool) {
 	c.t.Helper()
-	c.until("the shard knows", func() bool {
+	c.until("the cursor is updated", func() bool {
 		cur, ok := c.shards.cursor(id)
 		return ok && want(cur)
 	})
@@ -82,10 +82,10 @@ func (c *cluster) cursorIs(id uint64, want func(cursor) bool) {
 func TestUndelete(t *testing.T) {
 	inClusterWithUndelete(t, nil, func(t *testing.T, c *cluster) {
 		first := c.open(attachRequest("l", "a", c.routers[0]))
-		if err := tell(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: first.Sub, Owner: "anna", Gen: first.Gen}); err != nil {
+		if err := send(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: first.Sub, Owner: "anna", Gen: first.Gen}); err != nil {
 			t.Fatal(err)
 		}
-		c.cursorIs(first.Sub, func(x cursor) bool { return x.removed && x.limits.Overflow == model.OverflowDropOldest })
+		c.awaitCursor(first.Sub, func(x cursor) bool { return x.removed && x.limits.Overflow == model.OverflowDropOldest })
 		list := func(deleted bool, want ...uint64) {
 			t.Helper()
 			out, err := c.meta.List(c.ctx, ListRequest{AnyOwner: true, Deleted: deleted})
@@ -101,20 +101,20 @@ func TestUndelete(t *testing.T) {
 		list(false)
 		list(true, first.Sub)
 
-		c.elect(c.nodes[1], 0) // whoever leads knows
+		c.elect(c.nodes[1], 0) // the deletion survives a leader change
 		ref := Ref{Name: "c/l", AnyOwner: true}
 		back, err := c.meta.Undelete(c.ctx, UndeleteRequest{Ref: ref})
 		if err != nil || back.ID != first.Sub || back.State != "active" || !back.LimitsAt {
 			t.Fatalf("undelete: %+v %v", back, err)
 		}
-		c.cursorIs(first.Sub, func(x cursor) bool { return !x.removed })
-		if again := c.open(attachRequest("l", "a", c.routers[0])); again.Sub != first.Sub || again.Created {
-			t.Errorf("attached to %+v", again)
+		c.awaitCursor(first.Sub, func(x cursor) bool { return !x.removed })
+		if retry := c.open(attachRequest("l", "a", c.routers[0])); retry.Sub != first.Sub || retry.Created {
+			t.Errorf("attached to %+v", retry)
 		}
 		_, err = c.meta.Undelete(c.ctx, UndeleteRequest{Ref: ref})
 		wantRefused(t, err, amqp.ErrCondNotFound, `"c/l"`)
 
-		// Its names are taken by now: it comes back under another one.
+		// If its name has been taken, it can be restored under another.
 		if err := c.meta.Drop(c.ctx, ref); err != nil {
 			t.Fatal(err)
 		}
@@ -125,102 +125,102 @@ func TestUndelete(t *testing.T) {
 		if err != nil || back.ID != first.Sub || back.Name != "old" {
 			t.Fatalf("undelete: %+v %v", back, err)
 		}
-		c.cursorIs(first.Sub, func(x cursor) bool { return x.name == "old" })
+		c.awaitCursor(first.Sub, func(x cursor) bool { return x.name == "old" })
 		list(false, first.Sub, second.Sub)
 
-		// The same names attached to another address are another subscription; the one before may be meant still.
+		// A subscription that is replaced by attaching to another address can be restored too.
 		third := c.open(attachRequest("l", "b", c.routers[0]))
 		list(true, second.Sub)
 		if third.Sub == second.Sub {
 			t.Errorf("%+v", third)
 		}
 		time.Sleep(11 * time.Minute)
-		c.gone(second.Sub)
+		c.awaitRemoved(second.Sub)
 		if err := c.meta.DropNow(c.ctx, Ref{Name: "old", AnyOwner: true}); err != nil {
 			t.Fatal(err)
 		}
-		c.gone(first.Sub)
+		c.awaitRemoved(first.Sub)
 	})
 }
 
-// The time to come back ends early when the disks need the space, when there are too many subscriptions, and when an operator says so.
-func TestUndeleteIsCutShort(t *testing.T) {
-	var pressed atomic.Bool
-	inClusterWithUndelete(t, &pressed, func(t *testing.T, c *cluster) {
+// The undelete window closes early under disk pressure, with too many subscriptions, or at an operator's request.
+func TestUndeleteWindowClosesEarly(t *testing.T) {
+	var diskPressure atomic.Bool
+	inClusterWithUndelete(t, &diskPressure, func(t *testing.T, c *cluster) {
 		deleted := func(name string) uint64 {
 			t.Helper()
 			out := c.open(attachRequest(name, "a", c.routers[0]))
 			if err := c.meta.Drop(c.ctx, Ref{ID: out.Sub, AnyOwner: true}); err != nil {
 				t.Fatal(err)
 			}
-			c.cursorIs(out.Sub, func(x cursor) bool { return x.removed })
+			c.awaitCursor(out.Sub, func(x cursor) bool { return x.removed })
 			return out.Sub
 		}
 		one := deleted("one")
 		if err := c.meta.DropNow(c.ctx, Ref{Name: "c/one", AnyOwner: true}); err != nil {
 			t.Fatal(err)
 		}
-		c.gone(one)
+		c.awaitRemoved(one)
 		var list []uint64
 		for _, name := range []string{"two", "three", "four", "five"} {
 			list = append(list, deleted(name))
 		}
-		c.gone(list[0]) // three fit
+		c.awaitRemoved(list[0]) // only three fit
 		if s, ok := c.machine().Subscription(list[3]); !ok || s.State != Deleted {
-			t.Errorf("the last one is gone, too: %+v", s)
+			t.Errorf("the newest deleted subscription was purged too: %+v", s)
 		}
-		pressed.Store(true)
+		diskPressure.Store(true)
 		for _, id := range list[1:] {
-			c.gone(id)
+			c.awaitRemoved(id)
 		}
 	})
 }
 
-// Operators are told once of each subscription that comes, goes and comes back.
-func TestNewsOfSubscriptions(t *testing.T) {
+// Each creation, removal and restoration emits one event.
+func TestSubscriptionEvents(t *testing.T) {
 	var mu sync.Mutex
-	var told []string
+	var events []string
 	inCluster(t, 1, func(c *Config) {
 		c.UndeleteWindow = 10 * time.Minute
 		c.Events = func(e rpc.Event) {
 			mu.Lock()
 			defer mu.Unlock()
-			told = append(told, fmt.Sprintf("%s %s on %s by %q because %q, may come back %v", e.Name, e.Kind, e.Address, e.By, e.Reason, e.Until > 0))
+			events = append(events, fmt.Sprintf("%s %s on %s by %q because %q, restorable %v", e.Name, e.Kind, e.Address, e.By, e.Reason, e.Until > 0))
 		}
 	}, func(t *testing.T, c *cluster) {
 		want := func(want ...string) {
 			t.Helper()
-			c.until("operators are told", func() bool {
+			c.until("the events are emitted", func() bool {
 				mu.Lock()
 				defer mu.Unlock()
-				return len(told) >= len(want)
+				return len(events) >= len(want)
 			})
 			time.Sleep(5 * time.Second)
 			mu.Lock()
 			defer mu.Unlock()
-			if !slices.Equal(told, want) {
-				t.Errorf("told %q, want %q", told, want)
+			if !slices.Equal(events, want) {
+				t.Errorf("got events %q, want %q", events, want)
 			}
-			told = nil
+			events = nil
 		}
 		first := c.open(attachRequest("l", "a", c.routers[0]))
-		want(`c/l created on a by "link" because "", may come back false`)
+		want(`c/l created on a by "link" because "", restorable false`)
 		for range 2 {
-			if err := tell(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: first.Sub, Owner: "anna"}); err != nil {
+			if err := send(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: first.Sub, Owner: "anna"}); err != nil {
 				t.Fatal(err)
 			}
 		}
-		want(`c/l removed on a by "" because "unsubscribed", may come back true`)
+		want(`c/l removed on a by "" because "unsubscribed", restorable true`)
 		if _, err := c.meta.Undelete(c.ctx, UndeleteRequest{Ref: Ref{Name: "c/l", AnyOwner: true}}); err != nil {
 			t.Fatal(err)
 		}
-		want(`c/l restored on a by "link" because "", may come back false`)
+		want(`c/l restored on a by "link" because "", restorable false`)
 		c.open(attachRequest("l", "b", c.routers[0]))
-		want(`c/l created on b by "link" because "", may come back false`,
-			`c/l removed on a by "" because "replaced: the same name was attached with another address or selector", may come back true`)
+		want(`c/l created on b by "link" because "", restorable false`,
+			`c/l removed on a by "" because "replaced: the same name was attached with another address or selector", restorable true`)
 		if err := c.meta.DropNow(c.ctx, Ref{Name: "c/l", AnyOwner: true}); err != nil {
 			t.Fatal(err)
 		}
-		want(`c/l removed on b by "" because "removed by an operator", may come back false`)
+		want(`c/l removed on b by "" because "removed by an operator", restorable false`)
 	})
 }

@@ -6,10 +6,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// usage is what one user's subscriptions take of its caps: those that have been removed don't count.
+// usage is what one user's subscriptions count against the user's caps. Removing and Deleted subscriptions do not
+// count.
 type usage struct {
 	subs      uint64
-	high, low uint64 // the sum of their max-bytes, any of which may be Unlimited
+	high, low uint64 // the 128-bit sum of their max-bytes, any of which may be model.Unlimited
 }
 
 func (u *usage) add(bytes uint64) {
@@ -34,37 +35,38 @@ func (u *usage) shrink(bytes uint64) {
 	u.high -= borrow
 }
 
-// with is both together.
-func (u usage) with(v usage) usage {
+// plus returns the sum of two usages.
+func (u usage) plus(v usage) usage {
 	u.grow(v.low)
 	u.high += v.high
 	u.subs += v.subs
 	return u
 }
 
-// left is how much a cap leaves.
-func (u usage) left(most uint64) uint64 {
-	if u.high > 0 || u.low >= most {
+// remaining returns how many bytes are left under maxBytes.
+func (u usage) remaining(maxBytes uint64) uint64 {
+	if u.high > 0 || u.low >= maxBytes {
 		return 0
 	}
-	return most - u.low
+	return maxBytes - u.low
 }
 
-func (u usage) above(caps model.UserCaps) bool {
+func (u usage) exceeds(caps model.UserCaps) bool {
 	return u.subs > caps.MaxSubscriptions || caps.MaxBytes != model.Unlimited && (u.high > 0 || u.low > caps.MaxBytes)
 }
 
-// grant is the max-bytes that a subscription gets which has some, counted in u, and wants others: never more than what is left besides. What it has
-// stays its own, also when the cap is lowered, since a backlog would go with it.
-func (u usage) grant(caps model.UserCaps, has, wants uint64) uint64 {
-	if wants <= has || caps.MaxBytes == model.Unlimited {
-		return wants
+// grant returns the max-bytes for a subscription that has current, which u includes, and requests wanted. It may grow
+// by what the cap leaves. A lower cap never shrinks it, because that would drop messages.
+func (u usage) grant(caps model.UserCaps, current, wanted uint64) uint64 {
+	if wanted <= current || caps.MaxBytes == model.Unlimited {
+		return wanted
 	}
-	return min(wants, has+u.left(caps.MaxBytes))
+	return min(wanted, current+u.remaining(caps.MaxBytes))
 }
 
-// Follow gives the limits that the subscriptions in all get by a policy, in the same order, and as they would one after the other.
-func Follow(policy *model.Policy, all []Info) []model.Limits {
+// PreviewLimits returns the limits that each subscription in all would have under policy, if they were adjusted in that
+// order.
+func PreviewLimits(policy *model.Policy, all []Info) []model.Limits {
 	used := map[string]usage{}
 	for i := range all {
 		if !ended(&all[i]) {
@@ -79,9 +81,9 @@ func Follow(policy *model.Policy, all []Info) []model.Limits {
 		if ended(&all[i]) {
 			continue
 		}
-		u, has := used[all[i].Owner], all[i].Limits.MaxBytes
-		out[i].MaxBytes = u.grant(policy.CapsFor(all[i].Owner), has, out[i].MaxBytes)
-		u.shrink(has)
+		u, current := used[all[i].Owner], all[i].Limits.MaxBytes
+		out[i].MaxBytes = u.grant(policy.CapsFor(all[i].Owner), current, out[i].MaxBytes)
+		u.shrink(current)
 		u.grow(out[i].MaxBytes)
 		used[all[i].Owner] = u
 	}

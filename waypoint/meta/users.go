@@ -11,28 +11,30 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// UserUsage is what a user's durable subscriptions take of its caps.
+// UserUsage is what a user's durable subscriptions count against the user's caps.
 type UserUsage struct {
 	Name          string
 	Subscriptions uint64
-	MaxBytes      uint64 // the sum of theirs; Unlimited: one has none
+	MaxBytes      uint64 // sum of their max-bytes; model.Unlimited if any is unlimited
 	Caps          model.UserCaps
 }
 
-// share is how much of a cap is taken, 0 without one. It may be above 1: a lower cap takes nothing away.
-func share(used, most uint64) float64 {
-	if most == model.Unlimited {
+// usedRatio returns the fraction of a cap that is used, or 0 if there is no cap. It exceeds 1 if the cap was lowered
+// below the usage.
+func usedRatio(used, limit uint64) float64 {
+	if limit == model.Unlimited {
 		return 0
 	}
-	return float64(used) / float64(most)
+	return float64(used) / float64(limit)
 }
 
-// nearest is how much is taken of the cap that is nearest.
-func (u *UserUsage) nearest() float64 {
-	return max(share(u.Subscriptions, u.Caps.MaxSubscriptions), share(u.MaxBytes, u.Caps.MaxBytes))
+// maxRatio returns the highest usedRatio among the user's caps.
+func (u *UserUsage) maxRatio() float64 {
+	return max(usedRatio(u.Subscriptions, u.Caps.MaxSubscriptions), usedRatio(u.MaxBytes, u.Caps.MaxBytes))
 }
 
-// UsageOf sums up what the subscriptions in all take of their users' caps, whoever is nearest to one first. Users that the policy names are told of also without one.
+// UsageOf returns the usage of each owner in all, and of each user that the policy names. Those nearest to a cap come
+// first.
 func UsageOf(policy *model.Policy, all []Info) []UserUsage {
 	used := map[string]usage{}
 	for i := range policy.UserPolicy.Users {
@@ -45,13 +47,13 @@ func UsageOf(policy *model.Policy, all []Info) []UserUsage {
 			used[all[i].Owner] = u
 		}
 	}
-	return usages(policy, used)
+	return sortedUsage(policy, used)
 }
 
-func usages(policy *model.Policy, used map[string]usage) (list []UserUsage) {
+func sortedUsage(policy *model.Policy, used map[string]usage) (list []UserUsage) {
 	for name, u := range used {
 		if strings.HasPrefix(name, "$") {
-			continue // no user: what policies make, which no cap is for
+			continue // Operator is not a user and has no caps
 		}
 		x := UserUsage{Name: name, Subscriptions: u.subs, MaxBytes: u.low, Caps: policy.CapsFor(name)}
 		if u.high > 0 {
@@ -60,49 +62,49 @@ func usages(policy *model.Policy, used map[string]usage) (list []UserUsage) {
 		list = append(list, x)
 	}
 	slices.SortFunc(list, func(a, b UserUsage) int {
-		return cmp.Or(cmp.Compare(b.nearest(), a.nearest()), cmp.Compare(b.Subscriptions, a.Subscriptions), cmp.Compare(a.Name, b.Name))
+		return cmp.Or(cmp.Compare(b.maxRatio(), a.maxRatio()), cmp.Compare(b.Subscriptions, a.Subscriptions), cmp.Compare(a.Name, b.Name))
 	})
 	return list
 }
 
-// topUsers is how many users have series of their own, however many there are.
+// topUsers bounds the users that have metric series.
 const topUsers = 20
 
-// userMetrics gives those that are nearest to a cap to Prometheus. All replicas know them alike.
+// userMetrics is a Prometheus collector for the users that are nearest to a cap. Every replica reports the same values.
 type userMetrics struct {
 	m     *Machine
-	share *prometheus.Desc
+	ratio *prometheus.Desc
 }
 
 func newUserMetrics(m *Machine) *userMetrics {
 	return &userMetrics{m, prometheus.NewDesc("posthouse_meta_user_cap_used_ratio",
-		"Share that a user's durable subscriptions take of a cap; at 1 it gets no more. Only of the users nearest to one.", []string{"user", "cap"}, nil)}
+		"Fraction of a cap that a user's durable subscriptions use; at 1 the user gets no more. Only for the users nearest to a cap.", []string{"user", "cap"}, nil)}
 }
 
-// Describe tells which metric there is.
-func (u *userMetrics) Describe(ch chan<- *prometheus.Desc) { ch <- u.share }
+// Describe implements prometheus.Collector.
+func (u *userMetrics) Describe(ch chan<- *prometheus.Desc) { ch <- u.ratio }
 
-// Collect reads the applied state.
+// Collect implements prometheus.Collector.
 func (u *userMetrics) Collect(ch chan<- prometheus.Metric) {
 	u.m.mu.RLock()
 	policy, used := u.m.policy, maps.Clone(u.m.usage)
 	u.m.mu.RUnlock()
 	if policy == nil {
-		return // there is no cluster yet
+		return // the cluster is not seeded yet
 	}
-	list := usages(policy, used)
+	list := sortedUsage(policy, used)
 	seen := map[string]bool{}
 	for _, x := range list[:min(topUsers, len(list))] {
 		name := strings.ToValidUTF8(x.Name, "?")
 		if seen[name] {
-			continue // two that differ only in what can't be shown: one such series would make all metrics fail
+			continue // Names that differ only in invalid UTF-8 would give duplicate series and fail the whole scrape.
 		}
 		seen[name] = true
 		if x.Caps.MaxSubscriptions != model.Unlimited {
-			ch <- prometheus.MustNewConstMetric(u.share, prometheus.GaugeValue, share(x.Subscriptions, x.Caps.MaxSubscriptions), name, "max-subscriptions")
+			ch <- prometheus.MustNewConstMetric(u.ratio, prometheus.GaugeValue, usedRatio(x.Subscriptions, x.Caps.MaxSubscriptions), name, "max-subscriptions")
 		}
 		if x.Caps.MaxBytes != model.Unlimited {
-			ch <- prometheus.MustNewConstMetric(u.share, prometheus.GaugeValue, share(x.MaxBytes, x.Caps.MaxBytes), name, "max-bytes")
+			ch <- prometheus.MustNewConstMetric(u.ratio, prometheus.GaugeValue, usedRatio(x.MaxBytes, x.Caps.MaxBytes), name, "max-bytes")
 		}
 	}
 }

@@ -10,8 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// What a user takes of its caps is known before it is refused, and the same in the state and from a list.
-func TestWhatUsersTakeOfTheirCaps(t *testing.T) {
+// UsageOf and the metrics report the same usage.
+func TestUserUsage(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		policy := model.Policy{UserPolicy: model.UserPolicy{DefaultUser: model.UserCaps{MaxSubscriptions: 4},
 			Users: []model.UserRule{{Name: "anna", UserCaps: model.UserCaps{MaxBytes: 10 * mib}}, {Name: "idle"}, {Name: "free", UserCaps: model.UserCaps{MaxSubscriptions: model.Unlimited}}}}}
@@ -36,24 +36,24 @@ func TestWhatUsersTakeOfTheirCaps(t *testing.T) {
 			t.Errorf("got %q, want %q", got, want)
 		}
 		if got, want := strings.Join(userSeries(t, c.machine()), ", "), "max-bytes anna 0.9, max-subscriptions anna 0.75, max-subscriptions bela 0.25"; got != want {
-			t.Errorf("metrics: %q, want %q", got, want)
+			t.Errorf("got metrics %q, want %q", got, want)
 		}
 	})
 }
 
-// However many users there are, and whatever they are called, few have series, and none breaks the metrics.
-func TestSeriesOfUsersAreBounded(t *testing.T) {
+// The number of series is bounded, and no user name can break a scrape.
+func TestUserSeriesAreBounded(t *testing.T) {
 	m := &Machine{policy: &model.Policy{UserPolicy: model.UserPolicy{DefaultUser: model.UserCaps{MaxSubscriptions: 1000, MaxBytes: 1000}}}, usage: map[string]usage{"$operator": {subs: 5000}}}
 	for i := range 1000 {
 		m.usage[fmt.Sprintf("u%03d", i)] = usage{subs: uint64(i), low: 5}
 	}
 	m.usage["x\xff"], m.usage["x\xfe"] = usage{subs: 2000}, usage{subs: 2000, high: 1}
 	if n := len(userSeries(t, m)); n != 2*(topUsers-1) {
-		t.Errorf("%d series", n)
+		t.Errorf("got %d series", n)
 	}
 }
 
-// userSeries gathers as a scrape does, and lists the values by cap and user.
+// userSeries scrapes the user metrics, and returns the cap, user and value of each series.
 func userSeries(t *testing.T, m *Machine) (list []string) {
 	t.Helper()
 	r := prometheus.NewPedanticRegistry()

@@ -179,7 +179,7 @@ func explanation(p *model.Policy, version, address string) admin.Explanation {
 		out.Limits = &view
 	}
 	if counts.IsQueue() {
-		view := limitsView(meta.ResolveKept(p, address))
+		view := limitsView(meta.ResolveQueue(p, address))
 		out.QueueLimits = &view
 	}
 	return out

@@ -74,7 +74,7 @@ func TestWhyWithoutTheShardsLeader(t *testing.T) {
 	if text := new(adminServer).sayWhy(&s, nil); len(s.BlockedReasons) != 1 || s.BlockedReasons[0].Reason != "no-majority" || s.BlockedReasons[0].Text != want || text != want {
 		t.Errorf("%q, %+v", text, s.BlockedReasons)
 	}
-	s = subscriptionView(&meta.Info{Name: "billing", State: "active", Shard: 2, StatsError: "the shard has no cursor of it"})
+	s = subscriptionView(&meta.Info{Name: "billing", State: "active", Shard: 2, StatsError: "the shard has no cursor for this subscription"})
 	if len(s.BlockedReasons) != 0 {
 		t.Errorf("a shard that has answered: %+v", s.BlockedReasons)
 	}
@@ -116,7 +116,7 @@ func TestWhyNoLongerKept(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		i := slices.IndexFunc(families, func(f *dto.MetricFamily) bool { return f.GetName() == "posthouse_meta_unkept_addresses" })
+		i := slices.IndexFunc(families, func(f *dto.MetricFamily) bool { return f.GetName() == "posthouse_meta_orphaned_queues" })
 		if got, want := families[i].Metric[0].GetGauge().GetValue(), float64(strings.Count(test.reasons, "not-kept")); got != want {
 			t.Errorf("%s: %v addresses are no longer kept, want %v", test.policy, got, want)
 		}
