@@ -10,16 +10,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-func TestAnErrorNamesTheCap(t *testing.T) {
+func TestOverCapErrorNamesTheCap(t *testing.T) {
 	policy := &model.Policy{Rules: []model.Rule{{Pattern: "a/*", Caps: model.Limits{MaxMessages: 10, MaxBytes: 1 << 30, MaxAgeMS: 60_000}}}}
-	_, adjusted := (policy).Resolve("a/b", model.Limits{MaxMessages: 11, MaxBytes: 2 << 30, MaxAgeMS: model.Unlimited, Overflow: model.OverflowReject})
+	_, adjusted := policy.Resolve("a/b", model.Limits{MaxMessages: 11, MaxBytes: 2 << 30, MaxAgeMS: model.Unlimited, Overflow: model.OverflowReject})
 	err := errOverCap(adjusted)
 	if err.Condition != string(amqp.ErrCondInvalidField) || err.Info["max-messages"] != "10" {
 		t.Errorf("%+v", err)
 	}
 	for _, want := range []string{`max-messages 11 is not allowed: the policy of "a/*" caps it at 10`, "max-bytes 2GiB is not allowed", "at 1GiB", "max-age none is not allowed", "at 1m;", "overflow reject", "does not allow reject"} {
 		if !strings.Contains(err.Description, want) {
-			t.Errorf("%q does not say %q", err.Description, want)
+			t.Errorf("%q does not contain %q", err.Description, want)
 		}
 	}
 }
@@ -37,7 +37,7 @@ func TestPolicyDifferencesNameTheKeys(t *testing.T) {
 			[]string{`"a" max-bytes`, `"a" default-max-age`, `"a" isolated`}},
 		{"patterns", model.Policy{Rules: []model.Rule{{Pattern: "x"}}}, model.Policy{Rules: []model.Rule{{Pattern: "y"}}},
 			[]string{`"x" is only in this node's configuration`, `"y" is only in the cluster`}},
-		{"order means nothing", model.Policy{Rules: []model.Rule{{Pattern: "x"}, {Pattern: "y"}}}, model.Policy{Rules: []model.Rule{{Pattern: "y"}, {Pattern: "x"}}},
+		{"order is irrelevant", model.Policy{Rules: []model.Rule{{Pattern: "x"}, {Pattern: "y"}}}, model.Policy{Rules: []model.Rule{{Pattern: "y"}, {Pattern: "x"}}},
 			nil},
 		{"default", model.Policy{Default: model.Rule{Unrouted: model.UnroutedRelease}}, model.Policy{}, []string{"default unrouted"}},
 	} {
@@ -49,20 +49,20 @@ func TestPolicyDifferencesNameTheKeys(t *testing.T) {
 	}
 }
 
-func TestAReportIsBounded(t *testing.T) {
+func TestLossReportIsBounded(t *testing.T) {
 	counts := []*pb.AddressCount{{Address: strings.Repeat("x", maxNameBytes+1), Messages: 7}}
 	for i := range 1000 {
 		counts = append(counts, &pb.AddressCount{Address: strings.Repeat("y", 1000), Messages: uint64(i)})
 	}
 	other := uint64(1)
-	kept := boundReport(counts, &other)
+	bounded := boundReport(counts, &other)
 	sum, bytes := other, 0
-	for _, c := range kept {
+	for _, c := range bounded {
 		sum += c.Messages
 		bytes += len(c.Address)
 	}
-	if sum != 1+7+999*1000/2 || bytes > maxReportBytes || len(kept) < 100 || kept[0].Messages != 999 {
-		t.Errorf("%d messages in all, %d addresses of %d bytes, the first with %d", sum, len(kept), bytes, kept[0].Messages)
+	if sum != 1+7+999*1000/2 || bytes > maxReportBytes || len(bounded) < 100 || bounded[0].Messages != 999 {
+		t.Errorf("got %d messages in total and %d addresses of %d bytes, the first with %d messages", sum, len(bounded), bytes, bounded[0].Messages)
 	}
 }
 
