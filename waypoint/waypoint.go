@@ -172,12 +172,12 @@ func (w *Waypoint) open() (err error) {
 		}
 	}
 	if cfg.Edge {
-		w.edge = client.OpenEdgeState(client.Config{Hub: w.hub, Boot: w.boot, Dir: cfg.Dir, Logger: cfg.Logger.With("part", "agent")})
+		w.edge = client.OpenEdgeState(client.Config{Hub: w.hub, Incarnation: w.boot, Dir: cfg.Dir, Logger: cfg.Logger.With("part", "agent")})
 		return nil
 	}
-	w.client, err = client.New(client.Config{Hub: w.hub, Boot: w.boot, Logger: cfg.Logger.With("part", "agent"), Registerer: cfg.Registerer, Shards: cfg.Shards, Policy: cfg.Policy, Clock: cfg.Clock,
+	w.client, err = client.New(client.Config{Hub: w.hub, Incarnation: w.boot, Logger: cfg.Logger.With("part", "agent"), Registerer: cfg.Registerer, Shards: cfg.Shards, Policy: cfg.Policy, Clock: cfg.Clock,
 		TimeScale: cfg.TimeScale, Dir: cfg.Dir,
-		LaneBytes: w.share.lane, UploadBytes: w.share.uploads, DeliveryWindow: w.share.window, HeldBytes: w.share.heldByOne, HeldTotal: w.share.held, KnownMessages: w.share.knownMessages()})
+		StreamBytes: w.share.lane, UploadBytes: w.share.uploads, DeliveryWindow: w.share.window, LinkDeliveryBytes: w.share.heldByOne, DeliveryBytes: w.share.held, MaxDedupMessages: w.share.knownMessages()})
 	if err != nil {
 		return fmt.Errorf("open the agent: %w", err)
 	}

@@ -2,101 +2,103 @@ package client
 
 import "time"
 
-// The ack-timeout is kept here and not by the shard's leader: only the router knows since when its client has a delivery, whoever leads, and what becomes
-// of it is an outcome like any other.
+// The router enforces the ack-timeout, not the shard's leader: only the router knows when its consumer got a delivery,
+// and it keeps knowing across leader changes. An overdue delivery ends in an ordinary outcome.
 
-// handed is a delivery that the consumer has got, in a queue of those that may have to be taken back.
-type handed struct {
+// timedDelivery is a delivery whose ack-timeout is running.
+type timedDelivery struct {
 	*delivery
 	since time.Time
-	read  uint64 // what of its rest was read by then
+	read  uint64 // bytes of the tail that had been read at that time
 }
 
-// watch notes that the consumer gets a delivery now. The lock is held.
-func (s *Subscription) watch(d *delivery) {
+// startAckTimeout starts the timeout of a delivery that the consumer is about to get. The caller holds s.mu.
+func (s *subscription) startAckTimeout(d *delivery) {
 	if s.state.Limits.AckTimeout() <= 0 {
 		return
 	}
-	if len(s.handed) > 64 && len(s.handed) > 2*len(s.held) {
-		s.dropSettled() // behind one that stays for long
+	if len(s.timed) > 64 && len(s.timed) > 2*len(s.unacked) {
+		s.dropSettled() // settled entries pile up behind one that stays unsettled
 	}
-	s.handed = append(s.handed, handed{delivery: d, since: time.Now()})
-	if len(s.handed) == 1 {
-		s.watchNext(s.state.Limits.AckTimeout())
+	s.timed = append(s.timed, timedDelivery{delivery: d, since: time.Now()})
+	if len(s.timed) == 1 {
+		s.setAckTimer(s.state.Limits.AckTimeout())
 	}
 }
 
-func (s *Subscription) dropSettled() {
-	left := s.handed[:0]
-	for _, h := range s.handed {
+func (s *subscription) dropSettled() {
+	left := s.timed[:0]
+	for _, h := range s.timed {
 		if h.outcome == nil {
 			left = append(left, h)
 		}
 	}
-	clear(s.handed[len(left):])
-	s.handed = left
+	clear(s.timed[len(left):])
+	s.timed = left
 }
 
-// leastWatch keeps those that follow each other closely from being taken back one by one.
-const leastWatch = 20 * time.Millisecond
+// minAckTimerDelay batches deliveries that become overdue in close succession.
+const minAckTimerDelay = 20 * time.Millisecond
 
-func (s *Subscription) watchNext(after time.Duration) {
-	after = max(after, leastWatch)
-	if s.watcher == nil {
-		s.watcher = time.AfterFunc(after, s.lookOverdue)
+func (s *subscription) setAckTimer(after time.Duration) {
+	after = max(after, minAckTimerDelay)
+	if s.ackTimer == nil {
+		s.ackTimer = time.AfterFunc(after, s.checkAckTimeouts)
 	} else {
-		s.watcher.Reset(after)
+		s.ackTimer.Reset(after)
 	}
 }
 
-// lookOverdue has the consumer give back what it has had for too long. One of which more is being read is not: its time begins when all is.
-func (s *Subscription) lookOverdue() {
+// checkAckTimeouts reports overdue deliveries to the consumer. The timeout of a large delivery restarts as long as its
+// tail is being read.
+func (s *subscription) checkAckTimeouts() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	timeout, now := s.state.Limits.AckTimeout(), time.Now()
 	if s.phase != attached || s.detached || timeout <= 0 {
-		s.handed = nil
+		s.timed = nil
 		return
 	}
-	for len(s.handed) > 0 {
-		h := s.handed[0]
+	for len(s.timed) > 0 {
+		h := s.timed[0]
 		if wait := h.since.Add(timeout).Sub(now); h.outcome == nil && wait > 0 {
-			s.watchNext(wait)
+			s.setAckTimer(wait)
 			break
 		}
-		s.handed[0] = handed{}
-		s.handed = s.handed[1:]
+		s.timed[0] = timedDelivery{}
+		s.timed = s.timed[1:]
 		switch {
 		case h.outcome != nil:
-		case h.rest != nil && h.rest.read > h.read:
-			h.since, h.read = now, h.rest.read
-			s.handed = append(s.handed, h)
+		case h.tail != nil && h.tail.read > h.read:
+			h.since, h.read = now, h.tail.read
+			s.timed = append(s.timed, h)
 		default:
-			s.owed.overdue = append(s.owed.overdue, s.handle(h.delivery))
+			s.pending.overdue = append(s.pending.overdue, s.handle(h.delivery))
 		}
 	}
-	if len(s.owed.overdue) > 0 {
+	if len(s.pending.overdue) > 0 {
 		s.shard.markReady(s)
 	}
 }
 
-// rewatch begins anew when the ack-timeout has changed: it holds for what the consumer has, too, from now on if there was none.
-func (s *Subscription) rewatch(before time.Duration) {
+// updateAckTimeout applies a changed ack-timeout to the unsettled deliveries. If there was none before, it runs from
+// now.
+func (s *subscription) updateAckTimeout(before time.Duration) {
 	timeout := s.state.Limits.AckTimeout()
 	switch {
 	case timeout == before:
 	case timeout <= 0:
-		s.handed = nil
+		s.timed = nil
 	case before <= 0:
-		for _, d := range s.held {
-			if d.told && d.outcome == nil {
-				s.handed = append(s.handed, handed{delivery: d, since: time.Now()})
+		for _, d := range s.unacked {
+			if d.delivered && d.outcome == nil {
+				s.timed = append(s.timed, timedDelivery{delivery: d, since: time.Now()})
 			}
 		}
-		if len(s.handed) > 0 {
-			s.watchNext(timeout)
+		if len(s.timed) > 0 {
+			s.setAckTimer(timeout)
 		}
-	case len(s.handed) > 0:
-		s.watchNext(0)
+	case len(s.timed) > 0:
+		s.setAckTimer(0)
 	}
 }

@@ -114,8 +114,8 @@ func TestAckTimeoutRemembersLittle(t *testing.T) {
 		}
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		if len(s.held) != 1 || len(s.handed) > 300 {
-			t.Errorf("%d are held, %d are remembered", len(s.held), len(s.handed))
+		if len(s.unacked) != 1 || len(s.timed) > 300 {
+			t.Errorf("%d are held, %d are remembered", len(s.unacked), len(s.timed))
 		}
 	})
 }

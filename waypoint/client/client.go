@@ -14,33 +14,33 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// Client is one node's. All methods may be called on any goroutine; none blocks but Drain and Close.
+// Client is a node's store.Store. All methods are safe for concurrent use, and only Drain and Close block.
 type Client struct {
-	cfg      Config
-	log      *slog.Logger
-	ctx      context.Context // ends with Close
-	cancel   context.CancelFunc
-	lease    *lease
-	counters counters
-	held     held
-	leaves   leaves
-	keeper   keeper
-	links    atomic.Uint64 // on kept addresses, ever
-	parts    partBudget
-	onChange atomic.Pointer[func()]
-	pressure pressureWatch
-	policy   atomic.Pointer[func()] // OnPolicy
+	cfg           Config
+	log           *slog.Logger
+	ctx           context.Context // canceled by Close
+	cancel        context.CancelFunc
+	lease         *lease
+	counters      counters
+	memory        deliveryMemory
+	detachReports detachReports
+	queues        queueOpener
+	queueLinks    atomic.Uint64 // number of queue links so far; it supplies their generations
+	uploadBudget  uploadBudget
+	onChange      atomic.Pointer[func()]
+	pressure      pressureWatch
+	onPolicy      atomic.Pointer[func()]
 
-	mu     sync.Mutex // taken last of all locks
-	closed bool
-	shards map[uint32]*shard
-	early  map[uint64]*pb.PartitionLossUpdate // the last of each subscription
-	wg     sync.WaitGroup
+	mu        sync.Mutex // acquired after all other locks
+	closed    bool
+	shards    map[uint32]*shard
+	earlyLoss map[uint64]*pb.PartitionLossUpdate // the latest update for each subscription; see updateLoss
+	wg        sync.WaitGroup
 }
 
 var _ store.Store = (*Client)(nil)
 
-// New starts an agent: it looks for the leaders of meta and of the shards at once. Close it before its hub.
+// New starts a client, which immediately dials the leaders of meta and the shards. Close it before closing the hub.
 func New(cfg Config) (*Client, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -49,11 +49,11 @@ func New(cfg Config) (*Client, error) {
 	a := &Client{cfg: cfg, log: cfg.Logger, shards: map[uint32]*shard{}}
 	a.ctx, a.cancel = context.WithCancel(context.Background())
 	a.lease = newLease(a)
-	a.held.total, a.held.opened = cfg.HeldTotal, a.kickShards
-	a.parts.total, a.parts.opened = cfg.UploadBytes/rpc.MaxPartBytes, a.kickShards
+	a.memory.total, a.memory.onAvailable = cfg.DeliveryBytes, a.wakeShards
+	a.uploadBudget.total, a.uploadBudget.onAvailable = cfg.UploadBytes/rpc.MaxPartBytes, a.wakeShards
 	policy := cfg.Policy
 	policy.Prepare()
-	first := &table{shards: new([rpc.Slots]*shard)}
+	first := &addressTable{shards: new([rpc.Slots]*shard)}
 	first.setPolicy(&policy)
 	a.lease.restore(first)
 	for i := range first.shards {
@@ -66,14 +66,14 @@ func New(cfg Config) (*Client, error) {
 			return nil, err
 		}
 	}
-	a.begin(a.lease.run)
-	a.begin(a.watchHeld)
+	a.spawn(a.lease.run)
+	a.spawn(a.endStuckLinks)
 	a.lease.dialer = cfg.Hub.Dial(rpc.MetaGroup, a.lease)
 	return a, nil
 }
 
-// Close ends everything: what is unanswered in a lane is answered as unknown, what has no number yet is refused, detaches are answered. Outcomes
-// that are not committed are lost, so Drain first.
+// Close stops the client. Publishes that were sent but not answered complete as store.Unknown, unsent ones are
+// rejected, and pending detaches complete. Uncommitted outcomes are lost, so call Drain first.
 func (a *Client) Close() {
 	a.mu.Lock()
 	if a.closed {
@@ -102,7 +102,7 @@ func (a *Client) Close() {
 	}
 }
 
-// Drain waits until all publishes are answered and all links that have left are gone, or ctx ends.
+// Drain waits until every publish is answered and every detach is committed, or until ctx is done.
 func (a *Client) Drain(ctx context.Context) error {
 	t := time.NewTicker(20 * time.Millisecond)
 	defer t.Stop()
@@ -130,71 +130,69 @@ func (a *Client) idle() bool {
 	return true
 }
 
-// OnAdmissionChange sets the function that is called when an address for which Admit said Withhold or Refuse may be admitted now, or the other way
-// round. It must not block. Set it before the first Admit.
+// OnAdmissionChange implements store.Store.
 func (a *Client) OnAdmissionChange(f func()) { a.onChange.Store(&f) }
 
-func (a *Client) changed() {
+func (a *Client) admissionChanged() {
 	if f := a.onChange.Load(); f != nil {
 		(*f)()
 	}
 }
 
-// Admit says what to do with a publish that begins now. It is to be asked once for each publish, and again for one withheld.
+// Admit implements store.Store. It takes no lock, except to request a missing queue.
 func (a *Client) Admit(address string) store.Admission {
 	l := a.lease
 	t := l.table.Load()
-	is := t.capture(address)
-	keeps := is != kept && t.toKeep(address)
-	if t.origin == fromConfig || t.origin == fromDisk && (is != free || keeps) {
+	in := t.interest(address)
+	needsQueue := in != queueInterest && t.declaresQueue(address)
+	if t.origin == fromConfig || t.origin == fromDisk && (in != noInterest || needsQueue) {
 		// The address is or may be durable, and meta has not sent the shard map yet.
-		if l.is() == isolated {
-			return store.Admission{Kind: store.Wait, Err: errNoQuorum, Timeout: a.cfg.WaitForLeader}
+		if l.currentMode() == partitioned {
+			return store.Admission{Kind: store.Wait, Err: errNoQuorum, Timeout: a.cfg.LeaderTimeout}
 		}
 		return store.Admission{Kind: store.Wait}
 	}
-	if is != free && !keeps {
+	if in != noInterest && !needsQueue {
 		return t.admit(address)
 	}
-	// The table was looked at before the clock: if it is out of date, so is the lease.
+	// The table was loaded before the clock is read: if the table is outdated, the lease has expired.
 	if int64(a.cfg.Clock()) < l.expiry.Load() {
-		if keeps {
-			return a.admitKept(rpc.OpenQueueRequest{Address: address})
+		if needsQueue {
+			return a.admitMissingQueue(rpc.OpenQueueRequest{Address: address})
 		}
 		return store.Admission{Kind: store.Direct}
 	}
-	if l.is() != isolated {
+	if l.currentMode() != partitioned {
 		return store.Admission{Kind: store.Wait}
 	}
-	if keeps {
-		return t.admit(address) // nobody is left to ask: the shard knows whether it is kept
+	if needsQueue {
+		return t.admit(address) // meta is unreachable, but the shard knows whether the queue exists
 	}
-	grace := max(time.Duration(l.strict.Load())-a.cfg.Clock(), 0)
+	grace := max(time.Duration(l.graceEnd.Load())-a.cfg.Clock(), 0)
 	switch {
 	case t.policy.For(address).Isolated != model.IsolatedRefuse:
 		return store.Admission{Kind: store.Direct, Partitioned: true, Err: errNoSubscriber, Timeout: grace}
 	case grace > 0:
 		return store.Admission{Kind: store.Wait}
 	}
-	return store.Admission{Kind: store.Reject, Err: l.refused}
+	return store.Admission{Kind: store.Reject, Err: l.errIsolated}
 }
 
-// CountPartitioned counts a publish that Admit has called Direct and Partitioned and that goes to live subscribers. If it returns
-// false, the publish must be withheld and admitted again.
+// CountPartitioned implements store.Store.
 func (a *Client) CountPartitioned(address string) bool { return a.lease.loss.pass(address) }
 
-// admit asks the shard of a captured address.
-func (t *table) admit(address string) store.Admission {
+// admit admits a publish to a durable address.
+func (t *addressTable) admit(address string) store.Admission {
 	a := t.shardOf(address).admit(address)
 	a.Queue = a.Kind == store.Durable && t.isQueue(address)
 	return a
 }
 
-// admit says whether there is room for a captured publish.
+// admit applies the shard's refusals and the bounds of its publish stream.
 func (s *shard) admit(address string) store.Admission {
 	var selected refusedSelectors
-	if r := s.refusing.Load(); r != nil {
-		if err := r.refuses(address); err != nil {
+	if r := s.refusals.Load(); r != nil {
+		if err := r.errorFor(address); err != nil {
 			return store.Admission{Kind: store.Reject, Err: err}
 		}
 		selected = r.selected[address]
@@ -205,17 +203,17 @@ func (s *shard) admit(address string) store.Admission {
 			a.Check = selected.check
 		}
 		if s.disconnected.Load() {
-			a.Partitioned, a.Err, a.Timeout = true, s.noLeader, s.agent.cfg.WaitForLeader
+			a.Partitioned, a.Err, a.Timeout = true, s.errNoLeader, s.client.cfg.LeaderTimeout
 		}
 		return a
 	}
 	if s.leaderless.Load() {
-		return store.Admission{Kind: store.Reject, Err: s.noLeader}
+		return store.Admission{Kind: store.Reject, Err: s.errNoLeader}
 	}
 	return store.Admission{Kind: store.Wait}
 }
 
-// Publish hands a captured publish to its shard. The receipt hears what became of it.
+// Publish implements store.Store.
 func (a *Client) Publish(p store.Publish) {
 	t := a.lease.table.Load()
 	if t.isQueue(p.Address) {
@@ -224,7 +222,7 @@ func (a *Client) Publish(p store.Publish) {
 	t.shardOf(p.Address).publish(&p)
 }
 
-// shardOf gives the agent's end of a shard, making it when it is asked for first.
+// shardOf returns the shard with the given ID, and starts it on first use.
 func (a *Client) shardOf(id uint32) *shard {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -242,16 +240,16 @@ func (a *Client) shardOf(id uint32) *shard {
 	return s
 }
 
-// kickShards has every shard take a turn.
-func (a *Client) kickShards() {
+// wakeShards makes every shard's goroutine run a step.
+func (a *Client) wakeShards() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, s := range a.shards {
-		s.kick()
+		s.wakeUp()
 	}
 }
 
-// shardList lists the shards that have been started. The lock is held.
+// shardList returns the started shards. The caller holds c.mu.
 func (a *Client) shardList() []*shard {
 	list := make([]*shard, 0, len(a.shards))
 	for _, s := range a.shards {
@@ -262,8 +260,8 @@ func (a *Client) shardList() []*shard {
 	return list
 }
 
-// begin runs f on a goroutine that Close waits for. False: closing.
-func (a *Client) begin(f func()) bool {
+// spawn runs f on a goroutine that Close waits for. It returns false if the client is closed.
+func (a *Client) spawn(f func()) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.closed {
@@ -273,27 +271,27 @@ func (a *Client) begin(f func()) bool {
 	return true
 }
 
-// noticed passes on meta's word that links are no more.
-func (a *Client) noticed(n *pb.LinkEnded) {
+// handleNotice ends the links that meta reports as stolen or deleted.
+func (a *Client) handleNotice(n *pb.LinkEnded) {
 	a.mu.Lock()
 	shards := a.shardList()
 	a.mu.Unlock()
 	for _, s := range shards {
 		for _, sub := range s.linksOf(n.Sub, n.Gen) {
-			sub.noticed(n.Condition, n.Description)
+			sub.terminate(n.Condition, n.Description)
 		}
 	}
 }
 
-// noAnswer is an error for want of an answer, and no refusal.
-type noAnswer struct{ err *amqp.Error }
+// timeoutError marks an error caused by a missing response, as opposed to a refusal.
+type timeoutError struct{ err *amqp.Error }
 
-func (n noAnswer) Error() string { return n.err.Error() }
-func (n noAnswer) Unwrap() error { return n.err }
+func (n timeoutError) Error() string { return n.err.Error() }
+func (n timeoutError) Unwrap() error { return n.err }
 
-// unavailable is what a client is told when the cluster gives no answer.
+// unavailable returns the error for a subscriber whose request the cluster did not answer.
 func unavailable() *amqp.Error {
 	e := localRefusal(0, model.ReasonNoQuorum, retryAfter)
-	e.Description = "the waypoint cluster does not answer"
+	e.Description = "the waypoint cluster is not responding"
 	return e
 }

@@ -5,26 +5,27 @@ import (
 	"time"
 )
 
-// Clock tells the time since some moment in the past. It never runs backwards, and runs on while the process is stopped and while
-// the machine sleeps. It is read for each publish.
+// Clock returns the time since an arbitrary origin. It never runs backward, and keeps running while the process is
+// stopped or the machine sleeps. It is read for every publish, so it must be fast.
 type Clock func() time.Duration
 
-// monotonic is a Clock that may stand still while the machine sleeps, for systems that have no better one.
+// monotonic returns a Clock that may stop while the machine sleeps, for systems that have no better one.
 func monotonic() Clock {
 	start := time.Now()
 	return func() time.Duration { return time.Since(start) }
 }
 
-// Bounds of a sleepClock: how old the last reading of the slow clock may be, and how far the two fast ones may have come apart since.
+// sleepClock rereads the boot clock when its last reading is older than sleepAge, or when the wall clock and the
+// monotonic clock have diverged by more than sleepSkew since then.
 const (
-	sleepAge   = 50 * time.Millisecond
-	sleepApart = 5 * time.Millisecond
+	sleepAge  = 50 * time.Millisecond
+	sleepSkew = 5 * time.Millisecond
 )
 
-// sleepClock makes a Clock that is as good as boot and nearly as cheap as the two fast clocks. boot, which knows of sleep, costs a system call
-// (up to a microsecond where those are slow), so it is read only when its last reading is old by the monotonic clock, or
-// when the wall clock has moved away from that, as it does in a sleep. So a sleep goes unnoticed only if the wall clock was set back, by
-// as much, in the same few milliseconds.
+// sleepClock returns a Clock that is as accurate as boot and almost as cheap as fast. The boot clock includes sleep but
+// costs a system call, up to a microsecond. It is therefore cached, and reread when the wall clock moves away from the
+// monotonic clock, as it does during sleep. A sleep goes unnoticed only if the wall clock is set back by the same
+// amount within the same few milliseconds.
 func sleepClock(fast func() (mono, wall time.Duration), boot func() time.Duration) Clock {
 	type reading struct {
 		mono  time.Duration
@@ -38,7 +39,8 @@ func sleepClock(fast func() (mono, wall time.Duration), boot func() time.Duratio
 			mono, wall := fast()
 			r := &reading{mono: mono, apart: wall - mono, ahead: boot() - mono}
 			if before != nil {
-				// Between the two readings this thread may have been put aside; what that adds must not be taken back later.
+				// Preemption between the two readings inflates the offset. Never lower it again, or the clock would run
+				// backward.
 				r.ahead = max(r.ahead, before.ahead)
 			}
 			if last.CompareAndSwap(before, r) {
@@ -49,7 +51,7 @@ func sleepClock(fast func() (mono, wall time.Duration), boot func() time.Duratio
 	return func() time.Duration {
 		mono, wall := fast()
 		r := last.Load()
-		if r == nil || mono-r.mono > sleepAge || (wall-mono-r.apart).Abs() > sleepApart {
+		if r == nil || mono-r.mono > sleepAge || (wall-mono-r.apart).Abs() > sleepSkew {
 			r = read()
 		}
 		return mono + r.ahead

@@ -6,7 +6,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// BootClock is the best Clock that this system has.
+// BootClock returns a Clock based on CLOCK_BOOTTIME.
 func BootClock() Clock {
 	var ts unix.Timespec
 	if err := unix.ClockGettime(unix.CLOCK_BOOTTIME, &ts); err != nil {
@@ -20,7 +20,7 @@ func BootClock() Clock {
 	boot := func() time.Duration {
 		var ts unix.Timespec
 		if err := unix.ClockGettime(unix.CLOCK_BOOTTIME, &ts); err != nil {
-			return 0 // it worked before; the last reading stands
+			return 0 // sleepClock keeps the previous offset
 		}
 		return time.Duration(ts.Nano())
 	}

@@ -2,5 +2,5 @@
 
 package client
 
-// BootClock is the best Clock that this system has.
+// BootClock returns the monotonic clock, which is the best available on this system.
 func BootClock() Clock { return monotonic() }

@@ -18,9 +18,9 @@ func TestKeysTakeTheLane(t *testing.T) {
 		r := newReceipts()
 		key := &model.DedupKey{Producer: model.Digest{1}, ID: model.Digest{2}, Window: model.DedupWindow{Messages: 7}}
 		src := &source{}
-		w.agent.Publish(store.Publish{Address: "a", Payload: []byte("named"), Key: key, Receipt: &receipt{r, "named"}})
+		w.client.Publish(store.Publish{Address: "a", Payload: []byte("named"), Key: key, Receipt: &receipt{r, "named"}})
 		w.publish(r, "other")
-		w.agent.Publish(store.Publish{Address: "a", Payload: []byte("large"), Tail: src, Key: key, Receipt: &receipt{r, "large"}})
+		w.client.Publish(store.Publish{Address: "a", Payload: []byte("large"), Tail: src, Key: key, Receipt: &receipt{r, "large"}})
 		src.put([]byte("rest"), io.EOF)
 		pass(time.Second)
 		w.shard.lead("c", 2)
@@ -37,9 +37,9 @@ func TestKeysTakeTheLane(t *testing.T) {
 
 func TestDeduplication(t *testing.T) {
 	policy := model.Policy{Rules: []model.Rule{{Pattern: "jobs/#", Deduplicate: model.DeduplicateContainer, DedupWindowMS: 5, DedupMessages: 2000}}}
-	run(t, Config{Policy: policy, KnownMessages: 1000}, func(t *testing.T, w *world) {
+	run(t, Config{Policy: policy, MaxDedupMessages: 1000}, func(t *testing.T, w *world) {
 		for address, want := range map[string]string{"jobs/a": "true {5 1000}", "news": "false {600000 1000}"} {
-			if d := w.agent.Deduplication(address); fmt.Sprint(d.All, " ", d.Window) != want {
+			if d := w.client.Deduplication(address); fmt.Sprint(d.All, " ", d.Window) != want {
 				t.Errorf("%s: %v %v, want %s", address, d.All, d.Window, want)
 			}
 		}

@@ -10,109 +10,108 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// Detach ends the link. A peer's detach with closed=true removes the subscription, unless it was a mistake (Ending.Mistaken) or the link has
-// the property posthouse:on-close=keep; every other ending leaves it. Deliveries without an Outcome come again
-// with a higher delivery-count and no failure counted. done, which may be nil, is called once, when the detach may be answered: the outcomes before it are committed or have had
-// their time, or the subscription is removed; the error is why it could not be removed. It may be called inside Detach.
-func (s *Subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
+// Detach implements store.Subscription. A normal closing detach deletes the subscription, unless the link is on a queue
+// or has the property posthouse:on-close=keep. done may be nil, and may be called before Detach returns.
+func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	if done == nil {
 		done = func(*amqp.Error) {}
 	}
 	s.mu.Lock()
-	if s.done != nil || s.detached || s.phase >= leaving {
+	if s.done != nil || s.detached || s.phase >= detaching {
 		s.mu.Unlock()
 		done(nil)
 		return
 	}
 	s.detached = true
-	s.ending = e
+	s.detachInfo = e
 	s.done = done
-	removes := s.removes()
+	deletes := s.deletesOnDetach()
 	switch {
 	case s.phase == opening:
-		// Meta's answer is waited for: the subscription is to be removed, or meta told that the link is gone. Only the former is worth
-		// having the client wait.
+		// When meta responds, the subscription is deleted or the detach is reported. Only a deletion is worth making
+		// the peer wait for.
 		s.mu.Unlock()
-		if !removes {
+		if !deletes {
 			s.finish(nil)
 		}
 		return
 	case s.shard == nil: // a lookup
 		s.mu.Unlock()
-		s.leaveUnjoined()
+		s.detachUnjoined()
 		return
-	case removes:
-		s.settleAll(removing)
+	case deletes:
+		s.settleAll(deleting)
 		s.mu.Unlock()
-		if !s.agent.begin(s.remove) {
+		if !s.client.spawn(s.delete) {
 			s.finish(nil)
 		}
 	default:
-		s.settleAll(leaving)
+		s.settleAll(detaching)
 		s.mu.Unlock()
-		s.tellMeta(e.Event)
-		s.leave(nil)
+		s.reportDetach(e.Event)
+		s.awaitCommit(nil)
 	}
 }
 
-// ParentEnded tells that the session or connection of a detached link has ended, too: a timeout may begin with it.
-func (s *Subscription) ParentEnded(e store.EndEvent) {
+// ParentEnded implements store.Subscription. The event may start the terminus's expiry timeout.
+func (s *subscription) ParentEnded(e store.EndEvent) {
 	s.mu.Lock()
 	gone := s.detached && s.shard != nil && s.expires
 	s.mu.Unlock()
 	if gone {
-		s.tellMeta(e)
+		s.reportDetach(e)
 	}
 }
 
-// removes tells whether the ending of the link removes the subscription.
-func (s *Subscription) removes() bool {
-	return s.ending.Closed && !s.ending.Abnormal && !keepsOnClose(s.req.Properties) && !s.req.Queue
+// deletesOnDetach reports whether the way the link ended deletes the subscription.
+func (s *subscription) deletesOnDetach() bool {
+	return s.detachInfo.Closed && !s.detachInfo.Abnormal && !keepsOnClose(s.req.Properties) && !s.req.Queue
 }
 
 // settleAll returns all deliveries that have no outcome. It does not apply the source's default outcome, which could
 // acknowledge or reject a message only because the server ended the link.
-func (s *Subscription) settleAll(next phase) {
+func (s *subscription) settleAll(next phase) {
 	for _, d := range s.waiting {
 		if d != nil && d.outcome == nil {
-			s.giveBack(d)
+			s.releaseUndelivered(d)
 		}
 	}
 	s.waiting = nil
-	for _, d := range s.held {
+	for _, d := range s.unacked {
 		if d.outcome == nil {
 			s.settleUncounted(d, maybeSeen)
 		}
 	}
 	s.phase = next
-	s.owed = owed{}
+	s.pending = notifications{}
 }
 
-// leave waits until what was settled is committed, for a time. The outcomes are kept beyond that. err is why the subscription could not be removed: the
-// detach is answered with it in any case.
-func (s *Subscription) leave(err *amqp.Error) {
+// awaitCommit completes the detach once the outcomes are committed, or after Config.DetachTimeout. The outcomes are
+// retried beyond that. deleteErr, if set, is why the subscription could not be deleted, and the detach completes with
+// it in any case.
+func (s *subscription) awaitCommit(deleteErr *amqp.Error) {
 	s.mu.Lock()
-	if done := s.done; done != nil && err != nil {
-		s.done = func(*amqp.Error) { done(err) }
+	if done := s.done; done != nil && deleteErr != nil {
+		s.done = func(*amqp.Error) { done(deleteErr) }
 	}
-	if !s.sent { // no leader knows this link
+	if !s.attachSent { // no leader knows this link
 		s.endLocked()
 	}
-	if s.phase == over {
+	if s.phase == finished {
 		s.mu.Unlock()
-		s.shard.drop(s)
-		s.finish(err)
+		s.shard.removeLink(s)
+		s.finish(deleteErr)
 		return
 	}
-	s.phase = leaving
+	s.phase = detaching
 	s.stopTimerLocked()
-	s.timer = time.AfterFunc(s.agent.cfg.LeaveTimeout, func() { s.finish(err) })
+	s.timer = time.AfterFunc(s.client.cfg.DetachTimeout, func() { s.finish(deleteErr) })
 	s.mu.Unlock()
 	s.shard.markDirty(s)
 }
 
-// finish says that the detach may be answered.
-func (s *Subscription) finish(err *amqp.Error) {
+// finish calls the detach's completion function, at most once.
+func (s *subscription) finish(err *amqp.Error) {
 	s.mu.Lock()
 	done := s.done
 	s.done = nil
@@ -123,102 +122,102 @@ func (s *Subscription) finish(err *amqp.Error) {
 	}
 }
 
-// left takes the leader's word that all outcomes before Leave are committed.
-func (s *Subscription) left() {
+// handleDetached processes the leader's report that all outcomes before the detach are committed.
+func (s *subscription) handleDetached() {
 	s.mu.Lock()
-	ours := s.phase == leaving && s.leaveSent
+	ours := s.phase == detaching && s.detachSent
 	if ours {
 		s.endLocked()
 	}
 	s.mu.Unlock()
 	if ours {
-		s.shard.drop(s)
+		s.shard.removeLink(s)
 		s.finish(nil)
 	}
 }
 
-// ended takes the leader's or meta's word that the link is no more.
-func (s *Subscription) ended(condition, text string) {
+// handleEnded processes a report from the leader or meta that the link has ended.
+func (s *subscription) handleEnded(condition, text string) {
 	s.mu.Lock()
-	if s.phase == over {
+	if s.phase == finished {
 		s.mu.Unlock()
 		return
 	}
 	if amqp.Symbol(condition) == amqp.ErrCondResourceDeleted && s.reopenLocked() {
 		s.mu.Unlock()
-		s.shard.drop(s)
-		s.agent.begin(s.open)
+		s.shard.removeLink(s)
+		s.client.spawn(s.open)
 		return
 	}
-	waits := s.phase != removing // otherwise meta's answer counts
+	completes := s.phase != deleting // a deletion completes with meta's response instead
 	s.endLocked()
-	s.owed.ended = &amqp.Error{Condition: amqp.Symbol(condition), Description: text}
+	s.pending.ended = &amqp.Error{Condition: amqp.Symbol(condition), Description: text}
 	s.mu.Unlock()
-	s.shard.drop(s)
+	s.shard.removeLink(s)
 	s.shard.markReady(s)
-	if waits {
+	if completes {
 		s.finish(nil)
 	}
 }
 
-// endLocked forgets everything that was held.
-func (s *Subscription) endLocked() {
-	s.phase = over
-	for _, d := range s.held {
+// endLocked releases all deliveries and moves the link to its final phase.
+func (s *subscription) endLocked() {
+	s.phase = finished
+	for _, d := range s.unacked {
 		if n := d.size.Swap(0); n != 0 {
-			s.agent.held.give(n)
+			s.client.memory.release(n)
 		}
-		if d.rest != nil {
-			d.rest.end()
+		if d.tail != nil {
+			d.tail.end()
 		}
 	}
-	s.bytes, s.large, s.handed = 0, nil, nil
-	if s.watcher != nil {
-		s.watcher.Stop()
+	s.bytes, s.tails, s.timed = 0, nil, nil
+	if s.ackTimer != nil {
+		s.ackTimer.Stop()
 	}
-	clear(s.held)
+	clear(s.unacked)
 	s.waiting, s.unsent, s.parked = nil, nil, nil
 }
 
-// noticed takes meta's word that the link is no more. The shard may not know yet, and outcomes that were given before are good until it does:
-// they are still sent.
-func (s *Subscription) noticed(condition, text string) {
+// terminate ends the link on behalf of meta or of the router itself. The shard may not know yet and still accepts
+// outcomes until it does, so the pending ones are still sent.
+func (s *subscription) terminate(condition, text string) {
 	s.mu.Lock()
-	if s.phase >= removing || s.phase == opening {
+	if s.phase >= deleting || s.phase == opening {
 		s.mu.Unlock()
 		return
 	}
 	if amqp.Symbol(condition) == amqp.ErrCondResourceDeleted {
 		s.mu.Unlock()
-		s.ended(condition, text)
+		s.handleEnded(condition, text)
 		return
 	}
-	s.settleAll(leaving)
-	s.owed.ended = &amqp.Error{Condition: amqp.Symbol(condition), Description: text}
+	s.settleAll(detaching)
+	s.pending.ended = &amqp.Error{Condition: amqp.Symbol(condition), Description: text}
 	s.mu.Unlock()
 	s.shard.markReady(s)
 	s.shard.markDirty(s)
 }
 
-// remove has meta end the subscription. If that can't be had, the link leaves instead, and meta hears of that as soon as it can: else the subscription, of which
-// it thinks that it has a link, would not expire.
-func (s *Subscription) remove() {
-	if err := s.askRemove(); err != nil {
-		s.tellMeta(s.ending.Event)
-		s.leave(err)
+// delete asks meta to delete the subscription. If that fails, it detaches instead and reports the detach, because meta
+// never expires a subscription that it believes to be attached.
+func (s *subscription) delete() {
+	if err := s.requestDelete(); err != nil {
+		s.reportDetach(s.detachInfo.Event)
+		s.awaitCommit(err)
 		return
 	}
 	s.mu.Lock()
 	s.endLocked()
 	s.mu.Unlock()
-	s.shard.drop(s)
+	s.shard.removeLink(s)
 	s.finish(nil)
 }
 
-func (s *Subscription) askRemove() *amqp.Error {
-	ctx, cancel := context.WithTimeout(s.agent.ctx, s.agent.cfg.OpenTimeout)
+func (s *subscription) requestDelete() *amqp.Error {
+	ctx, cancel := context.WithTimeout(s.client.ctx, s.client.cfg.OpenTimeout)
 	defer cancel()
-	err := s.agent.askMeta(ctx, rpc.OpRemove, &rpc.RemoveRequest{Sub: s.link.sub, Owner: s.req.Owner, Gen: s.link.gen}, nil)
+	err := s.client.callMeta(ctx, rpc.OpRemove, &rpc.RemoveRequest{Sub: s.link.sub, Owner: s.req.Owner, Gen: s.link.gen}, nil)
 	if err == nil {
 		return nil
 	}
@@ -228,24 +227,24 @@ func (s *Subscription) askRemove() *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondInternalError, "%v", err)
 }
 
-// leaveUnjoined ends a link that no shard has heard of: one that went while it was opened, or a lookup.
-func (s *Subscription) leaveUnjoined() {
+// detachUnjoined ends a link that no shard knows: a lookup, or a link that detached while it was opening.
+func (s *subscription) detachUnjoined() {
 	s.mu.Lock()
-	s.phase = over
-	removes := s.removes()
+	s.phase = finished
+	deletes := s.deletesOnDetach()
 	s.mu.Unlock()
-	if removes {
-		s.agent.begin(func() {
-			err := s.askRemove()
+	if deletes {
+		s.client.spawn(func() {
+			err := s.requestDelete()
 			if err != nil && s.link.gen != 0 {
-				s.tellMeta(s.ending.Event)
+				s.reportDetach(s.detachInfo.Event)
 			}
 			s.finish(err)
 		})
 		return
 	}
 	if s.link.gen != 0 {
-		s.tellMeta(s.ending.Event)
+		s.reportDetach(s.detachInfo.Event)
 	}
 	s.finish(nil)
 }

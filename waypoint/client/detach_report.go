@@ -7,59 +7,60 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// leaves is what meta is to be told of links that are gone, however long it takes: else it would take a subscription as attached for ever, and
-// neither end it in time nor show that nobody is there. Few are told at a time, since a node may lose all its clients while meta has no leader.
-type leaves struct {
+// detachReports queues the detaches to be reported to meta. A report is retried indefinitely, because meta would
+// otherwise consider the subscription attached forever and never expire it. The workers are bounded, since a node can
+// lose all its clients while meta has no leader.
+type detachReports struct {
 	mu      sync.Mutex
-	waiting map[link]store.EndEvent
-	tellers int
+	waiting map[linkID]store.EndEvent
+	workers int
 }
 
-const maxTellers = 16
+const maxDetachWorkers = 16
 
-// tellMeta tells meta that the link is gone, and by what.
-func (s *Subscription) tellMeta(e store.EndEvent) {
+// reportDetach queues a report that the link has ended with the given event.
+func (s *subscription) reportDetach(e store.EndEvent) {
 	if s.req.Queue {
-		return // meta does not know the links of these
+		return // meta does not track the links of queues
 	}
-	a, l := s.agent, &s.agent.leaves
+	a, l := s.client, &s.client.detachReports
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.waiting == nil {
-		l.waiting = map[link]store.EndEvent{}
+		l.waiting = map[linkID]store.EndEvent{}
 	}
 	if e == 0 {
 		e = store.ConnectionClose
 	}
 	l.waiting[s.link] = max(l.waiting[s.link], e)
-	if l.tellers < maxTellers && a.begin(a.tellLeaves) {
-		l.tellers++
+	if l.workers < maxDetachWorkers && a.spawn(a.runDetachWorker) {
+		l.workers++
 	}
 }
 
-// take gives out one of them; false if there is none, and the teller is done.
-func (l *leaves) take() (gone link, e store.EndEvent, ok bool) {
+// next removes and returns a report. If there is none, the calling worker must exit.
+func (l *detachReports) next() (id linkID, e store.EndEvent, ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for gone, e = range l.waiting {
-		delete(l.waiting, gone)
-		return gone, e, true
+	for id, e = range l.waiting {
+		delete(l.waiting, id)
+		return id, e, true
 	}
-	l.tellers--
-	return gone, e, false
+	l.workers--
+	return id, e, false
 }
 
 var eventNames = map[store.EndEvent]string{store.LinkDetach: rpc.EventLinkDetach, store.SessionEnd: rpc.EventSessionEnd, store.ConnectionClose: rpc.EventConnectionClose}
 
-func (a *Client) tellLeaves() {
+func (a *Client) runDetachWorker() {
 	for {
-		gone, e, ok := a.leaves.take()
+		id, e, ok := a.detachReports.next()
 		if !ok {
 			return
 		}
-		err := a.askMeta(a.ctx, rpc.OpLeave, &rpc.ReportDetachRequest{Sub: gone.sub, Gen: gone.gen, Event: eventNames[e]}, nil)
+		err := a.callMeta(a.ctx, rpc.OpLeave, &rpc.ReportDetachRequest{Sub: id.sub, Gen: id.gen, Event: eventNames[e]}, nil)
 		if err != nil && a.ctx.Err() == nil {
-			a.log.Warn("meta refuses to hear that a link is gone", "subscription", gone.sub, "error", err)
+			a.log.Warn("meta refused a detach report", "subscription", id.sub, "error", err)
 		}
 	}
 }

@@ -1,22 +1,27 @@
-// Package client is a router's half of the durable path, one per node. It hands captured publishes to the shards' leaders
-// and brings back the answers, joins subscribers' links to their subscriptions wherever these are led, and knows
-// which addresses are captured, as surely as the router's lease says.
+// Package client implements store.Store for a node's router on top of the waypoint cluster. It sends durable publishes
+// to the shard leaders, attaches subscriber links to their subscriptions, and holds the lease that tells the router
+// which addresses are durable. To the client, a message is an address and opaque bytes.
 //
-// It owns the lanes, the capture table, the lease, and the router's end of each subscription. It knows what a message is
-// no more than that it has an address and bytes; it does not know links, sockets, or what a shard holds.
+// The main types are:
 //
-// # Rules
+//   - lease, the session with meta, which maintains the addressTable (lease.go, table.go, persist.go);
+//   - shard, the session with one shard's leader, which owns a publishStream and the uploads of large messages
+//     (shard.go, stream.go, upload.go);
+//   - subscription, the router's end of one subscriber link (subscription.go).
 //
-//   - A publish gets its number when it is sent to a leader, never before, and keeps it. What is unanswered is kept, bytes
-//     and all, and sent again in order to the next leader, which says first what is already in. So a change of leader
-//     neither doubles, nor reorders, nor loses.
-//   - What is in a lane is bounded by messages and bytes, whether it has a number yet or not. Beyond that, Admit withholds.
-//   - The capture table is exchanged whole before its epoch is confirmed. So a publish that begins after the confirmation is
-//     treated by it.
-//   - The lease counts from before its renewal was sent, by a clock that also runs while the machine sleeps, and is looked
-//     at anew for each publish: a router that was stopped lets nothing through on the strength of what it knew before.
-//   - An address that the policy keeps is captured for that before the first publish to it goes anywhere: others wait. Without a lease it is taken for captured.
-//   - An outcome is kept, beyond the link's end too, until a leader says that it is committed.
-//   - No consumer, receipt or OnChange function is called under a lock. One goroutine per shard makes the calls, so those to one
-//     consumer come in order.
+// # Invariants
+//
+//   - A publish gets its sequence number when it is first sent, and keeps it. Unanswered publishes are resent in order
+//     to the next leader, which first reports what it has committed. So a leader change never duplicates, reorders or
+//     loses a message.
+//   - A publish stream is bounded in messages and bytes. When it is full, Admit makes publishers wait.
+//   - The address table is replaced and persisted before its epoch is acknowledged, so every publish that starts after
+//     the acknowledgment uses it.
+//   - A lease runs from the moment its renewal was sent, on a clock that includes system sleep, and is checked for
+//     every publish. A process that was suspended never acts on an expired lease.
+//   - A queue declared by policy is created before the first publish to it goes anywhere. Without a lease it is assumed
+//     to exist.
+//   - An outcome is retained, even after its link ends, until a leader reports it committed.
+//   - Consumers, receipts and callbacks are never called under a lock. One goroutine per shard makes the calls, so each
+//     consumer sees them in order.
 package client

@@ -34,7 +34,7 @@ func OpenEdgeState(cfg Config) *EdgeState {
 		e.mu.saved = *s
 	}
 	if e.mu.saved.Addresses == nil {
-		e.mu.saved.Addresses = map[string]capture{}
+		e.mu.saved.Addresses = map[string]interest{}
 	}
 	e.loss = newLossTracker(&cfg, func() {
 		e.mu.Lock()
@@ -54,7 +54,7 @@ func (e *EdgeState) OnChange(f func()) {
 	e.mu.onChange = f
 }
 
-// Policies returns the policies in the format of peer.ParsePolicy, or nil if the edge has never received any.
+// Policies returns the policy in the format of model.DecodePolicy, or nil if the edge has never received one.
 func (e *EdgeState) Policies() []byte {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -81,7 +81,7 @@ func (e *EdgeState) SetPolicies(document []byte) error {
 func (e *EdgeState) Durable(address string) bool {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	return e.mu.saved.Addresses[address] != free
+	return e.mu.saved.Addresses[address] != noInterest
 }
 
 // SetDurable persists whether an address is durable.
@@ -89,7 +89,7 @@ func (e *EdgeState) SetDurable(address string, durable bool) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	all := e.mu.saved.Addresses
-	if durable == (all[address] != free) {
+	if durable == (all[address] != noInterest) {
 		return
 	}
 	delete(all, address)
@@ -100,7 +100,7 @@ func (e *EdgeState) SetDurable(address string, durable bool) {
 			}
 			delete(all, other)
 		}
-		all[address] = captured
+		all[address] = subscriptionInterest
 	}
 	e.save()
 }

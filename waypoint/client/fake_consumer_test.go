@@ -54,7 +54,7 @@ func (r *receipts) of(name string) store.Result {
 }
 
 func (w *world) publish(r *receipts, name string) {
-	w.agent.Publish(store.Publish{Address: "a", Payload: []byte(name), Receipt: &receipt{r, name}})
+	w.client.Publish(store.Publish{Address: "a", Payload: []byte(name), Receipt: &receipt{r, name}})
 }
 
 // consumer notes its calls.
@@ -164,7 +164,7 @@ func (c *consumer) deliveries() []store.Delivery {
 }
 
 // allow sets the credit, as a client's flow does.
-func (c *consumer) allow(s *Subscription, n uint32, drain bool) {
+func (c *consumer) allow(s *subscription, n uint32, drain bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	n, c.over = n-min(n, c.over), c.over-min(n, c.over)

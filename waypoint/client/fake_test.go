@@ -22,7 +22,7 @@ type world struct {
 	t      *testing.T
 	fabric *rpctest.Fabric
 	hubs   map[string]*rpc.Hub
-	agent  *Client
+	client *Client
 	meta   *fakeMeta
 	shard  *fakeShard
 	jump   atomic.Int64 // added to the agent's clock: time in which the process stood still
@@ -38,14 +38,14 @@ func run(t *testing.T, cfg Config, f func(t *testing.T, w *world)) {
 		w.shard = &fakeShard{w: w, lanes: map[uint64]*fakeLane{}, cursors: map[uint64]*fakeCursor{}, nobody: map[string]bool{}, parts: fakeParts{map[uint64]map[uint64][]byte{}, map[uint64][]byte{}, false}}
 		cfg.Hub = w.hub("r")
 		cfg.Logger = slog.New(slog.DiscardHandler)
-		cfg.Boot = 1
+		cfg.Incarnation = 1
 		cfg.Shards = 1
 		cfg.Clock = func() time.Duration { return time.Since(w.start) + time.Duration(w.jump.Load()) }
 		a, err := New(cfg)
 		if err != nil {
 			t.Fatal(err)
 		}
-		w.agent = a
+		w.client = a
 		a.OnAdmissionChange(func() { w.change.Add(1) })
 		defer func() {
 			a.Close()

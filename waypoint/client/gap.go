@@ -10,107 +10,108 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// The gap with cause `isolated` is meta's to tell, not the shard's: what routers that were cut off let past a subscription
-// was never in any log. It joins the shard's gaps here, in properties and in the annotation of a delivery.
+// Partition loss is the part of a subscription's gap that partitioned routers published past it. Those messages never
+// reached a shard, so meta counts them. This file merges that count with the shard's gap, in link properties and in the
+// annotation of a delivery.
 
-// maxEarly bounds the notices that are kept for links that have not joined yet. The answer to the next attach says the same.
-const maxEarly = 1024
+// maxEarlyLoss bounds Client.earlyLoss. Dropping an update is safe, because the next attach response repeats it.
+const maxEarlyLoss = 1024
 
-// missed takes meta's word of what a subscription has missed. It may come before the link does, whose attach was answered
-// on another way: so it is kept first, and looked for second.
-func (a *Client) missed(n *pb.PartitionLossUpdate) {
+// updateLoss handles meta's update of a subscription's partition loss. The update can overtake the attach response,
+// which takes another path, so it is recorded before the links are looked up.
+func (a *Client) updateLoss(n *pb.PartitionLossUpdate) {
 	a.mu.Lock()
-	if a.early == nil || len(a.early) >= maxEarly {
-		a.early = map[uint64]*pb.PartitionLossUpdate{}
+	if a.earlyLoss == nil || len(a.earlyLoss) >= maxEarlyLoss {
+		a.earlyLoss = map[uint64]*pb.PartitionLossUpdate{}
 	}
-	a.early[n.Sub] = n
+	a.earlyLoss[n.Sub] = n
 	shards := a.shardList()
 	a.mu.Unlock()
 	for _, s := range shards {
 		for _, sub := range s.linksOf(n.Sub, math.MaxUint64) {
-			a.takeEarly(sub)
+			a.applyEarlyLoss(sub)
 		}
 	}
 }
 
-// takeEarly gives a link the last notice of its subscription, if one has come. It stays: older or newer than what the link
-// knows, nothing is lost by taking it.
-func (a *Client) takeEarly(s *Subscription) {
+// applyEarlyLoss gives a link the latest recorded update for its subscription. Applying an update again, or an outdated
+// one, is harmless.
+func (a *Client) applyEarlyLoss(s *subscription) {
 	a.mu.Lock()
-	n := a.early[s.link.sub]
+	n := a.earlyLoss[s.link.sub]
 	a.mu.Unlock()
 	if n != nil {
-		s.learn(rpc.PartitionLossFromProto(n.Loss), rpc.PartitionLossFromProto(n.AckedLoss))
+		s.mergeLoss(rpc.PartitionLossFromProto(n.Loss), rpc.PartitionLossFromProto(n.AckedLoss))
 	}
 }
 
-// learn takes what is known now, in whatever order it comes.
-func (s *Subscription) learn(missed, heard rpc.PartitionLoss) {
+// mergeLoss merges the total and the acknowledged loss into the link's, regardless of arrival order.
+func (s *subscription) mergeLoss(total, acked rpc.PartitionLoss) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	missed, heard = s.missed.Latest(missed), s.heard.Max(heard)
-	if missed == s.missed && heard == s.heard {
+	total, acked = s.loss.Latest(total), s.ackedLoss.Max(acked)
+	if total == s.loss && acked == s.ackedLoss {
 		return
 	}
-	s.missed, s.heard = missed, heard
+	s.loss, s.ackedLoss = total, acked
 	if s.phase == attached {
-		s.owed.state = true
+		s.pending.state = true
 		s.shard.markReady(s)
 	}
 }
 
-// stateNow is what is told of the subscription: the shard's word, and meta's.
-func (s *Subscription) stateNow() subscriptionState {
+// currentState combines the shard's state of the subscription with the partition loss.
+func (s *subscription) currentState() subscriptionState {
 	st := s.state
-	st.GapMessages += s.unheard()
-	st.GapTotal += s.missed.AtMost
-	st.Isolated, st.IsolatedUnknown = s.missed.AtMost, s.missed.Unknown
+	st.GapMessages += s.unackedLoss()
+	st.GapTotal += s.loss.AtMost
+	st.PartitionLoss, st.PartitionUnknown = s.loss.AtMost, s.loss.Unknown
 	return st
 }
 
-func (s *Subscription) unheard() uint64 {
-	return s.missed.AtMost - min(s.missed.AtMost, s.heard.AtMost)
+func (s *subscription) unackedLoss() uint64 {
+	return s.loss.AtMost - min(s.loss.AtMost, s.ackedLoss.AtMost)
 }
 
-// sayMissed adds to a delivery what the subscription has missed, if the subscriber has not heard of it and no earlier
-// delivery of this link has told it.
-func (s *Subscription) sayMissed(st *store.Delivery) {
-	if !s.missed.Exceeds(s.heard) || !s.missed.Exceeds(s.said) {
+// reportLoss adds the partition loss to a delivery's gap, unless the subscriber has acknowledged it or an earlier
+// delivery on this link carries it.
+func (s *subscription) reportLoss(st *store.Delivery) {
+	if !s.loss.Exceeds(s.ackedLoss) || !s.loss.Exceeds(s.reportedLoss) {
 		return
 	}
-	s.said = s.missed
-	if s.carriers == nil {
-		s.carriers = map[uint64]rpc.PartitionLoss{}
+	s.reportedLoss = s.loss
+	if s.lossReports == nil {
+		s.lossReports = map[uint64]rpc.PartitionLoss{}
 	}
-	s.carriers[st.Handle.Seq] = s.missed
+	s.lossReports[st.Handle.Seq] = s.loss
 	if st.Gap == nil {
 		st.Gap = &store.GapReport{Address: st.Address, Shard: st.Handle.Shard}
 	}
-	st.Gap.Unknown = s.missed.Unknown
-	if n := s.unheard(); n > 0 {
+	st.Gap.Unknown = s.loss.Unknown
+	if n := s.unackedLoss(); n > 0 {
 		st.Gap.Messages += n
 		st.Gap.Causes[model.CauseIsolated] += n
 	}
 }
 
-// carried: the outcome of a delivery that told what was missed is committed. Accepted, it has been heard; otherwise it is told
-// again.
-func (s *Subscription) carried(d *delivery) {
-	told, ok := s.carriers[d.seq]
+// settleLossReport handles a committed outcome. If the delivery carried a loss report, accepting it acknowledges the
+// loss, and any other outcome has the loss reported again.
+func (s *subscription) settleLossReport(d *delivery) {
+	reported, ok := s.lossReports[d.seq]
 	if !ok {
 		return
 	}
-	delete(s.carriers, d.seq)
+	delete(s.lossReports, d.seq)
 	if d.outcome.State != rpc.Accepted {
-		s.said = s.heard
+		s.reportedLoss = s.ackedLoss
 		return
 	}
-	s.heard = s.heard.Max(told)
-	s.owed.state = true
-	s.agent.begin(func() {
-		ctx, cancel := context.WithTimeout(s.agent.ctx, s.agent.cfg.OpenTimeout)
+	s.ackedLoss = s.ackedLoss.Max(reported)
+	s.pending.state = true
+	s.client.spawn(func() {
+		ctx, cancel := context.WithTimeout(s.client.ctx, s.client.cfg.OpenTimeout)
 		defer cancel()
-		// If it fails, the next link is told again.
-		_ = s.agent.askMeta(ctx, rpc.OpHeard, &rpc.AckLossRequest{Sub: s.link.sub, Loss: told}, nil)
+		// If this fails, the next link gets the report again.
+		_ = s.client.callMeta(ctx, rpc.OpHeard, &rpc.AckLossRequest{Sub: s.link.sub, Loss: reported}, nil)
 	})
 }

@@ -31,10 +31,10 @@ func (c *consumer) last() store.SubscriptionState {
 func TestG02WhatWasMissedIsTold(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *world) {
 		w.led()
-		w.wait("a lease", func() bool { return w.agent.lease.is() == leased })
+		w.wait("a lease", func() bool { return w.client.lease.currentMode() == leased })
 		w.meta.missed = rpc.PartitionLoss{Unknown: 1}
 		s, c := w.subscribe(request())
-		if p := c.info.Properties; p[PropertyGapIsolatedUnknown] != uint64(1) || p[PropertyGapIsolated] != uint64(0) {
+		if p := c.info.Properties; p[PropertyGapPartitionedUnknown] != uint64(1) || p[PropertyGapPartitioned] != uint64(0) {
 			t.Errorf("the attach's answer says %v", p)
 		}
 		w.shard.fill(100, 9)
@@ -48,7 +48,7 @@ func TestG02WhatWasMissedIsTold(t *testing.T) {
 		}
 
 		w.notice(&pb.PartitionLossUpdate{Sub: 100, Loss: rpc.PartitionLoss{AtMost: 7}.Proto()})
-		if st := c.last(); st.Properties[PropertyGapMessages] != uint64(7) || st.Properties[PropertyGapTotal] != uint64(7) || st.Properties[PropertyGapIsolated] != uint64(7) || st.Properties[PropertyGapIsolatedUnknown] != uint64(0) {
+		if st := c.last(); st.Properties[PropertyGapMessages] != uint64(7) || st.Properties[PropertyGapTotal] != uint64(7) || st.Properties[PropertyGapPartitioned] != uint64(7) || st.Properties[PropertyGapPartitionedUnknown] != uint64(0) {
 			t.Errorf("the router is back: %+v", st)
 		}
 		accept(s, c.got...)
@@ -83,16 +83,16 @@ func TestG02WhatWasMissedIsTold(t *testing.T) {
 func TestAnEarlyNoticeIsKept(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *world) {
 		w.led()
-		w.wait("a lease", func() bool { return w.agent.lease.is() == leased })
+		w.wait("a lease", func() bool { return w.client.lease.currentMode() == leased })
 		w.meta.missed = rpc.PartitionLoss{Unknown: 1}
 		w.notice(&pb.PartitionLossUpdate{Sub: 100, Loss: rpc.PartitionLoss{AtMost: 7}.Proto()})
 		pass(time.Second)
 		_, c := w.subscribe(request())
-		if st := c.info; st.Properties[PropertyGapIsolated] != uint64(7) || st.Properties[PropertyGapIsolatedUnknown] != uint64(0) {
+		if st := c.info; st.Properties[PropertyGapPartitioned] != uint64(7) || st.Properties[PropertyGapPartitionedUnknown] != uint64(0) {
 			t.Errorf("%+v", st)
 		}
 		_, c = w.subscribe(store.SubscribeRequest{Owner: "alice", ContainerID: "c1", LinkName: "l1", Lookup: true})
-		if p := c.info.Properties; p[PropertyGapIsolatedUnknown] != uint64(1) {
+		if p := c.info.Properties; p[PropertyGapPartitionedUnknown] != uint64(1) {
 			t.Errorf("a lookup says %v", p)
 		}
 	})

@@ -13,92 +13,95 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// mode is how far the router may trust its table of captures.
+// mode is how far the router can trust its address table.
 type mode int32
 
 const (
-	// starting: there was no lease yet, and it is not given up that there will be one soon.
+	// starting means that there has been no lease yet, and Config.StartupGrace has not passed.
 	starting mode = iota
-	// leased: there was a lease when last looked; whether there still is one the clock says, at each publish.
+	// leased means that the lease was valid at the last tick. Each publish still checks the clock.
 	leased
-	// waking: the lease ran out while this process stood still; another one is being asked for.
+	// waking means that the lease expired while the process was suspended, and Config.ResumeGrace has not passed.
 	waking
-	// isolated: there is no lease, and has not been one for a while.
-	isolated
+	// partitioned means that there is no lease, and any grace period has passed.
+	partitioned
 )
 
 func (m mode) String() string { return [...]string{"starting", "leased", "waking", "isolated"}[m&3] }
 
-// tick is how often the lease is looked at, and how soon a router without one knows that it is isolated. A tick that comes much
-// later than it should tells that this process stood still.
+// tick is the interval at which the lease is checked. A tick that arrives more than suspendThreshold after the previous
+// one shows that the process was suspended.
 const (
-	tick  = 100 * time.Millisecond
-	stall = 5 * tick
-	// renewals bounds the renewals without an answer that are remembered.
-	renewals = 16
+	tick             = 100 * time.Millisecond
+	suspendThreshold = 5 * tick
+	// maxRenewals bounds the unanswered renewals that are remembered.
+	maxRenewals = 16
 )
 
-// lease is the agent's session with meta: the table of captures, and how long it may be trusted.
+// lease is the client's session with meta. It maintains the address table and the time until which the table can be
+// trusted: meta activates a subscription only after each router has acknowledged it or has let its lease expire.
+//
+// All times are readings of Config.Clock.
 type lease struct {
-	agent   *Client
-	log     *slog.Logger
-	dialer  *rpc.Dialer
-	file    *stateFile // the persisted table
-	loss    *lossTracker
-	refused *amqp.Error   // for isolated: refuse
-	began   time.Duration // by the clock
+	client      *Client
+	log         *slog.Logger
+	dialer      *rpc.Dialer
+	file        *stateFile // the persisted table
+	loss        *lossTracker
+	errIsolated *amqp.Error // the error for model.IsolatedRefuse
+	started     time.Duration
 
 	progress progress // of renewals
 
-	// Read by Admit without a lock.
-	table  atomic.Pointer[table]
-	expiry atomic.Int64 // of the lease, by the clock; 0: never had one
-	mode   atomic.Int32
-	strict atomic.Int64 // by the clock: from then on a router that is isolated refuses what it is to refuse (isolated: refuse), which waits until then
+	// Admit reads these without a lock.
+	table    atomic.Pointer[addressTable]
+	expiry   atomic.Int64 // 0 before the first lease
+	mode     atomic.Int32
+	graceEnd atomic.Int64 // when a partitioned router starts to reject publishes; until then they wait
 
 	mu        sync.Mutex
 	session   *rpc.Session
-	change    change // begun by a Lease with More
-	begun     bool
-	wantWhole bool // what came did not fit: ask for everything
+	update    tableUpdate // partial, while updating is set
+	updating  bool
+	wantFull  bool // an update did not apply, so request a full one
 	lastID    uint64
-	asked     map[uint64]time.Duration // renewal -> when it was sent, by the clock
+	renewals  map[uint64]time.Duration // when each unanswered renewal was sent, by ID
 	renewed   time.Duration            // when the last renewal was sent
-	every     time.Duration            // between renewals
+	interval  time.Duration            // between renewals
 	persisted uint64                   // the newest epoch that may be acknowledged; see persist
-	periods   uint64                   // without a lease, so far
+	periods   uint64                   // number of periods without a lease so far
 
-	// Owned by the goroutine.
-	last  time.Duration // the clock at the last tick
-	awake time.Duration // since the last stop of this process, or its start
+	// Owned by run.
+	lastTick time.Duration // the time of the last tick
+	awake    time.Duration // running time since the start or the last suspension
 }
 
 func newLease(a *Client) *lease {
 	l := &lease{
-		agent: a, log: a.log,
-		file:    newStateFile(a.cfg.Dir, tableFile, a.log),
-		loss:    newLossTracker(&a.cfg, a.changed),
-		refused: localRefusal(0, model.ReasonPartitioned, retryAfter),
-		asked:   map[uint64]time.Duration{},
-		every:   500 * time.Millisecond,
-		last:    a.cfg.Clock(),
+		client: a, log: a.log,
+		file:        newStateFile(a.cfg.Dir, tableFile, a.log),
+		loss:        newLossTracker(&a.cfg, a.admissionChanged),
+		errIsolated: localRefusal(0, model.ReasonPartitioned, retryAfter),
+		renewals:    map[uint64]time.Duration{},
+		interval:    500 * time.Millisecond,
+		lastTick:    a.cfg.Clock(),
 	}
-	l.began = l.last
+	l.started = l.lastTick
 	return l
 }
 
-// unconfirmed is for how long there has been no lease; 0: there is one. Without one meta changes policies and captures and does not ask this router.
-func (l *lease) unconfirmed() time.Duration {
+// expiredFor returns how long the router has been without a lease, or 0 if it has one.
+func (l *lease) expiredFor() time.Duration {
 	until := time.Duration(l.expiry.Load())
 	if until == 0 {
-		until = l.began
+		until = l.started
 	}
-	return max(l.agent.cfg.Clock()-until, 0)
+	return max(l.client.cfg.Clock()-until, 0)
 }
 
-func (l *lease) is() mode { return mode(l.mode.Load()) }
+func (l *lease) currentMode() mode { return mode(l.mode.Load()) }
 
-// run is the lease's goroutine.
+// run ticks until the client is closed.
 func (l *lease) run() {
 	t := time.NewTicker(tick)
 	defer t.Stop()
@@ -106,70 +109,70 @@ func (l *lease) run() {
 		select {
 		case <-t.C:
 			l.tick()
-		case <-l.agent.ctx.Done():
+		case <-l.client.ctx.Done():
 			return
 		}
 	}
 }
 
-// tick renews, and finds out that the lease has run out.
+// tick detects suspension and expiry, and renews the lease when that is due.
 func (l *lease) tick() {
-	now := l.agent.cfg.Clock()
-	passed := now - l.last
-	l.last = now
-	stopped := passed > stall
-	if stopped {
+	now := l.client.cfg.Clock()
+	passed := now - l.lastTick
+	l.lastTick = now
+	suspended := passed > suspendThreshold
+	if suspended {
 		l.awake = 0
 	}
 	if l.awake < math.MaxInt64/2 {
 		l.awake += min(passed, tick)
 	}
-	before := l.is()
-	l.look(now)
+	before := l.currentMode()
+	l.checkExpiry(now)
 	l.mu.Lock()
-	due := now-l.renewed >= l.every || stopped || l.is() != before
+	due := now-l.renewed >= l.interval || suspended || l.currentMode() != before
 	if l.session != nil && due {
 		l.renewLocked(now)
 	}
 	l.mu.Unlock()
-	strict := time.Duration(l.strict.Load())
-	if l.is() != before || now-passed < strict && strict <= now {
-		l.agent.changed()
+	graceEnd := time.Duration(l.graceEnd.Load())
+	if l.currentMode() != before || now-passed < graceEnd && graceEnd <= now {
+		l.client.admissionChanged()
 	}
 }
 
-// look moves the mode forward when there is no lease.
-func (l *lease) look(now time.Duration) {
+// checkExpiry advances the mode if the lease has expired.
+func (l *lease) checkExpiry(now time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if now < time.Duration(l.expiry.Load()) {
 		return
 	}
-	cfg := &l.agent.cfg
-	switch l.is() {
+	cfg := &l.client.cfg
+	switch l.currentMode() {
 	case starting:
-		if l.awake < cfg.StartFor {
+		if l.awake < cfg.StartupGrace {
 			return
 		}
 		l.lapseLocked(l.awake)
 	case leased:
 		ago := now - time.Duration(l.expiry.Load())
 		l.lapseLocked(ago)
-		if l.awake < cfg.WakeFor {
-			l.log.Warn("this process stood still, and its lease has run out meanwhile", "ago", ago)
+		if l.awake < cfg.ResumeGrace {
+			l.log.Warn("the lease expired while the process was suspended", "ago", ago)
 			l.mode.Store(int32(waking))
 			return
 		}
 	case waking:
-		if l.awake < cfg.WakeFor {
+		if l.awake < cfg.ResumeGrace {
 			return
 		}
-	case isolated:
+	case partitioned:
 		return
 	}
-	l.strict.Store(int64(now + cfg.WaitForLeader)) // meta may only be changing its leader, which no publisher is to see
-	l.mode.Store(int32(isolated))
-	l.log.Warn("isolated: no lease from meta; publishes to addresses not known as captured follow the address's policy")
+	l.graceEnd.Store(int64(now + cfg.LeaderTimeout)) // hides a mere change of meta's leader from publishers
+	l.mode.Store(int32(partitioned))
+	l.log.Warn("partitioned: no lease from meta; publishes to addresses not known to be durable follow their isolated policy")
 }
 
 // lapseLocked starts a period without a lease, which began some time ago.
@@ -178,39 +181,39 @@ func (l *lease) lapseLocked(ago time.Duration) {
 	l.loss.begin(l.periods, l.table.Load().epoch, time.Now().Add(-ago))
 }
 
-// renewLocked asks for the lease to be renewed and confirms the persisted table. The lease counts from now on.
+// renewLocked requests a renewal and acknowledges the persisted table. If granted, the lease runs from now.
 func (l *lease) renewLocked(now time.Duration) {
 	l.lastID++
-	delete(l.asked, l.lastID-renewals)
-	l.asked[l.lastID] = now
+	delete(l.renewals, l.lastID-maxRenewals)
+	l.renewals[l.lastID] = now
 	l.renewed = now
 	m := &pb.RenewLease{Id: l.lastID, AckedEpoch: l.persisted}
-	if l.wantWhole {
+	if l.wantFull {
 		m.AckedEpoch = 0
 	}
 	l.session.Send(m)
 	l.session.Flush()
 }
 
-// Hello registers the router.
+// Hello returns the message that registers the router with meta's leader.
 func (l *lease) Hello() *pb.Hello {
-	return &pb.Hello{Router: l.agent.cfg.Router, Incarnation: l.agent.cfg.Boot}
+	return &pb.Hello{Router: l.client.cfg.Router, Incarnation: l.client.cfg.Incarnation}
 }
 
-// Opened asks for a lease.
+// Opened requests a lease in a new session.
 func (l *lease) Opened(s *rpc.Session, w *pb.Welcome) {
-	l.log.Debug("session with meta's leader", "node", s.Node(), "term", w.Term)
+	l.log.Debug("connected to meta's leader", "node", s.Node(), "term", w.Term)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.session = s
-	l.change, l.begun = change{}, false
+	l.update, l.updating = tableUpdate{}, false
 	// Meta sends the changes since the acknowledged epoch, which would not apply to a newer table.
-	l.wantWhole = l.wantWhole || l.persisted != l.table.Load().epoch
-	clear(l.asked)
-	l.renewLocked(l.agent.cfg.Clock())
+	l.wantFull = l.wantFull || l.persisted != l.table.Load().epoch
+	clear(l.renewals)
+	l.renewLocked(l.client.cfg.Clock())
 }
 
-// Closed ends the session. The lease lasts as long as it was granted for.
+// Closed forgets the session. The lease remains valid until it expires.
 func (l *lease) Closed(s *rpc.Session, _ error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -219,100 +222,101 @@ func (l *lease) Closed(s *rpc.Session, _ error) {
 	}
 }
 
-// Received takes leases and notices.
+// Received handles the messages from meta's leader.
 func (l *lease) Received(s *rpc.Session, list []rpc.Message) {
 	for _, m := range list {
 		switch m := m.(type) {
 		case *pb.LeaseUpdate:
 			l.progress.responded.Store(true)
 			before := l.table.Load()
-			changed, err := l.take(s, m)
+			changed, err := l.handleUpdate(s, m)
 			if now := l.table.Load(); now.policy != before.policy {
-				l.agent.policyChanged()
+				l.client.policyChanged()
 			} else if now != before {
-				l.agent.notifyQueues(now.queues)
+				l.client.notifyQueues(now.queues)
 			}
 			if err != nil {
-				l.log.Error("session with meta given up", "node", s.Node(), "error", err)
+				l.log.Error("closing the session with meta", "node", s.Node(), "error", err)
 				s.Close(err.Error())
 				l.Closed(s, err)
 				return
 			}
 			if changed {
-				l.agent.capturesChanged()
-				l.agent.changed()
+				l.client.tableChanged()
+				l.client.admissionChanged()
 			}
 		case *pb.LinkEnded:
-			l.agent.noticed(m)
+			l.client.handleNotice(m)
 		case *pb.PartitionLossUpdate:
-			l.agent.missed(m)
+			l.client.updateLoss(m)
 		default:
-			l.log.Error("meta's leader sends what it should not", "node", s.Node(), "kind", rpc.Name(m))
+			l.log.Error("unexpected message from meta's leader", "node", s.Node(), "kind", rpc.Name(m))
 		}
 	}
 }
 
-// take exchanges the table, if there is a change, and persists it, which confirms it; and counts the lease, if there is one.
-func (l *lease) take(s *rpc.Session, m *pb.LeaseUpdate) (changed bool, err error) {
+// handleUpdate applies any table update in m and persists it, which later acknowledges it. It then extends the lease,
+// if m grants one. changed reports whether Admit may answer differently.
+func (l *lease) handleUpdate(s *rpc.Session, m *pb.LeaseUpdate) (changed bool, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.session != s {
 		return false, nil
 	}
 	old := l.table.Load()
-	// One that answers a renewal and brings nothing new is not answered in turn: a leader that can't grant would be asked without end.
-	confirm := m.Id == 0
-	if m.Full || m.Epoch != old.epoch || l.begun {
-		whole, err := l.change.gather(l.begun, m)
-		if err == nil && whole {
-			var next *table
-			if next, err = l.change.apply(old, l.agent.shardOf); err == nil {
+	// Do not acknowledge an empty response to a renewal, or a leader that cannot grant leases would be asked in a loop.
+	ack := m.Id == 0
+	if m.Full || m.Epoch != old.epoch || l.updating {
+		complete, err := l.update.collect(l.updating, m)
+		if err == nil && complete {
+			var next *addressTable
+			if next, err = l.update.apply(old, l.client.shardOf); err == nil {
 				l.table.Store(next)
 				l.persist(next)
 				changed = true
-				l.wantWhole = false
+				l.wantFull = false
 			}
 		}
-		l.begun = err == nil && !whole
-		if !l.begun {
-			l.change = change{}
+		l.updating = err == nil && !complete
+		if !l.updating {
+			l.update = tableUpdate{}
 		}
 		if err != nil {
-			l.wantWhole = true
+			l.wantFull = true
 			return false, err
 		}
-		confirm = false
+		ack = false
 	}
 	if l.grant(m) {
 		changed = true
 	}
-	if confirm {
-		l.renewLocked(l.agent.cfg.Clock())
+	if ack {
+		l.renewLocked(l.client.cfg.Clock())
 	}
 	return changed, nil
 }
 
-// grant counts a lease from when its renewal was sent. It tells whether publishes may be treated otherwise than just before: the mode has changed,
-// or the lease before had run out already, though no tick has seen it, and they were withheld.
+// grant extends the lease, counting from when its renewal was sent. It reports whether Admit may answer differently:
+// the mode has changed, or the previous lease expired between two ticks and publishes may be waiting.
 func (l *lease) grant(m *pb.LeaseUpdate) bool {
-	sent, known := l.asked[m.Id]
+	sent, known := l.renewals[m.Id]
 	if !known || m.DurationMs == 0 {
 		return false
 	}
-	delete(l.asked, m.Id)
+	delete(l.renewals, m.Id)
 	length := time.Duration(m.DurationMs) * time.Millisecond
-	l.every = max(length/3, tick)
+	l.interval = max(length/3, tick)
 	until := sent + length
-	if int64(until) <= l.expiry.Load() || l.agent.cfg.Clock() >= until {
+	if int64(until) <= l.expiry.Load() || l.client.cfg.Clock() >= until {
 		return false
 	}
 	before := l.expiry.Swap(int64(until))
-	if l.is() == leased {
-		// The clock is looked at after the exchange: whoever has seen the lease before run out, saw it sooner.
-		return int64(l.agent.cfg.Clock()) >= before
+	if l.currentMode() == leased {
+		// Read the clock after the swap, so that it is later than any reading that saw the old lease expired.
+		return int64(l.client.cfg.Clock()) >= before
 	}
-	if l.is() == isolated {
-		l.log.Info("no longer isolated", "epoch", l.table.Load().epoch)
+	if l.currentMode() == partitioned {
+		l.log.Info("no longer partitioned", "epoch", l.table.Load().epoch)
 	}
 	l.mode.Store(int32(leased))
 	l.loss.end()

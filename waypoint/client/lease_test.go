@@ -17,8 +17,8 @@ import (
 
 // verdict admits one publish that has a live subscriber.
 func (w *world) verdict(address string) store.AdmissionKind {
-	a := w.agent.Admit(address)
-	if a.Kind == store.Direct && a.Partitioned && !w.agent.CountPartitioned(address) {
+	a := w.client.Admit(address)
+	if a.Kind == store.Direct && a.Partitioned && !w.client.CountPartitioned(address) {
 		return store.Wait
 	}
 	return a.Kind
@@ -28,7 +28,7 @@ func (w *world) verdict(address string) store.AdmissionKind {
 func (w *world) leased() {
 	w.t.Helper()
 	w.meta.lead("b", 1)
-	w.wait("a lease", func() bool { return w.agent.lease.is() == leased })
+	w.wait("a lease", func() bool { return w.client.lease.currentMode() == leased })
 }
 
 func TestStartWithholdsUntilTheFirstLease(t *testing.T) {
@@ -56,7 +56,7 @@ func TestG09StartWithoutACluster(t *testing.T) {
 	run(t, cfg, func(t *testing.T, w *world) {
 		pass(10*time.Second + 2*tick)
 		w.wait("direct", func() bool { return w.verdict("x") == store.Direct })
-		if st := w.agent.Status(); !st.Isolated || st.LetThrough != 1 {
+		if st := w.client.Status(); !st.Partitioned || st.PartitionedPublishes != 1 {
 			t.Fatalf("%+v", st)
 		}
 		w.leased()
@@ -131,8 +131,8 @@ func TestLeaseCountsFromSending(t *testing.T) {
 		w.meta.set(func() { w.meta.mute = true })
 		pass(400 * time.Millisecond)
 		w.meta.set(func() { w.meta.onRenew = nil })
-		w.wait("no lease", func() bool { return w.agent.Status().Lease == 0 })
-		expiry := time.Duration(w.agent.lease.expiry.Load())
+		w.wait("no lease", func() bool { return w.client.Status().Lease == 0 })
+		expiry := time.Duration(w.client.lease.expiry.Load())
 		if at := time.Since(w.start); at < expiry || at > expiry+20*time.Millisecond {
 			t.Errorf("the lease ended at %v, and was looked at until %v", expiry, at)
 		}
@@ -148,16 +148,16 @@ func TestWithheldGoesOnWhenTheLeaseComesJustTooLate(t *testing.T) {
 		w.leased()
 		w.meta.set(func() { w.meta.mute = true })
 		pass(tick / 4) // between two ticks
-		l := w.agent.lease
-		l.expiry.Store(int64(w.agent.cfg.Clock()))
-		if v := w.verdict("x"); v != store.Wait || l.is() != leased {
-			t.Fatal(v, l.is())
+		l := w.client.lease
+		l.expiry.Store(int64(w.client.cfg.Clock()))
+		if v := w.verdict("x"); v != store.Wait || l.currentMode() != leased {
+			t.Fatal(v, l.currentMode())
 		}
 		before := w.change.Load()
 		l.mu.Lock()
 		session, id := l.session, l.lastID+1
 		l.lastID++
-		l.asked[id] = w.agent.cfg.Clock()
+		l.renewals[id] = w.client.cfg.Clock()
 		l.mu.Unlock()
 		l.Received(session, []rpc.Message{&pb.LeaseUpdate{Id: id, DurationMs: 1500, Epoch: l.table.Load().epoch}})
 		if v := w.verdict("x"); v != store.Direct || w.change.Load() == before {
@@ -167,7 +167,7 @@ func TestWithheldGoesOnWhenTheLeaseComesJustTooLate(t *testing.T) {
 }
 
 func TestIsolation(t *testing.T) {
-	cfg := Config{LetThrough: 2}
+	cfg := Config{MaxLossAddresses: 2}
 	run(t, cfg, func(t *testing.T, w *world) {
 		w.meta.captures["a"] = true
 		w.meta.policy = model.Policy{Rules: []model.Rule{{Pattern: "strict/#", Isolated: model.IsolatedRefuse}}}
@@ -175,7 +175,7 @@ func TestIsolation(t *testing.T) {
 		pass(time.Second)
 		w.fabric.Cut("r", "b")
 		at := time.Now()
-		w.wait("isolated", func() bool { return w.agent.Status().Isolated })
+		w.wait("isolated", func() bool { return w.client.Status().Partitioned })
 		if d := time.Since(at); d > 1500*time.Millisecond+tick || d < 500*time.Millisecond {
 			t.Errorf("isolated after %v", d)
 		}
@@ -190,17 +190,17 @@ func TestIsolation(t *testing.T) {
 				t.Errorf("%s: %v", address, v)
 			}
 		}
-		if a := w.agent.Admit("x"); a.Kind != store.Direct { // which is not counted
+		if a := w.client.Admit("x"); a.Kind != store.Direct { // which is not counted
 			t.Errorf("%+v", a)
 		}
-		since := w.agent.Status().Unconfirmed
+		since := w.client.Status().PartitionedFor
 		pass(time.Second)
-		if d := w.agent.Status().Unconfirmed; d != since+time.Second || w.agent.policyView().For("strict/x").Isolated != model.IsolatedRefuse {
-			t.Errorf("policies are unconfirmed for %v, and a second before for %v; they are %+v", d, since, w.agent.Policies())
+		if d := w.client.Status().PartitionedFor; d != since+time.Second || w.client.policyView().For("strict/x").Isolated != model.IsolatedRefuse {
+			t.Errorf("policies are unconfirmed for %v, and a second before for %v; they are %+v", d, since, w.client.Policies())
 		}
 		before := w.change.Load()
-		pass(w.agent.cfg.WaitForLeader)
-		if a := w.agent.Admit("strict/x"); a.Kind != store.Reject || a.Err.Info[infoReason] != "isolated" || w.change.Load() == before {
+		pass(w.client.cfg.LeaderTimeout)
+		if a := w.client.Admit("strict/x"); a.Kind != store.Reject || a.Err.Info[infoReason] != "isolated" || w.change.Load() == before {
 			t.Errorf("%+v; told of %d changes", a, w.change.Load()-before)
 		}
 		w.meta.capture([]string{"x"}, nil) // it does not hear of it
@@ -218,7 +218,7 @@ func TestIsolation(t *testing.T) {
 		if fmt.Sprint(counts) != "[x 4 y 1]" || r.Other != 1 || r.Period != 1 || r.Until <= r.From {
 			t.Errorf("%+v", r)
 		}
-		if st := w.agent.Status(); st.Isolated || st.Unconfirmed != 0 || st.LetThrough != 6 {
+		if st := w.client.Status(); st.Partitioned || st.PartitionedFor != 0 || st.PartitionedPublishes != 6 {
 			t.Errorf("%+v", st)
 		}
 	})
@@ -239,7 +239,7 @@ func TestG02WakingWithholds(t *testing.T) {
 		if w.change.Load() == before {
 			t.Error("OnChange was not called")
 		}
-		if n := w.agent.Status().LetThrough; n != 0 {
+		if n := w.client.Status().PartitionedPublishes; n != 0 {
 			t.Errorf("%d let through", n)
 		}
 		// Meta has written down that the lease ran out, and waits for a word.
@@ -261,7 +261,7 @@ func TestWakingIsBounded(t *testing.T) {
 		if d := time.Since(at); d < time.Second-tick || d > time.Second+3*tick {
 			t.Errorf("withheld for %v", d)
 		}
-		if !w.agent.Status().Isolated {
+		if !w.client.Status().Partitioned {
 			t.Error("not isolated")
 		}
 	})
@@ -344,11 +344,11 @@ func TestChangeThatDoesNotFit(t *testing.T) {
 // TestTable holds the layered set against a plain one.
 func TestTable(t *testing.T) {
 	rng := testenv.Rand(3)
-	now := &table{}
-	model := map[string]capture{}
+	now := &addressTable{}
+	model := map[string]interest{}
 	merges := 0
 	for epoch := range uint64(3000) {
-		c := change{epoch: epoch + 1, since: epoch}
+		c := tableUpdate{epoch: epoch + 1, since: epoch}
 		for range rng.IntN(4) {
 			a := fmt.Sprint(rng.IntN(1000))
 			c.add = append(c.add, a)
@@ -359,16 +359,16 @@ func TestTable(t *testing.T) {
 		}
 		for range rng.IntN(2) {
 			a := fmt.Sprint(rng.IntN(1000))
-			c.kept = append(c.kept, a)
+			c.queues = append(c.queues, a)
 		}
 		for _, a := range c.del {
 			delete(model, a)
 		}
 		for _, a := range c.add {
-			model[a] = captured
+			model[a] = subscriptionInterest
 		}
-		for _, a := range c.kept {
-			model[a] = kept
+		for _, a := range c.queues {
+			model[a] = queueInterest
 		}
 		before := now
 		next, err := c.apply(now, nil)
@@ -383,8 +383,8 @@ func TestTable(t *testing.T) {
 			t.Fatalf("count %d, want %d", now.count, len(model))
 		}
 		for i := range 1000 {
-			if a := fmt.Sprint(i); now.capture(a) != model[a] {
-				t.Fatalf("epoch %d: %s is %v", epoch, a, now.capture(a))
+			if a := fmt.Sprint(i); now.interest(a) != model[a] {
+				t.Fatalf("epoch %d: %s is %v", epoch, a, now.interest(a))
 			}
 		}
 	}
@@ -398,7 +398,7 @@ func TestAdmitDoesNotAllocate(t *testing.T) {
 		w.meta.captures["a"] = true
 		w.leased()
 		for _, address := range []string{"a", "some/other/address"} {
-			if n := testing.AllocsPerRun(100, func() { w.agent.Admit(address) }); n != 0 {
+			if n := testing.AllocsPerRun(100, func() { w.client.Admit(address) }); n != 0 {
 				t.Errorf("%s: %v allocations", address, n)
 			}
 		}
@@ -448,9 +448,9 @@ func TestSleepClock(t *testing.T) {
 }
 
 func BenchmarkAdmit(b *testing.B) {
-	t := &table{base: map[string]capture{"orders/eu": captured}, policy: &model.Policy{}, shards: new([rpc.Slots]*shard)}
+	t := &addressTable{base: map[string]interest{"orders/eu": subscriptionInterest}, policy: &model.Policy{}, shards: new([rpc.Slots]*shard)}
 	a := &Client{cfg: Config{Clock: BootClock()}}
-	a.lease = &lease{agent: a}
+	a.lease = &lease{client: a}
 	a.lease.table.Store(t)
 	a.lease.expiry.Store(1<<63 - 1)
 	for i := range t.shards {

@@ -83,14 +83,14 @@ func newLossTracker(cfg *Config, onSave func()) *lossTracker {
 
 func (t *lossTracker) log() *slog.Logger { return t.cfg.Logger }
 
-// begin starts a period, unless one is in progress. See peer.IsolatedReport for the arguments.
+// begin starts a period, unless one is in progress. The arguments become the fields of its report.
 func (t *lossTracker) begin(period, epoch uint64, from time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.mu.period != nil {
 		return
 	}
-	r := rpc.ReportLossRequest{Router: t.cfg.Router, Incarnation: t.cfg.Boot, Period: period, Epoch: epoch, From: from.UnixMilli()}
+	r := rpc.ReportLossRequest{Router: t.cfg.Router, Incarnation: t.cfg.Incarnation, Period: period, Epoch: epoch, From: from.UnixMilli()}
 	t.mu.period = &lossPeriod{report: r, counts: map[string]*lossCount{}}
 }
 
@@ -103,7 +103,7 @@ func (t *lossTracker) pass(address string) bool {
 	if p == nil {
 		return false
 	}
-	if p.counts[address] == nil && len(p.counts) >= t.cfg.LetThrough {
+	if p.counts[address] == nil && len(p.counts) >= t.cfg.MaxLossAddresses {
 		address = ""
 	}
 	c := p.counts[address]

@@ -9,41 +9,45 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// held counts the payloads of deliveries that are in the router's memory until its consumers have them.
+// deliveryMemory accounts for the delivery payloads that the router has received and not yet released. It has three
+// levels:
 //
-// Below half of the total every link has credit for what fits into its own share. From there on memory is scarce: a link gets more only
-// when it holds nothing, and one message at a time, so that consumers that read are served beside those that don't. At the total no
-// shard's window is opened any more, so that what comes is bounded however many links there are: by the total and one window of
-// each shard. And who holds a part of scarce memory for heldPatience and lets nothing of it go is ended, so that this passes.
-type held struct {
-	bytes  atomic.Int64
-	total  int64
-	opened func() // there is room again: the windows may be opened; it must not block
+//   - Below half of the total, each link gets credit for what fits in Config.LinkDeliveryBytes.
+//   - From half on, memory is scarce. A link gets one message at a time, and only when it holds none, so that consumers
+//     that read are served alongside those that do not.
+//   - At the total, no shard's delivery window is extended. Memory is thus bounded by the total plus one window per
+//     shard, however many links there are.
+//
+// A link that holds scarce memory for stuckTimeout without releasing any is ended, so that scarcity passes.
+type deliveryMemory struct {
+	bytes       atomic.Int64
+	total       int64
+	onAvailable func() // called when usage falls below the total; must not block
 }
 
-func (h *held) scarce() bool { return h.bytes.Load() >= h.total/2 }
-func (h *held) full() bool   { return h.bytes.Load() >= h.total }
+func (h *deliveryMemory) scarce() bool { return h.bytes.Load() >= h.total/2 }
+func (h *deliveryMemory) full() bool   { return h.bytes.Load() >= h.total }
 
-func (h *held) take(n int64) { h.bytes.Add(n) }
+func (h *deliveryMemory) acquire(n int64) { h.bytes.Add(n) }
 
-func (h *held) give(n int64) {
+func (h *deliveryMemory) release(n int64) {
 	if after := h.bytes.Add(-n); after < h.total && after+n >= h.total {
-		h.opened()
+		h.onAvailable()
 	}
 }
 
-// heldPatience is how long a link may hold a part of scarce memory and let nothing go.
-const heldPatience = 10 * time.Second
+// stuckTimeout is how long a link may hold scarce memory without releasing any.
+const stuckTimeout = 10 * time.Second
 
-// look is what a link was found to hold at one of the looks for those who stand still.
-type look struct {
+// memorySample is the state of a link at one round of endStuckLinks.
+type memorySample struct {
 	round uint64
-	freed uint64 // payloads let go until then
+	freed uint64 // subscription.freed at that time
 }
 
-// watchHeld ends, while memory is scarce, the links that stand still.
-func (a *Client) watchHeld() {
-	t := time.NewTicker(heldPatience)
+// endStuckLinks runs until Close. While memory is scarce, it ends the links that hold some and make no progress.
+func (a *Client) endStuckLinks() {
+	t := time.NewTicker(stuckTimeout)
 	defer t.Stop()
 	for round := uint64(1); ; round++ {
 		select {
@@ -51,7 +55,7 @@ func (a *Client) watchHeld() {
 			return
 		case <-t.C:
 		}
-		if !a.held.scarce() {
+		if !a.memory.scarce() {
 			continue
 		}
 		a.mu.Lock()
@@ -62,25 +66,26 @@ func (a *Client) watchHeld() {
 			links := s.linkList()
 			s.mu.Unlock()
 			for _, sub := range links {
-				if sub.standsStill(round) {
-					s.log.Warn("a link holds memory that is scarce and takes nothing; it is ended", "subscription", sub.info.Name)
-					sub.noticed(string(amqp.ErrCondResourceLimitExceeded), "this node's memory for deliveries is used up, and this link has taken nothing of what it holds for "+heldPatience.String())
-					sub.tellMeta(store.LinkDetach)
+				if sub.isStuck(round) {
+					s.log.Warn("ending a link that holds scarce delivery memory and reads nothing", "subscription", sub.info.Name)
+					sub.terminate(string(amqp.ErrCondResourceLimitExceeded), "the node is short of memory for deliveries, "+
+						"and this link has read nothing for "+stuckTimeout.String())
+					sub.reportDetach(store.LinkDetach)
 				}
 			}
 		}
 	}
 }
 
-// standsStill says whether the link held memory at the look before and has let nothing go since.
-func (s *Subscription) standsStill(round uint64) bool {
+// isStuck reports whether the link held memory in the previous round and has released none since.
+func (s *subscription) isStuck(round uint64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	before := s.look
-	s.look = look{}
-	if s.bytes == 0 || slices.ContainsFunc(s.large, (*fetched).starves) { // who is kept waiting by others is not to blame
+	before := s.lastSample
+	s.lastSample = memorySample{}
+	if s.bytes == 0 || slices.ContainsFunc(s.tails, (*deliveryTail).starved) { // a link that waits for others' memory is not at fault
 		return false
 	}
-	s.look = look{round, s.freed}
-	return before.round != 0 && before == look{round - 1, s.freed}
+	s.lastSample = memorySample{round, s.freed}
+	return before.round != 0 && before == memorySample{round - 1, s.freed}
 }

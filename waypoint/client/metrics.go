@@ -11,67 +11,70 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// counters count what has happened since the start.
+// counters holds the client's cumulative metrics.
 type counters struct {
-	kept, noView, unknown atomic.Uint64
-	refused               [reasons]atomic.Uint64 // by reason
-	stalled               [reasons]atomic.Uint64 // times that a lane was full, by why its window was narrow; 0: it was not
-	repeated              atomic.Uint64          // deliveries that were held already
+	stored, unmatched, unknown atomic.Uint64
+	rejected                   [maxReasons]atomic.Uint64 // by model.Reason
+	stalled                    [maxReasons]atomic.Uint64 // times a publish stream became full, by the reason for its reduced bounds, or 0
+	duplicates                 atomic.Uint64             // duplicate deliveries
 }
 
-// reasons is how many are counted apart; any above are counted as the last.
-const reasons = 16
+// maxReasons is the size of the arrays indexed by reason. Higher reasons share the last element.
+const maxReasons = 16
 
-func (c *counters) answered(a *answered) {
-	switch a.answer.Kind {
+func (c *counters) record(a *completion) {
+	switch a.result.Kind {
 	case store.Committed:
-		c.kept.Add(1)
+		c.stored.Add(1)
 	case store.Unmatched:
-		c.noView.Add(1)
+		c.unmatched.Add(1)
 	case store.Unknown:
 		c.unknown.Add(1)
 	case store.Rejected:
-		c.refused[min(int(a.reason), len(c.refused)-1)].Add(1)
+		c.rejected[min(int(a.reason), len(c.rejected)-1)].Add(1)
 	}
 }
 
-// collector gives the agent's metrics to Prometheus, read when they are asked for.
-type collector struct{ a *Client }
+// collector exports the client's metrics to Prometheus.
+type collector struct{ client *Client }
 
 func desc(name, help string, labels ...string) *prometheus.Desc {
 	return prometheus.NewDesc("posthouse_agent_"+name, help, labels, nil)
 }
 
 var (
-	descAnswers    = desc("publish_answers_total", "Captured publishes by what became of them.", "answer")
-	descRefused    = desc("publish_refused_total", "Captured publishes that were refused, by reason.", "reason")
-	descUnanswered = desc("lane_unanswered", "Captured publishes that wait for their answer.", "shard")
-	descBytes      = desc("lane_bytes", "Bytes of captured publishes that wait for their answer.", "shard")
-	descStalls     = desc("credit_stalls_total", "Times that publishes to a shard began to be withheld, by why: window (too many wait), disk, memory (less may wait).", "reason")
-	descPressure   = desc("shard_pressure", "1 while publishers of the shard are warned, 2 while they have less credit, 3 while they are refused, by reason.", "shard", "reason")
-	descFull       = desc("lane_full", "1 while publishes to the shard are withheld, because too many wait.", "shard")
-	descLeader     = desc("shard_leader_known", "1 while there is a session with the shard's leader.", "shard")
-	descLinks      = desc("links", "Links of durable subscriptions.", "shard")
-	descRepeated   = desc("deliveries_repeated_total", "Deliveries that were held already, and dropped.")
-	descHeld       = desc("held_bytes", "Bytes of deliveries in the router's memory.")
-	descUploads    = desc("upload_bytes", "Memory for large publishes that no shard has kept yet.")
-	descLease      = desc("lease_seconds", "How long the lease still lasts; 0 without one.")
-	descIsolated   = desc("isolated", "1 while this router has no lease.")
-	descStale      = desc("policy_unconfirmed_seconds", "For how long this router has been without a lease. The policies that it had then stay in force; 0: it knows of every change.")
-	descLet        = desc("let_through_total", "Direct publishes let through without a lease.")
-	descCaptures   = desc("captures", "Addresses known as captured.")
-	descEpoch      = desc("epoch", "The epoch of the table of captures.")
+	descResults  = desc("publish_answers_total", "Durable publishes, by result.", "answer")
+	descRejected = desc("publish_refused_total", "Durable publishes that were rejected, by reason.", "reason")
+	descPending  = desc("lane_unanswered", "Durable publishes that are waiting for a result.", "shard")
+	descBytes    = desc("lane_bytes", "Bytes of the durable publishes that are waiting for a result.", "shard")
+	descStalls   = desc("credit_stalls_total", "Times that a full publish stream blocked publishers, by reason: "+
+		"window (its normal bounds), disk or memory (reduced bounds).", "reason")
+	descPressure = desc("shard_pressure", "Pressure on the shard's publishers, by reason: "+
+		"1 warned, 2 throttled, 3 rejected.", "shard", "reason")
+	descFull                 = desc("lane_full", "1 while the publish stream to the shard is full and publishers wait.", "shard")
+	descLeader               = desc("shard_leader_known", "1 while the node is connected to the shard's leader.", "shard")
+	descLinks                = desc("links", "Links attached to durable subscriptions and queues.", "shard")
+	descDuplicates           = desc("deliveries_repeated_total", "Duplicate deliveries from a shard that were ignored.")
+	descDeliveryBytes        = desc("held_bytes", "Bytes of deliveries in the router's memory.")
+	descUploads              = desc("upload_bytes", "Bytes buffered for large publishes that are not stored yet.")
+	descLease                = desc("lease_seconds", "Remaining time of the lease; 0 without one.")
+	descPartitioned          = desc("isolated", "1 while this router is partitioned from meta's leader.")
+	descStale                = desc("policy_unconfirmed_seconds", "Time since the lease expired, during which the policy may be outdated; 0 with a lease.")
+	descPartitionedPublishes = desc("let_through_total", "Publishes delivered to live subscribers only, during a partition.")
+	descAddresses            = desc("captures", "Addresses known to have a durable subscription or a queue.")
+	descEpoch                = desc("epoch", "Epoch of the address table.")
 )
 
-// Describe tells which metrics there are.
+// Describe implements prometheus.Collector.
 func (c collector) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{descAnswers, descRefused, descUnanswered, descBytes, descStalls, descPressure, descFull, descLeader, descLinks, descRepeated,
-		descHeld, descUploads, descLease, descIsolated, descStale, descLet, descCaptures, descEpoch} {
+	for _, d := range []*prometheus.Desc{descResults, descRejected, descPending, descBytes, descStalls, descPressure, descFull,
+		descLeader, descLinks, descDuplicates,
+		descDeliveryBytes, descUploads, descLease, descPartitioned, descStale, descPartitionedPublishes, descAddresses, descEpoch} {
 		ch <- d
 	}
 }
 
-// Collect reads them.
+// Collect implements prometheus.Collector.
 func (c collector) Collect(ch chan<- prometheus.Metric) {
 	gauge := func(d *prometheus.Desc, v float64, labels ...string) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
@@ -79,13 +82,13 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 	count := func(d *prometheus.Desc, v uint64, labels ...string) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, float64(v), labels...)
 	}
-	n := &c.a.counters
-	count(descAnswers, n.kept.Load(), store.Committed.String())
-	count(descAnswers, n.noView.Load(), store.Unmatched.String())
-	count(descAnswers, n.unknown.Load(), store.Unknown.String())
-	for i := range n.refused {
-		if v := n.refused[i].Load(); v > 0 {
-			count(descRefused, v, model.Reason(i).String())
+	n := &c.client.counters
+	count(descResults, n.stored.Load(), store.Committed.String())
+	count(descResults, n.unmatched.Load(), store.Unmatched.String())
+	count(descResults, n.unknown.Load(), store.Unknown.String())
+	for i := range n.rejected {
+		if v := n.rejected[i].Load(); v > 0 {
+			count(descRejected, v, model.Reason(i).String())
 		}
 	}
 	for _, r := range []model.Reason{0, model.ReasonDisk, model.ReasonMemory} {
@@ -95,11 +98,11 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 		}
 		count(descStalls, n.stalled[r].Load(), reason)
 	}
-	count(descRepeated, n.repeated.Load())
-	st := c.a.Status()
+	count(descDuplicates, n.duplicates.Load())
+	st := c.client.Status()
 	for _, s := range st.Shards {
 		id := strconv.FormatUint(uint64(s.Shard), 10)
-		gauge(descUnanswered, float64(s.Unanswered), id)
+		gauge(descPending, float64(s.Unanswered), id)
 		gauge(descBytes, float64(s.Bytes), id)
 		for _, r := range []model.Reason{model.ReasonDisk, model.ReasonMemory} {
 			level := rpc.LevelOK
@@ -112,13 +115,13 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 		gauge(descLeader, oneIf(s.Leader != ""), id)
 		gauge(descLinks, float64(s.Links), id)
 	}
-	gauge(descHeld, float64(st.HeldBytes))
-	gauge(descUploads, float64(c.a.parts.used.Load()*rpc.MaxPartBytes))
+	gauge(descDeliveryBytes, float64(st.DeliveryBytes))
+	gauge(descUploads, float64(c.client.uploadBudget.used.Load()*rpc.MaxPartBytes))
 	gauge(descLease, st.Lease.Seconds())
-	gauge(descIsolated, oneIf(st.Isolated))
-	gauge(descStale, st.Unconfirmed.Seconds())
-	count(descLet, st.LetThrough)
-	gauge(descCaptures, float64(st.Captures))
+	gauge(descPartitioned, oneIf(st.Partitioned))
+	gauge(descStale, st.PartitionedFor.Seconds())
+	count(descPartitionedPublishes, st.PartitionedPublishes)
+	gauge(descAddresses, float64(st.DurableAddresses))
 	gauge(descEpoch, float64(st.Epoch))
 }
 

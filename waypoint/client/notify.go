@@ -5,53 +5,53 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// tell makes the calls that are owed to the consumer. It is called by the shard's goroutine only.
-func (s *Subscription) tell() {
-	for s.tellNext() {
+// notify makes all pending consumer callbacks. Only the shard's goroutine calls it.
+func (s *subscription) notify() {
+	for s.notifyNext() {
 	}
 }
 
-// tellNext makes one call, without the lock.
-func (s *Subscription) tellNext() bool {
+// notifyNext makes the most urgent callback, without the lock. It returns false if there is none.
+func (s *subscription) notifyNext() bool {
 	s.mu.Lock()
-	o := &s.owed
+	o := &s.pending
 	switch {
 	case s.detached:
 		s.mu.Unlock()
 		return false
 	case o.attached:
 		o.attached = false
-		s.greeted = true
+		s.attachAnswered = true
 		s.stopTimerLocked()
 		info := s.info
 		s.mu.Unlock()
 		s.consumer.Attached(info)
 	case o.ended != nil:
 		err := o.ended
-		s.detached = true // no call after it
-		greeted := s.greeted
+		s.detached = true // this is the last callback
+		answered := s.attachAnswered
 		s.mu.Unlock()
-		if !greeted {
+		if !answered {
 			s.consumer.Refused(err)
 		} else {
 			s.consumer.Ended(err)
 		}
-	case s.phase != attached || !s.greeted:
+	case s.phase != attached || !s.attachAnswered:
 		s.mu.Unlock()
 		return false
-	case len(s.waiting) > 0 && s.begun < s.limit:
+	case len(s.waiting) > 0 && s.delivered < s.limit:
 		d := s.waiting[0]
 		s.waiting[0] = nil
 		s.waiting = s.waiting[1:]
-		s.begun++
-		d.told = true
-		s.watch(d)
-		stored := s.stored(d)
+		s.delivered++
+		d.delivered = true
+		s.startAckTimeout(d)
+		stored := s.toDelivery(d)
 		s.mu.Unlock()
 		s.consumer.Deliver(stored)
-	case len(o.more) > 0:
-		more := o.more[0]
-		o.more = o.more[1:]
+	case len(o.readable) > 0:
+		more := o.readable[0]
+		o.readable = o.readable[1:]
 		s.mu.Unlock()
 		more()
 	case len(o.settled) > 0:
@@ -65,10 +65,10 @@ func (s *Subscription) tellNext() bool {
 		s.mu.Unlock()
 		s.consumer.Overdue(handles)
 	case o.state:
-		state := s.stateNow()
+		state := s.currentState()
 		o.state = false
 		s.mu.Unlock()
-		s.consumer.State(store.SubscriptionState{Backlog: state.Messages, Properties: state.FlowProperties()})
+		s.consumer.State(store.SubscriptionState{Backlog: state.Messages, Properties: state.flowProperties()})
 	case o.drained:
 		o.drained = false
 		s.mu.Unlock()
@@ -80,20 +80,20 @@ func (s *Subscription) tellNext() bool {
 	return true
 }
 
-func (s *Subscription) stored(d *delivery) store.Delivery {
+func (s *subscription) toDelivery(d *delivery) store.Delivery {
 	m := d.msg
 	st := store.Delivery{
 		Handle: s.handle(d), Address: m.Address, Payload: m.Payload, DeliveryCount: m.Attempts + m.Interrupted, Redelivered: m.Redelivered,
-		Annotations: m.Annotations, StoredAt: d.since, Buffer: d,
+		Annotations: m.Annotations, StoredAt: d.storedAt, Buffer: d,
 	}
 	if m.Gap != nil {
 		st.Gap = &store.GapReport{Gap: *m.Gap, Address: m.Address, Shard: s.shard.id}
 	}
-	if d.rest != nil {
-		st.Tail, st.TailSize = d.rest, d.rest.size
+	if d.tail != nil {
+		st.Tail, st.TailSize = d.tail, d.tail.size
 	}
-	s.sayMissed(&st)
-	// What is kept for the outcome needs no bytes: those are the consumer's now.
+	s.reportLoss(&st)
+	// The consumer owns the payload now; retain only what the outcome needs.
 	d.msg = &rpc.Deliver{Seq: m.Seq, Attempts: m.Attempts}
 	return st
 }

@@ -14,33 +14,32 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// Subscribe joins a link to a durable subscription, making that if need be, or looks one up. It returns at once; the answer is the
-// consumer's first call.
-func (a *Client) Subscribe(req store.SubscribeRequest, c store.Consumer) store.Subscription {
+// Subscribe implements store.Store.
+func (a *Client) Subscribe(req store.SubscribeRequest, consumer store.Consumer) store.Subscription {
 	var source amqp.Source // a copy, and empty for a lookup
 	if req.Source != nil {
 		source = *req.Source
 	}
 	req.Source = &source
-	s := &Subscription{agent: a, req: req, consumer: c, size: firstSize, held: map[uint64]*delivery{}}
-	if !a.begin(s.open) {
-		s.phase = over // closing: there is nobody left to call
+	s := &subscription{client: a, req: req, consumer: consumer, avgSize: initialAvgSize, unacked: map[uint64]*delivery{}}
+	if !a.spawn(s.open) {
+		s.phase = finished // the client is closed, so the consumer is never called
 	}
 	return s
 }
 
-// open asks meta for the subscription and joins its shard.
-func (s *Subscription) open() {
-	ctx, cancel := context.WithTimeout(s.agent.ctx, s.agent.cfg.OpenTimeout)
+// open resolves the subscription through meta and joins its shard.
+func (s *subscription) open() {
+	ctx, cancel := context.WithTimeout(s.client.ctx, s.client.cfg.OpenTimeout)
 	defer cancel()
 	var err error
-	if s.asked, err = parseProperties(s.req.Properties); err != nil {
+	if s.options, err = parseProperties(s.req.Properties); err != nil {
 		s.refuse(err)
 		return
 	}
 	switch {
 	case s.req.Queue:
-		err = s.openKept(ctx)
+		err = s.openQueueLink(ctx)
 	case s.req.Lookup:
 		err = s.lookup(ctx)
 	default:
@@ -51,114 +50,114 @@ func (s *Subscription) open() {
 	}
 }
 
-func (s *Subscription) identity() *pb.Identity {
-	return &pb.Identity{Owner: s.req.Owner, ContainerId: s.req.ContainerID, LinkName: s.req.LinkName, Name: s.asked.name}
+func (s *subscription) identity() *pb.Identity {
+	return &pb.Identity{Owner: s.req.Owner, ContainerId: s.req.ContainerID, LinkName: s.req.LinkName, Name: s.options.name}
 }
 
-func (s *Subscription) openLink(ctx context.Context) error {
+func (s *subscription) openLink(ctx context.Context) error {
 	src := s.req.Source
-	selects, said, err := selector.FromFilters(src.Filter)
+	expression, hasSelector, err := selector.FromFilters(src.Filter)
 	if err != nil {
 		return err
 	}
 	req := rpc.OpenRequest{
-		Identity: s.identity(), Address: src.Address, Selector: selects, KeepSelector: !said && s.asked.name != "",
+		Identity: s.identity(), Address: src.Address, Selector: expression, KeepSelector: !hasSelector && s.options.name != "",
 		Terminus: &pb.Terminus{Durable: uint32(src.Durable), ExpiryPolicy: string(src.ExpiryPolicy), Timeout: src.Timeout, Capabilities: symbolStrings(src.Capabilities)},
-		Limits:   s.asked.limits, Router: s.agent.cfg.Router, Incarnation: s.agent.cfg.Boot,
+		Limits:   s.options.limits, Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation,
 	}
 	var r rpc.OpenResponse
-	if err := s.agent.askMeta(ctx, rpc.OpOpen, &req, &r); err != nil {
+	if err := s.client.callMeta(ctx, rpc.OpOpen, &req, &r); err != nil {
 		return err
 	}
 	if len(r.Shards) != 1 {
-		return amqp.Errorf(amqp.ErrCondNotImplemented, "a subscription in %d shards", len(r.Shards))
+		return amqp.Errorf(amqp.ErrCondNotImplemented, "the subscription spans %d shards", len(r.Shards))
 	}
-	s.info = store.SubscriptionInfo{Name: r.Name, Source: sourceOf(src, r.Address, r.Selector, r.Terminus)}
-	s.missed, s.heard = r.Loss, r.AckedLoss
+	s.info = store.SubscriptionInfo{Name: r.Name, Source: effectiveSource(src, r.Address, r.Selector, r.Terminus)}
+	s.loss, s.ackedLoss = r.Loss, r.AckedLoss
 	s.expires = r.Terminus.GetExpiryPolicy() != string(amqp.ExpireNever)
-	s.link = link{r.Sub, r.Gen}
-	s.join(s.agent.shardOf(r.Shards[0]))
+	s.link = linkID{r.Sub, r.Gen}
+	s.join(s.client.shardOf(r.Shards[0]))
 	return nil
 }
 
-// join goes on to the shard, unless the link has gone meanwhile.
-func (s *Subscription) join(sh *shard) {
+// join registers the link with its shard, unless it has been detached meanwhile.
+func (s *subscription) join(sh *shard) {
 	s.mu.Lock()
 	s.shard = sh
-	gone := s.detached
-	if !gone {
+	detached := s.detached
+	if !detached {
 		s.phase = joining
 		s.stopTimerLocked()
-		s.timer = time.AfterFunc(s.agent.cfg.OpenTimeout, s.attachTimedOut)
+		s.timer = time.AfterFunc(s.client.cfg.OpenTimeout, s.attachTimedOut)
 	}
 	s.mu.Unlock()
-	if gone {
-		s.leaveUnjoined()
+	if detached {
+		s.detachUnjoined()
 		return
 	}
-	s.claim()
-	s.agent.takeEarly(s) // for the answer to the attach
-	sh.join(s)
+	s.resume()
+	s.client.applyEarlyLoss(s) // for the attach response
+	sh.addLink(s)
 	s.mu.Lock()
-	ended := s.phase == over
+	ended := s.phase == finished
 	s.mu.Unlock()
-	s.agent.takeEarly(s) // what came before it was in the list
+	s.client.applyEarlyLoss(s) // an update may have arrived before the link was registered
 	if ended {
-		sh.drop(s) // detached before it was in the list, so nobody else takes it out
+		sh.removeLink(s) // it ended before it was registered, so nothing else removes it
 	}
 }
 
-// attachTimedOut refuses a link that its shard has not answered. Meta's answer does not prove that the shard has a
-// leader, and for a queue it may come from the agent's cache.
-func (s *Subscription) attachTimedOut() {
+// attachTimedOut refuses a link that its shard has not answered. Meta's response does not prove that the shard has a
+// leader, and for a queue it may come from the cache.
+func (s *subscription) attachTimedOut() {
 	s.mu.Lock()
-	if s.phase != joining && s.phase != attached || s.greeted || s.owed.attached {
+	if s.phase != joining && s.phase != attached || s.attachAnswered || s.pending.attached {
 		s.mu.Unlock()
 		return
 	}
-	s.settleAll(leaving)
-	s.owed.ended = unavailable()
+	s.settleAll(detaching)
+	s.pending.ended = unavailable()
 	s.mu.Unlock()
 	s.shard.markReady(s)
-	s.tellMeta(store.ConnectionClose)
-	s.leave(nil)
+	s.reportDetach(store.ConnectionClose)
+	s.awaitCommit(nil)
 }
 
-func (s *Subscription) stopTimerLocked() {
+func (s *subscription) stopTimerLocked() {
 	if s.timer != nil {
 		s.timer.Stop()
 	}
 }
 
-func (s *Subscription) lookup(ctx context.Context) error {
+func (s *subscription) lookup(ctx context.Context) error {
 	var r rpc.LookupResponse
-	if err := s.agent.askMeta(ctx, rpc.OpLookup, &rpc.LookupRequest{Identity: s.identity()}, &r); err != nil {
+	if err := s.client.callMeta(ctx, rpc.OpLookup, &rpc.LookupRequest{Identity: s.identity()}, &r); err != nil {
 		return err
 	}
 	s.mu.Lock()
-	s.link = link{sub: r.Sub}
-	s.state, s.missed, s.heard = subscriptionState{Limits: r.Limits}, r.Loss, r.AckedLoss
-	s.info = store.SubscriptionInfo{Name: r.Name, Source: sourceOf(s.req.Source, r.Address, r.Selector, r.Terminus),
-		Properties: attachProperties(r.Name, s.stateNow())}
-	gone := s.detached
-	if !gone {
+	s.link = linkID{sub: r.Sub}
+	s.state, s.loss, s.ackedLoss = subscriptionState{Limits: r.Limits}, r.Loss, r.AckedLoss
+	s.info = store.SubscriptionInfo{Name: r.Name, Source: effectiveSource(s.req.Source, r.Address, r.Selector, r.Terminus),
+		Properties: attachProperties(r.Name, s.currentState())}
+	detached := s.detached
+	if !detached {
 		s.phase = attached
 	}
 	info := s.info
 	s.mu.Unlock()
-	if gone {
-		s.leaveUnjoined()
+	if detached {
+		s.detachUnjoined()
 		return nil
 	}
 	s.consumer.Attached(info)
 	return nil
 }
 
-// refuse ends a link that never was.
-func (s *Subscription) refuse(err error) {
+// refuse ends a link that could not be opened.
+func (s *subscription) refuse(err error) {
 	s.mu.Lock()
-	s.phase = over
-	gone := s.detached
+	s.phase = finished
+	detached := s.detached
 	s.detached = true
 	done := s.done
 	s.done = nil
@@ -167,7 +166,7 @@ func (s *Subscription) refuse(err error) {
 	if !errors.As(err, &e) {
 		e = amqp.Errorf(amqp.ErrCondInternalError, "%v", err)
 	}
-	if !gone {
+	if !detached {
 		s.consumer.Refused(e)
 	}
 	if done != nil {
@@ -175,8 +174,8 @@ func (s *Subscription) refuse(err error) {
 	}
 }
 
-// askMeta asks meta's leader, wherever it is, until ctx ends. The error is one for the client.
-func (a *Client) askMeta(ctx context.Context, op string, req, resp any) error {
+// callMeta calls meta's leader, retrying until ctx is done. The error is suitable for an AMQP peer.
+func (a *Client) callMeta(ctx context.Context, op string, req, resp any) error {
 	body, err := json.Marshal(req)
 	if err != nil {
 		return err
@@ -194,13 +193,13 @@ func (a *Client) askMeta(ctx context.Context, op string, req, resp any) error {
 		}
 		return e
 	case err != nil:
-		a.log.Warn("meta does not answer", "op", op, "error", err)
-		return noAnswer{unavailable()}
+		a.log.Warn("meta is not responding", "op", op, "error", err)
+		return timeoutError{unavailable()}
 	case resp == nil:
 		return nil
 	}
 	if err := json.Unmarshal(answer, resp); err != nil {
-		return amqp.Errorf(amqp.ErrCondInternalError, "meta's answer to %s: %v", op, err)
+		return amqp.Errorf(amqp.ErrCondInternalError, "invalid response from meta to %s: %v", op, err)
 	}
 	return nil
 }
@@ -213,14 +212,14 @@ func symbolStrings(list []amqp.Symbol) []string {
 	return out
 }
 
-// outcomes are those that a subscription supports.
+// outcomes lists the outcomes that a subscription supports.
 var outcomes = []amqp.Symbol{amqp.OutcomeAccepted, amqp.OutcomeRejected, amqp.OutcomeReleased, amqp.OutcomeModified}
 
-// sourceOf is the source that the link really has (3.5.3).
-func sourceOf(asked *amqp.Source, address, selects string, t *pb.Terminus) amqp.Source {
+// effectiveSource returns the source for the attach response, which describes what is actually in force (AMQP 3.5.3).
+func effectiveSource(requested *amqp.Source, address, expression string, t *pb.Terminus) amqp.Source {
 	src := amqp.Source{
 		Address: address, Durable: amqp.Durability(t.Durable), ExpiryPolicy: amqp.ExpiryPolicy(t.ExpiryPolicy), Timeout: t.Timeout,
-		Filter: selector.ResponseFilters(asked.Filter, selects), DistributionMode: amqp.DistributionCopy, DefaultOutcome: asked.DefaultOutcome, Outcomes: slices.Clone(outcomes),
+		Filter: selector.ResponseFilters(requested.Filter, expression), DistributionMode: amqp.DistributionCopy, DefaultOutcome: requested.DefaultOutcome, Outcomes: slices.Clone(outcomes),
 	}
 	for _, c := range t.Capabilities {
 		src.Capabilities = append(src.Capabilities, amqp.Symbol(c))

@@ -6,10 +6,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// Outcome tells how a delivery ended; the consumer hears of it again with Settled. A nil state is a delivery that was settled without an
-// outcome: the source's default outcome applies (3.5.3). A state that is not terminal changes nothing; nor does an outcome of a delivery that is
-// not held (any more).
-func (s *Subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
+// Outcome implements store.Subscription. It ignores non-terminal states and unknown deliveries.
+func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	d := s.unsettled(h)
@@ -24,9 +22,8 @@ func (s *Subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	s.shard.markDirty(s)
 }
 
-// Oversized is the outcome of a delivery whose size exceeds the link's max-message-size. The message stays stored, with
-// its counts unchanged, for other links.
-func (s *Subscription) Oversized(h store.Handle, size, limit uint64) {
+// Oversized implements store.Subscription. The message's counts do not change.
+func (s *subscription) Oversized(h store.Handle, size, limit uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if d := s.unsettled(h); d != nil {
@@ -38,8 +35,8 @@ func (s *Subscription) Oversized(h store.Handle, size, limit uint64) {
 }
 
 // unsettled returns the delivery that h names, or nil unless it waits for the consumer's outcome.
-func (s *Subscription) unsettled(h store.Handle) *delivery {
-	if d := s.held[h.Seq]; d != nil && d.msg.Attempts == h.Count && d.outcome == nil && d.told {
+func (s *subscription) unsettled(h store.Handle) *delivery {
+	if d := s.unacked[h.Seq]; d != nil && d.msg.Attempts == h.Count && d.outcome == nil && d.delivered {
 		return d
 	}
 	return nil
@@ -47,15 +44,16 @@ func (s *Subscription) unsettled(h store.Handle) *delivery {
 
 // settleUncounted settles a delivery with an outcome that the consumer did not choose for it. Such an outcome may raise
 // the delivery-count, but does not count toward max-deliveries.
-func (s *Subscription) settleUncounted(d *delivery, state amqp.DeliveryState) {
+func (s *subscription) settleUncounted(d *delivery, state amqp.DeliveryState) {
 	s.settle(d, state)
 	if d.outcome.Flags&rpc.FlagFailed != 0 {
 		d.outcome.Flags |= rpc.FlagUncounted
 	}
 }
 
-// settle notes the outcome of a delivery, to be sent. The payload is of no use any more.
-func (s *Subscription) settle(d *delivery, state amqp.DeliveryState) bool {
+// settle queues a delivery's outcome for the leader and releases its payload. It returns false if state is not
+// terminal.
+func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	o := rpc.OutcomeItem{Seq: d.seq, Attempts: d.msg.Attempts, GapVersion: d.gap}
 	switch v := state.(type) {
 	case amqp.Accepted:
@@ -65,7 +63,7 @@ func (s *Subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	case amqp.Rejected:
 		o.State = rpc.Rejected
 		if v.Error != nil {
-			o.Encoded = extra(v)
+			o.Encoded = encodeOutcome(v)
 		}
 	case amqp.Modified:
 		o.State = rpc.Modified
@@ -76,7 +74,7 @@ func (s *Subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 			o.Flags |= rpc.FlagUndeliverable
 		}
 		if len(v.MessageAnnotations) > 0 {
-			o.Encoded = extra(v)
+			o.Encoded = encodeOutcome(v)
 		}
 	default:
 		return false
@@ -86,21 +84,21 @@ func (s *Subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	if n := d.size.Swap(0); n != 0 {
 		s.free(n)
 	}
-	if d.rest != nil {
-		d.rest.end()
+	if d.tail != nil {
+		d.tail.end()
 	}
 	return true
 }
 
-// giveBack returns a delivery that the consumer was never called for.
-func (s *Subscription) giveBack(d *delivery) {
+// releaseUndelivered returns a delivery that the consumer has not seen to the shard.
+func (s *subscription) releaseUndelivered(d *delivery) {
 	d.msg = &rpc.Deliver{Seq: d.seq, Attempts: d.msg.Attempts}
-	d.gap = 0 // nobody has heard of it
+	d.gap = 0 // the subscriber has not seen the gap either
 	s.settle(d, amqp.Released{})
 }
 
-// extra is the outcome as it came, unless that is too much to keep.
-func extra(state amqp.DeliveryState) []byte {
+// encodeOutcome returns the AMQP encoding of an outcome, or nil if it is too large to store.
+func encodeOutcome(state amqp.DeliveryState) []byte {
 	b := amqp.AppendState(nil, state)
 	if len(b) > rpc.MaxOutcomeBytes {
 		return nil
@@ -112,7 +110,7 @@ func extra(state amqp.DeliveryState) []byte {
 var maybeSeen = amqp.Modified{DeliveryFailed: true}
 
 // defaultOutcome returns the source's default outcome, or maybeSeen if the source has none.
-func (s *Subscription) defaultOutcome() amqp.DeliveryState {
+func (s *subscription) defaultOutcome() amqp.DeliveryState {
 	switch o := s.req.Source.DefaultOutcome.(type) {
 	case amqp.Accepted, amqp.Rejected, amqp.Released, amqp.Modified:
 		return o

@@ -7,8 +7,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// maxParked bounds what is remembered of a link's undeliverable messages whatever its max-in-flight; a leader keeps no more than twice
-// that out of order.
+// maxParked bounds subscription.parked regardless of max-in-flight. A leader parks at most twice max-in-flight.
 const maxParked = 64 << 10
 
 // undeliverable excludes oversized messages: a new leader offers each once more, and so learns why it waits.
@@ -17,32 +16,33 @@ func undeliverable(d *delivery) bool {
 		d.outcome.Flags&(rpc.FlagUndeliverable|rpc.FlagOversized) == rpc.FlagUndeliverable
 }
 
-// park remembers a delivery that the leader keeps for another link. Of too many the oldest are forgotten: limits give these up first.
-func (s *Subscription) park(d *delivery) {
-	if !undeliverable(d) || s.phase >= removing {
+// park remembers a delivery that was undeliverable on this link. Beyond the bound it forgets the oldest, which limits
+// also drop first.
+func (s *subscription) park(d *delivery) {
+	if !undeliverable(d) || s.phase >= deleting {
 		return
 	}
-	if i, is := slices.BinarySearch(s.parked, d.seq); !is {
+	if i, found := slices.BinarySearch(s.parked, d.seq); !found {
 		s.parked = slices.Insert(s.parked, i, d.seq)
 	}
-	most := uint64(maxParked)
+	limit := uint64(maxParked)
 	if n := model.Bound(s.state.Limits.MaxInFlight); n > 0 {
-		most = min(most, 2*max(n, 1))
+		limit = min(limit, 2*max(n, 1))
 	}
-	if over := len(s.parked) - int(most); over > 0 {
-		s.parked = slices.Delete(s.parked, 0, over)
+	if ended := len(s.parked) - int(limit); ended > 0 {
+		s.parked = slices.Delete(s.parked, 0, ended)
 	}
 }
 
-// unpark forgets it: the message has come again.
-func (s *Subscription) unpark(seq uint64) {
-	if i, is := slices.BinarySearch(s.parked, seq); is {
+// unpark forgets a parked position, because its message has been delivered again.
+func (s *subscription) unpark(seq uint64) {
+	if i, found := slices.BinarySearch(s.parked, seq); found {
 		s.parked = slices.Delete(s.parked, i, i+1)
 	}
 }
 
-// parkedHere lists what a new leader must not send to this link.
-func (s *Subscription) parkedHere() []uint64 {
+// parkedPositions returns the positions that a new leader must not send to this link.
+func (s *subscription) parkedPositions() []uint64 {
 	list := slices.Clone(s.parked)
 	for _, d := range s.unsent {
 		if undeliverable(d) {

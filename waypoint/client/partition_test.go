@@ -18,14 +18,14 @@ import (
 
 func (w *world) waitIsolated() {
 	w.t.Helper()
-	w.wait("isolated", func() bool { return w.agent.Status().Isolated })
+	w.wait("isolated", func() bool { return w.client.Status().Partitioned })
 }
 
 // wantRejected checks that publishes to the addresses wait and are then rejected.
 func (w *world) wantRejected(addresses ...string) {
 	w.t.Helper()
 	for _, address := range addresses {
-		a := w.agent.Admit(address)
+		a := w.client.Admit(address)
 		if a.Kind != store.Wait || a.Timeout == 0 || a.Err.Info[infoReason] != "no-quorum" {
 			w.t.Errorf("%s: admitted without a quorum: %+v", address, a)
 		}
@@ -66,11 +66,11 @@ func TestG01RestartWithoutQuorum(t *testing.T) {
 	run(t, Config{Dir: image}, func(t *testing.T, w *world) {
 		w.waitIsolated()
 		w.wantRejected("orders", "jobs")
-		if a := w.agent.Admit("news"); a.Kind != store.Direct || !a.Partitioned {
+		if a := w.client.Admit("news"); a.Kind != store.Direct || !a.Partitioned {
 			t.Errorf("news: %+v", a)
 		}
 		w.leased() // this meta has an older epoch and no addresses
-		if a := w.agent.Admit("orders"); a.Kind != store.Direct || a.Partitioned {
+		if a := w.client.Admit("orders"); a.Kind != store.Direct || a.Partitioned {
 			t.Errorf("the persisted table outlived the first lease: %+v", a)
 		}
 	})
@@ -132,9 +132,9 @@ func TestG02LossIsReportedAfterRestart(t *testing.T) {
 		w.leased()
 		w.fabric.Cut("r", "b")
 		w.waitIsolated()
-		w.wait("the first publish", func() bool { return w.agent.CountPartitioned("news") })
+		w.wait("the first publish", func() bool { return w.client.CountPartitioned("news") })
 		image = crashImage(t, dir)
-		w.agent.CountPartitioned("news")
+		w.client.CountPartitioned("news")
 	})
 	for _, c := range []struct {
 		dir        string
@@ -158,7 +158,7 @@ func TestG02LossIsReportedAfterRestart(t *testing.T) {
 func TestG02EdgeStateSurvivesCrash(t *testing.T) {
 	dir := t.TempDir()
 	run(t, Config{}, func(t *testing.T, w *world) {
-		cfg := Config{Hub: w.hub("edge"), Boot: 1, Dir: dir, Logger: slog.New(slog.DiscardHandler)}
+		cfg := Config{Hub: w.hub("edge"), Incarnation: 1, Dir: dir, Logger: slog.New(slog.DiscardHandler)}
 		e := OpenEdgeState(cfg)
 		if e.Policies() != nil {
 			t.Error("a new edge has policies")
@@ -171,7 +171,7 @@ func TestG02EdgeStateSurvivesCrash(t *testing.T) {
 		e.SetDurable("news", false)
 		w.wait("the first publish", func() bool { return e.Pass("news") })
 		synctest.Wait()
-		cfg.Dir, cfg.Boot = crashImage(t, dir), 2
+		cfg.Dir, cfg.Incarnation = crashImage(t, dir), 2
 		e.Close()
 
 		e = OpenEdgeState(cfg)
@@ -193,11 +193,11 @@ func TestG04PartitionGracePeriod(t *testing.T) {
 		w.leased()
 		w.meta.depose()
 		w.waitIsolated()
-		if a := w.agent.Admit("news"); a.Timeout < 4*time.Second {
+		if a := w.client.Admit("news"); a.Timeout < 4*time.Second {
 			t.Errorf("right after the lease ended: %+v", a)
 		}
-		pass(w.agent.cfg.WaitForLeader)
-		if a := w.agent.Admit("news"); !a.Partitioned || a.Timeout != 0 || a.Err.Info[infoReason] != "no-quorum" {
+		pass(w.client.cfg.LeaderTimeout)
+		if a := w.client.Admit("news"); !a.Partitioned || a.Timeout != 0 || a.Err.Info[infoReason] != "no-quorum" {
 			t.Errorf("after the grace period: %+v", a)
 		}
 	})

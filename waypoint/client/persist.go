@@ -30,8 +30,8 @@ const (
 
 // savedTable is the content of tableFile.
 type savedTable struct {
-	Policy    *model.Policy      `json:"policy"`
-	Addresses map[string]capture `json:"addresses"`
+	Policy    *model.Policy       `json:"policy"`
+	Addresses map[string]interest `json:"addresses"`
 }
 
 // loadTable reads the persisted table. It returns nil if there is no usable one.
@@ -50,7 +50,7 @@ func loadTable(f *stateFile, log *slog.Logger) *savedTable {
 }
 
 // restore fills the router's first table from the file.
-func (l *lease) restore(t *table) {
+func (l *lease) restore(t *addressTable) {
 	t.origin = fromConfig
 	if s := loadTable(l.file, l.log); s != nil {
 		t.origin, t.base, t.count = fromDisk, s.Addresses, len(s.Addresses)
@@ -59,12 +59,12 @@ func (l *lease) restore(t *table) {
 }
 
 // persist writes the table in the background and then acknowledges its epoch.
-func (l *lease) persist(t *table) {
+func (l *lease) persist(t *addressTable) {
 	l.file.update(func() any {
-		all := make(map[string]capture, t.count)
+		all := make(map[string]interest, t.count)
 		maps.Copy(all, t.base)
 		maps.Copy(all, t.changes)
-		maps.DeleteFunc(all, func(_ string, c capture) bool { return c == free })
+		maps.DeleteFunc(all, func(_ string, c interest) bool { return c == noInterest })
 		return savedTable{Policy: t.policy, Addresses: all}
 	}, func(err error) {
 		if err != nil && l.file.remove() != nil {
@@ -74,7 +74,7 @@ func (l *lease) persist(t *table) {
 		defer l.mu.Unlock()
 		l.persisted = t.epoch
 		if l.session != nil {
-			l.renewLocked(l.agent.cfg.Clock())
+			l.renewLocked(l.client.cfg.Clock())
 		}
 	})
 }

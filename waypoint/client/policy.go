@@ -33,7 +33,7 @@ func (a *Client) Distribution(address string) store.Distribution {
 // Deduplication implements store.Store. The window is at most what a shard can remember.
 func (a *Client) Deduplication(address string) store.Deduplication {
 	d := a.policyView().Deduplication(address)
-	d.Window.Messages = min(d.Window.Messages, a.cfg.KnownMessages)
+	d.Window.Messages = min(d.Window.Messages, a.cfg.MaxDedupMessages)
 	return d
 }
 
@@ -43,10 +43,10 @@ func (a *Client) DeadLetterAddress(address string, expired bool) string {
 }
 
 // OnPolicy implements store.Store.
-func (a *Client) OnPolicy(f func()) { a.policy.Store(&f) }
+func (a *Client) OnPolicy(f func()) { a.onPolicy.Store(&f) }
 
 func (a *Client) policyChanged() {
-	if f := a.policy.Load(); f != nil {
+	if f := a.onPolicy.Load(); f != nil {
 		(*f)()
 	}
 }

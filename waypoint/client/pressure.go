@@ -11,49 +11,49 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// pressureShare is the part of a window that is left while a shard is under pressure.
-const pressureShare = 64
+// pressureDivisor divides the bounds of a publish stream while its shard is at rpc.LevelLow or above.
+const pressureDivisor = 64
 
-// refusing says what a shard refuses. It is never changed, only exchanged.
-type refusing struct {
-	all    *amqp.Error // everything, for this reason
+// refusals is an immutable snapshot of the publishes that a shard refuses.
+type refusals struct {
+	all    *amqp.Error // if set, every publish is refused with it
 	topics map[string]*amqp.Error
-	// selected are the messages to an address that are refused, where others are not.
+	// selected holds the addresses at which only messages matching certain selectors are refused.
 	selected map[string]refusedSelectors
 }
 
-// refusedSelectors says why messages are refused that certain selectors select. It is never changed.
+// refusedSelectors lists the selectors of the full subscriptions at an address. It is immutable.
 type refusedSelectors []refusedSelection
 
 type refusedSelection struct {
-	by  *selector.Selector
-	err *amqp.Error
+	selector *selector.Selector
+	err      *amqp.Error
 }
 
-// check says why a message is refused, nil if it is not. Its head has been scanned.
+// check is the store.Admission.Check of the address.
 func (s refusedSelectors) check(head *amqp.Sections) *amqp.Error {
 	for _, x := range s {
-		if x.by.Match(head) {
+		if x.selector.Match(head) {
 			return x.err
 		}
 	}
 	return nil
 }
 
-func (r *refusing) refuses(address string) *amqp.Error {
+func (r *refusals) errorFor(address string) *amqp.Error {
 	if r.all != nil {
 		return r.all
 	}
 	return r.topics[address]
 }
 
-// pressureWatch tells the router that Pressure may answer differently.
+// pressureWatch holds what the client needs to notify the router of pressure changes.
 type pressureWatch struct {
-	shards atomic.Int32 // under pressure
+	shards atomic.Int32 // number of shards under pressure
 	f      atomic.Pointer[func()]
 }
 
-// OnPressure sets the function that is called when Pressure may answer differently. It must not block. Set it before the first Admit.
+// OnPressure implements store.Store.
 func (a *Client) OnPressure(f func()) { a.pressure.f.Store(&f) }
 
 func (a *Client) pressureChanged() {
@@ -62,8 +62,8 @@ func (a *Client) pressureChanged() {
 	}
 }
 
-// capturesChanged: addresses may have come to a shard that is under pressure, or may be no longer captured.
-func (a *Client) capturesChanged() {
+// tableChanged notifies the router if a new address table may have changed the pressure on some addresses.
+func (a *Client) tableChanged() {
 	if a.pressure.shards.Load() > 0 {
 		a.pressureChanged()
 	}
@@ -78,109 +78,109 @@ func (a *Client) Pressure(address string) store.Pressure {
 	return store.Pressure{Level: min(store.PressureLevel(p.Level), store.PressureFull), Reason: p.Reason.String()}
 }
 
-// shardPressure says whether publishers to an address are to be warned or to have less credit, as far as its shard's leader has told. It is not to be asked for each
-// publish: Admit refuses what is to be refused.
+// shardPressure returns the pressure that the leader of a durable address's shard last reported.
 func (a *Client) shardPressure(address string) rpc.Pressure {
 	if a.pressure.shards.Load() == 0 {
 		return rpc.Pressure{}
 	}
 	t := a.lease.table.Load()
-	if t.capture(address) == free {
+	if t.interest(address) == noInterest {
 		return rpc.Pressure{}
 	}
 	s := t.shardOf(address)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.press
+	return s.pressure
 }
 
-// bounds is how much may wait in the lane. The lock is held.
+// bounds returns the current bounds of the publish stream. The caller holds s.mu.
 func (s *shard) bounds() (messages int, bytes int64) {
-	cfg := &s.agent.cfg
-	if s.press.Level < rpc.LevelLow {
-		return cfg.LaneMessages, cfg.LaneBytes
+	cfg := &s.client.cfg
+	if s.pressure.Level < rpc.LevelLow {
+		return cfg.StreamMessages, cfg.StreamBytes
 	}
-	return max(cfg.LaneMessages/pressureShare, 1), max(cfg.LaneBytes/pressureShare, 1)
+	return max(cfg.StreamMessages/pressureDivisor, 1), max(cfg.StreamBytes/pressureDivisor, 1)
 }
 
-// topics takes what has changed in what the shard refuses.
-func (s *shard) topics(m *pb.TopicStatus) {
+// handleTopicStatus applies a change in the addresses that the shard refuses, and in its pressure.
+func (s *shard) handleTopicStatus(m *pb.TopicStatus) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	next, selected := s.refusedNow()
+	next, selected := s.copyRefusals()
 	for _, address := range m.Cleared {
 		delete(next, address)
 	}
 	for _, t := range m.Refusing {
 		next[t.Address] = refusalError(s.id, t.Refusal)
 	}
-	s.setRefusing(next, selected, rpc.PressureFromProto(m.Pressure))
+	s.setRefusals(next, selected, rpc.PressureFromProto(m.Pressure))
 }
 
-// refusedNow copies what is refused for limits. The lock is held.
-func (s *shard) refusedNow() (topics map[string]*amqp.Error, selected map[string]refusedSelectors) {
+// copyRefusals returns a mutable copy of the refusals caused by limits. The caller holds s.mu.
+func (s *shard) copyRefusals() (topics map[string]*amqp.Error, selected map[string]refusedSelectors) {
 	topics, selected = map[string]*amqp.Error{}, map[string]refusedSelectors{}
-	if old := s.refusing.Load(); old != nil {
+	if old := s.refusals.Load(); old != nil {
 		maps.Copy(topics, old.topics)
 		maps.Copy(selected, old.selected)
 	}
 	return topics, selected
 }
 
-// selections takes what is refused of an address, where not all is.
-func (s *shard) selections(m *pb.SelectorStatus) {
+// handleSelectorStatus replaces the refused selectors of an address.
+func (s *shard) handleSelectorStatus(m *pb.SelectorStatus) {
 	var list refusedSelectors
 	for _, x := range m.Refusing {
 		by, err := selector.Parse(x.Selector)
 		if err != nil {
-			s.log.Error("a selector can't be read: the shard refuses its messages, and direct subscribers get a copy of each attempt", "address", m.Address, "selector", x.Selector, "error", err)
+			s.log.Error("cannot parse a selector; live subscribers may get copies of messages that the shard rejects",
+				"address", m.Address, "selector", x.Selector, "error", err)
 			continue
 		}
 		list = append(list, refusedSelection{by, refusalError(s.id, x.Refusal)})
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	topics, selected := s.refusedNow()
+	topics, selected := s.copyRefusals()
 	if selected[m.Address] = list; len(list) == 0 {
 		delete(selected, m.Address)
 	}
-	s.setRefusing(topics, selected, s.press)
+	s.setRefusals(topics, selected, s.pressure)
 }
 
-// setRefusing exchanges what the shard refuses, and how much may wait for it. The lock is held; the router is told by the next turn.
-func (s *shard) setRefusing(topics map[string]*amqp.Error, selected map[string]refusedSelectors, p rpc.Pressure) {
-	var next *refusing
+// setRefusals replaces the refusals and the pressure. The next step notifies the router. The caller holds s.mu.
+func (s *shard) setRefusals(topics map[string]*amqp.Error, selected map[string]refusedSelectors, p rpc.Pressure) {
+	var next *refusals
 	if p.Level >= rpc.LevelFull {
-		next = &refusing{all: refusalError(s.id, &pb.Refusal{Reason: uint32(p.Reason), RetryAfterMs: p.RetryAfterMS}), topics: topics, selected: selected}
+		next = &refusals{all: refusalError(s.id, &pb.Refusal{Reason: uint32(p.Reason), RetryAfterMs: p.RetryAfterMS}), topics: topics, selected: selected}
 	} else if len(topics)+len(selected) > 0 {
-		next = &refusing{topics: topics, selected: selected}
+		next = &refusals{topics: topics, selected: selected}
 	}
-	if old := s.refusing.Swap(next); old != nil || next != nil {
-		s.changed = true
+	if old := s.refusals.Swap(next); old != nil || next != nil {
+		s.admissionChanged = true
 	}
-	if p != s.press {
+	if p != s.pressure {
 		s.setPressure(p)
 	}
 }
 
-// setPressure narrows or widens the lane. The lock is held.
+// setPressure changes the bounds of the publish stream. The caller holds s.mu.
 func (s *shard) setPressure(p rpc.Pressure) {
 	switch {
-	case s.press.Level == rpc.LevelOK:
-		s.agent.pressure.shards.Add(1)
+	case s.pressure.Level == rpc.LevelOK:
+		s.client.pressure.shards.Add(1)
 	case p.Level == rpc.LevelOK:
-		s.agent.pressure.shards.Add(-1)
+		s.client.pressure.shards.Add(-1)
 	}
-	s.press, s.pressed = p, true
-	s.noteFull() // what waits already may be too much now
+	s.pressure, s.pressureChanged = p, true
+	s.checkFull() // the stream may exceed the new bounds
 }
 
-// tellPressure tells people and the router. Only the shard's goroutine calls it.
-func (s *shard) tellPressure(p rpc.Pressure) {
-	was := s.told
-	s.told = p
+// reportPressure logs a change in pressure and notifies the router. Only the shard's goroutine calls it.
+func (s *shard) reportPressure(p rpc.Pressure) {
+	was := s.reportedPressure
+	s.reportedPressure = p
 	if p != was {
 		p.Log(s.log, was)
 	}
-	s.agent.pressureChanged()
+	s.client.pressureChanged()
 }

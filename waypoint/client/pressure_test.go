@@ -32,54 +32,54 @@ var (
 // TestG10LowNarrowsTheLane: with little room on the disks a publisher is slowed down and not refused, and it is told when there is
 // room again.
 func TestG10LowNarrowsTheLane(t *testing.T) {
-	run(t, Config{LaneMessages: 640}, func(t *testing.T, w *world) {
+	run(t, Config{StreamMessages: 640}, func(t *testing.T, w *world) {
 		w.meta.captures["a"] = true
 		w.leased()
 		l := w.shard.lead("b", 1)
-		w.wait("a session", func() bool { return w.agent.Status().Shards[0].Leader == "b" })
+		w.wait("a session", func() bool { return w.client.Status().Shards[0].Leader == "b" })
 		told := atomic.Int64{}
 		w.press(l, warnDisk)
-		s := w.agent.shards[1]
+		s := w.client.shards[1]
 		s.mu.Lock()
 		n, _ := s.bounds()
 		s.mu.Unlock()
-		if n != 640 || w.agent.shardPressure("a") != warnDisk {
-			t.Fatalf("warned: a lane of %d, %+v", n, w.agent.shardPressure("a"))
+		if n != 640 || w.client.shardPressure("a") != warnDisk {
+			t.Fatalf("warned: a lane of %d, %+v", n, w.client.shardPressure("a"))
 		}
-		w.agent.OnPressure(func() { told.Add(1) })
+		w.client.OnPressure(func() { told.Add(1) })
 		w.press(l, lowDisk)
-		if told.Load() != 1 || w.agent.shardPressure("a") != lowDisk || w.agent.shardPressure("other") != (rpc.Pressure{}) {
-			t.Fatalf("told %d times; a %+v, other %+v", told.Load(), w.agent.shardPressure("a"), w.agent.shardPressure("other"))
+		if told.Load() != 1 || w.client.shardPressure("a") != lowDisk || w.client.shardPressure("other") != (rpc.Pressure{}) {
+			t.Fatalf("told %d times; a %+v, other %+v", told.Load(), w.client.shardPressure("a"), w.client.shardPressure("other"))
 		}
 		r := newReceipts()
 		l.publish = func(uint64, *rpc.PublishItem) fate { return lost }
 		fill := func(n int) {
 			t.Helper()
 			for range n {
-				i := w.agent.Status().Shards[0].Unanswered
-				if v := w.agent.Admit("a").Kind; v != store.Durable {
+				i := w.client.Status().Shards[0].Unanswered
+				if v := w.client.Admit("a").Kind; v != store.Durable {
 					t.Fatalf("publish %d: %v", i, v)
 				}
 				w.publish(r, fmt.Sprint(i))
 			}
 			synctest.Wait()
-			if v := w.agent.Admit("a").Kind; v != store.Wait {
+			if v := w.client.Admit("a").Kind; v != store.Wait {
 				t.Fatalf("after %d: %v", n, v)
 			}
 		}
 		fill(10)
 		before := w.change.Load()
 		w.press(l, rpc.Pressure{})
-		if v := w.agent.Admit("a").Kind; v != store.Durable || w.change.Load() == before || told.Load() != 2 {
+		if v := w.client.Admit("a").Kind; v != store.Durable || w.change.Load() == before || told.Load() != 2 {
 			t.Fatalf("%v; %d changes, told %d times", v, w.change.Load()-before, told.Load())
 		}
 		fill(630)
 		w.press(l, lowDisk) // more than that waits already: it stays, and nothing is refused
-		if n := w.agent.Status().Shards[0].Unanswered; n != 640 || r.count() != 0 {
+		if n := w.client.Status().Shards[0].Unanswered; n != 640 || r.count() != 0 {
 			t.Errorf("%d unanswered, %d answered", n, r.count())
 		}
 		// Of the two times, one was for the disk's sake.
-		if c := &w.agent.counters; c.stalled[model.ReasonDisk].Load() != 1 || c.stalled[0].Load() != 1 {
+		if c := &w.client.counters; c.stalled[model.ReasonDisk].Load() != 1 || c.stalled[0].Load() != 1 {
 			t.Errorf("stalls: %d for the disk, %d for the window", c.stalled[model.ReasonDisk].Load(), c.stalled[0].Load())
 		}
 	})
@@ -92,18 +92,18 @@ func TestG10FullRefusesBeforeTheLane(t *testing.T) {
 		w.meta.captures["a"] = true
 		w.leased()
 		l := w.shard.lead("b", 1)
-		w.wait("admitted", func() bool { return w.agent.Admit("a").Kind == store.Durable })
+		w.wait("admitted", func() bool { return w.client.Admit("a").Kind == store.Durable })
 		w.press(l, fullDisk)
-		a := w.agent.Admit("a")
+		a := w.client.Admit("a")
 		if a.Kind != store.Reject || a.Err.Condition != amqp.ErrCondResourceLimitExceeded || a.Err.Info[infoReason] != "disk" || a.Err.Info[infoRetryAfter] != uint32(1000) {
 			t.Fatalf("%+v %+v", a, a.Err)
 		}
-		if a := w.agent.Admit("other"); a.Kind != store.Direct {
+		if a := w.client.Admit("other"); a.Kind != store.Direct {
 			t.Errorf("what nobody keeps: %+v", a)
 		}
 		before := w.change.Load()
 		w.press(l, lowDisk)
-		if a := w.agent.Admit("a"); a.Kind != store.Durable || w.change.Load() == before {
+		if a := w.client.Admit("a"); a.Kind != store.Durable || w.change.Load() == before {
 			t.Errorf("%+v, %d changes", a, w.change.Load()-before)
 		}
 	})
@@ -115,20 +115,20 @@ func TestPressureGoesWithItsLeader(t *testing.T) {
 		w.meta.captures["a"] = true
 		w.leased()
 		l := w.shard.lead("b", 1)
-		w.wait("admitted", func() bool { return w.agent.Admit("a").Kind == store.Durable })
+		w.wait("admitted", func() bool { return w.client.Admit("a").Kind == store.Durable })
 		told := atomic.Int64{}
-		w.agent.OnPressure(func() { told.Add(1) })
+		w.client.OnPressure(func() { told.Add(1) })
 		w.press(l, fullDisk)
 		w.shard.pressure = lowDisk
 		w.shard.lead("c", 2)
-		w.wait("the new leader", func() bool { return w.agent.Status().Shards[0].Leader == "c" })
-		if v := w.agent.Admit("a").Kind; v != store.Durable || w.agent.shardPressure("a") != lowDisk || told.Load() != 2 {
-			t.Errorf("%v, %+v, told %d times", v, w.agent.shardPressure("a"), told.Load())
+		w.wait("the new leader", func() bool { return w.client.Status().Shards[0].Leader == "c" })
+		if v := w.client.Admit("a").Kind; v != store.Durable || w.client.shardPressure("a") != lowDisk || told.Load() != 2 {
+			t.Errorf("%v, %+v, told %d times", v, w.client.shardPressure("a"), told.Load())
 		}
 		w.shard.pressure = rpc.Pressure{}
 		w.shard.lead("b", 3)
-		w.wait("credit", func() bool { return w.agent.shardPressure("a") == rpc.Pressure{} })
-		if n := w.agent.pressure.shards.Load(); n != 0 || told.Load() != 3 {
+		w.wait("credit", func() bool { return w.client.shardPressure("a") == rpc.Pressure{} })
+		if n := w.client.pressure.shards.Load(); n != 0 || told.Load() != 3 {
 			t.Errorf("%d shards under pressure, told %d times", n, told.Load())
 		}
 	})
@@ -139,13 +139,13 @@ func TestPressureFollowsCaptures(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *world) {
 		w.leased()
 		l := w.shard.lead("b", 1)
-		w.wait("a session", func() bool { return w.agent.Status().Shards[0].Leader == "b" })
+		w.wait("a session", func() bool { return w.client.Status().Shards[0].Leader == "b" })
 		w.press(l, lowDisk)
 		told := atomic.Int64{}
-		w.agent.OnPressure(func() { told.Add(1) })
+		w.client.OnPressure(func() { told.Add(1) })
 		w.meta.capture([]string{"a"}, nil)
-		w.wait("captured", func() bool { return w.agent.shardPressure("a") == lowDisk && told.Load() == 1 })
+		w.wait("captured", func() bool { return w.client.shardPressure("a") == lowDisk && told.Load() == 1 })
 		w.meta.capture(nil, []string{"a"})
-		w.wait("no longer captured", func() bool { return w.agent.shardPressure("a") == rpc.Pressure{} && told.Load() == 2 })
+		w.wait("no longer captured", func() bool { return w.client.shardPressure("a") == rpc.Pressure{} && told.Load() == 2 })
 	})
 }

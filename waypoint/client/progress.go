@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// Waiting returns the groups whose leader has made no progress on this agent's work since the previous call: there is
+// Waiting returns the groups whose leader has made no progress on this client's work since the previous call: there is
 // no session, or a publish, an upload, an outcome or a lease renewal is outstanding and none of its kind was answered.
 // A refusal is an answer, and work that backpressure keeps from being sent is not outstanding.
 //
@@ -64,14 +64,14 @@ func (s *shard) waiting() bool {
 	p := &s.progress
 	s.mu.Lock()
 	noSession := s.session == nil
-	publishes := p.publishes.sample(s.lane.numbered > 0)
+	publishes := p.publishes.sample(s.stream.numbered > 0)
 	parts := p.parts.sample(slices.ContainsFunc(s.uploads, func(u *upload) bool { return u.sent > 0 }))
-	var links []*Subscription
+	var links []*subscription
 	if p.outcomesSent.Swap(false) {
 		links = s.linkList()
 	}
 	s.mu.Unlock()
-	uncommitted := slices.ContainsFunc(links, (*Subscription).hasUncommittedOutcome)
+	uncommitted := slices.ContainsFunc(links, (*subscription).hasUncommittedOutcome)
 	if uncommitted {
 		p.outcomesSent.Store(true)
 	}
@@ -79,10 +79,10 @@ func (s *shard) waiting() bool {
 	return noSession || publishes || parts || outcomes
 }
 
-func (s *Subscription) hasUncommittedOutcome() bool {
+func (s *subscription) hasUncommittedOutcome() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, d := range s.held {
+	for _, d := range s.unacked {
 		if d.outcome != nil {
 			return true
 		}
@@ -90,6 +90,6 @@ func (s *Subscription) hasUncommittedOutcome() bool {
 	return false
 }
 
-// waiting reports whether meta's leader has sent no lease since the previous call. The agent renews all the time, so
+// waiting reports whether meta's leader has sent no lease since the previous call. The client renews continuously, so
 // there is always work; the gaps between renewals are far below the stall timeout.
 func (l *lease) waiting() bool { return l.progress.sample(true) }

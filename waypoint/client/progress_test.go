@@ -13,10 +13,10 @@ func TestWaitingForOutcomes(t *testing.T) {
 		s, c := w.subscribe(request())
 		c.allow(s, 10, false)
 		waiting := func() bool {
-			w.agent.Waiting()
+			w.client.Waiting()
 			w.shard.fill(100, 1)
 			pass(time.Second)
-			return slices.Contains(w.agent.Waiting(), 1)
+			return slices.Contains(w.client.Waiting(), 1)
 		}
 		if waiting() {
 			t.Error("an unsettled delivery counts as waiting for the leader")

@@ -23,30 +23,31 @@ const (
 // limitProperty returns the link property that requests a limit and, in the attach response, reports its effective value.
 func limitProperty(f *model.LimitField) amqp.Symbol { return amqp.Symbol(propertyPrefix + f.Name) }
 
-// Properties of a flow, and of the attach's answer.
+// Properties that report a subscription's state, in flows and in the attach response.
 const (
 	PropertyBacklogMessages = amqp.Symbol("posthouse:backlog-messages")
 	PropertyBacklogBytes    = amqp.Symbol("posthouse:backlog-bytes")
-	PropertyBacklogAge      = amqp.Symbol("posthouse:backlog-age") // milliseconds, of the oldest
+	PropertyBacklogAge      = amqp.Symbol("posthouse:backlog-age") // of the oldest message, in milliseconds
 	PropertyGapMessages     = amqp.Symbol("posthouse:gap-messages")
 	PropertyGapTotal        = amqp.Symbol("posthouse:gap-total")
-	// Of gap-total: what routers that were cut off when the subscription was made have let past it, at most; and how many of
-	// them have not said yet how much.
-	PropertyGapIsolated        = amqp.Symbol("posthouse:gap-isolated")
-	PropertyGapIsolatedUnknown = amqp.Symbol("posthouse:gap-isolated-unknown")
-	// Whether an operator has paused the subscription: its link stays, and gets nothing.
+	// The part of gap-total that bypassed the subscription during partitions, as an upper bound, and the number of
+	// routers that have not reported their share yet.
+	PropertyGapPartitioned        = amqp.Symbol("posthouse:gap-isolated")
+	PropertyGapPartitionedUnknown = amqp.Symbol("posthouse:gap-isolated-unknown")
+	// Whether an operator has paused delivery.
 	PropertyPaused = amqp.Symbol("posthouse:paused")
 )
 
-// asked is what a subscriber asks for by link properties.
-type asked struct {
+// linkOptions is what a subscriber requests through link properties.
+type linkOptions struct {
 	name   string
 	limits model.Limits
 }
 
-// parseProperties reads the link properties that are ours. Errors are *amqp.Error, and name the property.
-func parseProperties(props map[amqp.Symbol]any) (asked, error) {
-	var a asked
+// parseProperties parses the link properties with the prefix "posthouse:". An error is an *amqp.Error that names the
+// property.
+func parseProperties(props map[amqp.Symbol]any) (linkOptions, error) {
+	var a linkOptions
 	for key, value := range props {
 		if !strings.HasPrefix(string(key), propertyPrefix) {
 			continue
@@ -72,7 +73,7 @@ func parseProperties(props map[amqp.Symbol]any) (asked, error) {
 			err = parseLimit(&a.limits, key, value)
 		}
 		if err != nil {
-			return asked{}, propertyError(amqp.ErrCondInvalidField, key, err.Error())
+			return linkOptions{}, propertyError(amqp.ErrCondInvalidField, key, err.Error())
 		}
 	}
 	return a, nil
@@ -108,7 +109,7 @@ func propertyError(condition amqp.Symbol, key amqp.Symbol, text string) *amqp.Er
 	return e
 }
 
-// keepsOnClose tells whether a closing detach leaves the subscription.
+// keepsOnClose reports whether the properties ask that a closing detach not delete the subscription.
 func keepsOnClose(props map[amqp.Symbol]any) bool {
 	s, err := textOf(props[PropertyOnClose])
 	return err == nil && s == "keep"
@@ -124,7 +125,7 @@ func textOf(v any) (string, error) {
 	return "", fmt.Errorf("must be a string")
 }
 
-// countOf reads a number of at least 1 from any of the integer types that clients choose, or from digits.
+// countOf parses a positive integer, given as any AMQP integer type or as a string of digits.
 func countOf(v any) (uint64, error) {
 	var n int64
 	switch v := v.(type) {
@@ -136,7 +137,7 @@ func countOf(v any) (uint64, error) {
 		n = int64(v)
 	case uint64:
 		if v >= model.Unlimited>>1 {
-			return 0, fmt.Errorf("%d is too much", v)
+			return 0, fmt.Errorf("%d is too large", v)
 		}
 		n = int64(v)
 	case int8:
@@ -162,7 +163,7 @@ func countOf(v any) (uint64, error) {
 	return uint64(n), nil
 }
 
-// bytesOf reads a size of at least 1 byte.
+// bytesOf parses a positive size, given as a count of bytes or as a string with a unit.
 func bytesOf(v any) (uint64, error) {
 	s, err := textOf(v)
 	if err != nil {
@@ -175,7 +176,7 @@ func bytesOf(v any) (uint64, error) {
 	return countOf(n)
 }
 
-// millisOf reads an age: milliseconds, or a duration of at least one.
+// millisOf parses a duration of at least 1ms, given as a count of milliseconds or as a string with a unit.
 func millisOf(v any) (uint64, error) {
 	s, err := textOf(v)
 	if err != nil {
@@ -196,14 +197,14 @@ func millisOf(v any) (uint64, error) {
 
 // subscriptionState is what a subscriber is told about its subscription.
 type subscriptionState struct {
-	Messages, Bytes uint64        // the backlog
-	Oldest          time.Duration // age of the oldest message in the backlog
-	GapMessages     uint64        // dropped and not yet acknowledged by the subscriber
-	GapTotal        uint64        // dropped since the subscription was created
-	Isolated        uint64        // the part of GapTotal that bypassed the subscription during partitions; an upper bound
-	IsolatedUnknown uint64        // partitioned routers that have not reported their count yet
-	Limits          model.Limits
-	Paused          bool
+	Messages, Bytes  uint64        // the backlog
+	Oldest           time.Duration // age of the oldest message in the backlog
+	GapMessages      uint64        // dropped and not yet acknowledged by the subscriber
+	GapTotal         uint64        // dropped since the subscription was created
+	PartitionLoss    uint64        // the part of GapTotal that bypassed the subscription during partitions; an upper bound
+	PartitionUnknown uint64        // partitioned routers that have not reported their count yet
+	Limits           model.Limits
+	Paused           bool
 }
 
 func stateOf(s *pb.SubscriptionStatus) subscriptionState {
@@ -217,7 +218,7 @@ func stateOf(s *pb.SubscriptionStatus) subscriptionState {
 
 // attachProperties returns the properties of the attach response. Limits without a bound are omitted.
 func attachProperties(name string, s subscriptionState) map[amqp.Symbol]any {
-	p := s.FlowProperties()
+	p := s.flowProperties()
 	p[PropertySubscription] = name
 	p[PropertyOverflow] = s.Limits.Overflow.String()
 	for _, f := range model.LimitFields() {
@@ -228,12 +229,12 @@ func attachProperties(name string, s subscriptionState) map[amqp.Symbol]any {
 	return p
 }
 
-// FlowProperties are for the flow's properties: some clients can't read anything else.
-func (s subscriptionState) FlowProperties() map[amqp.Symbol]any {
+// flowProperties returns the state as link properties, which for some client libraries is the only way to read it.
+func (s subscriptionState) flowProperties() map[amqp.Symbol]any {
 	return map[amqp.Symbol]any{
 		PropertyBacklogMessages: s.Messages, PropertyBacklogBytes: s.Bytes, PropertyBacklogAge: uint64(s.Oldest.Milliseconds()),
 		PropertyGapMessages: s.GapMessages, PropertyGapTotal: s.GapTotal,
-		PropertyGapIsolated: s.Isolated, PropertyGapIsolatedUnknown: s.IsolatedUnknown,
+		PropertyGapPartitioned: s.PartitionLoss, PropertyGapPartitionedUnknown: s.PartitionUnknown,
 		PropertyPaused: s.Paused,
 	}
 }

@@ -13,120 +13,122 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// keeper has meta keep addresses whose policy says so, when they are used for the first time. Publishers wait for the table to say that an address is kept, so that
-// they are as sure of it as of any capture; receivers need the subscription's id, which is remembered for the next of them.
-type keeper struct {
+// queueOpener asks meta to create a queue when it is first used, and caches the responses. Publishers ignore the
+// response and wait until the address table lists the queue, which gives them the same guarantee as for any durable
+// address. Receivers need the subscription's ID from the response.
+type queueOpener struct {
 	mu      sync.Mutex
-	all     map[rpc.OpenQueueRequest]*keeping
-	waiting []*keeping
-	askers  int
+	calls   map[rpc.OpenQueueRequest]*queueCall
+	waiting []*queueCall
+	workers int
 
 	onQueue atomic.Pointer[func(address string)]
 }
 
-// keeping is what is known of one address.
-type keeping struct {
-	request rpc.OpenQueueRequest
-	done    chan struct{} // closed when the rest is set
-	answer  rpc.OpenQueueResponse
-	err     *amqp.Error // it is not kept, for this reason
-	until   time.Time   // so long the reason is taken for granted
+// queueCall is one request to open a queue, pending or completed.
+type queueCall struct {
+	request   rpc.OpenQueueRequest
+	done      chan struct{} // closed once the fields below are set
+	response  rpc.OpenQueueResponse
+	err       *amqp.Error // why the queue could not be opened
+	errExpiry time.Time   // err is cached until then
 }
 
 const (
-	// maxAskers bounds the requests at a time.
-	maxAskers = 32
-	// maxKeepings bounds what is remembered, and how many addresses may be waited for: a publisher may name another one in each message.
-	maxKeepings = 4096
-	// refusedFor is how long a refusal is told without asking again.
-	refusedFor = time.Second
+	// maxQueueWorkers bounds the concurrent requests to meta.
+	maxQueueWorkers = 32
+	// maxQueueCalls bounds pending and cached calls together. A publisher can name a new address in every message.
+	maxQueueCalls = 4096
+	// queueErrorTTL is how long a refusal is cached.
+	queueErrorTTL = time.Second
 )
 
-func (k *keeping) over() bool {
+func (call *queueCall) completed() bool {
 	select {
-	case <-k.done:
+	case <-call.done:
 		return true
 	default:
 		return false
 	}
 }
 
-// ask returns what is known of an address that meta is asked for, or was; fresh: what it has said before does not count.
-func (a *Client) ask(request rpc.OpenQueueRequest, fresh bool) *keeping {
-	r := &a.keeper
+// openQueue returns the pending or cached call for a request, or starts one. With fresh set, it ignores a cached
+// success.
+func (a *Client) openQueue(request rpc.OpenQueueRequest, fresh bool) *queueCall {
+	r := &a.queues
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	k := r.all[request]
-	if k != nil && (!k.over() || k.err != nil && time.Now().Before(k.until) || k.err == nil && !fresh) {
-		return k
+	call := r.calls[request]
+	if call != nil && (!call.completed() || call.err != nil && time.Now().Before(call.errExpiry) || call.err == nil && !fresh) {
+		return call
 	}
-	k = &keeping{request: request, done: make(chan struct{})}
-	if len(r.all) >= maxKeepings && !r.makeRoom() {
-		k.err = localRefusal(0, model.ReasonStreamFull, retryAfter)
-		close(k.done)
-		return k
+	call = &queueCall{request: request, done: make(chan struct{})}
+	if len(r.calls) >= maxQueueCalls && !r.evict() {
+		call.err = localRefusal(0, model.ReasonStreamFull, retryAfter)
+		close(call.done)
+		return call
 	}
-	if r.all == nil {
-		r.all = map[rpc.OpenQueueRequest]*keeping{}
+	if r.calls == nil {
+		r.calls = map[rpc.OpenQueueRequest]*queueCall{}
 	}
-	r.all[request] = k
-	r.waiting = append(r.waiting, k)
-	if r.askers < maxAskers && a.begin(a.askKeeps) {
-		r.askers++
+	r.calls[request] = call
+	r.waiting = append(r.waiting, call)
+	if r.workers < maxQueueWorkers && a.spawn(a.runQueueWorker) {
+		r.workers++
 	}
-	return k
+	return call
 }
 
-// makeRoom forgets some that are not waited for; false if there are none. The lock is held.
-func (r *keeper) makeRoom() bool {
-	before := len(r.all)
-	for request, k := range r.all {
-		if k.over() {
-			delete(r.all, request)
+// evict removes completed calls, up to half of all, and reports whether it removed any. The caller holds r.mu.
+func (r *queueOpener) evict() bool {
+	before := len(r.calls)
+	for request, call := range r.calls {
+		if call.completed() {
+			delete(r.calls, request)
 		}
-		if len(r.all) <= before/2 {
+		if len(r.calls) <= before/2 {
 			break
 		}
 	}
-	return len(r.all) < before
+	return len(r.calls) < before
 }
 
-func (r *keeper) next() *keeping {
+func (r *queueOpener) next() *queueCall {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if len(r.waiting) == 0 {
-		r.askers--
+		r.workers--
 		return nil
 	}
-	k := r.waiting[0]
+	call := r.waiting[0]
 	r.waiting[0] = nil
 	r.waiting = r.waiting[1:]
-	return k
+	return call
 }
 
-// askKeeps asks meta for one address after the other.
-func (a *Client) askKeeps() {
-	for k := a.keeper.next(); k != nil; k = a.keeper.next() {
-		err := a.askKeep(k)
+// runQueueWorker performs waiting calls until none is left.
+func (a *Client) runQueueWorker() {
+	for call := a.queues.next(); call != nil; call = a.queues.next() {
+		err := a.requestQueue(call)
 		if err != nil {
-			k.err, k.until = err, time.Now().Add(refusedFor)
+			call.err, call.errExpiry = err, time.Now().Add(queueErrorTTL)
 		}
-		close(k.done)
-		a.changed()
+		close(call.done)
+		a.admissionChanged()
 	}
 }
 
-// askKeep asks until there is an answer. While there is none, because meta has no leader, publishers wait; a router without a lease needs none.
-func (a *Client) askKeep(k *keeping) *amqp.Error {
+// requestQueue retries until meta responds, and publishers wait meanwhile. It fails once the router is partitioned.
+func (a *Client) requestQueue(call *queueCall) *amqp.Error {
 	for {
 		ctx, cancel := context.WithTimeout(a.ctx, a.cfg.OpenTimeout)
-		err := a.askMeta(ctx, rpc.OpKeep, &k.request, &k.answer)
+		err := a.callMeta(ctx, rpc.OpKeep, &call.request, &call.response)
 		cancel()
 		switch e := (*amqp.Error)(nil); {
 		case err == nil:
-			a.awaitKept(k.request.Address)
+			a.awaitQueueInTable(call.request.Address)
 			return nil
-		case errors.As(err, new(noAnswer)) && a.ctx.Err() == nil && a.lease.is() != isolated:
+		case errors.As(err, new(timeoutError)) && a.ctx.Err() == nil && a.lease.currentMode() != partitioned:
 		case errors.As(err, &e):
 			return e
 		default:
@@ -135,10 +137,11 @@ func (a *Client) askKeep(k *keeping) *amqp.Error {
 	}
 }
 
-// awaitKept waits until the table says so, which it does as soon as meta has answered, but for a router that is only getting its lease.
-func (a *Client) awaitKept(address string) {
+// awaitQueueInTable waits briefly until the address table lists the queue. It already does when meta responds, unless
+// the router is still acquiring its lease.
+func (a *Client) awaitQueueInTable(address string) {
 	for range 50 {
-		if a.lease.table.Load().capture(address) == kept {
+		if a.lease.table.Load().interest(address) == queueInterest {
 			return
 		}
 		select {
@@ -149,18 +152,18 @@ func (a *Client) awaitKept(address string) {
 	}
 }
 
-// admitKept says what to do with a publish to an address that is to be kept, and is not known to be.
-func (a *Client) admitKept(request rpc.OpenQueueRequest) store.Admission {
-	if k := a.ask(request, true); k.over() && k.err != nil {
-		return store.Admission{Kind: store.Reject, Err: k.err}
+// admitMissingQueue requests a queue that is not in the address table, and makes the publish wait for it.
+func (a *Client) admitMissingQueue(request rpc.OpenQueueRequest) store.Admission {
+	if call := a.openQueue(request, true); call.completed() && call.err != nil {
+		return store.Admission{Kind: store.Reject, Err: call.err}
 	}
 	return store.Admission{Kind: store.Wait, Err: errNoQuorum, Timeout: a.createTimeout()}
 }
 
 // createTimeout is how long a client waits for a queue to be created.
 func (a *Client) createTimeout() time.Duration {
-	if a.lease.is() == isolated {
-		return a.cfg.WaitForLeader
+	if a.lease.currentMode() == partitioned {
+		return a.cfg.LeaderTimeout
 	}
 	return a.cfg.OpenTimeout
 }
@@ -168,14 +171,14 @@ func (a *Client) createTimeout() time.Duration {
 // isQueue reports whether an address is a queue, declared by the policy or auto-created, as far as this router knows.
 func (a *Client) isQueue(address string) bool { return a.lease.table.Load().isQueue(address) }
 
-// AdmitQueue is Admit for a publish that must go to a queue. It has the queue auto-created, and never returns Direct.
+// AdmitQueue implements store.Store.
 func (a *Client) AdmitQueue(address string) store.Admission {
 	if a.isQueue(address) {
 		if admission := a.Admit(address); admission.Queue || admission.Kind == store.Wait || admission.Kind == store.Reject {
 			return admission
 		}
 	}
-	return a.admitKept(rpc.OpenQueueRequest{Address: address, AutoCreate: true})
+	return a.admitMissingQueue(rpc.OpenQueueRequest{Address: address, AutoCreate: true})
 }
 
 // ResolveQueue implements store.Store. The address table already lists every queue, so only creation needs a request.
@@ -189,13 +192,13 @@ func (a *Client) ResolveQueue(address string, create bool, done func(bool, *amqp
 // createQueue auto-creates the queue at an address. It calls done on another goroutine, within Config.OpenTimeout. After
 // a nil error, every router with a lease stores publishes to the address.
 func (a *Client) createQueue(address string, done func(*amqp.Error)) {
-	k := a.ask(rpc.OpenQueueRequest{Address: address, AutoCreate: true}, true)
-	started := a.begin(func() {
+	call := a.openQueue(rpc.OpenQueueRequest{Address: address, AutoCreate: true}, true)
+	started := a.spawn(func() {
 		ctx, cancel := context.WithTimeout(a.ctx, a.createTimeout())
 		defer cancel()
 		select {
-		case <-k.done:
-			done(k.err)
+		case <-call.done:
+			done(call.err)
 		case <-ctx.Done():
 			done(errNoQuorum)
 		}
@@ -205,12 +208,12 @@ func (a *Client) createQueue(address string, done func(*amqp.Error)) {
 	}
 }
 
-// OnQueue sets the function that is called when an address has become a queue without a policy change. It must not block.
-func (a *Client) OnQueue(f func(address string)) { a.keeper.onQueue.Store(&f) }
+// OnQueue implements store.Store.
+func (a *Client) OnQueue(f func(address string)) { a.queues.onQueue.Store(&f) }
 
 // notifyQueues calls the OnQueue function for the queues that a change of the table added.
 func (a *Client) notifyQueues(added []string) {
-	if f := a.keeper.onQueue.Load(); f != nil {
+	if f := a.queues.onQueue.Load(); f != nil {
 		for _, address := range added {
 			if a.isQueue(address) {
 				(*f)(address)
@@ -219,40 +222,42 @@ func (a *Client) notifyQueues(added []string) {
 	}
 }
 
-// openKept joins a receiver to the subscription that all receivers on its address share. It needs no generation: its router counts its links.
-func (s *Subscription) openKept(ctx context.Context) error {
-	if s.asked.limits != (model.Limits{}) {
+// openQueueLink attaches a receiver to the subscription that all receivers of a queue share. Meta does not track such
+// links, so the router numbers them itself.
+func (s *subscription) openQueueLink(ctx context.Context) error {
+	if s.options.limits != (model.Limits{}) {
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "%q is a queue, and one consumer cannot set its limits; "+
 			"remove the posthouse: link properties, and use a policy or `posthouse subscription set`", s.req.Source.Address)
 	}
-	k := s.agent.ask(rpc.OpenQueueRequest{Address: s.req.Source.Address}, false)
+	call := s.client.openQueue(rpc.OpenQueueRequest{Address: s.req.Source.Address}, false)
 	select {
-	case <-k.done:
+	case <-call.done:
 	case <-ctx.Done():
-		return noAnswer{unavailable()}
+		return timeoutError{unavailable()}
 	}
-	if k.err != nil {
-		return k.err
+	if call.err != nil {
+		return call.err
 	}
-	s.info = store.SubscriptionInfo{Name: k.answer.Name, Source: *s.req.Source}
-	s.missed, s.heard = k.answer.Loss, k.answer.AckedLoss // the answer may be old; join applies later notices
-	s.link = link{k.answer.Sub, s.agent.links.Add(1)}
-	s.join(s.agent.shardOf(k.answer.Shard))
+	s.info = store.SubscriptionInfo{Name: call.response.Name, Source: *s.req.Source}
+	s.loss, s.ackedLoss = call.response.Loss, call.response.AckedLoss // the answer may be old; join applies later notices
+	s.link = linkID{call.response.Sub, s.client.queueLinks.Add(1)}
+	s.join(s.client.shardOf(call.response.Shard))
 	return nil
 }
 
-// reopen looks for another subscription on a kept address when the one that was remembered is gone; false if that has been tried. The lock is held.
-func (s *Subscription) reopenLocked() bool {
+// reopenLocked prepares to open the queue again after the cached subscription turned out to be deleted. It returns
+// false if the link cannot be reopened, or has been already.
+func (s *subscription) reopenLocked() bool {
 	if !s.req.Queue || s.phase != joining || s.reopened || s.detached {
 		return false
 	}
 	s.reopened = true
-	s.phase, s.sent, s.in = opening, false, nil
-	r := &s.agent.keeper
+	s.phase, s.attachSent, s.session = opening, false, nil
+	r := &s.client.queues
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if k := r.all[rpc.OpenQueueRequest{Address: s.req.Source.Address}]; k != nil && k.over() && k.answer.Sub == s.link.sub {
-		delete(r.all, k.request)
+	if call := r.calls[rpc.OpenQueueRequest{Address: s.req.Source.Address}]; call != nil && call.completed() && call.response.Sub == s.link.sub {
+		delete(r.calls, call.request)
 	}
 	return true
 }

@@ -78,13 +78,13 @@ func TestKeepRefused(t *testing.T) {
 		w.verdict("notify.a")
 		synctest.Wait()
 		for range 10 {
-			if a := w.agent.Admit("notify.a"); a.Kind != store.Reject || a.Err.Condition != amqp.ErrCondResourceLimitExceeded || a.Err.Description != "too many subscriptions" {
+			if a := w.client.Admit("notify.a"); a.Kind != store.Reject || a.Err.Condition != amqp.ErrCondResourceLimitExceeded || a.Err.Description != "too many subscriptions" {
 				t.Fatalf("%+v", a)
 			}
 		}
 		w.asked("notify.a")
 		w.meta.set(func() { w.meta.keepErr = nil })
-		pass(refusedFor)
+		pass(queueErrorTTL)
 		w.verdict("notify.a")
 		synctest.Wait()
 		if v := w.verdict("notify.a"); v != store.Durable {
@@ -98,19 +98,19 @@ func TestG07KeepingIsBounded(t *testing.T) {
 	keepsNotify(t, func(t *testing.T, w *world) {
 		w.meta.set(func() { w.meta.mayKeep = false })
 		refused := 0
-		for i := range 2 * maxKeepings {
+		for i := range 2 * maxQueueCalls {
 			if w.verdict(fmt.Sprint("notify.", i)) == store.Reject {
 				refused++
 			}
 		}
 		synctest.Wait()
 		w.meta.set(func() {
-			if refused != maxKeepings || len(w.meta.keeps) != maxAskers {
+			if refused != maxQueueCalls || len(w.meta.keeps) != maxQueueWorkers {
 				t.Errorf("%d refused, %d asked for at a time", refused, len(w.meta.keeps))
 			}
 			w.meta.mayKeep = true
 		})
-		w.wait("all are stored", func() bool { return w.verdict(fmt.Sprint("notify.", maxKeepings-1)) == store.Durable })
+		w.wait("all are stored", func() bool { return w.verdict(fmt.Sprint("notify.", maxQueueCalls-1)) == store.Durable })
 		w.verdict("notify.more")
 		synctest.Wait()
 		if v := w.verdict("notify.more"); v != store.Durable {
@@ -125,7 +125,7 @@ func TestG09KeptWhileIsolated(t *testing.T) {
 	keepsNotify(t, func(t *testing.T, w *world) {
 		l := w.led()
 		w.meta.depose()
-		w.wait("it is isolated", func() bool { return w.verdict("other") == store.Direct && w.agent.lease.is() == isolated })
+		w.wait("it is isolated", func() bool { return w.verdict("other") == store.Direct && w.client.lease.currentMode() == partitioned })
 		if v := w.verdict("notify.a"); v != store.Durable {
 			t.Fatalf("%v to an address that is to be stored", v)
 		}
@@ -133,8 +133,8 @@ func TestG09KeptWhileIsolated(t *testing.T) {
 		l.publish = func(uint64, *rpc.PublishItem) fate { return noView }
 		w.shard.mu.Unlock()
 		r := newReceipts()
-		w.agent.Publish(store.Publish{Address: "notify.a", Payload: []byte("x"), Receipt: &receipt{r, "x"}})
-		w.agent.Publish(store.Publish{Address: "other", Payload: []byte("y"), Receipt: &receipt{r, "y"}})
+		w.client.Publish(store.Publish{Address: "notify.a", Payload: []byte("x"), Receipt: &receipt{r, "x"}})
+		w.client.Publish(store.Publish{Address: "other", Payload: []byte("y"), Receipt: &receipt{r, "y"}})
 		w.wait("they are answered", func() bool { return r.count() == 2 })
 		if a := r.of("x"); a.Kind != store.Rejected || a.Err.Info[infoReason] != "removed" {
 			t.Errorf("%+v", a)
@@ -150,7 +150,7 @@ func TestG09KeptWhileIsolated(t *testing.T) {
 func TestReceiveKept(t *testing.T) {
 	keepsNotify(t, func(t *testing.T, w *world) {
 		w.led()
-		receive := func() (*Subscription, *consumer) {
+		receive := func() (*subscription, *consumer) {
 			s, c := w.subscribe(store.SubscribeRequest{Owner: "anna", ContainerID: "c", LinkName: "l", Queue: true, Source: &amqp.Source{Address: "notify.a"}})
 			c.allow(s, 10, false)
 			return s, c
@@ -226,10 +226,10 @@ func TestAllHeldIsSaidLast(t *testing.T) {
 func TestG01QueueIsNotCreatedWithoutQuorum(t *testing.T) {
 	keepsNotify(t, func(t *testing.T, w *world) {
 		w.meta.depose()
-		w.wait("it is isolated", func() bool { return w.agent.lease.is() == isolated })
+		w.wait("it is isolated", func() bool { return w.client.lease.currentMode() == partitioned })
 		created := make(chan *amqp.Error, 1)
-		w.agent.createQueue("work", func(err *amqp.Error) { created <- err })
-		if a := w.agent.AdmitQueue("work"); a.Kind != store.Wait || a.Timeout == 0 {
+		w.client.createQueue("work", func(err *amqp.Error) { created <- err })
+		if a := w.client.AdmitQueue("work"); a.Kind != store.Wait || a.Timeout == 0 {
 			t.Errorf("got %+v, want the publish withheld with a timeout", a)
 		}
 		if err := <-created; err == nil || err.Info[infoReason] != "no-quorum" {

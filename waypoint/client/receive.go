@@ -9,52 +9,52 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// Hello names the lane that is to be gone on with.
+// Hello returns the message that opens a session, naming the publish stream to resume.
 func (s *shard) Hello() *pb.Hello {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return &pb.Hello{Router: s.agent.cfg.Router, Incarnation: s.agent.cfg.Boot, Stream: s.lane.id}
+	return &pb.Hello{Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation, Stream: s.stream.id}
 }
 
-// Opened begins a session: the lane is agreed on, and every subscription attaches again.
+// Opened reconciles the publish stream with the new leader and reattaches every link.
 func (s *shard) Opened(session *rpc.Session, w *pb.Welcome) {
 	s.mu.Lock()
-	lane, waiting := s.lane.id, s.lane.numbered
-	err := s.lane.welcome(w)
+	stream, waiting := s.stream.id, s.stream.numbered
+	err := s.stream.handleWelcome(w)
 	if err == nil {
 		s.session = session
-		s.window = window{}
-		s.reopenUploads()
-		s.dirty, s.naming = s.linkList(), true
+		s.window = deliveryWindow{}
+		s.resumeUploads()
+		s.dirty, s.reattaching = s.linkList(), true
 		for _, sub := range s.dirty {
 			sub.isDirty = true
 		}
-		// What an earlier generation has to tell goes before a later one's attach.
-		slices.SortFunc(s.dirty, func(a, b *Subscription) int { return a.link.compare(b.link) })
-		s.setRefusing(nil, nil, rpc.PressureFromProto(w.Pressure))
+		// An earlier generation must send its outcomes before a later one attaches.
+		slices.SortFunc(s.dirty, func(a, b *subscription) int { return a.link.compare(b.link) })
+		s.setRefusals(nil, nil, rpc.PressureFromProto(w.Pressure))
 		s.leaderless.Store(false)
 		s.disconnected.Store(false)
-		s.changed = true
+		s.admissionChanged = true
 	}
 	s.mu.Unlock()
 	switch {
 	case err != nil:
-		s.log.Error("lane lost: its unanswered publishes are of unknown outcome", "node", session.Node(), "error", err)
-		session.Close("the lane does not fit")
-	case lane != 0 && w.Stream != lane:
-		s.log.Warn("lane forgotten by the shard", "lane", lane, "unknown", waiting)
+		s.log.Error("publish stream lost; the results of its unanswered publishes are unknown", "node", session.Node(), "error", err)
+		session.Close("the publish stream does not match")
+	case stream != 0 && w.Stream != stream:
+		s.log.Warn("the shard has expired the publish stream", "lane", stream, "unknown", waiting)
 	default:
-		s.log.Debug("session with the shard's leader", "node", session.Node(), "term", w.Term, "resent", waiting)
+		s.log.Debug("connected to the shard's leader", "node", session.Node(), "term", w.Term, "resent", waiting)
 	}
-	s.kick()
+	s.wakeUp()
 }
 
-// Received takes the leader's messages.
+// Received handles the leader's messages.
 func (s *shard) Received(session *rpc.Session, list []rpc.Message) {
 	for _, m := range list {
 		s.progress.received(m)
 		if err := s.receive(session, m); err != nil {
-			s.log.Error("session with the shard's leader given up", "node", session.Node(), "error", err)
+			s.log.Error("closing the session with the shard's leader", "node", session.Node(), "error", err)
 			session.Close(err.Error())
 			s.Closed(session, err)
 			return
@@ -63,63 +63,63 @@ func (s *shard) Received(session *rpc.Session, list []rpc.Message) {
 			return
 		}
 	}
-	s.kick()
+	s.wakeUp()
 }
 
-// Closed ends the session; the dialer looks for the next leader.
+// Closed forgets the session. The dialer then finds the next leader.
 func (s *shard) Closed(session *rpc.Session, err error) {
 	s.mu.Lock()
 	if s.session == session {
-		s.session, s.lost = nil, time.Now()
+		s.session, s.disconnectedAt = nil, time.Now()
 		s.disconnected.Store(true)
 	}
 	s.mu.Unlock()
-	s.kick()
+	s.wakeUp()
 }
 
-// receive takes one message of the leader. An error gives the session up.
+// receive handles one message. An error closes the session.
 func (s *shard) receive(session *rpc.Session, m rpc.Message) error {
 	switch m := m.(type) {
 	case *rpc.PublishAck:
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		return s.lane.answers(m)
+		return s.stream.handleAck(m)
 	case *pb.UploadAck:
-		return s.stored(session, m)
+		return s.handleUploadAck(session, m)
 	case *pb.StreamExpired:
-		s.forgotten(session)
+		s.handleStreamExpired(session)
 	case *pb.TopicStatus:
-		s.topics(m)
+		s.handleTopicStatus(m)
 	case *pb.SelectorStatus:
-		s.selections(m)
+		s.handleSelectorStatus(m)
 	case *rpc.Deliver:
 		s.mu.Lock()
 		s.window.received += uint64(len(m.Payload) + len(m.Annotations))
 		s.mu.Unlock()
-		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.deliver(session, m) })
+		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleDeliver(session, m) })
 	case *rpc.TailChunk:
-		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.piece(session, m) })
+		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleTailChunk(session, m) })
 	case *pb.Attached:
-		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.attached(m.Status, m.Pending) })
+		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleAttached(m.Status, m.Pending) })
 	case *pb.StatusUpdate:
-		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.changed(m.Status) })
+		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleStatus(m.Status) })
 	case *pb.Drained:
-		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.drained(session, m.Limit) })
+		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleDrained(session, m.Limit) })
 	case *rpc.OutcomeAck:
-		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.committed(m.Items) })
+		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleOutcomeAck(m.Items) })
 	case *pb.Detached:
-		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.left() })
+		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleDetached() })
 	case *pb.LinkEnded:
-		s.with(m.Sub, m.Gen, func(sub *Subscription) { sub.ended(m.Condition, m.Description) })
+		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleEnded(m.Condition, m.Description) })
 	default:
-		return fmt.Errorf("a shard's leader sends no %v", rpc.Name(m))
+		return fmt.Errorf("unexpected message %v from a shard's leader", rpc.Name(m))
 	}
 	return nil
 }
 
-// with finds the link that a message is for. What comes for one that is gone, or for another generation, is late.
-func (s *shard) with(sub, gen uint64, f func(*Subscription)) {
-	var found *Subscription
+// withLink calls f with the addressed link. Messages for an ended link or another generation are stale and ignored.
+func (s *shard) withLink(sub, gen uint64, f func(*subscription)) {
+	var found *subscription
 	s.mu.Lock()
 	for _, o := range s.links[sub] {
 		if o.link.gen == gen {
@@ -132,13 +132,13 @@ func (s *shard) with(sub, gen uint64, f func(*Subscription)) {
 	}
 }
 
-// forgotten: the lane is no more. The session ends with it.
-func (s *shard) forgotten(session *rpc.Session) {
+// handleStreamExpired resets the publish stream and closes the session.
+func (s *shard) handleStreamExpired(session *rpc.Session) {
 	s.mu.Lock()
-	lane, waiting := s.lane.id, s.lane.numbered
-	s.lane.forget()
+	stream, waiting := s.stream.id, s.stream.numbered
+	s.stream.reset()
 	s.mu.Unlock()
-	s.log.Warn("lane forgotten by the shard", "lane", lane, "unknown", waiting)
-	session.Close("the lane is forgotten")
+	s.log.Warn("the shard has expired the publish stream", "lane", stream, "unknown", waiting)
+	session.Close("the publish stream has expired")
 	s.Closed(session, nil)
 }

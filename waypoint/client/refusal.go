@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// Keys of the info map of an error.
+// Keys in the info map of a rejection.
 const (
 	infoSubscription amqp.Symbol = "subscription"
 	infoReason       amqp.Symbol = "reason"
@@ -21,7 +21,7 @@ const (
 	infoShard        amqp.Symbol = "shard"
 )
 
-// refusalError is what a publisher is told of a refusal.
+// refusalError converts a shard's refusal into the error for the publisher.
 func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	r = cmp.Or(r, new(pb.Refusal))
 	reason := model.Reason(r.Reason)
@@ -41,32 +41,33 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	}
 	switch {
 	case reason == model.ReasonLimit && r.Subscription != "":
-		e.Description = fmt.Sprintf("subscription %s has %d of %d and refuses more", r.Subscription, r.Used, r.Limit)
+		e.Description = fmt.Sprintf("subscription %s is at its limit (%d of %d)", r.Subscription, r.Used, r.Limit)
 	case reason == model.ReasonRemoved:
-		e.Description = "not kept: what was kept of the address has just been removed; publish it again"
+		e.Description = "not stored: the queue or subscription was just deleted; publish the message again"
 	case reason == model.ReasonOutOfOrder:
-		e.Description = "not kept: it was refused or wanted by nobody before, the answer was lost, and a later message is kept by now; publish it again"
+		e.Description = "not stored: an earlier attempt was not stored, and a later message from this producer has been; " +
+			"publish it as a new message"
 	default:
-		e.Description = "not kept: " + reason.String()
+		e.Description = "not stored: " + reason.String()
 	}
 	return e
 }
 
-// localRefusal is a refusal that the agent itself decides on, for messages that never had a number.
+// localRefusal returns the error for a publish that the client rejects without sending it.
 //
-// The condition is amqp:internal-error where the fault is the network's: "operator intervention might be necessary to
-// resume normal operation" (2.8.15). amqp:resource-limit-exceeded would blame the publisher.
+// A fault of the network is amqp:internal-error (AMQP 2.8.15), because amqp:resource-limit-exceeded would blame the
+// publisher.
 func localRefusal(shard uint32, reason model.Reason, retryAfter time.Duration) *amqp.Error {
-	condition, text := amqp.ErrCondInternalError, "not kept: "+reason.String()
+	condition, text := amqp.ErrCondInternalError, "not stored: "+reason.String()
 	switch reason {
 	case model.ReasonNoQuorum:
 		text = "not stored: the cluster has no quorum, or this router cannot reach it"
 	case model.ReasonStreamFull:
-		condition, text = amqp.ErrCondResourceLimitExceeded, "not kept: too much waits to be kept already"
+		condition, text = amqp.ErrCondResourceLimitExceeded, "not stored: too many messages are waiting to be stored"
 	case model.ReasonSize:
-		condition, text = amqp.ErrCondMessageSizeExceeded, fmt.Sprintf("a message that is to be kept may have %d bytes", rpc.MaxInlineBytes)
+		condition, text = amqp.ErrCondMessageSizeExceeded, fmt.Sprintf("a stored message may have at most %d bytes", rpc.MaxInlineBytes)
 	case model.ReasonPartitioned:
-		text = "this router is cut off and can't tell whether the message must be kept"
+		text = "not delivered: this router is partitioned and cannot tell whether the message must be stored"
 	}
 	e := &amqp.Error{Condition: condition, Description: text, Info: map[amqp.Symbol]any{infoReason: reason.String()}}
 	if shard != 0 {
@@ -86,8 +87,8 @@ var (
 		Description: "not delivered: the address has no live subscriber, and this router cannot reach a quorum to store the message"}
 )
 
-// unknownError goes with an answer of unknown outcome.
+// unknownError returns the error that accompanies store.Unknown.
 func unknownError(shard uint32) *amqp.Error {
-	return &amqp.Error{Condition: amqp.ErrCondDetachForced, Description: "whether the message is kept is not known",
+	return &amqp.Error{Condition: amqp.ErrCondDetachForced, Description: "it is unknown whether the message was stored",
 		Info: map[amqp.Symbol]any{infoReason: "outcome-unknown", infoShard: shard}}
 }

@@ -8,17 +8,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// claim takes what the client says before the shard is joined. What it has decided about is held, with its outcome, as if it had come on this
-// link; the attach is answered when that is committed. What it may have released goes out again anyway.
-func (s *Subscription) claim() {
+// resume processes the unsettled deliveries of a resuming link (AMQP 2.6.13), before the link joins its shard. A
+// delivery with a terminal outcome is recorded as if it had arrived on this link, and the attach is answered once that
+// outcome is committed. A released one needs nothing, because it is redelivered anyway.
+func (s *subscription) resume() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, c := range s.req.Unsettled {
 		h := c.Handle
-		if h.Shard != s.shard.id || h.Seq == 0 || len(s.held) == rpc.MaxUnackedPerMessage {
+		if h.Shard != s.shard.id || h.Seq == 0 || len(s.unacked) == rpc.MaxUnackedPerMessage {
 			continue
 		}
-		d := &delivery{sub: s, seq: h.Seq, msg: &rpc.Deliver{Seq: h.Seq, Attempts: h.Count}, claimed: true}
+		d := &delivery{sub: s, seq: h.Seq, msg: &rpc.Deliver{Seq: h.Seq, Attempts: h.Count}, resumed: true}
 		switch o := c.State.(type) {
 		case amqp.Accepted, amqp.Rejected:
 		case amqp.Modified:
@@ -31,31 +32,31 @@ func (s *Subscription) claim() {
 		default:
 			continue
 		}
-		if before := s.held[h.Seq]; before != nil && before.outcome.State != rpc.Modified {
-			continue // an earlier attempt failed; this one counts
+		if before := s.unacked[h.Seq]; before != nil && before.outcome.State != rpc.Modified {
+			continue // only the outcome of a failed earlier attempt is superseded
 		}
-		s.held[h.Seq] = d
+		s.unacked[h.Seq] = d
 		s.settle(d, c.State)
 	}
 	s.req.Unsettled = nil
-	s.undecided = slices.DeleteFunc(s.undecided, func(seq uint64) bool { return s.held[seq] != nil })
+	s.undecided = slices.DeleteFunc(s.undecided, func(seq uint64) bool { return s.unacked[seq] != nil })
 	slices.Sort(s.undecided)
 	s.undecided = slices.Compact(s.undecided)
 	s.undecided = s.undecided[:min(len(s.undecided), rpc.MaxUnackedPerMessage)]
-	s.claimed = len(s.held)
+	s.resumedPending = len(s.unacked)
 }
 
-// known takes the leader's word of what the client is undecided about.
-func (s *Subscription) known(seqs []uint64) {
+// setUndecided records which of the undecided deliveries the leader still has pending.
+func (s *subscription) setUndecided(seqs []uint64) {
 	s.undecided = nil
 	for _, seq := range seqs {
 		s.info.Undecided = append(s.info.Undecided, store.Handle{Shard: s.shard.id, Seq: seq})
 	}
 }
 
-// greet has the attach answered, once all that the client had decided about is committed.
-func (s *Subscription) greet() {
-	if s.claimed == 0 && s.phase == attached && !s.greeted {
-		s.owed.attached = true
+// maybeAnswerAttach schedules Consumer.Attached once all resumed outcomes are committed.
+func (s *subscription) maybeAnswerAttach() {
+	if s.resumedPending == 0 && s.phase == attached && !s.attachAnswered {
+		s.pending.attached = true
 	}
 }

@@ -33,7 +33,7 @@ func TestG04Claims(t *testing.T) {
 		}
 		l.early = true // what it commits it does not say
 		c = &consumer{t: t}
-		s = w.agent.Subscribe(req, c).(*Subscription)
+		s = w.client.Subscribe(req, c).(*subscription)
 		w.wait("the outcomes", func() bool { return len(w.shard.cursor(id).confirmed) == 2 })
 		if calls := c.take(); len(calls) != 0 {
 			t.Fatalf("called before the outcomes are known to be committed: %q", calls)

@@ -14,88 +14,90 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// shard is what the agent has to do with one shard: its lane and the subscriptions whose cursors are there.
+// shard is the client's connection to one shard: the publish stream, the uploads, and the links whose cursors live
+// there.
 //
-// State waits, not messages: whoever has something for the leader or for a consumer marks it, and the shard's one goroutine
-// makes messages and calls of it, as many at a time as there are.
+// Callers do not queue messages or callbacks. They change state and mark it, and the shard's goroutine turns all marked
+// state into messages and callbacks in its next step. Work is therefore batched under load, and queues cannot grow.
 //
-// Locks: a Subscription's mu may be held when the shard's is taken, never the other way round.
+// Lock order: subscription.mu, then shard.mu.
 type shard struct {
-	id       uint32
-	agent    *Client
-	log      *slog.Logger
-	dialer   *rpc.Dialer
-	noLeader *amqp.Error
-	wake     chan struct{} // capacity 1
-	progress shardProgress
+	id          uint32
+	client      *Client
+	log         *slog.Logger
+	dialer      *rpc.Dialer
+	errNoLeader *amqp.Error
+	wake        chan struct{} // capacity 1
+	progress    shardProgress
 
-	// Read by Admit without a lock.
+	// Admit reads these without a lock.
 	full         atomic.Bool
 	disconnected atomic.Bool              // session is nil
-	leaderless   atomic.Bool              // for as long as a publish waits for a leader
-	refusing     atomic.Pointer[refusing] // nil: nothing is
+	leaderless   atomic.Bool              // disconnected for at least Config.LeaderTimeout
+	refusals     atomic.Pointer[refusals] // nil if nothing is refused
 
-	mu      sync.Mutex
-	closed  bool
-	session *rpc.Session // welcomed; nil while there is none
-	lost    time.Time    // since when there is none
-	lane    lane
-	links   map[uint64][]*Subscription // by subscription: its generations, seldom more than one
-	dirty   []*Subscription            // owe the leader something
-	naming  bool                       // ... all of them: it has not heard yet what this router holds
-	ready   []*Subscription            // owe their consumer something
-	changed bool                       // the router is to be told that admission has changed
-	pressed bool                       // ... and that the pressure has
-	press   rpc.Pressure               // as the leader has told
-	window  window
-	uploads []*upload
-	// beginnings are the bytes of uploads that wait for their publishers. They have a bound of their own: the lane goes on beside them.
-	beginnings int64
-	over       []*upload       // to be let go of
-	starved    []*Subscription // wait for memory to fetch more
+	mu               sync.Mutex
+	closed           bool
+	session          *rpc.Session // nil while there is none
+	disconnectedAt   time.Time    // when the last session ended
+	stream           publishStream
+	links            map[uint64][]*subscription // by subscription ID; one link per generation
+	dirty            []*subscription            // links with messages for the leader
+	reattaching      bool                       // ReattachDone must follow the attaches of this session
+	ready            []*subscription            // links with callbacks for their consumer
+	admissionChanged bool                       // the router must be notified
+	pressureChanged  bool                       // likewise
+	pressure         rpc.Pressure               // as reported by the leader
+	window           deliveryWindow
+	uploads          []*upload
+	// uploadHeadBytes is the size of the heads of unfinished uploads. It is bounded separately, so that slow large
+	// publishes do not block the stream.
+	uploadHeadBytes int64
+	endedUploads    []*upload       // to be released by the shard's goroutine
+	starved         []*subscription // links that wait for memory to fetch a tail
 
-	// Owned by the goroutine, kept for their memory.
-	items []rpc.PublishItem
-	spare []answered
-	told  rpc.Pressure // to people and the router
+	// Owned by the shard's goroutine. The slices are reused.
+	items            []rpc.PublishItem
+	spare            []completion
+	reportedPressure rpc.Pressure
 }
 
-// link names a generation of a subscription.
-type link struct{ sub, gen uint64 }
+// linkID identifies a link as one generation of a subscription.
+type linkID struct{ sub, gen uint64 }
 
-// window counts the bytes of deliveries in a session. All that was received before a turn has been taken off the network and is in the
-// subscriptions' own accounts, so a turn opens the window anew, if there is room.
-type window struct {
+// deliveryWindow is the byte-based flow control of one session. Received bytes move to the links' own accounts, so each
+// step can extend the window unless delivery memory is full.
+type deliveryWindow struct {
 	received uint64
-	told     uint64
+	limit    uint64
 }
 
 func newShard(a *Client, id uint32) *shard {
 	s := &shard{
-		id: id, agent: a, log: a.log.With("shard", id),
-		noLeader: localRefusal(id, model.ReasonNoQuorum, retryAfter),
-		wake:     make(chan struct{}, 1),
-		lane:     lane{shard: id},
-		links:    map[uint64][]*Subscription{},
-		lost:     time.Now(),
+		id: id, client: a, log: a.log.With("shard", id),
+		errNoLeader:    localRefusal(id, model.ReasonNoQuorum, retryAfter),
+		wake:           make(chan struct{}, 1),
+		stream:         publishStream{shard: id},
+		links:          map[uint64][]*subscription{},
+		disconnectedAt: time.Now(),
 	}
 	s.disconnected.Store(true)
 	return s
 }
 
-func (s *shard) kick() {
+func (s *shard) wakeUp() {
 	select {
 	case s.wake <- struct{}{}:
 	default:
 	}
 }
 
-// run is the shard's goroutine.
+// run steps the shard until the client is closed.
 func (s *shard) run() {
 	timer := time.NewTimer(time.Hour)
 	defer timer.Stop()
 	for {
-		wait, more := s.turn(time.Now())
+		wait, more := s.step(time.Now())
 		if more {
 			continue
 		}
@@ -103,59 +105,60 @@ func (s *shard) run() {
 		select {
 		case <-s.wake:
 		case <-timer.C:
-		case <-s.agent.ctx.Done():
+		case <-s.client.ctx.Done():
 			return
 		}
 	}
 }
 
-// laneTurn is how many bytes of publishes a turn sends at most, so that a lane that is sent again whole delays nothing else for long.
-const laneTurn = 512 << 10
+// maxStepBytes bounds the publishes sent in one step, so that resending a whole stream does not delay other work.
+const maxStepBytes = 512 << 10
 
-// turn sends what is owed to the leader and makes the calls that are owed to receipts and consumers.
-func (s *shard) turn(now time.Time) (wait time.Duration, more bool) {
-	cfg := &s.agent.cfg
+// step sends all pending messages to the leader, and then, without the lock, makes all pending callbacks. It returns
+// the time until the next deadline, and whether more work is ready now.
+func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
+	cfg := &s.client.cfg
 	s.mu.Lock()
 	session := s.session
-	large := len(s.uploads) > 0 || len(s.over) > 0 || s.lane.owesUploads
+	large := len(s.uploads) > 0 || len(s.endedUploads) > 0 || s.stream.uploadsChanged
 	var due time.Time
 	if large {
-		due = s.tendUploads(session, now)
+		due = s.expireUploads(session, now)
 	}
 	if session != nil {
-		more = s.sendLane(session, now)
+		more = s.sendPublishes(session, now)
 		s.sendWindow(session)
 	} else {
-		s.lane.refuseWaiting(now.Add(-cfg.WaitForLeader))
-		s.noteLeaderless(now)
+		s.stream.rejectWaiting(now.Add(-cfg.LeaderTimeout))
+		s.checkLeaderless(now)
 	}
-	s.lane.voidUnknown(now.Add(-cfg.UnknownAfter))
+	s.stream.expireUnanswered(now.Add(-cfg.PublishTimeout))
 	wait = time.Hour
-	if at, ok := s.lane.due(cfg.UnknownAfter, cfg.WaitForLeader); ok {
+	if at, ok := s.stream.nextDeadline(cfg.PublishTimeout, cfg.LeaderTimeout); ok {
 		wait = max(at.Sub(now), time.Millisecond)
 	}
 	if session == nil && !s.leaderless.Load() {
-		wait = min(wait, s.lost.Add(cfg.WaitForLeader).Sub(now))
+		wait = min(wait, s.disconnectedAt.Add(cfg.LeaderTimeout).Sub(now))
 	}
 	if !due.IsZero() {
 		wait = min(wait, max(due.Sub(now), time.Millisecond))
 	}
-	s.noteRoom()
-	changed, pressed, press := s.changed, s.pressed, s.press
-	s.changed, s.pressed = false, false
-	out := s.lane.out
-	s.lane.out = s.spare[:0]
-	s.feedStarved()
+	s.checkCapacity()
+	changed, pressureChanged, pressure := s.admissionChanged, s.pressureChanged, s.pressure
+	s.admissionChanged, s.pressureChanged = false, false
+	results := s.stream.results
+	s.stream.results = s.spare[:0]
+	s.wakeStarved()
 	dirty, ready := s.takeMarked()
-	naming := s.naming && session != nil
-	s.naming = s.naming && session == nil
+	reattaching := s.reattaching && session != nil
+	s.reattaching = s.reattaching && session == nil
 	s.mu.Unlock()
 
 	if session != nil {
 		for _, sub := range dirty {
 			sub.send(session)
 		}
-		if naming {
+		if reattaching {
 			session.Send(&pb.ReattachDone{})
 		}
 	} else if s.leaderless.Load() {
@@ -164,30 +167,30 @@ func (s *shard) turn(now time.Time) (wait time.Duration, more bool) {
 		}
 	}
 	if large {
-		more = s.carry(session) || more
+		more = s.pumpUploads(session) || more
 	}
 	if session != nil {
 		session.Flush()
 	}
-	for i := range out {
-		s.agent.counters.answered(&out[i])
-		out[i].receipt.Done(out[i].answer)
+	for i := range results {
+		s.client.counters.record(&results[i])
+		results[i].receipt.Done(results[i].result)
 	}
-	clear(out)
-	s.spare = out
+	clear(results)
+	s.spare = results
 	for _, sub := range ready {
-		sub.tell()
+		sub.notify()
 	}
-	if pressed {
-		s.tellPressure(press)
+	if pressureChanged {
+		s.reportPressure(pressure)
 	}
 	if changed {
-		s.agent.changed()
+		s.client.admissionChanged()
 	}
 	return wait, more
 }
 
-func (s *shard) takeMarked() (dirty, ready []*Subscription) {
+func (s *shard) takeMarked() (dirty, ready []*subscription) {
 	dirty, ready = s.dirty, s.ready
 	s.dirty, s.ready = nil, nil
 	for _, sub := range dirty {
@@ -199,14 +202,14 @@ func (s *shard) takeMarked() (dirty, ready []*Subscription) {
 	return dirty, ready
 }
 
-// sendLane sends unsent publishes, in messages of about a body's size.
-func (s *shard) sendLane(session *rpc.Session, now time.Time) (more bool) {
-	if s.lane.ack != 0 {
-		session.Send(&pb.AckRefusals{Through: s.lane.ack})
-		s.lane.ack = 0
+// sendPublishes sends unsent publishes, in batches of about one packet.
+func (s *shard) sendPublishes(session *rpc.Session, now time.Time) (more bool) {
+	if s.stream.ackRefusals != 0 {
+		session.Send(&pb.AckRefusals{Through: s.stream.ackRefusals})
+		s.stream.ackRefusals = 0
 	}
-	for range laneTurn / rpc.BatchBytes {
-		s.items = s.lane.next(s.items[:0], rpc.BatchBytes*7/8, now)
+	for range maxStepBytes / rpc.BatchBytes {
+		s.items = s.stream.next(s.items[:0], rpc.BatchBytes*7/8, now)
 		if len(s.items) == 0 {
 			return false
 		}
@@ -216,116 +219,118 @@ func (s *shard) sendLane(session *rpc.Session, now time.Time) (more bool) {
 	return true
 }
 
-// sendWindow opens the session's window anew. While the memory is full it stays as it is; a turn follows when there is room again.
+// sendWindow extends the delivery window once a quarter of it is used. While delivery memory is full it does nothing;
+// releasing memory triggers another step.
 func (s *shard) sendWindow(session *rpc.Session) {
-	if s.agent.held.full() {
+	if s.client.memory.full() {
 		return
 	}
-	size := uint64(s.agent.cfg.DeliveryWindow)
-	if open := s.window.received + size; s.window.told == 0 || open-s.window.told >= size/4 {
-		s.window.told = open
+	size := uint64(s.client.cfg.DeliveryWindow)
+	if open := s.window.received + size; s.window.limit == 0 || open-s.window.limit >= size/4 {
+		s.window.limit = open
 		session.Send(&pb.DeliveryWindow{Bytes: open})
 	}
 }
 
-// noteLeaderless has admit refuse, once there has been no leader for as long as a publish waits for one: what fills the lane then may stay
-// for good, since its numbers have to be told to the next leader.
-func (s *shard) noteLeaderless(now time.Time) {
-	if !s.leaderless.Load() && now.Sub(s.lost) >= s.agent.cfg.WaitForLeader {
+// checkLeaderless makes admit reject publishes to a full stream after Config.LeaderTimeout without a leader. Such a
+// stream may never drain, because its numbered entries must wait for the next leader.
+func (s *shard) checkLeaderless(now time.Time) {
+	if !s.leaderless.Load() && now.Sub(s.disconnectedAt) >= s.client.cfg.LeaderTimeout {
 		s.leaderless.Store(true)
-		s.changed = true
+		s.admissionChanged = true
 		s.dirty = s.linkList() // some may wait for a drain
 	}
 }
 
-// noteRoom ends the withholding when a quarter of the window is free again.
-func (s *shard) noteRoom() {
+// checkCapacity unblocks publishers once a quarter of the stream is free.
+func (s *shard) checkCapacity() {
 	messages, bytes := s.bounds()
-	if s.full.Load() && s.lane.len() <= messages*3/4 && s.lane.bytes <= bytes*3/4 {
+	if s.full.Load() && s.stream.len() <= messages*3/4 && s.stream.bytes <= bytes*3/4 {
 		s.full.Store(false)
-		s.changed = true
+		s.admissionChanged = true
 	}
 }
 
-// noteFull begins it.
-func (s *shard) noteFull() {
-	if messages, bytes := s.bounds(); (s.lane.len() >= messages || s.lane.bytes >= bytes) && !s.full.Load() {
+// checkFull blocks publishers if the stream has reached a bound.
+func (s *shard) checkFull() {
+	if messages, bytes := s.bounds(); (s.stream.len() >= messages || s.stream.bytes >= bytes) && !s.full.Load() {
 		s.full.Store(true)
 		reason := model.Reason(0)
-		if s.press.Level >= rpc.LevelLow {
-			reason = s.press.Reason
+		if s.pressure.Level >= rpc.LevelLow {
+			reason = s.pressure.Reason
 		}
-		s.agent.counters.stalled[min(int(reason), reasons-1)].Add(1)
+		s.client.counters.stalled[min(int(reason), maxReasons-1)].Add(1)
 	}
 }
 
-// publish puts a captured publish into the lane.
+// publish appends a publish to the stream, or starts its upload.
 func (s *shard) publish(p *store.Publish) {
 	if len(p.Payload) > rpc.MaxInlineBytes {
-		s.refuse(p, model.ReasonSize, 0)
+		s.reject(p, model.ReasonSize, 0)
 		return
 	}
 	var u *upload
 	if p.Tail != nil {
 		u = s.newUpload(p)
 	}
-	cfg := &s.agent.cfg
+	cfg := &s.client.cfg
 	s.mu.Lock()
-	// Publishers that ask before they publish pass the window by no more than one message each. One that doesn't ask must not fill the memory.
-	room := s.lane.len() < 2*cfg.LaneMessages && s.lane.bytes < 2*cfg.LaneBytes && (u == nil || s.beginnings < cfg.LaneBytes)
+	// Callers that use Admit exceed the bounds by at most one message each. The doubled bounds protect against one that
+	// does not.
+	fits := s.stream.len() < 2*cfg.StreamMessages && s.stream.bytes < 2*cfg.StreamBytes && (u == nil || s.uploadHeadBytes < cfg.StreamBytes)
 	closed := s.closed
-	if room && !closed {
+	if fits && !closed {
 		if u != nil {
-			s.begin(u)
+			s.addUpload(u)
 		} else {
-			s.lane.put(newEntry(p))
+			s.stream.push(newEntry(p))
 		}
-		s.noteFull()
+		s.checkFull()
 	}
 	s.mu.Unlock()
 	switch {
 	case closed:
-		s.refuse(p, model.ReasonNoQuorum, 0)
-	case !room:
-		s.refuse(p, model.ReasonStreamFull, retryAfter)
+		s.reject(p, model.ReasonNoQuorum, 0)
+	case !fits:
+		s.reject(p, model.ReasonStreamFull, retryAfter)
 	default:
-		s.kick()
+		s.wakeUp()
 	}
 }
 
-// refuse answers a publish that never got into the lane.
-func (s *shard) refuse(p *store.Publish, reason model.Reason, retry time.Duration) {
-	a := answered{p.Receipt, store.Result{Kind: store.Rejected, Err: localRefusal(s.id, reason, retry)}, reason}
-	s.agent.counters.answered(&a)
+// reject completes a publish that did not enter the stream.
+func (s *shard) reject(p *store.Publish, reason model.Reason, retry time.Duration) {
+	a := completion{p.Receipt, store.Result{Kind: store.Rejected, Err: localRefusal(s.id, reason, retry)}, reason}
+	s.client.counters.record(&a)
 	if p.Tail != nil {
 		p.Tail.Close()
 	}
-	p.Receipt.Done(a.answer)
+	p.Receipt.Done(a.result)
 }
 
-// markDirty has the subscription send what it owes; markReady has it make the calls that it owes. Both may be called with the
-// subscription's lock held.
-func (s *shard) markDirty(sub *Subscription) {
+// markDirty schedules sub.send. Like markReady, it may be called with sub.mu held.
+func (s *shard) markDirty(sub *subscription) {
 	s.mu.Lock()
 	if !sub.isDirty {
 		sub.isDirty = true
 		s.dirty = append(s.dirty, sub)
 	}
 	s.mu.Unlock()
-	s.kick()
+	s.wakeUp()
 }
 
-func (s *shard) markReady(sub *Subscription) {
+// markReady schedules sub.notify.
+func (s *shard) markReady(sub *subscription) {
 	s.mu.Lock()
 	if !sub.isReady {
 		sub.isReady = true
 		s.ready = append(s.ready, sub)
 	}
 	s.mu.Unlock()
-	s.kick()
+	s.wakeUp()
 }
 
-func (s *shard) join(sub *Subscription) {
+func (s *shard) addLink(sub *subscription) {
 	id := sub.link.sub
 	s.mu.Lock()
 	s.links[id] = append(s.links[id], sub)
@@ -333,57 +338,57 @@ func (s *shard) join(sub *Subscription) {
 	s.markDirty(sub)
 }
 
-func (s *shard) drop(sub *Subscription) {
+func (s *shard) removeLink(sub *subscription) {
 	id := sub.link.sub
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	list := slices.DeleteFunc(s.links[id], func(o *Subscription) bool { return o == sub })
+	list := slices.DeleteFunc(s.links[id], func(o *subscription) bool { return o == sub })
 	if s.links[id] = list; len(list) == 0 {
 		delete(s.links, id)
 	}
 }
 
-// linkList lists all links. The lock is held.
-func (s *shard) linkList() []*Subscription {
-	list := make([]*Subscription, 0, len(s.links))
+// linkList returns all links. The caller holds s.mu.
+func (s *shard) linkList() []*subscription {
+	list := make([]*subscription, 0, len(s.links))
 	for _, generations := range s.links {
 		list = append(list, generations...)
 	}
 	return list
 }
 
-// close answers what is left, once the goroutine has ended.
+// close completes all remaining publishes and detaches. The shard's goroutine must have exited.
 func (s *shard) close() {
 	s.mu.Lock()
 	s.closed = true
 	for _, u := range slices.Clone(s.uploads) {
-		s.refuseUpload(u)
+		s.rejectUpload(u)
 	}
-	over := s.over
-	s.over = nil
-	s.lane.forget()
-	out := s.lane.out
-	s.lane.out = nil
+	ended := s.endedUploads
+	s.endedUploads = nil
+	s.stream.reset()
+	results := s.stream.results
+	s.stream.results = nil
 	err := localRefusal(s.id, model.ReasonNoQuorum, 0)
-	for i := range s.lane.len() {
-		out = append(out, answered{s.lane.at(i).receipt, store.Result{Kind: store.Rejected, Err: err}, model.ReasonNoQuorum})
+	for i := range s.stream.len() {
+		results = append(results, completion{s.stream.at(i).receipt, store.Result{Kind: store.Rejected, Err: err}, model.ReasonNoQuorum})
 	}
-	s.lane = lane{shard: s.id}
+	s.stream = publishStream{shard: s.id}
 	links := s.linkList()
 	s.mu.Unlock()
-	for _, u := range over {
-		u.letGo(&s.agent.parts)
+	for _, u := range ended {
+		u.release(&s.client.uploadBudget)
 	}
 	for _, sub := range links {
 		sub.finish(nil)
 	}
-	for i := range out {
-		s.agent.counters.answered(&out[i])
-		out[i].receipt.Done(out[i].answer)
+	for i := range results {
+		s.client.counters.record(&results[i])
+		results[i].receipt.Done(results[i].result)
 	}
 }
 
-func (l link) compare(o link) int {
+func (l linkID) compare(o linkID) int {
 	switch {
 	case l.sub != o.sub && l.sub < o.sub, l.sub == o.sub && l.gen < o.gen:
 		return -1

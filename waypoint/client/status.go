@@ -8,41 +8,41 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// Status is what an agent tells about itself, for people and tests.
+// Status is a snapshot of a client's state, for health checks and metrics.
 type Status struct {
-	// Mode is starting, leased, waking or isolated.
-	Mode     string
-	Isolated bool
-	Lease    time.Duration // left; 0: none
-	// Unconfirmed is for how long there has been none. Policies and captures may have changed since; those that are known stay in force.
-	Unconfirmed time.Duration
-	Epoch       uint64 // of the table of captures
-	Captures    int
-	LetThrough  uint64 // direct publishes without a lease, ever
-	HeldBytes   int64  // payloads in the router's memory
-	Shards      []ShardStatus
+	// Mode is starting, leased, waking or partitioned.
+	Mode        string
+	Partitioned bool
+	Lease       time.Duration // remaining time; 0 without a lease
+	// PartitionedFor is the time since the lease expired. The router keeps using the policy and addresses it had then.
+	PartitionedFor       time.Duration
+	Epoch                uint64 // of the address table
+	DurableAddresses     int
+	PartitionedPublishes uint64 // delivered without a lease, since the start
+	DeliveryBytes        int64  // unreleased payloads
+	Shards               []ShardStatus
 }
 
-// ShardStatus is a shard as this router sees it.
+// ShardStatus is the state of the client's connection to one shard.
 type ShardStatus struct {
 	Shard      uint32
-	Leader     string // the node that this router has a session with; empty: none
-	Lane       uint64
-	Unanswered int // publishes that wait for an answer, or for a leader
+	Leader     string // the connected leader's node, or ""
+	Stream     uint64
+	Unanswered int // publishes without a result
 	Bytes      int64
 	Full       bool
-	Links      int // subscriptions
-	Refusing   int // addresses
+	Links      int
+	Refusing   int // addresses that a limit blocks
 	Pressure   rpc.Pressure
 }
 
-// Status tells how things are now.
+// Status returns a snapshot of the client's state.
 func (a *Client) Status() Status {
 	t := a.lease.table.Load()
 	st := Status{
-		Mode: a.lease.is().String(), Isolated: a.lease.is() == isolated,
-		Lease: max(time.Duration(a.lease.expiry.Load())-a.cfg.Clock(), 0), Unconfirmed: a.lease.unconfirmed(),
-		Epoch: t.epoch, Captures: t.count, LetThrough: a.lease.loss.total(), HeldBytes: a.held.bytes.Load(),
+		Mode: a.lease.currentMode().String(), Partitioned: a.lease.currentMode() == partitioned,
+		Lease: max(time.Duration(a.lease.expiry.Load())-a.cfg.Clock(), 0), PartitionedFor: a.lease.expiredFor(),
+		Epoch: t.epoch, DurableAddresses: t.count, PartitionedPublishes: a.lease.loss.total(), DeliveryBytes: a.memory.bytes.Load(),
 	}
 	a.mu.Lock()
 	shards := a.shardList()
@@ -54,13 +54,14 @@ func (a *Client) Status() Status {
 	return st
 }
 
-// PartitionedFor is what Status says of it.
-func (a *Client) PartitionedFor() time.Duration { return a.lease.unconfirmed() }
+// PartitionedFor implements store.Store.
+func (a *Client) PartitionedFor() time.Duration { return a.lease.expiredFor() }
 
-// Locate tells whether publishes to an address are kept, as far as this router knows, in which shard, and by whom that is led; "": it has no leader now.
-func (a *Client) Locate(address string) (shard uint32, leader string, kept bool) {
+// Locate reports whether publishes to an address are stored, as far as this router knows. If so, it returns the
+// address's shard and the shard's leader, which is "" if there is none.
+func (a *Client) Locate(address string) (shard uint32, leader string, stored bool) {
 	t := a.lease.table.Load()
-	if t.capture(address) == free && !t.toKeep(address) {
+	if t.interest(address) == noInterest && !t.declaresQueue(address) {
 		return 0, "", false
 	}
 	s := t.shardOf(address)
@@ -70,39 +71,40 @@ func (a *Client) Locate(address string) (shard uint32, leader string, kept bool)
 func (s *shard) status() ShardStatus {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	st := ShardStatus{Shard: s.id, Lane: s.lane.id, Unanswered: s.lane.len() + len(s.uploads), Bytes: s.lane.bytes, Full: s.full.Load(), Links: len(s.linkList()), Pressure: s.press}
+	st := ShardStatus{Shard: s.id, Stream: s.stream.id, Unanswered: s.stream.len() + len(s.uploads), Bytes: s.stream.bytes,
+		Full: s.full.Load(), Links: len(s.linkList()), Pressure: s.pressure}
 	if s.session != nil {
 		st.Leader = s.session.Node()
 	}
-	if r := s.refusing.Load(); r != nil {
+	if r := s.refusals.Load(); r != nil {
 		st.Refusing = len(r.topics)
 	}
 	return st
 }
 
-// idle tells that nothing waits for the leader.
+// idle reports whether no publish or detach is waiting for the leader.
 func (s *shard) idle() bool {
 	s.mu.Lock()
-	waits := s.lane.len()+len(s.uploads) > 0
+	waits := s.stream.len()+len(s.uploads) > 0
 	list := s.linkList()
 	s.mu.Unlock()
 	if waits {
 		return false
 	}
-	return !slices.ContainsFunc(list, (*Subscription).isLeaving)
+	return !slices.ContainsFunc(list, (*subscription).isDetaching)
 }
 
-func (s *Subscription) isLeaving() bool {
+func (s *subscription) isDetaching() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.phase == removing || s.phase == leaving
+	return s.phase == deleting || s.phase == detaching
 }
 
-// linksOf lists the links of a subscription up to a generation.
-func (s *shard) linksOf(id, gen uint64) []*Subscription {
+// linksOf returns a subscription's links up to and including generation gen.
+func (s *shard) linksOf(id, gen uint64) []*subscription {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var list []*Subscription
+	var list []*subscription
 	for _, sub := range s.links[id] {
 		if sub.link.gen <= gen {
 			list = append(list, sub)

@@ -11,249 +11,255 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// lane is the ordered, numbered stream of captured publishes from this router to one shard. It is state only: its shard
-// locks it, sends what it says, and calls receipts.
+// publishStream is the ordered, numbered sequence of durable publishes from this router to one shard. It is a passive
+// state machine: the shard locks it, sends its items and calls the receipts in results.
 //
-// The queue is, from the front: void entries, other numbered ones (which are resent to each new leader), entries
-// without a number. So numbers are given in the order of the queue and entry i of it has number first()+i.
-type lane struct {
+// From the front, the queue holds canceled entries, then the other numbered entries (both are resent to each new
+// leader), then entries without a number. Numbers follow queue order, so entry i has number first()+i.
+type publishStream struct {
 	shard uint32
-	id    uint64 // 0: none yet
-	last  uint64 // the number given last
+	id    uint64 // assigned by the shard; 0 until then
+	last  uint64 // the highest sequence number assigned
 
 	queue    []entry
-	head     int // queue[:head] is over
+	head     int // queue[:head] has been removed
 	numbered int
-	void     int
-	sent     int // of the numbered ones, how many were sent to the present leader
+	canceled int
+	sent     int // how many numbered entries the current leader has been sent
 	bytes    int64
 
-	uploads     uint64 // the number given last to one
-	owesUploads bool   // the shard is to be told which are still wanted
+	lastUpload     uint64 // the highest upload ID assigned
+	uploadsChanged bool   // the shard must be sent the list of active uploads
 
-	ack uint64 // refusals up to here are known and not acknowledged; 0: nothing owed
+	ackRefusals uint64 // if not 0, refusals up to this number are to be acknowledged
 
-	out []answered // receipts to be called
+	results []completion // receipts to call after unlocking
 }
 
-// entry is a publish that waits for its answer.
+// entry is a publish that waits for its result.
 type entry struct {
-	address string
-	payload []byte
-	receipt store.Receipt // nil when it has been told that the outcome is unknown
-	since   time.Time     // when it was sent first, or, without a number, put in
-	upload  uint64        // has what follows payload in a large one; 0: nothing does
-	rest    uint64        // ... and so many bytes of it
-	key     *model.DedupKey
-	queue   bool   // Publish.Queue
-	only    uint64 // the subscription that it is for; 0: all
-	over    <-chan struct{}
+	address   string
+	payload   []byte
+	receipt   store.Receipt // nil once it has been given store.Unknown
+	since     time.Time     // when it was first sent, or until then when it was enqueued
+	upload    uint64        // ID of the upload that holds the tail of a large message, or 0
+	tailSize  uint64
+	key       *model.DedupKey
+	toQueue   bool   // the address must be a queue
+	targetSub uint64 // see store.Publish.TargetSub
+	cancel    <-chan struct{}
 }
 
 func newEntry(p *store.Publish) entry {
 	return entry{
 		address: p.Address, payload: p.Payload, receipt: p.Receipt, since: time.Now(),
-		key: p.Key, queue: p.Type == store.QueueType, only: p.TargetSub, over: p.Cancel,
+		key: p.Key, toQueue: p.Type == store.QueueType, targetSub: p.TargetSub, cancel: p.Cancel,
 	}
 }
 
-// withdrawn says that the entry is as good as void.
+// withdrawn reports whether the caller has canceled the publish.
 func (e *entry) withdrawn() bool {
 	select {
-	case <-e.over:
+	case <-e.cancel:
 		return true
 	default:
 		return false
 	}
 }
 
-// entryOverhead is what an entry counts beside its strings.
+// entryOverhead is the memory charged for an entry in addition to its address and payload.
 const entryOverhead = 64
 
 func (e *entry) bytes() int64 { return int64(len(e.payload)+len(e.address)) + entryOverhead }
 
-// answered is a receipt with its answer.
-type answered struct {
+// completion is a receipt and the result to give it.
+type completion struct {
 	receipt store.Receipt
-	answer  store.Result
-	reason  model.Reason // of a refusal
+	result  store.Result
+	reason  model.Reason // for store.Rejected
 }
 
-func (l *lane) len() int { return len(l.queue) - l.head }
+func (ps *publishStream) len() int { return len(ps.queue) - ps.head }
 
-func (l *lane) at(i int) *entry { return &l.queue[l.head+i] }
+func (ps *publishStream) at(i int) *entry { return &ps.queue[ps.head+i] }
 
-// first is the number of the entry at the front, if that has one.
-func (l *lane) first() uint64 { return l.last - uint64(l.numbered) + 1 }
+// first returns the sequence number of the front entry, if that is numbered.
+func (ps *publishStream) first() uint64 { return ps.last - uint64(ps.numbered) + 1 }
 
-func (l *lane) put(e entry) {
-	if l.head > 64 && l.head > len(l.queue)/2 {
-		n := copy(l.queue, l.queue[l.head:])
-		clear(l.queue[n:])
-		l.queue, l.head = l.queue[:n], 0
+func (ps *publishStream) push(e entry) {
+	if ps.head > 64 && ps.head > len(ps.queue)/2 {
+		n := copy(ps.queue, ps.queue[ps.head:])
+		clear(ps.queue[n:])
+		ps.queue, ps.head = ps.queue[:n], 0
 	}
-	l.queue = append(l.queue, e)
-	l.bytes += e.bytes()
+	ps.queue = append(ps.queue, e)
+	ps.bytes += e.bytes()
 }
 
-// pop takes the front entry away and answers it, unless it is void.
-func (l *lane) pop(a store.Result, reason model.Reason) {
-	e := l.at(0)
-	l.bytes -= e.bytes()
+// pop removes the front entry and completes it, unless it has timed out before.
+func (ps *publishStream) pop(result store.Result, reason model.Reason) {
+	e := ps.at(0)
+	ps.bytes -= e.bytes()
 	if e.receipt != nil {
-		l.out = append(l.out, answered{e.receipt, a, reason})
+		ps.results = append(ps.results, completion{e.receipt, result, reason})
 	}
-	l.owesUploads = l.owesUploads || e.upload != 0 && a.Kind != store.Committed
+	ps.uploadsChanged = ps.uploadsChanged || e.upload != 0 && result.Kind != store.Committed
 	*e = entry{}
-	l.head++
-	l.numbered--
-	l.void = max(l.void-1, 0)
-	l.sent = max(l.sent-1, 0)
-	if l.head == len(l.queue) {
-		l.queue, l.head = l.queue[:0], 0
+	ps.head++
+	ps.numbered--
+	ps.canceled = max(ps.canceled-1, 0)
+	ps.sent = max(ps.sent-1, 0)
+	if ps.head == len(ps.queue) {
+		ps.queue, ps.head = ps.queue[:0], 0
 	}
 }
 
-// welcome takes what a new leader knows of the lane: what is at or below Last is answered, the rest is to be sent again. One that no subscription
-// wanted, and whose answer was lost, counts as kept: the state does not keep which these were. An error means that the session must
-// be given up; the next one asks for a new lane.
-func (l *lane) welcome(w *pb.Welcome) error {
-	l.sent = 0
-	if w.Stream != l.id {
-		l.forget()
-		l.id, l.last = w.Stream, w.LastSeq
+// handleWelcome reconciles the stream with a new leader. Entries up to the leader's last number are completed, and
+// later ones will be resent. An unmatched publish whose result was lost completes as committed, because the shard does
+// not record which publishes were unmatched.
+//
+// After an error the session must be closed, and the next one opens a new stream.
+func (ps *publishStream) handleWelcome(w *pb.Welcome) error {
+	ps.sent = 0
+	if w.Stream != ps.id {
+		ps.reset()
+		ps.id, ps.last = w.Stream, w.LastSeq
 		if w.LastSeq > 0 && len(w.Refused) > 0 {
-			l.ack = w.LastSeq
+			ps.ackRefusals = w.LastSeq
 		}
 		return nil
 	}
-	if w.LastSeq > l.last || w.LastSeq+1 < l.first() {
-		err := fmt.Errorf("shard %d knows %d publishes of lane %d, of which %d to %d are unanswered", l.shard, w.LastSeq, l.id, l.first(), l.last)
-		l.forget()
+	if w.LastSeq > ps.last || w.LastSeq+1 < ps.first() {
+		err := fmt.Errorf("shard %d has committed %d publishes of stream %d, but %d to %d are unanswered", ps.shard, w.LastSeq, ps.id, ps.first(), ps.last)
+		ps.reset()
 		return err
 	}
 	refused := make(map[uint64]*pb.Refusal, len(w.Refused))
 	for _, r := range w.Refused {
 		refused[r.StreamSeq] = cmp.Or(r.Refusal, new(pb.Refusal))
 	}
-	for l.numbered > 0 && l.first() <= w.LastSeq {
-		l.answer(refused[l.first()])
+	for ps.numbered > 0 && ps.first() <= w.LastSeq {
+		ps.complete(refused[ps.first()])
 	}
 	if len(w.Refused) > 0 {
-		l.ack = w.LastSeq
+		ps.ackRefusals = w.LastSeq
 	}
 	return nil
 }
 
-// answer answers the front entry: kept, if there is no refusal.
-func (l *lane) answer(r *pb.Refusal) {
+// complete completes the front entry: as rejected if there is a refusal, and otherwise as committed.
+func (ps *publishStream) complete(r *pb.Refusal) {
 	if r == nil {
-		l.pop(store.Result{Kind: store.Committed}, 0)
+		ps.pop(store.Result{Kind: store.Committed}, 0)
 		return
 	}
-	l.pop(store.Result{Kind: store.Rejected, Err: refusalError(l.shard, r)}, model.Reason(r.Reason))
+	ps.pop(store.Result{Kind: store.Rejected, Err: refusalError(ps.shard, r)}, model.Reason(r.Reason))
 }
 
-// answers takes the leader's answers.
-func (l *lane) answers(m *rpc.PublishAck) error {
-	first := l.first()
-	if m.Through >= first+uint64(l.sent) {
-		return fmt.Errorf("shard %d answers up to %d; sent are %d to %d", l.shard, m.Through, first, first+uint64(l.sent)-1)
+// handleAck completes the entries that the leader has acknowledged.
+func (ps *publishStream) handleAck(m *rpc.PublishAck) error {
+	first := ps.first()
+	if m.Through >= first+uint64(ps.sent) {
+		return fmt.Errorf("shard %d acknowledged publishes up to %d, but only %d to %d were sent", ps.shard, m.Through, first, first+uint64(ps.sent)-1)
 	}
 	if m.Through < first {
-		return nil // said before, in a Welcome
+		return nil // already completed by a Welcome
 	}
 	except := make(map[uint64]*rpc.PublishException, len(m.Exceptions))
 	for i := range m.Exceptions {
 		x := &m.Exceptions[i]
 		except[x.StreamSeq] = x
 		if !x.Unmatched() {
-			l.ack = m.Through
+			ps.ackRefusals = m.Through
 		}
 	}
 	for n := first; n <= m.Through; n++ {
 		switch x := except[n]; {
 		case x == nil:
-			l.answer(nil)
+			ps.complete(nil)
 		case x.Unmatched():
-			l.pop(store.Result{Kind: store.Unmatched}, 0)
+			ps.pop(store.Result{Kind: store.Unmatched}, 0)
 		default:
-			l.answer(x.Refusal)
+			ps.complete(x.Refusal)
 		}
 	}
 	return nil
 }
 
-// forget gives the lane up: what has a number is unknown, the rest waits for another lane.
-func (l *lane) forget() {
-	for l.numbered > 0 {
-		l.pop(store.Result{Kind: store.Unknown, Err: unknownError(l.shard)}, 0)
+// reset abandons the stream. Numbered entries complete as unknown, and the others wait for a new stream.
+func (ps *publishStream) reset() {
+	for ps.numbered > 0 {
+		ps.pop(store.Result{Kind: store.Unknown, Err: unknownError(ps.shard)}, 0)
 	}
-	l.id, l.last, l.void, l.sent, l.ack = 0, 0, 0, 0, 0
-	l.uploads, l.owesUploads = 0, false
-	l.refuseUploaded()
+	ps.id, ps.last, ps.canceled, ps.sent, ps.ackRefusals = 0, 0, 0, 0, 0
+	ps.lastUpload, ps.uploadsChanged = 0, false
+	ps.rejectUploaded()
 }
 
-// next fills items with what is to be sent now, at most about so many bytes, and numbers what has no number yet. The items point into the queue.
-func (l *lane) next(items []rpc.PublishItem, bytes int, now time.Time) []rpc.PublishItem {
-	for l.id != 0 && l.sent < l.len() && bytes > 0 {
-		e := l.at(l.sent)
-		if l.sent == l.numbered {
-			l.last++
-			l.numbered++
+// next appends about maxBytes of unsent entries to items, numbering those that are sent for the first time. The items
+// alias the entries' payloads.
+func (ps *publishStream) next(items []rpc.PublishItem, maxBytes int, now time.Time) []rpc.PublishItem {
+	for ps.id != 0 && ps.sent < ps.len() && maxBytes > 0 {
+		e := ps.at(ps.sent)
+		if ps.sent == ps.numbered {
+			ps.last++
+			ps.numbered++
 			e.since = now
 		}
-		items = append(items, rpc.PublishItem{StreamSeq: l.first() + uint64(l.sent), Canceled: l.sent < l.void || e.withdrawn(), ToQueue: e.queue, Address: e.address, Payload: e.payload, Upload: e.upload, TailSize: e.rest, Key: e.key, TargetSub: e.only})
-		bytes -= int(e.bytes())
-		l.sent++
+		items = append(items, rpc.PublishItem{StreamSeq: ps.first() + uint64(ps.sent), Canceled: ps.sent < ps.canceled || e.withdrawn(),
+			ToQueue: e.toQueue, Address: e.address, Payload: e.payload,
+			Upload: e.upload, TailSize: e.tailSize, Key: e.key, TargetSub: e.targetSub})
+		maxBytes -= int(e.bytes())
+		ps.sent++
 	}
 	return items
 }
 
-// refuseWaiting refuses what has waited for a leader since before the given time and has no number: it is known not to be kept.
-func (l *lane) refuseWaiting(before time.Time) {
-	n := l.numbered
-	for n < l.len() && !l.at(n).since.After(before) {
+// rejectWaiting rejects the unnumbered entries enqueued up to the given time. They were never sent, so they are
+// certainly not stored.
+func (ps *publishStream) rejectWaiting(before time.Time) {
+	n := ps.numbered
+	for n < ps.len() && !ps.at(n).since.After(before) {
 		n++
 	}
-	if n == l.numbered {
+	if n == ps.numbered {
 		return
 	}
-	err := localRefusal(l.shard, model.ReasonNoQuorum, retryAfter)
-	for i := l.numbered; i < n; i++ {
-		e := l.at(i)
-		l.bytes -= e.bytes()
-		l.out = append(l.out, answered{e.receipt, store.Result{Kind: store.Rejected, Err: err}, model.ReasonNoQuorum})
+	err := localRefusal(ps.shard, model.ReasonNoQuorum, retryAfter)
+	for i := ps.numbered; i < n; i++ {
+		e := ps.at(i)
+		ps.bytes -= e.bytes()
+		ps.results = append(ps.results, completion{e.receipt, store.Result{Kind: store.Rejected, Err: err}, model.ReasonNoQuorum})
 	}
-	rest := l.queue[:l.head+l.numbered]
-	end := len(l.queue)
-	l.queue = append(rest, l.queue[l.head+n:]...)
-	clear(l.queue[len(l.queue):end])
+	numbered := ps.queue[:ps.head+ps.numbered]
+	end := len(ps.queue)
+	ps.queue = append(numbered, ps.queue[ps.head+n:]...)
+	clear(ps.queue[len(ps.queue):end])
 }
 
-// retryAfter is what publishers are told where nobody knows better.
+// retryAfter is the delay suggested to publishers when there is no better estimate.
 const retryAfter = time.Second
 
-// voidUnknown answers what was sent before the given time and has no answer yet: its outcome is unknown. It keeps its number, so that the lane
-// goes on, but not its bytes.
-func (l *lane) voidUnknown(before time.Time) {
-	for l.void < l.numbered && !l.at(l.void).since.After(before) {
-		e := l.at(l.void)
-		l.bytes -= e.bytes()
-		l.out = append(l.out, answered{e.receipt, store.Result{Kind: store.Unknown, Err: unknownError(l.shard)}, 0})
+// expireUnanswered completes the entries sent up to the given time as unknown. Each drops its payload but keeps its
+// number, so that the sequence has no hole.
+func (ps *publishStream) expireUnanswered(before time.Time) {
+	for ps.canceled < ps.numbered && !ps.at(ps.canceled).since.After(before) {
+		e := ps.at(ps.canceled)
+		ps.bytes -= e.bytes()
+		ps.results = append(ps.results, completion{e.receipt, store.Result{Kind: store.Unknown, Err: unknownError(ps.shard)}, 0})
 		*e = entry{since: e.since, upload: e.upload}
-		l.bytes += e.bytes()
-		l.void++
+		ps.bytes += e.bytes()
+		ps.canceled++
 	}
 }
 
-// due is when voidUnknown or refuseWaiting has something to do next.
-func (l *lane) due(unknownAfter, waitFor time.Duration) (at time.Time, ok bool) {
-	if l.void < l.numbered {
-		at, ok = l.at(l.void).since.Add(unknownAfter), true
+// nextDeadline returns when expireUnanswered or rejectWaiting next has work.
+func (ps *publishStream) nextDeadline(publishTimeout, leaderTimeout time.Duration) (at time.Time, ok bool) {
+	if ps.canceled < ps.numbered {
+		at, ok = ps.at(ps.canceled).since.Add(publishTimeout), true
 	}
-	if l.numbered < l.len() {
-		if t := l.at(l.numbered).since.Add(waitFor); !ok || t.Before(at) {
+	if ps.numbered < ps.len() {
+		if t := ps.at(ps.numbered).since.Add(leaderTimeout); !ok || t.Before(at) {
 			at, ok = t, true
 		}
 	}

@@ -134,7 +134,7 @@ func TestG04LaneIsExactlyOnceInOrder(t *testing.T) {
 					t.Errorf("%s: %v", name, a.Err)
 				}
 			}
-			if s := w.agent.Status().Shards[0]; s.Unanswered != 0 || s.Bytes != 0 {
+			if s := w.client.Status().Shards[0]; s.Unanswered != 0 || s.Bytes != 0 {
 				t.Errorf("left in the lane: %+v", s)
 			}
 			w.wait("refusals are acknowledged", func() bool {
@@ -227,7 +227,7 @@ func TestUnknownBecomesVoid(t *testing.T) {
 		want(t, r.names(), "a stored")
 		pass(1100 * time.Millisecond)
 		want(t, r.names(), "a stored", "b unknown", "c unknown")
-		if s := w.agent.Status().Shards[0]; s.Unanswered != 3 {
+		if s := w.client.Status().Shards[0]; s.Unanswered != 3 {
 			t.Errorf("%+v", s)
 		}
 		w.shard.lead("c", 2)
@@ -239,7 +239,7 @@ func TestUnknownBecomesVoid(t *testing.T) {
 			log = append(log, fmt.Sprintf("%d %s", m.n, m.payload))
 		}
 		want(t, log, "1 a", "2 b", "4 d")
-		if s := w.agent.Status().Shards[0]; s.Unanswered != 0 || s.Bytes != 0 {
+		if s := w.client.Status().Shards[0]; s.Unanswered != 0 || s.Bytes != 0 {
 			t.Errorf("%+v", s)
 		}
 	})
@@ -265,8 +265,8 @@ func TestForgottenLane(t *testing.T) {
 				w.shard.lead("c", 2)
 				w.wait("both are answered", func() bool { return r.count() == 2 })
 				want(t, r.names(), "a unknown", "b stored")
-				if s := w.agent.Status().Shards[0]; s.Lane == lane || s.Lane == 0 {
-					t.Errorf("lane %d after %d", s.Lane, lane)
+				if s := w.client.Status().Shards[0]; s.Stream == lane || s.Stream == 0 {
+					t.Errorf("lane %d after %d", s.Stream, lane)
 				}
 			})
 		})
@@ -307,25 +307,25 @@ func TestWindowWithholds(t *testing.T) {
 		size int
 		n    int // how many fill it
 	}{
-		{"messages", Config{LaneMessages: 40}, 1, 40},
-		{"bytes", Config{LaneBytes: 4 << 20}, 1<<20 - 100, 5},
+		{"messages", Config{StreamMessages: 40}, 1, 40},
+		{"bytes", Config{StreamBytes: 4 << 20}, 1<<20 - 100, 5},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			run(t, test.cfg, func(t *testing.T, w *world) {
 				w.meta.captures["a"] = true
 				w.meta.lead("b", 1)
-				w.wait("captured", func() bool { return w.agent.Admit("a").Kind == store.Durable })
+				w.wait("captured", func() bool { return w.client.Admit("a").Kind == store.Durable })
 				r := newReceipts()
 				put := func(i int) {
-					w.agent.Publish(store.Publish{Address: "a", Payload: make([]byte, test.size), Receipt: &receipt{r, fmt.Sprint(i)}})
+					w.client.Publish(store.Publish{Address: "a", Payload: make([]byte, test.size), Receipt: &receipt{r, fmt.Sprint(i)}})
 				}
 				for i := range test.n {
-					if v := w.agent.Admit("a").Kind; v != store.Durable {
+					if v := w.client.Admit("a").Kind; v != store.Durable {
 						t.Fatalf("publish %d: %v", i, v)
 					}
 					put(i)
 				}
-				if v := w.agent.Admit("a").Kind; v != store.Wait {
+				if v := w.client.Admit("a").Kind; v != store.Wait {
 					t.Fatalf("full, but %v", v)
 				}
 				// It waits for a leader, counted though it has no number; with one there is room, and the router is told.
@@ -336,7 +336,7 @@ func TestWindowWithholds(t *testing.T) {
 				if w.change.Load() == before {
 					t.Error("OnChange was not called")
 				}
-				if v := w.agent.Admit("a").Kind; v != store.Durable {
+				if v := w.client.Admit("a").Kind; v != store.Durable {
 					t.Errorf("empty, but %v", v)
 				}
 			})
@@ -346,7 +346,7 @@ func TestWindowWithholds(t *testing.T) {
 
 // A publisher that doesn't ask can't fill the memory.
 func TestLaneIsBoundedAgainstThoseWhoDoNotAsk(t *testing.T) {
-	run(t, Config{LaneMessages: 10}, func(t *testing.T, w *world) {
+	run(t, Config{StreamMessages: 10}, func(t *testing.T, w *world) {
 		r := newReceipts()
 		for i := range 30 {
 			w.publish(r, fmt.Sprint(i))
@@ -358,7 +358,7 @@ func TestLaneIsBoundedAgainstThoseWhoDoNotAsk(t *testing.T) {
 			t.Errorf("%+v", err)
 		}
 		big := newReceipts()
-		w.agent.Publish(store.Publish{Address: "a", Payload: make([]byte, rpc.MaxInlineBytes+1), Receipt: &receipt{big, "big"}})
+		w.client.Publish(store.Publish{Address: "a", Payload: make([]byte, rpc.MaxInlineBytes+1), Receipt: &receipt{big, "big"}})
 		if err := big.of("big").Err; err == nil || err.Condition != amqp.ErrCondMessageSizeExceeded {
 			t.Errorf("%+v", err)
 		}
@@ -370,43 +370,43 @@ func TestRefusingTopics(t *testing.T) {
 		w.meta.captures["a"] = true
 		w.meta.lead("b", 1)
 		l := w.shard.lead("b", 1)
-		w.wait("captured", func() bool { return w.agent.Admit("a").Kind == store.Durable })
+		w.wait("captured", func() bool { return w.client.Admit("a").Kind == store.Durable })
 		send := func(m rpc.Message) {
 			w.shard.mu.Lock()
 			defer w.shard.mu.Unlock()
 			l.session.Send(m)
 			l.session.Flush()
 		}
-		w.wait("a session", func() bool { return w.agent.Status().Shards[0].Leader == "b" })
+		w.wait("a session", func() bool { return w.client.Status().Shards[0].Leader == "b" })
 		send(&pb.TopicStatus{Refusing: []*pb.TopicRefusal{{Address: "a", Refusal: &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: uint32(model.ReasonLimit)}}}})
 		synctest.Wait()
 		before := w.change.Load()
-		a := w.agent.Admit("a")
+		a := w.client.Admit("a")
 		if a.Kind != store.Reject || a.Err.Info[infoSubscription] != "s" {
 			t.Fatalf("%+v", a)
 		}
 		send(&pb.TopicStatus{Cleared: []string{"a"}})
 		synctest.Wait()
-		if a := w.agent.Admit("a"); a.Kind != store.Durable || w.change.Load() == before {
+		if a := w.client.Admit("a"); a.Kind != store.Durable || w.change.Load() == before {
 			t.Fatalf("%+v, %d changes", a, w.change.Load()-before)
 		}
 		// Some messages alone, and until it is said otherwise, whatever is said of whole addresses.
 		send(&pb.SelectorStatus{Address: "a", Refusing: []*pb.SelectorRefusal{{Selector: "JMSPriority = 4", Refusal: &pb.Refusal{Subscription: "s"}}}})
 		send(&pb.TopicStatus{Cleared: []string{"b"}})
 		synctest.Wait()
-		if a := w.agent.Admit("a"); a.Kind != store.Durable || a.Check == nil || a.Check(new(amqp.Sections)) == nil {
+		if a := w.client.Admit("a"); a.Kind != store.Durable || a.Check == nil || a.Check(new(amqp.Sections)) == nil {
 			t.Fatalf("%+v", a)
 		}
 		send(&pb.SelectorStatus{Address: "a"})
 		synctest.Wait()
-		if a := w.agent.Admit("a"); a.Kind != store.Durable || a.Check != nil {
+		if a := w.client.Admit("a"); a.Kind != store.Durable || a.Check != nil {
 			t.Fatalf("%+v", a)
 		}
 		// A new leader begins with none.
 		send(&pb.TopicStatus{Refusing: []*pb.TopicRefusal{{Address: "a"}}})
 		synctest.Wait()
 		w.shard.lead("c", 2)
-		w.wait("admitted by the new leader", func() bool { return w.agent.Admit("a").Kind == store.Durable })
+		w.wait("admitted by the new leader", func() bool { return w.client.Admit("a").Kind == store.Durable })
 	})
 }
 
@@ -419,7 +419,7 @@ func TestCloseAnswersEverything(t *testing.T) {
 		synctest.Wait()
 		w.shard.depose()
 		w.publish(r, "waiting")
-		w.agent.Close()
+		w.client.Close()
 		want(t, r.names(), "sent unknown", "waiting rejected")
 		w.publish(r, "late")
 		want(t, r.names(), "sent unknown", "waiting rejected", "late rejected")
@@ -431,7 +431,7 @@ func TestDrainWaits(t *testing.T) {
 		r := newReceipts()
 		w.publish(r, "a")
 		done := make(chan error, 1)
-		go func() { done <- w.agent.Drain(t.Context()) }()
+		go func() { done <- w.client.Drain(t.Context()) }()
 		pass(time.Second)
 		if len(done) != 0 {
 			t.Fatal("drained with a publish unanswered")
@@ -469,7 +469,7 @@ func TestResendIsWholeAndInOrder(t *testing.T) {
 func TestLaneQueue(t *testing.T) {
 	rng := testenv.Rand(7)
 	now := time.Now()
-	l := lane{shard: 1, id: 9}
+	l := publishStream{shard: 1, id: 9}
 	r := newReceipts()
 	var model []string
 	next, size := 0, func() (n int64) {
@@ -484,7 +484,7 @@ func TestLaneQueue(t *testing.T) {
 			name := fmt.Sprint(next)
 			next++
 			model = append(model, name)
-			l.put(entry{address: "a", payload: []byte(name), receipt: &receipt{r, name}, since: now})
+			l.push(entry{address: "a", payload: []byte(name), receipt: &receipt{r, name}, since: now})
 		case 2:
 			for _, item := range l.next(nil, rng.IntN(500), now) {
 				if at := int(item.StreamSeq - l.first()); !bytes.Equal(item.Payload, []byte(model[at])) {
@@ -494,14 +494,14 @@ func TestLaneQueue(t *testing.T) {
 		case 3:
 			if l.sent > 0 {
 				n := 1 + rng.IntN(l.sent)
-				if err := l.answers(&rpc.PublishAck{Through: l.first() + uint64(n) - 1}); err != nil {
+				if err := l.handleAck(&rpc.PublishAck{Through: l.first() + uint64(n) - 1}); err != nil {
 					t.Fatal(err)
 				}
 				model = model[n:]
 			}
 		case 4:
 			n := rng.IntN(l.numbered + 1)
-			if err := l.welcome(&pb.Welcome{Stream: 9, LastSeq: l.first() + uint64(n) - 1}); err != nil {
+			if err := l.handleWelcome(&pb.Welcome{Stream: 9, LastSeq: l.first() + uint64(n) - 1}); err != nil {
 				t.Fatal(err)
 			}
 			model = model[n:]
@@ -515,7 +515,7 @@ func TestLaneQueue(t *testing.T) {
 // TestG09FullLaneWithoutLeaderRefuses: numbered publishes that fill the lane stay there until the next leader has heard of them, however long that
 // takes. What comes meanwhile is refused after the same time as without them, and not withheld for good.
 func TestG09FullLaneWithoutLeaderRefuses(t *testing.T) {
-	run(t, Config{LaneMessages: 8}, func(t *testing.T, w *world) {
+	run(t, Config{StreamMessages: 8}, func(t *testing.T, w *world) {
 		w.meta.captures["a"] = true
 		w.leased()
 		l := w.shard.lead("b", 1)
@@ -533,7 +533,7 @@ func TestG09FullLaneWithoutLeaderRefuses(t *testing.T) {
 		}
 		before := w.change.Load()
 		pass(200 * time.Millisecond)
-		a := w.agent.Admit("a")
+		a := w.client.Admit("a")
 		if a.Kind != store.Reject || a.Err.Condition != amqp.ErrCondInternalError || a.Err.Info[infoReason] != "no-quorum" {
 			t.Fatalf("%+v %+v", a, a.Err)
 		}
@@ -554,9 +554,9 @@ func TestG09FullLaneWithoutLeaderRefuses(t *testing.T) {
 func TestWithdrawnIsVoid(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *world) {
 		r := newReceipts()
-		over := make(chan struct{})
+		ended := make(chan struct{})
 		publish := func(name string) {
-			w.agent.Publish(store.Publish{Address: "a", Payload: []byte(name), Receipt: &receipt{r, name}, Cancel: over})
+			w.client.Publish(store.Publish{Address: "a", Payload: []byte(name), Receipt: &receipt{r, name}, Cancel: ended})
 		}
 		first := w.shard.lead("b", 1)
 		first.publish = func(uint64, *rpc.PublishItem) fate { return lost }
@@ -565,7 +565,7 @@ func TestWithdrawnIsVoid(t *testing.T) {
 		w.shard.depose()
 		publish("waiting")
 		w.publish(r, "other")
-		close(over)
+		close(ended)
 		w.shard.lead("c", 2)
 		w.wait("all are answered", func() bool { return r.count() == 3 })
 		want(t, w.kept(), "other")

@@ -11,163 +11,167 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// Subscription is one link's end of a durable subscription. Its methods may be called on any goroutine, also inside the consumer's; they never
-// block and never call the consumer.
-type Subscription struct {
-	agent    *Client
+// subscription is the router's end of one link to a durable subscription or queue. It implements store.Subscription.
+// Its methods never block and never call the consumer, so the consumer may call them from its callbacks.
+//
+// A delivery enters unacked and waiting when it arrives, leaves waiting when the consumer gets it, gets an outcome, and
+// leaves unacked when the leader reports that outcome as committed. Each new leader is sent all of unacked, which makes
+// a leader change invisible to the consumer.
+type subscription struct {
+	client   *Client
 	req      store.SubscribeRequest
-	asked    asked
+	options  linkOptions
 	consumer store.Consumer
 
-	// Set once when it is opened, before it joins its shard.
+	// Set while opening, before the link joins its shard.
 	shard   *shard
-	link    link
+	link    linkID
 	info    store.SubscriptionInfo
-	expires bool // by its terminus: meta must know when the session and the connection of the link are gone, too
+	expires bool // the terminus can expire, so meta must also learn when the session and connection end
 
 	// Guarded by shard.mu.
 	isDirty, isReady bool
 
-	mu      sync.Mutex
-	phase   phase
-	greeted bool // Attached was called
+	mu             sync.Mutex
+	phase          phase
+	attachAnswered bool // Consumer.Attached has been called
 
-	// What the client allows, in deliveries since the link's beginning: the credit that is left is limit - came.
-	limit uint64
-	came  uint64 // deliveries that arrived
-	begun uint64 // of these, how many the consumer was called for
-	drain bool
+	// The consumer's credit, in deliveries since the link began. The leader may send limit - received more.
+	limit     uint64
+	received  uint64 // deliveries received from the leader
+	delivered uint64 // deliveries given to the consumer
+	drain     bool
 
-	waiting []*delivery // arrived, the consumer not called yet
-	large   []*fetched  // of which there is more to come
-	held    map[uint64]*delivery
-	bytes   int64  // payloads in the router's memory
-	size    int64  // of a payload, on average
-	capped  bool   // the client's credit was not passed on whole, because of them
-	freed   uint64 // payloads that have left it
-	look    look   // the last
+	waiting    []*delivery     // received, and not yet given to the consumer
+	tails      []*deliveryTail // tails that are not fully fetched
+	unacked    map[uint64]*delivery
+	bytes      int64  // unreleased payload bytes
+	avgSize    int64  // moving average of the payload size
+	capped     bool   // memory allowed less credit than the consumer gave
+	freed      uint64 // number of releases, which shows progress
+	lastSample memorySample
 
-	// In the session with the leader. Numbers are deliveries in this session.
-	in        *rpc.Session
-	used      uint64
-	allowed   uint64 // the limit that was sent
-	draining  bool   // ... with drain
-	leaveSent bool
-	unsent    []*delivery // have an outcome that was not sent in this session
+	// State of the session with the leader. The counts restart with each session.
+	session    *rpc.Session
+	used       uint64
+	allowed    uint64 // the credit limit that was sent
+	draining   bool   // the drain flag that was sent
+	detachSent bool
+	unsent     []*delivery // deliveries whose outcome has not been sent in this session
 
-	// parked are the positions, in order, that the client has said to be undeliverable here, and the leader knows: a new leader has to be
-	// told. Those that were given up since are among them.
+	// parked holds the sorted positions that the consumer declared undeliverable here, so that a new leader can be
+	// told. It may include messages that have been dropped since.
 	parked []uint64
 
-	// With an ack-timeout: what the consumer has, in the order in which it got it, with some that is settled.
-	handed  []handed
-	watcher *time.Timer
+	// With an ack-timeout, timed holds the consumer's deliveries in order, including some that have been settled.
+	timed    []timedDelivery
+	ackTimer *time.Timer
 
-	owed  owed
-	state subscriptionState // by the shard
+	pending notifications
+	state   subscriptionState // as reported by the shard
 
-	// By meta: what was missed, what of it the subscriber has heard of, and what this link has told.
-	missed, heard, said rpc.PartitionLoss
-	carriers            map[uint64]rpc.PartitionLoss // by position: deliveries that tell it
+	// The partition loss: the total, the part that the subscriber has acknowledged, and the part reported on this link.
+	loss, ackedLoss, reportedLoss rpc.PartitionLoss
+	lossReports                   map[uint64]rpc.PartitionLoss // the deliveries that carry a loss report, by position
 
-	sent     bool // an attach was sent to some leader
-	reopened bool // see reopenLocked
+	attachSent bool // an attach has been sent to some leader
+	reopened   bool // see reopenLocked
 
-	// Until the consumer is called; see claim.
-	undecided []uint64
-	claimed   int // outcomes that are not committed
+	// Link resumption; see resume.
+	undecided      []uint64
+	resumedPending int // resumed outcomes that are not committed yet
 
-	// Of the detach.
-	detached bool // the consumer is not called any more
-	ending   store.DetachInfo
-	done     func(*amqp.Error) // nil when it was called
-	timer    *time.Timer       // bounds the wait for the shard: first for the attach, then for the detach
+	// Detaching.
+	detached   bool // the consumer must not be called again
+	detachInfo store.DetachInfo
+	done       func(*amqp.Error) // nil once it has been called
+	timer      *time.Timer       // bounds the wait for the shard: first for the attach, then for the detach
 }
 
-// phase is how far a subscription's link is. It only goes forward.
+// phase is the lifecycle stage of a link. It only advances, except in reopenLocked.
 type phase uint8
 
 const (
-	opening  phase = iota // meta is being asked
-	joining               // the shard is being asked
-	attached              // the consumer may be called
-	removing              // meta is asked to remove it; what is settled is still sent
-	leaving               // what is settled is still sent, and the leader asked when it is committed
-	over
+	opening   phase = iota // waiting for meta
+	joining                // waiting for the shard
+	attached               // the consumer may be called
+	deleting               // waiting for meta to delete the subscription; outcomes are still sent
+	detaching              // waiting for the leader to commit the outcomes
+	finished
 )
 
-// owed is what the consumer is to be told, beside the deliveries that wait.
-type owed struct {
+// notifications holds the pending consumer callbacks other than deliveries.
+type notifications struct {
 	attached bool
 	settled  []store.Handle
 	overdue  []store.Handle
 	state    bool
 	drained  bool
-	more     []func() // to be called: there is more of a large message
+	readable []func() // OnReadable callbacks of tails
 	ended    *amqp.Error
 }
 
-// delivery is a message that this router holds.
+// delivery is a message that the leader has sent and whose outcome is not committed yet.
 type delivery struct {
-	sub *Subscription
+	sub *subscription
 	seq uint64
-	gap uint64 // version of the gap that came with it
+	gap uint64 // version of the gap that it carries, or 0
 	msg *rpc.Deliver
-	// since is when it was kept, by this node's clock, of a message with a time to live; else zero.
-	since time.Time
-	size  atomic.Int64 // of the payload, while that is in the router's memory
-	rest  *fetched     // of a large message, else nil
+	// storedAt is store.Delivery.StoredAt.
+	storedAt time.Time
+	size     atomic.Int64  // payload bytes; 0 once released
+	tail     *deliveryTail // nil unless the message is large
 
 	// Guarded by sub.mu.
-	told    bool // the consumer was called
-	claimed bool // it came on an earlier link, and the consumer knows nothing of it
-	outcome *rpc.OutcomeItem
+	delivered bool // the consumer has got it
+	resumed   bool // it arrived on an earlier link; see resume
+	outcome   *rpc.OutcomeItem
 }
 
-// deliver takes a delivery from the leader.
-func (s *Subscription) deliver(session *rpc.Session, m *rpc.Deliver) {
+// handleDeliver queues a delivery from the leader for the consumer.
+func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.in != session || s.phase == over {
+	if s.session != session || s.phase == finished {
 		return
 	}
 	s.used++
-	if d := s.held[m.Seq]; d != nil && d.msg.Attempts >= m.Attempts {
-		s.agent.counters.repeated.Add(1)
-		s.shard.markDirty(s) // it took of the leader's credit, and none of the client's
+	if d := s.unacked[m.Seq]; d != nil && d.msg.Attempts >= m.Attempts {
+		s.client.counters.duplicates.Add(1)
+		s.shard.markDirty(s) // the duplicate used the leader's credit but not the consumer's, so replace it
 		return
 	}
 	d := &delivery{sub: s, seq: m.Seq, msg: m}
 	if m.AgeMS > 0 {
-		d.since = time.Now().Add(-time.Duration(m.AgeMS) * time.Millisecond)
+		d.storedAt = time.Now().Add(-time.Duration(m.AgeMS) * time.Millisecond)
 	}
 	if m.Gap != nil {
 		d.gap = m.Gap.Version
 	}
-	s.held[m.Seq] = d
+	s.unacked[m.Seq] = d
 	s.unpark(m.Seq)
-	if s.phase >= removing {
-		s.giveBack(d)
+	if s.phase >= deleting {
+		s.releaseUndelivered(d)
 		s.shard.markDirty(s)
 		return
 	}
 	if m.TailSize > 0 {
-		d.rest = &fetched{delivery: d, size: m.TailSize}
-		s.large = append(s.large, d.rest)
+		d.tail = &deliveryTail{delivery: d, size: m.TailSize}
+		s.tails = append(s.tails, d.tail)
 	}
 	size := int64(len(m.Payload) + len(m.Annotations))
 	d.size.Store(size)
 	s.bytes += size
-	s.agent.held.take(size)
-	s.size += (size - s.size) / 8
-	s.came++
+	s.client.memory.acquire(size)
+	s.avgSize += (size - s.avgSize) / 8
+	s.received++
 	s.waiting = append(s.waiting, d)
 	s.shard.markReady(s)
-	if s.drain && s.limit <= s.came {
+	if s.drain && s.limit <= s.received {
 		s.endDrain()
 	}
-	if s.bytes >= s.agent.cfg.HeldBytes {
-		s.shard.markDirty(s) // so that the leader learns that there is no credit
+	if s.bytes >= s.client.cfg.LinkDeliveryBytes {
+		s.shard.markDirty(s) // withdraw the leader's remaining credit
 	}
 	s.refill()
 }
@@ -184,95 +188,96 @@ func (d *delivery) Release() {
 	s.free(n)
 }
 
-func (s *Subscription) free(n int64) {
-	s.agent.held.give(n)
+func (s *subscription) free(n int64) {
+	s.client.memory.release(n)
 	s.bytes -= n
 	s.freed++
 	s.refill()
 }
 
-// refill passes on more of the client's credit, when half of what there is room for is used: each single one is not worth a message.
-func (s *Subscription) refill() {
-	if s.capped && s.phase < removing && s.room() >= 2*(s.allowed-min(s.used, s.allowed)) {
+// refill passes on withheld credit once the leader has used half of what memory allows, which avoids a message per
+// delivery.
+func (s *subscription) refill() {
+	if s.capped && s.phase < deleting && s.capacity() >= 2*(s.allowed-min(s.used, s.allowed)) {
 		s.shard.markDirty(s)
 	}
 }
 
-// room is how many more deliveries fit into the memory that this link may take: at least one while it holds nothing.
-func (s *Subscription) room() uint64 {
-	cfg := &s.agent.cfg
+// capacity returns how many more deliveries fit in the link's memory. It is at least 1 while the link holds nothing.
+func (s *subscription) capacity() uint64 {
+	cfg := &s.client.cfg
 	switch {
-	case s.bytes >= cfg.HeldBytes:
+	case s.bytes >= cfg.LinkDeliveryBytes:
 		return 0
-	case !s.agent.held.scarce():
-		return uint64(max((cfg.HeldBytes-s.bytes)/max(s.size, leastSize), 1))
+	case !s.client.memory.scarce():
+		return uint64(max((cfg.LinkDeliveryBytes-s.bytes)/max(s.avgSize, minAvgSize), 1))
 	case s.bytes > 0:
 		return 0
 	}
 	return 1
 }
 
-// firstSize is what payloads are taken to have before any has come, leastSize the least that they are taken to have.
+// initialAvgSize is the assumed payload size before the first delivery, and minAvgSize the lowest that is ever assumed.
 const (
-	firstSize = 16 << 10
-	leastSize = 64
+	initialAvgSize = 16 << 10
+	minAvgSize     = 64
 )
 
-// credit is how many more deliveries the leader may make.
-func (s *Subscription) credit() uint64 {
+// credit returns how many more deliveries the leader may send.
+func (s *subscription) credit() uint64 {
 	s.capped = false
-	if s.phase >= removing || s.limit <= s.came {
+	if s.phase >= deleting || s.limit <= s.received {
 		return 0
 	}
-	n, room := s.limit-s.came, s.room()
-	s.capped = n > room
-	return min(n, room)
+	n, capacity := s.limit-s.received, s.capacity()
+	s.capped = n > capacity
+	return min(n, capacity)
 }
 
 // Credit implements store.Subscription.
-func (s *Subscription) Credit(seen uint64, n uint32, drain bool) {
+func (s *subscription) Credit(seen uint64, n uint32, drain bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.phase >= removing {
+	if s.phase >= deleting {
 		return
 	}
 	s.limit = seen + uint64(n)
 	s.drain = drain
-	s.owed.drained = false
-	if drain && s.limit <= s.came {
-		// What has arrived uses it up; or there is none.
+	s.pending.drained = false
+	if drain && s.limit <= s.received {
+		// The received deliveries already use up the credit.
 		s.drain = false
-		s.owed.drained = true
+		s.pending.drained = true
 	}
 	if s.shard != nil && s.phase >= joining {
 		s.shard.markReady(s)
 		s.shard.markDirty(s)
 	} else if drain && s.req.Lookup && s.phase == attached {
-		s.agent.begin(s.consumer.Drained) // a lookup has no shard and never delivers
+		s.client.spawn(s.consumer.Drained) // a lookup has no shard and never delivers
 	}
 }
 
 // abandonDrain answers a drain while the shard has no leader: no message is available, so the credit is used up.
-func (s *Subscription) abandonDrain() {
+func (s *subscription) abandonDrain() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.drain && s.phase == attached {
-		s.limit = s.came
+		s.limit = s.received
 		s.endDrain()
 	}
 }
 
-// attached takes the leader's answer to an attach: the first one is the consumer's.
-func (s *Subscription) attached(st *pb.SubscriptionStatus, known []uint64) {
+// handleAttached processes the leader's attach response. The first one answers the consumer's attach.
+func (s *subscription) handleAttached(st *pb.SubscriptionStatus, undecided []uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch s.phase {
 	case joining:
 		s.phase = attached
 		s.state = stateOf(st)
-		s.info.Properties = attachProperties(s.info.Name, s.stateNow())
-		s.known(known)
-		s.greet()
+		s.info.Properties = attachProperties(s.info.Name, s.currentState())
+		s.setUndecided(undecided)
+		s.maybeAnswerAttach()
 	case attached:
 		s.setState(st)
 	default:
@@ -281,7 +286,7 @@ func (s *Subscription) attached(st *pb.SubscriptionStatus, known []uint64) {
 	s.shard.markReady(s)
 }
 
-func (s *Subscription) changed(st *pb.SubscriptionStatus) {
+func (s *subscription) handleStatus(st *pb.SubscriptionStatus) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.phase != attached {
@@ -291,63 +296,63 @@ func (s *Subscription) changed(st *pb.SubscriptionStatus) {
 	s.shard.markReady(s)
 }
 
-func (s *Subscription) setState(st *pb.SubscriptionStatus) {
+func (s *subscription) setState(st *pb.SubscriptionStatus) {
 	before := s.state.Limits.AckTimeout()
 	s.state = stateOf(st)
-	s.owed.state = true
-	s.rewatch(before)
+	s.pending.state = true
+	s.updateAckTimeout(before)
 }
 
-// drained takes the leader's word that there is nothing more for a limit: so much counts as used.
-func (s *Subscription) drained(session *rpc.Session, limit uint64) {
+// handleDrained processes the leader's report that it has nothing more to send, which uses up the credit through limit.
+func (s *subscription) handleDrained(session *rpc.Session, limit uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.in != session || s.phase >= removing {
+	if s.session != session || s.phase >= deleting {
 		return
 	}
 	idle := s.used < limit
 	s.used = max(s.used, limit)
 	if s.drain && s.draining && limit == s.allowed && idle {
-		s.limit = s.came
+		s.limit = s.received
 		s.endDrain()
 		return
 	}
-	// It was an earlier credit, or a part of what the client allows.
+	// The report is for an earlier limit, or for only part of the consumer's credit.
 	s.shard.markDirty(s)
 }
 
-// endDrain: nothing is left of the client's credit.
-func (s *Subscription) endDrain() {
+// endDrain schedules Consumer.Drained.
+func (s *subscription) endDrain() {
 	s.drain, s.draining = false, false
-	s.owed.drained = true
+	s.pending.drained = true
 	s.shard.markReady(s)
 }
 
-// committed takes the leader's word that outcomes are in its state.
-func (s *Subscription) committed(items []rpc.DeliveryID) {
+// handleOutcomeAck forgets the deliveries whose outcomes are committed.
+func (s *subscription) handleOutcomeAck(items []rpc.DeliveryID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, i := range items {
-		d := s.held[i.Seq]
+		d := s.unacked[i.Seq]
 		if d == nil || d.outcome == nil || d.msg.Attempts != i.Attempts {
 			continue
 		}
-		delete(s.held, i.Seq)
-		if d.claimed {
-			s.claimed--
-			s.greet()
+		delete(s.unacked, i.Seq)
+		if d.resumed {
+			s.resumedPending--
+			s.maybeAnswerAttach()
 		}
 		s.park(d)
-		s.carried(d)
-		if s.phase == attached && d.told {
-			s.owed.settled = append(s.owed.settled, s.handle(d))
+		s.settleLossReport(d)
+		if s.phase == attached && d.delivered {
+			s.pending.settled = append(s.pending.settled, s.handle(d))
 		}
 	}
-	if len(s.owed.settled) > 0 || s.owed.state || s.owed.attached {
+	if len(s.pending.settled) > 0 || s.pending.state || s.pending.attached {
 		s.shard.markReady(s)
 	}
 }
 
-func (s *Subscription) handle(d *delivery) store.Handle {
+func (s *subscription) handle(d *delivery) store.Handle {
 	return store.Handle{Shard: s.shard.id, Seq: d.seq, Count: d.msg.Attempts}
 }

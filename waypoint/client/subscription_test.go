@@ -27,10 +27,10 @@ func request() store.SubscribeRequest {
 }
 
 // subscribe opens a link and waits for its answer.
-func (w *world) subscribe(req store.SubscribeRequest) (*Subscription, *consumer) {
+func (w *world) subscribe(req store.SubscribeRequest) (*subscription, *consumer) {
 	w.t.Helper()
 	c := &consumer{t: w.t}
-	s := w.agent.Subscribe(req, c).(*Subscription)
+	s := w.client.Subscribe(req, c).(*subscription)
 	w.wait("an answer", func() bool { c.mu.Lock(); defer c.mu.Unlock(); return len(c.calls) > 0 })
 	return s, c
 }
@@ -41,7 +41,7 @@ func (w *world) led() *fakeLeader {
 	return w.shard.lead("b", 1)
 }
 
-func accept(s *Subscription, list ...store.Delivery) {
+func accept(s *subscription, list ...store.Delivery) {
 	for _, d := range list {
 		s.Outcome(d.Handle, amqp.Accepted{})
 	}
@@ -79,7 +79,7 @@ func TestSubscribe(t *testing.T) {
 		if string(d.Payload) != "m4" || d.Redelivered || d.DeliveryCount != 0 || d.Handle.Shard != 1 {
 			t.Errorf("%+v", d)
 		}
-		if n := w.agent.Status().HeldBytes; n != 0 {
+		if n := w.client.Status().DeliveryBytes; n != 0 {
 			t.Errorf("%d bytes held", n)
 		}
 	})
@@ -137,7 +137,7 @@ func TestSubscribeWithoutACluster(t *testing.T) {
 func TestG04LeaderMoveIsInvisible(t *testing.T) {
 	for seed := range testenv.Seeds(150) {
 		rng := rand.New(rand.NewPCG(seed, 2))
-		run(t, Config{HeldBytes: 40}, func(t *testing.T, w *world) {
+		run(t, Config{LinkDeliveryBytes: 40}, func(t *testing.T, w *world) {
 			w.led()
 			s, c := w.subscribe(request())
 			c.take()
@@ -194,7 +194,7 @@ func TestG04LeaderMoveIsInvisible(t *testing.T) {
 				s.Outcome(d.Handle, amqp.Accepted{})
 			}
 			w.shard.lead("b", term+1) // one that says what it commits, from the beginning
-			w.wait("all settled", func() bool { s.mu.Lock(); defer s.mu.Unlock(); return len(s.held) == 0 })
+			w.wait("all settled", func() bool { s.mu.Lock(); defer s.mu.Unlock(); return len(s.unacked) == 0 })
 			for i, d := range c.got {
 				if d.Handle.Seq != uint64(i+1) {
 					t.Fatalf("delivery %d is message %d", i+1, d.Handle.Seq)
@@ -209,8 +209,8 @@ func TestG04LeaderMoveIsInvisible(t *testing.T) {
 					t.Errorf("message %d: %v", seq, o)
 				}
 			}
-			if c.err != nil || w.agent.Status().HeldBytes != 0 {
-				t.Error(c.err, w.agent.Status().HeldBytes)
+			if c.err != nil || w.client.Status().DeliveryBytes != 0 {
+				t.Error(c.err, w.client.Status().DeliveryBytes)
 			}
 		})
 		if t.Failed() {
@@ -458,7 +458,7 @@ func TestCreditTakenBack(t *testing.T) {
 
 // G7: a client that takes credit and doesn't read holds a bounded number of bytes, and others are not held up.
 func TestG07HeldBytesAreBounded(t *testing.T) {
-	run(t, Config{HeldBytes: 20, HeldTotal: 100, DeliveryWindow: 100}, func(t *testing.T, w *world) {
+	run(t, Config{LinkDeliveryBytes: 20, DeliveryBytes: 100, DeliveryWindow: 100}, func(t *testing.T, w *world) {
 		w.led()
 		var stuck []*consumer
 		for i := range 4 {
@@ -481,7 +481,7 @@ func TestG07HeldBytesAreBounded(t *testing.T) {
 		if n := len(good.deliveries()); n != 300 {
 			t.Errorf("the good one got %d", n)
 		}
-		held := w.agent.Status().HeldBytes
+		held := w.client.Status().DeliveryBytes
 		if held < 40 || held > 50+20 {
 			t.Errorf("%d bytes held", held)
 		}
@@ -504,7 +504,7 @@ func TestG07HeldBytesAreBounded(t *testing.T) {
 // are ended, and what they held goes to others.
 func TestG07ManyLinksHoldNoMoreThanTheTotal(t *testing.T) {
 	const total, window = 100, 10
-	run(t, Config{HeldBytes: 20, HeldTotal: total, DeliveryWindow: window}, func(t *testing.T, w *world) {
+	run(t, Config{LinkDeliveryBytes: 20, DeliveryBytes: total, DeliveryWindow: window}, func(t *testing.T, w *world) {
 		w.led()
 		var stuck []*consumer
 		for i := range 200 {
@@ -518,7 +518,7 @@ func TestG07ManyLinksHoldNoMoreThanTheTotal(t *testing.T) {
 			c.allow(s, 10, false)
 		}
 		synctest.Wait()
-		if held := w.agent.Status().HeldBytes; held < total || held > total+window+2 {
+		if held := w.client.Status().DeliveryBytes; held < total || held > total+window+2 {
 			t.Errorf("%d bytes held", held)
 		}
 		req := request()
@@ -527,7 +527,7 @@ func TestG07ManyLinksHoldNoMoreThanTheTotal(t *testing.T) {
 		good.take()
 		w.shard.fill(300, 300)
 		good.allow(s, 300, false)
-		pass(heldPatience / 2)
+		pass(stuckTimeout / 2)
 		if n := len(good.deliveries()); n != 0 {
 			t.Errorf("%d deliveries while the memory is full", n)
 		}
@@ -541,7 +541,7 @@ func TestG07ManyLinksHoldNoMoreThanTheTotal(t *testing.T) {
 				}
 			}
 		}
-		if held := w.agent.Status().HeldBytes; ended == 0 || held > total+window+2 {
+		if held := w.client.Status().DeliveryBytes; ended == 0 || held > total+window+2 {
 			t.Errorf("%d are ended, %d bytes held", ended, held)
 		}
 	})
@@ -549,7 +549,7 @@ func TestG07ManyLinksHoldNoMoreThanTheTotal(t *testing.T) {
 
 // G7: who reads slowly is not ended, though memory is scarce.
 func TestG07SlowLinkIsNotEnded(t *testing.T) {
-	run(t, Config{HeldBytes: 20, HeldTotal: 30, DeliveryWindow: 10}, func(t *testing.T, w *world) {
+	run(t, Config{LinkDeliveryBytes: 20, DeliveryBytes: 30, DeliveryWindow: 10}, func(t *testing.T, w *world) {
 		w.led()
 		s, slow := w.subscribe(request())
 		slow.take()
@@ -557,12 +557,12 @@ func TestG07SlowLinkIsNotEnded(t *testing.T) {
 		w.shard.fill(100, 100)
 		slow.allow(s, 100, false)
 		synctest.Wait()
-		if !w.agent.held.scarce() {
+		if !w.client.memory.scarce() {
 			t.Fatal("there is memory enough")
 		}
 		for i := range 20 {
 			slow.deliveries()[i].Buffer.Release()
-			pass(heldPatience * 3 / 4)
+			pass(stuckTimeout * 3 / 4)
 		}
 		if slow.err != nil {
 			t.Error(slow.err)
@@ -624,7 +624,7 @@ func TestDetach(t *testing.T) {
 				} else if test.event != "" && w.meta.left[0] != (rpc.ReportDetachRequest{Sub: 100, Gen: 1, Event: test.event}) {
 					t.Errorf("%+v", w.meta.left)
 				}
-				if st := w.agent.Status(); st.Shards[0].Links != 0 || st.HeldBytes != 0 {
+				if st := w.client.Status(); st.Shards[0].Links != 0 || st.DeliveryBytes != 0 {
 					t.Errorf("%+v", st)
 				}
 				s.Detach(store.DetachInfo{}, func(*amqp.Error) { done++ })
@@ -683,7 +683,7 @@ func TestOutcomesOutliveTheLink(t *testing.T) {
 		pass(time.Minute)
 		w.shard.lead("c", 2)
 		w.wait("committed", func() bool { return len(w.shard.cursors[100].confirmed) == 3 })
-		w.wait("gone", func() bool { return w.agent.Status().Shards[0].Links == 0 })
+		w.wait("gone", func() bool { return w.client.Status().Shards[0].Links == 0 })
 	})
 }
 
@@ -700,7 +700,7 @@ func TestReattachAfterOutcomes(t *testing.T) {
 		accept(s, c.got[:2]...)
 		s.Detach(store.DetachInfo{Abnormal: true}, nil)
 		c2 := &consumer{t: t}
-		s2 := w.agent.Subscribe(request(), c2).(*Subscription)
+		s2 := w.client.Subscribe(request(), c2).(*subscription)
 		pass(10 * time.Second)
 		c2.allow(s2, 10, false)
 		w.shard.lead("c", 2)
@@ -717,7 +717,7 @@ func TestStolen(t *testing.T) {
 		t.Run(fmt.Sprintf("notice=%v", notice), func(t *testing.T) {
 			run(t, Config{}, func(t *testing.T, w *world) {
 				w.led()
-				w.wait("a lease", func() bool { return w.agent.lease.is() == leased })
+				w.wait("a lease", func() bool { return w.client.lease.currentMode() == leased })
 				s, c := w.subscribe(request())
 				w.shard.fill(100, 2)
 				c.allow(s, 1, false)
@@ -742,7 +742,7 @@ func TestStolen(t *testing.T) {
 				}
 				want(t, c.take())
 				if notice {
-					if st := w.agent.Status(); st.Shards[0].Links != 0 || st.HeldBytes != 0 {
+					if st := w.client.Status(); st.Shards[0].Links != 0 || st.DeliveryBytes != 0 {
 						t.Errorf("%+v", st)
 					}
 				}
@@ -758,7 +758,7 @@ func TestMetaHearsOfALinkThatCouldNotRemove(t *testing.T) {
 			run(t, Config{}, func(t *testing.T, w *world) {
 				w.led()
 				w.meta.set(func() { w.meta.hold, w.meta.remErr = !opened, rpc.Errorf("amqp:internal-error", "no majority") })
-				s := w.agent.Subscribe(request(), &consumer{t: t})
+				s := w.client.Subscribe(request(), &consumer{t: t})
 				pass(time.Second)
 				var failed *amqp.Error
 				s.Detach(store.DetachInfo{Closed: true, Event: store.LinkDetach}, func(err *amqp.Error) { failed = err })
@@ -829,7 +829,7 @@ func TestDetachWhileOpening(t *testing.T) {
 				w.led()
 				w.meta.hold = true
 				c := &consumer{t: t}
-				s := w.agent.Subscribe(request(), c).(*Subscription)
+				s := w.client.Subscribe(request(), c).(*subscription)
 				pass(time.Second)
 				done := false
 				s.Detach(store.DetachInfo{Closed: closed}, func(err *amqp.Error) { done = true })

@@ -10,173 +10,178 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// table is what the router knows of addresses at an epoch. It is never changed, only exchanged.
+// addressTable is an immutable snapshot of the durable addresses, the policy and the shard map at one epoch of meta.
 //
-// The captures are a base and the changes to it since, so that one subscription more does not cost a copy of all of them: a change copies the
-// changes only, and these are merged into a new base when they have become many.
-type table struct {
-	origin  origin
-	epoch   uint64
-	base    map[string]capture
-	changes map[string]capture
-	count   int
-	queues  []string // that the change to this epoch added; nil after a full update
-	policy  *model.Policy
-	keeps   bool // the policy keeps some addresses
-	shards  *[rpc.Slots]*shard
+// The addresses are a base map plus a small map of changes, so that one new subscription copies only the changes. They
+// are merged into a new base once they exceed mergeThreshold.
+type addressTable struct {
+	origin        origin
+	epoch         uint64
+	base          map[string]interest
+	changes       map[string]interest
+	count         int
+	queues        []string // that the change to this epoch added; nil after a full update
+	policy        *model.Policy
+	hasQueueRules bool // the policy declares at least one queue
+	shards        *[rpc.Slots]*shard
 }
 
-// capture is whether publishes to an address go to its shard.
-type capture uint8
+// interest is the reason why publishes to an address go to its shard. The values are persisted.
+type interest uint8
 
 const (
-	free     capture = iota
-	captured         // somebody has subscribed durably
-	kept             // ... or is to find it later: the address is one that the policy keeps, and there is a subscription for that
+	noInterest           interest = iota
+	subscriptionInterest          // the address has a durable subscription
+	queueInterest                 // the address has a queue
 )
 
-func (t *table) capture(address string) capture {
+func (t *addressTable) interest(address string) interest {
 	if len(t.changes) > 0 {
-		if is, changed := t.changes[address]; changed {
-			return is
+		if in, changed := t.changes[address]; changed {
+			return in
 		}
 	}
 	return t.base[address]
 }
 
-// toKeep says whether the policy keeps an address.
-func (t *table) toKeep(address string) bool { return t.keeps && t.policy.For(address).IsQueue() }
-
-// isQueue reports whether an address is a queue: the policy declares it, or it was auto-created.
-func (t *table) isQueue(address string) bool { return t.capture(address) == kept || t.toKeep(address) }
-
-func (t *table) setPolicy(p *model.Policy) {
-	t.policy, t.keeps = p, slices.ContainsFunc(p.Rules, func(a model.Rule) bool { return a.IsQueue() })
+// declaresQueue reports whether the policy declares the address a queue, which may not have been created yet.
+func (t *addressTable) declaresQueue(address string) bool {
+	return t.hasQueueRules && t.policy.For(address).IsQueue()
 }
 
-func (t *table) shardOf(address string) *shard { return t.shards[rpc.Slot(address)] }
+// isQueue reports whether an address is a queue: the policy declares it, or it was auto-created.
+func (t *addressTable) isQueue(address string) bool {
+	return t.interest(address) == queueInterest || t.declaresQueue(address)
+}
 
-// full makes a table of a whole set.
-func (t *table) full(l *change) *table {
+func (t *addressTable) setPolicy(p *model.Policy) {
+	t.policy, t.hasQueueRules = p, slices.ContainsFunc(p.Rules, func(a model.Rule) bool { return a.IsQueue() })
+}
+
+func (t *addressTable) shardOf(address string) *shard { return t.shards[rpc.Slot(address)] }
+
+// withSnapshot returns a table whose addresses are replaced by a full update.
+func (t *addressTable) withSnapshot(u *tableUpdate) *addressTable {
 	n := *t
-	n.origin, n.epoch, n.queues = fromMeta, l.epoch, nil
-	n.base = make(map[string]capture, len(l.add)+len(l.kept))
-	for _, address := range l.add {
-		n.base[address] = captured
+	n.origin, n.epoch, n.queues = fromMeta, u.epoch, nil
+	n.base = make(map[string]interest, len(u.add)+len(u.queues))
+	for _, address := range u.add {
+		n.base[address] = subscriptionInterest
 	}
-	for _, address := range l.kept {
-		n.base[address] = kept
+	for _, address := range u.queues {
+		n.base[address] = queueInterest
 	}
-	for _, address := range l.del {
+	for _, address := range u.del {
 		delete(n.base, address)
 	}
 	n.changes, n.count = nil, len(n.base)
 	return &n
 }
 
-// with makes a table that has a change more.
-func (t *table) with(l *change) *table {
+// withDelta returns a table with an incremental update applied.
+func (t *addressTable) withDelta(u *tableUpdate) *addressTable {
 	n := *t
-	n.epoch, n.queues = l.epoch, l.kept
-	if len(l.add)+len(l.kept)+len(l.del) == 0 {
+	n.epoch, n.queues = u.epoch, u.queues
+	if len(u.add)+len(u.queues)+len(u.del) == 0 {
 		return &n
 	}
-	n.changes = make(map[string]capture, len(t.changes)+len(l.add)+len(l.kept)+len(l.del))
+	n.changes = make(map[string]interest, len(t.changes)+len(u.add)+len(u.queues)+len(u.del))
 	maps.Copy(n.changes, t.changes)
-	set := func(address string, is capture) {
-		before := n.capture(address)
+	set := func(address string, in interest) {
+		before := n.interest(address)
 		switch {
-		case before == is:
+		case before == in:
 			return
-		case before == free:
+		case before == noInterest:
 			n.count++
-		case is == free:
+		case in == noInterest:
 			n.count--
 		}
-		if n.base[address] == is {
+		if n.base[address] == in {
 			delete(n.changes, address)
 		} else {
-			n.changes[address] = is
+			n.changes[address] = in
 		}
 	}
-	for _, address := range l.del {
-		set(address, free)
+	for _, address := range u.del {
+		set(address, noInterest)
 	}
-	for _, address := range l.add {
-		set(address, captured)
+	for _, address := range u.add {
+		set(address, subscriptionInterest)
 	}
-	for _, address := range l.kept {
-		set(address, kept)
+	for _, address := range u.queues {
+		set(address, queueInterest)
 	}
-	if len(n.changes) > mergeAt+len(n.base)/16 {
+	if len(n.changes) > mergeThreshold+len(n.base)/16 {
 		n.merge()
 	}
 	return &n
 }
 
-// mergeAt is how many changes are looked up beside the base before it is made anew, together with a part of the base's size.
-const mergeAt = 64
+// mergeThreshold, plus a sixteenth of the base's size, is the number of changes at which they are merged into the base.
+const mergeThreshold = 64
 
-func (n *table) merge() {
-	base := make(map[string]capture, n.count)
-	for address, is := range n.base {
+func (n *addressTable) merge() {
+	base := make(map[string]interest, n.count)
+	for address, in := range n.base {
 		if _, changed := n.changes[address]; !changed {
-			base[address] = is
+			base[address] = in
 		}
 	}
-	for address, is := range n.changes {
-		if is != free {
-			base[address] = is
+	for address, in := range n.changes {
+		if in != noInterest {
+			base[address] = in
 		}
 	}
 	n.base, n.changes = base, nil
 }
 
-// change is a change of the table, put together from one or more Leases.
-type change struct {
+// tableUpdate is an update of the address table, assembled from one or more LeaseUpdate messages.
+type tableUpdate struct {
 	epoch  uint64
 	since  uint64
 	full   bool
 	add    []string
-	kept   []string
+	queues []string
 	del    []string
 	policy []byte
 	slots  []uint32
 }
 
-// gather adds a Lease to what the ones before it have begun. It tells whether the change is whole.
-func (c *change) gather(begun bool, m *pb.LeaseUpdate) (whole bool, err error) {
-	if begun && (c.epoch != m.Epoch || c.full != m.Full || c.since != m.Since) {
-		return false, fmt.Errorf("a change to epoch %d goes on as one to %d", c.epoch, m.Epoch)
+// collect adds a message to the update and reports whether the update is complete. continued is true for all but the
+// first message.
+func (c *tableUpdate) collect(continued bool, m *pb.LeaseUpdate) (complete bool, err error) {
+	if continued && (c.epoch != m.Epoch || c.full != m.Full || c.since != m.Since) {
+		return false, fmt.Errorf("an update to epoch %d continued as one to epoch %d", c.epoch, m.Epoch)
 	}
 	c.epoch, c.full, c.since = m.Epoch, m.Full, m.Since
 	c.add = append(c.add, m.Add...)
-	c.kept = append(c.kept, m.Queues...)
+	c.queues = append(c.queues, m.Queues...)
 	c.del = append(c.del, m.Remove...)
 	if len(m.Policy) > 0 {
 		c.policy = m.Policy
 	}
 	if len(m.Slots) > 0 {
 		if len(m.Slots) != rpc.Slots {
-			return false, fmt.Errorf("%d slots", len(m.Slots))
+			return false, fmt.Errorf("the shard map has %d slots", len(m.Slots))
 		}
 		c.slots = m.Slots
 	}
 	return !m.More, nil
 }
 
-// apply makes the table after a change.
-func (c *change) apply(t *table, shardOf func(uint32) *shard) (*table, error) {
-	var n *table
+// apply returns the table that results from the update.
+func (c *tableUpdate) apply(t *addressTable, shardOf func(uint32) *shard) (*addressTable, error) {
+	var n *addressTable
 	switch {
 	case c.epoch < t.epoch:
-		return nil, fmt.Errorf("epoch %d after %d", c.epoch, t.epoch)
+		return nil, fmt.Errorf("received epoch %d after epoch %d", c.epoch, t.epoch)
 	case c.full:
-		n = t.full(c)
+		n = t.withSnapshot(c)
 	case c.since != t.epoch:
-		return nil, fmt.Errorf("a change of epoch %d came at %d", c.since, t.epoch)
+		return nil, fmt.Errorf("received changes since epoch %d at epoch %d", c.since, t.epoch)
 	default:
-		n = t.with(c)
+		n = t.withDelta(c)
 	}
 	if len(c.policy) > 0 {
 		p, err := model.DecodePolicy(c.policy)
@@ -189,7 +194,7 @@ func (c *change) apply(t *table, shardOf func(uint32) *shard) (*table, error) {
 		shards := new([rpc.Slots]*shard)
 		for i, id := range c.slots {
 			if id < 1 || id > rpc.Slots {
-				return nil, fmt.Errorf("slot %d is in shard %d", i, id)
+				return nil, fmt.Errorf("slot %d maps to invalid shard %d", i, id)
 			}
 			shards[i] = shardOf(id)
 		}

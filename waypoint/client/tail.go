@@ -7,193 +7,195 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// fetched is what follows the beginning of a large delivery: it is asked for as the consumer reads it, and as there is room. What is asked for counts as held
-// from then on. It is guarded by its subscription's lock.
-type fetched struct {
-	delivery *delivery
-	size     uint64
-	parts    [][]byte
-	read     uint64 // by the consumer
-	got      uint64
-	asked    uint64 // more than got: the leader owes it
-	dry      bool   // the consumer has read all that was there, and is to be told of more
-	gone     bool   // there will be no more
-	more     func()
+// deliveryTail is the store.DeliveryTail of a large delivery. It fetches chunks from the leader as the consumer reads
+// and as memory allows. A chunk counts against the delivery memory from the moment it is requested. The subscription's
+// lock guards all fields.
+type deliveryTail struct {
+	delivery      *delivery
+	size          uint64
+	chunks        [][]byte
+	read          uint64 // bytes read by the consumer
+	received      uint64
+	requested     uint64 // above received while a fetch is outstanding
+	readerWaiting bool   // the consumer has read everything buffered and waits for onReadable
+	closed        bool
+	onReadable    func()
 }
 
-// starves tells whether its consumer has had all that there is and waits for memory that others hold.
-func (f *fetched) starves() bool {
-	return !f.gone && f.dry && f.asked == f.got && f.read == f.got && f.got < f.size
+// starved reports whether the consumer has read everything and waits for memory that other links hold.
+func (f *deliveryTail) starved() bool {
+	return !f.closed && f.readerWaiting && f.requested == f.received && f.read == f.received && f.received < f.size
 }
 
-// leastFetch is what a link gets at a time while memory is scarce.
-const leastFetch = 64 << 10
+// minFetch is the chunk size while memory is scarce.
+const minFetch = 64 << 10
 
-// Read reads on (Rest).
-func (f *fetched) Read(b []byte) (n int, err error) {
+// Read implements store.Tail.
+func (f *deliveryTail) Read(b []byte) (n int, err error) {
 	s := f.delivery.sub
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if f.gone {
-		return 0, errGone
+	if f.closed {
+		return 0, errTailClosed
 	}
-	for n < len(b) && len(f.parts) > 0 {
-		k := copy(b[n:], f.parts[0])
+	for n < len(b) && len(f.chunks) > 0 {
+		k := copy(b[n:], f.chunks[0])
 		n += k
-		if f.parts[0] = f.parts[0][k:]; len(f.parts[0]) == 0 {
-			f.parts[0] = nil
-			f.parts = f.parts[1:]
+		if f.chunks[0] = f.chunks[0][k:]; len(f.chunks[0]) == 0 {
+			f.chunks[0] = nil
+			f.chunks = f.chunks[1:]
 		}
 	}
 	f.read += uint64(n)
 	if f.read == f.size {
 		return n, io.EOF
 	}
-	f.dry = n < len(b)
-	if f.wants(s.agent) > 0 {
+	f.readerWaiting = n < len(b)
+	if f.nextFetchSize(s.client) > 0 {
 		s.shard.markDirty(s)
 	}
 	return n, nil
 }
 
-// Written takes off the books what was read and is out of the consumer's memory (StoredRest).
-func (f *fetched) Written(n int) {
+// Written implements store.DeliveryTail.
+func (f *deliveryTail) Written(n int) {
 	s := f.delivery.sub
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.free(int64(n))
 }
 
-// OnReadable sets what is called when there is more (Rest).
-func (f *fetched) OnReadable(more func()) {
+// OnReadable implements store.Tail.
+func (f *deliveryTail) OnReadable(more func()) {
 	s := f.delivery.sub
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	f.more = more
+	f.onReadable = more
 }
 
-// Close lets go of what was not read (Rest).
-func (f *fetched) Close() {
+// Close implements store.Tail.
+func (f *deliveryTail) Close() {
 	s := f.delivery.sub
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	f.end()
 }
 
-// end is the end of it, whoever wants it. If the consumer waits for more he is told.
-func (f *fetched) end() {
-	if f.gone {
+// end releases the tail's memory and wakes a waiting consumer, whose next Read fails.
+func (f *deliveryTail) end() {
+	if f.closed {
 		return
 	}
-	f.gone = true
+	f.closed = true
 	s := f.delivery.sub
-	f.forgetAsked()
-	if n := f.got - f.read; n > 0 {
+	f.cancelFetch()
+	if n := f.received - f.read; n > 0 {
 		s.free(int64(n))
 	}
-	f.parts = nil
-	f.tell()
+	f.chunks = nil
+	f.wakeReader()
 }
 
-// tell has the consumer read on, if he waits.
-func (f *fetched) tell() {
-	if s := f.delivery.sub; f.dry && f.more != nil {
-		f.dry = false
-		s.owed.more = append(s.owed.more, f.more)
+// wakeReader schedules the onReadable callback if the consumer waits for it.
+func (f *deliveryTail) wakeReader() {
+	if s := f.delivery.sub; f.readerWaiting && f.onReadable != nil {
+		f.readerWaiting = false
+		s.pending.readable = append(s.pending.readable, f.onReadable)
 		s.shard.markReady(s)
 	}
 }
 
-// forgetAsked: what was asked for does not come any more.
-func (f *fetched) forgetAsked() {
-	if n := f.asked - f.got; n > 0 {
-		f.asked = f.got
-		f.delivery.sub.agent.held.give(int64(n))
+// cancelFetch releases the memory reserved for an outstanding fetch.
+func (f *deliveryTail) cancelFetch() {
+	if n := f.requested - f.received; n > 0 {
+		f.requested = f.received
+		f.delivery.sub.client.memory.release(int64(n))
 	}
 }
 
-// wants is how much is to be asked for now: when half of what there is room for is read, and one piece after the other.
-func (f *fetched) wants(a *Client) uint64 {
-	ahead := f.got - f.read
-	most := uint64(rpc.MaxFetchBytes)
-	if a.held.scarce() {
-		most = leastFetch
+// nextFetchSize returns the number of bytes to request now. One fetch is outstanding at a time, and the next starts
+// when the buffer is half empty.
+func (f *deliveryTail) nextFetchSize(c *Client) uint64 {
+	ahead := f.received - f.read
+	limit := uint64(rpc.MaxFetchBytes)
+	if c.memory.scarce() {
+		limit = minFetch
 	}
-	if f.gone || f.asked > f.got || ahead > most/2 {
+	if f.closed || f.requested > f.received || ahead > limit/2 {
 		return 0
 	}
-	return min(most-ahead, f.size-f.got)
+	return min(limit-ahead, f.size-f.received)
 }
 
-// fetch asks for more of the deliveries that are being read. The lock is held.
-func (s *Subscription) fetch(session *rpc.Session) {
-	left := s.large[:0]
-	for _, f := range s.large {
-		if f.gone || f.got == f.size {
+// fetchTails requests the next chunk of each tail that is being read. The caller holds s.mu.
+func (s *subscription) fetchTails(session *rpc.Session) {
+	left := s.tails[:0]
+	for _, f := range s.tails {
+		if f.closed || f.received == f.size {
 			continue
 		}
 		left = append(left, f)
-		n := f.wants(s.agent)
+		n := f.nextFetchSize(s.client)
 		switch {
-		case n == 0 || !f.dry && f.read == 0: // or nobody reads it yet
-		case s.agent.held.full():
-			s.shard.starve(s)
+		case n == 0 || !f.readerWaiting && f.read == 0: // nothing to fetch, or the consumer has not started reading
+		case s.client.memory.full():
+			s.shard.awaitMemory(s)
 		default:
-			f.asked = f.got + n
-			s.agent.held.take(int64(n))
-			session.Send(&pb.FetchTail{Sub: s.link.sub, Gen: s.link.gen, Seq: f.delivery.seq, Offset: f.got, Bytes: n})
+			f.requested = f.received + n
+			s.client.memory.acquire(int64(n))
+			session.Send(&pb.FetchTail{Sub: s.link.sub, Gen: s.link.gen, Seq: f.delivery.seq, Offset: f.received, Bytes: n})
 		}
 	}
-	clear(s.large[len(left):])
-	s.large = left
+	clear(s.tails[len(left):])
+	s.tails = left
 }
 
-// refetch has what was asked for asked for again, in a new session. The lock is held.
-func (s *Subscription) refetch() {
-	for _, f := range s.large {
-		f.forgetAsked()
+// cancelFetches forgets the outstanding fetches, so that a new session repeats them. The caller holds s.mu.
+func (s *subscription) cancelFetches() {
+	for _, f := range s.tails {
+		f.cancelFetch()
 	}
 }
 
-// piece takes a piece from the leader.
-func (s *Subscription) piece(session *rpc.Session, m *rpc.TailChunk) {
+// handleTailChunk buffers a chunk from the leader.
+func (s *subscription) handleTailChunk(session *rpc.Session, m *rpc.TailChunk) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.in != session {
+	if s.session != session {
 		return
 	}
-	for _, f := range s.large {
-		if f.delivery.seq != m.Seq || f.gone || f.asked <= f.got {
+	for _, f := range s.tails {
+		if f.delivery.seq != m.Seq || f.closed || f.requested <= f.received {
 			continue
 		}
 		n := uint64(len(m.Payload))
 		switch {
 		case m.Gone:
 			f.end()
-		case m.Offset != f.got || n == 0 || n > f.asked-f.got:
-			s.agent.log.Error("a piece of a message that was not asked for", "subscription", s.info.Name, "position", m.Seq, "offset", m.Offset, "bytes", n)
+		case m.Offset != f.received || n == 0 || n > f.requested-f.received:
+			s.client.log.Error("received a message chunk that was not requested", "subscription", s.info.Name, "position", m.Seq, "offset", m.Offset, "bytes", n)
 			f.end()
 		default:
-			f.parts = append(f.parts, m.Payload)
-			f.got += n
+			f.chunks = append(f.chunks, m.Payload)
+			f.received += n
 			s.bytes += int64(n)
-			f.tell()
+			f.wakeReader()
 			s.shard.markDirty(s)
 		}
 		return
 	}
 }
 
-// starve has a link look again when there is room for what it wants to fetch. Called with the subscription's lock.
-func (s *shard) starve(sub *Subscription) {
+// awaitMemory registers a link to be rescheduled when delivery memory is available. The caller holds sub.mu.
+func (s *shard) awaitMemory(sub *subscription) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.starved = append(s.starved, sub)
 }
 
-// feedStarved does so. The lock is held.
-func (s *shard) feedStarved() {
-	if len(s.starved) == 0 || s.agent.held.full() {
+// wakeStarved reschedules the links that awaitMemory registered, if there is memory. The caller holds s.mu.
+func (s *shard) wakeStarved() {
+	if len(s.starved) == 0 || s.client.memory.full() {
 		return
 	}
 	for _, sub := range s.starved {

@@ -51,7 +51,7 @@ func TestLargeDelivery(t *testing.T) {
 		if len(list) != 2 || list[0].TailSize != uint64(len(all)) || list[1].Tail != nil {
 			t.Fatalf("%+v", list)
 		}
-		if n := w.agent.held.bytes.Load(); n != 0 {
+		if n := w.client.memory.bytes.Load(); n != 0 {
 			t.Errorf("%d bytes are held before anybody reads", n)
 		}
 		d, told := list[0], 0
@@ -60,7 +60,7 @@ func TestLargeDelivery(t *testing.T) {
 			t.Fatalf("%d bytes, %v", len(b), err)
 		}
 		synctest.Wait()
-		if n := w.agent.held.bytes.Load(); n != rpc.MaxFetchBytes || told == 0 {
+		if n := w.client.memory.bytes.Load(); n != rpc.MaxFetchBytes || told == 0 {
 			t.Errorf("%d bytes are held, told %d times", n, told)
 		}
 		var got []byte
@@ -73,7 +73,7 @@ func TestLargeDelivery(t *testing.T) {
 			var b []byte
 			b, err = drink(d, 700000)
 			got = append(got, b...)
-			if n := w.agent.held.bytes.Load(); n > rpc.MaxFetchBytes+rpc.MaxPartBytes {
+			if n := w.client.memory.bytes.Load(); n > rpc.MaxFetchBytes+rpc.MaxPartBytes {
 				t.Errorf("%d bytes are held", n)
 			}
 		}
@@ -83,7 +83,7 @@ func TestLargeDelivery(t *testing.T) {
 		d.Tail.Close()
 		accept(s, list...)
 		synctest.Wait()
-		if n := w.agent.held.bytes.Load(); n != 0 || s.bytes != 0 || len(w.shard.cursor(100).confirmed) != 2 {
+		if n := w.client.memory.bytes.Load(); n != 0 || s.bytes != 0 || len(w.shard.cursor(100).confirmed) != 2 {
 			t.Errorf("%d bytes are held, %d of the link, %d confirmed", n, s.bytes, len(w.shard.cursor(100).confirmed))
 		}
 	})
@@ -91,8 +91,8 @@ func TestLargeDelivery(t *testing.T) {
 
 // Whatever ends a large delivery in the middle, its memory is free, and who waits for more hears of it.
 func TestLargeDeliveryEnds(t *testing.T) {
-	for name, end := range map[string]func(w *world, s *Subscription, d store.Delivery){
-		"given up": func(w *world, _ *Subscription, _ store.Delivery) {
+	for name, end := range map[string]func(w *world, s *subscription, d store.Delivery){
+		"given up": func(w *world, _ *subscription, _ store.Delivery) {
 			w.shard.mu.Lock()
 			w.shard.parts.mute = false
 			delete(w.shard.parts.rests, 1)
@@ -100,11 +100,11 @@ func TestLargeDeliveryEnds(t *testing.T) {
 			w.shard.lead("c", 2)
 			pass(time.Second)
 		},
-		"an answer": func(_ *world, s *Subscription, d store.Delivery) { s.Outcome(d.Handle, amqp.Released{}) },
-		"closed":    func(_ *world, _ *Subscription, d store.Delivery) { d.Tail.Close() },
-		"detached":  func(_ *world, s *Subscription, _ store.Delivery) { s.Detach(store.DetachInfo{Abnormal: true}, nil) },
-		"removed": func(_ *world, s *Subscription, _ store.Delivery) {
-			s.ended(string(amqp.ErrCondResourceDeleted), "removed")
+		"an answer": func(_ *world, s *subscription, d store.Delivery) { s.Outcome(d.Handle, amqp.Released{}) },
+		"closed":    func(_ *world, _ *subscription, d store.Delivery) { d.Tail.Close() },
+		"detached":  func(_ *world, s *subscription, _ store.Delivery) { s.Detach(store.DetachInfo{Abnormal: true}, nil) },
+		"removed": func(_ *world, s *subscription, _ store.Delivery) {
+			s.handleEnded(string(amqp.ErrCondResourceDeleted), "removed")
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -133,10 +133,10 @@ func TestLargeDeliveryEnds(t *testing.T) {
 				if here := name != "detached" && name != "removed"; here != (told > before) {
 					t.Errorf("told %d times", told-before)
 				}
-				if _, err := drink(d, 1); !errors.Is(err, errGone) {
+				if _, err := drink(d, 1); !errors.Is(err, errTailClosed) {
 					t.Error(err)
 				}
-				if n := w.agent.held.bytes.Load(); n != 0 {
+				if n := w.client.memory.bytes.Load(); n != 0 {
 					t.Errorf("%d bytes are held", n)
 				}
 			})
@@ -146,7 +146,7 @@ func TestLargeDeliveryEnds(t *testing.T) {
 
 // While memory is used up by links that take nothing, others wait, and go on when there is room.
 func TestG07FetchesAreBounded(t *testing.T) {
-	run(t, Config{HeldBytes: 2 << 20, HeldTotal: 2 << 20}, func(t *testing.T, w *world) {
+	run(t, Config{LinkDeliveryBytes: 2 << 20, DeliveryBytes: 2 << 20}, func(t *testing.T, w *world) {
 		w.led()
 		s, c := w.subscribe(request())
 		all := pattern(3 << 20)
@@ -163,7 +163,7 @@ func TestG07FetchesAreBounded(t *testing.T) {
 			_, _ = drink(d, 1)
 		}
 		synctest.Wait()
-		if n := w.agent.held.bytes.Load(); n < 2<<20 || n > 3<<20 {
+		if n := w.client.memory.bytes.Load(); n < 2<<20 || n > 3<<20 {
 			t.Errorf("%d bytes are held", n)
 		}
 		for i, d := range list {
@@ -186,7 +186,7 @@ func TestG07FetchesAreBounded(t *testing.T) {
 
 // Who has read all that there is of a large message and waits for memory that others hold is not to blame for what it holds besides.
 func TestG07WhoIsKeptWaitingIsNotEnded(t *testing.T) {
-	run(t, Config{HeldBytes: rpc.MaxFetchBytes, HeldTotal: rpc.MaxFetchBytes}, func(t *testing.T, w *world) {
+	run(t, Config{LinkDeliveryBytes: rpc.MaxFetchBytes, DeliveryBytes: rpc.MaxFetchBytes}, func(t *testing.T, w *world) {
 		w.led()
 		w.holds(2, pattern(3<<20))
 		waits, waiting := w.subscribe(request())
@@ -203,7 +203,7 @@ func TestG07WhoIsKeptWaitingIsNotEnded(t *testing.T) {
 		d.Tail.OnReadable(func() {})
 		_, _ = d.Tail.Read(b)
 		synctest.Wait()
-		if !w.agent.held.full() {
+		if !w.client.memory.full() {
 			t.Fatal("there is memory left")
 		}
 		var told atomic.Bool

@@ -15,7 +15,7 @@ func TestAttachTimesOutWithoutShardLeader(t *testing.T) {
 			keepsNotify(t, func(t *testing.T, w *world) {
 				_, c := w.subscribe(req)
 				want(t, c.take(), "refused amqp:internal-error")
-				if n := w.agent.Status().Shards[0].Links; n != 0 {
+				if n := w.client.Status().Shards[0].Links; n != 0 {
 					t.Errorf("%d links are left", n)
 				}
 				if !req.Queue {
@@ -35,13 +35,13 @@ func TestDrainCompletesWithoutShardLeader(t *testing.T) {
 		c.allow(s, 10, true)
 		pass(time.Second)
 		want(t, c.take()) // it may be a leader change
-		pass(w.agent.cfg.WaitForLeader)
+		pass(w.client.cfg.LeaderTimeout)
 		want(t, c.take(), "drained")
 		c.allow(s, 10, true)
 		want(t, c.take(), "drained")
 
 		// The link outlives the attach timeout, and the next leader does not use the drained credit.
-		pass(w.agent.cfg.OpenTimeout)
+		pass(w.client.cfg.OpenTimeout)
 		w.shard.fill(100, 2)
 		w.shard.lead("c", 2)
 		pass(5 * time.Second)

@@ -13,93 +13,96 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// upload is a large publish on its way. Its rest goes to the shard ahead, in parts, as its publisher sends it; when all of it is kept the beginning takes the
-// lane like any other publish. Until then it has no number, so that what becomes of it is always known: it is not kept.
+// upload is a large publish whose tail is being sent to the shard, in parts, as the publisher supplies it. Once all
+// parts are committed, its head enters the publish stream like any other publish. Until then it has no sequence number,
+// so a failure always means that the message is not stored.
 //
-// It is guarded by its shard's lock. Only the shard's goroutine reads, and lets go of it, without that.
+// The shard's lock guards all fields. Only the shard's goroutine reads and closes the tail, without the lock.
 type upload struct {
 	entry
-	from  store.Tail
-	lane  uint64        // that its number is of; 0: no leader has heard of it
-	parts []*uploadPart // read, and not known to be kept
-	sent  int           // of these, how many went to the present leader
-	kept  uint64        // bytes before the first of them
-	size  uint64        // bytes read
-	idle  bool          // there is nothing to read until from says so
-	whole bool          // all is read
-	over  bool
-	moved time.Time // when the leader kept something, or was sent something and had kept all before
+	tail         store.Tail
+	stream       uint64        // the stream in which its ID was assigned; 0 until a part is sent
+	parts        []*uploadPart // read and not yet committed
+	sent         int           // how many parts the current leader has been sent
+	committed    uint64        // bytes committed, which precede parts
+	size         uint64        // bytes read
+	idle         bool          // waiting for the tail's OnReadable callback
+	eof          bool          // the tail has been read to its end
+	ended        bool
+	lastProgress time.Time // the last commit, or the last send with nothing outstanding
 }
 
-// uploadPart is a part that is read. A closed one gets no more.
+// uploadPart is a buffered piece of a tail. A closed part takes no more bytes and can be sent.
 type uploadPart struct {
-	at     uint64
+	offset uint64
 	n      int
 	closed bool
 	b      *[rpc.MaxPartBytes]byte
 }
 
 const (
-	// uploadParts is how many parts of one upload may wait to be kept.
-	uploadParts = 8
-	// leastPart is what a part of a slow publisher has at least: each costs the shard an entry. While memory is scarce it may have less.
-	leastPart = 64 << 10
+	// maxUploadParts bounds the uncommitted parts of one upload.
+	maxUploadParts = 8
+	// minPartBytes is the smallest part sent for a slow publisher, because each part costs a log entry. It does not
+	// apply while memory is scarce.
+	minPartBytes = 64 << 10
 )
 
-// newUpload makes an upload of a publish.
+// newUpload returns the upload for a publish with a tail.
 func (s *shard) newUpload(p *store.Publish) *upload {
-	u := &upload{entry: newEntry(p), from: p.Tail}
+	u := &upload{entry: newEntry(p), tail: p.Tail}
 	p.Tail.OnReadable(func() {
 		s.mu.Lock()
 		u.idle = false
 		s.mu.Unlock()
-		s.kick()
+		s.wakeUp()
 	})
 	return u
 }
 
-// begin takes an upload in. The lock is held.
-func (s *shard) begin(u *upload) {
+// addUpload registers an upload. The caller holds s.mu.
+func (s *shard) addUpload(u *upload) {
 	s.uploads = append(s.uploads, u)
-	s.beginnings += u.bytes()
+	s.uploadHeadBytes += u.bytes()
 }
 
-// tendUploads says which uploads the shard may drop, gives those up that no leader takes, and says when it is to be called again. It goes before all else
-// that a turn sends. The lock is held.
-func (s *shard) tendUploads(session *rpc.Session, now time.Time) (next time.Time) {
+// expireUploads rejects the uploads that have waited too long for a leader, sends the list of active uploads if it has
+// shrunk, and returns the next deadline. It must precede everything else that a step sends. The caller holds s.mu.
+func (s *shard) expireUploads(session *rpc.Session, now time.Time) (next time.Time) {
 	for _, u := range slices.Clone(s.uploads) {
-		since, patience := u.moved, s.agent.cfg.UnknownAfter
+		since, timeout := u.lastProgress, s.client.cfg.PublishTimeout
 		switch {
 		case session != nil && u.sent == 0:
-			continue // its publisher is waited for, or memory
-		case u.lane == 0:
-			since, patience = u.since, s.agent.cfg.WaitForLeader
+			continue // waiting for its publisher or for memory, not for the leader
+		case u.stream == 0:
+			since, timeout = u.since, s.client.cfg.LeaderTimeout
 		}
-		if session == nil && s.lost.After(since) {
-			since = s.lost
+		if session == nil && s.disconnectedAt.After(since) {
+			since = s.disconnectedAt
 		}
-		if at := since.Add(patience); !at.After(now) {
-			s.refuseUpload(u)
+		if at := since.Add(timeout); !at.After(now) {
+			s.rejectUpload(u)
 		} else if next.IsZero() || at.Before(next) {
 			next = at
 		}
 	}
-	if session != nil && s.lane.owesUploads {
-		s.lane.owesUploads = false
-		session.Send(&pb.ActiveUploads{Uploads: s.liveUploads()})
+	if session != nil && s.stream.uploadsChanged {
+		s.stream.uploadsChanged = false
+		session.Send(&pb.ActiveUploads{Uploads: s.activeUploads()})
 	}
 	return next
 }
 
-// liveUploads are those that the lane still needs: of a publish that was sent it is the leader that says when it is done.
-func (s *shard) liveUploads() (live []uint64) {
+// activeUploads returns the IDs of the uploads that the shard must retain: the unfinished ones, and those of unanswered
+// publishes.
+func (s *shard) activeUploads() (live []uint64) {
 	for _, u := range s.uploads {
-		if u.lane != 0 {
+		if u.stream != 0 {
 			live = append(live, u.upload)
 		}
 	}
-	for i := range s.lane.len() {
-		if id := s.lane.at(i).upload; id != 0 {
+	for i := range s.stream.len() {
+		if id := s.stream.at(i).upload; id != 0 {
 			live = append(live, id)
 		}
 	}
@@ -107,15 +110,15 @@ func (s *shard) liveUploads() (live []uint64) {
 	return live
 }
 
-// carry takes all uploads on by a part at most, and lets go of those that are over. It returns whether there is more to be done at once. The lock is not held:
-// who is read takes locks of his own.
-func (s *shard) carry(session *rpc.Session) (more bool) {
+// pumpUploads releases ended uploads and advances each other upload by at most one part. It reports whether more work
+// is ready. The caller must not hold s.mu, because reading a tail takes connection locks.
+func (s *shard) pumpUploads(session *rpc.Session) (more bool) {
 	s.mu.Lock()
-	list, over := slices.Clone(s.uploads), s.over
-	s.over = nil
+	list, ended := slices.Clone(s.uploads), s.endedUploads
+	s.endedUploads = nil
 	s.mu.Unlock()
-	for _, u := range over {
-		u.letGo(&s.agent.parts)
+	for _, u := range ended {
+		u.release(&s.client.uploadBudget)
 	}
 	if session == nil {
 		return false
@@ -123,7 +126,7 @@ func (s *shard) carry(session *rpc.Session) (more bool) {
 	for _, u := range list {
 		more = s.read(u) || more
 		s.mu.Lock()
-		if s.session == session && !u.over {
+		if s.session == session && !u.ended {
 			more = s.sendParts(u, session) || more
 		}
 		s.mu.Unlock()
@@ -131,20 +134,21 @@ func (s *shard) carry(session *rpc.Session) (more bool) {
 	return more
 }
 
-// read reads on in the part that is open, or a new one if there is room. It returns whether there may be more to read.
+// read reads from the tail into the open part, or into a new one if the budget allows. It reports whether more may be
+// readable.
 func (s *shard) read(u *upload) (more bool) {
 	s.mu.Lock()
-	p := u.open(&s.agent.parts)
+	p := u.openPart(&s.client.uploadBudget)
 	if p == nil {
 		s.mu.Unlock()
 		return false
 	}
-	u.idle = true // until from says otherwise, which it may do at once
+	u.idle = true // set first, because OnReadable may fire during Read
 	s.mu.Unlock()
-	n, err := u.from.Read(p.b[p.n:])
+	n, err := u.tail.Read(p.b[p.n:])
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if u.over {
+	if u.ended {
 		return false
 	}
 	p.n += n
@@ -154,155 +158,157 @@ func (s *shard) read(u *upload) (more bool) {
 	}
 	if p.n == 0 {
 		u.parts = u.parts[:len(u.parts)-1]
-		p.free(&s.agent.parts)
+		p.free(&s.client.uploadBudget)
 	}
 	switch {
 	case errors.Is(err, io.EOF):
-		u.whole = true
-	case err != nil: // its publisher has aborted it, and waits for no answer
-		s.endUpload(u)
+		u.eof = true
+	case err != nil: // the publisher aborted the message and expects no result
+		s.abortUpload(u)
 		return false
 	}
 	return !u.idle
 }
 
-// open is the part that is to be read into; nil if there is nothing to read, or no room.
-func (u *upload) open(budget *partBudget) *uploadPart {
-	if u.idle || u.whole || u.over {
+// openPart returns the part to read into, or nil if there is nothing to read or no memory.
+func (u *upload) openPart(budget *uploadBudget) *uploadPart {
+	if u.idle || u.eof || u.ended {
 		return nil
 	}
 	n := len(u.parts)
 	if n > 0 && !u.parts[n-1].closed {
 		return u.parts[n-1]
 	}
-	if n >= uploadParts || n > 0 && budget.scarce() || !budget.take() {
+	if n >= maxUploadParts || n > 0 && budget.scarce() || !budget.acquire() {
 		return nil
 	}
-	p := &uploadPart{at: u.size, b: partBuffers.Get().(*[rpc.MaxPartBytes]byte)}
+	p := &uploadPart{offset: u.size, b: partBuffers.Get().(*[rpc.MaxPartBytes]byte)}
 	u.parts = append(u.parts, p)
 	return p
 }
 
-func (p *uploadPart) free(budget *partBudget) {
+func (p *uploadPart) free(budget *uploadBudget) {
 	partBuffers.Put(p.b)
 	p.b = nil
-	budget.give(1)
+	budget.release(1)
 }
 
-// sendParts sends what is read, and puts the publish into the lane when all is kept. It returns whether it did that. The lock is held.
-func (s *shard) sendParts(u *upload, session *rpc.Session) (kept bool) {
+// sendParts sends the closed parts. Once all are committed, it moves the publish to the stream and returns true. The
+// caller holds s.mu.
+func (s *shard) sendParts(u *upload, session *rpc.Session) (done bool) {
 	if n := len(u.parts); n > 0 {
 		p := u.parts[n-1]
-		alone := n == 1 && (p.n >= leastPart || s.agent.parts.scarce())
-		p.closed = p.closed || p.n == len(p.b) || u.whole || alone
+		flush := n == 1 && (p.n >= minPartBytes || s.client.uploadBudget.scarce())
+		p.closed = p.closed || p.n == len(p.b) || u.eof || flush
 	}
 	for u.sent < len(u.parts) && u.parts[u.sent].closed {
-		if u.lane == 0 {
-			s.lane.uploads++
-			u.lane, u.upload = s.lane.id, s.lane.uploads
+		if u.stream == 0 {
+			s.stream.lastUpload++
+			u.stream, u.upload = s.stream.id, s.stream.lastUpload
 		}
 		if u.sent == 0 {
-			u.moved = time.Now()
+			u.lastProgress = time.Now()
 		}
 		p := u.parts[u.sent]
-		session.Send(&rpc.UploadPart{Upload: u.upload, Offset: p.at, Address: u.address, Payload: p.b[:p.n]})
+		session.Send(&rpc.UploadPart{Upload: u.upload, Offset: p.offset, Address: u.address, Payload: p.b[:p.n]})
 		u.sent++
 	}
-	if !u.whole || len(u.parts) > 0 {
+	if !u.eof || len(u.parts) > 0 {
 		return false
 	}
 	s.removeUpload(u)
-	u.rest, u.since = u.size, time.Now()
-	s.lane.put(u.entry)
+	u.tailSize, u.since = u.size, time.Now()
+	s.stream.push(u.entry)
 	return true
 }
 
-// stored takes the leader's word that parts are kept, or that none of them will be.
-func (s *shard) stored(session *rpc.Session, m *pb.UploadAck) error {
+// handleUploadAck releases the committed parts of an upload, or rejects it if the leader has refused it.
+func (s *shard) handleUploadAck(session *rpc.Session, m *pb.UploadAck) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.session != session {
 		return nil
 	}
-	i := slices.IndexFunc(s.uploads, func(u *upload) bool { return u.lane != 0 && u.upload == m.Upload })
+	i := slices.IndexFunc(s.uploads, func(u *upload) bool { return u.stream != 0 && u.upload == m.Upload })
 	if i < 0 {
-		return nil // given up meanwhile
+		return nil // the upload has ended meanwhile
 	}
 	u := s.uploads[i]
 	if m.Refusal != nil {
-		s.lane.out = append(s.lane.out, answered{u.receipt, store.Result{Kind: store.Rejected, Err: refusalError(s.id, m.Refusal)}, model.Reason(m.Refusal.Reason)})
-		s.endUpload(u)
+		s.stream.results = append(s.stream.results, completion{u.receipt, store.Result{Kind: store.Rejected, Err: refusalError(s.id, m.Refusal)}, model.Reason(m.Refusal.Reason)})
+		s.abortUpload(u)
 		return nil
 	}
-	for u.sent > 0 && u.parts[0].at+uint64(u.parts[0].n) <= m.Through {
+	for u.sent > 0 && u.parts[0].offset+uint64(u.parts[0].n) <= m.Through {
 		p := u.parts[0]
-		u.kept = p.at + uint64(p.n)
+		u.committed = p.offset + uint64(p.n)
 		u.parts = slices.Delete(u.parts, 0, 1)
 		u.sent--
-		u.moved = time.Now()
-		p.free(&s.agent.parts)
+		u.lastProgress = time.Now()
+		p.free(&s.client.uploadBudget)
 	}
-	if m.Through > u.kept {
-		return fmt.Errorf("shard %d has kept %d bytes of upload %d, of which it was sent %d", s.id, m.Through, m.Upload, u.kept)
+	if m.Through > u.committed {
+		return fmt.Errorf("shard %d acknowledged %d bytes of upload %d, but only %d were sent", s.id, m.Through, m.Upload, u.committed)
 	}
 	return nil
 }
 
-// reopenUploads goes on with the uploads in a new session: from the first part that is not known to be kept, or, if their lane is forgotten, from the beginning. Those
-// that are not in memory any more from there are refused. The lock is held.
-func (s *shard) reopenUploads() {
+// resumeUploads continues the uploads in a new session, from their first uncommitted part. If the stream has expired,
+// an upload restarts if all its bytes are still in memory, and is rejected otherwise. The caller holds s.mu.
+func (s *shard) resumeUploads() {
 	for _, u := range slices.Clone(s.uploads) {
-		u.sent, u.moved = 0, time.Now()
+		u.sent, u.lastProgress = 0, time.Now()
 		switch {
-		case u.lane == 0 || u.lane == s.lane.id:
-		case u.kept == 0:
-			u.lane, u.upload = 0, 0
+		case u.stream == 0 || u.stream == s.stream.id:
+		case u.committed == 0:
+			u.stream, u.upload = 0, 0
 		default:
-			s.refuseUpload(u)
+			s.rejectUpload(u)
 		}
 	}
-	s.lane.owesUploads = s.lane.uploads > 0
+	s.stream.uploadsChanged = s.stream.lastUpload > 0
 }
 
-// refuseUpload refuses what can't be kept. The lock is held.
-func (s *shard) refuseUpload(u *upload) {
-	s.lane.out = append(s.lane.out, answered{u.receipt, store.Result{Kind: store.Rejected, Err: localRefusal(s.id, model.ReasonNoQuorum, retryAfter)}, model.ReasonNoQuorum})
-	s.endUpload(u)
+// rejectUpload rejects an upload for lack of a leader. The caller holds s.mu.
+func (s *shard) rejectUpload(u *upload) {
+	s.stream.results = append(s.stream.results, completion{u.receipt, store.Result{Kind: store.Rejected, Err: localRefusal(s.id, model.ReasonNoQuorum, retryAfter)}, model.ReasonNoQuorum})
+	s.abortUpload(u)
 }
 
-// endUpload gives an upload up: the shard is told to drop it. The lock is held.
-func (s *shard) endUpload(u *upload) {
+// abortUpload ends an upload and has the shard discard its parts. The caller holds s.mu.
+func (s *shard) abortUpload(u *upload) {
 	s.removeUpload(u)
-	s.lane.owesUploads = s.lane.owesUploads || u.lane != 0 && u.lane == s.lane.id
-	s.kick()
+	s.stream.uploadsChanged = s.stream.uploadsChanged || u.stream != 0 && u.stream == s.stream.id
+	s.wakeUp()
 }
 
-// removeUpload takes an upload out. What it holds is let go of by the shard's goroutine, which may be reading. The lock is held.
+// removeUpload unregisters an upload. The shard's goroutine, which may be reading from it, releases it later. The
+// caller holds s.mu.
 func (s *shard) removeUpload(u *upload) {
 	s.uploads = slices.DeleteFunc(s.uploads, func(o *upload) bool { return o == u })
-	s.beginnings -= u.bytes()
-	u.over = true
-	s.over = append(s.over, u)
+	s.uploadHeadBytes -= u.bytes()
+	u.ended = true
+	s.endedUploads = append(s.endedUploads, u)
 }
 
-func (u *upload) letGo(budget *partBudget) {
+func (u *upload) release(budget *uploadBudget) {
 	for _, p := range u.parts {
 		p.free(budget)
 	}
 	u.parts = nil
-	u.from.Close()
+	u.tail.Close()
 }
 
-// refuseUploaded refuses what has no number and names an upload of a lane that is forgotten.
-func (l *lane) refuseUploaded() {
-	queue := l.queue[l.head:]
+// rejectUploaded rejects the unnumbered entries whose tails were uploaded in an expired stream.
+func (ps *publishStream) rejectUploaded() {
+	queue := ps.queue[ps.head:]
 	left := slices.DeleteFunc(queue, func(e entry) bool {
 		if e.upload == 0 {
 			return false
 		}
-		l.bytes -= e.bytes()
-		l.out = append(l.out, answered{e.receipt, store.Result{Kind: store.Rejected, Err: localRefusal(l.shard, model.ReasonNoQuorum, retryAfter)}, model.ReasonNoQuorum})
+		ps.bytes -= e.bytes()
+		ps.results = append(ps.results, completion{e.receipt, store.Result{Kind: store.Rejected, Err: localRefusal(ps.shard, model.ReasonNoQuorum, retryAfter)}, model.ReasonNoQuorum})
 		return true
 	})
-	l.queue = l.queue[:l.head+len(left)]
+	ps.queue = ps.queue[:ps.head+len(left)]
 }

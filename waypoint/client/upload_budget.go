@@ -8,37 +8,38 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// errGone ends a Rest of a delivery that is over.
-var errGone = errors.New("agent: the delivery is over")
+// errTailClosed is the read error of a tail whose delivery has ended.
+var errTailClosed = errors.New("the delivery has ended")
 
-// partBuffers are those of uploads.
+// partBuffers recycles the buffers of upload parts.
 var partBuffers = sync.Pool{New: func() any { return new([rpc.MaxPartBytes]byte) }}
 
-// partBudget bounds the memory of all uploads together, in parts. Those that get none wait, unread, and so do their publishers.
-type partBudget struct {
-	used   atomic.Int64
-	total  int64
-	wanted atomic.Bool // somebody was given none
-	opened func()      // there is room again; it must not block
+// uploadBudget bounds the memory of all uploads, in parts. An upload that gets no part is not read, which blocks its
+// publisher.
+type uploadBudget struct {
+	used        atomic.Int64
+	total       int64
+	wanted      atomic.Bool // an acquire has failed since the last onAvailable
+	onAvailable func()      // must not block
 }
 
-// scarce tells that an upload may have one part only.
-func (b *partBudget) scarce() bool { return b.used.Load() >= b.total/2 }
+// scarce reports whether each upload is limited to one part.
+func (b *uploadBudget) scarce() bool { return b.used.Load() >= b.total/2 }
 
-func (b *partBudget) take() bool {
+func (b *uploadBudget) acquire() bool {
 	if b.used.Add(1) <= b.total {
 		return true
 	}
 	b.wanted.Store(true)
-	b.give(1) // it may have been the last to be used, so that nobody else tells
+	b.release(1) // the other parts may have been released meanwhile, in which case this calls onAvailable
 	return false
 }
 
-func (b *partBudget) give(n int) {
+func (b *uploadBudget) release(n int) {
 	if n == 0 {
 		return
 	}
 	if after := b.used.Add(-int64(n)); after < b.total && b.wanted.Swap(false) {
-		b.opened()
+		b.onAvailable()
 	}
 }

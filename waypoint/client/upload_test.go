@@ -67,7 +67,7 @@ func (s *source) state() (read, closed int) {
 // large publishes a message that begins with its name, of which nothing more is there yet.
 func (w *world) large(r *receipts, name string) *source {
 	src := &source{}
-	w.agent.Publish(store.Publish{Address: "a", Payload: []byte(name), Tail: src, Receipt: &receipt{r, name}})
+	w.client.Publish(store.Publish{Address: "a", Payload: []byte(name), Tail: src, Receipt: &receipt{r, name}})
 	return src
 }
 
@@ -95,14 +95,14 @@ func (w *world) kept() []string {
 func (w *world) wantNoneHeld() {
 	w.t.Helper()
 	synctest.Wait()
-	if n, k := w.agent.parts.used.Load(), w.shard.uploadCount(); n != 0 || k != 0 {
+	if n, k := w.client.uploadBudget.used.Load(), w.shard.uploadCount(); n != 0 || k != 0 {
 		w.t.Errorf("%d parts are in memory, and %d uploads at the shard", n, k)
 	}
-	s := w.agent.shardOf(1)
+	s := w.client.shardOf(1)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if len(s.uploads) != 0 || len(s.over) != 0 || s.lane.bytes != 0 {
-		w.t.Errorf("%d uploads, %d of them over, %d bytes", len(s.uploads), len(s.over), s.lane.bytes)
+	if len(s.uploads) != 0 || len(s.endedUploads) != 0 || s.stream.bytes != 0 {
+		w.t.Errorf("%d uploads, %d of them over, %d bytes", len(s.uploads), len(s.endedUploads), s.stream.bytes)
 	}
 }
 
@@ -290,7 +290,7 @@ func TestLargePublishInALaneThatIsForgotten(t *testing.T) {
 		half.put(pattern(1<<20), nil)
 		pass(time.Second)
 		late := &source{}
-		w.agent.Publish(store.Publish{Address: "late", Payload: []byte("late"), Tail: late, Receipt: &receipt{r, "late"}})
+		w.client.Publish(store.Publish{Address: "late", Payload: []byte("late"), Tail: late, Receipt: &receipt{r, "late"}})
 		late.put(pattern(300<<10), nil)
 		pass(time.Second)
 		w.shard.mu.Lock()
@@ -353,16 +353,16 @@ func TestG07UploadsAreBounded(t *testing.T) {
 
 // Large messages whose publishers take their time keep nobody else from publishing.
 func TestG06SlowUploadsDoNotFillTheLane(t *testing.T) {
-	run(t, Config{LaneBytes: rpc.MaxInlineBytes}, func(t *testing.T, w *world) {
+	run(t, Config{StreamBytes: rpc.MaxInlineBytes}, func(t *testing.T, w *world) {
 		w.meta.captures["a"] = true
 		w.led()
-		w.wait("captured", func() bool { return w.agent.Admit("a").Kind == store.Durable })
+		w.wait("captured", func() bool { return w.client.Admit("a").Kind == store.Durable })
 		r := newReceipts()
 		for i := range 30 {
 			w.large(r, fmt.Sprint(i, string(pattern(100_000))))
 		}
 		synctest.Wait()
-		if a := w.agent.Admit("a"); a.Kind != store.Durable {
+		if a := w.client.Admit("a"); a.Kind != store.Durable {
 			t.Errorf("others are told to %v", a.Kind)
 		}
 	})

@@ -354,9 +354,9 @@ func (n *Node) view() admin.Node {
 // memoryReasons is why this node's clients can't have all that the cluster keeps for them.
 func (n *Node) memoryReasons(v *admin.Node) (reasons []string) {
 	agent := n.waypoint.ClientStatus()
-	v.Partitioned = agent.Isolated
+	v.Partitioned = agent.Partitioned
 	if agent.Mode != "leased" {
-		reasons = append(reasons, fmt.Sprintf("no lease from meta's leader (%s, for %v)", agent.Mode, agent.Unconfirmed.Truncate(time.Second)))
+		reasons = append(reasons, fmt.Sprintf("no lease from meta's leader (%s, for %v)", agent.Mode, agent.PartitionedFor.Truncate(time.Second)))
 	}
 	for _, s := range agent.Shards {
 		if s.Leader == "" {

@@ -25,7 +25,7 @@ func (n *Node) unconfirmed() *time.Time {
 // lastPolicy is what a node that is cut off goes by; nil: it is not cut off, or knows of none.
 func (n *Node) lastPolicy() (*model.Policy, error) {
 	if st := n.waypoint.Store(); st != nil {
-		if !n.waypoint.ClientStatus().Isolated {
+		if !n.waypoint.ClientStatus().Partitioned {
 			return nil, nil
 		}
 		return model.DecodePolicy(st.Policies())
