@@ -50,7 +50,10 @@ func (as *adminService) create(q *request, in *CreateRequest) {
 		q.fail(errOverCap(adjusted))
 		return
 	}
-	c := &pb.MetaCreate{Identity: i, Address: in.Address, Selector: in.Selector, Terminus: terminus, OperatorLimits: in.Limits.Encode(), Limits: limits.Encode(), CreatedBy: "operator"}
+	c := &pb.MetaCreate{
+		Identity: i, Address: in.Address, Selector: in.Selector, Terminus: terminus, OperatorLimits: in.Limits.Encode(),
+		Limits: limits.Encode(), CreatedBy: "operator",
+	}
 	as.continueCreate(q, c, 0)
 }
 
@@ -70,7 +73,8 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uin
 	switch {
 	case current == nil:
 		retry := func() { as.continueCreate(q, c, awaited) }
-		if as.quotas.admitToCluster(q, retry) && as.quotas.admitSelector(q, c) && as.quotas.admitNew(q, c, limitsOf(c.OperatorLimits).MaxBytes != 0, retry) {
+		strict := limitsOf(c.OperatorLimits).MaxBytes != 0 // an explicit max-bytes is granted in full or refused
+		if as.quotas.admitToCluster(q, retry) && as.quotas.admitSelector(q, c) && as.quotas.admitNew(q, c, strict, retry) {
 			as.lifecycle.create(c, func(out outcome) { as.continueCreate(q, c, out.id) })
 		}
 	case current.Identity.Owner != c.Identity.Owner:
@@ -78,7 +82,8 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uin
 	case current.Address != c.Address:
 		q.fail(refusal(amqp.ErrCondPreconditionFailed, "subscription %q already exists on the address %q", current.Name(), current.Address))
 	case current.Selector != c.Selector:
-		q.fail(refusal(amqp.ErrCondPreconditionFailed, "subscription %q already exists with the selector %q", current.Name(), current.Selector))
+		q.fail(refusal(amqp.ErrCondPreconditionFailed, "subscription %q already exists with the selector %q",
+			current.Name(), current.Selector))
 	case current.State == Creating:
 		as.lifecycle.park(current.ID, q, func() { as.continueCreate(q, c, current.ID) })
 		as.lifecycle.ensureTask(current.ID)
@@ -115,7 +120,8 @@ func (as *adminService) resolve(ref Ref) (*Subscription, error) {
 		for i, s := range list {
 			ids[i] = s.ID
 		}
-		return nil, refusal(amqp.ErrCondPreconditionFailed, "%d subscriptions are named %q; select one by its ID: %v", len(list), ref.Name, ids)
+		return nil, refusal(amqp.ErrCondPreconditionFailed, "%d subscriptions are named %q; select one by its ID: %v",
+			len(list), ref.Name, ids)
 	}
 	return list[0], nil
 }
@@ -157,7 +163,8 @@ func (as *adminService) setLimits(q *request, in *SetRequest) {
 		q.respond(info)
 		return
 	}
-	as.lifecycle.changeLimits(s, limits, &pb.MetaSetLimits{Id: s.ID, OperatorLimits: operator.Encode(), ClientLimits: s.ClientLimits.Encode(), Limits: limits.Encode()}, func(out outcome) {
+	set := &pb.MetaSetLimits{Id: s.ID, OperatorLimits: operator.Encode(), ClientLimits: s.ClientLimits.Encode(), Limits: limits.Encode()}
+	as.lifecycle.changeLimits(s, limits, set, func(out outcome) {
 		if out.code != codeOK {
 			q.fail(refusal(amqp.ErrCondResourceDeleted, "subscription %q is being removed", s.Name()))
 			return
@@ -179,6 +186,7 @@ func (as *adminService) awaitLimits(q *request, id uint64) {
 	}
 }
 
+// remove removes a subscription. Unless in.Now is set, it can be restored afterwards, and a queue must be empty.
 func (as *adminService) remove(q *request, in *DropRequest) {
 	if in.Now {
 		as.removeNow(q, in)
@@ -209,6 +217,7 @@ func jsonSize(i Info) int {
 	return len(b)
 }
 
+// list responds with one subscription, or with one page of them.
 func (as *adminService) list(q *request, in *ListRequest) {
 	out := ListResponse{Subscriptions: []Info{}}
 	if in.Ref != nil {
@@ -300,9 +309,12 @@ func (as *adminService) info(s *Subscription) Info {
 	deletion := s.Deletion.wall(timeline)
 	i := Info{
 		ID: s.ID, Name: s.Name(), Owner: s.Identity.Owner, ContainerID: s.Identity.ContainerId, LinkName: s.Identity.LinkName,
-		Address: s.Address, Selector: s.Selector, Shard: as.machine.shard(s.Address), State: s.State.String(), Reason: s.Reason, Terminus: s.Terminus,
-		Limits: s.Limits, Asked: s.requested(), LimitsAt: s.ShardLimitsVersion == s.LimitsVersion, Generation: s.Gen, Left: timeline.Wall(s.unlinkedSince()),
-		Created: timeline.Wall(s.CreatedAt), CreatedBy: s.CreatedBy, Missed: s.loss(), Heard: s.AckedLoss, Kept: s.Identity.Queue, Unkept: s.isRetiring() && !as.machine.allowsQueue(s),
+		Address: s.Address, Selector: s.Selector, Shard: as.machine.shard(s.Address),
+		State: s.State.String(), Reason: s.Reason, Terminus: s.Terminus,
+		Limits: s.Limits, Asked: s.requested(), LimitsAt: s.ShardLimitsVersion == s.LimitsVersion,
+		Generation: s.Gen, Left: timeline.Wall(s.unlinkedSince()),
+		Created: timeline.Wall(s.CreatedAt), CreatedBy: s.CreatedBy, Missed: s.loss(), Heard: s.AckedLoss,
+		Kept: s.Identity.Queue, Unkept: s.isRetiring() && !as.machine.allowsQueue(s),
 		Deleted: deletion.At, DeletedUntil: deletion.Until, AutoCreated: s.autoCreated(),
 	}
 	if s.DetachedAt == 0 && !s.State.ended() {
@@ -312,7 +324,10 @@ func (as *adminService) info(s *Subscription) Info {
 }
 
 func (as *adminService) status() Status {
-	st := Status{Term: as.loop.Term(), Epoch: as.machine.Epoch(), Captures: as.machine.interestCount(), Subscriptions: map[string]int{}, Waiting: as.leases.waiterCount()}
+	st := Status{
+		Term: as.loop.Term(), Epoch: as.machine.Epoch(), Captures: as.machine.interestCount(),
+		Subscriptions: map[string]int{}, Waiting: as.leases.waiterCount(),
+	}
 	st.IsolatedMessages, st.IsolatedReports = as.machine.lossTotals()
 	for state, n := range as.machine.countByState() {
 		st.Subscriptions[state.String()] = n
@@ -363,7 +378,8 @@ func (as *adminService) undelete(q *request, in *UndeleteRequest) {
 			as.awaitLimits(q, s.ID)
 			as.lifecycle.advance(s.ID)
 		case codeNameTaken:
-			q.fail(refusal(amqp.ErrCondPreconditionFailed, "another subscription is now named %q; restore this one under another name", displayName(identity)))
+			q.fail(refusal(amqp.ErrCondPreconditionFailed, "another subscription is now named %q; restore this one under another name",
+				displayName(identity)))
 		default:
 			q.fail(refusal(amqp.ErrCondNotFound, "subscription %q has been purged", s.Name()))
 		}

@@ -53,7 +53,7 @@ func (a *applyContext) addInterest(o *pb.MetaAddInterest) outcome {
 		a.logInterestChange(s.Address)
 	}
 	interest.Count++
-	// Routers need only have confirmed the epoch at which the interest appeared, so a second subscription rarely waits.
+	// Routers need only have acknowledged the epoch at which the interest appeared, so a second subscription rarely waits.
 	epoch := interest.Since
 	if s.Identity.Queue {
 		if interest.Queues++; interest.Queues == 1 {

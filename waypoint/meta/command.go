@@ -81,6 +81,9 @@ func validateOp(o op) error {
 	case *pb.MetaAdjustLimits:
 		return validateLimits(o.Limits)
 	case *pb.MetaUndelete:
+		if o.Identity.GetQueue() {
+			return errors.New("a subscription cannot be restored as a queue")
+		}
 		return validateIdentity(o.Identity)
 	}
 	return nil

@@ -103,6 +103,7 @@ func TestMalformedCommandIsSkipped(t *testing.T) {
 		"too few slots":             &pb.MetaSeed{Slots: []uint32{1}},
 		"create without identity":   &pb.MetaCreate{},
 		"undelete without identity": &pb.MetaUndelete{},
+		"undelete as a queue":       &pb.MetaUndelete{Identity: queueIdentity("a")},
 		"create with bad limits":    &pb.MetaCreate{Identity: testIdentity, ClientLimits: []byte{0xff}},
 		"set bad limits":            &pb.MetaSetLimits{Limits: []byte{0xff}},
 		"adjust to bad limits":      &pb.MetaAdjustLimits{Limits: []byte{0xff}},
@@ -154,9 +155,9 @@ func FuzzCommand(f *testing.F) {
 		if err != nil {
 			return
 		}
-		retry, err := decodeCommand(mustEncode(t, ops...))
-		if err != nil || !slices.EqualFunc(ops, retry, proto.Equal) {
-			t.Fatalf("round trip: got %v, %v, want %v", retry, err, ops)
+		again, err := decodeCommand(mustEncode(t, ops...))
+		if err != nil || !slices.EqualFunc(ops, again, proto.Equal) {
+			t.Fatalf("round trip: got %v, %v, want %v", again, err, ops)
 		}
 		// No command that decodes may break an invariant.
 		l := newLog(t)

@@ -73,7 +73,7 @@ type Config struct {
 	TimeScale int
 	// ForgetAfter is how long a lost router stays in the state. Default: 10 minutes.
 	ForgetAfter time.Duration
-	// RequestTimeout is how long a request may take before its caller is told to retry. Default: 10 s.
+	// RequestTimeout is how long a request may take before it fails as unavailable. Default: 10 s.
 	RequestTimeout time.Duration
 	// MaxSubscriptions bounds the subscriptions in the cluster, including queues. Default: 100,000.
 	MaxSubscriptions int

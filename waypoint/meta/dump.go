@@ -52,7 +52,8 @@ func (m *Machine) checkInvariants() error {
 		if (s.State == Active && !s.isRetiring() || s.State == Deleted) && !s.HasInterest {
 			return fmt.Errorf("subscription %d is active but has no interest", id)
 		}
-		if interest := m.interests[s.Address]; s.HasInterest && s.State == Creating && s.Epoch != interest.Since && !(s.Identity.Queue && s.Epoch == interest.QueueSince) {
+		if interest := m.interests[s.Address]; s.HasInterest && s.State == Creating && s.Epoch != interest.Since &&
+			!(s.Identity.Queue && s.Epoch == interest.QueueSince) {
 			return fmt.Errorf("subscription %d waits for epoch %d, but its interest is %v", id, s.Epoch, interest)
 		}
 		if !s.State.ended() && (s.State == Active || s.Replaces == 0) {
@@ -75,7 +76,8 @@ func (m *Machine) checkInvariants() error {
 		return fmt.Errorf("usage is %v, want %v", m.usage, used)
 	}
 	for _, address := range slices.Sorted(maps.Keys(m.interests)) {
-		if interest := m.interests[address]; interest.Count != counts[address] || interest.Count == 0 || interest.Queues != queues[address] || interest.Since > m.header.Epoch {
+		if interest := m.interests[address]; interest.Count != counts[address] || interest.Count == 0 ||
+			interest.Queues != queues[address] || interest.Since > m.header.Epoch {
 			return fmt.Errorf("interest %v is inconsistent with %d subscriptions at epoch %d", interest, counts[address], m.header.Epoch)
 		}
 		delete(counts, address)

@@ -25,7 +25,8 @@ func (ex *expirer) expireSubscriptions(now time.Time) {
 	atLostRouters, elapsed := map[uint32][]uint64{}, ex.cfg.Group.Now() // by shard
 	for _, id := range ex.machine.expired(elapsed, ex.cfg.Group.Timeline()) {
 		s := ex.machine.sub(id)
-		if _, ok := ex.pending[id]; ok || now.Sub(ex.loop.Started()) < leaderGrace(s) || s.DetachEvent == routerLost && elapsed < s.DetachedAt+joinGrace.Milliseconds() {
+		mayBeJoining := s.DetachEvent == routerLost && elapsed < s.DetachedAt+joinGrace.Milliseconds()
+		if _, ok := ex.pending[id]; ok || mayBeJoining || now.Sub(ex.loop.Started()) < leaderGrace(s) {
 			continue
 		}
 		ex.pending[id] = struct{}{}
@@ -134,7 +135,8 @@ func (ex *expirer) purge(s *Subscription, earlyReason string, done func()) {
 	ex.proposer.add(&pb.MetaPurge{Id: s.ID, EarlyReason: earlyReason}, func(out outcome) {
 		delete(ex.pending, s.ID)
 		if out.code == codeOK {
-			ex.log.Info("purged a deleted subscription", "subscription", s.Name(), "id", s.ID, "address", s.Address, "early-reason", earlyReason)
+			ex.log.Info("purged a deleted subscription",
+				"subscription", s.Name(), "id", s.ID, "address", s.Address, "early-reason", earlyReason)
 			ex.lifecycle.advance(s.ID)
 		}
 		if done != nil {

@@ -129,9 +129,9 @@ func TestActivationTakesFourEntries(t *testing.T) {
 		if cur, ok := c.shards.cursor(out.Sub); !ok || cur.shard != out.Shards[0] || cur.limits != out.Limits {
 			t.Errorf("%+v", cur)
 		}
-		retry := c.open(attachRequest("l", "a", c.routers[0]))
-		if retry.Created || retry.Sub != out.Sub || retry.Gen != 2 {
-			t.Errorf("%+v", retry)
+		again := c.open(attachRequest("l", "a", c.routers[0]))
+		if again.Created || again.Sub != out.Sub || again.Gen != 2 {
+			t.Errorf("%+v", again)
 		}
 	})
 }
@@ -200,8 +200,8 @@ func TestG02PartitionLossSurvivesLeaderChange(t *testing.T) {
 		inspect(at, func() bool { at.lossUpdates = nil; return true }) // before the election, since the new leader sends at once
 		c.elect(c.nodes[1], 0)
 		awaitUpdate(&pb.PartitionLossUpdate{Sub: out.Sub, Loss: missed.Proto(), AckedLoss: missed.Proto()})
-		if retry := c.open(attachRequest("l", "new", at)); retry.Loss != missed || retry.AckedLoss != missed {
-			t.Errorf("new leader: loss %+v, acknowledged %+v", retry.Loss, retry.AckedLoss)
+		if again := c.open(attachRequest("l", "new", at)); again.Loss != missed || again.AckedLoss != missed {
+			t.Errorf("new leader: loss %+v, acknowledged %+v", again.Loss, again.AckedLoss)
 		}
 		list, err := c.meta.List(c.ctx, ListRequest{AnyOwner: true})
 		if err != nil || len(list.Subscriptions) != 1 || list.Subscriptions[0].Missed != missed || list.Subscriptions[0].Heard != missed {
@@ -395,12 +395,12 @@ func TestLimitsOfLinksAndOperators(t *testing.T) {
 		if cur, _ := c.shards.cursor(out.Sub); cur.limits != info.Limits {
 			t.Errorf("responded before the shard had the limits: %+v", cur)
 		}
-		if retry := c.open(in); retry.Limits != info.Limits {
-			t.Errorf("repeating the link's request overrode the operator's limits: %+v", retry.Limits)
+		if again := c.open(in); again.Limits != info.Limits {
+			t.Errorf("repeating the link's request overrode the operator's limits: %+v", again.Limits)
 		}
 		in.Limits = model.Limits{MaxMessages: 20, MaxAgeMS: 7000}
-		if retry := c.open(in); retry.Limits.MaxMessages != 10 || retry.Limits.MaxAgeMS != 7000 {
-			t.Errorf("want the operator's max-messages and the client's max-age, got %+v", retry.Limits)
+		if again := c.open(in); again.Limits.MaxMessages != 10 || again.Limits.MaxAgeMS != 7000 {
+			t.Errorf("want the operator's max-messages and the client's max-age, got %+v", again.Limits)
 		}
 		if cur, _ := c.shards.cursor(out.Sub); cur.limits.MaxAgeMS != 7000 {
 			t.Errorf("responded to the attach before the shard had its limits: %+v", cur)
@@ -571,8 +571,8 @@ func TestDetachedSubscriptionsExpire(t *testing.T) {
 		}
 		time.Sleep(20 * time.Second)
 		in.Identity.LinkName, in.Router = "l", c.routers[0].id.Router
-		if retry := c.open(in); retry.Sub != stays.Sub {
-			t.Errorf("%+v", retry)
+		if again := c.open(in); again.Sub != stays.Sub {
+			t.Errorf("%+v", again)
 		}
 		time.Sleep(9 * time.Second)
 		if c.machine().countByState()[Active] != 3 {
@@ -653,7 +653,7 @@ func TestNoExpiryWithoutALeader(t *testing.T) {
 		c.elect(c.nodes[1], 0)
 		c.allLeased()
 		time.Sleep(time.Minute)
-		if retry := c.open(limited); retry.Sub != away[0].Sub {
+		if again := c.open(limited); again.Sub != away[0].Sub {
 			t.Error("the subscription expired before its subscriber could attach")
 		}
 		time.Sleep(4 * time.Minute)
@@ -731,8 +731,8 @@ func TestAdminCreateAndList(t *testing.T) {
 		if err != nil || created.State != "active" || created.CreatedBy != "operator" || created.Terminus.ExpiryPolicy != "never" || created.Router != "" {
 			t.Errorf("%+v %v", created, err)
 		}
-		if retry, err := c.meta.Create(c.ctx, CreateRequest{Owner: "bert", Name: "n", Address: "b"}); err != nil || retry.ID != created.ID {
-			t.Errorf("%+v %v", retry, err)
+		if again, err := c.meta.Create(c.ctx, CreateRequest{Owner: "bert", Name: "n", Address: "b"}); err != nil || again.ID != created.ID {
+			t.Errorf("%+v %v", again, err)
 		}
 		_, err = c.meta.Create(c.ctx, CreateRequest{Owner: "bert", Name: "n", Address: "c"})
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, `on the address "b"`)

@@ -172,7 +172,8 @@ func (lt *leaseTable) register(lease *routerLease, done func()) {
 	lease.registering = true
 	// This is applied after any pending expiry, so the router's state starts afresh.
 	lt.proposer.add(registerOp(lease.id), func(outcome) {
-		lease.registered, lease.leased, lease.expiring, lease.registering, lease.expires = true, false, false, false, lt.leaseEnd(time.Now())
+		lease.registered, lease.leased, lease.expiring, lease.registering = true, false, false, false
+		lease.expires = lt.leaseEnd(time.Now())
 		lt.routers[lease.id] = lease
 		done()
 	})
@@ -297,7 +298,8 @@ func (lt *leaseTable) expireLease(lease *routerLease) {
 		if lt.machine.superseded(lease.id) {
 			lt.log.Info("lease of a router's previous incarnation expired", "router", lease.id.Router, "incarnation", lease.id.Incarnation)
 		} else {
-			lt.log.Warn("router lease expired; subscriptions no longer wait for this router", "router", lease.id.Router, "incarnation", lease.id.Incarnation)
+			lt.log.Warn("router lease expired; subscriptions no longer wait for this router",
+				"router", lease.id.Router, "incarnation", lease.id.Incarnation)
 		}
 		lt.metrics.lost.Inc()
 		lease.registered, lease.expiring, lease.leased, lease.ackedEpoch = false, false, false, 0
@@ -374,14 +376,16 @@ func (lt *leaseTable) notifyLinkEnded(to routerID, sub, gen uint64, condition am
 	lt.metrics.notices.Inc()
 }
 
-// waiterCount returns the number of callbacks that wait for an epoch to be confirmed.
+// waiterCount returns the number of callbacks that wait for an epoch to be acknowledged.
 func (lt *leaseTable) waiterCount() int { return len(lt.waits) }
 
 // routerStatus describes every router incarnation in the state.
 func (lt *leaseTable) routerStatus() (list []RouterStatus) {
 	now := time.Now()
 	for _, r := range lt.machine.listRouters() {
-		status := RouterStatus{Name: r.Router, Boot: r.Incarnation, Lost: r.LostIndex != 0, IsolatedPeriods: r.LossPeriods, IsolatedMessages: r.LossMessages}
+		status := RouterStatus{
+			Name: r.Router, Boot: r.Incarnation, Lost: r.LostIndex != 0, IsolatedPeriods: r.LossPeriods, IsolatedMessages: r.LossMessages,
+		}
 		if lease := lt.routers[routerOf(r)]; lease != nil {
 			status.Connected, status.Confirmed = lease.session != nil, lease.ackedEpoch
 			status.LeaseMS = max(0, lease.expires.Sub(now).Milliseconds())

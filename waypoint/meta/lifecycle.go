@@ -133,7 +133,10 @@ func (lc *lifecycle) whenEpochAcked(t *task, s *Subscription, fn func()) {
 
 func (lc *lifecycle) startCursor(t *task, s *Subscription) {
 	version := s.LimitsVersion
-	start := rpc.StartCursor{Sub: s.ID, Address: s.Address, Selector: s.Selector, Owner: s.Identity.Owner, Name: s.Name(), Limits: s.Limits, Shared: s.Identity.Queue}
+	start := rpc.StartCursor{
+		Sub: s.ID, Address: s.Address, Selector: s.Selector, Owner: s.Identity.Owner,
+		Name: s.Name(), Limits: s.Limits, Shared: s.Identity.Queue,
+	}
 	lc.callShard(t, s, shardOp{start: &start, done: func(refusal *rpc.Error) {
 		if refusal != nil {
 			lc.log.Warn("shard refused a new subscription", "subscription", s.Name(), "id", s.ID, "error", refusal)

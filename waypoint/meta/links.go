@@ -72,7 +72,11 @@ func checkSubscription(identity *pb.Identity, address, selector string, terminus
 	case strings.HasPrefix(address, "$") && !strings.HasPrefix(address, rpc.EventsPrefix):
 		return refusal(amqp.ErrCondNotAllowed, "cannot subscribe durably to %q: addresses that begin with $ belong to the routers", address)
 	}
-	for field, text := range map[string]string{"owner": identity.Owner, "subscription": identity.Name, "container-id": identity.ContainerId, "link name": identity.LinkName, "address": address} {
+	fields := map[string]string{
+		"owner": identity.Owner, "subscription": identity.Name, "container-id": identity.ContainerId, "link name": identity.LinkName,
+		"address": address,
+	}
+	for field, text := range fields {
 		if len(text) > maxNameBytes {
 			return refusal(amqp.ErrCondInvalidField, "the %s has %d bytes; at most %d are allowed", field, len(text), maxNameBytes)
 		}
@@ -80,7 +84,8 @@ func checkSubscription(identity *pb.Identity, address, selector string, terminus
 	if err := checkSelector(selector); err != nil {
 		return err
 	}
-	if len(terminus.GetCapabilities()) > maxCapabilities || slices.ContainsFunc(terminus.GetCapabilities(), func(c string) bool { return len(c) > maxNameBytes }) {
+	capabilities := terminus.GetCapabilities()
+	if len(capabilities) > maxCapabilities || slices.ContainsFunc(capabilities, func(c string) bool { return len(c) > maxNameBytes }) {
 		return refusal(amqp.ErrCondInvalidField, "the source has too many capabilities, or one that is too long")
 	}
 	switch terminus.GetExpiryPolicy() {
@@ -93,7 +98,8 @@ func checkSubscription(identity *pb.Identity, address, selector string, terminus
 // checkStorable refuses an address whose messages are never stored.
 func checkStorable(policy *model.Policy, address string) *rpc.Error {
 	if d := policy.For(address).Distribution; d.Anycast() {
-		return refusal(amqp.ErrCondNotAllowed, "cannot subscribe durably to %q: each of its messages goes to one consumer (distribution: %s in its policy)", address, d)
+		return refusal(amqp.ErrCondNotAllowed,
+			"cannot subscribe durably to %q: each of its messages goes to one consumer (distribution: %s in its policy)", address, d)
 	}
 	return nil
 }
@@ -150,12 +156,14 @@ func errRedefined(s *Subscription, in *rpc.OpenRequest) *rpc.Error {
 		s.Name(), field, stored, requested, field)
 }
 
+// await continues an open request after the next step of subscription id.
 func (ls *linkService) await(q *request, o *pendingOpen, id uint64) {
 	o.awaited = id
 	ls.lifecycle.park(id, q, func() { ls.continueOpen(q, o) })
 	ls.lifecycle.ensureTask(id)
 }
 
+// create creates the subscription for an open request. replaces is the subscription that has the name now, or 0.
 func (ls *linkService) create(q *request, o *pendingOpen, replaces uint64) {
 	if !ls.quotas.admitToCluster(q, func() { ls.continueOpen(q, o) }) {
 		return
@@ -170,7 +178,10 @@ func (ls *linkService) create(q *request, o *pendingOpen, replaces uint64) {
 	if leavesLifetimeOpen(terminus) {
 		terminus = neverExpiring(terminus)
 	}
-	c := &pb.MetaCreate{Identity: o.in.Identity, Address: o.in.Address, Selector: o.in.Selector, Terminus: terminus, ClientLimits: o.in.Limits.Encode(), Limits: limits.Encode(), CreatedBy: createdByLink, Replaces: replaces}
+	c := &pb.MetaCreate{
+		Identity: o.in.Identity, Address: o.in.Address, Selector: o.in.Selector, Terminus: terminus, ClientLimits: o.in.Limits.Encode(),
+		Limits: limits.Encode(), CreatedBy: createdByLink, Replaces: replaces,
+	}
 	if !ls.quotas.admitSelector(q, c) || !ls.quotas.admitNew(q, c, false, func() { ls.continueOpen(q, o) }) {
 		return
 	}
@@ -196,7 +207,8 @@ func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscrip
 	if !ok {
 		return
 	}
-	ls.lifecycle.changeLimits(s, limits, &pb.MetaSetLimits{Id: s.ID, OperatorLimits: s.OperatorLimits.Encode(), ClientLimits: client.Encode(), Limits: limits.Encode()}, func(outcome) {
+	set := &pb.MetaSetLimits{Id: s.ID, OperatorLimits: s.OperatorLimits.Encode(), ClientLimits: client.Encode(), Limits: limits.Encode()}
+	ls.lifecycle.changeLimits(s, limits, set, func(outcome) {
 		o.limitsRecorded = true
 		ls.continueOpen(q, o)
 	})
@@ -209,6 +221,7 @@ func leavesLifetimeOpen(t *pb.Terminus) bool {
 	return t.GetDurable() == 0 && t.GetTimeout() == 0 && (t.GetExpiryPolicy() == "" || t.GetExpiryPolicy() == "session-end")
 }
 
+// attach commits a new generation for the link, notifies the router of the previous link, and responds.
 func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 	attach := &pb.MetaAttach{Id: s.ID, Router: o.in.Router, Incarnation: o.in.Incarnation}
 	if !leavesLifetimeOpen(o.in.Terminus) {
@@ -227,7 +240,8 @@ func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 			current = s
 		}
 		q.respond(rpc.OpenResponse{
-			Sub: s.ID, Gen: out.gen, Name: s.Name(), Address: s.Address, Selector: s.Selector, Terminus: current.Terminus, Limits: current.Limits,
+			Sub: s.ID, Gen: out.gen, Name: s.Name(), Address: s.Address, Selector: s.Selector,
+			Terminus: current.Terminus, Limits: current.Limits,
 			Shards: []uint32{ls.machine.shard(s.Address)}, Created: o.created, Loss: current.loss(), AckedLoss: current.AckedLoss,
 		})
 	})
@@ -248,8 +262,10 @@ func (ls *linkService) lookup(q *request, in *rpc.LookupRequest) {
 		ls.lifecycle.park(s.ID, q, func() { ls.lookup(q, in) })
 		ls.lifecycle.ensureTask(s.ID)
 	default:
-		q.respond(rpc.LookupResponse{Sub: s.ID, Name: s.Name(), Address: s.Address, Selector: s.Selector, Terminus: s.Terminus, Limits: s.Limits,
-			Loss: s.loss(), AckedLoss: s.AckedLoss})
+		q.respond(rpc.LookupResponse{
+			Sub: s.ID, Name: s.Name(), Address: s.Address, Selector: s.Selector, Terminus: s.Terminus, Limits: s.Limits,
+			Loss: s.loss(), AckedLoss: s.AckedLoss,
+		})
 	}
 }
 

@@ -32,7 +32,9 @@ func (lo *lossService) ack(q *request, in *rpc.AckLossRequest) {
 
 // report records the publishes that a router accepted without storing them while it had no lease.
 func (lo *lossService) report(q *request, in *rpc.ReportLossRequest) {
-	o := &pb.MetaReportLoss{Router: in.Router, Incarnation: in.Incarnation, Period: in.Period, Other: in.Other, Epoch: in.Epoch, Incomplete: in.Incomplete}
+	o := &pb.MetaReportLoss{
+		Router: in.Router, Incarnation: in.Incarnation, Period: in.Period, Other: in.Other, Epoch: in.Epoch, Incomplete: in.Incomplete,
+	}
 	o.Counts = boundReport(in.Counts, &o.Other)
 	lo.queues.ensureDeclaredQueues(q, o.Counts, func() { lo.commitReport(q, in, o) })
 }
@@ -43,7 +45,8 @@ func (lo *lossService) commitReport(q *request, in *rpc.ReportLossRequest, o *pb
 			q.fail(&rpc.UnavailableError{Text: "the router is not registered"})
 			return
 		}
-		lo.log.Warn("router reported publishes that were not stored during a partition", "router", in.Router, "incarnation", in.Incarnation, "period", in.Period,
+		lo.log.Warn("router reported publishes that were not stored during a partition",
+			"router", in.Router, "incarnation", in.Incarnation, "period", in.Period,
 			"from", time.UnixMilli(in.From), "until", time.UnixMilli(in.Until), "addresses", len(in.Counts), "others", in.Other,
 			"incomplete", in.Incomplete)
 		q.respond(nil)

@@ -90,7 +90,8 @@ func NewMachine(cfg MachineConfig) *Machine {
 }
 
 func (m *Machine) clear() {
-	m.header, m.policy, m.encodedPolicy, m.slots, m.applied = &pb.MetaHeaderRecord{MinVersion: pb.BaseVersion}, new(model.Policy), nil, Slots{}, 0
+	m.header = &pb.MetaHeaderRecord{MinVersion: pb.BaseVersion}
+	m.policy, m.encodedPolicy, m.slots, m.applied = new(model.Policy), nil, Slots{}, 0
 	m.subs, m.names, m.replacements = map[uint64]*Subscription{}, map[nameKey]uint64{}, map[nameKey]uint64{}
 	m.interests, m.routers = map[string]*pb.MetaInterestRecord{}, map[routerID]*pb.MetaRouterRecord{}
 	m.unfinished, m.expiring, m.nextExpiry = map[uint64]struct{}{}, map[uint64]struct{}{}, math.MaxInt64

@@ -27,7 +27,8 @@ func newMetrics(r prometheus.Registerer, m *Machine) (*metrics, error) {
 		return prometheus.NewCounter(prometheus.CounterOpts{Namespace: namespace, Subsystem: subsystem, Name: name, Help: help})
 	}
 	gauge := func(name, help string, labels prometheus.Labels, f func() float64) prometheus.Collector {
-		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Namespace: namespace, Subsystem: subsystem, Name: name, Help: help, ConstLabels: labels}, f)
+		opts := prometheus.GaugeOpts{Namespace: namespace, Subsystem: subsystem, Name: name, Help: help, ConstLabels: labels}
+		return prometheus.NewGaugeFunc(opts, f)
 	}
 	met := &metrics{
 		registerer: r,
@@ -41,23 +42,21 @@ func newMetrics(r prometheus.Registerer, m *Machine) (*metrics, error) {
 		withheld: counter("leases_withheld_total", "Lease renewals refused because the router had not acknowledged an epoch in time."),
 		notices:  counter("notices_total", "Notices sent to routers that a link was stolen or its subscription removed."),
 	}
-	met.list = []prometheus.Collector{met.activation, met.lost, met.leases, met.withheld, met.notices, newUserMetrics(m),
-		gauge("epoch", "Index of the last log entry that changed the stored addresses or the policy.", nil, func() float64 { return float64(m.Epoch()) }),
-		gauge("stored_addresses", "Addresses whose publishes are stored for a queue or a durable subscription.", nil, func() float64 { return float64(m.interestCount()) }),
-		gauge("partition_loss_messages", "Messages that routers reported as accepted but not stored during a partition.", nil, func() float64 {
-			n, _ := m.lossTotals()
-			return float64(n)
-		}),
+	met.list = []prometheus.Collector{
+		met.activation, met.lost, met.leases, met.withheld, met.notices, newUserMetrics(m),
+		gauge("epoch", "Index of the last log entry that changed the stored addresses or the policy.", nil,
+			func() float64 { return float64(m.Epoch()) }),
+		gauge("stored_addresses", "Addresses whose publishes are stored for a queue or a durable subscription.", nil,
+			func() float64 { return float64(m.interestCount()) }),
+		gauge("orphaned_queues", "Queues that the policy no longer declares, but that still have messages or consumers.", nil,
+			func() float64 { return float64(m.orphanCount()) }),
+		gauge("partition_loss_messages", "Messages that routers reported as accepted but not stored during a partition.", nil,
+			func() float64 { n, _ := m.lossTotals(); return float64(n) }),
 		gauge("gap_messages", "Upper bound on the messages that existing subscriptions have missed, summed over subscriptions, by cause.",
-			prometheus.Labels{"cause": model.CauseIsolated.String()}, func() float64 {
-				n, _ := m.totalLoss()
-				return float64(n)
-			}),
-		gauge("orphaned_queues", "Queues that the policy no longer declares, but that still have messages or consumers.", nil, func() float64 { return float64(m.orphanCount()) }),
-		gauge("gap_unknown", "Subscriptions that may have missed messages at a partitioned router that has not reported yet.", nil, func() float64 {
-			_, n := m.totalLoss()
-			return float64(n)
-		}),
+			prometheus.Labels{"cause": model.CauseIsolated.String()},
+			func() float64 { n, _ := m.totalLoss(); return float64(n) }),
+		gauge("gap_unknown", "Subscriptions that may have missed messages at a partitioned router that has not reported yet.", nil,
+			func() float64 { _, n := m.totalLoss(); return float64(n) }),
 	}
 	for _, s := range []State{Creating, Active, Removing, Deleted} {
 		met.list = append(met.list, gauge("subscriptions", "Durable subscriptions by state.", prometheus.Labels{"state": s.String()},

@@ -50,7 +50,8 @@ func (as *adminService) checkStranded(policy *model.Policy) error {
 	n := 0
 	for _, id := range as.machine.ids() {
 		s := as.machine.sub(id)
-		if s == nil || s.State == Removing || s.Identity.Queue || checkStorable(policy, s.Address) == nil || checkStorable(current, s.Address) != nil {
+		if s == nil || s.State == Removing || s.Identity.Queue || checkStorable(policy, s.Address) == nil ||
+			checkStorable(current, s.Address) != nil {
 			continue
 		}
 		if n++; first == nil {
@@ -60,8 +61,9 @@ func (as *adminService) checkStranded(policy *model.Policy) error {
 	if n == 0 {
 		return nil
 	}
-	return refusal(amqp.ErrCondNotAllowed, "durable subscriptions would stop receiving messages: %d, e.g. %q on %q, where each message would go to one consumer "+
-		"(distribution: %s); remove them first",
+	return refusal(amqp.ErrCondNotAllowed,
+		"durable subscriptions would stop receiving messages: %d, e.g. %q on %q, where each message would go to one consumer "+
+			"(distribution: %s); remove them first",
 		n, first.Name(), first.Address, policy.For(first.Address).Distribution)
 }
 

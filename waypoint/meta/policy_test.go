@@ -32,8 +32,8 @@ func TestPolicyCompareAndSet(t *testing.T) {
 		}
 		_, err = c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: capped(20), Base: first.Version})
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, anna.Version+" is in force, not "+first.Version)
-		if retry, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: capped(10), Base: first.Version}); err != nil || retry.Version != anna.Version {
-			t.Errorf("retry: %+v, %v", retry, err)
+		if again, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: capped(10), Base: first.Version}); err != nil || again.Version != anna.Version {
+			t.Errorf("retry: %+v, %v", again, err)
 		}
 		if now, err := c.meta.Policy(c.ctx); err != nil || now.Version != anna.Version || now.Policy.Default.Caps.MaxMessages != 10 {
 			t.Errorf("%+v %v", now, err)

@@ -38,7 +38,7 @@ func (s *Subscription) isRetiring() bool {
 // policyQueue reports whether s is a queue that was created because the policy declared it.
 func (s *Subscription) policyQueue() bool { return s.Identity.Queue && !s.autoCreated() }
 
-// queueAllowedBy reports whether the queue s may go on under policy.
+// queueAllowedBy reports whether the queue s may stay in service under policy.
 func (s *Subscription) queueAllowedBy(policy *model.Policy) bool {
 	rule := policy.For(s.Address)
 	return rule.IsQueue() || s.autoCreated() && rule.AllowsQueue()
@@ -97,7 +97,7 @@ func (qs *queueService) open(q *request, in *rpc.OpenQueueRequest, awaited uint6
 }
 
 // ensureDeclaredQueues calls then once the queues that the policy declares at the addresses of a partition report are
-// active. A declared queue exists only from its first use, and the report needs it to record the gap. A queue that cannot
+// active. A declared queue exists only from its first use, and the report needs it to record the loss. A queue that cannot
 // be created is skipped.
 func (qs *queueService) ensureDeclaredQueues(q *request, reported []*pb.AddressCount, then func()) {
 	policy, _ := qs.machine.Policy()
@@ -180,11 +180,11 @@ func ResolveQueue(policy *model.Policy, address string) model.Limits {
 	return limits
 }
 
-// resolveFor is Resolve with a default expiry for a queue that the policy declares, which its next use creates again.
-// An auto-created queue has no default expiry: its address would silently turn into a topic.
-func resolveFor(policy *model.Policy, address string, asked model.Limits, policyQueue bool) (model.Limits, []model.Adjustment) {
-	limits, adjusted := policy.Resolve(address, asked)
-	if policyQueue && limits.ExpiresAfterMS == model.Unlimited && asked.ExpiresAfterMS == 0 {
+// resolveFor is model.Policy.Resolve with a default expiry for a queue that the policy declares, which its next use
+// creates again. An auto-created queue has no default expiry: its address would silently turn into a topic.
+func resolveFor(policy *model.Policy, address string, requested model.Limits, policyQueue bool) (model.Limits, []model.Adjustment) {
+	limits, adjusted := policy.Resolve(address, requested)
+	if policyQueue && limits.ExpiresAfterMS == model.Unlimited && requested.ExpiresAfterMS == 0 {
 		limits.ExpiresAfterMS = uint64(defaultQueueExpiry.Milliseconds())
 	}
 	return limits, adjusted

@@ -81,7 +81,7 @@ func TestQueueIsCreatedOnce(t *testing.T) {
 		}
 		c.awaitRemoved(subs[0])
 		c.wantQueue("notify.a", false)
-		if retry := c.openQueue("notify.a"); retry.Sub == subs[0] {
+		if again := c.openQueue("notify.a"); again.Sub == subs[0] {
 			t.Error("got the ID of the removed queue")
 		}
 		c.wantQueue("notify.a", true)
@@ -96,8 +96,8 @@ func TestIdleQueueIsRemoved(t *testing.T) {
 		if err := c.meta.Idle(c.ctx, []uint64{used, unused, 77}); err != nil {
 			t.Fatal(err)
 		}
-		if retry := c.openQueue("notify.used"); retry.Sub != used {
-			t.Errorf("got ID %d, want %d", retry.Sub, used)
+		if again := c.openQueue("notify.used"); again.Sub != used {
+			t.Errorf("got ID %d, want %d", again.Sub, used)
 		}
 		c.wantQueue("notify.used", true)
 		c.elect(c.nodes[1], 0)
@@ -107,7 +107,7 @@ func TestIdleQueueIsRemoved(t *testing.T) {
 		}
 		c.awaitRemoved(unused)
 		c.wantQueue("notify.unused", false)
-		if retry := c.openQueue("notify.unused"); retry.Sub == unused {
+		if again := c.openQueue("notify.unused"); again.Sub == unused {
 			t.Error("got the ID of the removed queue")
 		}
 	})
@@ -128,8 +128,8 @@ func TestQueueIsRemovedOnlyIfEmpty(t *testing.T) {
 		c.shards.setBusy(id, true) // a message arrives
 		ref := Ref{Name: "notify.a", Owner: Operator}
 		wantRefused(t, c.meta.Drop(c.ctx, ref), amqp.ErrCondPreconditionFailed, "pass --now")
-		if retry := c.openQueue("notify.a"); retry.Sub != id {
-			t.Errorf("the backlog was lost: got ID %d, want %d", retry.Sub, id)
+		if again := c.openQueue("notify.a"); again.Sub != id {
+			t.Errorf("the backlog was lost: got ID %d, want %d", again.Sub, id)
 		}
 		c.wantQueue("notify.a", true)
 		c.shards.setBusy(id, false)
@@ -137,7 +137,7 @@ func TestQueueIsRemovedOnlyIfEmpty(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.awaitRemoved(id)
-		if retry := c.openQueue("notify.a"); retry.Sub == id {
+		if again := c.openQueue("notify.a"); again.Sub == id {
 			t.Error("got the ID of the removed queue")
 		}
 		c.shards.setBusy(c.openQueue("notify.a").Sub, true)
@@ -163,8 +163,8 @@ func TestPolicyRetiresQueues(t *testing.T) {
 		_, err := callMeta[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: "notify.full"})
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, "not a queue")
 		c.setPolicy(notifyQueues)
-		if retry := c.openQueue("notify.full"); retry.Sub != full {
-			t.Errorf("the backlog was lost: got ID %d, want %d", retry.Sub, full)
+		if again := c.openQueue("notify.full"); again.Sub != full {
+			t.Errorf("the backlog was lost: got ID %d, want %d", again.Sub, full)
 		}
 		c.wantQueue("notify.full", true)
 		c.setPolicy(model.Policy{})
@@ -263,8 +263,8 @@ func TestAutoCreationRules(t *testing.T) {
 		c.elect(c.nodes[1], 0)
 		c.open(attachRequest("audit", "work", c.routers[0]))
 		c.setPolicy(model.Policy{Default: model.Rule{AutoCreateQueues: "false"}})
-		if retry := c.openQueue("work"); retry.Sub != queue.Sub {
-			t.Errorf("the queue is subscription %d, was %d", retry.Sub, queue.Sub)
+		if again := c.openQueue("work"); again.Sub != queue.Sub {
+			t.Errorf("the queue is subscription %d, was %d", again.Sub, queue.Sub)
 		}
 		c.setPolicy(model.Policy{Default: model.Rule{Distribution: model.Multicast}})
 		c.wantQueue("work", false)
@@ -288,9 +288,9 @@ func TestG01AutoCreatedQueueKeepsInterestUntilRemoved(t *testing.T) {
 		if err := c.meta.Idle(c.ctx, []uint64{queue.Sub}); err != nil {
 			t.Fatal(err)
 		}
-		if retry := c.openQueue("work"); retry.Sub != queue.Sub || c.machine().Epoch() != epoch {
+		if again := c.openQueue("work"); again.Sub != queue.Sub || c.machine().Epoch() != epoch {
 			t.Errorf("the interest changed: subscription %d at epoch %d, was %d at %d",
-				retry.Sub, c.machine().Epoch(), queue.Sub, epoch)
+				again.Sub, c.machine().Epoch(), queue.Sub, epoch)
 		}
 		c.shards.setBusy(queue.Sub, false)
 		if err := c.meta.Drop(c.ctx, ref); err != nil {

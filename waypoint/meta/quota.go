@@ -99,7 +99,7 @@ func (r *reservation) wait(q *request, retry func()) {
 // large message, so the subscriber would lose messages instead of being refused.
 const minGrantBytes = 1 << 20
 
-// admitNew checks a new subscription against its owner's caps, and reduces c's max-bytes to what is left. If strict, it
+// admitNew checks a new subscription against its owner's caps, and reduces c's max-bytes to the free quota. If strict, it
 // refuses instead of reducing. The subscription that c replaces does not count. If admitNew returns false, it has
 // failed the request or will call retry later.
 func (ql *quotaLedger) admitNew(q *request, c *pb.MetaCreate, strict bool, retry func()) bool {
@@ -119,7 +119,9 @@ func (ql *quotaLedger) admitNew(q *request, c *pb.MetaCreate, strict bool, retry
 	var err *rpc.Error
 	switch {
 	case caps.MaxSubscriptions != model.Unlimited && used.subs >= caps.MaxSubscriptions:
-		err = refusal(amqp.ErrCondResourceLimitExceeded, "user %q has reached the limit of %d durable subscriptions (max-subscriptions under users in the policy)", owner, caps.MaxSubscriptions)
+		err = refusal(amqp.ErrCondResourceLimitExceeded,
+			"user %q has reached the limit of %d durable subscriptions (max-subscriptions under users in the policy)",
+			owner, caps.MaxSubscriptions)
 	case granted < limits.MaxBytes && (strict || granted < minGrantBytes):
 		err = ql.errUserBytes(owner, caps, granted)
 	}
@@ -137,7 +139,9 @@ func (ql *quotaLedger) admitNew(q *request, c *pb.MetaCreate, strict bool, retry
 }
 
 func (ql *quotaLedger) errUserBytes(owner string, caps model.UserCaps, left uint64) *rpc.Error {
-	return refusal(amqp.ErrCondResourceLimitExceeded, "the backlogs of user %q are limited to %d bytes in total (max-bytes under users in the policy), of which %d are left for this one",
+	return refusal(amqp.ErrCondResourceLimitExceeded,
+		"the backlogs of user %q are limited to %d bytes in total (max-bytes under users in the policy), "+
+			"of which %d are left for this one",
 		owner, caps.MaxBytes, left)
 }
 
@@ -187,13 +191,15 @@ func (ql *quotaLedger) allowedLimits(s *Subscription) model.Limits {
 // subscriptions.
 func (ql *quotaLedger) checkQueueCount() *rpc.Error {
 	if n, limit := ql.machine.usageOf(Operator).subs, max(ql.cfg.MaxSubscriptions/2, 1); int(n) >= limit {
-		return refusal(amqp.ErrCondResourceLimitExceeded, "the cluster has %d queues and allows at most %d (half of limits.max-subscriptions)", n, limit)
+		return refusal(amqp.ErrCondResourceLimitExceeded,
+			"the cluster has %d queues and allows at most %d (half of limits.max-subscriptions)", n, limit)
 	}
 	return nil
 }
 
 func (ql *quotaLedger) errTooManySubscriptions() *rpc.Error {
-	return refusal(amqp.ErrCondResourceLimitExceeded, "the cluster has %d subscriptions and allows at most %d (limits.max-subscriptions)", ql.machine.count(), ql.cfg.MaxSubscriptions)
+	return refusal(amqp.ErrCondResourceLimitExceeded,
+		"the cluster has %d subscriptions and allows at most %d (limits.max-subscriptions)", ql.machine.count(), ql.cfg.MaxSubscriptions)
 }
 
 // admitToCluster reports whether the cluster can take one more subscription. If the cluster is full, it fails the

@@ -31,7 +31,7 @@ func (m *Machine) sub(id uint64) *Subscription {
 	return m.subs[id]
 }
 
-// find returns the subscription that has an identity's name, whoever owns it, and the one that is being created to
+// find returns the subscription that has an identity's name, regardless of its owner, and the one that is being created to
 // replace it. Either may be nil.
 func (m *Machine) find(i *pb.Identity) (current, replacement *Subscription) {
 	m.mu.RLock()
@@ -315,7 +315,7 @@ func (m *Machine) hasSubscribers(address string) bool {
 	return false
 }
 
-// allowsQueue reports whether the queue s may go on under the policy in force.
+// allowsQueue reports whether the queue s may stay in service under the policy in force.
 func (m *Machine) allowsQueue(s *Subscription) bool {
 	policy, _ := m.Policy()
 	return s.queueAllowedBy(policy)

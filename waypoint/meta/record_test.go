@@ -121,11 +121,11 @@ func FuzzRecords(f *testing.F) {
 		}
 		state := newMemory()
 		a.write(state)
-		retry := NewMachine(MachineConfig{State: state})
-		if err := retry.Restore(); err != nil {
+		again := NewMachine(MachineConfig{State: state})
+		if err := again.Restore(); err != nil {
 			t.Fatal(err)
 		}
-		if got, want := dump(t, retry), dump(t, m); got != want {
+		if got, want := dump(t, again), dump(t, m); got != want {
 			t.Fatalf("round trip:\n%s\nwant:\n%s", got, want)
 		}
 	})

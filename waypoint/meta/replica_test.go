@@ -116,9 +116,9 @@ func TestG01SubscriptionsSurvivePowerLoss(t *testing.T) {
 			killed := fs.Crash(0, 1) // drops everything that was not synced
 			r.close()
 
-			retry := openReplica(t, killed)
-			defer retry.close()
-			list, err := retry.meta.List(ctx, ListRequest{AnyOwner: true})
+			again := openReplica(t, killed)
+			defer again.close()
+			list, err := again.meta.List(ctx, ListRequest{AnyOwner: true})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -131,10 +131,10 @@ func TestG01SubscriptionsSurvivePowerLoss(t *testing.T) {
 			if active != 19 {
 				t.Errorf("got %d active subscriptions, want 19: %+v", active, list)
 			}
-			if err := retry.machine.checkInvariants(); err != nil {
+			if err := again.machine.checkInvariants(); err != nil {
 				t.Error(err)
 			}
-			if info, err := retry.meta.Create(ctx, CreateRequest{Owner: "anna", Name: "1", Address: "t/1"}); err != nil || info.ID != ids[1] {
+			if info, err := again.meta.Create(ctx, CreateRequest{Owner: "anna", Name: "1", Address: "t/1"}); err != nil || info.ID != ids[1] {
 				t.Errorf("got %+v, %v, want subscription %d", info, err, ids[1])
 			}
 		})

@@ -50,7 +50,7 @@ func (q *request) finish(body []byte, err error) {
 type requestTable struct {
 	*env
 	open     map[*request]struct{}
-	admitted atomic.Int64 // open requests, and those on their way to the loop
+	admitted atomic.Int64 // open requests, and those posted to the loop
 }
 
 func newRequestTable(e *env) *requestTable {

@@ -108,8 +108,8 @@ func TestUndelete(t *testing.T) {
 			t.Fatalf("undelete: %+v %v", back, err)
 		}
 		c.awaitCursor(first.Sub, func(x cursor) bool { return !x.removed })
-		if retry := c.open(attachRequest("l", "a", c.routers[0])); retry.Sub != first.Sub || retry.Created {
-			t.Errorf("attached to %+v", retry)
+		if again := c.open(attachRequest("l", "a", c.routers[0])); again.Sub != first.Sub || again.Created {
+			t.Errorf("attached to %+v", again)
 		}
 		_, err = c.meta.Undelete(c.ctx, UndeleteRequest{Ref: ref})
 		wantRefused(t, err, amqp.ErrCondNotFound, `"c/l"`)

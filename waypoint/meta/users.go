@@ -101,7 +101,8 @@ func (u *userMetrics) Collect(ch chan<- prometheus.Metric) {
 		}
 		seen[name] = true
 		if x.Caps.MaxSubscriptions != model.Unlimited {
-			ch <- prometheus.MustNewConstMetric(u.ratio, prometheus.GaugeValue, usedRatio(x.Subscriptions, x.Caps.MaxSubscriptions), name, "max-subscriptions")
+			ch <- prometheus.MustNewConstMetric(u.ratio, prometheus.GaugeValue,
+				usedRatio(x.Subscriptions, x.Caps.MaxSubscriptions), name, "max-subscriptions")
 		}
 		if x.Caps.MaxBytes != model.Unlimited {
 			ch <- prometheus.MustNewConstMetric(u.ratio, prometheus.GaugeValue, usedRatio(x.MaxBytes, x.Caps.MaxBytes), name, "max-bytes")
