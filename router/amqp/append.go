@@ -7,10 +7,10 @@ import (
 	"unicode/utf8"
 )
 
-// AppendNull appends null.
+// AppendNull appends an AMQP null to b.
 func AppendNull(b []byte) []byte { return append(b, fcNull) }
 
-// AppendBool appends a boolean.
+// AppendBool appends v to b as an AMQP boolean.
 func AppendBool(b []byte, v bool) []byte {
 	if v {
 		return append(b, fcTrue)
@@ -18,13 +18,13 @@ func AppendBool(b []byte, v bool) []byte {
 	return append(b, fcFalse)
 }
 
-// AppendUbyte appends a ubyte.
+// AppendUbyte appends v to b as an AMQP ubyte.
 func AppendUbyte(b []byte, v uint8) []byte { return append(b, fcUbyte, v) }
 
-// AppendUshort appends a ushort.
+// AppendUshort appends v to b as an AMQP ushort.
 func AppendUshort(b []byte, v uint16) []byte { return append(b, fcUshort, byte(v>>8), byte(v)) }
 
-// AppendUint appends a uint in its shortest form.
+// AppendUint appends v to b as an AMQP uint, in its shortest encoding.
 func AppendUint(b []byte, v uint32) []byte {
 	switch {
 	case v == 0:
@@ -35,7 +35,7 @@ func AppendUint(b []byte, v uint32) []byte {
 	return binary.BigEndian.AppendUint32(append(b, fcUint), v)
 }
 
-// AppendUlong appends a ulong in its shortest form.
+// AppendUlong appends v to b as an AMQP ulong, in its shortest encoding.
 func AppendUlong(b []byte, v uint64) []byte {
 	switch {
 	case v == 0:
@@ -46,7 +46,7 @@ func AppendUlong(b []byte, v uint64) []byte {
 	return binary.BigEndian.AppendUint64(append(b, fcUlong), v)
 }
 
-// AppendInt appends an int in its shortest form.
+// AppendInt appends v to b as an AMQP int, in its shortest encoding.
 func AppendInt(b []byte, v int32) []byte {
 	if v >= math.MinInt8 && v <= math.MaxInt8 {
 		return append(b, fcSmallInt, byte(v))
@@ -54,7 +54,7 @@ func AppendInt(b []byte, v int32) []byte {
 	return binary.BigEndian.AppendUint32(append(b, fcInt), uint32(v))
 }
 
-// AppendLong appends a long in its shortest form.
+// AppendLong appends v to b as an AMQP long, in its shortest encoding.
 func AppendLong(b []byte, v int64) []byte {
 	if v >= math.MinInt8 && v <= math.MaxInt8 {
 		return append(b, fcSmallLong, byte(v))
@@ -62,26 +62,26 @@ func AppendLong(b []byte, v int64) []byte {
 	return binary.BigEndian.AppendUint64(append(b, fcLong), uint64(v))
 }
 
-// AppendTimestamp appends a timestamp: milliseconds since the Unix epoch.
+// AppendTimestamp appends ms, in milliseconds since the Unix epoch, to b as an AMQP timestamp.
 func AppendTimestamp(b []byte, ms int64) []byte {
 	return binary.BigEndian.AppendUint64(append(b, fcTimestamp), uint64(ms))
 }
 
-// AppendUUID appends a uuid.
+// AppendUUID appends v to b as an AMQP uuid.
 func AppendUUID(b []byte, v UUID) []byte { return append(append(b, fcUUID), v[:]...) }
 
-// AppendBinary appends a binary; nil is an empty one.
+// AppendBinary appends v to b as an AMQP binary. A nil v encodes as an empty binary.
 func AppendBinary(b []byte, v []byte) []byte {
 	return append(appendSize(b, fcBinary8, fcBinary32, len(v)), v...)
 }
 
-// AppendString appends a string; what is not UTF-8 in it becomes U+FFFD.
+// AppendString appends v to b as an AMQP string, replacing invalid UTF-8 with U+FFFD.
 func AppendString(b []byte, v string) []byte {
 	v = cleanString(v)
 	return append(appendSize(b, fcString8, fcString32, len(v)), v...)
 }
 
-// AppendSymbol appends a symbol; what is not ASCII in it becomes a question mark.
+// AppendSymbol appends v to b as an AMQP symbol, replacing non-ASCII characters with '?'.
 func AppendSymbol(b []byte, v Symbol) []byte {
 	v = cleanSymbol(v)
 	return append(appendSize(b, fcSymbol8, fcSymbol32, len(v)), v...)
@@ -94,7 +94,8 @@ func appendSize(b []byte, code8, code32 byte, n int) []byte {
 	return binary.BigEndian.AppendUint32(append(b, code32), uint32(n))
 }
 
-// cleanString and cleanSymbol keep what we say readable for a strict peer even where it quotes another peer's bytes (error descriptions).
+// cleanString makes v valid UTF-8. An error description can quote another peer's bytes, and a strict peer must still be
+// able to decode it.
 
 func cleanString(v string) string {
 	if utf8.ValidString(v) {
@@ -103,6 +104,7 @@ func cleanString(v string) string {
 	return strings.ToValidUTF8(v, string(utf8.RuneError))
 }
 
+// cleanSymbol makes v valid ASCII.
 func cleanSymbol(v Symbol) Symbol {
 	for i := range len(v) {
 		if v[i] >= utf8.RuneSelf {

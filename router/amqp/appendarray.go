@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// appendArray writes the one constructor that all items share, and their data behind it.
+// appendArray appends the constructor that all items share, followed by their data.
 func appendArray(b []byte, a Array) []byte {
 	b, at := beginCompound(b, fcArray8)
 	if len(a.Items) == 0 {
@@ -29,7 +29,7 @@ func appendArray(b []byte, a Array) []byte {
 	return endCompound(b, at, len(items), fcArray32)
 }
 
-// appendDescriptors writes the descriptors that the items have in common, and returns what they describe.
+// appendDescriptors appends the descriptors that the items share, and returns the items with those descriptors removed.
 func appendDescriptors(b []byte, items []any) ([]byte, []any) {
 	for {
 		first, ok := items[0].(Described)
@@ -50,7 +50,7 @@ func appendDescriptors(b []byte, items []any) ([]byte, []any) {
 	}
 }
 
-// constructorOf is the shortest format code that fits a value as an array element, without regard to its neighbours.
+// constructorOf returns the shortest format code that can encode v as an array element.
 func constructorOf(v any) byte {
 	switch v := v.(type) {
 	case nil:
@@ -118,7 +118,7 @@ func pick(short bool, a, b byte) byte {
 	return b
 }
 
-// commonCode is the format code for an array that has needed code so far and holds v too.
+// commonCode widens code, if necessary, so that it can also encode v. It panics if v has a different type.
 func commonCode(code byte, v any) byte {
 	c := constructorOf(v)
 	if formats[c].name != formats[code].name {
@@ -130,7 +130,7 @@ func commonCode(code byte, v any) byte {
 	return code
 }
 
-// appendData appends the data of a value whose constructor, of the given format code, is written already.
+// appendData appends v in the given format, without a constructor.
 func appendData(b []byte, code byte, v any) []byte {
 	switch v := v.(type) {
 	case nil:
@@ -190,7 +190,7 @@ func appendData(b []byte, code byte, v any) []byte {
 	return appendCompoundData(b, v)
 }
 
-// appendInteger appends the low bytes of v that an integer of the given format code takes.
+// appendInteger appends as many low bytes of v as the format requires.
 func appendInteger(b []byte, code byte, v uint64) []byte {
 	switch formats[code].width {
 	case 1:
@@ -201,21 +201,21 @@ func appendInteger(b []byte, code byte, v uint64) []byte {
 	return binary.BigEndian.AppendUint64(b, v)
 }
 
-// appendCompoundData appends the data of a list, map or array in its long form.
+// appendCompoundData appends a list, map or array in its 32-bit encoding, without a constructor.
 func appendCompoundData(b []byte, v any) []byte {
 	value := AppendValue(nil, v)
 	switch code := value[0]; {
 	case code == fcList0:
 		return append(b, 0, 0, 0, 4, 0, 0, 0, 0)
 	case formats[code].width == 1:
-		b = binary.BigEndian.AppendUint32(b, uint32(value[1])+3) // the count takes 4 bytes instead of 1
+		b = binary.BigEndian.AppendUint32(b, uint32(value[1])+3) // the count grows from 1 byte to 4
 		b = binary.BigEndian.AppendUint32(b, uint32(value[2]))
 		return append(b, value[3:]...)
 	}
 	return append(b, value[1:]...)
 }
 
-// appendWidth appends the size of an element of variable width.
+// appendWidth appends the size prefix of a variable-width element.
 func appendWidth(b []byte, code byte, n int) []byte {
 	if formats[code].width == 1 {
 		return append(b, byte(n))

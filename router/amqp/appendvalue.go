@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// AppendValue appends a value of one of the Go types that the package comment lists. It panics for any other type and for an
-// Array whose items are not of one type: CheckValue tells beforehand.
+// AppendValue appends the encoding of v to b. It panics if v, or a value inside it, is not of a type listed in the
+// package comment, or if the items of an [Array] differ in type.
 func AppendValue(b []byte, v any) []byte {
 	switch v := v.(type) {
 	case nil:
@@ -75,12 +75,12 @@ func AppendValue(b []byte, v any) []byte {
 	case []string:
 		return appendArray(b, arrayOf(v, fcString8))
 	}
-	// What is left is of fixed width and has one encoding.
+	// The remaining types have a single fixed-width encoding.
 	code := constructorOf(v)
 	return appendData(append(b, code), code, v)
 }
 
-// appendSymbolMap writes the keys in order of their text, so that the same map always gives the same bytes.
+// appendSymbolMap appends m with sorted keys, so that the encoding is deterministic.
 func appendSymbolMap(b []byte, m map[Symbol]any) []byte {
 	b, at := beginCompound(b, fcMap8)
 	for _, k := range slices.Sorted(maps.Keys(m)) {
@@ -89,7 +89,8 @@ func appendSymbolMap(b []byte, m map[Symbol]any) []byte {
 	return endCompound(b, at, 2*len(m), fcMap32)
 }
 
-// appendSymbols writes an array even for one symbol: not all peers take the bare symbol that 1.3 allows.
+// appendSymbols appends v as an array even if it has one element, because some peers reject the single symbol that 1.3
+// allows.
 func appendSymbols(b []byte, v []Symbol) []byte {
 	b, at := beginCompound(b, fcArray8)
 	code := byte(fcSymbol8)
@@ -114,13 +115,13 @@ func arrayOf[T any](v []T, empty byte) Array {
 	return a
 }
 
-// beginCompound reserves the short header of a list, map or array; endCompound fills it in, or makes room for the long one.
-// at is where the items begin.
+// beginCompound reserves the 8-bit header of a list, map or array, and returns the offset at which the items start.
 func beginCompound(b []byte, code8 byte) (_ []byte, at int) {
 	b = append(b, code8, 0, 0)
 	return b, len(b)
 }
 
+// endCompound fills in the header that beginCompound reserved, moving the items if they need the 32-bit header.
 func endCompound(b []byte, at, count int, code32 byte) []byte {
 	size := len(b) - at
 	if size+1 <= math.MaxUint8 && count <= math.MaxUint8 {
@@ -132,9 +133,9 @@ func endCompound(b []byte, at, count int, code32 byte) []byte {
 		b[at-1] = byte(count)
 		return b
 	}
-	const more = 6 // the long header takes 9 bytes, the short one 3
-	b = append(b, make([]byte, more)...)
-	copy(b[at+more:], b[at:at+size])
+	const growth = 6 // the 32-bit header takes 9 bytes, the 8-bit header 3
+	b = append(b, make([]byte, growth)...)
+	copy(b[at+growth:], b[at:at+size])
 	b[at-3] = code32
 	binary.BigEndian.PutUint32(b[at-2:], uint32(size+4))
 	binary.BigEndian.PutUint32(b[at+2:], uint32(count))

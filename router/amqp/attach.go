@@ -1,6 +1,6 @@
 package amqp
 
-// Attach attaches a link to a session (2.7.3).
+// Attach is the performative that attaches a link to a session (2.7.3).
 type Attach struct {
 	Name          string
 	Handle        uint32
@@ -8,37 +8,38 @@ type Attach struct {
 	SndSettleMode SenderSettleMode   // SenderMixed if absent
 	RcvSettleMode ReceiverSettleMode // ReceiverFirst if absent
 
-	// Source is nil if there is none, which is not the same as a source without address.
+	// Source is nil for a null source, which differs from a source without an address.
 	Source *Source
-	// Target is nil if there is none, or if the target is a coordinator.
+	// Target is nil for a null target, and for a coordinator.
 	Target *Target
 	// Coordinator is the target of a link to a transaction coordinator.
 	Coordinator *Coordinator
-	// OtherSource and OtherTarget hold a terminus of a type that this package does not know, so that the link can be refused
-	// (amqp:not-implemented) rather than the connection. Source, Target and Coordinator are nil then.
+	// OtherSource and OtherTarget hold a terminus of an unknown type, so that the application can refuse just the link.
+	// The corresponding typed fields are then nil.
 	OtherSource *Described
 	OtherTarget *Described
 
-	// Unsettled is nil if absent; an empty map is an empty slice. A state of nil means that the delivery is known, no more.
+	// Unsettled is nil if absent, and empty but not nil for an empty map.
 	Unsettled            []UnsettledDelivery
 	IncompleteUnsettled  bool
-	InitialDeliveryCount Optional[uint32] // must be set by a sender
-	MaxMessageSize       uint64           // 0: no limit
+	InitialDeliveryCount Optional[uint32] // required for a sender
+	MaxMessageSize       uint64           // bytes; 0 means no limit
 	OfferedCapabilities  []Symbol
 	DesiredCapabilities  []Symbol
 	Properties           map[Symbol]any
 }
 
-// UnsettledDelivery is one entry of an unsettled map.
+// UnsettledDelivery is an entry of an attach's unsettled map. A nil State means that the delivery is known but has no
+// state.
 type UnsettledDelivery struct {
 	Tag   []byte
 	State DeliveryState
 }
 
-// Descriptor is CodeAttach.
+// Descriptor returns CodeAttach.
 func (a *Attach) Descriptor() uint64 { return CodeAttach }
 
-// Append appends the encoded performative.
+// Append implements [Performative].
 func (a *Attach) Append(b []byte) []byte {
 	w := begin(b, CodeAttach)
 	w.mustString(a.Name)
@@ -98,7 +99,7 @@ func (a *Attach) appendUnsettled(w *writer) {
 	w.b = endCompound(b, at, 2*len(a.Unsettled), fcMap32)
 }
 
-// Decode reads the performative at the beginning of body.
+// Decode implements [Performative].
 func (a *Attach) Decode(body []byte) (payload []byte, err error) {
 	*a = Attach{}
 	r := reader{b: body}
@@ -161,7 +162,7 @@ func (a *Attach) decodeTarget(f *fields) {
 	}
 }
 
-// described goes back to the start of a described value and decodes it generically.
+// described rewinds to start and decodes the described value there generically.
 func (r *reader) described(start []byte) *Described {
 	if r.err != nil {
 		return nil
@@ -177,7 +178,7 @@ func (r *reader) described(start []byte) *Described {
 func (r *reader) senderSettleMode() SenderSettleMode {
 	m := SenderSettleMode(r.ubyte())
 	if m > SenderMixed {
-		r.invalid("no such mode")
+		r.invalid("unknown settle mode")
 	}
 	return m
 }
@@ -185,7 +186,7 @@ func (r *reader) senderSettleMode() SenderSettleMode {
 func (r *reader) receiverSettleMode() ReceiverSettleMode {
 	m := ReceiverSettleMode(r.ubyte())
 	if m > ReceiverSecond {
-		r.invalid("no such mode")
+		r.invalid("unknown settle mode")
 	}
 	return m
 }
@@ -193,23 +194,23 @@ func (r *reader) receiverSettleMode() ReceiverSettleMode {
 // unsettled reads a map from delivery-tag to delivery state.
 func (r *reader) unsettled() []UnsettledDelivery {
 	entries := r.mapOf()
-	n := entries.left / 2
-	all := make([]UnsettledDelivery, 0, room(n))
-	seen := make(map[string]struct{}, room(n))
+	n := entries.remaining / 2
+	all := make([]UnsettledDelivery, 0, initialCap(n))
+	seen := make(map[string]struct{}, initialCap(n))
 	for range n {
 		u := UnsettledDelivery{Tag: append([]byte{}, entries.deliveryTag()...)}
 		u.State = entries.stateOrNull()
 		if entries.err != nil {
 			break
 		}
-		if _, twice := seen[string(u.Tag)]; twice {
-			entries.fail(ErrCondDecodeError, "map with a key twice")
+		if _, duplicate := seen[string(u.Tag)]; duplicate {
+			entries.fail(ErrCondDecodeError, "duplicate map key")
 			break
 		}
 		seen[string(u.Tag)] = struct{}{}
 		all = append(all, u)
 	}
-	entries.left = 0
+	entries.remaining = 0
 	entries.done(r)
 	return all
 }

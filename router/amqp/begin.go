@@ -1,8 +1,8 @@
 package amqp
 
-// Begin begins a session on a channel (2.7.2).
+// Begin is the performative that begins a session on a channel (2.7.2).
 type Begin struct {
-	RemoteChannel       Optional[uint16] // set in an answer
+	RemoteChannel       Optional[uint16] // set in a response
 	NextOutgoingID      uint32
 	IncomingWindow      uint32
 	OutgoingWindow      uint32
@@ -12,10 +12,10 @@ type Begin struct {
 	Properties          map[Symbol]any
 }
 
-// Descriptor is CodeBegin.
+// Descriptor returns CodeBegin.
 func (x *Begin) Descriptor() uint64 { return CodeBegin }
 
-// Append appends the encoded performative.
+// Append implements [Performative].
 func (x *Begin) Append(b []byte) []byte {
 	w := begin(b, CodeBegin)
 	if x.RemoteChannel.Set {
@@ -33,7 +33,7 @@ func (x *Begin) Append(b []byte) []byte {
 	return w.end()
 }
 
-// Decode reads the performative at the beginning of body.
+// Decode implements [Performative].
 func (x *Begin) Decode(body []byte) (payload []byte, err error) {
 	*x = Begin{}
 	r := reader{b: body}

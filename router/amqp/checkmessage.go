@@ -2,15 +2,20 @@ package amqp
 
 import "fmt"
 
-// maxCarried bounds how deep values may nest in messages that are carried on, which nobody here decodes as a whole. Many libraries call themselves for each step.
-const maxCarried = 128
+// maxCheckDepth limits nesting in forwarded messages. CheckMessage allows more than MaxDepth because it allocates
+// nothing, but many client libraries decode recursively.
+const maxCheckDepth = 128
 
-var tooDeepToCarry = fmt.Sprintf("nested deeper than %d", maxCarried)
+var reasonTooDeep = fmt.Sprintf("nested deeper than %d", maxCheckDepth)
 
-// CheckMessage tells whether a receiver can decode a message: its sections and all that is in them. Many libraries end their whole connection
-// over one that they can't, so whoever could publish it would take all subscribers of an address away. What is only wrong by its meaning, such as text that is no
-// UTF-8, or a symbol for a string, passes. Of a message that is not whole yet the beginning is checked, as far as its values are. It does not allocate.
-func CheckMessage(payload []byte, whole bool) error {
+// CheckMessage returns a [*DecodeError] if payload is not a well-formed message (3.2). It checks the order and types of
+// the sections and the structure of every value. Many client libraries close their connection on a message that they
+// cannot decode, so without this check one publisher could disconnect every subscriber.
+//
+// It tolerates errors that leave the structure intact, such as invalid UTF-8 or a symbol in place of a string. If
+// complete is false, payload is only the start of a message and truncation is not an error. CheckMessage does not
+// allocate for a valid message.
+func CheckMessage(payload []byte, complete bool) error {
 	var s Sections
 	r, next := reader{b: payload}, SectionHeader
 	for len(r.b) > 0 {
@@ -26,7 +31,7 @@ func CheckMessage(payload []byte, whole bool) error {
 		}
 		next = x + 1
 	}
-	if r.err == nil || r.short && !whole {
+	if r.err == nil || r.incomplete && !complete {
 		return nil
 	}
 	return r.err
@@ -51,31 +56,31 @@ func (r *reader) checkSection(x Section, body BodyKind) {
 	}
 }
 
-// enter goes on with items, which were cut off the input, until leave goes back to the rest of that.
+// enter makes the items of a compound value the input. It returns the outer input, which leave restores.
 func (r *reader) enter(items []byte) (rest []byte) {
 	if r.err != nil {
 		return nil
 	}
-	r.inside++
+	r.entered++
 	rest, r.b = r.b, items
 	return rest
 }
 
 func (r *reader) leave(rest []byte) {
 	if r.err == nil && len(r.b) > 0 {
-		r.fail(ErrCondDecodeError, "bytes behind the last item")
+		r.fail(ErrCondDecodeError, "trailing bytes after the last item")
 	}
 	if r.err == nil {
-		r.inside--
+		r.entered--
 		r.b = rest
 	}
 }
 
-// types is a set of types that a value may have.
-type types uint8
+// typeSet is a set of AMQP types.
+type typeSet uint8
 
 const (
-	typeText types = 1 << iota // string or symbol
+	typeText typeSet = 1 << iota // string or symbol
 	typeBinary
 	typeUlong
 	typeUUID
@@ -84,12 +89,14 @@ const (
 	typeMessageID = typeUlong | typeUUID | typeBinary | typeText
 )
 
-var typeOf = [256]types{
-	fcString8: typeText, fcString32: typeText, fcSymbol8: typeText, fcSymbol32: typeText, fcBinary8: typeBinary, fcBinary32: typeBinary, fcUUID: typeUUID,
-	fcUlong: typeUlong, fcSmallUlong: typeUlong, fcUlong0: typeUlong, fcUint: typeUint, fcSmallUint: typeUint, fcUint0: typeUint, fcTimestamp: typeTimestamp,
+var typeOf = [256]typeSet{
+	fcString8: typeText, fcString32: typeText, fcSymbol8: typeText, fcSymbol32: typeText,
+	fcBinary8: typeBinary, fcBinary32: typeBinary, fcUUID: typeUUID,
+	fcUlong: typeUlong, fcSmallUlong: typeUlong, fcUlong0: typeUlong, fcUint: typeUint,
+	fcSmallUint: typeUint, fcUint0: typeUint, fcTimestamp: typeTimestamp,
 }
 
-func (t types) String() string {
+func (t typeSet) String() string {
 	for i, name := range []string{"string", "binary", "ulong", "uuid", "timestamp", "uint"} {
 		if t&(1<<i) != 0 {
 			return name
@@ -98,10 +105,12 @@ func (t types) String() string {
 	return "nothing"
 }
 
-var propertyTypes = [numProperties]types{
-	PropertyMessageID: typeMessageID, PropertyUserID: typeBinary, PropertyTo: typeText, PropertySubject: typeText, PropertyReplyTo: typeText,
-	PropertyCorrelationID: typeMessageID, PropertyContentType: typeText, PropertyContentEncoding: typeText, PropertyAbsoluteExpiryTime: typeTimestamp,
-	PropertyCreationTime: typeTimestamp, PropertyGroupID: typeText, PropertyGroupSequence: typeUint, PropertyReplyToGroupID: typeText,
+var propertyTypes = [numProperties]typeSet{
+	PropertyMessageID: typeMessageID, PropertyUserID: typeBinary, PropertyTo: typeText,
+	PropertySubject: typeText, PropertyReplyTo: typeText,
+	PropertyCorrelationID: typeMessageID, PropertyContentType: typeText, PropertyContentEncoding: typeText,
+	PropertyAbsoluteExpiryTime: typeTimestamp,
+	PropertyCreationTime:       typeTimestamp, PropertyGroupID: typeText, PropertyGroupSequence: typeUint, PropertyReplyToGroupID: typeText,
 }
 
 func (r *reader) checkProperties(n int) {
@@ -112,14 +121,14 @@ func (r *reader) checkProperties(n int) {
 	}
 	r.field = ""
 	for n -= int(numProperties); n > 0 && r.err == nil; n-- {
-		r.check(1) // of a version to come
+		r.check(1) // fields from a future version
 	}
 }
 
-// checkType looks at the type of the next value: one of these, or null.
-func (r *reader) checkType(of types) {
-	if c := r.code(); c != fcNull && typeOf[c]&of == 0 {
-		r.wrongType(of.String())
+// checkType fails unless the next value is null or of an allowed type. It consumes nothing.
+func (r *reader) checkType(allowed typeSet) {
+	if c := r.code(); c != fcNull && typeOf[c]&allowed == 0 {
+		r.wrongType(allowed.String())
 	}
 }
 
@@ -133,7 +142,7 @@ func (r *reader) checkTextKeys(n int) {
 	}
 }
 
-// check consumes one value and looks at all that is inside; depth is how many values it is inside of.
+// check consumes one value and validates its structure recursively. depth is its nesting level.
 func (r *reader) check(depth int) {
 	c := r.code()
 	if r.err != nil || !r.checkDepth(depth) {
@@ -149,13 +158,13 @@ func (r *reader) check(depth int) {
 }
 
 func (r *reader) checkDepth(depth int) bool {
-	if depth > maxCarried {
-		r.fail(ErrCondDecodeError, tooDeepToCarry)
+	if depth > maxCheckDepth {
+		r.fail(ErrCondDecodeError, reasonTooDeep)
 	}
-	return depth <= maxCarried
+	return depth <= maxCheckDepth
 }
 
-// checkData is check for a value whose format code is consumed.
+// checkData is like check, for a value whose format code has been consumed.
 func (r *reader) checkData(code byte, depth int) {
 	f := formats[code]
 	switch {
@@ -190,7 +199,7 @@ func (r *reader) checkItemsOf(code byte, n uint32, depth int) {
 
 func (r *reader) checkArray(n uint32, depth int) {
 	if n == 0 && len(r.b) == 0 {
-		return // without a constructor, which 1.2 demands and nobody needs
+		return // tolerate an empty array without the constructor that 1.2 requires
 	}
 	for r.code() == fcDescribed && r.err == nil {
 		depth++

@@ -25,7 +25,7 @@ func TestCheckMessage(t *testing.T) {
 	value := func(v string) []byte { return unhex(t, "00 53 77"+v) }
 	for name, payload := range map[string][]byte{
 		"nothing": nil, "no body": secProperties, "all sections": join(secHeader, secDelivery, secMessage, secProperties, secApp, secData, secData, secFooter),
-		"sequences": join(secSequence, secSequence), "a value": secValue, "an unknown type": value("00 a3 01 78 a1 01 78"), "deep": join(value(""), listsInside(maxCarried)),
+		"sequences": join(secSequence, secSequence), "a value": secValue, "an unknown type": value("00 a3 01 78 a1 01 78"), "deep": join(value(""), listsInside(maxCheckDepth)),
 		"text that is no UTF-8":                     value("a1 01 ff"),
 		"an array":                                  value("e0 04 02 50 01 02"),
 		"an array of nothing":                       value("e0 01 00"),
@@ -46,22 +46,22 @@ func TestCheckMessage(t *testing.T) {
 		}
 	}
 	for reason, payload := range map[string][]byte{
-		"expected a described type":                  []byte("hello"),
-		"no section":                                 join(secValue, unhex(t, "00 53 79 40")),
-		"header: section comes twice or too late":    join(secData, secHeader),
-		"body: section comes twice or too late":      join(secData, secFooter, secData),
-		"expected binary":                            unhex(t, "00 53 75 a1 00"),
-		"properties.to: expected string, found int":  unhex(t, "00 53 73 c0 05 03 40 40 54 07"),
-		"properties.user-id: expected binary":        unhex(t, "00 53 73 c0 05 02 40 a1 01 78"),
-		"application-properties: expected string":    unhex(t, "00 53 74 c1 04 02 54 07 40"),
-		"string, found null":                         unhex(t, "00 53 74 c1 03 02 40 40"),
-		"unknown format code 0x07":                   value("c0 03 01 07 07"),
-		"map with an odd number of items":            value("c1 02 01 40"),
-		"bytes behind the last item":                 value("c0 03 01 40 40"),
-		"body: truncated":                            value("c0 04 01 a1 09 78"),
-		"nested deeper than 128":                     join(value(""), listsInside(maxCarried+1)),
-		"too many array elements without bytes":      value("f0 00000005 7fffffff 40"),
-		"array: more items claimed than there are b": value("c0 09 01 e0 06 09 50 01 02 03 04"),
+		"expected a described type":                     []byte("hello"),
+		"not a message section":                         join(secValue, unhex(t, "00 53 79 40")),
+		"header: section is duplicated or out of order": join(secData, secHeader),
+		"body: section is duplicated or out of order":   join(secData, secFooter, secData),
+		"expected binary":                               unhex(t, "00 53 75 a1 00"),
+		"properties.to: expected string, found int":     unhex(t, "00 53 73 c0 05 03 40 40 54 07"),
+		"properties.user-id: expected binary":           unhex(t, "00 53 73 c0 05 02 40 a1 01 78"),
+		"application-properties: expected string":       unhex(t, "00 53 74 c1 04 02 54 07 40"),
+		"string, found null":                            unhex(t, "00 53 74 c1 03 02 40 40"),
+		"unknown format code 0x07":                      value("c0 03 01 07 07"),
+		"map with an odd number of items":               value("c1 02 01 40"),
+		"trailing bytes after the last item":            value("c0 03 01 40 40"),
+		"body: truncated":                               value("c0 04 01 a1 09 78"),
+		"nested deeper than 128":                        join(value(""), listsInside(maxCheckDepth+1)),
+		"too many zero-width array elements":            value("f0 00000005 7fffffff 40"),
+		"array: item count exceeds":                     value("c0 09 01 e0 06 09 50 01 02 03 04"),
 	} {
 		reason = strings.TrimPrefix(reason, "array: ")
 		for _, whole := range []bool{true, false} {
@@ -84,10 +84,10 @@ func TestCheckMessageBoundsArraysInArrays(t *testing.T) {
 		}
 		return join(unhex(t, "00 53 77"), b)
 	}
-	if err := CheckMessage(arraysInside(maxCarried), true); err != nil {
+	if err := CheckMessage(arraysInside(maxCheckDepth), true); err != nil {
 		t.Error(err)
 	}
-	for _, depth := range []int{maxCarried + 1, 1000} {
+	for _, depth := range []int{maxCheckDepth + 1, 1000} {
 		if err := CheckMessage(arraysInside(depth), true); err == nil || !strings.Contains(err.Error(), "nested deeper than 128") {
 			t.Errorf("%d arrays: %v", depth, err)
 		}

@@ -1,6 +1,6 @@
 package amqp
 
-// Numeric descriptors of the types that the specification defines. The domain id of all of them is 0.
+// Numeric descriptors of the composite and section types in the specification. Their domain id is 0.
 const (
 	CodeOpen        uint64 = 0x10
 	CodeBegin       uint64 = 0x11
@@ -48,11 +48,11 @@ const (
 	CodeValue                 uint64 = 0x77
 	CodeFooter                uint64 = 0x78
 
-	// codeUnknown is what an unknown symbolic descriptor becomes: no domain has this number.
+	// codeUnknown stands for an unknown symbolic descriptor. No domain uses this value.
 	codeUnknown = ^uint64(0)
 )
 
-// Format codes (1.2): the subcategory (high nibble) gives the width.
+// Format codes (1.2). The high nibble determines the width.
 const (
 	fcDescribed  = 0x00
 	fcNull       = 0x40
@@ -96,7 +96,7 @@ const (
 	fcArray32    = 0xf0
 )
 
-// codeOf resolves a symbolic descriptor of the specification; a switch on string(b) does not allocate.
+// codeOf returns the numeric descriptor for a symbolic one, or codeUnknown. It does not allocate.
 func codeOf(name []byte) uint64 {
 	switch string(name) {
 	case "amqp:open:list":

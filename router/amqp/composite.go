@@ -1,50 +1,51 @@
 package amqp
 
-// fields reads the fields of a composite one after the other (1.3). Its methods name the field, which errors then do too.
-// A composite may have fewer fields than we know, the rest being null, and more, which are ignored.
+// fields reads the fields of a composite in order (1.3). Its methods take the field name for error messages. Missing
+// trailing fields read as null, and extra fields are ignored.
 type fields struct {
 	reader
-	left int
+	remaining int
 }
 
-// composite begins a composite whose descriptor must be the given one.
+// composite starts reading a composite, which must have the given descriptor.
 func (r *reader) composite(typ string, code uint64) fields {
 	r.typ = typ
 	if c := r.descriptor(); c != code && r.err == nil {
-		r.fail(ErrCondDecodeError, "other descriptor")
+		r.fail(ErrCondDecodeError, "unexpected descriptor")
 	}
 	return r.fields(typ)
 }
 
-// fields begins a composite whose descriptor is consumed.
+// fields starts reading a composite whose descriptor has been consumed.
 func (r *reader) fields(typ string) fields {
 	outer, field := r.typ, r.field
 	r.typ, r.field = typ, ""
 	items, n := r.list()
 	r.typ, r.field = outer, field
-	return fields{reader: reader{b: items, err: r.err, typ: typ, weightless: r.weightless}, left: n}
+	return fields{reader: reader{b: items, err: r.err, typ: typ, zeroWidth: r.zeroWidth}, remaining: n}
 }
 
-// done ends a composite and hands its error to the reader that it was begun with. Fields that we don't know are skipped.
+// done skips any remaining fields and propagates f's error to the parent reader r.
 func (f *fields) done(r *reader) {
 	f.field = ""
-	for f.left > 0 && f.err == nil {
-		f.left--
+	for f.remaining > 0 && f.err == nil {
+		f.remaining--
 		f.skip(0)
 	}
 	if len(f.b) > 0 {
-		f.fail(ErrCondDecodeError, "bytes behind the last field")
+		f.fail(ErrCondDecodeError, "trailing bytes after the last field")
 	}
 	r.adopt(&f.reader)
 }
 
-// has goes to the next field and tells whether it is there and not null.
+// has advances to the next field and reports whether it is present and not null. If so, the caller must consume its
+// value.
 func (f *fields) has(field string) bool {
 	f.field = field
-	if f.left == 0 || f.err != nil {
+	if f.remaining == 0 || f.err != nil {
 		return false
 	}
-	f.left--
+	f.remaining--
 	if f.code() == fcNull {
 		f.b = f.b[1:]
 		return false
@@ -52,7 +53,7 @@ func (f *fields) has(field string) bool {
 	return f.err == nil
 }
 
-// must is has for a mandatory field.
+// must is like has, but fails if the field is absent.
 func (f *fields) must(field string) bool {
 	if f.has(field) {
 		return true
@@ -119,7 +120,7 @@ func (f *fields) optTimestamp(field string) Optional[int64] {
 	return Some(f.timestamp())
 }
 
-// bytes is a copy of a binary field; nil if absent.
+// bytes returns a copy of a binary field, or nil if it is absent.
 func (f *fields) bytes(field string) []byte {
 	if !f.has(field) {
 		return nil
@@ -127,7 +128,7 @@ func (f *fields) bytes(field string) []byte {
 	return append([]byte{}, f.binary()...)
 }
 
-// mustBytes is a copy of a mandatory binary field.
+// mustBytes returns a copy of a mandatory binary field.
 func (f *fields) mustBytes(field string) []byte {
 	if !f.must(field) {
 		return nil
@@ -135,8 +136,8 @@ func (f *fields) mustBytes(field string) []byte {
 	return append([]byte{}, f.binary()...)
 }
 
-// symbols is a field of multiple symbols: one symbol or an array (1.3). No value and an empty array are the same. A list of
-// symbols is taken too: that is what Proton's Python API sends for the capabilities of a connection.
+// symbols reads a field of multiple symbols, encoded as one symbol or an array (1.3). It returns nil for null or an
+// empty array. It also accepts a list, which Proton's Python API sends for connection capabilities.
 func (f *fields) symbols(field string) []Symbol {
 	if !f.has(field) {
 		return nil
@@ -168,7 +169,8 @@ func (f *fields) symbols(field string) []Symbol {
 	return symbols
 }
 
-// symbolMap is a field of type fields (2.8.13); nil if absent or empty. Keys may be strings, as some clients send them.
+// symbolMap reads a field of type fields (2.8.13), and returns nil if it is absent or empty. It accepts string keys,
+// which some clients send.
 func (f *fields) symbolMap(field string) map[Symbol]any {
 	if !f.has(field) {
 		return nil
@@ -178,36 +180,36 @@ func (f *fields) symbolMap(field string) map[Symbol]any {
 
 func (r *reader) mapOfSymbols() map[Symbol]any {
 	entries := r.mapOf()
-	n := entries.left / 2
+	n := entries.remaining / 2
 	if n == 0 {
 		r.adopt(&entries.reader)
 		return nil
 	}
-	m := make(map[Symbol]any, room(n))
+	m := make(map[Symbol]any, initialCap(n))
 	for range n {
 		k := entries.key()
 		v := entries.value(1)
 		if entries.err != nil {
 			break
 		}
-		if _, twice := m[k]; twice {
-			entries.fail(ErrCondDecodeError, "map with a key twice")
+		if _, duplicate := m[k]; duplicate {
+			entries.fail(ErrCondDecodeError, "duplicate map key")
 			break
 		}
 		m[k] = v
 	}
-	entries.left = 0
+	entries.remaining = 0
 	entries.done(r)
 	return m
 }
 
-// mapOf begins a map whose keys and values are read in turn.
+// mapOf starts reading a map as alternating keys and values.
 func (r *reader) mapOf() fields {
 	items, n := r.mapItems()
-	return fields{reader: reader{b: items, err: r.err, typ: r.typ, field: r.field, weightless: r.weightless}, left: n}
+	return fields{reader: reader{b: items, err: r.err, typ: r.typ, field: r.field, zeroWidth: r.zeroWidth}, remaining: n}
 }
 
-// key reads a key of a fields map.
+// key reads a symbol or an ASCII string.
 func (r *reader) key() Symbol {
 	if c := r.code(); c == fcString8 || c == fcString32 {
 		return Symbol(r.checkSymbol(r.text()))

@@ -277,17 +277,17 @@ func TestFieldsOutOfRange(t *testing.T) {
 		value      []byte
 		reason     string
 	}{
-		{"attach", "snd-settle-mode", 3, []byte{0x50, 3}, "no such mode"},
-		{"attach", "rcv-settle-mode", 4, []byte{0x50, 2}, "no such mode"},
+		{"attach", "snd-settle-mode", 3, []byte{0x50, 3}, "unknown settle mode"},
+		{"attach", "rcv-settle-mode", 4, []byte{0x50, 2}, "unknown settle mode"},
 		{"attach", "unsettled", 7, compound(0xc1, 2, append(tag33, 0x40)), "32 bytes"},
 		{"attach", "unsettled", 7, unhex(t, "c1 03 02 40 40"), "expected binary"},
-		{"transfer", "rcv-settle-mode", 6, []byte{0x50, 2}, "no such mode"},
+		{"transfer", "rcv-settle-mode", 6, []byte{0x50, 2}, "unknown settle mode"},
 		{"transfer", "delivery-tag", 2, tag33, "32 bytes"},
 		{"declared", "txn-id", 0, tag33, "32 bytes"},
 		{"source", "default-outcome", 8, AppendState(nil, Received{}), "not an outcome"},
 		{"source", "default-outcome", 8, AppendState(nil, TransactionalState{TxnID: []byte("a")}), "not an outcome"},
 		{"transactional-state", "outcome", 1, AppendState(nil, TransactionalState{TxnID: []byte("a")}), "not an outcome"},
-		{"sasl-outcome", "code", 0, []byte{0x50, 5}, "no such code"},
+		{"sasl-outcome", "code", 0, []byte{0x50, 5}, "unknown sasl-code"},
 		{"sasl-mechanisms", "sasl-server-mechanisms", 0, unhex(t, "e0 02 00 a3"), "missing or empty"},
 		{"properties", "message-id", 0, []byte{0x52, 1}, "expected ulong, uuid, binary or string, found uint"},
 		{"properties", "correlation-id", 5, []byte{0xa3, 1, 'a'}, "expected ulong, uuid, binary or string, found symbol"},
@@ -325,7 +325,7 @@ func TestKeysTwice(t *testing.T) {
 				code, fields := split(t, k.full)
 				fields[c.index] = unhex(t, c.value)
 				_, err := k.decode(compositeOf(code, fields))
-				wantFieldError(t, err, c.typ, c.field, ErrCondDecodeError, "key twice")
+				wantFieldError(t, err, c.typ, c.field, ErrCondDecodeError, "duplicate map key")
 			}
 		}
 	}
@@ -408,7 +408,7 @@ func TestUnknownPerformative(t *testing.T) {
 	if _, err := new(Close).Decode(unhex(t, "00 53 18 c1 01 00")); err == nil {
 		t.Error("close decodes a map")
 	}
-	if _, err := new(Close).Decode(unhex(t, "00 53 18 c0 03 01 40 40")); err == nil || !strings.Contains(err.Error(), "behind the last field") {
+	if _, err := new(Close).Decode(unhex(t, "00 53 18 c0 03 01 40 40")); err == nil || !strings.Contains(err.Error(), "trailing bytes after the last field") {
 		t.Errorf("close with more bytes than fields: %v", err)
 	}
 }

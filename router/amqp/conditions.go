@@ -1,6 +1,6 @@
 package amqp
 
-// Error conditions (2.8.15 to 2.8.18, 4.5.8).
+// Error conditions defined by the specification (2.8.15 to 2.8.18, 4.5.8).
 const (
 	ErrCondInternalError         Symbol = "amqp:internal-error"
 	ErrCondNotFound              Symbol = "amqp:not-found"

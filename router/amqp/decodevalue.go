@@ -7,7 +7,8 @@ import (
 	"slices"
 )
 
-// DecodeValue decodes the first value in b and returns what follows it. Nothing in v refers to b.
+// DecodeValue decodes the first value in b and returns the remaining bytes. v does not alias b. See the package comment
+// for its possible types.
 func DecodeValue(b []byte) (v any, rest []byte, err error) {
 	r := reader{b: b}
 	v = r.value(0)
@@ -17,7 +18,7 @@ func DecodeValue(b []byte) (v any, rest []byte, err error) {
 	return v, r.b, nil
 }
 
-// value decodes one value; depth is how many values it is inside of.
+// value decodes one value at the given nesting depth.
 func (r *reader) value(depth int) any {
 	if depth > MaxDepth {
 		r.tooDeep()
@@ -37,8 +38,8 @@ func (r *reader) value(depth int) any {
 	return r.data(code, depth)
 }
 
-// descriptorValue decodes a descriptor. All but ulongs and symbols are reserved (1.1.3); null cannot say anything, and we use
-// nil for what is not described.
+// descriptorValue decodes a descriptor. It accepts the reserved types (1.1.3) except null, because a nil
+// Described.Descriptor means "not described".
 func (r *reader) descriptorValue(depth int) any {
 	d := r.value(depth)
 	if d == nil {
@@ -47,7 +48,7 @@ func (r *reader) descriptorValue(depth int) any {
 	return d
 }
 
-// data decodes a value whose format code is consumed.
+// data decodes a value whose format code has been consumed.
 func (r *reader) data(code byte, depth int) any {
 	f := formats[code]
 	if f.name == "" {
@@ -140,7 +141,7 @@ func (r *reader) variableValue(code byte, d []byte) any {
 }
 
 func (r *reader) compoundValue(code byte, items []byte, n uint32, depth int) any {
-	sub := reader{b: items, typ: r.typ, field: r.field, weightless: r.weightless}
+	sub := reader{b: items, typ: r.typ, field: r.field, zeroWidth: r.zeroWidth}
 	var v any
 	switch code {
 	case fcList8, fcList32:
@@ -151,19 +152,19 @@ func (r *reader) compoundValue(code byte, items []byte, n uint32, depth int) any
 		v = sub.arrayValue(n, depth)
 	}
 	if sub.err == nil && len(sub.b) > 0 {
-		sub.fail(ErrCondDecodeError, "bytes behind the last item")
+		sub.fail(ErrCondDecodeError, "trailing bytes after the last item")
 	}
 	r.adopt(&sub)
 	return v
 }
 
-// room is how many items to make room for at first. Even a count that could be true is a claim: lists that nest, each
-// claiming all bytes that are left, would multiply it.
-func room(count int) int { return min(count, 32) }
+// initialCap returns the capacity to preallocate for count items. Even a plausible count is untrusted: nested lists
+// that each claim all remaining bytes would multiply the allocation.
+func initialCap(count int) int { return min(count, 32) }
 
 func (r *reader) listValue(n uint32, depth int) []any {
 	_, count := r.checkItems(r.b, n)
-	items := make([]any, 0, room(count))
+	items := make([]any, 0, initialCap(count))
 	for range count {
 		items = append(items, r.value(depth+1))
 		if r.err != nil {
@@ -178,7 +179,7 @@ func (r *reader) mapValue(n uint32, depth int) Map {
 	if count%2 != 0 {
 		r.fail(ErrCondDecodeError, "map with an odd number of items")
 	}
-	m := make(Map, 0, room(count/2))
+	m := make(Map, 0, initialCap(count/2))
 	for range count / 2 {
 		k := r.value(depth + 1)
 		v := r.value(depth + 1)
@@ -187,15 +188,15 @@ func (r *reader) mapValue(n uint32, depth int) Map {
 		}
 		m = append(m, MapEntry{Key: k, Value: v})
 	}
-	if r.err == nil && m.hasTwice() {
-		r.fail(ErrCondDecodeError, "map with a key twice")
+	if r.err == nil && m.hasDuplicateKey() {
+		r.fail(ErrCondDecodeError, "duplicate map key")
 	}
 	return m
 }
 
-// hasTwice tells whether two keys are the same (1.2.26). Equal values may be encoded differently, so keys are compared in the
-// one encoding that we choose; above a few entries through a hash, since a peer sends as many as it likes.
-func (m Map) hasTwice() bool {
+// hasDuplicateKey reports whether two keys are equal (1.2.26). Equal values can have different encodings, so it
+// compares canonical encodings. It uses a hash set because the peer controls the number of entries.
+func (m Map) hasDuplicateKey() bool {
 	if len(m) < 2 {
 		return false
 	}
@@ -213,7 +214,7 @@ func (m Map) hasTwice() bool {
 
 func (r *reader) arrayValue(n uint32, depth int) Array {
 	if n == 0 && len(r.b) == 0 {
-		return Array{} // without a constructor, which 1.2 demands and nobody needs
+		return Array{} // tolerate an empty array without the constructor that 1.2 requires
 	}
 	whole := r.b
 	var descriptors []any
@@ -239,7 +240,7 @@ func (r *reader) arrayValue(n uint32, depth int) Array {
 	return Array{Items: r.elements(code, int(n), descriptors, depth+1)}
 }
 
-// checkElements says whether n elements of a format code can lie in the rest of the array.
+// checkElements reports whether n elements of the given format can fit in the remaining input, and fails if not.
 func (r *reader) checkElements(code byte, n uint32) bool {
 	f := formats[code]
 	if f.name == "" {
@@ -247,18 +248,18 @@ func (r *reader) checkElements(code byte, n uint32) bool {
 		return false
 	}
 	if f.width > 0 {
-		// Sizes of variable width and compound elements count too: width is the least that an element takes.
+		// For variable-width and compound elements, width is the size prefix and so a lower bound.
 		if uint64(n)*uint64(f.width) > uint64(len(r.b)) {
-			r.fail(ErrCondDecodeError, "more items claimed than there are bytes")
+			r.fail(ErrCondDecodeError, "item count exceeds the available bytes")
 			return false
 		}
 		return true
 	}
-	if uint64(n) > uint64(maxWeightless-r.weightless) {
-		r.fail(ErrCondDecodeError, "too many array elements without bytes")
+	if uint64(n) > uint64(maxZeroWidth-r.zeroWidth) {
+		r.fail(ErrCondDecodeError, "too many zero-width array elements")
 		return false
 	}
-	r.weightless += int(n)
+	r.zeroWidth += int(n)
 	return true
 }
 
@@ -267,7 +268,7 @@ func (r *reader) elements(code byte, n int, descriptors []any, depth int) []any 
 		r.tooDeep()
 		return nil
 	}
-	items := make([]any, 0, room(n))
+	items := make([]any, 0, initialCap(n))
 	for range n {
 		v := r.data(code, depth)
 		if r.err != nil {

@@ -1,26 +1,26 @@
 package amqp
 
-// Detach detaches a link endpoint from its session (2.7.7).
+// Detach is the performative that detaches a link from its session (2.7.7).
 type Detach struct {
 	Handle uint32
 	Closed bool
 	Error  *Error // nil if absent
 }
 
-// End ends a session (2.7.8).
+// End is the performative that ends a session (2.7.8).
 type End struct {
 	Error *Error // nil if absent
 }
 
-// Close closes a connection (2.7.9).
+// Close is the performative that closes a connection (2.7.9).
 type Close struct {
 	Error *Error // nil if absent
 }
 
-// Descriptor is CodeDetach.
+// Descriptor returns CodeDetach.
 func (d *Detach) Descriptor() uint64 { return CodeDetach }
 
-// Append appends the encoded performative.
+// Append implements [Performative].
 func (d *Detach) Append(b []byte) []byte {
 	w := begin(b, CodeDetach)
 	w.uint(d.Handle)
@@ -29,7 +29,7 @@ func (d *Detach) Append(b []byte) []byte {
 	return w.end()
 }
 
-// Decode reads the performative at the beginning of body.
+// Decode implements [Performative].
 func (d *Detach) Decode(body []byte) (payload []byte, err error) {
 	r := reader{b: body}
 	f := r.composite("detach", CodeDetach)
@@ -40,17 +40,17 @@ func (d *Detach) Decode(body []byte) (payload []byte, err error) {
 	return r.result()
 }
 
-// Descriptor is CodeEnd.
+// Descriptor returns CodeEnd.
 func (e *End) Descriptor() uint64 { return CodeEnd }
 
-// Append appends the encoded performative.
+// Append implements [Performative].
 func (e *End) Append(b []byte) []byte {
 	w := begin(b, CodeEnd)
 	w.error(e.Error)
 	return w.end()
 }
 
-// Decode reads the performative at the beginning of body.
+// Decode implements [Performative].
 func (e *End) Decode(body []byte) (payload []byte, err error) {
 	r := reader{b: body}
 	f := r.composite("end", CodeEnd)
@@ -59,17 +59,17 @@ func (e *End) Decode(body []byte) (payload []byte, err error) {
 	return r.result()
 }
 
-// Descriptor is CodeClose.
+// Descriptor returns CodeClose.
 func (c *Close) Descriptor() uint64 { return CodeClose }
 
-// Append appends the encoded performative.
+// Append implements [Performative].
 func (c *Close) Append(b []byte) []byte {
 	w := begin(b, CodeClose)
 	w.error(c.Error)
 	return w.end()
 }
 
-// Decode reads the performative at the beginning of body.
+// Decode implements [Performative].
 func (c *Close) Decode(body []byte) (payload []byte, err error) {
 	r := reader{b: body}
 	f := r.composite("close", CodeClose)

@@ -1,7 +1,7 @@
 package amqp
 
-// Disposition tells the peer of changed delivery states (2.7.6). It decodes without allocation unless its state carries
-// an error or annotations.
+// Disposition is the performative that reports the state of a range of deliveries (2.7.6). It decodes without
+// allocating unless its state carries an error or annotations.
 type Disposition struct {
 	Role      Role
 	First     uint32
@@ -11,10 +11,10 @@ type Disposition struct {
 	Batchable bool
 }
 
-// Descriptor is CodeDisposition.
+// Descriptor returns CodeDisposition.
 func (d *Disposition) Descriptor() uint64 { return CodeDisposition }
 
-// Append appends the encoded performative.
+// Append implements [Performative].
 func (d *Disposition) Append(b []byte) []byte {
 	w := begin(b, CodeDisposition)
 	w.bool(bool(d.Role))
@@ -26,7 +26,7 @@ func (d *Disposition) Append(b []byte) []byte {
 	return w.end()
 }
 
-// Decode reads the performative at the beginning of body.
+// Decode implements [Performative].
 func (d *Disposition) Decode(body []byte) (payload []byte, err error) {
 	r := reader{b: body}
 	f := r.composite("disposition", CodeDisposition)

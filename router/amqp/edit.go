@@ -1,32 +1,33 @@
 package amqp
 
-// Edit says how the sections in front of the bare message change on their way through a node. Nothing else of a message
-// may (3.2), and nothing else can with this type.
+// An Edit describes changes to the header and annotations of a forwarded message. It cannot change the bare message,
+// which is immutable (3.2). The zero value changes nothing.
 type Edit struct {
-	// Header replaces the header section if it is not nil.
+	// Header, if not nil, replaces the header section.
 	Header *Header
-	// DropDeliveryAnnotations takes away the delivery annotations that came, before the changes below are made: they are
-	// consumed by the next node (3.2).
+	// DropDeliveryAnnotations removes the existing delivery annotations, which are meant for one hop only (3.2.2),
+	// before the changes are applied.
 	DropDeliveryAnnotations bool
 	DeliveryAnnotations     []Change
 	MessageAnnotations      []Change
 }
 
-// Change sets or removes one annotation. Entries that are not named stay as they came, byte for byte and in their order.
+// A Change sets or removes one annotation. Other entries keep their encoding and order. If several changes have the
+// same key, the last one wins.
 type Change struct {
 	Key   Symbol
 	Value Raw // the encoded value; nil removes the entry
 }
 
-// Set is a Change to a value.
+// Set returns a Change that sets key to value. Like [AppendValue], it panics if value cannot be encoded.
 func Set(key Symbol, value any) Change { return Change{Key: key, Value: AppendValue(nil, value)} }
 
-// Remove is a Change that takes an entry away.
+// Remove returns a Change that removes key.
 func Remove(key Symbol) Change { return Change{Key: key} }
 
-// AppendHead appends the new sections in front of the bare message: header, delivery annotations and message annotations, as
-// the edit wants them. Behind them goes s.Tail(), untouched and in a slice of its own. Without changes the result is what came.
-// With an error b is returned as it was. It does not allocate beyond growing b.
+// AppendHead appends the edited header, delivery annotations and message annotations of s to b. The result followed by
+// s.Tail() is the edited message. On error it returns b unchanged. For up to 32 changes per section it allocates only
+// to grow b.
 func (e *Edit) AppendHead(b []byte, s *Sections) ([]byte, error) {
 	start := len(b)
 	if e.Header != nil {
@@ -44,7 +45,8 @@ func (e *Edit) AppendHead(b []byte, s *Sections) ([]byte, error) {
 	return b, nil
 }
 
-// appendChanged appends an annotations section with changes. A section that is left without entries is left out.
+// appendChanged appends an annotations section with changes applied. It omits the section if the changes leave it
+// empty.
 func appendChanged(b []byte, s *Sections, x Section, drop bool, changes []Change) ([]byte, error) {
 	if len(changes) == 0 {
 		if drop {
@@ -63,12 +65,12 @@ func appendChanged(b []byte, s *Sections, x Section, drop bool, changes []Change
 	}
 	b, at := beginCompound(append(b, fcDescribed, fcSmallUlong, byte(code)), fcMap8)
 
-	var few [32]bool
-	done := few[:]
+	var small [32]bool
+	done := small[:]
 	var last map[string]int
-	if len(changes) > len(few) {
+	if len(changes) > len(small) {
 		done = make([]bool, len(changes))
-		last = make(map[string]int, len(changes)) // a look along the list for each entry would take too long
+		last = make(map[string]int, len(changes)) // avoids a quadratic search
 		for i, c := range changes {
 			last[string(c.Key)] = i
 		}
@@ -81,7 +83,7 @@ func appendChanged(b []byte, s *Sections, x Section, drop bool, changes []Change
 			b = append(append(b, old.Key()...), old.Value()...)
 			entries++
 		case done[i]:
-			return b, &DecodeError{Condition: ErrCondDecodeError, Type: x.String(), Reason: "map with a key twice"}
+			return b, &DecodeError{Condition: ErrCondDecodeError, Type: x.String(), Reason: "duplicate map key"}
 		case changes[i].Value != nil:
 			b = append(append(b, old.Key()...), changes[i].Value...)
 			entries++
@@ -106,7 +108,7 @@ func appendChanged(b []byte, s *Sections, x Section, drop bool, changes []Change
 	return endCompound(b, at, 2*entries, fcMap32), nil
 }
 
-// changeOf finds the change of an encoded key.
+// changeOf is like lastChange, for an encoded key.
 func changeOf(changes []Change, last map[string]int, key Raw) (int, bool) {
 	k, ok := key.Text()
 	if !ok {
@@ -124,7 +126,7 @@ func changeOf(changes []Change, last map[string]int, key Raw) (int, bool) {
 	return 0, false
 }
 
-// lastChange finds the change of a key that counts: the last of several. Of many changes, last has them all.
+// lastChange returns the index of the last change for key. last, if not nil, is an index of changes by key.
 func lastChange(changes []Change, last map[string]int, key string) (int, bool) {
 	if last != nil {
 		i, ok := last[key]

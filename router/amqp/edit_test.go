@@ -134,7 +134,7 @@ func TestEditErrors(t *testing.T) {
 	for name, c := range map[string]struct{ in, typ, reason string }{
 		"delivery annotations are broken": {"00 53 71 c1 02 01 40", "delivery-annotations", "odd number"},
 		"message annotations are broken":  {"00 53 72 c1 04 02 a1 01 57", "message-annotations", "truncated"},
-		"a changed key twice":             {"00 53 72 c1 09 04 a3 01 61 40 a3 01 61 40", "message-annotations", "key twice"},
+		"a changed key twice":             {"00 53 72 c1 09 04 a3 01 61 40 a3 01 61 40", "message-annotations", "duplicate map key"},
 	} {
 		e := Edit{DeliveryAnnotations: []Change{Set("a", 1)}, MessageAnnotations: []Change{Set("a", 1)}}
 		b, err := e.AppendHead([]byte("front"), scan(t, unhex(t, c.in)))

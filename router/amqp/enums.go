@@ -32,7 +32,7 @@ const (
 	ReceiverSecond ReceiverSettleMode = 1
 )
 
-// Durability says which state of a terminus is retained durably (3.5.5). Values that the specification does not define are carried.
+// Durability specifies which state of a terminus is retained durably (3.5.5). Undefined values are preserved.
 type Durability uint32
 
 const (
@@ -41,7 +41,7 @@ const (
 	DurabilityUnsettledState Durability = 2
 )
 
-// ExpiryPolicy says when the expiry timer of a terminus starts (3.5.6).
+// ExpiryPolicy specifies when the expiry timer of a terminus starts (3.5.6).
 type ExpiryPolicy Symbol
 
 const (
@@ -57,7 +57,7 @@ const (
 	DistributionCopy Symbol = "copy"
 )
 
-// Defaults that decoding applies.
+// Default values of absent fields.
 const (
 	DefaultMaxFrameSize uint32 = 4294967295
 	DefaultChannelMax   uint16 = 65535
@@ -65,20 +65,20 @@ const (
 	DefaultPriority     uint8  = 4
 )
 
-// MinMaxFrameSize is the lower bound of the agreed maximum frame size, and the maximum size of a SASL frame (2.8, 5.3.1).
+// MinMaxFrameSize is the smallest valid max-frame-size in bytes (2.8), and the specified limit for SASL frames (5.3.1).
 const MinMaxFrameSize = 512
 
-// Ports assigned by IANA.
+// TCP ports assigned by IANA for AMQP and for AMQP over TLS.
 const (
 	Port       = 5672
 	SecurePort = 5671
 )
 
-// MaxDepth bounds how deep values may nest: lists, maps, arrays and described values inside each other. Deeper input is a
-// decode error. Nothing known comes near: a filter inside an attach is at 5.
+// MaxDepth limits the nesting of lists, maps, arrays and described values. Deeper input is a decode error. For
+// comparison, a filter inside an attach is at depth 5.
 const MaxDepth = 32
 
-// MaxTagSize and MaxTxnIDSize are the bounds of delivery-tags (2.8.7) and transaction ids (4.5.4).
+// Maximum sizes in bytes of a delivery-tag (2.8.7) and a transaction id (4.5.4).
 const (
 	MaxTagSize   = 32
 	MaxTxnIDSize = 32

@@ -2,15 +2,15 @@ package amqp
 
 import "fmt"
 
-// Error is the error type of the specification (2.8.14): what a peer is told, or told us, in detach, end, close and
-// the rejected outcome. Its pointer is a Go error.
+// Error is the AMQP error type (2.8.14), carried by detach, end, close and the rejected outcome. *Error implements the
+// error interface.
 type Error struct {
 	Condition   Symbol
 	Description string
 	Info        map[Symbol]any
 }
 
-// Error gives condition and description.
+// Error returns the condition and the description.
 func (e *Error) Error() string {
 	if e.Description == "" {
 		return string(e.Condition)
@@ -18,24 +18,23 @@ func (e *Error) Error() string {
 	return string(e.Condition) + ": " + e.Description
 }
 
-// Errorf makes an Error with a formatted description.
+// Errorf returns an Error with a formatted description.
 func Errorf(condition Symbol, format string, args ...any) *Error {
 	return &Error{Condition: condition, Description: fmt.Sprintf(format, args...)}
 }
 
-// DecodeError says why bytes are not what they should be. All decoders of this package return it (as a *DecodeError
-// inside the error interface).
+// DecodeError describes malformed input. Every decoding error from this package is a *DecodeError.
 type DecodeError struct {
-	// Condition is what the peer should be told: ErrCondDecodeError if the bytes don't follow the type system,
-	// ErrCondInvalidField if a field is missing, of a wrong type or out of its range, ErrCondFramingError if the frame
-	// header or protocol header is malformed.
+	// Condition is the condition to send to the peer: ErrCondDecodeError for a violation of the type system,
+	// ErrCondInvalidField for a field that is missing, mistyped or out of range, and ErrCondFramingError for a
+	// malformed frame header or protocol header.
 	Condition Symbol
-	Type      string // the composite, in the words of the specification ("transfer"); may be empty
-	Field     string // its field ("delivery-id"); may be empty
+	Type      string // the composite's name in the specification, such as "transfer"; may be empty
+	Field     string // the field's name, such as "delivery-id"; may be empty
 	Reason    string
 }
 
-// Error names the type, the field, the reason and the condition.
+// Error returns the type, field, reason and condition.
 func (e *DecodeError) Error() string {
 	where := e.Type
 	if e.Field != "" {
@@ -50,7 +49,7 @@ func (e *DecodeError) Error() string {
 	return "amqp: " + where + e.Reason + " (" + string(e.Condition) + ")"
 }
 
-// AMQP is the same as an error for the peer.
+// AMQP converts e into an [Error] to send to the peer.
 func (e *DecodeError) AMQP() *Error {
 	d := &DecodeError{Type: e.Type, Field: e.Field, Reason: e.Reason}
 	text := d.Error()
@@ -59,7 +58,7 @@ func (e *DecodeError) AMQP() *Error {
 
 func (e *Error) append(b []byte) []byte {
 	w := begin(b, CodeError)
-	if e.Condition == "" { // mandatory
+	if e.Condition == "" { // the condition is mandatory
 		w.mustSymbol(ErrCondInternalError)
 	} else {
 		w.mustSymbol(e.Condition)

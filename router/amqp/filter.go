@@ -1,19 +1,19 @@
 package amqp
 
-// FilterSet is the filter field of a source (3.5.8), in the order in which it came. Null filters let everything pass
-// and are dropped on decoding.
+// FilterSet is the filter field of a source (3.5.8), in encoded order. Null filters match everything and are dropped
+// when decoding.
 type FilterSet []Filter
 
-// Filter is one named filter. What it means is said by its descriptor and never by its name, which clients choose freely.
+// Filter is a named filter. Its descriptor determines its meaning; clients choose the name freely.
 //
-// A value that is not described, which 3.5.8 forbids, is kept with a nil Descriptor, so that the link can be refused
-// rather than the connection.
+// A value that is not described violates 3.5.8. It is decoded with a nil Descriptor, so that the application can refuse
+// just the link.
 type Filter struct {
 	Name Symbol
 	Described
 }
 
-// Find gives the first filter with the numeric descriptor code or the symbolic descriptor name.
+// Find returns the first filter with the numeric descriptor code or the symbolic descriptor name.
 func (s FilterSet) Find(code uint64, name Symbol) (Filter, bool) {
 	for i := range s {
 		if s[i].Is(code, name) {
@@ -23,7 +23,7 @@ func (s FilterSet) Find(code uint64, name Symbol) (Filter, bool) {
 	return Filter{}, false
 }
 
-// Descriptors of filters registered by Apache: the domain id is 0x468c.
+// Descriptors of the filters registered by Apache, under domain id 0x468c.
 const (
 	FilterSelectorCode uint64 = 0x0000468c00000004
 	FilterSelectorName Symbol = "apache.org:selector-filter:string"
@@ -49,8 +49,8 @@ func (f *fields) filters(field string) FilterSet {
 		return nil
 	}
 	entries := f.mapOf()
-	n := entries.left / 2
-	seen := make(map[Symbol]struct{}, room(n))
+	n := entries.remaining / 2
+	seen := make(map[Symbol]struct{}, initialCap(n))
 	var set FilterSet
 	for range n {
 		name := entries.key()
@@ -58,8 +58,8 @@ func (f *fields) filters(field string) FilterSet {
 		if entries.err != nil {
 			break
 		}
-		if _, twice := seen[name]; twice {
-			entries.fail(ErrCondDecodeError, "map with a key twice")
+		if _, duplicate := seen[name]; duplicate {
+			entries.fail(ErrCondDecodeError, "duplicate map key")
 			break
 		}
 		seen[name] = struct{}{}
@@ -71,7 +71,7 @@ func (f *fields) filters(field string) FilterSet {
 			set = append(set, Filter{Name: name, Described: Described{Value: v}})
 		}
 	}
-	entries.left = 0
+	entries.remaining = 0
 	entries.done(&f.reader)
 	return set
 }

@@ -1,12 +1,13 @@
 package amqp
 
-// Flow updates session and link state (2.7.4). It decodes without allocation unless it has properties.
+// Flow is the performative that updates session and link flow state (2.7.4). It decodes without allocating unless it
+// has properties.
 type Flow struct {
-	NextIncomingID Optional[uint32] // absent until the peer's begin was seen
+	NextIncomingID Optional[uint32] // absent until the sender of the flow has received a begin
 	IncomingWindow uint32
 	NextOutgoingID uint32
 	OutgoingWindow uint32
-	Handle         Optional[uint32] // absent: session state only
+	Handle         Optional[uint32] // absent if the flow carries only session state
 	DeliveryCount  Optional[uint32]
 	LinkCredit     Optional[uint32]
 	Available      Optional[uint32]
@@ -15,10 +16,10 @@ type Flow struct {
 	Properties     map[Symbol]any
 }
 
-// Descriptor is CodeFlow.
+// Descriptor returns CodeFlow.
 func (x *Flow) Descriptor() uint64 { return CodeFlow }
 
-// Append appends the encoded performative.
+// Append implements [Performative].
 func (x *Flow) Append(b []byte) []byte {
 	w := begin(b, CodeFlow)
 	w.optUint(x.NextIncomingID)
@@ -35,7 +36,7 @@ func (x *Flow) Append(b []byte) []byte {
 	return w.end()
 }
 
-// Decode reads the performative at the beginning of body.
+// Decode implements [Performative].
 func (x *Flow) Decode(body []byte) (payload []byte, err error) {
 	r := reader{b: body}
 	f := r.composite("flow", CodeFlow)

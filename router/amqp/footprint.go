@@ -2,22 +2,22 @@ package amqp
 
 import "time"
 
-// What a peer lets us decode and keep can be many times larger in memory than on the wire: a list of empty lists takes a byte for each, and forty
-// bytes here. So whoever keeps such a thing asks for its footprint, which is about the memory that it takes, beside what it always
-// takes. It is exact to a third or so.
+// A decoded value can be many times larger than its encoding: an empty list takes one byte on the wire and about 40 in
+// memory. Code that retains values from a peer should therefore account for their footprint, an estimate of the memory
+// that their variable-size fields use. It is accurate to about a third.
 
-// Footprint of what is free in form in an open.
+// Footprint estimates the bytes of memory used by o's variable-size fields, which can far exceed its encoded size.
 func (o *Open) Footprint() int64 {
 	return int64(len(o.ContainerID)+len(o.Hostname)) + symbolsFootprint(o.OutgoingLocales) + symbolsFootprint(o.IncomingLocales) +
 		symbolsFootprint(o.OfferedCapabilities) + symbolsFootprint(o.DesiredCapabilities) + fieldsFootprint(o.Properties)
 }
 
-// Footprint of what is free in form in a begin.
+// Footprint estimates the bytes of memory used by x's variable-size fields, which can far exceed its encoded size.
 func (x *Begin) Footprint() int64 {
 	return symbolsFootprint(x.OfferedCapabilities) + symbolsFootprint(x.DesiredCapabilities) + fieldsFootprint(x.Properties)
 }
 
-// Footprint of what is free in form in an attach.
+// Footprint estimates the bytes of memory used by a's variable-size fields, which can far exceed its encoded size.
 func (a *Attach) Footprint() int64 {
 	n := int64(len(a.Name)) + symbolsFootprint(a.OfferedCapabilities) + symbolsFootprint(a.DesiredCapabilities) + fieldsFootprint(a.Properties)
 	if s := a.Source; s != nil {
@@ -46,7 +46,7 @@ func (a *Attach) Footprint() int64 {
 	return n
 }
 
-// StateFootprint is the footprint of a delivery state.
+// StateFootprint estimates the bytes of memory used by a delivery state.
 func StateFootprint(s DeliveryState) int64 {
 	switch s := s.(type) {
 	case Received:
@@ -67,7 +67,7 @@ func StateFootprint(s DeliveryState) int64 {
 	return 0
 }
 
-// Sizes of 64 bit machines.
+// Sizes in bytes on 64-bit platforms.
 const (
 	anySize       = 16
 	sliceSize     = 24
@@ -76,10 +76,10 @@ const (
 	unsettledSize = sliceSize + anySize
 	entrySize     = 2 * anySize
 	mapSize       = 48
-	mapEntrySize  = 2 * (entrySize + 1) // a map is about half full
+	mapEntrySize  = 2 * (entrySize + 1) // a Go map is about half full
 )
 
-// footprint is the memory that an any refers to.
+// footprint estimates the memory that v points to.
 func footprint(v any) int64 {
 	switch v := v.(type) {
 	case string:

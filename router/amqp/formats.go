@@ -2,7 +2,8 @@ package amqp
 
 import "fmt"
 
-// formats knows all format codes: the name of the type, and the width of the data (fixed) or of the size (all others).
+// formats maps each format code to its type name and width. The width is that of the data for fixed-width formats, and
+// that of the size prefix otherwise. Undefined codes have an empty name.
 var formats = [256]struct {
 	name  string
 	width int

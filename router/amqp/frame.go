@@ -5,7 +5,7 @@ import (
 	"fmt"
 )
 
-// FrameHeaderSize is the size of a frame header without extension (2.3.1).
+// FrameHeaderSize is the size in bytes of a frame header without an extended header (2.3.1).
 const FrameHeaderSize = 8
 
 // Frame types (2.3.1).
@@ -14,15 +14,15 @@ const (
 	FrameSASL uint8 = 1
 )
 
-// Frame is one frame as it lies in a buffer.
+// A Frame is an undecoded frame (2.3).
 type Frame struct {
 	Type    uint8
-	Channel uint16 // bytes 6 and 7: meaningless in a SASL frame
-	Body    []byte // a slice of the buffer; empty in a heartbeat
+	Channel uint16 // meaningless in a SASL frame
+	Body    []byte // aliases the input; empty for a heartbeat
 }
 
-// FrameSize reads the size of the frame that b begins with: 0 without error if b is too short to tell. A malformed header, or a
-// size above max, is a framing error.
+// FrameSize returns the size in bytes of the frame at the start of b, or 0 if b is too short to tell. It returns a
+// framing error if the header is malformed or the size exceeds max.
 func FrameSize(b []byte, max uint32) (size int, err error) {
 	if len(b) < 4 {
 		return 0, nil
@@ -30,19 +30,20 @@ func FrameSize(b []byte, max uint32) (size int, err error) {
 	n := binary.BigEndian.Uint32(b)
 	switch {
 	case n < FrameHeaderSize:
-		return 0, framingError("frame size %d is less than its header", n)
+		return 0, framingError("frame size %d is smaller than the frame header", n)
 	case n > max:
-		return 0, framingError("frame size %d is above the maximum of %d", n, max)
+		return 0, framingError("frame size %d exceeds the maximum of %d", n, max)
 	case len(b) >= FrameHeaderSize && b[4] < 2:
 		return 0, framingError("data offset %d points into the frame header", b[4])
 	case len(b) >= FrameHeaderSize && uint32(b[4])*4 > n:
-		return 0, framingError("data offset %d points behind a frame of %d bytes", b[4], n)
+		return 0, framingError("data offset %d points past the end of a frame of %d bytes", b[4], n)
 	}
 	return int(n), nil
 }
 
-// NextFrame cuts the first frame off b. ok is false if b does not hold a whole frame yet. A malformed header, or a size above
-// max, is a framing error, told as soon as the header is there. The type is the caller's to check.
+// NextFrame splits the first frame off b and returns it with the remaining bytes. ok is false if b does not yet hold a
+// complete frame. It returns a framing error as soon as the header is seen to be malformed or the size exceeds max. The
+// caller must check the frame type.
 func NextFrame(b []byte, max uint32) (f Frame, rest []byte, ok bool, err error) {
 	size, err := FrameSize(b, max)
 	if err != nil || size == 0 || size > len(b) {
@@ -51,43 +52,43 @@ func NextFrame(b []byte, max uint32) (f Frame, rest []byte, ok bool, err error) 
 	f = Frame{
 		Type:    b[5],
 		Channel: binary.BigEndian.Uint16(b[6:]),
-		Body:    b[4*int(b[4]) : size : size], // the extended header is ignored (2.3.2, 5.3.1)
+		Body:    b[4*int(b[4]) : size : size], // skips the extended header (2.3.2, 5.3.1)
 	}
 	return f, b[size:], true, nil
 }
 
-// BeginFrame appends a frame header whose size EndFrame fills in.
+// BeginFrame appends a frame header to b. After appending the body, call [EndFrame] to fill in the size.
 func BeginFrame(b []byte, typ uint8, channel uint16) []byte {
 	return append(b, 0, 0, 0, 0, FrameHeaderSize/4, typ, byte(channel>>8), byte(channel))
 }
 
-// EndFrame fills in the size of the frame that begins at b[start] and ends with b, plus extra bytes of payload that the
-// caller writes behind b itself.
+// EndFrame fills in the size of the frame that starts at b[start]. The size covers the rest of b plus extra bytes of
+// payload that the caller writes separately.
 func EndFrame(b []byte, start, extra int) []byte {
 	binary.BigEndian.PutUint32(b[start:], uint32(len(b)-start+extra))
 	return b
 }
 
-// AppendFrame appends a frame with a performative and no payload. A p that lies on the caller's stack is moved to the heap by
-// this; hot paths use a struct that lives on, or BeginFrame, Append and EndFrame.
+// AppendFrame appends a frame that holds p and no payload. p escapes to the heap, so hot paths should reuse a
+// long-lived struct or call [BeginFrame] and [EndFrame].
 func AppendFrame(b []byte, channel uint16, p Performative) []byte {
 	start := len(b)
 	return EndFrame(p.Append(BeginFrame(b, FrameAMQP, channel)), start, 0)
 }
 
-// AppendTransferFrame appends header and performative of a transfer frame for a payload of the given size, which the
-// caller writes behind it. It does not allocate. With More unset the result is never longer than with More set.
+// AppendTransferFrame appends the header and performative of a transfer frame. The caller must write payload bytes of
+// payload after it. It allocates only to grow b. Clearing t.More never makes the result longer.
 func AppendTransferFrame(b []byte, channel uint16, t *Transfer, payload int) []byte {
 	start := len(b)
 	return EndFrame(t.Append(BeginFrame(b, FrameAMQP, channel)), start, payload)
 }
 
-// AppendHeartbeat appends an empty frame, which only shows that we live (2.4.5).
+// AppendHeartbeat appends an empty frame, which resets the peer's idle timeout (2.4.5).
 func AppendHeartbeat(b []byte) []byte {
 	return append(b, 0, 0, 0, FrameHeaderSize, FrameHeaderSize/4, FrameAMQP, 0, 0)
 }
 
-// AppendSASLFrame appends a SASL frame.
+// AppendSASLFrame appends a SASL frame that holds x (5.3.1).
 func AppendSASLFrame(b []byte, x SASLBody) []byte {
 	start := len(b)
 	return EndFrame(x.Append(BeginFrame(b, FrameSASL, 0)), start, 0)

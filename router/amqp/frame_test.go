@@ -49,12 +49,12 @@ func TestFrameInParts(t *testing.T) {
 
 func TestMalformedFrames(t *testing.T) {
 	for _, c := range []struct{ name, bytes, reason string }{
-		{"size below the header", "00000007", "less than its header"},
-		{"size zero", "00000000 02", "less than its header"},
-		{"size above the maximum", "00000201", "above the maximum of 512"},
-		{"a protocol header", "414d5150 00 01 00 00", "above the maximum"},
+		{"size below the header", "00000007", "smaller than the frame header"},
+		{"size zero", "00000000 02", "smaller than the frame header"},
+		{"size exceeds the maximum", "00000201", "exceeds the maximum of 512"},
+		{"a protocol header", "414d5150 00 01 00 00", "exceeds the maximum"},
 		{"offset into the header", "00000008 01 00 0000", "points into the frame header"},
-		{"offset behind the frame", "00000008 03 00 0000", "points behind a frame of 8 bytes"},
+		{"offset behind the frame", "00000008 03 00 0000", "points past the end of a frame of 8 bytes"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			_, _, ok, err := NextFrame(unhex(t, c.bytes), 512)
@@ -123,7 +123,7 @@ func TestSASLFrames(t *testing.T) {
 	for in, reason := range map[string]string{
 		"":                             "truncated", // 5.3.1: an empty frame is an irrecoverable error
 		"00 53 10 45":                  "unknown descriptor",
-		"00 53 44 c0 03 01 50 00 00":   "bytes behind the body",
+		"00 53 44 c0 03 01 50 00 00":   "trailing bytes after the body",
 		"00 53 44 45":                  "mandatory field is missing",
 		"00 53 41 c0 05 01 a1 02 4142": "expected symbol, found string",
 	} {

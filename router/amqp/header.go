@@ -9,10 +9,10 @@ type Header struct {
 	DeliveryCount uint32
 }
 
-// DefaultHeader is what a message without header section means.
+// DefaultHeader returns the values that apply to a message without a header section.
 func DefaultHeader() Header { return Header{Priority: DefaultPriority} }
 
-// Append appends the section with its descriptor.
+// Append appends the encoded section to b.
 func (h *Header) Append(b []byte) []byte {
 	w := begin(b, CodeHeader)
 	w.flag(h.Durable)
@@ -23,7 +23,6 @@ func (h *Header) Append(b []byte) []byte {
 	return w.end()
 }
 
-// decode reads a header section.
 func (h *Header) decode(r *reader) {
 	f := r.composite("header", CodeHeader)
 	h.Durable = f.flag("durable")

@@ -1,8 +1,8 @@
 package amqp
 
-// Looking into the sections of a scanned message. Only what is asked for is decoded, each time anew.
+// The accessors in this file decode only the requested part of a scanned message, and cache nothing.
 
-// Header decodes the header section; the defaults if there is none. It does not allocate.
+// Header decodes the header section, or returns [DefaultHeader] if there is none. It does not allocate.
 func (s *Sections) Header() (Header, error) {
 	h := DefaultHeader()
 	if !s.Has(SectionHeader) {
@@ -16,7 +16,8 @@ func (s *Sections) Header() (Header, error) {
 	return h, nil
 }
 
-// Properties decodes the whole properties section; the zero Properties if there is none. The result refers to nothing.
+// Properties decodes the properties section, or returns the zero value if there is none. The result does not alias the
+// payload.
 func (s *Sections) Properties() (Properties, error) {
 	var p Properties
 	if !s.Has(SectionProperties) {
@@ -30,7 +31,8 @@ func (s *Sections) Properties() (Properties, error) {
 	return p, nil
 }
 
-// Property looks up one field of the properties, whatever its type; nil if it is absent or null. It does not allocate.
+// Property returns one encoded field of the properties section without checking its type, or nil if it is absent or
+// null. It does not allocate.
 func (s *Sections) Property(field PropertyField) (Raw, error) {
 	if !s.Has(SectionProperties) || field < 0 || field >= numProperties {
 		return nil, nil
@@ -52,7 +54,7 @@ func (s *Sections) Property(field PropertyField) (Raw, error) {
 	return v, nil
 }
 
-// To is properties.to as a slice of the payload; nil if it is absent or null. It does not allocate.
+// To returns the to property as a slice of the payload, or nil if it is absent or null. It does not allocate.
 func (s *Sections) To() ([]byte, error) {
 	v, err := s.Property(PropertyTo)
 	if v == nil || err != nil {
@@ -66,8 +68,8 @@ func (s *Sections) To() ([]byte, error) {
 	return to, nil
 }
 
-// Map walks over one of the sections that are maps: delivery annotations, message annotations, application properties, footer.
-// It has no entries if the section is absent.
+// Map returns an iterator over an annotations, application-properties or footer section. The iterator is empty if the
+// section is absent or is not a map.
 func (s *Sections) Map(x Section) MapReader {
 	switch x {
 	case SectionDeliveryAnnotations, SectionMessageAnnotations, SectionApplicationProperties, SectionFooter:
@@ -82,27 +84,26 @@ func (s *Sections) Map(x Section) MapReader {
 	return MapReader{entries: r.mapOf()}
 }
 
-// DeliveryAnnotation looks up one key without decoding the rest; nil if it is not there. It does not allocate.
+// DeliveryAnnotation returns the encoded value for key, or nil if there is none. It does not allocate.
 func (s *Sections) DeliveryAnnotation(key Symbol) (Raw, error) {
 	m := s.Map(SectionDeliveryAnnotations)
 	return m.find(string(key))
 }
 
-// MessageAnnotation looks up one key without decoding the rest; nil if it is not there. It does not allocate.
+// MessageAnnotation returns the encoded value for key, or nil if there is none. It does not allocate.
 func (s *Sections) MessageAnnotation(key Symbol) (Raw, error) {
 	m := s.Map(SectionMessageAnnotations)
 	return m.find(string(key))
 }
 
-// ApplicationProperty looks up one key without decoding the rest; nil if it is not there. It does not allocate.
+// ApplicationProperty returns the encoded value for key, or nil if there is none. It does not allocate.
 func (s *Sections) ApplicationProperty(key string) (Raw, error) {
 	m := s.Map(SectionApplicationProperties)
 	return m.find(key)
 }
 
-// Body hands out the values of the body sections one after the other, each a slice of the payload: a binary of each data section, a
-// list of each amqp-sequence section, the one value of an amqp-value section. It stops when yield answers false. It does
-// not allocate.
+// Body is an iterator over the encoded values of the body sections: a binary per data section, a list per amqp-sequence
+// section, or the value of an amqp-value section. It does not allocate.
 func (s *Sections) Body(yield func(Raw) bool) {
 	r := reader{b: s.Bytes(SectionBody)}
 	for len(r.b) > 0 {
@@ -113,7 +114,8 @@ func (s *Sections) Body(yield func(Raw) bool) {
 	}
 }
 
-// AppendData appends the contents of all data sections: the body of a message of BodyData.
+// AppendData appends the concatenated contents of the data sections to b. It appends nothing unless the body kind is
+// BodyData.
 func (s *Sections) AppendData(b []byte) []byte {
 	if s.body != BodyData {
 		return b

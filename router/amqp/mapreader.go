@@ -1,43 +1,43 @@
 package amqp
 
-// MapReader walks over an encoded map without decoding it, and without allocating:
+// A MapReader iterates over an encoded map without decoding or allocating:
 //
 //	for r.Next() {
-//		use r.Key(), r.Value()
+//	    use(r.Key(), r.Value())
 //	}
 //	err := r.Err()
 //
-// Keys that come twice are not noticed.
+// It does not detect duplicate keys. The zero value has no entries.
 type MapReader struct {
 	entries    fields
 	key, value Raw
 }
 
-// Next goes to the next entry. It answers false at the end and after an error.
+// Next advances to the next entry. It returns false at the end of the map or after an error.
 func (m *MapReader) Next() bool {
 	e := &m.entries
-	if e.left == 0 {
+	if e.remaining == 0 {
 		if len(e.b) > 0 {
-			e.fail(ErrCondDecodeError, "bytes behind the last item")
+			e.fail(ErrCondDecodeError, "trailing bytes after the last item")
 		}
 		return false
 	}
-	e.left -= 2
+	e.remaining -= 2
 	m.key = e.raw()
 	m.value = e.raw()
 	if e.err != nil {
-		e.left = 0
+		e.remaining = 0
 	}
 	return e.err == nil
 }
 
-// Key is the key of the entry, a slice of the payload.
+// Key returns the current key, as a slice of the payload.
 func (m *MapReader) Key() Raw { return m.key }
 
-// Value is the value of the entry, a slice of the payload.
+// Value returns the current value, as a slice of the payload.
 func (m *MapReader) Value() Raw { return m.value }
 
-// Err is what ended the walk too early.
+// Err returns the error that ended the iteration, if any.
 func (m *MapReader) Err() error {
 	if m.entries.err != nil {
 		return m.entries.err
@@ -45,7 +45,7 @@ func (m *MapReader) Err() error {
 	return nil
 }
 
-// find goes to the first entry whose key is the given string or symbol.
+// find returns the value of the first entry whose key is the given string or symbol, or nil.
 func (m *MapReader) find(key string) (Raw, error) {
 	for m.Next() {
 		if m.key.Is(key) {

@@ -1,21 +1,23 @@
 package amqp
 
-// Message is a whole message, decoded: for tools, tests and management. In transit, messages stay bytes (see [Sections]).
+// Message is a fully decoded message (3.2), for tools and tests. To forward a message without decoding it, use
+// [Sections].
 //
-// The body is Data if that is not nil, else Sequences if that is not nil, else the amqp-value Value.
+// A nil field omits its section. The body is Data if that is not nil, otherwise Sequences if that is not nil, otherwise
+// an amqp-value section that holds Value.
 type Message struct {
-	Header                *Header // nil: no section
-	DeliveryAnnotations   Map     // nil: no section; keys are Symbol or uint64
-	MessageAnnotations    Map     // nil: no section; keys are Symbol or uint64
+	Header                *Header
+	DeliveryAnnotations   Map // keys are Symbol or uint64
+	MessageAnnotations    Map // keys are Symbol or uint64
 	Properties            *Properties
-	ApplicationProperties Map // nil: no section; keys are string
+	ApplicationProperties Map // keys are string
 	Data                  [][]byte
 	Sequences             [][]any
 	Value                 any
-	Footer                Map // nil: no section; keys are Symbol or uint64
+	Footer                Map // keys are Symbol or uint64
 }
 
-// Append appends the encoded message. Like AppendValue it panics for Go values without AMQP counterpart.
+// Append appends the encoded message to b. Like [AppendValue], it panics if a value cannot be encoded.
 func (m *Message) Append(b []byte) []byte {
 	if m.Header != nil {
 		b = m.Header.Append(b)
@@ -33,7 +35,7 @@ func (m *Message) Append(b []byte) []byte {
 func (m *Message) appendBody(b []byte) []byte {
 	switch {
 	case m.Data != nil:
-		if len(m.Data) == 0 { // a body has one section at least (3.2)
+		if len(m.Data) == 0 { // a body has at least one section (3.2)
 			return AppendBinary(appendDescriptor(b, CodeData), nil)
 		}
 		for _, d := range m.Data {
@@ -63,8 +65,8 @@ func appendMapSection(b []byte, code uint64, m Map) []byte {
 	return AppendValue(appendDescriptor(b, code), m)
 }
 
-// DecodeMessage decodes a whole message. The result refers to nothing. A message without body, which 3.2 forbids and some
-// send, is one with the value null. What [CheckMessage] refuses is an error here too.
+// DecodeMessage decodes a complete message. The result does not alias payload. It rejects everything that
+// [CheckMessage] rejects. A missing body violates 3.2 but is sent by some clients, and decodes as a nil Value.
 func DecodeMessage(payload []byte) (*Message, error) {
 	var s Sections
 	if err := s.Scan(payload); err != nil {
@@ -83,7 +85,7 @@ func DecodeMessage(payload []byte) (*Message, error) {
 	if r.err != nil {
 		return nil, r.err
 	}
-	// Decoding has not looked at the types of keys, nor into fields that it does not know.
+	// Decoding checks neither the types of keys nor unknown fields.
 	if err := CheckMessage(payload, true); err != nil {
 		return nil, err
 	}
@@ -108,7 +110,7 @@ func (m *Message) decodeHead(s *Sections) error {
 	return nil
 }
 
-// mapSection decodes a section that Scan has found to be a map.
+// mapSection decodes a section that Scan has verified to be a map.
 func (r *reader) mapSection(s *Sections, x Section) Map {
 	if r.err != nil || !s.Has(x) {
 		return nil

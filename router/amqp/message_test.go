@@ -52,7 +52,7 @@ func TestDecodeMessageErrors(t *testing.T) {
 		{"00 53 70 c0 02 01 43", "header", "durable", "expected boolean"},
 		{"00 53 71 c1 02 01 40", "delivery-annotations", "", "odd number"},
 		{"00 53 73 c0 02 01 43", "properties", "message-id", "found uint"},
-		{"00 53 74 c1 09 04 a1 01 61 40 a1 01 61 40", "application-properties", "", "key twice"},
+		{"00 53 74 c1 09 04 a1 01 61 40 a1 01 61 40", "application-properties", "", "duplicate map key"},
 		{"00 53 74 c1 05 02 a0 01 61 40", "application-properties", "", "expected string, found binary"},
 		{"00 53 70 c0 0a 06 40 40 40 40 40 c0 02 01 57", "header", "", "unknown format code"}, // inside a field of a version to come
 		{"00 53 76 c0 02 01 57", "body", "", "unknown format code"},

@@ -1,12 +1,12 @@
 package amqp
 
-// Open negotiates connection parameters (2.7.1).
+// Open is the performative that negotiates connection parameters (2.7.1).
 type Open struct {
 	ContainerID         string
 	Hostname            string // "" if absent
-	MaxFrameSize        uint32 // DefaultMaxFrameSize if absent; 0 is written as absent
+	MaxFrameSize        uint32 // bytes; DefaultMaxFrameSize if absent; 0 encodes as absent
 	ChannelMax          uint16 // DefaultChannelMax if absent
-	IdleTimeOut         uint32 // milliseconds; 0: none
+	IdleTimeOut         uint32 // milliseconds; 0 means no timeout
 	OutgoingLocales     []Symbol
 	IncomingLocales     []Symbol
 	OfferedCapabilities []Symbol
@@ -14,10 +14,10 @@ type Open struct {
 	Properties          map[Symbol]any
 }
 
-// Descriptor is CodeOpen.
+// Descriptor returns CodeOpen.
 func (o *Open) Descriptor() uint64 { return CodeOpen }
 
-// Append appends the encoded performative.
+// Append implements [Performative].
 func (o *Open) Append(b []byte) []byte {
 	w := begin(b, CodeOpen)
 	w.mustString(o.ContainerID)
@@ -41,7 +41,7 @@ func (o *Open) Append(b []byte) []byte {
 	return w.end()
 }
 
-// Decode reads the performative at the beginning of body.
+// Decode implements [Performative].
 func (o *Open) Decode(body []byte) (payload []byte, err error) {
 	*o = Open{}
 	r := reader{b: body}

@@ -2,26 +2,26 @@ package amqp
 
 // Performative is the body of an AMQP frame: *Open, *Begin, *Attach, *Flow, *Transfer, *Disposition, *Detach, *End or *Close.
 type Performative interface {
-	// Descriptor is the numeric descriptor, CodeOpen and so on.
+	// Descriptor returns the numeric descriptor, such as CodeOpen.
 	Descriptor() uint64
-	// Append appends the encoded performative (not its frame header, not its payload).
+	// Append appends the encoded performative to b, without a frame header or payload.
 	Append(b []byte) []byte
-	// Decode reads the performative at the beginning of body over whatever the struct held before, and returns what
-	// follows it: the payload of a transfer, a slice of body. With an error the struct is not to be used.
+	// Decode overwrites the receiver with the performative at the start of body. It returns the remaining bytes of
+	// body, which for a transfer are the payload. After an error the receiver's contents are undefined.
 	Decode(body []byte) (payload []byte, err error)
 }
 
 // SASLBody is the body of a SASL frame: *SASLMechanisms, *SASLInit, *SASLChallenge, *SASLResponse or *SASLOutcome.
 type SASLBody interface {
-	// Descriptor is the numeric descriptor, CodeSASLMechanisms and so on.
+	// Descriptor returns the numeric descriptor, such as CodeSASLInit.
 	Descriptor() uint64
-	// Append appends the encoded body, without a frame header.
+	// Append appends the encoded body to b, without a frame header.
 	Append(b []byte) []byte
 	decode(f *fields)
 }
 
-// PerformativeCode tells which performative a frame body begins with (CodeOpen ... CodeClose, or another code
-// for something that is none) without decoding it, so that the caller can decode hot ones into its own struct.
+// PerformativeCode returns the descriptor at the start of a frame body without decoding the rest, so that the caller
+// can decode into a struct of its own. A code outside CodeOpen to CodeClose is not a performative.
 func PerformativeCode(body []byte) (uint64, error) {
 	r := reader{b: body, typ: "performative"}
 	code := r.descriptor()
@@ -31,7 +31,8 @@ func PerformativeCode(body []byte) (uint64, error) {
 	return code, nil
 }
 
-// DecodePerformative decodes whichever performative a frame body begins with into a new struct.
+// DecodePerformative decodes the performative at the start of a frame body into a new struct. payload is the remainder
+// of body.
 func DecodePerformative(body []byte) (p Performative, payload []byte, err error) {
 	code, err := PerformativeCode(body)
 	if err != nil {
@@ -66,7 +67,7 @@ func DecodePerformative(body []byte) (p Performative, payload []byte, err error)
 	return p, payload, nil
 }
 
-// result ends a decoder: what follows the value, or the error as an error (a nil *DecodeError inside one would not be nil).
+// result returns the remaining input and the error. It avoids wrapping a nil *DecodeError in a non-nil error.
 func (r *reader) result() ([]byte, error) {
 	if r.err != nil {
 		return nil, r.err

@@ -20,8 +20,8 @@ const (
 	numProperties
 )
 
-// Properties is the properties section of a message (3.2.4), decoded as a whole. Absent text is ""; where the difference between
-// absent and empty matters, ask [Sections.Property].
+// Properties is the decoded properties section of a message (3.2.4). An absent string decodes as ""; use
+// [Sections.Property] to distinguish the two.
 type Properties struct {
 	MessageID          any // nil, uint64, UUID, []byte or string
 	UserID             []byte
@@ -43,7 +43,7 @@ var propertyNames = [numProperties]string{
 	"absolute-expiry-time", "creation-time", "group-id", "group-sequence", "reply-to-group-id",
 }
 
-// String is the name of the field in the specification.
+// String returns the field's name in the specification.
 func (f PropertyField) String() string {
 	if f < 0 || f >= numProperties {
 		return "unknown"
@@ -51,7 +51,7 @@ func (f PropertyField) String() string {
 	return propertyNames[f]
 }
 
-// Append appends the section with its descriptor.
+// Append appends the encoded section to b.
 func (p *Properties) Append(b []byte) []byte {
 	w := begin(b, CodeProperties)
 	w.value(p.MessageID)
@@ -70,7 +70,6 @@ func (p *Properties) Append(b []byte) []byte {
 	return w.end()
 }
 
-// decode reads a properties section.
 func (p *Properties) decode(r *reader) {
 	f := r.composite("properties", CodeProperties)
 	p.MessageID = f.messageID("message-id")
@@ -89,7 +88,7 @@ func (p *Properties) decode(r *reader) {
 	f.done(r)
 }
 
-// messageID is one of the four types that provide message-id (3.2.11 to 3.2.14).
+// messageID reads one of the four message-id types (3.2.11 to 3.2.14).
 func (f *fields) messageID(field string) any {
 	if !f.has(field) {
 		return nil

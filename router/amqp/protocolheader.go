@@ -2,12 +2,12 @@ package amqp
 
 import "fmt"
 
-// ProtocolHeader is the 8 bytes that begin a connection or a security layer (2.2, 5.2, 5.3).
+// ProtocolHeader is the header that starts a connection or a security layer (2.2, 5.2, 5.3).
 type ProtocolHeader struct {
 	ID, Major, Minor, Revision uint8
 }
 
-// ProtocolHeaderSize is the size of a protocol header.
+// ProtocolHeaderSize is the encoded size of a ProtocolHeader, in bytes.
 const ProtocolHeaderSize = 8
 
 // The protocol headers of AMQP 1.0.
@@ -17,13 +17,13 @@ var (
 	HeaderSASL = ProtocolHeader{ID: 3, Major: 1}
 )
 
-// Append appends the 8 bytes.
+// Append appends the encoded header to b.
 func (h ProtocolHeader) Append(b []byte) []byte {
 	return append(b, 'A', 'M', 'Q', 'P', h.ID, h.Major, h.Minor, h.Revision)
 }
 
-// ParseProtocolHeader reads a protocol header from the first 8 bytes of b. Input that is shorter, or does not begin with
-// "AMQP", is a framing error. Whether the protocol is one that we speak is for the caller to say.
+// ParseProtocolHeader decodes the protocol header at the start of b. It returns a framing error if b is too short or
+// does not start with "AMQP". It does not check the protocol id or version.
 func ParseProtocolHeader(b []byte) (ProtocolHeader, error) {
 	if len(b) < ProtocolHeaderSize || string(b[:4]) != "AMQP" {
 		return ProtocolHeader{}, &DecodeError{Condition: ErrCondFramingError, Type: "protocol header", Reason: "does not begin with AMQP"}
@@ -31,7 +31,7 @@ func ParseProtocolHeader(b []byte) (ProtocolHeader, error) {
 	return ProtocolHeader{ID: b[4], Major: b[5], Minor: b[6], Revision: b[7]}, nil
 }
 
-// String gives the name of a known protocol and the numbers of others.
+// String returns the name of a known protocol, or else the header's numbers.
 func (h ProtocolHeader) String() string {
 	switch h {
 	case HeaderAMQP:

@@ -5,14 +5,15 @@ import (
 	"math"
 )
 
-// Raw is one encoded value, a slice of a payload: looked at without decoding the rest. A Raw of nil is a value that is not there;
-// it reads like null.
+// Raw is one encoded value, usually a slice of a message payload. A nil Raw stands for an absent value and behaves like
+// null. The typed accessors do not allocate for a valid value, and return ok == false if it is malformed or of another
+// type.
 type Raw []byte
 
-// IsNull tells whether there is no value or it is null.
+// IsNull reports whether the value is absent or null.
 func (r Raw) IsNull() bool { return len(r) == 0 || r[0] == fcNull }
 
-// Value decodes the value; nil if there is none. The result refers to nothing.
+// Value decodes the value, or returns nil if it is absent. The result does not alias r.
 func (r Raw) Value() (any, error) {
 	if len(r) == 0 {
 		return nil, nil
@@ -21,7 +22,7 @@ func (r Raw) Value() (any, error) {
 	return v, err
 }
 
-// Text is the contents of a string or a symbol, a slice of the payload.
+// Text returns the contents of a string or symbol, as a slice of r.
 func (r Raw) Text() (b []byte, ok bool) {
 	d := reader{b: r}
 	switch d.code() {
@@ -35,7 +36,7 @@ func (r Raw) Text() (b []byte, ok bool) {
 	return b, d.err == nil
 }
 
-// Is tells whether the value is a string or a symbol of these contents.
+// Is reports whether the value is a string or symbol equal to text.
 func (r Raw) Is(text string) bool {
 	n := len(text)
 	switch {
@@ -47,7 +48,7 @@ func (r Raw) Is(text string) bool {
 	return false
 }
 
-// Binary is the contents of a binary, a slice of the payload.
+// Binary returns the contents of a binary, as a slice of r.
 func (r Raw) Binary() (b []byte, ok bool) {
 	d := reader{b: r}
 	switch d.code() {
@@ -58,7 +59,7 @@ func (r Raw) Binary() (b []byte, ok bool) {
 	return nil, false
 }
 
-// Bool is the value of a boolean.
+// Bool returns the value of a boolean.
 func (r Raw) Bool() (v, ok bool) {
 	d := reader{b: r}
 	switch d.code() {
@@ -69,7 +70,7 @@ func (r Raw) Bool() (v, ok bool) {
 	return false, false
 }
 
-// Uint64 is the value of any unsigned or non-negative signed integer.
+// Uint64 returns the value of a non-negative integer of any type.
 func (r Raw) Uint64() (v uint64, ok bool) {
 	d := reader{b: r}
 	switch d.code() {
@@ -81,7 +82,7 @@ func (r Raw) Uint64() (v uint64, ok bool) {
 	return uint64(signed), ok && signed >= 0
 }
 
-// Int64 is the value of any integer that fits.
+// Int64 returns the value of an integer of any type, if it fits in an int64.
 func (r Raw) Int64() (v int64, ok bool) {
 	d := reader{b: r}
 	switch d.code() {
@@ -118,7 +119,7 @@ func (r *reader) signed() int64 {
 	return 0
 }
 
-// Float64 is the value of a float or a double.
+// Float64 returns the value of a float or double.
 func (r Raw) Float64() (v float64, ok bool) {
 	d := reader{b: r}
 	switch d.code() {
@@ -134,7 +135,7 @@ func (r Raw) Float64() (v float64, ok bool) {
 	return 0, false
 }
 
-// Timestamp is the value of a timestamp: milliseconds since the Unix epoch.
+// Timestamp returns the value of a timestamp, in milliseconds since the Unix epoch.
 func (r Raw) Timestamp() (ms int64, ok bool) {
 	d := reader{b: r}
 	if d.code() != fcTimestamp {

@@ -5,20 +5,20 @@ import (
 	"fmt"
 )
 
-// reader consumes encoded values from the front of a slice. Its error is sticky: after the first one every method returns zero
-// values, so that decoders need not ask after each field.
+// reader consumes encoded values from the front of a slice. Its error is sticky: after the first failure every method
+// returns zero values, so a decoder checks only once, at the end.
 type reader struct {
 	b          []byte
 	err        *DecodeError
-	typ, field string // what is being decoded, for errors
-	weightless int    // array elements without bytes, so far
-	short      bool   // the error is that the input ended
-	inside     int    // values whose items are read in place of the input (enter)
+	typ, field string // names for error messages
+	zeroWidth  int    // zero-width array elements seen so far
+	incomplete bool   // err was caused by the end of the outermost input
+	entered    int    // nesting level of enter calls
 }
 
-// maxWeightless bounds the array elements that take no bytes (an array of null, true, uint0, ...), all arrays of an input together:
-// ten bytes could otherwise claim four thousand million of them.
-const maxWeightless = 1024
+// maxZeroWidth limits the total number of zero-width array elements (null, true, uint0 and so on) in one input. Ten
+// bytes could otherwise claim four billion of them.
+const maxZeroWidth = 1024
 
 func (r *reader) fail(condition Symbol, reason string) {
 	if r.err == nil {
@@ -29,7 +29,7 @@ func (r *reader) fail(condition Symbol, reason string) {
 
 func (r *reader) truncated() {
 	if r.err == nil {
-		r.short = r.inside == 0
+		r.incomplete = r.entered == 0
 	}
 	r.fail(ErrCondDecodeError, "truncated")
 }
@@ -38,7 +38,8 @@ func (r *reader) tooDeep() {
 	r.fail(ErrCondDecodeError, fmt.Sprintf("nested deeper than %d", MaxDepth))
 }
 
-// wrongType reports the value that begins here. A field of a wrong type is an invalid field; elsewhere it is a decode error.
+// wrongType fails because the next value is not of the wanted type. The condition is invalid-field inside a field, and
+// decode-error elsewhere.
 func (r *reader) wrongType(want string) {
 	if r.err != nil {
 		return
@@ -56,16 +57,16 @@ func (r *reader) wrongType(want string) {
 
 func (r *reader) invalid(reason string) { r.fail(ErrCondInvalidField, reason) }
 
-// adopt takes over the error and the counters of a reader for a part of this one's input.
+// adopt takes over the error and counters of a reader for a nested value.
 func (r *reader) adopt(sub *reader) {
-	r.weightless = sub.weightless
+	r.zeroWidth = sub.zeroWidth
 	if sub.err != nil && r.err == nil {
 		r.err = sub.err
 		r.b = nil
 	}
 }
 
-// take cuts n bytes off.
+// take consumes and returns n bytes.
 func (r *reader) take(n int) []byte {
 	if len(r.b) < n {
 		r.truncated()
@@ -76,7 +77,7 @@ func (r *reader) take(n int) []byte {
 	return v
 }
 
-// code returns the format code of the next value without consuming it; 0, which is also that of a described value, with an error.
+// code returns the format code of the next value without consuming it. On error it returns 0, which equals fcDescribed.
 func (r *reader) code() byte {
 	if len(r.b) == 0 {
 		if r.err == nil {
@@ -87,7 +88,7 @@ func (r *reader) code() byte {
 	return r.b[0]
 }
 
-// fixed returns the data of a value of fixed width n, whose format code the caller has looked at.
+// fixed consumes a format code and n bytes of data, and returns the data.
 func (r *reader) fixed(n int) []byte {
 	if len(r.b) < 1+n {
 		r.truncated()
@@ -98,14 +99,14 @@ func (r *reader) fixed(n int) []byte {
 	return v
 }
 
-// variable returns the data of a value of variable width, whose format code the caller has looked at. width is that of its
-// size, 1 or 4.
+// variable consumes a format code and a variable-width value, and returns its data. width is that of the size prefix, 1
+// or 4.
 func (r *reader) variable(width int) []byte {
 	r.b = r.b[1:]
 	return r.sized(width)
 }
 
-// sized returns as many bytes as the size in front of them says.
+// sized consumes a size prefix and that many bytes, and returns those bytes.
 func (r *reader) sized(width int) []byte {
 	if len(r.b) < width {
 		r.truncated()
@@ -124,15 +125,15 @@ func (r *reader) sized(width int) []byte {
 	return rest[:size:size]
 }
 
-// compound returns the items (of an array: the constructor and the elements) and their count, which is only a claim, of a
-// value whose format code is consumed.
+// compound consumes a list, map or array whose format code has been consumed. It returns the encoded items, which for
+// an array include the constructor, and their unverified count.
 func (r *reader) compound(width int) (items []byte, count uint32) {
 	data := r.sized(width)
 	if r.err != nil {
 		return nil, 0
 	}
 	if len(data) < width {
-		r.fail(ErrCondDecodeError, "size leaves no room for the count")
+		r.fail(ErrCondDecodeError, "size is too small to hold the count")
 		return nil, 0
 	}
 	if width == 1 {
@@ -141,7 +142,7 @@ func (r *reader) compound(width int) (items []byte, count uint32) {
 	return data[4:], binary.BigEndian.Uint32(data)
 }
 
-// list returns the items of a list. Each takes at least one byte, so that a count above their bytes is a lie.
+// list consumes a list and returns its encoded items and their count.
 func (r *reader) list() (items []byte, count int) {
 	var n uint32
 	switch r.code() {
@@ -161,19 +162,20 @@ func (r *reader) list() (items []byte, count int) {
 	return r.checkItems(items, n)
 }
 
+// checkItems rejects a count that cannot match items, given that each item takes at least one byte.
 func (r *reader) checkItems(items []byte, n uint32) ([]byte, int) {
 	if uint64(n) > uint64(len(items)) {
-		r.fail(ErrCondDecodeError, "more items claimed than there are bytes")
+		r.fail(ErrCondDecodeError, "item count exceeds the available bytes")
 		return nil, 0
 	}
 	if n == 0 && len(items) > 0 {
-		r.fail(ErrCondDecodeError, "bytes behind the last item")
+		r.fail(ErrCondDecodeError, "trailing bytes after the last item")
 		return nil, 0
 	}
 	return items, int(n)
 }
 
-// mapItems returns the keys and values of a map; count is twice the number of its entries.
+// mapItems consumes a map and returns its encoded keys and values. count is twice the number of entries.
 func (r *reader) mapItems() (items []byte, count int) {
 	var n uint32
 	switch r.code() {
@@ -195,8 +197,8 @@ func (r *reader) mapItems() (items []byte, count int) {
 	return items, count
 }
 
-// descriptor consumes the beginning of a described value up to the format code of what it describes. A descriptor which is
-// neither one of the specification's symbols nor a ulong gives codeUnknown.
+// descriptor consumes the descriptor of a described value and returns its numeric form. It returns codeUnknown unless
+// the descriptor is a ulong or a symbol from the specification.
 func (r *reader) descriptor() uint64 {
 	if b := r.b; len(b) >= 3 && b[0] == fcDescribed && b[1] == fcSmallUlong {
 		r.b = b[3:]
@@ -217,7 +219,7 @@ func (r *reader) descriptor() uint64 {
 	return codeUnknown
 }
 
-// skip consumes one value. The contents of lists, maps and arrays are not looked at.
+// skip consumes one value without examining the contents of lists, maps and arrays.
 func (r *reader) skip(depth int) {
 	for r.code() == fcDescribed && r.err == nil {
 		if depth++; depth > MaxDepth {
@@ -248,7 +250,7 @@ func (r *reader) unknownFormat(code byte) {
 	r.fail(ErrCondDecodeError, fmt.Sprintf("unknown format code 0x%02x", code))
 }
 
-// raw consumes one value and returns it as it is encoded.
+// raw consumes one value and returns its encoding.
 func (r *reader) raw() Raw {
 	start := r.b
 	r.skip(0)

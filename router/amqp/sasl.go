@@ -1,18 +1,18 @@
 package amqp
 
-// SASLMechanisms advertises the mechanisms of the server (5.3.4).
+// SASLMechanisms advertises the mechanisms that the server supports (5.3.4).
 type SASLMechanisms struct {
 	Mechanisms []Symbol
 }
 
-// SASLInit chooses a mechanism (5.3.5).
+// SASLInit selects a mechanism and starts the exchange (5.3.5).
 type SASLInit struct {
 	Mechanism       Symbol
 	InitialResponse []byte // nil if absent
 	Hostname        string
 }
 
-// SASLChallenge carries a challenge of the server (5.3.6).
+// SASLChallenge carries a challenge from the server (5.3.6).
 type SASLChallenge struct {
 	Challenge []byte
 }
@@ -22,24 +22,25 @@ type SASLResponse struct {
 	Response []byte
 }
 
-// SASLOutcome ends the dialog (5.3.8).
+// SASLOutcome reports the result of the exchange (5.3.8).
 type SASLOutcome struct {
 	Code           SASLCode
 	AdditionalData []byte // nil if absent
 }
 
-// SASLCode is the outcome of a SASL dialog (5.3.9).
+// SASLCode is the result of a SASL exchange (5.3.9).
 type SASLCode uint8
 
 const (
 	SASLOK      SASLCode = 0
-	SASLAuth    SASLCode = 1 // the credentials are wrong
-	SASLSys     SASLCode = 2 // a system error
-	SASLSysPerm SASLCode = 3 // a permanent one
-	SASLSysTemp SASLCode = 4 // a passing one
+	SASLAuth    SASLCode = 1 // invalid credentials
+	SASLSys     SASLCode = 2 // system error
+	SASLSysPerm SASLCode = 3 // permanent system error
+	SASLSysTemp SASLCode = 4 // transient system error
 )
 
-// DecodeSASL decodes the body of a SASL frame, which is exactly one of the SASL types; an empty one is an error (5.3.1).
+// DecodeSASL decodes the body of a SASL frame, which must hold exactly one [SASLBody] (5.3.1). The result does not
+// alias body.
 func DecodeSASL(body []byte) (SASLBody, error) {
 	r := reader{b: body, typ: "sasl frame"}
 	code := r.descriptor()
@@ -67,7 +68,7 @@ func DecodeSASL(body []byte) (SASLBody, error) {
 	x.decode(&f)
 	f.done(&r)
 	if len(r.b) > 0 {
-		r.fail(ErrCondDecodeError, "bytes behind the body")
+		r.fail(ErrCondDecodeError, "trailing bytes after the body")
 	}
 	if r.err != nil {
 		return nil, r.err
@@ -75,13 +76,13 @@ func DecodeSASL(body []byte) (SASLBody, error) {
 	return x, nil
 }
 
-// Descriptor is CodeSASLMechanisms.
+// Descriptor returns CodeSASLMechanisms.
 func (x *SASLMechanisms) Descriptor() uint64 { return CodeSASLMechanisms }
 
-// Append appends the encoded body.
+// Append implements [SASLBody].
 func (x *SASLMechanisms) Append(b []byte) []byte {
 	w := begin(b, CodeSASLMechanisms)
-	w.field() // mandatory: an array even if it is empty
+	w.field() // mandatory, so encode even an empty array
 	w.b = appendSymbols(w.b, x.Mechanisms)
 	return w.end()
 }
@@ -93,10 +94,10 @@ func (x *SASLMechanisms) decode(f *fields) {
 	}
 }
 
-// Descriptor is CodeSASLInit.
+// Descriptor returns CodeSASLInit.
 func (x *SASLInit) Descriptor() uint64 { return CodeSASLInit }
 
-// Append appends the encoded body.
+// Append implements [SASLBody].
 func (x *SASLInit) Append(b []byte) []byte {
 	w := begin(b, CodeSASLInit)
 	w.mustSymbol(x.Mechanism)
@@ -113,10 +114,10 @@ func (x *SASLInit) decode(f *fields) {
 	x.Hostname = f.stringOr("hostname")
 }
 
-// Descriptor is CodeSASLChallenge.
+// Descriptor returns CodeSASLChallenge.
 func (x *SASLChallenge) Descriptor() uint64 { return CodeSASLChallenge }
 
-// Append appends the encoded body.
+// Append implements [SASLBody].
 func (x *SASLChallenge) Append(b []byte) []byte {
 	w := begin(b, CodeSASLChallenge)
 	w.mustBinary(x.Challenge)
@@ -125,10 +126,10 @@ func (x *SASLChallenge) Append(b []byte) []byte {
 
 func (x *SASLChallenge) decode(f *fields) { x.Challenge = f.mustBytes("challenge") }
 
-// Descriptor is CodeSASLResponse.
+// Descriptor returns CodeSASLResponse.
 func (x *SASLResponse) Descriptor() uint64 { return CodeSASLResponse }
 
-// Append appends the encoded body.
+// Append implements [SASLBody].
 func (x *SASLResponse) Append(b []byte) []byte {
 	w := begin(b, CodeSASLResponse)
 	w.mustBinary(x.Response)
@@ -137,10 +138,10 @@ func (x *SASLResponse) Append(b []byte) []byte {
 
 func (x *SASLResponse) decode(f *fields) { x.Response = f.mustBytes("response") }
 
-// Descriptor is CodeSASLOutcome.
+// Descriptor returns CodeSASLOutcome.
 func (x *SASLOutcome) Descriptor() uint64 { return CodeSASLOutcome }
 
-// Append appends the encoded body.
+// Append implements [SASLBody].
 func (x *SASLOutcome) Append(b []byte) []byte {
 	w := begin(b, CodeSASLOutcome)
 	w.ubyte(uint8(x.Code))
@@ -152,7 +153,7 @@ func (x *SASLOutcome) decode(f *fields) {
 	if f.must("code") {
 		x.Code = SASLCode(f.ubyte())
 		if x.Code > SASLSysTemp {
-			f.invalid("no such code")
+			f.invalid("unknown sasl-code")
 		}
 	}
 	x.AdditionalData = f.bytes("additional-data")

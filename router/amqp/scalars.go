@@ -5,7 +5,7 @@ import (
 	"unicode/utf8"
 )
 
-// The methods of a reader that consume one value of a given type, in whichever of its encodings.
+// Each reader method in this file consumes one value of a given type, in any of its encodings.
 
 func (r *reader) bool() bool {
 	switch r.code() {
@@ -102,7 +102,7 @@ func (r *reader) timestamp() int64 {
 	return 0
 }
 
-// binary returns a slice of the input, never nil but with an error.
+// binary returns a slice of the input. It is nil only on error.
 func (r *reader) binary() []byte {
 	switch r.code() {
 	case fcBinary8:
@@ -114,7 +114,7 @@ func (r *reader) binary() []byte {
 	return nil
 }
 
-// text returns the bytes of a string, a slice of the input.
+// text returns the bytes of a string, as a slice of the input.
 func (r *reader) text() []byte {
 	var d []byte
 	switch r.code() {
@@ -139,7 +139,7 @@ func (r *reader) checkText(d []byte) []byte {
 
 func (r *reader) string() string { return string(r.text()) }
 
-// symbolBytes returns the bytes of a symbol, a slice of the input.
+// symbolBytes returns the bytes of a symbol, as a slice of the input.
 func (r *reader) symbolBytes() []byte {
 	var d []byte
 	switch r.code() {

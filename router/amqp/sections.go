@@ -1,6 +1,6 @@
 package amqp
 
-// Section is a kind of message section, in the order in which they appear (3.2).
+// Section identifies a message section. The constants are in wire order (3.2).
 type Section uint8
 
 const (
@@ -14,23 +14,23 @@ const (
 	numSections
 )
 
-// BodyKind says of what the body consists (3.2).
+// BodyKind identifies the type of a message's body sections (3.2).
 type BodyKind uint8
 
 const (
-	BodyNone     BodyKind = iota // no body section: invalid, but sent by some
+	BodyNone     BodyKind = iota // no body section; invalid, but sent by some clients
 	BodyData                     // one or more data sections
 	BodySequence                 // one or more amqp-sequence sections
 	BodyValue                    // one amqp-value section
 )
 
-// Span is a range of bytes in a payload; empty (Start == End) if the section is absent.
+// Span is the byte range [Start, End) of a section in a payload. It is empty if the section is absent.
 type Span struct {
 	Start, End int
 }
 
-// Sections knows where the sections of one message lie in its payload. It holds the payload and hands out slices of it.
-// It is reused by scanning again; scanning never allocates.
+// Sections is an index of the sections in an encoded message. It retains the payload, and its methods return slices of
+// it. A Sections can be reused by scanning again, and scanning a valid message does not allocate.
 //
 // The zero value has no sections.
 type Sections struct {
@@ -43,7 +43,7 @@ var sectionNames = [numSections]string{
 	"header", "delivery-annotations", "message-annotations", "properties", "application-properties", "body", "footer",
 }
 
-// String is the name of the section in the specification; "body" for all kinds of body.
+// String returns the section's name in the specification, or "body" for any body section.
 func (x Section) String() string {
 	if x >= numSections {
 		return "unknown"
@@ -51,21 +51,21 @@ func (x Section) String() string {
 	return sectionNames[x]
 }
 
-// Scan finds the sections of a whole message and checks their kinds and order. What is inside the sections is not looked
-// at. An empty payload is a message without sections. With an error there are no sections.
+// Scan indexes a complete message and checks the types and order of its sections, but not their contents; see
+// [CheckMessage] for that. An empty payload has no sections, and neither has s after an error.
 func (s *Sections) Scan(payload []byte) error {
 	_, err := s.scan(payload, true)
 	return err
 }
 
-// ScanHead does the same with the beginning of a message, of which more is to come. It answers true when all
-// sections in front of the body are there, and leaves body and footer unscanned; false when more bytes are needed to tell. (Of a
-// message without a body it never knows that the head is complete: Scan does, at its end.)
+// ScanHead is like Scan for the start of an incomplete message. It returns true once it has indexed all sections before
+// the body, and false if it needs more bytes. It does not index the body or footer. For a message without a body it
+// never returns true; call Scan when the message is complete.
 func (s *Sections) ScanHead(payload []byte) (bool, error) { return s.scan(payload, false) }
 
-func (s *Sections) scan(payload []byte, whole bool) (complete bool, err error) {
+func (s *Sections) scan(payload []byte, full bool) (complete bool, err error) {
 	*s = Sections{payload: payload}
-	next := SectionHeader // the first kind of section that may still come
+	next := SectionHeader // the earliest section that may still follow
 	r := reader{b: payload}
 	for at := 0; at < len(payload); {
 		r.typ = "message"
@@ -73,13 +73,13 @@ func (s *Sections) scan(payload []byte, whole bool) (complete bool, err error) {
 		if x < next && !s.repeats(body) {
 			r.outOfOrder()
 		}
-		if r.err == nil && !whole && x >= SectionBody {
+		if r.err == nil && !full && x >= SectionBody {
 			return true, nil
 		}
 		r.sectionContent(x, body)
 		if r.err != nil {
 			*s = Sections{}
-			if r.short && !whole {
+			if r.incomplete && !full {
 				return false, nil
 			}
 			return false, r.err
@@ -88,10 +88,10 @@ func (s *Sections) scan(payload []byte, whole bool) (complete bool, err error) {
 		s.add(x, body, at, end)
 		next, at = x+1, end
 	}
-	return whole, nil
+	return full, nil
 }
 
-// repeats tells whether a further body section of this kind may come now.
+// repeats reports whether another body section of this kind may follow.
 func (s *Sections) repeats(body BodyKind) bool {
 	return (body == BodyData || body == BodySequence) && s.body == body && !s.Has(SectionFooter)
 }
@@ -108,7 +108,7 @@ func (s *Sections) add(x Section, body BodyKind, start, end int) {
 func (r *reader) sectionKind() (Section, BodyKind) {
 	code := r.descriptor()
 	if code < CodeHeader || code > CodeFooter {
-		r.fail(ErrCondDecodeError, "no section of a message")
+		r.fail(ErrCondDecodeError, "descriptor is not a message section")
 		return numSections, BodyNone
 	}
 	x, body := SectionBody, BodyNone
@@ -128,9 +128,9 @@ func (r *reader) sectionKind() (Section, BodyKind) {
 	return x, body
 }
 
-func (r *reader) outOfOrder() { r.fail(ErrCondDecodeError, "section comes twice or too late") }
+func (r *reader) outOfOrder() { r.fail(ErrCondDecodeError, "section is duplicated or out of order") }
 
-// sectionContent skips the value of a section, which must be of the section's type.
+// sectionContent checks the type of a section's value and skips it.
 func (r *reader) sectionContent(x Section, body BodyKind) {
 	if r.sectionType(x, body); r.err == nil {
 		r.skip(0)
@@ -157,25 +157,26 @@ func (r *reader) sectionType(x Section, body BodyKind) {
 	}
 }
 
-// Span is the place of a section in the payload, with its descriptor.
+// Span returns the position of a section, including its descriptor.
 func (s *Sections) Span(x Section) Span { return s.spans[x] }
 
-// Bytes is a section with its descriptor: a slice of the payload, empty if the section is absent.
+// Bytes returns a section, including its descriptor, as a slice of the payload. It is empty if the section is absent.
 func (s *Sections) Bytes(x Section) []byte {
 	p := s.spans[x]
 	return s.payload[p.Start:p.End:p.End]
 }
 
-// Has tells whether a section is there.
+// Has reports whether the section is present.
 func (s *Sections) Has(x Section) bool { return s.spans[x].End > 0 }
 
-// BodyKind says of what the body consists.
+// BodyKind returns the type of the body sections.
 func (s *Sections) BodyKind() BodyKind { return s.body }
 
-// Payload is what was scanned.
+// Payload returns the slice that was scanned.
 func (s *Sections) Payload() []byte { return s.payload }
 
-// Tail is everything behind the message annotations, in a slice of the payload: what an Edit never touches.
+// Tail returns the part of the payload after the message annotations: the bare message and the footer. An [Edit] never
+// changes it.
 func (s *Sections) Tail() []byte {
 	return s.payload[max(s.spans[SectionHeader].End, s.spans[SectionDeliveryAnnotations].End, s.spans[SectionMessageAnnotations].End):]
 }

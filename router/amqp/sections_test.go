@@ -92,18 +92,18 @@ func TestScanRefusesGarbage(t *testing.T) {
 	}{
 		{"text", []byte("hello"), "expected a described type"},
 		{"not described", unhex(t, "45"), "expected a described type, found list"},
-		{"another type", unhex(t, "00 53 24 45"), "no section"},
-		{"a code above", unhex(t, "00 53 79 45"), "no section"},
-		{"unknown symbol", unhex(t, "00 a3 01 78 45"), "no section"},
-		{"header twice", join(secHeader, secHeader, secData), "twice or too late"},
-		{"wrong order", join(secMessage, secDelivery, secData), "delivery-annotations: section comes twice"},
-		{"properties behind body", join(secData, secProperties), "properties: section comes twice"},
-		{"two values", join(secValue, secValue), "body: section comes twice"},
-		{"data and sequence", join(secData, secSequence), "body: section comes twice"},
-		{"sequence and value", join(secSequence, secValue), "body: section comes twice"},
-		{"value and data", join(secValue, secData), "body: section comes twice"},
-		{"data behind footer", join(secData, secFooter, secData), "body: section comes twice"},
-		{"footer twice", join(secData, secFooter, secFooter), "footer: section comes twice"},
+		{"another type", unhex(t, "00 53 24 45"), "not a message section"},
+		{"a code above", unhex(t, "00 53 79 45"), "not a message section"},
+		{"unknown symbol", unhex(t, "00 a3 01 78 45"), "not a message section"},
+		{"header twice", join(secHeader, secHeader, secData), "duplicated or out of order"},
+		{"wrong order", join(secMessage, secDelivery, secData), "delivery-annotations: section is duplicated"},
+		{"properties behind body", join(secData, secProperties), "properties: section is duplicated"},
+		{"two values", join(secValue, secValue), "body: section is duplicated"},
+		{"data and sequence", join(secData, secSequence), "body: section is duplicated"},
+		{"sequence and value", join(secSequence, secValue), "body: section is duplicated"},
+		{"value and data", join(secValue, secData), "body: section is duplicated"},
+		{"data behind footer", join(secData, secFooter, secData), "body: section is duplicated"},
+		{"footer twice", join(secData, secFooter, secFooter), "footer: section is duplicated"},
 		{"header is a map", unhex(t, "00 53 70 c1 01 00"), "header: expected list, found map"},
 		{"annotations are a list", unhex(t, "00 53 71 45"), "delivery-annotations: expected map, found list"},
 		{"annotations are null", unhex(t, "00 53 72 40"), "message-annotations: expected map, found null"},
@@ -275,7 +275,7 @@ func TestLookupErrors(t *testing.T) {
 	wantFieldError(t, err, "properties", "message-id", ErrCondDecodeError, "0x57")
 	s = scan(t, unhex(t, "00 53 72 c1 05 02 43 43 43 43"))
 	_, err = s.MessageAnnotation("a")
-	wantFieldError(t, err, "message-annotations", "", ErrCondDecodeError, "behind the last item")
+	wantFieldError(t, err, "message-annotations", "", ErrCondDecodeError, "trailing bytes after the last item")
 }
 
 func TestBody(t *testing.T) {

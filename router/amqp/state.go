@@ -1,12 +1,12 @@
 package amqp
 
-// DeliveryState is the state of a delivery (3.4): Received, Accepted, Rejected, Released, Modified, Declared,
-// TransactionalState, or Described for a state that this package does not know. All are values, not pointers.
+// DeliveryState is the state of a delivery (3.4): [Received], [Accepted], [Rejected], [Released], [Modified],
+// [Declared], [TransactionalState], or [Described] for an unknown state. Use them as values, not pointers.
 type DeliveryState interface {
 	appendState(b []byte) []byte
 }
 
-// Received is the only non-terminal state of the messaging layer (3.4.1).
+// Received is the non-terminal state of a partly received message (3.4.1).
 type Received struct {
 	SectionNumber uint32
 	SectionOffset uint64
@@ -15,15 +15,15 @@ type Received struct {
 // Accepted is the outcome of a message that was processed (3.4.2).
 type Accepted struct{}
 
-// Rejected is the outcome of a message that is invalid and not processable (3.4.3).
+// Rejected is the outcome of a message that is invalid and cannot be processed (3.4.3).
 type Rejected struct {
 	Error *Error // nil if absent
 }
 
-// Released is the outcome of a message that was not and will not be acted upon (3.4.4).
+// Released is the outcome of a message that was not processed and may be redelivered (3.4.4).
 type Released struct{}
 
-// Modified is the outcome of a message that was not acted upon, and is changed (3.4.5).
+// Modified is like Released, but also updates the message's delivery count or annotations (3.4.5).
 type Modified struct {
 	DeliveryFailed     bool
 	UndeliverableHere  bool
@@ -41,8 +41,7 @@ type TransactionalState struct {
 	Outcome DeliveryState // nil if absent
 }
 
-// IsOutcome tells whether the state is terminal: after it the delivery's state changes no more. A state that this package
-// does not know is taken for one that is not.
+// IsOutcome reports whether s is a terminal state. It returns false for nil and for unknown states.
 func IsOutcome(s DeliveryState) bool {
 	switch s.(type) {
 	case Accepted, Rejected, Released, Modified, Declared:
@@ -60,7 +59,7 @@ const (
 	OutcomeDeclared Symbol = "amqp:declared:list"
 )
 
-// AppendState appends a delivery state; nil is written as null.
+// AppendState appends the encoding of s to b. A nil s encodes as null.
 func AppendState(b []byte, s DeliveryState) []byte {
 	if s == nil {
 		return AppendNull(b)
@@ -68,7 +67,8 @@ func AppendState(b []byte, s DeliveryState) []byte {
 	return s.appendState(b)
 }
 
-// DecodeState reads one delivery state and returns what follows it. null is a nil state.
+// DecodeState decodes the delivery state at the start of b and returns the remaining bytes. Null decodes as a nil
+// state.
 func DecodeState(b []byte) (s DeliveryState, rest []byte, err error) {
 	r := reader{b: b}
 	s = r.stateOrNull()
@@ -122,7 +122,7 @@ func (s TransactionalState) appendState(b []byte) []byte {
 
 func (d Described) appendState(b []byte) []byte { return AppendValue(b, d) }
 
-// state is a field of type delivery-state.
+// state reads a field of type delivery-state.
 func (f *fields) state(field string) DeliveryState {
 	if !f.has(field) {
 		return nil
@@ -130,7 +130,7 @@ func (f *fields) state(field string) DeliveryState {
 	return f.deliveryState(false)
 }
 
-// outcome is a field of type outcome: a terminal delivery-state, or one that we don't know.
+// outcome reads a field of type outcome, which must be a terminal or unknown state.
 func (f *fields) outcome(field string) DeliveryState {
 	if !f.has(field) {
 		return nil
@@ -146,12 +146,12 @@ func (r *reader) stateOrNull() DeliveryState {
 	return r.deliveryState(false)
 }
 
-// States without contents of their own, made once: an interface that holds any other struct allocates.
+// Preallocated states, so that decoding the common cases does not allocate.
 var (
-	accepted  DeliveryState = Accepted{}
-	released  DeliveryState = Released{}
-	rejected  DeliveryState = Rejected{}
-	modifieds               = [4]DeliveryState{
+	accepted       DeliveryState = Accepted{}
+	released       DeliveryState = Released{}
+	rejected       DeliveryState = Rejected{}
+	modifiedStates               = [4]DeliveryState{
 		Modified{},
 		Modified{DeliveryFailed: true},
 		Modified{UndeliverableHere: true},
@@ -162,7 +162,7 @@ var (
 func (r *reader) deliveryState(outcome bool) DeliveryState {
 	start := r.b
 	if len(start) >= 4 && start[0] == fcDescribed && start[1] == fcSmallUlong && start[3] == fcList0 {
-		switch uint64(start[2]) { // the most common ones in their most common form
+		switch uint64(start[2]) { // fast path for the usual encoding
 		case CodeAccepted:
 			r.b = start[4:]
 			return accepted
@@ -235,13 +235,13 @@ func (r *reader) modified() DeliveryState {
 	if s.UndeliverableHere {
 		i |= 2
 	}
-	return modifieds[i]
+	return modifiedStates[i]
 }
 
 func (f *fields) txnID() []byte {
 	id := f.mustBytes("txn-id")
 	if len(id) > MaxTxnIDSize {
-		f.invalid("transaction-id of more than 32 bytes") // 4.5.4
+		f.invalid("transaction-id is longer than 32 bytes") // 4.5.4
 	}
 	return id
 }

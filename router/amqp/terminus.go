@@ -1,25 +1,25 @@
 package amqp
 
-// Source is the source of a link (3.5.3).
+// Source is the terminus at the sending end of a link (3.5.3).
 type Source struct {
-	Address               string // "": null
+	Address               string // "" if null
 	Durable               Durability
-	ExpiryPolicy          ExpiryPolicy // ExpireSessionEnd if absent; "" is written as absent
+	ExpiryPolicy          ExpiryPolicy // ExpireSessionEnd if absent; "" encodes as absent
 	Timeout               uint32       // seconds
 	Dynamic               bool
 	DynamicNodeProperties map[Symbol]any
-	DistributionMode      Symbol // "": absent
+	DistributionMode      Symbol // "" if absent
 	Filter                FilterSet
 	DefaultOutcome        DeliveryState // nil if absent
 	Outcomes              []Symbol
 	Capabilities          []Symbol
 }
 
-// Target is the target of a link (3.5.4).
+// Target is the terminus at the receiving end of a link (3.5.4).
 type Target struct {
-	Address               string // "": null, the anonymous terminus
+	Address               string // "" if null, which denotes the anonymous terminus
 	Durable               Durability
-	ExpiryPolicy          ExpiryPolicy // ExpireSessionEnd if absent; "" is written as absent
+	ExpiryPolicy          ExpiryPolicy // ExpireSessionEnd if absent; "" encodes as absent
 	Timeout               uint32       // seconds
 	Dynamic               bool
 	DynamicNodeProperties map[Symbol]any
@@ -47,7 +47,7 @@ func (s *Source) append(b []byte) []byte {
 	return w.end()
 }
 
-// decode reads a source whose descriptor is consumed.
+// decode reads a source whose descriptor has been consumed.
 func (s *Source) decode(r *reader) {
 	f := r.fields("source")
 	s.Address = f.stringOr("address")
@@ -76,7 +76,7 @@ func (t *Target) append(b []byte) []byte {
 	return w.end()
 }
 
-// decode reads a target whose descriptor is consumed.
+// decode reads a target whose descriptor has been consumed.
 func (t *Target) decode(r *reader) {
 	f := r.fields("target")
 	t.Address = f.stringOr("address")
@@ -95,7 +95,7 @@ func (c *Coordinator) append(b []byte) []byte {
 	return w.end()
 }
 
-// decode reads a coordinator whose descriptor is consumed.
+// decode reads a coordinator whose descriptor has been consumed.
 func (c *Coordinator) decode(r *reader) {
 	f := r.fields("coordinator")
 	c.Capabilities = f.symbols("capabilities")

@@ -1,13 +1,13 @@
 package amqp
 
-// Transfer carries a message or a part of one (2.7.5). The payload is what follows the performative in the frame: Decode
-// returns it, and the writer puts it behind the appended performative, as a slice of its own if it likes.
+// Transfer is the performative that carries a message or part of one (2.7.5). The payload follows it in the frame and
+// is not part of the struct: Decode returns it, and an encoder writes it after the performative.
 //
-// It decodes without allocation unless its state carries an error or annotations.
+// A Transfer decodes without allocating unless its state carries an error or annotations.
 type Transfer struct {
 	Handle        uint32
 	DeliveryID    Optional[uint32]
-	DeliveryTag   []byte // nil if absent. After Decode a slice of the frame
+	DeliveryTag   []byte // nil if absent; aliases the input after Decode
 	MessageFormat Optional[uint32]
 	Settled       Optional[bool]
 	More          bool
@@ -18,10 +18,10 @@ type Transfer struct {
 	Batchable     bool
 }
 
-// Descriptor is CodeTransfer.
+// Descriptor returns CodeTransfer.
 func (t *Transfer) Descriptor() uint64 { return CodeTransfer }
 
-// Append appends the encoded performative, without payload.
+// Append implements [Performative].
 func (t *Transfer) Append(b []byte) []byte {
 	w := begin(b, CodeTransfer)
 	w.uint(t.Handle)
@@ -42,13 +42,14 @@ func (t *Transfer) Append(b []byte) []byte {
 	return w.end()
 }
 
-// ErrLongTag is returned by Transfer.Decode if nothing is wrong but the delivery-tag, which has more than 32 bytes (2.8.7).
-var ErrLongTag error = &DecodeError{Condition: ErrCondInvalidField, Type: "transfer", Field: "delivery-tag", Reason: longTag}
+// ErrLongTag is returned by [Transfer.Decode] if the transfer is valid except that its delivery-tag exceeds 32 bytes
+// (2.8.7).
+var ErrLongTag error = &DecodeError{Condition: ErrCondInvalidField, Type: "transfer", Field: "delivery-tag", Reason: reasonLongTag}
 
-const longTag = "delivery-tag of more than 32 bytes"
+const reasonLongTag = "delivery-tag is longer than 32 bytes"
 
-// Decode reads the performative at the beginning of body and returns the payload, a slice of body. DeliveryTag is one too. With
-// ErrLongTag all is there as well: so it can be told whose mistake it is.
+// Decode implements [Performative]. The payload and t.DeliveryTag alias body. If the error is [ErrLongTag], t and the
+// payload are still complete, so the caller can fail just the affected link.
 func (t *Transfer) Decode(body []byte) (payload []byte, err error) {
 	r := reader{b: body}
 	f := r.composite("transfer", CodeTransfer)
@@ -77,11 +78,11 @@ func (t *Transfer) Decode(body []byte) (payload []byte, err error) {
 	return payload, err
 }
 
-// deliveryTag returns a slice of the input.
+// deliveryTag reads a delivery-tag and returns it as a slice of the input.
 func (r *reader) deliveryTag() []byte {
 	tag := r.binary()
 	if len(tag) > MaxTagSize {
-		r.invalid(longTag) // 2.8.7
+		r.invalid(reasonLongTag) // 2.8.7
 	}
 	return tag
 }

@@ -5,13 +5,13 @@ import (
 	"time"
 )
 
-// Symbol is a value of a constrained domain: seven bit ASCII.
+// Symbol is an AMQP symbol: a 7-bit ASCII string from a constrained domain.
 type Symbol string
 
-// UUID is a universally unique id in network byte order.
+// UUID is an AMQP uuid (RFC 4122), in network byte order.
 type UUID [16]byte
 
-// String gives the usual form with hyphens.
+// String returns the canonical hyphenated form.
 func (u UUID) String() string {
 	var b [36]byte
 	hex.Encode(b[0:8], u[0:4])
@@ -23,24 +23,25 @@ func (u UUID) String() string {
 	return string(b[:])
 }
 
-// Char is one Unicode character.
+// Char is an AMQP char: one Unicode code point.
 type Char rune
 
-// Decimal32, Decimal64 and Decimal128 are IEEE 754-2008 decimals in their wire form. They are carried, not computed with.
+// Decimal32, Decimal64 and Decimal128 are IEEE 754-2008 decimals in their wire form. The package provides no arithmetic
+// for them.
 type (
 	Decimal32  [4]byte
 	Decimal64  [8]byte
 	Decimal128 [16]byte
 )
 
-// Described is a value with a descriptor that says what it means: a uint64 or a Symbol (other descriptors are reserved, but carried).
-// A descriptor of nil, which cannot come from a described value, stands for a value that is not described at all.
+// Described is a value with a descriptor, which is a uint64 or a Symbol. Other descriptor types are reserved, but
+// preserved. With a nil Descriptor it encodes as the plain Value.
 type Described struct {
 	Descriptor any
 	Value      any
 }
 
-// Is tells whether the descriptor is the given numeric code or the given symbol; either may be the zero value, which matches nothing.
+// Is reports whether the descriptor equals code or name. A zero code or an empty name matches nothing.
 func (d Described) Is(code uint64, name Symbol) bool {
 	switch v := d.Descriptor.(type) {
 	case uint64:
@@ -51,16 +52,16 @@ func (d Described) Is(code uint64, name Symbol) bool {
 	return false
 }
 
-// Map is an AMQP map: ordered, with keys of any type.
+// Map is an AMQP map. It is ordered, and its keys may have any type.
 type Map []MapEntry
 
-// MapEntry is one pair of a Map.
+// MapEntry is a key-value pair of a [Map].
 type MapEntry struct {
 	Key   any
 	Value any
 }
 
-// Get finds the value of a key that is a string or a symbol, whichever of the two it is.
+// Get returns the value of the first entry whose key is a string or Symbol equal to key.
 func (m Map) Get(key string) (any, bool) {
 	for i := range m {
 		switch k := m[i].Key.(type) {
@@ -77,23 +78,23 @@ func (m Map) Get(key string) (any, bool) {
 	return nil, false
 }
 
-// Array is an AMQP array: all its items are of one type.
+// Array is an AMQP array. All items must have the same type.
 type Array struct {
 	Items []any
-	// Constructor is the element constructor of an array without items, as it came. An array with items derives it from them.
+	// Constructor is the encoded element constructor of an empty array. It is ignored if there are items.
 	Constructor []byte
 }
 
-// Optional is a field whose absence means something else than any of its values.
+// Optional holds a field whose absence differs from all of its values. The zero value is absent.
 type Optional[T any] struct {
 	Value T
 	Set   bool
 }
 
-// Some is an Optional that is set.
+// Some returns an Optional set to v.
 func Some[T any](v T) Optional[T] { return Optional[T]{Value: v, Set: true} }
 
-// Or is the value, or def if there is none.
+// Or returns the value if it is set, and def otherwise.
 func (o Optional[T]) Or(def T) T {
 	if o.Set {
 		return o.Value
@@ -101,5 +102,5 @@ func (o Optional[T]) Or(def T) T {
 	return def
 }
 
-// Timestamp turns an AMQP timestamp (milliseconds since the Unix epoch) into a time.
+// Timestamp converts an AMQP timestamp, in milliseconds since the Unix epoch, to a UTC time.
 func Timestamp(ms int64) time.Time { return time.UnixMilli(ms).UTC() }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/hex"
 	"errors"
+	"fmt"
 	"math"
 	"reflect"
 	"strings"
@@ -217,24 +218,24 @@ func TestMalformedValues(t *testing.T) {
 		{"huge size", "b1 ffffffff", "truncated"},
 		{"string not UTF-8", "a1 01 ff", "UTF-8"},
 		{"symbol not ASCII", "a3 02 c3a4", "ASCII"},
-		{"list without room for its count", "c0 00", "no room for the count"},
-		{"list32 without room for its count", "d0 00000003 000000", "no room for the count"},
-		{"list with too high a count", "c0 02 02 40", "more items"},
-		{"list32 with a huge count", "d0 00000005 ffffffff 40", "more items"},
-		{"list with too low a count", "c0 03 01 40 40", "behind the last item"},
-		{"list of none with bytes", "c0 02 00 40", "behind the last item"},
+		{"list without room for its count", "c0 00", "too small to hold the count"},
+		{"list32 without room for its count", "d0 00000003 000000", "too small to hold the count"},
+		{"list with too high a count", "c0 02 02 40", "item count exceeds"},
+		{"list32 with a huge count", "d0 00000005 ffffffff 40", "item count exceeds"},
+		{"list with too low a count", "c0 03 01 40 40", "trailing bytes after the last item"},
+		{"list of none with bytes", "c0 02 00 40", "trailing bytes after the last item"},
 		{"list item beyond the list", "c0 03 01 a1 05 6162636465", "truncated"},
 		{"map with odd items", "c1 02 01 40", "odd number"},
-		{"map with a key twice", "c1 05 04 43 41 43 42", "key twice"},
-		{"map with a key twice in two encodings", "c1 0a 04 52 07 41 70 00000007 42", "key twice"},
-		{"map with a list key twice", "c1 05 04 45 41 45 41", "key twice"},
+		{"map with a key twice", "c1 05 04 43 41 43 42", "duplicate map key"},
+		{"map with a key twice in two encodings", "c1 0a 04 52 07 41 70 00000007 42", "duplicate map key"},
+		{"map with a list key twice", "c1 05 04 45 41 45 41", "duplicate map key"},
 		{"array without constructor", "e0 01 01", "truncated"},
 		{"array of unknown", "e0 03 01 57 00", "unknown format code"},
-		{"array with too high a count", "e0 03 02 50 01", "more items"},
-		{"array32 with a huge count", "f0 00000006 ffffffff 50 01", "more items"},
-		{"array32 of huge nothing", "f0 00000005 ffffffff 40", "without bytes"},
-		{"array with too low a count", "e0 04 01 50 01 02", "behind the last item"},
-		{"array of none with bytes", "e0 04 00 50 01 02", "behind the last item"},
+		{"array with too high a count", "e0 03 02 50 01", "item count exceeds"},
+		{"array32 with a huge count", "f0 00000006 ffffffff 50 01", "item count exceeds"},
+		{"array32 of huge nothing", "f0 00000005 ffffffff 40", "zero-width"},
+		{"array with too low a count", "e0 04 01 50 01 02", "trailing bytes after the last item"},
+		{"array of none with bytes", "e0 04 00 50 01 02", "trailing bytes after the last item"},
 		{"array of described without value", "e0 04 01 00 53 10", "truncated"},
 		{"described without value", "00 53 10", "truncated"},
 		{"described without descriptor", "00", "truncated"},
@@ -297,9 +298,20 @@ func TestNestingIsBounded(t *testing.T) {
 	}
 }
 
-func TestCheckValue(t *testing.T) {
+// roundTripError returns an error if AppendValue panics on v or the result does not decode.
+func roundTripError(v any) (err error) {
+	defer func() {
+		if r := recover(); r != nil {
+			err = fmt.Errorf("%v", r)
+		}
+	}()
+	_, _, err = DecodeValue(AppendValue(nil, v))
+	return err
+}
+
+func TestUnencodableValues(t *testing.T) {
 	for _, v := range []any{nil, 1, "a", Map{{"a", 1}}, []any{[]any{}}, Array{Items: []any{"a", "b"}}} {
-		if err := CheckValue(v); err != nil {
+		if err := roundTripError(v); err != nil {
 			t.Errorf("%#v: %v", v, err)
 		}
 	}
@@ -311,7 +323,7 @@ func TestCheckValue(t *testing.T) {
 		struct{}{}, []any{uint(1)}, Map{{"a", 1}, {"a", 2}}, Array{Items: []any{"a", 1}}, deep,
 		Array{Items: []any{Described{uint64(1), 1}, Described{uint64(2), 1}}}, Array{Items: []any{Described{uint64(1), 1}, 1}},
 	} {
-		if err := CheckValue(v); err == nil {
+		if err := roundTripError(v); err == nil {
 			t.Errorf("%#v passes", v)
 		}
 	}

@@ -1,25 +1,26 @@
 package amqp
 
-// writer appends a composite field by field. Nulls are held back until a value follows, so that trailing ones are left out (1.3.1).
+// writer appends a composite field by field. It defers null fields until a value follows, so that trailing nulls are
+// omitted (1.3.1).
 type writer struct {
 	b     []byte
-	at    int // where the fields begin
+	at    int // offset of the first field
 	count int
-	nulls int // held back
+	nulls int // deferred null fields
 }
 
-// begin appends descriptor and list header of a composite of the specification.
+// begin appends the descriptor and list header of a composite.
 func begin(b []byte, code uint64) writer {
 	b, at := beginCompound(append(b, fcDescribed, fcSmallUlong, byte(code)), fcList8)
 	return writer{b: b, at: at}
 }
 
-// end fills in the size and returns the whole slice.
+// end fills in the list header and returns the extended slice.
 func (w *writer) end() []byte { return endCompound(w.b, w.at, w.count, fcList32) }
 
 func (w *writer) null() { w.nulls++ }
 
-// field makes room for a value: the caller appends it to w.b next.
+// field writes any deferred nulls and counts one field, which the caller must append to w.b.
 func (w *writer) field() {
 	for ; w.nulls > 0; w.nulls-- {
 		w.b = append(w.b, fcNull)
@@ -153,7 +154,7 @@ func (w *writer) mustSymbol(v Symbol) {
 	w.b = AppendSymbol(w.b, v)
 }
 
-// symbols writes no symbols as null.
+// symbols writes an empty slice as null.
 func (w *writer) symbols(v []Symbol) {
 	if len(v) == 0 {
 		w.null()

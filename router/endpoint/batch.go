@@ -1,20 +1,21 @@
 package endpoint
 
-// Batch holds back the waking of writers while one goroutine does many things: a writer that is woken for each of a hundred messages
-// makes a hundred small writes. Methods that take a *Batch do their work at once; only the writer sleeps on until Flush. A nil
-// Batch wakes it at once.
+// A Batch defers waking connection writers, so that many operations result in one large write instead of many small
+// ones. A method that takes a *Batch updates the state immediately; only the wake-up waits for Flush. With a nil *Batch
+// the writer is woken at once.
 //
-// A Batch belongs to one goroutine. Inside a Handler method use [Conn.Batch] of the connection that called it, which the engine
-// flushes; elsewhere declare one and Flush it soon, and always: connections wait for it.
+// The zero value is ready to use. A Batch is not safe for concurrent use. In a Handler method, use [Conn.Batch] of the
+// calling connection, which the engine flushes. Any other Batch must be flushed promptly, because its connections may
+// write nothing until then.
 type Batch struct {
 	conns []*Conn
 }
 
-// Flush wakes the writers of all connections that the batch has touched. It does not block.
+// Flush wakes the writers of all connections in the batch and empties it. It does not block.
 func (b *Batch) Flush() {
 	for i, c := range b.conns {
 		c.mu.Lock()
-		c.deferred = false
+		c.wakeDeferred = false
 		c.wakeLocked()
 		c.mu.Unlock()
 		b.conns[i] = nil
@@ -22,25 +23,25 @@ func (b *Batch) Flush() {
 	b.conns = b.conns[:0]
 }
 
-// Batch is the batch of the reader goroutine: to be used only inside Handler methods that this connection calls.
+// Batch returns the reader goroutine's batch. It may be used only in Handler methods called by c.
 func (c *Conn) Batch() *Batch { return &c.batch }
 
-// owedLocked notes that the writer has something to do, now or at the end of the batch.
-func (c *Conn) owedLocked(b *Batch) {
+// signalWriterLocked wakes the writer, immediately if b is nil and otherwise when b is flushed.
+func (c *Conn) signalWriterLocked(b *Batch) {
 	switch {
-	case !c.parked: // it looks again before it parks
+	case !c.parked: // the writer checks for work again before it parks
 	case b == nil:
 		c.wakeLocked()
-	case !c.deferred:
-		c.deferred = true
+	case !c.wakeDeferred:
+		c.wakeDeferred = true
 		b.conns = append(b.conns, c)
 	}
 }
 
-// wakeLocked wakes the writer if it sleeps.
+// wakeLocked wakes the writer if it is parked.
 func (c *Conn) wakeLocked() {
 	if c.parked {
 		c.parked = false
-		c.wake <- struct{}{} // never blocks: one place, one sleeper
+		c.wake <- struct{}{} // never blocks: capacity 1, and one send per park
 	}
 }

@@ -320,7 +320,7 @@ func BenchmarkSend(b *testing.B) {
 
 func benchSend(b *testing.B, prefix int, settled bool) {
 	c := Accept(nil, testConfig(), BaseHandler{})
-	c.frameMax, c.openSent, c.remote = outFrameMax, true, &amqp.Open{}
+	c.maxFrameSize, c.openSent, c.remote = maxOutFrameSize, true, &amqp.Open{}
 	s := c.newSessionLocked()
 	s.beginSent, s.remote, s.remoteWindow = true, &amqp.Begin{}, 1<<31
 	snd := s.addLinkLocked(amqp.RoleSender, "l").snd
@@ -335,7 +335,7 @@ func benchSend(b *testing.B, prefix int, settled bool) {
 				b.Fatal(err)
 			}
 		}
-		w.renderLocked()
+		w.appendFramesLocked()
 		for i := range w.copies {
 			w.copies[i].message.Release()
 		}

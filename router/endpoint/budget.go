@@ -6,47 +6,52 @@ import (
 	"time"
 )
 
-// Budget is memory that many connections share: the payloads that have come in and are not released yet, a little for each delivery that
-// is not settled, what is kept of connections, sessions and links, and whatever else its owner counts in it. Taking never blocks and
-// never fails. But while more is in use than the limit, ordinary connections stop reading at the next transfer; flows, dispositions and
-// everything else before it still come in, and connections between nodes ([Config.Internal]) go on.
+// A Budget is a memory limit shared by many connections. It counts received payloads that are not yet released, a fixed
+// amount per unsettled delivery, the retained open, begin and attach frames, and anything that the application charges
+// to it.
 //
-// This can't lock up as long as what is counted is released without waiting for an ordinary connection to read. The engine keeps to that:
+// Charging never blocks or fails. Instead, while the budget is exhausted, each connection stops reading at its next
+// transfer frame. Frames before that transfer are still processed, and connections with Config.Internal set do not
+// stop.
 //
-//   - A payload that the writer is busy with is released when it is written, and a peer that does not read is dropped
-//     (Config.WriteTimeout, beyond which a slow one has time only while there is memory).
-//   - A payload that is queued for credit or session window needs the peer's next flow, and what is known of unsettled deliveries the
-//     peer's disposition; either may be behind the transfer that waits. So a reader whose connection has any, or many, does not wait
-//     longer than budgetPatience. From then on, until there is memory, it refuses the deliveries that come: rejected with
-//     amqp:resource-limit-exceeded, or dropped and counted if they are settled.
-//   - A message that is only partly in needs reading to get done. When readers have waited for budgetPatience the largest of those
-//     is given up: its link is detached with amqp:resource-limit-exceeded. That goes for one that is on its way out already (Stream), too, since
-//     others may wait behind it; but its frames are not refused, for so few are held of it.
+// This cannot deadlock as long as releasing memory never depends on a paused reader. The engine ensures that as
+// follows:
 //
-// Who else keeps a Message until a peer answers must bound that by time, or copy it and count it elsewhere.
+//   - A payload that is being written is released when the write completes. A peer that does not read is dropped after
+//     Config.WriteTimeout, which is not extended while the budget is exhausted.
+//   - A queued payload may need the peer's next flow, and an unsettled delivery the peer's disposition; either frame
+//     can be behind the paused transfer. A connection with queued or many unsettled outgoing deliveries therefore
+//     pauses for at most two seconds. It then refuses incoming deliveries until memory is available: unsettled ones are
+//     rejected with amqp:resource-limit-exceeded, and settled ones are dropped and counted in Stats.Refused.
+//   - A partly received message can complete only by reading. After readers have waited two seconds, the link with the
+//     largest partial message is detached with amqp:resource-limit-exceeded. This includes a [Stream], since other
+//     deliveries may be queued behind it. The frames of a Stream are never refused, because little of it is buffered.
 //
-// All methods may be called from any goroutine; those that are exported may be called on a nil Budget, which has no limit.
+// An application that retains a [Message] until a peer responds must bound that time, or copy the bytes and account for
+// them elsewhere.
+//
+// A Budget is safe for concurrent use. A nil *Budget is valid and has no limit.
 type Budget struct {
-	limit   int64
-	used    atomic.Int64
-	kept    atomic.Int64 // of it, for what peers' opens, begins and attaches say
-	waiting atomic.Int32
+	limit       int64
+	used        atomic.Int64
+	attachBytes atomic.Int64 // the part of used that is open, begin and attach frames
+	waiters     atomic.Int32
 
-	mu       sync.Mutex
-	room     chan struct{} // closed when there is room again; nil while nobody waits
-	partials map[*Receiver]struct{}
-	gaveUp   time.Time // when the last message was given up
+	mu           sync.Mutex
+	available    chan struct{} // closed when usage falls below lowWaterMark; nil if there are no waiters
+	partials     map[*Receiver]struct{}
+	lastEviction time.Time // when a partial message was last evicted
 }
 
-// budgetPatience is how long readers wait for memory before a message that is partly in is given up.
-const budgetPatience = 2 * time.Second
+// budgetWaitTimeout is how long readers wait for memory before a partial message is evicted.
+const budgetWaitTimeout = 2 * time.Second
 
-// NewBudget makes a Budget of limit bytes.
+// NewBudget returns a Budget of limit bytes.
 func NewBudget(limit int64) *Budget {
 	return &Budget{limit: limit, partials: make(map[*Receiver]struct{})}
 }
 
-// Used is the number of bytes in use; it may be above Limit.
+// Used returns the number of bytes in use. It may exceed Limit.
 func (b *Budget) Used() int64 {
 	if b == nil {
 		return 0
@@ -54,7 +59,7 @@ func (b *Budget) Used() int64 {
 	return b.used.Load()
 }
 
-// Limit is the number of bytes from which on readers wait.
+// Limit returns the usage in bytes at which readers pause, or 0 for a nil Budget.
 func (b *Budget) Limit() int64 {
 	if b == nil {
 		return 0
@@ -62,37 +67,37 @@ func (b *Budget) Limit() int64 {
 	return b.limit
 }
 
-// Exhausted tells whether readers wait.
+// Exhausted reports whether usage has reached the limit.
 func (b *Budget) Exhausted() bool { return b != nil && b.used.Load() >= b.limit }
 
-// Charge counts n bytes as used.
+// Charge adds n bytes to the usage. It never blocks, and may exceed the limit.
 func (b *Budget) Charge(n int64) {
 	if b != nil {
 		b.used.Add(n)
 	}
 }
 
-// Release takes back what Take counted.
+// Release subtracts n bytes that were added by Charge, and resumes paused readers if enough memory is free.
 func (b *Budget) Release(n int64) {
 	if b == nil {
 		return
 	}
-	if used := b.used.Add(-n); used < b.low() && b.waiting.Load() > 0 {
+	if used := b.used.Add(-n); used < b.lowWaterMark() && b.waiters.Load() > 0 {
 		b.mu.Lock()
-		if b.room != nil {
-			close(b.room)
-			b.room = nil
+		if b.available != nil {
+			close(b.available)
+			b.available = nil
 		}
 		b.mu.Unlock()
 	}
 }
 
-// keep counts n bytes as used by what is kept of connections, sessions and links; or gives -n back.
-func (b *Budget) keep(n int64) {
+// chargeAttach charges n bytes of retained open, begin and attach frames. A negative n releases them.
+func (b *Budget) chargeAttach(n int64) {
 	if b == nil {
 		return
 	}
-	b.kept.Add(n)
+	b.attachBytes.Add(n)
 	if n > 0 {
 		b.Charge(n)
 	} else {
@@ -100,69 +105,70 @@ func (b *Budget) keep(n int64) {
 	}
 }
 
-// mayKeep tells whether there is room for n bytes more of those. They have a quarter, because they stay for as long as their peers
-// like: else they could leave no room for messages.
-func (b *Budget) mayKeep(n int64) bool { return b == nil || b.kept.Load()+n <= b.limit/4 }
+// attachFits reports whether n more bytes of open, begin and attach frames may be retained. Peers decide how long these
+// live, so they are limited to a quarter of the budget to leave space for messages.
+func (b *Budget) attachFits(n int64) bool { return b == nil || b.attachBytes.Load()+n <= b.limit/4 }
 
-// low is where readers go on, a little below the limit so that they don't all wake for one message's room.
-func (b *Budget) low() int64 { return b.limit - b.limit/16 }
+// lowWaterMark is the usage below which readers resume. The gap to the limit keeps them from all waking for each
+// released message.
+func (b *Budget) lowWaterMark() int64 { return b.limit - b.limit/16 }
 
-// wait returns when there is room, when stop is closed, or when poked gives something. It returns false, and may be called again, when it
-// has waited for budgetPatience.
-func (b *Budget) wait(stop, poked <-chan struct{}) bool {
-	b.waiting.Add(1)
-	defer b.waiting.Add(-1)
-	patience := time.NewTimer(budgetPatience)
-	defer patience.Stop()
+// wait blocks until memory is available, stop is closed or interrupt is signalled, and then returns true. After
+// budgetWaitTimeout it may evict a partial message, and returns false.
+func (b *Budget) wait(stop, interrupt <-chan struct{}) bool {
+	b.waiters.Add(1)
+	defer b.waiters.Add(-1)
+	timeout := time.NewTimer(budgetWaitTimeout)
+	defer timeout.Stop()
 	for {
 		b.mu.Lock()
-		if b.room == nil {
-			b.room = make(chan struct{})
+		if b.available == nil {
+			b.available = make(chan struct{})
 		}
-		room := b.room
+		available := b.available
 		b.mu.Unlock()
-		// Whoever gives from here on sees that we wait, and closes room.
-		if b.used.Load() < b.low() {
+		// Any later Release sees the waiter and closes the channel, so no wake-up is lost.
+		if b.used.Load() < b.lowWaterMark() {
 			return true
 		}
 		select {
-		case <-room:
+		case <-available:
 		case <-stop:
 			return true
-		case <-poked:
+		case <-interrupt:
 			return true
-		case <-patience.C:
-			if r := b.victim(); r != nil {
-				r.giveUpPartial()
+		case <-timeout.C:
+			if r := b.pickEviction(); r != nil {
+				r.evictPartial()
 			}
 			return false
 		}
 	}
 }
 
-// victim chooses the message to give up, for the first of those who have waited long enough: what that frees is to be seen before
-// another is.
-func (b *Budget) victim() *Receiver {
+// pickEviction returns the receiver with the largest partial message. It returns nil if there is none, or if the last
+// eviction is so recent that its effect may not be visible yet.
+func (b *Budget) pickEviction() *Receiver {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if time.Since(b.gaveUp) < budgetPatience/2 {
+	if time.Since(b.lastEviction) < budgetWaitTimeout/2 {
 		return nil
 	}
-	var worst *Receiver
+	var largest *Receiver
 	for r := range b.partials {
-		if worst == nil || r.partialSize.Load() > worst.partialSize.Load() {
-			worst = r
+		if largest == nil || r.partialSize.Load() > largest.partialSize.Load() {
+			largest = r
 		}
 	}
-	if worst != nil {
-		delete(b.partials, worst)
-		b.gaveUp = time.Now()
+	if largest != nil {
+		delete(b.partials, largest)
+		b.lastEviction = time.Now()
 	}
-	return worst
+	return largest
 }
 
-// begun and done register receivers that have a part of a message.
-func (b *Budget) begun(r *Receiver) {
+// addPartial makes r's partial message a candidate for eviction until removePartial is called.
+func (b *Budget) addPartial(r *Receiver) {
 	if b != nil {
 		b.mu.Lock()
 		b.partials[r] = struct{}{}
@@ -170,7 +176,7 @@ func (b *Budget) begun(r *Receiver) {
 	}
 }
 
-func (b *Budget) done(r *Receiver) {
+func (b *Budget) removePartial(r *Receiver) {
 	if b != nil {
 		b.mu.Lock()
 		delete(b.partials, r)

@@ -94,7 +94,7 @@ func TestReaderDoesNotWaitForeverForItsOwnQueue(t *testing.T) {
 			said = append(said, frameBytes(0, three, []byte("!"))...)
 			said = append(said, frameBytes(0, &amqp.Flow{NextIncomingID: some(0), IncomingWindow: 9, NextOutgoingID: 4}, nil)...)
 			tk.bytes(said)
-			time.Sleep(budgetPatience - time.Millisecond)
+			time.Sleep(budgetWaitTimeout - time.Millisecond)
 			tk.wantIdle()
 			time.Sleep(2 * time.Millisecond)
 			d := next[*amqp.Disposition](tk)
@@ -172,7 +172,7 @@ func TestUnfinishedMessageIsGivenUpForMemory(t *testing.T) {
 		}
 		other.say(0, &amqp.Transfer{}, make([]byte, 1000)...)
 		small.wantCalls()
-		time.Sleep(budgetPatience + time.Millisecond)
+		time.Sleep(budgetWaitTimeout + time.Millisecond)
 		large.wantCalls("detached l closed false err amqp:resource-limit-exceeded answer false lost true")
 		if d := next[*amqp.Detach](tk); condition(d.Error) != string(amqp.ErrCondResourceLimitExceeded) {
 			t.Errorf("got %v", d.Error)
@@ -285,7 +285,7 @@ func TestG07UnsettledDeliveriesCount(t *testing.T) {
 		want := func(records int64) {
 			t.Helper()
 			tk.skip()
-			if off := b.Used() - records*recordSize; off > recordStep || off < -recordStep {
+			if off := b.Used() - records*recordSize; off > recordChargeStep || off < -recordChargeStep {
 				t.Errorf("%d bytes counted for %d records", b.Used(), records)
 			}
 		}
@@ -334,7 +334,7 @@ func TestReaderDoesNotWaitForeverForWhatItsPeerHasNotSettled(t *testing.T) {
 		h.forget()
 		settled := &amqp.Disposition{Role: amqp.RoleReceiver, Last: n - 1, Settled: true}
 		tk.bytes(append(frameBytes(0, transfer(0), []byte("x")), frameBytes(0, settled, nil)...))
-		time.Sleep(budgetPatience + time.Millisecond)
+		time.Sleep(budgetWaitTimeout + time.Millisecond)
 		synctest.Wait()
 		if len(h.outcomes) != n {
 			t.Errorf("%d outcomes", len(h.outcomes))

@@ -10,117 +10,130 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Config is what one connection needs to know. The zero value of each field is replaced by the default named beside it; only
-// ContainerID is mandatory. A Config may be used for many connections; it is not changed after Accept or Client.
+// Config configures a connection. Only ContainerID is required; other zero fields take their documented defaults.
+// [Accept] and [Client] copy the Config, so one value can serve many connections, but the maps, slices and structs that
+// it points to must not be modified afterwards.
 type Config struct {
-	// ContainerID names this node to the peer (2.7.1).
+	// ContainerID identifies this container to the peer (2.7.1).
 	ContainerID string
-	// Hostname is the virtual host that a dialling side asks for, in open and sasl-init. May be empty.
+	// Hostname is the virtual host that a client requests in its open and sasl-init frames. It is optional.
 	Hostname string
 
-	// MaxFrameSize is the largest frame that the peer may send: 512 or more. Default 65536.
+	// MaxFrameSize is the largest frame that the peer may send, in bytes. The minimum is 512 and the default is 65536.
 	MaxFrameSize uint32
-	// ChannelMax is the highest channel, one less than the number of sessions. Default 255.
+	// ChannelMax is the highest channel number, one less than the maximum number of sessions. The default is 255.
 	ChannelMax uint16
-	// HandleMax is the highest handle in a session, one less than the number of its links. Default 1023.
+	// HandleMax is the highest link handle, one less than the maximum number of links per session. The default is 1023.
 	HandleMax uint32
-	// MaxLinks bounds the links of all sessions of the connection together; one more is refused with
-	// amqp:resource-limit-exceeded. Default 4096.
+	// MaxLinks limits the links across all sessions. Further links are refused with amqp:resource-limit-exceeded. The
+	// default is 4096.
 	MaxLinks int
-	// MaxRefusedLinks is how many links that were refused for want of room may wait for the peer's detach; one more ends its session: a peer that attaches on and on without reading
-	// would have us answer for ever. Their names may take 1 KiB each beyond MaxAttachBytes. Default 64.
+	// MaxRefusedLinks limits the links that were refused because of a resource limit and that the peer has not yet
+	// detached. One more ends its session, which stops a peer that keeps attaching without reading. Each refused link
+	// may use 1 KiB beyond MaxAttachBytes for its name. The default is 64.
 	MaxRefusedLinks int
-	// MaxAttachBytes bounds what the peer's open, and the begins and attaches of all live sessions and links, take, which are kept: the size of
-	// the frame or of what is free in form in memory, whichever is larger. Of all connections together they may take a quarter of the Budget. One more
-	// is refused likewise, a session by its end. Default 4 MiB.
+	// MaxAttachBytes limits the memory retained for the peer's open and for the begin and attach frames of live
+	// sessions and links. Each counts as the larger of its encoded and decoded size. Across all connections these
+	// frames may use a quarter of the Budget. Beyond either limit, a link is refused and a session is ended with
+	// amqp:resource-limit-exceeded. The default is 4 MiB.
 	MaxAttachBytes int64
-	// SessionWindow is the number of transfer frames that the peer may send in a session ahead of our flow. Default 2048.
+	// SessionWindow is the incoming window of each session, in transfer frames (2.5.6). The default is 2048.
 	SessionWindow uint32
-	// SendQueue and SendQueueBytes bound the deliveries of a Sender that are not written, in number and in bytes of payload: so many
-	// beyond what the peer's session window lets out at the moment, of which no more than four times as many count. Send takes no more,
-	// whatever the peer's credit; a single message may be larger. Default 1024 and 1 MiB.
+	// SendQueue and SendQueueBytes limit a Sender's unwritten deliveries, by count and by payload bytes. Each limit is
+	// raised by the amount that the peer's session window currently admits, up to five times its value. A full queue
+	// makes Send fail even if there is link credit. A single message may exceed SendQueueBytes. The defaults are 1024
+	// and 1 MiB.
 	SendQueue      int
 	SendQueueBytes int64
-	// MaxMessageSize is the largest incoming message on links whose attach answer does not set a smaller limit of its own.
-	// Default 100 MiB.
+	// MaxMessageSize is the largest incoming message, in bytes, on links whose local attach sets no max-message-size.
+	// The default is 100 MiB.
 	MaxMessageSize uint64
 
-	// StreamThreshold is the size from which on an incoming message that is not all in is handed on as a [Stream], in bytes; 0: never.
-	// Receiver.StreamAbove is for a single link.
+	// StreamThreshold is the size in bytes above which an incomplete message is delivered as a [Stream]. Zero disables
+	// streaming. [Receiver.SetStreamThreshold] overrides it for one link.
 	StreamThreshold int64
-	// MaxStreamLag is how many bytes of a Stream may have come in and not gone out at the slowest of its readers before its sender gets no
-	// more session window. Default 1 MiB.
+	// MaxStreamLag is how many bytes the slowest Tap of a Stream may lag before the sender's session window is no
+	// longer renewed. The default is 1 MiB.
 	MaxStreamLag int64
-	// WindowBytes bounds the session window in bytes as well: it is so many bytes of frames as large as those that came lately. That much may
-	// still come in of a Stream that is held back. 0: no such bound.
+	// WindowBytes additionally limits the session window to about this many bytes, estimated from recent frame sizes. A
+	// Stream under backpressure can still grow by this amount. Zero means no limit.
 	WindowBytes int64
 
-	// IdleTimeout is how long the peer may be silent; it is told half of it (2.4.5). Default 60 s, negative: for ever.
+	// IdleTimeout is how long the peer may send nothing before the connection is closed. Half of it is advertised
+	// (2.4.5). The default is 60 seconds; a negative value disables it.
 	IdleTimeout time.Duration
-	// HandshakeTimeout bounds the time from the socket to the peer's open. Default 10 s.
+	// HandshakeTimeout limits the time from the start of Run to the peer's open, including TLS and SASL. The default is
+	// 10 seconds.
 	HandshakeTimeout time.Duration
-	// CloseTimeout bounds the wait for the peer's close after ours, and the time for ours after the peer's. Default 5 s.
+	// CloseTimeout limits the close handshake, whichever side starts it. The default is 5 seconds.
 	CloseTimeout time.Duration
-	// WriteTimeout is how long a peer may take nothing of what is written; then it is dropped. One that takes at least 1 KiB a second has more time, on
-	// Linux, unless the Budget is exhausted; elsewhere a write of a few hundred KiB is to be done by then. It is what guarantees that memory queued for a peer is
-	// always released. Default 30 s.
+	// WriteTimeout limits a single write, which is at most a few hundred KiB, and so guarantees that memory queued for
+	// a peer is eventually released. The connection is dropped when it expires. On Linux it is extended while the peer
+	// acknowledges at least 1 KiB per second, unless the Budget is exhausted. The default is 30 seconds.
 	WriteTimeout time.Duration
 
-	// OfferedCapabilities and Desired are the capabilities in our open, Properties its properties.
+	// OfferedCapabilities and Properties are sent in the open frame.
 	OfferedCapabilities []amqp.Symbol
-	DesiredCapabilities []amqp.Symbol
 	Properties          map[amqp.Symbol]any
 
-	// TLS lets clients of an accepting side that begin with the TLS header go on inside TLS (5.2); nil: they are told what is
-	// spoken. For TLS from the first byte give Accept or Client a *tls.Conn: its handshake is done within the HandshakeTimeout.
+	// TLS lets a server upgrade connections that start with the AMQP TLS header (5.2). If it is nil, such a client
+	// receives a supported header and is disconnected. For TLS from the first byte, pass a *tls.Conn to Accept or
+	// Client instead; Run performs its handshake within HandshakeTimeout.
 	TLS *tls.Config
 
-	// SASL is what a dialling side authenticates with; nil: no SASL layer.
+	// SASL holds a client's credentials. If it is nil, the client skips the SASL layer.
 	SASL *Credentials
-	// Authenticate decides at an accepting side who may come in. nil: everybody who comes with ANONYMOUS.
+	// Authenticate is a server's authentication policy. If it is nil, the server admits any client that uses ANONYMOUS
+	// or skips SASL.
 	Authenticate *Authentication
 
-	// Budget is the memory that payloads of all connections share. nil: unbounded.
+	// Budget is the memory limit shared with other connections. Nil means no limit.
 	Budget *Budget
-	// Internal marks a connection between nodes: it counts in the Budget but never waits for it, and whatever comes on it is a sign of life, also if it is no whole frame.
+	// Internal marks a trusted connection between nodes. It is charged to the Budget but never pauses for it, is exempt
+	// from flood control, and counts any received byte as activity for IdleTimeout. Its links keep no state for
+	// resumption.
 	Internal bool
 }
 
-// Credentials are what a dialling side authenticates with.
+// Credentials are the SASL credentials of a client.
 type Credentials struct {
-	// User empty: ANONYMOUS. Else the best that the peer offers of SCRAM-SHA-512, SCRAM-SHA-256 and PLAIN.
+	// User is the user name. If it is empty, the client uses ANONYMOUS. Otherwise it uses the first of SCRAM-SHA-512,
+	// SCRAM-SHA-256 and PLAIN that the server offers.
 	User     string
 	Password string
 }
 
-// Authentication is the accepting side's policy. Its functions are asked on the reader goroutine of the connection, and may block for
-// as long as the handshake may take. They return the identity of the user; an error that wraps ErrTemporary is told as such.
+// Authentication is a server's authentication policy (5.3). Its functions run on the connection's reader goroutine and
+// may block for up to Config.HandshakeTimeout. An error that wraps [ErrTemporary] is reported to the client as SASL
+// code sys-temp, and any other as auth.
 type Authentication struct {
-	// Anonymous offers the mechanism ANONYMOUS.
+	// Anonymous enables the ANONYMOUS mechanism.
 	Anonymous bool
-	// AllowNoSASL lets clients in that skip SASL and begin with the AMQP header. They count as anonymous.
+	// AllowNoSASL admits clients that skip the SASL layer. They are treated as anonymous.
 	AllowNoSASL bool
-	// Check is asked once per connection of a client that comes with ANONYMOUS, PLAIN, or "" without SASL. nil: anonymous clients
-	// get the identity "", and PLAIN is not offered.
+	// Check authenticates a client and returns its identity. mechanism is "ANONYMOUS", "PLAIN", or "" for a client that
+	// skipped SASL. If Check is nil, PLAIN is not offered and anonymous clients get the empty identity.
 	Check func(mechanism, user, password string) (identity string, err error)
-	// PlainNeedsTLS offers PLAIN, which shows the password, only inside TLS.
+	// PlainNeedsTLS restricts PLAIN, which sends the password in the clear, to TLS connections.
 	PlainNeedsTLS bool
-	// SCRAM returns what is kept of a user's password; the user's name is his identity. mechanism is "SCRAM-SHA-256" or
-	// "SCRAM-SHA-512" (RFC 7677). For a user that does not exist it should make something up, always the same: else
-	// anybody can find out who exists. nil: neither is offered.
+	// SCRAM returns the stored keys of a user, whose name becomes the identity. mechanism is "SCRAM-SHA-256" or
+	// "SCRAM-SHA-512" (RFC 7677). For an unknown user it should return deterministic fake keys, so that clients cannot
+	// enumerate users. If SCRAM is nil, neither mechanism is offered.
 	SCRAM func(mechanism, user string) (SCRAMKeys, error)
-	// External says who it is that has shown a certificate, which TLS has verified. nil, or no such certificate: EXTERNAL is not offered.
+	// External maps a verified TLS client certificate to an identity. EXTERNAL is offered only if External is set and
+	// the client presented such a certificate.
 	External func(certificate *x509.Certificate) (identity string, err error)
 }
 
-// SCRAMKeys is what is kept of a password (RFC 5802, 3). [MakeSCRAMKeys] makes them.
+// SCRAMKeys are the values that a server stores instead of a password (RFC 5802, section 3). See [DeriveSCRAMKeys].
 type SCRAMKeys struct {
 	Salt                 []byte
 	Iterations           int
 	StoredKey, ServerKey []byte
 }
 
-// ErrTemporary is wrapped by an error of Authentication.Check if the credentials could not be looked at.
+// ErrTemporary is wrapped by an [Authentication] error to say that the credentials could not be checked and the client
+// may retry.
 var ErrTemporary = errors.New("temporary failure")
 
 const (
@@ -141,7 +154,7 @@ const (
 	defaultWriteTimeout     = 30 * time.Second
 )
 
-// Validate tells what is wrong with a Config.
+// Validate returns an error describing the first invalid field, or nil.
 func (c *Config) Validate() error {
 	switch {
 	case c.ContainerID == "":
@@ -149,11 +162,11 @@ func (c *Config) Validate() error {
 	case c.MaxFrameSize != 0 && c.MaxFrameSize < amqp.MinMaxFrameSize:
 		return fmt.Errorf("endpoint: Config.MaxFrameSize is %d, must be at least %d", c.MaxFrameSize, amqp.MinMaxFrameSize)
 	case c.SendQueue < 0 || c.SendQueueBytes < 0:
-		return errors.New("endpoint: negative SendQueue in Config")
+		return errors.New("endpoint: Config.SendQueue and SendQueueBytes must not be negative")
 	case c.StreamThreshold < 0 || c.MaxStreamLag < 0 || c.WindowBytes < 0:
-		return errors.New("endpoint: negative size in Config")
+		return errors.New("endpoint: Config.StreamThreshold, MaxStreamLag and WindowBytes must not be negative")
 	case c.HandshakeTimeout < 0 || c.CloseTimeout < 0 || c.WriteTimeout < 0:
-		return errors.New("endpoint: negative timeout in Config")
+		return errors.New("endpoint: Config.HandshakeTimeout, CloseTimeout and WriteTimeout must not be negative")
 	case c.IdleTimeout > 0 && c.IdleTimeout < 2*time.Millisecond:
 		return fmt.Errorf("endpoint: Config.IdleTimeout is %v, must be at least 2ms", c.IdleTimeout)
 	}

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
 	"net"
 	"sync"
 	"sync/atomic"
@@ -14,137 +13,137 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Conn is one connection. Make it with [Accept] or [Client], then call [Conn.Run].
+// A Conn is an AMQP connection (2.4). Create one with [Accept] or [Client], then call [Conn.Run].
 type Conn struct {
-	socket  net.Conn // beneath
-	nc      net.Conn // the socket, or TLS on it: negotiate may put it there
-	cfg     Config
-	h       Handler
-	dialled bool
+	socket   net.Conn // as passed to Accept or Client
+	nc       net.Conn // socket, or the TLS layer that negotiate put on top of it
+	cfg      Config
+	h        Handler
+	isClient bool
 
-	// Owned by the reader.
-	rd       reader
-	batch    Batch
-	identity string // set before the first callback, then immutable
-	sasl     string // mechanism; likewise
-	data     any
+	// Owned by the reader goroutine.
+	rd            reader
+	batch         Batch
+	identity      string // set during the handshake, then immutable
+	saslMechanism string // set during the handshake, then immutable
+	data          any
 
-	stop       chan struct{} // closed when nothing shall wait any more: a close is owed, or the socket is gone
-	poked      chan struct{}
+	stop       chan struct{} // closed to end all waits, once the connection is closing or dead
+	interrupt  chan struct{}
 	wake       chan struct{}
 	writerDone chan struct{}
 
 	mu sync.Mutex
-	// All below is guarded by mu.
+	// The remaining fields are guarded by mu.
 
-	events     []event
-	open       *amqp.Open // ours
-	remote     *amqp.Open // the peer's, nil until it came
-	openHeld   bool       // an accepting side's open waits for Handler.Opened
-	openSent   bool
-	closeOwed  bool
-	closeSent  bool
-	closeRcvd  bool
-	closeWait  closeWait
-	holds      int         // of all sessions; see Session.Hold
-	discarding bool        // all frames but close are dropped: we have closed, or are about to
-	closeErr   *amqp.Error // goes out with the close
-	localErr   *amqp.Error // a mistake of the peer's, or what Close was called with
-	peerErr    *amqp.Error
-	dead       bool // the socket is gone, nothing will be written any more
-	ioErr      error
-	stopped    bool
-	closeBy    time.Time // set with closeOwed
+	events        []event
+	open          *amqp.Open // the local open
+	remote        *amqp.Open // nil until received
+	openDeferred  bool       // a server's open waits until Handler.Opened has returned
+	openSent      bool
+	needClose     bool
+	closeSent     bool
+	closeRcvd     bool
+	closeWait     closeWait
+	endHolds      int         // unreleased Session.HoldEnd calls, over all sessions
+	discarding    bool        // closing: all incoming frames except close are discarded
+	closeErr      *amqp.Error // sent in the close frame
+	localErr      *amqp.Error // the peer's protocol violation, or the argument of Close
+	peerErr       *amqp.Error
+	dead          bool // the socket has failed or is closed; nothing more is written
+	ioErr         error
+	stopped       bool
+	closeDeadline time.Time // set together with needClose
 
 	closedLocally bool // Close or Abort was called
 
-	frameMax    uint32 // of frames that we send
-	attachMax   uint32 // of attaches, which can't be divided
-	channelMax  uint16 // of channels that we use
-	beatEvery   time.Duration
-	in          []*Session // by the peer's channel
-	out         []*Session // by ours
-	links       int
-	refused     int   // of them: links that there was no room for, until the peer detaches them
-	attachBytes int64 // that the peer's open, begins and attaches take; see Config.MaxAttachBytes
-	unkept      int64 // of them, that the Budget has not been told of
+	maxFrameSize      uint32 // limit for outgoing frames
+	maxAttachSize     uint32 // limit for outgoing attach frames, which cannot be split
+	channelMax        uint16 // highest usable local channel
+	heartbeatInterval time.Duration
+	byRemoteChannel   []*Session
+	byLocalChannel    []*Session
+	links             int
+	refusedLinks      int   // links refused by refuseLocked that the peer has not detached; included in links
+	attachBytes       int64 // see Config.MaxAttachBytes
+	attachBytesDelta  int64 // change in attachBytes not yet applied to the Budget
 
-	dirty    fifo[*Session]
-	ready    readyRing
-	relieved []source // sessions of any connection, and Feeds: what they were held back for has gone out here
-	parked   bool     // the writer sleeps
-	deferred bool     // a Batch will wake it
+	dirty        fifo[*Session]
+	ready        readyQueue
+	unblocked    []streamSource // stream sources, possibly of other connections, to resume once mu is released
+	parked       bool           // the writer is waiting on wake
+	wakeDeferred bool           // a Batch will wake the writer
 
-	records   int // of outgoing deliveries
-	uncounted int // bytes of records of either direction that the Budget has not been told of
-	freeIn    freeList[inDelivery]
-	freeOut   freeList[outDelivery]
-	freeHeads freeList[Message]
+	outRecords       int // outDelivery records in use
+	recordBytesDelta int // change in delivery record memory not yet applied to the Budget
+	freeIn           freeList[inDelivery]
+	freeOut          freeList[outDelivery]
+	freePrefixes     freeList[Message]
 
 	queued      int
 	queuedBytes int64
 	stats       Stats
 
-	patience patience
+	progress writeProgress
 
-	traces atomic.Pointer[[]*Trace] // nil: nobody looks. Changed under mu
+	traces atomic.Pointer[[]*Trace] // nil if there are none; replaced under mu, read without it
 }
 
-// Stats are counters of a connection.
+// Stats holds the counters and gauges of a connection.
 type Stats struct {
 	FramesIn, FramesOut       uint64
 	BytesIn, BytesOut         uint64
-	DeliveriesIn              uint64 // complete ones
-	DeliveriesOut             uint64 // likewise
-	Refused                   uint64 // deliveries that came when there was no memory; see Budget
-	Reads, Writes             uint64 // calls to the socket
-	Sessions, Links           int    // alive
+	DeliveriesIn              uint64 // completely received
+	DeliveriesOut             uint64 // completely written
+	Refused                   uint64 // deliveries refused because the Budget was exhausted
+	Reads, Writes             uint64 // socket calls
+	Sessions, Links           int    // currently open
 	UnsettledIn, UnsettledOut int
-	Queued                    int   // deliveries that wait to be written
-	QueuedBytes               int64 // and the part of their payload that does
+	Queued                    int   // deliveries not yet completely written
+	QueuedBytes               int64 // unwritten payload bytes
 }
 
-// Accept makes the accepting end of a connection. The Config must be valid. Nothing is read or written before Run.
+// Accept returns the server side of a connection over nc. cfg must pass [Config.Validate]. No I/O happens until Run.
 func Accept(nc net.Conn, cfg Config, h Handler) *Conn { return newConn(nc, cfg, h, false) }
 
-// Client makes the dialling end of a connection.
+// Client returns the client side of a connection over nc. cfg must pass [Config.Validate]. No I/O happens until Run.
 func Client(nc net.Conn, cfg Config, h Handler) *Conn { return newConn(nc, cfg, h, true) }
 
-func newConn(nc net.Conn, cfg Config, h Handler, dialled bool) *Conn {
+func newConn(nc net.Conn, cfg Config, h Handler, isClient bool) *Conn {
 	cfg = cfg.withDefaults()
 	c := &Conn{
-		socket: nc, nc: nc, cfg: cfg, h: h, dialled: dialled,
-		stop:       make(chan struct{}),
-		poked:      make(chan struct{}, 1),
-		wake:       make(chan struct{}, 1),
-		writerDone: make(chan struct{}),
-		openHeld:   !dialled,
-		frameMax:   amqp.MinMaxFrameSize, // 2.4.1: until the peer said otherwise
-		attachMax:  amqp.MinMaxFrameSize,
+		socket: nc, nc: nc, cfg: cfg, h: h, isClient: isClient,
+		stop:          make(chan struct{}),
+		interrupt:     make(chan struct{}, 1),
+		wake:          make(chan struct{}, 1),
+		writerDone:    make(chan struct{}),
+		openDeferred:  !isClient,
+		maxFrameSize:  amqp.MinMaxFrameSize, // 2.4.1: until the peer's open raises it
+		maxAttachSize: amqp.MinMaxFrameSize,
 		open: &amqp.Open{
 			ContainerID:         cfg.ContainerID,
 			Hostname:            cfg.Hostname,
 			MaxFrameSize:        cfg.MaxFrameSize,
 			ChannelMax:          cfg.ChannelMax,
 			OfferedCapabilities: cfg.OfferedCapabilities,
-			DesiredCapabilities: cfg.DesiredCapabilities,
 			Properties:          cfg.Properties,
 		},
 		channelMax: cfg.ChannelMax,
 	}
 	if cfg.IdleTimeout > 0 {
-		// 2.4.5: half the actual threshold.
+		// 2.4.5: advertise half the actual threshold.
 		c.open.IdleTimeOut = uint32(min(cfg.IdleTimeout/(2*time.Millisecond), 1<<32-1))
 	}
 	c.rd.c = c
 	return c
 }
 
-// Run drives the connection from the first byte to the end of the socket, which it closes, and calls the Handler. It blocks; it is to
-// be called once. When ctx is done the connection is closed with amqp:connection:forced.
+// Run performs the handshake, serves the connection until it ends, and closes the socket. It calls the Handler on the
+// calling goroutine and must be called exactly once. When ctx is done, the connection is closed with
+// amqp:connection:forced.
 //
-// It returns nil after an orderly close without error by either side; else a [*PeerError], a [*LocalError], or an error that
-// wraps [ErrHandshake], [ErrAuthentication] or [ErrDropped].
+// Run returns nil if either side closed the connection without an error. Otherwise it returns a [*PeerError], a
+// [*LocalError], or an error wrapping [ErrHandshake], [ErrAuthentication] or [ErrDropped].
 func (c *Conn) Run(ctx context.Context) error {
 	defer func() { c.nc.Close() }()
 	if c.cfg.Internal {
@@ -152,11 +151,11 @@ func (c *Conn) Run(ctx context.Context) error {
 	}
 	c.rd.begin()
 	defer c.rd.end()
-	handshakeBy := time.Now().Add(c.cfg.HandshakeTimeout)
-	_ = c.socket.SetDeadline(handshakeBy)
-	abort := context.AfterFunc(ctx, func() { _ = c.socket.SetDeadline(time.Unix(1, 0)) })
+	deadline := time.Now().Add(c.cfg.HandshakeTimeout)
+	_ = c.socket.SetDeadline(deadline)
+	stopAbort := context.AfterFunc(ctx, func() { _ = c.socket.SetDeadline(time.Unix(1, 0)) })
 	err := c.negotiate()
-	if !abort() && err == nil {
+	if !stopAbort() && err == nil {
 		err = fmt.Errorf("%w: %w", ErrHandshake, context.Cause(ctx))
 	}
 	if err != nil {
@@ -167,7 +166,7 @@ func (c *Conn) Run(ctx context.Context) error {
 		return err
 	}
 	_ = c.nc.SetWriteDeadline(time.Time{})
-	c.rd.handshakeBy = handshakeBy
+	c.rd.handshakeDeadline = deadline
 	unwatch := context.AfterFunc(ctx, func() {
 		c.Close(amqp.Errorf(amqp.ErrCondConnectionForced, "shutting down"))
 	})
@@ -182,29 +181,29 @@ func (c *Conn) Run(ctx context.Context) error {
 	return err
 }
 
-// finish tells what is left to be told, and what Run returns.
+// finish releases the connection's resources, dispatches the remaining events and returns Run's result.
 func (c *Conn) finish() error {
 	c.mu.Lock()
 	c.dead = true
-	c.patience.endLocked()
+	c.progress.stopLocked()
 	c.stopLocked()
 	c.loseSessionsLocked(nil)
-	c.in, c.out, c.links = nil, nil, 0
+	c.byRemoteChannel, c.byLocalChannel, c.links = nil, nil, 0
 	c.endTracesLocked()
-	c.keepLocked(-c.attachBytes)
-	c.tellKeptLocked()
-	c.tellRecordsLocked()
+	c.chargeAttachLocked(-c.attachBytes)
+	c.flushAttachChargeLocked()
+	c.flushRecordChargeLocked()
 	c.takeEventsLocked()
-	err := c.reasonLocked()
-	relieved := c.takeRelievedLocked()
+	err := c.runErrorLocked()
+	unblocked := c.takeUnblockedLocked()
 	c.mu.Unlock()
-	reopen(relieved)
+	resumeSources(unblocked)
 	c.handleEvents()
 	c.batch.Flush()
 	return err
 }
 
-func (c *Conn) reasonLocked() error {
+func (c *Conn) runErrorLocked() error {
 	switch {
 	case c.localErr != nil:
 		return &LocalError{c.localErr}
@@ -218,9 +217,9 @@ func (c *Conn) reasonLocked() error {
 	return fmt.Errorf("%w: %w", ErrDropped, c.ioErr)
 }
 
-// Close closes the connection in an orderly way, for the given reason (nil: none). Settlements made before are sent; deliveries that are
-// not written yet are lost. It does not block: Run returns when the peer has answered, or after Config.CloseTimeout. Later
-// calls do nothing.
+// Close starts an orderly close, sending err to the peer if it is not nil. Earlier settlements are still sent, but
+// unwritten deliveries are lost. Close does not block: Run returns when the peer has responded, or after
+// Config.CloseTimeout. Further calls do nothing.
 func (c *Conn) Close(err *amqp.Error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -228,31 +227,31 @@ func (c *Conn) Close(err *amqp.Error) {
 	c.closeLocked(err)
 }
 
-// closeLocked begins a close of ours.
+// closeLocked starts a locally initiated close.
 func (c *Conn) closeLocked(err *amqp.Error) {
-	if c.closeOwed || c.closeSent || c.dead {
+	if c.needClose || c.closeSent || c.dead {
 		return
 	}
-	c.closeOwed, c.closeErr, c.localErr = true, err, err
+	c.needClose, c.closeErr, c.localErr = true, err, err
 	c.discarding = true
-	c.openHeld = false // the close needs an open in front of it
-	c.closeBy = time.Now().Add(c.cfg.CloseTimeout)
-	_ = c.nc.SetDeadline(c.closeBy)
+	c.openDeferred = false // an open must precede the close
+	c.closeDeadline = time.Now().Add(c.cfg.CloseTimeout)
+	_ = c.nc.SetDeadline(c.closeDeadline)
 	c.stopLocked()
-	c.owedLocked(nil)
+	c.signalWriterLocked(nil)
 }
 
-// Abort drops the socket without a word. Run returns soon after.
+// Abort closes the socket without sending a close frame. Run returns shortly afterwards.
 func (c *Conn) Abort() {
 	c.mu.Lock()
 	c.closedLocally = true
-	c.dieLocked(net.ErrClosed)
+	c.markDeadLocked(net.ErrClosed)
 	c.mu.Unlock()
 	_ = c.socket.Close()
 }
 
-// dieLocked notes that the socket is gone.
-func (c *Conn) dieLocked(err error) {
+// markDeadLocked records that the socket is unusable and wakes all waiters.
+func (c *Conn) markDeadLocked(err error) {
 	if c.dead {
 		return
 	}
@@ -271,24 +270,8 @@ func (c *Conn) stopLocked() {
 	}
 }
 
-// Offer adds capabilities and properties to the open of an accepting side. To be called in Handler.Opened; later it does
-// nothing.
-func (c *Conn) Offer(capabilities []amqp.Symbol, properties map[amqp.Symbol]any) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.openSent {
-		return
-	}
-	c.open.OfferedCapabilities = append(c.open.OfferedCapabilities[:len(c.open.OfferedCapabilities):len(c.open.OfferedCapabilities)], capabilities...)
-	all := maps.Clone(c.open.Properties)
-	if all == nil {
-		all = make(map[amqp.Symbol]any)
-	}
-	maps.Copy(all, properties)
-	c.open.Properties = all
-}
-
-// Begin begins a session. It may be used at once: frames go out when they may. The error is ErrGone or ErrLimit.
+// Begin starts a session (2.5.1). The session can be used immediately; its frames are sent once the protocol allows.
+// The error is [ErrClosed] or [ErrLimit].
 func (c *Conn) Begin() (*Session, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -300,61 +283,53 @@ func (c *Conn) Begin() (*Session, error) {
 		return nil, ErrLimit
 	}
 	s.initiated = true
-	s.beginOwed = true
-	s.dirtyLocked()
-	c.owedLocked(nil)
+	s.needBegin = true
+	s.markDirtyLocked()
+	c.signalWriterLocked(nil)
 	return s, nil
 }
 
-// Remote is the peer's open; nil before it came. It must not be changed.
+// Remote returns the peer's open, or nil if it has not arrived. The caller must not modify it.
 func (c *Conn) Remote() *amqp.Open {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.remote
 }
 
-// MaxAttachSize is how large the frame of an attach to the peer may be, in bytes. Of what an application puts into a larger one some is left out ([Link.Answer]). 512 before the peer's open.
+// MaxAttachSize returns the largest attach frame that can be sent to the peer, in bytes. It is 512 until the peer's
+// open arrives. See Link.AttachResponse for how larger attaches are trimmed.
 func (c *Conn) MaxAttachSize() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return int(c.attachMax)
+	return int(c.maxAttachSize)
 }
 
-// Identity is what Authentication.Check gave the user. To be called from Handler methods or after one.
+// Identity returns the identity established by Config.Authenticate. It must not be called before the first Handler
+// call.
 func (c *Conn) Identity() string { return c.identity }
 
-// Mechanism is the SASL mechanism that was used, "" without SASL. To be called from Handler methods or after one.
-func (c *Conn) Mechanism() string { return c.sasl }
+// Mechanism returns the SASL mechanism in use, or "" if SASL was skipped. It must not be called before the first
+// Handler call.
+func (c *Conn) Mechanism() string { return c.saslMechanism }
 
-// Dialled tells whether this is the dialling end.
-func (c *Conn) Dialled() bool { return c.dialled }
-
-// NetConn is the socket, for its addresses and TLS state. It must not be read, written or closed.
+// NetConn returns the underlying connection, for its addresses and TLS state. The caller must not read, write or close
+// it.
 func (c *Conn) NetConn() net.Conn { return c.nc }
 
-// Budget is the Budget of the Config.
-func (c *Conn) Budget() *Budget { return c.cfg.Budget }
-
-// Data is what SetData left here. The engine does not touch it, nor does it lock: set it before Run or in Handler.Opened.
+// Data returns the value stored by SetData.
 func (c *Conn) Data() any { return c.data }
 
-// SetData leaves something for Data.
+// SetData attaches an application value to the connection. Data and SetData are not synchronized, so call SetData
+// before Run or in Handler.Opened.
 func (c *Conn) SetData(v any) { c.data = v }
 
-// Queued is the number of deliveries that wait to be written to the peer, and the bytes of their payload.
-func (c *Conn) Queued() (deliveries int, bytes int64) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.queued, c.queuedBytes
-}
-
-// Stats returns the counters of the moment.
+// Stats returns a snapshot of the connection's statistics.
 func (c *Conn) Stats() Stats {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	st := c.stats
 	st.Queued, st.QueuedBytes, st.Links = c.queued, c.queuedBytes, c.links
-	for _, s := range c.out {
+	for _, s := range c.byLocalChannel {
 		if s != nil {
 			st.Sessions++
 			st.UnsettledIn += s.inUnsettled.len()
@@ -364,5 +339,5 @@ func (c *Conn) Stats() Stats {
 	return st
 }
 
-// IdleTimeout is how long the peer may be silent; below 0: for ever.
+// IdleTimeout returns the effective Config.IdleTimeout. A negative value means none.
 func (c *Conn) IdleTimeout() time.Duration { return c.cfg.IdleTimeout }

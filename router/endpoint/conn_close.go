@@ -6,70 +6,73 @@ import (
 	"time"
 )
 
-// HoldEnd keeps the engine from answering the peer's end of this session, and its close of the connection, until release is called. It is for work that a
-// link leaves behind, which a peer takes for done when it has its answer. Called in Handler.Detached it is in time, also if detach, end and close have
-// come together. release may be called from any goroutine, and more than once.
+// HoldEnd delays the response to the peer's end of this session, and to its close of the connection, until release is
+// called. Use it for cleanup that the peer assumes complete once it has the response. A call in Handler.Detached is
+// early enough even if the detach, end and close arrived together. release may be called from any goroutine, and more
+// than once.
 //
-// A close waits for half of Config.CloseTimeout at most, and not once the context of Run is done. An end or close of ours does not wait.
+// A close is delayed by at most half of Config.CloseTimeout, and not at all once Run's context is done. A locally
+// initiated end or close is never delayed.
 func (s *Session) HoldEnd() (release func()) {
 	c := s.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	s.holds++
-	c.holds++
-	return sync.OnceFunc(s.unhold)
+	s.endHolds++
+	c.endHolds++
+	return sync.OnceFunc(s.releaseHold)
 }
 
-func (s *Session) unhold() {
+func (s *Session) releaseHold() {
 	c := s.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	s.holds--
-	c.holds--
-	s.answerEndLocked()
-	c.owedLocked(nil)
+	s.endHolds--
+	c.endHolds--
+	s.respondToEndLocked()
+	c.signalWriterLocked(nil)
 }
 
-// answerEndLocked answers the peer's end when the handler knows of it and does not hold it.
-func (s *Session) answerEndLocked() {
-	if s.endRcvd && s.endTold && s.holds == 0 && !s.endOwed && !s.endSent && !s.conn.closedLocked() {
-		s.endOwed = true
-		s.dirtyLocked()
+// respondToEndLocked schedules the response to the peer's end, once Handler.Ended has returned and no hold remains.
+func (s *Session) respondToEndLocked() {
+	if s.endRcvd && s.endHandled && s.endHolds == 0 && !s.needEnd && !s.endSent && !s.conn.closingLocked() {
+		s.needEnd = true
+		s.markDirtyLocked()
 	}
 }
 
-// closeWait is what a close that is owed waits for.
+// closeWait is the condition that delays a pending close frame.
 type closeWait uint8
 
 const (
-	waitsForNothing closeWait = iota
-	waitsForHandler           // which is not told yet of the links that the peer's close has ended
-	waitsForHolds
+	closeWaitNone    closeWait = iota
+	closeWaitHandler           // the Handler has not yet seen the links that the peer's close ended
+	closeWaitHolds
 )
 
-// closeDueLocked tells whether our close is to go out now.
+// closeDueLocked reports whether the close frame should be written now.
 func (c *Conn) closeDueLocked() bool {
-	return c.closeOwed && (c.closeWait == waitsForNothing || c.closeWait == waitsForHolds && c.holds == 0)
+	return c.needClose && (c.closeWait == closeWaitNone || c.closeWait == closeWaitHolds && c.endHolds == 0)
 }
 
-// awaitWriter returns when the last frame is written, or can't be. All is read by now, and the handler has been told of it.
+// awaitWriter waits for the writer to send the last frame or fail. The reader has finished and dispatched all its
+// events.
 func (c *Conn) awaitWriter(ctx context.Context) {
-	c.relaxClose(waitsForHandler, waitsForHolds)
+	c.advanceCloseWait(closeWaitHandler, closeWaitHolds)
 	select {
 	case <-c.writerDone:
 		return
 	case <-ctx.Done():
-	case <-time.After(c.cfg.CloseTimeout / 2): // the other half is for writing
+	case <-time.After(c.cfg.CloseTimeout / 2): // leave the other half for writing
 	}
-	c.relaxClose(waitsForHolds, waitsForNothing)
+	c.advanceCloseWait(closeWaitHolds, closeWaitNone)
 	<-c.writerDone
 }
 
-func (c *Conn) relaxClose(from, to closeWait) {
+func (c *Conn) advanceCloseWait(from, to closeWait) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.closeWait == from {
 		c.closeWait = to
-		c.owedLocked(nil)
+		c.signalWriterLocked(nil)
 	}
 }

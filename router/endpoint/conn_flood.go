@@ -6,57 +6,63 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// idling bounds the frames of a peer that get nothing done: empty ones, flows between which no transfer went either way, dispositions of
-// nothing, what comes behind a mistake; and begins and attaches, which cost more than the peer pays for them. A peer may send so many at once and so many a second; then it is read no
-// faster, so that it takes no core from others, and in the end not at all. Transfers are bounded by windows and credit.
-type idling struct {
-	left  float64   // frames that may come now
-	at    time.Time // when left was right
-	since time.Time // it has been read more slowly since then; zero: it has not
+// floodLimiter is a token bucket for unproductive frames: empty frames, flows with no transfer in either direction
+// since the previous flow, dispositions that match no delivery, and frames discarded after an error. Begin and attach
+// also count, because they cost the receiver more than the sender. Transfers are already bounded by windows and credit.
+//
+// A peer that exceeds the rate is read more slowly, so that it cannot monopolize a core, and is eventually
+// disconnected.
+type floodLimiter struct {
+	tokens         float64   // frames allowed now; negative while throttled
+	refilled       time.Time // when tokens was last refilled
+	throttledSince time.Time // zero if not throttled
 }
 
 const (
 	floodBurst = 20_000
-	floodRate  = 5_000 // a second
-	// floodPatience is how long a peer may go on like that.
-	floodPatience = 30 * time.Second
+	floodRate  = 5_000 // frames per second
+	// floodTimeout is how long a peer may be throttled before it is disconnected.
+	floodTimeout = 30 * time.Second
 )
 
-// spend takes frames off what may come now, and says how long to wait until the next; and whether it has gone on for too long.
-func (f *idling) spend(frames int, now time.Time) (wait time.Duration, over bool) {
-	if f.at.IsZero() {
-		f.left = floodBurst
+// spend takes one token per frame. It returns how long to wait before reading again, and whether the peer has been
+// throttled for longer than floodTimeout.
+func (f *floodLimiter) spend(frames int, now time.Time) (wait time.Duration, expired bool) {
+	if f.refilled.IsZero() {
+		f.tokens = floodBurst
 	}
-	f.left = min(f.left+now.Sub(f.at).Seconds()*floodRate, floodBurst)
-	f.at = now
-	if f.left >= floodBurst/2 {
-		f.since = time.Time{}
+	f.tokens = min(f.tokens+now.Sub(f.refilled).Seconds()*floodRate, floodBurst)
+	f.refilled = now
+	if f.tokens >= floodBurst/2 {
+		f.throttledSince = time.Time{}
 	}
-	f.left -= float64(frames)
-	if f.left < 0 && f.since.IsZero() {
-		f.since = now
+	f.tokens -= float64(frames)
+	if f.tokens < 0 && f.throttledSince.IsZero() {
+		f.throttledSince = now
 	}
-	over = !f.since.IsZero() && now.Sub(f.since) > floodPatience
-	if f.left >= 0 {
-		return 0, over
+	expired = !f.throttledSince.IsZero() && now.Sub(f.throttledSince) > floodTimeout
+	if f.tokens >= 0 {
+		return 0, expired
 	}
-	return time.Duration(-f.left / floodRate * float64(time.Second)), over
+	return time.Duration(-f.tokens / floodRate * float64(time.Second)), expired
 }
 
-// pace slows down a peer that floods. It returns when the next frames may be read.
-func (rd *reader) pace() {
+// limitFlood charges the unproductive frames just processed, and sleeps if the peer exceeds the rate.
+func (rd *reader) limitFlood() {
 	c := rd.c
-	frames := rd.idleFrames
-	rd.idleFrames = 0
+	frames := rd.unproductiveFrames
+	rd.unproductiveFrames = 0
 	if frames == 0 || c.cfg.Internal {
 		return
 	}
-	wait, over := rd.idling.spend(frames, time.Now())
-	if over {
+	wait, expired := rd.flood.spend(frames, time.Now())
+	if expired {
 		c.mu.Lock()
-		c.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "for %v there were more than %d frames a second that get nothing done, or begin and attach", floodPatience, floodRate))
+		c.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+			"flood detected: for %v the peer sent more than %d frames per second that were begins, attaches or had no effect",
+			floodTimeout, floodRate))
 		c.mu.Unlock()
-		rd.garbage = true // not even its close is waited for
+		rd.discardInput = true // do not even wait for the peer's close
 	}
 	if wait <= 0 {
 		return
@@ -66,6 +72,6 @@ func (rd *reader) pace() {
 	select {
 	case <-t.C:
 	case <-c.stop:
-		time.Sleep(min(wait, 10*time.Millisecond)) // what it still sends is only forgotten
+		time.Sleep(min(wait, 10*time.Millisecond)) // closing: further input is only discarded
 	}
 }

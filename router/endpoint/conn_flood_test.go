@@ -12,7 +12,7 @@ import (
 func TestFloodSpends(t *testing.T) {
 	start := time.Unix(1000, 0)
 	at := func(seconds float64) time.Time { return start.Add(time.Duration(seconds * float64(time.Second))) }
-	var f idling
+	var f floodLimiter
 	for i, step := range []struct {
 		frames int
 		at     float64
@@ -66,13 +66,13 @@ func TestFloods(t *testing.T) {
 			converse(t, Config{IdleTimeout: -1}, false, &recorder{}, func(tk *talk) {
 				tk.helloSession()
 				began, sent := time.Now(), 0
-				for time.Since(began) <= floodPatience {
+				for time.Since(began) <= floodTimeout {
 					if _, err := tk.nc.Write(bytes.Join([][]byte{of(sent), of(sent + 1), of(sent + 2), of(sent + 3)}, nil)); err != nil {
 						t.Fatalf("after %d frames and %v: %v; it was closed with %v", sent, time.Since(began), err, tk.lastClose().Error)
 					}
 					sent += 4
 				}
-				if most := floodBurst + int(floodPatience/time.Second+1)*floodRate; sent < floodBurst || sent > most {
+				if most := floodBurst + int(floodTimeout/time.Second+1)*floodRate; sent < floodBurst || sent > most {
 					t.Errorf("%d frames are taken, want %d to %d", sent, floodBurst, most)
 				}
 				if end := tk.lastClose(); condition(end.Error) != string(amqp.ErrCondResourceLimitExceeded) {

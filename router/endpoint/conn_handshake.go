@@ -11,34 +11,35 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// negotiate exchanges protocol headers, and does SASL (2.2, 5.3). It runs before there is a writer, within the deadline of the handshake.
+// negotiate exchanges protocol headers and runs the TLS and SASL layers (2.2, 5.2, 5.3). It runs under the handshake
+// deadline, before the writer starts.
 func (c *Conn) negotiate() error {
 	if t, ok := c.nc.(*tls.Conn); ok {
 		if err := t.Handshake(); err != nil {
 			return fmt.Errorf("%w: TLS: %w", ErrHandshake, err)
 		}
 	}
-	if c.dialled {
+	if c.isClient {
 		return c.negotiateClient()
 	}
-	h, err := c.rd.header()
+	h, err := c.rd.readHeader()
 	if err == nil && h == amqp.HeaderTLS && c.cfg.TLS != nil && c.tlsState() == nil {
 		if err := c.startTLS(); err != nil {
 			return err
 		}
-		h, err = c.rd.header()
+		h, err = c.rd.readHeader()
 	}
 	if err == nil && h == amqp.HeaderSASL {
 		if err := c.saslServer(); err != nil {
 			return err
 		}
-		h, err = c.rd.header()
+		h, err = c.rd.readHeader()
 	} else if err == nil && h == amqp.HeaderAMQP {
 		if !c.cfg.Authenticate.AllowNoSASL {
-			return c.wrongHeader(h)
+			return c.rejectHeader(h)
 		}
 		if err := c.checkUser("", "", ""); err != nil {
-			_ = c.say(amqp.HeaderSASL.Append(nil))
+			_ = c.writeHandshake(amqp.HeaderSASL.Append(nil))
 			return err
 		}
 	}
@@ -46,20 +47,20 @@ func (c *Conn) negotiate() error {
 		return err
 	}
 	if err != nil || h != amqp.HeaderAMQP {
-		return c.wrongHeader(h)
+		return c.rejectHeader(h)
 	}
-	return c.say(amqp.HeaderAMQP.Append(nil))
+	return c.writeHandshake(amqp.HeaderAMQP.Append(nil))
 }
 
-// startTLS goes on inside TLS, behind the TLS header of the peer (5.2.1).
+// startTLS upgrades the connection after the peer has sent the TLS header (5.2.1).
 func (c *Conn) startTLS() error {
-	if err := c.say(amqp.HeaderTLS.Append(nil)); err != nil {
+	if err := c.writeHandshake(amqp.HeaderTLS.Append(nil)); err != nil {
 		return err
 	}
 	rd := &c.rd
-	early := append([]byte(nil), rd.chunk.b[rd.r:rd.w]...) // the peer needs no answer to go on
+	buffered := append([]byte(nil), rd.chunk.b[rd.r:rd.w]...) // the peer may have pipelined its ClientHello
 	rd.r, rd.w = 0, 0
-	t := tls.Server(&replay{Conn: c.socket, early: early}, c.cfg.TLS)
+	t := tls.Server(&prefixedConn{Conn: c.socket, prefix: buffered}, c.cfg.TLS)
 	if err := t.Handshake(); err != nil {
 		return fmt.Errorf("%w: TLS: %w", ErrHandshake, err)
 	}
@@ -67,25 +68,25 @@ func (c *Conn) startTLS() error {
 	return nil
 }
 
-// replay is a socket of which something was read too early.
-type replay struct {
+// prefixedConn is a net.Conn that first returns bytes that were already read from it.
+type prefixedConn struct {
 	net.Conn
-	early []byte
+	prefix []byte
 }
 
-func (r *replay) Read(b []byte) (int, error) {
-	if len(r.early) == 0 {
+func (r *prefixedConn) Read(b []byte) (int, error) {
+	if len(r.prefix) == 0 {
 		return r.Conn.Read(b)
 	}
-	n := copy(b, r.early)
-	r.early = r.early[n:]
+	n := copy(b, r.prefix)
+	r.prefix = r.prefix[n:]
 	return n, nil
 }
 
 // NetConn returns the underlying connection.
-func (r *replay) NetConn() net.Conn { return r.Conn }
+func (r *prefixedConn) NetConn() net.Conn { return r.Conn }
 
-// tlsState is that of the connection; nil without TLS.
+// tlsState returns the TLS state of the connection, or nil if it does not use TLS.
 func (c *Conn) tlsState() *tls.ConnectionState {
 	t, ok := c.nc.(interface{ ConnectionState() tls.ConnectionState })
 	if !ok {
@@ -95,34 +96,34 @@ func (c *Conn) tlsState() *tls.ConnectionState {
 	return &state
 }
 
-// wrongHeader answers a header that we can't go on with by one that we could (2.2).
-func (c *Conn) wrongHeader(h amqp.ProtocolHeader) error {
+// rejectHeader responds to an unsupported protocol header with a supported one (2.2), and returns the handshake error.
+func (c *Conn) rejectHeader(h amqp.ProtocolHeader) error {
 	want := amqp.HeaderSASL
 	if c.cfg.Authenticate.AllowNoSASL {
 		want = amqp.HeaderAMQP
 	}
-	_ = c.say(want.Append(nil))
+	_ = c.writeHandshake(want.Append(nil))
 	return fmt.Errorf("%w: protocol header is %v", ErrHandshake, h)
 }
 
 func (c *Conn) negotiateClient() error {
 	if c.cfg.SASL != nil {
-		if err := c.exchange(amqp.HeaderSASL); err != nil {
+		if err := c.exchangeHeader(amqp.HeaderSASL); err != nil {
 			return err
 		}
 		if err := c.saslClient(); err != nil {
 			return err
 		}
 	}
-	return c.exchange(amqp.HeaderAMQP)
+	return c.exchangeHeader(amqp.HeaderAMQP)
 }
 
-// exchange sends a protocol header and wants the same one back.
-func (c *Conn) exchange(want amqp.ProtocolHeader) error {
-	if err := c.say(want.Append(nil)); err != nil {
+// exchangeHeader sends a protocol header and expects the same one in return.
+func (c *Conn) exchangeHeader(want amqp.ProtocolHeader) error {
+	if err := c.writeHandshake(want.Append(nil)); err != nil {
 		return err
 	}
-	h, err := c.rd.header()
+	h, err := c.rd.readHeader()
 	if err != nil {
 		return err
 	}
@@ -132,8 +133,9 @@ func (c *Conn) exchange(want amqp.ProtocolHeader) error {
 	return nil
 }
 
-// say writes during the handshake.
-func (c *Conn) say(b []byte) error {
+// writeHandshake writes b before the writer has started. It ignores a peer that has closed its socket, so that frames
+// already received are still processed.
+func (c *Conn) writeHandshake(b []byte) error {
 	if _, err := c.nc.Write(b); err != nil && !closedByPeer(err) {
 		return fmt.Errorf("%w: %w", ErrHandshake, err)
 	}
@@ -142,10 +144,10 @@ func (c *Conn) say(b []byte) error {
 
 var errNoHeader = errors.New("not AMQP")
 
-// header reads a protocol header. The error wraps errNoHeader if there are bytes but they are none.
-func (rd *reader) header() (amqp.ProtocolHeader, error) {
+// readHeader reads a protocol header. The error wraps errNoHeader if the bytes are not one.
+func (rd *reader) readHeader() (amqp.ProtocolHeader, error) {
 	for rd.w-rd.r < amqp.ProtocolHeaderSize {
-		if err := rd.more(); err != nil {
+		if err := rd.fillHandshake(); err != nil {
 			return amqp.ProtocolHeader{}, err
 		}
 	}
@@ -157,9 +159,9 @@ func (rd *reader) header() (amqp.ProtocolHeader, error) {
 	return h, nil
 }
 
-// more reads during the handshake.
-func (rd *reader) more() error {
-	rd.makeRoom()
+// fillHandshake reads more bytes from the socket during the handshake.
+func (rd *reader) fillHandshake() error {
+	rd.prepareBuffer()
 	n, err := rd.c.nc.Read(rd.chunk.b[rd.w:])
 	rd.w += n
 	rd.reads++
@@ -170,10 +172,11 @@ func (rd *reader) more() error {
 	return nil
 }
 
-// lingerFor is how long a peer that was turned away has to read why.
-const lingerFor = time.Second
+// lingerTimeout is how long a closing socket stays open so that the last frames can be read.
+const lingerTimeout = time.Second
 
-// linger keeps the socket until the peer has read what we said last: closing it with unread input would take that away from it (5.1).
+// linger half-closes the socket and discards input for a moment. Closing with unread input would reset the connection,
+// and the peer could miss the reason for the refusal (5.1).
 func (c *Conn) linger() {
 	if w, ok := c.nc.(interface{ CloseWrite() error }); ok {
 		_ = w.CloseWrite()
@@ -181,8 +184,6 @@ func (c *Conn) linger() {
 		_ = c.nc.Close()
 		return
 	}
-	_ = c.nc.SetReadDeadline(time.Now().Add(lingerFor))
+	_ = c.nc.SetReadDeadline(time.Now().Add(lingerTimeout))
 	_, _ = io.Copy(io.Discard, c.nc)
 }
-
-var _ interface{ CloseWrite() error } = (*net.TCPConn)(nil)

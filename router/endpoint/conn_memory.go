@@ -2,58 +2,57 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// What is known of a delivery until it is settled takes memory too, and a peer may never settle; of small messages it is more than their
-// payload. So it counts in the Budget: recordSize for each record, with its place in the table and what the handler keeps by it.
+// recordSize is the number of bytes charged to the Budget per delivery record, including its table slot and the
+// Handler's state. A peer may never settle, and for small messages the record outweighs the payload.
 const recordSize = 256
 
-// recordStep is from how many bytes on a connection tells the Budget, which all connections share and each message would touch. So what it
-// counts is wrong by less than that for each connection.
-const recordStep = 16 << 10
+// recordChargeStep is how many bytes of records a connection accumulates before it updates the Budget, which avoids
+// contention on every message. It bounds the Budget's error per connection.
+const recordChargeStep = 16 << 10
 
-// countRecordLocked counts one more record, or one less.
-func (c *Conn) countRecordLocked(n int) { c.countLocked(n * recordSize) }
-
-// countLocked counts n more bytes of what is known of deliveries, or less.
-func (c *Conn) countLocked(n int) {
-	c.uncounted += n
-	if c.uncounted >= recordStep || c.uncounted <= -recordStep {
-		c.tellRecordsLocked()
+// chargeRecordsLocked charges n delivery records. A negative n releases them.
+func (c *Conn) chargeRecordsLocked(n int) {
+	c.recordBytesDelta += n * recordSize
+	if c.recordBytesDelta >= recordChargeStep || c.recordBytesDelta <= -recordChargeStep {
+		c.flushRecordChargeLocked()
 	}
 }
 
-// keepLocked counts n more bytes of the peer's open, begins and attaches, or less.
-func (c *Conn) keepLocked(n int64) {
+// chargeAttachLocked charges n bytes of the peer's open, begin and attach frames. A negative n releases them.
+func (c *Conn) chargeAttachLocked(n int64) {
 	c.attachBytes += n
-	c.unkept += n
-	if c.unkept >= keptStep || c.unkept <= -keptStep {
-		c.tellKeptLocked()
+	c.attachBytesDelta += n
+	if c.attachBytesDelta >= attachChargeStep || c.attachBytesDelta <= -attachChargeStep {
+		c.flushAttachChargeLocked()
 	}
 }
 
-// keptStep is as recordStep, for what comes and goes more rarely.
-const keptStep = 4 << 10
+// attachChargeStep is like recordChargeStep, for open, begin and attach frames.
+const attachChargeStep = 4 << 10
 
-func (c *Conn) tellKeptLocked() {
-	c.cfg.Budget.keep(c.unkept)
-	c.unkept = 0
+func (c *Conn) flushAttachChargeLocked() {
+	c.cfg.Budget.chargeAttach(c.attachBytesDelta)
+	c.attachBytesDelta = 0
 }
 
-// mayKeepLocked says what is in the way of keeping n more bytes; nil: nothing.
-func (c *Conn) mayKeepLocked(n int64) *amqp.Error {
+// checkAttachLimitLocked returns the error for the peer if n more bytes of open, begin and attach frames would exceed a
+// limit.
+func (c *Conn) checkAttachLimitLocked(n int64) *amqp.Error {
 	switch {
 	case c.attachBytes+n > c.cfg.MaxAttachBytes:
-		return amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "open, sessions and links of the connection would take more than %d bytes", c.cfg.MaxAttachBytes)
-	case !c.cfg.Internal && !c.cfg.Budget.mayKeep(n+c.unkept):
-		return amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "the links of all connections take too much memory; try again later")
+		return amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+			"open, begin and attach frames of the connection would exceed %d bytes", c.cfg.MaxAttachBytes)
+	case !c.cfg.Internal && !c.cfg.Budget.attachFits(n+c.attachBytesDelta):
+		return amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "the links of all connections use too much memory; try again later")
 	}
 	return nil
 }
 
-func (c *Conn) tellRecordsLocked() {
-	if n := int64(c.uncounted); n > 0 {
+func (c *Conn) flushRecordChargeLocked() {
+	if n := int64(c.recordBytesDelta); n > 0 {
 		c.cfg.Budget.Charge(n)
 	} else {
 		c.cfg.Budget.Release(-n)
 	}
-	c.uncounted = 0
+	c.recordBytesDelta = 0
 }

@@ -9,31 +9,31 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// reader is the reading half of a connection: it belongs to the goroutine that called Run.
+// reader is the receiving half of a connection. It is owned by the goroutine that called Run.
 type reader struct {
 	c     *Conn
 	chunk *chunk
-	r, w  int // what was read and not taken in is chunk.b[r:w]
+	r, w  int // chunk.b[r:w] is read but not yet processed
 
-	smallReads  int // in a row
-	handshakeBy time.Time
-	lastFrame   time.Time // 2.4.5: the idle time-out starts with the last frame
-	armed       time.Time // the read deadline in force
-	isArmed     bool
-	opened      bool     // the peer's open is here
-	garbage     bool     // frames can't be told apart any more: read and forget
-	pause       bool     // the next frame needs memory that is not there
-	refusing    bool     // and is not to be waited for
-	behind      *Session // whose messages must be read on first, before more is taken in; nil: no
-	unanswered  *link    // whose attach the handler must answer before the next frame is processed; guarded by Conn.mu
-	idling      idling
-	idleFrames  int // not yet spent
+	smallReads         int // consecutive small reads; -1 after a read that filled the buffer
+	handshakeDeadline  time.Time
+	lastFrame          time.Time // start of the idle timeout (2.4.5)
+	readDeadline       time.Time // the socket's current read deadline
+	deadlineSet        bool
+	opened             bool     // the peer's open has arrived
+	discardInput       bool     // framing is lost or the peer floods; all input is discarded
+	pause              bool     // the next frame cannot be processed yet
+	refusing           bool     // refuse deliveries instead of pausing for memory
+	pausedSession      *Session // paused until this session's Streams drain; otherwise nil
+	pendingLink        *link    // paused until the Handler responds to this link's attach; guarded by Conn.mu
+	flood              floodLimiter
+	unproductiveFrames int // not yet charged to flood
 
-	reads, bytes uint64 // not yet in Conn.stats
+	reads, bytes uint64 // not yet added to Conn.stats
 
 	handling   []event
-	woken      []*Tap
-	mostEvents int // that were handled at once since the last trim
+	tapScratch []*Tap
+	maxEvents  int // largest event batch since the last trim
 	delivery   Delivery
 	outcome    Outcome
 
@@ -42,30 +42,31 @@ type reader struct {
 	disposition amqp.Disposition
 }
 
-// groupFrames is how many frames are taken in under one lock. More would make others wait who want to send on this connection.
-const groupFrames = 64
+// maxFramesPerLock limits the frames processed per lock acquisition, so that goroutines that send on this connection
+// are not starved.
+const maxFramesPerLock = 64
 
 func (rd *reader) begin() { rd.chunk = newChunk(smallChunk) }
 
 func (rd *reader) end() { rd.chunk.release() }
 
-// read takes in what the peer sends until the connection is over. It runs on the goroutine of Run.
+// read is the reader's main loop. It returns when the peer has closed or the socket has failed.
 func (c *Conn) read() {
 	rd := &c.rd
 	rd.lastFrame = time.Now()
-	for rd.takeIn() {
+	for rd.processFrames() {
 		if rd.pause {
 			rd.pause = false
-			if rd.unanswered != nil {
-				rd.awaitAnswer()
-			} else if rd.behind != nil {
-				rd.awaitReaders()
-			} else if !c.cfg.Budget.wait(c.stop, c.poked) {
+			if rd.pendingLink != nil {
+				rd.awaitAttachResponse()
+			} else if rd.pausedSession != nil {
+				rd.awaitTaps()
+			} else if !c.cfg.Budget.wait(c.stop, c.interrupt) {
 				c.mu.Lock()
-				rd.refusing = c.queued > 0 || c.records*recordSize >= recordStep
+				rd.refusing = c.queued > 0 || c.outRecords*recordSize >= recordChargeStep
 				c.mu.Unlock()
 			}
-			rd.lastFrame = time.Now() // we did not listen
+			rd.lastFrame = time.Now() // time spent paused does not count as idle
 			continue
 		}
 		if !rd.fill() {
@@ -74,30 +75,31 @@ func (c *Conn) read() {
 	}
 }
 
-// awaitAnswer blocks until the handler has answered the attach of rd.unanswered. It may return early.
-func (rd *reader) awaitAnswer() {
+// awaitAttachResponse blocks until the Handler has responded to the attach of rd.pendingLink. It may return early.
+func (rd *reader) awaitAttachResponse() {
 	c := rd.c
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if rd.unanswered.pending {
+	if rd.pendingLink.pending {
 		c.mu.Unlock()
 		select {
 		case <-c.stop:
-		case <-c.poked:
-		case <-time.After(time.Second): // the session may have been ended instead
+		case <-c.interrupt:
+		case <-time.After(time.Second): // the session may have ended instead
 		}
 		c.mu.Lock()
 	}
-	rd.unanswered = nil
+	rd.pendingLink = nil
 }
 
-// takeIn takes in all whole frames that were read, and calls the handler. It returns false when nothing more is to be read.
-func (rd *reader) takeIn() bool {
+// processFrames processes all complete buffered frames and dispatches their events. It returns false if the reader
+// should stop.
+func (rd *reader) processFrames() bool {
 	c := rd.c
 	for {
 		c.mu.Lock()
 		n := 0
-		for n < groupFrames && !rd.garbage && !c.closeRcvd && !c.dead {
+		for n < maxFramesPerLock && !rd.discardInput && !c.closeRcvd && !c.dead {
 			if !rd.nextLocked() {
 				break
 			}
@@ -108,37 +110,37 @@ func (rd *reader) takeIn() bool {
 		c.stats.BytesIn += rd.bytes
 		rd.reads, rd.bytes = 0, 0
 		c.takeEventsLocked()
-		if c.workLocked() {
-			c.owedLocked(&c.batch)
+		if c.hasWorkLocked() {
+			c.signalWriterLocked(&c.batch)
 		}
-		over := c.closeRcvd || c.dead
+		done := c.closeRcvd || c.dead
 		c.mu.Unlock()
 
 		c.handleEvents()
 		if n > 0 {
-			rd.lastFrame = time.Now() // after the handlers: the peer's frames wait unread while they run
+			rd.lastFrame = time.Now() // after the Handler calls, during which the peer's frames wait unread
 		}
 		c.batch.Flush()
-		if over {
+		if done {
 			return false
 		}
-		rd.pace()
-		if n < groupFrames {
+		rd.limitFlood()
+		if n < maxFramesPerLock {
 			return true
 		}
 	}
 }
 
-// nextLocked takes in one frame; false if there is none to take in now.
+// nextLocked processes one buffered frame. It returns false if there is no complete frame or the reader must pause.
 func (rd *reader) nextLocked() bool {
 	c := rd.c
 	f, rest, ok, err := amqp.NextFrame(rd.chunk.b[rd.r:rd.w], c.cfg.MaxFrameSize)
 	if err == nil && ok && f.Type != amqp.FrameAMQP {
-		err = &amqp.DecodeError{Condition: amqp.ErrCondFramingError, Reason: "not an AMQP frame"}
+		err = &amqp.DecodeError{Condition: amqp.ErrCondFramingError, Reason: "frame type is not AMQP"}
 	}
 	if err != nil {
-		rd.garbage = true
-		c.failLocked(asError(err))
+		rd.discardInput = true
+		c.failLocked(toAMQPError(err))
 		return false
 	}
 	if !ok {
@@ -155,8 +157,8 @@ func (rd *reader) nextLocked() bool {
 	return true
 }
 
-// asError is the error that the peer is told for one of a decoder.
-func asError(err error) *amqp.Error {
+// toAMQPError converts a decoding error into the error to send to the peer.
+func toAMQPError(err error) *amqp.Error {
 	var d *amqp.DecodeError
 	if errors.As(err, &d) {
 		return d.AMQP()
@@ -164,50 +166,50 @@ func asError(err error) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondDecodeError, "%v", err)
 }
 
-// fill reads from the socket. It returns false when the socket is at its end.
+// fill reads from the socket once. It returns false if the socket has ended.
 func (rd *reader) fill() bool {
 	c := rd.c
-	rd.makeRoom()
-	rd.arm()
+	rd.prepareBuffer()
+	rd.armDeadline()
 	n, err := c.nc.Read(rd.chunk.b[rd.w:])
-	rd.adapt(n)
+	rd.noteReadSize(n)
 	rd.w += n
 	rd.reads++
 	rd.bytes += uint64(n)
 	if n > 0 && c.cfg.Internal {
-		rd.lastFrame = time.Now() // a large frame may take longer than the idle time-out, by a poor line
+		rd.lastFrame = time.Now() // on a slow link, one large frame can take longer than the idle timeout
 	}
 	if err == nil || n > 0 {
-		return true // an error that came with data comes again
+		return true // the next Read repeats an error that came with data
 	}
-	if errors.Is(err, os.ErrDeadlineExceeded) && rd.deadline() {
+	if errors.Is(err, os.ErrDeadlineExceeded) && rd.handleDeadline() {
 		return true
 	}
 	if errors.Is(err, io.EOF) && rd.w > rd.r {
 		err = io.ErrUnexpectedEOF
 	}
 	c.mu.Lock()
-	c.dieLocked(err)
+	c.markDeadLocked(err)
 	c.mu.Unlock()
 	return false
 }
 
-// makeRoom makes sure that there is room to read into behind w.
-func (rd *reader) makeRoom() {
-	if rd.garbage {
+// prepareBuffer ensures free space after rd.w by compacting or replacing the chunk.
+func (rd *reader) prepareBuffer() {
+	if rd.discardInput {
 		rd.r, rd.w = 0, 0
 	}
 	size := len(rd.chunk.b)
-	have := rd.w - rd.r
-	if rd.smallReads > 0 && rd.smallReads%trimEvery == 0 {
+	buffered := rd.w - rd.r
+	if rd.smallReads > 0 && rd.smallReads%trimInterval == 0 {
 		rd.trim(false)
 	}
 	switch {
-	case have == 0 && rd.smallReads > trimEvery && size > smallChunk:
-		size = smallChunk // an idle connection holds little
+	case buffered == 0 && rd.smallReads > trimInterval && size > smallChunk:
+		size = smallChunk // shrink the buffer of an idle connection
 		rd.trim(true)
-	case have == size:
-		// A frame larger than the chunk: it grows as bytes come in, not as the frame's size claims.
+	case buffered == size:
+		// The frame is larger than the chunk. Grow with the bytes received, not to the size that the frame claims.
 		size = min(2*size, max(int(rd.c.cfg.MaxFrameSize), size+1))
 	case rd.smallReads < 0:
 		size = max(size, largeChunk)
@@ -218,33 +220,34 @@ func (rd *reader) makeRoom() {
 		rd.chunk = newChunk(size)
 		copy(rd.chunk.b, old.b[rd.r:rd.w])
 		old.release()
-		rd.r, rd.w = 0, have
-	case rd.r > 0 && !rd.chunk.shared() && (have == 0 || len(rd.chunk.b)-rd.w < have+smallChunk):
+		rd.r, rd.w = 0, buffered
+	case rd.r > 0 && !rd.chunk.shared() && (buffered == 0 || len(rd.chunk.b)-rd.w < buffered+smallChunk):
 		copy(rd.chunk.b, rd.chunk.b[rd.r:rd.w])
-		rd.r, rd.w = 0, have
+		rd.r, rd.w = 0, buffered
 	}
 }
 
-// trimEvery is after how many small reads in a row it is time to look for what a connection does not need any more. One that
-// only sends has no others, so what it needs now stays; an idle one reads heartbeats.
-const trimEvery = 16
+// trimInterval is the number of consecutive small reads between trims of the connection's caches. A connection that
+// only sends has nothing but small reads, so a trim spares objects in recent use. An idle connection is trimmed through
+// its heartbeats.
+const trimInterval = 16
 
-// trim gives up what was kept for use again and not used lately, or all of it.
+// trim frees cached objects that were not used recently, or all of them.
 func (rd *reader) trim(all bool) {
 	c := rd.c
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if len(c.events) == 0 && cap(c.events)+cap(rd.handling) > 8*rd.mostEvents+32 {
+	if len(c.events) == 0 && cap(c.events)+cap(rd.handling) > 8*rd.maxEvents+32 {
 		c.events, rd.handling = nil, nil
 	}
-	rd.mostEvents = 0
+	rd.maxEvents = 0
 	c.freeIn.trim(all)
 	c.freeOut.trim(all)
-	c.freeHeads.trim(all)
+	c.freePrefixes.trim(all)
 }
 
-// adapt learns from the size of a read which chunk suits: smallReads below zero asks for a large one.
-func (rd *reader) adapt(n int) {
+// noteReadSize updates smallReads, from which prepareBuffer chooses the chunk size.
+func (rd *reader) noteReadSize(n int) {
 	switch {
 	case n == len(rd.chunk.b)-rd.w:
 		rd.smallReads = -1
@@ -255,11 +258,11 @@ func (rd *reader) adapt(n int) {
 	}
 }
 
-// arm sets the read deadline to the end of the handshake or of the idle time-out, not more often than needed: it may be early by an
-// eighth, since deadline looks at the clock again.
-func (rd *reader) arm() {
+// armDeadline sets the read deadline to the handshake deadline or the idle timeout. To save calls it leaves a deadline
+// that is early by less than an eighth of the timeout; handleDeadline checks the clock again.
+func (rd *reader) armDeadline() {
 	c := rd.c
-	until := rd.handshakeBy
+	until := rd.handshakeDeadline
 	if rd.opened {
 		if c.cfg.IdleTimeout < 0 {
 			until = time.Time{}
@@ -267,49 +270,50 @@ func (rd *reader) arm() {
 			until = rd.lastFrame.Add(c.cfg.IdleTimeout)
 		}
 	}
-	if rd.isArmed && (until.Equal(rd.armed) || rd.opened && until.Sub(rd.armed) < c.cfg.IdleTimeout/8) {
+	if rd.deadlineSet && (until.Equal(rd.readDeadline) || rd.opened && until.Sub(rd.readDeadline) < c.cfg.IdleTimeout/8) {
 		return
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.closeOwed || c.closeSent || len(c.events) > 0 {
-		return // closeLocked or pokeLocked set it
+	if c.needClose || c.closeSent || len(c.events) > 0 {
+		return // closeLocked or interruptReaderLocked has set the deadline
 	}
-	rd.isArmed, rd.armed = true, until
+	rd.deadlineSet, rd.readDeadline = true, until
 	_ = c.nc.SetReadDeadline(until)
 }
 
-// deadline looks what a read deadline that has passed meant. It returns false if it was the end.
-func (rd *reader) deadline() bool {
+// handleDeadline handles an expired read deadline, which may be a timeout or an interrupt. It returns false if the
+// reader should stop.
+func (rd *reader) handleDeadline() bool {
 	c := rd.c
 	now := time.Now()
-	rd.isArmed = false
+	rd.deadlineSet = false
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
 	case c.dead:
 		return false
-	case c.closeOwed || c.closeSent:
-		if !now.Before(c.closeBy) {
+	case c.needClose || c.closeSent:
+		if !now.Before(c.closeDeadline) {
 			return false
 		}
-		_ = c.nc.SetReadDeadline(c.closeBy)
+		_ = c.nc.SetReadDeadline(c.closeDeadline)
 	case !rd.opened:
-		return now.Before(rd.handshakeBy)
+		return now.Before(rd.handshakeDeadline)
 	case c.cfg.IdleTimeout > 0 && now.Sub(rd.lastFrame) >= c.cfg.IdleTimeout:
-		// 2.4.5: try a close that says why.
+		// 2.4.5: try to send a close with the reason.
 		c.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "local-idle-timeout expired: no frame for %v", c.cfg.IdleTimeout))
 	}
 	return true
 }
 
-// pokeLocked makes the reader look at the events, wherever it waits.
-func (c *Conn) pokeLocked() {
+// interruptReaderLocked wakes the reader from a socket read or a pause, so that it dispatches queued events.
+func (c *Conn) interruptReaderLocked() {
 	select {
-	case c.poked <- struct{}{}:
+	case c.interrupt <- struct{}{}:
 	default:
 	}
-	if !c.closeOwed && !c.closeSent {
+	if !c.needClose && !c.closeSent {
 		_ = c.nc.SetReadDeadline(time.Unix(1, 0))
 	}
 }

@@ -7,34 +7,34 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// receiveLocked takes in one frame. It returns false, and has done nothing, if the frame has to wait for memory.
+// receiveLocked processes one frame. It returns false, without consuming the frame, if the reader must pause.
 func (c *Conn) receiveLocked(f amqp.Frame) bool {
 	if len(f.Body) == 0 {
-		c.rd.idleFrames++
-		return true // 2.4.5: empty frames mean nothing
+		c.rd.unproductiveFrames++
+		return true // 2.4.5: a heartbeat
 	}
 	code, err := amqp.PerformativeCode(f.Body)
 	switch {
 	case c.discarding:
-		// 2.4.6 DISCARDING: nothing but the peer's close counts. One that we can't read is one as well.
+		// 2.4.6, DISCARDING: only the peer's close matters, even a malformed one.
 		if err == nil && code == amqp.CodeClose {
 			c.receiveCloseLocked(f)
 		}
-		c.rd.idleFrames++
+		c.rd.unproductiveFrames++
 		return true
 	case err != nil:
-		c.failLocked(asError(err))
+		c.failLocked(toAMQPError(err))
 		return true
 	case c.remote == nil && code != amqp.CodeOpen:
-		// 2.4.1: before any other frame.
-		c.failLocked(amqp.Errorf(amqp.ErrCondNotAllowed, "the first frame is not an open"))
+		// 2.4.1: open must be the first frame.
+		c.failLocked(amqp.Errorf(amqp.ErrCondNotAllowed, "first frame is not an open"))
 		return true
 	}
 	switch code {
 	case amqp.CodeOpen:
 		c.receiveOpenLocked(f)
 	case amqp.CodeBegin:
-		c.rd.idleFrames++
+		c.rd.unproductiveFrames++
 		c.receiveBeginLocked(f)
 	case amqp.CodeClose:
 		c.receiveCloseLocked(f)
@@ -49,40 +49,40 @@ func (c *Conn) receiveLocked(f amqp.Frame) bool {
 	return true
 }
 
-// sessionLocked finds the session of a peer's channel. It fails the connection if there is none.
+// sessionLocked returns the session on the peer's channel. If there is none, it fails the connection and returns nil.
 func (c *Conn) sessionLocked(channel uint16) *Session {
 	if !c.checkChannelLocked(channel) {
 		return nil
 	}
-	if int(channel) < len(c.in) && c.in[channel] != nil {
-		return c.in[channel]
+	if int(channel) < len(c.byRemoteChannel) && c.byRemoteChannel[channel] != nil {
+		return c.byRemoteChannel[channel]
 	}
 	c.failLocked(amqp.Errorf(amqp.ErrCondNotAllowed, "no session on channel %d", channel))
 	return nil
 }
 
-// checkChannelLocked: 2.7.1 channel-max.
+// checkChannelLocked fails the connection and returns false if channel exceeds channel-max (2.7.1).
 func (c *Conn) checkChannelLocked(channel uint16) bool {
 	if channel <= c.cfg.ChannelMax {
 		return true
 	}
-	c.failLocked(amqp.Errorf(amqp.ErrCondFramingError, "channel %d is above channel-max %d", channel, c.cfg.ChannelMax))
+	c.failLocked(amqp.Errorf(amqp.ErrCondFramingError, "channel %d exceeds channel-max %d", channel, c.cfg.ChannelMax))
 	return false
 }
 
-// failLocked closes the connection for a mistake of the peer's.
+// failLocked closes the connection with an error and notifies the Handler without waiting for the peer.
 func (c *Conn) failLocked(err *amqp.Error) {
-	if c.closeOwed || c.closeSent {
+	if c.needClose || c.closeSent {
 		return
 	}
 	c.closeLocked(err)
 	c.loseSessionsLocked(err)
 }
 
-// minIdle is the shortest idle time-out of a peer that we undertake to satisfy.
-const minIdle = 10 * time.Millisecond
+// minPeerIdleTimeout is the shortest idle-time-out that a peer may request.
+const minPeerIdleTimeout = 10 * time.Millisecond
 
-// maxOpenBytes is how large an open may be in memory: it is kept for each connection, and whoever comes may send one.
+// maxOpenBytes limits the decoded size of an open, which is retained for every connection.
 const maxOpenBytes = 64 << 10
 
 func (c *Conn) receiveOpenLocked(f amqp.Frame) {
@@ -90,47 +90,48 @@ func (c *Conn) receiveOpenLocked(f amqp.Frame) {
 	_, err := o.Decode(f.Body)
 	switch {
 	case err != nil:
-		c.failLocked(asError(err))
+		c.failLocked(toAMQPError(err))
 		return
 	case c.remote != nil:
-		c.failLocked(amqp.Errorf(amqp.ErrCondNotAllowed, "second open"))
+		c.failLocked(amqp.Errorf(amqp.ErrCondNotAllowed, "duplicate open"))
 		return
 	case f.Channel != 0:
-		c.failLocked(amqp.Errorf(amqp.ErrCondNotAllowed, "open on channel %d", f.Channel)) // 2.4.1
+		c.failLocked(amqp.Errorf(amqp.ErrCondNotAllowed, "open on channel %d, must be on channel 0", f.Channel)) // 2.4.1
 		return
 	case o.MaxFrameSize < amqp.MinMaxFrameSize:
-		// 2.7.1: both peers MUST accept 512.
-		c.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "open.max-frame-size is %d, below %d", o.MaxFrameSize, amqp.MinMaxFrameSize))
+		// 2.7.1: both peers must accept frames of 512 bytes.
+		c.failLocked(amqp.Errorf(amqp.ErrCondInvalidField,
+			"open.max-frame-size is %d, minimum is %d", o.MaxFrameSize, amqp.MinMaxFrameSize))
 		return
 	}
 	idle := time.Duration(o.IdleTimeOut) * time.Millisecond
-	if idle > 0 && idle < minIdle {
-		c.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "open.idle-time-out of %v is too short, at least %v is needed", idle, minIdle)) // 2.4.5
+	if idle > 0 && idle < minPeerIdleTimeout {
+		c.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "open.idle-time-out is %v, minimum is %v", idle, minPeerIdleTimeout)) // 2.4.5
 		return
 	}
 	size := max(int64(len(f.Body)), o.Footprint())
 	if size > maxOpenBytes {
-		c.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "the open takes %d bytes of memory, more than %d", size, maxOpenBytes))
+		c.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "open needs %d bytes of memory, maximum is %d", size, maxOpenBytes))
 		return
 	}
-	if err := c.mayKeepLocked(size); err != nil {
+	if err := c.checkAttachLimitLocked(size); err != nil {
 		c.failLocked(err)
 		return
 	}
-	c.keepLocked(size)
+	c.chargeAttachLocked(size)
 	c.remote = o
 	c.rd.opened = true
-	// Frames no larger than outFrameMax, whatever the peer takes: a large one would keep all other links waiting.
-	c.frameMax, c.attachMax = min(o.MaxFrameSize, outFrameMax), min(o.MaxFrameSize, outAttachMax)
+	// Cap outgoing frames even if the peer accepts more, because a large frame delays all other links.
+	c.maxFrameSize, c.maxAttachSize = min(o.MaxFrameSize, maxOutFrameSize), min(o.MaxFrameSize, maxOutAttachSize)
 	c.channelMax = min(o.ChannelMax, c.cfg.ChannelMax)
-	c.beatEvery = idle / 2
-	c.events = append(c.events, event{kind: evOpened, rare: &rareEvent{open: o}})
-	for _, s := range c.out {
-		if s != nil && s.local > o.ChannelMax {
-			s.vanishLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "the peer takes channels up to %d", o.ChannelMax))
+	c.heartbeatInterval = idle / 2
+	c.events = append(c.events, event{kind: evOpened, extra: &eventExtra{open: o}})
+	for _, s := range c.byLocalChannel {
+		if s != nil && s.localChannel > o.ChannelMax {
+			s.abandonLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "channel exceeds the peer's channel-max %d", o.ChannelMax))
 		}
 	}
-	c.owedLocked(&c.batch) // the writer learns of the heartbeats, if nothing else
+	c.signalWriterLocked(&c.batch) // the writer must at least start sending heartbeats
 }
 
 func (c *Conn) receiveBeginLocked(f amqp.Frame) {
@@ -139,41 +140,42 @@ func (c *Conn) receiveBeginLocked(f amqp.Frame) {
 	}
 	var b amqp.Begin
 	if _, err := b.Decode(f.Body); err != nil {
-		c.failLocked(asError(err)) // there is no session yet that could be ended
+		c.failLocked(toAMQPError(err)) // there is no session to end yet
 		return
 	}
-	if int(f.Channel) < len(c.in) && c.in[f.Channel] != nil {
-		s := c.in[f.Channel]
-		if !s.endOwed && !s.endSent {
-			s.failLocked(amqp.Errorf(amqp.ErrCondIllegalState, "channel %d has a session already", f.Channel))
+	if int(f.Channel) < len(c.byRemoteChannel) && c.byRemoteChannel[f.Channel] != nil {
+		s := c.byRemoteChannel[f.Channel]
+		if !s.needEnd && !s.endSent {
+			s.failLocked(amqp.Errorf(amqp.ErrCondIllegalState, "channel %d already has a session", f.Channel))
 		}
 		return
 	}
 	size := max(int64(len(f.Body)), b.Footprint())
-	refusal := c.mayKeepLocked(size)
-	if refusal != nil { // there is no way to refuse a begin but to answer and end the session; nothing is kept of what it says
+	refusal := c.checkAttachLimitLocked(size)
+	if refusal != nil { // a begin cannot be refused: respond, retain none of its fields, and end the session
 		b.OfferedCapabilities, b.DesiredCapabilities, b.Properties, size = nil, nil, nil, 0
 	}
 	var s *Session
 	if b.RemoteChannel.Set {
-		if n := int(b.RemoteChannel.Value); n < len(c.out) {
-			s = c.out[n]
+		if n := int(b.RemoteChannel.Value); n < len(c.byLocalChannel) {
+			s = c.byLocalChannel[n]
 		}
 		if s == nil || !s.initiated || s.remote != nil || !s.beginSent {
-			c.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "begin.remote-channel %d is no session that waits for an answer", b.RemoteChannel.Value))
+			c.failLocked(amqp.Errorf(amqp.ErrCondInvalidField,
+				"begin.remote-channel %d does not match a session that awaits a response", b.RemoteChannel.Value))
 			return
 		}
 	} else if s = c.newSessionLocked(); s == nil {
-		c.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no channel is left to answer a begin"))
+		c.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no free channel for the begin response"))
 		return
 	}
-	if n := int(f.Channel) + 1; n > len(c.in) {
-		c.in = append(c.in, make([]*Session, n-len(c.in))...)
+	if n := int(f.Channel) + 1; n > len(c.byRemoteChannel) {
+		c.byRemoteChannel = append(c.byRemoteChannel, make([]*Session, n-len(c.byRemoteChannel))...)
 	}
-	c.in[f.Channel] = s
+	c.byRemoteChannel[f.Channel] = s
 	s.size = size
-	c.keepLocked(size)
-	s.begunLocked(f.Channel, &b)
+	c.chargeAttachLocked(size)
+	s.receiveBeginLocked(f.Channel, &b)
 	if refusal != nil {
 		s.failLocked(refusal)
 	}
@@ -183,55 +185,55 @@ func (c *Conn) receiveCloseLocked(f amqp.Frame) {
 	var cl amqp.Close
 	_, err := cl.Decode(f.Body)
 	if err != nil && !c.discarding {
-		c.failLocked(asError(err))
+		c.failLocked(toAMQPError(err))
 	}
 	c.closeRcvd = true
-	if c.closeOwed || c.closeSent {
+	if c.needClose || c.closeSent {
 		c.stopLocked()
 		return
 	}
 	c.peerErr = cl.Error
-	for _, s := range c.out {
+	for _, s := range c.byLocalChannel {
 		if s != nil && c.closeErr == nil {
 			c.closeErr = s.unsentErrorLocked()
 		}
 	}
 	c.loseSessionsLocked(nil)
-	c.closeOwed, c.discarding, c.openHeld = true, true, false
-	c.closeWait = waitsForHandler
-	c.closeBy = time.Now().Add(c.cfg.CloseTimeout)
-	_ = c.nc.SetDeadline(c.closeBy)
+	c.needClose, c.discarding, c.openDeferred = true, true, false
+	c.closeWait = closeWaitHandler
+	c.closeDeadline = time.Now().Add(c.cfg.CloseTimeout)
+	_ = c.nc.SetDeadline(c.closeDeadline)
 	c.stopLocked()
 }
 
-// newSessionLocked makes a session on the lowest free channel (2.5.1); nil if there is none.
+// newSessionLocked creates a session on the lowest free channel (2.5.1). It returns nil if no channel is free.
 func (c *Conn) newSessionLocked() *Session {
-	i := slices.Index(c.out, nil)
+	i := slices.Index(c.byLocalChannel, nil)
 	if i < 0 {
-		i = len(c.out)
+		i = len(c.byLocalChannel)
 	}
-	if i > int(c.channelMax) { // also one that was in use before the peer's open lowered it
+	if i > int(c.channelMax) { // a free slot can exceed channelMax if the peer's open lowered it
 		return nil
 	}
-	if i == len(c.out) {
-		c.out = append(c.out, nil)
+	if i == len(c.byLocalChannel) {
+		c.byLocalChannel = append(c.byLocalChannel, nil)
 	}
 	s := &Session{
-		conn:     c,
-		local:    uint16(i),
-		incoming: incoming{slack: c.cfg.SessionWindow}, // until our begin has gone out
-		// The peer's begin says how much it takes; it counts from our first transfer-id, which is 0.
+		conn:           c,
+		localChannel:   uint16(i),
+		incomingWindow: incomingWindow{slack: c.cfg.SessionWindow}, // allows pipelined transfers until the begin is sent
+		// The peer's begin may lower handleMax, and sets remoteWindow.
 		handleMax: c.cfg.HandleMax,
 	}
-	c.out[i] = s
+	c.byLocalChannel[i] = s
 	return s
 }
 
-// loseSessionsLocked tells the handler that all sessions are gone, and nothing is sent in them any more.
+// loseSessionsLocked notifies the Handler that all sessions have ended.
 func (c *Conn) loseSessionsLocked(err *amqp.Error) {
-	for _, s := range c.out {
+	for _, s := range c.byLocalChannel {
 		if s != nil {
-			s.loseLocked(err)
+			s.notifyEndedLocked(err)
 		}
 	}
 }

@@ -7,31 +7,32 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// workLocked tells whether the writer would find something to do.
-func (c *Conn) workLocked() bool {
-	return c.dirty.len() > 0 || c.ready.len() > 0 || c.closeDueLocked() || c.dead || !c.openSent && !c.openHeld
+// hasWorkLocked reports whether the writer has anything to do.
+func (c *Conn) hasWorkLocked() bool {
+	return c.dirty.len() > 0 || c.ready.len() > 0 || c.closeDueLocked() || c.dead || !c.openSent && !c.openDeferred
 }
 
-// renderLocked appends frames for what is owed, as much as goes well into one write.
-func (w *writer) renderLocked() {
+// appendFramesLocked appends pending frames until the write is full: the open, then control frames, then either the
+// close or transfers.
+func (w *writer) appendFramesLocked() {
 	c := w.c
 	if c.dead || c.closeSent {
 		return
 	}
 	if !c.openSent {
-		if c.openHeld {
+		if c.openDeferred {
 			return
 		}
 		c.openSent = true
 		if !w.frameLocked(0, c.open) {
-			// 2.4.1: a dialling side knows of no more than 512 bytes.
-			c.ioErr = fmt.Errorf("our open does not fit in %d bytes", c.frameMax)
-			c.dieLocked(c.ioErr)
+			// 2.4.1: frames are limited to 512 bytes until the peer's open arrives.
+			c.ioErr = fmt.Errorf("local open does not fit in %d bytes", c.maxFrameSize)
+			c.markDeadLocked(c.ioErr)
 			return
 		}
 	}
-	if c.remote == nil && !c.closeOwed {
-		return // 2.4.2 allows more, but only of what needs no knowledge of the peer's limits
+	if c.remote == nil && !c.needClose {
+		return // 2.4.2 allows pipelining, but only within limits that are not known yet
 	}
 	for c.dirty.len() > 0 && !w.full() {
 		s := c.dirty.front()
@@ -46,26 +47,26 @@ func (w *writer) renderLocked() {
 		}
 		return
 	}
-	for !c.closeOwed && c.ready.len() > 0 && !w.full() {
+	for !c.needClose && c.ready.len() > 0 && !w.full() {
 		w.transferLocked(c.ready.pop())
 	}
-	if len(w.buf) == 0 && c.beatEvery > 0 && time.Since(w.lastWrite) >= c.beatEvery {
+	if len(w.buf) == 0 && c.heartbeatInterval > 0 && time.Since(w.lastWrite) >= c.heartbeatInterval {
 		w.buf = amqp.AppendHeartbeat(w.buf)
 		c.stats.FramesOut++
 	}
 }
 
-func (w *writer) full() bool { return len(w.buf) >= writeInline || w.pieced >= writePieced }
+func (w *writer) full() bool { return len(w.buf) >= maxWriteBuffered || w.pieceBytes >= maxWritePieces }
 
-// frameLocked appends a frame; false, and nothing was appended, if it is larger than the peer takes.
+// frameLocked appends a frame. If the frame exceeds the size limit, it appends nothing and returns false.
 func (w *writer) frameLocked(channel uint16, p amqp.Performative) bool {
 	at := len(w.buf)
 	w.buf = amqp.AppendFrame(w.buf, channel, p)
-	most := w.c.frameMax
+	limit := w.c.maxFrameSize
 	if _, attach := p.(*amqp.Attach); attach {
-		most = w.c.attachMax
+		limit = w.c.maxAttachSize
 	}
-	if uint32(len(w.buf)-at) > most {
+	if uint32(len(w.buf)-at) > limit {
 		w.buf = w.buf[:at]
 		return false
 	}
@@ -73,18 +74,19 @@ func (w *writer) frameLocked(channel uint16, p amqp.Performative) bool {
 	return true
 }
 
-// closeLocked appends our close, the last frame of all.
+// closeLocked appends the close, which is the last frame.
 func (w *writer) closeLocked() {
 	c := w.c
 	cl := &amqp.Close{Error: c.closeErr}
 	for !w.frameLocked(0, cl) {
-		cl.Error = shorten(cl.Error)
+		cl.Error = shortenError(cl.Error)
 	}
 	c.closeSent = true
 }
 
-// shorten takes something away from an error that is too large for a frame of the peer's.
-func shorten(e *amqp.Error) *amqp.Error {
+// shortenError returns a smaller copy of an error that does not fit in a frame. Repeated calls drop the info map, then
+// the description, then the condition.
+func shortenError(e *amqp.Error) *amqp.Error {
 	short := &amqp.Error{Condition: e.Condition, Description: e.Description}
 	if e.Info == nil {
 		short.Description = e.Description[:min(len(e.Description)/2, 128)]
@@ -95,30 +97,30 @@ func shorten(e *amqp.Error) *amqp.Error {
 	return short
 }
 
-// sessionLocked appends what a session owes except transfers. It returns false if it stopped because the write is full.
+// sessionLocked appends a session's pending control frames. It returns false if it stopped because the write is full.
 func (w *writer) sessionLocked(s *Session) bool {
 	if s.endSent {
 		return true
 	}
-	closing := s.conn.closeOwed
-	if s.beginOwed && !closing {
-		s.beginOwed = false
+	closing := s.conn.needClose
+	if s.needBegin && !closing {
+		s.needBegin = false
 		w.beginLocked(s)
 	}
-	if !s.beginSent || s.remote == nil && !s.endOwed {
+	if !s.beginSent || s.remote == nil && !s.needEnd {
 		return true // attaches wait for the peer's handle-max
 	}
-	// Settlements first: some peers end the session when a disposition follows the detach of its link.
-	if !w.dispositionsLocked(s, &s.settles, amqp.RoleReceiver) || !w.dispositionsLocked(s, &s.confirms, amqp.RoleSender) {
+	// Dispositions go first: some peers end the session if one follows the detach of its link.
+	if !w.dispositionsLocked(s, &s.inDispositions, amqp.RoleReceiver) || !w.dispositionsLocked(s, &s.outDispositions, amqp.RoleSender) {
 		return false
 	}
 	if closing {
 		return true
 	}
-	if s.endRcvd && !s.endOwed {
-		return true // the answer is held
+	if s.endRcvd && !s.needEnd {
+		return true // the response to the peer's end is being held
 	}
-	for s.dirtyLinks.len() > 0 && !s.endOwed {
+	for s.dirtyLinks.len() > 0 && !s.needEnd {
 		if w.full() {
 			return false
 		}
@@ -126,18 +128,18 @@ func (w *writer) sessionLocked(s *Session) bool {
 		l.dirty = false
 		w.linkLocked(l)
 	}
-	if s.endOwed {
-		s.endOwed, s.endSent = false, true
+	if s.needEnd {
+		s.needEnd, s.endSent = false, true
 		e := &amqp.End{Error: s.endErr}
-		for !w.frameLocked(s.local, e) {
-			e.Error = shorten(e.Error)
+		for !w.frameLocked(s.localChannel, e) {
+			e.Error = shortenError(e.Error)
 		}
 		s.releaseLocked()
 		return true
 	}
-	if s.flowOwed {
+	if s.needFlow {
 		w.startFlowLocked(s)
-		w.frameLocked(s.local, &w.flow)
+		w.frameLocked(s.localChannel, &w.flow)
 	}
 	return true
 }
@@ -152,29 +154,29 @@ func (w *writer) beginLocked(s *Session) {
 		HandleMax:      cfg.HandleMax,
 	}
 	if !s.initiated {
-		b.RemoteChannel = amqp.Some(s.channel)
+		b.RemoteChannel = amqp.Some(s.remoteChannel)
 	}
 	s.beginSent = true
-	w.frameLocked(s.local, b)
+	w.frameLocked(s.localChannel, b)
 }
 
-// outgoingWindow is what we tell of our own sending: no bound but the peer's.
+// outgoingWindow is the advertised outgoing-window. Only the peer's incoming window limits sending.
 const outgoingWindow = 1<<31 - 1
 
-// dispositionsLocked appends dispositions; false if the write is full.
-func (w *writer) dispositionsLocked(s *Session, owed *ranges, role amqp.Role) bool {
-	for !owed.empty() {
+// dispositionsLocked appends pending dispositions. It returns false if it stopped because the write is full.
+func (w *writer) dispositionsLocked(s *Session, pending *dispositionRanges, role amqp.Role) bool {
+	for !pending.empty() {
 		if w.full() {
 			return false
 		}
-		e := owed.front()
+		e := pending.front()
 		d := &w.disposition
 		*d = amqp.Disposition{Role: role, First: e.first, Last: e.last, Settled: e.settled, State: e.state}
-		for !w.frameLocked(s.local, d) {
+		for !w.frameLocked(s.localChannel, d) {
 			d.State = shortenState(d.State)
 		}
 		d.State = nil
-		owed.drop()
+		pending.pop()
 	}
 	return true
 }
@@ -183,7 +185,7 @@ func shortenState(s amqp.DeliveryState) amqp.DeliveryState {
 	switch s := s.(type) {
 	case amqp.Rejected:
 		if s.Error != nil && (s.Error.Info != nil || s.Error.Description != "") {
-			return amqp.Rejected{Error: shorten(s.Error)}
+			return amqp.Rejected{Error: shortenError(s.Error)}
 		}
 		return amqp.Rejected{}
 	case amqp.Modified:
@@ -192,45 +194,46 @@ func shortenState(s amqp.DeliveryState) amqp.DeliveryState {
 	return nil
 }
 
-// linkLocked appends what a link owes except transfers.
+// linkLocked appends a link's pending attach, flow and detach.
 func (w *writer) linkLocked(l *link) {
 	s := l.session
-	if l.attachOwed {
-		l.attachOwed = false
+	if l.needAttach {
+		l.needAttach = false
 		if !w.attachLocked(l) {
 			return
 		}
 		l.attachSent = true
-		l.local.Unsettled = nil // it may be large
+		l.local.Unsettled = nil // may be large, and is no longer needed
 		if l.snd != nil {
-			l.snd.kickLocked()
+			l.snd.scheduleLocked()
 		}
 	}
 	if !l.attachSent || l.detachSent {
 		return
 	}
 	if l.snd != nil {
-		l.snd.drainedLocked()
+		l.snd.finishDrainLocked()
 	}
-	if l.flowOwed && l.remote != nil && l.usableLocked() {
+	if l.needFlow && l.remote != nil && l.usableLocked() {
 		w.linkFlowLocked(l)
 	}
-	if l.detachOwed {
-		l.detachOwed, l.detachSent = false, true
+	if l.needDetach {
+		l.needDetach, l.detachSent = false, true
 		w.detach = amqp.Detach{Handle: l.handle, Closed: l.detachClosed, Error: l.detachErr}
-		for !w.frameLocked(s.local, &w.detach) {
-			w.detach.Error = shorten(w.detach.Error)
+		for !w.frameLocked(s.localChannel, &w.detach) {
+			w.detach.Error = shortenError(w.detach.Error)
 		}
 		if l.rcv != nil {
-			l.rcv.horizon = s.transfers + uint64(s.window) + uint64(s.slack)
+			l.rcv.errantAfter = s.transfers + uint64(s.window) + uint64(s.slack)
 		}
 		l.releaseLocked()
 	}
 }
 
-// startFlowLocked puts the session's part into w.flow. Any flow renews the peer's window, if it may have more.
+// startFlowLocked initializes w.flow with the session's fields. Every flow renews the incoming window unless it is
+// under backpressure.
 func (w *writer) startFlowLocked(s *Session) {
-	s.flowOwed = false
+	s.needFlow = false
 	s.renewWindowLocked()
 	w.flow = amqp.Flow{
 		IncomingWindow: s.window,
@@ -243,18 +246,18 @@ func (w *writer) startFlowLocked(s *Session) {
 }
 
 func (w *writer) linkFlowLocked(l *link) {
-	l.flowOwed = false
+	l.needFlow = false
 	s := l.session
 	w.startFlowLocked(s)
 	f := &w.flow
 	f.Handle = amqp.Some(l.handle)
 	if r := l.rcv; r != nil {
 		r.announced = r.limit
-		if before(r.top, r.limit) {
-			r.top = r.limit
+		if serialLess(r.maxAnnounced, r.limit) {
+			r.maxAnnounced = r.limit
 		}
 		f.DeliveryCount = amqp.Some(r.count)
-		f.LinkCredit = amqp.Some(ahead(r.count, r.limit))
+		f.LinkCredit = amqp.Some(serialDistance(r.count, r.limit))
 		f.Available = amqp.Some(r.available)
 		f.Drain = r.draining
 		f.Properties, r.properties = r.properties, nil
@@ -267,22 +270,22 @@ func (w *writer) linkFlowLocked(l *link) {
 		f.Properties = snd.properties
 		snd.drainReply, snd.properties = false, nil
 	}
-	if !w.frameLocked(s.local, f) {
+	if !w.frameLocked(s.localChannel, f) {
 		f.Properties = nil
-		w.frameLocked(s.local, f)
+		w.frameLocked(s.localChannel, f)
 	}
 	f.Properties = nil
 }
 
-// drainedLocked gives the credit back that the peer wanted used up, when there is nothing more to send.
-func (s *Sender) drainedLocked() {
+// finishDrainLocked returns the unused credit once Drained has been called and no queued delivery can be sent.
+func (s *Sender) finishDrainLocked() {
 	if !s.drained || s.queue.len() > 0 && (s.credit > 0 || s.queue.front().started) {
 		return
 	}
-	// 2.6.7: advance the delivery-count, and say so.
-	s.dryLocked(s.credit > 0)
+	// 2.6.7: advance the delivery-count and send a flow.
+	s.noteNoCreditLocked(s.credit > 0)
 	s.count += s.credit
 	s.credit = 0
 	s.drained, s.draining = false, false
-	s.drainReply, s.flowOwed = true, true
+	s.drainReply, s.needFlow = true, true
 }

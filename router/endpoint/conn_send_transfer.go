@@ -2,7 +2,7 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// transferLocked appends one frame of the sender's next delivery.
+// transferLocked appends one frame of the sender's first queued delivery, and reschedules the sender.
 func (w *writer) transferLocked(snd *Sender) {
 	snd.ready = false
 	if !snd.sendableLocked() || !snd.usableLocked() {
@@ -10,12 +10,12 @@ func (w *writer) transferLocked(snd *Sender) {
 	}
 	s := snd.session
 	if s.remoteWindow == 0 {
-		snd.kickLocked() // which parks it with the session
+		snd.scheduleLocked() // moves it to the session's blocked list
 		return
 	}
 	d := snd.queue.front()
-	if d.tap != nil && !snd.soundLocked(d) {
-		snd.kickLocked()
+	if d.tap != nil && !snd.checkTapLocked(d) {
+		snd.scheduleLocked()
 		return
 	}
 	first := !d.started
@@ -29,17 +29,17 @@ func (w *writer) transferLocked(snd *Sender) {
 		}
 	}
 	last := w.appendTransferLocked(snd, d, first)
-	snd.moved++
+	snd.framesWritten++
 	s.nextOutgoing++
 	s.remoteWindow--
 	if last {
 		w.finishLocked(snd, d)
 	}
-	snd.tellRoomLocked()
-	snd.kickLocked()
+	snd.notifyCapacityLocked()
+	snd.scheduleLocked()
 }
 
-// appendTransferLocked appends one frame with as much payload as goes into it, and tells whether it is the delivery's last.
+// appendTransferLocked appends one frame with as much payload as fits, and reports whether it is the delivery's last.
 func (w *writer) appendTransferLocked(snd *Sender, d *outDelivery, first bool) (last bool) {
 	c := w.c
 	t := &w.transfer
@@ -55,35 +55,35 @@ func (w *writer) appendTransferLocked(snd *Sender, d *outDelivery, first bool) (
 		}
 	}
 	at := len(w.buf)
-	n := d.left()
+	n := d.remaining()
 	if d.tap != nil {
-		more, end := d.tap.look(int(c.frameMax))
+		more, end := d.tap.peek(int(c.maxFrameSize))
 		n += more
 		t.More = !end
 	}
-	channel := snd.session.local
+	channel := snd.session.localChannel
 	w.buf = amqp.AppendTransferFrame(w.buf, channel, t, n)
-	if most := int(c.frameMax); len(w.buf)-at+n > most {
+	if limit := int(c.maxFrameSize); len(w.buf)-at+n > limit {
 		t.More = true
 		w.buf = amqp.AppendTransferFrame(w.buf[:at], channel, t, 0)
-		if len(w.buf)-at >= most {
-			t.State = nil // a state that does not fit, with an error for instance, is not worth the delivery
+		if len(w.buf)-at >= limit {
+			t.State = nil // drop an oversized state rather than the delivery
 			w.buf = amqp.AppendTransferFrame(w.buf[:at], channel, t, 0)
 		}
-		n = min(n, most-(len(w.buf)-at))
+		n = min(n, limit-(len(w.buf)-at))
 		w.buf = amqp.AppendTransferFrame(w.buf[:at], channel, t, n)
 	}
 	t.State = nil
 	c.stats.FramesOut++
 	if d.tap != nil {
-		w.tappedLocked(snd, d, n)
+		w.tapPayloadLocked(snd, d, n)
 	} else {
 		w.payloadLocked(snd, d, n)
 	}
 	return !t.More
 }
 
-// payloadLocked appends the next n bytes of the payload.
+// payloadLocked appends the next n bytes of d's prefix and tail.
 func (w *writer) payloadLocked(snd *Sender, d *outDelivery, n int) {
 	snd.queuedBytes -= int64(n)
 	w.c.queuedBytes -= int64(n)
@@ -98,31 +98,31 @@ func (w *writer) payloadLocked(snd *Sender, d *outDelivery, n int) {
 		b := d.tail[from : from+n]
 		d.sent += n
 		m := d.message
-		if d.left() == 0 {
-			d.message = nil // its reference is the writer's now
+		if d.remaining() == 0 {
+			d.message = nil // hand the delivery's reference to the writer
 		} else {
-			m.Retain() // the delivery may be given up while this frame is written
+			m.Retain() // the delivery may be dropped while this frame is being written
 		}
-		w.handLocked(b, m)
+		w.addPayloadLocked(b, m)
 	}
-	if d.left() == 0 && d.message != nil {
-		d.message.Release() // its part of the payload was empty
+	if d.remaining() == 0 && d.message != nil {
+		d.message.Release() // the tail was empty
 		d.message = nil
 	}
 }
 
-// handLocked puts payload where flush finds it, with a reference of its message.
-func (w *writer) handLocked(b []byte, m *Message) {
-	if n := len(b); n < copyBelow {
-		w.copies = append(w.copies, copyLate{at: len(w.buf), b: b, message: m})
+// addPayloadLocked adds b to the pending write without copying it under the lock. It takes over one reference to m.
+func (w *writer) addPayloadLocked(b []byte, m *Message) {
+	if n := len(b); n < minPieceSize {
+		w.copies = append(w.copies, deferredCopy{at: len(w.buf), b: b, message: m})
 		w.buf = grow(w.buf, n)
 	} else {
 		w.pieces = append(w.pieces, piece{at: len(w.buf), b: b, message: m})
-		w.pieced += n
+		w.pieceBytes += n
 	}
 }
 
-// grow makes b n bytes longer, without writing them.
+// grow extends b by n bytes without initializing them.
 func grow(b []byte, n int) []byte {
 	if len(b)+n <= cap(b) {
 		return b[:len(b)+n]
@@ -130,7 +130,7 @@ func grow(b []byte, n int) []byte {
 	return append(b, make([]byte, n)...)
 }
 
-// finishLocked is the end of writing a delivery.
+// finishLocked dequeues a delivery after its last frame, and consumes its credit.
 func (w *writer) finishLocked(snd *Sender, d *outDelivery) {
 	snd.queue.pop()
 	w.c.queued--
@@ -139,25 +139,25 @@ func (w *writer) finishLocked(snd *Sender, d *outDelivery) {
 	snd.count++
 	if snd.credit > 0 {
 		snd.credit--
-		snd.dryLocked(snd.credit == 0)
+		snd.noteNoCreditLocked(snd.credit == 0)
 	}
 	if snd.drained {
-		snd.dirtyLocked()
+		snd.markDirtyLocked()
 	}
 	d.finished = true
 	if d.tap != nil {
 		d.closeTapLocked()
 	}
-	d.dropHeadLocked()
+	d.releasePrefixLocked()
 	d.tail, d.state = nil, nil
 	if d.tracked {
-		written := event{kind: evOutcome, link: &snd.link, cookie: d.cookie, state: amqp.Accepted{}, flag: true, sent: true}
+		written := event{kind: evOutcome, link: &snd.link, cookie: d.cookie, state: amqp.Accepted{}, final: true, sent: true}
 		w.c.events = append(w.c.events, written)
-		w.c.pokeLocked()
+		w.c.interruptReaderLocked()
 	}
 	if d.settled {
 		snd.freeLocked(d)
 	} else if d.cookie == (forgotten{}) {
-		snd.confirmLocked(d, nil)
+		snd.settleLocked(d, nil)
 	}
 }

@@ -162,12 +162,11 @@ func TestSimultaneousClose(t *testing.T) {
 func TestRefusedInOpened(t *testing.T) {
 	h := &recorder{}
 	h.onOpened = func(c *Conn, o *amqp.Open) {
-		c.Offer([]amqp.Symbol{"X"}, map[amqp.Symbol]any{"amqp:connection-establishment-failed": true})
 		c.Close(amqp.Errorf(amqp.ErrCondInvalidField, "container-id"))
 	}
 	converse(t, Config{Properties: map[amqp.Symbol]any{"product": "p"}}, false, h, func(tk *talk) {
 		o := tk.hello(nil)
-		if len(o.Properties) != 2 || len(o.OfferedCapabilities) != 1 {
+		if len(o.Properties) != 1 {
 			t.Errorf("got %s", show(o))
 		}
 		if cl := next[*amqp.Close](tk); condition(cl.Error) != string(amqp.ErrCondInvalidField) {

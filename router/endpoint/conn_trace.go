@@ -9,8 +9,9 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Trace is somebody's look at the frames of a running connection, from Conn.Trace to Close. What he does not take in time is dropped and
-// counted: the connection never waits for him. SASL is over when a trace can begin, so none of it is ever in one.
+// A Trace captures the frames of a connection, from [Conn.Trace] until Close. It never slows the connection down: when
+// its buffer is full, frames are dropped and counted. SASL frames are never captured. Its methods are safe for
+// concurrent use.
 type Trace struct {
 	conn    *Conn
 	payload int
@@ -18,34 +19,35 @@ type Trace struct {
 
 	mu       sync.Mutex
 	frames   []TracedFrame
-	size     int // of frames
+	size     int // bytes held by frames
 	missed   uint64
 	ended    bool
 	transfer amqp.Transfer // scratch
 }
 
-// TracedFrame is a frame that went by.
+// A TracedFrame is a captured frame. Its slices belong to the caller of [Trace.Next].
 type TracedFrame struct {
 	Time    time.Time
-	Sent    bool // by us
+	Sent    bool // false if received
 	Channel uint16
-	Size    int    // of the whole frame
-	Body    []byte // the performative as it was on the wire; empty: a heartbeat
-	Payload int    // bytes behind it
-	Head    []byte // the first of them
-	Missed  uint64 // frames before it that were dropped
+	Size    int    // of the whole frame, in bytes
+	Body    []byte // the encoded performative; empty for a heartbeat
+	Payload int    // payload size in bytes
+	Head    []byte // the first bytes of the payload
+	Missed  uint64 // frames dropped just before this one
 }
 
-// What waits for who traces.
+// Limits of a Trace's buffer.
 const (
-	traceFramesMost = 8192
-	traceBytesMost  = 1 << 20
+	maxTraceFrames = 8192
+	maxTraceBytes  = 1 << 20
 )
 
-// MaxTraces is how many traces a connection may have at once.
+// MaxTraces is the maximum number of concurrent traces per connection.
 const MaxTraces = 4
 
-// Trace begins a trace, with the first bytes of payloads if payload is above 0. The error is ErrGone or ErrLimit.
+// Trace starts capturing frames, including up to payload bytes of each transfer's payload. The error is [ErrClosed] or,
+// beyond [MaxTraces], [ErrLimit].
 func (c *Conn) Trace(payload int) (*Trace, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -65,7 +67,7 @@ func (c *Conn) Trace(payload int) (*Trace, error) {
 	return t, nil
 }
 
-// Close ends the trace.
+// Close stops the capture.
 func (t *Trace) Close() {
 	c := t.conn
 	c.mu.Lock()
@@ -82,16 +84,16 @@ func (t *Trace) Close() {
 	}
 }
 
-// Ready has something in it when there is perhaps something for Take.
+// Ready returns a channel that receives a value when Next may have something to return.
 func (t *Trace) Ready() <-chan struct{} { return t.ready }
 
-// Next takes what has gone by, at most so many frames. missed are frames behind the last of them that were dropped; ended: the connection is
-// over, and these are the last.
-func (t *Trace) Next(most int) (frames []TracedFrame, missed uint64, ended bool) {
+// Next removes and returns up to limit captured frames, without blocking. missed is the number of frames dropped after
+// the last one returned. ended reports that the connection has ended and no frames remain.
+func (t *Trace) Next(limit int) (frames []TracedFrame, missed uint64, ended bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	most = min(most, len(t.frames))
-	frames, t.frames = t.frames[:most:most], t.frames[most:]
+	limit = min(limit, len(t.frames))
+	frames, t.frames = t.frames[:limit:limit], t.frames[limit:]
 	for i := range frames {
 		t.size -= frames[i].size()
 	}
@@ -105,7 +107,7 @@ func (t *Trace) Next(most int) (frames []TracedFrame, missed uint64, ended bool)
 
 func (f *TracedFrame) size() int { return len(f.Body) + len(f.Head) }
 
-// endTracesLocked: nothing more goes by.
+// endTracesLocked marks all traces as ended and detaches them from the connection.
 func (c *Conn) endTracesLocked() {
 	traces := c.traces.Swap(nil)
 	if traces == nil {
@@ -126,7 +128,7 @@ func (t *Trace) wake() {
 	}
 }
 
-// traceReceived shows a frame that was taken in.
+// traceReceived adds a received frame to each trace.
 func traceReceived(traces []*Trace, f amqp.Frame) {
 	now := time.Now()
 	for _, t := range traces {
@@ -134,15 +136,16 @@ func traceReceived(traces []*Trace, f amqp.Frame) {
 	}
 }
 
-// trace shows what is about to be written. Called without the lock.
+// trace adds the frames of the pending write to each trace. The caller holds no lock.
 func (w *writer) trace(traces []*Trace) {
 	now := time.Now()
 	pieces := w.pieces
-	var outside [][]byte // of a frame: what follows its first bytes, in buf or elsewhere
+	var extra [][]byte // the current frame's slices after the first, from buf or from pieces
 	for at := 0; at < len(w.buf); {
-		f := TracedFrame{Time: now, Sent: true, Channel: binary.BigEndian.Uint16(w.buf[at+6:]), Size: int(binary.BigEndian.Uint32(w.buf[at:]))}
+		f := TracedFrame{Time: now, Sent: true, Channel: binary.BigEndian.Uint16(w.buf[at+6:]),
+			Size: int(binary.BigEndian.Uint32(w.buf[at:]))}
 		var first []byte
-		outside = outside[:0]
+		extra = extra[:0]
 		for left := f.Size; left > 0; {
 			part := w.buf[at:min(at+left, len(w.buf))]
 			if len(pieces) > 0 && pieces[0].at < at+len(part) {
@@ -151,7 +154,7 @@ func (w *writer) trace(traces []*Trace) {
 			switch at += len(part); {
 			case len(part) > 0:
 			case len(pieces) == 0:
-				return // less than the frames' sizes say: not worth a node
+				return // inconsistent frame sizes; a trace must not crash the process
 			default:
 				part, pieces = pieces[0].b, pieces[1:]
 			}
@@ -159,23 +162,24 @@ func (w *writer) trace(traces []*Trace) {
 			if first == nil {
 				first = part
 			} else {
-				outside = append(outside, part)
+				extra = append(extra, part)
 			}
 		}
 		for _, t := range traces {
-			t.add(f, first[amqp.FrameHeaderSize:], outside)
+			t.add(f, first[amqp.FrameHeaderSize:], extra)
 		}
 	}
 }
 
-// add keeps a frame, or counts it. Nothing of it refers to body or outside afterwards.
-func (t *Trace) add(f TracedFrame, body []byte, outside [][]byte) {
+// add copies a frame into the buffer, or counts it as missed. body and extra are the frame's body, and are not
+// retained.
+func (t *Trace) add(f TracedFrame, body []byte, extra [][]byte) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	payload := t.payloadLocked(body)
 	body = body[:len(body)-len(payload)]
 	f.Payload = f.Size - amqp.FrameHeaderSize - len(body)
-	if len(t.frames) >= traceFramesMost || t.size+len(body)+min(f.Payload, t.payload) > traceBytesMost {
+	if len(t.frames) >= maxTraceFrames || t.size+len(body)+min(f.Payload, t.payload) > maxTraceBytes {
 		t.missed++
 		return
 	}
@@ -183,7 +187,7 @@ func (t *Trace) add(f TracedFrame, body []byte, outside [][]byte) {
 	f.Body = slices.Clone(body)
 	if t.payload > 0 && f.Payload > 0 {
 		f.Head = slices.Clone(payload[:min(len(payload), t.payload)])
-		for _, part := range outside {
+		for _, part := range extra {
 			f.Head = append(f.Head, part[:min(len(part), t.payload-len(f.Head))]...)
 		}
 	}
@@ -192,12 +196,12 @@ func (t *Trace) add(f TracedFrame, body []byte, outside [][]byte) {
 	t.wake()
 }
 
-// payloadLocked is what follows the performative: of a transfer only.
+// payloadLocked returns the payload of a transfer, or nil for other frames.
 func (t *Trace) payloadLocked(body []byte) []byte {
 	if code, err := amqp.PerformativeCode(body); err != nil || code != amqp.CodeTransfer {
 		return nil
 	}
 	payload, _ := t.transfer.Decode(body)
-	t.transfer = amqp.Transfer{} // its tag is a slice of body
+	t.transfer = amqp.Transfer{} // its tag aliases body
 	return payload
 }

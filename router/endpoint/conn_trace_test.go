@@ -59,7 +59,7 @@ func TestTrace(t *testing.T) {
 		tk.attachAs(amqp.RoleSender, 1, "out")
 		tk.say(0, &amqp.Flow{NextIncomingID: amqp.Some(uint32(0)), IncomingWindow: 1000, OutgoingWindow: 1000, Handle: amqp.Some(uint32(0)), DeliveryCount: amqp.Some(uint32(0)), LinkCredit: amqp.Some(uint32(9))})
 		want("<- *amqp.Attach", "-> *amqp.Attach", "-> *amqp.Flow", "<- *amqp.Flow")
-		large := bytes.Repeat([]byte("large"), copyBelow) // goes out from where it lies
+		large := bytes.Repeat([]byte("large"), minPieceSize) // goes out from where it lies
 		m := NewMessage(large, nil)
 		defer m.Release()
 		var b Batch
@@ -99,10 +99,10 @@ func TestTraceThatIsNotTaken(t *testing.T) {
 			t.Fatal(err)
 		}
 		const more = 100
-		for range (traceFramesMost + more) / 128 {
+		for range (maxTraceFrames + more) / 128 {
 			tk.bytes(bytes.Repeat(amqp.AppendHeartbeat(nil), 128))
 		}
-		tk.bytes(bytes.Repeat(amqp.AppendHeartbeat(nil), (traceFramesMost+more)%128))
+		tk.bytes(bytes.Repeat(amqp.AppendHeartbeat(nil), (maxTraceFrames+more)%128))
 		synctest.Wait()
 		first, missed, _ := trace.Next(1000)
 		if len(first) != 1000 || missed != 0 {
@@ -110,8 +110,8 @@ func TestTraceThatIsNotTaken(t *testing.T) {
 		}
 		frames, missed, _ := trace.Next(1 << 20)
 		frames = append(first, frames...)
-		if len(frames) != traceFramesMost || missed != more {
-			t.Errorf("%d frames and %d missed, want %d and %d", len(frames), missed, traceFramesMost, more)
+		if len(frames) != maxTraceFrames || missed != more {
+			t.Errorf("%d frames and %d missed, want %d and %d", len(frames), missed, maxTraceFrames, more)
 		}
 		tk.attachAs(amqp.RoleReceiver, 0, "in")
 		if frames, missed, _ = trace.Next(1 << 20); len(frames) != 2 || frames[0].Missed != 0 || missed != 0 {

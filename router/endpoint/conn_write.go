@@ -10,16 +10,16 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// writer is the writing half of a connection: it belongs to its own goroutine.
+// writer is the sending half of a connection. It is owned by the writer goroutine.
 type writer struct {
 	c *Conn
-	// buf is what is written, except the pieces of large payloads that go between its bytes.
-	buf     []byte
-	pieces  []piece
-	pieced  int        // bytes of payload in pieces
-	copies  []copyLate // small payloads that are copied into buf after the lock is dropped
-	vectors net.Buffers
-	writev  bool
+	// buf holds the bytes of the pending write, except for the large payloads in pieces.
+	buf        []byte
+	pieces     []piece
+	pieceBytes int            // total size of pieces
+	copies     []deferredCopy // small payloads to copy into buf after unlocking
+	vectors    net.Buffers
+	writev     bool
 
 	transfer    amqp.Transfer
 	flow        amqp.Flow
@@ -29,94 +29,96 @@ type writer struct {
 	lastWrite time.Time
 }
 
-// piece is payload that goes out from where it lies.
+// A piece is a payload slice that is written in place, between two parts of writer.buf.
 type piece struct {
-	at      int // its place in buf
+	at      int // offset in buf at which b is inserted
 	b       []byte
-	message *Message // to be released when it is written
+	message *Message // released after the write
 }
 
-// copyLate is payload that is to be copied into the room left for it in buf, and then released.
-type copyLate struct {
+// A deferredCopy is a payload slice that flush copies into space reserved in writer.buf, and then releases.
+type deferredCopy struct {
 	at      int
 	b       []byte
 	message *Message
 }
 
 const (
-	// outFrameMax is the largest frame that we make, whatever the peer takes.
-	outFrameMax = 64 << 10
-	// outAttachMax is the same for attaches: an unsettled map may be long, and is of use only as a whole.
-	outAttachMax = 256 << 10
-	// One write has about as many bytes as these, so that what is urgent does not wait long behind what is large.
-	writeInline = 64 << 10
-	writePieced = 256 << 10
-	// copyBelow is the payload size of a frame from which it is cheaper to hand its memory to writev than to copy it.
-	copyBelow = 8 << 10
+	// maxOutFrameSize caps outgoing frames, whatever the peer accepts.
+	maxOutFrameSize = 64 << 10
+	// maxOutAttachSize is the higher cap for attach frames, whose unsettled map can be large and cannot be split.
+	maxOutAttachSize = 256 << 10
+	// A write is full when buf or pieces reaches its limit. This bounds how long an urgent frame waits behind bulk
+	// data.
+	maxWriteBuffered = 64 << 10
+	maxWritePieces   = 256 << 10
+	// minPieceSize is the payload size from which writev is cheaper than a copy.
+	minPieceSize = 8 << 10
 )
 
 var writeBuffers = sync.Pool{New: func() any {
-	b := make([]byte, 0, writeInline+writeInline/2)
+	b := make([]byte, 0, maxWriteBuffered+maxWriteBuffered/2)
 	return &b
 }}
 
-// write turns what is owed into frames and writes them, until the connection is over. It runs on a goroutine of its own.
+// write is the writer's main loop. It returns when the connection has ended.
 func (c *Conn) write() {
 	defer close(c.writerDone)
 	w := &writer{c: c, lastWrite: time.Now()}
 	_, w.writev = c.nc.(syscall.Conn) // a *net.TCPConn, or a type that embeds one
-	c.patience.taken = takes(c.socket)
-	beat := time.NewTimer(time.Hour)
-	defer beat.Stop()
+	c.progress.probe = progressProbe(c.socket)
+	heartbeat := time.NewTimer(time.Hour)
+	defer heartbeat.Stop()
 	for {
 		buf := writeBuffers.Get().(*[]byte)
 		w.buf = (*buf)[:0]
-		over := w.turn()
-		if cap(w.buf) <= 2*writeInline {
+		done := w.writePending()
+		if cap(w.buf) <= 2*maxWriteBuffered {
 			*buf = w.buf
 			writeBuffers.Put(buf)
 		}
 		w.buf = nil
-		if over {
+		if done {
 			return
 		}
-		w.sleep(beat)
+		w.sleep(heartbeat)
 	}
 }
 
-// turn writes until nothing is owed, and parks. It returns true when nothing will be owed any more.
-func (w *writer) turn() bool {
+// writePending writes until no frame is pending, and then marks the writer as parked. It returns true if the writer
+// should exit.
+func (w *writer) writePending() bool {
 	c := w.c
 	for {
 		c.mu.Lock()
-		w.renderLocked()
-		some := len(w.buf) > 0
-		if some {
+		w.appendFramesLocked()
+		pending := len(w.buf) > 0
+		if pending {
 			c.stats.Writes++
-			c.stats.BytesOut += uint64(len(w.buf) + w.pieced)
+			c.stats.BytesOut += uint64(len(w.buf) + w.pieceBytes)
 		}
-		over := c.dead || c.closeSent && (c.closeRcvd || !some)
-		if !some && !over {
+		done := c.dead || c.closeSent && (c.closeRcvd || !pending)
+		if !pending && !done {
 			c.parked = true
 		}
-		relieved := c.takeRelievedLocked()
+		unblocked := c.takeUnblockedLocked()
 		c.mu.Unlock()
-		reopen(relieved)
-		if some {
+		resumeSources(unblocked)
+		if pending {
 			if err := w.flush(); closedByPeer(err) {
 				// The peer may have written frames and closed the socket without reading. Let the reader process them.
-				time.AfterFunc(lingerFor, c.Abort)
+				time.AfterFunc(lingerTimeout, c.Abort)
 				return true
 			} else if err != nil {
 				c.mu.Lock()
-				c.dieLocked(err)
+				c.markDeadLocked(err)
 				c.mu.Unlock()
-				_ = c.socket.Close() // the reader notices
+				_ = c.socket.Close() // unblocks the reader
 				return true
 			}
 			continue
 		}
-		if over {
+		if done {
 			return true
 		}
 		return false
@@ -129,31 +131,31 @@ func closedByPeer(err error) bool {
 	return errors.Is(err, syscall.EPIPE) || errors.Is(err, syscall.ECONNRESET)
 }
 
-// sleep waits until something is owed or a heartbeat is due.
-func (w *writer) sleep(beat *time.Timer) {
+// sleep blocks until the writer is woken or a heartbeat is due.
+func (w *writer) sleep(heartbeat *time.Timer) {
 	c := w.c
 	c.mu.Lock()
-	every := c.beatEvery
+	interval := c.heartbeatInterval
 	c.mu.Unlock()
-	if every == 0 {
+	if interval == 0 {
 		<-c.wake
 		return
 	}
-	beat.Reset(time.Until(w.lastWrite.Add(every)))
+	heartbeat.Reset(time.Until(w.lastWrite.Add(interval)))
 	select {
 	case <-c.wake:
-	case <-beat.C:
+	case <-heartbeat.C:
 		c.mu.Lock()
 		if c.parked {
 			c.parked = false
 		} else {
-			<-c.wake // somebody has woken us just now
+			<-c.wake // consume a wake-up that raced with the timer
 		}
 		c.mu.Unlock()
 	}
 }
 
-// flush writes what was rendered. Called without the lock.
+// flush writes the pending bytes and releases their messages. The caller holds no lock.
 func (w *writer) flush() error {
 	c := w.c
 	for i := range w.copies {
@@ -188,32 +190,32 @@ func (w *writer) flush() error {
 		_, err = v.WriteTo(c.nc)
 		clear(w.vectors)
 	default:
-		// Without writev each piece would be a write, and a record of TLS, of its own.
-		whole := make([]byte, 0, len(w.buf)+w.pieced)
+		// Without writev, each piece would be a separate write and TLS record.
+		joined := make([]byte, 0, len(w.buf)+w.pieceBytes)
 		at := 0
 		for _, p := range w.pieces {
-			whole = append(append(whole, w.buf[at:p.at]...), p.b...)
+			joined = append(append(joined, w.buf[at:p.at]...), p.b...)
 			at = p.at
 		}
-		_, err = c.nc.Write(append(whole, w.buf[at:]...))
+		_, err = c.nc.Write(append(joined, w.buf[at:]...))
 	}
 	for i := range w.pieces {
 		w.pieces[i].message.Release()
 	}
 	clear(w.pieces)
-	w.buf, w.pieces, w.pieced = w.buf[:0], w.pieces[:0], 0
+	w.buf, w.pieces, w.pieceBytes = w.buf[:0], w.pieces[:0], 0
 	w.lastWrite = time.Now()
 	return err
 }
 
-// setWriteDeadline bounds the next write; see patience.
+// setWriteDeadline sets the deadline for the next write. See writeProgress for how it is extended.
 func (c *Conn) setWriteDeadline() {
 	until := time.Now().Add(c.cfg.WriteTimeout)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !c.closeBy.IsZero() && c.closeBy.Before(until) {
-		until = c.closeBy
+	if !c.closeDeadline.IsZero() && c.closeDeadline.Before(until) {
+		until = c.closeDeadline
 	}
 	_ = c.nc.SetWriteDeadline(until)
-	c.patience.startLocked(c)
+	c.progress.startLocked(c)
 }

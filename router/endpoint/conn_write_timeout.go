@@ -6,30 +6,31 @@ import (
 	"time"
 )
 
-// leastRate is what a peer has to take of a long write, in bytes a second.
-const leastRate = 1 << 10
+// minWriteRate is the rate, in bytes per second, that a peer must sustain to extend the write deadline.
+const minWriteRate = 1 << 10
 
-// patience lets a write last longer than Config.WriteTimeout while the peer takes at least leastRate of it: one over a poor line needs
-// minutes for what is one write here. What counts is what the peer's side of the socket has confirmed. Ours has room again, and a write
-// gets on, only when a third of its buffer has gone out; that may be a MiB.
+// writeProgress extends the deadline of a write while the peer acknowledges at least minWriteRate, because a slow link
+// can need minutes for one write. It measures acknowledged bytes rather than the progress of the write call: the kernel
+// accepts more data only after a third of the send buffer, possibly a MiB, has drained.
 //
-// So a write takes as long as the buffers are large, at most; and while memory is short, no longer than WriteTimeout.
-type patience struct {
-	taken func() (bytes uint64, ok bool) // nil: nobody tells how much the peer has
+// The socket buffer sizes therefore bound the duration of a write. The deadline is not extended while the Budget is
+// exhausted.
+type writeProgress struct {
+	probe func() (bytes uint64, ok bool) // bytes that the peer has received; nil if unknown
 
 	// Guarded by Conn.mu.
-	timer *time.Timer
-	armed bool
-	write uint64    // that was under way when the peer was looked at last
-	had   uint64    // by the peer, when it last had taken enough
-	at    time.Time // and when that was
+	timer     *time.Timer
+	armed     bool
+	write     uint64    // Stats.Writes at the last check, which identifies the write
+	lastBytes uint64    // result of probe at the last sufficient progress
+	lastTime  time.Time // time of the last sufficient progress
 }
 
-// looks is how often in a WriteTimeout the peer is looked at.
-const looks = 6
+// progressChecks is the number of progress checks per WriteTimeout.
+const progressChecks = 6
 
-// beneath finds the socket of the system under TLS and WebSockets; nil if there is none.
-func beneath(nc net.Conn) syscall.RawConn {
+// rawSocket returns the operating system socket below any TLS or WebSocket layers, or nil if there is none.
+func rawSocket(nc net.Conn) syscall.RawConn {
 	for {
 		if s, ok := nc.(syscall.Conn); ok {
 			raw, err := s.SyscallConn()
@@ -46,25 +47,29 @@ func beneath(nc net.Conn) syscall.RawConn {
 	}
 }
 
-// BytesAcked is how many bytes the peer's side of a connection has confirmed since its beginning; false if that can't be told. One that is made of others may say so itself.
+// BytesAcked returns the total number of bytes that the remote end of nc has acknowledged. It uses nc's own BytesAcked
+// method if there is one, and otherwise the TCP socket below nc. ok is false if the number is unavailable, as it is for
+// TCP on systems other than Linux.
 func BytesAcked(nc net.Conn) (bytes uint64, ok bool) {
 	if s, ok := nc.(interface{ BytesAcked() (uint64, bool) }); ok {
 		return s.BytesAcked()
 	}
-	if socket := beneath(nc); socket != nil {
-		return confirmed(socket)
+	if socket := rawSocket(nc); socket != nil {
+		return socketBytesAcked(socket)
 	}
 	return 0, false
 }
 
-// LimitUnsent has the system hold little of what is to go out on a connection, so that what is urgent need not wait behind that. Connections between nodes are so.
+// LimitUnsent limits the kernel's queue of unsent bytes for nc to 64 KiB, so that high-priority frames do not wait
+// behind it. It does nothing except for TCP on Linux. [Conn.Run] calls it if Config.Internal is set.
 func LimitUnsent(nc net.Conn) {
-	if socket := beneath(nc); socket != nil {
-		promptly(socket)
+	if socket := rawSocket(nc); socket != nil {
+		limitSocketUnsent(socket)
 	}
 }
 
-// BytesAcked is how many bytes the peer's side of the socket has confirmed, or, if that can't be told, how many were written.
+// BytesAcked returns the total number of bytes that the peer has acknowledged or, if that is unavailable, the number
+// written.
 func (c *Conn) BytesAcked() uint64 {
 	if n, ok := BytesAcked(c.socket); ok {
 		return n
@@ -72,62 +77,63 @@ func (c *Conn) BytesAcked() uint64 {
 	return c.Stats().BytesOut
 }
 
-// takes tells how much of what is written the peer has taken. A stream among others of one connection knows of itself how much has gone out.
-func takes(nc net.Conn) func() (bytes uint64, ok bool) {
+// progressProbe returns a function that measures how many written bytes have left nc, or nil if that cannot be
+// measured. A multiplexed stream reports its own progress through a BytesSent method.
+func progressProbe(nc net.Conn) func() (bytes uint64, ok bool) {
 	if s, ok := nc.(interface{ BytesSent() uint64 }); ok {
 		return func() (uint64, bool) { return s.BytesSent(), true }
 	}
-	if socket := beneath(nc); socket != nil {
-		return func() (uint64, bool) { return confirmed(socket) }
+	if socket := rawSocket(nc); socket != nil {
+		return func() (uint64, bool) { return socketBytesAcked(socket) }
 	}
 	return nil
 }
 
-// startLocked sees to it that the peer is looked at while there are writes.
-func (p *patience) startLocked(c *Conn) {
+// startLocked arms the periodic progress check, which runs until the writer parks.
+func (p *writeProgress) startLocked(c *Conn) {
 	switch {
-	case p.taken == nil || p.armed:
+	case p.probe == nil || p.armed:
 		return
 	case p.timer == nil:
-		p.timer = time.AfterFunc(c.cfg.WriteTimeout/looks, c.lookAtWrite)
+		p.timer = time.AfterFunc(c.cfg.WriteTimeout/progressChecks, c.checkWriteProgress)
 	default:
-		p.timer.Reset(c.cfg.WriteTimeout / looks)
+		p.timer.Reset(c.cfg.WriteTimeout / progressChecks)
 	}
 	p.armed = true
 }
 
-// endLocked forgets the timer, which may run once more.
-func (p *patience) endLocked() {
+// stopLocked stops the timer. A check that has already fired may still run.
+func (p *writeProgress) stopLocked() {
 	if p.timer != nil {
 		p.timer.Stop()
 	}
 }
 
-// lookAtWrite gives the write that is under way more time if the peer has taken enough of it.
-func (c *Conn) lookAtWrite() {
-	taken, ok := c.patience.taken()
+// checkWriteProgress extends the deadline of the current write if the peer has made enough progress.
+func (c *Conn) checkWriteProgress() {
+	bytes, ok := c.progress.probe()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	p := &c.patience
-	if p.armed = ok && !c.parked && !c.dead && c.closeBy.IsZero(); !p.armed {
+	p := &c.progress
+	if p.armed = ok && !c.parked && !c.dead && c.closeDeadline.IsZero(); !p.armed {
 		return
 	}
-	p.timer.Reset(c.cfg.WriteTimeout / looks)
+	p.timer.Reset(c.cfg.WriteTimeout / progressChecks)
 	now := time.Now()
-	if p.enough(c.stats.Writes, taken, now) && !c.cfg.Budget.Exhausted() {
+	if p.sufficient(c.stats.Writes, bytes, now) && !c.cfg.Budget.Exhausted() {
 		_ = c.nc.SetWriteDeadline(now.Add(c.cfg.WriteTimeout))
 	}
 }
 
-// enough tells whether the peer has taken enough of a write since it last had.
-func (p *patience) enough(write, taken uint64, now time.Time) bool {
+// sufficient reports whether the peer has sustained minWriteRate during this write since it last did.
+func (p *writeProgress) sufficient(write, bytes uint64, now time.Time) bool {
 	if write != p.write {
-		p.write, p.had, p.at = write, taken, now
+		p.write, p.lastBytes, p.lastTime = write, bytes, now
 		return false
 	}
-	if float64(taken-p.had) < leastRate*now.Sub(p.at).Seconds() {
+	if float64(bytes-p.lastBytes) < minWriteRate*now.Sub(p.lastTime).Seconds() {
 		return false
 	}
-	p.had, p.at = taken, now
+	p.lastBytes, p.lastTime = bytes, now
 	return true
 }

@@ -90,7 +90,7 @@ func TestSlowReaderIsDroppedWhileMemoryIsShort(t *testing.T) {
 // What is enough is a rate, so that a peer can't hold what is written to it by a byte now and then.
 func TestWhatIsEnoughOfAWrite(t *testing.T) {
 	start := time.Unix(1000, 0)
-	var p patience
+	var p writeProgress
 	for i, step := range []struct {
 		write, taken uint64
 		at           int // seconds
@@ -99,14 +99,14 @@ func TestWhatIsEnoughOfAWrite(t *testing.T) {
 		{1, 1000, 0, false}, // a new write: its own time has just begun
 		{1, 1000, 5, false},
 		{1, 1001, 10, false},
-		{1, 1000 + 15*leastRate, 15, true}, // all of the time since it had taken enough counts
-		{1, 1000 + 20*leastRate, 20, true},
-		{1, 1001 + 20*leastRate, 25, false}, // a byte is not enough
-		{1, 1002 + 20*leastRate, 49, false},
+		{1, 1000 + 15*minWriteRate, 15, true}, // all of the time since it had taken enough counts
+		{1, 1000 + 20*minWriteRate, 20, true},
+		{1, 1001 + 20*minWriteRate, 25, false}, // a byte is not enough
+		{1, 1002 + 20*minWriteRate, 49, false},
 		{2, 1 << 30, 50, false},
-		{2, 1<<30 + 5*leastRate, 55, true},
+		{2, 1<<30 + 5*minWriteRate, 55, true},
 	} {
-		if got := p.enough(step.write, step.taken, start.Add(time.Duration(step.at)*time.Second)); got != step.enough {
+		if got := p.sufficient(step.write, step.taken, start.Add(time.Duration(step.at)*time.Second)); got != step.enough {
 			t.Errorf("step %d: enough: %v", i, got)
 		}
 	}

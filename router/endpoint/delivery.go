@@ -2,97 +2,105 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// Delivery is a message that came in on a Receiver: complete, or the beginning of a large one. It is valid only during
-// Handler.Delivered: copy what must live on, and retain Message if its bytes must.
+// A Delivery is a message received on a [Receiver]. It is valid only until Handler.Delivered or Handler.Resumed
+// returns.
 type Delivery struct {
-	// Ref stands for the delivery in Receiver.Settle. Void if Settled, and if the link is gone already.
+	// Ref identifies the delivery to [Receiver.Settle]. It is stale if Settled is set or the link has already ended.
 	Ref DeliveryRef
-	// Message is the payload. It belongs to the engine: the handler that keeps it calls Retain, and some time Release.
+	// Message is the payload. To use it after the Handler method returns, call Retain and later Release.
 	Message *Message
-	// Stream is set if the message is not all in: Message is its beginning then. It may be answered and handed on at once.
+	// Stream is set if the message is incomplete; Message then holds only its first bytes. The delivery may be settled
+	// or forwarded right away.
 	Stream *Stream
-	// Tag is the delivery-tag, a slice of memory that the engine will use again: copy it.
+	// Tag is the delivery-tag. The engine reuses its memory, so copy it to retain it.
 	Tag []byte
-	// Format is the message-format.
+	// Format is the message-format (2.8.11).
 	Format uint32
-	// Settled tells that the sender wants no outcome. Of a Stream it may still say so; then Ref becomes void, and Handler.SenderState tells.
+	// Settled reports that the sender expects no outcome. The sender of a Stream may also settle in a later frame;
+	// Handler.SenderState reports that, and Ref becomes stale.
 	Settled bool
-	// SettleSecond tells that the sender settles last, after our outcome: Handler.SenderState says when.
+	// SettleSecond reports that rcv-settle-mode second applies: the sender settles after receiving the outcome, and
+	// Handler.SenderState reports when it has.
 	SettleSecond bool
-	// State is the sender's state of the delivery, usually nil; also if it takes more than 4 KiB of memory.
+	// State is the sender's delivery state. It is usually nil, and is discarded if it takes more than 4 KiB of memory.
 	State amqp.DeliveryState
-	// Batchable is the sender's hint that it is in no hurry.
-	Batchable bool
-	// Aborted, of a resumed delivery, tells that the sender can't resume it, and has settled it.
+	// Aborted reports that the sender cannot resume this resumed delivery and has settled it.
 	Aborted bool
 }
 
-// DeliveryRef stands for one unsettled incoming delivery. It is comparable; the zero value stands for none. One whose delivery is
-// settled, or lost with its link, is void: using it does nothing.
+// A DeliveryRef identifies an unsettled incoming delivery. It is comparable, and the zero value identifies no delivery.
+// It becomes stale when the delivery is settled or its link ends; using a stale reference is safe and sends nothing.
 type DeliveryRef struct {
 	d   *inDelivery
 	gen uint32
 }
 
-// SendRef stands for one outgoing delivery. It is comparable; the zero value stands for none. One whose delivery is finished is
-// void: using it does nothing.
+// A SendRef identifies an outgoing delivery. It is comparable, and the zero value identifies no delivery. It becomes
+// stale when the delivery is finished; using a stale reference is safe and has no effect.
 type SendRef struct {
 	d   *outDelivery
 	gen uint32
 }
 
-// Outgoing is a delivery to be sent. Its payload is Prefix followed by Tail, or by what Tap reads.
+// Outgoing describes a delivery for [Sender.Send]. The payload is Prefix followed by either Tail or the bytes read from
+// Tap.
 type Outgoing struct {
-	// Prefix comes first: sections that were written anew for this copy. It is copied; the caller may use it again at once.
+	// Prefix is the start of the payload, typically sections that were rewritten for this receiver. Send copies it.
 	Prefix []byte
-	// Tail is the rest. If Message is set, Tail is a slice of Message.Bytes, and Send retains the Message until the bytes are
-	// written. If Message is nil, Tail is copied.
+	// Tail is the remainder of the payload. If Message is set, Tail must be a slice of Message.Bytes, and Send retains
+	// Message until Tail is written. Otherwise Send copies Tail.
 	Tail    []byte
 	Message *Message
-	// Tap, if set, is in place of Tail and Message. A Send that succeeds takes it over. The delivery goes out as the bytes come in. If the
-	// message is aborted so is the delivery, and nothing is sent of it if nothing has been. If it becomes larger than the peer takes it is
-	// aborted too. Both is told as an Outcome that is Lost, the latter with a State that says so.
+	// Tap, if set, replaces Tail and Message, and the delivery is written as its bytes arrive. A successful Send takes
+	// ownership of the Tap.
+	//
+	// The delivery is aborted if the source message is aborted or outgrows the peer's max-message-size. Both cases
+	// yield an Outcome with Lost and Aborted set; in the second its State is Rejected. If no frame was written yet, the
+	// peer sees nothing.
 	Tap *Tap
-	// Tag is the delivery-tag: up to 32 bytes, copied, unique among the link's unsettled deliveries. nil: the engine makes one.
+	// Tag is the delivery-tag: at most 32 bytes, and unique among the link's unsettled deliveries. Send copies it, or
+	// generates one if it is nil.
 	Tag []byte
-	// Format is the message-format.
+	// Format is the message-format (2.8.11).
 	Format uint32
-	// Settled sends it settled: there will be no Outcome. On a link that was attached in mode SenderSettled or SenderUnsettled,
-	// the mode decides and not this field.
+	// Settled sends the delivery pre-settled, so no Outcome follows. It is ignored unless the link's snd-settle-mode is
+	// mixed or Resume is set.
 	Settled bool
-	// Track asks for one final Outcome even if the delivery goes out settled: Accepted once its last frame is written,
-	// or Lost if it never is.
+	// Track requests one final Outcome even for a pre-settled delivery: Accepted once its last frame is written, or
+	// Lost if it never is.
 	Track bool
-	// HoldSettle leaves the settlement to the caller if the peer sends an outcome without settling (mode ReceiverSecond): the engine then
-	// tells an Outcome that is not Final, and waits for Sender.Settle. Without it the engine settles at once.
+	// HoldSettle applies when the peer sends an outcome without settling (rcv-settle-mode second). If it is set, the
+	// engine reports a non-final Outcome and waits for [Sender.Settle]. Otherwise the engine settles immediately.
 	HoldSettle bool
-	// Resume says that this is a delivery of an earlier link of the same name, which both attaches had in their unsettled maps (2.6.13). Tag is
-	// the one that it had. What the receiver has of the payload need not be sent again. Resumed deliveries may be sent, within the
-	// credit, where an incomplete map allows no new ones (2.7.3) and Credit is 0.
+	// Resume marks a delivery from an earlier link of the same name that is in both unsettled maps (2.6.13). Tag must
+	// be its original tag. Payload that the receiver already has may be omitted. Resumed deliveries can use the peer's
+	// link credit even while an incomplete map forbids new ones (2.7.3) and [Sender.Credit] returns 0.
 	Resume bool
-	// Abort, with Resume, says that it can't be resumed: the receiver forgets it, and there will be no Outcome.
+	// Abort, together with Resume, declares that the delivery cannot be resumed. The receiver discards it and no
+	// Outcome follows.
 	Abort bool
-	// State is the sender's state to go with the transfer; usually nil.
+	// State is the sender's delivery state to include in the transfer. It is usually nil.
 	State amqp.DeliveryState
-	// Cookie comes back with each Outcome.
+	// Cookie is an application value that is returned in each Outcome.
 	Cookie any
 }
 
-// Outcome is news of a delivery that was sent unsettled, or with Track. It is valid only during Handler.Outcome.
+// An Outcome reports a state change of a delivery that was sent unsettled or with Track. It is valid only until
+// Handler.Outcome returns.
 type Outcome struct {
-	Ref    SendRef // void if Final
+	Ref    SendRef // stale if Final is set
 	Cookie any
-	// State is what the peer says. nil with Final: the peer settled without saying, or the delivery was lost with its link (Lost).
+	// State is the state sent by the peer. In a final Outcome it is nil if the peer settled without a state or the link
+	// was lost.
 	State amqp.DeliveryState
-	// Final tells that the delivery is settled at both sides, or lost: there will be no more Outcomes of it.
+	// Final reports that the delivery is settled or lost. No further Outcome follows.
 	Final bool
-	// Lost tells that link, session or connection went away before there was an outcome, or that what it was to be read from did.
+	// Lost reports that the link, session or connection ended, or the delivery's Tap failed, before an outcome arrived.
 	Lost bool
-	// Sent tells whether any part of the delivery was handed to the network. A lost delivery that was not Sent was never seen by
-	// the peer.
+	// Sent reports whether any part of the delivery was written. If not, the peer has never seen it.
 	Sent bool
-	// Partial tells that a lost delivery was Sent, but not to its end.
+	// Partial reports that a lost delivery was only partly written.
 	Partial bool
-	// Aborted tells that only this delivery was lost, because its Tap failed; the link lives on.
+	// Aborted reports that only this delivery was lost, because its Tap failed. The link is still attached.
 	Aborted bool
 }

@@ -253,7 +253,7 @@ func TestCreditOfUnseenDeliveriesIsGivenAnew(t *testing.T) {
 }
 
 func TestLargeMessagesIn(t *testing.T) {
-	for _, size := range []int{sliceFrom - 1, sliceFrom, 60000, 300000, 3 << 20} {
+	for _, size := range []int{minSliceSize - 1, minSliceSize, 60000, 300000, 3 << 20} {
 		t.Run(fmt.Sprint(size), func(t *testing.T) {
 			h := &recorder{credit: 100, hold: true}
 			b := NewBudget(1 << 30)
@@ -319,7 +319,7 @@ func TestMultiFrameOut(t *testing.T) {
 				tk.attachAs(amqp.RoleReceiver, 0, "l")
 				tk.say(0, credits(0, 0, 100))
 				h.forget()
-				tk.max = min(maxFrame, outFrameMax) // the test's decoder refuses larger ones
+				tk.max = min(maxFrame, maxOutFrameSize) // the test's decoder refuses larger ones
 				for _, size := range []int{0, 1, 400, 470, 480, 490, 500, 512, 8191, 8192, 65536, 200000} {
 					prefix := bytes.Repeat([]byte("p"), min(size, 30))
 					tail := bytes.Repeat([]byte("0123456789"), size/10+1)[:size-len(prefix)]
@@ -347,7 +347,7 @@ func TestMultiFrameOut(t *testing.T) {
 
 // What is copied for a delivery is counted while it waits, and given back when it is written: its receiver may never settle.
 func TestCopiesLiveUntilTheyAreWritten(t *testing.T) {
-	for _, size := range []int{100, prefixMost, 100_000} {
+	for _, size := range []int{100, maxInlinePayload, 100_000} {
 		b := NewBudget(1 << 30)
 		h := &recorder{}
 		converse(t, Config{Budget: b}, false, h, func(tk *talk) {
@@ -398,7 +398,7 @@ func TestG07StatesThatSwellAreNotKept(t *testing.T) {
 			say(tr)
 			synctest.Wait()
 			tk.c.mu.Lock()
-			if r.cur.state != nil && amqp.StateFootprint(r.cur.state) > stateMost {
+			if r.cur.state != nil && amqp.StateFootprint(r.cur.state) > maxStateFootprint {
 				t.Errorf("delivery %d keeps its state", i)
 			}
 			tk.c.mu.Unlock()
@@ -471,8 +471,8 @@ func TestCancel(t *testing.T) {
 		if n := s.Credit(); n != 8 {
 			t.Errorf("credit %d", n)
 		}
-		if n, bytes := tk.c.Queued(); n != 0 || bytes != 0 {
-			t.Errorf("queued %d, %d bytes", n, bytes)
+		if st := tk.c.Stats(); st.Queued != 0 || st.QueuedBytes != 0 {
+			t.Errorf("queued %d, %d bytes", st.Queued, st.QueuedBytes)
 		}
 	})
 	if b.Used() != 0 {
@@ -666,11 +666,11 @@ func TestIdleConnectionOfSmallReadsHoldsLittle(t *testing.T) {
 		if in, out := len(c.freeIn.items), len(c.freeOut.items); in != 500 || out != 500 {
 			t.Errorf("busy: %d and %d records", in, out)
 		}
-		for range 2 * trimEvery {
+		for range 2 * trimInterval {
 			tk.bytes(amqp.AppendHeartbeat(nil))
 			synctest.Wait()
 		}
-		if in, out, heads := cap(c.freeIn.items), cap(c.freeOut.items), cap(c.freeHeads.items); in > 0 || out > 0 || heads > 0 {
+		if in, out, heads := cap(c.freeIn.items), cap(c.freeOut.items), cap(c.freePrefixes.items); in > 0 || out > 0 || heads > 0 {
 			t.Errorf("idle: room for %d, %d and %d records", in, out, heads)
 		}
 		if n := cap(c.events) + cap(c.rd.handling); n > 64 {
@@ -726,7 +726,7 @@ func TestMessagesCountTheChunksThatTheyKeep(t *testing.T) {
 				tk.skip()
 			}
 			for i := range uint32(10) {
-				tk.say(0, transfer(i+1), make([]byte, sliceFrom+100)...)
+				tk.say(0, transfer(i+1), make([]byte, minSliceSize+100)...)
 				tk.skip()
 			}
 			kept := map[*chunk]bool{}
@@ -735,7 +735,7 @@ func TestMessagesCountTheChunksThatTheyKeep(t *testing.T) {
 				payload += int64(len(m.data))
 				switch {
 				case m.chunk == nil:
-					used += int64(cap(m.own))
+					used += int64(cap(m.buf))
 				case !kept[m.chunk]:
 					kept[m.chunk] = true
 					used += int64(len(m.chunk.b))

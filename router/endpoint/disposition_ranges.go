@@ -7,11 +7,12 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// ranges are the dispositions that a session owes in one role: sorted, disjoint, and merged where neighbours say the same. There are never
-// more of them than deliveries that the peer considers unsettled, so credit bounds them.
-type ranges struct {
+// dispositionRanges holds a session's pending dispositions for one role. The ranges are sorted and disjoint, and
+// adjacent ones with the same state are merged. Each covers deliveries that the peer considers unsettled, so link
+// credit bounds their number.
+type dispositionRanges struct {
 	list []deliveryRange
-	head int // what is before it has been taken
+	head int // index of the first range not yet written
 }
 
 type deliveryRange struct {
@@ -20,13 +21,13 @@ type deliveryRange struct {
 	state       amqp.DeliveryState
 }
 
-func (r *ranges) empty() bool { return r.head == len(r.list) }
+func (r *dispositionRanges) empty() bool { return r.head == len(r.list) }
 
-// front is the first range. Not to be called if empty.
-func (r *ranges) front() *deliveryRange { return &r.list[r.head] }
+// front returns the first range. r must not be empty.
+func (r *dispositionRanges) front() *deliveryRange { return &r.list[r.head] }
 
-// drop forgets the front.
-func (r *ranges) drop() {
+// pop removes the first range.
+func (r *dispositionRanges) pop() {
 	r.list[r.head] = deliveryRange{}
 	r.head++
 	if r.head == len(r.list) {
@@ -37,11 +38,11 @@ func (r *ranges) drop() {
 	}
 }
 
-// add enters one delivery. If it is there already the new state replaces the old one.
-func (r *ranges) add(id uint32, settled bool, state amqp.DeliveryState) {
+// add records a disposition for one delivery, replacing any pending one.
+func (r *dispositionRanges) add(id uint32, settled bool, state amqp.DeliveryState) {
 	n := len(r.list)
-	if n == r.head || before(r.list[n-1].last, id) {
-		if n > r.head && r.list[n-1].joins(id, settled, state) {
+	if n == r.head || serialLess(r.list[n-1].last, id) {
+		if n > r.head && r.list[n-1].extendsTo(id, settled, state) {
 			r.list[n-1].last = id
 			return
 		}
@@ -55,24 +56,24 @@ func (r *ranges) add(id uint32, settled bool, state amqp.DeliveryState) {
 	r.insert(id, settled, state)
 }
 
-func (r *ranges) insert(id uint32, settled bool, state amqp.DeliveryState) {
+func (r *dispositionRanges) insert(id uint32, settled bool, state amqp.DeliveryState) {
 	live := r.list[r.head:]
 	i, found := slices.BinarySearchFunc(live, id, func(e deliveryRange, id uint32) int {
 		switch {
-		case before(e.last, id):
+		case serialLess(e.last, id):
 			return -1
-		case before(id, e.first):
+		case serialLess(id, e.first):
 			return 1
 		}
 		return 0
 	})
 	i += r.head
 	if found {
-		i = r.cut(i, id)
+		i = r.split(i, id)
 	}
-	// i is where id belongs: before it is the range that ends before id, at it the one that begins behind id.
-	left := i > r.head && r.list[i-1].joins(id, settled, state)
-	right := i < len(r.list) && id != math.MaxUint32 && r.list[i].first == id+1 && r.list[i].says(settled, state)
+	// Range i-1 ends before id, and range i starts after it.
+	left := i > r.head && r.list[i-1].extendsTo(id, settled, state)
+	right := i < len(r.list) && id != math.MaxUint32 && r.list[i].first == id+1 && r.list[i].matches(settled, state)
 	switch {
 	case left && right:
 		r.list[i-1].last = r.list[i].last
@@ -86,8 +87,8 @@ func (r *ranges) insert(id uint32, settled bool, state amqp.DeliveryState) {
 	}
 }
 
-// cut takes id out of range i and returns where id belongs now.
-func (r *ranges) cut(i int, id uint32) int {
+// split removes id from range i and returns the index at which to insert it.
+func (r *dispositionRanges) split(i int, id uint32) int {
 	e := r.list[i]
 	switch {
 	case e.first == e.last:
@@ -106,17 +107,18 @@ func (r *ranges) cut(i int, id uint32) int {
 	return i + 1
 }
 
-// joins tells whether id comes right behind the range and says the same. Ranges don't run over the end of the serial numbers:
-// there are peers that count from first to last without wrapping around.
-func (e *deliveryRange) joins(id uint32, settled bool, state amqp.DeliveryState) bool {
-	return id != 0 && e.last == id-1 && e.says(settled, state)
+// extendsTo reports whether id directly follows the range and has the same disposition. A range never wraps past the
+// highest serial number, because some peers iterate from first to last without wrapping.
+func (e *deliveryRange) extendsTo(id uint32, settled bool, state amqp.DeliveryState) bool {
+	return id != 0 && e.last == id-1 && e.matches(settled, state)
 }
 
-func (e *deliveryRange) says(settled bool, state amqp.DeliveryState) bool {
+func (e *deliveryRange) matches(settled bool, state amqp.DeliveryState) bool {
 	return e.settled == settled && sameState(e.state, state)
 }
 
-// sameState tells whether two states are the same without looking into maps: states that can't be compared cheaply are different.
+// sameState reports whether two states are known to be equal. States that are expensive to compare are treated as
+// different.
 func sameState(a, b amqp.DeliveryState) bool {
 	switch a := a.(type) {
 	case nil:

@@ -6,47 +6,49 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Errors of calls that were not possible. None of them is a mistake of a peer's.
+// Errors returned by the methods of Conn, Session, Sender and Tap. None of them indicates a protocol violation by the
+// peer.
 var (
-	// ErrGone: the link, session or connection is detached, ended or closed, or on its way there.
-	ErrClosed = errors.New("endpoint: link, session or connection is gone")
-	// ErrNoCredit: the peer has not given credit for another delivery; wait for Handler.Credit.
+	// ErrClosed means that the link, session or connection has ended or is ending.
+	ErrClosed = errors.New("endpoint: link, session or connection is closed")
+	// ErrNoCredit means that the link has no credit or its send queue is full. Retry after Handler.Credit.
 	ErrNoCredit = errors.New("endpoint: no credit")
-	// ErrTooLarge: the message is larger than the peer takes on this link.
+	// ErrTooLarge means that the message exceeds the peer's max-message-size for the link.
 	ErrTooLarge = errors.New("endpoint: message is larger than the peer's max-message-size")
-	// ErrAborted: the message that was to be read from is aborted, or the Tap was closed.
+	// ErrAborted means that a Tap is closed or its message was aborted.
 	ErrAborted = errors.New("endpoint: message is aborted")
-	// ErrTag: the delivery-tag is longer than 32 bytes.
-	ErrInvalidTag = errors.New("endpoint: delivery-tag is longer than 32 bytes")
-	// ErrNameInUse: the session has a live link of this name and role.
+	// ErrInvalidTag means that the delivery-tag is longer than 32 bytes, or is missing from a resumed delivery.
+	ErrInvalidTag = errors.New("endpoint: delivery-tag is missing or longer than 32 bytes")
+	// ErrNameInUse means that the session already has a live link with this name and role.
 	ErrNameInUse = errors.New("endpoint: link name is in use")
-	// ErrLimit: no channel or handle is left.
-	ErrLimit = errors.New("endpoint: no channel or handle is left")
+	// ErrLimit means that the connection has no free channel, handle or trace slot.
+	ErrLimit = errors.New("endpoint: no free channel, handle or trace slot")
 )
 
-// Errors that Run returns. Each is wrapped with what is known beside it.
+// Errors returned by [Conn.Run], wrapped together with their cause.
 var (
-	// ErrHandshake: the peer did not get as far as its open: it speaks something else, or too slowly.
+	// ErrHandshake means that the connection ended before the peer's open, for example because the peer uses another
+	// protocol or was too slow.
 	ErrHandshake = errors.New("endpoint: handshake failed")
-	// ErrAuthentication: SASL failed.
+	// ErrAuthentication means that SASL authentication failed.
 	ErrAuthentication = errors.New("endpoint: authentication failed")
-	// ErrDropped: the socket ended without a close.
+	// ErrDropped means that the socket closed or failed without a close frame.
 	ErrDropped = errors.New("endpoint: connection dropped")
 )
 
-// PeerError is returned by Run if the peer closed the connection with an error.
+// PeerError is returned by [Conn.Run] if the peer closed the connection with an error.
 type PeerError struct{ Err *amqp.Error }
 
 func (e *PeerError) Error() string { return "closed by peer: " + e.Err.Error() }
 
-// Unwrap returns the peer's error.
+// Unwrap returns the error that the peer sent.
 func (e *PeerError) Unwrap() error { return e.Err }
 
-// LocalError is returned by Run if we closed the connection with an error: for a mistake of the peer's, its silence, or
-// because Conn.Close said so.
+// LocalError is returned by [Conn.Run] if this side closed the connection with an error: after a protocol violation, an
+// idle timeout or a call to [Conn.Close].
 type LocalError struct{ Err *amqp.Error }
 
 func (e *LocalError) Error() string { return "closed: " + e.Err.Error() }
 
-// Unwrap returns our error.
+// Unwrap returns the error that was sent to the peer.
 func (e *LocalError) Unwrap() error { return e.Err }

@@ -2,15 +2,14 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// event is a call to the Handler that waits for the lock to be dropped.
+// An event is a Handler call that is queued under Conn.mu and made by the reader after unlocking.
 type event struct {
 	kind    eventKind
-	flag    bool // settled, final
+	final   bool // the delivery is settled, the Outcome is final, or the Stream has ended
 	sent    bool
 	lost    bool
 	partial bool
 	aborted bool
-	batch   bool
 	second  bool
 	format  uint32
 	session *Session
@@ -22,11 +21,11 @@ type event struct {
 	tag     []byte
 	state   amqp.DeliveryState
 	cookie  any
-	rare    *rareEvent
+	extra   *eventExtra
 }
 
-// rareEvent keeps what hardly any event has out of all others.
-type rareEvent struct {
+// eventExtra holds the fields of infrequent events, which keeps event small.
+type eventExtra struct {
 	open       *amqp.Open
 	err        *amqp.Error
 	detached   Detached
@@ -48,50 +47,51 @@ const (
 	evOutcome
 	evDropped
 	evCredit
-	evFlowed
+	evSenderFlow
 	evDrained
 	evDetached
 	evEnded
-	evStreamed
+	evStream
 	evResumed
 	evPosted
 )
 
-// takeEventsLocked gives the reader the events that were gathered. They are kept in two slices in turn, because another
-// goroutine may add one (Receiver.giveUpPartial, Sender.loseLocked) while the handler is busy with the others.
+// takeEventsLocked moves the queued events to the reader. Two slices alternate because other goroutines may queue
+// events (Receiver.evictPartial, Sender.abortTapDeliveryLocked) while the Handler runs.
 func (c *Conn) takeEventsLocked() {
 	c.rd.handling, c.events = c.events, c.rd.handling
 }
 
-// handleEvents calls the Handler for all events taken. Called by the reader without the lock.
+// handleEvents calls the Handler for the events moved by takeEventsLocked. The reader calls it without the lock.
 func (c *Conn) handleEvents() {
 	for i := range c.rd.handling {
 		e := &c.rd.handling[i]
 		switch e.kind {
 		case evDelivered:
 			d := &c.rd.delivery
-			*d = Delivery{Ref: DeliveryRef{e.in, e.gen}, Message: e.message, Tag: e.tag, Format: e.format, Settled: e.flag, SettleSecond: e.second, State: e.state, Batchable: e.batch}
-			if e.rare != nil {
-				d.Stream = e.rare.stream
+			*d = Delivery{Ref: DeliveryRef{e.in, e.gen}, Message: e.message, Tag: e.tag,
+				Format: e.format, Settled: e.final, SettleSecond: e.second, State: e.state}
+			if e.extra != nil {
+				d.Stream = e.extra.stream
 			}
 			c.h.Delivered(e.link.rcv, d)
 			e.message.Release()
 			if d.Stream != nil {
-				d.Stream.shownToAll()
+				d.Stream.markDelivered()
 			}
 		case evOutcome:
 			if e.cookie == (forgotten{}) {
 				break
 			}
 			o := &c.rd.outcome
-			*o = Outcome{Ref: SendRef{e.out, e.gen}, Cookie: e.cookie, State: e.state, Final: e.flag, Lost: e.lost, Sent: e.sent,
+			*o = Outcome{Ref: SendRef{e.out, e.gen}, Cookie: e.cookie, State: e.state, Final: e.final, Lost: e.lost, Sent: e.sent,
 				Partial: e.partial, Aborted: e.aborted}
 			c.h.Outcome(e.link.snd, o)
 		default:
-			c.handleRare(e)
+			c.handleInfrequentEvent(e)
 		}
 	}
-	c.rd.mostEvents = max(c.rd.mostEvents, len(c.rd.handling))
+	c.rd.maxEvents = max(c.rd.maxEvents, len(c.rd.handling))
 	clear(c.rd.handling)
 	c.rd.handling = c.rd.handling[:0]
 	if cap(c.rd.handling) > 4096 {
@@ -99,15 +99,16 @@ func (c *Conn) handleEvents() {
 	}
 }
 
-func (c *Conn) handleRare(e *event) {
+// handleInfrequentEvent dispatches the events that are not on the per-message path.
+func (c *Conn) handleInfrequentEvent(e *event) {
 	switch e.kind {
 	case evDropped:
-		c.h.Dropped(e.link.snd, e.rare.dropped)
+		c.h.Dropped(e.link.snd, e.extra.dropped)
 	case evOpened:
-		c.h.Opened(c, e.rare.open)
+		c.h.Opened(c, e.extra.open)
 		c.mu.Lock()
-		c.openHeld = false
-		c.owedLocked(&c.batch)
+		c.openDeferred = false
+		c.signalWriterLocked(&c.batch)
 		c.mu.Unlock()
 	case evBegun:
 		c.h.Begun(e.session)
@@ -115,44 +116,45 @@ func (c *Conn) handleRare(e *event) {
 		c.h.Attached(e.link.self)
 		if e.link.initiated {
 			c.mu.Lock()
-			e.link.letGoNamedLocked()
+			e.link.releaseRemoteUnsettledLocked()
 			c.mu.Unlock()
 		}
 	case evSenderState:
-		c.h.SenderState(e.link.rcv, DeliveryRef{e.in, e.gen}, e.state, e.flag)
+		c.h.SenderState(e.link.rcv, DeliveryRef{e.in, e.gen}, e.state, e.final)
 	case evCredit:
-		e.link.snd.creditTold.Store(false)
+		e.link.snd.creditEventQueued.Store(false)
 		c.h.Credit(e.link.snd)
-	case evFlowed:
-		c.h.SenderFlow(e.link.rcv, e.rare.properties)
+	case evSenderFlow:
+		c.h.SenderFlow(e.link.rcv, e.extra.properties)
 	case evDrained:
 		c.h.Drained(e.link.rcv)
 	case evDetached:
-		c.h.Detached(e.link.self, e.rare.detached)
+		c.h.Detached(e.link.self, e.extra.detached)
 		c.mu.Lock()
 		if r := e.link.rcv; r != nil {
-			r.remains, r.over = nil, true
+			r.saved, r.savedTaken = nil, true
 		}
-		e.link.answerDetachLocked()
-		c.owedLocked(&c.batch)
+		e.link.respondToDetachLocked()
+		c.signalWriterLocked(&c.batch)
 		c.mu.Unlock()
 	case evEnded:
-		c.h.Ended(e.session, e.rare.err)
+		c.h.Ended(e.session, e.extra.err)
 		c.mu.Lock()
-		e.session.endTold = true
-		e.session.answerEndLocked()
-		c.owedLocked(&c.batch)
+		e.session.endHandled = true
+		e.session.respondToEndLocked()
+		c.signalWriterLocked(&c.batch)
 		c.mu.Unlock()
 	case evPosted:
 		c.mu.Lock()
 		usable := e.link.usableLocked()
 		c.mu.Unlock()
 		if usable {
-			e.rare.posted()
+			e.extra.posted()
 		}
-	case evStreamed:
+	case evStream:
 		c.handleStream(e)
 	case evResumed:
-		c.h.Resumed(e.link.rcv, &Delivery{Ref: DeliveryRef{e.in, e.gen}, Tag: e.tag, Settled: e.flag, SettleSecond: e.second, State: e.state, Aborted: e.rare.aborted})
+		c.h.Resumed(e.link.rcv, &Delivery{Ref: DeliveryRef{e.in, e.gen}, Tag: e.tag, Settled: e.final,
+			SettleSecond: e.second, State: e.state, Aborted: e.extra.aborted})
 	}
 }

@@ -148,9 +148,9 @@ func TestDrainIsAnswered(t *testing.T) {
 		s.Drained(nil)
 		// First what there is, then the rest of the credit comes back.
 		tk.wantTransfer(0, "last")
-		answer := next[*amqp.Flow](tk)
-		if answer.DeliveryCount != some(10) || answer.LinkCredit != some(0) || !answer.Drain || answer.NextOutgoingID != 1 {
-			t.Fatalf("got %s", show(answer))
+		response := next[*amqp.Flow](tk)
+		if response.DeliveryCount != some(10) || response.LinkCredit != some(0) || !response.Drain || response.NextOutgoingID != 1 {
+			t.Fatalf("got %s", show(response))
 		}
 		if s.Draining() || s.Credit() != 0 {
 			t.Error("still draining")
@@ -161,8 +161,8 @@ func TestDrainIsAnswered(t *testing.T) {
 		tk.say(0, f)
 		tk.h.wantCalls("credit 0 drain true")
 		s.Drained(nil)
-		if answer = next[*amqp.Flow](tk); answer.DeliveryCount != some(10) || !answer.Drain {
-			t.Fatalf("got %s", show(answer))
+		if response = next[*amqp.Flow](tk); response.DeliveryCount != some(10) || !response.Drain {
+			t.Fatalf("got %s", show(response))
 		}
 		tk.wantIdle()
 		// And the next credit counts from there.
@@ -276,11 +276,11 @@ func TestTransferIDsWrapAround(t *testing.T) {
 		{7, 10, 5, 10}, // the peer is ahead of us: mistaken
 		{0, 0, 5, 0},
 	} {
-		if got := windowLeft(c.from, c.window, c.next); got != c.want {
+		if got := remainingWindow(c.from, c.window, c.next); got != c.want {
 			t.Errorf("windowLeft(%d, %d, %d) = %d, want %d", c.from, c.window, c.next, got, c.want)
 		}
 	}
-	if !before(0xffffffff, 0) || before(0, 0xffffffff) || before(3, 3) || ahead(0xfffffff0, 0x10) != 0x20 || ahead(5, 4) != 0 {
+	if !serialLess(0xffffffff, 0) || serialLess(0, 0xffffffff) || serialLess(3, 3) || serialDistance(0xfffffff0, 0x10) != 0x20 || serialDistance(5, 4) != 0 {
 		t.Error("serial number arithmetic")
 	}
 }

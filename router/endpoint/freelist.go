@@ -1,12 +1,12 @@
 package endpoint
 
-// freeList keeps records for use again: as many as were in use lately, since an idle connection shall hold little.
+// freeList caches objects for reuse. It shrinks to recent demand, so that an idle connection holds little memory.
 type freeList[T any] struct {
-	items []*T
-	low   int // the fewest that were in it since the last trim
+	items  []*T
+	minLen int // minimum length since the last trim
 }
 
-// get takes a record; nil if there is none.
+// get removes and returns a cached object, or nil if there is none.
 func (f *freeList[T]) get() *T {
 	n := len(f.items) - 1
 	if n < 0 {
@@ -15,27 +15,27 @@ func (f *freeList[T]) get() *T {
 	v := f.items[n]
 	f.items[n] = nil
 	f.items = f.items[:n]
-	f.low = min(f.low, n)
+	f.minLen = min(f.minLen, n)
 	return v
 }
 
-// put gives one back, which is forgotten if there are most already. It returns whether it was kept.
-func (f *freeList[T]) put(v *T, most int) bool {
-	if len(f.items) >= most {
+// put caches v unless the list already holds limit objects. It reports whether it cached v.
+func (f *freeList[T]) put(v *T, limit int) bool {
+	if len(f.items) >= limit {
 		return false
 	}
 	f.items = append(f.items, v)
 	return true
 }
 
-// trim forgets those that nobody has needed since the last trim, or all.
+// trim drops the objects that went unused since the last trim, or all of them.
 func (f *freeList[T]) trim(all bool) {
 	if all {
-		f.items, f.low = nil, 0
+		f.items, f.minLen = nil, 0
 	}
-	n := len(f.items) - f.low
-	if f.low > 0 {
+	n := len(f.items) - f.minLen
+	if f.minLen > 0 {
 		f.items = append(make([]*T, 0, n), f.items[:n]...)
 	}
-	f.low = n
+	f.minLen = n
 }

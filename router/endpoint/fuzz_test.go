@@ -114,7 +114,7 @@ func (h *fuzzHandler) Delivered(r *Receiver, d *Delivery) {
 	}
 }
 
-func (h *fuzzHandler) StreamEnded(r *Receiver, st *Stream, whole bool) {
+func (h *fuzzHandler) StreamEnded(r *Receiver, st *Stream, complete bool) {
 	r.Grant(1, r.Conn().Batch())
 }
 

@@ -140,7 +140,7 @@ func sendsAndReceives(t *testing.T, s *goamqp.Session, second, settled bool) {
 func TestGoAMQPOutcomes(t *testing.T) {
 	eachRole(t, testConfig(), func(t *testing.T, b *broker, s *goamqp.Session) {
 		snd, rcv := newGoSender(t, s, nil), newGoReceiver(t, s, &goamqp.ReceiverOptions{Credit: 5})
-		for name, answer := range map[string]func(m *goamqp.Message) error{
+		for name, response := range map[string]func(m *goamqp.Message) error{
 			"*encoding.StateAccepted": func(m *goamqp.Message) error { return rcv.AcceptMessage(within(t), m) },
 			"*encoding.StateRejected": func(m *goamqp.Message) error {
 				return rcv.RejectMessage(within(t), m, &goamqp.Error{Condition: "x:y", Description: "no"})
@@ -158,7 +158,7 @@ func TestGoAMQPOutcomes(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if err := answer(m); err != nil {
+			if err := response(m); err != nil {
 				t.Fatal(err)
 			}
 			state, err := receipt.Wait(within(t))

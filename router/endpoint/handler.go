@@ -2,77 +2,87 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// Handler is told what the peer does. Its methods are called on the reader goroutine of the connection, one at a time, in the order of
-// the frames, with no lock held. While one runs, nothing more is read from this connection, so it must not wait for anything.
-// It may call all methods of all connections, sessions and links.
+// A Handler receives the events of a connection. Its methods run on the connection's reader goroutine, one at a time,
+// in frame order, with no lock held. They may call any method of any connection, session or link. They must not block,
+// because the connection reads nothing while one runs.
 //
-// Embed [Unhandled] to implement only a part.
+// Embed [BaseHandler] to implement only some of the methods.
 type Handler interface {
-	// Opened: the peer's open is here. At an accepting side our open has not gone out yet: the handler may still change it with
-	// Conn.Offer, or refuse with Conn.Close (open and close go out then). remote must not be changed.
+	// Opened is called when the peer's open arrives. A server sends its own open only after Opened returns, and can
+	// refuse the connection here with Conn.Close. The handler must not modify remote.
 	Opened(c *Conn, remote *amqp.Open)
-	// Begun: the peer began a session (it is answered without asking), or answered Conn.Begin.
+	// Begun is called when the peer begins a session, which the engine accepts automatically, or responds to
+	// Conn.Begin.
 	Begun(s *Session)
-	// Attached: the peer attached a link and waits for Accept or Refuse, which may come now or later from any goroutine
-	// (Link.Pending tells); or the peer answered Session.NewSender or Session.NewReceiver with a terminus. An answer without terminus
-	// is a refusal: there is no Attached then, but Detached with the peer's reason.
+	// Attached is called when the peer requests a link or accepts a locally initiated one; Link.Pending distinguishes
+	// the two. A request must be completed with Accept or Refuse, now or later, from any goroutine. If the peer refuses
+	// a local link, only Detached is called.
 	Attached(l Link)
-	// Delivered: a message came in, whole, or as the beginning of a Stream (Config.StreamAbove). d is valid until the method returns; to keep the payload, retain d.Message. Unless
-	// d.Settled, d.Ref must be given to Receiver.Settle some time, by whomever.
+	// Delivered is called for a complete message or for the start of a Stream. d is valid until the method returns;
+	// retain d.Message to use the payload later. Unless d.Settled is set, d.Ref must eventually be passed to
+	// Receiver.Settle, from any goroutine.
 	Delivered(r *Receiver, d *Delivery)
-	// Streamed: a message that Delivered has shown as a Stream is all in; or, if whole is false, it never will be: its sender aborted it, or the
-	// link is gone. Its deliveries on other links go on, or are aborted, without the handler. An aborted one is settled, its Ref void. To
-	// grant credit anew is the handler's business, in either case.
-	StreamEnded(r *Receiver, st *Stream, whole bool)
-	// Resumed: the sender resumed a delivery that our attach had in its unsettled map (2.6.13). d has no Message: whoever names a delivery there
-	// has it whole, and what comes again is dropped. Unless d.Settled or d.Aborted, d.Ref must be given to Receiver.Settle. To grant
-	// credit anew is the handler's business. What is not in the map is ignored by the engine.
+	// StreamEnded is called when a Stream is complete or, if complete is false, when its sender aborted it or its link
+	// ended. The engine finishes or aborts the deliveries that forward it. An aborted delivery is settled, and its Ref
+	// is stale. In both cases the handler is responsible for replenishing credit.
+	StreamEnded(r *Receiver, st *Stream, complete bool)
+	// Resumed is called when the sender resumes a delivery listed in the local unsettled map (2.6.13); the engine
+	// ignores other resumed deliveries. d.Message is nil: the map lists only complete messages, so a retransmitted
+	// payload is discarded. Unless d.Settled or d.Aborted is set, d.Ref must be passed to Receiver.Settle. The handler
+	// is responsible for replenishing credit.
 	Resumed(r *Receiver, d *Delivery)
-	// SenderState: the sender of an incoming, unsettled delivery told its own state of it. If settled is true it has forgotten the
-	// delivery and ref is void: that is the end of a delivery in mode ReceiverSecond, and in mode ReceiverFirst it means
-	// that the sender gave it up before we settled it.
+	// SenderState is called when the sender updates its state of an unsettled incoming delivery. If settled is true,
+	// ref is stale. That is the normal end of a delivery in rcv-settle-mode second; in mode first it means that the
+	// sender stopped waiting for the outcome.
 	SenderState(r *Receiver, ref DeliveryRef, state amqp.DeliveryState, settled bool)
-	// Outcome: news of a delivery that went out unsettled. Each Send of an unsettled delivery that succeeded is followed by
-	// exactly one Outcome with Final set, whatever happens to the link.
+	// Outcome is called when the state of an outgoing delivery changes. Each successful Send of an unsettled or tracked
+	// delivery is followed by exactly one Outcome with Final set, whatever happens to the link, unless the application
+	// ends the delivery with Sender.Settle, Cancel, Revoke or Forget.
 	Outcome(s *Sender, o *Outcome)
-	// Dropped: so many deliveries that went out settled were not written to their end when the link went. Of those there are no Outcomes.
+	// Dropped is called when a link ends, with the number of pre-settled, untracked deliveries that were not completely
+	// written.
 	Dropped(s *Sender, deliveries int)
-	// Credit: the peer's flow changed credit or asked to drain, or there is room again for what Send or Sender.Credit said that there was
-	// no room for (Config.SendQueue): Sender.Credit and Sender.Draining tell. Flows that came together are told once.
+	// Credit is called when the peer sends a link flow, or when a full send queue has capacity again. Sender.Credit and
+	// Sender.Draining return the current state. Several flows may result in one call.
 	Credit(s *Sender)
-	// Flowed: a sender's flow changed what it has available or carried properties: Receiver.Available, properties (nil if none).
+	// SenderFlow is called when the sender's flow changes Receiver.Available or carries properties. properties is nil
+	// if it carried none.
 	SenderFlow(r *Receiver, properties map[amqp.Symbol]any)
-	// Drained: the peer has used up or given back all credit after Receiver.Drain.
+	// Drained is called when the peer has used or returned all credit after Receiver.Drain.
 	Drained(r *Receiver)
-	// Detached: the link is gone for both sides of this session; exactly once for each link that was Attached, and for each that
-	// Session.NewSender or NewReceiver made, whether the peer answered or not. Its methods do nothing any more, except that a peer's own detach is answered only after
-	// this method returned, unless it called Link.HoldDetach. Final Outcomes have been told before.
+	// Detached is called when a link has ended, after its final Outcomes. It is called exactly once for each link that
+	// was passed to Attached or created by Session.NewSender or NewReceiver. The engine responds to a peer's detach
+	// after Detached returns, unless the handler calls Link.HoldDetach. Apart from that response, the link sends
+	// nothing more.
 	Detached(l Link, d Detached)
-	// Ended: the session is gone; its links have been Detached before. err is the peer's reason, or ours if we ended it for a mistake of the
-	// peer's; nil if there was none or the connection is gone (Closed has the reason then). A peer's end or close is answered after this method returned, unless it is held (Session.Hold).
+	// Ended is called when a session has ended, after Detached for each of its links. err is the peer's error or the
+	// protocol violation that ended the session. It is nil if there was none, or if the connection ended; Closed then
+	// reports the cause. The engine responds to a peer's end or close after Ended returns, unless Session.HoldEnd
+	// delays it.
 	Ended(s *Session, err *amqp.Error)
-	// Closed: the last call. Sessions and links have been Ended and Detached before. err is what Run returns.
+	// Closed is the last call for a connection, after Ended for each of its sessions. err is the result of Run.
 	Closed(c *Conn, err error)
 }
 
-// Detached says how a link came to its end.
+// Detached describes how a link ended.
 type Detached struct {
-	// Closed is the flag of the peer's detach.
+	// Closed is the closed flag of the peer's detach.
 	Closed bool
-	// Err is the peer's reason; or ours, if Lost is set and a mistake of the peer's was the reason.
+	// Err is the error in the peer's detach. If Lost is set, it is the error that ended the link locally, if any.
 	Err *amqp.Error
-	// Response tells that the peer's detach followed one of ours: it is an echo, not a wish of the peer's.
+	// Response reports that the peer's detach only responded to a local detach.
 	Response bool
-	// Lost tells that the peer never detached: its session or connection is gone, or we ended it for a mistake.
+	// Lost reports that the peer sent no detach: the session or connection ended, or the link was ended locally by a
+	// protocol violation or ForceDetach.
 	Lost bool
-	// Local tells that this side ended the link first: by a detach, or by Session.End, Conn.Close or Conn.Abort. It is
-	// false when the engine closed the connection because the peer fell silent or broke the protocol.
+	// Local reports that this side ended the link first, by a detach or by Session.End, Conn.Close or Conn.Abort. It is
+	// false if the engine closed the connection because of an idle timeout or a protocol violation.
 	Local bool
-	// Orderly tells that the peer ended the link first, by a detach, an end or a close.
+	// Orderly reports that the peer ended the link first, by a detach, an end or a close.
 	Orderly bool
 }
 
-// BaseHandler is a Handler that refuses links, releases deliveries and otherwise does nothing.
+// BaseHandler is a [Handler] that refuses links, releases deliveries, completes drains and ignores all other events.
 type BaseHandler struct{}
 
 var _ Handler = BaseHandler{}
@@ -83,10 +93,10 @@ func (BaseHandler) Opened(*Conn, *amqp.Open) {}
 // Begun does nothing.
 func (BaseHandler) Begun(*Session) {}
 
-// Attached refuses the link if the peer asked for it.
+// Attached refuses links requested by the peer.
 func (BaseHandler) Attached(l Link) {
 	if l.Pending() {
-		l.Refuse(amqp.Errorf(amqp.ErrCondNotImplemented, "no links here"))
+		l.Refuse(amqp.Errorf(amqp.ErrCondNotImplemented, "links are not supported"))
 	}
 }
 
@@ -108,7 +118,7 @@ func (BaseHandler) Outcome(*Sender, *Outcome) {}
 // Dropped does nothing.
 func (BaseHandler) Dropped(*Sender, int) {}
 
-// Credit answers drain.
+// Credit completes a drain if the peer requested one.
 func (BaseHandler) Credit(s *Sender) {
 	if s.Draining() {
 		s.Drained(nil)

@@ -2,23 +2,22 @@ package endpoint
 
 import "slices"
 
-// idTable finds deliveries by delivery-id. Ids are handed out in sequence and mostly settled in sequence, so the table is a set of
-// pages of consecutive ids: a look-up in the page used last is an index; a delivery that stays unsettled for ever, or whose id is far from
-// all others because the peer likes it so, costs one page, and pages are small; and a range that a peer names costs no more than there
-// are pages, however large the peer makes it.
+// idTable maps delivery-ids to deliveries. Ids are assigned in sequence and mostly settled in sequence, so the table
+// consists of small pages of consecutive ids, and the last page used is cached. A hostile peer gains little: an
+// isolated id costs one page, and iterating over any range costs at most the number of pages.
 type idTable[T any] struct {
-	pages  map[uint32]*idPage[T]
-	last   *idPage[T] // the page used last, or nil
-	lastNo uint32
-	n      int
-	most   int // pages since pages was made
-	spare  []*idPage[T]
+	pages    map[uint32]*idPage[T]
+	last     *idPage[T] // most recently used page, or nil
+	lastNo   uint32
+	n        int
+	maxPages int // high-water mark of len(pages) since the map was allocated
+	spare    []*idPage[T]
 }
 
 const (
-	idPageBits  = 4
-	idPageSize  = 1 << idPageBits
-	idSpareMost = 64
+	idPageBits    = 4
+	idPageSize    = 1 << idPageBits
+	maxSparePages = 64
 )
 
 type idPage[T any] struct {
@@ -37,7 +36,7 @@ func (t *idTable[T]) page(no uint32) *idPage[T] {
 	return p
 }
 
-// put enters v under id; whatever was there is lost.
+// put stores v under id, replacing any previous entry.
 func (t *idTable[T]) put(id uint32, v *T) {
 	no := id >> idPageBits
 	p := t.page(no)
@@ -51,7 +50,7 @@ func (t *idTable[T]) put(id uint32, v *T) {
 			t.pages = make(map[uint32]*idPage[T])
 		}
 		t.pages[no] = p
-		t.most = max(t.most, len(t.pages))
+		t.maxPages = max(t.maxPages, len(t.pages))
 		t.last, t.lastNo = p, no
 	}
 	s := &p.slot[id%idPageSize]
@@ -62,7 +61,7 @@ func (t *idTable[T]) put(id uint32, v *T) {
 	*s = v
 }
 
-// remove forgets what is under id.
+// remove deletes the entry for id, if any.
 func (t *idTable[T]) remove(id uint32) {
 	no := id >> idPageBits
 	p := t.page(no)
@@ -77,20 +76,21 @@ func (t *idTable[T]) remove(id uint32) {
 	}
 	delete(t.pages, no)
 	t.last = nil
-	if len(t.pages) == 0 && t.most > 1024 {
-		t.pages, t.most = nil, 0 // a map does not shrink
+	if len(t.pages) == 0 && t.maxPages > 1024 {
+		t.pages, t.maxPages = nil, 0 // Go maps never shrink
 	}
-	if len(t.spare) < idSpareMost {
+	if len(t.spare) < maxSparePages {
 		t.spare = append(t.spare, p)
 	}
 }
 
-// len is the number of entries.
+// len returns the number of entries.
 func (t *idTable[T]) len() int { return t.n }
 
-// each calls f for all entries from first to last in the order of their ids. f may remove the entry that it is called with.
+// each calls f for the entries from first to last inclusive, in serial number order. f may remove the entry that it is
+// passed.
 func (t *idTable[T]) each(first, last uint32, f func(id uint32, v *T)) {
-	if before(last, first) {
+	if serialLess(last, first) {
 		return
 	}
 	from, to := first>>idPageBits, last>>idPageBits
@@ -129,7 +129,7 @@ func (t *idTable[T]) eachInPage(no, first, last uint32, f func(id uint32, v *T))
 	}
 	for i := from; i <= to; i++ {
 		if p.live == 0 {
-			return // removed by f, and perhaps in use for other ids already
+			return // f emptied the page, which may already be reused for other ids
 		}
 		id := base + i
 		if v := p.slot[i]; v != nil && id-first <= last-first {

@@ -2,81 +2,87 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// Link is a [*Sender] or a [*Receiver]: the local end of a link, named for what it does here. A peer's receiving link has a Sender here.
-// All methods may be called from any goroutine and don't block.
+// Link is the local end of a link (2.6): a [*Sender] or a [*Receiver]. A link on which the peer receives is a Sender
+// here. Its methods do not block and, except for Data and SetData, are safe for concurrent use.
 type Link interface {
-	// Session and Conn are what the link is part of.
+	// Session and Conn return the session and connection that the link belongs to.
 	Session() *Session
 	Conn() *Conn
-	// Name is the link's name.
+	// Name returns the link name.
 	Name() string
-	// Remote is the peer's attach; nil until it came. It must not be changed. Its unsettled map is there until Accept, or, of an answer, until Handler.Attached has returned.
+	// Remote returns the peer's attach, or nil if it has not arrived. The caller must not modify it. Its unsettled map
+	// is available only until Accept or, for a locally initiated link, until Handler.Attached returns.
 	Remote() *amqp.Attach
-	// Pending tells that the peer's attach waits for Accept or Refuse.
+	// Pending reports whether the peer's attach awaits Accept or Refuse.
 	Pending() bool
-	// AttachResponse makes the attach that would answer the peer's: termini, settle modes as the peer wished them, nothing else. The caller
-	// changes what is different here, and gives it to Accept. The termini are the peer's own: replace, don't change them. Of an answer that
-	// is too large for the peer's frames properties and capabilities are left out; if that is not enough the link is refused.
+	// AttachResponse returns a template for Accept that echoes only the peer's termini and settle modes. The termini
+	// are shared with the peer's attach, so replace them instead of modifying them.
+	//
+	// If the attach passed to Accept exceeds the peer's frame size, the engine omits its properties and capabilities.
+	// If that is not enough, the link is refused.
 	AttachResponse() amqp.Attach
-	// Refuse answers the peer's attach with an attach without terminus and a closing detach that says why (2.6.3). There will be a
-	// Detached. False: there was nothing to answer.
+	// Refuse responds to the peer's attach with a null terminus and a closing detach that carries err (2.6.3).
+	// Handler.Detached follows. Refuse returns false if the link was not pending.
 	Refuse(err *amqp.Error) bool
-	// Detach detaches the link; closed tells that it shall cease to exist for both sides, err (may be nil) why. What was sent but not yet
-	// written is dropped (Outcome.Lost, not Sent). Settlements made before are sent before. After the peer's own detach it is the
-	// answer, for a link that was held by HoldDetach or for a handler that wants another than the engine's (same closed
-	// flag, no error). Detached comes with the peer's detach. False: the link is gone, or on its way.
+	// Detach detaches the link, and closes it if closed is true (2.6.6). err may be nil. Earlier settlements are sent
+	// first; unwritten deliveries are reported as lost. Handler.Detached is called when the peer responds. Detach
+	// returns false if the link is already ending.
+	//
+	// After the peer has detached, Detach sends the response. This completes a HoldDetach, or replaces the default
+	// response, which echoes the closed flag without an error.
 	Detach(closed bool, err *amqp.Error) bool
-	// ForceDetach is Detach of a link that shall cease to exist, without waiting for a peer that may be long gone: its final Outcomes, and Detached
-	// (Lost), are told at once, and what the peer still says of it is ignored.
+	// ForceDetach closes the link without waiting for a peer that may be unreachable. The final Outcomes and
+	// Handler.Detached, with Lost set, are reported at once, and further frames for the link are ignored. It returns
+	// false if the link is already ending.
 	ForceDetach(err *amqp.Error) bool
-	// HoldDetach, called in Handler.Detached for a detach of the peer's, keeps the engine from answering it: Detach must be
-	// called, when what the peer asked for is done.
+	// HoldDetach suppresses the automatic response to the peer's detach. Call it in Handler.Detached, and call Detach
+	// when the work that the detach requested is done.
 	HoldDetach()
-	// Post calls f on the reader goroutine, in order with the Handler's calls. It may be called from any goroutine. If the
-	// link is ending or gone by then, f is not called.
+	// Post schedules f on the reader goroutine, in order with Handler calls. f is not called if the link is ending by
+	// then.
 	Post(f func())
-	// Data is what SetData left with the link. Data does not lock: call SetData only on the reader goroutine, and only
-	// while no other goroutine calls Data. (NewSender and NewReceiver take it as an argument.)
+	// Data returns the application value set by SetData, Session.NewSender or Session.NewReceiver. Data is not
+	// synchronized: call SetData only on the reader goroutine, and only while no other goroutine can call Data.
 	Data() any
 	SetData(v any)
 }
 
-// link is what senders and receivers have in common. All but the first group is guarded by the connection's lock.
+// link is the state common to Sender and Receiver. All fields after the first group are guarded by Conn.mu.
 type link struct {
 	session   *Session
 	self      Link
-	snd       *Sender   // either this
-	rcv       *Receiver // or that
-	role      amqp.Role // ours
+	snd       *Sender   // nil for a Receiver
+	rcv       *Receiver // nil for a Sender
+	role      amqp.Role // local
 	name      string
-	initiated bool // by us
+	initiated bool // this side sent the first attach
 	data      any
 
-	handle uint32       // ours
-	remote *amqp.Attach // the peer's
-	local  amqp.Attach  // ours: what goes out, or went out
-	size   int64        // of the peer's attach, as counted in conn.attachBytes
+	handle uint32       // local
+	remote *amqp.Attach // nil until received
+	local  amqp.Attach  // the attach that is or will be sent
+	size   int64        // bytes charged to Conn.attachBytes for remote
 
-	pending      bool // the peer's attach waits for an answer
-	attachOwed   bool
+	pending      bool // the peer's attach awaits a response
+	needAttach   bool
 	attachSent   bool
-	flowOwed     bool
-	detachOwed   bool
+	needFlow     bool
+	needDetach   bool
 	detachSent   bool
 	detachRcvd   bool
-	held         bool // the peer's detach waits for Detach
-	failed       bool // our detach is because of a mistake of the peer's or carries an error
+	detachHeld   bool // HoldDetach was called
+	failed       bool // the local detach carries an error
 	detachClosed bool
 	detachErr    *amqp.Error
 	peerClosed   bool // closed flag of the peer's detach
-	told         bool // Detached is told, or will be
-	dirty        bool // on session.dirtyLinks
-	refused      bool // by the engine, for want of room; counted in conn.refused
+	notified     bool // Handler.Detached is queued or done, or must not be called
+	dirty        bool // in Session.dirtyLinks
+	refused      bool // counted in Conn.refusedLinks
 
-	// For operators (info.go), in nanoseconds since 1970.
-	since      int64 // it is there
-	drySince   int64 // its credit was used up last
-	deliveries uint64
+	// Reported by Conn.Links. Times are Unix nanoseconds.
+	created       int64 // when the link was created
+	noCreditSince int64 // when credit last ran out
+	deliveries    uint64
 }
 
 func (l *link) Session() *Session { return l.session }
@@ -86,7 +92,7 @@ func (l *link) Data() any         { return l.data }
 
 func (l *link) SetData(v any) {
 	c := l.session.conn
-	c.mu.Lock() // Conn.Links reads it
+	c.mu.Lock() // Conn.Links reads data under the lock
 	defer c.mu.Unlock()
 	l.data = v
 }
@@ -96,8 +102,8 @@ func (l *link) Post(f func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if l.usableLocked() {
-		c.events = append(c.events, event{kind: evPosted, link: l, rare: &rareEvent{posted: f}})
-		c.pokeLocked()
+		c.events = append(c.events, event{kind: evPosted, link: l, extra: &eventExtra{posted: f}})
+		c.interruptReaderLocked()
 	}
 }
 
@@ -115,7 +121,7 @@ func (l *link) Pending() bool {
 	return l.pending
 }
 
-// Deliveries is how many have gone over the link.
+// Deliveries returns the number of complete deliveries transferred on the link.
 func (l *link) Deliveries() uint64 {
 	c := l.session.conn
 	c.mu.Lock()
@@ -141,34 +147,35 @@ func (l *link) AttachResponse() amqp.Attach {
 	}
 }
 
-// acceptLocked answers the peer's attach.
-func (l *link) acceptLocked(answer amqp.Attach) bool {
+// acceptLocked schedules the response to the peer's attach. It returns false if the link is not pending or is ending.
+func (l *link) acceptLocked(response amqp.Attach) bool {
 	if !l.pending || !l.liveLocked() {
 		return false
 	}
-	l.answerLocked()
-	answer.Name, answer.Handle, answer.Role = l.name, l.handle, l.role
-	if l.remote.Unsettled != nil && answer.Unsettled == nil {
-		// 2.6.3: what comes back to an existing terminus says what it knows. The handler knows of no delivery.
-		answer.Unsettled = []amqp.UnsettledDelivery{}
+	l.clearPendingLocked()
+	response.Name, response.Handle, response.Role = l.name, l.handle, l.role
+	if l.remote.Unsettled != nil && response.Unsettled == nil {
+		// 2.6.3: a resuming attach needs an unsettled map in response, even an empty one.
+		response.Unsettled = []amqp.UnsettledDelivery{}
 	}
-	l.letGoNamedLocked()
-	l.setLocalLocked(answer)
-	l.attachOwed = true
-	l.dirtyLocked()
-	l.session.conn.owedLocked(nil)
+	l.releaseRemoteUnsettledLocked()
+	l.setLocalLocked(response)
+	l.needAttach = true
+	l.markDirtyLocked()
+	l.session.conn.signalWriterLocked(nil)
 	return true
 }
 
-// answerLocked records that the peer's attach is answered, and wakes the reader if a pipelined transfer waits for that.
-func (l *link) answerLocked() {
+// clearPendingLocked records that the peer's attach has a response, and wakes the reader if a pipelined transfer waits
+// for it.
+func (l *link) clearPendingLocked() {
 	l.pending = false
-	if c := l.session.conn; c.rd.unanswered == l {
-		c.pokeLocked()
+	if c := l.session.conn; c.rd.pendingLink == l {
+		c.interruptReaderLocked()
 	}
 }
 
-// setLocalLocked fills in our attach what is the engine's business.
+// setLocalLocked stores a as the local attach, filling in the fields that the engine controls.
 func (l *link) setLocalLocked(a amqp.Attach) {
 	if l.role == amqp.RoleSender {
 		a.InitialDeliveryCount = amqp.Some(uint32(0))
@@ -177,7 +184,7 @@ func (l *link) setLocalLocked(a amqp.Attach) {
 		if a.MaxMessageSize == 0 {
 			a.MaxMessageSize = l.session.conn.cfg.MaxMessageSize
 		}
-		l.rcv.namesLocked(a.Unsettled)
+		l.rcv.setResumableLocked(a.Unsettled)
 	}
 	l.local = a
 }
@@ -203,19 +210,19 @@ func (l *link) ForceDetach(err *amqp.Error) bool {
 	if !l.detachLocked(true, err) {
 		return false
 	}
-	l.goneLocked(Detached{Err: err, Lost: true})
-	c.pokeLocked()
+	l.notifyDetachedLocked(Detached{Err: err, Lost: true})
+	c.interruptReaderLocked()
 	return true
 }
 
-// detachLocked makes us owe a detach.
+// detachLocked schedules a detach and drops buffered payloads. It returns false if the link is already ending.
 func (l *link) detachLocked(closed bool, err *amqp.Error) bool {
 	if !l.liveLocked() {
 		return false
 	}
 	if l.pending {
-		// 2.6.3: an attach without our terminus, and a detach at once.
-		l.answerLocked()
+		// 2.6.3: refuse with a null local terminus, then detach.
+		l.clearPendingLocked()
 		refusal := amqp.Attach{
 			Name: l.name, Handle: l.handle, Role: l.role,
 			SndSettleMode: l.remote.SndSettleMode, RcvSettleMode: l.remote.RcvSettleMode,
@@ -226,23 +233,24 @@ func (l *link) detachLocked(closed bool, err *amqp.Error) bool {
 			refusal.Source = l.remote.Source
 		}
 		l.setLocalLocked(refusal)
-		l.attachOwed = true
+		l.needAttach = true
 	}
-	l.detachOwed, l.detachClosed, l.detachErr = true, closed, err
+	l.needDetach, l.detachClosed, l.detachErr = true, closed, err
 	l.failed = err != nil
 	l.dropLocked()
-	l.dirtyLocked()
-	l.session.conn.owedLocked(nil)
+	l.markDirtyLocked()
+	l.session.conn.signalWriterLocked(nil)
 	return true
 }
 
-// liveLocked tells whether frames of ours may still go out on the link, other than those that are owed already.
-func (l *link) liveLocked() bool { return !l.detachOwed && !l.detachSent && l.session.liveLocked() }
+// liveLocked reports whether new frames may still be scheduled on the link.
+func (l *link) liveLocked() bool { return !l.needDetach && !l.detachSent && l.session.liveLocked() }
 
-// usableLocked tells whether the link may still be used by our side: not so when the peer has detached and we have not answered yet.
-func (l *link) usableLocked() bool { return l.liveLocked() && !l.detachRcvd && !l.told }
+// usableLocked is like liveLocked, but is also false once the peer has detached or the Handler has been notified of the
+// end.
+func (l *link) usableLocked() bool { return l.liveLocked() && !l.detachRcvd && !l.notified }
 
-// dropLocked gives up the payload of what is not written. What becomes of the deliveries is told later, by the reader.
+// dropLocked releases the link's buffered payloads. notifyDetachedLocked reports the affected deliveries later.
 func (l *link) dropLocked() {
 	if l.snd != nil {
 		l.snd.dropQueueLocked()
@@ -254,39 +262,39 @@ func (l *link) dropLocked() {
 func (l *link) HoldDetach() {
 	c := l.session.conn
 	c.mu.Lock()
-	l.held = true
+	l.detachHeld = true
 	c.mu.Unlock()
 }
 
-// answerDetachLocked answers the peer's detach after the handler was told of it.
-func (l *link) answerDetachLocked() {
-	if l.detachRcvd && !l.held {
+// respondToDetachLocked schedules the default response to the peer's detach, unless HoldDetach was called.
+func (l *link) respondToDetachLocked() {
+	if l.detachRcvd && !l.detachHeld {
 		l.detachLocked(l.peerClosed, nil)
 	}
 }
 
-// failLocked detaches the link for a mistake of the peer's (2.6.5). Called by the reader.
+// failLocked detaches the link with an error (2.6.5) and notifies the Handler without waiting for the peer.
 func (l *link) failLocked(err *amqp.Error) {
 	if l.detachLocked(true, err) {
-		l.goneLocked(Detached{Err: err, Lost: true})
+		l.notifyDetachedLocked(Detached{Err: err, Lost: true})
 	}
 }
 
-// vanishLocked is the end of a link of ours whose attach has not gone out, and must not.
-func (l *link) vanishLocked(err *amqp.Error) {
-	l.goneLocked(Detached{Err: err, Lost: true})
-	l.attachOwed, l.detachOwed, l.detachSent, l.detachRcvd = false, false, true, true
+// abandonLocked ends a locally initiated link whose attach has not been sent and cannot be.
+func (l *link) abandonLocked(err *amqp.Error) {
+	l.notifyDetachedLocked(Detached{Err: err, Lost: true})
+	l.needAttach, l.needDetach, l.detachSent, l.detachRcvd = false, false, true, true
 	l.releaseLocked()
 }
 
-// goneLocked tells the handler the final Outcomes and Detached, if it was not told.
-func (l *link) goneLocked(how Detached) {
-	if l.told {
+// notifyDetachedLocked queues the final Outcomes and the Detached event, at most once.
+func (l *link) notifyDetachedLocked(d Detached) {
+	if l.notified {
 		return
 	}
-	l.told = true
-	how.Local = l.detachOwed || l.detachSent || l.session.endedLocally || l.session.conn.closedLocally
-	how.Orderly = !how.Local && (!how.Lost || l.session.endRcvd || l.session.conn.closeRcvd)
+	l.notified = true
+	d.Local = l.needDetach || l.detachSent || l.session.endedLocally || l.session.conn.closedLocally
+	d.Orderly = !d.Local && (!d.Lost || l.session.endRcvd || l.session.conn.closeRcvd)
 	l.dropLocked()
 	if l.snd != nil {
 		l.snd.loseDeliveriesLocked()
@@ -294,30 +302,30 @@ func (l *link) goneLocked(how Detached) {
 		l.rcv.loseDeliveriesLocked()
 	}
 	c := l.session.conn
-	c.events = append(c.events, event{kind: evDetached, link: l, rare: &rareEvent{detached: how}})
+	c.events = append(c.events, event{kind: evDetached, link: l, extra: &eventExtra{detached: d}})
 }
 
-// releaseLocked forgets the link when both sides have detached.
+// releaseLocked frees the link's handle and name once both sides have detached.
 func (l *link) releaseLocked() {
 	s := l.session
 	if !l.detachSent || !l.detachRcvd || s.byHandle == nil || s.byHandle[l.handle] != l {
 		return
 	}
 	s.byHandle[l.handle] = nil
-	s.unnameLocked(l)
+	s.removeNameLocked(l)
 	if l.snd != nil {
-		l.snd.leaveLocked()
+		l.snd.removeBlockedLocked()
 	}
-	l.uncountLocked()
+	l.unchargeLocked()
 }
 
-// uncountLocked gives back what the link counted as in its connection.
-func (l *link) uncountLocked() {
+// unchargeLocked removes the link from the connection's link count and attach memory.
+func (l *link) unchargeLocked() {
 	c := l.session.conn
 	c.links--
-	c.keepLocked(-l.size)
+	c.chargeAttachLocked(-l.size)
 	l.size = 0
 	if l.refused {
-		c.refused--
+		c.refusedLinks--
 	}
 }

@@ -6,9 +6,11 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// NewSender attaches a link that sends to the peer. a needs Name, and what else it should say; handle, role and initial-delivery-count are
-// filled in. data is for Link.Data. The answer comes as Handler.Attached or Detached. The error is ErrGone, ErrNameInUse or
-// ErrLimit.
+// NewSender attaches a link that sends to the peer. The caller sets a.Name and any other fields it needs; the engine
+// sets the handle, role and initial-delivery-count. data becomes the link's Data. The peer's response is reported by
+// Handler.Attached or Handler.Detached.
+//
+// The error is [ErrClosed], [ErrNameInUse] or [ErrLimit].
 func (s *Session) NewSender(a amqp.Attach, data any) (*Sender, error) {
 	c := s.conn
 	c.mu.Lock()
@@ -20,7 +22,8 @@ func (s *Session) NewSender(a amqp.Attach, data any) (*Sender, error) {
 	return l.snd, nil
 }
 
-// NewReceiver attaches a link that receives from the peer; see NewSender. credit is granted as soon as the peer has answered.
+// NewReceiver attaches a link that receives from the peer, and grants credit as soon as the peer responds. It is
+// otherwise like [Session.NewSender].
 func (s *Session) NewReceiver(a amqp.Attach, credit uint32, data any) (*Receiver, error) {
 	c := s.conn
 	c.mu.Lock()
@@ -33,16 +36,16 @@ func (s *Session) NewReceiver(a amqp.Attach, credit uint32, data any) (*Receiver
 	return l.rcv, nil
 }
 
-// newLinkLocked makes a link of ours.
+// newLinkLocked creates a locally initiated link and schedules its attach.
 func (s *Session) newLinkLocked(role amqp.Role, a amqp.Attach, data any) (*link, error) {
 	if !s.liveLocked() {
 		return nil, ErrClosed
 	}
 	if old := s.byName[linkKey{a.Name, role}]; old != nil {
-		if !old.detachRcvd || old.held {
+		if !old.detachRcvd || old.detachHeld {
 			return nil, ErrNameInUse
 		}
-		old.answerDetachLocked() // its detach goes out before our attach
+		old.respondToDetachLocked() // the old link's detach must precede the new attach
 	}
 	l := s.addLinkLocked(role, a.Name)
 	if l == nil {
@@ -51,13 +54,13 @@ func (s *Session) newLinkLocked(role amqp.Role, a amqp.Attach, data any) (*link,
 	l.initiated, l.data = true, data
 	a.Handle, a.Role = l.handle, role
 	l.setLocalLocked(a)
-	l.attachOwed = true
-	l.dirtyLocked()
-	s.conn.owedLocked(nil)
+	l.needAttach = true
+	l.markDirtyLocked()
+	s.conn.signalWriterLocked(nil)
 	return l, nil
 }
 
-// addLinkLocked makes a link with a handle of ours; nil if none is left.
+// addLinkLocked creates a link on the lowest free local handle. It returns nil if no handle is free.
 func (s *Session) addLinkLocked(role amqp.Role, name string) *link {
 	handle, ok := s.newHandleLocked()
 	if !ok {
@@ -72,9 +75,9 @@ func (s *Session) addLinkLocked(role amqp.Role, name string) *link {
 		rcv := new(Receiver)
 		l = &rcv.link
 		l.rcv, l.self = rcv, rcv
-		rcv.above = uint64(s.conn.cfg.StreamThreshold)
+		rcv.streamThreshold = uint64(s.conn.cfg.StreamThreshold)
 	}
-	l.session, l.role, l.name, l.handle, l.since = s, role, name, handle, time.Now().UnixNano()
+	l.session, l.role, l.name, l.handle, l.created = s, role, name, handle, time.Now().UnixNano()
 	s.byHandle[handle] = l
 	if s.byName == nil {
 		s.byName = make(map[linkKey]*link)
@@ -84,66 +87,69 @@ func (s *Session) addLinkLocked(role amqp.Role, name string) *link {
 	return l
 }
 
-// unnameLocked takes the link's name away from it.
-func (s *Session) unnameLocked(l *link) {
+// removeNameLocked removes l from the name index, unless a newer link has taken the name.
+func (s *Session) removeNameLocked(l *link) {
 	key := linkKey{l.name, l.role}
 	if s.byName[key] == l {
 		delete(s.byName, key)
 	}
 }
 
-// receiveAttachLocked takes in an attach: an answer to one of ours, or a request. Links of the same name in other sessions and connections, and
-// a second one in this session (2.6.1: stolen), are the Handler's business.
+// receiveAttachLocked processes an attach, which is either a request or the response to a local attach. size is the
+// memory to charge for it. Stealing a live link of the same name (2.6.1) is left to the Handler.
 func (s *Session) receiveAttachLocked(a *amqp.Attach, size int64) {
 	c := s.conn
 	switch {
 	case a.Handle > c.cfg.HandleMax:
-		// 2.7.2: the connection, though it is a session's handle-max.
-		c.failLocked(amqp.Errorf(amqp.ErrCondFramingError, "handle %d is above handle-max %d", a.Handle, c.cfg.HandleMax))
+		// 2.7.2: exceeding handle-max closes the connection, not only the session.
+		c.failLocked(amqp.Errorf(amqp.ErrCondFramingError, "handle %d exceeds handle-max %d", a.Handle, c.cfg.HandleMax))
 		return
 	case int64(a.Handle) < int64(len(s.byRemote)) && s.byRemote[a.Handle] != nil:
-		// 2.7.3: an immediate close with a session error.
+		// 2.7.3: close the connection with a session error condition.
 		c.failLocked(amqp.Errorf(amqp.ErrCondHandleInUse, "handle %d is in use", a.Handle))
 		return
 	}
 	l := s.byName[linkKey{a.Name, !a.Role}]
 	if l != nil && l.initiated && l.remote == nil {
 		s.bindLocked(l, a, size)
-		s.answeredLocked(l, a)
+		s.receiveAttachResponseLocked(l, a)
 		return
 	}
 	if l != nil && l.failed && !l.detachRcvd && a.Unsettled == nil {
-		// 2.6.5: only a resuming attach may come before the peer's detach.
+		// 2.6.5: only a resuming attach may precede the peer's detach.
 		s.failLocked(amqp.Errorf(amqp.ErrCondErrantLink, "link %.64q was detached with an error", a.Name))
 		return
 	}
-	if c.links-c.refused >= c.cfg.MaxLinks {
-		s.refuseLocked(a, amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "the connection has %d links, and may have no more (max-links)", c.links-c.refused))
+	if c.links-c.refusedLinks >= c.cfg.MaxLinks {
+		s.refuseLocked(a, amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+			"connection has reached its limit of %d links (max-links)", c.links-c.refusedLinks))
 		return
 	}
-	if err := c.mayKeepLocked(size); err != nil {
+	if err := c.checkAttachLimitLocked(size); err != nil {
 		s.refuseLocked(a, err)
 		return
 	}
 	if l = s.addLinkLocked(!a.Role, a.Name); l == nil {
-		s.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no handle is left to answer an attach"))
+		s.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no free handle for the attach response"))
 		return
 	}
 	l.pending = true
 	s.bindLocked(l, a, size)
 	if a.Role == amqp.RoleSender && !a.InitialDeliveryCount.Set {
-		l.told = true                                                                                              // the handler never hears of it
-		l.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "attach.initial-delivery-count: a sender must set it")) // 2.7.3
+		// the Handler never sees this link
+		l.notified = true
+		l.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "attach.initial-delivery-count: required for a sender")) // 2.7.3
 		return
 	}
 	c.events = append(c.events, event{kind: evAttached, link: l})
 }
 
-// refuseLocked answers an attach that there is no room for (2.6.3). The handler never hears of it, and nothing is kept of it but the name.
+// refuseLocked refuses an attach that exceeds a resource limit (2.6.3), without involving the Handler. Only the link
+// name is retained until the peer detaches. If too many refused links are outstanding, it ends the session instead.
 func (s *Session) refuseLocked(a *amqp.Attach, err *amqp.Error) {
 	c := s.conn
 	size := int64(len(a.Name))
-	if c.refused >= c.cfg.MaxRefusedLinks || c.attachBytes+size > c.cfg.MaxAttachBytes+int64(c.cfg.MaxRefusedLinks)<<10 {
+	if c.refusedLinks >= c.cfg.MaxRefusedLinks || c.attachBytes+size > c.cfg.MaxAttachBytes+int64(c.cfg.MaxRefusedLinks)<<10 {
 		s.failLocked(err)
 		return
 	}
@@ -152,32 +158,33 @@ func (s *Session) refuseLocked(a *amqp.Attach, err *amqp.Error) {
 		s.failLocked(err)
 		return
 	}
-	c.refused++
-	l.refused, l.pending, l.told = true, true, true
-	s.bindLocked(l, &amqp.Attach{Name: a.Name, Handle: a.Handle, Role: a.Role, SndSettleMode: a.SndSettleMode, RcvSettleMode: a.RcvSettleMode}, size)
+	c.refusedLinks++
+	l.refused, l.pending, l.notified = true, true, true
+	s.bindLocked(l, &amqp.Attach{Name: a.Name, Handle: a.Handle, Role: a.Role, SndSettleMode: a.SndSettleMode,
+		RcvSettleMode: a.RcvSettleMode}, size)
 	l.failLocked(err)
 }
 
-// bindLocked gives the link the peer's handle and flow state.
+// bindLocked associates l with the peer's attach: its handle and initial flow state.
 func (s *Session) bindLocked(l *link, a *amqp.Attach, size int64) {
 	if n := int(a.Handle) + 1; n > len(s.byRemote) {
 		s.byRemote = append(s.byRemote, make([]*link, n-len(s.byRemote))...)
-		s.departed = append(s.departed, make([]bool, n-len(s.departed))...)
+		s.remoteDetached = append(s.remoteDetached, make([]bool, n-len(s.remoteDetached))...)
 	}
-	s.byRemote[a.Handle], s.departed[a.Handle] = l, false
+	s.byRemote[a.Handle], s.remoteDetached[a.Handle] = l, false
 	l.remote, l.size = a, size
-	s.conn.keepLocked(size)
+	s.conn.chargeAttachLocked(size)
 	if l.rcv != nil {
-		l.rcv.attachedLocked(a.InitialDeliveryCount.Or(0))
+		l.rcv.initCountLocked(a.InitialDeliveryCount.Or(0))
 	}
-	if l.flowOwed { // a link of ours could not tell before
-		l.dirtyLocked()
+	if l.needFlow { // a flow had to wait for the peer's attach
+		l.markDirtyLocked()
 	}
 }
 
-// answeredLocked takes in the answer to an attach of ours.
-func (s *Session) answeredLocked(l *link, a *amqp.Attach) {
-	if l.detachOwed || l.detachSent {
+// receiveAttachResponseLocked processes the peer's response to a local attach.
+func (s *Session) receiveAttachResponseLocked(l *link, a *amqp.Attach) {
+	if l.needDetach || l.detachSent {
 		return
 	}
 	terminus := a.Source != nil || a.OtherSource != nil
@@ -185,19 +192,19 @@ func (s *Session) answeredLocked(l *link, a *amqp.Attach) {
 		terminus = a.Target != nil || a.Coordinator != nil || a.OtherTarget != nil
 	}
 	if !terminus {
-		return // 2.6.3: refused; the reason comes with the detach
+		return // 2.6.3: refused; the detach that follows carries the error
 	}
 	s.conn.events = append(s.conn.events, event{kind: evAttached, link: l})
 }
 
-// receiveDetachLocked takes in a detach: an answer to one of ours, or a request.
+// receiveDetachLocked processes a detach, which is either a request or the response to a local detach.
 func (s *Session) receiveDetachLocked(d *amqp.Detach) {
 	l := s.linkLocked(d.Handle)
 	if l == nil {
 		return
 	}
-	s.byRemote[d.Handle], s.departed[d.Handle] = nil, true
+	s.byRemote[d.Handle], s.remoteDetached[d.Handle] = nil, true
 	l.detachRcvd, l.peerClosed = true, d.Closed
-	l.goneLocked(Detached{Closed: d.Closed, Err: d.Error, Response: l.detachOwed || l.detachSent})
+	l.notifyDetachedLocked(Detached{Closed: d.Closed, Err: d.Error, Response: l.needDetach || l.detachSent})
 	l.releaseLocked()
 }

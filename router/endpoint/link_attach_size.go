@@ -6,50 +6,52 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// attachLocked appends the link's attach. 2.7.1: a peer may take no more than 512 bytes. What an attach says beyond what makes a link is
-// left out then, the least missed first. If it is still too large the link is refused for it, and only if not even that can be said the
-// session ends (2.8.15 frame-size-too-small). It returns false if no attach went out.
+// attachLocked appends the link's attach and reports whether it did.
+//
+// The peer's frame size may be as small as 512 bytes (2.7.1). An attach that does not fit first loses its optional
+// fields, then entries of its unsettled map. If it is still too large, the link fails with amqp:frame-size-too-small
+// (2.8.15). The session ends only if not even the refusal fits.
 func (w *writer) attachLocked(l *link) bool {
 	s := l.session
-	if w.frameLocked(s.local, &l.local) {
+	if w.frameLocked(s.localChannel, &l.local) {
 		return true
 	}
 	a := l.local
-	for _, less := range lessOfAttach {
-		less(&a)
-		if w.frameLocked(s.local, &a) {
+	for _, trim := range attachTrimSteps {
+		trim(&a)
+		if w.frameLocked(s.localChannel, &a) {
 			return true
 		}
 	}
-	if w.lessUnsettledLocked(l, &a) {
+	if w.trimUnsettledLocked(l, &a) {
 		return true
 	}
-	err := amqp.Errorf(amqp.ErrCondFrameSizeTooSmall, "attach of link %.64q does not fit in %d bytes", l.name, s.conn.attachMax)
+	err := amqp.Errorf(amqp.ErrCondFrameSizeTooSmall, "attach of link %.64q does not fit in %d bytes", l.name, s.conn.maxAttachSize)
 	if l.initiated {
-		// The peer has not heard of it, and need not.
-		l.vanishLocked(err)
-		s.conn.pokeLocked()
+		// The peer has not seen this link, so it can fail locally.
+		l.abandonLocked(err)
+		s.conn.interruptReaderLocked()
 		return false
 	}
 	a.Source, a.Target, a.Coordinator, a.OtherSource, a.OtherTarget = nil, nil, nil, nil, nil
 	a.Unsettled = nil
-	if !w.frameLocked(s.local, &a) {
+	if !w.frameLocked(s.localChannel, &a) {
 		s.endLocked(err)
 		return false
 	}
-	l.detachLocked(true, err) // 2.6.3: at once
+	l.detachLocked(true, err) // 2.6.3: a refusal is followed by an immediate detach
 	return true
 }
 
-// lessOfAttach are the steps in which an attach becomes smaller. What the termini are stays: an address, a filter or an outcome that is in
-// force and not told would be believed not to be there.
-var lessOfAttach = []func(a *amqp.Attach){
-	func(a *amqp.Attach) { a.Properties = foreign(a.Properties) },
+// attachTrimSteps shrink an attach, least important fields first. They preserve addresses, filters and outcomes,
+// because the peer would assume that an omitted one is not in effect.
+var attachTrimSteps = []func(a *amqp.Attach){
+	func(a *amqp.Attach) { a.Properties = withoutPosthouseProperties(a.Properties) },
 	func(a *amqp.Attach) { a.Properties = nil },
 	func(a *amqp.Attach) { a.OfferedCapabilities, a.DesiredCapabilities = nil, nil },
 	func(a *amqp.Attach) {
 		if a.Source != nil {
-			source := *a.Source // the handler's, or the peer's
+			source := *a.Source // copy: the original belongs to the Handler or the peer's attach
 			source.Capabilities, source.DynamicNodeProperties = nil, nil
 			a.Source = &source
 		}
@@ -61,19 +63,20 @@ var lessOfAttach = []func(a *amqp.Attach){
 	},
 }
 
-// ourProperties begin the names of properties that are Posthouse's own: what they tell can be asked for elsewhere too.
-const ourProperties = "posthouse:"
+// posthousePropertyPrefix starts the names of Posthouse's own link properties. They are dropped first because the same
+// information is available elsewhere.
+const posthousePropertyPrefix = "posthouse:"
 
-// foreign are the properties that are not our own.
-func foreign(properties map[amqp.Symbol]any) map[amqp.Symbol]any {
-	var rest map[amqp.Symbol]any
+// withoutPosthouseProperties returns a copy of properties without those that start with posthousePropertyPrefix.
+func withoutPosthouseProperties(properties map[amqp.Symbol]any) map[amqp.Symbol]any {
+	var others map[amqp.Symbol]any
 	for k, v := range properties {
-		if !strings.HasPrefix(string(k), ourProperties) {
-			if rest == nil {
-				rest = make(map[amqp.Symbol]any)
+		if !strings.HasPrefix(string(k), posthousePropertyPrefix) {
+			if others == nil {
+				others = make(map[amqp.Symbol]any)
 			}
-			rest[k] = v
+			others[k] = v
 		}
 	}
-	return rest
+	return others
 }

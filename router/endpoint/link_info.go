@@ -6,61 +6,62 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// LinkPosition is where a link is in its connection. Places are ordered.
+// LinkPosition locates a link within its connection. Positions are ordered by channel, then by handle.
 type LinkPosition struct {
-	Channel uint16 // of our side
-	Handle  uint32 // likewise
+	Channel uint16 // local channel
+	Handle  uint32 // local handle
 }
 
-// LinkInfo is a link at one moment, for operators.
+// LinkInfo is a snapshot of a link, for monitoring.
 type LinkInfo struct {
 	LinkPosition
 	Name    string
-	Role    amqp.Role // ours: a peer's receiving link is a sender here
-	Pending bool      // the peer waits for Accept or Refuse
+	Role    amqp.Role // the local role
+	Pending bool      // the peer's attach awaits Accept or Refuse
 	Since   time.Time
-	Data    any // of Link.Data; nil while Pending, when it may be set at any moment
+	Data    any // Link.Data; nil while Pending
 
-	// Source and Target are those in force, or while Pending the peer's. They must not be changed.
+	// Source and Target are the termini in effect, or the peer's request while Pending. They and Properties must not be
+	// modified.
 	Source        *amqp.Source
 	Target        *amqp.Target
-	Properties    map[amqp.Symbol]any // of the peer's attach; likewise
+	Properties    map[amqp.Symbol]any // from the peer's attach
 	SndSettleMode amqp.SenderSettleMode
 	RcvSettleMode amqp.ReceiverSettleMode
 
-	Credit        uint32    // deliveries that the sending side may still begin
-	NoCreditSince time.Time // since when that is 0; else zero
-	Window        uint32    // transfers that the session lets through
+	Credit        uint32    // deliveries that the sender may still start
+	NoCreditSince time.Time // when credit ran out; zero if there is credit
+	Window        uint32    // remaining session window, in transfer frames
 	Unsettled     int
-	Queued        int // deliveries of ours that are not written to their end
+	Queued        int // outgoing deliveries not yet completely written
 	Deliveries    uint64
-	Available     uint32 // what the peer last said that it has waiting
+	Available     uint32 // the sending peer's last reported backlog
 }
 
-// So much is looked at under one lock: who asks must not stop a connection, however many links it has or had.
+// Limits on the work of one Links call, so that it holds the lock only briefly however many handles are or were in use.
 const (
-	linksAtOnce  = 256
-	placesAtOnce = 4096
+	maxLinksPerPage   = 256
+	maxHandlesPerPage = 4096
 )
 
-// Links describes some links, from a place on. more: there are perhaps others, from next on. It may be called from any goroutine, and
-// holds the connection's lock for a moment.
+// Links returns one page of the connection's links, starting at from. Pass the zero LinkPosition for the first page. If
+// more is true, call Links again with next; a page may be empty even then.
 func (c *Conn) Links(from LinkPosition) (infos []LinkInfo, next LinkPosition, more bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	looked, handle := 0, int64(from.Handle)
-	for channel := int(from.Channel); channel < len(c.out); channel++ {
-		s := c.out[channel]
+	scanned, handle := 0, int64(from.Handle)
+	for channel := int(from.Channel); channel < len(c.byLocalChannel); channel++ {
+		s := c.byLocalChannel[channel]
 		for ; s != nil && handle < int64(len(s.byHandle)); handle++ {
-			if len(infos) == linksAtOnce || looked >= placesAtOnce {
+			if len(infos) == maxLinksPerPage || scanned >= maxHandlesPerPage {
 				return infos, LinkPosition{uint16(channel), uint32(handle)}, true
 			}
-			looked++
+			scanned++
 			if l := s.byHandle[handle]; l != nil && l.usableLocked() && l.remote != nil {
 				infos = append(infos, l.infoLocked())
 			}
 		}
-		looked++
+		scanned++
 		handle = 0
 	}
 	return infos, LinkPosition{}, false
@@ -68,32 +69,36 @@ func (c *Conn) Links(from LinkPosition) (infos []LinkInfo, next LinkPosition, mo
 
 func (l *link) infoLocked() LinkInfo {
 	i := LinkInfo{
-		LinkPosition: LinkPosition{l.session.local, l.handle}, Name: l.name, Role: l.role, Pending: l.pending, Since: time.Unix(0, l.since),
-		Source: l.local.Source, Target: l.local.Target, Properties: l.remote.Properties, SndSettleMode: l.local.SndSettleMode, RcvSettleMode: l.local.RcvSettleMode,
+		LinkPosition: LinkPosition{l.session.localChannel, l.handle}, Name: l.name, Role: l.role,
+		Pending: l.pending, Since: time.Unix(0, l.created),
+		Source: l.local.Source, Target: l.local.Target, Properties: l.remote.Properties,
+		SndSettleMode: l.local.SndSettleMode, RcvSettleMode: l.local.RcvSettleMode,
 		Deliveries: l.deliveries,
 	}
 	if l.pending {
-		i.Source, i.Target, i.SndSettleMode, i.RcvSettleMode = l.remote.Source, l.remote.Target, l.remote.SndSettleMode, l.remote.RcvSettleMode
+		i.Source, i.Target, i.SndSettleMode, i.RcvSettleMode = l.remote.Source, l.remote.Target,
+			l.remote.SndSettleMode, l.remote.RcvSettleMode
 	} else {
 		i.Data = l.data
 	}
-	dry := false
+	noCredit := false
 	if s := l.snd; s != nil {
-		i.Credit, i.Window, i.Unsettled, i.Queued, dry = s.allowedLocked(), l.session.remoteWindow, s.unsettled.n, s.queue.len(), s.credit == 0
+		i.Credit, i.Window, i.Unsettled, i.Queued, noCredit = s.peerCreditLocked(),
+			l.session.remoteWindow, s.unsettled.n, s.queue.len(), s.credit == 0
 	} else {
 		r := l.rcv
-		i.Credit, i.Window, i.Unsettled, i.Available = ahead(r.count, r.limit), l.session.window, r.unsettled.n, r.available
-		dry = i.Credit == 0
+		i.Credit, i.Window, i.Unsettled, i.Available = serialDistance(r.count, r.limit), l.session.window, r.unsettled.n, r.available
+		noCredit = i.Credit == 0
 	}
-	if dry {
-		i.NoCreditSince = time.Unix(0, max(l.since, l.drySince))
+	if noCredit {
+		i.NoCreditSince = time.Unix(0, max(l.created, l.noCreditSince))
 	}
 	return i
 }
 
-// dryLocked notes when the last credit is used up: now, if so.
-func (l *link) dryLocked(now bool) {
-	if now {
-		l.drySince = time.Now().UnixNano()
+// noteNoCreditLocked records the current time if the link has just run out of credit.
+func (l *link) noteNoCreditLocked(ranOut bool) {
+	if ranOut {
+		l.noCreditSince = time.Now().UnixNano()
 	}
 }

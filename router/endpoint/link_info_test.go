@@ -89,7 +89,7 @@ func (s *seen) Opened(c *Conn, remote *amqp.Open) { s.conn <- c }
 func TestLinkInfoInParts(t *testing.T) {
 	seen := &seen{broker: newBroker(), conn: make(chan *Conn, 1)}
 	s := dialGo(t, serve(t, testConfig(), func() Handler { return seen }), nil)
-	const links = linksAtOnce + 10
+	const links = maxLinksPerPage + 10
 	for i := range links {
 		newGoSender(t, s, &goamqp.SenderOptions{Name: fmt.Sprint("link ", i)})
 	}

@@ -7,12 +7,12 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Deliveries of an earlier link of the same name that go on with this one (2.6.13). What a link knows of its deliveries ends with it here: to keep
-// what may be asked for again is its owner's business, and to say so in the unsettled map of his attach. The engine sees to it that only what is in
-// the map is resumed, that the map fits into a frame, and that nothing new is sent while one of the maps is incomplete.
+// Link resumption (2.6.13). The application stores unsettled deliveries between links and lists them in its attach. The
+// engine ensures that only listed deliveries are resumed, that the unsettled map fits in a frame, and that no new
+// delivery is sent while either map is incomplete.
 
-// namesLocked notes what our attach says to be unsettled.
-func (r *Receiver) namesLocked(unsettled []amqp.UnsettledDelivery) {
+// setResumableLocked records the tags in the local unsettled map.
+func (r *Receiver) setResumableLocked(unsettled []amqp.UnsettledDelivery) {
 	r.resumable = nil
 	if len(unsettled) == 0 {
 		return
@@ -23,59 +23,63 @@ func (r *Receiver) namesLocked(unsettled []amqp.UnsettledDelivery) {
 	}
 }
 
-// letGoNamedLocked forgets what the peer's attach says to be unsettled: whoever wants to know has read it.
-func (l *link) letGoNamedLocked() {
+// releaseRemoteUnsettledLocked frees the peer's unsettled map after the application has had its chance to read it.
+func (l *link) releaseRemoteUnsettledLocked() {
 	if l.remote == nil || len(l.remote.Unsettled) == 0 || l.session.conn.dead {
 		return
 	}
-	less := *l.remote // somebody may be reading it
-	less.Unsettled = []amqp.UnsettledDelivery{}
-	size := min(l.remote.Footprint()-less.Footprint(), l.size) // it counts nothing any more when it is over
-	l.remote, l.size = &less, l.size-size
-	l.session.conn.keepLocked(-size)
+	trimmed := *l.remote // copy: callers of Remote may still be reading the original
+	trimmed.Unsettled = []amqp.UnsettledDelivery{}
+	size := min(l.remote.Footprint()-trimmed.Footprint(), l.size) // l.size is 0 if the link was already released
+	l.remote, l.size = &trimmed, l.size-size
+	l.session.conn.chargeAttachLocked(-size)
 }
 
-// resumesLocked tells whether a resumed delivery is in our map. Each is resumed once.
-func (r *Receiver) resumesLocked(tag []byte) bool {
+// takeResumableLocked reports whether tag is in the local unsettled map, and removes it so that it is resumed only
+// once.
+func (r *Receiver) takeResumableLocked(tag []byte) bool {
 	_, named := r.resumable[string(tag)]
 	delete(r.resumable, string(tag))
 	return named
 }
 
-// resumeLocked takes in a frame of a resumed delivery. Its payload has been here before.
-func (r *Receiver) resumeLocked(t *amqp.Transfer) {
+// resumeTransferLocked processes one frame of a resumed delivery. The payload is ignored because it was received
+// before.
+func (r *Receiver) resumeTransferLocked(t *amqp.Transfer) {
 	if t.State != nil {
-		r.cur.state = keptState(t.State)
+		r.cur.state = boundedState(t.State)
 	}
-	r.settledByFrameLocked(t)
+	r.applySettledFlagLocked(t)
 }
 
-// resumedLocked is the end of a resumed delivery's transfer.
-func (r *Receiver) resumedLocked(aborted bool) {
+// completeResumedLocked finishes a resumed delivery and queues the Resumed event.
+func (r *Receiver) completeResumedLocked(aborted bool) {
 	cur := &r.cur
 	if aborted && cur.in != nil {
-		r.forgetLocked(cur.in)
+		r.untrackLocked(cur.in)
 		cur.in = nil
 	}
-	e := event{kind: evResumed, link: &r.link, flag: cur.settled || aborted, state: cur.state,
-		tag: bytes.Clone(cur.tag[:cur.tagLen]), rare: &rareEvent{aborted: aborted}}
+	e := event{kind: evResumed, link: &r.link, final: cur.settled || aborted, state: cur.state,
+		tag: bytes.Clone(cur.tag[:cur.tagLen]), extra: &eventExtra{aborted: aborted}}
 	if cur.in != nil {
 		e.in, e.gen, e.second = cur.in, cur.in.gen, cur.in.second
 	}
 	c := r.session.conn
 	c.events = append(c.events, e)
 	cur.in = nil
-	r.closePartialLocked()
+	r.resetPartialLocked()
 }
 
-// CompactState is an outcome as it is remembered: one that says much, of which there may be many, says the least that it means.
+// CompactState bounds the memory of an outcome that will be retained, for example for link resumption. It returns state
+// unchanged if it takes at most 256 bytes. Otherwise Rejected loses its description and info, Modified loses its
+// annotations, and any other state becomes Released.
 func CompactState(state amqp.DeliveryState) amqp.DeliveryState {
-	if amqp.StateFootprint(state) <= briefMost {
+	if amqp.StateFootprint(state) <= maxCompactState {
 		return state
 	}
 	switch x := state.(type) {
 	case amqp.Rejected:
-		if x.Error != nil && len(x.Error.Condition) < briefMost {
+		if x.Error != nil && len(x.Error.Condition) < maxCompactState {
 			return amqp.Rejected{Error: &amqp.Error{Condition: x.Error.Condition}}
 		}
 		return amqp.Rejected{}
@@ -85,13 +89,17 @@ func CompactState(state amqp.DeliveryState) amqp.DeliveryState {
 	return amqp.Released{}
 }
 
-// briefMost is up to what size an outcome is remembered as it was.
-const briefMost = 256
+// maxCompactState is the largest footprint, in bytes, that CompactState leaves unchanged.
+const maxCompactState = 256
 
-// lessUnsettledLocked appends the link's attach, a, with less in its unsettled map, if that makes it fit: without states first, which a Handler can tell as
-// well when the delivery is resumed; then with a part of it. 2.7.3: the map is incomplete then. That is better than no link, but it comes last: such a
-// link serves until the peer has settled what is in the map and attaches again. If there is no room for a single one we know of none.
-func (w *writer) lessUnsettledLocked(l *link, a *amqp.Attach) bool {
+// trimUnsettledLocked shrinks the unsettled map of a until the attach fits, appends the attach, and reports whether it
+// succeeded.
+//
+// A receiver first drops the states, which the Handler can send again when a delivery is resumed. Then the map is
+// halved repeatedly and marked incomplete (2.7.3). That is the last resort, because the link is then usable only until
+// the peer has settled the listed deliveries and reattaches. If not even one entry fits, the map is sent empty and
+// complete.
+func (w *writer) trimUnsettledLocked(l *link, a *amqp.Attach) bool {
 	if len(a.Unsettled) == 0 {
 		return false
 	}
@@ -101,7 +109,7 @@ func (w *writer) lessUnsettledLocked(l *link, a *amqp.Attach) bool {
 			a.Unsettled[i].State = nil
 		}
 	}
-	for !w.frameLocked(l.session.local, a) {
+	for !w.frameLocked(l.session.localChannel, a) {
 		if len(a.Unsettled) == 0 {
 			return false
 		}
@@ -110,7 +118,7 @@ func (w *writer) lessUnsettledLocked(l *link, a *amqp.Attach) bool {
 	}
 	l.local.IncompleteUnsettled = a.IncompleteUnsettled
 	if l.rcv != nil {
-		l.rcv.namesLocked(a.Unsettled)
+		l.rcv.setResumableLocked(a.Unsettled)
 	}
 	return true
 }

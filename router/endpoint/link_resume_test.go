@@ -44,8 +44,8 @@ func TestResumedDeliveries(t *testing.T) {
 		a := attach(amqp.RoleSender, 0, "l")
 		a.Unsettled = []amqp.UnsettledDelivery{known("done", nil), known("open", nil), known("lost", nil), known("gone", nil)}
 		tk.say(0, a)
-		if answer := next[*amqp.Attach](tk); len(answer.Unsettled) != 3 || answer.IncompleteUnsettled {
-			t.Errorf("got %s", show(answer))
+		if response := next[*amqp.Attach](tk); len(response.Unsettled) != 3 || response.IncompleteUnsettled {
+			t.Errorf("got %s", show(response))
 		}
 		next[*amqp.Flow](tk)
 		h.forget()
@@ -114,7 +114,7 @@ func TestUnsettledMapsAreLetGo(t *testing.T) {
 				t.Errorf("%d are kept", n)
 			}
 		}
-		if used := b.Used() - before; used > 2*keptStep {
+		if used := b.Used() - before; used > 2*attachChargeStep {
 			t.Errorf("%d bytes more are counted", used)
 		}
 	})
@@ -167,10 +167,10 @@ func TestUnsettledMapThatDoesNotFit(t *testing.T) {
 		a := attach(amqp.RoleSender, 0, "l")
 		a.Unsettled = []amqp.UnsettledDelivery{known("delivery 0", nil)}
 		tk.say(0, a)
-		answer := next[*amqp.Attach](tk)
-		n := len(answer.Unsettled)
-		if n == 0 || n == len(all) || !answer.IncompleteUnsettled || answer.Target == nil {
-			t.Fatalf("got %s", show(answer))
+		response := next[*amqp.Attach](tk)
+		n := len(response.Unsettled)
+		if n == 0 || n == len(all) || !response.IncompleteUnsettled || response.Target == nil {
+			t.Fatalf("got %s", show(response))
 		}
 		next[*amqp.Flow](tk)
 		h.forget()
@@ -209,7 +209,7 @@ func TestRemainsOfALostLink(t *testing.T) {
 			tk.say(0, x, 'x')
 			synctest.Wait()
 		}
-		answer := func(i int, state amqp.DeliveryState) {
+		response := func(i int, state amqp.DeliveryState) {
 			h.rcv[0].Settle(h.refs[i], state, nil)
 			h.rcv[0].Grant(1, nil)
 			synctest.Wait()
@@ -218,13 +218,13 @@ func TestRemainsOfALostLink(t *testing.T) {
 		for i := range uint32(4) {
 			send(i)
 		}
-		answer(0, amqp.Accepted{})
-		answer(1, amqp.Accepted{})
+		response(0, amqp.Accepted{})
+		response(1, amqp.Accepted{})
 		for i := range uint32(2) {
 			send(4 + i) // by credit of a flow that came behind both answers
 		}
-		answer(3, amqp.Rejected{Error: amqp.Errorf("test:why", "because")})
-		answer(4, amqp.Accepted{})
+		response(3, amqp.Rejected{Error: amqp.Errorf("test:why", "because")})
+		response(4, amqp.Accepted{})
 		more := transfer(6)
 		more.DeliveryTag, more.More = []byte("part"), true
 		tk.say(0, more, 'x')

@@ -26,9 +26,9 @@ func TestRefuse(t *testing.T) {
 			if !refused.Refuse(amqp.Errorf(amqp.ErrCondNotFound, "no such address")) || refused.Refuse(nil) || refused.Pending() {
 				t.Error("refuse")
 			}
-			answer := next[*amqp.Attach](tk)
-			if (answer.Source != nil) != (role == amqp.RoleSender) || (answer.Target != nil) != (role == amqp.RoleReceiver) {
-				t.Errorf("got %s", show(answer))
+			response := next[*amqp.Attach](tk)
+			if (response.Source != nil) != (role == amqp.RoleSender) || (response.Target != nil) != (role == amqp.RoleReceiver) {
+				t.Errorf("got %s", show(response))
 			}
 			tk.want(0, &amqp.Detach{Closed: true, Error: amqp.Errorf(amqp.ErrCondNotFound, "no such address")})
 			h.forget()
@@ -54,9 +54,9 @@ func TestWeAreRefused(t *testing.T) {
 			t.Fatal(err)
 		}
 		next[*amqp.Attach](tk)
-		answer := attach(amqp.RoleSender, 0, "in")
-		answer.Source = nil
-		tk.say(0, answer)
+		response := attach(amqp.RoleSender, 0, "in")
+		response.Source = nil
+		tk.say(0, response)
 		h.wantCalls()
 		tk.skipFlows()
 		tk.say(0, &amqp.Detach{Closed: true, Error: amqp.Errorf(amqp.ErrCondNotFound, "")})
@@ -240,8 +240,8 @@ func TestUnsettledMapIsAnsweredByAnEmptyOne(t *testing.T) {
 		a := attach(amqp.RoleSender, 0, "l")
 		a.Unsettled = []amqp.UnsettledDelivery{{Tag: []byte{1}, State: amqp.Accepted{}}}
 		tk.say(0, a)
-		if answer := next[*amqp.Attach](tk); answer.Unsettled == nil || len(answer.Unsettled) != 0 {
-			t.Errorf("got %s", show(answer))
+		if response := next[*amqp.Attach](tk); response.Unsettled == nil || len(response.Unsettled) != 0 {
+			t.Errorf("got %s", show(response))
 		}
 	})
 }
@@ -283,8 +283,8 @@ func TestFramesThatAreKeptAreBounded(t *testing.T) {
 		refused := func() {
 			t.Helper()
 			tk.say(0, a)
-			if answer := next[*amqp.Attach](tk); answer.Source != nil {
-				t.Errorf("got %s", show(answer))
+			if response := next[*amqp.Attach](tk); response.Source != nil {
+				t.Errorf("got %s", show(response))
 			}
 			if d := next[*amqp.Detach](tk); condition(d.Error) != string(amqp.ErrCondResourceLimitExceeded) || !d.Closed {
 				t.Errorf("got %v", d.Error)
@@ -305,8 +305,8 @@ func TestFramesThatAreKeptAreBounded(t *testing.T) {
 		}
 		tk.say(0, &amqp.End{})
 		synctest.Wait()
-		if tk.c.attachBytes > 200 || tk.c.refused != 0 || tk.c.links != 0 {
-			t.Errorf("%d bytes counted, %d links refused of %d", tk.c.attachBytes, tk.c.refused, tk.c.links)
+		if tk.c.attachBytes > 200 || tk.c.refusedLinks != 0 || tk.c.links != 0 {
+			t.Errorf("%d bytes counted, %d links refused of %d", tk.c.attachBytes, tk.c.refusedLinks, tk.c.links)
 		}
 		b := &amqp.Begin{HandleMax: 1, Properties: map[amqp.Symbol]any{"x": make([]byte, 6000)}}
 		tk.say(1, b)
@@ -347,9 +347,9 @@ func TestG07FramesThatSwellAreBounded(t *testing.T) {
 		for i := range uint32(4) {
 			a.Handle, a.Name = i, string(rune('a'+i))
 			tk.say(0, a)
-			answer := next[*amqp.Attach](tk)
-			if refused := answer.Source == nil; refused != (i >= 2) {
-				t.Errorf("attach %d: %s", i, show(answer))
+			response := next[*amqp.Attach](tk)
+			if refused := response.Source == nil; refused != (i >= 2) {
+				t.Errorf("attach %d: %s", i, show(response))
 			} else if refused {
 				next[*amqp.Detach](tk)
 			}
@@ -367,30 +367,30 @@ func TestG07FramesThatSwellAreBounded(t *testing.T) {
 			t.Errorf("%d bytes counted", after)
 		}
 	})
-	if b.Used() != 0 || b.kept.Load() != 0 {
-		t.Errorf("%d bytes left, %d of what is kept", b.Used(), b.kept.Load())
+	if b.Used() != 0 || b.attachBytes.Load() != 0 {
+		t.Errorf("%d bytes left, %d of what is kept", b.Used(), b.attachBytes.Load())
 	}
 }
 
 // All connections together leave room for messages.
 func TestG07FramesOfAllConnectionsAreBounded(t *testing.T) {
 	b := NewBudget(8 << 20)
-	b.keep(1 << 20) // other connections
-	defer b.keep(-1 << 20)
+	b.chargeAttach(1 << 20) // other connections
+	defer b.chargeAttach(-1 << 20)
 	h := &recorder{}
 	converse(t, Config{Budget: b}, false, h, func(tk *talk) {
 		tk.helloSession()
 		a := attach(amqp.RoleReceiver, 0, "l")
 		a.Properties = swollen(20_000) // 0.8 MB
 		tk.say(0, a)
-		if answer := next[*amqp.Attach](tk); answer.Source == nil {
-			t.Errorf("got %s", show(answer))
+		if response := next[*amqp.Attach](tk); response.Source == nil {
+			t.Errorf("got %s", show(response))
 		}
 		a.Handle, a.Name = 1, "m"
 		for range 2 {
 			tk.say(0, a)
-			if answer := next[*amqp.Attach](tk); answer.Source != nil {
-				t.Errorf("got %s", show(answer))
+			if response := next[*amqp.Attach](tk); response.Source != nil {
+				t.Errorf("got %s", show(response))
 			}
 			if d := next[*amqp.Detach](tk); condition(d.Error) != string(amqp.ErrCondResourceLimitExceeded) {
 				t.Errorf("got %v", d.Error)
@@ -400,17 +400,17 @@ func TestG07FramesOfAllConnectionsAreBounded(t *testing.T) {
 		tk.say(0, &amqp.Detach{Closed: true})
 		next[*amqp.Detach](tk)
 		tk.say(0, a)
-		if answer := next[*amqp.Attach](tk); answer.Source == nil {
-			t.Errorf("got %s", show(answer))
+		if response := next[*amqp.Attach](tk); response.Source == nil {
+			t.Errorf("got %s", show(response))
 		}
 	})
 	// A link between nodes is not refused for what others keep.
-	b.keep(8 << 20)
-	defer b.keep(-8 << 20)
+	b.chargeAttach(8 << 20)
+	defer b.chargeAttach(-8 << 20)
 	converse(t, Config{Budget: b, Internal: true}, false, h, func(tk *talk) {
 		tk.helloSession()
-		if answer := tk.attachAs(amqp.RoleReceiver, 0, "l"); answer.Source == nil {
-			t.Errorf("got %s", show(answer))
+		if response := tk.attachAs(amqp.RoleReceiver, 0, "l"); response.Source == nil {
+			t.Errorf("got %s", show(response))
 		}
 	})
 }
@@ -455,8 +455,8 @@ func TestSenderMustSayItsDeliveryCount(t *testing.T) {
 		a := attach(amqp.RoleSender, 0, "l")
 		a.InitialDeliveryCount = amqp.Optional[uint32]{}
 		tk.say(0, a)
-		if answer := next[*amqp.Attach](tk); answer.Target != nil {
-			t.Errorf("got %s", show(answer))
+		if response := next[*amqp.Attach](tk); response.Target != nil {
+			t.Errorf("got %s", show(response))
 		}
 		if d := next[*amqp.Detach](tk); condition(d.Error) != string(amqp.ErrCondInvalidField) || !d.Closed {
 			t.Errorf("got %s", show(d))

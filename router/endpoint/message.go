@@ -6,24 +6,24 @@ import (
 	"sync/atomic"
 )
 
-// Message is the payload of a delivery, shared by everybody who needs its bytes, and counted in the Budget of the connection that it came
-// from until the last of them releases it. Its bytes must not be changed. All methods may be called from any goroutine.
+// A Message is an immutable, reference-counted payload. A received Message is charged to its connection's [Budget]
+// until the last reference is released. Its methods are safe for concurrent use.
 type Message struct {
 	refs   atomic.Int32
 	data   []byte
-	own    []byte // memory of the pool, all of it; nil if data lies elsewhere
-	chunk  *chunk // what data is a slice of; nil if none
+	buf    []byte // the whole buffer behind data, if the Message owns one
+	chunk  *chunk // the read buffer behind data, or nil
 	budget *Budget
 	charge int64
-	owner  Releaser // of bytes that were lent
+	owner  Releaser // set by NewBorrowedMessage
 }
 
-// Releaser is told when the last reference to bytes that it has lent is given back. Release is called once, on any goroutine, perhaps with
-// a connection's lock held: it must neither block nor touch a connection.
+// A Releaser owns the bytes of a borrowed [Message]. Release is called once, after the last reference is released. It
+// may run on any goroutine and with a connection's lock held, so it must not block or call into any connection.
 type Releaser interface{ Release() }
 
-// NewMessage makes a Message of bytes that were born in this node. It takes over payload, counts it in budget (nil: nowhere),
-// and returns it with one reference, which is the caller's.
+// NewMessage returns a Message with one reference, which the caller must release. It takes ownership of payload and
+// charges its capacity to budget, which may be nil.
 func NewMessage(payload []byte, budget *Budget) *Message {
 	m := &Message{data: payload, budget: budget, charge: int64(cap(payload))}
 	m.refs.Store(1)
@@ -31,15 +31,15 @@ func NewMessage(payload []byte, budget *Budget) *Message {
 	return m
 }
 
-// NewBorrowedMessage makes a Message of bytes that stay their owner's: they are counted in no Budget, and the owner is told when the engine and
-// all others are done with them.
+// NewBorrowedMessage returns a Message with one reference, which the caller must release. payload remains the property
+// of owner, is not charged to any Budget, and must not change until owner.Release is called.
 func NewBorrowedMessage(payload []byte, owner Releaser) *Message {
 	m := &Message{data: payload, owner: owner}
 	m.refs.Store(1)
 	return m
 }
 
-// Bytes is the payload: valid while the caller has a reference.
+// Bytes returns the payload. It must not be modified, and is valid only while the caller holds a reference.
 func (m *Message) Bytes() []byte { return m.data }
 
 // Retain adds a reference and returns m.
@@ -48,7 +48,7 @@ func (m *Message) Retain() *Message {
 	return m
 }
 
-// Release gives one reference back. After the last the memory is used for something else.
+// Release drops one reference. After the last one the memory may be reused. Release panics if no reference is left.
 func (m *Message) Release() { m.releaseN(1) }
 
 func (m *Message) releaseN(n int32) {
@@ -61,7 +61,7 @@ func (m *Message) releaseN(n int32) {
 	}
 	m.budget.Release(m.charge)
 	if m.chunk != nil {
-		m.chunk.letGo(m.budget)
+		m.chunk.releaseForMessage(m.budget)
 		m.chunk = nil
 	}
 	m.data, m.budget, m.charge = nil, nil, 0
@@ -69,15 +69,15 @@ func (m *Message) releaseN(n int32) {
 		m.owner.Release()
 		m.owner = nil
 	}
-	if class, ok := poolClass(cap(m.own)); ok && m.own != nil && cap(m.own) == 1<<class {
+	if class, ok := poolClass(cap(m.buf)); ok && m.buf != nil && cap(m.buf) == 1<<class {
 		messagePools[class-minClass].Put(m)
 		return
 	}
-	m.own = nil // lists that are used again may still point to m
+	m.buf = nil // reused slices may still point to m; let the buffer be collected
 }
 
-// The pools keep messages together with memory of a power of two, so that a small message costs one look into a pool. Larger than
-// maxClass is left to the garbage collector.
+// Messages are pooled together with a power-of-two buffer, so a small message costs one pool access. Buffers above
+// maxClass are left to the garbage collector.
 const (
 	minClass = 8  // 256 B
 	maxClass = 20 // 1 MiB
@@ -85,7 +85,8 @@ const (
 
 var messagePools [maxClass - minClass + 1]sync.Pool
 
-// poolClass is the power of two that size fits in.
+// poolClass returns the exponent of the smallest pool buffer that holds size bytes. ok is false if size is too large to
+// pool.
 func poolClass(size int) (class int, ok bool) {
 	class = minClass
 	if size > 1<<minClass {
@@ -94,49 +95,50 @@ func poolClass(size int) (class int, ok bool) {
 	return class, class <= maxClass
 }
 
-// allocMessage returns a message of length 0 with room for size bytes, one reference, and its memory counted.
+// allocMessage returns an empty message with capacity for size bytes and one reference. Its buffer is charged to
+// budget.
 func allocMessage(size int, budget *Budget) *Message {
 	var m *Message
 	if class, ok := poolClass(size); ok {
 		if m, _ = messagePools[class-minClass].Get().(*Message); m == nil {
-			m = &Message{own: make([]byte, 1<<class)}
+			m = &Message{buf: make([]byte, 1<<class)}
 		}
 	} else {
-		m = &Message{own: make([]byte, size)}
+		m = &Message{buf: make([]byte, size)}
 	}
-	m.data = m.own[:0]
-	m.budget, m.charge = budget, int64(cap(m.own))
+	m.data = m.buf[:0]
+	m.budget, m.charge = budget, int64(cap(m.buf))
 	m.refs.Store(1)
 	budget.Charge(m.charge)
 	return m
 }
 
-// copyMessage returns a message with a copy of payload.
+// copyMessage returns a message that holds a copy of payload.
 func copyMessage(payload []byte, budget *Budget) *Message {
 	m := allocMessage(len(payload), budget)
 	m.data = append(m.data, payload...)
 	return m
 }
 
-// sliceMessage returns a message whose bytes stay in the chunk that they were read into.
+// sliceMessage returns a message that aliases payload, which must be a slice of ch.
 func sliceMessage(payload []byte, ch *chunk, budget *Budget) *Message {
-	ch.keep(budget)
+	ch.retainForMessage(budget)
 	m := &Message{data: payload, chunk: ch, budget: budget}
 	m.refs.Store(1)
 	return m
 }
 
-// extend appends to a message that nobody else knows yet, and returns it or its larger successor. The memory at most doubles, and
-// not beyond most: bytes that have come in pay for it, never a length that the peer claims.
-func (m *Message) extend(payload []byte, most uint64) *Message {
+// extend appends payload to an unshared message and returns it or a larger replacement. The buffer grows by doubling,
+// and an unpooled one not beyond maxSize. Growth depends on bytes received, never on a length that the peer claims.
+func (m *Message) extend(payload []byte, maxSize uint64) *Message {
 	need := len(m.data) + len(payload)
-	if need <= cap(m.own) {
+	if need <= cap(m.buf) {
 		m.data = append(m.data, payload...)
 		return m
 	}
-	size := max(2*cap(m.own), need)
-	if _, pooled := poolClass(size); !pooled && uint64(size) > most {
-		size = max(int(most), need)
+	size := max(2*cap(m.buf), need)
+	if _, pooled := poolClass(size); !pooled && uint64(size) > maxSize {
+		size = max(int(maxSize), need)
 	}
 	big := allocMessage(size, m.budget)
 	big.data = append(append(big.data, m.data...), payload...)
@@ -144,19 +146,19 @@ func (m *Message) extend(payload []byte, most uint64) *Message {
 	return big
 }
 
-// chunk is memory that a reader reads into. Messages that fill a good part of it are not copied out but hold on to it;
-// the reader then goes on in another.
+// A chunk is a reference-counted read buffer. A message that fills a large part of it references the chunk instead of
+// being copied, and the reader moves on to a new chunk.
 type chunk struct {
 	refs     atomic.Int32
-	messages atomic.Int32 // of the references
+	messages atomic.Int32 // references held by messages
 	b        []byte
 }
 
 const (
 	smallChunk = 4 << 10
 	largeChunk = 64 << 10
-	// sliceFrom is the payload size from which a message stays in its chunk, if the chunk is no larger than largeChunk.
-	sliceFrom = largeChunk / 4
+	// minSliceSize is the smallest payload that may reference its chunk.
+	minSliceSize = largeChunk / 4
 )
 
 var smallChunks, largeChunks sync.Pool
@@ -179,21 +181,22 @@ func newChunk(size int) *chunk {
 	return ch
 }
 
-// suits tells whether a message stays in the chunk: it never holds more than four times its size.
-func (ch *chunk) suits(payload []byte) bool {
-	return len(payload) >= sliceFrom && len(payload) >= len(ch.b)/4
+// canSlice reports whether payload should reference ch instead of being copied. A message never pins more than four
+// times its size.
+func (ch *chunk) canSlice(payload []byte) bool {
+	return len(payload) >= minSliceSize && len(payload) >= len(ch.b)/4
 }
 
-// keep adds the reference of a message. While there is one the chunk counts, all of it and once: so much memory can't be used otherwise.
-func (ch *chunk) keep(budget *Budget) {
+// retainForMessage adds a message's reference. The whole chunk is charged once while any message references it.
+func (ch *chunk) retainForMessage(budget *Budget) {
 	ch.refs.Add(1)
 	if ch.messages.Add(1) == 1 {
 		budget.Charge(int64(len(ch.b)))
 	}
 }
 
-// letGo gives the reference of a message back.
-func (ch *chunk) letGo(budget *Budget) {
+// releaseForMessage undoes retainForMessage.
+func (ch *chunk) releaseForMessage(budget *Budget) {
 	if ch.messages.Add(-1) == 0 {
 		budget.Release(int64(len(ch.b)))
 	}
@@ -212,5 +215,6 @@ func (ch *chunk) release() {
 	}
 }
 
-// shared tells whether messages hold on to the chunk. Only the reader, who has a reference, may ask: false stays false.
+// shared reports whether messages reference the chunk. Only the reader may call it; since only the reader adds
+// references, a false result stays valid.
 func (ch *chunk) shared() bool { return ch.refs.Load() > 1 }

@@ -6,52 +6,51 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Receiver is a link that brings deliveries from the peer to us.
+// A Receiver is a [Link] on which the peer sends and this side receives.
 type Receiver struct {
 	link
 
-	count      uint32 // delivery-count (2.6.7)
-	limit      uint32 // the delivery-limit that we want the peer to have: count + credit
-	announced  uint32 // the one that our last flow gave it
-	top        uint32 // the highest that any flow gave it
-	withheld   uint32 // what is granted next is kept back until this is made up for
-	draining   bool
-	available  uint32
-	properties map[amqp.Symbol]any // go out with the next flow
-	above      uint64              // the size from which a message is shown as a Stream; 0: never
-	horizon    uint64              // of session.transfers: up to here they may have been sent before the peer read our detach
+	count           uint32 // delivery-count (2.6.7)
+	limit           uint32 // desired delivery-limit: count plus credit
+	announced       uint32 // delivery-limit in the last flow sent
+	maxAnnounced    uint32 // highest delivery-limit ever sent
+	withheld        uint32 // credit to deduct from future grants
+	draining        bool
+	available       uint32
+	properties      map[amqp.Symbol]any // sent with the next flow
+	streamThreshold uint64              // see Config.StreamThreshold
+	errantAfter     uint64              // highest Session.transfers that the peer can reach without having read the local detach
 
-	unsettled list[inDelivery, *inDelivery]
-	cur       partial
-	resumable map[string]struct{} // tags in our unsettled map that the peer has not resumed
-	remains   []UnsettledDelivery // when it is gone
-	over      bool                // nobody asks for those any more
+	unsettled  list[inDelivery, *inDelivery]
+	cur        partial
+	resumable  map[string]struct{} // tags in the local unsettled map that the peer has not resumed yet
+	saved      []UnsettledDelivery // saved for TakeUnsettled when the link ends
+	savedTaken bool                // TakeUnsettled was called or can no longer be
 
-	partialSize atomic.Int64 // of cur, for the Budget
+	partialSize atomic.Int64 // memory used by cur; read by Budget.pickEviction
 }
 
-// partial is a delivery that is coming in.
+// partial is the delivery that a Receiver is currently receiving.
 type partial struct {
-	open     bool
-	swallow  bool // nobody wants it
-	refused  bool // there is no memory for it
-	counted  bool // the sender has counted it already
-	settled  bool
-	disposed bool // by a disposition, not by a transfer
-	batch    bool
-	listed   bool // with the Budget
-	resumed  bool // it is in our unsettled map: no payload is wanted
-	id       uint32
-	format   uint32
-	in       *inDelivery // nil if it came settled
-	message  *Message
-	stream   *Stream // in place of message, once the handler is shown it
-	state    amqp.DeliveryState
-	tag      [amqp.MaxTagSize]byte
-	tagLen   int
+	open       bool
+	discard    bool // discard the remaining frames
+	refused    bool // refused for lack of memory
+	counted    bool // a flow from the sender has already counted it
+	settled    bool
+	disposed   bool // settled by a disposition rather than a transfer
+	registered bool // registered with Budget.addPartial
+	resumed    bool // in the local unsettled map, so its payload is discarded
+	id         uint32
+	format     uint32
+	in         *inDelivery // nil if settled
+	message    *Message
+	stream     *Stream // replaces message once streaming starts
+	state      amqp.DeliveryState
+	tag        [amqp.MaxTagSize]byte
+	tagLen     int
 }
 
-// size is what has come in of it.
+// size returns the number of payload bytes received.
 func (p *partial) size() uint64 {
 	switch {
 	case p.stream != nil:
@@ -62,65 +61,67 @@ func (p *partial) size() uint64 {
 	return 0
 }
 
-// charge is the memory that it takes.
+// charge returns the memory that the payload uses, in bytes.
 func (p *partial) charge() int64 {
 	if p.stream != nil {
-		return p.stream.heldBytes()
+		return p.stream.bufferedBytes()
 	}
 	return p.message.charge
 }
 
-// inDelivery is what the engine knows of an incoming delivery that is not settled.
+// inDelivery is an unsettled incoming delivery. Records are reused; gen invalidates old DeliveryRefs.
 type inDelivery struct {
-	links[inDelivery]
-	conn     *Conn
-	receiver *Receiver
-	gen      uint32
-	id       uint32
-	second   bool // the sender settles last
-	answered bool // ... our outcome is told, the sender's settlement is to come
-	refused  bool // the handler does not know it
-	resumed  bool // it had come on an earlier link
-	tagLen   uint8
-	outcome  amqp.DeliveryState // if answered
-	tag      [amqp.MaxTagSize]byte
+	listNode[inDelivery]
+	conn       *Conn
+	receiver   *Receiver
+	gen        uint32
+	id         uint32
+	second     bool // rcv-settle-mode second applies
+	hasOutcome bool // the outcome is sent, and the sender has yet to settle
+	refused    bool // refused by the engine, and unknown to the Handler
+	resumed    bool // first received on an earlier link
+	tagLen     uint8
+	outcome    amqp.DeliveryState // valid if hasOutcome
+	tag        [amqp.MaxTagSize]byte
 }
 
-// Accept answers the peer's attach: the link is there (see Link.Answer), with credit for so many deliveries. False: there was nothing to
-// answer any more. If answer.MaxMessageSize is 0, Config.MaxMessageSize is put there.
-func (r *Receiver) Accept(answer amqp.Attach, credit uint32) bool {
+// Accept completes the peer's attach with response, usually derived from AttachResponse, and grants the initial credit.
+// A zero response.MaxMessageSize is replaced by Config.MaxMessageSize. Accept returns false if the link is not pending
+// or is ending.
+func (r *Receiver) Accept(response amqp.Attach, credit uint32) bool {
 	c := r.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !r.acceptLocked(answer) {
+	if !r.acceptLocked(response) {
 		return false
 	}
-	r.limit += r.keepBackLocked(credit)
-	r.top = r.limit // pipelined transfers may use the initial credit before our flow is written
-	r.offerLocked(true)
-	if r.properties != nil && !r.flowOwed { // set before, and there may be no credit to tell
-		r.flowOwed = true
-		r.dirtyLocked()
+	r.limit += r.deductWithheldLocked(credit)
+	r.maxAnnounced = r.limit // pipelined transfers may use the initial credit before the flow is written
+	r.announceCreditLocked(true)
+	if r.properties != nil && !r.needFlow { // properties set while pending need a flow even if there is no credit
+		r.needFlow = true
+		r.markDirtyLocked()
 	}
 	return true
 }
 
-// Grant allows the peer n more deliveries. It is told when that is worth a frame: when it can have twice of what it has.
+// Grant adds n to the link credit (2.6.7). To save frames, a flow is sent only once it would at least double the credit
+// that the peer knows of.
 func (r *Receiver) Grant(n uint32, b *Batch) {
 	c := r.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if before(r.limit, r.count) {
+	if serialLess(r.limit, r.count) {
 		r.limit = r.count
 	}
-	r.limit += r.keepBackLocked(n)
-	r.offerLocked(false)
-	c.owedLocked(b)
+	r.limit += r.deductWithheldLocked(n)
+	r.announceCreditLocked(false)
+	c.signalWriterLocked(b)
 }
 
-// Withhold keeps back so much of what is granted from now on; granting it gives it back. So the peer's credit shrinks as it is used. What it has
-// is not taken away: it may be using it at this moment, and there are peers that can't take less than they have used (go-amqp takes it for
-// more than four billion).
+// Withhold deducts n from future grants, so that the peer's credit shrinks as it is used. It never revokes announced
+// credit: the peer may be using it, and some peers (go-amqp) underflow to about four billion when credit drops below
+// what they have used.
 func (r *Receiver) Withhold(n uint32) {
 	c := r.Conn()
 	c.mu.Lock()
@@ -128,40 +129,40 @@ func (r *Receiver) Withhold(n uint32) {
 	r.withheld += n
 }
 
-// keepBackLocked returns what is left of a grant.
-func (r *Receiver) keepBackLocked(n uint32) uint32 {
-	kept := min(n, r.withheld)
-	r.withheld -= kept
-	return n - kept
+// deductWithheldLocked returns the part of a grant of n that remains after withheld credit is deducted.
+func (r *Receiver) deductWithheldLocked(n uint32) uint32 {
+	deducted := min(n, r.withheld)
+	r.withheld -= deducted
+	return n - deducted
 }
 
-// SetFlowProperties sends the peer a flow with properties (2.7.4). Several calls before it is written collapse into the last. The map must
-// not be changed afterwards.
+// SetFlowProperties sends the peer a flow with the given properties (2.7.4). If it is called again before the flow is
+// written, only the last properties are sent. The caller must not modify the map afterwards.
 func (r *Receiver) SetFlowProperties(properties map[amqp.Symbol]any, b *Batch) {
 	c := r.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	r.properties = properties
 	if r.pending || !r.usableLocked() {
-		return // Accept sends them
+		return // Accept sends them if the link is pending
 	}
-	r.flowOwed = true
-	r.dirtyLocked()
-	c.owedLocked(b)
+	r.needFlow = true
+	r.markDirtyLocked()
+	c.signalWriterLocked(b)
 }
 
-// SetCredit allows the peer n deliveries from now on, in place of what it was allowed before. Deliveries that are under way may still come
-// in excess of a smaller n.
+// SetCredit sets the link credit to n and announces it. After a reduction, deliveries that were already in flight are
+// still accepted.
 func (r *Receiver) SetCredit(n uint32, b *Batch) {
 	c := r.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	r.limit = r.count + n
-	r.offerLocked(true)
-	c.owedLocked(b)
+	r.announceCreditLocked(true)
+	c.signalWriterLocked(b)
 }
 
-// Credit is the number of deliveries that the peer may still begin. Zero when the link is gone.
+// Credit returns the number of deliveries that the peer may still start, or 0 if the link has ended.
 func (r *Receiver) Credit() uint32 {
 	c := r.Conn()
 	c.mu.Lock()
@@ -169,25 +170,26 @@ func (r *Receiver) Credit() uint32 {
 	if !r.usableLocked() {
 		return 0
 	}
-	return ahead(r.count, r.limit)
+	return serialDistance(r.count, r.limit)
 }
 
-// Drain asks the peer to use its credit at once or to give it back; Handler.Drained tells when. False: it has none, or the link is gone.
+// Drain asks the peer to use or return its credit (2.6.7); Handler.Drained reports completion. Drain returns false if
+// the link has no credit or has ended.
 func (r *Receiver) Drain(b *Batch) bool {
 	c := r.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !r.usableLocked() || ahead(r.count, r.limit) == 0 {
+	if !r.usableLocked() || serialDistance(r.count, r.limit) == 0 {
 		return false
 	}
 	r.draining = true
-	r.flowOwed = true
-	r.dirtyLocked()
-	c.owedLocked(b)
+	r.needFlow = true
+	r.markDirtyLocked()
+	c.signalWriterLocked(b)
 	return true
 }
 
-// Available is what the sender last said it has waiting.
+// Available returns the number of waiting messages that the sender last reported.
 func (r *Receiver) Available() uint32 {
 	c := r.Conn()
 	c.mu.Lock()
@@ -195,9 +197,14 @@ func (r *Receiver) Available() uint32 {
 	return r.available
 }
 
-// Settle answers a delivery. With an outcome it settles it too, in mode ReceiverFirst; in mode ReceiverSecond the sender settles and
-// Handler.SenderState tells. nil settles without saying how. A state that is no outcome only informs. False: the
-// delivery is not there any more, or was answered.
+// Settle sends a disposition for a delivery (2.6.12). The effect depends on state:
+//
+//   - An outcome settles the delivery. In rcv-settle-mode second the sender settles instead, which Handler.SenderState
+//     reports.
+//   - Nil settles the delivery without an outcome.
+//   - Any other state is sent as an update and leaves the delivery unsettled.
+//
+// Settle returns false if ref is stale, the delivery already has an outcome, or the link has ended.
 func (r *Receiver) Settle(ref DeliveryRef, state amqp.DeliveryState, b *Batch) bool {
 	c := r.Conn()
 	d := ref.d
@@ -207,105 +214,106 @@ func (r *Receiver) Settle(ref DeliveryRef, state amqp.DeliveryState, b *Batch) b
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := r.session
-	if d.gen != ref.gen || d.receiver != r || d.answered || r.detachSent || s.overLocked() || c.closeSent {
-		r.lateLocked(ref, state)
+	if d.gen != ref.gen || d.receiver != r || d.hasOutcome || r.detachSent || s.endingLocked() || c.closeSent {
+		r.saveLateOutcomeLocked(ref, state)
 		return false
 	}
 	switch {
 	case state != nil && !amqp.IsOutcome(state):
-		s.settles.add(d.id, false, state)
+		s.inDispositions.add(d.id, false, state)
 	case state != nil && d.second:
-		d.answered, d.outcome = true, CompactState(state)
-		s.settles.add(d.id, false, state)
+		d.hasOutcome, d.outcome = true, CompactState(state)
+		s.inDispositions.add(d.id, false, state)
 	default:
-		s.settles.add(d.id, true, state)
-		if r.cur.in == d { // a Stream that is not all in
+		s.inDispositions.add(d.id, true, state)
+		if r.cur.in == d { // an incomplete Stream
 			r.cur.in = nil
 		}
-		r.forgetLocked(d)
+		r.untrackLocked(d)
 	}
-	s.dirtyLocked()
-	c.owedLocked(b)
+	s.markDirtyLocked()
+	c.signalWriterLocked(b)
 	return true
 }
 
-// attachedLocked takes the sender's delivery-count for ours.
-func (r *Receiver) attachedLocked(count uint32) {
-	credit := r.limit // granted before there was a count
-	r.count, r.announced, r.top = count, count, count
+// initCountLocked adopts the sender's initial delivery-count.
+func (r *Receiver) initCountLocked(count uint32) {
+	credit := r.limit // granted before the count was known
+	r.count, r.announced, r.maxAnnounced = count, count, count
 	r.limit = count + credit
-	r.offerLocked(true)
+	r.announceCreditLocked(true)
 }
 
-// offerLocked makes us owe a flow if there is credit to announce that is worth it.
-func (r *Receiver) offerLocked(now bool) {
+// announceCreditLocked schedules a flow if the credit has shrunk or grown twofold since the last one. If force is
+// set, any change suffices.
+func (r *Receiver) announceCreditLocked(force bool) {
 	if r.remote == nil || r.pending || r.limit == r.announced {
 		return
 	}
-	if now || before(r.limit, r.announced) || r.limit-r.announced >= ahead(r.count, r.announced) {
-		r.flowOwed = true
-		r.dirtyLocked()
+	if force || serialLess(r.limit, r.announced) || r.limit-r.announced >= serialDistance(r.count, r.announced) {
+		r.needFlow = true
+		r.markDirtyLocked()
 	}
 }
 
-// receiveFlowLocked takes in the sender's flow.
+// receiveFlowLocked processes the link state in the sender's flow.
 func (r *Receiver) receiveFlowLocked(f *amqp.Flow) {
-	tell := f.Properties != nil || f.Available.Set && f.Available.Value != r.available
+	notify := f.Properties != nil || f.Available.Set && f.Available.Value != r.available
 	r.available = f.Available.Or(r.available)
-	if f.DeliveryCount.Set && before(r.count, f.DeliveryCount.Value) {
-		// Some senders count a delivery when they begin it.
+	if f.DeliveryCount.Set && serialLess(r.count, f.DeliveryCount.Value) {
+		// Some senders count a delivery when they start it.
 		r.cur.counted = r.cur.counted || r.cur.open
 		r.count = f.DeliveryCount.Value
-		if before(r.limit, r.count) {
+		if serialLess(r.limit, r.count) {
 			r.limit, r.announced = r.count, r.count
 		}
-		r.offerLocked(false)
+		r.announceCreditLocked(false)
 	}
 	c := r.session.conn
-	if tell {
-		c.events = append(c.events, event{kind: evFlowed, link: &r.link, rare: &rareEvent{properties: f.Properties}})
+	if notify {
+		c.events = append(c.events, event{kind: evSenderFlow, link: &r.link, extra: &eventExtra{properties: f.Properties}})
 	}
-	r.drainedLocked()
+	r.checkDrainedLocked()
 }
 
-// drainedLocked notices the end of a drain.
-func (r *Receiver) drainedLocked() {
-	if r.draining && ahead(r.count, r.limit) == 0 {
+// checkDrainedLocked queues the Drained event once a drain has consumed all credit.
+func (r *Receiver) checkDrainedLocked() {
+	if r.draining && serialDistance(r.count, r.limit) == 0 {
 		r.draining = false
 		c := r.session.conn
 		c.events = append(c.events, event{kind: evDrained, link: &r.link})
 	}
 }
 
-// senderStateLocked takes in a disposition of the sender's.
+// senderStateLocked applies the sender's disposition to d.
 func (r *Receiver) senderStateLocked(d *inDelivery, state amqp.DeliveryState, settled bool) {
 	c := r.session.conn
 	if r.cur.in == d && r.cur.stream == nil {
-		// Not all of it is in, so the handler does not know it yet.
+		// The delivery is incomplete, so the Handler has not seen it yet.
 		if state != nil {
-			r.cur.state = keptState(state)
+			r.cur.state = boundedState(state)
 		}
 		if settled {
 			r.cur.settled, r.cur.disposed, r.cur.in = true, true, nil
-			r.forgetLocked(d)
+			r.untrackLocked(d)
 		}
 		return
 	}
 	if !d.refused {
-		c.events = append(c.events, event{kind: evSenderState, link: &r.link, in: d, gen: d.gen, state: state, flag: settled})
+		c.events = append(c.events, event{kind: evSenderState, link: &r.link, in: d, gen: d.gen, state: state, final: settled})
 	}
 	if settled {
 		if r.cur.in == d {
 			r.cur.settled, r.cur.disposed, r.cur.in = true, true, nil
 		}
-		r.forgetLocked(d)
+		r.untrackLocked(d)
 	}
 }
 
-// rememberLocked makes an entry for an unsettled delivery.
-func (r *Receiver) rememberLocked(id uint32, tag []byte) *inDelivery {
+// trackLocked creates the record of an unsettled delivery.
+func (r *Receiver) trackLocked(id uint32, tag []byte) *inDelivery {
 	c := r.session.conn
-	c.countRecordLocked(1)
+	c.chargeRecordsLocked(1)
 	d := c.freeIn.get()
 	if d == nil {
 		d = &inDelivery{conn: c, gen: 1}
@@ -317,24 +325,24 @@ func (r *Receiver) rememberLocked(id uint32, tag []byte) *inDelivery {
 	return d
 }
 
-// forgetLocked is the end of an unsettled delivery: references to it are void from here on.
-func (r *Receiver) forgetLocked(d *inDelivery) {
+// untrackLocked recycles the record of a delivery, which makes references to it stale.
+func (r *Receiver) untrackLocked(d *inDelivery) {
 	c := r.session.conn
-	c.countRecordLocked(-1)
+	c.chargeRecordsLocked(-1)
 	r.session.inUnsettled.remove(d.id)
 	r.unsettled.remove(d)
 	d.gen++
-	d.receiver, d.second, d.answered, d.refused, d.resumed, d.outcome = nil, false, false, false, false, nil
-	c.freeIn.put(d, freeMost)
+	d.receiver, d.second, d.hasOutcome, d.refused, d.resumed, d.outcome = nil, false, false, false, false, nil
+	c.freeIn.put(d, maxFreeRecords)
 }
 
-// freeMost bounds the delivery records that a connection keeps for use again.
-const freeMost = 4096
+// maxFreeRecords limits the delivery records of each direction that a connection caches.
+const maxFreeRecords = 4096
 
-// loseDeliveriesLocked forgets all unsettled deliveries of the link, but for what Remains tells.
+// loseDeliveriesLocked discards all unsettled deliveries, after saving them for TakeUnsettled.
 func (r *Receiver) loseDeliveriesLocked() {
-	r.keepOpenLocked()
+	r.saveUnsettledLocked()
 	for r.unsettled.first != nil {
-		r.forgetLocked(r.unsettled.first)
+		r.untrackLocked(r.unsettled.first)
 	}
 }

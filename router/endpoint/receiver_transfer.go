@@ -6,71 +6,72 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// receiveTransferLocked takes in a transfer. It returns false, and has done nothing, if the transfer has to wait for memory
-// or for the handler to answer the attach of its link.
+// receiveTransferLocked processes a transfer. It returns false, without consuming the frame, if the reader must first
+// wait for memory, for a Stream's readers, or for the Handler's response to the link's attach.
 func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 	c := s.conn
 	var l *link
 	if int64(t.Handle) < int64(len(s.byRemote)) {
 		l = s.byRemote[t.Handle]
 	}
-	wanted := l != nil && l.rcv != nil && !l.detachOwed && !l.detachSent
+	wanted := l != nil && l.rcv != nil && !l.needDetach && !l.detachSent
 	if wanted && l.pending {
 		// A pipelining peer (2.4.2) did not wait for our attach. The handler must first decide on the link and its credit.
-		c.rd.unanswered = l
+		c.rd.pendingLink = l
 		return false
 	}
-	short := wanted && !c.cfg.Internal && c.cfg.Budget.Exhausted()
-	if short && !c.rd.refusing {
-		c.rd.behind = nil
+	noMemory := wanted && !c.cfg.Internal && c.cfg.Budget.Exhausted()
+	if noMemory && !c.rd.refusing {
+		c.rd.pausedSession = nil
 		return false
 	}
-	if s.waitsLocked() {
-		c.rd.behind = s
+	if s.mustPauseLocked() {
+		c.rd.pausedSession = s
 		return false
 	}
-	c.rd.refusing = short || c.rd.refusing && !wanted
-	if !s.takeFrameLocked(len(payload)) {
+	c.rd.refusing = noMemory || c.rd.refusing && !wanted
+	if !s.consumeWindowLocked(len(payload)) {
 		return true
 	}
 	switch {
 	case l == nil:
 		s.failLocked(amqp.Errorf(amqp.ErrCondUnattachedHandle, "handle %d is not attached", t.Handle))
 	case l.rcv == nil:
-		l.failLocked(amqp.Errorf(amqp.ErrCondNotAllowed, "transfer from the receiver of a link"))
+		l.failLocked(amqp.Errorf(amqp.ErrCondNotAllowed, "transfer sent by the receiving end of a link"))
 	default:
-		l.rcv.transferLocked(t, payload, short)
+		l.rcv.transferLocked(t, payload, noMemory)
 	}
 	return true
 }
 
-// transferLocked takes in a frame of a delivery. short tells that there is no memory for it.
-func (r *Receiver) transferLocked(t *amqp.Transfer, payload []byte, short bool) {
-	gone := r.detachOwed || r.detachSent
-	if r.failed && r.detachSent && r.session.transfers > r.horizon {
-		// 2.6.5. Whoever sent it had read a flow of ours that came behind the detach.
+// transferLocked processes one frame of a delivery. noMemory reports that the Budget is exhausted and the delivery
+// should be refused.
+func (r *Receiver) transferLocked(t *amqp.Transfer, payload []byte, noMemory bool) {
+	detached := r.needDetach || r.detachSent
+	if r.failed && r.detachSent && r.session.transfers > r.errantAfter {
+		// 2.6.5: to have window for this transfer, the peer must have read a flow that followed the detach.
 		r.session.failLocked(amqp.Errorf(amqp.ErrCondErrantLink, "transfer on link %.64q, which was detached with an error", r.name))
 		return
 	}
 	if !r.cur.open {
-		if !r.beginLocked(t, gone) {
+		if !r.beginLocked(t, detached) {
 			return
 		}
-	} else if !gone && r.cur.contradicts(t) {
-		r.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "transfer contradicts the first one of delivery %d", r.cur.id)) // 2.7.5
-		gone = true
+	} else if !detached && r.cur.contradicts(t) {
+		r.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "transfer contradicts the first transfer of delivery %d", r.cur.id)) // 2.7.5
+		detached = true
 	}
-	if gone {
-		r.cur.swallow = true
+	if detached {
+		r.cur.discard = true
 	}
-	if short && !r.cur.swallow && !r.cur.resumed && r.cur.stream == nil { // one that goes out already needs little
+	if noMemory && !r.cur.discard && !r.cur.resumed && r.cur.stream == nil { // a Stream buffers little, so it is never refused
 		r.cur.refused = true
 		r.dropPayloadLocked()
 	}
 	if t.Aborted {
-		// 2.7.5: what came is void, and the delivery settled.
-		if r.cur.resumed && !r.cur.swallow {
-			r.resumedLocked(true)
+		// 2.7.5: an aborted delivery is discarded and implicitly settled.
+		if r.cur.resumed && !r.cur.discard {
+			r.completeResumedLocked(true)
 			return
 		}
 		r.abortLocked()
@@ -78,10 +79,10 @@ func (r *Receiver) transferLocked(t *amqp.Transfer, payload []byte, short bool) 
 	}
 	switch {
 	case r.cur.refused:
-		r.settledByFrameLocked(t)
-	case r.cur.swallow:
+		r.applySettledFlagLocked(t)
+	case r.cur.discard:
 	case r.cur.resumed:
-		r.resumeLocked(t)
+		r.resumeTransferLocked(t)
 	default:
 		r.appendLocked(t, payload)
 	}
@@ -90,139 +91,143 @@ func (r *Receiver) transferLocked(t *amqp.Transfer, payload []byte, short bool) 
 	}
 }
 
-// beginLocked takes in what the first transfer of a delivery says. It returns false if that went wrong.
-func (r *Receiver) beginLocked(t *amqp.Transfer, gone bool) bool {
+// beginLocked validates the first transfer of a delivery and initializes r.cur. It returns false if it failed the link
+// or session.
+func (r *Receiver) beginLocked(t *amqp.Transfer, detached bool) bool {
 	s := r.session
 	switch {
-	case gone:
+	case detached:
 		r.cur.open = true
 		return true
-	case ahead(r.count, r.top) == 0:
-		// More than any flow of ours allowed. (What a reduced credit met under way is welcome, 2.6.7.)
+	case serialDistance(r.count, r.maxAnnounced) == 0:
+		// The delivery exceeds every limit ever announced. One that was in flight when credit was reduced is allowed
+		// (2.6.7).
 		r.failLocked(amqp.Errorf(amqp.ErrCondTransferLimitExceeded, "no credit for delivery on link %.64q", r.name))
 		return false
 	case !t.DeliveryID.Set || t.DeliveryTag == nil:
-		r.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "first transfer of a delivery needs delivery-id and delivery-tag"))
+		r.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "first transfer of a delivery requires delivery-id and delivery-tag"))
 		return false
 	case len(t.DeliveryTag) > amqp.MaxTagSize:
-		r.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "delivery-tag of %d bytes", len(t.DeliveryTag))) // 2.8.7
+		r.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "delivery-tag is %d bytes, maximum is 32", len(t.DeliveryTag))) // 2.8.7
 		return false
-	case t.RcvSettleMode.Set && t.RcvSettleMode.Value == amqp.ReceiverSecond && r.local.RcvSettleMode == amqp.ReceiverFirst && !t.Settled.Or(false):
-		r.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "rcv-settle-mode second on a link of mode first")) // 2.7.5
+	case t.RcvSettleMode.Set && t.RcvSettleMode.Value == amqp.ReceiverSecond &&
+		r.local.RcvSettleMode == amqp.ReceiverFirst && !t.Settled.Or(false):
+		r.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "transfer requests rcv-settle-mode second on a link with mode first")) // 2.7.5
 		return false
 	case r.local.IncompleteUnsettled && !t.Resume:
-		r.failLocked(amqp.Errorf(amqp.ErrCondNotAllowed, "a new delivery, though our unsettled map was incomplete")) // 2.7.3
+		r.failLocked(amqp.Errorf(amqp.ErrCondNotAllowed, "new delivery while the receiver's unsettled map is incomplete")) // 2.7.3
 		return false
 	}
 	id := t.DeliveryID.Value
-	if s.received && !before(s.lastID, id) {
-		// 2.6.12: from a session scoped sequence.
-		s.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "delivery-id %d after %d", id, s.lastID))
+	if s.received && !serialLess(s.lastID, id) {
+		// 2.6.12: delivery-ids increase within a session.
+		s.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "delivery-id %d does not follow %d", id, s.lastID))
 		return false
 	}
 	s.received, s.lastID = true, id
 
 	cur := &r.cur
-	cur.open, cur.id, cur.format, cur.state = true, id, t.MessageFormat.Or(0), keptState(t.State)
+	cur.open, cur.id, cur.format, cur.state = true, id, t.MessageFormat.Or(0), boundedState(t.State)
 	cur.tagLen = copy(cur.tag[:], t.DeliveryTag)
 	cur.settled = t.Settled.Or(false)
-	cur.resumed = t.Resume && r.resumesLocked(t.DeliveryTag)
-	cur.swallow = t.Resume && !cur.resumed // 2.7.5: what is not in our unsettled map is ignored
-	if !cur.settled && !cur.swallow {
-		cur.in = r.rememberLocked(id, t.DeliveryTag)
+	cur.resumed = t.Resume && r.takeResumableLocked(t.DeliveryTag)
+	cur.discard = t.Resume && !cur.resumed // 2.7.5: ignore a resumed delivery that is not in the local unsettled map
+	if !cur.settled && !cur.discard {
+		cur.in = r.trackLocked(id, t.DeliveryTag)
 		cur.in.resumed = cur.resumed
-		// 2.7.5: a transfer may ask for less than its link has.
+		// 2.7.5: a transfer may request mode first on a link with mode second.
 		cur.in.second = r.local.RcvSettleMode == amqp.ReceiverSecond && t.RcvSettleMode.Or(amqp.ReceiverSecond) == amqp.ReceiverSecond
 	}
 	return true
 }
 
-// stateMost bounds the state of a delivery that is not all in. It may stay so for ever, and its state be much larger here than in its frame.
-const stateMost = 4 << 10
+// maxStateFootprint limits the memory for the sender's state of a delivery. An incomplete delivery can live
+// indefinitely, and a decoded state can be much larger than its encoding.
+const maxStateFootprint = 4 << 10
 
-// keptState is a sender's state of its delivery, without one that is too large to be kept.
-func keptState(s amqp.DeliveryState) amqp.DeliveryState {
-	if s != nil && amqp.StateFootprint(s) > stateMost {
+// boundedState returns s, or nil if s exceeds maxStateFootprint.
+func boundedState(s amqp.DeliveryState) amqp.DeliveryState {
+	if s != nil && amqp.StateFootprint(s) > maxStateFootprint {
 		return nil
 	}
 	return s
 }
 
-// contradicts tells whether a later transfer of a delivery says something else than the first.
+// contradicts reports whether a continuation transfer disagrees with the first transfer of the delivery.
 func (p *partial) contradicts(t *amqp.Transfer) bool {
 	return t.DeliveryID.Set && t.DeliveryID.Value != p.id ||
 		t.MessageFormat.Set && t.MessageFormat.Value != p.format ||
 		t.DeliveryTag != nil && !bytes.Equal(t.DeliveryTag, p.tag[:p.tagLen])
 }
 
-// appendLocked takes in the payload of a frame.
+// appendLocked adds a frame's payload to the current delivery.
 func (r *Receiver) appendLocked(t *amqp.Transfer, payload []byte) {
 	cur := &r.cur
-	cur.batch = cur.batch || t.Batchable
 	if t.State != nil {
-		cur.state = keptState(t.State)
+		cur.state = boundedState(t.State)
 	}
-	r.settledByFrameLocked(t)
-	have := cur.size()
-	most := r.local.MaxMessageSize
-	if have+uint64(len(payload)) > most {
-		r.failLocked(amqp.Errorf(amqp.ErrCondMessageSizeExceeded, "message is larger than %d bytes", most))
-		cur.swallow = true
+	r.applySettledFlagLocked(t)
+	received := cur.size()
+	maxSize := r.local.MaxMessageSize
+	if received+uint64(len(payload)) > maxSize {
+		r.failLocked(amqp.Errorf(amqp.ErrCondMessageSizeExceeded, "message is larger than %d bytes", maxSize))
+		cur.discard = true
 		return
 	}
 	c := r.session.conn
 	switch {
 	case cur.stream != nil:
-		r.growLocked(payload)
-	case t.More && r.above > 0 && have+uint64(len(payload)) > r.above:
+		r.appendStreamLocked(payload)
+	case t.More && r.streamThreshold > 0 && received+uint64(len(payload)) > r.streamThreshold:
 		r.beginStreamLocked(payload)
 	case cur.message != nil:
-		cur.message = cur.message.extend(payload, most)
-	case !t.More && c.rd.chunk.suits(payload):
+		cur.message = cur.message.extend(payload, maxSize)
+	case !t.More && c.rd.chunk.canSlice(payload):
 		cur.message = sliceMessage(payload, c.rd.chunk, c.cfg.Budget)
 	default:
 		cur.message = copyMessage(payload, c.cfg.Budget)
 	}
 	if t.More {
 		r.partialSize.Store(cur.charge())
-		if !cur.listed && c.cfg.Budget != nil {
-			cur.listed = true
-			c.cfg.Budget.begun(r)
+		if !cur.registered && c.cfg.Budget != nil {
+			cur.registered = true
+			c.cfg.Budget.addPartial(r)
 		}
 	}
 }
 
-// settledByFrameLocked notes that settled on any frame of a delivery is settled (2.7.5).
-func (r *Receiver) settledByFrameLocked(t *amqp.Transfer) {
+// applySettledFlagLocked settles the current delivery if t is settled. The flag counts on any frame of a delivery
+// (2.7.5).
+func (r *Receiver) applySettledFlagLocked(t *amqp.Transfer) {
 	cur := &r.cur
 	if t.Settled.Or(false) && !cur.settled {
 		cur.settled = true
 		if cur.in != nil {
-			r.tellSettledLocked()
-			r.forgetLocked(cur.in)
+			r.notifyStreamSettledLocked()
+			r.untrackLocked(cur.in)
 			cur.in = nil
 		}
 	}
 }
 
-// completeLocked is the end of a delivery that came in whole.
+// completeLocked finishes the current delivery after its last frame, and queues the Handler event.
 func (r *Receiver) completeLocked(t *amqp.Transfer) {
 	cur := &r.cur
 	if cur.refused {
 		r.refuseLocked()
 	}
-	if cur.swallow {
+	if cur.discard {
 		r.abortLocked()
 		return
 	}
 	if cur.resumed {
-		r.resumedLocked(false)
+		r.completeResumedLocked(false)
 		return
 	}
 	switch mode := r.remote.SndSettleMode; {
 	case mode == amqp.SenderSettled && !cur.settled, mode == amqp.SenderUnsettled && cur.settled && !cur.disposed:
-		// 2.7.5 settled: the modes of the attach bind.
-		r.failLocked(amqp.Errorf(amqp.ErrCondNotAllowed, "delivery is not settled as the snd-settle-mode says"))
+		// 2.7.5: the settled flag must agree with the negotiated mode.
+		r.failLocked(amqp.Errorf(amqp.ErrCondNotAllowed, "settled flag of the delivery contradicts the link's snd-settle-mode"))
 		r.abortLocked()
 		return
 	}
@@ -231,23 +236,23 @@ func (r *Receiver) completeLocked(t *amqp.Transfer) {
 	r.deliveries++
 	if cur.stream != nil {
 		r.completeStreamLocked()
-		r.closePartialLocked()
+		r.resetPartialLocked()
 		return
 	}
-	tag := t.DeliveryTag // a slice of what was read, which stays until the handler is through
+	tag := t.DeliveryTag // aliases the read buffer, which is stable until the Handler returns
 	if tag == nil {
 		tag = bytes.Clone(cur.tag[:cur.tagLen])
 	}
-	e := event{kind: evDelivered, link: &r.link, message: cur.message, format: cur.format, flag: cur.settled, batch: cur.batch, state: cur.state, tag: tag}
+	e := event{kind: evDelivered, link: &r.link, message: cur.message, format: cur.format, final: cur.settled, state: cur.state, tag: tag}
 	if cur.in != nil {
 		e.in, e.gen, e.second = cur.in, cur.in.gen, cur.in.second
 	}
 	c.events = append(c.events, e)
 	cur.message, cur.in = nil, nil
-	r.closePartialLocked()
+	r.resetPartialLocked()
 }
 
-// refuseLocked answers a delivery that there was no memory for.
+// refuseLocked counts a delivery refused for lack of memory, and rejects it if it is unsettled.
 func (r *Receiver) refuseLocked() {
 	cur, s := &r.cur, r.session
 	s.conn.stats.Refused++
@@ -256,83 +261,84 @@ func (r *Receiver) refuseLocked() {
 		return
 	}
 	cur.in = nil
-	s.settles.add(d.id, !d.second, amqp.Rejected{Error: errNoMemory})
-	s.dirtyLocked()
+	s.inDispositions.add(d.id, !d.second, amqp.Rejected{Error: errNoMemory})
+	s.markDirtyLocked()
 	if d.second {
-		d.answered, d.refused = true, true
+		d.hasOutcome, d.refused = true, true
 	} else {
-		r.forgetLocked(d)
+		r.untrackLocked(d)
 	}
 }
 
-// errNoMemory says why in the words of every refusal (DURABLE section 2).
+// errNoMemory rejects a delivery while the Budget is exhausted. Its info map has the same keys as the router's other
+// rejections.
 var errNoMemory = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded, Description: "out of memory for messages; try again later",
 	Info: map[amqp.Symbol]any{"reason": "memory", "retry-after-ms": uint32(1000)}}
 
-// abortLocked is the end of a delivery that nobody gets. Unless it is a Stream the handler never hears of it and can't grant anew what it used
-// up, so that is done here: else a sender that aborts as many deliveries as it has credit could never send again (2.6.7).
+// abortLocked discards the current delivery. Unless it is a Stream, the Handler never sees it, so the engine restores
+// its credit. Otherwise a sender that aborts enough deliveries could never send again (2.6.7).
 func (r *Receiver) abortLocked() {
-	if !r.detachOwed && !r.detachSent && r.cur.stream == nil {
-		r.limit += r.keepBackLocked(1)
+	if !r.needDetach && !r.detachSent && r.cur.stream == nil {
+		r.limit += r.deductWithheldLocked(1)
 	}
 	r.dropPartialLocked()
-	r.closePartialLocked()
+	r.resetPartialLocked()
 }
 
-// closePartialLocked counts the delivery and makes room for the next.
-func (r *Receiver) closePartialLocked() {
+// resetPartialLocked advances the delivery-count and clears r.cur for the next delivery.
+func (r *Receiver) resetPartialLocked() {
 	cur := &r.cur
 	if !cur.counted {
 		r.count++
-		if before(r.limit, r.count) {
-			r.limit, r.announced = r.count, r.count // it came in excess of a credit that we had reduced
+		if serialLess(r.limit, r.count) {
+			r.limit, r.announced = r.count, r.count // the delivery was in flight when credit was reduced
 		}
-		r.dryLocked(r.count == r.limit)
+		r.noteNoCreditLocked(r.count == r.limit)
 	}
-	r.unlistLocked()
+	r.unregisterPartialLocked()
 	*cur = partial{}
-	if !r.detachOwed && !r.detachSent {
-		r.offerLocked(false)
-		r.drainedLocked()
+	if !r.needDetach && !r.detachSent {
+		r.announceCreditLocked(false)
+		r.checkDrainedLocked()
 	}
 }
 
-// dropPartialLocked gives up what has come in of a delivery. The rest of it will be swallowed.
+// dropPartialLocked releases the current delivery's payload and record. Its remaining frames are discarded.
 func (r *Receiver) dropPartialLocked() {
 	r.dropPayloadLocked()
 	r.cur.refused = false
 	if r.cur.in != nil {
-		r.forgetLocked(r.cur.in)
+		r.untrackLocked(r.cur.in)
 		r.cur.in = nil
 	}
 }
 
 func (r *Receiver) dropPayloadLocked() {
 	cur := &r.cur
-	cur.swallow = true
+	cur.discard = true
 	if cur.message != nil {
 		cur.message.Release()
 		cur.message = nil
 	}
 	r.abortStreamLocked()
-	r.unlistLocked()
+	r.unregisterPartialLocked()
 }
 
-func (r *Receiver) unlistLocked() {
-	if r.cur.listed {
-		r.cur.listed = false
-		r.session.conn.cfg.Budget.done(r)
+func (r *Receiver) unregisterPartialLocked() {
+	if r.cur.registered {
+		r.cur.registered = false
+		r.session.conn.cfg.Budget.removePartial(r)
 	}
 }
 
-// giveUpPartial detaches the link because the memory of its unfinished message is needed. Called by the reader of another
-// connection, without any lock.
-func (r *Receiver) giveUpPartial() {
+// evictPartial detaches the link to free the memory of its incomplete message. Any connection's reader may call it,
+// with no lock held.
+func (r *Receiver) evictPartial() {
 	c := r.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if r.cur.open && (r.cur.message != nil || r.cur.stream != nil) {
-		r.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no memory for the rest of a message"))
-		c.pokeLocked()
+		r.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "out of memory for the rest of the message"))
+		c.interruptReaderLocked()
 	}
 }

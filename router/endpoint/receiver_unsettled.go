@@ -2,59 +2,63 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// UnsettledDelivery is an incoming delivery that was in whole and not settled when its link was gone: a peer that attaches the link again names it in its
-// unsettled map (2.6.13). What was settled is forgotten at once, though the peer may not have read that: then it sends the message again.
+// An UnsettledDelivery is a completely received delivery that was unsettled when its link ended. The peer may list it
+// in its unsettled map when it reattaches (2.6.13). Settled deliveries are not remembered, so a peer that missed the
+// settlement sends the message again.
 type UnsettledDelivery struct {
 	Tag []byte
-	Ref DeliveryRef // void, but still what the handler knows it by
-	// State is its outcome, if there is one: in mode ReceiverSecond the sender has not settled it, or Settle came when the link was gone.
+	Ref DeliveryRef // stale, but equal to the Ref that the Handler received
+	// State is the delivery's outcome, if it has one: either the sender had not settled it in rcv-settle-mode second,
+	// or Settle was called after the link ended.
 	State amqp.DeliveryState
-	// Resumed: it had come on an earlier link, and Handler.Resumed tells, or will tell, of it.
+	// Resumed reports that the delivery was first received on an earlier link. Handler.Resumed has been or will be
+	// called for it.
 	Resumed bool
 }
 
-// TakeUnsettled takes from the receiver what it knows of its deliveries. It is to be called in Handler.Detached; or before that, behind Detach, for a link
-// whose place is another's from now on: then all that is not settled is lost to it, as if it were gone.
+// TakeUnsettled removes and returns the link's unsettled deliveries. Call it once, in Handler.Detached. When another
+// link replaces this one, it may be called earlier, after Detach; all references to the deliveries then become stale.
+// It is not for connections with Config.Internal set, which do not save deliveries.
 func (r *Receiver) TakeUnsettled() []UnsettledDelivery {
 	c := r.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !r.told {
+	if !r.notified {
 		r.loseDeliveriesLocked()
 	}
-	list := r.remains
-	r.remains, r.over = nil, true
+	list := r.saved
+	r.saved, r.savedTaken = nil, true
 	return list
 }
 
-// openLocked is a delivery as Remains tells of it.
-func (d *inDelivery) openLocked(state amqp.DeliveryState) UnsettledDelivery {
+// snapshotLocked returns d as an UnsettledDelivery with the given state.
+func (d *inDelivery) snapshotLocked(state amqp.DeliveryState) UnsettledDelivery {
 	return UnsettledDelivery{Tag: append([]byte(nil), d.tag[:d.tagLen]...), Ref: DeliveryRef{d, d.gen}, State: state, Resumed: d.resumed}
 }
 
-// keepOpenLocked notes what is in whole and not settled.
-func (r *Receiver) keepOpenLocked() {
-	if r.session.conn.cfg.Internal || r.over {
+// saveUnsettledLocked saves the complete, unsettled deliveries for TakeUnsettled.
+func (r *Receiver) saveUnsettledLocked() {
+	if r.session.conn.cfg.Internal || r.savedTaken {
 		return
 	}
 	for d := r.unsettled.first; d != nil; d = d.next {
 		if r.cur.in != d && !d.refused {
-			r.remains = append(r.remains, d.openLocked(d.outcome))
+			r.saved = append(r.saved, d.snapshotLocked(d.outcome))
 		}
 	}
 }
 
-// lateLocked notes an outcome that can't be told any more, for Remains.
-func (r *Receiver) lateLocked(ref DeliveryRef, state amqp.DeliveryState) {
-	if d := ref.d; d.gen == ref.gen && d.receiver == r && !d.answered {
-		if !r.over {
-			r.remains = append(r.remains, d.openLocked(state))
+// saveLateOutcomeLocked saves for TakeUnsettled an outcome that can no longer be sent.
+func (r *Receiver) saveLateOutcomeLocked(ref DeliveryRef, state amqp.DeliveryState) {
+	if d := ref.d; d.gen == ref.gen && d.receiver == r && !d.hasOutcome {
+		if !r.savedTaken {
+			r.saved = append(r.saved, d.snapshotLocked(state))
 		}
-		r.forgetLocked(d)
+		r.untrackLocked(d)
 		return
 	}
-	for i := range r.remains {
-		if o := &r.remains[i]; o.Ref == ref && o.State == nil {
+	for i := range r.saved {
+		if o := &r.saved[i]; o.Ref == ref && o.State == nil {
 			o.State = state
 			return
 		}

@@ -9,46 +9,46 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Mechanisms that are spoken here, the best first as an accepting side offers them.
+// Supported SASL mechanisms, in the order in which a server offers them.
 const (
-	mechExternal  amqp.Symbol = "EXTERNAL"      // RFC 4422, A
+	mechExternal  amqp.Symbol = "EXTERNAL"      // RFC 4422, appendix A
 	mechSCRAM512  amqp.Symbol = "SCRAM-SHA-512" // RFC 5802, RFC 7677
 	mechSCRAM256  amqp.Symbol = "SCRAM-SHA-256"
 	mechPlain     amqp.Symbol = "PLAIN" // RFC 4616
 	mechAnonymous amqp.Symbol = "ANONYMOUS"
 )
 
-// saslFrameMax is the largest SASL frame taken. 5.3.1 says 512, but tokens sent as passwords are longer than that.
-const saslFrameMax = 8 << 10
+// maxSASLFrameSize exceeds the 512 bytes of 5.3.1 because tokens sent as passwords are longer.
+const maxSASLFrameSize = 8 << 10
 
-// saslServer is the accepting side's part of the dialog (5.3.2), behind the SASL header of the peer.
+// saslServer runs the server side of the SASL exchange (5.3.2), after the peer's SASL header.
 func (c *Conn) saslServer() error {
 	mechanisms := c.mechanisms()
 	b := amqp.HeaderSASL.Append(nil)
 	b = amqp.AppendSASLFrame(b, &amqp.SASLMechanisms{Mechanisms: mechanisms})
-	if err := c.say(b); err != nil {
+	if err := c.writeHandshake(b); err != nil {
 		return err
 	}
-	body, err := c.rd.saslFrame()
+	body, err := c.rd.readSASLFrame()
 	if err != nil {
 		return err
 	}
 	init, ok := body.(*amqp.SASLInit)
 	if !ok {
-		return fmt.Errorf("%w: SASL dialog begins with %T", ErrHandshake, body)
+		return fmt.Errorf("%w: SASL exchange starts with unexpected frame %T", ErrHandshake, body)
 	}
 	outcome := amqp.SASLOutcome{Code: amqp.SASLOK}
 	outcome.AdditionalData, err = c.checkInit(init, mechanisms)
 	if err != nil {
 		outcome = amqp.SASLOutcome{Code: saslCode(err)}
 	}
-	if sayErr := c.say(amqp.AppendSASLFrame(nil, &outcome)); sayErr != nil && err == nil {
-		err = sayErr
+	if writeErr := c.writeHandshake(amqp.AppendSASLFrame(nil, &outcome)); writeErr != nil && err == nil {
+		err = writeErr
 	}
 	return err
 }
 
-// saslCode is how a failure is told (5.3.9).
+// saslCode maps an authentication error to its sasl-code (5.3.9).
 func saslCode(err error) amqp.SASLCode {
 	switch {
 	case errors.Is(err, ErrTemporary):
@@ -59,7 +59,7 @@ func saslCode(err error) amqp.SASLCode {
 	return amqp.SASLSys
 }
 
-// mechanisms are those offered on this connection.
+// mechanisms returns the mechanisms to offer on this connection.
 func (c *Conn) mechanisms() (list []amqp.Symbol) {
 	auth, state := c.cfg.Authenticate, c.tlsState()
 	if auth.External != nil && state != nil && len(state.VerifiedChains) > 0 {
@@ -72,12 +72,13 @@ func (c *Conn) mechanisms() (list []amqp.Symbol) {
 		list = append(list, mechPlain)
 	}
 	if auth.Anonymous || len(list) == 0 {
-		list = append(list, mechAnonymous) // never an empty list (5.3.4)
+		list = append(list, mechAnonymous) // the list must not be empty (5.3.4)
 	}
 	return list
 }
 
-// checkInit looks at the client's choice, and at its credentials. What it returns goes with the outcome.
+// checkInit authenticates the client with the mechanism that it chose. It returns the additional data for the
+// sasl-outcome.
 func (c *Conn) checkInit(init *amqp.SASLInit, offered []amqp.Symbol) ([]byte, error) {
 	if !slices.Contains(offered, init.Mechanism) || init.Mechanism == mechAnonymous && !c.cfg.Authenticate.Anonymous {
 		return nil, fmt.Errorf("%w: mechanism %.32q is not offered", ErrAuthentication, string(init.Mechanism))
@@ -93,7 +94,7 @@ func (c *Conn) checkInit(init *amqp.SASLInit, offered []amqp.Symbol) ([]byte, er
 	return nil, c.checkUser(string(mechAnonymous), "", "")
 }
 
-// firstResponse is what the client says first: in its init, or when it is asked.
+// firstResponse returns the client's initial response, sending an empty challenge if sasl-init had none.
 func (c *Conn) firstResponse(init *amqp.SASLInit) ([]byte, error) {
 	if init.InitialResponse != nil {
 		return init.InitialResponse, nil
@@ -101,23 +102,23 @@ func (c *Conn) firstResponse(init *amqp.SASLInit) ([]byte, error) {
 	return c.challenge([]byte{})
 }
 
-// challenge asks the client for a response.
+// challenge sends a challenge and returns the client's response.
 func (c *Conn) challenge(b []byte) ([]byte, error) {
-	if err := c.say(amqp.AppendSASLFrame(nil, &amqp.SASLChallenge{Challenge: b})); err != nil {
+	if err := c.writeHandshake(amqp.AppendSASLFrame(nil, &amqp.SASLChallenge{Challenge: b})); err != nil {
 		return nil, err
 	}
-	body, err := c.rd.saslFrame()
+	body, err := c.rd.readSASLFrame()
 	if err != nil {
 		return nil, err
 	}
 	r, ok := body.(*amqp.SASLResponse)
 	if !ok {
-		return nil, fmt.Errorf("%w: %T in place of a response", ErrAuthentication, body)
+		return nil, fmt.Errorf("%w: expected sasl-response, got %T", ErrAuthentication, body)
 	}
 	return r.Response, nil
 }
 
-// checkPlain: authzid NUL authcid NUL passwd. Nobody may act for somebody else.
+// checkPlain verifies a PLAIN response: authzid NUL authcid NUL passwd. An authzid must equal the authcid.
 func (c *Conn) checkPlain(init *amqp.SASLInit) error {
 	response, err := c.firstResponse(init)
 	if err != nil {
@@ -130,28 +131,29 @@ func (c *Conn) checkPlain(init *amqp.SASLInit) error {
 	return c.checkUser(string(mechPlain), string(parts[1]), string(parts[2]))
 }
 
-// checkExternal: the client is who its certificate says. A response is who it wants to act for, and that may only be itself.
+// checkExternal derives the identity from the client certificate. A non-empty response is an authzid and must equal
+// that identity.
 func (c *Conn) checkExternal(response []byte) error {
 	identity, err := c.cfg.Authenticate.External(c.tlsState().VerifiedChains[0][0])
 	if err == nil && len(response) > 0 && string(response) != identity {
-		err = fmt.Errorf("the certificate is of %q, who may not act for %.64q", identity, response)
+		err = fmt.Errorf("certificate identity %q may not act as %.64q", identity, response)
 	}
-	return c.letIn(mechExternal, identity, err)
+	return c.finishAuth(mechExternal, identity, err)
 }
 
-// checkUser asks who may come in.
+// checkUser authenticates a client through Authentication.Check.
 func (c *Conn) checkUser(mechanism, user, password string) error {
 	check := c.cfg.Authenticate.Check
 	if check == nil {
-		return c.letIn(amqp.Symbol(mechanism), "", nil)
+		return c.finishAuth(amqp.Symbol(mechanism), "", nil)
 	}
 	identity, err := check(mechanism, user, password)
-	return c.letIn(amqp.Symbol(mechanism), identity, err)
+	return c.finishAuth(amqp.Symbol(mechanism), identity, err)
 }
 
-// letIn notes who the client is, or why it may not come in.
-func (c *Conn) letIn(mechanism amqp.Symbol, identity string, err error) error {
-	c.sasl = string(mechanism)
+// finishAuth records the mechanism and, on success, the identity. It wraps err in ErrAuthentication.
+func (c *Conn) finishAuth(mechanism amqp.Symbol, identity string, err error) error {
+	c.saslMechanism = string(mechanism)
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrAuthentication, err)
 	}
@@ -159,55 +161,57 @@ func (c *Conn) letIn(mechanism amqp.Symbol, identity string, err error) error {
 	return nil
 }
 
-// saslClient is the dialling side's part of the dialog, behind the SASL headers.
+// saslClient runs the client side of the SASL exchange, after the SASL headers.
 func (c *Conn) saslClient() error {
-	body, err := c.rd.saslFrame()
+	body, err := c.rd.readSASLFrame()
 	if err != nil {
 		return err
 	}
 	offer, ok := body.(*amqp.SASLMechanisms)
 	if !ok {
-		return fmt.Errorf("%w: SASL dialog begins with %T", ErrHandshake, body)
+		return fmt.Errorf("%w: SASL exchange starts with unexpected frame %T", ErrHandshake, body)
 	}
-	talk, mechanism, err := c.cfg.SASL.choose(offer.Mechanisms)
+	step, mechanism, err := c.cfg.SASL.choose(offer.Mechanisms)
 	if err != nil {
 		return err
 	}
-	c.sasl = string(mechanism)
-	response, err := talk(nil)
+	c.saslMechanism = string(mechanism)
+	response, err := step(nil)
 	if err != nil {
 		return err
 	}
-	if err := c.say(amqp.AppendSASLFrame(nil, &amqp.SASLInit{Mechanism: mechanism, InitialResponse: response, Hostname: c.cfg.Hostname})); err != nil {
+	if err := c.writeHandshake(amqp.AppendSASLFrame(nil,
+		&amqp.SASLInit{Mechanism: mechanism, InitialResponse: response, Hostname: c.cfg.Hostname})); err != nil {
 		return err
 	}
 	for {
-		if body, err = c.rd.saslFrame(); err != nil {
+		if body, err = c.rd.readSASLFrame(); err != nil {
 			return err
 		}
 		switch x := body.(type) {
 		case *amqp.SASLChallenge:
-			if response, err = talk(x.Challenge); err != nil {
+			if response, err = step(x.Challenge); err != nil {
 				return err
 			}
-			if err := c.say(amqp.AppendSASLFrame(nil, &amqp.SASLResponse{Response: response})); err != nil {
+			if err := c.writeHandshake(amqp.AppendSASLFrame(nil, &amqp.SASLResponse{Response: response})); err != nil {
 				return err
 			}
 		case *amqp.SASLOutcome:
-			return finishSASL(x, talk)
+			return finishSASL(x, step)
 		default:
-			return fmt.Errorf("%w: %T in place of an outcome", ErrHandshake, body)
+			return fmt.Errorf("%w: expected sasl-outcome, got %T", ErrHandshake, body)
 		}
 	}
 }
 
-// saslTalk is the dialling side of a mechanism: it answers a challenge, nil first. It is asked once more with what comes with a good outcome.
-type saslTalk func(challenge []byte) (response []byte, err error)
+// saslStep is the client side of a mechanism. It is called with nil for the initial response, then with each challenge,
+// and finally with the additional data of a successful outcome.
+type saslStep func(challenge []byte) (response []byte, err error)
 
-func finishSASL(o *amqp.SASLOutcome, talk saslTalk) error {
+func finishSASL(o *amqp.SASLOutcome, step saslStep) error {
 	switch o.Code {
 	case amqp.SASLOK:
-		_, err := talk(o.AdditionalData)
+		_, err := step(o.AdditionalData)
 		return err
 	case amqp.SASLSysTemp:
 		return fmt.Errorf("%w: %w", ErrAuthentication, ErrTemporary)
@@ -215,54 +219,55 @@ func finishSASL(o *amqp.SASLOutcome, talk saslTalk) error {
 	return fmt.Errorf("%w: SASL code %d", ErrAuthentication, o.Code)
 }
 
-// choose takes the best mechanism that the peer offers.
-func (k *Credentials) choose(offered []amqp.Symbol) (saslTalk, amqp.Symbol, error) {
+// choose selects the strongest supported mechanism that the server offers.
+func (k *Credentials) choose(offered []amqp.Symbol) (saslStep, amqp.Symbol, error) {
 	if k.User == "" {
-		return one([]byte{}), mechAnonymous, has(offered, mechAnonymous)
+		return singleStep([]byte{}), mechAnonymous, requireMechanism(offered, mechAnonymous)
 	}
 	for _, m := range []amqp.Symbol{mechSCRAM512, mechSCRAM256} {
 		if slices.Contains(offered, m) {
-			talk, err := k.scram(m)
-			return talk, m, err
+			step, err := k.scram(m)
+			return step, m, err
 		}
 	}
-	return one(slices.Concat([]byte{0}, []byte(k.User), []byte{0}, []byte(k.Password))), mechPlain, has(offered, mechPlain)
+	return singleStep(slices.Concat([]byte{0}, []byte(k.User), []byte{0}, []byte(k.Password))),
+		mechPlain, requireMechanism(offered, mechPlain)
 }
 
-func has(offered []amqp.Symbol, m amqp.Symbol) error {
+func requireMechanism(offered []amqp.Symbol, m amqp.Symbol) error {
 	if slices.Contains(offered, m) {
 		return nil
 	}
 	return fmt.Errorf("%w: peer does not offer %s", ErrAuthentication, m)
 }
 
-// one says something once.
-func one(response []byte) saslTalk {
+// singleStep returns a mechanism that sends one response and accepts no challenge.
+func singleStep(response []byte) saslStep {
 	return func(challenge []byte) ([]byte, error) {
 		if len(challenge) > 0 {
-			return nil, fmt.Errorf("%w: a challenge that has no answer", ErrAuthentication)
+			return nil, fmt.Errorf("%w: unexpected SASL challenge", ErrAuthentication)
 		}
 		return response, nil
 	}
 }
 
-// saslFrame reads one frame of the dialog.
-func (rd *reader) saslFrame() (amqp.SASLBody, error) {
+// readSASLFrame reads and decodes one SASL frame.
+func (rd *reader) readSASLFrame() (amqp.SASLBody, error) {
 	for {
-		f, rest, ok, err := amqp.NextFrame(rd.chunk.b[rd.r:rd.w], saslFrameMax)
+		f, rest, ok, err := amqp.NextFrame(rd.chunk.b[rd.r:rd.w], maxSASLFrameSize)
 		if err != nil {
 			return nil, fmt.Errorf("%w: %w", ErrHandshake, err)
 		}
 		if !ok {
-			if err := rd.more(); err != nil {
+			if err := rd.fillHandshake(); err != nil {
 				return nil, err
 			}
 			continue
 		}
 		if f.Type != amqp.FrameSASL {
-			return nil, fmt.Errorf("%w: frame of type %d in the SASL dialog", ErrHandshake, f.Type)
+			return nil, fmt.Errorf("%w: frame of type %d during the SASL exchange", ErrHandshake, f.Type)
 		}
-		body, err := amqp.DecodeSASL(f.Body) // an empty one is an error too (5.3.1)
+		body, err := amqp.DecodeSASL(f.Body) // an empty frame is also an error (5.3.1)
 		if err != nil {
 			return nil, fmt.Errorf("%w: %w", ErrHandshake, err)
 		}

@@ -16,8 +16,9 @@ func scramHash(mechanism amqp.Symbol) scram.HashGeneratorFcn {
 	return scram.SHA256
 }
 
-// DeriveSCRAMKeys makes what is to be kept of a password for a mechanism, "SCRAM-SHA-256" or "SCRAM-SHA-512". It takes as long as
-// so many iterations of its hash (RFC 7677 asks for 4096 at least). The error says what is wrong with user or password.
+// DeriveSCRAMKeys computes the keys to store for a password. mechanism is "SCRAM-SHA-256" or "SCRAM-SHA-512". The
+// running time is proportional to iterations, for which RFC 7677 recommends at least 4096. It returns an error if user
+// or password is not valid under SASLprep.
 func DeriveSCRAMKeys(mechanism, user, password string, salt []byte, iterations int) (SCRAMKeys, error) {
 	client, err := scramHash(amqp.Symbol(mechanism)).NewClient(user, password, "")
 	if err != nil {
@@ -30,13 +31,14 @@ func DeriveSCRAMKeys(mechanism, user, password string, salt []byte, iterations i
 	return SCRAMKeys{Salt: salt, Iterations: iterations, StoredKey: stored.StoredKey, ServerKey: stored.ServerKey}, nil
 }
 
-// checkSCRAM is the accepting side of a SCRAM mechanism. What it returns is the proof that we know the password, too.
+// checkSCRAM runs the server side of a SCRAM exchange. It returns the server signature for the sasl-outcome.
 func (c *Conn) checkSCRAM(init *amqp.SASLInit) ([]byte, error) {
-	var lookup error // told as it is: the library has an error of its own for it
+	var lookupErr error // saved because the library replaces it with its own error
 	server, err := scramHash(init.Mechanism).NewServer(func(user string) (scram.StoredCredentials, error) {
 		k, err := c.cfg.Authenticate.SCRAM(string(init.Mechanism), user)
-		lookup = err
-		return scram.StoredCredentials{KeyFactors: scram.KeyFactors{Salt: string(k.Salt), Iters: k.Iterations}, StoredKey: k.StoredKey, ServerKey: k.ServerKey}, err
+		lookupErr = err
+		return scram.StoredCredentials{KeyFactors: scram.KeyFactors{Salt: string(k.Salt), Iters: k.Iterations},
+			StoredKey: k.StoredKey, ServerKey: k.ServerKey}, err
 	})
 	if err != nil {
 		return nil, err
@@ -45,37 +47,37 @@ func (c *Conn) checkSCRAM(init *amqp.SASLInit) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	talk := server.NewConversation()
-	first, err := talk.Step(string(response))
+	conv := server.NewConversation()
+	first, err := conv.Step(string(response))
 	if err != nil {
-		return nil, c.letIn(init.Mechanism, "", errors.Join(lookup, err))
+		return nil, c.finishAuth(init.Mechanism, "", errors.Join(lookupErr, err))
 	}
 	if response, err = c.challenge([]byte(first)); err != nil {
 		return nil, err
 	}
-	last, err := talk.Step(string(response))
-	switch as := talk.AuthzID(); {
+	last, err := conv.Step(string(response))
+	switch authzID := conv.AuthzID(); {
 	case err != nil:
-	case !talk.Valid():
-		err = errors.New("the proof is wrong")
-	case as != "" && as != talk.Username():
-		err = fmt.Errorf("%.64q may not act for %.64q", talk.Username(), as)
+	case !conv.Valid():
+		err = errors.New("invalid SCRAM proof")
+	case authzID != "" && authzID != conv.Username():
+		err = fmt.Errorf("%.64q may not act as %.64q", conv.Username(), authzID)
 	}
-	return []byte(last), c.letIn(init.Mechanism, talk.Username(), err)
+	return []byte(last), c.finishAuth(init.Mechanism, conv.Username(), err)
 }
 
-// scram is the dialling side.
-func (k *Credentials) scram(mechanism amqp.Symbol) (saslTalk, error) {
+// scram returns the client side of a SCRAM exchange.
+func (k *Credentials) scram(mechanism amqp.Symbol) (saslStep, error) {
 	client, err := scramHash(mechanism).NewClient(k.User, k.Password, "")
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrAuthentication, err)
 	}
-	talk := client.NewConversation()
+	conv := client.NewConversation()
 	return func(challenge []byte) ([]byte, error) {
-		if talk.Done() && len(challenge) == 0 {
-			return nil, nil // what goes with the outcome came as a challenge before
+		if conv.Done() && len(challenge) == 0 {
+			return nil, nil // the server signature already arrived as a challenge
 		}
-		response, err := talk.Step(string(challenge))
+		response, err := conv.Step(string(challenge))
 		if err != nil {
 			return nil, fmt.Errorf("%w: %w", ErrAuthentication, err)
 		}

@@ -2,10 +2,10 @@ package endpoint
 
 import "slices"
 
-// The rings of a connection: which sessions and links have something for the writer. All are guarded by the connection's lock. Being on a
-// ring is only a hint: whoever takes a member off looks at its state, and finds perhaps that there is nothing to do.
+// The writer finds its work in queues guarded by Conn.mu: dirty sessions and links have control frames to send, and
+// ready senders have transfers. Membership is only a hint; the writer checks the state again after popping an entry.
 
-// fifo is a queue that reuses its memory.
+// fifo is a first-in, first-out queue that reuses its backing array.
 type fifo[T any] struct {
 	items []T
 	head  int
@@ -38,64 +38,67 @@ func (q *fifo[T]) pop() T {
 	return v
 }
 
-// Priority says which of a connection's senders go first, when several have something to send.
+// Priority orders the senders of a connection when several have transfers to write. A lower priority still gets one
+// frame in 16, so it is never starved.
 type Priority int8
 
+// Priorities for [Sender.SetPriority].
 const (
 	PriorityLow Priority = iota - 1
 	PriorityNormal
 	PriorityHigh
 )
 
-// readyRing is the senders that have something to send. The more urgent ones go first, but of so many frames one is for each of the others, so that these go on, too.
-type readyRing struct {
-	byUrgency [PriorityHigh - PriorityLow + 1]fifo[*Sender]
-	turns     uint
+// readyQueue holds the senders that have a transfer to write. It is round-robin within a priority.
+type readyQueue struct {
+	byPriority [PriorityHigh - PriorityLow + 1]fifo[*Sender]
+	pops       uint
 }
 
-// share is of how many frames one is for each urgency that would have to wait.
-const share = 16
+// starvationPeriod is the number of frames in which each priority gets at least one.
+const starvationPeriod = 16
 
-func (r *readyRing) len() (n int) {
-	for i := range r.byUrgency {
-		n += r.byUrgency[i].len()
+func (r *readyQueue) len() (n int) {
+	for i := range r.byPriority {
+		n += r.byPriority[i].len()
 	}
 	return n
 }
 
-func (r *readyRing) push(s *Sender) { r.byUrgency[s.urgency-PriorityLow].push(s) }
+func (r *readyQueue) push(s *Sender) { r.byPriority[s.priority-PriorityLow].push(s) }
 
-func (r *readyRing) pop() *Sender {
-	r.turns++
-	if turn := r.turns % share; turn < uint(len(r.byUrgency)) && r.byUrgency[turn].len() > 0 {
-		return r.byUrgency[turn].pop()
+func (r *readyQueue) pop() *Sender {
+	r.pops++
+	if slot := r.pops % starvationPeriod; slot < uint(len(r.byPriority)) && r.byPriority[slot].len() > 0 {
+		return r.byPriority[slot].pop()
 	}
-	for i := len(r.byUrgency) - 1; ; i-- {
-		if q := &r.byUrgency[i]; q.len() > 0 {
+	for i := len(r.byPriority) - 1; ; i-- {
+		if q := &r.byPriority[i]; q.len() > 0 {
 			return q.pop()
 		}
 	}
 }
 
-// dirtyLocked puts the session on the ring of those that owe frames other than transfers.
-func (s *Session) dirtyLocked() {
+// markDirtyLocked queues the session for the writer to send its control frames.
+func (s *Session) markDirtyLocked() {
 	if !s.dirty {
 		s.dirty = true
 		s.conn.dirty.push(s)
 	}
 }
 
-// dirtyLocked does the same for a link and its session.
-func (l *link) dirtyLocked() {
+// markDirtyLocked queues the link, and its session, for the writer to send its control frames.
+func (l *link) markDirtyLocked() {
 	if !l.dirty {
 		l.dirty = true
 		l.session.dirtyLinks.push(l)
 	}
-	l.session.dirtyLocked()
+	l.session.markDirtyLocked()
 }
 
-// kickLocked puts a sender on the ready ring if it has something that may go out now.
-func (s *Sender) kickLocked() {
+// scheduleLocked adds the sender to the ready queue if it can write a frame, or to its session's blocked list if it
+// lacks only session window.
+func (s *Sender) scheduleLocked() {
 	if s.ready || !s.sendableLocked() {
 		return
 	}
@@ -110,35 +113,36 @@ func (s *Sender) kickLocked() {
 	s.session.conn.ready.push(s)
 }
 
-// sendableLocked tells whether there is a delivery, of which bytes are there, and credit or a beginning of it that was sent already.
+// sendableLocked reports whether the first queued delivery has bytes available, and has credit or has already started.
 func (s *Sender) sendableLocked() bool {
-	if s.queue.len() == 0 || !s.attachSent || s.detachOwed || s.detachSent {
+	if s.queue.len() == 0 || !s.attachSent || s.needDetach || s.detachSent {
 		return false
 	}
 	d := s.queue.front()
-	return (s.credit > 0 || d.started) && (d.tap == nil || d.tap.ready() || d.left() > 0)
+	return (s.credit > 0 || d.started) && (d.tap == nil || d.tap.ready() || d.remaining() > 0)
 }
 
-// leaveLocked takes a sender that is gone from those that wait for the session window: a peer may never open it.
-func (s *Sender) leaveLocked() {
+// removeBlockedLocked removes an ended sender from its session's blocked list, since the peer may never reopen the
+// window.
+func (s *Sender) removeBlockedLocked() {
 	if !s.blocked {
 		return
 	}
 	s.blocked = false
-	waits := &s.session.blocked
-	if i := slices.Index(*waits, s); i >= 0 {
-		*waits = slices.Delete(*waits, i, i+1)
+	blocked := &s.session.blocked
+	if i := slices.Index(*blocked, s); i >= 0 {
+		*blocked = slices.Delete(*blocked, i, i+1)
 	}
 }
 
-// unblockLocked puts the senders that waited for the session window on the ready ring.
+// unblockLocked reschedules the senders that waited for the session window.
 func (s *Session) unblockLocked() {
 	if s.remoteWindow == 0 || len(s.blocked) == 0 {
 		return
 	}
 	for i, snd := range s.blocked {
 		snd.blocked = false
-		snd.kickLocked()
+		snd.scheduleLocked()
 		s.blocked[i] = nil
 	}
 	s.blocked = s.blocked[:0]

@@ -353,7 +353,7 @@ type recorder struct {
 	onBegun     func(s *Session)
 	onAttached  func(l Link)
 	onDelivered func(r *Receiver, d *Delivery)
-	onStreamed  func(r *Receiver, st *Stream, whole bool)
+	onStreamed  func(r *Receiver, st *Stream, complete bool)
 	onDetached  func(l Link, d Detached)
 	onCredit    func(s *Sender)
 	onOutcome   func(s *Sender, o *Outcome)
@@ -450,10 +450,10 @@ func (h *recorder) Resumed(r *Receiver, d *Delivery) {
 	h.refs = append(h.refs, d.Ref)
 }
 
-func (h *recorder) StreamEnded(r *Receiver, st *Stream, whole bool) {
-	h.note("streamed %d whole %v", st.Size(), whole)
+func (h *recorder) StreamEnded(r *Receiver, st *Stream, complete bool) {
+	h.note("streamed %d whole %v", st.Size(), complete)
 	if h.onStreamed != nil {
-		h.onStreamed(r, st, whole)
+		h.onStreamed(r, st, complete)
 	}
 }
 

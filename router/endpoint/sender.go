@@ -7,50 +7,51 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Sender is a link that takes deliveries from us to the peer.
+// A Sender is a [Link] on which this side sends and the peer receives.
 type Sender struct {
 	link
 
-	count      uint32 // delivery-count (2.6.7): counts deliveries that are written to their end
-	credit     uint32 // what the peer allows beyond count
-	draining   bool   // the peer asked to drain
-	drained    bool   // Drained was called: answer when the queue is empty
-	drainReply bool   // the next flow is that answer
+	count      uint32 // delivery-count (2.6.7); advances when a delivery is completely written
+	credit     uint32 // link credit, relative to count
+	draining   bool   // the peer requested a drain
+	drained    bool   // Drained was called; respond when the queue is empty
+	drainReply bool   // the next flow is the drain response
 	available  uint32
-	properties map[amqp.Symbol]any // go out with the next flow
+	properties map[amqp.Symbol]any // sent with the next flow
 
-	queue       fifo[*outDelivery] // not written to their end, in order; the first may be begun
-	queuedBytes int64
-	unsettled   list[outDelivery, *outDelivery]
-	nextTag     uint32
-	moved       uint64 // see Moved
-	urgency     Priority
-	ready       bool // on conn.ready
-	blocked     bool // on session.blocked
+	queue         fifo[*outDelivery] // not completely written, in order; only the first can have started
+	queuedBytes   int64
+	unsettled     list[outDelivery, *outDelivery]
+	nextTag       uint32
+	framesWritten uint64
+	priority      Priority
+	ready         bool // in Conn.ready
+	blocked       bool // in Session.blocked
 
-	creditTold atomic.Bool // a Credit event waits
-	room       room
+	creditEventQueued atomic.Bool // a Credit event is queued
+	capacity          queueCapacity
 }
 
-// Accept answers the peer's attach: the link is there (see Link.Answer). False: there was nothing to answer any more. The peer may have given
-// credit already, so look at Credit after it.
-func (s *Sender) Accept(answer amqp.Attach) bool {
+// Accept completes the peer's attach with response, usually derived from AttachResponse. It returns false if the link
+// is not pending or is ending. The peer may already have granted credit, so check Credit afterwards.
+func (s *Sender) Accept(response amqp.Attach) bool {
 	c := s.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return s.acceptLocked(answer)
+	return s.acceptLocked(response)
 }
 
-// SetPriority has the sender go before others of its connection, or behind them; Usual is the default. To be called before Send.
-func (s *Sender) SetPriority(u Priority) {
+// SetPriority sets the sender's priority relative to the connection's other senders. The default is PriorityNormal.
+// Call it before the first Send.
+func (s *Sender) SetPriority(p Priority) {
 	c := s.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	s.urgency = min(max(u, PriorityLow), PriorityHigh)
+	s.priority = min(max(p, PriorityLow), PriorityHigh)
 }
 
-// Credit is the number of deliveries that Send takes now, as far as it can be known: of large ones it may take fewer. Zero while the peer
-// wants none, while too much waits to be written (Config.SendQueue), and when the link is gone.
+// Credit returns the number of deliveries that Send would accept now; large messages can fill the queue sooner. It is 0
+// if the link has no credit, the send queue is full (see Config.SendQueue), or the link has ended.
 func (s *Sender) Credit() uint32 {
 	c := s.Conn()
 	c.mu.Lock()
@@ -58,14 +59,16 @@ func (s *Sender) Credit() uint32 {
 	return s.creditLocked()
 }
 
-// mayLocked tells whether the attaches allow new deliveries at all. 2.6.13: not so when one of their unsettled maps is incomplete.
-func (s *Sender) mayLocked() bool {
-	return s.mayResumeLocked() && !s.remote.IncompleteUnsettled && !s.local.IncompleteUnsettled
+// canSendNewLocked reports whether the attaches allow new deliveries. An incomplete unsettled map on either side
+// forbids them (2.6.13).
+func (s *Sender) canSendNewLocked() bool {
+	return s.canResumeLocked() && !s.remote.IncompleteUnsettled && !s.local.IncompleteUnsettled
 }
 
-func (s *Sender) mayResumeLocked() bool { return s.remote != nil && !s.pending }
+func (s *Sender) canResumeLocked() bool { return s.remote != nil && !s.pending }
 
-// Draining tells that the peer wants its credit used at once or given back: send what there is, then call Drained.
+// Draining reports whether the peer has requested a drain (2.6.7). The application should then send what it has and
+// call Drained.
 func (s *Sender) Draining() bool {
 	c := s.Conn()
 	c.mu.Lock()
@@ -73,36 +76,40 @@ func (s *Sender) Draining() bool {
 	return s.draining
 }
 
-// Drained gives back the credit that is left when what was sent is written, if the peer asked to drain. To be called when
-// there is nothing more to send; without it the peer's drain is never answered. While there may be more, since Credit or Send said that
-// too much waits to be written, it does nothing: Handler.Credit follows, and Draining still tells.
+// Drained completes a drain by returning the unused credit once the queued deliveries are written. The application must
+// call it when it has nothing more to send.
+//
+// It does nothing if the peer is not draining, or if a full send queue kept the application from using its credit. In
+// that case Handler.Credit is called later, with Draining still true.
 func (s *Sender) Drained(b *Batch) {
 	c := s.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !s.draining || !s.usableLocked() || s.room.usedUp() && s.allowedLocked() > 0 {
+	if !s.draining || !s.usableLocked() || s.capacity.exhausted() && s.peerCreditLocked() > 0 {
 		return
 	}
 	s.drained = true
-	s.dirtyLocked()
-	c.owedLocked(b)
+	s.markDirtyLocked()
+	c.signalWriterLocked(b)
 }
 
-// SetAvailable tells the peer, with the next flow, how many deliveries wait for credit; if tell is set there will be a flow soon.
-func (s *Sender) SetAvailable(n uint32, tell bool, b *Batch) {
+// SetAvailable sets the number of messages waiting for credit, which the next flow reports to the peer (2.6.7). If
+// sendFlow is true, it also schedules a flow.
+func (s *Sender) SetAvailable(n uint32, sendFlow bool, b *Batch) {
 	c := s.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s.available = n
-	if tell && s.usableLocked() {
-		s.flowOwed = true
-		s.dirtyLocked()
-		c.owedLocked(b)
+	if sendFlow && s.usableLocked() {
+		s.needFlow = true
+		s.markDirtyLocked()
+		c.signalWriterLocked(b)
 	}
 }
 
-// SetFlowProperties sends the peer a flow with properties (2.7.4). Several calls before it is written collapse into the last. The map must
-// not be changed afterwards. What does not fit in a frame of the peer's is not sent.
+// SetFlowProperties sends the peer a flow with the given properties (2.7.4). If it is called again before the flow is
+// written, only the last properties are sent. They are omitted if they exceed the peer's frame size. The caller must
+// not modify the map afterwards.
 func (s *Sender) SetFlowProperties(properties map[amqp.Symbol]any, b *Batch) {
 	c := s.Conn()
 	c.mu.Lock()
@@ -111,13 +118,13 @@ func (s *Sender) SetFlowProperties(properties map[amqp.Symbol]any, b *Batch) {
 		return
 	}
 	s.properties = properties
-	s.flowOwed = true
-	s.dirtyLocked()
-	c.owedLocked(b)
+	s.needFlow = true
+	s.markDirtyLocked()
+	c.signalWriterLocked(b)
 }
 
-// Queued is the number of deliveries that wait to be written, and the bytes of their payload. They wait for the session window, for
-// credit that the peer took back, or for the socket.
+// Queued returns the number of deliveries that are not completely written, and their unwritten payload bytes. They may
+// be waiting for the socket, the session window, or credit that the peer revoked.
 func (s *Sender) Queued() (deliveries int, bytes int64) {
 	c := s.Conn()
 	c.mu.Lock()
@@ -125,19 +132,20 @@ func (s *Sender) Queued() (deliveries int, bytes int64) {
 	return s.queue.len(), s.queuedBytes
 }
 
-// Outstanding is the number of deliveries that wait to be written or to be settled.
+// Outstanding returns the number of deliveries that are queued or unsettled.
 func (s *Sender) Outstanding() int {
 	c := s.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	n := s.queue.len() + s.unsettled.n
 	if s.queue.len() > 0 && s.queue.front().started && !s.queue.front().settled {
-		n-- // it is in both
+		n-- // counted in both
 	}
 	return n
 }
 
-// MaxMessageSize is the largest message that the peer takes; 0 is no limit.
+// MaxMessageSize returns the peer's max-message-size in bytes. Zero means no limit, or that the peer's attach has not
+// arrived.
 func (s *Sender) MaxMessageSize() uint64 {
 	c := s.Conn()
 	c.mu.Lock()
@@ -148,19 +156,23 @@ func (s *Sender) MaxMessageSize() uint64 {
 	return s.remote.MaxMessageSize
 }
 
-// settlesLocked tells whether a delivery goes out settled: as the caller wishes, where the link's mode leaves it to him.
-func (s *Sender) settlesLocked(wish bool) bool {
+// presettleLocked reports whether a delivery is sent settled. The caller's request counts only in snd-settle-mode
+// mixed.
+func (s *Sender) presettleLocked(requested bool) bool {
 	switch s.local.SndSettleMode {
 	case amqp.SenderSettled:
 		return true
 	case amqp.SenderUnsettled:
 		return false
 	}
-	return wish
+	return requested
 }
 
-// Send queues one delivery. The caller keeps o and may use it again; of its contents, Message is retained and all else copied. The
-// error is ErrNoCredit, also if too much waits to be written (Config.SendQueue), ErrGone, ErrTooLarge, ErrAborted or ErrTag; then nothing was done and there will be no Outcome.
+// Send queues a delivery and returns a reference to it. It retains o.Message, takes ownership of o.Tap and copies the
+// other byte slices, so the caller may reuse o.
+//
+// The error is [ErrNoCredit], [ErrClosed], [ErrTooLarge], [ErrAborted] or [ErrInvalidTag]. After an error nothing is
+// queued, the caller still owns o.Tap, and no Outcome follows.
 func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 	if len(o.Tag) > amqp.MaxTagSize || o.Resume && o.Tag == nil {
 		return SendRef{}, ErrInvalidTag
@@ -171,34 +183,35 @@ func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 	switch {
 	case !s.usableLocked():
 		return SendRef{}, ErrClosed
-	case uint32(s.queue.len()) >= s.credit || !s.mayLocked() && !(o.Resume && s.mayResumeLocked()):
+	case uint32(s.queue.len()) >= s.credit || !s.canSendNewLocked() && !(o.Resume && s.canResumeLocked()):
 		return SendRef{}, ErrNoCredit
 	case s.fullLocked():
-		s.room.refused = true
+		s.capacity.refused = true
 		return SendRef{}, ErrNoCredit
 	}
 	size := len(o.Prefix) + len(o.Tail)
-	if most := s.remote.MaxMessageSize; most != 0 && (uint64(size) > most || o.Tap != nil && uint64(size)+uint64(o.Tap.size()) > most) {
+	if maxSize := s.remote.MaxMessageSize; maxSize != 0 &&
+		(uint64(size) > maxSize || o.Tap != nil && uint64(size)+uint64(o.Tap.size()) > maxSize) {
 		return SendRef{}, ErrTooLarge
 	}
 	d := c.newOutLocked()
 	if o.Tap != nil {
-		ok, relieved := o.Tap.bind(d)
+		ok, unblocked := o.Tap.bind(d)
 		if !ok {
 			c.releaseOutLocked(d)
 			return SendRef{}, ErrAborted
 		}
-		if relieved {
-			c.relieved = append(c.relieved, o.Tap.stream.source)
-			c.owedLocked(b)
+		if unblocked {
+			c.unblocked = append(c.unblocked, o.Tap.stream.source)
+			c.signalWriterLocked(b)
 		}
-		size = len(o.Prefix) // what it reads counts in the Stream
+		size = len(o.Prefix) // the Stream accounts for the Tap's bytes
 	}
-	d.sender, d.format, d.state, d.cookie, d.hold = s, o.Format, o.State, o.Cookie, o.HoldSettle
-	d.settled = s.settlesLocked(o.Settled)
-	d.outright = d.settled
+	d.sender, d.format, d.state, d.cookie, d.holdSettle = s, o.Format, o.State, o.Cookie, o.HoldSettle
+	d.settled = s.presettleLocked(o.Settled)
+	d.presettled = d.settled
 	if o.Resume {
-		// 3.4.6: what both have an outcome of may be settled by the transfer, whatever the mode.
+		// 3.4.6: a resuming transfer may settle the delivery regardless of the settle mode.
 		d.resume, d.aborted, d.settled = true, o.Abort, o.Settled || o.Abort
 	}
 	d.tracked = o.Track && d.settled
@@ -210,19 +223,20 @@ func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 		d.tagLen = 4
 		s.nextTag++
 	}
-	s.room.taken()
+	s.capacity.consume()
 	s.queue.push(d)
 	s.queuedBytes += int64(size)
 	c.queued++
 	c.queuedBytes += int64(size)
-	s.kickLocked()
+	s.scheduleLocked()
 	if s.ready {
-		c.owedLocked(b)
+		c.signalWriterLocked(b)
 	}
 	return SendRef{d, d.gen}, nil
 }
 
-// Settle settles a delivery that was sent with HoldSettle, after an Outcome that was not Final. False: it is not there any more. No Outcome follows.
+// Settle settles a delivery that was sent with HoldSettle, after a non-final Outcome. No further Outcome follows. It
+// returns false if ref is stale or the link has ended.
 func (s *Sender) Settle(ref SendRef, state amqp.DeliveryState, b *Batch) bool {
 	c := s.session.conn
 	d := ref.d
@@ -231,16 +245,16 @@ func (s *Sender) Settle(ref SendRef, state amqp.DeliveryState, b *Batch) bool {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if d.gen != ref.gen || d.sender != s || !d.started || d.settled || s.detachSent || s.session.overLocked() || c.closeSent {
+	if d.gen != ref.gen || d.sender != s || !d.started || d.settled || s.detachSent || s.session.endingLocked() || c.closeSent {
 		return false
 	}
-	s.confirmLocked(d, state)
-	c.owedLocked(b)
+	s.settleLocked(d, state)
+	c.signalWriterLocked(b)
 	return true
 }
 
-// Cancel takes a delivery back that is not written to its end: if none of it is, the peer never hears of it; else it is aborted. True: taken back,
-// no Outcome follows. False: too late.
+// Cancel withdraws a delivery that is not completely written. A partly written delivery is aborted (2.6.14); otherwise
+// the peer never sees it. No Outcome follows. Cancel returns false if it is too late.
 func (s *Sender) Cancel(ref SendRef) bool {
 	c := s.session.conn
 	d := ref.d
@@ -252,21 +266,21 @@ func (s *Sender) Cancel(ref SendRef) bool {
 	if d.gen != ref.gen || d.sender != s || d.finished || d.aborted || !s.usableLocked() {
 		return false
 	}
-	s.takeBackLocked(d)
+	s.cancelLocked(d)
 	return true
 }
 
-// takeBackLocked ends a delivery that is not written to its end. No Outcome follows.
-func (s *Sender) takeBackLocked(d *outDelivery) {
+// cancelLocked withdraws a delivery that is not completely written, without an Outcome.
+func (s *Sender) cancelLocked(d *outDelivery) {
 	c := s.session.conn
 	d.tracked = false
 	if d.started {
-		// 2.6.14: and an aborted delivery is settled.
-		s.endOutcomeLocked(d)
+		// 2.6.14: an aborted delivery is implicitly settled.
+		s.markSettledLocked(d)
 		d.aborted = true
 		s.dropPayloadLocked(d)
-		s.kickLocked()
-		c.owedLocked(nil)
+		s.scheduleLocked()
+		c.signalWriterLocked(nil)
 		return
 	}
 	for i, n := 0, s.queue.len(); i < n; i++ {
@@ -277,29 +291,29 @@ func (s *Sender) takeBackLocked(d *outDelivery) {
 	s.dropPayloadLocked(d)
 	c.queued--
 	s.freeLocked(d)
-	s.tellRoomLocked()
+	s.notifyCapacityLocked()
 	if s.drained {
-		s.dirtyLocked()
+		s.markDirtyLocked()
 	}
-	s.kickLocked() // who stands in front now may have more to say
-	c.owedLocked(nil)
+	s.scheduleLocked() // the new head of the queue may be sendable
+	c.signalWriterLocked(nil)
 }
 
-// receiveFlowLocked takes in the receiver's flow.
+// receiveFlowLocked processes the link state in the receiver's flow.
 func (s *Sender) receiveFlowLocked(f *amqp.Flow) {
 	if f.LinkCredit.Set {
-		// 2.6.7: credit counts from the delivery-count that the receiver knows of. One that has not seen our attach knows of
-		// the initial one, which is 0. In 64 bits, because some peers grant all 32.
-		underway, had := ahead(f.DeliveryCount.Or(0), s.count), s.credit
-		s.credit = uint32(max(0, int64(f.LinkCredit.Value)-int64(underway)))
-		s.dryLocked(had > 0 && s.credit == 0)
+		// 2.6.7: credit is relative to the receiver's delivery-count, which is the initial count, 0, if it has not seen
+		// the attach. Compute in 64 bits because some peers grant the full 32-bit range.
+		inFlight, oldCredit := serialDistance(f.DeliveryCount.Or(0), s.count), s.credit
+		s.credit = uint32(max(0, int64(f.LinkCredit.Value)-int64(inFlight)))
+		s.noteNoCreditLocked(oldCredit > 0 && s.credit == 0)
 	}
 	s.draining = f.Drain
 	if !f.Drain {
 		s.drained = false
 	}
-	s.kickLocked()
-	if s.creditTold.CompareAndSwap(false, true) {
+	s.scheduleLocked()
+	if s.creditEventQueued.CompareAndSwap(false, true) {
 		c := s.session.conn
 		c.events = append(c.events, event{kind: evCredit, link: &s.link})
 	}

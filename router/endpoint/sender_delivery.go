@@ -2,43 +2,45 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// outDelivery is a delivery that is queued, or written and not settled.
+// outDelivery is an outgoing delivery that is queued, or written and unsettled. Records are reused; gen invalidates old
+// SendRefs.
 type outDelivery struct {
-	links[outDelivery]
-	conn     *Conn
-	sender   *Sender
-	gen      uint32
-	id       uint32 // valid once started
-	started  bool   // its first frame is written
-	finished bool   // its last frame is
-	settled  bool   // no Outcome is due any more: sent settled, or the last one was told
-	outright bool   // sent settled
-	tracked  bool   // sent settled, and an Outcome is due all the same
-	hold     bool
-	answered bool // the peer has said an outcome, and waits for Settle
-	revoked  bool // state is its outcome, whatever the peer says
-	aborted  bool // end it with an aborted transfer
-	resume   bool // it was begun on an earlier link
-	format   uint32
-	sent     int // bytes of payload written
-	prefix   []byte
-	head     *Message // what prefix lies in; nil if it is empty
-	tail     []byte
-	message  *Message // what tail lies in; likewise
-	tap      *Tap     // what follows prefix in place of tail; nil if none
-	state    amqp.DeliveryState
-	cookie   any
-	tag      [amqp.MaxTagSize]byte
-	tagLen   int
+	listNode[outDelivery]
+	conn          *Conn
+	sender        *Sender
+	gen           uint32
+	id            uint32 // valid once started
+	started       bool   // the first frame is written
+	finished      bool   // the last frame is written
+	settled       bool   // sent settled, or settled since
+	presettled    bool   // sent settled
+	tracked       bool   // sent settled, but Outgoing.Track requires an Outcome
+	holdSettle    bool
+	hasOutcome    bool // the peer sent an outcome and waits for Sender.Settle
+	revoked       bool // state replaces whatever outcome the peer sends
+	aborted       bool // the next frame is an aborted transfer
+	resume        bool // Outgoing.Resume
+	format        uint32
+	sent          int // bytes of prefix and tail written
+	prefix        []byte
+	prefixMessage *Message // backs prefix; nil if prefix is empty
+	tail          []byte
+	message       *Message // backs tail; nil if there is none
+	tap           *Tap     // replaces tail if not nil
+	state         amqp.DeliveryState
+	cookie        any
+	tag           [amqp.MaxTagSize]byte
+	tagLen        int
 }
 
-// left is what is to be written of prefix and tail.
-func (d *outDelivery) left() int { return len(d.prefix) + len(d.tail) - d.sent }
+// remaining returns the number of unwritten bytes in prefix and tail.
+func (d *outDelivery) remaining() int { return len(d.prefix) + len(d.tail) - d.sent }
 
-// prefixMost is the largest payload without a Message that is copied into a write rather than written from where it lies.
-const prefixMost = 4 << 10
+// maxInlinePayload is the largest payload without a Message that is stored entirely in the prefix buffer.
+const maxInlinePayload = 4 << 10
 
-// takePayloadLocked keeps what Send was given, until it is written. What is copied lies in memory of the pool, and counts.
+// takePayloadLocked retains or copies o's payload until it is written. Copies use pooled memory that is charged to the
+// Budget.
 func (d *outDelivery) takePayloadLocked(o *Outgoing) {
 	budget := d.conn.cfg.Budget
 	n := len(o.Prefix)
@@ -47,7 +49,7 @@ func (d *outDelivery) takePayloadLocked(o *Outgoing) {
 		d.tap = o.Tap
 	case o.Message != nil:
 		d.tail, d.message = o.Tail, o.Message.Retain()
-	case n+len(o.Tail) <= prefixMost:
+	case n+len(o.Tail) <= maxInlinePayload:
 		n += len(o.Tail)
 	default:
 		d.message = copyMessage(o.Tail, budget)
@@ -56,17 +58,18 @@ func (d *outDelivery) takePayloadLocked(o *Outgoing) {
 	if n == 0 {
 		return
 	}
-	d.head = d.conn.newHeadLocked(n)
-	d.prefix = append(d.head.data, o.Prefix...)
+	d.prefixMessage = d.conn.newPrefixLocked(n)
+	d.prefix = append(d.prefixMessage.data, o.Prefix...)
 	if d.message == nil && d.tap == nil {
 		d.prefix = append(d.prefix, o.Tail...)
 	}
 }
 
-// newHeadLocked returns memory for a prefix, counted. Most are small and used for a moment: a connection keeps some of those.
-func (c *Conn) newHeadLocked(size int) *Message {
+// newPrefixLocked returns a charged buffer for a prefix. Most prefixes are small and short-lived, so the connection
+// caches their buffers.
+func (c *Conn) newPrefixLocked(size int) *Message {
 	if size <= 1<<minClass {
-		if m := c.freeHeads.get(); m != nil {
+		if m := c.freePrefixes.get(); m != nil {
 			c.cfg.Budget.Charge(m.charge)
 			return m
 		}
@@ -74,51 +77,52 @@ func (c *Conn) newHeadLocked(size int) *Message {
 	return allocMessage(size, c.cfg.Budget)
 }
 
-// headsMost bounds the memory for prefixes that a connection keeps for use again, 256 bytes each.
-const headsMost = 256
+// maxFreePrefixes limits the 256-byte prefix buffers that a connection caches.
+const maxFreePrefixes = 256
 
-// dropHeadLocked gives the prefix back.
-func (d *outDelivery) dropHeadLocked() {
-	m, c := d.head, d.conn
+// releasePrefixLocked returns the prefix buffer to the cache or the pool.
+func (d *outDelivery) releasePrefixLocked() {
+	m, c := d.prefixMessage, d.conn
 	if m == nil {
 		return
 	}
-	d.head, d.prefix = nil, nil
-	if cap(m.own) == 1<<minClass && c.freeHeads.put(m, headsMost) {
+	d.prefixMessage, d.prefix = nil, nil
+	if cap(m.buf) == 1<<minClass && c.freePrefixes.put(m, maxFreePrefixes) {
 		c.cfg.Budget.Release(m.charge)
 		return
 	}
 	m.Release()
 }
 
-// outcomeLocked takes in what the receiver says of a delivery.
-func (s *Sender) outcomeLocked(d *outDelivery, state amqp.DeliveryState, settled bool) {
+// receiveStateLocked applies the receiver's disposition to d and queues the Outcome.
+func (s *Sender) receiveStateLocked(d *outDelivery, state amqp.DeliveryState, settled bool) {
 	c := s.session.conn
-	confirm := !settled && (!d.hold || d.revoked) && amqp.IsOutcome(state)
-	e := event{kind: evOutcome, link: &s.link, cookie: d.cookie, state: state, flag: settled || confirm, sent: true}
+	autoSettle := !settled && (!d.holdSettle || d.revoked) && amqp.IsOutcome(state)
+	e := event{kind: evOutcome, link: &s.link, cookie: d.cookie, state: state, final: settled || autoSettle, sent: true}
 	switch {
 	case settled:
-		s.endOutcomeLocked(d)
-	case confirm && d.revoked:
-		s.confirmLocked(d, d.state)
-	case confirm:
-		s.confirmLocked(d, state)
+		s.markSettledLocked(d)
+	case autoSettle && d.revoked:
+		s.settleLocked(d, d.state)
+	case autoSettle:
+		s.settleLocked(d, state)
 	default:
-		d.answered = d.answered || amqp.IsOutcome(state)
+		d.hasOutcome = d.hasOutcome || amqp.IsOutcome(state)
 		e.out, e.gen = d, d.gen
 	}
 	c.events = append(c.events, e)
 }
 
-// confirmLocked settles a delivery and makes us owe the disposition that says so.
-func (s *Sender) confirmLocked(d *outDelivery, state amqp.DeliveryState) {
-	s.session.confirms.add(d.id, true, state)
-	s.session.dirtyLocked()
-	s.endOutcomeLocked(d)
+// settleLocked settles d and schedules the disposition.
+func (s *Sender) settleLocked(d *outDelivery, state amqp.DeliveryState) {
+	s.session.outDispositions.add(d.id, true, state)
+	s.session.markDirtyLocked()
+	s.markSettledLocked(d)
 }
 
-// endOutcomeLocked is the end of a delivery that was begun and not settled. Frames of it may still have to go out.
-func (s *Sender) endOutcomeLocked(d *outDelivery) {
+// markSettledLocked removes a started delivery from the unsettled tables. The record is freed now, or after its last
+// frame is written.
+func (s *Sender) markSettledLocked(d *outDelivery) {
 	if !d.settled {
 		s.session.outUnsettled.remove(d.id)
 		s.unsettled.remove(d)
@@ -130,16 +134,17 @@ func (s *Sender) endOutcomeLocked(d *outDelivery) {
 	}
 }
 
-// loseDeliveriesLocked tells the final Outcomes of all that is not settled, and how much was lost of what is.
+// loseDeliveriesLocked empties the link when it ends. It queues a lost Outcome for each unsettled or tracked delivery,
+// and one Dropped event for the other unwritten ones.
 func (s *Sender) loseDeliveriesLocked() {
 	c := s.session.conn
 	lost := func(d *outDelivery) {
-		c.events = append(c.events, event{kind: evOutcome, link: &s.link, cookie: d.cookie, flag: true, lost: true,
+		c.events = append(c.events, event{kind: evOutcome, link: &s.link, cookie: d.cookie, final: true, lost: true,
 			sent: d.started, partial: d.started && !d.finished})
 	}
 	for d := s.unsettled.first; d != nil; d = s.unsettled.first {
 		lost(d)
-		s.endOutcomeLocked(d)
+		s.markSettledLocked(d)
 	}
 	dropped := 0
 	for s.queue.len() > 0 {
@@ -147,27 +152,28 @@ func (s *Sender) loseDeliveriesLocked() {
 		switch {
 		case !d.settled && !d.started, d.tracked:
 			lost(d)
-		case d.outright && !d.aborted:
+		case d.presettled && !d.aborted:
 			dropped++
 		}
 		c.queued--
 		s.freeLocked(d)
 	}
 	if dropped > 0 {
-		c.events = append(c.events, event{kind: evDropped, link: &s.link, rare: &rareEvent{dropped: dropped}})
+		c.events = append(c.events, event{kind: evDropped, link: &s.link, extra: &eventExtra{dropped: dropped}})
 	}
 }
 
-// dropQueueLocked gives up what is not written; the deliveries stay in the queue until their loss is told.
+// dropQueueLocked releases the payloads of all queued deliveries. The deliveries stay queued until loseDeliveriesLocked
+// reports them.
 func (s *Sender) dropQueueLocked() {
 	for _, d := range s.queue.items[s.queue.head:] {
 		s.dropPayloadLocked(d)
 	}
 }
 
-// dropPayloadLocked releases what is not written of a delivery.
+// dropPayloadLocked releases the unwritten part of d's payload.
 func (s *Sender) dropPayloadLocked(d *outDelivery) {
-	n := int64(d.left())
+	n := int64(d.remaining())
 	s.queuedBytes -= n
 	s.session.conn.queuedBytes -= n
 	if d.message != nil {
@@ -176,36 +182,37 @@ func (s *Sender) dropPayloadLocked(d *outDelivery) {
 	if d.tap != nil {
 		d.closeTapLocked()
 	}
-	d.dropHeadLocked()
+	d.releasePrefixLocked()
 	d.message, d.tail, d.sent = nil, nil, 0
 }
 
-// newOutLocked takes a delivery record.
+// newOutLocked allocates a delivery record and charges it to the Budget.
 func (c *Conn) newOutLocked() *outDelivery {
-	c.records++
-	c.countRecordLocked(1)
+	c.outRecords++
+	c.chargeRecordsLocked(1)
 	if d := c.freeOut.get(); d != nil {
 		return d
 	}
 	return &outDelivery{conn: c, gen: 1}
 }
 
-// releaseOutLocked gives a record back that was not used.
+// releaseOutLocked undoes newOutLocked for a record that was never used.
 func (c *Conn) releaseOutLocked(d *outDelivery) {
-	c.records--
-	c.countRecordLocked(-1)
-	c.freeOut.put(d, freeMost)
+	c.outRecords--
+	c.chargeRecordsLocked(-1)
+	c.freeOut.put(d, maxFreeRecords)
 }
 
-// freeLocked is the end of a delivery record: references to it are void from here on.
+// freeLocked recycles a delivery record, which makes references to it stale.
 func (s *Sender) freeLocked(d *outDelivery) {
 	c := s.session.conn
-	c.records--
-	c.countRecordLocked(-1)
+	c.outRecords--
+	c.chargeRecordsLocked(-1)
 	d.gen++
 	d.sender, d.message, d.tap, d.tail, d.state, d.cookie = nil, nil, nil, nil, nil, nil
-	d.outright, d.tracked = false, false
-	d.started, d.finished, d.settled, d.hold, d.answered, d.revoked, d.aborted, d.resume = false, false, false, false, false, false, false, false
+	d.presettled, d.tracked = false, false
+	d.started, d.finished, d.settled, d.holdSettle, d.hasOutcome, d.revoked, d.aborted, d.resume = false,
+		false, false, false, false, false, false, false
 	d.sent = 0
-	c.freeOut.put(d, freeMost)
+	c.freeOut.put(d, maxFreeRecords)
 }

@@ -1,54 +1,55 @@
 package endpoint
 
-// The room in a Sender's queue. Credit is the receiver's word for what its application takes, the session window for what its session
-// takes (2.5.6); a peer may give a million of the one and nothing of the other, or not read. What was sent beyond the window would wait in
-// this connection, uncounted by whoever sent it and for ever. So the queue takes a little more than the window lets out, enough to
-// keep the writer busy, and its owner keeps the rest within bounds of his own.
+// Send queue limits. Link credit expresses what the peer's application accepts, and the session window what its session
+// accepts (2.5.6). A peer may grant a million credits but no window, or stop reading. Deliveries queued beyond the
+// window would then stay in the connection indefinitely, outside the application's limits. So the queue admits only
+// enough beyond the window to keep the writer busy, and the application holds the remainder.
 
-// room is what a Sender's owner was told of the room in its queue that was less than the peer's credit. He hears of more by
-// Handler.Credit, as if the peer had given credit.
-type room struct {
-	refused bool  // Send said that there is none
-	told    bool  // Credit named left; Sends since then are taken off it
-	left    int64 // may be below zero
+// queueCapacity records that the application was limited by the send queue rather than by link credit. When the queue
+// has drained, Handler.Credit is called as if the peer had granted credit.
+type queueCapacity struct {
+	refused   bool  // Send failed because the queue was full
+	reported  bool  // Credit returned the free capacity; remaining is valid
+	remaining int64 // the reported capacity minus later Sends; may be negative
 }
 
-// taken notes that Send took one.
-func (r *room) taken() { r.left-- }
+// consume accounts for one Send.
+func (r *queueCapacity) consume() { r.remaining-- }
 
-// usedUp tells whether the owner can't send for want of room, by what he knows.
-func (r *room) usedUp() bool { return r.refused || r.told && r.left <= 0 }
+// exhausted reports whether the application believes that the queue is full.
+func (r *queueCapacity) exhausted() bool { return r.refused || r.reported && r.remaining <= 0 }
 
-// openShare is how many times SendQueue and SendQueueBytes a window counts at most: a peer with a window of 32 bits may be one that
-// does not read.
-const openShare = 4
+// maxWindowFactor caps the session window's contribution to the queue limits, as a multiple of SendQueue and
+// SendQueueBytes. A peer with a huge window may still not read.
+const maxWindowFactor = 4
 
-// queueMostLocked is how many deliveries, and bytes of them, may wait at the moment.
-func (s *Sender) queueMostLocked() (deliveries, bytes int64) {
+// queueLimitsLocked returns the current limits of the send queue.
+func (s *Sender) queueLimitsLocked() (deliveries, bytes int64) {
 	c := s.session.conn
 	window := int64(s.session.remoteWindow)
 	deliveries, bytes = int64(c.cfg.SendQueue), c.cfg.SendQueueBytes
-	return deliveries + min(window, openShare*deliveries), bytes + min(window*int64(c.frameMax), openShare*bytes)
+	return deliveries + min(window, maxWindowFactor*deliveries), bytes + min(window*int64(c.maxFrameSize), maxWindowFactor*bytes)
 }
 
-// fullLocked tells whether there is no room for another delivery, whatever its size.
+// fullLocked reports whether the send queue has reached either limit.
 func (s *Sender) fullLocked() bool {
-	n, bytes := s.queueMostLocked()
+	n, bytes := s.queueLimitsLocked()
 	return int64(s.queue.len()) >= n || s.queuedBytes >= bytes
 }
 
-// allowedLocked is how many more deliveries the peer allows.
-func (s *Sender) allowedLocked() uint32 {
-	if q := uint32(s.queue.len()); q < s.credit && s.mayLocked() && s.usableLocked() {
+// peerCreditLocked returns the link credit that queued deliveries have not claimed.
+func (s *Sender) peerCreditLocked() uint32 {
+	if q := uint32(s.queue.len()); q < s.credit && s.canSendNewLocked() && s.usableLocked() {
 		return s.credit - q
 	}
 	return 0
 }
 
-// creditLocked is how many deliveries Send takes: the peer's credit, as far as there is room.
+// creditLocked returns the number of deliveries that Send would accept: the link credit, limited by the queue's
+// capacity.
 func (s *Sender) creditLocked() uint32 {
-	allowed := s.allowedLocked()
-	n, bytes := s.queueMostLocked()
+	allowed := s.peerCreditLocked()
+	n, bytes := s.queueLimitsLocked()
 	free := max(n-int64(s.queue.len()), 0)
 	if s.queuedBytes >= bytes {
 		free = 0
@@ -56,29 +57,29 @@ func (s *Sender) creditLocked() uint32 {
 	if int64(allowed) <= free {
 		return allowed
 	}
-	// Somebody else may have asked before: it is the one who knows of less that must hear of more.
-	if s.room.told {
-		s.room.left = min(s.room.left, free)
+	// With several callers, track the smallest capacity reported, so that none misses the notification.
+	if s.capacity.reported {
+		s.capacity.remaining = min(s.capacity.remaining, free)
 	} else {
-		s.room.told, s.room.left = true, free
+		s.capacity.reported, s.capacity.remaining = true, free
 	}
 	return uint32(free)
 }
 
-// tellRoomLocked tells the owner when there is room again: not for each place in the queue, but when half of it is free, and he has used up
-// half of what he knows.
-func (s *Sender) tellRoomLocked() {
-	if !s.room.refused && !s.room.told {
+// notifyCapacityLocked queues a Credit event for an application that was limited by the send queue. To batch
+// notifications, it waits until the queue is at most half full and the application knows of at most half its capacity.
+func (s *Sender) notifyCapacityLocked() {
+	if !s.capacity.refused && !s.capacity.reported {
 		return
 	}
-	n, bytes := s.queueMostLocked()
-	if int64(s.queue.len()) > n/2 || s.queuedBytes > bytes/2 || !s.room.refused && s.room.left > n/2 {
+	n, bytes := s.queueLimitsLocked()
+	if int64(s.queue.len()) > n/2 || s.queuedBytes > bytes/2 || !s.capacity.refused && s.capacity.remaining > n/2 {
 		return
 	}
-	s.room = room{}
-	if s.creditTold.CompareAndSwap(false, true) {
+	s.capacity = queueCapacity{}
+	if s.creditEventQueued.CompareAndSwap(false, true) {
 		c := s.session.conn
 		c.events = append(c.events, event{kind: evCredit, link: &s.link})
-		c.pokeLocked()
+		c.interruptReaderLocked()
 	}
 }

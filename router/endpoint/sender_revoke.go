@@ -2,21 +2,22 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// Revoked is a delivery that was taken from the peer.
+// Revoked describes a delivery ended by [Sender.Revoke].
 type Revoked struct {
 	Cookie any
-	// Sent: the peer has it whole. Else it was taken back as by Cancel.
+	// Sent reports that the delivery was completely written. Otherwise it was withdrawn as by [Sender.Cancel].
 	Sent bool
 }
 
-// Revoke takes deliveries from the peer, of which it has said no outcome yet, as far as was read: those for whose Cookie match, which must not block, says so. They have
-// reached an outcome here that the peer did not ask for (2.6.12, 3.4.5): it is told, and they are settled. What it says of them later is ignored, and no
-// Outcome follows.
+// Revoke ends the deliveries that have no outcome yet and whose cookie satisfies match. Those that are completely
+// written are settled with state, an outcome that the peer did not ask for (2.6.12, 3.4.5), and the peer's later
+// dispositions for them are ignored. The others are cancelled. match runs under the connection's lock, so it must not
+// block or call into the connection.
 //
-// Those sent with HoldSettle, whose peer waits for an answer to what it will say (mode second), are told and settled with that answer: go-amqp takes in one
-// disposition of a delivery, and would wait for the next for ever. Until then the peer has their records here; owed is how many there are now. atOnce settles these, too: for peers
-// that take that.
-func (s *Sender) Revoke(match func(cookie any) bool, state amqp.DeliveryState, atOnce bool, b *Batch) (list []Revoked, owed int) {
+// Deliveries sent with HoldSettle are settled only in response to the peer's own outcome, unless immediate is set,
+// because go-amqp accepts one disposition per delivery and would wait forever for a second. deferred is the number of
+// revoked deliveries on the link that still await that outcome. Only they produce an Outcome.
+func (s *Sender) Revoke(match func(cookie any) bool, state amqp.DeliveryState, immediate bool, b *Batch) (revoked []Revoked, deferred int) {
 	c := s.session.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -25,35 +26,35 @@ func (s *Sender) Revoke(match func(cookie any) bool, state amqp.DeliveryState, a
 	}
 	for d, next := s.unsettled.first, (*outDelivery)(nil); d != nil; d = next {
 		next = d.next
-		if d.finished && !d.revoked && !d.answered && match(d.cookie) {
-			list = append(list, Revoked{d.cookie, true})
-			if !d.hold || atOnce {
-				s.confirmLocked(d, state)
+		if d.finished && !d.revoked && !d.hasOutcome && match(d.cookie) {
+			revoked = append(revoked, Revoked{d.cookie, true})
+			if !d.holdSettle || immediate {
+				s.settleLocked(d, state)
 				continue
 			}
 			d.revoked, d.state = true, state
 		}
 		if d.revoked {
-			owed++
+			deferred++
 		}
 	}
-	if len(list) > 0 {
-		c.owedLocked(b)
+	if len(revoked) > 0 {
+		c.signalWriterLocked(b)
 	}
 	var unsent []*outDelivery
 	for _, d := range s.queue.items[s.queue.head:] {
 		if !d.aborted && !d.settled && match(d.cookie) {
 			unsent = append(unsent, d)
-			list = append(list, Revoked{d.cookie, false})
+			revoked = append(revoked, Revoked{d.cookie, false})
 		}
 	}
 	for _, d := range unsent {
-		s.takeBackLocked(d)
+		s.cancelLocked(d)
 	}
-	return list, owed
+	return revoked, deferred
 }
 
-// forgotten replaces the Cookie of a delivery whose Outcome nobody wants.
+// forgotten replaces the cookie of a delivery whose Outcome is suppressed.
 type forgotten struct{}
 
 // Forget settles a delivery without waiting for the peer's outcome (2.6.12). A delivery that is not completely written is
@@ -71,8 +72,8 @@ func (s *Sender) Forget(ref SendRef, state amqp.DeliveryState, b *Batch) bool {
 	}
 	d.cookie = forgotten{}
 	if d.finished {
-		s.confirmLocked(d, state)
-		c.owedLocked(b)
+		s.settleLocked(d, state)
+		c.signalWriterLocked(b)
 	}
 	return true
 }

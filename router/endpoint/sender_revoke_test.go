@@ -51,8 +51,8 @@ func TestRevoke(t *testing.T) {
 		tk.want(0, &amqp.Disposition{Role: amqp.RoleSender, First: 1, Last: 1, Settled: true, State: failed})
 		tk.want(0, &amqp.Disposition{Role: amqp.RoleSender, First: 2, Last: 2, Settled: true, State: amqp.Accepted{}})
 		h.wantCalls("outcome b amqp.Accepted final true lost false sent true", "outcome c amqp.Accepted final true lost false sent true")
-		if n, bytes := tk.c.Queued(); n != 0 || bytes != 0 {
-			t.Errorf("queued %d, %d bytes", n, bytes)
+		if st := tk.c.Stats(); st.Queued != 0 || st.QueuedBytes != 0 {
+			t.Errorf("queued %d, %d bytes", st.Queued, st.QueuedBytes)
 		}
 	})
 }

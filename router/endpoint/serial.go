@@ -1,14 +1,13 @@
 package endpoint
 
-// Delivery-ids, transfer-ids and delivery-counts are RFC 1982 serial numbers of 32 bits (2.8.10): they wrap around, and a is before
-// b if the way from a up to b is shorter than the way down.
+// Delivery-ids, transfer-ids and delivery-counts are 32-bit serial numbers that wrap around (2.8.10, RFC 1982).
 
-// before tells whether serial number a comes before b.
-func before(a, b uint32) bool { return int32(a-b) < 0 }
+// serialLess reports whether a precedes b.
+func serialLess(a, b uint32) bool { return int32(a-b) < 0 }
 
-// ahead is how far b is in front of a, and 0 if it is not.
-func ahead(a, b uint32) uint32 {
-	if before(a, b) {
+// serialDistance returns b-a if a precedes b, and 0 otherwise.
+func serialDistance(a, b uint32) uint32 {
+	if serialLess(a, b) {
 		return b - a
 	}
 	return 0

@@ -6,87 +6,78 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Session is one session of a connection, begun by either side. All methods may be called from any goroutine and don't block.
+// A Session is an AMQP session (2.5), begun by either side. Its methods do not block and, except for Data and SetData,
+// are safe for concurrent use.
 type Session struct {
-	conn      *Conn
-	local     uint16 // our channel
-	initiated bool   // by us
-	data      any
+	conn         *Conn
+	localChannel uint16
+	initiated    bool // this side sent the first begin
+	data         any
 
-	// All below is guarded by conn.mu.
+	// The remaining fields are guarded by conn.mu.
 
-	channel   uint16      // the peer's
-	remote    *amqp.Begin // the peer's, nil until it came
-	size      int64       // of it, as counted in conn.attachBytes
-	beginOwed bool
-	beginSent bool
-	endOwed   bool
-	endSent   bool
-	endRcvd   bool
-	endTold   bool        // the handler knows of the peer's end
-	holds     int         // calls of Hold that are not released
-	endErr    *amqp.Error // goes out with the end
-	told      bool        // Ended is told, or will be
-	dirty     bool        // on conn.dirty
-	flowOwed  bool
+	remoteChannel uint16
+	remote        *amqp.Begin // nil until received
+	size          int64       // bytes charged to Conn.attachBytes for remote
+	needBegin     bool
+	beginSent     bool
+	needEnd       bool
+	endSent       bool
+	endRcvd       bool
+	endHandled    bool        // Handler.Ended has returned
+	endHolds      int         // unreleased HoldEnd calls
+	endErr        *amqp.Error // sent in the end frame
+	notified      bool        // Handler.Ended is queued or done
+	dirty         bool        // in Conn.dirty
+	needFlow      bool
 
 	endedLocally bool // End was called
 
-	// Incoming (2.5.6).
-	incoming
-	nextIncoming uint32
-	transfers    uint64 // that have come in
-	cameAtFlow   uint64 // and when the peer's last flow came
-	wentAtFlow   uint32 // nextOutgoing at that time
-	received     bool   // lastID is valid
-	lastID       uint32 // delivery-id of the last delivery begun
+	// Incoming flow control (2.5.6).
+	incomingWindow
+	nextIncoming       uint32
+	transfers          uint64 // transfer frames received
+	transfersAtFlow    uint64 // transfers when the peer's last flow arrived
+	nextOutgoingAtFlow uint32 // nextOutgoing when the peer's last flow arrived
+	received           bool   // lastID is valid
+	lastID             uint32 // delivery-id of the last delivery started
 
-	// Outgoing.
+	// Outgoing flow control.
 	nextOutgoing uint32
 	remoteWindow uint32
 	nextID       uint32 // delivery-id of the next delivery
 	blocked      []*Sender
 
-	inUnsettled  idTable[inDelivery]
-	outUnsettled idTable[outDelivery]
-	settles      ranges // owed dispositions as receiver
-	confirms     ranges // owed dispositions as sender
+	inUnsettled     idTable[inDelivery]
+	outUnsettled    idTable[outDelivery]
+	inDispositions  dispositionRanges // pending dispositions for incoming deliveries
+	outDispositions dispositionRanges // pending dispositions for outgoing deliveries
 
-	handleMax  uint32  // of handles that we use
-	byHandle   []*link // by our handle
-	byRemote   []*link // by the peer's
-	departed   []bool  // by the peer's: was attached, and the peer has detached it
-	byName     map[linkKey]*link
-	dirtyLinks fifo[*link]
+	handleMax      uint32  // highest usable local handle
+	byHandle       []*link // by local handle
+	byRemote       []*link // by remote handle
+	remoteDetached []bool  // by remote handle: the peer has detached it and not reused it
+	byName         map[linkKey]*link
+	dirtyLinks     fifo[*link]
 }
 
 type linkKey struct {
 	name string
-	role amqp.Role // ours
+	role amqp.Role // local
 }
 
-// Conn is the connection of the session.
+// Conn returns the connection that the session belongs to.
 func (s *Session) Conn() *Conn { return s.conn }
 
-// Remote is the peer's begin; nil before it came. It must not be changed.
-func (s *Session) Remote() *amqp.Begin {
-	s.conn.mu.Lock()
-	defer s.conn.mu.Unlock()
-	return s.remote
-}
-
-// Initiated tells whether our side began the session.
-func (s *Session) Initiated() bool { return s.initiated }
-
-// Data is what SetData left here. The engine does not touch it, nor does it lock: set it in Handler.Begun, or before the session is
-// shown to other goroutines.
+// Data returns the value stored by SetData.
 func (s *Session) Data() any { return s.data }
 
-// SetData leaves something for Data.
+// SetData attaches an application value to the session. Data and SetData are not synchronized, so call SetData in
+// Handler.Begun or before the session is shared with other goroutines.
 func (s *Session) SetData(v any) { s.data = v }
 
-// End ends the session with all its links, for the given reason (nil: none). What was sent but not written is lost. Detached and Ended
-// are told when the peer has answered.
+// End ends the session and all its links (2.5.2), sending err to the peer if it is not nil. Unwritten deliveries are
+// lost. Handler.Detached and Handler.Ended are called when the peer responds.
 func (s *Session) End(err *amqp.Error) {
 	s.conn.mu.Lock()
 	defer s.conn.mu.Unlock()
@@ -95,97 +86,101 @@ func (s *Session) End(err *amqp.Error) {
 }
 
 func (s *Session) endLocked(err *amqp.Error) {
-	if s.endOwed || s.endSent || s.conn.closedLocked() {
+	if s.needEnd || s.endSent || s.conn.closingLocked() {
 		return
 	}
-	s.endOwed, s.endErr = true, err
+	s.needEnd, s.endErr = true, err
 	for _, l := range s.byHandle {
 		if l != nil {
 			l.dropLocked()
 		}
 	}
-	s.dirtyLocked()
-	s.conn.owedLocked(nil)
+	s.markDirtyLocked()
+	s.conn.signalWriterLocked(nil)
 }
 
-// failLocked ends the session for a mistake of the peer's (2.5.4). Called by the reader.
+// failLocked ends the session with an error (2.5.4) and notifies the Handler without waiting for the peer. Only the
+// reader calls it.
 func (s *Session) failLocked(err *amqp.Error) {
 	s.endLocked(err)
-	s.loseLocked(err)
+	s.notifyEndedLocked(err)
 }
 
-// loseLocked tells the handler that the session and its links are gone, if it was not told. The session itself stays until both ends
-// are through. Called by the reader.
-func (s *Session) loseLocked(err *amqp.Error) {
-	if s.told {
+// notifyEndedLocked queues the Detached and Ended events, at most once. The session keeps its channel until both sides
+// have sent end. Only the reader calls it.
+func (s *Session) notifyEndedLocked(err *amqp.Error) {
+	if s.notified {
 		return
 	}
-	s.told = true
+	s.notified = true
 	for _, l := range s.byHandle {
 		if l != nil {
-			l.goneLocked(Detached{Err: err, Lost: true})
+			l.notifyDetachedLocked(Detached{Err: err, Lost: true})
 		}
 	}
-	s.conn.events = append(s.conn.events, event{kind: evEnded, session: s, rare: &rareEvent{err: err}})
+	s.conn.events = append(s.conn.events, event{kind: evEnded, session: s, extra: &eventExtra{err: err}})
 }
 
-// closedLocked tells whether nothing but a close goes out any more.
-func (c *Conn) closedLocked() bool { return c.closeOwed || c.closeSent || c.dead }
+// closingLocked reports whether the connection is closing, closed or dead.
+func (c *Conn) closingLocked() bool { return c.needClose || c.closeSent || c.dead }
 
-// overLocked tells whether either side has ended the session: nothing goes out any more but what was owed before, and our end.
-func (s *Session) overLocked() bool { return s.endOwed || s.endSent || s.endRcvd }
+// endingLocked reports whether either side has ended the session. Only frames that were already pending, and the end,
+// are still sent.
+func (s *Session) endingLocked() bool { return s.needEnd || s.endSent || s.endRcvd }
 
-// liveLocked tells whether the session may still send.
+// liveLocked reports whether new frames may still be scheduled on the session.
 func (s *Session) liveLocked() bool {
-	return !s.overLocked() && !s.conn.closedLocked()
+	return !s.endingLocked() && !s.conn.closingLocked()
 }
 
-// begunLocked takes in the peer's begin.
-func (s *Session) begunLocked(channel uint16, b *amqp.Begin) {
-	s.channel, s.remote = channel, b
+// receiveBeginLocked applies the peer's begin.
+func (s *Session) receiveBeginLocked(channel uint16, b *amqp.Begin) {
+	s.remoteChannel, s.remote = channel, b
 	s.nextIncoming = b.NextOutgoingID
-	// What we have sent before its begin came counts against its window.
-	s.remoteWindow = windowLeft(0, b.IncomingWindow, s.nextOutgoing)
+	// Transfers sent before the peer's begin count against its window.
+	s.remoteWindow = remainingWindow(0, b.IncomingWindow, s.nextOutgoing)
 	s.handleMax = min(s.handleMax, b.HandleMax)
-	s.beginOwed = !s.initiated
-	s.dirtyLocked() // attaches have waited for this
+	s.needBegin = !s.initiated
+	s.markDirtyLocked() // attaches were waiting for the begin
 	s.conn.events = append(s.conn.events, event{kind: evBegun, session: s})
 	for _, l := range s.byHandle {
 		if l != nil && l.handle > s.handleMax {
-			l.vanishLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "the peer takes handles up to %d", s.handleMax))
+			l.abandonLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "handle exceeds the peer's handle-max %d", s.handleMax))
 		}
 	}
 	s.unblockLocked()
 }
 
-// windowLeft is how many transfers may go out if the peer takes window of them from transfer-id from on and next is our next one (2.5.6).
-func windowLeft(from, window, next uint32) uint32 {
-	underway := next - from
-	if before(next, from) {
-		underway = 0 // it has not been sent that far: the peer is mistaken
+// remainingWindow returns how many transfers may still be sent, given a window that starts at transfer-id from and the
+// next outgoing id (2.5.6).
+func remainingWindow(from, window, next uint32) uint32 {
+	inFlight := next - from
+	if serialLess(next, from) {
+		inFlight = 0 // the peer claims transfers that were never sent
 	}
-	if underway >= window {
+	if inFlight >= window {
 		return 0
 	}
-	return window - underway
+	return window - inFlight
 }
 
-// receiveLocked takes in a frame of the session. It returns false, and has done nothing, if the frame has to wait for memory.
+// receiveLocked processes a frame on the session's channel. It returns false, without consuming the frame, if the
+// reader must pause.
 func (s *Session) receiveLocked(code uint64, body []byte) bool {
 	rd := &s.conn.rd
-	if s.endOwed || s.endSent {
-		// 2.5.5 DISCARDING: until its end. An end that we can't read is one as well.
+	if s.needEnd || s.endSent {
+		// 2.5.5, DISCARDING: only the peer's end matters, even a malformed one.
 		if code == amqp.CodeEnd {
-			s.endedLocked(nil)
+			s.receiveEndLocked(nil)
 		}
-		rd.idleFrames++
+		rd.unproductiveFrames++
 		return true
 	}
 	var err error
 	switch code {
 	case amqp.CodeTransfer:
 		var payload []byte
-		// 2.8.7: a tag that is too long concerns its link.
+		// 2.8.7: an oversized tag fails only its link, in Receiver.beginLocked.
 		if payload, err = rd.transfer.Decode(body); err == nil || err == amqp.ErrLongTag {
 			return s.receiveTransferLocked(&rd.transfer, payload)
 		}
@@ -194,7 +189,7 @@ func (s *Session) receiveLocked(code uint64, body []byte) bool {
 			events := len(s.conn.events)
 			s.receiveDispositionLocked(&rd.disposition)
 			if len(s.conn.events) == events {
-				rd.idleFrames++
+				rd.unproductiveFrames++
 			}
 		}
 	case amqp.CodeFlow:
@@ -202,7 +197,7 @@ func (s *Session) receiveLocked(code uint64, body []byte) bool {
 			s.receiveFlowLocked(&rd.flow)
 		}
 	case amqp.CodeAttach:
-		rd.idleFrames++
+		rd.unproductiveFrames++
 		a := new(amqp.Attach)
 		if _, err = a.Decode(body); err == nil {
 			s.receiveAttachLocked(a, max(int64(len(body)), a.Footprint()))
@@ -215,27 +210,27 @@ func (s *Session) receiveLocked(code uint64, body []byte) bool {
 	case amqp.CodeEnd:
 		var e amqp.End
 		if _, err = e.Decode(body); err == nil {
-			s.endedLocked(e.Error)
+			s.receiveEndLocked(e.Error)
 		}
 	}
 	if err != nil {
-		// 2.5.4: input that can't be processed. The frame was whole, so the connection can go on.
-		s.failLocked(asError(err))
+		// 2.5.4: the framing is intact, so only the session ends.
+		s.failLocked(toAMQPError(err))
 	}
 	return true
 }
 
-// endedLocked takes in the peer's end.
-func (s *Session) endedLocked(err *amqp.Error) {
+// receiveEndLocked processes the peer's end.
+func (s *Session) receiveEndLocked(err *amqp.Error) {
 	s.endRcvd = true
 	s.endErr = s.unsentErrorLocked()
-	s.conn.in[s.channel] = nil
-	if s.told { // it was our error that counts
+	s.conn.byRemoteChannel[s.remoteChannel] = nil
+	if s.notified { // the Handler already has the local error
 		err = nil
-		s.endTold = true
+		s.endHandled = true
 	}
-	s.loseLocked(err)
-	s.answerEndLocked()
+	s.notifyEndedLocked(err)
+	s.respondToEndLocked()
 	s.releaseLocked()
 }
 
@@ -250,65 +245,65 @@ func (s *Session) unsentErrorLocked() *amqp.Error {
 		return s.endErr
 	}
 	for _, l := range s.byHandle {
-		if l != nil && l.rcv != nil && l.detachOwed && l.detachErr != nil {
+		if l != nil && l.rcv != nil && l.needDetach && l.detachErr != nil {
 			return l.detachErr
 		}
 	}
 	return nil
 }
 
-// releaseLocked forgets the session when both ends are through.
+// releaseLocked frees the session's channel and links once both sides have sent end.
 func (s *Session) releaseLocked() {
 	if !s.endSent || !s.endRcvd {
 		return
 	}
 	c := s.conn
-	if int(s.local) < len(c.out) && c.out[s.local] == s {
-		c.out[s.local] = nil
-		c.keepLocked(-s.size)
+	if int(s.localChannel) < len(c.byLocalChannel) && c.byLocalChannel[s.localChannel] == s {
+		c.byLocalChannel[s.localChannel] = nil
+		c.chargeAttachLocked(-s.size)
 		for _, l := range s.byHandle {
 			if l != nil {
-				l.uncountLocked()
+				l.unchargeLocked()
 			}
 		}
-		s.byHandle, s.byRemote, s.departed, s.byName, s.blocked = nil, nil, nil, nil, nil
+		s.byHandle, s.byRemote, s.remoteDetached, s.byName, s.blocked = nil, nil, nil, nil, nil
 		s.dirtyLinks = fifo[*link]{}
 	}
 }
 
-// vanishLocked is the end of a session of ours whose begin has not gone out, and must not.
-func (s *Session) vanishLocked(err *amqp.Error) {
-	s.loseLocked(err)
-	s.beginOwed, s.endOwed, s.endSent, s.endRcvd = false, false, true, true
+// abandonLocked ends a locally initiated session whose begin has not been sent and cannot be.
+func (s *Session) abandonLocked(err *amqp.Error) {
+	s.notifyEndedLocked(err)
+	s.needBegin, s.needEnd, s.endSent, s.endRcvd = false, false, true, true
 	s.releaseLocked()
 }
 
 func (s *Session) receiveFlowLocked(f *amqp.Flow) {
-	// 2.5.6: what the peer says of our transfers counts from the first one, 0, if it had not seen our begin.
-	s.remoteWindow = windowLeft(f.NextIncomingID.Or(0), f.IncomingWindow, s.nextOutgoing)
+	// 2.5.6: a peer that has not seen the begin counts from the initial transfer-id, 0.
+	s.remoteWindow = remainingWindow(f.NextIncomingID.Or(0), f.IncomingWindow, s.nextOutgoing)
 	s.nextIncoming = f.NextOutgoingID
-	if s.nextOutgoing == s.wentAtFlow && s.transfers == s.cameAtFlow {
-		s.conn.rd.idleFrames++
+	if s.nextOutgoing == s.nextOutgoingAtFlow && s.transfers == s.transfersAtFlow {
+		s.conn.rd.unproductiveFrames++
 	}
-	s.wentAtFlow, s.cameAtFlow = s.nextOutgoing, s.transfers
+	s.nextOutgoingAtFlow, s.transfersAtFlow = s.nextOutgoing, s.transfers
 	s.unblockLocked()
 	if !f.Handle.Set {
 		if f.Echo {
-			s.flowOwed = true
-			s.dirtyLocked()
+			s.needFlow = true
+			s.markDirtyLocked()
 		}
 		return
 	}
-	if h := int64(f.Handle.Value); h < int64(len(s.departed)) && s.departed[h] {
-		return // see the package comment, on 2.7.4
+	if h := int64(f.Handle.Value); h < int64(len(s.remoteDetached)) && s.remoteDetached[h] {
+		return // deviates from 2.7.4; see the package comment
 	}
 	l := s.linkLocked(f.Handle.Value)
-	if l == nil || l.detachOwed || l.detachSent {
-		return // gone, or sent before the peer saw our detach
+	if l == nil || l.needDetach || l.detachSent {
+		return // the session failed, or the flow crossed the local detach
 	}
 	if f.Echo {
-		l.flowOwed = true
-		l.dirtyLocked()
+		l.needFlow = true
+		l.markDirtyLocked()
 	}
 	if l.snd != nil {
 		l.snd.receiveFlowLocked(f)
@@ -317,7 +312,7 @@ func (s *Session) receiveFlowLocked(f *amqp.Flow) {
 	}
 }
 
-// linkLocked finds the link of a peer's handle. It fails the session if there is none.
+// linkLocked returns the link with the peer's handle. If there is none, it fails the session and returns nil.
 func (s *Session) linkLocked(handle uint32) *link {
 	if int64(handle) < int64(len(s.byRemote)) && s.byRemote[handle] != nil {
 		return s.byRemote[handle]
@@ -328,11 +323,11 @@ func (s *Session) linkLocked(handle uint32) *link {
 
 func (s *Session) receiveDispositionLocked(d *amqp.Disposition) {
 	switch {
-	case before(d.Last, d.First):
-		s.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "disposition from %d to %d", d.First, d.Last))
+	case serialLess(d.Last, d.First):
+		s.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "disposition has first %d after last %d", d.First, d.Last))
 	case d.Role == amqp.RoleReceiver:
 		s.outUnsettled.each(d.First, d.Last, func(id uint32, o *outDelivery) {
-			o.sender.outcomeLocked(o, d.State, d.Settled)
+			o.sender.receiveStateLocked(o, d.State, d.Settled)
 		})
 	default:
 		s.inUnsettled.each(d.First, d.Last, func(id uint32, i *inDelivery) {
@@ -341,13 +336,13 @@ func (s *Session) receiveDispositionLocked(d *amqp.Disposition) {
 	}
 }
 
-// newHandleLocked finds the lowest free handle (2.7.3); false if there is none.
+// newHandleLocked returns the lowest free local handle (2.7.3), or false if none is free.
 func (s *Session) newHandleLocked() (uint32, bool) {
 	i := slices.Index(s.byHandle, nil)
 	if i < 0 {
 		i = len(s.byHandle)
 	}
-	if int64(i) > int64(s.handleMax) { // also one that was in use before the peer's begin lowered it
+	if int64(i) > int64(s.handleMax) { // a free slot can exceed handleMax if the peer's begin lowered it
 		return 0, false
 	}
 	if i == len(s.byHandle) {
@@ -356,8 +351,7 @@ func (s *Session) newHandleLocked() (uint32, bool) {
 	return uint32(i), true
 }
 
-// Unsettled is the number of deliveries of the session that came in and are not settled by us, and of those that went out and are not
-// settled by the peer.
+// Unsettled returns the numbers of unsettled incoming and outgoing deliveries in the session.
 func (s *Session) Unsettled() (in, out int) {
 	s.conn.mu.Lock()
 	defer s.conn.mu.Unlock()

@@ -9,51 +9,53 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// The incoming window of a session (2.5.6) is a number of frames, whatever their size. What a peer may send before it hears of us again
-// should be bounded in bytes; but a window for the largest frames would let a peer with small messages wait for each few of them. So the
-// window is cut to the frames that come: Config.WindowBytes of them.
+// Incoming session flow control (2.5.6). The window counts frames of any size, but memory must be bounded in bytes, and
+// a window sized for the largest frames would throttle a peer that sends small messages. The window is therefore
+// Config.WindowBytes divided by the recent frame size.
 //
-// A window that was given is never taken back, since there are peers that count an unsigned number below zero then.
+// A granted window is never reduced, because some peers then underflow an unsigned counter.
 
-// incoming is the state of a session's incoming window. over and far are changed by those who read what came in, on other connections; the rest
-// is guarded by the connection's lock.
-type incoming struct {
-	window   uint32 // transfers that the peer may still send by what our last flow said
-	slack    uint32 // and so many more until it is a mistake: some peers don't look at the window
-	renewAt  uint32 // what is left of the window when a flow is due
-	frame    uint64 // payload of the frames that came lately
-	payload  uint64 // since when transfers was measured
-	measured uint64
-	paused   bool // the reader waits for far, and then over
+// incomingWindow is the state of a session's incoming window. The backpressure counters are updated by Taps on other
+// connections; the other fields are guarded by Conn.mu.
+type incomingWindow struct {
+	window      uint32 // transfers that the peer may still send according to the last flow
+	slack       uint32 // further transfers that are tolerated, because some peers ignore the window
+	renewAt     uint32 // remaining window at which to send a flow
+	avgPayload  uint64 // moving average of the payload bytes per frame
+	sampleBytes uint64 // payload bytes received since sampleStart
+	sampleStart uint64 // Session.transfers at the start of the current sample
+	paused      bool   // the reader paused because of an overrun, and waits until no Stream lags
 
-	heldBack
+	backpressure
 }
 
-// heldBack counts the growing messages of one source.
-type heldBack struct {
-	over atomic.Int32 // too far ahead of who reads them: no more window
-	far  atomic.Int32 // and much too far: a peer that had window left has used it
+// backpressure counts the Streams of one source whose Taps are too far behind.
+type backpressure struct {
+	lagging atomic.Int32 // Streams with a lagging Tap, plus Throttle calls; the window is not renewed while positive
+	overrun atomic.Int32 // Streams with an overrun Tap; the reader pauses while positive
 }
 
-// Backpressured tells whether the peer may be unable to send because of those who read what came in: it has no more window, or its connection is
-// not read.
+// Backpressured reports whether the engine may be keeping the peer from sending on this session, by not renewing its
+// window or by not reading the socket because of a lagging [Tap].
 func (s *Session) Backpressured() bool {
 	c := s.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, other := range c.out {
+	for _, other := range c.byLocalChannel {
 		if other != nil && other.paused {
 			return true
 		}
 	}
-	return s.over.Load() > 0
+	return s.lagging.Load() > 0
 }
 
 const unlimitedWindow = math.MaxInt32
 
-// UnlimitWindows gives the connection's sessions an incoming window that never closes. Memory stays bounded by the
-// Budget, and the reader stops reading the socket while a Stream is too far ahead of its consumers, which delays all
-// sessions of the connection (but see readsAheadLocked). Call it in Handler.Opened.
+// UnlimitWindows gives the connection's sessions an incoming window that never closes. Call it in Handler.Opened.
+//
+// Memory stays bounded by the Budget, and the reader stops reading the socket while a Stream is too far ahead of its
+// Taps, which delays all sessions of the connection. If the peer also receives on this connection, the reader first
+// buffers up to half of the Budget to avoid a deadlock.
 func (c *Conn) UnlimitWindows() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -64,15 +66,16 @@ func (c *Conn) UnlimitWindows() {
 // still use the window that it has.
 func (s *Session) Throttle(on bool) {
 	if on {
-		s.over.Add(1)
-	} else if s.over.Add(-1) == 0 {
-		s.reopen()
+		s.lagging.Add(1)
+	} else if s.lagging.Add(-1) == 0 {
+		s.resume()
 	}
 }
 
-// count keeps the number of n in step with what counts streams with any. It returns true if there is none left now.
-func count(n *int, more bool, streams *atomic.Int32) (none bool) {
-	if more {
+// adjustLagCount increments or decrements a Stream's count of Taps, n, and keeps streams equal to the number of Streams
+// whose count is positive. It reports whether streams dropped to zero.
+func adjustLagCount(n *int, increment bool, streams *atomic.Int32) (none bool) {
+	if increment {
 		if *n++; *n == 1 {
 			streams.Add(1)
 		}
@@ -82,46 +85,46 @@ func count(n *int, more bool, streams *atomic.Int32) (none bool) {
 	return *n == 0 && streams.Add(-1) == 0
 }
 
-// leastWindow is the smallest window, in frames.
-const leastWindow = 16
+// minWindow is the smallest window that WindowBytes can produce, in frames.
+const minWindow = 16
 
-// measureOver is how many frames it takes to believe that they have become smaller.
-const measureOver = 16
+// minSampleFrames is the number of frames needed to lower the frame size estimate. An increase takes effect at once.
+const minSampleFrames = 16
 
-// renewWindowLocked opens the window again, for the next flow of whatever kind, unless what came in is to be read first.
+// renewWindowLocked reopens the window for the next flow, unless the session is under backpressure.
 func (s *Session) renewWindowLocked() {
-	if s.over.Load() > 0 {
+	if s.lagging.Load() > 0 {
 		return
 	}
 	cfg := &s.conn.cfg
-	s.window = max(s.window, s.windowMostLocked())
+	s.window = max(s.window, s.targetWindowLocked())
 	s.renewAt = s.window / 2
 	s.slack = cfg.SessionWindow - min(s.window, cfg.SessionWindow)
 }
 
-// windowMostLocked is the window for frames as those that come.
-func (s *Session) windowMostLocked() uint32 {
+// targetWindowLocked updates the frame size estimate and returns the window that matches it.
+func (s *Session) targetWindowLocked() uint32 {
 	cfg := &s.conn.cfg
 	if cfg.WindowBytes == 0 {
 		return cfg.SessionWindow
 	}
-	if s.frame == 0 {
-		s.frame = uint64(cfg.MaxFrameSize)
+	if s.avgPayload == 0 {
+		s.avgPayload = uint64(cfg.MaxFrameSize)
 	}
-	if n := s.transfers - s.measured; n > 0 {
-		if now := s.payload / n; now > s.frame || n >= measureOver {
-			s.frame = max(now, (s.frame+now)/2, 1)
-			s.measured, s.payload = s.transfers, 0
+	if n := s.transfers - s.sampleStart; n > 0 {
+		if avg := s.sampleBytes / n; avg > s.avgPayload || n >= minSampleFrames {
+			s.avgPayload = max(avg, (s.avgPayload+avg)/2, 1)
+			s.sampleStart, s.sampleBytes = s.transfers, 0
 		}
 	}
-	frames := max(uint64(cfg.WindowBytes)/s.frame, leastWindow)
+	frames := max(uint64(cfg.WindowBytes)/s.avgPayload, minWindow)
 	return uint32(min(frames, uint64(cfg.SessionWindow)))
 }
 
-// waitsLocked tells whether nothing more is to be read until what came in is read. Never between nodes: they keep to their windows, and their
-// other sessions must go on.
-func (s *Session) waitsLocked() bool {
-	s.paused = !s.conn.cfg.Internal && (s.far.Load() > 0 || s.paused && s.over.Load() > 0) && !s.conn.readsAheadLocked()
+// mustPauseLocked reports whether the reader must pause until the session's Streams drain. Internal connections never
+// pause: their peers respect the window, and their other sessions must continue.
+func (s *Session) mustPauseLocked() bool {
+	s.paused = !s.conn.cfg.Internal && (s.overrun.Load() > 0 || s.paused && s.lagging.Load() > 0) && !s.conn.readsAheadLocked()
 	return s.paused
 }
 
@@ -132,70 +135,72 @@ func (c *Conn) readsAheadLocked() bool {
 	if c.cfg.SessionWindow != unlimitedWindow || c.cfg.Budget.Used() >= c.cfg.Budget.Limit()/2 {
 		return false
 	}
-	return slices.ContainsFunc(c.out, func(s *Session) bool {
+	return slices.ContainsFunc(c.byLocalChannel, func(s *Session) bool {
 		return s != nil && slices.ContainsFunc(s.byHandle, func(l *link) bool { return l != nil && l.snd != nil })
 	})
 }
 
-// awaitReaders waits until those who read what came in have got on, and have made way. Their owner sees to it that they do; if not, the
-// session ends, for the socket of a peer that is gone is not looked at meanwhile.
-func (rd *reader) awaitReaders() {
-	c, s := rd.c, rd.behind
-	patience := time.NewTimer(c.cfg.WriteTimeout)
-	defer patience.Stop()
+// awaitTaps blocks until the lagging Taps of rd.pausedSession advance or the reader is interrupted. A paused reader
+// cannot detect a dead peer, so the session fails after Config.WriteTimeout.
+func (rd *reader) awaitTaps() {
+	c, s := rd.c, rd.pausedSession
+	timeout := time.NewTimer(c.cfg.WriteTimeout)
+	defer timeout.Stop()
 	select {
 	case <-c.stop:
-	case <-c.poked:
-	case <-patience.C:
+	case <-c.interrupt:
+	case <-timeout.C:
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		if s.waitsLocked() {
-			s.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no receiver has taken anything of a message for %v", c.cfg.WriteTimeout))
+		if s.mustPauseLocked() {
+			s.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+				"no receiver has read any of the message for %v", c.cfg.WriteTimeout))
 		}
 	}
 }
 
-// takeFrameLocked counts a transfer. It fails the session if the peer may not send one.
-func (s *Session) takeFrameLocked(payload int) bool {
+// consumeWindowLocked accounts for one transfer frame. If the window is exceeded, it fails the session and returns
+// false.
+func (s *Session) consumeWindowLocked(payload int) bool {
 	switch {
 	case s.window > 0:
 		s.window--
 	case s.slack > 0:
 		s.slack--
 	default:
-		s.failLocked(amqp.Errorf(amqp.ErrCondWindowViolation, "incoming-window of %d transfers is exceeded", s.conn.cfg.SessionWindow))
+		s.failLocked(amqp.Errorf(amqp.ErrCondWindowViolation, "incoming-window of %d transfers exceeded", s.conn.cfg.SessionWindow))
 		return false
 	}
 	s.nextIncoming++
 	s.transfers++
-	s.payload += uint64(payload)
-	s.flowDueLocked()
+	s.sampleBytes += uint64(payload)
+	s.maybeRenewWindowLocked()
 	return true
 }
 
-// flowDueLocked makes us owe a flow if the window is half used and may be opened again.
-func (s *Session) flowDueLocked() {
-	if s.window <= s.renewAt && !s.flowOwed && s.over.Load() == 0 {
-		s.flowOwed = true
-		s.dirtyLocked()
+// maybeRenewWindowLocked schedules a flow if half the window is used and there is no backpressure.
+func (s *Session) maybeRenewWindowLocked() {
+	if s.window <= s.renewAt && !s.needFlow && s.lagging.Load() == 0 {
+		s.needFlow = true
+		s.markDirtyLocked()
 	}
 }
 
-// reopen gives the peer window again that was held back. Called without any lock.
-func (s *Session) reopen() {
+// resume implements streamSource: it renews the window and wakes a paused reader.
+func (s *Session) resume() {
 	c := s.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	s.reopenLocked()
+	s.resumeLocked()
 }
 
-func (s *Session) reopenLocked() {
-	if s.over.Load() > 0 || !s.liveLocked() {
+func (s *Session) resumeLocked() {
+	if s.lagging.Load() > 0 || !s.liveLocked() {
 		return
 	}
-	s.flowDueLocked()
-	s.conn.owedLocked(nil)
+	s.maybeRenewWindowLocked()
+	s.conn.signalWriterLocked(nil)
 	if s.paused {
-		s.conn.pokeLocked()
+		s.conn.interruptReaderLocked()
 	}
 }

@@ -4,8 +4,8 @@ package endpoint
 
 import "syscall"
 
-// confirmed can't be told here: a write has the WriteTimeout, and no more.
-func confirmed(syscall.RawConn) (bytes uint64, ok bool) { return 0, false }
+// socketBytesAcked is not supported on this platform, so Config.WriteTimeout is never extended.
+func socketBytesAcked(syscall.RawConn) (bytes uint64, ok bool) { return 0, false }
 
-// promptly is not known here.
-func promptly(syscall.RawConn) {}
+// limitSocketUnsent does nothing on this platform.
+func limitSocketUnsent(syscall.RawConn) {}

@@ -2,118 +2,122 @@ package endpoint
 
 import "sync"
 
-// Stream is a message that is handed on while it still comes in: Handler.Delivered shows it when it is larger than Config.StreamAbove, and
-// Handler.Streamed tells when it is all there or will never be. Its bytes are kept in parts, from the first that a [Tap] still has to read to
-// the last that has come. All methods may be called from any goroutine and don't block.
-//
-// Its lock is taken while a connection's is held, and no other but a Budget's is taken under it.
+// A Stream is a large message that can be forwarded while it is still being received. Handler.Delivered announces it
+// once it exceeds Config.StreamThreshold, and Handler.StreamEnded reports its end. It buffers only the bytes from the
+// slowest [Tap] onwards. Its methods do not block and, except for Data and SetData, are safe for concurrent use.
 type Stream struct {
-	receiver *Receiver // nil: it is a Feed's
-	source   source    // the receiver's session, or the Feed
-	held     *heldBack // the source's
-	hold     int64     // how far it may be ahead of a tap whose bytes go out; see Config.StreamHold
-	far      int64     // how much further before the connection is not read
-	data     any
-	told     bool // growth is among the events; guarded by the lock of the receiver's connection
+	receiver      *Receiver     // nil for a Feed
+	source        streamSource  // the receiver's session, or the Feed
+	pressure      *backpressure // the source's counters
+	maxLag        int64         // lag allowed for a Tap that is being sent; see Config.MaxStreamLag
+	overrunMargin int64         // additional lag at which the reader pauses
+	data          any
+	eventQueued   bool // a growth event is queued; guarded by the receiver's Conn.mu
 
-	mu    sync.Mutex
-	parts fifo[part]
-	first int   // the number of the part in front
-	size  int64 // of what has come in; changed with the connection's lock held, too
-	state streamState
-	shown bool // the handler has seen it: bytes that nobody reads are dropped from now on
-	taps  []*Tap
-	overs int // taps that it is too far ahead of
-	fars  int // and much too far
+	// mu is acquired after Conn.mu. Only Budget.mu may be acquired under it.
+	mu          sync.Mutex
+	segments    fifo[segment]
+	first       int   // sequence number of the first buffered segment
+	size        int64 // bytes received; written with the receiver's Conn.mu held as well
+	state       streamState
+	delivered   bool // Handler.Delivered has returned, so bytes that no Tap needs are dropped
+	taps        []*Tap
+	laggingTaps int // taps with lagging set
+	overrunTaps int // taps with overrun set
 }
 
-// source is what a Stream's bytes come from.
-type source interface {
-	// reopen tells that none of its Streams is too far ahead of who reads it any more. Called without any lock.
-	reopen()
+// A streamSource produces the bytes of Streams, and is subject to their backpressure.
+type streamSource interface {
+	// resume is called, with no lock held, when none of the source's Streams has a lagging Tap any more.
+	resume()
 }
 
-// part is a run of bytes of a Stream.
-type part struct {
-	m    *Message
-	b    []byte
-	at   int64 // where in the message
-	taps int   // that are in this part
+// A segment is a contiguous range of a Stream's bytes.
+type segment struct {
+	m      *Message
+	b      []byte
+	offset int64 // offset in the message
+	taps   int   // number of Taps positioned in this segment
 }
 
 type streamState uint8
 
 const (
-	streamComing streamState = iota
-	streamWhole
+	streamReceiving streamState = iota
+	streamComplete
 	streamAborted
 )
 
-// partSize is the memory for small frames of a growing message, of which one part takes many.
-const partSize = 64 << 10
+// segmentSize is the size of the buffers into which small frames are coalesced.
+const segmentSize = 64 << 10
 
-// newStream makes a Stream of the beginning of a message, whose reference it takes over.
+// newStream returns a Stream that starts with head, and takes over the caller's reference to it.
 func newStream(r *Receiver, head *Message) *Stream {
 	cfg := &r.session.conn.cfg
-	st := &Stream{receiver: r, source: r.session, held: &r.session.heldBack, hold: cfg.MaxStreamLag, far: 2 * max(cfg.WindowBytes, 2*cfg.MaxStreamLag)}
-	st.parts.push(part{m: head, b: head.data})
+	st := &Stream{receiver: r, source: r.session, pressure: &r.session.backpressure,
+		maxLag: cfg.MaxStreamLag, overrunMargin: 2 * max(cfg.WindowBytes, 2*cfg.MaxStreamLag)}
+	st.segments.push(segment{m: head, b: head.data})
 	st.size = int64(len(head.data))
 	return st
 }
 
-// Receiver is the link that it comes in on.
+// Receiver returns the link on which the message arrives.
 func (st *Stream) Receiver() *Receiver { return st.receiver }
 
-// Data is what SetData left here. The engine does not touch it, nor does it lock: set it in Handler.Delivered.
+// Data returns the value stored by SetData.
 func (st *Stream) Data() any { return st.data }
 
-// SetData leaves something for Data.
+// SetData attaches an application value to the stream. Data and SetData are not synchronized, so call SetData in
+// Handler.Delivered.
 func (st *Stream) SetData(v any) { st.data = v }
 
-// Size is the number of bytes that have come in so far.
+// Size returns the number of bytes received so far.
 func (st *Stream) Size() int64 {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	return st.size
 }
 
-// Tap begins to read the message at an offset; nil if the bytes from there on are gone, or the message is aborted. In
-// Handler.Delivered all are there, later as far as another Tap keeps them. See [Tap] on ahead.
-func (st *Stream) Tap(from, ahead int64) *Tap {
+// Tap returns a reader positioned at byte offset from. Until it is sent, the Tap may lag by maxLag bytes before it
+// causes backpressure.
+//
+// Tap returns nil if the message was aborted or the offset is not buffered. All received bytes are buffered during
+// Handler.Delivered, and afterwards only those that another Tap still needs.
+func (st *Stream) Tap(from, maxLag int64) *Tap {
 	st.mu.Lock()
 	defer st.mu.Unlock()
-	if st.state == streamAborted || st.parts.len() == 0 || from < st.parts.front().at || from > st.size {
+	if st.state == streamAborted || st.segments.len() == 0 || from < st.segments.front().offset || from > st.size {
 		return nil
 	}
-	t := &Tap{stream: st, from: from, pos: from, ahead: ahead, place: len(st.taps)}
+	t := &Tap{stream: st, from: from, pos: from, maxLag: maxLag, index: len(st.taps)}
 	i := 0
-	for i+1 < st.parts.len() && st.at(i+1).at <= from {
+	for i+1 < st.segments.len() && st.segmentAt(i+1).offset <= from {
 		i++
 	}
-	t.part = st.first + i
-	st.at(i).taps++
+	t.segment = st.first + i
+	st.segmentAt(i).taps++
 	st.taps = append(st.taps, t)
-	t.weighLocked()
+	t.updateLagLocked()
 	return t
 }
 
-// at is the part at index i.
-func (st *Stream) at(i int) *part { return &st.parts.items[st.parts.head+i] }
+// segmentAt returns the i-th buffered segment.
+func (st *Stream) segmentAt(i int) *segment { return &st.segments.items[st.segments.head+i] }
 
-// append takes in the payload of a frame, which lies in a chunk. Called with the lock of the receiver's connection.
+// append adds a frame's payload, which is a slice of ch. The caller holds the receiver's Conn.mu.
 func (st *Stream) append(payload []byte, ch *chunk, budget *Budget) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	st.size += int64(len(payload))
-	if st.shown && len(st.taps) == 0 {
+	if st.delivered && len(st.taps) == 0 {
 		return
 	}
 	at := st.size - int64(len(payload))
 	for len(payload) > 0 {
 		n := 0
 		if last := st.lastLocked(); last != nil {
-			// Nobody reads what lies behind b yet.
-			n = min(cap(last.m.own)-len(last.b), len(payload))
+			// Appending in place is safe, because no Tap reads beyond len(last.b).
+			n = min(cap(last.m.buf)-len(last.b), len(payload))
 			if last.m.chunk == nil && n > 0 {
 				last.b = append(last.b, payload[:n]...)
 			} else {
@@ -122,12 +126,12 @@ func (st *Stream) append(payload []byte, ch *chunk, budget *Budget) {
 		}
 		switch {
 		case n > 0:
-		case ch.suits(payload):
+		case ch.canSlice(payload):
 			n = len(payload)
-			st.parts.push(part{m: sliceMessage(payload, ch, budget), b: payload, at: at})
+			st.segments.push(segment{m: sliceMessage(payload, ch, budget), b: payload, offset: at})
 		default:
-			m := allocMessage(max(partSize, len(payload)), budget)
-			st.parts.push(part{m: m, b: m.data, at: at})
+			m := allocMessage(max(segmentSize, len(payload)), budget)
+			st.segments.push(segment{m: m, b: m.data, offset: at})
 			continue
 		}
 		at += int64(n)
@@ -135,78 +139,79 @@ func (st *Stream) append(payload []byte, ch *chunk, budget *Budget) {
 	}
 	st.advanceLocked()
 	for _, t := range st.taps {
-		t.weighLocked()
+		t.updateLagLocked()
 	}
 }
 
-func (st *Stream) lastLocked() *part {
-	if st.parts.len() == 0 {
+func (st *Stream) lastLocked() *segment {
+	if st.segments.len() == 0 {
 		return nil
 	}
-	return st.at(st.parts.len() - 1)
+	return st.segmentAt(st.segments.len() - 1)
 }
 
-// advanceLocked moves on those who have read all of the part that was the last.
+// advanceLocked moves Taps that have finished a segment into the next one, and releases the finished segments.
 func (st *Stream) advanceLocked() {
 	for _, t := range st.taps {
-		t.moveLocked()
+		t.advanceLocked()
 	}
-	st.dropReadLocked()
+	st.releaseConsumedLocked()
 }
 
-// dropReadLocked releases the parts that nobody reads any more.
-func (st *Stream) dropReadLocked() {
-	for st.parts.len() > 0 && st.parts.front().taps == 0 && (st.shown || st.state == streamAborted) {
-		st.parts.front().m.Release()
-		st.parts.pop()
+// releaseConsumedLocked releases the leading segments that no Tap needs.
+func (st *Stream) releaseConsumedLocked() {
+	for st.segments.len() > 0 && st.segments.front().taps == 0 && (st.delivered || st.state == streamAborted) {
+		st.segments.front().m.Release()
+		st.segments.pop()
 		st.first++
 	}
 }
 
-// shownToAll notes that the handler has had its chance to make Taps.
-func (st *Stream) shownToAll() {
+// markDelivered records that Handler.Delivered has returned, and so has had its chance to create Taps.
+func (st *Stream) markDelivered() {
 	st.mu.Lock()
 	defer st.mu.Unlock()
-	st.shown = true
-	st.dropReadLocked()
+	st.delivered = true
+	st.releaseConsumedLocked()
 }
 
-// complete notes that all is in.
+// complete records that the whole message has been received.
 func (st *Stream) complete() {
 	st.mu.Lock()
 	defer st.mu.Unlock()
-	st.state = streamWhole
+	st.state = streamComplete
 }
 
-// abort notes that the rest will never come. What is held stays until the taps are closed: one may be about to take it. It returns whether the
-// session may go on that was held back.
-func (st *Stream) abort() (relieved bool) {
+// abort records that the message will never be complete. Segments stay buffered until their Taps close, because a
+// writer may be about to read them. It reports whether the source can resume.
+func (st *Stream) abort() (unblocked bool) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	st.state = streamAborted
-	st.dropReadLocked()
+	st.releaseConsumedLocked()
 	for _, t := range st.taps {
-		relieved = t.weighLocked() || relieved
+		unblocked = t.updateLagLocked() || unblocked
 	}
-	return relieved
+	return unblocked
 }
 
-// heldBytes is what is kept of it.
-func (st *Stream) heldBytes() int64 {
+// bufferedBytes returns the number of bytes currently buffered.
+func (st *Stream) bufferedBytes() int64 {
 	st.mu.Lock()
 	defer st.mu.Unlock()
-	if st.parts.len() == 0 {
+	if st.segments.len() == 0 {
 		return 0
 	}
-	return st.size - st.parts.front().at
+	return st.size - st.segments.front().offset
 }
 
-// wake makes those go on who have read all that there was. Called without any lock; taps is memory to use.
+// wake notifies the Taps that wait for data. The caller holds no lock. taps is scratch space, and is returned for
+// reuse.
 func (st *Stream) wake(taps []*Tap, b *Batch) []*Tap {
 	st.mu.Lock()
 	for _, t := range st.taps {
-		if (t.conn != nil || t.more != nil) && (t.hungry || st.state == streamAborted) {
-			t.hungry = false
+		if (t.conn != nil || t.onReadable != nil) && (t.waiting || st.state == streamAborted) {
+			t.waiting = false
 			taps = append(taps, t)
 		}
 	}

@@ -6,97 +6,101 @@ import (
 	"sync"
 )
 
-// Feed is a message that is sent while it is read from somewhere else than a link: its beginning is there, and the rest is read as the one delivery that it
-// is for goes out. While others are in front on the link nothing is.
+// A Feed is an outgoing message whose first bytes are in memory and whose tail is read from a [FeedSource] while the
+// delivery is written. It supplies exactly one delivery, and reads nothing while other deliveries are ahead of that one
+// on the link.
 type Feed struct {
-	// Tap is for Outgoing.Tap. Nobody else may have another.
+	// Tap is the value for Outgoing.Tap. It is the Feed's only Tap.
 	Tap *Tap
 
-	stream Stream
-	held   heldBack
-	rest   FeedSource
-	end    func(whole bool)
+	stream   Stream
+	pressure backpressure
+	tail     FeedSource
+	end      func(complete bool)
 
-	mu   sync.Mutex // held while rest is read; taken before all others of the engine
-	over bool
+	mu   sync.Mutex // held while reading tail; acquired before any other lock in this package
+	done bool
 }
 
-// FeedSource is what a Feed reads.
+// A FeedSource supplies the tail of a [Feed].
 type FeedSource interface {
-	// Read never waits: 0 without an error says that there is nothing yet, and Feed.More is to be called when there is. Any error but io.EOF aborts the delivery.
+	// Read must not block. If no data is available it returns 0, nil, and the source calls [Feed.Fill] once there is
+	// more. Any error other than io.EOF aborts the delivery.
 	io.Reader
-	// Written says that so many bytes that were read are out of the engine's memory, which does not count them: until then they are the Source's. It is
-	// called as a Releaser is.
+	// Written reports that the engine has released n bytes that it read. They are not charged to the Budget, so the
+	// source must account for them until then. The restrictions of [Releaser] apply.
 	Written(n int)
 }
 
-// feedHold is how far a Feed reads ahead of what goes out.
-const feedHold = 256 << 10
+// feedReadAhead is how many bytes a Feed reads ahead of the writer.
+const feedReadAhead = 256 << 10
 
-// NewFeed makes a Feed of a message that begins with b, which lies in m, and goes on with what rest reads, on any goroutine, without a connection's lock.
+// NewFeed returns a Feed for a message that starts with b and continues with the bytes of tail. b must be a slice of m,
+// which NewFeed retains.
 //
-// end is called once, likewise, when rest is read no more: to its end, or not since the delivery is over. Not after a Send that has failed.
-func NewFeed(m *Message, b []byte, rest FeedSource, end func(whole bool)) *Feed {
-	f := &Feed{rest: rest, end: end}
+// end is called once when reading stops; complete reports whether tail reached io.EOF. It is not called if Send fails
+// and the Feed is closed. Both tail.Read and end may run on any goroutine, with no connection lock held.
+func NewFeed(m *Message, b []byte, tail FeedSource, end func(complete bool)) *Feed {
+	f := &Feed{tail: tail, end: end}
 	st := &f.stream
-	st.source, st.held, st.hold, st.far = f, &f.held, feedHold, 1<<62
-	st.parts.push(part{m: m.Retain(), b: b})
+	st.source, st.pressure, st.maxLag, st.overrunMargin = f, &f.pressure, feedReadAhead, 1<<62
+	st.segments.push(segment{m: m.Retain(), b: b})
 	st.size = int64(len(b))
-	f.Tap = st.Tap(0, -1) // it is held back until the writer comes to it
-	st.shown = true
+	f.Tap = st.Tap(0, -1) // a negative limit blocks reading until the writer reaches the delivery
+	st.delivered = true
 	return f
 }
 
-// Close ends a Feed that was not sent, without a word.
+// Close releases a Feed that was not sent. It does not call the end function.
 func (f *Feed) Close() {
 	f.mu.Lock()
-	f.over = true
+	f.done = true
 	f.mu.Unlock()
 	f.Tap.Close()
 }
 
-// Fill reads on, as far as there is room.
+// Fill reads from the source until it has no more data or the read-ahead limit is reached.
 func (f *Feed) Fill() {
 	f.mu.Lock()
-	if f.over {
+	if f.done {
 		f.mu.Unlock()
 		return
 	}
 	var err error
-	for err == nil && !f.Tap.Done() && f.held.over.Load() == 0 {
+	for err == nil && !f.Tap.Done() && f.pressure.lagging.Load() == 0 {
 		var n int
 		if n, err = f.readLocked(); n == 0 {
 			break
 		}
 	}
-	f.over = err != nil || f.Tap.Done()
-	over := f.over
+	f.done = err != nil || f.Tap.Done()
+	done := f.done
 	f.mu.Unlock()
-	if over {
+	if done {
 		f.end(errors.Is(err, io.EOF))
 	}
 }
 
-// readLocked reads a part and hands it on.
+// readLocked reads one segment from the source and appends it to the stream.
 func (f *Feed) readLocked() (n int, err error) {
 	st := &f.stream
-	m := allocMessage(partSize, nil)
-	for n < partSize && err == nil {
+	m := allocMessage(segmentSize, nil)
+	for n < segmentSize && err == nil {
 		var k int
-		if k, err = f.rest.Read(m.own[n:partSize]); k == 0 {
+		if k, err = f.tail.Read(m.buf[n:segmentSize]); k == 0 {
 			break
 		}
 		n += k
 	}
-	m.data = m.own[:n]
-	if n < partSize/2 { // the source is slow, and there may be many of these
+	m.data = m.buf[:n]
+	if n < segmentSize/2 { // a slow source could pin many mostly empty buffers
 		big := m
 		m = copyMessage(big.data, nil)
 		big.Release()
 	}
 	if n > 0 {
-		m.owner = written{f.rest, n}
-		st.grow(m)
+		m.owner = feedReleaser{f.tail, n}
+		st.appendMessage(m)
 	} else {
 		m.Release()
 	}
@@ -110,29 +114,29 @@ func (f *Feed) readLocked() (n int, err error) {
 	return n, err
 }
 
-// written tells a Source when a part is out of memory.
-type written struct {
-	to FeedSource
-	n  int
+// feedReleaser calls FeedSource.Written when a segment is released.
+type feedReleaser struct {
+	source FeedSource
+	n      int
 }
 
-func (w written) Release() { w.to.Written(w.n) }
+func (w feedReleaser) Release() { w.source.Written(w.n) }
 
-// reopen tells that there is room, or that the delivery is over.
-func (f *Feed) reopen() { f.Fill() }
+// resume implements streamSource. It is also called when the delivery ends.
+func (f *Feed) resume() { f.Fill() }
 
-// grow takes over a part that follows.
-func (st *Stream) grow(m *Message) {
+// appendMessage appends m as a new segment and takes over the caller's reference.
+func (st *Stream) appendMessage(m *Message) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	if len(st.taps) == 0 {
 		m.Release()
 		return
 	}
-	st.parts.push(part{m: m, b: m.data, at: st.size})
+	st.segments.push(segment{m: m, b: m.data, offset: st.size})
 	st.size += int64(len(m.data))
 	st.advanceLocked()
 	for _, t := range st.taps {
-		t.weighLocked()
+		t.updateLagLocked()
 	}
 }

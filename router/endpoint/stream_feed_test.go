@@ -45,10 +45,10 @@ func (w *well) put(b []byte, err error) {
 	w.b, w.err = append(w.b, b...), err
 }
 
-func (w *well) ended(whole bool) {
+func (w *well) ended(complete bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.ends = append(w.ends, whole)
+	w.ends = append(w.ends, complete)
 }
 
 // state is how much was read, and what was told of the end.
@@ -127,7 +127,7 @@ func TestFeedWaitsForItsReceiver(t *testing.T) {
 		all := bytes.Repeat([]byte("0123456789"), 200000)
 		w.put(all, io.EOF)
 		f.Fill()
-		if read, _ := w.state(); read == 0 || read > feedHold+2*partSize+120000 {
+		if read, _ := w.state(); read == 0 || read > feedReadAhead+2*segmentSize+120000 {
 			t.Errorf("%d bytes are read", read)
 		}
 		got := 0

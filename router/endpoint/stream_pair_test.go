@@ -63,7 +63,7 @@ func (h *hub) Delivered(r *Receiver, d *Delivery) {
 	}
 }
 
-func (h *hub) StreamEnded(r *Receiver, st *Stream, whole bool) { r.Grant(1, r.Conn().Batch()) }
+func (h *hub) StreamEnded(r *Receiver, st *Stream, complete bool) { r.Grant(1, r.Conn().Batch()) }
 
 func (h *hub) Outcome(s *Sender, o *Outcome) {
 	if o.Final && !o.Lost {

@@ -2,57 +2,59 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// FramesWritten counts the transfer frames that were written on the link: who waits for it can see whether its peer takes anything.
+// FramesWritten returns the number of transfer frames written on the link. Sampling it shows whether the peer is making
+// progress.
 func (s *Sender) FramesWritten() uint64 {
 	c := s.session.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return s.moved
+	return s.framesWritten
 }
 
-// soundLocked tells whether a delivery that reads a Stream may go on. If not, it is taken back, and its Outcome says so.
-func (s *Sender) soundLocked(d *outDelivery) bool {
-	most := s.remote.MaxMessageSize
+// checkTapLocked reports whether a delivery that reads a Tap can continue. If not, it aborts the delivery.
+func (s *Sender) checkTapLocked(d *outDelivery) bool {
+	maxSize := s.remote.MaxMessageSize
 	switch {
 	case d.tap.aborted():
-		s.loseLocked(d, nil)
-	case most != 0 && uint64(len(d.prefix))+uint64(d.tap.size()) > most:
-		s.loseLocked(d, amqp.Rejected{Error: amqp.Errorf(amqp.ErrCondMessageSizeExceeded, "message is larger than the %d bytes that the receiver takes", most)})
+		s.abortTapDeliveryLocked(d, nil)
+	case maxSize != 0 && uint64(len(d.prefix))+uint64(d.tap.size()) > maxSize:
+		s.abortTapDeliveryLocked(d, amqp.Rejected{Error: amqp.Errorf(amqp.ErrCondMessageSizeExceeded,
+			"message exceeds the receiver's max-message-size of %d bytes", maxSize)})
 	default:
 		return true
 	}
 	return false
 }
 
-// loseLocked takes a delivery back, and tells its Outcome. Called on any goroutine.
-func (s *Sender) loseLocked(d *outDelivery, state amqp.DeliveryState) {
+// abortTapDeliveryLocked cancels d and queues its lost Outcome. Any goroutine may call it.
+func (s *Sender) abortTapDeliveryLocked(d *outDelivery, state amqp.DeliveryState) {
 	c := s.session.conn
 	if !d.settled || d.tracked {
-		c.events = append(c.events, event{kind: evOutcome, link: &s.link, cookie: d.cookie, state: state, flag: true, lost: true,
+		c.events = append(c.events, event{kind: evOutcome, link: &s.link, cookie: d.cookie, state: state, final: true, lost: true,
 			sent: d.started, partial: d.started, aborted: true})
-		c.pokeLocked()
+		c.interruptReaderLocked()
 	}
-	s.takeBackLocked(d)
+	s.cancelLocked(d)
 }
 
-// tappedLocked appends the next n bytes of a delivery that reads a Stream.
-func (w *writer) tappedLocked(snd *Sender, d *outDelivery, n int) {
-	k := min(n, d.left())
+// tapPayloadLocked appends the next n payload bytes of a delivery that reads a Tap.
+func (w *writer) tapPayloadLocked(snd *Sender, d *outDelivery, n int) {
+	k := min(n, d.remaining())
 	snd.queuedBytes -= int64(k)
 	w.c.queuedBytes -= int64(k)
 	w.buf = append(w.buf, d.prefix[d.sent:d.sent+k]...)
 	d.sent += k
 	for n -= k; n > 0; {
-		b, m, relieved := d.tap.take(n)
-		if relieved {
-			w.c.relieved = append(w.c.relieved, d.tap.stream.source)
+		b, m, unblocked := d.tap.take(n)
+		if unblocked {
+			w.c.unblocked = append(w.c.unblocked, d.tap.stream.source)
 		}
-		w.handLocked(b, m)
+		w.addPayloadLocked(b, m)
 		n -= len(b)
 	}
 }
 
-// closeTapLocked lets go of what a delivery has not read.
+// closeTapLocked closes d's Tap and arranges for its source to resume if necessary.
 func (d *outDelivery) closeTapLocked() {
 	t, c := d.tap, d.conn
 	d.tap = nil
@@ -60,22 +62,23 @@ func (d *outDelivery) closeTapLocked() {
 	case !t.close():
 	case t.stream.receiver != nil:
 		// This connection's writer may be blocked on a peer that does not read, so it cannot be the one to release the sender.
-		go t.stream.source.reopen()
+		go t.stream.source.resume()
 	default:
-		c.relieved = append(c.relieved, t.stream.source)
-		c.owedLocked(nil)
+		c.unblocked = append(c.unblocked, t.stream.source)
+		c.signalWriterLocked(nil)
 	}
 }
 
-// takeRelievedLocked takes the sessions and Feeds that may go on. They are told without the lock, since most are of other connections.
-func (c *Conn) takeRelievedLocked() []source {
-	relieved := c.relieved
-	c.relieved = nil
-	return relieved
+// takeUnblockedLocked removes and returns the sources that can resume. The caller resumes them after unlocking, because
+// they may lock other connections.
+func (c *Conn) takeUnblockedLocked() []streamSource {
+	unblocked := c.unblocked
+	c.unblocked = nil
+	return unblocked
 }
 
-func reopen(relieved []source) {
-	for _, s := range relieved {
-		s.reopen()
+func resumeSources(unblocked []streamSource) {
+	for _, s := range unblocked {
+		s.resume()
 	}
 }

@@ -1,30 +1,32 @@
 package endpoint
 
-// Tap is one reader's place in a [Stream]: what lies before it is released when all others are past it, too. It is given to Sender.Send in
-// Outgoing.Tap, and belongs to the engine from then on; one that is not sent must be closed, and may be read by its owner.
+import "io"
+
+// A Tap is one reader's position in a [Stream]. Bytes are released once all Taps have passed them. Either pass the Tap
+// to [Sender.Send] as Outgoing.Tap, which transfers ownership to the engine, or read it directly and close it.
 //
-// The bytes between it and the end of what has come in are bounded: when they are more than ahead while it waits to be sent, or than
-// Config.StreamHold afterwards, the message's sender gets no session window (2.5.6) until there are fewer. So the slowest reader sets the
-// pace, and whoever makes a Tap must close it, or have it cancelled, some time.
+// A lagging Tap causes backpressure: the message's sender gets no more session window (2.5.6) while the lag exceeds the
+// limit passed to [Stream.Tap] or, after Send, Config.MaxStreamLag. The slowest Tap therefore sets the pace, and the
+// application must eventually close or cancel one that stalls.
 type Tap struct {
-	stream *Stream
-	conn   *Conn        // that it goes out on; set once, with both locks
-	out    *outDelivery // likewise, and unset when it is written; nil before Send
-	more   func()       // see OnMore
+	stream     *Stream
+	conn       *Conn        // the sending connection; set once, under both conn.mu and stream.mu
+	out        *outDelivery // set with conn; cleared when the Tap closes
+	onReadable func()       // see OnReadable
 
 	// Guarded by stream.mu.
-	from   int64
-	pos    int64 // next to be read
-	part   int   // the number of the part that it is in
-	ahead  int64
-	place  int // in stream.taps
-	over   bool
-	far    bool
-	hungry bool // has read all that there is, and wants to know of more
-	closed bool
+	from    int64
+	pos     int64 // offset of the next byte to read
+	segment int   // sequence number of the segment that contains pos
+	maxLag  int64
+	index   int  // in stream.taps
+	lagging bool // the lag exceeds maxLag
+	overrun bool // the lag exceeds maxLag by more than Stream.overrunMargin
+	waiting bool // has read all available bytes and must be woken
+	closed  bool
 }
 
-// Lag is the number of bytes that have come in and not gone out here.
+// Lag returns the number of bytes that have been received but not yet read through t. It is 0 once Done is true.
 func (t *Tap) Lag() int64 {
 	st := t.stream
 	st.mu.Lock()
@@ -35,7 +37,7 @@ func (t *Tap) Lag() int64 {
 	return st.size - t.pos
 }
 
-// Done tells that it is written to its end, closed or cancelled, or that its message is aborted.
+// Done reports whether t is completely written, closed or cancelled, or its message was aborted.
 func (t *Tap) Done() bool {
 	st := t.stream
 	st.mu.Lock()
@@ -43,19 +45,19 @@ func (t *Tap) Done() bool {
 	return t.closed || st.state == streamAborted
 }
 
-// Close ends a Tap that was not sent. Later calls, and those after Send, do nothing.
+// Close releases a Tap that was not sent. It does nothing after a successful Send or an earlier Close.
 func (t *Tap) Close() {
 	t.stream.mu.Lock()
 	sent := t.conn != nil
 	t.stream.mu.Unlock()
 	if !sent && t.close() {
-		t.stream.source.reopen()
+		t.stream.source.resume()
 	}
 }
 
-// bind gives it to a delivery. It is not ok if its message is aborted, or it was closed. It may be further behind from here on than it was
-// allowed to be before: relieved tells whether the session may go on that was held back for that.
-func (t *Tap) bind(d *outDelivery) (ok, relieved bool) {
+// bind assigns t to a delivery. ok is false if t is closed, already bound, or its message was aborted. Binding may
+// raise t's lag limit; unblocked reports that the source can resume as a result.
+func (t *Tap) bind(d *outDelivery) (ok, unblocked bool) {
 	st := t.stream
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -64,92 +66,94 @@ func (t *Tap) bind(d *outDelivery) (ok, relieved bool) {
 	}
 	t.conn, t.out = d.conn, d
 	if st.receiver != nil {
-		t.ahead = st.hold
+		t.maxLag = st.maxLag
 	}
-	return true, t.weighLocked()
+	return true, t.updateLagLocked()
 }
 
-// size is that of the part of the message that is to go out, as far as it is known.
+// size returns the number of bytes received so far from t's starting offset.
 func (t *Tap) size() int64 {
 	t.stream.mu.Lock()
 	defer t.stream.mu.Unlock()
 	return t.stream.size - t.from
 }
 
-// ready tells whether there is something to write now; if not it wants to be woken.
+// ready reports whether there are bytes to read or the message has ended. If not, it registers t to be woken.
 func (t *Tap) ready() bool {
 	st := t.stream
 	st.mu.Lock()
 	defer st.mu.Unlock()
-	t.hungry = t.pos == st.size && st.state == streamComing
-	return !t.hungry
+	t.waiting = t.pos == st.size && st.state == streamReceiving
+	return !t.waiting
 }
 
-// look says how many bytes there are to write now, of which a frame wants no more than most, and whether there will be more.
-func (t *Tap) look(most int) (n int, end bool) {
+// peek returns the number of readable bytes, up to limit, and whether they end the message.
+func (t *Tap) peek(limit int) (n int, end bool) {
 	st := t.stream
 	st.mu.Lock()
 	defer st.mu.Unlock()
-	n = int(min(st.size-t.pos, int64(most)))
-	return n, st.state == streamWhole && t.pos+int64(n) == st.size
+	n = int(min(st.size-t.pos, int64(limit)))
+	return n, st.state == streamComplete && t.pos+int64(n) == st.size
 }
 
-// aborted tells whether the rest will never come.
+// aborted reports whether the message was aborted.
 func (t *Tap) aborted() bool {
 	t.stream.mu.Lock()
 	defer t.stream.mu.Unlock()
 	return t.stream.state == streamAborted
 }
 
-// take reads on: up to n bytes, of which there must be some, and what they lie in, retained.
-func (t *Tap) take(n int) (b []byte, m *Message, relieved bool) {
+// take consumes up to n bytes; at least one must be readable. It returns them with a new reference to their Message,
+// and reports whether the source can resume.
+func (t *Tap) take(n int) (b []byte, m *Message, unblocked bool) {
 	st := t.stream
 	st.mu.Lock()
 	defer st.mu.Unlock()
-	t.moveLocked()
-	p := st.at(t.part - st.first)
-	b = p.b[t.pos-p.at:]
+	t.advanceLocked()
+	p := st.segmentAt(t.segment - st.first)
+	b = p.b[t.pos-p.offset:]
 	b = b[:min(n, len(b))]
 	m = p.m.Retain()
 	t.pos += int64(len(b))
 	if st.receiver == nil {
-		t.ahead = st.hold // what waits behind others on its link is not fed yet
+		t.maxLag = st.maxLag // a Feed starts reading ahead only once its delivery is being written
 	}
-	t.moveLocked()
-	st.dropReadLocked()
-	return b, m, t.weighLocked()
+	t.advanceLocked()
+	st.releaseConsumedLocked()
+	return b, m, t.updateLagLocked()
 }
 
-// moveLocked goes to the next part when this one is read, if there is one.
-func (t *Tap) moveLocked() {
+// advanceLocked moves t to the buffered segment that contains pos.
+func (t *Tap) advanceLocked() {
 	st := t.stream
-	for i := t.part - st.first; i+1 < st.parts.len() && st.at(i+1).at <= t.pos; i++ {
-		st.at(i).taps--
-		st.at(i+1).taps++
-		t.part++
+	for i := t.segment - st.first; i+1 < st.segments.len() && st.segmentAt(i+1).offset <= t.pos; i++ {
+		st.segmentAt(i).taps--
+		st.segmentAt(i+1).taps++
+		t.segment++
 	}
 }
 
-// weighLocked looks whether the message is too far ahead. It returns true if the session was held back for it and may go on now.
-func (t *Tap) weighLocked() (relieved bool) {
+// updateLagLocked updates the backpressure counters from t's lag. It reports whether this lifted the source's
+// backpressure.
+func (t *Tap) updateLagLocked() (unblocked bool) {
 	st := t.stream
 	lag := st.size - t.pos
 	if t.closed || st.state == streamAborted {
 		lag = 0
 	}
-	if over := lag > t.ahead; over != t.over {
-		t.over = over
-		relieved = count(&st.overs, over, &st.held.over)
+	if lagging := lag > t.maxLag; lagging != t.lagging {
+		t.lagging = lagging
+		unblocked = adjustLagCount(&st.laggingTaps, lagging, &st.pressure.lagging)
 	}
-	if far := lag > t.ahead+st.far; far != t.far {
-		t.far = far
-		count(&st.fars, far, &st.held.far)
+	if overrun := lag > t.maxLag+st.overrunMargin; overrun != t.overrun {
+		t.overrun = overrun
+		adjustLagCount(&st.overrunTaps, overrun, &st.pressure.overrun)
 	}
-	return relieved
+	return unblocked
 }
 
-// close lets go of what it has not read. It returns whether the session may go on that was held back.
-func (t *Tap) close() (relieved bool) {
+// close removes t from the Stream, and reports whether the caller must resume the source.
+func (t *Tap) close() (unblocked bool) {
 	st := t.stream
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -157,21 +161,21 @@ func (t *Tap) close() (relieved bool) {
 		return false
 	}
 	t.closed, t.out = true, nil
-	st.at(t.part-st.first).taps--
+	st.segmentAt(t.segment-st.first).taps--
 	last := len(st.taps) - 1
-	st.taps[t.place] = st.taps[last]
-	st.taps[t.place].place = t.place
+	st.taps[t.index] = st.taps[last]
+	st.taps[t.index].index = t.index
 	st.taps[last] = nil
 	st.taps = st.taps[:last]
-	st.dropReadLocked()
-	return t.weighLocked() || st.receiver == nil // a Feed is told of its end
+	st.releaseConsumedLocked()
+	return t.updateLagLocked() || st.receiver == nil // resuming a Feed makes it notice the end
 }
 
-// wake makes its sender go on. Called without any lock.
+// wake reschedules t's Sender or calls its OnReadable function. The caller holds no lock.
 func (t *Tap) wake(b *Batch) {
 	c := t.conn
 	if c == nil {
-		t.more()
+		t.onReadable()
 		return
 	}
 	c.mu.Lock()
@@ -182,11 +186,47 @@ func (t *Tap) wake(b *Batch) {
 	}
 	s := d.sender
 	if t.aborted() {
-		s.loseLocked(d, nil)
+		s.abortTapDeliveryLocked(d, nil)
 		return
 	}
-	s.kickLocked()
+	s.scheduleLocked()
 	if s.ready {
-		c.owedLocked(b)
+		c.signalWriterLocked(b)
 	}
+}
+
+// Read reads from a Tap that is not sent. It never blocks: if no data is available it returns 0, nil, and the
+// OnReadable function is called once there is more. It returns io.EOF at the end of the message, and [ErrAborted] if
+// the message was aborted. Read and Close must not be called concurrently, or from a callback that runs under a
+// connection's lock.
+func (t *Tap) Read(b []byte) (n int, err error) {
+	unblocked, more := false, true
+	for n < len(b) && more && err == nil {
+		k, end := t.peek(len(b) - n)
+		switch {
+		case t.aborted():
+			err = ErrAborted
+		case k > 0:
+			p, m, last := t.take(k)
+			n += copy(b[n:], p)
+			m.Release()
+			unblocked = unblocked || last
+		case end:
+			err = io.EOF
+		default:
+			more = t.ready()
+		}
+	}
+	if unblocked {
+		t.stream.source.resume()
+	}
+	return n, err
+}
+
+// OnReadable sets the function to call when data arrives or the message ends after Read found nothing. f may run on any
+// goroutine, with no lock held. Call OnReadable before the first Read.
+func (t *Tap) OnReadable(f func()) {
+	t.stream.mu.Lock()
+	defer t.stream.mu.Unlock()
+	t.onReadable = f
 }

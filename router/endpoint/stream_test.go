@@ -38,9 +38,9 @@ func (tk *talk) state(r *Receiver) (held, size int64, over int32) {
 	tk.c.mu.Lock()
 	defer tk.c.mu.Unlock()
 	if st := r.cur.stream; st != nil {
-		held, size = st.heldBytes(), st.size
+		held, size = st.bufferedBytes(), st.size
 	}
-	return held, size, r.session.over.Load()
+	return held, size, r.session.lagging.Load()
 }
 
 // relay makes a handler that sends each message on, as a Stream if it is one, to the senders of which to is told when it comes.
@@ -241,7 +241,7 @@ var abortions = map[string]func(tk *talk){
 	"peer closes":       func(tk *talk) { tk.say(0, &amqp.Close{}) },
 	"socket drops":      func(tk *talk) { _ = tk.nc.Close() },
 	"mistake":           func(tk *talk) { tk.say(0, &amqp.Flow{Handle: amqp.Some(uint32(77))}) },
-	"no memory":         func(tk *talk) { tk.h.rcv[0].giveUpPartial() },
+	"no memory":         func(tk *talk) { tk.h.rcv[0].evictPartial() },
 	"we detach":         func(tk *talk) { tk.h.rcv[0].Detach(true, nil) },
 	"we end":            func(tk *talk) { tk.h.sessions[0].End(nil) },
 	"we abort":          func(tk *talk) { tk.c.Abort() },
@@ -322,8 +322,8 @@ func TestAbortedStreams(t *testing.T) {
 						if n := s.Credit(); n != want {
 							t.Errorf("credit %d, want %d", n, want)
 						}
-						if n, bytes := other.c.Queued(); n != 0 || bytes != 0 {
-							t.Errorf("queued %d, %d bytes", n, bytes)
+						if st := other.c.Stats(); st.Queued != 0 || st.QueuedBytes != 0 {
+							t.Errorf("queued %d, %d bytes", st.Queued, st.QueuedBytes)
 						}
 						other.wantIdle()
 					})
@@ -395,12 +395,12 @@ func TestReadersComeAndGo(t *testing.T) {
 					t.Errorf("got %q", f.payload)
 				}
 				others[0].wantIdle()
-				if n := in.sessions[0].over.Load(); n != 1 {
+				if n := in.sessions[0].lagging.Load(); n != 1 {
 					t.Errorf("%d held back", n)
 				}
 				leave(others[0], outs[0].snd[0])
 				synctest.Wait()
-				if n := in.sessions[0].over.Load(); n != 0 {
+				if n := in.sessions[0].lagging.Load(); n != 0 {
 					t.Errorf("%d held back", n)
 				}
 				tk.say(0, &amqp.Transfer{}, []byte("three")...)
@@ -421,7 +421,7 @@ func TestSlowestReaderSetsThePace(t *testing.T) {
 	in := relay(func() []*Sender { return []*Sender{outs[0].snd[0], outs[1].snd[0]} })
 	converse(t, cfg, false, in, func(tk *talk) {
 		tk.hello(nil)
-		if b := tk.begin(0); b.IncomingWindow != leastWindow {
+		if b := tk.begin(0); b.IncomingWindow != minWindow {
 			t.Errorf("window %d", b.IncomingWindow)
 		}
 		tk.begin(1)
@@ -446,22 +446,22 @@ func TestSlowestReaderSetsThePace(t *testing.T) {
 
 		frame := make([]byte, 400)
 		tk.say(0, begun(0), frame...)
-		for range leastWindow - 1 {
+		for range minWindow - 1 {
 			tk.say(0, &amqp.Transfer{More: true}, frame...)
 		}
 		synctest.Wait()
 		others[0].next()
 		others[0].wantIdle()
-		for left := leastWindow * len(frame); left > 0; {
+		for left := minWindow * len(frame); left > 0; {
 			left -= len(others[1].next().payload)
 		}
 		tk.wantIdle() // no window
-		if used := cfg.Budget.Used(); used > 3*partSize+1<<16 {
+		if used := cfg.Budget.Used(); used > 3*segmentSize+1<<16 {
 			t.Errorf("%d bytes held", used)
 		}
 		// A flow for another reason says so, too.
 		in.rcv[0].Grant(100, nil)
-		if f := next[*amqp.Flow](tk); f.IncomingWindow != 0 || f.NextIncomingID != some(leastWindow) {
+		if f := next[*amqp.Flow](tk); f.IncomingWindow != 0 || f.NextIncomingID != some(minWindow) {
 			t.Errorf("got %s", show(f))
 		}
 		// The other session goes on, and small messages open its window, up to its most.
@@ -488,7 +488,7 @@ func TestSlowestReaderSetsThePace(t *testing.T) {
 		for range 13 {
 			others[0].next()
 		}
-		if f := next[*amqp.Flow](tk); f.IncomingWindow < leastWindow || f.Handle.Set {
+		if f := next[*amqp.Flow](tk); f.IncomingWindow < minWindow || f.Handle.Set {
 			t.Errorf("got %s", show(f))
 		}
 		tk.say(0, &amqp.Transfer{}, frame...)
@@ -820,7 +820,7 @@ func TestTaps(t *testing.T) {
 		tk.say(0, begun(0), []byte("0123456789")...)
 		tk.say(0, &amqp.Transfer{More: true}, []byte("abcdefghij")...)
 		synctest.Wait()
-		if n := in.session.over.Load(); n != 1 || st.Data() != "x" || st.Receiver() != in {
+		if n := in.session.lagging.Load(); n != 1 || st.Data() != "x" || st.Receiver() != in {
 			t.Errorf("%d held back", n)
 		}
 		gone.Close()
@@ -828,7 +828,7 @@ func TestTaps(t *testing.T) {
 		if _, err := out.Send(&Outgoing{Tap: gone}, nil); !errors.Is(err, ErrAborted) {
 			t.Errorf("a closed tap: %v", err)
 		}
-		if n := in.session.over.Load(); n != 1 {
+		if n := in.session.lagging.Load(); n != 1 {
 			t.Errorf("%d held back", n)
 		}
 		again := st.Tap(6, 100)
@@ -928,7 +928,7 @@ func TestStreamsWhileMemoryIsShort(t *testing.T) {
 		}()
 		synctest.Wait()
 		tk.wantIdle()
-		time.Sleep(budgetPatience + time.Second)
+		time.Sleep(budgetWaitTimeout + time.Second)
 		synctest.Wait()
 		tk.h.wantCalls("streamed 10 whole false", "detached in closed false err amqp:resource-limit-exceeded answer false lost true", "outcome 0 <nil> final true lost true sent true")
 		b.Release(1 << 20)

@@ -39,7 +39,7 @@ func TestIDTable(t *testing.T) {
 				first := base
 				last := next - 500
 				table.each(first, last, func(id uint32, v *uint32) {
-					if model[id] != v || before(last, id) {
+					if model[id] != v || serialLess(last, id) {
 						t.Fatalf("%d is not in the model", id)
 					}
 					table.remove(id)
@@ -101,7 +101,7 @@ func TestRanges(t *testing.T) {
 	}
 	rng := testenv.Rand(4)
 	for round := range 300 {
-		var r ranges
+		var r dispositionRanges
 		model := map[uint32]said{}
 		base := ^uint32(0) - 20
 		for range 200 {
@@ -116,18 +116,18 @@ func TestRanges(t *testing.T) {
 						break
 					}
 				}
-				r.drop()
+				r.pop()
 			}
 		}
 		got := map[uint32]said{}
 		var previous *deliveryRange
 		for !r.empty() {
 			e := *r.front()
-			r.drop()
+			r.pop()
 			if e.last < e.first {
 				t.Fatalf("round %d: range %d to %d runs over the end", round, e.first, e.last)
 			}
-			if previous != nil && (!before(previous.last, e.first) || previous.joins(e.first, e.settled, e.state)) {
+			if previous != nil && (!serialLess(previous.last, e.first) || previous.extendsTo(e.first, e.settled, e.state)) {
 				t.Fatalf("round %d: %v and %v overlap, are out of order, or are one", round, *previous, e)
 			}
 			previous = &e
@@ -238,10 +238,10 @@ func TestMessages(t *testing.T) {
 	}
 	for _, size := range []int{0, 1, 255, 256, 257, 1000, 70000, 1 << 20, 1<<20 + 1} {
 		m := copyMessage(make([]byte, size), nil)
-		if len(m.Bytes()) != size || cap(m.own) < size || cap(m.own) > max(256, 2*size) {
-			t.Errorf("%d bytes in %d", len(m.Bytes()), cap(m.own))
+		if len(m.Bytes()) != size || cap(m.buf) < size || cap(m.buf) > max(256, 2*size) {
+			t.Errorf("%d bytes in %d", len(m.Bytes()), cap(m.buf))
 		}
-		if m.Release(); size > 1<<maxClass && m.own != nil {
+		if m.Release(); size > 1<<maxClass && m.buf != nil {
 			t.Errorf("%d bytes are held by a message that is over", size)
 		}
 	}

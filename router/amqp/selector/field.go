@@ -6,7 +6,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// field is what a selector can ask of a message besides its application properties.
+// field identifies a value that comes from the header or properties section.
 type field uint8
 
 const (
@@ -28,8 +28,8 @@ const (
 	groupSequence
 )
 
-// names are those of JMS and of Qpid's brokers.
-var names = map[string]field{
+// fieldNames holds the identifiers defined by JMS and by the Qpid brokers.
+var fieldNames = map[string]field{
 	"JMSMessageID":     jmsMessageID,
 	"JMSCorrelationID": jmsCorrelationID,
 	"JMSTimestamp":     creation,
@@ -57,7 +57,7 @@ var names = map[string]field{
 	"amqp.creation_time":        creation,
 }
 
-// reserved tells whether a name can be no application property: JMS keeps its prefix, but for JMSX and JMS_.
+// reserved reports whether name cannot be an application property. JMS reserves its prefix, except for JMSX and JMS_.
 func reserved(name string) bool {
 	rest, jms := strings.CutPrefix(name, "JMS")
 	return strings.HasPrefix(name, "amqp.") || jms && rest != "" && 'A' <= rest[0] && rest[0] <= 'Z' && rest[0] != 'X'
@@ -69,7 +69,7 @@ func (m *message) field(f field) value {
 	switch f {
 	case durable, deliveryMode, priority:
 		return m.header(f)
-	case redelivered: // selected once, when it is published
+	case redelivered: // selectors are evaluated once, at publish time
 		return ofBool(false)
 	case jmsMessageID:
 		return jmsID(m.raw(amqp.PropertyMessageID), "ID:AMQP_NO_PREFIX:")
@@ -97,7 +97,7 @@ func (m *message) field(f field) value {
 		if v := m.read(amqp.PropertyAbsoluteExpiryTime); v.kind != null {
 			return v
 		}
-		return ofInt(0) // never, in JMS
+		return ofInt(0) // JMS uses 0 for "never expires"
 	}
 	return value{}
 }
@@ -107,7 +107,7 @@ func (m *message) raw(f amqp.PropertyField) amqp.Raw {
 	return r
 }
 
-func (m *message) read(f amqp.PropertyField) value { return read(m.raw(f)) }
+func (m *message) read(f amqp.PropertyField) value { return decodeValue(m.raw(f)) }
 
 func (m *message) header(f field) value {
 	h, err := m.sections.Header()

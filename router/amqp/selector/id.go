@@ -7,9 +7,9 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// plainID is a message-id or correlation-id as text.
+// plainID formats a message-id or correlation-id as text.
 func plainID(r amqp.Raw) value {
-	if v := read(r); v.kind == null || v.kind == text || len(r) > MaxLength {
+	if v := decodeValue(r); v.kind == null || v.kind == text || len(r) > MaxLength {
 		return v
 	}
 	v, _ := r.Value()
@@ -19,15 +19,15 @@ func plainID(r amqp.Raw) value {
 	return ofText(fmt.Append(nil, v))
 }
 
-// jmsID is the same as the AMQP JMS mapping has it (3.2.1.1): a type other than string is said in front, and a string that could be taken
-// for such an id, or for none, has a mark too.
-func jmsID(r amqp.Raw, unmarked string) value {
-	v := read(r)
+// jmsID formats an id according to the AMQP JMS mapping (3.2.1.1). Non-string ids get a type prefix, as do strings that
+// look as if they had one. A string that does not start with "ID:" gets noPrefix prepended.
+func jmsID(r amqp.Raw, noPrefix string) value {
+	v := decodeValue(r)
 	if v.kind == null || len(r) > MaxLength {
 		return v
 	}
 	if v.kind == text {
-		return ofText(markText(v.s, unmarked))
+		return ofText(prefixStringID(v.s, noPrefix))
 	}
 	switch id, _ := r.Value(); id := id.(type) {
 	case uint64:
@@ -42,12 +42,12 @@ func jmsID(r amqp.Raw, unmarked string) value {
 
 var idTypes = [][]byte{[]byte("BINARY:"), []byte("UUID:"), []byte("ULONG:"), []byte("STRING:"), []byte("NO_PREFIX:")}
 
-func markText(id []byte, unmarked string) []byte {
+func prefixStringID(id []byte, noPrefix string) []byte {
 	if !bytes.HasPrefix(id, []byte("ID:")) {
-		if unmarked == "" {
+		if noPrefix == "" {
 			return id
 		}
-		return append([]byte(unmarked), id...)
+		return append([]byte(noPrefix), id...)
 	}
 	if rest, typed := bytes.CutPrefix(id, []byte("ID:AMQP_")); typed {
 		for _, t := range idTypes {

@@ -10,21 +10,21 @@ import (
 type tokenKind uint8
 
 const (
-	tokenEnd  tokenKind = iota
-	tokenSign           // an operator, a parenthesis, a comma or a keyword in capitals
+	tokenEnd      tokenKind = iota
+	tokenOperator           // an operator, parenthesis, comma or upper-cased keyword
 	tokenName
 	tokenText
 	tokenNumber
 )
 
-// token is a word of a selector.
+// token is a lexical element of a selector.
 type token struct {
-	kind  tokenKind
-	value string // without quotes
-	at    int    // its first byte in the text
+	kind   tokenKind
+	value  string // without quotes
+	offset int    // byte offset in the selector
 }
 
-// lexer cuts the text into tokens. After the first error there is nothing but the end.
+// lexer splits a selector into tokens. After an error it returns only tokenEnd.
 type lexer struct {
 	text string
 	next int
@@ -32,10 +32,11 @@ type lexer struct {
 }
 
 var keywords = map[string]bool{
-	"AND": true, "BETWEEN": true, "ESCAPE": true, "FALSE": true, "IN": true, "IS": true, "LIKE": true, "NOT": true, "NULL": true, "OR": true, "TRUE": true,
+	"AND": true, "BETWEEN": true, "ESCAPE": true, "FALSE": true, "IN": true, "IS": true,
+	"LIKE": true, "NOT": true, "NULL": true, "OR": true, "TRUE": true,
 }
 
-// fail notes the first error. People count characters from 1.
+// fail records the first error, with a 1-based character position.
 func (l *lexer) fail(at int, format string, args ...any) {
 	if l.err == nil {
 		l.err = fmt.Errorf("selector, character %d: %s", utf8.RuneCountInString(l.text[:at])+1, fmt.Sprintf(format, args...))
@@ -44,7 +45,7 @@ func (l *lexer) fail(at int, format string, args ...any) {
 
 func (l *lexer) token() token {
 	l.next += len(l.text[l.next:]) - len(strings.TrimLeft(l.text[l.next:], " \t\r\n\f"))
-	t := token{at: l.next}
+	t := token{offset: l.next}
 	if l.err != nil || l.next == len(l.text) {
 		return t
 	}
@@ -61,18 +62,18 @@ func (l *lexer) token() token {
 	case startsName(c):
 		t = l.word(rest)
 	default:
-		t.kind, t.value = tokenSign, l.sign(rest)
+		t.kind, t.value = tokenOperator, l.operator(rest)
 	}
 	return t
 }
 
-// quoted reads up to the closing quote. A quote inside is doubled.
+// quoted reads a quoted string or name. Two consecutive quotes stand for one.
 func (l *lexer) quoted(quote, what string) string {
 	start := l.next
 	for end := start + 1; ; end++ {
 		n := strings.Index(l.text[end:], quote)
 		if n < 0 {
-			l.fail(start, "this %s has no end: expected a closing %s", what, quote)
+			l.fail(start, "unterminated %s: expected a closing %s", what, quote)
 			return ""
 		}
 		if end += n + 1; !strings.HasPrefix(l.text[end:], quote) {
@@ -83,20 +84,20 @@ func (l *lexer) quoted(quote, what string) string {
 }
 
 func (l *lexer) word(rest string) token {
-	t := token{kind: tokenName, value: rest, at: l.next}
+	t := token{kind: tokenName, value: rest, offset: l.next}
 	if end := strings.IndexFunc(rest, func(c rune) bool { return !startsName(c) && !unicode.IsDigit(c) && c != '.' }); end >= 0 {
 		t.value = rest[:end]
 	}
 	l.next += len(t.value)
 	if upper := strings.ToUpper(t.value); keywords[upper] {
-		t.kind, t.value = tokenSign, upper
+		t.kind, t.value = tokenOperator, upper
 	}
 	return t
 }
 
 func startsName(c rune) bool { return c == '_' || c == '$' || unicode.IsLetter(c) }
 
-func (l *lexer) sign(rest string) string {
+func (l *lexer) operator(rest string) string {
 	for _, s := range []string{"<>", "<=", ">=", "<", ">", "=", "+", "-", "*", "/", "(", ")", ","} {
 		if strings.HasPrefix(rest, s) {
 			l.next += len(s)
@@ -104,28 +105,28 @@ func (l *lexer) sign(rest string) string {
 		}
 	}
 	if strings.HasPrefix(rest, "!=") {
-		l.fail(l.next, "!= is no operator; unequal is <>")
+		l.fail(l.next, "!= is not an operator; use <>")
 	}
 	c, _ := utf8.DecodeRuneInString(rest)
-	l.fail(l.next, "unexpected %q: names with such characters are written in double quotes, strings in single ones", c)
+	l.fail(l.next, "unexpected %q: put names with such characters in double quotes, and strings in single quotes", c)
 	return ""
 }
 
-// String is the token as an error names it.
+// String describes the token for an error message.
 func (t token) String() string {
 	switch t.kind {
 	case tokenEnd:
 		return "the end"
 	case tokenText:
-		return "the string '" + short(t.value) + "'"
+		return "the string '" + abbreviate(t.value) + "'"
 	case tokenName:
-		return "the name " + short(t.value)
+		return "the name " + abbreviate(t.value)
 	}
-	return short(t.value)
+	return abbreviate(t.value)
 }
 
-// short is as much of a word as an error needs.
-func short(s string) string {
+// abbreviate shortens s for an error message.
+func abbreviate(s string) string {
 	if cut := fmt.Sprintf("%.30s", s); cut != s {
 		return cut + "..."
 	}

@@ -2,25 +2,25 @@ package selector
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// message is the message that a Match is about, and what is known of it by now.
+// message is the evaluation state of one Match call.
 type message struct {
-	sections amqp.Sections // a copy, so that the caller's may be on its stack
+	sections amqp.Sections // a copy, so that the caller's value does not escape
 	names    []string
-	walked   bool
-	steps    int                // left for patterns; below 0: it took too many
-	found    [MaxNames]amqp.Raw // application properties, by the slots of their names
+	scanned  bool
+	steps    int                // remaining LIKE steps; negative once exhausted
+	found    [MaxNames]amqp.Raw // application property values, indexed like names
 }
 
 func (m *message) property(slot uint8) value {
-	if !m.walked {
-		m.walk()
+	if !m.scanned {
+		m.scanProperties()
 	}
-	return read(m.found[slot])
+	return decodeValue(m.found[slot])
 }
 
-// walk finds all application properties that the selector names. Of two with one name the first one counts.
-func (m *message) walk() {
-	m.walked = true
+// scanProperties finds all application properties that the selector names. The first of duplicate keys wins.
+func (m *message) scanProperties() {
+	m.scanned = true
 	missing := len(m.names)
 	for e := m.sections.Map(amqp.SectionApplicationProperties); missing > 0 && e.Next(); {
 		for i, name := range m.names {

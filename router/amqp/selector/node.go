@@ -1,6 +1,6 @@
 package selector
 
-// truth is the logic of SQL. It is ordered: AND is the least of its operands, OR the greatest, NOT the opposite.
+// truth is SQL's three-valued logic. It is ordered so that AND is min, OR is max and NOT is negation.
 type truth int8
 
 const (
@@ -19,28 +19,28 @@ func truthOf(is bool) truth {
 type op uint8
 
 const (
-	opLiteral    op = iota // literal
-	opProperty             // the application property of this slot
-	opField                // a field of the message
-	opArithmetic           // args, each joined to those before it
+	opLiteral    op = iota // node.literal
+	opProperty             // the application property in node.slot
+	opField                // node.field
+	opArithmetic           // args, folded from the left with each one's join
 	opNegate
 
-	opOr // the first condition
+	opOr // first conditional operator
 	opAnd
 	opNot
 	opIsNull
-	opIn      // the first of args is one of the others
-	opBetween // the first of args lies between the others
-	opOutside // or does not
+	opIn         // args[0] equals one of the other args
+	opBetween    // args[1] <= args[0] <= args[2]
+	opNotBetween // NOT BETWEEN
 	opLike
 	opEqual
 	opUnequal
 	opLess
 	opLessOrEqual
 	opGreater
-	opGreaterOrEqual // the last condition
+	opGreaterOrEqual // last conditional operator
 
-	opAdd // joins an operand to those before it
+	opAdd // this and the following appear only in node.join
 	opSubtract
 	opMultiply
 	opDivide
@@ -48,10 +48,11 @@ const (
 
 func (o op) condition() bool { return opOr <= o && o <= opGreaterOrEqual }
 
-// node is a part of a selector. Chains of one rank (a AND b AND c, a + b - c) are one node, so only what is written nested is nested.
+// node is a node of the syntax tree. A chain of operators of equal precedence (a AND b AND c, a + b - c) is a single
+// node, so tree depth is bounded by the nesting in the text.
 type node struct {
 	op      op
-	join    op // in opArithmetic: what joins it to the operands before it
+	join    op // for an operand of opArithmetic, the operator that precedes it
 	slot    uint8
 	field   field
 	literal value
@@ -59,7 +60,7 @@ type node struct {
 	args    []node
 }
 
-// truth is what a condition comes to. A value is one if it is a boolean.
+// truth evaluates n as a condition. A value that is not a boolean is unknown.
 func (n *node) truth(m *message) truth {
 	switch n.op {
 	case opOr:
@@ -86,7 +87,7 @@ func (n *node) truth(m *message) truth {
 	return unknown
 }
 
-// compare is a condition on its first operand.
+// compare evaluates a predicate, given the value of its first operand.
 func (n *node) compare(v value, m *message) truth {
 	switch n.op {
 	case opIsNull:
@@ -104,13 +105,13 @@ func (n *node) compare(v value, m *message) truth {
 		return t
 	case opBetween:
 		return min(compare(opGreaterOrEqual, v, n.args[1].value(m)), compare(opLessOrEqual, v, n.args[2].value(m)))
-	case opOutside:
+	case opNotBetween:
 		return max(compare(opLess, v, n.args[1].value(m)), compare(opGreater, v, n.args[2].value(m)))
 	}
 	return compare(n.op, v, n.args[1].value(m))
 }
 
-// value is what an operand comes to. A condition is a boolean, or null.
+// value evaluates n as an operand. A condition yields a boolean, or null if it is unknown.
 func (n *node) value(m *message) value {
 	switch n.op {
 	case opLiteral:
@@ -134,7 +135,7 @@ func (n *node) value(m *message) value {
 	return value{}
 }
 
-// kind is what an operand is whatever the message has; null if that depends on it.
+// kind returns n's static type, or null if it depends on the message.
 func (n *node) kind() kind {
 	switch {
 	case n.op == opLiteral:

@@ -10,7 +10,8 @@ func digit(s string, at int) bool { return at < len(s) && '0' <= s[at] && s[at] 
 
 func startsNumber(s string) bool { return digit(s, 0) || s[0] == '.' && digit(s, 1) }
 
-// numberLength takes in what directly follows the digits, so that it is refused and not read as something else.
+// numberLength returns the length of the numeric literal at the start of s. It includes adjacent letters, so that 10abc
+// is rejected rather than read as two tokens.
 func numberLength(s string) int {
 	hex := strings.HasPrefix(s, "0x") || strings.HasPrefix(s, "0X")
 	for i := range len(s) {
@@ -23,7 +24,7 @@ func numberLength(s string) int {
 	return len(s)
 }
 
-// parseNumber reads a literal as Java does: 10, 012, 0xA, 0b1010, 1_000, 10L, 1.5, .5, 1e3, 1.5f.
+// parseNumber parses a Java numeric literal: 10, 012, 0xA, 0b1010, 1_000, 10L, 1.5, .5, 1e3, 1.5f.
 func parseNumber(s string, negative bool) (value, error) {
 	s = strings.ToLower(s)
 	based := strings.HasPrefix(s, "0x") || strings.HasPrefix(s, "0b")
@@ -35,7 +36,7 @@ func parseNumber(s string, negative bool) (value, error) {
 		return ofFloat(x), err
 	}
 	s = strings.TrimSuffix(s, "l")
-	if based { // all 64 bits may be set
+	if based { // may use all 64 bits
 		x, err := strconv.ParseUint(s, 0, 64)
 		if negative {
 			x = -x
@@ -49,14 +50,14 @@ func parseNumber(s string, negative bool) (value, error) {
 	return ofInt(x), err
 }
 
-// numberError says what is wrong with a literal.
+// numberError describes an invalid numeric literal.
 func numberError(s string, err error) string {
-	s = short(s)
+	s = abbreviate(s)
 	switch {
 	case errors.Is(err, strconv.ErrRange):
-		return s + " is too large: numbers have 64 bits"
+		return s + " is out of range: numbers have 64 bits"
 	case s[0] == '0' && digit(s, 1):
-		return s + " is no number: a 0 in front makes it octal"
+		return s + " is not a valid number: a leading 0 makes it octal"
 	}
-	return s + " is no number; names that begin with a digit are written in double quotes"
+	return s + " is not a valid number; put names that begin with a digit in double quotes"
 }

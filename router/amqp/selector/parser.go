@@ -6,40 +6,40 @@ import (
 	"unicode/utf8"
 )
 
-// parser goes down the ranks of operators, which are, from the last to the first:
+// parser is a recursive descent parser. The operators, from lowest to highest precedence, are:
 //
-//	OR   AND   NOT   = <> < <= > >= IS IN BETWEEN LIKE   + -   * /   signs
+//	OR   AND   NOT   = <> < <= > >= IS IN BETWEEN LIKE   + -   * /   unary + -
 type parser struct {
 	lexer
-	now   token
+	tok   token
 	depth int
 	names []string
 }
 
 func (p *parser) selector() node {
 	if len(p.text) > MaxLength {
-		p.err = fmt.Errorf("selector: %d bytes are too long: at most %d", len(p.text), MaxLength)
+		p.err = fmt.Errorf("selector: %d bytes is too long, maximum is %d", len(p.text), MaxLength)
 	} else if !utf8.ValidString(p.text) {
 		p.err = fmt.Errorf("selector: the text is not UTF-8")
 	}
 	p.advance()
-	if p.now.kind == tokenEnd {
+	if p.tok.kind == tokenEnd {
 		return node{literal: ofBool(true)}
 	}
-	start := p.now
+	start := p.tok
 	n := p.condition()
-	if p.now.kind != tokenEnd {
+	if p.tok.kind != tokenEnd {
 		p.expected("an operator or the end")
 	}
-	p.want(boolean, start, n)
+	p.requireKind(boolean, start, n)
 	return n
 }
 
-func (p *parser) advance() { p.now = p.token() }
+func (p *parser) advance() { p.tok = p.token() }
 
-// take goes on if this is what comes.
-func (p *parser) take(sign string) bool {
-	if p.now.kind != tokenSign || p.now.value != sign {
+// accept consumes the current token if it is the given operator or keyword.
+func (p *parser) accept(sign string) bool {
+	if p.tok.kind != tokenOperator || p.tok.value != sign {
 		return false
 	}
 	p.advance()
@@ -47,23 +47,23 @@ func (p *parser) take(sign string) bool {
 }
 
 func (p *parser) expect(sign, where string) {
-	if !p.take(sign) {
+	if !p.accept(sign) {
 		p.expected(sign + " " + where)
 	}
 }
 
-func (p *parser) expected(what string) { p.fail(p.now.at, "expected %s, found %v", what, p.now) }
+func (p *parser) expected(what string) { p.fail(p.tok.offset, "expected %s, found %v", what, p.tok) }
 
-// fail ends the parsing: there are no further tokens.
+// fail records an error and ends the token stream.
 func (p *parser) fail(at int, format string, args ...any) {
 	p.lexer.fail(at, format, args...)
-	p.now = token{at: len(p.text)}
+	p.tok = token{offset: len(p.text)}
 }
 
-// nested reads what lies inside something.
+// nested calls read one nesting level deeper, enforcing MaxNesting.
 func (p *parser) nested(read func() node) node {
 	if p.depth == MaxNesting {
-		p.fail(p.now.at, "nested deeper than %d", MaxNesting)
+		p.fail(p.tok.offset, "nested deeper than %d", MaxNesting)
 		return node{}
 	}
 	p.depth++
@@ -71,34 +71,34 @@ func (p *parser) nested(read func() node) node {
 	return read()
 }
 
-func (p *parser) condition() node { return p.conditions("OR", opOr, p.allOf) }
+func (p *parser) condition() node { return p.conditions("OR", opOr, p.conjunction) }
 
-func (p *parser) allOf() node { return p.conditions("AND", opAnd, p.negation) }
+func (p *parser) conjunction() node { return p.conditions("AND", opAnd, p.negation) }
 
 func (p *parser) conditions(sign string, o op, read func() node) node {
-	start := p.now
+	start := p.tok
 	n := read()
-	if p.now.kind != tokenSign || p.now.value != sign {
+	if p.tok.kind != tokenOperator || p.tok.value != sign {
 		return n
 	}
-	p.want(boolean, start, n)
+	p.requireKind(boolean, start, n)
 	all := node{op: o, args: []node{n}}
-	for p.take(sign) {
-		start = p.now
+	for p.accept(sign) {
+		start = p.tok
 		n = read()
-		p.want(boolean, start, n)
+		p.requireKind(boolean, start, n)
 		all.args = append(all.args, n)
 	}
 	return all
 }
 
 func (p *parser) negation() node {
-	if !p.take("NOT") {
+	if !p.accept("NOT") {
 		return p.comparison()
 	}
-	start := p.now
+	start := p.tok
 	n := p.nested(p.negation)
-	p.want(boolean, start, n)
+	p.requireKind(boolean, start, n)
 	return node{op: opNot, args: []node{n}}
 }
 
@@ -107,26 +107,26 @@ var comparisons = map[string]op{
 }
 
 func (p *parser) comparison() node {
-	start := p.now
+	start := p.tok
 	left := p.sum()
-	if p.now.kind != tokenSign {
+	if p.tok.kind != tokenOperator {
 		return left
 	}
-	if o, ok := comparisons[p.now.value]; ok {
+	if o, ok := comparisons[p.tok.value]; ok {
 		return p.compared(o, start, left)
 	}
-	if p.take("IS") {
+	if p.accept("IS") {
 		return p.isNull(left)
 	}
-	not := p.take("NOT")
+	not := p.accept("NOT")
 	n := left
 	switch {
-	case p.take("BETWEEN"):
+	case p.accept("BETWEEN"):
 		return p.between(not, start, left)
-	case p.take("IN"):
+	case p.accept("IN"):
 		n = p.in(left)
-	case p.take("LIKE"):
-		p.want(text, start, left)
+	case p.accept("LIKE"):
+		p.requireKind(text, start, left)
 		n = p.like(left)
 	case not:
 		p.expected("BETWEEN, IN or LIKE after NOT")
@@ -138,21 +138,21 @@ func (p *parser) comparison() node {
 }
 
 func (p *parser) compared(o op, start token, left node) node {
-	sign := p.now
+	sign := p.tok
 	p.advance()
-	other := p.now
+	other := p.tok
 	right := p.sum()
 	if o != opEqual && o != opUnequal {
-		p.want(exact, start, left)
-		p.want(exact, other, right)
-	} else if a, b := left.kind(), right.kind(); a != null && b != null && !a.like(b) {
-		p.fail(sign.at, "%s and %s are never equal%s", a.name(), b.name(), hint(&left, &right))
+		p.requireKind(exact, start, left)
+		p.requireKind(exact, other, right)
+	} else if a, b := left.kind(), right.kind(); a != null && b != null && !a.comparableTo(b) {
+		p.fail(sign.offset, "%s and %s are never equal%s", a.name(), b.name(), hint(&left, &right))
 	}
 	return node{op: o, args: []node{left, right}}
 }
 
 func (p *parser) isNull(left node) node {
-	not := p.take("NOT")
+	not := p.accept("NOT")
 	p.expect("NULL", "after IS")
 	n := node{op: opIsNull, args: []node{left}}
 	if not {
@@ -162,10 +162,10 @@ func (p *parser) isNull(left node) node {
 }
 
 func (p *parser) between(not bool, start token, left node) node {
-	p.want(exact, start, left)
+	p.requireKind(exact, start, left)
 	n := node{op: opBetween, args: []node{left}}
 	if not {
-		n.op = opOutside
+		n.op = opNotBetween
 	}
 	n.args = append(n.args, p.number())
 	p.expect("AND", "after BETWEEN and the lower limit")
@@ -174,9 +174,9 @@ func (p *parser) between(not bool, start token, left node) node {
 }
 
 func (p *parser) number() node {
-	start := p.now
+	start := p.tok
 	n := p.sum()
-	p.want(exact, start, n)
+	p.requireKind(exact, start, n)
 	return n
 }
 
@@ -184,13 +184,13 @@ func (p *parser) in(left node) node {
 	n := node{op: opIn, args: []node{left}}
 	p.expect("(", "after IN")
 	for {
-		start := p.now
+		start := p.tok
 		item := p.signed()
 		if item.op != opLiteral {
-			p.fail(start.at, "expected a string or a number in the list after IN, found %v", start)
+			p.fail(start.offset, "expected a string or a number in the list after IN, found %v", start)
 		}
 		n.args = append(n.args, item)
-		if !p.take(",") {
+		if !p.accept(",") {
 			break
 		}
 	}
@@ -199,26 +199,26 @@ func (p *parser) in(left node) node {
 }
 
 func (p *parser) like(left node) node {
-	written := p.now
-	if written.kind != tokenText {
+	tok := p.tok
+	if tok.kind != tokenText {
 		p.expected("a pattern in single quotes after LIKE")
 		return node{}
 	}
 	p.advance()
-	escape := rune(-1) // is in no pattern
-	if p.take("ESCAPE") {
+	escape := rune(-1) // matches no character
+	if p.accept("ESCAPE") {
 		escape = p.escape()
 	}
-	pattern, ok := parsePattern(written.value, escape)
+	pattern, ok := parsePattern(tok.value, escape)
 	if !ok {
-		p.fail(written.at, "the pattern ends with its escape character %c: expected a character behind it", escape)
+		p.fail(tok.offset, "the pattern ends with its escape character %c: expected a character after it", escape)
 	}
 	return node{op: opLike, pattern: pattern, args: []node{left}}
 }
 
 func (p *parser) escape() rune {
-	c, size := utf8.DecodeRuneInString(p.now.value)
-	if p.now.kind != tokenText || size != len(p.now.value) || size == 0 || c == '%' || c == '_' {
+	c, size := utf8.DecodeRuneInString(p.tok.value)
+	if p.tok.kind != tokenText || size != len(p.tok.value) || size == 0 || c == '%' || c == '_' {
 		p.expected("one character in single quotes after ESCAPE, other than % and _")
 	}
 	p.advance()
@@ -235,19 +235,19 @@ func (p *parser) sum() node { return p.arithmetic(p.product, sums) }
 func (p *parser) product() node { return p.arithmetic(p.signed, products) }
 
 func (p *parser) arithmetic(read func() node, joins map[string]op) node {
-	start := p.now
+	start := p.tok
 	n := read()
-	if p.now.kind != tokenSign || joins[p.now.value] == 0 {
+	if p.tok.kind != tokenOperator || joins[p.tok.value] == 0 {
 		return n
 	}
-	p.want(exact, start, n)
+	p.requireKind(exact, start, n)
 	all := node{op: opArithmetic, args: []node{n}}
-	for p.now.kind == tokenSign && joins[p.now.value] != 0 {
-		join := joins[p.now.value]
+	for p.tok.kind == tokenOperator && joins[p.tok.value] != 0 {
+		join := joins[p.tok.value]
 		p.advance()
-		start = p.now
+		start = p.tok
 		n = read()
-		p.want(exact, start, n)
+		p.requireKind(exact, start, n)
 		n.join = join
 		all.args = append(all.args, n)
 	}
@@ -255,16 +255,16 @@ func (p *parser) arithmetic(read func() node, joins map[string]op) node {
 }
 
 func (p *parser) signed() node {
-	minus := p.take("-")
-	if !minus && !p.take("+") {
+	minus := p.accept("-")
+	if !minus && !p.accept("+") {
 		return p.operand(false)
 	}
-	if p.now.kind == tokenNumber {
+	if p.tok.kind == tokenNumber {
 		return p.operand(minus)
 	}
-	start := p.now
+	start := p.tok
 	n := p.nested(p.signed)
-	p.want(exact, start, n)
+	p.requireKind(exact, start, n)
 	if minus {
 		return node{op: opNegate, args: []node{n}}
 	}
@@ -272,15 +272,15 @@ func (p *parser) signed() node {
 }
 
 func (p *parser) operand(negative bool) node {
-	t := p.now
+	t := p.tok
 	switch {
-	case p.take("("):
+	case p.accept("("):
 		n := p.nested(p.condition)
-		p.expect(")", "for the ( before")
+		p.expect(")", "to close the (")
 		return n
-	case p.take("TRUE"):
+	case p.accept("TRUE"):
 		return node{literal: ofBool(true)}
-	case p.take("FALSE"):
+	case p.accept("FALSE"):
 		return node{literal: ofBool(false)}
 	case t.kind == tokenText:
 		p.advance()
@@ -289,27 +289,27 @@ func (p *parser) operand(negative bool) node {
 		p.advance()
 		n, err := parseNumber(t.value, negative)
 		if err != nil {
-			p.fail(t.at, "%s", numberError(t.value, err))
+			p.fail(t.offset, "%s", numberError(t.value, err))
 		}
 		return node{literal: n}
 	case t.kind == tokenName:
 		p.advance()
 		return p.name(t)
-	case t.kind == tokenSign && t.value == "NULL":
-		p.fail(t.at, "nothing equals NULL: ask with IS NULL or IS NOT NULL")
-	case t.kind == tokenSign && keywords[t.value]:
-		p.fail(t.at, "expected a name or a value, found the keyword %s: a property of this name is written in double quotes", t.value)
+	case t.kind == tokenOperator && t.value == "NULL":
+		p.fail(t.offset, "cannot compare with NULL: use IS NULL or IS NOT NULL")
+	case t.kind == tokenOperator && keywords[t.value]:
+		p.fail(t.offset, "expected a name or a value, found the keyword %s: put a property of this name in double quotes", t.value)
 	}
 	p.expected("a name or a value")
 	return node{}
 }
 
 func (p *parser) name(t token) node {
-	if f, ok := names[t.value]; ok {
+	if f, ok := fieldNames[t.value]; ok {
 		return node{op: opField, field: f}
 	}
 	if reserved(t.value) {
-		p.fail(t.at, "%s is no field of a message", short(t.value))
+		p.fail(t.offset, "%s is not a message field", abbreviate(t.value))
 	}
 	slot := slices.Index(p.names, t.value)
 	if slot < 0 {
@@ -317,15 +317,15 @@ func (p *parser) name(t token) node {
 		p.names = append(p.names, t.value)
 	}
 	if slot == MaxNames {
-		p.fail(t.at, "more than %d different application properties", MaxNames)
+		p.fail(t.offset, "more than %d different application properties", MaxNames)
 	}
 	return node{op: opProperty, slot: uint8(slot)}
 }
 
-// want refuses an operand that can't be of this kind, whatever the message.
-func (p *parser) want(k kind, start token, n node) {
-	if is := n.kind(); is != null && !is.like(k) {
-		p.fail(start.at, "expected %s, found %s%s", k.name(), is.name(), hint(&n))
+// requireKind fails if n's static type is incompatible with k.
+func (p *parser) requireKind(k kind, start token, n node) {
+	if is := n.kind(); is != null && !is.comparableTo(k) {
+		p.fail(start.offset, "expected %s, found %s%s", k.name(), is.name(), hint(&n))
 	}
 }
 
@@ -339,11 +339,11 @@ func (k kind) name() string {
 	return "a number"
 }
 
-// hint is for the commonest mistake.
+// hint returns advice for the most common mistake, an unquoted name that contains a hyphen.
 func hint(nodes ...*node) string {
 	for _, n := range nodes {
 		if n.op == opArithmetic && slices.ContainsFunc(n.args, func(a node) bool { return a.join == opSubtract }) {
-			return ` (a name with "-" in it is written in double quotes: "event-type")`
+			return ` (put a name that contains "-" in double quotes: "event-type")`
 		}
 	}
 	return ""

@@ -2,16 +2,16 @@ package selector
 
 import "unicode/utf8"
 
-// What stands in a pattern for other characters.
+// Wildcards in a pattern.
 const (
-	anyone rune = -1 // _
-	anyrun rune = -2 // %
+	anyChar   rune = -1 // _
+	anyString rune = -2 // %
 )
 
-// pattern is the right side of LIKE.
+// pattern is a parsed LIKE pattern.
 type pattern []rune
 
-// parsePattern answers false if the escape character is the last one: it has nothing to escape.
+// parsePattern parses s. It returns false if s ends with the escape character.
 func parsePattern(s string, escape rune) (pattern, bool) {
 	p := make(pattern, 0, len(s))
 	escaped := false
@@ -23,20 +23,21 @@ func parsePattern(s string, escape rune) (pattern, bool) {
 			escaped = true
 			continue
 		case c == '_':
-			c = anyone
+			c = anyChar
 		case c == '%':
-			c = anyrun
+			c = anyString
 		}
 		p = append(p, c)
 	}
 	return p, !escaped
 }
 
-// matches goes back to the last % only: what an earlier one could take more, the last one can take too. So it takes at most the
-// product of both lengths, or the steps that are left: then the answer means nothing.
+// matches reports whether s matches p. It backtracks only to the last %, which can absorb whatever an earlier one
+// could, so it takes O(len(p)*len(s)) steps. It decrements *steps for each; if that becomes negative, the result is
+// meaningless.
 func (p pattern) matches(s []byte, steps *int) bool {
 	at, i := 0, 0
-	run, from := -1, 0 // behind the last %, and where what it takes ends
+	run, from := -1, 0 // the pattern index after the last %, and the end of the text that it has absorbed
 	for at < len(s) {
 		if *steps--; *steps < 0 {
 			return false
@@ -46,13 +47,13 @@ func (p pattern) matches(s []byte, steps *int) bool {
 			c, size = utf8.DecodeRune(s[at:])
 		}
 		switch {
-		case i < len(p) && p[i] == anyrun:
+		case i < len(p) && p[i] == anyString:
 			i++
 			if i == len(p) {
 				return true
 			}
 			run, from = i, at
-		case i < len(p) && (p[i] == c || p[i] == anyone):
+		case i < len(p) && (p[i] == c || p[i] == anyChar):
 			i++
 			at += size
 		case run < 0:
@@ -63,7 +64,7 @@ func (p pattern) matches(s []byte, steps *int) bool {
 			i, at = run, from
 		}
 	}
-	for i < len(p) && p[i] == anyrun {
+	for i < len(p) && p[i] == anyString {
 		i++
 	}
 	return i == len(p)

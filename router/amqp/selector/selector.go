@@ -2,21 +2,22 @@ package selector
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// Limits of a selector.
+// Limits enforced by [Parse].
 const (
-	MaxLength  = 4 << 10 // bytes of the text
-	MaxNames   = 16      // different application properties
-	MaxNesting = 64      // parentheses, NOT and signs around one value
+	MaxLength  = 4 << 10 // bytes of selector text
+	MaxNames   = 16      // distinct application properties
+	MaxNesting = 64      // depth of parentheses, NOT and unary signs
 )
 
-// Selector is a parsed selector. It is never changed, and safe for concurrent use.
+// A Selector is a parsed selector. It is immutable and safe for concurrent use.
 type Selector struct {
 	text  string
 	root  node
-	names []string // of application properties, by their slot
+	names []string // application property names, indexed by node.slot
 }
 
-// Parse reads a selector. An empty one selects everything.
+// Parse parses a selector. An empty selector matches every message. The error is meant for end users and gives the
+// position of the problem.
 func Parse(text string) (*Selector, error) {
 	p := parser{lexer: lexer{text: text}}
 	root := p.selector()
@@ -26,14 +27,16 @@ func Parse(text string) (*Selector, error) {
 	return &Selector{text: text, root: root, names: p.names}, nil
 }
 
-// String is the text as it was given.
+// String returns the text that was parsed.
 func (s *Selector) String() string { return s.text }
 
-// maxSteps is what all patterns of a selector may take for one message: many times what any takes that is meant to find something, and less than a millisecond.
+// maxSteps limits the total LIKE work per message. It is far more than realistic patterns need, and takes less than a
+// millisecond.
 const maxSteps = 100_000
 
-// Match tells whether the message is selected. Its body is not looked at, and need not be there. It is selected, too, if that would take very long to find out: a message that nobody has asked
-// for does less harm than one that is missing, or than a node that is busy with it.
+// Match reports whether the message satisfies the selector. The body is not examined and may be missing. A message also
+// matches if its LIKE patterns exceed a fixed work limit, because an unwanted message does less harm than a lost one or
+// a stalled node.
 func (s *Selector) Match(m *amqp.Sections) bool {
 	x := message{sections: *m, names: s.names, steps: maxSteps}
 	return s.root.truth(&x) == yes || x.steps < 0

@@ -9,20 +9,20 @@ import (
 type kind uint8
 
 const (
-	null    kind = iota // not there, or not known
+	null    kind = iota // absent or unknown
 	boolean             // n is 0 or 1
-	exact               // n
-	inexact             // x
-	text                // s
-	other               // what is there but can't be compared
+	exact               // an integer, in n
+	inexact             // a floating-point number, in x
+	text                // a string, in s
+	other               // present but not comparable
 )
 
-// value is what an operand comes to.
+// value is the result of evaluating an operand.
 type value struct {
 	kind kind
 	n    int64
 	x    float64
-	s    []byte // of the payload, the selector or the message's ids
+	s    []byte // may alias the payload or the selector
 }
 
 func ofInt(n int64) value     { return value{kind: exact, n: n} }
@@ -38,8 +38,8 @@ func ofBool(is bool) value {
 
 func (k kind) number() bool { return k == exact || k == inexact }
 
-// like tells whether values of the two kinds can be compared.
-func (k kind) like(l kind) bool { return k == l && k != other || k.number() && l.number() }
+// comparableTo reports whether values of the two kinds can be compared.
+func (k kind) comparableTo(l kind) bool { return k == l && k != other || k.number() && l.number() }
 
 func (v *value) float() float64 {
 	if v.kind == exact {
@@ -48,8 +48,9 @@ func (v *value) float() float64 {
 	return v.x
 }
 
-// read takes a value out of the message. Timestamps count as integers, and so do unsigned ones that fit.
-func read(r amqp.Raw) value {
+// decodeValue converts an encoded AMQP value. Timestamps become integers, and unsigned integers too large for int64
+// become floats.
+func decodeValue(r amqp.Raw) value {
 	if r.IsNull() {
 		return value{}
 	}
@@ -77,24 +78,24 @@ func read(r amqp.Raw) value {
 	return value{kind: other}
 }
 
-// compare is a comparison by JMS 2.0, 3.8.1.1.
+// compare applies a comparison operator according to JMS 2.0, 3.8.1.1.
 func compare(o op, a, b value) truth {
 	switch {
 	case a.kind == null || b.kind == null:
 		return unknown
-	case !a.kind.like(b.kind):
+	case !a.kind.comparableTo(b.kind):
 		return no
 	case a.kind == exact && b.kind == exact:
-		return holds(o, a.n, b.n)
+		return compareNumbers(o, a.n, b.n)
 	case a.kind.number():
-		return holds(o, a.float(), b.float())
+		return compareNumbers(o, a.float(), b.float())
 	}
-	// Strings and booleans have no order.
+	// Strings and booleans support only = and <>.
 	equal := a.n == b.n && bytes.Equal(a.s, b.s)
 	return truthOf(o == opEqual && equal || o == opUnequal && !equal)
 }
 
-func holds[N int64 | float64](o op, a, b N) truth {
+func compareNumbers[N int64 | float64](o op, a, b N) truth {
 	is := false
 	switch o {
 	case opEqual:
@@ -113,13 +114,14 @@ func holds[N int64 | float64](o op, a, b N) truth {
 	return truthOf(is)
 }
 
-// calculate is null for what has no result.
+// calculate applies an arithmetic operator. The result is null for non-numeric operands and for integer division by
+// zero.
 func calculate(o op, a, b value) value {
 	switch {
 	case !a.kind.number() || !b.kind.number():
 		return value{}
 	case a.kind == exact && b.kind == exact:
-		return calculateExactly(o, a.n, b.n)
+		return calculateInt(o, a.n, b.n)
 	}
 	x, y := a.float(), b.float()
 	switch o {
@@ -133,7 +135,7 @@ func calculate(o op, a, b value) value {
 	return ofFloat(x / y)
 }
 
-func calculateExactly(o op, a, b int64) value {
+func calculateInt(o op, a, b int64) value {
 	switch {
 	case o == opAdd:
 		return ofInt(a + b)

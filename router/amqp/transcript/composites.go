@@ -2,7 +2,7 @@ package transcript
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// composite is a composite type: what its fields are called, in their order.
+// composite holds the name of a composite type and the names of its fields, in order.
 type composite struct {
 	name   string
 	fields []string
@@ -14,10 +14,13 @@ var composites = map[uint64]composite{
 	amqp.CodeBegin: {"begin", []string{"remote-channel", "next-outgoing-id", "incoming-window", "outgoing-window", "handle-max",
 		"offered-capabilities", "desired-capabilities", "properties"}},
 	amqp.CodeAttach: {"attach", []string{"name", "handle", "role", "snd-settle-mode", "rcv-settle-mode", "source", "target", "unsettled",
-		"incomplete-unsettled", "initial-delivery-count", "max-message-size", "offered-capabilities", "desired-capabilities", "properties"}},
-	amqp.CodeFlow: {"flow", []string{"next-incoming-id", "incoming-window", "next-outgoing-id", "outgoing-window", "handle", "delivery-count",
+		"incomplete-unsettled", "initial-delivery-count", "max-message-size", "offered-capabilities",
+		"desired-capabilities", "properties"}},
+	amqp.CodeFlow: {"flow", []string{"next-incoming-id", "incoming-window", "next-outgoing-id",
+		"outgoing-window", "handle", "delivery-count",
 		"link-credit", "available", "drain", "echo", "properties"}},
-	amqp.CodeTransfer: {"transfer", []string{"handle", "delivery-id", "delivery-tag", "message-format", "settled", "more", "rcv-settle-mode",
+	amqp.CodeTransfer: {"transfer", []string{"handle", "delivery-id", "delivery-tag", "message-format",
+		"settled", "more", "rcv-settle-mode",
 		"state", "resume", "aborted", "batchable"}},
 	amqp.CodeDisposition: {"disposition", []string{"role", "first", "last", "settled", "state", "batchable"}},
 	amqp.CodeDetach:      {"detach", []string{"handle", "closed", "error"}},
@@ -27,7 +30,8 @@ var composites = map[uint64]composite{
 	amqp.CodeError: {"error", []string{"condition", "description", "info"}},
 	amqp.CodeSource: {"source", []string{"address", "durable", "expiry-policy", "timeout", "dynamic", "dynamic-node-properties",
 		"distribution-mode", "filter", "default-outcome", "outcomes", "capabilities"}},
-	amqp.CodeTarget:                    {"target", []string{"address", "durable", "expiry-policy", "timeout", "dynamic", "dynamic-node-properties", "capabilities"}},
+	amqp.CodeTarget: {"target", []string{"address", "durable", "expiry-policy",
+		"timeout", "dynamic", "dynamic-node-properties", "capabilities"}},
 	amqp.CodeDeleteOnClose:             {"delete-on-close", nil},
 	amqp.CodeDeleteOnNoLinks:           {"delete-on-no-links", nil},
 	amqp.CodeDeleteOnNoMessages:        {"delete-on-no-messages", nil},
@@ -49,7 +53,7 @@ var composites = map[uint64]composite{
 	amqp.CodeSASLOutcome:    {"sasl-outcome", []string{"code", "additional-data"}},
 }
 
-// byName are the same by their symbolic descriptors.
+// byName indexes composites by symbolic descriptor.
 var byName = func() map[amqp.Symbol]composite {
 	m := map[amqp.Symbol]composite{}
 	for _, c := range composites {
@@ -70,7 +74,7 @@ func find(descriptor any) (composite, bool) {
 	return composite{}, false
 }
 
-// choices are the names of a field's values, by the type and the field.
+// choices holds the names of enumerated values, keyed by composite and field name.
 var choices = map[string]map[any]word{
 	"attach role":              {false: "sender", true: "receiver"},
 	"disposition role":         {false: "sender", true: "receiver"},

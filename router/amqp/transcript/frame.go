@@ -7,14 +7,15 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Frame is a frame in words.
+// A Frame is a frame prepared for display.
 type Frame struct {
-	Name    string // "open", "transfer", "sasl-init"; "heartbeat" for an empty one, "unreadable" for what can't be decoded
+	Name    string // the performative, such as "open" or "sasl-init"; or "heartbeat" or "unreadable"
 	Fields  Object
-	Payload []byte // what follows the performative: a slice of the frame's body
+	Payload []byte // the bytes after the performative; aliases the frame body
 }
 
-// Decode puts the body of a frame of type amqp.FrameAMQP or amqp.FrameSASL into words. Nothing but Payload refers to body.
+// Decode converts the body of a frame of type amqp.FrameAMQP or amqp.FrameSASL. A malformed body yields a Frame named
+// "unreadable". Only Payload aliases body.
 func Decode(typ uint8, body []byte) Frame {
 	if len(body) == 0 && typ == amqp.FrameAMQP {
 		return Frame{Name: "heartbeat"}
@@ -27,9 +28,9 @@ func Decode(typ uint8, body []byte) Frame {
 	fields, isList := d.Value.([]any)
 	c, known := find(d.Descriptor)
 	if !isList || !known {
-		return unreadable(typ, body, errors.New("it begins with no composite type of a frame"))
+		return unreadable(typ, body, errors.New("frame body is not a known composite type"))
 	}
-	p := painter{secret: typ == amqp.FrameSASL || strings.HasPrefix(c.name, "sasl-")}
+	p := formatter{secret: typ == amqp.FrameSASL || strings.HasPrefix(c.name, "sasl-")}
 	o := p.composite(c, fields, c.name)
 	return Frame{Name: c.name, Fields: o, Payload: rest}
 }
@@ -37,12 +38,12 @@ func Decode(typ uint8, body []byte) Frame {
 func unreadable(typ uint8, body []byte, err error) Frame {
 	o := Object{Members: []Member{{"reason", err.Error()}}}
 	if typ == amqp.FrameAMQP {
-		o.Members = append(o.Members, Member{"bytes", (&painter{}).bytes(body)})
+		o.Members = append(o.Members, Member{"bytes", (&formatter{}).bytes(body)})
 	}
 	return Frame{Name: "unreadable", Fields: o}
 }
 
-// String is the frame as one line.
+// String returns the name and fields on one line.
 func (f *Frame) String() string {
 	line := f.Name
 	if len(f.Fields.Members) > 0 {

@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// sections are those of a message that are maps, and what is in front of them.
+// sections lists the message sections other than the body.
 var sections = map[uint64]composite{
 	amqp.CodeHeader: {"header", []string{"durable", "priority", "ttl", "first-acquirer", "delivery-count"}},
 	amqp.CodeProperties: {"properties", []string{"message-id", "user-id", "to", "subject", "reply-to", "correlation-id", "content-type",
@@ -19,13 +19,14 @@ var sections = map[uint64]composite{
 	amqp.CodeFooter:                {"footer", nil},
 }
 
-// Message puts a message into words, by its sections. Of a payload that is cut off, the last section is shown as far as it can be read. Of a body
-// there is the beginning: text if it is some, else bytes. Nothing refers to payload.
+// Message converts a message payload into an Object with one member per section. payload may be truncated. Only the
+// start of the body is shown, as text if it is printable and otherwise in hexadecimal. The result does not alias
+// payload.
 func Message(payload []byte) Object {
-	var p painter
+	var p formatter
 	o := Object{}
 	add := func(name string, v any) {
-		if len(o.Members) == 0 || o.Members[len(o.Members)-1].Name != name { // further sections of a body are not shown
+		if len(o.Members) == 0 || o.Members[len(o.Members)-1].Name != name { // show only the first body section
 			o.Members = append(o.Members, Member{name, v})
 		}
 	}
@@ -33,7 +34,7 @@ func Message(payload []byte) Object {
 		v, next, err := amqp.DecodeValue(rest)
 		d, described := v.(amqp.Described)
 		if err != nil || !described {
-			add("body", p.body(beginning(rest)))
+			add("body", p.body(stripDataHeader(rest)))
 			return o
 		}
 		code, _ := d.Descriptor.(uint64)
@@ -61,8 +62,8 @@ func Message(payload []byte) Object {
 	return o
 }
 
-// beginning is the content of a data section that is cut off; anything else is as it is.
-func beginning(b []byte) []byte {
+// stripDataHeader returns the contents of a truncated data section. It returns other input unchanged.
+func stripDataHeader(b []byte) []byte {
 	content, is := bytes.CutPrefix(b, []byte{0, 0x53, byte(amqp.CodeData)})
 	switch {
 	case is && len(content) > 2 && content[0] == 0xa0:
@@ -73,16 +74,16 @@ func beginning(b []byte) []byte {
 	return b
 }
 
-// body shows bytes as text, if they are.
-func (p *painter) body(b []byte) any {
-	start := b[:min(len(b), stringMost)]
+// body formats b as text if it is printable, and otherwise in hexadecimal.
+func (p *formatter) body(b []byte) any {
+	start := b[:min(len(b), maxStringBytes)]
 	for i := 0; i < len(start); {
 		r, n := utf8.DecodeRune(start[i:])
-		cutOff := len(start) < len(b) && i > len(start)-utf8.UTFMax // inside of a character
-		if r == utf8.RuneError && n <= 1 && !cutOff || !unicode.IsPrint(r) && !unicode.IsSpace(r) && !cutOff {
+		split := len(start) < len(b) && i > len(start)-utf8.UTFMax // truncation may have split a character
+		if r == utf8.RuneError && n <= 1 && !split || !unicode.IsPrint(r) && !unicode.IsSpace(r) && !split {
 			return p.bytes(b)
 		}
 		i += n
 	}
-	return cut(string(b))
+	return truncate(string(b))
 }

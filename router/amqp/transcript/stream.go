@@ -4,22 +4,23 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Stream finds frames in the bytes of one direction of a connection, however they are cut into reads or writes. The bytes begin with a
-// protocol header.
+// A Stream splits one direction of a connection into frames, wherever the read or write boundaries fall. The input must
+// start with a protocol header. A Stream is not safe for concurrent use.
 type Stream struct {
-	// OnFrame is called for each protocol header ("AMQP 0 1.0.0") and each frame, with the size of the whole. It does not keep the frame's payload.
+	// OnFrame is called for each protocol header and each frame, with its total size in bytes. It must not retain
+	// f.Payload.
 	OnFrame func(channel uint16, size int, f Frame)
 
-	buf  []byte
-	lost bool // frames can't be told apart any more
+	buf    []byte
+	failed bool // framing is lost; further input is ignored
 }
 
-// frameMost bounds what is gathered of one frame.
-const frameMost = 16 << 20
+// maxFrameSize limits the bytes buffered for one frame.
+const maxFrameSize = 16 << 20
 
-// Write takes bytes in.
+// Write consumes b and calls OnFrame for each frame that it completes. It does not retain b.
 func (s *Stream) Write(b []byte) {
-	if s.lost {
+	if s.failed {
 		return
 	}
 	s.buf = append(s.buf, b...)
@@ -34,23 +35,23 @@ func (s *Stream) Write(b []byte) {
 	s.buf = append(s.buf[:0], s.buf[at:]...)
 }
 
-// next tells of what b begins with, and returns its size; 0: it is not all there.
+// next reports the header or frame at the start of b and returns its size, or 0 if it is incomplete.
 func (s *Stream) next(b []byte) int {
-	if b[0] == 'A' { // a frame of more than a gigabyte is none
+	if b[0] == 'A' { // as a frame size, this would exceed a gigabyte
 		if len(b) < amqp.ProtocolHeaderSize {
 			return 0
 		}
 		h, err := amqp.ParseProtocolHeader(b)
 		if err != nil {
-			return s.lose(b, err)
+			return s.fail(b, err)
 		}
 		s.OnFrame(0, amqp.ProtocolHeaderSize, Frame{Name: h.String()})
 		return amqp.ProtocolHeaderSize
 	}
-	f, rest, ok, err := amqp.NextFrame(b, frameMost)
+	f, rest, ok, err := amqp.NextFrame(b, maxFrameSize)
 	switch {
 	case err != nil:
-		return s.lose(b, err)
+		return s.fail(b, err)
 	case !ok:
 		return 0
 	}
@@ -63,9 +64,9 @@ func (s *Stream) next(b []byte) int {
 	return size
 }
 
-// lose gives up.
-func (s *Stream) lose(b []byte, err error) int {
-	s.lost = true
+// fail reports an unreadable frame and stops the stream.
+func (s *Stream) fail(b []byte, err error) int {
+	s.failed = true
 	s.OnFrame(0, len(b), Frame{Name: "unreadable", Fields: Object{Members: []Member{{"reason", err.Error()}}}})
 	return len(b)
 }

@@ -61,13 +61,13 @@ func TestSecretsAreNotShown(t *testing.T) {
 		return amqp.AppendValue(nil, amqp.Described{Descriptor: amqp.CodeSASLInit, Value: []any{amqp.Symbol("PLAIN"), response, nil, "secret"}})
 	}
 	for name, body := range map[string][]byte{
-		"binary": init([]byte("secret")), "string": init("secret"), "list": init([]any{"secret"}), "no composite": []byte("secret"),
+		"binary": init([]byte("secret")), "string": init("secret"), "list": init([]any{"secret"}), "not a known composite": []byte("secret"),
 		"response":  (&amqp.SASLResponse{Response: []byte("secret")}).Append(nil),
 		"challenge": (&amqp.SASLChallenge{Challenge: []byte("secret")}).Append(nil),
 		"outcome":   (&amqp.SASLOutcome{AdditionalData: []byte("secret")}).Append(nil),
 	} {
 		for _, typ := range []uint8{amqp.FrameSASL, amqp.FrameAMQP} {
-			if name == "no composite" && typ == amqp.FrameAMQP {
+			if name == "not a known composite" && typ == amqp.FrameAMQP {
 				continue
 			}
 			f := Decode(typ, body)

@@ -13,39 +13,40 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Object is fields or entries in their order. As JSON it is an object, with its kind as `type`; as text it is `a=1 b="x"`.
+// An Object is an ordered list of composite fields or map entries. Its text form is `a=1 b="x"`. Its JSON form is an
+// object, with Kind as the member "type".
 type Object struct {
-	Kind    string // the composite type, where its place does not say it: the state `accepted`
+	Kind    string // the composite type, such as "accepted", unless the enclosing field name implies it
 	Members []Member
 }
 
-// Member is one of an Object. Its value is an Object, a list, a word, a string, a bool or a number.
+// A Member is a named value in an [Object]. The value is an Object, a list, a string, a bool or a number.
 type Member struct {
 	Name  string
 	Value any
 }
 
-// word is text that needs no quotes: a symbol, bytes in hexadecimal.
+// word is text that is displayed without quotes, such as a symbol or hexadecimal bytes.
 type word string
 
 type list []any
 
-// What is shown of a value that a peer made long.
+// Longer values are truncated to these limits.
 const (
-	stringMost = 256
-	bytesMost  = 32
-	itemsMost  = 32
+	maxStringBytes = 256
+	maxBinaryBytes = 32
+	maxItems       = 32
 )
 
-// painter turns decoded values into what is shown.
-type painter struct {
-	secret bool // it is of a SASL dialog: only what is open is shown
+// formatter converts decoded AMQP values into displayable ones.
+type formatter struct {
+	secret bool // a SASL frame: hide all but publicSASLFields
 }
 
-// open are the fields of a SASL dialog that hold nothing secret.
-var open = map[string]bool{"sasl-server-mechanisms": true, "mechanism": true, "hostname": true, "code": true}
+// publicSASLFields are the SASL fields that hold no secrets.
+var publicSASLFields = map[string]bool{"sasl-server-mechanisms": true, "mechanism": true, "hostname": true, "code": true}
 
-// hidden is what is shown of what nobody may see.
+// hidden returns the placeholder for a secret value.
 func hidden(v any) word {
 	if b, ok := v.([]byte); ok {
 		return word(fmt.Sprintf("(%d-bytes-hidden)", len(b)))
@@ -53,10 +54,10 @@ func hidden(v any) word {
 	return "(hidden)"
 }
 
-// composite shows the fields of a composite type; place is the name of the field that it is the value of.
-func (p *painter) composite(c composite, fields []any, place string) Object {
+// composite formats the fields of a composite. parent is the name of the field that holds it.
+func (p *formatter) composite(c composite, fields []any, parent string) Object {
 	o := Object{}
-	if c.name != place {
+	if c.name != parent {
 		o.Kind = c.name
 	}
 	for i, v := range fields {
@@ -67,7 +68,7 @@ func (p *painter) composite(c composite, fields []any, place string) Object {
 		if i < len(c.fields) {
 			name = c.fields[i]
 		}
-		if p.secret && !open[name] {
+		if p.secret && !publicSASLFields[name] {
 			o.Members = append(o.Members, Member{name, hidden(v)})
 			continue
 		}
@@ -80,16 +81,16 @@ func (p *painter) composite(c composite, fields []any, place string) Object {
 	return o
 }
 
-func (p *painter) value(v any, place string) any {
+func (p *formatter) value(v any, parent string) any {
 	switch v := v.(type) {
 	case nil:
 		return word("null")
 	case bool, uint8, uint16, uint32, uint64, int8, int16, int32, int64:
 		return v
 	case float32, float64:
-		return word(fmt.Sprint(v)) // JSON has no infinity
+		return word(fmt.Sprint(v)) // JSON cannot represent infinity or NaN
 	case string:
-		return cut(v)
+		return truncate(v)
 	case amqp.Symbol:
 		return symbol(v)
 	case amqp.Char:
@@ -113,15 +114,15 @@ func (p *painter) value(v any, place string) any {
 	case amqp.Map:
 		return p.entries(v)
 	case amqp.Described:
-		return p.described(v, place)
+		return p.described(v, parent)
 	}
 	return word(fmt.Sprintf("(%T)", v))
 }
 
-func (p *painter) described(d amqp.Described, place string) any {
+func (p *formatter) described(d amqp.Described, parent string) any {
 	if c, known := find(d.Descriptor); known {
 		if fields, ok := d.Value.([]any); ok {
-			return p.composite(c, fields, place)
+			return p.composite(c, fields, parent)
 		}
 	}
 	return Object{Members: []Member{{"descriptor", descriptor(d.Descriptor)}, {"value", p.value(d.Value, "")}}}
@@ -137,10 +138,10 @@ func descriptor(d any) any {
 	return word(fmt.Sprintf("(%T)", d))
 }
 
-func (p *painter) items(items []any) any {
+func (p *formatter) items(items []any) any {
 	out := list{}
 	for i, v := range items {
-		if i == itemsMost {
+		if i == maxItems {
 			out = append(out, word(fmt.Sprintf("(%d-more)", len(items)-i)))
 			break
 		}
@@ -149,10 +150,10 @@ func (p *painter) items(items []any) any {
 	return out
 }
 
-func (p *painter) entries(m amqp.Map) any {
+func (p *formatter) entries(m amqp.Map) any {
 	o := Object{}
 	for i, e := range m {
-		if i == itemsMost {
+		if i == maxItems {
 			o.Members = append(o.Members, Member{"(more)", len(m) - i})
 			break
 		}
@@ -161,51 +162,51 @@ func (p *painter) entries(m amqp.Map) any {
 	return o
 }
 
-func (p *painter) key(k any) string {
+func (p *formatter) key(k any) string {
 	switch k := k.(type) {
 	case string:
-		return cut(k)
+		return truncate(k)
 	case amqp.Symbol:
-		return cut(string(k))
+		return truncate(string(k))
 	}
 	return text(p.value(k, ""))
 }
 
-func (p *painter) bytes(b []byte) any {
-	if len(b) > bytesMost {
-		return word(fmt.Sprintf("0x%s...(%d-bytes)", hex.EncodeToString(b[:bytesMost]), len(b)))
+func (p *formatter) bytes(b []byte) any {
+	if len(b) > maxBinaryBytes {
+		return word(fmt.Sprintf("0x%s...(%d-bytes)", hex.EncodeToString(b[:maxBinaryBytes]), len(b)))
 	}
 	return word("0x" + hex.EncodeToString(b))
 }
 
-// cut shortens a string.
-func cut(s string) string {
-	if len(s) <= stringMost {
+// truncate shortens s to maxStringBytes, on a character boundary.
+func truncate(s string) string {
+	if len(s) <= maxStringBytes {
 		return s
 	}
-	end := stringMost
+	end := maxStringBytes
 	for end > 0 && !utf8.RuneStart(s[end]) {
 		end--
 	}
 	return fmt.Sprintf("%s...(%d bytes)", s[:end], len(s))
 }
 
-// symbol is a word, unless there are characters in it that no word has.
+// symbol formats s as a word, or as a string if it needs quotes.
 func symbol(s amqp.Symbol) any {
 	if plain(string(s)) {
-		return word(cut(string(s)))
+		return word(truncate(string(s)))
 	}
-	return cut(string(s))
+	return truncate(string(s))
 }
 
-// plain tells whether text can stand without quotes.
+// plain reports whether s can be displayed without quotes.
 func plain(s string) bool {
 	return s != "" && !strings.ContainsFunc(s, func(r rune) bool {
 		return r <= ' ' || r > '~' || strings.ContainsRune(`"={}[],`, r)
 	})
 }
 
-// String is the members as text.
+// String returns the members as space-separated name=value pairs.
 func (o Object) String() string {
 	parts := make([]string, len(o.Members))
 	for i, m := range o.Members {
@@ -239,7 +240,7 @@ func text(v any) string {
 	return fmt.Sprint(v)
 }
 
-// MarshalJSON keeps the order.
+// MarshalJSON encodes o as a JSON object, preserving the order of its members.
 func (o Object) MarshalJSON() ([]byte, error) {
 	members := o.Members
 	if o.Kind != "" {
