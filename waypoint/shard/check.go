@@ -19,7 +19,7 @@ func (m *Machine) Check() error {
 func (m *Machine) check() error {
 	ids := map[uint64]int{} // of parts, and how many have them
 	for _, t := range m.topics {
-		if err := errors.Join(t.check(m.header), t.tails.check(ids, m.partRefs, m.header)); err != nil {
+		if err := errors.Join(t.check(m.last), t.tails.check(ids, m.partRefs, m.last)); err != nil {
 			return fmt.Errorf("%w: topic %d: %w", storage.ErrCorrupt, t.id, err)
 		}
 	}
@@ -32,7 +32,7 @@ func (m *Machine) check() error {
 		return fmt.Errorf("%w: producers: %w", storage.ErrCorrupt, err)
 	}
 	for _, l := range m.streams {
-		if err := errors.Join(l.check(m.header), l.uploads.check(ids, m.partRefs, m.header)); err != nil {
+		if err := errors.Join(l.check(m.last), l.uploads.check(ids, m.partRefs, m.last)); err != nil {
 			return fmt.Errorf("%w: lane %d: %w", storage.ErrCorrupt, l.id, err)
 		}
 	}
@@ -44,11 +44,11 @@ func (m *Machine) check() error {
 	return nil
 }
 
-func (t *topic) check(h HeaderRecord) error {
+func (t *topic) check(last counters) error {
 	switch {
 	case len(t.cursors) == 0:
 		return fmt.Errorf("it has no cursor")
-	case t.id > h.LastTopic || t.head.Seq > h.LastSeq:
+	case t.id > last.topic || t.head.Seq > last.seq:
 		return fmt.Errorf("id %d or head %d is beyond the shard's counters", t.id, t.head.Seq)
 	case !t.head.follows(t.trimmed):
 		return fmt.Errorf("head %v is before tail %v", t.head, t.trimmed)
@@ -130,8 +130,8 @@ func (c *cursor) check() error {
 	return nil
 }
 
-func (l *publishStream) check(h HeaderRecord) error {
-	if l.id > h.LastLane {
+func (l *publishStream) check(last counters) error {
+	if l.id > last.stream {
 		return fmt.Errorf("its id is beyond the shard's counter")
 	}
 	for i, r := range l.refused {
@@ -150,7 +150,7 @@ func (m *Machine) checkPages() error {
 				return fmt.Errorf("producer %x of topic %d has %d pages and is called %x", id, t.id, len(p.pages), p.id)
 			}
 			for i, g := range p.pages {
-				if m.pages[g.number] != g || len(g.seqs) == 0 || g.number > m.header.LastSeq || i > 0 && p.pages[i-1].number >= g.number {
+				if m.pages[g.number] != g || len(g.seqs) == 0 || g.number > m.last.seq || i > 0 && p.pages[i-1].number >= g.number {
 					return fmt.Errorf("page %d of %x is empty, unknown or out of order", g.number, id)
 				}
 			}

@@ -2,134 +2,129 @@ package shard
 
 import (
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// Command is one change of a shard, made by its leader and applied by all replicas. Its parts are applied in the
-// order of its fields; a part that does not fit (any more) is left out, on every replica alike, and the Result says so.
+// Command is a batch of operations that the leader proposes as one Raft entry. Every replica applies them in the order
+// of the fields, and skips the same stale or invalid ones.
 //
-// Facts that Apply would otherwise have to read from disk, or decide, are in the command: the totals of ranges, whether
-// a publish is kept, what a limit gives up.
+// A command carries everything that Apply would otherwise have to read from disk or decide: the totals of ranges,
+// whether a publish is stored, and which messages a limit drops.
 type Command struct {
-	OpenStream         []OpenStream
-	DeleteStream       []uint64 // lanes
+	OpenStream         []*OpenStream
+	DeleteStream       []uint64 // stream IDs
 	CreateCursor       []CreateCursor
-	Share              []uint64 // subscriptions: several links may have deliveries from now on
+	Share              []uint64 // subscriptions that become shared, permanently
 	DeleteCursor       []uint64 // subscriptions
 	SetLimits          []SetLimits
-	Attach             []Attach
-	Detach             []Detach
-	JoinShared         []JoinShared
-	LeaveShared        []LeaveShared
-	AckRefusals        []AckRefusals
+	Attach             []*Attach
+	Detach             []*Detach
+	JoinShared         []*JoinShared
+	LeaveShared        []*LeaveShared
+	AckRefusals        []*AckRefusals
 	Ack                []Ack
 	FailDelivery       []FailDelivery
-	Interrupt          []Interrupt
-	Annotate           []Annotate
-	Rejected           []Ack
+	Interrupt          []*Interrupt
+	Annotate           []*Annotate
+	Rejected           []Ack // ranges to drop with CauseRejected
 	Drop               []Drop
-	AckGap             []AckGap
-	RaiseHighWaterMark []RaiseHighWaterMark
+	AckGap             []*AckGap
+	ResumeCursor       []uint64 // suspended subscriptions that receive new messages again
+	RaiseHighWaterMark []*RaiseHighWaterMark
 	Trim               []Trim
 	AbortUpload        []AbortUpload
-	DeleteDedupPage    []uint64 // pages of producers
+	DeleteDedupPage    []uint64 // page numbers
 	Publish            []Publish
-	Evict              []Drop // as GiveUp, after Publish: what these publishes push out
-	Part               []Part // after what was foreseen: a first part takes a seq
+	Evict              []Drop // messages that this command's publishes push over a limit
+	SuspendCursor      []SuspendCursor
+	Part               []Part // after Publish, because a first part takes a seq that a Projection does not predict
 	SetStatus          []SetStatus
-	Rename             []Rename
-	ResumeCursor       []uint64        // subscriptions that hold what comes from here on; before Publish
-	SuspendCursor      []SuspendCursor // after Evict
+	Rename             []*Rename
 }
 
-// OpenStream opens the lane of a router's incarnation, or finds it if there is one.
-type OpenStream struct {
-	Router      string
-	Incarnation uint64
+// These infrequent operations are protobuf messages. They are documented in shard.proto.
+type (
+	OpenStream         = pb.ShardOpenStream
+	Attach             = pb.ShardAttach
+	Detach             = pb.ShardDetach
+	JoinShared         = pb.ShardJoinShared
+	LeaveShared        = pb.ShardLeaveShared
+	AckRefusals        = pb.ShardAckRefusals
+	Interrupt          = pb.ShardInterrupt
+	Annotate           = pb.ShardAnnotate
+	AckGap             = pb.ShardAckGap
+	RaiseHighWaterMark = pb.ShardRaiseHighWaterMark
+	Rename             = pb.ShardRename
+)
+
+// Empty reports whether the command has no operations.
+func (c *Command) Empty() bool {
+	return len(c.OpenStream)+len(c.DeleteStream)+len(c.CreateCursor)+len(c.Share)+len(c.DeleteCursor)+len(c.SetLimits)+
+		len(c.Attach)+len(c.Detach)+len(c.JoinShared)+len(c.LeaveShared)+len(c.AckRefusals)+len(c.Ack)+len(c.FailDelivery)+
+		len(c.Interrupt)+len(c.Annotate)+len(c.Rejected)+len(c.Drop)+len(c.AckGap)+len(c.ResumeCursor)+
+		len(c.RaiseHighWaterMark)+len(c.Trim)+len(c.AbortUpload)+len(c.DeleteDedupPage)+len(c.Publish)+len(c.Evict)+
+		len(c.SuspendCursor)+len(c.Part)+len(c.SetStatus)+len(c.Rename) == 0
 }
 
-// CreateCursor makes a cursor at the end of a topic, and the topic if this is its first. If the subscription has a cursor,
-// nothing happens.
+// Reset empties the command. It keeps the memory of the per-message operations for reuse.
+func (c *Command) Reset() {
+	clear(c.Publish) // release the payloads
+	clear(c.Part)
+	*c = Command{Ack: c.Ack[:0], FailDelivery: c.FailDelivery[:0], Rejected: c.Rejected[:0], Drop: c.Drop[:0],
+		Trim: c.Trim[:0], Evict: c.Evict[:0], Publish: c.Publish[:0], Part: c.Part[:0]}
+}
+
+// CreateCursor creates a subscription's cursor at the head of its topic, and the topic if necessary. It is ignored if
+// the cursor exists.
 type CreateCursor struct {
-	Sub      uint64 // the subscription's id, never used twice
+	Sub      uint64 // subscription ID, never reused
 	Address  string
 	Limits   model.Limits
 	Owner    string
 	Name     string
-	Selector string // "": it has all that comes to the address
+	Selector string // empty to receive every message of the address
 }
 
 func (s *CreateCursor) view() View { return View{s.Address, s.Selector} }
 
-// SetLimits replaces the limits of a subscription. What they no longer allow stays until it is given up.
+// SetLimits replaces a subscription's limits. Messages over the new limits remain until a Drop removes them.
 type SetLimits struct {
 	Sub    uint64
 	Limits model.Limits
 }
 
-// Attach makes a router's link the one that gets the subscription's deliveries. Only a higher generation than the
-// last one does anything, and none if the subscription is shared. Mark as in Mark.
-type Attach struct {
-	Sub           uint64
-	Gen           uint64
-	Router        string
-	Incarnation   uint64
-	HighWaterMark uint64
-}
-
-// Detach says that the holder of that generation holds no deliveries any more. If none is left then, and Mark is not zero,
-// the cursor's mark comes down to Mark (not below its floor): no position above it was ever handed out, to this holder or
-// one before it. A leader who can't know that (it found a higher mark when it took over) leaves it zero, or gives the mark that
-// it found.
-type Detach struct {
-	Sub           uint64
-	Gen           uint64
-	HighWaterMark uint64
-}
-
-// JoinShared names a router whose links may get deliveries of a shared subscription. Which of them has what only that router knows. Mark as in Mark.
-type JoinShared struct {
-	Sub           uint64
-	Router        string
-	Incarnation   uint64
-	HighWaterMark uint64
-}
-
-// LeaveShared says that no link of a router holds deliveries of a shared subscription any more. Mark as in Leave.
-type LeaveShared JoinShared
-
-// AckRefusals forgets the refused numbers of a lane up to and including Through: its router knows them.
-type AckRefusals struct {
-	Stream  uint64
-	Through uint64
-}
-
-// Ack takes ranges as confirmed (or, as Command.Rejected, as given up with CauseRejected). What is confirmed or
-// given up already stays what it is.
-type Ack struct {
+// SetStatus replaces a subscription's status.
+type SetStatus struct {
 	Sub    uint64
-	Ranges []Range
+	Status SubscriptionStatus
 }
 
-// Drop gives ranges up for a cause. What is confirmed or given up already stays what it is.
-type Drop struct {
-	Sub    uint64
-	Cause  model.Cause
-	Ranges []Range
-}
-
-// SuspendCursor has a subscription hold nothing of its topic behind a place, until it is resumed: what comes there counts as given up for the cause. All that it has
-// settled must lie before. One that is cut off already stays as it is.
+// SuspendCursor stops a subscription from receiving messages after At until it is resumed. Those messages count as
+// dropped for Cause. At must not precede any settled message. It is ignored if the cursor is already suspended.
 type SuspendCursor struct {
 	Sub   uint64
 	Cause model.Cause
 	At    Position
 }
 
-// Totals is what the ranges hold.
-func (g *Drop) Totals() (t Totals) {
-	for _, x := range g.Ranges {
-		t = t.Add(x.Totals())
+// Ack acknowledges ranges of messages. Messages that are already settled keep their first outcome.
+type Ack struct {
+	Sub    uint64
+	Ranges []Range
+}
+
+// Drop drops ranges of messages from a backlog. Messages that are already settled keep their first outcome.
+type Drop struct {
+	Sub    uint64
+	Cause  model.Cause
+	Ranges []Range
+}
+
+// Totals returns the sum of the ranges' totals.
+func (d *Drop) Totals() (t Totals) {
+	for _, r := range d.Ranges {
+		t = t.Add(r.Totals())
 	}
 	return t
 }
@@ -139,137 +134,119 @@ type FailDelivery struct {
 	Sub      uint64
 	Seq      uint64
 	Count    uint32 // unsuccessful deliveries, for the header's delivery-count
-	Failures uint32 // those that count toward max-deliveries, plus Rejected or Exhausted
+	Failures uint32 // those that count toward max-deliveries, plus FlagRejected or FlagExhausted
 }
 
-// Interrupt records that a router was lost while it may have held messages at or below Through. It raises their
-// delivery-count by one, and counts no failure.
-type Interrupt struct {
-	Sub     uint64
-	Through uint64
-}
-
-// Annotate sets what a subscriber has put into the annotations of an unconfirmed message, all in all: who proposes it has merged them with what
-// was there, since Apply reads no records.
-type Annotate struct {
-	Sub         uint64
-	Seq         uint64
-	Annotations []byte
-}
-
-// AckGap says that the subscriber knows its gap as it was in that version. What was added later stays.
-type AckGap struct {
-	Sub     uint64
-	Version uint64
-}
-
-// RaiseHighWaterMark says that positions up to and including Mark may be handed out from now on. A lower one than before does nothing.
-type RaiseHighWaterMark struct {
-	Sub           uint64
-	HighWaterMark uint64
-}
-
-// Trim deletes messages that no cursor needs. What one still needs stays, whatever the range says.
+// Trim deletes the messages in a range that no cursor needs. Messages that a cursor still needs remain.
 type Trim struct {
-	Topic uint64 // the topic's id
+	Topic uint64 // topic ID
 	Range Range
 }
 
-// Decision says what the leader decided on a publish.
+// Decision is the leader's admission decision for a publish.
 type Decision uint8
 
-// Verdicts. Numbers are part of the format.
+// The values are part of the command format.
 const (
-	DecisionStore         Decision = 0 // keep it, if its address still has a topic, and in those of Also
-	DecisionNoSubscribers Decision = 1 // no subscription wants it
-	DecisionRefuse        Decision = 2 // Refusal says why
-	DecisionVoid          Decision = 3 // its router gave it up: a refusal with ReasonVoid
-	DecisionDuplicate     Decision = 4 // it was kept before, by its Key; if that is not so after all it is void
-
-	DecisionStoreSelected Decision = 5 // as Keep, but in the topics of Also alone
+	// DecisionStore stores the message in the address's unfiltered topic and in SelectorTopics, if they still exist.
+	DecisionStore Decision = 0
+	// DecisionNoSubscribers consumes the publish number and stores nothing.
+	DecisionNoSubscribers Decision = 1
+	// DecisionRefuse records Publish.Refusal.
+	DecisionRefuse Decision = 2
+	// DecisionVoid records a refusal with model.ReasonCanceled, for a publish that its router abandoned.
+	DecisionVoid Decision = 3
+	// DecisionDuplicate accepts the publish without storing it. It acts as DecisionVoid if Apply does not find the key.
+	DecisionDuplicate Decision = 4
+	// DecisionStoreSelected stores the message in SelectorTopics only.
+	DecisionStoreSelected Decision = 5
 )
 
-// Publish takes the next number of a lane.
+// Publish is the next numbered message of a publish stream.
 type Publish struct {
 	Stream   uint64
 	Number   uint64
 	Decision Decision
 	Address  string
-	Payload  []byte
-	Refusal  *Refusal // of Refuse
-	Expiry   Expiry   // of Keep
+	Refusal  *model.Refusal // for DecisionRefuse
+	Expiry   Expiry
 
-	// Upload has the rest of a large message, Rest bytes; Payload is its beginning. Both are 0 if Payload is all. The upload ends with the
-	// publish, whatever the verdict; a message whose upload does not have exactly that is void.
+	// Payload is the message, or the start of a large one. It is not encoded for DecisionRefuse.
+	Payload []byte
+	// PayloadOffset is the offset of Payload in the encoded command. Decode sets it and Encode ignores it.
+	PayloadOffset int
+
+	// Upload is the upload that holds the TailSize bytes after Payload. Both are zero if Payload is the whole message.
+	// The publish ends the upload whatever the decision, and is void unless the upload has exactly that size.
 	Upload, TailSize uint64
 
-	// Key is what the message is known by: of Keep, if it comes again (nil: it is not to be known), of Known, since it came before.
+	// Key identifies the message for deduplication, or is nil.
 	Key *DedupKey
 
-	// SelectorTopics are the topics whose selectors select it, of Keep and Selected. If several keep it, the last Apart bytes of Payload lie apart from it, once for all.
+	// SelectorTopics lists the topics whose selectors match the message.
 	SelectorTopics []SelectorTopic
+	// SharedTailSize is the number of bytes at the end of Payload to store only once if several topics store the message.
 	SharedTailSize uint64
 }
 
-// SelectorTopic is a topic with a selector that keeps a publish. Page as in Key.
-type SelectorTopic struct {
-	Topic uint64
-	Page  DedupWindow
+// Size returns what the message adds to the totals of a topic that stores it.
+func (p *Publish) Size() Totals { return Size(len(p.Payload) + int(p.TailSize)) }
+
+// refusal returns p.Refusal, or an empty refusal if that is nil.
+func (p *Publish) refusal() model.Refusal {
+	if p.Refusal == nil {
+		return model.Refusal{}
+	}
+	return *p.Refusal
 }
 
-// DedupKey is what a producer calls a message.
+// SelectorTopic names a topic whose selector matches a publish.
+type SelectorTopic struct {
+	Topic uint64
+	Page  DedupWindow // like DedupKey.Page, for this topic
+}
+
+// DedupKey identifies a message among those of its producer.
 type DedupKey struct {
-	Producer model.Digest // of one user
+	Producer model.Digest // scoped to one user
 	ID       model.Digest
-	// Page begins another page of what the producer has published to the topic, with this window. The zero Window: the message goes into the last one.
+	// Page, if nonzero, starts a new dedup page with this window. Otherwise the ID goes into the producer's last page.
 	Page DedupWindow
 }
 
-// Size is what the message adds to its topic's totals if it is kept.
-func (p *Publish) Size() Totals { return Size(len(p.Payload) + int(p.TailSize)) }
-
-// Part is the next part of what a lane uploads, ahead of the publish that names the upload. One that is not the next does nothing.
+// Part appends bytes to an upload, ahead of the publish that names the upload. It is ignored unless Offset equals the
+// upload's current size.
 type Part struct {
 	Stream  uint64
-	Upload  uint64 // the lane's number for it, from 1 on
+	Upload  uint64 // numbered from 1 within the stream
 	Offset  uint64
 	Payload []byte
+	// PayloadOffset is the offset of Payload in the encoded command. Decode sets it and Encode ignores it.
+	PayloadOffset int
 }
 
-// AbortUpload deletes what there is of an upload.
+// AbortUpload deletes an upload and its parts.
 type AbortUpload struct {
 	Stream uint64
 	Upload uint64
 }
 
-// Expiry is how long a message is to be delivered, as its publisher has said. The zero Life is for ever.
+// Expiry is the lifetime that a publisher gave a message. The zero value never expires.
 type Expiry struct {
-	TTL   uint32 // milliseconds after the time of the entry that brings it; 0: not limited
-	Until int64  // Unix milliseconds; 0: not limited
+	TTL   uint32 // milliseconds after the message is stored; 0 for none
+	Until int64  // absolute expiry time in Unix milliseconds; 0 for none
 }
 
 // Deadline returns the elapsed time at which a message that was stored at the given elapsed time expires, or 0 if it
 // never does. The result is valid until the timeline changes.
-func (l Expiry) Deadline(stored int64, timeline *clustertime.Timeline) (expires int64) {
-	if l.Until != 0 {
-		expires = timeline.WallDeadline(l.Until)
+func (e Expiry) Deadline(stored int64, timeline *clustertime.Timeline) (expires int64) {
+	if e.Until != 0 {
+		expires = timeline.WallDeadline(e.Until)
 	}
-	if l.TTL > 0 {
-		if at := timeline.Deadline(stored, int64(l.TTL)); expires == 0 || at < expires {
+	if e.TTL > 0 {
+		if at := timeline.Deadline(stored, int64(e.TTL)); expires == 0 || at < expires {
 			expires = at
 		}
 	}
 	return expires
-}
-
-// SetStatus sets how a subscription stands, whole.
-type SetStatus struct {
-	Sub    uint64
-	Status SubscriptionStatus
-}
-
-// Rename changes what a subscription is called.
-type Rename struct {
-	Sub  uint64
-	Name string
 }

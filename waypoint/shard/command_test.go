@@ -2,12 +2,19 @@ package shard
 
 import (
 	"bytes"
+	"encoding/hex"
 	"errors"
+	"flag"
 	"fmt"
 	"math"
+	"os"
+	"path/filepath"
 	"reflect"
 	"testing"
 
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -20,36 +27,37 @@ func fullCommand() Command {
 		{From: 9, Through: 1, Before: totals(4, 900), After: totals(1, 100)}, // makes no sense, and passes
 		{From: math.MaxUint64, Through: 0, Before: totals(math.MaxUint64, 0), After: totals(0, math.MaxUint64)},
 	}
-	refusal := Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: 1, Limit: 2, Used: 3, RetryAfterMS: 4}
+	refusal := model.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: 1, Limit: 2, Used: 3, RetryAfterMs: 4}
 	c := Command{
-		OpenStream:         []OpenStream{{"router", 7}, {"", math.MaxUint64}},
+		OpenStream:         []*OpenStream{{Router: "router", Incarnation: 7}, {Router: "", Incarnation: math.MaxUint64}},
 		DeleteStream:       []uint64{1, math.MaxUint64},
-		CreateCursor:       []CreateCursor{{Sub: 1, Address: "a", Limits: limits, Owner: "o", Name: "n", Selector: "x = 1"}, {}},
+		CreateCursor:       []CreateCursor{{Sub: 1, Address: "a", Limits: limits, Owner: "o", Name: "not UTF-8: \xff", Selector: "x = 1"}, {}},
 		DeleteCursor:       []uint64{0, 3},
 		SetLimits:          []SetLimits{{Sub: 4, Limits: limits}, {}},
-		Attach:             []Attach{{Sub: 5, Gen: 6, Router: "r", Incarnation: 7, HighWaterMark: 8}},
-		Detach:             []Detach{{Sub: 5, Gen: 6, HighWaterMark: 7}},
+		Attach:             []*Attach{{Sub: 5, Gen: 6, Router: "r", Incarnation: 7, HighWaterMark: 8}},
+		Detach:             []*Detach{{Sub: 5, Gen: 6, HighWaterMark: 7}},
 		Share:              []uint64{1, math.MaxUint64},
-		JoinShared:         []JoinShared{{Sub: 5, Router: "r", Incarnation: 7, HighWaterMark: 8}, {}},
-		LeaveShared:        []LeaveShared{{Sub: 5, Router: "r", Incarnation: 7, HighWaterMark: 8}},
-		AckRefusals:        []AckRefusals{{Stream: 1, Through: 2}},
+		JoinShared:         []*JoinShared{{Sub: 5, Router: "r", Incarnation: 7, HighWaterMark: 8}, {}},
+		LeaveShared:        []*LeaveShared{{Sub: 5, Router: "r", Incarnation: 7, HighWaterMark: 8}},
+		AckRefusals:        []*AckRefusals{{Stream: 1, Through: 2}},
 		Ack:                []Ack{{Sub: 1, Ranges: ranges}, {Sub: 2, Ranges: ranges[:1]}},
 		FailDelivery:       []FailDelivery{{Sub: 1, Seq: 2, Count: math.MaxUint32, Failures: 3}},
-		Interrupt:          []Interrupt{{Sub: 1, Through: 7}},
-		Annotate:           []Annotate{{Sub: 1, Seq: 2, Annotations: []byte("notes")}, {math.MaxUint64, math.MaxUint64, []byte{}}},
+		Interrupt:          []*Interrupt{{Sub: 1, Through: 7}},
+		Annotate:           []*Annotate{{Sub: 1, Seq: 2, Annotations: []byte("notes")}, {Sub: math.MaxUint64, Seq: math.MaxUint64, Annotations: nil}},
 		Rejected:           []Ack{{Sub: 1, Ranges: ranges[:1]}},
 		Drop:               []Drop{{Sub: 1, Cause: model.CauseMaxAge, Ranges: ranges}, {Sub: 1, Cause: model.CauseOperator, Ranges: ranges[1:]}},
-		AckGap:             []AckGap{{Sub: 1, Version: 2}},
-		RaiseHighWaterMark: []RaiseHighWaterMark{{Sub: 1, HighWaterMark: 2}},
+		AckGap:             []*AckGap{{Sub: 1, Version: 2}},
+		RaiseHighWaterMark: []*RaiseHighWaterMark{{Sub: 1, HighWaterMark: 2}},
 		Trim:               []Trim{{Topic: 1, Range: ranges[0]}},
 		AbortUpload:        []AbortUpload{{Stream: 1, Upload: 2}, {math.MaxUint64, math.MaxUint64}},
 		DeleteDedupPage:    []uint64{1, math.MaxUint64},
 		Evict:              []Drop{{Sub: 9, Cause: model.CauseMaxMessages, Ranges: ranges[:1]}},
-		Part:               []Part{{Stream: 1, Upload: 2, Offset: 3, Payload: []byte("part")}, {math.MaxUint64, math.MaxUint64, math.MaxUint64, []byte{}}},
-		SetStatus:          []SetStatus{{Sub: math.MaxUint64, Status: SubscriptionStatus{Paused: math.MaxInt64}}, {}},
-		Rename:             []Rename{{Sub: 1, Name: "n"}, {}},
-		ResumeCursor:       []uint64{1, math.MaxUint64},
-		SuspendCursor:      []SuspendCursor{{Sub: 1, Cause: model.CauseSuspended, At: Position{Seq: 2, Totals: totals(3, 400)}}, {}},
+		Part:               []Part{{Stream: 1, Upload: 2, Offset: 3, Payload: []byte("part")}, {Stream: math.MaxUint64, Upload: math.MaxUint64, Offset: math.MaxUint64, Payload: []byte{}}},
+		SetStatus: []SetStatus{{Sub: math.MaxUint64, Status: SubscriptionStatus{Paused: math.MaxInt64, PausedAt: 1,
+			Removed: true, Version: 2, AtLimit: true, AtMaxAge: true}}, {}},
+		Rename:        []*Rename{{Sub: 1, Name: []byte("n")}, {}},
+		ResumeCursor:  []uint64{1, math.MaxUint64},
+		SuspendCursor: []SuspendCursor{{Sub: 1, Cause: model.CauseSuspended, At: Position{Seq: 2, Totals: totals(3, 400)}}, {}},
 	}
 	for i := range 20 { // more addresses than a look along a list is good for
 		c.Publish = append(c.Publish, Publish{Stream: 1, Number: uint64(i), Address: fmt.Sprint("address-", i%12), Payload: []byte{byte(i)}})
@@ -68,29 +76,76 @@ func fullCommand() Command {
 	return c
 }
 
-func TestCommandComesBack(t *testing.T) {
+// equalCommands compares two commands, ignoring payload offsets and the internal state of protobuf messages.
+func equalCommands(a, b *Command) bool {
+	va, vb := reflect.ValueOf(a).Elem(), reflect.ValueOf(b).Elem()
+	for i := range va.NumField() {
+		if va.Field(i).Len() != vb.Field(i).Len() {
+			return false
+		}
+		for j := range va.Field(i).Len() {
+			x, y := va.Field(i).Index(j).Interface(), vb.Field(i).Index(j).Interface()
+			switch op := x.(type) {
+			case proto.Message:
+				x, y = proto.Equal(op, y.(proto.Message)), true
+			case Publish:
+				op.PayloadOffset = y.(Publish).PayloadOffset
+				x = op
+			case Part:
+				op.PayloadOffset = y.(Part).PayloadOffset
+				x = op
+			}
+			if !reflect.DeepEqual(x, y) {
+				return false
+			}
+		}
+	}
+	return true
+}
+
+func TestCommandRoundTrip(t *testing.T) {
 	full := fullCommand()
 	data := full.Encode([]byte("before"))[len("before"):]
 	var got Command
-	for range 2 { // the second time into memory that was used
+	for range 2 { // the second pass reuses memory
 		if err := got.Decode(data); err != nil {
 			t.Fatal(err)
 		}
-		if !reflect.DeepEqual(got, full) {
+		if !equalCommands(&got, &full) {
 			t.Fatalf("got %+v\nwant %+v", got, full)
 		}
 	}
 	got.Reset()
 	if !got.Empty() || full.Empty() {
-		t.Error("Empty is wrong")
+		t.Errorf("Empty() = %v after Reset and %v for a full command", got.Empty(), full.Empty())
 	}
 	if err := got.Decode(got.Encode(nil)); err != nil || !got.Empty() {
-		t.Errorf("the empty command came back as %+v, %v", got, err)
+		t.Errorf("the empty command decoded as %+v, %v", got, err)
 	}
 }
 
-// Every field of Command has to be in all that lists its fields.
-func TestCommandHasNoForgottenPart(t *testing.T) {
+func TestDecodeLeavesPayloadsInPlace(t *testing.T) {
+	full := fullCommand()
+	data := full.Encode(nil)
+	var c Command
+	if err := c.Decode(data); err != nil {
+		t.Fatal(err)
+	}
+	check := func(payload []byte, offset int) {
+		if len(payload) > 0 && &payload[0] != &data[offset] {
+			t.Errorf("payload %x does not alias the command at offset %d", payload, offset)
+		}
+	}
+	for _, p := range c.Publish {
+		check(p.Payload, p.PayloadOffset)
+	}
+	for _, p := range c.Part {
+		check(p.Payload, p.PayloadOffset)
+	}
+}
+
+// A new field of Command must be added to fullCommand, Empty and Reset.
+func TestEveryCommandFieldIsCovered(t *testing.T) {
 	full := fullCommand()
 	v := reflect.ValueOf(full)
 	for i := range v.NumField() {
@@ -110,53 +165,61 @@ func TestCommandHasNoForgottenPart(t *testing.T) {
 	}
 }
 
-func TestCommandsOfNewerVersionsAreRefused(t *testing.T) {
+// rawCommand encodes a header, followed by the given bytes as its sections.
+func rawCommand(h *pb.ShardCommand, sections ...byte) []byte {
+	return append(appendBytes(nil, appendProto(nil, h)), sections...)
+}
+
+// rawPublish encodes a command with one publish to address "a". fields follows the address.
+func rawPublish(decision Decision, flags byte, fields ...byte) []byte {
+	b := rawCommand(&pb.ShardCommand{MinVersion: 1, PublishCount: 1}, 1, 1, byte(decision), flags|publishNewAddress, 0, 1, 'a')
+	return append(b, fields...)
+}
+
+func TestDecodeRejectsNewerCommands(t *testing.T) {
 	for name, data := range map[string][]byte{
-		"version":  {commandVersion + 1, 0},
-		"features": {commandVersion, 1},
-		"part":     {commandVersion, 0, tagQuit + 1, 1, 0},
-		"standing": {commandVersion, 0, tagStand, 1, 1, 0x40, 0},
-		"verdict":  {commandVersion, 0, tagAddresses, 1, 1, 'a', tagPublish, 1, 1, 1, byte(DecisionStoreSelected) + 1, 0, 0},
-		"cause":    {commandVersion, 0, tagGiveUp, 1, 1, byte(model.NumCauses), 0},
+		"min_version":   rawCommand(&pb.ShardCommand{MinVersion: pb.FeatureLevel + 1}, 1, 2, 3),
+		"decision":      rawPublish(DecisionStoreSelected+1, 0, 0),
+		"flag":          rawPublish(DecisionStore, publishKnownFlags+1, 0),
+		"drop cause":    rawCommand(&pb.ShardCommand{MinVersion: 1, DropCount: 1}, 1, model.NumCauses, 0),
+		"suspend cause": rawCommand(&pb.ShardCommand{MinVersion: 1, SuspendCursor: []*pb.ShardSuspendCursor{{Cause: 256}}}),
 	} {
 		var c Command
-		if err := c.Decode(data); !errors.Is(err, ErrNewer) || errors.Is(err, ErrMalformed) || !c.Empty() {
-			t.Errorf("%s: error %v, command %+v, want ErrNewer and nothing", name, err, c)
+		if err := c.Decode(data); !errors.Is(err, pb.ErrNewer) || errors.Is(err, errMalformed) || !c.Empty() {
+			t.Errorf("%s: got %+v, %v; want an empty command and ErrNewer", name, c, err)
 		}
 	}
 }
 
-func TestMalformedCommands(t *testing.T) {
+func TestDecodeRejectsMalformedCommands(t *testing.T) {
+	var c Command
+	if err := c.Decode(rawPublish(DecisionStore, 0, 0)); err != nil {
+		t.Fatalf("valid publish: %v", err)
+	}
+	cases := map[string][]byte{
+		"no min_version":     rawCommand(&pb.ShardCommand{}),
+		"invalid header":     {1, 0xff},
+		"trailing byte":      rawPublish(DecisionStore, 0, 0, 0),
+		"huge count":         rawCommand(&pb.ShardCommand{MinVersion: 1, AckCount: math.MaxUint32}, 1, 0),
+		"huge range count":   rawCommand(&pb.ShardCommand{MinVersion: 1, AckCount: 1}, 1, 0xff, 0xff, 0xff, 0xff, 0x7f, 1),
+		"undefined address":  rawCommand(&pb.ShardCommand{MinVersion: 1, PublishCount: 1}, 1, 1, 0, 0, 0, 0),
+		"invalid limits":     rawCommand(&pb.ShardCommand{MinVersion: 1, SetLimits: []*pb.ShardSetLimits{{Limits: []byte{0xff}}}}),
+		"extra refusal":      rawCommand(&pb.ShardCommand{MinVersion: 1, Refusals: []*pb.ShardRefusal{{}}}),
+		"missing refusal":    rawPublish(DecisionRefuse, 0),
+		"zero expiry":        rawPublish(DecisionStore, publishExpiry, 0, 0, 0),
+		"zero upload":        rawPublish(DecisionStore, publishUpload, 0, 0, 0),
+		"short key":          rawPublish(DecisionStore, publishKey, 1, 1, 1),
+		"no selector topics": rawPublish(DecisionStore, publishSelectorTopics, 0, 0),
+		"zero shared tail":   rawPublish(DecisionStore, publishSharedTail, 0, 0),
+	}
 	full := fullCommand()
 	data := full.Encode(nil)
 	for n := range data {
-		var c Command
-		err := c.Decode(data[:n:n])
-		if err == nil {
-			continue // a section's end
-		}
-		if !errors.Is(err, ErrMalformed) || !c.Empty() {
-			t.Errorf("%d of %d bytes: error %v, want ErrMalformed", n, len(data), err)
-		}
+		cases[fmt.Sprintf("first %d of %d bytes", n, len(data))] = data[:n:n]
 	}
-	for name, data := range map[string][]byte{
-		"twice":         {commandVersion, 0, tagEnd, 1, 1, tagEnd, 1, 2},
-		"out of order":  {commandVersion, 0, tagEnd, 1, 1, tagLaneForget, 1, 2},
-		"empty section": {commandVersion, 0, tagEnd, 0},
-		"no address":    {commandVersion, 0, tagPublish, 1, 1, 1, 0, 0, 0},
-		"life of none":  {commandVersion, 0, tagAddresses, 1, 1, 'a', tagPublish, 1, 1, 1, 0, 0, 0, tagLife, 1, 1, 1, 0},
-		"life for ever": {commandVersion, 0, tagAddresses, 1, 1, 'a', tagPublish, 1, 1, 1, 0, 0, 0, tagLife, 1, 0, 0, 0},
-		"rest of none":  {commandVersion, 0, tagAddresses, 1, 1, 'a', tagPublish, 1, 1, 1, 0, 0, 0, tagRest, 1, 1, 1, 1},
-		"no rest":       {commandVersion, 0, tagAddresses, 1, 1, 'a', tagPublish, 1, 1, 1, 0, 0, 0, tagRest, 1, 0, 0, 0},
-		"key of none":   {commandVersion, 0, tagAddresses, 1, 1, 'a', tagPublish, 1, 1, 1, 0, 0, 0, tagKey, 1, 1, 1, 1},
-		"no selector":   {commandVersion, 0, tagSelector, 1, 0, 0},
-		"also nobody":   {commandVersion, 0, tagAddresses, 1, 1, 'a', tagPublish, 1, 1, 1, 0, 0, 0, tagAlso, 1, 0, 0},
-		"apart of none": {commandVersion, 0, tagApart, 1, 0, 1},
-		"count":         {commandVersion, 0, tagEnd, 0xff, 0xff, 0xff, 0xff, 0x7f, 1},
-	} {
-		var c Command
-		if err := c.Decode(data); !errors.Is(err, ErrMalformed) {
-			t.Errorf("%s: error %v, want ErrMalformed", name, err)
+	for name, data := range cases {
+		if err := c.Decode(data); !errors.Is(err, errMalformed) || !c.Empty() {
+			t.Errorf("%s: got %+v, %v; want an empty command and errMalformed", name, c, err)
 		}
 	}
 }
@@ -173,7 +236,7 @@ func FuzzCommand(f *testing.F) {
 	f.Fuzz(func(t *testing.T, data []byte) {
 		var c, again Command
 		if err := c.Decode(data); err != nil {
-			if !errors.Is(err, ErrNewer) && !errors.Is(err, ErrMalformed) {
+			if !errors.Is(err, pb.ErrNewer) && !errors.Is(err, errMalformed) {
 				t.Fatalf("error %v of no kind", err)
 			}
 			return
@@ -188,30 +251,28 @@ func FuzzCommand(f *testing.F) {
 	})
 }
 
-// The bytes of a command as version 1 writes them: a change here needs a new tag or feature, and a way to read these.
-func TestCommandIsWrittenAsBefore(t *testing.T) {
+// TestCommandFormat pins the encoding. Changing it needs a new feature level, and a decoder for these bytes.
+func TestCommandFormat(t *testing.T) {
 	full := fullCommand()
-	full.Publish = full.Publish[18:]
-	got := fmt.Sprintf("%x", full.Encode(nil))
-	if got != goldenCommand {
-		t.Errorf("written as\n%s, was\n%s", got, goldenCommand)
-	}
-	lives := Command{Publish: []Publish{{Number: 1, Address: "a"}, {Number: 2, Address: "a", Expiry: Expiry{TTL: 1000, Until: 2000}}}}
-	if got, want := fmt.Sprintf("%x", lives.Encode(nil)), "010010010161110200010000000002000000130101e807d00f"; got != want {
-		t.Errorf("written as\n%s, was\n%s", got, want)
-	}
+	full.Publish = full.Publish[17:]
+	checkGolden(t, "command.golden", hex.Dump(full.Encode(nil)))
 }
 
-const goldenCommand = "" +
-	"0100010206726f757465720700ffffffffffffffffff01020201ffffffffffffffffff01030201016105ffffffffffffffffff0180c0e285e3680304" +
-	"8094ebdc0380b09dc2df0102016f016e0000000000000000000000000402000305020405ffffffffffffffffff0180c0e285e36803048094ebdc0380" +
-	"b09dc2df01020000000000000000000601050607080172070105060708010102090201030110016406c00c090f04840705bf0cffffffffffffffffff" +
-	"0102ffffffffffffffffff0100020102010110016406c00c0a010102ffffffff0f030b0101010110016406c00c0c020103030110016406c00c090f04" +
-	"840705bf0cffffffffffffffffff0102ffffffffffffffffff01000201010c02090f04840705bf0cffffffffffffffffff0102ffffffffffffffffff" +
-	"010002010d0101020e0101020f01010110016406c00c100409616464726573732d3609616464726573732d3701780011050112000001120113000101" +
-	"1301ffffffffffffffffff0102021c616d71703a7265736f757263652d6c696d69742d65786365656465640173010203040000010300000003030012" +
-	"010901010110016406c00c14020102ffffffffffffffffff01ffffffffffffffffff0115020102030470617274ffffffffffffffffff01ffffffffff" +
-	"ffffffff01ffffffffffffffffff0100160101020017020102056e6f746573ffffffffffffffffff01ffffffffffffffffff010018010107200201ff" +
-	"ffffffffffffffff0121010100000000000000000000000000000000000000000000000000000000000000000000280201ffffffffffffffffff0129" +
-	"020507080172000000002a0105070801723002ffffffffffffffffff0101feffffffffffffffff01000000310201016e0000380201ffffffffffffffff" +
-	"ff013902010a0203900300000000003a01000578203d20313b010101000000"
+var update = flag.Bool("update", false, "rewrite the golden files in testdata")
+
+func checkGolden(t *testing.T, name, got string) {
+	t.Helper()
+	path := filepath.Join("testdata", name)
+	if *update {
+		if err := os.WriteFile(path, []byte(got), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	want, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got != string(want) {
+		t.Errorf("the encoding differs from %s:\n%s", path, difference(string(want), got))
+	}
+}

@@ -21,17 +21,14 @@ type cursor struct {
 	holders []Holder
 	shared  bool
 
-	floor         Position
-	ranges        spans
-	highWaterMark uint64
-	acked         Totals
-	dropped       [model.NumCauses]Totals
-	done          Totals // start + confirmed + all that was given up
-	suspension    suspension
-	lostSince     int64 // when the first message was lost to a limit; 0: none was
-	failed        []failedMessage
-	gap           gap
-	status        SubscriptionStatus
+	progress
+	ranges     spans
+	done       Totals // start + confirmed + all that was given up
+	suspension suspension
+	lostSince  int64 // when the first message was lost to a limit; 0: none was
+	failed     []failedMessage
+	gap        gap
+	status     SubscriptionStatus
 
 	interruptions interruptions
 
@@ -168,18 +165,4 @@ func (c *cursor) pruneFailed(fn func(failedMessage)) {
 		fn(f)
 		return true
 	})
-}
-
-func (c *cursor) cursorRecord() CursorRecord {
-	r := CursorRecord{Topic: c.topic.id, Owner: c.owner, Name: c.name, Limits: c.limits, StartSeq: c.start.Seq,
-		Start: c.start.Totals, Gen: c.gen, Shared: c.shared, Interruptions: c.interruptions}
-	for _, h := range c.holders {
-		r.Holders = append(r.Holders, HolderRecord(h))
-	}
-	return r
-}
-
-func (c *cursor) placeRecord() PlaceRecord {
-	return PlaceRecord{FloorSeq: c.floor.Seq, Floor: c.floor.Totals, HighWaterMark: c.highWaterMark, Acked: c.acked,
-		Dropped: c.dropped}
 }

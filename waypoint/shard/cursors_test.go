@@ -142,7 +142,7 @@ func TestAttachTakesOnlyHigherGenerations(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	r.start(1, "a", model.Limits{})
 	attach := func(gen, mark uint64, router string) bool {
-		return r.fits(Command{Attach: []Attach{{Sub: 1, Gen: gen, Router: router, Incarnation: gen, HighWaterMark: mark}}}).Attached[0]
+		return r.fits(Command{Attach: []*Attach{{Sub: 1, Gen: gen, Router: router, Incarnation: gen, HighWaterMark: mark}}}).Attached[0]
 	}
 	if !attach(5, 100, "x") || attach(5, 200, "y") || attach(4, 200, "y") {
 		t.Error("generations were not taken in order")
@@ -158,22 +158,22 @@ func TestAttachTakesOnlyHigherGenerations(t *testing.T) {
 		t.Errorf("cursor %+v", c)
 	}
 	r.sameAfterRestore()
-	r.fits(Command{Detach: []Detach{{Sub: 1, Gen: 5}}})
+	r.fits(Command{Detach: []*Detach{{Sub: 1, Gen: 5}}})
 	if c := r.cursor(1); len(c.Holders) != 1 {
 		t.Error("a link that is no longer there left")
 	}
-	r.fits(Command{Detach: []Detach{{Sub: 1, Gen: 6}}, RaiseHighWaterMark: []RaiseHighWaterMark{{Sub: 1, HighWaterMark: 120}}})
+	r.fits(Command{Detach: []*Detach{{Sub: 1, Gen: 6}}, RaiseHighWaterMark: []*RaiseHighWaterMark{{Sub: 1, HighWaterMark: 120}}})
 	if c := r.cursor(1); len(c.Holders) != 0 || c.HighWaterMark != 120 || c.Gen != 6 {
 		t.Errorf("cursor %+v", c)
 	}
 	// The last holder says how far positions were really handed out; one that has been replaced does not.
 	attach(7, 500, "z")
 	attach(8, 600, "z")
-	r.fits(Command{Detach: []Detach{{Sub: 1, Gen: 7, HighWaterMark: 130}}})
+	r.fits(Command{Detach: []*Detach{{Sub: 1, Gen: 7, HighWaterMark: 130}}})
 	if c := r.cursor(1); c.HighWaterMark != 600 {
 		t.Errorf("cursor %+v", c)
 	}
-	r.fits(Command{Detach: []Detach{{Sub: 1, Gen: 8, HighWaterMark: 130}}})
+	r.fits(Command{Detach: []*Detach{{Sub: 1, Gen: 8, HighWaterMark: 130}}})
 	if c := r.cursor(1); c.HighWaterMark != 130 || len(c.Holders) != 0 {
 		t.Errorf("cursor %+v", c)
 	}
@@ -181,11 +181,11 @@ func TestAttachTakesOnlyHigherGenerations(t *testing.T) {
 	m := r.publish(stream, "a", 1, 1, 1)
 	r.confirm(1, over(m[0], m[1]))
 	attach(9, 700, "z")
-	r.fits(Command{Detach: []Detach{{Sub: 1, Gen: 9, HighWaterMark: m[0].From}}})
+	r.fits(Command{Detach: []*Detach{{Sub: 1, Gen: 9, HighWaterMark: m[0].From}}})
 	if c := r.cursor(1); c.HighWaterMark != m[1].From {
 		t.Errorf("mark %d, want the floor, %d", c.HighWaterMark, m[1].From)
 	}
-	if r.do(Command{Attach: []Attach{{Sub: 2, Gen: 1}}}).Attached[0] {
+	if r.do(Command{Attach: []*Attach{{Sub: 2, Gen: 1}}}).Attached[0] {
 		t.Error("an unknown subscription was attached")
 	}
 	r.sameAfterRestore()
@@ -238,9 +238,11 @@ func TestNotesAreForgottenWithTheirMessage(t *testing.T) {
 			}
 		}
 	}
-	note := func(sub uint64, i int, text string) Annotate { return Annotate{sub, m[i].From, []byte(text)} }
-	r.fits(Command{Annotate: []Annotate{note(1, 0, "first"), note(1, 1, "x"), note(1, 1, "second"), note(2, 1, "other"), note(3, 1, "of nobody")}})
-	r.fits(Command{FailDelivery: []FailDelivery{{1, m[1].From, 1, 1}, {1, m[2].From, 1, 1}}, Annotate: []Annotate{note(1, 2, "third")}})
+	note := func(sub uint64, i int, text string) *Annotate {
+		return &Annotate{Sub: sub, Seq: m[i].From, Annotations: []byte(text)}
+	}
+	r.fits(Command{Annotate: []*Annotate{note(1, 0, "first"), note(1, 1, "x"), note(1, 1, "second"), note(2, 1, "other"), note(3, 1, "of nobody")}})
+	r.fits(Command{FailDelivery: []FailDelivery{{1, m[1].From, 1, 1}, {1, m[2].From, 1, 1}}, Annotate: []*Annotate{note(1, 2, "third")}})
 	annotations(1, "first", "second", "third", "")
 	annotations(2, "", "other", "", "")
 	if got := r.Failures(1, m[1].From); got != 1 {
@@ -248,7 +250,7 @@ func TestNotesAreForgottenWithTheirMessage(t *testing.T) {
 	}
 	r.sameAfterRestore()
 	r.confirm(1, m[1])
-	r.fits(Command{Drop: []Drop{{Sub: 1, Cause: model.CauseMaxAge, Ranges: []Range{m[2]}}}, Annotate: []Annotate{note(1, 1, "too late")}})
+	r.fits(Command{Drop: []Drop{{Sub: 1, Cause: model.CauseMaxAge, Ranges: []Range{m[2]}}}, Annotate: []*Annotate{note(1, 1, "too late")}})
 	annotations(1, "first", "", "", "")
 	annotations(2, "", "other", "", "")
 	r.sameAfterRestore()

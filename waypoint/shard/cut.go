@@ -1,6 +1,9 @@
 package shard
 
-import "github.com/posthouse/posthouse/waypoint/model"
+import (
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
 
 // suspension is a place behind which a cursor holds nothing of its topic: what comes there counts as given up for the cause, and pins nothing. It costs no
 // publish anything, however many cursors are cut off. When the cursor goes on all of it is one range.
@@ -105,25 +108,9 @@ func (c *cursor) recordLoss(time int64) {
 }
 
 func (t *applyContext) writeLoss(c *cursor) {
-	record := LossRecord{Since: c.lostSince, Cause: c.suspension.cause, CutSeq: c.suspension.at.Seq, Cut: c.suspension.at.Totals, CutTime: c.suspension.time}
-	t.value = record.Append(t.value[:0])
-	t.set(t.value, keyLoss, c.sub)
-}
-
-func (r *restorer) loss(sub, _ uint64, value []byte) error {
-	c := r.m.cursors[sub]
-	if c == nil {
-		return errOrphan
-	}
-	var record LossRecord
-	if err := record.Decode(value); err != nil {
-		return err
-	}
-	c.lostSince = record.Since
-	if record.Cause != 0 {
-		c.suspension = suspension{at: Position{Seq: record.CutSeq, Totals: record.Cut}, cause: record.Cause, time: record.CutTime}
-	}
-	return nil
+	s := &c.suspension
+	t.setProto(&pb.ShardLossRecord{MinVersion: pb.BaseVersion, Since: c.lostSince, SuspendCause: uint32(s.cause),
+		SuspendPosition: s.at.proto(), SuspendTime: s.time}, keyLoss, c.sub)
 }
 
 // Suspended lists the subscriptions that hold nothing of what comes, by id. It looks at all cursors.

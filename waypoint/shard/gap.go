@@ -13,7 +13,21 @@ import (
 // Its version is the newer one's: who has heard only of the older is told both again, rather than neither. Since old and
 // new neighbours are treated alike, the pieces come to cover about the same number of entries each: a subscriber whose
 // confirmations come late hears at most about a tenth of its gap twice, however fast it grows.
-type gap []GapPiece
+type gap []gapPiece
+
+// gapPiece describes the messages that a run of Raft entries dropped. A merged piece need not contain every message
+// between From and Through.
+type gapPiece struct {
+	First    uint64 // index of the first entry
+	Version  uint64 // index of the last entry
+	Topic    uint64
+	From     uint64
+	Through  uint64
+	After    uint64 // the topic's message total at Through
+	Messages uint64
+	Bytes    uint64
+	Causes   [model.NumCauses]uint64 // messages by cause; they add up to Messages
+}
 
 // grow adds what the entry at version gave up.
 func (g gap) grow(version, topic uint64, r Range, cause model.Cause) gap {
@@ -26,7 +40,7 @@ func (g gap) grow(version, topic uint64, r Range, cause model.Cause) gap {
 		p.Causes[cause] += t.Messages
 		return g
 	}
-	p := GapPiece{First: version, Version: version, Topic: topic, From: r.From, Through: r.Through,
+	p := gapPiece{First: version, Version: version, Topic: topic, From: r.From, Through: r.Through,
 		After: r.After.Messages, Messages: t.Messages, Bytes: t.Bytes}
 	p.Causes[cause] = t.Messages
 	g = append(g, p)

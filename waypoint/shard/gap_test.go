@@ -29,16 +29,16 @@ func TestHeardClearsOnlyWhatThatVersionHad(t *testing.T) {
 	if g := r.cursor(1).Gap; g.Version != v2 || g.Messages != 4 || g.Causes[model.CauseMaxMessages] != 2 || g.Causes[model.CauseMaxAge] != 2 || len(g.Ranges) != 3 {
 		t.Errorf("gap %+v", g)
 	}
-	r.fits(Command{AckGap: []AckGap{{1, v1 - 1}, {9, v2}}})
+	r.fits(Command{AckGap: []*AckGap{{Sub: 1, Version: v1 - 1}, {Sub: 9, Version: v2}}})
 	if g := r.cursor(1).Gap; g.Messages != 4 {
 		t.Errorf("gap %+v", g)
 	}
-	r.fits(Command{AckGap: []AckGap{{1, v1}}})
+	r.fits(Command{AckGap: []*AckGap{{Sub: 1, Version: v1}}})
 	if g := r.cursor(1).Gap; g.Version != v2 || g.Messages != 2 || g.Causes[model.CauseMaxMessages] != 0 || g.Causes[model.CauseMaxAge] != 2 {
 		t.Errorf("gap %+v", g)
 	}
 	r.sameAfterRestore()
-	r.fits(Command{AckGap: []AckGap{{1, v2}}})
+	r.fits(Command{AckGap: []*AckGap{{Sub: 1, Version: v2}}})
 	if g := r.cursor(1).Gap; g.Version != 0 || g.Messages != 0 || len(g.Ranges) != 0 {
 		t.Errorf("gap %+v", g)
 	}

@@ -61,27 +61,29 @@ func garbage(rng *rand.Rand, a *replica) Command {
 	limits := model.Limits{MaxMessages: num(), MaxBytes: num(), MaxAgeMS: uint64((time.Duration(num()) * time.Second).Milliseconds())}
 	var c Command
 	parts := []func(){
-		func() { c.OpenStream = append(c.OpenStream, OpenStream{address(), num()}) },
+		func() { c.OpenStream = append(c.OpenStream, &OpenStream{Router: address(), Incarnation: num()}) },
 		func() {
 			c.CreateCursor = append(c.CreateCursor, CreateCursor{Sub: sub(), Address: address(), Limits: limits})
 		},
 		func() { c.SetLimits = append(c.SetLimits, SetLimits{sub(), limits}) },
 		func() {
-			c.Attach = append(c.Attach, Attach{Sub: sub(), Gen: num(), Router: address(), HighWaterMark: num()})
+			c.Attach = append(c.Attach, &Attach{Sub: sub(), Gen: num(), Router: address(), HighWaterMark: num()})
 		},
-		func() { c.Detach = append(c.Detach, Detach{sub(), num(), num()}) },
-		func() { c.AckRefusals = append(c.AckRefusals, AckRefusals{num(), num()}) },
+		func() { c.Detach = append(c.Detach, &Detach{Sub: sub(), Gen: num(), HighWaterMark: num()}) },
+		func() { c.AckRefusals = append(c.AckRefusals, &AckRefusals{Stream: num(), Through: num()}) },
 		func() { c.Ack = append(c.Ack, Ack{sub(), spans()}) },
 		func() { c.Ack = append(c.Ack, Ack{sub(), spans()}) },
 		func() {
 			c.FailDelivery = append(c.FailDelivery, FailDelivery{sub(), rng.Uint64N(last + 2), uint32(num()), uint32(num())})
 		},
-		func() { c.Interrupt = append(c.Interrupt, Interrupt{sub(), num()}) },
+		func() { c.Interrupt = append(c.Interrupt, &Interrupt{Sub: sub(), Through: num()}) },
 		func() { c.Rejected = append(c.Rejected, Ack{sub(), spans()}) },
 		func() { c.Drop = append(c.Drop, Drop{sub(), model.Cause(rng.IntN(int(model.NumCauses))), spans()}) },
-		func() { c.AckGap = append(c.AckGap, AckGap{sub(), rng.Uint64N(a.index + 2)}) },
-		func() { c.RaiseHighWaterMark = append(c.RaiseHighWaterMark, RaiseHighWaterMark{sub(), num()}) },
-		func() { c.Trim = append(c.Trim, Trim{1 + rng.Uint64N(a.header.LastTopic+1), span()}) },
+		func() { c.AckGap = append(c.AckGap, &AckGap{Sub: sub(), Version: rng.Uint64N(a.index + 2)}) },
+		func() {
+			c.RaiseHighWaterMark = append(c.RaiseHighWaterMark, &RaiseHighWaterMark{Sub: sub(), HighWaterMark: num()})
+		},
+		func() { c.Trim = append(c.Trim, Trim{1 + rng.Uint64N(a.last.topic+1), span()}) },
 		func() {
 			l, _ := a.Stream(1)
 			for i := range num() {
@@ -96,7 +98,9 @@ func garbage(rng *rand.Rand, a *replica) Command {
 		func() { c.Evict = append(c.Evict, Drop{sub(), model.Cause(rng.IntN(int(model.NumCauses))), spans()}) },
 		func() { c.DeleteDedupPage = append(c.DeleteDedupPage, rng.Uint64N(last+2)) },
 		func() { c.AbortUpload = append(c.AbortUpload, AbortUpload{num(), num()}) },
-		func() { c.Part = append(c.Part, Part{1, num(), rng.Uint64N(3), make([]byte, rng.IntN(3))}) },
+		func() {
+			c.Part = append(c.Part, Part{Stream: 1, Upload: num(), Offset: rng.Uint64N(3), Payload: make([]byte, rng.IntN(3))})
+		},
 	}
 	for range 1 + rng.IntN(6) {
 		parts[rng.IntN(len(parts))]()

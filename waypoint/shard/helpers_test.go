@@ -61,15 +61,15 @@ func (r *replica) restart() {
 // counter passes writes on and counts them by the kind of their key.
 type counter struct {
 	to     *storage.Batch
-	writes map[KeyKind]int
+	writes map[keyKind]int
 	bytes  int
 }
 
 func (c *counter) count(key, value []byte) {
 	if c.writes == nil {
-		c.writes = make(map[KeyKind]int)
+		c.writes = make(map[keyKind]int)
 	}
-	c.writes[KeyKind(key[0])]++
+	c.writes[keyKind(key[0])]++
 	c.bytes += len(key) + len(value)
 }
 
@@ -133,9 +133,7 @@ func (r *replica) dump() string {
 // memory is what the Machine keeps in memory of the state, as text; what only speeds up reading is not in it.
 func (r *replica) memory() string {
 	var b strings.Builder
-	h := r.header
-	h.Time = 0 // of the last command that wrote it
-	fmt.Fprintf(&b, "%+v\n", h)
+	fmt.Fprintf(&b, "%+v\n", r.last)
 	for _, t := range r.Topics() {
 		t.Floor.Totals = Totals{} // not a part of the state
 		fmt.Fprintf(&b, "%+v holes %+v large %+v\n", t, r.topics[t.View].holes, r.topics[t.View].tails)
@@ -187,7 +185,7 @@ func difference(a, b string) string {
 // lane opens a lane.
 func (r *replica) lane() uint64 {
 	r.t.Helper()
-	return r.fits(Command{OpenStream: []OpenStream{{Router: "router", Incarnation: 1}}}).Streams[0].ID
+	return r.fits(Command{OpenStream: []*OpenStream{{Router: "router", Incarnation: 1}}}).Streams[0].ID
 }
 
 // topicID is the id of an address's own topic, 0 if it has none.
@@ -256,8 +254,10 @@ func (r *replica) parts() map[uint64][]int {
 	r.t.Helper()
 	all := make(map[uint64][]int)
 	next := make(map[uint64]uint64)
-	err := scan(r.state, KeyPart, func(id, offset uint64, value []byte) error {
-		payload, err := DecodePart(value)
+	err := scan(r.state, keyPart, func(id, offset uint64, value []byte) error {
+		var record partRecord
+		err := record.decode(value)
+		payload := record.payload
 		if offset != next[id] {
 			r.t.Errorf("parts %d: one is at %d, want %d", id, offset, next[id])
 		}

@@ -5,7 +5,13 @@ import "slices"
 // interruptions lists how often a cursor lost a router that may have held messages, in ascending order of position.
 // It holds ranges and not a count per message because a new leader knows only the cursor's mark, not which messages
 // below the mark were delivered.
-type interruptions []Interruption
+type interruptions []interruption
+
+// interruption counts the routers that were lost while they may have held messages at or below through.
+type interruption struct {
+	through uint64
+	times   uint32
+}
 
 // maxInterruptions bounds the list, which grows only while an old message stays unacknowledged.
 const maxInterruptions = 16
@@ -14,16 +20,16 @@ const maxInterruptions = 16
 // It never lowers the count of a position above floor.
 func (l interruptions) add(through, floor uint64) interruptions {
 	i := 0
-	for i < len(l) && l[i].Through < through {
+	for i < len(l) && l[i].through < through {
 		i++
 	}
-	if i == len(l) || l[i].Through != through {
-		l = slices.Insert(l, i, Interruption{Through: through})
+	if i == len(l) || l[i].through != through {
+		l = slices.Insert(l, i, interruption{through: through})
 	}
-	l[i].Times++
-	l = slices.DeleteFunc(l, func(x Interruption) bool { return x.Through <= floor })
+	l[i].times++
+	l = slices.DeleteFunc(l, func(x interruption) bool { return x.through <= floor })
 	if len(l) > maxInterruptions {
-		l[1].Times += l[0].Times
+		l[1].times += l[0].times
 		l = slices.Delete(l, 0, 1)
 	}
 	return l
@@ -32,8 +38,8 @@ func (l interruptions) add(through, floor uint64) interruptions {
 // count returns the number of interruptions that cover seq.
 func (l interruptions) count(seq uint64) (n uint32) {
 	for _, x := range l {
-		if seq <= x.Through {
-			n += x.Times
+		if seq <= x.through {
+			n += x.times
 		}
 	}
 	return n

@@ -26,46 +26,46 @@ import "encoding/binary"
 //	e sub                loss              what its limits do to a subscription
 //
 // Letters are part of the format and are never used again for something else.
-type KeyKind byte
+type keyKind byte
 
 const (
-	keyHeader      KeyKind = 'h'
-	keyTopic       KeyKind = 't'
-	keyHole        KeyKind = 'x'
-	keyMessage     KeyKind = 'm'
-	keyCursor      KeyKind = 'c'
-	keyProgress    KeyKind = 'p'
-	keyGap         KeyKind = 'g'
-	keyRange       KeyKind = 'r'
-	keyDeliveries  KeyKind = 'd'
-	keyAnnotations KeyKind = 'n'
-	keyStatus      KeyKind = 's'
-	keyStream      KeyKind = 'l'
-	keyRefusal     KeyKind = 'f'
-	keyUpload      KeyKind = 'u'
-	keyTail        KeyKind = 'w'
-	KeyPart        KeyKind = 'b'
-	keyDedupPage   KeyKind = 'o'
-	keyDedupEntry  KeyKind = 'i'
-	keyLoss        KeyKind = 'e'
+	keyHeader      keyKind = 'h'
+	keyTopic       keyKind = 't'
+	keyHole        keyKind = 'x'
+	keyMessage     keyKind = 'm'
+	keyCursor      keyKind = 'c'
+	keyProgress    keyKind = 'p'
+	keyGap         keyKind = 'g'
+	keyRange       keyKind = 'r'
+	keyDeliveries  keyKind = 'd'
+	keyAnnotations keyKind = 'n'
+	keyStatus      keyKind = 's'
+	keyStream      keyKind = 'l'
+	keyRefusal     keyKind = 'f'
+	keyUpload      keyKind = 'u'
+	keyTail        keyKind = 'w'
+	keyPart        keyKind = 'b'
+	keyDedupPage   keyKind = 'o'
+	keyDedupEntry  keyKind = 'i'
+	keyLoss        keyKind = 'e'
 )
 
 // numbers is how many numbers follow the kind; -1 if there is no such kind.
-func (k KeyKind) numbers() int {
+func (k keyKind) numbers() int {
 	switch k {
 	case keyHeader:
 		return 0
 	case keyTopic, keyCursor, keyProgress, keyGap, keyStream, keyDedupPage, keyStatus, keyLoss:
 		return 1
-	case keyHole, keyMessage, keyRange, keyDeliveries, keyAnnotations, keyRefusal, keyUpload, keyTail, KeyPart, keyDedupEntry:
+	case keyHole, keyMessage, keyRange, keyDeliveries, keyAnnotations, keyRefusal, keyUpload, keyTail, keyPart, keyDedupEntry:
 		return 2
 	}
 	return -1
 }
 
-// AppendKey appends the key of that kind with these numbers, or, with fewer than the kind has, the prefix of all that
+// appendKey appends the key of that kind with these numbers, or, with fewer than the kind has, the prefix of all that
 // begin with them.
-func AppendKey(b []byte, kind KeyKind, numbers ...uint64) []byte {
+func appendKey(b []byte, kind keyKind, numbers ...uint64) []byte {
 	b = append(b, byte(kind))
 	for _, n := range numbers {
 		b = binary.BigEndian.AppendUint64(b, n)
@@ -73,10 +73,10 @@ func AppendKey(b []byte, kind KeyKind, numbers ...uint64) []byte {
 	return b
 }
 
-// AppendKeyAfter appends the first key that is beyond all that begin with kind and numbers.
-func AppendKeyAfter(b []byte, kind KeyKind, numbers ...uint64) []byte {
+// appendKeyAfter appends the first key that is beyond all that begin with kind and numbers.
+func appendKeyAfter(b []byte, kind keyKind, numbers ...uint64) []byte {
 	start := len(b)
-	b = AppendKey(b, kind, numbers...)
+	b = appendKey(b, kind, numbers...)
 	for i := len(b) - 1; i > start; i-- {
 		b[i]++
 		if b[i] != 0 {
@@ -90,11 +90,11 @@ func AppendKeyAfter(b []byte, kind KeyKind, numbers ...uint64) []byte {
 }
 
 // parseKey takes a key apart; the second number is zero for kinds that have only one. False if it is no key of ours.
-func parseKey(key []byte) (kind KeyKind, first, second uint64, ok bool) {
+func parseKey(key []byte) (kind keyKind, first, second uint64, ok bool) {
 	if len(key) == 0 {
 		return 0, 0, 0, false
 	}
-	kind = KeyKind(key[0])
+	kind = keyKind(key[0])
 	key = key[1:]
 	switch n := kind.numbers(); {
 	case n < 0 || len(key) != 8*n:

@@ -29,10 +29,6 @@ func (l *publishStream) acknowledge(through uint64, fn func(n uint64)) {
 	l.refused = slices.Delete(l.refused, 0, i)
 }
 
-func (l *publishStream) record() LaneRecord {
-	return LaneRecord{Router: l.owner.router, Incarnation: l.owner.incarnation, Last: l.last, Active: l.lastActive}
-}
-
 func (l *publishStream) describe() PublishStream {
 	return PublishStream{ID: l.id, Router: l.owner.router, Incarnation: l.owner.incarnation, Last: l.last, LastActive: l.lastActive, Refused: len(l.refused)}
 }

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -67,7 +68,7 @@ func TestRefusalsStayUntilAcknowledged(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
 	r.start(1, "a", model.Limits{})
-	limit := Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s1", Reason: 1, Limit: 10, Used: 9, RetryAfterMS: 100}
+	limit := model.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s1", Reason: 1, Limit: 10, Used: 9, RetryAfterMs: 100}
 	result := r.fits(Command{Publish: []Publish{
 		{Stream: stream, Number: 1, Address: "a", Payload: []byte("kept")},
 		{Stream: stream, Number: 2, Address: "a", Decision: DecisionRefuse, Refusal: &limit},
@@ -81,7 +82,7 @@ func TestRefusalsStayUntilAcknowledged(t *testing.T) {
 			t.Errorf("publish %d: status %d, want %d", i+1, got, want)
 		}
 	}
-	want := []Refused{{2, limit}, {3, Refusal{Reason: ReasonVoid}}, {6, Refusal{}}}
+	want := []Refused{{2, limit}, {3, model.Refusal{Reason: model.ReasonCanceled}}, {6, model.Refusal{}}}
 	check := func() {
 		t.Helper()
 		got := r.Refusals(stream)
@@ -96,7 +97,7 @@ func TestRefusalsStayUntilAcknowledged(t *testing.T) {
 		r.sameAfterRestore()
 	}
 	check()
-	r.fits(Command{AckRefusals: []AckRefusals{{stream, 2}, {99, 5}}})
+	r.fits(Command{AckRefusals: []*AckRefusals{{Stream: stream, Through: 2}, {Stream: 99, Through: 5}}})
 	want = want[1:]
 	check()
 	r.fits(Command{DeleteStream: []uint64{stream}})
@@ -109,14 +110,14 @@ func TestRefusalsStayUntilAcknowledged(t *testing.T) {
 
 func TestOneLaneForEachIncarnation(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	lanes := r.fits(Command{OpenStream: []OpenStream{{"r", 1}, {"r", 2}, {"s", 1}, {"r", 1}}}).Streams
+	lanes := r.fits(Command{OpenStream: []*OpenStream{{Router: "r", Incarnation: 1}, {Router: "r", Incarnation: 2}, {Router: "s", Incarnation: 1}, {Router: "r", Incarnation: 1}}}).Streams
 	if lanes[0].ID == lanes[1].ID || lanes[0].ID == lanes[2].ID || lanes[0].ID != lanes[3].ID {
 		t.Errorf("lanes %+v", lanes)
 	}
 	r.start(1, "a", model.Limits{})
 	r.now += 1000
 	r.publish(lanes[0].ID, "a", 1, 2, 3)
-	again := r.fits(Command{OpenStream: []OpenStream{{"r", 1}}}).Streams[0]
+	again := r.fits(Command{OpenStream: []*OpenStream{{Router: "r", Incarnation: 1}}}).Streams[0]
 	if again.ID != lanes[0].ID || again.Last != 3 || again.LastActive != r.now {
 		t.Errorf("opened again: %+v", again)
 	}
@@ -128,10 +129,10 @@ func TestOneLaneForEachIncarnation(t *testing.T) {
 	if s := r.fits(Command{Publish: []Publish{{Stream: again.ID, Number: 1, Address: "a"}}}).Publish[0].Status; s != StatusUnknownStream {
 		t.Errorf("status %d, want NoLane", s)
 	}
-	if l := r.fits(Command{OpenStream: []OpenStream{{"r", 1}}}).Streams[0]; l.ID <= lanes[2].ID || l.Last != 0 {
+	if l := r.fits(Command{OpenStream: []*OpenStream{{Router: "r", Incarnation: 1}}}).Streams[0]; l.ID <= lanes[2].ID || l.Last != 0 {
 		t.Errorf("opened after it was forgotten: %+v", l)
 	}
-	if result := r.do(Command{OpenStream: []OpenStream{{"", 1}}}); len(result.Faults) != 1 || len(result.Streams) != 1 {
+	if result := r.do(Command{OpenStream: []*OpenStream{{Router: "", Incarnation: 1}}}); len(result.Faults) != 1 || len(result.Streams) != 1 {
 		t.Errorf("a router without a name: %+v", result)
 	}
 	r.sameAfterRestore()
@@ -149,23 +150,23 @@ func TestACommandOfANewerVersionEndsTheProcess(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() {
-		if d, ok := recover().(died); !ok || !errors.Is(d.err, ErrNewer) {
-			t.Errorf("ended with %v, want ErrNewer", d)
+		if d, ok := recover().(died); !ok || !errors.Is(d.err, pb.ErrNewer) {
+			t.Errorf("ended with %v, want pb.ErrNewer", d)
 		}
 	}()
 	b := state.NewBatch()
 	defer b.Close()
-	m.Apply(b, Entry{Index: 1, Data: []byte{commandVersion + 1, 0}})
+	m.Apply(b, Entry{Index: 1, Data: rawCommand(&pb.ShardCommand{MinVersion: pb.FeatureLevel + 1})})
 	t.Error("it was applied")
 }
 
 func TestAMalformedCommandDoesNothing(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	before := r.memory()
-	c := Command{OpenStream: []OpenStream{{"r", 1}}}
+	c := Command{OpenStream: []*OpenStream{{Router: "r", Incarnation: 1}}}
 	data := c.Encode(nil)
 	result := r.doBytes(data[:len(data)-1])
-	if !errors.Is(result.Err, ErrMalformed) || r.put.bytes != 0 || r.memory() != before {
+	if !errors.Is(result.Err, errMalformed) || r.put.bytes != 0 || r.memory() != before {
 		t.Errorf("result %+v, wrote %v", result, r.put.writes)
 	}
 }
@@ -173,20 +174,20 @@ func TestAMalformedCommandDoesNothing(t *testing.T) {
 func TestRestoreRefusesWhatDoesNotFitTogether(t *testing.T) {
 	for name, damage := range map[string]func(r *replica, b *storage.Batch){
 		"no topic": func(r *replica, b *storage.Batch) {
-			b.Delete(AppendKey(nil, keyTopic, 1))
+			b.Delete(appendKey(nil, keyTopic, 1))
 		},
 		"no cursor": func(r *replica, b *storage.Batch) {
-			b.Delete(AppendKey(nil, keyCursor, 1))
+			b.Delete(appendKey(nil, keyCursor, 1))
 		},
 		"no messages": func(r *replica, b *storage.Batch) {
-			b.DeleteRange(AppendKey(nil, keyMessage), AppendKeyAfter(nil, keyMessage))
+			b.DeleteRange(appendKey(nil, keyMessage), appendKeyAfter(nil, keyMessage))
 		},
-		"no header": func(r *replica, b *storage.Batch) { b.Delete(AppendKey(nil, keyHeader)) },
+		"no header": func(r *replica, b *storage.Batch) { b.Delete(appendKey(nil, keyHeader)) },
 		"an older place": func(r *replica, b *storage.Batch) {
-			place := PlaceRecord{Floor: totals(1, 70), FloorSeq: 1}
-			b.Set(AppendKey(nil, keyProgress, 1), place.Append(nil))
+			stale := progress{floor: Position{Seq: 1, Totals: totals(1, 70)}}
+			b.Set(appendKey(nil, keyProgress, 1), stale.append(nil))
 		},
-		"a refusal of no lane": func(r *replica, b *storage.Batch) { b.Delete(AppendKey(nil, keyStream, 1)) },
+		"a refusal of no lane": func(r *replica, b *storage.Batch) { b.Delete(appendKey(nil, keyStream, 1)) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newReplica(t, openStore(t), 1)

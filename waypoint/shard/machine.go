@@ -7,6 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
 // Config is what a Machine needs.
@@ -32,7 +33,7 @@ type Machine struct {
 	config Config
 
 	mu             sync.RWMutex // guards what follows; written by the group's goroutine alone, but for ages and expiries
-	header         HeaderRecord
+	last           counters
 	index          uint64 // of Applied
 	time           int64  // of the last command
 	topics         map[View]*topic
@@ -58,6 +59,9 @@ type Machine struct {
 	applyCtx applyContext
 }
 
+// counters holds the last sequence number and IDs that the shard has assigned. None is ever reused.
+type counters struct{ seq, topic, stream uint64 }
+
 // New returns a Machine that must be Restored before anything else.
 func New(config Config) *Machine {
 	if config.Logger == nil {
@@ -70,7 +74,7 @@ func New(config Config) *Machine {
 }
 
 func (m *Machine) reset() {
-	m.header = HeaderRecord{}
+	m.last = counters{}
 	m.topics = make(map[View]*topic)
 	m.selectorTopics = make(map[string][]*topic)
 	m.partRefs = make(map[uint64]int)
@@ -99,7 +103,7 @@ type batch interface {
 func (m *Machine) apply(b batch, e Entry) *Result {
 	result := &Result{Index: e.Index, Time: e.Time}
 	if err := m.decoder.decode(&m.command, e.Data, m.intern); err != nil {
-		if errors.Is(err, ErrNewer) {
+		if errors.Is(err, pb.ErrNewer) {
 			m.config.Fatal("this program is too old for a command that the cluster has agreed on; start the newer one", err)
 			panic("shard: Fatal returned")
 		}

@@ -73,7 +73,7 @@ type modelLane struct {
 	owner   streamOwner
 	last    uint64
 	active  int64
-	refused map[uint64]Refusal
+	refused map[uint64]model.Refusal
 	uploads map[uint64]*modelUpload
 }
 
@@ -143,7 +143,7 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 	}
 	for _, x := range c.LeaveShared {
 		if k := m.cursors[x.Sub]; k != nil && k.shared {
-			left := without(k.holders, JoinShared(x))
+			left := without(k.holders, (*JoinShared)(x))
 			if len(left) == 0 && len(k.holders) > 0 && x.HighWaterMark != 0 {
 				k.mark = min(k.mark, x.HighWaterMark)
 			}
@@ -153,7 +153,7 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 	for _, x := range c.AckRefusals {
 		if l := m.lanes[x.Stream]; l != nil {
 			l.active = now
-			maps.DeleteFunc(l.refused, func(n uint64, _ Refusal) bool { return n <= x.Through })
+			maps.DeleteFunc(l.refused, func(n uint64, _ model.Refusal) bool { return n <= x.Through })
 		}
 	}
 	for _, x := range c.Ack {
@@ -227,13 +227,13 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 	}
 	for _, x := range c.Rename {
 		if k := m.cursors[x.Sub]; k != nil {
-			k.name = x.Name
+			k.name = string(x.Name)
 		}
 	}
 }
 
 // without is the holders but for a router.
-func without(holders []Holder, x JoinShared) []Holder {
+func without(holders []Holder, x *JoinShared) []Holder {
 	return slices.DeleteFunc(slices.Clone(holders), func(h Holder) bool { return h.Router == x.Router && h.Incarnation == x.Incarnation })
 }
 
@@ -244,7 +244,7 @@ func (m *reference) lane(owner streamOwner) *modelLane {
 		}
 	}
 	m.laneID++
-	l := &modelLane{id: m.laneID, owner: owner, refused: make(map[uint64]Refusal), uploads: make(map[uint64]*modelUpload)}
+	l := &modelLane{id: m.laneID, owner: owner, refused: make(map[uint64]model.Refusal), uploads: make(map[uint64]*modelUpload)}
 	m.lanes[l.id] = l
 	return l
 }
@@ -380,10 +380,10 @@ func (m *reference) publish(p Publish, now int64) {
 	case DecisionRefuse:
 		l.refused[p.Number] = *p.Refusal
 	case DecisionVoid:
-		l.refused[p.Number] = Refusal{Reason: ReasonVoid}
+		l.refused[p.Number] = model.Refusal{Reason: model.ReasonCanceled}
 	case DecisionDuplicate:
 		if !slices.ContainsFunc(slices.Collect(maps.Values(m.topics)), func(t *modelTopic) bool { return t.view.Address == p.Address && m.knows(t, p.Key) }) {
-			l.refused[p.Number] = Refusal{Reason: ReasonVoid}
+			l.refused[p.Number] = model.Refusal{Reason: model.ReasonCanceled}
 		}
 	case DecisionStore, DecisionStoreSelected:
 		keepers := m.keepers(p)

@@ -20,10 +20,16 @@ const (
 	maxTailReadBytes = 256 << 10
 )
 
+// partsRef refers to the part records of an upload or of a message's tail.
+type partsRef struct {
+	id   uint64 // the first number of their keys; a seq, so it is never reused
+	size uint64 // in bytes
+}
+
 // partsEntry is something that lies in parts.
 type partsEntry struct {
 	number uint64 // an upload's in its lane, or a message's seq
-	PartsRecord
+	partsRef
 }
 
 // partsList is what lies in parts of a lane or of a topic, by number.
@@ -49,7 +55,7 @@ func (m *Machine) Uploads(stream uint64) []Upload {
 	}
 	var list []Upload
 	for _, u := range l.uploads {
-		list = append(list, Upload{u.number, u.Bytes})
+		list = append(list, Upload{u.number, u.size})
 	}
 	return list
 }
@@ -59,7 +65,7 @@ func (m *Machine) UploadedBytes(stream, number uint64) uint64 {
 	defer m.mu.RUnlock()
 	if l := m.streams[stream]; l != nil {
 		if i, ok := l.uploads.find(number); ok {
-			return l.uploads[i].Bytes
+			return l.uploads[i].size
 		}
 	}
 	return 0
@@ -72,7 +78,7 @@ func (m *Machine) UploadUsage() (n int, bytes uint64) {
 	for _, l := range m.streams {
 		for _, u := range l.uploads {
 			n++
-			bytes += u.Bytes
+			bytes += u.size
 		}
 	}
 	return n, bytes
@@ -85,10 +91,10 @@ func (m *Machine) ReadTail(topic, seq, offset uint64) (piece []byte, last bool, 
 	if !ok {
 		return nil, false, storage.ErrNotFound
 	}
-	if offset >= parts.Bytes {
+	if offset >= parts.size {
 		return nil, true, nil
 	}
-	it, err := m.config.State.Iter(AppendKey(nil, KeyPart, parts.ID), AppendKeyAfter(nil, KeyPart, parts.ID))
+	it, err := m.config.State.Iter(appendKey(nil, keyPart, parts.id), appendKeyAfter(nil, keyPart, parts.id))
 	if err != nil {
 		return nil, false, err
 	}
@@ -96,27 +102,27 @@ func (m *Machine) ReadTail(topic, seq, offset uint64) (piece []byte, last bool, 
 	if failed := it.Close(); failed != nil {
 		return nil, false, failed
 	}
-	return piece, offset+uint64(len(piece)) == parts.Bytes, err
+	return piece, offset+uint64(len(piece)) == parts.size, err
 }
 
-func (m *Machine) partsOf(topic, seq uint64) (PartsRecord, bool) {
+func (m *Machine) partsOf(topic, seq uint64) (partsRef, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if t := m.topicsByID[topic]; t != nil {
 		if i, ok := t.tails.find(seq); ok {
-			return t.tails[i].PartsRecord, true
+			return t.tails[i].partsRef, true
 		}
 	}
-	return PartsRecord{}, false
+	return partsRef{}, false
 }
 
 // readPiece joins what the records of parts have from offset on, as far as they fit into a piece. What it returns counts only if the iterator has no error.
-func readPiece(it *storage.Iter, parts PartsRecord, offset uint64) ([]byte, error) {
-	ok := it.SeekLT(AppendKeyAfter(nil, KeyPart, parts.ID, offset))
+func readPiece(it *storage.Iter, parts partsRef, offset uint64) ([]byte, error) {
+	ok := it.SeekLT(appendKeyAfter(nil, keyPart, parts.id, offset))
 	if !ok {
 		return nil, storage.ErrNotFound // deleted meanwhile
 	}
-	piece := make([]byte, 0, min(parts.Bytes-offset, maxTailReadBytes))
+	piece := make([]byte, 0, min(parts.size-offset, maxTailReadBytes))
 	for ; ok; ok = it.Next() {
 		payload, err := partFrom(it, offset+uint64(len(piece)))
 		if err != nil {
@@ -133,7 +139,9 @@ func readPiece(it *storage.Iter, parts PartsRecord, offset uint64) ([]byte, erro
 // partFrom is what the record that the iterator is on has from offset on. It is valid until the iterator moves.
 func partFrom(it *storage.Iter, offset uint64) ([]byte, error) {
 	_, id, at, ok := parseKey(it.Key())
-	payload, err := DecodePart(it.Value())
+	var record partRecord
+	err := record.decode(it.Value())
+	payload := record.payload
 	if err == nil && (!ok || offset-at >= uint64(len(payload))) {
 		err = fmt.Errorf("%w: of the parts %d the one at %d is missing", storage.ErrCorrupt, id, offset)
 	}
@@ -144,12 +152,12 @@ func partFrom(it *storage.Iter, offset uint64) ([]byte, error) {
 }
 
 // check: numbers rise, something is there, and no id belongs to more than are said to share it.
-func (l partsList) check(ids, sharers map[uint64]int, h HeaderRecord) error {
+func (l partsList) check(ids, sharers map[uint64]int, last counters) error {
 	for i, x := range l {
-		if ids[x.ID] >= max(sharers[x.ID], 1) || x.ID == 0 || x.ID > h.LastSeq || x.Bytes == 0 || i > 0 && l[i-1].number >= x.number {
-			return fmt.Errorf("%d lies in parts %d of %d bytes, which are another's, or out of order, or not there", x.number, x.ID, x.Bytes)
+		if ids[x.id] >= max(sharers[x.id], 1) || x.id == 0 || x.id > last.seq || x.size == 0 || i > 0 && l[i-1].number >= x.number {
+			return fmt.Errorf("%d lies in parts %d of %d bytes, which are another's, or out of order, or not there", x.number, x.id, x.size)
 		}
-		ids[x.ID]++
+		ids[x.id]++
 	}
 	return nil
 }

@@ -164,12 +164,12 @@ func TestG10PartsAreReadAsTheyLie(t *testing.T) {
 	seq := r.fits(Command{Publish: []Publish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("head"), Upload: 1, TailSize: kept}}}).Publish[0].At.Seq
 	topic := r.topic("a").ID
 	parts, _ := r.partsOf(topic, seq)
-	key := func(offset uint64) []byte { return AppendKey(nil, KeyPart, parts.ID, offset) }
+	key := func(offset uint64) []byte { return appendKey(nil, keyPart, parts.id, offset) }
 
 	b := r.state.NewBatch()
 	defer b.Close()
 	b.DeleteRange(key(0), key(maxTailReadBytes))
-	b.Set(key(0), AppendPart(nil, []byte(body[:maxTailReadBytes])))
+	b.Set(key(0), (&partRecord{[]byte(body[:maxTailReadBytes])}).append(nil))
 	b.Delete(key(maxTailReadBytes + maxPartRecordBytes))
 	if err := b.Commit(r.state.Applied() + 1); err != nil {
 		t.Fatal(err)
@@ -300,8 +300,8 @@ func TestCheckFindsPartsOfTwo(t *testing.T) {
 	r.large(stream, "a")
 	r.part(stream, 1, 0, "abc")
 	for name, damage := range map[string]func(){
-		"an upload that is a message's": func() { r.streams[stream].uploads[0].ID = r.topics[Unfiltered("a")].tails[0].ID },
-		"an upload of nothing":          func() { r.streams[stream].uploads[0].Bytes = 0 },
+		"an upload that is a message's": func() { r.streams[stream].uploads[0].id = r.topics[Unfiltered("a")].tails[0].id },
+		"an upload of nothing":          func() { r.streams[stream].uploads[0].size = 0 },
 		"a message that is not there":   func() { r.topics[Unfiltered("a")].tails[0].number = 1000 },
 	} {
 		damage()

@@ -17,6 +17,13 @@ import (
 // It belongs to the topic, and says that somebody has the message: it counts while there is a subscription that the message was kept for. When only later
 // ones are left, a message that comes again is a new one.
 
+// DedupWindow bounds how long a message ID is remembered: until Millis have passed, or until the producer has
+// published Messages more messages to the topic.
+type DedupWindow struct {
+	Millis   uint64
+	Messages uint64
+}
+
 // pagesPerWindow is how many pages a window is divided in.
 const pagesPerWindow = 8
 

@@ -130,7 +130,7 @@ func TestWhatNobodyIsThereForAnyMoreIsNotKnown(t *testing.T) {
 }
 
 // records counts records.
-func (r *replica) records(kind KeyKind) (n int) {
+func (r *replica) records(kind keyKind) (n int) {
 	r.t.Helper()
 	if err := scan(r.state, kind, func(uint64, uint64, []byte) error { n++; return nil }); err != nil {
 		r.t.Fatal(err)

@@ -26,20 +26,22 @@ func (h *history) command() Command {
 	often(25, func(c *Command) { c.DeleteCursor = append(c.DeleteCursor, h.anySub()) })
 	often(8, func(c *Command) { c.SetLimits = append(c.SetLimits, SetLimits{h.anySub(), h.limits()}) })
 	often(6, func(c *Command) {
-		c.Attach = append(c.Attach, Attach{Sub: h.anySub(), Gen: h.rng.Uint64N(30), Router: fmt.Sprint("r", h.rng.IntN(3)),
+		c.Attach = append(c.Attach, &Attach{Sub: h.anySub(), Gen: h.rng.Uint64N(30), Router: fmt.Sprint("r", h.rng.IntN(3)),
 			Incarnation: h.rng.Uint64N(3), HighWaterMark: h.rng.Uint64N(h.model.seq + 100)})
 	})
 	often(10, func(c *Command) {
-		c.Detach = append(c.Detach, Detach{h.anySub(), h.rng.Uint64N(30), (h.model.seq + h.rng.Uint64N(100)) * h.rng.Uint64N(2)})
+		c.Detach = append(c.Detach, &Detach{Sub: h.anySub(), Gen: h.rng.Uint64N(30), HighWaterMark: (h.model.seq + h.rng.Uint64N(100)) * h.rng.Uint64N(2)})
 	})
 	often(25, func(c *Command) { c.Share = append(c.Share, h.anySub()) })
 	often(5, func(c *Command) {
-		c.JoinShared = append(c.JoinShared, JoinShared{Sub: h.anySub(), Router: fmt.Sprint("r", h.rng.IntN(3)), Incarnation: h.rng.Uint64N(3), HighWaterMark: h.rng.Uint64N(h.model.seq + 100)})
+		c.JoinShared = append(c.JoinShared, &JoinShared{Sub: h.anySub(), Router: fmt.Sprint("r", h.rng.IntN(3)), Incarnation: h.rng.Uint64N(3), HighWaterMark: h.rng.Uint64N(h.model.seq + 100)})
 	})
 	often(6, func(c *Command) {
-		c.LeaveShared = append(c.LeaveShared, LeaveShared{Sub: h.anySub(), Router: fmt.Sprint("r", h.rng.IntN(3)), Incarnation: h.rng.Uint64N(3), HighWaterMark: (h.model.seq + h.rng.Uint64N(100)) * h.rng.Uint64N(2)})
+		c.LeaveShared = append(c.LeaveShared, &LeaveShared{Sub: h.anySub(), Router: fmt.Sprint("r", h.rng.IntN(3)), Incarnation: h.rng.Uint64N(3), HighWaterMark: (h.model.seq + h.rng.Uint64N(100)) * h.rng.Uint64N(2)})
 	})
-	often(6, func(c *Command) { c.AckRefusals = append(c.AckRefusals, AckRefusals{h.anyLane(), h.rng.Uint64N(60)}) })
+	often(6, func(c *Command) {
+		c.AckRefusals = append(c.AckRefusals, &AckRefusals{Stream: h.anyLane(), Through: h.rng.Uint64N(60)})
+	})
 	often(2, func(c *Command) { c.Ack = append(c.Ack, h.confirm()) })
 	often(3, func(c *Command) {
 		sub := h.anySub()
@@ -51,17 +53,17 @@ func (h *history) command() Command {
 	often(4, func(c *Command) {
 		sub := h.anySub()
 		if seqs := h.positions(sub); len(seqs) > 0 {
-			c.Annotate = append(c.Annotate, Annotate{sub, seqs[h.rng.IntN(len(seqs))], fmt.Append(nil, h.rng.IntN(1000))})
+			c.Annotate = append(c.Annotate, &Annotate{Sub: sub, Seq: seqs[h.rng.IntN(len(seqs))], Annotations: fmt.Append(nil, h.rng.IntN(1000))})
 		}
 	})
 	often(5, func(c *Command) { c.Rejected = append(c.Rejected, h.confirm()) })
 	often(4, func(c *Command) { c.Drop = append(c.Drop, h.giveUp()) })
 	often(3, func(c *Command) {
-		c.AckGap = append(c.AckGap, AckGap{h.anySub(), h.a.index - min(h.a.index, h.rng.Uint64N(12))})
+		c.AckGap = append(c.AckGap, &AckGap{Sub: h.anySub(), Version: h.a.index - min(h.a.index, h.rng.Uint64N(12))})
 	})
 	often(4, func(c *Command) { c.ResumeCursor = append(c.ResumeCursor, h.anySub()) })
 	often(5, func(c *Command) {
-		c.RaiseHighWaterMark = append(c.RaiseHighWaterMark, RaiseHighWaterMark{h.anySub(), h.rng.Uint64N(h.model.seq + 100)})
+		c.RaiseHighWaterMark = append(c.RaiseHighWaterMark, &RaiseHighWaterMark{Sub: h.anySub(), HighWaterMark: h.rng.Uint64N(h.model.seq + 100)})
 	})
 	often(3, h.trim)
 	often(10, func(c *Command) {
@@ -69,7 +71,9 @@ func (h *history) command() Command {
 	})
 	often(6, h.forget)
 	often(8, func(c *Command) { c.SetStatus = append(c.SetStatus, SetStatus{h.anySub(), h.standing()}) })
-	often(20, func(c *Command) { c.Rename = append(c.Rename, Rename{h.anySub(), fmt.Sprint("m", h.rng.IntN(9))}) })
+	often(20, func(c *Command) {
+		c.Rename = append(c.Rename, &Rename{Sub: h.anySub(), Name: fmt.Append(nil, "m", h.rng.IntN(9))})
+	})
 	h.publish(&c)
 	for range h.rng.IntN(5) {
 		h.part(&c)
@@ -124,7 +128,7 @@ func (h *history) anySub() uint64 {
 func (h *history) anyLane() uint64 { return 1 + h.rng.Uint64N(h.model.laneID+1) }
 
 func (h *history) laneOpen(c *Command) {
-	c.OpenStream = append(c.OpenStream, OpenStream{fmt.Sprint("r", h.rng.IntN(3)), h.rng.Uint64N(2)})
+	c.OpenStream = append(c.OpenStream, &OpenStream{Router: fmt.Sprint("r", h.rng.IntN(3)), Incarnation: h.rng.Uint64N(2)})
 }
 
 func (h *history) start(c *Command) {
@@ -282,7 +286,7 @@ func (h *history) publish(c *Command) {
 		}
 		switch h.rng.IntN(10) {
 		case 0:
-			p.Decision, p.Refusal = DecisionRefuse, &Refusal{Condition: "c", Reason: 1, Used: h.rng.Uint64N(100)}
+			p.Decision, p.Refusal = DecisionRefuse, &model.Refusal{Condition: "c", Reason: 1, Used: h.rng.Uint64N(100)}
 		case 1:
 			p.Decision = DecisionNoSubscribers
 		case 2:

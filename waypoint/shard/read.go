@@ -24,7 +24,7 @@ func (m *Machine) Time() int64 {
 func (m *Machine) LastSeq() uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return m.header.LastSeq
+	return m.last.seq
 }
 
 // Topic finds a topic by its id, Find by what it has. Topics lists all, by address and selector, each as it is when it is its turn: a command may come in between.

@@ -30,20 +30,3 @@ func (t Totals) Sub(u Totals) Totals {
 func (t Totals) Covers(u Totals) bool { return u.Messages <= t.Messages && u.Bytes <= t.Bytes }
 
 func (t Totals) String() string { return fmt.Sprintf("%d/%dB", t.Messages, t.Bytes) }
-
-// Reason says why a publish was refused. The state machine itself gives only ReasonVoid; the others are its
-// user's.
-type Reason uint8
-
-// ReasonVoid refuses a number that its router gave up before it was in.
-const ReasonVoid Reason = 5
-
-// Refusal is the answer to a publish that was refused.
-type Refusal struct {
-	Condition    string // AMQP error condition
-	Subscription string // the name of the subscription that is at its limit, if one is
-	Reason       Reason
-	Limit        uint64
-	Used         uint64
-	RetryAfterMS uint32
-}

@@ -1,336 +1,275 @@
 package shard
 
 import (
-	"errors"
 	"fmt"
+	"math"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// Restore reads everything but the messages from storage, and forgets what it knew. It takes a seek for each topic.
+// Restore rebuilds the in-memory state from storage. Of the messages it reads only the last one of each topic.
 func (m *Machine) Restore() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.reset()
-	r := restorer{m: m, parts: make(map[uint64]int)}
+	r := restorer{m: m, partRefs: make(map[uint64]int)}
 	if err := r.run(); err != nil {
 		m.reset()
-		return fmt.Errorf("read the shard's state: %w", err)
+		return fmt.Errorf("restore shard state: %w", err)
 	}
 	m.index = m.config.State.Applied()
-	m.time = m.header.Time
 	return nil
 }
 
-// restorer rebuilds a Machine's memory. Each step needs those before it.
+// restorer holds the state of one call to Restore.
 type restorer struct {
-	m       *Machine
-	cursors []*cursor      // by sub
-	parts   map[uint64]int // how many messages have them
+	m        *Machine
+	cursors  []*cursor      // in order of subscription ID
+	partRefs map[uint64]int // number of messages that refer to each parts ID
 }
+
+// recordFunc receives the two numbers of a key, and its value.
+type recordFunc func(first, second uint64, value []byte) error
 
 func (r *restorer) run() error {
-	value, err := r.m.config.State.Get(AppendKey(nil, keyHeader))
-	switch {
-	case errors.Is(err, storage.ErrNotFound):
-	case err != nil:
-		return err
-	default:
-		if err := r.m.header.Decode(value); err != nil {
-			return err
-		}
-	}
+	m := r.m
+	m.time = 0
+	// Owners come before the records that belong to them.
 	for _, step := range []struct {
-		kind KeyKind
-		one  func(first, second uint64, value []byte) error
+		kind keyKind
+		load recordFunc
 	}{
+		{keyHeader, r.header},
 		{keyTopic, r.topic},
-		{keyHole, r.hole},
-		{keyTail, r.tail},
+		{keyHole, ownedBy(m.topicsByID, r.hole)},
+		{keyTail, ownedBy(m.topicsByID, r.tail)},
 		{keyCursor, r.cursor},
-		{keyProgress, r.progress},
-		{keyRange, r.span},
-		{keyDeliveries, r.deliveries},
-		{keyAnnotations, r.annotations},
-		{keyGap, r.gap},
-		{keyStatus, r.status},
-		{keyLoss, r.loss},
+		{keyProgress, ownedBy(m.cursors, r.progress)},
+		{keyRange, ownedBy(m.cursors, r.settledRange)},
+		{keyDeliveries, ownedBy(m.cursors, r.deliveries)},
+		{keyAnnotations, ownedBy(m.cursors, r.annotations)},
+		{keyGap, ownedBy(m.cursors, r.gap)},
+		{keyStatus, ownedBy(m.cursors, r.status)},
+		{keyLoss, ownedBy(m.cursors, r.loss)},
 		{keyStream, r.stream},
-		{keyRefusal, r.refusal},
-		{keyUpload, r.upload},
+		{keyRefusal, ownedBy(m.streams, r.refusal)},
+		{keyUpload, ownedBy(m.streams, r.upload)},
 		{keyDedupPage, r.dedupPage},
-		{keyDedupEntry, r.dedupEntry},
+		{keyDedupEntry, ownedBy(m.pages, r.dedupEntry)},
 	} {
-		if err := scan(r.m.config.State, step.kind, step.one); err != nil {
+		if err := scan(m.config.State, step.kind, step.load); err != nil {
 			return err
 		}
-		if step.kind == keyHole {
-			if err := r.heads(); err != nil {
-				return err
-			}
-		}
 	}
-	for _, c := range r.cursors {
-		c.topic.addCursor(c)
-		r.m.rankAge(c, 0)
-	}
-	for _, t := range r.m.topicsByID {
-		t.expiring = t.head.Seq // for all that is known
-	}
-	r.m.lookAgain()
-	return r.m.check()
-}
-
-// scan calls fn for each key of a kind, in order.
-func scan(state storage.Reader, kind KeyKind, fn func(first, second uint64, value []byte) error) error {
-	var failed error
-	err := state.Scan(AppendKey(nil, kind), AppendKeyAfter(nil, kind), func(key, value []byte) bool {
-		_, first, second, ok := parseKey(key)
-		if !ok {
-			failed = fmt.Errorf("%w: key %x", storage.ErrCorrupt, key)
-			return false
-		}
-		if failed = fn(first, second, value); failed != nil {
-			failed = fmt.Errorf("key %c %d %d: %w", kind, first, second, failed)
-			return false
-		}
-		return true
-	})
-	if failed != nil {
-		return failed
-	}
-	return err
-}
-
-var errOrphan = fmt.Errorf("%w: it belongs to nothing", storage.ErrCorrupt)
-
-func (r *restorer) topic(id, _ uint64, value []byte) error {
-	var record TopicRecord
-	if err := record.Decode(value); err != nil {
-		return err
-	}
-	view := View{record.Address, record.Selector}
-	if r.m.topics[view] != nil {
-		return fmt.Errorf("%w: two topics have the same", storage.ErrCorrupt)
-	}
-	t := newTopic(id, view, Position{Seq: record.TailSeq, Totals: record.Tail})
-	r.m.enter(t)
-	return nil
-}
-
-func (r *restorer) hole(id, from uint64, value []byte) error {
-	t := r.m.topicsByID[id]
-	if t == nil {
-		return errOrphan
-	}
-	s, err := readSpan(from, value)
-	if err != nil {
-		return err
-	}
-	t.holes = append(t.holes, s)
-	t.head = Position{Seq: s.Through, Totals: s.After}
-	return nil
-}
-
-func (r *restorer) tail(id, seq uint64, value []byte) error {
-	t := r.m.topicsByID[id]
-	if t == nil {
-		return errOrphan
-	}
-	x := partsEntry{number: seq}
-	if err := x.Decode(value); err != nil {
-		return err
-	}
-	t.tails = append(t.tails, x)
-	if r.parts[x.ID]++; r.parts[x.ID] > 1 {
-		r.m.partRefs[x.ID] = r.parts[x.ID]
-	}
-	return nil
-}
-
-func readSpan(from uint64, value []byte) (Settled, error) {
-	var record SpanRecord
-	if err := record.Decode(value); err != nil {
-		return Settled{}, err
-	}
-	return Settled{Range: Range{From: from, Through: record.Through, Before: record.Before, After: record.At}, Cause: record.Cause}, nil
-}
-
-// heads finds where topics end: a publish does not say so but in its message.
-func (r *restorer) heads() error {
-	for _, t := range r.m.topicsByID {
-		last, ok, err := lastMessage(r.m.config.State, t.id, ^uint64(0))
+	for _, t := range m.topicsByID {
+		// A publish writes only its message, so the last message determines the head unless a hole follows it.
+		last, ok, err := lastMessage(m.config.State, t.id, math.MaxUint64)
 		if err != nil {
 			return err
 		}
 		if ok && last.Seq > t.head.Seq {
 			t.head = Position{Seq: last.Seq, Totals: last.After}
 		}
+		t.expiring = t.head.Seq // any stored message may expire
 	}
+	for _, c := range r.cursors {
+		c.topic.addCursor(c)
+		m.rankAge(c, 0)
+	}
+	m.lookAgain()
+	return m.check()
+}
+
+// scan calls fn for each key of a kind, in order.
+func scan(state storage.Reader, kind keyKind, fn recordFunc) error {
+	var fnErr error
+	err := state.Scan(appendKey(nil, kind), appendKeyAfter(nil, kind), func(key, value []byte) bool {
+		_, first, second, ok := parseKey(key)
+		if !ok {
+			fnErr = fmt.Errorf("%w: invalid key %x", storage.ErrCorrupt, key)
+		} else if err := fn(first, second, value); err != nil {
+			fnErr = fmt.Errorf("key %c %d %d: %w", kind, first, second, err)
+		}
+		return fnErr == nil
+	})
+	if fnErr != nil {
+		return fnErr
+	}
+	return err
+}
+
+var errOrphan = fmt.Errorf("%w: the record's owner does not exist", storage.ErrCorrupt)
+
+// ownedBy adapts load for keys whose first number is the ID of an owner, which must exist.
+func ownedBy[T any](owners map[uint64]*T, load func(owner *T, second uint64, value []byte) error) recordFunc {
+	return func(id, second uint64, value []byte) error {
+		owner := owners[id]
+		if owner == nil {
+			return errOrphan
+		}
+		return load(owner, second, value)
+	}
+}
+
+func (r *restorer) header(_, _ uint64, value []byte) error {
+	var record pb.ShardHeaderRecord
+	err := unmarshalRecord(value, &record)
+	r.m.last = counters{seq: record.LastSeq, topic: record.LastTopic, stream: record.LastStream}
+	r.m.time = record.Time
+	return err
+}
+
+func (r *restorer) topic(id, _ uint64, value []byte) error {
+	var record pb.ShardTopicRecord
+	if err := unmarshalRecord(value, &record); err != nil {
+		return err
+	}
+	view := View{string(record.Address), string(record.Selector)}
+	if r.m.topics[view] != nil {
+		return fmt.Errorf("%w: two topics have the same address and selector", storage.ErrCorrupt)
+	}
+	r.m.enter(newTopic(id, view, positionFromProto(record.Trimmed)))
 	return nil
 }
 
-// cursor makes the cursor; how far it is comes with its place.
+func (r *restorer) hole(t *topic, from uint64, value []byte) error {
+	s := spanRecord{Range: Range{From: from}}
+	err := s.decode(value)
+	t.holes = append(t.holes, Settled(s))
+	t.head = s.end()
+	return err
+}
+
+func (r *restorer) tail(t *topic, seq uint64, value []byte) error {
+	var record pb.ShardPartsRecord
+	err := unmarshalRecord(value, &record)
+	t.tails = append(t.tails, partsEntry{seq, partsRef{record.Id, record.Bytes}})
+	if r.partRefs[record.Id]++; r.partRefs[record.Id] > 1 {
+		r.m.partRefs[record.Id] = r.partRefs[record.Id]
+	}
+	return err
+}
+
 func (r *restorer) cursor(sub, _ uint64, value []byte) error {
-	var record CursorRecord
-	if err := record.Decode(value); err != nil {
+	var record pb.ShardCursorRecord
+	if err := unmarshalRecord(value, &record); err != nil {
 		return err
 	}
 	t := r.m.topicsByID[record.Topic]
 	if t == nil {
 		return errOrphan
 	}
-	c := &cursor{sub: sub, topic: t, owner: record.Owner, name: record.Name, limits: record.Limits,
-		start: Position{Seq: record.StartSeq, Totals: record.Start}, gen: record.Gen, shared: record.Shared,
-		interruptions: record.Interruptions}
-	for _, h := range record.Holders {
-		c.holders = append(c.holders, Holder(h))
+	c, err := cursorFromRecord(sub, t, &record)
+	if err != nil {
+		return err
 	}
 	r.m.cursors[sub] = c
 	r.cursors = append(r.cursors, c)
 	return nil
 }
 
-func (r *restorer) progress(sub, _ uint64, value []byte) error {
-	c := r.m.cursors[sub]
-	if c == nil {
-		return errOrphan
-	}
-	var record PlaceRecord
-	if err := record.Decode(value); err != nil {
-		return err
-	}
-	c.floor = Position{Seq: record.FloorSeq, Totals: record.Floor}
-	c.highWaterMark, c.acked, c.dropped = record.HighWaterMark, record.Acked, record.Dropped
+func (r *restorer) progress(c *cursor, _ uint64, value []byte) error {
+	err := c.progress.decode(value)
 	c.done = c.start.Totals.Add(c.acked)
 	for _, t := range c.dropped {
 		c.done = c.done.Add(t)
 	}
-	return nil
+	return err
 }
 
-func (r *restorer) span(sub, from uint64, value []byte) error {
-	c := r.m.cursors[sub]
-	if c == nil {
-		return errOrphan
-	}
-	s, err := readSpan(from, value)
-	if err != nil {
-		return err
-	}
-	c.ranges = append(c.ranges, s)
-	return nil
+func (r *restorer) settledRange(c *cursor, from uint64, value []byte) error {
+	s := spanRecord{Range: Range{From: from}}
+	err := s.decode(value)
+	c.ranges = append(c.ranges, Settled(s))
+	return err
 }
 
-func (r *restorer) deliveries(sub, seq uint64, value []byte) error {
-	c := r.m.cursors[sub]
-	if c == nil {
-		return errOrphan
-	}
-	var record DeliveriesRecord
-	if err := record.Decode(value); err != nil {
-		return err
-	}
+func (r *restorer) deliveries(c *cursor, seq uint64, value []byte) error {
+	var record pb.ShardDeliveriesRecord
+	err := unmarshalRecord(value, &record)
 	c.failed = append(c.failed, failedMessage{seq: seq, count: record.Count, failures: record.Failures})
-	return nil
+	return err
 }
 
-func (r *restorer) annotations(sub, seq uint64, value []byte) error {
-	c := r.m.cursors[sub]
-	if c == nil {
-		return errOrphan
-	}
-	var record NotesRecord
-	if err := record.Decode(value); err != nil {
-		return err
-	}
+func (r *restorer) annotations(c *cursor, seq uint64, value []byte) error {
+	var record pb.ShardAnnotationsRecord
+	err := unmarshalRecord(value, &record)
 	c.ensureFailed(seq).annotationVersion = record.Version
-	return nil
+	return err
 }
 
-func (r *restorer) gap(sub, _ uint64, value []byte) error {
-	c := r.m.cursors[sub]
-	if c == nil {
-		return errOrphan
-	}
-	var record GapRecord
-	if err := record.Decode(value); err != nil {
+func (r *restorer) gap(c *cursor, _ uint64, value []byte) (err error) {
+	var record pb.ShardGapRecord
+	if err := unmarshalRecord(value, &record); err != nil {
 		return err
 	}
-	c.gap = record.Pieces
-	return nil
+	c.gap, err = gapFromRecord(&record)
+	return err
 }
 
-func (r *restorer) status(sub, _ uint64, value []byte) error {
-	c := r.m.cursors[sub]
-	if c == nil {
-		return errOrphan
+func (r *restorer) status(c *cursor, _ uint64, value []byte) error {
+	var record pb.ShardStatus
+	err := unmarshalRecord(value, &record)
+	c.status = statusFromProto(&record)
+	return err
+}
+
+func (r *restorer) loss(c *cursor, _ uint64, value []byte) error {
+	var record pb.ShardLossRecord
+	if err := unmarshalRecord(value, &record); err != nil {
+		return err
 	}
-	var record StandingRecord
-	err := record.Decode(value)
-	c.status = record.SubscriptionStatus
+	cause, err := parseCause(uint64(record.SuspendCause))
+	c.lostSince = record.Since
+	c.suspension = suspension{at: positionFromProto(record.SuspendPosition), cause: cause, time: record.SuspendTime}
 	return err
 }
 
 func (r *restorer) stream(id, _ uint64, value []byte) error {
-	var record LaneRecord
-	if err := record.Decode(value); err != nil {
-		return err
-	}
-	l := &publishStream{id: id, owner: streamOwner{record.Router, record.Incarnation}, last: record.Last, lastActive: record.Active}
-	r.m.streams[id] = l
-	r.m.streamsByOwner[l.owner] = l
-	return nil
+	var record pb.ShardStreamRecord
+	err := unmarshalRecord(value, &record)
+	s := &publishStream{id: id, owner: streamOwner{record.Router, record.Incarnation}, last: record.Last,
+		lastActive: record.LastActive}
+	r.m.streams[id] = s
+	r.m.streamsByOwner[s.owner] = s
+	return err
 }
 
-func (r *restorer) refusal(id, n uint64, value []byte) error {
-	l := r.m.streams[id]
-	if l == nil {
-		return errOrphan
-	}
-	x := Refused{Number: n}
-	if err := x.Refusal.DecodeRecord(value); err != nil {
-		return err
-	}
-	l.refused = append(l.refused, x)
-	return nil
+func (r *restorer) refusal(s *publishStream, number uint64, value []byte) error {
+	var record pb.ShardRefusal
+	err := unmarshalRecord(value, &record)
+	s.refused = append(s.refused, Refused{Number: number, Refusal: refusalFromProto(&record)})
+	return err
 }
 
-func (r *restorer) upload(id, number uint64, value []byte) error {
-	l := r.m.streams[id]
-	if l == nil {
-		return errOrphan
-	}
-	x := partsEntry{number: number}
-	if err := x.Decode(value); err != nil {
-		return err
-	}
-	l.uploads = append(l.uploads, x)
-	return nil
+func (r *restorer) upload(s *publishStream, number uint64, value []byte) error {
+	var record pb.ShardPartsRecord
+	err := unmarshalRecord(value, &record)
+	s.uploads = append(s.uploads, partsEntry{number, partsRef{record.Id, record.Bytes}})
+	return err
 }
 
 func (r *restorer) dedupPage(number, _ uint64, value []byte) error {
-	var record PageRecord
-	if err := record.Decode(value); err != nil {
+	var record pb.ShardDedupPageRecord
+	if err := unmarshalRecord(value, &record); err != nil {
 		return err
 	}
 	t := r.m.topicsByID[record.Topic]
-	if t == nil {
+	switch {
+	case t == nil:
 		return errOrphan
+	case len(record.Producer) != len(model.Digest{}):
+		return recordError(errRange)
 	}
-	r.m.addPage(t, number, record.Producer, record.Window)
+	r.m.addPage(t, number, model.Digest(record.Producer), DedupWindow{Millis: record.WindowMillis, Messages: record.WindowMessages})
 	return nil
 }
 
-func (r *restorer) dedupEntry(number, seq uint64, value []byte) error {
-	g := r.m.pages[number]
-	if g == nil {
-		return errOrphan
-	}
-	var record SeenRecord
-	if err := record.Decode(value); err != nil {
-		return err
-	}
-	r.m.addKnown(g, record.ID, seq, record.Time)
-	return nil
+func (r *restorer) dedupEntry(page *dedupPage, seq uint64, value []byte) error {
+	var record dedupEntryRecord
+	err := record.decode(value)
+	r.m.addKnown(page, record.id, seq, record.time)
+	return err
 }

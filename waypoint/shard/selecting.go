@@ -88,18 +88,18 @@ func (t *applyContext) findTargets(p *Publish) (n int) {
 }
 
 // store has a publish kept by all who have it; false if there is nobody (any more). parts are what follows its payload.
-func (t *applyContext) store(p *Publish, parts PartsRecord) (out PublishResult, kept bool) {
+func (t *applyContext) store(p *Publish, parts partsRef) (out PublishResult, kept bool) {
 	n := t.findTargets(p)
 	if n == 0 {
 		return out, false
 	}
 	payload := p.Payload
-	if n > 1 && p.SharedTailSize > 0 && p.SharedTailSize < uint64(len(payload)) && parts.ID == 0 {
+	if n > 1 && p.SharedTailSize > 0 && p.SharedTailSize < uint64(len(payload)) && parts.id == 0 {
 		payload = payload[:uint64(len(payload))-p.SharedTailSize]
 		parts = t.writeSharedTail(p.Payload[len(payload):])
 	}
-	if parts.ID != 0 && n > 1 {
-		t.m.partRefs[parts.ID] = n
+	if parts.id != 0 && n > 1 {
+		t.m.partRefs[parts.id] = n
 	}
 	if len(p.SelectorTopics) > 0 {
 		out.SelectorTopics = make([]Location, len(p.SelectorTopics))
@@ -119,10 +119,10 @@ func (t *applyContext) store(p *Publish, parts PartsRecord) (out PublishResult, 
 }
 
 // writeSharedTail writes the end of a payload that lies once for several. Its id is the seq of the first of them, which is nobody else's.
-func (t *applyContext) writeSharedTail(end []byte) PartsRecord {
-	parts := PartsRecord{ID: t.m.header.LastSeq + 1, Bytes: uint64(len(end))}
-	t.value = AppendPart(t.value[:0], end)
-	t.set(t.value, KeyPart, parts.ID, 0)
+func (t *applyContext) writeSharedTail(end []byte) partsRef {
+	parts := partsRef{id: t.m.last.seq + 1, size: uint64(len(end))}
+	t.value = (&partRecord{end}).append(t.value[:0])
+	t.set(t.value, keyPart, parts.id, 0)
 	return parts
 }
 

@@ -116,10 +116,6 @@ func (t *topic) floor() Position {
 // stored is what is on disk.
 func (t *topic) stored() Totals { return t.head.Totals.Sub(t.trimmed.Totals).Sub(t.holes.totals()) }
 
-func (t *topic) record() TopicRecord {
-	return TopicRecord{Address: t.view.Address, Selector: t.view.Selector, TailSeq: t.trimmed.Seq, Tail: t.trimmed.Totals}
-}
-
 // touchHoles remembers the holes as they are stored, before the first change by a command.
 func (t *topic) touchHoles() {
 	if !t.holesDirty {

@@ -1,6 +1,9 @@
 package shard
 
-import "github.com/posthouse/posthouse/waypoint/model"
+import (
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
 
 // applyContext is the application of one command: where it writes, what it has changed in memory and must still write, and what
 // it tells. Records are written once, at its end, however often a command changes them.
@@ -9,28 +12,32 @@ type applyContext struct {
 	batch  batch
 	result *Result
 
-	header  HeaderRecord     // as it was
-	cursors []*cursor        // changed
-	topics  []*topic         // changed
-	streams []*publishStream // changed
-	stored  []storedMessage  // by seq
-	targets []target         // of the publish that is applied
+	lastBefore counters         // as it was
+	cursors    []*cursor        // changed
+	topics     []*topic         // changed
+	streams    []*publishStream // changed
+	stored     []storedMessage  // by seq
+	targets    []target         // of the publish that is applied
 
 	// memory that is used again
 	key, upper, value []byte
 	pieces, spare     []Range
+	headerRecord      pb.ShardHeaderRecord
+	streamRecord      pb.ShardStreamRecord
+	gapRecord         pb.ShardGapRecord
+	deliveriesRecord  pb.ShardDeliveriesRecord
 }
 
 // maxFaults bounds what a Result lists: one is enough to know that something is wrong.
 const maxFaults = 16
 
 func (t *applyContext) begin(m *Machine, b batch, result *Result) {
-	t.m, t.batch, t.result, t.header = m, b, result, m.header
+	t.m, t.batch, t.result, t.lastBefore = m, b, result, m.last
 }
 
 func (t *applyContext) run(c *Command) {
 	for i := range c.OpenStream {
-		t.openStream(i, &c.OpenStream[i])
+		t.openStream(i, c.OpenStream[i])
 	}
 	for _, id := range c.DeleteStream {
 		t.deleteStream(id)
@@ -48,19 +55,19 @@ func (t *applyContext) run(c *Command) {
 		t.setLimits(&c.SetLimits[i])
 	}
 	for i := range c.Attach {
-		t.attach(&c.Attach[i])
+		t.attach(c.Attach[i])
 	}
 	for i := range c.Detach {
-		t.detach(&c.Detach[i])
+		t.detach(c.Detach[i])
 	}
 	for i := range c.JoinShared {
-		t.joinShared(&c.JoinShared[i])
+		t.joinShared(c.JoinShared[i])
 	}
 	for i := range c.LeaveShared {
-		t.leaveShared(&c.LeaveShared[i])
+		t.leaveShared(c.LeaveShared[i])
 	}
 	for i := range c.AckRefusals {
-		t.ackRefusals(&c.AckRefusals[i])
+		t.ackRefusals(c.AckRefusals[i])
 	}
 	for i := range c.Ack {
 		t.settle("Confirm", i, c.Ack[i].Sub, c.Ack[i].Ranges, 0)
@@ -69,10 +76,10 @@ func (t *applyContext) run(c *Command) {
 		t.failDelivery(&c.FailDelivery[i])
 	}
 	for i := range c.Interrupt {
-		t.interrupt(&c.Interrupt[i])
+		t.interrupt(c.Interrupt[i])
 	}
 	for i := range c.Annotate {
-		t.annotate(&c.Annotate[i])
+		t.annotate(c.Annotate[i])
 	}
 	for i := range c.Rejected {
 		t.settle("Rejected", i, c.Rejected[i].Sub, c.Rejected[i].Ranges, model.CauseRejected)
@@ -81,7 +88,7 @@ func (t *applyContext) run(c *Command) {
 		t.drop("GiveUp", i, &c.Drop[i])
 	}
 	for i := range c.AckGap {
-		t.ackGap(&c.AckGap[i])
+		t.ackGap(c.AckGap[i])
 	}
 	for i, sub := range c.ResumeCursor {
 		t.resumeCursor(i, sub)
@@ -117,7 +124,7 @@ func (t *applyContext) run(c *Command) {
 		t.setStatus(&c.SetStatus[i])
 	}
 	for i := range c.Rename {
-		t.rename(&c.Rename[i])
+		t.rename(c.Rename[i])
 	}
 }
 
@@ -138,28 +145,34 @@ func (t *applyContext) end() {
 	clear(t.stored)
 	clear(t.targets)
 	t.cursors, t.topics, t.streams, t.stored = t.cursors[:0], t.topics[:0], t.streams[:0], t.stored[:0]
-	if t.m.header != t.header {
-		t.m.header.Time = t.m.time
-		t.value = t.m.header.Append(t.value[:0])
-		t.set(t.value, keyHeader)
+	if last := t.m.last; last != t.lastBefore {
+		r := &t.headerRecord
+		r.MinVersion, r.Time = pb.BaseVersion, t.m.time
+		r.LastSeq, r.LastTopic, r.LastStream = last.seq, last.topic, last.stream
+		t.setProto(r, keyHeader)
 	}
 	t.batch, t.result = nil, nil
 }
 
-func (t *applyContext) set(value []byte, kind KeyKind, numbers ...uint64) {
-	t.key = AppendKey(t.key[:0], kind, numbers...)
+func (t *applyContext) set(value []byte, kind keyKind, numbers ...uint64) {
+	t.key = appendKey(t.key[:0], kind, numbers...)
 	t.batch.Set(t.key, value)
 }
 
-func (t *applyContext) delete(kind KeyKind, numbers ...uint64) {
-	t.key = AppendKey(t.key[:0], kind, numbers...)
+func (t *applyContext) setProto(record pb.Versioned, kind keyKind, numbers ...uint64) {
+	t.value = appendProto(t.value[:0], record)
+	t.set(t.value, kind, numbers...)
+}
+
+func (t *applyContext) delete(kind keyKind, numbers ...uint64) {
+	t.key = appendKey(t.key[:0], kind, numbers...)
 	t.batch.Delete(t.key)
 }
 
 // deleteAll deletes all keys that begin with kind and first.
-func (t *applyContext) deleteAll(kind KeyKind, first uint64) {
-	t.key = AppendKey(t.key[:0], kind, first)
-	t.upper = AppendKeyAfter(t.upper[:0], kind, first)
+func (t *applyContext) deleteAll(kind keyKind, first uint64) {
+	t.key = appendKey(t.key[:0], kind, first)
+	t.upper = appendKeyAfter(t.upper[:0], kind, first)
 	t.batch.DeleteRange(t.key, t.upper)
 }
 

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -22,7 +23,7 @@ func (t *applyContext) createCursor(i int, x *CreateCursor) {
 	}
 	topic := t.ensureTopic(x.view())
 	c := &cursor{sub: x.Sub, topic: topic, owner: x.Owner, name: x.Name, limits: x.Limits, start: topic.head,
-		floor: topic.head, done: topic.head.Totals}
+		progress: progress{floor: topic.head}, done: topic.head.Totals}
 	m.cursors[x.Sub] = c
 	topic.addCursor(c)
 	m.rankAge(c, m.time)
@@ -37,8 +38,8 @@ func (t *applyContext) ensureTopic(view View) *topic {
 	if topic := m.topics[view]; topic != nil {
 		return topic
 	}
-	m.header.LastTopic++
-	topic := newTopic(m.header.LastTopic, view, Position{Seq: m.header.LastSeq})
+	m.last.topic++
+	topic := newTopic(m.last.topic, view, Position{Seq: m.last.seq})
 	topic.trimmedDirty = true
 	m.enter(topic)
 	t.topics = append(t.topics, topic)
@@ -264,9 +265,9 @@ func (t *applyContext) failDelivery(x *FailDelivery) {
 	}
 	f := c.ensureFailed(x.Seq)
 	f.count, f.failures = max(f.count, x.Count), max(f.failures, x.Failures)
-	record := DeliveriesRecord{Count: f.count, Failures: f.failures}
-	t.value = record.Append(t.value[:0])
-	t.set(t.value, keyDeliveries, x.Sub, x.Seq)
+	r := &t.deliveriesRecord
+	r.MinVersion, r.Count, r.Failures = pb.BaseVersion, f.count, f.failures
+	t.setProto(r, keyDeliveries, x.Sub, x.Seq)
 }
 
 func (t *applyContext) annotate(x *Annotate) {
@@ -276,9 +277,8 @@ func (t *applyContext) annotate(x *Annotate) {
 	}
 	f := c.ensureFailed(x.Seq)
 	f.annotationVersion++
-	record := NotesRecord{Version: f.annotationVersion, Annotations: x.Annotations}
-	t.value = record.Append(t.value[:0])
-	t.set(t.value, keyAnnotations, x.Sub, x.Seq)
+	r := &pb.ShardAnnotationsRecord{MinVersion: pb.BaseVersion, Version: f.annotationVersion, Annotations: x.Annotations}
+	t.setProto(r, keyAnnotations, x.Sub, x.Seq)
 }
 
 func (t *applyContext) ackGap(x *AckGap) {
@@ -298,8 +298,8 @@ func (t *applyContext) setStatus(x *SetStatus) {
 }
 
 func (t *applyContext) rename(x *Rename) {
-	if c := t.m.cursors[x.Sub]; c != nil && c.name != x.Name {
-		c.name = x.Name
+	if c := t.m.cursors[x.Sub]; c != nil && c.name != string(x.Name) {
+		c.name = string(x.Name)
 		t.touch(c, dirtyCursor)
 	}
 }
@@ -320,13 +320,10 @@ func (t *applyContext) writeCursor(c *cursor) {
 		return // ended
 	}
 	if d&dirtyCursor != 0 {
-		record := c.cursorRecord()
-		t.value = record.Append(t.value[:0])
-		t.set(t.value, keyCursor, c.sub)
+		t.setProto(c.record(), keyCursor, c.sub)
 	}
 	if d&dirtyProgress != 0 {
-		record := c.placeRecord()
-		t.value = record.Append(t.value[:0])
+		t.value = c.progress.append(t.value[:0])
 		t.set(t.value, keyProgress, c.sub)
 	}
 	if d&dirtyGap != 0 {
@@ -348,9 +345,9 @@ func (t *applyContext) writeStatus(c *cursor) {
 		t.delete(keyStatus, c.sub)
 		return
 	}
-	record := StandingRecord{SubscriptionStatus: c.status}
-	t.value = record.Append(t.value[:0])
-	t.set(t.value, keyStatus, c.sub)
+	r := c.status.proto()
+	r.MinVersion = pb.BaseVersion
+	t.setProto(r, keyStatus, c.sub)
 }
 
 func (t *applyContext) writeGap(c *cursor) {
@@ -358,18 +355,16 @@ func (t *applyContext) writeGap(c *cursor) {
 		t.delete(keyGap, c.sub)
 		return
 	}
-	record := GapRecord{Pieces: c.gap}
-	t.value = record.Append(t.value[:0])
-	t.set(t.value, keyGap, c.sub)
+	c.gap.fillRecord(&t.gapRecord)
+	t.setProto(&t.gapRecord, keyGap, c.sub)
 }
 
 // writeSpans writes what has changed.
-func (t *applyContext) writeSpans(kind KeyKind, owner uint64, before, after spans) {
+func (t *applyContext) writeSpans(kind keyKind, owner uint64, before, after spans) {
 	before.diff(after, func(from uint64) {
 		t.delete(kind, owner, from)
 	}, func(s *Settled) {
-		record := SpanRecord{Through: s.Through, Before: s.Before, At: s.After, Cause: s.Cause}
-		t.value = record.Append(t.value[:0])
+		t.value = (*spanRecord)(s).append(t.value[:0])
 		t.set(t.value, kind, owner, s.From)
 	})
 }

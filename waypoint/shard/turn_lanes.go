@@ -1,5 +1,10 @@
 package shard
 
+import (
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
 // openLane: a router that did not hear of its lane asks again and gets the same one.
 func (t *applyContext) openStream(i int, x *OpenStream) {
 	m := t.m
@@ -11,8 +16,8 @@ func (t *applyContext) openStream(i int, x *OpenStream) {
 		t.result.Streams = append(t.result.Streams, PublishStream{})
 		return
 	case l == nil:
-		m.header.LastLane++
-		l = &publishStream{id: m.header.LastLane, owner: owner}
+		m.last.stream++
+		l = &publishStream{id: m.last.stream, owner: owner}
 		m.streams[l.id] = l
 		m.streamsByOwner[owner] = l
 	}
@@ -60,44 +65,44 @@ func (t *applyContext) publish(p *Publish) PublishResult {
 	}
 	l.last = p.Number
 	parts := t.takeUpload(l, p.Upload)
-	whole := parts.Bytes == p.TailSize
+	whole := parts.size == p.TailSize
 	keeps := p.Decision == DecisionStore || p.Decision == DecisionStoreSelected
 	if keeps && whole {
 		if out, kept := t.store(p, parts); kept {
 			return out
 		}
 	}
-	if parts.ID != 0 {
-		t.deleteParts(parts.ID)
+	if parts.id != 0 {
+		t.deleteParts(parts.id)
 	}
 	switch {
 	case p.Decision == DecisionRefuse:
-		return t.refuse(l, p.Number, *p.refusal())
+		return t.refuse(l, p.Number, p.refusal())
 	case p.Decision == DecisionDuplicate && t.m.isDuplicate(p.Address, p.Key):
 		return PublishResult{Status: StatusDuplicate}
 	case p.Decision == DecisionVoid, p.Decision == DecisionDuplicate, keeps && !whole:
-		return t.refuse(l, p.Number, Refusal{Reason: ReasonVoid})
+		return t.refuse(l, p.Number, model.Refusal{Reason: model.ReasonCanceled})
 	}
 	return PublishResult{Status: StatusNoSubscribers}
 }
 
-func (t *applyContext) refuse(l *publishStream, n uint64, r Refusal) PublishResult {
+func (t *applyContext) refuse(l *publishStream, n uint64, r model.Refusal) PublishResult {
 	l.refused = append(l.refused, Refused{Number: n, Refusal: r})
-	t.value = r.AppendRecord(t.value[:0])
-	t.set(t.value, keyRefusal, l.id, n)
+	record := refusalToProto(r)
+	record.MinVersion = pb.BaseVersion
+	t.setProto(record, keyRefusal, l.id, n)
 	return PublishResult{Status: StatusRefused}
 }
 
 // storeIn writes the message and nothing else: no cursor, however many there are. parts are what follows its payload.
-func (t *applyContext) storeIn(k target, p *Publish, payload []byte, parts PartsRecord) {
+func (t *applyContext) storeIn(k target, p *Publish, payload []byte, parts partsRef) {
 	m, topic := t.m, k.topic
-	m.header.LastSeq++
-	topic.head = Position{Seq: m.header.LastSeq, Totals: topic.head.Totals.Add(p.Size())}
-	record := MessageRecord{Time: m.time, At: topic.head.Totals, TTL: p.Expiry.TTL, Until: p.Expiry.Until,
-		Parts: parts, Payload: payload}
-	t.value = record.Append(t.value[:0])
+	m.last.seq++
+	topic.head = Position{Seq: m.last.seq, Totals: topic.head.Totals.Add(p.Size())}
+	record := messageRecord{time: m.time, after: topic.head.Totals, expiry: p.Expiry, tail: parts, payload: payload}
+	t.value = record.append(t.value[:0])
 	t.set(t.value, keyMessage, topic.id, topic.head.Seq)
-	if parts.ID != 0 {
+	if parts.id != 0 {
 		t.recordTail(topic, parts)
 	}
 	if p.Key != nil {
@@ -126,7 +131,8 @@ func (t *applyContext) writeStream(l *publishStream) {
 	if t.m.streams[l.id] != l {
 		return
 	}
-	record := l.record()
-	t.value = record.Append(t.value[:0])
-	t.set(t.value, keyStream, l.id)
+	r := &t.streamRecord
+	r.MinVersion, r.Router, r.Incarnation = pb.BaseVersion, l.owner.router, l.owner.incarnation
+	r.Last, r.LastActive = l.last, l.lastActive
+	t.setProto(r, keyStream, l.id)
 }

@@ -1,6 +1,10 @@
 package shard
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
 
 // recordDedupKey notes the topic's last message by what its producer calls it. A window that is not zero begins a page.
 func (t *applyContext) recordDedupKey(topic *topic, k *DedupKey, window DedupWindow) {
@@ -10,13 +14,12 @@ func (t *applyContext) recordDedupKey(topic *topic, k *DedupKey, window DedupWin
 		g = p.pages[len(p.pages)-1]
 	} else {
 		g = m.addPage(topic, seq, k.Producer, window)
-		record := PageRecord{Topic: topic.id, Producer: k.Producer, Window: window}
-		t.value = record.Append(t.value[:0])
-		t.set(t.value, keyDedupPage, g.number)
+		t.setProto(&pb.ShardDedupPageRecord{MinVersion: pb.BaseVersion, Topic: topic.id, Producer: k.Producer[:],
+			WindowMillis: window.Millis, WindowMessages: window.Messages}, keyDedupPage, g.number)
 	}
 	m.addKnown(g, k.ID, seq, m.time)
-	record := SeenRecord{Time: m.time, ID: k.ID}
-	t.value = record.Append(t.value[:0])
+	record := dedupEntryRecord{time: m.time, id: k.ID}
+	t.value = record.append(t.value[:0])
 	t.set(t.value, keyDedupEntry, g.number, seq)
 }
 

@@ -30,8 +30,8 @@ func (t *applyContext) trim(i int, x *Trim) {
 }
 
 func (t *applyContext) deleteMessages(topic *topic, r Range) {
-	t.key = AppendKey(t.key[:0], keyMessage, topic.id, r.From)
-	t.upper = AppendKeyAfter(t.upper[:0], keyMessage, topic.id, r.Through)
+	t.key = appendKey(t.key[:0], keyMessage, topic.id, r.From)
+	t.upper = appendKeyAfter(t.upper[:0], keyMessage, topic.id, r.Through)
 	t.batch.DeleteRange(t.key, t.upper)
 	t.deleteTails(topic, r.From, r.Through)
 	t.result.Trimmed = t.result.Trimmed.Add(r.Totals())
@@ -48,9 +48,7 @@ func (t *applyContext) writeTopic(topic *topic) {
 		return // removed
 	}
 	if tailChanged {
-		record := topic.record()
-		t.value = record.Append(t.value[:0])
-		t.set(t.value, keyTopic, topic.id)
+		t.setProto(topic.record(), keyTopic, topic.id)
 	}
 	if holesDirty {
 		t.writeSpans(keyHole, topic.id, topic.holesBefore, topic.holes)

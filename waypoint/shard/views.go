@@ -1,6 +1,10 @@
 package shard
 
-import "github.com/posthouse/posthouse/waypoint/model"
+import (
+	"math"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+)
 
 // View is what a subscription holds of an address: all of it, or the messages that its selector selects (package selector). Each has a topic of its own.
 type View struct {
@@ -56,6 +60,24 @@ type Cursor struct {
 	Missed       Totals
 }
 
+// SubscriptionStatus holds a subscription's flags. The zero value is the normal state, and is not stored.
+type SubscriptionStatus struct {
+	// Paused is the length of a pause in milliseconds: 0 for none, or UntilResumed. PausedAt is the elapsed time at its
+	// start.
+	Paused, PausedAt int64
+	// Removed is set while the subscription is deleted but can still be restored. It gets no deliveries.
+	Removed bool
+	// Version is the version of the request that last set or cleared Removed.
+	Version uint64
+	// AtLimit is set between the events that report reaching and leaving a limit.
+	AtLimit bool
+	// AtMaxAge is set between the events that report the start and end of losses to max-age.
+	AtMaxAge bool
+}
+
+// UntilResumed is the value of SubscriptionStatus.Paused for a pause without a time limit.
+const UntilResumed = math.MaxInt64
+
 // Holder is a link that may hold deliveries; of a shared subscription a router, with all of its links, and no Gen.
 type Holder struct {
 	Router      string
@@ -82,7 +104,7 @@ type PublishStream struct {
 // Refused is a refused number of a lane.
 type Refused struct {
 	Number  uint64
-	Refusal Refusal
+	Refusal model.Refusal
 }
 
 // Message is a message as it is kept.

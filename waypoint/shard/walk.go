@@ -7,11 +7,12 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
 // Message reads one message with a payload of the caller's own, or storage.ErrNotFound.
 func (m *Machine) Message(topic, seq uint64) (Message, error) {
-	value, err := m.config.State.Get(AppendKey(nil, keyMessage, topic, seq))
+	value, err := m.config.State.Get(appendKey(nil, keyMessage, topic, seq))
 	if err != nil {
 		return Message{}, err
 	}
@@ -19,27 +20,27 @@ func (m *Machine) Message(topic, seq uint64) (Message, error) {
 }
 
 func readMessage(seq uint64, value []byte) (Message, error) {
-	var record MessageRecord
-	if err := record.Decode(value); err != nil {
+	var r messageRecord
+	if err := r.decode(value); err != nil {
 		return Message{}, err
 	}
-	size := Size(len(record.Payload) + int(record.Parts.Bytes))
-	return Message{Seq: seq, Time: record.Time, Expiry: Expiry{record.TTL, record.Until}, Before: record.At.Sub(size), After: record.At,
-		Payload: record.Payload, TailSize: record.Parts.Bytes}, nil
+	size := Size(len(r.payload) + int(r.tail.size))
+	return Message{Seq: seq, Time: r.time, Expiry: r.expiry, Before: r.after.Sub(size), After: r.after, Payload: r.payload,
+		TailSize: r.tail.size}, nil
 }
 
 // Annotations reads what a subscriber has put into a message's annotations, and the version that Noted had then; nothing and 0 if there are none (any more).
 // The caller owns the result.
 func (m *Machine) Annotations(sub, seq uint64) ([]byte, uint32, error) {
-	value, err := m.config.State.Get(AppendKey(nil, keyAnnotations, sub, seq))
+	value, err := m.config.State.Get(appendKey(nil, keyAnnotations, sub, seq))
 	if errors.Is(err, storage.ErrNotFound) {
 		return nil, 0, nil
 	}
 	if err != nil {
 		return nil, 0, err
 	}
-	var record NotesRecord
-	if err := record.Decode(value); err != nil {
+	var record pb.ShardAnnotationsRecord
+	if err := unmarshalRecord(value, &record); err != nil {
 		return nil, 0, fmt.Errorf("notes of message %d: %w", seq, err)
 	}
 	return record.Annotations, record.Version, nil
@@ -123,7 +124,7 @@ func (m *Machine) TotalsAt(topic, seq uint64) (Totals, error) {
 
 // lastMessage is the last message of a topic up to seq, without its payload.
 func lastMessage(state storage.Reader, topic, seq uint64) (last Message, found bool, err error) {
-	it, err := state.Iter(AppendKey(nil, keyMessage, topic), AppendKeyAfter(nil, keyMessage, topic, seq))
+	it, err := state.Iter(appendKey(nil, keyMessage, topic), appendKeyAfter(nil, keyMessage, topic, seq))
 	if err != nil {
 		return Message{}, false, err
 	}
@@ -172,7 +173,7 @@ func (m *Machine) Pending(sub, from uint64) (*Iterator, error) {
 }
 
 func (m *Machine) newIterator(topic, from, through uint64, skip spans) (*Iterator, error) {
-	it, err := m.config.State.Iter(AppendKey(nil, keyMessage, topic, from), AppendKeyAfter(nil, keyMessage, topic, through))
+	it, err := m.config.State.Iter(appendKey(nil, keyMessage, topic, from), appendKeyAfter(nil, keyMessage, topic, through))
 	if err != nil {
 		return nil, err
 	}
@@ -212,7 +213,7 @@ func (w *Iterator) Next() bool {
 		if len(w.skip) == 0 || w.skip[0].From > w.message.Seq {
 			return true
 		}
-		on = w.it.SeekGE(AppendKey(nil, keyMessage, w.topic, w.skip[0].Through+1))
+		on = w.it.SeekGE(appendKey(nil, keyMessage, w.topic, w.skip[0].Through+1))
 	}
 	return false
 }

@@ -34,7 +34,7 @@ func (j *rejector) take(size shard.Totals) {
 }
 
 // refusal is why a message of that size is not taken, nil if it is.
-func (j *rejector) refusal(size shard.Totals, retry uint32) *shard.Refusal {
+func (j *rejector) refusal(size shard.Totals, retry uint32) *model.Refusal {
 	l, with := j.cur.Limits, j.backlog.Add(size)
 	f := &pb.Refusal{Condition: condLimit, Subscription: j.cur.Name, Reason: uint32(model.ReasonLimit), RetryAfterMs: retry}
 	switch {
@@ -49,7 +49,7 @@ func (j *rejector) refusal(size shard.Totals, retry uint32) *shard.Refusal {
 }
 
 // refusedBy says why topics don't take a message of that size, for all or for one alone; nil if they do.
-func (r *reign) refusedBy(into []*topicTurn, only uint64, size shard.Totals) *shard.Refusal {
+func (r *reign) refusedBy(into []*topicTurn, only uint64, size shard.Totals) *model.Refusal {
 	for _, at := range into {
 		if p := r.topics[at.id]; p != nil && len(p.refusing) > 0 {
 			f := p.refusal()

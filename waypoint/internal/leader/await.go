@@ -88,7 +88,7 @@ func (r *reign) takeQuits(t *turn) {
 		if q.c.shared.holders[q.h.incarnation] != nil || r.cursors[q.c.sub] != q.c {
 			continue // it is back
 		}
-		t.cmd.LeaveShared = append(t.cmd.LeaveShared, shard.LeaveShared{Sub: q.c.sub, Router: q.h.router, Incarnation: q.h.boot, HighWaterMark: max(q.c.seen, q.c.high, 1)})
+		t.cmd.LeaveShared = append(t.cmd.LeaveShared, &shard.LeaveShared{Sub: q.c.sub, Router: q.h.router, Incarnation: q.h.boot, HighWaterMark: max(q.c.seen, q.c.high, 1)})
 		t.quits = append(t.quits, q.c)
 	}
 	clear(r.quits)

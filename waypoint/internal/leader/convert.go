@@ -8,17 +8,17 @@ import (
 
 // What travels between waypoints and what is kept are formats of their own; here one becomes the other.
 
-func toPeerRefusal(f shard.Refusal) *pb.Refusal {
+func toPeerRefusal(f model.Refusal) *pb.Refusal {
 	return &pb.Refusal{
 		Condition: f.Condition, Subscription: f.Subscription, Reason: uint32(f.Reason),
-		Limit: f.Limit, Used: f.Used, RetryAfterMs: f.RetryAfterMS,
+		Limit: f.Limit, Used: f.Used, RetryAfterMs: f.RetryAfterMs,
 	}
 }
 
-func toShardRefusal(f *pb.Refusal) *shard.Refusal {
-	return &shard.Refusal{
-		Condition: f.Condition, Subscription: f.Subscription, Reason: shard.Reason(f.Reason),
-		Limit: f.Limit, Used: f.Used, RetryAfterMS: f.RetryAfterMs,
+func toShardRefusal(f *pb.Refusal) *model.Refusal {
+	return &model.Refusal{
+		Condition: f.Condition, Subscription: f.Subscription, Reason: model.Reason(f.Reason),
+		Limit: f.Limit, Used: f.Used, RetryAfterMs: f.RetryAfterMs,
 	}
 }
 

@@ -59,7 +59,7 @@ func (t *turn) interrupt(c *cursor, through uint64) {
 	c.fenced = true
 	t.fenced = append(t.fenced, c)
 	if through > 0 {
-		t.cmd.Interrupt = append(t.cmd.Interrupt, shard.Interrupt{Sub: c.sub, Through: through})
+		t.cmd.Interrupt = append(t.cmd.Interrupt, &shard.Interrupt{Sub: c.sub, Through: through})
 	}
 }
 

@@ -58,7 +58,7 @@ func (r *reign) join(t *turn, c *cursor, k *link) {
 	}
 	if !h.asked {
 		h.asked = true
-		t.cmd.JoinShared = append(t.cmd.JoinShared, shard.JoinShared{Sub: c.sub, Router: h.router, Incarnation: h.boot, HighWaterMark: r.firstMark(c)})
+		t.cmd.JoinShared = append(t.cmd.JoinShared, &shard.JoinShared{Sub: c.sub, Router: h.router, Incarnation: h.boot, HighWaterMark: r.firstMark(c)})
 	}
 	t.joins = append(t.joins, k)
 }

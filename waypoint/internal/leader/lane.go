@@ -57,7 +57,7 @@ func (r *reign) openLanes(t *turn) {
 			r.welcome(o.s, lane)
 			continue
 		}
-		t.cmd.OpenStream = append(t.cmd.OpenStream, shard.OpenStream{Router: o.s.router, Incarnation: o.s.boot})
+		t.cmd.OpenStream = append(t.cmd.OpenStream, &shard.OpenStream{Router: o.s.router, Incarnation: o.s.boot})
 		t.opens = append(t.opens, o.s)
 	}
 	clear(r.opening)
@@ -109,7 +109,7 @@ func (r *reign) ackRefusals(t *turn) {
 	for _, s := range r.acking {
 		// Also of a session that has ended since: what its router knows it knows.
 		if s.lane != 0 {
-			t.cmd.AckRefusals = append(t.cmd.AckRefusals, shard.AckRefusals{Stream: s.lane, Through: s.ack})
+			t.cmd.AckRefusals = append(t.cmd.AckRefusals, &shard.AckRefusals{Stream: s.lane, Through: s.ack})
 		}
 		s.ack = 0
 	}

@@ -102,7 +102,7 @@ func (r *reign) takeAttaches(t *turn) {
 		case k.gen == c.gen && c.holder == (shard.Holder{}) && k.silent:
 			r.turnAway(k, "", "") // it has left already
 		case k.gen > c.gen && !k.silent:
-			t.cmd.Attach = append(t.cmd.Attach, shard.Attach{
+			t.cmd.Attach = append(t.cmd.Attach, &shard.Attach{
 				Sub: k.sub, Gen: k.gen, Router: k.s.router, Incarnation: k.s.boot, HighWaterMark: r.firstMark(c)})
 			t.attaches = append(t.attaches, k)
 		default:
@@ -331,7 +331,7 @@ func (r *reign) takeLeaves(t *turn) {
 			// The mark comes down to what was really handed out, by this leader or perhaps one before: what comes while nobody is
 			// attached was seen by nobody, whoever leads then.
 			handed := max(k.c.seen, k.c.high, 1)
-			t.cmd.Detach = append(t.cmd.Detach, shard.Detach{Sub: k.sub, Gen: k.gen, HighWaterMark: handed})
+			t.cmd.Detach = append(t.cmd.Detach, &shard.Detach{Sub: k.sub, Gen: k.gen, HighWaterMark: handed})
 			t.leaves = append(t.leaves, k)
 		}
 	}

@@ -41,7 +41,7 @@ func (r *reign) takeMarks(t *turn) {
 	for _, c := range r.marking {
 		c.marking = false
 		if c.there() && c.want > c.mark {
-			t.cmd.RaiseHighWaterMark = append(t.cmd.RaiseHighWaterMark, shard.RaiseHighWaterMark{Sub: c.sub, HighWaterMark: c.want})
+			t.cmd.RaiseHighWaterMark = append(t.cmd.RaiseHighWaterMark, &shard.RaiseHighWaterMark{Sub: c.sub, HighWaterMark: c.want})
 			t.marks = append(t.marks, c)
 			continue
 		}

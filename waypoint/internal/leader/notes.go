@@ -84,7 +84,7 @@ func (r *reign) takeNotes(t *turn, c *cursor, seq uint64) {
 		}
 		b = mergeNotes(before, b)
 	}
-	t.cmd.Annotate = append(t.cmd.Annotate, shard.Annotate{Sub: c.sub, Seq: seq, Annotations: b})
+	t.cmd.Annotate = append(t.cmd.Annotate, &shard.Annotate{Sub: c.sub, Seq: seq, Annotations: b})
 	t.bytes += len(b) + 24
 }
 

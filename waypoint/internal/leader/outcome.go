@@ -213,7 +213,7 @@ func (r *reign) takeOutcomesOf(t *turn, c *cursor) {
 		r.discard(t, c.sub, model.CauseMaxDeliveries, exhausted)
 	}
 	if heard > 0 {
-		t.cmd.AckGap = append(t.cmd.AckGap, shard.AckGap{Sub: c.sub, Version: heard})
+		t.cmd.AckGap = append(t.cmd.AckGap, &shard.AckGap{Sub: c.sub, Version: heard})
 	}
 	t.bytes += 16 + rangeBytes*(len(confirmed)+len(rejected)+len(exhausted))
 	t.settles = append(t.settles, c)

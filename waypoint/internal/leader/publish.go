@@ -150,18 +150,18 @@ func (r *reign) judge(t *turn, x *take, f *shard.Projection, pressed *pb.Refusal
 	known := x.item.Key != nil && r.name(t, x, &p)
 	switch {
 	case x.item.ToQueue && !r.queued(t, x.topic):
-		refusal = &shard.Refusal{Condition: condInternal, Reason: shard.Reason(model.ReasonRemoved), RetryAfterMS: r.retryAfter()}
+		refusal = &model.Refusal{Condition: condInternal, Reason: model.ReasonRemoved, RetryAfterMs: r.retryAfter()}
 	case refusal != nil && len(x.into) == 0:
 	case len(x.into) == 0:
 		p.Decision = shard.DecisionNoSubscribers
 	case known:
 		p.Decision = shard.DecisionDuplicate // also where it would be refused: it is kept
 	case p.Key != nil && r.passed(x.into, p.Key):
-		refusal = &shard.Refusal{Condition: condLimit, Reason: shard.Reason(model.ReasonOutOfOrder)}
+		refusal = &model.Refusal{Condition: condLimit, Reason: model.ReasonOutOfOrder}
 	case refusal != nil:
 	case !x.whole:
 		r.l.log.Error("a publish says to have uploaded what is not kept", "router", x.s.router, "address", p.Address, "upload", p.Upload)
-		refusal = &shard.Refusal{Condition: condLimit, Reason: shard.ReasonVoid}
+		refusal = &model.Refusal{Condition: condLimit, Reason: model.ReasonCanceled}
 	case p.Upload != 0:
 		// It was admitted with its first part, but for those whose selectors had not seen its beginning then.
 		refusal = r.refusedBy(x.into[len(x.into)-len(p.SelectorTopics):], only, p.Size())

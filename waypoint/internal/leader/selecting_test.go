@@ -140,7 +140,8 @@ func TestSelectedPayloadsLieOnce(t *testing.T) {
 			w.end(sub)
 		}
 		parts := 0
-		err := w.state.Scan(shard.AppendKey(nil, shard.KeyPart), shard.AppendKeyAfter(nil, shard.KeyPart), func(_, _ []byte) bool {
+		// The keys of part records start with b.
+		err := w.state.Scan([]byte("b"), []byte("c"), func(_, _ []byte) bool {
 			parts++
 			return true
 		})

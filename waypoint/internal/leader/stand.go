@@ -133,7 +133,7 @@ func (r *reign) limitsSaid(t *turn, x *rpc.CursorLimits) model.Limits {
 		s.Removed, s.Version = x.Removed, x.Version
 	}
 	if x.Name != "" && x.Name != cur.Name {
-		t.cmd.Rename = append(t.cmd.Rename, shard.Rename{Sub: x.Sub, Name: x.Name})
+		t.cmd.Rename = append(t.cmd.Rename, &shard.Rename{Sub: x.Sub, Name: []byte(x.Name)})
 	}
 	return limits
 }

@@ -96,7 +96,7 @@ func (r *reign) markTail(t *turn, p *topic, last uint64) {
 	for _, c := range p.tail {
 		if c.mark < last && c.there() {
 			c.want = max(c.want, last+tailReserve)
-			t.cmd.RaiseHighWaterMark = append(t.cmd.RaiseHighWaterMark, shard.RaiseHighWaterMark{Sub: c.sub, HighWaterMark: c.want})
+			t.cmd.RaiseHighWaterMark = append(t.cmd.RaiseHighWaterMark, &shard.RaiseHighWaterMark{Sub: c.sub, HighWaterMark: c.want})
 			t.marks = append(t.marks, c)
 		}
 		p.minMark = min(p.minMark, max(c.mark, c.want))

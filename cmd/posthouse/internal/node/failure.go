@@ -11,7 +11,6 @@ import (
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // Damaged reports whether an error from Open means that the disk has failed or that its data is damaged. The node
@@ -23,7 +22,7 @@ func Damaged(err error) bool {
 
 // DiskIsSound reports whether an error from the store or a replica has a known cause other than the disk or its data.
 func DiskIsSound(err error) bool {
-	return storage.IsDenied(err) || errors.Is(err, shard.ErrNewer) || errors.Is(err, waypoint.ErrNewer)
+	return storage.IsDenied(err) || errors.Is(err, waypoint.ErrNewer)
 }
 
 // dataError describes a failure to open the data directory.

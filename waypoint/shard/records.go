@@ -1,0 +1,156 @@
+package shard
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// openRecord checks a record's version and returns a reader for its fields.
+func openRecord(b []byte) fieldReader {
+	f := fieldReader{buf: b}
+	if err := pb.CheckVersion(uint32(f.byte())); err != nil {
+		f.fail(err)
+	}
+	return f
+}
+
+// recordError classifies a decoding error: the result wraps either pb.ErrNewer or storage.ErrCorrupt.
+func recordError(err error) error {
+	if err == nil || errors.Is(err, pb.ErrNewer) {
+		return err
+	}
+	return fmt.Errorf("%w: %w", storage.ErrCorrupt, err)
+}
+
+// messageRecord is a stored message.
+type messageRecord struct {
+	time    int64  // elapsed milliseconds when it was stored
+	after   Totals // the topic's totals, including this message
+	expiry  Expiry
+	tail    partsRef // the bytes that follow payload, if any
+	payload []byte
+}
+
+// Flags for the optional fields of a messageRecord.
+const (
+	messageExpiry = 1 << iota
+	messageTail
+	messageKnownFlags = 1<<iota - 1
+)
+
+func (m *messageRecord) append(b []byte) []byte {
+	b = append(b, pb.BaseVersion, 0)
+	flags := len(b) - 1
+	b = appendTotals(binary.AppendUvarint(b, uint64(m.time)), m.after)
+	if m.expiry != (Expiry{}) {
+		b[flags] |= messageExpiry
+		b = appendUvarints(b, uint64(m.expiry.TTL), uint64(m.expiry.Until))
+	}
+	if m.tail != (partsRef{}) {
+		b[flags] |= messageTail
+		b = appendUvarints(b, m.tail.id, m.tail.size)
+	}
+	return append(b, m.payload...)
+}
+
+// decode sets m from b. The payload aliases b.
+func (m *messageRecord) decode(b []byte) error {
+	f := openRecord(b)
+	flags := f.byte()
+	if flags&^messageKnownFlags != 0 {
+		f.fail(fmt.Errorf("%w: message flags %#x", pb.ErrNewer, flags))
+	}
+	*m = messageRecord{time: int64(f.uvarint()), after: f.totals()}
+	if flags&messageExpiry != 0 {
+		m.expiry = f.expiry()
+	}
+	if flags&messageTail != 0 {
+		m.tail = partsRef{id: f.uvarint(), size: f.uvarint()}
+		f.require(m.tail.id != 0 && m.tail.size != 0 && m.tail.size <= m.after.Bytes)
+	}
+	m.payload = f.remainder()
+	f.require(m.after.Messages != 0 && m.after.Bytes-m.tail.size >= MessageBytes(len(m.payload)))
+	return recordError(f.finish())
+}
+
+// partRecord is a piece of an upload or of a large message's tail.
+type partRecord struct{ payload []byte }
+
+func (p *partRecord) append(b []byte) []byte { return append(append(b, pb.BaseVersion), p.payload...) }
+
+// decode sets p from b. The payload aliases b.
+func (p *partRecord) decode(b []byte) error {
+	f := openRecord(b)
+	p.payload = f.remainder()
+	return recordError(f.finish())
+}
+
+// progress is the part of a cursor that an in-order acknowledgement changes. It has a record of its own.
+type progress struct {
+	floor         Position // every message up to here is settled
+	highWaterMark uint64   // no later message has been delivered
+	acked         Totals
+	dropped       [model.NumCauses]Totals
+}
+
+func (p *progress) append(b []byte) []byte {
+	b = binary.AppendUvarint(append(b, pb.BaseVersion), p.floor.Seq)
+	b = appendTotals(b, p.floor.Totals)
+	b = binary.AppendUvarint(b, p.highWaterMark)
+	b = append(appendTotals(b, p.acked), 0)
+	count := len(b) - 1 // of the causes that follow; a one-byte varint
+	for cause := range p.dropped {
+		if t := p.dropped[cause]; t != (Totals{}) {
+			b[count]++
+			b = appendTotals(append(b, byte(cause)), t)
+		}
+	}
+	return b
+}
+
+func (p *progress) decode(b []byte) error {
+	f := openRecord(b)
+	*p = progress{floor: Position{Seq: f.uvarint(), Totals: f.totals()}, highWaterMark: f.uvarint(), acked: f.totals()}
+	for range f.count(3) {
+		cause := f.cause()
+		p.dropped[cause] = f.totals()
+	}
+	return recordError(f.finish())
+}
+
+// spanRecord is a hole in a topic or a settled range of a cursor. From is stored in the key, not in the record.
+type spanRecord Settled
+
+func (s *spanRecord) append(b []byte) []byte {
+	b = binary.AppendUvarint(append(b, pb.BaseVersion, byte(s.Cause)), s.Through)
+	return appendTotals(appendTotals(b, s.Before), s.Totals())
+}
+
+func (s *spanRecord) decode(b []byte) error {
+	f := openRecord(b)
+	s.Cause, s.Through, s.Before = f.cause(), f.uvarint(), f.totals()
+	s.After = s.Before.Add(f.totals())
+	f.require(s.After.Covers(s.Before))
+	return recordError(f.finish())
+}
+
+// dedupEntryRecord is a message ID in a dedup page.
+type dedupEntryRecord struct {
+	time int64 // elapsed milliseconds when the message was stored
+	id   model.Digest
+}
+
+func (e *dedupEntryRecord) append(b []byte) []byte {
+	return append(binary.AppendUvarint(append(b, pb.BaseVersion), uint64(e.time)), e.id[:]...)
+}
+
+func (e *dedupEntryRecord) decode(b []byte) error {
+	f := openRecord(b)
+	*e = dedupEntryRecord{time: int64(f.uvarint()), id: f.digest()}
+	return recordError(f.finish())
+}

@@ -1,0 +1,209 @@
+package shard
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"math"
+	"reflect"
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// handRecord is a record that is encoded by hand.
+type handRecord interface {
+	append([]byte) []byte
+	decode([]byte) error
+}
+
+// handRecords returns minimal and full examples of each hand-encoded record.
+func handRecords() []handRecord {
+	full := progress{floor: Position{9, totals(3, 300)}, highWaterMark: 1 << 40, acked: totals(2, 200)}
+	full.dropped[model.CauseMaxMessages] = totals(1, 100)
+	full.dropped[model.CauseOperator] = totals(math.MaxUint64, math.MaxUint64)
+	payload := []byte("payload")
+	return []handRecord{
+		&messageRecord{time: 1, after: totals(1, Overhead), payload: []byte{}},
+		&messageRecord{time: 1763900000000, after: totals(5, 1000), payload: payload},
+		&messageRecord{time: 1, after: totals(5, 1000), expiry: Expiry{Until: math.MaxInt64}, payload: payload},
+		&messageRecord{time: 1, after: totals(5, 1000), tail: partsRef{math.MaxUint64, 900}, payload: payload},
+		&messageRecord{time: 1, after: totals(5, 1000), expiry: Expiry{TTL: 2}, tail: partsRef{3, 1}, payload: payload},
+		&partRecord{payload},
+		&progress{}, &full,
+		&spanRecord{}, &spanRecord{Range{Through: 9, Before: totals(1, 100), After: totals(5, 500)}, model.CauseRejected},
+		&dedupEntryRecord{}, &dedupEntryRecord{time: 1763900000000, id: model.Digest{3, 15: 4}},
+	}
+}
+
+func emptyRecord(r handRecord) handRecord {
+	return reflect.New(reflect.TypeOf(r).Elem()).Interface().(handRecord)
+}
+
+func TestRecordRoundTrip(t *testing.T) {
+	for _, r := range handRecords() {
+		got := emptyRecord(r)
+		if err := got.decode(r.append([]byte("before"))[len("before"):]); err != nil || !reflect.DeepEqual(got, r) {
+			t.Errorf("%T: got %+v, %v; want %+v", r, got, err, r)
+		}
+	}
+}
+
+func TestDecodeRejectsNewerRecords(t *testing.T) {
+	for _, r := range handRecords() {
+		b := r.append(nil)
+		b[0] = pb.FeatureLevel + 1
+		if err := emptyRecord(r).decode(b); !errors.Is(err, pb.ErrNewer) {
+			t.Errorf("%T: got %v, want ErrNewer", r, err)
+		}
+	}
+	b := handRecords()[0].append(nil)
+	b[1] = messageKnownFlags + 1
+	if err := new(messageRecord).decode(b); !errors.Is(err, pb.ErrNewer) {
+		t.Errorf("message with an unknown flag: got %v, want ErrNewer", err)
+	}
+}
+
+func TestTruncatedRecordsAreCorrupt(t *testing.T) {
+	for _, r := range handRecords() {
+		b := r.append(nil)
+		payload := -1 // the length of a payload, which has no end marker
+		switch r := r.(type) {
+		case *messageRecord:
+			payload = len(r.payload)
+		case *partRecord:
+			payload = len(r.payload)
+		}
+		for n := range len(b) - max(payload, 0) {
+			if err := emptyRecord(r).decode(b[:n:n]); !errors.Is(err, storage.ErrCorrupt) {
+				t.Errorf("%T: first %d of %d bytes: got %v, want ErrCorrupt", r, n, len(b), err)
+			}
+		}
+		if err := emptyRecord(r).decode(append(b, 0)); payload < 0 && !errors.Is(err, storage.ErrCorrupt) {
+			t.Errorf("%T with a trailing byte: got %v, want ErrCorrupt", r, err)
+		}
+	}
+}
+
+// FuzzRecords checks that decoding does not panic, and that a decoded record survives a round trip.
+func FuzzRecords(f *testing.F) {
+	kinds := handRecords()
+	for i, r := range kinds {
+		f.Add(byte(i), r.append(nil))
+	}
+	f.Fuzz(func(t *testing.T, kind byte, b []byte) {
+		r := emptyRecord(kinds[int(kind)%len(kinds)])
+		if r.decode(b) != nil {
+			return
+		}
+		again := emptyRecord(r)
+		if err := again.decode(r.append(nil)); err != nil || !bytes.Equal(again.append(nil), r.append(nil)) {
+			t.Fatalf("%+v decoded as %+v, %v", r, again, err)
+		}
+	})
+}
+
+// storedRecord is a key and value of a shard's state.
+type storedRecord struct{ key, value []byte }
+
+// replicaWithEveryRecord returns a replica whose state has a record of each kind, and those records.
+func replicaWithEveryRecord(t testing.TB) (*replica, []storedRecord) {
+	r := newReplica(t, openStore(t), 1)
+	stream := r.lane()
+	r.fits(Command{CreateCursor: []CreateCursor{{Sub: 1, Address: "a", Owner: "owner", Name: "name", Limits: model.Limits{MaxMessages: 9}}}})
+	m := r.publish(stream, "a", 1, 2, 3, 4)
+	r.fits(Command{Part: []Part{{Stream: stream, Upload: 1, Payload: []byte("tail")}, {Stream: stream, Upload: 2, Payload: []byte("x")}}})
+	r.fits(Command{
+		Attach:       []*Attach{{Sub: 1, Gen: 2, Router: "router", Incarnation: 3, HighWaterMark: 4}},
+		FailDelivery: []FailDelivery{{Sub: 1, Seq: m[0].From, Count: 2, Failures: 1}},
+		Interrupt:    []*Interrupt{{Sub: 1, Through: m[0].From}},
+		Annotate:     []*Annotate{{Sub: 1, Seq: m[0].From, Annotations: []byte("annotations")}},
+		Drop:         []Drop{{Sub: 1, Cause: model.CauseMaxMessages, Ranges: m[1:3]}},
+		Trim:         []Trim{{Topic: 1, Range: m[1]}},
+		Publish: []Publish{
+			{Stream: stream, Number: 5, Address: "a", Upload: 1, TailSize: 4, Key: &DedupKey{model.Digest{1}, model.Digest{2}, DedupWindow{3, 4}}},
+			{Stream: stream, Number: 6, Decision: DecisionRefuse, Refusal: &model.Refusal{Condition: "condition", Subscription: "name",
+				Reason: 1, Limit: 2, Used: 3, RetryAfterMs: 4}},
+		},
+		SuspendCursor: []SuspendCursor{{Sub: 1, Cause: model.CauseSuspended, At: m[3].end()}},
+		SetStatus:     []SetStatus{{Sub: 1, Status: SubscriptionStatus{1, 2, true, 3, true, true}}},
+	})
+	var records []storedRecord
+	for _, kind := range keyKinds {
+		before := len(records)
+		err := r.state.Scan(appendKey(nil, kind), appendKeyAfter(nil, kind), func(key, value []byte) bool {
+			records = append(records, storedRecord{bytes.Clone(key), bytes.Clone(value)})
+			return true
+		})
+		if err != nil || len(records) == before {
+			t.Fatalf("no record of kind %c: %v", kind, err)
+		}
+	}
+	return r, records
+}
+
+// restoreWith returns the result of Restore with the value of one record replaced.
+func (r *replica) restoreWith(record storedRecord, value []byte) error {
+	set := func(value []byte) {
+		b := r.state.NewBatch()
+		defer b.Close()
+		b.Set(record.key, value)
+		if err := b.Commit(r.index); err != nil {
+			r.t.Error(err)
+		}
+	}
+	set(value)
+	defer set(record.value)
+	return New(r.config).Restore()
+}
+
+func TestRestoreRejectsNewerAndTruncatedProtoRecords(t *testing.T) {
+	r, records := replicaWithEveryRecord(t)
+	r.sameAfterRestore()
+	for _, record := range records {
+		if newProtoRecord(keyKind(record.key[0])) == nil {
+			continue
+		}
+		newer := bytes.Clone(record.value)
+		newer[len(newer)-1] = pb.FeatureLevel + 1 // min_version is encoded last
+		if err := r.restoreWith(record, newer); !errors.Is(err, pb.ErrNewer) || errors.Is(err, storage.ErrCorrupt) {
+			t.Errorf("key %q with a higher min_version: got %v, want ErrNewer", record.key, err)
+		}
+		for n := range record.value {
+			if err := r.restoreWith(record, record.value[:n]); !errors.Is(err, storage.ErrCorrupt) {
+				t.Errorf("key %q, first %d of %d bytes: got %v, want ErrCorrupt", record.key, n, len(record.value), err)
+			}
+		}
+	}
+}
+
+// FuzzRestore checks that Restore does not panic on a damaged record, and classifies its errors.
+func FuzzRestore(f *testing.F) {
+	r, records := replicaWithEveryRecord(f)
+	for i, record := range records {
+		f.Add(byte(i), record.value)
+	}
+	f.Fuzz(func(t *testing.T, i byte, value []byte) {
+		r.t = t
+		err := r.restoreWith(records[int(i)%len(records)], value)
+		if err != nil && !errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, pb.ErrNewer) {
+			t.Fatalf("got %v, want ErrCorrupt or ErrNewer", err)
+		}
+	})
+}
+
+// TestRecordFormat pins the encoding. Changing it needs a new feature level, and a decoder for these bytes.
+func TestRecordFormat(t *testing.T) {
+	var b strings.Builder
+	for _, r := range handRecords() {
+		fmt.Fprintf(&b, "%T %x\n", r, r.append(nil))
+	}
+	_, records := replicaWithEveryRecord(t)
+	for _, r := range records {
+		fmt.Fprintf(&b, "%c%x %x\n", r.key[0], r.key[1:], r.value)
+	}
+	checkGolden(t, "records.golden", b.String())
+}
