@@ -54,6 +54,8 @@ func formatRecord(kind keyKind, value []byte) (string, error) {
 		var p partRecord
 		err := p.decode(value)
 		return fmt.Sprintf("%d bytes sha256=%x", len(p.payload), sha256.Sum256(p.payload)), err
+	case keyGap:
+		r = &gap{}
 	case keyProgress:
 		r = &progress{}
 	case keyDedupEntry:
@@ -74,8 +76,6 @@ func newProtoRecord(kind keyKind) pb.Versioned {
 		return &pb.ShardTopicRecord{}
 	case keyCursor:
 		return &pb.ShardCursorRecord{}
-	case keyGap:
-		return &pb.ShardGapRecord{}
 	case keyDeliveries:
 		return &pb.ShardDeliveriesRecord{}
 	case keyAnnotations:

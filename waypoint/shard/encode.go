@@ -1,25 +1,8 @@
 package shard
 
-// An encoded command is a length-prefixed pb.ShardCommand followed by hand-framed sections for the operations that
-// occur per message. Protobuf would allocate for each of those and copy the payloads. The header holds the number of
-// items in each section. The sections have this order and layout, with integers as varints:
-//
-//	Ack            sub, ranges
-//	FailDelivery   sub, seq, count, failures
-//	Rejected       sub, ranges
-//	Drop           sub, cause, ranges
-//	Trim           topic, range
-//	Evict          sub, cause, ranges
-//	Publish        stream, number, decision, flags, address index, the fields that flags announces, payload
-//	Part           stream, upload, offset, payload
-//
-// A payload is a length and the unmodified bytes, so it can be addressed by its offset and length in the Raft entry.
-
 import (
 	"encoding/binary"
 	"slices"
-
-	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
@@ -37,9 +20,11 @@ const (
 
 // Encode appends the encoded command to b.
 func (c *Command) Encode(b []byte) []byte {
-	h := c.header()
-	b = binary.AppendUvarint(b, uint64(proto.Size(h)))
-	b = appendProto(b, h)
+	// Append the header, then insert its length. That saves a second pass over it to compute the size.
+	start := len(b)
+	b = appendProto(b, c.header())
+	var length [binary.MaxVarintLen64]byte
+	b = slices.Insert(b, start, binary.AppendUvarint(length[:0], uint64(len(b)-start))...)
 	b = appendAcks(b, c.Ack)
 	for _, x := range c.FailDelivery {
 		b = appendUvarints(b, x.Sub, x.Seq, uint64(x.Count), uint64(x.Failures))

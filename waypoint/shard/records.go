@@ -139,6 +139,39 @@ func (s *spanRecord) decode(b []byte) error {
 	return recordError(f.finish())
 }
 
+// append encodes the gap. A subscription that stays at its limit rewrites this record with every batch of publishes,
+// and protobuf would double the cost of that.
+func (g *gap) append(b []byte) []byte {
+	b = binary.AppendUvarint(append(b, pb.BaseVersion), uint64(len(*g)))
+	for i := range *g {
+		p := &(*g)[i]
+		b = append(appendUvarints(b, p.First, p.Version, p.Topic, p.From, p.Through, p.After, p.Messages, p.Bytes), 0)
+		count := len(b) - 1 // of the causes that follow; a one-byte varint
+		for cause, n := range &p.Causes {
+			if n != 0 {
+				b[count]++
+				b = binary.AppendUvarint(append(b, byte(cause)), n)
+			}
+		}
+	}
+	return b
+}
+
+func (g *gap) decode(b []byte) error {
+	f := openRecord(b)
+	*g = nil
+	for range f.count(9) {
+		p := gapPiece{First: f.uvarint(), Version: f.uvarint(), Topic: f.uvarint(), From: f.uvarint(), Through: f.uvarint(),
+			After: f.uvarint(), Messages: f.uvarint(), Bytes: f.uvarint()}
+		for range f.count(2) {
+			cause := f.cause()
+			p.Causes[cause] = f.uvarint()
+		}
+		*g = append(*g, p)
+	}
+	return recordError(f.finish())
+}
+
 // dedupEntryRecord is a message ID in a dedup page.
 type dedupEntryRecord struct {
 	time int64 // elapsed milliseconds when the message was stored

@@ -25,6 +25,8 @@ func handRecords() []handRecord {
 	full := progress{floor: Position{9, totals(3, 300)}, highWaterMark: 1 << 40, acked: totals(2, 200)}
 	full.dropped[model.CauseMaxMessages] = totals(1, 100)
 	full.dropped[model.CauseOperator] = totals(math.MaxUint64, math.MaxUint64)
+	piece := gapPiece{First: 1, Version: 2, Topic: 3, From: 4, Through: 5, After: 6, Messages: 7, Bytes: 8}
+	piece.Causes[model.CauseMaxAge], piece.Causes[model.CauseOperator] = 6, 1
 	payload := []byte("payload")
 	return []handRecord{
 		&messageRecord{time: 1, after: totals(1, Overhead), payload: []byte{}},
@@ -34,6 +36,7 @@ func handRecords() []handRecord {
 		&messageRecord{time: 1, after: totals(5, 1000), expiry: Expiry{TTL: 2}, tail: partsRef{3, 1}, payload: payload},
 		&partRecord{payload},
 		&progress{}, &full,
+		new(gap), &gap{piece, {}, piece},
 		&spanRecord{}, &spanRecord{Range{Through: 9, Before: totals(1, 100), After: totals(5, 500)}, model.CauseRejected},
 		&dedupEntryRecord{}, &dedupEntryRecord{time: 1763900000000, id: model.Digest{3, 15: 4}},
 	}

@@ -200,14 +200,7 @@ func (r *restorer) annotations(c *cursor, seq uint64, value []byte) error {
 	return err
 }
 
-func (r *restorer) gap(c *cursor, _ uint64, value []byte) (err error) {
-	var record pb.ShardGapRecord
-	if err := unmarshalRecord(value, &record); err != nil {
-		return err
-	}
-	c.gap, err = gapFromRecord(&record)
-	return err
-}
+func (r *restorer) gap(c *cursor, _ uint64, value []byte) error { return c.gap.decode(value) }
 
 func (r *restorer) status(c *cursor, _ uint64, value []byte) error {
 	var record pb.ShardStatus

@@ -24,7 +24,6 @@ type applyContext struct {
 	pieces, spare     []Range
 	headerRecord      pb.ShardHeaderRecord
 	streamRecord      pb.ShardStreamRecord
-	gapRecord         pb.ShardGapRecord
 	deliveriesRecord  pb.ShardDeliveriesRecord
 }
 

@@ -355,8 +355,8 @@ func (t *applyContext) writeGap(c *cursor) {
 		t.delete(keyGap, c.sub)
 		return
 	}
-	c.gap.fillRecord(&t.gapRecord)
-	t.setProto(&t.gapRecord, keyGap, c.sub)
+	t.value = c.gap.append(t.value[:0])
+	t.set(t.value, keyGap, c.sub)
 }
 
 // writeSpans writes what has changed.

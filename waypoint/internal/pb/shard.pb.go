@@ -1805,126 +1805,6 @@ func (x *ShardCursorRecord) GetMinVersion() uint32 {
 	return 0
 }
 
-// ShardGapRecord lists the dropped messages that a subscriber has not acknowledged, oldest piece first. A subscription
-// at its limit rewrites the record with every batch, so it uses packed columns.
-type ShardGapRecord struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// One value per piece; see shard's gapPiece.
-	First    []uint64 `protobuf:"varint,1,rep,packed,name=first,proto3" json:"first,omitempty"`
-	Version  []uint64 `protobuf:"varint,2,rep,packed,name=version,proto3" json:"version,omitempty"`
-	Topic    []uint64 `protobuf:"varint,3,rep,packed,name=topic,proto3" json:"topic,omitempty"`
-	From     []uint64 `protobuf:"varint,4,rep,packed,name=from,proto3" json:"from,omitempty"`
-	Through  []uint64 `protobuf:"varint,5,rep,packed,name=through,proto3" json:"through,omitempty"`
-	After    []uint64 `protobuf:"varint,6,rep,packed,name=after,proto3" json:"after,omitempty"`
-	Messages []uint64 `protobuf:"varint,7,rep,packed,name=messages,proto3" json:"messages,omitempty"`
-	Bytes    []uint64 `protobuf:"varint,8,rep,packed,name=bytes,proto3" json:"bytes,omitempty"`
-	// Triples of a piece's index, a cause, and the number of the piece's messages that were dropped for that cause.
-	Causes        []uint64 `protobuf:"varint,9,rep,packed,name=causes,proto3" json:"causes,omitempty"`
-	MinVersion    uint32   `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ShardGapRecord) Reset() {
-	*x = ShardGapRecord{}
-	mi := &file_shard_proto_msgTypes[23]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ShardGapRecord) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ShardGapRecord) ProtoMessage() {}
-
-func (x *ShardGapRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[23]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ShardGapRecord.ProtoReflect.Descriptor instead.
-func (*ShardGapRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{23}
-}
-
-func (x *ShardGapRecord) GetFirst() []uint64 {
-	if x != nil {
-		return x.First
-	}
-	return nil
-}
-
-func (x *ShardGapRecord) GetVersion() []uint64 {
-	if x != nil {
-		return x.Version
-	}
-	return nil
-}
-
-func (x *ShardGapRecord) GetTopic() []uint64 {
-	if x != nil {
-		return x.Topic
-	}
-	return nil
-}
-
-func (x *ShardGapRecord) GetFrom() []uint64 {
-	if x != nil {
-		return x.From
-	}
-	return nil
-}
-
-func (x *ShardGapRecord) GetThrough() []uint64 {
-	if x != nil {
-		return x.Through
-	}
-	return nil
-}
-
-func (x *ShardGapRecord) GetAfter() []uint64 {
-	if x != nil {
-		return x.After
-	}
-	return nil
-}
-
-func (x *ShardGapRecord) GetMessages() []uint64 {
-	if x != nil {
-		return x.Messages
-	}
-	return nil
-}
-
-func (x *ShardGapRecord) GetBytes() []uint64 {
-	if x != nil {
-		return x.Bytes
-	}
-	return nil
-}
-
-func (x *ShardGapRecord) GetCauses() []uint64 {
-	if x != nil {
-		return x.Causes
-	}
-	return nil
-}
-
-func (x *ShardGapRecord) GetMinVersion() uint32 {
-	if x != nil {
-		return x.MinVersion
-	}
-	return 0
-}
-
 // ShardLossRecord exists for a cursor that has lost messages to a limit.
 type ShardLossRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1941,7 +1821,7 @@ type ShardLossRecord struct {
 
 func (x *ShardLossRecord) Reset() {
 	*x = ShardLossRecord{}
-	mi := &file_shard_proto_msgTypes[24]
+	mi := &file_shard_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1953,7 +1833,7 @@ func (x *ShardLossRecord) String() string {
 func (*ShardLossRecord) ProtoMessage() {}
 
 func (x *ShardLossRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[24]
+	mi := &file_shard_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1966,7 +1846,7 @@ func (x *ShardLossRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLossRecord.ProtoReflect.Descriptor instead.
 func (*ShardLossRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{24}
+	return file_shard_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ShardLossRecord) GetSince() int64 {
@@ -2016,7 +1896,7 @@ type ShardDeliveriesRecord struct {
 
 func (x *ShardDeliveriesRecord) Reset() {
 	*x = ShardDeliveriesRecord{}
-	mi := &file_shard_proto_msgTypes[25]
+	mi := &file_shard_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2028,7 +1908,7 @@ func (x *ShardDeliveriesRecord) String() string {
 func (*ShardDeliveriesRecord) ProtoMessage() {}
 
 func (x *ShardDeliveriesRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[25]
+	mi := &file_shard_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2041,7 +1921,7 @@ func (x *ShardDeliveriesRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardDeliveriesRecord.ProtoReflect.Descriptor instead.
 func (*ShardDeliveriesRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{25}
+	return file_shard_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ShardDeliveriesRecord) GetCount() uint32 {
@@ -2078,7 +1958,7 @@ type ShardAnnotationsRecord struct {
 
 func (x *ShardAnnotationsRecord) Reset() {
 	*x = ShardAnnotationsRecord{}
-	mi := &file_shard_proto_msgTypes[26]
+	mi := &file_shard_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2090,7 +1970,7 @@ func (x *ShardAnnotationsRecord) String() string {
 func (*ShardAnnotationsRecord) ProtoMessage() {}
 
 func (x *ShardAnnotationsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[26]
+	mi := &file_shard_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2103,7 +1983,7 @@ func (x *ShardAnnotationsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardAnnotationsRecord.ProtoReflect.Descriptor instead.
 func (*ShardAnnotationsRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{26}
+	return file_shard_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ShardAnnotationsRecord) GetVersion() uint32 {
@@ -2142,7 +2022,7 @@ type ShardStreamRecord struct {
 
 func (x *ShardStreamRecord) Reset() {
 	*x = ShardStreamRecord{}
-	mi := &file_shard_proto_msgTypes[27]
+	mi := &file_shard_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2154,7 +2034,7 @@ func (x *ShardStreamRecord) String() string {
 func (*ShardStreamRecord) ProtoMessage() {}
 
 func (x *ShardStreamRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[27]
+	mi := &file_shard_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2167,7 +2047,7 @@ func (x *ShardStreamRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardStreamRecord.ProtoReflect.Descriptor instead.
 func (*ShardStreamRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{27}
+	return file_shard_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ShardStreamRecord) GetRouter() string {
@@ -2217,7 +2097,7 @@ type ShardPartsRecord struct {
 
 func (x *ShardPartsRecord) Reset() {
 	*x = ShardPartsRecord{}
-	mi := &file_shard_proto_msgTypes[28]
+	mi := &file_shard_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2229,7 +2109,7 @@ func (x *ShardPartsRecord) String() string {
 func (*ShardPartsRecord) ProtoMessage() {}
 
 func (x *ShardPartsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[28]
+	mi := &file_shard_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2242,7 +2122,7 @@ func (x *ShardPartsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPartsRecord.ProtoReflect.Descriptor instead.
 func (*ShardPartsRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{28}
+	return file_shard_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ShardPartsRecord) GetId() uint64 {
@@ -2281,7 +2161,7 @@ type ShardDedupPageRecord struct {
 
 func (x *ShardDedupPageRecord) Reset() {
 	*x = ShardDedupPageRecord{}
-	mi := &file_shard_proto_msgTypes[29]
+	mi := &file_shard_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2293,7 +2173,7 @@ func (x *ShardDedupPageRecord) String() string {
 func (*ShardDedupPageRecord) ProtoMessage() {}
 
 func (x *ShardDedupPageRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[29]
+	mi := &file_shard_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2306,7 +2186,7 @@ func (x *ShardDedupPageRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardDedupPageRecord.ProtoReflect.Descriptor instead.
 func (*ShardDedupPageRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{29}
+	return file_shard_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ShardDedupPageRecord) GetTopic() uint64 {
@@ -2356,7 +2236,7 @@ type ShardCursorRecord_Holder struct {
 
 func (x *ShardCursorRecord_Holder) Reset() {
 	*x = ShardCursorRecord_Holder{}
-	mi := &file_shard_proto_msgTypes[30]
+	mi := &file_shard_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2368,7 +2248,7 @@ func (x *ShardCursorRecord_Holder) String() string {
 func (*ShardCursorRecord_Holder) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Holder) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[30]
+	mi := &file_shard_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2416,7 +2296,7 @@ type ShardCursorRecord_Interruption struct {
 
 func (x *ShardCursorRecord_Interruption) Reset() {
 	*x = ShardCursorRecord_Interruption{}
-	mi := &file_shard_proto_msgTypes[31]
+	mi := &file_shard_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2428,7 +2308,7 @@ func (x *ShardCursorRecord_Interruption) String() string {
 func (*ShardCursorRecord_Interruption) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Interruption) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[31]
+	mi := &file_shard_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2623,19 +2503,7 @@ const file_shard_proto_rawDesc = "" +
 	"\x03gen\x18\x03 \x01(\x04R\x03gen\x1a>\n" +
 	"\fInterruption\x12\x18\n" +
 	"\athrough\x18\x01 \x01(\x04R\athrough\x12\x14\n" +
-	"\x05times\x18\x02 \x01(\rR\x05times\"\x85\x02\n" +
-	"\x0eShardGapRecord\x12\x14\n" +
-	"\x05first\x18\x01 \x03(\x04R\x05first\x12\x18\n" +
-	"\aversion\x18\x02 \x03(\x04R\aversion\x12\x14\n" +
-	"\x05topic\x18\x03 \x03(\x04R\x05topic\x12\x12\n" +
-	"\x04from\x18\x04 \x03(\x04R\x04from\x12\x18\n" +
-	"\athrough\x18\x05 \x03(\x04R\athrough\x12\x14\n" +
-	"\x05after\x18\x06 \x03(\x04R\x05after\x12\x1a\n" +
-	"\bmessages\x18\a \x03(\x04R\bmessages\x12\x14\n" +
-	"\x05bytes\x18\b \x03(\x04R\x05bytes\x12\x16\n" +
-	"\x06causes\x18\t \x03(\x04R\x06causes\x12\x1f\n" +
-	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xd5\x01\n" +
+	"\x05times\x18\x02 \x01(\rR\x05times\"\xd5\x01\n" +
 	"\x0fShardLossRecord\x12\x14\n" +
 	"\x05since\x18\x01 \x01(\x03R\x05since\x12#\n" +
 	"\rsuspend_cause\x18\x02 \x01(\rR\fsuspendCause\x12C\n" +
@@ -2686,7 +2554,7 @@ func file_shard_proto_rawDescGZIP() []byte {
 	return file_shard_proto_rawDescData
 }
 
-var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
+var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_shard_proto_goTypes = []any{
 	(*ShardCommand)(nil),                   // 0: posthouse.ShardCommand
 	(*ShardPosition)(nil),                  // 1: posthouse.ShardPosition
@@ -2711,15 +2579,14 @@ var file_shard_proto_goTypes = []any{
 	(*ShardHeaderRecord)(nil),              // 20: posthouse.ShardHeaderRecord
 	(*ShardTopicRecord)(nil),               // 21: posthouse.ShardTopicRecord
 	(*ShardCursorRecord)(nil),              // 22: posthouse.ShardCursorRecord
-	(*ShardGapRecord)(nil),                 // 23: posthouse.ShardGapRecord
-	(*ShardLossRecord)(nil),                // 24: posthouse.ShardLossRecord
-	(*ShardDeliveriesRecord)(nil),          // 25: posthouse.ShardDeliveriesRecord
-	(*ShardAnnotationsRecord)(nil),         // 26: posthouse.ShardAnnotationsRecord
-	(*ShardStreamRecord)(nil),              // 27: posthouse.ShardStreamRecord
-	(*ShardPartsRecord)(nil),               // 28: posthouse.ShardPartsRecord
-	(*ShardDedupPageRecord)(nil),           // 29: posthouse.ShardDedupPageRecord
-	(*ShardCursorRecord_Holder)(nil),       // 30: posthouse.ShardCursorRecord.Holder
-	(*ShardCursorRecord_Interruption)(nil), // 31: posthouse.ShardCursorRecord.Interruption
+	(*ShardLossRecord)(nil),                // 23: posthouse.ShardLossRecord
+	(*ShardDeliveriesRecord)(nil),          // 24: posthouse.ShardDeliveriesRecord
+	(*ShardAnnotationsRecord)(nil),         // 25: posthouse.ShardAnnotationsRecord
+	(*ShardStreamRecord)(nil),              // 26: posthouse.ShardStreamRecord
+	(*ShardPartsRecord)(nil),               // 27: posthouse.ShardPartsRecord
+	(*ShardDedupPageRecord)(nil),           // 28: posthouse.ShardDedupPageRecord
+	(*ShardCursorRecord_Holder)(nil),       // 29: posthouse.ShardCursorRecord.Holder
+	(*ShardCursorRecord_Interruption)(nil), // 30: posthouse.ShardCursorRecord.Interruption
 }
 var file_shard_proto_depIdxs = []int32{
 	18, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.ShardRefusal
@@ -2743,8 +2610,8 @@ var file_shard_proto_depIdxs = []int32{
 	19, // 18: posthouse.ShardSetStatus.status:type_name -> posthouse.ShardStatus
 	1,  // 19: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
 	1,  // 20: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
-	30, // 21: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
-	31, // 22: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
+	29, // 21: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
+	30, // 22: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
 	1,  // 23: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
 	24, // [24:24] is the sub-list for method output_type
 	24, // [24:24] is the sub-list for method input_type
@@ -2764,7 +2631,7 @@ func file_shard_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shard_proto_rawDesc), len(file_shard_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   32,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
