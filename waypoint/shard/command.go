@@ -1,6 +1,8 @@
 package shard
 
 import (
+	"cmp"
+
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -168,7 +170,7 @@ type Publish struct {
 	Number   uint64
 	Decision Decision
 	Address  string
-	Refusal  *model.Refusal // for DecisionRefuse
+	Refusal  *pb.Refusal // for DecisionRefuse
 	Expiry   Expiry
 
 	// Payload is the message, or the start of a large one. It is not encoded for DecisionRefuse.
@@ -193,12 +195,7 @@ type Publish struct {
 func (p *Publish) Size() Totals { return Size(len(p.Payload) + int(p.TailSize)) }
 
 // refusal returns p.Refusal, or an empty refusal if that is nil.
-func (p *Publish) refusal() model.Refusal {
-	if p.Refusal == nil {
-		return model.Refusal{}
-	}
-	return *p.Refusal
-}
+func (p *Publish) refusal() *pb.Refusal { return cmp.Or(p.Refusal, &pb.Refusal{}) }
 
 // SelectorTopic names a topic whose selector matches a publish.
 type SelectorTopic struct {

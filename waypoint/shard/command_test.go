@@ -27,7 +27,7 @@ func fullCommand() Command {
 		{From: 9, Through: 1, Before: totals(4, 900), After: totals(1, 100)}, // makes no sense, and passes
 		{From: math.MaxUint64, Through: 0, Before: totals(math.MaxUint64, 0), After: totals(0, math.MaxUint64)},
 	}
-	refusal := model.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: 1, Limit: 2, Used: 3, RetryAfterMs: 4}
+	refusal := &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: 1, Limit: 2, Used: 3, RetryAfterMs: 4}
 	c := Command{
 		OpenStream:         []*OpenStream{{Router: "router", Incarnation: 7}, {Router: "", Incarnation: math.MaxUint64}},
 		DeleteStream:       []uint64{1, math.MaxUint64},
@@ -71,7 +71,7 @@ func fullCommand() Command {
 	c.Publish[19].Key = &DedupKey{}
 	c.Publish[6].Decision, c.Publish[6].SelectorTopics, c.Publish[6].SharedTailSize = DecisionStoreSelected, []SelectorTopic{{Topic: 1, Page: DedupWindow{Millis: 2, Messages: 3}}, {Topic: math.MaxUint64}}, 1
 	c.Publish[19].SelectorTopics = []SelectorTopic{{}}
-	c.Publish = append(c.Publish, Publish{Stream: 1, Number: math.MaxUint64, Decision: DecisionRefuse, Refusal: &refusal, Address: "x"},
+	c.Publish = append(c.Publish, Publish{Stream: 1, Number: math.MaxUint64, Decision: DecisionRefuse, Refusal: refusal, Address: "x"},
 		Publish{Decision: DecisionNoSubscribers, Payload: []byte{}}, Publish{Decision: DecisionVoid, Payload: []byte{}})
 	return c
 }
@@ -89,7 +89,11 @@ func equalCommands(a, b *Command) bool {
 			case proto.Message:
 				x, y = proto.Equal(op, y.(proto.Message)), true
 			case Publish:
-				op.PayloadOffset = y.(Publish).PayloadOffset
+				other := y.(Publish)
+				op.PayloadOffset = other.PayloadOffset
+				if proto.Equal(op.Refusal, other.Refusal) {
+					op.Refusal = other.Refusal
+				}
 				x = op
 			case Part:
 				op.PayloadOffset = y.(Part).PayloadOffset
@@ -204,7 +208,7 @@ func TestDecodeRejectsMalformedCommands(t *testing.T) {
 		"huge range count":   rawCommand(&pb.ShardCommand{MinVersion: 1, AckCount: 1}, 1, 0xff, 0xff, 0xff, 0xff, 0x7f, 1),
 		"undefined address":  rawCommand(&pb.ShardCommand{MinVersion: 1, PublishCount: 1}, 1, 1, 0, 0, 0, 0),
 		"invalid limits":     rawCommand(&pb.ShardCommand{MinVersion: 1, SetLimits: []*pb.ShardSetLimits{{Limits: []byte{0xff}}}}),
-		"extra refusal":      rawCommand(&pb.ShardCommand{MinVersion: 1, Refusals: []*pb.ShardRefusal{{}}}),
+		"extra refusal":      rawCommand(&pb.ShardCommand{MinVersion: 1, Refusals: []*pb.Refusal{{}}}),
 		"missing refusal":    rawPublish(DecisionRefuse, 0),
 		"zero expiry":        rawPublish(DecisionStore, publishExpiry, 0, 0, 0),
 		"zero upload":        rawPublish(DecisionStore, publishUpload, 0, 0, 0),

@@ -21,12 +21,12 @@ func (c *Command) Decode(data []byte) error {
 // decoder decodes commands. A decoded command points into the decoder's buffers, and is valid until the next call.
 type decoder struct {
 	fieldReader
-	size   int // of the encoded command
-	header pb.ShardCommand
+	size     int // of the encoded command
+	header   pb.ShardCommand
+	refusals []*pb.Refusal // those of the header that no publish has taken yet
 
 	addresses      []string
 	ranges         []Range
-	refusals       []model.Refusal
 	keys           []DedupKey
 	selectorTopics []SelectorTopic
 }
@@ -35,7 +35,7 @@ type decoder struct {
 func (d *decoder) decode(c *Command, data []byte, intern func([]byte) string) error {
 	c.Reset()
 	d.fieldReader, d.size = fieldReader{buf: data}, len(data)
-	d.addresses, d.ranges, d.refusals = d.addresses[:0], d.ranges[:0], d.refusals[:0]
+	d.addresses, d.ranges = d.addresses[:0], d.ranges[:0]
 	d.keys, d.selectorTopics = d.keys[:0], d.selectorTopics[:0]
 	d.readHeader(c)
 	d.readSections(c, intern)
@@ -90,6 +90,7 @@ func (d *decoder) limits(b []byte) model.Limits {
 
 func (d *decoder) readSections(c *Command, intern func([]byte) string) {
 	h := &d.header
+	d.refusals = h.Refusals
 	c.Ack = readSection(d, c.Ack, h.AckCount, d.ack)
 	c.FailDelivery = readSection(d, c.FailDelivery, h.FailDeliveryCount, func(x *FailDelivery) {
 		*x = FailDelivery{Sub: d.uvarint(), Seq: d.uvarint(), Count: d.uint32(), Failures: d.uint32()}
@@ -103,7 +104,7 @@ func (d *decoder) readSections(c *Command, intern func([]byte) string) {
 		x.Stream, x.Upload, x.Offset = d.uvarint(), d.uvarint(), d.uvarint()
 		x.Payload, x.PayloadOffset = d.payload()
 	})
-	if len(d.refusals) != len(h.Refusals) {
+	if len(d.refusals) > 0 {
 		d.fail(errors.New("more refusals than refused publishes"))
 	}
 }
@@ -169,9 +170,8 @@ func (d *decoder) publish(p *Publish, intern func([]byte) string) {
 	switch {
 	case p.Decision != DecisionRefuse:
 		p.Payload, p.PayloadOffset = d.payload()
-	case len(d.refusals) < len(d.header.Refusals):
-		d.refusals = append(d.refusals, refusalFromProto(d.header.Refusals[len(d.refusals)]))
-		p.Refusal = &d.refusals[len(d.refusals)-1]
+	case len(d.refusals) > 0:
+		p.Refusal, d.refusals = d.refusals[0], d.refusals[1:]
 	default:
 		d.fail(errors.New("refused publish has no refusal"))
 	}

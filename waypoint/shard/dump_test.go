@@ -87,7 +87,7 @@ func newProtoRecord(kind keyKind) pb.Versioned {
 	case keyStream:
 		return &pb.ShardStreamRecord{}
 	case keyRefusal:
-		return &pb.ShardRefusal{}
+		return &pb.ShardRefusalRecord{}
 	case keyUpload, keyTail:
 		return &pb.ShardPartsRecord{}
 	case keyDedupPage:

@@ -79,7 +79,7 @@ func (c *Command) header() *pb.ShardCommand {
 	}
 	for i := range c.Publish {
 		if p := &c.Publish[i]; p.Decision == DecisionRefuse {
-			h.Refusals = append(h.Refusals, refusalToProto(p.refusal()))
+			h.Refusals = append(h.Refusals, p.refusal())
 		}
 	}
 	return h

@@ -5,6 +5,8 @@ import (
 	"strings"
 	"testing"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -68,10 +70,10 @@ func TestRefusalsStayUntilAcknowledged(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
 	r.start(1, "a", model.Limits{})
-	limit := model.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s1", Reason: 1, Limit: 10, Used: 9, RetryAfterMs: 100}
+	limit := &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s1", Reason: 1, Limit: 10, Used: 9, RetryAfterMs: 100}
 	result := r.fits(Command{Publish: []Publish{
 		{Stream: stream, Number: 1, Address: "a", Payload: []byte("kept")},
-		{Stream: stream, Number: 2, Address: "a", Decision: DecisionRefuse, Refusal: &limit},
+		{Stream: stream, Number: 2, Address: "a", Decision: DecisionRefuse, Refusal: limit},
 		{Stream: stream, Number: 3, Decision: DecisionVoid},
 		{Stream: stream, Number: 4, Address: "a", Decision: DecisionNoSubscribers},
 		{Stream: stream, Number: 5, Address: "nobody"},
@@ -82,7 +84,7 @@ func TestRefusalsStayUntilAcknowledged(t *testing.T) {
 			t.Errorf("publish %d: status %d, want %d", i+1, got, want)
 		}
 	}
-	want := []Refused{{2, limit}, {3, model.Refusal{Reason: model.ReasonCanceled}}, {6, model.Refusal{}}}
+	want := []Refused{{2, limit}, {3, &pb.Refusal{Reason: uint32(model.ReasonCanceled)}}, {6, &pb.Refusal{}}}
 	check := func() {
 		t.Helper()
 		got := r.Refusals(stream)
@@ -90,7 +92,7 @@ func TestRefusalsStayUntilAcknowledged(t *testing.T) {
 			t.Fatalf("refusals %+v, want %+v", got, want)
 		}
 		for i := range want {
-			if got[i] != want[i] {
+			if got[i].Number != want[i].Number || !proto.Equal(got[i].Refusal, want[i].Refusal) {
 				t.Errorf("refusal %d is %+v, want %+v", i, got[i], want[i])
 			}
 		}

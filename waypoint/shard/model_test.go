@@ -4,6 +4,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -73,7 +74,7 @@ type modelLane struct {
 	owner   streamOwner
 	last    uint64
 	active  int64
-	refused map[uint64]model.Refusal
+	refused map[uint64]*pb.Refusal
 	uploads map[uint64]*modelUpload
 }
 
@@ -153,7 +154,7 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 	for _, x := range c.AckRefusals {
 		if l := m.lanes[x.Stream]; l != nil {
 			l.active = now
-			maps.DeleteFunc(l.refused, func(n uint64, _ model.Refusal) bool { return n <= x.Through })
+			maps.DeleteFunc(l.refused, func(n uint64, _ *pb.Refusal) bool { return n <= x.Through })
 		}
 	}
 	for _, x := range c.Ack {
@@ -244,7 +245,7 @@ func (m *reference) lane(owner streamOwner) *modelLane {
 		}
 	}
 	m.laneID++
-	l := &modelLane{id: m.laneID, owner: owner, refused: make(map[uint64]model.Refusal), uploads: make(map[uint64]*modelUpload)}
+	l := &modelLane{id: m.laneID, owner: owner, refused: make(map[uint64]*pb.Refusal), uploads: make(map[uint64]*modelUpload)}
 	m.lanes[l.id] = l
 	return l
 }
@@ -378,12 +379,12 @@ func (m *reference) publish(p Publish, now int64) {
 	}
 	switch p.Decision {
 	case DecisionRefuse:
-		l.refused[p.Number] = *p.Refusal
+		l.refused[p.Number] = p.Refusal
 	case DecisionVoid:
-		l.refused[p.Number] = model.Refusal{Reason: model.ReasonCanceled}
+		l.refused[p.Number] = &pb.Refusal{Reason: uint32(model.ReasonCanceled)}
 	case DecisionDuplicate:
 		if !slices.ContainsFunc(slices.Collect(maps.Values(m.topics)), func(t *modelTopic) bool { return t.view.Address == p.Address && m.knows(t, p.Key) }) {
-			l.refused[p.Number] = model.Refusal{Reason: model.ReasonCanceled}
+			l.refused[p.Number] = &pb.Refusal{Reason: uint32(model.ReasonCanceled)}
 		}
 	case DecisionStore, DecisionStoreSelected:
 		keepers := m.keepers(p)

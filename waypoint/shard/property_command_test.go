@@ -5,6 +5,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -286,7 +287,7 @@ func (h *history) publish(c *Command) {
 		}
 		switch h.rng.IntN(10) {
 		case 0:
-			p.Decision, p.Refusal = DecisionRefuse, &model.Refusal{Condition: "c", Reason: 1, Used: h.rng.Uint64N(100)}
+			p.Decision, p.Refusal = DecisionRefuse, &pb.Refusal{Condition: "c", Reason: 1, Used: h.rng.Uint64N(100)}
 		case 1:
 			p.Decision = DecisionNoSubscribers
 		case 2:

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"testing"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -165,7 +167,7 @@ func (h *history) compare() {
 			h.t.Fatalf("lane %+v %v, want %+v", got, ok, want)
 		}
 		for _, x := range r.Refusals(l.id) {
-			if l.refused[x.Number] != x.Refusal {
+			if !proto.Equal(l.refused[x.Number], x.Refusal) {
 				h.t.Fatalf("lane %d: refusal %+v, want %+v", l.id, x, l.refused[x.Number])
 			}
 		}

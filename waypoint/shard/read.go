@@ -5,6 +5,8 @@ import (
 	"maps"
 	"slices"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -347,5 +349,9 @@ func (m *Machine) Refusals(stream uint64) []Refused {
 	if l == nil {
 		return nil
 	}
-	return slices.Clone(l.refused)
+	list := slices.Clone(l.refused)
+	for i := range list {
+		list[i].Refusal = proto.CloneOf(list[i].Refusal)
+	}
+	return list
 }

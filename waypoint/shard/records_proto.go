@@ -13,8 +13,8 @@ import (
 func appendProto(b []byte, m proto.Message) []byte {
 	b, err := proto.MarshalOptions{}.MarshalAppend(b, m)
 	if err != nil {
-		// Only invalid UTF-8 in a string field fails. Those fields hold router names, which arrive in protobuf
-		// strings, and constants.
+		// Only invalid UTF-8 in a string field fails. Those fields hold constants, and names of routers and
+		// subscriptions that have already passed through a protobuf string.
 		panic(fmt.Sprintf("shard: encode %T: %v", m, err))
 	}
 	return b
@@ -39,16 +39,6 @@ func (s SubscriptionStatus) proto() *pb.ShardStatus {
 func statusFromProto(s *pb.ShardStatus) SubscriptionStatus {
 	return SubscriptionStatus{Paused: s.GetPaused(), PausedAt: s.GetPausedAt(), Removed: s.GetRemoved(),
 		Version: s.GetVersion(), AtLimit: s.GetAtLimit(), AtMaxAge: s.GetAtMaxAge()}
-}
-
-func refusalToProto(r model.Refusal) *pb.ShardRefusal {
-	return &pb.ShardRefusal{Condition: r.Condition, Subscription: []byte(r.Subscription), Reason: uint32(r.Reason),
-		Limit: r.Limit, Used: r.Used, RetryAfterMs: r.RetryAfterMs}
-}
-
-func refusalFromProto(r *pb.ShardRefusal) model.Refusal {
-	return model.Refusal{Condition: r.Condition, Subscription: string(r.Subscription), Reason: model.Reason(r.Reason),
-		Limit: r.Limit, Used: r.Used, RetryAfterMs: r.RetryAfterMs}
 }
 
 func (p partsRef) record() *pb.ShardPartsRecord {

@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 
@@ -231,9 +232,9 @@ func (r *restorer) stream(id, _ uint64, value []byte) error {
 }
 
 func (r *restorer) refusal(s *publishStream, number uint64, value []byte) error {
-	var record pb.ShardRefusal
+	var record pb.ShardRefusalRecord
 	err := unmarshalRecord(value, &record)
-	s.refused = append(s.refused, Refused{Number: number, Refusal: refusalFromProto(&record)})
+	s.refused = append(s.refused, Refused{Number: number, Refusal: cmp.Or(record.Refusal, &pb.Refusal{})})
 	return err
 }
 

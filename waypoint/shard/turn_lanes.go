@@ -81,16 +81,14 @@ func (t *applyContext) publish(p *Publish) PublishResult {
 	case p.Decision == DecisionDuplicate && t.m.isDuplicate(p.Address, p.Key):
 		return PublishResult{Status: StatusDuplicate}
 	case p.Decision == DecisionVoid, p.Decision == DecisionDuplicate, keeps && !whole:
-		return t.refuse(l, p.Number, model.Refusal{Reason: model.ReasonCanceled})
+		return t.refuse(l, p.Number, &pb.Refusal{Reason: uint32(model.ReasonCanceled)})
 	}
 	return PublishResult{Status: StatusNoSubscribers}
 }
 
-func (t *applyContext) refuse(l *publishStream, n uint64, r model.Refusal) PublishResult {
+func (t *applyContext) refuse(l *publishStream, n uint64, r *pb.Refusal) PublishResult {
 	l.refused = append(l.refused, Refused{Number: n, Refusal: r})
-	record := refusalToProto(r)
-	record.MinVersion = pb.BaseVersion
-	t.setProto(record, keyRefusal, l.id, n)
+	t.setProto(&pb.ShardRefusalRecord{MinVersion: pb.BaseVersion, Refusal: r}, keyRefusal, l.id, n)
 	return PublishResult{Status: StatusRefused}
 }
 

@@ -3,6 +3,7 @@ package shard
 import (
 	"math"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -104,7 +105,7 @@ type PublishStream struct {
 // Refused is a refused number of a lane.
 type Refused struct {
 	Number  uint64
-	Refusal model.Refusal
+	Refusal *pb.Refusal
 }
 
 // Message is a message as it is kept.

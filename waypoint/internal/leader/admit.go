@@ -34,7 +34,7 @@ func (j *rejector) take(size shard.Totals) {
 }
 
 // refusal is why a message of that size is not taken, nil if it is.
-func (j *rejector) refusal(size shard.Totals, retry uint32) *model.Refusal {
+func (j *rejector) refusal(size shard.Totals, retry uint32) *pb.Refusal {
 	l, with := j.cur.Limits, j.backlog.Add(size)
 	f := &pb.Refusal{Condition: condLimit, Subscription: j.cur.Name, Reason: uint32(model.ReasonLimit), RetryAfterMs: retry}
 	switch {
@@ -45,15 +45,15 @@ func (j *rejector) refusal(size shard.Totals, retry uint32) *model.Refusal {
 	default:
 		return nil
 	}
-	return toShardRefusal(f)
+	return f
 }
 
 // refusedBy says why topics don't take a message of that size, for all or for one alone; nil if they do.
-func (r *reign) refusedBy(into []*topicTurn, only uint64, size shard.Totals) *model.Refusal {
+func (r *reign) refusedBy(into []*topicTurn, only uint64, size shard.Totals) *pb.Refusal {
 	for _, at := range into {
 		if p := r.topics[at.id]; p != nil && len(p.refusing) > 0 {
 			f := p.refusal()
-			return toShardRefusal(f)
+			return f
 		}
 		for _, j := range at.rejectors {
 			if only != 0 && only != j.cur.Sub {

@@ -1,26 +1,9 @@
 package leader
 
 import (
-	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
-
-// What travels between waypoints and what is kept are formats of their own; here one becomes the other.
-
-func toPeerRefusal(f model.Refusal) *pb.Refusal {
-	return &pb.Refusal{
-		Condition: f.Condition, Subscription: f.Subscription, Reason: uint32(f.Reason),
-		Limit: f.Limit, Used: f.Used, RetryAfterMs: f.RetryAfterMs,
-	}
-}
-
-func toShardRefusal(f *pb.Refusal) *model.Refusal {
-	return &model.Refusal{
-		Condition: f.Condition, Subscription: f.Subscription, Reason: model.Reason(f.Reason),
-		Limit: f.Limit, Used: f.Used, RetryAfterMs: f.RetryAfterMs,
-	}
-}
 
 // DefaultInFlight is max-in-flight where nobody said otherwise and max-messages leaves room for it.
 const DefaultInFlight = 1000

@@ -71,7 +71,7 @@ func (r *reign) welcome(s *session, lane shard.PublishStream) {
 	}
 	w := &pb.Welcome{Term: r.term, Stream: lane.ID, LastSeq: lane.Last, Pressure: r.pressure.Proto()}
 	for _, f := range r.m.Refusals(lane.ID) {
-		w.Refused = append(w.Refused, &pb.RefusedPublish{StreamSeq: f.Number, Refusal: toPeerRefusal(f.Refusal)})
+		w.Refused = append(w.Refused, &pb.RefusedPublish{StreamSeq: f.Number, Refusal: f.Refusal})
 	}
 	boundRefused(w.Refused)
 	s.lane = lane.ID
@@ -126,7 +126,7 @@ func (r *reign) answerRepeated(s *session, from uint64) {
 	a := &rpc.PublishAck{Through: lane.Last}
 	for _, f := range r.m.Refusals(s.lane) {
 		if f.Number >= from {
-			refusal := toPeerRefusal(f.Refusal)
+			refusal := f.Refusal
 			a.Exceptions = append(a.Exceptions, rpc.PublishException{StreamSeq: f.Number, Refusal: refusal})
 		}
 	}

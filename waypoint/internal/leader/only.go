@@ -19,7 +19,7 @@ type keptFor struct {
 
 // isFor is the subscription that a publish is for, 0 if it is for all; and why it is not kept for that one, if it is not. Who shares a subscription on a kept address gets also what was
 // for the one before it.
-func (r *reign) isFor(t *turn, x *take, size shard.Totals) (sub uint64, refusal *model.Refusal) {
+func (r *reign) isFor(t *turn, x *take, size shard.Totals) (sub uint64, refusal *pb.Refusal) {
 	if x.item.TargetSub == 0 {
 		return 0, nil
 	}
@@ -29,7 +29,7 @@ func (r *reign) isFor(t *turn, x *take, size shard.Totals) (sub uint64, refusal 
 		cur, ok = r.m.Cursor(sub)
 	}
 	if !ok || cur.Status.Removed {
-		return 0, &model.Refusal{Condition: condGone, Reason: model.ReasonRemoved}
+		return 0, &pb.Refusal{Condition: condGone, Reason: uint32(model.ReasonRemoved)}
 	}
 	if holdsOldest(cur.Limits) {
 		refusal = r.noRoom(t, x.topic.find(cur.Topic), cur, size)
@@ -38,11 +38,11 @@ func (r *reign) isFor(t *turn, x *take, size shard.Totals) (sub uint64, refusal 
 }
 
 // noRoom is why a subscription that holds its oldest does not get a message that is for it alone: it would be given up as it comes, and be nowhere then.
-func (r *reign) noRoom(t *turn, at *topicTurn, cur shard.Cursor, size shard.Totals) *model.Refusal {
+func (r *reign) noRoom(t *turn, at *topicTurn, cur shard.Cursor, size shard.Totals) *pb.Refusal {
 	j := r.newRejector(cur, t.plans[cur.Sub])
 	if cur.SuspendCause != 0 && !slices.Contains(t.cmd.ResumeCursor, cur.Sub) {
-		return toShardRefusal(&pb.Refusal{Condition: condLimit, Subscription: cur.Name, Reason: uint32(model.ReasonLimit), Limit: cur.Limits.MaxMessages, Used: j.backlog.Messages,
-			RetryAfterMs: r.retryAfter()})
+		return &pb.Refusal{Condition: condLimit, Subscription: cur.Name, Reason: uint32(model.ReasonLimit), Limit: cur.Limits.MaxMessages, Used: j.backlog.Messages,
+			RetryAfterMs: r.retryAfter()}
 	}
 	j.backlog = j.backlog.Add(at.added).Sub(at.elsewhere(cur.Sub, everything))
 	return j.refusal(size, r.retryAfter())

@@ -150,23 +150,23 @@ func (r *reign) judge(t *turn, x *take, f *shard.Projection, pressed *pb.Refusal
 	known := x.item.Key != nil && r.name(t, x, &p)
 	switch {
 	case x.item.ToQueue && !r.queued(t, x.topic):
-		refusal = &model.Refusal{Condition: condInternal, Reason: model.ReasonRemoved, RetryAfterMs: r.retryAfter()}
+		refusal = &pb.Refusal{Condition: condInternal, Reason: uint32(model.ReasonRemoved), RetryAfterMs: r.retryAfter()}
 	case refusal != nil && len(x.into) == 0:
 	case len(x.into) == 0:
 		p.Decision = shard.DecisionNoSubscribers
 	case known:
 		p.Decision = shard.DecisionDuplicate // also where it would be refused: it is kept
 	case p.Key != nil && r.passed(x.into, p.Key):
-		refusal = &model.Refusal{Condition: condLimit, Reason: model.ReasonOutOfOrder}
+		refusal = &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonOutOfOrder)}
 	case refusal != nil:
 	case !x.whole:
 		r.l.log.Error("a publish says to have uploaded what is not kept", "router", x.s.router, "address", p.Address, "upload", p.Upload)
-		refusal = &model.Refusal{Condition: condLimit, Reason: model.ReasonCanceled}
+		refusal = &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonCanceled)}
 	case p.Upload != 0:
 		// It was admitted with its first part, but for those whose selectors had not seen its beginning then.
 		refusal = r.refusedBy(x.into[len(x.into)-len(p.SelectorTopics):], only, p.Size())
 	case pressed != nil:
-		refusal = toShardRefusal(pressed)
+		refusal = pressed
 	default:
 		refusal = r.refusedBy(x.into, only, p.Size())
 	}
@@ -293,7 +293,7 @@ func (r *reign) publishesApplied(t *turn, res *shard.Result) {
 		case shard.StatusRefused:
 			refusal := &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonCanceled)}
 			if f := t.cmd.Publish[i].Refusal; f != nil {
-				refusal = toPeerRefusal(*f)
+				refusal = f
 			}
 			answer.Exceptions = append(answer.Exceptions, rpc.PublishException{StreamSeq: x.item.StreamSeq, Refusal: refusal})
 		default:

@@ -190,7 +190,7 @@ func (r *reign) refusesPart(t *turn, m *rpc.UploadPart, first bool) *pb.Refusal 
 			r.mayRefuse(at.id, j.cur.Sub)
 		}
 	}
-	f := toPeerRefusal(*refusal)
+	f := refusal
 	return f
 }
 

@@ -40,7 +40,7 @@ type ShardCommand struct {
 	PublishCount      uint32                 `protobuf:"varint,7,opt,name=publish_count,json=publishCount,proto3" json:"publish_count,omitempty"`
 	PartCount         uint32                 `protobuf:"varint,8,opt,name=part_count,json=partCount,proto3" json:"part_count,omitempty"`
 	// One refusal for each refused publish, in order.
-	Refusals           []*ShardRefusal            `protobuf:"bytes,9,rep,name=refusals,proto3" json:"refusals,omitempty"`
+	Refusals           []*Refusal                 `protobuf:"bytes,9,rep,name=refusals,proto3" json:"refusals,omitempty"`
 	OpenStream         []*ShardOpenStream         `protobuf:"bytes,10,rep,name=open_stream,json=openStream,proto3" json:"open_stream,omitempty"`
 	DeleteStream       []uint64                   `protobuf:"varint,11,rep,packed,name=delete_stream,json=deleteStream,proto3" json:"delete_stream,omitempty"`
 	CreateCursor       []*ShardCreateCursor       `protobuf:"bytes,12,rep,name=create_cursor,json=createCursor,proto3" json:"create_cursor,omitempty"`
@@ -153,7 +153,7 @@ func (x *ShardCommand) GetPartCount() uint32 {
 	return 0
 }
 
-func (x *ShardCommand) GetRefusals() []*ShardRefusal {
+func (x *ShardCommand) GetRefusals() []*Refusal {
 	if x != nil {
 		return x.Refusals
 	}
@@ -1347,35 +1347,29 @@ func (x *ShardRename) GetName() []byte {
 	return nil
 }
 
-// ShardRefusal encodes model.Refusal, in a command and as a record.
-type ShardRefusal struct {
-	state        protoimpl.MessageState `protogen:"open.v1"`
-	Condition    string                 `protobuf:"bytes,1,opt,name=condition,proto3" json:"condition,omitempty"`
-	Subscription []byte                 `protobuf:"bytes,2,opt,name=subscription,proto3" json:"subscription,omitempty"`
-	Reason       uint32                 `protobuf:"varint,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	Limit        uint64                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
-	Used         uint64                 `protobuf:"varint,5,opt,name=used,proto3" json:"used,omitempty"`
-	RetryAfterMs uint32                 `protobuf:"varint,6,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
-	// Set only in a record.
-	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+// ShardRefusalRecord holds the reason for a refused publish until its router acknowledges it.
+type ShardRefusalRecord struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Refusal       *Refusal               `protobuf:"bytes,1,opt,name=refusal,proto3" json:"refusal,omitempty"`
+	MinVersion    uint32                 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ShardRefusal) Reset() {
-	*x = ShardRefusal{}
+func (x *ShardRefusalRecord) Reset() {
+	*x = ShardRefusalRecord{}
 	mi := &file_shard_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ShardRefusal) String() string {
+func (x *ShardRefusalRecord) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ShardRefusal) ProtoMessage() {}
+func (*ShardRefusalRecord) ProtoMessage() {}
 
-func (x *ShardRefusal) ProtoReflect() protoreflect.Message {
+func (x *ShardRefusalRecord) ProtoReflect() protoreflect.Message {
 	mi := &file_shard_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1387,54 +1381,19 @@ func (x *ShardRefusal) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ShardRefusal.ProtoReflect.Descriptor instead.
-func (*ShardRefusal) Descriptor() ([]byte, []int) {
+// Deprecated: Use ShardRefusalRecord.ProtoReflect.Descriptor instead.
+func (*ShardRefusalRecord) Descriptor() ([]byte, []int) {
 	return file_shard_proto_rawDescGZIP(), []int{18}
 }
 
-func (x *ShardRefusal) GetCondition() string {
+func (x *ShardRefusalRecord) GetRefusal() *Refusal {
 	if x != nil {
-		return x.Condition
-	}
-	return ""
-}
-
-func (x *ShardRefusal) GetSubscription() []byte {
-	if x != nil {
-		return x.Subscription
+		return x.Refusal
 	}
 	return nil
 }
 
-func (x *ShardRefusal) GetReason() uint32 {
-	if x != nil {
-		return x.Reason
-	}
-	return 0
-}
-
-func (x *ShardRefusal) GetLimit() uint64 {
-	if x != nil {
-		return x.Limit
-	}
-	return 0
-}
-
-func (x *ShardRefusal) GetUsed() uint64 {
-	if x != nil {
-		return x.Used
-	}
-	return 0
-}
-
-func (x *ShardRefusal) GetRetryAfterMs() uint32 {
-	if x != nil {
-		return x.RetryAfterMs
-	}
-	return 0
-}
-
-func (x *ShardRefusal) GetMinVersion() uint32 {
+func (x *ShardRefusalRecord) GetMinVersion() uint32 {
 	if x != nil {
 		return x.MinVersion
 	}
@@ -2342,7 +2301,7 @@ var File_shard_proto protoreflect.FileDescriptor
 
 const file_shard_proto_rawDesc = "" +
 	"\n" +
-	"\vshard.proto\x12\tposthouse\"\xea\v\n" +
+	"\vshard.proto\x12\tposthouse\x1a\rsession.proto\"\xe5\v\n" +
 	"\fShardCommand\x12\x1b\n" +
 	"\tack_count\x18\x01 \x01(\rR\backCount\x12.\n" +
 	"\x13fail_delivery_count\x18\x02 \x01(\rR\x11failDeliveryCount\x12%\n" +
@@ -2355,8 +2314,8 @@ const file_shard_proto_rawDesc = "" +
 	"evictCount\x12#\n" +
 	"\rpublish_count\x18\a \x01(\rR\fpublishCount\x12\x1d\n" +
 	"\n" +
-	"part_count\x18\b \x01(\rR\tpartCount\x123\n" +
-	"\brefusals\x18\t \x03(\v2\x17.posthouse.ShardRefusalR\brefusals\x12;\n" +
+	"part_count\x18\b \x01(\rR\tpartCount\x12.\n" +
+	"\brefusals\x18\t \x03(\v2\x12.posthouse.RefusalR\brefusals\x12;\n" +
 	"\vopen_stream\x18\n" +
 	" \x03(\v2\x1a.posthouse.ShardOpenStreamR\n" +
 	"openStream\x12#\n" +
@@ -2450,14 +2409,9 @@ const file_shard_proto_rawDesc = "" +
 	"\x06status\x18\x02 \x01(\v2\x16.posthouse.ShardStatusR\x06status\"3\n" +
 	"\vShardRename\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\fR\x04name\"\xd9\x01\n" +
-	"\fShardRefusal\x12\x1c\n" +
-	"\tcondition\x18\x01 \x01(\tR\tcondition\x12\"\n" +
-	"\fsubscription\x18\x02 \x01(\fR\fsubscription\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\rR\x06reason\x12\x14\n" +
-	"\x05limit\x18\x04 \x01(\x04R\x05limit\x12\x12\n" +
-	"\x04used\x18\x05 \x01(\x04R\x04used\x12$\n" +
-	"\x0eretry_after_ms\x18\x06 \x01(\rR\fretryAfterMs\x12\x1f\n" +
+	"\x04name\x18\x02 \x01(\fR\x04name\"c\n" +
+	"\x12ShardRefusalRecord\x12,\n" +
+	"\arefusal\x18\x01 \x01(\v2\x12.posthouse.RefusalR\arefusal\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"\xd0\x01\n" +
 	"\vShardStatus\x12\x16\n" +
@@ -2574,7 +2528,7 @@ var file_shard_proto_goTypes = []any{
 	(*ShardSuspendCursor)(nil),             // 15: posthouse.ShardSuspendCursor
 	(*ShardSetStatus)(nil),                 // 16: posthouse.ShardSetStatus
 	(*ShardRename)(nil),                    // 17: posthouse.ShardRename
-	(*ShardRefusal)(nil),                   // 18: posthouse.ShardRefusal
+	(*ShardRefusalRecord)(nil),             // 18: posthouse.ShardRefusalRecord
 	(*ShardStatus)(nil),                    // 19: posthouse.ShardStatus
 	(*ShardHeaderRecord)(nil),              // 20: posthouse.ShardHeaderRecord
 	(*ShardTopicRecord)(nil),               // 21: posthouse.ShardTopicRecord
@@ -2587,9 +2541,10 @@ var file_shard_proto_goTypes = []any{
 	(*ShardDedupPageRecord)(nil),           // 28: posthouse.ShardDedupPageRecord
 	(*ShardCursorRecord_Holder)(nil),       // 29: posthouse.ShardCursorRecord.Holder
 	(*ShardCursorRecord_Interruption)(nil), // 30: posthouse.ShardCursorRecord.Interruption
+	(*Refusal)(nil),                        // 31: posthouse.Refusal
 }
 var file_shard_proto_depIdxs = []int32{
-	18, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.ShardRefusal
+	31, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
 	2,  // 1: posthouse.ShardCommand.open_stream:type_name -> posthouse.ShardOpenStream
 	3,  // 2: posthouse.ShardCommand.create_cursor:type_name -> posthouse.ShardCreateCursor
 	4,  // 3: posthouse.ShardCommand.set_limits:type_name -> posthouse.ShardSetLimits
@@ -2608,16 +2563,17 @@ var file_shard_proto_depIdxs = []int32{
 	17, // 16: posthouse.ShardCommand.rename:type_name -> posthouse.ShardRename
 	1,  // 17: posthouse.ShardSuspendCursor.at:type_name -> posthouse.ShardPosition
 	19, // 18: posthouse.ShardSetStatus.status:type_name -> posthouse.ShardStatus
-	1,  // 19: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
-	1,  // 20: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
-	29, // 21: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
-	30, // 22: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
-	1,  // 23: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
-	24, // [24:24] is the sub-list for method output_type
-	24, // [24:24] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	31, // 19: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
+	1,  // 20: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
+	1,  // 21: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
+	29, // 22: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
+	30, // 23: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
+	1,  // 24: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
+	25, // [25:25] is the sub-list for method output_type
+	25, // [25:25] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_shard_proto_init() }
@@ -2625,6 +2581,7 @@ func file_shard_proto_init() {
 	if File_shard_proto != nil {
 		return
 	}
+	file_session_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
