@@ -1,6 +1,6 @@
-// Package waypoint is one node's memory: its replicas of meta and of the shards, their leaders while they lead here, and
-// the agent through which the node's router reaches whoever leads elsewhere.
+// Package waypoint is the durable store of one node. It assembles the node's replicas of meta and of the shards, their
+// leaders, and the client through which the node's router reaches the leaders on any node. It also implements the
+// operations of the admin API.
 //
-// It only puts these together, opens and closes them in the right order, and answers for all of them to operators.
-// DESIGN.md has the picture.
+// DESIGN.md describes how the parts work together.
 package waypoint

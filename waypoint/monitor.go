@@ -18,7 +18,7 @@ const sampleInterval = 500 * time.Millisecond
 // monitor measures progress on the data path and reports it to the watchdog (raft/stall.go), which decides whether a
 // leader hands over. It has three sources, and none of them can excuse a stall that another one sees:
 //
-//   - The requests that this node's agent has sent to each leader.
+//   - The requests that this node's waypoint client has sent to each leader.
 //   - The traffic between this node and each member. A consumer that waits for deliveries has no request outstanding,
 //     and a node that leads nothing receives none, but a stuck path or router must show in both cases.
 //   - The steps that this node's leaders are executing. A sender cannot tell a stuck read from an empty backlog.
@@ -27,7 +27,7 @@ const sampleInterval = 500 * time.Millisecond
 type monitor struct {
 	raft   *raft.Node
 	hub    *rpc.Hub
-	agent  *client.Client
+	client *client.Client
 	log    *slog.Logger
 	groups []*groupMonitor      // meta first
 	paths  map[string]pathState // by member
@@ -45,14 +45,14 @@ type groupMonitor struct {
 
 	step time.Duration // the previous result of busy, without pauses of the process
 	term uint64
-	// waited is how long the agent has waited for each leader since its last progress. Earlier leaders stay in it: a
-	// sender that stalls at every leader is itself at fault, and must not move the group again.
+	// waited is how long the waypoint client has waited for each leader since its last progress. Earlier leaders stay
+	// in it: a sender that stalls at every leader is itself at fault, and must not move the group again.
 	waited map[string]time.Duration
 }
 
 // startMonitor starts the monitor of a node that has replicas. stop waits for its goroutine.
 func (w *Waypoint) startMonitor() (stop func()) {
-	m := &monitor{raft: w.cfg.Raft, hub: w.hub, agent: w.client, log: w.cfg.Logger.With("part", "monitor")}
+	m := &monitor{raft: w.cfg.Raft, hub: w.hub, client: w.client, log: w.cfg.Logger.With("part", "monitor")}
 	m.groups = append(m.groups, &groupMonitor{group: w.meta.group, busy: w.meta.leader.Busy})
 	for _, s := range w.shards {
 		m.groups = append(m.groups, &groupMonitor{group: s.group, busy: s.leader.Busy})
@@ -100,7 +100,7 @@ func (m *monitor) samplePaths() (stalls []raft.Stall) {
 }
 
 func (m *monitor) sampleGroups() (stalls []raft.Stall) {
-	waiting := m.agent.Waiting()
+	waiting := m.client.Waiting()
 	for _, g := range m.groups {
 		id, before := g.group.ID(), g.step
 		if g.step = min(g.busy(), before+sampleInterval); g.step >= sampleInterval {

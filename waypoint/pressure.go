@@ -7,8 +7,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// pressure is the worst of what the shard's publishers have to heed: the disks of all its live replicas, since what is
-// committed must fit on each, and the memory of this node, which leads.
+// pressure returns the worse of the shard's disk pressure and this node's memory pressure. Only the leader calls it.
 func (s *shardReplica) pressure() rpc.Pressure {
 	disk := diskPressure(s.group)
 	memory := s.memory.Level()
@@ -21,7 +20,8 @@ func (s *shardReplica) pressure() rpc.Pressure {
 	return rpc.Pressure{}
 }
 
-// diskPressure is the worst of the disks of a group's live replicas.
+// diskPressure returns the worst disk level among a group's live replicas, because every committed entry must fit on
+// each of them.
 func diskPressure(g *raft.Group) rpc.Level {
 	disk := rpc.LevelOK
 	for _, r := range g.Reports() {

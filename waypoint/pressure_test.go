@@ -6,11 +6,11 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Each mark of a disk is one of its publishers.
-func TestMarksOfDisks(t *testing.T) {
+// Every disk space level maps to the pressure level of the same name.
+func TestDiskLevels(t *testing.T) {
 	for _, l := range []storage.SpaceLevel{storage.SpaceOK, storage.SpaceWarn, storage.SpaceLow, storage.SpaceFull} {
 		if got := diskLevel(l).String(); got != l.String() {
-			t.Errorf("publishers are told %s of a disk that is %s", got, l)
+			t.Errorf("got pressure level %s, want %s", got, l)
 		}
 	}
 }

@@ -86,7 +86,7 @@ func (c Config) Validate() error {
 // Waypoint is one node's: its replicas, if it has any, and its agent. All methods may be called from any goroutine.
 type Waypoint struct {
 	cfg    Config
-	share  shares
+	budget memoryBudget
 	boot   uint64 // this router's incarnation
 	hub    *rpc.Hub
 	client *client.Client
@@ -146,8 +146,8 @@ func Open(cfg Config) (*Waypoint, error) {
 	if cfg.Store != nil {
 		cfg.Incarnation = cfg.Store.Identity().Incarnation
 	}
-	w := &Waypoint{cfg: cfg, boot: cfg.Incarnation, share: divide(cfg.Memory, cfg.Shards), opened: make(chan struct{})}
-	w.memory = leader.NewMemory(w.share.publishes)
+	w := &Waypoint{cfg: cfg, boot: cfg.Incarnation, budget: divideMemory(cfg.Memory, cfg.Shards), opened: make(chan struct{})}
+	w.memory = leader.NewMemory(w.budget.publishes)
 	if err := w.open(); err != nil {
 		w.Close(context.Background())
 		return nil, err
@@ -177,7 +177,7 @@ func (w *Waypoint) open() (err error) {
 	}
 	w.client, err = client.New(client.Config{Hub: w.hub, Incarnation: w.boot, Logger: cfg.Logger.With("part", "agent"), Registerer: cfg.Registerer, Shards: cfg.Shards, Policy: cfg.Policy, Clock: cfg.Clock,
 		TimeScale: cfg.TimeScale, Dir: cfg.Dir,
-		StreamBytes: w.share.lane, UploadBytes: w.share.uploads, DeliveryWindow: w.share.window, LinkDeliveryBytes: w.share.heldByOne, DeliveryBytes: w.share.held, MaxDedupMessages: w.share.knownMessages()})
+		StreamBytes: w.budget.publishStream, UploadBytes: w.budget.uploads, DeliveryWindow: w.budget.window, LinkDeliveryBytes: w.budget.bufferedPerLink, DeliveryBytes: w.budget.buffered, MaxDedupMessages: w.budget.dedupMessages()})
 	if err != nil {
 		return fmt.Errorf("open the agent: %w", err)
 	}
@@ -232,8 +232,8 @@ func (w *Waypoint) openShard(id uint32) error {
 	s.leader, err = leader.New(leader.Config{
 		Shard: id, Machine: s.machine, Raft: s.group,
 		Serve:    func(term uint64, server rpc.Server) func() { return w.hub.Serve(id, term, server).Stop },
-		Registry: meta.Client{Caller: w.hub}, Mover: mover{w}, Pressure: s.pressure, Events: w.cfg.Events, Memory: w.memory, Logger: log, Registerer: w.cfg.Registerer,
-		HotBytes: w.share.hot, KnownBytes: w.share.known, ReadBytes: w.share.reads, TestHook: w.testHook(id),
+		Registry: meta.Client{Caller: w.hub}, Mover: deadLetterPublisher{w}, Pressure: s.pressure, Events: w.cfg.Events, Memory: w.memory, Logger: log, Registerer: w.cfg.Registerer,
+		HotBytes: w.budget.cache, KnownBytes: w.budget.dedup, ReadBytes: w.budget.readAhead, TestHook: w.testHook(id),
 	})
 	if err != nil {
 		return err

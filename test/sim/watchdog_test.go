@@ -145,12 +145,12 @@ func TestG08StalledLeaderHandsOver(t *testing.T) {
 		{"loop", func(c *stallCluster) { c.block(step{"b", stalledShard, "loop"}) }, "acca"},
 		{"router", func(c *stallCluster) {
 			for _, name := range c.Names() {
-				c.Peers.Lose("b", name)
+				c.Peers.Blackhole("b", name)
 			}
 		}, "aaca"},
-		{"path", func(c *stallCluster) { c.Peers.Lose("a", "b") }, "cccc"},
+		{"path", func(c *stallCluster) { c.Peers.Blackhole("a", "b") }, "cccc"},
 		// Pings, probes and handshakes still pass, so only the publishes show this fault, and only while b leads.
-		{"large packets", func(c *stallCluster) { c.Peers.LoseLarger("a", "b", 200) }, "acca"},
+		{"large packets", func(c *stallCluster) { c.Peers.DropLarger("a", "b", 200) }, "acca"},
 	} {
 		t.Run(x.name, func(t *testing.T) {
 			bubble(t, func(t *testing.T) {
@@ -182,7 +182,7 @@ func TestG08StalledDeliveryHandsOver(t *testing.T) {
 	for name, fault := range map[string]func(c *stallCluster){
 		"loop": func(c *stallCluster) { c.block(step{"b", stalledShard, "loop"}) },
 		"read": func(c *stallCluster) { c.block(step{"b", stalledShard, "read"}) },
-		"path": func(c *stallCluster) { c.Peers.LoseOneWay("b", "c") },
+		"path": func(c *stallCluster) { c.Peers.BlackholeOneWay("b", "c") },
 	} {
 		t.Run(name, func(t *testing.T) {
 			bubble(t, func(t *testing.T) {
@@ -239,9 +239,9 @@ func TestG08FaultySenderMovesNoHealthyLeader(t *testing.T) {
 		c := startStallCluster(t)
 		c.consume("a", "billing")
 		c.StartPublisher("c", c.topic)
-		c.Peers.LoseOneWay("a", "c")
+		c.Peers.BlackholeOneWay("a", "c")
 		time.Sleep(time.Second)
-		c.Peers.LoseOneWay("b", "c")
+		c.Peers.BlackholeOneWay("b", "c")
 		c.resumes("shard 2", time.Now(), func() bool { return c.leaders() == "abaa" })
 		c.stay("with a faulty sender", "abaa", 5*time.Second)
 		if c.reportsStall("b", stalledShard) || !c.reportsStall("c", stalledShard) {

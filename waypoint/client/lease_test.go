@@ -173,7 +173,7 @@ func TestIsolation(t *testing.T) {
 		w.meta.policy = model.Policy{Rules: []model.Rule{{Pattern: "strict/#", Isolated: model.IsolatedRefuse}}}
 		w.leased()
 		pass(time.Second)
-		w.fabric.Cut("r", "b")
+		w.fabric.Partition("r", "b")
 		at := time.Now()
 		w.wait("isolated", func() bool { return w.client.Status().Partitioned })
 		if d := time.Since(at); d > 1500*time.Millisecond+tick || d < 500*time.Millisecond {
@@ -254,7 +254,7 @@ func TestWakingIsBounded(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *world) {
 		w.leased()
 		pass(5 * time.Second)
-		w.fabric.Cut("r", "b")
+		w.fabric.Partition("r", "b")
 		w.jump.Store(int64(10 * time.Second))
 		at := time.Now()
 		w.wait("let through", func() bool { return w.verdict("x") == store.Direct })

@@ -130,7 +130,7 @@ func TestG02LossIsReportedAfterRestart(t *testing.T) {
 	dir, image := t.TempDir(), ""
 	run(t, Config{Dir: dir}, func(t *testing.T, w *world) {
 		w.leased()
-		w.fabric.Cut("r", "b")
+		w.fabric.Partition("r", "b")
 		w.waitIsolated()
 		w.wait("the first publish", func() bool { return w.client.CountPartitioned("news") })
 		image = crashImage(t, dir)

@@ -108,10 +108,10 @@ func TestG04LaneIsExactlyOnceInOrder(t *testing.T) {
 				case 1:
 					w.shard.depose()
 				case 2:
-					w.fabric.LoseNext("r", nodes[rng.IntN(len(nodes))], 1)
+					w.fabric.DropNext("r", nodes[rng.IntN(len(nodes))], 1)
 				case 3:
 					for _, n := range nodes {
-						w.fabric.LoseNext(n, "r", 1)
+						w.fabric.DropNext(n, "r", 1)
 					}
 				case 4:
 					pass(time.Duration(rng.IntN(500)) * time.Millisecond)

@@ -183,8 +183,8 @@ func TestG04LeaderMoveIsInvisible(t *testing.T) {
 				case 7:
 					elect()
 				case 8:
-					w.fabric.LoseNext("r", "b", 1)
-					w.fabric.LoseNext("c", "r", 1)
+					w.fabric.DropNext("r", "b", 1)
+					w.fabric.DropNext("c", "r", 1)
 				}
 				if rng.IntN(2) == 0 {
 					pass(time.Duration(rng.IntN(300)) * time.Millisecond)

@@ -198,7 +198,7 @@ func (s *sim) injectFaults(routers []*simRouter, stop chan struct{}) {
 			s.elect(n, s.within(time.Second))
 		case 3: // a router stays with the old leader, because it cannot reach the new one
 			if n != leader {
-				s.fabric.Cut(r.id.Router, n.name)
+				s.fabric.Partition(r.id.Router, n.name)
 				s.elect(n, s.within(1500*time.Millisecond))
 				s.wg.Go(func() {
 					time.Sleep(s.within(3 * time.Second))
@@ -207,7 +207,7 @@ func (s *sim) injectFaults(routers []*simRouter, stop chan struct{}) {
 			}
 		case 4: // a router is partitioned from all nodes
 			for _, n := range s.nodes {
-				s.fabric.Lose(r.id.Router, n.name)
+				s.fabric.Blackhole(r.id.Router, n.name)
 			}
 			s.wg.Go(func() {
 				time.Sleep(s.within(5 * time.Second))

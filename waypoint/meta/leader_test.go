@@ -218,8 +218,8 @@ func TestNewLeaderWaitsForEarlierLeases(t *testing.T) {
 	inCluster(t, 2, nil, func(t *testing.T, c *cluster) {
 		// One router has a lease from the old leader and cannot reach the new one.
 		partitioned := c.routers[1]
-		c.fabric.Cut(partitioned.id.Router, "n1")
-		c.fabric.Cut(partitioned.id.Router, "n0")
+		c.fabric.Partition(partitioned.id.Router, "n1")
+		c.fabric.Partition(partitioned.id.Router, "n0")
 		elected := time.Now()
 		lease := inspect(partitioned, func() time.Time { return partitioned.lease })
 		c.elect(c.nodes[1], 0)

@@ -1,29 +1,29 @@
-// Package rpc holds what waypoints say to each other: the messages between a router's agent and the leaders of
-// shards and of meta, the sessions that carry them in order, and requests with one answer.
+// Package rpc is the transport between waypoints. It provides ordered sessions from a node's waypoint client to the
+// leaders of the shards and of meta, and calls with one request and one response.
 //
-// It knows how messages look and that they arrive in order or not at all. It does not know what they mean, who leads, what
-// a shard holds, or how bytes reach another node: that is the Network's, which the router implements over its own
-// connections and package peertest implements in memory.
-//
-// A body is one header and any number of messages, so that one turn's answers and deliveries go out together:
-//
-//	version u8 | kind u8 | group u32 | session u64 | seq u64 | { message kind u8 | length uvarint | fields }...
+// The package does not interpret the messages, which are defined in package pb and in messages.go. It sends packets
+// (pb.Packet) over a Network, which the router implements on its connections and package rpctest in memory.
 //
 // # Sessions
 //
-// An agent opens a session to the leader of a group with Hello; the leader answers Welcome or NotLeader. Each side numbers
-// its bodies (seq from 1); a jump, an unknown session or a broken path ends the session, and the agent opens
-// another. So a session is a gapless prefix of what was sent, and both sides can count in absolute numbers. While a side
-// has nothing to say it pings, with its last seq, so that a lost last body is seen, too.
+// A client opens a session to the leader of a group with Hello, and the leader responds with Welcome or NotLeader.
+// Messages are batched into packets, which each side numbers from 1. A gap in the numbers, an unknown session, a broken
+// route or a timeout ends the session, and the client's Dialer opens another. What a side receives is therefore always
+// a prefix of what was sent, so both sides can use absolute counters for credit and windows.
 //
-// # Requests
+// # Calls
 //
-// A request goes to the leader of a group, or, with NodeGroup, to a node for its own sake: what its clients are doing. What its body says is
-// not this package's business.
+// A call goes to the leader of a group, or with NodeGroup to a particular node. The type of the request selects the
+// operation. To add one, define its request and response in pb/meta_rpc.proto or pb/shard_rpc.proto, add a case to the
+// leader's Handler, and use Call:
 //
-// # Growing the format
+//	resp, err := rpc.Call[*pb.PeekResponse](ctx, hub, shard, &pb.PeekRequest{Sub: id, Count: 10})
 //
-// New fields go to the end of a message: decoders skip what follows the fields that they know. A message kind or a
-// version that a decoder does not know ends the session; they may be used only when the cluster's feature level says
-// that all nodes know them.
+// A node that does not know the request fails it with amqp:not-implemented.
+//
+// # Compatibility
+//
+// Receivers ignore unknown fields within a message. Every packet has a min_version, and a receiver whose
+// pb.FeatureLevel is lower ends the session or fails the call. An unknown session message also ends the session, so
+// neither may be sent until every node reports the new feature level.
 package rpc

@@ -1,10 +1,10 @@
 package rpc
 
-// EventsPrefix begins the addresses that nodes publish events to, and that anybody may subscribe to.
+// EventsPrefix is the prefix of the addresses to which nodes publish events.
 const EventsPrefix = "$events."
 
-// Event is something that has happened to a subscription and that an operator may want to know at once. Leaders tell it once, or twice if they change just
-// then; the state, which can be asked for, is what counts.
+// Event notifies operators of a change in a subscription. A leader change may repeat an event, so the subscription's
+// state is authoritative.
 type Event struct {
 	Time    int64 // Unix milliseconds
 	Kind    EventKind
@@ -14,29 +14,30 @@ type Event struct {
 	Address string
 	Shard   uint32
 
-	// Of LimitReached and LimitLeft: which limit, what it is (of max-age in seconds), and how much of it is used (of max-age 0).
+	// For EventLimitReached and EventLimitCleared: the limit's name, its value and the current usage. For max-age, Max
+	// is in seconds and Used is 0.
 	Limit     string
 	Max, Used uint64
-	Overflow  string // of LimitReached: what that means for messages that come; of max-age empty
+	Overflow  string // for EventLimitReached, except of max-age: the overflow policy
 
-	// Of GivenUp: since the last such event, by cause, and ever.
+	// For EventDropped: the messages dropped since the previous event, the same by cause, and the total ever dropped.
 	Messages uint64
 	Causes   map[string]uint64
 	Total    uint64
 
-	By     string // of Created: link, operator, policy
-	Reason string // of Removed
-	Until  int64  // of Removed: until when it can come back, Unix milliseconds; 0: it can't
+	By     string // for EventCreated: "link", "operator" or "policy"
+	Reason string // for EventRemoved
+	Until  int64  // for EventRemoved: the deadline for undeleting, in Unix milliseconds, or 0
 }
 
-// EventKind is what has happened. The names are those that operators see.
+// EventKind is the type of an Event. The values are visible to operators.
 type EventKind string
 
 const (
 	EventLimitReached EventKind = "limit-reached" // the backlog is at max-messages or max-bytes, or loses messages to max-age
-	EventLimitLeft    EventKind = "limit-left"    // ... and below 90 % of both again, or has lost none for a while
+	EventLimitCleared EventKind = "limit-left"    // the backlog is below 90% of both again, or has lost none for a while
 	EventDropped      EventKind = "given-up"
 	EventCreated      EventKind = "created"
 	EventRemoved      EventKind = "removed"
-	EventRestored     EventKind = "restored" // it was removed, and is back
+	EventRestored     EventKind = "restored" // the subscription was undeleted
 )

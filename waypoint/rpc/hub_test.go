@@ -25,11 +25,13 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const shard uint32 = 1
 
-// world runs a test on a fabric under synctest, so that time passes at once.
-func world(t *testing.T, f func(t *testing.T, w *testWorld)) {
+var query = &pb.NodeQueryRequest{Op: "op"}
+
+// withNetwork runs f with an in-memory network under synctest.
+func withNetwork(t *testing.T, f func(t *testing.T, w *testNetwork)) {
 	t.Helper()
 	testenv.Synctest(t, func(t *testing.T) {
-		w := &testWorld{t: t, fabric: rpctest.NewFabric(), hubs: map[string]*rpc.Hub{}}
+		w := &testNetwork{t: t, fabric: rpctest.NewFabric(), hubs: map[string]*rpc.Hub{}}
 		defer func() {
 			for _, h := range w.hubs {
 				h.Close()
@@ -40,20 +42,20 @@ func world(t *testing.T, f func(t *testing.T, w *testWorld)) {
 	})
 }
 
-type testWorld struct {
-	t      *testing.T
-	fabric *rpctest.Fabric
-	hubs   map[string]*rpc.Hub
-	jump   atomic.Int64 // added to the hubs' time
+type testNetwork struct {
+	t           *testing.T
+	fabric      *rpctest.Fabric
+	hubs        map[string]*rpc.Hub
+	clockOffset atomic.Int64 // added to the hubs' clocks
 }
 
-func (w *testWorld) hub(name string) *rpc.Hub {
+func (w *testNetwork) hub(name string) *rpc.Hub {
 	w.t.Helper()
 	if h := w.hubs[name]; h != nil {
 		return h
 	}
 	h, err := rpc.Open(rpc.Config{Network: w.fabric.Node(name), Logger: slog.New(slog.DiscardHandler),
-		Now: func() time.Time { return time.Now().Add(time.Duration(w.jump.Load())) }})
+		Now: func() time.Time { return time.Now().Add(time.Duration(w.clockOffset.Load())) }})
 	if err != nil {
 		w.t.Fatal(err)
 	}
@@ -61,24 +63,24 @@ func (w *testWorld) hub(name string) *rpc.Hub {
 	return h
 }
 
-// recorder is a Server and a Client that writes down what it is told.
+// recorder records the callbacks of a server or a client.
 type recorder struct {
-	term    uint64 // as a server: welcomes in it; 0 refuses
-	leader  string // as a server: named when refusing
-	boot    uint64 // as a client
-	mu      sync.Mutex
-	events  []string
-	session *rpc.Session
-	hellos  []*pb.Hello
+	term        uint64 // server: the term of its Welcome; 0 refuses sessions
+	leader      string // server: the hint in its NotLeader
+	incarnation uint64 // client: sent in Hello
+	mu          sync.Mutex
+	events      []string
+	session     *rpc.Session
+	hellos      []*pb.Hello
 }
 
-func (r *recorder) note(format string, args ...any) {
+func (r *recorder) record(format string, args ...any) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.events = append(r.events, fmt.Sprintf(format, args...))
 }
 
-func (r *recorder) take() []string {
+func (r *recorder) drain() []string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	events := r.events
@@ -92,12 +94,12 @@ func (r *recorder) current() *rpc.Session {
 	return r.session
 }
 
-// server
+// server is an rpc.Server that accepts or refuses sessions immediately.
 
 type server struct{ *recorder }
 
 func (r server) Opened(s *rpc.Session, hello *pb.Hello) {
-	r.note("opened by %s", s.Node())
+	r.record("opened by %s", s.Node())
 	r.mu.Lock()
 	r.session = s
 	r.hellos = append(r.hellos, hello)
@@ -111,54 +113,54 @@ func (r server) Opened(s *rpc.Session, hello *pb.Hello) {
 }
 
 func (r server) Received(s *rpc.Session, list []rpc.Message) { r.received(list) }
-func (r server) Closed(s *rpc.Session, err error)            { r.note("closed: %v", err) }
+func (r server) Closed(s *rpc.Session, err error)            { r.record("closed: %v", err) }
 
-// client
+// client is an rpc.Client.
 
 type client struct{ *recorder }
 
-func (r client) Hello() *pb.Hello { return &pb.Hello{Router: "r", Incarnation: r.boot} }
+func (r client) Hello() *pb.Hello { return &pb.Hello{Router: "r", Incarnation: r.incarnation} }
 
 func (r client) Opened(s *rpc.Session, w *pb.Welcome) {
 	r.mu.Lock()
 	r.session = s
 	r.mu.Unlock()
-	r.note("welcome by %s term %d lane %d last %d", s.Node(), w.Term, w.Stream, w.LastSeq)
+	r.record("welcome by %s term %d stream %d last %d", s.Node(), w.Term, w.Stream, w.LastSeq)
 }
 
 func (r client) Received(s *rpc.Session, list []rpc.Message) { r.received(list) }
-func (r client) Closed(s *rpc.Session, err error)            { r.note("closed: %v", err) }
+func (r client) Closed(s *rpc.Session, err error)            { r.record("closed: %v", err) }
 
 func (r *recorder) received(list []rpc.Message) {
 	for _, m := range list {
 		switch m := m.(type) {
 		case *rpc.PublishBatch:
 			for _, item := range m.Items {
-				r.note("publish %d", item.StreamSeq)
+				r.record("publish %d", item.StreamSeq)
 			}
 		case *rpc.PublishAck:
-			r.note("answers %d", m.Through)
+			r.record("ack %d", m.Through)
 		default:
-			r.note("%v", rpc.Name(m))
+			r.record("%v", rpc.Name(m))
 		}
 	}
 }
 
-func want(t *testing.T, who string, got []string, want ...string) {
+func expectEvents(t *testing.T, owner string, got []string, want ...string) {
 	t.Helper()
 	if fmt.Sprint(got) != fmt.Sprint(want) {
-		t.Fatalf("%s:\n got %q\nwant %q", who, got, want)
+		t.Fatalf("%s:\n got %q\nwant %q", owner, got, want)
 	}
 }
 
-func TestSessionOpensAndCarries(t *testing.T) {
-	world(t, func(t *testing.T, w *testWorld) {
-		sv, cl := server{&recorder{term: 5}}, client{&recorder{boot: 9}}
+func TestSessionCarriesMessages(t *testing.T) {
+	withNetwork(t, func(t *testing.T, w *testNetwork) {
+		sv, cl := server{&recorder{term: 5}}, client{&recorder{incarnation: 9}}
 		w.hub("b").Serve(shard, 5, sv)
 		w.hub("a").Dial(shard, cl)
 		synctest.Wait()
-		want(t, "server", sv.take(), "opened by a")
-		want(t, "client", cl.take(), "welcome by b term 5 lane 7 last 3")
+		expectEvents(t, "server", sv.drain(), "opened by a")
+		expectEvents(t, "client", cl.drain(), "welcome by b term 5 stream 7 last 3")
 		if h := sv.hellos[0]; h.Incarnation != 9 || h.Router != "r" || h.Term != 0 {
 			t.Fatalf("hello %+v", h)
 		}
@@ -169,44 +171,44 @@ func TestSessionOpensAndCarries(t *testing.T) {
 		sv.current().Send(&rpc.PublishAck{Through: 6})
 		sv.current().Flush()
 		synctest.Wait()
-		want(t, "server", sv.take(), "publish 4", "publish 5", "publish 6")
-		want(t, "client", cl.take(), "answers 6")
+		expectEvents(t, "server", sv.drain(), "publish 4", "publish 5", "publish 6")
+		expectEvents(t, "client", cl.drain(), "ack 6")
 
-		// Nothing happens for a long time, and the session is still there.
+		// An idle session stays open.
 		time.Sleep(time.Minute)
 		synctest.Wait()
-		want(t, "server", sv.take())
-		want(t, "client", cl.take())
+		expectEvents(t, "server", sv.drain())
+		expectEvents(t, "client", cl.drain())
 	})
 }
 
 func TestSessionOnOneNode(t *testing.T) {
-	world(t, func(t *testing.T, w *testWorld) {
+	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		sv, cl := server{&recorder{term: 1}}, client{&recorder{}}
 		w.hub("a").Serve(rpc.MetaGroup, 1, sv)
 		w.hub("a").Dial(rpc.MetaGroup, cl)
 		synctest.Wait()
-		want(t, "client", cl.take(), "welcome by a term 1 lane 7 last 3")
+		expectEvents(t, "client", cl.drain(), "welcome by a term 1 stream 7 last 3")
 		time.Sleep(10 * time.Second)
 		synctest.Wait()
-		want(t, "client", cl.take())
-		want(t, "server", sv.take(), "opened by a")
+		expectEvents(t, "client", cl.drain())
+		expectEvents(t, "server", sv.drain(), "opened by a")
 	})
 }
 
-func TestDialWaitsForALeader(t *testing.T) {
-	world(t, func(t *testing.T, w *testWorld) {
+func TestDialWaitsForLeader(t *testing.T) {
+	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		cl, sv := client{&recorder{}}, server{&recorder{term: 2}}
 		w.hub("a").Dial(shard, cl)
 		time.Sleep(time.Hour)
 		w.hub("b").Serve(shard, 2, sv)
 		synctest.Wait()
-		want(t, "client", cl.take(), "welcome by b term 2 lane 7 last 3")
+		expectEvents(t, "client", cl.drain(), "welcome by b term 2 stream 7 last 3")
 	})
 }
 
-func TestNotLeaderNamesTheNodeToAsk(t *testing.T) {
-	world(t, func(t *testing.T, w *testWorld) {
+func TestDialFollowsNotLeaderHint(t *testing.T) {
+	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		no, yes, cl := server{&recorder{leader: "c"}}, server{&recorder{term: 3}}, client{&recorder{}}
 		w.hub("c").Serve(shard, 3, yes)
 		w.hub("b").Serve(shard, 4, no) // the newest advertisement is wrong
@@ -215,73 +217,73 @@ func TestNotLeaderNamesTheNodeToAsk(t *testing.T) {
 		for time.Since(start) < time.Second && cl.current() == nil {
 			time.Sleep(time.Millisecond)
 		}
-		want(t, "client", cl.take(), "welcome by c term 3 lane 7 last 3")
-		// It stays there, though the network goes on to name the other.
+		expectEvents(t, "client", cl.drain(), "welcome by c term 3 stream 7 last 3")
+		// The session stays at c, although the address still resolves to b.
 		w.fabric.Heal("x", "y")
 		synctest.Wait()
-		want(t, "client", cl.take())
+		expectEvents(t, "client", cl.drain())
 	})
 }
 
-func TestSessionFollowsTheLeader(t *testing.T) {
-	world(t, func(t *testing.T, w *testWorld) {
+func TestSessionFollowsLeader(t *testing.T) {
+	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		old, next, cl := server{&recorder{term: 3}}, server{&recorder{term: 4}}, client{&recorder{}}
 		w.hub("b").Serve(shard, 3, old)
 		w.hub("a").Dial(shard, cl)
 		synctest.Wait()
 		w.hub("c").Serve(shard, 4, next)
 		synctest.Wait()
-		want(t, "client", cl.take(), "welcome by b term 3 lane 7 last 3", "closed: "+rpc.ErrMoved.Error(), "welcome by c term 4 lane 7 last 3")
-		want(t, "old", old.take(), "opened by a", "closed: "+rpc.ErrReset.Error())
+		expectEvents(t, "client", cl.drain(), "welcome by b term 3 stream 7 last 3", "closed: "+rpc.ErrMoved.Error(), "welcome by c term 4 stream 7 last 3")
+		expectEvents(t, "old", old.drain(), "opened by a", "closed: "+rpc.ErrReset.Error())
 		if h := next.hellos[0]; h.Term != 3 {
-			t.Fatalf("hello's term is %d, want the highest seen, 3", h.Term)
+			t.Fatalf("got Hello.Term %d, want the highest term seen, 3", h.Term)
 		}
 	})
 }
 
-func TestOldTermIsNotTaken(t *testing.T) {
-	world(t, func(t *testing.T, w *testWorld) {
+func TestStaleTermIsRejected(t *testing.T) {
+	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		old, next, cl := server{&recorder{term: 3}}, server{&recorder{term: 4}}, client{&recorder{}}
 		w.hub("b").Serve(shard, 3, old)
 		w.hub("c").Serve(shard, 4, next)
 		w.hub("a").Dial(shard, cl)
 		synctest.Wait()
-		want(t, "client", cl.take(), "welcome by c term 4 lane 7 last 3")
-		w.fabric.Cut("a", "c")
+		expectEvents(t, "client", cl.drain(), "welcome by c term 4 stream 7 last 3")
+		w.fabric.Partition("a", "c")
 		time.Sleep(5 * time.Second)
 		synctest.Wait()
-		want(t, "client", cl.take(), "closed: "+rpc.ErrMoved.Error())
-		if len(old.take()) == 0 {
-			t.Fatal("the old leader was not even asked: the test shows nothing")
+		expectEvents(t, "client", cl.drain(), "closed: "+rpc.ErrMoved.Error())
+		if len(old.drain()) == 0 {
+			t.Fatal("the stale leader was never dialed, so the test is ineffective")
 		}
 		w.fabric.Heal("a", "c")
 		time.Sleep(2 * time.Second)
 		synctest.Wait()
-		want(t, "client", cl.take(), "welcome by c term 4 lane 7 last 3")
+		expectEvents(t, "client", cl.drain(), "welcome by c term 4 stream 7 last 3")
 	})
 }
 
 func TestServiceStopResets(t *testing.T) {
-	world(t, func(t *testing.T, w *testWorld) {
+	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		sv, cl := server{&recorder{term: 3}}, client{&recorder{}}
 		v := w.hub("b").Serve(shard, 3, sv)
 		w.hub("a").Dial(shard, cl)
 		synctest.Wait()
 		v.Stop()
 		synctest.Wait()
-		want(t, "server", sv.take(), "opened by a") // no Closed
-		want(t, "client", cl.take(), "welcome by b term 3 lane 7 last 3", "closed: "+rpc.ErrReset.Error())
+		expectEvents(t, "server", sv.drain(), "opened by a") // no Closed
+		expectEvents(t, "client", cl.drain(), "welcome by b term 3 stream 7 last 3", "closed: "+rpc.ErrReset.Error())
 		if _, ok := w.hub("a").Resolve(shard); ok {
 			t.Fatal("still advertised")
 		}
 		sv2 := server{&recorder{term: 4}}
 		w.hub("b").Serve(shard, 4, sv2)
 		time.Sleep(time.Second)
-		want(t, "client", cl.take(), "welcome by b term 4 lane 7 last 3")
+		expectEvents(t, "client", cl.drain(), "welcome by b term 4 stream 7 last 3")
 	})
 }
 
-func TestLossEndsASession(t *testing.T) {
+func TestPacketLossEndsSession(t *testing.T) {
 	send := func(s *rpc.Session, up bool, n uint64) {
 		if up {
 			s.Send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: n}}})
@@ -292,26 +294,26 @@ func TestLossEndsASession(t *testing.T) {
 	}
 	for _, test := range []struct {
 		name      string
-		up, later bool // which way; whether another body follows the lost one
+		up, later bool // the direction; whether another packet follows the lost one
 	}{
-		{"up, seen by the next body", true, true},
-		{"up, seen by a ping", true, false},
-		{"down, seen by the next body", false, true},
-		{"down, seen by a pong", false, false},
+		{"to the leader, detected by the next packet", true, true},
+		{"to the leader, detected by a ping", true, false},
+		{"to the client, detected by the next packet", false, true},
+		{"to the client, detected by a pong", false, false},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			world(t, func(t *testing.T, w *testWorld) {
+			withNetwork(t, func(t *testing.T, w *testNetwork) {
 				sv, cl := server{&recorder{term: 3}}, client{&recorder{}}
 				w.hub("b").Serve(shard, 3, sv)
 				w.hub("a").Dial(shard, cl)
 				synctest.Wait()
-				sv.take()
-				cl.take()
+				sv.drain()
+				cl.drain()
 				from, to, s := "b", "a", sv.current()
 				if test.up {
 					from, to, s = "a", "b", cl.current()
 				}
-				w.fabric.LoseNext(from, to, 1)
+				w.fabric.DropNext(from, to, 1)
 				send(s, test.up, 1)
 				if test.later {
 					send(s, test.up, 2)
@@ -321,65 +323,65 @@ func TestLossEndsASession(t *testing.T) {
 				time.Sleep(100 * time.Millisecond)
 				synctest.Wait()
 				gap, reset := "closed: "+rpc.ErrPacketLost.Error(), "closed: "+rpc.ErrReset.Error()
-				again := "welcome by b term 3 lane 7 last 3"
+				again := "welcome by b term 3 stream 7 last 3"
 				if test.up {
-					want(t, "server", sv.take(), gap, "opened by a")
-					want(t, "client", cl.take(), reset, again)
+					expectEvents(t, "server", sv.drain(), gap, "opened by a")
+					expectEvents(t, "client", cl.drain(), reset, again)
 				} else {
-					want(t, "server", sv.take(), reset, "opened by a")
-					want(t, "client", cl.take(), gap, again)
+					expectEvents(t, "server", sv.drain(), reset, "opened by a")
+					expectEvents(t, "client", cl.drain(), gap, again)
 				}
 			})
 		})
 	}
 }
 
-func TestSilenceEndsASession(t *testing.T) {
-	world(t, func(t *testing.T, w *testWorld) {
+func TestSessionTimeout(t *testing.T) {
+	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		sv, cl := server{&recorder{term: 3}}, client{&recorder{}}
 		w.hub("b").Serve(shard, 3, sv)
 		w.hub("a").Dial(shard, cl)
 		synctest.Wait()
-		sv.take()
-		cl.take()
-		w.fabric.Lose("a", "b")
+		sv.drain()
+		cl.drain()
+		w.fabric.Blackhole("a", "b")
 		time.Sleep(5 * time.Second)
 		synctest.Wait()
 		silent := "closed: " + rpc.ErrTimeout.Error()
-		want(t, "server", sv.take(), silent)
-		want(t, "client", cl.take(), silent)
+		expectEvents(t, "server", sv.drain(), silent)
+		expectEvents(t, "client", cl.drain(), silent)
 		w.fabric.Heal("a", "b")
 		time.Sleep(5 * time.Second)
-		want(t, "server", sv.take(), "opened by a")
-		want(t, "client", cl.take(), "welcome by b term 3 lane 7 last 3")
+		expectEvents(t, "server", sv.drain(), "opened by a")
+		expectEvents(t, "client", cl.drain(), "welcome by b term 3 stream 7 last 3")
 	})
 }
 
-func TestOwnerClosesQuietly(t *testing.T) {
-	world(t, func(t *testing.T, w *testWorld) {
+func TestCloseDoesNotCallOwner(t *testing.T) {
+	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		sv, cl := server{&recorder{term: 3}}, client{&recorder{}}
 		w.hub("b").Serve(shard, 3, sv)
 		d := w.hub("a").Dial(shard, cl)
 		synctest.Wait()
 		cl.current().Close("test")
 		synctest.Wait()
-		want(t, "client", cl.take(), "welcome by b term 3 lane 7 last 3", "welcome by b term 3 lane 7 last 3")
-		want(t, "server", sv.take(), "opened by a", "closed: "+rpc.ErrReset.Error(), "opened by a")
+		expectEvents(t, "client", cl.drain(), "welcome by b term 3 stream 7 last 3", "welcome by b term 3 stream 7 last 3")
+		expectEvents(t, "server", sv.drain(), "opened by a", "closed: "+rpc.ErrReset.Error(), "opened by a")
 		d.Close()
 		time.Sleep(10 * time.Second)
 		synctest.Wait()
-		want(t, "client", cl.take())
-		want(t, "server", sv.take(), "closed: "+rpc.ErrReset.Error())
+		expectEvents(t, "client", cl.drain())
+		expectEvents(t, "server", sv.drain(), "closed: "+rpc.ErrReset.Error())
 	})
 }
 
 func TestLargeAndManyMessagesArriveInOrder(t *testing.T) {
-	world(t, func(t *testing.T, w *testWorld) {
+	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		sv, cl := server{&recorder{term: 3}}, client{&recorder{}}
 		w.hub("b").Serve(shard, 3, sv)
 		w.hub("a").Dial(shard, cl)
 		synctest.Wait()
-		sv.take()
+		sv.drain()
 		var expect []string
 		sizes := []int{10, rpc.BatchBytes - 100, 10, rpc.MaxInlineBytes, 10, 30000, 30000, 30000, rpc.BatchBytes, 1}
 		for i, size := range sizes {
@@ -388,43 +390,46 @@ func TestLargeAndManyMessagesArriveInOrder(t *testing.T) {
 		}
 		cl.current().Flush()
 		synctest.Wait()
-		want(t, "server", sv.take(), expect...)
+		expectEvents(t, "server", sv.drain(), expect...)
 	})
 }
 
 func TestCallLeader(t *testing.T) {
-	world(t, func(t *testing.T, w *testWorld) {
+	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		a, b, c := w.hub("a"), w.hub("b"), w.hub("c")
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 
-		// b's leadership is news to nobody but b; c is the leader, at first without an answer.
+		// b advertises the group but redirects to c, which fails twice before it responds.
 		b.Serve(shard, 9, server{&recorder{}})
-		b.Handle(shard, func(from, op string, body []byte, reply func([]byte, error)) {
+		b.HandlePB(shard, func(from string, req proto.Message, reply func(proto.Message, error)) {
 			reply(nil, &rpc.NotLeaderError{Leader: "c"})
 		})
-		asked := 0
-		c.Handle(shard, func(from, op string, body []byte, reply func([]byte, error)) {
-			switch asked++; asked {
-			case 1: // no answer
+		attempts := 0
+		c.HandlePB(shard, func(from string, req proto.Message, reply func(proto.Message, error)) {
+			switch attempts++; attempts {
+			case 1: // no response
 			case 2:
 				reply(nil, errors.New("busy"))
 			default:
-				reply([]byte(from+" "+op+" "+string(body)), nil)
+				reply(&pb.NodeQueryResponse{Body: []byte(from + " " + req.(*pb.NodeQueryRequest).Op)}, nil)
 			}
 		})
-		got, err := a.CallLeader(ctx, shard, "op", []byte("body"))
-		if err != nil || string(got) != "a op body" {
+		got, err := rpc.Call[*pb.NodeQueryResponse](ctx, a, shard, query)
+		if err != nil || string(got.Body) != "a op" {
 			t.Fatalf("%q, %v", got, err)
 		}
-		if asked != 3 {
-			t.Fatalf("asked %d times", asked)
+		if attempts != 3 {
+			t.Fatalf("got %d attempts, want 3", attempts)
+		}
+		if _, err := rpc.Call[*pb.Pong](ctx, a, shard, query); err == nil {
+			t.Error("got no error for a response of the wrong type")
 		}
 	})
 }
 
 func TestCallErrors(t *testing.T) {
-	world(t, func(t *testing.T, w *testWorld) {
+	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		a, b := w.hub("a"), w.hub("b")
 		for _, test := range []struct {
 			name  string
@@ -439,45 +444,52 @@ func TestCallErrors(t *testing.T) {
 				var e *rpc.NotLeaderError
 				return errors.As(err, &e) && e.Leader == "z"
 			}},
+			{"invalid UTF-8", errors.New("a\xff"), func(err error) bool { return err.Error() == "a\uFFFD" }},
 			{"other", errors.New("disk"), func(err error) bool {
 				var e *rpc.UnavailableError
 				return errors.As(err, &e) && e.Text == "disk"
 			}},
 		} {
-			b.Handle(shard, func(from, op string, body []byte, reply func([]byte, error)) { reply(nil, test.reply) })
-			if _, err := a.Call(t.Context(), "b", shard, "op", nil); !test.check(err) {
+			b.HandlePB(shard, func(from string, req proto.Message, reply func(proto.Message, error)) { reply(nil, test.reply) })
+			if _, err := a.CallNode(t.Context(), "b", shard, query); !test.check(err) {
 				t.Errorf("%s: %v", test.name, err)
 			}
 		}
-		b.Handle(shard, nil)
+		b.HandlePB(shard, func(_ string, _ proto.Message, reply func(proto.Message, error)) {
+			reply(&pb.NodeQueryResponse{Body: make([]byte, rpc.MaxPacketBytes)}, nil)
+		})
+		if _, err := a.CallNode(t.Context(), "b", shard, query); !errors.As(err, new(*rpc.UnavailableError)) {
+			t.Errorf("oversized response: %v", err)
+		}
+		b.HandlePB(shard, nil)
 		var notLeader *rpc.NotLeaderError
-		if _, err := a.Call(t.Context(), "b", shard, "op", nil); !errors.As(err, &notLeader) {
+		if _, err := a.CallNode(t.Context(), "b", shard, query); !errors.As(err, &notLeader) {
 			t.Errorf("no handler: %v", err)
 		}
-		if _, err := a.Call(t.Context(), "nowhere", shard, "op", nil); !errors.Is(err, rpc.ErrNoRoute) {
-			t.Errorf("no path: %v", err)
+		if _, err := a.CallNode(t.Context(), "nowhere", shard, query); !errors.Is(err, rpc.ErrNoRoute) {
+			t.Errorf("no route: %v", err)
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		defer cancel()
-		if _, err := a.CallLeader(ctx, shard, "op", nil); !errors.Is(err, context.DeadlineExceeded) || !errors.Is(err, rpc.ErrNoLeader) {
+		if _, err := a.CallLeaderPB(ctx, shard, query); !errors.Is(err, context.DeadlineExceeded) || !errors.Is(err, rpc.ErrNoLeader) {
 			t.Errorf("no leader: %v", err)
 		}
 	})
 }
 
-// A call to a leader that is no more ends when the network names another, not when its time is over.
-func TestCallFollowsTheLeader(t *testing.T) {
-	world(t, func(t *testing.T, w *testWorld) {
+// A call to a deposed leader is retried as soon as the network knows the new one, without waiting for AttemptTimeout.
+func TestCallFollowsLeader(t *testing.T) {
+	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		a, b, c := w.hub("a"), w.hub("b"), w.hub("c")
 		b.Serve(shard, 1, server{&recorder{}})
-		b.Handle(shard, func(from, op string, body []byte, reply func([]byte, error)) {})
+		b.HandlePB(shard, func(from string, req proto.Message, reply func(proto.Message, error)) {})
 		done := make(chan error)
 		go func() {
-			_, err := a.CallLeader(t.Context(), shard, "op", nil)
+			_, err := a.CallLeaderPB(t.Context(), shard, query)
 			done <- err
 		}()
 		time.Sleep(time.Second)
-		c.Handle(shard, func(from, op string, body []byte, reply func([]byte, error)) { reply(nil, nil) })
+		c.HandlePB(shard, func(from string, req proto.Message, reply func(proto.Message, error)) { reply(nil, nil) })
 		c.Serve(shard, 2, server{&recorder{}})
 		start := time.Now()
 		if err := <-done; err != nil {
@@ -489,44 +501,44 @@ func TestCallFollowsTheLeader(t *testing.T) {
 	})
 }
 
-// The end of a session may be lost; the leader hears of it at the latest when the agent opens another, and before.
-func TestNewSessionEndsTheOlder(t *testing.T) {
-	world(t, func(t *testing.T, w *testWorld) {
+// If a SessionReset is lost, the server's Closed for that session still precedes Opened for the next.
+func TestNewSessionReplacesOlder(t *testing.T) {
+	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		sv, cl := server{&recorder{term: 3}}, client{&recorder{}}
 		w.hub("b").Serve(shard, 3, sv)
 		w.hub("a").Dial(shard, cl)
 		synctest.Wait()
-		w.fabric.LoseNext("a", "b", 1)
+		w.fabric.DropNext("a", "b", 1)
 		cl.current().Close("lost")
 		synctest.Wait()
-		want(t, "server", sv.take(), "opened by a", "closed: "+rpc.ErrReplaced.Error(), "opened by a")
+		expectEvents(t, "server", sv.drain(), "opened by a", "closed: "+rpc.ErrReplaced.Error(), "opened by a")
 	})
 }
 
-// A process that stood still does not take its own silence for the others'.
-func TestStandingStillIsNotSilence(t *testing.T) {
-	world(t, func(t *testing.T, w *testWorld) {
+// A process that was suspended does not time out its sessions when it resumes.
+func TestProcessPauseIsNoTimeout(t *testing.T) {
+	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		sv, cl := server{&recorder{term: 3}}, client{&recorder{}}
 		w.hub("b").Serve(shard, 3, sv)
 		w.hub("a").Dial(shard, cl)
 		pass := func() { time.Sleep(600 * time.Millisecond); synctest.Wait() }
 		pass()
-		w.jump.Store(int64(10 * time.Second))
+		w.clockOffset.Store(int64(10 * time.Second))
 		pass()
-		want(t, "server", sv.take(), "opened by a")
-		want(t, "client", cl.take(), "welcome by b term 3 lane 7 last 3")
+		expectEvents(t, "server", sv.drain(), "opened by a")
+		expectEvents(t, "client", cl.drain(), "welcome by b term 3 stream 7 last 3")
 	})
 }
 
-// What can't be read ends the session that it came in, whose next one is good again; what belongs to none is answered with a reset at most.
-func TestMalformedBodyEndsTheSession(t *testing.T) {
-	world(t, func(t *testing.T, w *testWorld) {
+// A malformed packet ends its session, and the next session works. One that belongs to no session affects none.
+func TestMalformedPacketEndsSession(t *testing.T) {
+	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		sv, cl := server{&recorder{term: 3}}, client{&recorder{}}
 		w.hub("b").Serve(shard, 3, sv)
 		w.hub("a").Dial(shard, cl)
 		synctest.Wait()
-		sv.take()
-		cl.take()
+		sv.drain()
+		cl.drain()
 		packet := func(dir pb.Direction, id uint64, messages ...byte) []byte {
 			return append(marshalPacket(t, &pb.Packet{MinVersion: pb.BaseVersion, Direction: dir, Group: shard, Session: id, Seq: 2}), messages...)
 		}
@@ -539,14 +551,14 @@ func TestMalformedBodyEndsTheSession(t *testing.T) {
 			a.Send("b", bad)
 		}
 		synctest.Wait()
-		want(t, "server", sv.take())
+		expectEvents(t, "server", sv.drain())
 		a.Send("b", packet(toLeader, id, unknownField, 0))
 		synctest.Wait()
-		got := sv.take()
+		got := sv.drain()
 		if len(got) != 2 || !strings.Contains(got[0], rpc.ErrMalformed.Error()) || got[1] != "opened by a" {
 			t.Fatalf("%q", got)
 		}
-		want(t, "client", cl.take(), "closed: "+rpc.ErrReset.Error(), "welcome by b term 3 lane 7 last 3")
+		expectEvents(t, "client", cl.drain(), "closed: "+rpc.ErrReset.Error(), "welcome by b term 3 stream 7 last 3")
 	})
 }
 
@@ -570,7 +582,7 @@ func TestUnreadableRequestIsRefused(t *testing.T) {
 		{pb.BaseVersion, &pb.Request{Type: "posthouse.NodeQueryRequest", Body: []byte{0xff}}, "amqp:decode-error", "malformed request"},
 		{pb.FeatureLevel + 1, &pb.Request{Type: "posthouse.NodeQueryRequest"}, "amqp:not-implemented", "newer version"},
 	} {
-		world(t, func(t *testing.T, w *testWorld) {
+		withNetwork(t, func(t *testing.T, w *testNetwork) {
 			w.hub("b").HandlePB(shard, func(string, proto.Message, func(proto.Message, error)) { t.Error("the handler was called") })
 			var reply pb.Packet
 			a := w.fabric.Node("a")

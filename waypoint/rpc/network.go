@@ -6,35 +6,36 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// Network carries bodies between the waypoints of nodes. It is implemented over the routers' own connections; package
-// peertest has one in memory.
+// Network carries packets between the waypoints of nodes, and locates leaders. The router implements it on its own
+// connections, and package rpctest in memory.
 type Network interface {
-	// Node is the name of this node.
+	// Node returns the name of this node.
 	Node() string
-	// Send hands body to the waypoint of node, which may be this one. It never blocks, never calls back and takes ownership of body.
-	// False: there is no path now. Bodies to one node arrive in the order sent while the path lasts, and may be
-	// lost when it breaks; they are never doubled.
-	Send(node string, body []byte) bool
-	// Receive sets the function that is called for each body that arrives: in order per sender, for different senders at
-	// once perhaps. It must not block; body is its own. Called once, before any Send.
-	Receive(func(from string, body []byte))
-	// Advertise tells all nodes that address is served here since term. Withdraw takes it back. Neither blocks; both may call OnChange's function.
+	// Send sends packet to node, which may be this one, and reports whether there is a route. It takes ownership of
+	// packet, never blocks and never calls back. Packets to one node arrive in order and at most once. They may be lost
+	// when the route breaks.
+	Send(node string, packet []byte) bool
+	// Receive sets the callback for incoming packets. It is called once, before any Send. The callback owns packet and
+	// must not block. It is called in order for each sender, and possibly concurrently for different senders.
+	Receive(func(from string, packet []byte))
+	// Advertise announces to all nodes that this node serves address in term, and Withdraw retracts that. Neither
+	// blocks. Both may call the OnChange callback.
 	Advertise(address string, term uint64)
 	Withdraw(address string)
-	// Resolve finds the node that advertised address with the newest term.
+	// Resolve returns the node that advertised address with the highest term.
 	Resolve(address string) (node string, ok bool)
-	// OnChange sets a function that is called when a resolution or whether a node can be reached may have changed. It must not block, and
-	// is called under no lock that Send or Resolve take. Called once, before any Send.
+	// OnChange sets a callback for possible changes of routes or of the results of Resolve. It is called once, before
+	// any Send. The callback must not block, and runs under no lock that Send or Resolve needs.
 	OnChange(func())
 }
 
-// MetaGroup is the group that holds subscriptions and captures. Shards are the groups from 1 on.
+// MetaGroup is the ID of meta's Raft group. The shards are numbered from 1.
 const MetaGroup uint32 = 0
 
-// NodeGroup is no group: requests to it are for a node itself, whatever it leads. A node that knows of no such requests answers NotLeader.
+// NodeGroup is a pseudo-group for requests to a node itself, whichever groups it leads.
 const NodeGroup uint32 = 1<<32 - 1
 
-// Address is the address that the leader of a group is found at.
+// Address returns the address that the leader of a group advertises.
 func Address(group uint32) string {
 	if group == MetaGroup {
 		return "$waypoint/meta"
@@ -42,8 +43,8 @@ func Address(group uint32) string {
 	return "$waypoint/" + strconv.FormatUint(uint64(group), 10)
 }
 
-// Slots is the number of slots that addresses hash to; meta maps slots to shards.
+// Slots is the number of slots that addresses hash to. Meta assigns each slot to a shard.
 const Slots = 256
 
-// Slot is the slot of an address.
+// Slot returns the slot of an address.
 func Slot(address string) int { return int(xxhash.Sum64String(address) % Slots) }

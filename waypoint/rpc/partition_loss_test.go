@@ -2,26 +2,26 @@ package rpc
 
 import "testing"
 
-func TestMissed(t *testing.T) {
-	cutOff, partly, back := PartitionLoss{Unknown: 2}, PartitionLoss{AtMost: 5, Unknown: 1}, PartitionLoss{AtMost: 5}
-	for _, order := range [][]PartitionLoss{{cutOff, partly, back}, {back, partly, cutOff}, {partly, cutOff, back}} {
+func TestPartitionLoss(t *testing.T) {
+	unreported, partly, reported := PartitionLoss{Unknown: 2}, PartitionLoss{AtMost: 5, Unknown: 1}, PartitionLoss{AtMost: 5}
+	for _, order := range [][]PartitionLoss{{unreported, partly, reported}, {reported, partly, unreported}, {partly, unreported, reported}} {
 		var m PartitionLoss
-		if m = order[0].Latest(order[1]).Latest(order[2]); m != back {
-			t.Errorf("of %v the latest is %v", order, m)
+		if m = order[0].Latest(order[1]).Latest(order[2]); m != reported {
+			t.Errorf("Latest of %v = %v", order, m)
 		}
 	}
 	for _, test := range []struct {
-		now, heard PartitionLoss
-		beyond     bool
+		now, acked PartitionLoss
+		exceeds    bool
 	}{
-		{PartitionLoss{}, PartitionLoss{}, false}, {cutOff, PartitionLoss{}, true}, {partly, cutOff, true}, {back, partly, false}, {PartitionLoss{AtMost: 6}, back, true},
-		{PartitionLoss{}, cutOff, false},
+		{PartitionLoss{}, PartitionLoss{}, false}, {unreported, PartitionLoss{}, true}, {partly, unreported, true}, {reported, partly, false}, {PartitionLoss{AtMost: 6}, reported, true},
+		{PartitionLoss{}, unreported, false},
 	} {
-		if got := test.now.Exceeds(test.heard); got != test.beyond {
-			t.Errorf("%v is news to who has heard %v: %v", test.now, test.heard, got)
+		if got := test.now.Exceeds(test.acked); got != test.exceeds {
+			t.Errorf("%v.Exceeds(%v) = %v", test.now, test.acked, got)
 		}
 	}
-	if m := cutOff.Max(back); m != (PartitionLoss{AtMost: 5, Unknown: 2}) {
-		t.Errorf("joined: %v", m)
+	if m := unreported.Max(reported); m != (PartitionLoss{AtMost: 5, Unknown: 2}) {
+		t.Errorf("Max = %v", m)
 	}
 }

@@ -43,18 +43,18 @@ func (p Pressure) Log(log *slog.Logger, previous Pressure) {
 	if p.Level == LevelOK {
 		reason = previous.Reason
 	}
-	args := []any{"reason", reason.String(), "level", p.Level.String(), "was", previous.Level.String()}
+	args := []any{"reason", reason.String(), "level", p.Level.String(), "previous", previous.Level.String()}
 	switch {
 	case p.Level >= LevelFull:
-		log.Warn("publishes are refused", args...)
+		log.Warn("shard is full; refusing publishes", args...)
 	case p.Level == LevelLow:
-		log.Warn("publishers have less credit", args...)
+		log.Warn("shard is low on capacity; reducing publisher credit", args...)
 	case previous.Level >= LevelLow:
-		log.Info("publishers have their credit again", args...)
+		log.Info("shard has capacity again; restoring publisher credit", args...)
 	case p.Level == LevelWarn:
-		log.Warn("room for messages is getting short: publishers are told", args...)
+		log.Warn("shard is running out of capacity; warning publishers", args...)
 	default:
-		log.Info("there is room for messages again", args...)
+		log.Info("shard has capacity again", args...)
 	}
 }
 

@@ -98,7 +98,7 @@ func (r *reign) tellLeft(c *crossing, most int) (left int) {
 			continue
 		}
 		most--
-		e := r.event(rpc.EventLimitLeft, &cur)
+		e := r.event(rpc.EventLimitCleared, &cur)
 		e.Limit, e.Max, e.Used, _ = c.limit(&cur)
 		r.l.log.Info("a subscription is below its limit again", "subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address, "limit", e.Limit, "max", e.Max, "used", e.Used)
 		r.l.cfg.Events(e)

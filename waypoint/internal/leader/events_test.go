@@ -34,7 +34,7 @@ func (h *heardEvents) since(w *world, wait time.Duration) string {
 	for _, e := range h.list {
 		s := fmt.Sprintf("%s %s", e.Name, e.Kind)
 		switch e.Kind {
-		case rpc.EventLimitReached, rpc.EventLimitLeft:
+		case rpc.EventLimitReached, rpc.EventLimitCleared:
 			s += fmt.Sprintf(" %s %d/%d", e.Limit, e.Used, e.Max)
 		case rpc.EventDropped:
 			s += fmt.Sprintf(" %d of %d %v", e.Messages, e.Total, e.Causes)

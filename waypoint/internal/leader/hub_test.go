@@ -125,11 +125,11 @@ func (u *unrest) disturb() {
 	case k == 0:
 		u.move(node)
 	case k < 3:
-		u.fabric.LoseNext(router, node, 1+rnd.IntN(3))
+		u.fabric.DropNext(router, node, 1+rnd.IntN(3))
 	case k < 5:
-		u.fabric.LoseNext(node, router, 1+rnd.IntN(3))
+		u.fabric.DropNext(node, router, 1+rnd.IntN(3))
 	case k == 5:
-		u.fabric.Cut(router, node)
+		u.fabric.Partition(router, node)
 		time.Sleep(time.Duration(rnd.IntN(500)) * time.Millisecond)
 		u.fabric.Heal(router, node)
 	}

@@ -1,4 +1,4 @@
-// Package rpctest has a peer.Network in memory, for tests: several nodes, cuts, silent losses and delays.
+// Package rpctest provides an in-memory rpc.Network for tests, with partitions, packet loss and delays.
 package rpctest
 
 import (
@@ -8,24 +8,24 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// Fabric joins nodes in memory. Every node reaches every other one until it is told otherwise. It works under testing/synctest.
+// Fabric connects nodes in memory. Initially every node can reach every other. It works under testing/synctest.
 type Fabric struct {
 	mu      sync.Mutex
 	closed  bool
 	nodes   map[string]*Node
 	paths   map[direction]*path
-	adverts map[string]map[string]uint64 // address -> node -> term
+	adverts map[string]map[string]uint64 // term by address and node
 	wg      sync.WaitGroup
 }
 
 type direction struct{ from, to string }
 
-// NewFabric makes an empty one. Close it.
+// NewFabric returns a fabric without nodes. The caller must close it.
 func NewFabric() *Fabric {
 	return &Fabric{nodes: map[string]*Node{}, paths: map[direction]*path{}, adverts: map[string]map[string]uint64{}}
 }
 
-// Node gives the node of that name, making it when it is asked for first. After Crash it makes a new one.
+// Node returns the named node, and creates it if it does not exist or has crashed.
 func (f *Fabric) Node(name string) *Node {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -49,48 +49,43 @@ func (f *Fabric) Close() {
 	f.wg.Wait()
 }
 
-// Cut breaks the path between two nodes in both directions: what is under way is lost, and both learn of it.
-func (f *Fabric) Cut(a, b string) {
-	f.change(true, both(a, b), func(p *path) { p.cut = true; p.clear() })
+// Partition removes the route between two nodes in both directions. Packets in transit are lost, and the nodes are
+// notified.
+func (f *Fabric) Partition(a, b string) {
+	f.change(true, both(a, b), func(p *path) { p.partitioned = true; p.clear() })
 }
 
-// CutOneWay breaks the path in one direction; both nodes learn of it.
-func (f *Fabric) CutOneWay(from, to string) {
-	f.change(true, []direction{{from, to}}, func(p *path) { p.cut = true; p.clear() })
+// Blackhole silently drops all packets between two nodes.
+func (f *Fabric) Blackhole(a, b string) {
+	f.change(false, both(a, b), func(p *path) { p.blackholed = true; p.clear() })
 }
 
-// Lose has everything between two nodes lost without anyone being told.
-func (f *Fabric) Lose(a, b string) {
-	f.change(false, both(a, b), func(p *path) { p.lose = true; p.clear() })
+// BlackholeOneWay is like Blackhole, for one direction.
+func (f *Fabric) BlackholeOneWay(from, to string) {
+	f.change(false, []direction{{from, to}}, func(p *path) { p.blackholed = true; p.clear() })
 }
 
-// LoseOneWay has everything from one node to another lost without anyone being told.
-func (f *Fabric) LoseOneWay(from, to string) {
-	f.change(false, []direction{{from, to}}, func(p *path) { p.lose = true; p.clear() })
+// DropNext silently drops the next n packets from one node to another.
+func (f *Fabric) DropNext(from, to string, n int) {
+	f.change(false, []direction{{from, to}}, func(p *path) { p.dropNext = n })
 }
 
-// LoseNext has the next n bodies from one node to another lost without anyone being told.
-func (f *Fabric) LoseNext(from, to string, n int) {
-	f.change(false, []direction{{from, to}}, func(p *path) { p.loseNext = n })
-}
-
-// LoseLarger silently drops the bodies from one node to another that are larger than size bytes.
-func (f *Fabric) LoseLarger(from, to string, size int) {
+// DropLarger silently drops the packets from one node to another that are larger than size bytes.
+func (f *Fabric) DropLarger(from, to string, size int) {
 	f.change(false, []direction{{from, to}}, func(p *path) { p.maxSize = size })
 }
 
-// Heal takes back Cut and Lose between two nodes.
+// Heal ends all partitions and packet loss between two nodes.
 func (f *Fabric) Heal(a, b string) {
-	f.change(true, both(a, b), func(p *path) { p.cut, p.lose, p.loseNext, p.maxSize = false, false, 0, 0 })
+	f.change(true, both(a, b), func(p *path) { p.partitioned, p.blackholed, p.dropNext, p.maxSize = false, false, 0, 0 })
 }
 
-// Delay has bodies between two nodes take so long, in each direction.
+// Delay sets the latency between two nodes, in each direction.
 func (f *Fabric) Delay(a, b string, d time.Duration) {
 	f.change(false, both(a, b), func(p *path) { p.delay = d })
 }
 
-// Crash takes a node away as if its process had died: what is under way from and to it is lost, what it advertised is gone. Node
-// makes a new one of the same name.
+// Crash simulates the death of a node's process. Its packets in transit are lost and its advertisements withdrawn.
 func (f *Fabric) Crash(name string) {
 	f.mu.Lock()
 	n := f.nodes[name]
@@ -106,27 +101,27 @@ func (f *Fabric) Crash(name string) {
 			p.clear()
 		}
 	}
-	changed := f.onChangesLocked()
+	changed := f.changeCallbacksLocked()
 	f.mu.Unlock()
-	call(changed)
+	callAll(changed)
 }
 
 func both(a, b string) []direction { return []direction{{a, b}, {b, a}} }
 
-func (f *Fabric) change(tell bool, directions []direction, do func(*path)) {
+func (f *Fabric) change(notify bool, directions []direction, apply func(*path)) {
 	f.mu.Lock()
 	for _, d := range directions {
-		do(f.pathLocked(d))
+		apply(f.pathLocked(d))
 	}
 	var changed []func()
-	if tell {
-		changed = f.onChangesLocked()
+	if notify {
+		changed = f.changeCallbacksLocked()
 	}
 	f.mu.Unlock()
-	call(changed)
+	callAll(changed)
 }
 
-func (f *Fabric) onChangesLocked() []func() {
+func (f *Fabric) changeCallbacksLocked() []func() {
 	var list []func()
 	for _, n := range f.nodes {
 		if n.onChange != nil {
@@ -136,7 +131,7 @@ func (f *Fabric) onChangesLocked() []func() {
 	return list
 }
 
-func call(list []func()) {
+func callAll(list []func()) {
 	for _, f := range list {
 		f()
 	}
@@ -155,7 +150,7 @@ func (f *Fabric) pathLocked(d direction) *path {
 	return p
 }
 
-// Node is one node's peer.Network.
+// Node implements rpc.Network for one node of a Fabric.
 type Node struct {
 	fabric *Fabric
 	name   string
@@ -168,11 +163,11 @@ type Node struct {
 
 var _ rpc.Network = (*Node)(nil)
 
-// Node is its name.
+// Node implements rpc.Network.
 func (n *Node) Node() string { return n.name }
 
-// Send queues a body for another node, or this one.
-func (n *Node) Send(node string, body []byte) bool {
+// Send implements rpc.Network.
+func (n *Node) Send(node string, packet []byte) bool {
 	f := n.fabric
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -182,34 +177,34 @@ func (n *Node) Send(node string, body []byte) bool {
 	}
 	p := f.pathLocked(direction{n.name, node})
 	switch {
-	case p.cut:
+	case p.partitioned:
 		return false
-	case p.lose, p.maxSize > 0 && len(body) > p.maxSize:
+	case p.blackholed, p.maxSize > 0 && len(packet) > p.maxSize:
 		return true
-	case p.loseNext > 0:
-		p.loseNext--
+	case p.dropNext > 0:
+		p.dropNext--
 		return true
 	}
-	p.queue = append(p.queue, item{to: to, body: body, at: time.Now().Add(p.delay)})
+	p.queue = append(p.queue, queuedPacket{to: to, packet: packet, due: time.Now().Add(p.delay)})
 	p.cond.Signal()
 	return true
 }
 
-// Receive sets who gets what arrives.
-func (n *Node) Receive(receive func(from string, body []byte)) {
+// Receive implements rpc.Network.
+func (n *Node) Receive(receive func(from string, packet []byte)) {
 	n.fabric.mu.Lock()
 	defer n.fabric.mu.Unlock()
 	n.receive = receive
 }
 
-// OnChange sets who is told of changes.
+// OnChange implements rpc.Network.
 func (n *Node) OnChange(changed func()) {
 	n.fabric.mu.Lock()
 	defer n.fabric.mu.Unlock()
 	n.onChange = changed
 }
 
-// Advertise is seen by all nodes that reach this one at once.
+// Advertise implements rpc.Network. The advertisement is visible immediately.
 func (n *Node) Advertise(address string, term uint64) {
 	f := n.fabric
 	f.mu.Lock()
@@ -221,31 +216,31 @@ func (n *Node) Advertise(address string, term uint64) {
 		f.adverts[address] = map[string]uint64{}
 	}
 	f.adverts[address][n.name] = term
-	changed := f.onChangesLocked()
+	changed := f.changeCallbacksLocked()
 	f.mu.Unlock()
-	call(changed)
+	callAll(changed)
 }
 
-// Withdraw takes it back.
+// Withdraw implements rpc.Network.
 func (n *Node) Withdraw(address string) {
 	f := n.fabric
 	f.mu.Lock()
 	if !n.dead {
 		delete(f.adverts[address], n.name)
 	}
-	changed := f.onChangesLocked()
+	changed := f.changeCallbacksLocked()
 	f.mu.Unlock()
-	call(changed)
+	callAll(changed)
 }
 
-// Resolve finds the newest among the nodes that can be reached from here.
+// Resolve implements rpc.Network. It ignores nodes that this one has no route to.
 func (n *Node) Resolve(address string) (node string, ok bool) {
 	f := n.fabric
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	var newest uint64
 	for name, term := range f.adverts[address] {
-		if p := f.paths[direction{n.name, name}]; p != nil && p.cut {
+		if p := f.paths[direction{n.name, name}]; p != nil && p.partitioned {
 			continue
 		}
 		if !ok || term > newest || (term == newest && name < node) {
@@ -255,31 +250,31 @@ func (n *Node) Resolve(address string) (node string, ok bool) {
 	return node, ok
 }
 
-// path carries bodies in one direction, in order.
+// path carries packets in one direction, in order.
 type path struct {
 	fabric *Fabric
 	direction
 	cond sync.Cond // L is fabric.mu
 
 	// Guarded by fabric.mu.
-	queue    []item
-	breaks   int // times that what was under way was lost
-	delay    time.Duration
-	cut      bool
-	lose     bool
-	loseNext int
-	maxSize  int // 0: no limit
+	queue       []queuedPacket
+	generation  int // incremented whenever the packets in transit are discarded
+	delay       time.Duration
+	partitioned bool
+	blackholed  bool
+	dropNext    int
+	maxSize     int // 0: no limit
 }
 
-type item struct {
-	to   *Node
-	body []byte
-	at   time.Time
+type queuedPacket struct {
+	to     *Node
+	packet []byte
+	due    time.Time
 }
 
 func (p *path) clear() {
 	p.queue = nil
-	p.breaks++
+	p.generation++
 }
 
 func (p *path) run() {
@@ -293,19 +288,19 @@ func (p *path) run() {
 		if f.closed {
 			return
 		}
-		next, breaks := p.queue[0], p.breaks
+		next, generation := p.queue[0], p.generation
 		p.queue = p.queue[1:]
-		if wait := time.Until(next.at); wait > 0 {
+		if wait := time.Until(next.due); wait > 0 {
 			f.mu.Unlock()
 			time.Sleep(wait)
 			f.mu.Lock()
 		}
-		if f.closed || breaks != p.breaks || next.to.dead {
+		if f.closed || generation != p.generation || next.to.dead {
 			continue
 		}
 		receive := next.to.receive
 		f.mu.Unlock()
-		receive(p.from, next.body)
+		receive(p.from, next.packet)
 		f.mu.Lock()
 	}
 }

@@ -1,0 +1,140 @@
+package waypoint
+
+import (
+	"context"
+	"errors"
+	"io"
+	"time"
+
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/leader"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// deadLetterPublisher publishes dead letters and requeued messages for the shard leaders on this node. It uses the
+// node's waypoint client, so the target's policy, limits and pressure apply as they do to any publisher.
+type deadLetterPublisher struct{ w *Waypoint }
+
+// DeadLetters returns the dead-letter address for address, or "" if it has none. It consults the local replica of meta,
+// which is available as soon as a shard is. That replica may lag, so it also consults the policy that the waypoint
+// client has acknowledged.
+func (m deadLetterPublisher) DeadLetters(address string, cause model.Cause) string {
+	expired := cause == model.CauseExpired
+	if policy, _ := m.w.meta.machine.Policy(); policy != nil {
+		if to := policy.DeadLetterAddressFor(address, expired); to != "" {
+			return to
+		}
+	}
+	select {
+	case <-m.w.opened:
+		return m.w.client.DeadLetterAddress(address, expired)
+	default:
+		return ""
+	}
+}
+
+var (
+	errNotStored      = errors.New("the address has no queue or durable subscription")
+	errOutcomeUnknown = errors.New("the outcome of the publish is unknown")
+)
+
+// Move publishes the letters concurrently, and returns the error of each one. When ctx ends, the unfinished publishes
+// are canceled and their outcome is unknown.
+func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.Letter) []error {
+	errs := make([]error, len(letters))
+	for i := range errs {
+		errs[i] = errOutcomeUnknown
+	}
+	select {
+	case <-m.w.opened:
+	case <-ctx.Done():
+		return errs
+	}
+	results := make(chan publishResult, 2*len(letters)) // a letter may get two results, if its tail fails while it is being refused
+	pending := make(map[int]bool, len(letters))
+	for i := range letters {
+		l := &letters[i]
+		if errs[i] = m.admit(ctx, l.Address); errs[i] != nil {
+			continue
+		}
+		pending[i] = true
+		p := store.Publish{Address: l.Address, Payload: l.Payload, Key: &l.Key, TargetSub: l.Only, Receipt: receipt{i, results}, Cancel: ctx.Done()}
+		if l.Rest != nil {
+			p.Tail = tailReader{l.Rest, receipt{i, results}}
+		}
+		errs[i] = errOutcomeUnknown
+		m.w.client.Publish(p)
+	}
+	for len(pending) > 0 {
+		select {
+		case result := <-results:
+			if pending[result.index] {
+				errs[result.index] = result.err
+				delete(pending, result.index)
+			}
+		case <-ctx.Done():
+			return errs
+		}
+	}
+	return errs
+}
+
+// publishResult is the result of the letter at index.
+type publishResult struct {
+	index int
+	err   error
+}
+
+// receipt implements store.Receipt for one letter.
+type receipt struct {
+	index   int
+	results chan<- publishResult // has capacity for every result
+}
+
+func (r receipt) Done(result store.Result) { r.results <- publishResult{r.index, resultError(result)} }
+
+// tailReader reports a read error as the result of its publish, because the waypoint client reports none for an aborted
+// message. Reading fails if the source message is dropped meanwhile.
+type tailReader struct {
+	leader.Rest
+	receipt receipt
+}
+
+func (r tailReader) Read(b []byte) (int, error) {
+	n, err := r.Rest.Read(b)
+	if err != nil && !errors.Is(err, io.EOF) {
+		r.receipt.results <- publishResult{r.receipt.index, err}
+	}
+	return n, err
+}
+
+// admit waits until a publish to address may proceed, or returns the reason why it may not.
+func (m deadLetterPublisher) admit(ctx context.Context, address string) error {
+	for {
+		switch admission := m.w.client.Admit(address); admission.Kind {
+		case store.Durable:
+			return nil
+		case store.Reject:
+			return admission.Err
+		case store.Direct:
+			return errNotStored
+		}
+		select {
+		case <-time.After(20 * time.Millisecond):
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
+func resultError(result store.Result) error {
+	switch {
+	case result.Kind == store.Committed:
+		return nil
+	case result.Kind == store.Unmatched:
+		return errNotStored
+	case result.Err != nil:
+		return result.Err
+	}
+	return errOutcomeUnknown
+}
