@@ -89,10 +89,10 @@ var mutants = []mutant{
 			{"waypoint/internal/leader/publish.go", `		s.next++
 		bytes += int(size)`, `		s.next = max(s.next, item.N+1)
 		bytes += int(size)`},
-			{"waypoint/shard/turn_lanes.go", `	case p.N <= l.last:
+			{"waypoint/shard/apply_streams.go", `	case p.N <= l.last:
 		return PublishResult{Status: StatusRepeated}
 	case p.N != l.last+1:`, `	case p.N > l.last+1:`},
-			{"waypoint/shard/turn_lanes.go", `	l.last = p.N
+			{"waypoint/shard/apply_streams.go", `	l.last = p.N
 	parts :=`, `	l.last = max(l.last, p.N)
 	parts :=`},
 		},
@@ -131,7 +131,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "keeps-and-does-not-remember", guarantee: "G4",
-		edits: []edit{{"waypoint/shard/turn_lanes.go", `	if p.Key != nil {
+		edits: []edit{{"waypoint/shard/apply_streams.go", `	if p.Key != nil {
 		t.remember(topic, p.Key, k.page)
 	}
 `, ``}},
