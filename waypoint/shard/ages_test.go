@@ -20,29 +20,29 @@ func TestEveryoneThatHasExpiredHasItsTurn(t *testing.T) {
 	r.publish(stream, "a", 1)
 	r.now += 10_000
 	var order []uint64
-	look := func(deals int) (dealt int) {
+	scan := func(deals int) (handled int) {
 		t.Helper()
-		err := r.ScanMaxAge(r.now, 10, func(subs []uint64) (int, bool) {
+		err := r.Ages.Scan(r.now, 10, func(subs []uint64) (int, bool) {
 			if len(subs) > 10 {
 				t.Fatalf("%d at a time: %v", len(subs), subs)
 			}
-			n := min(deals-dealt, len(subs))
-			dealt += n
+			n := min(deals-handled, len(subs))
+			handled += n
 			order = append(order, subs[:n]...)
-			return n, dealt < deals
+			return n, handled < deals
 		})
 		if err != nil {
 			t.Fatal(err)
 		}
-		return dealt
+		return handled
 	}
 	for round := range 3 {
 		order = nil
 		for len(order) < all {
-			if look(25) != 25 {
+			if scan(25) != 25 {
 				t.Fatal("a look had not enough")
 			}
-			if at, ok := r.NextAgeDeadline(); !ok || at > r.now {
+			if at, ok := r.Ages.NextDeadline(); !ok || at > r.now {
 				t.Fatalf("next deadline %d %v, though some are due", at, ok)
 			}
 		}
@@ -58,12 +58,12 @@ func TestEveryoneThatHasExpiredHasItsTurn(t *testing.T) {
 			}
 		}
 	}
-	if n := look(2 * all); n != all {
+	if n := scan(2 * all); n != all {
 		t.Errorf("one look at all had %d", n)
 	}
 	// In the midst of a look they may end and change.
 	var first []uint64
-	err := r.ScanMaxAge(r.now, 10, func(subs []uint64) (int, bool) {
+	err := r.Ages.Scan(r.now, 10, func(subs []uint64) (int, bool) {
 		first = slices.Clone(subs)
 		r.fits(Command{DeleteCursor: subs[:2], SetLimits: []SetLimits{{Sub: subs[2], Limits: model.Limits{MaxAgeMS: 3_600_000}}, {Sub: subs[3]}}})
 		return 5, false
@@ -76,7 +76,7 @@ func TestEveryoneThatHasExpiredHasItsTurn(t *testing.T) {
 		t.Errorf("%d are due, %v; want all but four: %v", len(got), err, first[:4])
 	}
 	var last []uint64
-	if err := r.ScanMaxAge(r.now, 10, func(subs []uint64) (int, bool) { last = subs; return 0, false }); err != nil || len(last) == 0 {
+	if err := r.Ages.Scan(r.now, 10, func(subs []uint64) (int, bool) { last = subs; return 0, false }); err != nil || len(last) == 0 {
 		t.Errorf("%v %v", last, err)
 	}
 }
@@ -94,11 +94,11 @@ func TestALookAfterARestartIsBounded(t *testing.T) {
 	r.restart()
 	looks := 0
 	for ; ; looks++ {
-		if at, ok := r.NextAgeDeadline(); !ok || at > r.now {
+		if at, ok := r.Ages.NextDeadline(); !ok || at > r.now {
 			break
 		}
 		due, calls := r.dueNow(), 0
-		err := r.ScanMaxAge(r.now, 16, func(subs []uint64) (int, bool) {
+		err := r.Ages.Scan(r.now, 16, func(subs []uint64) (int, bool) {
 			if len(subs) > 0 {
 				t.Errorf("expired: %v", subs)
 			}
@@ -124,19 +124,19 @@ func TestWhatIsReadOfAgesIsKnown(t *testing.T) {
 	began := r.now
 	r.now += 1000
 	r.publish(stream, "a", 1)
-	if at := r.OldestTimeBound(1); at > began || r.OldestTimeBound(2) != 0 || r.OldestTimeBound(3) != 0 {
-		t.Errorf("since %d, %d, %d before anybody has read anything", at, r.OldestTimeBound(2), r.OldestTimeBound(3))
+	if at := r.Ages.OldestTimeBound(1); at > began || r.Ages.OldestTimeBound(2) != 0 || r.Ages.OldestTimeBound(3) != 0 {
+		t.Errorf("since %d, %d, %d before anybody has read anything", at, r.Ages.OldestTimeBound(2), r.Ages.OldestTimeBound(3))
 	}
 	for sub := uint64(1); sub <= 2; sub++ {
 		if _, ok, err := r.Oldest(sub); !ok || err != nil {
 			t.Fatal(ok, err)
 		}
 	}
-	if at := r.OldestTimeBound(1); at != r.now || r.OldestTimeBound(2) != 0 {
-		t.Errorf("since %d and %d, want %d and 0", at, r.OldestTimeBound(2), r.now)
+	if at := r.Ages.OldestTimeBound(1); at != r.now || r.Ages.OldestTimeBound(2) != 0 {
+		t.Errorf("since %d and %d, want %d and 0", at, r.Ages.OldestTimeBound(2), r.now)
 	}
 	r.deadline(r.now + time.Hour.Milliseconds())
-	err := r.ScanMaxAge(r.now+time.Hour.Milliseconds(), 9, func(subs []uint64) (int, bool) {
+	err := r.Ages.Scan(r.now+time.Hour.Milliseconds(), 9, func(subs []uint64) (int, bool) {
 		if _, ok, err := r.Oldest(1); !ok || err != nil {
 			t.Fatal(ok, err)
 		}
@@ -149,6 +149,6 @@ func TestWhatIsReadOfAgesIsKnown(t *testing.T) {
 
 // dueNow counts what is to be looked at.
 func (r *replica) dueNow() (n int) {
-	r.ages.below(uint64(r.now)+1, func(*cursor) { n++ })
-	return n + len(r.overdue.list) - r.overdue.start
+	r.Ages.heap.below(uint64(r.now)+1, func(*cursor) { n++ })
+	return n + len(r.Ages.overdue.list) - r.Ages.overdue.start
 }

@@ -6,14 +6,14 @@ import (
 )
 
 // openLane: a router that did not hear of its lane asks again and gets the same one.
-func (t *applyContext) openStream(i int, x *OpenStream) {
-	m := t.m
+func (ac *applyContext) openStream(i int, x *OpenStream) {
+	m := ac.m
 	owner := streamOwner{x.Router, x.Incarnation}
 	l := m.streamsByOwner[owner]
 	switch {
 	case x.Router == "":
-		t.fault("LaneOpen", i, 0, "a router has no name")
-		t.result.Streams = append(t.result.Streams, PublishStream{})
+		ac.fault("LaneOpen", i, 0, "a router has no name")
+		ac.result.Streams = append(ac.result.Streams, PublishStream{})
 		return
 	case l == nil:
 		m.last.stream++
@@ -21,42 +21,42 @@ func (t *applyContext) openStream(i int, x *OpenStream) {
 		m.streams[l.id] = l
 		m.streamsByOwner[owner] = l
 	}
-	t.touchStream(l)
-	t.result.Streams = append(t.result.Streams, l.describe())
+	ac.touchStream(l)
+	ac.result.Streams = append(ac.result.Streams, l.describe())
 }
 
-func (t *applyContext) deleteStream(id uint64) {
-	m := t.m
+func (ac *applyContext) deleteStream(id uint64) {
+	m := ac.m
 	l := m.streams[id]
 	if l == nil {
 		return
 	}
 	delete(m.streams, id)
 	delete(m.streamsByOwner, l.owner)
-	t.delete(keyStream, id)
+	ac.delete(keyStream, id)
 	if len(l.refused) > 0 {
-		t.deleteAll(keyRefusal, id)
+		ac.deleteAll(keyRefusal, id)
 	}
-	t.deleteUploads(l)
+	ac.deleteUploads(l)
 }
 
-func (t *applyContext) ackRefusals(x *AckRefusals) {
-	l := t.m.streams[x.Stream]
+func (ac *applyContext) ackRefusals(x *AckRefusals) {
+	l := ac.m.streams[x.Stream]
 	if l == nil {
 		return
 	}
-	t.touchStream(l)
-	l.acknowledge(x.Through, func(n uint64) { t.delete(keyRefusal, x.Stream, n) })
+	ac.touchStream(l)
+	l.acknowledge(x.Through, func(n uint64) { ac.delete(keyRefusal, x.Stream, n) })
 }
 
 // publish takes a publish whose number is its lane's next one. Any other is left out, so that one that was proposed twice is
 // in once.
-func (t *applyContext) publish(p *Publish) PublishResult {
-	l := t.m.streams[p.Stream]
+func (ac *applyContext) publish(p *StreamPublish) PublishResult {
+	l := ac.m.streams[p.Stream]
 	if l == nil {
 		return PublishResult{Status: StatusUnknownStream}
 	}
-	t.touchStream(l)
+	ac.touchStream(l)
 	switch {
 	case p.Number <= l.last:
 		return PublishResult{Status: StatusRepeated}
@@ -64,73 +64,73 @@ func (t *applyContext) publish(p *Publish) PublishResult {
 		return PublishResult{Status: StatusOutOfOrder}
 	}
 	l.last = p.Number
-	parts := t.takeUpload(l, p.Upload)
-	whole := parts.size == p.TailSize
-	keeps := p.Decision == DecisionStore || p.Decision == DecisionStoreSelected
-	if keeps && whole {
-		if out, kept := t.store(p, parts); kept {
+	parts := ac.takeUpload(l, p.Upload)
+	complete := parts.size == p.TailSize
+	store := p.Decision == DecisionStore || p.Decision == DecisionStoreSelected
+	if store && complete {
+		if out, stored := ac.store(p, parts); stored {
 			return out
 		}
 	}
 	if parts.id != 0 {
-		t.deleteParts(parts.id)
+		ac.deleteParts(parts.id)
 	}
 	switch {
 	case p.Decision == DecisionRefuse:
-		return t.refuse(l, p.Number, p.refusal())
-	case p.Decision == DecisionDuplicate && t.m.isDuplicate(p.Address, p.Key):
+		return ac.refuse(l, p.Number, p.refusal())
+	case p.Decision == DecisionDuplicate && ac.m.isDuplicate(p.Address, p.Key):
 		return PublishResult{Status: StatusDuplicate}
-	case p.Decision == DecisionVoid, p.Decision == DecisionDuplicate, keeps && !whole:
-		return t.refuse(l, p.Number, &pb.Refusal{Reason: uint32(model.ReasonCanceled)})
+	case p.Decision == DecisionVoid, p.Decision == DecisionDuplicate, store && !complete:
+		return ac.refuse(l, p.Number, &pb.Refusal{Reason: uint32(model.ReasonCanceled)})
 	}
 	return PublishResult{Status: StatusNoSubscribers}
 }
 
-func (t *applyContext) refuse(l *publishStream, n uint64, r *pb.Refusal) PublishResult {
+func (ac *applyContext) refuse(l *publishStream, n uint64, r *pb.Refusal) PublishResult {
 	l.refused = append(l.refused, Refused{Number: n, Refusal: r})
-	t.setProto(&pb.ShardRefusalRecord{MinVersion: pb.BaseVersion, Refusal: r}, keyRefusal, l.id, n)
+	ac.setProto(&pb.ShardRefusalRecord{MinVersion: pb.BaseVersion, Refusal: r}, keyRefusal, l.id, n)
 	return PublishResult{Status: StatusRefused}
 }
 
 // storeIn writes the message and nothing else: no cursor, however many there are. parts are what follows its payload.
-func (t *applyContext) storeIn(k target, p *Publish, payload []byte, parts partsRef) {
-	m, topic := t.m, k.topic
+func (ac *applyContext) storeIn(k target, p *StreamPublish, payload []byte, parts partsRef) {
+	m, topic := ac.m, k.topic
 	m.last.seq++
 	topic.head = Position{Seq: m.last.seq, Totals: topic.head.Totals.Add(p.Size())}
 	record := messageRecord{time: m.time, after: topic.head.Totals, expiry: p.Expiry, tail: parts, payload: payload}
-	t.value = record.append(t.value[:0])
-	t.set(t.value, keyMessage, topic.id, topic.head.Seq)
+	ac.value = record.append(ac.value[:0])
+	ac.set(ac.value, keyMessage, topic.id, topic.head.Seq)
 	if parts.id != 0 {
-		t.recordTail(topic, parts)
+		ac.recordTail(topic, parts)
 	}
 	if p.Key != nil {
-		t.recordDedupKey(topic, p.Key, k.page)
+		ac.recordDedupKey(topic, p.Key, k.page)
 	}
-	t.stored = append(t.stored, storedMessage{topic: topic, at: topic.head})
+	ac.stored = append(ac.stored, storedMessage{topic: topic, at: topic.head})
 	if len(topic.parked) > 0 {
-		m.wake(topic)
+		m.Ages.wake(topic)
 	}
 	if p.Expiry != (Expiry{}) {
-		m.rouse(topic, p.Expiry.Deadline(m.time, m.timeline))
+		m.Expiries.observeExpiring(topic, p.Expiry.Deadline(m.time, m.timeline))
 	}
 }
 
 // touchLane: whatever comes in of a lane says that its router lives.
-func (t *applyContext) touchStream(l *publishStream) {
-	l.lastActive = t.m.time
+func (ac *applyContext) touchStream(l *publishStream) {
+	l.lastActive = ac.m.time
 	if !l.dirty {
 		l.dirty = true
-		t.streams = append(t.streams, l)
+		ac.streams = append(ac.streams, l)
 	}
 }
 
-func (t *applyContext) writeStream(l *publishStream) {
+func (ac *applyContext) writeStream(l *publishStream) {
 	l.dirty = false
-	if t.m.streams[l.id] != l {
+	if ac.m.streams[l.id] != l {
 		return
 	}
-	r := &t.streamRecord
+	r := &ac.streamRecord
 	r.MinVersion, r.Router, r.Incarnation = pb.BaseVersion, l.owner.router, l.owner.incarnation
 	r.Last, r.LastActive = l.last, l.lastActive
-	t.setProto(r, keyStream, l.id)
+	ac.setProto(r, keyStream, l.id)
 }

@@ -4,54 +4,54 @@ import "slices"
 
 // trim deletes what no cursor needs of a range. At the topic's old end its tail moves; inside, a hole remains, so that
 // totals at positions behind it stay right.
-func (t *applyContext) trim(i int, x *Trim) {
-	topic := t.m.topicsByID[x.Topic]
+func (ac *applyContext) trim(i int, x *Trim) {
+	topic := ac.m.topicsByID[x.Topic]
 	if topic == nil {
 		return
 	}
 	r, ok := topic.clamp(x.Range)
 	if ok {
-		t.pieces, ok = topic.unneeded(r, t.pieces[:0], &t.spare)
+		ac.pieces, ok = topic.unneeded(r, ac.pieces[:0], &ac.spare)
 	}
 	if !ok {
-		t.fault("Trim", i, 0, "a range's totals don't fit the topic")
+		ac.fault("Trim", i, 0, "a range's totals don't fit the topic")
 		return
 	}
-	for _, piece := range t.pieces {
-		t.spare, ok = topic.holes.subtract(piece, t.spare[:0])
+	for _, piece := range ac.pieces {
+		ac.spare, ok = topic.holes.subtract(piece, ac.spare[:0])
 		if !ok {
-			t.fault("Trim", i, 0, "a range's totals don't fit the topic's holes")
+			ac.fault("Trim", i, 0, "a range's totals don't fit the topic's holes")
 			continue
 		}
-		for _, r := range t.spare {
-			t.deleteMessages(topic, r)
+		for _, r := range ac.spare {
+			ac.deleteMessages(topic, r)
 		}
 	}
 }
 
-func (t *applyContext) deleteMessages(topic *topic, r Range) {
-	t.key = appendKey(t.key[:0], keyMessage, topic.id, r.From)
-	t.upper = appendKeyAfter(t.upper[:0], keyMessage, topic.id, r.Through)
-	t.batch.DeleteRange(t.key, t.upper)
-	t.deleteTails(topic, r.From, r.Through)
-	t.result.Trimmed = t.result.Trimmed.Add(r.Totals())
+func (ac *applyContext) deleteMessages(topic *topic, r Range) {
+	ac.key = appendKey(ac.key[:0], keyMessage, topic.id, r.From)
+	ac.upper = appendKeyAfter(ac.upper[:0], keyMessage, topic.id, r.Through)
+	ac.batch.DeleteRange(ac.key, ac.upper)
+	ac.deleteTails(topic, r.From, r.Through)
+	ac.result.Trimmed = ac.result.Trimmed.Add(r.Totals())
 	if !topic.trimmedDirty && !topic.holesDirty {
-		t.topics = append(t.topics, topic)
+		ac.topics = append(ac.topics, topic)
 	}
 	topic.remove(r)
 }
 
-func (t *applyContext) writeTopic(topic *topic) {
+func (ac *applyContext) writeTopic(topic *topic) {
 	tailChanged, holesDirty := topic.trimmedDirty, topic.holesDirty
 	topic.trimmedDirty, topic.holesDirty = false, false
-	if t.m.topicsByID[topic.id] != topic {
+	if ac.m.topicsByID[topic.id] != topic {
 		return // removed
 	}
 	if tailChanged {
-		t.setProto(topic.record(), keyTopic, topic.id)
+		ac.setProto(topic.record(), keyTopic, topic.id)
 	}
 	if holesDirty {
-		t.writeSpans(keyHole, topic.id, topic.holesBefore, topic.holes)
+		ac.writeSpans(keyHole, topic.id, topic.holesBefore, topic.holes)
 	}
 }
 

@@ -28,7 +28,7 @@ func (m *Machine) check() error {
 			return fmt.Errorf("%w: cursor of subscription %d: %w", storage.ErrCorrupt, c.sub, err)
 		}
 	}
-	if err := m.checkPages(); err != nil {
+	if err := m.Dedup.check(); err != nil {
 		return fmt.Errorf("%w: producers: %w", storage.ErrCorrupt, err)
 	}
 	for _, l := range m.streams {
@@ -92,8 +92,8 @@ func (c *cursor) check() error {
 	for _, t := range c.dropped {
 		settled = settled.Add(t)
 	}
-	if !head.follows(c.floor) || !c.floor.follows(c.start) || !head.Totals.Covers(c.done) {
-		return fmt.Errorf("start %v, floor %v, done %v and head %v are out of order", c.start, c.floor, c.done, head)
+	if !head.follows(c.floor) || !c.floor.follows(c.start) || !head.Totals.Covers(c.settledTotals) {
+		return fmt.Errorf("start %v, floor %v, done %v and head %v are out of order", c.start, c.floor, c.settledTotals, head)
 	}
 	if err := c.ranges.check(c.floor, head); err != nil {
 		return fmt.Errorf("ranges: %w", err)
@@ -142,24 +142,24 @@ func (l *publishStream) check(last counters) error {
 	return nil
 }
 
-func (m *Machine) checkPages() error {
+func (d *DedupIndex) check() error {
 	bytes, pages := int64(0), 0
-	for _, t := range m.topics {
+	for _, t := range d.m.topics {
 		for id, p := range t.producers {
 			if p.id != id || len(p.pages) == 0 {
 				return fmt.Errorf("producer %x of topic %d has %d pages and is called %x", id, t.id, len(p.pages), p.id)
 			}
-			for i, g := range p.pages {
-				if m.pages[g.number] != g || len(g.seqs) == 0 || g.number > m.last.seq || i > 0 && p.pages[i-1].number >= g.number {
-					return fmt.Errorf("page %d of %x is empty, unknown or out of order", g.number, id)
+			for i, page := range p.pages {
+				if d.pages[page.number] != page || len(page.seqs) == 0 || page.number > d.m.last.seq || i > 0 && p.pages[i-1].number >= page.number {
+					return fmt.Errorf("page %d of %x is empty, unknown or out of order", page.number, id)
 				}
 			}
 			bytes += bytesOf(p.pages)
 			pages += len(p.pages)
 		}
 	}
-	if bytes != m.known || pages != len(m.pages) {
-		return fmt.Errorf("%d pages of %d bytes are counted as %d of %d", pages, bytes, len(m.pages), m.known)
+	if bytes != d.bytes || pages != len(d.pages) {
+		return fmt.Errorf("%d pages of %d bytes are counted as %d of %d", pages, bytes, len(d.pages), d.bytes)
 	}
 	return nil
 }

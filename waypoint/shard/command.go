@@ -37,7 +37,7 @@ type Command struct {
 	Trim               []Trim
 	AbortUpload        []AbortUpload
 	DeleteDedupPage    []uint64 // page numbers
-	Publish            []Publish
+	Publish            []StreamPublish
 	Evict              []Drop // messages that this command's publishes push over a limit
 	SuspendCursor      []SuspendCursor
 	Part               []Part // after Publish, because a first part takes a seq that a Projection does not predict
@@ -164,8 +164,8 @@ const (
 	DecisionStoreSelected Decision = 5
 )
 
-// Publish is the next numbered message of a publish stream.
-type Publish struct {
+// StreamPublish is the next numbered message of a publish stream.
+type StreamPublish struct {
 	Stream   uint64
 	Number   uint64
 	Decision Decision
@@ -192,10 +192,10 @@ type Publish struct {
 }
 
 // Size returns what the message adds to the totals of a topic that stores it.
-func (p *Publish) Size() Totals { return Size(len(p.Payload) + int(p.TailSize)) }
+func (p *StreamPublish) Size() Totals { return Size(len(p.Payload) + int(p.TailSize)) }
 
 // refusal returns p.Refusal, or an empty refusal if that is nil.
-func (p *Publish) refusal() *pb.Refusal { return cmp.Or(p.Refusal, &pb.Refusal{}) }
+func (p *StreamPublish) refusal() *pb.Refusal { return cmp.Or(p.Refusal, &pb.Refusal{}) }
 
 // SelectorTopic names a topic whose selector matches a publish.
 type SelectorTopic struct {

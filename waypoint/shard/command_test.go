@@ -60,7 +60,7 @@ func fullCommand() Command {
 		SuspendCursor: []SuspendCursor{{Sub: 1, Cause: model.CauseSuspended, At: Position{Seq: 2, Totals: totals(3, 400)}}, {}},
 	}
 	for i := range 20 { // more addresses than a look along a list is good for
-		c.Publish = append(c.Publish, Publish{Stream: 1, Number: uint64(i), Address: fmt.Sprint("address-", i%12), Payload: []byte{byte(i)}})
+		c.Publish = append(c.Publish, StreamPublish{Stream: 1, Number: uint64(i), Address: fmt.Sprint("address-", i%12), Payload: []byte{byte(i)}})
 	}
 	c.Publish[3].Expiry = Expiry{TTL: math.MaxUint32}
 	c.Publish[4].Expiry = Expiry{Until: math.MaxInt64}
@@ -71,8 +71,8 @@ func fullCommand() Command {
 	c.Publish[19].Key = &DedupKey{}
 	c.Publish[6].Decision, c.Publish[6].SelectorTopics, c.Publish[6].SharedTailSize = DecisionStoreSelected, []SelectorTopic{{Topic: 1, Page: DedupWindow{Millis: 2, Messages: 3}}, {Topic: math.MaxUint64}}, 1
 	c.Publish[19].SelectorTopics = []SelectorTopic{{}}
-	c.Publish = append(c.Publish, Publish{Stream: 1, Number: math.MaxUint64, Decision: DecisionRefuse, Refusal: refusal, Address: "x"},
-		Publish{Decision: DecisionNoSubscribers, Payload: []byte{}}, Publish{Decision: DecisionVoid, Payload: []byte{}})
+	c.Publish = append(c.Publish, StreamPublish{Stream: 1, Number: math.MaxUint64, Decision: DecisionRefuse, Refusal: refusal, Address: "x"},
+		StreamPublish{Decision: DecisionNoSubscribers, Payload: []byte{}}, StreamPublish{Decision: DecisionVoid, Payload: []byte{}})
 	return c
 }
 
@@ -88,8 +88,8 @@ func equalCommands(a, b *Command) bool {
 			switch op := x.(type) {
 			case proto.Message:
 				x, y = proto.Equal(op, y.(proto.Message)), true
-			case Publish:
-				other := y.(Publish)
+			case StreamPublish:
+				other := y.(StreamPublish)
 				op.PayloadOffset = other.PayloadOffset
 				if proto.Equal(op.Refusal, other.Refusal) {
 					op.Refusal = other.Refusal

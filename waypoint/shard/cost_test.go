@@ -32,7 +32,7 @@ func publishes(stream, first uint64, count, size int, addresses ...string) Comma
 	var c Command
 	payload := make([]byte, size)
 	for i := range count {
-		c.Publish = append(c.Publish, Publish{Stream: stream, Number: first + uint64(i), Address: addresses[i%len(addresses)], Payload: payload})
+		c.Publish = append(c.Publish, StreamPublish{Stream: stream, Number: first + uint64(i), Address: addresses[i%len(addresses)], Payload: payload})
 	}
 	return c
 }

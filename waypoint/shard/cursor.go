@@ -22,28 +22,28 @@ type cursor struct {
 	shared  bool
 
 	progress
-	ranges     spans
-	done       Totals // start + confirmed + all that was given up
-	suspension suspension
-	lostSince  int64 // when the first message was lost to a limit; 0: none was
-	failed     []failedMessage
-	gap        gap
-	status     SubscriptionStatus
+	ranges        spans
+	settledTotals Totals // start + confirmed + all that was given up
+	suspension    suspension
+	lostSince     int64 // when the first message was lost to a limit; 0: none was
+	failed        []failedMessage
+	gap           gap
+	status        SubscriptionStatus
 
 	interruptions interruptions
 
-	heapIndex [orders]int // in the heaps, from 1 on; 0: not in
-	heapKey   [orders]uint64
+	heapIndex [numHeapOrders]int // in the heaps, from 1 on; 0: not in
+	heapKey   [numHeapOrders]uint64
 
-	since  int64  // it has no message from before, as far as is known, if it has a max-age
-	parked bool   // in topic.parked, not in the heap of ages
-	due    uint64 // its number in Machine.overdue; 0: not in
+	oldestBound   int64  // it has no message from before, as far as is known, if it has a max-age
+	parked        bool   // in topic.parked, not in the heap of ages
+	overdueTicket uint64 // its number in Machine.overdue; 0: not in
 
-	idle   int   // in topic.idle, from 1 on; 0: not in
-	looked int64 // when expired messages were looked for last
+	idleIndex       int   // in topic.idle, from 1 on; 0: not in
+	lastExpiryCheck int64 // when expired messages were looked for last
 
 	dirty        dirty
-	listed       bool  // among the changed ones of the turn
+	queued       bool  // among the changed ones of the turn
 	rangesBefore spans // as they are stored, while dirty
 }
 
@@ -69,7 +69,7 @@ const (
 )
 
 // backlog is what is neither confirmed nor given up.
-func (c *cursor) backlog() Totals { return c.end().Totals.Sub(c.done) }
+func (c *cursor) backlog() Totals { return c.end().Totals.Sub(c.settledTotals) }
 
 // settled says whether the message at seq is confirmed or given up, or lies where the cursor holds nothing.
 func (c *cursor) settled(seq uint64) bool {
@@ -111,11 +111,11 @@ func (c *cursor) settle(r Range, cause model.Cause, index uint64) {
 	} else {
 		c.dropped[cause] = c.dropped[cause].Add(t)
 		if cause.Reported() {
-			c.gap = c.gap.grow(index, c.topic.id, r, cause)
+			c.gap = c.gap.add(index, c.topic.id, r, cause)
 			c.dirty |= dirtyGap
 		}
 	}
-	c.done = c.done.Add(t)
+	c.settledTotals = c.settledTotals.Add(t)
 	c.dirty |= dirtyProgress
 	if r.Before.Messages == c.floor.Totals.Messages {
 		c.raiseFloor(Position{Seq: r.Through, Totals: r.After})

@@ -315,7 +315,7 @@ func TestStartIsIdempotentAndEndTakesAllAway(t *testing.T) {
 	if _, ok := r.FindTopic(Unfiltered("a")); ok {
 		t.Error("the topic is still there")
 	}
-	if status := r.do(Command{Publish: []Publish{{Stream: stream, Number: 5, Address: "a"}}}).Publish[0].Status; status != StatusNoSubscribers {
+	if status := r.do(Command{Publish: []StreamPublish{{Stream: stream, Number: 5, Address: "a"}}}).Publish[0].Status; status != StatusNoSubscribers {
 		t.Errorf("a publish that nobody wants: status %d, want NoView", status)
 	}
 	r.fits(Command{DeleteStream: []uint64{stream, stream}})

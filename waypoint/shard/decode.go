@@ -99,7 +99,7 @@ func (d *decoder) readSections(c *Command, intern func([]byte) string) {
 	c.Drop = readSection(d, c.Drop, h.DropCount, d.drop)
 	c.Trim = readSection(d, c.Trim, h.TrimCount, func(x *Trim) { *x = Trim{Topic: d.uvarint(), Range: d.oneRange()} })
 	c.Evict = readSection(d, c.Evict, h.EvictCount, d.drop)
-	c.Publish = readSection(d, c.Publish, h.PublishCount, func(p *Publish) { d.publish(p, intern) })
+	c.Publish = readSection(d, c.Publish, h.PublishCount, func(p *StreamPublish) { d.publish(p, intern) })
 	c.Part = readSection(d, c.Part, h.PartCount, func(x *Part) {
 		x.Stream, x.Upload, x.Offset = d.uvarint(), d.uvarint(), d.uvarint()
 		x.Payload, x.PayloadOffset = d.payload()
@@ -146,7 +146,7 @@ func (d *decoder) payload() (payload []byte, offset int) {
 	return payload, d.size - len(d.buf) - len(payload)
 }
 
-func (d *decoder) publish(p *Publish, intern func([]byte) string) {
+func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
 	p.Stream, p.Number, p.Decision = d.uvarint(), d.uvarint(), Decision(d.byte())
 	flags, index := d.byte(), d.uvarint()
 	if p.Decision > DecisionStoreSelected || flags&^publishKnownFlags != 0 {
@@ -178,7 +178,7 @@ func (d *decoder) publish(p *Publish, intern func([]byte) string) {
 }
 
 // optionalFields reads the fields that flags announces. Encode omits zero values, so they are errors.
-func (d *decoder) optionalFields(p *Publish, flags byte) {
+func (d *decoder) optionalFields(p *StreamPublish, flags byte) {
 	if flags&publishExpiry != 0 {
 		p.Expiry = d.expiry()
 	}

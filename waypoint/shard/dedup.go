@@ -9,13 +9,20 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// Producers. A publisher that names its messages may send one again whose outcome it does not know: it is kept once. What a producer has published to
-// a topic of late is remembered in pages, on every replica, in the entries that keep the messages. Only the leader looks a message up, and says when another page
-// begins and which are to be forgotten. So forgetting takes one range deletion for thousands of messages, and a window is as long as it is said to be, or by one
-// page longer.
+// DedupIndex remembers the IDs of recently stored messages, so that a message is stored once even if its producer
+// resends it after an unknown outcome.
 //
-// It belongs to the topic, and says that somebody has the message: it counts while there is a subscription that the message was kept for. When only later
-// ones are left, a message that comes again is a new one.
+// Every replica records an ID in the same entry that stores the message. The IDs of one producer and topic are grouped
+// into pages, so that one range deletion forgets thousands of them. In exchange, an ID may be remembered for up to one
+// page beyond its window. The leader looks up IDs, and decides when to start a page and which pages to delete.
+//
+// An ID counts only while a subscription that the message was stored for still exists. If only younger subscriptions
+// remain, a resent message is stored again.
+type DedupIndex struct {
+	m     *Machine
+	pages map[uint64]*dedupPage // by number
+	bytes int64                 // estimated memory use
+}
 
 // DedupWindow bounds how long a message ID is remembered: until Millis have passed, or until the producer has
 // published Messages more messages to the topic.
@@ -70,7 +77,7 @@ func Ordinal(id model.Digest) uint64 {
 }
 
 // addPage begins a page, and the producer if it has none.
-func (m *Machine) addPage(t *topic, number uint64, producerID model.Digest, window DedupWindow) *dedupPage {
+func (d *DedupIndex) addPage(t *topic, number uint64, producerID model.Digest, window DedupWindow) *dedupPage {
 	p := t.producers[producerID]
 	if p == nil {
 		if t.producers == nil {
@@ -79,76 +86,76 @@ func (m *Machine) addPage(t *topic, number uint64, producerID model.Digest, wind
 		p = &producer{id: producerID, topic: t}
 		t.producers[producerID] = p
 	}
-	g := &dedupPage{number: number, producer: p, window: window, seqs: make(map[model.Digest]uint32)}
-	p.pages = append(p.pages, g)
-	m.pages[number] = g
-	m.known += pageBytes
-	return g
+	page := &dedupPage{number: number, producer: p, window: window, seqs: make(map[model.Digest]uint32)}
+	p.pages = append(p.pages, page)
+	d.pages[number] = page
+	d.bytes += pageBytes
+	return page
 }
 
-func (m *Machine) addKnown(g *dedupPage, id model.Digest, seq uint64, time int64) {
-	if len(g.seqs) == 0 {
-		g.first = time
+func (d *DedupIndex) addID(page *dedupPage, id model.Digest, seq uint64, time int64) {
+	if len(page.seqs) == 0 {
+		page.first = time
 	}
-	g.last = time
-	if n := Ordinal(id); n > g.highest {
-		g.highest, g.highestAt = n, seq
+	page.last = time
+	if n := Ordinal(id); n > page.highest {
+		page.highest, page.highestAt = n, seq
 	}
-	before := len(g.seqs)
-	g.seqs[id] = uint32(min(seq-g.number, math.MaxUint32)) // one that is further counts as older than it is: it may be kept twice, never lost
-	m.known += int64(len(g.seqs)-before) * dedupEntryBytes
+	before := len(page.seqs)
+	page.seqs[id] = uint32(min(seq-page.number, math.MaxUint32)) // one that is further counts as older than it is: it may be kept twice, never lost
+	d.bytes += int64(len(page.seqs)-before) * dedupEntryBytes
 }
 
-func (m *Machine) removePage(g *dedupPage) {
-	delete(m.pages, g.number)
-	m.known -= g.bytes()
-	p := g.producer
-	p.pages = slices.DeleteFunc(p.pages, func(o *dedupPage) bool { return o == g })
+func (d *DedupIndex) removePage(page *dedupPage) {
+	delete(d.pages, page.number)
+	d.bytes -= page.bytes()
+	p := page.producer
+	p.pages = slices.DeleteFunc(p.pages, func(o *dedupPage) bool { return o == page })
 	if len(p.pages) == 0 {
 		delete(p.topic.producers, p.id)
 	}
 }
 
-func (g *dedupPage) bytes() int64 { return pageBytes + int64(len(g.seqs))*dedupEntryBytes }
+func (page *dedupPage) bytes() int64 { return pageBytes + int64(len(page.seqs))*dedupEntryBytes }
 
 // expired says whether the time has passed for which the page's last message is remembered.
-func (g *dedupPage) expired(now int64) bool {
-	return now >= g.last && uint64(now-g.last) >= g.window.Millis
+func (page *dedupPage) expired(now int64) bool {
+	return now >= page.last && uint64(now-page.last) >= page.window.Millis
 }
 
 // contains says whether the page has a message that was kept after a seq.
-func (g *dedupPage) contains(id model.Digest, after uint64) bool {
-	at, is := g.seqs[id]
-	return is && g.number+uint64(at) > after
+func (page *dedupPage) contains(id model.Digest, after uint64) bool {
+	at, is := page.seqs[id]
+	return is && page.number+uint64(at) > after
 }
 
 // accepts says whether another message belongs into the page, whose producer has so many in all.
-func (g *dedupPage) accepts(window DedupWindow, now int64, all int) bool {
+func (page *dedupPage) accepts(window DedupWindow, now int64, all int) bool {
 	limit := min(max(uint64(all/pagesPerWindow), minPageMessages), max(window.Messages/pagesPerWindow, 1))
-	return g.window == window && !g.expired(now) && uint64(len(g.seqs)) < limit && uint64(max(now-g.first, 0)) < max(window.Millis/pagesPerWindow, 1)
+	return page.window == window && !page.expired(now) && uint64(len(page.seqs)) < limit && uint64(max(now-page.first, 0)) < max(window.Millis/pagesPerWindow, 1)
 }
 
-// FindDuplicate looks a message up that comes at now and is to be remembered for a window: whether the topic has kept it before, for a subscription that is still there; and if not, the page
+// Find looks a message up that comes at now and is to be remembered for a window: whether the topic has kept it before, for a subscription that is still there; and if not, the page
 // that takes it, 0 if another must begin. Pages that are being forgotten, a sorted list, count no more.
-func (m *Machine) FindDuplicate(topic uint64, k *DedupKey, window DedupWindow, now int64, forgotten []uint64) (known bool, page uint64) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	t := m.topicsByID[topic]
+func (d *DedupIndex) Find(topic uint64, k *DedupKey, window DedupWindow, now int64, deleting []uint64) (found bool, page uint64) {
+	d.m.mu.RLock()
+	defer d.m.mu.RUnlock()
+	t := d.m.topicsByID[topic]
 	if t == nil || t.producers[k.Producer] == nil {
 		return false, 0
 	}
 	pages := t.producers[k.Producer].pages
 	last, all := pages[len(pages)-1], 0
-	for _, g := range slices.Backward(pages) {
-		if _, gone := slices.BinarySearch(forgotten, g.number); gone {
+	for _, page := range slices.Backward(pages) {
+		if _, gone := slices.BinarySearch(deleting, page.number); gone {
 			continue
 		}
-		if g.contains(k.ID, t.firstStart) && !g.expired(now) {
+		if page.contains(k.ID, t.firstStart) && !page.expired(now) {
 			return true, 0
 		}
-		all += len(g.seqs)
+		all += len(page.seqs)
 	}
-	if _, gone := slices.BinarySearch(forgotten, last.number); !gone && last.accepts(window, now, all) {
+	if _, gone := slices.BinarySearch(deleting, last.number); !gone && last.accepts(window, now, all) {
 		page = last.number
 	}
 	return false, page
@@ -156,47 +163,47 @@ func (m *Machine) FindDuplicate(topic uint64, k *DedupKey, window DedupWindow, n
 
 // Superseded says of a message that is not known whether the topic has kept a later one of its producer's, for a subscription that is still there: then it was refused, or nobody wanted
 // it, and to keep it now would change the order. That can be said only where IDs are numbers.
-func (m *Machine) Superseded(topic uint64, k *DedupKey) bool {
+func (d *DedupIndex) Superseded(topic uint64, k *DedupKey) bool {
 	n := Ordinal(k.ID)
 	if n == 0 {
 		return false
 	}
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	t := m.topicsByID[topic]
+	d.m.mu.RLock()
+	defer d.m.mu.RUnlock()
+	t := d.m.topicsByID[topic]
 	if t == nil || t.producers[k.Producer] == nil {
 		return false
 	}
-	return slices.ContainsFunc(t.producers[k.Producer].pages, func(g *dedupPage) bool { return g.highest > n && g.highestAt > t.firstStart })
+	return slices.ContainsFunc(t.producers[k.Producer].pages, func(page *dedupPage) bool { return page.highest > n && page.highestAt > t.firstStart })
 }
 
-// DedupUsage is how many messages of producers are remembered, and what that takes in memory, about.
-func (m *Machine) DedupUsage() (messages int, bytes int64) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	return int(m.known-int64(len(m.pages))*pageBytes) / dedupEntryBytes, m.known
+// Usage is how many messages of producers are remembered, and what that takes in memory, about.
+func (d *DedupIndex) Usage() (messages int, bytes int64) {
+	d.m.mu.RLock()
+	defer d.m.mu.RUnlock()
+	return int(d.bytes-int64(len(d.pages))*pageBytes) / dedupEntryBytes, d.bytes
 }
 
 // ObsoletePages lists, in order, the pages that are not needed at now: those whose time has passed, or whose producer has published as many
 // messages since as its window has. If the others take more than most bytes, some go as well, until there is some room.
-func (m *Machine) ObsoletePages(now, limit int64) []uint64 {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
+func (d *DedupIndex) ObsoletePages(now, limit int64) []uint64 {
+	d.m.mu.RLock()
+	defer d.m.mu.RUnlock()
 	var list []uint64
 	var left [][]*dedupPage // of each producer
-	bytes := m.known
-	forget := func(g *dedupPage) {
-		list = append(list, g.number)
-		bytes -= g.bytes()
+	bytes := d.bytes
+	evict := func(page *dedupPage) {
+		list = append(list, page.number)
+		bytes -= page.bytes()
 	}
-	for _, g := range m.pages {
-		p := g.producer
-		if g != p.pages[0] {
+	for _, page := range d.pages {
+		p := page.producer
+		if page != p.pages[0] {
 			continue
 		}
 		n := p.obsoletePages(now)
 		for _, old := range p.pages[:n] {
-			forget(old)
+			evict(old)
 		}
 		if n < len(p.pages) {
 			left = append(left, p.pages[n:])
@@ -204,7 +211,7 @@ func (m *Machine) ObsoletePages(now, limit int64) []uint64 {
 	}
 	if bytes > limit {
 		limit -= limit / 16
-		evictPages(left, bytes-limit, forget)
+		evictPages(left, bytes-limit, evict)
 	}
 	slices.Sort(list)
 	return list
@@ -212,22 +219,22 @@ func (m *Machine) ObsoletePages(now, limit int64) []uint64 {
 
 // evictPages forgets pages of so many bytes. Whoever has most gives his oldest, down to what is recent, and then to his newest page. Only when nobody has
 // more than that, somebody loses all: who has published nothing for longest.
-func evictPages(left [][]*dedupPage, bytes int64, forget func(*dedupPage)) {
+func evictPages(left [][]*dedupPage, bytes int64, evict func(*dedupPage)) {
 	drop := func(i int) {
 		bytes -= left[i][0].bytes()
-		forget(left[i][0])
+		evict(left[i][0])
 		left[i] = left[i][1:]
 	}
 	newest := func(pages []*dedupPage) int64 { return pages[len(pages)-1].last }
 	slices.SortFunc(left, func(a, b []*dedupPage) int { return cmp.Compare(newest(a), newest(b)) })
-	for _, least := range []int{minRetainedIDs, 1} {
+	for _, minimum := range []int{minRetainedIDs, 1} {
 		var limit int64
 		for _, pages := range left {
 			limit = max(limit, bytesOf(pages))
 		}
 		for share := limit; bytes > 0 && share > 0; share -= share/4 + 1 {
 			for i := range left {
-				for bytes > 0 && len(left[i]) > 1 && bytesOf(left[i]) >= share && messagesOf(left[i][1:]) >= least {
+				for bytes > 0 && len(left[i]) > 1 && bytesOf(left[i]) >= share && messagesOf(left[i][1:]) >= minimum {
 					drop(i)
 				}
 			}
@@ -243,25 +250,25 @@ func evictPages(left [][]*dedupPage, bytes int64, forget func(*dedupPage)) {
 // obsoletePages is how many of the producer's pages are not needed.
 func (p *producer) obsoletePages(now int64) int {
 	since := uint64(0)
-	for i, g := range slices.Backward(p.pages) {
-		if g.expired(now) || since >= g.window.Messages {
+	for i, page := range slices.Backward(p.pages) {
+		if page.expired(now) || since >= page.window.Messages {
 			return i + 1
 		}
-		since += uint64(len(g.seqs))
+		since += uint64(len(page.seqs))
 	}
 	return 0
 }
 
 func bytesOf(pages []*dedupPage) (n int64) {
-	for _, g := range pages {
-		n += g.bytes()
+	for _, page := range pages {
+		n += page.bytes()
 	}
 	return n
 }
 
 func messagesOf(pages []*dedupPage) (n int) {
-	for _, g := range pages {
-		n += len(g.seqs)
+	for _, page := range pages {
+		n += len(page.seqs)
 	}
 	return n
 }

@@ -17,14 +17,14 @@ func (r *replica) named(stream uint64, address, producer string, window DedupWin
 	kept := 0
 	for _, id := range ids {
 		l, _ := r.Stream(stream)
-		p := Publish{Stream: stream, Number: l.Last + 1, Address: address, Payload: []byte(id), Key: &DedupKey{Producer: digest(producer), ID: digest(id)}}
-		switch known, page := r.FindDuplicate(r.topicID(address), p.Key, window, r.now, nil); {
-		case known:
+		p := StreamPublish{Stream: stream, Number: l.Last + 1, Address: address, Payload: []byte(id), Key: &DedupKey{Producer: digest(producer), ID: digest(id)}}
+		switch found, page := r.Dedup.Find(r.topicID(address), p.Key, window, r.now, nil); {
+		case found:
 			p.Decision, p.Payload = DecisionDuplicate, nil
 		case page == 0:
 			p.Key.Page = window
 		}
-		switch status := r.fits(Command{Publish: []Publish{p}}).Publish[0].Status; status {
+		switch status := r.fits(Command{Publish: []StreamPublish{p}}).Publish[0].Status; status {
 		case StatusStored:
 			kept++
 		case StatusDuplicate:
@@ -73,7 +73,7 @@ func TestAMessageThatComesAgainIsKnown(t *testing.T) {
 	if got := r.pending(1, 0); len(got) != 3 {
 		t.Errorf("%v are kept", got)
 	}
-	if n, bytes := r.DedupUsage(); n != 4 || bytes != 3*pageBytes+DedupBytes(4) {
+	if n, bytes := r.Dedup.Usage(); n != 4 || bytes != 3*pageBytes+DedupBytes(4) {
 		t.Errorf("%d messages of %d bytes are known", n, bytes)
 	}
 }
@@ -123,8 +123,8 @@ func TestWhatNobodyIsThereForAnyMoreIsNotKnown(t *testing.T) {
 	}
 	// Whoever says that a message is known, of a subscription that ends in the same command, is told better.
 	l, _ := r.Stream(stream)
-	p := Publish{Stream: stream, Number: l.Last + 1, Address: "a", Decision: DecisionDuplicate, Key: &DedupKey{Producer: digest("p"), ID: digest("2")}}
-	if got := r.fits(Command{Publish: []Publish{p}}).Publish[0].Status; got != StatusRefused {
+	p := StreamPublish{Stream: stream, Number: l.Last + 1, Address: "a", Decision: DecisionDuplicate, Key: &DedupKey{Producer: digest("p"), ID: digest("2")}}
+	if got := r.fits(Command{Publish: []StreamPublish{p}}).Publish[0].Status; got != StatusRefused {
 		t.Errorf("a message that nobody has is answered with status %d", got)
 	}
 }
@@ -140,7 +140,7 @@ func (r *replica) records(kind keyKind) (n int) {
 
 func (r *replica) forgetAt(now, limit int64) int {
 	r.t.Helper()
-	list := r.ObsoletePages(now, limit)
+	list := r.Dedup.ObsoletePages(now, limit)
 	r.fits(Command{DeleteDedupPage: list})
 	r.sameAfterRestore()
 	return len(list)
@@ -158,12 +158,12 @@ func TestAWindowEndsByTime(t *testing.T) {
 	}
 	// At 15 minutes: what came less than 10 before is known, and not what came more than 10 and a page before.
 	for i := range 16 {
-		known, _ := r.FindDuplicate(r.topicID("a"), &DedupKey{Producer: digest("p"), ID: digest(fmt.Sprint("m", i))}, tenMinutes, r.now, nil)
-		if age := 15 - i; age < 10 && !known || age > 12 && known {
-			t.Errorf("after %d minutes: known %v", age, known)
+		found, _ := r.Dedup.Find(r.topicID("a"), &DedupKey{Producer: digest("p"), ID: digest(fmt.Sprint("m", i))}, tenMinutes, r.now, nil)
+		if age := 15 - i; age < 10 && !found || age > 12 && found {
+			t.Errorf("after %d minutes: known %v", age, found)
 		}
 	}
-	if n := len(r.pages); n > pagesPerWindow+2 {
+	if n := len(r.Dedup.pages); n > pagesPerWindow+2 {
 		t.Errorf("%d pages", n)
 	}
 	// It holds without being forgotten, too.
@@ -171,8 +171,8 @@ func TestAWindowEndsByTime(t *testing.T) {
 	if got := r.named(stream, "a", "p", tenMinutes, "m15"); got != 1 {
 		t.Error("a message is known when its time has passed")
 	}
-	if r.forgetAt(r.now, 1<<30); len(r.pages) != 1 {
-		t.Errorf("%d pages are left, want the last", len(r.pages))
+	if r.forgetAt(r.now, 1<<30); len(r.Dedup.pages) != 1 {
+		t.Errorf("%d pages are left, want the last", len(r.Dedup.pages))
 	}
 }
 
@@ -189,7 +189,7 @@ func TestAWindowEndsByCount(t *testing.T) {
 	if got := r.named(stream, "a", "p", window, ids(320, 400)...); got != 0 {
 		t.Errorf("%d of the last 80 were not known", got)
 	}
-	if n, _ := r.DedupUsage(); n > 40+80+2*10 {
+	if n, _ := r.Dedup.Usage(); n > 40+80+2*10 {
 		t.Errorf("%d are known", n)
 	}
 	if got := r.named(stream, "a", "p", window, "m0"); got != 1 {
@@ -210,13 +210,13 @@ func TestMemoryOfProducersIsBounded(t *testing.T) {
 	}
 	r.now++
 	r.named(stream, "a", "fast", tenMinutes, ids(0, 900)...)
-	_, bytes := r.DedupUsage()
+	_, bytes := r.Dedup.Usage()
 	if r.forgetAt(r.now, bytes) != 0 {
 		t.Error("what there was room for was forgotten")
 	}
 	limit := bytes * 3 / 4
 	r.forgetAt(r.now, limit)
-	if _, bytes = r.DedupUsage(); bytes > limit || bytes < limit/2 {
+	if _, bytes = r.Dedup.Usage(); bytes > limit || bytes < limit/2 {
 		t.Errorf("%d bytes are left of at most %d", bytes, limit)
 	}
 	for i := range 10 {
@@ -251,18 +251,18 @@ func TestNobodyLosesWhatItHasJustSent(t *testing.T) {
 			r.named(stream, "a", fmt.Sprint("p", i), window, ids(n*step, (n+1)*step)...)
 		}
 	}
-	_, bytes := r.DedupUsage()
+	_, bytes := r.Dedup.Usage()
 	for _, s := range []struct {
 		most int64
 		kept int // of each one's last messages
 	}{{bytes * 9 / 10, minRetainedIDs}, {bytes / 2, minPageMessages}} {
 		r.forgetAt(r.now, s.most)
-		if _, bytes := r.DedupUsage(); bytes > s.most {
+		if _, bytes := r.Dedup.Usage(); bytes > s.most {
 			t.Errorf("%d bytes are left of at most %d", bytes, s.most)
 		}
 		for i := range producers {
 			for _, id := range ids(rounds*step-s.kept, rounds*step) {
-				if known, _ := r.FindDuplicate(r.topicID("a"), &DedupKey{Producer: digest(fmt.Sprint("p", i)), ID: digest(id)}, window, r.now, nil); !known {
+				if found, _ := r.Dedup.Find(r.topicID("a"), &DedupKey{Producer: digest(fmt.Sprint("p", i)), ID: digest(id)}, window, r.now, nil); !found {
 					t.Fatalf("%s of p%d, which is one of its last %d, was forgotten with room for %d bytes", id, i, s.kept, s.most)
 				}
 			}
@@ -277,13 +277,13 @@ func TestPagesGrow(t *testing.T) {
 	window, key := DedupWindow{Millis: 600_000, Messages: 100_000}, DedupKey{Producer: digest("p")}
 	for n := range uint64(window.Messages) {
 		binary.BigEndian.PutUint64(key.ID[:], n)
-		_, page := r.FindDuplicate(r.topicID("a"), &key, window, r.now, nil)
+		_, page := r.Dedup.Find(r.topicID("a"), &key, window, r.now, nil)
 		if page == 0 {
-			page = r.addPage(r.topics[Unfiltered("a")], n+1, key.Producer, window).number
+			page = r.Dedup.addPage(r.topics[Unfiltered("a")], n+1, key.Producer, window).number
 		}
-		r.addKnown(r.pages[page], key.ID, n+1, r.now)
+		r.Dedup.addID(r.Dedup.pages[page], key.ID, n+1, r.now)
 	}
-	if n := len(r.pages); n > 40 {
+	if n := len(r.Dedup.pages); n > 40 {
 		t.Errorf("%d pages", n)
 	}
 }
@@ -314,8 +314,8 @@ func (m *reference) remember(t *modelTopic, k *DedupKey, window DedupWindow, now
 	}
 	var into *modelPage
 	for _, number := range slices.Sorted(maps.Keys(m.pages)) {
-		if g := m.pages[number]; g.topic == t && g.producer == k.Producer {
-			into = g
+		if page := m.pages[number]; page.topic == t && page.producer == k.Producer {
+			into = page
 		}
 	}
 	if into == nil || window != (DedupWindow{}) {
@@ -334,8 +334,8 @@ func (m *reference) has(t *modelTopic, seq uint64) bool {
 
 // knows says whether a message is in a page, whatever its time.
 func (m *reference) knows(t *modelTopic, k *DedupKey) bool {
-	for _, g := range m.pages {
-		if k != nil && g.topic == t && g.producer == k.Producer && g.ids[k.ID] != 0 && m.has(t, g.ids[k.ID]) {
+	for _, page := range m.pages {
+		if k != nil && page.topic == t && page.producer == k.Producer && page.ids[k.ID] != 0 && m.has(t, page.ids[k.ID]) {
 			return true
 		}
 	}
@@ -343,7 +343,7 @@ func (m *reference) knows(t *modelTopic, k *DedupKey) bool {
 }
 
 // name gives a publish a key, now and then.
-func (h *history) name(p *Publish) {
+func (h *history) name(p *StreamPublish) {
 	if h.rng.IntN(3) != 0 {
 		return
 	}
@@ -355,7 +355,7 @@ func (h *history) name(p *Publish) {
 
 func (h *history) forget(c *Command) {
 	if h.rng.IntN(2) == 0 {
-		c.DeleteDedupPage = append(c.DeleteDedupPage, h.a.ObsoletePages(h.a.now, h.rng.Int64N(20_000))...)
+		c.DeleteDedupPage = append(c.DeleteDedupPage, h.a.Dedup.ObsoletePages(h.a.now, h.rng.Int64N(20_000))...)
 		return
 	}
 	c.DeleteDedupPage = append(c.DeleteDedupPage, h.rng.Uint64N(h.model.seq+2))
@@ -364,16 +364,16 @@ func (h *history) forget(c *Command) {
 func (h *history) compareProducers() {
 	h.t.Helper()
 	n := 0
-	for _, g := range h.model.pages {
-		n += len(g.ids)
-		for id, seq := range g.ids {
-			known, _ := h.a.FindDuplicate(g.topic.id, &DedupKey{Producer: g.producer, ID: id}, g.window, h.a.now, nil)
-			if over := h.a.now-g.last >= int64(g.window.Millis); !known && !over && h.model.has(g.topic, seq) {
-				h.t.Fatalf("message %x of producer %x is not known in %v", id, g.producer, g.topic.view)
+	for _, page := range h.model.pages {
+		n += len(page.ids)
+		for id, seq := range page.ids {
+			found, _ := h.a.Dedup.Find(page.topic.id, &DedupKey{Producer: page.producer, ID: id}, page.window, h.a.now, nil)
+			if over := h.a.now-page.last >= int64(page.window.Millis); !found && !over && h.model.has(page.topic, seq) {
+				h.t.Fatalf("message %x of producer %x is not known in %v", id, page.producer, page.topic.view)
 			}
 		}
 	}
-	if got, _ := h.a.DedupUsage(); got != n || len(h.a.pages) != len(h.model.pages) {
-		h.t.Fatalf("%d messages in %d pages are known, want %d in %d", got, len(h.a.pages), n, len(h.model.pages))
+	if got, _ := h.a.Dedup.Usage(); got != n || len(h.a.Dedup.pages) != len(h.model.pages) {
+		h.t.Fatalf("%d messages in %d pages are known, want %d in %d", got, len(h.a.Dedup.pages), n, len(h.model.pages))
 	}
 }

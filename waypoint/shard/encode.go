@@ -117,7 +117,7 @@ func appendRange(b []byte, r *Range) []byte {
 	return binary.AppendVarint(b, int64(r.After.Bytes-r.Before.Bytes))
 }
 
-func appendPublishes(b []byte, publishes []Publish) []byte {
+func appendPublishes(b []byte, publishes []StreamPublish) []byte {
 	var addresses addressTable
 	for i := range publishes {
 		p := &publishes[i]

@@ -5,53 +5,62 @@ import (
 	"slices"
 )
 
-// Expiries. A message whose time to live has passed is given up when it is the oldest that was not handed out. Which one that is,
-// and when it expires, only the leader can say: it looks, and says when to look again. What is kept here is when that is, so
-// that it costs nothing where nothing expires: a cursor is
-//   - in the heap: to be looked at when its time has come,
-//   - idle, with its topic: the next message that expires puts it in the heap, at the next look, not in Apply,
-//   - neither: a message that never expires is in front, and has to go first.
+// ExpiryTracker schedules the leader's checks for expired messages, so that cursors without any cost nothing.
 //
-// Whatever moves a cursor's front has it looked at again, at most once in lookEvery. A look that comes late lets nothing out:
-// dispatch looks at each message that it hands out.
+// An expired message is dropped once it is at the front of a backlog: the oldest message that is not in flight. Only
+// the leader knows which message that is, so it checks the front and reports when to check again. A cursor is in one
+// of three states:
 //
-// As with ages, all of this is the leader's own, and nothing that Apply does depends on it.
+//   - In the heap, ordered by the time of its next check.
+//   - Idle with its topic, because nothing in its backlog can expire. The topic's next expiring message marks the topic,
+//     and the next call to Next or Due moves its cursors to the heap. Apply therefore does no work per cursor.
+//   - Unscheduled, because the message at its front never expires.
+//
+// Any change of the front schedules a check, at most once per minCheckInterval. A late check is harmless, because the
+// leader also checks each message that it delivers.
+//
+// Like AgeTracker, it is derived from the replicated state and never affects the outcome of Apply.
+type ExpiryTracker struct {
+	m     *Machine
+	heap  cursorHeap
+	awake []*topic // topics that have received an expiring message since their cursors became idle
+}
 
-// lookEvery is how long after a look the next one comes at the earliest, where it is not known that a message has expired, in
+// minCheckInterval is how long after a look the next one comes at the earliest, where it is not known that a message has expired, in
 // milliseconds.
-const lookEvery = 1000
+const minCheckInterval = 1000
 
 // Never is a time that does not come, in elapsed milliseconds.
 const Never = int64(1<<63 - 1)
 
-// NextExpiryCheck is the earliest time at which a message may have expired, in elapsed milliseconds; false if there is none that could.
-func (m *Machine) NextExpiryCheck() (int64, bool) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.unidle()
-	if c := m.expiries.top(); c != nil {
+// Next is the earliest time at which a message may have expired, in elapsed milliseconds; false if there is none that could.
+func (e *ExpiryTracker) Next() (int64, bool) {
+	e.m.mu.Lock()
+	defer e.m.mu.Unlock()
+	e.wakeIdle()
+	if c := e.heap.top(); c != nil {
 		return int64(c.heapKey[byExpiry]), true
 	}
 	return 0, false
 }
 
-// DueExpiryChecks lists the subscriptions to be looked at for expired messages at now, at most so many: those whose time came first. Those at the
+// Due lists the subscriptions to be looked at for expired messages at now, at most so many: those whose time came first. Those at the
 // same place are side by side. Each is listed until Looked is called.
-func (m *Machine) DueExpiryChecks(now int64, limit int) []uint64 {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.unidle()
+func (e *ExpiryTracker) Due(now int64, limit int) []uint64 {
+	e.m.mu.Lock()
+	defer e.m.mu.Unlock()
+	e.wakeIdle()
 	var due []*cursor
 	for len(due) < limit {
-		c := m.expiries.top()
+		c := e.heap.top()
 		if c == nil || c.heapKey[byExpiry] > uint64(max(now, 0)) {
 			break
 		}
-		m.expiries.remove(c)
+		e.heap.remove(c)
 		due = append(due, c)
 	}
 	for _, c := range due {
-		m.expiries.set(c, c.heapKey[byExpiry])
+		e.heap.set(c, c.heapKey[byExpiry])
 	}
 	slices.SortFunc(due, func(a, b *cursor) int {
 		return cmp.Or(cmp.Compare(a.topic.id, b.topic.id), cmp.Compare(a.floor.Seq, b.floor.Seq), cmp.Compare(a.sub, b.sub))
@@ -63,106 +72,106 @@ func (m *Machine) DueExpiryChecks(now int64, limit int) []uint64 {
 	return subs
 }
 
-// ExpiryChecked says that a subscription was looked at, and when the message in front expires: Never if it does not, 0 if there is none.
-func (m *Machine) ExpiryChecked(sub uint64, now, next int64) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	c := m.cursors[sub]
+// Checked says that a subscription was looked at, and when the message in front expires: Never if it does not, 0 if there is none.
+func (e *ExpiryTracker) Checked(sub uint64, now, next int64) {
+	e.m.mu.Lock()
+	defer e.m.mu.Unlock()
+	c := e.m.cursors[sub]
 	if c == nil {
 		return
 	}
-	c.looked = now
+	c.lastExpiryCheck = now
 	switch next {
 	case Never:
-		m.lookNever(c)
+		e.unschedule(c)
 	default:
-		m.lookLater(c, next)
+		e.schedule(c, next)
 	}
 }
 
 // FrontMoved says that a subscription's oldest message that is not handed out is another one: by a delivery, or by what came
 // back.
-func (m *Machine) FrontMoved(sub uint64) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if c := m.cursors[sub]; c != nil {
-		m.frontMoved(c)
+func (e *ExpiryTracker) FrontMoved(sub uint64) {
+	e.m.mu.Lock()
+	defer e.m.mu.Unlock()
+	if c := e.m.cursors[sub]; c != nil {
+		e.frontMoved(c)
 	}
 }
 
-func (m *Machine) lookAgain() {
-	for _, c := range m.cursors {
-		c.looked = -lookEvery
-		m.frontMoved(c)
+func (e *ExpiryTracker) recheckAll() {
+	for _, c := range e.m.cursors {
+		c.lastExpiryCheck = -minCheckInterval
+		e.frontMoved(c)
 	}
 }
 
 // frontMoved has c looked at again, if anything of its backlog may expire.
-func (m *Machine) frontMoved(c *cursor) {
-	if c.floor.Seq >= c.topic.expiring {
-		m.lookLater(c, 0)
+func (e *ExpiryTracker) frontMoved(c *cursor) {
+	if c.floor.Seq >= c.topic.lastExpiring {
+		e.schedule(c, 0)
 		return
 	}
-	at := c.looked + lookEvery
+	at := c.lastExpiryCheck + minCheckInterval
 	if c.heapIndex[byExpiry] == 0 || at < int64(c.heapKey[byExpiry]) {
-		m.lookLater(c, max(at, 1))
+		e.schedule(c, max(at, 1))
 	}
 }
 
-// lookLater has c looked at then; 0: when a message has come that expires.
-func (m *Machine) lookLater(c *cursor, at int64) {
-	if at == 0 && c.idle != 0 && c.suspension.cause == 0 {
+// schedule has c looked at then; 0: when a message has come that expires.
+func (e *ExpiryTracker) schedule(c *cursor, at int64) {
+	if at == 0 && c.idleIndex != 0 && c.suspension.cause == 0 {
 		return
 	}
-	m.lookNever(c)
+	e.unschedule(c)
 	if at == 0 && c.suspension.cause != 0 {
 		return // it holds nothing that comes
 	}
 	if at == 0 {
 		c.topic.idle = append(c.topic.idle, c)
-		c.idle = len(c.topic.idle)
+		c.idleIndex = len(c.topic.idle)
 		return
 	}
-	m.expiries.set(c, uint64(at))
+	e.heap.set(c, uint64(at))
 }
 
-// lookNever has c looked at when its front has moved.
-func (m *Machine) lookNever(c *cursor) {
-	m.expiries.remove(c)
-	if c.idle == 0 {
+// unschedule has c looked at when its front has moved.
+func (e *ExpiryTracker) unschedule(c *cursor) {
+	e.heap.remove(c)
+	if c.idleIndex == 0 {
 		return
 	}
 	list := c.topic.idle
 	last := list[len(list)-1]
-	list[c.idle-1], last.idle = last, c.idle
+	list[c.idleIndex-1], last.idleIndex = last, c.idleIndex
 	list[len(list)-1] = nil
-	c.topic.idle, c.idle = list[:len(list)-1], 0
+	c.topic.idle, c.idleIndex = list[:len(list)-1], 0
 }
 
-// rouse notes a message that expires. It looks at no cursor.
-func (m *Machine) rouse(t *topic, expires int64) {
-	t.expiring = t.head.Seq
+// observeExpiring notes a message that expires. It looks at no cursor.
+func (e *ExpiryTracker) observeExpiring(t *topic, expires int64) {
+	t.lastExpiring = t.head.Seq
 	switch {
 	case len(t.idle) == 0:
-	case t.rousedBy == 0:
-		t.rousedBy = expires
-		m.roused = append(m.roused, t)
+	case t.firstExpiry == 0:
+		t.firstExpiry = expires
+		e.awake = append(e.awake, t)
 	default:
-		t.rousedBy = min(t.rousedBy, expires)
+		t.firstExpiry = min(t.firstExpiry, expires)
 	}
 }
 
-// unidle puts the cursors of topics that were roused into the heap.
-func (m *Machine) unidle() {
-	for i, t := range m.roused {
-		m.roused[i] = nil
+// wakeIdle puts the cursors of topics that were roused into the heap.
+func (e *ExpiryTracker) wakeIdle() {
+	for i, t := range e.awake {
+		e.awake[i] = nil
 		for j, c := range t.idle {
 			t.idle[j] = nil
-			c.idle = 0
-			m.expiries.set(c, uint64(max(t.rousedBy, c.looked+lookEvery, 1)))
+			c.idleIndex = 0
+			e.heap.set(c, uint64(max(t.firstExpiry, c.lastExpiryCheck+minCheckInterval, 1)))
 		}
 		t.idle = t.idle[:0]
-		t.rousedBy = 0
+		t.firstExpiry = 0
 	}
-	m.roused = m.roused[:0]
+	e.awake = e.awake[:0]
 }

@@ -29,7 +29,7 @@ func TestLifeExpires(t *testing.T) {
 func (r *replica) publishFor(stream uint64, address string, ttl uint32) Range {
 	r.t.Helper()
 	l, _ := r.Stream(stream)
-	p := r.fits(Command{Publish: []Publish{{Stream: stream, Number: l.Last + 1, Address: address, Expiry: Expiry{TTL: ttl}}}}).Publish[0]
+	p := r.fits(Command{Publish: []StreamPublish{{Stream: stream, Number: l.Last + 1, Address: address, Expiry: Expiry{TTL: ttl}}}}).Publish[0]
 	return SingleRange(p.At.Seq, p.At.Totals, 0)
 }
 
@@ -69,11 +69,11 @@ func TestLooks(t *testing.T) {
 	begin := r.now
 	check := func(at int64, subs ...uint64) {
 		t.Helper()
-		next, ok := r.NextExpiryCheck()
+		next, ok := r.Expiries.Next()
 		if ok != (at != 0) || ok && next != begin+at {
 			t.Errorf("the next look is at %d %v, want %d", next-begin, ok, at)
 		}
-		if got := r.DueExpiryChecks(r.now, 100); fmt.Sprint(got) != fmt.Sprint(subs) {
+		if got := r.Expiries.Due(r.now, 100); fmt.Sprint(got) != fmt.Sprint(subs) {
 			t.Errorf("to be looked at: %v, want %v", got, subs)
 		}
 	}
@@ -86,44 +86,44 @@ func TestLooks(t *testing.T) {
 	r.now += 3000
 	check(3000, 1, 2)
 	// The message in front never expires: until it has gone, nothing is to be done.
-	r.ExpiryChecked(1, r.now, Never)
-	r.ExpiryChecked(2, r.now, Never)
+	r.Expiries.Checked(1, r.now, Never)
+	r.Expiries.Checked(2, r.now, Never)
 	check(0)
 	r.publishFor(stream, "a", 1)
 	check(0)
 	r.confirm(1, m1)
 	check(4000)
-	r.FrontMoved(2)
+	r.Expiries.FrontMoved(2)
 	r.now += 1000
 	check(4000, 2, 1)
-	r.ExpiryChecked(1, r.now, begin+5000)
-	r.ExpiryChecked(2, r.now, 0) // all is in flight
+	r.Expiries.Checked(1, r.now, begin+5000)
+	r.Expiries.Checked(2, r.now, 0) // all is in flight
 	check(5000)
 	r.publishFor(stream, "a", 10_000) // rouses
-	r.ExpiryChecked(1, r.now, Never)
+	r.Expiries.Checked(1, r.now, Never)
 	check(14_000)
 	// Another leader, or a restart, begins anew: only with those whose backlog may expire.
 	r.Reschedule(nil)
-	if got := r.DueExpiryChecks(r.now, 100); fmt.Sprint(got) != "[2 1]" {
+	if got := r.Expiries.Due(r.now, 100); fmt.Sprint(got) != "[2 1]" {
 		t.Errorf("to be looked at: %v", got)
 	}
 	r.sameAfterRestore()
-	if got := r.DueExpiryChecks(r.now, 100); fmt.Sprint(got) != "[2 1]" {
+	if got := r.Expiries.Due(r.now, 100); fmt.Sprint(got) != "[2 1]" {
 		t.Errorf("to be looked at: %v", got)
 	}
 	// What has confirmed all that may expire is left alone.
 	head := r.topic("a").Head
 	r.confirm(1, Range{From: 1, Through: head.Seq, After: head.Totals})
-	if got := r.DueExpiryChecks(r.now, 100); fmt.Sprint(got) != "[2]" {
+	if got := r.Expiries.Due(r.now, 100); fmt.Sprint(got) != "[2]" {
 		t.Errorf("to be looked at: %v", got)
 	}
 	r.fits(Command{DeleteCursor: []uint64{2}})
-	if got := r.DueExpiryChecks(r.now, 100); len(got) != 0 {
+	if got := r.Expiries.Due(r.now, 100); len(got) != 0 {
 		t.Errorf("to be looked at: %v", got)
 	}
 	r.publishFor(stream, "b", 1000)
 	r.fits(Command{DeleteCursor: []uint64{3}}) // roused, and gone
-	if got := r.DueExpiryChecks(r.now+1_000_000, 100); len(got) != 0 {
+	if got := r.Expiries.Due(r.now+1_000_000, 100); len(got) != 0 {
 		t.Errorf("to be looked at: %v", got)
 	}
 }

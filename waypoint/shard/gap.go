@@ -29,36 +29,36 @@ type gapPiece struct {
 	Causes   [model.NumCauses]uint64 // messages by cause; they add up to Messages
 }
 
-// grow adds what the entry at version gave up.
-func (g gap) grow(version, topic uint64, r Range, cause model.Cause) gap {
+// add adds what the entry at version gave up.
+func (page gap) add(version, topic uint64, r Range, cause model.Cause) gap {
 	t := r.Totals()
-	if n := len(g) - 1; n >= 0 && g[n].First == version && g[n].Topic == topic && g[n].After == r.Before.Messages {
-		p := &g[n]
+	if n := len(page) - 1; n >= 0 && page[n].First == version && page[n].Topic == topic && page[n].After == r.Before.Messages {
+		p := &page[n]
 		p.Through, p.After = r.Through, r.After.Messages
 		p.Messages += t.Messages
 		p.Bytes += t.Bytes
 		p.Causes[cause] += t.Messages
-		return g
+		return page
 	}
 	p := gapPiece{First: version, Version: version, Topic: topic, From: r.From, Through: r.Through,
 		After: r.After.Messages, Messages: t.Messages, Bytes: t.Bytes}
 	p.Causes[cause] = t.Messages
-	g = append(g, p)
-	if len(g) > model.MaxGapRanges {
-		g = g.collapse()
+	page = append(page, p)
+	if len(page) > model.MaxGapRanges {
+		page = page.mergeClosest()
 	}
-	return g
+	return page
 }
 
-// collapse joins the two neighbours whose entries lie closest together, the older ones if there are several.
-func (g gap) collapse() gap {
+// mergeClosest joins the two neighbours whose entries lie closest together, the older ones if there are several.
+func (page gap) mergeClosest() gap {
 	best := 0
-	for i := 1; i+1 < len(g); i++ {
-		if g[i+1].Version-g[i].First < g[best+1].Version-g[best].First {
+	for i := 1; i+1 < len(page); i++ {
+		if page[i+1].Version-page[i].First < page[best+1].Version-page[best].First {
 			best = i
 		}
 	}
-	a, b := &g[best], &g[best+1]
+	a, b := &page[best], &page[best+1]
 	a.Version = b.Version
 	a.From, a.Through = min(a.From, b.From), max(a.Through, b.Through)
 	a.After = max(a.After, b.After)
@@ -67,23 +67,23 @@ func (g gap) collapse() gap {
 	for cause, n := range b.Causes {
 		a.Causes[cause] += n
 	}
-	return slices.Delete(g, best+1, best+2)
+	return slices.Delete(page, best+1, best+2)
 }
 
 // ack drops what a subscriber knows that has heard of version.
-func (g gap) ack(version uint64) gap {
+func (page gap) ack(version uint64) gap {
 	n := 0
-	for n < len(g) && g[n].Version <= version {
+	for n < len(page) && page[n].Version <= version {
 		n++
 	}
-	return slices.Delete(g, 0, n)
+	return slices.Delete(page, 0, n)
 }
 
 // describe is the gap as it is told.
-func (g gap) describe() model.Gap {
+func (page gap) describe() model.Gap {
 	var t model.Gap
-	for i := range g {
-		p := &g[i]
+	for i := range page {
+		p := &page[i]
 		t.Version = p.Version
 		t.Messages += p.Messages
 		t.Bytes += p.Bytes

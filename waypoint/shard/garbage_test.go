@@ -87,7 +87,7 @@ func garbage(rng *rand.Rand, a *replica) Command {
 		func() {
 			l, _ := a.Stream(1)
 			for i := range num() {
-				c.Publish = append(c.Publish, Publish{Stream: 1 + rng.Uint64N(8)/7, Number: l.Last + 1 + i - rng.Uint64N(20)/19,
+				c.Publish = append(c.Publish, StreamPublish{Stream: 1 + rng.Uint64N(8)/7, Number: l.Last + 1 + i - rng.Uint64N(20)/19,
 					Decision: Decision(max(0, rng.IntN(14)-9)), Address: address(), Payload: make([]byte, rng.IntN(10)/9),
 					Upload: num() * rng.Uint64N(2), TailSize: rng.Uint64N(10) / 8})
 				if rng.IntN(3) == 0 {
@@ -167,7 +167,7 @@ func TestReadersBesideApply(t *testing.T) {
 		topic, _ := m.FindTopic(Unfiltered("a"))
 		m.Trimmable(topic.ID)
 		m.Overflowing(topic.ID, topic.Head.Totals)
-		m.NextAgeDeadline()
+		m.Ages.NextDeadline()
 		m.Streams()
 		_, err := expiredAt(m, r.now+3_600_000, 2)
 		return err

@@ -1,26 +1,26 @@
 package shard
 
-// order says by what a heap of cursors is ordered.
-type order int
+// heapOrder says by what a heap of cursors is ordered.
+type heapOrder int
 
 const (
-	byMessages order = iota // the topic's messages beyond which max-messages is passed
-	byBytes                 // likewise max-bytes
-	byFloor                 // the floor
-	byAge                   // the earliest time at which the oldest message may have passed max-age
-	byExpiry                // when to look for messages whose time to live has passed
-	orders
+	byMessages heapOrder = iota // the topic's messages beyond which max-messages is passed
+	byBytes                     // likewise max-bytes
+	byFloor                     // the floor
+	byAge                       // the earliest time at which the oldest message may have passed max-age
+	byExpiry                    // when to look for messages whose time to live has passed
+	numHeapOrders
 )
 
-// heap holds cursors, the one with the lowest key first. Each cursor knows its place, so that one that moved is set right in
+// cursorHeap holds cursors, the one with the lowest key first. Each cursor knows its place, so that one that moved is set right in
 // O(log n), and what nobody looks for costs nothing.
-type heap struct {
-	order order
+type cursorHeap struct {
+	order heapOrder
 	list  []*cursor
 }
 
 // set puts c in with that key, or moves it.
-func (h *heap) set(c *cursor, key uint64) {
+func (h *cursorHeap) set(c *cursor, key uint64) {
 	i := c.heapIndex[h.order] - 1
 	if i < 0 {
 		c.heapKey[h.order] = key
@@ -39,7 +39,7 @@ func (h *heap) set(c *cursor, key uint64) {
 }
 
 // remove takes c out, if it is in.
-func (h *heap) remove(c *cursor) {
+func (h *cursorHeap) remove(c *cursor) {
 	i := c.heapIndex[h.order] - 1
 	if i < 0 {
 		return
@@ -58,7 +58,7 @@ func (h *heap) remove(c *cursor) {
 }
 
 // top is the cursor with the lowest key, nil if there is none.
-func (h *heap) top() *cursor {
+func (h *cursorHeap) top() *cursor {
 	if len(h.list) == 0 {
 		return nil
 	}
@@ -66,9 +66,9 @@ func (h *heap) top() *cursor {
 }
 
 // below calls fn for each cursor whose key is below limit, in no order, and looks at no others but their children.
-func (h *heap) below(limit uint64, fn func(*cursor)) { h.belowFrom(0, limit, fn) }
+func (h *cursorHeap) below(limit uint64, fn func(*cursor)) { h.belowFrom(0, limit, fn) }
 
-func (h *heap) belowFrom(i int, limit uint64, fn func(*cursor)) {
+func (h *cursorHeap) belowFrom(i int, limit uint64, fn func(*cursor)) {
 	if i >= len(h.list) || h.list[i].heapKey[h.order] >= limit {
 		return
 	}
@@ -77,12 +77,12 @@ func (h *heap) belowFrom(i int, limit uint64, fn func(*cursor)) {
 	h.belowFrom(2*i+2, limit, fn)
 }
 
-func (h *heap) put(i int, c *cursor) {
+func (h *cursorHeap) put(i int, c *cursor) {
 	h.list[i] = c
 	c.heapIndex[h.order] = i + 1
 }
 
-func (h *heap) up(i int) {
+func (h *cursorHeap) up(i int) {
 	c := h.list[i]
 	for i > 0 {
 		parent := (i - 1) / 2
@@ -95,7 +95,7 @@ func (h *heap) up(i int) {
 	h.put(i, c)
 }
 
-func (h *heap) down(i int) {
+func (h *cursorHeap) down(i int) {
 	c := h.list[i]
 	for {
 		child := 2*i + 1

@@ -139,9 +139,9 @@ func (r *replica) memory() string {
 		fmt.Fprintf(&b, "%+v holes %+v large %+v\n", t, r.topics[t.View].holes, r.topics[t.View].tails)
 	}
 	fmt.Fprintf(&b, "sharers %v\n", r.partRefs)
-	for _, number := range slices.Sorted(maps.Keys(r.pages)) {
-		g := r.pages[number]
-		fmt.Fprintf(&b, "page %d of %x in topic %d: window %v, from %d to %d: %v\n", number, g.producer.id, g.producer.topic.id, g.window, g.first, g.last, g.seqs)
+	for _, number := range slices.Sorted(maps.Keys(r.Dedup.pages)) {
+		page := r.Dedup.pages[number]
+		fmt.Fprintf(&b, "page %d of %x in topic %d: window %v, from %d to %d: %v\n", number, page.producer.id, page.producer.topic.id, page.window, page.first, page.last, page.seqs)
 	}
 	for _, c := range r.Cursors() {
 		fmt.Fprintf(&b, "%+v ranges %+v failed %v interruptions %v\n", c, r.Ranges(c.Sub), r.cursors[c.Sub].failed,
@@ -205,7 +205,7 @@ func (r *replica) publish(stream uint64, address string, sizes ...int) []Range {
 	l, _ := r.Stream(stream)
 	var c Command
 	for i, size := range sizes {
-		c.Publish = append(c.Publish, Publish{Stream: stream, Number: l.Last + uint64(i) + 1, Address: address,
+		c.Publish = append(c.Publish, StreamPublish{Stream: stream, Number: l.Last + uint64(i) + 1, Address: address,
 			Payload: bytes.Repeat([]byte{byte(i)}, size)})
 	}
 	var out []Range

@@ -45,10 +45,10 @@ func (l interruptions) count(seq uint64) (n uint32) {
 	return n
 }
 
-func (t *applyContext) interrupt(x *Interrupt) {
-	if c := t.m.cursors[x.Sub]; c != nil {
+func (ac *applyContext) interrupt(x *Interrupt) {
+	if c := ac.m.cursors[x.Sub]; c != nil {
 		c.interruptions = c.interruptions.add(x.Through, c.floor.Seq)
-		t.touch(c, dirtyCursor)
+		ac.touch(c, dirtyCursor)
 	}
 }
 

@@ -52,11 +52,11 @@ func (m *Machine) Trimmable(topic uint64) []Range {
 	for _, r := range pieces {
 		out, _ = t.holes.subtract(r, out)
 	}
-	return join(out)
+	return mergeAdjacent(out)
 }
 
-// join makes one of neighbours that touch.
-func join(ranges []Range) []Range {
+// mergeAdjacent makes one of neighbours that touch.
+func mergeAdjacent(ranges []Range) []Range {
 	out := ranges[:0]
 	for _, r := range ranges {
 		if n := len(out) - 1; n >= 0 && out[n].After.Messages == r.Before.Messages {

@@ -56,7 +56,7 @@ func TestOverflowingFindsWhoIsOverTheLimit(t *testing.T) {
 
 func TestHeapAgainstSorting(t *testing.T) {
 	rng := testenv.Rand(2)
-	h := heap{order: byBytes}
+	h := cursorHeap{order: byBytes}
 	var in []*cursor
 	for i := range 3000 {
 		switch {
@@ -100,7 +100,7 @@ func TestHeapAgainstSorting(t *testing.T) {
 
 // expiredAt lists all that Expired tells of, so many at a time.
 func expiredAt(m *Machine, now int64, limit int) (all []uint64, err error) {
-	err = m.ScanMaxAge(now, limit, func(subs []uint64) (int, bool) {
+	err = m.Ages.Scan(now, limit, func(subs []uint64) (int, bool) {
 		all = append(all, subs...)
 		return len(subs), true
 	})
@@ -118,7 +118,7 @@ func (r *replica) expired(want ...uint64) {
 
 func (r *replica) deadline(want int64) {
 	r.t.Helper()
-	if got, ok := r.NextAgeDeadline(); !ok || got != want {
+	if got, ok := r.Ages.NextDeadline(); !ok || got != want {
 		r.t.Errorf("next deadline %d %v, want %d", got, ok, want)
 	}
 }
@@ -126,7 +126,7 @@ func (r *replica) deadline(want int64) {
 func TestAges(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
-	if _, ok := r.NextAgeDeadline(); ok {
+	if _, ok := r.Ages.NextDeadline(); ok {
 		t.Error("a deadline without cursors")
 	}
 	r.start(1, "a", model.Limits{MaxAgeMS: 10000})
@@ -153,7 +153,7 @@ func TestAges(t *testing.T) {
 	r.now = begin + 25_000
 	r.confirm(2, m[0], m[1])
 	r.expired()
-	if at, ok := r.NextAgeDeadline(); ok {
+	if at, ok := r.Ages.NextDeadline(); ok {
 		t.Errorf("a deadline at %d, though nobody has a backlog", at)
 	}
 	// The next message wakes both.
@@ -170,7 +170,7 @@ func TestAges(t *testing.T) {
 	r.fits(Command{SetLimits: []SetLimits{{Sub: 2}, {Sub: 3}}})
 	r.deadline(begin + 25_000 + time.Hour.Milliseconds())
 	r.fits(Command{DeleteCursor: []uint64{1}})
-	if at, ok := r.NextAgeDeadline(); ok {
+	if at, ok := r.Ages.NextDeadline(); ok {
 		t.Errorf("a deadline at %d, though nobody has a max-age", at)
 	}
 }
@@ -195,7 +195,7 @@ func TestParkedCursorsMayEndAndChange(t *testing.T) {
 	r.expired(1, 3)
 	// A topic that goes with its parked cursors leaves nothing behind.
 	r.fits(Command{DeleteCursor: []uint64{1, 3, 4}})
-	if _, ok := r.NextAgeDeadline(); ok {
+	if _, ok := r.Ages.NextDeadline(); ok {
 		t.Error("a deadline of cursors that are gone")
 	}
 }
@@ -221,7 +221,7 @@ func TestForecastIsWhatApplyDoes(t *testing.T) {
 	}
 	var want []kept
 	for i, address := range []string{"a", "b", "c", "a", "d", "c", "x", "none"} {
-		p := Publish{Stream: stream, Number: last.Last + 1 + uint64(i), Address: address, Payload: make([]byte, 10*i)}
+		p := StreamPublish{Stream: stream, Number: last.Last + 1 + uint64(i), Address: address, Payload: make([]byte, 10*i)}
 		at, ok := f.Append(Unfiltered(p.Address), len(p.Payload))
 		want = append(want, kept{at, ok})
 		c.Publish = append(c.Publish, p)
@@ -251,7 +251,7 @@ func TestEvictInTheSameCommand(t *testing.T) {
 	for n := uint64(3); n <= 6; n++ {
 		at, _ := f.Append(Unfiltered("a"), 5)
 		m = append(m, SingleRange(at.Seq, at.Totals, 5))
-		c.Publish = append(c.Publish, Publish{Stream: stream, Number: n, Address: "a", Payload: make([]byte, 5)})
+		c.Publish = append(c.Publish, StreamPublish{Stream: stream, Number: n, Address: "a", Payload: make([]byte, 5)})
 	}
 	at, _ := f.Head(Unfiltered("a"))
 	if got := r.Overflowing(r.topicID("a"), at.Totals); !slices.Equal(got, []uint64{1}) {
@@ -265,8 +265,8 @@ func TestEvictInTheSameCommand(t *testing.T) {
 	if got := r.pending(2, 0); len(got) != 6 {
 		t.Errorf("pending %v, want all six", got)
 	}
-	if g := r.cursor(1).Gap; g.Messages != 4 || len(g.Ranges) != 1 {
-		t.Errorf("gap %+v", g)
+	if page := r.cursor(1).Gap; page.Messages != 4 || len(page.Ranges) != 1 {
+		t.Errorf("gap %+v", page)
 	}
 	r.sameAfterRestore()
 }
@@ -278,7 +278,7 @@ func TestEvictionsThatWereForeseenWrong(t *testing.T) {
 	r.start(1, "a", model.Limits{})
 	r.start(2, "b", model.Limits{})
 	m := r.publish(stream, "a", 1, 1)
-	right := Command{Publish: []Publish{
+	right := Command{Publish: []StreamPublish{
 		{Stream: stream, Number: 3, Address: "a", Payload: make([]byte, 5)},
 		{Stream: stream, Number: 4, Address: "b", Payload: make([]byte, 5)},
 		{Stream: stream, Number: 5, Address: "a", Payload: make([]byte, 5)},

@@ -30,6 +30,11 @@ type Entry struct {
 // called from any goroutine, blocks at most for the Apply of one command, and returns copies. Reads of memory see the last
 // command as soon as Apply returns; messages are read from storage, and there after Applied.
 type Machine struct {
+	// These components share the Machine's lock.
+	Ages     AgeTracker
+	Expiries ExpiryTracker
+	Dedup    DedupIndex
+
 	config Config
 
 	mu             sync.RWMutex // guards what follows; written by the group's goroutine alone, but for ages and expiries
@@ -43,13 +48,6 @@ type Machine struct {
 	cursors        map[uint64]*cursor
 	streams        map[uint64]*publishStream
 	streamsByOwner map[streamOwner]*publishStream
-	pages          map[uint64]*dedupPage // of producers
-	known          int64                 // bytes that these take, about
-	ages           heap
-	overdue        overdue  // not in ages: the oldest message has passed max-age
-	awake          []*topic // with parked cursors and a message since
-	expiries       heap
-	roused         []*topic              // with idle cursors and a message since that expires
 	timeline       *clustertime.Timeline // the basis of the deadlines in ages and expiries
 
 	// owned by the group's goroutine
@@ -68,7 +66,8 @@ func New(config Config) *Machine {
 		config.Logger = slog.New(slog.DiscardHandler)
 	}
 	m := &Machine{config: config}
-	m.intern = m.address
+	m.Ages.m, m.Expiries.m, m.Dedup.m = m, m, m
+	m.intern = m.internAddress
 	m.reset()
 	return m
 }
@@ -82,11 +81,9 @@ func (m *Machine) reset() {
 	m.cursors = make(map[uint64]*cursor)
 	m.streams = make(map[uint64]*publishStream)
 	m.streamsByOwner = make(map[streamOwner]*publishStream)
-	m.pages, m.known = make(map[uint64]*dedupPage), 0
-	m.ages, m.overdue = heap{order: byAge}, overdue{}
-	m.awake = nil
-	m.expiries = heap{order: byExpiry}
-	m.roused = nil
+	m.Ages.heap, m.Ages.overdue, m.Ages.awake = cursorHeap{order: byAge}, overdueQueue{}, nil
+	m.Expiries.heap, m.Expiries.awake = cursorHeap{order: byExpiry}, nil
+	m.Dedup.pages, m.Dedup.bytes = make(map[uint64]*dedupPage), 0
 	m.applyCtx = applyContext{}
 }
 
@@ -129,8 +126,8 @@ func (m *Machine) Applied(index uint64) {
 	m.index = index
 }
 
-// address is b as a string, without allocating if it is a topic's.
-func (m *Machine) address(b []byte) string {
+// internAddress is b as a string, without allocating if it is a topic's.
+func (m *Machine) internAddress(b []byte) string {
 	if t, ok := m.topics[View{Address: string(b)}]; ok {
 		return t.view.Address
 	}

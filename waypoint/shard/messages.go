@@ -59,7 +59,7 @@ func (m *Machine) Oldest(sub uint64) (Message, bool, error) {
 	m.mu.RUnlock()
 	first, found, err := m.firstAfter(topic, floor)
 	if found {
-		m.noteOldest(c, first.Time)
+		m.Ages.observeOldest(c, first.Time)
 	}
 	return first, found, err
 }
@@ -85,46 +85,9 @@ func (m *Machine) timeAfter(topic, seq uint64) (int64, bool, error) {
 	return first.Time, found, err
 }
 
-// TotalsAt is a topic's totals up to and including seq. It is storage.ErrNotFound for a position below what is
-// kept, or inside what was deleted. It reads storage.
-func (m *Machine) TotalsAt(topic, seq uint64) (Totals, error) {
-	m.mu.RLock()
-	t := m.topicsByID[topic]
-	if t == nil {
-		m.mu.RUnlock()
-		return Totals{}, storage.ErrNotFound
-	}
-	head, at := t.head, t.trimmed // at: the last position up to seq whose totals are known without reading
-	i := t.holes.search(seq)
-	inside := i < len(t.holes) && t.holes[i].From <= seq && seq < t.holes[i].Through
-	switch {
-	case i < len(t.holes) && t.holes[i].Through == seq:
-		at = Position{Seq: seq, Totals: t.holes[i].After}
-	case i > 0:
-		at = Position{Seq: t.holes[i-1].Through, Totals: t.holes[i-1].After}
-	}
-	m.mu.RUnlock()
-	switch {
-	case seq >= head.Seq:
-		return head.Totals, nil
-	case seq < at.Seq || inside:
-		return Totals{}, storage.ErrNotFound
-	case seq == at.Seq:
-		return at.Totals, nil
-	}
-	last, found, err := lastMessage(m.config.State, topic, seq)
-	if err != nil {
-		return Totals{}, err
-	}
-	if found && last.Seq > at.Seq {
-		return last.After, nil
-	}
-	return at.Totals, nil
-}
-
 // lastMessage is the last message of a topic up to seq, without its payload.
-func lastMessage(state storage.Reader, topic, seq uint64) (last Message, found bool, err error) {
-	it, err := state.Iter(appendKey(nil, keyMessage, topic), appendKeyAfter(nil, keyMessage, topic, seq))
+func lastMessage(state storage.Reader, topic uint64) (last Message, found bool, err error) {
+	it, err := state.Iter(appendKey(nil, keyMessage, topic), appendKeyAfter(nil, keyMessage, topic))
 	if err != nil {
 		return Message{}, false, err
 	}

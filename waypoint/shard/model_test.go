@@ -178,7 +178,7 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 	}
 	for _, x := range c.AckGap {
 		if k := m.cursors[x.Sub]; k != nil {
-			k.unheard = slices.DeleteFunc(k.unheard, func(g modelGiven) bool { return g.version <= x.Version })
+			k.unheard = slices.DeleteFunc(k.unheard, func(page modelGiven) bool { return page.version <= x.Version })
 		}
 	}
 	for _, sub := range c.ResumeCursor {
@@ -272,7 +272,7 @@ func (m *reference) end(sub uint64) {
 	delete(m.cursors, sub)
 	if len(m.on(k.topic)) == 0 {
 		delete(m.topics, k.topic.view)
-		maps.DeleteFunc(m.pages, func(_ uint64, g *modelPage) bool { return g.topic == k.topic })
+		maps.DeleteFunc(m.pages, func(_ uint64, page *modelPage) bool { return page.topic == k.topic })
 	}
 }
 
@@ -362,7 +362,7 @@ func (m *reference) parts() map[uint64]*modelUpload {
 	return all
 }
 
-func (m *reference) publish(p Publish, now int64) {
+func (m *reference) publish(p StreamPublish, now int64) {
 	l := m.lanes[p.Stream]
 	if l == nil {
 		return
@@ -407,7 +407,7 @@ type modelKeeper struct {
 }
 
 // keepers lists the topics that keep a publish, in their order.
-func (m *reference) keepers(p Publish) (list []modelKeeper) {
+func (m *reference) keepers(p StreamPublish) (list []modelKeeper) {
 	if t := m.topics[Unfiltered(p.Address)]; t != nil && p.Decision == DecisionStore {
 		list = append(list, modelKeeper{topic: t})
 		if p.Key != nil {

@@ -86,8 +86,8 @@ func (m *Machine) UploadUsage() (n int, bytes uint64) {
 
 // ReadTail reads what follows a large message's payload, from offset on: up to 256 KiB, or all that was set apart for several selectors. What it returns is the
 // caller's own, and last says that the message ends there. It is storage.ErrNotFound if the message is not there, or not large.
-func (m *Machine) ReadTail(topic, seq, offset uint64) (piece []byte, last bool, err error) {
-	parts, ok := m.partsOf(topic, seq)
+func (m *Machine) ReadTail(topic, seq, offset uint64) (chunk []byte, last bool, err error) {
+	parts, ok := m.tailOf(topic, seq)
 	if !ok {
 		return nil, false, storage.ErrNotFound
 	}
@@ -98,14 +98,14 @@ func (m *Machine) ReadTail(topic, seq, offset uint64) (piece []byte, last bool, 
 	if err != nil {
 		return nil, false, err
 	}
-	piece, err = readPiece(it, parts, offset)
+	chunk, err = readTailChunk(it, parts, offset)
 	if failed := it.Close(); failed != nil {
 		return nil, false, failed
 	}
-	return piece, offset+uint64(len(piece)) == parts.size, err
+	return chunk, offset+uint64(len(chunk)) == parts.size, err
 }
 
-func (m *Machine) partsOf(topic, seq uint64) (partsRef, bool) {
+func (m *Machine) tailOf(topic, seq uint64) (partsRef, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if t := m.topicsByID[topic]; t != nil {
@@ -116,24 +116,24 @@ func (m *Machine) partsOf(topic, seq uint64) (partsRef, bool) {
 	return partsRef{}, false
 }
 
-// readPiece joins what the records of parts have from offset on, as far as they fit into a piece. What it returns counts only if the iterator has no error.
-func readPiece(it *storage.Iter, parts partsRef, offset uint64) ([]byte, error) {
+// readTailChunk joins what the records of parts have from offset on, as far as they fit into a piece. What it returns counts only if the iterator has no error.
+func readTailChunk(it *storage.Iter, parts partsRef, offset uint64) ([]byte, error) {
 	ok := it.SeekLT(appendKeyAfter(nil, keyPart, parts.id, offset))
 	if !ok {
 		return nil, storage.ErrNotFound // deleted meanwhile
 	}
-	piece := make([]byte, 0, min(parts.size-offset, maxTailReadBytes))
+	chunk := make([]byte, 0, min(parts.size-offset, maxTailReadBytes))
 	for ; ok; ok = it.Next() {
-		payload, err := partFrom(it, offset+uint64(len(piece)))
+		payload, err := partFrom(it, offset+uint64(len(chunk)))
 		if err != nil {
 			return nil, err
 		}
-		if len(piece) > 0 && len(piece)+len(payload) > maxTailReadBytes {
+		if len(chunk) > 0 && len(chunk)+len(payload) > maxTailReadBytes {
 			break
 		}
-		piece = append(piece, payload...)
+		chunk = append(chunk, payload...)
 	}
-	return piece, nil
+	return chunk, nil
 }
 
 // partFrom is what the record that the iterator is on has from offset on. It is valid until the iterator moves.
@@ -152,9 +152,9 @@ func partFrom(it *storage.Iter, offset uint64) ([]byte, error) {
 }
 
 // check: numbers rise, something is there, and no id belongs to more than are said to share it.
-func (l partsList) check(ids, sharers map[uint64]int, last counters) error {
+func (l partsList) check(ids, refs map[uint64]int, last counters) error {
 	for i, x := range l {
-		if ids[x.id] >= max(sharers[x.id], 1) || x.id == 0 || x.id > last.seq || x.size == 0 || i > 0 && l[i-1].number >= x.number {
+		if ids[x.id] >= max(refs[x.id], 1) || x.id == 0 || x.id > last.seq || x.size == 0 || i > 0 && l[i-1].number >= x.number {
 			return fmt.Errorf("%d lies in parts %d of %d bytes, which are another's, or out of order, or not there", x.number, x.id, x.size)
 		}
 		ids[x.id]++

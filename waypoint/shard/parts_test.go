@@ -41,7 +41,7 @@ func (r *replica) large(stream uint64, address string) Range {
 	upload := l.Last + 100
 	r.part(stream, upload, 0, "12345")
 	r.part(stream, upload, 5, "678")
-	p := r.fits(Command{Publish: []Publish{{Stream: stream, Number: l.Last + 1, Address: address, Payload: []byte("head"), Upload: upload, TailSize: 8}}}).Publish[0]
+	p := r.fits(Command{Publish: []StreamPublish{{Stream: stream, Number: l.Last + 1, Address: address, Payload: []byte("head"), Upload: upload, TailSize: 8}}}).Publish[0]
 	if p.Status != StatusStored {
 		r.t.Fatalf("status %d", p.Status)
 	}
@@ -141,11 +141,11 @@ func TestPartsAreCutAndJoined(t *testing.T) {
 			t.Errorf("records of %v bytes", sizes)
 		}
 	}
-	seq := r.fits(Command{Publish: []Publish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("head"), Upload: 1, TailSize: kept}}}).Publish[0].At.Seq
+	seq := r.fits(Command{Publish: []StreamPublish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("head"), Upload: 1, TailSize: kept}}}).Publish[0].At.Seq
 	topic := r.topic("a").ID
 	for offset, want := range map[uint64]int{0: maxTailReadBytes, 1: maxTailReadBytes - 1, maxTailReadBytes: maxTailReadBytes - maxPartRecordBytes + 100, kept - 1: 1} {
-		if piece, _, err := r.ReadTail(topic, seq, offset); err != nil || len(piece) != want {
-			t.Errorf("from %d on: a piece of %d bytes, want %d; %v", offset, len(piece), want, err)
+		if chunk, _, err := r.ReadTail(topic, seq, offset); err != nil || len(chunk) != want {
+			t.Errorf("from %d on: a piece of %d bytes, want %d; %v", offset, len(chunk), want, err)
 		}
 		if r.subtract(topic, seq, offset) != string(body[offset:]) {
 			t.Errorf("from %d on it is not what was uploaded", offset)
@@ -161,9 +161,9 @@ func TestG10PartsAreReadAsTheyLie(t *testing.T) {
 	r.start(1, "a", model.Limits{})
 	body := strings.Repeat("0123456", maxTailReadBytes)[:2*maxTailReadBytes]
 	kept := r.part(stream, 1, r.part(stream, 1, 0, body[:maxTailReadBytes]), body[maxTailReadBytes:])
-	seq := r.fits(Command{Publish: []Publish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("head"), Upload: 1, TailSize: kept}}}).Publish[0].At.Seq
+	seq := r.fits(Command{Publish: []StreamPublish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("head"), Upload: 1, TailSize: kept}}}).Publish[0].At.Seq
 	topic := r.topic("a").ID
-	parts, _ := r.partsOf(topic, seq)
+	parts, _ := r.tailOf(topic, seq)
 	key := func(offset uint64) []byte { return appendKey(nil, keyPart, parts.id, offset) }
 
 	b := r.state.NewBatch()
@@ -174,12 +174,12 @@ func TestG10PartsAreReadAsTheyLie(t *testing.T) {
 	if err := b.Commit(r.state.Applied() + 1); err != nil {
 		t.Fatal(err)
 	}
-	if piece, last, err := r.ReadTail(topic, seq, 1); err != nil || last || string(piece) != body[1:maxTailReadBytes] {
-		t.Errorf("of a whole part %d bytes are read, last %t, %v", len(piece), last, err)
+	if chunk, last, err := r.ReadTail(topic, seq, 1); err != nil || last || string(chunk) != body[1:maxTailReadBytes] {
+		t.Errorf("of a whole part %d bytes are read, last %t, %v", len(chunk), last, err)
 	}
 	for _, offset := range []uint64{maxTailReadBytes, maxTailReadBytes + maxPartRecordBytes} {
-		if piece, _, err := r.ReadTail(topic, seq, offset); !errors.Is(err, storage.ErrCorrupt) {
-			t.Errorf("from %d on: %d bytes and error %v, want ErrCorrupt", offset, len(piece), err)
+		if chunk, _, err := r.ReadTail(topic, seq, offset); !errors.Is(err, storage.ErrCorrupt) {
+			t.Errorf("from %d on: %d bytes and error %v, want ErrCorrupt", offset, len(chunk), err)
 		}
 	}
 }
@@ -188,20 +188,20 @@ func TestG10PartsAreReadAsTheyLie(t *testing.T) {
 func TestAPublishEndsItsUpload(t *testing.T) {
 	for _, s := range []struct {
 		name   string
-		p      Publish
+		p      StreamPublish
 		status PublishStatus
 		parts  int
 	}{
-		{"kept", Publish{Address: "a", Upload: 1, TailSize: 3}, StatusStored, 1},
-		{"refused", Publish{Address: "a", Upload: 1, TailSize: 3, Decision: DecisionRefuse}, StatusRefused, 0},
-		{"void", Publish{Upload: 1, Decision: DecisionVoid}, StatusRefused, 0},
-		{"no view", Publish{Address: "a", Upload: 1, TailSize: 3, Decision: DecisionNoSubscribers}, StatusNoSubscribers, 0},
-		{"no topic", Publish{Address: "nobody", Upload: 1, TailSize: 3}, StatusNoSubscribers, 0},
-		{"less than it says", Publish{Address: "a", Upload: 1, TailSize: 4}, StatusRefused, 0},
-		{"more than it says", Publish{Address: "a", Upload: 1, TailSize: 2}, StatusRefused, 0},
-		{"another's", Publish{Address: "a", Upload: 2, TailSize: 3}, StatusRefused, 1},
-		{"a repeat", Publish{Address: "a", Upload: 1, TailSize: 3, Number: 1}, StatusRepeated, 1},
-		{"a jump", Publish{Address: "a", Upload: 1, TailSize: 3, Number: 9}, StatusOutOfOrder, 1},
+		{"kept", StreamPublish{Address: "a", Upload: 1, TailSize: 3}, StatusStored, 1},
+		{"refused", StreamPublish{Address: "a", Upload: 1, TailSize: 3, Decision: DecisionRefuse}, StatusRefused, 0},
+		{"void", StreamPublish{Upload: 1, Decision: DecisionVoid}, StatusRefused, 0},
+		{"no view", StreamPublish{Address: "a", Upload: 1, TailSize: 3, Decision: DecisionNoSubscribers}, StatusNoSubscribers, 0},
+		{"no topic", StreamPublish{Address: "nobody", Upload: 1, TailSize: 3}, StatusNoSubscribers, 0},
+		{"less than it says", StreamPublish{Address: "a", Upload: 1, TailSize: 4}, StatusRefused, 0},
+		{"more than it says", StreamPublish{Address: "a", Upload: 1, TailSize: 2}, StatusRefused, 0},
+		{"another's", StreamPublish{Address: "a", Upload: 2, TailSize: 3}, StatusRefused, 1},
+		{"a repeat", StreamPublish{Address: "a", Upload: 1, TailSize: 3, Number: 1}, StatusRepeated, 1},
+		{"a jump", StreamPublish{Address: "a", Upload: 1, TailSize: 3, Number: 9}, StatusOutOfOrder, 1},
 	} {
 		t.Run(s.name, func(t *testing.T) {
 			r := newReplica(t, openStore(t), 1)
@@ -212,7 +212,7 @@ func TestAPublishEndsItsUpload(t *testing.T) {
 			if s.p.Stream = stream; s.p.Number == 0 {
 				s.p.Number = 2
 			}
-			if got := r.fits(Command{Publish: []Publish{s.p}}).Publish[0].Status; got != s.status {
+			if got := r.fits(Command{Publish: []StreamPublish{s.p}}).Publish[0].Status; got != s.status {
 				t.Errorf("status %d, want %d", got, s.status)
 			}
 			if got := r.parts(); len(got) != s.parts {
@@ -285,7 +285,7 @@ func TestPartsComeAfterWhatWasForeseen(t *testing.T) {
 	at, _ := f.Append(Unfiltered("a"), 5)
 	r.fits(Command{
 		Part:    []Part{{Stream: stream, Upload: 1, Payload: []byte("part")}},
-		Publish: []Publish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("12345")}},
+		Publish: []StreamPublish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("12345")}},
 		Evict:   []Drop{{Sub: 1, Cause: model.CauseMaxMessages, Ranges: []Range{SingleRange(at.Seq, at.Totals, 5)}}},
 	})
 	if c := r.cursor(1); c.Dropped != Size(5) || c.Floor != at {
@@ -321,7 +321,7 @@ func TestAPublishMovesNoParts(t *testing.T) {
 	for i := range uint64(5) {
 		r.part(stream, 1, i*100_000, part)
 	}
-	r.fits(Command{Publish: []Publish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("head"), Upload: 1, TailSize: 500_000}}})
+	r.fits(Command{Publish: []StreamPublish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("head"), Upload: 1, TailSize: 500_000}}})
 	if r.put.bytes > 1000 {
 		t.Errorf("the publish has written %s", fmt.Sprint(r.put.bytes, " bytes"))
 	}

@@ -55,8 +55,8 @@ func (f *Projection) topic(view View) *projectedTopic {
 	t := f.topics[view]
 	if t == nil {
 		t = &projectedTopic{head: Position{Seq: f.seq}}
-		if known, ok := f.m.FindTopic(view); ok {
-			t.head, t.cursors = known.Head, known.Cursors
+		if found, ok := f.m.FindTopic(view); ok {
+			t.head, t.cursors = found.Head, found.Cursors
 		}
 		f.topics[view] = t
 	}

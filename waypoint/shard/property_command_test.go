@@ -99,7 +99,7 @@ func (h *history) part(c *Command) {
 }
 
 // upload has a publish name an upload of its lane, mostly a whole one; false if it does not fit as it is said to.
-func (h *history) upload(c *Command, p *Publish) bool {
+func (h *history) upload(c *Command, p *StreamPublish) bool {
 	l := h.model.lanes[p.Stream]
 	if l == nil || h.rng.IntN(2) == 0 {
 		return true
@@ -107,7 +107,7 @@ func (h *history) upload(c *Command, p *Publish) bool {
 	p.Upload = 1 + h.rng.Uint64N(5)
 	bytes := uint64(l.uploads[p.Upload].bytes())
 	if slices.ContainsFunc(c.AbortUpload, func(x AbortUpload) bool { return x.Stream == p.Stream && x.Upload == p.Upload }) ||
-		slices.ContainsFunc(c.Publish, func(x Publish) bool { return x.Stream == p.Stream && x.Upload == p.Upload }) {
+		slices.ContainsFunc(c.Publish, func(x StreamPublish) bool { return x.Stream == p.Stream && x.Upload == p.Upload }) {
 		bytes = 0 // gone by then, or not if that publish jumps
 		p.Upload = 0
 	}
@@ -149,7 +149,7 @@ func (h *history) address() string { return fmt.Sprint("t", h.rng.IntN(3)) }
 func (h *history) selector() string { return [...]string{"", "", "x = 1", "y = 2"}[h.rng.IntN(4)] }
 
 // select has topics with a selector keep a publish, too, and now and then one that can't.
-func (h *history) sel(p *Publish) {
+func (h *history) sel(p *StreamPublish) {
 	for _, t := range h.a.SelectorTopics(p.Address) {
 		if h.rng.IntN(2) == 0 {
 			p.SelectorTopics = append(p.SelectorTopics, SelectorTopic{Topic: t.ID})
@@ -270,7 +270,7 @@ func (h *history) publish(c *Command) {
 			continue // it may be there by then
 		}
 		l := h.model.lanes[stream]
-		p := Publish{Stream: stream, Number: h.rng.Uint64N(10), Address: h.address(), Payload: make([]byte, h.rng.IntN(200))}
+		p := StreamPublish{Stream: stream, Number: h.rng.Uint64N(10), Address: h.address(), Payload: make([]byte, h.rng.IntN(200))}
 		if h.rng.IntN(3) == 0 {
 			p.Expiry = Expiry{TTL: h.rng.Uint32N(5000)}
 		}

@@ -216,13 +216,6 @@ func (h *history) compareTopic(t *modelTopic) {
 			kept = kept.Add(Size(x.size))
 			stored = append(stored, x.seq)
 		}
-		if h.rng.IntN(8) == 0 {
-			at, err := r.TotalsAt(t.id, x.seq)
-			// Inside a hole nobody knows; its end may lie behind its last message.
-			if err != nil && !x.deleted || err == nil && at != x.at {
-				h.t.Fatalf("totals at %d: %v %v, want %v (deleted: %v)", x.seq, at, err, x.at, x.deleted)
-			}
-		}
 	}
 	if got.Stored != kept {
 		h.t.Fatalf("topic %v keeps %v, want %v", t.view, got.Stored, kept)
@@ -359,7 +352,7 @@ func sameHolders(a, b []Holder) bool {
 }
 
 // compareGap: exactly what was not heard, or more if ranges had to collapse since the gap began.
-func (h *history) compareGap(k *modelCursor, g model.Gap) {
+func (h *history) compareGap(k *modelCursor, page model.Gap) {
 	h.t.Helper()
 	var want model.Gap
 	for _, x := range k.unheard {
@@ -368,21 +361,21 @@ func (h *history) compareGap(k *modelCursor, g model.Gap) {
 		want.Bytes += Size(x.size).Bytes
 		want.Causes[x.cause]++
 	}
-	if len(g.Ranges) == model.MaxGapRanges {
+	if len(page.Ranges) == model.MaxGapRanges {
 		h.collapsed[k.sub] = true
 	}
-	ranges := g.Ranges
-	g.Ranges = nil
+	ranges := page.Ranges
+	page.Ranges = nil
 	switch {
 	case len(ranges) == 0 && want.Messages == 0:
 		h.collapsed[k.sub] = false
 	case h.collapsed[k.sub]:
-		if g.Messages < want.Messages || g.Bytes < want.Bytes || g.Version < want.Version {
-			h.t.Fatalf("subscription %d: gap %+v, want at least %+v", k.sub, g, want)
+		if page.Messages < want.Messages || page.Bytes < want.Bytes || page.Version < want.Version {
+			h.t.Fatalf("subscription %d: gap %+v, want at least %+v", k.sub, page, want)
 		}
 	default:
-		if fmt.Sprint(g) != fmt.Sprint(want) {
-			h.t.Fatalf("subscription %d: gap %+v, want %+v", k.sub, g, want)
+		if fmt.Sprint(page) != fmt.Sprint(want) {
+			h.t.Fatalf("subscription %d: gap %+v, want %+v", k.sub, page, want)
 		}
 	}
 	for _, x := range k.unheard {
@@ -413,7 +406,7 @@ func (h *history) compareAges() {
 			want = append(want, sub)
 		}
 	}
-	if at, ok := h.a.NextAgeDeadline(); next >= 0 && (!ok || at > next) {
+	if at, ok := h.a.Ages.NextDeadline(); next >= 0 && (!ok || at > next) {
 		h.t.Fatalf("next deadline %d %v, want at most %d", at, ok, next)
 	}
 	if h.rng.IntN(3) != 0 {
@@ -422,7 +415,7 @@ func (h *history) compareAges() {
 	if got, err := expiredAt(h.a.Machine, now, 1+h.rng.IntN(5)); err != nil || !slices.Equal(got, want) {
 		h.t.Fatalf("expired at %d: %v %v, want %v", now, got, err, want)
 	}
-	if at, ok := h.a.NextAgeDeadline(); ok && len(want) == 0 && at <= now {
+	if at, ok := h.a.Ages.NextDeadline(); ok && len(want) == 0 && at <= now {
 		h.t.Fatalf("next deadline %d is not after %d, though nothing has expired", at, now)
 	}
 }

@@ -189,11 +189,11 @@ func (m *Machine) AtMaxAge() []uint64 {
 	return m.withStatus(func(s *SubscriptionStatus) bool { return s.AtMaxAge })
 }
 
-func (m *Machine) withStatus(so func(*SubscriptionStatus) bool) (subs []uint64) {
+func (m *Machine) withStatus(match func(*SubscriptionStatus) bool) (subs []uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	for sub, c := range m.cursors {
-		if so(&c.status) {
+		if match(&c.status) {
 			subs = append(subs, sub)
 		}
 	}
@@ -270,12 +270,12 @@ func (m *Machine) Failures(sub, seq uint64) uint32 {
 }
 
 // FirstFailing is the first message of a backlog that has failed so often at least, and how often; 0, 0 if there is none.
-func (m *Machine) FirstFailing(sub uint64, least uint32) (seq uint64, count uint32) {
+func (m *Machine) FirstFailing(sub uint64, minimum uint32) (seq uint64, count uint32) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if c := m.cursors[sub]; c != nil {
 		for _, f := range c.failed {
-			if f.failures >= least && f.failures&deadLetterFlags == 0 {
+			if f.failures >= minimum && f.failures&deadLetterFlags == 0 {
 				return f.seq, f.failures
 			}
 		}

@@ -141,10 +141,10 @@ func (s *spanRecord) decode(b []byte) error {
 
 // append encodes the gap. A subscription that stays at its limit rewrites this record with every batch of publishes,
 // and protobuf would double the cost of that.
-func (g *gap) append(b []byte) []byte {
-	b = binary.AppendUvarint(append(b, pb.BaseVersion), uint64(len(*g)))
-	for i := range *g {
-		p := &(*g)[i]
+func (page *gap) append(b []byte) []byte {
+	b = binary.AppendUvarint(append(b, pb.BaseVersion), uint64(len(*page)))
+	for i := range *page {
+		p := &(*page)[i]
 		b = append(appendUvarints(b, p.First, p.Version, p.Topic, p.From, p.Through, p.After, p.Messages, p.Bytes), 0)
 		count := len(b) - 1 // of the causes that follow; a one-byte varint
 		for cause, n := range &p.Causes {
@@ -157,9 +157,9 @@ func (g *gap) append(b []byte) []byte {
 	return b
 }
 
-func (g *gap) decode(b []byte) error {
+func (page *gap) decode(b []byte) error {
 	f := openRecord(b)
-	*g = nil
+	*page = nil
 	for range f.count(9) {
 		p := gapPiece{First: f.uvarint(), Version: f.uvarint(), Topic: f.uvarint(), From: f.uvarint(), Through: f.uvarint(),
 			After: f.uvarint(), Messages: f.uvarint(), Bytes: f.uvarint()}
@@ -167,7 +167,7 @@ func (g *gap) decode(b []byte) error {
 			cause := f.cause()
 			p.Causes[cause] = f.uvarint()
 		}
-		*g = append(*g, p)
+		*page = append(*page, p)
 	}
 	return recordError(f.finish())
 }

@@ -3,7 +3,6 @@ package shard
 import (
 	"cmp"
 	"fmt"
-	"math"
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -58,7 +57,7 @@ func (r *restorer) run() error {
 		{keyRefusal, ownedBy(m.streams, r.refusal)},
 		{keyUpload, ownedBy(m.streams, r.upload)},
 		{keyDedupPage, r.dedupPage},
-		{keyDedupEntry, ownedBy(m.pages, r.dedupEntry)},
+		{keyDedupEntry, ownedBy(m.Dedup.pages, r.dedupEntry)},
 	} {
 		if err := scan(m.config.State, step.kind, step.load); err != nil {
 			return err
@@ -66,20 +65,20 @@ func (r *restorer) run() error {
 	}
 	for _, t := range m.topicsByID {
 		// A publish writes only its message, so the last message determines the head unless a hole follows it.
-		last, ok, err := lastMessage(m.config.State, t.id, math.MaxUint64)
+		last, ok, err := lastMessage(m.config.State, t.id)
 		if err != nil {
 			return err
 		}
 		if ok && last.Seq > t.head.Seq {
 			t.head = Position{Seq: last.Seq, Totals: last.After}
 		}
-		t.expiring = t.head.Seq // any stored message may expire
+		t.lastExpiring = t.head.Seq // any stored message may expire
 	}
 	for _, c := range r.cursors {
 		c.topic.addCursor(c)
-		m.rankAge(c, 0)
+		m.Ages.track(c, 0)
 	}
-	m.lookAgain()
+	m.Expiries.recheckAll()
 	return m.check()
 }
 
@@ -131,7 +130,7 @@ func (r *restorer) topic(id, _ uint64, value []byte) error {
 	if r.m.topics[view] != nil {
 		return fmt.Errorf("%w: two topics have the same address and selector", storage.ErrCorrupt)
 	}
-	r.m.enter(newTopic(id, view, positionFromProto(record.Trimmed)))
+	r.m.addTopic(newTopic(id, view, positionFromProto(record.Trimmed)))
 	return nil
 }
 
@@ -173,9 +172,9 @@ func (r *restorer) cursor(sub, _ uint64, value []byte) error {
 
 func (r *restorer) progress(c *cursor, _ uint64, value []byte) error {
 	err := c.progress.decode(value)
-	c.done = c.start.Totals.Add(c.acked)
+	c.settledTotals = c.start.Totals.Add(c.acked)
 	for _, t := range c.dropped {
-		c.done = c.done.Add(t)
+		c.settledTotals = c.settledTotals.Add(t)
 	}
 	return err
 }
@@ -257,13 +256,13 @@ func (r *restorer) dedupPage(number, _ uint64, value []byte) error {
 	case len(record.Producer) != len(model.Digest{}):
 		return recordError(errRange)
 	}
-	r.m.addPage(t, number, model.Digest(record.Producer), DedupWindow{Millis: record.WindowMillis, Messages: record.WindowMessages})
+	r.m.Dedup.addPage(t, number, model.Digest(record.Producer), DedupWindow{Millis: record.WindowMillis, Messages: record.WindowMessages})
 	return nil
 }
 
 func (r *restorer) dedupEntry(page *dedupPage, seq uint64, value []byte) error {
 	var record dedupEntryRecord
 	err := record.decode(value)
-	r.m.addKnown(page, record.id, seq, record.time)
+	r.m.Dedup.addID(page, record.id, seq, record.time)
 	return err
 }

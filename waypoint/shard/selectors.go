@@ -33,8 +33,8 @@ func (m *Machine) SelectorTopics(address string) []Topic {
 	return out
 }
 
-// enter makes a topic known by what it has and by its id.
-func (m *Machine) enter(t *topic) {
+// addTopic makes a topic known by what it has and by its id.
+func (m *Machine) addTopic(t *topic) {
 	m.topics[t.view] = t
 	m.topicsByID[t.id] = t
 	if t.view.Selector != "" {
@@ -42,7 +42,7 @@ func (m *Machine) enter(t *topic) {
 	}
 }
 
-func (m *Machine) leave(t *topic) {
+func (m *Machine) removeTopic(t *topic) {
 	delete(m.topics, t.view)
 	delete(m.topicsByID, t.id)
 	if t.view.Selector == "" {
@@ -66,21 +66,21 @@ type target struct {
 }
 
 // findTargets lists who keeps a publish: the address's own topic, if there is one, and those that the command names. The first is nil if it does not.
-func (t *applyContext) findTargets(p *Publish) (n int) {
-	t.targets = append(t.targets[:0], target{})
-	if own := t.m.topics[Unfiltered(p.Address)]; own != nil && p.Decision == DecisionStore {
-		t.targets[0].topic = own
+func (ac *applyContext) findTargets(p *StreamPublish) (n int) {
+	ac.targets = append(ac.targets[:0], target{})
+	if own := ac.m.topics[Unfiltered(p.Address)]; own != nil && p.Decision == DecisionStore {
+		ac.targets[0].topic = own
 		n++
 	}
-	if t.targets[0].topic != nil && p.Key != nil {
-		t.targets[0].page = p.Key.Page
+	if ac.targets[0].topic != nil && p.Key != nil {
+		ac.targets[0].page = p.Key.Page
 	}
 	for _, x := range p.SelectorTopics {
-		k := target{topic: t.m.topicsByID[x.Topic], page: x.Page}
+		k := target{topic: ac.m.topicsByID[x.Topic], page: x.Page}
 		if k.topic != nil && (k.topic.view.Address != p.Address || k.topic.view.Selector == "") {
 			k.topic = nil
 		}
-		if t.targets = append(t.targets, k); k.topic != nil {
+		if ac.targets = append(ac.targets, k); k.topic != nil {
 			n++
 		}
 	}
@@ -88,27 +88,27 @@ func (t *applyContext) findTargets(p *Publish) (n int) {
 }
 
 // store has a publish kept by all who have it; false if there is nobody (any more). parts are what follows its payload.
-func (t *applyContext) store(p *Publish, parts partsRef) (out PublishResult, kept bool) {
-	n := t.findTargets(p)
+func (ac *applyContext) store(p *StreamPublish, parts partsRef) (out PublishResult, stored bool) {
+	n := ac.findTargets(p)
 	if n == 0 {
 		return out, false
 	}
 	payload := p.Payload
 	if n > 1 && p.SharedTailSize > 0 && p.SharedTailSize < uint64(len(payload)) && parts.id == 0 {
 		payload = payload[:uint64(len(payload))-p.SharedTailSize]
-		parts = t.writeSharedTail(p.Payload[len(payload):])
+		parts = ac.writeSharedTail(p.Payload[len(payload):])
 	}
 	if parts.id != 0 && n > 1 {
-		t.m.partRefs[parts.id] = n
+		ac.m.partRefs[parts.id] = n
 	}
 	if len(p.SelectorTopics) > 0 {
 		out.SelectorTopics = make([]Location, len(p.SelectorTopics))
 	}
-	for i, k := range t.targets {
+	for i, k := range ac.targets {
 		if k.topic == nil {
 			continue
 		}
-		t.storeIn(k, p, payload, parts)
+		ac.storeIn(k, p, payload, parts)
 		if i == 0 {
 			out.Location = Location{k.topic.id, k.topic.head}
 		} else {
@@ -119,21 +119,21 @@ func (t *applyContext) store(p *Publish, parts partsRef) (out PublishResult, kep
 }
 
 // writeSharedTail writes the end of a payload that lies once for several. Its id is the seq of the first of them, which is nobody else's.
-func (t *applyContext) writeSharedTail(end []byte) partsRef {
-	parts := partsRef{id: t.m.last.seq + 1, size: uint64(len(end))}
-	t.value = (&partRecord{end}).append(t.value[:0])
-	t.set(t.value, keyPart, parts.id, 0)
+func (ac *applyContext) writeSharedTail(end []byte) partsRef {
+	parts := partsRef{id: ac.m.last.seq + 1, size: uint64(len(end))}
+	ac.value = (&partRecord{end}).append(ac.value[:0])
+	ac.set(ac.value, keyPart, parts.id, 0)
 	return parts
 }
 
 // releaseParts deletes the parts of a message that is deleted, unless another one has them, too.
-func (t *applyContext) releaseParts(id uint64) {
-	switch n := t.m.partRefs[id]; n {
+func (ac *applyContext) releaseParts(id uint64) {
+	switch n := ac.m.partRefs[id]; n {
 	case 0:
-		t.deleteParts(id)
+		ac.deleteParts(id)
 	case 2:
-		delete(t.m.partRefs, id)
+		delete(ac.m.partRefs, id)
 	default:
-		t.m.partRefs[id] = n - 1
+		ac.m.partRefs[id] = n - 1
 	}
 }

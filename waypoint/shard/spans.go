@@ -121,11 +121,11 @@ func (s spans) totals() Totals {
 
 // diff calls gone for each key (a span's first position) of before that is not in after, and put for each span of after
 // that is not the same in before. Both are sorted.
-func (before spans) diff(after spans, gone func(from uint64), put func(*Settled)) {
+func (before spans) diff(after spans, remove func(from uint64), put func(*Settled)) {
 	i := 0
 	for j := range after {
 		for i < len(before) && before[i].From < after[j].From {
-			gone(before[i].From)
+			remove(before[i].From)
 			i++
 		}
 		if i < len(before) && before[i].From == after[j].From {
@@ -138,6 +138,6 @@ func (before spans) diff(after spans, gone func(from uint64), put func(*Settled)
 		put(&after[j])
 	}
 	for ; i < len(before); i++ {
-		gone(before[i].From)
+		remove(before[i].From)
 	}
 }

@@ -18,7 +18,7 @@ func TestALaneTakesOnlyItsNextNumber(t *testing.T) {
 	r.start(1, "a", model.Limits{})
 	one := func(stream, n uint64) PublishResult {
 		t.Helper()
-		return r.fits(Command{Publish: []Publish{{Stream: stream, Number: n, Address: "a", Payload: []byte("x")}}}).Publish[0]
+		return r.fits(Command{Publish: []StreamPublish{{Stream: stream, Number: n, Address: "a", Payload: []byte("x")}}}).Publish[0]
 	}
 	for _, s := range []struct {
 		name   string
@@ -54,8 +54,8 @@ func TestRepeatsInsideOneCommand(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.lane()
 	r.start(1, "a", model.Limits{})
-	p := func(n uint64) Publish { return Publish{Stream: stream, Number: n, Address: "a"} }
-	got := r.fits(Command{Publish: []Publish{p(1), p(2), p(2), p(4), p(3), p(4)}}).Publish
+	p := func(n uint64) StreamPublish { return StreamPublish{Stream: stream, Number: n, Address: "a"} }
+	got := r.fits(Command{Publish: []StreamPublish{p(1), p(2), p(2), p(4), p(3), p(4)}}).Publish
 	for i, want := range []PublishStatus{StatusStored, StatusStored, StatusRepeated, StatusOutOfOrder, StatusStored, StatusStored} {
 		if got[i].Status != want {
 			t.Errorf("publish %d: status %d, want %d", i, got[i].Status, want)
@@ -71,7 +71,7 @@ func TestRefusalsStayUntilAcknowledged(t *testing.T) {
 	stream := r.lane()
 	r.start(1, "a", model.Limits{})
 	limit := &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s1", Reason: 1, Limit: 10, Used: 9, RetryAfterMs: 100}
-	result := r.fits(Command{Publish: []Publish{
+	result := r.fits(Command{Publish: []StreamPublish{
 		{Stream: stream, Number: 1, Address: "a", Payload: []byte("kept")},
 		{Stream: stream, Number: 2, Address: "a", Decision: DecisionRefuse, Refusal: limit},
 		{Stream: stream, Number: 3, Decision: DecisionVoid},
@@ -128,7 +128,7 @@ func TestOneLaneForEachIncarnation(t *testing.T) {
 	}
 	// A forgotten one is not known again: the next is new, and the number 1 does not open it.
 	r.fits(Command{DeleteStream: []uint64{again.ID}})
-	if s := r.fits(Command{Publish: []Publish{{Stream: again.ID, Number: 1, Address: "a"}}}).Publish[0].Status; s != StatusUnknownStream {
+	if s := r.fits(Command{Publish: []StreamPublish{{Stream: again.ID, Number: 1, Address: "a"}}}).Publish[0].Status; s != StatusUnknownStream {
 		t.Errorf("status %d, want NoLane", s)
 	}
 	if l := r.fits(Command{OpenStream: []*OpenStream{{Router: "r", Incarnation: 1}}}).Streams[0]; l.ID <= lanes[2].ID || l.Last != 0 {
@@ -196,7 +196,7 @@ func TestRestoreRefusesWhatDoesNotFitTogether(t *testing.T) {
 			stream := r.lane()
 			r.start(1, "a", model.Limits{})
 			m := r.publish(stream, "a", 6, 6, 6)
-			r.fits(Command{Publish: []Publish{{Stream: stream, Number: 4, Decision: DecisionVoid}}})
+			r.fits(Command{Publish: []StreamPublish{{Stream: stream, Number: 4, Decision: DecisionVoid}}})
 			r.confirm(1, m[0], m[2])
 			b := r.state.NewBatch()
 			defer b.Close()

@@ -54,8 +54,8 @@ func (c *cursor) afterSuspension(r Range) Range {
 }
 
 // suspendCursor has a cursor hold nothing behind a place at or behind all that it has settled.
-func (t *applyContext) suspendCursor(item int, x *SuspendCursor) {
-	c := t.m.cursors[x.Sub]
+func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
+	c := ac.m.cursors[x.Sub]
 	if c == nil || c.suspension.cause != 0 {
 		return
 	}
@@ -70,33 +70,33 @@ func (t *applyContext) suspendCursor(item int, x *SuspendCursor) {
 	case head.Totals:
 		x.At.Seq = head.Seq
 	}
-	if x.Cause == 0 || !head.follows(x.At) || !x.At.follows(last) || !t.matchesProjection(c.topic, x.At.Seq, x.At.Totals) {
-		t.fault("Cut", item, x.Sub, "a cursor can't be cut off there")
+	if x.Cause == 0 || !head.follows(x.At) || !x.At.follows(last) || !ac.matchesProjection(c.topic, x.At.Seq, x.At.Totals) {
+		ac.fault("Cut", item, x.Sub, "a cursor can't be cut off there")
 		return
 	}
-	c.suspension = suspension{at: x.At, cause: x.Cause, time: t.m.time}
-	c.recordLoss(t.m.time)
-	t.touch(c, dirtyLoss)
-	t.pruneFailed(c)
-	c.topic.rank(c)
-	t.m.frontMoved(c)
+	c.suspension = suspension{at: x.At, cause: x.Cause, time: ac.m.time}
+	c.recordLoss(ac.m.time)
+	ac.touch(c, dirtyLoss)
+	ac.pruneFailed(c)
+	c.topic.updateHeaps(c)
+	ac.m.Expiries.frontMoved(c)
 }
 
 // resumeCursor has a cursor hold what comes from here on.
-func (t *applyContext) resumeCursor(item int, sub uint64) {
-	c := t.m.cursors[sub]
+func (ac *applyContext) resumeCursor(item int, sub uint64) {
+	c := ac.m.cursors[sub]
 	if c == nil || c.suspension.cause == 0 {
 		return
 	}
 	x := c.afterSuspension(Range{From: c.suspension.at.Seq + 1, Through: c.topic.head.Seq, Before: c.suspension.at.Totals, After: c.topic.head.Totals})
-	cause, since := c.suspension.cause, t.m.time
+	cause, since := c.suspension.cause, ac.m.time
 	if !c.needsNothing() {
-		since = t.m.since(c)
+		since = ac.m.Ages.bound(c)
 	}
 	c.suspension = suspension{}
-	t.touch(c, dirtyLoss)
-	t.settle("Resume", item, sub, []Range{x}, cause)
-	t.m.rankAge(c, since)
+	ac.touch(c, dirtyLoss)
+	ac.settle("Resume", item, sub, []Range{x}, cause)
+	ac.m.Ages.track(c, since)
 }
 
 // recordLoss notes when a limit first cost the cursor something.
@@ -107,9 +107,9 @@ func (c *cursor) recordLoss(time int64) {
 	}
 }
 
-func (t *applyContext) writeLoss(c *cursor) {
+func (ac *applyContext) writeLoss(c *cursor) {
 	s := &c.suspension
-	t.setProto(&pb.ShardLossRecord{MinVersion: pb.BaseVersion, Since: c.lostSince, SuspendCause: uint32(s.cause),
+	ac.setProto(&pb.ShardLossRecord{MinVersion: pb.BaseVersion, Since: c.lostSince, SuspendCause: uint32(s.cause),
 		SuspendPosition: s.at.proto(), SuspendTime: s.time}, keyLoss, c.sub)
 }
 

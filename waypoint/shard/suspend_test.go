@@ -48,8 +48,8 @@ func TestCutOff(t *testing.T) {
 	if !slices.Equal(r.pending(1, 0), []uint64{more[0].From}) || c.Acked.Messages != 3 || c.ByCause[model.CauseSuspended].Messages != 50 || c.Ranges != 0 || c.SuspendCause != 0 {
 		t.Fatalf("%+v, pending %v", c, r.pending(1, 0))
 	}
-	if g := c.Gap; g.Messages != 50 || len(g.Ranges) != 1 || g.Ranges[0].From != missed[0].From || g.Ranges[0].Cause != model.CauseSuspended {
-		t.Fatalf("gap %+v", g)
+	if page := c.Gap; page.Messages != 50 || len(page.Ranges) != 1 || page.Ranges[0].From != missed[0].From || page.Ranges[0].Cause != model.CauseSuspended {
+		t.Fatalf("gap %+v", page)
 	}
 	r.sameAfterRestore()
 }

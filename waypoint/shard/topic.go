@@ -17,19 +17,19 @@ type topic struct {
 	tails      partsList // messages that are on disk and go on in parts
 	cursors    []*cursor // by sub
 	firstStart uint64    // the seq after which the first of them began
-	heaps      [byAge]heap
+	heaps      [byAge]cursorHeap
 
 	producers map[model.Digest]*producer // who name their messages; nil: nobody has
 
 	// Cursors that had no backlog when their age was last looked at; and when the first message since came, if one did.
-	parked   []*cursor
-	awakened int64
-	awake    bool
+	parked     []*cursor
+	awakeSince int64
+	awake      bool
 
 	// Cursors that have no message to expire, as far as is known; and when the first one expires that has come since, if one has.
-	idle     []*cursor
-	rousedBy int64  // 0: none
-	expiring uint64 // no message beyond it expires
+	idle         []*cursor
+	firstExpiry  int64  // 0: none
+	lastExpiring uint64 // no message beyond it expires
 
 	trimmedDirty bool
 	holesBefore  spans // as they are stored, while touched
@@ -39,7 +39,7 @@ type topic struct {
 func newTopic(id uint64, view View, begin Position) *topic {
 	t := &topic{id: id, view: view, head: begin, trimmed: begin}
 	for o := range t.heaps {
-		t.heaps[o].order = order(o)
+		t.heaps[o].order = heapOrder(o)
 	}
 	return t
 }
@@ -50,7 +50,7 @@ func (t *topic) addCursor(c *cursor) {
 	}
 	i, _ := t.find(c.sub)
 	t.cursors = slices.Insert(t.cursors, i, c)
-	t.rank(c)
+	t.updateHeaps(c)
 }
 
 func (t *topic) removeCursor(c *cursor) {
@@ -80,19 +80,19 @@ func (t *topic) find(sub uint64) (int, bool) {
 	return slices.BinarySearchFunc(t.cursors, sub, func(c *cursor, sub uint64) int { return cmp.Compare(c.sub, sub) })
 }
 
-// rank puts c where it belongs in the heaps, after it moved or its limits changed.
-func (t *topic) rank(c *cursor) {
+// updateHeaps puts c where it belongs in the heaps, after it moved or its limits changed.
+func (t *topic) updateHeaps(c *cursor) {
 	if c.needsNothing() {
 		t.heaps[byFloor].remove(c)
 	} else {
 		t.heaps[byFloor].set(c, c.floor.Seq)
 	}
-	t.threshold(c, byMessages, c.limits.MaxMessages, c.done.Messages)
-	t.threshold(c, byBytes, c.limits.MaxBytes, c.done.Bytes)
+	t.setThreshold(c, byMessages, c.limits.MaxMessages, c.settledTotals.Messages)
+	t.setThreshold(c, byBytes, c.limits.MaxBytes, c.settledTotals.Bytes)
 }
 
 // threshold: a cursor that is done with done of the topic's total is over its limit when the total is above done + limit.
-func (t *topic) threshold(c *cursor, o order, limit, done uint64) {
+func (t *topic) setThreshold(c *cursor, o heapOrder, limit, done uint64) {
 	if limit == 0 || c.suspension.cause != 0 {
 		t.heaps[o].remove(c)
 		return

@@ -1,7 +1,6 @@
 package shard
 
 import (
-	"errors"
 	"slices"
 	"testing"
 
@@ -126,23 +125,6 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 	if got := r.pending(1, 0); !slices.Equal(got, seqs(m[0], m[5], m[6], m[7])) {
 		t.Errorf("pending %v", got)
 	}
-	// Totals on both sides of the hole are right; inside nobody knows.
-	for i, x := range m {
-		got, err := r.TotalsAt(1, x.From)
-		switch i {
-		case 2, 3:
-			if !errors.Is(err, storage.ErrNotFound) {
-				t.Errorf("totals inside the hole, at message %d: %v %v", i, got, err)
-			}
-		default:
-			if err != nil || got != x.After {
-				t.Errorf("totals at message %d: %v %v, want %v", i, got, err, x.After)
-			}
-			if got, err := r.TotalsAt(1, x.From+1); err != nil || got != x.After { // a message of b
-				t.Errorf("totals behind message %d: %v %v, want %v", i, got, err, x.After)
-			}
-		}
-	}
 	// Holes join, and go when the tail comes to them.
 	r.confirm(1, m[5])
 	r.confirm(2, m[1])
@@ -162,9 +144,6 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 	if topic := r.topic("a"); len(r.topics[Unfiltered("a")].holes) != 0 || topic.Trimmed.Totals != m[5].After {
 		t.Errorf("topic %+v, holes %v", topic, r.topics[Unfiltered("a")].holes)
 	}
-	if _, err := r.TotalsAt(1, m[2].From); !errors.Is(err, storage.ErrNotFound) {
-		t.Errorf("totals below the tail: %v", err)
-	}
 }
 
 func TestAHoleAtTheEnd(t *testing.T) {
@@ -178,9 +157,6 @@ func TestAHoleAtTheEnd(t *testing.T) {
 		t.Errorf("topic %+v", topic)
 	}
 	r.sameAfterRestore()
-	if got, err := r.TotalsAt(1, m[2].From); err != nil || got != m[2].After {
-		t.Errorf("totals at the end: %v %v", got, err)
-	}
 	next := r.publish(stream, "a", 4)
 	if next[0].Before != m[2].After {
 		t.Errorf("totals after the hole: %+v", next[0])

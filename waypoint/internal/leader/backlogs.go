@@ -97,7 +97,7 @@ func (b *backlogs) Collect(ch chan<- prometheus.Metric) {
 			sum = sum.Add(cur.Backlog)
 			why.count(&cur)
 			x := backlog{Cursor: cur, pinned: pinned(heads[cur.Topic], cur)}
-			b.forecast(&x, now, b.m.OldestTimeBound(cur.Sub))
+			b.forecast(&x, now, b.m.Ages.OldestTimeBound(cur.Sub))
 			all = append(all, x)
 		}
 	}

@@ -219,7 +219,7 @@ func (r *reign) load(c *cursor, cur shard.Cursor) {
 	c.failed = 0
 	r.dropNotes(c)
 	r.dropReads(c)
-	r.m.FrontMoved(c.sub)
+	r.m.Expiries.FrontMoved(c.sub)
 }
 
 // unlink ends a link without a word. What its router holds stays in flight.

@@ -326,7 +326,7 @@ func (r *reign) deliver(c *cursor, k *link, m message, it *item) {
 	}
 	if c.looked {
 		c.looked = false
-		r.m.FrontMoved(c.sub)
+		r.m.Expiries.FrontMoved(c.sub)
 	}
 	if c.gap > c.told {
 		if cur, ok := r.m.Cursor(c.sub); ok && cur.Gap.Version != 0 {

@@ -83,12 +83,12 @@ func TestALookAfterAChangeIsBounded(t *testing.T) {
 		p.hear()
 		w.restart()
 		w.agent("r1", 1)
-		if at, ok := w.machine.NextAgeDeadline(); !ok || at > time.Now().UnixMilli() {
+		if at, ok := w.machine.Ages.NextDeadline(); !ok || at > time.Now().UnixMilli() {
 			t.Errorf("all was looked at in one step: the next deadline is %d", at)
 		}
 		time.Sleep(30 * time.Second)
 		w.settle()
-		if at, ok := w.machine.NextAgeDeadline(); !ok || at <= time.Now().UnixMilli() {
+		if at, ok := w.machine.Ages.NextDeadline(); !ok || at <= time.Now().UnixMilli() {
 			t.Errorf("not all was looked at: the next deadline is %d", at)
 		}
 		time.Sleep(time.Minute)

@@ -85,7 +85,7 @@ func (r *reign) expireLives(t *turn, now int64) {
 	a := r.allow(t)
 	last := map[uint64]struct{}{} // looked at, and due again at once
 	for {
-		subs := slices.DeleteFunc(r.m.DueExpiryChecks(now, expireAtOnce+len(last)), func(sub uint64) bool {
+		subs := slices.DeleteFunc(r.m.Expiries.Due(now, expireAtOnce+len(last)), func(sub uint64) bool {
 			_, is := last[sub]
 			return is
 		})
@@ -116,7 +116,7 @@ func (r *reign) expireLife(a *allowance, sub uint64, now int64) int64 {
 		next = e.takeExpired(now)
 		a.spend(e.finish())
 	}
-	r.m.ExpiryChecked(sub, now, next)
+	r.m.Expiries.Checked(sub, now, next)
 	if e.c != nil {
 		e.c.looked = true
 	}

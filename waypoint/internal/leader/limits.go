@@ -114,8 +114,8 @@ func (a *allowance) spent() bool {
 
 // nextDeadline is the earliest time, by the group's clock, at which expire may have something to do; false if there is none.
 func (r *reign) nextDeadline() (int64, bool) {
-	age, ages := r.m.NextAgeDeadline()
-	look, looks := r.m.NextExpiryCheck()
+	age, ages := r.m.Ages.NextDeadline()
+	look, looks := r.m.Expiries.Next()
 	if !ages || looks && look < age {
 		return look, looks
 	}
@@ -140,7 +140,7 @@ func (r *reign) expire(t *turn) {
 // expireAges gives up what is too old, of those subscriptions first that have waited longest for it.
 func (r *reign) expireAges(t *turn, now int64) {
 	a := r.allow(t)
-	err := r.m.ScanMaxAge(now, expireAtOnce, func(subs []uint64) (int, bool) {
+	err := r.m.Ages.Scan(now, expireAtOnce, func(subs []uint64) (int, bool) {
 		for i, sub := range subs {
 			r.expireAge(a, sub, now)
 			if a.spent() {

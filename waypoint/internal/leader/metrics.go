@@ -95,8 +95,8 @@ func newMetrics(l *Leader) *metrics {
 		gauge("waiting_bytes", "Publishes that wait for a turn.", func() float64 { return float64(m.status.Load().WaitingBytes) }),
 		gauge("uploads", "Large messages of which not everything has come.", func() float64 { n, _ := l.cfg.Machine.UploadUsage(); return float64(n) }),
 		gauge("upload_bytes", "What is kept of these.", func() float64 { _, bytes := l.cfg.Machine.UploadUsage(); return float64(bytes) }),
-		gauge("known_messages", "Messages of producers that are known if they come again.", func() float64 { n, _ := l.cfg.Machine.DedupUsage(); return float64(n) }),
-		gauge("known_bytes", "Memory that messages of producers take which are known, about.", func() float64 { _, bytes := l.cfg.Machine.DedupUsage(); return float64(bytes) }),
+		gauge("known_messages", "Messages of producers that are known if they come again.", func() float64 { n, _ := l.cfg.Machine.Dedup.Usage(); return float64(n) }),
+		gauge("known_bytes", "Memory that messages of producers take which are known, about.", func() float64 { _, bytes := l.cfg.Machine.Dedup.Usage(); return float64(bytes) }),
 		gauge("in_flight", "Deliveries that routers hold.", func() float64 { return float64(m.status.Load().InFlight) }),
 		gauge("hot_bytes", "Recent messages in memory.", func() float64 { return float64(m.status.Load().HotBytes) }),
 	)
@@ -132,7 +132,7 @@ func (m *metrics) leading(r *reign) {
 
 func (m *metrics) tick(s Status) { m.status.Store(&s) }
 
-func (m *metrics) published(p *shard.Publish, s shard.PublishStatus) {
+func (m *metrics) published(p *shard.StreamPublish, s shard.PublishStatus) {
 	switch {
 	case s == shard.StatusStored:
 		m.kept.Inc()

@@ -125,7 +125,7 @@ func (r *reign) back(c *cursor, it *item, park bool) {
 	it.count = max(it.count, r.m.Attempts(c.sub, it.seq)) // more, if the outcome was of an earlier attempt
 	r.unheard(c, it)
 	if it.life != (shard.Expiry{}) {
-		r.m.FrontMoved(c.sub)
+		r.m.Expiries.FrontMoved(c.sub)
 	}
 	if c.shared != nil {
 		park = c.shared.returned(it, park)

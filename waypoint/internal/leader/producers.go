@@ -33,12 +33,12 @@ func (n *names) add(k *shard.DedupKey) {
 func (r *reign) passed(into []*topicTurn, k *shard.DedupKey) bool {
 	n := shard.Ordinal(k.ID)
 	return n != 0 && slices.ContainsFunc(into, func(at *topicTurn) bool {
-		return at.names[k.Producer] != nil && at.names[k.Producer].highest > n || r.m.Superseded(at.id, k)
+		return at.names[k.Producer] != nil && at.names[k.Producer].highest > n || r.m.Dedup.Superseded(at.id, k)
 	})
 }
 
 // name has a publish say what it is known by, in each of the topics that would keep it, and says whether it is: whether one of them has kept it before, or does by this command.
-func (r *reign) name(t *turn, x *take, p *shard.Publish) (known bool) {
+func (r *reign) name(t *turn, x *take, p *shard.StreamPublish) (known bool) {
 	of := x.item.Key
 	p.Key = &shard.DedupKey{Producer: model.Digest(of.Producer), ID: model.Digest(of.ID)}
 	also := p.SelectorTopics
@@ -62,7 +62,7 @@ func (r *reign) pageIn(t *turn, at *topicTurn, key *shard.DedupKey, window shard
 	if _, known := ids[key.ID]; known {
 		return begins, true
 	}
-	known, page := r.m.FindDuplicate(at.id, key, window, r.l.cfg.Raft.Now(), t.cmd.DeleteDedupPage)
+	known, page := r.m.Dedup.Find(at.id, key, window, r.l.cfg.Raft.Now(), t.cmd.DeleteDedupPage)
 	if !known && page == 0 && len(ids) == 0 {
 		begins = window
 	}
@@ -75,9 +75,9 @@ const pagesEvery = time.Second
 // forgetPages adds to the command what need not be remembered of producers any more, or can't be.
 func (r *reign) forgetPages(t *turn) {
 	most := r.l.cfg.KnownBytes
-	if _, bytes := r.m.DedupUsage(); bytes == 0 || !r.pagesDue && bytes <= most {
+	if _, bytes := r.m.Dedup.Usage(); bytes == 0 || !r.pagesDue && bytes <= most {
 		return
 	}
 	r.pagesDue = false
-	t.cmd.DeleteDedupPage = append(t.cmd.DeleteDedupPage, r.m.ObsoletePages(r.l.cfg.Raft.Now(), most)...)
+	t.cmd.DeleteDedupPage = append(t.cmd.DeleteDedupPage, r.m.Dedup.ObsoletePages(r.l.cfg.Raft.Now(), most)...)
 }

@@ -191,14 +191,14 @@ func TestProducersAreForgotten(t *testing.T) {
 		}
 		time.Sleep(12 * time.Minute)
 		w.settle()
-		if n, bytes := w.machine.DedupUsage(); n != 0 || bytes != 0 {
+		if n, bytes := w.machine.Dedup.Usage(); n != 0 || bytes != 0 {
 			t.Errorf("%d messages of %d bytes are remembered after all windows", n, bytes)
 		}
 		for i := range 1000 {
 			a.named("news", fmt.Sprint("p", i), tenMinutes, "m")
 		}
 		a.named("news", "p999", tenMinutes, "m")
-		if _, bytes := w.machine.DedupUsage(); bytes > most {
+		if _, bytes := w.machine.Dedup.Usage(); bytes > most {
 			t.Errorf("%d bytes are remembered, want at most %d", bytes, most)
 		}
 		if got := w.backlog(sub); got != 1004 {

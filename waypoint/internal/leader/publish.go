@@ -135,8 +135,8 @@ func (r *reign) decide(t *turn) {
 }
 
 // judge decides on one publish.
-func (r *reign) judge(t *turn, x *take, f *shard.Projection, pressed *pb.Refusal) shard.Publish {
-	p := shard.Publish{Stream: x.s.lane, Number: x.item.StreamSeq, Address: x.item.Address, Payload: x.item.Payload, Upload: x.item.Upload, TailSize: x.item.TailSize}
+func (r *reign) judge(t *turn, x *take, f *shard.Projection, pressed *pb.Refusal) shard.StreamPublish {
+	p := shard.StreamPublish{Stream: x.s.lane, Number: x.item.StreamSeq, Address: x.item.Address, Payload: x.item.Payload, Upload: x.item.Upload, TailSize: x.item.TailSize}
 	if x.item.Canceled {
 		p.Decision, p.Payload = shard.DecisionVoid, nil
 		return p
@@ -185,7 +185,7 @@ func (r *reign) judge(t *turn, x *take, f *shard.Projection, pressed *pb.Refusal
 }
 
 // foresee notes where a message will lie that is kept, and what it adds.
-func (r *reign) foresee(x *take, p *shard.Publish, only uint64, f *shard.Projection) {
+func (r *reign) foresee(x *take, p *shard.StreamPublish, only uint64, f *shard.Projection) {
 	if x.into[0] != x.topic {
 		p.Decision = shard.DecisionStoreSelected
 	}
@@ -310,7 +310,7 @@ func (r *reign) publishesApplied(t *turn, res *shard.Result) {
 }
 
 // keptApplied hands a message that is kept to the topics that have it now.
-func (r *reign) keptApplied(x *take, out shard.PublishResult, time int64, of *shard.Publish, a *arena) {
+func (r *reign) keptApplied(x *take, out shard.PublishResult, time int64, of *shard.StreamPublish, a *arena) {
 	size, selected := of.Size(), out.SelectorTopics
 	var payload []byte
 	for _, at := range x.into {
