@@ -1,0 +1,160 @@
+package store
+
+import (
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// SubscribeRequest describes a link that attaches to a durable subscription or a queue.
+type SubscribeRequest struct {
+	Owner       string // the authenticated user
+	ContainerID string
+	LinkName    string
+	// Lookup is set for an attach with a null source, which finds an existing subscription but never creates one.
+	Lookup bool
+	// Queue is set for an ordinary receiver on a queue. It shares the queue's subscription and leaves no state behind.
+	Queue      bool
+	Source     *amqp.Source // nil with Lookup
+	Properties map[amqp.Symbol]any
+	// Capabilities are the source capabilities that a Lookup desires, such as "shared" and "global".
+	Capabilities []amqp.Symbol
+	// MaxMessageSize is the largest message that the link accepts, in bytes; 0 means no limit.
+	MaxMessageSize uint64
+	// Unsettled lists the deliveries of a resuming link (AMQP 2.6.13). Their outcomes are committed before Consumer.Attached.
+	Unsettled []Unsettled
+}
+
+// Unsettled is a client's view of a delivery that it received on an earlier link.
+type Unsettled struct {
+	Handle Handle
+	State  amqp.DeliveryState // nil if the client has no outcome yet
+}
+
+// Handle identifies one delivery of a message.
+type Handle struct {
+	Shard uint32
+	Seq   uint64 // the message's position in the shard
+	Count uint32 // distinguishes the attempts to deliver one message
+}
+
+// Delivery is a stored message on its way to a consumer.
+type Delivery struct {
+	Handle  Handle
+	Address string
+	Payload []byte // must not be modified
+	// Tail is set for a large message, and supplies the TailSize bytes that follow Payload. An outcome closes it.
+	Tail     DeliveryTail
+	TailSize uint64
+	// Buffer, if set, must be released once Payload has left the router's memory; until then it limits further deliveries.
+	// Release may be called repeatedly and from any goroutine, including inside Consumer.Deliver.
+	Buffer interface{ Release() }
+	// Redelivered reports that the message may have been delivered before (first-acquirer=false).
+	Redelivered bool
+	// DeliveryCount is added to the delivery-count that the publisher set.
+	DeliveryCount uint32
+	// StoredAt is when a message with a time to live was stored, on this node's clock. It is zero for other messages.
+	StoredAt time.Time
+	// Gap, if set, reports messages that were dropped before this one.
+	Gap *GapReport
+	// Annotations, if set, is an encoded modified outcome with the message annotations from earlier attempts (AMQP 3.4.5).
+	Annotations []byte
+	// Encoded reports that Payload already reflects the fields above, and is sent as it is with message format Format.
+	Encoded bool
+	Format  uint32
+}
+
+// Discard releases the resources of a delivery that will not be sent.
+func (m *Delivery) Discard() {
+	if m.Tail != nil {
+		m.Tail.Close()
+	}
+	if m.Buffer != nil {
+		m.Buffer.Release()
+	}
+}
+
+// DeliveryTail is the Tail of a Delivery. Bytes that were read count against the store's memory until they are reported
+// as Written.
+type DeliveryTail interface {
+	Tail
+	Written(n int)
+}
+
+// SubscriptionInfo holds the effective settings of a subscription, for the attach response.
+type SubscriptionInfo struct {
+	Name       string
+	Source     amqp.Source
+	Properties map[amqp.Symbol]any // the limits and the backlog
+	// Undecided lists the entries of SubscribeRequest.Unsettled that have no outcome and are still pending. Unless they are
+	// dropped first, they are redelivered in this order before any new message; only failed deliveries may come between.
+	// Handle.Count is not set.
+	Undecided []Handle
+}
+
+// SubscriptionState is the current state of a subscription, for a flow frame.
+type SubscriptionState struct {
+	Backlog    uint64 // messages
+	Properties map[amqp.Symbol]any
+}
+
+// Consumer is the router's side of a subscriber link. The store calls its methods one at a time and in order, and never
+// from within a Subscription method. They must not block. One call may still arrive after Subscription.Detach.
+type Consumer interface {
+	// Attached is the first call if the attach succeeds.
+	Attached(SubscriptionInfo)
+	// Refused is the only call if the attach fails.
+	Refused(*amqp.Error)
+	// Deliver passes a message. It may cross with a reduction of the credit.
+	Deliver(Delivery)
+	// Settled reports that the outcomes of these deliveries are committed.
+	Settled([]Handle)
+	// Overdue reports that these deliveries have exceeded the ack-timeout. The consumer must take them back from the
+	// client and call Subscription.Outcome.
+	Overdue([]Handle)
+	// Drained reports that credit given with drain is used up. Credit given concurrently without drain remains valid.
+	Drained()
+	// State reports a change in the backlog, the gap or the limits.
+	State(SubscriptionState)
+	// Ended is the last call. The link was stolen, the subscription was deleted, or the store ended the link.
+	Ended(*amqp.Error)
+}
+
+// Subscription is the store's side of a subscriber link. Its methods never block, and may be called from within the
+// Consumer's.
+type Subscription interface {
+	// Credit allows n deliveries beyond the first seen calls of Consumer.Deliver. With drain set, Consumer.Drained follows
+	// when the credit is used up or no message is available.
+	Credit(seen uint64, n uint32, drain bool)
+	// Outcome reports the client's outcome for a delivery. nil means the source's default outcome (AMQP 3.5.3), which does
+	// not count toward max-deliveries.
+	Outcome(h Handle, state amqp.DeliveryState)
+	// Oversized is the outcome of a delivery that was not sent because its size exceeds the link's limit. The message
+	// stays stored for other links.
+	Oversized(h Handle, size, limit uint64)
+	// Detach ends the link. done is called once: when earlier outcomes are committed and, if the detach deletes the
+	// subscription, it is deleted, or after a timeout. Its error is why the subscription could not be deleted.
+	// Deliveries without an Outcome are redelivered with a higher delivery-count, but no failure is counted.
+	Detach(e DetachInfo, done func(*amqp.Error))
+	// ParentEnded reports that the session or connection of a detached link has ended too.
+	ParentEnded(e EndEvent)
+}
+
+// DetachInfo describes how a link ended.
+type DetachInfo struct {
+	// Closed reports that the peer's detach had closed=true.
+	Closed bool
+	// Abnormal reports that the detach carried an error or answered the router's own, or that the link was lost. Closed is
+	// then ignored.
+	Abnormal bool
+	Event    EndEvent
+}
+
+// EndEvent is the event that ended a link. The order is that of the terminus expiry policies (AMQP 3.5.6).
+type EndEvent uint8
+
+const (
+	LinkDetach EndEvent = iota + 1
+	SessionEnd
+	ConnectionClose
+)
