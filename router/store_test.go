@@ -494,7 +494,7 @@ func TestADurableLink(t *testing.T) {
 		t.Errorf("second: %q %+v", text(two), two.Header)
 	}
 	told, _ := two.Annotations["x-opt-posthouse-gap"].(map[string]any)
-	if told["messages"] != uint64(12) || fmt.Sprint(told["causes"]) != "map[max-messages:12]" || told["isolated-unknown"] != uint64(2) {
+	if told["messages"] != uint64(12) || fmt.Sprint(told["causes"]) != "map[max-messages:12]" || told["partitioned-unknown"] != uint64(2) {
 		t.Errorf("gap: %v", two.Annotations)
 	}
 	if err := rcv.AcceptMessage(background(t), two); err != nil {

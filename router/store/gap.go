@@ -39,7 +39,7 @@ func (g *GapReport) Annotation() amqp.Map {
 		{Key: "causes", Value: causes}, {Key: "ranges", Value: ranges},
 	}
 	if g.Unknown > 0 {
-		m = append(m, amqp.MapEntry{Key: "isolated-unknown", Value: g.Unknown})
+		m = append(m, amqp.MapEntry{Key: "partitioned-unknown", Value: g.Unknown})
 	}
 	return m
 }

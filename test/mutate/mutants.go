@@ -78,8 +78,8 @@ var mutants = []mutant{
 	},
 	{
 		name: "lease-ignored", guarantee: "G2",
-		edits: []edit{{"waypoint/client/client.go", `if int64(a.cfg.Clock()) < l.expiry.Load() {`, `if l.expiry.Load() > 0 {`}},
-		pkg:   "./waypoint/client", test: "TestG02WakingWithholds",
+		edits: []edit{{"waypoint/client/client.go", `if int64(c.cfg.Clock()) < l.expiry.Load() {`, `if l.expiry.Load() > 0 {`}},
+		pkg:   "./waypoint/client", test: "TestG02PublishesWaitAfterSuspension",
 		assertion: `with a lease that ran out: direct`,
 	},
 	{
@@ -185,7 +185,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "direct-needs-a-quorum", guarantee: "G9",
-		edits: []edit{{"waypoint/client/client.go", `if l.is() != isolated {`, `if l.is() != leased {`}},
+		edits: []edit{{"waypoint/client/client.go", `if l.currentMode() != partitioned {`, `if l.currentMode() != leased {`}},
 		pkg:   "./test/failover", test: "TestG09DirectStaysDirect",
 		assertion: `\d+ settled messages have arrived, \d+ before`,
 	},

@@ -10,15 +10,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// What the consumer has for longer than the ack-timeout is to come back, counted from when it got it, whoever leads.
+// A delivery is overdue after the ack-timeout, counted from when the consumer got it, even across a leader change.
 func TestAckTimeout(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.shard.limits = model.Limits{MaxMessages: 1000, AckTimeoutMS: 10_000}
-		w.led()
+		w.startLeaders()
 		s, c := w.subscribe(request())
 		want(t, c.take(), "attached")
 		if c.info.Properties["posthouse:ack-timeout"] != uint64(10_000) {
-			t.Errorf("the client is told %v", c.info.Properties)
+			t.Errorf("got attach properties %v", c.info.Properties)
 		}
 		c.allow(s, 3, false)
 		w.shard.fill(100, 3)
@@ -26,18 +26,18 @@ func TestAckTimeout(t *testing.T) {
 		got := c.deliveries()
 		accept(s, got[1])
 		want(t, c.take(), "settled 2")
-		pass(6 * time.Second)
+		advance(6 * time.Second)
 		w.shard.fill(100, 1)
 		c.allow(s, 1, false)
 		want(t, c.take(), "deliver 4")
-		w.shard.lead("c", 2) // a new leader knows nothing of times
-		pass(3900 * time.Millisecond)
+		w.shard.lead("c", 2) // the new leader has no timers
+		advance(3900 * time.Millisecond)
 		want(t, c.take())
-		pass(200 * time.Millisecond)
+		advance(200 * time.Millisecond)
 		want(t, c.take(), "overdue 1", "overdue 3")
 		s.Outcome(got[0].Handle, amqp.Modified{DeliveryFailed: true})
 		s.Outcome(got[2].Handle, amqp.Modified{DeliveryFailed: true})
-		accept(s, got[0]) // late
+		accept(s, got[0]) // too late
 		want(t, c.take(), "settled 1", "settled 3")
 		c.allow(s, 10, false)
 		want(t, c.take(), "deliver 1", "deliver 3")
@@ -47,62 +47,61 @@ func TestAckTimeout(t *testing.T) {
 		if o := w.shard.cursors[100].outcomes; fmt.Sprint(o) != "map[1:[modified] 2:[accepted] 3:[modified]]" {
 			t.Errorf("outcomes: %v", o)
 		}
-		pass(5900 * time.Millisecond)
+		advance(5900 * time.Millisecond)
 		want(t, c.take(), "overdue 4")
 	})
 }
 
 func TestAckTimeoutChanges(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.led()
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
 		s, c := w.subscribe(request())
 		c.allow(s, 2, false)
 		w.shard.fill(100, 1)
 		want(t, c.take(), "attached", "deliver 1")
-		pass(time.Hour)
-		w.shard.setLimits(100, model.Limits{AckTimeoutMS: 10_000}) // from now on
-		pass(9 * time.Second)
+		advance(time.Hour)
+		w.shard.setLimits(100, model.Limits{AckTimeoutMS: 10_000}) // starts now
+		advance(9 * time.Second)
 		want(t, c.take())
 		w.shard.setLimits(100, model.Limits{AckTimeoutMS: 5_000})
-		pass(100 * time.Millisecond)
+		advance(100 * time.Millisecond)
 		want(t, c.take(), "overdue 1")
 		w.shard.fill(100, 1)
 		want(t, c.take(), "deliver 2")
 		w.shard.setLimits(100, model.Limits{})
-		pass(time.Hour)
+		advance(time.Hour)
 		want(t, c.take())
 	})
 }
 
-// A large delivery is not overdue while its consumer reads on.
+// A large delivery is not overdue while its tail is being read.
 func TestAckTimeoutOfALargeDelivery(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.shard.limits = model.Limits{AckTimeoutMS: 10_000}
-		w.led()
+		w.startLeaders()
 		s, c := w.subscribe(request())
-		w.holds(1, pattern(1<<20))
+		w.setTail(1, pattern(1<<20))
 		c.allow(s, 1, false)
 		w.shard.fill(100, 1)
 		synctest.Wait()
 		d := c.deliveries()[0]
-		drink(d, 1) // asks for it
+		readTail(d, 1) // starts the fetch
 		for range 5 {
-			if b, _ := drink(d, 200_000); len(b) != 200_000 {
+			if b, _ := readTail(d, 200_000); len(b) != 200_000 {
 				t.Fatalf("read %d bytes", len(b))
 			}
-			pass(9 * time.Second)
+			advance(9 * time.Second)
 		}
 		want(t, c.take(), "attached", "deliver 1")
-		pass(11 * time.Second)
+		advance(11 * time.Second)
 		want(t, c.take(), "overdue 1")
 	})
 }
 
-// Of what is settled behind one delivery that is not, nothing is remembered.
-func TestAckTimeoutRemembersLittle(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
+func TestAckTimeoutForgetsSettledDeliveries(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.shard.limits = model.Limits{AckTimeoutMS: 3_600_000}
-		w.led()
+		w.startLeaders()
 		s, c := w.subscribe(request())
 		for range 100 {
 			c.allow(s, 100, false)
@@ -115,7 +114,7 @@ func TestAckTimeoutRemembersLittle(t *testing.T) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		if len(s.unacked) != 1 || len(s.timed) > 300 {
-			t.Errorf("%d are held, %d are remembered", len(s.unacked), len(s.timed))
+			t.Errorf("got %d unacknowledged and %d timed deliveries", len(s.unacked), len(s.timed))
 		}
 	})
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
 )
 
-// acceptor is a leader that keeps everything at once.
+// acceptor is a leader that commits every publish immediately.
 type acceptor struct{}
 
 func (acceptor) Opened(s *rpc.Session, _ *pb.Hello) {
@@ -34,8 +34,7 @@ type done struct{ wg *sync.WaitGroup }
 
 func (d done) Done(store.Result) { d.wg.Done() }
 
-// BenchmarkPublish is a publish from the router to a leader on another node and its answer, without what the leader has to do, a thousand at
-// a time.
+// BenchmarkPublish measures the round trip of a publish to a trivial leader on another node, in batches of 1,000.
 func BenchmarkPublish(b *testing.B) {
 	f := rpctest.NewFabric()
 	defer f.Close()

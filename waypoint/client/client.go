@@ -46,68 +46,68 @@ func New(cfg Config) (*Client, error) {
 		return nil, err
 	}
 	cfg.setDefaults()
-	a := &Client{cfg: cfg, log: cfg.Logger, shards: map[uint32]*shard{}}
-	a.ctx, a.cancel = context.WithCancel(context.Background())
-	a.lease = newLease(a)
-	a.memory.total, a.memory.onAvailable = cfg.DeliveryBytes, a.wakeShards
-	a.uploadBudget.total, a.uploadBudget.onAvailable = cfg.UploadBytes/rpc.MaxPartBytes, a.wakeShards
+	c := &Client{cfg: cfg, log: cfg.Logger, shards: map[uint32]*shard{}}
+	c.ctx, c.cancel = context.WithCancel(context.Background())
+	c.lease = newLease(c)
+	c.memory.total, c.memory.onAvailable = cfg.DeliveryBytes, c.wakeShards
+	c.uploadBudget.total, c.uploadBudget.onAvailable = cfg.UploadBytes/rpc.MaxPartBytes, c.wakeShards
 	policy := cfg.Policy
 	policy.Prepare()
 	first := &addressTable{shards: new([rpc.Slots]*shard)}
 	first.setPolicy(&policy)
-	a.lease.restore(first)
+	c.lease.restore(first)
 	for i := range first.shards {
-		first.shards[i] = a.shardOf(1 + uint32(i)%cfg.Shards)
+		first.shards[i] = c.shardOf(1 + uint32(i)%cfg.Shards)
 	}
-	a.lease.table.Store(first)
+	c.lease.table.Store(first)
 	if cfg.Registerer != nil {
-		if err := cfg.Registerer.Register(collector{a}); err != nil {
-			a.Close()
+		if err := cfg.Registerer.Register(collector{c}); err != nil {
+			c.Close()
 			return nil, err
 		}
 	}
-	a.spawn(a.lease.run)
-	a.spawn(a.endStuckLinks)
-	a.lease.dialer = cfg.Hub.Dial(rpc.MetaGroup, a.lease)
-	return a, nil
+	c.spawn(c.lease.run)
+	c.spawn(c.endStuckLinks)
+	c.lease.dialer = cfg.Hub.Dial(rpc.MetaGroup, c.lease)
+	return c, nil
 }
 
 // Close stops the client. Publishes that were sent but not answered complete as store.Unknown, unsent ones are
 // rejected, and pending detaches complete. Uncommitted outcomes are lost, so call Drain first.
-func (a *Client) Close() {
-	a.mu.Lock()
-	if a.closed {
-		a.mu.Unlock()
-		a.wg.Wait()
+func (c *Client) Close() {
+	c.mu.Lock()
+	if c.closed {
+		c.mu.Unlock()
+		c.wg.Wait()
 		return
 	}
-	a.closed = true
-	shards := a.shardList()
-	a.mu.Unlock()
-	if a.lease.dialer != nil {
-		a.lease.dialer.Close()
+	c.closed = true
+	shards := c.shardList()
+	c.mu.Unlock()
+	if c.lease.dialer != nil {
+		c.lease.dialer.Close()
 	}
 	for _, s := range shards {
 		s.dialer.Close()
 	}
-	a.cancel()
-	a.wg.Wait()
-	a.lease.file.close()
-	a.lease.loss.close()
+	c.cancel()
+	c.wg.Wait()
+	c.lease.file.close()
+	c.lease.loss.close()
 	for _, s := range shards {
 		s.close()
 	}
-	if a.cfg.Registerer != nil {
-		a.cfg.Registerer.Unregister(collector{a})
+	if c.cfg.Registerer != nil {
+		c.cfg.Registerer.Unregister(collector{c})
 	}
 }
 
 // Drain waits until every publish is answered and every detach is committed, or until ctx is done.
-func (a *Client) Drain(ctx context.Context) error {
+func (c *Client) Drain(ctx context.Context) error {
 	t := time.NewTicker(20 * time.Millisecond)
 	defer t.Stop()
 	for {
-		if a.idle() {
+		if c.idle() {
 			return nil
 		}
 		select {
@@ -118,10 +118,10 @@ func (a *Client) Drain(ctx context.Context) error {
 	}
 }
 
-func (a *Client) idle() bool {
-	a.mu.Lock()
-	shards := a.shardList()
-	a.mu.Unlock()
+func (c *Client) idle() bool {
+	c.mu.Lock()
+	shards := c.shardList()
+	c.mu.Unlock()
 	for _, s := range shards {
 		if !s.idle() {
 			return false
@@ -131,24 +131,24 @@ func (a *Client) idle() bool {
 }
 
 // OnAdmissionChange implements store.Store.
-func (a *Client) OnAdmissionChange(f func()) { a.onChange.Store(&f) }
+func (c *Client) OnAdmissionChange(f func()) { c.onChange.Store(&f) }
 
-func (a *Client) admissionChanged() {
-	if f := a.onChange.Load(); f != nil {
+func (c *Client) admissionChanged() {
+	if f := c.onChange.Load(); f != nil {
 		(*f)()
 	}
 }
 
 // Admit implements store.Store. It takes no lock, except to request a missing queue.
-func (a *Client) Admit(address string) store.Admission {
-	l := a.lease
+func (c *Client) Admit(address string) store.Admission {
+	l := c.lease
 	t := l.table.Load()
 	in := t.interest(address)
 	needsQueue := in != queueInterest && t.declaresQueue(address)
 	if t.origin == fromConfig || t.origin == fromDisk && (in != noInterest || needsQueue) {
 		// The address is or may be durable, and meta has not sent the shard map yet.
 		if l.currentMode() == partitioned {
-			return store.Admission{Kind: store.Wait, Err: errNoQuorum, Timeout: a.cfg.LeaderTimeout}
+			return store.Admission{Kind: store.Wait, Err: errNoQuorum, Timeout: c.cfg.LeaderTimeout}
 		}
 		return store.Admission{Kind: store.Wait}
 	}
@@ -156,9 +156,9 @@ func (a *Client) Admit(address string) store.Admission {
 		return t.admit(address)
 	}
 	// The table was loaded before the clock is read: if the table is outdated, the lease has expired.
-	if int64(a.cfg.Clock()) < l.expiry.Load() {
+	if int64(c.cfg.Clock()) < l.expiry.Load() {
 		if needsQueue {
-			return a.admitMissingQueue(rpc.OpenQueueRequest{Address: address})
+			return c.admitMissingQueue(rpc.OpenQueueRequest{Address: address})
 		}
 		return store.Admission{Kind: store.Direct}
 	}
@@ -168,7 +168,7 @@ func (a *Client) Admit(address string) store.Admission {
 	if needsQueue {
 		return t.admit(address) // meta is unreachable, but the shard knows whether the queue exists
 	}
-	grace := max(time.Duration(l.graceEnd.Load())-a.cfg.Clock(), 0)
+	grace := max(time.Duration(l.graceEnd.Load())-c.cfg.Clock(), 0)
 	switch {
 	case t.policy.For(address).Isolated != model.IsolatedRefuse:
 		return store.Admission{Kind: store.Direct, Partitioned: true, Err: errNoSubscriber, Timeout: grace}
@@ -179,7 +179,7 @@ func (a *Client) Admit(address string) store.Admission {
 }
 
 // CountPartitioned implements store.Store.
-func (a *Client) CountPartitioned(address string) bool { return a.lease.loss.pass(address) }
+func (c *Client) CountPartitioned(address string) bool { return c.lease.loss.pass(address) }
 
 // admit admits a publish to a durable address.
 func (t *addressTable) admit(address string) store.Admission {
@@ -214,8 +214,8 @@ func (s *shard) admit(address string) store.Admission {
 }
 
 // Publish implements store.Store.
-func (a *Client) Publish(p store.Publish) {
-	t := a.lease.table.Load()
+func (c *Client) Publish(p store.Publish) {
+	t := c.lease.table.Load()
 	if t.isQueue(p.Address) {
 		p.Type = store.QueueType
 	}
@@ -223,36 +223,36 @@ func (a *Client) Publish(p store.Publish) {
 }
 
 // shardOf returns the shard with the given ID, and starts it on first use.
-func (a *Client) shardOf(id uint32) *shard {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	s := a.shards[id]
+func (c *Client) shardOf(id uint32) *shard {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s := c.shards[id]
 	if s == nil {
-		s = newShard(a, id)
-		a.shards[id] = s
-		if a.closed {
+		s = newShard(c, id)
+		c.shards[id] = s
+		if c.closed {
 			s.closed = true
 			return s
 		}
-		a.wg.Go(s.run)
-		s.dialer = a.cfg.Hub.Dial(id, s)
+		c.wg.Go(s.run)
+		s.dialer = c.cfg.Hub.Dial(id, s)
 	}
 	return s
 }
 
 // wakeShards makes every shard's goroutine run a step.
-func (a *Client) wakeShards() {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	for _, s := range a.shards {
+func (c *Client) wakeShards() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, s := range c.shards {
 		s.wakeUp()
 	}
 }
 
 // shardList returns the started shards. The caller holds c.mu.
-func (a *Client) shardList() []*shard {
-	list := make([]*shard, 0, len(a.shards))
-	for _, s := range a.shards {
+func (c *Client) shardList() []*shard {
+	list := make([]*shard, 0, len(c.shards))
+	for _, s := range c.shards {
 		if s.dialer != nil {
 			list = append(list, s)
 		}
@@ -261,21 +261,21 @@ func (a *Client) shardList() []*shard {
 }
 
 // spawn runs f on a goroutine that Close waits for. It returns false if the client is closed.
-func (a *Client) spawn(f func()) bool {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if a.closed {
+func (c *Client) spawn(f func()) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.closed {
 		return false
 	}
-	a.wg.Go(f)
+	c.wg.Go(f)
 	return true
 }
 
 // handleNotice ends the links that meta reports as stolen or deleted.
-func (a *Client) handleNotice(n *pb.LinkEnded) {
-	a.mu.Lock()
-	shards := a.shardList()
-	a.mu.Unlock()
+func (c *Client) handleNotice(n *pb.LinkEnded) {
+	c.mu.Lock()
+	shards := c.shardList()
+	c.mu.Unlock()
 	for _, s := range shards {
 		for _, sub := range s.linksOf(n.Sub, n.Gen) {
 			sub.terminate(n.Condition, n.Description)

@@ -65,7 +65,7 @@ type Config struct {
 	StartupGrace, ResumeGrace time.Duration
 	// MaxLossAddresses bounds the addresses that are counted separately during a partition. The default is 1024.
 	MaxLossAddresses int
-	// TimeScale divides the default of WaitForLeader. It is for tests. Zero means 1.
+	// TimeScale divides the default of LeaderTimeout. It is for tests. Zero means 1.
 	TimeScale int
 }
 

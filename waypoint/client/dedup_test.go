@@ -11,18 +11,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// What a producer calls a message goes with it to each leader that it is sent to, and so does that of a large one.
-func TestKeysTakeTheLane(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.shard.lead("b", 1).publish = func(uint64, *rpc.PublishItem) fate { return lost }
+// A deduplication key is resent with its message, small or large.
+func TestDedupKeysReachEveryLeader(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.shard.lead("b", 1).publish = func(uint64, *rpc.PublishItem) publishAction { return lost }
 		r := newReceipts()
 		key := &model.DedupKey{Producer: model.Digest{1}, ID: model.Digest{2}, Window: model.DedupWindow{Messages: 7}}
-		src := &source{}
+		src := &fakeTail{}
 		w.client.Publish(store.Publish{Address: "a", Payload: []byte("named"), Key: key, Receipt: &receipt{r, "named"}})
 		w.publish(r, "other")
 		w.client.Publish(store.Publish{Address: "a", Payload: []byte("large"), Tail: src, Key: key, Receipt: &receipt{r, "large"}})
 		src.put([]byte("rest"), io.EOF)
-		pass(time.Second)
+		advance(time.Second)
 		w.shard.lead("c", 2)
 		w.wait("answered", func() bool { return r.count() == 3 })
 		w.shard.mu.Lock()
@@ -37,7 +37,7 @@ func TestKeysTakeTheLane(t *testing.T) {
 
 func TestDeduplication(t *testing.T) {
 	policy := model.Policy{Rules: []model.Rule{{Pattern: "jobs/#", Deduplicate: model.DeduplicateContainer, DedupWindowMS: 5, DedupMessages: 2000}}}
-	run(t, Config{Policy: policy, MaxDedupMessages: 1000}, func(t *testing.T, w *world) {
+	run(t, Config{Policy: policy, MaxDedupMessages: 1000}, func(t *testing.T, w *harness) {
 		for address, want := range map[string]string{"jobs/a": "true {5 1000}", "news": "false {600000 1000}"} {
 			if d := w.client.Deduplication(address); fmt.Sprint(d.All, " ", d.Window) != want {
 				t.Errorf("%s: %v %v, want %s", address, d.All, d.Window, want)

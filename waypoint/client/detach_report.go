@@ -52,15 +52,15 @@ func (l *detachReports) next() (id linkID, e store.EndEvent, ok bool) {
 
 var eventNames = map[store.EndEvent]string{store.LinkDetach: rpc.EventLinkDetach, store.SessionEnd: rpc.EventSessionEnd, store.ConnectionClose: rpc.EventConnectionClose}
 
-func (a *Client) runDetachWorker() {
+func (c *Client) runDetachWorker() {
 	for {
-		id, e, ok := a.detachReports.next()
+		id, e, ok := c.detachReports.next()
 		if !ok {
 			return
 		}
-		err := a.callMeta(a.ctx, rpc.OpLeave, &rpc.ReportDetachRequest{Sub: id.sub, Gen: id.gen, Event: eventNames[e]}, nil)
-		if err != nil && a.ctx.Err() == nil {
-			a.log.Warn("meta refused a detach report", "subscription", id.sub, "error", err)
+		err := c.callMeta(c.ctx, rpc.OpLeave, &rpc.ReportDetachRequest{Sub: id.sub, Gen: id.gen, Event: eventNames[e]}, nil)
+		if err != nil && c.ctx.Err() == nil {
+			c.log.Warn("meta refused a detach report", "subscription", id.sub, "error", err)
 		}
 	}
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// receipts notes answers.
+// receipts records the results of publishes.
 type receipts struct {
 	mu   sync.Mutex
 	got  map[string]store.Result
@@ -27,7 +27,7 @@ func (r *receipt) Done(a store.Result) {
 	r.all.mu.Lock()
 	defer r.all.mu.Unlock()
 	if _, again := r.all.got[r.name]; again {
-		panic("answered twice: " + r.name)
+		panic("second result for " + r.name)
 	}
 	r.all.got[r.name] = a
 	r.all.list = append(r.all.list, r.name+" "+a.Kind.String())
@@ -53,11 +53,11 @@ func (r *receipts) of(name string) store.Result {
 	return r.got[name]
 }
 
-func (w *world) publish(r *receipts, name string) {
+func (w *harness) publish(r *receipts, name string) {
 	w.client.Publish(store.Publish{Address: "a", Payload: []byte(name), Receipt: &receipt{r, name}})
 }
 
-// consumer notes its calls.
+// consumer is a store.Consumer that records its calls.
 type consumer struct {
 	mu     sync.Mutex
 	calls  []string
@@ -65,15 +65,15 @@ type consumer struct {
 	info   store.SubscriptionInfo
 	state  store.SubscriptionState
 	err    *amqp.Error
-	credit uint32 // taken off by each delivery; a delivery without is an error
-	keep   bool   // doesn't release
+	credit uint32 // a delivery without credit fails the test
+	retain bool   // do not release deliveries
 
 	draining bool
-	over     uint32 // came when the credit had just been taken back
+	over     uint32 // deliveries that crossed a credit reduction
 	t        *testing.T
 }
 
-func (c *consumer) note(format string, args ...any) {
+func (c *consumer) record(format string, args ...any) {
 	c.calls = append(c.calls, fmt.Sprintf(format, args...))
 }
 
@@ -81,20 +81,20 @@ func (c *consumer) Attached(i store.SubscriptionInfo) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.info = i
-	c.note("attached")
+	c.record("attached")
 }
 
 func (c *consumer) Refused(err *amqp.Error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.err = err
-	c.note("refused %s", err.Condition)
+	c.record("refused %s", err.Condition)
 }
 
 func (c *consumer) Deliver(d store.Delivery) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	// One call may have been on its way when the credit was lowered. A router keeps that one for the next credit.
+	// One delivery may cross a credit reduction. A router holds it until there is credit again.
 	switch {
 	case c.credit > 0:
 		c.credit--
@@ -104,8 +104,8 @@ func (c *consumer) Deliver(d store.Delivery) {
 		c.t.Errorf("delivery %d without credit", d.Handle.Seq)
 	}
 	c.got = append(c.got, d)
-	c.note("deliver %d", d.Handle.Seq)
-	if !c.keep {
+	c.record("deliver %d", d.Handle.Seq)
+	if !c.retain {
 		d.Buffer.Release()
 	}
 }
@@ -114,7 +114,7 @@ func (c *consumer) Settled(handles []store.Handle) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, h := range handles {
-		c.note("settled %d", h.Seq)
+		c.record("settled %d", h.Seq)
 	}
 }
 
@@ -122,7 +122,7 @@ func (c *consumer) Overdue(handles []store.Handle) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, h := range handles {
-		c.note("overdue %d", h.Seq)
+		c.record("overdue %d", h.Seq)
 	}
 }
 
@@ -132,7 +132,7 @@ func (c *consumer) Drained() {
 	if c.draining {
 		c.credit, c.draining = 0, false
 	}
-	c.note("drained")
+	c.record("drained")
 }
 
 func (c *consumer) State(s store.SubscriptionState) {
@@ -145,7 +145,7 @@ func (c *consumer) Ended(err *amqp.Error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.err = err
-	c.note("ended %s", err.Condition)
+	c.record("ended %s", err.Condition)
 }
 
 func (c *consumer) take() []string {
@@ -163,7 +163,7 @@ func (c *consumer) deliveries() []store.Delivery {
 	return slices.Clone(c.got)
 }
 
-// allow sets the credit, as a client's flow does.
+// allow sets the credit, like an AMQP flow.
 func (c *consumer) allow(s *subscription, n uint32, drain bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -8,16 +8,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// fakeParts is what a fakeShard has of large messages.
+// fakeParts is a fakeShard's state for large messages.
 type fakeParts struct {
-	uploads map[uint64]map[uint64][]byte // by lane
-	rests   map[uint64][]byte            // by position, of what is delivered
-	mute    bool                         // nothing is said to a Fetch
+	uploads map[uint64]map[uint64][]byte // by stream and upload
+	tails   map[uint64][]byte            // tails to deliver, by position
+	mute    bool                         // ignore fetches
 }
 
-func (s *fakeShard) upload(lane, id uint64) []byte { return s.parts.uploads[lane][id] }
+func (s *fakeShard) upload(stream, id uint64) []byte { return s.parts.uploads[stream][id] }
 
-// uploadCount is how many uploads the shard has.
 func (s *fakeShard) uploadCount() (n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -60,17 +59,17 @@ func (l *fakeLeader) part(m *rpc.UploadPart) {
 	l.session.Send(&pb.UploadAck{Upload: m.Upload, Through: max(m.Offset+uint64(len(m.Payload)), uint64(len(have)))})
 }
 
-// whole is what a publish is with its upload, which is used up.
+// whole returns a publish's head and tail, and consumes its upload.
 func (l *fakeLeader) whole(item *rpc.PublishItem) string {
 	if item.Upload == 0 {
 		return string(item.Payload)
 	}
-	rest, ok := l.shard.parts.uploads[l.lane][item.Upload]
-	if !ok || uint64(len(rest)) != item.TailSize {
-		l.shard.w.t.Errorf("publish %d names %d bytes of upload %d, which has %d", item.StreamSeq, item.TailSize, item.Upload, len(rest))
+	tail, ok := l.shard.parts.uploads[l.lane][item.Upload]
+	if !ok || uint64(len(tail)) != item.TailSize {
+		l.shard.w.t.Errorf("publish %d names %d bytes of upload %d, which has %d", item.StreamSeq, item.TailSize, item.Upload, len(tail))
 	}
 	delete(l.shard.parts.uploads[l.lane], item.Upload)
-	return string(item.Payload) + string(rest)
+	return string(item.Payload) + string(tail)
 }
 
 func (l *fakeLeader) uploads(m *pb.ActiveUploads) {
@@ -82,7 +81,7 @@ func (l *fakeLeader) uploads(m *pb.ActiveUploads) {
 }
 
 func (l *fakeLeader) fetch(m *pb.FetchTail) {
-	rest, ok := l.shard.parts.rests[m.Seq]
+	tail, ok := l.shard.parts.tails[m.Seq]
 	if l.shard.parts.mute {
 		return
 	}
@@ -91,11 +90,11 @@ func (l *fakeLeader) fetch(m *pb.FetchTail) {
 		return
 	}
 	if m.Bytes > rpc.MaxFetchBytes || m.Bytes == 0 {
-		l.shard.w.t.Errorf("%d bytes are asked for", m.Bytes)
+		l.shard.w.t.Errorf("invalid fetch of %d bytes", m.Bytes)
 	}
-	for at, end := m.Offset, min(m.Offset+m.Bytes, uint64(len(rest))); at < end; {
+	for at, end := m.Offset, min(m.Offset+m.Bytes, uint64(len(tail))); at < end; {
 		n := min(end-at, rpc.MaxPartBytes)
-		l.session.Send(&rpc.TailChunk{Sub: m.Sub, Gen: m.Gen, Seq: m.Seq, Offset: at, Payload: rest[at : at+n]})
+		l.session.Send(&rpc.TailChunk{Sub: m.Sub, Gen: m.Gen, Seq: m.Seq, Offset: at, Payload: tail[at : at+n]})
 		at += n
 	}
 }

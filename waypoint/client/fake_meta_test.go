@@ -13,39 +13,39 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// fakeMeta is meta's state and its leader's behaviour.
+// fakeMeta simulates meta's state and leader.
 type fakeMeta struct {
-	w *world
+	w *harness
 
-	mu       sync.Mutex
-	service  *rpc.Service
-	node     string
-	sessions []*rpc.Session
-	hellos   []*pb.Hello
-	lease    uint32 // milliseconds; 0 grants none
-	mute     bool   // answers no renewal
-	epoch    uint64
-	captures map[string]bool
-	policy   model.Policy
-	sent     map[*rpc.Session]uint64 // the epoch that a session was sent
-	confirms []uint64                // all renewals' Confirmed
-	subs     map[string]*fakeSub
-	removed  []rpc.RemoveRequest
-	left     []rpc.ReportDetachRequest
-	reports  []rpc.ReportLossRequest
-	missed   rpc.PartitionLoss // by every subscription
-	heard    []rpc.AckLossRequest
-	opened   []rpc.OpenRequest
-	openErr  error
-	remErr   error // of removals
-	hold     bool  // opens are not answered
-	onRenew  func(*pb.RenewLease)
-	max      int // Add of one Lease; 0: no bound
+	mu          sync.Mutex
+	service     *rpc.Service
+	node        string
+	sessions    []*rpc.Session
+	hellos      []*pb.Hello
+	lease       uint32 // milliseconds; 0 grants none
+	mute        bool   // ignore renewals
+	epoch       uint64
+	durable     map[string]bool
+	policy      model.Policy
+	sent        map[*rpc.Session]uint64 // the last epoch sent in each session
+	ackedEpochs []uint64                // from every renewal
+	subs        map[string]*fakeSub
+	removed     []rpc.RemoveRequest
+	left        []rpc.ReportDetachRequest
+	reports     []rpc.ReportLossRequest
+	loss        rpc.PartitionLoss // of every subscription
+	ackedLoss   []rpc.AckLossRequest
+	opened      []rpc.OpenRequest
+	openErr     error
+	deleteErr   error
+	holdOpens   bool // do not answer opens
+	onRenew     func(*pb.RenewLease)
+	max         int // addresses per LeaseUpdate; 0 is unbounded
 
-	kept    map[string]uint64 // addresses that are kept, by whom
-	keeps   []string          // asked for
-	keepErr error
-	mayKeep bool // else nobody is answered
+	queues        map[string]uint64 // subscription ID by queue address
+	queueRequests []string
+	queueErr      error
+	answerQueues  bool
 }
 
 type fakeSub struct {
@@ -95,7 +95,7 @@ func (v *metaServer) Received(s *rpc.Session, list []rpc.Message) {
 	defer m.mu.Unlock()
 	for _, msg := range list {
 		r := msg.(*pb.RenewLease)
-		m.confirms = append(m.confirms, r.AckedEpoch)
+		m.ackedEpochs = append(m.ackedEpochs, r.AckedEpoch)
 		if m.onRenew != nil {
 			m.onRenew(r)
 		}
@@ -107,7 +107,7 @@ func (v *metaServer) Received(s *rpc.Session, list []rpc.Message) {
 			l.DurationMs = m.lease
 		}
 		if _, known := m.sent[s]; !known {
-			m.whole(l)
+			m.fillSnapshot(l)
 		} else {
 			l.Since = m.sent[s]
 		}
@@ -124,14 +124,14 @@ func (v *metaServer) Closed(s *rpc.Session, err error) {
 	delete(v.m.sent, s)
 }
 
-func (m *fakeMeta) whole(l *pb.LeaseUpdate) {
+func (m *fakeMeta) fillSnapshot(l *pb.LeaseUpdate) {
 	l.Full = true
-	for a := range m.captures {
-		if m.kept[a] == 0 {
+	for a := range m.durable {
+		if m.queues[a] == 0 {
 			l.Add = append(l.Add, a)
 		}
 	}
-	for a := range m.kept {
+	for a := range m.queues {
 		l.Queues = append(l.Queues, a)
 	}
 	l.Policy = m.policy.Encode()
@@ -141,21 +141,21 @@ func (m *fakeMeta) whole(l *pb.LeaseUpdate) {
 	}
 }
 
-// capture adds and removes captures and pushes the change to all sessions.
-func (m *fakeMeta) capture(add, del []string) {
+// setDurable adds and removes durable addresses, and pushes the update to all sessions.
+func (m *fakeMeta) setDurable(add, del []string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, a := range add {
-		m.captures[a] = true
+		m.durable[a] = true
 	}
 	for _, a := range del {
-		delete(m.captures, a)
-		delete(m.kept, a)
+		delete(m.durable, a)
+		delete(m.queues, a)
 	}
 	m.push(&pb.LeaseUpdate{Add: add, Remove: del})
 }
 
-// push sends a change to all sessions. The lock is held.
+// push sends an update to all sessions. The caller holds m.mu.
 func (m *fakeMeta) push(change *pb.LeaseUpdate) {
 	m.epoch++
 	for _, s := range m.sessions {
@@ -175,13 +175,13 @@ func (m *fakeMeta) push(change *pb.LeaseUpdate) {
 	}
 }
 
-func (m *fakeMeta) confirmed() uint64 {
+func (m *fakeMeta) ackedEpoch() uint64 {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if len(m.confirms) == 0 {
+	if len(m.ackedEpochs) == 0 {
 		return 0
 	}
-	return m.confirms[len(m.confirms)-1]
+	return m.ackedEpochs[len(m.ackedEpochs)-1]
 }
 
 func (m *fakeMeta) set(f func()) {
@@ -202,7 +202,7 @@ func (m *fakeMeta) handle(from, op string, body []byte, reply func([]byte, error
 		var r rpc.OpenRequest
 		_ = json.Unmarshal(body, &r)
 		m.opened = append(m.opened, r)
-		if m.hold {
+		if m.holdOpens {
 			return
 		}
 		if m.openErr != nil {
@@ -222,26 +222,26 @@ func (m *fakeMeta) handle(from, op string, body []byte, reply func([]byte, error
 		}
 		sub.gen++
 		limits := model.Limits{MaxMessages: 1000, MaxBytes: 1 << 20, MaxAgeMS: model.Unlimited, MaxInFlight: 100, Overflow: model.OverflowDropOldest}
-		answer(rpc.OpenResponse{Sub: sub.id, Gen: sub.gen, Name: "name", Address: r.Address, Terminus: r.Terminus, Limits: limits, Shards: []uint32{1}, Created: created, Loss: m.missed})
+		answer(rpc.OpenResponse{Sub: sub.id, Gen: sub.gen, Name: "name", Address: r.Address, Terminus: r.Terminus, Limits: limits, Shards: []uint32{1}, Created: created, Loss: m.loss})
 	case rpc.OpKeep:
 		var r rpc.OpenQueueRequest
 		_ = json.Unmarshal(body, &r)
-		m.keeps = append(m.keeps, r.Address)
+		m.queueRequests = append(m.queueRequests, r.Address)
 		switch {
-		case m.keepErr != nil:
-			reply(nil, m.keepErr)
+		case m.queueErr != nil:
+			reply(nil, m.queueErr)
 			return
-		case !m.mayKeep:
+		case !m.answerQueues:
 			return
-		case m.kept[r.Address] == 0:
-			if m.kept == nil {
-				m.kept = map[string]uint64{}
+		case m.queues[r.Address] == 0:
+			if m.queues == nil {
+				m.queues = map[string]uint64{}
 			}
-			m.kept[r.Address] = 500 + m.epoch
-			m.w.shard.cursor(m.kept[r.Address])
+			m.queues[r.Address] = 500 + m.epoch
+			m.w.shard.cursor(m.queues[r.Address])
 			m.push(&pb.LeaseUpdate{Queues: []string{r.Address}})
 		}
-		answer(rpc.OpenQueueResponse{Sub: m.kept[r.Address], Name: r.Address, Shard: 1})
+		answer(rpc.OpenQueueResponse{Sub: m.queues[r.Address], Name: r.Address, Shard: 1})
 	case rpc.OpLookup:
 		var r rpc.LookupRequest
 		_ = json.Unmarshal(body, &r)
@@ -250,12 +250,12 @@ func (m *fakeMeta) handle(from, op string, body []byte, reply func([]byte, error
 			reply(nil, rpc.Errorf("amqp:not-found", "no subscription"))
 			return
 		}
-		answer(rpc.LookupResponse{Sub: sub.id, Name: "name", Address: sub.req.Address, Terminus: sub.req.Terminus, Loss: m.missed})
+		answer(rpc.LookupResponse{Sub: sub.id, Name: "name", Address: sub.req.Address, Terminus: sub.req.Terminus, Loss: m.loss})
 	case rpc.OpRemove:
 		var r rpc.RemoveRequest
 		_ = json.Unmarshal(body, &r)
 		m.removed = append(m.removed, r)
-		reply(nil, m.remErr)
+		reply(nil, m.deleteErr)
 	case rpc.OpLeave:
 		var r rpc.ReportDetachRequest
 		_ = json.Unmarshal(body, &r)
@@ -269,7 +269,7 @@ func (m *fakeMeta) handle(from, op string, body []byte, reply func([]byte, error
 	case rpc.OpHeard:
 		var r rpc.AckLossRequest
 		_ = json.Unmarshal(body, &r)
-		m.heard = append(m.heard, r)
+		m.ackedLoss = append(m.ackedLoss, r)
 		reply(nil, nil)
 	default:
 		reply(nil, fmt.Errorf("op %s", op))

@@ -10,27 +10,27 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// fakeShard is a shard's replicated state: what its leaders agree on.
+// fakeShard simulates a shard's replicated state, which successive fakeLeaders share.
 type fakeShard struct {
-	w *world
+	w *harness
 
-	mu      sync.Mutex
-	leader  *fakeLeader
-	index   uint64
-	lanes   map[uint64]*fakeLane
-	log     []fakeMessage
-	nobody  map[string]bool // wanted by no subscription
-	forgets bool            // says Forgotten of a lane that is not known
-	cursors map[uint64]*fakeCursor
-	seen    []rpc.Message // all that leaders got, but publishes
-	helloed []*pb.Hello
-	parts   fakeParts
+	mu             sync.Mutex
+	leader         *fakeLeader
+	index          uint64
+	streams        map[uint64]*fakeStream
+	log            []fakeMessage
+	unmatched      map[string]bool // addresses without a subscription
+	expiresStreams bool            // answer an unknown stream with StreamExpired
+	cursors        map[uint64]*fakeCursor
+	seen           []rpc.Message // every message received, except publishes
+	helloed        []*pb.Hello
+	parts          fakeParts
 
-	pressure rpc.Pressure // what leaders welcome with; set while nobody opens a session
+	pressure rpc.Pressure // sent in Welcome; set it only while no session is opening
 	limits   model.Limits // of all subscriptions
 }
 
-type fakeLane struct {
+type fakeStream struct {
 	last    uint64
 	refused map[uint64]*pb.Refusal
 }
@@ -41,16 +41,16 @@ type fakeMessage struct {
 	key     *model.DedupKey
 }
 
-// fakeCursor holds messages of its own: a test puts them there.
+// fakeCursor is a subscription whose backlog the test fills directly.
 type fakeCursor struct {
-	gen       uint64
-	head      uint64
-	open      map[uint64]*fakePlace // not confirmed
-	confirmed []uint64
-	outcomes  map[uint64][]rpc.OutcomeState // all committed ones
+	gen      uint64
+	head     uint64
+	open     map[uint64]*fakePosition // not acknowledged
+	acked    []uint64
+	outcomes map[uint64][]rpc.OutcomeState // committed outcomes
 }
 
-type fakePlace struct {
+type fakePosition struct {
 	count uint32
 	seen  bool
 	out   bool // in flight
@@ -61,18 +61,18 @@ func (s *fakeShard) cursor(id uint64) *fakeCursor {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.cursors[id] == nil {
-		s.cursors[id] = &fakeCursor{open: map[uint64]*fakePlace{}, outcomes: map[uint64][]rpc.OutcomeState{}}
+		s.cursors[id] = &fakeCursor{open: map[uint64]*fakePosition{}, outcomes: map[uint64][]rpc.OutcomeState{}}
 	}
 	return s.cursors[id]
 }
 
-// fill puts n messages in.
+// fill appends n messages to a subscription.
 func (s *fakeShard) fill(id uint64, n int) {
 	c := s.cursor(id)
 	s.mu.Lock()
 	for range n {
 		c.head++
-		c.open[c.head] = &fakePlace{}
+		c.open[c.head] = &fakePosition{}
 	}
 	l := s.leader
 	s.mu.Unlock()
@@ -81,7 +81,7 @@ func (s *fakeShard) fill(id uint64, n int) {
 	}
 }
 
-// setLimits changes them, and tells the link of a subscription.
+// setLimits changes the limits and notifies a subscription's link.
 func (s *fakeShard) setLimits(id uint64, limits model.Limits) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -102,7 +102,7 @@ func (s *fakeShard) messages(kind string) []rpc.Message {
 	return out
 }
 
-// lead makes a node the leader, in a term; whoever led before is cut off.
+// lead makes a node the leader in the given term, and disconnects the previous leader.
 func (s *fakeShard) lead(node string, term uint64) *fakeLeader {
 	s.depose()
 	l := &fakeLeader{shard: s, term: term, links: map[uint64]*fakeLink{}}
@@ -127,17 +127,17 @@ func (s *fakeShard) depose() {
 	}
 }
 
-// fakeLeader leads a fakeShard: what it applies is committed at once.
+// fakeLeader leads a fakeShard and commits immediately.
 type fakeLeader struct {
 	shard   *fakeShard
 	term    uint64
 	service *rpc.Service
 
-	// Set by tests before it gets anything; called with the shard's lock held.
-	publish func(lane uint64, item *rpc.PublishItem) fate // default: kept and answered
-	parts   func(*rpc.UploadPart) fate                    // likewise
-	silent  bool                                          // takes publishes in, answers and commits nothing
-	early   bool                                          // commits outcomes without saying so
+	// Tests set these before any traffic. publish is called with the shard's lock held.
+	publish       func(stream uint64, item *rpc.PublishItem) publishAction // by default, commit and acknowledge
+	parts         func(*rpc.UploadPart) publishAction                      // likewise
+	silent        bool                                                     // receive publishes, but neither commit nor acknowledge them
+	noOutcomeAcks bool                                                     // commit outcomes without acknowledging them
 
 	session *rpc.Session
 	lane    uint64
@@ -155,15 +155,15 @@ type fakeLink struct {
 	delivers int
 }
 
-// fate is what becomes of a publish.
-type fate int
+// publishAction is what a fakeLeader does with a publish.
+type publishAction int
 
 const (
-	keep fate = iota
+	keep publishAction = iota
 	refuse
 	noView
-	lost       // not committed, not answered
-	keepSilent // committed, not answered
+	lost       // neither committed nor acknowledged
+	keepSilent // committed, but not acknowledged
 )
 
 func (l *fakeLeader) Opened(s *rpc.Session, h *pb.Hello) {
@@ -172,21 +172,21 @@ func (l *fakeLeader) Opened(s *rpc.Session, h *pb.Hello) {
 	defer sh.mu.Unlock()
 	sh.helloed = append(sh.helloed, &*h)
 	id := h.Stream
-	if sh.lanes[id] == nil {
-		if id != 0 && sh.forgets {
+	if sh.streams[id] == nil {
+		if id != 0 && sh.expiresStreams {
 			s.Send(&pb.StreamExpired{})
 			s.Flush()
 			return
 		}
 		sh.index++
 		id = sh.index
-		sh.lanes[id] = &fakeLane{refused: map[uint64]*pb.Refusal{}}
+		sh.streams[id] = &fakeStream{refused: map[uint64]*pb.Refusal{}}
 	}
 	l.session, l.lane = s, id
 	l.window, l.sentB = 0, 0
 	clear(l.links)
-	w := &pb.Welcome{Term: l.term, Stream: id, LastSeq: sh.lanes[id].last, Pressure: sh.pressure.Proto()}
-	for n, r := range sh.lanes[id].refused {
+	w := &pb.Welcome{Term: l.term, Stream: id, LastSeq: sh.streams[id].last, Pressure: sh.pressure.Proto()}
+	for n, r := range sh.streams[id].refused {
 		w.Refused = append(w.Refused, &pb.RefusedPublish{StreamSeq: n, Refusal: r})
 	}
 	s.Send(w)
@@ -215,9 +215,9 @@ func (l *fakeLeader) Received(s *rpc.Session, list []rpc.Message) {
 		case *pb.FetchTail:
 			l.fetch(m)
 		case *pb.AckRefusals:
-			for n := range sh.lanes[l.lane].refused {
+			for n := range sh.streams[l.lane].refused {
 				if n <= m.Through {
-					delete(sh.lanes[l.lane].refused, n)
+					delete(sh.streams[l.lane].refused, n)
 				}
 			}
 		case *pb.DeliveryWindow:
@@ -244,13 +244,13 @@ func (l *fakeLeader) published(m *rpc.PublishBatch) {
 	if l.silent {
 		return
 	}
-	sh, lane := l.shard, l.shard.lanes[l.lane]
+	sh, stream := l.shard, l.shard.streams[l.lane]
 	a := rpc.PublishAck{}
 	for i := range m.Items {
 		item := &m.Items[i]
-		if item.StreamSeq != lane.last+1 {
-			l.session.Close(fmt.Sprintf("got %d after %d", item.StreamSeq, lane.last))
-			sh.w.t.Errorf("publish %d after %d", item.StreamSeq, lane.last)
+		if item.StreamSeq != stream.last+1 {
+			l.session.Close(fmt.Sprintf("got %d after %d", item.StreamSeq, stream.last))
+			sh.w.t.Errorf("publish %d after %d", item.StreamSeq, stream.last)
 			return
 		}
 		f := keep
@@ -260,26 +260,26 @@ func (l *fakeLeader) published(m *rpc.PublishBatch) {
 			f = l.publish(l.lane, item)
 		}
 		if f == lost {
-			// Nothing after it can be committed either.
+			// No later publish can be committed either.
 			l.silent = true
 			break
 		}
-		lane.last++
+		stream.last++
 		switch f {
 		case keep, keepSilent:
 			sh.log = append(sh.log, fakeMessage{l.lane, item.StreamSeq, l.whole(item), item.Key})
 		case refuse:
 			r := &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: uint32(model.ReasonLimit), Limit: 10, Used: 11}
-			lane.refused[item.StreamSeq] = r
+			stream.refused[item.StreamSeq] = r
 			a.Exceptions = append(a.Exceptions, rpc.PublishException{StreamSeq: item.StreamSeq, Refusal: r})
 		case noView:
-			if item.ToQueue { // a leader refuses what is for whoever comes
+			if item.ToQueue { // a publish to a missing queue is refused
 				r := &pb.Refusal{Condition: "amqp:internal-error", Reason: uint32(model.ReasonRemoved)}
-				lane.refused[item.StreamSeq] = r
+				stream.refused[item.StreamSeq] = r
 				a.Exceptions = append(a.Exceptions, rpc.PublishException{StreamSeq: item.StreamSeq, Refusal: r})
 				break
 			}
-			sh.nobody[string(item.Payload)] = true
+			sh.unmatched[string(item.Payload)] = true
 			a.Exceptions = append(a.Exceptions, rpc.PublishException{StreamSeq: item.StreamSeq})
 		}
 		if f == keepSilent {
@@ -344,7 +344,7 @@ func (l *fakeLeader) outcome(m *rpc.Outcome) {
 		switch o.State {
 		case rpc.Accepted, rpc.Rejected:
 			delete(c.open, o.Seq)
-			c.confirmed = append(c.confirmed, o.Seq)
+			c.acked = append(c.acked, o.Seq)
 		case rpc.Modified:
 			p.notes = o.Encoded
 			if o.Flags&rpc.FlagFailed != 0 {
@@ -352,7 +352,7 @@ func (l *fakeLeader) outcome(m *rpc.Outcome) {
 			}
 		}
 	}
-	if !l.early {
+	if !l.noOutcomeAcks {
 		l.session.Send(&answer)
 	}
 }
@@ -393,7 +393,7 @@ func (l *fakeLeader) dispatchLocked() {
 			k.used++
 			k.delivers++
 			l.session.Send(&rpc.Deliver{Sub: id, Gen: k.gen, Seq: next, Attempts: p.count, Redelivered: p.seen, Time: 5, Address: "a", Payload: []byte(payload),
-				TailSize: uint64(len(l.shard.parts.rests[next])), Annotations: p.notes})
+				TailSize: uint64(len(l.shard.parts.tails[next])), Annotations: p.notes})
 			p.seen = true
 		}
 		if k.drain && k.used == k.limit && k.drained != k.limit {

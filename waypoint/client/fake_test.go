@@ -17,36 +17,36 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// world is a router with an agent, on node "r", and others with fake leaders of meta and of shard 1. It runs under synctest.
-type world struct {
-	t      *testing.T
-	fabric *rpctest.Fabric
-	hubs   map[string]*rpc.Hub
-	client *Client
-	meta   *fakeMeta
-	shard  *fakeShard
-	jump   atomic.Int64 // added to the agent's clock: time in which the process stood still
-	start  time.Time
-	change atomic.Int64 // calls of OnChange
+// harness runs a Client on node "r" under synctest, with fake leaders of meta and shard 1 on other nodes.
+type harness struct {
+	t                *testing.T
+	fabric           *rpctest.Fabric
+	hubs             map[string]*rpc.Hub
+	client           *Client
+	meta             *fakeMeta
+	shard            *fakeShard
+	clockJump        atomic.Int64 // added to the client's clock, to simulate a suspension
+	start            time.Time
+	admissionChanges atomic.Int64 // calls of the OnAdmissionChange callback
 }
 
-func run(t *testing.T, cfg Config, f func(t *testing.T, w *world)) {
+func run(t *testing.T, cfg Config, f func(t *testing.T, w *harness)) {
 	t.Helper()
 	testenv.Synctest(t, func(t *testing.T) {
-		w := &world{t: t, fabric: rpctest.NewFabric(), hubs: map[string]*rpc.Hub{}, start: time.Now()}
-		w.meta = &fakeMeta{w: w, lease: 1500, epoch: 1, captures: map[string]bool{}, sent: map[*rpc.Session]uint64{}, policy: model.Policy{}}
-		w.shard = &fakeShard{w: w, lanes: map[uint64]*fakeLane{}, cursors: map[uint64]*fakeCursor{}, nobody: map[string]bool{}, parts: fakeParts{map[uint64]map[uint64][]byte{}, map[uint64][]byte{}, false}}
+		w := &harness{t: t, fabric: rpctest.NewFabric(), hubs: map[string]*rpc.Hub{}, start: time.Now()}
+		w.meta = &fakeMeta{w: w, lease: 1500, epoch: 1, durable: map[string]bool{}, sent: map[*rpc.Session]uint64{}, policy: model.Policy{}}
+		w.shard = &fakeShard{w: w, streams: map[uint64]*fakeStream{}, cursors: map[uint64]*fakeCursor{}, unmatched: map[string]bool{}, parts: fakeParts{map[uint64]map[uint64][]byte{}, map[uint64][]byte{}, false}}
 		cfg.Hub = w.hub("r")
 		cfg.Logger = slog.New(slog.DiscardHandler)
 		cfg.Incarnation = 1
 		cfg.Shards = 1
-		cfg.Clock = func() time.Duration { return time.Since(w.start) + time.Duration(w.jump.Load()) }
+		cfg.Clock = func() time.Duration { return time.Since(w.start) + time.Duration(w.clockJump.Load()) }
 		a, err := New(cfg)
 		if err != nil {
 			t.Fatal(err)
 		}
 		w.client = a
-		a.OnAdmissionChange(func() { w.change.Add(1) })
+		a.OnAdmissionChange(func() { w.admissionChanges.Add(1) })
 		defer func() {
 			a.Close()
 			for _, h := range w.hubs {
@@ -58,7 +58,7 @@ func run(t *testing.T, cfg Config, f func(t *testing.T, w *world)) {
 	})
 }
 
-func (w *world) hub(name string) *rpc.Hub {
+func (w *harness) hub(name string) *rpc.Hub {
 	w.t.Helper()
 	if h := w.hubs[name]; h != nil {
 		return h
@@ -71,8 +71,8 @@ func (w *world) hub(name string) *rpc.Hub {
 	return h
 }
 
-// wait lets time pass until the condition holds.
-func (w *world) wait(what string, ok func() bool) {
+// wait advances time until the condition holds.
+func (w *harness) wait(what string, ok func() bool) {
 	w.t.Helper()
 	for range 10000 {
 		synctest.Wait()
@@ -81,11 +81,11 @@ func (w *world) wait(what string, ok func() bool) {
 		}
 		time.Sleep(10 * time.Millisecond)
 	}
-	w.t.Fatalf("never: %s", what)
+	w.t.Fatalf("timed out waiting for: %s", what)
 }
 
-// pass lets time pass.
-func pass(d time.Duration) {
+// advance advances time and waits until all goroutines are idle.
+func advance(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()
 }

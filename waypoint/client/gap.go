@@ -19,27 +19,27 @@ const maxEarlyLoss = 1024
 
 // updateLoss handles meta's update of a subscription's partition loss. The update can overtake the attach response,
 // which takes another path, so it is recorded before the links are looked up.
-func (a *Client) updateLoss(n *pb.PartitionLossUpdate) {
-	a.mu.Lock()
-	if a.earlyLoss == nil || len(a.earlyLoss) >= maxEarlyLoss {
-		a.earlyLoss = map[uint64]*pb.PartitionLossUpdate{}
+func (c *Client) updateLoss(n *pb.PartitionLossUpdate) {
+	c.mu.Lock()
+	if c.earlyLoss == nil || len(c.earlyLoss) >= maxEarlyLoss {
+		c.earlyLoss = map[uint64]*pb.PartitionLossUpdate{}
 	}
-	a.earlyLoss[n.Sub] = n
-	shards := a.shardList()
-	a.mu.Unlock()
+	c.earlyLoss[n.Sub] = n
+	shards := c.shardList()
+	c.mu.Unlock()
 	for _, s := range shards {
 		for _, sub := range s.linksOf(n.Sub, math.MaxUint64) {
-			a.applyEarlyLoss(sub)
+			c.applyEarlyLoss(sub)
 		}
 	}
 }
 
 // applyEarlyLoss gives a link the latest recorded update for its subscription. Applying an update again, or an outdated
 // one, is harmless.
-func (a *Client) applyEarlyLoss(s *subscription) {
-	a.mu.Lock()
-	n := a.earlyLoss[s.link.sub]
-	a.mu.Unlock()
+func (c *Client) applyEarlyLoss(s *subscription) {
+	c.mu.Lock()
+	n := c.earlyLoss[s.link.sub]
+	c.mu.Unlock()
 	if n != nil {
 		s.mergeLoss(rpc.PartitionLossFromProto(n.Loss), rpc.PartitionLossFromProto(n.AckedLoss))
 	}
@@ -90,7 +90,7 @@ func (s *subscription) reportLoss(st *store.Delivery) {
 	st.Gap.Unknown = s.loss.Unknown
 	if n := s.unackedLoss(); n > 0 {
 		st.Gap.Messages += n
-		st.Gap.Causes[model.CauseIsolated] += n
+		st.Gap.Causes[model.CausePartitioned] += n
 	}
 }
 

@@ -27,7 +27,7 @@ const (
 	partitioned
 )
 
-func (m mode) String() string { return [...]string{"starting", "leased", "waking", "isolated"}[m&3] }
+func (m mode) String() string { return [...]string{"starting", "leased", "waking", "partitioned"}[m&3] }
 
 // tick is the interval at which the lease is checked. A tick that arrives more than suspendThreshold after the previous
 // one shows that the process was suspended.
@@ -76,15 +76,15 @@ type lease struct {
 	awake    time.Duration // running time since the start or the last suspension
 }
 
-func newLease(a *Client) *lease {
+func newLease(c *Client) *lease {
 	l := &lease{
-		client: a, log: a.log,
-		file:        newStateFile(a.cfg.Dir, tableFile, a.log),
-		loss:        newLossTracker(&a.cfg, a.admissionChanged),
+		client: c, log: c.log,
+		file:        newStateFile(c.cfg.Dir, tableFile, c.log),
+		loss:        newLossTracker(&c.cfg, c.admissionChanged),
 		errIsolated: localRefusal(0, model.ReasonPartitioned, retryAfter),
 		renewals:    map[uint64]time.Duration{},
 		interval:    500 * time.Millisecond,
-		lastTick:    a.cfg.Clock(),
+		lastTick:    c.cfg.Clock(),
 	}
 	l.started = l.lastTick
 	return l

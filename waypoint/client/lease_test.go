@@ -15,8 +15,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// verdict admits one publish that has a live subscriber.
-func (w *world) verdict(address string) store.AdmissionKind {
+// admit admits one publish that has a live subscriber.
+func (w *harness) admit(address string) store.AdmissionKind {
 	a := w.client.Admit(address)
 	if a.Kind == store.Direct && a.Partitioned && !w.client.CountPartitioned(address) {
 		return store.Wait
@@ -24,24 +24,24 @@ func (w *world) verdict(address string) store.AdmissionKind {
 	return a.Kind
 }
 
-// leased has meta lead and waits for the lease.
-func (w *world) leased() {
+// waitLeased starts meta's leader and waits for the lease.
+func (w *harness) waitLeased() {
 	w.t.Helper()
 	w.meta.lead("b", 1)
 	w.wait("a lease", func() bool { return w.client.lease.currentMode() == leased })
 }
 
-func TestStartWithholdsUntilTheFirstLease(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.meta.captures["a"] = true
-		pass(9 * time.Second)
-		if v := w.verdict("a"); v != store.Wait {
-			t.Fatalf("the table is empty, but %v", v)
+func TestPublishesWaitForFirstLease(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.meta.durable["a"] = true
+		advance(9 * time.Second)
+		if v := w.admit("a"); v != store.Wait {
+			t.Fatalf("before the first lease: got %v, want wait", v)
 		}
-		before := w.change.Load()
-		w.leased()
-		if w.verdict("a") != store.Durable || w.verdict("x") != store.Direct || w.change.Load() == before {
-			t.Fatal(w.verdict("a"), w.verdict("x"))
+		before := w.admissionChanges.Load()
+		w.waitLeased()
+		if w.admit("a") != store.Durable || w.admit("x") != store.Direct || w.admissionChanges.Load() == before {
+			t.Fatal(w.admit("a"), w.admit("x"))
 		}
 		if n := len(w.meta.reports); n != 0 {
 			t.Errorf("%d reports", n)
@@ -52,14 +52,14 @@ func TestStartWithholdsUntilTheFirstLease(t *testing.T) {
 // G9: a router that restarts without a cluster is isolated after a time, and direct traffic flows.
 func TestG09StartWithoutACluster(t *testing.T) {
 	cfg := Config{Dir: t.TempDir()}
-	run(t, cfg, func(t *testing.T, w *world) { w.leased() })
-	run(t, cfg, func(t *testing.T, w *world) {
-		pass(10*time.Second + 2*tick)
-		w.wait("direct", func() bool { return w.verdict("x") == store.Direct })
+	run(t, cfg, func(t *testing.T, w *harness) { w.waitLeased() })
+	run(t, cfg, func(t *testing.T, w *harness) {
+		advance(10*time.Second + 2*tick)
+		w.wait("direct", func() bool { return w.admit("x") == store.Direct })
 		if st := w.client.Status(); !st.Partitioned || st.PartitionedPublishes != 1 {
 			t.Fatalf("%+v", st)
 		}
-		w.leased()
+		w.waitLeased()
 		w.wait("the report", func() bool { return len(w.meta.reports) == 1 })
 		if r := w.meta.reports[0]; r.Period != 1 || r.Router != "r" || r.Incarnation != 1 || len(r.Counts) != 1 || !proto.Equal(r.Counts[0], &pb.AddressCount{Address: "x", Messages: 1}) {
 			t.Errorf("%+v", r)
@@ -67,18 +67,18 @@ func TestG09StartWithoutACluster(t *testing.T) {
 	})
 }
 
-// G2: when a router confirms an epoch, every publish that begins from then on is treated by it.
-func TestG02CaptureIsInPlaceBeforeItIsConfirmed(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
+// Once a router acknowledges an epoch, every new publish uses that epoch's table.
+func TestG02TableIsAppliedBeforeEpochIsAcked(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.meta.max = 3
-		w.leased()
+		w.waitLeased()
 		captured, epochs := map[string]uint64{}, 0
 		w.meta.set(func() {
 			w.meta.onRenew = func(r *pb.RenewLease) {
 				epochs++
 				for address, epoch := range captured {
-					if is := w.verdict(address) == store.Durable; is != (r.AckedEpoch >= epoch) {
-						t.Errorf("epoch %d is confirmed; %s, of %d, is captured: %v", r.AckedEpoch, address, epoch, is)
+					if is := w.admit(address) == store.Durable; is != (r.AckedEpoch >= epoch) {
+						t.Errorf("epoch %d is acknowledged, but %s, added in epoch %d, has interest %v", r.AckedEpoch, address, epoch, is)
 					}
 				}
 			}
@@ -92,11 +92,11 @@ func TestG02CaptureIsInPlaceBeforeItIsConfirmed(t *testing.T) {
 				captured[address] = w.meta.epoch + 1
 			}
 			w.meta.mu.Unlock()
-			w.meta.capture(add, nil)
+			w.meta.setDurable(add, nil)
 			start := time.Now()
-			w.wait("confirmed", func() bool { return w.meta.confirmed() == w.meta.epoch })
+			w.wait("confirmed", func() bool { return w.meta.ackedEpoch() == w.meta.epoch })
 			if d := time.Since(start); d != 0 {
-				t.Fatalf("confirmed after %v, not at once", d)
+				t.Fatalf("acknowledged after %v, want immediately", d)
 			}
 		}
 		if epochs < 50 {
@@ -105,15 +105,15 @@ func TestG02CaptureIsInPlaceBeforeItIsConfirmed(t *testing.T) {
 	})
 }
 
-func TestCapturesGo(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.meta.captures["a"] = true
-		w.meta.captures["b"] = true
-		w.leased()
-		w.meta.capture([]string{"c"}, []string{"a"})
+func TestAddressStopsBeingDurable(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.meta.durable["a"] = true
+		w.meta.durable["b"] = true
+		w.waitLeased()
+		w.meta.setDurable([]string{"c"}, []string{"a"})
 		synctest.Wait()
 		for address, want := range map[string]store.AdmissionKind{"a": store.Direct, "b": store.Durable, "c": store.Durable} {
-			if v := w.verdict(address); v != want {
+			if v := w.admit(address); v != want {
 				t.Errorf("%s: %v", address, v)
 			}
 		}
@@ -122,19 +122,19 @@ func TestCapturesGo(t *testing.T) {
 
 // The lease counts from when its renewal was sent, not from when the grant arrived.
 func TestLeaseCountsFromSending(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.fabric.Delay("r", "b", 400*time.Millisecond)
 		var sent time.Time
 		w.meta.set(func() { w.meta.onRenew = func(*pb.RenewLease) { sent = time.Now().Add(-400 * time.Millisecond) } })
-		w.leased()
-		// This was the last renewal that is answered.
+		w.waitLeased()
+		// This is the last renewal that is answered.
 		w.meta.set(func() { w.meta.mute = true })
-		pass(400 * time.Millisecond)
+		advance(400 * time.Millisecond)
 		w.meta.set(func() { w.meta.onRenew = nil })
 		w.wait("no lease", func() bool { return w.client.Status().Lease == 0 })
 		expiry := time.Duration(w.client.lease.expiry.Load())
 		if at := time.Since(w.start); at < expiry || at > expiry+20*time.Millisecond {
-			t.Errorf("the lease ended at %v, and was looked at until %v", expiry, at)
+			t.Errorf("the lease expired at %v, but was valid until %v", expiry, at)
 		}
 		if end := w.start.Add(expiry); end.After(sent.Add(1500 * time.Millisecond)) {
 			t.Errorf("the lease ends %v after the renewal", end.Sub(sent))
@@ -142,73 +142,73 @@ func TestLeaseCountsFromSending(t *testing.T) {
 	})
 }
 
-// A lease that has run out and is renewed before a tick has seen it: what was withheld meanwhile is asked about again.
-func TestWithheldGoesOnWhenTheLeaseComesJustTooLate(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.leased()
+// If a lease expires and is renewed between two ticks, the publishes that waited meanwhile are admitted again.
+func TestLateRenewalWakesPublishers(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.waitLeased()
 		w.meta.set(func() { w.meta.mute = true })
-		pass(tick / 4) // between two ticks
+		advance(tick / 4) // between two ticks
 		l := w.client.lease
 		l.expiry.Store(int64(w.client.cfg.Clock()))
-		if v := w.verdict("x"); v != store.Wait || l.currentMode() != leased {
+		if v := w.admit("x"); v != store.Wait || l.currentMode() != leased {
 			t.Fatal(v, l.currentMode())
 		}
-		before := w.change.Load()
+		before := w.admissionChanges.Load()
 		l.mu.Lock()
 		session, id := l.session, l.lastID+1
 		l.lastID++
 		l.renewals[id] = w.client.cfg.Clock()
 		l.mu.Unlock()
 		l.Received(session, []rpc.Message{&pb.LeaseUpdate{Id: id, DurationMs: 1500, Epoch: l.table.Load().epoch}})
-		if v := w.verdict("x"); v != store.Direct || w.change.Load() == before {
-			t.Errorf("%v, and nobody was told", v)
+		if v := w.admit("x"); v != store.Direct || w.admissionChanges.Load() == before {
+			t.Errorf("got %v, and no admission callback", v)
 		}
 	})
 }
 
-func TestIsolation(t *testing.T) {
+func TestPartition(t *testing.T) {
 	cfg := Config{MaxLossAddresses: 2}
-	run(t, cfg, func(t *testing.T, w *world) {
-		w.meta.captures["a"] = true
+	run(t, cfg, func(t *testing.T, w *harness) {
+		w.meta.durable["a"] = true
 		w.meta.policy = model.Policy{Rules: []model.Rule{{Pattern: "strict/#", Isolated: model.IsolatedRefuse}}}
-		w.leased()
-		pass(time.Second)
+		w.waitLeased()
+		advance(time.Second)
 		w.fabric.Partition("r", "b")
 		at := time.Now()
-		w.wait("isolated", func() bool { return w.client.Status().Partitioned })
+		w.wait("the partition", func() bool { return w.client.Status().Partitioned })
 		if d := time.Since(at); d > 1500*time.Millisecond+tick || d < 500*time.Millisecond {
-			t.Errorf("isolated after %v", d)
+			t.Errorf("partitioned after %v", d)
 		}
-		if v := w.verdict("a"); v != store.Durable {
-			t.Errorf("known as captured: %v", v)
+		if v := w.admit("a"); v != store.Durable {
+			t.Errorf("known durable address: got %v", v)
 		}
-		if v := w.verdict("strict/x"); v != store.Wait {
-			t.Errorf("%v at once, though meta may only be changing its leader", v)
+		if v := w.admit("strict/x"); v != store.Wait {
+			t.Errorf("got %v during the grace period, want wait", v)
 		}
 		for _, address := range []string{"x", "y", "x", "z", "x"} {
-			if v := w.verdict(address); v != store.Direct {
+			if v := w.admit(address); v != store.Direct {
 				t.Errorf("%s: %v", address, v)
 			}
 		}
-		if a := w.client.Admit("x"); a.Kind != store.Direct { // which is not counted
+		if a := w.client.Admit("x"); a.Kind != store.Direct { // Admit alone counts nothing
 			t.Errorf("%+v", a)
 		}
 		since := w.client.Status().PartitionedFor
-		pass(time.Second)
+		advance(time.Second)
 		if d := w.client.Status().PartitionedFor; d != since+time.Second || w.client.policyView().For("strict/x").Isolated != model.IsolatedRefuse {
-			t.Errorf("policies are unconfirmed for %v, and a second before for %v; they are %+v", d, since, w.client.Policies())
+			t.Errorf("partitioned for %v, and a second earlier for %v; policy %+v", d, since, w.client.Policies())
 		}
-		before := w.change.Load()
-		pass(w.client.cfg.LeaderTimeout)
-		if a := w.client.Admit("strict/x"); a.Kind != store.Reject || a.Err.Info[infoReason] != "isolated" || w.change.Load() == before {
-			t.Errorf("%+v; told of %d changes", a, w.change.Load()-before)
+		before := w.admissionChanges.Load()
+		advance(w.client.cfg.LeaderTimeout)
+		if a := w.client.Admit("strict/x"); a.Kind != store.Reject || a.Err.Info[infoReason] != "isolated" || w.admissionChanges.Load() == before {
+			t.Errorf("got %+v and %d admission callbacks", a, w.admissionChanges.Load()-before)
 		}
-		w.meta.capture([]string{"x"}, nil) // it does not hear of it
-		if v := w.verdict("x"); v != store.Direct {
+		w.meta.setDurable([]string{"x"}, nil) // the router does not receive this
+		if v := w.admit("x"); v != store.Direct {
 			t.Error(v)
 		}
 		w.fabric.Heal("r", "b")
-		w.wait("captured", func() bool { return w.verdict("x") == store.Durable })
+		w.wait("captured", func() bool { return w.admit("x") == store.Durable })
 		w.wait("the report", func() bool { return len(w.meta.reports) == 1 })
 		r := w.meta.reports[0]
 		var counts []any
@@ -224,25 +224,25 @@ func TestIsolation(t *testing.T) {
 	})
 }
 
-// A process that stood still lets nothing through before it has tried to renew.
-func TestG02WakingWithholds(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.leased()
-		pass(5 * time.Second)
-		before := w.change.Load()
-		w.jump.Store(int64(10 * time.Second))
-		// A publish may come before any goroutine of the agent's has run again.
-		if v := w.verdict("x"); v != store.Wait {
-			t.Fatalf("with a lease that ran out: %v", v)
+// After a suspension, no publish passes until a renewal has been attempted.
+func TestG02PublishesWaitAfterSuspension(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.waitLeased()
+		advance(5 * time.Second)
+		before := w.admissionChanges.Load()
+		w.clockJump.Store(int64(10 * time.Second))
+		// A publish may arrive before any of the client's goroutines has run again.
+		if v := w.admit("x"); v != store.Wait {
+			t.Fatalf("with an expired lease: got %v, want wait", v)
 		}
-		w.wait("a lease", func() bool { return w.verdict("x") == store.Direct })
-		if w.change.Load() == before {
-			t.Error("OnChange was not called")
+		w.wait("a lease", func() bool { return w.admit("x") == store.Direct })
+		if w.admissionChanges.Load() == before {
+			t.Error("no admission callback")
 		}
 		if n := w.client.Status().PartitionedPublishes; n != 0 {
-			t.Errorf("%d let through", n)
+			t.Errorf("got %d partitioned publishes, want 0", n)
 		}
-		// Meta has written down that the lease ran out, and waits for a word.
+		// Meta has recorded the expiry and waits for a report.
 		w.wait("the report", func() bool { return len(w.meta.reports) == 1 })
 		if r := w.meta.reports[0]; len(r.Counts) != 0 || r.Other != 0 {
 			t.Errorf("%+v", r)
@@ -250,51 +250,50 @@ func TestG02WakingWithholds(t *testing.T) {
 	})
 }
 
-func TestWakingIsBounded(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.leased()
-		pass(5 * time.Second)
+func TestResumeGraceIsBounded(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.waitLeased()
+		advance(5 * time.Second)
 		w.fabric.Partition("r", "b")
-		w.jump.Store(int64(10 * time.Second))
+		w.clockJump.Store(int64(10 * time.Second))
 		at := time.Now()
-		w.wait("let through", func() bool { return w.verdict("x") == store.Direct })
+		w.wait("direct admission", func() bool { return w.admit("x") == store.Direct })
 		if d := time.Since(at); d < time.Second-tick || d > time.Second+3*tick {
-			t.Errorf("withheld for %v", d)
+			t.Errorf("publishes waited for %v", d)
 		}
 		if !w.client.Status().Partitioned {
-			t.Error("not isolated")
+			t.Error("not partitioned")
 		}
 	})
 }
 
-// A leader of meta that can't grant is not asked without end.
-func TestNoGrantNoStorm(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
+func TestUngrantedRenewalsAreRateLimited(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.meta.lease = 0
 		w.meta.lead("b", 1)
-		pass(10 * time.Second)
-		if n := len(w.meta.confirms); n < 10 || n > 40 {
+		advance(10 * time.Second)
+		if n := len(w.meta.ackedEpochs); n < 10 || n > 40 {
 			t.Errorf("%d renewals in 10 s", n)
 		}
 	})
 }
 
 func TestLeaseSurvivesALeaderChange(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.meta.captures["a"] = true
-		w.leased()
-		pass(time.Second)
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.meta.durable["a"] = true
+		w.waitLeased()
+		advance(time.Second)
 		w.meta.depose()
-		pass(500 * time.Millisecond)
-		w.meta.capture([]string{"c"}, nil)
+		advance(500 * time.Millisecond)
+		w.meta.setDurable([]string{"c"}, nil)
 		w.meta.lead("c", 2)
 		for range 100 {
-			if v := w.verdict("x"); v != store.Direct {
+			if v := w.admit("x"); v != store.Direct {
 				t.Fatal(v)
 			}
-			pass(20 * time.Millisecond)
+			advance(20 * time.Millisecond)
 		}
-		if v := w.verdict("c"); v != store.Durable {
+		if v := w.admit("c"); v != store.Durable {
 			t.Error(v)
 		}
 		if h := w.meta.hellos[1]; h.Router != "r" || h.Incarnation != 1 || h.Term != 1 {
@@ -303,45 +302,45 @@ func TestLeaseSurvivesALeaderChange(t *testing.T) {
 	})
 }
 
-// A change that does not follow what is known is not taken; the next session brings everything.
-func TestChangeThatDoesNotFit(t *testing.T) {
+// An update that does not apply to the table is refused, and the next session gets a full one.
+func TestInvalidTableUpdate(t *testing.T) {
 	for name, bad := range map[string]*pb.LeaseUpdate{
-		"of another epoch": {Epoch: 9, Since: 7, Add: []string{"x"}},
+		"wrong base epoch": {Epoch: 9, Since: 7, Add: []string{"x"}},
 		"old":              {Epoch: 0, Full: true, Add: []string{"x"}},
 		"bad policy":       {Epoch: 9, Since: 1, Policy: []byte("{")},
 		"bad slots":        {Epoch: 9, Since: 1, Slots: []uint32{1}},
 		"bad shard":        {Epoch: 9, Since: 1, Slots: make([]uint32, rpc.Slots)},
 	} {
 		t.Run(name, func(t *testing.T) {
-			run(t, Config{}, func(t *testing.T, w *world) {
-				w.meta.captures["a"] = true
-				w.leased()
+			run(t, Config{}, func(t *testing.T, w *harness) {
+				w.meta.durable["a"] = true
+				w.waitLeased()
 				w.meta.set(func() {
 					w.meta.sessions[0].Send(bad)
 					w.meta.sessions[0].Flush()
 				})
 				synctest.Wait()
-				if w.verdict("x") != store.Direct || w.verdict("a") != store.Durable {
-					t.Error(w.verdict("x"), w.verdict("a"))
+				if w.admit("x") != store.Direct || w.admit("a") != store.Durable {
+					t.Error(w.admit("x"), w.admit("a"))
 				}
 				w.wait("another session", func() bool { return len(w.meta.hellos) == 2 })
-				w.meta.capture([]string{"x"}, nil)
-				w.wait("everything", func() bool { return w.verdict("x") == store.Durable })
+				w.meta.setDurable([]string{"x"}, nil)
+				w.wait("everything", func() bool { return w.admit("x") == store.Durable })
 				whole := 0
-				for _, confirmed := range w.meta.confirms {
+				for _, confirmed := range w.meta.ackedEpochs {
 					if confirmed == 0 {
 						whole++
 					}
 				}
 				if whole != 2 {
-					t.Errorf("asked for everything %d times: %v", whole, w.meta.confirms)
+					t.Errorf("requested a full update %d times: %v", whole, w.meta.ackedEpochs)
 				}
 			})
 		})
 	}
 }
 
-// TestTable holds the layered set against a plain one.
+// TestTable compares the layered table with a plain map.
 func TestTable(t *testing.T) {
 	rng := testenv.Rand(3)
 	now := &addressTable{}
@@ -394,9 +393,9 @@ func TestTable(t *testing.T) {
 }
 
 func TestAdmitDoesNotAllocate(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.meta.captures["a"] = true
-		w.leased()
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.meta.durable["a"] = true
+		w.waitLeased()
 		for _, address := range []string{"a", "some/other/address"} {
 			if n := testing.AllocsPerRun(100, func() { w.client.Admit(address) }); n != 0 {
 				t.Errorf("%s: %v allocations", address, n)
@@ -413,7 +412,7 @@ func TestBootClock(t *testing.T) {
 	}
 }
 
-// The clock that is put together of three sees a sleep at once, and is not led astray by a wall clock that is set.
+// The combined clock notices sleep immediately, and ignores steps of the wall clock.
 func TestSleepClock(t *testing.T) {
 	var mono, wall, boot time.Duration
 	reads := 0
@@ -426,7 +425,7 @@ func TestSleepClock(t *testing.T) {
 			t.Errorf("%s: %v, want %v", what, got, boot)
 		}
 		if reads > most {
-			t.Errorf("%s: the slow clock was read", what)
+			t.Errorf("%s: unexpected number of boot clock reads", what)
 		}
 	}
 	run(time.Hour)

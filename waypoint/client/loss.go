@@ -44,7 +44,7 @@ type lossTracker struct {
 // lossPeriod is one partition.
 type lossPeriod struct {
 	report rpc.ReportLossRequest // without counts
-	counts map[string]*lossCount // by address; the key "" counts all addresses beyond Config.LetThrough
+	counts map[string]*lossCount // by address; the key "" counts all addresses beyond Config.MaxLossAddresses
 }
 
 type lossCount struct {

@@ -46,21 +46,21 @@ type memorySample struct {
 }
 
 // endStuckLinks runs until Close. While memory is scarce, it ends the links that hold some and make no progress.
-func (a *Client) endStuckLinks() {
+func (c *Client) endStuckLinks() {
 	t := time.NewTicker(stuckTimeout)
 	defer t.Stop()
 	for round := uint64(1); ; round++ {
 		select {
-		case <-a.ctx.Done():
+		case <-c.ctx.Done():
 			return
 		case <-t.C:
 		}
-		if !a.memory.scarce() {
+		if !c.memory.scarce() {
 			continue
 		}
-		a.mu.Lock()
-		shards := a.shardList()
-		a.mu.Unlock()
+		c.mu.Lock()
+		shards := c.shardList()
+		c.mu.Unlock()
 		for _, s := range shards {
 			s.mu.Lock()
 			links := s.linkList()

@@ -39,29 +39,29 @@ func (c *counters) record(a *completion) {
 type collector struct{ client *Client }
 
 func desc(name, help string, labels ...string) *prometheus.Desc {
-	return prometheus.NewDesc("posthouse_agent_"+name, help, labels, nil)
+	return prometheus.NewDesc("posthouse_waypoint_client_"+name, help, labels, nil)
 }
 
 var (
-	descResults  = desc("publish_answers_total", "Durable publishes, by result.", "answer")
-	descRejected = desc("publish_refused_total", "Durable publishes that were rejected, by reason.", "reason")
-	descPending  = desc("lane_unanswered", "Durable publishes that are waiting for a result.", "shard")
-	descBytes    = desc("lane_bytes", "Bytes of the durable publishes that are waiting for a result.", "shard")
+	descResults  = desc("publish_results_total", "Durable publishes, by result.", "result")
+	descRejected = desc("publish_rejected_total", "Durable publishes that were rejected, by reason.", "reason")
+	descPending  = desc("pending_publishes", "Durable publishes that are waiting for a result.", "shard")
+	descBytes    = desc("pending_publish_bytes", "Bytes of the durable publishes that are waiting for a result.", "shard")
 	descStalls   = desc("credit_stalls_total", "Times that a full publish stream blocked publishers, by reason: "+
 		"window (its normal bounds), disk or memory (reduced bounds).", "reason")
 	descPressure = desc("shard_pressure", "Pressure on the shard's publishers, by reason: "+
 		"1 warned, 2 throttled, 3 rejected.", "shard", "reason")
-	descFull                 = desc("lane_full", "1 while the publish stream to the shard is full and publishers wait.", "shard")
+	descFull                 = desc("publish_stream_full", "1 while the publish stream to the shard is full and publishers wait.", "shard")
 	descLeader               = desc("shard_leader_known", "1 while the node is connected to the shard's leader.", "shard")
 	descLinks                = desc("links", "Links attached to durable subscriptions and queues.", "shard")
-	descDuplicates           = desc("deliveries_repeated_total", "Duplicate deliveries from a shard that were ignored.")
-	descDeliveryBytes        = desc("held_bytes", "Bytes of deliveries in the router's memory.")
+	descDuplicates           = desc("duplicate_deliveries_total", "Duplicate deliveries from a shard that were ignored.")
+	descDeliveryBytes        = desc("delivery_bytes", "Bytes of deliveries in the router's memory.")
 	descUploads              = desc("upload_bytes", "Bytes buffered for large publishes that are not stored yet.")
 	descLease                = desc("lease_seconds", "Remaining time of the lease; 0 without one.")
-	descPartitioned          = desc("isolated", "1 while this router is partitioned from meta's leader.")
-	descStale                = desc("policy_unconfirmed_seconds", "Time since the lease expired, during which the policy may be outdated; 0 with a lease.")
-	descPartitionedPublishes = desc("let_through_total", "Publishes delivered to live subscribers only, during a partition.")
-	descAddresses            = desc("captures", "Addresses known to have a durable subscription or a queue.")
+	descPartitioned          = desc("partitioned", "1 while this router is partitioned from meta's leader.")
+	descStale                = desc("policy_stale_seconds", "Time since the lease expired, during which the policy may be outdated; 0 with a lease.")
+	descPartitionedPublishes = desc("partitioned_publishes_total", "Publishes delivered to live subscribers only, during a partition.")
+	descAddresses            = desc("durable_addresses", "Addresses known to have a durable subscription or a queue.")
 	descEpoch                = desc("epoch", "Epoch of the address table.")
 )
 

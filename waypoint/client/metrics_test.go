@@ -12,12 +12,12 @@ import (
 
 func TestMetrics(t *testing.T) {
 	registry := prometheus.NewPedanticRegistry()
-	run(t, Config{Registerer: registry}, func(t *testing.T, w *world) {
-		w.meta.captures["a"] = true
-		w.leased()
+	run(t, Config{Registerer: registry}, func(t *testing.T, w *harness) {
+		w.meta.durable["a"] = true
+		w.waitLeased()
 		l := w.shard.lead("b", 1)
-		l.publish = func(_ uint64, item *rpc.PublishItem) fate {
-			return map[string]fate{"no": refuse, "nobody": noView, "lost": lost}[string(item.Payload)]
+		l.publish = func(_ uint64, item *rpc.PublishItem) publishAction {
+			return map[string]publishAction{"no": refuse, "nobody": noView, "lost": lost}[string(item.Payload)]
 		}
 		w.subscribe(request())
 		r := newReceipts()
@@ -40,22 +40,22 @@ func TestMetrics(t *testing.T) {
 			}
 		}
 		for name, want := range map[string]float64{
-			"captures": 1, "isolated": 0, "epoch": 1, "held_bytes": 0, "upload_bytes": 0, "let_through_total": 0,
-			"lane_unanswered{shard=1}": 1, "lane_full{shard=1}": 0, "links{shard=1}": 1, "shard_leader_known{shard=1}": 1,
-			"publish_answers_total{answer=stored}": 2, "publish_answers_total{answer=unmatched}": 1, "publish_answers_total{answer=unknown}": 0,
-			"publish_refused_total{reason=limit}": 1,
-			"credit_stalls_total{reason=window}":  0, "credit_stalls_total{reason=disk}": 0, "credit_stalls_total{reason=memory}": 0,
+			"durable_addresses": 1, "partitioned": 0, "epoch": 1, "delivery_bytes": 0, "upload_bytes": 0, "partitioned_publishes_total": 0,
+			"pending_publishes{shard=1}": 1, "publish_stream_full{shard=1}": 0, "links{shard=1}": 1, "shard_leader_known{shard=1}": 1,
+			"publish_results_total{result=stored}": 2, "publish_results_total{result=unmatched}": 1, "publish_results_total{result=unknown}": 0,
+			"publish_rejected_total{reason=limit}": 1,
+			"credit_stalls_total{reason=window}":   0, "credit_stalls_total{reason=disk}": 0, "credit_stalls_total{reason=memory}": 0,
 			"shard_pressure{reason=disk}{shard=1}": 0, "shard_pressure{reason=memory}{shard=1}": 0,
 		} {
-			if v, ok := got["posthouse_agent_"+name]; !ok || v != want {
+			if v, ok := got["posthouse_waypoint_client_"+name]; !ok || v != want {
 				t.Errorf("%s is %v, want %v", name, v, want)
 			}
 		}
-		if v := got["posthouse_agent_lease_seconds"]; v <= 0 || v > 1.5 {
+		if v := got["posthouse_waypoint_client_lease_seconds"]; v <= 0 || v > 1.5 {
 			t.Errorf("the lease lasts %v s", v)
 		}
 	})
-	// Close takes them away.
+	// Close unregisters the metrics.
 	if families, err := registry.Gather(); err != nil || len(families) != 0 {
 		t.Error(families, err)
 	}

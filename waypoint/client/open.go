@@ -15,14 +15,14 @@ import (
 )
 
 // Subscribe implements store.Store.
-func (a *Client) Subscribe(req store.SubscribeRequest, consumer store.Consumer) store.Subscription {
+func (c *Client) Subscribe(req store.SubscribeRequest, consumer store.Consumer) store.Subscription {
 	var source amqp.Source // a copy, and empty for a lookup
 	if req.Source != nil {
 		source = *req.Source
 	}
 	req.Source = &source
-	s := &subscription{client: a, req: req, consumer: consumer, avgSize: initialAvgSize, unacked: map[uint64]*delivery{}}
-	if !a.spawn(s.open) {
+	s := &subscription{client: c, req: req, consumer: consumer, avgSize: initialAvgSize, unacked: map[uint64]*delivery{}}
+	if !c.spawn(s.open) {
 		s.phase = finished // the client is closed, so the consumer is never called
 	}
 	return s
@@ -175,12 +175,12 @@ func (s *subscription) refuse(err error) {
 }
 
 // callMeta calls meta's leader, retrying until ctx is done. The error is suitable for an AMQP peer.
-func (a *Client) callMeta(ctx context.Context, op string, req, resp any) error {
+func (c *Client) callMeta(ctx context.Context, op string, req, resp any) error {
 	body, err := json.Marshal(req)
 	if err != nil {
 		return err
 	}
-	answer, err := a.cfg.Hub.CallLeader(ctx, rpc.MetaGroup, op, body)
+	answer, err := c.cfg.Hub.CallLeader(ctx, rpc.MetaGroup, op, body)
 	var refused *rpc.Error
 	switch {
 	case errors.As(err, &refused):
@@ -193,7 +193,7 @@ func (a *Client) callMeta(ctx context.Context, op string, req, resp any) error {
 		}
 		return e
 	case err != nil:
-		a.log.Warn("meta is not responding", "op", op, "error", err)
+		c.log.Warn("meta is not responding", "op", op, "error", err)
 		return timeoutError{unavailable()}
 	case resp == nil:
 		return nil

@@ -16,13 +16,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-func (w *world) waitIsolated() {
+func (w *harness) waitPartitioned() {
 	w.t.Helper()
-	w.wait("isolated", func() bool { return w.client.Status().Partitioned })
+	w.wait("the partition", func() bool { return w.client.Status().Partitioned })
 }
 
 // wantRejected checks that publishes to the addresses wait and are then rejected.
-func (w *world) wantRejected(addresses ...string) {
+func (w *harness) wantRejected(addresses ...string) {
 	w.t.Helper()
 	for _, address := range addresses {
 		a := w.client.Admit(address)
@@ -49,9 +49,9 @@ func crashImage(t *testing.T, dir string) string {
 // The router crashes at the moment when it acknowledges an epoch, and restarts without a quorum.
 func TestG01RestartWithoutQuorum(t *testing.T) {
 	dir, image := t.TempDir(), ""
-	run(t, Config{Dir: dir}, func(t *testing.T, w *world) {
+	run(t, Config{Dir: dir}, func(t *testing.T, w *harness) {
 		w.meta.policy = model.Policy{Rules: []model.Rule{{Pattern: "jobs", Type: model.Queue}}}
-		w.leased()
+		w.waitLeased()
 		w.meta.set(func() {
 			epoch := w.meta.epoch + 1
 			w.meta.onRenew = func(r *pb.RenewLease) {
@@ -60,16 +60,16 @@ func TestG01RestartWithoutQuorum(t *testing.T) {
 				}
 			}
 		})
-		w.meta.capture([]string{"orders"}, nil)
+		w.meta.setDurable([]string{"orders"}, nil)
 		w.wait("the acknowledgement", func() bool { return image != "" })
 	})
-	run(t, Config{Dir: image}, func(t *testing.T, w *world) {
-		w.waitIsolated()
+	run(t, Config{Dir: image}, func(t *testing.T, w *harness) {
+		w.waitPartitioned()
 		w.wantRejected("orders", "jobs")
 		if a := w.client.Admit("news"); a.Kind != store.Direct || !a.Partitioned {
 			t.Errorf("news: %+v", a)
 		}
-		w.leased() // this meta has an older epoch and no addresses
+		w.waitLeased() // this meta has an older epoch and no addresses
 		if a := w.client.Admit("orders"); a.Kind != store.Direct || a.Partitioned {
 			t.Errorf("the persisted table outlived the first lease: %+v", a)
 		}
@@ -88,15 +88,15 @@ func TestG01NothingPersisted(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			cfg := Config{Dir: t.TempDir()}
-			run(t, cfg, func(t *testing.T, w *world) { w.leased() })
+			run(t, cfg, func(t *testing.T, w *harness) { w.waitLeased() })
 			if err := damage(filepath.Join(cfg.Dir, tableFile)); err != nil {
 				t.Fatal(err)
 			}
-			run(t, cfg, func(t *testing.T, w *world) {
-				w.waitIsolated()
+			run(t, cfg, func(t *testing.T, w *harness) {
+				w.waitPartitioned()
 				w.wantRejected("news")
-				w.leased()
-				if v := w.verdict("news"); v != store.Direct {
+				w.waitLeased()
+				if v := w.admit("news"); v != store.Direct {
 					t.Errorf("with a lease: %v", v)
 				}
 			})
@@ -109,13 +109,13 @@ func TestG10TableCannotBeWritten(t *testing.T) {
 	dir := t.TempDir()
 	path := filepath.Join(dir, tableFile)
 	exists := func() bool { _, err := os.Stat(path); return err == nil }
-	run(t, Config{Dir: dir}, func(t *testing.T, w *world) {
-		w.leased()
+	run(t, Config{Dir: dir}, func(t *testing.T, w *harness) {
+		w.waitLeased()
 		if err := os.MkdirAll(filepath.Join(path+".new", "blocker"), 0o700); err != nil {
 			t.Fatal(err)
 		}
-		w.meta.capture([]string{"orders"}, nil)
-		w.wait("the acknowledgement", func() bool { return w.meta.confirmed() == w.meta.epoch })
+		w.meta.setDurable([]string{"orders"}, nil)
+		w.wait("the acknowledgement", func() bool { return w.meta.ackedEpoch() == w.meta.epoch })
 		if exists() {
 			t.Error("an outdated table is still on disk")
 		}
@@ -128,10 +128,10 @@ func TestG10TableCannotBeWritten(t *testing.T) {
 
 func TestG02LossIsReportedAfterRestart(t *testing.T) {
 	dir, image := t.TempDir(), ""
-	run(t, Config{Dir: dir}, func(t *testing.T, w *world) {
-		w.leased()
+	run(t, Config{Dir: dir}, func(t *testing.T, w *harness) {
+		w.waitLeased()
 		w.fabric.Partition("r", "b")
-		w.waitIsolated()
+		w.waitPartitioned()
 		w.wait("the first publish", func() bool { return w.client.CountPartitioned("news") })
 		image = crashImage(t, dir)
 		w.client.CountPartitioned("news")
@@ -141,8 +141,8 @@ func TestG02LossIsReportedAfterRestart(t *testing.T) {
 		messages   uint64
 		incomplete bool
 	}{{dir, 2, false}, {image, 1, true}} {
-		run(t, Config{Dir: c.dir}, func(t *testing.T, w *world) {
-			w.leased()
+		run(t, Config{Dir: c.dir}, func(t *testing.T, w *harness) {
+			w.waitLeased()
 			w.wait("the report", func() bool { return len(w.meta.reports) == 1 })
 			want := []*pb.AddressCount{{Address: "news", Messages: c.messages}}
 			if r := w.meta.reports[0]; !slices.EqualFunc(r.Counts, want, func(a, b *pb.AddressCount) bool { return proto.Equal(a, b) }) || r.Incomplete != c.incomplete || r.Period != 0 {
@@ -157,7 +157,7 @@ func TestG02LossIsReportedAfterRestart(t *testing.T) {
 
 func TestG02EdgeStateSurvivesCrash(t *testing.T) {
 	dir := t.TempDir()
-	run(t, Config{}, func(t *testing.T, w *world) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
 		cfg := Config{Hub: w.hub("edge"), Incarnation: 1, Dir: dir, Logger: slog.New(slog.DiscardHandler)}
 		e := OpenEdgeState(cfg)
 		if e.Policies() != nil {
@@ -179,7 +179,7 @@ func TestG02EdgeStateSurvivesCrash(t *testing.T) {
 		if p, err := model.DecodePolicy(e.Policies()); err != nil || !p.For("jobs").IsQueue() || !e.Durable("orders") || e.Durable("news") {
 			t.Errorf("policies %s (%v), orders durable: %t, news: %t", e.Policies(), err, e.Durable("orders"), e.Durable("news"))
 		}
-		w.leased()
+		w.waitLeased()
 		w.wait("the report", func() bool { return len(w.meta.reports) == 1 })
 		if r := w.meta.reports[0]; r.Router != "edge" || r.Incarnation != 1 || !r.Incomplete || len(r.Counts) != 1 {
 			t.Errorf("reported %+v", r)
@@ -189,14 +189,14 @@ func TestG02EdgeStateSurvivesCrash(t *testing.T) {
 
 // A publish without a subscriber is not rejected while meta may only be changing its leader.
 func TestG04PartitionGracePeriod(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.leased()
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.waitLeased()
 		w.meta.depose()
-		w.waitIsolated()
+		w.waitPartitioned()
 		if a := w.client.Admit("news"); a.Timeout < 4*time.Second {
 			t.Errorf("right after the lease ended: %+v", a)
 		}
-		pass(w.client.cfg.LeaderTimeout)
+		advance(w.client.cfg.LeaderTimeout)
 		if a := w.client.Admit("news"); !a.Partitioned || a.Timeout != 0 || a.Err.Info[infoReason] != "no-quorum" {
 			t.Errorf("after the grace period: %+v", a)
 		}

@@ -3,50 +3,50 @@ package client
 import "github.com/posthouse/posthouse/router/store"
 
 // policyView returns the newest policy that this router has received.
-func (a *Client) policyView() store.PolicyView {
-	return store.PolicyView{Policy: a.lease.table.Load().policy}
+func (c *Client) policyView() store.PolicyView {
+	return store.PolicyView{Policy: c.lease.table.Load().policy}
 }
 
 // Policies implements store.Store. The format is that of model.DecodePolicy.
-func (a *Client) Policies() []byte { return a.policyView().Encode() }
+func (c *Client) Policies() []byte { return c.policyView().Encode() }
 
 // Unrouted implements store.Store.
-func (a *Client) Unrouted(address string) store.Unrouted { return a.policyView().Unrouted(address) }
+func (c *Client) Unrouted(address string) store.Unrouted { return c.policyView().Unrouted(address) }
 
 // EndToEnd implements store.Store.
-func (a *Client) EndToEnd(address string) bool { return a.policyView().EndToEnd(address) }
+func (c *Client) EndToEnd(address string) bool { return c.policyView().EndToEnd(address) }
 
 // Priority implements store.Store.
-func (a *Client) Priority(address string) (uint8, bool) {
-	return a.policyView().For(address).Priority.Number()
+func (c *Client) Priority(address string) (uint8, bool) {
+	return c.policyView().For(address).Priority.Number()
 }
 
 // Distribution implements store.Store.
-func (a *Client) Distribution(address string) store.Distribution {
-	p := a.policyView()
-	if p.For(address).AllowsQueue() && a.isQueue(address) {
+func (c *Client) Distribution(address string) store.Distribution {
+	p := c.policyView()
+	if p.For(address).AllowsQueue() && c.isQueue(address) {
 		return store.Queue
 	}
 	return p.Distribution(address)
 }
 
 // Deduplication implements store.Store. The window is at most what a shard can remember.
-func (a *Client) Deduplication(address string) store.Deduplication {
-	d := a.policyView().Deduplication(address)
-	d.Window.Messages = min(d.Window.Messages, a.cfg.MaxDedupMessages)
+func (c *Client) Deduplication(address string) store.Deduplication {
+	d := c.policyView().Deduplication(address)
+	d.Window.Messages = min(d.Window.Messages, c.cfg.MaxDedupMessages)
 	return d
 }
 
 // DeadLetterAddress is model.Policy.DeadLetterAddressFor for the policy that this router has received.
-func (a *Client) DeadLetterAddress(address string, expired bool) string {
-	return a.policyView().DeadLetterAddressFor(address, expired)
+func (c *Client) DeadLetterAddress(address string, expired bool) string {
+	return c.policyView().DeadLetterAddressFor(address, expired)
 }
 
 // OnPolicy implements store.Store.
-func (a *Client) OnPolicy(f func()) { a.onPolicy.Store(&f) }
+func (c *Client) OnPolicy(f func()) { c.onPolicy.Store(&f) }
 
-func (a *Client) policyChanged() {
-	if f := a.onPolicy.Load(); f != nil {
+func (c *Client) policyChanged() {
+	if f := c.onPolicy.Load(); f != nil {
 		(*f)()
 	}
 }

@@ -54,24 +54,24 @@ type pressureWatch struct {
 }
 
 // OnPressure implements store.Store.
-func (a *Client) OnPressure(f func()) { a.pressure.f.Store(&f) }
+func (c *Client) OnPressure(f func()) { c.pressure.f.Store(&f) }
 
-func (a *Client) pressureChanged() {
-	if f := a.pressure.f.Load(); f != nil {
+func (c *Client) pressureChanged() {
+	if f := c.pressure.f.Load(); f != nil {
 		(*f)()
 	}
 }
 
 // tableChanged notifies the router if a new address table may have changed the pressure on some addresses.
-func (a *Client) tableChanged() {
-	if a.pressure.shards.Load() > 0 {
-		a.pressureChanged()
+func (c *Client) tableChanged() {
+	if c.pressure.shards.Load() > 0 {
+		c.pressureChanged()
 	}
 }
 
 // Pressure implements store.Store.
-func (a *Client) Pressure(address string) store.Pressure {
-	p := a.shardPressure(address)
+func (c *Client) Pressure(address string) store.Pressure {
+	p := c.shardPressure(address)
 	if p.Level == rpc.LevelOK {
 		return store.Pressure{}
 	}
@@ -79,11 +79,11 @@ func (a *Client) Pressure(address string) store.Pressure {
 }
 
 // shardPressure returns the pressure that the leader of a durable address's shard last reported.
-func (a *Client) shardPressure(address string) rpc.Pressure {
-	if a.pressure.shards.Load() == 0 {
+func (c *Client) shardPressure(address string) rpc.Pressure {
+	if c.pressure.shards.Load() == 0 {
 		return rpc.Pressure{}
 	}
-	t := a.lease.table.Load()
+	t := c.lease.table.Load()
 	if t.interest(address) == noInterest {
 		return rpc.Pressure{}
 	}

@@ -13,8 +13,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// press has the shard's leader tell a pressure, as an answer to what it will be.
-func (w *world) press(l *fakeLeader, p rpc.Pressure) {
+// setPressure makes the shard's leader report a pressure.
+func (w *harness) setPressure(l *fakeLeader, p rpc.Pressure) {
 	w.t.Helper()
 	w.shard.mu.Lock()
 	l.session.Send(&pb.TopicStatus{Pressure: p.Proto()})
@@ -29,30 +29,29 @@ var (
 	fullDisk = rpc.Pressure{Level: rpc.LevelFull, Reason: model.ReasonDisk, RetryAfterMS: 1000}
 )
 
-// TestG10LowNarrowsTheLane: with little room on the disks a publisher is slowed down and not refused, and it is told when there is
-// room again.
-func TestG10LowNarrowsTheLane(t *testing.T) {
-	run(t, Config{StreamMessages: 640}, func(t *testing.T, w *world) {
-		w.meta.captures["a"] = true
-		w.leased()
+// Low disk space throttles publishers without rejecting anything, and they are notified when it ends.
+func TestG10LowPressureShrinksStream(t *testing.T) {
+	run(t, Config{StreamMessages: 640}, func(t *testing.T, w *harness) {
+		w.meta.durable["a"] = true
+		w.waitLeased()
 		l := w.shard.lead("b", 1)
 		w.wait("a session", func() bool { return w.client.Status().Shards[0].Leader == "b" })
-		told := atomic.Int64{}
-		w.press(l, warnDisk)
+		notified := atomic.Int64{}
+		w.setPressure(l, warnDisk)
 		s := w.client.shards[1]
 		s.mu.Lock()
 		n, _ := s.bounds()
 		s.mu.Unlock()
 		if n != 640 || w.client.shardPressure("a") != warnDisk {
-			t.Fatalf("warned: a lane of %d, %+v", n, w.client.shardPressure("a"))
+			t.Fatalf("at level warn: got stream bound %d, pressure %+v", n, w.client.shardPressure("a"))
 		}
-		w.client.OnPressure(func() { told.Add(1) })
-		w.press(l, lowDisk)
-		if told.Load() != 1 || w.client.shardPressure("a") != lowDisk || w.client.shardPressure("other") != (rpc.Pressure{}) {
-			t.Fatalf("told %d times; a %+v, other %+v", told.Load(), w.client.shardPressure("a"), w.client.shardPressure("other"))
+		w.client.OnPressure(func() { notified.Add(1) })
+		w.setPressure(l, lowDisk)
+		if notified.Load() != 1 || w.client.shardPressure("a") != lowDisk || w.client.shardPressure("other") != (rpc.Pressure{}) {
+			t.Fatalf("got %d pressure callbacks; a %+v, other %+v", notified.Load(), w.client.shardPressure("a"), w.client.shardPressure("other"))
 		}
 		r := newReceipts()
-		l.publish = func(uint64, *rpc.PublishItem) fate { return lost }
+		l.publish = func(uint64, *rpc.PublishItem) publishAction { return lost }
 		fill := func(n int) {
 			t.Helper()
 			for range n {
@@ -68,84 +67,83 @@ func TestG10LowNarrowsTheLane(t *testing.T) {
 			}
 		}
 		fill(10)
-		before := w.change.Load()
-		w.press(l, rpc.Pressure{})
-		if v := w.client.Admit("a").Kind; v != store.Durable || w.change.Load() == before || told.Load() != 2 {
-			t.Fatalf("%v; %d changes, told %d times", v, w.change.Load()-before, told.Load())
+		before := w.admissionChanges.Load()
+		w.setPressure(l, rpc.Pressure{})
+		if v := w.client.Admit("a").Kind; v != store.Durable || w.admissionChanges.Load() == before || notified.Load() != 2 {
+			t.Fatalf("got %v, %d admission callbacks, %d pressure callbacks", v, w.admissionChanges.Load()-before, notified.Load())
 		}
 		fill(630)
-		w.press(l, lowDisk) // more than that waits already: it stays, and nothing is refused
+		w.setPressure(l, lowDisk) // the stream exceeds the new bound, and nothing is rejected
 		if n := w.client.Status().Shards[0].Unanswered; n != 640 || r.count() != 0 {
 			t.Errorf("%d unanswered, %d answered", n, r.count())
 		}
-		// Of the two times, one was for the disk's sake.
+		// One of the two stalls is attributed to the disk.
 		if c := &w.client.counters; c.stalled[model.ReasonDisk].Load() != 1 || c.stalled[0].Load() != 1 {
 			t.Errorf("stalls: %d for the disk, %d for the window", c.stalled[model.ReasonDisk].Load(), c.stalled[0].Load())
 		}
 	})
 }
 
-// TestG10FullRefusesBeforeTheLane: what is known to be refused gets no number, so it leaves nothing in the log of a disk that is full, nor does
-// a direct subscriber get a copy.
-func TestG10FullRefusesBeforeTheLane(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.meta.captures["a"] = true
-		w.leased()
+// A publish that would be refused gets no sequence number. It then takes no log space on the full disk, and live
+// subscribers get no copy.
+func TestG10FullPressureRejectsAtAdmission(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.meta.durable["a"] = true
+		w.waitLeased()
 		l := w.shard.lead("b", 1)
 		w.wait("admitted", func() bool { return w.client.Admit("a").Kind == store.Durable })
-		w.press(l, fullDisk)
+		w.setPressure(l, fullDisk)
 		a := w.client.Admit("a")
 		if a.Kind != store.Reject || a.Err.Condition != amqp.ErrCondResourceLimitExceeded || a.Err.Info[infoReason] != "disk" || a.Err.Info[infoRetryAfter] != uint32(1000) {
 			t.Fatalf("%+v %+v", a, a.Err)
 		}
 		if a := w.client.Admit("other"); a.Kind != store.Direct {
-			t.Errorf("what nobody keeps: %+v", a)
+			t.Errorf("address without subscriptions: got %+v", a)
 		}
-		before := w.change.Load()
-		w.press(l, lowDisk)
-		if a := w.client.Admit("a"); a.Kind != store.Durable || w.change.Load() == before {
-			t.Errorf("%+v, %d changes", a, w.change.Load()-before)
+		before := w.admissionChanges.Load()
+		w.setPressure(l, lowDisk)
+		if a := w.client.Admit("a"); a.Kind != store.Durable || w.admissionChanges.Load() == before {
+			t.Errorf("%+v, %d changes", a, w.admissionChanges.Load()-before)
 		}
 	})
 }
 
-// TestPressureGoesWithItsLeader: a session begins with what the leader says, and that only.
-func TestPressureGoesWithItsLeader(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.meta.captures["a"] = true
-		w.leased()
+func TestPressureResetsWithSession(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.meta.durable["a"] = true
+		w.waitLeased()
 		l := w.shard.lead("b", 1)
 		w.wait("admitted", func() bool { return w.client.Admit("a").Kind == store.Durable })
-		told := atomic.Int64{}
-		w.client.OnPressure(func() { told.Add(1) })
-		w.press(l, fullDisk)
+		notified := atomic.Int64{}
+		w.client.OnPressure(func() { notified.Add(1) })
+		w.setPressure(l, fullDisk)
 		w.shard.pressure = lowDisk
 		w.shard.lead("c", 2)
 		w.wait("the new leader", func() bool { return w.client.Status().Shards[0].Leader == "c" })
-		if v := w.client.Admit("a").Kind; v != store.Durable || w.client.shardPressure("a") != lowDisk || told.Load() != 2 {
-			t.Errorf("%v, %+v, told %d times", v, w.client.shardPressure("a"), told.Load())
+		if v := w.client.Admit("a").Kind; v != store.Durable || w.client.shardPressure("a") != lowDisk || notified.Load() != 2 {
+			t.Errorf("got %v, %+v, %d pressure callbacks", v, w.client.shardPressure("a"), notified.Load())
 		}
 		w.shard.pressure = rpc.Pressure{}
 		w.shard.lead("b", 3)
 		w.wait("credit", func() bool { return w.client.shardPressure("a") == rpc.Pressure{} })
-		if n := w.client.pressure.shards.Load(); n != 0 || told.Load() != 3 {
-			t.Errorf("%d shards under pressure, told %d times", n, told.Load())
+		if n := w.client.pressure.shards.Load(); n != 0 || notified.Load() != 3 {
+			t.Errorf("got %d shards under pressure, %d pressure callbacks", n, notified.Load())
 		}
 	})
 }
 
-// TestPressureFollowsCaptures: an address that comes to be captured comes under its shard's pressure.
-func TestPressureFollowsCaptures(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.leased()
+// An address comes under its shard's pressure when it becomes durable.
+func TestPressureFollowsAddressTable(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.waitLeased()
 		l := w.shard.lead("b", 1)
 		w.wait("a session", func() bool { return w.client.Status().Shards[0].Leader == "b" })
-		w.press(l, lowDisk)
-		told := atomic.Int64{}
-		w.client.OnPressure(func() { told.Add(1) })
-		w.meta.capture([]string{"a"}, nil)
-		w.wait("captured", func() bool { return w.client.shardPressure("a") == lowDisk && told.Load() == 1 })
-		w.meta.capture(nil, []string{"a"})
-		w.wait("no longer captured", func() bool { return w.client.shardPressure("a") == rpc.Pressure{} && told.Load() == 2 })
+		w.setPressure(l, lowDisk)
+		notified := atomic.Int64{}
+		w.client.OnPressure(func() { notified.Add(1) })
+		w.meta.setDurable([]string{"a"}, nil)
+		w.wait("captured", func() bool { return w.client.shardPressure("a") == lowDisk && notified.Load() == 1 })
+		w.meta.setDurable(nil, []string{"a"})
+		w.wait("no pressure", func() bool { return w.client.shardPressure("a") == rpc.Pressure{} && notified.Load() == 2 })
 	})
 }

@@ -13,13 +13,13 @@ import (
 // A refusal is an answer, and work that backpressure keeps from being sent is not outstanding.
 //
 // Only one goroutine may call Waiting.
-func (a *Client) Waiting() (groups []uint32) {
-	if a.lease.waiting() {
+func (c *Client) Waiting() (groups []uint32) {
+	if c.lease.waiting() {
 		groups = append(groups, rpc.MetaGroup)
 	}
-	a.mu.Lock()
-	shards := a.shardList()
-	a.mu.Unlock()
+	c.mu.Lock()
+	shards := c.shardList()
+	c.mu.Unlock()
 	for _, s := range shards {
 		if s.waiting() {
 			groups = append(groups, s.id)

@@ -8,26 +8,26 @@ import (
 
 // An outcome that is never committed is a stall, although deliveries flow. A delivery that the client keeps is not.
 func TestWaitingForOutcomes(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.led().early = true
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders().noOutcomeAcks = true
 		s, c := w.subscribe(request())
 		c.allow(s, 10, false)
 		waiting := func() bool {
 			w.client.Waiting()
 			w.shard.fill(100, 1)
-			pass(time.Second)
+			advance(time.Second)
 			return slices.Contains(w.client.Waiting(), 1)
 		}
 		if waiting() {
 			t.Error("an unsettled delivery counts as waiting for the leader")
 		}
 		accept(s, c.deliveries()[0])
-		pass(time.Millisecond)
+		advance(time.Millisecond)
 		if !waiting() {
 			t.Error("an uncommitted outcome does not count as waiting")
 		}
 		w.shard.lead("c", 2)
-		pass(time.Second)
+		advance(time.Second)
 		if waiting() {
 			t.Error("the agent still waits after a new leader has committed the outcome")
 		}

@@ -32,8 +32,8 @@ const (
 	PropertyGapTotal        = amqp.Symbol("posthouse:gap-total")
 	// The part of gap-total that bypassed the subscription during partitions, as an upper bound, and the number of
 	// routers that have not reported their share yet.
-	PropertyGapPartitioned        = amqp.Symbol("posthouse:gap-isolated")
-	PropertyGapPartitionedUnknown = amqp.Symbol("posthouse:gap-isolated-unknown")
+	PropertyGapPartitioned        = amqp.Symbol("posthouse:gap-partitioned")
+	PropertyGapPartitionedUnknown = amqp.Symbol("posthouse:gap-partitioned-unknown")
 	// Whether an operator has paused delivery.
 	PropertyPaused = amqp.Symbol("posthouse:paused")
 )

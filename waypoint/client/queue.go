@@ -54,8 +54,8 @@ func (call *queueCall) completed() bool {
 
 // openQueue returns the pending or cached call for a request, or starts one. With fresh set, it ignores a cached
 // success.
-func (a *Client) openQueue(request rpc.OpenQueueRequest, fresh bool) *queueCall {
-	r := &a.queues
+func (c *Client) openQueue(request rpc.OpenQueueRequest, fresh bool) *queueCall {
+	r := &c.queues
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	call := r.calls[request]
@@ -73,7 +73,7 @@ func (a *Client) openQueue(request rpc.OpenQueueRequest, fresh bool) *queueCall 
 	}
 	r.calls[request] = call
 	r.waiting = append(r.waiting, call)
-	if r.workers < maxQueueWorkers && a.spawn(a.runQueueWorker) {
+	if r.workers < maxQueueWorkers && c.spawn(c.runQueueWorker) {
 		r.workers++
 	}
 	return call
@@ -107,28 +107,28 @@ func (r *queueOpener) next() *queueCall {
 }
 
 // runQueueWorker performs waiting calls until none is left.
-func (a *Client) runQueueWorker() {
-	for call := a.queues.next(); call != nil; call = a.queues.next() {
-		err := a.requestQueue(call)
+func (c *Client) runQueueWorker() {
+	for call := c.queues.next(); call != nil; call = c.queues.next() {
+		err := c.requestQueue(call)
 		if err != nil {
 			call.err, call.errExpiry = err, time.Now().Add(queueErrorTTL)
 		}
 		close(call.done)
-		a.admissionChanged()
+		c.admissionChanged()
 	}
 }
 
 // requestQueue retries until meta responds, and publishers wait meanwhile. It fails once the router is partitioned.
-func (a *Client) requestQueue(call *queueCall) *amqp.Error {
+func (c *Client) requestQueue(call *queueCall) *amqp.Error {
 	for {
-		ctx, cancel := context.WithTimeout(a.ctx, a.cfg.OpenTimeout)
-		err := a.callMeta(ctx, rpc.OpKeep, &call.request, &call.response)
+		ctx, cancel := context.WithTimeout(c.ctx, c.cfg.OpenTimeout)
+		err := c.callMeta(ctx, rpc.OpKeep, &call.request, &call.response)
 		cancel()
 		switch e := (*amqp.Error)(nil); {
 		case err == nil:
-			a.awaitQueueInTable(call.request.Address)
+			c.awaitQueueInTable(call.request.Address)
 			return nil
-		case errors.As(err, new(timeoutError)) && a.ctx.Err() == nil && a.lease.currentMode() != partitioned:
+		case errors.As(err, new(timeoutError)) && c.ctx.Err() == nil && c.lease.currentMode() != partitioned:
 		case errors.As(err, &e):
 			return e
 		default:
@@ -139,62 +139,62 @@ func (a *Client) requestQueue(call *queueCall) *amqp.Error {
 
 // awaitQueueInTable waits briefly until the address table lists the queue. It already does when meta responds, unless
 // the router is still acquiring its lease.
-func (a *Client) awaitQueueInTable(address string) {
+func (c *Client) awaitQueueInTable(address string) {
 	for range 50 {
-		if a.lease.table.Load().interest(address) == queueInterest {
+		if c.lease.table.Load().interest(address) == queueInterest {
 			return
 		}
 		select {
 		case <-time.After(20 * time.Millisecond):
-		case <-a.ctx.Done():
+		case <-c.ctx.Done():
 			return
 		}
 	}
 }
 
 // admitMissingQueue requests a queue that is not in the address table, and makes the publish wait for it.
-func (a *Client) admitMissingQueue(request rpc.OpenQueueRequest) store.Admission {
-	if call := a.openQueue(request, true); call.completed() && call.err != nil {
+func (c *Client) admitMissingQueue(request rpc.OpenQueueRequest) store.Admission {
+	if call := c.openQueue(request, true); call.completed() && call.err != nil {
 		return store.Admission{Kind: store.Reject, Err: call.err}
 	}
-	return store.Admission{Kind: store.Wait, Err: errNoQuorum, Timeout: a.createTimeout()}
+	return store.Admission{Kind: store.Wait, Err: errNoQuorum, Timeout: c.createTimeout()}
 }
 
 // createTimeout is how long a client waits for a queue to be created.
-func (a *Client) createTimeout() time.Duration {
-	if a.lease.currentMode() == partitioned {
-		return a.cfg.LeaderTimeout
+func (c *Client) createTimeout() time.Duration {
+	if c.lease.currentMode() == partitioned {
+		return c.cfg.LeaderTimeout
 	}
-	return a.cfg.OpenTimeout
+	return c.cfg.OpenTimeout
 }
 
 // isQueue reports whether an address is a queue, declared by the policy or auto-created, as far as this router knows.
-func (a *Client) isQueue(address string) bool { return a.lease.table.Load().isQueue(address) }
+func (c *Client) isQueue(address string) bool { return c.lease.table.Load().isQueue(address) }
 
 // AdmitQueue implements store.Store.
-func (a *Client) AdmitQueue(address string) store.Admission {
-	if a.isQueue(address) {
-		if admission := a.Admit(address); admission.Queue || admission.Kind == store.Wait || admission.Kind == store.Reject {
+func (c *Client) AdmitQueue(address string) store.Admission {
+	if c.isQueue(address) {
+		if admission := c.Admit(address); admission.Queue || admission.Kind == store.Wait || admission.Kind == store.Reject {
 			return admission
 		}
 	}
-	return a.admitMissingQueue(rpc.OpenQueueRequest{Address: address, AutoCreate: true})
+	return c.admitMissingQueue(rpc.OpenQueueRequest{Address: address, AutoCreate: true})
 }
 
 // ResolveQueue implements store.Store. The address table already lists every queue, so only creation needs a request.
-func (a *Client) ResolveQueue(address string, create bool, done func(bool, *amqp.Error)) bool {
+func (c *Client) ResolveQueue(address string, create bool, done func(bool, *amqp.Error)) bool {
 	if create {
-		a.createQueue(address, func(err *amqp.Error) { done(err == nil, err) })
+		c.createQueue(address, func(err *amqp.Error) { done(err == nil, err) })
 	}
 	return create
 }
 
 // createQueue auto-creates the queue at an address. It calls done on another goroutine, within Config.OpenTimeout. After
 // a nil error, every router with a lease stores publishes to the address.
-func (a *Client) createQueue(address string, done func(*amqp.Error)) {
-	call := a.openQueue(rpc.OpenQueueRequest{Address: address, AutoCreate: true}, true)
-	started := a.spawn(func() {
-		ctx, cancel := context.WithTimeout(a.ctx, a.createTimeout())
+func (c *Client) createQueue(address string, done func(*amqp.Error)) {
+	call := c.openQueue(rpc.OpenQueueRequest{Address: address, AutoCreate: true}, true)
+	started := c.spawn(func() {
+		ctx, cancel := context.WithTimeout(c.ctx, c.createTimeout())
 		defer cancel()
 		select {
 		case <-call.done:
@@ -209,13 +209,13 @@ func (a *Client) createQueue(address string, done func(*amqp.Error)) {
 }
 
 // OnQueue implements store.Store.
-func (a *Client) OnQueue(f func(address string)) { a.queues.onQueue.Store(&f) }
+func (c *Client) OnQueue(f func(address string)) { c.queues.onQueue.Store(&f) }
 
 // notifyQueues calls the OnQueue function for the queues that a change of the table added.
-func (a *Client) notifyQueues(added []string) {
-	if f := a.queues.onQueue.Load(); f != nil {
+func (c *Client) notifyQueues(added []string) {
+	if f := c.queues.onQueue.Load(); f != nil {
 		for _, address := range added {
-			if a.isQueue(address) {
+			if c.isQueue(address) {
 				(*f)(address)
 			}
 		}

@@ -9,11 +9,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// A client that comes back with what it had decided about has its attach answered when that is committed, also if the leader changes
-// meanwhile; nothing of it comes again.
-func TestG04Claims(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		l := w.led()
+// A resuming link's attach is answered once its outcomes are committed, even across a leader change, and those messages
+// are not redelivered.
+func TestG04ResumeUnsettled(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		l := w.startLeaders()
 		s, c := w.subscribe(request())
 		id := s.link.sub
 		w.shard.fill(id, 7)
@@ -31,15 +31,15 @@ func TestG04Claims(t *testing.T) {
 			claim(99, 0, nil), claim(1, 1, nil), claim(0, 0, amqp.Accepted{}), {store.Handle{Shard: 7, Seq: 6}, amqp.Accepted{}}, claim(6, 0, amqp.Received{}),
 			claim(7, 0, amqp.Modified{MessageAnnotations: map[amqp.Symbol]any{"x-opt-a": "b"}}),
 		}
-		l.early = true // what it commits it does not say
+		l.noOutcomeAcks = true
 		c = &consumer{t: t}
 		s = w.client.Subscribe(req, c).(*subscription)
-		w.wait("the outcomes", func() bool { return len(w.shard.cursor(id).confirmed) == 2 })
+		w.wait("the outcomes", func() bool { return len(w.shard.cursor(id).acked) == 2 })
 		if calls := c.take(); len(calls) != 0 {
-			t.Fatalf("called before the outcomes are known to be committed: %q", calls)
+			t.Fatalf("got calls %q before the outcomes were acknowledged", calls)
 		}
 		w.shard.lead("b", 2)
-		w.wait("the answer", func() bool { c.mu.Lock(); defer c.mu.Unlock(); return len(c.calls) > 0 })
+		w.wait("the attach response", func() bool { c.mu.Lock(); defer c.mu.Unlock(); return len(c.calls) > 0 })
 		if got := fmt.Sprint(c.info.Undecided); got != "[{1 2 0}]" {
 			t.Errorf("undecided: %s", got)
 		}
@@ -51,7 +51,7 @@ func TestG04Claims(t *testing.T) {
 		for _, m := range w.shard.messages("Outcome") {
 			for _, o := range m.(*rpc.Outcome).Items {
 				if o.Seq == 99 || o.Seq == 0 {
-					t.Errorf("an outcome of %d", o.Seq)
+					t.Errorf("unexpected outcome for %d", o.Seq)
 				}
 			}
 		}

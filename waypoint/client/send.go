@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// maxOutcomeItems bounds the outcomes in one message.
+// maxOutcomeItems bounds the items in one Outcome message.
 const maxOutcomeItems = 1000
 
 // send sends the link's pending attach, outcomes, detach, fetches and credit. Only the shard's goroutine calls it.

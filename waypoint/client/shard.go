@@ -72,9 +72,9 @@ type deliveryWindow struct {
 	limit    uint64
 }
 
-func newShard(a *Client, id uint32) *shard {
+func newShard(c *Client, id uint32) *shard {
 	s := &shard{
-		id: id, client: a, log: a.log.With("shard", id),
+		id: id, client: c, log: c.log.With("shard", id),
 		errNoLeader:    localRefusal(id, model.ReasonNoQuorum, retryAfter),
 		wake:           make(chan struct{}, 1),
 		stream:         publishStream{shard: id},

@@ -37,30 +37,30 @@ type ShardStatus struct {
 }
 
 // Status returns a snapshot of the client's state.
-func (a *Client) Status() Status {
-	t := a.lease.table.Load()
+func (c *Client) Status() Status {
+	t := c.lease.table.Load()
 	st := Status{
-		Mode: a.lease.currentMode().String(), Partitioned: a.lease.currentMode() == partitioned,
-		Lease: max(time.Duration(a.lease.expiry.Load())-a.cfg.Clock(), 0), PartitionedFor: a.lease.expiredFor(),
-		Epoch: t.epoch, DurableAddresses: t.count, PartitionedPublishes: a.lease.loss.total(), DeliveryBytes: a.memory.bytes.Load(),
+		Mode: c.lease.currentMode().String(), Partitioned: c.lease.currentMode() == partitioned,
+		Lease: max(time.Duration(c.lease.expiry.Load())-c.cfg.Clock(), 0), PartitionedFor: c.lease.expiredFor(),
+		Epoch: t.epoch, DurableAddresses: t.count, PartitionedPublishes: c.lease.loss.total(), DeliveryBytes: c.memory.bytes.Load(),
 	}
-	a.mu.Lock()
-	shards := a.shardList()
-	a.mu.Unlock()
+	c.mu.Lock()
+	shards := c.shardList()
+	c.mu.Unlock()
 	for _, s := range shards {
 		st.Shards = append(st.Shards, s.status())
 	}
-	slices.SortFunc(st.Shards, func(a, b ShardStatus) int { return cmp.Compare(a.Shard, b.Shard) })
+	slices.SortFunc(st.Shards, func(c, b ShardStatus) int { return cmp.Compare(c.Shard, b.Shard) })
 	return st
 }
 
 // PartitionedFor implements store.Store.
-func (a *Client) PartitionedFor() time.Duration { return a.lease.expiredFor() }
+func (c *Client) PartitionedFor() time.Duration { return c.lease.expiredFor() }
 
 // Locate reports whether publishes to an address are stored, as far as this router knows. If so, it returns the
 // address's shard and the shard's leader, which is "" if there is none.
-func (a *Client) Locate(address string) (shard uint32, leader string, stored bool) {
-	t := a.lease.table.Load()
+func (c *Client) Locate(address string) (shard uint32, leader string, stored bool) {
+	t := c.lease.table.Load()
 	if t.interest(address) == noInterest && !t.declaresQueue(address) {
 		return 0, "", false
 	}

@@ -17,8 +17,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// check compares the log with what publishers were told: all accepted ones are there, once, in the order published; nothing is there
-// that was refused.
+// check verifies the shard's log against the results: each committed publish appears once and in order, and no rejected
+// one appears.
 func check(t *testing.T, s *fakeShard, r *receipts, order []string) {
 	t.Helper()
 	s.mu.Lock()
@@ -31,7 +31,7 @@ func check(t *testing.T, s *fakeShard, r *receipts, order []string) {
 	last := -1
 	for _, m := range s.log {
 		if in[m.payload] {
-			t.Errorf("%s is there twice", m.payload)
+			t.Errorf("%s is duplicated", m.payload)
 		}
 		in[m.payload] = true
 		at, ok := place[m.payload]
@@ -45,27 +45,27 @@ func check(t *testing.T, s *fakeShard, r *receipts, order []string) {
 	for _, name := range order {
 		switch a := r.got[name]; a.Kind {
 		case store.Committed:
-			// One that nobody wanted, and whose answer was lost, is at or below Last like any other.
-			if !in[name] && !s.nobody[name] {
-				t.Errorf("%s was accepted and is not there", name)
+			// An unmatched publish whose result was lost also completes as committed.
+			if !in[name] && !s.unmatched[name] {
+				t.Errorf("%s was committed but is missing", name)
 			}
 		case store.Rejected, store.Unmatched:
 			if in[name] {
-				t.Errorf("%s was answered %v and is there", name, a.Kind)
+				t.Errorf("%s has result %v but is stored", name, a.Kind)
 			}
 		case store.Unknown:
 		default:
-			t.Errorf("%s has no answer", name)
+			t.Errorf("%s has no result", name)
 		}
 	}
 }
 
-// Leaders come and go at any point: before or after they commit, before or after they answer. No publish is lost, doubled or out of
-// order, and every one gets an answer that is true.
-func TestG04LaneIsExactlyOnceInOrder(t *testing.T) {
+// Leaders fail at arbitrary points around commit and acknowledgment. No publish is lost, duplicated or reordered, and
+// every result is true.
+func TestG04StreamIsExactlyOnceInOrder(t *testing.T) {
 	for seed := range testenv.Seeds(200) {
 		rng := rand.New(rand.NewPCG(seed, 1))
-		run(t, Config{}, func(t *testing.T, w *world) {
+		run(t, Config{}, func(t *testing.T, w *harness) {
 			r := newReceipts()
 			var order []string
 			term := uint64(1)
@@ -76,14 +76,14 @@ func TestG04LaneIsExactlyOnceInOrder(t *testing.T) {
 				l := w.shard.lead(nodes[rng.IntN(len(nodes))], term)
 				w.shard.mu.Lock()
 				defer w.shard.mu.Unlock()
-				// Each leader has its own way to fail, or none.
-				var trap fate
+				// Each leader fails in a random way, or not at all.
+				var trap publishAction
 				after := -1
 				if rng.IntN(4) > 0 {
 					after = rng.IntN(40)
-					trap = []fate{lost, keepSilent}[rng.IntN(2)]
+					trap = []publishAction{lost, keepSilent}[rng.IntN(2)]
 				}
-				l.publish = func(lane uint64, item *rpc.PublishItem) fate {
+				l.publish = func(stream uint64, item *rpc.PublishItem) publishAction {
 					if after--; after == -1 {
 						return trap
 					}
@@ -114,7 +114,7 @@ func TestG04LaneIsExactlyOnceInOrder(t *testing.T) {
 						w.fabric.DropNext(n, "r", 1)
 					}
 				case 4:
-					pass(time.Duration(rng.IntN(500)) * time.Millisecond)
+					advance(time.Duration(rng.IntN(500)) * time.Millisecond)
 				}
 				if rng.IntN(2) == 0 {
 					synctest.Wait()
@@ -124,7 +124,7 @@ func TestG04LaneIsExactlyOnceInOrder(t *testing.T) {
 			w.shard.mu.Lock()
 			w.shard.leader.publish = nil
 			w.shard.mu.Unlock()
-			w.wait("all are answered", func() bool { return r.count() == len(order) })
+			w.wait("all results", func() bool { return r.count() == len(order) })
 			check(t, w.shard, r, order)
 			for name, a := range r.got {
 				if a.Kind == store.Unknown {
@@ -135,12 +135,12 @@ func TestG04LaneIsExactlyOnceInOrder(t *testing.T) {
 				}
 			}
 			if s := w.client.Status().Shards[0]; s.Unanswered != 0 || s.Bytes != 0 {
-				t.Errorf("left in the lane: %+v", s)
+				t.Errorf("the stream is not empty: %+v", s)
 			}
 			w.wait("refusals are acknowledged", func() bool {
 				w.shard.mu.Lock()
 				defer w.shard.mu.Unlock()
-				for _, l := range w.shard.lanes {
+				for _, l := range w.shard.streams {
 					if len(l.refused) > 0 {
 						return false
 					}
@@ -155,11 +155,11 @@ func TestG04LaneIsExactlyOnceInOrder(t *testing.T) {
 	}
 }
 
-func TestAnswersAreTold(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
+func TestPublishResults(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
 		l := w.shard.lead("b", 1)
-		l.publish = func(_ uint64, item *rpc.PublishItem) fate {
-			return map[string]fate{"kept": keep, "refused": refuse, "unwanted": noView}[string(item.Payload)]
+		l.publish = func(_ uint64, item *rpc.PublishItem) publishAction {
+			return map[string]publishAction{"kept": keep, "refused": refuse, "unwanted": noView}[string(item.Payload)]
 		}
 		r := newReceipts()
 		for _, name := range []string{"kept", "refused", "unwanted"} {
@@ -168,8 +168,8 @@ func TestAnswersAreTold(t *testing.T) {
 		synctest.Wait()
 		want(t, r.names(), "kept stored", "refused rejected", "unwanted unmatched")
 		w.shard.mu.Lock()
-		for _, lane := range w.shard.lanes {
-			if len(lane.refused) != 0 {
+		for _, stream := range w.shard.streams {
+			if len(stream.refused) != 0 {
 				t.Error("the refusal is not acknowledged")
 			}
 		}
@@ -182,17 +182,17 @@ func TestAnswersAreTold(t *testing.T) {
 	})
 }
 
-// G9: without a leader a captured publish is refused, after a time, and known not to be kept; one that was sent is not.
-func TestG09NoLeaderRefuses(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
+// Without a leader, an unsent publish is rejected after a timeout. A sent one is not, because it may be stored.
+func TestG09RejectWithoutLeader(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
 		r := newReceipts()
 		w.publish(r, "a")
-		pass(4 * time.Second)
+		advance(4 * time.Second)
 		w.publish(r, "b")
 		if r.count() != 0 {
-			t.Fatalf("answered at once: %q", r.names())
+			t.Fatalf("got immediate results %q", r.names())
 		}
-		pass(1100 * time.Millisecond)
+		advance(1100 * time.Millisecond)
 		want(t, r.names(), "a rejected")
 		err := r.of("a").Err
 		if err.Condition != amqp.ErrCondInternalError || err.Info[infoReason] != "no-quorum" || err.Info[infoShard] != uint32(1) {
@@ -207,25 +207,25 @@ func TestG09NoLeaderRefuses(t *testing.T) {
 	})
 }
 
-// What was sent and is not answered in time is unknown; its place in the lane is kept, as void.
-func TestUnknownBecomesVoid(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
+// A sent publish that times out is unknown, and keeps its sequence number as a canceled entry.
+func TestTimedOutPublishIsCanceled(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
 		r := newReceipts()
 		first := w.shard.lead("b", 1)
-		first.publish = func(_ uint64, item *rpc.PublishItem) fate {
-			return map[string]fate{"b": keepSilent}[string(item.Payload)]
+		first.publish = func(_ uint64, item *rpc.PublishItem) publishAction {
+			return map[string]publishAction{"b": keepSilent}[string(item.Payload)]
 		}
 		for _, name := range []string{"a", "b"} {
 			w.publish(r, name)
 		}
 		synctest.Wait()
-		w.publish(r, "c") // sent to a leader that is silent by now
+		w.publish(r, "c") // sent to a leader that has become silent
 		synctest.Wait()
 		want(t, r.names(), "a stored")
-		pass(29 * time.Second)
+		advance(29 * time.Second)
 		w.publish(r, "d")
 		want(t, r.names(), "a stored")
-		pass(1100 * time.Millisecond)
+		advance(1100 * time.Millisecond)
 		want(t, r.names(), "a stored", "b unknown", "c unknown")
 		if s := w.client.Status().Shards[0]; s.Unanswered != 3 {
 			t.Errorf("%+v", s)
@@ -233,7 +233,7 @@ func TestUnknownBecomesVoid(t *testing.T) {
 		w.shard.lead("c", 2)
 		w.wait("d is stored", func() bool { return r.count() == 4 })
 		want(t, r.names(), "a stored", "b unknown", "c unknown", "d stored")
-		// b was in before it was void; c was not, and is not kept.
+		// b was committed before it was canceled; c was not.
 		var log []string
 		for _, m := range w.shard.log {
 			log = append(log, fmt.Sprintf("%d %s", m.n, m.payload))
@@ -245,40 +245,40 @@ func TestUnknownBecomesVoid(t *testing.T) {
 	})
 }
 
-func TestForgottenLane(t *testing.T) {
+func TestExpiredStream(t *testing.T) {
 	for _, explicit := range []bool{true, false} {
 		t.Run(fmt.Sprintf("explicit=%v", explicit), func(t *testing.T) {
-			run(t, Config{}, func(t *testing.T, w *world) {
+			run(t, Config{}, func(t *testing.T, w *harness) {
 				r := newReceipts()
 				l := w.shard.lead("b", 1)
-				l.publish = func(uint64, *rpc.PublishItem) fate { return lost }
+				l.publish = func(uint64, *rpc.PublishItem) publishAction { return lost }
 				w.publish(r, "a")
 				synctest.Wait()
 				w.shard.depose()
-				w.publish(r, "b") // waits, without a number
+				w.publish(r, "b") // waits without a number
 				synctest.Wait()
 				w.shard.mu.Lock()
-				lane := w.shard.index
-				clear(w.shard.lanes)
+				stream := w.shard.index
+				clear(w.shard.streams)
 				w.shard.mu.Unlock()
-				w.shard.forgets = explicit
+				w.shard.expiresStreams = explicit
 				w.shard.lead("c", 2)
-				w.wait("both are answered", func() bool { return r.count() == 2 })
+				w.wait("both results", func() bool { return r.count() == 2 })
 				want(t, r.names(), "a unknown", "b stored")
-				if s := w.client.Status().Shards[0]; s.Stream == lane || s.Stream == 0 {
-					t.Errorf("lane %d after %d", s.Stream, lane)
+				if s := w.client.Status().Shards[0]; s.Stream == stream || s.Stream == 0 {
+					t.Errorf("got stream %d after %d", s.Stream, stream)
 				}
 			})
 		})
 	}
 }
 
-// A leader that knows less than it has answered has lost something: nothing is pretended.
-func TestLaneThatDoesNotFitIsUnknown(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
+// If a leader has lost publishes that were acknowledged, the unanswered ones are unknown.
+func TestMismatchedStreamIsUnknown(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
 		r := newReceipts()
 		l := w.shard.lead("b", 1)
-		l.publish = func(_ uint64, item *rpc.PublishItem) fate {
+		l.publish = func(_ uint64, item *rpc.PublishItem) publishAction {
 			if string(item.Payload) == "c" {
 				return lost
 			}
@@ -290,29 +290,29 @@ func TestLaneThatDoesNotFitIsUnknown(t *testing.T) {
 		synctest.Wait()
 		w.shard.depose()
 		w.shard.mu.Lock()
-		for _, lane := range w.shard.lanes {
-			lane.last = 1
+		for _, stream := range w.shard.streams {
+			stream.last = 1
 		}
 		w.shard.mu.Unlock()
 		w.shard.lead("c", 2)
-		w.wait("all are answered", func() bool { return r.count() == 3 })
+		w.wait("all results", func() bool { return r.count() == 3 })
 		want(t, r.names(), "a stored", "b stored", "c unknown")
 	})
 }
 
-func TestWindowWithholds(t *testing.T) {
+func TestFullStreamBlocksPublishers(t *testing.T) {
 	for _, test := range []struct {
 		name string
 		cfg  Config
 		size int
-		n    int // how many fill it
+		n    int // publishes that fill the stream
 	}{
 		{"messages", Config{StreamMessages: 40}, 1, 40},
 		{"bytes", Config{StreamBytes: 4 << 20}, 1<<20 - 100, 5},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			run(t, test.cfg, func(t *testing.T, w *world) {
-				w.meta.captures["a"] = true
+			run(t, test.cfg, func(t *testing.T, w *harness) {
+				w.meta.durable["a"] = true
 				w.meta.lead("b", 1)
 				w.wait("captured", func() bool { return w.client.Admit("a").Kind == store.Durable })
 				r := newReceipts()
@@ -326,35 +326,34 @@ func TestWindowWithholds(t *testing.T) {
 					put(i)
 				}
 				if v := w.client.Admit("a").Kind; v != store.Wait {
-					t.Fatalf("full, but %v", v)
+					t.Fatalf("full stream: got %v, want wait", v)
 				}
-				// It waits for a leader, counted though it has no number; with one there is room, and the router is told.
-				before := w.change.Load()
+				// Unnumbered publishes count too. A leader drains the stream, which notifies the router.
+				before := w.admissionChanges.Load()
 				w.shard.lead("b", 1)
 				w.wait("answered", func() bool { return r.count() == test.n })
 				synctest.Wait()
-				if w.change.Load() == before {
+				if w.admissionChanges.Load() == before {
 					t.Error("OnChange was not called")
 				}
 				if v := w.client.Admit("a").Kind; v != store.Durable {
-					t.Errorf("empty, but %v", v)
+					t.Errorf("empty stream: got %v, want durable", v)
 				}
 			})
 		})
 	}
 }
 
-// A publisher that doesn't ask can't fill the memory.
-func TestLaneIsBoundedAgainstThoseWhoDoNotAsk(t *testing.T) {
-	run(t, Config{StreamMessages: 10}, func(t *testing.T, w *world) {
+func TestStreamIsBoundedWithoutAdmit(t *testing.T) {
+	run(t, Config{StreamMessages: 10}, func(t *testing.T, w *harness) {
 		r := newReceipts()
 		for i := range 30 {
 			w.publish(r, fmt.Sprint(i))
 		}
 		if r.count() != 10 {
-			t.Fatalf("%d were refused at once", r.count())
+			t.Fatalf("got %d immediate rejections", r.count())
 		}
-		if err := r.of("25").Err; err.Condition != amqp.ErrCondResourceLimitExceeded || err.Info[infoReason] != "queue-full" {
+		if err := r.of("25").Err; err.Condition != amqp.ErrCondResourceLimitExceeded || err.Info[infoReason] != "stream-full" {
 			t.Errorf("%+v", err)
 		}
 		big := newReceipts()
@@ -366,8 +365,8 @@ func TestLaneIsBoundedAgainstThoseWhoDoNotAsk(t *testing.T) {
 }
 
 func TestRefusingTopics(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.meta.captures["a"] = true
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.meta.durable["a"] = true
 		w.meta.lead("b", 1)
 		l := w.shard.lead("b", 1)
 		w.wait("captured", func() bool { return w.client.Admit("a").Kind == store.Durable })
@@ -380,17 +379,17 @@ func TestRefusingTopics(t *testing.T) {
 		w.wait("a session", func() bool { return w.client.Status().Shards[0].Leader == "b" })
 		send(&pb.TopicStatus{Refusing: []*pb.TopicRefusal{{Address: "a", Refusal: &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: uint32(model.ReasonLimit)}}}})
 		synctest.Wait()
-		before := w.change.Load()
+		before := w.admissionChanges.Load()
 		a := w.client.Admit("a")
 		if a.Kind != store.Reject || a.Err.Info[infoSubscription] != "s" {
 			t.Fatalf("%+v", a)
 		}
 		send(&pb.TopicStatus{Cleared: []string{"a"}})
 		synctest.Wait()
-		if a := w.client.Admit("a"); a.Kind != store.Durable || w.change.Load() == before {
-			t.Fatalf("%+v, %d changes", a, w.change.Load()-before)
+		if a := w.client.Admit("a"); a.Kind != store.Durable || w.admissionChanges.Load() == before {
+			t.Fatalf("%+v, %d changes", a, w.admissionChanges.Load()-before)
 		}
-		// Some messages alone, and until it is said otherwise, whatever is said of whole addresses.
+		// Selector refusals last until they are replaced, independently of refusals of the whole address.
 		send(&pb.SelectorStatus{Address: "a", Refusing: []*pb.SelectorRefusal{{Selector: "JMSPriority = 4", Refusal: &pb.Refusal{Subscription: "s"}}}})
 		send(&pb.TopicStatus{Cleared: []string{"b"}})
 		synctest.Wait()
@@ -402,7 +401,7 @@ func TestRefusingTopics(t *testing.T) {
 		if a := w.client.Admit("a"); a.Kind != store.Durable || a.Check != nil {
 			t.Fatalf("%+v", a)
 		}
-		// A new leader begins with none.
+		// A new session starts without refusals.
 		send(&pb.TopicStatus{Refusing: []*pb.TopicRefusal{{Address: "a"}}})
 		synctest.Wait()
 		w.shard.lead("c", 2)
@@ -411,10 +410,10 @@ func TestRefusingTopics(t *testing.T) {
 }
 
 func TestCloseAnswersEverything(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
 		r := newReceipts()
 		l := w.shard.lead("b", 1)
-		l.publish = func(uint64, *rpc.PublishItem) fate { return lost }
+		l.publish = func(uint64, *rpc.PublishItem) publishAction { return lost }
 		w.publish(r, "sent")
 		synctest.Wait()
 		w.shard.depose()
@@ -427,14 +426,14 @@ func TestCloseAnswersEverything(t *testing.T) {
 }
 
 func TestDrainWaits(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
 		r := newReceipts()
 		w.publish(r, "a")
 		done := make(chan error, 1)
 		go func() { done <- w.client.Drain(t.Context()) }()
-		pass(time.Second)
+		advance(time.Second)
 		if len(done) != 0 {
-			t.Fatal("drained with a publish unanswered")
+			t.Fatal("Drain returned with a publish unanswered")
 		}
 		w.shard.lead("b", 1)
 		if err := <-done; err != nil || r.count() != 1 {
@@ -443,12 +442,12 @@ func TestDrainWaits(t *testing.T) {
 	})
 }
 
-// A large lane is sent again in bodies of a bounded size.
+// A long stream is resent in packets of bounded size.
 func TestResendIsWholeAndInOrder(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
 		r := newReceipts()
 		l := w.shard.lead("b", 1)
-		l.publish = func(uint64, *rpc.PublishItem) fate { return lost }
+		l.publish = func(uint64, *rpc.PublishItem) publishAction { return lost }
 		var order []string
 		for i := range 3000 {
 			name := fmt.Sprintf("%d%s", i, strings.Repeat("x", i%997))
@@ -465,8 +464,8 @@ func TestResendIsWholeAndInOrder(t *testing.T) {
 	})
 }
 
-// TestLaneQueue holds the queue's arithmetic against a plain model.
-func TestLaneQueue(t *testing.T) {
+// TestStreamQueue compares the queue's index arithmetic with a plain slice.
+func TestStreamQueue(t *testing.T) {
 	rng := testenv.Rand(7)
 	now := time.Now()
 	l := publishStream{shard: 1, id: 9}
@@ -512,54 +511,55 @@ func TestLaneQueue(t *testing.T) {
 	}
 }
 
-// TestG09FullLaneWithoutLeaderRefuses: numbered publishes that fill the lane stay there until the next leader has heard of them, however long that
-// takes. What comes meanwhile is refused after the same time as without them, and not withheld for good.
-func TestG09FullLaneWithoutLeaderRefuses(t *testing.T) {
-	run(t, Config{StreamMessages: 8}, func(t *testing.T, w *world) {
-		w.meta.captures["a"] = true
-		w.leased()
+// Numbered publishes stay in a full stream until there is a leader, however long that takes. New publishes are rejected
+// after the usual timeout instead of waiting forever.
+func TestG09FullStreamWithoutLeaderRejects(t *testing.T) {
+	run(t, Config{StreamMessages: 8}, func(t *testing.T, w *harness) {
+		w.meta.durable["a"] = true
+		w.waitLeased()
 		l := w.shard.lead("b", 1)
-		w.wait("admitted", func() bool { return w.verdict("a") == store.Durable })
-		l.publish = func(uint64, *rpc.PublishItem) fate { return lost }
+		w.wait("admitted", func() bool { return w.admit("a") == store.Durable })
+		l.publish = func(uint64, *rpc.PublishItem) publishAction { return lost }
 		r := newReceipts()
 		for i := range 8 {
 			w.publish(r, fmt.Sprint(i))
 		}
 		synctest.Wait()
 		w.shard.depose()
-		pass(4900 * time.Millisecond)
-		if v := w.verdict("a"); v != store.Wait {
-			t.Fatalf("before a publish has waited long enough for a leader: %v", v)
+		advance(4900 * time.Millisecond)
+		if v := w.admit("a"); v != store.Wait {
+			t.Fatalf("before the leader timeout: got %v, want wait", v)
 		}
-		before := w.change.Load()
-		pass(200 * time.Millisecond)
+		before := w.admissionChanges.Load()
+		advance(200 * time.Millisecond)
 		a := w.client.Admit("a")
 		if a.Kind != store.Reject || a.Err.Condition != amqp.ErrCondInternalError || a.Err.Info[infoReason] != "no-quorum" {
 			t.Fatalf("%+v %+v", a, a.Err)
 		}
-		if w.change.Load() == before {
-			t.Error("the router is not told")
+		if w.admissionChanges.Load() == before {
+			t.Error("no admission callback")
 		}
-		pass(time.Minute) // all are void by now, and still there
-		if v := w.verdict("a"); v != store.Reject {
+		advance(time.Minute) // all entries are canceled by now, but still queued
+		if v := w.admit("a"); v != store.Reject {
 			t.Errorf("a minute later: %v", v)
 		}
-		before = w.change.Load()
+		before = w.admissionChanges.Load()
 		w.shard.lead("c", 2)
-		w.wait("admitted again", func() bool { return w.verdict("a") == store.Durable && w.change.Load() > before })
+		w.wait("admitted again", func() bool { return w.admit("a") == store.Durable && w.admissionChanges.Load() > before })
 	})
 }
 
-// What its publisher has withdrawn is void to the next leader: by then somebody else may have published it, and all have forgotten that.
-func TestWithdrawnIsVoid(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
+// A withdrawn publish reaches the next leader as canceled. By then another node may have published the message, and its
+// deduplication key may have expired.
+func TestWithdrawnPublishIsCanceled(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
 		r := newReceipts()
 		ended := make(chan struct{})
 		publish := func(name string) {
 			w.client.Publish(store.Publish{Address: "a", Payload: []byte(name), Receipt: &receipt{r, name}, Cancel: ended})
 		}
 		first := w.shard.lead("b", 1)
-		first.publish = func(uint64, *rpc.PublishItem) fate { return lost }
+		first.publish = func(uint64, *rpc.PublishItem) publishAction { return lost }
 		publish("sent")
 		synctest.Wait()
 		w.shard.depose()
@@ -567,7 +567,7 @@ func TestWithdrawnIsVoid(t *testing.T) {
 		w.publish(r, "other")
 		close(ended)
 		w.shard.lead("c", 2)
-		w.wait("all are answered", func() bool { return r.count() == 3 })
-		want(t, w.kept(), "other")
+		w.wait("all results", func() bool { return r.count() == 3 })
+		want(t, w.storedPayloads(), "other")
 	})
 }

@@ -26,8 +26,8 @@ func request() store.SubscribeRequest {
 	}
 }
 
-// subscribe opens a link and waits for its answer.
-func (w *world) subscribe(req store.SubscribeRequest) (*subscription, *consumer) {
+// subscribe opens a link and waits for the response.
+func (w *harness) subscribe(req store.SubscribeRequest) (*subscription, *consumer) {
 	w.t.Helper()
 	c := &consumer{t: w.t}
 	s := w.client.Subscribe(req, c).(*subscription)
@@ -35,8 +35,8 @@ func (w *world) subscribe(req store.SubscribeRequest) (*subscription, *consumer)
 	return s, c
 }
 
-// led has meta and the shard led by "b".
-func (w *world) led() *fakeLeader {
+// startLeaders makes node "b" the leader of meta and the shard.
+func (w *harness) startLeaders() *fakeLeader {
 	w.meta.lead("b", 1)
 	return w.shard.lead("b", 1)
 }
@@ -48,9 +48,9 @@ func accept(s *subscription, list ...store.Delivery) {
 }
 
 func TestSubscribe(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.shard.limits = model.Limits{MaxMessages: 1000, MaxAgeMS: model.Unlimited}
-		w.led()
+		w.startLeaders()
 		req := request()
 		req.Properties = map[amqp.Symbol]any{"posthouse:max-messages": int32(5), PropertyOverflow: "reject", "other": 1}
 		req.Source.Filter = amqp.FilterSet{{Name: "f"}}
@@ -98,8 +98,8 @@ func TestSubscribeRefused(t *testing.T) {
 		{"by meta", nil, &rpc.Error{Condition: "amqp:unauthorized-access", Description: "not yours", Info: map[string]string{"k": "v"}}, "refused amqp:unauthorized-access", "not yours"},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			run(t, Config{}, func(t *testing.T, w *world) {
-				w.led()
+			run(t, Config{}, func(t *testing.T, w *harness) {
+				w.startLeaders()
 				w.meta.openErr = test.err
 				req := request()
 				req.Properties = test.props
@@ -123,7 +123,7 @@ func contains(s, part string) bool {
 }
 
 func TestSubscribeWithoutACluster(t *testing.T) {
-	run(t, Config{OpenTimeout: 10 * time.Second}, func(t *testing.T, w *world) {
+	run(t, Config{OpenTimeout: 10 * time.Second}, func(t *testing.T, w *harness) {
 		_, c := w.subscribe(request())
 		want(t, c.take(), "refused amqp:internal-error")
 		if d := time.Since(w.start); d < 10*time.Second || d > 11*time.Second {
@@ -132,13 +132,13 @@ func TestSubscribeWithoutACluster(t *testing.T) {
 	})
 }
 
-// Leaders move, sessions break, answers are lost; the consumer on its living node sees each message once, in order, within its credit, and
-// nothing else. In the end all are confirmed, once.
+// Despite leader changes, broken sessions and lost responses, the consumer sees each message once, in order and within
+// its credit, and each is acknowledged once.
 func TestG04LeaderMoveIsInvisible(t *testing.T) {
 	for seed := range testenv.Seeds(150) {
 		rng := rand.New(rand.NewPCG(seed, 2))
-		run(t, Config{LinkDeliveryBytes: 40}, func(t *testing.T, w *world) {
-			w.led()
+		run(t, Config{LinkDeliveryBytes: 40}, func(t *testing.T, w *harness) {
+			w.startLeaders()
 			s, c := w.subscribe(request())
 			c.take()
 			const total = 200
@@ -149,7 +149,7 @@ func TestG04LeaderMoveIsInvisible(t *testing.T) {
 				term++
 				l := w.shard.lead([]string{"b", "c", "d"}[rng.IntN(3)], term)
 				w.shard.mu.Lock()
-				l.early = rng.IntN(3) == 0
+				l.noOutcomeAcks = rng.IntN(3) == 0
 				w.shard.mu.Unlock()
 			}
 			for filled < total || taken < total {
@@ -187,13 +187,13 @@ func TestG04LeaderMoveIsInvisible(t *testing.T) {
 					w.fabric.DropNext("c", "r", 1)
 				}
 				if rng.IntN(2) == 0 {
-					pass(time.Duration(rng.IntN(300)) * time.Millisecond)
+					advance(time.Duration(rng.IntN(300)) * time.Millisecond)
 				}
 			}
 			for _, d := range unsettled {
 				s.Outcome(d.Handle, amqp.Accepted{})
 			}
-			w.shard.lead("b", term+1) // one that says what it commits, from the beginning
+			w.shard.lead("b", term+1) // a leader that acknowledges all its commits
 			w.wait("all settled", func() bool { s.mu.Lock(); defer s.mu.Unlock(); return len(s.unacked) == 0 })
 			for i, d := range c.got {
 				if d.Handle.Seq != uint64(i+1) {
@@ -201,8 +201,8 @@ func TestG04LeaderMoveIsInvisible(t *testing.T) {
 				}
 			}
 			cur := w.shard.cursors[100]
-			if len(cur.confirmed) != total || len(cur.open) != 0 {
-				t.Errorf("%d confirmed, %d left", len(cur.confirmed), len(cur.open))
+			if len(cur.acked) != total || len(cur.open) != 0 {
+				t.Errorf("got %d acknowledged, %d left", len(cur.acked), len(cur.open))
 			}
 			for seq, o := range cur.outcomes {
 				if len(o) != 1 || o[0] != rpc.Accepted {
@@ -220,10 +220,10 @@ func TestG04LeaderMoveIsInvisible(t *testing.T) {
 	}
 }
 
-// What the new leader is told: what is held, with what is left of the credit; and what was not committed is said again.
+// A new leader gets the unacknowledged deliveries, the remaining credit, and the uncommitted outcomes again.
 func TestUnsettledIsHandedOver(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		l := w.led()
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		l := w.startLeaders()
 		s, c := w.subscribe(request())
 		w.shard.fill(100, 5)
 		c.allow(s, 10, false)
@@ -231,7 +231,7 @@ func TestUnsettledIsHandedOver(t *testing.T) {
 		accept(s, c.got[0])
 		synctest.Wait()
 		w.shard.mu.Lock()
-		l.early = true // what is committed from now on, the router doesn't learn of
+		l.noOutcomeAcks = true // the router does not learn of further commits
 		w.shard.mu.Unlock()
 		accept(s, c.got[1])
 		synctest.Wait()
@@ -254,22 +254,22 @@ func TestUnsettledIsHandedOver(t *testing.T) {
 	})
 }
 
-// A new leader is told what must not come to this link again: what was said of it, also if no leader has confirmed that yet. Only as many
-// are remembered as a leader can have; what comes again all the same is as good as new.
+// A new leader learns which messages are undeliverable on the link, including from uncommitted outcomes. The list is
+// bounded, and a message that is delivered again leaves it.
 func TestUndeliverableHereIsHandedOver(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		l := w.led()
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		l := w.startLeaders()
 		s, c := w.subscribe(request())
 		w.shard.fill(100, 5)
 		c.allow(s, 10, false)
 		c.take()
-		l.links[100].limit = 0 // it gives nothing out again
+		l.links[100].limit = 0 // prevent redelivery
 		s.Outcome(c.got[0].Handle, amqp.Modified{UndeliverableHere: true})
 		s.Outcome(c.got[1].Handle, amqp.Modified{UndeliverableHere: true, DeliveryFailed: true})
 		s.Outcome(c.got[2].Handle, amqp.Modified{DeliveryFailed: true})
 		want(t, c.take(), "settled 1", "settled 2", "settled 3")
 		w.shard.mu.Lock()
-		l.early = true
+		l.noOutcomeAcks = true
 		w.shard.mu.Unlock()
 		s.Outcome(c.got[3].Handle, amqp.Modified{UndeliverableHere: true})
 		synctest.Wait()
@@ -286,8 +286,10 @@ func TestUndeliverableHereIsHandedOver(t *testing.T) {
 		}
 		again(2, "[1 2 4]")
 		calls := c.take()
-		slices.Sort(calls)                                                              // what is confirmed and what is delivered come in two streams
-		want(t, calls, "deliver 1", "deliver 2", "deliver 3", "deliver 4", "settled 4") // this leader knows no better
+		// settlements and deliveries are not ordered with each other
+		slices.Sort(calls)
+		// the fake leader ignores parked positions
+		want(t, calls, "deliver 1", "deliver 2", "deliver 3", "deliver 4", "settled 4")
 		again(3, "[]")
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -298,15 +300,15 @@ func TestUndeliverableHereIsHandedOver(t *testing.T) {
 			s.park(d)
 		}
 		if fmt.Sprint(s.parked) != "[95 96 97 98 99 100]" {
-			t.Errorf("%v are remembered", s.parked)
+			t.Errorf("got parked %v", s.parked)
 		}
 	})
 }
 
-// What does not fit into an Attach goes before it, and nothing of it is lost.
-func TestMuchIsHandedOverInParts(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.led()
+// The part of a reattach that does not fit in Attach is sent before it.
+func TestLargeReattachIsSplit(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
 		s, c := w.subscribe(request())
 		w.shard.fill(100, 5)
 		c.allow(s, 5, false)
@@ -328,14 +330,14 @@ func TestMuchIsHandedOverInParts(t *testing.T) {
 		}
 		all = append(all, a.Parked...)
 		if len(before) != 2 || held != 5 || len(all) != parked || !slices.IsSorted(all) || len(a.Parked) > rpc.MaxUnackedPerMessage {
-			t.Errorf("%d messages before, %d held, %d parked", len(before), held, len(all))
+			t.Errorf("got %d prefix messages, %d unacknowledged, %d parked", len(before), held, len(all))
 		}
 	})
 }
 
 func TestOutcomes(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.led()
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
 		req := request()
 		req.Source.DefaultOutcome = amqp.Modified{DeliveryFailed: true}
 		s, c := w.subscribe(req)
@@ -349,13 +351,13 @@ func TestOutcomes(t *testing.T) {
 		} {
 			s.Outcome(c.got[i].Handle, state)
 		}
-		s.Outcome(c.got[0].Handle, amqp.Released{})                // said already
+		s.Outcome(c.got[0].Handle, amqp.Released{})                // already settled
 		s.Outcome(store.Handle{Seq: 99}, amqp.Accepted{})          // never delivered
 		s.Outcome(store.Handle{Seq: 6, Count: 3}, amqp.Accepted{}) // another attempt
 		synctest.Wait()
 		var got []string
 		extras := map[uint64][]byte{}
-		for _, m := range w.shard.messages("Outcome") { // one or several, as the shard's turns fall
+		for _, m := range w.shard.messages("Outcome") { // the batching depends on scheduling
 			for _, i := range m.(*rpc.Outcome).Items {
 				got = append(got, fmt.Sprintf("%d %v %d %v", i.Seq, i.State, i.Flags, len(i.Encoded) > 0))
 				extras[i.Seq] = i.Encoded
@@ -365,7 +367,7 @@ func TestOutcomes(t *testing.T) {
 		if state, _, err := amqp.DecodeState(extras[4]); err != nil || state.(amqp.Modified).MessageAnnotations["x-opt-a"] != "b" {
 			t.Errorf("%v %v", state, err)
 		}
-		// The ones given back come again, flagged.
+		// The returned messages are redelivered.
 		c.allow(s, 10, false)
 		want(t, c.take(), "settled 1", "settled 2", "settled 3", "settled 4", "settled 5", "settled 7", "deliver 2", "deliver 4", "deliver 5")
 		if d := c.got[8]; !d.Redelivered || d.DeliveryCount != 1 || !bytes.Equal(d.Annotations, extras[4]) || c.got[9].Annotations != nil {
@@ -375,8 +377,8 @@ func TestOutcomes(t *testing.T) {
 }
 
 func TestDrain(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.led()
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
 		s, c := w.subscribe(request())
 		c.take()
 		c.allow(s, 5, true)
@@ -389,7 +391,7 @@ func TestDrain(t *testing.T) {
 		want(t, c.take(), "deliver 3", "drained")
 		c.allow(s, 0, true)
 		want(t, c.take(), "drained")
-		// Without drain nothing is said, and credit works as before.
+		// Without drain, Drained is not called and credit works as before.
 		c.allow(s, 2, false)
 		w.shard.fill(100, 3)
 		want(t, c.take(), "deliver 4", "deliver 5")
@@ -399,8 +401,8 @@ func TestDrain(t *testing.T) {
 }
 
 func TestDrainAcrossALeaderMove(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.led()
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
 		s, c := w.subscribe(request())
 		c.take()
 		w.shard.depose()
@@ -414,11 +416,10 @@ func TestDrainAcrossALeaderMove(t *testing.T) {
 	})
 }
 
-// A client that takes credit back gets no more than it allows, whatever is on its way.
-// What the leader sends a second time does not reach the client, nor does it cost it credit.
-func TestRepeatedDeliveryCostsNoCredit(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		l := w.led()
+// A duplicate from the leader neither reaches the consumer nor uses its credit.
+func TestDuplicateDeliveryCostsNoCredit(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		l := w.startLeaders()
 		s, c := w.subscribe(request())
 		want(t, c.take(), "attached")
 		c.allow(s, 2, false)
@@ -437,35 +438,35 @@ func TestRepeatedDeliveryCostsNoCredit(t *testing.T) {
 }
 
 func TestCreditTakenBack(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.led()
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
 		s, c := w.subscribe(request())
 		c.take()
 		w.fabric.Delay("r", "b", 50*time.Millisecond)
 		w.shard.fill(100, 10)
 		c.allow(s, 8, false)
-		pass(60 * time.Millisecond) // the leader has sent 8
+		advance(60 * time.Millisecond) // the leader has sent 8
 		c.allow(s, 2, false)
-		pass(time.Second)
+		advance(time.Second)
 		want(t, c.take(), "deliver 1", "deliver 2")
 		c.allow(s, 3, false)
 		want(t, c.take(), "deliver 3", "deliver 4", "deliver 5")
 		c.allow(s, 100, true)
-		pass(time.Second)
+		advance(time.Second)
 		want(t, c.take(), "deliver 6", "deliver 7", "deliver 8", "deliver 9", "deliver 10", "drained")
 	})
 }
 
-// G7: a client that takes credit and doesn't read holds a bounded number of bytes, and others are not held up.
-func TestG07HeldBytesAreBounded(t *testing.T) {
-	run(t, Config{LinkDeliveryBytes: 20, DeliveryBytes: 100, DeliveryWindow: 100}, func(t *testing.T, w *world) {
-		w.led()
+// A consumer that gives credit but does not read holds bounded memory and does not delay others.
+func TestG07LinkMemoryIsBounded(t *testing.T) {
+	run(t, Config{LinkDeliveryBytes: 20, DeliveryBytes: 100, DeliveryWindow: 100}, func(t *testing.T, w *harness) {
+		w.startLeaders()
 		var stuck []*consumer
 		for i := range 4 {
 			req := request()
 			req.LinkName = fmt.Sprint(i)
 			s, c := w.subscribe(req)
-			c.keep = true
+			c.retain = true
 			stuck = append(stuck, c)
 			w.shard.fill(uint64(100+i), 1000)
 			c.allow(s, 1000, false)
@@ -477,15 +478,15 @@ func TestG07HeldBytesAreBounded(t *testing.T) {
 		good.take()
 		w.shard.fill(104, 300)
 		good.allow(s, 300, false)
-		pass(time.Second)
+		advance(time.Second)
 		if n := len(good.deliveries()); n != 300 {
-			t.Errorf("the good one got %d", n)
+			t.Errorf("the reading consumer got %d", n)
 		}
 		held := w.client.Status().DeliveryBytes
 		if held < 40 || held > 50+20 {
 			t.Errorf("%d bytes held", held)
 		}
-		// One that reads again goes on.
+		// Deliveries resume when the consumer reads again.
 		for range 2000 {
 			list := stuck[0].deliveries()
 			for _, d := range list {
@@ -500,19 +501,19 @@ func TestG07HeldBytesAreBounded(t *testing.T) {
 	})
 }
 
-// G7: links that take credit and don't read hold no more than the total and a window, however many they are. Those that take nothing
-// are ended, and what they held goes to others.
+// Any number of links that do not read hold at most the total plus one window. They are ended, and their memory goes to
+// others.
 func TestG07ManyLinksHoldNoMoreThanTheTotal(t *testing.T) {
 	const total, window = 100, 10
-	run(t, Config{LinkDeliveryBytes: 20, DeliveryBytes: total, DeliveryWindow: window}, func(t *testing.T, w *world) {
-		w.led()
+	run(t, Config{LinkDeliveryBytes: 20, DeliveryBytes: total, DeliveryWindow: window}, func(t *testing.T, w *harness) {
+		w.startLeaders()
 		var stuck []*consumer
 		for i := range 200 {
 			req := request()
 			req.LinkName = fmt.Sprint(i)
 			s, c := w.subscribe(req)
 			c.take()
-			c.keep = true
+			c.retain = true
 			stuck = append(stuck, c)
 			w.shard.fill(uint64(100+i), 10)
 			c.allow(s, 10, false)
@@ -527,11 +528,11 @@ func TestG07ManyLinksHoldNoMoreThanTheTotal(t *testing.T) {
 		good.take()
 		w.shard.fill(300, 300)
 		good.allow(s, 300, false)
-		pass(stuckTimeout / 2)
+		advance(stuckTimeout / 2)
 		if n := len(good.deliveries()); n != 0 {
 			t.Errorf("%d deliveries while the memory is full", n)
 		}
-		w.wait("the good one's messages", func() bool { return len(good.deliveries()) == 300 })
+		w.wait("the reading consumer's messages", func() bool { return len(good.deliveries()) == 300 })
 		ended := 0
 		for _, c := range stuck {
 			if calls := c.take(); c.err != nil {
@@ -547,22 +548,22 @@ func TestG07ManyLinksHoldNoMoreThanTheTotal(t *testing.T) {
 	})
 }
 
-// G7: who reads slowly is not ended, though memory is scarce.
+// A slow reader is not ended, even while memory is scarce.
 func TestG07SlowLinkIsNotEnded(t *testing.T) {
-	run(t, Config{LinkDeliveryBytes: 20, DeliveryBytes: 30, DeliveryWindow: 10}, func(t *testing.T, w *world) {
-		w.led()
+	run(t, Config{LinkDeliveryBytes: 20, DeliveryBytes: 30, DeliveryWindow: 10}, func(t *testing.T, w *harness) {
+		w.startLeaders()
 		s, slow := w.subscribe(request())
 		slow.take()
-		slow.keep = true
+		slow.retain = true
 		w.shard.fill(100, 100)
 		slow.allow(s, 100, false)
 		synctest.Wait()
 		if !w.client.memory.scarce() {
-			t.Fatal("there is memory enough")
+			t.Fatal("memory is not scarce")
 		}
 		for i := range 20 {
 			slow.deliveries()[i].Buffer.Release()
-			pass(stuckTimeout * 3 / 4)
+			advance(stuckTimeout * 3 / 4)
 		}
 		if slow.err != nil {
 			t.Error(slow.err)
@@ -582,7 +583,7 @@ func TestDetach(t *testing.T) {
 	}{
 		{"detach", store.DetachInfo{Event: store.LinkDetach}, nil, amqp.ExpireNever, false, rpc.EventLinkDetach},
 		{"close", store.DetachInfo{Closed: true, Event: store.LinkDetach}, nil, amqp.ExpireNever, true, ""},
-		{"close by mistake", store.DetachInfo{Closed: true, Abnormal: true}, nil, amqp.ExpireNever, false, rpc.EventConnectionClose},
+		{"abnormal close", store.DetachInfo{Closed: true, Abnormal: true}, nil, amqp.ExpireNever, false, rpc.EventConnectionClose},
 		{"close, but keep", store.DetachInfo{Closed: true}, keep, amqp.ExpireNever, false, rpc.EventConnectionClose},
 		{"connection lost", store.DetachInfo{Abnormal: true, Event: store.ConnectionClose}, nil, amqp.ExpireNever, false, rpc.EventConnectionClose},
 		{"detach, with a timeout", store.DetachInfo{Event: store.LinkDetach}, nil, amqp.ExpireSessionEnd, false, rpc.EventLinkDetach},
@@ -590,8 +591,8 @@ func TestDetach(t *testing.T) {
 		{"connection lost, with a timeout", store.DetachInfo{Abnormal: true}, nil, amqp.ExpireSessionEnd, false, rpc.EventConnectionClose},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			run(t, Config{}, func(t *testing.T, w *world) {
-				w.led()
+			run(t, Config{}, func(t *testing.T, w *harness) {
+				w.startLeaders()
 				req := request()
 				req.Properties = test.props
 				req.Source.ExpiryPolicy = test.expiry
@@ -612,7 +613,7 @@ func TestDetach(t *testing.T) {
 					t.Errorf("done %d times", done)
 				}
 				if n := len(w.shard.messages("Detach")); (n == 0) != test.removes {
-					t.Errorf("%d leaves", n)
+					t.Errorf("got %d detaches", n)
 				}
 				if test.removes != (len(w.meta.removed) == 1) {
 					t.Errorf("%+v", w.meta.removed)
@@ -638,8 +639,8 @@ func TestDetach(t *testing.T) {
 
 // Detach returns unsettled deliveries with a higher count, whatever the default outcome; what it has never seen goes back unseen.
 func TestDetachReturnsUnsettledDeliveries(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.led()
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
 		req := request()
 		req.Source.DefaultOutcome = amqp.Accepted{}
 		s, c := w.subscribe(req)
@@ -647,13 +648,13 @@ func TestDetachReturnsUnsettledDeliveries(t *testing.T) {
 		w.fabric.Delay("r", "b", 50*time.Millisecond)
 		w.shard.fill(100, 5)
 		c.allow(s, 4, false)
-		pass(60 * time.Millisecond)
-		c.allow(s, 2, false) // 3 and 4 are on their way
-		pass(60 * time.Millisecond)
+		advance(60 * time.Millisecond)
+		c.allow(s, 2, false) // 3 and 4 are in transit
+		advance(60 * time.Millisecond)
 		want(t, c.take(), "deliver 1", "deliver 2")
 		accept(s, c.got[0])
 		s.Detach(store.DetachInfo{Abnormal: true}, nil)
-		pass(time.Second)
+		advance(time.Second)
 		cur := w.shard.cursors[100]
 		if got := fmt.Sprint(cur.outcomes); got != "map[1:[accepted] 2:[modified] 3:[released] 4:[released]]" {
 			t.Error(got)
@@ -664,10 +665,11 @@ func TestDetachReturnsUnsettledDeliveries(t *testing.T) {
 	})
 }
 
-// A detach is answered when the outcomes before it are committed, or after a time; then they are still sent to the next leader.
+// A detach completes when earlier outcomes are committed, or after a timeout. They are still sent to the next leader
+// then.
 func TestOutcomesOutliveTheLink(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.led()
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
 		s, c := w.subscribe(request())
 		w.shard.fill(100, 3)
 		c.allow(s, 3, false)
@@ -678,19 +680,19 @@ func TestOutcomesOutliveTheLink(t *testing.T) {
 		at, done := time.Now(), make(chan time.Duration, 1)
 		s.Detach(store.DetachInfo{}, func(*amqp.Error) { done <- time.Since(at) })
 		if d := <-done; d != 5*time.Second {
-			t.Fatalf("answered after %v, with nothing committed", d)
+			t.Fatalf("completed after %v with nothing committed", d)
 		}
-		pass(time.Minute)
+		advance(time.Minute)
 		w.shard.lead("c", 2)
-		w.wait("committed", func() bool { return len(w.shard.cursors[100].confirmed) == 3 })
+		w.wait("committed", func() bool { return len(w.shard.cursors[100].acked) == 3 })
 		w.wait("gone", func() bool { return w.client.Status().Shards[0].Links == 0 })
 	})
 }
 
-// The same client comes back on the same router before its outcomes are committed: the old link's come first.
+// If a client reattaches before its outcomes are committed, the old link's outcomes are sent first.
 func TestReattachAfterOutcomes(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.led()
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
 		s, c := w.subscribe(request())
 		w.shard.fill(100, 3)
 		c.allow(s, 3, false)
@@ -701,13 +703,13 @@ func TestReattachAfterOutcomes(t *testing.T) {
 		s.Detach(store.DetachInfo{Abnormal: true}, nil)
 		c2 := &consumer{t: t}
 		s2 := w.client.Subscribe(request(), c2).(*subscription)
-		pass(10 * time.Second)
+		advance(10 * time.Second)
 		c2.allow(s2, 10, false)
 		w.shard.lead("c", 2)
 		w.wait("attached", func() bool { return len(c2.deliveries()) > 0 })
 		want(t, c2.take(), "attached", "deliver 3")
-		if len(w.shard.cursors[100].confirmed) != 2 {
-			t.Errorf("%v", w.shard.cursors[100].confirmed)
+		if len(w.shard.cursors[100].acked) != 2 {
+			t.Errorf("%v", w.shard.cursors[100].acked)
 		}
 	})
 }
@@ -715,8 +717,8 @@ func TestReattachAfterOutcomes(t *testing.T) {
 func TestStolen(t *testing.T) {
 	for _, notice := range []bool{false, true} {
 		t.Run(fmt.Sprintf("notice=%v", notice), func(t *testing.T) {
-			run(t, Config{}, func(t *testing.T, w *world) {
-				w.led()
+			run(t, Config{}, func(t *testing.T, w *harness) {
+				w.startLeaders()
 				w.wait("a lease", func() bool { return w.client.lease.currentMode() == leased })
 				s, c := w.subscribe(request())
 				w.shard.fill(100, 2)
@@ -736,7 +738,7 @@ func TestStolen(t *testing.T) {
 				c.allow(s, 5, false)
 				done := false
 				s.Detach(store.DetachInfo{Closed: true}, func(*amqp.Error) { done = true })
-				pass(time.Second)
+				advance(time.Second)
 				if !done || len(w.meta.removed) != 0 {
 					t.Error(done, w.meta.removed)
 				}
@@ -751,24 +753,23 @@ func TestStolen(t *testing.T) {
 	}
 }
 
-// A link whose client could not remove its subscription is gone all the same, and meta hears of it.
-func TestMetaHearsOfALinkThatCouldNotRemove(t *testing.T) {
+func TestFailedDeleteReportsDetach(t *testing.T) {
 	for _, opened := range []bool{true, false} {
 		t.Run(fmt.Sprintf("opened=%v", opened), func(t *testing.T) {
-			run(t, Config{}, func(t *testing.T, w *world) {
-				w.led()
-				w.meta.set(func() { w.meta.hold, w.meta.remErr = !opened, rpc.Errorf("amqp:internal-error", "no majority") })
+			run(t, Config{}, func(t *testing.T, w *harness) {
+				w.startLeaders()
+				w.meta.set(func() { w.meta.holdOpens, w.meta.deleteErr = !opened, rpc.Errorf("amqp:internal-error", "no quorum") })
 				s := w.client.Subscribe(request(), &consumer{t: t})
-				pass(time.Second)
+				advance(time.Second)
 				var failed *amqp.Error
 				s.Detach(store.DetachInfo{Closed: true, Event: store.LinkDetach}, func(err *amqp.Error) { failed = err })
-				w.meta.set(func() { w.meta.hold = false })
-				pass(10 * time.Second)
+				w.meta.set(func() { w.meta.holdOpens = false })
+				advance(10 * time.Second)
 				if failed == nil {
-					t.Error("the client is told that its subscription is removed")
+					t.Error("the detach reported a successful deletion")
 				}
 				if want := []rpc.ReportDetachRequest{{Sub: 100, Gen: 1, Event: rpc.EventLinkDetach}}; !slices.Equal(w.meta.left, want) {
-					t.Errorf("meta has heard of %+v", w.meta.left)
+					t.Errorf("got detach reports %+v", w.meta.left)
 				}
 			})
 		})
@@ -776,8 +777,8 @@ func TestMetaHearsOfALinkThatCouldNotRemove(t *testing.T) {
 }
 
 func TestRemovedByOperator(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		l := w.led()
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		l := w.startLeaders()
 		_, c := w.subscribe(request())
 		c.take()
 		w.shard.mu.Lock()
@@ -789,8 +790,8 @@ func TestRemovedByOperator(t *testing.T) {
 }
 
 func TestAttachRefusedByShard(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.led()
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
 		w.shard.cursor(100).gen = 5
 		_, c := w.subscribe(request())
 		want(t, c.take(), "refused amqp:link:stolen")
@@ -798,8 +799,8 @@ func TestAttachRefusedByShard(t *testing.T) {
 }
 
 func TestLookup(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.led()
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
 		req := request()
 		req.Lookup = true
 		_, c := w.subscribe(req)
@@ -825,19 +826,19 @@ func TestLookup(t *testing.T) {
 func TestDetachWhileOpening(t *testing.T) {
 	for _, closed := range []bool{false, true} {
 		t.Run(fmt.Sprintf("closed=%v", closed), func(t *testing.T) {
-			run(t, Config{}, func(t *testing.T, w *world) {
-				w.led()
-				w.meta.hold = true
+			run(t, Config{}, func(t *testing.T, w *harness) {
+				w.startLeaders()
+				w.meta.holdOpens = true
 				c := &consumer{t: t}
 				s := w.client.Subscribe(request(), c).(*subscription)
-				pass(time.Second)
+				advance(time.Second)
 				done := false
 				s.Detach(store.DetachInfo{Closed: closed}, func(err *amqp.Error) { done = true })
 				if done == closed {
-					t.Errorf("answered at once: %v", done)
+					t.Errorf("completed immediately: %v", done)
 				}
-				w.meta.set(func() { w.meta.hold = false })
-				pass(10 * time.Second)
+				w.meta.set(func() { w.meta.holdOpens = false })
+				advance(10 * time.Second)
 				if !done || len(w.meta.removed) > 0 != closed {
 					t.Error(done, w.meta.removed)
 				}
@@ -850,10 +851,10 @@ func TestDetachWhileOpening(t *testing.T) {
 	}
 }
 
-// What comes for another generation, or for a link that is gone, touches nothing.
+// Messages for another generation or an ended link are ignored.
 func TestLateMessagesAreDropped(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		l := w.led()
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		l := w.startLeaders()
 		s, c := w.subscribe(request())
 		c.allow(s, 5, false)
 		c.take()
@@ -870,16 +871,16 @@ func TestLateMessagesAreDropped(t *testing.T) {
 		w.shard.fill(100, 1)
 		want(t, c.take(), "deliver 1")
 		w.shard.mu.Lock()
-		l.session.Send(&rpc.Deliver{Sub: 100, Gen: 1, Seq: 1}) // it is held
+		l.session.Send(&rpc.Deliver{Sub: 100, Gen: 1, Seq: 1}) // a duplicate
 		l.session.Flush()
 		w.shard.mu.Unlock()
 		want(t, c.take())
 	})
 }
 
-func TestGapIsTold(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		l := w.led()
+func TestGapIsDelivered(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		l := w.startLeaders()
 		s, c := w.subscribe(request())
 		c.allow(s, 5, false)
 		c.take()

@@ -14,20 +14,20 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// holds gives the shard the rest of what is at a position.
-func (w *world) holds(seq uint64, rest []byte) {
+// setTail gives the message at a position a tail.
+func (w *harness) setTail(seq uint64, tail []byte) {
 	w.shard.mu.Lock()
 	defer w.shard.mu.Unlock()
-	w.shard.parts.rests[seq] = rest
+	w.shard.parts.tails[seq] = tail
 }
 
-// drink reads what there is of a large delivery, up to so many bytes.
-func drink(d store.Delivery, most int) ([]byte, error) {
+// readTail reads up to limit available bytes of a delivery's tail.
+func readTail(d store.Delivery, limit int) ([]byte, error) {
 	synctest.Wait()
 	var all []byte
 	b := make([]byte, 50000)
-	for len(all) < most {
-		n, err := d.Tail.Read(b[:min(len(b), most-len(all))])
+	for len(all) < limit {
+		n, err := d.Tail.Read(b[:min(len(b), limit-len(all))])
 		all = append(all, b[:n]...)
 		d.Tail.Written(n)
 		if err != nil || n == 0 {
@@ -37,13 +37,13 @@ func drink(d store.Delivery, most int) ([]byte, error) {
 	return all, nil
 }
 
-// A large delivery is fetched as it is read, a little ahead, and goes on where it stands when the leader changes.
+// A tail is fetched slightly ahead of the reader, and continues at the same offset after a leader change.
 func TestLargeDelivery(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.led()
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
 		s, c := w.subscribe(request())
 		all := pattern(5 << 20)
-		w.holds(1, all)
+		w.setTail(1, all)
 		c.allow(s, 10, false)
 		w.shard.fill(100, 2)
 		synctest.Wait()
@@ -52,26 +52,26 @@ func TestLargeDelivery(t *testing.T) {
 			t.Fatalf("%+v", list)
 		}
 		if n := w.client.memory.bytes.Load(); n != 0 {
-			t.Errorf("%d bytes are held before anybody reads", n)
+			t.Errorf("got %d bytes in memory before the first read", n)
 		}
-		d, told := list[0], 0
-		d.Tail.OnReadable(func() { told++ })
-		if b, err := drink(d, 1); len(b) != 0 || err != nil {
+		d, notified := list[0], 0
+		d.Tail.OnReadable(func() { notified++ })
+		if b, err := readTail(d, 1); len(b) != 0 || err != nil {
 			t.Fatalf("%d bytes, %v", len(b), err)
 		}
 		synctest.Wait()
-		if n := w.client.memory.bytes.Load(); n != rpc.MaxFetchBytes || told == 0 {
-			t.Errorf("%d bytes are held, told %d times", n, told)
+		if n := w.client.memory.bytes.Load(); n != rpc.MaxFetchBytes || notified == 0 {
+			t.Errorf("got %d bytes in memory, %d callbacks", n, notified)
 		}
 		var got []byte
 		var err error
 		for term := uint64(2); err == nil; term++ {
 			if term%3 == 0 {
 				w.shard.lead("c", term)
-				pass(time.Second)
+				advance(time.Second)
 			}
 			var b []byte
-			b, err = drink(d, 700000)
+			b, err = readTail(d, 700000)
 			got = append(got, b...)
 			if n := w.client.memory.bytes.Load(); n > rpc.MaxFetchBytes+rpc.MaxPartBytes {
 				t.Errorf("%d bytes are held", n)
@@ -83,57 +83,57 @@ func TestLargeDelivery(t *testing.T) {
 		d.Tail.Close()
 		accept(s, list...)
 		synctest.Wait()
-		if n := w.client.memory.bytes.Load(); n != 0 || s.bytes != 0 || len(w.shard.cursor(100).confirmed) != 2 {
-			t.Errorf("%d bytes are held, %d of the link, %d confirmed", n, s.bytes, len(w.shard.cursor(100).confirmed))
+		if n := w.client.memory.bytes.Load(); n != 0 || s.bytes != 0 || len(w.shard.cursor(100).acked) != 2 {
+			t.Errorf("got %d bytes in memory, %d for the link, %d acknowledged", n, s.bytes, len(w.shard.cursor(100).acked))
 		}
 	})
 }
 
-// Whatever ends a large delivery in the middle, its memory is free, and who waits for more hears of it.
+// However a large delivery ends early, its memory is released and a waiting reader is woken.
 func TestLargeDeliveryEnds(t *testing.T) {
-	for name, end := range map[string]func(w *world, s *subscription, d store.Delivery){
-		"given up": func(w *world, _ *subscription, _ store.Delivery) {
+	for name, end := range map[string]func(w *harness, s *subscription, d store.Delivery){
+		"dropped": func(w *harness, _ *subscription, _ store.Delivery) {
 			w.shard.mu.Lock()
 			w.shard.parts.mute = false
-			delete(w.shard.parts.rests, 1)
+			delete(w.shard.parts.tails, 1)
 			w.shard.mu.Unlock()
 			w.shard.lead("c", 2)
-			pass(time.Second)
+			advance(time.Second)
 		},
-		"an answer": func(_ *world, s *subscription, d store.Delivery) { s.Outcome(d.Handle, amqp.Released{}) },
-		"closed":    func(_ *world, _ *subscription, d store.Delivery) { d.Tail.Close() },
-		"detached":  func(_ *world, s *subscription, _ store.Delivery) { s.Detach(store.DetachInfo{Abnormal: true}, nil) },
-		"removed": func(_ *world, s *subscription, _ store.Delivery) {
+		"an answer": func(_ *harness, s *subscription, d store.Delivery) { s.Outcome(d.Handle, amqp.Released{}) },
+		"closed":    func(_ *harness, _ *subscription, d store.Delivery) { d.Tail.Close() },
+		"detached":  func(_ *harness, s *subscription, _ store.Delivery) { s.Detach(store.DetachInfo{Abnormal: true}, nil) },
+		"removed": func(_ *harness, s *subscription, _ store.Delivery) {
 			s.handleEnded(string(amqp.ErrCondResourceDeleted), "removed")
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			run(t, Config{}, func(t *testing.T, w *world) {
-				w.led()
+			run(t, Config{}, func(t *testing.T, w *harness) {
+				w.startLeaders()
 				s, c := w.subscribe(request())
-				w.holds(1, pattern(5<<20))
+				w.setTail(1, pattern(5<<20))
 				c.allow(s, 1, false)
 				w.shard.fill(100, 1)
 				synctest.Wait()
-				d, told := c.deliveries()[0], 0
-				d.Tail.OnReadable(func() { told++ })
-				_, _ = drink(d, 1)
-				if b, err := drink(d, 100000); len(b) != 100000 || err != nil {
+				d, notified := c.deliveries()[0], 0
+				d.Tail.OnReadable(func() { notified++ })
+				_, _ = readTail(d, 1)
+				if b, err := readTail(d, 100000); len(b) != 100000 || err != nil {
 					t.Fatalf("%d bytes, %v", len(b), err)
 				}
 				w.shard.mu.Lock()
 				w.shard.parts.mute = true
 				w.shard.mu.Unlock()
-				if b, err := drink(d, 1<<30); len(b) == 0 || err != nil {
+				if b, err := readTail(d, 1<<30); len(b) == 0 || err != nil {
 					t.Fatalf("%d bytes, %v", len(b), err)
 				}
-				before := told
+				before := notified
 				end(w, s, d)
 				synctest.Wait()
-				if here := name != "detached" && name != "removed"; here != (told > before) {
-					t.Errorf("told %d times", told-before)
+				if here := name != "detached" && name != "removed"; here != (notified > before) {
+					t.Errorf("got %d callbacks", notified-before)
 				}
-				if _, err := drink(d, 1); !errors.Is(err, errTailClosed) {
+				if _, err := readTail(d, 1); !errors.Is(err, errTailClosed) {
 					t.Error(err)
 				}
 				if n := w.client.memory.bytes.Load(); n != 0 {
@@ -144,15 +144,15 @@ func TestLargeDeliveryEnds(t *testing.T) {
 	}
 }
 
-// While memory is used up by links that take nothing, others wait, and go on when there is room.
+// While stuck links exhaust the memory, other fetches wait, and resume when it is released.
 func TestG07FetchesAreBounded(t *testing.T) {
-	run(t, Config{LinkDeliveryBytes: 2 << 20, DeliveryBytes: 2 << 20}, func(t *testing.T, w *world) {
-		w.led()
+	run(t, Config{LinkDeliveryBytes: 2 << 20, DeliveryBytes: 2 << 20}, func(t *testing.T, w *harness) {
+		w.startLeaders()
 		s, c := w.subscribe(request())
 		all := pattern(3 << 20)
 		const links = 30
 		for seq := range uint64(links) {
-			w.holds(seq+1, all)
+			w.setTail(seq+1, all)
 		}
 		c.allow(s, links, false)
 		w.shard.fill(100, links)
@@ -160,7 +160,7 @@ func TestG07FetchesAreBounded(t *testing.T) {
 		list := c.deliveries()
 		for _, d := range list {
 			d.Tail.OnReadable(func() {})
-			_, _ = drink(d, 1)
+			_, _ = readTail(d, 1)
 		}
 		synctest.Wait()
 		if n := w.client.memory.bytes.Load(); n < 2<<20 || n > 3<<20 {
@@ -171,7 +171,7 @@ func TestG07FetchesAreBounded(t *testing.T) {
 			var err error
 			for idle := 0; err == nil && idle < 10; idle++ {
 				var b []byte
-				if b, err = drink(d, 1<<30); len(b) > 0 {
+				if b, err = readTail(d, 1<<30); len(b) > 0 {
 					idle = 0
 				}
 				got = append(got, b...)
@@ -184,13 +184,13 @@ func TestG07FetchesAreBounded(t *testing.T) {
 	})
 }
 
-// Who has read all that there is of a large message and waits for memory that others hold is not to blame for what it holds besides.
-func TestG07WhoIsKeptWaitingIsNotEnded(t *testing.T) {
-	run(t, Config{LinkDeliveryBytes: rpc.MaxFetchBytes, DeliveryBytes: rpc.MaxFetchBytes}, func(t *testing.T, w *world) {
-		w.led()
-		w.holds(2, pattern(3<<20))
+// A link that has read all it has of a tail and waits for others' memory is not considered stuck.
+func TestG07StarvedLinkIsNotEnded(t *testing.T) {
+	run(t, Config{LinkDeliveryBytes: rpc.MaxFetchBytes, DeliveryBytes: rpc.MaxFetchBytes}, func(t *testing.T, w *harness) {
+		w.startLeaders()
+		w.setTail(2, pattern(3<<20))
 		waits, waiting := w.subscribe(request())
-		waiting.keep = true
+		waiting.retain = true
 		w.shard.fill(100, 2)
 		waiting.allow(waits, 2, false)
 		req := request()
@@ -204,15 +204,15 @@ func TestG07WhoIsKeptWaitingIsNotEnded(t *testing.T) {
 		_, _ = d.Tail.Read(b)
 		synctest.Wait()
 		if !w.client.memory.full() {
-			t.Fatal("there is memory left")
+			t.Fatal("memory is not exhausted")
 		}
-		var told atomic.Bool
+		var notified atomic.Bool
 		d = waiting.deliveries()[1]
-		d.Tail.OnReadable(func() { told.Store(true) })
+		d.Tail.OnReadable(func() { notified.Store(true) })
 		_, _ = d.Tail.Read(b)
-		w.wait("more", told.Load)
+		w.wait("more", notified.Load)
 		if calls := hoarding.take(); calls[len(calls)-1] != "ended amqp:resource-limit-exceeded" || waiting.err != nil {
-			t.Errorf("who holds it: %v; who waits: %v", calls, waiting.err)
+			t.Errorf("stuck link: %v; starved link: %v", calls, waiting.err)
 		}
 	})
 }

@@ -17,8 +17,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// source is the rest of a large publish, as a test has it come in.
-type source struct {
+// fakeTail is a store.Tail that the test feeds.
+type fakeTail struct {
 	mu     sync.Mutex
 	b      []byte
 	err    error
@@ -27,7 +27,7 @@ type source struct {
 	closed int
 }
 
-func (s *source) Read(b []byte) (int, error) {
+func (s *fakeTail) Read(b []byte) (int, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closed > 0 {
@@ -42,36 +42,36 @@ func (s *source) Read(b []byte) (int, error) {
 	return n, nil
 }
 
-func (s *source) OnReadable(f func()) { s.more = f }
+func (s *fakeTail) OnReadable(f func()) { s.more = f }
 
-func (s *source) Close() {
+func (s *fakeTail) Close() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.closed++
 }
 
-func (s *source) put(b []byte, err error) {
+func (s *fakeTail) put(b []byte, err error) {
 	s.mu.Lock()
 	s.b, s.err = append(s.b, b...), err
 	s.mu.Unlock()
 	s.more()
 }
 
-func (s *source) state() (read, closed int) {
+func (s *fakeTail) state() (read, closed int) {
 	synctest.Wait()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.read, s.closed
 }
 
-// large publishes a message that begins with its name, of which nothing more is there yet.
-func (w *world) large(r *receipts, name string) *source {
-	src := &source{}
+// large publishes a large message whose head is its name and whose tail is still empty.
+func (w *harness) large(r *receipts, name string) *fakeTail {
+	src := &fakeTail{}
 	w.client.Publish(store.Publish{Address: "a", Payload: []byte(name), Tail: src, Receipt: &receipt{r, name}})
 	return src
 }
 
-// pattern is n bytes that tell a hole, or a part that comes twice.
+// pattern returns n bytes in which a missing or repeated part is detectable.
 func pattern(n int) []byte { return longest()[:n:n] }
 
 var longest = sync.OnceValue(func() (b []byte) {
@@ -81,7 +81,7 @@ var longest = sync.OnceValue(func() (b []byte) {
 	return b
 })
 
-func (w *world) kept() []string {
+func (w *harness) storedPayloads() []string {
 	w.shard.mu.Lock()
 	defer w.shard.mu.Unlock()
 	var list []string
@@ -91,8 +91,8 @@ func (w *world) kept() []string {
 	return list
 }
 
-// wantNoneHeld checks that nothing is left of uploads, here or at the shard.
-func (w *world) wantNoneHeld() {
+// wantNoUploads checks that no upload is left in the client or the shard.
+func (w *harness) wantNoUploads() {
 	w.t.Helper()
 	synctest.Wait()
 	if n, k := w.client.uploadBudget.used.Load(), w.shard.uploadCount(); n != 0 || k != 0 {
@@ -102,14 +102,14 @@ func (w *world) wantNoneHeld() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if len(s.uploads) != 0 || len(s.endedUploads) != 0 || s.stream.bytes != 0 {
-		w.t.Errorf("%d uploads, %d of them over, %d bytes", len(s.uploads), len(s.endedUploads), s.stream.bytes)
+		w.t.Errorf("got %d uploads, %d ended, %d bytes", len(s.uploads), len(s.endedUploads), s.stream.bytes)
 	}
 }
 
-// A large message goes to the shard while it comes in, and takes its place in the lane when it is there.
+// A large message is uploaded as it arrives, and enters the stream when it is complete.
 func TestLargePublish(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.led()
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
 		r := newReceipts()
 		src := w.large(r, "large ")
 		all := pattern(3<<20 + 5)
@@ -118,44 +118,44 @@ func TestLargePublish(t *testing.T) {
 			synctest.Wait()
 		}
 		if n := len(w.shard.upload(1, 1)); n < 2<<20 {
-			t.Errorf("%d bytes are kept before the end", n)
+			t.Errorf("got %d bytes committed before the end", n)
 		}
 		w.publish(r, "small")
 		synctest.Wait()
 		src.put(nil, io.EOF)
 		synctest.Wait()
 		want(t, r.names(), "small stored", "large  stored")
-		if got := w.kept(); len(got) != 2 || got[1] != "large "+string(all) {
-			t.Error("it is not kept as it was published")
+		if got := w.storedPayloads(); len(got) != 2 || got[1] != "large "+string(all) {
+			t.Error("the stored message differs from the published one")
 		}
 		if read, closed := src.state(); read != len(all) || closed != 1 {
 			t.Errorf("read %d, closed %d times", read, closed)
 		}
-		w.wantNoneHeld()
+		w.wantNoUploads()
 	})
 }
 
-// Leaders come and go at any point: each message is there once and whole if it was accepted, and not there if it was refused.
+// Despite leader failures, each committed message is stored once and whole, and no rejected one is stored.
 func TestG04LargePublishesAreExactlyOnce(t *testing.T) {
 	for seed := range testenv.Seeds(25) {
 		rng := rand.New(rand.NewPCG(seed, 7))
-		run(t, Config{UploadBytes: 2 << 20}, func(t *testing.T, w *world) {
+		run(t, Config{UploadBytes: 2 << 20}, func(t *testing.T, w *harness) {
 			r := newReceipts()
 			term := uint64(1)
 			elect := func() {
 				term++
 				l := w.shard.lead([]string{"b", "c", "d"}[rng.IntN(3)], term)
 				parts, publishes := rng.IntN(12), rng.IntN(4)
-				trap := []fate{lost, keepSilent}[rng.IntN(2)]
+				trap := []publishAction{lost, keepSilent}[rng.IntN(2)]
 				w.shard.mu.Lock()
 				defer w.shard.mu.Unlock()
-				l.parts = func(*rpc.UploadPart) fate {
+				l.parts = func(*rpc.UploadPart) publishAction {
 					if parts--; parts == 0 {
 						return trap
 					}
 					return keep
 				}
-				l.publish = func(uint64, *rpc.PublishItem) fate {
+				l.publish = func(uint64, *rpc.PublishItem) publishAction {
 					if publishes--; publishes == 0 {
 						return trap
 					}
@@ -175,12 +175,12 @@ func TestG04LargePublishesAreExactlyOnce(t *testing.T) {
 					elect()
 				}
 				src.put(all[len(all)/2:], io.EOF)
-				pass(time.Duration(rng.IntN(500)) * time.Millisecond)
+				advance(time.Duration(rng.IntN(500)) * time.Millisecond)
 			}
 			term++
 			w.shard.lead("b", term)
 			w.wait("answers", func() bool { return r.count() == len(order) })
-			kept := w.kept()
+			kept := w.storedPayloads()
 			for i, whole := range order {
 				n := 0
 				for _, k := range kept {
@@ -189,21 +189,21 @@ func TestG04LargePublishesAreExactlyOnce(t *testing.T) {
 					}
 				}
 				if a := r.of(names[i]).Kind; a == store.Committed && n != 1 || a == store.Rejected && n != 0 || n > 1 {
-					t.Errorf("seed %d: %sis answered %v and there %d times", seed, names[i], a, n)
+					t.Errorf("seed %d: %shas result %v and is stored %d times", seed, names[i], a, n)
 				}
 			}
 			if len(kept) > len(order) {
-				t.Errorf("seed %d: %d messages are kept of %d", seed, len(kept), len(order))
+				t.Errorf("seed %d: %d of %d messages are stored", seed, len(kept), len(order))
 			}
-			w.wantNoneHeld()
+			w.wantNoUploads()
 		})
 	}
 }
 
 func TestLargePublishIsRefusedAtItsFirstPart(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		l := w.led()
-		l.parts = func(*rpc.UploadPart) fate { return refuse }
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		l := w.startLeaders()
+		l.parts = func(*rpc.UploadPart) publishAction { return refuse }
 		r := newReceipts()
 		src := w.large(r, "large")
 		src.put(pattern(100<<10), nil)
@@ -215,14 +215,14 @@ func TestLargePublishIsRefusedAtItsFirstPart(t *testing.T) {
 		if _, closed := src.state(); closed != 1 {
 			t.Errorf("closed %d times", closed)
 		}
-		w.wantNoneHeld()
+		w.wantNoUploads()
 	})
 }
 
-// A publisher that aborts its message gets no answer, and the shard has its disk back.
+// An aborted message gets no result, and the shard discards its parts.
 func TestLargePublishIsAborted(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		w.led()
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
 		r := newReceipts()
 		src, other := w.large(r, "large"), w.large(r, "other")
 		src.put(pattern(1<<20), nil)
@@ -239,47 +239,48 @@ func TestLargePublishIsAborted(t *testing.T) {
 		other.put([]byte("end"), io.EOF)
 		synctest.Wait()
 		want(t, r.names(), "other stored")
-		w.wantNoneHeld()
+		w.wantNoUploads()
 	})
 }
 
-// Without a leader a large publish is refused as others are; one that is half kept has the time that a numbered one has.
+// Without a leader a large publish is rejected like any other. A partly uploaded one gets the longer timeout of a sent
+// publish.
 func TestLargePublishWithoutALeader(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.meta.lead("b", 1)
 		r := newReceipts()
 		w.large(r, "early").put(pattern(1<<20), nil)
-		pass(6 * time.Second)
+		advance(6 * time.Second)
 		want(t, r.names(), "early rejected")
 		w.shard.lead("b", 1)
-		pass(time.Second)
+		advance(time.Second)
 		half := w.large(r, "half")
 		half.put(pattern(1<<20), nil)
-		pass(time.Second)
+		advance(time.Second)
 		w.shard.depose()
-		pass(20 * time.Second)
+		advance(20 * time.Second)
 		want(t, r.names(), "early rejected")
 		w.shard.lead("c", 2)
 		half.put([]byte("end"), io.EOF)
-		pass(time.Second)
+		advance(time.Second)
 		want(t, r.names(), "early rejected", "half stored")
 		gone := w.large(r, "gone")
 		gone.put(pattern(1<<20), nil)
-		pass(time.Second)
+		advance(time.Second)
 		w.shard.depose()
-		pass(40 * time.Second)
+		advance(40 * time.Second)
 		want(t, r.names(), "early rejected", "half stored", "gone rejected")
 		w.shard.lead("d", 3)
-		pass(time.Second)
-		w.wantNoneHeld()
+		advance(time.Second)
+		w.wantNoUploads()
 	})
 }
 
-// A lane that is forgotten takes its uploads along: one that is in memory from its beginning begins again, another one is refused.
-func TestLargePublishInALaneThatIsForgotten(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *world) {
-		l := w.led()
-		l.parts = func(m *rpc.UploadPart) fate {
+// When the stream expires, an upload that is entirely in memory restarts, and any other is rejected.
+func TestLargePublishInExpiredStream(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		l := w.startLeaders()
+		l.parts = func(m *rpc.UploadPart) publishAction {
 			if strings.HasPrefix(m.Address, "late") {
 				return keepSilent
 			}
@@ -288,35 +289,35 @@ func TestLargePublishInALaneThatIsForgotten(t *testing.T) {
 		r := newReceipts()
 		half := w.large(r, "half")
 		half.put(pattern(1<<20), nil)
-		pass(time.Second)
-		late := &source{}
+		advance(time.Second)
+		late := &fakeTail{}
 		w.client.Publish(store.Publish{Address: "late", Payload: []byte("late"), Tail: late, Receipt: &receipt{r, "late"}})
 		late.put(pattern(300<<10), nil)
-		pass(time.Second)
+		advance(time.Second)
 		w.shard.mu.Lock()
-		clear(w.shard.lanes)
+		clear(w.shard.streams)
 		clear(w.shard.parts.uploads)
 		w.shard.mu.Unlock()
 		w.shard.lead("c", 2)
-		pass(2 * time.Second)
+		advance(2 * time.Second)
 		late.put([]byte("end"), io.EOF)
-		pass(time.Second)
+		advance(time.Second)
 		want(t, r.names(), "half rejected", "late stored")
-		if got := w.kept(); len(got) != 1 || got[0] != "late"+string(pattern(300<<10))+"end" {
+		if got := w.storedPayloads(); len(got) != 1 || got[0] != "late"+string(pattern(300<<10))+"end" {
 			t.Errorf("%d are stored", len(got))
 		}
-		w.wantNoneHeld()
+		w.wantNoUploads()
 	})
 }
 
-// However many large messages come at once, so much of them is in memory; the rest is not read. All get on, also beside publishers that stop in the middle.
+// Concurrent large messages use bounded memory. All make progress, even alongside publishers that stall midway.
 func TestG07UploadsAreBounded(t *testing.T) {
-	run(t, Config{UploadBytes: 2 << 20}, func(t *testing.T, w *world) {
-		l := w.led()
+	run(t, Config{UploadBytes: 2 << 20}, func(t *testing.T, w *harness) {
+		l := w.startLeaders()
 		l.silent = true
 		r := newReceipts()
 		all := pattern(1 << 20)
-		var sources []*source
+		var sources []*fakeTail
 		for i := range 20 {
 			src := w.large(r, fmt.Sprint(i))
 			src.put(all, io.EOF)
@@ -331,7 +332,7 @@ func TestG07UploadsAreBounded(t *testing.T) {
 			t.Errorf("%d bytes are read", read)
 		}
 		w.shard.lead("c", 2)
-		var slow []*source
+		var slow []*fakeTail
 		for i := range 20 {
 			src := w.large(r, fmt.Sprint(i, string(pattern(100_000))))
 			src.put([]byte("x"), nil)
@@ -342,20 +343,19 @@ func TestG07UploadsAreBounded(t *testing.T) {
 			src.put(nil, io.EOF)
 		}
 		w.wait("answers", func() bool { return r.count() == len(sources)+len(slow) })
-		for _, m := range w.kept()[:len(sources)] {
+		for _, m := range w.storedPayloads()[:len(sources)] {
 			if !bytes.HasSuffix([]byte(m), all) {
-				t.Error("one is not as it was")
+				t.Error("a stored message is corrupt")
 			}
 		}
-		w.wantNoneHeld()
+		w.wantNoUploads()
 	})
 }
 
-// Large messages whose publishers take their time keep nobody else from publishing.
-func TestG06SlowUploadsDoNotFillTheLane(t *testing.T) {
-	run(t, Config{StreamBytes: rpc.MaxInlineBytes}, func(t *testing.T, w *world) {
-		w.meta.captures["a"] = true
-		w.led()
+func TestG06SlowUploadsDoNotFillStream(t *testing.T) {
+	run(t, Config{StreamBytes: rpc.MaxInlineBytes}, func(t *testing.T, w *harness) {
+		w.meta.durable["a"] = true
+		w.startLeaders()
 		w.wait("captured", func() bool { return w.client.Admit("a").Kind == store.Durable })
 		r := newReceipts()
 		for i := range 30 {
@@ -363,7 +363,7 @@ func TestG06SlowUploadsDoNotFillTheLane(t *testing.T) {
 		}
 		synctest.Wait()
 		if a := w.client.Admit("a"); a.Kind != store.Durable {
-			t.Errorf("others are told to %v", a.Kind)
+			t.Errorf("other publishers: got %v, want durable", a.Kind)
 		}
 	})
 }

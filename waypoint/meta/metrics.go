@@ -53,7 +53,7 @@ func newMetrics(r prometheus.Registerer, m *Machine) (*metrics, error) {
 		gauge("partition_loss_messages", "Messages that routers reported as accepted but not stored during a partition.", nil,
 			func() float64 { n, _ := m.lossTotals(); return float64(n) }),
 		gauge("gap_messages", "Upper bound on the messages that existing subscriptions have missed, summed over subscriptions, by cause.",
-			prometheus.Labels{"cause": model.CauseIsolated.String()},
+			prometheus.Labels{"cause": model.CausePartitioned.String()},
 			func() float64 { n, _ := m.totalLoss(); return float64(n) }),
 		gauge("gap_unknown", "Subscriptions that may have missed messages at a partitioned router that has not reported yet.", nil,
 			func() float64 { _, n := m.totalLoss(); return float64(n) }),

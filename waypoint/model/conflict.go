@@ -6,25 +6,25 @@ import (
 	"strings"
 )
 
-// Conflict is two patterns that match an address, neither of which matches only what the other does: it is open which of them counts. Remedy is
-// the pattern of all that both match; a rule for it says what counts there.
+// Conflict is a pair of patterns that both match Address, where neither is more specific than the other. Adding a rule
+// for Intersection, the pattern of everything that both match, resolves it.
 type Conflict struct {
 	Patterns     [2]string
 	Address      string
 	Intersection string
 }
 
-func (t Conflict) String() string {
-	return fmt.Sprintf("the patterns %q and %q both match %q, and neither is more specific; add a rule for %q", t.Patterns[0], t.Patterns[1], t.Address, t.Intersection)
+func (c Conflict) String() string {
+	return fmt.Sprintf("the patterns %q and %q both match %q, and neither is more specific; add a rule for %q", c.Patterns[0], c.Patterns[1], c.Address, c.Intersection)
 }
 
-// Conflicts lists patterns between which it is open which counts, the given number at most.
+// Conflicts returns up to limit conflicts between the policy's patterns.
 //
-// Patterns are compared by their shape, which is all but the words. If both of two shapes match something that the other does not, their
-// patterns tie where they have the same words in common, and these are looked up. So the time goes with the number of patterns and of
-// shapes, and shapes are few.
-func (p *Policy) Conflicts(most int) []Conflict {
-	f := tieFinder{rules: make(map[string]bool, len(p.Rules)), most: most}
+// Comparing all pairs would be quadratic. Instead, patterns are grouped by shape, of which there are few. If each of
+// two shapes is narrower than the other in some respect, their patterns conflict exactly when they agree on the
+// segments that are literal in both, and a hash join finds those.
+func (p *Policy) Conflicts(limit int) []Conflict {
+	f := conflictFinder{rules: make(map[string]bool, len(p.Rules)), limit: limit}
 	shapes := map[string]*shape{}
 	var order []*shape
 	for i := range p.Rules {
@@ -43,35 +43,35 @@ func (p *Policy) Conflicts(most int) []Conflict {
 	}
 	for i, a := range order {
 		for _, b := range order[i+1:] {
-			if f.compare(a, b); len(f.ties) >= most {
-				return f.ties
+			if f.compare(a, b); len(f.conflicts) >= limit {
+				return f.conflicts
 			}
 		}
 	}
-	return f.ties
+	return f.conflicts
 }
 
-// shape is a pattern without its words.
+// shape is the structure of a pattern, without the text of its literal segments.
 type shape struct {
 	key      string
-	any      []bool // which segments are '*'
-	seps     string // behind each segment, but for the last; with open behind that, too
-	open     bool   // it ends with '#'
+	star     []bool // which segments are '*'
+	seps     string // the separator after each segment but the last, and after that too if open
+	open     bool   // the pattern ends with '#'
 	patterns [][]string
 }
 
 func parseShape(pattern string) (words []string, s *shape) {
 	s = new(shape)
 	var key strings.Builder
-	for rest, sep := pattern, byte(1); sep != 0; {
-		if rest == "#" {
+	for tail, sep := pattern, byte(1); sep != 0; {
+		if tail == "#" {
 			s.open = true
 			key.WriteByte('#')
 			break
 		}
 		var word string
-		word, sep, rest = cutSegment(rest)
-		words, s.any = append(words, word), append(s.any, word == "*")
+		word, sep, tail = cutSegment(tail)
+		words, s.star = append(words, word), append(s.star, word == "*")
 		if word == "*" {
 			key.WriteByte('*')
 		}
@@ -84,8 +84,8 @@ func parseShape(pattern string) (words []string, s *shape) {
 	return words, s
 }
 
-// write is the pattern of a shape with these words.
-func (s *shape) write(words []string) string {
+// format returns the pattern with this shape and these segments.
+func (s *shape) format(words []string) string {
 	var b strings.Builder
 	for i, word := range words {
 		b.WriteString(word)
@@ -99,36 +99,36 @@ func (s *shape) write(words []string) string {
 	return b.String()
 }
 
-type tieFinder struct {
-	rules map[string]bool
-	most  int
-	ties  []Conflict
+type conflictFinder struct {
+	rules     map[string]bool
+	limit     int
+	conflicts []Conflict
 }
 
-// compare finds the ties between the patterns of two shapes.
-func (f *tieFinder) compare(a, b *shape) {
-	if len(a.any) > len(b.any) {
+// compare finds the conflicts between the patterns of two shapes.
+func (f *conflictFinder) compare(a, b *shape) {
+	if len(a.star) > len(b.star) {
 		a, b = b, a
 	}
-	both, lessA, lessB, ok := overlap(a, b)
+	both, narrowerA, narrowerB, ok := overlap(a, b)
 	if !ok {
 		return
 	}
-	var common []int // segments that have a word in both
-	for i := range a.any {
+	var common []int // segments that are literal in both
+	for i := range a.star {
 		switch {
-		case a.any[i] == b.any[i]:
-			if !a.any[i] {
+		case a.star[i] == b.star[i]:
+			if !a.star[i] {
 				common = append(common, i)
 			}
-		case a.any[i]:
-			lessB = true
+		case a.star[i]:
+			narrowerB = true
 		default:
-			lessA = true
+			narrowerA = true
 		}
 	}
-	if !lessA || !lessB {
-		return // one of them matches all that the other does
+	if !narrowerA || !narrowerB {
+		return // one shape contains the other
 	}
 	key := func(words []string) string {
 		var k []byte
@@ -149,23 +149,24 @@ func (f *tieFinder) compare(a, b *shape) {
 	for _, x := range many.patterns {
 		for _, y := range by[key(x)] {
 			f.check(few, many, y, x, both)
-			if len(f.ties) >= f.most {
+			if len(f.conflicts) >= f.limit {
 				return
 			}
 		}
 	}
 }
 
-// overlap says whether patterns of two shapes can match the same address, as far as lengths and separators go; a has no more segments than b.
-// both is the shape of what both match, lessA and lessB that by its end one of them matches less.
-func overlap(a, b *shape) (both *shape, lessA, lessB, ok bool) {
-	n := len(a.any)
+// overlap reports whether the lengths and separators of two shapes allow them to match the same address. a must not
+// have more segments than b. both is the shape of the intersection; narrowerA and narrowerB report whether a shape's
+// ending makes it match less than the other.
+func overlap(a, b *shape) (both *shape, narrowerA, narrowerB, ok bool) {
+	n := len(a.star)
 	inner := max(0, n-1) // separators between the segments of a
 	if a.seps[:inner] != b.seps[:inner] {
 		return nil, false, false, false
 	}
 	switch {
-	case n < len(b.any):
+	case n < len(b.star):
 		return b, false, true, a.open && (n == 0 || a.seps[inner] == b.seps[inner])
 	case a.open && b.open && a.seps != b.seps: // a/# and a.#
 		return &shape{seps: a.seps[:inner]}, true, true, true
@@ -175,8 +176,8 @@ func overlap(a, b *shape) (both *shape, lessA, lessB, ok bool) {
 	return a, b.open, false, true
 }
 
-// check notes a tie between two patterns, unless there is a rule for all that both match.
-func (f *tieFinder) check(a, b *shape, x, y []string, both *shape) {
+// check records a conflict between two patterns, unless their intersection has a rule.
+func (f *conflictFinder) check(a, b *shape, x, y []string, both *shape) {
 	if len(x) < len(y) {
 		a, b, x, y = b, a, y, x
 	}
@@ -186,8 +187,8 @@ func (f *tieFinder) check(a, b *shape, x, y []string, both *shape) {
 			words[i] = y[i]
 		}
 	}
-	remedy := both.write(words)
-	if f.rules[remedy] {
+	intersection := both.format(words)
+	if f.rules[intersection] {
 		return
 	}
 	for i, word := range words {
@@ -195,8 +196,8 @@ func (f *tieFinder) check(a, b *shape, x, y []string, both *shape) {
 			words[i] = "x"
 		}
 	}
-	address := (&shape{seps: both.seps[:max(0, len(words)-1)]}).write(words)
-	patterns := [2]string{a.write(x), b.write(y)}
+	address := (&shape{seps: both.seps[:max(0, len(words)-1)]}).format(words)
+	patterns := [2]string{a.format(x), b.format(y)}
 	slices.Sort(patterns[:])
-	f.ties = append(f.ties, Conflict{Patterns: patterns, Address: address, Intersection: remedy})
+	f.conflicts = append(f.conflicts, Conflict{Patterns: patterns, Address: address, Intersection: intersection})
 }

@@ -5,21 +5,22 @@ import (
 	"slices"
 )
 
-// RuleDiff is what changes in one rule from one policy to another.
+// RuleDiff describes how one rule differs between two policies.
 type RuleDiff struct {
-	Pattern string // "": the default
-	// OfUsers: it is a rule for User, "": for all whom no rule names.
+	Pattern string // "" for the default rule
+	// IsUser marks a difference in the caps of User, or of the default user if User is "".
 	IsUser bool
 	User   string
-	// Added and Removed: one of the policies has no such rule.
+	// Added and Removed mark a rule that only one of the policies has.
 	Added, Removed bool
-	Fields         []FieldDiff // but for the pattern
+	Fields         []FieldDiff // excluding the pattern
 }
 
-// FieldDiff is a field that says something else. "": it says nothing.
+// FieldDiff is a field's old and new value. "" means unset.
 type FieldDiff struct{ Name, From, To string }
 
-// Diff lists what changes from one policy to another: the default first, then rules by pattern, then those of users. Their order means nothing.
+// Diff lists the differences between two policies: the default rule, then address rules by pattern, then user rules by
+// name. It ignores the order of rules.
 func Diff(from, to *Policy) []RuleDiff {
 	var list []RuleDiff
 	add := func(d RuleDiff, a, b *Rule) {
@@ -56,10 +57,10 @@ func Diff(from, to *Policy) []RuleDiff {
 			a, b = a[1:], b[1:]
 		}
 	}
-	return append(list, compareUsers(&from.UserPolicy, &to.UserPolicy)...)
+	return append(list, diffUsers(&from.UserPolicy, &to.UserPolicy)...)
 }
 
-// sorted lists the rules by pattern.
+// sorted returns the rules ordered by pattern.
 func (p *Policy) sorted() []*Rule {
 	list := make([]*Rule, len(p.Rules))
 	for i := range p.Rules {

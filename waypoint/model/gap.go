@@ -13,7 +13,7 @@ const (
 	CauseInFlight      Cause = 4 // a limit dropped it while it was in flight, so it may have been processed
 	CauseRejected      Cause = 5 // the subscriber rejected it
 	CauseExpired       Cause = 6 // its time to live ended
-	CauseIsolated      Cause = 7 // a partitioned router published it without knowing the subscription
+	CausePartitioned   Cause = 7 // a partitioned router published it without knowing the subscription
 	CauseLost          Cause = 8 // storage no longer has it
 	CauseMaxDeliveries Cause = 9
 	CauseSuspended     Cause = 10 // it was published while OverflowSuspend had suspended the subscription
@@ -27,8 +27,8 @@ const (
 )
 
 var causeNames = [NumCauses]string{
-	"acknowledged", "max-messages", "max-bytes", "max-age", "limit-in-flight", "rejected", "expired", "isolated", "lost",
-	"max-deliveries", "suspended", "budget", "operator", "requeued", "elsewhere",
+	"acknowledged", "max-messages", "max-bytes", "max-age", "limit-in-flight", "rejected", "expired", "partitioned", "lost",
+	"max-deliveries", "suspended", "budget", "operator", "requeued", "other-subscription",
 }
 
 // String returns the name used in gap annotations, metrics, logs and the admin API.

@@ -18,8 +18,7 @@ func rules(patterns ...string) *Policy {
 	return p
 }
 
-// The most specific pattern counts, whatever the order of rules.
-func TestTheMostSpecificRuleCounts(t *testing.T) {
+func TestMostSpecificRuleWins(t *testing.T) {
 	p := rules("#", "orders/#", "orders", "orders/*", "orders/*/eu", "orders/new/eu", "orders/*/#", "*", "a.b/c", "a.*/#", "tail/#", "unicast.#")
 	rng := testenv.Rand(0)
 	for address, want := range map[string]string{
@@ -30,13 +29,13 @@ func TestTheMostSpecificRuleCounts(t *testing.T) {
 		for range 3 {
 			rng.Shuffle(len(p.Rules), func(i, j int) { p.Rules[i], p.Rules[j] = p.Rules[j], p.Rules[i] })
 			if got := p.For(address).Pattern; got != want {
-				t.Errorf("%q is treated by the rule of %q, want %q", address, got, want)
+				t.Errorf("%q: got rule %q, want %q", address, got, want)
 			}
 		}
 	}
 }
 
-func TestWhatARuleDoesNotSayTheDefaultSays(t *testing.T) {
+func TestRuleInheritsFromDefault(t *testing.T) {
 	p := &Policy{
 		Default: Rule{Unrouted: UnroutedRelease, Distribution: Balanced, AllowReject: true, Defaults: Limits{MaxMessages: 5, Overflow: OverflowReject}, Caps: Limits{MaxBytes: 7}},
 		Rules: []Rule{
@@ -52,20 +51,20 @@ func TestWhatARuleDoesNotSayTheDefaultSays(t *testing.T) {
 		t.Errorf("%+v", b)
 	}
 	if p.Rules[0].Unrouted != "" {
-		t.Error("the rule itself has changed")
+		t.Error("inheritance modified the original rule")
 	}
 }
 
-func TestTies(t *testing.T) {
+func TestConflicts(t *testing.T) {
 	for _, test := range []struct {
 		patterns string
-		want     string // patterns, address, remedy
+		want     string // patterns, address, intersection
 	}{
 		{"a/b a/* */# # a", ""},
 		{"a/* */b", "*/b a/* a/b a/b"},
 		{"a/* */b a/b", ""},
 		{"a/*/# */b/#", "*/b/# a/*/# a/b a/b/#"},
-		{"a/*/# */b/# a/b", "*/b/# a/*/# a/b a/b/#"}, // a/b is not all that both match
+		{"a/*/# */b/# a/b", "*/b/# a/*/# a/b a/b/#"}, // a/b is not the whole intersection
 		{"a/*/# */b/# a/b/#", ""},
 		{"a/# *", "* a/# a a"},
 		{"a/# *.b", ""},
@@ -79,9 +78,9 @@ func TestTies(t *testing.T) {
 	} {
 		t.Run(test.patterns, func(t *testing.T) {
 			var got string
-			for _, tie := range rules(strings.Fields(test.patterns)...).Conflicts(1) {
-				got = strings.Join([]string{tie.Patterns[0], tie.Patterns[1], tie.Address, tie.Intersection}, " ")
-				if s := tie.String(); !strings.Contains(s, "add a rule for \""+tie.Intersection+"\"") {
+			for _, conflict := range rules(strings.Fields(test.patterns)...).Conflicts(1) {
+				got = strings.Join([]string{conflict.Patterns[0], conflict.Patterns[1], conflict.Address, conflict.Intersection}, " ")
+				if s := conflict.String(); !strings.Contains(s, "add a rule for \""+conflict.Intersection+"\"") {
 					t.Error(s)
 				}
 			}
@@ -92,10 +91,10 @@ func TestTies(t *testing.T) {
 	}
 }
 
-// meaning is the set of addresses that a pattern matches, of all up to four segments long over a few words.
-type meaning map[string]bool
+// matchSet is the set of addresses that a pattern matches, among those of up to four segments over three words.
+type matchSet map[string]bool
 
-func (m meaning) covers(other meaning) bool {
+func (m matchSet) covers(other matchSet) bool {
 	for address := range other {
 		if !m[address] {
 			return false
@@ -135,14 +134,14 @@ func randomPattern(rnd *rand.Rand) string {
 	return b.String()
 }
 
-// The tree and the search for ties agree with what patterns mean, as a plain look at all rules and many addresses has it. And to do what
-// the error of a tie says leads to a policy without ties.
-func TestPoliciesMeanWhatPatternsMean(t *testing.T) {
-	all, meanings := addresses(), map[string]meaning{}
-	mean := func(pattern string) meaning {
+// The trie and the conflict search agree with a brute-force comparison of match sets, and adding the suggested rules
+// removes all conflicts.
+func TestLookupAndConflictsMatchBruteForce(t *testing.T) {
+	all, meanings := addresses(), map[string]matchSet{}
+	matches := func(pattern string) matchSet {
 		m := meanings[pattern]
 		if m == nil {
-			m = meaning{}
+			m = matchSet{}
 			for _, address := range all {
 				if Match(pattern, address) {
 					m[address] = true
@@ -153,7 +152,7 @@ func TestPoliciesMeanWhatPatternsMean(t *testing.T) {
 		return m
 	}
 	rnd := testenv.Rand(2)
-	tied := 0
+	resolved := 0
 	for range 300 {
 		p := &Policy{}
 		for range 2 + rnd.IntN(6) {
@@ -162,57 +161,57 @@ func TestPoliciesMeanWhatPatternsMean(t *testing.T) {
 			}
 		}
 		for {
-			ties := p.Conflicts(1)
-			if want := hasTie(p, mean); want != (len(ties) > 0) {
-				t.Fatalf("%v has ties: %t, found: %v", p.Rules, want, ties)
+			conflicts := p.Conflicts(1)
+			if want := hasConflict(p, matches); want != (len(conflicts) > 0) {
+				t.Fatalf("%v: want conflicts: %t, got %v", p.Rules, want, conflicts)
 			}
-			if len(ties) == 0 {
+			if len(conflicts) == 0 {
 				break
 			}
-			tied++
-			both := mean(ties[0].Intersection)
-			for address := range mean(ties[0].Patterns[0]) {
-				if both[address] != mean(ties[0].Patterns[1])[address] {
-					t.Fatalf("%v: the remedy is wrong at %q", ties[0], address)
+			resolved++
+			both := matches(conflicts[0].Intersection)
+			for address := range matches(conflicts[0].Patterns[0]) {
+				if both[address] != matches(conflicts[0].Patterns[1])[address] {
+					t.Fatalf("%v: the intersection is wrong at %q", conflicts[0], address)
 				}
 			}
-			if !Match(ties[0].Patterns[0], ties[0].Address) || !Match(ties[0].Patterns[1], ties[0].Address) {
-				t.Fatalf("%v: the address is not in both", ties[0])
+			if !Match(conflicts[0].Patterns[0], conflicts[0].Address) || !Match(conflicts[0].Patterns[1], conflicts[0].Address) {
+				t.Fatalf("%v: the address does not match both patterns", conflicts[0])
 			}
-			p.Rules = append(p.Rules, Rule{Pattern: ties[0].Intersection})
+			p.Rules = append(p.Rules, Rule{Pattern: conflicts[0].Intersection})
 		}
 		p.Prepare()
 		for _, address := range all {
-			if got, want := p.For(address).Pattern, mostSpecific(p, address, mean); got != want {
-				t.Fatalf("%v: %q is treated by %q, want %q", p.Rules, address, got, want)
+			if got, want := p.For(address).Pattern, mostSpecific(p, address, matches); got != want {
+				t.Fatalf("%v: %q: got rule %q, want %q", p.Rules, address, got, want)
 			}
 		}
 	}
-	if tied < 100 {
-		t.Errorf("only %d ties were looked at", tied)
+	if resolved < 100 {
+		t.Errorf("only %d conflicts were exercised", resolved)
 	}
 }
 
-func mostSpecific(p *Policy, address string, mean func(string) meaning) (best string) {
+func mostSpecific(p *Policy, address string, matches func(string) matchSet) (best string) {
 	for _, rule := range p.Rules {
-		if Match(rule.Pattern, address) && (best == "" || mean(best).covers(mean(rule.Pattern))) {
+		if Match(rule.Pattern, address) && (best == "" || matches(best).covers(matches(rule.Pattern))) {
 			best = rule.Pattern
 		}
 	}
 	return best
 }
 
-func hasTie(p *Policy, mean func(string) meaning) bool {
+func hasConflict(p *Policy, matches func(string) matchSet) bool {
 	for i := range p.Rules {
 		for j := range i {
-			x, y, both := mean(p.Rules[i].Pattern), mean(p.Rules[j].Pattern), meaning{}
+			x, y, both := matches(p.Rules[i].Pattern), matches(p.Rules[j].Pattern), matchSet{}
 			for address := range x {
 				if y[address] {
 					both[address] = true
 				}
 			}
 			if len(both) > 0 && !x.covers(y) && !y.covers(x) && !slices.ContainsFunc(p.Rules, func(a Rule) bool {
-				m := mean(a.Pattern)
+				m := matches(a.Pattern)
 				return m.covers(both) && both.covers(m)
 			}) {
 				return true
@@ -222,8 +221,7 @@ func hasTie(p *Policy, mean func(string) meaning) bool {
 	return false
 }
 
-// Whatever is said comes back as it was written.
-func TestFieldsSayWhatTheyWereSet(t *testing.T) {
+func TestFieldsRoundTrip(t *testing.T) {
 	texts := map[string]string{"pattern": "a/#", "type": "queue", "default-overflow": "reject", "isolated": "refuse", "settlement": "end-to-end", "unrouted": "release", "distribution": "multicast", "deduplicate": "container", "priority": "7"}
 	p := Rule{}
 	for _, f := range Fields() {
@@ -240,7 +238,7 @@ func TestFieldsSayWhatTheyWereSet(t *testing.T) {
 			text = "12345"
 		}
 		if f.Get(&Rule{}) != "" {
-			t.Errorf("%s is said where nothing is", f.Name)
+			t.Errorf("%s is set in the zero rule", f.Name)
 		}
 		if err := f.Set(&p, text); err != nil || f.Get(&p) != text {
 			t.Errorf("%s: %v; %q came back as %q", f.Name, err, text, f.Get(&p))
@@ -251,7 +249,7 @@ func TestFieldsSayWhatTheyWereSet(t *testing.T) {
 	}
 	for field, text := range map[string]string{"pattern": "a/#/b", "max-messages": "0", "max-age": "10us", "allow-reject": "yes", "type": "kept", "unrouted": "drop", "priority": "10", "default-overflow": "", "deduplicate-window": "none", "deduplicate-messages": "0"} {
 		if err := LookupField(field).Set(&p, text); err == nil {
-			t.Errorf("%s: %q was taken", field, text)
+			t.Errorf("%s: %q was accepted", field, text)
 		}
 	}
 	for _, text := range []string{"#", "*", "a#", "a/b*", "/", "", strings.Repeat("x", 2000)} {
@@ -261,7 +259,7 @@ func TestFieldsSayWhatTheyWereSet(t *testing.T) {
 	}
 }
 
-// manyRules are what a large cluster has: rules of tenants, of kinds of addresses at all of them, and of both.
+// manyRules returns the policy of a large cluster, with rules per tenant, per kind of address, and for both.
 func manyRules(n int) *Policy {
 	p := rules("#", "*/audit/#", "*/events/*")
 	for tenant := range n / 5 {
@@ -289,16 +287,16 @@ func BenchmarkPolicyFor(b *testing.B) {
 func BenchmarkPolicyTies(b *testing.B) {
 	p := manyRules(10_000)
 	for b.Loop() {
-		if ties := p.Conflicts(1); len(ties) > 0 {
-			b.Fatal(ties)
+		if conflicts := p.Conflicts(1); len(conflicts) > 0 {
+			b.Fatal(conflicts)
 		}
 	}
 }
 
-// Of what goes to one consumer at once nothing is kept: a rule can't ask for both, and a kept address does not follow a default that says otherwise.
-func TestKeptIsNotAnycast(t *testing.T) {
+// A rule cannot be both a queue and anycast, and a queue does not inherit an anycast default.
+func TestQueueIsNotAnycast(t *testing.T) {
 	if _, err := DecodePolicy((&Policy{Rules: []Rule{{Pattern: "a", Type: Queue, Distribution: Balanced}}}).Encode()); err == nil {
-		t.Error("a rule keeps what is balanced")
+		t.Error("a balanced queue was accepted")
 	}
 	p, err := DecodePolicy((&Policy{Rules: []Rule{{Pattern: "a", Type: Queue}, {Pattern: "b"}}, Default: Rule{Distribution: Balanced}}).Encode())
 	if err != nil || p.For("a").Distribution.Anycast() || !p.For("b").Distribution.Anycast() {
@@ -306,8 +304,8 @@ func TestKeptIsNotAnycast(t *testing.T) {
 	}
 }
 
-// Events are for everybody who has subscribed, whatever policy there is for all other addresses.
-func TestNoPatternIsMeantForTheNodesAddresses(t *testing.T) {
+// Events reach every subscriber, whatever the policy says about other addresses.
+func TestSystemAddressesMatchNoRule(t *testing.T) {
 	for _, rules := range []*Policy{
 		{Default: Rule{Distribution: Balanced, Unrouted: UnroutedRelease}},
 		{Rules: []Rule{{Pattern: "#", Type: Queue}}},
@@ -323,8 +321,8 @@ func TestNoPatternIsMeantForTheNodesAddresses(t *testing.T) {
 	}
 }
 
-// Dead letters have to be kept where they go, and go no further.
-func TestDeadLettersOfAPolicy(t *testing.T) {
+// A dead-letter address must be a queue, and has no dead-letter address itself.
+func TestDeadLetterAddresses(t *testing.T) {
 	p := &Policy{Default: Rule{DeadLetterAddress: "graves"}, Rules: []Rule{
 		{Pattern: "orders/#", DeadLetterExpired: true}, {Pattern: "logs/#", DeadLetterAddress: NoDeadLetterAddress}, {Pattern: "bills", DeadLetterAddress: "crypt"}, {Pattern: "graves", Type: Queue},
 	}}
@@ -346,7 +344,7 @@ func TestDeadLettersOfAPolicy(t *testing.T) {
 	}
 	for _, bad := range []string{"a.*", "", "$events"} {
 		if err := LookupField("dead-letter-address").Set(new(Rule), bad); err == nil {
-			t.Errorf("%q is taken", bad)
+			t.Errorf("%q was accepted", bad)
 		}
 	}
 }

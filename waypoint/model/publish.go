@@ -46,7 +46,7 @@ const (
 )
 
 var reasonNames = [...]string{
-	"", "limit", "no-quorum", "disk", "memory", "void", "size", "rights", "isolated", "queue-full", "removed", "passed",
+	"", "limit", "no-quorum", "disk", "memory", "canceled", "size", "unauthorized", "isolated", "stream-full", "removed", "out-of-order",
 }
 
 // String returns the name that publishers see in an error's info map.

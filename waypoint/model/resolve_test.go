@@ -28,29 +28,29 @@ func TestResolve(t *testing.T) {
 		name, address string
 		asked         Limits
 		want          Limits
-		adjusted      string // the limits, with a space between
+		adjusted      string // space-separated names
 	}{
-		{"nothing asked", "x", Limits{}, builtin(func(*Limits) {}), ""},
+		{"nothing requested", "x", Limits{}, builtin(func(*Limits) {}), ""},
 		{"in flight follows half of max-messages", "x", Limits{MaxMessages: 100},
 			builtin(func(l *Limits) { l.MaxMessages, l.MaxInFlight = 100, 50 }), ""},
 		{"one message, one in flight", "x", Limits{MaxMessages: 1},
 			builtin(func(l *Limits) { l.MaxMessages, l.MaxInFlight = 1, 1 }), ""},
-		{"in flight as asked", "x", Limits{MaxMessages: 100, MaxInFlight: 100},
+		{"in flight as requested", "x", Limits{MaxMessages: 100, MaxInFlight: 100},
 			builtin(func(l *Limits) { l.MaxMessages, l.MaxInFlight = 100, 100 }), ""},
 		{"above the caps", "x", Limits{MaxMessages: 20_001, MaxBytes: 1 << 50, MaxAgeMS: 2 * hour, MaxInFlight: 1 << 40},
 			builtin(func(l *Limits) { l.MaxMessages, l.MaxBytes, l.MaxInFlight = 20_000, 100<<30, 10_000 }), "max-messages max-bytes max-age max-in-flight"},
 		{"unlimited is above any cap", "x", Limits{MaxMessages: Unlimited}, builtin(func(l *Limits) { l.MaxMessages = 20_000 }), "max-messages"},
-		{"unlimited where the operator says so", "orders/eu/1", Limits{MaxMessages: Unlimited, Overflow: OverflowReject},
+		{"unlimited if the policy allows it", "orders/eu/1", Limits{MaxMessages: Unlimited, Overflow: OverflowReject},
 			builtin(func(l *Limits) { l.MaxMessages, l.Overflow = Unlimited, OverflowReject }), ""},
-		{"in flight is bounded in any case", "orders", Limits{MaxInFlight: Unlimited},
+		{"in flight is always bounded", "orders", Limits{MaxInFlight: Unlimited},
 			builtin(func(l *Limits) { l.MaxInFlight = maxInFlight }), "max-in-flight"},
-		{"reject is not for everybody", "x", Limits{Overflow: OverflowReject}, builtin(func(*Limits) {}), "overflow"},
+		{"reject needs permission", "x", Limits{Overflow: OverflowReject}, builtin(func(*Limits) {}), "overflow"},
 		{"reject by default", "audit", Limits{}, builtin(func(l *Limits) { l.MaxMessages, l.Overflow = Unlimited, OverflowReject }), ""},
 		{"reject where it is the default", "audit", Limits{MaxMessages: 7, Overflow: OverflowReject},
 			builtin(func(l *Limits) { l.MaxMessages, l.MaxInFlight, l.Overflow = 7, 3, OverflowReject }), ""},
-		{"a default above the cap is the cap, and nobody's fault", "tiny", Limits{}, builtin(func(l *Limits) { l.MaxMessages, l.MaxInFlight = 10, 5 }), ""},
-		{"what becomes of deliveries, by default", "jobs", Limits{}, builtin(func(l *Limits) { l.MaxDeliveries, l.AckTimeoutMS, l.ExpiresAfterMS = 5, hour, 2*hour }), ""},
-		{"... and as asked", "jobs", Limits{MaxDeliveries: Unlimited, AckTimeoutMS: 4 * hour, ExpiresAfterMS: Unlimited},
+		{"a default above the cap is lowered silently", "tiny", Limits{}, builtin(func(l *Limits) { l.MaxMessages, l.MaxInFlight = 10, 5 }), ""},
+		{"delivery limits by default", "jobs", Limits{}, builtin(func(l *Limits) { l.MaxDeliveries, l.AckTimeoutMS, l.ExpiresAfterMS = 5, hour, 2*hour }), ""},
+		{"delivery limits as requested", "jobs", Limits{MaxDeliveries: Unlimited, AckTimeoutMS: 4 * hour, ExpiresAfterMS: Unlimited},
 			builtin(func(l *Limits) { l.AckTimeoutMS, l.ExpiresAfterMS = 3*hour, 2*hour }), "ack-timeout expires-after"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -69,7 +69,7 @@ func TestResolve(t *testing.T) {
 	}
 }
 
-func TestNoPolicyIsNoLicence(t *testing.T) {
+func TestEmptyPolicyStillBoundsSubscriptions(t *testing.T) {
 	got, _ := (&Policy{}).Resolve("x", Limits{})
 	if got != (Limits{MaxMessages: 100_000, MaxBytes: 1 << 30, MaxAgeMS: 7 * dayMS, MaxInFlight: 1000, Overflow: OverflowDropOldest,
 		MaxDeliveries: Unlimited, AckTimeoutMS: Unlimited, ExpiresAfterMS: Unlimited}) {
@@ -77,6 +77,6 @@ func TestNoPolicyIsNoLicence(t *testing.T) {
 	}
 	got, _ = (&Policy{}).Resolve("x", Limits{MaxMessages: Unlimited, MaxBytes: Unlimited, MaxAgeMS: Unlimited})
 	if got.MaxMessages == Unlimited || got.MaxBytes == Unlimited || got.MaxAgeMS == Unlimited {
-		t.Errorf("unlimited without the operator's word: %+v", got)
+		t.Errorf("got %+v, want every backlog limit bounded", got)
 	}
 }

@@ -8,23 +8,23 @@ import (
 	"time"
 )
 
-// Sizes and durations are written alike wherever a limit can be: in the configuration, on the command line, in the admin API and in
-// link properties.
+// Sizes and durations have the same syntax everywhere: in configuration, flags, the admin API and link properties.
 
-// ParseDuration reads Go's durations (1h30m, 250ms) and days (7d).
+// ParseDuration is like time.ParseDuration, but also accepts a leading number of days (7d, 1d12h) and rejects negative
+// values.
 func ParseDuration(s string) (time.Duration, error) {
-	rest, days := s, int64(0)
+	remainder, days := s, int64(0)
 	if head, tail, ok := strings.Cut(s, "d"); ok {
 		n, err := strconv.ParseInt(head, 10, 64)
 		if err != nil || n < 0 || n > 100_000 {
 			return 0, badDuration(s)
 		}
-		days, rest = n, tail
+		days, remainder = n, tail
 	}
 	var d time.Duration
-	if rest != "" {
+	if remainder != "" {
 		var err error
-		if d, err = time.ParseDuration(rest); err != nil || d < 0 {
+		if d, err = time.ParseDuration(remainder); err != nil || d < 0 {
 			return 0, badDuration(s)
 		}
 	} else if days == 0 && s != "0d" {
@@ -38,7 +38,7 @@ func ParseDuration(s string) (time.Duration, error) {
 }
 
 func badDuration(s string) error {
-	return fmt.Errorf("%q is not a duration; write a number with its unit, e.g. 500ms, 30s, 10m, 12h, 7d", s)
+	return fmt.Errorf("%q is not a duration; use a number and a unit, such as 500ms, 30s, 10m, 12h or 7d", s)
 }
 
 var units = []struct {
@@ -50,7 +50,8 @@ var units = []struct {
 	{"k", 1 << 10}, {"m", 1 << 20}, {"g", 1 << 30}, {"t", 1 << 40}, {"b", 1},
 }
 
-// ParseSize reads bytes (1048576) and sizes with a unit in any case (64KiB, 1.5GiB, 10MB, 2kB; K, M, G and T are binary).
+// ParseSize parses a number of bytes with an optional, case-insensitive unit: 1048576, 64KiB, 1.5GiB, 10MB. The units
+// K, M, G and T are binary.
 func ParseSize(s string) (int64, error) {
 	number, factor := strings.ToLower(strings.TrimSpace(s)), int64(1)
 	for _, u := range units {
@@ -61,12 +62,12 @@ func ParseSize(s string) (int64, error) {
 	}
 	f, err := strconv.ParseFloat(number, 64)
 	if err != nil || f < 0 || math.IsNaN(f) || f*float64(factor) > math.MaxInt64/2 {
-		return 0, fmt.Errorf("%q is not a size; write bytes or a number with its unit, e.g. 64KiB, 512MiB, 1GiB", s)
+		return 0, fmt.Errorf("%q is not a size; use bytes or a number and a unit, such as 64KiB, 512MiB or 1GiB", s)
 	}
 	return int64(f * float64(factor)), nil
 }
 
-// FormatDuration writes a duration so that ParseDuration reads it, whole days as days.
+// FormatDuration is the inverse of ParseDuration. It writes whole days, hours and minutes with a single unit.
 func FormatDuration(d time.Duration) string {
 	const day = 24 * time.Hour
 	switch {
@@ -80,7 +81,7 @@ func FormatDuration(d time.Duration) string {
 	return d.String()
 }
 
-// formatSize writes a size so that ParseSize reads the same, not one that is rounded.
+// formatSize is the exact inverse of ParseSize; it never rounds.
 func formatSize(n uint64) string {
 	for i, suffix := range []string{"TiB", "GiB", "MiB", "KiB"} {
 		if unit := uint64(1) << (10 * (4 - i)); n >= unit && n%unit == 0 {
@@ -90,29 +91,28 @@ func formatSize(n uint64) string {
 	return strconv.FormatUint(n, 10)
 }
 
-// Unit is a kind of number.
+// Unit is the unit of a numeric limit or policy field.
 type Unit uint8
 
-// Kinds of limits.
 const (
 	Count Unit = iota
 	Bytes
-	Millis // a duration, at least a millisecond if it is not 0
+	Millis // a duration, stored in milliseconds
 )
 
-// parseLimit reads a quantity above 0, or none.
-func (q Unit) parseLimit(to *uint64, text string, orNone bool) error {
-	if text == "none" && orNone {
+// parseLimit parses a positive value into *to, or "none" as Unlimited if allowNone is set.
+func (u Unit) parseLimit(to *uint64, text string, allowNone bool) error {
+	if text == "none" && allowNone {
 		*to = Unlimited
 		return nil
 	}
-	n, err := q.Parse(text)
+	n, err := u.Parse(text)
 	switch {
 	case err != nil || n > 0:
-	case orNone:
-		err = fmt.Errorf("%q would keep nothing; write none where there is to be no limit", text)
+	case allowNone:
+		err = fmt.Errorf("%q must be greater than zero; use none for no limit", text)
 	default:
-		err = fmt.Errorf("%q is nothing at all; leave it out", text)
+		err = fmt.Errorf("%q must be greater than zero; omit it to use the default", text)
 	}
 	if err == nil {
 		*to = n
@@ -120,20 +120,20 @@ func (q Unit) parseLimit(to *uint64, text string, orNone bool) error {
 	return err
 }
 
-// FormatLimit is what a policy says, which may be none; "" for 0, which says nothing.
-func (q Unit) FormatLimit(n uint64) string {
+// FormatLimit is like Format, but returns "" for 0 and "none" for Unlimited.
+func (u Unit) FormatLimit(n uint64) string {
 	switch n {
 	case 0:
 		return ""
 	case Unlimited:
 		return "none"
 	}
-	return q.Format(n)
+	return u.Format(n)
 }
 
-// Parse reads a quantity.
-func (q Unit) Parse(s string) (uint64, error) {
-	switch q {
+// Parse parses a non-negative value.
+func (u Unit) Parse(s string) (uint64, error) {
+	switch u {
 	case Bytes:
 		n, err := ParseSize(s)
 		return uint64(n), err
@@ -146,14 +146,14 @@ func (q Unit) Parse(s string) (uint64, error) {
 	}
 	n, err := strconv.ParseInt(strings.ReplaceAll(s, "_", ""), 10, 64)
 	if err != nil || n < 0 {
-		return 0, fmt.Errorf("%q is not a whole number from 0 on", s)
+		return 0, fmt.Errorf("%q is not a non-negative integer", s)
 	}
 	return uint64(n), nil
 }
 
-// Format writes a quantity so that Parse reads the same.
-func (q Unit) Format(n uint64) string {
-	switch q {
+// Format is the inverse of Parse.
+func (u Unit) Format(n uint64) string {
+	switch u {
 	case Bytes:
 		return formatSize(n)
 	case Millis:
@@ -163,4 +163,4 @@ func (q Unit) Format(n uint64) string {
 }
 
 // String returns the placeholder for a value of this unit in help texts.
-func (q Unit) String() string { return [...]string{"N", "SIZE", "DURATION"}[q] }
+func (u Unit) String() string { return [...]string{"N", "SIZE", "DURATION"}[u] }

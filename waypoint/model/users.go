@@ -9,28 +9,28 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// UserPolicy is the part of a Policy that bounds what users take, each of them with all its durable subscriptions together.
+// UserPolicy is the part of a Policy that caps each user's durable subscriptions in total.
 type UserPolicy struct {
-	// Users are rules for those with these names. DefaultUser is for all others, and says what a rule does not say.
+	// DefaultUser applies to users without an entry in Users, and supplies the caps that an entry leaves unset.
 	Users       []UserRule
 	DefaultUser UserCaps
 
-	named map[string]UserCaps // prepare
+	byName map[string]UserCaps // set by prepare
 }
 
-// UserRule has the caps of one user.
+// UserRule holds the caps of one user.
 type UserRule struct {
 	Name string
 	UserCaps
 }
 
-// UserCaps bound a user's durable subscriptions. 0 is not said, Unlimited is no cap.
+// UserCaps bounds a user's durable subscriptions. As in Limits, 0 is unset and Unlimited turns a cap off.
 type UserCaps struct {
 	MaxSubscriptions uint64
-	MaxBytes         uint64 // the sum of their limits max-bytes, so of all their backlogs
+	MaxBytes         uint64 // the sum of the subscriptions' max-bytes limits
 }
 
-// UserField is one cap, by its name in files.
+// UserField describes one member of UserCaps.
 type UserField struct {
 	Name   string
 	Usage  string
@@ -40,28 +40,29 @@ type UserField struct {
 }
 
 var userFields = []UserField{
-	{"max-subscriptions", "durable subscriptions of a user", Count, 2, func(c *UserCaps) *uint64 { return &c.MaxSubscriptions }},
-	{"max-bytes", "bytes in all backlogs of a user: the sum of the max-bytes of its subscriptions", Bytes, 3, func(c *UserCaps) *uint64 { return &c.MaxBytes }},
+	{"max-subscriptions", "durable subscriptions per user", Count, 2, func(c *UserCaps) *uint64 { return &c.MaxSubscriptions }},
+	{"max-bytes", "sum of max-bytes over a user's subscriptions", Bytes, 3, func(c *UserCaps) *uint64 { return &c.MaxBytes }},
 }
 
-// UserFields lists the caps that a user can have.
+// UserFields returns the table of user caps. The caller must not modify it.
 func UserFields() []UserField { return userFields }
 
-// Get is the cap as text that Set reads; "": none is said.
+// Get returns the cap in the form that Set parses, or "" if it is unset.
 func (f *UserField) Get(c *UserCaps) string { return f.unit.FormatLimit(*f.at(c)) }
 
-// Set reads a cap: a quantity above 0, or none.
+// Set parses text, a positive quantity or "none", and stores it in c.
 func (f *UserField) Set(c *UserCaps, text string) error {
 	return f.unit.parseLimit(f.at(c), text, true)
 }
 
-// CapsFor gives the caps of a user. What nobody has said is Unlimited, and so is all for names that begin with $, which no user has.
+// CapsFor returns a user's effective caps. Unset caps are Unlimited, as are all caps of system users, whose names begin
+// with '$'.
 func (u *UserPolicy) CapsFor(name string) UserCaps {
 	if strings.HasPrefix(name, "$") {
 		return UserCaps{MaxSubscriptions: Unlimited, MaxBytes: Unlimited}
 	}
-	caps, found := u.named[name]
-	if u.named == nil {
+	caps, found := u.byName[name]
+	if u.byName == nil {
 		if i := slices.IndexFunc(u.Users, func(r UserRule) bool { return r.Name == name }); i >= 0 {
 			caps, found = u.Users[i].UserCaps, true
 		}
@@ -75,11 +76,11 @@ func (u *UserPolicy) CapsFor(name string) UserCaps {
 	}
 }
 
-// prepare makes CapsOf fast where there are many users.
+// prepare indexes the users by name.
 func (u *UserPolicy) prepare() {
-	u.named = make(map[string]UserCaps, len(u.Users))
+	u.byName = make(map[string]UserCaps, len(u.Users))
 	for _, r := range u.Users {
-		u.named[r.Name] = r.UserCaps
+		u.byName[r.Name] = r.UserCaps
 	}
 }
 
@@ -90,17 +91,17 @@ func (u *UserPolicy) validate() error {
 		case r.Name == "":
 			return fmt.Errorf("policy: user %d has no name", i+1)
 		case strings.HasPrefix(r.Name, "$"):
-			return fmt.Errorf("policy of the user %q: names that begin with $ belong to the routers", r.Name)
+			return fmt.Errorf("policy of user %q: names that begin with $ are reserved for the system", r.Name)
 		case seen[r.Name]:
-			return fmt.Errorf("policy: the user %q stands twice; put all caps in one rule", r.Name)
+			return fmt.Errorf("policy: duplicate user %q; put all caps in one rule", r.Name)
 		}
 		seen[r.Name] = true
 	}
 	return nil
 }
 
-// compareUsers lists what changes in the caps of users: of all others first, then by name.
-func compareUsers(from, to *UserPolicy) (list []RuleDiff) {
+// diffUsers lists the differences in user caps, starting with the default user.
+func diffUsers(from, to *UserPolicy) (list []RuleDiff) {
 	add := func(d RuleDiff, a, b UserCaps) {
 		for _, f := range userFields {
 			if x, y := f.Get(&a), f.Get(&b); x != y {
@@ -112,19 +113,19 @@ func compareUsers(from, to *UserPolicy) (list []RuleDiff) {
 		}
 	}
 	add(RuleDiff{IsUser: true}, from.DefaultUser, to.DefaultUser)
-	was, is := map[string]UserCaps{}, map[string]UserCaps{}
+	before, after := map[string]UserCaps{}, map[string]UserCaps{}
 	var names []string
 	for _, r := range from.Users {
-		was[r.Name], names = r.UserCaps, append(names, r.Name)
+		before[r.Name], names = r.UserCaps, append(names, r.Name)
 	}
 	for _, r := range to.Users {
-		is[r.Name], names = r.UserCaps, append(names, r.Name)
+		after[r.Name], names = r.UserCaps, append(names, r.Name)
 	}
 	slices.Sort(names)
 	for _, name := range slices.Compact(names) {
-		_, had := was[name]
-		_, has := is[name]
-		add(RuleDiff{IsUser: true, User: name, Added: !had, Removed: !has}, was[name], is[name])
+		_, had := before[name]
+		_, has := after[name]
+		add(RuleDiff{IsUser: true, User: name, Added: !had, Removed: !has}, before[name], after[name])
 	}
 	return list
 }

@@ -39,11 +39,11 @@ const (
 	// Of the attach answer and of flows: what was given up ever; of that, what nodes that were cut off when the subscription was
 	// made let past it at most; and how many of them have not said yet how much.
 	PropGapTotal           = "posthouse:gap-total"
-	PropGapIsolated        = "posthouse:gap-isolated"
-	PropGapIsolatedUnknown = "posthouse:gap-isolated-unknown"
+	PropGapIsolated        = "posthouse:gap-partitioned"
+	PropGapIsolatedUnknown = "posthouse:gap-partitioned-unknown"
 
 	// CauseIsolated is the cause of a gap that is an upper bound.
-	CauseIsolated = "isolated"
+	CauseIsolated = "partitioned"
 )
 
 // Subscriber is one receiving link on a session of its own.
@@ -101,7 +101,7 @@ func (s *Subscriber) Unsubscribe(ctx context.Context) error {
 type GapAnnotation struct {
 	Messages        uint64            `json:"messages"`
 	Causes          map[string]uint64 `json:"causes"`
-	IsolatedUnknown uint64            `json:"isolatedUnknown,omitempty"` // nodes that were cut off and have not said how much they let past the subscription
+	IsolatedUnknown uint64            `json:"partitionedUnknown,omitempty"` // nodes that were cut off and have not said how much they let past the subscription
 }
 
 // GapOf reads the gap that a message carries, if any.
@@ -110,7 +110,7 @@ func GapOf(m *goamqp.Message) (GapAnnotation, bool) {
 	if !ok {
 		return GapAnnotation{}, false
 	}
-	g := GapAnnotation{Messages: number(annotation["messages"]), Causes: map[string]uint64{}, IsolatedUnknown: number(annotation["isolated-unknown"])}
+	g := GapAnnotation{Messages: number(annotation["messages"]), Causes: map[string]uint64{}, IsolatedUnknown: number(annotation["partitioned-unknown"])}
 	causes, _ := annotation["causes"].(map[string]any)
 	for cause, n := range causes {
 		g.Causes[cause] = number(n)

@@ -321,7 +321,7 @@ func TestGapsArePrinted(t *testing.T) {
 	for want, g := range map[string]amqpclient.GapAnnotation{
 		"-- 1_500 messages before this one were given up: max-age\n": {Messages: 1500, Causes: map[string]uint64{"max-age": 1500}},
 		"-- 2 messages before this one were given up: max-age\n-- at most 3 messages have passed the subscription by, at nodes that were cut off when it was made\n": {
-			Messages: 5, Causes: map[string]uint64{"max-age": 2, "isolated": 3}},
+			Messages: 5, Causes: map[string]uint64{"max-age": 2, "partitioned": 3}},
 		"-- how many messages have passed it by at 1 node, cut off as well, is not known; one that was killed never says\n": {IsolatedUnknown: 1},
 	} {
 		var b strings.Builder

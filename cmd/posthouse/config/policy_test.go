@@ -68,7 +68,7 @@ func TestBadPoliciesSayWhereWhatAndWhatInstead(t *testing.T) {
 		"unknown section": {"adresses: []\n", "policy.yaml:1:1: adresses: unknown setting; did you mean addresses?"},
 		"unknown key":     {"addresses:\n  - pattern: a\n    max-mesages: 5\n", `policy.yaml:3:5: addresses: unknown field "max-mesages"`},
 		"unknown default": {"default: {max-size: 5}\n", "policy.yaml:1:11: default.max-size: unknown setting; did you mean default.max-age?"},
-		"bad duration":    {"addresses:\n  - pattern: a\n    max-age: 5\n", `policy.yaml:3:14: addresses: max-age: "5" is not a duration; write`},
+		"bad duration":    {"addresses:\n  - pattern: a\n    max-age: 5\n", `policy.yaml:3:14: addresses: max-age: "5" is not a duration; use`},
 		"bad word":        {"addresses:\n  - {pattern: a, unrouted: drop}\n", `policy.yaml:2:28: addresses: unrouted: "drop" is not one of accept, release`},
 		"no pattern":      {"addresses:\n  - type: queue\n", "policy.yaml:2:5: addresses: pattern is missing"},
 		"twice":           {"addresses:\n  - pattern: a\n  - pattern: a\n", `policy.yaml:3:5: addresses: duplicate pattern "a"; put all`},
@@ -76,7 +76,7 @@ func TestBadPoliciesSayWhereWhatAndWhatInstead(t *testing.T) {
 		"kept by default": {"default:\n  type: queue\n", `policy.yaml:2:9: default.type: only a rule can say that; one for the pattern "#"`},
 		"nobody":          {"users:\n  - max-bytes: 1GiB\n", `policy.yaml:2:5: users: the name "" is nobody's; write`},
 		"user twice":      {"users:\n  - name: a\n  - name: a\n", `policy.yaml:3:5: users: the name "a" stands twice`},
-		"no bytes":        {"default-user: {max-bytes: 0}\n", `default-user.max-bytes: "0" would keep nothing`},
+		"no bytes":        {"default-user: {max-bytes: 0}\n", `default-user.max-bytes: "0" must be greater than zero`},
 		"nothing":         {"# nothing\n", "policy.yaml: it says nothing"},
 		"no map":          {"- a\n", "policy.yaml:1:1:"},
 	} {

@@ -134,9 +134,9 @@ func TestG03WhatWasRefusedIsNotKeptBehindItsSuccessor(t *testing.T) {
 		a.named("news", "edge", tenMinutes, number(3))
 		b.hear()
 		b.named("news", "edge", tenMinutes, number(1), number(2), number(3), number(4))
-		b.want("answers through 4 refused 2(passed)")
+		b.want("answers through 4 refused 2(out-of-order)")
 		b.named("news", "edge", tenMinutes, number(7), number(6)) // in one command
-		b.want("answers through 6 refused 6(passed)")
+		b.want("answers through 6 refused 6(out-of-order)")
 		b.named("news", "other", tenMinutes, number(2))
 		b.want("answers through 7")
 		if got := w.backlog(sub); got != 5 {

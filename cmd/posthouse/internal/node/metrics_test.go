@@ -124,13 +124,13 @@ func TestWhatAnOperatorAsksIsServed(t *testing.T) {
 		// backlog and limits, gaps by cause
 		"posthouse_leader_subscription_backlog_messages{*owner=\"anonymous\"*subscription=\"billing\"} 2", "posthouse_leader_subscription_limit_messages{*subscription=\"billing\"} 2",
 		"posthouse_leader_subscription_limit_age_seconds{*subscription=\"billing\"} 604800", "posthouse_leader_backlog_bytes{",
-		"posthouse_leader_given_up_total{cause=\"max-messages\"*} 3", "posthouse_meta_gap_messages{cause=\"isolated\"} 0",
+		"posthouse_leader_given_up_total{cause=\"max-messages\"*} 3", "posthouse_meta_gap_messages{cause=\"partitioned\"} 0",
 		// commit and fsync latency
 		"posthouse_storage_commit_seconds_count{", "posthouse_storage_fsync_seconds_count{", "posthouse_leader_turn_seconds_count{",
 		// leaders and lag
 		"posthouse_raft_leader{group=\"0\"} 1", "posthouse_raft_replica_lag_entries{*node=\"solo\"} 0",
 		// credit stalls, drops by cause
-		"posthouse_router_credit_stalls_total 0", "posthouse_agent_credit_stalls_total{reason=\"window\"} 0", "posthouse_router_dropped_total{cause=\"window\"} 0",
+		"posthouse_router_credit_stalls_total 0", "posthouse_waypoint_client_credit_stalls_total{reason=\"window\"} 0", "posthouse_router_dropped_total{cause=\"window\"} 0",
 		"posthouse_router_refused_total{what=\"connections\"} 0",
 	}
 	var missing string
