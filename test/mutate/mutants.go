@@ -80,7 +80,7 @@ var mutants = []mutant{
 		name: "lease-ignored", guarantee: "G2",
 		edits: []edit{{"waypoint/client/client.go", `if int64(c.cfg.Clock()) < l.expiry.Load() {`, `if l.expiry.Load() > 0 {`}},
 		pkg:   "./waypoint/client", test: "TestG02PublishesWaitAfterSuspension",
-		assertion: `with a lease that ran out: direct`,
+		assertion: `with an expired lease: got direct`,
 	},
 	{
 		name: "lane-window-dropped", guarantee: "G4",

@@ -28,7 +28,7 @@ const (
 
 var causeNames = [NumCauses]string{
 	"acknowledged", "max-messages", "max-bytes", "max-age", "limit-in-flight", "rejected", "expired", "partitioned", "lost",
-	"max-deliveries", "suspended", "budget", "operator", "requeued", "other-subscription",
+	"max-deliveries", "suspended", "budget", "operator", "requeued", "requeued-for-other",
 }
 
 // String returns the name used in gap annotations, metrics, logs and the admin API.

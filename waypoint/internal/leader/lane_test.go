@@ -159,14 +159,14 @@ func TestRefusalsAreRemembered(t *testing.T) {
 		a.publish("news", "1", "2", "3")
 		a.say(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: 4, Canceled: true}}})
 		a.want("welcome lane 1 last 0", "answers through 3 refused 3(limit s1 2/2)", "topics refusing news(s1 2/2)",
-			"answers through 4 refused 4(void)")
+			"answers through 4 refused 4(canceled)")
 		w.restart()
 		b := w.reopen(a)
-		b.want("welcome lane 1 last 4 refused 3(limit) refused 4(void)", "topics refusing news(s1 2/2)")
+		b.want("welcome lane 1 last 4 refused 3(limit) refused 4(canceled)", "topics refusing news(s1 2/2)")
 		b.say(&pb.AckRefusals{Through: 3})
 		b.lost()
 		c := w.reopen(b)
-		c.want("welcome lane 1 last 4 refused 4(void)", "topics refusing news(s1 2/2)")
+		c.want("welcome lane 1 last 4 refused 4(canceled)", "topics refusing news(s1 2/2)")
 	})
 }
 
@@ -180,7 +180,7 @@ func TestVoidOfWhatIsIn(t *testing.T) {
 		a.say(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: 1, Canceled: true}, {StreamSeq: 2, Canceled: true}}})
 		a.n = 2
 		a.publish("news", "three")
-		a.want("answers through 1", "answers through 2 refused 2(void)", "answers through 3")
+		a.want("answers through 1", "answers through 2 refused 2(canceled)", "answers through 3")
 		if n := w.cursor(sub).Backlog.Messages; n != 2 {
 			t.Fatalf("backlog %d", n)
 		}

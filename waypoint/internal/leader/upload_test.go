@@ -114,7 +114,7 @@ func TestG07ALargeMessageIsAdmittedWithItsFirstPart(t *testing.T) {
 		p.want("answers through 1", "topics refusing news(s1 1/1)")
 		p.part(2, 0, 100)
 		p.part(2, 100, 100) // was on its way
-		p.want("upload 2 refused(limit)", "upload 2 refused(void)")
+		p.want("upload 2 refused(limit)", "upload 2 refused(canceled)")
 		set := func(level rpc.Level, reason model.Reason) {
 			w.pressure.Store(&rpc.Pressure{Level: level, Reason: reason})
 		}
@@ -217,13 +217,13 @@ func TestAPublishThatIsNotWholeIsRefused(t *testing.T) {
 		p.large(1, 101, "less")
 		p.large(1, 100, "none")
 		p.large(0, 1<<63, "no upload")
-		p.want("answers through 1 refused 1(void)", "answers through 2 refused 2(void)", "answers through 3 refused 3(void)")
+		p.want("answers through 1 refused 1(canceled)", "answers through 2 refused 2(canceled)", "answers through 3 refused 3(canceled)")
 		item := rpc.PublishItem{StreamSeq: 4, Address: "news", Payload: []byte("head"), Upload: 2, TailSize: 100}
 		again := item
 		again.StreamSeq = 5
 		p.n = 5
 		p.say(&rpc.PublishBatch{Items: []rpc.PublishItem{item, again}})
-		p.want("answers through 5 refused 5(void)")
+		p.want("answers through 5 refused 5(canceled)")
 		p.publish("news", "6", "7", "8")
 		p.want("answers through 8")
 		if cur := w.cursor(sub); cur.Backlog.Messages != 2 || cur.Dropped != shard.Size(104).Add(shard.Size(1)) {

@@ -130,7 +130,7 @@ func TestWhatAnOperatorAsksIsServed(t *testing.T) {
 		// leaders and lag
 		"posthouse_raft_leader{group=\"0\"} 1", "posthouse_raft_replica_lag_entries{*node=\"solo\"} 0",
 		// credit stalls, drops by cause
-		"posthouse_router_credit_stalls_total 0", "posthouse_waypoint_client_credit_stalls_total{reason=\"window\"} 0", "posthouse_router_dropped_total{cause=\"window\"} 0",
+		"posthouse_router_credit_stalls_total 0", "posthouse_client_credit_stalls_total{reason=\"window\"} 0", "posthouse_router_dropped_total{cause=\"window\"} 0",
 		"posthouse_router_refused_total{what=\"connections\"} 0",
 	}
 	var missing string
