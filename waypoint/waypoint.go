@@ -13,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/client"
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -51,7 +52,7 @@ type Config struct {
 	TimeScale int
 
 	// Events is told what happens to subscriptions, where meta or their shard is led by this node. It must not block. Default: nobody is told.
-	Events func(rpc.Event)
+	Events func(admin.Event)
 
 	// TestHook is called before each step of a group's leader: "loop", and for shards "read". Tests block in it.
 	TestHook func(group uint32, step string)
@@ -201,7 +202,7 @@ func (w *Waypoint) openMeta() error {
 	seed := meta.Seed{Policy: w.cfg.Policy, Shards: w.cfg.Shards}
 	l, err := meta.NewLeader(meta.Config{Machine: m.machine, Group: m.group, Hub: meta.OnHub(w.hub), Shards: meta.RemoteShards(w.hub), Seed: seed, TimeScale: w.cfg.TimeScale,
 		TestHook:         w.testHook(rpc.MetaGroup),
-		MaxSubscriptions: w.cfg.MaxSubscriptions, Events: w.cfg.Events, UndeleteWindow: w.cfg.Undelete, DiskPressure: func() bool { return diskPressure(m.group) > rpc.LevelOK }, Logger: log, Registerer: w.cfg.Registerer})
+		MaxSubscriptions: w.cfg.MaxSubscriptions, Events: w.publishEvent, UndeleteWindow: w.cfg.Undelete, DiskPressure: func() bool { return diskPressure(m.group) > rpc.LevelOK }, Logger: log, Registerer: w.cfg.Registerer})
 	if err != nil {
 		return err
 	}
@@ -232,7 +233,7 @@ func (w *Waypoint) openShard(id uint32) error {
 	s.leader, err = leader.New(leader.Config{
 		Shard: id, Machine: s.machine, Raft: s.group,
 		Serve:    func(term uint64, server rpc.Server) func() { return w.hub.Serve(id, term, server).Stop },
-		Registry: meta.Client{Caller: w.hub}, Mover: deadLetterPublisher{w}, Pressure: s.pressure, Events: w.cfg.Events, Memory: w.memory, Logger: log, Registerer: w.cfg.Registerer,
+		Registry: meta.Client{Caller: w.hub}, Mover: deadLetterPublisher{w}, Pressure: s.pressure, Events: w.publishEvent, Memory: w.memory, Logger: log, Registerer: w.cfg.Registerer,
 		HotBytes: w.budget.cache, KnownBytes: w.budget.dedup, ReadBytes: w.budget.readAhead, TestHook: w.testHook(id),
 	})
 	if err != nil {

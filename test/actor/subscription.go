@@ -58,7 +58,7 @@ func (s *Scenario) Set(n *proc.Node, name string, l admin.Limits) admin.Subscrip
 
 // TrySet is like Set, but returns the error.
 func (s *Scenario) TrySet(n *proc.Node, name string, l admin.Limits, out *admin.Subscription) error {
-	return call(n, http.MethodPatch, path(name), admin.CreateSubscriptionRequest{Limits: l}, out)
+	return call(n, http.MethodPatch, path(name), admin.SetLimitsRequest{Limits: l}, out)
 }
 
 // Remove removes a subscription.

@@ -70,6 +70,7 @@ var libraryUsers = map[string][]string{
 	"github.com/coder/websocket":    {"router/websocket"},
 	"github.com/libp2p/go-yamux":    {"router/internal/tunnel"},
 	"github.com/Azure/go-amqp":      {"cmd", "test"},
+	"github.com/danielgtaylor/huma": {"cmd/posthouse/internal/httpapi"},
 	"github.com/spf13/cobra":        {"cmd"},
 	"github.com/goccy/go-yaml":      {"cmd"},
 }

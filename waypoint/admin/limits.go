@@ -1,16 +1,20 @@
 package admin
 
-// LimitsPreview answers a change of limits with `dry-run=true`: what it would do.
-type LimitsPreview struct {
-	Name    string            `json:"name"`
-	Before  Limits            `json:"before"`
-	After   Limits            `json:"after"`
-	Expires bool              `json:"ends,omitempty"` // the subscription is removed at once: nobody has been attached for expiresAfter
-	Drops   map[string]Amount `json:"givesUp"`        // at once, by the limit's name, or another cause
-}
+// What a request says to take a limit away. An answer leaves it out.
+const (
+	NoLimit     = -1
+	NoLimitText = "none"
+)
 
-// Amount is a part of a backlog.
-type Amount struct {
-	Messages uint64 `json:"messages"`
-	Bytes    uint64 `json:"bytes"`
+// Limits bound a backlog, and what becomes of its deliveries. Zero and empty fields of a request leave what is in force.
+type Limits struct {
+	MaxMessages int64  `json:"maxMessages,omitempty"`
+	MaxBytes    int64  `json:"maxBytes,omitempty"`
+	MaxAge      string `json:"maxAge,omitempty"`
+	MaxInFlight int64  `json:"maxInFlight,omitempty"`
+	Overflow    string `json:"overflow,omitempty"` // drop-oldest, drop-newest, suspend, reject
+
+	MaxDeliveries int64  `json:"maxDeliveries,omitempty"` // failed ones, after which a message is given up
+	AckTimeout    string `json:"ackTimeout,omitempty"`    // for which a delivery may be unsettled before it is taken back and sent again
+	ExpiresAfter  string `json:"expiresAfter,omitempty"`  // without a link, after which the subscription is removed
 }

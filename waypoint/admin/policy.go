@@ -1,108 +1,156 @@
 package admin
 
-import "time"
+import (
+	"context"
+	"net/http"
+	"time"
 
-// Paths of the policy of addresses. The policy itself is config.Policy, the same as in a file.
-const (
-	PathPolicy  = "/v1/policy"
-	PathExplain = "/v1/policy/explain"
-	PathUsers   = "/v1/policy/users"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// User is what a user's durable subscriptions take of what the policy allows it.
-type User struct {
-	Name          string `json:"name"`
-	Subscriptions uint64 `json:"subscriptions"`
-	MaxBytes      int64  `json:"maxBytes"` // the sum of their limits, which is the most that their backlogs can hold; NoLimit: one has none
-	Caps          Caps   `json:"caps"`
+// Policy returns the policy in force, with its version.
+func (c *Client) Policy(ctx context.Context) (PolicyDocument, error) {
+	return call[PolicyDocument](ctx, c, http.MethodGet, PathPolicy, nil)
 }
 
-// Caps are those of a user. What is missing has no end.
-type Caps struct {
-	MaxSubscriptions int64 `json:"maxSubscriptions,omitempty"`
-	MaxBytes         int64 `json:"maxBytes,omitempty"`
+// SetPolicyRequest is the request of Client.SetPolicy. Its body is the policy.
+type SetPolicyRequest struct {
+	Policy PolicyDocument `json:"-"`
+	DryRun bool           `json:"-" query:"dry-run" doc:"Report what would change, and change nothing."`
 }
 
-// PolicyChange is what a new policy changes (PUT).
+// MarshalJSON encodes the policy.
+func (r SetPolicyRequest) MarshalJSON() ([]byte, error) { return r.Policy.MarshalJSON() }
+
+// SetPolicy replaces the whole policy, and returns when every node with a lease applies it. If the policy has a
+// version and another version is in force, SetPolicy fails with ErrConflict.
+func (c *Client) SetPolicy(ctx context.Context, req SetPolicyRequest) (PolicyChange, error) {
+	return call[PolicyChange](ctx, c, http.MethodPut, PathPolicy, req)
+}
+
+// PolicyChange is the effect of a new policy.
 type PolicyChange struct {
-	Version     string             `json:"version"`          // in force now
-	DryRun      bool               `json:"dryRun,omitempty"` // nothing has been changed
-	Differences []PolicyDifference `json:"differences"`
-	// Subscriptions that get other limits, within seconds.
-	Subscriptions []LimitsChange `json:"subscriptions"`
-	// DisabledQueues are the addresses that are no longer kept, and Waiting the subscriptions whose messages wait for dead letters that go elsewhere.
-	DisabledQueues []DisabledQueue    `json:"unkept,omitempty"`
-	DeadLetters    []DeadLetterChange `json:"waiting,omitempty"`
+	Version       string             `json:"version" doc:"The version now in force."`
+	DryRun        bool               `json:"dryRun,omitempty" doc:"Nothing was changed."`
+	Differences   []PolicyDifference `json:"differences" doc:"The rules that differ."`
+	Subscriptions []LimitsChange     `json:"subscriptions" doc:"Subscriptions whose limits change within seconds."`
+
+	OrphanedQueues []OrphanedQueue    `json:"orphanedQueues,omitempty" doc:"Addresses that stop being queues."`
+	DeadLetters    []DeadLetterChange `json:"deadLetters,omitempty" doc:"Pending dead letters whose destination changes."`
 }
 
-// DisabledQueue is an address that the policy no longer keeps. Its receivers' links end. Its backlog takes nothing more, and nobody gets it, until the address is kept again
-// or somebody removes it; without one the subscription goes by itself.
-type DisabledQueue struct {
-	Address   string `json:"address"`
-	Messages  uint64 `json:"messages"`
-	Bytes     uint64 `json:"bytes"`
-	Consumers uint64 `json:"receivers"`
-	Error     string `json:"error,omitempty"` // why these are not known
-}
-
-// DeadLetterChange is a subscription with messages that the dead letters could not take yet, and that now go elsewhere.
-type DeadLetterChange struct {
-	Name     string `json:"name"`
-	Owner    string `json:"owner"`
-	Address  string `json:"address"`
-	Messages uint64 `json:"messages"`
-	From     string `json:"from"`
-	To       string `json:"to,omitempty"`      // empty: nowhere, they are given up
-	Expired  bool   `json:"expired,omitempty"` // only those of them that have expired
-}
-
-// PolicyDifference is what changes in one rule.
+// PolicyDifference is the change to one rule.
 type PolicyDifference struct {
-	Pattern string        `json:"pattern,omitempty"` // empty: the default
-	Change  string        `json:"rule"`              // added, removed or changed
-	Fields  []FieldChange `json:"fields"`
-	// OfUsers: it is what User may take, or, if that is empty, whoever has no rule.
-	UserRule bool   `json:"ofUsers,omitempty"`
-	User     string `json:"user,omitempty"`
+	Pattern  string        `json:"pattern,omitempty" doc:"The address rule's pattern. Absent for the default."`
+	Change   string        `json:"change" enum:"added,removed,changed" doc:"What happens to the rule."`
+	Fields   []FieldChange `json:"fields" doc:"The fields that differ."`
+	UserRule bool          `json:"userRule,omitempty" doc:"The rule is for a user, not for addresses."`
+	User     string        `json:"user,omitempty" doc:"That user. Absent for default-user."`
 }
 
-// FieldChange is a field that says something else; empty: nothing.
+// FieldChange is the change to one field.
 type FieldChange struct {
-	Name string `json:"name"`
-	From string `json:"from,omitempty"`
-	To   string `json:"to,omitempty"`
+	Name string `json:"name" doc:"Field name, as in a policy file."`
+	From string `json:"from,omitempty" doc:"The old value. Absent if it was unset."`
+	To   string `json:"to,omitempty" doc:"The new value. Absent if it becomes unset."`
 }
 
-// LimitsChange is a subscription that gets other limits.
+// LimitsChange is a subscription whose limits a new policy changes.
 type LimitsChange struct {
-	Name    string        `json:"name"`
-	Owner   string        `json:"owner"`
-	Address string        `json:"address"`
-	Limits  []FieldChange `json:"limits"`
-	Expires bool          `json:"ends,omitempty"`  // it is removed at once: nobody was attached for longer than it may now be
-	Drops   uint64        `json:"givesUp"`         // messages of its backlog, at once
-	Error   string        `json:"error,omitempty"` // why that is not known
+	Name    string        `json:"name" doc:"Subscription name."`
+	Owner   string        `json:"owner" doc:"The subscription's owner."`
+	Address string        `json:"address" doc:"The subscription's address."`
+	Limits  []FieldChange `json:"limits" doc:"The limits that change."`
+	Expires bool          `json:"expires,omitempty" doc:"It is removed at once: it has been idle for expires-after."`
+	Drops   uint64        `json:"drops" doc:"Messages that are dropped at once."`
+	Error   string        `json:"error,omitempty" doc:"Why drops is unknown."`
 }
 
-// Explanation is how an address is treated, and why.
+// OrphanedQueue is a queue whose address a new policy makes a topic. Its consumers are detached, and its backlog stays
+// frozen until the address is a queue again or an operator deletes the queue. An empty queue is removed automatically.
+type OrphanedQueue struct {
+	Address   string `json:"address" doc:"The queue's address."`
+	Messages  uint64 `json:"messages" doc:"Number of messages in its backlog."`
+	Bytes     uint64 `json:"bytes" doc:"Size of its backlog."`
+	Consumers uint64 `json:"consumers" doc:"Number of consumers that are detached."`
+	Error     string `json:"error,omitempty" doc:"Why these numbers are unknown."`
+}
+
+// DeadLetterChange is a subscription with pending dead letters whose destination a new policy changes.
+type DeadLetterChange struct {
+	Name     string `json:"name" doc:"Subscription name."`
+	Owner    string `json:"owner" doc:"The subscription's owner."`
+	Address  string `json:"address" doc:"The subscription's address."`
+	Messages uint64 `json:"messages" doc:"Messages that the dead-letter queue has not accepted yet."`
+	From     string `json:"from" doc:"The old dead-letter address."`
+	To       string `json:"to,omitempty" doc:"The new dead-letter address. If absent, the messages are dropped."`
+	Expired  bool   `json:"expired,omitempty" doc:"The change affects only the expired messages among them."`
+}
+
+// ExplainRequest is the request of Client.Explain.
+type ExplainRequest struct {
+	Address string `json:"-" query:"address" required:"true" doc:"The address to explain, such as orders."`
+}
+
+// Explain reports which rule applies to an address, and where each effective setting comes from.
+func (c *Client) Explain(ctx context.Context, req ExplainRequest) (Explanation, error) {
+	return call[Explanation](ctx, c, http.MethodGet, PathExplain, req)
+}
+
+// Explanation is the effective policy of one address.
 type Explanation struct {
-	Address string `json:"address"`
-	Version string `json:"version,omitempty"`
-	// StaleSince is since when the node that was asked has been cut off from the cluster: this is what it goes by, and may be old. Missing: it is in force everywhere.
-	StaleSince *time.Time `json:"unconfirmed,omitempty"`
-	// Rule is the pattern of the rule that counts, empty if none matches; Others match, too, and are less specific.
-	Rule     string           `json:"rule,omitempty"`
-	Shadowed []string         `json:"others,omitempty"`
-	Fields   []ExplainedField `json:"fields"`
-	// Limits of a subscription that names none; missing if there can be none.
-	Limits *Limits `json:"limits,omitempty"`
-	// QueueLimits are those of what is kept of the address for all receivers; missing if nothing is.
-	QueueLimits *Limits `json:"kept,omitempty"`
+	Address    string     `json:"address" doc:"The address."`
+	Version    string     `json:"version,omitempty" doc:"Policy version. Absent if the node is partitioned."`
+	StaleSince *time.Time `json:"staleSince,omitempty" doc:"Since when the node has been partitioned, using a cached policy."`
+
+	Rule     string           `json:"rule,omitempty" doc:"The pattern of the rule that applies. Absent if none matches."`
+	Shadowed []string         `json:"shadowed,omitempty" doc:"Less specific patterns that also match."`
+	Fields   []ExplainedField `json:"fields" doc:"Every setting, with its source."`
+
+	Limits      *Limits `json:"limits,omitempty" doc:"Limits of a new subscription. Absent if the address allows none."`
+	QueueLimits *Limits `json:"queueLimits,omitempty" doc:"Limits of the queue, if the policy makes the address one."`
 }
 
-// ExplainedField is a field and where what it says comes from: rule, default or built in.
+// ExplainedField is an effective setting.
 type ExplainedField struct {
-	Name   string `json:"name"`
-	Value  string `json:"value"`
-	Source string `json:"from"`
+	Name   string `json:"name" doc:"Field name, as in a policy file."`
+	Value  string `json:"value" doc:"The effective value."`
+	Source string `json:"source" enum:"rule,default,built in" doc:"Where the value comes from."`
+}
+
+// Users reports how much of their caps the users' subscriptions take. The user nearest to a cap comes first.
+func (c *Client) Users(ctx context.Context) ([]User, error) {
+	return call[[]User](ctx, c, http.MethodGet, PathUsers, nil)
+}
+
+// User is one user's usage of the caps in the policy.
+type User struct {
+	Name          string `json:"name" doc:"User name."`
+	Subscriptions uint64 `json:"subscriptions" doc:"Number of durable subscriptions."`
+	MaxBytes      int64  `json:"maxBytes" doc:"The sum of their max-bytes limits, or -1 if one is unlimited."`
+	Caps          Caps   `json:"caps" doc:"What the policy allows the user."`
+}
+
+// Caps bound all subscriptions of a user together.
+type Caps struct {
+	MaxSubscriptions int64 `json:"maxSubscriptions,omitempty" doc:"Cap on subscriptions. Absent if unlimited."`
+	MaxBytes         int64 `json:"maxBytes,omitempty" doc:"Cap on maxBytes. Absent if unlimited."`
+}
+
+// Differences lists the rules that differ between two policies.
+func Differences(from, to *model.Policy) []PolicyDifference {
+	list := []PolicyDifference{}
+	for _, d := range model.Diff(from, to) {
+		out := PolicyDifference{Pattern: d.Pattern, UserRule: d.IsUser, User: d.User, Change: "changed", Fields: []FieldChange{}}
+		if d.Added {
+			out.Change = "added"
+		} else if d.Removed {
+			out.Change = "removed"
+		}
+		for _, f := range d.Fields {
+			out.Fields = append(out.Fields, FieldChange(f))
+		}
+		list = append(list, out)
+	}
+	return list
 }

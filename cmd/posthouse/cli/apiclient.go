@@ -1,72 +1,46 @@
 package cli
 
 import (
-	"bytes"
-	"context"
-	"encoding/json"
 	"fmt"
-	"io"
 	"net/http"
 	"net/url"
+
+	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// call asks the admin API. in and out may be nil.
-func (c *common) call(ctx context.Context, method, path string, in, out any) error {
-	if err := c.checkAPI(); err != nil {
-		return err
+// usesAPI is the annotation of top-level commands that use the admin API, with their subcommands.
+const usesAPI = "admin-api"
+
+// openAdmin checks --api and sets c.admin, if cmd uses the admin API.
+func (c *common) openAdmin(cmd *cobra.Command) error {
+	top := cmd
+	for top.HasParent() && top.Parent().HasParent() {
+		top = top.Parent()
 	}
-	ctx, cancel := context.WithTimeout(ctx, c.timeout)
-	defer cancel()
-	var body io.Reader
-	if in != nil {
-		data, err := json.Marshal(in)
-		if err != nil {
-			return err
-		}
-		body = bytes.NewReader(data)
-	}
-	req, err := http.NewRequestWithContext(ctx, method, c.api+path, body)
-	if err != nil || req.URL.Host == "" {
-		return usage("--api: %q can't be asked; write http://HOST:PORT", c.api)
-	}
-	resp, err := http.DefaultClient.Do(req)
-	if err != nil {
-		return fmt.Errorf("ask the node at %s: %w (is it running? --api or $POSTHOUSE_API names another)", c.api, err)
-	}
-	defer resp.Body.Close()
-	data, err := io.ReadAll(resp.Body)
-	if err != nil {
-		return fmt.Errorf("read the answer of %s: %w", c.api, err)
-	}
-	if resp.StatusCode/100 != 2 {
-		e := &admin.Error{}
-		if json.Unmarshal(data, e) != nil || e.Message == "" {
-			return fmt.Errorf("%s: %s", c.api+path, resp.Status)
-		}
-		return e
-	}
-	if out == nil {
+	if top.Annotations[usesAPI] == "" || cmd.HasSubCommands() {
 		return nil
 	}
-	if err := json.Unmarshal(data, out); err != nil {
-		return fmt.Errorf("the answer of %s is no JSON of this version: %w", c.api+path, err)
+	if u, err := url.Parse(c.api); err != nil || u.Host == "" {
+		return usage("--api: invalid URL %q; write http://HOST:PORT", c.api)
 	}
-	return nil
+	c.admin = &admin.Client{URL: c.api, Timeout: c.timeout, HTTPClient: &http.Client{Transport: advisingTransport{}}}
+	return c.checkAPI()
 }
 
-// subscriptionPath is a subscription's path; owner may be empty for the only subscription of that name.
-func subscriptionPath(name, owner string) string { return subscriptionPart(name, "", owner) }
+// advisingTransport adds advice to connection errors.
+type advisingTransport struct{}
 
-// subscriptionPart is the path of a part of it, or of what is done to it.
-func subscriptionPart(name, part, owner string) string {
-	p := admin.PathSubscriptions + "/" + url.PathEscape(name)
-	if part != "" {
-		p += "/" + part
+func (advisingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	resp, err := http.DefaultTransport.RoundTrip(r)
+	if err != nil {
+		err = fmt.Errorf("%w (is it running? --api or $POSTHOUSE_API selects another node)", err)
 	}
-	if owner != "" {
-		p += "?owner=" + url.QueryEscape(owner)
-	}
-	return p
+	return resp, err
+}
+
+// subscriptionRef refers to a subscription. owner may be empty if the name is unique.
+func subscriptionRef(name, owner string) admin.SubscriptionRef {
+	return admin.SubscriptionRef{Name: name, Owner: owner}
 }

@@ -237,7 +237,7 @@ func TestSubscriptionCommands(t *testing.T) {
 		"GET /v1/subscriptions/billing/why":          admin.Diagnosis{Name: "billing", Text: "nobody is attached; and more"},
 		"POST /v1/subscriptions":                     s,
 		"DELETE /v1/subscriptions/billing?owner=bob": s,
-		"PATCH /v1/subscriptions/billing?owner=bob&dry-run=true": admin.LimitsPreview{Name: "billing", Before: s.Limits, After: admin.Limits{MaxMessages: 5},
+		"PATCH /v1/subscriptions/billing?dry-run=true&owner=bob": admin.LimitsPreview{Name: "billing", Before: s.Limits, After: admin.Limits{MaxMessages: 5},
 			Drops: map[string]admin.Amount{"max-messages": {Messages: 123451, Bytes: 3 << 20}, "limit-in-flight": {Messages: 7, Bytes: 700}}},
 		"PATCH /v1/subscriptions/billing?dry-run=true":    admin.LimitsPreview{Name: "billing", After: admin.Limits{ExpiresAfter: "30d"}, Expires: true},
 		"POST /v1/subscriptions/billing/resume?owner=bob": s,

@@ -3,7 +3,6 @@ package cli
 import (
 	"fmt"
 	"io"
-	"net/http"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -22,8 +21,8 @@ func newCluster(c *common) *cobra.Command {
   posthouse cluster status --api http://10.0.0.2:8672 --output json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			var s admin.Cluster
-			if err := c.call(cmd.Context(), http.MethodGet, admin.PathCluster, nil, &s); err != nil {
+			s, err := c.admin.Cluster(cmd.Context())
+			if err != nil {
 				return err
 			}
 			if c.output == "json" {

@@ -3,10 +3,6 @@ package cli
 import (
 	"fmt"
 	"io"
-	"net/http"
-	"net/url"
-	"strconv"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -108,9 +104,8 @@ func (l *listing) connections(cmd *cobra.Command) (all []ratedConnection, missin
 
 func getConnections(cmd *cobra.Command, l *listing) (all []admin.Connection, at time.Time, missing []admin.Unreachable, err error) {
 	at = time.Now()
-	missing, err = l.pages(cmd.Context(), admin.PathConnections, func(path string) (int, string, []admin.Unreachable, error) {
-		var page admin.Connections
-		err := l.call(cmd.Context(), http.MethodGet, path, nil, &page)
+	missing, err = l.pages(func(request admin.ListConnectionsRequest) (int, string, []admin.Unreachable, error) {
+		page, err := l.admin.Connections(cmd.Context(), request)
 		all = append(all, page.Connections...)
 		return len(page.Connections), page.Next, page.Unreachable, err
 	})
@@ -145,7 +140,7 @@ func newConnectionShow(c *common) *cobra.Command {
 		Example: "  posthouse connection show a/17",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			path, err := connectionPath(args[0])
+			ref, err := connectionRef(args[0])
 			if err != nil {
 				return err
 			}
@@ -153,7 +148,7 @@ func newConnectionShow(c *common) *cobra.Command {
 				admin.Connection
 				LinkList []admin.Link `json:"linkList"`
 			}
-			if err := c.call(cmd.Context(), http.MethodGet, path, nil, &shown.Connection); err != nil {
+			if shown.Connection, err = c.admin.Connection(cmd.Context(), ref); err != nil {
 				return err
 			}
 			l := listing{common: c, connection: args[0]}
@@ -211,15 +206,12 @@ their user's password or a firewall. Durable subscriptions are kept; what was no
 		Example: "  posthouse connection close a/17 --reason 'node a is being replaced'",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			path, err := connectionPath(args[0])
+			ref, err := connectionRef(args[0])
 			if err != nil {
 				return err
 			}
-			if reason != "" {
-				path += "?reason=" + url.QueryEscape(reason)
-			}
-			var was admin.Connection
-			if err := c.call(cmd.Context(), http.MethodDelete, path, nil, &was); err != nil {
+			was, err := c.admin.CloseConnection(cmd.Context(), admin.CloseConnectionRequest{ConnectionRef: ref, Reason: reason})
+			if err != nil {
 				return err
 			}
 			if c.output == "json" {
@@ -233,13 +225,11 @@ their user's password or a firewall. Durable subscriptions are kept; what was no
 	return cmd
 }
 
-// connectionPath is the path of a connection whose id was typed.
-func connectionPath(id string) (string, error) {
-	i := strings.LastIndexByte(id, '/')
-	if i > 0 {
-		if _, err := strconv.ParseUint(id[i+1:], 10, 64); err == nil {
-			return admin.PathConnections + "/" + url.PathEscape(id[:i]) + id[i:], nil
-		}
+// connectionRef parses a connection ID from the command line.
+func connectionRef(id string) (admin.ConnectionRef, error) {
+	ref, err := admin.ParseConnectionID(id)
+	if err != nil {
+		err = usage("%q is no connection's id; `posthouse connection ls` shows them, as NODE/NUMBER", id)
 	}
-	return "", usage("%q is no connection's id; `posthouse connection ls` shows them, as NODE/NUMBER", id)
+	return ref, err
 }

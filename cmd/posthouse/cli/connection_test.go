@@ -21,7 +21,7 @@ func TestConnectionCommands(t *testing.T) {
 		Window: 5000, Backlog: 310, Unsettled: 100, Deliveries: 4711, Stalled: &admin.LinkStall{Since: since, Reason: "the client gives no credit"}}
 	relay := admin.Link{Connection: "a/17", Handle: 1, Name: "out", User: "alice", Role: admin.Publisher, Since: since, Credit: 1000, Deliveries: 5}
 	url, _ := fakeAPI(t, map[string]any{
-		"GET /v1/connections?":                       admin.Connections{Connections: []admin.Connection{c}, Next: "b/0/0/0"},
+		"GET /v1/connections":                        admin.Connections{Connections: []admin.Connection{c}, Next: "b/0/0/0"},
 		"GET /v1/connections?after=b%2F0%2F0%2F0":    admin.Connections{Connections: []admin.Connection{plain}},
 		"GET /v1/connections?limit=1&user=alice":     admin.Connections{Connections: []admin.Connection{c}, Next: "b/0/0/0"},
 		"GET /v1/connections?node=c":                 admin.Connections{Unreachable: []admin.Unreachable{{Node: "c", Error: "no path"}}},

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"net/http"
 	"slices"
 	"strconv"
 	"strings"
@@ -16,9 +15,6 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
-
-// ownerOfKept owns what policies make, dead letters among it.
-const ownerOfKept = "$operator"
 
 func newDeadLetters(c *common) *cobra.Command {
 	s := &cobra.Command{
@@ -37,16 +33,10 @@ ADDRESS may be left out where there is only one.`,
 	return s
 }
 
-// deadLetters lists the addresses that they go to.
-func (c *common) deadLetters(ctx context.Context) (all []admin.DeadLetterQueue, err error) {
-	err = c.call(ctx, http.MethodGet, admin.PathDeadLetters, nil, &all)
-	return all, err
-}
-
 // deadLetterAddress is the one that is meant; none: there has been no dead letter yet, and that is said. Another kept address than the policy names may be
 // one that it named before.
 func (c *common) deadLetterAddress(cmd *cobra.Command, args []string, other bool) (address string, none bool, err error) {
-	all, err := c.deadLetters(cmd.Context())
+	all, err := c.admin.DeadLetterQueues(cmd.Context())
 	if err != nil {
 		return "", false, err
 	}
@@ -57,7 +47,7 @@ func (c *common) deadLetterAddress(cmd *cobra.Command, args []string, other bool
 	switch {
 	case len(args) > 0 && slices.Contains(names, amqp.CanonicalAddress(args[0])):
 		address = amqp.CanonicalAddress(args[0])
-	case len(args) > 0 && other && c.call(cmd.Context(), http.MethodGet, subscriptionPath(args[0], ownerOfKept), nil, nil) == nil:
+	case len(args) > 0 && other && c.isQueue(cmd.Context(), args[0]):
 		return args[0], false, nil
 	case len(all) == 0:
 		return "", false, fmt.Errorf("no policy has dead letters; `posthouse policy apply --help` says how to have some (dead-letter-address)")
@@ -74,6 +64,11 @@ func (c *common) deadLetterAddress(cmd *cobra.Command, args []string, other bool
 	return address, none, err
 }
 
+func (c *common) isQueue(ctx context.Context, address string) bool {
+	_, err := c.admin.Subscription(ctx, subscriptionRef(address, admin.QueueOwner))
+	return err == nil
+}
+
 func newDeadLettersList(c *common) *cobra.Command {
 	return &cobra.Command{
 		Use:     "ls",
@@ -82,7 +77,7 @@ func newDeadLettersList(c *common) *cobra.Command {
 		Example: "  posthouse dlq ls",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			all, err := c.deadLetters(cmd.Context())
+			all, err := c.admin.DeadLetterQueues(cmd.Context())
 			if err != nil {
 				return err
 			}
@@ -120,7 +115,7 @@ func newDeadLettersShow(c *common) *cobra.Command {
 			if none {
 				return printJSON(cmd.OutOrStdout(), []admin.Message{})
 			}
-			all, err := c.peek(cmd.Context(), address, ownerOfKept, at, count)
+			all, err := c.peek(cmd.Context(), address, admin.QueueOwner, at, count)
 			if err != nil {
 				return err
 			}
@@ -188,8 +183,8 @@ If its subscription is gone a dead letter stays. --to publishes them to an addre
 			if none {
 				return printJSON(cmd.OutOrStdout(), admin.RequeueResult{})
 			}
-			var s admin.Subscription
-			if err := c.call(cmd.Context(), http.MethodGet, subscriptionPath(address, ownerOfKept), nil, &s); err != nil {
+			s, err := c.admin.Subscription(cmd.Context(), subscriptionRef(address, admin.QueueOwner))
+			if err != nil {
 				return err
 			}
 			request.At, request.Through = position, position
@@ -212,14 +207,15 @@ If its subscription is gone a dead letter stays. --to publishes them to an addre
 // requeue asks for one part after the other.
 func (c *common) requeue(cmd *cobra.Command, s *admin.Subscription, request admin.RequeueRequest) (*admin.RequeueResult, error) {
 	all := &admin.RequeueResult{}
+	request.SubscriptionRef = subscriptionRef(s.Name, admin.QueueOwner)
 	if s.Head == 0 {
 		return all, nil
 	}
 	bar := progress(cmd.ErrOrStderr(), int(s.Messages), "sending back")
 	defer func() { _ = bar.Finish() }()
 	for {
-		var part admin.RequeueResult
-		if err := c.call(cmd.Context(), http.MethodPost, subscriptionPart(s.Name, "requeue", ownerOfKept), request, &part); err != nil {
+		part, err := c.admin.Requeue(cmd.Context(), request)
+		if err != nil {
 			return nil, fmt.Errorf("%s were sent back before: %w", thousands(all.Requeued), err)
 		}
 		all.Requeued += part.Requeued
@@ -272,7 +268,7 @@ func newDeadLettersPurge(c *common) *cobra.Command {
 			if none {
 				return printJSON(cmd.OutOrStdout(), admin.DropResult{Name: address})
 			}
-			return c.purge(cmd, address, ownerOfKept, yes, dry)
+			return c.purge(cmd, address, admin.QueueOwner, yes, dry)
 		},
 	}
 	purgeFlags(cmd, &yes, &dry)

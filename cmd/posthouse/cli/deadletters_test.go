@@ -18,10 +18,10 @@ func TestDeadLetters(t *testing.T) {
 	const of = "/v1/subscriptions/graves"
 	one, _ := fakeAPI(t, map[string]any{
 		"GET /v1/dead-letters":                                               []admin.DeadLetterQueue{{Address: "graves", Subscription: &graves}},
-		"GET " + of + "/messages?owner=%24operator&count=10":                 messages,
+		"GET " + of + "/messages?count=10&owner=%24operator":                 messages,
 		"GET " + of + "?owner=%24operator":                                   graves,
 		"GET /v1/subscriptions/tomb?owner=%24operator":                       admin.Subscription{Name: "tomb", Head: 9},
-		"GET /v1/subscriptions/tomb/messages?owner=%24operator&count=10":     admin.Messages{},
+		"GET /v1/subscriptions/tomb/messages?count=10&owner=%24operator":     admin.Messages{},
 		"DELETE /v1/subscriptions/tomb/messages?owner=%24operator&through=9": admin.DropResult{Name: "tomb", Messages: 5},
 		"POST " + of + "/requeue?owner=%24operator":                          admin.RequeueResult{Requeued: 12, Busy: 1},
 		"DELETE " + of + "/messages?owner=%24operator&through=99":            admin.DropResult{Name: "graves", Messages: 1234},

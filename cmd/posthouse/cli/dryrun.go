@@ -3,8 +3,6 @@ package cli
 import (
 	"fmt"
 	"maps"
-	"net/http"
-	"net/url"
 	"slices"
 
 	"github.com/spf13/cobra"
@@ -13,17 +11,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// dryRunLimits asks the node what a change of a subscription's limits would do.
-func (c *common) dryRunLimits(cmd *cobra.Command, path string, change admin.CreateSubscriptionRequest) (p admin.LimitsPreview, err error) {
-	path = withQuery(path, url.Values{"dry-run": {"true"}})
-	err = c.call(cmd.Context(), http.MethodPatch, path, change, &p)
-	return p, err
-}
-
 // confirmLimits asks the user to confirm a change of limits that drops messages or removes the subscription.
 // It returns nil if the change may go ahead.
-func (c *common) confirmLimits(cmd *cobra.Command, path string, change admin.CreateSubscriptionRequest) error {
-	p, err := c.dryRunLimits(cmd, path, change)
+func (c *common) confirmLimits(cmd *cobra.Command, change admin.SetLimitsRequest) error {
+	p, err := c.admin.PreviewLimits(cmd.Context(), change)
 	if err != nil {
 		return err
 	}
@@ -47,8 +38,8 @@ func (c *common) confirmLimits(cmd *cobra.Command, path string, change admin.Cre
 }
 
 // previewLimits says what a change of a subscription's limits would do.
-func (c *common) previewLimits(cmd *cobra.Command, path string, change admin.CreateSubscriptionRequest) error {
-	p, err := c.dryRunLimits(cmd, path, change)
+func (c *common) previewLimits(cmd *cobra.Command, change admin.SetLimitsRequest) error {
+	p, err := c.admin.PreviewLimits(cmd.Context(), change)
 	if err != nil {
 		return err
 	}

@@ -3,7 +3,6 @@ package cli
 import (
 	"context"
 	"io"
-	"net/http"
 	"slices"
 	"strconv"
 	"time"
@@ -108,9 +107,8 @@ func (l *listing) links(cmd *cobra.Command) (all []ratedLink, missing []admin.Un
 
 func getLinks(ctx context.Context, l *listing) (all []admin.Link, at time.Time, missing []admin.Unreachable, err error) {
 	at = time.Now()
-	missing, err = l.pages(ctx, admin.PathLinks, func(path string) (int, string, []admin.Unreachable, error) {
-		var page admin.Links
-		err := l.call(ctx, http.MethodGet, path, nil, &page)
+	missing, err = l.pages(func(request admin.ListConnectionsRequest) (int, string, []admin.Unreachable, error) {
+		page, err := l.admin.Links(ctx, admin.ListLinksRequest{ListConnectionsRequest: request, Connection: l.connection})
 		all = append(all, page.Links...)
 		return len(page.Links), page.Next, page.Unreachable, err
 	})

@@ -3,8 +3,6 @@ package cli
 import (
 	"context"
 	"fmt"
-	"net/url"
-	"strconv"
 	"strings"
 	"time"
 
@@ -30,25 +28,20 @@ func (l *listing) addFlags(f *pflag.FlagSet) {
 }
 
 // pages gets one page after the other. get adds one, and says how many it had, where the next begins and which nodes could not be asked.
-func (l *listing) pages(ctx context.Context, path string, get func(path string) (int, string, []admin.Unreachable, error)) ([]admin.Unreachable, error) {
+func (l *listing) pages(get func(admin.ListConnectionsRequest) (int, string, []admin.Unreachable, error)) ([]admin.Unreachable, error) {
 	if l.limit < 0 {
 		return nil, usage("--limit: %d is not 1 or more (0: all)", l.limit)
 	}
 	if l.rate < 0 {
 		return nil, usage("--rate: %v is not above 0 (0: no rates)", l.rate)
 	}
-	query := url.Values{}
-	for key, value := range map[string]string{"user": l.user, "address": l.address, "node": l.node, "connection": l.connection} {
-		if value != "" {
-			query.Set(key, value)
-		}
-	}
+	request := admin.ListConnectionsRequest{User: l.user, Address: l.address, Node: l.node}
 	var missing []admin.Unreachable
 	for got := 0; ; {
 		if l.limit > 0 {
-			query.Set("limit", strconv.Itoa(min(l.limit-got, admin.MaxPageSize)))
+			request.Limit = min(l.limit-got, admin.MaxPageSize)
 		}
-		n, next, unreachable, err := get(path + "?" + query.Encode())
+		n, next, unreachable, err := get(request)
 		if err != nil {
 			return nil, err
 		}
@@ -56,7 +49,7 @@ func (l *listing) pages(ctx context.Context, path string, get func(path string) 
 		if got += n; next == "" || l.limit > 0 && got >= l.limit {
 			return missing, nil
 		}
-		query.Set("after", next)
+		request.After = next
 	}
 }
 

@@ -4,8 +4,6 @@ import (
 	"fmt"
 	"io"
 	"maps"
-	"net/http"
-	"net/url"
 	"slices"
 	"strings"
 	"time"
@@ -31,8 +29,8 @@ func newNetworkStatus(c *common) *cobra.Command {
   posthouse network status --api http://10.7.0.1:8672 --output json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			var n admin.Network
-			if err := c.call(cmd.Context(), http.MethodGet, admin.PathNetwork, nil, &n); err != nil {
+			n, err := c.admin.Network(cmd.Context())
+			if err != nil {
 				return err
 			}
 			if c.output == "json" {
@@ -73,8 +71,8 @@ func printNetwork(w io.Writer, n *admin.Network) error {
 	t := newTable(w, "NODE", "STATE", "COST", "PATH", "EDGES", "NEIGHBOURS (COST)")
 	for _, x := range n.Nodes {
 		var neighbours []string
-		for _, name := range slices.Sorted(maps.Keys(x.Neighbours)) {
-			neighbours = append(neighbours, fmt.Sprintf("%s (%d)", name, x.Neighbours[name]))
+		for _, name := range slices.Sorted(maps.Keys(x.Neighbors)) {
+			neighbours = append(neighbours, fmt.Sprintf("%s (%d)", name, x.Neighbors[name]))
 		}
 		t.row(x.Name, upDown(x.Connected), x.Cost, pathText(x.Path), len(x.Edges), strings.Join(neighbours, " "))
 	}
@@ -105,8 +103,8 @@ Clients of an edge count as those of the node above it.`,
   posthouse network paths orders --from plant-7`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			var p admin.NetworkPaths
-			if err := c.call(cmd.Context(), http.MethodGet, admin.PathNetworkPaths+"?"+addressQuery(args[0], from), nil, &p); err != nil {
+			p, err := c.admin.Paths(cmd.Context(), admin.PathsRequest{Address: args[0], From: from})
+			if err != nil {
 				return err
 			}
 			if c.output == "json" {
@@ -130,8 +128,8 @@ from the node where the message is published: what a node has more than the one 
   posthouse trace orders --from plant-7`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			var tr admin.NetworkTrace
-			if err := c.call(cmd.Context(), http.MethodGet, admin.PathNetworkTrace+"?"+addressQuery(args[0], from), nil, &tr); err != nil {
+			tr, err := c.admin.TracePaths(cmd.Context(), admin.PathsRequest{Address: args[0], From: from})
+			if err != nil {
 				return err
 			}
 			if c.output == "json" {
@@ -142,14 +140,6 @@ from the node where the message is published: what a node has more than the one 
 	}
 	cmd.Flags().StringVar(&from, "from", "", "node where the message is published (default: the one that is asked)")
 	return cmd
-}
-
-func addressQuery(address, from string) string {
-	query := url.Values{"address": {address}}
-	if from != "" {
-		query.Set("from", from)
-	}
-	return query.Encode()
 }
 
 func printTrace(w io.Writer, tr *admin.NetworkTrace) error {

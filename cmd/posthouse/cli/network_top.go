@@ -3,7 +3,6 @@ package cli
 import (
 	"context"
 	"fmt"
-	"net/http"
 	"os"
 	"strings"
 	"time"
@@ -58,8 +57,8 @@ type networkTop struct {
 
 // look compares what the nodes have counted with the last time. The first look has no rates.
 func (t *networkTop) look(ctx context.Context) (*networkRates, error) {
-	var now admin.NetworkTraffic
-	if err := t.call(ctx, http.MethodGet, admin.PathTraffic, nil, &now); err != nil {
+	now, err := t.admin.Traffic(ctx)
+	if err != nil {
 		return nil, err
 	}
 	before := t.before

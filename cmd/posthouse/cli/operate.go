@@ -5,8 +5,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"net/http"
-	"net/url"
 	"os"
 	"strconv"
 	"strings"
@@ -50,12 +48,9 @@ and what it says, by its sections; what is long is cut. Nobody gets or loses any
 // peek gets messages of a backlog, from a position on.
 func (c *common) peek(ctx context.Context, name, owner string, at uint64, count int) (all []admin.Message, err error) {
 	for next := at; len(all) < count; {
-		query := url.Values{"count": {strconv.Itoa(count - len(all))}}
-		if next > 0 {
-			query.Set("at", strconv.FormatUint(next, 10))
-		}
-		var page admin.Messages
-		if err := c.call(ctx, http.MethodGet, withQuery(subscriptionPart(name, "messages", owner), query), nil, &page); err != nil {
+		request := admin.PeekRequest{SubscriptionRef: subscriptionRef(name, owner), At: next, Count: uint64(count - len(all))}
+		page, err := c.admin.Peek(ctx, request)
+		if err != nil {
 			return nil, err
 		}
 		all = append(all, page.Messages...)
@@ -64,17 +59,6 @@ func (c *common) peek(ctx context.Context, name, owner string, at uint64, count 
 		}
 	}
 	return all, nil
-}
-
-// withQuery adds parameters to a path that may have some.
-func withQuery(path string, query url.Values) string {
-	if len(query) == 0 {
-		return path
-	}
-	if strings.Contains(path, "?") {
-		return path + "&" + query.Encode()
-	}
-	return path + "?" + query.Encode()
 }
 
 func printMessages(w io.Writer, name string, all []admin.Message) error {
@@ -111,15 +95,12 @@ subscriber is told. "peek" and "why" name positions.`,
 		Example: "  posthouse subscription skip billing 4711 --dry-run\n  posthouse subscription skip billing 4711",
 		Args:    cobra.ExactArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if n, err := strconv.ParseUint(args[1], 10, 64); err != nil || n == 0 {
+			seq, err := strconv.ParseUint(args[1], 10, 64)
+			if err != nil || seq == 0 {
 				return usage("%q is not the position of a message", args[1])
 			}
-			query := url.Values{}
-			if dry {
-				query.Set("dry-run", "true")
-			}
-			var done admin.DropResult
-			if err := c.call(cmd.Context(), http.MethodDelete, withQuery(subscriptionPart(args[0], "messages/"+args[1], *owner), query), nil, &done); err != nil {
+			done, err := c.admin.Skip(cmd.Context(), admin.SkipRequest{SubscriptionRef: subscriptionRef(args[0], *owner), Seq: seq, DryRun: dry})
+			if err != nil {
 				return err
 			}
 			if c.output == "json" {
@@ -132,7 +113,7 @@ subscriber is told. "peek" and "why" name positions.`,
 			case dry:
 				text = "would give up message %s of %s\n"
 			}
-			_, err := fmt.Fprintf(cmd.OutOrStdout(), text, args[1], done.Name)
+			_, err = fmt.Fprintf(cmd.OutOrStdout(), text, args[1], done.Name)
 			return err
 		},
 	}
@@ -169,8 +150,8 @@ func (c *common) purge(cmd *cobra.Command, name, owner string, yes, dry bool) er
 	if dry {
 		return c.tryPurge(cmd, name, owner)
 	}
-	var s admin.Subscription
-	if err := c.call(cmd.Context(), http.MethodGet, subscriptionPath(name, owner), nil, &s); err != nil {
+	s, err := c.admin.Subscription(cmd.Context(), subscriptionRef(name, owner))
+	if err != nil {
 		return err
 	}
 	if s.Error != "" {
@@ -181,29 +162,27 @@ func (c *common) purge(cmd *cobra.Command, name, owner string, yes, dry bool) er
 	}
 	done := admin.DropResult{Name: s.Name}
 	if s.Head > 0 {
-		path := withQuery(subscriptionPart(name, "messages", owner), url.Values{"through": {strconv.FormatUint(s.Head, 10)}})
-		if err := c.call(cmd.Context(), http.MethodDelete, path, nil, &done); err != nil {
+		if done, err = c.admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: subscriptionRef(name, owner), Through: s.Head}); err != nil {
 			return err
 		}
 	}
 	if c.output == "json" {
 		return printJSON(cmd.OutOrStdout(), done)
 	}
-	_, err := fmt.Fprintf(cmd.OutOrStdout(), "gave up %s messages of %s\n", thousands(done.Messages), done.Name)
+	_, err = fmt.Fprintf(cmd.OutOrStdout(), "gave up %s messages of %s\n", thousands(done.Messages), done.Name)
 	return err
 }
 
 // tryPurge has the shard's leader say what purge would give up.
 func (c *common) tryPurge(cmd *cobra.Command, name, owner string) error {
-	var would admin.DropResult
-	path := withQuery(subscriptionPart(name, "messages", owner), url.Values{"dry-run": {"true"}})
-	if err := c.call(cmd.Context(), http.MethodDelete, path, nil, &would); err != nil {
+	would, err := c.admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: subscriptionRef(name, owner), DryRun: true})
+	if err != nil {
 		return err
 	}
 	if c.output == "json" {
 		return printJSON(cmd.OutOrStdout(), would)
 	}
-	_, err := fmt.Fprintf(cmd.OutOrStdout(), "would give up %s\n", amountText(would.Name, would.Messages, would.Bytes, would.InFlight))
+	_, err = fmt.Fprintf(cmd.OutOrStdout(), "would give up %s\n", amountText(would.Name, would.Messages, would.Bytes, would.InFlight))
 	return err
 }
 

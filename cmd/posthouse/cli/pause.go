@@ -2,14 +2,12 @@ package cli
 
 import (
 	"fmt"
-	"net/http"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 func newSubscriptionPause(c *common, owner *string) *cobra.Command {
@@ -26,7 +24,12 @@ its limits act, as if nobody were there.`,
 			if err != nil {
 				return err
 			}
-			return c.pause(cmd, args[0], "pause", *owner, request)
+			request.SubscriptionRef = subscriptionRef(args[0], *owner)
+			s, err := c.admin.Pause(cmd.Context(), *request)
+			if err != nil {
+				return err
+			}
+			return c.printPauseState(cmd, &s)
 		},
 	}
 	cmd.Flags().StringVar(&until, "until", "", "when it goes on by itself: a time (2026-03-01 06:00, or RFC 3339), or from now on (30m, 2d)")
@@ -40,7 +43,11 @@ func newSubscriptionResume(c *common, owner *string) *cobra.Command {
 		Example: "  posthouse subscription resume billing",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return c.pause(cmd, args[0], "resume", *owner, nil)
+			s, err := c.admin.Resume(cmd.Context(), subscriptionRef(args[0], *owner))
+			if err != nil {
+				return err
+			}
+			return c.printPauseState(cmd, &s)
 		},
 	}
 }
@@ -61,21 +68,13 @@ func pauseRequest(until string) (*admin.PauseRequest, error) {
 	return nil, usage("--until: %q is neither a time (2026-03-01 06:00) nor a duration (30m)", until)
 }
 
-func (c *common) pause(cmd *cobra.Command, name, what, owner string, request *admin.PauseRequest) error {
-	var s admin.Subscription
-	var body any
-	if request != nil {
-		body = request
-	}
-	if err := c.call(cmd.Context(), http.MethodPost, subscriptionPart(name, what, owner), body, &s); err != nil {
-		return err
-	}
+func (c *common) printPauseState(cmd *cobra.Command, s *admin.Subscription) error {
 	if c.output == "json" {
 		return printJSON(cmd.OutOrStdout(), s)
 	}
 	text := "it gets its messages"
 	for _, w := range s.BlockedReasons {
-		if w.Reason == string(rpc.StallPaused) {
+		if w.Reason == "paused" {
 			text = w.Text
 		}
 	}

@@ -5,8 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net/http"
-	"net/url"
 	"os"
 	"strings"
 
@@ -32,8 +30,8 @@ cluster's, the same at all nodes. Of the rules whose pattern matches an address 
 }
 
 func (c *common) policy(ctx context.Context) (*config.Policy, error) {
-	p := &config.Policy{}
-	return p, c.call(ctx, http.MethodGet, admin.PathPolicy, nil, p)
+	p, err := c.admin.Policy(ctx)
+	return (*config.Policy)(&p), err
 }
 
 func newPolicyGet(c *common) *cobra.Command {
@@ -145,7 +143,7 @@ Exit codes: 0 there is no difference; 1 there is one; 2 they can't be compared.`
 		if err != nil {
 			return Exit(ExitUsage, err)
 		}
-		list := config.Differences(&now.Policy, &wanted.Policy)
+		list := admin.Differences(&now.Policy, &wanted.Policy)
 		if len(list) == 0 {
 			return nil
 		}
@@ -189,7 +187,7 @@ is left, or is refused if that is next to nothing; a lower cap takes nothing awa
 		}
 		var change admin.PolicyChange
 		if !*yes || *dry {
-			if err := c.call(cmd.Context(), http.MethodPut, admin.PathPolicy+"?dry-run=true", wanted, &change); err != nil {
+			if change, err = c.admin.SetPolicy(cmd.Context(), admin.SetPolicyRequest{Policy: admin.PolicyDocument(*wanted), DryRun: true}); err != nil {
 				return err
 			}
 		}
@@ -199,8 +197,7 @@ is left, or is refused if that is next to nothing; a lower cap takes nothing awa
 					return fmt.Errorf("this gives up %s (--dry-run lists them): %w", cost, err)
 				}
 			}
-			change = admin.PolicyChange{}
-			if err := c.call(cmd.Context(), http.MethodPut, admin.PathPolicy, wanted, &change); err != nil {
+			if change, err = c.admin.SetPolicy(cmd.Context(), admin.SetPolicyRequest{Policy: admin.PolicyDocument(*wanted)}); err != nil {
 				return err
 			}
 		}
@@ -288,8 +285,8 @@ func newPolicyExplain(c *common) *cobra.Command {
 		Example: "  posthouse policy explain orders/eu/new",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			var e admin.Explanation
-			if err := c.call(cmd.Context(), http.MethodGet, admin.PathExplain+"?address="+url.QueryEscape(args[0]), nil, &e); err != nil {
+			e, err := c.admin.Explain(cmd.Context(), admin.ExplainRequest{Address: args[0]})
+			if err != nil {
 				return err
 			}
 			if c.output == "json" {
@@ -309,8 +306,8 @@ func newPolicyUsers(c *common) *cobra.Command {
 		Example: "  posthouse policy users\n  posthouse policy users --output json | jq '.[] | select(.subscriptions > 0)'",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			var all []admin.User
-			if err := c.call(cmd.Context(), http.MethodGet, admin.PathUsers, nil, &all); err != nil {
+			all, err := c.admin.Users(cmd.Context())
+			if err != nil {
 				return err
 			}
 			if c.output == "json" {

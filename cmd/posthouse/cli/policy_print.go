@@ -141,13 +141,13 @@ func printLimitsChanges(w io.Writer, change *admin.PolicyChange) error {
 
 // printUnkept says which addresses are no longer kept, and what is left there.
 func printUnkept(w io.Writer, change *admin.PolicyChange) error {
-	if len(change.DisabledQueues) == 0 {
+	if len(change.OrphanedQueues) == 0 {
 		return nil
 	}
 	fmt.Fprintln(w)
 	t := newTable(w, "NO LONGER KEPT", "BACKLOG", "SIZE", "RECEIVERS")
 	left := uint64(0)
-	for i, u := range change.DisabledQueues {
+	for i, u := range change.OrphanedQueues {
 		left += u.Messages
 		switch {
 		case i >= mostShown && !change.DryRun:
@@ -161,7 +161,7 @@ func printUnkept(w io.Writer, change *admin.PolicyChange) error {
 		return err
 	}
 	_, err := fmt.Fprintf(w, "addresses no longer kept: %s; their receivers' links end, and %s messages stay there that nobody gets until the address is kept again\n",
-		thousands(len(change.DisabledQueues)), thousands(left))
+		thousands(len(change.OrphanedQueues)), thousands(left))
 	return err
 }
 

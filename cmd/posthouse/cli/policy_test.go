@@ -61,7 +61,7 @@ func TestChangesForUsersAreShown(t *testing.T) {
 	from := read("addresses: []\ndefault-user: {max-bytes: 5GiB}\nusers:\n  - {name: anna, max-bytes: 1GiB}\n  - {name: carl}\n")
 	to := read("addresses: []\nusers:\n  - {name: bela, max-subscriptions: 3}\n  - {name: anna, max-bytes: 2GiB}\n  - {name: carl}\n")
 	var b strings.Builder
-	if err := writeDifference(&b, config.Differences(&from.Policy, &to.Policy)); err != nil {
+	if err := writeDifference(&b, admin.Differences(&from.Policy, &to.Policy)); err != nil {
 		t.Fatal(err)
 	}
 	const want = ` default-user:
@@ -81,7 +81,7 @@ func TestChangesForUsersAreShown(t *testing.T) {
 // What an address loses that is no longer kept is said, and what becomes of messages that wait for dead letters.
 func TestWhatIsNoLongerKeptIsShown(t *testing.T) {
 	change := admin.PolicyChange{Version: "v", DryRun: true, Differences: []admin.PolicyDifference{{Pattern: "jobs", Change: "removed"}},
-		DisabledQueues: []admin.DisabledQueue{{Address: "jobs", Messages: 1234, Bytes: 3 << 20, Consumers: 2}, {Address: "lost", Error: "no leader"}},
+		OrphanedQueues: []admin.OrphanedQueue{{Address: "jobs", Messages: 1234, Bytes: 3 << 20, Consumers: 2}, {Address: "lost", Error: "no leader"}},
 		DeadLetters:    []admin.DeadLetterChange{{Name: "billing", Owner: "bob", Address: "orders", Messages: 7, From: "dead"}, {Name: "audit", Owner: "bob", Address: "orders", Messages: 5, From: "dead", To: "crypt"}, {Name: "shop", Owner: "eve", Address: "orders", Messages: 3, From: "dead", Expired: true}}}
 	var b strings.Builder
 	if err := printPolicyChange(&b, &change); err != nil {

@@ -3,9 +3,6 @@ package cli
 import (
 	"fmt"
 	"io"
-	"net/http"
-	"net/url"
-	"strconv"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -27,15 +24,9 @@ to remove that with a backlog.`,
 		Example: "  posthouse subscription rm billing --dry-run\n  posthouse subscription rm billing\n  posthouse subscription rm billing --now",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			var s admin.Subscription
-			query := identified(id)
-			if now {
-				query.Set("now", "true")
-			}
-			if dry {
-				query.Set("dry-run", "true")
-			}
-			if err := c.call(cmd.Context(), http.MethodDelete, withQuery(subscriptionPath(args[0], *owner), query), nil, &s); err != nil {
+			ref := admin.SubscriptionRef{Name: args[0], Owner: *owner, ID: id}
+			s, err := c.admin.DeleteSubscription(cmd.Context(), admin.DeleteSubscriptionRequest{SubscriptionRef: ref, Now: now, DryRun: dry})
+			if err != nil {
 				return err
 			}
 			if c.output == "json" {
@@ -49,7 +40,7 @@ to remove that with a backlog.`,
 			if s.DeletedUntil != nil && !now {
 				back = fmt.Sprintf("; until %s `posthouse subscription undelete` takes it back", s.DeletedUntil.Local().Format(time.TimeOnly))
 			}
-			_, err := fmt.Fprintf(cmd.OutOrStdout(), "removed %s on %s; its backlog was %s messages%s\n", s.Name, s.Address, thousands(s.Messages), back)
+			_, err = fmt.Fprintf(cmd.OutOrStdout(), "removed %s on %s; its backlog was %s messages%s\n", s.Name, s.Address, thousands(s.Messages), back)
 			return err
 		},
 	}
@@ -71,14 +62,6 @@ func idFlag(cmd *cobra.Command, id *uint64) {
 	cmd.Flags().Uint64Var(id, "id", 0, "the subscription's id, where several were called so")
 }
 
-func identified(id uint64) url.Values {
-	query := url.Values{}
-	if id != 0 {
-		query.Set("id", strconv.FormatUint(id, 10))
-	}
-	return query
-}
-
 func newSubscriptionUndelete(c *common, owner *string) *cobra.Command {
 	as, id := "", uint64(0)
 	cmd := &cobra.Command{
@@ -89,14 +72,15 @@ have not given up. If somebody has subscribed under the same name since, it can 
 		Example: "  posthouse subscription ls --deleted\n  posthouse subscription undelete billing\n  posthouse subscription undelete billing --as billing-before",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			var s admin.Subscription
-			if err := c.call(cmd.Context(), http.MethodPost, withQuery(subscriptionPart(args[0], "undelete", *owner), identified(id)), admin.UndeleteRequest{As: as}, &s); err != nil {
+			ref := admin.SubscriptionRef{Name: args[0], Owner: *owner, ID: id}
+			s, err := c.admin.Undelete(cmd.Context(), admin.UndeleteRequest{SubscriptionRef: ref, As: as})
+			if err != nil {
 				return err
 			}
 			if c.output == "json" {
 				return printJSON(cmd.OutOrStdout(), s)
 			}
-			_, err := fmt.Fprintf(cmd.OutOrStdout(), "%s on %s is back, with %s messages\n", s.Name, s.Address, thousands(s.Messages))
+			_, err = fmt.Fprintf(cmd.OutOrStdout(), "%s on %s is back, with %s messages\n", s.Name, s.Address, thousands(s.Messages))
 			return err
 		},
 	}

@@ -12,6 +12,8 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // Exit codes, besides 0.
@@ -46,6 +48,7 @@ type common struct {
 	timeout time.Duration
 	tls     clientTLS
 	frames  frames
+	admin   *admin.Client // set for commands that use the admin API
 
 	urlSource, apiSource source
 }
@@ -118,17 +121,23 @@ three-node cluster's disks, for the subscribers that must not miss any.`,
 			c.output = "text"
 		}
 		if c.output == "yaml" && cmd.Annotations[hasYAML] != "" {
-			return nil
+			return c.openAdmin(cmd)
 		}
 		if c.output != "text" && c.output != "json" {
 			return usage("--output: %q is neither text nor json", c.output)
 		}
-		return nil
+		return c.openAdmin(cmd)
 	}
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		return usage("%w; `%s --help` lists the flags", err, cmd.CommandPath())
 	})
-	root.AddCommand(serve, demo, newPub(c), newSub(c), newSubscription(c), newConnection(c), newLink(c), newCluster(c), newNetwork(c), newTrace(c), newTop(c), newPolicy(c), newDeadLetters(c), newCert(c), newVersion(c))
+	root.AddCommand(serve, demo, newPub(c), newSub(c), newCert(c), newVersion(c))
+	for _, cmd := range []*cobra.Command{
+		newSubscription(c), newConnection(c), newLink(c), newCluster(c), newNetwork(c), newTrace(c), newTop(c), newPolicy(c), newDeadLetters(c),
+	} {
+		cmd.Annotations = map[string]string{usesAPI: "yes"}
+		root.AddCommand(cmd)
+	}
 	root.AddCommand(more...)
 	sayArguments(root)
 	return root

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"fmt"
 	"io"
-	"net/http"
 	"slices"
 	"sort"
 	"strconv"
@@ -41,19 +40,15 @@ func newSubscriptionList(c *common, owner *string) *cobra.Command {
 		Use:     "ls",
 		Aliases: []string{"list"},
 		Short:   "List durable subscriptions with backlog, limits and losses",
-		Example: "  posthouse subscription ls\n  posthouse subscription ls --owner alice\n  posthouse subscription ls --output json | jq '.[] | select(.unheard > 0)'\n  posthouse subscription ls --risk\n  posthouse subscription ls --idle=7d",
+		Example: "  posthouse subscription ls\n  posthouse subscription ls --owner alice\n  posthouse subscription ls --output json | jq '.[] | select(.unreported > 0)'\n  posthouse subscription ls --risk\n  posthouse subscription ls --idle=7d",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			least, err := model.ParseDuration(cmp.Or(away, "0s"))
 			if err != nil {
 				return usage("--idle: %w", err)
 			}
-			var all []admin.Subscription
-			path := admin.PathSubscriptions
-			if deleted {
-				path += "?deleted=true"
-			}
-			if err := c.call(cmd.Context(), http.MethodGet, path, nil, &all); err != nil {
+			all, err := c.admin.Subscriptions(cmd.Context(), admin.ListSubscriptionsRequest{Deleted: deleted})
+			if err != nil {
 				return err
 			}
 			all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return *owner != "" && s.Owner != *owner })
@@ -96,8 +91,8 @@ func newSubscriptionShow(c *common, owner *string) *cobra.Command {
 		Example: "  posthouse subscription show billing",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			var s admin.Subscription
-			if err := c.call(cmd.Context(), http.MethodGet, subscriptionPath(args[0], *owner), nil, &s); err != nil {
+			s, err := c.admin.Subscription(cmd.Context(), subscriptionRef(args[0], *owner))
+			if err != nil {
 				return err
 			}
 			return c.printSubscription(cmd.OutOrStdout(), &s)
@@ -123,9 +118,9 @@ A client continues it with the link property posthouse:subscription=NAME (postho
 		if err := readLimits(); err != nil {
 			return err
 		}
-		var s admin.Subscription
 		request := admin.CreateSubscriptionRequest{Name: args[0], Address: args[1], Selector: *selector, Owner: *owner, Limits: limits}
-		if err := c.call(cmd.Context(), http.MethodPost, admin.PathSubscriptions, request, &s); err != nil {
+		s, err := c.admin.CreateSubscription(cmd.Context(), request)
+		if err != nil {
 			return err
 		}
 		return c.printSubscription(cmd.OutOrStdout(), &s)
@@ -157,17 +152,17 @@ Limits set here override those that the subscriber requests, until --reset clear
 		if limits == (admin.Limits{}) && !reset {
 			return usage("nothing to change: name at least one of the limits, e.g. --max-messages 50000")
 		}
-		change := admin.CreateSubscriptionRequest{Limits: limits, Reset: reset}
+		change := admin.SetLimitsRequest{SubscriptionRef: subscriptionRef(args[0], *owner), Limits: limits, Reset: reset}
 		if dry {
-			return c.previewLimits(cmd, subscriptionPath(args[0], *owner), change)
+			return c.previewLimits(cmd, change)
 		}
 		if !yes {
-			if err := c.confirmLimits(cmd, subscriptionPath(args[0], *owner), change); err != nil {
+			if err := c.confirmLimits(cmd, change); err != nil {
 				return err
 			}
 		}
-		var s admin.Subscription
-		if err := c.call(cmd.Context(), http.MethodPatch, subscriptionPath(args[0], *owner), change, &s); err != nil {
+		s, err := c.admin.SetLimits(cmd.Context(), change)
+		if err != nil {
 			return err
 		}
 		return c.printSubscription(cmd.OutOrStdout(), &s)

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"net/http"
 	"os"
 	"slices"
 	"strings"
@@ -81,8 +80,8 @@ func (t *top) look(ctx context.Context, part string, look func(context.Context) 
 }
 
 func (t *top) lookAtCluster(ctx context.Context) error {
-	var seen admin.Cluster
-	if err := t.call(ctx, http.MethodGet, admin.PathCluster, nil, &seen); err != nil {
+	seen, err := t.admin.Cluster(ctx)
+	if err != nil {
 		return err
 	}
 	t.mu.Lock()
@@ -92,8 +91,8 @@ func (t *top) lookAtCluster(ctx context.Context) error {
 }
 
 func (t *top) lookAtSubscriptions(ctx context.Context) error {
-	var all []admin.Subscription
-	if err := t.call(ctx, http.MethodGet, admin.PathSubscriptions, nil, &all); err != nil {
+	all, err := t.admin.Subscriptions(ctx, admin.ListSubscriptionsRequest{})
+	if err != nil {
 		return err
 	}
 	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return nearer(&a, &b) })

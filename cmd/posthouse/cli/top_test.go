@@ -33,7 +33,7 @@ func topAPI(t *testing.T, without string) string {
 	links := []admin.Link{{Connection: "post-1/17", Role: admin.Subscriber, Address: "orders", Deliveries: 1_000_000, Credit: 10},
 		{Connection: "post-2/18", User: "alice", Role: admin.Publisher, Address: "orders/with/a/long/address", Stalled: &admin.LinkStall{Since: time.Now().Add(-time.Minute), Reason: "the client gives no credit"}},
 		{Connection: "post-2/19", User: "bob", Role: admin.Subscriber, Stalled: &admin.LinkStall{Since: time.Now().Add(-time.Hour), Reason: "longer"}}}
-	answers := map[string]any{"GET /v1/cluster": cluster, "GET /v1/subscriptions": subs, "GET /v1/links?": admin.Links{Links: links}}
+	answers := map[string]any{"GET /v1/cluster": cluster, "GET /v1/subscriptions": subs, "GET /v1/links": admin.Links{Links: links}}
 	delete(answers, without)
 	url, _ := fakeAPI(t, answers)
 	return url
@@ -78,7 +78,7 @@ func TestTopWithoutAPart(t *testing.T) {
 	for missing, want := range map[string][]string{
 		"GET /v1/subscriptions": {"subscriptions: no subscription of that name", "post-2", "SUBSCRIPTION", "post-2/19"},
 		"GET /v1/cluster":       {"the cluster: ", "billing-59", "post-2/19"},
-		"GET /v1/links?":        {"links: ", "post-2", "billing-59"},
+		"GET /v1/links":         {"links: ", "post-2", "billing-59"},
 	} {
 		code, out, stderr := run("top", "--once", "--api", topAPI(t, missing))
 		if code != ExitFailed || !strings.Contains(stderr, want[0]) {

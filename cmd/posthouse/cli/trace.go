@@ -1,14 +1,11 @@
 package cli
 
 import (
-	"bufio"
 	"context"
 	"encoding/hex"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
-	"net/http"
 	"strconv"
 	"time"
 
@@ -31,7 +28,7 @@ frames are left out and their number is printed. At any node, for a connection o
   posthouse connection trace a/17 --duration 10s --output json | jq 'select(.performative == "flow") | .fields'`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			path, err := connectionPath(args[0])
+			ref, err := connectionRef(args[0])
 			switch {
 			case err != nil:
 				return err
@@ -48,7 +45,7 @@ frames are left out and their number is printed. At any node, for a connection o
 				ctx, cancel = context.WithTimeout(ctx, duration)
 				defer cancel()
 			}
-			return c.trace(ctx, path+"/trace?payload="+strconv.Itoa(payload), count, cmd.OutOrStdout(), cmd.ErrOrStderr())
+			return c.trace(ctx, admin.TraceRequest{ConnectionRef: ref, Payload: payload}, count, cmd.OutOrStdout(), cmd.ErrOrStderr())
 		},
 	}
 	f := cmd.Flags()
@@ -60,48 +57,27 @@ frames are left out and their number is printed. At any node, for a connection o
 }
 
 // trace prints what the node streams, until ctx is done.
-func (c *common) trace(ctx context.Context, path string, count int, out, notes io.Writer) error {
-	if err := c.checkAPI(); err != nil {
+func (c *common) trace(ctx context.Context, request admin.TraceRequest, count int, out, notes io.Writer) error {
+	stream, err := c.admin.TraceConnection(ctx, request)
+	if err != nil {
 		return err
 	}
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, c.api+path, nil)
-	if err != nil {
-		return usage("--api: %w", err)
-	}
-	transport := http.DefaultTransport.(*http.Transport).Clone()
-	transport.ResponseHeaderTimeout = c.timeout // the answer itself has no end
-	defer transport.CloseIdleConnections()
-	resp, err := (&http.Client{Transport: transport}).Do(req)
-	if err != nil {
-		return fmt.Errorf("ask the node at %s: %w (is it running? --api or $POSTHOUSE_API names another)", c.api, err)
-	}
-	defer resp.Body.Close()
-	if resp.StatusCode != http.StatusOK {
-		e := &admin.Error{}
-		if data, err := io.ReadAll(resp.Body); err != nil || json.Unmarshal(data, e) != nil || e.Message == "" {
-			return fmt.Errorf("%s: %s", c.api+path, resp.Status)
-		}
-		return e
-	}
+	defer stream.Close()
+	encoder := json.NewEncoder(out)
 	fmt.Fprintln(notes, "-- frames from now on")
-	lines := bufio.NewReader(resp.Body)
 	for seen := 0; ; {
-		line, err := lines.ReadBytes('\n')
+		f, err := stream.Next()
 		if ctx.Err() != nil {
 			return nil // Ctrl-C, or --duration
+		}
+		if f.Error != "" {
+			return err
 		}
 		if err != nil {
 			return fmt.Errorf("the node at %s has ended the trace: %w", c.api, err)
 		}
-		var f admin.Frame
-		if err := json.Unmarshal(line, &f); err != nil {
-			return fmt.Errorf("the answer of %s is no JSON of this version: %w", c.api+path, err)
-		}
-		if f.Error != "" {
-			return errors.New(f.Error)
-		}
 		if c.output == "json" {
-			if _, err := out.Write(line); err != nil {
+			if err := encoder.Encode(f); err != nil {
 				return err
 			}
 		} else if err := printFrame(out, notes, &f); err != nil {

@@ -2,7 +2,6 @@ package cli
 
 import (
 	"fmt"
-	"net/http"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -17,17 +16,17 @@ func newSubscriptionWhy(c *common, owner *string) *cobra.Command {
 		Long: `Say in one line why nothing flows to a subscriber, and at which client: nobody attached, no credit, all in flight and unconfirmed,
 a message that fails again and again, publishers refused at a limit, a shard without majority, an address that nobody publishes to,
 or simply nothing to deliver.`,
-		Example: "  posthouse subscription why billing\n  posthouse subscription why billing --output json | jq -r '.why[].reason'",
+		Example: "  posthouse subscription why billing\n  posthouse subscription why billing --output json | jq -r '.reasons[].reason'",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			var d admin.Diagnosis
-			if err := c.call(cmd.Context(), http.MethodGet, subscriptionPart(args[0], "why", *owner), nil, &d); err != nil {
+			d, err := c.admin.Diagnose(cmd.Context(), subscriptionRef(args[0], *owner))
+			if err != nil {
 				return err
 			}
 			if c.output == "json" {
 				return printJSON(cmd.OutOrStdout(), d)
 			}
-			_, err := fmt.Fprintf(cmd.OutOrStdout(), "%s: %s\n", printable(d.Name), printable(d.Text))
+			_, err = fmt.Fprintf(cmd.OutOrStdout(), "%s: %s\n", printable(d.Name), printable(d.Text))
 			return err
 		},
 	}

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"strings"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -115,45 +114,8 @@ func quoted(s string) []byte {
 	return bytes.TrimSpace(b.Bytes())
 }
 
-// MarshalJSON writes the same as JSON, in the same order.
-func (p *Policy) MarshalJSON() ([]byte, error) {
-	var b bytes.Buffer
-	b.WriteByte('{')
-	if p.Version != "" {
-		fmt.Fprintf(&b, `"version":%s,`, quoted(p.Version))
-	}
-	b.WriteString(`"default":`)
-	writeJSON(&b, &p.Default)
-	b.WriteString(`,"addresses":[`)
-	for i := range p.Rules {
-		if i > 0 {
-			b.WriteByte(',')
-		}
-		writeJSON(&b, &p.Rules[i])
-	}
-	b.WriteByte(']')
-	writeUsersJSON(&b, &p.UserPolicy)
-	b.WriteByte('}')
-	return b.Bytes(), nil
-}
-
-func writeJSON(b *bytes.Buffer, rule *model.Rule) { writeStatements(b, Said(rule)) }
-
-func writeStatements(b *bytes.Buffer, said []Statement) {
-	b.WriteByte('{')
-	for i, s := range said {
-		if i > 0 {
-			b.WriteByte(',')
-		}
-		fmt.Fprintf(b, "%q:", s.Field)
-		if !s.isName() && (s.Text == "true" || s.Text == "false" || strings.Trim(s.Text, "0123456789") == "") {
-			b.WriteString(s.Text)
-		} else {
-			b.Write(quoted(s.Text))
-		}
-	}
-	b.WriteByte('}')
-}
+// MarshalJSON encodes the policy in the form of the admin API.
+func (p *Policy) MarshalJSON() ([]byte, error) { return admin.PolicyDocument(*p).MarshalJSON() }
 
 // UnmarshalJSON reads what MarshalJSON writes, and whatever else ReadPolicy does.
 func (p *Policy) UnmarshalJSON(b []byte) error {
@@ -163,22 +125,4 @@ func (p *Policy) UnmarshalJSON(b []byte) error {
 	}
 	*p = *read
 	return nil
-}
-
-// Differences is what changes from one policy to another, as the API says it.
-func Differences(from, to *model.Policy) []admin.PolicyDifference {
-	list := []admin.PolicyDifference{}
-	for _, d := range model.Diff(from, to) {
-		out := admin.PolicyDifference{Pattern: d.Pattern, UserRule: d.IsUser, User: d.User, Change: "changed", Fields: []admin.FieldChange{}}
-		if d.Added {
-			out.Change = "added"
-		} else if d.Removed {
-			out.Change = "removed"
-		}
-		for _, f := range d.Fields {
-			out.Fields = append(out.Fields, admin.FieldChange(f))
-		}
-		list = append(list, out)
-	}
-	return list
 }

@@ -74,21 +74,3 @@ func writeUsersYAML(b *bytes.Buffer, u *model.UserPolicy) {
 		}
 	}
 }
-
-func writeUsersJSON(b *bytes.Buffer, u *model.UserPolicy) {
-	if said := SaidOfUser(&u.DefaultUser); len(said) > 0 {
-		b.WriteString(`,"default-user":`)
-		writeStatements(b, said)
-	}
-	for i := range u.Users {
-		if i == 0 {
-			b.WriteString(`,"users":[`)
-		} else {
-			b.WriteByte(',')
-		}
-		writeStatements(b, saidByRule(&u.Users[i]))
-	}
-	if len(u.Users) > 0 {
-		b.WriteByte(']')
-	}
-}

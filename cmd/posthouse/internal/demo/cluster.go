@@ -2,13 +2,11 @@ package demo
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"math/rand/v2"
 	"net"
-	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -209,7 +207,7 @@ func (c *cluster) waitReady(ctx context.Context) error {
 			if n.ended() {
 				return fmt.Errorf("node %s ended by itself", n.name)
 			}
-			if e := n.get(ctx, admin.PathReady, nil); e != nil {
+			if e := n.client().Ready(ctx); e != nil {
 				err = fmt.Errorf("node %s is not ready: %w", n.name, e)
 			}
 		}
@@ -237,32 +235,7 @@ func (n *child) ended() bool {
 	}
 }
 
-func (n *child) get(ctx context.Context, path string, out any) error {
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+n.admin+path, nil)
-	if err != nil {
-		return err
-	}
-	resp, err := http.DefaultClient.Do(req)
-	if err != nil {
-		return err
-	}
-	defer resp.Body.Close()
-	data, err := io.ReadAll(resp.Body)
-	if err != nil {
-		return err
-	}
-	if resp.StatusCode != http.StatusOK {
-		e := &admin.Error{}
-		if json.Unmarshal(data, e) == nil && e.Message != "" {
-			return e
-		}
-		return errors.New(resp.Status)
-	}
-	if out == nil {
-		return nil
-	}
-	return json.Unmarshal(data, out)
-}
+func (n *child) client() *admin.Client { return &admin.Client{URL: "http://" + n.admin} }
 
 // alive are the nodes whose processes run.
 func (c *cluster) alive() []*child {
@@ -279,7 +252,7 @@ func (c *cluster) status(ctx context.Context) (admin.Cluster, error) {
 	var s admin.Cluster
 	err := errors.New("no node is alive")
 	for _, n := range c.alive() {
-		if err = n.get(ctx, admin.PathCluster, &s); err == nil {
+		if s, err = n.client().Cluster(ctx); err == nil {
 			return s, nil
 		}
 	}

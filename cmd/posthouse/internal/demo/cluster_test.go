@@ -34,7 +34,7 @@ func serve(config string) {
 		}
 	}
 	admin := regexp.MustCompile(`admin: {listen: "(.*)"}`).FindSubmatch(text)
-	panic(http.ListenAndServe(string(admin[1]), http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})))
+	panic(http.ListenAndServe(string(admin[1]), http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "{}") })))
 }
 
 // A port that was free may be somebody else's by the time that a node wants it: the cluster begins anew with others.

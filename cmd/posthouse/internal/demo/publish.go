@@ -158,7 +158,6 @@ var outcomes = map[amqpclient.Outcome]check.Outcome{amqpclient.Accepted: check.A
 
 // shard is where the subscription's messages are kept.
 func (d *demo) shard(ctx context.Context) (uint32, error) {
-	var s admin.Subscription
-	err := d.cluster.alive()[0].get(ctx, admin.PathSubscriptions+"/"+subscription, &s)
+	s, err := d.cluster.alive()[0].client().Subscription(ctx, admin.SubscriptionRef{Name: subscription})
 	return s.Shard, err
 }

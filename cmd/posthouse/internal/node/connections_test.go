@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -38,6 +37,10 @@ func TestConnectionsThroughTheAPI(t *testing.T) {
 	n := start(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
+	var none admin.Connections
+	if code := n.call("GET", admin.PathConnections, "", &none); code != 200 || none.Connections == nil {
+		t.Errorf("without connections: got %d %+v, want an empty list", code, none)
+	}
 	for i := range 3 {
 		s := n.dial(ctx, fmt.Sprint("client-", i))
 		for k := range 2 {
@@ -177,41 +180,5 @@ func TestTraceThroughTheAPI(t *testing.T) {
 	}
 	if l.Scan() {
 		t.Errorf("after the end: %s", l.Text())
-	}
-	n.questions.traces.mu.Lock()
-	defer n.questions.traces.mu.Unlock()
-	if left := len(n.questions.traces.all); left > 0 {
-		t.Errorf("%d traces are left", left)
-	}
-}
-
-// What the other nodes ask is answered within bounds, and not at all by a node that stops.
-func TestQuestionsOfOtherNodes(t *testing.T) {
-	t.Parallel()
-	n := start(t)
-	ask := func(op, body string) (answer string, err error) {
-		done := make(chan struct{})
-		n.questions.handle("b", op, []byte(body), func(b []byte, e error) {
-			answer, err = string(b), e
-			close(done)
-		})
-		<-done
-		return answer, err
-	}
-	if answer, err := ask(opConnections, `{"most": 10}`); err != nil || answer != "{}" {
-		t.Errorf("connections: %q %v", answer, err)
-	}
-	for op, body := range map[string]string{"dance": "{}", opLinks: "x", opClose: `{"number": "x"}`, opTrace: `{"number": 99}`, opConnection: `{"number": 99}`} {
-		if answer, err := ask(op, body); err == nil {
-			t.Errorf("%s %s is answered %q", op, body, answer)
-		}
-	}
-	var page admin.Connections
-	if code := n.call("GET", admin.PathConnections, "", &page); code != 200 || page.Connections == nil {
-		t.Errorf("no connections: %d %+v", code, page)
-	}
-	n.questions.Close()
-	if _, err := ask(opConnections, "{}"); err == nil || errors.Is(err, context.Canceled) {
-		t.Errorf("after Close: %v", err)
 	}
 }

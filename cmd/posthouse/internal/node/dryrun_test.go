@@ -49,6 +49,7 @@ func TestADryRunDestroysNothing(t *testing.T) {
 	}{
 		"purge":               {one + "/messages?dry-run=true", 5},
 		"purge, in short":     {one + "/messages?dry-run", 5},
+		"purge, empty value":  {one + "/messages?dry-run=", 5},
 		"purge a part":        {one + "/messages?dry-run=true&through=" + strconv.FormatUint(second, 10), 2},
 		"skip":                {one + "/messages/" + strconv.FormatUint(second, 10) + "?dry-run=true", 1},
 		"remove":              {one + "?dry-run=true", 5},
@@ -162,7 +163,7 @@ func TestADryRunTellsWhatIsNoLongerKept(t *testing.T) {
 		var change admin.PolicyChange
 		code := n.call("PUT", admin.PathPolicy+"?dry-run=true", test.policy, &change)
 		unkept := []string{}
-		for _, u := range change.DisabledQueues {
+		for _, u := range change.OrphanedQueues {
 			unkept = append(unkept, fmt.Sprintf("{%s %d messages, %d receivers}", u.Address, u.Messages, u.Consumers))
 		}
 		if code != 200 || fmt.Sprint(unkept) != test.unkept || fmt.Sprint(change.DeadLetters) != test.waiting {
@@ -188,7 +189,7 @@ func TestAKeptBacklogIsNotRemovedByTheWay(t *testing.T) {
 		}
 		for _, try := range []string{"", "?dry-run=true"} {
 			var e admin.Error
-			if code := n.call("DELETE", jobs+try, "", &e); code != 409 || !strings.Contains(e.Message, "its backlog (1 message) would be gone for good") {
+			if code := n.call("DELETE", jobs+try, "", &e); code != 409 || !strings.Contains(e.Message, "its backlog (1 message) would be lost") {
 				t.Errorf("DELETE %s: %d %+v", try, code, e)
 			}
 		}

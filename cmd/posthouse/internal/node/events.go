@@ -10,14 +10,13 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // events publishes what this node's leaders tell of subscriptions. Whoever tells it waits for nobody: what does not fit into the queue, and what nobody can
 // take for a while, is dropped and counted. The log has it all the same.
 type events struct {
 	node    *Node
-	queue   chan rpc.Event
+	queue   chan admin.Event
 	dropped prometheus.Counter
 	ctx     context.Context
 	cancel  func()
@@ -32,7 +31,7 @@ const (
 )
 
 func newEvents(n *Node, registry prometheus.Registerer) *events {
-	e := &events{node: n, queue: make(chan rpc.Event, eventQueue), dropped: prometheus.NewCounter(prometheus.CounterOpts{
+	e := &events{node: n, queue: make(chan admin.Event, eventQueue), dropped: prometheus.NewCounter(prometheus.CounterOpts{
 		Namespace: "posthouse", Subsystem: "node", Name: "events_dropped_total", Help: "Events of subscriptions that could not be published. The log has them."})}
 	registry.MustRegister(e.dropped)
 	e.ctx, e.cancel = context.WithCancel(context.Background())
@@ -40,7 +39,7 @@ func newEvents(n *Node, registry prometheus.Registerer) *events {
 }
 
 // tell takes an event. It never blocks.
-func (e *events) tell(x rpc.Event) {
+func (e *events) tell(x admin.Event) {
 	select {
 	case e.queue <- x:
 	default:
@@ -63,7 +62,7 @@ func (e *events) run() {
 		case <-e.ctx.Done():
 			return
 		case x := <-e.queue:
-			e.publish(eventView(e.node.cfg.Node, &x))
+			e.publish(x)
 		}
 	}
 }
@@ -94,12 +93,5 @@ func (e *events) publish(x admin.Event) {
 			return
 		case <-time.After(eventRetry):
 		}
-	}
-}
-
-func eventView(node string, x *rpc.Event) admin.Event {
-	return admin.Event{
-		Event: string(x.Kind), Subscription: x.Name, Address: x.Address, ID: x.Sub, Owner: x.Owner, Shard: x.Shard, Node: node, Time: time.UnixMilli(x.Time).UTC(),
-		Limit: x.Limit, Max: x.Max, Used: x.Used, Overflow: x.Overflow, Messages: x.Messages, Causes: x.Causes, TotalDropped: x.Total, By: x.By, Reason: x.Reason, Until: timeOf(x.Until),
 	}
 }

@@ -6,11 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
 	"net"
 	"net/http"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -20,13 +18,13 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/httpapi"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/inspect"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint"
-	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Node is one node, opened. Call Run, then Close.
@@ -45,15 +43,15 @@ type Node struct {
 	descriptors            descriptorBudget
 	sockets                *socketPools
 
-	store     *storage.Store // nil of a node that keeps nothing, as is raft
-	raft      *raft.Node
-	router    *router.Router
-	waypoint  *waypoint.Waypoint
-	http      *http.Server
-	web       webSockets
-	questions *questions
-	events    *events
-	metrics   *prometheus.Registry
+	store    *storage.Store // nil of a node that keeps nothing, as is raft
+	raft     *raft.Node
+	router   *router.Router
+	waypoint *waypoint.Waypoint
+	http     *http.Server
+	web      webSockets
+	inspect  *inspect.Service
+	events   *events
+	metrics  *prometheus.Registry
 
 	stopping atomic.Bool
 }
@@ -117,17 +115,36 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	if err != nil {
 		return err
 	}
-	n.questions = newQuestions(n)
-	n.waypoint.HandleNode(n.questions.handle)
 	if st := n.waypoint.Store(); st != nil {
 		n.router.SetStore(st, n.drain)
 	} else if err := n.router.SetEdgeState(n.waypoint.EdgeState()); err != nil {
 		return fmt.Errorf("load the policies in %s: %w", n.cfg.Data, err)
 	}
 	n.events.begin()
-	n.http = &http.Server{Handler: (&adminServer{n, registry}).handler(), ReadHeaderTimeout: 5 * time.Second, IdleTimeout: time.Minute, ErrorLog: slog.NewLogLogger(n.log.Handler(), slog.LevelDebug)}
-	n.http.ConnState, n.http.MaxHeaderBytes = n.sockets.trackAdmin, 16<<10
+	n.openAdmin()
 	return nil
+}
+
+// openAdmin creates the admin services and their HTTP server.
+func (n *Node) openAdmin() {
+	cfg := inspect.Config{
+		Node: n.cfg, Version: n.version, Started: n.started, AMQP: n.clients.Addr().String(),
+		Router: n.router, Waypoint: n.waypoint, Store: n.waypoint.Store(), Stopping: &n.stopping, Logger: n.log,
+	}
+	if n.raft != nil {
+		cfg.Formed = n.raft.Formed()
+	}
+	n.inspect = inspect.New(cfg)
+	n.http = &http.Server{
+		Handler: httpapi.New(httpapi.Config{
+			Node: n.cfg, Admin: waypoint.NewAdmin(n.waypoint, n.inspect), Inspect: n.inspect, Metrics: n.metrics, WebSocket: n.web.listener,
+		}),
+		ReadHeaderTimeout: 5 * time.Second,
+		IdleTimeout:       time.Minute,
+		MaxHeaderBytes:    16 << 10,
+		ConnState:         n.sockets.trackAdmin,
+		ErrorLog:          slog.NewLogLogger(n.log.Handler(), slog.LevelDebug),
+	}
 }
 
 // listen takes all ports first: a node that can't have them says so before it touches its data.
@@ -290,8 +307,8 @@ func (n *Node) Close() error {
 	ctx, cancel := context.WithTimeout(context.Background(), n.cfg.ShutdownTimeout)
 	defer cancel()
 	var errs []error
-	if n.questions != nil {
-		n.questions.Close()
+	if n.inspect != nil {
+		n.inspect.Close()
 	}
 	if n.events != nil {
 		n.events.Close()
@@ -316,108 +333,3 @@ func (n *Node) Close() error {
 	}
 	return errors.Join(errs...)
 }
-
-// view is what the node says of itself.
-func (n *Node) view() admin.Node {
-	v := admin.Node{Name: n.cfg.Node, Cluster: n.cfg.Cluster.ID, Version: n.version, Started: n.started.UTC(), AMQP: n.clients.Addr().String()}
-	if v.Formed = n.formed(); !v.Formed {
-		v.Reasons = append(v.Reasons, "the cluster has not formed: all configured nodes must have met once")
-	}
-	if n.stopping.Load() {
-		v.Reasons = append(v.Reasons, "the node is stopping")
-	}
-	if n.cfg.Edge() {
-		if v.Upstream = n.router.Above(); v.Upstream == "" {
-			v.Partitioned = true
-			v.Reasons = append(v.Reasons, "no node above this edge can be reached (connectors)")
-		} else if !n.router.Alone().IsZero() {
-			v.Partitioned = true
-			v.Reasons = append(v.Reasons, "node "+v.Upstream+", which this edge is below, is cut off from the cluster")
-		}
-	} else {
-		if !n.cfg.Waypoint && !slices.Contains(slices.Collect(maps.Values(n.router.Connected())), true) {
-			v.Reasons = append(v.Reasons, "no other node is connected (connectors, listeners)")
-		}
-		v.Reasons = append(v.Reasons, n.memoryReasons(&v)...)
-	}
-	for _, g := range n.waypoint.Behind() {
-		v.Reasons = append(v.Reasons, fmt.Sprintf("this node does not have all of %s yet", groupName(g)))
-	}
-	for _, s := range n.waypoint.Stalls() {
-		v.Reasons = append(v.Reasons, fmt.Sprintf("%s is stalled: %s", groupName(s.Group), s.Reason))
-	}
-	v.StaleSince = n.unconfirmed()
-	v.Ready = len(v.Reasons) == 0
-	return v
-}
-
-// memoryReasons is why this node's clients can't have all that the cluster keeps for them.
-func (n *Node) memoryReasons(v *admin.Node) (reasons []string) {
-	agent := n.waypoint.ClientStatus()
-	v.Partitioned = agent.Partitioned
-	if agent.Mode != "leased" {
-		reasons = append(reasons, fmt.Sprintf("no lease from meta's leader (%s, for %v)", agent.Mode, agent.PartitionedFor.Truncate(time.Second)))
-	}
-	for _, s := range agent.Shards {
-		if s.Leader == "" {
-			reasons = append(reasons, fmt.Sprintf("the leader of shard %d can't be reached", s.Shard))
-		}
-	}
-	return reasons
-}
-
-// formed tells whether this node's cluster exists. One that keeps nothing has none of its own.
-func (n *Node) formed() bool {
-	if n.raft == nil {
-		return true
-	}
-	select {
-	case <-n.raft.Formed():
-		return true
-	default:
-		return false
-	}
-}
-
-// cluster is the cluster that keeps messages, as this node sees it, or, if it is no member, the one that leads meta.
-func (n *Node) cluster(ctx context.Context) (c admin.Cluster, err error) {
-	if n.cfg.Waypoint {
-		return n.clusterView(), nil
-	}
-	leader, ok := n.router.Network().Resolve(rpc.Address(rpc.MetaGroup))
-	if !ok {
-		return c, &statusError{http.StatusServiceUnavailable, admin.Error{Condition: "posthouse:unavailable", Message: "no node of the cluster that keeps messages can be reached from here"}}
-	}
-	err = unreachable(leader, n.questions.ask(ctx, leader, opCluster, struct{}{}, &c))
-	return c, err
-}
-
-// clusterView is the cluster as this node sees it.
-func (n *Node) clusterView() admin.Cluster {
-	groups := n.waypoint.Groups()
-	connected := n.router.Connected()
-	c := admin.Cluster{ID: n.cfg.Cluster.ID, Node: n.cfg.Node}
-	for _, g := range groups {
-		c.Groups = append(c.Groups, groupView(g))
-	}
-	members := n.cfg.Cluster.Nodes
-	if len(members) == 0 {
-		members = []config.Node{{Name: n.cfg.Node}}
-	}
-	for _, m := range members {
-		report, live := liveReport(groups, m.Name)
-		member := admin.Member{Name: m.Name, Raft: m.Raft, Router: m.Router, Connected: connected[m.Name] || m.Name == n.cfg.Node, Live: live, FreeDisk: report.DiskFree}
-		if live {
-			member.Disk, member.FeatureLevel = report.DiskLevel.String(), report.FeatureLevel
-		}
-		for _, g := range c.Groups {
-			if g.Leader == m.Name {
-				member.LeaderCount++
-			}
-		}
-		c.Nodes = append(c.Nodes, member)
-	}
-	return c
-}
-
-func joined(reasons []string) string { return strings.Join(reasons, "; ") }

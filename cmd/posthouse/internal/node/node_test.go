@@ -57,7 +57,7 @@ func start(t *testing.T, args ...string) *running {
 	deadline := time.Now().Add(30 * time.Second)
 	for r.call(http.MethodGet, admin.PathReady, "", nil) != http.StatusOK {
 		if time.Now().After(deadline) {
-			t.Fatalf("not ready: %+v", r.view())
+			t.Fatalf("not ready: %+v", r.inspect.Node())
 		}
 		time.Sleep(10 * time.Millisecond)
 	}
@@ -215,7 +215,7 @@ func TestWhyNothingFlows(t *testing.T) {
 			t.Errorf("%s: show says %+v, why says %s", when, s.BlockedReasons, want)
 		}
 	}
-	why("at first", "no-match", `no message has come for "orders" since it was made`)
+	why("at first", "no-match", `nothing has been published to "orders" since`)
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	session := n.dial(ctx, "billing-1")
@@ -241,11 +241,11 @@ func TestWhyNothingFlows(t *testing.T) {
 	}
 	why("attached", "no-match")
 	publish(3)
-	why("without credit", "no-credit", "the client gives no credit; its client is billing-1 of anonymous at 127.0.0.1:")
+	why("without credit", "no-credit", "the client grants no credit; the client is billing-1, user anonymous, at 127.0.0.1:")
 	credit(1)
-	why("after one delivery", "no-credit", "and has 1 message unconfirmed, the oldest (", " at node ")
+	why("after one delivery", "no-credit", "and has 1 message unacknowledged, the oldest (", " at node ")
 	credit(5)
-	why("with two deliveries in flight", "unconfirmed", "2 messages unconfirmed, and no more may be (max-in-flight), the oldest (")
+	why("with two deliveries in flight", "unconfirmed", "max-in-flight is reached, with 2 messages unacknowledged, the oldest (")
 	for range 3 {
 		m, err := receiver.Receive(ctx, nil)
 		if err != nil {
@@ -257,7 +257,7 @@ func TestWhyNothingFlows(t *testing.T) {
 	}
 	why("after all deliveries", "empty", "there is nothing to deliver")
 	publish(1)
-	why("with one delivery in flight", "unconfirmed", "all is delivered, and 1 message unconfirmed")
+	why("with one delivery in flight", "unconfirmed", "everything is delivered, with 1 message unacknowledged")
 }
 
 func TestBadRequests(t *testing.T) {
@@ -273,15 +273,19 @@ func TestBadRequests(t *testing.T) {
 		status             int
 		want               string
 	}{
-		"no such path":        {"GET", "/v1/queues", "", 404, "there is no such request"},
+		"no such path":        {"GET", "/v1/queues", "", 404, "no such operation"},
 		"other address":       {"POST", admin.PathSubscriptions, `{"name": "billing", "address": "invoices"}`, 409, "orders"},
 		"other owner":         {"POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "owner": "eve"}`, 403, "another user"},
 		"set an address":      {"PATCH", admin.PathSubscriptions + "/billing", `{"address": "invoices"}`, 400, "only limits"},
-		"wrong method":        {"PUT", admin.PathSubscriptions, "", 404, "there is no such request"},
+		"wrong method":        {"PUT", admin.PathSubscriptions, "", 404, "no such operation"},
 		"no id":               {"DELETE", admin.PathSubscriptions + "/billing?id=x&now=true", "", 400, "id: "},
 		"no such name":        {"GET", admin.PathSubscriptions + "/nobody", "", 404, "nobody"},
 		"set no such name":    {"PATCH", admin.PathSubscriptions + "/nobody", `{"limits": {"maxMessages": 5}}`, 404, "nobody"},
 		"drop no such name":   {"DELETE", admin.PathSubscriptions + "/nobody", "", 404, "nobody"},
+		"unknown parameter":   {"DELETE", admin.PathSubscriptions + "/billing/messages?dryrun=true", "", 400, "accepts only owner, id, through, dry-run"},
+		"malformed query":     {"DELETE", admin.PathSubscriptions + "/billing/messages?dry-run=true;x", "", 400, "query string"},
+		"purge through 0":     {"DELETE", admin.PathSubscriptions + "/billing/messages?through=0", "", 400, "through: "},
+		"large body":          {"POST", admin.PathSubscriptions, strings.Repeat(" ", 64<<10+1), 400, "64KiB"},
 		"no JSON":             {"POST", admin.PathSubscriptions, `name=x`, 400, "body"},
 		"unknown field":       {"POST", admin.PathSubscriptions, `{"nmae": "x"}`, 400, "nmae"},
 		"no address":          {"POST", admin.PathSubscriptions, `{"name": "x"}`, 400, "address"},
@@ -295,9 +299,9 @@ func TestBadRequests(t *testing.T) {
 		"reject by policy":    {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"overflow": "reject"}}`, 400, "reject"},
 		"bad dry run":         {"PATCH", admin.PathSubscriptions + "/billing?dry-run=maybe", `{"limits": {"maxMessages": 5}}`, 400, "dry-run"},
 		"dry above the cap":   {"PATCH", admin.PathSubscriptions + "/billing?dry-run=true", `{"limits": {"maxMessages": 5001}}`, 400, "5000"},
-		"try to pause":        {"POST", admin.PathSubscriptions + "/billing/pause?dry-run=true", "", 400, "can't be tried; nothing was done"},
-		"try to create":       {"POST", admin.PathSubscriptions + "?dry-run", `{"name": "x", "address": "a"}`, 400, "can't be tried; nothing was done"},
-		"try to close":        {"DELETE", admin.PathConnections + "/a/1?dry-run=true", "", 400, "can't be tried; nothing was done"},
+		"try to pause":        {"POST", admin.PathSubscriptions + "/billing/pause?dry-run=true", "", 400, "does not support dry-run; nothing was changed"},
+		"try to create":       {"POST", admin.PathSubscriptions + "?dry-run", `{"name": "x", "address": "a"}`, 400, "does not support dry-run; nothing was changed"},
+		"try to close":        {"DELETE", admin.PathConnections + "/a/1?dry-run=true", "", 400, "does not support dry-run; nothing was changed"},
 		"bad try":             {"DELETE", admin.PathSubscriptions + "/billing?dry-run=maybe", "", 400, "dry-run"},
 		"bad try to purge":    {"DELETE", admin.PathSubscriptions + "/billing/messages?dry-run=maybe", "", 400, "dry-run"},
 		"resume no such name": {"POST", admin.PathSubscriptions + "/nobody/resume", "", 404, "nobody"},

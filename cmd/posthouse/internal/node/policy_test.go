@@ -12,7 +12,6 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A policy is read, tried, put in force in place of the one that was seen, and explained; subscriptions that exist follow it.
@@ -97,18 +96,6 @@ func TestPolicyThroughTheAPI(t *testing.T) {
 	}
 }
 
-// What is kept of an address has limits of its own: it may be unused for a day, which a subscription there may be for ever.
-func TestWhatIsKeptIsExplained(t *testing.T) {
-	p := &model.Policy{Rules: []model.Rule{{Pattern: "jobs", Type: model.Queue, Defaults: model.Limits{MaxMessages: 7}}}}
-	p.Prepare()
-	if e := explanation(p, "", "jobs"); e.QueueLimits == nil || e.QueueLimits.MaxMessages != 7 || e.QueueLimits.ExpiresAfter != "1d" || e.Limits == nil || e.Limits.ExpiresAfter != "" {
-		t.Errorf("kept: %+v, of a subscription: %+v", e.QueueLimits, e.Limits)
-	}
-	if e := explanation(p, "", "orders"); e.QueueLimits != nil {
-		t.Errorf("nothing is kept: %+v", e.QueueLimits)
-	}
-}
-
 func TestBadPolicyRequests(t *testing.T) {
 	t.Parallel()
 	n := start(t)
@@ -117,8 +104,8 @@ func TestBadPolicyRequests(t *testing.T) {
 		"tie":          {"PUT", admin.PathPolicy, `{"addresses": [{"pattern": "a/*"}, {"pattern": "*/b"}]}`, "add a rule for \"a/b\""},
 		"nothing":      {"PUT", admin.PathPolicy, "", "it says nothing"},
 		"perhaps":      {"PUT", admin.PathPolicy + "?dry-run=perhaps", "addresses: []", "dry-run"},
-		"of what":      {"GET", admin.PathExplain, "", "address: is missing"},
-		"much too big": {"PUT", admin.PathPolicy, strings.Repeat("#", maxPolicyBody+1), "8MiB"},
+		"of what":      {"GET", admin.PathExplain, "", "address is required"},
+		"much too big": {"PUT", admin.PathPolicy, strings.Repeat("#", 8<<20+1), "8MiB"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var e admin.Error

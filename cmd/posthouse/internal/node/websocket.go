@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/httpapi"
 	"github.com/posthouse/posthouse/router"
 	"github.com/posthouse/posthouse/router/websocket"
 )
@@ -26,7 +27,7 @@ func (n *Node) openWebSockets() {
 		at = n.webClients.Addr()
 	}
 	n.web.listener = websocket.New(at, n.cfg.AMQP.WebSocket.Origins)
-	n.web.http = &http.Server{Handler: newBrowserGuard(n.cfg).wrapWebSocket(n.web.listener), ReadTimeout: upgradeWithin, MaxHeaderBytes: 16 << 10,
+	n.web.http = &http.Server{Handler: httpapi.NewWebSocket(n.cfg, n.web.listener), ReadTimeout: upgradeWithin, MaxHeaderBytes: 16 << 10,
 		ErrorLog: slog.NewLogLogger(n.log.Handler(), slog.LevelDebug)}
 	n.web.http.SetKeepAlivesEnabled(false) // one request, and then it is a WebSocket or closed
 }

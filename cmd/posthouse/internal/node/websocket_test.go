@@ -71,3 +71,22 @@ func TestWebSocketOrigins(t *testing.T) {
 		}
 	}
 }
+
+func TestListenersRefuseReboundNames(t *testing.T) {
+	t.Parallel()
+	n := startAlone(t, "--amqp.websocket.listen", "127.0.0.1:0")
+	for _, url := range []string{n.adminListener.Addr().String() + "/v1/node", n.webClients.Addr().String() + "/amqp"} {
+		r, err := http.NewRequest(http.MethodGet, "http://"+url, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		r.Host = "evil.example"
+		resp, err := http.DefaultClient.Do(r)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if resp.Body.Close(); resp.StatusCode != http.StatusForbidden {
+			t.Errorf("%s: status %d", url, resp.StatusCode)
+		}
+	}
+}

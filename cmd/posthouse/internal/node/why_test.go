@@ -13,8 +13,6 @@ import (
 	dto "github.com/prometheus/client_model/go"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/meta"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Whoever asks for subscriptions without a majority is told which group has none, and who is not heard of: by every request alike.
@@ -41,42 +39,10 @@ func TestWithoutAMajority(t *testing.T) {
 		t.Run("GET "+path, func(t *testing.T) {
 			t.Parallel() // each waits as long as an election may take
 			var e admin.Error
-			if code := n.call("GET", admin.PathSubscriptions+path, "", &e); code != 503 || e.Message != "meta has no majority: nothing is heard of b, c" {
+			if code := n.call("GET", admin.PathSubscriptions+path, "", &e); code != 503 || e.Message != "meta has no quorum: no contact with b, c" {
 				t.Errorf("%d %+v", code, e)
 			}
 		})
-	}
-}
-
-func TestLeaderless(t *testing.T) {
-	for replicas, want := range map[string]string{
-		"abc":   " has no leader that a majority follows",
-		"abC":   " has no leader that a majority follows",
-		"aBC":   " has no majority: nothing is heard of B, C",
-		"aB":    " has no majority: nothing is heard of B",
-		"abcDE": " has no leader that a majority follows",
-	} {
-		var list []admin.Replica
-		for _, name := range strings.Split(replicas, "") {
-			list = append(list, admin.Replica{Node: name, Voter: true, Live: name == strings.ToLower(name)})
-		}
-		list = append(list, admin.Replica{Node: "learner"})
-		if got := leaderless(list); got != want {
-			t.Errorf("%s%s, want%s", replicas, got, want)
-		}
-	}
-}
-
-// Meta has a leader, and the subscription's shard has none: whoever looks sees which shard that is.
-func TestWhyWithoutTheShardsLeader(t *testing.T) {
-	s := subscriptionView(&meta.Info{Name: "billing", State: "active", Shard: 2, StatsError: "no leader is known", ShardLost: true})
-	const want = "shard 2 has no leader that a majority follows: no leader is known"
-	if text := new(adminServer).sayWhy(&s, nil); len(s.BlockedReasons) != 1 || s.BlockedReasons[0].Reason != "no-majority" || s.BlockedReasons[0].Text != want || text != want {
-		t.Errorf("%q, %+v", text, s.BlockedReasons)
-	}
-	s = subscriptionView(&meta.Info{Name: "billing", State: "active", Shard: 2, StatsError: "the shard has no cursor for this subscription"})
-	if len(s.BlockedReasons) != 0 {
-		t.Errorf("a shard that has answered: %+v", s.BlockedReasons)
 	}
 }
 
@@ -119,16 +85,6 @@ func TestWhyNoLongerKept(t *testing.T) {
 		i := slices.IndexFunc(families, func(f *dto.MetricFamily) bool { return f.GetName() == "posthouse_meta_orphaned_queues" })
 		if got, want := families[i].Metric[0].GetGauge().GetValue(), float64(strings.Count(test.reasons, "not-kept")); got != want {
 			t.Errorf("%s: %v addresses are no longer kept, want %v", test.policy, got, want)
-		}
-	}
-}
-
-// Who takes a subscription's address for a pattern learns that it is none.
-func TestWhyAPatternMatchesNothing(t *testing.T) {
-	for address, want := range map[string]bool{"orders/#": true, "orders/*/eu": true, "orders/eu": false} {
-		i := &meta.Info{Address: address, Stats: &rpc.CursorStats{Stalls: []rpc.Stall{{Reason: rpc.StallNoMatch}}}}
-		if text := whyView(i)[0].Text; strings.Contains(text, "a subscription has one address") != want {
-			t.Errorf("%s: %s", address, text)
 		}
 	}
 }

@@ -1,7 +1,6 @@
-package node
+package httpapi
 
 import (
-	"fmt"
 	"net"
 	"net/http"
 	"net/netip"
@@ -10,7 +9,6 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
-	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -47,18 +45,18 @@ func (g browserGuard) checkHost(r *http.Request) error {
 	if _, err := netip.ParseAddr(host); err == nil || g.hosts[host] || g.hosts["*"] {
 		return nil
 	}
-	return forbidden("host name %.100q is not one of this node's names; use its IP address, or add the name to admin.hosts", host)
+	return admin.Errorf(admin.ErrForbidden, "host name %.100q is not one of this node's names; use its IP address, or add the name to admin.hosts", host)
 }
 
 // checkRequest returns an error if a web page may have sent the API request.
 func (g browserGuard) checkRequest(r *http.Request) error {
 	if origin := r.Header.Get("Origin"); origin != "" {
 		if u, err := url.Parse(origin); err != nil || !strings.EqualFold(u.Host, r.Host) {
-			return forbidden("cross-origin request from %.100q refused; web pages cannot call the admin API", origin)
+			return admin.Errorf(admin.ErrForbidden, "cross-origin request from %.100q refused; web pages cannot call the admin API", origin)
 		}
 	}
 	if site := r.Header.Get("Sec-Fetch-Site"); site == "cross-site" || site == "same-site" {
-		return forbidden("%s request refused; web pages cannot call the admin API", site)
+		return admin.Errorf(admin.ErrForbidden, "%s request refused; web pages cannot call the admin API", site)
 	}
 	return g.checkHost(r)
 }
@@ -76,7 +74,7 @@ func (g browserGuard) checkWebSocket(r *http.Request) error {
 func (g browserGuard) wrapWebSocket(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if err := g.checkWebSocket(r); err != nil {
-			write(w, nil, err)
+			writeError(w, err)
 			return
 		}
 		next.ServeHTTP(w, r)
@@ -96,13 +94,9 @@ func (g browserGuard) wrap(next http.Handler) http.Handler {
 			err = g.checkRequest(r)
 		}
 		if err != nil {
-			write(w, nil, err)
+			writeError(w, err)
 			return
 		}
 		next.ServeHTTP(w, r)
 	})
-}
-
-func forbidden(format string, args ...any) error {
-	return &statusError{http.StatusForbidden, admin.Error{Condition: string(amqp.ErrCondUnauthorizedAccess), Message: fmt.Sprintf(format, args...)}}
 }

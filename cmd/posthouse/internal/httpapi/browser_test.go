@@ -1,4 +1,4 @@
-package node
+package httpapi
 
 import (
 	"context"
@@ -6,10 +6,14 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"testing"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/config"
 )
 
 func TestBrowserGuard(t *testing.T) {
-	guard := newBrowserGuard(load(t, "--admin.hosts", "Posthouse.example.com"))
+	cfg := &config.Config{}
+	cfg.Admin.Hosts = []string{"Posthouse.example.com"}
+	guard := newBrowserGuard(cfg)
 	handler := guard.wrap(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
 	loopback := context.WithValue(t.Context(), http.LocalAddrContextKey, &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	for _, test := range []struct {
@@ -38,25 +42,6 @@ func TestBrowserGuard(t *testing.T) {
 		w := httptest.NewRecorder()
 		if handler.ServeHTTP(w, r); (w.Code == http.StatusOK) != test.allowed {
 			t.Errorf("%+v: status %d: %s", test, w.Code, w.Body)
-		}
-	}
-}
-
-func TestListenersRefuseReboundNames(t *testing.T) {
-	t.Parallel()
-	n := startAlone(t, "--amqp.websocket.listen", "127.0.0.1:0")
-	for _, url := range []string{n.adminListener.Addr().String() + "/v1/node", n.webClients.Addr().String() + "/amqp"} {
-		r, err := http.NewRequest(http.MethodGet, "http://"+url, nil)
-		if err != nil {
-			t.Fatal(err)
-		}
-		r.Host = "evil.example"
-		resp, err := http.DefaultClient.Do(r)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if resp.Body.Close(); resp.StatusCode != http.StatusForbidden {
-			t.Errorf("%s: status %d", url, resp.StatusCode)
 		}
 	}
 }

@@ -1,0 +1,219 @@
+// Package httpapi serves the admin listener: the admin API, its OpenAPI document, health checks, metrics, and AMQP over
+// WebSocket.
+//
+// It holds no rules. routes.go maps each path to a method of waypoint.Admin or inspect.Service, and huma derives parameter
+// parsing and the OpenAPI document from the types in package admin.
+//
+// To add an operation, declare its request and its client method in package admin, implement it, add a route, and run
+// the tests here with -update.
+package httpapi
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"io"
+	"net/http"
+	"net/url"
+	"reflect"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/danielgtaylor/huma/v2"
+	"github.com/danielgtaylor/huma/v2/adapters/humago"
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/inspect"
+	"github.com/posthouse/posthouse/waypoint"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+const (
+	// requestTimeout bounds the work on a request, except for a trace.
+	requestTimeout = 15 * time.Second
+
+	maxBody       = 64 << 10
+	maxPolicyBody = 8 << 20
+)
+
+// Config holds the services behind the admin listener.
+type Config struct {
+	Node      *config.Config
+	Admin     *waypoint.Admin
+	Inspect   *inspect.Service
+	Metrics   prometheus.Gatherer
+	WebSocket http.Handler // upgrades a request to AMQP over WebSocket
+}
+
+// New returns the handler of the admin listener.
+func New(cfg Config) http.Handler {
+	mux := http.NewServeMux()
+	api := newAPI(mux, cfg.Admin, cfg.Inspect)
+	document := sync.OnceValues(api.OpenAPI().MarshalJSON)
+	mux.HandleFunc("GET "+admin.PathOpenAPI, func(w http.ResponseWriter, _ *http.Request) {
+		data, err := document()
+		if err != nil {
+			http.Error(w, err.Error(), http.StatusInternalServerError)
+			return
+		}
+		w.Header().Set("Content-Type", "application/json")
+		w.Write(data)
+	})
+	mux.HandleFunc("/v1/", func(w http.ResponseWriter, r *http.Request) {
+		writeError(w, admin.Errorf(admin.ErrNotFound, "%s %s: no such operation; see %s", r.Method, r.URL.Path, admin.PathOpenAPI))
+	})
+	mux.Handle("GET "+admin.PathAMQP, cfg.WebSocket)
+	mux.Handle("GET /{$}", cfg.WebSocket) // for clients that cannot set a path
+	mux.Handle("GET "+admin.PathMetrics, promhttp.HandlerFor(cfg.Metrics, promhttp.HandlerOpts{}))
+	return newBrowserGuard(cfg.Node).wrap(mux)
+}
+
+// NewWebSocket returns the handler of amqp.websocket.listen, which passes every path to upgrade.
+func NewWebSocket(cfg *config.Config, upgrade http.Handler) http.Handler {
+	return newBrowserGuard(cfg).wrapWebSocket(upgrade)
+}
+
+// newAPI registers the operations with mux.
+func newAPI(mux *http.ServeMux, a *waypoint.Admin, in *inspect.Service) huma.API {
+	api := humago.New(mux, huma.Config{OpenAPI: newDocument(), Formats: huma.DefaultFormats})
+	addRoutes(api, a, in)
+	finishDocument(api.OpenAPI())
+	return api
+}
+
+// operation describes a route.
+type operation struct {
+	id, summary, description string
+	errors                   []int // statuses besides 400 and 403, which every operation can return
+
+	// These override the schemas that follow from the handler's types.
+	request, response map[string]*huma.MediaType
+}
+
+// route registers a handler for a pattern such as "GET /v1/node". Request is a request struct of package admin. huma
+// parses its parameters, and route decodes the body into the fields that have JSON names.
+//
+// huma's own body decoding is not used, because it would refuse JSON sent under another content type, as by curl -d.
+func route[Request, Response any](api huma.API, pattern string, op operation, handle func(context.Context, Request) (Response, error)) {
+	method, path, _ := strings.Cut(pattern, " ")
+	requestType := reflect.TypeFor[Request]()
+	params, fields := tagNames(requestType, "query"), tagNames(requestType, "json")
+	var registered *huma.Operation
+	api.OpenAPI().OnAddOperation = []huma.AddOpFunc{func(_ *huma.OpenAPI, o *huma.Operation) { registered = o }}
+	huma.Register(api, huma.Operation{
+		Method: method, Path: path, OperationID: op.id, Summary: op.summary, Description: op.description,
+		Middlewares: huma.Middlewares{func(ctx huma.Context, next func(huma.Context)) {
+			r, w := humago.Unwrap(ctx)
+			if err := checkQuery(r, params); err != nil {
+				writeError(w, err)
+				return
+			}
+			next(huma.WithValue(ctx, requestKey{}, r))
+		}},
+	}, func(ctx context.Context, req *Request) (_ *struct{ Body Response }, err error) {
+		out := &struct{ Body Response }{}
+		if _, streams := any(out.Body).(func(huma.Context)); !streams {
+			var cancel context.CancelFunc
+			ctx, cancel = context.WithTimeout(ctx, requestTimeout)
+			defer cancel()
+		}
+		if method == http.MethodPost || method == http.MethodPatch {
+			err = decodeBody(ctx, req, fields)
+		}
+		if err == nil {
+			out.Body, err = handle(ctx, *req)
+		}
+		if err != nil {
+			return nil, toAPIError(err)
+		}
+		return out, nil
+	})
+	if len(fields) > 0 && op.request == nil {
+		op.request = jsonContent(schemaOf[Request](api))
+	}
+	documentOperation(api, registered, op)
+}
+
+// withoutRequest adapts a handler that takes no parameters.
+func withoutRequest[Response any](f func(context.Context) (Response, error)) func(context.Context, struct{}) (Response, error) {
+	return func(ctx context.Context, _ struct{}) (Response, error) { return f(ctx) }
+}
+
+// tagNames returns the names that the fields of a struct have under a tag key.
+func tagNames(t reflect.Type, key string) (names []string) {
+	for _, f := range reflect.VisibleFields(t) {
+		if name, _, _ := strings.Cut(f.Tag.Get(key), ","); name != "" && name != "-" {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
+// checkQuery rejects parameters that are not in known, so that a misspelled dry-run or through cannot destroy data.
+func checkQuery(r *http.Request, known []string) error {
+	query, err := url.ParseQuery(r.URL.RawQuery)
+	if err != nil {
+		return admin.Errorf(admin.ErrInvalid, "invalid query string: %v", err)
+	}
+	if query.Has("dry-run") && query.Get("dry-run") == "" {
+		query.Set("dry-run", "true") // huma would read "dry-run=" as false
+	}
+	r.URL.RawQuery = query.Encode()
+	for name := range query {
+		switch {
+		case slices.Contains(known, name):
+		case name != "dry-run":
+			return admin.Errorf(admin.ErrInvalid, "unknown parameter %q; %s", name, accepted(known))
+		case r.Method != http.MethodGet && r.Method != http.MethodHead:
+			if dryRun, err := strconv.ParseBool(query.Get(name)); dryRun || err != nil {
+				return admin.Errorf(admin.ErrInvalid, "%s %s does not support dry-run; nothing was changed", r.Method, r.URL.Path)
+			}
+		}
+	}
+	return nil
+}
+
+func accepted(names []string) string {
+	if len(names) == 0 {
+		return "this operation accepts none"
+	}
+	return "this operation accepts only " + strings.Join(names, ", ")
+}
+
+// requestKey is the context key of the *http.Request.
+type requestKey struct{}
+
+// readBody returns the body of the request that ctx belongs to.
+func readBody(ctx context.Context, limit int64) ([]byte, error) {
+	body, err := io.ReadAll(http.MaxBytesReader(nil, ctx.Value(requestKey{}).(*http.Request).Body, limit))
+	if _, ok := errors.AsType[*http.MaxBytesError](err); ok {
+		return nil, admin.Errorf(admin.ErrInvalid, "the request body is larger than %s", config.FormatSize(limit))
+	} else if err != nil {
+		return nil, admin.Errorf(admin.ErrInvalid, "read the request body: %v", err)
+	}
+	return body, nil
+}
+
+// decodeBody decodes an optional JSON body into req, whose top-level JSON names are fields.
+func decodeBody(ctx context.Context, req any, fields []string) error {
+	body, err := readBody(ctx, maxBody)
+	if err != nil {
+		return err
+	}
+	d := json.NewDecoder(bytes.NewReader(body))
+	d.DisallowUnknownFields()
+	switch err := d.Decode(req); {
+	case err == nil, err == io.EOF:
+		return nil
+	case strings.HasPrefix(err.Error(), "json: unknown field"): // encoding/json has no type for this error
+		return admin.Errorf(admin.ErrInvalid, "request body: %s; %s", strings.TrimPrefix(err.Error(), "json: "), accepted(fields))
+	default:
+		return admin.Errorf(admin.ErrInvalid, "request body: %v", err)
+	}
+}

@@ -1,0 +1,115 @@
+package httpapi
+
+import (
+	_ "embed"
+	"net/http"
+	"reflect"
+	"strconv"
+	"strings"
+
+	"github.com/danielgtaylor/huma/v2"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// overview is the introduction of the OpenAPI document.
+//
+//go:embed overview.md
+var overview string
+
+var errorDescriptions = map[int]string{
+	http.StatusBadRequest:         "A parameter or the body is invalid, or a limit exceeds the policy's cap.",
+	http.StatusForbidden:          "A web page may have sent the request, or the subscription belongs to another user.",
+	http.StatusNotFound:           "The subscription, node or connection does not exist.",
+	http.StatusConflict:           "The request conflicts with the current state.",
+	http.StatusTooManyRequests:    "The cluster accepts no more subscriptions, or the node no more traces.",
+	http.StatusServiceUnavailable: "A leader or node is unavailable, and the request may have taken effect. Try again.",
+}
+
+func newDocument() *huma.OpenAPI {
+	name := func(t reflect.Type, hint string) string {
+		if t == reflect.TypeFor[apiError]() {
+			return "Error"
+		}
+		return huma.DefaultSchemaNamer(t, hint)
+	}
+	return &huma.OpenAPI{
+		OpenAPI:    "3.1.0",
+		Info:       &huma.Info{Title: "Posthouse admin API", Version: "v1", Description: overview},
+		Components: &huma.Components{Schemas: huma.NewMapRegistry("#/components/schemas/", name)},
+	}
+}
+
+// finishDocument adds the schemas that no operation refers to, and allows responses to gain fields.
+func finishDocument(doc *huma.OpenAPI) {
+	schemas := doc.Components.Schemas
+	schemas.Schema(reflect.TypeFor[admin.Event](), true, "")
+	for name, s := range schemas.Map() {
+		if !strings.HasSuffix(name, "Request") {
+			s.AdditionalProperties = nil
+		}
+	}
+}
+
+// documentOperation adds the request body and the responses to a registered operation.
+func documentOperation(api huma.API, o *huma.Operation, op operation) {
+	if op.request != nil {
+		o.RequestBody = &huma.RequestBody{Content: op.request, Required: o.Method != http.MethodPost || o.Path == admin.PathSubscriptions}
+	}
+	if op.response != nil {
+		o.Responses["200"].Content = op.response
+	}
+	delete(o.Responses, "default")
+	statuses := op.errors
+	if strings.HasPrefix(o.Path, "/v1/") {
+		statuses = append([]int{http.StatusBadRequest, http.StatusForbidden}, statuses...)
+		o.Tags = []string{strings.Split(o.Path, "/")[2]}
+	}
+	for _, status := range statuses {
+		o.Responses[strconv.Itoa(status)] = &huma.Response{Description: errorDescriptions[status], Content: jsonContent(schemaOf[apiError](api))}
+	}
+}
+
+func schemaOf[T any](api huma.API) *huma.Schema {
+	return api.OpenAPI().Components.Schemas.Schema(reflect.TypeFor[T](), true, "")
+}
+
+func jsonContent(s *huma.Schema) map[string]*huma.MediaType {
+	return map[string]*huma.MediaType{"application/json": {Schema: s}}
+}
+
+// policySchema describes the JSON form of admin.Policy from the field tables.
+func policySchema(api huma.API) *huma.Schema {
+	object := func(description string, properties map[string]*huma.Schema) *huma.Schema {
+		return &huma.Schema{Type: huma.TypeObject, Description: description, Properties: properties}
+	}
+	ref := func(name, description string) *huma.Schema {
+		return &huma.Schema{Ref: "#/components/schemas/" + name, Description: description}
+	}
+	rule, user := map[string]*huma.Schema{}, map[string]*huma.Schema{"name": {Type: huma.TypeString, Description: "User name."}}
+	for _, f := range model.Fields() {
+		rule[f.Name] = &huma.Schema{}
+		if f.Values != nil {
+			rule[f.Name].Description = "One of " + strings.Join(f.Values, ", ") + "."
+		}
+	}
+	for _, f := range model.LimitFields() {
+		rule[f.Name].Description = "Cap on this limit: " + f.Usage + "."
+		rule["default-"+f.Name].Description = "Default of this limit: " + f.Usage + "."
+	}
+	for _, f := range model.UserFields() {
+		user[f.Name] = &huma.Schema{Description: "Cap: " + f.Usage + "."}
+	}
+	schemas := api.OpenAPI().Components.Schemas.Map()
+	schemas["PolicyRule"] = object("Settings for the addresses that match a pattern, written as in a policy file.", rule)
+	schemas["PolicyUser"] = object("Caps on all subscriptions of a user together.", user)
+	schemas["Policy"] = object("The cluster's policy, with the same keys as a policy file.", map[string]*huma.Schema{
+		"version":      {Type: huma.TypeString, Description: "The version in force. In a request, the version to replace."},
+		"default":      ref("PolicyRule", "Settings for all addresses."),
+		"addresses":    {Type: huma.TypeArray, Items: ref("PolicyRule", ""), Description: "The most specific matching rule applies."},
+		"default-user": ref("PolicyUser", "Caps for users without an entry."),
+		"users":        {Type: huma.TypeArray, Items: ref("PolicyUser", ""), Description: "Caps for individual users."},
+	})
+	return ref("Policy", "")
+}

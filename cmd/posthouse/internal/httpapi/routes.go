@@ -1,0 +1,243 @@
+package httpapi
+
+import (
+	"context"
+	"encoding/json"
+	"iter"
+	"net/http"
+	"strings"
+
+	"github.com/danielgtaylor/huma/v2"
+	"github.com/danielgtaylor/huma/v2/adapters/humago"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/inspect"
+	"github.com/posthouse/posthouse/waypoint"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func addRoutes(api huma.API, a *waypoint.Admin, in *inspect.Service) {
+	addNodeRoutes(api, in)
+	addSubscriptionRoutes(api, a)
+	addMessageRoutes(api, a)
+	addPolicyRoutes(api, a)
+	addConnectionRoutes(api, in)
+	addNetworkRoutes(api, in)
+}
+
+func addNodeRoutes(api huma.API, in *inspect.Service) {
+	route(api, "GET "+admin.PathNode, operation{
+		id: "get-node", summary: "Get the status of this node",
+	}, func(context.Context, struct{}) (admin.Node, error) { return in.Node(), nil })
+
+	route(api, "GET "+admin.PathCluster, operation{
+		id: "get-cluster", summary: "Get the cluster's members and Raft groups", errors: []int{503},
+		description: "A member returns its own view. Other nodes return the view of meta's leader.",
+	}, withoutRequest(in.Cluster))
+
+	route(api, "GET "+admin.PathHealth, operation{
+		id: "check-health", summary: "Check that the process is alive",
+	}, func(context.Context, struct{}) (admin.Health, error) { return admin.Health{Status: "ok"}, nil })
+
+	route(api, "GET "+admin.PathReady, operation{
+		id: "check-ready", summary: "Check that the node is ready", errors: []int{503},
+		description: "A node is ready when it serves durable publishers and subscribers, its replicas have caught up since " +
+			"it started, and none of its groups is stalled. Otherwise the error lists the reasons.",
+	}, func(context.Context, struct{}) (admin.Health, error) {
+		if n := in.Node(); !n.Ready {
+			return admin.Health{}, &admin.Error{Condition: admin.ConditionNotReady, Message: "not ready: " + strings.Join(n.Reasons, "; ")}
+		}
+		return admin.Health{Status: "ready"}, nil
+	})
+}
+
+// setLimitsRequest is the request of the one route that serves both SetLimits and PreviewLimits.
+type setLimitsRequest struct {
+	admin.SetLimitsRequest
+	DryRun bool `json:"-" query:"dry-run" doc:"Return a LimitsPreview, and change nothing."`
+}
+
+func addSubscriptionRoutes(api huma.API, a *waypoint.Admin) {
+	route(api, "GET "+admin.PathSubscriptions, operation{
+		id: "list-subscriptions", summary: "List durable subscriptions and queues", errors: []int{503},
+	}, a.Subscriptions)
+
+	route(api, "POST "+admin.PathSubscriptions, operation{
+		id: "create-subscription", summary: "Create a durable subscription", errors: []int{409, 429, 503},
+		description: "Every publish after the response is stored for the subscription. If one with the same name, address " +
+			"and selector exists, it is returned unchanged. A different address or selector is a conflict.",
+	}, a.CreateSubscription)
+
+	route(api, "GET "+admin.PathSubscription, operation{
+		id: "get-subscription", summary: "Get a subscription or queue", errors: []int{404, 503},
+	}, a.Subscription)
+
+	route(api, "PATCH "+admin.PathSubscription, operation{
+		id: "set-limits", summary: "Change a subscription's limits", errors: []int{404, 409, 503},
+		description: "The limits take effect at once and override those that the subscriber requests. A limit below the " +
+			"current backlog drops messages; use `dry-run` to see how many.",
+		response: jsonContent(&huma.Schema{AnyOf: []*huma.Schema{schemaOf[admin.Subscription](api), schemaOf[admin.LimitsPreview](api)}}),
+	}, func(ctx context.Context, req setLimitsRequest) (any, error) {
+		if req.DryRun {
+			return a.PreviewLimits(ctx, req.SetLimitsRequest)
+		}
+		return a.SetLimits(ctx, req.SetLimitsRequest)
+	})
+
+	route(api, "DELETE "+admin.PathSubscription, operation{
+		id: "delete-subscription", summary: "Delete a subscription or queue", errors: []int{404, 409, 503},
+		description: "Returns the last state. The backlog stays, and the subscription can be undeleted, until `deletedUntil` " +
+			"(the setting `limits.undelete`). A queue cannot be undeleted, so deleting one with a backlog requires `now`.",
+	}, a.DeleteSubscription)
+
+	route(api, "POST "+admin.PathSubscription+"/undelete", operation{
+		id: "undelete-subscription", summary: "Restore a deleted subscription with its backlog", errors: []int{404, 409, 429, 503},
+		description: "If several deleted subscriptions had the name, restores the latest, or the one that `id` selects.",
+	}, a.Undelete)
+
+	route(api, "POST "+admin.PathSubscription+"/pause", operation{
+		id: "pause-subscription", summary: "Pause delivery", errors: []int{404, 503},
+		description: "The subscriber stays attached, and the backlog grows within its limits. Set `until` or `for`; with " +
+			"neither, the pause lasts until the subscription is resumed.",
+	}, a.Pause)
+
+	route(api, "POST "+admin.PathSubscription+"/resume", operation{
+		id: "resume-subscription", summary: "Resume delivery", errors: []int{404, 503},
+		description: "Ends a pause. A subscription that the overflow policy `suspend` has suspended stores new messages again.",
+	}, a.Resume)
+
+	route(api, "GET "+admin.PathSubscription+"/why", operation{
+		id: "diagnose-subscription", summary: "Explain why no messages flow", errors: []int{404, 503},
+		description: "Works without a quorum. The section \"Blocked reasons\" of the overview lists the reasons.",
+	}, a.Diagnose)
+}
+
+func addMessageRoutes(api huma.API, a *waypoint.Admin) {
+	route(api, "GET "+admin.PathSubscription+"/messages", operation{
+		id: "peek-messages", summary: "Read a backlog without consuming it", errors: []int{404, 503},
+		description: "Long values are truncated. The section \"Message states\" of the overview lists the values of `state`.",
+	}, a.Peek)
+
+	route(api, "DELETE "+admin.PathSubscription+"/messages/{seq}", operation{
+		id: "skip-message", summary: "Drop one message", errors: []int{404, 503},
+		description: "The drop is counted and reported to the subscriber with the cause `operator`.",
+	}, a.Skip)
+
+	route(api, "DELETE "+admin.PathSubscription+"/messages", operation{
+		id: "purge-messages", summary: "Drop a backlog", errors: []int{404, 503},
+		description: "Drops all messages up to a position, including those in flight, with the cause `operator`.",
+	}, a.Purge)
+
+	route(api, "GET "+admin.PathDeadLetters, operation{
+		id: "list-dead-letter-queues", summary: "List the dead-letter queues", errors: []int{503},
+		description: "Read and drop their messages like those of any other subscription.",
+	}, withoutRequest(a.DeadLetterQueues))
+
+	route(api, "POST "+admin.PathSubscription+"/requeue", operation{
+		id: "requeue-dead-letters", summary: "Move dead letters back to their subscriptions", errors: []int{404, 503},
+		description: "The path names the dead-letter queue. One request moves at most 100 messages. A message that cannot " +
+			"be moved stays in the queue and is listed in `failed`.",
+	}, a.Requeue)
+}
+
+func addPolicyRoutes(api huma.API, a *waypoint.Admin) {
+	policy := policySchema(api)
+
+	route(api, "GET "+admin.PathPolicy, operation{
+		id: "get-policy", summary: "Get the policy in force", errors: []int{503}, response: jsonContent(policy),
+	}, func(ctx context.Context, _ struct{}) (any, error) { return a.Policy(ctx) })
+
+	route(api, "PUT "+admin.PathPolicy, operation{
+		id: "set-policy", summary: "Replace the policy", errors: []int{409, 503},
+		description: "The body is YAML or JSON, up to 8 MiB. If it has a `version` and another is in force, the request is a " +
+			"conflict. The response comes when every node with a lease applies the new policy.",
+		request: map[string]*huma.MediaType{"application/json": {Schema: policy}, "application/yaml": {Schema: policy}},
+	}, func(ctx context.Context, req admin.SetPolicyRequest) (admin.PolicyChange, error) {
+		body, err := readBody(ctx, maxPolicyBody)
+		if err != nil {
+			return admin.PolicyChange{}, err
+		}
+		p, err := config.ReadPolicy("body", body)
+		if err != nil {
+			return admin.PolicyChange{}, admin.Errorf(admin.ErrInvalid, "%v", err)
+		}
+		req.Policy = admin.PolicyDocument(*p)
+		return a.SetPolicy(ctx, req)
+	})
+
+	route(api, "GET "+admin.PathExplain, operation{
+		id: "explain-policy", summary: "Explain the effective policy of an address", errors: []int{503},
+		description: "A partitioned node explains the cached policy that it applies, and sets `staleSince`.",
+	}, a.Explain)
+
+	route(api, "GET "+admin.PathUsers, operation{
+		id: "list-users", summary: "List each user's usage of the policy's caps", errors: []int{503},
+		description: "The user nearest to a cap comes first.",
+	}, withoutRequest(a.Users))
+}
+
+func addConnectionRoutes(api huma.API, in *inspect.Service) {
+	route(api, "GET "+admin.PathConnections, operation{
+		id: "list-connections", summary: "List the client connections of all nodes", errors: []int{404},
+	}, in.Connections)
+
+	route(api, "GET "+admin.PathConnection, operation{
+		id: "get-connection", summary: "Get a client connection", errors: []int{404, 503},
+	}, in.Connection)
+
+	route(api, "DELETE "+admin.PathConnection, operation{
+		id: "close-connection", summary: "Close a client connection", errors: []int{404, 503},
+		description: "The client gets `amqp:connection:forced` with the reason. Returns the connection's last state.",
+	}, in.CloseConnection)
+
+	route(api, "GET "+admin.PathConnection+"/trace", operation{
+		id: "trace-connection", summary: "Stream the frames of a client connection", errors: []int{404, 429, 503},
+		description: "Returns one JSON record per line until the caller disconnects or a record has `ended` or `error`. The " +
+			"connection never waits for a trace: frames that come too fast are omitted and counted in `dropped`. SASL frames " +
+			"are never shown. A node allows 16 traces, and 4 per connection.",
+		response: map[string]*huma.MediaType{"application/x-ndjson": {Schema: schemaOf[admin.Frame](api)}},
+	}, func(ctx context.Context, req admin.TraceRequest) (func(huma.Context), error) {
+		batches, err := in.TraceConnection(ctx, req)
+		return func(ctx huma.Context) { streamFrames(ctx, batches) }, err
+	})
+
+	route(api, "GET "+admin.PathLinks, operation{
+		id: "list-links", summary: "List the client links of all nodes", errors: []int{404},
+	}, in.Links)
+}
+
+func streamFrames(ctx huma.Context, batches iter.Seq[[]admin.Frame]) {
+	_, w := humago.Unwrap(ctx)
+	w.Header().Set("Content-Type", "application/x-ndjson")
+	encoder, controller := json.NewEncoder(w), http.NewResponseController(w)
+	_ = controller.Flush() // the header tells the caller that the trace has started
+	for frames := range batches {
+		for _, f := range frames {
+			encoder.Encode(f)
+		}
+		if controller.Flush() != nil {
+			return
+		}
+	}
+}
+
+func addNetworkRoutes(api huma.API, in *inspect.Service) {
+	route(api, "GET "+admin.PathNetwork, operation{
+		id: "get-network", summary: "Get the topology of the router network", errors: []int{503},
+		description: "An edge router returns the view of its interior router. An entry that stays in `duplicateEdges` for " +
+			"more than a few seconds means that two edge routers have the same name.",
+	}, withoutRequest(in.Network))
+
+	route(api, "GET "+admin.PathNetworkPaths, operation{
+		id: "get-paths", summary: "Get the routes of a message to an address", errors: []int{404, 503},
+	}, in.Paths)
+
+	route(api, "GET "+admin.PathNetworkTrace, operation{
+		id: "trace-paths", summary: "Get the routes of a message, with round-trip times", errors: []int{404, 503},
+	}, in.TracePaths)
+
+	route(api, "GET "+admin.PathTraffic, operation{
+		id: "get-traffic", summary: "Get the traffic counters of all interior routers", errors: []int{503},
+		description: "Subtract two responses to get rates.",
+	}, withoutRequest(in.Traffic))
+}

@@ -1,0 +1,215 @@
+// Package inspect implements the admin operations that concern routers: node status, the network's topology and traffic,
+// and client connections. The operations on stored state are in waypoint.Admin.
+//
+// Any node serves any operation. It queries the nodes that have the data, itself included, with call, and combines the
+// responses. The queries travel as JSON over the waypoint's node calls.
+package inspect
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/router"
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+const (
+	// maxConcurrentQueries bounds the queries from other nodes that run at once.
+	maxConcurrentQueries = 64
+	// queryTimeout bounds the wait for one node, so that a node that hangs does not hide the others.
+	queryTimeout = 4 * time.Second
+)
+
+// Config holds the parts of the node that a Service inspects.
+type Config struct {
+	Node     *config.Config
+	Version  string
+	Started  time.Time
+	AMQP     string // address of the AMQP listener
+	Router   *router.Router
+	Waypoint *waypoint.Waypoint
+	Store    store.Store     // nil on an edge router
+	Formed   <-chan struct{} // closed when the cluster has formed; nil on a node without replicas
+	Stopping *atomic.Bool
+	Logger   *slog.Logger
+}
+
+// Service serves the operations. Its methods match those of admin.Client, which documents them, and return only errors
+// of type *admin.Error. It is safe for concurrent use.
+type Service struct {
+	cfg      Config
+	name     string
+	router   *router.Router
+	handlers map[string]handler
+	traces   traceTable
+
+	ctx     context.Context // of queries from other nodes; Close cancels it
+	cancel  func()
+	queries sync.WaitGroup
+
+	mu      sync.Mutex
+	closed  bool
+	running int // queries from other nodes
+}
+
+// Names of the queries between nodes.
+const (
+	opCluster      = "cluster"
+	opConnections  = "connections"
+	opConnection   = "connection"
+	opClose        = "close"
+	opLinks        = "links"
+	opStartTrace   = "start-trace"
+	opPollTrace    = "poll-trace"
+	opStopTrace    = "stop-trace"
+	opPing         = "ping"
+	opMeasureHops  = "measure-hops"
+	opLocalTraffic = "local-traffic"
+
+	// An edge router does not know the topology, and sends these to its interior router.
+	opNetwork    = "network"
+	opPaths      = "paths"
+	opTracePaths = "trace-paths"
+	opTraffic    = "traffic"
+)
+
+// New returns a Service and registers it for queries from other nodes. The caller must close it.
+func New(cfg Config) *Service {
+	s := newService(cfg)
+	cfg.Waypoint.HandleNode(s.serveRemote)
+	return s
+}
+
+func newService(cfg Config) *Service {
+	s := &Service{cfg: cfg, name: cfg.Node.Node, router: cfg.Router, traces: traceTable{byID: map[uint64]*activeTrace{}}}
+	s.ctx, s.cancel = context.WithCancel(context.Background())
+	s.handlers = map[string]handler{
+		opCluster:      handlerOf(s.localCluster),
+		opConnections:  handlerOf(s.localConnections),
+		opConnection:   handlerOf(s.localConnection),
+		opClose:        handlerOf(s.closeLocalConnection),
+		opLinks:        handlerOf(s.localLinks),
+		opStartTrace:   handlerOf(s.startTrace),
+		opPollTrace:    handlerOf(s.traces.poll),
+		opStopTrace:    handlerOf(s.stopTrace),
+		opPing:         handlerOf(func(context.Context, none) (none, error) { return none{}, nil }),
+		opMeasureHops:  handlerOf(s.measureHops),
+		opLocalTraffic: handlerOf(s.localTraffic),
+		opNetwork:      handlerOf(s.network),
+		opPaths:        handlerOf(s.paths),
+		opTracePaths:   handlerOf(s.tracePaths),
+		opTraffic:      handlerOf(s.traffic),
+	}
+	return s
+}
+
+// Close waits for running queries from other nodes, and stops all traces.
+func (s *Service) Close() {
+	s.mu.Lock()
+	s.closed = true
+	s.mu.Unlock()
+	s.cancel()
+	s.queries.Wait()
+	s.traces.stopAll()
+}
+
+// none is an empty request or response.
+type none struct{}
+
+// handler serves one kind of query on this node. The request and the response are JSON.
+type handler func(ctx context.Context, request []byte) ([]byte, error)
+
+func handlerOf[Request, Response any](f func(context.Context, Request) (Response, error)) handler {
+	return func(ctx context.Context, body []byte) ([]byte, error) {
+		var req Request
+		if err := json.Unmarshal(body, &req); err != nil {
+			return nil, admin.Errorf(admin.ErrInvalid, "invalid query: %v", err)
+		}
+		resp, err := f(ctx, req)
+		if err != nil {
+			return nil, err
+		}
+		return json.Marshal(resp)
+	}
+}
+
+// call sends a query to a node, which may be this one.
+func call[Response any](ctx context.Context, s *Service, node, op string, req any) (resp Response, err error) {
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	body, err := json.Marshal(req)
+	if err == nil && node == s.name {
+		body, err = s.serve(ctx, op, body)
+	} else if err == nil {
+		body, err = s.cfg.Waypoint.CallNode(ctx, node, op, body)
+	}
+	if err == nil {
+		err = json.Unmarshal(body, &resp)
+	}
+	if _, ok := errors.AsType[*admin.Error](err); err != nil && !ok {
+		err = admin.Errorf(admin.ErrUnavailable, "node %s is unreachable: %v", node, err)
+	}
+	return resp, err
+}
+
+func (s *Service) serve(ctx context.Context, op string, body []byte) ([]byte, error) {
+	h := s.handlers[op]
+	if h == nil {
+		return nil, &admin.Error{
+			Condition: string(amqp.ErrCondNotImplemented),
+			Message:   fmt.Sprintf("node %s does not support the query %q; it runs another version", s.name, op),
+		}
+	}
+	return h(ctx, body)
+}
+
+// serveRemote implements waypoint.NodeHandler.
+func (s *Service) serveRemote(op string, body []byte, reply func([]byte, error)) {
+	s.mu.Lock()
+	admitted := !s.closed && s.running < maxConcurrentQueries
+	if admitted {
+		s.running++
+		s.queries.Add(1) // under mu, so that it precedes the Wait in Close
+	}
+	s.mu.Unlock()
+	if !admitted {
+		reply(nil, errors.New("the node is stopping, or has too many admin queries"))
+		return
+	}
+	go func() {
+		defer s.queries.Done()
+		ctx, cancel := context.WithTimeout(s.ctx, queryTimeout)
+		defer cancel()
+		response, err := s.serve(ctx, op, body)
+		s.mu.Lock()
+		s.running--
+		s.mu.Unlock()
+		reply(response, err)
+	}()
+}
+
+// interiorRouters returns the sorted names of this node and of the interior routers that it knows.
+func (s *Service) interiorRouters() []string {
+	names := slices.AppendSeq([]string{s.name}, maps.Keys(s.router.Connected()))
+	slices.Sort(names)
+	return names
+}
+
+// allNodes is like interiorRouters, and includes edge routers.
+func (s *Service) allNodes() []string {
+	names := append(s.interiorRouters(), s.router.Edges()...)
+	slices.Sort(names)
+	return slices.Compact(names)
+}

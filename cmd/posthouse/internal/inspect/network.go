@@ -1,0 +1,173 @@
+package inspect
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// maxHops bounds the nodes that one trace pings.
+const maxHops = 256
+
+// atInterior runs local on an interior router. An edge router sends the query op to its interior router instead.
+func atInterior[Request, Response any](ctx context.Context, s *Service, op string, req Request,
+	local func(context.Context, Request) (Response, error)) (resp Response, err error) {
+	if !s.cfg.Node.Edge() {
+		return local(ctx, req)
+	}
+	upstream := s.router.Above()
+	if upstream == "" {
+		return resp, admin.Errorf(admin.ErrUnavailable, noUpstream)
+	}
+	return call[Response](ctx, s, upstream, op, req)
+}
+
+// Network returns the topology.
+func (s *Service) Network(ctx context.Context) (admin.Network, error) {
+	return atInterior(ctx, s, opNetwork, none{}, s.network)
+}
+
+func (s *Service) network(context.Context, none) (admin.Network, error) {
+	out := admin.Network{ID: s.cfg.Node.Cluster.ID, Node: s.name, StaleSince: s.staleSince(), DuplicateEdges: s.router.Twins()}
+	for _, n := range s.router.Nodes() {
+		out.Nodes = append(out.Nodes, admin.NetworkNode{
+			Name: n.Name, Neighbors: n.Neighbours, Path: n.Path, Cost: n.Cost, Connected: n.Connected, Edges: n.Edges,
+		})
+	}
+	return out, nil
+}
+
+// pathsQuery is the request of opPaths and opTracePaths.
+type pathsQuery struct{ Address, From string }
+
+func (s *Service) pathsQuery(req admin.PathsRequest) pathsQuery {
+	return pathsQuery{amqp.CanonicalAddress(req.Address), cmp.Or(req.From, s.name)}
+}
+
+// Paths returns the routes of a message to an address.
+func (s *Service) Paths(ctx context.Context, req admin.PathsRequest) (admin.NetworkPaths, error) {
+	return atInterior(ctx, s, opPaths, s.pathsQuery(req), s.paths)
+}
+
+var distributionNames = map[store.Distribution]string{
+	store.Multicast: "multicast", store.Closest: "closest", store.Balanced: "balanced", store.Queue: "shared",
+}
+
+func (s *Service) paths(_ context.Context, q pathsQuery) (out admin.NetworkPaths, err error) {
+	switch self, _ := s.router.Path(q.From, q.From); {
+	case q.Address == "":
+		return out, admin.Errorf(admin.ErrInvalid, "address is required")
+	case s.cfg.Store == nil:
+		return out, admin.Errorf(admin.ErrInvalid, "node %s is an edge router and has no routes", s.name)
+	case self == nil && !slices.Contains(s.router.Edges(), q.From):
+		return out, admin.Errorf(admin.ErrNotFound, "node %s not found; see `posthouse network status`", q.From)
+	}
+	pathTo := func(node string) admin.NetworkPath {
+		path, cost := s.router.Path(q.From, node)
+		return admin.NetworkPath{Node: node, Path: path, Cost: cost}
+	}
+	out = admin.NetworkPaths{
+		Address: q.Address, From: q.From, Distribution: distributionNames[s.cfg.Store.Distribution(q.Address)], To: []admin.NetworkPath{},
+	}
+	if shard, leader, stored := s.cfg.Waypoint.Locate(q.Address); stored {
+		out.Store = &admin.StorePath{Shard: shard, NetworkPath: pathTo(leader)}
+	}
+	nodes, _ := s.router.Receivers(q.Address)
+	for _, node := range nodes {
+		out.To = append(out.To, pathTo(node))
+	}
+	return out, nil
+}
+
+// TracePaths returns the routes of a message, with the round-trip time from its origin to each node on them.
+func (s *Service) TracePaths(ctx context.Context, req admin.PathsRequest) (admin.NetworkTrace, error) {
+	return atInterior(ctx, s, opTracePaths, s.pathsQuery(req), s.tracePaths)
+}
+
+func (s *Service) tracePaths(ctx context.Context, q pathsQuery) (out admin.NetworkTrace, err error) {
+	if out.NetworkPaths, err = s.paths(ctx, q); err != nil {
+		return out, err
+	}
+	paths := out.To
+	if out.Store != nil {
+		paths = append([]admin.NetworkPath{out.Store.NetworkPath}, paths...)
+	}
+	var nodes []string
+	for _, p := range paths {
+		for _, node := range p.Path {
+			if node != q.From && !slices.Contains(nodes, node) {
+				nodes = append(nodes, node)
+			}
+		}
+	}
+	out.Hops, err = call[[]admin.NetworkHop](ctx, s, q.From, opMeasureHops, nodes)
+	return out, err
+}
+
+// measureHops pings nodes in parallel.
+func (s *Service) measureHops(ctx context.Context, nodes []string) ([]admin.NetworkHop, error) {
+	hops := make([]admin.NetworkHop, min(len(nodes), maxHops))
+	var wg sync.WaitGroup
+	for i := range hops {
+		wg.Go(func() {
+			hops[i].Node = nodes[i]
+			start := time.Now()
+			if _, err := call[none](ctx, s, nodes[i], opPing, none{}); err != nil {
+				hops[i].Error = err.Error()
+			} else {
+				hops[i].RTTMicros = time.Since(start).Microseconds()
+			}
+		})
+	}
+	wg.Wait()
+	return hops, nil
+}
+
+// Traffic returns the counters of all interior routers. Edge routers count as their clients.
+func (s *Service) Traffic(ctx context.Context) (admin.NetworkTraffic, error) {
+	return atInterior(ctx, s, opTraffic, none{}, s.traffic)
+}
+
+// traffic queries the routers in parallel, so that their samples are from about the same time.
+func (s *Service) traffic(ctx context.Context, _ none) (admin.NetworkTraffic, error) {
+	names := s.interiorRouters()
+	samples, errs := make([]admin.NodeTraffic, len(names)), make([]error, len(names))
+	var wg sync.WaitGroup
+	for i, name := range names {
+		wg.Go(func() { samples[i], errs[i] = call[admin.NodeTraffic](ctx, s, name, opLocalTraffic, none{}) })
+	}
+	wg.Wait()
+	out := admin.NetworkTraffic{ID: s.cfg.Node.Cluster.ID, Node: s.name, Nodes: []admin.NodeTraffic{}}
+	for i, err := range errs {
+		if err != nil {
+			out.Unreachable = append(out.Unreachable, admin.Unreachable{Node: names[i], Error: err.Error()})
+		} else {
+			out.Nodes = append(out.Nodes, samples[i])
+		}
+	}
+	return out, nil
+}
+
+func (s *Service) localTraffic(context.Context, none) (admin.NodeTraffic, error) {
+	t, started := s.router.Traffic(admin.MaxTrafficAddresses), s.cfg.Started
+	out := admin.NodeTraffic{
+		Node: s.name, Started: started.UTC(),
+		At:          started.Add(time.Since(started)).UTC(), // monotonic, so that a clock step does not distort rates
+		Connections: t.Connections, Links: t.Links, In: admin.Flow(t.In), Out: admin.Flow(t.Out),
+		To: map[string]admin.Flow{}, Addresses: []admin.AddressTraffic{},
+	}
+	for name, f := range t.To {
+		out.To[name] = admin.Flow(f)
+	}
+	for _, a := range t.Addresses {
+		a.Address = truncate(a.Address)
+		out.Addresses = append(out.Addresses, admin.AddressTraffic(a))
+	}
+	return out, nil
+}

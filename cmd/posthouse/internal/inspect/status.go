@@ -1,0 +1,104 @@
+package inspect
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// Node returns the status of this node. It does not block.
+func (s *Service) Node() admin.Node {
+	cfg := s.cfg.Node
+	status := s.cfg.Waypoint.Status()
+	n := admin.Node{
+		Name: s.name, Cluster: cfg.Cluster.ID, Version: s.cfg.Version, Started: s.cfg.Started.UTC(), AMQP: s.cfg.AMQP,
+		Formed: s.formed(), Partitioned: status.Partitioned, StaleSince: s.staleSince(),
+	}
+	if !n.Formed {
+		n.Reasons = append(n.Reasons, "the cluster has not formed: all configured nodes must be up at the same time once")
+	}
+	if s.cfg.Stopping.Load() {
+		n.Reasons = append(n.Reasons, "the node is stopping")
+	}
+	if cfg.Edge() {
+		if n.Upstream = s.router.Above(); n.Upstream == "" {
+			n.Partitioned = true
+			n.Reasons = append(n.Reasons, noUpstream)
+		} else if !s.router.Alone().IsZero() {
+			n.Partitioned = true
+			n.Reasons = append(n.Reasons, "interior router "+n.Upstream+" is partitioned from the cluster")
+		}
+	} else if !cfg.Waypoint && !slices.Contains(slices.Collect(maps.Values(s.router.Connected())), true) {
+		n.Reasons = append(n.Reasons, "no other node is connected (connectors, listeners)")
+	}
+	n.Reasons = append(n.Reasons, status.NotReady...)
+	n.Ready = len(n.Reasons) == 0
+	return n
+}
+
+const noUpstream = "this edge router is not connected to an interior router (connectors)"
+
+func (s *Service) formed() bool {
+	select {
+	case <-s.cfg.Formed:
+		return true
+	default:
+		return s.cfg.Formed == nil
+	}
+}
+
+// staleSince returns the time since which this node may have missed policy changes, or nil if it is up to date.
+func (s *Service) staleSince() *time.Time {
+	since := s.router.Alone()
+	if stale := s.cfg.Waypoint.Status().Stale; stale > 0 {
+		since = time.Now().Add(-stale)
+	}
+	if since.IsZero() {
+		return nil
+	}
+	return new(since.UTC().Truncate(time.Millisecond))
+}
+
+// CachedPolicy implements waypoint.NodeView.
+func (s *Service) CachedPolicy() (policy *model.Policy, staleSince *time.Time, err error) {
+	switch {
+	case s.cfg.Store == nil && !s.router.Alone().IsZero():
+		view, _ := s.router.Told().(store.PolicyView)
+		policy = view.Policy
+	case s.cfg.Waypoint.Status().Partitioned:
+		policy, err = model.DecodePolicy(s.cfg.Store.Policies())
+	}
+	return policy, s.staleSince(), err
+}
+
+// Cluster returns this node's view of the cluster or, on a node without replicas, the view of meta's leader.
+func (s *Service) Cluster(ctx context.Context) (admin.Cluster, error) {
+	if s.cfg.Node.Waypoint {
+		return s.localCluster(ctx, none{})
+	}
+	leader, ok := s.cfg.Waypoint.MetaLeader()
+	if !ok {
+		return admin.Cluster{}, admin.Errorf(admin.ErrUnavailable, "this node has no route to the cluster's leader")
+	}
+	return call[admin.Cluster](ctx, s, leader, opCluster, none{})
+}
+
+func (s *Service) localCluster(context.Context, none) (admin.Cluster, error) {
+	c := admin.Cluster{ID: s.cfg.Node.Cluster.ID, Node: s.name}
+	members := s.cfg.Node.Cluster.Nodes
+	if len(members) == 0 {
+		members = []config.Node{{Name: s.name}}
+	}
+	connected := s.router.Connected()
+	for _, m := range members {
+		c.Nodes = append(c.Nodes, admin.Member{Name: m.Name, Raft: m.Raft, Router: m.Router, Connected: connected[m.Name] || m.Name == s.name})
+	}
+	s.cfg.Waypoint.DescribeCluster(&c)
+	return c, nil
+}

@@ -1,0 +1,101 @@
+package waypoint
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// Admin implements the admin API's operations on subscriptions, messages and the policy. Its methods take and return the
+// types of package admin, and match the methods of admin.Client, which documents them.
+//
+// Any node can serve any operation. A typical one asks meta's leader to resolve the subscription, and then sends a
+// request to the leader of its shard. Both calls are retried across leader changes until ctx is done. Every error is an
+// *admin.Error. Admin is safe for concurrent use.
+type Admin struct {
+	w     *Waypoint
+	meta  meta.Client
+	nodes NodeView
+	log   *slog.Logger
+}
+
+// NodeView gives Admin the information that only the routers have.
+type NodeView interface {
+	// Cluster returns the state of the cluster. A node without replicas gets it from a member.
+	Cluster(ctx context.Context) (admin.Cluster, error)
+	// Subscriber returns the client that is attached to s, or nil if it cannot be found.
+	Subscriber(ctx context.Context, s *admin.Subscription) *admin.ClientInfo
+	// CachedPolicy returns the policy that this node applies while it is partitioned, and since when it may be out of
+	// date. The policy is nil if the node is not partitioned.
+	CachedPolicy() (policy *model.Policy, staleSince *time.Time, err error)
+}
+
+// NewAdmin returns the admin operations of w.
+func NewAdmin(w *Waypoint, nodes NodeView) *Admin {
+	return &Admin{w: w, meta: w.Subscriptions(), nodes: nodes, log: w.cfg.Logger}
+}
+
+// translate replaces *err with an *admin.Error. Each operation defers it. If no leader responded, the message names the
+// missing nodes when this node knows them.
+func (a *Admin) translate(ctx context.Context, err *error) {
+	if _, ok := errors.AsType[*admin.Error](*err); ok || *err == nil {
+		return
+	}
+	if refusal, ok := errors.AsType[*rpc.Error](*err); ok {
+		*err = &admin.Error{Condition: refusal.Condition, Message: refusal.Error()}
+		return
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second) // ctx has usually expired
+	defer cancel()
+	*err = admin.Errorf(admin.ErrUnavailable, "%s", cmp.Or(a.leaderProblem(ctx, rpc.MetaGroup), "no response from the leader: "+(*err).Error()))
+}
+
+// readContext shortens the deadline of a read-only operation to electionWait while meta has no leader.
+func (a *Admin) readContext(ctx context.Context) (context.Context, context.CancelFunc) {
+	if a.leaderProblem(ctx, rpc.MetaGroup) == "" {
+		return context.WithCancel(ctx)
+	}
+	return context.WithTimeout(ctx, electionWait)
+}
+
+// metaRef converts the reference in a request.
+func metaRef(ref admin.SubscriptionRef) meta.Ref {
+	return meta.Ref{ID: ref.ID, Name: ref.Name, Owner: ref.Owner, AnyOwner: ref.Owner == ""}
+}
+
+func byID(id uint64) meta.Ref { return meta.Ref{ID: id, AnyOwner: true} }
+
+// find returns a subscription that is not deleted, with its shard's statistics.
+func (a *Admin) find(ctx context.Context, ref meta.Ref) (admin.Subscription, error) {
+	return a.findOne(ctx, meta.ListRequest{Ref: &ref, Stats: true, AnyOwner: true})
+}
+
+func (a *Admin) findOne(ctx context.Context, req meta.ListRequest) (admin.Subscription, error) {
+	page, err := a.meta.List(ctx, req)
+	if err != nil {
+		return admin.Subscription{}, err
+	}
+	if len(page.Subscriptions) == 0 {
+		return admin.Subscription{}, admin.Errorf(admin.ErrNotFound, "subscription %q not found; see `posthouse subscription ls`", req.Ref.Name)
+	}
+	return subscriptionView(&page.Subscriptions[0]), nil
+}
+
+func invalidf(format string, args ...any) error {
+	return admin.Errorf(admin.ErrInvalid, format, args...)
+}
+
+// optionalTime converts Unix milliseconds, where 0 means none.
+func optionalTime(ms int64) *time.Time {
+	if ms == 0 {
+		return nil
+	}
+	return new(time.UnixMilli(ms).UTC())
+}

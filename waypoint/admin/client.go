@@ -1,0 +1,131 @@
+// Package admin is the Go client of the Posthouse admin API, and defines the API's requests and responses.
+//
+// Every node serves the API at admin.listen (127.0.0.1:8672 by default) and answers for the whole cluster. [Client] has
+// one method per operation. A request that the node refuses returns an [*Error].
+//
+// The struct tags are the source of the OpenAPI document that a node serves at /v1/openapi.json. A field tagged path or
+// query is a URL parameter, a field with a JSON name belongs to the body, and doc describes the field. Durations are
+// strings as in the configuration ("30s", "7d"), and sizes are in bytes.
+package admin
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"reflect"
+	"strings"
+	"time"
+)
+
+// Paths on the admin listener.
+const (
+	PathNode          = "/v1/node"
+	PathCluster       = "/v1/cluster"
+	PathSubscriptions = "/v1/subscriptions"
+	PathDeadLetters   = "/v1/dead-letters"
+	PathConnections   = "/v1/connections"
+	PathLinks         = "/v1/links"
+	PathPolicy        = "/v1/policy"
+	PathExplain       = "/v1/policy/explain"
+	PathUsers         = "/v1/policy/users"
+	PathNetwork       = "/v1/network"
+	PathNetworkPaths  = "/v1/network/paths"
+	PathNetworkTrace  = "/v1/network/trace"
+	PathTraffic       = "/v1/network/traffic"
+	PathOpenAPI       = "/v1/openapi.json"
+	PathHealth        = "/healthz"
+	PathReady         = "/readyz"
+	PathMetrics       = "/metrics"
+	PathAMQP          = "/amqp" // AMQP 1.0 over WebSocket
+)
+
+// Client calls the admin API of one node. It is safe for concurrent use.
+type Client struct {
+	// URL is the node's admin listener, such as "http://127.0.0.1:8672".
+	URL string
+	// Timeout bounds each call. For TraceConnection it bounds only the start of the stream. Zero means no bound.
+	Timeout time.Duration
+	// HTTPClient sends the requests. Nil means http.DefaultClient.
+	HTTPClient *http.Client
+}
+
+// call performs one operation and decodes its response. See newRequest for req.
+func call[Response any](ctx context.Context, c *Client, method, path string, req any) (out Response, err error) {
+	if c.Timeout != 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, c.Timeout)
+		defer cancel()
+	}
+	body, err := c.send(ctx, method, path, req)
+	if err != nil {
+		return out, err
+	}
+	defer body.Close()
+	data, err := io.ReadAll(body)
+	if err != nil {
+		return out, fmt.Errorf("read the response from %s: %w", c.URL, err)
+	}
+	if err := json.Unmarshal(data, &out); err != nil {
+		return out, fmt.Errorf("the response from %s is not the expected JSON: %w", c.URL, err)
+	}
+	return out, nil
+}
+
+// send returns the body of a successful response. The caller must close it.
+func (c *Client) send(ctx context.Context, method, path string, req any) (io.ReadCloser, error) {
+	r, err := c.newRequest(ctx, method, path, req)
+	if err != nil {
+		return nil, err
+	}
+	resp, err := cmp.Or(c.HTTPClient, http.DefaultClient).Do(r)
+	if err != nil {
+		return nil, err
+	}
+	if resp.StatusCode/100 == 2 {
+		return resp.Body, nil
+	}
+	defer resp.Body.Close()
+	e := &Error{}
+	if json.NewDecoder(resp.Body).Decode(e) != nil || e.Message == "" { // from a proxy, or from another kind of server
+		return nil, fmt.Errorf("%s: %s", r.URL.Redacted(), resp.Status)
+	}
+	return nil, e
+}
+
+// newRequest builds an HTTP request from req, which is a request struct or nil. Fields tagged path replace their
+// placeholders in path, and non-zero fields tagged query become parameters. POST, PUT and PATCH send req as JSON.
+func (c *Client) newRequest(ctx context.Context, method, path string, req any) (*http.Request, error) {
+	query := url.Values{}
+	var body []byte
+	if req != nil {
+		v := reflect.ValueOf(req)
+		for _, f := range reflect.VisibleFields(v.Type()) {
+			value := v.FieldByIndex(f.Index)
+			if name := f.Tag.Get("path"); name != "" {
+				path = strings.Replace(path, "{"+name+"}", url.PathEscape(fmt.Sprint(value)), 1)
+			} else if name := f.Tag.Get("query"); name != "" && !value.IsZero() {
+				query.Set(name, fmt.Sprint(value))
+			}
+		}
+		if method != http.MethodGet && method != http.MethodDelete {
+			var err error
+			if body, err = json.Marshal(req); err != nil {
+				return nil, err
+			}
+		}
+	}
+	r, err := http.NewRequestWithContext(ctx, method, strings.TrimRight(c.URL, "/")+path, bytes.NewReader(body))
+	if err != nil {
+		return nil, err
+	}
+	r.URL.RawQuery = query.Encode()
+	if body != nil {
+		r.Header.Set("Content-Type", "application/json")
+	}
+	return r, nil
+}

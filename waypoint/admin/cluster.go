@@ -1,0 +1,88 @@
+package admin
+
+import (
+	"context"
+	"net/http"
+	"time"
+)
+
+// Node returns the status of the node that the client is connected to.
+func (c *Client) Node(ctx context.Context) (Node, error) {
+	return call[Node](ctx, c, http.MethodGet, PathNode, nil)
+}
+
+// Node is the status of one node.
+type Node struct {
+	Name    string    `json:"name" doc:"Node name."`
+	Cluster string    `json:"cluster" doc:"Cluster ID."`
+	Version string    `json:"version" doc:"Version of the binary."`
+	Started time.Time `json:"started" doc:"Start of the process."`
+	AMQP    string    `json:"amqp" doc:"Address of the AMQP listener."`
+	Formed  bool      `json:"formed" doc:"The cluster has formed. Always true for a node without replicas."`
+
+	Upstream    string     `json:"upstream,omitempty" doc:"For an edge router, the interior router it is connected to."`
+	Partitioned bool       `json:"partitioned" doc:"The node has no lease, so it may not know the newest subscriptions."`
+	StaleSince  *time.Time `json:"staleSince,omitempty" doc:"Since when the node has used a policy that may be out of date."`
+
+	Ready   bool     `json:"ready" doc:"The node serves durable traffic and has caught up since it started."`
+	Reasons []string `json:"reasons,omitempty" doc:"Why the node is not ready."`
+}
+
+// Ready returns nil if the node is ready. Otherwise the error lists the reasons.
+func (c *Client) Ready(ctx context.Context) error {
+	_, err := call[Health](ctx, c, http.MethodGet, PathReady, nil)
+	return err
+}
+
+// Health is the response to a successful health or readiness check.
+type Health struct {
+	Status string `json:"status" doc:"ok for liveness, ready for readiness."`
+}
+
+// Cluster returns the cluster's members and Raft groups.
+func (c *Client) Cluster(ctx context.Context) (Cluster, error) {
+	return call[Cluster](ctx, c, http.MethodGet, PathCluster, nil)
+}
+
+// Cluster is one member's view of the cluster.
+type Cluster struct {
+	ID     string   `json:"id" doc:"Cluster ID."`
+	Node   string   `json:"node" doc:"The member whose view this is."`
+	Nodes  []Member `json:"nodes" doc:"The configured members."`
+	Groups []Group  `json:"groups" doc:"The Raft groups: meta, then the shards."`
+}
+
+// Member is a node that holds replicas.
+type Member struct {
+	Name        string `json:"name" doc:"Node name."`
+	Raft        string `json:"raft,omitempty" doc:"Address of its Raft port."`
+	Router      string `json:"router,omitempty" doc:"Address of its router port."`
+	Connected   bool   `json:"connected" doc:"Its router is reachable."`
+	Live        bool   `json:"live" doc:"Its replicas have reported recently."`
+	FreeDisk    int64  `json:"freeDisk" doc:"Free disk space in bytes."`
+	Disk        string `json:"disk,omitempty" doc:"ok, warn (publishers are notified), low (throttled) or full (rejected)."`
+	LeaderCount int    `json:"leaderCount" doc:"Number of groups that it leads."`
+
+	FeatureLevel uint32 `json:"featureLevel,omitempty" doc:"The newest storage format it understands. Absent unless live."`
+}
+
+// Group is a Raft group: meta or a shard.
+type Group struct {
+	ID       uint32    `json:"id" doc:"0 for meta, otherwise the shard number."`
+	Name     string    `json:"name" doc:"meta, or shard N."`
+	Leader   string    `json:"leader,omitempty" doc:"The leader's node. Absent if none is known."`
+	Term     uint64    `json:"term" doc:"Raft term."`
+	Applied  uint64    `json:"applied" doc:"Applied index on the reporting member."`
+	Commit   uint64    `json:"commit" doc:"Commit index on the reporting member."`
+	LogBytes int64     `json:"logBytes" doc:"Size of the Raft log on the reporting member."`
+	Replicas []Replica `json:"replicas" doc:"The group's replicas."`
+}
+
+// Replica is one node's copy of a group.
+type Replica struct {
+	Node    string `json:"node" doc:"Node name."`
+	Voter   bool   `json:"voter" doc:"The replica counts towards the quorum."`
+	Live    bool   `json:"live" doc:"The replica has reported recently."`
+	Applied uint64 `json:"applied" doc:"Its applied index."`
+	Lag     uint64 `json:"lag" doc:"Number of log entries that it is behind the leader."`
+}

@@ -1,0 +1,128 @@
+package admin
+
+import (
+	"context"
+	"encoding/json"
+	"net/http"
+	"time"
+)
+
+// PeekRequest is the request of Client.Peek.
+type PeekRequest struct {
+	SubscriptionRef
+	At    uint64 `json:"-" query:"at" doc:"Position to start at. Default: the oldest message."`
+	Count uint64 `json:"-" query:"count" minimum:"1" doc:"Maximum number of messages. Default: 10. A page holds at most 100."`
+}
+
+// Peek returns a page of a backlog without consuming it.
+func (c *Client) Peek(ctx context.Context, req PeekRequest) (Messages, error) {
+	return call[Messages](ctx, c, http.MethodGet, PathSubscription+"/messages", req)
+}
+
+// Messages is a page of a backlog.
+type Messages struct {
+	Messages []Message `json:"messages" doc:"Oldest first."`
+	Next     uint64    `json:"next,omitempty" doc:"The value of at for the next page. Absent on the last page."`
+}
+
+// Message is a message in a backlog.
+type Message struct {
+	Seq      uint64     `json:"seq" doc:"Position in the backlog."`
+	Stored   time.Time  `json:"stored" doc:"When it was stored."`
+	Expires  *time.Time `json:"expires,omitempty" doc:"When its time to live ends."`
+	Size     uint64     `json:"size" doc:"Size of the encoded message."`
+	State    string     `json:"state" doc:"Delivery state. The peek operation lists the values."`
+	Since    *time.Time `json:"since,omitempty" doc:"When a message that is in flight was delivered."`
+	Failures uint32     `json:"failures,omitempty" doc:"Number of failed deliveries."`
+
+	Message    json.RawMessage `json:"message" doc:"Its sections, named as in the AMQP specification and truncated."`
+	Text       string          `json:"text" doc:"The same as one line."`
+	DeadLetter *DeadLetter     `json:"deadLetter,omitempty" doc:"Its origin, if it is a dead letter."`
+}
+
+// SkipRequest is the request of Client.Skip.
+type SkipRequest struct {
+	SubscriptionRef
+	Seq    uint64 `json:"-" path:"seq" minimum:"1" doc:"The message's position in the backlog."`
+	DryRun bool   `json:"-" query:"dry-run" doc:"Report what would be dropped, and drop nothing."`
+}
+
+// Skip drops one message from a backlog, with the cause "operator".
+func (c *Client) Skip(ctx context.Context, req SkipRequest) (DropResult, error) {
+	return call[DropResult](ctx, c, http.MethodDelete, PathSubscription+"/messages/{seq}", req)
+}
+
+// PurgeRequest is the request of Client.Purge.
+type PurgeRequest struct {
+	SubscriptionRef
+	Through uint64 `json:"-" query:"through" minimum:"1" doc:"The last position to drop. Default: the subscription's head."`
+	DryRun  bool   `json:"-" query:"dry-run" doc:"Report what would be dropped, and drop nothing."`
+}
+
+// Purge drops a backlog up to a position, including messages in flight, with the cause "operator".
+func (c *Client) Purge(ctx context.Context, req PurgeRequest) (DropResult, error) {
+	return call[DropResult](ctx, c, http.MethodDelete, PathSubscription+"/messages", req)
+}
+
+// DropResult is the result of Client.Skip and Client.Purge.
+type DropResult struct {
+	Name     string `json:"name" doc:"Subscription name."`
+	Messages uint64 `json:"messages" doc:"Number of messages that this request dropped, or would drop."`
+	NotFound bool   `json:"notFound,omitempty" doc:"The message to skip is not in the backlog."`
+	DryRun   bool   `json:"dryRun,omitempty" doc:"Nothing was dropped."`
+	Bytes    uint64 `json:"bytes,omitempty" doc:"In a dry run, the size of the messages."`
+	InFlight uint64 `json:"inFlight,omitempty" doc:"In a dry run, how many of the messages are in flight."`
+}
+
+// DeadLetterQueues lists the dead-letter addresses that the policy names.
+func (c *Client) DeadLetterQueues(ctx context.Context) ([]DeadLetterQueue, error) {
+	return call[[]DeadLetterQueue](ctx, c, http.MethodGet, PathDeadLetters, nil)
+}
+
+// DeadLetterQueue is a dead-letter address with its queue.
+type DeadLetterQueue struct {
+	Address      string        `json:"address" doc:"The dead-letter address."`
+	Subscription *Subscription `json:"subscription,omitempty" doc:"Its queue. Absent until the first dead letter arrives."`
+}
+
+// DeadLetter records which subscription dead-lettered a message, and why.
+type DeadLetter struct {
+	Reason       string    `json:"reason" doc:"rejected, max-deliveries or expired."`
+	Error        string    `json:"error,omitempty" doc:"The error with which the subscriber rejected it."`
+	Address      string    `json:"address" doc:"The original address."`
+	Subscription string    `json:"subscription" doc:"The original subscription."`
+	Owner        string    `json:"owner" doc:"Owner of that subscription."`
+	Shard        uint32    `json:"shard" doc:"Shard of that subscription."`
+	Seq          uint64    `json:"seq" doc:"The message's position in that subscription."`
+	Deliveries   uint32    `json:"deliveries" doc:"Number of failed deliveries."`
+	Time         time.Time `json:"time" doc:"When it was dead-lettered."`
+}
+
+// RequeueRequest is the request of Client.Requeue. SubscriptionRef names the dead-letter queue.
+type RequeueRequest struct {
+	SubscriptionRef
+	At           uint64 `json:"at,omitempty" doc:"The first position. Default: the oldest message."`
+	Through      uint64 `json:"through,omitempty" doc:"The last position. Default: no bound."`
+	Count        int    `json:"count,omitempty" doc:"Maximum number of messages. Default and upper bound: 100."`
+	Subscription string `json:"subscription,omitempty" doc:"Requeue only the dead letters of this subscription."`
+	To           string `json:"to,omitempty" doc:"Publish the messages to this address instead."`
+}
+
+// Requeue moves a batch of dead letters back to the subscriptions that they came from.
+func (c *Client) Requeue(ctx context.Context, req RequeueRequest) (RequeueResult, error) {
+	return call[RequeueResult](ctx, c, http.MethodPost, PathSubscription+"/requeue", req)
+}
+
+// RequeueResult is the result of Client.Requeue.
+type RequeueResult struct {
+	Requeued uint64           `json:"requeued" doc:"Number of messages moved."`
+	Busy     uint64           `json:"busy,omitempty" doc:"Messages skipped because a consumer is receiving them."`
+	Failed   []RequeueFailure `json:"failed,omitempty" doc:"Messages that could not be moved."`
+	Next     uint64           `json:"next,omitempty" doc:"The value of at for the next batch. Absent after the last."`
+}
+
+// RequeueFailure is a dead letter that stays in its queue.
+type RequeueFailure struct {
+	Seq   uint64 `json:"seq" doc:"Its position in the dead-letter queue."`
+	Error string `json:"error" doc:"Why it could not be moved."`
+}

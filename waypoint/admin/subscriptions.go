@@ -1,0 +1,241 @@
+package admin
+
+import (
+	"context"
+	"net/http"
+	"time"
+)
+
+// PathSubscription is the path pattern of one subscription.
+const PathSubscription = PathSubscriptions + "/{name}"
+
+// QueueOwner is the owner of every queue. The API presents a queue as a subscription that is named after its address.
+const QueueOwner = "$operator"
+
+// SubscriptionRef identifies a durable subscription or a queue.
+type SubscriptionRef struct {
+	Name  string `json:"-" path:"name" doc:"Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue."`
+	Owner string `json:"-" query:"owner" doc:"Needed only if several users have a subscription with this name."`
+	ID    uint64 `json:"-" query:"id" minimum:"1" doc:"Needed only to choose among deleted subscriptions with this name."`
+}
+
+// Subscription is the state of a durable subscription or a queue. Enqueued = Acknowledged + Dropped + Messages.
+type Subscription struct {
+	ID         uint64    `json:"id" doc:"Unique in the cluster."`
+	Name       string    `json:"name" doc:"Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue."`
+	Owner      string    `json:"owner" doc:"The user that owns it; $operator for a queue."`
+	Address    string    `json:"address" doc:"The address that it subscribes to."`
+	Selector   string    `json:"selector,omitempty" doc:"JMS selector. Absent if it receives every message."`
+	State      string    `json:"state" doc:"active, except while it is being created or removed."`
+	Shard      uint32    `json:"shard" doc:"The shard that stores its backlog."`
+	Generation uint64    `json:"generation" doc:"Increases with each link that attaches to it."`
+	Created    time.Time `json:"created" doc:"Creation time."`
+	Limits     Limits    `json:"limits" doc:"The limits in force."`
+
+	Messages    uint64 `json:"messages" doc:"Number of messages in the backlog."`
+	Bytes       uint64 `json:"bytes" doc:"Size of the backlog."`
+	OldestAge   string `json:"oldestAge,omitempty" doc:"Age of the oldest message in the backlog."`
+	InFlight    uint64 `json:"inFlight" doc:"Messages that are delivered and not yet acknowledged."`
+	PinnedBytes uint64 `json:"pinnedBytes" doc:"Bytes on disk that no other subscription needs."`
+	Head        uint64 `json:"head,omitempty" doc:"Position of the newest message on its address."`
+
+	AttachedNode  string     `json:"attachedNode,omitempty" doc:"The node that its subscriber is attached to."`
+	DetachedSince *time.Time `json:"detachedSince,omitempty" doc:"Since when it has had no subscriber."`
+	Queue         bool       `json:"queue,omitempty" doc:"It is a queue, shared by all consumers of its address."`
+	AutoCreated   bool       `json:"autoCreated,omitempty" doc:"It is a queue that a client created by using it."`
+	Consumers     uint64     `json:"consumers,omitempty" doc:"Number of consumers attached to a queue."`
+
+	Enqueued     uint64            `json:"enqueued" doc:"Messages ever added: acknowledged + dropped + messages."`
+	Acknowledged uint64            `json:"acknowledged" doc:"Messages ever acknowledged."`
+	Dropped      uint64            `json:"dropped" doc:"Messages ever dropped."`
+	Causes       map[string]uint64 `json:"causes,omitempty" doc:"Dropped messages by cause."`
+	Unreported   uint64            `json:"unreported" doc:"Dropped messages not yet reported to the subscriber."`
+
+	BlockedReasons []BlockedReason `json:"blockedReasons,omitempty" doc:"Why no messages flow, most important first."`
+	Overflowing    *OverflowState  `json:"overflowing,omitempty" doc:"Present while a limit keeps new messages out."`
+	Forecast       *Forecast       `json:"forecast,omitempty" doc:"Recent rates. Absent until they are measured."`
+	LimitDrops     *LimitDrops     `json:"limitDrops,omitempty" doc:"The part of dropped that backlog limits caused."`
+	PartitionLoss  *PartitionLoss  `json:"partitionLoss,omitempty" doc:"Messages it may have missed in a partition."`
+
+	Reason       string     `json:"reason,omitempty" doc:"Why it was, or is being, removed."`
+	Deleted      *time.Time `json:"deleted,omitempty" doc:"When it was deleted."`
+	DeletedUntil *time.Time `json:"deletedUntil,omitempty" doc:"Until when it can be undeleted."`
+
+	Error string `json:"error,omitempty" doc:"Why the shard's statistics are missing. The counters are then zero."`
+}
+
+// OverflowState describes a subscription that has reached a limit with the overflow policy drop-newest or suspend, and
+// therefore stores no new messages.
+type OverflowState struct {
+	Cause   string    `json:"cause" doc:"The cause under which new messages are counted as dropped."`
+	Since   time.Time `json:"since" doc:"When it reached the limit."`
+	Dropped uint64    `json:"dropped" doc:"Messages dropped since then."`
+}
+
+// Forecast gives the recent rates of a backlog, and the limit that the backlog will reach first if they continue.
+type Forecast struct {
+	Window  string `json:"window" doc:"The measured period: a minute, or less after a leader change."`
+	In      Rate   `json:"in" doc:"Rate of publishing."`
+	Out     Rate   `json:"out" doc:"Rate of settlement and expiry."`
+	Limit   string `json:"limit,omitempty" doc:"The first limit that will drop messages. Absent if none will."`
+	LimitIn string `json:"limitIn,omitempty" doc:"Time until that limit is reached."`
+}
+
+// Rate is a throughput.
+type Rate struct {
+	Messages float64 `json:"messages" doc:"Messages per second."`
+	Bytes    float64 `json:"bytes" doc:"Bytes per second."`
+}
+
+// LimitDrops counts the messages that a subscription's backlog limits have dropped.
+type LimitDrops struct {
+	Messages uint64     `json:"messages" doc:"Number of messages."`
+	Bytes    uint64     `json:"bytes" doc:"Their size."`
+	Since    *time.Time `json:"since,omitempty" doc:"Time of the first drop."`
+}
+
+// PartitionLoss counts the messages that were published at nodes which were partitioned when the subscription was
+// created. They were never stored, so they count neither as enqueued nor as dropped.
+type PartitionLoss struct {
+	AtMost       uint64 `json:"atMost" doc:"Upper bound on the missed messages, from the nodes that have reported."`
+	Unreported   uint64 `json:"unreported" doc:"The part of atMost not yet reported to the subscriber."`
+	PendingNodes uint64 `json:"pendingNodes" doc:"Number of nodes that have not reported their count."`
+}
+
+// ListSubscriptionsRequest is the request of Client.Subscriptions.
+type ListSubscriptionsRequest struct {
+	Deleted bool `json:"-" query:"deleted" doc:"List the deleted subscriptions that can still be undeleted, instead."`
+}
+
+// Subscriptions lists all durable subscriptions and queues.
+func (c *Client) Subscriptions(ctx context.Context, req ListSubscriptionsRequest) ([]Subscription, error) {
+	return call[[]Subscription](ctx, c, http.MethodGet, PathSubscriptions, req)
+}
+
+// Subscription returns one subscription or queue.
+func (c *Client) Subscription(ctx context.Context, ref SubscriptionRef) (Subscription, error) {
+	return call[Subscription](ctx, c, http.MethodGet, PathSubscription, ref)
+}
+
+// CreateSubscriptionRequest is the request of Client.CreateSubscription.
+type CreateSubscriptionRequest struct {
+	Name     string `json:"name" doc:"The name that subscribers give in the link property posthouse:subscription."`
+	Address  string `json:"address" doc:"The address to subscribe to."`
+	Owner    string `json:"owner,omitempty" doc:"The user that may attach to it. Default: anonymous."`
+	Selector string `json:"selector,omitempty" doc:"JMS selector. Default: every message."`
+	Limits   Limits `json:"limits,omitzero" doc:"Limits that override the policy's defaults."`
+}
+
+// CreateSubscription creates a durable subscription. When it returns, every later publish is stored for the
+// subscription. It is idempotent: it returns an existing subscription with the same name, address and selector.
+func (c *Client) CreateSubscription(ctx context.Context, req CreateSubscriptionRequest) (Subscription, error) {
+	return call[Subscription](ctx, c, http.MethodPost, PathSubscriptions, req)
+}
+
+// SetLimitsRequest is the request of Client.SetLimits and Client.PreviewLimits.
+type SetLimitsRequest struct {
+	SubscriptionRef
+	Limits Limits `json:"limits,omitzero" doc:"The limits to change. The others stay as they are."`
+	Reset  bool   `json:"reset,omitempty" doc:"First clear all limits that an operator set earlier."`
+}
+
+// SetLimits changes a subscription's limits, overriding those that its subscriber requests. They take effect at once.
+func (c *Client) SetLimits(ctx context.Context, req SetLimitsRequest) (Subscription, error) {
+	return call[Subscription](ctx, c, http.MethodPatch, PathSubscription, req)
+}
+
+// PreviewLimits reports what SetLimits would do, and changes nothing.
+func (c *Client) PreviewLimits(ctx context.Context, req SetLimitsRequest) (LimitsPreview, error) {
+	return call[LimitsPreview](ctx, c, http.MethodPatch, PathSubscription, struct {
+		SetLimitsRequest
+		DryRun bool `json:"-" query:"dry-run"`
+	}{req, true})
+}
+
+// LimitsPreview is the effect that a change of limits would have.
+type LimitsPreview struct {
+	Name    string            `json:"name" doc:"Subscription name."`
+	Before  Limits            `json:"before" doc:"The limits in force."`
+	After   Limits            `json:"after" doc:"The limits after the change."`
+	Expires bool              `json:"expires,omitempty" doc:"It would be removed: it has been idle for expiresAfter."`
+	Drops   map[string]Amount `json:"drops" doc:"Messages that would be dropped at once, by cause."`
+}
+
+// Amount is a part of a backlog.
+type Amount struct {
+	Messages uint64 `json:"messages" doc:"Number of messages."`
+	Bytes    uint64 `json:"bytes" doc:"Their size."`
+}
+
+// DeleteSubscriptionRequest is the request of Client.DeleteSubscription.
+type DeleteSubscriptionRequest struct {
+	SubscriptionRef
+	Now    bool `json:"-" query:"now" doc:"Delete permanently. This also applies to an already deleted subscription."`
+	DryRun bool `json:"-" query:"dry-run" doc:"Return the subscription and delete nothing."`
+}
+
+// DeleteSubscription deletes a subscription and returns its last state. Unless req.Now is set, Undelete can restore it
+// until DeletedUntil. A queue cannot be restored, so deleting one that has a backlog requires req.Now.
+func (c *Client) DeleteSubscription(ctx context.Context, req DeleteSubscriptionRequest) (Subscription, error) {
+	return call[Subscription](ctx, c, http.MethodDelete, PathSubscription, req)
+}
+
+// UndeleteRequest is the request of Client.Undelete.
+type UndeleteRequest struct {
+	SubscriptionRef
+	As string `json:"as,omitempty" doc:"A new name, for when the old one has been taken."`
+}
+
+// Undelete restores a deleted subscription with its backlog. If several had the name, it restores the latest.
+func (c *Client) Undelete(ctx context.Context, req UndeleteRequest) (Subscription, error) {
+	return call[Subscription](ctx, c, http.MethodPost, PathSubscription+"/undelete", req)
+}
+
+// PauseRequest is the request of Client.Pause. Set at most one of Until and For; with neither, the pause lasts until
+// Resume.
+type PauseRequest struct {
+	SubscriptionRef
+	Until *time.Time `json:"until,omitempty" doc:"End of the pause."`
+	For   string     `json:"for,omitempty" doc:"Duration of the pause, such as 30m."`
+}
+
+// Pause stops deliveries from a subscription. Its subscriber stays attached, and its backlog keeps growing.
+func (c *Client) Pause(ctx context.Context, req PauseRequest) (Subscription, error) {
+	return call[Subscription](ctx, c, http.MethodPost, PathSubscription+"/pause", req)
+}
+
+// Resume ends a pause. It also makes a subscription that a limit has suspended store new messages again.
+func (c *Client) Resume(ctx context.Context, ref SubscriptionRef) (Subscription, error) {
+	return call[Subscription](ctx, c, http.MethodPost, PathSubscription+"/resume", ref)
+}
+
+// Diagnose explains why no messages flow to a subscriber.
+func (c *Client) Diagnose(ctx context.Context, ref SubscriptionRef) (Diagnosis, error) {
+	return call[Diagnosis](ctx, c, http.MethodGet, PathSubscription+"/why", ref)
+}
+
+// Diagnosis explains why no messages flow to a subscriber.
+type Diagnosis struct {
+	Name    string          `json:"name" doc:"Subscription name."`
+	Text    string          `json:"text" doc:"The whole diagnosis in one line."`
+	Reasons []BlockedReason `json:"reasons,omitempty" doc:"Most important first. Absent if messages flow."`
+	Client  *ClientInfo     `json:"client,omitempty" doc:"The attached subscriber."`
+}
+
+// BlockedReason is one reason why no messages flow to a subscriber, or why its publishers are rejected.
+type BlockedReason struct {
+	Reason string     `json:"reason" doc:"A name such as paused or no-credit. The why operation lists them all."`
+	Text   string     `json:"text" doc:"The reason in words."`
+	Seq    uint64     `json:"seq,omitempty" doc:"Position of the message concerned."`
+	Since  *time.Time `json:"since,omitempty" doc:"Since when the reason applies."`
+	Until  *time.Time `json:"until,omitempty" doc:"End of a pause. Absent if it lasts until resumed."`
+}
+
+// ClientInfo identifies the client that is attached to a subscription.
+type ClientInfo struct {
+	Connection  string `json:"connection" doc:"Connection ID."`
+	ContainerID string `json:"containerId" doc:"The client's AMQP container ID."`
+	User        string `json:"user" doc:"Authenticated user."`
+	Remote      string `json:"remote" doc:"The client's network address."`
+	Stalled     string `json:"stalled,omitempty" doc:"Why its link is stalled, as its node sees it."`
+}

@@ -1,0 +1,209 @@
+package waypoint
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// electionWait bounds the wait for a group that may have no quorum, after which this node reports what it knows itself.
+// It is a little longer than meta's wait for a shard.
+const electionWait = 4 * time.Second
+
+// Diagnose explains why no messages flow to a subscriber. It works without a quorum, if this node's replica of meta has
+// the subscription.
+func (a *Admin) Diagnose(ctx context.Context, ref admin.SubscriptionRef) (d admin.Diagnosis, err error) {
+	defer a.translate(ctx, &err)
+	short, cancel := context.WithTimeout(ctx, electionWait)
+	defer cancel()
+	if problem := a.leaderProblem(short, rpc.MetaGroup); problem != "" {
+		return a.diagnoseLocally(short, ref, problem)
+	}
+	s, err := a.find(short, metaRef(ref))
+	if _, refused := errors.AsType[*rpc.Error](err); refused {
+		return d, err
+	} else if err != nil {
+		return a.diagnoseLocally(short, ref, "no response from meta's leader: "+err.Error())
+	}
+	d = admin.Diagnosis{Name: s.Name, Reasons: s.BlockedReasons}
+	if s.AttachedNode != "" {
+		d.Client = a.nodes.Subscriber(ctx, &s)
+	}
+	d.Text = diagnosisText(&s, d.Client)
+	return d, nil
+}
+
+// diagnoseLocally diagnoses from this node's replica of meta when meta's leader is unavailable. The replica may be
+// behind, so a subscription that it lacks is reported as unavailable, not as missing.
+func (a *Admin) diagnoseLocally(ctx context.Context, ref admin.SubscriptionRef, problem string) (admin.Diagnosis, error) {
+	name, shard, ok := a.w.Known(metaRef(ref))
+	if !ok {
+		return admin.Diagnosis{}, admin.Errorf(admin.ErrUnavailable, "%s", problem)
+	}
+	problem = cmp.Or(a.leaderProblem(ctx, shard), problem)
+	return admin.Diagnosis{Name: name, Text: problem, Reasons: []admin.BlockedReason{{Reason: string(rpc.StallNoQuorum), Text: problem}}}, nil
+}
+
+// leaderProblem describes why a group has no leader. It returns "" if the group has one, or if this node cannot tell.
+func (a *Admin) leaderProblem(ctx context.Context, group uint32) string {
+	cluster, _ := a.nodes.Cluster(ctx)
+	for _, g := range cluster.Groups {
+		if g.ID != group || g.Leader != "" {
+			continue
+		}
+		if len(g.Replicas) == 0 { // the cluster has never formed
+			for _, n := range cluster.Nodes {
+				g.Replicas = append(g.Replicas, admin.Replica{Node: n.Name, Voter: true, Live: n.Live || n.Name == cluster.Node})
+			}
+		}
+		return g.Name + " " + quorumProblem(g.Replicas)
+	}
+	return ""
+}
+
+// quorumProblem describes a leaderless group with the given replicas.
+func quorumProblem(replicas []admin.Replica) string {
+	var down []string
+	voters := 0
+	for _, r := range replicas {
+		if r.Voter {
+			voters++
+			if !r.Live {
+				down = append(down, r.Node)
+			}
+		}
+	}
+	if len(down) <= (voters-1)/2 {
+		return "has no leader"
+	}
+	return "has no quorum: no contact with " + strings.Join(down, ", ")
+}
+
+// diagnosisText joins a subscription's blocked reasons and its client, which may be nil, into one line.
+func diagnosisText(s *admin.Subscription, c *admin.ClientInfo) string {
+	var texts []string
+	for _, r := range s.BlockedReasons {
+		texts = append(texts, r.Text)
+	}
+	switch {
+	case s.State != "active":
+		texts = append(texts, "the subscription is "+s.State)
+	case len(texts) == 0:
+		texts = append(texts, fmt.Sprintf("not blocked: %d of %s in flight", s.InFlight, countMessages(s.Messages)))
+	}
+	if c != nil {
+		client := fmt.Sprintf("the client is %s, user %s, at %s (connection %s)", c.ContainerID, c.User, c.Remote, c.Connection)
+		if c.Stalled != "" {
+			client += ", where " + c.Stalled
+		}
+		texts = append(texts, client)
+	}
+	return strings.Join(texts, "; ")
+}
+
+// blockedReasons lists the reasons that meta and the shard's leader report for a subscription.
+func blockedReasons(i *meta.Info) (list []admin.BlockedReason) {
+	if i.Unkept {
+		list = append(list, admin.BlockedReason{Reason: string(rpc.StallNotQueue), Text: fmt.Sprintf(
+			"%q is no longer a queue: make it one again (`posthouse policy`), or delete its backlog (`posthouse subscription rm --now`)",
+			i.Address)})
+	}
+	if i.Stats == nil {
+		if i.ShardLost {
+			text := fmt.Sprintf("shard %d has no leader: %s", i.Shard, i.StatsError)
+			list = append(list, admin.BlockedReason{Reason: string(rpc.StallNoQuorum), Text: text})
+		}
+		return list
+	}
+	for _, s := range i.Stats.Stalls {
+		r := admin.BlockedReason{Reason: string(s.Reason), Text: stallText(i, &s), Seq: s.Seq, Since: optionalTime(s.Since)}
+		if s.Until != rpc.UntilResumed {
+			r.Until = optionalTime(s.Until)
+		}
+		list = append(list, r)
+	}
+	return list
+}
+
+// stallText describes a stall to an operator, with the remedy if there is one.
+func stallText(i *meta.Info, s *rpc.Stall) string {
+	count := countMessages(s.Count)
+	oldest := ""
+	if s.Seq != 0 {
+		oldest = fmt.Sprintf(", the oldest (%d)", s.Seq)
+		if s.Since != 0 {
+			oldest += fmt.Sprintf(" for %s at node %s", elapsed(s.Since), i.Router)
+		}
+	}
+	switch s.Reason {
+	case rpc.StallPaused:
+		if s.Until == rpc.UntilResumed {
+			return "paused by an operator until `posthouse subscription resume`"
+		}
+		return "paused by an operator until " + time.UnixMilli(s.Until).UTC().Format(time.RFC3339)
+	case rpc.StallSuspended:
+		return fmt.Sprintf("suspended by its limit %s ago, %s dropped since; run `posthouse subscription resume`", elapsed(s.Since), count)
+	case rpc.StallPoison:
+		return fmt.Sprintf("message %d has failed %d times (`posthouse subscription skip` drops it)", s.Seq, s.Count)
+	case rpc.StallEmpty:
+		return "there is nothing to deliver"
+	case rpc.StallNoMatch:
+		if s.Count > 0 {
+			return fmt.Sprintf("its selector matches nothing: %s recently published to %q, none matching %s", count, i.Address, i.Selector)
+		}
+		text := fmt.Sprintf("nothing has been published to %q since the subscription was created %s ago; check the address",
+			i.Address, elapsed(i.Created))
+		if strings.ContainsAny(i.Address, "*#") {
+			text += " (* and # are not wildcards in a subscription's address)"
+		}
+		return text
+	case rpc.StallNoLink:
+		return "no subscriber is attached"
+	case rpc.StallNoCredit:
+		if s.Count == 0 {
+			return "the client grants no credit"
+		}
+		return fmt.Sprintf("the client grants no credit and has %s unacknowledged%s", count, oldest)
+	case rpc.StallUnacked:
+		if s.Limit == 0 {
+			return fmt.Sprintf("everything is delivered, with %s unacknowledged%s", count, oldest)
+		}
+		return fmt.Sprintf("max-in-flight is reached, with %s unacknowledged%s", count, oldest)
+	case rpc.StallOutOfOrder:
+		return fmt.Sprintf("too many messages were settled out of order; message %d must be settled first", s.Seq)
+	case rpc.StallParked:
+		return fmt.Sprintf("the client marked %s undeliverable on this link; another link must attach", count)
+	case rpc.StallTooLarge:
+		return fmt.Sprintf("message %d has %d bytes, but the receiver's max-message-size is %d (%s too large in all): "+
+			"attach a receiver with a higher limit, or drop the message with `posthouse subscription skip`",
+			s.Seq, s.Size, s.Limit, count)
+	case rpc.StallAwaitingRouter:
+		return "waiting for a node that may have messages in flight to reconnect, or for its lease to expire"
+	case rpc.StallSlowReader:
+		return "the delivery buffer of the client's node is full: its clients read too slowly"
+	case rpc.StallDeadLetters:
+		return fmt.Sprintf("the dead-letter queue has not accepted %s for %s: %s", count, elapsed(s.Since), s.Detail)
+	case rpc.StallRefusing:
+		return fmt.Sprintf("publishes are rejected: the backlog is at its limit (%d of %d)", s.Count, s.Limit)
+	}
+	return string(s.Reason)
+}
+
+func countMessages(n uint64) string {
+	if n == 1 {
+		return "1 message"
+	}
+	return fmt.Sprintf("%d messages", n)
+}
+
+// elapsed formats the time since a Unix time in milliseconds.
+func elapsed(since int64) string {
+	return max(time.Since(time.UnixMilli(since)), 0).Round(time.Second).String()
+}

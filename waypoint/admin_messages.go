@@ -1,0 +1,159 @@
+package waypoint
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/transcript"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/deadletter"
+	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// Peek returns a page of a backlog.
+func (a *Admin) Peek(ctx context.Context, req admin.PeekRequest) (page admin.Messages, err error) {
+	defer a.translate(ctx, &err)
+	s, err := a.find(ctx, metaRef(req.SubscriptionRef))
+	if err != nil {
+		return page, err
+	}
+	var resp rpc.PeekResponse
+	peek := rpc.PeekRequest{Sub: s.ID, From: req.At, Count: int(min(cmp.Or(req.Count, 10), rpc.MaxPeekMessages))}
+	if err := a.w.AskShard(ctx, s.Shard, rpc.OpPeek, peek, &resp); err != nil {
+		return page, err
+	}
+	page.Messages = []admin.Message{}
+	for _, m := range resp.Messages {
+		sections := transcript.Message(m.Payload)
+		encoded, err := json.Marshal(sections)
+		if err != nil {
+			return page, err
+		}
+		page.Messages = append(page.Messages, admin.Message{
+			Seq: m.Seq, Stored: time.UnixMilli(m.Time).UTC(), Expires: optionalTime(m.Expires), Size: m.Size,
+			State: string(m.State), Since: optionalTime(m.Since), Failures: m.Failed,
+			Message: encoded, Text: sections.String(), DeadLetter: deadLetterView(m.Payload),
+		})
+		if resp.More {
+			page.Next = m.Seq + 1
+		}
+	}
+	return page, nil
+}
+
+// deadLetterView returns the origin of a message, or nil if it is not a dead letter.
+func deadLetterView(payload []byte) *admin.DeadLetter {
+	l, err := deadletter.Read(payload)
+	if err != nil {
+		return nil
+	}
+	return &admin.DeadLetter{
+		Reason: l.Reason, Error: l.Error, Address: l.Address, Subscription: l.Subscription, Owner: l.Owner,
+		Shard: l.Shard, Seq: l.Sequence, Deliveries: l.Deliveries, Time: l.Time,
+	}
+}
+
+// Skip drops one message.
+func (a *Admin) Skip(ctx context.Context, req admin.SkipRequest) (result admin.DropResult, err error) {
+	defer a.translate(ctx, &err)
+	if req.Seq == 0 { // drop would purge the backlog
+		return result, invalidf("seq: a message's position is at least 1")
+	}
+	return a.drop(ctx, req.SubscriptionRef, req.Seq, 0, req.DryRun)
+}
+
+// Purge drops a backlog up to a position.
+func (a *Admin) Purge(ctx context.Context, req admin.PurgeRequest) (_ admin.DropResult, err error) {
+	defer a.translate(ctx, &err)
+	return a.drop(ctx, req.SubscriptionRef, 0, req.Through, req.DryRun)
+}
+
+// drop drops the message at seq or, if seq is 0, all messages up to through. If both are 0, it drops up to the current
+// head: a retry after a leader change must not drop messages that were published in the meantime.
+func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, seq, through uint64, dryRun bool) (admin.DropResult, error) {
+	s, err := a.find(ctx, metaRef(ref))
+	if err != nil {
+		return admin.DropResult{}, err
+	}
+	if s.Error != "" {
+		return admin.DropResult{}, admin.Errorf(admin.ErrUnavailable, "shard %d is unavailable: %s", s.Shard, s.Error)
+	}
+	if seq == 0 && through == 0 {
+		through = s.Head
+	}
+	req := rpc.DropMessagesRequest{Sub: s.ID, Seq: seq, Through: through}
+	if dryRun {
+		var resp rpc.DryRunDropResponse
+		err := a.w.AskShard(ctx, s.Shard, rpc.OpTryGiveUp, req, &resp)
+		return admin.DropResult{
+			Name: s.Name, Messages: resp.Messages, NotFound: resp.Gone, DryRun: true, Bytes: resp.Bytes, InFlight: resp.InFlight,
+		}, err
+	}
+	var resp rpc.DropMessagesResponse
+	if err := a.w.AskShard(ctx, s.Shard, rpc.OpGiveUp, req, &resp); err != nil {
+		return admin.DropResult{}, err
+	}
+	// The shard returns a running total, which stays correct if the request is repeated.
+	dropped := resp.Total - min(resp.Total, s.Causes[model.CauseOperator.String()])
+	a.log.Info("operator dropped messages", "subscription", s.Name, "address", s.Address, "messages", dropped, "seq", seq, "through", through)
+	return admin.DropResult{Name: s.Name, Messages: dropped, NotFound: resp.Gone}, nil
+}
+
+// DeadLetterQueues lists the policy's dead-letter addresses with their queues.
+func (a *Admin) DeadLetterQueues(ctx context.Context) (_ []admin.DeadLetterQueue, err error) {
+	policy, err := a.Policy(ctx)
+	if err != nil {
+		return nil, err
+	}
+	queues := []admin.DeadLetterQueue{}
+	for _, address := range policy.DeadLetterAddresses() {
+		s, err := a.find(ctx, meta.Ref{Name: address, Owner: meta.Operator})
+		switch a.translate(ctx, &err); {
+		case err == nil:
+			queues = append(queues, admin.DeadLetterQueue{Address: address, Subscription: &s})
+		case errors.Is(err, admin.ErrNotFound):
+			queues = append(queues, admin.DeadLetterQueue{Address: address})
+		default:
+			return nil, err
+		}
+	}
+	return queues, nil
+}
+
+// Requeue moves a batch of dead letters back to their subscriptions, or to another address.
+func (a *Admin) Requeue(ctx context.Context, req admin.RequeueRequest) (result admin.RequeueResult, err error) {
+	defer a.translate(ctx, &err)
+	if req.Count < 0 {
+		return result, invalidf("count: %d is negative", req.Count)
+	}
+	s, err := a.find(ctx, metaRef(req.SubscriptionRef))
+	if err != nil {
+		return result, err
+	}
+	to := amqp.CanonicalAddress(req.To)
+	switch {
+	case req.To == "/":
+		return result, invalidf("to: %q is empty without its leading slash", req.To)
+	case to == s.Address:
+		return result, invalidf("to: %q is the dead-letter queue itself", to)
+	}
+	requeue := rpc.RequeueRequest{
+		Sub: s.ID, From: req.At, Through: req.Through, Count: cmp.Or(req.Count, rpc.MaxPeekMessages), Subscription: req.Subscription, To: to,
+	}
+	var resp rpc.RequeueResponse
+	if err := a.w.AskShard(ctx, s.Shard, rpc.OpRequeue, requeue, &resp); err != nil {
+		return result, err
+	}
+	result = admin.RequeueResult{Requeued: resp.Requeued, Busy: resp.Busy, Next: resp.Next}
+	for _, f := range resp.Failed {
+		result.Failed = append(result.Failed, admin.RequeueFailure{Seq: f.Seq, Error: f.Error})
+	}
+	a.log.Info("operator requeued dead letters", "address", s.Address, "messages", resp.Requeued, "failed", len(resp.Failed), "to", to)
+	return result, nil
+}

@@ -1,0 +1,266 @@
+package waypoint
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"math"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+const (
+	// previewTimeout bounds the time that shards get to count what a new policy would drop.
+	previewTimeout = 5 * time.Second
+	// previewBatch is the number of subscriptions in one such request.
+	previewBatch = 100
+)
+
+// Policy returns the policy in force, prepared for lookups.
+func (a *Admin) Policy(ctx context.Context) (p admin.PolicyDocument, err error) {
+	defer a.translate(ctx, &err)
+	resp, err := a.meta.Policy(ctx)
+	if err != nil {
+		return p, err
+	}
+	p = admin.PolicyDocument{Version: resp.Version, Policy: resp.Policy}
+	p.Prepare()
+	return p, nil
+}
+
+// SetPolicy reports the effect of a new policy and, unless the request is a dry run, puts the policy in force.
+func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (change admin.PolicyChange, err error) {
+	defer a.translate(ctx, &err)
+	current, err := a.Policy(ctx)
+	if err != nil {
+		return change, err
+	}
+	// Always name a base version, so that the reported effect is the effect of the change that is made.
+	set := meta.PolicyRequest{Policy: req.Policy.Policy, Base: cmp.Or(req.Policy.Version, current.Version), DryRun: true}
+	if _, err := a.meta.SetPolicy(ctx, set); err != nil {
+		return change, err
+	}
+	all, err := a.w.List(ctx)
+	if err != nil {
+		return change, err
+	}
+	from, to := &current.Policy, &req.Policy.Policy
+	to.Prepare()
+	change = admin.PolicyChange{
+		Version: current.Version, DryRun: req.DryRun, Differences: admin.Differences(from, to), Subscriptions: a.limitsChanges(ctx, to, all),
+	}
+	for i := range all {
+		s := &all[i]
+		if s.State == meta.Removing.String() {
+			continue
+		}
+		if rule := to.For(s.Address); s.Kept && !s.Unkept && !rule.IsQueue() && !(s.AutoCreated && rule.AllowsQueue()) {
+			q := admin.OrphanedQueue{Address: s.Address, Error: s.StatsError}
+			if s.Stats != nil {
+				q.Messages, q.Bytes, q.Consumers = s.Stats.Messages, s.Stats.Bytes, s.Stats.Links
+			}
+			change.OrphanedQueues = append(change.OrphanedQueues, q)
+		}
+		if c := deadLetterChange(s, from, to); c.Messages > 0 {
+			change.DeadLetters = append(change.DeadLetters, c)
+		}
+	}
+	if req.DryRun {
+		return change, nil
+	}
+	set.DryRun = false
+	resp, err := a.meta.SetPolicy(ctx, set)
+	if err != nil {
+		return change, err
+	}
+	change.Version = resp.Version
+	return change, nil
+}
+
+// deadLetterChange reports where the pending dead letters of s go under the next policy. Its Messages is 0 if there are
+// none or their destination stays the same.
+func deadLetterChange(s *meta.Info, current, next *model.Policy) (c admin.DeadLetterChange) {
+	if s.Stats == nil {
+		return c
+	}
+	for _, expired := range []bool{false, true} {
+		from, to := current.DeadLetterAddressFor(s.Address, expired), next.DeadLetterAddressFor(s.Address, expired)
+		if from == "" || from == to {
+			continue
+		}
+		c = admin.DeadLetterChange{Name: s.Name, Owner: s.Owner, Address: s.Address, From: from, To: to, Expired: expired}
+		for _, stall := range s.Stats.Stalls {
+			if stall.Reason == rpc.StallDeadLetters {
+				c.Messages = stall.Count
+			}
+		}
+		break
+	}
+	return c
+}
+
+// limitsChanges lists the subscriptions whose limits policy would change, and what each would drop at once.
+func (a *Admin) limitsChanges(ctx context.Context, policy *model.Policy, all []meta.Info) []admin.LimitsChange {
+	changes := []admin.LimitsChange{}
+	toCount := map[uint32][]dropQuery{} // by shard
+	for i, limits := range meta.PreviewLimits(policy, all) {
+		s := &all[i]
+		if limits == s.Limits || s.State == meta.Removing.String() {
+			continue
+		}
+		c := admin.LimitsChange{Name: s.Name, Owner: s.Owner, Address: s.Address, Limits: diffLimits(&s.Limits, &limits)}
+		if c.Expires = wouldExpire(s, limits); c.Expires && s.Stats != nil {
+			c.Drops = s.Stats.Messages
+		} else if !c.Expires && mayDrop(s, limits) {
+			toCount[s.Shard] = append(toCount[s.Shard], dropQuery{len(changes), s.ID, limits})
+		}
+		changes = append(changes, c)
+	}
+	ctx, cancel := context.WithTimeout(ctx, previewTimeout)
+	defer cancel()
+	var wg sync.WaitGroup
+	for shard, queries := range toCount {
+		wg.Go(func() { a.countDrops(ctx, shard, queries, changes) })
+	}
+	wg.Wait()
+	return changes
+}
+
+func diffLimits(before, after *model.Limits) (changes []admin.FieldChange) {
+	for _, f := range model.LimitFields() {
+		if from, to := f.Get(before), f.Get(after); from != to {
+			changes = append(changes, admin.FieldChange{Name: f.Name, From: from, To: to})
+		}
+	}
+	if before.Overflow != after.Overflow {
+		changes = append(changes, admin.FieldChange{Name: "overflow", From: before.Overflow.String(), To: after.Overflow.String()})
+	}
+	return changes
+}
+
+// mayDrop reports whether the limits l could drop messages from a subscription at once. Only its shard knows how many.
+func mayDrop(i *meta.Info, l model.Limits) bool {
+	s := i.Stats
+	return s == nil || s.Messages > l.MaxMessages || s.Bytes > l.MaxBytes || s.OldestMs > l.MaxAgeMS ||
+		s.Messages > 0 && l.MaxDeliveries < i.Limits.MaxDeliveries
+}
+
+// dropQuery asks what new limits would drop from one subscription.
+type dropQuery struct {
+	change int // index of the LimitsChange that receives the result
+	sub    uint64
+	limits model.Limits
+}
+
+// countDrops sends queries to a shard in batches, and stores the results or the error in changes. The shard may answer
+// only a prefix of a batch.
+func (a *Admin) countDrops(ctx context.Context, shard uint32, queries []dropQuery, changes []admin.LimitsChange) {
+	for len(queries) > 0 {
+		var req rpc.DryRunLimitsRequest
+		for _, q := range queries[:min(len(queries), previewBatch)] {
+			req.Limits = append(req.Limits, rpc.CursorLimits{Sub: q.sub, Limits: q.limits})
+		}
+		var resp rpc.DryRunLimitsResponse
+		err := a.w.AskShard(ctx, shard, rpc.OpWouldGiveUp, &req, &resp)
+		if err == nil && (len(resp.Messages) == 0 || len(resp.Messages) > len(req.Limits)) {
+			err = fmt.Errorf("shard %d returned %d results for %d subscriptions", shard, len(resp.Messages), len(req.Limits))
+		}
+		if err != nil {
+			for _, q := range queries {
+				changes[q.change].Error = err.Error()
+			}
+			return
+		}
+		for i, messages := range resp.Messages {
+			changes[queries[i].change].Drops = messages
+		}
+		queries = queries[len(resp.Messages):]
+	}
+}
+
+// Users reports each user's usage of the caps in the policy.
+func (a *Admin) Users(ctx context.Context) (_ []admin.User, err error) {
+	defer a.translate(ctx, &err)
+	policy, err := a.Policy(ctx)
+	if err != nil {
+		return nil, err
+	}
+	all, err := a.w.list(ctx, meta.ListRequest{AnyOwner: true})
+	if err != nil {
+		return nil, err
+	}
+	users := []admin.User{}
+	for _, u := range meta.UsageOf(&policy.Policy, all) {
+		user := admin.User{Name: u.Name, Subscriptions: u.Subscriptions, MaxBytes: int64(min(u.MaxBytes, math.MaxInt64))}
+		if u.MaxBytes == model.Unlimited {
+			user.MaxBytes = -1
+		}
+		user.Caps = admin.Caps{MaxSubscriptions: int64(model.Bound(u.Caps.MaxSubscriptions)), MaxBytes: int64(model.Bound(u.Caps.MaxBytes))}
+		users = append(users, user)
+	}
+	return users, nil
+}
+
+// Explain reports the effective policy of an address. A partitioned node explains the cached policy that it applies.
+func (a *Admin) Explain(ctx context.Context, req admin.ExplainRequest) (e admin.Explanation, err error) {
+	defer a.translate(ctx, &err)
+	address := amqp.CanonicalAddress(req.Address)
+	if address == "" {
+		return e, invalidf("address is required")
+	}
+	cached, staleSince, err := a.nodes.CachedPolicy()
+	if err != nil {
+		return e, err
+	}
+	if cached != nil {
+		e = explain(cached, address)
+		e.StaleSince = staleSince
+		return e, nil
+	}
+	current, err := a.Policy(ctx)
+	if err != nil {
+		return e, err
+	}
+	e = explain(&current.Policy, address)
+	e.Version = current.Version
+	return e, nil
+}
+
+func explain(p *model.Policy, address string) admin.Explanation {
+	effective := p.For(address)
+	e := admin.Explanation{Address: address, Rule: effective.Pattern}
+	written := new(model.Rule) // the matching rule without the values that it inherits
+	for i := range p.Rules {
+		switch pattern := p.Rules[i].Pattern; {
+		case pattern == effective.Pattern:
+			written = &p.Rules[i]
+		case model.Match(pattern, address):
+			e.Shadowed = append(e.Shadowed, pattern)
+		}
+	}
+	builtin := model.BuiltinRule()
+	for _, f := range model.Fields()[1:] {
+		field := admin.ExplainedField{Name: f.Name, Value: f.Get(written), Source: "rule"}
+		if field.Value == "" && !f.RuleOnly {
+			field.Value, field.Source = f.Get(&p.Default), "default"
+		}
+		if field.Value == "" {
+			field.Value, field.Source = cmp.Or(f.Get(&builtin), "false"), "built in"
+		}
+		e.Fields = append(e.Fields, field)
+	}
+	if !effective.Distribution.Anycast() {
+		limits, _ := p.Resolve(address, model.Limits{})
+		e.Limits = new(limitsView(limits))
+	}
+	if effective.IsQueue() {
+		e.QueueLimits = new(limitsView(meta.ResolveQueue(p, address)))
+	}
+	return e
+}

@@ -1,0 +1,64 @@
+package waypoint
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+func TestQuorumProblem(t *testing.T) {
+	// Upper-case replicas are down.
+	for replicas, want := range map[string]string{
+		"abc":   "has no leader",
+		"abC":   "has no leader",
+		"aBC":   "has no quorum: no contact with B, C",
+		"aB":    "has no quorum: no contact with B",
+		"abcDE": "has no leader",
+	} {
+		list := []admin.Replica{{Node: "learner"}}
+		for name := range strings.SplitSeq(replicas, "") {
+			list = append(list, admin.Replica{Node: name, Voter: true, Live: name == strings.ToLower(name)})
+		}
+		if got := quorumProblem(list); got != want {
+			t.Errorf("%s: got %q, want %q", replicas, got, want)
+		}
+	}
+}
+
+func TestDiagnosisNamesLeaderlessShard(t *testing.T) {
+	s := subscriptionView(&meta.Info{Name: "billing", State: "active", Shard: 2, StatsError: "timeout", ShardLost: true})
+	want := admin.BlockedReason{Reason: string(rpc.StallNoQuorum), Text: "shard 2 has no leader: timeout"}
+	if text := diagnosisText(&s, nil); len(s.BlockedReasons) != 1 || s.BlockedReasons[0] != want || text != want.Text {
+		t.Errorf("got %q and %+v, want %+v", text, s.BlockedReasons, want)
+	}
+	s = subscriptionView(&meta.Info{Name: "billing", State: "active", Shard: 2, StatsError: "no cursor"})
+	if len(s.BlockedReasons) != 0 {
+		t.Errorf("a shard that responded with an error: got %+v, want no reasons", s.BlockedReasons)
+	}
+}
+
+func TestDiagnosisWarnsAboutWildcards(t *testing.T) {
+	for address, want := range map[string]bool{"orders/#": true, "orders/*/eu": true, "orders/eu": false} {
+		text := stallText(&meta.Info{Address: address}, &rpc.Stall{Reason: rpc.StallNoMatch})
+		if strings.Contains(text, "not wildcards") != want {
+			t.Errorf("%s: got %q, want a warning: %t", address, text, want)
+		}
+	}
+}
+
+// An idle queue expires after a day by default, while a subscription on the same address never does.
+func TestExplainQueueLimits(t *testing.T) {
+	p := &model.Policy{Rules: []model.Rule{{Pattern: "jobs", Type: model.Queue, Defaults: model.Limits{MaxMessages: 7}}}}
+	p.Prepare()
+	e := explain(p, "jobs")
+	if q := e.QueueLimits; q == nil || q.MaxMessages != 7 || q.ExpiresAfter != "1d" || e.Limits == nil || e.Limits.ExpiresAfter != "" {
+		t.Errorf("got queue limits %+v and subscription limits %+v", q, e.Limits)
+	}
+	if e := explain(p, "orders"); e.QueueLimits != nil {
+		t.Errorf("topic: got queue limits %+v, want none", e.QueueLimits)
+	}
+}

@@ -1,0 +1,40 @@
+package waypoint
+
+import (
+	"context"
+	"errors"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// NodeHandler serves a request that another node sent with CallNode. It must not block, and must call reply exactly
+// once, from any goroutine. An *admin.Error reaches the caller as such; any other error means that the node is busy.
+type NodeHandler func(op string, body []byte, reply func([]byte, error))
+
+// HandleNode sets the handler for requests to this node. The waypoint does not interpret their operations or bodies.
+func (w *Waypoint) HandleNode(h NodeHandler) {
+	w.hub.Handle(rpc.NodeGroup, func(_, op string, body []byte, reply func([]byte, error)) {
+		h(op, body, func(response []byte, err error) {
+			if e, ok := errors.AsType[*admin.Error](err); ok {
+				err = &rpc.Error{Condition: e.Condition, Description: e.Message}
+			} else if err != nil {
+				err = &rpc.UnavailableError{Text: err.Error()}
+			}
+			reply(response, err)
+		})
+	})
+}
+
+// CallNode sends one request to another node's NodeHandler, without retrying, and waits until it responds or ctx is done.
+// After an error that is not an *admin.Error, the request may or may not have taken effect.
+func (w *Waypoint) CallNode(ctx context.Context, node, op string, body []byte) ([]byte, error) {
+	response, err := w.hub.Call(ctx, node, rpc.NodeGroup, op, body)
+	if e, ok := errors.AsType[*rpc.Error](err); ok {
+		return nil, &admin.Error{Condition: e.Condition, Message: e.Description}
+	}
+	if _, ok := errors.AsType[*rpc.NotLeaderError](err); ok { // no handler is registered
+		return nil, errors.New("the node is still starting")
+	}
+	return response, err
+}
