@@ -25,7 +25,7 @@ type Status struct {
 func (w *Waypoint) Status() (s Status) {
 	if w.client != nil {
 		c := w.client.Status()
-		s.Partitioned, s.Stale = c.Isolated, c.PartitionedFor
+		s.Partitioned, s.Stale = c.Partitioned, c.PartitionedFor
 		if c.Mode != "leased" {
 			s.NotReady = append(s.NotReady, fmt.Sprintf("no lease from meta's leader (%s, for %v)", c.Mode, s.Stale.Truncate(time.Second)))
 		}
@@ -120,4 +120,3 @@ func groupView(g Group) admin.Group {
 func (w *Waypoint) MetaLeader() (node string, ok bool) {
 	return w.cfg.Network.Resolve(rpc.Address(rpc.MetaGroup))
 }
-

@@ -148,7 +148,7 @@ func TestConnectionsWithoutANode(t *testing.T) {
 		t.Errorf("with node %s down: %v", b.Name, err)
 	}
 	wants(t, out, "here-a", "here-c")
-	fails(t, c, cli.ExitFailed, []string{"node " + b.Name + " can't be asked now"}, "connection", "show", b.Name+"/1")
+	fails(t, c, cli.ExitFailed, []string{"node " + b.Name + " is unreachable"}, "connection", "show", b.Name+"/1")
 }
 
 // traced is a running `connection trace`.

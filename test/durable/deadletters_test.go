@@ -157,7 +157,7 @@ func TestDeadLettersFull(t *testing.T) {
 		t.Helper()
 		s.Eventually(func() bool {
 			out, err := others[0].Command("subscription", "why", billing.Name())
-			return err == nil && strings.Contains(out, "can't go to the dead letters") && strings.Contains(out, dlq)
+			return err == nil && strings.Contains(out, "the dead-letter queue has not accepted") && strings.Contains(out, dlq)
 		}, func() string { return "subscription why does not mention the dead-letter queue" })
 		if n := s.MustShow(others[0], billing.Name()).Messages; n != 3 {
 			t.Errorf("%d messages are in the backlog, want 3", n)

@@ -78,7 +78,7 @@ func TestPause(t *testing.T) {
 	witness.Attach(others[1])
 	s.Publish("before", others[0], orders, actor.Load{Count: 100}).Wait()
 	sub.Until(100)
-	command(t, others[1], "an operator has paused it, until", "subscription", "pause", sub.Name())
+	command(t, others[1], "paused by an operator until `", "subscription", "pause", sub.Name())
 	paused := func(want bool) {
 		t.Helper()
 		s.Eventually(func() bool { return sub.State()["posthouse:paused"] == want }, func() string { return fmt.Sprintf("the flow properties are %v", sub.State()) })
@@ -88,7 +88,7 @@ func TestPause(t *testing.T) {
 	leader.Kill()
 	s.Publish("meanwhile", others[0], orders, actor.Load{Count: 1000}).Wait()
 	witness.CatchUp()
-	command(t, others[0], "an operator has paused it", "subscription", "why", sub.Name())
+	command(t, others[0], "paused by an operator", "subscription", "why", sub.Name())
 	if n := sub.Record.Len(); n != 100 {
 		t.Errorf("the paused subscriber got %d messages", n-100)
 	}

@@ -27,14 +27,14 @@ func TestWhy(t *testing.T) {
 			return strings.Count(out, "\n") == 1
 		}, func() string { return "subscription why printed " + output })
 	}
-	wantDiagnosis(1, sub.Name()+`: no message has come for "`+orders+`" since it was made, `, " ago: is that the address that is published to?")
+	wantDiagnosis(1, sub.Name()+`: nothing has been published to "`+orders+`" since the subscription was created `, " ago; check the address")
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 8}).Wait()
-	wantDiagnosis(2, "no credit, and has 5 messages unconfirmed, the oldest (", "for ", "its client is ", "(connection a/")
+	wantDiagnosis(2, "no credit and has 5 messages unacknowledged, the oldest (", "for ", "the client is ", "(connection a/")
 	sub.Leave()
-	wantDiagnosis(0, "nobody is attached")
+	wantDiagnosis(0, "no subscriber is attached")
 	s.Step("kill two of three nodes")
 	nodes[0].Kill()
 	nodes[1].Kill()
-	wantDiagnosis(2, "has no majority: nothing is heard of ")
+	wantDiagnosis(2, "has no quorum: no contact with ")
 	s.Step("and it is said")
 }

@@ -361,35 +361,6 @@ components:
         - name
         - text
       type: object
-    OrphanedQueue:
-      properties:
-        address:
-          description: The queue's address.
-          type: string
-        bytes:
-          description: Size of its backlog.
-          format: int64
-          minimum: 0
-          type: integer
-        consumers:
-          description: Number of consumers that are detached.
-          format: int64
-          minimum: 0
-          type: integer
-        error:
-          description: Why these numbers are unknown.
-          type: string
-        messages:
-          description: Number of messages in its backlog.
-          format: int64
-          minimum: 0
-          type: integer
-      required:
-        - address
-        - messages
-        - bytes
-        - consumers
-      type: object
     DropResult:
       properties:
         bytes:
@@ -1317,6 +1288,35 @@ components:
         - to
         - addresses
       type: object
+    OrphanedQueue:
+      properties:
+        address:
+          description: The queue's address.
+          type: string
+        bytes:
+          description: Size of its backlog.
+          format: int64
+          minimum: 0
+          type: integer
+        consumers:
+          description: Number of consumers that are detached.
+          format: int64
+          minimum: 0
+          type: integer
+        error:
+          description: Why these numbers are unknown.
+          type: string
+        messages:
+          description: Number of messages in its backlog.
+          format: int64
+          minimum: 0
+          type: integer
+      required:
+        - address
+        - messages
+        - bytes
+        - consumers
+      type: object
     OverflowState:
       properties:
         cause:
@@ -1408,6 +1408,9 @@ components:
           type:
             - array
             - "null"
+        dryRun:
+          description: Nothing was changed.
+          type: boolean
         orphanedQueues:
           description: Addresses that stop being queues.
           items:
@@ -1415,9 +1418,6 @@ components:
           type:
             - array
             - "null"
-        dryRun:
-          description: Nothing was changed.
-          type: boolean
         subscriptions:
           description: Subscriptions whose limits change within seconds.
           items:

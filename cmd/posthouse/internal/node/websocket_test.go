@@ -42,7 +42,7 @@ func TestWebSocketPaths(t *testing.T) {
 		t.Errorf("another path of the API is answered %v", resp)
 	}
 	var said bytes.Buffer
-	if status := n.call(http.MethodGet, admin.PathAMQP, "", &said); status != http.StatusUpgradeRequired || !strings.Contains(said.String(), "by WebSocket") {
+	if status := n.call(http.MethodGet, admin.PathAMQP, "", &said); status != http.StatusUpgradeRequired || !strings.Contains(said.String(), "over WebSocket") {
 		t.Errorf("who looks is told %d %s", status, said.String())
 	}
 	for _, path := range []string{admin.PathNode, admin.PathMetrics, admin.PathReady} {
