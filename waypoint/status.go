@@ -1,14 +1,12 @@
 package waypoint
 
 import (
-	"errors"
 	"fmt"
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // Status is the part of a node's health that its waypoint determines.

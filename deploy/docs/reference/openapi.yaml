@@ -1955,16 +1955,16 @@ info:
     | `no-match` | No matching message has ever arrived. Check the address and the selector. |
     | `no-link` | No subscriber is attached. |
     | `no-credit` | The client grants no credit. |
-    | `unconfirmed` | The whole backlog, or `max-in-flight` messages, are delivered and not acknowledged. |
+    | `unacknowledged` | The whole backlog, or `max-in-flight` messages, are delivered and not acknowledged. |
     | `out-of-order` | Message `seq` is unsettled, and too many ranges after it are settled (twice `max-in-flight`). |
     | `parked` | The client marked the remaining messages undeliverable on this link. They wait for another link. |
     | `too-large` | Message `seq` exceeds the receiver's `max-message-size` and waits for another receiver. |
-    | `router-away` | The shard's leader has changed, and a node that may have messages in flight has not reconnected. |
+    | `awaiting-router` | The shard's leader has changed, and a node that may have messages in flight has not reconnected. |
     | `slow-reader` | The delivery buffer of the client's node is full. |
     | `dead-letters` | Dead letters wait in the backlog, because their queue is full or has no quorum. |
-    | `refuses` | Publishes are rejected, because the backlog is at its limit. |
-    | `not-kept` | The policy no longer makes the address a queue. Its backlog is frozen. |
-    | `no-majority` | The shard or meta has no leader. |
+    | `rejecting` | Publishes are rejected, because the backlog is at its limit. |
+    | `not-a-queue` | The policy no longer makes the address a queue. Its backlog is frozen. |
+    | `no-quorum` | The shard or meta has no leader. |
 
     ## Message states
 
@@ -1974,7 +1974,7 @@ info:
     | `in-flight` | It is delivered and not acknowledged. |
     | `parked` | The client marked it undeliverable on the current link. |
     | `moving` | It is being moved to or from a dead-letter queue. |
-    | `unsure` | The leader has changed, and the client's node has not yet reported whether it has the message. |
+    | `in-doubt` | The leader has changed, and the client's node has not yet reported whether it has the message. |
 
     ## Events
 
@@ -1984,8 +1984,8 @@ info:
     | event | when | fields |
     |---|---|---|
     | `limit-reached` | A backlog reaches `max-messages` or `max-bytes`, or starts to lose messages to `max-age`. | `limit`, `max`, `used`, `overflow` |
-    | `limit-left` | It is back at 90% or less and not suspended. For `max-age`: no message has aged out for a tenth of it, and for at least 10 minutes. | `limit`, `max`, `used` |
-    | `given-up` | Messages were dropped, for any cause but rejection by the subscriber. At most one event per 10 s. | `messages`, `causes`, `totalDropped` |
+    | `limit-cleared` | It is back at 90% or less and not suspended. For `max-age`: no message has aged out for a tenth of it, and for at least 10 minutes. | `limit`, `max`, `used` |
+    | `dropped` | Messages were dropped, for any cause but rejection by the subscriber. At most one event per 10 s. | `messages`, `causes`, `totalDropped` |
     | `created` | A subscription becomes active. | `by` |
     | `removed` | A subscription is deleted. | `reason`, `until` |
     | `restored` | A subscription is undeleted. | |
