@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// The structs and buffers of the hot path live on, as those of a connection do.
+// hot holds long-lived structs and buffers, as a connection would.
 var hot struct {
 	transfer    Transfer
 	flow        Flow
@@ -20,7 +20,8 @@ var hot struct {
 
 var (
 	hotTransfer = (&Transfer{
-		Handle: 3, DeliveryID: Some(uint32(100000)), DeliveryTag: []byte("tag-0001"), MessageFormat: Some(uint32(0)), State: Accepted{}, More: true,
+		Handle: 3, DeliveryID: Some(uint32(100000)), DeliveryTag: []byte("tag-0001"),
+		MessageFormat: Some(uint32(0)), State: Accepted{}, More: true,
 	}).Append(nil)
 	hotFlow = (&Flow{
 		NextIncomingID: Some(uint32(1000)), IncomingWindow: 2048, NextOutgoingID: 70000, OutgoingWindow: 2048, Handle: Some(uint32(1)),
@@ -31,7 +32,7 @@ var (
 	hotValue       = Raw(AppendUlong(nil, 123456789))
 )
 
-// hotPaths are what a router does for every message, and may not allocate for.
+// hotPaths are the per-message operations of a router. They must not allocate.
 var hotPaths = []struct {
 	name string
 	do   func() bool
@@ -134,10 +135,11 @@ func BenchmarkHotPaths(b *testing.B) {
 	}
 }
 
-// Delivery states without contents of their own are shared, whatever they are decoded into.
+// Delivery states without variable fields are preallocated.
 func TestCommonStatesDoNotAllocate(t *testing.T) {
 	for _, s := range []DeliveryState{
-		Accepted{}, Released{}, Rejected{}, Modified{}, Modified{DeliveryFailed: true}, Modified{UndeliverableHere: true}, Modified{true, true, nil},
+		Accepted{}, Released{}, Rejected{}, Modified{}, Modified{DeliveryFailed: true},
+		Modified{UndeliverableHere: true}, Modified{true, true, nil},
 	} {
 		b := (&Disposition{State: s}).Append(nil)
 		if n := testing.AllocsPerRun(100, func() {
@@ -150,33 +152,35 @@ func TestCommonStatesDoNotAllocate(t *testing.T) {
 	}
 }
 
-// What is claimed costs nothing; only what is there does.
-func TestClaimsDoNotAllocate(t *testing.T) {
-	// Lists in each other, each claiming as many items as there are bytes behind it.
+// Allocation depends on the bytes present, not on claimed sizes and counts.
+func TestClaimedSizesDoNotAllocate(t *testing.T) {
+	// Nested lists, each claiming one item per remaining byte.
 	lists := []byte{}
 	const size = 1 << 20
 	for i := range MaxDepth {
 		rest := size - 9*i
-		lists = append(lists, 0xd0, byte((rest-5)>>24), byte((rest-5)>>16), byte((rest-5)>>8), byte(rest-5), byte((rest-9)>>24), byte((rest-9)>>16), byte((rest-9)>>8), byte(rest-9))
+		lists = append(lists, 0xd0, byte((rest-5)>>24), byte((rest-5)>>16), byte((rest-5)>>8),
+			byte(rest-5), byte((rest-9)>>24), byte((rest-9)>>16), byte((rest-9)>>8), byte(rest-9))
 	}
 	lists = append(lists, 0x57)
 	lists = append(lists, make([]byte, size-len(lists))...)
 	for name, in := range map[string][]byte{
-		"nested lists":       lists,
-		"array of nothing":   unhex(t, "f0 00000005 ffffffff 40"),
-		"array of uints":     unhex(t, "f0 00000009 3fffffff 70 00000000"),
-		"arrays of nothing":  append([]byte{0xd0, 0, 0, 39, 0x14, 0, 0, 3, 0xe8}, []byte(strings.Repeat("\xf0\x00\x00\x00\x05\x00\x00\x04\x00\x40", 1000))...),
-		"list":               unhex(t, "d0 00000005 ffffffff 40"),
-		"map":                unhex(t, "d1 00000005 fffffffe 40"),
-		"string":             unhex(t, "b1 ffffffff 40"),
-		"claimed and partly": unhex(t, "d0 ffffffff ffffffff 40"),
+		"nested lists":   lists,
+		"array of nulls": unhex(t, "f0 00000005 ffffffff 40"),
+		"array of uints": unhex(t, "f0 00000009 3fffffff 70 00000000"),
+		"arrays of nulls": append([]byte{0xd0, 0, 0, 39, 0x14, 0, 0, 3, 0xe8},
+			[]byte(strings.Repeat("\xf0\x00\x00\x00\x05\x00\x00\x04\x00\x40", 1000))...),
+		"list":                unhex(t, "d0 00000005 ffffffff 40"),
+		"map":                 unhex(t, "d1 00000005 fffffffe 40"),
+		"string":              unhex(t, "b1 ffffffff 40"),
+		"huge size and count": unhex(t, "d0 ffffffff ffffffff 40"),
 	} {
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
 		_, _, err := DecodeValue(in)
 		runtime.ReadMemStats(&after)
 		if err == nil {
-			t.Errorf("%s: decodes", name)
+			t.Errorf("%s: decoded without error", name)
 		}
 		if n := after.TotalAlloc - before.TotalAlloc; n > 1<<17 {
 			t.Errorf("%s: %d bytes are allocated", name, n)

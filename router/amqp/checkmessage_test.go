@@ -6,8 +6,8 @@ import (
 	"testing"
 )
 
-// listsInside is a list in a list in a list.
-func listsInside(depth int) []byte {
+// nestedLists returns lists nested to the given depth.
+func nestedLists(depth int) []byte {
 	b := []byte{fcList0}
 	for range depth {
 		b = appendSized([]byte{fcList32}, 1, b)
@@ -15,7 +15,7 @@ func listsInside(depth int) []byte {
 	return b
 }
 
-// appendSized appends size and count of a list or map, and its items.
+// appendSized appends the 32-bit size and count of a compound value, followed by its items.
 func appendSized(b []byte, count byte, items []byte) []byte {
 	size := len(items) + 4
 	return append(append(b, byte(size>>24), byte(size>>16), byte(size>>8), byte(size), 0, 0, 0, count), items...)
@@ -24,14 +24,16 @@ func appendSized(b []byte, count byte, items []byte) []byte {
 func TestCheckMessage(t *testing.T) {
 	value := func(v string) []byte { return unhex(t, "00 53 77"+v) }
 	for name, payload := range map[string][]byte{
-		"nothing": nil, "no body": secProperties, "all sections": join(secHeader, secDelivery, secMessage, secProperties, secApp, secData, secData, secFooter),
-		"sequences": join(secSequence, secSequence), "a value": secValue, "an unknown type": value("00 a3 01 78 a1 01 78"), "deep": join(value(""), listsInside(maxCheckDepth)),
-		"text that is no UTF-8":                     value("a1 01 ff"),
+		"nothing": nil, "no body": secProperties,
+		"all sections": join(secHeader, secDelivery, secMessage, secProperties, secApp, secData, secData, secFooter),
+		"sequences":    join(secSequence, secSequence), "a value": secValue,
+		"an unknown type": value("00 a3 01 78 a1 01 78"), "deep": join(value(""), nestedLists(maxCheckDepth)),
+		"invalid UTF-8":                             value("a1 01 ff"),
 		"an array":                                  value("e0 04 02 50 01 02"),
-		"an array of nothing":                       value("e0 01 00"),
+		"an empty array":                            value("e0 01 00"),
 		"an array of lists":                         value("e0 08 02 c0 01 00 03 01 50 01"),
 		"an array of a described type":              value("e0 06 01 00 53 01 50 07"),
-		"more properties than there are":            unhex(t, "00 53 73 c0 0f 0e"+strings.Repeat("40", 14)),
+		"extra properties fields":                   unhex(t, "00 53 73 c0 0f 0e"+strings.Repeat("40", 14)),
 		"a string as content-type":                  unhex(t, "00 53 73 c0 0a 07 40 40 40 40 40 40 a1 01 78"),
 		"a symbol as key of application-properties": unhex(t, "00 53 74 c1 05 02 a3 01 78 40"),
 	} {
@@ -59,23 +61,23 @@ func TestCheckMessage(t *testing.T) {
 		"map with an odd number of items":               value("c1 02 01 40"),
 		"trailing bytes after the last item":            value("c0 03 01 40 40"),
 		"body: truncated":                               value("c0 04 01 a1 09 78"),
-		"nested deeper than 128":                        join(value(""), listsInside(maxCheckDepth+1)),
+		"nested deeper than 128":                        join(value(""), nestedLists(maxCheckDepth+1)),
 		"too many zero-width array elements":            value("f0 00000005 7fffffff 40"),
 		"array: item count exceeds":                     value("c0 09 01 e0 06 09 50 01 02 03 04"),
 	} {
 		reason = strings.TrimPrefix(reason, "array: ")
 		for _, whole := range []bool{true, false} {
 			if err := CheckMessage(payload, whole); err == nil || !strings.Contains(err.Error(), reason) {
-				t.Errorf("whole: %t: got %v, want %q", whole, err, reason)
+				t.Errorf("complete=%t: got %v, want %q", whole, err, reason)
 			}
 		}
 	}
 	if err := CheckMessage(bytes.TrimSuffix(secData, secData[len(secData)-1:]), true); err == nil {
-		t.Error("a whole message ends in the middle of a section")
+		t.Error("a truncated complete message passed the check")
 	}
 }
 
-// The elements of an array have no format code of their own, and are no less deep for that.
+// Array elements have no format code of their own, but still count towards the depth.
 func TestCheckMessageBoundsArraysInArrays(t *testing.T) {
 	arraysInside := func(depth int) []byte {
 		b := []byte{fcUbyte, 7}

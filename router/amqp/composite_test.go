@@ -8,7 +8,8 @@ import (
 	"testing"
 )
 
-// composites has the fields of every composite, in order; mandatory ones with a star. A full value is what all fields are set in.
+// composites lists the fields of every composite in order, with a star on mandatory ones. full is an encoding with
+// every field set.
 var composites = []struct {
 	typ    string
 	fields string
@@ -37,7 +38,8 @@ var composites = []struct {
 	{"error", "*condition description info", (&Error{"a", "b", map[Symbol]any{"c": 1}}).append(nil), inClose},
 	{"received", "*section-number *section-offset", AppendState(nil, Received{1, 2}), decodeState},
 	{"rejected", "error", AppendState(nil, Rejected{&Error{Condition: "a"}}), decodeState},
-	{"modified", "delivery-failed undeliverable-here message-annotations", AppendState(nil, Modified{true, true, map[Symbol]any{"a": 1}}), decodeState},
+	{"modified", "delivery-failed undeliverable-here message-annotations",
+		AppendState(nil, Modified{true, true, map[Symbol]any{"a": 1}}), decodeState},
 	{"declared", "*txn-id", AppendState(nil, Declared{[]byte("a")}), decodeState},
 	{"transactional-state", "*txn-id outcome", AppendState(nil, TransactionalState{[]byte("a"), Accepted{}}), decodeState},
 	{"sasl-mechanisms", "*sasl-server-mechanisms", (&SASLMechanisms{[]Symbol{"PLAIN", "ANONYMOUS"}}).Append(nil), decodeSASL},
@@ -45,14 +47,17 @@ var composites = []struct {
 	{"sasl-challenge", "*challenge", (&SASLChallenge{[]byte("a")}).Append(nil), decodeSASL},
 	{"sasl-response", "*response", (&SASLResponse{[]byte("a")}).Append(nil), decodeSASL},
 	{"sasl-outcome", "*code additional-data", (&SASLOutcome{SASLAuth, []byte("a")}).Append(nil), decodeSASL},
-	{"header", "durable priority ttl first-acquirer delivery-count", (&Header{true, 5, Some(uint32(1)), true, 2}).Append(nil), decodeHeader},
-	{"properties", "message-id user-id to subject reply-to correlation-id content-type content-encoding absolute-expiry-time creation-time group-id group-sequence reply-to-group-id",
+	{"header", "durable priority ttl first-acquirer delivery-count",
+		(&Header{true, 5, Some(uint32(1)), true, 2}).Append(nil), decodeHeader},
+	{"properties",
+		"message-id user-id to subject reply-to correlation-id content-type content-encoding absolute-expiry-time creation-time group-id group-sequence reply-to-group-id",
 		fullProperties.Append(nil), decodeProperties},
 }
 
 var fullProperties = Properties{
 	MessageID: "id", UserID: []byte("u"), To: "to", Subject: "s", ReplyTo: "r", CorrelationID: UUID{1}, ContentType: "text/plain",
-	ContentEncoding: "gzip", AbsoluteExpiryTime: Some(int64(1)), CreationTime: Some(int64(-2)), GroupID: "g", GroupSequence: Some(uint32(3)),
+	ContentEncoding: "gzip", AbsoluteExpiryTime: Some(int64(1)), CreationTime: Some(int64(-2)),
+	GroupID: "g", GroupSequence: Some(uint32(3)),
 	ReplyToGroupID: "rg",
 }
 
@@ -121,7 +126,7 @@ func inClose(b []byte) (any, error) {
 	return c.Error, err
 }
 
-// compositeOf builds a composite of encoded fields, in the long form.
+// compositeOf builds a composite from encoded fields, using the 32-bit list encoding.
 func compositeOf(code uint64, fields [][]byte) []byte {
 	items := bytes.Join(fields, nil)
 	size, n := len(items)+4, len(fields)
@@ -129,7 +134,7 @@ func compositeOf(code uint64, fields [][]byte) []byte {
 	return append(b, items...)
 }
 
-// split takes a composite apart.
+// split returns the descriptor and encoded fields of a composite.
 func split(t *testing.T, b []byte) (code uint64, fields [][]byte) {
 	t.Helper()
 	r := reader{b: b}
@@ -155,9 +160,9 @@ func TestEveryFieldOfEveryComposite(t *testing.T) {
 				t.Fatal(err)
 			}
 			if len(full) != len(names) {
-				t.Fatalf("%d fields are written, %d are known", len(full), len(names))
+				t.Fatalf("%d fields encoded, want %d", len(full), len(names))
 			}
-			// The long form and fields that we don't know change nothing.
+			// Neither the 32-bit encoding nor unknown trailing fields change the result.
 			more := append(append([][]byte{}, full...), unhex(t, "a1 03 6e6577"), unhex(t, "00 a3 01 78 c0 02 01 43"))
 			for _, fields := range [][][]byte{full, more} {
 				if got, err := c.decode(compositeOf(code, fields)); err != nil || !reflect.DeepEqual(got, want) {
@@ -180,9 +185,10 @@ func TestEveryFieldOfEveryComposite(t *testing.T) {
 				} else if errNull != nil {
 					t.Errorf("%s null: %v", name, errNull)
 				}
-				// No field is a decimal32.
+				// No field has type decimal32.
 				_, err := c.decode(compositeOf(code, with(0x74, 1, 2, 3, 4)))
-				if name == "source" || name == "target" || name == "state" || name == "error" || name == "default-outcome" || name == "outcome" {
+				if name == "source" || name == "target" || name == "state" || name == "error" ||
+					name == "default-outcome" || name == "outcome" {
 					wantFieldError(t, err, c.typ, name, ErrCondInvalidField, "a described type")
 				} else {
 					wantFieldError(t, err, c.typ, name, ErrCondInvalidField, "decimal32")
@@ -309,7 +315,7 @@ func compound(code byte, count int, items []byte) []byte {
 	return append([]byte{code, byte(len(items) + 1), byte(count)}, items...)
 }
 
-func TestKeysTwice(t *testing.T) {
+func TestDuplicateKeys(t *testing.T) {
 	for _, c := range []struct {
 		typ, field string
 		index      int
@@ -331,7 +337,7 @@ func TestKeysTwice(t *testing.T) {
 	}
 }
 
-// 3.5.8 with 1.3: null filters are as good as none; names don't matter.
+// 3.5.8, 1.3: null filters are dropped, and filters are identified by descriptor, not by name.
 func TestFilters(t *testing.T) {
 	set := "c1 1a 06" + "a3 01 61 40" + "a3 01 62 00 80 0000468c00000004 a1 01 78" + "a3 01 63 53 07"
 	a, err := inAttach(5)(compositeOf(CodeSource, [][]byte{{0x40}, {0x40}, {0x40}, {0x40}, {0x40}, {0x40}, {0x40}, unhex(t, set)}))
@@ -358,7 +364,7 @@ func TestFilters(t *testing.T) {
 	}
 }
 
-// Accepted with a list8 or list32, as some write it, and states that nobody allocates for.
+// States decode from every list encoding.
 func TestStateEncodings(t *testing.T) {
 	for in, want := range map[string]DeliveryState{
 		"00 53 24 45":                   Accepted{},
@@ -378,19 +384,19 @@ func TestStateEncodings(t *testing.T) {
 		}
 	}
 	if AppendState(nil, nil)[0] != 0x40 {
-		t.Error("no state is not null")
+		t.Error("a nil state did not encode as null")
 	}
 }
 
 func TestIsOutcome(t *testing.T) {
 	for _, s := range []DeliveryState{Accepted{}, Rejected{}, Released{}, Modified{}, Declared{}} {
 		if !IsOutcome(s) {
-			t.Errorf("%T is none", s)
+			t.Errorf("IsOutcome(%T) = false, want true", s)
 		}
 	}
 	for _, s := range []DeliveryState{nil, Received{}, TransactionalState{}, Described{uint64(1), nil}} {
 		if IsOutcome(s) {
-			t.Errorf("%T is one", s)
+			t.Errorf("IsOutcome(%T) = true, want false", s)
 		}
 	}
 }
@@ -408,7 +414,8 @@ func TestUnknownPerformative(t *testing.T) {
 	if _, err := new(Close).Decode(unhex(t, "00 53 18 c1 01 00")); err == nil {
 		t.Error("close decodes a map")
 	}
-	if _, err := new(Close).Decode(unhex(t, "00 53 18 c0 03 01 40 40")); err == nil || !strings.Contains(err.Error(), "trailing bytes after the last field") {
+	if _, err := new(Close).Decode(unhex(t, "00 53 18 c0 03 01 40 40")); err == nil ||
+		!strings.Contains(err.Error(), "trailing bytes after the last field") {
 		t.Errorf("close with more bytes than fields: %v", err)
 	}
 }

@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// applied is the whole message that comes out of an edit.
+// applied returns the decoded message that results from an edit.
 func applied(t testing.TB, e *Edit, payload []byte) *Message {
 	t.Helper()
 	s := scan(t, payload)
@@ -17,7 +17,7 @@ func applied(t testing.TB, e *Edit, payload []byte) *Message {
 		t.Fatal(err)
 	}
 	if !bytes.HasPrefix(head, []byte("front")) {
-		t.Fatalf("what was there is gone: %q", head)
+		t.Fatalf("AppendHead overwrote the existing bytes: %q", head)
 	}
 	m, err := DecodeMessage(join(head[len("front"):], s.Tail()))
 	if err != nil {
@@ -37,7 +37,8 @@ func TestEdit(t *testing.T) {
 		}
 		return m
 	}
-	oldHeader, oldDelivery, oldMessage := decoded(secHeader).Header, decoded(secDelivery).DeliveryAnnotations, decoded(secMessage).MessageAnnotations
+	oldHeader, oldDelivery, oldMessage := decoded(secHeader).Header, decoded(secDelivery).DeliveryAnnotations,
+		decoded(secMessage).MessageAnnotations
 
 	for _, c := range []struct {
 		name     string
@@ -48,7 +49,7 @@ func TestEdit(t *testing.T) {
 		message  Map
 	}{
 		{"nothing", all, Edit{}, oldHeader, oldDelivery, oldMessage},
-		{"nothing of nothing", bare, Edit{}, nil, nil, nil},
+		{"no edit, no head", bare, Edit{}, nil, nil, nil},
 		{"new header", all, Edit{Header: &header}, &header, oldDelivery, oldMessage},
 		{"new header for none", bare, Edit{Header: &header}, &header, nil, nil},
 		{"drop", all, Edit{DropDeliveryAnnotations: true}, oldHeader, nil, oldMessage},
@@ -58,7 +59,8 @@ func TestEdit(t *testing.T) {
 			oldHeader, Map{{Symbol("x-opt-new"), "n"}}, oldMessage,
 		},
 		{
-			"add to both", all, Edit{DeliveryAnnotations: []Change{Set("x-opt-a", 1)}, MessageAnnotations: []Change{Set("x-opt-b", "b"), Set("x-opt-c", nil)}},
+			"add to both", all, Edit{DeliveryAnnotations: []Change{Set("x-opt-a", 1)},
+				MessageAnnotations: []Change{Set("x-opt-b", "b"), Set("x-opt-c", nil)}},
 			oldHeader, append(oldDelivery[:1:1], MapEntry{Symbol("x-opt-a"), int64(1)}),
 			append(oldMessage[:3:3], MapEntry{Symbol("x-opt-b"), "b"}, MapEntry{Symbol("x-opt-c"), nil}),
 		},
@@ -71,12 +73,14 @@ func TestEdit(t *testing.T) {
 			oldHeader, oldDelivery, Map{{Symbol("x-opt-m"), uint8(1)}, oldMessage[1], oldMessage[2]},
 		},
 		{
-			"remove", all, Edit{DeliveryAnnotations: []Change{Remove("x-opt-d")}, MessageAnnotations: []Change{Remove("x-opt-m"), Remove("none")}},
+			"remove", all,
+			Edit{DeliveryAnnotations: []Change{Remove("x-opt-d")}, MessageAnnotations: []Change{Remove("x-opt-m"), Remove("none")}},
 			oldHeader, nil, oldMessage[1:],
 		},
 		{"remove from none", bare, Edit{MessageAnnotations: []Change{Remove("a")}}, nil, nil, nil},
 		{
-			"the last change counts", all, Edit{MessageAnnotations: []Change{Set("x-opt-m", 1), Set("x", 1), Remove("x-opt-m"), Set("x", 2), Set("x-opt-n", 1), Set("x-opt-n", 2)}},
+			"last change wins", all, Edit{MessageAnnotations: []Change{Set("x-opt-m", 1),
+				Set("x", 1), Remove("x-opt-m"), Set("x", 2), Set("x-opt-n", 1), Set("x-opt-n", 2)}},
 			oldHeader, oldDelivery, Map{oldMessage[1], {Symbol("x-opt-n"), int64(2)}, {Symbol("x"), int64(2)}},
 		},
 	} {
@@ -91,8 +95,8 @@ func TestEdit(t *testing.T) {
 	}
 }
 
-// Without changes the head is, byte for byte, what came, whatever its encoding.
-func TestEditLeavesUnchangedSectionsAlone(t *testing.T) {
+// An empty edit preserves the head byte for byte, whatever its encoding.
+func TestEditPreservesUnchangedSections(t *testing.T) {
 	header := symbolic("amqp:header:list", unhex(t, "00 53 70 d0 00000006 00000002 41 40"))
 	message := unhex(t, "00 53 72 d1 0000000b 00000002 b3 00000001 61 42")
 	s := scan(t, join(header, message, secValue))
@@ -100,7 +104,7 @@ func TestEditLeavesUnchangedSectionsAlone(t *testing.T) {
 	if err != nil || !bytes.Equal(head, join(header, message)) {
 		t.Errorf("%x, %v", head, err)
 	}
-	// An entry that is not named keeps its encoding, too.
+	// Unchanged entries keep their encoding.
 	head, err = (&Edit{MessageAnnotations: []Change{Set("b", 1)}}).AppendHead(nil, s)
 	if err != nil || !bytes.Contains(head, unhex(t, "b3 00000001 61 42")) {
 		t.Errorf("%x, %v", head, err)
@@ -140,7 +144,7 @@ func TestEditErrors(t *testing.T) {
 		b, err := e.AppendHead([]byte("front"), scan(t, unhex(t, c.in)))
 		wantFieldError(t, err, c.typ, "", ErrCondDecodeError, c.reason)
 		if string(b) != "front" {
-			t.Errorf("%s: leaves %q", name, b)
+			t.Errorf("%s: buffer is %q after the error, want it unchanged", name, b)
 		}
 	}
 }

@@ -6,9 +6,9 @@ import (
 	"testing"
 )
 
-// TestFootprint compares what is reckoned with what the heap says, for the shapes with which a peer gets most out of its bytes.
+// TestFootprint compares the estimate with measured heap usage, for the shapes that inflate most when decoded.
 func TestFootprint(t *testing.T) {
-	list := func(code ...byte) []byte { // of 30,000 times the same bytes
+	list := func(code ...byte) []byte { // 30,000 copies of one item
 		b, at := beginCompound(nil, fcList8)
 		for range 30_000 {
 			b = append(b, code...)
@@ -63,7 +63,7 @@ func TestFootprint(t *testing.T) {
 	} {
 		body := append([]byte{}, a.Append(nil)...)
 		var before, after runtime.MemStats
-		kept := make([]*Attach, 5+1<<20/(len(body)*8)) // of small ones so many that what the runtime takes meanwhile is nothing beside it
+		kept := make([]*Attach, 5+1<<20/(len(body)*8)) // enough copies to drown out the runtime's own allocations
 		runtime.GC()
 		runtime.ReadMemStats(&before)
 		for i := range kept {
@@ -77,7 +77,7 @@ func TestFootprint(t *testing.T) {
 		took := int64(after.HeapAlloc-before.HeapAlloc) / int64(len(kept))
 		got := kept[0].Footprint()
 		if took > 2000 && (got < took*2/3 || got > took*3/2) {
-			t.Errorf("%s: reckoned %d, takes %d (%d on the wire)", name, got, took, len(body))
+			t.Errorf("%s: estimated %d bytes, measured %d (%d encoded)", name, got, took, len(body))
 		}
 		runtime.KeepAlive(kept)
 	}

@@ -12,8 +12,8 @@ func TestNextFrame(t *testing.T) {
 	flow := &Flow{IncomingWindow: 1}
 	b := AppendFrame(nil, 0x102, flow)
 	b = AppendHeartbeat(b)
-	b = append(b, 0, 0, 0, 14, 3, 7, 0, 0, 'e', 'x', 't', '.', 'b', 'o') // an extended header and a type that does not exist
-	b = append(b, 0, 0, 0)                                               // the beginning of another
+	b = append(b, 0, 0, 0, 14, 3, 7, 0, 0, 'e', 'x', 't', '.', 'b', 'o') // an extended header and an undefined type
+	b = append(b, 0, 0, 0)                                               // the start of another frame
 
 	f, rest, ok, err := NextFrame(b, 512)
 	if err != nil || !ok || f.Type != FrameAMQP || f.Channel != 0x102 || !bytes.Equal(f.Body, flow.Append(nil)) {
@@ -32,8 +32,8 @@ func TestNextFrame(t *testing.T) {
 	}
 }
 
-// A frame in parts is never an error and never a frame before it is whole.
-func TestFrameInParts(t *testing.T) {
+// An incomplete frame yields neither a frame nor an error.
+func TestIncompleteFrame(t *testing.T) {
 	whole := AppendFrame(nil, 1, &Close{Error: &Error{Condition: ErrCondStolen}})
 	for n := range whole {
 		_, rest, ok, err := NextFrame(whole[:n], 512)
@@ -54,7 +54,7 @@ func TestMalformedFrames(t *testing.T) {
 		{"size exceeds the maximum", "00000201", "exceeds the maximum of 512"},
 		{"a protocol header", "414d5150 00 01 00 00", "exceeds the maximum"},
 		{"offset into the header", "00000008 01 00 0000", "points into the frame header"},
-		{"offset behind the frame", "00000008 03 00 0000", "points past the end of a frame of 8 bytes"},
+		{"offset past the end of the frame", "00000008 03 00 0000", "points past the end of a frame of 8 bytes"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			_, _, ok, err := NextFrame(unhex(t, c.bytes), 512)
@@ -69,7 +69,7 @@ func TestMalformedFrames(t *testing.T) {
 	}
 }
 
-// The payload may be written behind the performative, in a slice of its own.
+// The payload can be written separately, after the performative.
 func TestTransferFrame(t *testing.T) {
 	transfer := &Transfer{Handle: 1, DeliveryID: Some(uint32(2)), DeliveryTag: []byte("t"), MessageFormat: Some(uint32(0))}
 	front := AppendTransferFrame([]byte("before"), 3, transfer, len("payload"))
@@ -84,7 +84,7 @@ func TestTransferFrame(t *testing.T) {
 	}
 }
 
-// A sender encodes with More set, sees how much payload fits, and encodes again without if all does.
+// A sender encodes with More set to see how much payload fits, and encodes again without it if everything does.
 func TestTransferIsNeverLongerWithoutMore(t *testing.T) {
 	for _, c := range performatives {
 		transfer, ok := c.p.(*Transfer)

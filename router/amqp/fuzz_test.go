@@ -5,7 +5,8 @@ import (
 	"testing"
 )
 
-// FuzzValue: what decodes can be written, and is the same when it is read again. Values are compared as bytes: NaN differs from itself.
+// FuzzValue checks that every decodable value survives a round trip. It compares encodings, because NaN differs from
+// itself.
 func FuzzValue(f *testing.F) {
 	for _, c := range encodings {
 		f.Add(unhex(f, c.bytes))
@@ -50,7 +51,7 @@ func FuzzPerformative(f *testing.F) {
 			return
 		}
 		if !bytes.HasSuffix(in, payload) {
-			t.Fatalf("payload %x is no end of the input", payload)
+			t.Fatalf("payload %x is not a suffix of the input", payload)
 		}
 		once := p.Append(nil)
 		again, rest, err := DecodePerformative(once)
@@ -108,7 +109,7 @@ func FuzzSASL(f *testing.F) {
 	})
 }
 
-// FuzzFrames: frames tile the stream, whatever is in it, and never go beyond what is there or what is allowed.
+// FuzzFrames checks that frames partition any input, and never exceed the input or the size limit.
 func FuzzFrames(f *testing.F) {
 	f.Add(AppendFrame(AppendHeartbeat(AppendFrame(nil, 1, &Begin{})), 2, &End{}), uint16(512))
 	f.Add(AppendSASLFrame(nil, &SASLOutcome{}), uint16(512))
@@ -120,7 +121,7 @@ func FuzzFrames(f *testing.F) {
 			size, sizeErr := FrameSize(rest, uint32(max))
 			frame, next, ok, err := NextFrame(rest, uint32(max))
 			if (err == nil) != (sizeErr == nil) {
-				t.Fatalf("NextFrame says %v, FrameSize %v", err, sizeErr)
+				t.Fatalf("NextFrame returned %v, but FrameSize %v", err, sizeErr)
 			}
 			if !ok {
 				if len(next) != len(rest) || (err == nil && size != 0 && size <= len(rest)) {
@@ -160,7 +161,7 @@ func FuzzMessage(f *testing.F) {
 		err := s.Scan(in)
 		complete, headErr := head.ScanHead(in[:min(int(cut), len(in))])
 		if headErr != nil && err == nil {
-			t.Fatalf("the beginning of a good message: %v", headErr)
+			t.Fatalf("ScanHead of a prefix of a valid message: %v", headErr)
 		}
 		if err != nil {
 			return
@@ -168,20 +169,20 @@ func FuzzMessage(f *testing.F) {
 		checkTiles(t, &s)
 		for x := range SectionBody {
 			if complete && head.Span(x) != s.Span(x) {
-				t.Fatalf("%v is at %v in the beginning, at %v in the whole", x, head.Span(x), s.Span(x))
+				t.Fatalf("%v is at %v in the prefix, but at %v in the complete message", x, head.Span(x), s.Span(x))
 			}
 		}
-		lookEverywhere(t, &s)
-		sound := CheckMessage(in, true)
-		if err := CheckMessage(in[:min(int(cut), len(in))], false); err != nil && sound == nil {
-			t.Fatalf("the beginning of a sound message: %v", err)
+		callAllAccessors(t, &s)
+		checkErr := CheckMessage(in, true)
+		if err := CheckMessage(in[:min(int(cut), len(in))], false); err != nil && checkErr == nil {
+			t.Fatalf("CheckMessage of a prefix of a valid message: %v", err)
 		}
 		m, err := DecodeMessage(in)
 		if err != nil {
 			return
 		}
-		if sound != nil {
-			t.Fatalf("what can be decoded is not sound: %v", sound)
+		if checkErr != nil {
+			t.Fatalf("DecodeMessage accepted a message that CheckMessage rejects: %v", checkErr)
 		}
 		once := m.Append(nil)
 		again, err := DecodeMessage(once)
@@ -191,7 +192,7 @@ func FuzzMessage(f *testing.F) {
 	})
 }
 
-// checkTiles: the sections lie one behind the other and fill the payload.
+// checkTiles checks that the sections are contiguous and cover the payload.
 func checkTiles(t *testing.T, s *Sections) {
 	t.Helper()
 	at := 0
@@ -213,28 +214,28 @@ func checkTiles(t *testing.T, s *Sections) {
 	}
 }
 
-func lookEverywhere(t *testing.T, s *Sections) {
+func callAllAccessors(t *testing.T, s *Sections) {
 	t.Helper()
 	_, _ = s.Header()
 	_, _ = s.Properties()
 	_, _ = s.To()
 	for field := range numProperties {
 		raw, _ := s.Property(field)
-		lookAt(raw)
+		callRawAccessors(raw)
 	}
 	for x := range numSections {
 		for m := s.Map(x); m.Next(); {
-			lookAt(m.Key())
-			lookAt(m.Value())
+			callRawAccessors(m.Key())
+			callRawAccessors(m.Value())
 		}
 	}
 	for raw := range s.Body {
-		lookAt(raw)
+		callRawAccessors(raw)
 	}
 	_ = s.AppendData(nil)
 }
 
-func lookAt(r Raw) {
+func callRawAccessors(r Raw) {
 	_, _ = r.Text()
 	_, _ = r.Binary()
 	_, _ = r.Bool()
@@ -245,8 +246,7 @@ func lookAt(r Raw) {
 	_ = r.IsNull()
 }
 
-// FuzzEdit: whatever the message and the changes, the bare message stays byte for byte what it was, and so do all entries which
-// the changes do not name.
+// FuzzEdit checks that an edit preserves the bare message and all unchanged entries byte for byte.
 func FuzzEdit(f *testing.F) {
 	for i, m := range messageSeeds(f) {
 		f.Add(m, "x-opt-m", "x-opt-new", uint8(i), i%2 == 0)

@@ -11,13 +11,13 @@ import (
 	"testing"
 )
 
-// golden is one protocol header or frame that another implementation sent: a line of a file in testdata/golden.
+// golden is a protocol header or frame recorded from another implementation: one line of a file in testdata/golden.
 type golden struct {
 	side  string // client or server
 	bytes []byte
 }
 
-// readGolden reads one file: comments, then lines of a side and bytes in hex.
+// readGolden reads a golden file. Each line is a comment, or a side followed by hexadecimal bytes.
 func readGolden(t testing.TB, file string) (all []golden) {
 	t.Helper()
 	f, err := os.Open(filepath.Join("testdata", "golden", file))
@@ -44,7 +44,7 @@ func readGolden(t testing.TB, file string) (all []golden) {
 	return all
 }
 
-// goldenFrames are the frames of all files, as seeds.
+// goldenFrames returns the frames of all golden files, as fuzz seeds.
 func goldenFrames(t testing.TB) (all []Frame) {
 	t.Helper()
 	files, err := filepath.Glob("testdata/golden/*.txt")
@@ -61,13 +61,13 @@ func goldenFrames(t testing.TB) (all []Frame) {
 	return all
 }
 
-// message is a transfer with the message that it carries, or that it is the last part of.
+// message is an expected transfer, together with the message that it completes.
 type message struct {
 	*Transfer
-	Message *Message // nil: more is to come
+	Message *Message // nil if more transfers follow
 }
 
-// TestGolden decodes what others sent, compares it with what they were asked to send, and writes and reads it once more.
+// TestGolden decodes the recorded frames, compares them with the expected values, and round-trips them.
 func TestGolden(t *testing.T) {
 	for file, want := range goldenWant {
 		t.Run(file, func(t *testing.T) {
@@ -75,7 +75,7 @@ func TestGolden(t *testing.T) {
 			if len(got) != len(want) {
 				t.Fatalf("%d headers and frames are recorded, %d expected", len(got), len(want))
 			}
-			parts := map[string][]byte{} // of unfinished messages, by side
+			parts := map[string][]byte{} // payload of incomplete messages, by side
 			for i, g := range got {
 				checkGolden(t, i, g, want[i], parts)
 			}
@@ -118,13 +118,13 @@ func checkGolden(t *testing.T, i int, g golden, want any, parts map[string][]byt
 		want, payload = m.Transfer, nil
 	}
 	if !reflect.DeepEqual(got, want) || len(payload) > 0 {
-		t.Fatalf("%d: got %+v with %d bytes behind it, want %+v", i, got, len(payload), want)
+		t.Fatalf("%d: got %+v with %d trailing bytes, want %+v", i, got, len(payload), want)
 	}
 	if again, _, err := DecodePerformative(got.Append(nil)); err != nil || !reflect.DeepEqual(again, want) {
 		t.Errorf("%d: again %+v, %v; want %+v", i, again, err, want)
 	}
 	if len(got.Append(nil)) > len(f.Body) {
-		t.Errorf("%d: ours is longer: %x, theirs %x", i, got.Append(nil), f.Body)
+		t.Errorf("%d: encoding %x is longer than the recorded %x", i, got.Append(nil), f.Body)
 	}
 }
 
@@ -143,6 +143,6 @@ func checkGoldenMessage(t *testing.T, i int, payload []byte, want *Message) {
 	}
 	head, err := new(Edit).AppendHead(nil, &s)
 	if err != nil || !bytes.Equal(join(head, s.Tail()), payload) {
-		t.Errorf("%d: an edit that changes nothing changes the message, or %v", i, err)
+		t.Errorf("%d: an empty edit changed the message (error: %v)", i, err)
 	}
 }

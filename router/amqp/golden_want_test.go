@@ -42,8 +42,8 @@ func fromProton(value any) *Message {
 	return &Message{Header: &Header{Priority: DefaultPriority}, Properties: &Properties{}, Value: value}
 }
 
-// goldenWant is what each line of the recordings must decode to: what record_test.go and record_proton.py ask for, with what the
-// implementations add by themselves.
+// goldenWant holds the expected value of each recorded line: the values that record_test.go and record_proton.py
+// request, plus the implementations' defaults.
 var goldenWant = map[string][]any{
 	"goamqp-receiver.txt": {
 		HeaderSASL,
@@ -57,7 +57,8 @@ var goldenWant = map[string][]any{
 		&Attach{
 			Name: "sub-1", Role: RoleReceiver, SndSettleMode: SenderMixed, RcvSettleMode: ReceiverSecond,
 			Source: &Source{
-				Address: "orders", Durable: DurabilityUnsettledState, ExpiryPolicy: ExpireNever, Timeout: 7, DistributionMode: DistributionCopy,
+				Address: "orders", Durable: DurabilityUnsettledState, ExpiryPolicy: ExpireNever,
+				Timeout: 7, DistributionMode: DistributionCopy,
 				Filter:       FilterSet{{FilterSelectorName, Described{FilterSelectorCode, "colour = 'red'"}}},
 				Capabilities: []Symbol{"topic", "shared"},
 			},
@@ -97,7 +98,8 @@ var goldenWant = map[string][]any{
 		&Attach{
 			Name: "pub-1", SndSettleMode: SenderMixed, Source: &Source{Address: "from", ExpiryPolicy: sessionEnd},
 			Target: &Target{
-				Address: "orders", Durable: DurabilityConfiguration, ExpiryPolicy: ExpireLinkDetach, Timeout: 300, Capabilities: []Symbol{"queue"},
+				Address: "orders", Durable: DurabilityConfiguration, ExpiryPolicy: ExpireLinkDetach,
+				Timeout: 300, Capabilities: []Symbol{"queue"},
 			},
 			InitialDeliveryCount: Some(uint32(0)), Properties: map[Symbol]any{"a": true},
 		},
@@ -108,7 +110,8 @@ var goldenWant = map[string][]any{
 			Properties: &Properties{
 				MessageID: UUID{1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16}, UserID: []byte("me"), To: "orders", Subject: "new",
 				ReplyTo: "replies", CorrelationID: uint64(1 << 40), ContentType: "text/plain", ContentEncoding: "gzip",
-				AbsoluteExpiryTime: Some(int64(sentAt)), CreationTime: Some(int64(sentAt)), GroupID: "g", GroupSequence: Some(uint32(3)), ReplyToGroupID: "rg",
+				AbsoluteExpiryTime: Some(int64(sentAt)), CreationTime: Some(int64(sentAt)),
+				GroupID: "g", GroupSequence: Some(uint32(3)), ReplyToGroupID: "rg",
 			},
 			ApplicationProperties: Map{{"weight", 1.5}},
 			Data:                  [][]byte{[]byte("one"), []byte("two")},
@@ -165,9 +168,11 @@ var goldenWant = map[string][]any{
 			DeliveryAnnotations: Map{{Symbol("x-opt-d"), uint8(7)}},
 			MessageAnnotations:  Map{{Symbol("x-opt-m"), Described{Symbol("x:y"), "v"}}},
 			Properties: &Properties{
-				MessageID: UUID(bytes0to15), UserID: []byte("me"), To: "orders", Subject: "new", ReplyTo: "replies", CorrelationID: uint64(7),
-				ContentType: "text/plain", ContentEncoding: "gzip", AbsoluteExpiryTime: Some(int64(sentAt)), CreationTime: Some(int64(sentAt)),
-				GroupID: "g", GroupSequence: Some(uint32(3)), ReplyToGroupID: "rg",
+				MessageID: UUID(bytes0to15), UserID: []byte("me"), To: "orders", Subject: "new",
+				ReplyTo: "replies", CorrelationID: uint64(7),
+				ContentType: "text/plain", ContentEncoding: "gzip", AbsoluteExpiryTime: Some(int64(sentAt)),
+				CreationTime: Some(int64(sentAt)),
+				GroupID:      "g", GroupSequence: Some(uint32(3)), ReplyToGroupID: "rg",
 			},
 			ApplicationProperties: Map{{"weight", 1.5}, {"n", nil}, {"i", int32(-5)}},
 			Data:                  [][]byte{[]byte("data")},
@@ -189,11 +194,13 @@ var goldenWant = map[string][]any{
 		&Detach{Closed: true},
 		&Detach{Closed: true},
 		&Attach{
-			Name: "sub", Role: RoleReceiver, SndSettleMode: SenderUnsettled, Source: protonSource, Target: &Target{ExpiryPolicy: sessionEnd},
+			Name: "sub", Role: RoleReceiver, SndSettleMode: SenderUnsettled, Source: protonSource,
+			Target:               &Target{ExpiryPolicy: sessionEnd},
 			InitialDeliveryCount: Some(uint32(0)),
 		},
 		&Flow{
-			NextIncomingID: Some(uint32(0)), IncomingWindow: protonWindow, NextOutgoingID: 4, OutgoingWindow: protonWindow, Handle: Some(uint32(0)),
+			NextIncomingID: Some(uint32(0)), IncomingWindow: protonWindow, NextOutgoingID: 4,
+			OutgoingWindow: protonWindow, Handle: Some(uint32(0)),
 			DeliveryCount: Some(uint32(0)), LinkCredit: Some(uint32(2)),
 		},
 		&Attach{
@@ -204,14 +211,16 @@ var goldenWant = map[string][]any{
 		message{first(0, "1"), fromProton(strings.Repeat("m0", 700))},
 		message{first(1, "2"), fromProton("m1")},
 		&Flow{
-			NextIncomingID: Some(uint32(3)), IncomingWindow: protonWindow, NextOutgoingID: 4, OutgoingWindow: protonWindow, Handle: Some(uint32(0)),
+			NextIncomingID: Some(uint32(3)), IncomingWindow: protonWindow, NextOutgoingID: 4,
+			OutgoingWindow: protonWindow, Handle: Some(uint32(0)),
 			DeliveryCount: Some(uint32(2)), LinkCredit: Some(uint32(5)), Drain: true,
 		},
 		&Disposition{Role: RoleReceiver, Settled: true, State: Modified{true, true, map[Symbol]any{"x-opt-tried": int64(1)}}},
 		&Disposition{Role: RoleReceiver, First: 1, Last: 1, Settled: true, State: Released{}},
 		message{first(2, "3"), fromProton("m2")},
 		&Flow{
-			NextIncomingID: Some(uint32(4)), IncomingWindow: protonWindow, NextOutgoingID: 4, OutgoingWindow: protonWindow, Handle: Some(uint32(0)),
+			NextIncomingID: Some(uint32(4)), IncomingWindow: protonWindow, NextOutgoingID: 4,
+			OutgoingWindow: protonWindow, Handle: Some(uint32(0)),
 			DeliveryCount: Some(uint32(7)), LinkCredit: Some(uint32(0)), Drain: true,
 		},
 		&Attach{
@@ -220,13 +229,15 @@ var goldenWant = map[string][]any{
 			Target: &Target{ExpiryPolicy: sessionEnd}, InitialDeliveryCount: Some(uint32(0)),
 		},
 		&Flow{
-			NextIncomingID: Some(uint32(4)), IncomingWindow: protonWindow, NextOutgoingID: 4, OutgoingWindow: protonWindow, Handle: Some(uint32(0)),
+			NextIncomingID: Some(uint32(4)), IncomingWindow: protonWindow, NextOutgoingID: 4,
+			OutgoingWindow: protonWindow, Handle: Some(uint32(0)),
 			DeliveryCount: Some(uint32(7)), LinkCredit: Some(uint32(0)), Drain: true,
 		},
 		&Disposition{Role: RoleReceiver, First: 2, Last: 2, Settled: true, State: Accepted{}},
 		&Detach{},
 		&Attach{
-			Name: "dyn", Handle: 1, SndSettleMode: SenderMixed, Source: &Source{Address: "dynamic-1", ExpiryPolicy: sessionEnd, Dynamic: true},
+			Name: "dyn", Handle: 1, SndSettleMode: SenderMixed,
+			Source: &Source{Address: "dynamic-1", ExpiryPolicy: sessionEnd, Dynamic: true},
 			Target: &Target{ExpiryPolicy: sessionEnd}, InitialDeliveryCount: Some(uint32(0)),
 		},
 		&Detach{Handle: 1, Closed: true},

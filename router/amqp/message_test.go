@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestMessagesComeBackAsTheyWere(t *testing.T) {
+func TestMessageRoundTrip(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		m    Message
@@ -17,7 +17,8 @@ func TestMessagesComeBackAsTheyWere(t *testing.T) {
 		{"all", Message{
 			Header:              &Header{Durable: true, Priority: 9, TTL: Some(uint32(0)), DeliveryCount: 1},
 			DeliveryAnnotations: Map{{Symbol("a"), "b"}}, MessageAnnotations: Map{{uint64(7), true}},
-			Properties:            &Properties{MessageID: uint64(0), CorrelationID: []byte("c"), To: "a", UserID: []byte{}, GroupSequence: Some(uint32(0))},
+			Properties: &Properties{MessageID: uint64(0), CorrelationID: []byte("c"),
+				To: "a", UserID: []byte{}, GroupSequence: Some(uint32(0))},
 			ApplicationProperties: Map{{"x", 1.5}, {"y", Timestamp(5)}},
 			Data:                  [][]byte{[]byte("d")}, Footer: Map{{Symbol("f"), nil}},
 		}},
@@ -39,7 +40,7 @@ func TestMessageWithoutBody(t *testing.T) {
 	if m, err := DecodeMessage(nil); err != nil || !reflect.DeepEqual(m, &Message{}) {
 		t.Errorf("%+v, %v", m, err)
 	}
-	// What we write has a body in any case (3.2).
+	// An encoded message always has a body (3.2).
 	for _, m := range []Message{{}, {Data: [][]byte{}}, {Sequences: [][]any{}}} {
 		if s := scan(t, m.Append(nil)); s.BodyKind() == BodyNone {
 			t.Errorf("%+v is written without a body", m)
@@ -54,7 +55,7 @@ func TestDecodeMessageErrors(t *testing.T) {
 		{"00 53 73 c0 02 01 43", "properties", "message-id", "found uint"},
 		{"00 53 74 c1 09 04 a1 01 61 40 a1 01 61 40", "application-properties", "", "duplicate map key"},
 		{"00 53 74 c1 05 02 a0 01 61 40", "application-properties", "", "expected string, found binary"},
-		{"00 53 70 c0 0a 06 40 40 40 40 40 c0 02 01 57", "header", "", "unknown format code"}, // inside a field of a version to come
+		{"00 53 70 c0 0a 06 40 40 40 40 40 c0 02 01 57", "header", "", "unknown format code"}, // inside an unknown trailing field
 		{"00 53 76 c0 02 01 57", "body", "", "unknown format code"},
 		{"00 53 77 57", "body", "", "unknown format code"},
 		{"00 53 77 43 00 53 78 c1 04 02 a1 01 57", "footer", "", "truncated"},

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// performatives has one of each, with all fields and with as few as possible, as decoding returns them.
+// performatives holds minimal and full examples of each performative, in their decoded form.
 var performatives = []struct {
 	name string
 	p    Performative
@@ -73,7 +73,8 @@ var performatives = []struct {
 	{"transfer", &Transfer{}},
 	{"transfer full", &Transfer{
 		Handle: 1, DeliveryID: Some(uint32(0)), DeliveryTag: []byte("0123456789abcdef0123456789abcdef"), MessageFormat: Some(uint32(0)),
-		Settled: Some(false), More: true, RcvSettleMode: Some(ReceiverFirst), State: Received{}, Resume: true, Aborted: true, Batchable: true,
+		Settled: Some(false), More: true, RcvSettleMode: Some(ReceiverFirst), State: Received{},
+		Resume: true, Aborted: true, Batchable: true,
 	}},
 	{"transfer empty tag", &Transfer{DeliveryTag: []byte{}, Settled: Some(true)}},
 	{"disposition", &Disposition{First: 3, Last: 3}},
@@ -93,7 +94,7 @@ var performatives = []struct {
 	{"close full", &Close{Error: &Error{Condition: ErrCondConnectionForced}}},
 }
 
-func TestPerformativesComeBackAsTheyWere(t *testing.T) {
+func TestPerformativeRoundTrip(t *testing.T) {
 	for _, c := range performatives {
 		t.Run(c.name, func(t *testing.T) {
 			body := append(c.p.Append(nil), "payload"...)
@@ -115,7 +116,7 @@ func TestPerformativesComeBackAsTheyWere(t *testing.T) {
 	}
 }
 
-// A used struct must not show anything of what it held before.
+// Decoding into a used struct overwrites every field.
 func TestDecodeOverwritesAllFields(t *testing.T) {
 	for _, full := range performatives {
 		for _, c := range performatives {
@@ -147,7 +148,7 @@ func TestTruncatedPerformativesAreErrors(t *testing.T) {
 	}
 }
 
-// Decoded performatives live on, whatever becomes of the buffer; but for the delivery-tag, which is documented.
+// Decoded performatives do not alias the input, except for a transfer's delivery-tag.
 func TestDecodedPerformativesAreCopies(t *testing.T) {
 	for _, c := range performatives {
 		if c.p.Descriptor() == CodeTransfer {

@@ -2,12 +2,13 @@
 
 package amqp
 
-// This file records testdata/golden: what other implementations really send.
+// This file records testdata/golden, the bytes that other implementations send:
 //
 //	go test -tags record -run Record -v ./router/amqp
 //
-// go-amqp talks to a peer that is scripted here; of Proton, client and server talk to each other through a relay, by means of
-// /usr/bin/python3 with the package python3-qpid-proton. The files are committed, and golden_test.go says what they must decode to.
+// go-amqp talks to a scripted peer. A Proton client and server talk to each other through a relay, which needs
+// /usr/bin/python3 with python3-qpid-proton. The recordings are committed, and golden_want_test.go holds their expected
+// values.
 
 import (
 	"bytes"
@@ -28,11 +29,11 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 )
 
-// recorder cuts what both sides send into protocol headers and frames.
+// recorder splits each side's bytes into protocol headers and frames.
 type recorder struct {
 	mu    sync.Mutex
 	lines []string
-	rest  map[string][]byte // by side
+	rest  map[string][]byte // unparsed bytes, by side
 }
 
 func (r *recorder) add(side string, b []byte) {
@@ -77,14 +78,14 @@ func (r *recorder) write(t *testing.T, file string, comment ...string) {
 	}
 }
 
-// peer answers a client of go-amqp: whatever it asks for it gets. Only what the client sends is recorded.
+// peer is a server that grants every request of a go-amqp client. Only the client's bytes are recorded.
 type peer struct {
 	conn      net.Conn
 	rec       recorder
 	maxFrame  uint32
-	messages  [][]byte // for the first credit
+	messages  [][]byte // sent in response to the first credit
 	delivered uint32
-	id        uint32 // of the delivery that comes in
+	id        uint32 // of the current incoming delivery
 }
 
 func (p *peer) run() error {
@@ -189,7 +190,8 @@ func (p *peer) attach(ch uint16, x *Attach) []byte {
 	answer.InitialDeliveryCount = Optional[uint32]{}
 	out := AppendFrame(nil, ch, &answer)
 	return AppendFrame(out, ch, &Flow{
-		NextIncomingID: Some(uint32(0)), IncomingWindow: 100, OutgoingWindow: 100, Handle: Some(x.Handle), DeliveryCount: Some(uint32(0)), LinkCredit: Some(uint32(50)),
+		NextIncomingID: Some(uint32(0)), IncomingWindow: 100, OutgoingWindow: 100, Handle: Some(x.Handle),
+		DeliveryCount: Some(uint32(0)), LinkCredit: Some(uint32(50)),
 	})
 }
 
@@ -199,7 +201,8 @@ func (p *peer) flow(ch uint16, x *Flow) (out []byte) {
 	}
 	for _, m := range p.messages {
 		tag := []byte{byte(p.delivered)}
-		out = AppendTransferFrame(out, ch, &Transfer{Handle: x.Handle.Value, DeliveryID: Some(p.delivered), DeliveryTag: tag, MessageFormat: Some(uint32(0))}, len(m))
+		out = AppendTransferFrame(out, ch,
+			&Transfer{Handle: x.Handle.Value, DeliveryID: Some(p.delivered), DeliveryTag: tag, MessageFormat: Some(uint32(0))}, len(m))
 		out = append(out, m...)
 		p.delivered++
 	}
@@ -264,7 +267,8 @@ func TestRecordGoAMQPReceiver(t *testing.T) {
 				return err
 			}
 			r, err := s.NewReceiver(ctx, "orders", &goamqp.ReceiverOptions{
-				Name: "sub-1", Credit: -1, Properties: map[string]any{"limit": int64(1000)}, Filters: []goamqp.LinkFilter{goamqp.NewSelectorFilter("colour = 'red'")},
+				Name: "sub-1", Credit: -1, Properties: map[string]any{"limit": int64(1000)},
+				Filters:          []goamqp.LinkFilter{goamqp.NewSelectorFilter("colour = 'red'")},
 				SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever, SourceExpiryTimeout: 7,
 				SourceCapabilities: []string{"topic", "shared"}, SourceDistributionMode: goamqp.SourceDistributionModeCopy,
 				SettlementMode: &second, MaxMessageSize: 1 << 20, TargetAddress: "here", DesiredCapabilities: []string{"SHARED-SUBS"},
@@ -284,7 +288,7 @@ func TestRecordGoAMQPReceiver(t *testing.T) {
 				case 0:
 					err = r.AcceptMessage(ctx, m)
 				case 1:
-					// In mode second it answers with the error that it was given, once the peer has settled.
+					// In mode second, go-amqp returns the rejection error once the peer has settled.
 					refused := &goamqp.Error{Condition: goamqp.ErrCondNotAllowed, Description: "no", Info: map[string]any{"why": "because"}}
 					if err = r.RejectMessage(ctx, m, refused); err != nil && strings.Contains(err.Error(), "amqp:not-allowed") {
 						err = nil
@@ -292,7 +296,8 @@ func TestRecordGoAMQPReceiver(t *testing.T) {
 				case 2:
 					err = r.ReleaseMessage(ctx, m)
 				case 3:
-					err = r.ModifyMessage(ctx, m, &goamqp.ModifyMessageOptions{DeliveryFailed: true, UndeliverableHere: true, Annotations: goamqp.Annotations{"x-opt-tried": int32(-1)}})
+					err = r.ModifyMessage(ctx, m, &goamqp.ModifyMessageOptions{DeliveryFailed: true,
+						UndeliverableHere: true, Annotations: goamqp.Annotations{"x-opt-tried": int32(-1)}})
 				}
 				if err != nil {
 					return err
@@ -325,21 +330,26 @@ func TestRecordGoAMQPSender(t *testing.T) {
 				return err
 			}
 			w, err := s.NewSender(ctx, "orders", &goamqp.SenderOptions{
-				Name: "pub-1", SettlementMode: &unsettled, TargetCapabilities: []string{"queue"}, TargetDurability: goamqp.DurabilityConfiguration,
-				TargetExpiryPolicy: goamqp.ExpiryPolicyLinkDetach, TargetExpiryTimeout: 300, SourceAddress: "from", Properties: map[string]any{"a": true},
+				Name: "pub-1", SettlementMode: &unsettled, TargetCapabilities: []string{"queue"},
+				TargetDurability:   goamqp.DurabilityConfiguration,
+				TargetExpiryPolicy: goamqp.ExpiryPolicyLinkDetach, TargetExpiryTimeout: 300,
+				SourceAddress: "from", Properties: map[string]any{"a": true},
 			})
 			if err != nil {
 				return err
 			}
 			all := &goamqp.Message{
-				DeliveryTag:         []byte("tag"),
-				Header:              &goamqp.MessageHeader{Durable: true, Priority: 9, TTL: 90 * time.Second, FirstAcquirer: true, DeliveryCount: 300},
+				DeliveryTag: []byte("tag"),
+				Header: &goamqp.MessageHeader{Durable: true, Priority: 9,
+					TTL: 90 * time.Second, FirstAcquirer: true, DeliveryCount: 300},
 				DeliveryAnnotations: goamqp.Annotations{"x-opt-d": uint8(7)},
 				Annotations:         goamqp.Annotations{int64(42): goamqp.Symbol("ulong key")},
 				Properties: &goamqp.MessageProperties{
-					MessageID: goamqp.UUID{1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16}, UserID: []byte("me"), To: ptr("orders"), Subject: ptr("new"),
+					MessageID: goamqp.UUID{1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16},
+					UserID:    []byte("me"), To: ptr("orders"), Subject: ptr("new"),
 					ReplyTo: ptr("replies"), CorrelationID: uint64(1 << 40), ContentType: ptr("text/plain"), ContentEncoding: ptr("gzip"),
-					AbsoluteExpiryTime: &at, CreationTime: &at, GroupID: ptr("g"), GroupSequence: func() *uint32 { n := uint32(3); return &n }(), ReplyToGroupID: ptr("rg"),
+					AbsoluteExpiryTime: &at, CreationTime: &at, GroupID: ptr("g"),
+					GroupSequence: func() *uint32 { n := uint32(3); return &n }(), ReplyToGroupID: ptr("rg"),
 				},
 				ApplicationProperties: map[string]any{"weight": 1.5},
 				Data:                  [][]byte{[]byte("one"), []byte("two")},
@@ -421,6 +431,7 @@ func TestRecordProton(t *testing.T) {
 	if err := cmd.Wait(); err != nil {
 		t.Fatal(err)
 	}
-	rec.write(t, "proton.txt", fmt.Sprintf("Qpid Proton %s (Debian's python3-qpid-proton), client and server", strings.TrimSpace(string(version))),
+	rec.write(t, "proton.txt",
+		fmt.Sprintf("Qpid Proton %s (Debian's python3-qpid-proton), client and server", strings.TrimSpace(string(version))),
 		"see testdata/record_proton.py for what they do")
 }

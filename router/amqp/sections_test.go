@@ -7,11 +7,12 @@ import (
 	"testing"
 )
 
-// Encoded sections to put messages together from.
+// Encoded sections from which the tests assemble messages.
 var (
-	secHeader     = (&Header{Durable: true, Priority: 7, TTL: Some(uint32(1000)), FirstAcquirer: true, DeliveryCount: 2}).Append(nil)
-	secDelivery   = appendMapSection(nil, CodeDeliveryAnnotations, Map{{Symbol("x-opt-d"), uint64(1)}})
-	secMessage    = appendMapSection(nil, CodeMessageAnnotations, Map{{Symbol("x-opt-m"), "v"}, {uint64(5), true}, {Symbol("x-opt-n"), []any{"l"}}})
+	secHeader   = (&Header{Durable: true, Priority: 7, TTL: Some(uint32(1000)), FirstAcquirer: true, DeliveryCount: 2}).Append(nil)
+	secDelivery = appendMapSection(nil, CodeDeliveryAnnotations, Map{{Symbol("x-opt-d"), uint64(1)}})
+	secMessage  = appendMapSection(nil, CodeMessageAnnotations,
+		Map{{Symbol("x-opt-m"), "v"}, {uint64(5), true}, {Symbol("x-opt-n"), []any{"l"}}})
 	secProperties = fullProperties.Append(nil)
 	secApp        = appendMapSection(nil, CodeApplicationProperties, Map{{"colour", "red"}, {"size", int64(-5)}, {"n", nil}})
 	secData       = AppendBinary(appendDescriptor(nil, CodeData), []byte("data"))
@@ -40,13 +41,15 @@ func TestScan(t *testing.T) {
 			"all", join(secHeader, secDelivery, secMessage, secProperties, secApp, secData, secData, secFooter),
 			map[Section][]byte{
 				SectionHeader: secHeader, SectionDeliveryAnnotations: secDelivery, SectionMessageAnnotations: secMessage,
-				SectionProperties: secProperties, SectionApplicationProperties: secApp, SectionBody: join(secData, secData), SectionFooter: secFooter,
+				SectionProperties: secProperties, SectionApplicationProperties: secApp,
+				SectionBody: join(secData, secData), SectionFooter: secFooter,
 			},
 			BodyData, join(secProperties, secApp, secData, secData, secFooter),
 		},
 		{
 			"some", join(secDelivery, secApp, secSequence, secSequence, secSequence),
-			map[Section][]byte{SectionDeliveryAnnotations: secDelivery, SectionApplicationProperties: secApp, SectionBody: join(secSequence, secSequence, secSequence)},
+			map[Section][]byte{SectionDeliveryAnnotations: secDelivery, SectionApplicationProperties: secApp,
+				SectionBody: join(secSequence, secSequence, secSequence)},
 			BodySequence, join(secApp, secSequence, secSequence, secSequence),
 		},
 		{
@@ -97,12 +100,12 @@ func TestScanRefusesGarbage(t *testing.T) {
 		{"unknown symbol", unhex(t, "00 a3 01 78 45"), "not a message section"},
 		{"header twice", join(secHeader, secHeader, secData), "duplicated or out of order"},
 		{"wrong order", join(secMessage, secDelivery, secData), "delivery-annotations: section is duplicated"},
-		{"properties behind body", join(secData, secProperties), "properties: section is duplicated"},
+		{"properties after body", join(secData, secProperties), "properties: section is duplicated"},
 		{"two values", join(secValue, secValue), "body: section is duplicated"},
 		{"data and sequence", join(secData, secSequence), "body: section is duplicated"},
 		{"sequence and value", join(secSequence, secValue), "body: section is duplicated"},
 		{"value and data", join(secValue, secData), "body: section is duplicated"},
-		{"data behind footer", join(secData, secFooter, secData), "body: section is duplicated"},
+		{"data after footer", join(secData, secFooter, secData), "body: section is duplicated"},
 		{"footer twice", join(secData, secFooter, secFooter), "footer: section is duplicated"},
 		{"header is a map", unhex(t, "00 53 70 c1 01 00"), "header: expected list, found map"},
 		{"annotations are a list", unhex(t, "00 53 71 45"), "delivery-annotations: expected map, found list"},
@@ -115,7 +118,7 @@ func TestScanRefusesGarbage(t *testing.T) {
 		{"value of an unknown format", unhex(t, "00 53 77 57"), "unknown format code"},
 		{"data beyond the payload", unhex(t, "00 53 75 a0 05 00"), "truncated"},
 		{"huge data", unhex(t, "00 53 75 b0 ffffffff 00"), "truncated"},
-		{"garbage behind", join(secData, []byte{1}), "expected a described type"},
+		{"trailing garbage", join(secData, []byte{1}), "expected a described type"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			s := Sections{spans: [numSections]Span{{1, 2}}}
@@ -130,7 +133,7 @@ func TestScanRefusesGarbage(t *testing.T) {
 	}
 }
 
-// Fragment by fragment: no answer until the body's descriptor is there, and then the right one.
+// ScanHead returns false until the body's descriptor has arrived, and then indexes the head correctly.
 func TestScanHead(t *testing.T) {
 	head := join(secHeader, secDelivery, secMessage, secProperties, secApp)
 	for _, body := range [][]byte{secData, secSequence, secValue, secFooter} {
@@ -215,17 +218,17 @@ func TestLookups(t *testing.T) {
 	lookup("size", int64(-5))(s.ApplicationProperty("size"))
 	lookup("n", nil)(s.ApplicationProperty("n"))
 	if raw, err := s.ApplicationProperty("n"); raw == nil || !raw.IsNull() || err != nil {
-		t.Errorf("null is not there: %v, %v", raw, err)
+		t.Errorf("null property: got %v, %v", raw, err)
 	}
 	if raw, err := s.ApplicationProperty("none"); raw != nil || !raw.IsNull() || err != nil {
-		t.Errorf("what is not there: %v, %v", raw, err)
+		t.Errorf("absent property: got %v, %v", raw, err)
 	}
 	if d := s.AppendData([]byte("x")); string(d) != "xdata" {
 		t.Errorf("data %q", d)
 	}
 	footer := s.Map(SectionFooter)
 	if !footer.Next() || footer.Next() || footer.Err() != nil {
-		t.Error("footer has not one entry")
+		t.Error("footer does not have exactly one entry")
 	}
 }
 
@@ -252,7 +255,7 @@ func TestLookupsWithoutSections(t *testing.T) {
 	if d := s.AppendData(nil); d != nil {
 		t.Errorf("data %q", d)
 	}
-	// Fewer fields than that of the address, and a null one.
+	// The to field is missing, or null.
 	for _, in := range []string{"00 53 73 c0 04 02 40 a0 00", "00 53 73 c0 04 03 40 40 40"} {
 		if to, err := scan(t, unhex(t, in)).To(); err != nil || to != nil {
 			t.Errorf("to %q, %v", to, err)
@@ -325,7 +328,7 @@ func TestRaw(t *testing.T) {
 	}
 	for _, v := range []any{uint32(0), uint64(0), uint64(1) << 40} {
 		if _, ok := raw(v).Uint64(); !ok {
-			t.Errorf("%T %v is no uint64", v, v)
+			t.Errorf("%T %v is not accepted as uint64", v, v)
 		}
 	}
 	if u, ok := raw(uint64(1 << 63)).Uint64(); !ok || u != 1<<63 {
@@ -342,11 +345,12 @@ func TestRaw(t *testing.T) {
 	long := strings.Repeat("x", 300)
 	for _, r := range []Raw{raw("text"), raw(Symbol("text")), {0xb1, 0, 0, 0, 4, 't', 'e', 'x', 't'}} {
 		if !r.Is("text") || r.Is("texts") || r.Is("tex") || r.Is("test") || r.Is("") {
-			t.Errorf("%x is not text, or something else", []byte(r))
+			t.Errorf("Is gives a wrong result for %x", []byte(r))
 		}
 	}
-	if !raw(long).Is(long) || !raw(Symbol(long)).Is(long) || !raw("").Is("") || raw([]byte("text")).Is("text") || Raw(nil).Is("") || (Raw{0xa1, 9, 't'}).Is("t") {
-		t.Error("Is takes something for something else")
+	if !raw(long).Is(long) || !raw(Symbol(long)).Is(long) || !raw("").Is("") ||
+		raw([]byte("text")).Is("text") || Raw(nil).Is("") || (Raw{0xa1, 9, 't'}).Is("t") {
+		t.Error("Is gives a wrong result")
 	}
 	if b, ok := raw([]byte("b")).Binary(); !ok || string(b) != "b" {
 		t.Error(b, ok)
@@ -370,8 +374,9 @@ func TestRaw(t *testing.T) {
 			t.Errorf("%x: float64 %v", r, v)
 		}
 	}
-	// None of them takes another type, nothing, or the beginning of a value.
-	others := []Raw{nil, raw(nil), raw(1.5), raw([]any{}), {0x60, 1}, {0x70}, {0x80}, {0x81, 1}, {0xa1, 2, 'a'}, {0xb3}, {0xa0, 1}, {0x56}, {0x83}, {0x61}, {0xa1, 1, 0xff}}
+	// No accessor accepts another type, an absent value or a truncated one.
+	others := []Raw{nil, raw(nil), raw(1.5), raw([]any{}), {0x60, 1}, {0x70}, {0x80}, {0x81, 1},
+		{0xa1, 2, 'a'}, {0xb3}, {0xa0, 1}, {0x56}, {0x83}, {0x61}, {0xa1, 1, 0xff}}
 	for _, r := range others {
 		if v, ok := r.Uint64(); ok {
 			t.Errorf("%x: uint64 %v", r, v)

@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-// unhex reads hex with spaces in between.
+// unhex decodes hexadecimal digits, ignoring spaces.
 func unhex(t testing.TB, s string) []byte {
 	t.Helper()
 	b, err := hex.DecodeString(strings.Join(strings.Fields(s), ""))
@@ -22,7 +22,7 @@ func unhex(t testing.TB, s string) []byte {
 	return b
 }
 
-// encodings has every encoding of every type (1.2). The first of those with the same value is the shortest, which we write.
+// encodings lists every encoding of every type (1.2). For each value, the shortest encoding comes first.
 var encodings = []struct {
 	name  string
 	bytes string
@@ -91,16 +91,19 @@ var encodings = []struct {
 	{"array of lists", "e0 06 02 c0 01 00 01 00", Array{Items: []any{[]any{}, []any{}}}},
 	{"array of maps", "e0 06 01 c1 03 02 41 42", Array{Items: []any{Map{{true, false}}}}},
 	{"array of arrays", "e0 08 02 e0 02 01 41 02 02 42", Array{Items: []any{Array{Items: []any{true}}, Array{Items: []any{false, false}}}}},
-	{"array of described", "e0 07 02 00 53 10 50 01 02", Array{Items: []any{Described{uint64(16), uint8(1)}, Described{uint64(16), uint8(2)}}}},
-	{"array of twice described", "e0 09 01 00 53 10 00 53 11 50 01", Array{Items: []any{Described{uint64(16), Described{uint64(17), uint8(1)}}}}},
+	{"array of described",
+		"e0 07 02 00 53 10 50 01 02", Array{Items: []any{Described{uint64(16), uint8(1)}, Described{uint64(16), uint8(2)}}}},
+	{"array of twice described",
+		"e0 09 01 00 53 10 00 53 11 50 01", Array{Items: []any{Described{uint64(16), Described{uint64(17), uint8(1)}}}}},
 	{"array empty", "e0 02 00 a3", Array{Constructor: []byte{0xa3}}},
 	{"array empty described", "e0 05 00 00 53 10 c0", Array{Constructor: []byte{0, 0x53, 0x10, 0xc0}}},
 	{"described by code", "00 53 24 45", Described{uint64(0x24), []any{}}},
 	{"described by symbol", "00 a3 03 613a62 a1 01 63", Described{Symbol("a:b"), "c"}},
 	{"described by described", "00 00 53 01 53 02 41", Described{Described{uint64(1), uint64(2)}, true}},
-	// The figures of 1.2 and 1.3.1.
+	// Examples from 1.2 and 1.3.1.
 	{"figure string", "a1 1e 48656c6c6f20476c6f72696f7573204d6573736167696e6720576f726c64", "Hello Glorious Messaging World"},
-	{"figure url", "00 a1 03 55524c a1 1e 687474703a2f2f6578616d706c652e6f72672f68656c6c6f2d776f726c64", Described{"URL", "http://example.org/hello-world"}},
+	{"figure url", "00 a1 03 55524c a1 1e 687474703a2f2f6578616d706c652e6f72672f68656c6c6f2d776f726c64",
+		Described{"URL", "http://example.org/hello-world"}},
 }
 
 func TestDecodeEveryEncoding(t *testing.T) {
@@ -142,7 +145,7 @@ func TestAppendTheShortestEncoding(t *testing.T) {
 	}
 }
 
-// Values whose encodings need the long forms, and arrays whose items need different widths.
+// Values that need 32-bit encodings, and arrays whose items need different widths.
 func TestLongEncodings(t *testing.T) {
 	long := strings.Repeat("x", 256)
 	many := make([]any, 256)
@@ -157,7 +160,8 @@ func TestLongEncodings(t *testing.T) {
 		v     any
 		first byte
 	}{
-		{long, 0xb1}, {long[:255], 0xa1}, {Symbol(long), 0xb3}, {Symbol(long[:255]), 0xa3}, {[]byte(long), 0xb0}, {[]byte(long[:255]), 0xa0},
+		{long, 0xb1}, {long[:255], 0xa1}, {Symbol(long), 0xb3}, {Symbol(long[:255]), 0xa3},
+		{[]byte(long), 0xb0}, {[]byte(long[:255]), 0xa0},
 		{[]any{long}, 0xd0}, {many, 0xd0}, {many[:64], 0xc0}, {Map{{"k", long}}, 0xd1}, {manyPairs, 0xd1}, {manyPairs[:20], 0xc1},
 		{Array{Items: []any{long, ""}}, 0xf0}, {Array{Items: many}, 0xf0}, {Array{Items: many[:200]}, 0xe0},
 		{Array{Items: []any{int64(-1), int64(1000)}}, 0xe0}, {Array{Items: []any{int32(-1), int32(1)}}, 0xe0},
@@ -180,7 +184,7 @@ func TestLongEncodings(t *testing.T) {
 	}
 }
 
-// Go types that are written but read back as another.
+// These Go types can be encoded, but decode as another type.
 func TestConvenienceTypes(t *testing.T) {
 	for _, c := range []struct{ in, out any }{
 		{7, int64(7)},
@@ -192,7 +196,8 @@ func TestConvenienceTypes(t *testing.T) {
 		{[]string{}, Array{Constructor: []byte{0xa1}}},
 		{Array{}, Array{Constructor: []byte{0x40}}},
 		{Array{Items: []any{1, 2}}, Array{Items: []any{int64(1), int64(2)}}},
-		{Array{Items: []any{[]Symbol{"a"}, []string{"b"}}}, Array{Items: []any{Array{Items: []any{Symbol("a")}}, Array{Items: []any{"b"}}}}},
+		{Array{Items: []any{[]Symbol{"a"}, []string{"b"}}},
+			Array{Items: []any{Array{Items: []any{Symbol("a")}}, Array{Items: []any{"b"}}}}},
 		{Described{nil, "bare"}, "bare"},
 		{Array{Items: []any{Described{nil, "bare"}}}, Array{Items: []any{"bare"}}},
 		{"a\xffb", "a\uFFFDb"},
@@ -218,12 +223,12 @@ func TestMalformedValues(t *testing.T) {
 		{"huge size", "b1 ffffffff", "truncated"},
 		{"string not UTF-8", "a1 01 ff", "UTF-8"},
 		{"symbol not ASCII", "a3 02 c3a4", "ASCII"},
-		{"list without room for its count", "c0 00", "too small to hold the count"},
-		{"list32 without room for its count", "d0 00000003 000000", "too small to hold the count"},
+		{"list too small for its count", "c0 00", "too small to hold the count"},
+		{"list32 too small for its count", "d0 00000003 000000", "too small to hold the count"},
 		{"list with too high a count", "c0 02 02 40", "item count exceeds"},
 		{"list32 with a huge count", "d0 00000005 ffffffff 40", "item count exceeds"},
 		{"list with too low a count", "c0 03 01 40 40", "trailing bytes after the last item"},
-		{"list of none with bytes", "c0 02 00 40", "trailing bytes after the last item"},
+		{"empty list with trailing bytes", "c0 02 00 40", "trailing bytes after the last item"},
 		{"list item beyond the list", "c0 03 01 a1 05 6162636465", "truncated"},
 		{"map with odd items", "c1 02 01 40", "odd number"},
 		{"map with a key twice", "c1 05 04 43 41 43 42", "duplicate map key"},
@@ -233,9 +238,9 @@ func TestMalformedValues(t *testing.T) {
 		{"array of unknown", "e0 03 01 57 00", "unknown format code"},
 		{"array with too high a count", "e0 03 02 50 01", "item count exceeds"},
 		{"array32 with a huge count", "f0 00000006 ffffffff 50 01", "item count exceeds"},
-		{"array32 of huge nothing", "f0 00000005 ffffffff 40", "zero-width"},
+		{"array32 with a huge number of nulls", "f0 00000005 ffffffff 40", "zero-width"},
 		{"array with too low a count", "e0 04 01 50 01 02", "trailing bytes after the last item"},
-		{"array of none with bytes", "e0 04 00 50 01 02", "trailing bytes after the last item"},
+		{"empty array with trailing bytes", "e0 04 00 50 01 02", "trailing bytes after the last item"},
 		{"array of described without value", "e0 04 01 00 53 10", "truncated"},
 		{"described without value", "00 53 10", "truncated"},
 		{"described without descriptor", "00", "truncated"},
@@ -255,7 +260,7 @@ func TestMalformedValues(t *testing.T) {
 	}
 }
 
-// nested is a value of the given depth in which each level is wrapped by wrap.
+// nested applies wrap depth times to a boolean.
 func nested(depth int, wrap func(inner []byte) []byte) []byte {
 	b := []byte{0x41}
 	for range depth {
@@ -288,9 +293,9 @@ func TestNestingIsBounded(t *testing.T) {
 			t.Errorf("%s: 5000 deep: %v", name, err)
 		}
 	}
-	// Skipping does not look into lists, but descriptors nest without sizes.
+	// Skipping does not enter lists, but must recurse into descriptors, which have no size prefix.
 	if _, err := PerformativeCode(nested(5000, func(b []byte) []byte { return append(append([]byte{0}, b...), 0x40) })); err == nil {
-		t.Error("5000 descriptors are skipped")
+		t.Error("5000 nested descriptors were accepted")
 	}
 	constructors := append([]byte{0xf0, 0, 0, 3, 0xec, 0, 0, 0, 1}, bytes.Repeat([]byte{0, 0x43}, 500)...)
 	if _, _, err := DecodeValue(constructors); err == nil || !strings.Contains(err.Error(), "nested deeper") {
@@ -324,7 +329,7 @@ func TestUnencodableValues(t *testing.T) {
 		Array{Items: []any{Described{uint64(1), 1}, Described{uint64(2), 1}}}, Array{Items: []any{Described{uint64(1), 1}, 1}},
 	} {
 		if err := roundTripError(v); err == nil {
-			t.Errorf("%#v passes", v)
+			t.Errorf("%#v round-trips, want an error", v)
 		}
 	}
 }

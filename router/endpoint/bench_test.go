@@ -11,8 +11,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// flood is a handler that takes whatever comes and settles it.
-type flood struct {
+// sink is a handler that accepts every delivery.
+type sink struct {
 	BaseHandler
 	window uint32
 	n      int
@@ -20,13 +20,13 @@ type flood struct {
 	done   chan struct{}
 }
 
-func (f *flood) Attached(l Link) {
+func (f *sink) Attached(l Link) {
 	if r, ok := l.(*Receiver); ok {
 		r.Accept(r.AttachResponse(), f.window)
 	}
 }
 
-func (f *flood) Delivered(r *Receiver, d *Delivery) {
+func (f *sink) Delivered(r *Receiver, d *Delivery) {
 	b := r.Conn().Batch()
 	if !d.Settled {
 		r.Settle(d.Ref, amqp.Accepted{}, b)
@@ -37,7 +37,7 @@ func (f *flood) Delivered(r *Receiver, d *Delivery) {
 	}
 }
 
-// pump is a handler that sends as much as there is credit for.
+// pump is a handler that sends as long as it has credit.
 type pump struct {
 	BaseHandler
 	m       *Message
@@ -68,7 +68,7 @@ func (p *pump) Credit(s *Sender) {
 	if !p.started {
 		p.started = true
 		close(p.start)
-		<-p.run // until the timer runs
+		<-p.run // wait until the benchmark timer has started
 	}
 	p.send(s, s.Conn().Batch())
 }
@@ -89,7 +89,7 @@ func (p *pump) Outcome(s *Sender, o *Outcome) {
 	}
 }
 
-func tcpPair(b testing.TB) (dialled, accepted net.Conn) {
+func tcpPair(b testing.TB) (isClient, accepted net.Conn) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		b.Fatal(err)
@@ -100,13 +100,13 @@ func tcpPair(b testing.TB) (dialled, accepted net.Conn) {
 		nc, _ := l.Accept()
 		ch <- nc
 	}()
-	if dialled, err = net.Dial("tcp", l.Addr().String()); err != nil {
+	if isClient, err = net.Dial("tcp", l.Addr().String()); err != nil {
 		b.Fatal(err)
 	}
-	return dialled, <-ch
+	return isClient, <-ch
 }
 
-// BenchmarkTransfer sends messages from one engine to another over loopback TCP, both in this process.
+// BenchmarkTransfer sends messages between two engines in this process, over loopback TCP.
 func BenchmarkTransfer(b *testing.B) {
 	for _, size := range []int{128, 1024, 32 << 10} {
 		for _, settled := range []bool{false, true} {
@@ -117,7 +117,7 @@ func BenchmarkTransfer(b *testing.B) {
 	}
 }
 
-// BenchmarkPrefix does it with sections that are written anew for each copy, as between nodes and from a store.
+// BenchmarkPrefix is like BenchmarkTransfer, with a per-delivery prefix as used between nodes and for stored messages.
 func BenchmarkPrefix(b *testing.B) {
 	for _, settled := range []bool{false, true} {
 		b.Run(fmt.Sprintf("settled=%v", settled), func(b *testing.B) { benchTransfer(b, 100, 128, settled) })
@@ -126,10 +126,11 @@ func BenchmarkPrefix(b *testing.B) {
 
 func benchTransfer(b *testing.B, prefix, size int, settled bool) {
 	out, in := tcpPair(b)
-	f := &flood{window: 1000, want: b.N, done: make(chan struct{})}
+	f := &sink{window: 1000, want: b.N, done: make(chan struct{})}
 	body := make([]byte, size)
 	payload := append([]byte{0, 0x53, 0x75, 0xb0, byte(size >> 24), byte(size >> 16), byte(size >> 8), byte(size)}, body...)
-	p := &pump{m: NewMessage(payload, nil), left: b.N, settled: settled, want: b.N, done: make(chan struct{}), start: make(chan struct{}), run: make(chan struct{})}
+	p := &pump{m: NewMessage(payload, nil), left: b.N, settled: settled, want: b.N,
+		done: make(chan struct{}), start: make(chan struct{}), run: make(chan struct{})}
 	p.prefix = make([]byte, prefix)
 	snd, rcv := Client(out, testConfig(), p), Accept(in, testConfig(), f)
 	ctx, cancel := context.WithCancel(context.Background())
@@ -154,14 +155,14 @@ func benchTransfer(b *testing.B, prefix, size int, settled bool) {
 	<-ran
 }
 
-// middle is the least that a router does: what comes in on one connection goes out on another, and the outcome comes back.
-type middle struct {
+// forwarder is a minimal router: it forwards deliveries from one connection to another, and outcomes back.
+type forwarder struct {
 	BaseHandler
 	out     *Sender
 	ok      chan struct{}
 	mu      sync.Mutex
-	waiting []held
-	room    [2000]held
+	waiting []queuedSend
+	buf     [2000]queuedSend
 }
 
 type backRef struct {
@@ -169,7 +170,7 @@ type backRef struct {
 	ref DeliveryRef
 }
 
-func (m *middle) Attached(l Link) {
+func (m *forwarder) Attached(l Link) {
 	switch l := l.(type) {
 	case *Sender:
 		m.out = l
@@ -180,23 +181,23 @@ func (m *middle) Attached(l Link) {
 	}
 }
 
-func (m *middle) Delivered(r *Receiver, d *Delivery) {
+func (m *forwarder) Delivered(r *Receiver, d *Delivery) {
 	o := Outgoing{Message: d.Message.Retain(), Tail: d.Message.Bytes(), Settled: d.Settled}
 	if !d.Settled {
 		o.Cookie = &backRef{r, d.Ref}
 	}
 	m.mu.Lock()
-	m.waiting = append(m.waiting, held{o, r})
+	m.waiting = append(m.waiting, queuedSend{o, r})
 	m.sendLocked(r.Conn().Batch())
 	m.mu.Unlock()
 }
 
-type held struct {
+type queuedSend struct {
 	o Outgoing
 	r *Receiver
 }
 
-func (m *middle) sendLocked(b *Batch) {
+func (m *forwarder) sendLocked(b *Batch) {
 	for len(m.waiting) > 0 {
 		h := &m.waiting[0]
 		if _, err := m.out.Send(&h.o, b); err != nil {
@@ -207,18 +208,18 @@ func (m *middle) sendLocked(b *Batch) {
 			h.r.Grant(1, b)
 		}
 		if m.waiting = m.waiting[1:]; len(m.waiting) == 0 {
-			m.waiting = m.room[:0]
+			m.waiting = m.buf[:0]
 		}
 	}
 }
 
-func (m *middle) Credit(s *Sender) {
+func (m *forwarder) Credit(s *Sender) {
 	m.mu.Lock()
 	m.sendLocked(s.Conn().Batch())
 	m.mu.Unlock()
 }
 
-func (m *middle) Outcome(s *Sender, o *Outcome) {
+func (m *forwarder) Outcome(s *Sender, o *Outcome) {
 	if w := o.Cookie.(*backRef); o.Final {
 		b := s.Conn().Batch()
 		w.r.Settle(w.ref, o.State, b)
@@ -226,20 +227,21 @@ func (m *middle) Outcome(s *Sender, o *Outcome) {
 	}
 }
 
-// taker is a client that receives and accepts.
-type taker struct{ flood }
+// sinkClient is a sink that attaches its own receiving link.
+type sinkClient struct{ sink }
 
-func (f *taker) Opened(c *Conn, _ *amqp.Open) {
+func (f *sinkClient) Opened(c *Conn, _ *amqp.Open) {
 	s, err := c.Begin()
 	if err == nil {
-		_, err = s.NewReceiver(amqp.Attach{Name: "t", SndSettleMode: amqp.SenderMixed, Source: &amqp.Source{}, Target: &amqp.Target{}}, 4000, nil)
+		_, err = s.NewReceiver(amqp.Attach{Name: "t", SndSettleMode: amqp.SenderMixed,
+			Source: &amqp.Source{}, Target: &amqp.Target{}}, 4000, nil)
 	}
 	if err != nil {
 		panic(err)
 	}
 }
 
-// BenchmarkForward sends messages through a middle: three ends of connections besides it in the same process.
+// BenchmarkForward sends messages from a client through a forwarder to another client, all in this process.
 func BenchmarkForward(b *testing.B) {
 	for _, size := range []int{128, 1024} {
 		for _, settled := range []bool{false, true} {
@@ -254,9 +256,10 @@ func benchForward(b *testing.B, size int, settled bool) {
 	pubOut, pubIn := tcpPair(b)
 	subOut, subIn := tcpPair(b)
 	payload := append([]byte{0, 0x53, 0x75, 0xb0, byte(size >> 24), byte(size >> 16), byte(size >> 8), byte(size)}, make([]byte, size)...)
-	m := &middle{ok: make(chan struct{})}
-	f := &taker{flood{want: b.N, done: make(chan struct{})}}
-	p := &pump{m: NewMessage(payload, nil), left: b.N, settled: settled, want: b.N, done: make(chan struct{}), start: make(chan struct{}), run: make(chan struct{})}
+	m := &forwarder{ok: make(chan struct{})}
+	f := &sinkClient{sink{want: b.N, done: make(chan struct{})}}
+	p := &pump{m: NewMessage(payload, nil), left: b.N, settled: settled, want: b.N,
+		done: make(chan struct{}), start: make(chan struct{}), run: make(chan struct{})}
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
 	run := func(c *Conn) {
@@ -289,7 +292,7 @@ func benchForward(b *testing.B, size int, settled bool) {
 	wg.Wait()
 }
 
-// BenchmarkIDTable is a session with so many deliveries unsettled, which are settled in order, one by one.
+// BenchmarkIDTable settles deliveries in order while a fixed number stay unsettled.
 func BenchmarkIDTable(b *testing.B) {
 	for _, unsettled := range []uint32{1, 100, 1000, 10_000} {
 		b.Run(fmt.Sprintf("unsettled=%d", unsettled), func(b *testing.B) {
@@ -309,7 +312,7 @@ func BenchmarkIDTable(b *testing.B) {
 	}
 }
 
-// BenchmarkSend is the sending half without a socket: Send, and the frame that becomes of it.
+// BenchmarkSend measures Send and frame encoding, without a socket.
 func BenchmarkSend(b *testing.B) {
 	for _, prefix := range []int{0, 100} {
 		for _, settled := range []bool{false, true} {

@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// broker is the smallest handler that is of use: what comes in for an address is kept, and goes out to receivers of the address as they
-// give credit. The outcome goes back to where the message came from.
+// broker is a minimal message broker. It queues messages by address, sends them to receivers that have credit, and
+// returns the outcomes to the publishers.
 type broker struct {
 	BaseHandler
 	mu      sync.Mutex
@@ -22,7 +22,7 @@ type broker struct {
 	ended   []*amqp.Error
 	opened  []*amqp.Open
 	outcome []Outcome
-	credit  chan struct{} // a sender has got some
+	credit  chan struct{} // signalled when a sender receives credit
 }
 
 type queue struct {
@@ -94,7 +94,7 @@ func (b *broker) Delivered(r *Receiver, d *Delivery) {
 	b.pump(q)
 }
 
-// pump sends what waits to who has credit.
+// pump sends queued messages to senders that have credit.
 func (b *broker) pump(q *queue) {
 	for len(q.waiting) > 0 {
 		w := q.waiting[0]
@@ -173,18 +173,18 @@ func (b *broker) Closed(c *Conn, err error) {
 	b.closed = append(b.closed, err)
 }
 
-// serve accepts connections on a loopback port for the broker until the test ends.
+// serve accepts connections on a loopback port until the test ends, and then checks for leaks.
 func serve(t testing.TB, cfg Config, h func() Handler) (address string) {
 	t.Helper()
 	if cfg.Budget == nil {
 		cfg.Budget = NewBudget(1 << 30)
 	}
-	leavesNothing(t, cfg.Budget)
-	return serveBeside(t, cfg, h)
+	checkLeaks(t, cfg.Budget)
+	return serveParallel(t, cfg, h)
 }
 
-// serveBeside is serve for a test that runs beside others.
-func serveBeside(t testing.TB, cfg Config, h func() Handler) (address string) {
+// serveParallel is serve without the leak check, for parallel tests.
+func serveParallel(t testing.TB, cfg Config, h func() Handler) (address string) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

@@ -13,7 +13,7 @@ func TestConfigValidate(t *testing.T) {
 		"tiny idle":        {ContainerID: "x", IdleTimeout: time.Microsecond},
 	} {
 		if err := cfg.Validate(); err == nil {
-			t.Errorf("%s: valid", name)
+			t.Errorf("%s: Validate returned nil, want an error", name)
 		}
 	}
 	if err := (&Config{ContainerID: "x", MaxFrameSize: 512, IdleTimeout: -1}).Validate(); err != nil {

@@ -7,27 +7,28 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// leaveHeld has a peer with one link say frames in one piece, to a handler that holds all answers, and sees that none comes.
-func leaveHeld(t *testing.T, frames []amqp.Performative, then func(tk *talk, s *Sender, release func())) {
+// endWhileHeld writes frames in one write to a connection whose handler holds every response, checks that none is sent,
+// and calls then.
+func endWhileHeld(t *testing.T, frames []amqp.Performative, then func(peer *testPeer, s *Sender, release func())) {
 	var release func()
 	h := &recorder{onDetached: func(l Link, _ Detached) {
 		l.HoldDetach()
 		release = l.Session().HoldEnd()
 	}}
-	converse(t, Config{}, false, h, func(tk *talk) {
-		s := tk.sender()
+	runScript(t, Config{}, false, h, func(peer *testPeer) {
+		s := peer.sender()
 		var b []byte
 		for _, p := range frames {
 			b = append(b, frameBytes(0, p, nil)...)
 		}
-		tk.bytes(b)
-		tk.wantIdle()
-		then(tk, s, release)
+		peer.writeBytes(b)
+		peer.wantIdle()
+		then(peer, s, release)
 	})
 }
 
-// A peer that leaves while outcomes are being written is gone at once, and answered when they are.
-func TestHeldAnswers(t *testing.T) {
+// A held link ends immediately, but the response to the peer waits for the release.
+func TestHoldEndDelaysResponse(t *testing.T) {
 	for name, frames := range map[string][]amqp.Performative{
 		"end":                   {&amqp.End{}},
 		"close":                 {&amqp.Close{}},
@@ -37,51 +38,51 @@ func TestHeldAnswers(t *testing.T) {
 		"detach, end and close": {&amqp.Detach{}, &amqp.End{}, &amqp.Close{}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			leaveHeld(t, frames, func(tk *talk, s *Sender, release func()) {
+			endWhileHeld(t, frames, func(peer *testPeer, s *Sender, release func()) {
 				if s.Detach(true, nil) || s.Session().Backpressured() {
 					t.Error("the link is still alive")
 				}
 				release()
 				release()
-				tk.want(0, frames[len(frames)-1])
-				tk.wantIdle()
+				peer.want(0, frames[len(frames)-1])
+				peer.wantIdle()
 			})
 		})
 	}
 }
 
-// The time is simulated (converse), so the bound can be seen from both sides.
-func TestAHeldCloseIsAnsweredInTheEnd(t *testing.T) {
-	leaveHeld(t, []amqp.Performative{&amqp.Close{}}, func(tk *talk, _ *Sender, release func()) {
+// Time is simulated, so the test can check the timeout from both sides.
+func TestHeldCloseTimesOut(t *testing.T) {
+	endWhileHeld(t, []amqp.Performative{&amqp.Close{}}, func(peer *testPeer, _ *Sender, release func()) {
 		time.Sleep(defaultCloseTimeout/2 - time.Millisecond)
-		tk.wantIdle()
+		peer.wantIdle()
 		time.Sleep(time.Millisecond)
-		tk.want(0, &amqp.Close{})
-		if err := tk.wantRun(); err != nil {
+		peer.want(0, &amqp.Close{})
+		if err := peer.wantRun(); err != nil {
 			t.Error(err)
 		}
-		release() // late
+		release() // a late release is harmless
 	})
 }
 
-func TestAHeldCloseEndsWithItsSocket(t *testing.T) {
-	leaveHeld(t, []amqp.Performative{&amqp.Close{}}, func(tk *talk, s *Sender, _ func()) {
+func TestHeldCloseEndsOnAbort(t *testing.T) {
+	endWhileHeld(t, []amqp.Performative{&amqp.Close{}}, func(peer *testPeer, s *Sender, _ func()) {
 		s.Conn().Abort()
-		tk.wantEOF()
-		_ = tk.wantRun()
+		peer.wantEOF()
+		_ = peer.wantRun()
 	})
 }
 
-func TestAHeldCloseDoesNotDelayAShutdown(t *testing.T) {
-	leaveHeld(t, []amqp.Performative{&amqp.Close{}}, func(tk *talk, _ *Sender, _ func()) {
-		tk.stop()
-		tk.want(0, &amqp.Close{})
+func TestHeldCloseDoesNotDelayShutdown(t *testing.T) {
+	endWhileHeld(t, []amqp.Performative{&amqp.Close{}}, func(peer *testPeer, _ *Sender, _ func()) {
+		peer.stop()
+		peer.want(0, &amqp.Close{})
 	})
 }
 
-func TestOurCloseIsNotHeld(t *testing.T) {
-	leaveHeld(t, []amqp.Performative{&amqp.Detach{}}, func(tk *talk, s *Sender, _ func()) {
+func TestLocalCloseIsNotHeld(t *testing.T) {
+	endWhileHeld(t, []amqp.Performative{&amqp.Detach{}}, func(peer *testPeer, s *Sender, _ func()) {
 		s.Conn().Close(nil)
-		tk.want(0, &amqp.Close{})
+		peer.want(0, &amqp.Close{})
 	})
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-func TestFloodSpends(t *testing.T) {
+func TestFloodLimiter(t *testing.T) {
 	start := time.Unix(1000, 0)
 	at := func(seconds float64) time.Time { return start.Add(time.Duration(seconds * float64(time.Second))) }
 	var f floodLimiter
@@ -19,27 +19,27 @@ func TestFloodSpends(t *testing.T) {
 		wait   time.Duration
 		over   bool
 	}{
-		{floodBurst, 0, 0, false},          // so many at once
-		{floodRate, 0, time.Second, false}, // more have to wait
-		{floodRate, 2, 0, false},           // which they have
-		{floodRate, 3, 0, false},           // this many a second for ever
+		{floodBurst, 0, 0, false},          // the whole burst is allowed
+		{floodRate, 0, time.Second, false}, // further frames are throttled
+		{floodRate, 2, 0, false},           // the tokens have been refilled
+		{floodRate, 3, 0, false},           // the rate is sustainable
 		{2 * floodRate, 4, time.Second, false},
-		{floodBurst, 29, 0, false}, // all are there again
+		{floodBurst, 29, 0, false}, // the bucket is full again
 		{2 * floodRate, 29, 2 * time.Second, false},
 		{5 * floodRate, 34, 2 * time.Second, false},
 		{10 * floodRate, 36, 10 * time.Second, false},
 		{10 * floodRate, 46, 10 * time.Second, false},
 		{10 * floodRate, 56, 10 * time.Second, false},
-		{floodRate, 65, 2 * time.Second, true}, // for 30 s without being slow once
+		{floodRate, 65, 2 * time.Second, true}, // throttled for 30 s without a break
 	} {
 		wait, over := f.spend(step.frames, at(step.at))
 		if (wait-step.wait).Abs() > time.Millisecond || over != step.over {
-			t.Errorf("step %d: waits %v, over: %v; want %v, %v", i, wait, over, step.wait, step.over)
+			t.Errorf("step %d: got wait %v, expired %v; want %v, %v", i, wait, over, step.wait, step.over)
 		}
 	}
 }
 
-// A peer whose frames get nothing done is read slowly, and thrown out in the end, while one that works is not.
+// A peer that sends only unproductive frames is throttled and eventually disconnected.
 func TestFloods(t *testing.T) {
 	frame := func(channel uint16, p amqp.Performative) []byte {
 		return amqp.AppendFrame(nil, channel, p)
@@ -48,14 +48,14 @@ func TestFloods(t *testing.T) {
 		return frame(0, &amqp.Flow{NextIncomingID: amqp.Some(uint32(0)), NextOutgoingID: id, IncomingWindow: 10, OutgoingWindow: 10})
 	}
 	for name, of := range map[string]func(i int) []byte{
-		"empty frames": func(int) []byte { return []byte{0, 0, 0, 8, 2, 0, 0, 0} },
-		"flows":        func(int) []byte { return flow(0) },
-		"flows that say something else each time": func(i int) []byte { return flow(uint32(i)) },
+		"empty frames":  func(int) []byte { return []byte{0, 0, 0, 8, 2, 0, 0, 0} },
+		"flows":         func(int) []byte { return flow(0) },
+		"varying flows": func(i int) []byte { return flow(uint32(i)) },
 		"dispositions": func(int) []byte {
 			return frame(0, &amqp.Disposition{Role: amqp.RoleReceiver, Last: 1 << 20, Settled: true})
 		},
 		"sessions": func(int) []byte {
-			synctest.Wait() // the last ones have ended: they don't use up the channels
+			synctest.Wait() // let the previous sessions end, so that channels do not run out
 			return append(frame(1, &amqp.Begin{IncomingWindow: 10, OutgoingWindow: 10}), frame(1, &amqp.End{})...)
 		},
 		"links": func(i int) []byte {
@@ -63,51 +63,51 @@ func TestFloods(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			converse(t, Config{IdleTimeout: -1}, false, &recorder{}, func(tk *talk) {
-				tk.helloSession()
+			runScript(t, Config{IdleTimeout: -1}, false, &recorder{}, func(peer *testPeer) {
+				peer.helloSession()
 				began, sent := time.Now(), 0
 				for time.Since(began) <= floodTimeout {
-					if _, err := tk.nc.Write(bytes.Join([][]byte{of(sent), of(sent + 1), of(sent + 2), of(sent + 3)}, nil)); err != nil {
-						t.Fatalf("after %d frames and %v: %v; it was closed with %v", sent, time.Since(began), err, tk.lastClose().Error)
+					if _, err := peer.nc.Write(bytes.Join([][]byte{of(sent), of(sent + 1), of(sent + 2), of(sent + 3)}, nil)); err != nil {
+						t.Fatalf("after %d frames and %v: %v; close error: %v", sent, time.Since(began), err, peer.lastClose().Error)
 					}
 					sent += 4
 				}
-				if most := floodBurst + int(floodTimeout/time.Second+1)*floodRate; sent < floodBurst || sent > most {
-					t.Errorf("%d frames are taken, want %d to %d", sent, floodBurst, most)
+				if limit := floodBurst + int(floodTimeout/time.Second+1)*floodRate; sent < floodBurst || sent > limit {
+					t.Errorf("%d frames were read, want %d to %d", sent, floodBurst, limit)
 				}
-				if end := tk.lastClose(); condition(end.Error) != string(amqp.ErrCondResourceLimitExceeded) {
-					t.Errorf("thrown out for %v", end.Error)
+				if end := peer.lastClose(); condition(end.Error) != string(amqp.ErrCondResourceLimitExceeded) {
+					t.Errorf("got close error %v, want resource-limit-exceeded", end.Error)
 				}
-				tk.nc.Close()
+				peer.nc.Close()
 				time.Sleep(time.Second)
-				tk.wantRun()
+				peer.wantRun()
 			})
 		})
 	}
 }
 
-// lastClose is the close that the connection has ended with, behind whatever else it has sent.
-func (tk *talk) lastClose() *amqp.Close {
-	tk.t.Helper()
+// lastClose returns the connection's last frame, which must be a close.
+func (peer *testPeer) lastClose() *amqp.Close {
+	peer.t.Helper()
 	synctest.Wait()
-	tk.mu.Lock()
-	defer tk.mu.Unlock()
+	peer.mu.Lock()
+	defer peer.mu.Unlock()
 	for last := []byte(nil); ; {
-		f, rest, ok, err := amqp.NextFrame(tk.in, tk.max)
+		f, rest, ok, err := amqp.NextFrame(peer.in, peer.max)
 		if err != nil {
-			tk.t.Fatal(err)
+			peer.t.Fatal(err)
 		}
 		if ok {
-			last, tk.in = f.Body, rest
+			last, peer.in = f.Body, rest
 			continue
 		}
 		p, _, err := amqp.DecodePerformative(last)
 		if err != nil {
-			tk.t.Fatal(err)
+			peer.t.Fatal(err)
 		}
 		end, is := p.(*amqp.Close)
 		if !is {
-			tk.t.Fatalf("the last frame is %s", show(p))
+			peer.t.Fatalf("last frame is %s, want a close", show(p))
 		}
 		return end
 	}

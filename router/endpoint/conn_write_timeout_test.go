@@ -11,8 +11,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// slowly reads so many bytes every 50 ms while it wants that many more, and the connection goes on.
-func slowly(nc net.Conn, each, want int) (got int, err error) {
+// readSlowly reads each bytes every 50 ms, until it has about want bytes or the read fails.
+func readSlowly(nc net.Conn, each, want int) (got int, err error) {
 	tick := time.NewTicker(50 * time.Millisecond)
 	defer tick.Stop()
 	b := make([]byte, each)
@@ -25,8 +25,8 @@ func slowly(nc net.Conn, each, want int) (got int, err error) {
 	return got, err
 }
 
-// slowReader has a connection write large messages to a peer that has just been told of them, over a socket whose buffers hold little. It
-// returns the peer's end, and what Run will.
+// slowReader starts a connection that writes large messages over a socket with small buffers. It returns the peer's
+// socket and a channel for Run's result.
 func slowReader(t *testing.T, cfg Config, messages, size int) (net.Conn, <-chan error) {
 	t.Helper()
 	ours, theirs := tcpPair(t)
@@ -35,7 +35,7 @@ func slowReader(t *testing.T, cfg Config, messages, size int) (net.Conn, <-chan 
 	h := &recorder{onAttached: func(l Link) {
 		s := l.(*Sender)
 		s.Accept(s.AttachResponse())
-		for range messages { // the credit is here: it came with the attach
+		for range messages { // the credit arrived together with the attach
 			m := NewMessage(make([]byte, size), cfg.Budget)
 			_, err := s.Send(&Outgoing{Message: m, Tail: m.Bytes(), Settled: true}, nil)
 			m.Release()
@@ -58,25 +58,25 @@ func slowReader(t *testing.T, cfg Config, messages, size int) (net.Conn, <-chan 
 	return theirs, ran
 }
 
-// A peer behind a poor line gets all, though one write takes it several times the WriteTimeout.
+// A slow peer receives everything, although one write takes several times the WriteTimeout.
 func TestSlowReaderIsNotDropped(t *testing.T) {
 	const messages, size = 3, 250_000
 	theirs, ran := slowReader(t, Config{ContainerID: "us", WriteTimeout: time.Second, IdleTimeout: -1}, messages, size)
-	if n, err := slowly(theirs, 8<<10, messages*size); err != nil { // 160 KB a second: nearly 5 s
+	if n, err := readSlowly(theirs, 8<<10, messages*size); err != nil { // 160 KB/s: almost 5 s
 		t.Errorf("after %d bytes: %v", n, err)
 	}
 	theirs.Close()
 	<-ran
 }
 
-// While memory is short there is no patience with it: what is written to it is to be free again.
-func TestSlowReaderIsDroppedWhileMemoryIsShort(t *testing.T) {
+// While the budget is exhausted the write deadline is not extended, so that the queued memory is freed.
+func TestSlowReaderIsDroppedWhileBudgetIsExhausted(t *testing.T) {
 	const messages, size = 3, 250_000
 	budget := NewBudget(1000)
 	theirs, ran := slowReader(t, Config{ContainerID: "us", WriteTimeout: time.Second, IdleTimeout: -1, Budget: budget}, messages, size)
-	n, err := slowly(theirs, 8<<10, messages*size)
+	n, err := readSlowly(theirs, 8<<10, messages*size)
 	if err == nil {
-		t.Errorf("it got all %d bytes", n)
+		t.Errorf("the peer read all %d bytes, want it dropped", n)
 	}
 	theirs.Close()
 	if err := <-ran; !errors.Is(err, ErrDropped) {
@@ -87,8 +87,8 @@ func TestSlowReaderIsDroppedWhileMemoryIsShort(t *testing.T) {
 	}
 }
 
-// What is enough is a rate, so that a peer can't hold what is written to it by a byte now and then.
-func TestWhatIsEnoughOfAWrite(t *testing.T) {
+// Progress is measured as a rate, so a peer cannot pin memory by reading an occasional byte.
+func TestWriteProgressRate(t *testing.T) {
 	start := time.Unix(1000, 0)
 	var p writeProgress
 	for i, step := range []struct {
@@ -96,18 +96,18 @@ func TestWhatIsEnoughOfAWrite(t *testing.T) {
 		at           int // seconds
 		enough       bool
 	}{
-		{1, 1000, 0, false}, // a new write: its own time has just begun
+		{1, 1000, 0, false}, // a new write starts a new measurement
 		{1, 1000, 5, false},
 		{1, 1001, 10, false},
-		{1, 1000 + 15*minWriteRate, 15, true}, // all of the time since it had taken enough counts
+		{1, 1000 + 15*minWriteRate, 15, true}, // the rate is measured since the last sufficient progress
 		{1, 1000 + 20*minWriteRate, 20, true},
-		{1, 1001 + 20*minWriteRate, 25, false}, // a byte is not enough
+		{1, 1001 + 20*minWriteRate, 25, false}, // one byte is not enough
 		{1, 1002 + 20*minWriteRate, 49, false},
 		{2, 1 << 30, 50, false},
 		{2, 1<<30 + 5*minWriteRate, 55, true},
 	} {
 		if got := p.sufficient(step.write, step.taken, start.Add(time.Duration(step.at)*time.Second)); got != step.enough {
-			t.Errorf("step %d: enough: %v", i, got)
+			t.Errorf("step %d: sufficient returned %v", i, got)
 		}
 	}
 }

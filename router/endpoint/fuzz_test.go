@@ -12,21 +12,22 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// fuzzHandler does a little of everything with what it is shown, so that owed frames of all kinds meet the peer's nonsense.
+// fuzzHandler exercises most of the API in response to events, so that every kind of pending frame meets the fuzzed
+// input.
 type fuzzHandler struct {
 	t        *testing.T
 	n        int
 	snd      []*Sender
 	attached map[Link]bool
-	due      map[int]bool // cookies without a final outcome
+	due      map[int]bool // cookies that have no final outcome yet
 	closed   bool
 
-	begins bool // a session and links of its own
-	ours   [2]Link
-	bored  bool // ends some by itself
+	begins    bool // begins a session and attaches links of its own
+	ours      [2]Link
+	endsLinks bool // sometimes ends links and sessions
 }
 
-// Opened begins a session and attaches links of its own, if it is to.
+// Opened begins a session and attaches two links if h.begins is set.
 func (h *fuzzHandler) Opened(c *Conn, _ *amqp.Open) {
 	if !h.begins {
 		return
@@ -38,7 +39,8 @@ func (h *fuzzHandler) Opened(c *Conn, _ *amqp.Open) {
 	if l, err := s.NewSender(amqp.Attach{Name: "ours-out", Source: &amqp.Source{}, Target: &amqp.Target{Address: "a"}}, nil); err == nil {
 		h.attached[l], h.ours[0] = true, l
 	}
-	if l, err := s.NewReceiver(amqp.Attach{Name: "ours-in", Source: &amqp.Source{Address: "a"}, Target: &amqp.Target{}}, 10, nil); err == nil {
+	if l, err := s.NewReceiver(amqp.Attach{Name: "ours-in", Source: &amqp.Source{Address: "a"}, Target: &amqp.Target{}},
+		10, nil); err == nil {
 		h.attached[l], h.ours[1] = true, l
 	}
 }
@@ -46,7 +48,7 @@ func (h *fuzzHandler) Opened(c *Conn, _ *amqp.Open) {
 func (h *fuzzHandler) Begun(*Session) {}
 
 func (h *fuzzHandler) Attached(l Link) {
-	if l == h.ours[0] || l == h.ours[1] { // the answer
+	if l == h.ours[0] || l == h.ours[1] { // the response to a local attach
 		if s, ok := l.(*Sender); ok {
 			h.snd = append(h.snd, s)
 		}
@@ -104,7 +106,7 @@ func (h *fuzzHandler) Delivered(r *Receiver, d *Delivery) {
 		h.n++
 	}
 	switch {
-	case !h.bored:
+	case !h.endsLinks:
 	case h.n%17 == 0:
 		r.Detach(true, amqp.Errorf("test:bored", ""))
 	case h.n%37 == 0 && len(h.snd) > 0:
@@ -123,7 +125,7 @@ func (h *fuzzHandler) SenderState(*Receiver, DeliveryRef, amqp.DeliveryState, bo
 func (h *fuzzHandler) Outcome(s *Sender, o *Outcome) {
 	if o.Final {
 		if !h.due[o.Cookie.(int)] {
-			h.t.Error("outcome that is not due")
+			h.t.Error("unexpected final outcome")
 		}
 		delete(h.due, o.Cookie.(int))
 	}
@@ -131,7 +133,8 @@ func (h *fuzzHandler) Outcome(s *Sender, o *Outcome) {
 
 func (h *fuzzHandler) Credit(s *Sender) {
 	h.n++
-	if _, err := s.Send(&Outgoing{Prefix: make([]byte, h.n%2000), Cookie: h.n}, nil); err == nil && s.local.SndSettleMode != amqp.SenderSettled {
+	if _, err := s.Send(&Outgoing{Prefix: make([]byte, h.n%2000), Cookie: h.n}, nil); err == nil &&
+		s.local.SndSettleMode != amqp.SenderSettled {
 		h.due[h.n] = true
 	}
 	if s.Draining() {
@@ -145,7 +148,7 @@ func (h *fuzzHandler) Dropped(*Sender, int)                      {}
 
 func (h *fuzzHandler) Detached(l Link, d Detached) {
 	if !h.attached[l] {
-		h.t.Error("detached and not attached")
+		h.t.Error("Detached without Attached")
 	}
 	if r, ok := l.(*Receiver); ok {
 		h.n += len(r.TakeUnsettled())
@@ -163,24 +166,24 @@ func (h *fuzzHandler) Detached(l Link, d Detached) {
 func (h *fuzzHandler) Ended(*Session, *amqp.Error) {}
 func (h *fuzzHandler) Closed(*Conn, error)         { h.closed = true }
 
-// script makes frames of all kinds from bytes, so that the fuzzer gets behind the decoder: each byte chooses a performative and
-// its fields from small ranges.
+// script turns bytes into well-formed frames, so that the fuzzer gets past the decoder. Each byte selects a
+// performative and its fields from small ranges.
 func script(data []byte) []byte {
 	if len(data) == 0 {
 		return nil
 	}
 	seed := uint64(0)
-	more := false // a delivery is begun on handle 0
+	more := false // a delivery is in progress on handle 0
 	var b []byte
 	for i, c := range data {
 		seed = seed*31 + uint64(c)
 		rng := rand.New(rand.NewPCG(seed, uint64(i)))
-		n := func(most int) uint32 { return uint32(rng.IntN(most)) }
-		opt := func(most int) amqp.Optional[uint32] {
+		n := func(limit int) uint32 { return uint32(rng.IntN(limit)) }
+		opt := func(limit int) amqp.Optional[uint32] {
 			if rng.IntN(5) == 0 {
 				return amqp.Optional[uint32]{}
 			}
-			return amqp.Some(n(most))
+			return amqp.Some(n(limit))
 		}
 		yes := func(of int) bool { return rng.IntN(of) == 0 }
 		channel := uint16(0)
@@ -219,9 +222,11 @@ func script(data []byte) []byte {
 			more = t.More && !t.Aborted
 			p, payload = t, make([]byte, n(700))
 		case 11, 12, 13:
-			states := []amqp.DeliveryState{nil, amqp.Accepted{}, amqp.Released{}, amqp.Modified{DeliveryFailed: true}, amqp.Rejected{}, amqp.Received{}}
+			states := []amqp.DeliveryState{nil, amqp.Accepted{}, amqp.Released{},
+				amqp.Modified{DeliveryFailed: true}, amqp.Rejected{}, amqp.Received{}}
 			first := n(40)
-			p = &amqp.Disposition{Role: amqp.Role(yes(2)), First: first, Last: first + n(50), Settled: yes(2), State: states[rng.IntN(len(states))]}
+			p = &amqp.Disposition{Role: amqp.Role(yes(2)), First: first, Last: first + n(50),
+				Settled: yes(2), State: states[rng.IntN(len(states))]}
 		case 14:
 			p = &amqp.Detach{Handle: n(3), Closed: yes(2)}
 		default:
@@ -241,7 +246,7 @@ func script(data []byte) []byte {
 	return b
 }
 
-// awaitFlow reads until the connection has given credit.
+// awaitFlow reads until the connection sends a flow.
 func awaitFlow(r io.Reader) {
 	var b []byte
 	buf := make([]byte, 1024)
@@ -264,8 +269,8 @@ func awaitFlow(r io.Reader) {
 	}
 }
 
-// FuzzConnection feeds a whole connection, behind a valid opening, with bytes as they are (even mode) or with frames made from them (odd
-// mode). Nothing may panic, hang, leak a goroutine or memory, or leave the handler without the end of anything.
+// FuzzConnection sends a valid opening followed by raw bytes (even mode) or by frames generated from them (odd mode).
+// The engine must not panic, hang or leak, and the handler must see the end of every link and delivery.
 func FuzzConnection(f *testing.F) {
 	_, second := conversation()
 	f.Add(byte(0), second)
@@ -281,7 +286,7 @@ func FuzzConnection(f *testing.F) {
 		f.Add(byte(1), b)
 		f.Add(byte(5+2*rng.IntN(100)), b)
 	}
-	// Streams: many transfers and few ends.
+	// Seeds for streams: many transfers, few ends.
 	for i := range byte(20) {
 		b := make([]byte, 200)
 		for i := range b {
@@ -300,9 +305,11 @@ func FuzzConnection(f *testing.F) {
 		ours, theirs := net.Pipe()
 		h := &fuzzHandler{t: t, attached: map[Link]bool{}, due: map[int]bool{}}
 		budget := NewBudget(1 << 30)
-		cfg := Config{ContainerID: "x", ChannelMax: 2, HandleMax: 10, SessionWindow: 16, Budget: budget, MaxMessageSize: 2000, CloseTimeout: time.Second}
+		cfg := Config{ContainerID: "x", ChannelMax: 2, HandleMax: 10, SessionWindow: 16,
+			Budget: budget, MaxMessageSize: 2000, CloseTimeout: time.Second}
 		if mode&4 != 0 {
-			cfg.StreamThreshold, cfg.MaxStreamLag, cfg.WindowBytes = 1+int64(mode), 300, 2000 // so that nothing waits for good
+			// small limits, so that nothing blocks forever
+			cfg.StreamThreshold, cfg.MaxStreamLag, cfg.WindowBytes = 1+int64(mode), 300, 2000
 		}
 		c := Accept(ours, cfg, h)
 		ran := make(chan struct{})
@@ -335,7 +342,7 @@ func FuzzConnection(f *testing.F) {
 		select {
 		case <-ran:
 		case <-time.After(10 * time.Second):
-			t.Fatal("Run does not return")
+			t.Fatal("Run did not return")
 		}
 		<-drained
 		if !h.closed || len(h.attached) != 0 || len(h.due) != 0 {
@@ -347,8 +354,8 @@ func FuzzConnection(f *testing.F) {
 	})
 }
 
-// FuzzConversation has a connection, of either side, talk with a peer that knows what it may do, and seldom does what it may not. Nothing may panic, hang or
-// stay behind, and the peer is told of no mistake that it has not made.
+// FuzzConversation runs a client or server against a stateful peer that mostly follows the protocol. The engine must
+// not panic, hang or leak, and must not report a violation that the peer did not commit.
 func FuzzConversation(f *testing.F) {
 	rng := rand.New(rand.NewPCG(2, 2))
 	for i := range 40 {
@@ -362,32 +369,32 @@ func FuzzConversation(f *testing.F) {
 		if len(choices) > 2000 {
 			return
 		}
-		testenv.Synctest(t, func(t *testing.T) { converseWithPlayer(t, mode, choices) })
+		testenv.Synctest(t, func(t *testing.T) { runWithModelPeer(t, mode, choices) })
 	})
 }
 
-// converseWithPlayer is one conversation. A goroutine that it leaves behind fails the test, since its bubble never ends.
-func converseWithPlayer(t *testing.T, mode byte, choices []byte) {
-	dialled, sasl, streams := mode&1 != 0, mode&2 != 0, mode&4 != 0
+// runWithModelPeer runs one conversation. A leaked goroutine fails the test, because the synctest bubble cannot end.
+func runWithModelPeer(t *testing.T, mode byte, choices []byte) {
+	isClient, sasl, streams := mode&1 != 0, mode&2 != 0, mode&4 != 0
 	ours, theirs := net.Pipe()
 	budget := NewBudget(1 << 30)
-	h := &fuzzHandler{t: t, attached: map[Link]bool{}, due: map[int]bool{}, begins: dialled || mode&8 != 0, bored: mode&16 != 0}
-	cfg := Config{ContainerID: "x", ChannelMax: 2, HandleMax: 3, SessionWindow: 16, Budget: budget, MaxMessageSize: mostPlayed}
+	h := &fuzzHandler{t: t, attached: map[Link]bool{}, due: map[int]bool{}, begins: isClient || mode&8 != 0, endsLinks: mode&16 != 0}
+	cfg := Config{ContainerID: "x", ChannelMax: 2, HandleMax: 3, SessionWindow: 16, Budget: budget, MaxMessageSize: maxModelMessage}
 	if streams {
 		cfg.StreamThreshold, cfg.MaxStreamLag, cfg.WindowBytes = 1+int64(mode), 300, 2000
 	}
-	if dialled && sasl {
+	if isClient && sasl {
 		cfg.SASL = &Credentials{}
 	}
-	c := newConn(ours, cfg, h, dialled)
+	c := newConn(ours, cfg, h, isClient)
 	ran := make(chan struct{})
 	go func() {
 		defer close(ran)
 		_ = c.Run(context.Background())
 	}()
-	p := &player{t: t, nc: theirs, choices: choices, honest: true, theirs: map[uint16]*playedSession{}}
+	p := &modelPeer{t: t, nc: theirs, choices: choices, conforming: true, theirs: map[uint16]*modelSession{}}
 	go p.read()
-	p.greet(dialled, sasl)
+	p.greet(isClient, sasl)
 	p.play()
 	_ = theirs.Close()
 	<-ran

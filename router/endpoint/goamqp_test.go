@@ -15,7 +15,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-func within(t testing.TB) context.Context {
+func testContext(t testing.TB) context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	t.Cleanup(cancel)
 	return ctx
@@ -23,20 +23,20 @@ func within(t testing.TB) context.Context {
 
 func dialGo(t testing.TB, address string, opts *goamqp.ConnOptions) *goamqp.Session {
 	t.Helper()
-	c, err := goamqp.Dial(within(t), "amqp://"+address, opts)
+	c, err := goamqp.Dial(testContext(t), "amqp://"+address, opts)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = c.Close() })
-	s, err := c.NewSession(within(t), nil)
+	s, err := c.NewSession(testContext(t), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return s
 }
 
-// eachRole runs a test with go-amqp as the peer of our accepting side, and once more of our dialling side: behind the protocol headers
-// AMQP has no client and server, so a go-amqp client that is given the accepted end of a socket serves as well.
+// eachRole runs f with go-amqp as the peer of a server, and then of a client. AMQP is symmetric after the protocol
+// headers, so a go-amqp client on the accepted end of a socket works as a server.
 func eachRole(t *testing.T, cfg Config, f func(t *testing.T, b *broker, s *goamqp.Session)) {
 	t.Run("accepting", func(t *testing.T) {
 		b := newBroker()
@@ -49,7 +49,7 @@ func eachRole(t *testing.T, cfg Config, f func(t *testing.T, b *broker, s *goamq
 		c := Client(ours, cfg, b)
 		ran := make(chan error, 1)
 		go func() { ran <- c.Run(ctx) }()
-		g, err := goamqp.NewConn(within(t), theirs, nil)
+		g, err := goamqp.NewConn(testContext(t), theirs, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -58,7 +58,7 @@ func eachRole(t *testing.T, cfg Config, f func(t *testing.T, b *broker, s *goamq
 			<-ran
 			cancel()
 		})
-		s, err := g.NewSession(within(t), nil)
+		s, err := g.NewSession(testContext(t), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -68,7 +68,7 @@ func eachRole(t *testing.T, cfg Config, f func(t *testing.T, b *broker, s *goamq
 
 func newGoSender(t testing.TB, s *goamqp.Session, opts *goamqp.SenderOptions) *goamqp.Sender {
 	t.Helper()
-	snd, err := s.NewSender(within(t), "q", opts)
+	snd, err := s.NewSender(testContext(t), "q", opts)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -77,7 +77,7 @@ func newGoSender(t testing.TB, s *goamqp.Session, opts *goamqp.SenderOptions) *g
 
 func newGoReceiver(t testing.TB, s *goamqp.Session, opts *goamqp.ReceiverOptions) *goamqp.Receiver {
 	t.Helper()
-	rcv, err := s.NewReceiver(within(t), "q", opts)
+	rcv, err := s.NewReceiver(testContext(t), "q", opts)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -111,26 +111,26 @@ func sendsAndReceives(t *testing.T, s *goamqp.Session, second, settled bool) {
 	go func() {
 		defer close(sent)
 		for i := range n {
-			if err := snd.Send(within(t), goamqp.NewMessage(fmt.Appendf(nil, "message %d", i)), nil); err != nil {
+			if err := snd.Send(testContext(t), goamqp.NewMessage(fmt.Appendf(nil, "message %d", i)), nil); err != nil {
 				t.Errorf("send %d: %v", i, err)
 				return
 			}
 		}
 	}()
 	for i := range n {
-		m, err := rcv.Receive(within(t), nil)
+		m, err := rcv.Receive(testContext(t), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
 		if got, want := string(m.GetData()), fmt.Sprintf("message %d", i); got != want {
 			t.Fatalf("got %q, want %q", got, want)
 		}
-		if err := rcv.AcceptMessage(within(t), m); err != nil {
+		if err := rcv.AcceptMessage(testContext(t), m); err != nil {
 			t.Fatal(err)
 		}
 	}
 	<-sent
-	for _, err := range []error{snd.Close(within(t)), rcv.Close(within(t)), s.Close(within(t))} {
+	for _, err := range []error{snd.Close(testContext(t)), rcv.Close(testContext(t)), s.Close(testContext(t))} {
 		if err != nil {
 			t.Error(err)
 		}
@@ -141,27 +141,28 @@ func TestGoAMQPOutcomes(t *testing.T) {
 	eachRole(t, testConfig(), func(t *testing.T, b *broker, s *goamqp.Session) {
 		snd, rcv := newGoSender(t, s, nil), newGoReceiver(t, s, &goamqp.ReceiverOptions{Credit: 5})
 		for name, response := range map[string]func(m *goamqp.Message) error{
-			"*encoding.StateAccepted": func(m *goamqp.Message) error { return rcv.AcceptMessage(within(t), m) },
+			"*encoding.StateAccepted": func(m *goamqp.Message) error { return rcv.AcceptMessage(testContext(t), m) },
 			"*encoding.StateRejected": func(m *goamqp.Message) error {
-				return rcv.RejectMessage(within(t), m, &goamqp.Error{Condition: "x:y", Description: "no"})
+				return rcv.RejectMessage(testContext(t), m, &goamqp.Error{Condition: "x:y", Description: "no"})
 			},
-			"*encoding.StateReleased": func(m *goamqp.Message) error { return rcv.ReleaseMessage(within(t), m) },
+			"*encoding.StateReleased": func(m *goamqp.Message) error { return rcv.ReleaseMessage(testContext(t), m) },
 			"*encoding.StateModified": func(m *goamqp.Message) error {
-				return rcv.ModifyMessage(within(t), m, &goamqp.ModifyMessageOptions{DeliveryFailed: true, Annotations: goamqp.Annotations{"k": "v"}})
+				return rcv.ModifyMessage(testContext(t), m,
+					&goamqp.ModifyMessageOptions{DeliveryFailed: true, Annotations: goamqp.Annotations{"k": "v"}})
 			},
 		} {
-			receipt, err := snd.SendWithReceipt(within(t), goamqp.NewMessage([]byte("x")), nil)
+			receipt, err := snd.SendWithReceipt(testContext(t), goamqp.NewMessage([]byte("x")), nil)
 			if err != nil {
 				t.Fatal(err)
 			}
-			m, err := rcv.Receive(within(t), nil)
+			m, err := rcv.Receive(testContext(t), nil)
 			if err != nil {
 				t.Fatal(err)
 			}
 			if err := response(m); err != nil {
 				t.Fatal(err)
 			}
-			state, err := receipt.Wait(within(t))
+			state, err := receipt.Wait(testContext(t))
 			if err != nil || fmt.Sprintf("%T", state) != name {
 				t.Errorf("got %T (%v), want %s", state, err, name)
 			}
@@ -182,19 +183,19 @@ func TestGoAMQPLargeMessages(t *testing.T) {
 		snd, rcv := newGoSender(t, s, nil), newGoReceiver(t, s, &goamqp.ReceiverOptions{Credit: 2})
 		for _, size := range []int{1, 500, 65000, 65536, 1 << 20, 10 << 20} {
 			body := bytes.Repeat([]byte("0123456789abcdef"), size/16+1)[:size]
-			receipt, err := snd.SendWithReceipt(within(t), goamqp.NewMessage(body), nil)
+			receipt, err := snd.SendWithReceipt(testContext(t), goamqp.NewMessage(body), nil)
 			if err != nil {
 				t.Fatal(err)
 			}
-			m, err := rcv.Receive(within(t), nil)
+			m, err := rcv.Receive(testContext(t), nil)
 			if err != nil {
 				t.Fatal(err)
 			}
 			if !bytes.Equal(m.GetData(), body) {
 				t.Errorf("message of %d bytes differs", size)
 			}
-			_ = rcv.AcceptMessage(within(t), m)
-			if _, err := receipt.Wait(within(t)); err != nil {
+			_ = rcv.AcceptMessage(testContext(t), m)
+			if _, err := receipt.Wait(testContext(t)); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -212,10 +213,10 @@ func TestGoAMQPSmallestFrames(t *testing.T) {
 	s := dialGo(t, address, &goamqp.ConnOptions{MaxFrameSize: 512})
 	snd, rcv := newGoSender(t, s, nil), newGoReceiver(t, s, nil)
 	body := bytes.Repeat([]byte("0123456789"), 5000)
-	if _, err := snd.SendWithReceipt(within(t), goamqp.NewMessage(body), nil); err != nil {
+	if _, err := snd.SendWithReceipt(testContext(t), goamqp.NewMessage(body), nil); err != nil {
 		t.Fatal(err)
 	}
-	m, err := rcv.Receive(within(t), nil)
+	m, err := rcv.Receive(testContext(t), nil)
 	if err != nil || !bytes.Equal(m.GetData(), body) {
 		t.Fatalf("message differs (%v)", err)
 	}
@@ -229,16 +230,16 @@ func TestGoAMQPDrains(t *testing.T) {
 				t.Fatal(err)
 			}
 			for range round {
-				if _, err := snd.SendWithReceipt(within(t), goamqp.NewMessage([]byte("x")), nil); err != nil {
+				if _, err := snd.SendWithReceipt(testContext(t), goamqp.NewMessage([]byte("x")), nil); err != nil {
 					t.Fatal(err)
 				}
-				m, err := rcv.Receive(within(t), nil)
+				m, err := rcv.Receive(testContext(t), nil)
 				if err != nil {
 					t.Fatal(err)
 				}
-				_ = rcv.AcceptMessage(within(t), m)
+				_ = rcv.AcceptMessage(testContext(t), m)
 			}
-			if err := rcv.DrainCredit(within(t), nil); err != nil {
+			if err := rcv.DrainCredit(testContext(t), nil); err != nil {
 				t.Fatalf("round %d: %v", round, err)
 			}
 			if m := rcv.Prefetched(); m != nil {
@@ -257,13 +258,15 @@ func TestGoAMQPIsRefused(t *testing.T) {
 			return nil
 		}
 		var e *goamqp.Error
-		if _, err := s.NewSender(within(t), "q", &goamqp.SenderOptions{Name: "unwanted"}); !errors.As(err, &e) || e.Condition != goamqp.ErrCondNotFound {
+		if _, err := s.NewSender(testContext(t), "q", &goamqp.SenderOptions{Name: "unwanted"}); !errors.As(err, &e) ||
+			e.Condition != goamqp.ErrCondNotFound {
 			t.Errorf("sender: %v", err)
 		}
-		if _, err := s.NewReceiver(within(t), "q", &goamqp.ReceiverOptions{Name: "unwanted"}); !errors.As(err, &e) || e.Condition != goamqp.ErrCondNotFound {
+		if _, err := s.NewReceiver(testContext(t), "q", &goamqp.ReceiverOptions{Name: "unwanted"}); !errors.As(err, &e) ||
+			e.Condition != goamqp.ErrCondNotFound {
 			t.Errorf("receiver: %v", err)
 		}
-		newGoSender(t, s, nil) // and the session lives
+		newGoSender(t, s, nil) // the session is still usable
 	})
 }
 
@@ -273,25 +276,26 @@ func TestGoAMQPIsDetached(t *testing.T) {
 		b.mu.Lock()
 		ours := b.queue("q").senders[0]
 		b.mu.Unlock()
-		select { // for its credit
+		select { // wait for the receiver's credit
 		case <-b.credit:
-		case <-within(t).Done():
+		case <-testContext(t).Done():
 			t.Fatal("no credit")
 		}
-		// A delivery that it answers after our detach must not hurt the session.
+		// Settling a delivery after the local detach must not end the session.
 		if _, err := ours.Send(&Outgoing{Prefix: []byte{0, 0x53, 0x75, 0xa0, 1, 'x'}, Cookie: 1}, nil); err != nil {
 			t.Fatal(err)
 		}
-		m, err := rcv.Receive(within(t), nil)
+		m, err := rcv.Receive(testContext(t), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
 		ours.Detach(true, amqp.Errorf(amqp.ErrCondDetachForced, "moved"))
 		var le *goamqp.LinkError
-		if _, err := rcv.Receive(within(t), nil); !errors.As(err, &le) || le.RemoteErr == nil || le.RemoteErr.Condition != goamqp.ErrCondDetachForced {
+		if _, err := rcv.Receive(testContext(t), nil); !errors.As(err, &le) || le.RemoteErr == nil ||
+			le.RemoteErr.Condition != goamqp.ErrCondDetachForced {
 			t.Errorf("got %v", err)
 		}
-		_ = rcv.AcceptMessage(within(t), m)
+		_ = rcv.AcceptMessage(testContext(t), m)
 		newGoReceiver(t, s, nil)
 		b.mu.Lock()
 		defer b.mu.Unlock()
@@ -310,7 +314,8 @@ func TestGoAMQPSendsTooMuch(t *testing.T) {
 			t.Errorf("max-message-size %d", n)
 		}
 		var e *goamqp.Error
-		if err := snd.Send(within(t), goamqp.NewMessage(make([]byte, 1000)), nil); !errors.As(err, &e) || e.Condition != goamqp.ErrCondMessageSizeExceeded {
+		if err := snd.Send(testContext(t), goamqp.NewMessage(make([]byte, 1000)), nil); !errors.As(err, &e) ||
+			e.Condition != goamqp.ErrCondMessageSizeExceeded {
 			t.Errorf("got %v", err)
 		}
 	})
@@ -329,8 +334,8 @@ func TestGoAMQPFlowProperties(t *testing.T) {
 			if p["posthouse:backlog"] != uint64(7) {
 				t.Errorf("got %v", p)
 			}
-		case <-within(t).Done():
-			t.Error("nothing came")
+		case <-testContext(t).Done():
+			t.Error("timed out waiting for the flow properties")
 		}
 	})
 }
@@ -347,9 +352,9 @@ func TestGoAMQPAuthenticates(t *testing.T) {
 		{goamqp.SASLTypePlain("alice", "secret"), true},
 		{goamqp.SASLTypePlain("alice", "guess"), false},
 		{goamqp.SASLTypeAnonymous(), true},
-		{nil, false}, // the bare header
+		{nil, false}, // no SASL layer
 	} {
-		conn, err := goamqp.Dial(within(t), "amqp://"+address, &goamqp.ConnOptions{SASLType: c.sasl})
+		conn, err := goamqp.Dial(testContext(t), "amqp://"+address, &goamqp.ConnOptions{SASLType: c.sasl})
 		if (err == nil) != c.ok {
 			t.Errorf("got %v, want success %v", err, c.ok)
 		}
@@ -359,8 +364,8 @@ func TestGoAMQPAuthenticates(t *testing.T) {
 	}
 }
 
-// TestGoAMQPCrowd is many clients at once, on the same queue, that come and go.
-func TestGoAMQPCrowd(t *testing.T) {
+// TestGoAMQPManyClients runs many clients that attach to and detach from one queue concurrently.
+func TestGoAMQPManyClients(t *testing.T) {
 	b := newBroker()
 	cfg := testConfig()
 	cfg.Budget = NewBudget(64 << 20)
@@ -379,41 +384,41 @@ func TestGoAMQPCrowd(t *testing.T) {
 				t.Error(err)
 				return
 			}
-			conn, err := goamqp.NewConn(within(t), nc, nil)
+			conn, err := goamqp.NewConn(testContext(t), nc, nil)
 			if err != nil {
 				t.Error(err)
 				return
 			}
 			defer conn.Close()
-			s, err := conn.NewSession(within(t), nil)
+			s, err := conn.NewSession(testContext(t), nil)
 			if err != nil {
 				t.Error(err)
 				return
 			}
 			for j := range 3 {
-				snd, err := s.NewSender(within(t), "q", nil)
+				snd, err := s.NewSender(testContext(t), "q", nil)
 				if err != nil {
 					t.Error(err)
 					return
 				}
 				for k := range each / 3 {
-					if err := snd.Send(within(t), goamqp.NewMessage(fmt.Appendf(nil, "%d/%d/%d", i, j, k)), nil); err != nil {
+					if err := snd.Send(testContext(t), goamqp.NewMessage(fmt.Appendf(nil, "%d/%d/%d", i, j, k)), nil); err != nil {
 						t.Error(err)
 						return
 					}
 				}
-				_ = snd.Close(within(t))
+				_ = snd.Close(testContext(t))
 			}
 		}()
 		go func() {
 			defer wg.Done()
 			s := dialGo(t, address, nil)
-			rcv, err := s.NewReceiver(within(t), "q", &goamqp.ReceiverOptions{Credit: 7})
+			rcv, err := s.NewReceiver(testContext(t), "q", &goamqp.ReceiverOptions{Credit: 7})
 			if err != nil {
 				t.Error(err)
 				return
 			}
-			ctx, cancel := context.WithCancel(within(t))
+			ctx, cancel := context.WithCancel(testContext(t))
 			defer cancel()
 			go func() {
 				<-all
@@ -424,7 +429,7 @@ func TestGoAMQPCrowd(t *testing.T) {
 				if err != nil {
 					return
 				}
-				if err := rcv.AcceptMessage(within(t), m); err != nil {
+				if err := rcv.AcceptMessage(testContext(t), m); err != nil {
 					t.Error(err)
 				}
 				mu.Lock()
@@ -438,11 +443,11 @@ func TestGoAMQPCrowd(t *testing.T) {
 	}
 	wg.Wait()
 	if len(seen) != clients*each {
-		t.Errorf("%d of %d messages came", len(seen), clients*each)
+		t.Errorf("received %d of %d messages", len(seen), clients*each)
 	}
 	for m, n := range seen {
 		if n != 1 {
-			t.Errorf("%s came %d times", m, n)
+			t.Errorf("%s was received %d times", m, n)
 		}
 	}
 	if n := cfg.Budget.Used(); n != 0 {

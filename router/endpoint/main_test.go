@@ -8,9 +8,9 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// leavesNothing checks at the end of a test, behind all clean-ups that come later, that none of its goroutines is left, and nothing in the budget. It is not
-// for tests beside others.
-func leavesNothing(t testing.TB, b *Budget) {
+// checkLeaks verifies, after all cleanups registered later, that the test leaked no goroutine and left b empty. It
+// cannot be used in parallel tests.
+func checkLeaks(t testing.TB, b *Budget) {
 	before := goleak.IgnoreCurrent()
 	t.Cleanup(func() {
 		goleak.VerifyNone(t, before)

@@ -17,8 +17,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// checked is a payload that knows its number, size and checksum.
-func checked(n uint32, size int) []byte {
+// checksummed returns a payload that carries its number, size and checksum.
+func checksummed(n uint32, size int) []byte {
 	b := make([]byte, 12+size)
 	for i := range size {
 		b[12+i] = byte(uint32(i)*7 + n)
@@ -36,18 +36,18 @@ func verify(b []byte) (n uint32, err error) {
 	return binary.BigEndian.Uint32(b), nil
 }
 
-// TestOurTwoEnds lets the dialling side send to the accepting side and back, through every size of frame and message.
-func TestOurTwoEnds(t *testing.T) {
+// TestClientServerEcho sends messages from a client to a server and back, across a range of frame and message sizes.
+func TestClientServerEcho(t *testing.T) {
 	for _, maxFrame := range []uint32{512, 4096, 64 << 10, 1 << 20} {
 		for _, mode := range []amqp.ReceiverSettleMode{amqp.ReceiverFirst, amqp.ReceiverSecond} {
 			t.Run(fmt.Sprintf("frames of %d, mode %d", maxFrame, mode), func(t *testing.T) {
-				ourTwoEnds(t, Config{ContainerID: "x", MaxFrameSize: maxFrame, SessionWindow: 50, Budget: NewBudget(8 << 20)}, mode)
+				clientServerEcho(t, Config{ContainerID: "x", MaxFrameSize: maxFrame, SessionWindow: 50, Budget: NewBudget(8 << 20)}, mode)
 			})
 		}
 	}
 }
 
-// echoer sends back what comes in, and settles it with the outcome that the echo gets.
+// echoer sends each message back, and settles it with the outcome of the echo.
 type echoer struct {
 	BaseHandler
 	mode    amqp.ReceiverSettleMode
@@ -85,7 +85,7 @@ func (e *echoer) sendLocked() {
 	for len(e.waiting) > 0 {
 		w := e.waiting[0]
 		b := w.m.Bytes()
-		// A part of it as a prefix of its own, as the router does.
+		// Split off a prefix, as the router does.
 		if _, err := e.back.Send(&Outgoing{Prefix: b[:5], Message: w.m, Tail: b[5:], Cookie: w}, nil); err != nil {
 			return
 		}
@@ -109,8 +109,8 @@ func (e *echoer) Outcome(s *Sender, o *Outcome) {
 	}
 }
 
-// tester sends numbered messages and wants them back in order.
-type tester struct {
+// echoClient sends numbered messages and expects them back in order.
+type echoClient struct {
 	BaseHandler
 	t        *testing.T
 	mode     amqp.ReceiverSettleMode
@@ -124,19 +124,21 @@ type tester struct {
 	done     chan struct{}
 }
 
-func (x *tester) Opened(c *Conn, _ *amqp.Open) {
+func (x *echoClient) Opened(c *Conn, _ *amqp.Open) {
 	s, err := c.Begin()
 	if err != nil {
 		x.t.Error(err)
 		return
 	}
-	x.rcv, _ = s.NewReceiver(amqp.Attach{Name: "in", RcvSettleMode: x.mode, SndSettleMode: amqp.SenderMixed, Source: &amqp.Source{}, Target: &amqp.Target{}}, 10, nil)
-	x.snd, _ = s.NewSender(amqp.Attach{Name: "out", SndSettleMode: amqp.SenderMixed, RcvSettleMode: x.mode, Source: &amqp.Source{}, Target: &amqp.Target{}}, nil)
+	x.rcv, _ = s.NewReceiver(amqp.Attach{Name: "in", RcvSettleMode: x.mode, SndSettleMode: amqp.SenderMixed,
+		Source: &amqp.Source{}, Target: &amqp.Target{}}, 10, nil)
+	x.snd, _ = s.NewSender(amqp.Attach{Name: "out", SndSettleMode: amqp.SenderMixed,
+		RcvSettleMode: x.mode, Source: &amqp.Source{}, Target: &amqp.Target{}}, nil)
 }
 
-func (x *tester) Credit(s *Sender) {
+func (x *echoClient) Credit(s *Sender) {
 	for x.next < len(x.sizes) {
-		b := checked(uint32(x.next), x.sizes[x.next])
+		b := checksummed(uint32(x.next), x.sizes[x.next])
 		if _, err := s.Send(&Outgoing{Prefix: b[:3], Tail: b[3:]}, s.Conn().Batch()); err != nil {
 			return
 		}
@@ -144,7 +146,7 @@ func (x *tester) Credit(s *Sender) {
 	}
 }
 
-func (x *tester) Delivered(r *Receiver, d *Delivery) {
+func (x *echoClient) Delivered(r *Receiver, d *Delivery) {
 	n, err := verify(d.Message.Bytes())
 	if err != nil || int(n) != x.got {
 		x.t.Errorf("delivery %d, want %d (%v)", n, x.got, err)
@@ -154,9 +156,9 @@ func (x *tester) Delivered(r *Receiver, d *Delivery) {
 	r.Grant(1, r.Conn().Batch())
 }
 
-func (x *tester) SenderState(*Receiver, DeliveryRef, amqp.DeliveryState, bool) { x.settled++ }
+func (x *echoClient) SenderState(*Receiver, DeliveryRef, amqp.DeliveryState, bool) { x.settled++ }
 
-func (x *tester) Outcome(s *Sender, o *Outcome) {
+func (x *echoClient) Outcome(s *Sender, o *Outcome) {
 	if _, ok := o.State.(amqp.Accepted); !ok || !o.Final {
 		x.t.Errorf("outcome %+v", *o)
 	}
@@ -165,9 +167,9 @@ func (x *tester) Outcome(s *Sender, o *Outcome) {
 	}
 }
 
-func ourTwoEnds(t *testing.T, cfg Config, mode amqp.ReceiverSettleMode) {
+func clientServerEcho(t *testing.T, cfg Config, mode amqp.ReceiverSettleMode) {
 	rng := rand.New(rand.NewPCG(uint64(cfg.MaxFrameSize), 1))
-	x := &tester{t: t, mode: mode, done: make(chan struct{})}
+	x := &echoClient{t: t, mode: mode, done: make(chan struct{})}
 	for range 300 {
 		x.sizes = append(x.sizes, rng.IntN(1<<rng.IntN(19)))
 	}
@@ -191,11 +193,11 @@ func ourTwoEnds(t *testing.T, cfg Config, mode amqp.ReceiverSettleMode) {
 		t.Errorf("Run: %v", err)
 	}
 	if x.got != len(x.sizes) || mode == amqp.ReceiverSecond && x.settled != x.got {
-		t.Errorf("%d came back, %d settled, of %d", x.got, x.settled, len(x.sizes))
+		t.Errorf("%d echoed, %d settled, of %d", x.got, x.settled, len(x.sizes))
 	}
 }
 
-// chaos is a handler that counts what it owes and is owed, while others do to its links whatever they like.
+// chaos is a handler that tracks links and outcomes while other goroutines call random methods on them.
 type chaos struct {
 	BaseHandler
 	mu       sync.Mutex
@@ -204,7 +206,7 @@ type chaos struct {
 	sessions []*Session
 	refs     []DeliveryRef
 	rcvs     []*Receiver
-	sent     map[int]int // cookie -> final outcomes
+	sent     map[int]int // number of final outcomes, by cookie
 	next     int
 	attached map[Link]int
 	dials    bool
@@ -286,7 +288,7 @@ func (h *chaos) Ended(s *Session, err *amqp.Error) {
 	}
 }
 
-// act does one thing at random. It tells whether it sent something.
+// act performs one random operation and reports whether it sent a delivery.
 func (h *chaos) act(rng *rand.Rand, budget *Budget) bool {
 	h.mu.Lock()
 	pick := func(n int) int { return rng.IntN(max(n, 1)) }
@@ -320,8 +322,8 @@ func (h *chaos) act(rng *rand.Rand, budget *Budget) bool {
 
 	switch k := rng.IntN(100); {
 	case k < 50 && snd != nil:
-		m := NewMessage(checked(uint32(cookie), rng.IntN(1<<rng.IntN(14))), budget)
-		h.mu.Lock() // the outcome may be faster than we are
+		m := NewMessage(checksummed(uint32(cookie), rng.IntN(1<<rng.IntN(14))), budget)
+		h.mu.Lock() // the outcome may arrive before Send returns
 		h.sent[cookie] = 0
 		h.mu.Unlock()
 		out, err := snd.Send(&Outgoing{Message: m, Tail: m.Bytes(), Cookie: cookie}, nil)
@@ -351,7 +353,8 @@ func (h *chaos) act(rng *rand.Rand, budget *Budget) bool {
 	case k == 94 && s != nil && rng.IntN(200) == 0:
 		s.End(nil)
 	case s != nil && h.dials:
-		a := amqp.Attach{Name: fmt.Sprint(rng.IntN(30)), SndSettleMode: amqp.SenderUnsettled, Source: &amqp.Source{}, Target: &amqp.Target{}}
+		a := amqp.Attach{Name: fmt.Sprint(rng.IntN(30)), SndSettleMode: amqp.SenderUnsettled,
+			Source: &amqp.Source{}, Target: &amqp.Target{}}
 		var l Link
 		if rng.IntN(2) == 0 {
 			if snd, err := s.NewSender(a, nil); err == nil {
@@ -364,14 +367,14 @@ func (h *chaos) act(rng *rand.Rand, budget *Budget) bool {
 		}
 		if l != nil {
 			h.mu.Lock()
-			h.attached[l]++ // perhaps after it was detached
+			h.attached[l]++ // Detached may already have been called
 			h.mu.Unlock()
 		}
 	}
 	return false
 }
 
-// TestChaos does all that may be done from any goroutine, at once, at both ends, and then lets one end drop.
+// TestChaos calls random methods from several goroutines on both ends, and then ends the connection.
 func TestChaos(t *testing.T) {
 	for round := range 5 {
 		budget := NewBudget(16 << 20)
@@ -433,7 +436,7 @@ func TestChaos(t *testing.T) {
 			}
 			for l, n := range h.attached {
 				if n != 0 {
-					t.Fatalf("round %d: link %s was detached %d times too few", round, l.Name(), n)
+					t.Fatalf("round %d: link %s is missing %d Detached calls", round, l.Name(), n)
 				}
 			}
 		}

@@ -13,7 +13,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// protonPython is the Python that Debian's python3-qpid-proton is for.
+// protonPython is the interpreter that Debian's python3-qpid-proton installs into.
 const protonPython = "/usr/bin/python3"
 
 func needProton(t *testing.T) {
@@ -23,7 +23,7 @@ func needProton(t *testing.T) {
 	}
 }
 
-func TestProtonIsOurClient(t *testing.T) {
+func TestProtonClient(t *testing.T) {
 	needProton(t)
 	for _, name := range []string{"roundtrip", "outcomes", "large", "presettled", "drain", "refused", "heartbeat", "flood", "plain"} {
 		t.Run(name, func(t *testing.T) {
@@ -38,8 +38,8 @@ func TestProtonIsOurClient(t *testing.T) {
 			cfg := testConfig()
 			cfg.Authenticate = &Authentication{Anonymous: true, Check: check}
 			cfg.Budget = NewBudget(1 << 30)
-			address := serveBeside(t, cfg, func() Handler { return b })
-			ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute) // it is Python, among others, on a busy machine
+			address := serveParallel(t, cfg, func() Handler { return b })
+			ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute) // Python can be slow on a loaded machine
 			defer cancel()
 			out, err := exec.CommandContext(ctx, protonPython, "testdata/proton_client.py", address, name).CombinedOutput()
 			if err != nil || strings.TrimSpace(string(out)) != "ok" {
@@ -64,7 +64,7 @@ func TestProtonIsOurClient(t *testing.T) {
 	}
 }
 
-// protonTester sends messages to Proton and wants them back.
+// protonTester sends messages to Proton and expects them back.
 type protonTester struct {
 	BaseHandler
 	t        *testing.T
@@ -81,10 +81,12 @@ func (x *protonTester) Opened(c *Conn, _ *amqp.Open) {
 		x.t.Error(err)
 		return
 	}
-	if _, err := s.NewReceiver(amqp.Attach{Name: "in", SndSettleMode: amqp.SenderMixed, Source: &amqp.Source{Address: "back"}, Target: &amqp.Target{}}, 10, nil); err != nil {
+	if _, err := s.NewReceiver(amqp.Attach{Name: "in", SndSettleMode: amqp.SenderMixed,
+		Source: &amqp.Source{Address: "back"}, Target: &amqp.Target{}}, 10, nil); err != nil {
 		x.t.Error(err)
 	}
-	if _, err := s.NewSender(amqp.Attach{Name: "out", SndSettleMode: amqp.SenderMixed, Source: &amqp.Source{}, Target: &amqp.Target{Address: "there"}}, nil); err != nil {
+	if _, err := s.NewSender(amqp.Attach{Name: "out", SndSettleMode: amqp.SenderMixed,
+		Source: &amqp.Source{}, Target: &amqp.Target{Address: "there"}}, nil); err != nil {
 		x.t.Error(err)
 	}
 }
@@ -106,7 +108,7 @@ func (x *protonTester) Delivered(r *Receiver, d *Delivery) {
 		x.t.Error(err)
 		return
 	}
-	if body, ok := m.Value.([]byte); !ok || !bytes.Equal(body, x.bodies[x.got]) { // Proton makes a value of it
+	if body, ok := m.Value.([]byte); !ok || !bytes.Equal(body, x.bodies[x.got]) { // Proton echoes the body as an amqp-value
 		x.t.Errorf("message %d differs: %T of %d bytes", x.got, m.Value, len(body))
 	}
 	r.Settle(d.Ref, amqp.Accepted{}, r.Conn().Batch())
@@ -129,10 +131,10 @@ func (x *protonTester) check() {
 	}
 }
 
-func TestProtonIsOurServer(t *testing.T) {
+func TestProtonServer(t *testing.T) {
 	needProton(t)
 	for _, cred := range []*Credentials{nil, {}} {
-		cmd := exec.CommandContext(within(t), protonPython, "testdata/proton_server.py")
+		cmd := exec.CommandContext(testContext(t), protonPython, "testdata/proton_server.py")
 		out, err := cmd.StdoutPipe()
 		if err != nil {
 			t.Fatal(err)
@@ -163,8 +165,8 @@ func TestProtonIsOurServer(t *testing.T) {
 		case <-x.done:
 		case err := <-ran:
 			t.Fatalf("Run: %v; %s", err, complaints.String())
-		case <-within(t).Done():
-			t.Errorf("%d came back, %d accepted", x.got, x.accepted)
+		case <-testContext(t).Done():
+			t.Errorf("timed out: %d echoed, %d accepted", x.got, x.accepted)
 		}
 		c.Close(nil)
 		if err := <-ran; err != nil {

@@ -12,24 +12,24 @@ import (
 )
 
 // wantSASL reads one SASL frame.
-func wantSASL[T amqp.SASLBody](tk *talk) T {
-	tk.t.Helper()
+func wantSASL[T amqp.SASLBody](peer *testPeer) T {
+	peer.t.Helper()
 	synctest.Wait()
-	tk.mu.Lock()
-	defer tk.mu.Unlock()
-	f, rest, ok, err := amqp.NextFrame(tk.in, 512)
+	peer.mu.Lock()
+	defer peer.mu.Unlock()
+	f, rest, ok, err := amqp.NextFrame(peer.in, 512)
 	if err != nil || !ok || f.Type != amqp.FrameSASL {
-		tk.t.Fatalf("no SASL frame but %x (%v)", tk.in, err)
+		peer.t.Fatalf("got %x (%v), want a SASL frame", peer.in, err)
 	}
 	body, err := amqp.DecodeSASL(f.Body)
 	if err != nil {
-		tk.t.Fatal(err)
+		peer.t.Fatal(err)
 	}
 	x, ok := body.(T)
 	if !ok {
-		tk.t.Fatalf("got %T", body)
+		peer.t.Fatalf("got %T", body)
 	}
-	tk.in = append([]byte(nil), rest...)
+	peer.in = append([]byte(nil), rest...)
 	return x
 }
 
@@ -59,39 +59,40 @@ func TestSASLServer(t *testing.T) {
 		identity string
 	}{
 		{"anonymous", Authentication{Anonymous: true}, &amqp.SASLInit{Mechanism: "ANONYMOUS"}, amqp.SASLOK, ""},
-		{"anonymous with trace", Authentication{Anonymous: true, Check: check}, &amqp.SASLInit{Mechanism: "ANONYMOUS", InitialResponse: []byte("me@host")}, amqp.SASLOK, "nobody"},
+		{"anonymous with trace", Authentication{Anonymous: true, Check: check},
+			&amqp.SASLInit{Mechanism: "ANONYMOUS", InitialResponse: []byte("me@host")}, amqp.SASLOK, "nobody"},
 		{"anonymous not offered", Authentication{Check: check}, &amqp.SASLInit{Mechanism: "ANONYMOUS"}, amqp.SASLAuth, ""},
 		{"plain", Authentication{Check: check}, plain("|alice|secret"), amqp.SASLOK, "alice"},
-		{"plain for oneself", Authentication{Check: check}, plain("alice|alice|secret"), amqp.SASLOK, "alice"},
-		{"plain for somebody else", Authentication{Check: check}, plain("bob|alice|secret"), amqp.SASLAuth, ""},
+		{"plain with matching authzid", Authentication{Check: check}, plain("alice|alice|secret"), amqp.SASLOK, "alice"},
+		{"plain with another authzid", Authentication{Check: check}, plain("bob|alice|secret"), amqp.SASLAuth, ""},
 		{"plain with a wrong password", Authentication{Check: check}, plain("|alice|guess"), amqp.SASLAuth, ""},
 		{"plain malformed", Authentication{Check: check}, plain("alice"), amqp.SASLAuth, ""},
-		{"plain with too much", Authentication{Check: check}, plain("|alice|secret|"), amqp.SASLAuth, ""},
+		{"plain with extra fields", Authentication{Check: check}, plain("|alice|secret|"), amqp.SASLAuth, ""},
 		{"plain not offered", Authentication{Anonymous: true}, plain("|alice|secret"), amqp.SASLAuth, ""},
-		{"plain not now", Authentication{Check: check}, plain("|slow|x"), amqp.SASLSysTemp, ""},
+		{"plain with a temporary failure", Authentication{Check: check}, plain("|slow|x"), amqp.SASLSysTemp, ""},
 		{"other mechanism", Authentication{Anonymous: true, Check: check}, &amqp.SASLInit{Mechanism: "GSSAPI"}, amqp.SASLAuth, ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			converse(t, Config{Authenticate: &c.auth}, false, &recorder{}, func(tk *talk) {
-				tk.bytes(amqp.HeaderSASL.Append(nil))
-				tk.wantHeader(amqp.HeaderSASL)
-				wantSASL[*amqp.SASLMechanisms](tk)
-				tk.bytes(saslFrame(c.init))
-				if o := wantSASL[*amqp.SASLOutcome](tk); o.Code != c.code {
+			runScript(t, Config{Authenticate: &c.auth}, false, &recorder{}, func(peer *testPeer) {
+				peer.writeBytes(amqp.HeaderSASL.Append(nil))
+				peer.wantHeader(amqp.HeaderSASL)
+				wantSASL[*amqp.SASLMechanisms](peer)
+				peer.writeBytes(saslFrame(c.init))
+				if o := wantSASL[*amqp.SASLOutcome](peer); o.Code != c.code {
 					t.Fatalf("code %d", o.Code)
 				}
 				if c.code != amqp.SASLOK {
-					tk.wantEOF()
-					if err := tk.wantRun(); !errors.Is(err, ErrAuthentication) {
+					peer.wantEOF()
+					if err := peer.wantRun(); !errors.Is(err, ErrAuthentication) {
 						t.Errorf("Run: %v", err)
 					}
 					return
 				}
-				tk.hello(nil)
-				if got := tk.c.Identity(); got != c.identity {
+				peer.hello(nil)
+				if got := peer.c.Identity(); got != c.identity {
 					t.Errorf("identity %q", got)
 				}
-				if got := tk.c.Mechanism(); got != string(c.init.(*amqp.SASLInit).Mechanism) {
+				if got := peer.c.Mechanism(); got != string(c.init.(*amqp.SASLInit).Mechanism) {
 					t.Errorf("mechanism %q", got)
 				}
 			})
@@ -109,39 +110,39 @@ func TestSASLMechanismsOffered(t *testing.T) {
 		{Authentication{Check: check}, []amqp.Symbol{"PLAIN"}},
 		{Authentication{Check: check, Anonymous: true}, []amqp.Symbol{"PLAIN", "ANONYMOUS"}},
 	} {
-		converse(t, Config{Authenticate: &c.auth}, false, &recorder{}, func(tk *talk) {
-			tk.bytes(amqp.HeaderSASL.Append(nil))
-			tk.wantHeader(amqp.HeaderSASL)
-			if m := wantSASL[*amqp.SASLMechanisms](tk); !reflect.DeepEqual(m.Mechanisms, c.want) {
+		runScript(t, Config{Authenticate: &c.auth}, false, &recorder{}, func(peer *testPeer) {
+			peer.writeBytes(amqp.HeaderSASL.Append(nil))
+			peer.wantHeader(amqp.HeaderSASL)
+			if m := wantSASL[*amqp.SASLMechanisms](peer); !reflect.DeepEqual(m.Mechanisms, c.want) {
 				t.Errorf("offered %v, want %v", m.Mechanisms, c.want)
 			}
-			_ = tk.nc.Close()
-			tk.wantRun()
+			_ = peer.nc.Close()
+			peer.wantRun()
 		})
 	}
 }
 
-func TestSASLPlainWaitsToBeAsked(t *testing.T) {
-	converse(t, Config{Authenticate: &Authentication{Check: check}}, false, &recorder{}, func(tk *talk) {
-		// A client that says everything at once, but the response.
+func TestSASLPlainWithoutInitialResponse(t *testing.T) {
+	runScript(t, Config{Authenticate: &Authentication{Check: check}}, false, &recorder{}, func(peer *testPeer) {
+		// The client pipelines its header and sasl-init, without an initial response.
 		b := amqp.HeaderSASL.Append(nil)
-		tk.bytes(append(b, saslFrame(&amqp.SASLInit{Mechanism: "PLAIN"})...))
-		tk.wantHeader(amqp.HeaderSASL)
-		wantSASL[*amqp.SASLMechanisms](tk)
-		wantSASL[*amqp.SASLChallenge](tk)
+		peer.writeBytes(append(b, saslFrame(&amqp.SASLInit{Mechanism: "PLAIN"})...))
+		peer.wantHeader(amqp.HeaderSASL)
+		wantSASL[*amqp.SASLMechanisms](peer)
+		wantSASL[*amqp.SASLChallenge](peer)
 		b = saslFrame(&amqp.SASLResponse{Response: []byte("\x00alice\x00secret")})
 		b = amqp.HeaderAMQP.Append(b)
-		tk.bytes(append(b, frameBytes(0, &amqp.Open{ContainerID: "them"}, nil)...))
-		if o := wantSASL[*amqp.SASLOutcome](tk); o.Code != amqp.SASLOK {
-			t.Errorf("code %d", o.Code)
+		peer.writeBytes(append(b, frameBytes(0, &amqp.Open{ContainerID: "them"}, nil)...))
+		if o := wantSASL[*amqp.SASLOutcome](peer); o.Code != amqp.SASLOK {
+			t.Errorf("got code %d", o.Code)
 		}
-		tk.wantHeader(amqp.HeaderAMQP)
-		next[*amqp.Open](tk)
+		peer.wantHeader(amqp.HeaderAMQP)
+		next[*amqp.Open](peer)
 	})
 }
 
 func TestSASLGarbage(t *testing.T) {
-	for name, said := range map[string][]byte{
+	for name, input := range map[string][]byte{
 		"AMQP frame":      frameBytes(0, &amqp.Open{ContainerID: "x"}, nil),
 		"empty frame":     {0, 0, 0, 8, 2, 1, 0, 0},
 		"outcome":         saslFrame(&amqp.SASLOutcome{}),
@@ -150,13 +151,13 @@ func TestSASLGarbage(t *testing.T) {
 		"garbage inside":  {0, 0, 0, 10, 2, 1, 0, 0, 1, 2},
 	} {
 		t.Run(name, func(t *testing.T) {
-			converse(t, Config{Authenticate: &Authentication{Anonymous: true}}, false, &recorder{}, func(tk *talk) {
-				tk.bytes(amqp.HeaderSASL.Append(nil))
-				tk.wantHeader(amqp.HeaderSASL)
-				wantSASL[*amqp.SASLMechanisms](tk)
-				tk.bytes(said)
-				tk.wantEOF()
-				if err := tk.wantRun(); !errors.Is(err, ErrHandshake) {
+			runScript(t, Config{Authenticate: &Authentication{Anonymous: true}}, false, &recorder{}, func(peer *testPeer) {
+				peer.writeBytes(amqp.HeaderSASL.Append(nil))
+				peer.wantHeader(amqp.HeaderSASL)
+				wantSASL[*amqp.SASLMechanisms](peer)
+				peer.writeBytes(input)
+				peer.wantEOF()
+				if err := peer.wantRun(); !errors.Is(err, ErrHandshake) {
 					t.Errorf("Run: %v", err)
 				}
 			})
@@ -169,36 +170,40 @@ func TestSASLClient(t *testing.T) {
 		name   string
 		cred   Credentials
 		offer  []amqp.Symbol
-		init   *amqp.SASLInit // nil: it gives up
+		init   *amqp.SASLInit // nil if the client must not send one
 		code   amqp.SASLCode
 		failed error
 	}{
-		{"anonymous", Credentials{}, []amqp.Symbol{"PLAIN", "ANONYMOUS"}, &amqp.SASLInit{Mechanism: "ANONYMOUS", InitialResponse: []byte{}, Hostname: "host"}, amqp.SASLOK, nil},
-		{"plain", Credentials{User: "u", Password: "p"}, []amqp.Symbol{"PLAIN"}, &amqp.SASLInit{Mechanism: "PLAIN", InitialResponse: []byte("\x00u\x00p"), Hostname: "host"}, amqp.SASLOK, nil},
-		{"wrong", Credentials{User: "u", Password: "p"}, []amqp.Symbol{"PLAIN"}, &amqp.SASLInit{Mechanism: "PLAIN", InitialResponse: []byte("\x00u\x00p"), Hostname: "host"}, amqp.SASLAuth, ErrAuthentication},
-		{"not now", Credentials{}, []amqp.Symbol{"ANONYMOUS"}, &amqp.SASLInit{Mechanism: "ANONYMOUS", InitialResponse: []byte{}, Hostname: "host"}, amqp.SASLSysTemp, ErrTemporary},
+		{"anonymous", Credentials{}, []amqp.Symbol{"PLAIN", "ANONYMOUS"},
+			&amqp.SASLInit{Mechanism: "ANONYMOUS", InitialResponse: []byte{}, Hostname: "host"}, amqp.SASLOK, nil},
+		{"plain", Credentials{User: "u", Password: "p"}, []amqp.Symbol{"PLAIN"},
+			&amqp.SASLInit{Mechanism: "PLAIN", InitialResponse: []byte("\x00u\x00p"), Hostname: "host"}, amqp.SASLOK, nil},
+		{"wrong", Credentials{User: "u", Password: "p"}, []amqp.Symbol{"PLAIN"}, &amqp.SASLInit{Mechanism: "PLAIN",
+			InitialResponse: []byte("\x00u\x00p"), Hostname: "host"}, amqp.SASLAuth, ErrAuthentication},
+		{"temporary failure", Credentials{}, []amqp.Symbol{"ANONYMOUS"},
+			&amqp.SASLInit{Mechanism: "ANONYMOUS", InitialResponse: []byte{}, Hostname: "host"}, amqp.SASLSysTemp, ErrTemporary},
 		{"not offered", Credentials{}, []amqp.Symbol{"PLAIN"}, nil, 0, ErrAuthentication},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			converse(t, Config{SASL: &c.cred, Hostname: "host"}, true, &recorder{}, func(tk *talk) {
-				tk.wantHeader(amqp.HeaderSASL)
-				tk.bytes(append(amqp.HeaderSASL.Append(nil), saslFrame(&amqp.SASLMechanisms{Mechanisms: c.offer})...))
+			runScript(t, Config{SASL: &c.cred, Hostname: "host"}, true, &recorder{}, func(peer *testPeer) {
+				peer.wantHeader(amqp.HeaderSASL)
+				peer.writeBytes(append(amqp.HeaderSASL.Append(nil), saslFrame(&amqp.SASLMechanisms{Mechanisms: c.offer})...))
 				if c.init != nil {
-					if got := wantSASL[*amqp.SASLInit](tk); !reflect.DeepEqual(got, c.init) {
+					if got := wantSASL[*amqp.SASLInit](peer); !reflect.DeepEqual(got, c.init) {
 						t.Fatalf("got %+v", got)
 					}
-					tk.bytes(saslFrame(&amqp.SASLOutcome{Code: c.code}))
+					peer.writeBytes(saslFrame(&amqp.SASLOutcome{Code: c.code}))
 				}
 				if c.failed != nil {
-					tk.wantEOF()
-					if err := tk.wantRun(); !errors.Is(err, c.failed) {
+					peer.wantEOF()
+					if err := peer.wantRun(); !errors.Is(err, c.failed) {
 						t.Errorf("Run: %v", err)
 					}
 					return
 				}
-				tk.wantHeader(amqp.HeaderAMQP)
-				tk.bytes(amqp.HeaderAMQP.Append(nil))
-				next[*amqp.Open](tk)
+				peer.wantHeader(amqp.HeaderAMQP)
+				peer.writeBytes(amqp.HeaderAMQP.Append(nil))
+				next[*amqp.Open](peer)
 			})
 		})
 	}

@@ -2,8 +2,8 @@ package endpoint
 
 import "testing"
 
-// The more urgent senders go first, and the others go on.
-func TestReadyByUrgency(t *testing.T) {
+// Higher priorities go first, but lower ones are not starved.
+func TestReadyQueuePriorities(t *testing.T) {
 	var r readyQueue
 	senders := []*Sender{{priority: PriorityLow}, {priority: PriorityLow}, {priority: PriorityNormal}, {priority: PriorityHigh}}
 	for _, s := range senders {
@@ -19,10 +19,10 @@ func TestReadyByUrgency(t *testing.T) {
 	want := []int{turns / starvationPeriod / 2, turns / starvationPeriod / 2, turns / starvationPeriod, turns - 2*turns/starvationPeriod}
 	for i, s := range senders {
 		if n[s] != want[i] {
-			t.Errorf("sender %d had %d turns of %d, want %d", i, n[s], turns, want[i])
+			t.Errorf("sender %d was scheduled %d times of %d, want %d", i, n[s], turns, want[i])
 		}
 	}
 	if r.len() != len(senders) {
-		t.Errorf("%d are there", r.len())
+		t.Errorf("%d senders in the queue", r.len())
 	}
 }

@@ -11,24 +11,24 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// shut opens everything, with a link on which we send, much credit and no session window.
-func (tk *talk) shut(credit uint32) *Sender {
-	tk.t.Helper()
-	s := tk.sender()
+// blockedSender sets up a sending link that has the given credit but no session window.
+func (peer *testPeer) blockedSender(credit uint32) *Sender {
+	peer.t.Helper()
+	s := peer.sender()
 	f := credits(0, 0, credit)
 	f.IncomingWindow = 0
-	tk.say(0, f)
+	peer.write(0, f)
 	synctest.Wait()
 	return s
 }
 
-// window opens the peer's session window for n transfers more, without a word about a link.
-func (tk *talk) window(next, n uint32) {
-	tk.t.Helper()
-	tk.say(0, &amqp.Flow{NextIncomingID: some(next), IncomingWindow: n})
+// window sends a session-only flow that allows n transfers from next.
+func (peer *testPeer) window(next, n uint32) {
+	peer.t.Helper()
+	peer.write(0, &amqp.Flow{NextIncomingID: some(next), IncomingWindow: n})
 }
 
-// fill sends until there is no credit.
+// fill sends until Send returns ErrNoCredit, and returns the number sent.
 func fill(t *testing.T, s *Sender, payload []byte) (n int) {
 	t.Helper()
 	for {
@@ -43,7 +43,7 @@ func fill(t *testing.T, s *Sender, payload []byte) (n int) {
 	}
 }
 
-// A peer that gives credit for a million messages and no session window must not have them queued here.
+// A peer that grants a million credits but no session window cannot make the engine queue that many messages.
 func TestG07CreditWithoutWindowQueuesLittle(t *testing.T) {
 	for _, c := range []struct {
 		name      string
@@ -61,20 +61,20 @@ func TestG07CreditWithoutWindowQueuesLittle(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			b := NewBudget(1 << 40)
 			h := &recorder{}
-			converse(t, Config{Budget: b}, false, h, func(tk *talk) {
-				s := tk.shut(1_000_000)
+			runScript(t, Config{Budget: b}, false, h, func(peer *testPeer) {
+				s := peer.blockedSender(1_000_000)
 				h.wantCalls("credit 1024 drain false")
 				payload := make([]byte, c.size)
 				if n := fill(t, s, payload); n < c.least || n > c.most {
-					t.Errorf("%d deliveries were taken", n)
+					t.Errorf("Send accepted %d deliveries", n)
 				}
 				if _, bytes := s.Queued(); bytes > c.mostBytes {
 					t.Errorf("%d bytes are queued", bytes)
 				}
 				if n := s.Credit(); n != 0 {
-					t.Errorf("credit %d", n)
+					t.Errorf("got credit %d", n)
 				}
-				tk.wantIdle()
+				peer.wantIdle()
 				h.wantCalls()
 			})
 			if b.Used() != 0 {
@@ -84,16 +84,16 @@ func TestG07CreditWithoutWindowQueuesLittle(t *testing.T) {
 	}
 }
 
-// A peer that has a window of 32 bits, and does not read, is no better.
+// The same holds for a peer that has a huge window but does not read.
 func TestG07WindowWithoutReadingQueuesLittle(t *testing.T) {
 	h := &recorder{}
-	converse(t, Config{IdleTimeout: -1}, false, h, func(tk *talk) {
-		s := tk.sender()
+	runScript(t, Config{IdleTimeout: -1}, false, h, func(peer *testPeer) {
+		s := peer.sender()
 		f := credits(0, 0, 1<<32-1)
 		f.IncomingWindow = 1<<32 - 1
-		tk.say(0, f)
-		h.forget()
-		tk.standStill()
+		peer.write(0, f)
+		h.clearCalls()
+		peer.pauseReading()
 		fill(t, s, make([]byte, 10))
 		synctest.Wait()
 		fill(t, s, make([]byte, 10))
@@ -103,25 +103,25 @@ func TestG07WindowWithoutReadingQueuesLittle(t *testing.T) {
 	})
 }
 
-// Whoever was told that there is no room is told when there is, once for many.
-func TestRoomIsTold(t *testing.T) {
+// An application that hit the queue limit gets one Credit call when there is capacity again.
+func TestQueueCapacityNotification(t *testing.T) {
 	h := &recorder{}
-	converse(t, Config{SendQueue: 100}, false, h, func(tk *talk) {
-		s := tk.shut(1000)
+	runScript(t, Config{SendQueue: 100}, false, h, func(peer *testPeer) {
+		s := peer.blockedSender(1000)
 		h.wantCalls("credit 100 drain false")
 		fill(t, s, []byte("x"))
-		tk.window(0, 40)
-		tk.skip()
+		peer.window(0, 40)
+		peer.skip()
 		h.wantCalls()
-		tk.window(40, 20)
-		tk.skip()
+		peer.window(40, 20)
+		peer.skip()
 		h.wantCalls("credit 60 drain false")
 		if n := fill(t, s, []byte("x")); n != 60 {
-			t.Errorf("%d were taken", n)
+			t.Errorf("Send accepted %d deliveries, want 60", n)
 		}
-		// As large a window as is needed: each time that half of the queue is empty.
-		tk.window(60, 1000)
-		tk.skip()
+		// With a large window, there is one call once the queue is half empty.
+		peer.window(60, 1000)
+		peer.skip()
 		synctest.Wait()
 		if n := len(h.calls); n != 1 {
 			t.Errorf("%q", h.calls)
@@ -129,25 +129,26 @@ func TestRoomIsTold(t *testing.T) {
 	})
 }
 
-// An owner that sends only what Credit has told, as a store does, gets all of the peer's credit in the end, though the peer says nothing more.
-func TestRoomIsToldToWhoKeepsToTheCredit(t *testing.T) {
+// An application that sends only what Credit reported, as a store does, eventually uses all link credit without further
+// flows.
+func TestQueueCapacityNotificationWithoutFailedSend(t *testing.T) {
 	for _, burst := range []int{1, 7, 1000} {
 		h := &recorder{}
-		var mu sync.Mutex // an owner that keeps count must not have it change between a Send and its count
+		var mu sync.Mutex // the count must not change between a Send and its accounting
 		allowed, sent, calls := 0, 0, 0
 		h.onCredit = func(s *Sender) {
 			mu.Lock()
 			defer mu.Unlock()
 			allowed, calls = int(s.Credit()), calls+1
 		}
-		converse(t, Config{SendQueue: 64}, false, h, func(tk *talk) {
-			s := tk.sender()
+		runScript(t, Config{SendQueue: 64}, false, h, func(peer *testPeer) {
+			s := peer.sender()
 			f := credits(0, 0, 5000)
 			f.IncomingWindow = 1 << 20
-			tk.say(0, f)
+			peer.write(0, f)
 			synctest.Wait()
 			if burst == 7 {
-				s.Credit() // somebody else who asks takes nothing away
+				s.Credit() // a second caller must not suppress the notification
 			}
 			for sent < 5000 {
 				if allowed == 0 {
@@ -167,16 +168,16 @@ func TestRoomIsToldToWhoKeepsToTheCredit(t *testing.T) {
 				mu.Unlock()
 				synctest.Wait()
 			}
-			tk.skip()
+			peer.skip()
 			if calls > 200 {
-				t.Errorf("credit was told %d times", calls)
+				t.Errorf("Handler.Credit was called %d times", calls)
 			}
 		})
 	}
 }
 
-// 2.6.7: a drain is not answered because the queue was full once, while there is more to send.
-func TestDrainWaitsForRoom(t *testing.T) {
+// 2.6.7: a full send queue does not complete a drain while the application has more to send.
+func TestDrainWaitsForQueueCapacity(t *testing.T) {
 	h := &recorder{}
 	left := 250
 	h.onCredit = func(s *Sender) {
@@ -190,53 +191,54 @@ func TestDrainWaitsForRoom(t *testing.T) {
 			s.Drained(nil)
 		}
 	}
-	converse(t, Config{SendQueue: 100}, false, h, func(tk *talk) {
-		tk.sender()
+	runScript(t, Config{SendQueue: 100}, false, h, func(peer *testPeer) {
+		peer.sender()
 		f := credits(0, 0, 1000)
 		f.IncomingWindow, f.Drain = 0, true
-		tk.say(0, f)
-		tk.wantIdle()
-		tk.window(0, 1000)
+		peer.write(0, f)
+		peer.wantIdle()
+		peer.window(0, 1000)
 		for i := range uint32(250) {
-			tk.wantTransfer(i, "x")
+			peer.wantTransfer(i, "x")
 		}
-		if f := next[*amqp.Flow](tk); f.DeliveryCount != some(1000) || f.LinkCredit != some(0) || !f.Drain {
+		if f := next[*amqp.Flow](peer); f.DeliveryCount != some(1000) || f.LinkCredit != some(0) || !f.Drain {
 			t.Errorf("got %s", show(f))
 		}
-		tk.wantIdle()
+		peer.wantIdle()
 	})
 }
 
-// A reader that waits for memory hears of room all the same.
-func TestRoomIsToldWhileMemoryIsShort(t *testing.T) {
-	b, give := exhausted()
-	defer give()
+// A reader that is paused for memory still dispatches the Credit event.
+func TestQueueCapacityNotificationWhileReaderIsPaused(t *testing.T) {
+	b, free := exhausted()
+	defer free()
 	h := &recorder{credit: 10}
-	converse(t, Config{SendQueue: 10, Budget: b}, false, h, func(tk *talk) {
-		s := tk.shut(1000)
-		tk.attachAs(amqp.RoleSender, 1, "in")
-		next[*amqp.Flow](tk)
+	runScript(t, Config{SendQueue: 10, Budget: b}, false, h, func(peer *testPeer) {
+		s := peer.blockedSender(1000)
+		peer.attachAs(amqp.RoleSender, 1, "in")
+		next[*amqp.Flow](peer)
 		fill(t, s, []byte("x"))
-		h.forget()
+		h.clearCalls()
 		tr := transfer(0)
 		tr.Handle = 1
-		tk.bytes(append(frameBytes(0, &amqp.Flow{NextIncomingID: some(0), IncomingWindow: 10}, nil), frameBytes(0, tr, []byte("y"))...))
+		peer.writeBytes(append(frameBytes(0, &amqp.Flow{NextIncomingID: some(0), IncomingWindow: 10}, nil),
+			frameBytes(0, tr, []byte("y"))...))
 		time.Sleep(time.Millisecond)
-		tk.skip()
+		peer.skip()
 		synctest.Wait()
 		if len(h.calls) == 0 || !strings.HasPrefix(h.calls[0], "credit ") {
-			t.Errorf("told %q", h.calls)
+			t.Errorf("got handler calls %q", h.calls)
 		}
 	})
 }
 
-func TestCancelMakesRoom(t *testing.T) {
+func TestCancelFreesQueueCapacity(t *testing.T) {
 	h := &recorder{}
-	converse(t, Config{SendQueue: 2}, false, h, func(tk *talk) {
-		s := tk.shut(10)
+	runScript(t, Config{SendQueue: 2}, false, h, func(peer *testPeer) {
+		s := peer.blockedSender(10)
 		h.wantCalls("credit 2 drain false")
-		first := tk.send(s, "a", false)
-		tk.send(s, "b", false)
+		first := peer.send(s, "a", false)
+		peer.send(s, "b", false)
 		if _, err := s.Send(&Outgoing{}, nil); err != ErrNoCredit {
 			t.Errorf("got %v", err)
 		}

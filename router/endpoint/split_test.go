@@ -7,7 +7,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// conversation is all that a busy peer says, with small payloads and one in three frames: first what needs no credit, then the rest.
+// conversation returns the bytes of a whole client session, including a three-frame delivery. first needs no credit;
+// second does.
 func conversation() (first, second []byte) {
 	b := amqp.HeaderSASL.Append(nil)
 	b = append(b, saslFrame(&amqp.SASLInit{Mechanism: "PLAIN", InitialResponse: []byte("\x00alice\x00secret")})...)
@@ -47,12 +48,12 @@ func TestFramesSplitAnywhere(t *testing.T) {
 	first, second := conversation()
 	play := func(t *testing.T, pieces ...[]byte) (calls []string) {
 		h := &recorder{credit: 10}
-		converse(t, Config{Authenticate: &Authentication{Check: check}}, false, h, func(tk *talk) {
+		runScript(t, Config{Authenticate: &Authentication{Check: check}}, false, h, func(peer *testPeer) {
 			for _, p := range pieces {
-				tk.bytes(p)
-				tk.skip()
+				peer.writeBytes(p)
+				peer.skip()
 			}
-			if err := tk.wantRun(); err != nil {
+			if err := peer.wantRun(); err != nil {
 				t.Errorf("Run: %v", err)
 			}
 			calls = h.calls
@@ -61,16 +62,16 @@ func TestFramesSplitAnywhere(t *testing.T) {
 	}
 	want := play(t, first, second)
 	if len(want) != 12 {
-		t.Fatalf("the handler was told only %q", want)
+		t.Fatalf("got only these handler calls: %q", want)
 	}
 	for i := 1; i < len(first); i++ {
 		if got := play(t, first[:i], first[i:], second); !reflect.DeepEqual(got, want) {
-			t.Fatalf("split at %d of %d: handler was told\n%q\nwant\n%q", i, len(first), got, want)
+			t.Fatalf("split at %d of %d: got handler calls\n%q\nwant\n%q", i, len(first), got, want)
 		}
 	}
 	for i := 1; i < len(second); i++ {
 		if got := play(t, first, second[:i], second[i:]); !reflect.DeepEqual(got, want) {
-			t.Fatalf("split at %d of %d: handler was told\n%q\nwant\n%q", i, len(second), got, want)
+			t.Fatalf("split at %d of %d: got handler calls\n%q\nwant\n%q", i, len(second), got, want)
 		}
 	}
 	var single [][]byte
@@ -81,6 +82,6 @@ func TestFramesSplitAnywhere(t *testing.T) {
 		single = append(single, second[i:i+1])
 	}
 	if got := play(t, single...); !reflect.DeepEqual(got, want) {
-		t.Fatalf("byte by byte: handler was told\n%q\nwant\n%q", got, want)
+		t.Fatalf("byte by byte: got handler calls\n%q\nwant\n%q", got, want)
 	}
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// well is what a Feed reads: what a test has put in.
-type well struct {
+// testSource is a FeedSource that returns the bytes passed to put.
+type testSource struct {
 	mu      sync.Mutex
 	b       []byte
 	read    int
@@ -21,7 +21,7 @@ type well struct {
 	ends    []bool
 }
 
-func (w *well) Read(b []byte) (int, error) {
+func (w *testSource) Read(b []byte) (int, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	n := copy(b, w.b)
@@ -33,86 +33,87 @@ func (w *well) Read(b []byte) (int, error) {
 	return n, nil
 }
 
-func (w *well) Written(n int) {
+func (w *testSource) Written(n int) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.written += n
 }
 
-func (w *well) put(b []byte, err error) {
+func (w *testSource) put(b []byte, err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.b, w.err = append(w.b, b...), err
 }
 
-func (w *well) ended(complete bool) {
+func (w *testSource) ended(complete bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.ends = append(w.ends, complete)
 }
 
-// state is how much was read, and what was told of the end.
-func (w *well) state() (read int, ends []bool) {
+// state returns the number of bytes read and the arguments of all end calls.
+func (w *testSource) state() (read int, ends []bool) {
 	synctest.Wait()
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.read, w.ends
 }
 
-// feed sends a message that begins with text and goes on with what is put into the well.
-func (tk *talk) feed(out *Sender, text string) (*Feed, *well, SendRef) {
-	tk.t.Helper()
-	w := &well{}
+// feed sends a Feed that starts with text and continues with the returned source.
+func (peer *testPeer) feed(out *Sender, text string) (*Feed, *testSource, SendRef) {
+	peer.t.Helper()
+	w := &testSource{}
 	m := NewMessage([]byte(text), nil)
 	defer m.Release()
 	f := NewFeed(m, m.Bytes(), w, w.ended)
 	ref, err := out.Send(&Outgoing{Prefix: []byte("<"), Tap: f.Tap, Cookie: text}, nil)
 	if err != nil {
-		tk.t.Fatal(err)
+		peer.t.Fatal(err)
 	}
 	return f, w, ref
 }
 
-func TestFeedGoesOutAsItIsRead(t *testing.T) {
-	streaming(t, Config{}, 512, 1000, func(tk *talk, _ *Receiver, out *Sender) {
-		f, w, _ := tk.feed(out, "abc")
-		_, next, _ := tk.feed(out, "next")
-		if fr := tk.next(); string(fr.payload) != "<abc" || !fr.body.(*amqp.Transfer).More {
+func TestFeedIsSentIncrementally(t *testing.T) {
+	streaming(t, Config{}, 512, 1000, func(peer *testPeer, _ *Receiver, out *Sender) {
+		f, w, _ := peer.feed(out, "abc")
+		_, next, _ := peer.feed(out, "next")
+		if fr := peer.next(); string(fr.payload) != "<abc" || !fr.body.(*amqp.Transfer).More {
 			t.Errorf("got %q", fr.payload)
 		}
-		tk.wantIdle()
+		peer.wantIdle()
 		w.put([]byte("def"), nil)
 		next.put([]byte("!"), io.EOF)
 		f.Fill()
-		tk.want(0, &amqp.Transfer{Handle: 1, More: true}, []byte("def")...)
+		peer.want(0, &amqp.Transfer{Handle: 1, More: true}, []byte("def")...)
 		if read, ends := next.state(); read != 0 || ends != nil {
-			t.Errorf("%d bytes are read of a message that others are in front of; ends %v", read, ends)
+			t.Errorf("read %d bytes of a Feed that is not first in the queue; ends %v", read, ends)
 		}
 		w.put([]byte("g"), io.EOF)
 		f.Fill()
-		if p := tk.rest(); p != "g" {
+		if p := peer.readDelivery(); p != "g" {
 			t.Errorf("got %q", p)
 		}
 		if _, ends := w.state(); len(ends) != 1 || !ends[0] {
 			t.Errorf("ends %v", ends)
 		}
-		if p := tk.rest(); p != "<next!" {
+		if p := peer.readDelivery(); p != "<next!" {
 			t.Errorf("got %q", p)
 		}
-		tk.say(0, &amqp.Disposition{Role: amqp.RoleReceiver, First: 0, Last: 1, Settled: true, State: amqp.Accepted{}})
-		tk.h.wantCalls("outcome abc amqp.Accepted final true lost false sent true", "outcome next amqp.Accepted final true lost false sent true")
+		peer.write(0, &amqp.Disposition{Role: amqp.RoleReceiver, First: 0, Last: 1, Settled: true, State: amqp.Accepted{}})
+		peer.h.wantCalls("outcome abc amqp.Accepted final true lost false sent true",
+			"outcome next amqp.Accepted final true lost false sent true")
 	})
 }
 
-// rest is the payload up to the end of a delivery.
-func (tk *talk) rest() string {
-	tk.t.Helper()
+// readDelivery returns the payload up to the end of the current delivery.
+func (peer *testPeer) readDelivery() string {
+	peer.t.Helper()
 	var all []byte
 	for {
-		f := tk.next()
+		f := peer.next()
 		tr, ok := f.body.(*amqp.Transfer)
 		if !ok || tr.Aborted {
-			tk.t.Fatalf("got %v", f.body)
+			peer.t.Fatalf("got %v", f.body)
 		}
 		if all = append(all, f.payload...); !tr.More {
 			return string(all)
@@ -120,10 +121,10 @@ func (tk *talk) rest() string {
 	}
 }
 
-// Of a message that its receiver does not take little more is read than it may be ahead.
+// A Feed reads only a bounded amount ahead of a slow receiver.
 func TestFeedWaitsForItsReceiver(t *testing.T) {
-	streaming(t, Config{}, 60000, 2, func(tk *talk, _ *Receiver, out *Sender) {
-		f, w, _ := tk.feed(out, "abc")
+	streaming(t, Config{}, 60000, 2, func(peer *testPeer, _ *Receiver, out *Sender) {
+		f, w, _ := peer.feed(out, "abc")
 		all := bytes.Repeat([]byte("0123456789"), 200000)
 		w.put(all, io.EOF)
 		f.Fill()
@@ -132,17 +133,17 @@ func TestFeedWaitsForItsReceiver(t *testing.T) {
 		}
 		got := 0
 		for more := true; more; {
-			f := tk.next()
+			f := peer.next()
 			tr := f.body.(*amqp.Transfer)
 			got += len(f.payload)
 			more = tr.More
-			tk.say(0, &amqp.Flow{NextIncomingID: some(0), IncomingWindow: 1000})
+			peer.write(0, &amqp.Flow{NextIncomingID: some(0), IncomingWindow: 1000})
 		}
 		if got != len(all)+4 {
 			t.Errorf("got %d bytes of %d", got, len(all)+4)
 		}
 		if read, ends := w.state(); len(ends) != 1 || !ends[0] || w.written != read {
-			t.Errorf("ends %v; %d bytes are read, %d out of memory", ends, read, w.written)
+			t.Errorf("ends %v; %d bytes read, %d released", ends, read, w.written)
 		}
 	})
 }
@@ -150,52 +151,52 @@ func TestFeedWaitsForItsReceiver(t *testing.T) {
 func TestFeedEnds(t *testing.T) {
 	for _, x := range []struct {
 		name string
-		end  func(tk *talk, f *Feed, w *well, out *Sender, ref SendRef)
+		end  func(peer *testPeer, f *Feed, w *testSource, out *Sender, ref SendRef)
 		want []string
 	}{
-		{"with an error", func(tk *talk, f *Feed, w *well, _ *Sender, _ SendRef) {
+		{"with an error", func(peer *testPeer, f *Feed, w *testSource, _ *Sender, _ SendRef) {
 			w.put([]byte("x"), errors.New("gone"))
 			f.Fill()
-			for !next[*amqp.Transfer](tk).Aborted {
+			for !next[*amqp.Transfer](peer).Aborted {
 			}
 		}, []string{"outcome abc <nil> final true lost true sent true"}},
-		{"cancelled", func(tk *talk, _ *Feed, _ *well, out *Sender, ref SendRef) {
-			if !out.Cancel(ref) || !next[*amqp.Transfer](tk).Aborted {
-				tk.t.Error("not cancelled")
+		{"cancelled", func(peer *testPeer, _ *Feed, _ *testSource, out *Sender, ref SendRef) {
+			if !out.Cancel(ref) || !next[*amqp.Transfer](peer).Aborted {
+				peer.t.Error("not cancelled")
 			}
 		}, nil},
-		{"with its link", func(tk *talk, _ *Feed, _ *well, _ *Sender, _ SendRef) {
-			tk.say(0, &amqp.Detach{Handle: 1, Closed: true})
-			next[*amqp.Detach](tk)
-		}, []string{"outcome abc <nil> final true lost true sent true", "detached out closed true err - answer false lost false"}},
-		{"with its connection", func(tk *talk, _ *Feed, _ *well, _ *Sender, _ SendRef) {
-			_ = tk.nc.Close()
+		{"with its link", func(peer *testPeer, _ *Feed, _ *testSource, _ *Sender, _ SendRef) {
+			peer.write(0, &amqp.Detach{Handle: 1, Closed: true})
+			next[*amqp.Detach](peer)
+		}, []string{"outcome abc <nil> final true lost true sent true", "detached out closed true err - response false lost false"}},
+		{"with its connection", func(peer *testPeer, _ *Feed, _ *testSource, _ *Sender, _ SendRef) {
+			_ = peer.nc.Close()
 		}, nil},
 	} {
 		t.Run(x.name, func(t *testing.T) {
-			streaming(t, Config{}, 512, 1000, func(tk *talk, _ *Receiver, out *Sender) {
-				f, w, ref := tk.feed(out, "abc")
-				next[*amqp.Transfer](tk)
-				x.end(tk, f, w, out, ref)
+			streaming(t, Config{}, 512, 1000, func(peer *testPeer, _ *Receiver, out *Sender) {
+				f, w, ref := peer.feed(out, "abc")
+				next[*amqp.Transfer](peer)
+				x.end(peer, f, w, out, ref)
 				if _, ends := w.state(); len(ends) != 1 || ends[0] {
 					t.Errorf("ends %v", ends)
 				}
 				f.Fill()
 				if read, ends := w.state(); len(ends) != 1 || w.written != read {
-					t.Errorf("ends %v; %d bytes are read, %d out of memory", ends, read, w.written)
+					t.Errorf("ends %v; %d bytes read, %d released", ends, read, w.written)
 				}
 				if x.want != nil {
-					tk.h.wantCalls(x.want...)
+					peer.h.wantCalls(x.want...)
 				}
 			})
 		})
 	}
 }
 
-// A Feed whose Send fails is closed without a word, and what its beginning lies in is still the caller's.
+// Closing an unsent Feed does not call its end function, and leaves the caller's reference to the first bytes intact.
 func TestFeedThatIsNotSent(t *testing.T) {
-	streaming(t, Config{}, 512, 1000, func(tk *talk, _ *Receiver, out *Sender) {
-		w := &well{}
+	streaming(t, Config{}, 512, 1000, func(peer *testPeer, _ *Receiver, out *Sender) {
+		w := &testSource{}
 		m := NewMessage([]byte("abc"), nil)
 		f := NewFeed(m, m.Bytes(), w, w.ended)
 		f.Close()
@@ -209,12 +210,12 @@ func TestFeedThatIsNotSent(t *testing.T) {
 	})
 }
 
-// A Tap can be read by its owner: he holds the publisher back as a link does.
+// A Tap that is read directly causes backpressure like one that is sent.
 func TestTapIsRead(t *testing.T) {
-	streaming(t, Config{StreamThreshold: 5}, 512, 1000, func(tk *talk, in *Receiver, _ *Sender) {
+	streaming(t, Config{StreamThreshold: 5}, 512, 1000, func(peer *testPeer, in *Receiver, _ *Sender) {
 		var tap *Tap
 		more := 0
-		tk.h.onDelivered = func(_ *Receiver, d *Delivery) {
+		peer.h.onDelivered = func(_ *Receiver, d *Delivery) {
 			tap = d.Stream.Tap(2, 10)
 			tap.OnReadable(func() { more++ })
 		}
@@ -226,30 +227,30 @@ func TestTapIsRead(t *testing.T) {
 				t.Errorf("read %q, %v; want %q, %v", b[:n], err, want, wantErr)
 			}
 		}
-		tk.say(0, begun(0), []byte("0123456789")...)
+		peer.write(0, firstTransfer(0), []byte("0123456789")...)
 		read(4, "2345", nil)
 		read(100, "6789", nil)
 		read(100, "", nil)
-		tk.say(0, &amqp.Transfer{More: true}, []byte("abcdefghijklmnopqrst")...)
-		if _, _, over := tk.state(in); over != 1 || more != 1 {
-			t.Errorf("%d held back, told %d times", over, more)
+		peer.write(0, &amqp.Transfer{More: true}, []byte("abcdefghijklmnopqrst")...)
+		if _, _, over := peer.state(in); over != 1 || more != 1 {
+			t.Errorf("%d lagging streams, %d OnReadable calls; want 1 and 1", over, more)
 		}
 		read(12, "abcdefghijkl", nil)
-		if _, _, over := tk.state(in); over != 0 {
-			t.Errorf("%d held back", over)
+		if _, _, over := peer.state(in); over != 0 {
+			t.Errorf("%d lagging streams", over)
 		}
-		tk.say(0, &amqp.Transfer{}, 'u')
+		peer.write(0, &amqp.Transfer{}, 'u')
 		read(100, "mnopqrstu", io.EOF)
 		read(100, "", io.EOF)
 		tap.Close()
 
-		tk.say(0, begun(1), []byte("0123456789")...)
+		peer.write(0, firstTransfer(1), []byte("0123456789")...)
 		read(100, "23456789", nil)
 		more = 0
-		tk.say(0, &amqp.Transfer{Aborted: true})
+		peer.write(0, &amqp.Transfer{Aborted: true})
 		read(100, "", ErrAborted)
 		if more != 1 {
-			t.Errorf("told %d times", more)
+			t.Errorf("%d OnReadable calls, want 1", more)
 		}
 		tap.Close()
 	})

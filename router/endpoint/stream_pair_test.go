@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// hub sends what comes in on any link to all links out, as it comes in, and answers with the first outcome.
+// hub streams each incoming message to all outgoing links, and accepts it on the first outcome.
 type hub struct {
 	BaseHandler
 	mu   *sync.Mutex
@@ -40,7 +40,7 @@ func (h *hub) Detached(l Link, _ Detached) {
 
 func (h *hub) Delivered(r *Receiver, d *Delivery) {
 	b := r.Conn().Batch()
-	// All links have the messages in the same order, or each of two could wait for the end of the other: see the package comment.
+	// The lock gives all links the same message order, which avoids the deadlock described in the package comment.
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	ref := d.Ref
@@ -71,8 +71,8 @@ func (h *hub) Outcome(s *Sender, o *Outcome) {
 	}
 }
 
-// author sends large and small messages and takes back some that are begun.
-type author struct {
+// publisher sends messages of random sizes and cancels some of them.
+type publisher struct {
 	BaseHandler
 	rng  *rand.Rand
 	left int
@@ -81,7 +81,7 @@ type author struct {
 	done func()
 }
 
-func (a *author) Opened(c *Conn, _ *amqp.Open) {
+func (a *publisher) Opened(c *Conn, _ *amqp.Open) {
 	s, err := c.Begin()
 	if err == nil {
 		_, err = s.NewSender(amqp.Attach{Name: "a", SndSettleMode: amqp.SenderMixed, Source: &amqp.Source{}, Target: &amqp.Target{}}, nil)
@@ -91,10 +91,10 @@ func (a *author) Opened(c *Conn, _ *amqp.Open) {
 	}
 }
 
-func (a *author) Credit(s *Sender) {
+func (a *publisher) Credit(s *Sender) {
 	b := s.Conn().Batch()
 	for a.left > 0 {
-		m := NewMessage(checked(a.next, a.rng.IntN(1<<(10+a.rng.IntN(12)))), nil)
+		m := NewMessage(checksummed(a.next, a.rng.IntN(1<<(10+a.rng.IntN(12)))), nil)
 		ref, err := s.Send(&Outgoing{Message: m, Tail: m.Bytes()}, b)
 		m.Release()
 		if err != nil {
@@ -112,29 +112,30 @@ func (a *author) Credit(s *Sender) {
 	}
 }
 
-// Detached: the hub has given the link up for want of memory.
-func (a *author) Detached(Link, Detached) { a.done() }
+// Detached is called if the hub evicted the link for lack of memory.
+func (a *publisher) Detached(Link, Detached) { a.done() }
 
-// customer takes what comes, whole, and is perhaps slow, or goes after a while.
-type customer struct {
+// consumer verifies the messages that it receives. It may be slow or disconnect early.
+type consumer struct {
 	BaseHandler
-	t     *testing.T
-	pause time.Duration
-	goes  int // after so many messages
-	n     atomic.Int32
+	t         *testing.T
+	pause     time.Duration
+	quitAfter int // disconnect after this many messages
+	n         atomic.Int32
 }
 
-func (c *customer) Opened(conn *Conn, _ *amqp.Open) {
+func (c *consumer) Opened(conn *Conn, _ *amqp.Open) {
 	s, err := conn.Begin()
 	if err == nil {
-		_, err = s.NewReceiver(amqp.Attach{Name: "c", SndSettleMode: amqp.SenderMixed, Source: &amqp.Source{}, Target: &amqp.Target{}}, 100, nil)
+		_, err = s.NewReceiver(amqp.Attach{Name: "c", SndSettleMode: amqp.SenderMixed,
+			Source: &amqp.Source{}, Target: &amqp.Target{}}, 100, nil)
 	}
 	if err != nil {
 		panic(err)
 	}
 }
 
-func (c *customer) Delivered(r *Receiver, d *Delivery) {
+func (c *consumer) Delivered(r *Receiver, d *Delivery) {
 	if _, err := verify(d.Message.Bytes()); err != nil {
 		c.t.Error(err)
 	}
@@ -143,7 +144,7 @@ func (c *customer) Delivered(r *Receiver, d *Delivery) {
 	r.Settle(d.Ref, amqp.Accepted{}, b)
 	r.Grant(1, b)
 	switch n := int(c.n.Add(1)); {
-	case n != c.goes:
+	case n != c.quitAfter:
 	case n%2 == 0:
 		r.Conn().Abort()
 	default:
@@ -151,9 +152,9 @@ func (c *customer) Delivered(r *Receiver, d *Delivery) {
 	}
 }
 
-// TestStreamsInAHurry sends messages of all sizes from some to others at once, of whom some stop in the middle, and checks that what comes is
-// whole and that nothing is left of it.
-func TestStreamsInAHurry(t *testing.T) {
+// TestStreamsConcurrent fans out messages of all sizes while some peers disconnect, and checks that received messages
+// are intact and that no memory leaks.
+func TestStreamsConcurrent(t *testing.T) {
 	for round := range 3 {
 		budget := NewBudget(64 << 20)
 		shared := &hub{mu: &sync.Mutex{}, outs: map[*Sender]bool{}}
@@ -161,19 +162,20 @@ func TestStreamsInAHurry(t *testing.T) {
 		var running, authors sync.WaitGroup
 		run := func(cfg Config, h Handler) *Conn {
 			out, in := tcpPair(t)
-			middle := Accept(in, Config{ContainerID: "hub", Budget: budget, StreamThreshold: 20_000, MaxStreamLag: 100_000, WindowBytes: 300_000, MaxFrameSize: 8192 << (round % 3)}, shared)
+			middle := Accept(in, Config{ContainerID: "hub", Budget: budget, StreamThreshold: 20_000,
+				MaxStreamLag: 100_000, WindowBytes: 300_000, MaxFrameSize: 8192 << (round % 3)}, shared)
 			edge := Client(out, cfg, h)
 			for _, c := range []*Conn{middle, edge} {
 				running.Go(func() { _ = c.Run(ctx) })
 			}
 			return edge
 		}
-		var customers []*customer
+		var customers []*consumer
 		var conns []*Conn
 		for i := range 6 {
-			c := &customer{t: t}
+			c := &consumer{t: t}
 			if i > 2 {
-				c.pause, c.goes = time.Duration(i)*time.Millisecond, 10*i+i%2
+				c.pause, c.quitAfter = time.Duration(i)*time.Millisecond, 10*i+i%2
 			}
 			customers = append(customers, c)
 			conns = append(conns, run(Config{ContainerID: "c", SessionWindow: uint32(4 + 30*(i%3)), MaxFrameSize: 4096 << i}, c))
@@ -189,7 +191,8 @@ func TestStreamsInAHurry(t *testing.T) {
 		}
 		for i := range 4 {
 			authors.Add(1)
-			conns = append(conns, run(Config{ContainerID: "a"}, &author{rng: rand.New(rand.NewPCG(uint64(round), uint64(i))), left: 100, done: sync.OnceFunc(authors.Done)}))
+			conns = append(conns, run(Config{ContainerID: "a"},
+				&publisher{rng: rand.New(rand.NewPCG(uint64(round), uint64(i))), left: 100, done: sync.OnceFunc(authors.Done)}))
 		}
 		authors.Wait()
 		for i, c := range conns {
@@ -205,7 +208,7 @@ func TestStreamsInAHurry(t *testing.T) {
 			t.Errorf("round %d: %d bytes left in the budget", round, n)
 		}
 		for i, c := range customers {
-			t.Logf("round %d: customer %d had %d messages", round, i, c.n.Load())
+			t.Logf("round %d: consumer %d received %d messages", round, i, c.n.Load())
 		}
 	}
 }

@@ -18,14 +18,15 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// selfSigned is a certificate that vouches for itself.
+// selfSigned returns a self-signed certificate.
 func selfSigned(t *testing.T, name string) tls.Certificate {
 	t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		t.Fatal(err)
 	}
-	c := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name}, DNSNames: []string{name}, NotAfter: time.Now().Add(time.Hour), IsCA: true, BasicConstraintsValid: true}
+	c := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name},
+		DNSNames: []string{name}, NotAfter: time.Now().Add(time.Hour), IsCA: true, BasicConstraintsValid: true}
 	der, err := x509.CreateCertificate(rand.Reader, c, c, key.Public(), key)
 	if err != nil {
 		t.Fatal(err)
@@ -37,7 +38,7 @@ func selfSigned(t *testing.T, name string) tls.Certificate {
 	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key, Leaf: leaf}
 }
 
-// pool trusts some certificates.
+// pool returns a pool that trusts the given certificates.
 func pool(certificates ...tls.Certificate) *x509.CertPool {
 	p := x509.NewCertPool()
 	for _, c := range certificates {
@@ -46,7 +47,7 @@ func pool(certificates ...tls.Certificate) *x509.CertPool {
 	return p
 }
 
-// scramUsers knows alice.
+// scramUsers returns a SCRAM lookup function whose only user is alice.
 func scramUsers(t *testing.T) func(mechanism, user string) (SCRAMKeys, error) {
 	return func(mechanism, user string) (SCRAMKeys, error) {
 		if user != "alice" {
@@ -60,8 +61,8 @@ func scramUsers(t *testing.T) func(mechanism, user string) (SCRAMKeys, error) {
 	}
 }
 
-// TestTLSBehindItsHeader has a client that waits for no answer: what it sends of TLS comes with the header.
-func TestTLSBehindItsHeader(t *testing.T) {
+// TestTLSAfterHeader uses a client that pipelines its TLS handshake behind the AMQP TLS header.
+func TestTLSAfterHeader(t *testing.T) {
 	ours := selfSigned(t, "server")
 	cfg := testConfig()
 	cfg.TLS = &tls.Config{Certificates: []tls.Certificate{ours}}
@@ -75,19 +76,19 @@ func TestTLSBehindItsHeader(t *testing.T) {
 		t.Fatal(err)
 	}
 	c := tls.Client(&skipHeader{Conn: raw, left: amqp.ProtocolHeaderSize}, &tls.Config{RootCAs: pool(ours), ServerName: "server"})
-	conn, err := goamqp.NewConn(within(t), c, nil)
+	conn, err := goamqp.NewConn(testContext(t), c, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = conn.Close() })
-	s, err := conn.NewSession(within(t), nil)
+	s, err := conn.NewSession(testContext(t), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	sendsAndReceives(t, s, false, false)
 }
 
-// skipHeader leaves out the header that comes back.
+// skipHeader discards the server's protocol header.
 type skipHeader struct {
 	net.Conn
 	left int
@@ -104,8 +105,8 @@ func (s *skipHeader) Read(b []byte) (int, error) {
 	return s.Conn.Read(b)
 }
 
-// TestOurEndsLogIn has our dialling side log in at our accepting side.
-func TestOurEndsLogIn(t *testing.T) {
+// TestClientServerAuthentication authenticates this package's client against its server.
+func TestClientServerAuthentication(t *testing.T) {
 	ours, known := selfSigned(t, "server"), selfSigned(t, "bob")
 	external := func(c *x509.Certificate) (string, error) { return c.Subject.CommonName, nil }
 	for name, x := range map[string]struct {
@@ -114,51 +115,59 @@ func TestOurEndsLogIn(t *testing.T) {
 		cert      *tls.Certificate
 		sasl      Credentials
 		mechanism string
-		identity  string // "": is not let in
+		identity  string // "" if authentication must fail
 	}{
-		"the best of all":            {Authentication{SCRAM: scramUsers(t), Check: check}, false, nil, Credentials{User: "alice", Password: "secret"}, "SCRAM-SHA-512", "alice"},
-		"the wrong password":         {Authentication{SCRAM: scramUsers(t)}, false, nil, Credentials{User: "alice", Password: "guess"}, "", ""},
-		"no such user":               {Authentication{SCRAM: scramUsers(t)}, false, nil, Credentials{User: "eve", Password: "secret"}, "", ""},
-		"plain inside TLS":           {Authentication{Check: check, PlainNeedsTLS: true}, true, nil, Credentials{User: "alice", Password: "secret"}, "PLAIN", "alice"},
-		"plain outside of TLS":       {Authentication{Check: check, PlainNeedsTLS: true}, false, nil, Credentials{User: "alice", Password: "secret"}, "", ""},
-		"plain where it is allowed":  {Authentication{Check: check}, false, nil, Credentials{User: "alice", Password: "secret"}, "PLAIN", "alice"},
-		"anonymous with certificate": {Authentication{Anonymous: true, External: external}, true, &known, Credentials{}, "ANONYMOUS", "nobody"},
+		"strongest mechanism": {Authentication{SCRAM: scramUsers(t), Check: check}, false,
+			nil, Credentials{User: "alice", Password: "secret"}, "SCRAM-SHA-512", "alice"},
+		"the wrong password": {Authentication{SCRAM: scramUsers(t)}, false, nil,
+			Credentials{User: "alice", Password: "guess"}, "", ""},
+		"no such user": {Authentication{SCRAM: scramUsers(t)}, false, nil,
+			Credentials{User: "eve", Password: "secret"}, "", ""},
+		"plain inside TLS": {Authentication{Check: check, PlainNeedsTLS: true}, true,
+			nil, Credentials{User: "alice", Password: "secret"}, "PLAIN", "alice"},
+		"plain outside of TLS": {Authentication{Check: check, PlainNeedsTLS: true}, false,
+			nil, Credentials{User: "alice", Password: "secret"}, "", ""},
+		"plain where it is allowed": {Authentication{Check: check}, false, nil, Credentials{User: "alice", Password: "secret"},
+			"PLAIN", "alice"},
+		"anonymous with certificate": {Authentication{Anonymous: true, External: external}, true, &known, Credentials{},
+			"ANONYMOUS", "nobody"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			if x.identity == "nobody" {
 				x.auth.Check = check
 			}
-			heard := make(chan *Conn, 1)
+			opened := make(chan *Conn, 1)
 			cfg := testConfig()
 			cfg.Authenticate = &x.auth
 			near, far := net.Conn(nil), net.Conn(nil)
 			near, far = tcpPair(t)
 			if x.tls {
-				near = tls.Server(near, &tls.Config{Certificates: []tls.Certificate{ours}, ClientCAs: pool(known), ClientAuth: tls.VerifyClientCertIfGiven})
+				near = tls.Server(near,
+					&tls.Config{Certificates: []tls.Certificate{ours}, ClientCAs: pool(known), ClientAuth: tls.VerifyClientCertIfGiven})
 				c := &tls.Config{RootCAs: pool(ours), ServerName: "server"}
 				if x.cert != nil {
 					c.Certificates = []tls.Certificate{*x.cert}
 				}
 				far = tls.Client(far, c)
 			}
-			go Accept(near, cfg, &listens{heard: heard}).Run(within(t))
+			go Accept(near, cfg, &openNotifier{opened: opened}).Run(testContext(t))
 			dialling := testConfig()
 			dialling.SASL = &x.sasl
-			err := Client(far, dialling, closes{}).Run(within(t))
+			err := Client(far, dialling, closeOnOpen{}).Run(testContext(t))
 			if (err == nil) != (x.identity != "") {
-				t.Fatalf("the dialling side ends with %v", err)
+				t.Fatalf("client Run returned %v", err)
 			}
 			if x.identity == "" {
 				return
 			}
-			if c := <-heard; c.Identity() != x.identity || c.Mechanism() != x.mechanism {
-				t.Errorf("let in as %q by %s, want %q by %s", c.Identity(), c.Mechanism(), x.identity, x.mechanism)
+			if c := <-opened; c.Identity() != x.identity || c.Mechanism() != x.mechanism {
+				t.Errorf("authenticated as %q by %s, want %q by %s", c.Identity(), c.Mechanism(), x.identity, x.mechanism)
 			}
 		})
 	}
 }
 
-// TestExternal looks at who a certificate lets in, and as whom it may act.
+// TestExternal checks which certificates and authorization identities EXTERNAL accepts.
 func TestExternal(t *testing.T) {
 	ours, known, unknown := selfSigned(t, "server"), selfSigned(t, "bob"), selfSigned(t, "eve")
 	cfg := testConfig()
@@ -173,46 +182,47 @@ func TestExternal(t *testing.T) {
 		as   string
 		ok   bool
 	}{
-		"itself":         {&known, "", true},
-		"itself by name": {&known, "bob", true},
-		"somebody else":  {&known, "alice", false},
-		"no certificate": {nil, "", false},
-		"one of nobody":  {&unknown, "", false},
-		"one of no user": {&ours, "", false},
+		"itself":                         {&known, "", true},
+		"own name as authzid":            {&known, "bob", true},
+		"another name as authzid":        {&known, "alice", false},
+		"no certificate":                 {nil, "", false},
+		"untrusted certificate":          {&unknown, "", false},
+		"certificate of an unknown user": {&ours, "", false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			near, far := tcpPair(t)
-			heard := make(chan *Conn, 1)
-			server := tls.Server(near, &tls.Config{Certificates: []tls.Certificate{ours}, ClientCAs: pool(known, ours), ClientAuth: tls.VerifyClientCertIfGiven})
-			go Accept(server, cfg, &listens{heard: heard}).Run(within(t))
+			opened := make(chan *Conn, 1)
+			server := tls.Server(near, &tls.Config{Certificates: []tls.Certificate{ours},
+				ClientCAs: pool(known, ours), ClientAuth: tls.VerifyClientCertIfGiven})
+			go Accept(server, cfg, &openNotifier{opened: opened}).Run(testContext(t))
 			c := &tls.Config{RootCAs: pool(ours), ServerName: "server"}
 			if x.cert != nil {
 				c.Certificates = []tls.Certificate{*x.cert}
 			}
-			conn, err := goamqp.NewConn(within(t), tls.Client(far, c), &goamqp.ConnOptions{SASLType: goamqp.SASLTypeExternal(x.as)})
+			conn, err := goamqp.NewConn(testContext(t), tls.Client(far, c), &goamqp.ConnOptions{SASLType: goamqp.SASLTypeExternal(x.as)})
 			if (err == nil) != x.ok {
 				t.Fatalf("got %v", err)
 			}
 			if err != nil {
 				return
 			}
-			if c := <-heard; c.Identity() != "bob" || c.Mechanism() != "EXTERNAL" {
-				t.Errorf("let in as %q by %s", c.Identity(), c.Mechanism())
+			if c := <-opened; c.Identity() != "bob" || c.Mechanism() != "EXTERNAL" {
+				t.Errorf("authenticated as %q by %s, want bob by EXTERNAL", c.Identity(), c.Mechanism())
 			}
 			_ = conn.Close()
 		})
 	}
 }
 
-// listens tells of the connection that was opened.
-type listens struct {
+// openNotifier sends each opened connection on a channel.
+type openNotifier struct {
 	BaseHandler
-	heard chan *Conn
+	opened chan *Conn
 }
 
-func (l *listens) Opened(c *Conn, _ *amqp.Open) { l.heard <- c }
+func (l *openNotifier) Opened(c *Conn, _ *amqp.Open) { l.opened <- c }
 
-// closes closes the connection as soon as it is open.
-type closes struct{ BaseHandler }
+// closeOnOpen closes the connection as soon as it is open.
+type closeOnOpen struct{ BaseHandler }
 
-func (closes) Opened(c *Conn, _ *amqp.Open) { c.Close(nil) }
+func (closeOnOpen) Opened(c *Conn, _ *amqp.Open) { c.Close(nil) }

@@ -17,15 +17,17 @@ func parse(t testing.TB, text string) *Selector {
 	return s
 }
 
-// usual is what clients ask for: each kind of operator, and the fields that are not rendered.
-var usual = []string{
-	"Country = 'UK'", `"event-type" = 'end' AND age > 16`, "Country IN ('US', 'UK') OR missing IS NULL", "word LIKE 'f%'", "age BETWEEN 10 AND 2 * 10", "price < 3",
-	"JMSType = 'storm' AND JMSPriority > 4 AND JMSDeliveryMode = 'PERSISTENT'", "JMSCorrelationID = 'order'", "JMSMessageID = 'ID:1'", "JMSTimestamp > 5", "urgent",
+// typical holds common selectors, covering each kind of operator and the fields that need no formatting.
+var typical = []string{
+	"Country = 'UK'", `"event-type" = 'end' AND age > 16`, "Country IN ('US', 'UK') OR missing IS NULL",
+	"word LIKE 'f%'", "age BETWEEN 10 AND 2 * 10", "price < 3",
+	"JMSType = 'storm' AND JMSPriority > 4 AND JMSDeliveryMode = 'PERSISTENT'", "JMSCorrelationID = 'order'",
+	"JMSMessageID = 'ID:1'", "JMSTimestamp > 5", "urgent",
 }
 
 func TestMatchAllocatesNothing(t *testing.T) {
 	payload := sample().Append(nil)
-	for _, text := range usual {
+	for _, text := range typical {
 		s := parse(t, text)
 		match := func() bool {
 			var m amqp.Sections
@@ -42,7 +44,7 @@ func TestMatchAllocatesNothing(t *testing.T) {
 
 func BenchmarkMatch(b *testing.B) {
 	m := scan(b, sample())
-	for _, text := range usual[:4] {
+	for _, text := range typical[:4] {
 		s := parse(b, text)
 		b.Run(text, func(b *testing.B) {
 			b.ReportAllocs()
@@ -53,12 +55,13 @@ func BenchmarkMatch(b *testing.B) {
 	}
 }
 
-// What a leader does for one message of an address with 1000 different selectors.
+// BenchmarkThousandSelectors matches one message against 1000 different selectors.
 func BenchmarkThousandSelectors(b *testing.B) {
 	payload := scan(b, &amqp.Message{
-		Properties:            &amqp.Properties{MessageID: "1", To: "notifications.info"},
-		ApplicationProperties: properties(map[string]any{"event": "compute.instance.create.end", "host": "node-17", "tenant": "t-500", "size": 5}),
-		Data:                  [][]byte{make([]byte, 1000)},
+		Properties: &amqp.Properties{MessageID: "1", To: "notifications.info"},
+		ApplicationProperties: properties(map[string]any{"event": "compute.instance.create.end",
+			"host": "node-17", "tenant": "t-500", "size": 5}),
+		Data: [][]byte{make([]byte, 1000)},
 	}).Payload()
 	selectors := make([]*Selector, 1000)
 	for i := range selectors {
@@ -82,7 +85,7 @@ func BenchmarkThousandSelectors(b *testing.B) {
 	}
 }
 
-// The worst that a text and a message can do together ends soon; the test has no other limit than its own time.
+// Worst-case selectors and messages finish quickly. The test timeout is the only time limit.
 func TestHostile(t *testing.T) {
 	long := strings.Repeat("a", MaxLength-10)
 	m := scan(t, &amqp.Message{ApplicationProperties: properties(map[string]any{"a": long, "b": long + strings.Repeat("b", MaxLength)})})
@@ -103,7 +106,7 @@ func TestHostile(t *testing.T) {
 		strings.Repeat("a LIKE '%a_b' OR ", 200) + "a = 'b'",
 	} {
 		if s := parse(t, text); !s.Match(m) {
-			t.Errorf("%.40s does not select, as if the time had been taken to find out", text)
+			t.Errorf("%.40s does not match, so the step limit was not applied", text)
 		}
 	}
 }

@@ -27,26 +27,30 @@ func properties(of map[string]any) amqp.Map {
 	return m
 }
 
-// sample has a value of each type that a selector can meet.
+// sample returns a message with a property of each relevant type.
 func sample() *amqp.Message {
 	return &amqp.Message{
 		Header: &amqp.Header{Durable: true, Priority: 7},
 		Properties: &amqp.Properties{
 			MessageID: "ID:1", CorrelationID: "order", UserID: []byte("ann"), To: "news", Subject: "storm", ReplyTo: "answers",
-			AbsoluteExpiryTime: amqp.Some(int64(2000)), CreationTime: amqp.Some(int64(1000)), GroupID: "g", GroupSequence: amqp.Some(uint32(3)),
+			AbsoluteExpiryTime: amqp.Some(int64(2000)), CreationTime: amqp.Some(int64(1000)),
+			GroupID: "g", GroupSequence: amqp.Some(uint32(3)),
 		},
 		ApplicationProperties: properties(map[string]any{
-			"age": int32(17), "price": 2.5, "half": float32(0.5), "nan": math.NaN(), "big": uint64(math.MaxUint64), "most": int64(math.MaxInt64), "zero": uint8(0),
-			"Country": "UK", "phone": "12993", "word": "foo", "under": "_foo", "accent": "né", "empty": "", "quote": "it's", "symbol": amqp.Symbol("s"),
-			"urgent": true, "calm": false, "nothing": nil, "bytes": []byte("b"), "since": amqp.Timestamp(5), "event-type": "end", "a.b": "dots", "long": strings.Repeat("x", MaxLength+1),
+			"age": int32(17), "price": 2.5, "half": float32(0.5), "nan": math.NaN(),
+			"big": uint64(math.MaxUint64), "most": int64(math.MaxInt64), "zero": uint8(0),
+			"Country": "UK", "phone": "12993", "word": "foo", "under": "_foo", "accent": "né",
+			"empty": "", "quote": "it's", "symbol": amqp.Symbol("s"),
+			"urgent": true, "calm": false, "nothing": nil, "bytes": []byte("b"), "since": amqp.Timestamp(5),
+			"event-type": "end", "a.b": "dots", "long": strings.Repeat("x", MaxLength+1),
 			`say "hi"`: 1, "and": 2,
 		}),
 		Data: [][]byte{nil},
 	}
 }
 
-// What JMS 2.0 says of selectors, in the order of 3.8.1.1 to 3.8.1.3, and of fields, in 3.8.1.1 and the AMQP JMS mapping. t is true, f is false; u is
-// unknown: then neither the selector nor its opposite selects.
+// TestSelects follows JMS 2.0, 3.8.1.1 to 3.8.1.3, and the AMQP JMS mapping. Each case is t (true), f (false) or u
+// (unknown, where neither the selector nor its negation matches).
 func TestSelects(t *testing.T) {
 	m := scan(t, sample())
 	for _, c := range strings.Split(strings.TrimSpace(selected), "\n") {
@@ -77,7 +81,7 @@ func TestSelects(t *testing.T) {
 			t.Errorf("%s: %s, want %s", text, got, want)
 		}
 		if s.String() != text {
-			t.Errorf("%q is given as %q", text, s)
+			t.Errorf("String of %q is %q", text, s)
 		}
 	}
 }
@@ -236,10 +240,11 @@ func TestEmptySelectsEverything(t *testing.T) {
 	}
 }
 
-// What a message without any of the sections means.
+// Field values of a message without header and properties.
 func TestDefaults(t *testing.T) {
 	for _, text := range []string{
-		"JMSPriority = 4", "JMSDeliveryMode = 'NON_PERSISTENT'", "NOT JMSRedelivered", "JMSExpiration = 0", "JMSMessageID IS NULL", "JMSCorrelationID IS NULL",
+		"JMSPriority = 4", "JMSDeliveryMode = 'NON_PERSISTENT'", "NOT JMSRedelivered",
+		"JMSExpiration = 0", "JMSMessageID IS NULL", "JMSCorrelationID IS NULL",
 		"amqp.message_id IS NULL", "JMSTimestamp IS NULL", "JMSType IS NULL", "JMSXUserID IS NULL", "any IS NULL",
 	} {
 		if s, err := Parse(text); err != nil || !s.Match(scan(t, &amqp.Message{})) {
@@ -264,7 +269,8 @@ func TestIDs(t *testing.T) {
 		{id, "ID:AMQP_UUID:" + id.String(), "ID:AMQP_UUID:" + id.String(), id.String()},
 	} {
 		m := message{sections: *scan(t, &amqp.Message{Properties: &amqp.Properties{MessageID: c.id, CorrelationID: c.id}})}
-		for f, want := range map[field]string{jmsMessageID: c.message, jmsCorrelationID: c.correlation, messageID: c.plain, correlationID: c.plain} {
+		for f, want := range map[field]string{jmsMessageID: c.message, jmsCorrelationID: c.correlation,
+			messageID: c.plain, correlationID: c.plain} {
 			if v := m.field(f); v.kind != text || string(v.s) != want {
 				t.Errorf("%v as field %d: %q, want %q", c.id, f, v.s, want)
 			}
@@ -272,7 +278,7 @@ func TestIDs(t *testing.T) {
 	}
 }
 
-// An error says where, what was expected, and what to do.
+// An error gives the position, the expectation and a remedy.
 func TestErrors(t *testing.T) {
 	for text, want := range map[string]string{
 		"a = ":                                "character 5: expected a name or a value, found the end",

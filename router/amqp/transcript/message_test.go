@@ -8,10 +8,11 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-func TestMessagesInWords(t *testing.T) {
+func TestMessage(t *testing.T) {
 	long := strings.Repeat("ä", 400)
 	whole := (&amqp.Message{
-		Header: &amqp.Header{Durable: true, TTL: amqp.Some(uint32(5000)), Priority: 4}, MessageAnnotations: amqp.Map{{Key: amqp.Symbol("x-opt-a"), Value: int64(7)}},
+		Header:                &amqp.Header{Durable: true, TTL: amqp.Some(uint32(5000)), Priority: 4},
+		MessageAnnotations:    amqp.Map{{Key: amqp.Symbol("x-opt-a"), Value: int64(7)}},
 		Properties:            &amqp.Properties{MessageID: "m1", Subject: "s"},
 		ApplicationProperties: amqp.Map{{Key: "shop", Value: "b\x1b"}}, Data: [][]byte{[]byte("order 4711")},
 	}).Append(nil)
@@ -19,8 +20,10 @@ func TestMessagesInWords(t *testing.T) {
 		payload []byte
 		want    string
 	}{
-		"whole":    {whole, `{"header":{"durable":true,"ttl":5000},"message-annotations":{"x-opt-a":7},"properties":{"message-id":"m1","subject":"s"},"application-properties":{"shop":"b\u001b"},"body":"order 4711"}`},
-		"cut off":  {whole[:len(whole)-6], `{"header":{"durable":true,"ttl":5000},"message-annotations":{"x-opt-a":7},"properties":{"message-id":"m1","subject":"s"},"application-properties":{"shop":"b\u001b"},"body":"orde"}`},
+		"whole": {whole,
+			`{"header":{"durable":true,"ttl":5000},"message-annotations":{"x-opt-a":7},"properties":{"message-id":"m1","subject":"s"},"application-properties":{"shop":"b\u001b"},"body":"order 4711"}`},
+		"truncated": {whole[:len(whole)-6],
+			`{"header":{"durable":true,"ttl":5000},"message-annotations":{"x-opt-a":7},"properties":{"message-id":"m1","subject":"s"},"application-properties":{"shop":"b\u001b"},"body":"orde"}`},
 		"binary":   {(&amqp.Message{Data: [][]byte{{0, 1, 255}}}).Append(nil), `{"body":"0x0001ff"}`},
 		"long":     {(&amqp.Message{Data: [][]byte{[]byte("x" + long)}}).Append(nil), `{"body":"x` + long[:254] + `...(801 bytes)"}`},
 		"value":    {(&amqp.Message{Value: int64(5)}).Append(nil), `{"body":5}`},

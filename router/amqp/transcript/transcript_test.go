@@ -10,32 +10,47 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-func TestFramesInWords(t *testing.T) {
+func TestDecode(t *testing.T) {
 	for name, test := range map[string]struct {
 		typ        uint8
 		body       []byte
 		text, json string
 	}{
 		"heartbeat": {amqp.FrameAMQP, nil, `heartbeat`, `{}`},
-		"open": {amqp.FrameAMQP, (&amqp.Open{ContainerID: "billing-1", MaxFrameSize: 65536, ChannelMax: 7, OfferedCapabilities: []amqp.Symbol{"A", "B"}, Properties: map[amqp.Symbol]any{"product": "x y"}}).Append(nil),
+		"open": {amqp.FrameAMQP, (&amqp.Open{ContainerID: "billing-1", MaxFrameSize: 65536, ChannelMax: 7,
+			OfferedCapabilities: []amqp.Symbol{"A", "B"}, Properties: map[amqp.Symbol]any{"product": "x y"}}).Append(nil),
 			`open container-id="billing-1" max-frame-size=65536 channel-max=7 offered-capabilities=[A B] properties={product="x y"}`,
 			`{"container-id":"billing-1","max-frame-size":65536,"channel-max":7,"offered-capabilities":["A","B"],"properties":{"product":"x y"}}`},
-		"attach": {amqp.FrameAMQP, (&amqp.Attach{Name: "in", Handle: 3, Role: amqp.RoleReceiver, SndSettleMode: amqp.SenderUnsettled, RcvSettleMode: amqp.ReceiverSecond, Source: &amqp.Source{Address: "orders", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever,
-			Filter: amqp.FilterSet{{Name: "f", Described: amqp.Described{Descriptor: amqp.FilterSelectorCode, Value: "color = 'red'"}}}, DefaultOutcome: amqp.Modified{DeliveryFailed: true}}, Target: &amqp.Target{}}).Append(nil),
+		"attach": {amqp.FrameAMQP,
+			(&amqp.Attach{Name: "in", Handle: 3, Role: amqp.RoleReceiver, SndSettleMode: amqp.SenderUnsettled,
+				RcvSettleMode: amqp.ReceiverSecond,
+				Source: &amqp.Source{Address: "orders", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever,
+					Filter: amqp.FilterSet{{Name: "f", Described: amqp.Described{Descriptor: amqp.FilterSelectorCode,
+						Value: "color = 'red'"}}}, DefaultOutcome: amqp.Modified{DeliveryFailed: true}}, Target: &amqp.Target{}}).Append(nil),
 			`attach name="in" handle=3 role=receiver snd-settle-mode=unsettled rcv-settle-mode=second source={address="orders" durable=unsettled-state expiry-policy=never filter={f={descriptor=0x468c00000004 value="color = 'red'"}} default-outcome=modified{delivery-failed=true}} target={}`,
 			`{"name":"in","handle":3,"role":"receiver","snd-settle-mode":"unsettled","rcv-settle-mode":"second","source":{"address":"orders","durable":"unsettled-state","expiry-policy":"never","filter":{"f":{"descriptor":"0x468c00000004","value":"color = 'red'"}},"default-outcome":{"type":"modified","delivery-failed":true}},"target":{}}`},
-		"transfer": {amqp.FrameAMQP, append((&amqp.Transfer{Handle: 0, DeliveryID: amqp.Some(uint32(5)), DeliveryTag: []byte{0, 1}, Settled: amqp.Some(true)}).Append(nil), "payload"...),
-			`transfer handle=0 delivery-id=5 delivery-tag=0x0001 settled=true`, `{"handle":0,"delivery-id":5,"delivery-tag":"0x0001","settled":true}`},
-		"accepted": {amqp.FrameAMQP, (&amqp.Disposition{Role: amqp.RoleReceiver, First: 1, Last: 4, Settled: true, State: amqp.Accepted{}}).Append(nil),
-			`disposition role=receiver first=1 last=4 settled=true state=accepted`, `{"role":"receiver","first":1,"last":4,"settled":true,"state":{"type":"accepted"}}`},
+		"transfer": {amqp.FrameAMQP,
+			append((&amqp.Transfer{Handle: 0, DeliveryID: amqp.Some(uint32(5)), DeliveryTag: []byte{0, 1},
+				Settled: amqp.Some(true)}).Append(nil), "payload"...),
+			`transfer handle=0 delivery-id=5 delivery-tag=0x0001 settled=true`,
+			`{"handle":0,"delivery-id":5,"delivery-tag":"0x0001","settled":true}`},
+		"accepted": {amqp.FrameAMQP,
+			(&amqp.Disposition{Role: amqp.RoleReceiver, First: 1, Last: 4, Settled: true, State: amqp.Accepted{}}).Append(nil),
+			`disposition role=receiver first=1 last=4 settled=true state=accepted`,
+			`{"role":"receiver","first":1,"last":4,"settled":true,"state":{"type":"accepted"}}`},
 		"error": {amqp.FrameAMQP, (&amqp.Close{Error: amqp.Errorf(amqp.ErrCondConnectionForced, "bye \x1b[31m")}).Append(nil),
-			`close error={condition=amqp:connection:forced description="bye \x1b[31m"}`, `{"error":{"condition":"amqp:connection:forced","description":"bye \u001b[31m"}}`},
-		"symbolic": {amqp.FrameAMQP, amqp.AppendValue(nil, amqp.Described{Descriptor: amqp.Symbol("amqp:detach:list"), Value: []any{uint32(7)}}),
+			`close error={condition=amqp:connection:forced description="bye \x1b[31m"}`,
+			`{"error":{"condition":"amqp:connection:forced","description":"bye \u001b[31m"}}`},
+		"symbolic": {amqp.FrameAMQP,
+			amqp.AppendValue(nil, amqp.Described{Descriptor: amqp.Symbol("amqp:detach:list"), Value: []any{uint32(7)}}),
 			`detach handle=7`, `{"handle":7}`},
-		"more fields than are known": {amqp.FrameAMQP, amqp.AppendValue(nil, amqp.Described{Descriptor: amqp.CodeEnd, Value: []any{nil, "x"}}),
+		"more fields than are known": {amqp.FrameAMQP,
+			amqp.AppendValue(nil, amqp.Described{Descriptor: amqp.CodeEnd, Value: []any{nil, "x"}}),
 			`end field-1="x"`, `{"field-1":"x"}`},
-		"sasl-init": {amqp.FrameSASL, (&amqp.SASLInit{Mechanism: "PLAIN", InitialResponse: []byte("\x00alice\x00secret"), Hostname: "h"}).Append(nil),
-			`sasl-init mechanism=PLAIN initial-response=(13-bytes-hidden) hostname="h"`, `{"mechanism":"PLAIN","initial-response":"(13-bytes-hidden)","hostname":"h"}`},
+		"sasl-init": {amqp.FrameSASL,
+			(&amqp.SASLInit{Mechanism: "PLAIN", InitialResponse: []byte("\x00alice\x00secret"), Hostname: "h"}).Append(nil),
+			`sasl-init mechanism=PLAIN initial-response=(13-bytes-hidden) hostname="h"`,
+			`{"mechanism":"PLAIN","initial-response":"(13-bytes-hidden)","hostname":"h"}`},
 		"sasl-outcome": {amqp.FrameSASL, (&amqp.SASLOutcome{Code: amqp.SASLAuth}).Append(nil), `sasl-outcome code=auth`, `{"code":"auth"}`},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -55,16 +70,18 @@ func TestFramesInWords(t *testing.T) {
 	}
 }
 
-// Whatever type a client gives its password, and whatever frame it puts it in, it is not shown.
+// A password is hidden whatever its type and whichever frame type carries it.
 func TestSecretsAreNotShown(t *testing.T) {
 	init := func(response any) []byte {
-		return amqp.AppendValue(nil, amqp.Described{Descriptor: amqp.CodeSASLInit, Value: []any{amqp.Symbol("PLAIN"), response, nil, "secret"}})
+		return amqp.AppendValue(nil,
+			amqp.Described{Descriptor: amqp.CodeSASLInit, Value: []any{amqp.Symbol("PLAIN"), response, nil, "secret"}})
 	}
 	for name, body := range map[string][]byte{
-		"binary": init([]byte("secret")), "string": init("secret"), "list": init([]any{"secret"}), "not a known composite": []byte("secret"),
-		"response":  (&amqp.SASLResponse{Response: []byte("secret")}).Append(nil),
-		"challenge": (&amqp.SASLChallenge{Challenge: []byte("secret")}).Append(nil),
-		"outcome":   (&amqp.SASLOutcome{AdditionalData: []byte("secret")}).Append(nil),
+		"binary": init([]byte("secret")), "string": init("secret"), "list": init([]any{"secret"}),
+		"not a known composite": []byte("secret"),
+		"response":              (&amqp.SASLResponse{Response: []byte("secret")}).Append(nil),
+		"challenge":             (&amqp.SASLChallenge{Challenge: []byte("secret")}).Append(nil),
+		"outcome":               (&amqp.SASLOutcome{AdditionalData: []byte("secret")}).Append(nil),
 	} {
 		for _, typ := range []uint8{amqp.FrameSASL, amqp.FrameAMQP} {
 			if name == "not a known composite" && typ == amqp.FrameAMQP {
@@ -72,15 +89,16 @@ func TestSecretsAreNotShown(t *testing.T) {
 			}
 			f := Decode(typ, body)
 			b, err := json.Marshal(f.Fields)
-			if text := f.String() + string(b); err != nil || strings.Contains(text, "secret") || strings.Contains(text, fmt.Sprintf("%x", "secret")) {
+			if text := f.String() + string(b); err != nil || strings.Contains(text, "secret") ||
+				strings.Contains(text, fmt.Sprintf("%x", "secret")) {
 				t.Errorf("%s in a frame of type %d: %s", name, typ, text)
 			}
 		}
 	}
 }
 
-// What a peer makes long is cut.
-func TestLongValuesAreCut(t *testing.T) {
+// Long values are truncated.
+func TestLongValuesAreTruncated(t *testing.T) {
 	long := strings.Repeat("ä", 5000)
 	var items []any
 	m := amqp.Map{}
@@ -88,14 +106,16 @@ func TestLongValuesAreCut(t *testing.T) {
 		items = append(items, uint32(i))
 		m = append(m, amqp.MapEntry{Key: fmt.Sprint("k", i), Value: long})
 	}
-	f := Decode(amqp.FrameAMQP, amqp.AppendValue(nil, amqp.Described{Descriptor: amqp.CodeOpen, Value: []any{long, long, items, bytes.Repeat([]byte{1}, 5000), nil, nil, nil, nil, nil, m}}))
+	f := Decode(amqp.FrameAMQP, amqp.AppendValue(nil, amqp.Described{Descriptor: amqp.CodeOpen,
+		Value: []any{long, long, items, bytes.Repeat([]byte{1}, 5000), nil, nil, nil, nil, nil, m}}))
 	line := f.String()
-	if len(line) > 64<<10 || !strings.Contains(line, "(10000 bytes)") || !strings.Contains(line, "(68-more)") || !strings.Contains(line, "(5000-bytes)") {
+	if len(line) > 64<<10 || !strings.Contains(line, "(10000 bytes)") || !strings.Contains(line, "(68-more)") ||
+		!strings.Contains(line, "(5000-bytes)") {
 		t.Errorf("%d bytes: %.2000s", len(line), line)
 	}
 }
 
-// A stream finds the frames however the bytes come.
+// A Stream finds the frames however the input is split.
 func TestStream(t *testing.T) {
 	var b []byte
 	b = amqp.HeaderSASL.Append(b)
@@ -104,7 +124,8 @@ func TestStream(t *testing.T) {
 	b = amqp.AppendFrame(b, 0, &amqp.Open{ContainerID: "c", ChannelMax: amqp.DefaultChannelMax})
 	b = amqp.AppendHeartbeat(b)
 	b = append(amqp.AppendTransferFrame(b, 4, &amqp.Transfer{Handle: 1}, 3), "abc"...)
-	want := []string{"0 SASL for AMQP 1.0.0", "0 sasl-init mechanism=ANONYMOUS", "0 AMQP 1.0.0", `0 open container-id="c"`, "0 heartbeat", "4 transfer handle=1 3"}
+	want := []string{"0 SASL for AMQP 1.0.0", "0 sasl-init mechanism=ANONYMOUS",
+		"0 AMQP 1.0.0", `0 open container-id="c"`, "0 heartbeat", "4 transfer handle=1 3"}
 	for _, step := range []int{1, 7, len(b)} {
 		var got []string
 		s := Stream{OnFrame: func(channel uint16, size int, f Frame) {
@@ -129,7 +150,7 @@ func TestStream(t *testing.T) {
 	s.Write([]byte{0, 0, 0, 1, 2, 3})
 	s.Write([]byte("more"))
 	if fmt.Sprint(got) != "[AMQP 1.0.0 unreadable]" {
-		t.Errorf("what is no frame: %q", got)
+		t.Errorf("malformed frame: got %q", got)
 	}
 }
 
@@ -139,7 +160,7 @@ func FuzzRead(f *testing.F) {
 	f.Fuzz(func(t *testing.T, typ uint8, body []byte) {
 		frame := Decode(typ, body)
 		if frame.String() == "" {
-			t.Error("no words")
+			t.Error("empty String")
 		}
 		b, err := json.Marshal(frame.Fields)
 		if err != nil || !json.Valid(b) {

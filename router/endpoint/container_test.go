@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// TestIDTable compares the table with a map, over ids that wrap around and over ranges of any size.
+// TestIDTable compares idTable with a map, using ids that wrap around and ranges of all sizes.
 func TestIDTable(t *testing.T) {
 	rng := testenv.Rand(2)
 	var table idTable[uint32]
@@ -35,7 +35,7 @@ func TestIDTable(t *testing.T) {
 			table.remove(next + 77)
 		case 8:
 			if len(model) > 2000 {
-				// The oldest go in one range, as a peer settles them.
+				// Remove the oldest ids in one range, as a peer would settle them.
 				first := base
 				last := next - 500
 				table.each(first, last, func(id uint32, v *uint32) {
@@ -67,7 +67,7 @@ func TestIDTable(t *testing.T) {
 	}
 }
 
-// A peer chooses the ids of what it sends: those that are far apart must not cost much more than others.
+// The peer chooses delivery-ids, so sparse ones must not cost much more than consecutive ones.
 func TestSparseIDsCostLittle(t *testing.T) {
 	const n = 5000
 	v := new(uint32)
@@ -88,9 +88,9 @@ func TestSparseIDsCostLittle(t *testing.T) {
 	}
 }
 
-// TestRanges compares the ranges with a map of what was said last for each id.
-func TestRanges(t *testing.T) {
-	type said struct {
+// TestDispositionRanges compares dispositionRanges with a map of the last disposition per id.
+func TestDispositionRanges(t *testing.T) {
+	type input struct {
 		settled bool
 		state   amqp.DeliveryState
 	}
@@ -102,11 +102,11 @@ func TestRanges(t *testing.T) {
 	rng := testenv.Rand(4)
 	for round := range 300 {
 		var r dispositionRanges
-		model := map[uint32]said{}
+		model := map[uint32]input{}
 		base := ^uint32(0) - 20
 		for range 200 {
 			id := base + uint32(rng.IntN(60))
-			s := said{rng.IntN(4) > 0, states[rng.IntN(len(states))]}
+			s := input{rng.IntN(4) > 0, states[rng.IntN(len(states))]}
 			r.add(id, s.settled, s.state)
 			model[id] = s
 			if rng.IntN(60) == 0 && !r.empty() {
@@ -119,26 +119,26 @@ func TestRanges(t *testing.T) {
 				r.pop()
 			}
 		}
-		got := map[uint32]said{}
+		got := map[uint32]input{}
 		var previous *deliveryRange
 		for !r.empty() {
 			e := *r.front()
 			r.pop()
 			if e.last < e.first {
-				t.Fatalf("round %d: range %d to %d runs over the end", round, e.first, e.last)
+				t.Fatalf("round %d: range %d to %d wraps around", round, e.first, e.last)
 			}
 			if previous != nil && (!serialLess(previous.last, e.first) || previous.extendsTo(e.first, e.settled, e.state)) {
-				t.Fatalf("round %d: %v and %v overlap, are out of order, or are one", round, *previous, e)
+				t.Fatalf("round %d: %v and %v overlap, are out of order, or should be merged", round, *previous, e)
 			}
 			previous = &e
 			for id := e.first; ; id++ {
-				got[id] = said{e.settled, e.state}
+				got[id] = input{e.settled, e.state}
 				if id == e.last {
 					break
 				}
 			}
 		}
-		if !maps.EqualFunc(got, model, func(a, b said) bool { return a.settled == b.settled && sameState(a.state, b.state) }) {
+		if !maps.EqualFunc(got, model, func(a, b input) bool { return a.settled == b.settled && sameState(a.state, b.state) }) {
 			t.Fatalf("round %d: got %v\nwant %v", round, got, model)
 		}
 	}
@@ -163,11 +163,11 @@ func TestFIFO(t *testing.T) {
 		}
 	}
 	if cap(q.items) > 4*len(model)+1000 {
-		t.Errorf("room for %d with %d inside", cap(q.items), len(model))
+		t.Errorf("capacity %d for %d elements", cap(q.items), len(model))
 	}
 }
 
-func TestFreeListKeepsWhatWasInUse(t *testing.T) {
+func TestFreeListTrim(t *testing.T) {
 	var f freeList[int]
 	for i := range 10 {
 		if f.put(&i, 8) != (i < 8) {
@@ -177,10 +177,10 @@ func TestFreeListKeepsWhatWasInUse(t *testing.T) {
 	want := func(n int) {
 		t.Helper()
 		if len(f.items) != n {
-			t.Errorf("%d kept, want %d", len(f.items), n)
+			t.Errorf("%d cached, want %d", len(f.items), n)
 		}
 	}
-	f.trim(false) // all of them are new
+	f.trim(false) // all entries were added since the last trim
 	want(8)
 	for range 3 {
 		f.put(f.get(), 8)
@@ -193,48 +193,48 @@ func TestFreeListKeepsWhatWasInUse(t *testing.T) {
 	f.trim(false)
 	want(0)
 	if f.get() != nil {
-		t.Error("something came from nothing")
+		t.Error("get on an empty list is not nil")
 	}
 	f.put(a, 8)
 	f.trim(true)
 	want(0)
 }
 
-type lender struct{ released int }
+type testOwner struct{ released int }
 
-func (l *lender) Release() { l.released++ }
+func (l *testOwner) Release() { l.released++ }
 
 func TestMessages(t *testing.T) {
 	b := NewBudget(1000)
 	m := NewMessage(make([]byte, 10, 20), b)
 	if b.Used() != 20 {
-		t.Errorf("used %d", b.Used())
+		t.Errorf("got used %d", b.Used())
 	}
 	m.Retain()
 	m.Release()
 	if b.Used() != 20 {
-		t.Errorf("used %d", b.Used())
+		t.Errorf("got used %d", b.Used())
 	}
 	m.Release()
 	if b.Used() != 0 {
-		t.Errorf("used %d", b.Used())
+		t.Errorf("got used %d", b.Used())
 	}
 	func() {
 		defer func() {
 			if recover() == nil {
-				t.Error("released once too often, and nobody noticed")
+				t.Error("an extra Release did not panic")
 			}
 		}()
 		m.Release()
 	}()
-	l := new(lender)
+	l := new(testOwner)
 	m = NewBorrowedMessage([]byte("lent"), l)
 	m.Retain().Release()
 	if string(m.Bytes()) != "lent" || l.released != 0 {
-		t.Error("lent bytes")
+		t.Error("borrowed bytes were released early")
 	}
 	if m.Release(); l.released != 1 {
-		t.Errorf("owner was told %d times", l.released)
+		t.Errorf("owner was released %d times, want 1", l.released)
 	}
 	for _, size := range []int{0, 1, 255, 256, 257, 1000, 70000, 1 << 20, 1<<20 + 1} {
 		m := copyMessage(make([]byte, size), nil)
@@ -242,7 +242,7 @@ func TestMessages(t *testing.T) {
 			t.Errorf("%d bytes in %d", len(m.Bytes()), cap(m.buf))
 		}
 		if m.Release(); size > 1<<maxClass && m.buf != nil {
-			t.Errorf("%d bytes are held by a message that is over", size)
+			t.Errorf("a released message retains its %d-byte buffer", size)
 		}
 	}
 }
