@@ -22,7 +22,7 @@ type broker struct {
 	ended   []*amqp.Error
 	opened  []*amqp.Open
 	outcome []Outcome
-	credit  chan struct{} // signalled when a sender receives credit
+	credit  chan struct{} // signaled when a sender receives credit
 }
 
 type queue struct {

@@ -113,7 +113,7 @@ func (b *Budget) attachFits(n int64) bool { return b == nil || b.attachBytes.Loa
 // released message.
 func (b *Budget) lowWaterMark() int64 { return b.limit - b.limit/16 }
 
-// wait blocks until memory is available, stop is closed or interrupt is signalled, and then returns true. After
+// wait blocks until memory is available, stop is closed or interrupt is signaled, and then returns true. After
 // budgetWaitTimeout it may evict a partial message, and returns false.
 func (b *Budget) wait(stop, interrupt <-chan struct{}) bool {
 	b.waiters.Add(1)

@@ -42,7 +42,7 @@ func eachRole(t *testing.T, cfg Config, f func(t *testing.T, b *broker, s *goamq
 		b := newBroker()
 		f(t, b, dialGo(t, serve(t, cfg, func() Handler { return b }), nil))
 	})
-	t.Run("dialling", func(t *testing.T) {
+	t.Run("dialing", func(t *testing.T) {
 		b := newBroker()
 		ours, theirs := tcpPair(t)
 		ctx, cancel := context.WithCancel(context.Background())

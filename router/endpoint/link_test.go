@@ -740,7 +740,7 @@ func TestPeerLimitsArriveAfterLocalUse(t *testing.T) {
 }
 
 func TestBaseHandler(t *testing.T) {
-	// A handler that only accepts links gets BaseHandler's behaviour for everything else.
+	// A handler that only accepts links gets BaseHandler's behavior for everything else.
 	runScriptHandler(t, &acceptingHandler{}, func(peer *testPeer) {
 		peer.helloSession()
 		peer.attachAs(amqp.RoleSender, 0, "in")

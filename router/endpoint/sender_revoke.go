@@ -11,7 +11,7 @@ type Revoked struct {
 
 // Revoke ends the deliveries that have no outcome yet and whose cookie satisfies match. Those that are completely
 // written are settled with state, an outcome that the peer did not ask for (2.6.12, 3.4.5), and the peer's later
-// dispositions for them are ignored. The others are cancelled. match runs under the connection's lock, so it must not
+// dispositions for them are ignored. The others are canceled. match runs under the connection's lock, so it must not
 // block or call into the connection.
 //
 // Deliveries sent with HoldSettle are settled only in response to the peer's own outcome, unless immediate is set,

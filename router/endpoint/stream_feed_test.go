@@ -160,9 +160,9 @@ func TestFeedEnds(t *testing.T) {
 			for !next[*amqp.Transfer](peer).Aborted {
 			}
 		}, []string{"outcome abc <nil> final true lost true sent true"}},
-		{"cancelled", func(peer *testPeer, _ *Feed, _ *testSource, out *Sender, ref SendRef) {
+		{"canceled", func(peer *testPeer, _ *Feed, _ *testSource, out *Sender, ref SendRef) {
 			if !out.Cancel(ref) || !next[*amqp.Transfer](peer).Aborted {
-				peer.t.Error("not cancelled")
+				peer.t.Error("not canceled")
 			}
 		}, nil},
 		{"with its link", func(peer *testPeer, _ *Feed, _ *testSource, _ *Sender, _ SendRef) {

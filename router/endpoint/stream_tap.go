@@ -37,7 +37,7 @@ func (t *Tap) Lag() int64 {
 	return st.size - t.pos
 }
 
-// Done reports whether t is completely written, closed or cancelled, or its message was aborted.
+// Done reports whether t is completely written, closed or canceled, or its message was aborted.
 func (t *Tap) Done() bool {
 	st := t.stream
 	st.mu.Lock()

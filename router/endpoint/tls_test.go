@@ -151,9 +151,9 @@ func TestClientServerAuthentication(t *testing.T) {
 				far = tls.Client(far, c)
 			}
 			go Accept(near, cfg, &openNotifier{opened: opened}).Run(testContext(t))
-			dialling := testConfig()
-			dialling.SASL = &x.sasl
-			err := Client(far, dialling, closeOnOpen{}).Run(testContext(t))
+			dialing := testConfig()
+			dialing.SASL = &x.sasl
+			err := Client(far, dialing, closeOnOpen{}).Run(testContext(t))
 			if (err == nil) != (x.identity != "") {
 				t.Fatalf("client Run returned %v", err)
 			}
