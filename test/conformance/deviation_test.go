@@ -7,45 +7,45 @@ import (
 	"testing"
 )
 
-// deviation runs a check that our own node is known not to pass, for a reason that has been thought about (package
-// endpoint, "Reading of the specification"). There it must fail, and with this symptom: when it passes, the mark has to go.
-// At a foreign target it is a check like any other.
+// deviation runs a check that Posthouse deliberately fails; see "Interpretations and deviations" in package endpoint.
+// Against Posthouse, the check must fail with a message that contains symptom, so that a fixed deviation is noticed.
+// Against a foreign target it runs as a normal check.
 func deviation(t *testing.T, reason, symptom string, check func(t testing.TB)) {
 	t.Helper()
 	if foreign() {
 		check(t)
 		return
 	}
-	x := &expected{TB: t}
+	x := &failureRecorder{TB: t}
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		check(x)
 	}()
 	<-done
-	if x.why == "" {
-		t.Fatalf("passes, though it is said that it can't: %s", reason)
+	if x.failure == "" {
+		t.Fatalf("the check passed, but is listed as a deviation: %s", reason)
 	}
-	if !strings.Contains(x.why, symptom) {
-		t.Fatalf("fails otherwise than by %q: %s", symptom, x.why)
+	if !strings.Contains(x.failure, symptom) {
+		t.Fatalf("the check failed without the symptom %q: %s", symptom, x.failure)
 	}
-	t.Logf("as known: %s\n(%s)", reason, x.why)
+	t.Logf("known deviation: %s\n(%s)", reason, x.failure)
 }
 
-// expected is a testing.TB whose failure is none.
-type expected struct {
+// failureRecorder is a testing.TB that records a failure instead of reporting it.
+type failureRecorder struct {
 	testing.TB
-	why string
+	failure string
 }
 
-func (x *expected) fail(why string) {
-	x.why = why
+func (x *failureRecorder) fail(failure string) {
+	x.failure = failure
 	runtime.Goexit()
 }
 
-func (x *expected) Fatal(args ...any)                 { x.fail(fmt.Sprint(args...)) }
-func (x *expected) Fatalf(format string, args ...any) { x.fail(fmt.Sprintf(format, args...)) }
-func (x *expected) Error(args ...any)                 { x.fail(fmt.Sprint(args...)) }
-func (x *expected) Errorf(format string, args ...any) { x.fail(fmt.Sprintf(format, args...)) }
-func (x *expected) FailNow()                          { x.fail("failed") }
-func (x *expected) Failed() bool                      { return x.why != "" }
+func (x *failureRecorder) Fatal(args ...any)                 { x.fail(fmt.Sprint(args...)) }
+func (x *failureRecorder) Fatalf(format string, args ...any) { x.fail(fmt.Sprintf(format, args...)) }
+func (x *failureRecorder) Error(args ...any)                 { x.fail(fmt.Sprint(args...)) }
+func (x *failureRecorder) Errorf(format string, args ...any) { x.fail(fmt.Sprintf(format, args...)) }
+func (x *failureRecorder) FailNow()                          { x.fail("failed") }
+func (x *failureRecorder) Failed() bool                      { return x.failure != "" }

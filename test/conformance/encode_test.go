@@ -2,8 +2,8 @@ package conformance
 
 import "encoding/binary"
 
-// Encodings by hand (1.2): the tests choose among the encodings that a type has, malformed ones too, and don't share
-// the mistakes of the codec that is checked.
+// Hand-written encoders (1.2). They let a test choose any encoding of a type, including a malformed one, and are
+// independent of the codec under test.
 
 // enc is an encoded value.
 type enc = []byte
@@ -61,7 +61,7 @@ func list32(items ...enc) enc { return compound(0xc0, 0xd0, true, items) }
 func map8(items ...enc) enc   { return compound(0xc1, 0xd1, false, items) }
 func map32(items ...enc) enc  { return compound(0xc1, 0xd1, true, items) }
 
-// array8 and array32 take the constructor of the elements and the elements without it.
+// array8 takes the element constructor and the elements' data. array32 is its 32-bit form.
 func array8(constructor enc, items ...[]byte) enc {
 	body := join(constructor, join(items...))
 	return join(enc{0xe0, byte(len(body) + 1), byte(len(items))}, body)
@@ -72,10 +72,10 @@ func array32(constructor enc, items ...[]byte) enc {
 	return join(enc{0xf0}, be32(uint32(len(body)+4)), be32(uint32(len(items))), body)
 }
 
-// described puts a descriptor before a value.
+// described returns value with a descriptor.
 func described(descriptor, value enc) enc { return join(enc{0}, descriptor, value) }
 
-// composite is a described list with the usual descriptor; the list is as short as its encoding can be.
+// composite returns a described list with a numeric descriptor, in the shortest list encoding.
 func composite(code byte, fields ...enc) enc {
 	switch body := join(fields...); {
 	case len(fields) == 0:
@@ -86,23 +86,23 @@ func composite(code byte, fields ...enc) enc {
 	return described(ulong1(code), list32(fields...))
 }
 
-// rawFrame makes an AMQP frame around a body, as it is.
+// rawFrame wraps body in an AMQP frame without validating it.
 func rawFrame(channel uint16, body ...[]byte) []byte { return frameOf(0, channel, nil, join(body...)) }
 
-// saslFrame makes a SASL frame.
+// saslFrame wraps body in a SASL frame.
 func saslFrame(body ...[]byte) []byte { return frameOf(1, 0, nil, join(body...)) }
 
-// frameOf makes a frame; extended is its extended header, whose length must be a multiple of 4.
+// frameOf builds a frame. The length of the extended header must be a multiple of 4.
 func frameOf(typ byte, channel uint16, extended, body []byte) []byte {
 	b := be32(uint32(8 + len(extended) + len(body)))
 	b = append(b, byte(2+len(extended)/4), typ)
 	return join(b, be16(channel), extended, body)
 }
 
-// heartbeat is an empty frame.
+// heartbeat returns an empty frame.
 func heartbeat(channel uint16) []byte { return rawFrame(channel) }
 
-// header is a protocol header (2.2).
+// header returns a protocol header (2.2).
 func header(id, major, minor, revision byte) []byte {
 	return []byte{'A', 'M', 'Q', 'P', id, major, minor, revision}
 }

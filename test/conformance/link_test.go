@@ -6,26 +6,26 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// link is one that the test has attached.
+// link is the test's end of an attached link.
 type link struct {
-	s        *session
-	p        *peer
-	name     string
-	handle   uint32 // ours
-	theirs   uint32
-	role     amqp.Role // ours
-	remote   *amqp.Attach
-	count    uint32     // delivery-count
-	limit    uint32     // the delivery-limit that was last told, by us or to us
-	arrived  uint32     // deliveries of theirs
-	top      uint32     // the highest that we told
-	closed   bool       // by their detach
-	open     bool       // a delivery of theirs has begun to come
-	lastFlow *amqp.Flow // of theirs for the link
-	tags     uint32
+	s            *session
+	p            *peer
+	name         string
+	handle       uint32 // the test's
+	remoteHandle uint32
+	role         amqp.Role // the test's
+	remote       *amqp.Attach
+	count        uint32     // delivery-count
+	limit        uint32     // the last delivery-limit sent or received
+	arrived      uint32     // deliveries received
+	maxLimit     uint32     // the highest delivery-limit sent
+	closed       bool       // closed flag of the target's detach
+	open         bool       // an incoming delivery is in progress
+	lastFlow     *amqp.Flow // the target's last flow for the link
+	tags         uint32
 }
 
-func ourAttach(role amqp.Role, name, address string) *amqp.Attach {
+func defaultAttach(role amqp.Role, name, address string) *amqp.Attach {
 	a := &amqp.Attach{
 		Name: name, Role: role, SndSettleMode: amqp.SenderMixed,
 		Source: &amqp.Source{Address: address, ExpiryPolicy: amqp.ExpireSessionEnd},
@@ -37,38 +37,38 @@ func ourAttach(role amqp.Role, name, address string) *amqp.Attach {
 	return a
 }
 
-// attach attaches a link and wants the target to have what it asks for. change, if not nil, changes our attach.
+// attach attaches a link and requires the target to accept it. change, if not nil, modifies the attach first.
 func (s *session) attach(role amqp.Role, address string, change func(*amqp.Attach)) *link {
 	s.p.t.Helper()
-	a := ourAttach(role, unique("link"), address)
+	a := defaultAttach(role, unique("link"), address)
 	a.Handle = s.newHandle()
 	if change != nil {
 		change(a)
 	}
-	s.say(a)
+	s.write(a)
 	return s.attached(a)
 }
 
-// attached takes in the answer to an attach.
+// attached reads and validates the response to a.
 func (s *session) attached(a *amqp.Attach) *link {
 	t := s.p.t
 	t.Helper()
-	answer, f := want[*amqp.Attach](s.p)
+	response, f := want[*amqp.Attach](s.p)
 	switch {
-	case f.channel != s.theirs || answer.Name != a.Name || answer.Role == a.Role:
-		t.Fatalf("2.6.3: attach %+v is answered by %s", a, f)
-	case a.Role == amqp.RoleSender && answer.Target == nil, a.Role == amqp.RoleReceiver && answer.Source == nil:
+	case f.channel != s.remoteChannel || response.Name != a.Name || response.Role == a.Role:
+		t.Fatalf("2.6.3: attach %+v got the response %s", a, f)
+	case a.Role == amqp.RoleSender && response.Target == nil, a.Role == amqp.RoleReceiver && response.Source == nil:
 		d, _ := want[*amqp.Detach](s.p)
-		t.Fatalf("the link is refused: %v", d.Error)
-	case a.Role == amqp.RoleReceiver && !answer.InitialDeliveryCount.Set:
+		t.Fatalf("link refused: %v", d.Error)
+	case a.Role == amqp.RoleReceiver && !response.InitialDeliveryCount.Set:
 		t.Fatalf("2.7.3: a sender's attach without initial-delivery-count: %s", f)
-	case s.links[answer.Handle] != nil:
-		t.Fatalf("2.7.3: handle %d is in use: %s", answer.Handle, f)
+	case s.links[response.Handle] != nil:
+		t.Fatalf("2.7.3: handle %d is in use: %s", response.Handle, f)
 	}
-	l := &link{s: s, p: s.p, name: a.Name, handle: a.Handle, theirs: answer.Handle, role: a.Role, remote: answer}
-	l.count = a.InitialDeliveryCount.Or(answer.InitialDeliveryCount.Or(0))
-	l.limit, l.top = l.count, l.count
-	s.links[l.theirs] = l
+	l := &link{s: s, p: s.p, name: a.Name, handle: a.Handle, remoteHandle: response.Handle, role: a.Role, remote: response}
+	l.count = a.InitialDeliveryCount.Or(response.InitialDeliveryCount.Or(0))
+	l.limit, l.maxLimit = l.count, l.count
+	s.links[l.remoteHandle] = l
 	return l
 }
 
@@ -77,7 +77,7 @@ func (s *session) sender(address string) *link {
 	return s.attach(amqp.RoleSender, address, nil)
 }
 
-// receiver attaches a link on which we receive, and gives credit.
+// receiver attaches a receiving link and grants credit.
 func (s *session) receiver(address string, credit uint32) *link {
 	s.p.t.Helper()
 	l := s.attach(amqp.RoleReceiver, address, nil)
@@ -87,15 +87,15 @@ func (s *session) receiver(address string, credit uint32) *link {
 	return l
 }
 
-// note takes in a flow of the target's for the link.
-func (l *link) note(f *amqp.Flow) {
+// track applies a link flow from the target.
+func (l *link) track(f *amqp.Flow) {
 	l.lastFlow = f
 	if l.role == amqp.RoleSender {
 		l.limit = f.DeliveryCount.Or(l.count) + f.LinkCredit.Or(0)
 	}
 }
 
-// flow is a flow that tells the target how the link stands.
+// flow returns a flow with the link's current state.
 func (l *link) flow() *amqp.Flow {
 	f := l.s.flow()
 	f.Handle = amqp.Some(l.handle)
@@ -104,17 +104,17 @@ func (l *link) flow() *amqp.Flow {
 	return f
 }
 
-// grant lets the target send n deliveries from now on.
+// grant sets the link credit to n.
 func (l *link) grant(n uint32) {
 	l.p.t.Helper()
 	l.limit = l.count + n
-	if int32(l.limit-l.top) > 0 {
-		l.top = l.limit
+	if int32(l.limit-l.maxLimit) > 0 {
+		l.maxLimit = l.limit
 	}
-	l.s.say(l.flow())
+	l.s.write(l.flow())
 }
 
-// waitCredit reads until the target lets us send.
+// waitCredit reads until the link has credit.
 func (l *link) waitCredit() {
 	l.p.t.Helper()
 	for int32(l.limit-l.count) <= 0 {
@@ -122,7 +122,7 @@ func (l *link) waitCredit() {
 	}
 }
 
-// delivery makes the first transfer of the link's next delivery, and counts it.
+// delivery returns the first transfer of the next delivery, and advances the counters.
 func (l *link) delivery() *amqp.Transfer {
 	l.tags++
 	t := &amqp.Transfer{Handle: l.handle, DeliveryID: amqp.Some(l.s.nextID), DeliveryTag: be32(l.tags), MessageFormat: amqp.Some(uint32(0))}
@@ -134,11 +134,11 @@ func (l *link) delivery() *amqp.Transfer {
 // transfer sends one transfer frame.
 func (l *link) transfer(t *amqp.Transfer, payload ...[]byte) {
 	l.p.t.Helper()
-	l.p.bytes(frameBytes(l.s.channel, t, payload...))
+	l.p.writeBytes(frameBytes(l.s.channel, t, payload...))
 	l.s.nextOut++
 }
 
-// send sends a message in one frame, unsettled, when there is credit. It returns its delivery-id.
+// send waits for credit, sends an unsettled message in one frame, and returns its delivery-id.
 func (l *link) send(message ...[]byte) uint32 {
 	l.p.t.Helper()
 	l.waitCredit()
@@ -147,7 +147,7 @@ func (l *link) send(message ...[]byte) uint32 {
 	return t.DeliveryID.Value
 }
 
-// sendSettled sends a message in one frame, settled.
+// sendSettled is like send, but pre-settled.
 func (l *link) sendSettled(message ...[]byte) {
 	l.p.t.Helper()
 	l.waitCredit()
@@ -156,8 +156,8 @@ func (l *link) sendSettled(message ...[]byte) {
 	l.transfer(t, message...)
 }
 
-// got is a delivery that has come in whole.
-type got struct {
+// received is a complete incoming delivery.
+type received struct {
 	first   *amqp.Transfer
 	id      uint32
 	tag     []byte
@@ -166,32 +166,32 @@ type got struct {
 	payload []byte
 }
 
-// receive takes the next delivery of the link and checks its frames.
-func (l *link) receive() got {
+// receive returns the link's next delivery, after validating its frames.
+func (l *link) receive() received {
 	l.p.t.Helper()
-	var g got
+	var g received
 	for {
 		f := l.p.find(g.first, func(f frame) bool {
 			b, ok := f.body.(*amqp.Transfer)
-			return ok && f.channel == l.s.theirs && b.Handle == l.theirs
+			return ok && f.channel == l.s.remoteChannel && b.Handle == l.remoteHandle
 		})
 		b := f.body.(*amqp.Transfer)
-		l.takeFrame(&g, b, f)
+		l.addFrame(&g, b, f)
 		if !b.More {
 			return g
 		}
 	}
 }
 
-// takeFrame adds a transfer to a delivery.
-func (l *link) takeFrame(g *got, b *amqp.Transfer, f frame) {
+// addFrame validates a transfer and adds it to g.
+func (l *link) addFrame(g *received, b *amqp.Transfer, f frame) {
 	t := l.p.t
 	t.Helper()
 	if b.Aborted {
-		t.Fatalf("an aborted delivery: %s", f)
+		t.Fatalf("unexpected aborted delivery: %s", f)
 	}
 	if _, ok := b.State.(amqp.Received); ok && !b.Resume {
-		t.Fatalf("3.4.1: a sender says received of what is not resumed: %s", f)
+		t.Fatalf("3.4.1: the sender set state received on a delivery that is not resumed: %s", f)
 	}
 	if g.first == nil {
 		g.first, g.id, g.tag = b, b.DeliveryID.Value, bytes.Clone(b.DeliveryTag)
@@ -203,41 +203,41 @@ func (l *link) takeFrame(g *got, b *amqp.Transfer, f frame) {
 	g.frames++
 }
 
-// dispose sends a disposition of ours as receiver.
+// dispose sends a disposition as the receiver.
 func (l *link) dispose(first, last uint32, settled bool, state amqp.DeliveryState) {
 	l.p.t.Helper()
-	l.s.say(&amqp.Disposition{Role: amqp.RoleReceiver, First: first, Last: last, Settled: settled, State: state})
+	l.s.write(&amqp.Disposition{Role: amqp.RoleReceiver, First: first, Last: last, Settled: settled, State: state})
 }
 
 // accept settles a delivery as accepted.
-func (l *link) accept(g got) {
+func (l *link) accept(g received) {
 	l.p.t.Helper()
 	l.dispose(g.id, g.id, true, amqp.Accepted{})
 }
 
-// outcome waits for the disposition of a delivery of ours, which may be one of many in it.
+// outcome waits for a disposition that covers a sent delivery.
 func (l *link) outcome(id uint32) *amqp.Disposition {
 	l.p.t.Helper()
 	return l.disposition(amqp.RoleReceiver, id)
 }
 
-// disposition waits for the target to say something of a delivery, as receiver of ours or as sender of theirs.
+// disposition waits for a disposition with the target's given role that covers id.
 func (l *link) disposition(role amqp.Role, id uint32) *amqp.Disposition {
 	l.p.t.Helper()
 	about := func(f frame) bool {
 		d, ok := f.body.(*amqp.Disposition)
-		return ok && f.channel == l.s.theirs && d.Role == role && int32(id-d.First) >= 0 && int32(d.Last-id) >= 0
+		return ok && f.channel == l.s.remoteChannel && d.Role == role && int32(id-d.First) >= 0 && int32(d.Last-id) >= 0
 	}
 	f := l.p.find(&amqp.Disposition{Role: role, First: id}, about)
 	d := f.body.(*amqp.Disposition)
 	if d.First != d.Last {
-		f.known = true
-		l.p.held = append(l.p.held, f) // it is about others too
+		f.returned = true
+		l.p.held = append(l.p.held, f) // it also covers other deliveries
 	}
 	return d
 }
 
-// wantAccepted waits for a delivery of ours to be accepted and settled.
+// wantAccepted waits until a sent delivery is accepted and settled.
 func (l *link) wantAccepted(id uint32) {
 	l.p.t.Helper()
 	d := l.outcome(id)
@@ -246,25 +246,25 @@ func (l *link) wantAccepted(id uint32) {
 	}
 }
 
-// detach detaches the link in good order.
+// detach detaches the link and waits for the response.
 func (l *link) detach(closed bool) {
 	l.p.t.Helper()
-	l.s.say(&amqp.Detach{Handle: l.handle, Closed: closed})
+	l.s.write(&amqp.Detach{Handle: l.handle, Closed: closed})
 	l.detached()
 }
 
-// detached takes in the answer to our detach. Whether it has the same closed flag is left to the test that is about that.
+// detached reads the response to the test's detach. It records the closed flag without checking it.
 func (l *link) detached() {
 	l.p.t.Helper()
 	d, f := want[*amqp.Detach](l.p)
-	if f.channel != l.s.theirs || d.Handle != l.theirs || d.Error != nil {
-		l.p.t.Fatalf("2.6.4: our detach is answered by %s", f)
+	if f.channel != l.s.remoteChannel || d.Handle != l.remoteHandle || d.Error != nil {
+		l.p.t.Fatalf("2.6.4: detach got the response %s", f)
 	}
 	l.closed = d.Closed
-	delete(l.s.links, l.theirs)
+	delete(l.s.links, l.remoteHandle)
 }
 
-// pair attaches both ends of a node of its own: what the sender sends the receiver gets. Both are on one session.
+// pair attaches a sender and a receiver to a fresh address, on one session.
 func pair(s *session, credit uint32) (snd, rcv *link) {
 	s.p.t.Helper()
 	address := freshAddress()
@@ -272,5 +272,5 @@ func pair(s *session, credit uint32) (snd, rcv *link) {
 	return s.sender(address), rcv
 }
 
-// text is a message with a body that is this text, in a data section.
+// text returns a message with s in one data section.
 func text(s string) []byte { return described(ulong1(0x75), bin32(s)) }

@@ -14,34 +14,35 @@ import (
 )
 
 var (
-	foreignTarget = flag.String("target", "", "host:port of the server to be checked; empty: a node that the tests start")
-	nodeAddress   = flag.String("address", "conformance", "what the addresses of nodes begin with, e.g. /queue/conformance for RabbitMQ")
-	userFlag      = flag.String("user", "", "log in with SASL PLAIN as this user; empty: no SASL layer where the test is not about it")
-	passwordFlag  = flag.String("password", "", "and with this password")
-	ours          = flag.Bool("ours", false, "the target is a node of ours, configured as the tests would: nothing is skipped, deviations are known")
-	patience      = flag.Duration("patience", 10*time.Second, "bound on every wait for something that must come")
+	foreignTarget = flag.String("target", "", "host:port of the server to test; if empty, start a Posthouse node")
+	nodeAddress   = flag.String("address", "conformance", "address prefix, such as /queue/conformance for RabbitMQ")
+	userFlag      = flag.String("user", "", "user for SASL PLAIN; if empty, skip SASL except in the SASL tests")
+	passwordFlag  = flag.String("password", "", "password for -user")
+	ours          = flag.Bool("ours", false,
+		"the target is a Posthouse node with the test configuration: skip nothing and expect the known deviations")
+	frameTimeout = flag.Duration("frame-timeout", 10*time.Second, "timeout for each expected frame")
 )
 
-// The user that a node of ours knows.
+// Credentials of the Posthouse node's only user.
 const (
-	ourUser     = "alice"
-	ourPassword = "open sesame"
+	testUser     = "alice"
+	testPassword = "open sesame"
 )
 
-// idleThreshold is when our node gives up a silent connection. It tells its peers half of it (2.4.5).
+// idleThreshold is the Posthouse node's idle timeout. It advertises half of it (2.4.5).
 const idleThreshold = 6 * time.Second
 
-// shared is the node that is checked where no other target is named. Its limits are small, so that they can be met.
+// shared is the node under test if -target is not set. Its limits are small enough for tests to reach.
 var shared = proc.Shared{Options: proc.Options{
 	Nodes: 1,
 	Env: map[string]string{
 		"POSTHOUSE_AMQP_IDLE_TIMEOUT":      idleThreshold.String(),
 		"POSTHOUSE_AMQP_MAX_MESSAGE_SIZE":  "1MiB",
 		"POSTHOUSE_AMQP_LINK_CREDIT":       "100",
-		"POSTHOUSE_AMQP_PLAIN_WITHOUT_TLS": "true", // the tests are about the dialog, not about who may listen
+		"POSTHOUSE_AMQP_PLAIN_WITHOUT_TLS": "true", // these tests cover the SASL exchange, not confidentiality
 	},
 	Config: fmt.Sprintf("users:\n  - {name: %s, password: %s}\n"+
-		"policies:\n  - {pattern: end-to-end.#, settlement: end-to-end}\n", ourUser, ourPassword),
+		"policies:\n  - {pattern: end-to-end.#, settlement: end-to-end}\n", testUser, testPassword),
 }}
 
 func TestMain(m *testing.M) {
@@ -52,16 +53,16 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-// foreign tells that the target is somebody else's: what it does not have is skipped.
+// foreign reports whether the target is not Posthouse. Tests of features that it lacks are skipped.
 func foreign() bool { return *foreignTarget != "" && !*ours }
 
-// started is our node's address, once the first test has started it.
+// started is the Posthouse node's address, once the first test has started it.
 var (
 	startMu sync.Mutex
 	started string
 )
 
-// target is where the server is.
+// target returns the server's address.
 func target(t testing.TB) string {
 	t.Helper()
 	if *foreignTarget != "" {
@@ -75,23 +76,23 @@ func target(t testing.TB) string {
 	return started
 }
 
-// credentials are those of somebody whom the target lets in with PLAIN.
+// credentials returns a user and password that the target accepts with PLAIN.
 func credentials(t testing.TB) (user, password string) {
 	t.Helper()
 	switch {
 	case *userFlag != "":
 		return *userFlag, *passwordFlag
 	case foreign():
-		t.Skip("no -user and -password for the target")
+		t.Skip("needs -user and -password")
 	}
-	return ourUser, ourPassword
+	return testUser, testPassword
 }
 
-// lacking skips the test at a foreign target, which need not have the feature; our own node must.
-func lacking(t testing.TB, format string, args ...any) {
+// unsupported reports a missing optional feature. It skips the test for a foreign target, and fails it for Posthouse.
+func unsupported(t testing.TB, format string, args ...any) {
 	t.Helper()
 	if foreign() {
-		t.Skipf("the target lacks this: "+format, args...)
+		t.Skipf("the target lacks "+format, args...)
 	}
 	t.Fatalf(format, args...)
 }
@@ -101,13 +102,13 @@ var (
 	uses atomic.Int64
 )
 
-// unique makes a name that no other test, and no other run, uses.
+// unique returns a name that is unique across tests and runs.
 func unique(name string) string { return fmt.Sprintf("%s-%s-%d", name, run, uses.Add(1)) }
 
-// freshAddress is the address of a node that nobody has used.
+// freshAddress returns an unused address.
 func freshAddress() string { return unique(*nodeAddress) }
 
-// endToEndAddress is a fresh address at which our node leaves a message unsettled until a receiver settles it.
+// endToEndAddress returns a fresh address at which Posthouse leaves a message unsettled until a receiver settles it.
 func endToEndAddress() string {
 	if foreign() {
 		return freshAddress()

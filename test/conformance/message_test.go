@@ -7,11 +7,11 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// skipValue finds the end of an encoded value by its format codes alone (1.2).
+// skipValue returns the bytes after the first encoded value, using only format codes (1.2).
 func skipValue(t testing.TB, b []byte) (rest []byte) {
 	t.Helper()
 	if len(b) == 0 {
-		t.Fatal("a value that is not there")
+		t.Fatal("missing value")
 	}
 	if b[0] == 0 {
 		return skipValue(t, skipValue(t, b[1:]))
@@ -38,19 +38,20 @@ func skipValue(t testing.TB, b []byte) (rest []byte) {
 		t.Fatalf("1.2: unknown format code 0x%x", code)
 	}
 	if len(b) < n {
-		t.Fatalf("1.2: %d bytes in place of %d", len(b), n)
+		t.Fatalf("1.2: got %d bytes, want %d", len(b), n)
 	}
 	return b[n:]
 }
 
-// section is one section of a message, as it came.
+// section is an encoded message section.
 type section struct {
 	code byte
-	all  []byte // with its descriptor
+	all  []byte // including the descriptor
 	body []byte
 }
 
-// sections cuts a message up. It knows only numeric descriptors of one byte, which is what the tests send in front of the bare message.
+// sections splits a message. It recognizes only one-byte numeric descriptor codes, which is enough for the sections
+// before the bare message.
 func sections(t testing.TB, message []byte) []section {
 	t.Helper()
 	var all []section
@@ -70,7 +71,7 @@ func sections(t testing.TB, message []byte) []section {
 	return all
 }
 
-// bare is what lies behind header, delivery annotations and message annotations (3.2).
+// bare returns the message without its header and annotations (3.2).
 func bare(t testing.TB, message []byte) []byte {
 	t.Helper()
 	var b []byte
@@ -82,8 +83,7 @@ func bare(t testing.TB, message []byte) []byte {
 	return b
 }
 
-// sameBare tells whether a message that came ends as the bare message does that was sent. Only header and annotations
-// may stand before it.
+// sameBare reports whether got consists of sent, optionally preceded by a header and annotations.
 func sameBare(got, sent []byte) bool {
 	if !bytes.HasSuffix(got, sent) {
 		return false
@@ -92,8 +92,8 @@ func sameBare(got, sent []byte) bool {
 	return len(before) == 0 || before[0] == 0 && (before[1] == 0x53 || before[1] == 0x80)
 }
 
-// sameText tells whether a message of one data section came with its contents. The encoding is the business of the tests of 3.2; to
-// the others a target that rewrites messages is as good as any.
+// sameText reports whether two messages have the same single data section. It tolerates a target that re-encodes
+// messages, which only the tests of 3.2 check.
 func sameText(got, sent []byte) bool {
 	if sameBare(got, sent) {
 		return true

@@ -15,38 +15,38 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// peer is the test's end of a connection: it sends what the test says, and reads what the target sends, frame by
-// frame. It looks at every frame for what holds of all of them.
+// peer is the test's end of a connection. It validates every frame that it reads against the rules that apply to all
+// frames.
 type peer struct {
 	t        testing.TB
 	nc       net.Conn
-	in       []byte  // read, not taken
-	held     []frame // came while something else was wanted
-	maxFrame uint32  // of frames that we take
+	in       []byte  // read but not yet parsed
+	held     []frame // frames that arrived while the test waited for another
+	maxFrame uint32  // largest frame that the target may send
 	remote   *amqp.Open
 	sessions map[uint16]*session // by the target's channel
-	channel  uint16              // the last that was used by begin
+	channel  uint16              // the last channel used by begin
 }
 
-// frame is one that the target sent.
+// frame is a frame received from the target.
 type frame struct {
-	channel uint16
-	body    amqp.Performative
-	payload []byte
-	known   bool // somebody has had it, and others may want it
+	channel  uint16
+	body     amqp.Performative
+	payload  []byte
+	returned bool // already returned once, and held because it covers further deliveries
 }
 
 func (f frame) String() string {
 	return fmt.Sprintf("%T on channel %d: %+v, payload %.40x", f.body, f.channel, f.body, f.payload)
 }
 
-// ourFrameMax is what the tests' opens say, where they are not about it. It makes the target split what is larger.
-const ourFrameMax = 8 << 10
+// defaultMaxFrame is the tests' max-frame-size. It makes the target split larger messages.
+const defaultMaxFrame = 8 << 10
 
 // dial opens a socket.
 func dial(t testing.TB) *peer {
 	t.Helper()
-	nc, err := net.DialTimeout("tcp", target(t), *patience)
+	nc, err := net.DialTimeout("tcp", target(t), *frameTimeout)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -54,8 +54,8 @@ func dial(t testing.TB) *peer {
 	return &peer{t: t, nc: nc, maxFrame: amqp.MinMaxFrameSize, sessions: map[uint16]*session{}}
 }
 
-// bytes sends.
-func (p *peer) bytes(parts ...[]byte) {
+// writeBytes sends raw bytes.
+func (p *peer) writeBytes(parts ...[]byte) {
 	p.t.Helper()
 	_ = p.nc.SetWriteDeadline(deadline())
 	if _, err := p.nc.Write(join(parts...)); err != nil {
@@ -63,23 +63,23 @@ func (p *peer) bytes(parts ...[]byte) {
 	}
 }
 
-// try sends what the target need not read any more: it may have closed the socket.
-func (p *peer) try(parts ...[]byte) {
+// tryWrite is like writeBytes but ignores errors, because the target may have closed the socket.
+func (p *peer) tryWrite(parts ...[]byte) {
 	_ = p.nc.SetWriteDeadline(deadline())
 	_, _ = p.nc.Write(join(parts...))
 }
 
-// say sends a frame.
-func (p *peer) say(channel uint16, body amqp.Performative) {
+// write sends a frame.
+func (p *peer) write(channel uint16, body amqp.Performative) {
 	p.t.Helper()
-	p.bytes(frameBytes(channel, body))
+	p.writeBytes(frameBytes(channel, body))
 }
 
 func frameBytes(channel uint16, body amqp.Performative, payload ...[]byte) []byte {
 	return rawFrame(channel, body.Append(nil), join(payload...))
 }
 
-// fill reads until there are n bytes. Its error is io.EOF or errSilent.
+// fill reads until n bytes are buffered. It returns io.EOF at the end of the stream and errTimeout at the deadline.
 func (p *peer) fill(n int, until time.Time) error {
 	_ = p.nc.SetReadDeadline(until)
 	for b := make([]byte, 32<<10); len(p.in) < n; {
@@ -88,10 +88,10 @@ func (p *peer) fill(n int, until time.Time) error {
 		switch {
 		case read > 0:
 		case errors.Is(err, io.EOF), errors.Is(err, syscall.ECONNRESET), errors.Is(err, syscall.EPIPE):
-			// A target that closes with input unread resets the connection.
+			// A target that closes with unread input resets the connection.
 			return io.EOF
 		case errors.Is(err, os.ErrDeadlineExceeded):
-			return errSilent
+			return errTimeout
 		default:
 			return err
 		}
@@ -99,9 +99,9 @@ func (p *peer) fill(n int, until time.Time) error {
 	return nil
 }
 
-var errSilent = errors.New("nothing comes")
+var errTimeout = errors.New("timed out")
 
-// read takes the next frame whatever it is, an empty one too.
+// read returns the next frame, which may be empty.
 func (p *peer) read(until time.Time) (frame, error) {
 	p.t.Helper()
 	if err := p.fill(8, until); err != nil {
@@ -111,13 +111,13 @@ func (p *peer) read(until time.Time) (frame, error) {
 	offset := 4 * int(p.in[4])
 	switch {
 	case bytes.HasPrefix(p.in, []byte("AMQP")):
-		p.t.Fatalf("a protocol header in place of a frame: %x", p.in[:8])
+		p.t.Fatalf("got protocol header %x, want a frame", p.in[:8])
 	case size < 8 || offset < 8 || offset > int(size):
 		p.t.Fatalf("2.3.1: malformed frame header %x", p.in[:8])
 	case p.in[5] != 0:
 		p.t.Fatalf("2.3.2: frame of type %d", p.in[5])
 	case size > p.maxFrame:
-		p.t.Fatalf("2.7.1: frame of %d bytes, we take %d", size, p.maxFrame)
+		p.t.Fatalf("2.7.1: frame of %d bytes exceeds max-frame-size %d", size, p.maxFrame)
 	}
 	if err := p.fill(int(size), until); err != nil {
 		return frame{}, err
@@ -130,16 +130,16 @@ func (p *peer) read(until time.Time) (frame, error) {
 	}
 	var err error
 	if f.body, f.payload, err = amqp.DecodePerformative(body); err != nil {
-		p.t.Fatalf("2.3.2: frame body that is no performative: %v: %x", err, body)
+		p.t.Fatalf("2.3.2: frame body is not a performative: %v: %x", err, body)
 	}
 	if len(f.payload) > 0 && f.body.Descriptor() != amqp.CodeTransfer {
-		p.t.Fatalf("payload behind %s", f)
+		p.t.Fatalf("unexpected payload after %s", f)
 	}
-	p.note(f)
+	p.track(f)
 	return f, nil
 }
 
-// next takes the next frame that is not empty, in the order in which they came.
+// next returns the next non-empty frame in arrival order, starting with held frames.
 func (p *peer) next() frame {
 	p.t.Helper()
 	if len(p.held) > 0 {
@@ -147,16 +147,16 @@ func (p *peer) next() frame {
 		p.held = p.held[1:]
 		return f
 	}
-	return p.arrive()
+	return p.readNonEmpty()
 }
 
-// arrive reads the next frame that is not empty.
-func (p *peer) arrive() frame {
+// readNonEmpty reads the next non-empty frame from the socket.
+func (p *peer) readNonEmpty() frame {
 	p.t.Helper()
 	for until := deadline(); ; {
 		f, err := p.read(until)
 		if err != nil {
-			p.t.Fatalf("no frame comes: %v", err)
+			p.t.Fatalf("no frame received: %v", err)
 		}
 		if f.body != nil {
 			return f
@@ -164,13 +164,13 @@ func (p *peer) arrive() frame {
 	}
 }
 
-// note keeps what frames say of sessions and links, and checks what holds of all of them.
-func (p *peer) note(f frame) {
+// track validates f and updates the session and link state.
+func (p *peer) track(f frame) {
 	p.t.Helper()
 	switch b := f.body.(type) {
 	case *amqp.Open:
 		if p.remote != nil || f.channel != 0 {
-			p.t.Fatalf("2.4.1: open that is not the first, or not on channel 0: %s", f)
+			p.t.Fatalf("2.4.1: open is not the first frame, or not on channel 0: %s", f)
 		}
 		p.remote = b
 	case *amqp.Close:
@@ -181,10 +181,10 @@ func (p *peer) note(f frame) {
 		p.checkError(b.Error)
 	}
 	if p.remote == nil {
-		p.t.Fatalf("2.4.1: the first frame is no open: %s", f)
+		p.t.Fatalf("2.4.1: first frame is not an open: %s", f)
 	}
 	if s := p.sessions[f.channel]; s != nil {
-		s.note(f)
+		s.track(f)
 	}
 }
 
@@ -195,5 +195,5 @@ func (p *peer) checkError(err *amqp.Error) {
 	}
 }
 
-// deadline is when waiting ends.
-func deadline() time.Time { return time.Now().Add(*patience) }
+// deadline returns the deadline for a wait that starts now.
+func deadline() time.Time { return time.Now().Add(*frameTimeout) }

@@ -6,62 +6,63 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// hello exchanges headers and no opens.
-func hello(t testing.TB) *peer {
+// dialHeader connects and exchanges protocol headers, but sends no open.
+func dialHeader(t testing.TB) *peer {
 	t.Helper()
 	p := dial(t)
 	if *userFlag != "" {
 		p.logIn(*userFlag, *passwordFlag)
 	}
-	p.bytes(header(0, 1, 0, 0))
+	p.writeBytes(header(0, 1, 0, 0))
 	p.wantHeader(header(0, 1, 0, 0))
 	return p
 }
 
-// 2.4.1, 2.7.1: the first frame either way is an open, on channel 0, with a container-id, and room for 512 bytes.
+// 2.4.1, 2.7.1: the target's first frame is an open on channel 0, with a container-id and a max-frame-size of at least
+// 512.
 func TestS2_4_1_TheTargetOpens(t *testing.T) {
-	p := connect(t, nil) // which checks that it is the first and on channel 0
+	p := connect(t, nil) // connect checks the order and the channel
 	if p.remote.ContainerID == "" || p.remote.MaxFrameSize < 512 {
 		t.Fatalf("2.7.1: %+v", p.remote)
 	}
 	p.close()
 }
 
-// 2.4.1: another frame before the open is refused. The close has the target's own open before it.
+// 2.4.1: any frame before the open is an error. The target sends its own open before the close.
 func TestS2_4_1_OpenMustBeFirst(t *testing.T) {
 	for name, body := range map[string]amqp.Performative{
-		"begin":    ourBegin(),
-		"attach":   ourAttach(amqp.RoleReceiver, "link", "address"),
+		"begin":    defaultBegin(),
+		"attach":   defaultAttach(amqp.RoleReceiver, "link", "address"),
 		"flow":     &amqp.Flow{IncomingWindow: 1, OutgoingWindow: 1},
 		"transfer": &amqp.Transfer{DeliveryID: amqp.Some(uint32(0)), DeliveryTag: []byte("t"), MessageFormat: amqp.Some(uint32(0))},
 		"end":      &amqp.End{},
 	} {
 		t.Run(name, func(t *testing.T) {
-			p := hello(t)
-			p.say(0, body)
+			p := dialHeader(t)
+			p.write(0, body)
 			want[*amqp.Open](p)
 			p.wantClose()
 		})
 	}
 }
 
-// 2.4.1: the open can only be on channel 0.
+// 2.4.1: the open must be on channel 0.
 func TestS2_4_1_OpenOnAnotherChannel(t *testing.T) {
-	p := hello(t)
-	p.say(1, ourOpen())
+	p := dialHeader(t)
+	p.write(1, defaultOpen())
 	want[*amqp.Open](p)
 	p.wantClose()
 }
 
-// 2.4.7: there is no state in which a second open may come.
+// 2.4.7: no state allows a second open.
 func TestS2_4_7_SecondOpen(t *testing.T) {
 	p := connect(t, nil)
-	p.say(0, ourOpen())
-	p.wantClose(atOurs(amqp.ErrCondNotAllowed)...)
+	p.write(0, defaultOpen())
+	p.wantClose(ifPosthouse(amqp.ErrCondNotAllowed)...)
 }
 
-// 2.4.3: a close is answered by a close, and that is the last.
-func TestS2_4_3_CloseIsAnswered(t *testing.T) {
+// 2.4.3: the target responds to a close with a close, and sends nothing more.
+func TestS2_4_3_CloseResponse(t *testing.T) {
 	for name, c := range map[string]*amqp.Close{
 		"orderly":    {},
 		"with error": {Error: amqp.Errorf(amqp.ErrCondInternalError, "a test")},
@@ -71,54 +72,54 @@ func TestS2_4_3_CloseIsAnswered(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			p := connect(t, nil)
 			p.begin(nil)
-			p.say(0, c)
+			p.write(0, c)
 			if got, _ := want[*amqp.Close](p); got.Error != nil {
-				t.Fatalf("our close is answered with %v", got.Error)
+				t.Fatalf("close response has error %v", got.Error)
 			}
 			p.wantNoMore()
 		})
 	}
 }
 
-// 2.4.3: a close may come on any channel up to the highest.
+// 2.4.3: a close may be sent on any channel up to channel-max.
 func TestS2_4_3_CloseOnAnotherChannel(t *testing.T) {
 	p := connect(t, nil)
-	p.say(p.remote.ChannelMax, &amqp.Close{})
+	p.write(p.remote.ChannelMax, &amqp.Close{})
 	if got, _ := want[*amqp.Close](p); got.Error != nil {
-		t.Fatalf("our close is answered with %v", got.Error)
+		t.Fatalf("close response has error %v", got.Error)
 	}
 	p.wantNoMore()
 }
 
-// 2.4.3: nobody has to read behind a close. What stands there has no effect.
-func TestS2_4_3_NothingIsReadBehindAClose(t *testing.T) {
+// 2.4.3: frames after a close have no effect.
+func TestS2_4_3_FramesAfterClose(t *testing.T) {
 	p := connect(t, nil)
-	p.bytes(frameBytes(0, &amqp.Close{}), frameBytes(ourChannel, ourBegin()), rawFrame(0, composite(0x19)))
+	p.writeBytes(frameBytes(0, &amqp.Close{}), frameBytes(firstChannel, defaultBegin()), rawFrame(0, composite(0x19)))
 	if got, _ := want[*amqp.Close](p); got.Error != nil {
-		t.Fatalf("our close is answered with %v", got.Error)
+		t.Fatalf("close response has error %v", got.Error)
 	}
 	p.wantNoMore()
 }
 
-// 2.4.4: when both close, each has sent one.
+// 2.4.4: if both sides close simultaneously, each sends one close.
 func TestS2_4_4_SimultaneousClose(t *testing.T) {
 	p := connect(t, nil)
-	p.bytes(frameBytes(0, ourOpen()), frameBytes(0, &amqp.Close{}))
+	p.writeBytes(frameBytes(0, defaultOpen()), frameBytes(0, &amqp.Close{}))
 	want[*amqp.Close](p)
 	p.wantNoMore()
 }
 
-// 2.4.6 DISCARDING: behind a close because of an error, what comes is dropped without a word until the other close.
+// 2.4.6, DISCARDING: after closing with an error, the target discards all frames until the client's close.
 func TestS2_4_6_DiscardingAfterAnError(t *testing.T) {
 	p := connect(t, nil)
-	a := ourAttach(amqp.RoleReceiver, "link", freshAddress())
-	p.bytes(frameBytes(0, ourOpen()), // the error
-		frameBytes(ourChannel, ourBegin()), frameBytes(ourChannel, a), frameBytes(0, ourOpen()),
+	a := defaultAttach(amqp.RoleReceiver, "link", freshAddress())
+	p.writeBytes(frameBytes(0, defaultOpen()), // the second open is the error
+		frameBytes(firstChannel, defaultBegin()), frameBytes(firstChannel, a), frameBytes(0, defaultOpen()),
 		rawFrame(0, composite(0x19)), heartbeat(0))
-	p.wantClose() // that is all, and answers
+	p.wantClose() // expects nothing but the close
 }
 
-// 2.7.1: the mandatory field of an open, and the types of its fields.
+// 2.7.1: the open's mandatory field and field types are enforced.
 func TestS2_7_1_BadOpen(t *testing.T) {
 	for name, body := range map[string][]byte{
 		"no fields":            composite(0x10),
@@ -132,15 +133,15 @@ func TestS2_7_1_BadOpen(t *testing.T) {
 		"container-id not utf": composite(0x10, str8("\xff\xfe")),
 	} {
 		t.Run(name, func(t *testing.T) {
-			p := hello(t)
-			p.bytes(rawFrame(0, body))
+			p := dialHeader(t)
+			p.writeBytes(rawFrame(0, body))
 			want[*amqp.Open](p)
-			p.wantClose(atOurs(amqp.ErrCondInvalidField, amqp.ErrCondDecodeError)...)
+			p.wantClose(ifPosthouse(amqp.ErrCondInvalidField, amqp.ErrCondDecodeError)...)
 		})
 	}
 }
 
-// 1.3.1, 1.2: an open may be encoded in all these ways.
+// 1.2, 1.3.1: the target accepts every encoding of an open.
 func TestS2_7_1_EncodingsOfOpen(t *testing.T) {
 	all := []enc{str32("container"), str8("localhost"), uint4(8192), ushort(10), uint4(0), array8(enc{0xa3}, enc("\x05en-US")),
 		array32(enc{0xb3}, join(be32(5), enc("de-DE")), join(be32(5), enc("en-US"))), sym32("one"), array8(enc{0xa3}),
@@ -158,9 +159,9 @@ func TestS2_7_1_EncodingsOfOpen(t *testing.T) {
 		"short frame size":     composite(0x10, str8("container"), null, uint4(512), ushort(0), enc{0x43}),
 	} {
 		t.Run(name, func(t *testing.T) {
-			p := hello(t)
+			p := dialHeader(t)
 			p.maxFrame = 1 << 31
-			p.bytes(rawFrame(0, body))
+			p.writeBytes(rawFrame(0, body))
 			want[*amqp.Open](p)
 			p.alive(0)
 			p.close()
@@ -168,12 +169,12 @@ func TestS2_7_1_EncodingsOfOpen(t *testing.T) {
 	}
 }
 
-// 2.7.1: each side must take frames of 512 bytes, so less can't be agreed. A target that goes on has to fit its frames in.
-func TestS2_7_1_MaxFrameSizeBelowTheLeast(t *testing.T) {
-	p := hello(t)
-	p.say(0, &amqp.Open{ContainerID: "small", MaxFrameSize: 511, ChannelMax: 10})
+// 2.7.1: a max-frame-size below 512 is invalid. A target that accepts it anyway must respect it.
+func TestS2_7_1_MaxFrameSizeBelowMinimum(t *testing.T) {
+	p := dialHeader(t)
+	p.write(0, &amqp.Open{ContainerID: "small", MaxFrameSize: 511, ChannelMax: 10})
 	want[*amqp.Open](p)
-	p.say(ourChannel, ourBegin())
+	p.write(firstChannel, defaultBegin())
 	switch f := p.next(); f.body.(type) {
 	case *amqp.Begin:
 	case *amqp.Close:

@@ -6,16 +6,16 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// narrow is a session that lets the target send so many transfers, with a link that lets it send as many as there are, and
-// with n messages that wait for it.
-func narrow(t *testing.T, window uint32, n int) (*session, *link) {
+// windowLimited returns a session with the given incoming window, and a receiver on it with ample credit and n waiting
+// messages.
+func windowLimited(t *testing.T, window uint32, n int) (*session, *link) {
 	p := connect(t, nil)
 	s := p.begin(func(b *amqp.Begin) { b.IncomingWindow = window })
 	s.nextIn = s.remote.NextOutgoingID
 	address := freshAddress()
 	rcv := s.attach(amqp.RoleReceiver, address, nil)
-	rcv.limit, rcv.top = rcv.count+100, rcv.count+100
-	s.say(s.windowed(rcv, window))
+	rcv.limit, rcv.maxLimit = rcv.count+100, rcv.count+100
+	s.write(s.flowWithWindow(rcv, window))
 	pub := p.begin(nil).sender(address)
 	for range n {
 		pub.send(text("message"))
@@ -23,8 +23,8 @@ func narrow(t *testing.T, window uint32, n int) (*session, *link) {
 	return s, rcv
 }
 
-// windowed is a flow with a window, and with the link's credit if there is a link.
-func (s *session) windowed(l *link, window uint32) *amqp.Flow {
+// flowWithWindow returns a flow with the given window. It includes l's state if l is not nil.
+func (s *session) flowWithWindow(l *link, window uint32) *amqp.Flow {
 	f := s.flow()
 	if l != nil {
 		f = l.flow()
@@ -33,68 +33,67 @@ func (s *session) windowed(l *link, window uint32) *amqp.Flow {
 	return f
 }
 
-// wantExactly wants so many transfers on the link, and no more.
+// wantExactly expects exactly n deliveries on the link.
 func (l *link) wantExactly(n int) {
 	l.p.t.Helper()
 	for range n {
 		l.receive()
 	}
 	if more := transfersAmong(l.s.sync()); len(more) > 0 {
-		l.p.t.Fatalf("%d transfers more than %d; the first is %s", len(more), n, more[0])
+		l.p.t.Fatalf("got %d transfers beyond the expected %d; the first is %s", len(more), n, more[0])
 	}
 }
 
-// 2.5.6: the target sends as many transfers as our window has room for, and goes on when it has room again.
-func TestS2_5_6_OurWindowIsKept(t *testing.T) {
-	s, rcv := narrow(t, 3, 10)
+// 2.5.6: the target respects the client's window, and continues when it reopens.
+func TestS2_5_6_ClientWindowIsRespected(t *testing.T) {
+	s, rcv := windowLimited(t, 3, 10)
 	rcv.wantExactly(3)
-	s.say(s.windowed(nil, 2))
+	s.write(s.flowWithWindow(nil, 2))
 	rcv.wantExactly(2)
-	s.say(s.windowed(nil, 0))
+	s.write(s.flowWithWindow(nil, 0))
 	rcv.wantExactly(0)
-	s.say(s.windowed(rcv, 1))
+	s.write(s.flowWithWindow(rcv, 1))
 	rcv.wantExactly(1)
-	s.say(s.windowed(nil, 100))
+	s.write(s.flowWithWindow(nil, 100))
 	rcv.wantExactly(4)
 }
 
-// 2.5.6: a window of none is none from the first transfer on.
-func TestS2_5_6_WindowOfNone(t *testing.T) {
-	s, rcv := narrow(t, 0, 2)
+// 2.5.6: an initial window of zero blocks even the first transfer.
+func TestS2_5_6_ZeroWindow(t *testing.T) {
+	s, rcv := windowLimited(t, 0, 2)
 	rcv.wantExactly(0)
-	s.say(s.windowed(nil, 100))
+	s.write(s.flowWithWindow(nil, 100))
 	rcv.wantExactly(2)
 }
 
-// 2.5.6: what a window leaves is counted from the next-incoming-id in the flow: transfers that it does not know of
-// yet are taken off.
+// 2.5.6: the window is relative to the flow's next-incoming-id, so transfers in flight count against it.
 func TestS2_5_6_WindowFromAnOlderID(t *testing.T) {
-	s, rcv := narrow(t, 3, 10)
+	s, rcv := windowLimited(t, 3, 10)
 	rcv.wantExactly(3)
-	f := s.windowed(nil, 5)
-	f.NextIncomingID = amqp.Some(s.nextIn - 3) // as if none of the three had come
-	s.say(f)
+	f := s.flowWithWindow(nil, 5)
+	f.NextIncomingID = amqp.Some(s.nextIn - 3) // as if all three were still in flight
+	s.write(f)
 	rcv.wantExactly(2)
 }
 
-// 2.5.6: without a next-incoming-id it is counted from the first one of all.
+// 2.5.6: without next-incoming-id, the window is relative to the initial transfer-id.
 func TestS2_5_6_WindowWithoutID(t *testing.T) {
-	s, rcv := narrow(t, 3, 10)
+	s, rcv := windowLimited(t, 3, 10)
 	rcv.wantExactly(3)
-	f := s.windowed(nil, 7)
+	f := s.flowWithWindow(nil, 7)
 	f.NextIncomingID = amqp.Optional[uint32]{}
-	s.say(f)
+	s.write(f)
 	rcv.wantExactly(4)
 }
 
-// 2.5.6: a large message needs a window for each of its frames.
+// 2.5.6: the window counts frames, not messages.
 func TestS2_5_6_WindowCountsFrames(t *testing.T) {
 	p := connect(t, func(o *amqp.Open) { o.MaxFrameSize = 512 })
 	s := p.begin(func(b *amqp.Begin) { b.IncomingWindow = 2 })
 	address := freshAddress()
 	rcv := s.attach(amqp.RoleReceiver, address, nil)
-	rcv.limit, rcv.top = rcv.count+1, rcv.count+1
-	s.say(s.windowed(rcv, 2))
+	rcv.limit, rcv.maxLimit = rcv.count+1, rcv.count+1
+	s.write(s.flowWithWindow(rcv, 2))
 	pub := p.begin(nil).sender(address)
 	pub.send(describedData(3000))
 	var frames []frame
@@ -106,13 +105,13 @@ func TestS2_5_6_WindowCountsFrames(t *testing.T) {
 		t.Fatalf("%d transfers beyond the window of two", len(more))
 	}
 	p.held = append(p.held, frames...)
-	s.say(s.windowed(nil, 100))
+	s.write(s.flowWithWindow(nil, 100))
 	if g := rcv.receive(); g.frames < 6 || !sameText(g.payload, describedData(3000)) {
 		t.Fatalf("got %d frames, %d bytes", g.frames, len(g.payload))
 	}
 }
 
-// 2.5.6, RFC 1982: transfer-ids of ours are counted on beyond 2^32.
+// 2.5.6, RFC 1982: the client's transfer-ids wrap around at 2^32.
 func TestS2_5_6_TransferIDsWrap(t *testing.T) {
 	p := connect(t, nil)
 	s := p.begin(func(b *amqp.Begin) { b.NextOutgoingID = 0xfffffffd })
@@ -124,9 +123,9 @@ func TestS2_5_6_TransferIDsWrap(t *testing.T) {
 	p.close()
 }
 
-// 2.7.4 next-outgoing-id: the target counts its own transfers.
+// 2.7.4 next-outgoing-id: the target counts its transfers.
 func TestS2_5_6_NextOutgoingID(t *testing.T) {
-	s := converse(t)
+	s := newSession(t)
 	first := s.remote.NextOutgoingID
 	s.echo("the begin's next-outgoing-id", func(f *amqp.Flow) bool { return f.NextOutgoingID == first })
 	snd, rcv := pair(s, 3)
@@ -134,24 +133,24 @@ func TestS2_5_6_NextOutgoingID(t *testing.T) {
 		snd.sendSettled(text("message"))
 		rcv.receive()
 	}
-	s.echo("next-outgoing-id behind three transfers", func(f *amqp.Flow) bool { return f.NextOutgoingID == first+3 })
+	s.echo("next-outgoing-id after three transfers", func(f *amqp.Flow) bool { return f.NextOutgoingID == first+3 })
 }
 
-// 2.5.6: the target renews its window: a sender that keeps to it is never stuck, nor is it told of a violation.
+// 2.5.6: the target renews its window, so a sender that respects it never stalls or gets an error.
 func TestS2_5_6_TheTargetsWindowIsRenewed(t *testing.T) {
-	s := converse(t)
+	s := newSession(t)
 	snd := s.sender(freshAddress())
-	room := s.remote.IncomingWindow
-	total := min(3*int(room)+10, 10_000)
+	window := s.remote.IncomingWindow
+	total := min(3*int(window)+10, 10_000)
 	for range total {
-		for snd.limit == snd.count || room == 0 {
+		for snd.limit == snd.count || window == 0 {
 			f, _ := want[*amqp.Flow](s.p)
-			room = f.NextIncomingID.Value + f.IncomingWindow - s.nextOut
+			window = f.NextIncomingID.Value + f.IncomingWindow - s.nextOut
 		}
 		d := snd.delivery()
 		d.Settled = amqp.Some(true)
 		snd.transfer(d, text("message"))
-		room--
+		window--
 	}
-	s.quiet()
+	s.wantQuiet()
 }

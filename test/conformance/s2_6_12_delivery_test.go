@@ -6,8 +6,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// 2.6.12: delivery-ids are one sequence for all links of a session, delivery-tags are unique among what is unsettled on a
-// link. (Every delivery that comes to any test is checked for the first.)
+// 2.6.12: delivery-ids form one sequence per session, which the harness always checks, and delivery-tags are unique
+// among a link's unsettled deliveries.
 func TestS2_6_12_DeliveryIDsAndTags(t *testing.T) {
 	p := connect(t, nil)
 	s, pub := p.begin(nil), p.begin(nil)
@@ -23,16 +23,16 @@ func TestS2_6_12_DeliveryIDsAndTags(t *testing.T) {
 		for range 20 {
 			g := rcv.receive()
 			if tags[string(g.tag)] {
-				t.Fatalf("the delivery-tag %x twice", g.tag)
+				t.Fatalf("duplicate delivery-tag %x", g.tag)
 			}
 			tags[string(g.tag)] = true
 		}
 	}
 }
 
-// 2.6.12, RFC 1982: delivery-ids of ours go on beyond 2^32.
+// 2.6.12, RFC 1982: the client's delivery-ids wrap around at 2^32.
 func TestS2_6_12_DeliveryIDsWrap(t *testing.T) {
-	s := converse(t)
+	s := newSession(t)
 	snd := s.sender(freshAddress())
 	s.nextID = 0xfffffffe
 	var ids []uint32
@@ -45,9 +45,9 @@ func TestS2_6_12_DeliveryIDsWrap(t *testing.T) {
 	s.p.close()
 }
 
-// 2.6.12: a delivery-id names one delivery: one that has been used can't begin another.
-func TestS2_6_12_DeliveryIDAgain(t *testing.T) {
-	s := converse(t)
+// 2.6.12: a delivery-id cannot be reused.
+func TestS2_6_12_DeliveryIDReuse(t *testing.T) {
+	s := newSession(t)
 	snd, _ := pair(s, 5)
 	id := snd.send(text("message"))
 	d := snd.delivery()
@@ -56,11 +56,11 @@ func TestS2_6_12_DeliveryIDAgain(t *testing.T) {
 	s.wantRefusal()
 }
 
-// 2.6.12: a delivery-tag is free again when its delivery is settled. 2.8.7: it has 0 to 32 octets.
+// 2.6.12, 2.8.7: a delivery-tag has 0 to 32 octets, and can be reused once its delivery is settled.
 func TestS2_6_12_DeliveryTags(t *testing.T) {
 	for name, tag := range map[string]string{"empty": "", "one": "a", "zero": "\x00", "longest": string(make([]byte, 32))} {
 		t.Run(name, func(t *testing.T) {
-			s := converse(t)
+			s := newSession(t)
 			snd, rcv := pair(s, 3)
 			for range 3 {
 				snd.waitCredit()
@@ -74,9 +74,9 @@ func TestS2_6_12_DeliveryTags(t *testing.T) {
 	}
 }
 
-// 2.8.7: and no more than 32.
+// 2.8.7: a delivery-tag of more than 32 octets is an error.
 func TestS2_8_7_DeliveryTagTooLong(t *testing.T) {
-	s := converse(t)
+	s := newSession(t)
 	snd := s.sender(freshAddress())
 	snd.waitCredit()
 	d := snd.delivery()
@@ -85,33 +85,33 @@ func TestS2_8_7_DeliveryTagTooLong(t *testing.T) {
 	s.wantRefusal(amqp.ErrCondInvalidField, amqp.ErrCondDecodeError)
 }
 
-// 2.6.12: what comes unsettled gets a terminal outcome, and in mode first is settled with it.
-func TestS2_6_12_UnsettledIsAnswered(t *testing.T) {
-	s := converse(t)
+// 2.6.12: an unsettled delivery gets a terminal outcome, which in mode first also settles it.
+func TestS2_6_12_UnsettledGetsOutcome(t *testing.T) {
+	s := newSession(t)
 	snd, rcv := pair(s, 1)
 	id := snd.send(text("message"))
 	rcv.accept(rcv.receive())
 	if d := snd.outcome(id); !d.Settled || !amqp.IsOutcome(d.State) {
-		t.Fatalf("the disposition is %+v", d)
+		t.Fatalf("got disposition %+v", d)
 	}
 }
 
-// 2.7.5 settled: of what comes settled nothing more is said.
-func TestS2_7_5_SettledIsNotAnswered(t *testing.T) {
-	s := converse(t)
+// 2.7.5 settled: a pre-settled delivery gets no disposition.
+func TestS2_7_5_SettledGetsNoDisposition(t *testing.T) {
+	s := newSession(t)
 	snd, rcv := pair(s, 3)
 	for range 3 {
 		snd.sendSettled(text("message"))
 		rcv.accept(rcv.receive())
 	}
-	s.quiet()
+	s.wantQuiet()
 }
 
-// 2.8.2: the target keeps to the settle mode that its attach says it has as a sender.
+// 2.8.2: the target respects the snd-settle-mode in its attach.
 func TestS2_8_2_SenderSettleModes(t *testing.T) {
 	for name, mode := range map[string]amqp.SenderSettleMode{"unsettled": amqp.SenderUnsettled, "settled": amqp.SenderSettled} {
 		t.Run(name, func(t *testing.T) {
-			s := converse(t)
+			s := newSession(t)
 			rcv := s.attach(amqp.RoleReceiver, freshAddress(), func(a *amqp.Attach) { a.SndSettleMode = mode })
 			rcv.grant(4)
 			snd := s.sender(rcv.remote.Source.Address)
@@ -123,21 +123,21 @@ func TestS2_8_2_SenderSettleModes(t *testing.T) {
 				}
 				g := rcv.receive()
 				if m := rcv.remote.SndSettleMode; m != amqp.SenderMixed && g.settled != (m == amqp.SenderSettled) {
-					t.Fatalf("mode %d, and a delivery with settled=%t", m, g.settled)
+					t.Fatalf("mode %d, but the delivery has settled=%t", m, g.settled)
 				}
 			}
 		})
 	}
 }
 
-// 2.7.5 settled: we have to keep to the mode of our attach too.
+// 2.7.5 settled: the client must respect its own snd-settle-mode.
 func TestS2_7_5_SettledAgainstTheMode(t *testing.T) {
 	for name, c := range map[string]struct {
 		mode    amqp.SenderSettleMode
 		settled bool
 	}{"unsettled in mode settled": {amqp.SenderSettled, false}, "settled in mode unsettled": {amqp.SenderUnsettled, true}} {
 		t.Run(name, func(t *testing.T) {
-			s := converse(t)
+			s := newSession(t)
 			snd := s.attach(amqp.RoleSender, freshAddress(), func(a *amqp.Attach) { a.SndSettleMode = c.mode })
 			snd.waitCredit()
 			d := snd.delivery()
@@ -148,35 +148,35 @@ func TestS2_7_5_SettledAgainstTheMode(t *testing.T) {
 	}
 }
 
-// 2.8.3, 2.7.5 rcv-settle-mode: a receiver in mode second tells its outcome, and settles when the sender has.
+// 2.8.3, 2.7.5 rcv-settle-mode: a receiver in mode second sends its outcome unsettled, and settles after the sender.
 func TestS2_8_3_TheTargetAsReceiverInModeSecond(t *testing.T) {
-	s := converse(t)
+	s := newSession(t)
 	address := freshAddress()
 	rcv := s.receiver(address, 3)
 	snd := s.attach(amqp.RoleSender, address, func(a *amqp.Attach) { a.RcvSettleMode = amqp.ReceiverSecond })
 	if snd.remote.RcvSettleMode != amqp.ReceiverSecond {
-		lacking(t, "rcv-settle-mode second")
+		unsupported(t, "rcv-settle-mode second")
 	}
 	for range 3 {
 		id := snd.send(text("message"))
 		rcv.accept(rcv.receive())
 		if d := snd.outcome(id); d.Settled || !amqp.IsOutcome(d.State) {
-			t.Fatalf("the disposition is %+v", d)
+			t.Fatalf("got disposition %+v", d)
 		}
-		s.say(&amqp.Disposition{Role: amqp.RoleSender, First: id, Last: id, Settled: true, State: amqp.Accepted{}})
+		s.write(&amqp.Disposition{Role: amqp.RoleSender, First: id, Last: id, Settled: true, State: amqp.Accepted{}})
 	}
-	s.quiet()
+	s.wantQuiet()
 }
 
-// 2.7.5, 2.7.6 batchable is a hint: it never keeps an answer away for good.
+// 2.7.5, 2.7.6: batchable is only a hint, and never delays a disposition indefinitely.
 func TestS2_7_5_Batchable(t *testing.T) {
-	s := converse(t)
+	s := newSession(t)
 	snd, rcv := pair(s, 1)
 	snd.waitCredit()
 	d := snd.delivery()
 	d.Batchable = true
 	snd.transfer(d, text("message"))
 	g := rcv.receive()
-	s.say(&amqp.Disposition{Role: amqp.RoleReceiver, First: g.id, Last: g.id, Settled: true, State: amqp.Accepted{}, Batchable: true})
+	s.write(&amqp.Disposition{Role: amqp.RoleReceiver, First: g.id, Last: g.id, Settled: true, State: amqp.Accepted{}, Batchable: true})
 	snd.wantAccepted(d.DeliveryID.Value)
 }

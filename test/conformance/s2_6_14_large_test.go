@@ -8,8 +8,9 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// parts sends a delivery in frames with so much of the message each. change, if not nil, changes the transfer of frame i.
-func (l *link) parts(message []byte, sizes []int, change func(i int, t *amqp.Transfer)) uint32 {
+// sendFrames sends a delivery in frames of the given payload sizes, plus one frame for the remainder. change, if not
+// nil, modifies the i-th transfer.
+func (l *link) sendFrames(message []byte, sizes []int, change func(i int, t *amqp.Transfer)) uint32 {
 	l.p.t.Helper()
 	l.waitCredit()
 	t := l.delivery()
@@ -30,7 +31,7 @@ func (l *link) parts(message []byte, sizes []int, change func(i int, t *amqp.Tra
 	return id
 }
 
-// 2.6.14: a message in many frames is one message, however it is cut, and also if a frame has none of it.
+// 2.6.14: a message may be split into frames at any point, including empty frames.
 func TestS2_6_14_MessageInManyFrames(t *testing.T) {
 	message := text("a message that is cut in many ways")
 	ones := make([]int, len(message))
@@ -41,31 +42,31 @@ func TestS2_6_14_MessageInManyFrames(t *testing.T) {
 		"two": {10}, "single bytes": ones, "empty first": {0}, "empty between": {5, 0, 0, 7}, "all in the first": {len(message)},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s := converse(t)
+			s := newSession(t)
 			snd, rcv := pair(s, 1)
-			id := snd.parts(message, sizes, nil)
+			id := snd.sendFrames(message, sizes, nil)
 			g := rcv.receive()
 			if !sameText(g.payload, message) {
 				t.Fatalf("got %x", g.payload)
 			}
 			rcv.accept(g)
 			snd.wantAccepted(id)
-			s.quiet()
+			s.wantQuiet()
 		})
 	}
 }
 
-// 2.7.5 aborted, 2.6.14: what came of an aborted delivery is dropped, what comes with the abort is not looked at, and it is
-// settled. The link goes on.
+// 2.7.5 aborted, 2.6.14: an aborted delivery is discarded and settled, and the link stays usable.
 func TestS2_7_5_Aborted(t *testing.T) {
 	for name, c := range map[string]struct {
 		sizes []int
 		more  bool
-	}{"after one frame": {[]int{5}, false}, "after three": {[]int{1, 0, 9}, false}, "with more": {[]int{5}, true}, "at once": {nil, false}} {
+	}{"after one frame": {[]int{5}, false}, "after three": {[]int{1, 0, 9}, false},
+		"with more": {[]int{5}, true}, "at once": {nil, false}} {
 		t.Run(name, func(t *testing.T) {
-			s := converse(t)
+			s := newSession(t)
 			snd, rcv := pair(s, 2)
-			snd.parts(text("never to be seen"), c.sizes, func(i int, t *amqp.Transfer) {
+			snd.sendFrames(text("never to be seen"), c.sizes, func(i int, t *amqp.Transfer) {
 				if i == len(c.sizes) {
 					t.Aborted, t.More = true, c.more
 				}
@@ -77,23 +78,23 @@ func TestS2_7_5_Aborted(t *testing.T) {
 			}
 			rcv.accept(g)
 			snd.wantAccepted(id)
-			s.quiet()
+			s.wantQuiet()
 		})
 	}
 }
 
-// 2.7.5 resume: a resumed delivery that the target knows nothing of is ignored.
-func TestS2_7_5_ResumedAndNotKnown(t *testing.T) {
-	s := converse(t)
+// 2.7.5 resume: the target ignores a resumed delivery that it does not know.
+func TestS2_7_5_UnknownResumedDelivery(t *testing.T) {
+	s := newSession(t)
 	address := freshAddress()
 	rcv := s.receiver(address, 2)
 	snd := s.attach(amqp.RoleSender, address, func(a *amqp.Attach) {
 		a.Unsettled = []amqp.UnsettledDelivery{{Tag: []byte("lost"), State: amqp.Received{}}}
 	})
 	if len(snd.remote.Unsettled) > 0 {
-		t.Fatalf("the target claims to know of %v", snd.remote.Unsettled)
+		t.Fatalf("the target's unsettled map is %v, want it empty", snd.remote.Unsettled)
 	}
-	snd.parts(text("never to be seen"), []int{4}, func(i int, t *amqp.Transfer) {
+	snd.sendFrames(text("never to be seen"), []int{4}, func(i int, t *amqp.Transfer) {
 		if i == 0 {
 			t.DeliveryTag, t.Resume = []byte("lost"), true
 		}
@@ -105,12 +106,12 @@ func TestS2_7_5_ResumedAndNotKnown(t *testing.T) {
 	}
 	rcv.accept(g)
 	snd.wantAccepted(id)
-	s.quiet()
+	s.wantQuiet()
 }
 
-// 2.6.14: messages on different links may be interleaved.
+// 2.6.14: frames of messages on different links may be interleaved.
 func TestS2_6_14_Interleaved(t *testing.T) {
-	s := converse(t)
+	s := newSession(t)
 	a, fromA := pair(s, 1)
 	b, fromB := pair(s, 1)
 	a.waitCredit()
@@ -131,8 +132,8 @@ func TestS2_6_14_Interleaved(t *testing.T) {
 	}
 }
 
-// 2.7.1 max-frame-size, 2.6.14: what is larger than our frames comes in many, and is the same.
-func TestS2_6_14_OurFramesAreSmall(t *testing.T) {
+// 2.7.1 max-frame-size, 2.6.14: a message larger than the client's frames arrives intact in several frames.
+func TestS2_6_14_SmallClientFrames(t *testing.T) {
 	for _, size := range []int{400, 505, 511, 512, 513, 5000, 100_000} {
 		t.Run(fmt.Sprint(size), func(t *testing.T) {
 			body := make([]byte, size)
@@ -144,7 +145,7 @@ func TestS2_6_14_OurFramesAreSmall(t *testing.T) {
 			s := p.begin(nil)
 			rcv := s.receiver(freshAddress(), 1)
 			pub := connect(t, nil).begin(nil).sender(rcv.remote.Source.Address)
-			pub.parts(message, repeat(4000, size/4000), nil)
+			pub.sendFrames(message, repeat(4000, size/4000), nil)
 			if g := rcv.receive(); !bytes.HasSuffix(g.payload, message) {
 				t.Fatalf("got %d bytes in %d frames", len(g.payload), g.frames)
 			}
@@ -160,16 +161,16 @@ func repeat(n, times int) []int {
 	return all
 }
 
-// 2.7.3 max-message-size: a message as large as the target says is taken, a larger one is refused.
+// 2.7.3 max-message-size: a message of the advertised size is accepted, and a larger one is refused.
 func TestS2_7_3_MaxMessageSizeOfTheTarget(t *testing.T) {
-	s := converse(t)
+	s := newSession(t)
 	snd := s.sender(freshAddress())
-	most := int(snd.remote.MaxMessageSize)
-	if most == 0 || most > 8<<20 {
-		lacking(t, "a max-message-size that can be reached (it has %d)", most)
+	limit := int(snd.remote.MaxMessageSize)
+	if limit == 0 || limit > 8<<20 {
+		unsupported(t, "a max-message-size that can be reached (it has %d)", limit)
 	}
-	frames := repeat(int(min(s.p.remote.MaxFrameSize, 64<<10))-100, most/(60<<10))
-	snd.wantAccepted(snd.parts(describedData(most-8), frames, nil))
-	snd.parts(describedData(most-7), frames, nil)
+	frames := repeat(int(min(s.p.remote.MaxFrameSize, 64<<10))-100, limit/(60<<10))
+	snd.wantAccepted(snd.sendFrames(describedData(limit-8), frames, nil))
+	snd.sendFrames(describedData(limit-7), frames, nil)
 	snd.wantDetach(amqp.ErrCondMessageSizeExceeded)
 }

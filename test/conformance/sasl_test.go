@@ -7,20 +7,20 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// nextSASL takes the next SASL frame and checks what holds of all of them (5.3.1).
+// nextSASL reads and validates the next SASL frame (5.3.1).
 func (p *peer) nextSASL() amqp.SASLBody {
 	t := p.t
 	t.Helper()
 	until := deadline()
 	if err := p.fill(8, until); err != nil {
-		t.Fatalf("no SASL frame comes: %v, %x", err, p.in)
+		t.Fatalf("no SASL frame received: %v, %x", err, p.in)
 	}
 	size, offset := binary.BigEndian.Uint32(p.in), 4*uint32(p.in[4])
 	if p.in[5] != 1 || size > 512 || offset < 8 || offset > size {
-		t.Fatalf("5.3.1: no SASL frame: %x", p.in)
+		t.Fatalf("5.3.1: not a SASL frame: %x", p.in)
 	}
 	if err := p.fill(int(size), until); err != nil {
-		t.Fatalf("half a SASL frame: %v", err)
+		t.Fatalf("incomplete SASL frame: %v", err)
 	}
 	body, err := amqp.DecodeSASL(bytes.Clone(p.in[offset:size]))
 	if err != nil {
@@ -30,19 +30,19 @@ func (p *peer) nextSASL() amqp.SASLBody {
 	return body
 }
 
-// mechanisms exchanges SASL headers and returns what the target offers.
+// mechanisms exchanges SASL headers and returns the target's mechanisms.
 func (p *peer) mechanisms() []amqp.Symbol {
 	p.t.Helper()
-	p.bytes(header(3, 1, 0, 0))
+	p.writeBytes(header(3, 1, 0, 0))
 	p.wantHeader(header(3, 1, 0, 0))
 	m, ok := p.nextSASL().(*amqp.SASLMechanisms)
 	if !ok || len(m.Mechanisms) == 0 {
-		p.t.Fatalf("5.3.2: the SASL server begins with %+v, want mechanisms", m)
+		p.t.Fatalf("5.3.2: got %+v, want sasl-mechanisms", m)
 	}
 	return m.Mechanisms
 }
 
-// wantOutcome takes the outcome of the dialog.
+// wantOutcome expects a sasl-outcome with the given code.
 func (p *peer) wantOutcome(code amqp.SASLCode) {
 	p.t.Helper()
 	o, ok := p.nextSASL().(*amqp.SASLOutcome)
@@ -51,15 +51,15 @@ func (p *peer) wantOutcome(code amqp.SASLCode) {
 	}
 }
 
-// logIn goes through the SASL layer with PLAIN.
+// logIn authenticates with PLAIN.
 func (p *peer) logIn(user, password string) {
 	p.t.Helper()
 	p.mechanisms()
-	p.bytes(saslFrame(plain(user, password)))
+	p.writeBytes(saslFrame(plain(user, password)))
 	p.wantOutcome(amqp.SASLOK)
 }
 
-// plain is the body of an init that logs in with PLAIN.
+// plain returns the body of a sasl-init for PLAIN.
 func plain(user, password string) []byte {
 	return composite(0x41, sym8("PLAIN"), bin8("\x00"+user+"\x00"+password))
 }

@@ -10,46 +10,46 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// wantHeader reads a protocol header.
+// wantHeader expects the given protocol header.
 func (p *peer) wantHeader(want []byte) {
 	p.t.Helper()
 	if err := p.fill(8, deadline()); err != nil {
-		p.t.Fatalf("2.2: no protocol header comes but %x: %v", p.in, err)
+		p.t.Fatalf("2.2: got %x (%v), want a protocol header", p.in, err)
 	}
 	if !bytes.Equal(p.in[:8], want) {
-		p.t.Fatalf("2.2: got %q in place of the protocol header %q", p.in[:8], want)
+		p.t.Fatalf("2.2: got %q, want the protocol header %q", p.in[:8], want)
 	}
 	p.in = p.in[8:]
 }
 
-// wantEOF wants nothing more to come but the end of the stream.
+// wantEOF expects the end of the stream, with no further bytes.
 func (p *peer) wantEOF() {
 	p.t.Helper()
 	err := p.fill(len(p.in)+1, deadline())
 	if len(p.in) > 0 || !errors.Is(err, io.EOF) {
-		p.t.Fatalf("the stream does not end: %x, %v", p.in, err)
+		p.t.Fatalf("got %x (%v), want the end of the stream", p.in, err)
 	}
 }
 
-// want returns the next frame of a type. Flows may come at any time and are passed over, unless one is wanted; transfers and
-// dispositions wait for whoever wants them.
+// want returns the next frame of type T. It skips flows, and holds transfers and dispositions for later calls.
 func want[T amqp.Performative](p *peer) (T, frame) {
 	p.t.Helper()
 	f := p.find(*new(T), func(f frame) bool { _, ok := f.body.(T); return ok })
 	return f.body.(T), f
 }
 
-// find returns the next frame that is like that. wanted is what to call it: a frame body, or words.
-func (p *peer) find(wanted any, like func(frame) bool) frame {
+// find returns the next frame that satisfies match. wanted describes it for the failure message, as a performative or a
+// string.
+func (p *peer) find(wanted any, match func(frame) bool) frame {
 	p.t.Helper()
-	if i := slices.IndexFunc(p.held, like); i >= 0 {
+	if i := slices.IndexFunc(p.held, match); i >= 0 {
 		f := p.held[i]
 		p.held = slices.Delete(p.held, i, i+1)
 		return f
 	}
 	for {
-		f := p.arrive()
-		if like(f) {
+		f := p.readNonEmpty()
+		if match(f) {
 			return f
 		}
 		switch f.body.(type) {
@@ -57,7 +57,7 @@ func (p *peer) find(wanted any, like func(frame) bool) frame {
 		case *amqp.Disposition, *amqp.Transfer:
 			p.held = append(p.held, f)
 		default:
-			p.notImplemented(f)
+			p.skipIfNotImplemented(f)
 			if what, ok := wanted.(string); ok {
 				p.t.Fatalf("got %s, want %s", f, what)
 			}
@@ -66,8 +66,8 @@ func (p *peer) find(wanted any, like func(frame) bool) frame {
 	}
 }
 
-// notImplemented skips the test if a target says that it has not implemented what is asked for.
-func (p *peer) notImplemented(f frame) {
+// skipIfNotImplemented skips the test if f is a foreign target's not-implemented error.
+func (p *peer) skipIfNotImplemented(f frame) {
 	p.t.Helper()
 	var err *amqp.Error
 	switch b := f.body.(type) {
@@ -77,22 +77,22 @@ func (p *peer) notImplemented(f frame) {
 		err = b.Error
 	}
 	if foreign() && err != nil && err.Condition == amqp.ErrCondNotImplemented {
-		p.t.Skipf("the target says: %v", err)
+		p.t.Skipf("not implemented by the target: %v", err)
 	}
 }
 
-// wantClose wants the target to close the connection with one of the conditions (none named: any error), and not to send
-// anything after its close (2.4.3). It answers the close.
+// wantClose expects a close with one of the conditions, or with any error if none is given. It responds, and expects
+// the end of the stream (2.4.3).
 func (p *peer) wantClose(conditions ...amqp.Symbol) {
 	p.t.Helper()
 	c, _ := want[*amqp.Close](p)
 	p.checkCondition("close", c.Error, conditions)
-	p.try(frameBytes(0, &amqp.Close{}))
+	p.tryWrite(frameBytes(0, &amqp.Close{}))
 	p.wantNoMore()
 }
 
-// wantNoMore wants the end of the stream behind a close (2.4.3). Nobody has to close the socket before the other side does, so we
-// do, as far as we write.
+// wantNoMore expects the end of the stream after a close (2.4.3). The target may wait for the client, so wantNoMore
+// half-closes first.
 func (p *peer) wantNoMore() {
 	p.t.Helper()
 	if tcp, ok := p.nc.(*net.TCPConn); ok {
@@ -101,42 +101,43 @@ func (p *peer) wantNoMore() {
 	p.wantEOF()
 }
 
-// atOurs are conditions that the specification does not prescribe: our node is to use one of them, others may have any.
-func atOurs(conditions ...amqp.Symbol) []amqp.Symbol {
+// ifPosthouse returns conditions for Posthouse and nil for a foreign target. Use it where the specification prescribes
+// no condition.
+func ifPosthouse(conditions ...amqp.Symbol) []amqp.Symbol {
 	if foreign() {
 		return nil
 	}
 	return conditions
 }
 
-// wantEnd wants the target to end the session so. It answers, and checks that the connection and the channel can be used.
+// wantEnd expects an end with one of the conditions. It responds, and checks that the channel can be reused.
 func (s *session) wantEnd(conditions ...amqp.Symbol) {
 	s.p.t.Helper()
 	s.wantOnlyEnd(conditions...)
-	s.p.say(s.channel, &amqp.End{})
+	s.p.write(s.channel, &amqp.End{})
 	s.p.alive(s.channel)
 }
 
-// wantOnlyEnd is wantEnd without an answer.
+// wantOnlyEnd is like wantEnd, but does not respond.
 func (s *session) wantOnlyEnd(conditions ...amqp.Symbol) {
 	s.p.t.Helper()
 	e, f := want[*amqp.End](s.p)
-	if f.channel != s.theirs {
-		s.p.t.Fatalf("the end is on channel %d, the session on %d", f.channel, s.theirs)
+	if f.channel != s.remoteChannel {
+		s.p.t.Fatalf("got an end on channel %d, want channel %d", f.channel, s.remoteChannel)
 	}
 	s.p.checkCondition("end", e.Error, conditions)
-	delete(s.p.sessions, s.theirs)
+	delete(s.p.sessions, s.remoteChannel)
 }
 
-// wantDetach wants the target to detach the link, closed, with one of the conditions.
+// wantDetach expects a detach with one of the conditions, and responds to it.
 func (l *link) wantDetach(conditions ...amqp.Symbol) {
 	l.p.t.Helper()
 	d, f := want[*amqp.Detach](l.p)
-	if f.channel != l.s.theirs || d.Handle != l.theirs {
-		l.p.t.Fatalf("got %s, want the detach of handle %d", f, l.theirs)
+	if f.channel != l.s.remoteChannel || d.Handle != l.remoteHandle {
+		l.p.t.Fatalf("got %s, want the detach of handle %d", f, l.remoteHandle)
 	}
 	l.p.checkCondition("detach", d.Error, conditions)
-	l.p.say(l.s.channel, &amqp.Detach{Handle: l.handle, Closed: true})
+	l.p.write(l.s.channel, &amqp.Detach{Handle: l.handle, Closed: true})
 	l.s.sync()
 }
 
@@ -150,21 +151,20 @@ func (p *peer) checkCondition(what string, err *amqp.Error, conditions []amqp.Sy
 	}
 }
 
-// wantRefusal wants an error at the scope that the target thinks right, where the specification leaves it open. At our node it must
-// have one of the conditions.
+// wantRefusal expects an error at any scope. Posthouse must use one of the conditions.
 func (s *session) wantRefusal(conditions ...amqp.Symbol) {
 	s.p.t.Helper()
-	conditions = atOurs(conditions...)
+	conditions = ifPosthouse(conditions...)
 	for {
 		f := s.p.next()
 		switch b := f.body.(type) {
 		case *amqp.Flow, *amqp.Disposition, *amqp.Transfer:
 			continue
 		case *amqp.Attach:
-			if f.channel != s.theirs {
+			if f.channel != s.remoteChannel {
 				s.p.t.Fatalf("got %s, want an error", f)
 			}
-			continue // 2.6.3: a refusal begins with an attach
+			continue // 2.6.3: a refusal starts with an attach
 		case *amqp.Detach:
 			s.p.checkCondition("detach", b.Error, conditions)
 			return
@@ -186,15 +186,15 @@ func (p *peer) alive(channel uint16) {
 	s.end()
 }
 
-// close closes the connection in good order, and checks that nothing was wrong with it.
+// close closes the connection and checks that no error was pending.
 func (p *peer) close() {
 	p.t.Helper()
-	p.say(0, &amqp.Close{})
+	p.write(0, &amqp.Close{})
 	for {
 		switch b := p.next().body.(type) {
 		case *amqp.Close:
 			if b.Error != nil {
-				p.t.Fatalf("2.4.3: our close is answered with %v", b.Error)
+				p.t.Fatalf("2.4.3: close response has error %v", b.Error)
 			}
 			p.wantNoMore()
 			return
@@ -202,6 +202,6 @@ func (p *peer) close() {
 			p.t.Fatalf("unexpected end: %v", b.Error)
 		case *amqp.Detach:
 			p.t.Fatalf("unexpected detach: %v", b.Error)
-		} // all else was under way
+		} // other frames were in flight
 	}
 }
