@@ -3,7 +3,7 @@ VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 
 .PHONY: build test check soak demo fuzz bench
 build: ## the static binary, ./posthouse
-	CGO_ENABLED=0 go build -trimpath -ldflags '-s -w -X github.com/posthouse/posthouse/cmd/posthouse/cli.Version=$(VERSION)' -o posthouse ./cmd/posthouse
+	CGO_ENABLED=0 go build -trimpath -ldflags '-s -w -X github.com/posthouse/posthouse/cmd/posthouse/internal/cli.Version=$(VERSION)' -o posthouse ./cmd/posthouse
 test: ## the short tests
 	go test ./...
 check: ## the CI gate

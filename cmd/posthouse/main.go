@@ -8,7 +8,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/cli"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/demo"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
 )

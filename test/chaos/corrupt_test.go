@@ -8,7 +8,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/cli"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
@@ -51,8 +50,8 @@ func TestG10DamageIsNeverServed(t *testing.T) {
 	}
 	code := exitCode(victim.WaitExit(actor.Timeout))
 	s.Step("node %s has exited with code %d: %s", victim.Name, code, damageLines(logged()))
-	if code != cli.ExitFatal {
-		t.Errorf("exit code %d, not %d", code, cli.ExitFatal)
+	if code != proc.ExitFatal {
+		t.Errorf("exit code %d, not %d", code, proc.ExitFatal)
 	}
 	for _, word := range []string{"damaged", filepath.Join(victim.Dir, "state")} {
 		if !strings.Contains(logged(), word) {

@@ -12,7 +12,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/cli"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
@@ -345,8 +344,8 @@ func (b *backlogged) reactionOf(n *proc.Node, logged func() string, path string)
 func (b *backlogged) refusal(n *proc.Node, logged func() string, path string) {
 	b.T.Helper()
 	code := exitCode(n.WaitExit(actor.Timeout))
-	if code != cli.ExitFatal {
-		b.T.Errorf("exit code %d, not %d", code, cli.ExitFatal)
+	if code != proc.ExitFatal {
+		b.T.Errorf("exit code %d, not %d", code, proc.ExitFatal)
 	}
 	for _, words := range [][]string{{path, filepath.Dir(path), "data directory"}, {"is damaged"}, {"start again", "start with an empty one"}} {
 		if !slices.ContainsFunc(words, func(w string) bool { return strings.Contains(logged(), w) }) {

@@ -13,7 +13,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/cli"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 )
@@ -81,8 +80,8 @@ func exitCode(err error) int {
 // mustFail waits for a node to exit with a fatal error, and checks that it has logged each of the texts.
 func mustFail(t testing.TB, n *proc.Node, logged func() string, texts ...string) {
 	t.Helper()
-	if code := exitCode(n.WaitExit(60 * time.Second)); code != cli.ExitFatal {
-		t.Errorf("node %s ended with exit code %d, not %d", n.Name, code, cli.ExitFatal)
+	if code := exitCode(n.WaitExit(60 * time.Second)); code != proc.ExitFatal {
+		t.Errorf("node %s ended with exit code %d, not %d", n.Name, code, proc.ExitFatal)
 	}
 	for _, w := range append(texts, "the node can't go on") {
 		if !strings.Contains(logged(), w) {

@@ -17,7 +17,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/cli"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -171,7 +170,7 @@ func TestDurableSubscription(t *testing.T) {
 	if out := run(t, a, "sub", address, "--durable", name, "--unsubscribe", "--count", "6"); strings.Count(out, "\n") < 6 {
 		t.Errorf("sub --unsubscribe prints %q", out)
 	}
-	fails(t, b, cli.ExitFailed, []string{name}, "subscription", "show", name)
+	fails(t, b, proc.ExitFailed, []string{name}, "subscription", "show", name)
 }
 
 // What the operator makes with `create` is continued with `sub --durable`, and removed with its backlog by `rm`.
@@ -181,7 +180,7 @@ func TestCreateAndRemove(t *testing.T) {
 	a, b := nodes[0], nodes[1]
 	name, address := unique("audit"), unique("events")
 	wants(t, run(t, a, "subscription", "create", name, address, "--max-bytes", "1MiB"), name+" on "+address, "max-bytes 1MiB")
-	fails(t, b, cli.ExitFailed, []string{name}, "subscription", "create", name, address+".other")
+	fails(t, b, proc.ExitFailed, []string{name}, "subscription", "create", name, address+".other")
 	run(t, b, "pub", address, "one")
 	run(t, b, "pub", address, "two")
 	if out := run(t, b, "sub", address, "--durable", name, "--count", "1"); out != "one\n" {
@@ -189,7 +188,7 @@ func TestCreateAndRemove(t *testing.T) {
 	}
 	proc.Eventually(t, patience, func() bool { return show(t, a, name).Messages == 1 }, func() string { return "one is not confirmed" })
 	wants(t, run(t, b, "subscription", "rm", name), "removed "+name+" on "+address, "its backlog was 1 messages")
-	fails(t, a, cli.ExitFailed, []string{name}, "subscription", "rm", name)
+	fails(t, a, proc.ExitFailed, []string{name}, "subscription", "rm", name)
 }
 
 // Exit codes: 3 where a message was refused, 2 for a wrong command line, 1 where there is no node; the message says what and why.
@@ -198,17 +197,17 @@ func TestExitCodes(t *testing.T) {
 	a := shared.For(t).Nodes[0]
 	name, address := unique("strict"), unique("strict/orders")
 	run(t, a, "subscription", "create", name, address, "--max-messages", "2", "--overflow", "reject")
-	fails(t, a, cli.ExitUnsent, []string{"not all were accepted", "limit"}, "pub", address, "x", "--count", "5")
+	fails(t, a, proc.ExitUnsent, []string{"not all were accepted", "limit"}, "pub", address, "x", "--count", "5")
 	if s := show(t, a, name); s.Messages != 2 {
 		t.Errorf("%d messages are kept, not 2", s.Messages)
 	}
-	fails(t, a, cli.ExitUsage, []string{"--bogus", "--help"}, "sub", address, "--bogus")
-	fails(t, a, cli.ExitUsage, []string{"--max-age", "yesterday"}, "sub", address, "--durable", name, "--max-age", "yesterday")
-	fails(t, a, cli.ExitUsage, []string{"--durable"}, "sub", address, "--unsubscribe")
-	fails(t, a, cli.ExitFailed, []string{"posthouse: attach to $waypoint/1: amqp:not-found: "}, "sub", "$waypoint/1")
+	fails(t, a, proc.ExitUsage, []string{"--bogus", "--help"}, "sub", address, "--bogus")
+	fails(t, a, proc.ExitUsage, []string{"--max-age", "yesterday"}, "sub", address, "--durable", name, "--max-age", "yesterday")
+	fails(t, a, proc.ExitUsage, []string{"--durable"}, "sub", address, "--unsubscribe")
+	fails(t, a, proc.ExitFailed, []string{"posthouse: attach to $waypoint/1: amqp:not-found: "}, "sub", "$waypoint/1")
 	nobody := proc.Address(t)
-	fails(t, a, cli.ExitFailed, []string{"connect to amqp://" + nobody}, "pub", address, "x", "--url", "amqp://"+nobody, "--timeout", "5s")
-	fails(t, a, cli.ExitFailed, []string{nobody}, "cluster", "status", "--api", "http://"+nobody)
+	fails(t, a, proc.ExitFailed, []string{"connect to amqp://" + nobody}, "pub", address, "x", "--url", "amqp://"+nobody, "--timeout", "5s")
+	fails(t, a, proc.ExitFailed, []string{nobody}, "cluster", "status", "--api", "http://"+nobody)
 }
 
 // `cluster status` and `top` show all nodes and groups from any node, and fail where a group has no leader.
@@ -234,7 +233,7 @@ func TestClusterStatus(t *testing.T) {
 		_, err := c.Nodes[0].Command("cluster", "status")
 		return err != nil
 	}, func() string { return "one node of three still has leaders" })
-	fails(t, c.Nodes[0], cli.ExitFailed, []string{"has no leader", "a majority of its nodes must be running"}, "cluster", "status")
+	fails(t, c.Nodes[0], proc.ExitFailed, []string{"has no leader", "a majority of its nodes must be running"}, "cluster", "status")
 	out, err := c.Nodes[0].Command("top", "--once", "--timeout", "2s")
 	wants(t, out, "NO LEADER") // whatever else has no answer now
 	if err == nil {

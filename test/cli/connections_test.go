@@ -13,7 +13,6 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/cli"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -125,9 +124,9 @@ func TestConnectionsOfAllNodes(t *testing.T) {
 	trace.wants(t, "node", "close", "the desk moves")
 	trace.wants(t, "client", "close")
 	trace.wantEnd(t)
-	fails(t, c, cli.ExitFailed, []string{all[1].ID}, "connection", "show", all[1].ID)
-	fails(t, c, cli.ExitFailed, []string{all[1].ID}, "connection", "close", all[1].ID)
-	fails(t, c, cli.ExitFailed, []string{all[1].ID}, "connection", "trace", all[1].ID)
+	fails(t, c, proc.ExitFailed, []string{all[1].ID}, "connection", "show", all[1].ID)
+	fails(t, c, proc.ExitFailed, []string{all[1].ID}, "connection", "close", all[1].ID)
+	fails(t, c, proc.ExitFailed, []string{all[1].ID}, "connection", "trace", all[1].ID)
 	if _, err := c.Command("subscription", "rm", name); err != nil {
 		t.Error(err)
 	}
@@ -144,11 +143,11 @@ func TestConnectionsWithoutANode(t *testing.T) {
 	b.Kill()
 	out, err := c.Command("connection", "ls", "--rate", "0")
 	var exit *exec.ExitError
-	if !errors.As(err, &exit) || exit.ExitCode() != cli.ExitFailed || !strings.Contains(err.Error(), "node "+b.Name+" could not be asked") {
+	if !errors.As(err, &exit) || exit.ExitCode() != proc.ExitFailed || !strings.Contains(err.Error(), "node "+b.Name+" could not be asked") {
 		t.Errorf("with node %s down: %v", b.Name, err)
 	}
 	wants(t, out, "here-a", "here-c")
-	fails(t, c, cli.ExitFailed, []string{"node " + b.Name + " is unreachable"}, "connection", "show", b.Name+"/1")
+	fails(t, c, proc.ExitFailed, []string{"node " + b.Name + " is unreachable"}, "connection", "show", b.Name+"/1")
 }
 
 // traced is a running `connection trace`.

@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
-	"github.com/posthouse/posthouse/cmd/posthouse/cli"
 	"github.com/posthouse/posthouse/test/proc"
 )
 
@@ -59,7 +58,7 @@ func TestHangupAndFailedStarts(t *testing.T) {
 		t.Helper()
 		cmd := serveCommand(t, setup, data, args...)
 		out, _ := cmd.CombinedOutput()
-		if code := cmd.ProcessState.ExitCode(); code != cli.ExitFailed {
+		if code := cmd.ProcessState.ExitCode(); code != proc.ExitFailed {
 			t.Errorf("%s %v: exit code %d: %s", data, args, code, out)
 		}
 		wants(t, string(out), want...)

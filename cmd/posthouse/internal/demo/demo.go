@@ -9,7 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/cli"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
 	"github.com/posthouse/posthouse/test/check"
 )
 

@@ -1,0 +1,9 @@
+package proc
+
+// The binary's documented exit codes, besides 0.
+const (
+	ExitFailed = 1 // the command failed
+	ExitUsage  = 2 // the command line is invalid
+	ExitUnsent = 3 // pub: some messages were not accepted
+	ExitFatal  = 4 // serve: the disk has failed or its data is corrupt
+)
