@@ -28,7 +28,7 @@ type AgeTracker struct {
 	awake   []*topic // topics that have received a message since their cursors were parked
 }
 
-// track says that c has no message from before since.
+// track starts tracking c if it has a max-age. Its backlog has no message older than since.
 func (tr *AgeTracker) track(c *cursor, since int64) {
 	tr.untrack(c)
 	if c.limits.MaxAge() > 0 {
@@ -41,7 +41,7 @@ func (tr *AgeTracker) schedule(c *cursor, since int64) {
 	tr.heap.set(c, tr.deadline(c, since))
 }
 
-// bound is a time before which c has no message, as far as is known.
+// bound returns a lower bound on the time of c's oldest message.
 func (tr *AgeTracker) bound(c *cursor) int64 {
 	switch {
 	case c.parked && c.topic.awake:
@@ -54,8 +54,9 @@ func (tr *AgeTracker) bound(c *cursor) int64 {
 	return 0
 }
 
-// OldestTimeBound is a time before which a subscription's backlog has no message, as far as is known without reading storage, in elapsed milliseconds. It is only known for those
-// with a max-age, and the less near that is the more the oldest message may be younger.
+// OldestTimeBound returns a lower bound on the elapsed time at which a subscription's oldest message was stored,
+// without reading storage. It returns 0 for a subscription without a max-age. The bound can be loose while the deadline
+// is far away.
 func (tr *AgeTracker) OldestTimeBound(sub uint64) int64 {
 	tr.m.mu.RLock()
 	defer tr.m.mu.RUnlock()
@@ -65,7 +66,7 @@ func (tr *AgeTracker) OldestTimeBound(sub uint64) int64 {
 	return 0
 }
 
-// observeOldest notes when a cursor's oldest message was kept, which somebody has read. Who is being looked at is left to that look.
+// observeOldest tightens c's bound with a time that was read from storage. It ignores a cursor that a scan has taken.
 func (tr *AgeTracker) observeOldest(c *cursor, time int64) {
 	tr.m.mu.Lock()
 	defer tr.m.mu.Unlock()
@@ -84,13 +85,13 @@ func (tr *AgeTracker) untrack(c *cursor) {
 	}
 }
 
-// deadline is when a message of that time has passed max-age.
+// deadline returns when a message stored at the given time exceeds c's max-age.
 func (tr *AgeTracker) deadline(c *cursor, time int64) uint64 {
 	return uint64(tr.m.timeline.Deadline(time, max(c.limits.MaxAge().Milliseconds(), 1)))
 }
 
-// Reschedule recomputes the max-age deadlines and forgets the expiry times reported through Looked. A leader calls it
-// when its term begins and when the timeline changes. The timeline set here has no effect on the replicated state.
+// Reschedule recomputes the max-age deadlines and discards the times reported through ExpiryTracker.Checked. A leader
+// calls it when its term begins and when the timeline changes. The timeline has no effect on the replicated state.
 func (m *Machine) Reschedule(timeline *clustertime.Timeline) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -108,7 +109,7 @@ func (tr *AgeTracker) park(c *cursor) {
 	c.topic.parked = append(c.topic.parked, c)
 }
 
-// wake notes the time of the first message to a topic with parked cursors. It looks at none of them.
+// wake records the time of the first message since t's cursors were parked. It takes constant time.
 func (tr *AgeTracker) wake(t *topic) {
 	if !t.awake {
 		t.awake, t.awakeSince = true, tr.m.time
@@ -116,7 +117,7 @@ func (tr *AgeTracker) wake(t *topic) {
 	}
 }
 
-// unpark puts the cursors of topics that were awakened back among the ages.
+// unpark moves the parked cursors of awake topics to the heap.
 func (tr *AgeTracker) unpark() {
 	for i, t := range tr.awake {
 		tr.awake[i] = nil
@@ -131,8 +132,8 @@ func (tr *AgeTracker) unpark() {
 	tr.awake = tr.awake[:0]
 }
 
-// NextDeadline is the earliest time at which a message may have passed the max-age of a cursor, in Unix
-// milliseconds; false if there is none that could. Too early is possible, too late is not.
+// NextDeadline returns the earliest elapsed time at which a message may exceed max-age, or false if none can. The
+// result may be early, but is never late.
 func (tr *AgeTracker) NextDeadline() (int64, bool) {
 	tr.m.mu.Lock()
 	defer tr.m.mu.Unlock()
@@ -146,10 +147,12 @@ func (tr *AgeTracker) NextDeadline() (int64, bool) {
 	return 0, false
 }
 
-// Scan calls visit with the subscriptions whose oldest message has passed its max-age at now, not more than most at a time and each
-// once, those first that have waited longest, and moves the deadlines of the others on. visit says how many of them it has dealt with, from the first on, and whether
-// to go on; then it is called again, also with none, as long as there are more to be looked at. Those that it has not dealt with come
-// first the next time, and the others last. Expired reads storage, at most once for each of most between two calls of visit.
+// Scan finds the subscriptions whose oldest message exceeds max-age at now, and advances the deadlines of the others.
+// It examines up to limit cursors at a time, longest waiting first, with at most one storage read each. After each
+// group it calls visit with the overdue subscriptions, even if there are none. No subscription is reported twice.
+//
+// visit returns how many leading subscriptions it has handled, and whether to continue. In the next scan the unhandled
+// ones come first and the handled ones last.
 func (tr *AgeTracker) Scan(now int64, limit int, visit func(subs []uint64) (handled int, more bool)) error {
 	var scan ageScan
 	defer func() { tr.endScan(&scan, now) }()
@@ -177,13 +180,14 @@ func (tr *AgeTracker) Scan(now int64, limit int, visit func(subs []uint64) (hand
 	}
 }
 
-// ageScan is one look at what is due. What it has taken out of the heap and the queue is put back at its end.
+// ageScan is the state of one Scan. Cursors that it takes from the heap or the queue are requeued when it ends, at the
+// front or the back.
 type ageScan struct {
 	front, back []*cursor
-	lastRead    dueCursor // the latest
+	lastRead    dueCursor // cache of the last storage read
 }
 
-// dueCursor is a cursor whose oldest message has to be looked at.
+// dueCursor is a cursor whose oldest message must be read.
 type dueCursor struct {
 	c      *cursor
 	topic  uint64
@@ -192,8 +196,8 @@ type dueCursor struct {
 	found  bool
 }
 
-// takeDue takes cursors whose deadline has come, those first that have waited longest since then or since they were looked at last, and parks
-// those without backlog; more says that there may be more.
+// takeDue removes up to limit cursors whose deadline has passed, longest waiting first. It parks those without a
+// backlog and returns the others. more reports whether further cursors may be due.
 func (tr *AgeTracker) takeDue(now int64, limit int) (due []dueCursor, more bool) {
 	tr.m.mu.Lock()
 	defer tr.m.mu.Unlock()
@@ -223,7 +227,7 @@ func (tr *AgeTracker) takeDue(now int64, limit int) (due []dueCursor, more bool)
 	return due, true
 }
 
-// readOldest reads when the oldest messages were kept. Cursors at the same place have the same one: it is read once.
+// readOldest reads the time of each cursor's oldest message, once for all cursors with the same topic and floor.
 func (tr *AgeTracker) readOldest(scan *ageScan, due []dueCursor) error {
 	byFloor := make([]*dueCursor, len(due))
 	for i := range due {
@@ -246,7 +250,7 @@ func (tr *AgeTracker) readOldest(scan *ageScan, due []dueCursor) error {
 	return nil
 }
 
-// classify sets the cursors' deadlines by what their oldest messages were, and returns those whose message has passed max-age.
+// classify returns the cursors whose oldest message exceeds max-age, and reschedules the others.
 func (tr *AgeTracker) classify(scan *ageScan, due []dueCursor, now int64) (expired []*cursor) {
 	tr.m.mu.Lock()
 	defer tr.m.mu.Unlock()
@@ -254,10 +258,10 @@ func (tr *AgeTracker) classify(scan *ageScan, due []dueCursor, now int64) (expir
 		d := &due[i]
 		c := d.c
 		if !tr.detached(c) {
-			continue // ended, or changed
+			continue // deleted or rescheduled during the read
 		}
 		switch {
-		case !d.found: // its messages are not committed yet, or could not be read
+		case !d.found: // the message is not yet committed to storage, or the read failed
 			scan.back = append(scan.back, c)
 		case tr.deadline(c, d.oldest) > uint64(max(now, 0)):
 			tr.schedule(c, max(d.oldest, c.oldestBound))
@@ -273,7 +277,7 @@ func (tr *AgeTracker) classify(scan *ageScan, due []dueCursor, now int64) (expir
 	return expired
 }
 
-// detached says whether a cursor that was taken out is still nowhere.
+// detached reports whether a cursor that a scan has taken still needs to be put back.
 func (tr *AgeTracker) detached(c *cursor) bool {
 	return tr.m.cursors[c.sub] == c && !c.parked && c.limits.MaxAge() > 0 && c.heapIndex[byAge] == 0 && c.overdueTicket == 0
 }
@@ -293,7 +297,7 @@ func (tr *AgeTracker) endScan(scan *ageScan, now int64) {
 	}
 }
 
-// overdueQueue is a queue of cursors. One that is taken out in the middle leaves its place behind, which means nothing by its number.
+// overdueQueue is a queue of cursors with lazy removal: an entry is valid only while its ticket matches the cursor's.
 type overdueQueue struct {
 	list       []overdueEntry
 	start      int
@@ -302,11 +306,11 @@ type overdueQueue struct {
 
 type overdueEntry struct {
 	c      *cursor
-	ticket uint64 // c.due, if it is still here
-	since  uint64 // when it was looked at, in elapsed milliseconds
+	ticket uint64
+	since  uint64 // elapsed time of the scan that queued it
 }
 
-// front is the first one and since when it has been here, nil if there is none.
+// front returns the first cursor and the time at which it was queued, or nil.
 func (q *overdueQueue) front() (c *cursor, since uint64) {
 	for q.start < len(q.list) {
 		if x := &q.list[q.start]; x.c.overdueTicket == x.ticket {
@@ -317,7 +321,6 @@ func (q *overdueQueue) front() (c *cursor, since uint64) {
 	return nil, 0
 }
 
-// pop takes the front out.
 func (q *overdueQueue) pop() {
 	q.list[q.start] = overdueEntry{}
 	if q.start++; q.start == len(q.list) {
@@ -334,7 +337,7 @@ func (q *overdueQueue) pushBack(c *cursor, since uint64) {
 	q.list = append(q.list, q.newEntry(c, since))
 }
 
-// pushFront puts one before all, in the heap as well.
+// pushFront queues c ahead of all other cursors, including those in the heap.
 func (q *overdueQueue) pushFront(c *cursor) {
 	if q.start == 0 {
 		q.list = slices.Insert(q.list, 0, overdueEntry{})

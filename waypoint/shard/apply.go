@@ -5,21 +5,21 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// applyContext is the application of one command: where it writes, what it has changed in memory and must still write, and what
-// it tells. Records are written once, at its end, however often a command changes them.
+// applyContext holds the state of applying one command. Operations change memory and mark cursors, topics and streams
+// as dirty. Each dirty record is written once, at the end of the command.
 type applyContext struct {
 	m      *Machine
 	batch  batch
 	result *Result
 
-	lastBefore counters         // as it was
-	cursors    []*cursor        // changed
-	topics     []*topic         // changed
-	streams    []*publishStream // changed
-	stored     []storedMessage  // by seq
-	targets    []target         // of the publish that is applied
+	lastBefore counters         // the counters before the command
+	cursors    []*cursor        // dirty
+	topics     []*topic         // dirty
+	streams    []*publishStream // dirty
+	stored     []storedMessage  // messages stored by this command, in seq order
+	targets    []target         // of the current publish
 
-	// memory that is used again
+	// Scratch space.
 	key, upper, value []byte
 	pieces, spare     []Range
 	headerRecord      pb.ShardHeaderRecord
@@ -27,13 +27,14 @@ type applyContext struct {
 	deliveriesRecord  pb.ShardDeliveriesRecord
 }
 
-// maxFaults bounds what a Result lists: one is enough to know that something is wrong.
+// maxFaults bounds Result.Faults.
 const maxFaults = 16
 
 func (ac *applyContext) begin(m *Machine, b batch, result *Result) {
 	ac.m, ac.batch, ac.result, ac.lastBefore = m, b, result, m.last
 }
 
+// run applies the operations of c in the order of its fields.
 func (ac *applyContext) run(c *Command) {
 	for i := range c.OpenStream {
 		ac.openStream(i, c.OpenStream[i])
@@ -69,7 +70,7 @@ func (ac *applyContext) run(c *Command) {
 		ac.ackRefusals(c.AckRefusals[i])
 	}
 	for i := range c.Ack {
-		ac.settle("Confirm", i, c.Ack[i].Sub, c.Ack[i].Ranges, 0)
+		ac.settle("Ack", i, c.Ack[i].Sub, c.Ack[i].Ranges, 0)
 	}
 	for i := range c.FailDelivery {
 		ac.failDelivery(&c.FailDelivery[i])
@@ -84,7 +85,7 @@ func (ac *applyContext) run(c *Command) {
 		ac.settle("Rejected", i, c.Rejected[i].Sub, c.Rejected[i].Ranges, model.CauseRejected)
 	}
 	for i := range c.Drop {
-		ac.drop("GiveUp", i, &c.Drop[i])
+		ac.drop("Drop", i, &c.Drop[i])
 	}
 	for i := range c.AckGap {
 		ac.ackGap(c.AckGap[i])
@@ -127,7 +128,7 @@ func (ac *applyContext) run(c *Command) {
 	}
 }
 
-// end writes what was changed.
+// end writes the dirty records.
 func (ac *applyContext) end() {
 	for i, c := range ac.cursors {
 		ac.writeCursor(c)
@@ -168,16 +169,17 @@ func (ac *applyContext) delete(kind keyKind, numbers ...uint64) {
 	ac.batch.Delete(ac.key)
 }
 
-// deleteAll deletes all keys that begin with kind and first.
+// deleteAll deletes all keys of a kind with the given first number.
 func (ac *applyContext) deleteAll(kind keyKind, first uint64) {
 	ac.key = appendKey(ac.key[:0], kind, first)
 	ac.upper = appendKeyAfter(ac.upper[:0], kind, first)
 	ac.batch.DeleteRange(ac.key, ac.upper)
 }
 
+// fault records an invalid operation in the result. Only a command's first fault is logged.
 func (ac *applyContext) fault(op string, item int, sub uint64, reason string) {
 	if len(ac.result.Faults) == 0 {
-		ac.m.config.Logger.Error("part of a command left out", "index", ac.result.Index, "part", op, "item", item,
+		ac.m.config.Logger.Error("skipped an invalid operation", "index", ac.result.Index, "op", op, "item", item,
 			"subscription", sub, "reason", reason)
 	}
 	if len(ac.result.Faults) < maxFaults {

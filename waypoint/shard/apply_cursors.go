@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// createCursor makes a cursor. A second start of a subscription finds the first one's.
+// createCursor creates a cursor, or reports the existing one so that the operation can be retried.
 func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 	m := ac.m
 	if c := m.cursors[x.Sub]; c != nil {
@@ -17,7 +17,7 @@ func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 		return
 	}
 	if x.Sub == 0 || x.Address == "" {
-		ac.fault("Start", i, x.Sub, "a subscription has no id or no address")
+		ac.fault("CreateCursor", i, x.Sub, "missing subscription ID or address")
 		ac.result.Created = append(ac.result.Created, CreateResult{Sub: x.Sub, Refused: true})
 		return
 	}
@@ -32,7 +32,7 @@ func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 	ac.result.Created = append(ac.result.Created, CreateResult{Sub: x.Sub, Topic: topic.id, Start: c.start})
 }
 
-// ensureTopic finds the topic, or begins it at the shard's last seq.
+// ensureTopic returns the view's topic, creating it at the shard's last seq if necessary.
 func (ac *applyContext) ensureTopic(view View) *topic {
 	m := ac.m
 	if topic := m.topics[view]; topic != nil {
@@ -46,7 +46,7 @@ func (ac *applyContext) ensureTopic(view View) *topic {
 	return topic
 }
 
-// deleteCursor removes a cursor, and its topic with all messages if it was the last.
+// deleteCursor deletes a cursor. A topic and its messages are deleted with the last cursor.
 func (ac *applyContext) deleteCursor(sub uint64) {
 	m := ac.m
 	c := m.cursors[sub]
@@ -105,7 +105,7 @@ func (ac *applyContext) setLimits(x *SetLimits) {
 	ac.touch(c, dirtyCursor)
 }
 
-// attach makes the link the only holder: what an earlier link holds is not its own any more.
+// attach makes a link the only holder, replacing any earlier link.
 func (ac *applyContext) attach(x *Attach) {
 	c := ac.m.cursors[x.Sub]
 	attached := c != nil && x.Gen > c.gen && !c.shared
@@ -125,7 +125,7 @@ func (ac *applyContext) detach(x *Detach) {
 	}
 }
 
-// removeHolder takes a holder away, and the mark down if it was the last.
+// removeHolder removes the matching holder. If it was the last and mark is nonzero, it lowers the high-water mark.
 func (ac *applyContext) removeHolder(c *cursor, match func(Holder) bool, mark uint64) {
 	i := slices.IndexFunc(c.holders, match)
 	if i < 0 {
@@ -139,7 +139,6 @@ func (ac *applyContext) removeHolder(c *cursor, match func(Holder) bool, mark ui
 	}
 }
 
-// share has a cursor's deliveries go to several links. It stays so.
 func (ac *applyContext) share(sub uint64) {
 	if c := ac.m.cursors[sub]; c != nil && !c.shared {
 		c.shared, c.holders = true, nil
@@ -147,7 +146,6 @@ func (ac *applyContext) share(sub uint64) {
 	}
 }
 
-// joinShared adds a router to those that may hold deliveries of a shared cursor.
 func (ac *applyContext) joinShared(x *JoinShared) {
 	c := ac.m.cursors[x.Sub]
 	if c == nil || !c.shared {
@@ -175,25 +173,25 @@ func (ac *applyContext) raiseHighWaterMark(sub, mark uint64) {
 
 func (ac *applyContext) drop(op string, item int, x *Drop) {
 	if x.Cause == 0 {
-		ac.fault(op, item, x.Sub, "giving up needs a cause")
+		ac.fault(op, item, x.Sub, "missing cause")
 		return
 	}
 	ac.settle(op, item, x.Sub, x.Ranges, x.Cause)
 }
 
-// storedMessage is a message that this command brought.
+// storedMessage is a message that the current command has stored.
 type storedMessage struct {
 	topic *topic
 	at    Position
 }
 
-// evict gives up what may be of this very command. There, positions and totals are what the leader foresaw, not what it has
-// read: one that is wrong would stay in the cursor for ever, so they are compared.
+// evict drops ranges that may include messages of the current command. The leader projected their positions instead of
+// reading them, so they are verified first: a wrong total would corrupt the cursor permanently.
 func (ac *applyContext) evict(item int, x *Drop) {
 	if c := ac.m.cursors[x.Sub]; c != nil && len(ac.stored) > 0 {
 		for _, r := range x.Ranges {
 			if !ac.matchesProjection(c.topic, max(r.From, 1)-1, r.Before) || !ac.matchesProjection(c.topic, r.Through, r.After) {
-				ac.fault("Evict", item, x.Sub, "positions of this command are not where they were foreseen")
+				ac.fault("Evict", item, x.Sub, "range does not match the messages stored by this command")
 				return
 			}
 		}
@@ -201,7 +199,8 @@ func (ac *applyContext) evict(item int, x *Drop) {
 	ac.drop("Evict", item, x)
 }
 
-// matchesProjection says whether these are the topic's totals up to seq, if seq is not before what this command kept there.
+// matchesProjection reports whether at is the topic's total at seq. It returns true if seq precedes every message that
+// the current command stored in the topic.
 func (ac *applyContext) matchesProjection(topic *topic, seq uint64, at Totals) bool {
 	i, found := slices.BinarySearchFunc(ac.stored, seq, func(k storedMessage, seq uint64) int { return cmp.Compare(k.at.Seq, seq) })
 	if !found {
@@ -215,7 +214,7 @@ func (ac *applyContext) matchesProjection(topic *topic, seq uint64, at Totals) b
 	return true
 }
 
-// settle takes what is not settled yet of the ranges as confirmed (cause zero) or given up.
+// settle acknowledges (if cause is zero) or drops the unsettled messages in ranges.
 func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, cause model.Cause) {
 	c := ac.m.cursors[sub]
 	if c == nil {
@@ -225,7 +224,7 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 	for _, r := range ranges {
 		var ok bool
 		if ac.pieces, ok = c.subtract(r, ac.pieces[:0]); !ok {
-			ac.fault(op, item, sub, "a range's totals don't fit the cursor")
+			ac.fault(op, item, sub, "range totals are inconsistent with the cursor")
 			continue
 		}
 		for _, piece := range ac.pieces {
@@ -240,7 +239,7 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 	ac.m.Expiries.frontMoved(c)
 }
 
-// pruneFailed drops what is counted of messages that are settled now.
+// pruneFailed deletes the delivery counts and annotations of settled messages.
 func (ac *applyContext) pruneFailed(c *cursor) {
 	if len(c.failed) == 0 {
 		return
@@ -304,7 +303,7 @@ func (ac *applyContext) rename(x *Rename) {
 	}
 }
 
-// touch says that these records of c have to be written.
+// touch marks records of c as dirty.
 func (ac *applyContext) touch(c *cursor, d dirty) {
 	c.dirty |= d
 	if !c.queued {
@@ -317,7 +316,7 @@ func (ac *applyContext) writeCursor(c *cursor) {
 	d := c.dirty
 	c.dirty, c.queued = 0, false
 	if ac.m.cursors[c.sub] != c {
-		return // ended
+		return // deleted by this command
 	}
 	if d&dirtyCursor != 0 {
 		ac.setProto(c.record(), keyCursor, c.sub)
@@ -359,7 +358,7 @@ func (ac *applyContext) writeGap(c *cursor) {
 	ac.set(ac.value, keyGap, c.sub)
 }
 
-// writeSpans writes what has changed.
+// writeSpans writes the difference between two versions of a list of spans.
 func (ac *applyContext) writeSpans(kind keyKind, owner uint64, before, after spans) {
 	before.diff(after, func(from uint64) {
 		ac.delete(kind, owner, from)

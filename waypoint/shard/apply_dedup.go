@@ -6,7 +6,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// recordDedupKey notes the topic's last message by what its producer calls it. A window that is not zero begins a page.
+// recordDedupKey records k as the key of the topic's last message. A nonzero window starts a new page.
 func (ac *applyContext) recordDedupKey(topic *topic, k *DedupKey, window DedupWindow) {
 	m, seq := ac.m, topic.head.Seq
 	var page *dedupPage
@@ -23,7 +23,8 @@ func (ac *applyContext) recordDedupKey(topic *topic, k *DedupKey, window DedupWi
 	ac.set(ac.value, keyDedupEntry, page.number, seq)
 }
 
-// isDuplicate says whether the topic has kept a message, for a subscription that is still there. Who says so of one that is in the same command can't know what becomes of that.
+// isDuplicate reports whether the topic has stored a message with key k for a subscription that still exists. Apply
+// verifies this because the leader may have matched a publish in the same command, whose outcome it could not know.
 func (t *topic) isDuplicate(k *DedupKey) bool {
 	if t == nil || k == nil || t.producers[k.Producer] == nil {
 		return false
@@ -33,7 +34,7 @@ func (t *topic) isDuplicate(k *DedupKey) bool {
 	})
 }
 
-// deletePage deletes a page, if there is one.
+// deletePage deletes a dedup page, which may be nil.
 func (ac *applyContext) deletePage(page *dedupPage) {
 	if page == nil {
 		return
@@ -43,7 +44,7 @@ func (ac *applyContext) deletePage(page *dedupPage) {
 	ac.deleteAll(keyDedupEntry, page.number)
 }
 
-// deleteProducers deletes all that is remembered of a topic's producers.
+// deleteProducers deletes all dedup pages of a topic.
 func (ac *applyContext) deleteProducers(topic *topic) {
 	for _, p := range topic.producers {
 		for _, page := range slices.Clone(p.pages) {

@@ -2,70 +2,71 @@ package shard
 
 import "slices"
 
-// appendPart keeps a part that is its upload's next one. Any other is left out: what the upload has then says where to go on.
+// appendPart stores a part that continues its upload, and ignores any other. The router resumes from the upload's size.
 func (ac *applyContext) appendPart(p *Part) {
-	l := ac.m.streams[p.Stream]
-	if l == nil || p.Upload == 0 || len(p.Payload) == 0 {
+	s := ac.m.streams[p.Stream]
+	if s == nil || p.Upload == 0 || len(p.Payload) == 0 {
 		return
 	}
-	ac.touchStream(l)
-	i, found := l.uploads.find(p.Upload)
+	ac.touchStream(s)
+	i, found := s.uploads.find(p.Upload)
 	switch {
-	case found && p.Offset != l.uploads[i].size, !found && p.Offset != 0:
+	case found && p.Offset != s.uploads[i].size, !found && p.Offset != 0:
 		return
 	case !found:
 		ac.m.last.seq++
-		l.uploads = slices.Insert(l.uploads, i, partsEntry{p.Upload, partsRef{id: ac.m.last.seq}})
+		s.uploads = slices.Insert(s.uploads, i, partsEntry{p.Upload, partsRef{id: ac.m.last.seq}})
 	}
-	u := &l.uploads[i]
+	u := &s.uploads[i]
 	for payload := range slices.Chunk(p.Payload, maxPartRecordBytes) {
 		ac.value = (&partRecord{payload}).append(ac.value[:0])
 		ac.set(ac.value, keyPart, u.id, u.size)
 		u.size += uint64(len(payload))
 	}
-	ac.setProto(u.record(), keyUpload, l.id, u.number)
+	ac.setProto(u.record(), keyUpload, s.id, u.number)
 }
 
 func (ac *applyContext) abortUpload(x *AbortUpload) {
-	l := ac.m.streams[x.Stream]
-	if l == nil {
+	s := ac.m.streams[x.Stream]
+	if s == nil {
 		return
 	}
-	ac.touchStream(l)
-	if parts := ac.takeUpload(l, x.Upload); parts.id != 0 {
+	ac.touchStream(s)
+	if parts := ac.takeUpload(s, x.Upload); parts.id != 0 {
 		ac.deleteParts(parts.id)
 	}
 }
 
-// takeUpload ends an upload, if there is one. Its parts are whoever's gets their id.
-func (ac *applyContext) takeUpload(l *publishStream, number uint64) (parts partsRef) {
-	if i, found := l.uploads.find(number); found {
-		parts = l.uploads[i].partsRef
-		l.uploads = slices.Delete(l.uploads, i, i+1)
-		ac.delete(keyUpload, l.id, number)
+// takeUpload ends an upload, if it exists, and returns its parts. The caller must give them to a message or delete
+// them.
+func (ac *applyContext) takeUpload(s *publishStream, number uint64) (parts partsRef) {
+	if i, found := s.uploads.find(number); found {
+		parts = s.uploads[i].partsRef
+		s.uploads = slices.Delete(s.uploads, i, i+1)
+		ac.delete(keyUpload, s.id, number)
 	}
 	return parts
 }
 
 func (ac *applyContext) deleteParts(id uint64) { ac.deleteAll(keyPart, id) }
 
-// deleteUploads deletes all uploads of a lane.
-func (ac *applyContext) deleteUploads(l *publishStream) {
-	for _, u := range l.uploads {
+// deleteUploads deletes all uploads of a stream.
+func (ac *applyContext) deleteUploads(s *publishStream) {
+	for _, u := range s.uploads {
 		ac.deleteParts(u.id)
 	}
-	if len(l.uploads) > 0 {
-		ac.deleteAll(keyUpload, l.id)
+	if len(s.uploads) > 0 {
+		ac.deleteAll(keyUpload, s.id)
 	}
 }
 
-// recordTail notes that the topic's last message goes on in parts.
+// recordTail records parts as the tail of the topic's last message.
 func (ac *applyContext) recordTail(topic *topic, parts partsRef) {
 	topic.tails = append(topic.tails, partsEntry{topic.head.Seq, parts})
 	ac.setProto(parts.record(), keyTail, topic.id, topic.head.Seq)
 }
 
-// deleteTails deletes the parts of a topic's messages from one position through another.
+// deleteTails releases the tails of the topic's messages in the inclusive range.
 func (ac *applyContext) deleteTails(topic *topic, from, through uint64) {
 	first, _ := topic.tails.find(from)
 	end := first

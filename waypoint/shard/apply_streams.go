@@ -5,66 +5,65 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// openLane: a router that did not hear of its lane asks again and gets the same one.
+// openStream is idempotent, so a router that missed the response gets the same stream again.
 func (ac *applyContext) openStream(i int, x *OpenStream) {
 	m := ac.m
 	owner := streamOwner{x.Router, x.Incarnation}
-	l := m.streamsByOwner[owner]
+	s := m.streamsByOwner[owner]
 	switch {
 	case x.Router == "":
-		ac.fault("LaneOpen", i, 0, "a router has no name")
+		ac.fault("OpenStream", i, 0, "missing router name")
 		ac.result.Streams = append(ac.result.Streams, PublishStream{})
 		return
-	case l == nil:
+	case s == nil:
 		m.last.stream++
-		l = &publishStream{id: m.last.stream, owner: owner}
-		m.streams[l.id] = l
-		m.streamsByOwner[owner] = l
+		s = &publishStream{id: m.last.stream, owner: owner}
+		m.streams[s.id] = s
+		m.streamsByOwner[owner] = s
 	}
-	ac.touchStream(l)
-	ac.result.Streams = append(ac.result.Streams, l.describe())
+	ac.touchStream(s)
+	ac.result.Streams = append(ac.result.Streams, s.describe())
 }
 
 func (ac *applyContext) deleteStream(id uint64) {
 	m := ac.m
-	l := m.streams[id]
-	if l == nil {
+	s := m.streams[id]
+	if s == nil {
 		return
 	}
 	delete(m.streams, id)
-	delete(m.streamsByOwner, l.owner)
+	delete(m.streamsByOwner, s.owner)
 	ac.delete(keyStream, id)
-	if len(l.refused) > 0 {
+	if len(s.refused) > 0 {
 		ac.deleteAll(keyRefusal, id)
 	}
-	ac.deleteUploads(l)
+	ac.deleteUploads(s)
 }
 
 func (ac *applyContext) ackRefusals(x *AckRefusals) {
-	l := ac.m.streams[x.Stream]
-	if l == nil {
+	s := ac.m.streams[x.Stream]
+	if s == nil {
 		return
 	}
-	ac.touchStream(l)
-	l.acknowledge(x.Through, func(n uint64) { ac.delete(keyRefusal, x.Stream, n) })
+	ac.touchStream(s)
+	s.acknowledge(x.Through, func(n uint64) { ac.delete(keyRefusal, x.Stream, n) })
 }
 
-// publish takes a publish whose number is its lane's next one. Any other is left out, so that one that was proposed twice is
-// in once.
+// publish applies p only if it has its stream's next number, so a publish that is proposed twice takes effect once.
 func (ac *applyContext) publish(p *StreamPublish) PublishResult {
-	l := ac.m.streams[p.Stream]
-	if l == nil {
+	s := ac.m.streams[p.Stream]
+	if s == nil {
 		return PublishResult{Status: StatusUnknownStream}
 	}
-	ac.touchStream(l)
+	ac.touchStream(s)
 	switch {
-	case p.Number <= l.last:
+	case p.Number <= s.last:
 		return PublishResult{Status: StatusRepeated}
-	case p.Number != l.last+1:
+	case p.Number != s.last+1:
 		return PublishResult{Status: StatusOutOfOrder}
 	}
-	l.last = p.Number
-	parts := ac.takeUpload(l, p.Upload)
+	s.last = p.Number
+	parts := ac.takeUpload(s, p.Upload)
 	complete := parts.size == p.TailSize
 	store := p.Decision == DecisionStore || p.Decision == DecisionStoreSelected
 	if store && complete {
@@ -77,22 +76,22 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 	}
 	switch {
 	case p.Decision == DecisionRefuse:
-		return ac.refuse(l, p.Number, p.refusal())
+		return ac.refuse(s, p.Number, p.refusal())
 	case p.Decision == DecisionDuplicate && ac.m.isDuplicate(p.Address, p.Key):
 		return PublishResult{Status: StatusDuplicate}
 	case p.Decision == DecisionVoid, p.Decision == DecisionDuplicate, store && !complete:
-		return ac.refuse(l, p.Number, &pb.Refusal{Reason: uint32(model.ReasonCanceled)})
+		return ac.refuse(s, p.Number, &pb.Refusal{Reason: uint32(model.ReasonCanceled)})
 	}
 	return PublishResult{Status: StatusNoSubscribers}
 }
 
-func (ac *applyContext) refuse(l *publishStream, n uint64, r *pb.Refusal) PublishResult {
-	l.refused = append(l.refused, Refused{Number: n, Refusal: r})
-	ac.setProto(&pb.ShardRefusalRecord{MinVersion: pb.BaseVersion, Refusal: r}, keyRefusal, l.id, n)
+func (ac *applyContext) refuse(s *publishStream, n uint64, r *pb.Refusal) PublishResult {
+	s.refused = append(s.refused, Refused{Number: n, Refusal: r})
+	ac.setProto(&pb.ShardRefusalRecord{MinVersion: pb.BaseVersion, Refusal: r}, keyRefusal, s.id, n)
 	return PublishResult{Status: StatusRefused}
 }
 
-// storeIn writes the message and nothing else: no cursor, however many there are. parts are what follows its payload.
+// storeIn appends a message to one topic. It writes nothing per cursor. parts is the message's tail.
 func (ac *applyContext) storeIn(k target, p *StreamPublish, payload []byte, parts partsRef) {
 	m, topic := ac.m, k.topic
 	m.last.seq++
@@ -115,22 +114,22 @@ func (ac *applyContext) storeIn(k target, p *StreamPublish, payload []byte, part
 	}
 }
 
-// touchLane: whatever comes in of a lane says that its router lives.
-func (ac *applyContext) touchStream(l *publishStream) {
-	l.lastActive = ac.m.time
-	if !l.dirty {
-		l.dirty = true
-		ac.streams = append(ac.streams, l)
+// touchStream marks a stream as dirty, and records that its router is alive.
+func (ac *applyContext) touchStream(s *publishStream) {
+	s.lastActive = ac.m.time
+	if !s.dirty {
+		s.dirty = true
+		ac.streams = append(ac.streams, s)
 	}
 }
 
-func (ac *applyContext) writeStream(l *publishStream) {
-	l.dirty = false
-	if ac.m.streams[l.id] != l {
+func (ac *applyContext) writeStream(s *publishStream) {
+	s.dirty = false
+	if ac.m.streams[s.id] != s {
 		return
 	}
 	r := &ac.streamRecord
-	r.MinVersion, r.Router, r.Incarnation = pb.BaseVersion, l.owner.router, l.owner.incarnation
-	r.Last, r.LastActive = l.last, l.lastActive
-	ac.setProto(r, keyStream, l.id)
+	r.MinVersion, r.Router, r.Incarnation = pb.BaseVersion, s.owner.router, s.owner.incarnation
+	r.Last, r.LastActive = s.last, s.lastActive
+	ac.setProto(r, keyStream, s.id)
 }

@@ -2,8 +2,8 @@ package shard
 
 import "slices"
 
-// trim deletes what no cursor needs of a range. At the topic's old end its tail moves; inside, a hole remains, so that
-// totals at positions behind it stay right.
+// trim deletes the messages in a range that no cursor needs. At the front of the topic it advances the trimmed
+// position. Elsewhere it leaves a hole, which preserves the totals of the deleted messages.
 func (ac *applyContext) trim(i int, x *Trim) {
 	topic := ac.m.topicsByID[x.Topic]
 	if topic == nil {
@@ -14,13 +14,13 @@ func (ac *applyContext) trim(i int, x *Trim) {
 		ac.pieces, ok = topic.unneeded(r, ac.pieces[:0], &ac.spare)
 	}
 	if !ok {
-		ac.fault("Trim", i, 0, "a range's totals don't fit the topic")
+		ac.fault("Trim", i, 0, "range totals are inconsistent with the topic")
 		return
 	}
 	for _, piece := range ac.pieces {
 		ac.spare, ok = topic.holes.subtract(piece, ac.spare[:0])
 		if !ok {
-			ac.fault("Trim", i, 0, "a range's totals don't fit the topic's holes")
+			ac.fault("Trim", i, 0, "range totals are inconsistent with the topic's holes")
 			continue
 		}
 		for _, r := range ac.spare {
@@ -42,12 +42,12 @@ func (ac *applyContext) deleteMessages(topic *topic, r Range) {
 }
 
 func (ac *applyContext) writeTopic(topic *topic) {
-	tailChanged, holesDirty := topic.trimmedDirty, topic.holesDirty
+	trimmedDirty, holesDirty := topic.trimmedDirty, topic.holesDirty
 	topic.trimmedDirty, topic.holesDirty = false, false
 	if ac.m.topicsByID[topic.id] != topic {
-		return // removed
+		return // deleted by this command
 	}
-	if tailChanged {
+	if trimmedDirty {
 		ac.setProto(topic.record(), keyTopic, topic.id)
 	}
 	if holesDirty {
@@ -55,8 +55,8 @@ func (ac *applyContext) writeTopic(topic *topic) {
 	}
 }
 
-// clamp cuts a range to what the topic has, tail to head. The result may be empty (Through below From). False means that
-// its totals can't be right.
+// clamp intersects r with the range between the topic's trimmed position and its head. An empty result has Through <
+// From. It returns false if r's totals are inconsistent with the topic.
 func (t *topic) clamp(r Range) (Range, bool) {
 	empty := Range{From: 1}
 	if r.After == r.Before {
@@ -77,15 +77,16 @@ func (t *topic) clamp(r Range) (Range, bool) {
 	return r, r.begin().follows(t.trimmed) && r.end().follows(r.begin())
 }
 
-// unneeded appends to buf the parts of r, a range that clamp gave out, that every cursor has settled, in order. What lies up to the
-// lowest floor needs no look at the cursors. False means that the totals can't be right.
+// unneeded appends to buf, in order, the parts of a clamped range that every cursor has settled. It does not iterate
+// over the cursors if r ends at or below the lowest floor. It returns false if r's totals are inconsistent.
 func (t *topic) unneeded(r Range, buf []Range, spare *[]Range) ([]Range, bool) {
 	if r.Through < r.From {
 		return buf, true
 	}
 	buf = append(buf, r)
 	if r.Through <= t.floor().Seq {
-		// Any cursor will do to compare with that needs something; the heap's top is not the same on all replicas if several are equal.
+		// Validate against the first cursor that needs messages. The top of the heap would not be deterministic,
+		// because replicas may break ties differently.
 		i := slices.IndexFunc(t.cursors, func(c *cursor) bool { return !c.needsNothing() })
 		return buf, i < 0 || t.cursors[i].floor.follows(r.end())
 	}
@@ -98,7 +99,7 @@ func (t *topic) unneeded(r Range, buf []Range, spare *[]Range) ([]Range, bool) {
 		for _, piece := range buf {
 			var ok bool
 			if other, ok = c.appendSettled(piece, other); !ok {
-				return nil, false // which of the two lists is which no longer matters
+				return nil, false
 			}
 		}
 		buf, other = other, buf
@@ -110,7 +111,7 @@ func (t *topic) unneeded(r Range, buf []Range, spare *[]Range) ([]Range, bool) {
 	return buf, true
 }
 
-// appendSettled appends to buf the parts of r that are settled, in order. False means that the totals can't be right.
+// appendSettled appends the settled parts of r to buf, in order. It returns false if r's totals are inconsistent.
 func (c *cursor) appendSettled(r Range, buf []Range) ([]Range, bool) {
 	if r.From <= c.floor.Seq {
 		part := r
@@ -131,8 +132,9 @@ func (c *cursor) appendSettled(r Range, buf []Range) ([]Range, bool) {
 		if part.Through > r.Through {
 			part.Through, part.After = r.Through, r.After
 		}
-		// The part lies in both.
-		if !part.begin().follows(r.begin()) || !part.begin().follows(e.begin()) || !r.end().follows(part.end()) || !e.end().follows(part.end()) ||
+		// The intersection must be consistent with both ranges.
+		if !part.begin().follows(r.begin()) || !part.begin().follows(e.begin()) ||
+			!r.end().follows(part.end()) || !e.end().follows(part.end()) ||
 			!part.end().follows(part.begin()) {
 			return buf, false
 		}
@@ -147,7 +149,7 @@ func (c *cursor) appendSettled(r Range, buf []Range) ([]Range, bool) {
 	return buf, true
 }
 
-// remove takes r, which is on disk as a whole, as deleted.
+// remove records that r has been deleted. r must not overlap anything that was deleted before.
 func (t *topic) remove(r Range) {
 	if r.Before.Messages != t.trimmed.Totals.Messages {
 		t.touchHoles()

@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// cursor is a subscription's place in a topic. What is up to the floor, and what is in ranges, is settled: confirmed or
-// given up. The rest up to the topic's head is the backlog.
+// cursor is a subscription's position in a topic. Messages up to the floor and in ranges are settled, meaning
+// acknowledged or dropped. The other messages up to the topic's head are the backlog.
 type cursor struct {
 	sub   uint64
 	topic *topic
@@ -23,32 +23,32 @@ type cursor struct {
 
 	progress
 	ranges        spans
-	settledTotals Totals // start + confirmed + all that was given up
+	settledTotals Totals // start + acked + dropped
 	suspension    suspension
-	lostSince     int64 // when the first message was lost to a limit; 0: none was
+	lostSince     int64 // time of the first loss to a limit; 0 if none
 	failed        []failedMessage
 	gap           gap
 	status        SubscriptionStatus
 
 	interruptions interruptions
 
-	heapIndex [numHeapOrders]int // in the heaps, from 1 on; 0: not in
+	heapIndex [numHeapOrders]int // 1-based index in each heap; 0 if absent
 	heapKey   [numHeapOrders]uint64
 
-	oldestBound   int64  // it has no message from before, as far as is known, if it has a max-age
-	parked        bool   // in topic.parked, not in the heap of ages
-	overdueTicket uint64 // its number in Machine.overdue; 0: not in
+	oldestBound   int64  // lower bound on the oldest message's time; valid with a max-age
+	parked        bool   // in topic.parked
+	overdueTicket uint64 // ticket in AgeTracker.overdue; 0 if absent
 
-	idleIndex       int   // in topic.idle, from 1 on; 0: not in
-	lastExpiryCheck int64 // when expired messages were looked for last
+	idleIndex       int   // 1-based index in topic.idle; 0 if absent
+	lastExpiryCheck int64 // elapsed milliseconds
 
 	dirty        dirty
-	queued       bool  // among the changed ones of the turn
-	rangesBefore spans // as they are stored, while dirty
+	queued       bool  // in applyContext.cursors
+	rangesBefore spans // the stored ranges, while dirtyRanges is set
 }
 
-// failedMessage holds the counts of an unsettled message (see Fail) and the version of the annotations that its subscriber
-// has added. The annotations may take kilobytes, so they are only on disk.
+// failedMessage holds the counts of an unsettled message (see FailDelivery) and the version of the annotations that its
+// subscriber has added. The annotations may take kilobytes, so they are only on disk.
 type failedMessage struct {
 	seq               uint64
 	count             uint32
@@ -56,7 +56,7 @@ type failedMessage struct {
 	annotationVersion uint32
 }
 
-// dirty says which records of a cursor a command has changed.
+// dirty is the set of a cursor's records that the current command has changed.
 type dirty uint8
 
 const (
@@ -65,25 +65,24 @@ const (
 	dirtyGap
 	dirtyRanges
 	dirtyLoss
-	dirtyStatus dirty = 1 << 7
+	dirtyStatus
 )
 
-// backlog is what is neither confirmed nor given up.
 func (c *cursor) backlog() Totals { return c.end().Totals.Sub(c.settledTotals) }
 
-// settled says whether the message at seq is confirmed or given up, or lies where the cursor holds nothing.
+// settled reports whether the message at seq is acknowledged, dropped, or past the cursor's suspension.
 func (c *cursor) settled(seq uint64) bool {
 	return seq <= c.floor.Seq || c.ranges.contains(seq) || c.suspension.cause != 0 && seq > c.suspension.at.Seq
 }
 
-// subtract appends to buf what of r is not settled, in order. False means that r can't be right.
+// subtract appends the unsettled parts of r to buf, in order. It returns false if r's totals are inconsistent.
 func (c *cursor) subtract(r Range, buf []Range) ([]Range, bool) {
 	head := c.topic.head
 	if r.After == r.Before {
 		return buf, true
 	}
 	if r.After == head.Totals {
-		r.Through = head.Seq // its end may say more or less, but there is nothing behind
+		r.Through = head.Seq // no message follows, so normalize the end to the head
 	}
 	if !head.follows(r.end()) {
 		return buf, false
@@ -103,7 +102,7 @@ func (c *cursor) subtract(r Range, buf []Range) ([]Range, bool) {
 	return c.ranges.subtract(r, buf)
 }
 
-// settle takes a range that rest gave out as confirmed (cause zero) or given up.
+// settle acknowledges (if cause is zero) or drops a range that subtract returned. index is that of the Raft entry.
 func (c *cursor) settle(r Range, cause model.Cause, index uint64) {
 	t := r.Totals()
 	if cause == 0 {
@@ -125,8 +124,8 @@ func (c *cursor) settle(r Range, cause model.Cause, index uint64) {
 	c.ranges = c.ranges.add(r, cause)
 }
 
-// raiseFloor moves the floor to pos, and over the ranges that touch it there. With nothing behind, pos is the topic's
-// head: rest ends ranges there.
+// raiseFloor moves the floor to pos, and then past any adjacent settled ranges. If no message follows pos, it is the
+// topic's head, because subtract normalizes ranges that way.
 func (c *cursor) raiseFloor(pos Position) {
 	if len(c.ranges) > 0 && c.ranges[0].Before.Messages == pos.Totals.Messages {
 		c.touchRanges()
@@ -135,7 +134,7 @@ func (c *cursor) raiseFloor(pos Position) {
 	c.floor = pos
 }
 
-// touchRanges remembers the ranges as they are stored, before the first change by a command.
+// touchRanges saves the stored ranges before a command first changes them.
 func (c *cursor) touchRanges() {
 	if c.dirty&dirtyRanges == 0 {
 		c.dirty |= dirtyRanges
@@ -143,7 +142,7 @@ func (c *cursor) touchRanges() {
 	}
 }
 
-// ensureFailed finds what is counted of a message, or begins it.
+// ensureFailed returns the entry for a message, creating it if necessary.
 func (c *cursor) ensureFailed(seq uint64) *failedMessage {
 	i, found := c.findFailed(seq)
 	if !found {
@@ -156,7 +155,7 @@ func (c *cursor) findFailed(seq uint64) (int, bool) {
 	return slices.BinarySearchFunc(c.failed, seq, func(f failedMessage, seq uint64) int { return cmp.Compare(f.seq, seq) })
 }
 
-// pruneFailed drops the counts of what is settled now, calling fn for each.
+// pruneFailed removes the entries of settled messages, and calls fn for each.
 func (c *cursor) pruneFailed(fn func(failedMessage)) {
 	c.failed = slices.DeleteFunc(c.failed, func(f failedMessage) bool {
 		if !c.settled(f.seq) {

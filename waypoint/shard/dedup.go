@@ -31,44 +31,46 @@ type DedupWindow struct {
 	Messages uint64
 }
 
-// pagesPerWindow is how many pages a window is divided in.
+// pagesPerWindow is the number of pages that a full window is divided into.
 const pagesPerWindow = 8
 
-// A page is small while its producer has few: what gives way when memory is full is one page, and never much of what there is. It is not so small that a
-// producer has hundreds, since each is looked into for a message that is new.
+// minPageMessages is the page size for a producer with few IDs. Small pages keep eviction under memory pressure
+// fine-grained. Smaller ones would slow down the lookup of a new ID, which probes every page.
 const minPageMessages = 500
 
-// minRetainedIDs is how many of its last messages a producer keeps for as long as others have more: as many as a link may have unanswered.
+// minRetainedIDs is the number of recent IDs that eviction leaves to a producer while others have more. It matches the
+// number of publishes that a link can have unsettled.
 const minRetainedIDs = 1000
 
-// What a page and a message of it take in memory, about.
+// Estimated memory use of a page and of one ID.
 const (
 	pageBytes       = 512
 	dedupEntryBytes = 32
 )
 
-// DedupBytes is what so many messages of one producer take in memory, about.
+// DedupBytes estimates the memory needed to remember the given number of message IDs.
 func DedupBytes(messages uint64) int64 { return int64(messages) * dedupEntryBytes }
 
-// producer is one who names the messages that it publishes to a topic.
+// producer holds the dedup pages of one producer in one topic.
 type producer struct {
 	id    model.Digest
 	topic *topic
-	pages []*dedupPage // the oldest first; there is one
+	pages []*dedupPage // oldest first; never empty
 }
 
-// dedupPage is some of what a producer has published.
+// dedupPage holds the IDs of consecutive messages of a producer.
 type dedupPage struct {
-	number      uint64 // the seq of its first message
+	number      uint64 // seq of the first message
 	producer    *producer
 	window      DedupWindow
-	first, last int64                   // when its first and last message came
-	seqs        map[model.Digest]uint32 // how far after the page's number a message's seq is
-	highest     uint64                  // of the numbers that its messages have for IDs; 0: they have none
-	highestAt   uint64                  // its seq
+	first, last int64                   // times of the first and last message
+	seqs        map[model.Digest]uint32 // seq of each message, relative to number
+	highest     uint64                  // highest Ordinal of the IDs; 0 if none
+	highestAt   uint64                  // seq of that message
 }
 
-// Ordinal is the number that an ID is: one that begins with eight zeros, as no other does. Who gives such IDs to his messages publishes them in their order. 0: it is none.
+// Ordinal returns the number that a numeric message ID encodes, or 0 if the ID is a hash. A numeric ID starts with
+// eight zero bytes. A producer that uses such IDs publishes them in increasing order.
 func Ordinal(id model.Digest) uint64 {
 	if binary.BigEndian.Uint64(id[:8]) != 0 {
 		return 0
@@ -76,7 +78,7 @@ func Ordinal(id model.Digest) uint64 {
 	return binary.BigEndian.Uint64(id[8:])
 }
 
-// addPage begins a page, and the producer if it has none.
+// addPage starts a page, and creates the producer if necessary.
 func (d *DedupIndex) addPage(t *topic, number uint64, producerID model.Digest, window DedupWindow) *dedupPage {
 	p := t.producers[producerID]
 	if p == nil {
@@ -102,7 +104,8 @@ func (d *DedupIndex) addID(page *dedupPage, id model.Digest, seq uint64, time in
 		page.highest, page.highestAt = n, seq
 	}
 	before := len(page.seqs)
-	page.seqs[id] = uint32(min(seq-page.number, math.MaxUint32)) // one that is further counts as older than it is: it may be kept twice, never lost
+	// Saturating makes the message look older than it is, which can cause a duplicate but never a loss.
+	page.seqs[id] = uint32(min(seq-page.number, math.MaxUint32))
 	d.bytes += int64(len(page.seqs)-before) * dedupEntryBytes
 }
 
@@ -118,25 +121,27 @@ func (d *DedupIndex) removePage(page *dedupPage) {
 
 func (page *dedupPage) bytes() int64 { return pageBytes + int64(len(page.seqs))*dedupEntryBytes }
 
-// expired says whether the time has passed for which the page's last message is remembered.
+// expired reports whether the page's last message is older than the window.
 func (page *dedupPage) expired(now int64) bool {
 	return now >= page.last && uint64(now-page.last) >= page.window.Millis
 }
 
-// contains says whether the page has a message that was kept after a seq.
+// contains reports whether the page has a message with this ID and a seq greater than after.
 func (page *dedupPage) contains(id model.Digest, after uint64) bool {
-	at, is := page.seqs[id]
-	return is && page.number+uint64(at) > after
+	offset, ok := page.seqs[id]
+	return ok && page.number+uint64(offset) > after
 }
 
-// accepts says whether another message belongs into the page, whose producer has so many in all.
-func (page *dedupPage) accepts(window DedupWindow, now int64, all int) bool {
-	limit := min(max(uint64(all/pagesPerWindow), minPageMessages), max(window.Messages/pagesPerWindow, 1))
-	return page.window == window && !page.expired(now) && uint64(len(page.seqs)) < limit && uint64(max(now-page.first, 0)) < max(window.Millis/pagesPerWindow, 1)
+// accepts reports whether the page can take another ID. total is the producer's number of IDs in all pages.
+func (page *dedupPage) accepts(window DedupWindow, now int64, total int) bool {
+	limit := min(max(uint64(total/pagesPerWindow), minPageMessages), max(window.Messages/pagesPerWindow, 1))
+	return page.window == window && !page.expired(now) && uint64(len(page.seqs)) < limit &&
+		uint64(max(now-page.first, 0)) < max(window.Millis/pagesPerWindow, 1)
 }
 
-// Find looks a message up that comes at now and is to be remembered for a window: whether the topic has kept it before, for a subscription that is still there; and if not, the page
-// that takes it, 0 if another must begin. Pages that are being forgotten, a sorted list, count no more.
+// Find reports whether the topic has already stored a message with key k for a subscription that still exists. If not,
+// it also returns the page that the ID should go into, or 0 if a new page with the given window is needed. It ignores
+// the pages in deleting, which must be sorted.
 func (d *DedupIndex) Find(topic uint64, k *DedupKey, window DedupWindow, now int64, deleting []uint64) (found bool, page uint64) {
 	d.m.mu.RLock()
 	defer d.m.mu.RUnlock()
@@ -145,7 +150,7 @@ func (d *DedupIndex) Find(topic uint64, k *DedupKey, window DedupWindow, now int
 		return false, 0
 	}
 	pages := t.producers[k.Producer].pages
-	last, all := pages[len(pages)-1], 0
+	last, total := pages[len(pages)-1], 0
 	for _, page := range slices.Backward(pages) {
 		if _, gone := slices.BinarySearch(deleting, page.number); gone {
 			continue
@@ -153,16 +158,17 @@ func (d *DedupIndex) Find(topic uint64, k *DedupKey, window DedupWindow, now int
 		if page.contains(k.ID, t.firstStart) && !page.expired(now) {
 			return true, 0
 		}
-		all += len(page.seqs)
+		total += len(page.seqs)
 	}
-	if _, gone := slices.BinarySearch(deleting, last.number); !gone && last.accepts(window, now, all) {
+	if _, gone := slices.BinarySearch(deleting, last.number); !gone && last.accepts(window, now, total) {
 		page = last.number
 	}
 	return false, page
 }
 
-// Superseded says of a message that is not known whether the topic has kept a later one of its producer's, for a subscription that is still there: then it was refused, or nobody wanted
-// it, and to keep it now would change the order. That can be said only where IDs are numbers.
+// Superseded reports whether the topic has stored a later message of k's producer for a subscription that still exists.
+// If so, and k is not a duplicate, then k was refused or had no subscribers, and storing it now would break the order.
+// Only numeric IDs can be superseded.
 func (d *DedupIndex) Superseded(topic uint64, k *DedupKey) bool {
 	n := Ordinal(k.ID)
 	if n == 0 {
@@ -174,23 +180,25 @@ func (d *DedupIndex) Superseded(topic uint64, k *DedupKey) bool {
 	if t == nil || t.producers[k.Producer] == nil {
 		return false
 	}
-	return slices.ContainsFunc(t.producers[k.Producer].pages, func(page *dedupPage) bool { return page.highest > n && page.highestAt > t.firstStart })
+	return slices.ContainsFunc(t.producers[k.Producer].pages, func(page *dedupPage) bool {
+		return page.highest > n && page.highestAt > t.firstStart
+	})
 }
 
-// Usage is how many messages of producers are remembered, and what that takes in memory, about.
+// Usage returns the number of remembered IDs and their estimated memory use.
 func (d *DedupIndex) Usage() (messages int, bytes int64) {
 	d.m.mu.RLock()
 	defer d.m.mu.RUnlock()
 	return int(d.bytes-int64(len(d.pages))*pageBytes) / dedupEntryBytes, d.bytes
 }
 
-// ObsoletePages lists, in order, the pages that are not needed at now: those whose time has passed, or whose producer has published as many
-// messages since as its window has. If the others take more than most bytes, some go as well, until there is some room.
-func (d *DedupIndex) ObsoletePages(now, limit int64) []uint64 {
+// ObsoletePages returns the sorted numbers of the pages that have left their window, by age or by message count. If the
+// remaining pages use more than maxBytes, it adds enough of them to get somewhat below that.
+func (d *DedupIndex) ObsoletePages(now, maxBytes int64) []uint64 {
 	d.m.mu.RLock()
 	defer d.m.mu.RUnlock()
 	var list []uint64
-	var left [][]*dedupPage // of each producer
+	var left [][]*dedupPage // the remaining pages of each producer
 	bytes := d.bytes
 	evict := func(page *dedupPage) {
 		list = append(list, page.number)
@@ -209,16 +217,17 @@ func (d *DedupIndex) ObsoletePages(now, limit int64) []uint64 {
 			left = append(left, p.pages[n:])
 		}
 	}
-	if bytes > limit {
-		limit -= limit / 16
-		evictPages(left, bytes-limit, evict)
+	if bytes > maxBytes {
+		maxBytes -= maxBytes / 16
+		evictPages(left, bytes-maxBytes, evict)
 	}
 	slices.Sort(list)
 	return list
 }
 
-// evictPages forgets pages of so many bytes. Whoever has most gives his oldest, down to what is recent, and then to his newest page. Only when nobody has
-// more than that, somebody loses all: who has published nothing for longest.
+// evictPages calls evict for pages that add up to at least the given number of bytes. It takes the oldest pages of the
+// largest producers: first down to minRetainedIDs each, then down to one page each. Only then does it evict producers
+// entirely, least recently active first.
 func evictPages(left [][]*dedupPage, bytes int64, evict func(*dedupPage)) {
 	drop := func(i int) {
 		bytes -= left[i][0].bytes()
@@ -228,11 +237,11 @@ func evictPages(left [][]*dedupPage, bytes int64, evict func(*dedupPage)) {
 	newest := func(pages []*dedupPage) int64 { return pages[len(pages)-1].last }
 	slices.SortFunc(left, func(a, b []*dedupPage) int { return cmp.Compare(newest(a), newest(b)) })
 	for _, minimum := range []int{minRetainedIDs, 1} {
-		var limit int64
+		var largest int64
 		for _, pages := range left {
-			limit = max(limit, bytesOf(pages))
+			largest = max(largest, bytesOf(pages))
 		}
-		for share := limit; bytes > 0 && share > 0; share -= share/4 + 1 {
+		for share := largest; bytes > 0 && share > 0; share -= share/4 + 1 {
 			for i := range left {
 				for bytes > 0 && len(left[i]) > 1 && bytesOf(left[i]) >= share && messagesOf(left[i][1:]) >= minimum {
 					drop(i)
@@ -247,7 +256,7 @@ func evictPages(left [][]*dedupPage, bytes int64, evict func(*dedupPage)) {
 	}
 }
 
-// obsoletePages is how many of the producer's pages are not needed.
+// obsoletePages returns the number of leading pages that have left their window.
 func (p *producer) obsoletePages(now int64) int {
 	since := uint64(0)
 	for i, page := range slices.Backward(p.pages) {

@@ -26,14 +26,14 @@ type ExpiryTracker struct {
 	awake []*topic // topics that have received an expiring message since their cursors became idle
 }
 
-// minCheckInterval is how long after a look the next one comes at the earliest, where it is not known that a message has expired, in
-// milliseconds.
+// minCheckInterval is the minimum time in milliseconds between two checks of a cursor, unless a message is known to
+// have expired.
 const minCheckInterval = 1000
 
-// Never is a time that does not come, in elapsed milliseconds.
+// Never is an elapsed time that is never reached.
 const Never = int64(1<<63 - 1)
 
-// Next is the earliest time at which a message may have expired, in elapsed milliseconds; false if there is none that could.
+// Next returns the elapsed time of the next scheduled check, or false if there is none.
 func (e *ExpiryTracker) Next() (int64, bool) {
 	e.m.mu.Lock()
 	defer e.m.mu.Unlock()
@@ -44,8 +44,8 @@ func (e *ExpiryTracker) Next() (int64, bool) {
 	return 0, false
 }
 
-// Due lists the subscriptions to be looked at for expired messages at now, at most so many: those whose time came first. Those at the
-// same place are side by side. Each is listed until Looked is called.
+// Due returns up to limit subscriptions whose check is due at now, preferring the earliest. Subscriptions with the same
+// topic and floor are adjacent in the result. A subscription stays due until Checked is called.
 func (e *ExpiryTracker) Due(now int64, limit int) []uint64 {
 	e.m.mu.Lock()
 	defer e.m.mu.Unlock()
@@ -72,7 +72,8 @@ func (e *ExpiryTracker) Due(now int64, limit int) []uint64 {
 	return subs
 }
 
-// Checked says that a subscription was looked at, and when the message in front expires: Never if it does not, 0 if there is none.
+// Checked records a check of a subscription. next is when the message at the front expires: Never if it does not, or 0
+// if there is no such message.
 func (e *ExpiryTracker) Checked(sub uint64, now, next int64) {
 	e.m.mu.Lock()
 	defer e.m.mu.Unlock()
@@ -89,8 +90,7 @@ func (e *ExpiryTracker) Checked(sub uint64, now, next int64) {
 	}
 }
 
-// FrontMoved says that a subscription's oldest message that is not handed out is another one: by a delivery, or by what came
-// back.
+// FrontMoved records that a delivery or a requeue has changed the message at the front of a subscription's backlog.
 func (e *ExpiryTracker) FrontMoved(sub uint64) {
 	e.m.mu.Lock()
 	defer e.m.mu.Unlock()
@@ -106,7 +106,7 @@ func (e *ExpiryTracker) recheckAll() {
 	}
 }
 
-// frontMoved has c looked at again, if anything of its backlog may expire.
+// frontMoved schedules a check if a message in c's backlog may expire.
 func (e *ExpiryTracker) frontMoved(c *cursor) {
 	if c.floor.Seq >= c.topic.lastExpiring {
 		e.schedule(c, 0)
@@ -118,14 +118,14 @@ func (e *ExpiryTracker) frontMoved(c *cursor) {
 	}
 }
 
-// schedule has c looked at then; 0: when a message has come that expires.
+// schedule schedules a check of c. If at is 0, c is idle until its topic receives an expiring message.
 func (e *ExpiryTracker) schedule(c *cursor, at int64) {
 	if at == 0 && c.idleIndex != 0 && c.suspension.cause == 0 {
 		return
 	}
 	e.unschedule(c)
 	if at == 0 && c.suspension.cause != 0 {
-		return // it holds nothing that comes
+		return // a suspended cursor receives no new messages
 	}
 	if at == 0 {
 		c.topic.idle = append(c.topic.idle, c)
@@ -135,7 +135,7 @@ func (e *ExpiryTracker) schedule(c *cursor, at int64) {
 	e.heap.set(c, uint64(at))
 }
 
-// unschedule has c looked at when its front has moved.
+// unschedule cancels c's check until its front moves.
 func (e *ExpiryTracker) unschedule(c *cursor) {
 	e.heap.remove(c)
 	if c.idleIndex == 0 {
@@ -148,7 +148,7 @@ func (e *ExpiryTracker) unschedule(c *cursor) {
 	c.topic.idle, c.idleIndex = list[:len(list)-1], 0
 }
 
-// observeExpiring notes a message that expires. It looks at no cursor.
+// observeExpiring records that the topic's last message expires at the given time. It takes constant time.
 func (e *ExpiryTracker) observeExpiring(t *topic, expires int64) {
 	t.lastExpiring = t.head.Seq
 	switch {
@@ -161,7 +161,7 @@ func (e *ExpiryTracker) observeExpiring(t *topic, expires int64) {
 	}
 }
 
-// wakeIdle puts the cursors of topics that were roused into the heap.
+// wakeIdle moves the idle cursors of awake topics to the heap.
 func (e *ExpiryTracker) wakeIdle() {
 	for i, t := range e.awake {
 		e.awake[i] = nil

@@ -6,8 +6,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// FlagRejected and Exhausted, added to Fail.Failures, say that the message was its subscriber's for the last time, who has rejected it, or failed too often: it is to
-// be given up when it is where its address's dead letters go. Whatever the limit is by then, and whoever is attached: nobody has it.
+// These flags in FailDelivery.Failures mark a message as a pending dead letter, because its subscriber rejected it or
+// it reached max-deliveries. It is never delivered again, even if the limit or the consumer changes. The leader drops
+// it once it is stored at the dead-letter address.
 const (
 	FlagRejected  uint32 = 1 << 31
 	FlagExhausted uint32 = 1 << 30
@@ -15,7 +16,7 @@ const (
 	deadLetterFlags = FlagRejected | FlagExhausted
 )
 
-// deadLetterCause is the cause for which a message is not to be delivered any more; 0: there is none.
+// deadLetterCause returns why the message must not be delivered again under the given max-deliveries, or 0.
 func (f *failedMessage) deadLetterCause(limit uint32) model.Cause {
 	switch {
 	case f.failures&FlagRejected != 0:
@@ -26,7 +27,7 @@ func (f *failedMessage) deadLetterCause(limit uint32) model.Cause {
 	return 0
 }
 
-// DeadLetterCause is the cause for which a message of a backlog is not to be delivered any more, and will be given up; 0: there is none.
+// DeadLetterCause returns why a message in a backlog must not be delivered again, or 0 if it may be.
 func (m *Machine) DeadLetterCause(sub, seq uint64) model.Cause {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -38,8 +39,8 @@ func (m *Machine) DeadLetterCause(sub, seq uint64) model.Cause {
 	return 0
 }
 
-// PendingDeadLetters lists these messages of a subscription, in order: those that wait to be with the dead letters and, if all are asked for, those that somebody may have, whose
-// max-deliveries was lowered since.
+// PendingDeadLetters returns the seqs of a subscription's messages that are flagged as dead letters, in order. If all
+// is set, it includes messages that exceed a max-deliveries that was lowered later, and which may still be in flight.
 func (m *Machine) PendingDeadLetters(sub uint64, all bool) (seqs []uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -53,7 +54,8 @@ func (m *Machine) PendingDeadLetters(sub uint64, all bool) (seqs []uint64) {
 	return seqs
 }
 
-// WithPendingDeadLetters lists the subscriptions that have such messages, by id. It looks at all cursors.
+// WithPendingDeadLetters returns the sorted IDs of the subscriptions that have messages with a DeadLetterCause. It
+// scans all cursors.
 func (m *Machine) WithPendingDeadLetters() (subs []uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -66,7 +68,7 @@ func (m *Machine) WithPendingDeadLetters() (subs []uint64) {
 	return subs
 }
 
-// ExhaustedBy lists the messages of a subscription that would have failed too often with another max-deliveries.
+// ExhaustedBy returns the seqs of a subscription's unflagged messages that would reach the given max-deliveries.
 func (m *Machine) ExhaustedBy(sub uint64, limit uint32) (seqs []uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -80,7 +82,7 @@ func (m *Machine) ExhaustedBy(sub uint64, limit uint32) (seqs []uint64) {
 	return seqs
 }
 
-// exhausted says whether a message has failed as often as a max-deliveries allows.
+// exhausted reports whether an unflagged message has reached the given max-deliveries.
 func (f *failedMessage) exhausted(limit uint32) bool {
 	return limit > 0 && f.failures&deadLetterFlags == 0 && f.failures >= limit
 }

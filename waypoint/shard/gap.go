@@ -6,13 +6,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// gap is what a cursor gave up and its subscriber has not confirmed to have heard, in pieces from old to new. Each entry
-// that gives something up makes pieces of its own, so that confirming an older version leaves the newer pieces.
+// gap lists the dropped messages that a subscriber has not acknowledged, oldest piece first. Each Raft entry adds its
+// own pieces, so acknowledging an older version of the gap leaves the newer pieces.
 //
-// There are at most MaxGapRanges. When there are more, the two neighbours whose entries lie closest together become one.
-// Its version is the newer one's: who has heard only of the older is told both again, rather than neither. Since old and
-// new neighbours are treated alike, the pieces come to cover about the same number of entries each: a subscriber whose
-// confirmations come late hears at most about a tenth of its gap twice, however fast it grows.
+// There are at most model.MaxGapRanges pieces. Beyond that, the two neighbors that span the fewest entries are merged.
+// The result has the newer version, so a subscriber that has seen only the older piece gets both again instead of
+// neither. Over time all pieces span about the same number of entries. A subscriber whose acknowledgements lag
+// therefore sees at most about a tenth of its gap twice, however fast the gap grows.
 type gap []gapPiece
 
 // gapPiece describes the messages that a run of Raft entries dropped. A merged piece need not contain every message
@@ -29,36 +29,36 @@ type gapPiece struct {
 	Causes   [model.NumCauses]uint64 // messages by cause; they add up to Messages
 }
 
-// add adds what the entry at version gave up.
-func (page gap) add(version, topic uint64, r Range, cause model.Cause) gap {
+// add records a range that the Raft entry with index version has dropped.
+func (g gap) add(version, topic uint64, r Range, cause model.Cause) gap {
 	t := r.Totals()
-	if n := len(page) - 1; n >= 0 && page[n].First == version && page[n].Topic == topic && page[n].After == r.Before.Messages {
-		p := &page[n]
+	if n := len(g) - 1; n >= 0 && g[n].First == version && g[n].Topic == topic && g[n].After == r.Before.Messages {
+		p := &g[n]
 		p.Through, p.After = r.Through, r.After.Messages
 		p.Messages += t.Messages
 		p.Bytes += t.Bytes
 		p.Causes[cause] += t.Messages
-		return page
+		return g
 	}
 	p := gapPiece{First: version, Version: version, Topic: topic, From: r.From, Through: r.Through,
 		After: r.After.Messages, Messages: t.Messages, Bytes: t.Bytes}
 	p.Causes[cause] = t.Messages
-	page = append(page, p)
-	if len(page) > model.MaxGapRanges {
-		page = page.mergeClosest()
+	g = append(g, p)
+	if len(g) > model.MaxGapRanges {
+		g = g.mergeClosest()
 	}
-	return page
+	return g
 }
 
-// mergeClosest joins the two neighbours whose entries lie closest together, the older ones if there are several.
-func (page gap) mergeClosest() gap {
+// mergeClosest merges the two neighbors that span the fewest entries, preferring older ones on a tie.
+func (g gap) mergeClosest() gap {
 	best := 0
-	for i := 1; i+1 < len(page); i++ {
-		if page[i+1].Version-page[i].First < page[best+1].Version-page[best].First {
+	for i := 1; i+1 < len(g); i++ {
+		if g[i+1].Version-g[i].First < g[best+1].Version-g[best].First {
 			best = i
 		}
 	}
-	a, b := &page[best], &page[best+1]
+	a, b := &g[best], &g[best+1]
 	a.Version = b.Version
 	a.From, a.Through = min(a.From, b.From), max(a.Through, b.Through)
 	a.After = max(a.After, b.After)
@@ -67,35 +67,35 @@ func (page gap) mergeClosest() gap {
 	for cause, n := range b.Causes {
 		a.Causes[cause] += n
 	}
-	return slices.Delete(page, best+1, best+2)
+	return slices.Delete(g, best+1, best+2)
 }
 
-// ack drops what a subscriber knows that has heard of version.
-func (page gap) ack(version uint64) gap {
+// ack removes the pieces up to and including version.
+func (g gap) ack(version uint64) gap {
 	n := 0
-	for n < len(page) && page[n].Version <= version {
+	for n < len(g) && g[n].Version <= version {
 		n++
 	}
-	return slices.Delete(page, 0, n)
+	return slices.Delete(g, 0, n)
 }
 
-// describe is the gap as it is told.
-func (page gap) describe() model.Gap {
+// describe returns the gap as reported to the subscriber. Each range is labeled with its most frequent cause.
+func (g gap) describe() model.Gap {
 	var t model.Gap
-	for i := range page {
-		p := &page[i]
+	for i := range g {
+		p := &g[i]
 		t.Version = p.Version
 		t.Messages += p.Messages
 		t.Bytes += p.Bytes
-		limit := model.Cause(0)
+		dominant := model.Cause(0)
 		for cause, n := range p.Causes {
 			t.Causes[cause] += n
-			if n > p.Causes[limit] {
-				limit = model.Cause(cause)
+			if n > p.Causes[dominant] {
+				dominant = model.Cause(cause)
 			}
 		}
 		t.Ranges = append(t.Ranges, model.GapRange{Version: p.Version, Topic: p.Topic, From: p.From, Through: p.Through,
-			Messages: p.Messages, Bytes: p.Bytes, Cause: limit})
+			Messages: p.Messages, Bytes: p.Bytes, Cause: dominant})
 	}
 	return t
 }

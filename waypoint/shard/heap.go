@@ -1,25 +1,24 @@
 package shard
 
-// heapOrder says by what a heap of cursors is ordered.
+// heapOrder identifies one of the heaps that a cursor can be in, by its key.
 type heapOrder int
 
 const (
-	byMessages heapOrder = iota // the topic's messages beyond which max-messages is passed
-	byBytes                     // likewise max-bytes
-	byFloor                     // the floor
-	byAge                       // the earliest time at which the oldest message may have passed max-age
-	byExpiry                    // when to look for messages whose time to live has passed
+	byMessages heapOrder = iota // the topic's message total above which the cursor exceeds max-messages
+	byBytes                     // the topic's byte total above which the cursor exceeds max-bytes
+	byFloor                     // the seq of the floor
+	byAge                       // the earliest time at which the oldest message may exceed max-age
+	byExpiry                    // the time of the next check for expired messages
 	numHeapOrders
 )
 
-// cursorHeap holds cursors, the one with the lowest key first. Each cursor knows its place, so that one that moved is set right in
-// O(log n), and what nobody looks for costs nothing.
+// cursorHeap is a min-heap of cursors. Each cursor stores its own index, so updating or removing one takes O(log n).
 type cursorHeap struct {
 	order heapOrder
 	list  []*cursor
 }
 
-// set puts c in with that key, or moves it.
+// set inserts c with the given key, or updates its key.
 func (h *cursorHeap) set(c *cursor, key uint64) {
 	i := c.heapIndex[h.order] - 1
 	if i < 0 {
@@ -38,7 +37,7 @@ func (h *cursorHeap) set(c *cursor, key uint64) {
 	}
 }
 
-// remove takes c out, if it is in.
+// remove removes c if it is in the heap.
 func (h *cursorHeap) remove(c *cursor) {
 	i := c.heapIndex[h.order] - 1
 	if i < 0 {
@@ -57,7 +56,7 @@ func (h *cursorHeap) remove(c *cursor) {
 	h.up(moved.heapIndex[h.order] - 1)
 }
 
-// top is the cursor with the lowest key, nil if there is none.
+// top returns the cursor with the lowest key, or nil.
 func (h *cursorHeap) top() *cursor {
 	if len(h.list) == 0 {
 		return nil
@@ -65,7 +64,8 @@ func (h *cursorHeap) top() *cursor {
 	return h.list[0]
 }
 
-// below calls fn for each cursor whose key is below limit, in no order, and looks at no others but their children.
+// below calls fn for each cursor whose key is less than limit, in no particular order. Its cost is proportional to the
+// number of matches.
 func (h *cursorHeap) below(limit uint64, fn func(*cursor)) { h.belowFrom(0, limit, fn) }
 
 func (h *cursorHeap) belowFrom(i int, limit uint64, fn func(*cursor)) {

@@ -2,30 +2,30 @@ package shard
 
 import "encoding/binary"
 
-// The keys of a shard's state: a kind, then numbers of eight bytes each, most significant first, so that keys of
-// a kind lie in the order of their numbers. The group's prefix is not theirs.
+// keyKind is the first byte of a key. Up to two big-endian 64-bit numbers follow, so the keys of a kind sort
+// numerically. Package storage adds the Raft group's prefix.
 //
-//	h                    header            counters of the shard
-//	t topic              topic
-//	x topic from         hole              messages deleted inside a topic
-//	m topic seq          message
-//	c sub                cursor            what a subscription is
-//	p sub                place             how far it is
-//	g sub                gap               what it gave up and was not heard of
-//	r sub from           range             settled above its floor
-//	d sub seq            deliveries        unsuccessful and failed deliveries of a message
-//	n sub seq            notes             annotations that its subscriber has given it
-//	s sub                standing          paused, say; none: as usual
-//	l lane               lane
-//	f lane n             refusal
-//	u lane upload        parts             of an upload under way
-//	w topic seq          parts             of what follows a large message
-//	b parts offset       part              its bytes
-//	o page               page              some of what one producer has published to a topic
-//	i page seq           seen              a message of it
-//	e sub                loss              what its limits do to a subscription
+//	h                 header        the shard's counters
+//	t topic           topic
+//	x topic from      hole          messages deleted from the middle of a topic
+//	m topic seq       message
+//	w topic seq       tail          the parts that follow a large message's payload
+//	c sub             cursor        a subscription's name, limits and holders
+//	p sub             progress      its floor and totals
+//	r sub from        range         messages settled above its floor
+//	g sub             gap           dropped messages that its subscriber has not acknowledged
+//	d sub seq         deliveries    the delivery and failure counts of a message
+//	n sub seq         annotations   added to a message by the subscriber
+//	s sub             status        absent if zero
+//	e sub             loss          first loss to a limit, and suspension
+//	l stream          stream        a publish stream
+//	f stream number   refusal
+//	u stream upload   upload        the parts received so far
+//	b parts offset    part          bytes of an upload or tail
+//	o page            dedup page
+//	i page seq        dedup entry   a message ID
 //
-// Letters are part of the format and are never used again for something else.
+// The letters are part of the storage format and must never be reused.
 type keyKind byte
 
 const (
@@ -50,7 +50,7 @@ const (
 	keyLoss        keyKind = 'e'
 )
 
-// numbers is how many numbers follow the kind; -1 if there is no such kind.
+// numbers returns how many numbers a key of this kind has, or -1 for an unknown kind.
 func (k keyKind) numbers() int {
 	switch k {
 	case keyHeader:
@@ -63,8 +63,7 @@ func (k keyKind) numbers() int {
 	return -1
 }
 
-// appendKey appends the key of that kind with these numbers, or, with fewer than the kind has, the prefix of all that
-// begin with them.
+// appendKey appends a key. With fewer numbers than the kind has, it appends a key prefix.
 func appendKey(b []byte, kind keyKind, numbers ...uint64) []byte {
 	b = append(b, byte(kind))
 	for _, n := range numbers {
@@ -73,7 +72,7 @@ func appendKey(b []byte, kind keyKind, numbers ...uint64) []byte {
 	return b
 }
 
-// appendKeyAfter appends the first key that is beyond all that begin with kind and numbers.
+// appendKeyAfter appends the exclusive upper bound of the keys that start with kind and numbers.
 func appendKeyAfter(b []byte, kind keyKind, numbers ...uint64) []byte {
 	start := len(b)
 	b = appendKey(b, kind, numbers...)
@@ -83,13 +82,13 @@ func appendKeyAfter(b []byte, kind keyKind, numbers ...uint64) []byte {
 			return b
 		}
 	}
-	// All numbers are at their highest: what follows is the next kind.
+	// All numbers overflowed, so the bound is the next kind.
 	b = b[:start+1]
 	b[start]++
 	return b
 }
 
-// parseKey takes a key apart; the second number is zero for kinds that have only one. False if it is no key of ours.
+// parseKey splits a key into its kind and numbers. Absent numbers are zero. ok is false for an invalid key.
 func parseKey(key []byte) (kind keyKind, first, second uint64, ok bool) {
 	if len(key) == 0 {
 		return 0, 0, 0, false

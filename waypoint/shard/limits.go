@@ -2,8 +2,8 @@ package shard
 
 import "slices"
 
-// Overflowing lists the subscriptions on a topic that would be above their max-messages or max-bytes if the topic's
-// totals were at, by id. It takes time only for those that it finds.
+// Overflowing returns the sorted IDs of the topic's subscriptions that would exceed max-messages or max-bytes if the
+// topic's totals were at. Its cost depends only on the number of results.
 func (m *Machine) Overflowing(topic uint64, at Totals) []uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -19,7 +19,7 @@ func (m *Machine) Overflowing(topic uint64, at Totals) []uint64 {
 	return slices.Compact(subs)
 }
 
-// SharedOn finds the subscription on an address that several links share; there is one at most, and it has no selector.
+// SharedOn returns the shared subscription of an address. There is at most one, and it has no selector.
 func (m *Machine) SharedOn(address string) (sub uint64, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -33,8 +33,8 @@ func (m *Machine) SharedOn(address string) (sub uint64, ok bool) {
 	return 0, false
 }
 
-// Trimmable lists what may be deleted of a topic, in order: the messages that are on disk and that no cursor needs. It looks at
-// all its cursors.
+// Trimmable returns, in order, the ranges of a topic's stored messages that no cursor needs. It scans all of the
+// topic's cursors.
 func (m *Machine) Trimmable(topic uint64) []Range {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -55,7 +55,7 @@ func (m *Machine) Trimmable(topic uint64) []Range {
 	return mergeAdjacent(out)
 }
 
-// mergeAdjacent makes one of neighbours that touch.
+// mergeAdjacent merges, in place, consecutive ranges that have no message between them.
 func mergeAdjacent(ranges []Range) []Range {
 	out := ranges[:0]
 	for _, r := range ranges {
@@ -68,8 +68,8 @@ func mergeAdjacent(ranges []Range) []Range {
 	return out
 }
 
-// TrimmableFront is what may be deleted at a topic's old end; false if nothing. Its totals include what was deleted
-// there already. It looks at no cursor but the last one.
+// TrimmableFront returns the range at the front of a topic that no cursor needs, or false if it is empty. Its totals
+// include any holes in it. It takes constant time.
 func (m *Machine) TrimmableFront(topic uint64) (Range, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

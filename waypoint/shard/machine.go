@@ -10,25 +10,26 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Config is what a Machine needs.
+// Config configures a Machine.
 type Config struct {
 	State  *storage.State
-	Logger *slog.Logger // nil: none
-	// Fatal ends the process: this replica can't go on without becoming another than the others. It must not
-	// return.
+	Logger *slog.Logger // optional
+	// Fatal terminates the process when the replica cannot continue without diverging. It must not return.
 	Fatal func(msg string, err error)
 }
 
-// Entry is a command as the log hands it on.
+// Entry is a committed Raft entry that holds an encoded Command.
 type Entry struct {
 	Index uint64
-	Time  int64 // elapsed milliseconds, never below the entry's before
+	Time  int64 // elapsed milliseconds; never less than the previous entry's
 	Data  []byte
 }
 
-// Machine is a shard's state. Apply, Applied and Restore are called one at a time by the group; everything else may be
-// called from any goroutine, blocks at most for the Apply of one command, and returns copies. Reads of memory see the last
-// command as soon as Apply returns; messages are read from storage, and there after Applied.
+// Machine is a shard's replicated state machine.
+//
+// The Raft group calls Apply, Applied and Restore, one at a time. All other methods are safe for concurrent use, block
+// for at most one Apply, and return copies. Methods that read memory reflect a command as soon as Apply returns.
+// Methods that read storage reflect it after Applied.
 type Machine struct {
 	// These components share the Machine's lock.
 	Ages     AgeTracker
@@ -37,30 +38,30 @@ type Machine struct {
 
 	config Config
 
-	mu             sync.RWMutex // guards what follows; written by the group's goroutine alone, but for ages and expiries
+	mu             sync.RWMutex // mu guards the following fields. Only the Raft group's goroutine changes the replicated state.
 	last           counters
-	index          uint64 // of Applied
-	time           int64  // of the last command
+	index          uint64 // set by Applied
+	time           int64  // of the last command, in elapsed milliseconds
 	topics         map[View]*topic
 	topicsByID     map[uint64]*topic
-	selectorTopics map[string][]*topic // by address, those with a selector, by id
-	partRefs       map[uint64]int      // parts that several messages have, by id: how many
+	selectorTopics map[string][]*topic // by address, in ID order
+	partRefs       map[uint64]int      // reference counts of the parts that several messages share
 	cursors        map[uint64]*cursor
 	streams        map[uint64]*publishStream
 	streamsByOwner map[streamOwner]*publishStream
-	timeline       *clustertime.Timeline // the basis of the deadlines in ages and expiries
+	timeline       *clustertime.Timeline // the basis of the deadlines in Ages and Expiries
 
-	// owned by the group's goroutine
+	// Owned by the Raft group's goroutine.
 	decoder  decoder
 	command  Command
-	intern   func([]byte) string // m.address, bound once
+	intern   func([]byte) string // internAddress, bound once to avoid an allocation per command
 	applyCtx applyContext
 }
 
 // counters holds the last sequence number and IDs that the shard has assigned. None is ever reused.
 type counters struct{ seq, topic, stream uint64 }
 
-// New returns a Machine that must be Restored before anything else.
+// New returns a Machine. Call Restore before any other method.
 func New(config Config) *Machine {
 	if config.Logger == nil {
 		config.Logger = slog.New(slog.DiscardHandler)
@@ -87,10 +88,11 @@ func (m *Machine) reset() {
 	m.applyCtx = applyContext{}
 }
 
-// Apply applies one command, writing into b alone. It reads nothing but memory, so several commands may share a batch.
+// Apply applies one command and writes its changes to b. It does not read storage, so several commands can share a
+// batch.
 func (m *Machine) Apply(b *storage.Batch, e Entry) *Result { return m.apply(b, e) }
 
-// batch is what Apply writes into.
+// batch is the part of storage.Batch that Apply uses.
 type batch interface {
 	Set(key, value []byte)
 	Delete(key []byte)
@@ -101,11 +103,11 @@ func (m *Machine) apply(b batch, e Entry) *Result {
 	result := &Result{Index: e.Index, Time: e.Time}
 	if err := m.decoder.decode(&m.command, e.Data, m.intern); err != nil {
 		if errors.Is(err, pb.ErrNewer) {
-			m.config.Fatal("this program is too old for a command that the cluster has agreed on; start the newer one", err)
+			m.config.Fatal("a committed command needs a newer version of Posthouse; upgrade this node", err)
 			panic("shard: Fatal returned")
 		}
-		// All replicas read the same bytes, so all leave them out.
-		m.config.Logger.Error("command left out", "index", e.Index, "error", err)
+		// Every replica decodes the same bytes, so every replica skips the command.
+		m.config.Logger.Error("skipped a malformed command", "index", e.Index, "error", err)
 		result.Err = err
 		return result
 	}
@@ -115,18 +117,18 @@ func (m *Machine) apply(b batch, e Entry) *Result {
 	m.applyCtx.begin(m, b, result)
 	m.applyCtx.run(&m.command)
 	m.applyCtx.end()
-	m.command.Reset() // the entry's bytes are not to be held
+	m.command.Reset() // release the entry's bytes
 	return result
 }
 
-// Applied says that everything up to index is committed.
+// Applied records that the batches of all entries up to index have been committed to storage.
 func (m *Machine) Applied(index uint64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.index = index
 }
 
-// internAddress is b as a string, without allocating if it is a topic's.
+// internAddress converts b to a string. It does not allocate if the address has an unfiltered topic.
 func (m *Machine) internAddress(b []byte) string {
 	if t, ok := m.topics[View{Address: string(b)}]; ok {
 		return t.view.Address

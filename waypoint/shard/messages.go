@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Message reads one message with a payload of the caller's own, or storage.ErrNotFound.
+// Message reads a message, or returns storage.ErrNotFound. The caller owns the payload.
 func (m *Machine) Message(topic, seq uint64) (Message, error) {
 	value, err := m.config.State.Get(appendKey(nil, keyMessage, topic, seq))
 	if err != nil {
@@ -29,8 +29,8 @@ func readMessage(seq uint64, value []byte) (Message, error) {
 		TailSize: r.tail.size}, nil
 }
 
-// Annotations reads what a subscriber has put into a message's annotations, and the version that Noted had then; nothing and 0 if there are none (any more).
-// The caller owns the result.
+// Annotations reads the annotations that a subscriber added to a message, and their version (see AnnotationVersion). It
+// returns nil and 0 if there are none. The caller owns the result.
 func (m *Machine) Annotations(sub, seq uint64) ([]byte, uint32, error) {
 	value, err := m.config.State.Get(appendKey(nil, keyAnnotations, sub, seq))
 	if errors.Is(err, storage.ErrNotFound) {
@@ -41,13 +41,12 @@ func (m *Machine) Annotations(sub, seq uint64) ([]byte, uint32, error) {
 	}
 	var record pb.ShardAnnotationsRecord
 	if err := unmarshalRecord(value, &record); err != nil {
-		return nil, 0, fmt.Errorf("notes of message %d: %w", seq, err)
+		return nil, 0, fmt.Errorf("annotations of message %d: %w", seq, err)
 	}
 	return record.Annotations, record.Version, nil
 }
 
-// Oldest is the oldest message that a subscription has neither confirmed nor given up, without its payload; false if it
-// has none. It reads storage.
+// Oldest reads the oldest message in a subscription's backlog, without its payload. It returns false if there is none.
 func (m *Machine) Oldest(sub uint64) (Message, bool, error) {
 	m.mu.RLock()
 	c := m.cursors[sub]
@@ -64,8 +63,8 @@ func (m *Machine) Oldest(sub uint64) (Message, bool, error) {
 	return first, found, err
 }
 
-// firstAfter is the first message after seq, without its payload. Behind a floor it is never a settled one: the floor would
-// have moved over it.
+// firstAfter reads the first message after seq, without its payload. If seq is a cursor's floor the message is
+// unsettled, because the floor would otherwise have moved past it.
 func (m *Machine) firstAfter(topic, seq uint64) (Message, bool, error) {
 	w, err := m.Messages(topic, seq+1)
 	if err != nil {
@@ -85,7 +84,7 @@ func (m *Machine) timeAfter(topic, seq uint64) (int64, bool, error) {
 	return first.Time, found, err
 }
 
-// lastMessage is the last message of a topic up to seq, without its payload.
+// lastMessage reads the last message of a topic, without its payload.
 func lastMessage(state storage.Reader, topic uint64) (last Message, found bool, err error) {
 	it, err := state.Iter(appendKey(nil, keyMessage, topic), appendKeyAfter(nil, keyMessage, topic))
 	if err != nil {
@@ -101,7 +100,7 @@ func lastMessage(state storage.Reader, topic uint64) (last Message, found bool, 
 func messageOf(it *storage.Iter) (Message, error) {
 	_, _, seq, ok := parseKey(it.Key())
 	if !ok {
-		return Message{}, fmt.Errorf("%w: key %x", storage.ErrCorrupt, it.Key())
+		return Message{}, fmt.Errorf("%w: invalid key %x", storage.ErrCorrupt, it.Key())
 	}
 	m, err := readMessage(seq, it.Value())
 	if err != nil {
@@ -110,12 +109,13 @@ func messageOf(it *storage.Iter) (Message, error) {
 	return m, nil
 }
 
-// Messages walks the messages of a topic from seq on.
+// Messages returns an iterator over a topic's messages, starting at seq from.
 func (m *Machine) Messages(topic, from uint64) (*Iterator, error) {
 	return m.newIterator(topic, from, math.MaxUint64, nil)
 }
 
-// Pending walks the messages that a subscription has neither confirmed nor given up as of now, from seq on.
+// Pending returns an iterator over a subscription's current backlog, starting at seq from. It returns
+// storage.ErrNotFound if the subscription has no cursor.
 func (m *Machine) Pending(sub, from uint64) (*Iterator, error) {
 	m.mu.RLock()
 	c := m.cursors[sub]
@@ -130,7 +130,7 @@ func (m *Machine) Pending(sub, from uint64) (*Iterator, error) {
 	ranges := slices.Clone(c.ranges[c.ranges.search(from):])
 	m.mu.RUnlock()
 	if from = max(from, floor+1); from > through {
-		from = through + 1 // none
+		from = through + 1 // an empty range
 	}
 	return m.newIterator(topic, from, through, ranges)
 }
@@ -143,30 +143,30 @@ func (m *Machine) newIterator(topic, from, through uint64, skip spans) (*Iterato
 	return &Iterator{it: it, topic: topic, skip: skip}, nil
 }
 
-// Iterator moves over messages, as storage was at its start: what is deleted meanwhile still comes, what is published does
-// not. It belongs to one goroutine and must be closed, soon: what it sees takes space until then.
+// Iterator iterates over a snapshot of stored messages. It is not safe for concurrent use. Close it promptly, because
+// it keeps deleted data on disk.
 type Iterator struct {
 	it      *storage.Iter
 	topic   uint64
-	skip    spans // still ahead
+	skip    spans // settled ranges that are still ahead
 	started bool
 	message Message
 	err     error
 }
 
-// Next moves to the next message and says whether there is one. False means the end or an error: Close tells which.
+// Next advances to the next message. It returns false at the end or on an error, which Close returns.
 func (w *Iterator) Next() bool {
 	if w.err != nil {
 		return false
 	}
-	on := false
+	valid := false
 	if w.started {
-		on = w.it.Next()
+		valid = w.it.Next()
 	} else {
 		w.started = true
-		on = w.it.First()
+		valid = w.it.First()
 	}
-	for on {
+	for valid {
 		if w.message, w.err = messageOf(w.it); w.err != nil {
 			return false
 		}
@@ -176,13 +176,13 @@ func (w *Iterator) Next() bool {
 		if len(w.skip) == 0 || w.skip[0].From > w.message.Seq {
 			return true
 		}
-		on = w.it.SeekGE(appendKey(nil, keyMessage, w.topic, w.skip[0].Through+1))
+		valid = w.it.SeekGE(appendKey(nil, keyMessage, w.topic, w.skip[0].Through+1))
 	}
 	return false
 }
 
-// Message is the message that the walk is on.
+// Message returns the current message. Its payload is valid until the next call to Next or Close.
 func (w *Iterator) Message() Message { return w.message }
 
-// Close releases the walk and returns why it stopped early, if it did.
+// Close releases the iterator and returns any error that ended the iteration.
 func (w *Iterator) Close() error { return errors.Join(w.err, w.it.Close()) }

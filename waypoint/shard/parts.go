@@ -8,15 +8,16 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Large messages. What follows the beginning of a message lies in parts, under an id that the shard gives to an upload with its first part.
-// The publish that names the upload gives the id to the message: no byte moves. An id therefore belongs to one upload or to one message at
-// any time (to several if selectors select it, see selecting.go), and its parts go with that.
+// A large message is stored as a payload and a tail. The router uploads the tail ahead of the publish, in parts, under
+// an ID that the shard assigns when the first part arrives. The publish then transfers that ID to the message, so no
+// bytes move. An ID always belongs to one upload or one message, and its parts are deleted with that owner. The
+// exception is a message in several topics; see selectors.go.
 
 const (
-	// maxPartRecordBytes is the most that one record has of an upload. A block of the database has whole records, and each flush or merge has a dozen blocks
-	// in memory. Its buffers for blocks as large as a whole part are not used again, either: they are garbage each time.
+	// maxPartRecordBytes bounds the size of a part record. A Pebble block holds whole records, and each flush or
+	// compaction keeps about a dozen blocks in memory. Pebble also does not reuse the buffers of very large blocks.
 	maxPartRecordBytes = 32 << 10
-	// maxTailReadBytes is what Rest reads at once, unless a single record has more.
+	// maxTailReadBytes bounds the result of ReadTail, unless a single record is larger.
 	maxTailReadBytes = 256 << 10
 )
 
@@ -26,26 +27,26 @@ type partsRef struct {
 	size uint64 // in bytes
 }
 
-// partsEntry is something that lies in parts.
+// partsEntry is an upload or the tail of a message.
 type partsEntry struct {
-	number uint64 // an upload's in its lane, or a message's seq
+	number uint64 // the upload's number, or the message's seq
 	partsRef
 }
 
-// partsList is what lies in parts of a lane or of a topic, by number.
+// partsList holds the uploads of a stream or the tails of a topic, sorted by number.
 type partsList []partsEntry
 
 func (l partsList) find(number uint64) (int, bool) {
 	return slices.BinarySearchFunc(l, number, func(x partsEntry, number uint64) int { return cmp.Compare(x.number, number) })
 }
 
-// Upload is a large message of which not everything has come, or whose publish has not.
+// Upload describes the tail of a large message that has not been published yet.
 type Upload struct {
 	Number uint64
-	Bytes  uint64 // kept of it, from its beginning
+	Bytes  uint64 // stored so far
 }
 
-// Uploads lists the uploads of a lane, by number; Upload says how much of one is kept, 0 if there is none.
+// Uploads returns a stream's uploads in order of number.
 func (m *Machine) Uploads(stream uint64) []Upload {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -60,6 +61,7 @@ func (m *Machine) Uploads(stream uint64) []Upload {
 	return list
 }
 
+// UploadedBytes returns the stored size of an upload, or 0 if it does not exist.
 func (m *Machine) UploadedBytes(stream, number uint64) uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -71,7 +73,7 @@ func (m *Machine) UploadedBytes(stream, number uint64) uint64 {
 	return 0
 }
 
-// UploadUsage is how many uploads there are in all lanes, and what is kept of them.
+// UploadUsage returns the number and total size of the uploads of all streams.
 func (m *Machine) UploadUsage() (n int, bytes uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -84,8 +86,9 @@ func (m *Machine) UploadUsage() (n int, bytes uint64) {
 	return n, bytes
 }
 
-// ReadTail reads what follows a large message's payload, from offset on: up to 256 KiB, or all that was set apart for several selectors. What it returns is the
-// caller's own, and last says that the message ends there. It is storage.ErrNotFound if the message is not there, or not large.
+// ReadTail reads a chunk of a message's tail, starting at offset. The chunk has at most 256 KiB, unless it is a tail
+// that several topics share. The caller owns it. last reports whether it ends the message. The error is
+// storage.ErrNotFound if the message does not exist or has no tail.
 func (m *Machine) ReadTail(topic, seq, offset uint64) (chunk []byte, last bool, err error) {
 	parts, ok := m.tailOf(topic, seq)
 	if !ok {
@@ -99,8 +102,8 @@ func (m *Machine) ReadTail(topic, seq, offset uint64) (chunk []byte, last bool, 
 		return nil, false, err
 	}
 	chunk, err = readTailChunk(it, parts, offset)
-	if failed := it.Close(); failed != nil {
-		return nil, false, failed
+	if closeErr := it.Close(); closeErr != nil {
+		return nil, false, closeErr
 	}
 	return chunk, offset+uint64(len(chunk)) == parts.size, err
 }
@@ -116,11 +119,12 @@ func (m *Machine) tailOf(topic, seq uint64) (partsRef, bool) {
 	return partsRef{}, false
 }
 
-// readTailChunk joins what the records of parts have from offset on, as far as they fit into a piece. What it returns counts only if the iterator has no error.
+// readTailChunk concatenates part records from offset on, up to maxTailReadBytes. The result is valid only if closing
+// the iterator succeeds.
 func readTailChunk(it *storage.Iter, parts partsRef, offset uint64) ([]byte, error) {
 	ok := it.SeekLT(appendKeyAfter(nil, keyPart, parts.id, offset))
 	if !ok {
-		return nil, storage.ErrNotFound // deleted meanwhile
+		return nil, storage.ErrNotFound // deleted concurrently
 	}
 	chunk := make([]byte, 0, min(parts.size-offset, maxTailReadBytes))
 	for ; ok; ok = it.Next() {
@@ -136,14 +140,14 @@ func readTailChunk(it *storage.Iter, parts partsRef, offset uint64) ([]byte, err
 	return chunk, nil
 }
 
-// partFrom is what the record that the iterator is on has from offset on. It is valid until the iterator moves.
+// partFrom returns the bytes of the iterator's part record from offset on. They are valid until the iterator moves.
 func partFrom(it *storage.Iter, offset uint64) ([]byte, error) {
 	_, id, at, ok := parseKey(it.Key())
 	var record partRecord
 	err := record.decode(it.Value())
 	payload := record.payload
 	if err == nil && (!ok || offset-at >= uint64(len(payload))) {
-		err = fmt.Errorf("%w: of the parts %d the one at %d is missing", storage.ErrCorrupt, id, offset)
+		err = fmt.Errorf("%w: parts %d: no record for offset %d", storage.ErrCorrupt, id, offset)
 	}
 	if err != nil {
 		return nil, err
@@ -151,11 +155,12 @@ func partFrom(it *storage.Iter, offset uint64) ([]byte, error) {
 	return payload[offset-at:], nil
 }
 
-// check: numbers rise, something is there, and no id belongs to more than are said to share it.
+// check verifies that the entries are ordered and non-empty, and that no parts ID exceeds its count in refs. It adds
+// the references that it finds to ids.
 func (l partsList) check(ids, refs map[uint64]int, last counters) error {
 	for i, x := range l {
 		if ids[x.id] >= max(refs[x.id], 1) || x.id == 0 || x.id > last.seq || x.size == 0 || i > 0 && l[i-1].number >= x.number {
-			return fmt.Errorf("%d lies in parts %d of %d bytes, which are another's, or out of order, or not there", x.number, x.id, x.size)
+			return fmt.Errorf("upload or tail %d (parts %d, %d bytes) is empty, out of order or wrongly shared", x.number, x.id, x.size)
 		}
 		ids[x.id]++
 	}

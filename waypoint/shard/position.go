@@ -1,16 +1,16 @@
 package shard
 
-// Size is what one message of that many bytes, with all its parts, adds to its topic's totals.
+// Size returns the totals of one message with the given length in bytes, including its tail.
 func Size(bytes int) Totals { return Totals{Messages: 1, Bytes: MessageBytes(bytes)} }
 
-// Position is a place in a topic: after the message at Seq, with the totals up to and including it.
+// Position is the point in a topic just after Seq, with the topic's totals up to and including Seq.
 type Position struct {
 	Seq    uint64
 	Totals Totals
 }
 
-// follows says whether p can be a position of a topic at or behind q: a message between them has a seq of its own, and counts
-// at least Overhead bytes. At the same number of messages everything is the same.
+// follows reports whether p can be a position at or after q in the same topic. Each message between them needs its own
+// seq and counts at least Overhead bytes.
 func (p Position) follows(q Position) bool {
 	if p.Seq < q.Seq || !p.Totals.Covers(q.Totals) {
 		return false
@@ -22,9 +22,9 @@ func (p Position) follows(q Position) bool {
 	return t.Messages <= p.Seq-q.Seq && t.Bytes/Overhead >= t.Messages
 }
 
-// Range is the messages of a topic from From through Through, both included. Before are the topic's totals up to
-// but not including From, At those up to and including Through: so the range says how many messages and bytes it
-// holds, and two ranges touch if no message lies between them. From and Through need not be messages of the topic.
+// Range is the messages of a topic with seqs from From through Through, inclusive. The bounds need not be seqs of the
+// topic's messages. Before and After are the topic's totals on either side of the range. They give the size of the
+// range, and show whether two ranges are adjacent, with no message between them.
 type Range struct {
 	From    uint64
 	Through uint64
@@ -32,14 +32,14 @@ type Range struct {
 	After   Totals
 }
 
-// begin and end are the positions before its first message and after its last. From is not zero.
+// begin and end return the positions on either side of the range. From must not be zero.
 func (r *Range) begin() Position { return Position{Seq: r.From - 1, Totals: r.Before} }
 func (r *Range) end() Position   { return Position{Seq: r.Through, Totals: r.After} }
 
-// Totals is what the range holds.
+// Totals returns the number and size of the messages in the range.
 func (r Range) Totals() Totals { return r.After.Sub(r.Before) }
 
-// SingleRange is the range of one message: at seq, with the topic's totals up to and including it, and its size in
+// SingleRange returns the range of one message, given its seq, the topic's totals including it, and its length in
 // bytes.
 func SingleRange(seq uint64, at Totals, bytes int) Range {
 	return Range{From: seq, Through: seq, Before: at.Sub(Size(bytes)), After: at}

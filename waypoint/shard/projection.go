@@ -1,13 +1,13 @@
 package shard
 
-// Projection says where the publishes of a command under construction will lie, so that the command can evict what they push
-// out. It is right if the command is applied to the state as it is now, with the Starts and Ends told before, and every
-// publish told in its order.
+// Projection predicts the positions of the publishes in a command under construction, so that the same command can
+// evict the messages that they push over a limit. The prediction holds if the command is applied to the current state,
+// and the caller reports its operations in order: CreateCursor, DeleteCursor, then each stored publish.
 type Projection struct {
 	m      *Machine
 	seq    uint64
 	topics map[View]*projectedTopic
-	subs   map[uint64]View // where each is that was started, the zero View if it has ended
+	subs   map[uint64]View // views of created cursors; zero for deleted ones
 }
 
 type projectedTopic struct {
@@ -15,68 +15,69 @@ type projectedTopic struct {
 	cursors int
 }
 
-// NewProjection begins a forecast.
+// NewProjection starts a projection from the current state.
 func (m *Machine) NewProjection() *Projection {
 	return &Projection{m: m, seq: m.LastSeq(), topics: make(map[View]*projectedTopic), subs: make(map[uint64]View)}
 }
 
-// CreateCursor and End tell the command's Starts and Ends, in this order.
-func (f *Projection) CreateCursor(sub uint64, view View) {
-	if f.view(sub) != (View{}) {
+// CreateCursor reports that the command creates a cursor.
+func (p *Projection) CreateCursor(sub uint64, view View) {
+	if p.view(sub) != (View{}) {
 		return
 	}
-	f.subs[sub] = view
-	f.topic(view).cursors++
+	p.subs[sub] = view
+	p.topic(view).cursors++
 }
 
-func (f *Projection) DeleteCursor(sub uint64) {
-	view := f.view(sub)
+// DeleteCursor reports that the command deletes a cursor.
+func (p *Projection) DeleteCursor(sub uint64) {
+	view := p.view(sub)
 	if view == (View{}) {
 		return
 	}
-	f.subs[sub] = View{}
-	f.topic(view).cursors--
+	p.subs[sub] = View{}
+	p.topic(view).cursors--
 }
 
-// view is where a subscription's cursor is, the zero View if it has none.
-func (f *Projection) view(sub uint64) View {
-	if v, ok := f.subs[sub]; ok {
+// view returns the view of a subscription, or the zero View if it has no cursor.
+func (p *Projection) view(sub uint64) View {
+	if v, ok := p.subs[sub]; ok {
 		return v
 	}
-	f.m.mu.RLock()
-	defer f.m.mu.RUnlock()
-	if c := f.m.cursors[sub]; c != nil {
+	p.m.mu.RLock()
+	defer p.m.mu.RUnlock()
+	if c := p.m.cursors[sub]; c != nil {
 		return c.topic.view
 	}
 	return View{}
 }
 
-func (f *Projection) topic(view View) *projectedTopic {
-	t := f.topics[view]
+func (p *Projection) topic(view View) *projectedTopic {
+	t := p.topics[view]
 	if t == nil {
-		t = &projectedTopic{head: Position{Seq: f.seq}}
-		if found, ok := f.m.FindTopic(view); ok {
+		t = &projectedTopic{head: Position{Seq: p.seq}}
+		if found, ok := p.m.FindTopic(view); ok {
 			t.head, t.cursors = found.Head, found.Cursors
 		}
-		f.topics[view] = t
+		p.topics[view] = t
 	}
 	return t
 }
 
-// Append tells a publish that is to be kept, of that many bytes with all its parts, and returns the position at which it will
-// lie; false if there is no such topic.
-func (f *Projection) Append(view View, bytes int) (Position, bool) {
-	t := f.topic(view)
+// Append reports that the command stores a message of the given length, including its tail. It returns the message's
+// position, or false if the view has no topic.
+func (p *Projection) Append(view View, bytes int) (Position, bool) {
+	t := p.topic(view)
 	if t.cursors == 0 {
 		return Position{}, false
 	}
-	f.seq++
-	t.head = Position{Seq: f.seq, Totals: t.head.Totals.Add(Size(bytes))}
+	p.seq++
+	t.head = Position{Seq: p.seq, Totals: t.head.Totals.Add(Size(bytes))}
 	return t.head, true
 }
 
-// Head is the topic's last position with what was kept so far; false if there is no topic.
-func (f *Projection) Head(view View) (Position, bool) {
-	t := f.topic(view)
+// Head returns the projected head of the view's topic, or false if there is no such topic.
+func (p *Projection) Head(view View) (Position, bool) {
+	t := p.topic(view)
 	return t.head, t.cursors > 0
 }

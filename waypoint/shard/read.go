@@ -10,32 +10,35 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// Index is the last index of Applied, Time that of the last command, Last the last seq that was given.
+// Index returns the index last passed to Applied.
 func (m *Machine) Index() uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.index
 }
 
+// Time returns the elapsed time of the last command, in milliseconds.
 func (m *Machine) Time() int64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.time
 }
 
+// LastSeq returns the last sequence number that the shard has assigned.
 func (m *Machine) LastSeq() uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.last.seq
 }
 
-// Topic finds a topic by its id, Find by what it has. Topics lists all, by address and selector, each as it is when it is its turn: a command may come in between.
+// Topic returns the topic with the given ID.
 func (m *Machine) Topic(id uint64) (Topic, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.topicsByID[id].describeIfExists()
 }
 
+// FindTopic returns the topic of a view.
 func (m *Machine) FindTopic(view View) (Topic, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -49,6 +52,8 @@ func (t *topic) describeIfExists() (Topic, bool) {
 	return t.describe(), true
 }
 
+// Topics returns all topics, sorted by address and selector. Commands may be applied while it runs, so the result is
+// not a consistent snapshot.
 func (m *Machine) Topics() []Topic {
 	m.mu.RLock()
 	views := slices.Collect(maps.Keys(m.topics))
@@ -63,15 +68,17 @@ func (m *Machine) Topics() []Topic {
 	return list
 }
 
-// readChunkSize is how many topics or cursors are described at a time: Apply waits for no more.
+// readChunkSize is the number of topics or cursors that a listing visits under one lock. It bounds how long Apply
+// waits.
 const readChunkSize = 256
 
-// inChunks calls one for each number below n with the lock held, and between with none, after every slice of them.
-func (m *Machine) inChunks(n int, one func(i int), between func()) {
+// inChunks calls visit for each i in [0, n) with the read lock held. It releases the lock after every chunk and then
+// calls between, if that is not nil.
+func (m *Machine) inChunks(n int, visit func(i int), between func()) {
 	for i := 0; i < n; {
 		m.mu.RLock()
 		for end := min(n, i+readChunkSize); i < end; i++ {
-			one(i)
+			visit(i)
 		}
 		m.mu.RUnlock()
 		if between != nil {
@@ -85,7 +92,7 @@ func (t *topic) describe() Topic {
 		Cursors: len(t.cursors)}
 }
 
-// Cursor finds a subscription's cursor. Cursors lists all, by id, each as it is when it is its turn: a command may come in between.
+// Cursor returns a subscription's cursor.
 func (m *Machine) Cursor(sub uint64) (Cursor, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -96,14 +103,15 @@ func (m *Machine) Cursor(sub uint64) (Cursor, bool) {
 	return c.describe(), true
 }
 
+// Cursors returns all cursors, sorted by subscription ID. Like Topics, it is not a consistent snapshot.
 func (m *Machine) Cursors() []Cursor {
 	subs := m.Subs()
 	list := make([]Cursor, 0, len(subs))
-	m.eachCursor(subs, func(some []Cursor) { list = append(list, some...) })
+	m.eachCursor(subs, func(chunk []Cursor) { list = append(list, chunk...) })
 	return list
 }
 
-// TopicOf is the topic that a subscription is on. It is for what is asked with every message: a Cursor is much to copy.
+// TopicOf returns the ID of a subscription's topic. Unlike Cursor, it is cheap enough to call per message.
 func (m *Machine) TopicOf(sub uint64) (topic uint64, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -114,7 +122,7 @@ func (m *Machine) TopicOf(sub uint64) (topic uint64, ok bool) {
 	return c.topic.id, true
 }
 
-// Subs lists the subscriptions that have a cursor, by id.
+// Subs returns the sorted IDs of the subscriptions that have a cursor.
 func (m *Machine) Subs() []uint64 {
 	m.mu.RLock()
 	subs := slices.Collect(maps.Keys(m.cursors))
@@ -123,7 +131,8 @@ func (m *Machine) Subs() []uint64 {
 	return subs
 }
 
-// eachCursor calls fn with the cursors that there still are, slice by slice, without the lock. What fn gets is good until it returns.
+// eachCursor calls fn with chunks of the cursors in subs that still exist, without holding the lock. fn must not retain
+// the slice.
 func (m *Machine) eachCursor(subs []uint64, fn func([]Cursor)) {
 	var list []Cursor
 	m.inChunks(len(subs), func(i int) {
@@ -138,9 +147,11 @@ func (m *Machine) eachCursor(subs []uint64, fn func([]Cursor)) {
 
 func (c *cursor) describe() Cursor {
 	d := Cursor{Sub: c.sub, Topic: c.topic.id, View: c.topic.view, Owner: c.owner, Name: c.name, Limits: c.limits,
-		Gen: c.gen, Shared: c.shared, Holders: slices.Clone(c.holders), HighWaterMark: c.highWaterMark, Start: c.start, Floor: c.floor, Ranges: len(c.ranges),
+		Gen: c.gen, Shared: c.shared, Holders: slices.Clone(c.holders), HighWaterMark: c.highWaterMark,
+		Start: c.start, Floor: c.floor, Ranges: len(c.ranges),
 		Backlog: c.backlog(), Acked: c.acked, ByCause: c.dropped, Gap: c.gap.describe(), LostSince: c.lostSince, Status: c.status,
-		Throughput: c.throughput(), End: c.end(), SuspendCause: c.suspension.cause, SuspendedAt: c.suspension.time, Missed: c.missed()}
+		Throughput: c.throughput(), End: c.end(), SuspendCause: c.suspension.cause, SuspendedAt: c.suspension.time,
+		Missed: c.missed()}
 	d.ByCause[d.SuspendCause] = d.ByCause[d.SuspendCause].Add(d.Missed)
 	for _, t := range d.ByCause {
 		d.Dropped = d.Dropped.Add(t)
@@ -148,7 +159,8 @@ func (c *cursor) describe() Cursor {
 	return d
 }
 
-// IdleCursors calls fn with the shared cursors that have no backlog and no holders, and the last seq of their topics.
+// IdleCursors calls fn with each shared cursor that has no backlog and no holders, and the seq of its topic's head. fn
+// runs with the lock held and must not call the Machine.
 func (m *Machine) IdleCursors(fn func(c Cursor, head uint64)) {
 	subs := m.Subs()
 	m.inChunks(len(subs), func(i int) {
@@ -158,7 +170,7 @@ func (m *Machine) IdleCursors(fn func(c Cursor, head uint64)) {
 	}, nil)
 }
 
-// Backlog is what a subscription has neither confirmed nor given up.
+// Backlog returns the totals of a subscription's unsettled messages.
 func (m *Machine) Backlog(sub uint64) (Totals, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -169,7 +181,7 @@ func (m *Machine) Backlog(sub uint64) (Totals, bool) {
 	return c.backlog(), true
 }
 
-// Usage is what a subscription has neither confirmed nor given up, and its limits.
+// Usage returns a subscription's backlog and limits.
 func (m *Machine) Usage(sub uint64) (backlog Totals, limits model.Limits, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -180,11 +192,12 @@ func (m *Machine) Usage(sub uint64) (backlog Totals, limits model.Limits, ok boo
 	return c.backlog(), c.limits, true
 }
 
-// AtLimit lists the subscriptions of which it was told that they have reached a limit, and not that they have left it; AtAge those that lose messages to
-// max-age, likewise.
+// AtLimit returns the sorted IDs of the subscriptions whose status has AtLimit set.
 func (m *Machine) AtLimit() []uint64 {
 	return m.withStatus(func(s *SubscriptionStatus) bool { return s.AtLimit })
 }
+
+// AtMaxAge returns the sorted IDs of the subscriptions whose status has AtMaxAge set.
 func (m *Machine) AtMaxAge() []uint64 {
 	return m.withStatus(func(s *SubscriptionStatus) bool { return s.AtMaxAge })
 }
@@ -201,7 +214,7 @@ func (m *Machine) withStatus(match func(*SubscriptionStatus) bool) (subs []uint6
 	return subs
 }
 
-// Subscribers lists the subscriptions on a topic, by id.
+// Subscribers returns the sorted IDs of a topic's subscriptions.
 func (m *Machine) Subscribers(topic uint64) []uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -216,7 +229,7 @@ func (m *Machine) Subscribers(topic uint64) []uint64 {
 	return subs
 }
 
-// Ranges lists what is settled above a cursor's floor, in order.
+// Ranges returns the settled ranges above a cursor's floor, in order.
 func (m *Machine) Ranges(sub uint64) []Settled {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -227,7 +240,7 @@ func (m *Machine) Ranges(sub uint64) []Settled {
 	return slices.Clone(c.ranges)
 }
 
-// IsSettled says whether a position is confirmed or given up (true also if there is no such cursor).
+// IsSettled reports whether a message is acknowledged or dropped. It returns true if the subscription has no cursor.
 func (m *Machine) IsSettled(sub, seq uint64) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -235,7 +248,7 @@ func (m *Machine) IsSettled(sub, seq uint64) bool {
 	return c == nil || c.settled(seq)
 }
 
-// OutOfOrder is how many ranges above a cursor's floor are settled, and where the last of them ends.
+// OutOfOrder returns the number of settled ranges above a cursor's floor, and the seq at which the last one ends.
 func (m *Machine) OutOfOrder(sub uint64) (n int, through uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -245,7 +258,7 @@ func (m *Machine) OutOfOrder(sub uint64) (n int, through uint64) {
 	return 0, 0
 }
 
-// Attempts returns the number of unsuccessful deliveries that routers have reported for a message (Fail.Count).
+// Attempts returns the number of unsuccessful deliveries that routers have reported for a message (FailDelivery.Count).
 func (m *Machine) Attempts(sub, seq uint64) uint32 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -257,7 +270,7 @@ func (m *Machine) Attempts(sub, seq uint64) uint32 {
 	return 0
 }
 
-// Failures returns the number of a message's deliveries that count toward max-deliveries (Fail.Failures).
+// Failures returns the number of a message's deliveries that count toward max-deliveries (FailDelivery.Failures).
 func (m *Machine) Failures(sub, seq uint64) uint32 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -269,7 +282,8 @@ func (m *Machine) Failures(sub, seq uint64) uint32 {
 	return 0
 }
 
-// FirstFailing is the first message of a backlog that has failed so often at least, and how often; 0, 0 if there is none.
+// FirstFailing returns the seq and failure count of the first message in a backlog that has at least minimum failures
+// and is not flagged as a dead letter. It returns 0, 0 if there is none.
 func (m *Machine) FirstFailing(sub uint64, minimum uint32) (seq uint64, count uint32) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -283,7 +297,7 @@ func (m *Machine) FirstFailing(sub uint64, minimum uint32) (seq uint64, count ui
 	return 0, 0
 }
 
-// AnnotationVersion says how often the notes of a message have changed; 0: it has none.
+// AnnotationVersion returns how many times a message's annotations have been set, or 0 if it has none.
 func (m *Machine) AnnotationVersion(sub, seq uint64) uint32 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -295,7 +309,7 @@ func (m *Machine) AnnotationVersion(sub, seq uint64) uint32 {
 	return 0
 }
 
-// AnnotatedFrom lists the messages from seq on that have notes, in order.
+// AnnotatedFrom returns the seqs of the annotated messages at or after seq, in order.
 func (m *Machine) AnnotatedFrom(sub, seq uint64) (seqs []uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -310,46 +324,48 @@ func (m *Machine) AnnotatedFrom(sub, seq uint64) (seqs []uint64) {
 	return seqs
 }
 
-// Stream finds a lane by its id, FindLane by its router's incarnation; Lanes lists all, by id.
+// Stream returns the publish stream with the given ID.
 func (m *Machine) Stream(id uint64) (PublishStream, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return describeStream(m.streams[id])
 }
 
-func (m *Machine) FindStream(router string, boot uint64) (PublishStream, bool) {
+// FindStream returns the publish stream of a router incarnation.
+func (m *Machine) FindStream(router string, incarnation uint64) (PublishStream, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return describeStream(m.streamsByOwner[streamOwner{router, boot}])
+	return describeStream(m.streamsByOwner[streamOwner{router, incarnation}])
 }
 
-func describeStream(l *publishStream) (PublishStream, bool) {
-	if l == nil {
+func describeStream(s *publishStream) (PublishStream, bool) {
+	if s == nil {
 		return PublishStream{}, false
 	}
-	return l.describe(), true
+	return s.describe(), true
 }
 
+// Streams returns all publish streams, sorted by ID.
 func (m *Machine) Streams() []PublishStream {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	list := make([]PublishStream, 0, len(m.streams))
-	for _, l := range m.streams {
-		list = append(list, l.describe())
+	for _, s := range m.streams {
+		list = append(list, s.describe())
 	}
 	slices.SortFunc(list, func(a, b PublishStream) int { return cmp.Compare(a.ID, b.ID) })
 	return list
 }
 
-// Refusals lists the refused numbers of a lane that its router has not acknowledged, in order.
+// Refusals returns the refusals of a stream that its router has not acknowledged, in order.
 func (m *Machine) Refusals(stream uint64) []Refused {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	l := m.streams[stream]
-	if l == nil {
+	s := m.streams[stream]
+	if s == nil {
 		return nil
 	}
-	list := slices.Clone(l.refused)
+	list := slices.Clone(s.refused)
 	for i := range list {
 		list[i].Refusal = proto.CloneOf(list[i].Refusal)
 	}

@@ -1,62 +1,62 @@
 package shard
 
-// Result is what Apply tells the proposer of a command. It holds nothing of the command's bytes.
+// Result is the outcome of Apply, which the leader receives. It does not alias the entry's bytes.
 type Result struct {
 	Index uint64 // of the entry
-	Time  int64  // of the entry, elapsed milliseconds
+	Time  int64  // of the entry, in elapsed milliseconds
 
-	Streams  []PublishStream // for each LaneOpen
-	Created  []CreateResult  // for each Start
-	Attached []bool          // for each Attach: taken, or too late
-	Publish  []PublishResult // for each Publish
-	Trimmed  Totals          // what the Trims deleted
+	Streams  []PublishStream // one for each OpenStream
+	Created  []CreateResult  // one for each CreateCursor
+	Attached []bool          // one for each Attach; false if it was ignored
+	Publish  []PublishResult // one for each publish
+	Trimmed  Totals          // deleted by Trim operations
 
-	// Faults are parts of the command that can't be right (an unknown cause, totals that don't fit the cursor):
-	// left out, and a bug of whoever made them. What merely came too late is not a fault.
+	// Faults lists operations that were skipped as invalid, for example because their totals are inconsistent with the
+	// cursor. A fault indicates a bug in the leader. A stale operation is not a fault.
 	Faults []Fault
-	// Err is why nothing of the command was applied: its bytes make no sense.
+	// Err is set if the command was malformed, in which case nothing was applied.
 	Err error
 }
 
-// CreateResult is the answer to a Start.
+// CreateResult is the outcome of a CreateCursor.
 type CreateResult struct {
 	Sub     uint64
 	Topic   uint64
-	Found   bool     // it had a cursor already
-	Start   Position // where it began
-	Refused bool     // it can't have one: another address than it had, or no address
+	Found   bool     // the cursor already existed
+	Start   Position // the topic's head when the cursor was created
+	Refused bool     // the request was invalid, or the existing cursor has another view
 }
 
-// PublishStatus says what became of a publish.
+// PublishStatus is the outcome of a publish.
 type PublishStatus uint8
 
 const (
 	StatusStored PublishStatus = iota
 	StatusNoSubscribers
 	StatusRefused
-	StatusRepeated      // its number was in already: nothing happened
-	StatusOutOfOrder    // its number is not the next one: nothing happened
-	StatusUnknownStream // its lane is not known: nothing happened
-	StatusDuplicate     // it was kept before
+	StatusRepeated      // ignored: the number was already applied
+	StatusOutOfOrder    // ignored: the number skips ahead
+	StatusUnknownStream // ignored: the stream does not exist
+	StatusDuplicate     // a message with the same DedupKey is already stored
 )
 
-// PublishResult is what became of a publish: if it was kept, where.
+// PublishResult is the outcome of a publish, and where the message was stored.
 type PublishResult struct {
 	Status         PublishStatus
-	Location                  // in the address's own topic
-	SelectorTopics []Location // for each Also of the publish
+	Location                  // in the address's unfiltered topic
+	SelectorTopics []Location // one for each of StreamPublish.SelectorTopics
 }
 
-// Location is where a message is kept; zero if it is not.
+// Location is the topic and position of a stored message. It is zero if the message was not stored.
 type Location struct {
 	Topic uint64
 	At    Position
 }
 
-// Fault names a part of a command that was left out because it can't be right.
+// Fault describes an operation that was skipped as invalid.
 type Fault struct {
-	Op     string // the field of Command
-	Item   int    // its index there
-	Sub    uint64 // whom it concerned, if anyone
+	Op     string // name of the Command field
+	Item   int    // index in that field
+	Sub    uint64 // affected subscription, if any
 	Reason string
 }

@@ -6,19 +6,19 @@ import (
 	"strings"
 )
 
-// Selectors. What one selects of an address is a topic of its own, with all that a topic has: its totals are those of what is selected, so limits, gaps and what may
-// be deleted need to know nothing of selectors, and a message that nobody else wants pins nothing but itself. The leader evaluates each selector once a message, and
-// names the topics in the command: Apply reads no message.
+// Each selector on an address has its own topic, whose totals count only the matching messages. Limits, gaps and
+// trimming therefore need no knowledge of selectors, and a rarely matching subscription pins only its own messages. The
+// leader evaluates the selectors and names the matching topics in the command, so Apply never parses a message.
 //
-// A message that several topics have lies in each of them, since it may go from one long before it goes from another. Of one that is not small, most lies apart and once,
-// as the rest of a large message does: in parts that belong to all of them, and go with the last.
+// A message is stored in every topic that it matches, because the topics are trimmed independently. To save space, most
+// of a larger message goes into one shared tail, which is reference counted and deleted with the last copy.
 
-// compare orders views by address, and then by selector.
+// compare orders views by address and then by selector.
 func (v View) compare(w View) int {
 	return cmp.Or(strings.Compare(v.Address, w.Address), strings.Compare(v.Selector, w.Selector))
 }
 
-// SelectorTopics lists the topics with a selector on an address, by id.
+// SelectorTopics returns the topics with a selector on an address, sorted by ID.
 func (m *Machine) SelectorTopics(address string) []Topic {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -33,12 +33,12 @@ func (m *Machine) SelectorTopics(address string) []Topic {
 	return out
 }
 
-// addTopic makes a topic known by what it has and by its id.
+// addTopic adds t to the topic indexes.
 func (m *Machine) addTopic(t *topic) {
 	m.topics[t.view] = t
 	m.topicsByID[t.id] = t
 	if t.view.Selector != "" {
-		m.selectorTopics[t.view.Address] = append(m.selectorTopics[t.view.Address], t) // ids only rise
+		m.selectorTopics[t.view.Address] = append(m.selectorTopics[t.view.Address], t) // IDs increase, so this stays sorted
 	}
 }
 
@@ -54,18 +54,21 @@ func (m *Machine) removeTopic(t *topic) {
 	}
 }
 
-// isDuplicate says whether a message was kept before, for a subscription on the address that is still there.
+// isDuplicate reports whether any topic of the address has stored a message with key k for a subscription that still
+// exists.
 func (m *Machine) isDuplicate(address string, k *DedupKey) bool {
-	return m.topics[Unfiltered(address)].isDuplicate(k) || slices.ContainsFunc(m.selectorTopics[address], func(t *topic) bool { return t.isDuplicate(k) })
+	return m.topics[Unfiltered(address)].isDuplicate(k) ||
+		slices.ContainsFunc(m.selectorTopics[address], func(t *topic) bool { return t.isDuplicate(k) })
 }
 
-// target is a topic that keeps a publish, and what that is known by there.
+// target is a topic that stores the current publish, and the window for a new dedup page in that topic, if any.
 type target struct {
 	topic *topic
 	page  DedupWindow
 }
 
-// findTargets lists who keeps a publish: the address's own topic, if there is one, and those that the command names. The first is nil if it does not.
+// findTargets fills ac.targets with the address's unfiltered topic, followed by one entry for each of p.SelectorTopics.
+// An entry has a nil topic if it does not store the message. It returns the number of entries that do.
 func (ac *applyContext) findTargets(p *StreamPublish) (n int) {
 	ac.targets = append(ac.targets[:0], target{})
 	if own := ac.m.topics[Unfiltered(p.Address)]; own != nil && p.Decision == DecisionStore {
@@ -87,7 +90,7 @@ func (ac *applyContext) findTargets(p *StreamPublish) (n int) {
 	return n
 }
 
-// store has a publish kept by all who have it; false if there is nobody (any more). parts are what follows its payload.
+// store appends a message to all of its topics, and returns false if none exists. parts is the message's tail.
 func (ac *applyContext) store(p *StreamPublish, parts partsRef) (out PublishResult, stored bool) {
 	n := ac.findTargets(p)
 	if n == 0 {
@@ -118,7 +121,8 @@ func (ac *applyContext) store(p *StreamPublish, parts partsRef) (out PublishResu
 	return out, true
 }
 
-// writeSharedTail writes the end of a payload that lies once for several. Its id is the seq of the first of them, which is nobody else's.
+// writeSharedTail stores the end of a payload once for several topics. Its parts ID is the seq that the first copy is
+// about to get, which makes it unique.
 func (ac *applyContext) writeSharedTail(end []byte) partsRef {
 	parts := partsRef{id: ac.m.last.seq + 1, size: uint64(len(end))}
 	ac.value = (&partRecord{end}).append(ac.value[:0])
@@ -126,7 +130,7 @@ func (ac *applyContext) writeSharedTail(end []byte) partsRef {
 	return parts
 }
 
-// releaseParts deletes the parts of a message that is deleted, unless another one has them, too.
+// releaseParts drops a reference to a tail, and deletes the tail with the last reference.
 func (ac *applyContext) releaseParts(id uint64) {
 	switch n := ac.m.partRefs[id]; n {
 	case 0:

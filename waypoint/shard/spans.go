@@ -6,12 +6,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// spans are ranges of one topic's positions, sorted and apart. Neighbours that touch (no message lies between) and have
-// the same cause are one.
+// spans is a sorted list of disjoint ranges in one topic. Adjacent ranges with the same cause are merged.
 type spans []Settled
 
-// subtract appends to buf what of r is not in s, in order, without parts that hold no message. False means that the totals
-// of r can't be right beside those of s; then buf is unchanged.
+// subtract appends to buf, in order, the non-empty parts of r that are not in s. If r's totals are inconsistent with s,
+// it returns buf unchanged and false.
 func (s spans) subtract(r Range, buf []Range) ([]Range, bool) {
 	start := len(buf)
 	i := s.search(r.From)
@@ -45,7 +44,7 @@ func (s spans) subtract(r Range, buf []Range) ([]Range, bool) {
 	return appendPiece(buf, r), true
 }
 
-// appendPiece appends r if it holds a message.
+// appendPiece appends r unless it is empty.
 func appendPiece(buf []Range, r Range) []Range {
 	if r.After == r.Before {
 		return buf
@@ -53,7 +52,7 @@ func appendPiece(buf []Range, r Range) []Range {
 	return append(buf, r)
 }
 
-// add puts in a range that rest gave out.
+// add inserts a range that subtract returned.
 func (s spans) add(r Range, cause model.Cause) spans {
 	from := s.search(r.From)
 	to := from
@@ -72,7 +71,7 @@ func (s spans) add(r Range, cause model.Cause) spans {
 	return slices.Replace(s, from, to, Settled{Range: r, Cause: cause})
 }
 
-// absorb removes the spans that touch pos at the front, one after the other, and returns the position at their end.
+// absorb removes the leading spans that are contiguous with pos, and returns the position at their end.
 func (s spans) absorb(pos Position) (spans, Position) {
 	n := 0
 	for n < len(s) && s[n].Before.Messages == pos.Totals.Messages {
@@ -82,7 +81,7 @@ func (s spans) absorb(pos Position) (spans, Position) {
 	return s.dropFront(n), pos
 }
 
-// dropFront keeps the memory, so that a list that loses at its front and gains at its end does not grow.
+// dropFront removes the first n spans. It copies instead of reslicing, so that the list keeps reusing its memory.
 func (s spans) dropFront(n int) spans {
 	if n == 0 {
 		return s
@@ -90,13 +89,12 @@ func (s spans) dropFront(n int) spans {
 	return s[:copy(s, s[n:])]
 }
 
-// contains says whether seq lies in one of the spans.
 func (s spans) contains(seq uint64) bool {
 	i := s.search(seq)
 	return i < len(s) && s[i].From <= seq
 }
 
-// search is the index of the first span that does not end before seq.
+// search returns the index of the first span that ends at or after seq.
 func (s spans) search(seq uint64) int {
 	i, _ := slices.BinarySearchFunc(s, seq, func(e Settled, seq uint64) int {
 		switch {
@@ -110,7 +108,6 @@ func (s spans) search(seq uint64) int {
 	return i
 }
 
-// totals is what the spans hold together.
 func (s spans) totals() Totals {
 	var t Totals
 	for i := range s {
@@ -119,8 +116,8 @@ func (s spans) totals() Totals {
 	return t
 }
 
-// diff calls gone for each key (a span's first position) of before that is not in after, and put for each span of after
-// that is not the same in before. Both are sorted.
+// diff calls remove with the From of each span in before that has no counterpart in after. It calls put for each span
+// in after that is new or changed.
 func (before spans) diff(after spans, remove func(from uint64), put func(*Settled)) {
 	i := 0
 	for j := range after {

@@ -2,33 +2,34 @@ package shard
 
 import "slices"
 
-// publishStream is a router's numbered stream of publishes into the shard. There is one for each incarnation of a router.
+// publishStream is the sequence of numbered publishes from one router incarnation to the shard.
 type publishStream struct {
 	id         uint64
 	owner      streamOwner
 	last       uint64
 	lastActive int64
-	refused    []Refused // not acknowledged, by N
+	refused    []Refused // not yet acknowledged, in order of number
 	uploads    partsList
 	dirty      bool
 }
 
-// streamOwner is an incarnation of a router.
+// streamOwner identifies a router incarnation.
 type streamOwner struct {
 	router      string
 	incarnation uint64
 }
 
-// acknowledge drops the refusals up to through, calling fn for each.
-func (l *publishStream) acknowledge(through uint64, fn func(n uint64)) {
+// acknowledge removes the refusals with numbers up to and including through, and calls fn for each.
+func (s *publishStream) acknowledge(through uint64, fn func(n uint64)) {
 	i := 0
-	for i < len(l.refused) && l.refused[i].Number <= through {
-		fn(l.refused[i].Number)
+	for i < len(s.refused) && s.refused[i].Number <= through {
+		fn(s.refused[i].Number)
 		i++
 	}
-	l.refused = slices.Delete(l.refused, 0, i)
+	s.refused = slices.Delete(s.refused, 0, i)
 }
 
-func (l *publishStream) describe() PublishStream {
-	return PublishStream{ID: l.id, Router: l.owner.router, Incarnation: l.owner.incarnation, Last: l.last, LastActive: l.lastActive, Refused: len(l.refused)}
+func (s *publishStream) describe() PublishStream {
+	return PublishStream{ID: s.id, Router: s.owner.router, Incarnation: s.owner.incarnation, Last: s.last,
+		LastActive: s.lastActive, Refused: len(s.refused)}
 }

@@ -5,15 +5,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// suspension is a place behind which a cursor holds nothing of its topic: what comes there counts as given up for the cause, and pins nothing. It costs no
-// publish anything, however many cursors are cut off. When the cursor goes on all of it is one range.
+// suspension is a position after which a cursor receives nothing. Later messages count as dropped for the cause, and
+// the cursor does not keep them on disk. A suspended cursor adds no cost to a publish. When it resumes, everything that
+// it missed is dropped as one range.
 type suspension struct {
 	at    Position
-	cause model.Cause // 0: the cursor holds all
+	cause model.Cause // 0 if the cursor is not suspended
 	time  int64
 }
 
-// end is up to where the cursor holds what its topic has.
+// end returns the last position that the cursor has received.
 func (c *cursor) end() Position {
 	if c.suspension.cause != 0 {
 		return c.suspension.at
@@ -21,13 +22,13 @@ func (c *cursor) end() Position {
 	return c.topic.head
 }
 
-// missed is what has come behind the cut.
+// missed returns the totals of the messages after the suspension.
 func (c *cursor) missed() Totals { return c.topic.head.Totals.Sub(c.end().Totals) }
 
-// needsNothing says that no message is kept for the cursor's sake, wherever its floor is.
+// needsNothing reports whether the cursor is suspended and has no backlog. Its floor then does not hold back trimming.
 func (c *cursor) needsNothing() bool { return c.suspension.cause != 0 && c.backlog() == (Totals{}) }
 
-// clip takes from r what lies behind the cut; false if nothing is left.
+// clip removes the part of r that follows the suspension, and reports whether anything remains.
 func (c *cursor) clip(r *Range) bool {
 	end := c.suspension.at
 	switch {
@@ -42,7 +43,7 @@ func (c *cursor) clip(r *Range) bool {
 	return r.After != r.Before
 }
 
-// afterSuspension is the part of r that lies there, with no message in it if there is none.
+// afterSuspension returns the part of r that follows the suspension, which may be empty.
 func (c *cursor) afterSuspension(r Range) Range {
 	if c.suspension.cause == 0 || r.Through <= c.suspension.at.Seq {
 		return Range{}
@@ -53,7 +54,6 @@ func (c *cursor) afterSuspension(r Range) Range {
 	return r
 }
 
-// suspendCursor has a cursor hold nothing behind a place at or behind all that it has settled.
 func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
 	c := ac.m.cursors[x.Sub]
 	if c == nil || c.suspension.cause != 0 {
@@ -63,7 +63,7 @@ func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
 	if n := len(c.ranges); n > 0 {
 		last = c.ranges[n-1].end()
 	}
-	// Where no message lies between, places are the same one.
+	// Positions with equal totals are equivalent, so normalize the seq.
 	switch x.At.Totals {
 	case last.Totals:
 		x.At.Seq = last.Seq
@@ -71,7 +71,7 @@ func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
 		x.At.Seq = head.Seq
 	}
 	if x.Cause == 0 || !head.follows(x.At) || !x.At.follows(last) || !ac.matchesProjection(c.topic, x.At.Seq, x.At.Totals) {
-		ac.fault("Cut", item, x.Sub, "a cursor can't be cut off there")
+		ac.fault("SuspendCursor", item, x.Sub, "invalid cause or position")
 		return
 	}
 	c.suspension = suspension{at: x.At, cause: x.Cause, time: ac.m.time}
@@ -82,24 +82,25 @@ func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
 	ac.m.Expiries.frontMoved(c)
 }
 
-// resumeCursor has a cursor hold what comes from here on.
+// resumeCursor ends a suspension, and drops the missed messages with the suspension's cause.
 func (ac *applyContext) resumeCursor(item int, sub uint64) {
 	c := ac.m.cursors[sub]
 	if c == nil || c.suspension.cause == 0 {
 		return
 	}
-	x := c.afterSuspension(Range{From: c.suspension.at.Seq + 1, Through: c.topic.head.Seq, Before: c.suspension.at.Totals, After: c.topic.head.Totals})
+	x := c.afterSuspension(Range{From: c.suspension.at.Seq + 1, Through: c.topic.head.Seq,
+		Before: c.suspension.at.Totals, After: c.topic.head.Totals})
 	cause, since := c.suspension.cause, ac.m.time
 	if !c.needsNothing() {
 		since = ac.m.Ages.bound(c)
 	}
 	c.suspension = suspension{}
 	ac.touch(c, dirtyLoss)
-	ac.settle("Resume", item, sub, []Range{x}, cause)
+	ac.settle("ResumeCursor", item, sub, []Range{x}, cause)
 	ac.m.Ages.track(c, since)
 }
 
-// recordLoss notes when a limit first cost the cursor something.
+// recordLoss records the time of the cursor's first loss to a limit.
 func (c *cursor) recordLoss(time int64) {
 	if c.lostSince == 0 {
 		c.lostSince = max(time, 1)
@@ -113,7 +114,7 @@ func (ac *applyContext) writeLoss(c *cursor) {
 		SuspendPosition: s.at.proto(), SuspendTime: s.time}, keyLoss, c.sub)
 }
 
-// Suspended lists the subscriptions that hold nothing of what comes, by id. It looks at all cursors.
+// Suspended returns the sorted IDs of the suspended subscriptions. It scans all cursors.
 func (m *Machine) Suspended() (subs []uint64) {
 	for _, c := range m.Cursors() {
 		if c.SuspendCause != 0 {

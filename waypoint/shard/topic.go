@@ -7,32 +7,32 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// topic is what is kept in memory of a topic.
+// topic is the in-memory state of the stored messages of one View.
 type topic struct {
 	id         uint64
 	view       View
 	head       Position
 	trimmed    Position
-	holes      spans     // beyond tail, all with cause zero
-	tails      partsList // messages that are on disk and go on in parts
-	cursors    []*cursor // by sub
-	firstStart uint64    // the seq after which the first of them began
+	holes      spans     // deleted ranges after trimmed; their cause is zero
+	tails      partsList // of the stored messages that have one
+	cursors    []*cursor // sorted by subscription ID
+	firstStart uint64    // the lowest start seq of the cursors
 	heaps      [byAge]cursorHeap
 
-	producers map[model.Digest]*producer // who name their messages; nil: nobody has
+	producers map[model.Digest]*producer // allocated on first use
 
-	// Cursors that had no backlog when their age was last looked at; and when the first message since came, if one did.
+	// For AgeTracker: the parked cursors, and whether and when a message has arrived since.
 	parked     []*cursor
 	awakeSince int64
 	awake      bool
 
-	// Cursors that have no message to expire, as far as is known; and when the first one expires that has come since, if one has.
+	// For ExpiryTracker: the idle cursors, and the earliest expiry of the messages that have arrived since.
 	idle         []*cursor
-	firstExpiry  int64  // 0: none
-	lastExpiring uint64 // no message beyond it expires
+	firstExpiry  int64  // 0 if none
+	lastExpiring uint64 // no message after this seq expires
 
 	trimmedDirty bool
-	holesBefore  spans // as they are stored, while touched
+	holesBefore  spans // the stored holes, while holesDirty is set
 	holesDirty   bool
 }
 
@@ -65,7 +65,7 @@ func (t *topic) removeCursor(c *cursor) {
 	}
 }
 
-// updateFirstStart finds since anew, when one is gone that began there.
+// updateFirstStart recomputes firstStart after a cursor that started there was removed.
 func (t *topic) updateFirstStart() {
 	first := ^uint64(0)
 	for _, c := range t.cursors {
@@ -80,7 +80,7 @@ func (t *topic) find(sub uint64) (int, bool) {
 	return slices.BinarySearchFunc(t.cursors, sub, func(c *cursor, sub uint64) int { return cmp.Compare(c.sub, sub) })
 }
 
-// updateHeaps puts c where it belongs in the heaps, after it moved or its limits changed.
+// updateHeaps repositions c in the topic's heaps after its progress or limits have changed.
 func (t *topic) updateHeaps(c *cursor) {
 	if c.needsNothing() {
 		t.heaps[byFloor].remove(c)
@@ -91,21 +91,21 @@ func (t *topic) updateHeaps(c *cursor) {
 	t.setThreshold(c, byBytes, c.limits.MaxBytes, c.settledTotals.Bytes)
 }
 
-// threshold: a cursor that is done with done of the topic's total is over its limit when the total is above done + limit.
-func (t *topic) setThreshold(c *cursor, o heapOrder, limit, done uint64) {
+// setThreshold keys c by the topic total above which it exceeds a limit: its settled total plus the limit.
+func (t *topic) setThreshold(c *cursor, o heapOrder, limit, settled uint64) {
 	if limit == 0 || c.suspension.cause != 0 {
 		t.heaps[o].remove(c)
 		return
 	}
-	at := done + limit
-	if at < done {
+	at := settled + limit
+	if at < settled {
 		at = ^uint64(0)
 	}
 	t.heaps[o].set(c, at)
 }
 
-// floor is the lowest floor of the topic's cursors that need anything. Apply may use its Seq alone: which of several cursors is at the
-// heap's top depends on what was done to it.
+// floor returns the lowest floor of the cursors that need messages. Apply may use only its Seq, because replicas may
+// break ties in the heap differently.
 func (t *topic) floor() Position {
 	if c := t.heaps[byFloor].top(); c != nil {
 		return c.floor
@@ -113,10 +113,10 @@ func (t *topic) floor() Position {
 	return t.head
 }
 
-// stored is what is on disk.
+// stored returns the totals of the messages on disk.
 func (t *topic) stored() Totals { return t.head.Totals.Sub(t.trimmed.Totals).Sub(t.holes.totals()) }
 
-// touchHoles remembers the holes as they are stored, before the first change by a command.
+// touchHoles saves the stored holes before a command first changes them.
 func (t *topic) touchHoles() {
 	if !t.holesDirty {
 		t.holesDirty = true

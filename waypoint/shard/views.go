@@ -7,27 +7,28 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// View is what a subscription holds of an address: all of it, or the messages that its selector selects (package selector). Each has a topic of its own.
+// View is the set of messages that a subscription receives: those of an address that match a selector. Each view has
+// its own topic.
 type View struct {
 	Address  string
-	Selector string // "": all
+	Selector string // empty to match every message
 }
 
-// Unfiltered is the view without a selector.
+// Unfiltered returns the view of all messages of an address.
 func Unfiltered(address string) View { return View{Address: address} }
 
-// Topic describes a topic.
+// Topic is a snapshot of a topic's state.
 type Topic struct {
 	ID uint64
 	View
-	Head    Position // its last message
-	Trimmed Position // up to here everything is deleted
-	Floor   Position // the lowest floor of its cursors: up to here nobody needs anything
-	Stored  Totals   // what is on disk: beyond Tail, less what was deleted inside
+	Head    Position // the last message
+	Trimmed Position // everything up to here is deleted
+	Floor   Position // no cursor needs anything up to here
+	Stored  Totals   // the messages on disk
 	Cursors int
 }
 
-// Cursor describes a cursor at an applied index.
+// Cursor is a snapshot of a subscription's state. Times are elapsed milliseconds.
 type Cursor struct {
 	Sub   uint64
 	Topic uint64
@@ -36,25 +37,25 @@ type Cursor struct {
 	Name          string
 	Limits        model.Limits
 	Gen           uint64
-	Shared        bool     // several links may have deliveries
-	Holders       []Holder // who may hold deliveries
-	HighWaterMark uint64   // positions up to here may have been handed out
+	Shared        bool // several links compete for its messages
+	Holders       []Holder
+	HighWaterMark uint64 // no message after this seq has been delivered
 
 	Start   Position
-	Floor   Position // up to here all is confirmed or given up
-	Ranges  int      // above the floor
+	Floor   Position // every message up to here is settled
+	Ranges  int      // number of settled ranges above the floor
 	Backlog Totals
 	Acked   Totals
 	Dropped Totals                  // sum of ByCause
-	ByCause [model.NumCauses]Totals // given up
+	ByCause [model.NumCauses]Totals // dropped messages
 	Gap     model.Gap
 	Status  SubscriptionStatus
 
 	Throughput Throughput
 
-	LostSince int64 // when the first message was lost to a limit, elapsed milliseconds; 0: none was
-	// End is up to where the cursor holds what its topic has: its last message, or, with a cause in Cut, where it was cut off. What has come behind that
-	// is in GivenUp, and in no gap yet.
+	LostSince int64 // time of the first loss to a limit; 0 if none
+	// End is the last position that the cursor has received: the topic's head, or the point of suspension if
+	// SuspendCause is nonzero. Missed counts the messages after End. They are included in Dropped, but not yet in Gap.
 	End          Position
 	SuspendCause model.Cause
 	SuspendedAt  int64
@@ -79,47 +80,48 @@ type SubscriptionStatus struct {
 // UntilResumed is the value of SubscriptionStatus.Paused for a pause without a time limit.
 const UntilResumed = math.MaxInt64
 
-// Holder is a link that may hold deliveries; of a shared subscription a router, with all of its links, and no Gen.
+// Holder is a link that may hold deliveries. For a shared subscription it stands for all links of a router, and Gen is
+// zero.
 type Holder struct {
 	Router      string
 	Incarnation uint64
 	Gen         uint64
 }
 
-// Settled is a range of a cursor above its floor: confirmed if Cause is zero, else given up.
+// Settled is a range of messages that were acknowledged (if Cause is zero) or dropped.
 type Settled struct {
 	Range
 	Cause model.Cause
 }
 
-// PublishStream describes a router's lane.
+// PublishStream is a snapshot of a router's publish stream.
 type PublishStream struct {
-	ID          uint64 // its incarnation
+	ID          uint64 // never reused
 	Router      string
 	Incarnation uint64
-	Last        uint64 // its last number that is in
-	LastActive  int64  // when something of it last came in, elapsed milliseconds
-	Refused     int    // refusals not acknowledged
+	Last        uint64 // number of the last applied publish
+	LastActive  int64  // elapsed time of the last operation, in milliseconds
+	Refused     int    // number of unacknowledged refusals
 }
 
-// Refused is a refused number of a lane.
+// Refused is a refused publish.
 type Refused struct {
 	Number  uint64
 	Refusal *pb.Refusal
 }
 
-// Message is a message as it is kept.
+// Message is a stored message.
 type Message struct {
 	Seq      uint64
-	Time     int64 // the entry's, elapsed milliseconds
+	Time     int64 // when it was stored, in elapsed milliseconds
 	Expiry   Expiry
-	Before   Totals // of the topic, up to but not including it
-	After    Totals // and including it
-	Payload  []byte // valid until the next move of whoever gave it
-	TailSize uint64 // how many bytes follow it, which Machine.Rest reads
+	Before   Totals // the topic's totals excluding this message
+	After    Totals // the topic's totals including this message
+	Payload  []byte
+	TailSize uint64 // number of bytes after Payload; see Machine.ReadTail
 }
 
-// Range is the range of this message alone.
+// Range returns the range that contains only this message.
 func (m Message) Range() Range {
 	return Range{From: m.Seq, Through: m.Seq, Before: m.Before, After: m.After}
 }
