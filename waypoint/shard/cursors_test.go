@@ -126,7 +126,7 @@ func TestRangesThatCantBeRightAreLeftOut(t *testing.T) {
 		"not its neighbour": over(m[1], bad(func(x *Range) { x.After = m[1].After })),
 	} {
 		result := r.do(Command{Ack: []Ack{{Sub: 1, Ranges: []Range{x}}}})
-		if len(result.Faults) != 1 || result.Faults[0].Op != "Confirm" || result.Faults[0].Sub != 1 {
+		if len(result.Faults) != 1 || result.Faults[0].Op != "Ack" || result.Faults[0].Sub != 1 {
 			t.Errorf("%s: faults %v, want one", name, result.Faults)
 		}
 		if got := r.memory(); got != before {
