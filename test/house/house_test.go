@@ -55,7 +55,7 @@ var allowedImports = map[string][]string{
 
 	"waypoint": {"router/store", "raft", "storage", "router/amqp"},
 
-	"cmd": {"router", "waypoint", "raft", "storage", "test/check"},
+	"cmd": {"router", "waypoint", "raft", "storage"},
 
 	"test/check": {},
 	"test":       {"cmd", "router", "waypoint", "raft", "storage"},

@@ -10,7 +10,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
-	"github.com/posthouse/posthouse/test/check"
 )
 
 // What the demo publishes and subscribes to.
@@ -28,8 +27,7 @@ type demo struct {
 	keep     bool
 
 	cluster *cluster
-	ledger  *check.Ledger
-	sub     *check.Subscriber
+	ledger  *ledger
 	small   smallBacklog
 	killed  string
 	began   time.Time
@@ -67,7 +65,7 @@ func (d *demo) say(format string, args ...any) { fmt.Fprintf(d.out, format+"\n",
 // run tells the story. Whatever happens, nothing is left behind unless that is wished.
 func (d *demo) run(ctx context.Context) (err error) {
 	d.began = time.Now()
-	d.ledger = check.New()
+	d.ledger = newLedger()
 	if d.cluster, err = newCluster(d.keep); err != nil {
 		return err
 	}

@@ -14,7 +14,6 @@ import (
 	"golang.org/x/term"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
-	"github.com/posthouse/posthouse/test/check"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -126,21 +125,20 @@ func (p *publisher) oneLink(ctx context.Context) error {
 		return err
 	}
 	p.links++
-	page := p.demo.ledger.Publisher(fmt.Sprintf("%s%d", p.name, p.links), address)
-	for p.left > 0 && err == nil {
-		n, id := page.Send()
-		m := goamqp.NewMessage(make([]byte, sizes[n%len(sizes)]))
+	name := fmt.Sprintf("%s%d", p.name, p.links)
+	for seq := 0; p.left > 0 && err == nil; seq++ {
+		id := p.demo.ledger.send(name, seq)
+		m := goamqp.NewMessage(make([]byte, sizes[seq%len(sizes)]))
 		m.Header = &goamqp.MessageHeader{Durable: true, Priority: 4}
 		m.Properties = &goamqp.MessageProperties{MessageID: id}
 		sendCtx, cancel := context.WithTimeout(ctx, 20*time.Second)
 		err = link.Publish(sendCtx, m, func(o amqpclient.Outcome, _ error) {
-			page.Settle(n, outcomes[o])
+			p.demo.ledger.settle(id, o)
 			p.progress()
 		})
 		cancel()
 		p.left--
 		if err != nil {
-			page.Settle(n, check.Unknown)
 			p.progress()
 		}
 	}
@@ -153,8 +151,6 @@ func (p *publisher) oneLink(ctx context.Context) error {
 	}
 	return err
 }
-
-var outcomes = map[amqpclient.Outcome]check.Outcome{amqpclient.Accepted: check.Accepted, amqpclient.Refused: check.Refused, amqpclient.Unknown: check.Unknown}
 
 // shard is where the subscription's messages are kept.
 func (d *demo) shard(ctx context.Context) (uint32, error) {

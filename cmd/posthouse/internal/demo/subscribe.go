@@ -9,7 +9,6 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
-	"github.com/posthouse/posthouse/test/check"
 )
 
 // subscribe makes two durable subscriptions, as any client can, and leaves at once.
@@ -29,7 +28,6 @@ func (d *demo) subscribe(ctx context.Context) error {
 			return err
 		}
 	}
-	d.sub = d.ledger.Subscriber(subscription, address)
 	return nil
 }
 
@@ -69,13 +67,10 @@ func (d *demo) replay(ctx context.Context) error {
 		return err
 	}
 	count := 0
-	whole := func() bool { missing, _ := d.ledger.Outstanding(d.sub); return missing == 0 }
+	whole := func() bool { return d.ledger.totals().lost == 0 }
 	err = drain(ctx, sub, whole, func(m *goamqp.Message) {
 		id, _ := m.Properties.MessageID.(string)
-		d.sub.Received(check.Delivery{ID: id, Count: m.Header.DeliveryCount, Redelivered: !m.Header.FirstAcquirer})
-		if gap, ok := amqpclient.GapOf(m); ok {
-			d.sub.AddGap(int(gap.Messages))
-		}
+		d.ledger.deliver(id)
 		count++
 	})
 	if err := errors.Join(err, leave()); err != nil {
