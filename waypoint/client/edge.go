@@ -2,6 +2,7 @@ package client
 
 import (
 	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -30,7 +31,7 @@ const maxEdgeAddresses = 100_000
 func OpenEdgeState(cfg Config) *EdgeState {
 	cfg.setDefaults()
 	e := &EdgeState{file: newStateFile(cfg.Dir, tableFile, cfg.Logger)}
-	if s := loadTable(e.file, cfg.Logger); s != nil {
+	if s, _ := loadTable(e.file, cfg.Logger); s != nil {
 		e.mu.saved = *s
 	}
 	if e.mu.saved.Addresses == nil {
@@ -58,21 +59,17 @@ func (e *EdgeState) OnChange(f func()) {
 func (e *EdgeState) Policies() []byte {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if e.mu.saved.Policy == nil {
-		return nil
-	}
-	return e.mu.saved.Policy.Encode()
+	return e.mu.saved.Policy
 }
 
 // SetPolicies persists the policies that the interior router has sent.
 func (e *EdgeState) SetPolicies(document []byte) error {
-	p, err := model.DecodePolicy(document)
-	if err != nil {
+	if _, err := model.DecodePolicy(document); err != nil {
 		return err
 	}
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.mu.saved.Policy = p
+	e.mu.saved.Policy = slices.Clone(document)
 	e.save()
 	return nil
 }

@@ -30,31 +30,34 @@ const (
 
 // savedTable is the content of tableFile.
 type savedTable struct {
-	Policy    *model.Policy       `json:"policy"`
+	Policy    []byte              `json:"policy"` // see model.Policy.Encode
 	Addresses map[string]interest `json:"addresses"`
 }
 
-// loadTable reads the persisted table. It returns nil if there is no usable one.
-func loadTable(f *stateFile, log *slog.Logger) *savedTable {
+// loadTable reads the persisted table and decodes its policy. It returns nil if there is no usable one.
+func loadTable(f *stateFile, log *slog.Logger) (*savedTable, *model.Policy) {
 	var s savedTable
 	err := f.load(&s)
-	if err == nil && s.Policy != nil {
-		s.Policy.Prepare()
-		return &s
+	var policy *model.Policy
+	if err == nil {
+		policy, err = model.DecodePolicy(s.Policy)
+	}
+	if err == nil {
+		return &s, policy
 	}
 	if !errors.Is(err, fs.ErrNotExist) {
 		log.Warn("ignoring the persisted addresses; topic publishes are rejected until the cluster is reachable",
 			"path", f.path, "error", err)
 	}
-	return nil
+	return nil, nil
 }
 
 // restore fills the router's first table from the file.
 func (l *lease) restore(t *addressTable) {
 	t.origin = fromConfig
-	if s := loadTable(l.file, l.log); s != nil {
+	if s, policy := loadTable(l.file, l.log); s != nil {
 		t.origin, t.base, t.count = fromDisk, s.Addresses, len(s.Addresses)
-		t.setPolicy(s.Policy)
+		t.setPolicy(policy)
 	}
 }
 
@@ -65,7 +68,7 @@ func (l *lease) persist(t *addressTable) {
 		maps.Copy(all, t.base)
 		maps.Copy(all, t.changes)
 		maps.DeleteFunc(all, func(_ string, c interest) bool { return c == noInterest })
-		return savedTable{Policy: t.policy, Addresses: all}
+		return savedTable{Policy: t.policy.Encode(), Addresses: all}
 	}, func(err error) {
 		if err != nil && l.file.remove() != nil {
 			return

@@ -3,6 +3,7 @@ package model
 import (
 	"bytes"
 	"encoding/hex"
+	"encoding/json"
 	"reflect"
 	"testing"
 )
@@ -97,4 +98,26 @@ func FuzzDecodePolicy(f *testing.F) {
 			}
 		}
 	})
+}
+
+func TestLimitsJSON(t *testing.T) {
+	l := Limits{MaxMessages: 5, MaxBytes: Unlimited, MaxAgeMS: 2 * dayMS, AckTimeoutMS: Unlimited, Overflow: OverflowReject}
+	const want = `{"maxMessages":5,"maxBytes":-1,"maxAge":"2d","ackTimeout":"none","overflow":"reject"}`
+	if got, err := json.Marshal(l); err != nil || string(got) != want {
+		t.Errorf("got %s, %v, want %s", got, err, want)
+	}
+	for _, l := range []Limits{l, {}, fullPolicy().Default.Defaults} {
+		var got Limits
+		data, _ := json.Marshal(l)
+		if err := json.Unmarshal(data, &got); err != nil || got != l {
+			t.Errorf("%s: got %+v, %v, want %+v", data, got, err, l)
+		}
+	}
+	for _, invalid := range []string{
+		`5`, `{"maxMessages":-2}`, `{"maxMessages":"5"}`, `{"maxAge":5}`, `{"maxAge":"0s"}`, `{"overflow":"x"}`, `{"maxMesages":5}`,
+	} {
+		if err := json.Unmarshal([]byte(invalid), &l); err == nil {
+			t.Errorf("%s was accepted", invalid)
+		}
+	}
 }

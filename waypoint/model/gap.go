@@ -5,30 +5,28 @@ import "strconv"
 // Cause is the reason why a subscription dropped a message.
 type Cause uint8
 
-// The values are part of the storage and wire formats. Zero is not a cause: it marks acknowledged messages.
+// The values are part of the storage and wire formats, so add new ones at the end. Zero is not a cause: it marks acknowledged messages.
 const (
-	CauseMaxMessages   Cause = 1
-	CauseMaxBytes      Cause = 2
-	CauseMaxAge        Cause = 3
-	CauseInFlight      Cause = 4 // a limit dropped it while it was in flight, so it may have been processed
-	CauseRejected      Cause = 5 // the subscriber rejected it
-	CauseExpired       Cause = 6 // its time to live ended
-	CausePartitioned   Cause = 7 // a partitioned router published it without knowing the subscription
-	CauseLost          Cause = 8 // storage no longer has it
-	CauseMaxDeliveries Cause = 9
-	CauseSuspended     Cause = 10 // it was published while OverflowSuspend had suspended the subscription
-	CauseBudget        Cause = 11 // one shard's share of a limit that spans shards
-	CauseOperator      Cause = 12 // an operator discarded it
-	CauseRequeued      Cause = 13 // it was a dead letter and went back to its original address
-	CauseElsewhere     Cause = 14 // it was requeued for another subscription only
+	CauseMaxMessages Cause = iota + 1
+	CauseMaxBytes
+	CauseMaxAge
+	CauseInFlight    // a limit dropped it while it was in flight, so it may have been processed
+	CauseRejected    // the subscriber rejected it
+	CauseExpired     // its time to live ended
+	CausePartitioned // a partitioned router published it without knowing the subscription
+	CauseMaxDeliveries
+	CauseSuspended // it was published while OverflowSuspend had suspended the subscription
+	CauseOperator  // an operator discarded it
+	CauseRequeued  // it was a dead letter and went back to its original address
+	CauseElsewhere // it was requeued for another subscription only
 
 	// NumCauses is the length of an array indexed by Cause.
-	NumCauses = 15
+	NumCauses = iota + 1
 )
 
 var causeNames = [NumCauses]string{
-	"acknowledged", "max-messages", "max-bytes", "max-age", "limit-in-flight", "rejected", "expired", "partitioned", "lost",
-	"max-deliveries", "suspended", "budget", "operator", "requeued", "requeued-for-other",
+	"acknowledged", "max-messages", "max-bytes", "max-age", "limit-in-flight", "rejected", "expired", "partitioned",
+	"max-deliveries", "suspended", "operator", "requeued", "requeued-for-other",
 }
 
 // String returns the name used in gap annotations, metrics, logs and the admin API.
@@ -46,7 +44,7 @@ func (c Cause) Reported() bool { return c != CauseRejected && c != CauseElsewher
 // IsLimit reports whether the cause is a limit on the backlog.
 func (c Cause) IsLimit() bool {
 	switch c {
-	case CauseMaxMessages, CauseMaxBytes, CauseMaxAge, CauseInFlight, CauseSuspended, CauseBudget:
+	case CauseMaxMessages, CauseMaxBytes, CauseMaxAge, CauseInFlight, CauseSuspended:
 		return true
 	}
 	return false

@@ -52,7 +52,7 @@ policies:
     allow-reject: true
 `
 
-func TestDefaultsAloneAreANode(t *testing.T) {
+func TestDefaults(t *testing.T) {
 	c, err := load(t, "", nil)
 	if err != nil {
 		t.Fatal(err)
@@ -82,8 +82,8 @@ func TestThreeNodeFile(t *testing.T) {
 	}
 }
 
-// A later source wins: default, file, environment, flag.
-func TestSourcesInOrder(t *testing.T) {
+// Flags override the environment, which overrides the file.
+func TestSourcePrecedence(t *testing.T) {
 	c, err := load(t, three+"\nlog: {level: warn, format: json}\namqp:\n  idle-timeout: 5s\n",
 		[]string{"POSTHOUSE_LOG_LEVEL=error", "POSTHOUSE_AMQP_IDLE_TIMEOUT=7s", "PATH=/bin"}, "--amqp.idle-timeout", "9s")
 	if err != nil {
@@ -94,19 +94,19 @@ func TestSourcesInOrder(t *testing.T) {
 	}
 }
 
-// Caps can be set in each of the ways in which everything can.
+// Connection and link caps can be set from every source.
 func TestCaps(t *testing.T) {
 	c, err := load(t, "amqp: {max-connections: 11}\n", []string{"POSTHOUSE_AMQP_MAX_NODE_LINKS=12"}, "--limits.max-subscriptions=13")
 	if err != nil || c.AMQP.MaxConnections != 11 || c.AMQP.MaxNodeLinks != 12 || c.Subscriptions.MaxSubscriptions != 13 {
 		t.Errorf("%v: %+v %+v", err, c.AMQP, c.Subscriptions)
 	}
 	if _, err := load(t, "", nil, "--amqp.max-connections=0"); err == nil {
-		t.Error("a node that takes no connection was taken")
+		t.Error("zero connections were accepted")
 	}
 }
 
-// Further certificates come in pairs, and beside the one for who asks for no other name.
-func TestFurtherCertificates(t *testing.T) {
+// An SNI certificate needs its key and a default certificate.
+func TestSNICertificates(t *testing.T) {
 	c, err := load(t, "amqp:\n  tls: {cert: a.crt, key: a.key, certs: [{cert: b.crt, key: b.key}, {cert: c.crt, key: c.key}]}\n", nil)
 	if err != nil || len(c.AMQP.TLS.SNI) != 2 || c.AMQP.TLS.SNI[1] != (Certificate{"c.crt", "c.key"}) {
 		t.Errorf("%v: %+v", err, c)
@@ -133,66 +133,66 @@ func TestListsFromEnvironmentAndFlags(t *testing.T) {
 	}
 }
 
-func TestBadSettingsSayWhereWhatAndWhatInstead(t *testing.T) {
+func TestSettingErrors(t *testing.T) {
 	for name, test := range map[string]struct {
 		text    string
 		environ []string
 		args    []string
 		want    []string
 	}{
-		"unknown key":       {text: "node: a\namqp:\n  lisen: 127.0.0.1:1\n", want: []string{"node.yaml:3:3:", "amqp.lisen", "did you mean amqp.listen?"}},
-		"unknown section":   {text: "qqqqqqqqqqqqqqqqqqq: 1\n", want: []string{"node.yaml:1:1:", "unknown setting"}},
-		"bad duration":      {text: "amqp:\n  idle-timeout: 60\n", want: []string{"node.yaml:2:17:", "amqp.idle-timeout", `"60" is not a duration`, "30s"}},
-		"bad size":          {text: "memory: much\n", want: []string{"node.yaml:1:9:", "memory", "not a size", "512MiB"}},
-		"list for a value":  {text: "memory: [1, 2]\n", want: []string{"node.yaml:1:1:", "memory: takes one value"}},
-		"value for section": {text: "amqp: yes\n", want: []string{"node.yaml:1:7:", "amqp: is a section"}},
-		"duplicate id":      {text: strings.Replace(three, "name: c", "name: a", 1), want: []string{"node.yaml:8:7:", `duplicate name "a"`}},
-		"duplicate address": {text: strings.Replace(three, "10.0.0.3:7100", "10.0.0.1:7100", 1), want: []string{"node.yaml:8:7: cluster.nodes: duplicate address 10.0.0.1:7100 (nodes a and c)"}},
-		"not a member":      {text: strings.Replace(three, "node: b", "node: d", 1), want: []string{`node.yaml:2:7: node: "d" is not in cluster.nodes (a, b, c); set node to one of them`}},
-		"unknown field":     {text: strings.Replace(three, "raft: \"10.0.0.1", "rift: \"10.0.0.1", 1), want: []string{"node.yaml:6:17:", `unknown field "rift"`, "name, raft, router"}},
-		"missing field":     {text: "cluster:\n  nodes:\n    - {name: a}\n", want: []string{"node.yaml:3:7:", "cluster.nodes", "is missing"}},
-		"same key twice":    {text: "node: a\nnode: b\n", want: []string{"node.yaml:2:1:", "node"}},
-		"broken syntax":     {text: "node: [a\n", want: []string{"node.yaml:1:"}},
-		"bad pattern":       {text: "policies:\n  - pattern: a/#/b\n", want: []string{"node.yaml:2:14:", "# must be the last segment"}},
-		"a limit of 0":      {args: []string{"--limits.default.max-age=0s"}, want: []string{"--limits.default.max-age", `"0s" must be greater than zero`, "use none"}},
-		"no window":         {text: "policies:\n  - {pattern: a, deduplicate-window: 0s}\n", want: []string{"node.yaml:2:38: policies: deduplicate-window:", "omit it"}},
-		"a pattern's, too":  {text: "policies:\n  - {pattern: a, max-messages: 0}\n", want: []string{"node.yaml:2:32: policies: max-messages:", "use none"}},
-		"empty data":        {environ: []string{"POSTHOUSE_DATA="}, want: []string{"POSTHOUSE_DATA", "data: is empty"}},
-		"bind with a port":  {text: "cluster: {bind: '0.0.0.0:7100'}\n", want: []string{"cluster.bind", "has a port"}},
-		"bad variable":      {environ: []string{"POSTHOUSE_NODDE=a"}, want: []string{"environment variable POSTHOUSE_NODDE", "unknown setting"}},
-		"bad variable text": {environ: []string{"POSTHOUSE_MEMORY=-1"}, want: []string{"environment variable POSTHOUSE_MEMORY", "not a size"}},
-		"bad flag":          {args: []string{"--amqp.listen=5672"}, want: []string{"--amqp.listen", "not HOST:PORT"}},
-		"bad flag record":   {args: []string{"--cluster.nodes=a"}, want: []string{"--cluster.nodes", "not FIELD=VALUE"}},
-		"small frames":      {text: "amqp: {max-frame-size: 100}\n", want: []string{"node.yaml:1:24: amqp.max-frame-size: 100 is not", "512", "64KiB"}},
-		"a long farewell":   {text: "amqp: {drain: 2h}\n", want: []string{"node.yaml:1:15: amqp.drain: 2h is above the maximum of 1h", "30s"}},
-		"nowhere to go":     {text: "amqp: {advertise: \"0.0.0.0:5672\"}\n", want: []string{"node.yaml:1:19: amqp.advertise: ", "not an address that others can connect to", "a.example.com:5672"}},
-		"not an origin":     {text: "amqp:\n  websocket:\n    origins: https://app.example.com/page\n", want: []string{"node.yaml:3:14: amqp.websocket.origins: ", "invalid origin", "*.example.com"}},
-		"marks crossed":     {text: "disk: {low: 1MiB, full: 2MiB}\n", want: []string{"node.yaml:1:25: disk.full: 2MiB is above disk.low", "raise disk.low"}},
-		"warned too late":   {text: "disk: {low: 3GiB}\n", want: []string{"node.yaml:1:13: disk.low: 3GiB is above disk.warn (2GiB)", "raise disk.warn"}},
-		"reserved user":     {args: []string{"--users=name=anonymous,password=x"}, want: []string{"--users", "reserved"}},
-		"operator's user":   {args: []string{"--users=name=$operator,password=x"}, want: []string{"--users", "begins with $", "reserved"}},
-		"no node at all":    {text: strings.Replace(three, "node: b\n", "", 1), want: []string{`node.yaml:4:3: node: "posthouse" is not in cluster.nodes`, "set node"}},
-		"one port":          {text: strings.Replace(three, "10.0.0.3:7101", "10.0.0.3:7100", 1), want: []string{"node.yaml:8:7: cluster.nodes: duplicate address 10.0.0.3:7100 (nodes c and c)"}},
-		"low beside full":   {text: "disk: {low: 1MiB}\n", want: []string{"node.yaml:1:13: disk.full: 256MiB is above disk.low (1MiB)"}},
-		"little memory":     {text: "log: {level: info}\nmemory: 1MiB\n", want: []string{"node.yaml:2:9: memory: 1MiB is too little", "192MiB"}},
-		"many shards":       {text: "cluster: {shards: 100}\n", want: []string{"node.yaml:1:19: cluster.shards: 100 is not between 1 and 64"}},
-		"a flag beside":     {text: "disk: {low: 1GiB}\n", args: []string{"--disk.full=2GiB"}, want: []string{"--disk.full: disk.full: 2GiB is above disk.low"}},
-		"a variable beside": {text: "node: a\n", environ: []string{"POSTHOUSE_MEMORY=1MiB"}, want: []string{"environment variable POSTHOUSE_MEMORY: memory: 1MiB is too little"}},
-		"two documents":     {text: "node: a\n---\nmemory: 1GiB\n", want: []string{"node.yaml:3:1: the file has 2 YAML documents", "above the ---"}},
-		"same pattern":      {text: "policies:\n  - pattern: a\n  - {pattern: a, isolated: refuse}\n", want: []string{"node.yaml:3:5: policies: duplicate pattern \"a\"", "in one entry"}},
-		"tied patterns":     {text: "policies:\n  - pattern: '*/eu'\n  - {pattern: orders/*}\n", want: []string{"node.yaml:3:5: policies: ", `"*/eu" and "orders/*" both match "orders/eu"`, `add a rule for "orders/eu"`}},
-		"tied in flags":     {args: []string{"--policies=pattern=*/eu", "--policies=pattern=orders/*"}, want: []string{"--policies: ", "neither is more specific"}},
-		"same user":         {text: "users:\n  - {name: a, password: x}\n  - {name: a, password: y}\n", want: []string{"node.yaml:3:5: users: duplicate name \"a\"", "give each user one entry"}},
-		"nobody can log in": {text: "amqp: {anonymous: false}\n", want: []string{"node.yaml:1:19: users: ", "no client could connect", "add a user"}},
+		"unknown key":         {text: "node: a\namqp:\n  lisen: 127.0.0.1:1\n", want: []string{"node.yaml:3:3:", "amqp.lisen", "did you mean amqp.listen?"}},
+		"unknown section":     {text: "qqqqqqqqqqqqqqqqqqq: 1\n", want: []string{"node.yaml:1:1:", "unknown setting"}},
+		"bad duration":        {text: "amqp:\n  idle-timeout: 60\n", want: []string{"node.yaml:2:17:", "amqp.idle-timeout", `"60" is not a duration`, "30s"}},
+		"bad size":            {text: "memory: much\n", want: []string{"node.yaml:1:9:", "memory", "not a size", "512MiB"}},
+		"list for a value":    {text: "memory: [1, 2]\n", want: []string{"node.yaml:1:1:", "memory: takes one value"}},
+		"value for section":   {text: "amqp: yes\n", want: []string{"node.yaml:1:7:", "amqp: is a section"}},
+		"duplicate id":        {text: strings.Replace(three, "name: c", "name: a", 1), want: []string{"node.yaml:8:7:", `duplicate name "a"`}},
+		"duplicate address":   {text: strings.Replace(three, "10.0.0.3:7100", "10.0.0.1:7100", 1), want: []string{"node.yaml:8:7: cluster.nodes: duplicate address 10.0.0.1:7100 (nodes a and c)"}},
+		"not a member":        {text: strings.Replace(three, "node: b", "node: d", 1), want: []string{`node.yaml:2:7: node: "d" is not in cluster.nodes (a, b, c); set node to one of them`}},
+		"unknown field":       {text: strings.Replace(three, "raft: \"10.0.0.1", "rift: \"10.0.0.1", 1), want: []string{"node.yaml:6:17:", `unknown field "rift"`, "name, raft, router"}},
+		"missing field":       {text: "cluster:\n  nodes:\n    - {name: a}\n", want: []string{"node.yaml:3:7:", "cluster.nodes", "is missing"}},
+		"same key twice":      {text: "node: a\nnode: b\n", want: []string{"node.yaml:2:1:", "node"}},
+		"broken syntax":       {text: "node: [a\n", want: []string{"node.yaml:1:"}},
+		"bad pattern":         {text: "policies:\n  - pattern: a/#/b\n", want: []string{"node.yaml:2:14:", "# must be the last segment"}},
+		"a limit of 0":        {args: []string{"--limits.default.max-age=0s"}, want: []string{"--limits.default.max-age", `"0s" must be greater than zero`, "use none"}},
+		"no window":           {text: "policies:\n  - {pattern: a, deduplicate-window: 0s}\n", want: []string{"node.yaml:2:38: policies: deduplicate-window:", "omit it"}},
+		"a cap of 0":          {text: "policies:\n  - {pattern: a, max-messages: 0}\n", want: []string{"node.yaml:2:32: policies: max-messages:", "use none"}},
+		"empty data":          {environ: []string{"POSTHOUSE_DATA="}, want: []string{"POSTHOUSE_DATA", "data: is empty"}},
+		"bind with a port":    {text: "cluster: {bind: '0.0.0.0:7100'}\n", want: []string{"cluster.bind", "has a port"}},
+		"bad variable":        {environ: []string{"POSTHOUSE_NODDE=a"}, want: []string{"environment variable POSTHOUSE_NODDE", "unknown setting"}},
+		"bad variable text":   {environ: []string{"POSTHOUSE_MEMORY=-1"}, want: []string{"environment variable POSTHOUSE_MEMORY", "not a size"}},
+		"bad flag":            {args: []string{"--amqp.listen=5672"}, want: []string{"--amqp.listen", "not HOST:PORT"}},
+		"bad flag record":     {args: []string{"--cluster.nodes=a"}, want: []string{"--cluster.nodes", "not FIELD=VALUE"}},
+		"small frames":        {text: "amqp: {max-frame-size: 100}\n", want: []string{"node.yaml:1:24: amqp.max-frame-size: 100 is not", "512", "64KiB"}},
+		"long drain":          {text: "amqp: {drain: 2h}\n", want: []string{"node.yaml:1:15: amqp.drain: 2h is above the maximum of 1h", "30s"}},
+		"wildcard advertised": {text: "amqp: {advertise: \"0.0.0.0:5672\"}\n", want: []string{"node.yaml:1:19: amqp.advertise: ", "not an address that others can connect to", "a.example.com:5672"}},
+		"not an origin":       {text: "amqp:\n  websocket:\n    origins: https://app.example.com/page\n", want: []string{"node.yaml:3:14: amqp.websocket.origins: ", "invalid origin", "*.example.com"}},
+		"full above low":      {text: "disk: {low: 1MiB, full: 2MiB}\n", want: []string{"node.yaml:1:25: disk.full: 2MiB is above disk.low", "raise disk.low"}},
+		"warned too late":     {text: "disk: {low: 3GiB}\n", want: []string{"node.yaml:1:13: disk.low: 3GiB is above disk.warn (2GiB)", "raise disk.warn"}},
+		"reserved user":       {args: []string{"--users=name=anonymous,password=x"}, want: []string{"--users", "reserved"}},
+		"operator's user":     {args: []string{"--users=name=$operator,password=x"}, want: []string{"--users", "begins with $", "reserved"}},
+		"no node at all":      {text: strings.Replace(three, "node: b\n", "", 1), want: []string{`node.yaml:4:3: node: "posthouse" is not in cluster.nodes`, "set node"}},
+		"one port":            {text: strings.Replace(three, "10.0.0.3:7101", "10.0.0.3:7100", 1), want: []string{"node.yaml:8:7: cluster.nodes: duplicate address 10.0.0.3:7100 (nodes c and c)"}},
+		"low beside full":     {text: "disk: {low: 1MiB}\n", want: []string{"node.yaml:1:13: disk.full: 256MiB is above disk.low (1MiB)"}},
+		"little memory":       {text: "log: {level: info}\nmemory: 1MiB\n", want: []string{"node.yaml:2:9: memory: 1MiB is too little", "192MiB"}},
+		"many shards":         {text: "cluster: {shards: 100}\n", want: []string{"node.yaml:1:19: cluster.shards: 100 is not between 1 and 64"}},
+		"a flag beside":       {text: "disk: {low: 1GiB}\n", args: []string{"--disk.full=2GiB"}, want: []string{"--disk.full: disk.full: 2GiB is above disk.low"}},
+		"a variable beside":   {text: "node: a\n", environ: []string{"POSTHOUSE_MEMORY=1MiB"}, want: []string{"environment variable POSTHOUSE_MEMORY: memory: 1MiB is too little"}},
+		"two documents":       {text: "node: a\n---\nmemory: 1GiB\n", want: []string{"node.yaml:3:1: the file has 2 YAML documents", "above the ---"}},
+		"same pattern":        {text: "policies:\n  - pattern: a\n  - {pattern: a, isolated: refuse}\n", want: []string{"node.yaml:3:5: policies: duplicate pattern \"a\"", "in one entry"}},
+		"tied patterns":       {text: "policies:\n  - pattern: '*/eu'\n  - {pattern: orders/*}\n", want: []string{"node.yaml:3:5: policies: ", `"*/eu" and "orders/*" both match "orders/eu"`, `add a rule for "orders/eu"`}},
+		"tied in flags":       {args: []string{"--policies=pattern=*/eu", "--policies=pattern=orders/*"}, want: []string{"--policies: ", "neither is more specific"}},
+		"same user":           {text: "users:\n  - {name: a, password: x}\n  - {name: a, password: y}\n", want: []string{"node.yaml:3:5: users: duplicate name \"a\"", "give each user one entry"}},
+		"no way to log in":    {text: "amqp: {anonymous: false}\n", want: []string{"node.yaml:1:19: users: ", "no client could connect", "add a user"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := load(t, test.text, test.environ, test.args...)
 			if err == nil {
-				t.Fatal("was taken")
+				t.Fatal("got no error")
 			}
 			for _, want := range test.want {
 				if !strings.Contains(err.Error(), want) {
-					t.Errorf("error %q does not say %q", err, want)
+					t.Errorf("got error %q, want it to contain %q", err, want)
 				}
 			}
 		})
@@ -207,7 +207,7 @@ func TestFormatSize(t *testing.T) {
 	}
 }
 
-// A node of a network keeps messages with a cluster, or none; what would be neither is refused with what to do.
+// A node is a cluster member, an interior router or an edge. Any mixture is refused with a remedy.
 func TestNetworkSettings(t *testing.T) {
 	load := func(text string) (*Config, error) {
 		path := filepath.Join(t.TempDir(), "posthouse.yaml")

@@ -33,8 +33,7 @@ users:
     max-bytes: 1GiB
 `
 
-// A policy is read as it was written, in YAML and in JSON.
-func TestPolicyComesBackAsItWas(t *testing.T) {
+func TestPolicyRoundTrip(t *testing.T) {
 	p, err := ReadPolicy("policy.yaml", []byte(somePolicy))
 	if err != nil {
 		t.Fatal(err)
@@ -63,7 +62,7 @@ func TestPolicyComesBackAsItWas(t *testing.T) {
 	}
 }
 
-func TestBadPoliciesSayWhereWhatAndWhatInstead(t *testing.T) {
+func TestPolicyErrors(t *testing.T) {
 	for name, test := range map[string]struct{ text, want string }{
 		"unknown section": {"adresses: []\n", "policy.yaml:1:1: adresses: unknown setting; did you mean addresses?"},
 		"unknown key":     {"addresses:\n  - pattern: a\n    max-mesages: 5\n", `policy.yaml:3:5: addresses: unknown field "max-mesages"`},
@@ -82,7 +81,7 @@ func TestBadPoliciesSayWhereWhatAndWhatInstead(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			if _, err := ReadPolicy("policy.yaml", []byte(test.text)); err == nil || !strings.Contains(err.Error(), test.want) {
-				t.Errorf("%v\ndoes not say %q", err, test.want)
+				t.Errorf("got error %v, want it to contain %q", err, test.want)
 			}
 		})
 	}

@@ -1,0 +1,77 @@
+package model
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// MarshalJSON returns the form used by the admin API: an object keyed by LimitField.JSONName and "overflow". Counts and
+// sizes are numbers, with -1 for Unlimited. Durations are strings such as "36h", with "none" for Unlimited. Unset limits
+// are omitted.
+func (l Limits) MarshalJSON() ([]byte, error) {
+	var members []string
+	for _, f := range limitFields {
+		var value string
+		switch n := *f.At(&l); {
+		case n == 0:
+			continue
+		case f.Unit == Millis && n != Unlimited:
+			value = strconv.Quote(FormatDuration(duration(n)))
+		case f.Unit == Millis:
+			value = `"none"`
+		default:
+			value = strconv.FormatInt(int64(n), 10) // Unlimited becomes -1
+		}
+		members = append(members, strconv.Quote(f.JSONName())+":"+value)
+	}
+	if l.Overflow != OverflowUnset {
+		members = append(members, `"overflow":`+strconv.Quote(l.Overflow.String()))
+	}
+	return []byte("{" + strings.Join(members, ",") + "}"), nil
+}
+
+// UnmarshalJSON is the inverse of MarshalJSON. It also treats 0, "" and null as unset. It rejects unknown keys, so that a
+// misspelled limit is not silently ignored.
+func (l *Limits) UnmarshalJSON(data []byte) error {
+	var members map[string]json.RawMessage
+	if err := json.Unmarshal(data, &members); err != nil {
+		return errors.New("limits: must be an object")
+	}
+	*l = Limits{}
+	for name, raw := range members {
+		var err error
+		if i := slices.IndexFunc(limitFields, func(f LimitField) bool { return f.JSONName() == name }); i >= 0 {
+			err = limitFields[i].setJSON(l, raw)
+		} else if name == "overflow" {
+			err = json.Unmarshal(raw, &l.Overflow)
+		} else {
+			err = errors.New("unknown field")
+		}
+		if err != nil {
+			return fmt.Errorf("limits.%s: %w", name, err)
+		}
+	}
+	return nil
+}
+
+func (f *LimitField) setJSON(l *Limits, raw json.RawMessage) error {
+	if f.Unit == Millis {
+		var text string
+		if json.Unmarshal(raw, &text) != nil {
+			return fmt.Errorf(`%s is not a duration; use a string such as "30s", or "none"`, raw)
+		} else if text == "" {
+			return nil
+		}
+		return f.Set(l, text)
+	}
+	var n int64
+	if json.Unmarshal(raw, &n) != nil || n < -1 {
+		return fmt.Errorf("%s is not a valid limit; use a positive integer, or -1 for no limit", raw)
+	}
+	*f.At(l) = uint64(n)
+	return nil
+}
