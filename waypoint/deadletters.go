@@ -15,10 +15,10 @@ import (
 // node's waypoint client, so the target's policy, limits and pressure apply as they do to any publisher.
 type deadLetterPublisher struct{ w *Waypoint }
 
-// DeadLetters returns the dead-letter address for address, or "" if it has none. It consults the local replica of meta,
+// DeadLetterAddress returns the dead-letter address for address, or "" if it has none. It consults the local replica of meta,
 // which is available as soon as a shard is. That replica may lag, so it also consults the policy that the waypoint
 // client has acknowledged.
-func (m deadLetterPublisher) DeadLetters(address string, cause model.Cause) string {
+func (m deadLetterPublisher) DeadLetterAddress(address string, cause model.Cause) string {
 	expired := cause == model.CauseExpired
 	if policy, _ := m.w.meta.machine.Policy(); policy != nil {
 		if to := policy.DeadLetterAddressFor(address, expired); to != "" {
@@ -40,7 +40,7 @@ var (
 
 // Move publishes the letters concurrently, and returns the error of each one. When ctx ends, the unfinished publishes
 // are canceled and their outcome is unknown.
-func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.Letter) []error {
+func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.MovedMessage) []error {
 	errs := make([]error, len(letters))
 	for i := range errs {
 		errs[i] = errOutcomeUnknown
@@ -58,9 +58,9 @@ func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.Letter) 
 			continue
 		}
 		pending[i] = true
-		p := store.Publish{Address: l.Address, Payload: l.Payload, Key: &l.Key, TargetSub: l.Only, Receipt: receipt{i, results}, Cancel: ctx.Done()}
-		if l.Rest != nil {
-			p.Tail = tailReader{l.Rest, receipt{i, results}}
+		p := store.Publish{Address: l.Address, Payload: l.Payload, Key: &l.Key, TargetSub: l.TargetSub, Receipt: receipt{i, results}, Cancel: ctx.Done()}
+		if l.Tail != nil {
+			p.Tail = tailReader{l.Tail, receipt{i, results}}
 		}
 		errs[i] = errOutcomeUnknown
 		m.w.client.Publish(p)
@@ -96,12 +96,12 @@ func (r receipt) Done(result store.Result) { r.results <- publishResult{r.index,
 // tailReader reports a read error as the result of its publish, because the waypoint client reports none for an aborted
 // message. Reading fails if the source message is dropped meanwhile.
 type tailReader struct {
-	leader.Rest
+	store.Tail
 	receipt receipt
 }
 
 func (r tailReader) Read(b []byte) (int, error) {
-	n, err := r.Rest.Read(b)
+	n, err := r.Tail.Read(b)
 	if err != nil && !errors.Is(err, io.EOF) {
 		r.receipt.results <- publishResult{r.receipt.index, err}
 	}

@@ -234,7 +234,7 @@ func (w *Waypoint) openShard(id uint32) error {
 		Shard: id, Machine: s.machine, Raft: s.group,
 		Serve:    func(term uint64, server rpc.Server) func() { return w.hub.Serve(id, term, server).Stop },
 		Registry: meta.Client{Caller: w.hub}, Mover: deadLetterPublisher{w}, Pressure: s.pressure, Events: w.publishEvent, Memory: w.memory, Logger: log, Registerer: w.cfg.Registerer,
-		HotBytes: w.budget.cache, KnownBytes: w.budget.dedup, ReadBytes: w.budget.readAhead, TestHook: w.testHook(id),
+		CacheBytes: w.budget.cache, DedupBytes: w.budget.dedup, ReadBytes: w.budget.readAhead, TestHook: w.testHook(id),
 	})
 	if err != nil {
 		return err

@@ -47,7 +47,7 @@ var allowedImports = map[string][]string{
 	"waypoint/internal/loop": {"waypoint/model", "waypoint/rpc", "raft"},
 
 	"waypoint/internal/leader": {
-		"waypoint/internal/loop", "waypoint/model",
+		"waypoint/internal/loop", "router/store", "waypoint/model",
 		"waypoint/deadletter", "waypoint/shard", "waypoint/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 

@@ -233,20 +233,20 @@ func (c Client) Withdraw(ctx context.Context, router string, boot uint64) error 
 	return c.ask(ctx, opWithdraw, withdrawal{router, boot}, nil)
 }
 
-// Idle tells of kept addresses that nobody has used for as long as their limits allow.
-func (c Client) Idle(ctx context.Context, subs []uint64) error {
+// ReportIdle tells of kept addresses that nobody has used for as long as their limits allow.
+func (c Client) ReportIdle(ctx context.Context, subs []uint64) error {
 	return c.ask(ctx, rpc.OpIdle, rpc.ReportIdleRequest{Subs: subs}, nil)
 }
 
-// Gone returns those of these routers that have no lease any more.
-func (c Client) Gone(ctx context.Context, routers []rpc.RouterIncarnation) ([]rpc.RouterIncarnation, error) {
+// FindDeadRouters returns those of these routers that have no lease any more.
+func (c Client) FindDeadRouters(ctx context.Context, routers []rpc.RouterIncarnation) ([]rpc.RouterIncarnation, error) {
 	var out rpc.FindDeadRoutersResponse
 	err := c.ask(ctx, rpc.OpGone, rpc.FindDeadRoutersRequest{Routers: routers}, &out)
 	return out.Dead, err
 }
 
-// Ended returns those of subs that are over: a shard may drop their cursors.
-func (c Client) Ended(ctx context.Context, subs []uint64) ([]uint64, error) {
+// FindEnded returns those of subs that are over: a shard may drop their cursors.
+func (c Client) FindEnded(ctx context.Context, subs []uint64) ([]uint64, error) {
 	var out rpc.FindEndedResponse
 	err := c.ask(ctx, rpc.OpHeld, rpc.FindEndedRequest{Subs: subs}, &out)
 	return out.Ended, err

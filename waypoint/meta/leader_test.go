@@ -694,7 +694,7 @@ func TestFindEndedSubscriptions(t *testing.T) {
 		}
 		c.awaitRemoved(removed.Sub)
 		later := subscriptionID(1<<40, 0) // from a leader that this one does not know of
-		got, err := c.meta.Ended(c.ctx, []uint64{exists.Sub, removed.Sub, later})
+		got, err := c.meta.FindEnded(c.ctx, []uint64{exists.Sub, removed.Sub, later})
 		if err != nil || !slices.Equal(got, []uint64{removed.Sub}) {
 			t.Errorf("got %v, %v, want %d", got, err, removed.Sub)
 		}

@@ -93,7 +93,7 @@ func TestIdleQueueIsRemoved(t *testing.T) {
 	inClusterWithQueues(t, func(t *testing.T, c *cluster) {
 		used, unused := c.openQueue("notify.used").Sub, c.openQueue("notify.unused").Sub
 		c.shards.setBusy(used, true)
-		if err := c.meta.Idle(c.ctx, []uint64{used, unused, 77}); err != nil {
+		if err := c.meta.ReportIdle(c.ctx, []uint64{used, unused, 77}); err != nil {
 			t.Fatal(err)
 		}
 		if again := c.openQueue("notify.used"); again.Sub != used {
@@ -102,7 +102,7 @@ func TestIdleQueueIsRemoved(t *testing.T) {
 		c.wantQueue("notify.used", true)
 		c.elect(c.nodes[1], 0)
 		// The shard repeats its report every few seconds. The first leader may have committed nothing.
-		if err := c.meta.Idle(c.ctx, []uint64{unused}); err != nil {
+		if err := c.meta.ReportIdle(c.ctx, []uint64{unused}); err != nil {
 			t.Fatal(err)
 		}
 		c.awaitRemoved(unused)
@@ -285,7 +285,7 @@ func TestG01AutoCreatedQueueKeepsInterestUntilRemoved(t *testing.T) {
 		ref := Ref{Name: "/work", AnyOwner: true}
 		wantRefused(t, c.meta.Drop(c.ctx, ref), amqp.ErrCondPreconditionFailed, "--now")
 		c.openQueue("work")
-		if err := c.meta.Idle(c.ctx, []uint64{queue.Sub}); err != nil {
+		if err := c.meta.ReportIdle(c.ctx, []uint64{queue.Sub}); err != nil {
 			t.Fatal(err)
 		}
 		if again := c.openQueue("work"); again.Sub != queue.Sub || c.machine().Epoch() != epoch {

@@ -154,7 +154,7 @@ func (a *agent) lost() {
 	server := a.w.server
 	a.w.mu.Unlock()
 	if server != nil {
-		server.close(a.s, nil)
+		server.close(a.s)
 	}
 	a.w.settle()
 }

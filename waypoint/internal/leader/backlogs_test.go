@@ -26,8 +26,8 @@ func TestFewSubscriptionsHaveSeriesOfTheirOwn(t *testing.T) {
 	all[19].pinned = 1 << 30 // and a backlog of 19 messages
 	all[20].Limits, all[20].Backlog = model.Limits{}, shard.Totals{Messages: 1 << 40, Bytes: 1 << 50}
 	all[20].pinned = 1 << 50
-	all[21].next, all[21].left = true, time.Hour
-	got := worst(all)
+	all[21].approaching, all[21].timeToLimit = true, time.Hour
+	got := rankTop(all)
 	if len(got) > 3*topSubscriptions {
 		t.Errorf("%d have series", len(got))
 	}
@@ -36,11 +36,11 @@ func TestFewSubscriptionsHaveSeriesOfTheirOwn(t *testing.T) {
 			t.Errorf("subscription %d has none", i)
 		}
 	}
-	few := worst(all[:3])
-	if len(few) != 3 || len(worst(nil)) != 0 {
+	few := rankTop(all[:3])
+	if len(few) != 3 || len(rankTop(nil)) != 0 {
 		t.Errorf("of three, %v have series", few)
 	}
-	again := worst(slices.Clone(all))
+	again := rankTop(slices.Clone(all))
 	if fmt.Sprint(again) != fmt.Sprint(got) {
 		t.Error("others are chosen from the same ones")
 	}

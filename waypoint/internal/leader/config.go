@@ -13,7 +13,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// Proposer is what a Leader needs of its replica's raft.Group, whose method comments apply.
+// Proposer is the part of the replica's raft.Group that a Leader uses. The methods are documented there.
 type Proposer interface {
 	Propose(turn uint64, data []byte, done func(result any, err error))
 	Clock
@@ -32,7 +32,7 @@ func age(c Clock, start int64) int64 { return c.Timeline().Age(start, c.Now()) }
 // wallNow returns the quorum's wall-clock time in Unix milliseconds.
 func wallNow(c Clock) int64 { return c.Timeline().Wall(c.Now()) }
 
-// Session is one agent's session: a *peer.Session.
+// Session is a session with one router's waypoint client. *rpc.Session implements it.
 type Session interface {
 	Node() string
 	Send(rpc.Message)
@@ -41,75 +41,82 @@ type Session interface {
 	Close(reason string)
 }
 
-// Registry is what a Leader asks of meta's leader.
+// Registry is a Leader's interface to the meta leader. Its methods may block until ctx is done.
 type Registry interface {
-	// Ended returns those of subs that meta has ended or never made. It may block until ctx is done.
-	Ended(ctx context.Context, subs []uint64) ([]uint64, error)
-	// Gone returns those of these routers that have no lease any more. It may block until ctx is done.
-	Gone(ctx context.Context, routers []rpc.RouterIncarnation) ([]rpc.RouterIncarnation, error)
-	// Idle tells of shared subscriptions that nobody has used for as long as they may be idle. It may block until ctx is done.
-	Idle(ctx context.Context, subs []uint64) error
+	// FindEnded returns the subscriptions among subs that meta has removed or never created.
+	FindEnded(ctx context.Context, subs []uint64) ([]uint64, error)
+	// FindDeadRouters returns the routers among routers whose lease has expired.
+	FindDeadRouters(ctx context.Context, routers []rpc.RouterIncarnation) ([]rpc.RouterIncarnation, error)
+	// ReportIdle reports shared subscriptions that have been unused for longer than their expires-after limit.
+	ReportIdle(ctx context.Context, subs []uint64) error
 }
 
-// Config is what New needs. Zero fields other than Shard, Machine, Raft and Serve take the defaults named.
+// Config configures a Leader. Shard, Machine, Raft and Serve are required; other zero fields take their defaults.
 type Config struct {
-	Shard   uint32 // the group's number
+	Shard   uint32 // the ID of the shard's Raft group
 	Machine *shard.Machine
 	Raft    Proposer
 
-	// Serve takes sessions for the shard from now on and hands them to s, until stop is called, which ends them: peer.Hub.Serve,
-	// peer.Service.Stop. Neither may call back.
+	// Serve accepts the shard's sessions and passes them to s until stop is called, which closes them; see
+	// rpc.Hub.Serve. Neither function may call s before it returns.
 	Serve func(term uint64, s rpc.Server) (stop func())
 
-	// Registry is asked once per reign, and then every AuditEvery, which cursors belong to subscriptions that are over.
-	// Default: nobody is asked.
-	Registry   Registry
-	AuditEvery time.Duration // default 5 min
+	// Registry may be nil. It is asked for cursors of removed subscriptions when an epoch begins, and then every
+	// AuditInterval.
+	Registry      Registry
+	AuditInterval time.Duration // default 5 min
 
-	// Pressure says whether publishers have less credit, or are refused, on the nodes' account, and why (disk, memory). It is
-	// asked once a turn, and a few times a second; it must not block. Default: never.
+	// Pressure reports whether a shortage of disk or memory throttles or refuses publishers. It is called for each
+	// batch and several times a second, and must not block. The default reports no pressure.
 	Pressure func() rpc.Pressure
-	// Clock is what bounds how long the leader works at one thing. Default: time.Now. (All else goes by the group's time, and timers.)
+	// Clock measures the time budget of scans; the default is time.Now. Ages and expiry use the Raft group's clock.
 	Clock func() time.Time
-	// Memory counts the publishes that wait here, with those at the node's other leaders. Default: nobody counts.
+	// Memory, if set, accounts for the publishes that are queued at this leader.
 	Memory *Memory
 
-	// Mover takes dead letters to where they go. Default: there are none.
+	// Mover publishes dead letters. If it is nil, no address has a dead-letter address.
 	Mover Mover
 
-	// Events is told what has happened to subscriptions. It must not block. Default: nobody is told.
+	// Events, if set, receives events about subscriptions. It must not block.
 	Events func(rpc.Event)
 
 	// TestHook is called before each iteration of the loop ("loop") and each read ("read"). Tests block in it.
 	TestHook func(step string)
 
-	Logger     *slog.Logger          // default: discards
+	Logger     *slog.Logger          // default: no logging
 	Registerer prometheus.Registerer // default: no metrics
 
-	CommandBytes int           // payloads of one command, plus one message; default 1 MiB
-	HotBytes     int64         // recently kept messages held in memory for live consumers; default 16 MiB
-	ReadBytes    int64         // messages read ahead from disk for dispatch; default 16 MiB
-	KnownBytes   int64         // what is remembered of messages that may come again, by all replicas; default 8 MiB
-	InboxBytes   int64         // publishes and parts of one session that wait; more is a broken agent, and resets it; default 64 MiB
-	LaneIdle     time.Duration // a lane silent for longer is forgotten; default 10 min
-	StateEvery   time.Duration // a subscription's changed state is told that often at most; default 1 s
-	TrimBytes    int64         // deleted at a topic's old end when that much can go, or when idle; default 8 MiB
-	TrimIdle     time.Duration // ... whatever can go, when no more has become free for so long; default 2 s
-	RetryAfter   time.Duration // told to publishers that are refused; default 1 s
+	// CommandBytes bounds the payloads of one command, which may exceed it by one message. The default is 1 MiB.
+	CommandBytes int
+	CacheBytes   int64 // CacheBytes bounds the cache of recently stored messages. The default is 16 MiB.
+	ReadBytes    int64 // ReadBytes bounds the messages that are read ahead from disk for dispatch. The default is 16 MiB.
+	// DedupBytes bounds the memory that each replica uses to recognize duplicates. The default is 8 MiB.
+	DedupBytes int64
+	// InboxBytes bounds one session's queued publishes and upload parts; a session that exceeds it is reset. The
+	// default is 64 MiB.
+	InboxBytes int64
+	// StreamIdleTimeout is how long a publish stream without a session is retained. The default is 10 min.
+	StreamIdleTimeout time.Duration
+	StatusInterval    time.Duration // StatusInterval is the minimum time between status updates to a subscriber. The default is 1 s.
+	// TrimBytes is the amount of unneeded messages at which a topic is trimmed at once. The default is 8 MiB.
+	TrimBytes int64
+	// TrimDelay is how long a smaller amount must stay unchanged before it is trimmed. The default is 2 s.
+	TrimDelay  time.Duration
+	RetryAfter time.Duration // RetryAfter is the delay that is suggested to a refused publisher. The default is 1 s.
 }
 
 func (c Config) withDefaults() Config {
-	def(&c.AuditEvery, 5*time.Minute)
-	def(&c.CommandBytes, 1<<20)
-	def(&c.HotBytes, 16<<20)
-	def(&c.ReadBytes, 16<<20)
-	def(&c.KnownBytes, 8<<20)
-	def(&c.InboxBytes, 64<<20)
-	def(&c.LaneIdle, 10*time.Minute)
-	def(&c.StateEvery, time.Second)
-	def(&c.TrimBytes, 8<<20)
-	def(&c.TrimIdle, 2*time.Second)
-	def(&c.RetryAfter, time.Second)
+	setDefault(&c.AuditInterval, 5*time.Minute)
+	setDefault(&c.CommandBytes, 1<<20)
+	setDefault(&c.CacheBytes, 16<<20)
+	setDefault(&c.ReadBytes, 16<<20)
+	setDefault(&c.DedupBytes, 8<<20)
+	setDefault(&c.InboxBytes, 64<<20)
+	setDefault(&c.StreamIdleTimeout, 10*time.Minute)
+	setDefault(&c.StatusInterval, time.Second)
+	setDefault(&c.TrimBytes, 8<<20)
+	setDefault(&c.TrimDelay, 2*time.Second)
+	setDefault(&c.RetryAfter, time.Second)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
@@ -120,7 +127,7 @@ func (c Config) withDefaults() Config {
 		c.Clock = time.Now
 	}
 	if c.Mover == nil {
-		c.Mover = stays{}
+		c.Mover = noMover{}
 	}
 	if c.Events == nil {
 		c.Events = func(rpc.Event) {}
@@ -131,27 +138,27 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-func def[T comparable](v *T, d T) {
+func setDefault[T comparable](v *T, d T) {
 	var zero T
 	if *v == zero {
 		*v = d
 	}
 }
 
-// Validate says what is wrong with c, naming every field at fault. New calls it.
+// Validate returns an error that names every invalid field. New calls it.
 func (c Config) Validate() error {
 	c = c.withDefaults()
 	var errs []error
-	bad := func(wrong bool, format string, args ...any) {
-		if wrong {
+	check := func(invalid bool, format string, args ...any) {
+		if invalid {
 			errs = append(errs, fmt.Errorf(format, args...))
 		}
 	}
-	bad(c.Shard == rpc.MetaGroup, "Shard %d is meta's group", c.Shard)
-	bad(c.Machine == nil, "Machine is missing")
-	bad(c.Raft == nil, "Raft is missing")
-	bad(c.Serve == nil, "Serve is missing")
-	bad(c.CommandBytes < 0 || c.HotBytes < 0 || c.ReadBytes < 0 || c.KnownBytes < 0 || c.InboxBytes < 0 || c.TrimBytes < 0, "a number of bytes is negative")
-	bad(c.AuditEvery < 0 || c.LaneIdle < 0 || c.StateEvery < 0 || c.TrimIdle < 0 || c.RetryAfter < 0, "an interval is negative")
+	check(c.Shard == rpc.MetaGroup, "Shard %d is the meta group", c.Shard)
+	check(c.Machine == nil, "Machine is required")
+	check(c.Raft == nil, "Raft is required")
+	check(c.Serve == nil, "Serve is required")
+	check(c.CommandBytes < 0 || c.CacheBytes < 0 || c.ReadBytes < 0 || c.DedupBytes < 0 || c.InboxBytes < 0 || c.TrimBytes < 0, "a size is negative")
+	check(c.AuditInterval < 0 || c.StreamIdleTimeout < 0 || c.StatusInterval < 0 || c.TrimDelay < 0 || c.RetryAfter < 0, "a duration is negative")
 	return errors.Join(errs...)
 }

@@ -26,19 +26,19 @@ func TestG04ReadCrossesConfirm(t *testing.T) {
 		var id uint64
 		var list []message
 		var head uint64
-		w.server.post(func(r *reign) {
-			cur := r.cursors[sub]
-			id = r.beginRead(cur)
+		w.onLoop(func(s *leaderState) {
+			cur := s.dispatcher.find(sub)
+			id = s.reads.beginRead(cur)
 			head = cur.topic.head
-			list, _, _ = readPending(r.m, sub, max(cur.next, cur.scanned)+1, 64)
+			list, _, _ = readPending(s.machine, sub, max(cur.next, cur.reads.scanned)+1, 64)
 		})
 		w.settle()
 		c.accept(sub, 1, d...)
 		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		c.hear()
-		w.server.post(func(r *reign) {
-			cur := r.cursors[sub]
-			r.readDone(cur, id, nil, func() { r.gotAhead(cur, list, head) })
+		w.onLoop(func(s *leaderState) {
+			cur := s.dispatcher.find(sub)
+			s.reads.endRead(cur, id, nil, func() { s.reads.bufferNew(cur, list, head) })
 		})
 		got := c.deliveries()
 		if s := seqs(got); s != "6! 7! 8!" {
@@ -60,7 +60,7 @@ func TestG04OutcomeCrossesRead(t *testing.T) {
 		c = w.reopen(c)
 		c.hear()
 		gate := make(chan struct{})
-		for range readers {
+		for range readerGoroutines {
 			w.leader.reader.do(func(*shard.Machine) { <-gate })
 		}
 		c.accept(sub, 1, d[0])

@@ -141,7 +141,7 @@ func TestOverflowChanges(t *testing.T) {
 	} {
 		for _, hot := range []int64{16 << 20, 1} {
 			t.Run(c.name, func(t *testing.T) {
-				inWorld(t, func(c *Config) { c.HotBytes = hot }, func(t *testing.T, w *world) {
+				inWorld(t, func(c *Config) { c.CacheBytes = hot }, func(t *testing.T, w *world) {
 					sub := w.start("news", model.Limits{MaxMessages: 10, Overflow: model.OverflowSuspend})
 					p := w.agent("r1", 1)
 					p.publishN("news", 12, 10)

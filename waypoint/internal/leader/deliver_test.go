@@ -702,7 +702,7 @@ func TestMarkIsCommittedFirst(t *testing.T) {
 // TestMarksComeByThemselves has dispatch stop for nothing but marks: no time passes until it goes on.
 func TestMarksComeByThemselves(t *testing.T) {
 	for _, hot := range []int64{16 << 20, 1} {
-		inWorld(t, func(c *Config) { c.HotBytes = hot }, func(t *testing.T, w *world) {
+		inWorld(t, func(c *Config) { c.CacheBytes = hot }, func(t *testing.T, w *world) {
 			sub := w.start("news", model.Limits{MaxInFlight: 100_000})
 			p, c := w.agent("r1", 1), w.agent("r2", 1)
 			c.attach(sub, 1, 0)
@@ -719,7 +719,7 @@ func TestMarksComeByThemselves(t *testing.T) {
 // TestG03Order replays a large backlog with outcomes of all kinds: nothing new goes out before what goes out again, and
 // each of both in its order.
 func TestG03Order(t *testing.T) {
-	inWorld(t, func(c *Config) { c.HotBytes = 20_000 }, func(t *testing.T, w *world) {
+	inWorld(t, func(c *Config) { c.CacheBytes = 20_000 }, func(t *testing.T, w *world) {
 		sub := w.start("news", model.Limits{MaxInFlight: 200})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		p.publishN("news", 3000, 100)
@@ -792,7 +792,7 @@ func TestIdleCursorsCostNothing(t *testing.T) {
 		}
 		woken := make(chan int, 1)
 		st, _ := w.machine.FindTopic(shard.Unfiltered("news"))
-		w.leader.box.put(func() { woken <- len(w.leader.reign.topics[st.ID].tail) })
+		w.onLoop(func(s *leaderState) { woken <- len(s.topics.byID[st.ID].dispatch.waiters) })
 		if n := <-woken; n != 1 {
 			t.Fatalf("%d cursors wait for the next message", n)
 		}
@@ -802,7 +802,7 @@ func TestIdleCursorsCostNothing(t *testing.T) {
 // TestFairness has a long replay and a live consumer share the leader: the live one's messages go out between the
 // replay's.
 func TestFairness(t *testing.T) {
-	inWorld(t, func(c *Config) { c.HotBytes = 1 << 20 }, func(t *testing.T, w *world) {
+	inWorld(t, func(c *Config) { c.CacheBytes = 1 << 20 }, func(t *testing.T, w *world) {
 		replay := w.start("old", model.Limits{MaxInFlight: 100_000})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		for range 20 {
@@ -820,7 +820,7 @@ func TestFairness(t *testing.T) {
 			t.Fatalf("%d deliveries", len(list))
 		}
 		for i, d := range list {
-			if d.Sub == live && i > 3*stepMessages {
+			if d.Sub == live && i > 3*maxStepMessages {
 				t.Fatalf("the live one's message goes out as number %d", i)
 			}
 		}
@@ -830,7 +830,7 @@ func TestFairness(t *testing.T) {
 // TestReadsAreBounded replays to many at once: no more is read ahead than may be.
 func TestReadsAreBounded(t *testing.T) {
 	const limit = 600 << 10
-	inWorld(t, func(c *Config) { c.HotBytes, c.ReadBytes = 1, limit }, func(t *testing.T, w *world) {
+	inWorld(t, func(c *Config) { c.CacheBytes, c.ReadBytes = 1, limit }, func(t *testing.T, w *world) {
 		var subs []uint64
 		for range 30 {
 			subs = append(subs, w.start("news", model.Limits{MaxInFlight: 100_000}))
@@ -845,14 +845,14 @@ func TestReadsAreBounded(t *testing.T) {
 		for window := uint64(0); got < 30*500; window += 100_000 {
 			c.say(&pb.DeliveryWindow{Bytes: window})
 			got += len(c.deliveries())
-			if n := w.leader.Status().Reading; n > limit+readBytes {
+			if n := w.leader.Status().ReadBytes; n > limit+readChunkBytes {
 				t.Fatalf("%d bytes read ahead", n)
 			}
 			if window > 100_000_000 {
 				t.Fatalf("stuck after %d", got)
 			}
 		}
-		if n := w.leader.Status().Reading; n > 4096 {
+		if n := w.leader.Status().ReadBytes; n > 4096 {
 			t.Fatalf("%d bytes are still counted as read ahead", n)
 		}
 	})

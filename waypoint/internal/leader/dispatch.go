@@ -1,361 +1,563 @@
 package leader
 
 import (
+	"maps"
+
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// Quanta of dispatch: what one cursor sends before it is the next one's turn, and what all send before the mailbox is
-// looked at again. So a long replay delays neither live consumers nor publishers.
-const (
-	cursorMessages = 64
-	cursorBytes    = 128 << 10
-	stepMessages   = 2048
-	stepBytes      = 2 << 20
-)
+// Dispatch delivers each subscription's backlog to its links and tracks the deliveries until their outcomes are
+// committed. It consists of these types, which share the cursor and link records:
+//
+//   - dispatcher decides what to send next, and sends it.
+//   - readAhead reads backlogs from disk within a memory budget.
+//   - statusNotifier reports backlog sizes to subscribers.
+//   - holderTracker knows which routers may hold deliveries of a shared cursor.
+//   - outcomeQueue commits outcomes.
+//   - linkManager attaches and detaches links.
 
-// wake puts a cursor in the row of those that may have something to send.
-func (r *reign) wake(c *cursor) {
-	if c.queued || !c.there() {
+// dispatcher holds the cursors and serves them round-robin.
+//
+// A cursor that can make progress is in the ready queue. Whatever removes the reason for which a cursor is blocked must
+// call wake.
+type dispatcher struct {
+	*env
+	reads    *readAhead
+	notifier *statusNotifier
+
+	cursors map[uint64]*cursor // by subscription
+	ready   ring[*cursor]
+	paused  map[*cursor]struct{} // paused until a certain time
+	retry   map[*cursor]struct{} // woken by the next tick, after a failed read
+	scratch rpc.Deliver
+
+	deadMessages []deadMessage // for retention to drop in the next batch
+	needMarks    []*cursor     // need a higher high-water mark
+	interrupted  []*cursor     // shared cursors that have lost a router
+
+	proposedMarks  []*cursor // parallel to the command's RaiseHighWaterMark
+	proposedFences []*cursor
+}
+
+// deadMessage is the next message of a cursor that must not be sent because it has expired or failed too often.
+type deadMessage struct {
+	cursor *cursor
+	at     shard.Range
+}
+
+func newDispatcher(e *env, notifier *statusNotifier) *dispatcher {
+	d := &dispatcher{
+		env: e, notifier: notifier, cursors: map[uint64]*cursor{}, paused: map[*cursor]struct{}{}, retry: map[*cursor]struct{}{},
+	}
+	d.reads = &readAhead{env: e, wake: d.wake, retryLater: d.retryLater, buffered: map[*cursor]struct{}{}}
+	return d
+}
+
+// find returns a subscription's cursor, or nil if none has been opened in this epoch.
+func (d *dispatcher) find(sub uint64) *cursor { return d.cursors[sub] }
+
+// isLive reports whether c's subscription still exists.
+func (d *dispatcher) isLive(c *cursor) bool { return d.cursors[c.sub] == c }
+
+// add creates a cursor from the applied state.
+func (d *dispatcher) add(cur *shard.Cursor, t *topic) *cursor {
+	c := &cursor{sub: cur.Sub, topic: t}
+	d.load(c, cur)
+	// The high-water mark is reserved ahead, so it may lie above the last message that an earlier leader had.
+	c.maybeSeen = min(cur.HighWaterMark, d.inheritedSeq)
+	d.cursors[c.sub] = c
+	return c
+}
+
+func (d *dispatcher) remove(c *cursor) {
+	d.reads.discard(c)
+	delete(d.cursors, c.sub)
+}
+
+// load copies the applied state into c and restarts dispatch at the floor.
+func (d *dispatcher) load(c *cursor, cur *shard.Cursor) {
+	c.name, c.limits, c.status = cur.Name, cur.Limits, cur.Status
+	c.gen, c.highWaterMark, c.gapVersion, c.gapSent = cur.Gen, cur.HighWaterMark, cur.Gap.Version, 0
+	c.holder = shard.Holder{}
+	for _, h := range cur.Holders {
+		if h.Gen == cur.Gen {
+			c.holder = h
+		}
+	}
+	c.next, c.maySettle, c.end = cur.Floor.Seq, cur.Floor.Seq, noEnd
+	if cur.SuspendCause != 0 {
+		c.end = cur.End.Seq
+	}
+	if ranges := d.machine.Ranges(c.sub); len(ranges) > 0 {
+		c.maySettle = ranges[len(ranges)-1].Through
+	}
+	c.markReserve, c.wantedMark = minMarkReserve, 0
+	c.deliveries.retainStage(stageMoving)
+	c.deliveries.each(func(dl *delivery) { dl.wasParked = false })
+	c.pendingRedeliveries = 0
+	d.reads.discard(c)
+	d.machine.Expiries.FrontMoved(c.sub)
+}
+
+// wake queues a cursor that may be able to send.
+func (d *dispatcher) wake(c *cursor) {
+	if c.ready || !c.hasReceiver() {
 		return
 	}
-	c.queued = true
-	r.ready.push(c)
+	c.ready = true
+	d.ready.push(c)
 }
 
-// dispatch sends, in turns, what cursors may send now; true if some are left.
-func (r *reign) dispatch() bool {
-	messages, bytes := 0, 0
-	for r.ready.len() > 0 && messages < stepMessages && bytes < stepBytes {
-		c := r.ready.pop()
-		c.queued = false
-		n, b, again := r.serve(c)
-		messages += n
-		bytes += b
-		switch {
-		case again:
-			r.wake(c)
-		case c.buffered > 0 && r.reads.len()+r.fetchers.len() > 0:
-			r.dropReads(c) // others wait for the memory that it can't use now
+// changed wakes a cursor whose state has changed, and schedules a status update for its subscribers.
+func (d *dispatcher) changed(c *cursor) {
+	d.notifier.markDirty(c.topic)
+	d.wake(c)
+}
+
+func (d *dispatcher) retryLater(c *cursor) { d.retry[c] = struct{}{} }
+
+// tick wakes the cursors whose pause has ended or whose read has failed.
+func (d *dispatcher) tick() {
+	for c := range d.paused {
+		if pauseEnd(d.cfg.Raft, c.status) == 0 || !d.isLive(c) {
+			delete(d.paused, c)
+			d.changed(c)
 		}
 	}
-	r.nextReads()
-	return r.ready.len() > 0
+	for c := range d.retry {
+		d.wake(c)
+	}
+	clear(d.retry)
 }
 
-// why says what dispatch to a cursor waits for.
-type why string
+// needsBatch reports whether a cursor is blocked until the next batch.
+func (d *dispatcher) needsBatch() bool { return len(d.needMarks)+len(d.deadMessages) > 0 }
 
+// setCredit handles a link's flow state.
+func (d *dispatcher) setCredit(s *session, m *pb.Credit) {
+	l := s.links.byKey[linkKey{m.Sub, m.Gen}]
+	if l == nil || l.implicit {
+		return // the link has ended, and the client is about to learn that
+	}
+	l.creditLimit, l.drain = m.Limit, m.Drain
+	l.rerank()
+	if l.cursor != nil {
+		d.wake(l.cursor)
+	}
+}
+
+// raiseWindow raises a session's delivery window and wakes the links that waited for it, in order.
+func (d *dispatcher) raiseWindow(s *session, window uint64) {
+	if window <= s.links.window {
+		return
+	}
+	s.links.window = window
+	stalled := s.links.stalled
+	s.links.stalled = nil
+	for _, l := range stalled {
+		l.stalled = false
+		l.rerank()
+		if l.state != linkClosed {
+			d.wake(l.cursor)
+		}
+	}
+}
+
+// topicGrew wakes the cursors that waited for a new message in t.
+func (d *dispatcher) topicGrew(t *topic) {
+	d.notifier.markDirty(t)
+	for _, c := range t.dispatch.waiters {
+		c.atHead = false
+		d.wake(c)
+	}
+	t.dispatch.waiters = emptied(t.dispatch.waiters)
+}
+
+// waitAtHead makes the next message of c's topic wake c.
+func (d *dispatcher) waitAtHead(c *cursor) {
+	if c.atHead {
+		return
+	}
+	c.atHead = true
+	t := &c.topic.dispatch
+	if len(t.waiters) == 0 || c.highWaterMark < t.minMark {
+		t.minMark = c.highWaterMark
+	}
+	t.waiters = append(t.waiters, c)
+}
+
+// A cursor sends at most one quantum before the next cursor is served, and all cursors together send at most one step
+// before the loop checks its inbox. So a long replay delays neither other consumers nor publishers.
 const (
-	whyNot      why = ""
-	whyNoLink   why = "no link"
-	whyLimits   why = "a limit is acting"
-	whyExpired  why = "what has expired, or failed too often, to be given up"
-	whyFailed   why = "a failure to be committed"
-	whyCredit   why = "credit"
-	whyInFlight why = "max-in-flight"
-	whyFloor    why = "too many messages are out of order: the oldest is not settled"
-	whyRead     why = "a read"
-	whyMark     why = "its mark"
-	whyEnd      why = "messages"
-	whyMoving   why = "expired messages to be with the dead letters"
-	whyPaused   why = "an operator, who has paused it"
-	whyCut      why = "its operator: its limit has suspended it"
+	maxQuantumMessages = 64
+	maxQuantumBytes    = 128 << 10
+	maxStepMessages    = 2048
+	maxStepBytes       = 2 << 20
 )
 
-// serve sends up to a quantum to one cursor's link, or links; again says that it could go on.
-func (r *reign) serve(c *cursor) (messages, bytes int, again bool) {
-	if c.shared != nil {
-		c.shared.gather()
+// run serves the ready cursors for one step and reports whether any are still ready.
+func (d *dispatcher) run() bool {
+	messages, bytes := 0, 0
+	for d.ready.len() > 0 && messages < maxStepMessages && bytes < maxStepBytes {
+		c := d.ready.pop()
+		c.ready = false
+		n, size, more := d.serve(c)
+		messages += n
+		bytes += size
+		if more {
+			d.wake(c)
+		} else {
+			d.reads.yield(c)
+		}
 	}
-	for messages < cursorMessages && bytes < cursorBytes {
-		k := c.taker()
-		m, it, reason := r.pick(c, k)
-		switch reason {
-		case whyNot:
-		case whyEnd:
-			r.drained(k)
-			if c.shared != nil && r.next(c, k) {
-				continue
+	d.reads.admitWaiters()
+	return d.ready.len() > 0
+}
+
+// blockedReason is why a cursor cannot send its next message.
+type blockedReason uint8
+
+const (
+	notBlocked         blockedReason = iota
+	blockedNoLink                    // no link is attached
+	blockedPaused                    // an operator has paused the subscription
+	blockedCommit                    // a drop, a failure or an interruption has to be committed first
+	blockedCredit                    // the link has no credit
+	blockedInFlight                  // max-in-flight is reached
+	blockedOutOfOrder                // too many messages are settled above the oldest unsettled one
+	blockedRead                      // the message has to be read from disk
+	blockedDeadMessage               // the message has expired or failed too often, and has to be dropped
+	blockedMoves                     // the message has expired, and too many others are being moved already
+	blockedMark                      // the message lies above the high-water mark
+	blockedSuspended                 // the backlog ends here because the subscription is suspended
+	blockedEmpty                     // everything has been dispatched
+)
+
+// serve sends up to one quantum to a cursor's links. more reports that the quantum was used up.
+func (d *dispatcher) serve(c *cursor) (messages, bytes int, more bool) {
+	if c.group != nil {
+		c.group.unskipAll()
+	}
+	for messages < maxQuantumMessages && bytes < maxQuantumBytes {
+		l := c.nextLink()
+		m, dl, reason := d.pick(c, l)
+		switch {
+		case reason != notBlocked:
+			if !d.handleBlocked(c, l, &m, reason) {
+				return messages, bytes, false
 			}
-			r.waitAtTail(c)
-			return messages, bytes, false
-		case whyPaused:
-			r.rest(c)
-			return messages, bytes, false
-		case whyCut:
-			r.drained(k)
-			if c.shared != nil && r.next(c, k) {
-				continue
+		case l.session.links.sent >= l.session.links.window:
+			l.stall()
+			if c.group == nil {
+				return messages, bytes, false
 			}
-			return messages, bytes, false
-		case whyInFlight, whyFloor:
-			r.drained(k) // nothing can be sent, whatever there is
-			if c.shared != nil && k.member.place == 0 && c.there() {
-				continue // it was its turn because it drained
+			l.completeDrain() // other links may take all messages before the window opens
+			if !c.hasReceiver() {
+				return messages, bytes, false
 			}
-			if c.shared != nil && reason == whyFloor && r.next(c, k) {
-				continue // another link may take a message that is undeliverable to k, which lets the floor move
-			}
-			return messages, bytes, false
-		case whyExpired:
-			r.reach(c, m)
-			return messages, bytes, false
-		case whyMark:
-			r.wantMark(c, m.seq)
-			return messages, bytes, false
-		case whyRead:
-			r.readAhead(c)
-			return messages, bytes, false
 		default:
-			return messages, bytes, false
+			messages++
+			bytes += m.size()
+			d.deliver(c, l, m, dl)
 		}
-		if s := k.s; s.sent >= s.window {
-			if !k.stalled {
-				k.stalled = true
-				s.stalled = append(s.stalled, k)
-				k.ranks()
-			}
-			if c.shared != nil {
-				r.drained(k) // what there is may go to another one before there is room
-				if c.there() {
-					continue
-				}
-			}
-			return messages, bytes, false
-		}
-		messages++
-		bytes += m.size()
-		r.deliver(c, k, m, it)
 	}
 	return messages, bytes, true
 }
 
-// pick finds the next message to send to k, a cursor's link, and its item if it was sent before; or why there is none now.
-func (r *reign) pick(c *cursor, k *link) (message, *item, why) {
-	switch {
-	case k == nil && c.shared != nil && c.shared.links > 0:
-		return message{}, nil, whyCredit
-	case k == nil || k.state != attached:
-		return message{}, nil, whyNoLink
-	case r.paused(c):
-		return message{}, nil, whyPaused
-	case c.evicting:
-		return message{}, nil, whyLimits
-	case c.reached:
-		return message{}, nil, whyExpired
-	case c.fenced || c.interrupted != 0:
-		return message{}, nil, whyFailed
-	case c.failed > 0 && c.shared == nil:
-		// What failed goes out again, and must not be overtaken by what is new. (Among several links there is no order, and none waits for another.)
-		return message{}, nil, whyFailed
-	case k.sent >= k.limit:
-		k.drain = false // the credit is used up
-		return message{}, nil, whyCredit
-	case c.flight.in(sent) >= c.maxInFlight() || k.member != nil && k.member.hoards(c.maxInFlight()-c.flight.in(sent)):
-		return message{}, nil, whyInFlight
-	}
-	c.wanted = 0
-	if it := c.firstWaiting(k); it != nil {
-		if m := r.waitingMessage(c, it.seq); m != nil {
-			switch expired := r.expired(m); {
-			case expired && r.movesMost(c):
-				return message{}, nil, whyMoving
-			case expired || r.exhausted(c, it.seq, 0):
-				return *m, it, whyExpired
-			case it.seq > c.mark: // it was to go elsewhere, and has to stay
-				return *m, it, whyMark
-			}
-			return *m, it, whyNot
+// handleBlocked starts whatever unblocks a cursor that cannot send m to l. It returns true if the cursor is shared and
+// another link should be tried.
+func (d *dispatcher) handleBlocked(c *cursor, l *link, m *message, reason blockedReason) (tryNext bool) {
+	switch reason {
+	case blockedEmpty, blockedSuspended:
+		l.completeDrain()
+		if c.group != nil && d.skipLink(c, l) {
+			return true
 		}
-		c.wanted = it.seq
-		return message{}, nil, whyRead
+		if reason == blockedEmpty {
+			d.waitAtHead(c)
+		}
+	case blockedInFlight, blockedOutOfOrder:
+		l.completeDrain()
+		if c.group == nil {
+			return false
+		}
+		if l.member.heapIndex == 0 && c.hasReceiver() {
+			return true // l was first only because it was draining
+		}
+		// Another link may take a message that is undeliverable to l, which lets the floor advance.
+		return reason == blockedOutOfOrder && d.skipLink(c, l)
+	case blockedPaused:
+		for l := c.nextLink(); l != nil && l.drain; l = c.nextLink() {
+			l.completeDrain()
+		}
+		if c.status.Paused != rpc.UntilResumed {
+			d.paused[c] = struct{}{}
+		}
+	case blockedDeadMessage:
+		c.atDeadMessage = true
+		d.deadMessages = append(d.deadMessages, deadMessage{c, m.asRange()})
+	case blockedMark:
+		d.requestMark(c, m.seq)
+	case blockedRead:
+		d.reads.request(c)
 	}
-	return r.pickNew(c)
+	return false
 }
 
-// firstWaiting is the first message that goes out again to k.
-func (c *cursor) firstWaiting(k *link) *item {
-	if k.member != nil {
-		return c.shared.waitingFor(&c.flight, k.member)
+// skipLink is called when a shared cursor has nothing for l. It reports whether another link should be tried, because a
+// waiting message may be deliverable to that link or because that link is draining.
+func (d *dispatcher) skipLink(c *cursor, l *link) bool {
+	if c.deliveries.count(stageWaiting) == 0 {
+		return len(c.group.ready) > 0 && c.group.first().drain
 	}
-	return c.flight.firstWaiting()
+	if l.member.heapIndex > 0 {
+		c.group.skip(l.member)
+		d.waitAtHead(c) // l still takes new messages
+	}
+	return len(c.group.ready) > 0
 }
 
-// pickNew finds the next message that was not sent in this generation.
-func (r *reign) pickNew(c *cursor) (message, *item, why) {
+// pick returns the next message for l, which may be nil, and its delivery if it is a redelivery. If the message cannot
+// be sent, pick returns the reason; the message is then valid only for blockedDeadMessage and blockedMark.
+func (d *dispatcher) pick(c *cursor, l *link) (message, *delivery, blockedReason) {
+	switch unsettled := c.deliveries.count(stageSent); {
+	case l == nil && c.group != nil && c.group.links > 0:
+		return message{}, nil, blockedCredit
+	case l == nil || l.state != linkAttached:
+		return message{}, nil, blockedNoLink
+	case pauseEnd(d.cfg.Raft, c.status) != 0:
+		return message{}, nil, blockedPaused
+	case c.dropping || c.atDeadMessage || c.fenced || c.interruptThrough != 0:
+		return message{}, nil, blockedCommit
+	case c.pendingRedeliveries > 0 && c.group == nil:
+		// New messages must not overtake the redelivery. The links of a shared cursor have no order to preserve.
+		return message{}, nil, blockedCommit
+	case l.sent >= l.creditLimit:
+		l.drain = false // using up the credit completes a drain
+		return message{}, nil, blockedCredit
+	case unsettled >= c.maxInFlight() || l.member != nil && l.member.hasFairShare(c.maxInFlight()-unsettled):
+		return message{}, nil, blockedInFlight
+	}
+
+	var dl *delivery
+	if l.member != nil {
+		dl = c.group.firstWaitingFor(&c.deliveries, l.member)
+	} else {
+		dl = c.deliveries.firstWaiting()
+	}
+	if dl == nil {
+		m, reason := d.pickNew(c)
+		return m, nil, reason
+	}
+	m := d.reads.redelivery(c, dl.seq)
+	if m == nil {
+		return message{}, nil, blockedRead
+	}
+	switch expired := d.expired(m); {
+	case expired && tooManyExpiring(d.cfg, c):
+		return message{}, nil, blockedMoves
+	case expired || d.exhausted(c, dl.seq, 0):
+		return *m, dl, blockedDeadMessage
+	case dl.seq > c.highWaterMark: // a failed requeue has left it waiting without ever being dispatched
+		return *m, dl, blockedMark
+	}
+	return *m, dl, notBlocked
+}
+
+// pickNew is pick for the messages after c.next.
+func (d *dispatcher) pickNew(c *cursor) (message, blockedReason) {
 	for c.next < c.topic.head {
-		m, known := r.nextMessage(c)
+		m, emptyThrough := d.reads.next(c)
 		if m == nil {
-			if !known {
-				return message{}, nil, whyRead
+			if emptyThrough == 0 {
+				return message{}, blockedRead
 			}
+			c.next = emptyThrough
 			continue
 		}
-		if m.seq > c.until {
+		if m.seq > c.end {
 			break
 		}
-		// Held since before this reign, or settled before it.
-		if c.flight.find(m.seq) != nil || m.seq <= c.older && r.m.IsSettled(c.sub, m.seq) {
+		if c.deliveries.find(m.seq) != nil || m.seq <= c.maySettle && d.machine.IsSettled(c.sub, m.seq) {
 			c.next = m.seq
 			continue
 		}
-		if m.seq <= c.seen && m.noted() != r.m.AnnotationVersion(c.sub, m.seq) {
-			r.dropReads(c) // it has notes, and is remembered or was read without them
-			return message{}, nil, whyRead
+		if m.seq <= c.maybeSeen && m.annotationVersion() != d.machine.AnnotationVersion(c.sub, m.seq) {
+			d.reads.discard(c) // the copy in memory lacks the current annotations
+			return message{}, blockedRead
 		}
 		switch {
-		case r.outOfOrder(c, m.seq):
-			return message{}, nil, whyFloor
-		case r.expired(m):
-			if r.movesMost(c) {
-				return message{}, nil, whyMoving
+		case d.tooFarAhead(c, m.seq):
+			return message{}, blockedOutOfOrder
+		case d.expired(m):
+			if tooManyExpiring(d.cfg, c) {
+				return message{}, blockedMoves
 			}
-			return *m, nil, whyExpired
-		case m.seq <= c.seen && r.m.DeadLetterCause(c.sub, m.seq) != 0:
-			return *m, nil, whyExpired
-		case m.seq > c.mark:
-			return *m, nil, whyMark
+			return *m, blockedDeadMessage
+		case m.seq <= c.maybeSeen && d.machine.DeadLetterCause(c.sub, m.seq) != 0:
+			return *m, blockedDeadMessage
+		case m.seq > c.highWaterMark:
+			return *m, blockedMark
 		}
-		return *m, nil, whyNot
+		return *m, notBlocked
 	}
-	if c.until != everything {
-		return message{}, nil, whyCut
+	if c.end != noEnd {
+		return message{}, blockedSuspended
 	}
-	return message{}, nil, whyEnd
+	return message{}, blockedEmpty
 }
 
-// outOfOrder says whether one more message, at seq, could make more ranges above the floor than a cursor may have: each item makes at
-// most one when it is settled. Ranges of different causes don't merge, so they count beside the items. What lies among the ranges was
-// counted when it first went out, and must go for the floor to move.
-func (r *reign) outOfOrder(c *cursor, seq uint64) bool {
-	items := c.flight.len()
-	if items == 0 && (c.resumed || c.shared == nil) {
-		return false // there is nothing that the floor could wait for but this
+// tooFarAhead reports whether dispatching seq could leave the cursor with too many settled ranges above its floor. Each
+// delivery adds at most one range when it is settled, and ranges with different causes do not merge, so both count. A
+// message between existing ranges was counted when it was first sent, and must go out for the floor to advance.
+func (d *dispatcher) tooFarAhead(c *cursor, seq uint64) bool {
+	deliveries := c.deliveries.len()
+	if deliveries == 0 && !c.awaitsHolders() {
+		return false // the floor waits for this very message
 	}
-	if items >= c.maxItems() {
+	if deliveries >= c.maxTracked() {
 		return true
 	}
-	n, through := r.m.OutOfOrder(c.sub)
-	return seq > through && n+items >= c.maxItems()
+	ranges, through := d.machine.OutOfOrder(c.sub)
+	return seq > through && ranges+deliveries >= c.maxTracked()
 }
 
-// nextMessage is the first message above next, from memory. If there is none in memory it is nil: known says that next
-// was moved over positions without one, else they have to be read.
-func (r *reign) nextMessage(c *cursor) (m *message, known bool) {
-	for len(c.ahead) > 0 && c.ahead[0].seq <= c.next {
-		r.consumed(c, &c.ahead[0])
-		c.ahead = c.ahead[1:]
-	}
-	if len(c.ahead) > 0 {
-		return &c.ahead[0], true
-	}
-	if c.scanned > c.next {
-		c.next = c.scanned
-		return nil, true
-	}
-	if !c.topic.recent.covers(c.next) {
-		return nil, false
-	}
-	m = c.topic.recent.after(c.next)
-	switch {
-	case m == nil:
-		c.next = c.topic.head
-		return nil, true
-	case m.payload == nil:
-		return nil, false
-	}
-	return m, true
+// expired reports whether a message's TTL or absolute expiry time has passed.
+func (d *dispatcher) expired(m *message) bool {
+	return m.expiry != (shard.Expiry{}) && m.expiry.Deadline(m.time, d.cfg.Raft.Timeline()) <= d.cfg.Raft.Now()
 }
 
-// waitingMessage is a message that goes out again, if it is in memory.
-func (r *reign) waitingMessage(c *cursor, seq uint64) *message {
-	noted := r.m.AnnotationVersion(c.sub, seq)
-	if m := c.topic.recent.at(seq); m != nil && m.payload != nil && noted == 0 {
-		return m
-	}
-	for len(c.back) > 0 && c.back[0].seq < seq {
-		r.consumed(c, &c.back[0])
-		c.back = c.back[1:]
-	}
-	if len(c.back) > 0 && c.back[0].seq == seq && c.back[0].noted() == noted {
-		return &c.back[0]
-	}
-	return nil
+// exhausted reports whether a message would reach max-deliveries with extra more failures than are committed.
+func (d *dispatcher) exhausted(c *cursor, seq uint64, extra uint32) bool {
+	return c.limits.MaxDeliveries > 0 && d.machine.Failures(c.sub, seq)+extra >= c.limits.MaxFailures()
 }
 
-// deliver sends k one message, the one that pick found.
-func (r *reign) deliver(c *cursor, k *link, m message, it *item) {
-	if it == nil {
-		add := item{seq: m.seq, before: m.before, at: m.at, time: m.time, life: m.life, stage: sent}
-		if m.seq <= c.seen {
-			add.again = true
-			add.count = r.m.Attempts(c.sub, m.seq)
+// deliver sends the message that pick has returned.
+func (d *dispatcher) deliver(c *cursor, l *link, m message, dl *delivery) {
+	if dl == nil {
+		first := delivery{seq: m.seq, before: m.before, after: m.after, time: m.time, expiry: m.expiry, stage: stageSent}
+		if m.seq <= c.maybeSeen {
+			first.redelivered = true
+			first.attempts = d.machine.Attempts(c.sub, m.seq)
 		}
-		c.flight.add(add)
-		it = c.flight.find(m.seq)
+		c.deliveries.add(first)
+		dl = c.deliveries.find(m.seq)
 		c.next = m.seq
-		c.high = max(c.high, m.seq)
-		if len(c.ahead) > 0 && c.ahead[0].seq == m.seq {
-			r.consumed(c, &c.ahead[0])
-			c.ahead = c.ahead[1:]
-		}
+		c.maxSent = max(c.maxSent, m.seq)
+		d.reads.sentNew(c, m.seq)
 	} else {
-		c.flight.move(it, sent)
-		if len(c.back) > 0 && c.back[0].seq == m.seq {
-			r.consumed(c, &c.back[0])
-			c.back = c.back[1:]
-		}
+		c.deliveries.setStage(dl, stageSent)
+		d.reads.sentAgain(c, m.seq)
 	}
-	it.since = r.now.UnixMilli()
+	dl.sentAt = d.epoch.Now().UnixMilli()
 	delete(c.oversized, m.seq)
-	d := &r.scratch
-	*d = rpc.Deliver{
-		Sub: k.sub, Gen: k.gen, Seq: m.seq, Attempts: it.count, Redelivered: it.again,
-		Time: r.l.cfg.Raft.Timeline().Wall(m.time), Address: c.topic.view.Address, Payload: m.payload, TailSize: m.rest,
+
+	out := &d.scratch
+	*out = rpc.Deliver{
+		Sub: l.sub, Gen: l.gen, Seq: m.seq, Attempts: dl.attempts, Redelivered: dl.redelivered,
+		Time: d.cfg.Raft.Timeline().Wall(m.time), Address: c.topic.view.Address, Payload: m.payload, TailSize: m.tailSize,
 	}
-	if it.again {
-		d.Interrupted = r.m.Interruptions(c.sub, m.seq)
+	if dl.redelivered {
+		out.Interrupted = d.machine.Interruptions(c.sub, m.seq)
 	}
-	if m.notes != nil {
-		d.Annotations = m.notes.bytes
+	if m.annotations != nil {
+		out.Annotations = m.annotations.encoded
 	}
-	if m.life != (shard.Expiry{}) {
-		d.AgeMS = uint64(max(age(r.l.cfg.Raft, m.time), 1))
+	if m.expiry != (shard.Expiry{}) {
+		out.AgeMS = uint64(max(age(d.cfg.Raft, m.time), 1))
 	}
-	if c.looked {
-		c.looked = false
-		r.m.Expiries.FrontMoved(c.sub)
+	if c.expiryChecked {
+		c.expiryChecked = false
+		d.machine.Expiries.FrontMoved(c.sub)
 	}
-	if c.gap > c.told {
-		if cur, ok := r.m.Cursor(c.sub); ok && cur.Gap.Version != 0 {
-			d.Gap = new(cur.Gap)
-			c.told, it.told = cur.Gap.Version, cur.Gap.Version
+	if c.gapVersion > c.gapSent {
+		if cur, ok := d.machine.Cursor(c.sub); ok && cur.Gap.Version != 0 {
+			out.Gap = new(cur.Gap)
+			c.gapSent, dl.gapVersion = cur.Gap.Version, cur.Gap.Version
 		}
 	}
-	k.sent++
-	if k.member != nil {
-		c.shared.take(it, k.member)
+	l.sent++
+	if l.member != nil {
+		c.group.assign(dl, l.member)
 	}
-	k.s.sent += uint64(m.size())
-	k.s.say(d)
-	r.l.metrics.delivered(it.again)
-	r.prefetch(c)
-	if half := c.reserve / 2; m.seq+half > c.mark && c.topic.head > c.mark && c.want <= c.mark {
-		r.wantMark(c, m.seq+half) // before it stops for it
+	l.session.links.sent += uint64(m.size())
+	l.session.send(out)
+	d.metrics.delivered(dl.redelivered)
+
+	d.reads.prefetch(c)
+	if soon := m.seq + c.markReserve/2; soon > c.highWaterMark && c.topic.head > c.highWaterMark && c.wantedMark <= c.highWaterMark {
+		d.requestMark(c, soon) // early, so that dispatch does not have to stop for it
 	}
 }
 
-// drained answers a drain when there is nothing to send: the rest of the credit is used up.
-func (r *reign) drained(k *link) {
-	if !k.drain {
-		return
+// putBack returns a delivery for redelivery before any new message. If undeliverable is set, it must go to another link.
+func (d *dispatcher) putBack(c *cursor, dl *delivery, undeliverable bool) {
+	dl.redelivered = true
+	dl.attempts = max(dl.attempts, d.machine.Attempts(c.sub, dl.seq)) // higher if the outcome was for an earlier attempt
+	c.resendGap(dl)
+	if dl.expiry != (shard.Expiry{}) {
+		d.machine.Expiries.FrontMoved(c.sub)
 	}
-	k.drain = false
-	if k.limit > k.sent {
-		k.sent = k.limit
-		k.s.say(&pb.Drained{Sub: k.sub, Gen: k.gen, Limit: k.limit})
+	park := undeliverable
+	if c.group != nil {
+		park = c.group.takeBack(dl, undeliverable)
 	}
-	k.ranks()
+	if park {
+		c.deliveries.setStage(dl, stageParked)
+	} else {
+		c.deliveries.setStage(dl, stageWaiting)
+	}
+}
+
+// putBackFrom returns the unsettled deliveries of the members that match.
+func (d *dispatcher) putBackFrom(c *cursor, match func(*member) bool) {
+	c.deliveries.each(func(dl *delivery) {
+		if dl.stage == stageSent {
+			if m := c.group.members[dl.member]; m != nil && match(m) {
+				d.putBack(c, dl, false)
+			}
+		}
+	})
+	d.wake(c)
+}
+
+// oversized describes a message that a router returned because it exceeds the link's max-message-size. It is parked like
+// any undeliverable message. The record outlives an exclusive link, so that a diagnosis can explain the backlog.
+type oversized struct{ size, limit uint64 }
+
+// maxOversized is how many oversized messages a cursor passes over before they count against maxTracked.
+const maxOversized = 10_000
+
+// putBackOversized parks a message that is too large for its link.
+func (d *dispatcher) putBackOversized(c *cursor, dl *delivery, o *rpc.OutcomeItem) {
+	redelivered := dl.redelivered
+	d.putBack(c, dl, true)
+	dl.redelivered = redelivered // no client has seen this delivery
+	if c.oversized == nil {
+		c.oversized = map[uint64]oversized{}
+		d.log.Warn("a message exceeds its receiver's max-message-size; it stays stored",
+			"subscription", c.name, "seq", o.Seq, "bytes", o.Size, "max-message-size", o.Limit)
+	}
+	if len(c.oversized) >= 2*c.maxTracked() {
+		d.pruneOversized(c)
+	}
+	c.oversized[o.Seq] = oversized{o.Size, o.Limit}
+}
+
+// pruneOversized forgets the oversized messages that have been dropped.
+func (d *dispatcher) pruneOversized(c *cursor) {
+	maps.DeleteFunc(c.oversized, func(seq uint64, _ oversized) bool { return d.machine.IsSettled(c.sub, seq) })
+}
+
+// pauseEnd returns the end of a subscription's pause in Unix milliseconds, rpc.UntilResumed, or 0 if it is not paused.
+func pauseEnd(clock Clock, s shard.SubscriptionStatus) int64 {
+	switch {
+	case s.Paused == 0 || s.Paused == rpc.UntilResumed:
+		return s.Paused
+	case age(clock, s.PausedAt) >= s.Paused:
+		return 0
+	}
+	return clock.Timeline().Wall(s.PausedAt) + s.Paused
 }

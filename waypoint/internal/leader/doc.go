@@ -1,21 +1,29 @@
-// Package leader is what only a shard's leader does: it gathers what has come in into one command a turn, has it
-// replicated, and only then answers publishers, settles outcomes and dispatches messages to the routers where their
-// subscribers are. It keeps the limits of subscriptions, tells gaps until they are heard, and deletes what nobody needs.
+// Package leader implements the leader of a shard. The leader collects publishes, outcomes and requests into a batch,
+// replicates the batch as one shard.Command, and only then acknowledges them and dispatches the new messages to the
+// subscribers' routers.
 //
-// It owns the turn, the answers to lanes, the links of subscriptions, what is in flight and in which order it goes out.
-// It does not know how state is stored or applied (waypoint/shard), how a command gets a majority (raft), how
-// messages travel (waypoint/peer), or anything of AMQP but the conditions that it names.
+// A Leader exists on every replica. While its replica leads, it has a leaderState, which package loop creates for each
+// epoch of leadership and drives from a single goroutine. leaderState (state.go) only wires the components together and
+// fixes the order in which they run. Each component owns its fields and calls only components above it in this list:
 //
-// A Leader exists on every replica and sleeps until its replica leads. Everything that it knows while it leads is a
-// reign: made anew from what is applied when a turn of leadership begins, thrown away when it ends. So nothing that an
-// earlier leader decided, or that this one decided and did not get through, is ever built upon.
+//	session.go      sessionTable: the sessions with routers
+//	topic*.go       topicTable: topic heads and the cache of recent messages
+//	dispatch*.go    links, unacknowledged deliveries and their outcomes, shared cursors, read-ahead
+//	deadletter*.go  deadLetters: max-deliveries, moving messages to a dead-letter address and back
+//	alarm.go        alarms: events about limits and dropped messages
+//	pressure.go     backpressure: when publishers are refused
+//	retention*.go   retention: limits, TTL and suspension; trimmer: deleting unneeded messages
+//	ingest*.go      ingest: publish streams, admission, uploads and deduplication
+//	control.go      control: requests from meta and operators that change subscriptions
+//	inspect*.go     inspector: statistics, peek, diagnosis, dry runs and forecasts
 //
-// # Rules
+// All reads of payloads go through payload.go.
 //
-//   - One command is in flight at a time, and whatever looks at totals, floors or limits is decided between two commands,
-//     on the applied state.
-//   - Nothing is answered or sent out on the strength of a command that is not applied.
-//   - Time is the group's (Proposer.Now); the node's own clock only says when to look.
-//   - Nothing is read from disk under the machine's lock, and on the leader's own goroutine only what a decision
-//     needs; what is dispatched from disk is read by others.
+// # Invariants
+//
+//   - At most one command is in flight. Every decision that depends on totals, floors or limits is made between two
+//     commands, on the applied state.
+//   - Nothing is acknowledged or dispatched on the basis of a command that is not yet applied.
+//   - Ages and expiry use the Raft group's clock. The local clock only schedules checks.
+//   - The loop reads from disk only what a decision needs. Messages for dispatch are read on other goroutines.
 package leader

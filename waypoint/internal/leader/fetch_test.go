@@ -69,7 +69,7 @@ func TestWhatIsGivenUpCanNotBeFetched(t *testing.T) {
 
 // TestFetchesShareTheMemoryForReading: with room for two reads, many links get all that they have asked for, and a replay beside them goes on.
 func TestFetchesShareTheMemoryForReading(t *testing.T) {
-	inWorld(t, func(c *Config) { c.ReadBytes, c.HotBytes = 2*readBytes, 1 }, func(t *testing.T, w *world) {
+	inWorld(t, func(c *Config) { c.ReadBytes, c.CacheBytes = 2*readChunkBytes, 1 }, func(t *testing.T, w *world) {
 		p := w.agent("r1", 1)
 		replay := w.start("news", model.Limits{})
 		var subs []uint64
@@ -102,8 +102,8 @@ func TestFetchesShareTheMemoryForReading(t *testing.T) {
 				t.Errorf("link %d got %d bytes, or others", i, len(a.pieces))
 			}
 		}
-		if s := w.leader.Status(); s.Reading != 0 {
-			t.Errorf("%d bytes are counted as being read", s.Reading)
+		if s := w.leader.Status(); s.ReadBytes != 0 {
+			t.Errorf("%d bytes are counted as being read", s.ReadBytes)
 		}
 	})
 }

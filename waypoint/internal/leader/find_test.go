@@ -12,7 +12,7 @@ import (
 // TestFindAgainstWalking looks for all kinds of goals in a topic whose messages lie far apart, in memory and on disk, and compares
 // with a walk over all of them.
 func TestFindAgainstWalking(t *testing.T) {
-	inWorld(t, func(c *Config) { c.HotBytes = 100 * hotOverhead }, func(t *testing.T, w *world) {
+	inWorld(t, func(c *Config) { c.CacheBytes = 100 * messageOverhead }, func(t *testing.T, w *world) {
 		rnd := testenv.Rand(6)
 		w.start("news", model.Limits{})
 		w.start("noise", model.Limits{})
@@ -30,35 +30,33 @@ func TestFindAgainstWalking(t *testing.T) {
 		}
 		for walk.Next() {
 			m := walk.Message()
-			all = append(all, message{seq: m.Seq, time: m.Time, before: m.Before, at: m.After})
+			all = append(all, message{seq: m.Seq, time: m.Time, before: m.Before, after: m.After})
 		}
 		if err := walk.Close(); err != nil {
 			t.Fatal(err)
 		}
 		done := make(chan struct{})
-		w.leader.box.put(func() {
+		w.onLoop(func(s *leaderState) {
 			defer close(done)
-			r := w.leader.reign
 			for range 3000 {
-				clear(r.found)
 				from := all[rnd.IntN(len(all))]
 				x := shard.Range{From: from.seq - uint64(rnd.IntN(2)), Through: topic.Head.Seq, Before: from.before, After: topic.Head.Totals}
 				to := all[rnd.IntN(len(all))]
-				g := [...]goal{{messages: to.at.Messages}, {bytes: to.at.Bytes - 1}, {younger: to.time - 1}, {beyond: to.seq},
-					{messages: to.at.Messages, bytes: from.at.Bytes + 3000}}[rnd.IntN(5)]
-				f := &finder{r: r, topic: topic.ID, applied: topic.Head.Seq}
+				g := [...]target{{messages: to.after.Messages}, {bytes: to.after.Bytes - 1}, {storedAfter: to.time - 1}, {seqAbove: to.seq},
+					{messages: to.after.Messages, bytes: from.after.Bytes + 3000}}[rnd.IntN(5)]
+				f := &finder{env: s.env, cache: new(searchCache), topic: topic.ID, applied: topic.Head.Seq}
 				if rnd.IntN(2) == 0 {
-					f.recent = r.recentOf(topic.ID)
+					f.recent = s.topics.recent(topic.ID)
 				}
 				got, ok := f.first(x, g)
 				want, is := message{}, false
 				for i := range all {
-					if all[i].seq >= x.From && g.met(&all[i]) {
+					if all[i].seq >= x.From && g.reachedBy(&all[i]) {
 						want, is = all[i], true
 						break
 					}
 				}
-				if ok != is || got.seq != want.seq || got.before != want.before || got.at != want.at {
+				if ok != is || got.seq != want.seq || got.before != want.before || got.after != want.after {
 					t.Errorf("from %d, %+v: found %+v (%v), want %+v (%v)", x.From, g, got, ok, want, is)
 					return
 				}

@@ -12,34 +12,34 @@ import (
 func TestFlightAgainstMap(t *testing.T) {
 	for seed := range testenv.Seeds(40) {
 		rnd := rand.New(rand.NewPCG(seed, 1))
-		var f flight
+		var f deliveryTable
 		want := map[uint64]stage{}
 		next := uint64(0)
 		for range 3000 {
 			switch k := rnd.IntN(10); {
 			case k < 5:
 				next += uint64(1 + rnd.IntN(3))
-				f.add(item{seq: next, stage: sent})
-				want[next] = sent
+				f.add(delivery{seq: next, stage: stageSent})
+				want[next] = stageSent
 			case k == 5: // one held from before, anywhere
 				seq := uint64(rnd.IntN(int(next) + 1))
 				if _, there := want[seq]; there || seq == 0 {
 					continue
 				}
-				f.add(item{seq: seq, stage: waiting})
-				want[seq] = waiting
+				f.add(delivery{seq: seq, stage: stageWaiting})
+				want[seq] = stageWaiting
 			case k < 9:
 				for seq := range want {
-					to := stage(rnd.IntN(int(parked + 1)))
-					f.move(f.find(seq), to)
-					if want[seq] = to; to == gone {
+					to := stage(rnd.IntN(int(stageParked + 1)))
+					f.setStage(f.find(seq), to)
+					if want[seq] = to; to == stageFree {
 						delete(want, seq)
 					}
 					break
 				}
 			default:
-				from := stage(1 + rnd.IntN(int(parked)))
-				f.sweep(func(it *item) bool { return it.stage != from })
+				from := stage(1 + rnd.IntN(int(stageParked)))
+				f.filter(func(it *delivery) bool { return it.stage != from })
 				for seq, s := range want {
 					if s == from {
 						delete(want, seq)
@@ -51,15 +51,15 @@ func TestFlightAgainstMap(t *testing.T) {
 	}
 }
 
-func compareFlight(t *testing.T, f *flight, want map[uint64]stage) {
+func compareFlight(t *testing.T, f *deliveryTable, want map[uint64]stage) {
 	t.Helper()
 	var seqs []uint64
-	var by [parked + 1]int
+	var by [stageParked + 1]int
 	firstWaiting := uint64(0)
 	for seq, s := range want {
 		seqs = append(seqs, seq)
 		by[s]++
-		if s == waiting && (firstWaiting == 0 || seq < firstWaiting) {
+		if s == stageWaiting && (firstWaiting == 0 || seq < firstWaiting) {
 			firstWaiting = seq
 		}
 		if it := f.find(seq); it == nil || it.stage != s {
@@ -68,16 +68,16 @@ func compareFlight(t *testing.T, f *flight, want map[uint64]stage) {
 	}
 	slices.Sort(seqs)
 	var got []uint64
-	f.each(func(it *item) { got = append(got, it.seq) })
+	f.each(func(it *delivery) { got = append(got, it.seq) })
 	if !slices.Equal(got, seqs) {
 		t.Fatalf("order: got %v, want %v", got, seqs)
 	}
 	if f.len() != len(want) {
 		t.Fatalf("len %d, want %d", f.len(), len(want))
 	}
-	for s := sent; s <= parked; s++ {
-		if f.in(s) != by[s] {
-			t.Fatalf("stage %d: %d items, want %d", s, f.in(s), by[s])
+	for s := stageSent; s <= stageParked; s++ {
+		if f.count(s) != by[s] {
+			t.Fatalf("stage %d: %d items, want %d", s, f.count(s), by[s])
 		}
 	}
 	if it := f.firstWaiting(); firstWaiting == 0 && it != nil || firstWaiting != 0 && (it == nil || it.seq != firstWaiting) {

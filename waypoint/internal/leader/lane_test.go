@@ -83,7 +83,7 @@ func TestLaneJumpResets(t *testing.T) {
 		a.publish("news", "one")
 		a.n = 7
 		a.publish("news", "eight")
-		if why := a.why(); !strings.Contains(why, "missing") {
+		if why := a.why(); !strings.Contains(why, "gap in") {
 			t.Fatalf("ended: %q", why)
 		}
 		b := w.reopen(a)
@@ -245,7 +245,7 @@ func TestHello(t *testing.T) {
 		first := w.agent("r1", 5)
 		older := &agent{w: w, name: "r1", boot: 4}
 		older.s = w.server.open(older, &pb.Hello{Router: "r1", Incarnation: 4})
-		if why := older.why(); !strings.Contains(why, "later incarnation") {
+		if why := older.why(); !strings.Contains(why, "newer incarnation") {
 			t.Errorf("an older incarnation: %q", why)
 		}
 		newer := &agent{w: w, name: "r2", boot: 1}
@@ -321,7 +321,7 @@ func TestInboxIsBounded(t *testing.T) {
 		for range 30 {
 			a.publishN("news", 1, 10<<10)
 		}
-		if why := a.why(); !strings.Contains(why, "than fit") {
+		if why := a.why(); !strings.Contains(why, "too many queued publishes") {
 			t.Fatalf("ended: %q", why)
 		}
 		w.raft.release()

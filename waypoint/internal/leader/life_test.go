@@ -39,11 +39,11 @@ func TestLifeOfAMessage(t *testing.T) {
 			shard.Expiry{TTL: 1<<32 - 1, Until: firstAMQP}},
 	} {
 		x.m.Value = "x"
-		if got := lifeOf(x.m.Append(nil)); got != x.want {
+		if got := parseExpiry(x.m.Append(nil)); got != x.want {
 			t.Errorf("%+v: %+v, want %+v", x.m, got, x.want)
 		}
 	}
-	if got := lifeOf([]byte("nonsense")); got != (shard.Expiry{}) {
+	if got := parseExpiry([]byte("nonsense")); got != (shard.Expiry{}) {
 		t.Errorf("nonsense: %+v", got)
 	}
 }
@@ -51,7 +51,7 @@ func TestLifeOfAMessage(t *testing.T) {
 // TestTTLActsAlone gives up what has expired with no publish and no consumer, from the oldest on, and up to the first that has not.
 func TestTTLActsAlone(t *testing.T) {
 	for _, hot := range []int64{16 << 20, 1} { // found in memory, and on disk
-		inWorld(t, func(c *Config) { c.HotBytes = hot }, func(t *testing.T, w *world) {
+		inWorld(t, func(c *Config) { c.CacheBytes = hot }, func(t *testing.T, w *world) {
 			sub, same := w.start("news", model.Limits{}), w.start("news", model.Limits{})
 			p := w.agent("r1", 1)
 			p.publish("news", lived(10*time.Second), lived(10*time.Second), lived(5*time.Second), lived(time.Minute), lived(time.Second), lived(0))
@@ -119,7 +119,7 @@ func TestTTLGoesByTheGroupsClock(t *testing.T) {
 // TestDispatchGivesUpWhatHasExpired: nothing expired goes out, wherever it lies.
 func TestDispatchGivesUpWhatHasExpired(t *testing.T) {
 	for _, hot := range []int64{16 << 20, 1} {
-		inWorld(t, func(c *Config) { c.HotBytes = hot }, func(t *testing.T, w *world) {
+		inWorld(t, func(c *Config) { c.CacheBytes = hot }, func(t *testing.T, w *world) {
 			sub := w.start("news", model.Limits{})
 			p, c := w.agent("r1", 1), w.agent("r2", 1)
 			c.attach(sub, 1, 0)
@@ -247,7 +247,7 @@ func TestTTLOfARouterThatIsGone(t *testing.T) {
 				w.settle()
 				w.wantPending(sub, span(1, 2))
 				change(w)
-				time.Sleep(heldFor + 3*time.Second)
+				time.Sleep(reattachGrace + 3*time.Second)
 				w.settle()
 				w.wantPending(sub, nil)
 				if got := w.causes(sub); got != "limit-in-flight:2" {
@@ -260,7 +260,7 @@ func TestTTLOfARouterThatIsGone(t *testing.T) {
 
 // TestManyExpireAtOnce takes more than one look.
 func TestManyExpireAtOnce(t *testing.T) {
-	inWorld(t, func(c *Config) { c.HotBytes = 1 }, func(t *testing.T, w *world) {
+	inWorld(t, func(c *Config) { c.CacheBytes = 1 }, func(t *testing.T, w *world) {
 		sub, attached := w.start("news", model.Limits{}), w.start("news", model.Limits{})
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		for range 10 {

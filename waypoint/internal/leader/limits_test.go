@@ -45,7 +45,7 @@ func (w *world) causes(sub uint64) string {
 
 func TestG06DropOldestByMessages(t *testing.T) {
 	for _, hot := range []int64{16 << 20, 1} { // found in memory, and on disk
-		inWorld(t, func(c *Config) { c.HotBytes = hot }, func(t *testing.T, w *world) {
+		inWorld(t, func(c *Config) { c.CacheBytes = hot }, func(t *testing.T, w *world) {
 			sub, other := w.start("news", model.Limits{MaxMessages: 10}), w.start("news", model.Limits{})
 			p := w.agent("r1", 1)
 			p.publishN("news", 10, 10)
@@ -66,7 +66,7 @@ func TestG06DropOldestByMessages(t *testing.T) {
 
 func TestG06DropOldestByBytes(t *testing.T) {
 	for _, hot := range []int64{16 << 20, 1} {
-		inWorld(t, func(c *Config) { c.HotBytes = hot }, func(t *testing.T, w *world) {
+		inWorld(t, func(c *Config) { c.CacheBytes = hot }, func(t *testing.T, w *world) {
 			sub := w.start("news", model.Limits{MaxBytes: 10 * shard.MessageBytes(100)})
 			p := w.agent("r1", 1)
 			p.publishN("news", 10, 100)
@@ -106,7 +106,7 @@ func TestG06BothLimits(t *testing.T) {
 
 func TestG06MaxAge(t *testing.T) {
 	for _, hot := range []int64{16 << 20, 1} {
-		inWorld(t, func(c *Config) { c.HotBytes = hot }, func(t *testing.T, w *world) {
+		inWorld(t, func(c *Config) { c.CacheBytes = hot }, func(t *testing.T, w *world) {
 			sub := w.start("news", model.Limits{MaxAgeMS: 10_000})
 			never := w.start("news", model.Limits{})
 			p := w.agent("r1", 1)
@@ -324,7 +324,7 @@ func TestANewLeaderRefusesWhatIsAtALimit(t *testing.T) {
 					p, c := w.agent("r1", 1), w.agent("r2", 1)
 					c.attach(sub, 1, 20)
 					p.publishN("news", x.published, 10)
-					time.Sleep(2 * newsEvery)
+					time.Sleep(2 * alarmInterval)
 					d := c.deliveries()
 					c.accept(sub, 1, d[:x.taken]...)
 					w.restart()
@@ -358,10 +358,10 @@ func TestANewLeaderKnowsWhoHasLeftItsLimit(t *testing.T) {
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publishN("news", 100, 10)
-		time.Sleep(2 * newsEvery)
+		time.Sleep(2 * alarmInterval)
 		c.accept(sub, 1, c.deliveries()[:10]...)
 		p.publishN("news", 5, 10)
-		time.Sleep(2 * newsEvery)
+		time.Sleep(2 * alarmInterval)
 		w.restart()
 		w.reopen(p).want("welcome lane 1 last 105")
 	})
@@ -374,7 +374,7 @@ func TestRefusesWhenItsOverflowSaysSo(t *testing.T) {
 		p, c := w.agent("r1", 1), w.agent("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publishN("news", 100, 10)
-		time.Sleep(2 * newsEvery)
+		time.Sleep(2 * alarmInterval)
 		c.accept(sub, 1, c.deliveries()[:5]...)
 		p.hear()
 		w.setLimits(sub, model.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: model.OverflowReject})
@@ -580,7 +580,7 @@ func TestG06LimitsHoldUnderChance(t *testing.T) {
 			if seed%2 == 1 {
 				hot = 4000
 			}
-			inWorld(t, func(c *Config) { c.HotBytes = hot }, func(t *testing.T, w *world) { chance(t, w, seed) })
+			inWorld(t, func(c *Config) { c.CacheBytes = hot }, func(t *testing.T, w *world) { chance(t, w, seed) })
 		})
 	}
 }

@@ -12,104 +12,105 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// metrics counts what a leader does. Labels are bounded: a shard's number, verdicts, outcomes, causes, and a few subscriptions (backlogs).
+// metrics holds a Leader's Prometheus metrics. All labels have bounded cardinality; see backlogCollector for
+// subscriptions.
 type metrics struct {
 	l          *Leader
-	leads      atomic.Bool
-	status     atomic.Pointer[Status] // of the last tick: who scrapes waits for nobody
+	leading    atomic.Bool
+	status     atomic.Pointer[Status] // as of the last tick, so that a scrape never waits for the loop
 	stalls     atomic.Pointer[map[uint64][]rpc.Stall]
 	registered []prometheus.Collector
-	from       prometheus.Registerer
+	registerer prometheus.Registerer
 
-	publishes   *prometheus.CounterVec
-	deliveries  prometheus.Counter
-	repetitions prometheus.Counter
-	outcomes    *prometheus.CounterVec
-	given       *prometheus.CounterVec
-	dead        *prometheus.CounterVec
-	turnTime    prometheus.Histogram
-	turnSize    prometheus.Histogram
-	turnBytes   prometheus.Histogram
-	overloads   prometheus.Counter
-	faults      prometheus.Counter
-	trimmed     prometheus.Counter
-	pressure    prometheus.Gauge
-	full        prometheus.Gauge
+	publishes     *prometheus.CounterVec
+	deliveries    prometheus.Counter
+	redeliveries  prometheus.Counter
+	outcomes      *prometheus.CounterVec
+	dropped       *prometheus.CounterVec
+	deadLetters   *prometheus.CounterVec
+	batchSeconds  prometheus.Histogram
+	batchMessages prometheus.Histogram
+	batchBytes    prometheus.Histogram
+	overloads     prometheus.Counter
+	faults        prometheus.Counter
+	trimmed       prometheus.Counter
+	pressure      prometheus.Gauge
+	full          prometheus.Gauge
 
-	kept, noView, refused, voided, repeated, known prometheus.Counter // of publishes
+	stored, unmatched, refused, canceled, repeated, duplicate prometheus.Counter // the series of publishes
 }
 
 func newMetrics(l *Leader) *metrics {
 	labels := prometheus.Labels{"shard": strconv.FormatUint(uint64(l.cfg.Shard), 10)}
-	name := func(s, help string) prometheus.Opts {
+	opts := func(s, help string) prometheus.Opts {
 		return prometheus.Opts{Namespace: "posthouse", Subsystem: "leader", Name: s, Help: help, ConstLabels: labels}
 	}
 	counter := func(s, help string) prometheus.Counter {
-		return prometheus.NewCounter(prometheus.CounterOpts(name(s, help)))
+		return prometheus.NewCounter(prometheus.CounterOpts(opts(s, help)))
 	}
 	vec := func(s, help, label string) *prometheus.CounterVec {
-		return prometheus.NewCounterVec(prometheus.CounterOpts(name(s, help)), []string{label})
+		return prometheus.NewCounterVec(prometheus.CounterOpts(opts(s, help)), []string{label})
 	}
 	histogram := func(s, help string, start, factor float64, n int) prometheus.Histogram {
-		o := name(s, help)
+		o := opts(s, help)
 		return prometheus.NewHistogram(prometheus.HistogramOpts{Namespace: o.Namespace, Subsystem: o.Subsystem, Name: o.Name,
 			Help: o.Help, ConstLabels: labels, Buckets: prometheus.ExponentialBuckets(start, factor, n)})
 	}
 	m := &metrics{
-		l: l, from: l.cfg.Registerer,
-		publishes:   vec("publishes_total", "Publishes decided, by verdict.", "verdict"),
-		deliveries:  counter("deliveries_total", "Messages sent to subscribers' routers."),
-		repetitions: counter("redeliveries_total", "... of these, flagged as perhaps seen before."),
-		outcomes:    vec("outcomes_total", "Outcomes received from subscribers.", "outcome"),
-		given:       vec("given_up_total", "Messages given up, by cause, summed over subscriptions.", "cause"),
-		dead:        vec("dead_letters_total", "Messages moved to the dead letters, by what they were given up for; `requeued`: back from there.", "cause"),
-		turnTime:    histogram("turn_seconds", "From proposing a command until it is applied.", 0.0005, 2, 14),
-		turnSize:    histogram("turn_messages", "Publishes in one command.", 1, 4, 9),
-		turnBytes:   histogram("turn_bytes", "Size of one command.", 256, 4, 8),
-		overloads:   counter("overloads_total", "Commands that had to wait because raft took no more."),
-		faults:      counter("faults_total", "Parts of commands that the state machine could not take."),
-		trimmed:     counter("trimmed_bytes_total", "Bytes of messages deleted that nobody needs."),
-		pressure: prometheus.NewGauge(prometheus.GaugeOpts(name("pressure",
-			"1 while publishers are warned, 2 while they have less credit, 3 while they are refused, for want of disk or memory."))),
+		l: l, registerer: l.cfg.Registerer,
+		publishes:     vec("publishes_total", "Publishes processed, by result.", "verdict"),
+		deliveries:    counter("deliveries_total", "Messages sent to subscribers' routers."),
+		redeliveries:  counter("redeliveries_total", "Deliveries flagged as possibly seen before."),
+		outcomes:      vec("outcomes_total", "Outcomes received from subscribers.", "outcome"),
+		dropped:       vec("given_up_total", "Messages dropped, by cause, summed over subscriptions.", "cause"),
+		deadLetters:   vec("dead_letters_total", "Messages moved to a dead-letter address, by cause; `requeued` counts those moved back.", "cause"),
+		batchSeconds:  histogram("turn_seconds", "Time from proposing a batch until it is applied.", 0.0005, 2, 14),
+		batchMessages: histogram("turn_messages", "Publishes per batch.", 1, 4, 9),
+		batchBytes:    histogram("turn_bytes", "Encoded size of a batch.", 256, 4, 8),
+		overloads:     counter("overloads_total", "Proposals that were retried because Raft was overloaded."),
+		faults:        counter("faults_total", "Operations that the state machine skipped as inconsistent."),
+		trimmed:       counter("trimmed_bytes_total", "Bytes of messages deleted because no subscription needs them."),
+		pressure: prometheus.NewGauge(prometheus.GaugeOpts(opts("pressure",
+			"Disk or memory pressure: 0 none, 1 publishers are warned, 2 throttled, 3 refused."))),
 	}
-	m.full = prometheus.NewGauge(prometheus.GaugeOpts(name("full_subscriptions", "Subscriptions that have reached a limit of their backlog, and are not below 90 % of it again.")))
+	m.full = prometheus.NewGauge(prometheus.GaugeOpts(opts("full_subscriptions", "Subscriptions that reached a backlog limit and have not yet fallen to 90% of it.")))
 	m.status.Store(new(Status))
-	m.kept, m.noView = m.publishes.WithLabelValues("kept"), m.publishes.WithLabelValues("no-view")
-	m.refused, m.voided = m.publishes.WithLabelValues("refused"), m.publishes.WithLabelValues("void")
-	m.repeated, m.known = m.publishes.WithLabelValues("repeated"), m.publishes.WithLabelValues("known")
+	m.stored, m.unmatched = m.publishes.WithLabelValues("kept"), m.publishes.WithLabelValues("no-view")
+	m.refused, m.canceled = m.publishes.WithLabelValues("refused"), m.publishes.WithLabelValues("void")
+	m.repeated, m.duplicate = m.publishes.WithLabelValues("repeated"), m.publishes.WithLabelValues("known")
 	gauge := func(s, help string, f func() float64) prometheus.Collector {
-		return prometheus.NewGaugeFunc(prometheus.GaugeOpts(name(s, help)), func() float64 {
-			if !m.leads.Load() {
+		return prometheus.NewGaugeFunc(prometheus.GaugeOpts(opts(s, help)), func() float64 {
+			if !m.leading.Load() {
 				return 0
 			}
 			return f()
 		})
 	}
 	m.register(
-		m.publishes, m.deliveries, m.repetitions, m.outcomes, m.given, m.dead, m.turnTime, m.turnSize, m.turnBytes, m.overloads, m.faults, m.trimmed, m.pressure, m.full,
-		gauge("leading", "1 while this replica leads.", func() float64 { return 1 }),
-		newBacklogs(l.cfg.Machine, l.cfg.Raft, m.leads.Load, &l.rates, newStallMetrics(l.cfg.Machine, l.cfg.Raft, &m.stalls, labels), labels),
-		gauge("lanes", "Lanes of routers.", func() float64 { return float64(len(l.cfg.Machine.Streams())) }),
-		gauge("sessions", "Sessions with routers.", func() float64 { return float64(m.status.Load().Sessions) }),
-		gauge("attached", "Subscriptions with a link.", func() float64 { return float64(m.status.Load().Attached) }),
-		gauge("waiting_bytes", "Publishes that wait for a turn.", func() float64 { return float64(m.status.Load().WaitingBytes) }),
-		gauge("uploads", "Large messages of which not everything has come.", func() float64 { n, _ := l.cfg.Machine.UploadUsage(); return float64(n) }),
-		gauge("upload_bytes", "What is kept of these.", func() float64 { _, bytes := l.cfg.Machine.UploadUsage(); return float64(bytes) }),
-		gauge("known_messages", "Messages of producers that are known if they come again.", func() float64 { n, _ := l.cfg.Machine.Dedup.Usage(); return float64(n) }),
-		gauge("known_bytes", "Memory that messages of producers take which are known, about.", func() float64 { _, bytes := l.cfg.Machine.Dedup.Usage(); return float64(bytes) }),
-		gauge("in_flight", "Deliveries that routers hold.", func() float64 { return float64(m.status.Load().InFlight) }),
-		gauge("hot_bytes", "Recent messages in memory.", func() float64 { return float64(m.status.Load().HotBytes) }),
+		m.publishes, m.deliveries, m.redeliveries, m.outcomes, m.dropped, m.deadLetters, m.batchSeconds, m.batchMessages, m.batchBytes, m.overloads, m.faults, m.trimmed, m.pressure, m.full,
+		gauge("leading", "1 while this replica is the leader.", func() float64 { return 1 }),
+		newBacklogCollector(l.cfg.Machine, l.cfg.Raft, m.leading.Load, &l.rates, newStallMetrics(l.cfg.Machine, l.cfg.Raft, &m.stalls, labels), labels),
+		gauge("lanes", "Publish streams of routers.", func() float64 { return float64(len(l.cfg.Machine.Streams())) }),
+		gauge("sessions", "Open sessions with routers.", func() float64 { return float64(m.status.Load().Sessions) }),
+		gauge("attached", "Links attached to subscriptions.", func() float64 { return float64(m.status.Load().Attached) }),
+		gauge("waiting_bytes", "Bytes of publishes that wait for a batch.", func() float64 { return float64(m.status.Load().QueuedBytes) }),
+		gauge("uploads", "Large messages that are partly uploaded.", func() float64 { n, _ := l.cfg.Machine.UploadUsage(); return float64(n) }),
+		gauge("upload_bytes", "Stored bytes of partly uploaded messages.", func() float64 { _, bytes := l.cfg.Machine.UploadUsage(); return float64(bytes) }),
+		gauge("known_messages", "Message IDs remembered for deduplication.", func() float64 { n, _ := l.cfg.Machine.Dedup.Usage(); return float64(n) }),
+		gauge("known_bytes", "Approximate memory used for deduplication.", func() float64 { _, bytes := l.cfg.Machine.Dedup.Usage(); return float64(bytes) }),
+		gauge("in_flight", "Deliveries that are not yet acknowledged.", func() float64 { return float64(m.status.Load().Unacked) }),
+		gauge("hot_bytes", "Size of the cache of recently stored messages.", func() float64 { return float64(m.status.Load().CacheBytes) }),
 	)
 	return m
 }
 
 func (m *metrics) register(list ...prometheus.Collector) {
-	if m.from == nil {
+	if m.registerer == nil {
 		return
 	}
 	for _, c := range list {
-		if err := m.from.Register(c); err != nil {
-			m.l.log.Error("metric not registered", "error", err)
+		if err := m.registerer.Register(c); err != nil {
+			m.l.log.Error("cannot register metric", "error", err)
 			continue
 		}
 		m.registered = append(m.registered, c)
@@ -118,12 +119,12 @@ func (m *metrics) register(list ...prometheus.Collector) {
 
 func (m *metrics) close() {
 	for _, c := range m.registered {
-		m.from.Unregister(c)
+		m.registerer.Unregister(c)
 	}
 }
 
-func (m *metrics) leading(r *reign) {
-	m.leads.Store(r != nil)
+func (m *metrics) setLeading(leading bool) {
+	m.leading.Store(leading)
 	m.pressure.Set(0)
 	m.full.Set(0)
 	m.status.Store(new(Status))
@@ -135,13 +136,13 @@ func (m *metrics) tick(s Status) { m.status.Store(&s) }
 func (m *metrics) published(p *shard.StreamPublish, s shard.PublishStatus) {
 	switch {
 	case s == shard.StatusStored:
-		m.kept.Inc()
+		m.stored.Inc()
 	case s == shard.StatusNoSubscribers:
-		m.noView.Inc()
+		m.unmatched.Inc()
 	case s == shard.StatusDuplicate:
-		m.known.Inc()
+		m.duplicate.Inc()
 	case s == shard.StatusRefused && p.Decision == shard.DecisionVoid:
-		m.voided.Inc()
+		m.canceled.Inc()
 	case s == shard.StatusRefused:
 		m.refused.Inc()
 	default:
@@ -149,19 +150,19 @@ func (m *metrics) published(p *shard.StreamPublish, s shard.PublishStatus) {
 	}
 }
 
-func (m *metrics) delivered(again bool) {
+func (m *metrics) delivered(redelivered bool) {
 	m.deliveries.Inc()
-	if again {
-		m.repetitions.Inc()
+	if redelivered {
+		m.redeliveries.Inc()
 	}
 }
 
 func (m *metrics) outcome(o *rpc.OutcomeItem) { m.outcomes.WithLabelValues(o.State.String()).Inc() }
 
-func (m *metrics) moved(cause model.Cause) { m.dead.WithLabelValues(cause.String()).Inc() }
+func (m *metrics) moved(cause model.Cause) { m.deadLetters.WithLabelValues(cause.String()).Inc() }
 
-func (m *metrics) turn(t *turn, now time.Time) {
-	m.turnTime.Observe(now.Sub(t.began).Seconds())
-	m.turnSize.Observe(float64(len(t.takes)))
-	m.turnBytes.Observe(float64(len(t.data)))
+func (m *metrics) batchApplied(elapsed time.Duration, publishes, size int) {
+	m.batchSeconds.Observe(elapsed.Seconds())
+	m.batchMessages.Observe(float64(publishes))
+	m.batchBytes.Observe(float64(size))
 }

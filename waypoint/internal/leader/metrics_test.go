@@ -59,7 +59,7 @@ func TestMetrics(t *testing.T) {
 		c.outcome(sub, 1, rpc.Released, 0, d[1])
 		c.accept(sub, 1, d[0])
 		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 4})
-		time.Sleep(2 * tickEvery)
+		time.Sleep(2 * tickInterval)
 		for _, x := range []struct {
 			name, value string
 			want        float64
@@ -119,8 +119,8 @@ func TestTimeToLimitByAge(t *testing.T) {
 
 // TestConfig names every field that is wrong.
 func TestConfig(t *testing.T) {
-	err := Config{Shard: 0, CommandBytes: -1, LaneIdle: -1}.Validate()
-	want := "Shard 0 is meta's group\nMachine is missing\nRaft is missing\nServe is missing\na number of bytes is negative\nan interval is negative"
+	err := Config{Shard: 0, CommandBytes: -1, StreamIdleTimeout: -1}.Validate()
+	want := "Shard 0 is the meta group\nMachine is required\nRaft is required\nServe is required\na size is negative\na duration is negative"
 	if fmt.Sprint(err) != want {
 		t.Fatalf("%v", err)
 	}

@@ -25,13 +25,13 @@ type otherShard struct {
 	to      string // dead letters go there; "": nowhere
 	expired bool   // ... and what has expired
 	fail    error
-	got     []Letter
+	got     []MovedMessage
 	known   map[model.DedupKey]bool
 	sent    int
 	asked   int // where dead letters go
 }
 
-func (o *otherShard) DeadLetters(_ string, cause model.Cause) string {
+func (o *otherShard) DeadLetterAddress(_ string, cause model.Cause) string {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.asked++
@@ -41,7 +41,7 @@ func (o *otherShard) DeadLetters(_ string, cause model.Cause) string {
 	return o.to
 }
 
-func (o *otherShard) Move(_ context.Context, list []Letter) []error {
+func (o *otherShard) Move(_ context.Context, list []MovedMessage) []error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	errs := make([]error, len(list))
@@ -80,8 +80,8 @@ func (o *otherShard) letters(t *testing.T) string {
 			t.Fatal(err)
 		}
 		s := fmt.Sprintf("%s:%v", l.Address, m.Value)
-		if l.Only != 0 {
-			s += fmt.Sprintf(">%d", l.Only)
+		if l.TargetSub != 0 {
+			s += fmt.Sprintf(">%d", l.TargetSub)
 		}
 		if d, err := deadletter.Read(l.Payload); err == nil {
 			s += fmt.Sprintf("(%s %s/%d.%d of %s x%d)", d.Reason, d.Address, d.Shard, d.Sequence, d.Subscription, d.Deliveries)
@@ -366,7 +366,7 @@ func TestTheRestIsReadWhole(t *testing.T) {
 		p.part(1, 0, 1000)
 		p.part(1, 1000, 500)
 		p.large(1, 1500, "head")
-		rest := &remainder{m: w.machine, topic: w.cursor(sub).Topic, seq: 2}
+		rest := &storedTail{machine: w.machine, topic: w.cursor(sub).Topic, seq: 2}
 		b := make([]byte, rpc.MaxPartBytes)
 		if n, err := rest.Read(b[:1200]); n != 1200 || err != nil {
 			t.Errorf("read %d, %v", n, err)
@@ -385,7 +385,7 @@ func TestDeadLettersThatWaitCostNothing(t *testing.T) {
 		p, a := w.agent("r1", 1), w.agent("r2", 1)
 		a.attach(sub, 1, 1)
 		var bodies []string
-		for i := range maxExpiring + runSteps + 10 {
+		for i := range maxExpiring + maxExpiryScan + 10 {
 			m := amqp.Message{Header: &amqp.Header{TTL: amqp.Optional[uint32]{Value: 1000, Set: true}}, Value: fmt.Sprint(i)}
 			bodies = append(bodies, string(m.Append(nil)))
 		}
@@ -401,7 +401,7 @@ func TestDeadLettersThatWaitCostNothing(t *testing.T) {
 			p.publish("other", "x")
 		}
 		w.wantPending(other, span(uint64(len(bodies))+1, uint64(len(bodies))+1000))
-		if o.asked > lotMessages {
+		if o.asked > maxMoveMessages {
 			t.Errorf("it was asked %d times where dead letters go, for other messages", o.asked)
 		}
 		o.set(func(o *otherShard) { o.fail = nil })
@@ -463,9 +463,9 @@ func TestDeadLettersAreMovedOnceAmongMany(t *testing.T) {
 		for range subs {
 			w.start("jobs", model.Limits{})
 		}
-		p.publishN("jobs", lotMessages, 10)
+		p.publishN("jobs", maxMoveMessages, 10)
 		for sub := uint64(subs); sub > 0; sub-- { // the last one is the first to be moved
-			a.attach(sub, 1, lotMessages)
+			a.attach(sub, 1, maxMoveMessages)
 			a.outcome(sub, 1, rpc.Rejected, 0, a.deliveries()...)
 		}
 		w.raft.set(func(f *fakeRaft) { f.hold = true })
@@ -478,8 +478,8 @@ func TestDeadLettersAreMovedOnceAmongMany(t *testing.T) {
 		w.raft.drop(errors.New("lost"))
 		w.restart()
 		w.rest(time.Minute)
-		if n := len(o.got); n != subs*lotMessages {
-			t.Errorf("%d dead letters, want %d", n, subs*lotMessages)
+		if n := len(o.got); n != subs*maxMoveMessages {
+			t.Errorf("%d dead letters, want %d", n, subs*maxMoveMessages)
 		}
 	})
 }

@@ -28,7 +28,7 @@ func noted(list []rpc.Deliver) string {
 	var out []string
 	for _, d := range list {
 		s := seqs([]rpc.Deliver{d})
-		notes := annotationsOf(d.Annotations)
+		notes := decodeAnnotations(d.Annotations)
 		for _, key := range slices.Sorted(maps.Keys(notes)) {
 			s += fmt.Sprintf(" %s=%v", key, notes[key])
 		}
@@ -46,7 +46,7 @@ func wantNoted(t *testing.T, a *agent, want string) []rpc.Deliver {
 	return got
 }
 
-type annotations = map[amqp.Symbol]any
+type annotationMap = map[amqp.Symbol]any
 
 // 3.4.5: what a subscriber puts into a message's annotations goes with each delivery of it from then on, whoever leads and whichever
 // link gets it, and whether its payload is remembered or read.
@@ -54,7 +54,7 @@ func TestAnnotationsOfOutcomesStay(t *testing.T) {
 	for _, hot := range []int64{1, 1 << 20} {
 		for name, change := range map[string]func(*world){"a new leader": (*world).restart, "a new turn": func(w *world) { w.depose(); w.elect() }, "a new session": func(*world) {}} {
 			t.Run(fmt.Sprint(name, ", hot bytes ", hot), func(t *testing.T) {
-				inWorld(t, func(c *Config) { c.HotBytes = hot }, func(t *testing.T, w *world) {
+				inWorld(t, func(c *Config) { c.CacheBytes = hot }, func(t *testing.T, w *world) {
 					sub, other := w.start("news", model.Limits{}), w.start("news", model.Limits{})
 					p, c := w.agent("r1", 1), w.agent("r2", 1)
 					c.attach(sub, 1, 3)
@@ -62,21 +62,21 @@ func TestAnnotationsOfOutcomesStay(t *testing.T) {
 					d := wantNoted(t, c, "1, 2, 3")
 					c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
 					d = append(d, wantNoted(t, c, "4")...)
-					c.modify(sub, 1, 0, annotations{"a": "1", "b": "1"}, d[0], d[2])
+					c.modify(sub, 1, 0, annotationMap{"a": "1", "b": "1"}, d[0], d[2])
 					d = append(wantNoted(t, c, "1! a=1 b=1, 3! a=1 b=1"), d[1], d[3])
-					c.modify(sub, 1, rpc.FlagFailed, annotations{"b": "2", "c": "2"}, d[0])
+					c.modify(sub, 1, rpc.FlagFailed, annotationMap{"b": "2", "c": "2"}, d[0])
 					d[0] = wantNoted(t, c, "1x1! a=1 b=2 c=2")[0]
 					c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
 					d[0] = wantNoted(t, c, "1x2! a=1 b=2 c=2")[0]
-					c.modify(sub, 1, rpc.FlagUndeliverable, annotations{"here": "no"}, d[2]) // 2
-					c.accept(sub, 1, d[1])                                                   // 3
+					c.modify(sub, 1, rpc.FlagUndeliverable, annotationMap{"here": "no"}, d[2]) // 2
+					c.accept(sub, 1, d[1])                                                     // 3
 					wantNoted(t, c, "")
 					c.lost()
 					change(w)
 					c = w.reopen(c)
 					c.say(&pb.Attach{Sub: sub, Gen: 1, Credit: 100, Unacked: held(d[0], d[3]), Parked: []uint64{2}})
 					wantNoted(t, c, "")
-					c.modify(sub, 1, 0, annotations{"a": "3"}, d[0])
+					c.modify(sub, 1, 0, annotationMap{"a": "3"}, d[0])
 					wantNoted(t, c, "1x2! a=3 b=2 c=2")
 					c.attach(sub, 2, 100)
 					d = wantNoted(t, c, "1x2! a=3 b=2 c=2, 2! here=no, 4!")
@@ -102,13 +102,13 @@ func TestAnnotationsOfAMessageAreBounded(t *testing.T) {
 		p.publish("news", "1")
 		d := wantNoted(t, c, "1")
 		half := strings.Repeat("x", rpc.MaxOutcomeBytes/2-50)
-		c.modify(sub, 1, 0, annotations{"a": half}, d...)
+		c.modify(sub, 1, 0, annotationMap{"a": half}, d...)
 		d = wantNoted(t, c, "1! a="+half)
-		c.modify(sub, 1, 0, annotations{"b": half}, d...)
+		c.modify(sub, 1, 0, annotationMap{"b": half}, d...)
 		d = wantNoted(t, c, "1! a="+half+" b="+half)
-		c.modify(sub, 1, 0, annotations{"c": half}, d...)
+		c.modify(sub, 1, 0, annotationMap{"c": half}, d...)
 		d = wantNoted(t, c, "1! c="+half)
-		c.modify(sub, 1, 0, annotations{"d": half + half + half}, d...) // no agent sends that
+		c.modify(sub, 1, 0, annotationMap{"d": half + half + half}, d...) // no agent sends that
 		wantNoted(t, c, "1! c="+half)
 	})
 }
@@ -124,10 +124,10 @@ func TestAnnotationsThatWaitAreBounded(t *testing.T) {
 		w.raft.set(func(f *fakeRaft) { f.hold = true })
 		p.publish("news", "5") // in flight
 		long := strings.Repeat("x", 1000)
-		c.modify(sub, 1, 0, annotations{"a": long}, d...)
+		c.modify(sub, 1, 0, annotationMap{"a": long}, d...)
 		w.raft.release()
 		got := wantNoted(t, c, "1! a="+long+", 2! a="+long+", 3!, 4!, 5")
-		c.modify(sub, 1, 0, annotations{"b": long}, got[2:4]...)
+		c.modify(sub, 1, 0, annotationMap{"b": long}, got[2:4]...)
 		wantNoted(t, c, "3! b="+long+", 4! b="+long)
 	})
 }
@@ -141,7 +141,7 @@ func TestAnnotationsInManyCommands(t *testing.T) {
 		p.publishN("news", 30, 10)
 		d := c.deliveries()
 		before := w.raft.count()
-		c.modify(sub, 1, 0, annotations{"a": strings.Repeat("x", 1000)}, d...)
+		c.modify(sub, 1, 0, annotationMap{"a": strings.Repeat("x", 1000)}, d...)
 		for _, entry := range w.raft.all()[before:] {
 			if n := len(entry.Encode(nil)); n > 7000 {
 				t.Errorf("a command of %d bytes", n)

@@ -64,7 +64,7 @@ func TestPressureIsOfAReign(t *testing.T) {
 func TestG07MemoryOfWaitingPublishesIsBounded(t *testing.T) {
 	inWorld(t, nil, func(t *testing.T, w *world) {
 		w.start("news", model.Limits{})
-		w.memory.bound = 10_000
+		w.memory.limit = 10_000
 		a := w.agent("r1", 1)
 		a.want("welcome lane 1 last 0")
 		w.raft.set(func(f *fakeRaft) { f.hold = true })
@@ -127,6 +127,6 @@ func TestMemoryLevelsHaveHysteresis(t *testing.T) {
 // pass lets the leader look after what nothing else wakes it for.
 func pass(t *testing.T, w *world) {
 	t.Helper()
-	time.Sleep(2 * tickEvery)
+	time.Sleep(2 * tickInterval)
 	w.settle()
 }

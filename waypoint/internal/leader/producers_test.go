@@ -174,7 +174,7 @@ func TestALargeMessageIsKeptOnce(t *testing.T) {
 // TestProducersAreForgotten when their windows have passed, also where nobody publishes, and when they take too much.
 func TestProducersAreForgotten(t *testing.T) {
 	const most = 64 << 10
-	inWorld(t, func(c *Config) { c.KnownBytes = most }, func(t *testing.T, w *world) {
+	inWorld(t, func(c *Config) { c.DedupBytes = most }, func(t *testing.T, w *world) {
 		sub := w.start("news", model.Limits{})
 		a := w.agent("r1", 1)
 		for i := range 3 {

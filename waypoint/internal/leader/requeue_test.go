@@ -18,7 +18,7 @@ type gated struct {
 	gate chan struct{}
 }
 
-func (g *gated) Move(ctx context.Context, list []Letter) []error {
+func (g *gated) Move(ctx context.Context, list []MovedMessage) []error {
 	select {
 	case <-g.gate:
 	case <-ctx.Done():
@@ -58,7 +58,7 @@ func TestRequeueOfWhatIsPurged(t *testing.T) {
 	}{
 		"before it is there": {
 			func(w *world, purge, arrive func()) { purge(); arrive() },
-			"{Requeued:0 Busy:0 Failed:[{Seq:1 Error:it was given up meanwhile} {Seq:2 Error:it was given up meanwhile}] Next:0} <nil>",
+			"{Requeued:0 Busy:0 Failed:[{Seq:1 Error:the message was dropped in the meantime} {Seq:2 Error:the message was dropped in the meantime}] Next:0} <nil>",
 		},
 		"as it gets there": {
 			func(w *world, purge, arrive func()) {
@@ -160,14 +160,14 @@ func TestRequeueNamesAQueueByItsAddress(t *testing.T) {
 func TestRequeueLooksAtSome(t *testing.T) {
 	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
 		sub := w.start("dead", model.Limits{})
-		w.agent("r1", 1).publishN("dead", requeueLook+5, 1)
+		w.agent("r1", 1).publishN("dead", maxRequeueScan+5, 1)
 		in := rpc.RequeueRequest{Sub: sub, Count: 10, Subscription: "billing"}
-		wantAnswer(t, w.requeue(in), fmt.Sprintf("{Requeued:0 Busy:0 Failed:[] Next:%d} <nil>", requeueLook+1))
-		in.From = requeueLook + 1
+		wantAnswer(t, w.requeue(in), fmt.Sprintf("{Requeued:0 Busy:0 Failed:[] Next:%d} <nil>", maxRequeueScan+1))
+		in.From = maxRequeueScan + 1
 		wantAnswer(t, w.requeue(in), "{Requeued:0 Busy:0 Failed:[] Next:0} <nil>")
 		over, end := context.WithCancel(context.Background())
 		end()
-		if _, _, err := requeuable(over, w.machine, &in); !errors.Is(err, context.Canceled) {
+		if _, _, err := findRequeueable(over, w.machine, &in); !errors.Is(err, context.Canceled) {
 			t.Errorf("it goes on: %v", err)
 		}
 	})
@@ -194,7 +194,7 @@ func TestRequeueAheadOfDispatch(t *testing.T) {
 // TestRequeueBeyondTheMark: what stays goes out only when it is committed that it may be with somebody, as anything else.
 func TestRequeueBeyondTheMark(t *testing.T) {
 	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-		const last = 3 * minReserve
+		const last = 3 * minMarkReserve
 		o.set(func(o *otherShard) { o.to, o.fail = "", errors.New("gone") })
 		sub := w.start("dead", model.Limits{})
 		p, a := w.agent("r1", 1), w.agent("r2", 1)

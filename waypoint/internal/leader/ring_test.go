@@ -21,8 +21,8 @@ func TestRingAgainstSlice(t *testing.T) {
 			}
 			want = want[1:]
 		}
-		if q.len() != len(want) || len(q.list) > max(ringMin, 4*len(want)) {
-			t.Fatalf("%d of %d in memory for %d", q.len(), len(want), len(q.list))
+		if q.len() != len(want) || len(q.buf) > max(minRingSize, 4*len(want)) {
+			t.Fatalf("%d of %d in memory for %d", q.len(), len(want), len(q.buf))
 		}
 		if len(want) > 0 {
 			at := rnd.IntN(len(want))
@@ -38,8 +38,8 @@ func TestRingAgainstSlice(t *testing.T) {
 
 // TestHotForgetsTheOldestFirst keeps within its limit, over all topics, and knows what it does not know.
 func TestHotForgetsTheOldestFirst(t *testing.T) {
-	h := hot{limit: 10 * (hotOverhead + 100)}
-	var a, b recent
+	h := messageCache{limit: 10 * (messageOverhead + 100)}
+	var a, b recentMessages
 	for i := range uint64(30) {
 		r := &a
 		if i%3 == 0 {

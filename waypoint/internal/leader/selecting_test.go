@@ -133,7 +133,7 @@ func TestSelectedPayloadsLieOnce(t *testing.T) {
 			if len(d) != 1 || string(d[0].Payload) != payload || d[0].TailSize != 0 {
 				t.Fatalf("subscription %d gets %d messages, want one as it was published", i, len(d))
 			}
-			if m, err := w.machine.Message(w.cursor(sub).Topic, d[0].Seq); err != nil || len(m.Payload) != ownBytes {
+			if m, err := w.machine.Message(w.cursor(sub).Topic, d[0].Seq); err != nil || len(m.Payload) != headBytes {
 				t.Errorf("subscription %d has %d bytes for itself, %v", i, len(m.Payload), err)
 			}
 			c.accept(sub, 1, d...)
@@ -175,7 +175,7 @@ func TestSelectedManyTimes(t *testing.T) {
 			for _, x := range c.Publish {
 				copied += len(x.Payload) * len(x.SelectorTopics)
 			}
-			if kept += len(c.Publish); copied > copiedBytes+selectors*2*ownBytes {
+			if kept += len(c.Publish); copied > maxCopiedBytes+selectors*2*headBytes {
 				t.Errorf("a command has %d bytes written", copied)
 			}
 		}

@@ -1,186 +1,203 @@
 package leader
 
 import (
-	"sync/atomic"
-	"time"
+	"iter"
+	"maps"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// session is one agent's session. It is owned by the leader's goroutine, but for what is atomic.
-type session struct {
-	Session
-	reign *reign
-
-	waiting atomic.Int64 // bytes of publishes and parts that wait; added to by who receives
-
-	router  string
-	boot    uint64
-	lane    uint64 // 0 until welcomed
-	over    bool
-	unsaid  bool // something was sent since the last flush
-	next    uint64
-	inbox   []rpc.PublishItem  // publishes that wait for a turn
-	sending bool               // in reign.senders
-	uploads map[uint64]*upload // parts that wait for a turn, by their upload
-	ack     uint64             // refusals that its router knows, to be told to the shard
-	links   map[linkKey]*link
-	before  map[linkKey]*pb.AttachPrefix // what came before the Attach of the same generation
-
-	window  uint64  // bytes of deliveries that it takes
-	sent    uint64  // ... and has got
-	stalled []*link // have something to send, and wait for the window
-	allHeld bool    // all that its router holds was named
-}
-
-// server is what peer calls. Every call goes into the mailbox.
-type server struct{ reign *reign }
+// server implements rpc.Server. It runs on the sessions' goroutines and posts each event to the loop.
+type server struct{ state *leaderState }
 
 func (v *server) Opened(s *rpc.Session, hello *pb.Hello) { s.Data = v.open(s, hello) }
-func (v *server) Received(s *rpc.Session, list []rpc.Message) {
-	v.receive(s.Data.(*session), list)
+func (v *server) Received(s *rpc.Session, messages []rpc.Message) {
+	v.receive(s.Data.(*session), messages)
 }
-func (v *server) Closed(s *rpc.Session, err error) { v.close(s.Data.(*session), err) }
+func (v *server) Closed(s *rpc.Session, _ error) { v.close(s.Data.(*session)) }
 
-func (v *server) open(of Session, hello *pb.Hello) *session {
-	s := &session{Session: of, reign: v.reign, router: hello.Router, boot: hello.Incarnation, links: map[linkKey]*link{}}
-	v.post(func(r *reign) { r.opened(s, hello) })
+func (v *server) open(conn Session, hello *pb.Hello) *session {
+	s := &session{Session: conn, table: v.state.sessions, routerID: routerID{hello.Router, hello.Incarnation}}
+	v.state.epoch.Post(func() {
+		if v.state.sessions.add(s, hello.Term) {
+			v.state.ingest.openStream(s, hello.Stream)
+		}
+	})
 	return s
 }
 
-func (v *server) receive(s *session, list []rpc.Message) {
-	bytes := int64(0)
-	for _, m := range list {
-		switch m := m.(type) {
-		case *rpc.PublishBatch:
-			for i := range m.Items {
-				bytes += publishBytes(&m.Items[i])
-			}
-		case *rpc.UploadPart:
-			bytes += partBytes(m)
-		}
-	}
-	if s.waiting.Add(bytes) > v.reign.l.cfg.InboxBytes {
-		// An agent keeps to its own window. One that doesn't must not fill this node's memory.
-		s.Session.Close("more publishes than fit")
-		v.close(s, nil)
+func (v *server) receive(s *session, messages []rpc.Message) {
+	if s.stream.charge(messages) > v.state.cfg.InboxBytes {
+		// The client has ignored its own window. It must not be able to exhaust this node's memory.
+		s.Session.Close("too many queued publishes")
+		v.close(s)
 		return
 	}
-	v.post(func(r *reign) { r.received(s, list) })
+	v.state.epoch.Post(func() { v.state.receive(s, messages) })
 }
 
-func (v *server) close(s *session, _ error) {
-	v.post(func(r *reign) { r.closed(s) })
+func (v *server) close(s *session) {
+	v.state.epoch.Post(func() { v.state.sessions.remove(s) })
 }
 
-// post hands f to the goroutine, for as long as this reign lasts.
-func (v *server) post(f func(*reign)) { v.reign.post(f) }
+// session is a session with one router's waypoint client.
+type session struct {
+	Session
+	routerID
+	table *sessionTable
 
-// publishBytes is what a publish that waits takes.
-func publishBytes(p *rpc.PublishItem) int64 { return int64(len(p.Payload) + len(p.Address) + 64) }
+	welcomed  bool
+	closed    bool
+	unflushed bool // in sessionTable.unflushed
 
-// say sends a message; it goes out at the end of the step.
-func (s *session) say(m rpc.Message) {
-	if s.over {
+	stream publishStream // owned by ingest
+	links  sessionLinks  // owned by dispatch
+}
+
+// sessionTable holds the open sessions. A router has at most one, and a newer session replaces an older one.
+type sessionTable struct {
+	*env
+	onClose func(*session)
+
+	byRouter  map[string]*session
+	unflushed []*session // have buffered messages
+}
+
+func newSessionTable(e *env, onClose func(*session)) *sessionTable {
+	return &sessionTable{env: e, onClose: onClose, byRouter: map[string]*session{}}
+}
+
+func (t *sessionTable) len() int { return len(t.byRouter) }
+
+func (t *sessionTable) all() iter.Seq[*session] { return maps.Values(t.byRouter) }
+
+// find returns the session of any incarnation of a router, or nil.
+func (t *sessionTable) find(router string) *session { return t.byRouter[router] }
+
+// add registers a new session, or refuses it and returns false. term is the highest term that its client has seen.
+func (t *sessionTable) add(s *session, term uint64) bool {
+	switch old := t.byRouter[s.router]; {
+	case term > t.epoch.Term():
+		s.Refuse("")
+		s.closed = true
+		return false
+	case old != nil && old.incarnation > s.incarnation:
+		s.Session.Close("a newer incarnation of this router is connected")
+		s.closed = true
+		return false
+	case old != nil:
+		old.reset("replaced by a newer session")
+	}
+	t.byRouter[s.router] = s
+	return true
+}
+
+// remove forgets a session that has been closed.
+func (t *sessionTable) remove(s *session) {
+	if s.closed {
+		return
+	}
+	s.closed = true
+	if t.byRouter[s.router] == s {
+		delete(t.byRouter, s.router)
+	}
+	t.onClose(s)
+}
+
+// closeAll closes all sessions at the end of the epoch.
+func (t *sessionTable) closeAll(reason string) {
+	for s := range t.all() {
+		s.closed = true
+		s.Session.Close(reason)
+	}
+}
+
+// broadcast sends m to every session that has been welcomed.
+func (t *sessionTable) broadcast(m rpc.Message) {
+	for s := range t.all() {
+		if s.welcomed {
+			s.send(m)
+		}
+	}
+}
+
+// flush writes out what was sent in this iteration of the loop.
+func (t *sessionTable) flush() {
+	for _, s := range t.unflushed {
+		s.unflushed = false
+		s.Flush()
+	}
+	t.unflushed = emptied(t.unflushed)
+}
+
+// reset closes the session. Its client opens a new one, in which both sides resynchronize.
+func (s *session) reset(reason string) {
+	if s.closed {
+		return
+	}
+	s.table.log.Debug("session reset", "node", s.Node(), "router", s.router, "reason", reason)
+	s.Session.Close(reason)
+	s.table.remove(s)
+}
+
+// send buffers a message until the end of the iteration.
+func (s *session) send(m rpc.Message) {
+	if s.closed {
 		return
 	}
 	s.Send(m)
-	if !s.unsaid {
-		s.unsaid = true
-		s.reign.unsaid = append(s.reign.unsaid, s)
+	if !s.unflushed {
+		s.unflushed = true
+		s.table.unflushed = append(s.table.unflushed, s)
 	}
 }
 
-// received takes messages in their order.
-func (r *reign) received(s *session, list []rpc.Message) {
-	for _, m := range list {
-		if s.over {
-			return
-		}
-		if s.lane == 0 {
-			r.reset(s, "not welcomed yet")
-			return
-		}
-		switch m := m.(type) {
-		case *rpc.PublishBatch:
-			r.published(s, m.Items)
-		case *rpc.UploadPart:
-			r.uploaded(s, m)
-		case *pb.ActiveUploads:
-			r.keepUploads(s, m.Uploads)
-		case *pb.FetchTail:
-			r.fetch(s, m)
-		case *pb.AckRefusals:
-			r.acked(s, m.Through)
-		case *pb.AttachPrefix:
-			s.heldBefore(m)
-		case *pb.Attach:
-			r.attach(s, m)
-		case *pb.Credit:
-			r.credit(s, m)
-		case *rpc.Outcome:
-			r.outcome(s, m)
-		case *pb.ReattachDone:
-			r.allHeld(s)
-		case *pb.Detach:
-			r.leave(s, m)
-		case *pb.DeliveryWindow:
-			r.widen(s, m.Bytes)
-		default:
-			r.reset(s, "a shard's leader takes no "+rpc.Name(m))
-			return
+// A message above rpc.MaxPacketBytes would end the session, and the next session would start with the same message. These
+// limits bound the lists in messages.
+const (
+	maxListBytes       = rpc.BatchBytes
+	maxWelcomeBytes    = 1 << 20 // of the refusals in a Welcome that name their subscription
+	maxOutcomeAckItems = 4096
+)
+
+// refusalBytes returns the approximate encoded size of a refusal.
+func refusalBytes(r *pb.Refusal) int { return 48 + len(r.Condition) + len(r.Subscription) }
+
+// sendWelcome completes the handshake. A Welcome must list all refusals, so beyond maxWelcomeBytes they lose the name
+// of their subscription instead.
+func (s *session) sendWelcome(w *pb.Welcome) {
+	size := 0
+	for i := range w.Refused {
+		if size += refusalBytes(w.Refused[i].Refusal); size > maxWelcomeBytes {
+			w.Refused[i].Refusal.Subscription = ""
 		}
 	}
+	s.welcomed = true
+	s.send(w)
 }
 
-// reset ends a session for a reason of ours; the agent opens another and they agree again.
-func (r *reign) reset(s *session, reason string) {
-	if s.over {
-		return
-	}
-	r.l.log.Debug("session reset", "node", s.Node(), "router", s.router, "reason", reason)
-	s.Session.Close(reason)
-	r.closed(s)
-}
-
-// closed forgets a session. What its router holds stays in flight until that router, or another generation, attaches.
-func (r *reign) closed(s *session) {
-	if s.over {
-		return
-	}
-	s.over = true
-	s.inbox = nil
-	for _, u := range s.uploads {
-		u.parts = nil
-	}
-	s.uploads = nil
-	delete(r.sessions, s)
-	if r.byRouter[s.router] == s {
-		delete(r.byRouter, s.router)
-	}
-	if s.lane != 0 {
-		r.silent[s.lane] = time.Now()
-	}
-	for _, k := range s.links {
-		r.unlink(k)
-	}
-	s.stalled = nil
-}
-
-// widen raises the session's window and wakes, in their order, those who waited for it.
-func (r *reign) widen(s *session, bytes uint64) {
-	if bytes <= s.window {
-		return
-	}
-	s.window = bytes
-	stalled := s.stalled
-	s.stalled = nil
-	for _, k := range stalled {
-		k.stalled = false
-		k.ranks()
-		if k.state != over {
-			r.wake(k.c)
+// sendPublishAck sends ack in as many messages as its exceptions need.
+func (s *session) sendPublishAck(ack *rpc.PublishAck) {
+	from, size := 0, 0
+	for i := range ack.Exceptions {
+		x := &ack.Exceptions[i]
+		if size += 16; x.Refusal != nil {
+			size += refusalBytes(x.Refusal)
+		}
+		if size >= maxListBytes && i+1 < len(ack.Exceptions) {
+			s.send(&rpc.PublishAck{Through: x.StreamSeq, Exceptions: ack.Exceptions[from : i+1]})
+			from, size = i+1, 0
 		}
 	}
+	s.send(&rpc.PublishAck{Through: ack.Through, Exceptions: ack.Exceptions[from:]})
+}
+
+// sendOutcomeAck sends ack in as many messages as its items need.
+func (s *session) sendOutcomeAck(ack *rpc.OutcomeAck) {
+	for len(ack.Items) > maxOutcomeAckItems {
+		s.send(&rpc.OutcomeAck{Sub: ack.Sub, Gen: ack.Gen, Items: ack.Items[:maxOutcomeAckItems]})
+		ack.Items = ack.Items[maxOutcomeAckItems:]
+	}
+	s.send(ack)
 }

@@ -141,7 +141,7 @@ func TestMuchHeldIsTakenInParts(t *testing.T) {
 		for _, m := range v.list {
 			if m, ok := m.(*rpc.OutcomeAck); ok {
 				settled += len(m.Items)
-				if len(m.Items) > settledItems {
+				if len(m.Items) > maxOutcomeAckItems {
 					t.Errorf("%d in one message", len(m.Items))
 				}
 			}

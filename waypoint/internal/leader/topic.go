@@ -1,104 +1,151 @@
 package leader
 
-import (
-	"github.com/posthouse/posthouse/router/amqp/selector"
-	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/shard"
-)
+import "github.com/posthouse/posthouse/waypoint/shard"
 
-// topic is what a reign knows of a topic beyond its state. There is one for each topic that something happened to.
+// topic is the leader's record of a topic that has had a publish or a link in this epoch.
 type topic struct {
-	id         uint64
-	view       shard.View
-	selector   *selector.Selector // see selectorOf
-	unreadable bool
-	passedBy   uint64 // messages to the address that it has not selected, in this reign
-	head       uint64 // its last message that is applied
-	recent     recent
-	links      int  // attached here: payloads are worth remembering
-	changed    bool // its backlogs have changed since they were last told
-	grown      bool // in news.grown
+	id     uint64
+	view   shard.View
+	head   uint64 // the seq of its last applied message
+	recent recentMessages
 
-	// tail are the cursors that have dispatched everything and have credit left: the next message wakes them, and only them.
-	tail    []*cursor
-	minMark uint64 // the lowest mark of tail
-
-	refusing map[uint64]*pb.Refusal // subscriptions that are at a limit with overflow `reject`
+	dispatch topicDispatch // owned by dispatch
 }
 
-// topic returns the record of a topic, made from the state if need be; nil if there is none.
-func (r *reign) topic(id uint64) *topic {
-	if t := r.topics[id]; t != nil {
+// topicTable holds the topics and the cache of their recent messages. A topic's record is created before the first
+// message of the epoch is stored in it, so its head and its cache miss no message.
+type topicTable struct {
+	*env
+	byID  map[uint64]*topic
+	cache messageCache
+}
+
+func newTopicTable(e *env) *topicTable {
+	return &topicTable{env: e, byID: map[uint64]*topic{}, cache: messageCache{limit: e.cfg.CacheBytes}}
+}
+
+// open returns a topic's record, creating it from the state machine if necessary. It returns nil if the topic does not
+// exist.
+func (tt *topicTable) open(id uint64) *topic {
+	if t := tt.byID[id]; t != nil {
 		return t
 	}
-	st, ok := r.m.Topic(id)
+	stored, ok := tt.machine.Topic(id)
 	if !ok {
 		return nil
 	}
-	t := &topic{id: id, view: st.View, head: st.Head.Seq, recent: recent{base: st.Head.Seq}}
-	r.topics[id] = t
+	t := &topic{id: id, view: stored.View, head: stored.Head.Seq, recent: recentMessages{base: stored.Head.Seq}}
+	tt.byID[id] = t
 	return t
 }
 
-// dropTopic forgets a topic that is no more, if it is.
-func (r *reign) dropTopic(id uint64) {
-	t := r.topics[id]
-	if t == nil {
-		return
+func (tt *topicTable) remove(id uint64) { delete(tt.byID, id) }
+
+// recent returns a topic's cached messages, or nil if it has no record.
+func (tt *topicTable) recent(id uint64) *recentMessages {
+	if t := tt.byID[id]; t != nil {
+		return &t.recent
 	}
-	if _, ok := r.m.Topic(id); ok {
-		return
-	}
-	delete(r.topics, id)
-	if len(t.refusing) > 0 {
-		t.refusing = nil
-		r.refusingChanged(t)
-	}
+	return nil
 }
 
-// append takes a message that was kept and is applied now.
-func (r *reign) append(t *topic, m message) {
+// append records a message that has been applied.
+func (tt *topicTable) append(t *topic, m message) {
 	t.head = m.seq
-	r.topicChanged(t)
-	r.hasGrown(t)
-	r.hot.push(&t.recent, m)
-	if len(t.tail) == 0 {
-		return
-	}
-	for _, c := range t.tail {
-		c.atTail = false
-		r.wake(c)
-	}
-	clear(t.tail)
-	t.tail = t.tail[:0]
+	tt.cache.push(&t.recent, m)
 }
 
-// waitAtTail has a cursor woken by the topic's next message.
-func (r *reign) waitAtTail(c *cursor) {
-	if c.atTail {
-		return
-	}
-	c.atTail = true
-	t := c.topic
-	if len(t.tail) == 0 || c.mark < t.minMark {
-		t.minMark = c.mark
-	}
-	t.tail = append(t.tail, c)
+func (tt *topicTable) cacheBytes() int64 { return tt.cache.bytes }
+
+// message is a stored message in memory, with or without its payload. before and after are the running totals of its
+// topic without and with the message, and time is when it was stored, by the Raft group's clock.
+type message struct {
+	seq         uint64
+	time        int64
+	expiry      shard.Expiry
+	before      shard.Totals
+	after       shard.Totals
+	payload     []byte       // nil if the payload is not in memory
+	tailSize    uint64       // the bytes of a large message that follow payload; they are only on disk
+	annotations *annotations // set by the subscription that the message was read for; may be nil
 }
 
-// markTail adds to the command higher marks for the cursors that will dispatch what it keeps in this topic, if there are
-// any that have none high enough: so a live consumer's messages go out with the entry that keeps them.
-func (r *reign) markTail(t *turn, p *topic, last uint64) {
-	if len(p.tail) == 0 || last <= p.minMark {
-		return
+// messageOverhead is the approximate size of a message in memory, without its payload.
+const messageOverhead = 96
+
+// messageCache bounds the recently stored messages of all topics together, and evicts the oldest first. It has payloads
+// only for topics with a link, so that a consumer that keeps up causes no disk reads. It has the positions for all
+// topics, so that a limit can find the messages to drop without reading.
+type messageCache struct {
+	limit int64
+	bytes int64
+	order ring[*recentMessages] // one entry per cached message, oldest first
+}
+
+// recentMessages is one topic's part of the messageCache: all of its messages with a seq above base.
+type recentMessages struct {
+	base uint64
+	list ring[message]
+}
+
+// push adds the newest message of a topic.
+func (c *messageCache) push(r *recentMessages, m message) {
+	r.list.push(m)
+	c.order.push(r)
+	c.bytes += int64(len(m.payload)) + messageOverhead
+	for c.bytes > c.limit && c.order.len() > 0 {
+		r := c.order.pop()
+		old := r.list.pop()
+		r.base = old.seq
+		c.bytes -= int64(len(old.payload)) + messageOverhead
 	}
-	p.minMark = 1<<64 - 1
-	for _, c := range p.tail {
-		if c.mark < last && c.there() {
-			c.want = max(c.want, last+tailReserve)
-			t.cmd.RaiseHighWaterMark = append(t.cmd.RaiseHighWaterMark, &shard.RaiseHighWaterMark{Sub: c.sub, HighWaterMark: c.want})
-			t.marks = append(t.marks, c)
-		}
-		p.minMark = min(p.minMark, max(c.mark, c.want))
+}
+
+// covers reports whether all messages above seq are cached.
+func (r *recentMessages) covers(seq uint64) bool { return seq >= r.base }
+
+// after returns the first cached message above seq, or nil. The pointer is valid until the next push.
+func (r *recentMessages) after(seq uint64) *message {
+	return r.firstWhere(seq, func(*message) bool { return true })
+}
+
+// at returns the cached message at seq, or nil.
+func (r *recentMessages) at(seq uint64) *message {
+	if seq == 0 {
+		return nil
 	}
+	if m := r.after(seq - 1); m != nil && m.seq == seq {
+		return m
+	}
+	return nil
+}
+
+// firstWhere returns the first cached message above seq that satisfies f, or nil. f must be monotonic.
+func (r *recentMessages) firstWhere(seq uint64, f func(*message) bool) *message {
+	i := r.list.search(func(m *message) bool { return m.seq > seq && f(m) })
+	if i == r.list.len() {
+		return nil
+	}
+	return r.list.at(i)
+}
+
+// asRange returns the range that contains only this message.
+func (m *message) asRange() shard.Range {
+	return shard.Range{From: m.seq, Through: m.seq, Before: m.before, After: m.after}
+}
+
+// size returns the bytes that the message takes of a session's delivery window.
+func (m *message) size() int {
+	if m.annotations == nil {
+		return len(m.payload)
+	}
+	return len(m.payload) + len(m.annotations.encoded)
+}
+
+// annotationVersion returns the version of the annotations that were read with the message, or 0 if it had none.
+func (m *message) annotationVersion() uint32 {
+	if m.annotations == nil {
+		return 0
+	}
+	return m.annotations.version
 }

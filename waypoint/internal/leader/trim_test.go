@@ -139,20 +139,20 @@ type registry struct {
 	asked [][]uint64
 }
 
-func (g *registry) Idle(_ context.Context, subs []uint64) error {
+func (g *registry) ReportIdle(_ context.Context, subs []uint64) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.idle = subs
 	return nil
 }
 
-func (g *registry) Gone(_ context.Context, routers []rpc.RouterIncarnation) ([]rpc.RouterIncarnation, error) {
+func (g *registry) FindDeadRouters(_ context.Context, routers []rpc.RouterIncarnation) ([]rpc.RouterIncarnation, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return slices.DeleteFunc(slices.Clone(routers), func(i rpc.RouterIncarnation) bool { return !slices.Contains(g.gone, i) }), nil
 }
 
-func (g *registry) Ended(_ context.Context, subs []uint64) ([]uint64, error) {
+func (g *registry) FindEnded(_ context.Context, subs []uint64) ([]uint64, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.asked = append(g.asked, subs)
@@ -225,7 +225,7 @@ func TestStats(t *testing.T) {
 		if s.Pinned != 48*164 {
 			t.Errorf("%d bytes pinned", s.Pinned)
 		}
-		w.raft.set(func(f *fakeRaft) { f.verify = errors.New("no majority") })
+		w.raft.set(func(f *fakeRaft) { f.verify = errors.New("no quorum") })
 		if err := w.tryRequest(rpc.OpStats, rpc.StatsRequest{Subs: []uint64{sub}}, nil); err == nil {
 			t.Error("told by a leader that nobody confirms")
 		} else if _, ok := err.(*rpc.UnavailableError); !ok {

@@ -173,8 +173,8 @@ func TestUploadsThatNobodyWantsAreDropped(t *testing.T) {
 			t.Errorf("uploads %s", got)
 		}
 		p.want("upload 3 stored 100", "upload 4 stored 100", "upload 5 stored 100")
-		if s := w.leader.Status(); s.WaitingBytes != 0 {
-			t.Errorf("%d bytes wait", s.WaitingBytes)
+		if s := w.leader.Status(); s.QueuedBytes != 0 {
+			t.Errorf("%d bytes wait", s.QueuedBytes)
 		}
 		// In a session that begins with none, nothing is left of the last one.
 		p = w.reopen(p)
@@ -238,7 +238,7 @@ func TestAMissingPartResetsTheSession(t *testing.T) {
 		p := w.agent("r1", 1)
 		p.part(1, 0, 100)
 		p.part(1, 200, 100)
-		if why := p.why(); !strings.Contains(why, "missing") {
+		if why := p.why(); !strings.Contains(why, "gap in") {
 			t.Errorf("ended with %q", why)
 		}
 		p = w.agent("r2", 1)
@@ -297,11 +297,11 @@ func TestG07PartsThatWaitAreCounted(t *testing.T) {
 			p.part(2+i, 0, rpc.MaxPartBytes)
 		}
 		pass(t, w)
-		if waits := w.leader.Status().WaitingBytes; waits < 3*rpc.MaxPartBytes || waits != w.memory.Used() {
+		if waits := w.leader.Status().QueuedBytes; waits < 3*rpc.MaxPartBytes || waits != w.memory.Used() {
 			t.Errorf("%d bytes wait, the node counts %d", waits, w.memory.Used())
 		}
 		p.say(&pb.ActiveUploads{Uploads: []uint64{1, 4}})
-		if waits := w.leader.Status().WaitingBytes; waits > rpc.MaxPartBytes+100 {
+		if waits := w.leader.Status().QueuedBytes; waits > rpc.MaxPartBytes+100 {
 			t.Errorf("%d bytes wait after two uploads were given up", waits)
 		}
 		p.part(4, rpc.MaxPartBytes, rpc.MaxPartBytes)
@@ -310,7 +310,7 @@ func TestG07PartsThatWaitAreCounted(t *testing.T) {
 			t.Fatalf("the session has ended: %s", why)
 		}
 		p.part(4, 3*rpc.MaxPartBytes, rpc.MaxPartBytes)
-		if why := p.why(); !strings.Contains(why, "more publishes than fit") {
+		if why := p.why(); !strings.Contains(why, "too many queued publishes") {
 			t.Errorf("the session has ended: %q", why)
 		}
 		w.raft.release()

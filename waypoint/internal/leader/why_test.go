@@ -34,7 +34,7 @@ func TestWhy(t *testing.T) {
 			if showStalls(got) != want {
 				t.Fatalf("nothing flows because of [%s], want [%s]", showStalls(got), want)
 			}
-			time.Sleep(2 * stallsEvery)
+			time.Sleep(2 * stallInterval)
 			w.settle()
 			for _, reason := range rpc.StallReasons {
 				is := 0.
@@ -78,7 +78,7 @@ func TestWhy(t *testing.T) {
 		want("unconfirmed #1 3/3")
 
 		// It fails at the first one again and again, and takes the others.
-		for range poisonFrom {
+		for range poisonThreshold {
 			c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
 			d[0] = c.deliveries()[0]
 		}

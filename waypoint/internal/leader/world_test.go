@@ -117,6 +117,11 @@ func (w *world) close() {
 // settle waits until nothing happens any more without time passing.
 func (w *world) settle() { synctest.Wait() }
 
+// onLoop queues f to run on the leader's goroutine.
+func (w *world) onLoop(f func(*leaderState)) {
+	w.leader.loop.Do(f, func(err error) { w.t.Errorf("onLoop: %v", err) })
+}
+
 func (w *world) serve(term uint64, s rpc.Server) func() {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -1,0 +1,289 @@
+package leader
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+const (
+	// alarmInterval is how often the alarms are checked.
+	alarmInterval = time.Second
+	// dropReportInterval is how often dropped messages are reported.
+	dropReportInterval = 10 * time.Second
+	// maxEvents bounds the events of one check, because one message may take thousands of subscriptions to their limits.
+	maxEvents = 200
+	// minAgeQuiet is the least time without a max-age drop after which that alarm clears.
+	minAgeQuiet = 10 * time.Minute
+)
+
+// alarms emits the events and log lines with which operators learn, without asking, that a subscription has reached a
+// limit, has fallen below it again, or has dropped messages.
+type alarms struct {
+	*env
+	size limitAlarm // max-messages and max-bytes
+	age  limitAlarm // max-age
+
+	grown   map[uint64]struct{}               // topics with new messages since the last check
+	dropped map[uint64]map[model.Cause]uint64 // by subscription, messages not yet reported
+
+	nextCheck, nextDropReport time.Time
+}
+
+// limitAlarm tracks the subscriptions that are at one kind of limit. The event is emitted first and persisted in the
+// subscription's status afterwards, so a failover may repeat it but never loses it.
+type limitAlarm struct {
+	raised     map[uint64]alarmState
+	unreported []uint64        // raised subscriptions without an event yet
+	unsaved    map[uint64]bool // flags for the next batch to persist
+
+	flag     func(*shard.SubscriptionStatus) *bool
+	cleared  func(sub uint64, limits model.Limits, backlog shard.Totals, lastRaised time.Time) bool
+	describe func(cur *shard.Cursor) (name string, limit, used uint64, overflow string)
+}
+
+type alarmState struct {
+	reported   bool
+	wasBelow   bool // the backlog was below the limit since lastRaised, however briefly
+	lastRaised time.Time
+}
+
+func newAlarms(e *env) *alarms {
+	now := e.epoch.Now()
+	a := &alarms{
+		env: e, grown: map[uint64]struct{}{}, dropped: map[uint64]map[model.Cause]uint64{}, nextDropReport: now.Add(dropReportInterval),
+	}
+	// The size alarm clears at the low mark of both limits, provided that the subscription is not suspended.
+	a.size = limitAlarm{
+		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtLimit },
+		cleared: func(sub uint64, limits model.Limits, backlog shard.Totals, _ time.Time) bool {
+			if aboveLowMark(limits, backlog) {
+				return false
+			}
+			cur, _ := e.machine.Cursor(sub)
+			return cur.SuspendCause == 0
+		},
+		describe: func(cur *shard.Cursor) (string, uint64, uint64, string) {
+			name, limit, used := nearestLimit(cur.Limits, cur.Backlog)
+			return name, limit, used, cur.Limits.Overflow.String()
+		},
+	}
+	// The age alarm clears after a tenth of max-age without a drop. The age of the oldest message would not do: with
+	// little traffic, every message may be dropped although the next one is still young.
+	a.age = limitAlarm{
+		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtMaxAge },
+		cleared: func(_ uint64, limits model.Limits, _ shard.Totals, lastRaised time.Time) bool {
+			return limits.MaxAge() == 0 || e.epoch.Now().Sub(lastRaised) >= max(limits.MaxAge()/10, minAgeQuiet)
+		},
+		describe: func(cur *shard.Cursor) (string, uint64, uint64, string) {
+			return model.CauseMaxAge.String(), uint64(cur.Limits.MaxAge() / time.Second), 0, ""
+		},
+	}
+	a.size.restore(e.machine.AtLimit(), now)
+	a.age.restore(e.machine.AtMaxAge(), now)
+	return a
+}
+
+// restore starts with the subscriptions that earlier leaders have reported.
+func (la *limitAlarm) restore(subs []uint64, now time.Time) {
+	la.raised, la.unsaved = map[uint64]alarmState{}, map[uint64]bool{}
+	for _, sub := range subs {
+		la.raised[sub] = alarmState{reported: true, lastRaised: now}
+	}
+}
+
+func (la *limitAlarm) raise(sub uint64, now time.Time) {
+	state, ok := la.raised[sub]
+	if !ok {
+		la.unreported = append(la.unreported, sub)
+	}
+	la.raised[sub] = alarmState{reported: state.reported, lastRaised: now}
+}
+
+// limitReached records that a subscription has reached max-messages or max-bytes, however briefly.
+func (a *alarms) limitReached(sub uint64) { a.size.raise(sub, a.epoch.Now()) }
+
+// fellBelowLimit clears a subscription's size alarm at the next check, even if its backlog has grown again by then.
+func (a *alarms) fellBelowLimit(sub uint64) {
+	if state, ok := a.size.raised[sub]; ok {
+		state.wasBelow = true
+		a.size.raised[sub] = state
+	}
+}
+
+// atLimit reports whether a subscription's size alarm is raised.
+func (a *alarms) atLimit(sub uint64) bool {
+	_, ok := a.size.raised[sub]
+	return ok
+}
+
+// topicGrew schedules a check of the topic's subscriptions.
+func (a *alarms) topicGrew(topic uint64) { a.grown[topic] = struct{}{} }
+
+// countDropped records that a subscription has dropped n messages.
+func (a *alarms) countDropped(sub uint64, cause model.Cause, n uint64) {
+	if n == 0 {
+		return
+	}
+	a.metrics.dropped.WithLabelValues(cause.String()).Add(float64(n))
+	if cause == model.CauseElsewhere {
+		return // they were meant for another subscription
+	}
+	if a.dropped[sub] == nil {
+		a.dropped[sub] = map[model.Cause]uint64{}
+	}
+	a.dropped[sub][cause] += n
+	switch cause {
+	case model.CauseMaxMessages, model.CauseMaxBytes:
+		a.limitReached(sub)
+	case model.CauseMaxAge:
+		a.age.raise(sub, a.epoch.Now())
+	}
+}
+
+// tick emits the events that are due.
+func (a *alarms) tick() {
+	now := a.epoch.Now()
+	if !due(&a.nextCheck, now, alarmInterval) {
+		return
+	}
+	for _, id := range slices.Sorted(maps.Keys(a.grown)) {
+		if t, ok := a.machine.Topic(id); ok {
+			for _, sub := range fullSubscriptions(a.machine, &t) {
+				a.limitReached(sub)
+			}
+		}
+	}
+	clear(a.grown)
+	budget := maxEvents
+	for _, la := range [...]*limitAlarm{&a.size, &a.age} {
+		budget = a.reportRaised(la, budget)
+		budget = a.reportCleared(la, budget)
+	}
+	if due(&a.nextDropReport, now, dropReportInterval) {
+		a.reportDropped()
+	}
+	a.metrics.full.Set(float64(len(a.size.raised)))
+}
+
+// fullSubscriptions returns the subscriptions of a topic whose limits leave no capacity for a message of average size.
+func fullSubscriptions(m *shard.Machine, t *shard.Topic) []uint64 {
+	average := shard.Totals{Messages: 1, Bytes: t.Stored.Bytes / max(t.Stored.Messages, 1)}
+	return m.Overflowing(t.ID, t.Head.Totals.Add(average))
+}
+
+// reportRaised emits up to budget events for newly raised alarms, and returns what is left of the budget.
+func (a *alarms) reportRaised(la *limitAlarm, budget int) int {
+	for len(la.unreported) > 0 && budget > 0 {
+		sub := la.unreported[0]
+		la.unreported = la.unreported[1:]
+		cur, exists := a.machine.Cursor(sub)
+		state, raised := la.raised[sub]
+		if !exists || !reportable(&cur) || !raised {
+			continue
+		}
+		budget--
+		e := a.newEvent(rpc.EventLimitReached, &cur)
+		e.Limit, e.Max, e.Used, e.Overflow = la.describe(&cur)
+		a.log.Warn("a subscription has reached its limit",
+			"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address, "limit", e.Limit, "max", e.Max, "overflow", e.Overflow)
+		a.cfg.Events(e)
+		state.reported = true
+		la.raised[sub], la.unsaved[sub] = state, true
+	}
+	if len(la.unreported) == 0 {
+		la.unreported = nil
+	}
+	return budget
+}
+
+// reportCleared is like reportRaised for the alarms that have cleared.
+func (a *alarms) reportCleared(la *limitAlarm, budget int) int {
+	for sub, state := range la.raised {
+		backlog, limits, exists := a.machine.Usage(sub)
+		if exists && (budget <= 0 || !state.wasBelow && !la.cleared(sub, limits, backlog, state.lastRaised)) {
+			continue
+		}
+		delete(la.raised, sub)
+		cur, exists := a.machine.Cursor(sub)
+		if !exists || !state.reported {
+			continue
+		}
+		la.unsaved[sub] = false
+		if !reportable(&cur) {
+			continue
+		}
+		budget--
+		e := a.newEvent(rpc.EventLimitCleared, &cur)
+		e.Limit, e.Max, e.Used, _ = la.describe(&cur)
+		a.log.Info("a subscription is below its limit again",
+			"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address, "limit", e.Limit, "max", e.Max, "used", e.Used)
+		a.cfg.Events(e)
+	}
+	return budget
+}
+
+// reportDropped reports the subscriptions that have dropped the most. The counts of the others accumulate.
+func (a *alarms) reportDropped() {
+	total := func(sub uint64) (sum uint64) {
+		for _, n := range a.dropped[sub] {
+			sum += n
+		}
+		return sum
+	}
+	subs := slices.SortedFunc(maps.Keys(a.dropped), func(x, y uint64) int {
+		return cmp.Or(cmp.Compare(total(y), total(x)), cmp.Compare(x, y))
+	})
+	for _, sub := range subs[:min(maxEvents, len(subs))] {
+		if cur, ok := a.machine.Cursor(sub); ok && reportable(&cur) {
+			e := a.newEvent(rpc.EventDropped, &cur)
+			e.Messages, e.Total, e.Causes = total(sub), droppedTotal(&cur), map[string]uint64{}
+			for cause, n := range a.dropped[sub] {
+				e.Causes[cause.String()] = n
+			}
+			a.log.Info("a subscription has dropped messages", "subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address,
+				"messages", e.Messages, "causes", e.Causes, "total", e.Total)
+			a.cfg.Events(e)
+		}
+		delete(a.dropped, sub)
+	}
+}
+
+// collect persists which alarms have been reported.
+func (a *alarms) collect(b *batch) {
+	for _, la := range [...]*limitAlarm{&a.size, &a.age} {
+		for sub, raised := range la.unsaved {
+			if cur, ok := a.machine.Cursor(sub); ok && *la.flag(&cur.Status) != raised {
+				*la.flag(b.editStatus(&cur)) = raised
+			}
+		}
+		clear(la.unsaved)
+	}
+}
+
+func (a *alarms) newEvent(kind rpc.EventKind, cur *shard.Cursor) rpc.Event {
+	return rpc.Event{
+		Time: wallNow(a.cfg.Raft), Kind: kind, Sub: cur.Sub, Name: cur.Name, Owner: cur.Owner, Address: cur.Address, Shard: a.cfg.Shard,
+	}
+}
+
+// reportable excludes removed subscriptions and those on system addresses. A full subscription to the events would
+// otherwise cause events forever.
+func reportable(cur *shard.Cursor) bool {
+	return !cur.Status.Removed && !strings.HasPrefix(cur.Address, "$")
+}
+
+// nearestLimit returns the size limit of which a backlog uses the larger fraction.
+func nearestLimit(l model.Limits, backlog shard.Totals) (name string, limit, used uint64) {
+	if l.MaxMessages > 0 &&
+		(l.MaxBytes == 0 || float64(backlog.Messages)/float64(l.MaxMessages) >= float64(backlog.Bytes)/float64(l.MaxBytes)) {
+		return model.CauseMaxMessages.String(), l.MaxMessages, backlog.Messages
+	}
+	return model.CauseMaxBytes.String(), l.MaxBytes, backlog.Bytes
+}

@@ -1,0 +1,158 @@
+package leader
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// batch is one command while it is built and until it is applied, together with what the components must know about each
+// other's operations in it. Only one batch exists at a time, so each component remembers its own share in its own
+// fields, whose names start with "proposed".
+type batch struct {
+	cmd  shard.Command
+	size int // approximate encoded size of cmd
+
+	changes  map[uint64]*backlogChange // by subscription
+	statuses map[uint64]int            // by subscription, its index in cmd.SetStatus
+	searches searchCache
+}
+
+// backlogChange is what a batch removes from one subscription's backlog.
+type backlogChange struct {
+	settled shard.Totals  // acknowledged, rejected or dropped
+	dropped []shard.Range // dropped without an outcome, in no particular order
+	through uint64        // every message up to this seq is dropped, unless it is in flight
+}
+
+// drop records that the batch drops x.
+func (c *backlogChange) drop(x shard.Range) {
+	c.dropped = append(c.dropped, x)
+	c.settled = c.settled.Add(x.Totals())
+}
+
+// drops reports whether the batch drops the message at seq.
+func (c *backlogChange) drops(seq uint64) bool {
+	return slices.ContainsFunc(c.dropped, func(x shard.Range) bool { return x.From <= seq && seq <= x.Through })
+}
+
+// reset empties the batch and retains its memory.
+func (b *batch) reset() {
+	b.cmd.Reset()
+	b.size = 0
+	clear(b.changes)
+	clear(b.statuses)
+	b.searches.reset()
+}
+
+// change returns the change to a subscription's backlog, creating an empty one if necessary.
+func (b *batch) change(sub uint64) *backlogChange {
+	c := b.changes[sub]
+	if c == nil {
+		if b.changes == nil {
+			b.changes = map[uint64]*backlogChange{}
+		}
+		c = new(backlogChange)
+		b.changes[sub] = c
+	}
+	return c
+}
+
+// remaining returns backlog minus what the batch so far removes from the subscription.
+func (b *batch) remaining(sub uint64, backlog shard.Totals) shard.Totals {
+	if c := b.changes[sub]; c != nil && backlog.Covers(c.settled) {
+		return backlog.Sub(c.settled)
+	}
+	return backlog
+}
+
+// status returns a subscription's status as the batch so far leaves it.
+func (b *batch) status(cur *shard.Cursor) shard.SubscriptionStatus {
+	if i, ok := b.statuses[cur.Sub]; ok {
+		return b.cmd.SetStatus[i].Status
+	}
+	return cur.Status
+}
+
+// editStatus returns the status that the batch writes for a subscription, for the caller to change at once.
+func (b *batch) editStatus(cur *shard.Cursor) *shard.SubscriptionStatus {
+	i, ok := b.statuses[cur.Sub]
+	if !ok {
+		if b.statuses == nil {
+			b.statuses = map[uint64]int{}
+		}
+		i = len(b.cmd.SetStatus)
+		b.statuses[cur.Sub] = i
+		b.cmd.SetStatus = append(b.cmd.SetStatus, shard.SetStatus{Sub: cur.Sub, Status: cur.Status})
+		b.size += opBytes
+	}
+	return &b.cmd.SetStatus[i].Status
+}
+
+// discard adds an operation that removes ranges from a backlog for the given cause.
+func (b *batch) discard(sub uint64, cause model.Cause, ranges []shard.Range) {
+	if cause == model.CauseRejected {
+		b.cmd.Rejected = append(b.cmd.Rejected, shard.Ack{Sub: sub, Ranges: ranges})
+		return
+	}
+	b.cmd.Drop = append(b.cmd.Drop, shard.Drop{Sub: sub, Cause: cause, Ranges: ranges})
+}
+
+// changesSubscriptions reports whether the batch creates or deletes a cursor or changes limits.
+func (b *batch) changesSubscriptions() bool {
+	return len(b.cmd.CreateCursor)+len(b.cmd.DeleteCursor)+len(b.cmd.SetLimits) > 0
+}
+
+// suspended reports whether a subscription is suspended and the batch does not resume it.
+func (b *batch) suspended(cur *shard.Cursor) bool {
+	return cur.SuspendCause != 0 && !slices.Contains(b.cmd.ResumeCursor, cur.Sub)
+}
+
+// opBytes is the approximate encoded size of a small operation.
+const opBytes = 24
+
+// rangesBytes returns the approximate encoded size of an operation with n ranges.
+func rangesBytes(n int) int { return 16 + 32*n }
+
+// appendRange appends x to ranges, merging it with the last range if no message lies between them.
+func appendRange(ranges []shard.Range, x shard.Range) []shard.Range {
+	if n := len(ranges); n > 0 && ranges[n-1].After == x.Before {
+		ranges[n-1].Through, ranges[n-1].After = x.Through, x.After
+		return ranges
+	}
+	return append(ranges, x)
+}
+
+func sortRanges(ranges []shard.Range) {
+	slices.SortFunc(ranges, func(a, b shard.Range) int { return cmp.Compare(a.From, b.From) })
+}
+
+// maxScanTime bounds the time that one kind of scan may take per batch.
+const maxScanTime = 10 * time.Millisecond
+
+// scanBudget limits a scan over many subscriptions to maxScanTime and an eighth of the command. Each kind of scan has
+// its own budget, so that none starves another.
+type scanBudget struct {
+	cfg   *Config
+	start time.Time
+	bytes int
+}
+
+func newScanBudget(cfg *Config) *scanBudget { return &scanBudget{cfg: cfg, start: cfg.Clock()} }
+
+// addDrops adds drops to the batch and charges them to the budget.
+func (s *scanBudget) addDrops(b *batch, drops []shard.Drop) {
+	b.cmd.Drop = append(b.cmd.Drop, drops...)
+	for i := range drops {
+		size := rangesBytes(len(drops[i].Ranges))
+		s.bytes += size
+		b.size += size
+	}
+}
+
+func (s *scanBudget) exhausted() bool {
+	return s.bytes > s.cfg.CommandBytes/8 || s.cfg.Clock().Sub(s.start) > maxScanTime
+}

@@ -1,0 +1,331 @@
+package leader
+
+import (
+	"context"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// control executes the requests that change subscriptions: meta's cursor updates and the operators' drops and pauses. A
+// request is answered when its batch is applied. control also deletes cursors that meta no longer knows, and reports
+// idle queues to meta.
+type control struct {
+	*env
+	retention *retention
+
+	// Called after a batch has deleted a cursor or changed its limits.
+	onDeleted, onLimitsChanged func(*shard.Cursor)
+
+	updates    []*cursorUpdate
+	operations []*operation
+	orphans    []uint64 // cursors to delete, found by an audit
+	auditing   bool
+	idle       map[uint64]idleQueue // by subscription
+
+	nextAudit, nextIdleScan time.Time
+
+	proposedUpdates    []*cursorUpdate
+	proposedOperations []*operation
+	proposedDeletes    []shard.Cursor // as they were before the batch
+}
+
+// cursorUpdate is a request from meta to create, change or delete cursors.
+type cursorUpdate struct {
+	request     *rpc.UpdateCursorsRequest
+	reply       replyFunc
+	response    rpc.UpdateCursorsResponse
+	firstCreate int      // the index of its first CreateCursor in the command
+	busy        []uint64 // subscriptions that it could not delete because they are in use
+}
+
+// operation is an operator's request to change one subscription.
+type operation struct {
+	sub uint64
+	// collect adds the change to the batch. It returns false if there is nothing to change.
+	collect func(*batch, *shard.Cursor) bool
+	// respond sends the response, given the cursor after the change.
+	respond func(*shard.Cursor)
+	fail    func(error)
+}
+
+func errNoCursor(sub uint64) error {
+	return rpc.Errorf(condNotFound, "the shard has no cursor for subscription %d", sub)
+}
+
+// updateCursors handles rpc.OpCursors.
+func (c *control) updateCursors(req *rpc.UpdateCursorsRequest, reply replyFunc) {
+	c.updates = append(c.updates, &cursorUpdate{request: req, reply: reply})
+}
+
+// dropMessages handles rpc.OpGiveUp.
+func (c *control) dropMessages(req *rpc.DropMessagesRequest, reply replyFunc) {
+	var missing bool
+	c.operations = append(c.operations, &operation{
+		sub: req.Sub,
+		collect: func(b *batch, cur *shard.Cursor) bool {
+			var drops []shard.Drop
+			drops, missing = c.retention.dropRequested(b, cur, req)
+			b.cmd.Drop = append(b.cmd.Drop, drops...)
+			return len(drops) > 0
+		},
+		respond: func(cur *shard.Cursor) {
+			reply(&rpc.DropMessagesResponse{Total: cur.ByCause[model.CauseOperator].Messages, Gone: missing}, nil)
+		},
+		fail: func(err error) { reply(nil, err) },
+	})
+}
+
+// pause handles rpc.OpPause, which also resumes.
+func (c *control) pause(req *rpc.PauseRequest, reply replyFunc) {
+	c.operations = append(c.operations, &operation{
+		sub: req.Sub,
+		collect: func(b *batch, cur *shard.Cursor) bool {
+			duration, start := req.For, c.cfg.Raft.Now()
+			if req.Until != 0 {
+				duration = max(req.Until-c.cfg.Raft.Timeline().Wall(start), 1)
+			}
+			if duration == 0 || duration == rpc.UntilResumed {
+				start = 0
+			}
+			if status := b.status(cur); status.Paused == duration && status.PausedAt == start {
+				return false
+			}
+			status := b.editStatus(cur)
+			status.Paused, status.PausedAt = duration, start
+			return true
+		},
+		respond: func(*shard.Cursor) { reply(struct{}{}, nil) },
+		fail:    func(err error) { reply(nil, err) },
+	})
+}
+
+func (c *control) collectOperations(b *batch) {
+	for _, op := range c.operations {
+		switch cur, ok := c.machine.Cursor(op.sub); {
+		case !ok:
+			op.fail(errNoCursor(op.sub))
+		case op.collect(b, &cur):
+			c.proposedOperations = append(c.proposedOperations, op)
+		default:
+			op.respond(&cur)
+		}
+	}
+	c.operations = emptied(c.operations)
+}
+
+func (c *control) collectCursorUpdates(b *batch) {
+	for _, u := range c.updates {
+		c.collectUpdate(b, u)
+	}
+	c.proposedUpdates, c.updates = append(c.proposedUpdates, c.updates...), emptied(c.updates)
+	b.cmd.DeleteCursor, c.orphans = append(b.cmd.DeleteCursor, c.orphans...), c.orphans[:0]
+	for _, sub := range b.cmd.DeleteCursor {
+		if cur, ok := c.machine.Cursor(sub); ok {
+			c.proposedDeletes = append(c.proposedDeletes, cur)
+		}
+	}
+}
+
+func (c *control) collectUpdate(b *batch, u *cursorUpdate) {
+	req := u.request
+	u.firstCreate = len(b.cmd.CreateCursor)
+	for _, s := range req.Start {
+		b.cmd.CreateCursor = append(b.cmd.CreateCursor, shard.CreateCursor{
+			Sub: s.Sub, Address: s.Address, Limits: s.Limits.Enforced(), Owner: s.Owner, Name: s.Name, Selector: s.Selector,
+		})
+		if cur, exists := c.machine.Cursor(s.Sub); s.Shared && (!exists || cur.Shared) {
+			b.cmd.Share = append(b.cmd.Share, s.Sub)
+		}
+	}
+	b.cmd.DeleteCursor = append(b.cmd.DeleteCursor, req.End...)
+	deleteIf := func(subs []uint64, condition func(*shard.Cursor) bool) {
+		for _, sub := range subs {
+			if cur, ok := c.machine.Cursor(sub); ok && !condition(&cur) {
+				u.busy = append(u.busy, sub)
+			} else {
+				b.cmd.DeleteCursor = append(b.cmd.DeleteCursor, sub)
+			}
+		}
+	}
+	deleteIf(req.EndIdle, func(cur *shard.Cursor) bool { return cur.Shared && cur.Backlog.Messages == 0 && len(cur.Holders) == 0 })
+	deleteIf(req.EndEmpty, func(cur *shard.Cursor) bool { return cur.Backlog.Messages == 0 })
+	for i := range req.Limits {
+		update := &req.Limits[i]
+		b.cmd.SetLimits = append(b.cmd.SetLimits, shard.SetLimits{Sub: update.Sub, Limits: c.collectSettings(b, update)})
+	}
+	c.retention.resume(req.Resume)
+}
+
+// collectSettings adds a subscription's new name and its removed flag to the batch, and returns the limits to set. An
+// update with an old version changes nothing.
+func (c *control) collectSettings(b *batch, update *rpc.CursorLimits) model.Limits {
+	limits := update.Limits.Enforced()
+	cur, ok := c.machine.Cursor(update.Sub)
+	switch {
+	case !ok:
+		return limits
+	case update.Version != 0 && update.Version < cur.Status.Version:
+		return cur.Limits
+	case update.Removed != cur.Status.Removed:
+		status := b.editStatus(&cur)
+		status.Removed, status.Version = update.Removed, update.Version
+	}
+	if update.Name != "" && update.Name != cur.Name {
+		b.cmd.Rename = append(b.cmd.Rename, &shard.Rename{Sub: update.Sub, Name: []byte(update.Name)})
+	}
+	return limits
+}
+
+// applied notifies the other components of the batch's changes and answers its requests.
+func (c *control) applied(b *batch, res *shard.Result) {
+	for i := range c.proposedDeletes {
+		c.onDeleted(&c.proposedDeletes[i])
+	}
+	for _, op := range b.cmd.SetLimits {
+		if cur, ok := c.machine.Cursor(op.Sub); ok {
+			c.onLimitsChanged(&cur)
+		}
+	}
+	for _, u := range c.proposedUpdates {
+		c.updateApplied(u, res)
+	}
+	for _, op := range c.proposedOperations {
+		if cur, ok := c.machine.Cursor(op.sub); ok {
+			op.respond(&cur)
+		} else {
+			op.fail(errNoCursor(op.sub))
+		}
+	}
+	c.proposedDeletes = emptied(c.proposedDeletes)
+	c.proposedUpdates = emptied(c.proposedUpdates)
+	c.proposedOperations = emptied(c.proposedOperations)
+}
+
+func (c *control) updateApplied(u *cursorUpdate, res *shard.Result) {
+	refuse := func(sub uint64, condition, format string) {
+		u.response.Refused = append(u.response.Refused, rpc.CursorRefusal{Sub: sub, Error: *rpc.Errorf(condition, format, sub)})
+	}
+	for i := range u.request.Start {
+		created := res.Created[u.firstCreate+i]
+		c.rates.add(created.Sub, c.epoch.Now())
+		if created.Refused {
+			refuse(created.Sub, "amqp:precondition-failed",
+				"subscription %d has no address, or already has a cursor with another address or selector")
+		}
+	}
+	for _, sub := range u.busy {
+		refuse(sub, "amqp:resource-locked", "subscription %d is in use")
+	}
+	if len(u.request.Limits) > 0 {
+		// The next batch drops what the new limits do not allow. Respond after that one.
+		u.request, u.busy = &rpc.UpdateCursorsRequest{}, nil
+		c.updates = append(c.updates, u)
+		return
+	}
+	u.reply(&u.response, nil)
+}
+
+// failAll fails all requests at the end of the epoch. Those in the command in flight get the error unknown, because the
+// command may still be applied.
+func (c *control) failAll(unknown error) {
+	fail := func(updates []*cursorUpdate, operations []*operation, err error) {
+		for _, u := range updates {
+			u.reply(nil, err)
+		}
+		for _, op := range operations {
+			op.fail(err)
+		}
+	}
+	fail(c.proposedUpdates, c.proposedOperations, unknown)
+	fail(c.updates, c.operations, c.epoch.NotLeader())
+}
+
+func (c *control) tick() {
+	if c.cfg.Registry == nil {
+		return
+	}
+	if due(&c.nextIdleScan, c.epoch.Now(), idleScanInterval) {
+		c.reportIdle()
+	}
+	if due(&c.nextAudit, c.epoch.Now(), c.cfg.AuditInterval) {
+		c.audit()
+	}
+}
+
+// idleQueue is a shared subscription without backlog or holders.
+type idleQueue struct {
+	since time.Time // measured within this epoch
+	head  uint64    // of its topic; a change means that messages were published and consumed between two scans
+}
+
+const idleScanInterval = 5 * time.Second
+
+// reportIdle reports the shared subscriptions that have been idle for their expires-after. Meta then makes publishers
+// look the address up again, and asks the shard to delete the cursor if it is still idle.
+func (c *control) reportIdle() {
+	now, previous := c.epoch.Now(), c.idle
+	c.idle = map[uint64]idleQueue{}
+	var expired []uint64
+	c.machine.IdleCursors(func(cur shard.Cursor, head uint64) {
+		q, ok := previous[cur.Sub]
+		if !ok || q.head != head {
+			q = idleQueue{now, head}
+		}
+		c.idle[cur.Sub] = q
+		if after := cur.Limits.ExpiresAfter(); after > 0 && now.Sub(q.since) >= after {
+			expired = append(expired, cur.Sub)
+		}
+	})
+	if len(expired) == 0 {
+		return
+	}
+	c.epoch.Go(func() {
+		ctx, cancel := context.WithTimeout(c.epoch.Context(), idleScanInterval)
+		defer cancel()
+		if err := c.cfg.Registry.ReportIdle(ctx, expired); err != nil {
+			c.log.Debug("cannot report idle subscriptions to meta", "error", err) // the next scan tries again
+		}
+	})
+}
+
+// audit deletes the cursors of subscriptions that meta has removed or never created. A meta leader that fails between
+// two steps, or acts after it was deposed, leaves such cursors behind.
+func (c *control) audit() {
+	if c.auditing {
+		return
+	}
+	subs := c.machine.Subs()
+	if len(subs) == 0 {
+		return
+	}
+	c.auditing = true
+	c.epoch.Go(func() {
+		ended := findEnded(c.epoch.Context(), c.cfg.Registry, subs)
+		c.epoch.Post(func() {
+			c.auditing = false
+			if len(ended) > 0 {
+				c.log.Info("deleting the cursors of removed subscriptions", "subscriptions", ended)
+				c.orphans = append(c.orphans, ended...)
+			}
+		})
+	})
+}
+
+const minAuditBackoff, maxAuditBackoff = 200 * time.Millisecond, 30 * time.Second
+
+// findEnded retries Registry.FindEnded until it succeeds. It returns nil if ctx is done first.
+func findEnded(ctx context.Context, registry Registry, subs []uint64) []uint64 {
+	for backoff := minAuditBackoff; ; backoff = min(2*backoff, maxAuditBackoff) {
+		if ended, err := registry.FindEnded(ctx, subs); err == nil {
+			return ended
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(backoff):
+		}
+	}
+}

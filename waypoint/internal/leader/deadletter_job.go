@@ -1,0 +1,144 @@
+package leader
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/deadletter"
+	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// moveJob moves some messages of one subscription. It runs off the loop, because it reads from disk and waits for other
+// shards.
+type moveJob struct {
+	machine *shard.Machine
+	shard   uint32
+	cur     shard.Cursor
+	now     int64 // Unix milliseconds
+	moves   []move
+}
+
+// move is one message of a moveJob.
+type move struct {
+	seq     uint64
+	reason  outcome
+	to      string // for a requeue, "" means the subscription that the dead letter came from
+	discard bool   // the message is dropped without being published
+	err     error  // the result
+}
+
+// run publishes the messages and sets their results.
+func (j *moveJob) run(ctx context.Context, mover Mover) {
+	var messages []MovedMessage
+	var moves []*move // parallel to messages
+	size := 0
+	flush := func() {
+		for i, err := range mover.Move(ctx, messages) {
+			moves[i].err = err
+		}
+		messages, moves, size = messages[:0], moves[:0], 0
+	}
+	for i := range j.moves {
+		m := &j.moves[i]
+		if m.discard {
+			continue
+		}
+		msg, err := j.build(m)
+		if errors.Is(err, storage.ErrNotFound) {
+			continue // dropped in the meantime
+		}
+		if m.err = err; err != nil {
+			continue
+		}
+		messages, moves = append(messages, msg), append(moves, m)
+		if size += len(msg.Payload); size >= maxMoveBytes {
+			flush()
+		}
+	}
+	if len(messages) > 0 {
+		flush()
+	}
+}
+
+// build reads a message and adds or removes its dead-letter annotation.
+func (j *moveJob) build(m *move) (MovedMessage, error) {
+	stored, err := readMessage(j.machine, j.cur.Topic, m.seq)
+	if err != nil {
+		return MovedMessage{}, err
+	}
+	out := MovedMessage{Address: m.to, Key: model.DedupKey{
+		Producer: digest("moved by shard", uint64(j.shard)), ID: digest("message", j.cur.Sub, m.seq), Window: moveDedupWindow,
+	}}
+	if stored.TailSize > 0 {
+		out.Tail = &storedTail{machine: j.machine, topic: j.cur.Topic, seq: m.seq}
+	}
+	var head, body []byte
+	if m.reason == outcomeRequeued {
+		var origin deadletter.Letter
+		origin, head, body, err = deadletter.Unwrap(nil, stored.Payload)
+		switch {
+		case m.to == "":
+			out.Address, out.TargetSub = origin.Address, origin.ID
+		case errors.Is(err, deadletter.ErrPlain):
+			head, body, err = nil, stored.Payload, nil
+		}
+		if err == nil && strings.HasPrefix(out.Address, "$") { // any publisher can forge the annotation
+			err = fmt.Errorf("address %q is reserved", out.Address)
+		}
+		if err != nil {
+			return out, err
+		}
+	} else if head, body, err = j.wrap(m, stored.Payload); err != nil {
+		head, body = nil, stored.Payload // a dead letter without the annotation is better than none
+	}
+	out.Payload = append(head, body...)
+	return out, nil
+}
+
+// wrap adds the dead-letter annotation and the subscriber's own annotations to a payload.
+func (j *moveJob) wrap(m *move, payload []byte) (head, body []byte, err error) {
+	encoded, _, err := j.machine.Annotations(j.cur.Sub, m.seq)
+	if err != nil {
+		return nil, nil, err
+	}
+	origin := deadletter.Letter{
+		Reason: m.reason.cause().String(), Address: j.cur.Address, Shard: j.shard, Sequence: m.seq,
+		Subscription: j.cur.Name, Owner: j.cur.Owner, ID: j.cur.Sub,
+		Deliveries: j.machine.Failures(j.cur.Sub, m.seq), Time: time.UnixMilli(j.now).UTC(),
+	}
+	values := decodeAnnotations(encoded)
+	origin.Error, _ = values[rejectionKey].(string)
+	delete(values, rejectionKey)
+	var changes []amqp.Change
+	for _, key := range slices.Sorted(maps.Keys(values)) {
+		changes = append(changes, amqp.Set(key, values[key]))
+	}
+	if head, body, err = deadletter.Wrap(nil, payload, changes, origin); err != nil && encoded != nil {
+		return deadletter.Wrap(nil, payload, nil, origin) // the publisher has duplicated a key that the subscriber changes
+	}
+	return head, body, err
+}
+
+// moveDedupWindow is how long the destination remembers a moved message. It has to last until the source has committed
+// the drop, and the source may have no quorum for a while or many other messages to move first.
+var moveDedupWindow = model.DedupWindow{Millis: uint64((30 * 24 * time.Hour).Milliseconds()), Messages: model.DefaultDedupWindow.Messages}
+
+func digest(label string, numbers ...uint64) (d model.Digest) {
+	b := []byte(label)
+	for _, n := range numbers {
+		b = binary.BigEndian.AppendUint64(b, n)
+	}
+	sum := sha256.Sum256(b)
+	copy(d[:], sum[:])
+	return d
+}

@@ -1,0 +1,163 @@
+package leader
+
+import (
+	"context"
+	"errors"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/deadletter"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// requeue is an operator's request to move messages of a subscription back to their origin or to another address. It is
+// answered when each of its messages has either failed to move or has been moved and dropped here.
+type requeue struct {
+	to       string
+	reply    replyFunc
+	moving   int // messages without a result
+	response rpc.RequeueResponse
+}
+
+// errDropped is the result for a message that was dropped while it was being requeued.
+var errDropped = errors.New("the message was dropped in the meantime")
+
+// requeue handles rpc.OpRequeue. The messages are found off the loop.
+func (d *deadLetters) requeue(req *rpc.RequeueRequest, reply replyFunc) {
+	if _, ok := d.machine.Cursor(req.Sub); !ok {
+		reply(nil, errNoCursor(req.Sub))
+		return
+	}
+	r := &requeue{to: req.To, reply: reply}
+	d.requeues[r] = struct{}{}
+	d.epoch.Go(func() {
+		messages, next, err := findRequeueable(d.epoch.Context(), d.machine, req)
+		d.epoch.Post(func() {
+			if err != nil {
+				d.finishRequeue(r, &rpc.UnavailableError{Text: err.Error()})
+				return
+			}
+			r.response.Next = next
+			d.beginRequeue(r, req.Sub, messages)
+		})
+	})
+}
+
+// maxRequeueScan bounds the messages that one request examines, since few of millions may match.
+const maxRequeueScan = 10_000
+
+// findRequeueable returns the messages that match a request, without payloads, and the seq at which the next request
+// should continue, or 0 if the scan is complete.
+func findRequeueable(ctx context.Context, m *shard.Machine, req *rpc.RequeueRequest) (messages []message, next uint64, err error) {
+	limit, scanned, filtered := min(max(req.Count, 1), rpc.MaxPeekMessages), 0, req.Subscription != ""
+	_, err = scanBacklog(m, req.Sub, req.From, filtered, func(stored *shard.Message) bool {
+		if ctx.Err() != nil || req.Through != 0 && stored.Seq > req.Through {
+			return false
+		}
+		if len(messages) == limit || scanned == maxRequeueScan {
+			next = stored.Seq
+			return false
+		}
+		scanned++
+		if filtered {
+			if origin, err := deadletter.Read(stored.Payload); err != nil || !droppedBy(origin.Subscription, origin.Address, req.Subscription) {
+				return true
+			}
+		}
+		messages = append(messages, withoutPayload(stored))
+		return true
+	})
+	return messages, next, errors.Join(ctx.Err(), err)
+}
+
+// droppedBy reports whether the name that an operator gave identifies a dead letter's subscription. A queue is named by
+// its address, which may have a leading slash.
+func droppedBy(subscription, address, name string) bool {
+	return subscription == name || subscription == address && address == amqp.CanonicalAddress(name)
+}
+
+// beginRequeue starts moving the messages that no router may hold.
+func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message) {
+	c := d.links.openCursor(sub)
+	if c == nil {
+		d.finishRequeue(r, errNoCursor(sub))
+		return
+	}
+	cur, _ := d.machine.Cursor(sub)
+	inDoubt := d.dispatcher.inDoubtThrough(&cur)
+	for i := range messages {
+		m := &messages[i]
+		if m.seq <= inDoubt || !d.dispatcher.beginRequeue(c, m) {
+			r.response.Busy++
+			continue
+		}
+		s := d.stateOf(c)
+		if s.requeues == nil {
+			s.requeues = map[uint64]*requeue{}
+		}
+		s.requeues[m.seq] = r
+		r.moving++
+		d.schedule(c)
+	}
+	if r.moving == 0 {
+		d.finishRequeue(r, nil)
+	}
+}
+
+// moveDropped records that a batch has dropped a message in stageMoving.
+func (d *deadLetters) moveDropped(sub, seq uint64) {
+	if s := d.moves[sub]; s != nil {
+		d.requeueResult(s, seq, errDropped)
+	}
+}
+
+// requeueResult records the result of moving one message. It returns false if no request waits for that message.
+func (d *deadLetters) requeueResult(s *moveState, seq uint64, err error) bool {
+	r := s.requeues[seq]
+	if r == nil {
+		return false
+	}
+	delete(s.requeues, seq)
+	r.moving--
+	if err == nil {
+		r.response.Requeued++
+	} else if len(r.response.Failed) < rpc.MaxPeekMessages {
+		r.response.Failed = append(r.response.Failed, rpc.RequeueFailure{Seq: seq, Error: err.Error()})
+	}
+	switch {
+	case r.moving > 0:
+	case r.response.Requeued > 0:
+		d.finished = append(d.finished, r)
+	default:
+		d.finishRequeue(r, nil)
+	}
+	return true
+}
+
+// applied answers the requeues whose messages the batch has dropped.
+func (d *deadLetters) applied() {
+	for _, r := range d.proposed {
+		d.finishRequeue(r, nil)
+	}
+	d.proposed = emptied(d.proposed)
+}
+
+// finishRequeue answers a request, unless it has been answered already.
+func (d *deadLetters) finishRequeue(r *requeue, err error) {
+	if _, waiting := d.requeues[r]; !waiting {
+		return
+	}
+	delete(d.requeues, r)
+	if err != nil {
+		r.reply(nil, err)
+		return
+	}
+	r.reply(&r.response, nil)
+}
+
+// failAll fails the unanswered requeues at the end of the epoch.
+func (d *deadLetters) failAll(err error) {
+	for r := range d.requeues {
+		d.finishRequeue(r, err)
+	}
+}

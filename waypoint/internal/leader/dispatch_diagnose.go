@@ -1,0 +1,123 @@
+package leader
+
+import "github.com/posthouse/posthouse/waypoint/rpc"
+
+// This file has the queries with which the inspector looks at dispatch.
+
+// unacked returns the number of unacknowledged deliveries of all subscriptions.
+func (d *dispatcher) unacked() (n int) {
+	for _, c := range d.cursors {
+		n += c.deliveries.unacked()
+	}
+	return n
+}
+
+// addStats fills in the statistics that only dispatch knows. c may be nil.
+func (c *cursor) addStats(s *rpc.CursorStats) {
+	if c == nil {
+		return
+	}
+	s.InFlight = uint64(c.deliveries.unacked())
+	s.Parked = uint64(c.deliveries.count(stageParked))
+	if c.group != nil {
+		s.Links = uint64(c.group.links)
+	}
+	if l := c.link; l != nil && !l.implicit {
+		s.Router, s.Links = l.session.router, 1
+	}
+}
+
+// hasSubscriber reports whether a client has a link to the subscription. c may be nil.
+func (c *cursor) hasSubscriber() bool {
+	switch {
+	case c == nil:
+		return false
+	case c.group != nil:
+		return c.group.links > 0
+	}
+	return c.link != nil && !c.link.implicit
+}
+
+// diagnosable yields the subscriptions whose stalls do not follow from the state machine alone.
+func (d *dispatcher) diagnosable(yield func(sub uint64) bool) {
+	for sub, c := range d.cursors {
+		if (c.hasSubscriber() || len(c.oversized) > 0) && !yield(sub) {
+			return
+		}
+	}
+}
+
+// hasStalledLink reports whether a link waits for its session's window.
+func (c *cursor) hasStalledLink() bool {
+	if c.group == nil {
+		return c.link.stalled
+	}
+	for _, m := range c.group.members {
+		if m.link != nil && m.link.stalled {
+			return true
+		}
+	}
+	return false
+}
+
+// stall explains why a cursor that has a subscriber and a backlog sends nothing. The result has no Reason if the cursor
+// is sending or is blocked only briefly. awaitingRouter is holderTracker.isAwaiting.
+func (d *dispatcher) stall(c *cursor, awaitingRouter bool) rpc.Stall {
+	l := c.nextLink()
+	switch {
+	case l != nil && l.state != linkAttached:
+		return rpc.Stall{}
+	case (l == nil || l.stalled) && c.hasStalledLink():
+		return rpc.Stall{Reason: rpc.StallSlowReader}
+	}
+	s := rpc.Stall{Count: uint64(c.deliveries.unacked())}
+	if dl := c.deliveries.firstUnacked(); dl != nil {
+		s.Seq, s.Since = dl.seq, dl.sentAt
+	}
+	switch _, _, reason := d.pick(c, l); reason {
+	case blockedCredit:
+		s.Reason = rpc.StallNoCredit
+	case blockedInFlight:
+		s.Reason, s.Limit = rpc.StallUnacked, uint64(c.maxInFlight())
+	case blockedOutOfOrder:
+		if c.deliveries.len() == 0 {
+			return rpc.Stall{Reason: rpc.StallAwaitingRouter}
+		}
+		switch first := c.deliveries.first(); first.stage {
+		case stageMoving:
+			return rpc.Stall{} // deadLetters reports a move that keeps failing
+		case stageParked:
+			s.Seq, s.Since = first.seq, 0 // it holds back the floor, although no link has it
+		}
+		s.Reason = rpc.StallOutOfOrder
+	case blockedEmpty, blockedSuspended:
+		switch parked := c.deliveries.count(stageParked); {
+		case s.Count > 0:
+			s.Reason = rpc.StallUnacked
+		case parked == 0 && awaitingRouter:
+			return rpc.Stall{Reason: rpc.StallAwaitingRouter}
+		case parked == 0 && c.moving() > 0:
+			return rpc.Stall{}
+		default:
+			return rpc.Stall{Reason: rpc.StallParked, Count: uint64(parked)}
+		}
+	default:
+		return rpc.Stall{}
+	}
+	return s
+}
+
+// oversizedStall describes the messages that wait for a receiver with a higher limit, if there are any. c may be nil.
+func (d *dispatcher) oversizedStall(c *cursor) (rpc.Stall, bool) {
+	if c == nil {
+		return rpc.Stall{}, false
+	}
+	d.pruneOversized(c)
+	s := rpc.Stall{Reason: rpc.StallTooLarge, Count: uint64(len(c.oversized))}
+	for seq, o := range c.oversized {
+		if s.Seq == 0 || seq < s.Seq {
+			s.Seq, s.Size, s.Limit = seq, o.size, o.limit
+		}
+	}
+	return s, s.Count > 0
+}

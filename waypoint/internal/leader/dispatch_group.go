@@ -1,0 +1,292 @@
+package leader
+
+import (
+	"container/heap"
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
+
+// consumerGroup is the set of links that compete for the messages of a shared cursor.
+//
+// Each unacknowledged delivery belongs to one member. The member with the fewest unsettled deliveries gets the next
+// message, and no member gets so many that nothing is left for a link that attaches later. Returned messages go to the
+// next member before any new message.
+type consumerGroup struct {
+	members map[uint32]*member // by ID
+	byKey   map[memberKey]*member
+	links   int        // members that have a link
+	lastID  uint32     // the last member ID that was assigned
+	served  uint64     // counts deliveries, for member.lastServed
+	ready   memberHeap // members that can take a message now
+	skipped []*member
+	holders map[routerID]*holder
+	acking  []*member    // members with committed outcomes to acknowledge
+	status  statusReport // all links get the same updates
+
+	excluded map[uint64][]uint32 // by seq, the members that returned it as undeliverable-here
+	version  uint64              // incremented when a message is returned or a member joins; see member.scanned
+}
+
+// routerID identifies one process of a router.
+type routerID struct {
+	router      string
+	incarnation uint64
+}
+
+// memberKey identifies a link across sessions. Each router numbers its own links, so routers need no agreement on
+// generations.
+type memberKey struct {
+	routerID
+	gen uint64
+}
+
+// member is a link of a consumerGroup. It outlives the link's session for as long as it owns deliveries.
+type member struct {
+	memberKey
+	id         uint32
+	holder     *holder
+	link       *link // nil after the link has ended or lost its session
+	owned      int   // deliveries that belong to the member
+	unsettled  int   // owned deliveries that have no outcome yet
+	lastServed uint64
+	heapIndex  int // its index in consumerGroup.ready plus 1; 0 if it is not there
+	acks       []rpc.DeliveryID
+
+	skipped bool   // every waiting message is undeliverable to it, and there is no new one
+	scanned uint64 // consumerGroup.version when a scan last found no waiting message for it
+}
+
+func newConsumerGroup() *consumerGroup {
+	return &consumerGroup{members: map[uint32]*member{}, byKey: map[memberKey]*member{}, holders: map[routerID]*holder{}, excluded: map[uint64][]uint32{}}
+}
+
+// memberHeap orders members for dispatch. A member that drains comes first, because its client waits for the response;
+// then the one with the fewest unsettled deliveries; then the one that was served least recently.
+type memberHeap []*member
+
+func (q memberHeap) Len() int { return len(q) }
+func (q memberHeap) Less(i, j int) bool {
+	a, b := q[i], q[j]
+	switch {
+	case a.link.drain != b.link.drain:
+		return a.link.drain
+	case a.unsettled != b.unsettled:
+		return a.unsettled < b.unsettled
+	}
+	return a.lastServed < b.lastServed
+}
+func (q memberHeap) Swap(i, j int) {
+	q[i], q[j] = q[j], q[i]
+	q[i].heapIndex, q[j].heapIndex = i+1, j+1
+}
+func (q *memberHeap) Push(x any) {
+	m := x.(*member)
+	*q = append(*q, m)
+	m.heapIndex = len(*q)
+}
+func (q *memberHeap) Pop() any {
+	n := len(*q) - 1
+	m := (*q)[n]
+	(*q)[n] = nil
+	*q = (*q)[:n]
+	m.heapIndex = 0
+	return m
+}
+
+// member returns the member with the given key, creating it if necessary.
+func (g *consumerGroup) member(key memberKey, h *holder) *member {
+	m := g.byKey[key]
+	if m == nil {
+		g.lastID++
+		m = &member{memberKey: key, id: g.lastID, holder: h}
+		g.members[m.id], g.byKey[key] = m, m
+		h.members++
+	}
+	return m
+}
+
+// rank updates a member's position in the ready heap. It must be called after each change of anything that it reads.
+func (g *consumerGroup) rank(m *member) {
+	l := m.link
+	ready := l != nil && l.state == linkAttached && l.sent < l.creditLimit && !l.stalled && !m.skipped
+	switch {
+	case ready && m.heapIndex == 0:
+		heap.Push(&g.ready, m)
+	case ready:
+		heap.Fix(&g.ready, m.heapIndex-1)
+	case m.heapIndex > 0:
+		heap.Remove(&g.ready, m.heapIndex-1)
+	}
+}
+
+// first returns the link that gets the next message, or nil if no member is ready.
+func (g *consumerGroup) first() *link {
+	if len(g.ready) == 0 {
+		return nil
+	}
+	return g.ready[0].link
+}
+
+// hasFairShare reports whether the member must get no more while max-in-flight allows free more deliveries. This leaves
+// a link that attaches later about a third of what the member has.
+func (m *member) hasFairShare(free int) bool { return m.unsettled >= 3*free }
+
+// assign makes m the owner of a delivery.
+func (g *consumerGroup) assign(dl *delivery, m *member) {
+	dl.member = m.id
+	m.owned++
+	m.unsettled++
+	g.served++
+	m.lastServed = g.served
+	g.rank(m)
+}
+
+// settling records that the owner of a delivery has sent an outcome.
+func (g *consumerGroup) settling(dl *delivery) {
+	if m := g.members[dl.member]; m != nil {
+		m.unsettled--
+		g.rank(m)
+	}
+}
+
+// unassign takes a delivery from its owner, if it has one.
+func (g *consumerGroup) unassign(dl *delivery) {
+	m := g.members[dl.member]
+	if m == nil {
+		return
+	}
+	if dl.stage == stageSent {
+		m.unsettled--
+	}
+	dl.member = 0
+	m.owned--
+	g.rank(m)
+	g.removeIfUnused(m)
+}
+
+// removeIfUnused removes a member that has neither a link nor deliveries.
+func (g *consumerGroup) removeIfUnused(m *member) {
+	if m.link == nil && m.owned == 0 {
+		delete(g.members, m.id)
+		delete(g.byKey, m.memberKey)
+		m.holder.members--
+	}
+}
+
+// exclude records that message seq is undeliverable to m, and reports whether it is now undeliverable to all links.
+func (g *consumerGroup) exclude(seq uint64, m *member) (all bool) {
+	if !slices.Contains(g.excluded[seq], m.id) {
+		ids := slices.DeleteFunc(g.excluded[seq], func(id uint32) bool { return g.members[id] == nil })
+		g.excluded[seq] = append(ids, m.id)
+	}
+	for id, other := range g.members {
+		if other.link != nil && !slices.Contains(g.excluded[seq], id) {
+			return false
+		}
+	}
+	return true
+}
+
+// firstWaitingFor returns the oldest waiting delivery that may be sent to m, or nil.
+func (g *consumerGroup) firstWaitingFor(table *deliveryTable, m *member) *delivery {
+	if len(g.excluded) == 0 {
+		return table.firstWaiting()
+	}
+	if m.scanned == g.version {
+		return nil
+	}
+	dl := table.firstWaitingFunc(func(dl *delivery) bool { return !slices.Contains(g.excluded[dl.seq], m.id) })
+	if dl == nil {
+		m.scanned = g.version
+	}
+	return dl
+}
+
+// skip takes a member out of the ready heap until unskipAll is called.
+func (g *consumerGroup) skip(m *member) {
+	m.skipped = true
+	g.skipped = append(g.skipped, m)
+	g.rank(m)
+}
+
+func (g *consumerGroup) unskipAll() {
+	for i, m := range g.skipped {
+		m.skipped = false
+		g.rank(m)
+		g.skipped[i] = nil
+	}
+	g.skipped = g.skipped[:0]
+}
+
+// takeBack takes a delivery from its owner for redelivery. It reports whether the message must be parked because it is
+// undeliverable to all links.
+func (g *consumerGroup) takeBack(dl *delivery, undeliverable bool) (park bool) {
+	if m := g.members[dl.member]; undeliverable && m != nil {
+		park = g.exclude(dl.seq, m)
+	}
+	g.unassign(dl)
+	g.version++
+	return park
+}
+
+// adopt adds a delivery that an earlier leader made and that m's router has reported.
+func (g *consumerGroup) adopt(c *cursor, dl delivery, m *member) {
+	if dl.stage == stageParked && !g.exclude(dl.seq, m) {
+		dl.stage = stageWaiting
+	}
+	c.deliveries.add(dl)
+	g.version++
+	if dl.stage == stageSent {
+		g.assign(c.deliveries.find(dl.seq), m)
+	}
+}
+
+// sendStatus sends the subscription's status to all attached links.
+func (g *consumerGroup) sendStatus(s *pb.SubscriptionStatus) {
+	for _, m := range g.members {
+		if l := m.link; l != nil && l.state == linkAttached {
+			l.session.send(&pb.StatusUpdate{Sub: l.sub, Gen: l.gen, Status: s})
+		}
+	}
+}
+
+// rerank must be called when the link's state, credit or window changes.
+func (l *link) rerank() {
+	if l.member != nil {
+		l.cursor.group.rank(l.member)
+	}
+}
+
+// release removes the consumerGroup's records of a delivery that leaves the backlog.
+func (c *cursor) release(dl *delivery) {
+	if c.group != nil {
+		c.group.unassign(dl)
+		delete(c.group.excluded, dl.seq)
+	}
+}
+
+// queueAck adds a committed outcome to its member's next OutcomeAck.
+func (g *consumerGroup) queueAck(dl *delivery) {
+	m := g.members[dl.member]
+	if m == nil || m.link == nil {
+		return
+	}
+	if len(m.acks) == 0 {
+		g.acking = append(g.acking, m)
+	}
+	m.acks = append(m.acks, dl.id())
+}
+
+// sendAcks sends the acknowledgements that queueAck has collected.
+func (g *consumerGroup) sendAcks() {
+	for i, m := range g.acking {
+		if l := m.link; l != nil {
+			l.session.sendOutcomeAck(&rpc.OutcomeAck{Sub: l.sub, Gen: l.gen, Items: m.acks})
+		}
+		m.acks = nil
+		g.acking[i] = nil
+	}
+	g.acking = g.acking[:0]
+}

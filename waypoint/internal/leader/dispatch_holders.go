@@ -1,0 +1,297 @@
+package leader
+
+import (
+	"context"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// holderTracker tracks the routers that may hold deliveries of shared cursors.
+//
+// The state machine records routers, not links, so that links can come and go without a command. A router is committed
+// as a holder before it gets its first delivery, and only the router knows which of its links has which message. After
+// a leader change or the loss of a session, a message that may be with a router goes to no other router until that
+// router has reattached its links and sent ReattachDone, or is known to be dead because it has restarted or lost its
+// lease.
+type holderTracker struct {
+	*env
+	sessions   *sessionTable
+	dispatcher *dispatcher
+
+	awaiting   map[*cursor]struct{} // have a holder that is not reconciled
+	hasUnused  map[*cursor]struct{} // have a holder without links
+	reattached []*session           // have sent ReattachDone since the last batch
+	leaving    []leavingHolder      // for the next batch
+	querying   bool                 // a call of Registry.FindDeadRouters is running
+
+	proposedLeaves []*cursor
+}
+
+// holder is a router that may hold deliveries of one shared cursor.
+type holder struct {
+	routerID
+	joined      bool // it is in the state machine
+	joining     bool // the batch adds it to the state machine
+	reconciled  bool // every delivery that it holds is in the cursor's table
+	loading     int  // its links that are not yet attached
+	members     int
+	unusedSince time.Time // when members became 0
+}
+
+type leavingHolder struct {
+	cursor *cursor
+	holder *holder
+}
+
+func newHolderTracker(e *env, sessions *sessionTable, d *dispatcher) *holderTracker {
+	return &holderTracker{env: e, sessions: sessions, dispatcher: d, awaiting: map[*cursor]struct{}{}, hasUnused: map[*cursor]struct{}{}}
+}
+
+// add makes a new cursor shared. Messages that an earlier leader may have dispatched wait until all holders are
+// reconciled; later messages are dispatched at once.
+func (t *holderTracker) add(c *cursor, holders []shard.Holder) {
+	c.group = newConsumerGroup()
+	c.next = max(c.next, c.maybeSeen)
+	t.awaiting[c] = struct{}{}
+	for _, stored := range holders {
+		h := &holder{routerID: routerID{stored.Router, stored.Incarnation}, joined: true, unusedSince: t.epoch.Now()}
+		c.group.holders[h.routerID] = h
+	}
+	for _, h := range c.group.holders {
+		t.tryReconcile(c, h)
+	}
+	t.checkAllReconciled(c)
+}
+
+func (t *holderTracker) remove(c *cursor) {
+	delete(t.awaiting, c)
+	delete(t.hasUnused, c)
+}
+
+// isAwaiting reports whether c has a holder that is not reconciled.
+func (t *holderTracker) isAwaiting(c *cursor) bool {
+	_, ok := t.awaiting[c]
+	return ok
+}
+
+// beginLoading registers a new link with its router's holder. It reports whether the router is a committed holder
+// already; if not, the batch makes it one.
+func (t *holderTracker) beginLoading(b *batch, c *cursor, l *link) (joined bool) {
+	id := l.session.routerID
+	h := c.group.holders[id]
+	if h == nil {
+		h = &holder{routerID: id}
+		c.group.holders[id] = h
+		t.awaiting[c] = struct{}{}
+	}
+	h.loading++
+	l.loadingFor = h
+	if !h.joined && !h.joining {
+		h.joining = true
+		b.cmd.JoinShared = append(b.cmd.JoinShared, &shard.JoinShared{
+			Sub: c.sub, Router: h.router, Incarnation: h.incarnation, HighWaterMark: t.dispatcher.initialMark(c),
+		})
+	}
+	return h.joined
+}
+
+// joinApplied records that a router has been committed as a holder.
+func (t *holderTracker) joinApplied(c *cursor, id routerID) {
+	if h := c.group.holders[id]; h != nil {
+		h.joined, h.joining = true, false
+	}
+}
+
+// endLoading is called when a link has attached or has ended.
+func (t *holderTracker) endLoading(l *link) {
+	h := l.loadingFor
+	if h == nil {
+		return
+	}
+	l.loadingFor = nil
+	h.loading--
+	if l.cursor != nil {
+		t.tryReconcile(l.cursor, h)
+	}
+}
+
+// memberUnlinked is called when a member has lost its link. Its unsettled deliveries wait for its router to reattach.
+func (t *holderTracker) memberUnlinked(c *cursor, m *member) {
+	if m.unsettled > 0 {
+		m.holder.reconciled = false
+		t.awaiting[c] = struct{}{}
+	}
+	c.group.removeIfUnused(m)
+	t.checkUnused(c, m.holder)
+}
+
+func (t *holderTracker) checkUnused(c *cursor, h *holder) {
+	if h.members == 0 {
+		h.unusedSince = t.epoch.Now()
+		t.hasUnused[c] = struct{}{}
+	}
+}
+
+// reattachDone handles a router's statement that it has reattached all of its links. It takes effect in
+// processReattached, after the attaches that preceded it.
+func (t *holderTracker) reattachDone(s *session) { t.reattached = append(t.reattached, s) }
+
+func (t *holderTracker) processReattached() {
+	for _, s := range t.reattached {
+		s.links.reattached = true
+		for c := range t.awaiting {
+			if h := c.group.holders[s.routerID]; h != nil {
+				t.tryReconcile(c, h)
+			}
+		}
+	}
+	t.reattached = emptied(t.reattached)
+}
+
+// tryReconcile marks a holder as reconciled once all of its links are attached. The deliveries of links that it has not
+// reattached are then redelivered.
+func (t *holderTracker) tryReconcile(c *cursor, h *holder) {
+	s := t.sessions.find(h.router)
+	if h.reconciled || h.loading > 0 || s == nil || s.incarnation != h.incarnation || !s.links.reattached {
+		return
+	}
+	h.reconciled = true
+	t.checkUnused(c, h)
+	t.dispatcher.putBackFrom(c, func(m *member) bool { return m.link == nil && m.holder == h })
+	t.checkAllReconciled(c)
+}
+
+// checkAllReconciled restarts dispatch at the floor the first time that all holders are reconciled.
+func (t *holderTracker) checkAllReconciled(c *cursor) {
+	for _, h := range c.group.holders {
+		if !h.reconciled {
+			return
+		}
+	}
+	delete(t.awaiting, c)
+	if !c.reconciled {
+		c.reconciled = true
+		t.dispatcher.reads.discard(c)
+		c.settledAhead(max(c.maxSent, c.next)) // dispatch passes over these a second time
+		if cur, ok := t.machine.Cursor(c.sub); ok {
+			c.next = cur.Floor.Seq
+		}
+	}
+	t.dispatcher.wake(c)
+}
+
+// dropDead removes a holder that will never reattach, and redelivers what it held.
+func (t *holderTracker) dropDead(c *cursor, h *holder) {
+	t.log.Info("router is dead; redelivering its unacknowledged messages",
+		"subscription", c.name, "router", h.router, "incarnation", h.incarnation)
+	t.dispatcher.interruptHolder(c, h)
+	t.dispatcher.putBackFrom(c, func(m *member) bool { return m.holder == h })
+	t.leave(c, h)
+	t.checkAllReconciled(c)
+}
+
+// leave removes a holder, and schedules its removal from the state machine.
+func (t *holderTracker) leave(c *cursor, h *holder) {
+	delete(c.group.holders, h.routerID)
+	t.leaving = append(t.leaving, leavingHolder{c, h})
+}
+
+// collect adds the holders that have left to the batch. The last one to leave lowers the high-water mark, as a detach does.
+func (t *holderTracker) collect(b *batch) {
+	for _, x := range t.leaving {
+		c, h := x.cursor, x.holder
+		if c.group.holders[h.routerID] != nil || !t.dispatcher.isLive(c) {
+			continue // the router is back, or the subscription was removed
+		}
+		b.cmd.LeaveShared = append(b.cmd.LeaveShared, &shard.LeaveShared{
+			Sub: c.sub, Router: h.router, Incarnation: h.incarnation, HighWaterMark: c.handedOut(),
+		})
+		t.proposedLeaves = append(t.proposedLeaves, c)
+	}
+	t.leaving = emptied(t.leaving)
+}
+
+func (t *holderTracker) applied() {
+	for _, c := range t.proposedLeaves {
+		if cur, ok := t.machine.Cursor(c.sub); ok {
+			c.highWaterMark, c.wantedMark = cur.HighWaterMark, 0
+			t.dispatcher.wake(c) // a link that has joined since may need a higher mark
+		}
+	}
+	t.proposedLeaves = emptied(t.proposedLeaves)
+}
+
+// holderLinger is how long a router stays a holder without links, so that short-lived links cost no commands.
+const holderLinger = time.Second
+
+// tick removes unused holders and finds out whether absent ones are dead.
+func (t *holderTracker) tick() {
+	for c := range t.hasUnused {
+		lingering := false
+		for _, h := range c.group.holders {
+			switch {
+			case h.members > 0 || h.loading > 0 || !h.joined:
+			case !h.reconciled || t.epoch.Now().Sub(h.unusedSince) < holderLinger:
+				lingering = true
+			default:
+				t.leave(c, h)
+			}
+		}
+		if !lingering {
+			delete(t.hasUnused, c)
+		}
+	}
+	absent := map[routerID]struct{}{}
+	for c := range t.awaiting {
+		for id, h := range c.group.holders {
+			switch s := t.sessions.find(id.router); {
+			case h.reconciled || s != nil && s.incarnation == id.incarnation:
+			case s != nil && s.incarnation > id.incarnation:
+				t.dropDead(c, h)
+			default:
+				absent[id] = struct{}{}
+			}
+		}
+	}
+	if len(absent) > 0 && t.cfg.Registry != nil && !t.querying {
+		t.querying = true
+		t.epoch.Go(func() { t.queryDead(absent) })
+	}
+}
+
+// deadQueryTimeout bounds a call of Registry.FindDeadRouters. The next tick tries again.
+const deadQueryTimeout = 5 * time.Second
+
+// queryDead asks meta which of the absent routers have lost their lease. It runs off the loop.
+func (t *holderTracker) queryDead(absent map[routerID]struct{}) {
+	ctx, cancel := context.WithTimeout(t.epoch.Context(), deadQueryTimeout)
+	defer cancel()
+	routers := make([]rpc.RouterIncarnation, 0, len(absent))
+	for id := range absent {
+		routers = append(routers, rpc.RouterIncarnation{Router: id.router, Incarnation: id.incarnation})
+	}
+	dead, err := t.cfg.Registry.FindDeadRouters(ctx, routers)
+	t.epoch.Post(func() {
+		t.querying = false
+		if err != nil {
+			t.log.Debug("cannot ask meta for dead routers", "error", err)
+			return
+		}
+		for _, r := range dead {
+			t.routerDied(routerID{r.Router, r.Incarnation})
+		}
+	})
+}
+
+func (t *holderTracker) routerDied(id routerID) {
+	if s := t.sessions.find(id.router); s != nil && s.incarnation == id.incarnation {
+		return // it has reconnected in the meantime
+	}
+	for c := range t.awaiting {
+		if h := c.group.holders[id]; h != nil && !h.reconciled {
+			t.dropDead(c, h)
+		}
+	}
+}

@@ -1,0 +1,568 @@
+package leader
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// linkManager attaches and detaches links.
+//
+// An exclusive subscription has one link, identified by a generation that meta assigns; a higher generation takes over
+// once it is committed. A shared subscription has any number of links; see holderTracker. In both cases a link that
+// reattaches after a leader change or a lost session reports the deliveries that it holds, and gets no new ones until
+// they are reconciled with the cursor's table (dispatch_reconcile.go).
+type linkManager struct {
+	*env
+	topics     *topicTable
+	reads      *readAhead
+	notifier   *statusNotifier
+	dispatcher *dispatcher
+	holders    *holderTracker
+	outcomes   *outcomeQueue
+
+	bound     int     // links that are bound to a cursor
+	pending   []*link // in linkPending, for the next batch
+	detaching []*link // in linkDetaching, for the next batch
+
+	proposedAttaches []*link // parallel to the command's Attach
+	proposedJoins    []*link // wait for their router's JoinShared
+	proposedDetaches []*link
+}
+
+// sessionLinks is the dispatch state of a session.
+type sessionLinks struct {
+	byKey      map[linkKey]*link
+	prefixes   map[linkKey]*pb.AttachPrefix // received ahead of their Attach
+	reattached bool                         // the router has reattached all of its links
+
+	window  uint64  // the total bytes of deliveries that the session accepts
+	sent    uint64  // the total bytes of deliveries sent
+	stalled []*link // wait for the window to open
+}
+
+// linkKey identifies a link within its session.
+type linkKey struct{ sub, gen uint64 }
+
+type linkState uint8
+
+const (
+	linkPending   linkState = iota // waits for a batch, or for its batch to be applied
+	linkLoading                    // the deliveries that it holds are being read
+	linkAttached                   // gets deliveries
+	linkDetaching                  // waits for its outcomes to be committed
+	linkClosed
+)
+
+// link is a subscriber's link in one session.
+type link struct {
+	linkKey
+	session *session
+	name    string
+	state   linkState
+	cursor  *cursor // nil in linkPending
+	member  *member // nil in linkPending, and if the cursor is exclusive
+
+	// implicit marks a link that the router did not attach in this session, but for which it has sent outcomes or a
+	// detach: the link ended before the session began. It gets no deliveries.
+	implicit bool
+
+	creditLimit uint64 // the total number of deliveries allowed
+	sent        uint64 // the total number of deliveries sent or drained
+	drain       bool
+	stalled     bool // in sessionLinks.stalled
+
+	// Used until the link is attached.
+	report        attachReport
+	earlyOutcomes []*rpc.Outcome
+	earlyChecked  int // how many of earlyOutcomes have been checked for unknown messages
+	earlyDetach   bool
+	loadingFor    *holder
+
+	fetches  []tailFetch  // owned by readAhead; the first is in progress
+	fetching bool         // a chunk is being read or waits for memory
+	status   statusReport // owned by statusNotifier
+}
+
+// stall makes the link wait for its session's window to open.
+func (l *link) stall() {
+	if !l.stalled {
+		l.stalled = true
+		l.session.links.stalled = append(l.session.links.stalled, l)
+		l.rerank()
+	}
+}
+
+// completeDrain uses up the remaining credit if the link is draining (AMQP 2.6.7).
+func (l *link) completeDrain() {
+	if !l.drain {
+		return
+	}
+	l.drain = false
+	if l.creditLimit > l.sent {
+		l.sent = l.creditLimit
+		l.session.send(&pb.Drained{Sub: l.sub, Gen: l.gen, Limit: l.creditLimit})
+	}
+	l.rerank()
+}
+
+// ignoreEarlyOutcomes acknowledges the link's early outcomes without applying them.
+func (l *link) ignoreEarlyOutcomes() {
+	for _, m := range l.earlyOutcomes {
+		ack := rpc.OutcomeAck{Sub: m.Sub, Gen: m.Gen, Items: make([]rpc.DeliveryID, 0, len(m.Items))}
+		for i := range m.Items {
+			ack.Items = append(ack.Items, rpc.DeliveryID{Seq: m.Items[i].Seq, Attempts: m.Items[i].Attempts})
+		}
+		l.session.send(&ack)
+	}
+}
+
+// AMQP error conditions (2.8.15, 2.8.18).
+const (
+	condStolen   = "amqp:link:stolen"
+	condDeleted  = "amqp:resource-deleted"
+	condLimit    = "amqp:resource-limit-exceeded"
+	condNotFound = "amqp:not-found"
+	condInternal = "amqp:internal-error"
+)
+
+// Descriptions for condStolen and condDeleted.
+const (
+	textStolen  = "a newer link of the subscription has taken over"
+	textDeleted = "the subscription was removed"
+)
+
+func (lm *linkManager) count() int { return lm.bound }
+
+// openCursor returns a subscription's cursor, creating it from the state machine if necessary. It returns nil if the
+// subscription does not exist.
+func (lm *linkManager) openCursor(sub uint64) *cursor {
+	if c := lm.dispatcher.find(sub); c != nil {
+		return c
+	}
+	cur, ok := lm.machine.Cursor(sub)
+	if !ok {
+		return nil
+	}
+	t := lm.topics.open(cur.Topic)
+	if t == nil {
+		return nil
+	}
+	c := lm.dispatcher.add(&cur, t)
+	if cur.Shared {
+		lm.holders.add(c, cur.Holders)
+	}
+	return c
+}
+
+// attachPrefix stores part of the delivery lists of an Attach that is too large for one message.
+func (lm *linkManager) attachPrefix(s *session, m *pb.AttachPrefix) {
+	key := linkKey{m.Sub, m.Gen}
+	if prefix := s.links.prefixes[key]; prefix != nil {
+		prefix.Unacked, prefix.Parked = append(prefix.Unacked, m.Unacked...), append(prefix.Parked, m.Parked...)
+		return
+	}
+	if s.links.prefixes == nil {
+		s.links.prefixes = map[linkKey]*pb.AttachPrefix{}
+	}
+	s.links.prefixes[key] = m
+}
+
+// attach queues a new link. Its generation is checked when the next batch is built.
+func (lm *linkManager) attach(s *session, m *pb.Attach) {
+	key := linkKey{m.Sub, m.Gen}
+	if prefix := s.links.prefixes[key]; prefix != nil {
+		delete(s.links.prefixes, key)
+		m.Unacked, m.Parked = append(prefix.Unacked, m.Unacked...), append(prefix.Parked, m.Parked...)
+	}
+	l := &link{
+		linkKey: key, session: s, name: m.Name, creditLimit: m.Credit, drain: m.Drain,
+		report: attachReport{unacked: m.Unacked, parked: m.Parked, inDoubt: m.InDoubt},
+	}
+	if old := s.links.byKey[key]; old != nil {
+		if !old.implicit {
+			s.reset("duplicate attach of a link generation")
+			return
+		}
+		l.earlyOutcomes = old.earlyOutcomes
+		lm.close(old)
+	}
+	lm.add(l)
+}
+
+func (lm *linkManager) add(l *link) {
+	links := &l.session.links
+	if links.byKey == nil {
+		links.byKey = map[linkKey]*link{}
+	}
+	links.byKey[l.linkKey] = l
+	lm.pending = append(lm.pending, l)
+}
+
+// findOrImplicit returns a session's link, creating an implicit one if the session has not attached it.
+func (lm *linkManager) findOrImplicit(s *session, key linkKey) *link {
+	l := s.links.byKey[key]
+	if l == nil {
+		l = &link{linkKey: key, session: s, implicit: true}
+		lm.add(l)
+	}
+	return l
+}
+
+// outcome passes outcomes on, or retains them until their link is attached.
+func (lm *linkManager) outcome(s *session, m *rpc.Outcome) {
+	switch l := lm.findOrImplicit(s, linkKey{m.Sub, m.Gen}); l.state {
+	case linkPending, linkLoading:
+		l.earlyOutcomes = append(l.earlyOutcomes, m)
+	case linkAttached, linkDetaching:
+		lm.outcomes.add(l, m)
+	}
+}
+
+// detach handles a Detach. It is answered when the link's outcomes are committed.
+func (lm *linkManager) detach(s *session, m *pb.Detach) {
+	l := lm.findOrImplicit(s, linkKey{m.Sub, m.Gen})
+	l.earlyDetach = true
+	if l.state == linkAttached {
+		lm.beginDetach(l)
+	}
+}
+
+func (lm *linkManager) beginDetach(l *link) {
+	l.state = linkDetaching
+	l.rerank()
+	lm.detaching = append(lm.detaching, l)
+}
+
+// collectAttaches admits or refuses the pending links. Those that need a command wait for the batch.
+func (lm *linkManager) collectAttaches(b *batch) {
+	var postponed []*link
+	for _, l := range lm.pending {
+		if l.state != linkPending || l.session.closed {
+			continue
+		}
+		s, c := l.session, lm.openCursor(l.sub)
+		switch {
+		case c != nil && c.group != nil:
+			lm.admitShared(b, c, l)
+		case c != nil && c.link != nil && c.link.state == linkLoading && l.gen > c.gen:
+			postponed = append(postponed, l) // the previous link's outcomes are valid and are about to be processed
+		case c == nil || c.status.Removed && !l.implicit:
+			lm.refuse(l, condDeleted, textDeleted)
+		case l.gen == c.gen && c.holder.Router == s.router && c.holder.Incarnation == s.incarnation:
+			lm.bindExclusive(c, l)
+		case l.gen == c.gen && c.holder == (shard.Holder{}) && l.implicit:
+			lm.refuse(l, "", "") // its detach is committed already
+		case l.gen > c.gen && !l.implicit:
+			b.cmd.Attach = append(b.cmd.Attach, &shard.Attach{
+				Sub: l.sub, Gen: l.gen, Router: s.router, Incarnation: s.incarnation, HighWaterMark: lm.dispatcher.initialMark(c),
+			})
+			lm.proposedAttaches = append(lm.proposedAttaches, l)
+		default:
+			lm.refuse(l, condStolen, textStolen)
+		}
+	}
+	lm.pending = postponed
+	lm.holders.processReattached()
+}
+
+// admitShared binds a link to a shared cursor, at once or when its router has been committed as a holder.
+func (lm *linkManager) admitShared(b *batch, c *cursor, l *link) {
+	switch {
+	case l.implicit:
+		lm.refuse(l, "", "")
+	case lm.holders.beginLoading(b, c, l):
+		lm.bindShared(c, l)
+	default:
+		lm.proposedJoins = append(lm.proposedJoins, l)
+	}
+}
+
+// refuse ends a pending link and acknowledges its outcomes without applying them. An implicit link gets no error.
+func (lm *linkManager) refuse(l *link, condition, description string) {
+	l.ignoreEarlyOutcomes()
+	if !l.implicit {
+		lm.closeWithError(l, condition, description)
+		return
+	}
+	if l.earlyDetach {
+		l.session.send(&pb.Detached{Sub: l.sub, Gen: l.gen})
+	}
+	lm.close(l)
+}
+
+// bindExclusive makes l, which has the cursor's generation, the cursor's link.
+func (lm *linkManager) bindExclusive(c *cursor, l *link) {
+	if old := c.link; old != nil {
+		lm.close(old) // the same link in an earlier session
+	}
+	c.link = l
+	c.gapSent = 0
+	lm.bind(c, l)
+	lm.load(l, lm.reconcileExclusive(c, l))
+}
+
+// bindShared adds l to the cursor's consumer group.
+func (lm *linkManager) bindShared(c *cursor, l *link) {
+	l.member = c.group.member(memberKey{l.loadingFor.routerID, l.gen}, l.loadingFor)
+	l.member.link = l
+	c.group.links++
+	lm.bind(c, l)
+	lm.load(l, lm.reconcileShared(c, l))
+}
+
+func (lm *linkManager) bind(c *cursor, l *link) {
+	l.cursor, l.state = c, linkLoading
+	c.topic.dispatch.links++
+	lm.bound++
+}
+
+// activate completes the attach of a link whose deliveries are reconciled.
+func (lm *linkManager) activate(l *link, old oldest) {
+	c, pending := l.cursor, l.report.pending
+	l.report = attachReport{}
+	l.state = linkAttached
+	c.reconciled = c.reconciled || c.group == nil
+	if !l.implicit {
+		l.session.send(&pb.Attached{Sub: l.sub, Gen: l.gen, Status: lm.notifier.record(c, &l.status, old), Pending: pending})
+	}
+	early := l.earlyOutcomes
+	l.earlyOutcomes, l.earlyChecked = nil, 0
+	for _, m := range early {
+		lm.outcomes.add(l, m)
+	}
+	if l.earlyDetach {
+		lm.beginDetach(l)
+	}
+	lm.reads.fetchNext(l)
+	if l.member != nil {
+		c.unparkAll()
+		l.rerank()
+		lm.holders.endLoading(l)
+	}
+	lm.dispatcher.wake(c)
+}
+
+// unparkAll offers the messages that were undeliverable to all links of a shared cursor to a link that has just attached.
+func (c *cursor) unparkAll() {
+	c.group.version++
+	if c.deliveries.count(stageParked)+c.deliveries.count(stageMoving) == 0 {
+		return
+	}
+	c.deliveries.each(func(dl *delivery) {
+		dl.wasParked = false
+		if dl.stage == stageParked {
+			c.deliveries.setStage(dl, stageWaiting)
+		}
+	})
+}
+
+// collectDepartures adds to the batch the links and routers that lose their deliveries: those that another link replaces,
+// those that have died, and those that detach.
+func (lm *linkManager) collectDepartures(b *batch) {
+	for _, l := range lm.proposedAttaches {
+		if c := lm.dispatcher.find(l.sub); !c.fenced && c.holder != (shard.Holder{}) {
+			through := c.maybeHeld(func(dl *delivery) bool { return dl.stage == stageSent || dl.stage == stageSettling })
+			lm.dispatcher.fence(b, c, through) // even with nothing to interrupt, the old link must get no more
+		}
+	}
+	lm.dispatcher.collectInterrupts(b)
+	lm.detaching = slices.DeleteFunc(lm.detaching, func(l *link) bool { return lm.tryDetach(b, l) })
+	lm.holders.collect(b)
+}
+
+// tryDetach detaches a link, or returns false if some of its outcomes need a later batch.
+func (lm *linkManager) tryDetach(b *batch, l *link) bool {
+	switch c := l.cursor; {
+	case l.state != linkDetaching:
+	case l.member != nil:
+		return lm.tryDetachShared(c, l)
+	case c.deliveries.count(stageSettling) > 0:
+		return false
+	default:
+		// Lower the high-water mark to what was really dispatched, so that no leader flags the messages that arrive while
+		// the subscription has no link.
+		b.cmd.Detach = append(b.cmd.Detach, &shard.Detach{Sub: l.sub, Gen: l.gen, HighWaterMark: c.handedOut()})
+		lm.proposedDetaches = append(lm.proposedDetaches, l)
+	}
+	return true
+}
+
+// tryDetachShared needs no command, but waits until the link's outcomes are applied. Its unsettled deliveries go to
+// other links.
+func (lm *linkManager) tryDetachShared(c *cursor, l *link) bool {
+	uncommitted := false
+	c.deliveries.each(func(dl *delivery) { uncommitted = uncommitted || dl.member == l.member.id && dl.stage != stageSent })
+	if uncommitted {
+		return false
+	}
+	lm.dispatcher.putBackFrom(c, func(m *member) bool { return m == l.member })
+	l.session.send(&pb.Detached{Sub: l.sub, Gen: l.gen})
+	lm.close(l)
+	lm.dispatcher.wake(c)
+	return true
+}
+
+// applied completes the batch's attaches and detaches, and acts on the changed statuses.
+func (lm *linkManager) applied(b *batch, res *shard.Result) {
+	for i, l := range lm.proposedAttaches {
+		lm.attachApplied(l, res.Attached[i])
+	}
+	for _, l := range lm.proposedDetaches {
+		lm.detachApplied(l)
+	}
+	lm.holders.applied()
+	for _, l := range lm.proposedJoins {
+		lm.joinApplied(l)
+	}
+	lm.proposedAttaches = emptied(lm.proposedAttaches)
+	lm.proposedDetaches = emptied(lm.proposedDetaches)
+	lm.proposedJoins = emptied(lm.proposedJoins)
+
+	for _, op := range b.cmd.SetStatus {
+		if c := lm.dispatcher.find(op.Sub); c != nil {
+			c.status = op.Status
+			if c.status.Removed {
+				lm.closeAll(c) // outcomes that are queued already still count
+			}
+			lm.dispatcher.changed(c)
+		}
+	}
+}
+
+// attachApplied hands an exclusive cursor to a new generation. accepted is the state machine's result.
+func (lm *linkManager) attachApplied(l *link, accepted bool) {
+	c := lm.dispatcher.find(l.sub)
+	cur, ok := lm.machine.Cursor(l.sub)
+	if c == nil || !ok {
+		lm.refuse(l, condDeleted, textDeleted)
+		return
+	}
+	if !accepted && c.gen == cur.Gen {
+		// The cursor has a newer generation, or this one through an earlier session of the router. Decide again.
+		lm.pending = append(lm.pending, l)
+		return
+	}
+	if old := c.link; old != nil {
+		// Outcomes that missed the batch are void, and their messages are redelivered.
+		ack := rpc.OutcomeAck{Sub: c.sub, Gen: old.gen}
+		c.deliveries.each(func(dl *delivery) {
+			if dl.stage == stageSettling {
+				ack.Items = append(ack.Items, dl.id())
+			}
+		})
+		if len(ack.Items) > 0 {
+			old.session.sendOutcomeAck(&ack)
+		}
+		old.ignoreEarlyOutcomes()
+		lm.closeWithError(old, condStolen, textStolen)
+	}
+	lm.rewind(c, &cur)
+	c.reconciled = true // a new generation holds nothing
+	l.report.fromClient = true
+	if !l.session.closed {
+		lm.bindExclusive(c, l)
+	}
+}
+
+func (lm *linkManager) detachApplied(l *link) {
+	if l.state != linkDetaching {
+		return // it was taken over, or its session has ended
+	}
+	l.session.send(&pb.Detached{Sub: l.sub, Gen: l.gen})
+	lm.close(l)
+	if cur, ok := lm.machine.Cursor(l.sub); ok {
+		lm.rewind(l.cursor, &cur)
+	}
+}
+
+// rewind forgets the deliveries of an exclusive cursor's previous link, so that the next link starts at the floor.
+func (lm *linkManager) rewind(c *cursor, cur *shard.Cursor) {
+	c.maybeSeen = max(c.maybeSeen, c.maxSent)
+	lm.outcomes.discardAnnotations(c)
+	lm.dispatcher.load(c, cur)
+}
+
+func (lm *linkManager) joinApplied(l *link) {
+	c := lm.dispatcher.find(l.sub)
+	cur, ok := lm.machine.Cursor(l.sub)
+	if c == nil || !ok {
+		lm.refuse(l, condDeleted, textDeleted)
+		return
+	}
+	lm.holders.joinApplied(c, l.session.routerID)
+	c.highWaterMark = max(c.highWaterMark, cur.HighWaterMark)
+	if l.state != linkClosed {
+		lm.bindShared(c, l)
+	}
+}
+
+// close ends a link without notifying its router. Its deliveries stay in flight until the router reattaches, is found
+// dead, or is replaced by a newer generation.
+func (lm *linkManager) close(l *link) {
+	if l.state == linkClosed {
+		return
+	}
+	l.state = linkClosed
+	l.fetches = nil
+	delete(l.session.links.byKey, l.linkKey)
+	lm.holders.endLoading(l)
+
+	c := l.cursor
+	switch {
+	case l.member != nil:
+		l.member.link = nil
+		l.rerank()
+		c.group.links--
+		lm.holders.memberUnlinked(c, l.member)
+	case c != nil && c.link == l:
+		c.link = nil
+	default:
+		return
+	}
+	c.topic.dispatch.links--
+	lm.bound--
+	if !c.hasReceiver() {
+		lm.reads.discard(c)
+	}
+}
+
+func (lm *linkManager) closeWithError(l *link, condition, description string) {
+	if l.state == linkClosed {
+		return
+	}
+	l.session.send(&pb.LinkEnded{Sub: l.sub, Gen: l.gen, Condition: condition, Description: description})
+	lm.close(l)
+}
+
+// closeAll ends the links of a subscription that was removed.
+func (lm *linkManager) closeAll(c *cursor) {
+	if c.link != nil {
+		lm.closeWithError(c.link, condDeleted, textDeleted)
+	}
+	if c.group == nil {
+		return
+	}
+	for _, m := range c.group.members {
+		if m.link != nil {
+			lm.closeWithError(m.link, condDeleted, textDeleted)
+		}
+	}
+}
+
+func (lm *linkManager) sessionClosed(s *session) {
+	for _, l := range s.links.byKey {
+		lm.close(l)
+	}
+	s.links.stalled = nil
+}
+
+func (lm *linkManager) cursorDeleted(sub uint64) {
+	if c := lm.dispatcher.find(sub); c != nil {
+		lm.closeAll(c)
+		lm.holders.remove(c)
+		lm.dispatcher.remove(c)
+	}
+}

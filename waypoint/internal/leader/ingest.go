@@ -1,0 +1,294 @@
+package leader
+
+import (
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// ingest receives publishes and decides which of them are stored.
+//
+// Each router numbers its publishes to a shard consecutively; that sequence is its publish stream. The state machine
+// records each stream's last number and its unacknowledged refusals in the command that stores the messages, and a
+// session starts with a Welcome that reports both. The router then resends the remainder in order, so a leader change
+// neither loses, duplicates nor reorders a publish (G3, G4).
+//
+// This file has the streams, ingest_publish.go the admission of publishes, and ingest_upload.go large messages.
+type ingest struct {
+	*env
+	sessions     *sessionTable
+	topics       *topicTable
+	dispatcher   *dispatcher
+	alarms       *alarms
+	backpressure *backpressure
+	retention    *retention
+
+	// Work for the next batch.
+	opening     []streamOpen
+	acking      []*session     // have acknowledged refusals
+	senders     ring[*session] // have queued publishes
+	uploads     ring[*upload]  // have queued parts
+	liveUploads []liveUploads
+	aborts      []shard.AbortUpload
+	streamsDue  bool // look for idle streams
+	pagesDue    bool // look for obsolete deduplication pages
+
+	disconnected map[uint64]time.Time      // by stream, when its last session of this epoch ended
+	selectors    map[uint64]*topicSelector // by topic
+	reported     int64                     // this leader's share of Config.Memory
+
+	nextStreamScan, nextPageScan time.Time
+
+	proposedOpens     []*session // parallel to the command's OpenStream
+	proposedPublishes []publish  // parallel to the command's Publish
+	proposedTopics    []*batchTopic
+	proposedUploads   []*upload
+	endedUploads      map[shard.AbortUpload]struct{} // the batch aborts or publishes them
+	copiedBytes       int                            // what selectors add to the batch's size on disk
+}
+
+// publishStream is the ingest state of a session.
+type publishStream struct {
+	id           uint64 // 0 until the session is welcomed
+	next         uint64 // the number that the next new publish must have
+	queue        []rpc.PublishItem
+	sending      bool               // in ingest.senders
+	uploads      map[uint64]*upload // by number; those with queued parts
+	ackedThrough uint64             // refusals that the router has acknowledged since the last batch
+
+	queuedBytes atomic.Int64 // of publishes and parts that were received and are not yet in a batch
+}
+
+// charge adds the publishes and parts among messages to queuedBytes and returns the new total. It is safe to call off
+// the loop.
+func (p *publishStream) charge(messages []rpc.Message) int64 {
+	size := int64(0)
+	for _, m := range messages {
+		switch m := m.(type) {
+		case *rpc.PublishBatch:
+			for i := range m.Items {
+				size += publishBytes(&m.Items[i])
+			}
+		case *rpc.UploadPart:
+			size += partBytes(m)
+		}
+	}
+	return p.queuedBytes.Add(size)
+}
+
+// publishBytes and partBytes return the approximate memory that a queued message takes.
+func publishBytes(p *rpc.PublishItem) int64 { return int64(len(p.Payload) + len(p.Address) + 64) }
+func partBytes(p *rpc.UploadPart) int64     { return int64(len(p.Payload) + len(p.Address) + 64) }
+
+// streamOpen is a session that waits for its Welcome.
+type streamOpen struct {
+	session *session
+	id      uint64 // the stream that it wants to continue; 0 if it has none
+}
+
+func newIngest(e *env, sessions *sessionTable, topics *topicTable, d *dispatcher, a *alarms, p *backpressure, r *retention) *ingest {
+	return &ingest{
+		env: e, sessions: sessions, topics: topics, dispatcher: d, alarms: a, backpressure: p, retention: r,
+		disconnected: map[uint64]time.Time{}, selectors: map[uint64]*topicSelector{}, endedUploads: map[shard.AbortUpload]struct{}{},
+	}
+}
+
+// openStream queues a new session. The Welcome waits until no command is in flight, because that command may contain
+// publishes from the router's previous session.
+func (in *ingest) openStream(s *session, id uint64) {
+	in.opening = append(in.opening, streamOpen{s, id})
+}
+
+func (in *ingest) sessionClosed(s *session) {
+	stream := &s.stream
+	for _, u := range stream.uploads {
+		u.parts = nil
+	}
+	stream.queue, stream.uploads = nil, nil
+	if stream.id != 0 {
+		in.disconnected[stream.id] = time.Now()
+	}
+}
+
+// queuePublishes takes ownership of items. Their numbers are checked when they are added to a batch.
+func (in *ingest) queuePublishes(s *session, items []rpc.PublishItem) {
+	stream := &s.stream
+	if len(stream.queue) == 0 {
+		stream.queue = items
+	} else {
+		stream.queue = append(stream.queue, items...)
+	}
+	if !stream.sending && len(items) > 0 {
+		stream.sending = true
+		in.senders.push(s)
+	}
+}
+
+// ackRefusals records that a router has received its refusals up to a number, so that the shard can forget them.
+func (in *ingest) ackRefusals(s *session, through uint64) {
+	if through == 0 {
+		return
+	}
+	if s.stream.ackedThrough == 0 {
+		in.acking = append(in.acking, s)
+	}
+	s.stream.ackedThrough = max(s.stream.ackedThrough, through)
+}
+
+// pageScanInterval is how often obsolete deduplication pages are deleted.
+const pageScanInterval = time.Second
+
+func (in *ingest) tick() {
+	now := in.epoch.Now()
+	if due(&in.nextStreamScan, now, min(10*time.Second, in.cfg.StreamIdleTimeout/4)) {
+		in.streamsDue = true
+	}
+	if due(&in.nextPageScan, now, pageScanInterval) {
+		in.pagesDue = true
+	}
+}
+
+// collectStreamOps welcomes the sessions whose stream exists, and adds the streams to create, update or delete to the batch.
+func (in *ingest) collectStreamOps(b *batch) {
+	for _, o := range in.opening {
+		if !o.session.closed {
+			in.collectOpen(b, o.session, o.id)
+		}
+	}
+	for _, s := range in.acking {
+		// The acknowledgement holds even if the session has ended since.
+		b.cmd.AckRefusals = append(b.cmd.AckRefusals, &shard.AckRefusals{Stream: s.stream.id, Through: s.stream.ackedThrough})
+		s.stream.ackedThrough = 0
+	}
+	in.opening, in.acking = emptied(in.opening), emptied(in.acking)
+	if in.streamsDue {
+		in.streamsDue = false
+		in.collectIdleStreams(b)
+	}
+}
+
+func (in *ingest) collectOpen(b *batch, s *session, id uint64) {
+	if id != 0 {
+		stream, ok := in.machine.Stream(id)
+		if !ok || stream.Router != s.router || stream.Incarnation != s.incarnation {
+			s.Send(&pb.StreamExpired{})
+			s.Flush()
+			s.reset("the publish stream has expired")
+			return
+		}
+		in.welcome(s, stream)
+	} else if stream, ok := in.machine.FindStream(s.router, s.incarnation); ok {
+		in.welcome(s, stream)
+	} else {
+		b.cmd.OpenStream = append(b.cmd.OpenStream, &shard.OpenStream{Router: s.router, Incarnation: s.incarnation})
+		in.proposedOpens = append(in.proposedOpens, s)
+	}
+}
+
+// streamsOpened welcomes the sessions whose stream the batch has created.
+func (in *ingest) streamsOpened(res *shard.Result) {
+	for i, s := range in.proposedOpens {
+		if !s.closed {
+			in.welcome(s, res.Streams[i])
+		}
+	}
+	in.proposedOpens = emptied(in.proposedOpens)
+}
+
+func (in *ingest) welcome(s *session, stream shard.PublishStream) {
+	w := &pb.Welcome{Term: in.epoch.Term(), Stream: stream.ID, LastSeq: stream.Last}
+	for _, r := range in.machine.Refusals(stream.ID) {
+		w.Refused = append(w.Refused, &pb.RefusedPublish{StreamSeq: r.Number, Refusal: r.Refusal})
+	}
+	s.stream.id, s.stream.next = stream.ID, stream.Last+1
+	delete(in.disconnected, stream.ID)
+	in.backpressure.welcome(s, w)
+}
+
+// ackRepeated acknowledges from the state machine the publishes, from a number on, that the router has sent again.
+func (in *ingest) ackRepeated(s *session, from uint64) {
+	stream, ok := in.machine.Stream(s.stream.id)
+	if !ok || s.closed {
+		return
+	}
+	ack := &rpc.PublishAck{Through: stream.Last}
+	for _, r := range in.machine.Refusals(stream.ID) {
+		if r.Number >= from {
+			ack.Exceptions = append(ack.Exceptions, rpc.PublishException{StreamSeq: r.Number, Refusal: r.Refusal})
+		}
+	}
+	s.sendPublishAck(ack)
+}
+
+// collectIdleStreams deletes the streams that have had neither a publish nor a session for Config.StreamIdleTimeout.
+func (in *ingest) collectIdleStreams(b *batch) {
+	now, timeout := in.cfg.Raft.Now(), in.cfg.StreamIdleTimeout
+	inUse := make(map[uint64]bool, in.sessions.len())
+	for s := range in.sessions.all() {
+		inUse[s.stream.id] = true
+	}
+	for _, stream := range in.machine.Streams() {
+		if inUse[stream.ID] {
+			continue
+		}
+		// Sessions leave no trace in the state machine, so the time without one counts from the start of the epoch at
+		// the earliest. It is measured locally, because the group's clock can jump.
+		since, ok := in.disconnected[stream.ID]
+		if !ok {
+			since = in.epoch.Started()
+		}
+		if now-stream.LastActive >= timeout.Milliseconds() && time.Since(since) >= timeout {
+			b.cmd.DeleteStream = append(b.cmd.DeleteStream, stream.ID)
+			delete(in.disconnected, stream.ID)
+			in.log.Info("deleting idle publish stream", "stream", stream.ID, "router", stream.Router)
+		}
+	}
+}
+
+// collectCleanup adds the uploads and deduplication pages that are no longer needed to the batch.
+func (in *ingest) collectCleanup(b *batch) {
+	in.collectAborts(b)
+	limit := in.cfg.DedupBytes
+	if _, used := in.machine.Dedup.Usage(); used > 0 && (in.pagesDue || used > limit) {
+		in.pagesDue = false
+		b.cmd.DeleteDedupPage = append(b.cmd.DeleteDedupPage, in.machine.Dedup.ObsoletePages(in.cfg.Raft.Now(), limit)...)
+	}
+}
+
+// applied acknowledges the batch's publishes and parts.
+func (in *ingest) applied(b *batch, res *shard.Result) {
+	if len(in.proposedPublishes) > 0 {
+		in.publishesApplied(b, res)
+	}
+	in.partsApplied()
+	in.proposedPublishes, in.proposedTopics = emptied(in.proposedPublishes), emptied(in.proposedTopics)
+	in.copiedBytes = 0
+	clear(in.endedUploads)
+}
+
+// queued returns the number of publishes that wait for a batch.
+func (in *ingest) queued() (n int) {
+	for s := range in.sessions.all() {
+		n += len(s.stream.queue)
+	}
+	return n
+}
+
+// queuedBytes sums over the open sessions, so that what a closed session had queued cannot leak into the total.
+func (in *ingest) queuedBytes() (size int64) {
+	for s := range in.sessions.all() {
+		size += s.stream.queuedBytes.Load()
+	}
+	return size
+}
+
+// reportMemory sets this leader's share of Config.Memory.
+func (in *ingest) reportMemory(size int64) {
+	if m := in.cfg.Memory; m != nil && size != in.reported {
+		m.used.Add(size - in.reported)
+		in.reported = size
+	}
+}

@@ -1,0 +1,74 @@
+package leader
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// A publish with a key (producer and message ID) is a duplicate if one of its topics has stored that key before, either
+// in the state machine or earlier in the same batch.
+
+// batchKeys holds the keys of the messages that a batch stores in one topic, by producer.
+type batchKeys map[model.Digest]*producerKeys
+
+type producerKeys struct {
+	ids     map[model.Digest]struct{}
+	highest uint64 // the highest shard.Ordinal among ids
+}
+
+func (k *batchKeys) add(key *shard.DedupKey) {
+	if *k == nil {
+		*k = batchKeys{}
+	}
+	producer := (*k)[key.Producer]
+	if producer == nil {
+		producer = &producerKeys{ids: map[model.Digest]struct{}{}}
+		(*k)[key.Producer] = producer
+	}
+	producer.ids[key.ID] = struct{}{}
+	producer.highest = max(producer.highest, shard.Ordinal(key.ID))
+}
+
+// checkDuplicate sets the operation's key and its page in each topic, and reports whether the publish is a duplicate.
+func (in *ingest) checkDuplicate(b *batch, p *publish, op *shard.StreamPublish) (duplicate bool) {
+	key := p.item.Key
+	op.Key = &shard.DedupKey{Producer: key.Producer, ID: key.ID}
+	selected := op.SelectorTopics
+	for _, t := range p.into {
+		newPage, found := in.findKey(b, t, op.Key, shard.DedupWindow(key.Window))
+		duplicate = duplicate || found
+		if t == p.topic {
+			op.Key.Page = newPage
+		} else {
+			selected[0].Page, selected = newPage, selected[1:]
+		}
+	}
+	return duplicate
+}
+
+// findKey looks a key up in one topic. If the key is new and has to start a page, newPage is window; otherwise it is zero.
+func (in *ingest) findKey(b *batch, t *batchTopic, key *shard.DedupKey, window shard.DedupWindow) (newPage shard.DedupWindow, found bool) {
+	producer := t.keys[key.Producer]
+	if producer != nil {
+		if _, ok := producer.ids[key.ID]; ok {
+			return newPage, true
+		}
+	}
+	found, page := in.machine.Dedup.Find(t.id, key, window, in.cfg.Raft.Now(), b.cmd.DeleteDedupPage)
+	if !found && page == 0 && producer == nil {
+		newPage = window
+	}
+	return newPage, found
+}
+
+// superseded reports whether a key is numbered and one of topics has stored a later message of its producer. Storing
+// the message now would reorder it.
+func (in *ingest) superseded(topics []*batchTopic, key *shard.DedupKey) bool {
+	n := shard.Ordinal(key.ID)
+	return n != 0 && slices.ContainsFunc(topics, func(t *batchTopic) bool {
+		producer := t.keys[key.Producer]
+		return producer != nil && producer.highest > n || in.machine.Dedup.Superseded(t.id, key)
+	})
+}

@@ -1,0 +1,416 @@
+package leader
+
+import (
+	"math"
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+const (
+	// senderQuantum is how many bytes one session adds to a batch before the next session is served.
+	senderQuantum = 64 << 10
+	// maxCopiedBytes bounds the copies that selectors make of a batch's messages, which every replica writes at once.
+	maxCopiedBytes = 16 << 20
+)
+
+// publish is one publish in a batch.
+type publish struct {
+	session  *session
+	item     rpc.PublishItem
+	topic    *batchTopic   // the address's topic without a selector
+	into     []*batchTopic // the topics that store it
+	complete bool          // false if it refers to an upload that is not completely stored
+}
+
+// batchTopic is a topic that the publishes of a batch may be stored in. Its id is 0 if it has no subscription.
+type batchTopic struct {
+	topicAppend
+	view     shard.View
+	topic    *topic         // nil until the batch stores something in it
+	selector *topicSelector // nil until it is needed
+	offered  shard.Totals   // of all publishes that match it, whether or not they are admitted
+	near     nearLimit
+	quotas   []quota // for near.reject
+	keys     batchKeys
+
+	// Only for the topic without a selector.
+	selected              []*batchTopic  // the address's topics with a selector
+	self                  [1]*batchTopic // backs alone
+	queueChecked, isQueue bool
+}
+
+// alone returns a slice of only t, without allocating, or nil if t has no subscription.
+func (t *batchTopic) alone() []*batchTopic {
+	if t.id == 0 {
+		return nil
+	}
+	t.self[0] = t
+	return t.self[:]
+}
+
+// find returns the address's topic with the given ID, which must exist.
+func (t *batchTopic) find(id uint64) *batchTopic {
+	for _, s := range t.selected {
+		if s.id == id {
+			return s
+		}
+	}
+	return t
+}
+
+// quota tracks the backlog of a subscription with overflow reject while publishes are admitted.
+type quota struct {
+	cur     *shard.Cursor
+	backlog shard.Totals
+	reached bool // it has refused a publish, or is exactly at a limit
+}
+
+// add counts a message that was admitted.
+func (q *quota) add(size shard.Totals) {
+	q.backlog = q.backlog.Add(size)
+	if l := q.cur.Limits; l.MaxMessages > 0 && q.backlog.Messages >= l.MaxMessages || l.MaxBytes > 0 && q.backlog.Bytes >= l.MaxBytes {
+		q.reached = true
+	}
+}
+
+// batchFull reports whether the batch takes no more publishes.
+func (in *ingest) batchFull(b *batch) bool {
+	return b.size >= in.cfg.CommandBytes || in.copiedBytes >= maxCopiedBytes
+}
+
+// collectPublishes fills the batch with publishes, round-robin over the sessions, and decides on each.
+func (in *ingest) collectPublishes(b *batch) {
+	byAddress := map[string]*batchTopic{}
+	for in.senders.len() > 0 && !in.batchFull(b) {
+		s := in.senders.pop()
+		if in.takeFrom(b, s, byAddress); len(s.stream.queue) > 0 && !s.closed {
+			in.senders.push(s)
+		} else {
+			s.stream.queue, s.stream.sending = nil, false
+		}
+	}
+	if len(in.proposedPublishes) == 0 {
+		return
+	}
+
+	projection := in.machine.NewProjection()
+	in.backpressure.poll()
+	nodeRefusal := in.backpressure.nodeRefusal()
+	for _, t := range in.proposedTopics {
+		in.loadLimits(b, t)
+	}
+	for i := range in.proposedPublishes {
+		b.cmd.Publish = append(b.cmd.Publish, in.decide(b, &in.proposedPublishes[i], projection, nodeRefusal))
+	}
+	for _, t := range in.proposedTopics {
+		if len(t.messages) > 0 {
+			in.retention.enforce(b, &t.topicAppend, &t.near)
+			t.topic = in.topics.open(t.id)
+			in.dispatcher.collectHeadMarks(b, t.topic, t.messages[len(t.messages)-1].seq)
+		}
+	}
+}
+
+// takeFrom takes up to one quantum of a session's publishes, in order, and matches them to topics.
+func (in *ingest) takeFrom(b *batch, s *session, byAddress map[string]*batchTopic) {
+	stream := &s.stream
+	firstRepeated, taken, n := uint64(0), 0, 0
+	for n < len(stream.queue) && !s.closed && taken < senderQuantum && !in.batchFull(b) {
+		item := &stream.queue[n]
+		n++
+		size := publishBytes(item)
+		stream.queuedBytes.Add(-size)
+		switch {
+		case item.StreamSeq < stream.next:
+			if firstRepeated == 0 {
+				firstRepeated = item.StreamSeq
+			}
+			continue
+		case item.StreamSeq > stream.next:
+			s.reset("gap in the publish stream")
+			return
+		}
+		stream.next++
+		taken += int(size)
+		b.size += int(size)
+		t := byAddress[item.Address]
+		if t == nil {
+			t = in.topicsOn(item.Address)
+			byAddress[item.Address] = t
+			in.proposedTopics = append(append(in.proposedTopics, t), t.selected...)
+		}
+		p := publish{session: s, item: *item, topic: t, complete: in.completeUpload(s, item)}
+		if !p.complete {
+			p.item.TailSize = 0 // it is unverified, and must not count toward any total
+		}
+		if !item.Canceled {
+			in.match(&p)
+		}
+		in.proposedPublishes = append(in.proposedPublishes, p)
+	}
+	stream.queue = stream.queue[n:]
+	if firstRepeated != 0 && firstRepeated < stream.next {
+		in.ackRepeated(s, firstRepeated)
+	}
+}
+
+// topicsOn returns an address's topic without a selector, which refers to those with one.
+func (in *ingest) topicsOn(address string) *batchTopic {
+	t := &batchTopic{view: shard.Unfiltered(address)}
+	if stored, ok := in.machine.FindTopic(t.view); ok {
+		t.id, t.head = stored.ID, stored.Head
+	}
+	for _, stored := range in.machine.SelectorTopics(address) {
+		t.selected = append(t.selected, &batchTopic{topicAppend: topicAppend{id: stored.ID, head: stored.Head}, view: stored.View})
+	}
+	return t
+}
+
+// loadLimits finds the subscriptions that the offered publishes may take to a limit.
+func (in *ingest) loadLimits(b *batch, t *batchTopic) {
+	if t.offered == (shard.Totals{}) {
+		return
+	}
+	t.near = in.retention.findNearLimit(t.id, t.head.Totals.Add(t.offered))
+	for i := range t.near.reject {
+		cur := &t.near.reject[i]
+		t.quotas = append(t.quotas, quota{cur: cur, backlog: b.remaining(cur.Sub, cur.Backlog)})
+	}
+}
+
+// decide returns the operation for one publish. If it is stored, decide also records where.
+func (in *ingest) decide(b *batch, p *publish, projection *shard.Projection, nodeRefusal *pb.Refusal) shard.StreamPublish {
+	item := &p.item
+	op := shard.StreamPublish{
+		Stream: p.session.stream.id, Number: item.StreamSeq, Address: item.Address, Payload: item.Payload, Upload: item.Upload,
+		TailSize: item.TailSize,
+	}
+	if item.Canceled {
+		op.Decision, op.Payload = shard.DecisionVoid, nil
+		return op
+	}
+	targetSub, refusal := in.resolveTarget(b, p, op.Size())
+	op.SelectorTopics = p.selectorTopics()
+	duplicate := item.Key != nil && in.checkDuplicate(b, p, &op)
+	switch {
+	case item.ToQueue && !in.isQueue(b, p.topic):
+		refusal = &pb.Refusal{Condition: condInternal, Reason: uint32(model.ReasonRemoved), RetryAfterMs: in.backpressure.retryAfterMs()}
+	case refusal != nil && len(p.into) == 0:
+	case len(p.into) == 0:
+		op.Decision = shard.DecisionNoSubscribers
+	case duplicate:
+		op.Decision = shard.DecisionDuplicate // it is stored already, so limits and pressure do not apply
+	case op.Key != nil && in.superseded(p.into, op.Key):
+		refusal = &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonOutOfOrder)}
+	case refusal != nil:
+	case !p.complete:
+		in.log.Error("a publish refers to an incomplete upload", "router", p.session.router, "address", op.Address, "upload", op.Upload)
+		refusal = &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonCanceled)}
+	case op.Upload != 0:
+		// Its first part was admitted, but selectors could not be evaluated then.
+		refusal = in.checkLimits(p.into[len(p.into)-len(op.SelectorTopics):], targetSub, op.Size())
+	case nodeRefusal != nil:
+		refusal = nodeRefusal
+	default:
+		refusal = in.checkLimits(p.into, targetSub, op.Size())
+	}
+	if refusal != nil {
+		op.Decision, op.Refusal = shard.DecisionRefuse, refusal
+	}
+	if op.Decision != shard.DecisionStore {
+		op.Payload, op.SelectorTopics, p.into = nil, nil, nil
+		if !duplicate {
+			op.Key = nil
+		}
+		return op
+	}
+	p.project(&op, targetSub, projection)
+	return op
+}
+
+// project completes the operation of an admitted publish, and adds the message to its topics' projections.
+func (p *publish) project(op *shard.StreamPublish, targetSub uint64, projection *shard.Projection) {
+	if p.into[0] != p.topic {
+		op.Decision = shard.DecisionStoreSelected
+	}
+	if len(p.into) > 1 {
+		op.SharedTailSize = sharedTailSize(op.Payload)
+	}
+	op.Expiry = parseExpiry(op.Payload)
+	size := op.Size()
+	for _, t := range p.into {
+		if op.Key != nil {
+			t.keys.add(op.Key)
+		}
+		pos, _ := projection.Append(t.view, len(op.Payload)+int(op.TailSize))
+		t.added = t.added.Add(size)
+		if t.messages == nil {
+			t.messages = make([]message, 0, t.offered.Messages)
+		}
+		// Its time is not known yet, and no max-age may apply to it.
+		m := message{seq: pos.Seq, time: math.MaxInt64, before: pos.Totals.Sub(size), after: pos.Totals}
+		t.messages = append(t.messages, m)
+		if targetSub != 0 {
+			t.targeted = append(t.targeted, targetedMessage{targetSub, m.asRange()})
+		}
+		for i := range t.quotas {
+			if q := &t.quotas[i]; targetSub == 0 || targetSub == q.cur.Sub {
+				q.add(size)
+			}
+		}
+	}
+}
+
+// isQueue reports whether an address has a shared cursor that the batch does not delete.
+func (in *ingest) isQueue(b *batch, t *batchTopic) bool {
+	if !t.queueChecked {
+		sub, ok := in.machine.SharedOn(t.view.Address)
+		t.queueChecked, t.isQueue = true, ok && !slices.Contains(b.cmd.DeleteCursor, sub)
+	}
+	return t.isQueue
+}
+
+// checkLimits returns the refusal of the first of topics that cannot take a message, or nil. If targetSub is not 0, only
+// that subscription's quota applies.
+func (in *ingest) checkLimits(topics []*batchTopic, targetSub uint64, size shard.Totals) *pb.Refusal {
+	for _, t := range topics {
+		if refusal := in.backpressure.topicRefusal(t.id); refusal != nil {
+			return refusal
+		}
+		for i := range t.quotas {
+			q := &t.quotas[i]
+			if targetSub != 0 && targetSub != q.cur.Sub {
+				continue
+			}
+			if refusal := in.checkFit(q.cur, q.backlog, size); refusal != nil {
+				q.reached = true
+				return refusal
+			}
+		}
+	}
+	return nil
+}
+
+// checkFit returns a refusal if a message would take backlog above cur's limits, and otherwise nil.
+func (in *ingest) checkFit(cur *shard.Cursor, backlog, size shard.Totals) *pb.Refusal {
+	switch over := excess(cur.Limits, backlog.Add(size)); {
+	case over.Messages > 0:
+		return in.backpressure.limitRefusal(cur, cur.Limits.MaxMessages, backlog.Messages)
+	case over.Bytes > 0:
+		return in.backpressure.limitRefusal(cur, cur.Limits.MaxBytes, backlog.Bytes)
+	}
+	return nil
+}
+
+// reportQuotas makes t refuse on behalf of the subscriptions that have reached their limit.
+func (in *ingest) reportQuotas(t *batchTopic) {
+	for _, q := range t.quotas {
+		if q.reached {
+			in.backpressure.limitReached(q.cur.Sub)
+		}
+	}
+}
+
+// resolveTarget returns the only subscription that a publish is for, or 0 if it is for all, and restricts the publish to
+// that subscription's topic. If the subscription is gone, the address's queue takes its place.
+func (in *ingest) resolveTarget(b *batch, p *publish, size shard.Totals) (sub uint64, refusal *pb.Refusal) {
+	if p.item.TargetSub == 0 {
+		return 0, nil
+	}
+	cur, ok := in.machine.Cursor(p.item.TargetSub)
+	if !ok || cur.Address != p.item.Address {
+		queue, _ := in.machine.SharedOn(p.item.Address)
+		cur, ok = in.machine.Cursor(queue)
+	}
+	if !ok || cur.Status.Removed {
+		return 0, &pb.Refusal{Condition: condNotFound, Reason: uint32(model.ReasonRemoved)}
+	}
+	t := p.topic.find(cur.Topic)
+	p.into = []*batchTopic{t} // whether or not its selector matches
+	if !suspendsAtLimit(cur.Limits) {
+		return cur.Sub, nil
+	}
+	// A full subscription would skip the message, which would then be lost at both ends.
+	backlog := b.remaining(cur.Sub, cur.Backlog)
+	if b.suspended(&cur) {
+		return cur.Sub, in.backpressure.limitRefusal(&cur, cur.Limits.MaxMessages, backlog.Messages)
+	}
+	return cur.Sub, in.checkFit(&cur, backlog.Add(t.added).Sub(t.forOthers(cur.Sub, noEnd)), size)
+}
+
+// publishesApplied acknowledges the batch's publishes and passes the stored messages on to dispatch.
+func (in *ingest) publishesApplied(b *batch, res *shard.Result) {
+	var payloads arena
+	acks := map[*session]*rpc.PublishAck{}
+	var s *session
+	var ack *rpc.PublishAck // of s
+	for i := range in.proposedPublishes {
+		p, op, result := &in.proposedPublishes[i], &b.cmd.Publish[i], &res.Publish[i]
+		in.metrics.published(op, result.Status)
+		if p.session != s {
+			s = p.session
+			if ack = acks[s]; ack == nil {
+				ack = new(rpc.PublishAck)
+				acks[s] = ack
+			}
+		}
+		ack.Through = p.item.StreamSeq
+		switch result.Status {
+		case shard.StatusStored:
+			in.cacheStored(p, op, result, res.Time, &payloads)
+		case shard.StatusDuplicate: // acknowledged as stored
+		case shard.StatusNoSubscribers:
+			ack.Exceptions = append(ack.Exceptions, rpc.PublishException{StreamSeq: p.item.StreamSeq})
+		case shard.StatusRefused:
+			refusal := &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonCanceled)}
+			if op.Refusal != nil {
+				refusal = op.Refusal
+			}
+			ack.Exceptions = append(ack.Exceptions, rpc.PublishException{StreamSeq: p.item.StreamSeq, Refusal: refusal})
+		default:
+			// The stream was deleted, or another command has used the number.
+			ack.Through = 0
+			s.reset("the publish stream is out of sync")
+		}
+	}
+	for s, ack := range acks {
+		if ack.Through > 0 {
+			s.sendPublishAck(ack)
+		}
+	}
+	for _, t := range in.proposedTopics {
+		if t.topic != nil {
+			in.dispatcher.topicGrew(t.topic)
+			in.alarms.topicGrew(t.id)
+		}
+		in.reportQuotas(t)
+	}
+}
+
+// cacheStored appends a stored message to the cache of each of its topics.
+func (in *ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard.PublishResult, storedAt int64, payloads *arena) {
+	size, selected := op.Size(), result.SelectorTopics
+	var payload []byte
+	for _, t := range p.into {
+		location := result.Location
+		if t != p.topic {
+			location, selected = selected[0], selected[1:]
+		}
+		if t.topic == nil || location.Topic == 0 {
+			continue
+		}
+		totals := location.At.Totals
+		m := message{seq: location.At.Seq, time: storedAt, expiry: op.Expiry, before: totals.Sub(size), after: totals, tailSize: op.TailSize}
+		if t.topic.hasLinks() {
+			if payload == nil {
+				payload = payloads.copy(p.item.Payload)
+			}
+			m.payload = payload
+		}
+		in.topics.append(t.topic, m)
+	}
+}

@@ -1,0 +1,91 @@
+package leader
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// topicSelector is the parsed selector of a topic. All subscriptions with the same address and selector share one topic,
+// so each selector is evaluated once per message.
+type topicSelector struct {
+	parsed    *selector.Selector // nil if it cannot be parsed; it then matches everything
+	unmatched uint64             // messages that it has rejected in this epoch
+}
+
+// match sets the topics that would store a publish: the one without a selector, and then those whose selector matches.
+func (in *ingest) match(p *publish) {
+	p.into = p.topic.alone()
+	if len(p.topic.selected) > 0 {
+		p.into = in.appendSelected(slices.Clone(p.into), p)
+	}
+	size := shard.Size(len(p.item.Payload) + int(p.item.TailSize))
+	for _, t := range p.into {
+		t.offered = t.offered.Add(size)
+	}
+	if n := len(p.into); n > 1 {
+		copied := len(p.item.Payload)
+		if p.item.Upload == 0 {
+			copied -= int(sharedTailSize(p.item.Payload))
+		}
+		in.copiedBytes += (n - 1) * copied
+	}
+}
+
+// appendSelected appends the topics whose selector matches a publish. A malformed message matches all, because storing
+// it is safer than losing it. So does a targeted message, which resolveTarget narrows down later.
+func (in *ingest) appendSelected(into []*batchTopic, p *publish) []*batchTopic {
+	var head amqp.Sections
+	_, err := head.ScanHead(p.item.Payload)
+	for _, t := range p.topic.selected {
+		if t.selector == nil {
+			t.selector = in.selectorOf(t)
+		}
+		if s := t.selector; err != nil || s.parsed == nil || p.item.TargetSub != 0 || s.parsed.Match(&head) {
+			into = append(into, t)
+		} else {
+			s.unmatched++
+		}
+	}
+	return into
+}
+
+// selectorOf parses a topic's selector once per epoch. Meta has validated it, so it fails only for the syntax of a newer
+// version.
+func (in *ingest) selectorOf(t *batchTopic) *topicSelector {
+	s := in.selectors[t.id]
+	if s != nil {
+		return s
+	}
+	s = new(topicSelector)
+	if parsed, err := selector.Parse(t.view.Selector); err == nil {
+		s.parsed = parsed
+	} else {
+		in.log.Error("cannot parse a selector; its subscriptions get all messages of the address",
+			"address", t.view.Address, "selector", t.view.Selector, "error", err)
+	}
+	in.selectors[t.id] = s
+	return s
+}
+
+// unmatched returns how many messages a topic's selector has rejected in this epoch.
+func (in *ingest) unmatched(topic uint64) uint64 {
+	if s := in.selectors[topic]; s != nil {
+		return s.unmatched
+	}
+	return 0
+}
+
+func (in *ingest) topicDeleted(topic uint64) { delete(in.selectors, topic) }
+
+// selectorTopics lists the topics with a selector that store the publish.
+func (p *publish) selectorTopics() (topics []shard.SelectorTopic) {
+	for _, t := range p.into {
+		if t != p.topic {
+			topics = append(topics, shard.SelectorTopic{Topic: t.id})
+		}
+	}
+	return topics
+}

@@ -1,0 +1,202 @@
+package leader
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// A router uploads the tail of a large message in parts, and then publishes the head with a reference to the upload.
+// The state machine records how much of each upload is stored, so a new leader can continue it. The message is admitted
+// or refused with its first part. An upload ends with its publish, when its router stops listing it, or with its stream.
+
+// upload holds the queued parts of one large message.
+type upload struct {
+	session     *session
+	number      uint64
+	parts       []*rpc.UploadPart
+	proposedEnd uint64 // the offset after its last part in the batch; 0 if the batch has none
+}
+
+// liveUploads lists the uploads that a session's router still wants.
+type liveUploads struct {
+	session *session
+	numbers []uint64 // sorted
+}
+
+// key identifies the upload in the state machine.
+func (u *upload) key() shard.AbortUpload {
+	return shard.AbortUpload{Stream: u.session.stream.id, Upload: u.number}
+}
+
+// discard releases the upload's queued parts.
+func (u *upload) discard() {
+	stream := &u.session.stream
+	for _, part := range u.parts {
+		stream.queuedBytes.Add(-partBytes(part))
+	}
+	u.parts = nil
+	delete(stream.uploads, u.number)
+}
+
+func (in *ingest) queuePart(s *session, part *rpc.UploadPart) {
+	if part.Upload == 0 || len(part.Payload) == 0 || len(part.Payload) > rpc.MaxPartBytes {
+		s.reset("an upload part is empty, too large, or has no upload number")
+		return
+	}
+	u := s.stream.uploads[part.Upload]
+	if u == nil {
+		u = &upload{session: s, number: part.Upload}
+		if s.stream.uploads == nil {
+			s.stream.uploads = map[uint64]*upload{}
+		}
+		s.stream.uploads[part.Upload] = u
+		in.uploads.push(u)
+	}
+	u.parts = append(u.parts, part)
+}
+
+// retainUploads ends all of a session's uploads except the given ones. Stored parts are aborted by the next batch: by
+// then no command in flight can add to them, and the batch applies aborts before any part that has arrived since.
+func (in *ingest) retainUploads(s *session, numbers []uint64) {
+	if !slices.IsSorted(numbers) {
+		s.reset("the list of uploads is not sorted")
+		return
+	}
+	for number, u := range s.stream.uploads {
+		if _, live := slices.BinarySearch(numbers, number); !live {
+			u.discard()
+		}
+	}
+	in.liveUploads = append(in.liveUploads, liveUploads{s, numbers})
+}
+
+// hasAborts reports whether refused uploads wait for a batch to free their disk space.
+func (in *ingest) hasAborts() bool { return len(in.aborts) > 0 }
+
+func (in *ingest) collectAborts(b *batch) {
+	for _, live := range in.liveUploads {
+		if live.session.closed {
+			continue // the next session sends the list again
+		}
+		stream := live.session.stream.id
+		for _, u := range in.machine.Uploads(stream) {
+			if _, ok := slices.BinarySearch(live.numbers, u.Number); !ok {
+				in.aborts = append(in.aborts, shard.AbortUpload{Stream: stream, Upload: u.Number})
+			}
+		}
+	}
+	for _, abort := range in.aborts {
+		in.endedUploads[abort] = struct{}{}
+	}
+	b.cmd.AbortUpload = append(b.cmd.AbortUpload, in.aborts...)
+	in.liveUploads, in.aborts = emptied(in.liveUploads), emptied(in.aborts)
+}
+
+// completeUpload ends the upload that a publish refers to, if any, and reports whether the publish's whole tail is stored.
+// If it is not, the router has a bug that a new session would not cure, so the publish is refused.
+func (in *ingest) completeUpload(s *session, item *rpc.PublishItem) bool {
+	if item.Upload == 0 {
+		return item.TailSize == 0
+	}
+	key := shard.AbortUpload{Stream: s.stream.id, Upload: item.Upload}
+	if _, ended := in.endedUploads[key]; ended {
+		return false
+	}
+	in.endedUploads[key] = struct{}{}
+	stored := in.machine.UploadedBytes(s.stream.id, item.Upload)
+	return stored == item.TailSize && stored > 0
+}
+
+// collectParts adds parts to the batch, round-robin over the uploads. It always adds one, and up to a quarter of a
+// command if the publishes leave space, so neither starves the other.
+func (in *ingest) collectParts(b *batch) {
+	if in.uploads.len() == 0 {
+		return
+	}
+	in.backpressure.poll()
+	limit, added := in.cfg.CommandBytes, 0
+	for in.uploads.len() > 0 && (added == 0 || added < limit/4 && b.size < limit) {
+		u := in.uploads.pop()
+		if len(u.parts) == 0 {
+			continue // discarded
+		}
+		part, stream := u.parts[0], &u.session.stream
+		u.parts[0] = nil
+		u.parts = u.parts[1:]
+		stream.queuedBytes.Add(-partBytes(part))
+		if in.collectPart(b, u, part) {
+			added += int(partBytes(part))
+			b.size += int(partBytes(part))
+		}
+		if len(u.parts) > 0 {
+			in.uploads.push(u)
+		} else if stream.uploads[u.number] == u {
+			delete(stream.uploads, u.number)
+		}
+	}
+}
+
+// collectPart adds a part to the batch if it is the next one and is admitted. Otherwise it responds at once.
+func (in *ingest) collectPart(b *batch, u *upload, part *rpc.UploadPart) bool {
+	s := u.session
+	stored := in.machine.UploadedBytes(s.stream.id, u.number)
+	next := max(stored, u.proposedEnd)
+	if part.Offset < next {
+		if u.proposedEnd == 0 {
+			s.send(&pb.UploadAck{Upload: u.number, Through: stored})
+		}
+		return false
+	}
+	if refusal := in.admitPart(b, part, next == 0); refusal != nil {
+		if stored > 0 {
+			in.aborts = append(in.aborts, u.key())
+		}
+		s.send(&pb.UploadAck{Upload: u.number, Refusal: refusal})
+		u.discard()
+		return false
+	}
+	if part.Offset > next {
+		s.reset("gap in an upload")
+		return false
+	}
+	b.cmd.Part = append(b.cmd.Part, shard.Part{Stream: s.stream.id, Upload: u.number, Offset: part.Offset, Payload: part.Payload})
+	in.proposedUploads = append(in.proposedUploads, u)
+	u.proposedEnd = part.Offset + uint64(len(part.Payload))
+	return true
+}
+
+// admitPart returns the refusal for a part, or nil. Only a full disk refuses a later part, so that a message that may
+// never be completed does not take the last of the space.
+func (in *ingest) admitPart(b *batch, part *rpc.UploadPart, first bool) *pb.Refusal {
+	switch refusal := in.backpressure.nodeRefusal(); {
+	case refusal != nil && (first || model.Reason(refusal.Reason) == model.ReasonDisk):
+		return refusal
+	case !first:
+		return nil
+	case part.Offset != 0:
+		// The earlier parts were refused or aborted.
+		return &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonCanceled)}
+	}
+	// The final size is unknown, so only this part has to fit. Selectors need the head, which comes last.
+	t := in.topicsOn(part.Address)
+	t.offered = shard.Size(len(part.Payload))
+	in.loadLimits(b, t)
+	refusal := in.checkLimits(t.alone(), 0, t.offered)
+	in.reportQuotas(t)
+	return refusal
+}
+
+// partsApplied reports the progress of the batch's uploads.
+func (in *ingest) partsApplied() {
+	for _, u := range in.proposedUploads {
+		if u.proposedEnd != 0 {
+			u.proposedEnd = 0
+			u.session.send(&pb.UploadAck{Upload: u.number, Through: in.machine.UploadedBytes(u.session.stream.id, u.number)})
+		}
+	}
+	in.proposedUploads = emptied(in.proposedUploads)
+}

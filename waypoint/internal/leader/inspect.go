@@ -1,0 +1,300 @@
+package leader
+
+import (
+	"context"
+	"iter"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// inspector answers the read-only requests of operators: statistics, peeks, diagnoses and dry runs. It proposes nothing.
+type inspector struct {
+	*env
+	dispatcher   *dispatcher
+	holders      *holderTracker
+	deadLetters  *deadLetters
+	backpressure *backpressure
+	retention    *retention
+	ingest       *ingest
+
+	nextDiagnosis, nextSample time.Time
+}
+
+// stallInterval is how often the stalls for the metrics are diagnosed.
+const stallInterval = 2 * time.Second
+
+func (in *inspector) tick() {
+	now := in.epoch.Now()
+	if in.cfg.Registerer != nil && due(&in.nextDiagnosis, now, stallInterval) {
+		in.publishStalls()
+	}
+	if due(&in.nextSample, now, sampleInterval) {
+		in.epoch.Go(func() { in.rates.sampleAll(in.machine, now) })
+	}
+}
+
+// verifyTimeout bounds how long a read waits for a quorum.
+const verifyTimeout = 3 * time.Second
+
+// readVerified runs read off the loop, after a quorum has confirmed the leadership, so that a deposed leader returns no
+// stale data. read must reply unless it returns an error.
+func (in *inspector) readVerified(reply replyFunc, read func() error) {
+	in.epoch.Go(func() {
+		ctx, cancel := context.WithTimeout(in.epoch.Context(), verifyTimeout)
+		defer cancel()
+		if err := in.cfg.Raft.VerifyLeader(ctx); err != nil {
+			reply(nil, &rpc.UnavailableError{Text: "no quorum confirms this leader: " + err.Error()})
+		} else if err := read(); err != nil {
+			reply(nil, &rpc.UnavailableError{Text: err.Error()})
+		}
+	})
+}
+
+// stats handles rpc.OpStats.
+func (in *inspector) stats(req *rpc.StatsRequest, reply replyFunc) {
+	subs := req.Subs
+	if len(subs) == 0 {
+		subs = in.machine.Subs()
+	}
+	stats := make([]rpc.CursorStats, len(subs))
+	for i, sub := range subs {
+		stats[i].Sub = sub
+		if cur, ok := in.machine.Cursor(sub); ok {
+			stats[i].Stalls = in.stalls(&cur)
+		}
+		in.dispatcher.find(sub).addStats(&stats[i])
+	}
+	in.readVerified(reply, func() error {
+		var response rpc.StatsResponse
+		for i := range stats {
+			if cur, ok := in.machine.Cursor(stats[i].Sub); ok {
+				if err := in.addStoredStats(&stats[i], &cur); err != nil {
+					return err
+				}
+				response.Stats = append(response.Stats, stats[i])
+			}
+		}
+		reply(&response, nil)
+		return nil
+	})
+}
+
+// addStoredStats fills in the statistics that come from the state machine. It runs off the loop.
+func (in *inspector) addStoredStats(s *rpc.CursorStats, cur *shard.Cursor) error {
+	clock := in.cfg.Raft
+	s.Messages, s.Bytes = cur.Backlog.Messages, cur.Backlog.Bytes
+	s.Acked, s.Dropped = cur.Acked.Messages, cur.Dropped.Messages
+	s.Stored = s.Acked + s.Dropped + s.Messages
+	s.Unreported = cur.Gap.Messages + cur.Missed.Messages
+	if cur.SuspendCause != 0 {
+		s.SuspendCause, s.SuspendedAt, s.Skipped = cur.SuspendCause.String(), clock.Timeline().Wall(cur.SuspendedAt), cur.Missed.Messages
+	}
+	s.Floor = cur.Floor.Seq
+	for cause, dropped := range cur.ByCause {
+		if dropped.Messages > 0 {
+			if s.Causes == nil {
+				s.Causes = map[string]uint64{}
+			}
+			s.Causes[model.Cause(cause).String()] = dropped.Messages
+		}
+	}
+	if t, ok := in.machine.Topic(cur.Topic); ok {
+		s.Head, s.Pinned = t.Head.Seq, pinnedBytes(t, *cur)
+	}
+	old, err := readOldest(in.machine, cur.Sub)
+	if old.ok {
+		s.OldestMs = uint64(age(clock, old.time))
+	}
+	s.LostSince = clock.Timeline().Wall(cur.LostSince)
+	s.Lost = rpc.Amount(lostToLimits(cur))
+	s.Forecast = in.rates.forecast(cur, time.Now(), time.Duration(s.OldestMs)*time.Millisecond)
+	return err
+}
+
+// peek handles rpc.OpPeek.
+func (in *inspector) peek(req *rpc.PeekRequest, reply replyFunc) {
+	if _, ok := in.machine.Cursor(req.Sub); !ok {
+		reply(nil, errNoCursor(req.Sub))
+		return
+	}
+	in.readVerified(reply, func() error {
+		response, err := in.readPeek(req)
+		if err != nil {
+			return err
+		}
+		in.epoch.PostOr(func() {
+			in.addMessageStates(req.Sub, response)
+			reply(response, nil)
+		}, func() { reply(nil, in.epoch.NotLeader()) })
+		return nil
+	})
+}
+
+// readPeek reads the messages for a peek. It runs off the loop.
+func (in *inspector) readPeek(req *rpc.PeekRequest) (*rpc.PeekResponse, error) {
+	response, timeline := new(rpc.PeekResponse), in.cfg.Raft.Timeline()
+	atEnd, err := scanBacklog(in.machine, req.Sub, req.From, false, func(m *shard.Message) bool {
+		if len(response.Messages) == min(max(req.Count, 1), rpc.MaxPeekMessages) {
+			return false
+		}
+		stored := timeline.Wall(m.Time)
+		response.Messages = append(response.Messages, rpc.PeekedMessage{
+			Seq: m.Seq, Time: stored, Size: uint64(len(m.Payload)) + m.TailSize, Failed: in.machine.Failures(req.Sub, m.Seq),
+			Expires: m.Expiry.Deadline(stored, nil), // without a timeline, the result is a wall-clock time like the argument
+			Payload: slices.Clone(m.Payload[:min(len(m.Payload), rpc.MaxPeekBytes)]),
+		})
+		return true
+	})
+	response.More = !atEnd
+	return response, err
+}
+
+// addMessageStates fills in where each peeked message is.
+func (in *inspector) addMessageStates(sub uint64, response *rpc.PeekResponse) {
+	c := in.dispatcher.find(sub)
+	cur, _ := in.machine.Cursor(sub)
+	inDoubt := in.dispatcher.inDoubtThrough(&cur)
+	for i := range response.Messages {
+		m := &response.Messages[i]
+		switch dl := c.findDelivery(m.Seq); {
+		case dl != nil && dl.unacked():
+			m.State, m.Since = rpc.MessageInFlight, dl.sentAt
+		case dl != nil && dl.stage == stageParked:
+			m.State = rpc.MessageParked
+		case dl != nil && dl.stage == stageMoving:
+			m.State = rpc.MessageMoving
+		case m.Seq <= inDoubt:
+			m.State = rpc.MessageInDoubt
+		default:
+			m.State = rpc.MessageWaiting
+		}
+	}
+}
+
+// dryRunLimits handles rpc.OpWouldGiveUp: it reports what the proposed limits would drop. It stops after maxScanTime, and
+// the caller asks again for the remaining subscriptions.
+func (in *inspector) dryRunLimits(req *rpc.DryRunLimitsRequest, reply replyFunc) {
+	var response rpc.DryRunLimitsResponse
+	budget := newScanBudget(in.cfg)
+	for _, proposed := range req.Limits {
+		messages, causes := uint64(0), map[string]rpc.Amount{}
+		for _, drop := range in.retention.dryRun(proposed.Sub, proposed.Limits.Enforced()) {
+			totals, cause := drop.Totals(), drop.Cause.String()
+			messages += totals.Messages
+			causes[cause] = rpc.Amount(totals.Add(shard.Totals(causes[cause])))
+		}
+		response.Messages = append(response.Messages, messages)
+		response.Causes = append(response.Causes, causes)
+		if budget.exhausted() {
+			break
+		}
+	}
+	reply(&response, nil)
+}
+
+// dryRunDrop handles rpc.OpTryGiveUp: it reports what an operator's request would drop.
+func (in *inspector) dryRunDrop(req *rpc.DropMessagesRequest, reply replyFunc) {
+	cur, ok := in.machine.Cursor(req.Sub)
+	if !ok {
+		reply(nil, errNoCursor(req.Sub))
+		return
+	}
+	b := new(batch)
+	_, missing := in.retention.dropRequested(b, &cur, req)
+	change := b.change(req.Sub)
+	response := &rpc.DryRunDropResponse{Gone: missing}
+	response.Messages, response.Bytes = change.settled.Messages, change.settled.Bytes
+	in.dispatcher.find(req.Sub).eachDelivery(func(dl *delivery) {
+		if dl.unacked() && change.drops(dl.seq) {
+			response.InFlight++
+		}
+	})
+	reply(response, nil)
+}
+
+// stalls returns the reasons why a subscription gets no messages or refuses publishers, the most specific first. It
+// returns none if messages flow or are about to.
+func (in *inspector) stalls(cur *shard.Cursor) (stalls []rpc.Stall) {
+	c, unmatched := in.dispatcher.find(cur.Sub), in.ingest.unmatched(cur.Topic)
+	if !c.hasSubscriber() {
+		stalls = detachedStalls(in.machine, cur, in.cfg.Raft, unmatched)
+	} else {
+		stalls = append(operatorStalls(cur, in.cfg.Raft), poisonStalls(in.machine, cur)...)
+		if cur.Backlog.Messages == 0 {
+			stalls = append(stalls, emptyStall(cur, unmatched))
+		} else if s := in.dispatcher.stall(c, in.holders.isAwaiting(c)); s.Reason != "" {
+			stalls = append(stalls, s)
+		}
+	}
+	if s, ok := in.dispatcher.oversizedStall(c); ok {
+		stalls = slices.DeleteFunc(stalls, func(other rpc.Stall) bool {
+			return other.Reason == rpc.StallParked && other.Count <= s.Count // the same messages
+		})
+		stalls = slices.Insert(stalls, 0, s)
+	}
+	if s, ok := in.deadLetters.stall(cur.Sub); ok {
+		stalls = slices.Insert(stalls, 0, s)
+	}
+	if s, ok := in.backpressure.stall(cur); ok {
+		stalls = append(stalls, s)
+	}
+	return stalls
+}
+
+// publishStalls gives the metrics the stalls that a scrape cannot derive from the state machine.
+func (in *inspector) publishStalls() {
+	all := map[uint64][]rpc.Stall{}
+	for _, subs := range [...]iter.Seq[uint64]{in.dispatcher.diagnosable, in.deadLetters.failing, in.backpressure.refusingSubs} {
+		for sub := range subs {
+			if cur, ok := in.machine.Cursor(sub); ok {
+				all[sub] = in.stalls(&cur)
+			}
+		}
+	}
+	in.metrics.stalls.Store(&all)
+}
+
+// detachedStalls returns the stalls of a subscription without a link. It is safe to call off the loop.
+func detachedStalls(m *shard.Machine, cur *shard.Cursor, clock Clock, unmatched uint64) []rpc.Stall {
+	stalls := operatorStalls(cur, clock)
+	if cur.Backlog.Messages == 0 {
+		return append(stalls, emptyStall(cur, unmatched))
+	}
+	return append(append(stalls, poisonStalls(m, cur)...), rpc.Stall{Reason: rpc.StallNoLink})
+}
+
+// operatorStalls returns the stalls that hold with or without a link: a pause and a suspension.
+func operatorStalls(cur *shard.Cursor, clock Clock) (stalls []rpc.Stall) {
+	if until := pauseEnd(clock, cur.Status); until != 0 {
+		stalls = append(stalls, rpc.Stall{Reason: rpc.StallPaused, Until: until})
+	}
+	if cur.SuspendCause == model.CauseSuspended {
+		since := clock.Timeline().Wall(cur.SuspendedAt)
+		stalls = append(stalls, rpc.Stall{Reason: rpc.StallSuspended, Since: since, Count: cur.Missed.Messages})
+	}
+	return stalls
+}
+
+// poisonThreshold is the number of failed deliveries from which a message is reported as poison.
+const poisonThreshold = 3
+
+// poisonStalls returns a stall for the first poison message, if there is one.
+func poisonStalls(m *shard.Machine, cur *shard.Cursor) []rpc.Stall {
+	if seq, failures := m.FirstFailing(cur.Sub, poisonThreshold); failures > 0 {
+		return []rpc.Stall{{Reason: rpc.StallPoison, Seq: seq, Count: uint64(failures)}}
+	}
+	return nil
+}
+
+// emptyStall distinguishes a subscription that has consumed everything from one that has never had a message, whose
+// address or selector may be wrong. unmatched is how many messages its selector has rejected lately.
+func emptyStall(cur *shard.Cursor, unmatched uint64) rpc.Stall {
+	if cur.Acked.Messages == 0 && cur.Dropped.Messages == 0 {
+		return rpc.Stall{Reason: rpc.StallNoMatch, Count: unmatched}
+	}
+	return rpc.Stall{Reason: rpc.StallEmpty}
+}

@@ -1,0 +1,207 @@
+package leader
+
+import (
+	"cmp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// topSubscriptions is the number of subscriptions that get their own series in each of three rankings: fraction of a
+// limit used, time to a limit, and bytes pinned on disk. This bounds the number of series per shard.
+const topSubscriptions = 20
+
+// backlogCollector exports the total backlog of the shard and the backlogs of its top subscriptions, while this replica
+// is the leader. Each scrape visits all cursors once.
+type backlogCollector struct {
+	machine *shard.Machine
+	clock   Clock
+	leading func() bool
+	rates   *rates
+
+	messages, bytes *prometheus.Desc // totals over all subscriptions
+	perSubscription []subscriptionMetric
+	stalls          *stallMetrics
+}
+
+// subscriptionMetric is a metric with one series per subscription. If value returns false, the series is omitted.
+type subscriptionMetric struct {
+	desc  *prometheus.Desc
+	kind  prometheus.ValueType
+	value func(b *backlog) (v float64, ok bool)
+}
+
+// backlog is the data of one subscription in a scrape.
+type backlog struct {
+	shard.Cursor
+	pinned      uint64
+	approaching bool          // the backlog is approaching a limit
+	timeToLimit time.Duration // valid if approaching is set
+	exactAge    bool          // the forecast uses the oldest message's true age, not an upper bound
+}
+
+func newBacklogCollector(m *shard.Machine, clock Clock, leading func() bool, rates *rates, stalls *stallMetrics, labels prometheus.Labels) *backlogCollector {
+	desc := func(name, help string, variable ...string) *prometheus.Desc {
+		return prometheus.NewDesc("posthouse_leader_"+name, help, variable, labels)
+	}
+	b := &backlogCollector{machine: m, clock: clock, leading: leading, rates: rates, stalls: stalls,
+		messages: desc("backlog_messages", "Total backlog of all subscriptions."), bytes: desc("backlog_bytes", "Total backlog of all subscriptions.")}
+	add := func(name, help string, kind prometheus.ValueType, value func(b *backlog) (float64, bool)) {
+		b.perSubscription = append(b.perSubscription, subscriptionMetric{desc("subscription_"+name, help+" Only for the subscriptions that are closest to a limit or pin the most disk space.", "id", "owner", "subscription"), kind, value})
+	}
+	always := func(v uint64) (float64, bool) { return float64(v), true }
+	limit := func(v float64) (float64, bool) { return v, v > 0 }
+	add("backlog_messages", "Backlog.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return always(b.Backlog.Messages) })
+	add("backlog_bytes", "Backlog.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return always(b.Backlog.Bytes) })
+	add("pinned_bytes", "Bytes on disk from the oldest unacknowledged message on.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return always(b.pinned) })
+	add("captured_messages_total", "Messages stored for the subscription since it was created.", prometheus.CounterValue, func(b *backlog) (float64, bool) { return always(b.Throughput.In.Messages) })
+	add("confirmed_messages_total", "Messages acknowledged by the subscriber.", prometheus.CounterValue, func(b *backlog) (float64, bool) { return always(b.Acked.Messages) })
+	add("lost_messages_total", "Messages dropped by the subscription's limits.", prometheus.CounterValue, func(b *backlog) (float64, bool) { return always(lostToLimits(&b.Cursor).Messages) })
+	add("time_to_limit_seconds", "Time until a limit is reached at the rates of the last minute; absent if none is approached.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return b.timeToLimit.Seconds(), b.approaching })
+	add("given_up_messages_total", "Messages dropped for any cause.", prometheus.CounterValue, func(b *backlog) (float64, bool) { return always(b.Dropped.Messages) })
+	add("limit_messages", "Limit of the backlog; absent if unlimited.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return limit(float64(b.Limits.MaxMessages)) })
+	add("limit_bytes", "Limit of the backlog; absent if unlimited.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return limit(float64(b.Limits.MaxBytes)) })
+	add("limit_age_seconds", "The max-age limit; absent if unlimited.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return limit(b.Limits.MaxAge().Seconds()) })
+	return b
+}
+
+// Describe implements prometheus.Collector.
+func (b *backlogCollector) Describe(ch chan<- *prometheus.Desc) {
+	ch <- b.messages
+	ch <- b.bytes
+	for _, m := range b.perSubscription {
+		ch <- m.desc
+	}
+	b.stalls.describe(ch)
+}
+
+// Collect implements prometheus.Collector. It reads the applied state.
+func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
+	var all []backlog
+	var sum shard.Totals
+	stalls := b.stalls.newScrape()
+	if b.leading() {
+		now := time.Now()
+		heads := map[uint64]shard.Topic{}
+		for _, t := range b.machine.Topics() {
+			heads[t.ID] = t
+		}
+		for _, cur := range b.machine.Cursors() {
+			sum = sum.Add(cur.Backlog)
+			stalls.count(&cur)
+			x := backlog{Cursor: cur, pinned: pinnedBytes(heads[cur.Topic], cur)}
+			b.forecast(&x, now, b.machine.Ages.OldestTimeBound(cur.Sub))
+			all = append(all, x)
+		}
+	}
+	ch <- prometheus.MustNewConstMetric(b.messages, prometheus.GaugeValue, float64(sum.Messages))
+	ch <- prometheus.MustNewConstMetric(b.bytes, prometheus.GaugeValue, float64(sum.Bytes))
+	stalls.collect(ch)
+	for i := range b.choose(all) {
+		x := &all[i]
+		labels := []string{strconv.FormatUint(x.Sub, 10), strings.ToValidUTF8(x.Owner, "?"), strings.ToValidUTF8(x.Name, "?")}
+		for _, m := range b.perSubscription {
+			if v, ok := m.value(x); ok {
+				ch <- prometheus.MustNewConstMetric(m.desc, m.kind, v, labels...)
+			}
+		}
+		stalls.collectSubscription(ch, &x.Cursor, labels)
+	}
+}
+
+// forecast sets the time to x's next limit, given the time at which its oldest message was stored.
+func (b *backlogCollector) forecast(x *backlog, now time.Time, oldest int64) {
+	x.approaching, x.timeToLimit = false, 0
+	oldestAge := time.Duration(age(b.clock, oldest)) * time.Millisecond
+	if o := b.rates.forecast(&x.Cursor, now, oldestAge); o != nil && o.Limit != "" {
+		x.approaching, x.timeToLimit = true, time.Duration(o.RemainingMs)*time.Millisecond
+	}
+}
+
+// maxRankRounds bounds how often a scrape ranks again after reading shows that messages are younger than assumed. The
+// state machine remembers what was read, so the next scrape starts from better bounds.
+const maxRankRounds = 4
+
+// choose returns the indices of the subscriptions that get their own series. It reads the oldest message only of
+// subscriptions that rank at the top.
+func (b *backlogCollector) choose(all []backlog) (chosen map[int]bool) {
+	now := time.Now()
+	for range maxRankRounds {
+		chosen = rankTop(all)
+		again := false
+		for i := range chosen {
+			x := &all[i]
+			if x.exactAge || x.Limits.MaxAge() <= 0 {
+				continue
+			}
+			x.exactAge = true
+			if old, err := readOldest(b.machine, x.Sub); err == nil && old.ok {
+				b.forecast(x, now, old.time)
+				again = true
+			}
+		}
+		if !again {
+			break
+		}
+	}
+	return chosen
+}
+
+// rankTop returns the indices of the top subscriptions of each ranking.
+func rankTop(all []backlog) map[int]bool {
+	out := map[int]bool{}
+	ranked := make([]int, len(all))
+	for _, order := range []func(*backlog) float64{fullness, urgency, func(b *backlog) float64 { return float64(b.pinned) }} {
+		for i := range ranked {
+			ranked[i] = i
+		}
+		slices.SortFunc(ranked, func(i, j int) int { return cmp.Or(cmp.Compare(order(&all[j]), order(&all[i])), cmp.Compare(i, j)) })
+		for _, i := range ranked[:min(topSubscriptions, len(ranked))] {
+			out[i] = true
+		}
+	}
+	return out
+}
+
+// fullness returns the fraction of max-messages or max-bytes that a backlog uses, whichever is higher.
+func fullness(b *backlog) float64 {
+	share := func(n, limit uint64) float64 {
+		if limit == 0 {
+			return 0
+		}
+		return float64(n) / float64(limit)
+	}
+	return max(share(b.Backlog.Messages, b.Limits.MaxMessages), share(b.Backlog.Bytes, b.Limits.MaxBytes))
+}
+
+// urgency returns a score that is higher the sooner a backlog reaches a limit.
+func urgency(b *backlog) float64 {
+	if !b.approaching {
+		return 0
+	}
+	return 1 / (1 + b.timeToLimit.Seconds())
+}
+
+// lostToLimits returns the totals of the messages that a subscription's limits have dropped.
+func lostToLimits(cur *shard.Cursor) (t shard.Totals) {
+	for cause, x := range cur.ByCause {
+		if model.Cause(cause).IsLimit() {
+			t = t.Add(x)
+		}
+	}
+	return t
+}
+
+// pinnedBytes returns how many of the topic's stored bytes lie above the cursor's floor.
+func pinnedBytes(t shard.Topic, cur shard.Cursor) uint64 {
+	if !t.Head.Totals.Covers(cur.Floor.Totals) {
+		return 0
+	}
+	return min(t.Head.Totals.Sub(cur.Floor.Totals).Bytes, t.Stored.Bytes)
+}

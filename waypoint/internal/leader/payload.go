@@ -1,0 +1,287 @@
+package leader
+
+import (
+	"errors"
+	"io"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// This file is the only one that reads payloads from the state machine, and the only one that knows how a stored payload
+// is split. Its functions do disk I/O and are safe to call off the loop.
+
+// readerGoroutines is more than one so that a slow read does not hold up all others.
+const readerGoroutines = 2
+
+// reader is a pool of goroutines that read from disk, so that dispatch never blocks the loop.
+type reader struct {
+	machine *shard.Machine
+	hook    func(step string)               // Config.TestHook
+	running [readerGoroutines]rpc.Stopwatch // times each goroutine's job
+	wg      sync.WaitGroup
+
+	mu       sync.Mutex
+	nonEmpty sync.Cond
+	jobs     []func(*shard.Machine)
+	closed   bool
+}
+
+func newReader(m *shard.Machine, hook func(string)) *reader {
+	r := &reader{machine: m, hook: hook}
+	r.nonEmpty.L = &r.mu
+	for i := range readerGoroutines {
+		r.wg.Go(func() { r.run(&r.running[i]) })
+	}
+	return r
+}
+
+// do queues a job for one of the goroutines.
+func (r *reader) do(job func(*shard.Machine)) {
+	r.mu.Lock()
+	r.jobs = append(r.jobs, job)
+	r.mu.Unlock()
+	r.nonEmpty.Signal()
+}
+
+// busy returns the age of the oldest running job.
+func (r *reader) busy() (oldest time.Duration) {
+	for i := range r.running {
+		oldest = max(oldest, r.running[i].Elapsed())
+	}
+	return oldest
+}
+
+// close discards the queued jobs and waits for the running ones.
+func (r *reader) close() {
+	r.mu.Lock()
+	r.closed = true
+	r.jobs = nil
+	r.mu.Unlock()
+	r.nonEmpty.Broadcast()
+	r.wg.Wait()
+}
+
+func (r *reader) run(running *rpc.Stopwatch) {
+	for {
+		r.mu.Lock()
+		for len(r.jobs) == 0 && !r.closed {
+			r.nonEmpty.Wait()
+		}
+		if r.closed {
+			r.mu.Unlock()
+			return
+		}
+		job := r.jobs[0]
+		r.jobs[0] = nil
+		r.jobs = r.jobs[1:]
+		r.mu.Unlock()
+		running.Start()
+		r.hook("read")
+		job(r.machine)
+		running.Stop()
+	}
+}
+
+// readMessage reads one message. It returns storage.ErrNotFound if the message has been deleted.
+func readMessage(m *shard.Machine, topic, seq uint64) (shard.Message, error) {
+	msg, err := m.Message(topic, seq)
+	if err == nil {
+		err = joinSharedTail(m, topic, &msg)
+	}
+	return msg, err
+}
+
+// readTail reads a chunk of a large message's tail, starting at offset. last is true if the chunk ends the message.
+func readTail(m *shard.Machine, topic, seq, offset uint64) (chunk []byte, last bool, err error) {
+	return m.ReadTail(topic, seq, offset)
+}
+
+// scanBacklog calls fn for each message of a backlog from a seq on, until fn returns false. The message is valid only
+// during the call. Unless join is set, a payload may end after headBytes. atEnd reports that fn has seen the last message.
+func scanBacklog(m *shard.Machine, sub, from uint64, join bool, fn func(*shard.Message) bool) (atEnd bool, err error) {
+	it, err := m.Pending(sub, from)
+	if err != nil {
+		return false, err
+	}
+	topic, _ := m.TopicOf(sub)
+	var msg shard.Message
+	for it.Next() {
+		msg = it.Message()
+		if join {
+			err = joinSharedTail(m, topic, &msg)
+		}
+		if err != nil || !fn(&msg) {
+			return false, errors.Join(err, it.Close())
+		}
+	}
+	return true, it.Close()
+}
+
+// readPending reads up to n messages of a backlog from a seq on, with their annotations, and stops early after
+// readChunkBytes. atEnd reports that the backlog has no further messages.
+func readPending(m *shard.Machine, sub, from uint64, n int) (messages []message, atEnd bool, err error) {
+	var a arena
+	var addErr error
+	annotations := newAnnotationReader(m, sub, from)
+	atEnd, err = scanBacklog(m, sub, from, true, func(stored *shard.Message) bool {
+		var msg message
+		msg, addErr = a.copyMessage(stored, &annotations)
+		messages = append(messages, msg)
+		return addErr == nil && len(messages) < n && a.size < readChunkBytes
+	})
+	return messages, atEnd, errors.Join(err, addErr)
+}
+
+// readMessages reads the messages at seqs, which must be sorted and not empty, with their annotations. It omits deleted
+// messages and stops early after readChunkBytes.
+func readMessages(m *shard.Machine, sub, topic uint64, seqs []uint64) (messages []message, err error) {
+	var a arena
+	annotations := newAnnotationReader(m, sub, seqs[0])
+	for _, seq := range seqs {
+		if a.size >= readChunkBytes {
+			break
+		}
+		stored, err := readMessage(m, topic, seq)
+		if errors.Is(err, storage.ErrNotFound) {
+			continue
+		}
+		if err != nil {
+			return nil, err
+		}
+		msg, err := a.copyMessage(&stored, &annotations)
+		if err != nil {
+			return nil, err
+		}
+		messages = append(messages, msg)
+	}
+	return messages, nil
+}
+
+// readPositions reads the messages at seqs without their payloads. It omits deleted messages.
+func readPositions(m *shard.Machine, topic uint64, seqs []uint64) (messages []message, err error) {
+	for _, seq := range seqs {
+		stored, err := m.Message(topic, seq)
+		if errors.Is(err, storage.ErrNotFound) {
+			continue
+		}
+		if err != nil {
+			return nil, err
+		}
+		messages = append(messages, withoutPayload(&stored))
+	}
+	return messages, nil
+}
+
+func withoutPayload(m *shard.Message) message {
+	return message{seq: m.Seq, time: m.Time, expiry: m.Expiry, before: m.Before, after: m.After, tailSize: m.TailSize}
+}
+
+// oldest is the time at which the oldest message of a backlog was stored.
+type oldest struct {
+	time int64
+	ok   bool // false if the backlog is empty
+}
+
+func readOldest(m *shard.Machine, sub uint64) (oldest, error) {
+	msg, ok, err := m.Oldest(sub)
+	return oldest{msg.Time, ok}, err
+}
+
+// headBytes is how much of a payload each topic stores for itself when several topics store the message. The remainder,
+// if it is at least as large, is stored once as a shared tail. The value is part of the storage format.
+const headBytes = 16 << 10
+
+// sharedTailSize returns the size of a payload's shared tail.
+func sharedTailSize(payload []byte) uint64 {
+	if len(payload) < 2*headBytes {
+		return 0
+	}
+	return uint64(len(payload) - headBytes)
+}
+
+// joinSharedTail appends a message's shared tail to its payload, so that a message that was published in one piece is
+// delivered in one piece. The length identifies such a message: the head of an uploaded message is always longer.
+func joinSharedTail(m *shard.Machine, topic uint64, msg *shard.Message) error {
+	if msg.TailSize == 0 || len(msg.Payload) != headBytes {
+		return nil
+	}
+	tail, complete, err := m.ReadTail(topic, msg.Seq, 0)
+	switch {
+	case errors.Is(err, storage.ErrNotFound):
+		return nil // deleted in the meantime, so no subscription needs it
+	case err == nil && complete:
+		msg.Payload, msg.TailSize = slices.Concat(msg.Payload, tail), 0
+	}
+	return err
+}
+
+// storedTail implements store.Tail for a large message on disk.
+type storedTail struct {
+	machine    *shard.Machine
+	topic, seq uint64
+	offset     uint64 // of the next chunk
+	chunk      []byte // read from disk and not yet returned
+	last       bool   // chunk ends the message
+}
+
+// Read fills b unless the message ends, because a short read would mean that more data is still to arrive.
+func (t *storedTail) Read(b []byte) (n int, err error) {
+	for n < len(b) {
+		if len(t.chunk) == 0 {
+			if t.last {
+				return n, io.EOF
+			}
+			if t.chunk, t.last, err = readTail(t.machine, t.topic, t.seq, t.offset); err != nil {
+				return n, err
+			}
+			t.offset += uint64(len(t.chunk))
+		}
+		copied := copy(b[n:], t.chunk)
+		t.chunk = t.chunk[copied:]
+		n += copied
+	}
+	return n, nil
+}
+
+// OnReadable does nothing, because all of the tail is available.
+func (t *storedTail) OnReadable(func()) {}
+
+// Close releases the buffered chunk.
+func (t *storedTail) Close() { t.chunk, t.last = nil, true }
+
+// arena copies payloads into a few large allocations.
+type arena struct {
+	chunk []byte
+	size  int // of all messages copied so far, with messageOverhead
+}
+
+// Chunks grow with the arena, so that a few small messages do not pin a large allocation.
+const (
+	minArenaChunk = 4 << 10
+	maxArenaChunk = 64 << 10
+)
+
+// copy returns a copy of b that is never nil.
+func (a *arena) copy(b []byte) []byte {
+	if a.chunk == nil || cap(a.chunk)-len(a.chunk) < len(b) {
+		a.chunk = make([]byte, 0, max(min(max(minArenaChunk, a.size), maxArenaChunk), len(b)))
+	}
+	start := len(a.chunk)
+	a.chunk = append(a.chunk, b...)
+	a.size += len(b) + messageOverhead
+	return a.chunk[start:len(a.chunk):len(a.chunk)]
+}
+
+// copyMessage copies a stored message and reads its annotations.
+func (a *arena) copyMessage(stored *shard.Message, annotations *annotationReader) (msg message, err error) {
+	msg = withoutPayload(stored)
+	msg.payload = a.copy(stored.Payload)
+	msg.annotations, err = annotations.read(msg.seq)
+	a.size += msg.size() - len(msg.payload)
+	return msg, err
+}

@@ -1,0 +1,417 @@
+package leader
+
+import (
+	"slices"
+	"sort"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// retention enforces the subscriptions' limits and the messages' TTLs (G6).
+//
+// Size limits are enforced by the batch that stores the publishes, according to the subscription's overflow:
+//
+//   - drop-oldest: the batch drops the oldest messages, those in flight last.
+//   - drop-newest and suspend: the batch suspends the cursor, whose backlog then ends at that position. Later messages
+//     count as dropped and cost nothing. drop-newest resumes at the low mark, and suspend when an operator says so.
+//   - reject: ingest refuses the publishes; see backpressure.
+//
+// Suspensions are in the state machine, so they survive a leader change.
+type retention struct {
+	*env
+	topics       *topicTable
+	dispatcher   *dispatcher
+	deadLetters  *deadLetters
+	alarms       *alarms
+	backpressure *backpressure
+	trimmer      *trimmer
+
+	recheck    []uint64          // topics whose subscriptions may exceed their limits
+	suspended  map[uint64]uint64 // the topic of each suspended subscription
+	resuming   []uint64          // subscriptions for the next batch to resume
+	nextExpiry time.Time         // the earliest time for the next expiry scan
+
+	proposedResumes []resumption
+}
+
+// resumption is a cursor as it was before the batch that resumes it, and the head of its topic at that time.
+type resumption struct {
+	shard.Cursor
+	head uint64
+}
+
+// topicAppend is what a batch appends to one topic.
+type topicAppend struct {
+	id       uint64
+	head     shard.Position // before the batch
+	added    shard.Totals
+	messages []message // projected positions, without payloads
+	targeted []targetedMessage
+}
+
+// targetedMessage is a message for a single subscription, namely a requeued dead letter. The topic stores it like any
+// other, and the same batch drops it from all other subscriptions without reporting a gap to them.
+type targetedMessage struct {
+	sub uint64
+	at  shard.Range
+}
+
+// forOthers returns the totals of the messages up to seq that are targeted at subscriptions other than sub.
+func (a *topicAppend) forOthers(sub, seq uint64) (sum shard.Totals) {
+	for _, m := range a.targeted {
+		if m.sub != sub && m.at.From <= seq {
+			sum = sum.Add(m.at.Totals())
+		}
+	}
+	return sum
+}
+
+// nearLimit lists, by overflow, the subscriptions of a topic that a batch may take to a limit.
+type nearLimit struct{ dropOldest, suspend, reject []shard.Cursor }
+
+// suspendsAtLimit reports whether a full subscription retains its backlog and skips new messages.
+func suspendsAtLimit(l model.Limits) bool {
+	return l.Overflow == model.OverflowDropNewest || l.Overflow == model.OverflowSuspend
+}
+
+// newRetention schedules a check of all topics, because the previous leader may have left limits exceeded.
+func newRetention(e *env, topics *topicTable, d *dispatcher, dead *deadLetters, a *alarms, p *backpressure, t *trimmer) *retention {
+	r := &retention{
+		env: e, topics: topics, dispatcher: d, deadLetters: dead, alarms: a, backpressure: p, trimmer: t, suspended: map[uint64]uint64{},
+	}
+	for _, topic := range e.machine.Topics() {
+		r.recheck = append(r.recheck, topic.ID)
+	}
+	for _, sub := range e.machine.Suspended() {
+		if topic, ok := e.machine.TopicOf(sub); ok {
+			r.suspended[sub] = topic
+			r.maybeResume(sub)
+		}
+	}
+	return r
+}
+
+func (r *retention) limitsChanged(cur *shard.Cursor) {
+	r.recheck = append(r.recheck, cur.Topic)
+	r.maybeResume(cur.Sub)
+}
+
+func (r *retention) cursorDeleted(sub uint64) { delete(r.suspended, sub) }
+
+// tick has the topics of suspended subscriptions trimmed. Their new messages become unneeded without any outcome.
+func (r *retention) tick() {
+	for _, topic := range r.suspended {
+		r.trimmer.watch(topic)
+	}
+}
+
+// findNearLimit returns the subscriptions that would reach a limit if the topic's totals grew to head. It does not
+// visit the others.
+func (r *retention) findNearLimit(topic uint64, head shard.Totals) (near nearLimit) {
+	// One more message also finds the subscriptions that end exactly at the limit.
+	subs := r.machine.Overflowing(topic, head.Add(shard.Size(0)))
+	for i := range r.proposedResumes {
+		if r.proposedResumes[i].Topic == topic {
+			subs = append(subs, r.proposedResumes[i].Sub)
+		}
+	}
+	near.dropOldest = make([]shard.Cursor, 0, len(subs)) // there may be thousands, usually all of this kind
+	for _, sub := range subs {
+		switch cur, ok := r.machine.Cursor(sub); {
+		case !ok:
+		case suspendsAtLimit(cur.Limits):
+			near.suspend = append(near.suspend, cur)
+		case cur.Limits.Overflow == model.OverflowReject:
+			near.reject = append(near.reject, cur)
+		default:
+			near.dropOldest = append(near.dropOldest, cur)
+		}
+	}
+	return near
+}
+
+// enforce adds the suspensions and drops that the appended messages cause to the batch.
+func (r *retention) enforce(b *batch, a *topicAppend, near *nearLimit) {
+	for i := range near.suspend {
+		suspendIfFull(b, a, &near.suspend[i])
+	}
+	if len(a.targeted) > 0 {
+		r.dropTargeted(b, a)
+	}
+	end := shard.Position{Seq: a.messages[len(a.messages)-1].seq, Totals: a.head.Totals.Add(a.added)}
+	for i := range near.dropOldest {
+		cur := &near.dropOldest[i]
+		backlog := b.remaining(cur.Sub, cur.Backlog.Add(a.added))
+		b.cmd.Evict = append(b.cmd.Evict, r.shrink(b, cur, backlog, end, a.messages)...)
+	}
+}
+
+// suspendIfFull suspends a cursor before the first appended message that exceeds its limits, if there is one.
+func suspendIfFull(b *batch, a *topicAppend, cur *shard.Cursor) {
+	before, l := b.remaining(cur.Sub, cur.Backlog), cur.Limits
+	backlogWith := func(i int) shard.Totals {
+		m := &a.messages[i]
+		return before.Add(m.after.Sub(a.head.Totals)).Sub(a.forOthers(cur.Sub, m.seq))
+	}
+	fit := sort.Search(len(a.messages), func(i int) bool { return excess(l, backlogWith(i)) != shard.Totals{} })
+	if fit == len(a.messages) {
+		return
+	}
+	cause, at := model.CauseMaxBytes, a.head
+	if fit > 0 {
+		at = shard.Position{Seq: a.messages[fit-1].seq, Totals: a.messages[fit-1].after}
+	}
+	switch {
+	case l.Overflow == model.OverflowSuspend:
+		cause = model.CauseSuspended
+	case excess(l, backlogWith(fit)).Messages > 0:
+		cause = model.CauseMaxMessages
+	}
+	b.cmd.SuspendCursor = append(b.cmd.SuspendCursor, shard.SuspendCursor{Sub: cur.Sub, Cause: cause, At: at})
+}
+
+// excess returns by how much a backlog exceeds max-messages and max-bytes.
+func excess(l model.Limits, backlog shard.Totals) (over shard.Totals) {
+	if l.MaxMessages > 0 && backlog.Messages > l.MaxMessages {
+		over.Messages = backlog.Messages - l.MaxMessages
+	}
+	if l.MaxBytes > 0 && backlog.Bytes > l.MaxBytes {
+		over.Bytes = backlog.Bytes - l.MaxBytes
+	}
+	return over
+}
+
+// dropTargeted drops each targeted message from the other subscriptions that would store it.
+func (r *retention) dropTargeted(b *batch, a *topicAppend) {
+	ends := make(map[uint64]uint64, len(b.cmd.SuspendCursor))
+	for _, op := range b.cmd.SuspendCursor {
+		ends[op.Sub] = op.At.Seq
+	}
+	for _, sub := range r.machine.Subscribers(a.id) {
+		if _, suspended := r.suspended[sub]; suspended && !slices.Contains(b.cmd.ResumeCursor, sub) {
+			continue
+		}
+		end, suspending := ends[sub]
+		var ranges []shard.Range
+		for _, m := range a.targeted {
+			if m.sub != sub && (!suspending || m.at.Through <= end) {
+				ranges = appendRange(ranges, m.at)
+			}
+		}
+		if len(ranges) == 0 {
+			continue
+		}
+		b.cmd.Evict = append(b.cmd.Evict, shard.Drop{Sub: sub, Cause: model.CauseElsewhere, Ranges: ranges})
+		b.size += rangesBytes(len(ranges))
+		for _, x := range ranges {
+			b.change(sub).drop(x)
+		}
+		r.dispatcher.find(sub).settledAhead(ranges[len(ranges)-1].Through)
+	}
+}
+
+// shrink returns the drops that bring a backlog down to its size limits. The backlog ends at end, and includes appended
+// if the batch appends messages.
+func (r *retention) shrink(b *batch, cur *shard.Cursor, backlog shard.Totals, end shard.Position, appended []message) []shard.Drop {
+	need := excess(cur.Limits, backlog)
+	if need == (shard.Totals{}) {
+		return nil
+	}
+	e := r.newEviction(b, cur, end, appended)
+	drop := e.dropOldest
+	if suspendsAtLimit(cur.Limits) { // its limits were lowered
+		drop = e.dropNewest
+	}
+	if need.Messages > 0 {
+		dropped := drop(model.CauseMaxMessages, shard.Totals{Messages: need.Messages})
+		need.Bytes -= min(need.Bytes, dropped.Bytes)
+	}
+	if need.Bytes > 0 {
+		drop(model.CauseMaxBytes, shard.Totals{Bytes: need.Bytes})
+	}
+	return e.drops
+}
+
+// collectDrops adds the drops that no publish causes: for changed limits, for age and expiry, and for the dead messages
+// that block dispatch.
+func (r *retention) collectDrops(b *batch) {
+	for _, topic := range r.recheck {
+		r.recheckTopic(b, topic)
+	}
+	r.recheck = r.recheck[:0]
+	r.collectExpired(b)
+	r.dispatcher.takeDeadMessages(func(c *cursor, x shard.Range) { r.dropDeadMessage(b, c, x) })
+}
+
+// recheckTopic brings the backlogs of a topic down to their limits. It also makes the topic refuse if its next message
+// would be refused, because the previous leader may have failed before it persisted the alarm.
+func (r *retention) recheckTopic(b *batch, id uint64) {
+	topic, ok := r.machine.Topic(id)
+	if !ok {
+		return
+	}
+	var suspended []uint64
+	for sub, on := range r.suspended {
+		if on == id {
+			suspended = append(suspended, sub)
+		}
+	}
+	slices.Sort(suspended)
+	for _, sub := range append(fullSubscriptions(r.machine, &topic), suspended...) {
+		cur, ok := r.machine.Cursor(sub)
+		if !ok {
+			continue
+		}
+		r.alarms.limitReached(sub)
+		if cur.Limits.Overflow == model.OverflowReject {
+			r.backpressure.limitReached(sub) // it never drops what it has accepted
+			continue
+		}
+		b.cmd.Drop = append(b.cmd.Drop, r.shrink(b, &cur, b.remaining(sub, cur.Backlog), topic.Head, nil)...)
+	}
+}
+
+// resume schedules suspended subscriptions to resume, at an operator's request.
+func (r *retention) resume(subs []uint64) { r.resuming = append(r.resuming, subs...) }
+
+// maybeResume schedules a suspended subscription to resume if it has fallen to the low mark or its overflow has changed.
+func (r *retention) maybeResume(sub uint64) {
+	if _, suspended := r.suspended[sub]; !suspended {
+		return
+	}
+	cur, ok := r.machine.Cursor(sub)
+	switch l := cur.Limits; {
+	case !ok:
+		delete(r.suspended, sub)
+	case l.Overflow == model.OverflowSuspend:
+	case l.Overflow == model.OverflowDropNewest && aboveLowMark(l, cur.Backlog):
+	case !slices.Contains(r.resuming, sub):
+		r.resuming = append(r.resuming, sub)
+	}
+}
+
+// collectResumes adds the scheduled resumptions to the batch.
+func (r *retention) collectResumes(b *batch) {
+	for _, sub := range r.resuming {
+		cur, head, ok := r.cursorAndHead(sub)
+		if !ok || !b.suspended(&cur) {
+			continue
+		}
+		b.cmd.ResumeCursor = append(b.cmd.ResumeCursor, sub)
+		r.proposedResumes = append(r.proposedResumes, resumption{cur, head.Seq})
+		// The skipped messages were never part of the backlog, so later evictions must leave them out.
+		change := b.change(sub)
+		change.dropped = append(change.dropped,
+			shard.Range{From: cur.End.Seq + 1, Through: head.Seq, Before: cur.End.Totals, After: head.Totals})
+	}
+	r.resuming = r.resuming[:0]
+}
+
+// cursorAndHead returns a subscription's cursor and the head of its topic.
+func (r *retention) cursorAndHead(sub uint64) (cur shard.Cursor, head shard.Position, ok bool) {
+	if cur, ok = r.machine.Cursor(sub); !ok {
+		return cur, head, false
+	}
+	topic, ok := r.machine.Topic(cur.Topic)
+	return cur, topic.Head, ok
+}
+
+// applied passes the batch's suspensions, resumptions and backlog changes on to the other components.
+func (r *retention) applied(b *batch) {
+	for i := range r.proposedResumes {
+		r.resumeApplied(&r.proposedResumes[i])
+	}
+	r.proposedResumes = emptied(r.proposedResumes)
+	for _, op := range b.cmd.SuspendCursor {
+		r.suspendApplied(op.Sub, op.Cause)
+	}
+	for sub, change := range b.changes {
+		if change.settled != (shard.Totals{}) {
+			if topic, ok := r.machine.TopicOf(sub); ok {
+				r.trimmer.watch(topic)
+			}
+			r.maybeResume(sub)
+		}
+		r.dispatcher.backlogChanged(sub, change, r.deadLetters.moveDropped)
+	}
+	for _, drops := range [...][]shard.Drop{b.cmd.Drop, b.cmd.Evict} {
+		for i := range drops {
+			r.alarms.countDropped(drops[i].Sub, drops[i].Cause, drops[i].Totals().Messages)
+		}
+	}
+}
+
+func (r *retention) resumeApplied(x *resumption) {
+	delete(r.suspended, x.Sub)
+	r.alarms.countDropped(x.Sub, x.SuspendCause, x.Missed.Messages)
+	if x.SuspendCause == model.CauseSuspended {
+		r.log.Info("a suspended subscription has resumed", "subscription", x.Name, "address", x.Address, "missed", x.Missed.Messages)
+	}
+	r.dispatcher.resumed(x.Sub, x.head)
+}
+
+func (r *retention) suspendApplied(sub uint64, cause model.Cause) {
+	cur, ok := r.machine.Cursor(sub)
+	if !ok || cur.SuspendCause == 0 {
+		return
+	}
+	r.suspended[sub] = cur.Topic
+	r.alarms.limitReached(sub)
+	r.dispatcher.suspended(sub, cur.End.Seq)
+	if cause == model.CauseSuspended {
+		r.log.Warn("a subscription has reached its limit and is suspended; it stores no new messages until it is resumed",
+			"subscription", cur.Name, "address", cur.Address, "messages", cur.Backlog.Messages, "bytes", cur.Backlog.Bytes)
+	}
+	r.maybeResume(sub) // a single message above the limit suspends even an empty backlog
+}
+
+// dropRequested returns the drops for an operator's request. They include messages in flight, whose outcomes are then
+// acknowledged and ignored. missing reports that the request names one message and it is not in the backlog.
+func (r *retention) dropRequested(b *batch, cur *shard.Cursor, req *rpc.DropMessagesRequest) (drops []shard.Drop, missing bool) {
+	topic, ok := r.machine.Topic(cur.Topic)
+	if !ok {
+		return nil, false
+	}
+	e := r.newEviction(b, cur, topic.Head, nil)
+	if req.Seq != 0 {
+		missing = !e.dropOne(req.Seq)
+	} else {
+		e.dropThrough(min(req.Through, topic.Head.Seq))
+	}
+	return e.drops, missing
+}
+
+// dryRun returns what a subscription would drop at once if it had the given limits. It changes nothing.
+func (r *retention) dryRun(sub uint64, limits model.Limits) (drops []shard.Drop) {
+	cur, head, ok := r.cursorAndHead(sub)
+	if !ok {
+		return nil
+	}
+	cur.Limits = limits
+	b := new(batch)
+	if limits.Overflow != model.OverflowReject {
+		drops = r.shrink(b, &cur, cur.Backlog, head, nil)
+	}
+	if limits.MaxAge() > 0 {
+		drops = append(drops, r.dropOverAge(b, &cur, head, r.cfg.Raft.Now())...)
+	}
+	if limits.MaxDeliveries > 0 {
+		e := r.newEviction(b, &cur, cur.End, nil)
+		var exhausted []shard.Range
+		for _, seq := range r.machine.ExhaustedBy(sub, limits.MaxFailures()) {
+			if !e.isFree(seq) {
+				continue
+			}
+			if m, err := r.machine.Message(cur.Topic, seq); err == nil {
+				exhausted = append(exhausted, m.Range())
+			}
+		}
+		if len(exhausted) > 0 {
+			drops = append(drops, shard.Drop{Sub: sub, Cause: model.CauseMaxDeliveries, Ranges: exhausted})
+		}
+	}
+	return drops
+}

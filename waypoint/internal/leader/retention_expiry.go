@@ -1,0 +1,209 @@
+package leader
+
+import (
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/deadletter"
+	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+const (
+	// expiryInterval is the minimum time between two expiry scans, so that one batch drops what has expired in between.
+	expiryInterval = 50 * time.Millisecond
+	// expiryPage is how many due subscriptions a scan fetches from the state machine at a time.
+	expiryPage = 64
+	// reattachGrace is how long a new leader waits for routers to report their deliveries before it drops expired
+	// messages that they may hold. A message that expires in flight normally stays in flight.
+	reattachGrace = 10 * time.Second
+)
+
+// firstAMQP is the publication date of AMQP 1.0 in Unix milliseconds.
+var firstAMQP = time.Date(2011, time.October, 7, 0, 0, 0, 0, time.UTC).UnixMilli()
+
+// parseExpiry returns an encoded message's ttl (AMQP 3.2.1) and absolute-expiry-time (3.2.4). It ignores values that are
+// malformed or cannot be meant: a ttl of 0, which means "none" to JMS and most clients, and a time before firstAMQP,
+// which oslo.messaging sends from a monotonic clock along with a correct ttl.
+func parseExpiry(payload []byte) (expiry shard.Expiry) {
+	var s amqp.Sections
+	if _, err := s.ScanHead(payload); err != nil {
+		return expiry
+	}
+	if h, err := s.Header(); err == nil && h.TTL.Set {
+		expiry.TTL = h.TTL.Value
+	}
+	if v, err := s.Property(amqp.PropertyAbsoluteExpiryTime); err == nil && v != nil {
+		if at, ok := v.Timestamp(); ok && at >= firstAMQP {
+			expiry.Until = at
+		}
+	}
+	if expiry != (shard.Expiry{}) {
+		if v, err := s.MessageAnnotation(deadletter.Annotation); err == nil && v != nil {
+			return shard.Expiry{} // a dead letter must not expire again
+		}
+	}
+	return expiry
+}
+
+// nextDeadline returns the earliest time on the Raft group's clock at which a message may exceed max-age or expire.
+func (r *retention) nextDeadline() (int64, bool) {
+	byAge, hasAge := r.machine.Ages.NextDeadline()
+	byExpiry, hasExpiry := r.machine.Expiries.Next()
+	if !hasAge || hasExpiry && byExpiry < byAge {
+		return byExpiry, hasExpiry
+	}
+	return byAge, true
+}
+
+// untilNextExpiry returns how long the loop may sleep before the next expiry scan. It is at most a second, because the
+// group's clock may run at another rate than the local one.
+func (r *retention) untilNextExpiry() time.Duration {
+	deadline, ok := r.nextDeadline()
+	if !ok {
+		return time.Second
+	}
+	sleep := time.Duration(min(max(deadline-r.cfg.Raft.Now(), 1), 1000)) * time.Millisecond
+	return max(sleep, r.nextExpiry.Sub(r.epoch.Now()))
+}
+
+// collectExpired drops the messages that exceed max-age or have expired, if a scan is due.
+func (r *retention) collectExpired(b *batch) {
+	deadline, ok := r.nextDeadline()
+	if !ok || r.epoch.Now().Before(r.nextExpiry) {
+		return
+	}
+	now := r.cfg.Raft.Now()
+	if deadline > now {
+		return
+	}
+	r.nextExpiry = r.epoch.Now().Add(expiryInterval)
+	r.scanMaxAge(b, now)
+	r.scanExpiry(b, now)
+}
+
+// scanMaxAge enforces max-age, starting with the subscriptions that have been due the longest. It handles at least one.
+func (r *retention) scanMaxAge(b *batch, now int64) {
+	budget := newScanBudget(r.cfg)
+	err := r.machine.Ages.Scan(now, expiryPage, func(subs []uint64) (handled int, more bool) {
+		for i, sub := range subs {
+			if cur, head, ok := r.cursorAndHead(sub); ok && cur.Limits.MaxAge() > 0 {
+				budget.addDrops(b, r.dropOverAge(b, &cur, head, now))
+			}
+			if budget.exhausted() {
+				return i + 1, false
+			}
+		}
+		return len(subs), !budget.exhausted()
+	})
+	if err != nil {
+		r.log.Error("cannot scan for messages above max-age", "error", err)
+	}
+}
+
+// dropOverAge returns the drops of a subscription's messages that exceed its max-age at now.
+func (r *retention) dropOverAge(b *batch, cur *shard.Cursor, head shard.Position, now int64) []shard.Drop {
+	e := r.newEviction(b, cur, head, nil)
+	e.dropOlder(r.cfg.Raft.Timeline().Cutoff(now, max(cur.Limits.MaxAge().Milliseconds(), 1)))
+	return e.drops
+}
+
+// scanExpiry is like scanMaxAge for the messages' own expiry.
+func (r *retention) scanExpiry(b *batch, now int64) {
+	budget := newScanBudget(r.cfg)
+	stillDue := map[uint64]bool{} // handled in this scan, and not finished
+	for {
+		subs := slices.DeleteFunc(r.machine.Expiries.Due(now, expiryPage+len(stillDue)), func(sub uint64) bool { return stillDue[sub] })
+		if len(subs) == 0 {
+			return
+		}
+		for _, sub := range subs {
+			if r.checkExpiry(b, budget, sub, now) <= now {
+				stillDue[sub] = true
+			}
+			if budget.exhausted() {
+				return // the remaining subscriptions come first in the next scan
+			}
+		}
+	}
+}
+
+// checkExpiry drops the expired messages at the front of a backlog, and returns the time of its next check.
+func (r *retention) checkExpiry(b *batch, budget *scanBudget, sub uint64, now int64) int64 {
+	cur, head, ok := r.cursorAndHead(sub)
+	if !ok {
+		return now
+	}
+	e := r.newEviction(b, &cur, head, nil)
+	next := now + time.Second.Milliseconds()
+	if e.inDoubt == 0 || len(e.free) == 0 || e.free[0].From > e.inDoubt || r.epoch.Now().Sub(r.epoch.Started()) > reattachGrace {
+		next = r.dropExpired(e, &cur, now)
+		budget.addDrops(b, e.drops)
+	}
+	r.machine.Expiries.Checked(sub, now, next)
+	e.cursor.markExpiryChecked()
+	if next == 0 {
+		return shard.Never
+	}
+	return next
+}
+
+// dropExpired drops or moves free messages from the oldest on, up to the first one that has not expired. It returns when
+// that one expires, which may be shard.Never, or 0 if there is none.
+func (r *retention) dropExpired(e *eviction, cur *shard.Cursor, now int64) int64 {
+	for len(e.free) > 0 {
+		if tooManyExpiring(r.cfg, r.dispatcher.find(cur.Sub)) {
+			return shard.Never // dropping a moved message schedules the next check
+		}
+		x := e.free[0]
+		prefix := e.finder.expiredPrefix(x, now)
+		switch {
+		case e.finder.failed:
+			return now + time.Second.Milliseconds()
+		case prefix.last.seq != 0:
+			x.Through, x.After = prefix.last.seq, prefix.last.after
+		case prefix.next != 0:
+			return prefix.next // the prefix is empty
+		}
+		if r.cfg.Mover.DeadLetterAddress(cur.Address, model.CauseExpired) == "" {
+			e.dropFront(model.CauseExpired, x)
+		} else {
+			if err := r.deadLetters.moveExpired(cur, x); err != nil {
+				e.finder.failed = true
+			}
+			e.skipTo(x.Through+1, x.After)
+		}
+		if prefix.next != 0 {
+			return prefix.next
+		}
+	}
+	return 0
+}
+
+// dropDeadMessage disposes of the message x that blocks a cursor, and of the expired messages that follow it.
+func (r *retention) dropDeadMessage(b *batch, c *cursor, x shard.Range) {
+	cur, head, ok := r.cursorAndHead(c.sub)
+	if !ok {
+		return
+	}
+	if cause := r.machine.DeadLetterCause(c.sub, x.From); cause != 0 {
+		if !r.deadLetters.dispose(b, &cur, cause, x) {
+			r.dispatcher.wake(c)
+		}
+		return
+	}
+	e := r.newEviction(b, &cur, head, nil)
+	e.skipTo(x.From, x.Before)
+	if c.awaitsHolders() {
+		e.restrictTo(x) // the following messages may be with a router that has not reattached
+	}
+	r.dropExpired(e, &cur, r.cfg.Raft.Now())
+	b.cmd.Drop = append(b.cmd.Drop, e.drops...)
+	switch {
+	case e.finder.failed:
+		r.dispatcher.retryLater(c)
+	case len(e.change.dropped) == 0:
+		r.dispatcher.wake(c) // the message is being moved, or was settled in the meantime
+	}
+}

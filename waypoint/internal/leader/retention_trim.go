@@ -1,0 +1,120 @@
+package leader
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+const (
+	// maxTrims bounds the ranges that one batch deletes.
+	maxTrims = 64
+	// interiorInterval bounds how often a busy topic's cursors are searched for unneeded ranges behind its oldest message.
+	interiorInterval = 5 * time.Second
+)
+
+// trimmer deletes messages that no subscription needs. It trims the front of a topic once Config.TrimBytes have
+// accumulated there or the amount has stopped growing. It also trims the interior of a topic that stores more than twice
+// what its cursors need, so that one old message does not pin the disk.
+type trimmer struct {
+	*env
+	watched map[uint64]*trimState // by topic; those that may have something to delete
+	queued  []shard.Trim
+}
+
+type trimState struct {
+	frontBytes   uint64    // trimmable at the front, as of the last tick
+	changed      time.Time // when frontBytes last changed
+	lastInterior time.Time
+	trimming     bool // a trim is queued or in flight
+}
+
+func newTrimmer(e *env) *trimmer {
+	t := &trimmer{env: e, watched: map[uint64]*trimState{}}
+	for _, topic := range e.machine.Topics() {
+		t.watch(topic.ID)
+	}
+	return t
+}
+
+// watch records that some messages of a topic may have become unneeded.
+func (t *trimmer) watch(topic uint64) {
+	if t.watched[topic] == nil {
+		t.watched[topic] = &trimState{changed: t.epoch.Now(), lastInterior: t.epoch.Now()}
+	}
+}
+
+// tick queues the trims that are due.
+func (t *trimmer) tick() {
+	for id, state := range t.watched {
+		if len(t.queued) >= maxTrims {
+			return
+		}
+		if topic, ok := t.machine.Topic(id); !ok || !state.trimming && t.check(&topic, state) {
+			delete(t.watched, id)
+		}
+	}
+}
+
+// check queues a topic's trims. It returns true if there is nothing to delete until more is settled.
+func (t *trimmer) check(topic *shard.Topic, state *trimState) (done bool) {
+	now := t.epoch.Now()
+	queue := func(x shard.Range) {
+		state.trimming = true
+		t.queued = append(t.queued, shard.Trim{Topic: topic.ID, Range: x})
+	}
+	front, hasFront := t.machine.TrimmableFront(topic.ID)
+	if size := front.Totals().Bytes; size != state.frontBytes {
+		state.frontBytes, state.changed = size, now
+	}
+	idle := now.Sub(state.changed) >= t.cfg.TrimDelay
+	if hasFront && (idle || state.frontBytes >= uint64(t.cfg.TrimBytes)) {
+		queue(front)
+		return false
+	}
+	if !idle && now.Sub(state.lastInterior) < interiorInterval {
+		return false
+	}
+	state.lastInterior = now
+	if t.mostlyUnneeded(topic) {
+		// The largest ranges go first. Thousands of single unacknowledged messages leave as many tiny ranges, which must
+		// not delay a large one behind them.
+		ranges := t.machine.Trimmable(topic.ID)
+		slices.SortStableFunc(ranges, func(a, b shard.Range) int { return cmp.Compare(b.Totals().Bytes, a.Totals().Bytes) })
+		for _, x := range ranges[:min(len(ranges), maxTrims-len(t.queued))] {
+			queue(x)
+		}
+	}
+	return idle && !state.trimming
+}
+
+// mostlyUnneeded reports whether a topic stores more than twice the bytes of its backlogs.
+func (t *trimmer) mostlyUnneeded(topic *shard.Topic) bool {
+	needed := uint64(0)
+	for _, sub := range t.machine.Subscribers(topic.ID) {
+		backlog, _ := t.machine.Backlog(sub)
+		if needed += backlog.Bytes; 2*needed >= topic.Stored.Bytes {
+			return false
+		}
+	}
+	return topic.Stored.Bytes > 0
+}
+
+func (t *trimmer) collect(b *batch) {
+	b.cmd.Trim = append(b.cmd.Trim, t.queued...)
+	t.queued = emptied(t.queued)
+}
+
+func (t *trimmer) applied(b *batch, res *shard.Result) {
+	if len(b.cmd.Trim) == 0 {
+		return
+	}
+	t.metrics.trimmed.Add(float64(res.Trimmed.Bytes))
+	for _, op := range b.cmd.Trim {
+		if state := t.watched[op.Topic]; state != nil {
+			state.trimming, state.changed = false, t.epoch.Now()
+		}
+	}
+}

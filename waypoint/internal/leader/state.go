@@ -1,0 +1,330 @@
+package leader
+
+import (
+	"log/slog"
+	"time"
+
+	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/shard"
+)
+
+// env is what all components of one epoch share. Its fields never change.
+type env struct {
+	cfg     *Config
+	log     *slog.Logger
+	metrics *metrics
+	machine *shard.Machine
+	reader  *reader
+	rates   *rates
+	epoch   *loop.Epoch
+
+	// inheritedSeq is the shard's last seq when the epoch began. No earlier leader has dispatched a message above it.
+	inheritedSeq uint64
+}
+
+// leaderState is the leader's in-memory state for one epoch. It and its components belong to the loop's goroutine.
+type leaderState struct {
+	*env
+
+	sessions     *sessionTable
+	topics       *topicTable
+	reads        *readAhead
+	notifier     *statusNotifier
+	dispatcher   *dispatcher
+	holders      *holderTracker
+	outcomes     *outcomeQueue
+	links        *linkManager
+	deadLetters  *deadLetters
+	alarms       *alarms
+	backpressure *backpressure
+	trimmer      *trimmer
+	retention    *retention
+	ingest       *ingest
+	control      *control
+	inspector    *inspector
+
+	batch       batch                 // being built or in flight; reused
+	timeline    *clustertime.Timeline // as last passed to Machine.Reschedule
+	nextTick    time.Time
+	stopServing func()
+}
+
+// newLeaderState builds the state from the applied state machine and starts accepting sessions.
+func newLeaderState(e *env) *leaderState {
+	s := &leaderState{env: e, timeline: e.cfg.Raft.Timeline()}
+	e.machine.Reschedule(s.timeline)
+	e.rates.reset()
+
+	s.sessions = newSessionTable(e, s.sessionClosed)
+	s.topics = newTopicTable(e)
+	s.notifier = &statusNotifier{env: e}
+	s.dispatcher = newDispatcher(e, s.notifier)
+	s.reads = s.dispatcher.reads
+	s.holders = newHolderTracker(e, s.sessions, s.dispatcher)
+	s.outcomes = &outcomeQueue{env: e, dispatcher: s.dispatcher, notifier: s.notifier}
+	s.links = &linkManager{
+		env: e, topics: s.topics, reads: s.reads, notifier: s.notifier, dispatcher: s.dispatcher, holders: s.holders,
+		outcomes: s.outcomes,
+	}
+	s.deadLetters = newDeadLetters(e, s.dispatcher, s.links)
+	s.alarms = newAlarms(e)
+	s.backpressure = newBackpressure(e, s.sessions, s.alarms)
+	s.trimmer = newTrimmer(e)
+	s.retention = newRetention(e, s.topics, s.dispatcher, s.deadLetters, s.alarms, s.backpressure, s.trimmer)
+	s.ingest = newIngest(e, s.sessions, s.topics, s.dispatcher, s.alarms, s.backpressure, s.retention)
+	s.control = &control{env: e, retention: s.retention, onDeleted: s.cursorDeleted, onLimitsChanged: s.limitsChanged}
+	s.inspector = &inspector{
+		env: e, dispatcher: s.dispatcher, holders: s.holders, deadLetters: s.deadLetters, backpressure: s.backpressure,
+		retention: s.retention, ingest: s.ingest,
+	}
+
+	e.log.Info("leading", "term", e.epoch.Term(), "index", e.machine.Index(), "topics", len(e.machine.Topics()))
+	e.metrics.setLeading(true)
+	s.stopServing = e.cfg.Serve(e.epoch.Term(), &server{s})
+	return s
+}
+
+// End implements loop.State. It closes the sessions and fails the requests that wait.
+func (s *leaderState) End(reason string) {
+	s.ingest.reportMemory(0)
+	s.metrics.setLeading(false)
+	s.log.Info("no longer leading", "term", s.epoch.Term(), "reason", reason)
+	s.stopServing()
+	s.sessions.closeAll(reason)
+	unknown := &rpc.UnavailableError{Text: "the leader changed: " + reason}
+	s.control.failAll(unknown)
+	s.deadLetters.failAll(unknown)
+}
+
+// Step implements loop.State.
+func (s *leaderState) Step() time.Duration {
+	if timeline := s.cfg.Raft.Timeline(); timeline != s.timeline {
+		s.timeline = timeline
+		s.machine.Reschedule(timeline)
+	}
+	s.ingest.reportMemory(s.ingest.queuedBytes())
+	now := s.epoch.Now()
+	if due(&s.nextTick, now, tickInterval) {
+		s.tick()
+	}
+	if !s.epoch.Proposing() {
+		s.propose()
+	}
+	s.deadLetters.startMove()
+	more := s.dispatcher.run()
+	s.sessions.flush()
+
+	switch {
+	case more:
+		return 0
+	case s.epoch.Proposing():
+		return s.nextTick.Sub(now)
+	case s.dispatcher.needsBatch() || s.deadLetters.hasPending() || s.ingest.hasAborts():
+		return 0 // no incoming message would start the batch that these wait for
+	}
+	return min(s.nextTick.Sub(now), s.retention.untilNextExpiry())
+}
+
+// buildBatch lets each component add its operations to the next command. No command is in flight, so the state machine
+// is the one that the command will be applied to. The order matters, because later steps decide on the backlogs as
+// earlier steps leave them (batch.changes), and get what is left of the size limit.
+func (s *leaderState) buildBatch(b *batch) {
+	s.ingest.collectStreamOps(b)
+	s.control.collectCursorUpdates(b)
+
+	// Attaches come first because they replay the outcomes that waited for them. Departures come last because a link
+	// detaches only with all of its outcomes, and a delivery with an outcome is not interrupted.
+	s.links.collectAttaches(b)
+	s.outcomes.collect(b)
+	s.links.collectDepartures(b)
+
+	// Nothing else may drop messages while dead letters are pending, or it could drop one that should be moved.
+	s.deadLetters.collect(b)
+	mayDrop := !s.deadLetters.hasPending()
+	if mayDrop {
+		s.control.collectOperations(b) // after outcomes, which are older; before limits, which then have less to drop
+		s.alarms.collect(b)
+		s.retention.collectDrops(b) // before publishes, so that a new leader restores the limits first
+	}
+	s.retention.collectResumes(b)
+	s.trimmer.collect(b)
+
+	// Publishes must see which uploads and deduplication pages the command deletes. They stay out of a command that
+	// changes subscriptions or limits, because admission would use stale state.
+	s.ingest.collectCleanup(b)
+	if mayDrop && !b.changesSubscriptions() {
+		s.ingest.collectPublishes(b)
+	}
+	s.ingest.collectParts(b) // after publishes, because a first part takes a seq that admission has not projected
+	s.dispatcher.collectMarks(b)
+}
+
+// batchApplied lets each component act on the applied command. Backlog changes come before new messages and new links,
+// so that those find the cursors up to date, and requests are answered last.
+func (s *leaderState) batchApplied(b *batch, res *shard.Result) {
+	s.ingest.streamsOpened(res)
+	s.outcomes.applied(s.deadLetters.schedule)
+	s.retention.applied(b)
+	s.dispatcher.applied(b)
+	s.ingest.applied(b, res)
+	s.links.applied(b, res)
+	s.deadLetters.applied()
+	s.control.applied(b, res)
+	s.trimmer.applied(b, res)
+	s.backpressure.update()
+}
+
+// propose builds a batch and proposes it unless it is empty.
+func (s *leaderState) propose() {
+	b := &s.batch
+	b.reset()
+	s.buildBatch(b)
+	if b.cmd.Empty() {
+		// The state already is what the requests ask for.
+		s.deadLetters.applied()
+		s.control.applied(b, new(shard.Result))
+		return
+	}
+	s.dispatcher.proposing(b)
+	data := b.cmd.Encode(make([]byte, 0, b.size+b.size/8+512))
+	start, size := s.epoch.Now(), len(data)
+	s.epoch.Propose(data, func(result any) {
+		s.metrics.batchApplied(s.epoch.Now().Sub(start), len(b.cmd.Publish), size)
+		s.proposalApplied(b, result)
+	})
+}
+
+func (s *leaderState) proposalApplied(b *batch, result any) {
+	res, ok := result.(*shard.Result)
+	if !ok {
+		s.log.Error("the state machine returned a result of the wrong type")
+		s.epoch.End("the state machine is not a shard")
+		return
+	}
+	if res.Err != nil {
+		s.log.Error("the shard cannot decode its leader's command", "error", res.Err)
+		s.epoch.End("a command was malformed")
+		return
+	}
+	s.batchApplied(b, res)
+	b.reset() // release the payloads
+
+	// A fault means that this leader's view disagrees with the state machine, so it is rebuilt.
+	for _, f := range res.Faults {
+		s.metrics.faults.Inc()
+		s.log.Error("the state machine skipped an operation", "op", f.Op, "item", f.Item, "subscription", f.Sub, "reason", f.Reason)
+	}
+	if len(res.Faults) > 0 {
+		s.epoch.Restart("the state machine skipped an operation")
+	}
+}
+
+// tickInterval is the period of the work that no message triggers.
+const tickInterval = 250 * time.Millisecond
+
+func (s *leaderState) tick() {
+	s.backpressure.poll()
+	s.metrics.tick(s.status())
+	s.inspector.tick()
+	s.dispatcher.tick()
+	s.alarms.tick()
+	s.notifier.tick(s.dispatcher.find)
+	s.holders.tick()
+	s.retention.tick()
+	s.trimmer.tick()
+	s.ingest.tick()
+	s.control.tick()
+}
+
+// receive passes a session's messages to the components, in order.
+func (s *leaderState) receive(from *session, messages []rpc.Message) {
+	for _, m := range messages {
+		if from.closed {
+			return
+		}
+		if !from.welcomed {
+			from.reset("message before Welcome")
+			return
+		}
+		switch m := m.(type) {
+		case *rpc.PublishBatch:
+			s.ingest.queuePublishes(from, m.Items)
+		case *rpc.UploadPart:
+			s.ingest.queuePart(from, m)
+		case *pb.ActiveUploads:
+			s.ingest.retainUploads(from, m.Uploads)
+		case *pb.AckRefusals:
+			s.ingest.ackRefusals(from, m.Through)
+		case *pb.AttachPrefix:
+			s.links.attachPrefix(from, m)
+		case *pb.Attach:
+			s.links.attach(from, m)
+		case *rpc.Outcome:
+			s.links.outcome(from, m)
+		case *pb.Detach:
+			s.links.detach(from, m)
+		case *pb.ReattachDone:
+			s.holders.reattachDone(from)
+		case *pb.Credit:
+			s.dispatcher.setCredit(from, m)
+		case *pb.DeliveryWindow:
+			s.dispatcher.raiseWindow(from, m.Bytes)
+		case *pb.FetchTail:
+			s.reads.fetchTail(from, m)
+		default:
+			from.reset("unexpected message " + rpc.Name(m))
+		}
+	}
+}
+
+// The remaining methods broadcast an event to the components that it concerns.
+
+func (s *leaderState) sessionClosed(closed *session) {
+	s.ingest.sessionClosed(closed)
+	s.links.sessionClosed(closed)
+}
+
+func (s *leaderState) limitsChanged(cur *shard.Cursor) {
+	s.retention.limitsChanged(cur)
+	s.deadLetters.limitsChanged(cur.Sub)
+	s.backpressure.limitsChanged(cur)
+	s.dispatcher.limitsChanged(cur)
+}
+
+// cursorDeleted is called with a cursor as it was before it was deleted.
+func (s *leaderState) cursorDeleted(cur *shard.Cursor) {
+	s.retention.cursorDeleted(cur.Sub)
+	s.links.cursorDeleted(cur.Sub)
+	s.deadLetters.cursorDeleted(cur.Sub)
+	if _, ok := s.machine.Topic(cur.Topic); !ok {
+		s.topics.remove(cur.Topic)
+		s.ingest.topicDeleted(cur.Topic)
+		s.backpressure.topicDeleted(cur.Topic)
+	}
+	s.trimmer.watch(cur.Topic)
+}
+
+func (s *leaderState) status() Status {
+	return Status{
+		Leading: true, Term: s.epoch.Term(), Sessions: s.sessions.len(), Attached: s.links.count(), Unacked: s.dispatcher.unacked(),
+		Queued: s.ingest.queued(), QueuedBytes: s.ingest.queuedBytes(), CacheBytes: s.topics.cacheBytes(), ReadBytes: s.reads.usedBytes(),
+	}
+}
+
+// due reports whether the time *next has come, and if so schedules the next time.
+func due(next *time.Time, now time.Time, interval time.Duration) bool {
+	if now.Before(*next) {
+		return false
+	}
+	*next = now.Add(interval)
+	return true
+}
+
+// emptied returns s with length zero, after clearing it so that its array holds no references.
+func emptied[T any](s []T) []T {
+	clear(s)
+	return s[:0]
+}
