@@ -1,0 +1,121 @@
+package docs
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// TestCLIReference generates the CLI reference from the help of every command.
+func TestCLIReference(t *testing.T) {
+	subcommand := regexp.MustCompile(`(?m)^  (\w+) `)
+	var b strings.Builder
+	b.WriteString("# Command line\n\nThis page is generated from `posthouse --help`. The flags of `posthouse` itself apply to every command.\n")
+	var describe func(args ...string)
+	describe = func(args ...string) {
+		cmd := exec.Command(proc.Binary(t), append(slices.Clone(args), "--help")...)
+		cmd.Env = []string{}
+		out, err := cmd.Output()
+		if err != nil {
+			t.Fatalf("%v: %v", cmd, err)
+		}
+		help, _, _ := strings.Cut(string(out), "\nGlobal Flags:")
+		help, _, _ = strings.Cut(help, "\nUse \"posthouse")
+		fmt.Fprintf(&b, "\n## %s\n\n```\n%s\n```\n", strings.TrimSpace("posthouse "+strings.Join(args, " ")), strings.TrimSpace(help))
+		_, commands, _ := strings.Cut(help, "Available Commands:\n")
+		commands, _, _ = strings.Cut(commands, "\n\n")
+		for _, m := range subcommand.FindAllStringSubmatch(commands, -1) {
+			if m[1] != "help" && m[1] != "completion" {
+				describe(append(slices.Clone(args), m[1])...)
+			}
+		}
+	}
+	describe()
+	testenv.Golden(t, "deploy/docs/reference/cli.md", b.String())
+}
+
+func TestPolicyFieldsAreDocumented(t *testing.T) {
+	policy, limits := read(t, "deploy/docs/reference/policy.md"), read(t, "deploy/docs/concepts/limits.md")
+	for _, f := range model.Fields() {
+		limit := strings.TrimPrefix(f.Name, "default-")
+		if !strings.Contains(policy, "\n| `"+f.Name+"` |") && !strings.Contains(limits, "\n| `"+limit+"` |") {
+			t.Errorf("the policy field %s is not documented", f.Name)
+		}
+	}
+	_, rules, _ := strings.Cut(policy, "## Rule fields")
+	rules, _, _ = strings.Cut(rules, "\n## ")
+	for _, m := range regexp.MustCompile("(?m)^\\| `([^`]+)` \\|").FindAllStringSubmatch(rules, -1) {
+		if model.LookupField(m[1]) == nil {
+			t.Errorf("the policy reference lists %s, which does not exist", m[1])
+		}
+	}
+}
+
+// Every AMQP property, annotation and metric that the documentation names exists, and the AMQP reference lists every
+// property of a subscription.
+func TestNamesMatchTheCode(t *testing.T) {
+	name := regexp.MustCompile(`\b(posthouse:|x-opt-posthouse-|posthouse_)[a-z_-]*[a-z]`)
+	reference := read(t, "deploy/docs/reference/amqp.md")
+	_, metrics, _ := strings.Cut(read(t, "deploy/docs/reference/metrics.md"), "## All metrics")
+	known := map[string]bool{}
+	for _, n := range name.FindAllString(metrics, -1) {
+		known[n] = true
+	}
+	for _, f := range model.LimitFields() {
+		known["posthouse:"+f.Name] = true
+	}
+	isSource := func(p string) bool { return strings.HasSuffix(p, ".go") && !strings.HasSuffix(p, "_test.go") }
+	for _, dir := range []string{"cmd", "router", "waypoint"} {
+		for file, source := range readAll(t, dir, isSource) {
+			for _, n := range name.FindAllString(source, -1) {
+				known[n] = true
+				if strings.HasSuffix(file, "/client/properties.go") && !strings.Contains(reference, "`"+n+"`") {
+					t.Errorf("%s is missing from the AMQP reference", n)
+				}
+			}
+		}
+	}
+	for file, text := range pages(t) {
+		for _, n := range name.FindAllString(text, -1) {
+			if !known[n] {
+				t.Errorf("%s mentions %s, which does not exist", file, n)
+			}
+		}
+	}
+}
+
+// Every relative link leads to an existing file and heading, and the index links to every page.
+func TestLinks(t *testing.T) {
+	link := regexp.MustCompile(`\]\(([^):#]*)(?:#([^)]+))?\)`)
+	all, indexed := markdown(t, "."), map[string]bool{"README.md": true, "deploy/docs/README.md": true}
+	for file, text := range all {
+		for _, m := range link.FindAllStringSubmatch(codeBlock.ReplaceAllString(text, ""), -1) {
+			target := file
+			if m[1] != "" {
+				target = path.Join(path.Dir(file), m[1])
+			}
+			indexed[target] = indexed[target] || file == "deploy/docs/README.md"
+			heading := "# " + strings.ReplaceAll(m[2], "-", " ") + "\n"
+			if _, err := os.Stat(filepath.Join(testenv.Root(), target)); err != nil {
+				t.Errorf("%s links to %s: %v", file, m[1], err)
+			} else if m[2] != "" && !strings.Contains(strings.ToLower(all[target]), heading) {
+				t.Errorf("%s links to the missing heading #%s of %s", file, m[2], target)
+			}
+		}
+	}
+	for file := range pages(t) {
+		if !indexed[file] {
+			t.Errorf("deploy/docs/README.md does not link to %s", file)
+		}
+	}
+}
