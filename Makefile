@@ -1,7 +1,7 @@
-# Shortcuts; the truth is in .ci/run.
+# Shortcuts for common commands. CI runs .ci/run.
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 
-.PHONY: build test check soak demo fuzz bench
+.PHONY: build test check soak demo fuzz bench docs
 build: ## the static binary, ./posthouse
 	CGO_ENABLED=0 go build -trimpath -ldflags '-s -w -X github.com/posthouse/posthouse/cmd/posthouse/internal/cli.Version=$(VERSION)' -o posthouse ./cmd/posthouse
 test: ## the short tests
@@ -16,3 +16,5 @@ fuzz: ## a minute of fuzzing
 	bash .ci/run soak fuzz
 bench: ## the benchmarks, as a table
 	go run ./test/bench
+docs: ## regenerate the reference pages in deploy/docs
+	POSTHOUSE_TEST_UPDATE=1 go test -count=1 -run 'Reference$$' ./cmd/... ./test/docs

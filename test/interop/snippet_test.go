@@ -217,7 +217,7 @@ func TestReadmeGo(t *testing.T) {
 func readme(t *testing.T, language, file, container string, complete func(source string) string, command func(t *testing.T, path string) []string, line func(body string) string) {
 	t.Helper()
 	a, b, _ := cluster(t)
-	text, err := os.ReadFile(filepath.Join(testenv.Root(), "README.md"))
+	text, err := os.ReadFile(filepath.Join(testenv.Root(), "deploy/docs/clients", language+".md"))
 	if err != nil {
 		t.Fatal(err)
 	}

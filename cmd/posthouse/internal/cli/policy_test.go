@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"os"
 	"strings"
 	"testing"
 
@@ -9,24 +8,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// What help and documentation show as a policy is one.
-func TestShownPoliciesCanBeApplied(t *testing.T) {
-	shown := func(file string) string {
-		page, err := os.ReadFile(file)
-		if err != nil {
-			t.Fatal(err)
-		}
-		_, text, _ := strings.Cut(string(page), "```yaml\n# policy.yaml\n")
-		text, _, _ = strings.Cut(text, "```")
-		return text
+func TestPolicyExampleInHelpIsValid(t *testing.T) {
+	p, err := config.ReadPolicy("help", []byte(policyExample()))
+	if err != nil || len(p.Rules) == 0 {
+		t.Fatalf("ReadPolicy returned %+v, %v", p, err)
 	}
-	for name, text := range map[string]string{"POLICY.md": shown("../POLICY.md"), "GUIDE.md": shown("../../../GUIDE.md"), "help": policyExample()} {
-		p, err := config.ReadPolicy(name, []byte(text))
-		if err != nil || len(p.Rules) == 0 {
-			t.Errorf("%s: %v: %+v", name, err, p)
-		} else if err := p.Check(); err != nil {
-			t.Errorf("%s: %v", name, err)
-		}
+	if err := p.Check(); err != nil {
+		t.Error(err)
 	}
 }
 

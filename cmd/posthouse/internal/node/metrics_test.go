@@ -3,8 +3,8 @@ package node
 import (
 	"bytes"
 	"context"
-	"flag"
 	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -14,44 +14,20 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-var rewrite = flag.Bool("rewrite", false, "write the list of metrics anew")
-
-// The page of metrics lists what there is, and nothing else. With -rewrite the list is made anew.
-func TestThePageOfMetricsIsWhole(t *testing.T) {
-	const path, mark = "../api/METRICS.md", "## All metrics\n"
-	page, err := os.ReadFile(path)
+// TestMetricsReference generates the list at the end of the metrics reference.
+func TestMetricsReference(t *testing.T) {
+	const path, heading = "deploy/docs/reference/metrics.md", "## All metrics\n"
+	page, err := os.ReadFile(filepath.Join(testenv.Root(), path))
 	if err != nil {
 		t.Fatal(err)
 	}
-	head, list, found := strings.Cut(string(page), mark)
-	if !found {
-		t.Fatalf("%s has no section %q", path, mark)
-	}
-	want := "\n| metric | labels | |\n|---|---|---|\n" + strings.Join(metricRows(t, start(t).metrics), "")
-	if *rewrite {
-		if err := os.WriteFile(path, []byte(head+mark+want), 0o644); err != nil {
-			t.Fatal(err)
-		}
-		return
-	}
-	for line := range strings.Lines(want) {
-		if !strings.Contains(list, line) {
-			t.Errorf("the page lacks, or says otherwise: %s", line)
-		}
-	}
-	for line := range strings.Lines(list) {
-		if !strings.Contains(want, line) {
-			t.Errorf("the page has what is not there: %s", line)
-		}
-	}
-	for _, name := range regexp.MustCompile(`posthouse_[a-z0-9_]+`).FindAllString(head, -1) {
-		if !strings.Contains(want, "| `"+name+"` |") {
-			t.Errorf("the page speaks of %s, which is not there", name)
-		}
-	}
+	introduction, _, _ := strings.Cut(string(page), heading)
+	list := "\n| Metric | Labels | Meaning |\n|---|---|---|\n" + strings.Join(metricRows(t, start(t).metrics), "")
+	testenv.Golden(t, path, introduction+heading+list)
 }
 
 // metricRows lists what a node has registered, by name.

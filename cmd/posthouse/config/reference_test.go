@@ -1,0 +1,37 @@
+package config
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/test/testenv"
+)
+
+const referenceIntroduction = `# Configuration
+
+This page is generated from the code.
+
+Each setting is a key in the YAML file, a flag and an environment variable. For example, "amqp.listen" is "listen" under
+"amqp" in the file, the flag "--amqp.listen", and the variable "POSTHOUSE_AMQP_LISTEN". Flags override the environment,
+which overrides the file. Write sizes like "64KiB" or "1GiB", and durations like "30s" or "7d".
+
+"posthouse config check FILE" validates a file. A node reads its configuration only at startup.
+`
+
+// TestConfigurationReference generates the configuration reference from the table of settings.
+func TestConfigurationReference(t *testing.T) {
+	var b strings.Builder
+	b.WriteString(strings.ReplaceAll(referenceIntroduction, `"`, "`"))
+	escape := strings.NewReplacer("|", `\|`, "*", `\*`).Replace
+	group := ""
+	for _, s := range Settings() {
+		if s.Group != group {
+			group = s.Group
+			fmt.Fprintf(&b, "\n## %s\n\n| Key | Value | Default | Meaning |\n|---|---|---|---|\n", group)
+		}
+		meaning := strings.TrimSpace(strings.ToUpper(s.Usage[:1]) + s.Usage[1:] + ". " + s.Detail)
+		fmt.Fprintf(&b, "| `%s` | %s | %s | %s |\n", s.Key, escape(s.Type), escape(s.Default), escape(meaning))
+	}
+	testenv.Golden(t, "deploy/docs/reference/configuration.md", b.String())
+}
