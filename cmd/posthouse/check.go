@@ -15,11 +15,11 @@ func newConfig() *cobra.Command {
 	c := &cobra.Command{Use: "config", Short: "Check a node's configuration", Example: "  posthouse config check node-a.yaml", RunE: cli.OnlyHelp}
 	c.AddCommand(&cobra.Command{
 		Use:   "check FILE",
-		Short: "Say what `serve` would refuse in a configuration file, or what it means",
-		Long: `Check a node's configuration file as ` + "`serve --config FILE`" + ` does before it opens its ports and its data: keys, values, certificates, users and
-rules for addresses. If it is good, say in a few lines what it means. Environment variables and flags are left out.
+		Short: "Validate a configuration file and summarize it",
+		Long: `Validate a node's configuration file as ` + "`serve --config FILE`" + ` does before it opens its ports and data: keys, values,
+certificates, users and policies. Print a summary if the file is valid. Environment variables and flags are ignored.
 
-Exit codes: 0 it is good; 1 it is not.`,
+Exit codes: 0 valid, 1 invalid.`,
 		Example: "  posthouse config check node-a.yaml",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -30,11 +30,11 @@ Exit codes: 0 it is good; 1 it is not.`,
 			if err != nil {
 				return err
 			}
-			meaning, err := node.Check(cfg)
+			summary, err := node.Check(cfg)
 			if err != nil {
 				return fmt.Errorf("%s: %w", args[0], err)
 			}
-			for _, line := range meaning {
+			for _, line := range summary {
 				fmt.Fprintln(cmd.OutOrStdout(), line)
 			}
 			return nil
@@ -43,7 +43,7 @@ Exit codes: 0 it is good; 1 it is not.`,
 	return c
 }
 
-// isPolicy says whether a file that is no node's configuration is one for `posthouse policy apply`.
+// isPolicy reports whether text is a valid policy file.
 func isPolicy(name string, text []byte) bool {
 	_, err := config.ReadPolicy(name, text)
 	return err == nil

@@ -1,4 +1,5 @@
-// Command posthouse is a node of a network of AMQP 1.0 routers with a memory, and the tools to use and operate it.
+// Command posthouse runs a Posthouse node, an AMQP 1.0 router with a replicated message store, and provides the tools
+// to use and operate it.
 package main
 
 import (
@@ -14,7 +15,7 @@ import (
 )
 
 func main() {
-	ctx, hurry := untilSignal()
+	ctx, hurry := signalContexts()
 	stderr := logqueue.New(os.Stderr)
 	exit(stderr, cli.Main(ctx, cli.New(newServe(hurry, stderr), demo.New(), newConfig()), os.Args[1:], stderr))
 }
@@ -25,8 +26,9 @@ func exit(stderr *logqueue.Queue, code int) {
 	os.Exit(code)
 }
 
-// untilSignal returns contexts that end with the first signal to stop, and with the second. The third ends the process, as it would any.
-func untilSignal() (stop, hurry context.Context) {
+// signalContexts returns two contexts: the first SIGINT or SIGTERM cancels stop, and the second cancels hurry. A third
+// signal has its default effect and kills the process.
+func signalContexts() (stop, hurry context.Context) {
 	stop, first := context.WithCancel(context.Background())
 	hurry, second := context.WithCancel(context.Background())
 	signals := make(chan os.Signal, 2)

@@ -83,17 +83,17 @@ func serve(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Con
 	log := stderr.Logger(func(w io.Writer) slog.Handler { return newLogHandler(cfg.Log, w) })
 	slog.SetDefault(log) // for libraries that use the standard log package
 	fatal := func(msg string, err error) {
-		log.Error("the node can't go on: "+msg, "error", node.WithRemedy(err))
+		log.Error("fatal error: "+msg, "error", node.WithRemedy(err))
 		code := cli.ExitFatal
 		if node.DiskIsSound(err) {
 			code = cli.ExitFailed
 		}
-		exit(stderr, code) // nothing more may be written, not even in an orderly way
+		exit(stderr, code) // no orderly shutdown: nothing more may be written to the disk
 	}
 	cfg.OpenFiles = node.OpenFileLimit()
 	node.FitMemory(cfg, log)
 	node.LimitMemory(cfg.Memory)
-	node.LimitGarbage()
+	node.TuneGC()
 	n, err := node.Open(ctx, cfg, cli.Version, log, fatal)
 	if errors.Is(err, context.Canceled) {
 		log.Info("node was stopped while starting", "node", cfg.Node, "error", err)
@@ -106,7 +106,7 @@ func serve(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Con
 		}
 		return err
 	}
-	defer context.AfterFunc(hurry, n.Hurry)()
+	defer context.AfterFunc(hurry, n.SkipDrain)()
 	go func() {
 		for range hangups {
 			n.ReloadCertificates()

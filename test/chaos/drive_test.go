@@ -83,7 +83,7 @@ func mustFail(t testing.TB, n *proc.Node, logged func() string, texts ...string)
 	if code := exitCode(n.WaitExit(60 * time.Second)); code != proc.ExitFatal {
 		t.Errorf("node %s ended with exit code %d, not %d", n.Name, code, proc.ExitFatal)
 	}
-	for _, w := range append(texts, "the node can't go on") {
+	for _, w := range append(texts, "fatal error") {
 		if !strings.Contains(logged(), w) {
 			t.Errorf("node %s did not log %q before it exited", n.Name, w)
 		}

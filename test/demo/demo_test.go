@@ -180,7 +180,7 @@ func TestKeep(t *testing.T) {
 	if n := len(d.processes()); n != 2 {
 		t.Errorf("%d nodes go on, not the 2 that were not killed", n)
 	}
-	if _, running, _ := strings.Cut(out, "goes on running"); strings.Count(running, "   amqp://") != 2 {
+	if _, running, _ := strings.Cut(out, "is still running"); strings.Count(running, "   amqp://") != 2 {
 		t.Errorf("the endpoints are not those of the 2 nodes that run:%s", running)
 	}
 	_, commands, _ := strings.Cut(out, "Three commands to try:\n")

@@ -19,20 +19,20 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// cluster is three child processes.
+// cluster is three nodes, each a child process.
 type cluster struct {
-	dir    string
-	binary string // what the nodes run
-	nodes  []*child
-	keep   bool
+	dir         string
+	binary      string // the executable that the nodes run
+	nodes       []*child
+	keepRunning bool
 }
 
-// child is a node's process.
+// child is one node's process.
 type child struct {
 	name, amqp, admin, raft, router string
 	config, log                     string
 	cmd                             *exec.Cmd
-	done                            chan struct{} // closed when the process has ended
+	done                            chan struct{} // closed when the process has exited
 }
 
 func newCluster(keep bool) (*cluster, error) {
@@ -40,14 +40,14 @@ func newCluster(keep bool) (*cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &cluster{dir: dir, keep: keep}
+	c := &cluster{dir: dir, keepRunning: keep}
 	for _, name := range []string{"a", "b", "c"} {
 		c.nodes = append(c.nodes, &child{name: name, config: filepath.Join(dir, name+".yaml"), log: filepath.Join(dir, name+".log")})
 	}
 	return c, nil
 }
 
-// chooseAddresses gives each node its ports.
+// chooseAddresses picks free ports for every node.
 func (c *cluster) chooseAddresses() (err error) {
 	used := map[string]bool{}
 	for _, n := range c.nodes {
@@ -60,8 +60,8 @@ func (c *cluster) chooseAddresses() (err error) {
 	return nil
 }
 
-// freeAddress finds a port of 127.0.0.1 that nobody listens on. It looks below the range that kernels take for outgoing
-// connections, so that the port is most likely still free when the node starts.
+// freeAddress finds a free port on 127.0.0.1. It picks one below the kernel's ephemeral range, so that the port is very
+// likely still free when the node starts.
 func freeAddress(used map[string]bool) (string, error) {
 	for range 1000 {
 		address := fmt.Sprintf("127.0.0.1:%d", 10_000+rand.IntN(22_000))
@@ -79,10 +79,11 @@ func freeAddress(used map[string]bool) (string, error) {
 	return "", errors.New("no free port on 127.0.0.1")
 }
 
-// configuration is the few lines that make a node one of three.
-func (c *cluster) configuration(n *child) string {
+// configFile returns the YAML configuration of a node.
+func (c *cluster) configFile(n *child) string {
 	b := &strings.Builder{}
-	fmt.Fprintf(b, "node: %s\ndata: %s\namqp: {listen: %q}\nadmin: {listen: %q}\ndisk: {reserve: 8MiB, low: 64MiB, full: 32MiB}\ncluster:\n  id: demo\n  nodes:\n",
+	fmt.Fprintf(b, "node: %s\ndata: %s\namqp: {listen: %q}\nadmin: {listen: %q}\ndisk: {reserve: 8MiB, low: 64MiB, full: 32MiB}\n"+
+		"cluster:\n  id: demo\n  nodes:\n",
 		n.name, filepath.Join(c.dir, n.name), n.amqp, n.admin)
 	for _, p := range c.nodes {
 		fmt.Fprintf(b, "    - {name: %s, raft: %q, router: %q}\n", p.name, p.raft, p.router)
@@ -90,15 +91,15 @@ func (c *cluster) configuration(n *child) string {
 	return b.String()
 }
 
-// start starts all nodes and waits until they take durable publishers and subscribers. Where somebody else was quicker to take a port, it
-// begins anew with other ones.
+// start starts all nodes and waits until they are ready. If another process takes a port first, it starts over with new
+// ports.
 func (c *cluster) start(ctx context.Context) error {
 	if err := c.findBinary(); err != nil {
 		return err
 	}
-	for try := 1; ; try++ {
+	for attempt := 1; ; attempt++ {
 		err := c.tryStart(ctx)
-		if err == nil || try == 5 || !c.portWasTaken() {
+		if err == nil || attempt == 5 || !c.portWasTaken() {
 			return err
 		}
 		c.killAll()
@@ -110,10 +111,10 @@ func (c *cluster) start(ctx context.Context) error {
 	}
 }
 
-// portWasTaken tells whether a node has ended because of a port.
+// portWasTaken reports whether a node has exited because its port was in use.
 func (c *cluster) portWasTaken() bool {
 	for _, n := range c.nodes {
-		if data, _ := os.ReadFile(n.log); n.ended() && strings.Contains(string(data), syscall.EADDRINUSE.Error()) {
+		if data, _ := os.ReadFile(n.log); n.exited() && strings.Contains(string(data), syscall.EADDRINUSE.Error()) {
 			return true
 		}
 	}
@@ -125,31 +126,31 @@ func (c *cluster) tryStart(ctx context.Context) error {
 		return err
 	}
 	for _, n := range c.nodes {
-		if err := os.WriteFile(n.config, []byte(c.configuration(n)), 0o600); err != nil {
+		if err := os.WriteFile(n.config, []byte(c.configFile(n)), 0o600); err != nil {
 			return err
 		}
-		if err := n.start(c.binary, c.keep); err != nil {
+		if err := n.start(c.binary, c.keepRunning); err != nil {
 			return err
 		}
 	}
 	return c.waitReady(ctx)
 }
 
-// findBinary says what the nodes run: this program. What `go run` has built is gone when it ends, so a cluster that is to stay has a copy
-// of its own, which works from anywhere.
+// findBinary sets c.binary to this executable. `go run` deletes its executable when it exits, so a cluster that keeps
+// running gets a copy.
 func (c *cluster) findBinary() (err error) {
 	if c.binary, err = os.Executable(); err != nil {
 		return err
 	}
-	if !c.keep || !strings.Contains(filepath.ToSlash(c.binary), "/go-build") {
+	if !c.keepRunning || !strings.Contains(filepath.ToSlash(c.binary), "/go-build") {
 		return nil
 	}
 	from := c.binary
 	c.binary = filepath.Join(c.dir, filepath.Base(from))
-	return copyProgram(c.binary, from)
+	return copyExecutable(c.binary, from)
 }
 
-func copyProgram(to, from string) error {
+func copyExecutable(to, from string) error {
 	in, err := os.Open(from)
 	if err != nil {
 		return err
@@ -163,8 +164,8 @@ func copyProgram(to, from string) error {
 	return errors.Join(err, out.Close())
 }
 
-// withoutSettings leaves out what the user has set for nodes of his own: these are configured by their files.
-func withoutSettings(environ []string) []string {
+// withoutPosthouseVars removes the user's POSTHOUSE_ variables, which would override the demo's configuration files.
+func withoutPosthouseVars(environ []string) []string {
 	return slices.DeleteFunc(environ, func(e string) bool { return strings.HasPrefix(e, "POSTHOUSE_") })
 }
 
@@ -176,13 +177,13 @@ func (n *child) start(self string, keep bool) error {
 	defer log.Close()
 	n.cmd = exec.Command(self, "serve", "--config", n.config)
 	n.cmd.Stdout, n.cmd.Stderr = log, log
-	n.cmd.Env = withoutSettings(os.Environ())
+	n.cmd.Env = withoutPosthouseVars(os.Environ())
 	n.cmd.SysProcAttr = processAttributes(keep)
 	started := make(chan error)
 	n.done = make(chan struct{})
 	go func() {
-		// Where the system ends children with their parent, it is with the parent's thread: this one lives as long as
-		// the child.
+		// Linux sends Pdeathsig when the thread that started the child exits, so keep that thread until the child has
+		// exited.
 		runtime.LockOSThread()
 		err := n.cmd.Start()
 		started <- err
@@ -197,15 +198,15 @@ func (n *child) start(self string, keep bool) error {
 	return nil
 }
 
-// waitReady waits for all nodes, or for one that ends by itself.
+// waitReady waits until all nodes are ready. It fails if a node exits.
 func (c *cluster) waitReady(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
 	defer cancel()
 	for {
 		var err error
 		for _, n := range c.nodes {
-			if n.ended() {
-				return fmt.Errorf("node %s ended by itself", n.name)
+			if n.exited() {
+				return fmt.Errorf("node %s exited unexpectedly", n.name)
 			}
 			if e := n.client().Ready(ctx); e != nil {
 				err = fmt.Errorf("node %s is not ready: %w", n.name, e)
@@ -222,8 +223,8 @@ func (c *cluster) waitReady(ctx context.Context) error {
 	}
 }
 
-// ended tells whether the node was started and has ended.
-func (n *child) ended() bool {
+// exited reports whether the node was started and has exited.
+func (n *child) exited() bool {
 	if n.done == nil {
 		return false
 	}
@@ -237,11 +238,11 @@ func (n *child) ended() bool {
 
 func (n *child) client() *admin.Client { return &admin.Client{URL: "http://" + n.admin} }
 
-// alive are the nodes whose processes run.
+// alive returns the nodes that are running.
 func (c *cluster) alive() []*child {
 	var alive []*child
 	for _, n := range c.nodes {
-		if !n.ended() {
+		if !n.exited() {
 			alive = append(alive, n)
 		}
 	}
@@ -250,7 +251,7 @@ func (c *cluster) alive() []*child {
 
 func (c *cluster) status(ctx context.Context) (admin.Cluster, error) {
 	var s admin.Cluster
-	err := errors.New("no node is alive")
+	err := errors.New("no node is running")
 	for _, n := range c.alive() {
 		if s, err = n.client().Cluster(ctx); err == nil {
 			return s, nil
@@ -271,7 +272,7 @@ func (c *cluster) leaders(ctx context.Context) (string, error) {
 	return strings.Join(parts, ", "), nil
 }
 
-// leader is the node that leads a shard.
+// leader returns the node that leads a shard.
 func (c *cluster) leader(ctx context.Context, shard uint32) (*child, error) {
 	s, err := c.status(ctx)
 	if err != nil {
@@ -287,13 +288,13 @@ func (c *cluster) leader(ctx context.Context, shard uint32) (*child, error) {
 	return nil, fmt.Errorf("shard %d has no leader", shard)
 }
 
-// kill is kill -9.
+// kill sends SIGKILL and waits for the process to exit.
 func (n *child) kill() {
 	n.cmd.Process.Kill()
 	<-n.done
 }
 
-// stop ends all processes and removes all files.
+// stop kills all nodes and removes their files.
 func (c *cluster) stop() {
 	c.killAll()
 	os.RemoveAll(c.dir)
@@ -307,7 +308,7 @@ func (c *cluster) killAll() {
 	}
 }
 
-// logs are the last lines that each node wrote, for when something went wrong.
+// logs returns the last lines of each node's log, for error reports.
 func (c *cluster) logs() string {
 	b := &strings.Builder{}
 	for _, n := range c.nodes {

@@ -11,7 +11,7 @@ import (
 	"testing"
 )
 
-// TestMain is a node, too: the demo runs its own program as its nodes.
+// TestMain also acts as a node, because the demo runs its own executable for its nodes.
 func TestMain(m *testing.M) {
 	if len(os.Args) == 4 && os.Args[1] == "serve" {
 		serve(os.Args[3])
@@ -19,7 +19,7 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// serve is as much of a node as start looks at. The first ones called c find that their port is taken.
+// serve is a fake node that only passes the readiness check. Node c fails twice as if its port were in use.
 func serve(config string) {
 	text, err := os.ReadFile(config)
 	if err != nil {
@@ -37,8 +37,9 @@ func serve(config string) {
 	panic(http.ListenAndServe(string(admin[1]), http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "{}") })))
 }
 
-// A port that was free may be somebody else's by the time that a node wants it: the cluster begins anew with others.
-func TestAPortThatIsTakenMeanwhile(t *testing.T) {
+// Another process can take a port between its selection and the node's start. The cluster then starts over with new
+// ports.
+func TestStartRetriesWhenPortIsTaken(t *testing.T) {
 	t.Setenv("TMPDIR", t.TempDir())
 	c, err := newCluster(false)
 	if err != nil {
@@ -49,9 +50,9 @@ func TestAPortThatIsTakenMeanwhile(t *testing.T) {
 		t.Fatalf("%v\n%s", err, c.logs())
 	}
 	if n, _ := os.ReadFile(filepath.Join(c.dir, "tries")); len(n) != 2 || len(c.alive()) != 3 {
-		t.Errorf("after %d ports that were taken %d nodes run", len(n), len(c.alive()))
+		t.Errorf("got %d failed starts and %d running nodes, want 2 and 3", len(n), len(c.alive()))
 	}
 	if c.portWasTaken() {
-		t.Error("nodes that run are taken for ones that found no port")
+		t.Error("portWasTaken is true although all nodes are running")
 	}
 }

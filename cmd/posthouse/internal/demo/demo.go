@@ -12,66 +12,67 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
 )
 
-// What the demo publishes and subscribes to.
+// The demo's address and its two subscriptions. The second has a small limit.
 const (
-	address      = "demo.orders"
-	subscription = "billing"
-	limited      = "dashboard"
-	limitedKeeps = 1000
+	address            = "demo.orders"
+	subscription       = "billing"
+	limited            = "dashboard"
+	limitedMaxMessages = 1000
 )
 
-// demo is one run.
+// demo is the state of one run.
 type demo struct {
-	out      io.Writer
-	messages int
-	keep     bool
+	out         io.Writer
+	messages    int
+	keepRunning bool
 
-	cluster *cluster
-	ledger  *ledger
-	small   smallBacklog
-	killed  string
-	began   time.Time
+	cluster       *cluster
+	ledger        *ledger
+	limitedResult limitedResult
+	killed        string
+	started       time.Time
 }
 
-// New returns the command.
+// New returns the demo command.
 func New() *cobra.Command {
 	d := &demo{}
 	cmd := &cobra.Command{
 		Use:   "demo",
-		Short: "See three nodes lose a leader and no message",
-		Long: `Start three nodes as child processes on 127.0.0.1, publish to a durable subscription whose subscriber is away, kill -9 the
-leader of its shard half-way, subscribe again at another node, and verify that every accepted message arrives exactly
-once and in order. Then show a limit at work. Everything is cleaned up in the end; the exit code is 0 if nothing was
-lost or doubled.`,
+		Short: "Kill a leader of a three-node cluster and lose no message",
+		Long: `Start three nodes as child processes on 127.0.0.1 and publish to a durable subscription whose subscriber is
+disconnected. Half-way through, kill -9 the leader of its shard. Then subscribe at another node and verify that every
+accepted message arrives exactly once and in order. Finally, show a backlog limit at work.
+
+The demo cleans up after itself. It exits with 0 if nothing was lost or duplicated.`,
 		Example: `  posthouse demo
-  posthouse demo --messages 200000
-  posthouse demo --keep        leave the cluster running, and say how to use it`,
+ posthouse demo --messages 200000
+ posthouse demo --keep        leave the cluster running and print commands to try`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if d.messages < 1000 {
-				return cli.Exit(cli.ExitUsage, fmt.Errorf("--messages: %d is too few to kill a leader half-way; take 1000 or more", d.messages))
+				return cli.Exit(cli.ExitUsage, fmt.Errorf("--messages: %d is too few to kill a leader half-way; use at least 1000", d.messages))
 			}
 			d.out = cmd.OutOrStdout()
 			return d.run(cmd.Context())
 		},
 	}
-	cmd.Flags().IntVarP(&d.messages, "messages", "n", 50_000, "messages to publish")
-	cmd.Flags().BoolVar(&d.keep, "keep", false, "leave the cluster running")
+	cmd.Flags().IntVarP(&d.messages, "messages", "n", 50_000, "number of messages to publish")
+	cmd.Flags().BoolVar(&d.keepRunning, "keep", false, "leave the cluster running")
 	return cmd
 }
 
-func (d *demo) say(format string, args ...any) { fmt.Fprintf(d.out, format+"\n", args...) }
+func (d *demo) printf(format string, args ...any) { fmt.Fprintf(d.out, format+"\n", args...) }
 
-// run tells the story. Whatever happens, nothing is left behind unless that is wished.
+// run runs all steps. It removes the cluster afterwards, unless the run succeeds and --keep is set.
 func (d *demo) run(ctx context.Context) (err error) {
-	d.began = time.Now()
+	d.started = time.Now()
 	d.ledger = newLedger()
-	if d.cluster, err = newCluster(d.keep); err != nil {
+	if d.cluster, err = newCluster(d.keepRunning); err != nil {
 		return err
 	}
 	defer func() {
-		if d.keep && err == nil {
-			d.sayHowToGoOn()
+		if d.keepRunning && err == nil {
+			d.printNextSteps()
 		} else {
 			d.cluster.stop()
 		}
@@ -88,31 +89,32 @@ func (d *demo) run(ctx context.Context) (err error) {
 }
 
 func (d *demo) start(ctx context.Context) error {
-	d.say("Starting three nodes, each a process of its own, with its data under %s", d.cluster.dir)
-	began := time.Now()
+	d.printf("Starting three nodes as separate processes, with data under %s", d.cluster.dir)
+	start := time.Now()
 	if err := d.cluster.start(ctx); err != nil {
 		return err
 	}
 	for _, n := range d.cluster.nodes {
-		d.say("  node %s   amqp://%s   http://%s   pid %d", n.name, n.amqp, n.admin, n.cmd.Process.Pid)
+		d.printf("  node %s   amqp://%s   http://%s   pid %d", n.name, n.amqp, n.admin, n.cmd.Process.Pid)
 	}
 	leaders, err := d.cluster.leaders(ctx)
 	if err != nil {
 		return err
 	}
-	d.say("The cluster has formed in %s; leaders: %s", since(began), leaders)
+	d.printf("The cluster has formed in %s; leaders: %s", since(start), leaders)
 	return nil
 }
 
 func since(t time.Time) string { return time.Since(t).Round(10 * time.Millisecond).String() }
 
-func (d *demo) sayHowToGoOn() {
-	d.say("\nThe cluster goes on running (data and logs in %s):", d.cluster.dir)
+func (d *demo) printNextSteps() {
+	d.printf("\nThe cluster is still running (data and logs in %s):", d.cluster.dir)
 	for _, n := range d.cluster.alive() {
-		d.say("  node %s   amqp://%s   http://%s", n.name, n.amqp, n.admin)
+		d.printf("  node %s   amqp://%s   http://%s", n.name, n.amqp, n.admin)
 	}
-	d.say("  node %s stays away; two of three are a majority", d.killed)
+	d.printf("  node %s stays down; two of three nodes are a quorum", d.killed)
 	n := d.cluster.alive()[0]
-	d.say("Three commands to try:\n  %[1]s cluster status --api http://%[2]s\n  %[1]s sub news --durable me --url amqp://%[3]s\n  %[1]s pub news hello --url amqp://%[3]s", d.cluster.binary, n.admin, n.amqp)
-	d.say("To end it: kill -9%s; until rm -rf %s; do sleep 1; done", d.cluster.pids(), d.cluster.dir) // they may still write when it begins
+	d.printf("Three commands to try:\n  %[1]s cluster status --api http://%[2]s\n  %[1]s sub news --durable me --url amqp://%[3]s\n"+"  %[1]s pub news hello --url amqp://%[3]s", d.cluster.binary, n.admin, n.amqp)
+	// rm is retried because the nodes may still be writing.
+	d.printf("To end it: kill -9%s; until rm -rf %s; do sleep 1; done", d.cluster.pids(), d.cluster.dir)
 }

@@ -1,5 +1,6 @@
-// Package demo shows, in under a minute and with nothing but this binary, what Posthouse is for: three nodes, a subscriber
-// that is away, a leader that is killed, and every accepted message delivered exactly once and in order.
+// Package demo implements `posthouse demo`. It starts three nodes, publishes to a subscriber that is disconnected,
+// kills a leader, and checks that every accepted message is delivered exactly once and in order.
 //
-// It is a user of Posthouse: it starts nodes as child processes, speaks AMQP to them with go-amqp, and asks their API.
+// The demo uses Posthouse as any client would: it runs the nodes as child processes, and talks to them with go-amqp and
+// admin.Client.
 package demo

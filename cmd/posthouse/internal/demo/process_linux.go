@@ -2,8 +2,8 @@ package demo
 
 import "syscall"
 
-// processAttributes keeps the terminal's Ctrl-C from the children, and ends them with this process, however that ends;
-// with keep they live on.
+// processAttributes shields the children from the terminal's Ctrl-C. Unless keep is set, they die with this process,
+// however it exits.
 func processAttributes(keep bool) *syscall.SysProcAttr {
 	if keep {
 		return &syscall.SysProcAttr{Setsid: true}

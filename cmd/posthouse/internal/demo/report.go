@@ -10,7 +10,7 @@ import (
 func (d *demo) report() error {
 	t := d.ledger.totals()
 	stored := t.accepted + t.unknownDelivered
-	d.say("")
+	d.printf("")
 	w := tabwriter.NewWriter(d.out, 0, 0, 2, ' ', 0)
 	row := func(name string, value any, note string) { fmt.Fprintf(w, "%s\t%v\t%s\n", name, value, note) }
 	row("published", t.sent, "by three publishers")
@@ -20,9 +20,9 @@ func (d *demo) report() error {
 	row("delivered", t.delivered, "to "+subscription+", in the order sent")
 	row("lost", t.lost, "accepted but not delivered")
 	row("duplicated", t.duplicated, "")
-	row(limited+" received", d.small.kept, fmt.Sprintf("its limit is %d", limitedKeeps))
-	row(limited+" dropped", d.small.told, fmt.Sprintf("as reported to it: %d + %d = %d stored", d.small.kept, d.small.told, stored))
-	row("time", time.Since(d.began).Round(100*time.Millisecond), "")
+	row(limited+" received", d.limitedResult.received, fmt.Sprintf("its limit is %d", limitedMaxMessages))
+	row(limited+" dropped", d.limitedResult.dropped, fmt.Sprintf("as reported to it: %d + %d = %d stored", d.limitedResult.received, d.limitedResult.dropped, stored))
+	row("time", time.Since(d.started).Round(100*time.Millisecond), "")
 	if err := w.Flush(); err != nil {
 		return err
 	}
@@ -30,9 +30,9 @@ func (d *demo) report() error {
 		return fmt.Errorf("a guarantee was broken: %d messages lost, %d duplicated, %d out of order, %d unexpected",
 			t.lost, t.duplicated, t.reordered, t.unexpected)
 	}
-	if d.small.kept > limitedKeeps || d.small.kept+int(d.small.told) != stored {
+	if d.limitedResult.received > limitedMaxMessages || d.limitedResult.received+int(d.limitedResult.dropped) != stored {
 		return fmt.Errorf("the received and dropped messages of %s do not match its limit and the %d stored messages", limited, stored)
 	}
-	d.say("Nothing lost, nothing duplicated, everything in order.")
+	d.printf("Nothing lost, nothing duplicated, everything in order.")
 	return nil
 }

@@ -11,28 +11,33 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 )
 
-// subscribe makes two durable subscriptions, as any client can, and leaves at once.
+// subscribe creates the two durable subscriptions by attaching a link to each, and disconnects.
 func (d *demo) subscribe(ctx context.Context) error {
-	d.say("Subscribing durably to %s at node %s, twice, and leaving:", address, d.cluster.nodes[0].name)
+	d.printf("Creating two durable subscriptions to %s at node %s, then disconnecting:", address, d.cluster.nodes[0].name)
 	for _, s := range []amqpclient.Subscription{
-		{Address: address, Durable: subscription, Limits: map[string]any{amqpclient.PropMaxMessages: int64(2 * d.messages), amqpclient.PropMaxBytes: roomFor(d.messages)}},
-		{Address: address, Durable: limited, Limits: map[string]any{amqpclient.PropMaxMessages: int64(limitedKeeps), amqpclient.PropOverflow: "drop-oldest"}},
+		{Address: address, Durable: subscription, Limits: map[string]any{
+			amqpclient.PropMaxMessages: int64(2 * d.messages), amqpclient.PropMaxBytes: maxBytesFor(d.messages),
+		}},
+		{Address: address, Durable: limited, Limits: map[string]any{
+			amqpclient.PropMaxMessages: int64(limitedMaxMessages), amqpclient.PropOverflow: "drop-oldest",
+		}},
 	} {
-		sub, leave, err := attach(ctx, d.cluster.nodes[0], s)
+		sub, detach, err := attach(ctx, d.cluster.nodes[0], s)
 		if err != nil {
 			return err
 		}
 		p := sub.Properties()
-		d.say("  %-10s max-messages %v, max-bytes %v, overflow %v", s.Durable, p[amqpclient.PropMaxMessages], p[amqpclient.PropMaxBytes], p[amqpclient.PropOverflow])
-		if err := leave(); err != nil {
+		d.printf("  %-10s max-messages %v, max-bytes %v, overflow %v",
+			s.Durable, p[amqpclient.PropMaxMessages], p[amqpclient.PropMaxBytes], p[amqpclient.PropOverflow])
+		if err := detach(); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// attach opens a subscription at a node; leave keeps it.
-func attach(ctx context.Context, n *child, s amqpclient.Subscription) (_ *amqpclient.Subscriber, leave func() error, err error) {
+// attach attaches to a subscription at a node. detach disconnects without deleting the subscription.
+func attach(ctx context.Context, n *child, s amqpclient.Subscription) (_ *amqpclient.Subscriber, detach func() error, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 20*time.Second)
 	defer cancel()
 	conn, err := goamqp.Dial(ctx, "amqp://"+n.amqp, nil)
@@ -51,55 +56,56 @@ func attach(ctx context.Context, n *child, s amqpclient.Subscription) (_ *amqpcl
 	}, nil
 }
 
-// other is a living node that is not where the subscriber was before.
-func (d *demo) other() *child {
+// otherNode returns a running node other than the one where the subscriptions were created.
+func (d *demo) otherNode() *child {
 	alive := d.cluster.alive()
 	return alive[len(alive)-1]
 }
 
-// replay subscribes again, at another node, and writes down all that comes.
+// replay attaches to the main subscription at another node, and records every delivery in the ledger.
 func (d *demo) replay(ctx context.Context) error {
-	n := d.other()
-	d.say("Subscribing again as %s, at node %s: what was kept comes in order", subscription, n.name)
-	began := time.Now()
-	sub, leave, err := attach(ctx, n, amqpclient.Subscription{Address: address, Durable: subscription, Credit: 1000})
+	n := d.otherNode()
+	d.printf("Subscribing again as %s, at node %s, to receive the backlog in order", subscription, n.name)
+	start := time.Now()
+	sub, detach, err := attach(ctx, n, amqpclient.Subscription{Address: address, Durable: subscription, Credit: 1000})
 	if err != nil {
 		return err
 	}
 	count := 0
-	whole := func() bool { return d.ledger.totals().lost == 0 }
-	err = drain(ctx, sub, whole, func(m *goamqp.Message) {
+	complete := func() bool { return d.ledger.totals().lost == 0 }
+	err = drain(ctx, sub, complete, func(m *goamqp.Message) {
 		id, _ := m.Properties.MessageID.(string)
 		d.ledger.deliver(id)
 		count++
 	})
-	if err := errors.Join(err, leave()); err != nil {
+	if err := errors.Join(err, detach()); err != nil {
 		return err
 	}
-	took := time.Since(began) - quiet
-	d.say("  %d messages, each confirmed, in %s (%.0f/s)", count, took.Round(10*time.Millisecond), float64(count)/took.Seconds())
+	elapsed := time.Since(start) - idleTime
+	d.printf("  %d messages, each acknowledged, in %s (%.0f/s)", count, elapsed.Round(10*time.Millisecond), float64(count)/elapsed.Seconds())
 	return nil
 }
 
 const (
-	// quiet is how long nothing must come for a backlog to count as read.
-	quiet = time.Second
-	// patience is how long, if there must be more: a busy machine is no loss.
-	patience = 20 * time.Second
+	// idleTime is how long no message must arrive for a backlog to count as drained.
+	idleTime = time.Second
+	// missingTimeout replaces idleTime while messages are missing, so that a slow machine is not reported as a loss.
+	missingTimeout = 20 * time.Second
 )
 
-// drain receives and confirms until nothing has come for a while.
-func drain(ctx context.Context, sub *amqpclient.Subscriber, whole func() bool, each func(*goamqp.Message)) error {
+// drain receives and accepts messages until the link is idle. complete reports whether all expected messages have
+// arrived.
+func drain(ctx context.Context, sub *amqpclient.Subscriber, complete func() bool, each func(*goamqp.Message)) error {
 	last := time.Now()
 	for {
-		receiveCtx, cancel := context.WithTimeout(ctx, quiet)
+		receiveCtx, cancel := context.WithTimeout(ctx, idleTime)
 		m, err := sub.Receive(receiveCtx, nil)
 		cancel()
 		switch {
 		case ctx.Err() != nil:
 			return ctx.Err()
 		case errors.Is(err, context.DeadlineExceeded):
-			if whole() || time.Since(last) >= patience {
+			if complete() || time.Since(last) >= missingTimeout {
 				return nil
 			}
 			continue
@@ -109,32 +115,32 @@ func drain(ctx context.Context, sub *amqpclient.Subscriber, whole func() bool, e
 		last = time.Now()
 		each(m)
 		if err := sub.AcceptMessage(ctx, m); err != nil {
-			return fmt.Errorf("confirm: %w", err)
+			return fmt.Errorf("accept: %w", err)
 		}
 	}
 }
 
-// smallBacklog is what the subscription with the small limit had left.
-type smallBacklog struct {
-	kept int
-	told uint64
+// limitedResult counts what the limited subscription received, and what its gap reported as dropped.
+type limitedResult struct {
+	received int
+	dropped  uint64
 }
 
-// showLimit reads the subscription that could keep only a part.
+// showLimit drains the subscription with the small limit.
 func (d *demo) showLimit(ctx context.Context) error {
-	n := d.other()
-	d.say("Subscribing again as %s, which may keep %d messages: the oldest were given up, and it is told", limited, limitedKeeps)
-	sub, leave, err := attach(ctx, n, amqpclient.Subscription{Address: address, Durable: limited, Credit: 1000})
+	n := d.otherNode()
+	d.printf("Subscribing again as %s, whose limit is %d messages: the oldest were dropped, and it gets a gap report", limited, limitedMaxMessages)
+	sub, detach, err := attach(ctx, n, amqpclient.Subscription{Address: address, Durable: limited, Credit: 1000})
 	if err != nil {
 		return err
 	}
-	whole := func() bool { return d.small.kept >= limitedKeeps }
-	err = drain(ctx, sub, whole, func(m *goamqp.Message) {
-		d.small.kept++
+	complete := func() bool { return d.limitedResult.received >= limitedMaxMessages }
+	err = drain(ctx, sub, complete, func(m *goamqp.Message) {
+		d.limitedResult.received++
 		if gap, ok := amqpclient.GapOf(m); ok {
-			d.say("  with the first message: %d messages were given up: %s", gap.Messages, gap.Reasons())
-			d.small.told += gap.Messages
+			d.printf("  the first message reports %d dropped messages: %s", gap.Messages, gap.Reasons())
+			d.limitedResult.dropped += gap.Messages
 		}
 	})
-	return errors.Join(err, leave())
+	return errors.Join(err, detach())
 }

@@ -18,7 +18,7 @@ func TestG07CapsOfTheConfiguration(t *testing.T) {
 	n := start(t, "--amqp.max-connections", "1", "--amqp.max-node-links", "2", "--limits.max-subscriptions", "1")
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
-	url := "amqp://" + n.clients.Addr().String()
+	url := "amqp://" + n.clientListener.Addr().String()
 	conn, err := goamqp.Dial(ctx, url, nil)
 	if err != nil {
 		t.Fatal(err)

@@ -75,7 +75,7 @@ func TestEndedTracesAreReleased(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	for number := range uint64(20) {
-		conn, err := goamqp.Dial(t.Context(), "amqp://"+n.clients.Addr().String(), nil)
+		conn, err := goamqp.Dial(t.Context(), "amqp://"+n.clientListener.Addr().String(), nil)
 		if err == nil {
 			_, err = conn.NewSession(t.Context(), nil)
 		}

@@ -19,7 +19,7 @@ import (
 
 func (r *running) dial(ctx context.Context, container string) *goamqp.Session {
 	r.t.Helper()
-	conn, err := goamqp.Dial(ctx, "amqp://"+r.clients.Addr().String(), &goamqp.ConnOptions{ContainerID: container, SASLType: goamqp.SASLTypeAnonymous()})
+	conn, err := goamqp.Dial(ctx, "amqp://"+r.clientListener.Addr().String(), &goamqp.ConnOptions{ContainerID: container, SASLType: goamqp.SASLTypeAnonymous()})
 	if err != nil {
 		r.t.Fatal(err)
 	}

@@ -1,6 +1,6 @@
-// Package node puts one node together from its configuration: storage, consensus, the waypoint, the router and the admin
-// API; and takes it apart again in the right order.
+// Package node assembles a node from its configuration: listeners, storage, Raft, the waypoint, the router and the
+// admin API. It opens them in dependency order and closes them in reverse.
 //
-// It is the only place that knows both the router and the waypoint: store.go joins the router's small interface of a
-// memory to the waypoint's agent.
+// It also divides the process's resources among them: memory (memory.go, gc.go) and file descriptors (descriptors.go,
+// sockets.go).
 package node

@@ -12,7 +12,7 @@ import (
 // An edge below a node that is cut off from the cluster is so, too: it is not ready, says why and since when, and explains the policies that it goes by without asking anybody.
 func TestAnEdgeBelowANodeThatIsCutOff(t *testing.T) {
 	plant := startAlone(t, "--node", "plant", "--waypoint=false", "--listeners", "address=127.0.0.1:0")
-	van := startAlone(t, "--node", "van", "--waypoint=false", "--connectors", "role=edge,address="+plant.moreNodes[0].Addr().String())
+	van := startAlone(t, "--node", "van", "--waypoint=false", "--connectors", "role=edge,address="+plant.interRouterListeners[0].Addr().String())
 	if v := plant.inspect.Node(); len(v.Reasons) == 0 || v.Reasons[0] != "no other node is connected (connectors, listeners)" {
 		t.Errorf("plant says %+v", v)
 	}

@@ -19,7 +19,7 @@ func TestEntrance(t *testing.T) {
 		{"a.example.com", "0.0.0.0:5671", "[::]:5671", "a.example.com:5671"},
 		{"a.example.com", "10.0.0.1:5671", "10.0.0.1:5671", "a.example.com:5671"},
 	} {
-		if got := entranceAt(x.host, x.configured, x.listening); got != x.want {
+		if got := advertisedAddress(x.host, x.configured, x.listening); got != x.want {
 			t.Errorf("advertised as %q, configured as %q, listening at %q: %q, want %q", x.host, x.configured, x.listening, got, x.want)
 		}
 	}
@@ -51,10 +51,10 @@ func TestEntranceOfANode(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			l := &at{address: net.TCPAddr{Port: 7}}
-			n := &Node{cfg: &config.Config{}, clients: l, secureClients: l, webClients: l}
+			n := &Node{cfg: &config.Config{}, clientListener: l, tlsListener: l, webListener: l}
 			n.cfg.Cluster.Nodes = x.nodes
 			n.cfg.AMQP.Listen, n.cfg.AMQP.TLS.Listen, n.cfg.AMQP.WebSocket.Listen, n.cfg.AMQP.Advertise = x.listen, x.listen, x.listen, x.advertise
-			if got := n.entrance(); !maps.Equal(got, x.want) {
+			if got := n.advertisedAddresses(); !maps.Equal(got, x.want) {
 				t.Errorf("%v, want %v", got, x.want)
 			}
 		})

@@ -12,9 +12,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// events publishes what this node's leaders tell of subscriptions. Whoever tells it waits for nobody: what does not fit into the queue, and what nobody can
-// take for a while, is dropped and counted. The log has it all the same.
-type events struct {
+// eventPublisher publishes the subscription events of this node's leaders on admin.EventsAddress. It never blocks a
+// leader: an event that does not fit in the queue, or cannot be published in time, is dropped and counted. The leaders
+// also log every event.
+type eventPublisher struct {
 	node    *Node
 	queue   chan admin.Event
 	dropped prometheus.Counter
@@ -24,74 +25,80 @@ type events struct {
 }
 
 const (
-	eventQueue = 4096
-	// eventPatience is how long an event waits while this node does not know whether anybody has subscribed durably.
-	eventPatience = 30 * time.Second
-	eventRetry    = 100 * time.Millisecond
+	eventQueueSize = 4096
+	// eventTimeout is how long an event waits while the router does not know whether the address has durable
+	// subscriptions.
+	eventTimeout       = 30 * time.Second
+	eventRetryInterval = 100 * time.Millisecond
 )
 
-func newEvents(n *Node, registry prometheus.Registerer) *events {
-	e := &events{node: n, queue: make(chan admin.Event, eventQueue), dropped: prometheus.NewCounter(prometheus.CounterOpts{
-		Namespace: "posthouse", Subsystem: "node", Name: "events_dropped_total", Help: "Events of subscriptions that could not be published. The log has them."})}
+func newEventPublisher(n *Node, registry prometheus.Registerer) *eventPublisher {
+	e := &eventPublisher{node: n, queue: make(chan admin.Event, eventQueueSize), dropped: prometheus.NewCounter(prometheus.CounterOpts{
+		Namespace: "posthouse", Subsystem: "node", Name: "events_dropped_total",
+		Help: "Subscription events that could not be published. They are still logged."})}
 	registry.MustRegister(e.dropped)
 	e.ctx, e.cancel = context.WithCancel(context.Background())
 	return e
 }
 
-// tell takes an event. It never blocks.
-func (e *events) tell(x admin.Event) {
+// enqueue queues an event. It never blocks.
+func (e *eventPublisher) enqueue(event admin.Event) {
 	select {
-	case e.queue <- x:
+	case e.queue <- event:
 	default:
 		e.dropped.Inc()
 	}
 }
 
-// begin publishes from now on: the router has its store.
-func (e *events) begin() { e.wg.Go(e.run) }
+// start starts publishing. The router must have its store by then.
+func (e *eventPublisher) start() { e.wg.Go(e.run) }
 
-// Close ends it; what waits is dropped.
-func (e *events) Close() {
+// Close stops publishing and discards the queued events.
+func (e *eventPublisher) Close() {
 	e.cancel()
 	e.wg.Wait()
 }
 
-func (e *events) run() {
+func (e *eventPublisher) run() {
 	for {
 		select {
 		case <-e.ctx.Done():
 			return
-		case x := <-e.queue:
-			e.publish(x)
+		case event := <-e.queue:
+			e.publish(event)
 		}
 	}
 }
 
-func (e *events) publish(x admin.Event) {
-	body, err := json.Marshal(x)
+func (e *eventPublisher) publish(event admin.Event) {
+	body, err := json.Marshal(event)
 	if err != nil {
-		panic("an event is not JSON: " + err.Error()) // it consists of strings and numbers
+		panic("marshal an event: " + err.Error()) // unreachable: it holds only strings, numbers and times
 	}
 	message := amqp.Message{
-		Header:                &amqp.Header{Durable: true, Priority: amqp.DefaultPriority},
-		Properties:            &amqp.Properties{To: admin.EventsAddress, Subject: x.Event, ContentType: "application/json", CreationTime: amqp.Some(x.Time.UnixMilli())},
-		ApplicationProperties: amqp.Map{{Key: "event", Value: x.Event}, {Key: "subscription", Value: x.Subscription}, {Key: "address", Value: x.Address}},
-		Data:                  [][]byte{body},
+		Header: &amqp.Header{Durable: true, Priority: amqp.DefaultPriority},
+		Properties: &amqp.Properties{
+			To: admin.EventsAddress, Subject: event.Event, ContentType: "application/json", CreationTime: amqp.Some(event.Time.UnixMilli()),
+		},
+		ApplicationProperties: amqp.Map{
+			{Key: "event", Value: event.Event}, {Key: "subscription", Value: event.Subscription}, {Key: "address", Value: event.Address},
+		},
+		Data: [][]byte{body},
 	}
-	for began := time.Now(); ; {
+	for start := time.Now(); ; {
 		sent, err := e.node.router.Announce(admin.EventsAddress, message.Append(nil))
 		if sent {
 			return
 		}
-		if err != nil || time.Since(began) > eventPatience {
+		if err != nil || time.Since(start) > eventTimeout {
 			e.dropped.Inc()
-			e.node.log.Debug("an event could not be published", "event", x.Event, "subscription", x.Subscription, "error", err)
+			e.node.log.Debug("cannot publish an event", "event", event.Event, "subscription", event.Subscription, "error", err)
 			return
 		}
 		select {
 		case <-e.ctx.Done():
 			return
-		case <-time.After(eventRetry):
+		case <-time.After(eventRetryInterval):
 		}
 	}
 }

@@ -21,7 +21,7 @@ func TestGarbagePercent(t *testing.T) {
 		{70 * mib, mib, 8},
 		{800 * mib, mib, 92},
 	} {
-		if got := garbagePercent(c.used, c.looked); got != c.want {
+		if got := gcPercent(c.used, c.looked); got != c.want {
 			t.Errorf("%d MiB in use, %d to be looked through: %d %%, not %d", c.used/mib, c.looked/mib, got, c.want)
 		}
 	}
@@ -37,7 +37,7 @@ func TestGarbageIsLimited(t *testing.T) {
 		return s[0].Value.Uint64()
 	}
 	t.Setenv("GOGC", "")
-	LimitGarbage()
+	TuneGC()
 	reaches := func(ok func(uint64) bool, what string) {
 		t.Helper()
 		deadline := time.Now().Add(30 * time.Second)

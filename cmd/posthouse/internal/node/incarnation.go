@@ -11,9 +11,9 @@ import (
 	"time"
 )
 
-// incarnation is the number of this start of a node that keeps no messages: higher than those of all starts before, whatever its clock says. It is all that
-// such a node has on its disk. (Others have theirs from storage.)
-func incarnation(dir string, now time.Time) (uint64, error) {
+// nextIncarnation returns and persists a number that is higher than that of every earlier start, even if the clock has
+// gone back. It serves nodes without replicas; the others get their incarnation from storage.
+func nextIncarnation(dir string, now time.Time) (uint64, error) {
 	path := filepath.Join(dir, "incarnation")
 	last := uint64(0)
 	switch text, err := os.ReadFile(path); {
@@ -22,18 +22,18 @@ func incarnation(dir string, now time.Time) (uint64, error) {
 		return 0, err
 	default:
 		if last, err = strconv.ParseUint(string(bytes.TrimSpace(text)), 10, 63); err != nil {
-			return 0, fmt.Errorf("%s is damaged: it holds %.30q, and no number; remove it if this machine's clock is right", path, text)
+			return 0, fmt.Errorf("%s is damaged: %.30q is not a number; delete the file if this machine's clock is correct", path, text)
 		}
 	}
 	next := max(uint64(now.UnixNano()), last+1)
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return 0, err
 	}
-	return next, replace(path, strconv.AppendUint(nil, next, 10))
+	return next, replaceFile(path, strconv.AppendUint(nil, next, 10))
 }
 
-// replace puts a file in the place of one that may be there, whole or not at all.
-func replace(path string, content []byte) error {
+// replaceFile writes content and a newline to path, atomically and durably.
+func replaceFile(path string, content []byte) error {
 	f, err := os.Create(path + ".new")
 	if err != nil {
 		return err

@@ -12,7 +12,7 @@ func TestIncarnationsRise(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "data")
 	last := uint64(0)
 	for _, clock := range []time.Time{time.Unix(2000, 0), time.Unix(1000, 0), time.Unix(1000, 0), time.Unix(3000, 0)} {
-		n, err := incarnation(dir, clock)
+		n, err := nextIncarnation(dir, clock)
 		if err != nil || n <= last {
 			t.Fatalf("after %d comes %d, %v", last, n, err)
 		}
@@ -24,7 +24,7 @@ func TestIncarnationsRise(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(dir, "incarnation"), []byte("12x"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := incarnation(dir, time.Now()); err == nil || !strings.Contains(err.Error(), "damaged") {
+	if _, err := nextIncarnation(dir, time.Now()); err == nil || !strings.Contains(err.Error(), "damaged") {
 		t.Errorf("%v", err)
 	}
 }

@@ -9,6 +9,9 @@ import (
 	"net"
 	"syscall"
 	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/router"
 )
 
 const (
@@ -64,6 +67,61 @@ func explainListenError(err error) error {
 		return fmt.Errorf("%w; is another node running? Stop the process that has the port, or choose another", err)
 	case errors.Is(err, fs.ErrPermission):
 		return fmt.Errorf("%w; use a port from 1024 up, or give the process CAP_NET_BIND_SERVICE", err)
+	}
+	return err
+}
+
+// listen binds all ports. It runs first, so that a node that cannot get a port fails before it touches its data.
+func (n *Node) listen(ctx context.Context) error {
+	self, clustered := n.cfg.Self()
+	s := n.sockets
+	for _, l := range []struct {
+		key, address string
+		to           *net.Listener
+		pool         *socketPool
+		wanted       bool
+	}{
+		// These come first, so that clients are refused, not left hanging, while the node waits for its name.
+		{"cluster.nodes, router", n.cfg.Cluster.BindAddress(self.Router), &n.routerListener, &s.routerHandshakes, clustered},
+		{"cluster.nodes, raft", n.cfg.Cluster.BindAddress(self.Raft), &n.raftListener, &s.raftHandshakes, clustered},
+		{"amqp.listen", n.cfg.AMQP.Listen, &n.clientListener, &s.clientHandshakes, true},
+		{"amqp.tls.listen", n.cfg.AMQP.TLS.Listen, &n.tlsListener, &s.clientHandshakes, n.cfg.AMQP.TLS.Listen != ""},
+		{"amqp.websocket.listen", n.cfg.AMQP.WebSocket.Listen, &n.webListener, &s.clientHandshakes, n.cfg.AMQP.WebSocket.Listen != ""},
+		{"admin.listen", n.cfg.Admin.Listen, &n.adminListener, &s.adminIdle, true},
+		{"the local Raft port", "127.0.0.1:0", &n.raftListener, &s.raftHandshakes, !clustered && n.cfg.Waypoint},
+	} {
+		if l.wanted {
+			if err := n.bind(ctx, l.to, l.pool, l.key, l.address); err != nil {
+				return err
+			}
+		}
+	}
+	for _, l := range n.cfg.Listeners {
+		var listener net.Listener
+		pool := &s.routerHandshakes
+		if l.Role == config.RoleNormal {
+			pool = &s.clientHandshakes
+		}
+		if err := n.bind(ctx, &listener, pool, "listeners", l.Address); err != nil {
+			return err
+		}
+		switch l.Role {
+		case config.RoleNormal:
+			n.extraClientListeners = append(n.extraClientListeners, listener)
+		case config.RoleEdge:
+			n.edgeListeners = append(n.edgeListeners, listener)
+		default:
+			n.interRouterListeners = append(n.interRouterListeners, router.Listener{Listener: listener, Cost: uint32(l.Cost)})
+		}
+	}
+	return nil
+}
+
+// bind stores in to a listener whose sockets start in pool.
+func (n *Node) bind(ctx context.Context, to *net.Listener, pool *socketPool, key, address string) error {
+	l, err := listenTCP(ctx, n.log, key, address, new(net.ListenConfig).Listen)
+	if err == nil {
+		*to = pooledListener{l, n.sockets, pool}
 	}
 	return err
 }

@@ -11,28 +11,28 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
 )
 
-// The memory that a node is configured to take is divided so: first comes what a node takes that has nothing to do; of the rest,
-// half is for payloads in the router, a quarter for what the waypoint holds of messages (waypoint/memory.go), and a quarter for
-// storage, raft and garbage (garbage.go).
+// The configured memory is divided as follows. An idle node's share comes off first. Of the remainder, half goes to
+// payloads in the router, a quarter to messages in the waypoint (waypoint/memory.go), and a quarter to storage, Raft
+// and garbage (gc.go).
 
-// idleMemory is what the program and the runtime take, with nothing to do.
+// idleMemory is what the program and the runtime use without any load.
 const idleMemory = 80 << 20
 
 func routerMemory(memory int64) int64   { return (memory - idleMemory) / 2 }
 func waypointMemory(memory int64) int64 { return (memory - idleMemory) / 4 }
 
-// tableMemory is one memtable of either database, of which there are seven at most. All of them fill in a while whatever is kept, a single large message included.
-func tableMemory(memory int64) int64 { return min(max(memory/256, 4<<20), 16<<20) }
+// memtableSize is the size of one memtable. The two databases have up to seven, and any traffic fills them all
+// eventually.
+func memtableSize(memory int64) int64 { return min(max(memory/256, 4<<20), 16<<20) }
 
-// cacheMemory is the cache of blocks that both databases share.
-func cacheMemory(memory int64) int64 { return min(max(memory/256, 2<<20), 16<<20) }
+// blockCacheSize is the size of the block cache that both databases share.
+func blockCacheSize(memory int64) int64 { return min(max(memory/256, 2<<20), 16<<20) }
 
-// entryMemory is what one group's log has at hand of its newest entries.
-func entryMemory(memory int64) int64 { return min(max(memory/1024, 1<<20), 4<<20) }
+// entryCacheSize is the size of each group's cache of recent log entries.
+func entryCacheSize(memory int64) int64 { return min(max(memory/1024, 1<<20), 4<<20) }
 
-// LimitMemory has the garbage collector work harder as the process comes near to the memory that is configured; left alone it
-// lets garbage grow to as much again as is in use. An eighth is left for what the runtime does not count, such as the
-// program's text. A limit in the environment (GOMEMLIMIT) counts instead.
+// LimitMemory sets the runtime's soft memory limit, unless the environment sets GOMEMLIMIT. It leaves an eighth of
+// memory for what the runtime does not count, such as the program's text.
 func LimitMemory(memory int64) {
 	if debug.SetMemoryLimit(-1) == math.MaxInt64 {
 		debug.SetMemoryLimit(memory - memory/8)

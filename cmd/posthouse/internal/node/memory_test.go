@@ -23,7 +23,7 @@ func TestMemoryIsLimited(t *testing.T) {
 
 func TestTableMemory(t *testing.T) {
 	for memory, want := range map[int64]int64{192 << 20: 4 << 20, 1 << 30: 4 << 20, 2 << 30: 8 << 20, 64 << 30: 16 << 20} {
-		if got := tableMemory(memory); got != want {
+		if got := memtableSize(memory); got != want {
 			t.Errorf("of %d a table gets %d, not %d", memory, got, want)
 		}
 	}

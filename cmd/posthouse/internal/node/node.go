@@ -23,35 +23,37 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// Node is one node, opened. Call Run, then Close.
+// Node is an open node. Call Run, then Close.
 type Node struct {
 	cfg     *config.Config
 	version string
 	log     *slog.Logger
 	started time.Time
 
-	clients, secureClients, webClients, nodes, raftListener, adminListener net.Listener
-	moreClients, moreEdges                                                 []net.Listener
-	moreNodes                                                              []router.Listener
+	clientListener, tlsListener, webListener, routerListener, raftListener, adminListener net.Listener
+	extraClientListeners, edgeListeners                                                   []net.Listener
+	interRouterListeners                                                                  []router.Listener
 
-	clientCerts, nodeCerts *certs.Set // nil: no TLS
+	clientCerts, nodeCerts *certs.Set // nil without TLS
 	resolver               *resolver
 	descriptors            descriptorBudget
 	sockets                *socketPools
 
-	store    *storage.Store // nil of a node that keeps nothing, as is raft
-	raft     *raft.Node
-	router   *router.Router
-	waypoint *waypoint.Waypoint
-	http     *http.Server
-	web      webSockets
-	inspect  *inspect.Service
-	events   *events
-	metrics  *prometheus.Registry
+	store       *storage.Store // nil on a node without replicas, as is raft
+	raft        *raft.Node
+	router      *router.Router
+	waypoint    *waypoint.Waypoint
+	adminServer *http.Server
+	web         webSockets
+	inspect     *inspect.Service
+	events      *eventPublisher
+	metrics     *prometheus.Registry
 
 	stopping atomic.Bool
 }
@@ -85,33 +87,37 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	if err := n.listen(ctx); err != nil {
 		return err
 	}
-	if err := n.secure(); err != nil {
+	if err := n.setUpTLS(); err != nil {
 		return err
 	}
 	registry := prometheus.NewRegistry()
 	n.metrics = registry
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	registry.MustRegister(certExpiry{n}, logqueue.Dropped)
-	var started uint64
+	var incarnation uint64
 	if !n.cfg.Waypoint {
-		if started, err = incarnation(n.cfg.Data, n.started); err != nil {
+		if incarnation, err = nextIncarnation(n.cfg.Data, n.started); err != nil {
 			return dataError(n.cfg, err)
 		}
 	}
 	n.openWebSockets()
-	if err := n.openRouter(registry, started); err != nil {
+	if err := n.openRouter(registry, incarnation); err != nil {
 		return err
 	}
 	if n.cfg.Waypoint {
-		if err := n.openGroups(ctx, registry, fatal); err != nil {
+		if err := n.openRaft(ctx, registry, fatal); err != nil {
 			return err
 		}
 	}
-	n.events = newEvents(n, registry)
+	n.events = newEventPublisher(n, registry)
 	shards := uint32(n.cfg.Cluster.Shards)
-	n.waypoint, err = waypoint.Open(waypoint.Config{Store: n.store, Raft: n.raft, Incarnation: started, Edge: n.cfg.Edge(), Network: n.router.Network(),
+	n.waypoint, err = waypoint.Open(waypoint.Config{
+		Store: n.store, Raft: n.raft, Incarnation: incarnation, Edge: n.cfg.Edge(), Network: n.router.Network(),
 		Dir:       n.cfg.Data,
-		TimeScale: n.cfg.TimeScale, Shards: shards, Policy: policy(n.cfg), MaxSubscriptions: n.cfg.Subscriptions.MaxSubscriptions, Undelete: n.cfg.Subscriptions.Undelete, Events: n.events.tell, Memory: waypointMemory(n.cfg.Memory), Logger: n.log, Registerer: registry, Fatal: fatal})
+		TimeScale: n.cfg.TimeScale, Shards: shards, Policy: initialPolicy(n.cfg),
+		MaxSubscriptions: n.cfg.Subscriptions.MaxSubscriptions, Undelete: n.cfg.Subscriptions.Undelete,
+		Events: n.events.enqueue, Memory: waypointMemory(n.cfg.Memory), Logger: n.log, Registerer: registry, Fatal: fatal,
+	})
 	if err != nil {
 		return err
 	}
@@ -120,7 +126,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	} else if err := n.router.SetEdgeState(n.waypoint.EdgeState()); err != nil {
 		return fmt.Errorf("load the policies in %s: %w", n.cfg.Data, err)
 	}
-	n.events.begin()
+	n.events.start()
 	n.openAdmin()
 	return nil
 }
@@ -128,14 +134,14 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 // openAdmin creates the admin services and their HTTP server.
 func (n *Node) openAdmin() {
 	cfg := inspect.Config{
-		Node: n.cfg, Version: n.version, Started: n.started, AMQP: n.clients.Addr().String(),
+		Node: n.cfg, Version: n.version, Started: n.started, AMQP: n.clientListener.Addr().String(),
 		Router: n.router, Waypoint: n.waypoint, Store: n.waypoint.Store(), Stopping: &n.stopping, Logger: n.log,
 	}
 	if n.raft != nil {
 		cfg.Formed = n.raft.Formed()
 	}
 	n.inspect = inspect.New(cfg)
-	n.http = &http.Server{
+	n.adminServer = &http.Server{
 		Handler: httpapi.New(httpapi.Config{
 			Node: n.cfg, Admin: waypoint.NewAdmin(n.waypoint, n.inspect), Inspect: n.inspect, Metrics: n.metrics, WebSocket: n.web.listener,
 		}),
@@ -147,68 +153,13 @@ func (n *Node) openAdmin() {
 	}
 }
 
-// listen takes all ports first: a node that can't have them says so before it touches its data.
-func (n *Node) listen(ctx context.Context) error {
-	self, clustered := n.cfg.Self()
-	s := n.sockets
-	for _, l := range []struct {
-		key, address string
-		to           *net.Listener
-		pool         *socketPool
-		wanted       bool
-	}{
-		// These come first, so that clients are refused, not left hanging, while the node waits for its name.
-		{"cluster.nodes, router", n.cfg.Cluster.BindAddress(self.Router), &n.nodes, &s.routerHandshakes, clustered},
-		{"cluster.nodes, raft", n.cfg.Cluster.BindAddress(self.Raft), &n.raftListener, &s.raftHandshakes, clustered},
-		{"amqp.listen", n.cfg.AMQP.Listen, &n.clients, &s.clientHandshakes, true},
-		{"amqp.tls.listen", n.cfg.AMQP.TLS.Listen, &n.secureClients, &s.clientHandshakes, n.cfg.AMQP.TLS.Listen != ""},
-		{"amqp.websocket.listen", n.cfg.AMQP.WebSocket.Listen, &n.webClients, &s.clientHandshakes, n.cfg.AMQP.WebSocket.Listen != ""},
-		{"admin.listen", n.cfg.Admin.Listen, &n.adminListener, &s.adminIdle, true},
-		{"the port of consensus", "127.0.0.1:0", &n.raftListener, &s.raftHandshakes, !clustered && n.cfg.Waypoint},
-	} {
-		if l.wanted {
-			if err := n.bind(ctx, l.to, l.pool, l.key, l.address); err != nil {
-				return err
-			}
-		}
-	}
-	for _, l := range n.cfg.Listeners {
-		var one net.Listener
-		pool := &s.routerHandshakes
-		if l.Role == config.RoleNormal {
-			pool = &s.clientHandshakes
-		}
-		if err := n.bind(ctx, &one, pool, "listeners", l.Address); err != nil {
-			return err
-		}
-		switch l.Role {
-		case config.RoleNormal:
-			n.moreClients = append(n.moreClients, one)
-		case config.RoleEdge:
-			n.moreEdges = append(n.moreEdges, one)
-		default:
-			n.moreNodes = append(n.moreNodes, router.Listener{Listener: one, Cost: uint32(l.Cost)})
-		}
-	}
-	return nil
-}
-
-// bind stores in to a listener whose sockets start in pool.
-func (n *Node) bind(ctx context.Context, to *net.Listener, pool *socketPool, key, address string) error {
-	l, err := listenTCP(ctx, n.log, key, address, new(net.ListenConfig).Listen)
-	if err == nil {
-		*to = pooledListener{l, n.sockets, pool}
-	}
-	return err
-}
-
-func (n *Node) openGroups(ctx context.Context, registry prometheus.Registerer, fatal func(string, error)) (err error) {
+func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fatal func(string, error)) (err error) {
 	cfg := n.cfg
 	n.store, err = storage.Open(ctx, storage.Config{
 		Dir: cfg.Data, Cluster: cfg.Cluster.ID, Node: cfg.Node, Logger: n.log.With("part", "storage"), Registerer: registry, Fatal: fatal,
 		Reserve: cfg.Disk.Reserve, WarnSpace: cfg.Disk.Warn, LowSpace: cfg.Disk.Low, FullSpace: cfg.Disk.Full,
 		ScrubInterval: cfg.Disk.Scrub, ScrubRate: cfg.Disk.ScrubRate, OpenFiles: n.descriptors.store,
-		LogMemory: tableMemory(cfg.Memory), StateMemory: tableMemory(cfg.Memory), Cache: cacheMemory(cfg.Memory), EntryCache: entryMemory(cfg.Memory),
+		LogMemory: memtableSize(cfg.Memory), StateMemory: memtableSize(cfg.Memory), Cache: blockCacheSize(cfg.Memory), EntryCache: entryCacheSize(cfg.Memory),
 	})
 	if err != nil {
 		return dataError(cfg, err)
@@ -220,7 +171,7 @@ func (n *Node) openGroups(ctx context.Context, registry prometheus.Registerer, f
 	n.raft, err = raft.Open(raft.Config{Store: n.store, Peers: peers, Listener: n.raftListener, Dial: n.dialRaft, Clock: storage.Now,
 		Admit: n.sockets.admitRaft, TimeScale: cfg.TimeScale, Logger: n.log.With("part", "raft"), Registerer: registry, Fatal: fatal})
 	if err != nil {
-		return fmt.Errorf("start consensus: %w", err)
+		return fmt.Errorf("start Raft: %w", err)
 	}
 	return nil
 }
@@ -228,7 +179,7 @@ func (n *Node) openGroups(ctx context.Context, registry prometheus.Registerer, f
 func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (err error) {
 	cfg := n.cfg
 	rc := router.Config{
-		Node: cfg.Node, Cluster: cfg.Cluster.ID, Version: n.version, Clients: n.clients, SecureClients: n.secureClients, WebSocketClients: n.web.listener, ClientTLS: n.clientTLS(), Entrance: n.entrance(), Nodes: n.nodes, MoreClients: n.moreClients, MoreNodes: n.moreNodes, Edges: n.moreEdges, DialNode: n.dialNode,
+		Node: cfg.Node, Cluster: cfg.Cluster.ID, Version: n.version, Clients: n.clientListener, SecureClients: n.tlsListener, WebSocketClients: n.web.listener, ClientTLS: n.clientTLS(), Entrance: n.advertisedAddresses(), Nodes: n.routerListener, MoreClients: n.extraClientListeners, MoreNodes: n.interRouterListeners, Edges: n.edgeListeners, DialNode: n.dialNode,
 		MaxFrameSize: uint32(cfg.AMQP.MaxFrameSize), MaxMessageSize: cfg.AMQP.MaxMessageSize, IdleTimeout: cfg.AMQP.IdleTimeout,
 		ChannelMax: uint16(min(cfg.AMQP.MaxSessions, 65536) - 1), HandleMax: uint32(cfg.AMQP.MaxLinks - 1), LinkCredit: cfg.AMQP.LinkCredit,
 		MaxConnections: min(cfg.AMQP.MaxConnections, n.descriptors.clients), Admit: n.sockets.admitAMQP,
@@ -245,7 +196,7 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 		}
 	}
 	if cfg.Edge() {
-		rc.Edge = &router.Edge{Incarnation: incarnation, Read: readPolicies}
+		rc.Edge = &router.Edge{Incarnation: incarnation, Read: decodeEdgePolicy}
 	}
 	for _, c := range cfg.Connectors {
 		if rc.Edge != nil {
@@ -258,10 +209,12 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 	return err
 }
 
-// Hurry has Run let clients go at once when it stops, whatever amqp.drain says. It may be called at any time, and often.
-func (n *Node) Hurry() { n.router.Hurry() }
+// SkipDrain makes Run disconnect all clients at once when it stops, instead of over amqp.drain. It may be called at any
+// time, and more than once.
+func (n *Node) SkipDrain() { n.router.Hurry() }
 
-// Run serves until ctx is done or the node can't go on, and then lets clients go and drains what is on its way.
+// Run serves until ctx is done or a listener fails. It then disconnects the clients and waits for pending outcomes to
+// commit.
 func (n *Node) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -269,8 +222,8 @@ func (n *Node) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	var httpErr, webErr error
 	wg.Go(func() {
-		if err := n.http.Serve(n.adminListener); !errors.Is(err, http.ErrServerClosed) {
-			httpErr = fmt.Errorf("serve the API: %w", err)
+		if err := n.adminServer.Serve(n.adminListener); !errors.Is(err, http.ErrServerClosed) {
+			httpErr = fmt.Errorf("serve the admin API: %w", err)
 			cancel()
 		}
 	})
@@ -282,27 +235,28 @@ func (n *Node) Run(ctx context.Context) error {
 	})
 	for _, c := range []*certs.Set{n.clientCerts, n.nodeCerts} {
 		if c != nil {
-			wg.Go(func() { c.Watch(ctx, lookAtCerts) })
+			wg.Go(func() { c.Watch(ctx, certPollInterval) })
 		}
 	}
-	n.log.Info("node is up", "node", n.cfg.Node, "cluster", n.cfg.Cluster.ID, "amqp", n.clients.Addr().String(), "admin", n.adminListener.Addr().String(), "data", n.cfg.Data)
+	n.log.Info("node is up", "node", n.cfg.Node, "cluster", n.cfg.Cluster.ID,
+		"amqp", n.clientListener.Addr().String(), "admin", n.adminListener.Addr().String(), "data", n.cfg.Data)
 	err := n.router.Run(ctx)
-	n.http.Close()
+	n.adminServer.Close()
 	n.closeWebSockets()
 	wg.Wait()
 	return errors.Join(err, httpErr, webErr)
 }
 
-// drain gives outcomes that are on their way the time to be committed.
+// drain closes the waypoint, which waits for pending outcomes to commit. The router calls it during shutdown.
 func (n *Node) drain() {
 	ctx, cancel := context.WithTimeout(context.Background(), n.cfg.ShutdownTimeout/2)
 	defer cancel()
 	if err := n.waypoint.Close(ctx); err != nil {
-		n.log.Warn("stopped before all was committed", "error", err)
+		n.log.Warn("stopped before all outcomes were committed", "error", err)
 	}
 }
 
-// Close gives back what Open took, from the outside in. To be called after Run has returned.
+// Close releases everything that Open acquired, each component before those that it depends on. Run must have returned.
 func (n *Node) Close() error {
 	ctx, cancel := context.WithTimeout(context.Background(), n.cfg.ShutdownTimeout)
 	defer cancel()
@@ -323,13 +277,26 @@ func (n *Node) Close() error {
 		errs = append(errs, n.store.Close())
 	}
 	n.resolver.close()
-	for _, l := range slices.Concat([]net.Listener{n.clients, n.secureClients, n.webClients, n.nodes, n.raftListener, n.adminListener}, n.moreClients, n.moreEdges) {
+	fixed := []net.Listener{n.clientListener, n.tlsListener, n.webListener, n.routerListener, n.raftListener, n.adminListener}
+	for _, l := range slices.Concat(fixed, n.extraClientListeners, n.edgeListeners) {
 		if l != nil {
 			l.Close()
 		}
 	}
-	for _, l := range n.moreNodes {
+	for _, l := range n.interRouterListeners {
 		l.Close()
 	}
 	return errors.Join(errs...)
+}
+
+// decodeEdgePolicy decodes the policy that an edge receives from its interior router.
+func decodeEdgePolicy(document []byte) (router.Policies, error) {
+	p, err := model.DecodePolicy(document)
+	return store.PolicyView{Policy: p}, err
+}
+
+// initialPolicy returns the policy that a new cluster starts with.
+func initialPolicy(c *config.Config) model.Policy {
+	defaults := model.Rule{Defaults: c.Subscriptions.Default, Caps: c.Subscriptions.Max}
+	return model.Policy{Default: defaults.WithoutBuiltinLimits(), Rules: c.Policies}
 }

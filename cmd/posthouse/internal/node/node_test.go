@@ -139,7 +139,7 @@ func TestSubscriptionsThroughTheAPI(t *testing.T) {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
-	conn, err := goamqp.Dial(ctx, "amqp://"+n.clients.Addr().String(), nil)
+	conn, err := goamqp.Dial(ctx, "amqp://"+n.clientListener.Addr().String(), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -338,7 +338,7 @@ func TestPlainNeedsTLS(t *testing.T) {
 	n := start(t, "--users", "name=bob,password=secret")
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	conn, err := goamqp.Dial(ctx, "amqp://"+n.clients.Addr().String(), &goamqp.ConnOptions{SASLType: goamqp.SASLTypePlain("bob", "secret")})
+	conn, err := goamqp.Dial(ctx, "amqp://"+n.clientListener.Addr().String(), &goamqp.ConnOptions{SASLType: goamqp.SASLTypePlain("bob", "secret")})
 	if err == nil {
 		conn.Close()
 		t.Error("PLAIN is offered without TLS")
@@ -360,7 +360,7 @@ func TestLogin(t *testing.T) {
 			if test.user != "" {
 				o.SASLType = goamqp.SASLTypePlain(test.user, test.password)
 			}
-			conn, err := goamqp.Dial(ctx, "amqp://"+n.clients.Addr().String(), o)
+			conn, err := goamqp.Dial(ctx, "amqp://"+n.clientListener.Addr().String(), o)
 			if err == nil {
 				conn.Close()
 			}
@@ -374,7 +374,7 @@ func TestLogin(t *testing.T) {
 func TestAPortThatIsTaken(t *testing.T) {
 	t.Parallel()
 	n := start(t)
-	cfg := load(t, "--data", t.TempDir(), "--amqp.listen", n.clients.Addr().String(), "--admin.listen", "127.0.0.1:0")
+	cfg := load(t, "--data", t.TempDir(), "--amqp.listen", n.clientListener.Addr().String(), "--admin.listen", "127.0.0.1:0")
 	_, err := Open(context.Background(), cfg, "test", slog.New(slog.DiscardHandler), nil)
 	if err == nil || !strings.Contains(err.Error(), "amqp.listen") || !strings.Contains(err.Error(), "is another node running?") {
 		t.Errorf("got %v", err)
@@ -385,7 +385,7 @@ func TestAPortThatIsTaken(t *testing.T) {
 func TestPolicy(t *testing.T) {
 	cfg := load(t, "--policies", "pattern=#,max-messages=10", "--policies", "pattern=orders/#,max-messages=20", "--policies", "pattern=orders/*/eu,allow-reject=true,deduplicate=container,deduplicate-window=1h,deduplicate-messages=7", "--policies", "pattern=orders/new/eu,default-max-age=1d",
 		"--limits.default.max-bytes", "1MiB", "--limits.max.max-messages", "30", "--limits.max.max-age", "none")
-	p := policy(cfg)
+	p := initialPolicy(cfg)
 	for address, want := range map[string]uint64{"orders/new/eu": 30, "orders/x": 20, "x": 10} {
 		if got := p.For(address).Caps.MaxMessages; got != want {
 			t.Errorf("cap of %s: %d, want %d", address, got, want)
@@ -400,7 +400,7 @@ func TestPolicy(t *testing.T) {
 	if a := p.For("orders/new/eu"); a.Defaults.MaxAgeMS != 24*3600*1000 || a.Defaults.MaxBytes != 1<<20 {
 		t.Errorf("orders/new/eu: %+v", a.Defaults)
 	}
-	if p := policy(load(t)); len(p.Rules) != 0 || p.Default != (model.Rule{}) {
+	if p := initialPolicy(load(t)); len(p.Rules) != 0 || p.Default != (model.Rule{}) {
 		t.Errorf("a configuration that says nothing says %+v", p)
 	}
 }

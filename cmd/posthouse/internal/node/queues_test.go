@@ -28,7 +28,7 @@ func connect(t *testing.T, n *running) amqpClient {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	t.Cleanup(cancel)
-	conn, err := goamqp.Dial(ctx, "amqp://"+n.clients.Addr().String(), nil)
+	conn, err := goamqp.Dial(ctx, "amqp://"+n.clientListener.Addr().String(), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -112,7 +112,7 @@ func atInteriorAndEdge(t *testing.T, tests map[string]func(t *testing.T, interio
 		"--policies", "pattern=/*/news,distribution=multicast", "--policies", "pattern=*/calls,distribution=balanced",
 		"--policies", "pattern=*/locked,auto-create-queues=false")
 	edge := start(t, "--node", "edge", "--waypoint=false",
-		"--connectors", "role=edge,address="+interior.moreEdges[0].Addr().String())
+		"--connectors", "role=edge,address="+interior.edgeListeners[0].Addr().String())
 	for name, test := range tests {
 		for where, n := range map[string]*running{"interior": interior, "edge": edge} {
 			t.Run(name+" at "+where, func(t *testing.T) {

@@ -21,7 +21,7 @@ import (
 // cluster members close their oldest socket instead, so that half-open connections cannot keep a member out.
 //
 // One limit per listener would be simpler, but silent sockets would then lock out clients and health probes, and the
-// adminServer and router ports each serve more than one kind of peer.
+// admin and router ports each serve more than one kind of peer.
 
 const (
 	// maxHandshakes bounds a handshake pool however many descriptors there are, because each socket costs memory.

@@ -103,7 +103,7 @@ func TestG07FloodsStayInTheirPools(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
 	connect := func() *goamqp.Conn {
-		conn, err := goamqp.Dial(ctx, "amqp://"+n.clients.Addr().String(), nil)
+		conn, err := goamqp.Dial(ctx, "amqp://"+n.clientListener.Addr().String(), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -125,10 +125,10 @@ func TestG07FloodsStayInTheirPools(t *testing.T) {
 	defer overAdminPort.Close()
 	waitFor(t, "both clients are admitted", func() bool { return s.pooled(&s.clients) == 2 })
 
-	n.flood(n.clients, &s.clientHandshakes, "AMQP\x03\x01\x00\x00")
-	n.flood(n.webClients, &s.clientHandshakes, "GET /")
-	n.flood(n.moreNodes[0], &s.routerHandshakes, "")
-	n.flood(n.moreEdges[0], &s.routerHandshakes, "PHED")
+	n.flood(n.clientListener, &s.clientHandshakes, "AMQP\x03\x01\x00\x00")
+	n.flood(n.webListener, &s.clientHandshakes, "GET /")
+	n.flood(n.interRouterListeners[0], &s.routerHandshakes, "")
+	n.flood(n.edgeListeners[0], &s.routerHandshakes, "PHED")
 	n.flood(n.raftListener, &s.raftHandshakes, "")
 	n.flood(n.adminListener, &s.adminIdle, "GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
 	n.flood(n.adminListener, &s.adminActive, // The body never comes, and only eviction ends the wait for it.
@@ -142,8 +142,8 @@ func TestG07FloodsStayInTheirPools(t *testing.T) {
 	if status := n.call(http.MethodGet, admin.PathHealth, "", nil); status != http.StatusOK {
 		t.Errorf("health probe during the flood: status %d", status)
 	}
-	start(t, "--node", "e", "--waypoint=false", "--connectors", "role=edge,address="+n.moreEdges[0].Addr().String())
-	start(t, "--node", "r", "--waypoint=false", "--connectors", "address="+n.moreNodes[0].Addr().String())
+	start(t, "--node", "e", "--waypoint=false", "--connectors", "role=edge,address="+n.edgeListeners[0].Addr().String())
+	start(t, "--node", "r", "--waypoint=false", "--connectors", "address="+n.interRouterListeners[0].Addr().String())
 	if got := s.pooled(&s.routers); got != 2 {
 		t.Errorf("%d routers and edges are admitted, want 2", got)
 	}
@@ -155,7 +155,7 @@ func TestG07OpenFileLimitCapsClients(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
 	for i := 0; ; i++ {
-		conn, err := goamqp.Dial(ctx, "amqp://"+n.clients.Addr().String(), nil)
+		conn, err := goamqp.Dial(ctx, "amqp://"+n.clientListener.Addr().String(), nil)
 		if err == nil {
 			defer conn.Close()
 			_, err = conn.NewSession(ctx, nil)

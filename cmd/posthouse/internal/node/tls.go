@@ -13,11 +13,11 @@ import (
 	"github.com/posthouse/posthouse/router"
 )
 
-// lookAtCerts is how often the files of certificates are looked at.
-const lookAtCerts = 2 * time.Second
+// certPollInterval is how often certificate files are checked for changes.
+const certPollInterval = 2 * time.Second
 
-// secure reads the certificates, and puts TLS on the listeners that have it from the first byte.
-func (n *Node) secure() (err error) {
+// setUpTLS loads the certificates and wraps the listeners that speak TLS from the first byte.
+func (n *Node) setUpTLS() (err error) {
 	cfg, log := n.cfg, n.log.With("part", "tls")
 	if t := cfg.AMQP.TLS; t.Enabled() {
 		var more []certs.Pair
@@ -28,11 +28,11 @@ func (n *Node) secure() (err error) {
 			return fmt.Errorf("amqp.tls: %w", err)
 		}
 	}
-	if n.secureClients != nil {
-		n.secureClients = tls.NewListener(n.secureClients, n.clientCerts.Server())
+	if n.tlsListener != nil {
+		n.tlsListener = tls.NewListener(n.tlsListener, n.clientCerts.Server())
 	}
-	if n.webClients != nil && n.clientCerts != nil {
-		n.webClients = tls.NewListener(n.webClients, n.clientCerts.Server())
+	if n.webListener != nil && n.clientCerts != nil {
+		n.webListener = tls.NewListener(n.webListener, n.clientCerts.Server())
 	}
 	if t := cfg.Cluster.TLS; t.Enabled() {
 		if n.nodeCerts, err = certs.Load(certs.Files(t), log); err != nil {
@@ -55,14 +55,14 @@ func (n *Node) secure() (err error) {
 		n.raftListener = abruptListener{n.raftListener, n.nodeCerts.NodeServer(names)}
 	}
 	server := n.nodeCerts.NodeServer(append(names, cfg.Cluster.Routers...))
-	if n.nodes != nil {
-		n.nodes = tls.NewListener(n.nodes, server)
+	if n.routerListener != nil {
+		n.routerListener = tls.NewListener(n.routerListener, server)
 	}
-	for i, l := range n.moreNodes {
-		n.moreNodes[i].Listener = tls.NewListener(l.Listener, server)
+	for i, l := range n.interRouterListeners {
+		n.interRouterListeners[i].Listener = tls.NewListener(l.Listener, server)
 	}
-	for i, l := range n.moreEdges {
-		n.moreEdges[i] = tls.NewListener(l, server)
+	for i, l := range n.edgeListeners {
+		n.edgeListeners[i] = tls.NewListener(l, server)
 	}
 	return nil
 }
@@ -85,7 +85,7 @@ func (n *Node) ReloadCertificates() {
 	}
 }
 
-// clientTLS is for clients that begin TLS after AMQP's header; nil: there is none.
+// clientTLS returns the configuration for clients that negotiate TLS with an AMQP protocol header, or nil.
 func (n *Node) clientTLS() *tls.Config {
 	if n.clientCerts == nil {
 		return nil
@@ -112,7 +112,7 @@ func (n *Node) dialRaft(ctx context.Context, address string) (net.Conn, error) {
 	}
 	c, err := n.dial(ctx, name, address)
 	if t, ok := c.(*tls.Conn); ok {
-		return abrupt{t}, nil
+		return abruptConn{t}, nil
 	}
 	return c, err
 }
@@ -131,11 +131,11 @@ func (n *Node) dial(ctx context.Context, name, address string) (net.Conn, error)
 	return t, nil
 }
 
-// abrupt is a connection of TLS whose Close says no farewell: a group cuts its streams when its disk hangs, and may not wait for a peer
-// that does not read. What goes over it says itself where it ends.
-type abrupt struct{ *tls.Conn }
+// abruptConn is a TLS connection whose Close sends no close_notify. A Raft group closes its connections when its disk
+// hangs, and must not block on a peer that is not reading. Raft's framing detects truncation by itself.
+type abruptConn struct{ *tls.Conn }
 
-func (a abrupt) Close() error { return a.NetConn().Close() }
+func (a abruptConn) Close() error { return a.NetConn().Close() }
 
 type abruptListener struct {
 	net.Listener
@@ -147,18 +147,19 @@ func (l abruptListener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return abrupt{tls.Server(c, l.config)}, nil
+	return abruptConn{tls.Server(c, l.config)}, nil
 }
 
-// certExpiry tells when the certificates in use end: no TLS, no series.
+// certExpiry is a prometheus.Collector for the expiry of the certificates in use. Without TLS it exports nothing.
 type certExpiry struct{ n *Node }
 
-var certExpiryDesc = prometheus.NewDesc("posthouse_tls_certificate_expiry_seconds", "When the certificate in use expires, in seconds since 1970.", []string{"use"}, nil)
+var certExpiryDesc = prometheus.NewDesc("posthouse_tls_certificate_expiry_seconds",
+	"Expiry time of the certificate in use, in seconds since the Unix epoch.", []string{"use"}, nil)
 
-// Describe tells which metrics there are.
+// Describe implements prometheus.Collector.
 func (c certExpiry) Describe(ch chan<- *prometheus.Desc) { ch <- certExpiryDesc }
 
-// Collect looks at the certificates in use.
+// Collect implements prometheus.Collector.
 func (c certExpiry) Collect(ch chan<- prometheus.Metric) {
 	for use, set := range map[string]*certs.Set{"amqp": c.n.clientCerts, "cluster": c.n.nodeCerts} {
 		if set != nil {

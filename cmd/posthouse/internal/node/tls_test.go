@@ -26,7 +26,7 @@ func TestTheNetworkIsForThoseWithACertificate(t *testing.T) {
 		return append([]string{"--node", name, "--cluster.tls.ca", filepath.Join(dir, "ca.crt"), "--cluster.tls.cert", filepath.Join(dir, name+".crt"), "--cluster.tls.key", filepath.Join(dir, name+".key")}, args...)
 	}
 	a := start(t, secure("a", "--cluster.routers", "plant,van-*", "--listeners", "address=127.0.0.1:0", "--listeners", "address=127.0.0.1:0,role=edge")...)
-	routers, edges := a.moreNodes[0].Addr().String(), a.moreEdges[0].Addr().String()
+	routers, edges := a.interRouterListeners[0].Addr().String(), a.edgeListeners[0].Addr().String()
 	start(t, secure("plant", "--waypoint=false", "--connectors", "address="+routers)...)
 	start(t, secure("van-1", "--waypoint=false", "--connectors", "address="+edges+",role=edge")...)
 	var network admin.Network

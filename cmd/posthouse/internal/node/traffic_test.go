@@ -28,7 +28,7 @@ func TestTrafficIsCounted(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	conn, err := goamqp.Dial(ctx, "amqp://"+n.clients.Addr().String(), nil)
+	conn, err := goamqp.Dial(ctx, "amqp://"+n.clientListener.Addr().String(), nil)
 	if err != nil {
 		t.Fatal(err)
 	}

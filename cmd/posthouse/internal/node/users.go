@@ -13,17 +13,18 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// scramIterations is what RFC 7677 asks for at least. The passwords lie in the configuration as they are: more would only slow clients.
+// scramIterations is the minimum of RFC 7677. The configuration holds the passwords in plain text, so more iterations
+// would only slow clients down.
 const scramIterations = 4096
 
-// users are those of the configuration.
-type users struct {
+// userTable authenticates the users in the configuration.
+type userTable struct {
 	passwords map[string]string
-	keys      map[string]map[string]endpoint.SCRAMKeys // by mechanism and user
-	secret    []byte                                   // of this process: what is made up for users that don't exist comes from it
+	keys      map[string]map[string]endpoint.SCRAMKeys // by mechanism, then by user
+	secret    []byte                                   // random per process; the source of all salts
 }
 
-// authentication lets users in by their passwords or certificates, and others if the operator wants.
+// authentication returns the SASL settings: passwords, client certificates and, if configured, anonymous access.
 func authentication(cfg *config.Config) (*endpoint.Authentication, error) {
 	a := &endpoint.Authentication{Anonymous: cfg.AMQP.Anonymous, AllowNoSASL: cfg.AMQP.Anonymous, PlainNeedsTLS: !cfg.AMQP.PlainWithoutTLS}
 	if cfg.AMQP.TLS.CA != "" {
@@ -32,7 +33,7 @@ func authentication(cfg *config.Config) (*endpoint.Authentication, error) {
 	if len(cfg.Users) == 0 {
 		return a, nil
 	}
-	u, err := newUsers(cfg.Users)
+	u, err := newUserTable(cfg.Users)
 	if err != nil {
 		return nil, err
 	}
@@ -40,8 +41,8 @@ func authentication(cfg *config.Config) (*endpoint.Authentication, error) {
 	return a, nil
 }
 
-func newUsers(list []config.User) (*users, error) {
-	u := &users{passwords: map[string]string{}, keys: map[string]map[string]endpoint.SCRAMKeys{}, secret: make([]byte, 32)}
+func newUserTable(list []config.User) (*userTable, error) {
+	u := &userTable{passwords: map[string]string{}, keys: map[string]map[string]endpoint.SCRAMKeys{}, secret: make([]byte, 32)}
 	rand.Read(u.secret)
 	for _, mechanism := range []string{"SCRAM-SHA-256", "SCRAM-SHA-512"} {
 		u.keys[mechanism] = map[string]endpoint.SCRAMKeys{}
@@ -56,18 +57,19 @@ func newUsers(list []config.User) (*users, error) {
 	return u, nil
 }
 
-func (u *users) check(mechanism, user, password string) (string, error) {
+func (u *userTable) check(mechanism, user, password string) (string, error) {
 	if mechanism != "PLAIN" {
 		return "", nil
 	}
 	if !samePassword(u.passwords[user], password) {
-		return "", errors.New("no such user, or not the password")
+		return "", errors.New("unknown user or wrong password")
 	}
 	return user, nil
 }
 
-// scram finds a user's keys. A user that does not exist has a salt like all others, and keys that no password fits.
-func (u *users) scram(mechanism, user string) (endpoint.SCRAMKeys, error) {
+// scram returns a user's keys. An unknown user gets a normal salt and random keys, so that a client cannot tell which
+// users exist.
+func (u *userTable) scram(mechanism, user string) (endpoint.SCRAMKeys, error) {
 	if k, ok := u.keys[mechanism][user]; ok {
 		return k, nil
 	}
@@ -75,20 +77,20 @@ func (u *users) scram(mechanism, user string) (endpoint.SCRAMKeys, error) {
 	if mechanism == "SCRAM-SHA-512" {
 		size *= 2
 	}
-	none := make([]byte, 2*size)
-	rand.Read(none)
-	return endpoint.SCRAMKeys{Salt: u.salt(mechanism, user), Iterations: scramIterations, StoredKey: none[:size], ServerKey: none[size:]}, nil
+	random := make([]byte, 2*size)
+	rand.Read(random)
+	return endpoint.SCRAMKeys{Salt: u.salt(mechanism, user), Iterations: scramIterations, StoredKey: random[:size], ServerKey: random[size:]}, nil
 }
 
-// salt is the same for the same user, whether he exists or not, for as long as the process lives.
-func (u *users) salt(mechanism, user string) []byte {
+// salt returns a salt that is stable for the life of the process, whether or not the user exists.
+func (u *userTable) salt(mechanism, user string) []byte {
 	h := hmac.New(sha256.New, u.secret)
 	h.Write([]byte(mechanism + "\x00" + user))
 	return h.Sum(nil)[:16]
 }
 
-// samePassword compares without telling by its duration how much is right. An empty password is nobody's.
-func samePassword(have, given string) bool {
-	a, b := sha256.Sum256([]byte(have)), sha256.Sum256([]byte(given))
-	return subtle.ConstantTimeCompare(a[:], b[:]) == 1 && have != ""
+// samePassword compares in constant time. An empty stored password matches nothing.
+func samePassword(stored, given string) bool {
+	a, b := sha256.Sum256([]byte(stored)), sha256.Sum256([]byte(given))
+	return subtle.ConstantTimeCompare(a[:], b[:]) == 1 && stored != ""
 }

@@ -12,44 +12,44 @@ import (
 	"github.com/posthouse/posthouse/router/websocket"
 )
 
-// webSockets are how clients come by HTTP: on the listener of the API, and on one of their own if there is one.
+// webSockets accepts AMQP over WebSocket, on the admin listener and on amqp.websocket.listen if that is set.
 type webSockets struct {
-	listener *websocket.Listener // of the router
-	http     *http.Server        // of webClients
+	listener *websocket.Listener // upgrades requests and passes the connections to the router
+	http     *http.Server        // serves Node.webListener
 }
 
-// upgradeWithin bounds how long a connection to webClients may take to become a WebSocket.
-const upgradeWithin = 5 * time.Second
+// upgradeTimeout bounds how long a connection to amqp.websocket.listen may take to become a WebSocket.
+const upgradeTimeout = 5 * time.Second
 
 func (n *Node) openWebSockets() {
 	at := n.adminListener.Addr()
-	if n.webClients != nil {
-		at = n.webClients.Addr()
+	if n.webListener != nil {
+		at = n.webListener.Addr()
 	}
 	n.web.listener = websocket.New(at, n.cfg.AMQP.WebSocket.Origins)
-	n.web.http = &http.Server{Handler: httpapi.NewWebSocket(n.cfg, n.web.listener), ReadTimeout: upgradeWithin, MaxHeaderBytes: 16 << 10,
+	n.web.http = &http.Server{Handler: httpapi.NewWebSocket(n.cfg, n.web.listener), ReadTimeout: upgradeTimeout, MaxHeaderBytes: 16 << 10,
 		ErrorLog: slog.NewLogLogger(n.log.Handler(), slog.LevelDebug)}
-	n.web.http.SetKeepAlivesEnabled(false) // one request, and then it is a WebSocket or closed
+	n.web.http.SetKeepAlivesEnabled(false) // after one request a connection is a WebSocket or closed
 }
 
-// serveWebSockets serves webClients until closeWebSockets.
+// serveWebSockets serves amqp.websocket.listen until closeWebSockets is called.
 func (n *Node) serveWebSockets() error {
-	if n.webClients == nil {
+	if n.webListener == nil {
 		return nil
 	}
-	if err := n.web.http.Serve(n.webClients); !errors.Is(err, http.ErrServerClosed) {
+	if err := n.web.http.Serve(n.webListener); !errors.Is(err, http.ErrServerClosed) {
 		return fmt.Errorf("serve WebSockets: %w", err)
 	}
 	return nil
 }
 
-// closeWebSockets is called when the router has closed all of them.
+// closeWebSockets stops the server. The router must have closed all WebSocket connections.
 func (n *Node) closeWebSockets() {
 	n.web.http.Close()
 	n.web.listener.Wait()
 }
 
-// webSocketScheme is how clients name the way over webClients.
+// webSocketScheme returns the URL scheme of amqp.websocket.listen.
 func (n *Node) webSocketScheme() string {
 	if n.clientCerts != nil {
 		return router.SchemeSecureWebSocket

@@ -19,7 +19,7 @@ import (
 func TestWebSocketPaths(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--amqp.websocket.listen", "127.0.0.1:0")
-	adminAddr, own := n.adminListener.Addr().String(), n.webClients.Addr().String()
+	adminAddr, own := n.adminListener.Addr().String(), n.webListener.Addr().String()
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	for _, url := range []string{"ws://" + adminAddr + admin.PathAMQP, "ws://" + adminAddr, "ws://" + own, "ws://" + own + "/amqp", "ws://" + own + "/any/other"} {
@@ -75,7 +75,7 @@ func TestWebSocketOrigins(t *testing.T) {
 func TestListenersRefuseReboundNames(t *testing.T) {
 	t.Parallel()
 	n := startAlone(t, "--amqp.websocket.listen", "127.0.0.1:0")
-	for _, url := range []string{n.adminListener.Addr().String() + "/v1/node", n.webClients.Addr().String() + "/amqp"} {
+	for _, url := range []string{n.adminListener.Addr().String() + "/v1/node", n.webListener.Addr().String() + "/amqp"} {
 		r, err := http.NewRequest(http.MethodGet, "http://"+url, nil)
 		if err != nil {
 			t.Fatal(err)

@@ -17,7 +17,7 @@ func TestAPublisherKeepsToItsWindow(t *testing.T) {
 	n := start(t, "--policies", "pattern=news,settlement=end-to-end")
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
-	conn, err := goamqp.Dial(ctx, "amqp://"+n.clients.Addr().String(), nil)
+	conn, err := goamqp.Dial(ctx, "amqp://"+n.clientListener.Addr().String(), nil)
 	if err != nil {
 		t.Fatal(err)
 	}

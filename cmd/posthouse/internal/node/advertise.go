@@ -1,0 +1,50 @@
+package node
+
+import (
+	"net"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/router"
+)
+
+// advertisedAddresses returns the addresses at which clients can reach this node, by URL scheme. The host comes from
+// amqp.advertise, or else from the listener's setting as written, because a certificate may name it. A loopback address
+// is useless on other machines, so it is included only if all nodes run on one.
+func (n *Node) advertisedAddresses() map[string]string {
+	a := &n.cfg.AMQP
+	host, _, _ := net.SplitHostPort(a.Advertise)
+	addresses := map[string]string{}
+	for _, l := range []struct {
+		scheme, configured string
+		listener           net.Listener
+	}{
+		{router.SchemeAMQP, a.Listen, n.clientListener},
+		{router.SchemeAMQPS, a.TLS.Listen, n.tlsListener},
+		{n.webSocketScheme(), a.WebSocket.Listen, n.webListener},
+	} {
+		if l.listener == nil {
+			continue
+		}
+		address := advertisedAddress(host, l.configured, l.listener.Addr().String())
+		if address != "" && (host != "" || !config.IsLoopback(address) || n.cfg.Cluster.OnOneMachine()) {
+			addresses[l.scheme] = address
+		}
+	}
+	if a.Advertise != "" {
+		addresses[router.SchemeAMQP] = a.Advertise
+	}
+	return addresses
+}
+
+// advertisedAddress returns the address that clients use for a listener, or "" if host is empty and the listener is
+// configured on a wildcard address.
+func advertisedAddress(host, configured, listening string) string {
+	_, port, _ := net.SplitHostPort(listening) // the configured port may be 0
+	if host == "" {
+		host, _, _ = net.SplitHostPort(configured)
+	}
+	if config.IsWildcard(host) {
+		return ""
+	}
+	return net.JoinHostPort(host, port)
+}
