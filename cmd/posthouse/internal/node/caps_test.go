@@ -12,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// What the operator allows is what a node takes: of connections, of links and of subscriptions. Who is refused is told the key.
-func TestG07CapsOfTheConfiguration(t *testing.T) {
+// A node enforces the configured caps on connections, links and subscriptions, and each refusal names the setting.
+func TestG07ConfiguredCaps(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--amqp.max-connections", "1", "--amqp.max-node-links", "2", "--limits.max-subscriptions", "1")
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
@@ -56,17 +56,17 @@ func TestG07CapsOfTheConfiguration(t *testing.T) {
 func wantCapped(t *testing.T, what string, err error, key string) {
 	t.Helper()
 	remote := &goamqp.Error{}
-	var ofLink *goamqp.LinkError
-	var ofConn *goamqp.ConnError
+	var linkErr *goamqp.LinkError
+	var connErr *goamqp.ConnError
 	switch {
-	case errors.As(err, &ofLink) && ofLink.RemoteErr != nil:
-		remote = ofLink.RemoteErr
-	case errors.As(err, &ofConn) && ofConn.RemoteErr != nil:
-		remote = ofConn.RemoteErr
+	case errors.As(err, &linkErr) && linkErr.RemoteErr != nil:
+		remote = linkErr.RemoteErr
+	case errors.As(err, &connErr) && connErr.RemoteErr != nil:
+		remote = connErr.RemoteErr
 	default:
 		errors.As(err, &remote)
 	}
 	if remote.Condition != goamqp.ErrCondResourceLimitExceeded || !strings.Contains(remote.Description, key) {
-		t.Errorf("%s: %v, which is not amqp:resource-limit-exceeded with %s", what, err, key)
+		t.Errorf("%s: got %v, want amqp:resource-limit-exceeded that names %s", what, err, key)
 	}
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-func (r *running) client() *admin.Client {
+func (r *testNode) client() *admin.Client {
 	return &admin.Client{URL: "http://" + r.adminListener.Addr().String(), Timeout: 30 * time.Second}
 }
 

@@ -17,7 +17,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-func (r *running) dial(ctx context.Context, container string) *goamqp.Session {
+func (r *testNode) dial(ctx context.Context, container string) *goamqp.Session {
 	r.t.Helper()
 	conn, err := goamqp.Dial(ctx, "amqp://"+r.clientListener.Addr().String(), &goamqp.ConnOptions{ContainerID: container, SASLType: goamqp.SASLTypeAnonymous()})
 	if err != nil {
@@ -31,8 +31,8 @@ func (r *running) dial(ctx context.Context, container string) *goamqp.Session {
 	return s
 }
 
-// The API lists connections and links page by page, shows one, ends one, and says what is wrong with a question.
-func TestConnectionsThroughTheAPI(t *testing.T) {
+// The API pages through connections and links, shows and closes a connection, and explains invalid requests.
+func TestConnectionOperations(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
@@ -118,22 +118,22 @@ func TestConnectionsThroughTheAPI(t *testing.T) {
 	}
 	for n.call("GET", admin.PathConnections+"/"+ids[0], "", nil) != http.StatusNotFound {
 		if ctx.Err() != nil {
-			t.Fatal("it is still there")
+			t.Fatal("the closed connection is still listed")
 		}
 		time.Sleep(time.Millisecond)
 	}
 }
 
-// lines are what a trace says.
-type lines struct {
+// traceReader reads the records of a trace.
+type traceReader struct {
 	t *testing.T
 	*bufio.Scanner
 }
 
-func (l *lines) next() (f admin.Frame) {
+func (l *traceReader) next() (f admin.Frame) {
 	l.t.Helper()
 	if !l.Scan() {
-		l.t.Fatalf("the trace has ended: %v", l.Err())
+		l.t.Fatalf("the trace ended early: %v", l.Err())
 	}
 	if err := json.Unmarshal(l.Bytes(), &f); err != nil {
 		l.t.Fatal(err)
@@ -141,8 +141,8 @@ func (l *lines) next() (f admin.Frame) {
 	return f
 }
 
-// A trace shows what a client and the node say from now on, and that the connection is over.
-func TestTraceThroughTheAPI(t *testing.T) {
+// A trace shows the frames in both directions from its start, and ends when the connection closes.
+func TestTraceConnection(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
@@ -161,7 +161,7 @@ func TestTraceThroughTheAPI(t *testing.T) {
 		t.Fatal(err, resp.Status)
 	}
 	defer resp.Body.Close()
-	l := &lines{t, bufio.NewScanner(resp.Body)}
+	l := &traceReader{t, bufio.NewScanner(resp.Body)}
 	if err := p.Send(ctx, goamqp.NewMessage([]byte("payload")), nil); err != nil {
 		t.Fatal(err)
 	}
@@ -179,6 +179,6 @@ func TestTraceThroughTheAPI(t *testing.T) {
 		}
 	}
 	if l.Scan() {
-		t.Errorf("after the end: %s", l.Text())
+		t.Errorf("got a record after the end: %s", l.Text())
 	}
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// A large message goes to the dead letters in parts, and back, and is what it was.
+// A large message is moved to the dead-letter queue in parts, and is intact after it is requeued.
 func TestLargeDeadLetters(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--policies", "pattern=orders,dead-letter-address=dead", "--policies", "pattern=dead,type=queue")
@@ -41,7 +41,7 @@ func TestLargeDeadLetters(t *testing.T) {
 			t.Fatal(err)
 		}
 		if !bytes.Equal(m.GetData(), body) {
-			t.Errorf("%d bytes have come, and not those that were sent", len(m.GetData()))
+			t.Errorf("received %d bytes that differ from those sent", len(m.GetData()))
 		}
 		return m
 	}
@@ -51,7 +51,7 @@ func TestLargeDeadLetters(t *testing.T) {
 	var dead admin.Subscription
 	for ; dead.Messages != 1; time.Sleep(5 * time.Millisecond) {
 		if n.call("GET", admin.PathSubscriptions+"/dead", "", &dead); ctx.Err() != nil {
-			t.Fatalf("it is not among the dead letters: %+v", dead)
+			t.Fatalf("the message did not reach the dead-letter queue: %+v", dead)
 		}
 	}
 	var back admin.RequeueResult

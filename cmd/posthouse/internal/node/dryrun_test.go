@@ -14,8 +14,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Who tries what would destroy something is told what that is, and nothing is destroyed.
-func TestADryRunDestroysNothing(t *testing.T) {
+// A dry run of a destructive request reports what would be lost, and changes nothing.
+func TestDryRunChangesNothing(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	for _, name := range []string{"billing", "gone"} {
@@ -47,18 +47,18 @@ func TestADryRunDestroysNothing(t *testing.T) {
 		path     string
 		messages uint64
 	}{
-		"purge":               {one + "/messages?dry-run=true", 5},
-		"purge, in short":     {one + "/messages?dry-run", 5},
-		"purge, empty value":  {one + "/messages?dry-run=", 5},
-		"purge a part":        {one + "/messages?dry-run=true&through=" + strconv.FormatUint(second, 10), 2},
-		"skip":                {one + "/messages/" + strconv.FormatUint(second, 10) + "?dry-run=true", 1},
-		"remove":              {one + "?dry-run=true", 5},
-		"remove now":          {one + "?dry-run=true&now=true", 5},
-		"remove what is gone": {admin.PathSubscriptions + "/gone?dry-run=true&now=true", 5},
+		"purge":                 {one + "/messages?dry-run=true", 5},
+		"purge, bare parameter": {one + "/messages?dry-run", 5},
+		"purge, empty value":    {one + "/messages?dry-run=", 5},
+		"purge a part":          {one + "/messages?dry-run=true&through=" + strconv.FormatUint(second, 10), 2},
+		"skip":                  {one + "/messages/" + strconv.FormatUint(second, 10) + "?dry-run=true", 1},
+		"remove":                {one + "?dry-run=true", 5},
+		"remove now":            {one + "?dry-run=true&now=true", 5},
+		"remove a deleted one":  {admin.PathSubscriptions + "/gone?dry-run=true&now=true", 5},
 	} {
-		var would struct{ Messages, Bytes uint64 } // of both answers
-		if code := n.call("DELETE", test.path, "", &would); code != 200 || would.Messages != test.messages || would.Bytes == 0 {
-			t.Errorf("%s: %d %+v, want %d messages", name, code, would, test.messages)
+		var preview struct{ Messages, Bytes uint64 } // common to Subscription and DropResult
+		if code := n.call("DELETE", test.path, "", &preview); code != 200 || preview.Messages != test.messages || preview.Bytes == 0 {
+			t.Errorf("%s: %d %+v, want %d messages", name, code, preview, test.messages)
 		}
 		var s admin.Subscription
 		if code := n.call("GET", one, "", &s); code != 200 || s.Messages != 5 || s.Dropped != 0 {
@@ -67,12 +67,13 @@ func TestADryRunDestroysNothing(t *testing.T) {
 	}
 	var s admin.Subscription
 	if code := n.call("POST", admin.PathSubscriptions+"/gone/undelete", "", &s); code != 200 || s.Messages != 5 {
-		t.Errorf("what was removed before does not come back: %d %+v", code, s)
+		t.Errorf("undelete after the dry runs: got %d %+v, want 5 messages", code, s)
 	}
 }
 
-// A policy under which messages have failed too often gives them up at once, and a dry run says so, as it does of a subscription's own limits.
-func TestADryRunCountsWhatHasFailed(t *testing.T) {
+// Lowering max-deliveries drops the messages that have already failed that often. A dry run counts them, whether the
+// limit comes from the subscription or from the policy.
+func TestDryRunCountsFailedMessages(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders"}`, nil); code != 200 {
@@ -104,21 +105,21 @@ func TestADryRunCountsWhatHasFailed(t *testing.T) {
 	}
 	for list := (admin.Messages{}); len(list.Messages) != 1 || list.Messages[0].Failures != 1 || list.Messages[0].State != "waiting"; time.Sleep(5 * time.Millisecond) {
 		if n.call("GET", admin.PathSubscriptions+"/billing/messages", "", &list); ctx.Err() != nil {
-			t.Fatalf("it has not failed: %+v", list)
+			t.Fatalf("the failure was not recorded: %+v", list)
 		}
 	}
 	var own admin.LimitsPreview
 	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?dry-run=true", `{"limits": {"maxDeliveries": 1}}`, &own); code != 200 || own.Drops["max-deliveries"].Messages != 1 {
-		t.Errorf("by its own limit: %d %+v", code, own)
+		t.Errorf("subscription limit: got %d %+v, want 1 drop", code, own)
 	}
 	var change admin.PolicyChange
 	if code := n.call("PUT", admin.PathPolicy+"?dry-run=true", `{"addresses": [{"pattern": "orders", "default-max-deliveries": 1}]}`, &change); code != 200 || len(change.Subscriptions) != 1 || change.Subscriptions[0].Drops != 1 {
-		t.Errorf("by a policy: %d %+v", code, change)
+		t.Errorf("policy limit: got %d %+v, want 1 drop", code, change)
 	}
 }
 
-// Who stops keeping an address, or changes where dead letters go, is told before whose receivers that ends and what becomes of the messages.
-func TestADryRunTellsWhatIsNoLongerKept(t *testing.T) {
+// A policy dry run reports the queues that would be orphaned, and where pending dead letters would go.
+func TestDryRunReportsOrphanedQueues(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--policies", "pattern=orders,dead-letter-address=dead", "--policies", "pattern=dead,type=queue,default-max-messages=1,default-overflow=reject,allow-reject=true")
 	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders"}`, nil); code != 200 {
@@ -152,28 +153,28 @@ func TestADryRunTellsWhatIsNoLongerKept(t *testing.T) {
 	}
 	for d := (admin.Diagnosis{}); len(d.Reasons) == 0 || d.Reasons[0].Reason != "dead-letters"; time.Sleep(5 * time.Millisecond) {
 		if n.call("GET", admin.PathSubscriptions+"/billing/why", "", &d); ctx.Err() != nil {
-			t.Fatalf("the dead letters are not full: %+v", d)
+			t.Fatalf("the dead-letter queue did not fill: %+v", d)
 		}
 	}
 	for _, test := range []struct{ name, policy, unkept, waiting string }{
-		{"nothing is kept", `{"addresses": []}`, "[{dead 1 messages, 0 receivers}]", "[{billing anonymous orders 2 dead  false}]"},
-		{"they go elsewhere", `{"addresses": [{"pattern": "orders", "dead-letter-address": "crypt"}, {"pattern": "crypt", "type": "queue"}, {"pattern": "dead", "type": "queue"}]}`, "[]", "[{billing anonymous orders 2 dead crypt false}]"},
-		{"they are as they were", `{"addresses": [{"pattern": "orders", "dead-letter-address": "dead"}, {"pattern": "dead", "type": "queue"}]}`, "[]", "[]"},
+		{"no queues", `{"addresses": []}`, "[{dead 1 messages, 0 receivers}]", "[{billing anonymous orders 2 dead  false}]"},
+		{"another dead-letter address", `{"addresses": [{"pattern": "orders", "dead-letter-address": "crypt"}, {"pattern": "crypt", "type": "queue"}, {"pattern": "dead", "type": "queue"}]}`, "[]", "[{billing anonymous orders 2 dead crypt false}]"},
+		{"unchanged", `{"addresses": [{"pattern": "orders", "dead-letter-address": "dead"}, {"pattern": "dead", "type": "queue"}]}`, "[]", "[]"},
 	} {
 		var change admin.PolicyChange
 		code := n.call("PUT", admin.PathPolicy+"?dry-run=true", test.policy, &change)
-		unkept := []string{}
+		orphaned := []string{}
 		for _, u := range change.OrphanedQueues {
-			unkept = append(unkept, fmt.Sprintf("{%s %d messages, %d receivers}", u.Address, u.Messages, u.Consumers))
+			orphaned = append(orphaned, fmt.Sprintf("{%s %d messages, %d receivers}", u.Address, u.Messages, u.Consumers))
 		}
-		if code != 200 || fmt.Sprint(unkept) != test.unkept || fmt.Sprint(change.DeadLetters) != test.waiting {
-			t.Errorf("%s: %d, unkept %s, waiting %v", test.name, code, unkept, change.DeadLetters)
+		if code != 200 || fmt.Sprint(orphaned) != test.unkept || fmt.Sprint(change.DeadLetters) != test.waiting {
+			t.Errorf("%s: got %d, orphaned queues %s, pending dead letters %v", test.name, code, orphaned, change.DeadLetters)
 		}
 	}
 }
 
-// What is kept of an address can't come back, so it takes more than a name to remove it with its backlog.
-func TestAKeptBacklogIsNotRemovedByTheWay(t *testing.T) {
+// A queue cannot be undeleted, so deleting one that has a backlog requires now=true.
+func TestDeletingQueueBacklogRequiresNow(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--policies", "pattern=jobs,type=queue")
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
@@ -183,14 +184,14 @@ func TestAKeptBacklogIsNotRemovedByTheWay(t *testing.T) {
 		t.Fatal(err)
 	}
 	const jobs = admin.PathSubscriptions + "/jobs"
-	for _, query := range []string{"?now=true", ""} { // with a backlog, and without
+	for _, query := range []string{"?now=true", ""} { // with a backlog, then without
 		if err := sender.Send(ctx, goamqp.NewMessage([]byte("job")), nil); err != nil {
 			t.Fatal(err)
 		}
-		for _, try := range []string{"", "?dry-run=true"} {
+		for _, dryRun := range []string{"", "?dry-run=true"} {
 			var e admin.Error
-			if code := n.call("DELETE", jobs+try, "", &e); code != 409 || !strings.Contains(e.Message, "its backlog (1 message) would be lost") {
-				t.Errorf("DELETE %s: %d %+v", try, code, e)
+			if code := n.call("DELETE", jobs+dryRun, "", &e); code != 409 || !strings.Contains(e.Message, "its backlog (1 message) would be lost") {
+				t.Errorf("DELETE %s: %d %+v", dryRun, code, e)
 			}
 		}
 		if query == "" {

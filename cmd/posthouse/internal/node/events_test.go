@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// What happens to subscriptions can be subscribed to, with and without durability, and nobody but nodes can publish it.
+// Durable and non-durable subscribers receive subscription events, and clients cannot publish them.
 func TestEvents(t *testing.T) {
 	t.Parallel()
 	n := start(t)
@@ -33,10 +33,10 @@ func TestEvents(t *testing.T) {
 	want := func(subscription, event string, is func(*admin.Event) bool) {
 		t.Helper()
 		for i, r := range receivers {
-			for { // others may come before it
+			for { // skip other events
 				m, err := r.Receive(ctx, nil)
 				if err != nil {
-					t.Fatalf("receiver %d hears nothing of %s %s: %v", i, subscription, event, err)
+					t.Fatalf("receiver %d got no event for %s %s: %v", i, subscription, event, err)
 				}
 				r.AcceptMessage(ctx, m)
 				var e admin.Event
@@ -45,7 +45,7 @@ func TestEvents(t *testing.T) {
 				}
 				if e.Subscription == subscription && e.Event == event {
 					if e.Node != n.cfg.Node || e.ID == 0 || e.Time.IsZero() || !is(&e) {
-						t.Errorf("receiver %d hears %+v", i, e)
+						t.Errorf("receiver %d: unexpected event %+v", i, e)
 					}
 					break
 				}
@@ -77,7 +77,7 @@ func TestEvents(t *testing.T) {
 
 	var refused *goamqp.Error
 	if _, err := session.NewSender(ctx, admin.EventsAddress, nil); !errors.As(err, &refused) || refused.Condition != goamqp.ErrCondNotAllowed {
-		t.Errorf("a client publishes events: %v", err)
+		t.Errorf("attach a sender to the events address: got %v, want amqp:not-allowed", err)
 	}
 	relay, err := session.NewSender(ctx, "", nil)
 	if err != nil {
@@ -87,6 +87,6 @@ func TestEvents(t *testing.T) {
 	forged := goamqp.NewMessage([]byte("{}"))
 	forged.Properties = &goamqp.MessageProperties{To: &to}
 	if err := relay.Send(ctx, forged, nil); err == nil || !strings.Contains(err.Error(), "only the nodes publish there") {
-		t.Errorf("a client publishes events on a relay: %v", err)
+		t.Errorf("publish an event on an anonymous link: got %v, want a rejection", err)
 	}
 }

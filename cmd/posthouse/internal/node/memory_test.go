@@ -8,23 +8,23 @@ import (
 	"testing"
 )
 
-func TestMemoryIsLimited(t *testing.T) {
+func TestLimitMemory(t *testing.T) {
 	before := debug.SetMemoryLimit(math.MaxInt64)
 	defer debug.SetMemoryLimit(before)
 	LimitMemory(800 << 20)
 	if got := debug.SetMemoryLimit(-1); got != 700<<20 {
-		t.Errorf("the runtime is limited to %d, not to 700 MiB", got)
+		t.Errorf("got a memory limit of %d, want 700 MiB", got)
 	}
-	LimitMemory(80 << 20) // one is set already: it counts
+	LimitMemory(80 << 20) // the existing limit takes precedence
 	if got := debug.SetMemoryLimit(-1); got != 700<<20 {
-		t.Errorf("a limit that was set became %d", got)
+		t.Errorf("the existing limit was changed to %d", got)
 	}
 }
 
-func TestTableMemory(t *testing.T) {
+func TestMemtableSize(t *testing.T) {
 	for memory, want := range map[int64]int64{192 << 20: 4 << 20, 1 << 30: 4 << 20, 2 << 30: 8 << 20, 64 << 30: 16 << 20} {
 		if got := memtableSize(memory); got != want {
-			t.Errorf("of %d a table gets %d, not %d", memory, got, want)
+			t.Errorf("memory %d: got a memtable of %d, want %d", memory, got, want)
 		}
 	}
 }

@@ -30,7 +30,7 @@ func TestMetricsReference(t *testing.T) {
 	testenv.Golden(t, path, introduction+heading+list)
 }
 
-// metricRows lists what a node has registered, by name.
+// metricRows returns a Markdown table row for each registered metric, sorted by name.
 func metricRows(t *testing.T, r *prometheus.Registry) []string {
 	t.Helper()
 	descs := make(chan *prometheus.Desc)
@@ -43,10 +43,10 @@ func metricRows(t *testing.T, r *prometheus.Registry) []string {
 	for d := range descs {
 		m := parts.FindStringSubmatch(d.String())
 		if m == nil {
-			t.Fatalf("what is %s?", d)
+			t.Fatalf("cannot parse the description %s", d)
 		}
 		if !strings.HasPrefix(m[1], "posthouse_") {
-			continue // of the runtime and the process
+			continue // a metric of the runtime or the process
 		}
 		var labels []string
 		for _, l := range strings.Split(m[3]+","+m[4], ",") {
@@ -57,12 +57,12 @@ func metricRows(t *testing.T, r *prometheus.Registry) []string {
 		rows = append(rows, "| `"+m[1]+"` | "+strings.Join(labels, " ")+" | "+m[2]+" |\n")
 	}
 	slices.Sort(rows)
-	return slices.Compact(rows) // one of a name for each shard
+	return slices.Compact(rows) // each shard registers the same names
 }
 
-// What an operator asks first is served by a node that has carried some messages: a publish that was kept, one that nobody
-// wanted, a delivery that was released, and a backlog above its limit.
-func TestWhatAnOperatorAsksIsServed(t *testing.T) {
+// The most important metrics have the right values after a stored publish, an unrouted publish, a released delivery and
+// a backlog overflow.
+func TestKeyMetricsAreServed(t *testing.T) {
 	n := start(t, "--node", "solo")
 	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "limits": {"maxMessages": 2}}`, nil); code != 200 {
 		t.Fatalf("create: %d", code)
@@ -115,17 +115,17 @@ func TestWhatAnOperatorAsksIsServed(t *testing.T) {
 		if code := n.call("GET", admin.PathMetrics, "", &text); code != 200 {
 			t.Fatalf("metrics: %d", code)
 		}
-		if missing = lacks(text.String(), all); missing == "" {
+		if missing = firstMissing(text.String(), all); missing == "" {
 			return
 		}
 		if time.Now().After(deadline) {
-			t.Fatalf("no line of the metrics begins with %s", missing)
+			t.Fatalf("no metrics line begins with %s", missing)
 		}
 	}
 }
 
-// lacks is the first of the patterns, in which * stands for anything, with which no line begins.
-func lacks(text string, patterns []string) string {
+// firstMissing returns the first pattern that matches the start of no line, or "". In a pattern, * matches anything.
+func firstMissing(text string, patterns []string) string {
 	for _, p := range patterns {
 		quoted := strings.ReplaceAll(regexp.QuoteMeta(p), `\*`, ".*")
 		if !regexp.MustCompile("(?m)^" + quoted).MatchString(text) {

@@ -27,7 +27,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	flag.Set("test.parallel", "16") // unless the command line says otherwise: the parallel tests mostly wait
+	flag.Set("test.parallel", "16") // The parallel tests mostly wait. The command line overrides this.
 	goleak.VerifyTestMain(m)
 }
 
@@ -45,15 +45,15 @@ func load(t *testing.T, args ...string) *config.Config {
 	return cfg
 }
 
-// running is a node of its own, in this process.
-type running struct {
+// testNode is a node that runs in the test's process.
+type testNode struct {
 	*Node
 	t *testing.T
 }
 
-func start(t *testing.T, args ...string) *running {
+func start(t *testing.T, args ...string) *testNode {
 	t.Helper()
-	r := startAlone(t, args...)
+	r := startUnready(t, args...)
 	deadline := time.Now().Add(30 * time.Second)
 	for r.call(http.MethodGet, admin.PathReady, "", nil) != http.StatusOK {
 		if time.Now().After(deadline) {
@@ -64,8 +64,8 @@ func start(t *testing.T, args ...string) *running {
 	return r
 }
 
-// startAlone does not wait until the node is ready, which one without a majority never is.
-func startAlone(t *testing.T, args ...string) *running {
+// startUnready starts a node without waiting for readiness, which a node without a quorum never reaches.
+func startUnready(t *testing.T, args ...string) *testNode {
 	t.Helper()
 	return startConfig(t, testConfig(t, args...))
 }
@@ -77,7 +77,7 @@ func testConfig(t *testing.T, args ...string) *config.Config {
 	return load(t, args...)
 }
 
-func startConfig(t *testing.T, cfg *config.Config) *running {
+func startConfig(t *testing.T, cfg *config.Config) *testNode {
 	t.Helper()
 	n, err := Open(context.Background(), cfg, "test", slog.New(slog.DiscardHandler), func(msg string, err error) { panic(fmt.Sprint(msg, ": ", err)) })
 	if err != nil {
@@ -96,11 +96,11 @@ func startConfig(t *testing.T, cfg *config.Config) *running {
 			t.Errorf("close: %v", err)
 		}
 	})
-	return &running{n, t}
+	return &testNode{n, t}
 }
 
-// call asks the API and returns the status; out is filled whatever the status is.
-func (r *running) call(method, path, body string, out any) int {
+// call sends a request to the admin API and returns the status. It decodes the body into out whatever the status is.
+func (r *testNode) call(method, path, body string, out any) int {
 	r.t.Helper()
 	req, err := http.NewRequest(method, "http://"+r.adminListener.Addr().String()+path, strings.NewReader(body))
 	if err != nil {
@@ -127,7 +127,7 @@ func (r *running) call(method, path, body string, out any) int {
 	return resp.StatusCode
 }
 
-func TestSubscriptionsThroughTheAPI(t *testing.T) {
+func TestSubscriptionLifecycle(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--limits.max.max-messages", "5000")
 	var s admin.Subscription
@@ -163,12 +163,12 @@ func TestSubscriptionsThroughTheAPI(t *testing.T) {
 	if code := n.call("GET", admin.PathSubscriptions+"/billing", "", &s); code != 200 || s.Messages != 500 || s.Dropped != 100 || s.Enqueued != 600 || s.Causes["max-messages"] != 100 || s.Unreported != 100 {
 		t.Errorf("show: %d %+v", code, s)
 	}
-	var would admin.LimitsPreview
-	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?owner=anonymous&dry-run=true", `{"limits": {"maxMessages": 50, "expiresAfter": "1ms"}}`, &would); code != 200 ||
-		would.Before.MaxMessages != 500 || would.After.MaxMessages != 50 || would.After.MaxAge != "2d" || !would.Expires || would.Drops["max-messages"].Messages != 450 || would.Drops["max-messages"].Bytes == 0 {
-		t.Errorf("dry run: %d %+v", code, would)
+	var preview admin.LimitsPreview
+	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?owner=anonymous&dry-run=true", `{"limits": {"maxMessages": 50, "expiresAfter": "1ms"}}`, &preview); code != 200 ||
+		preview.Before.MaxMessages != 500 || preview.After.MaxMessages != 50 || preview.After.MaxAge != "2d" || !preview.Expires || preview.Drops["max-messages"].Messages != 450 || preview.Drops["max-messages"].Bytes == 0 {
+		t.Errorf("dry run: %d %+v", code, preview)
 	}
-	// Limits act at once, downwards too.
+	// A lower limit takes effect at once.
 	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?owner=anonymous", `{"limits": {"maxMessages": 50}}`, &s); code != 200 || s.Limits.MaxMessages != 50 || s.Limits.MaxAge != "2d" {
 		t.Errorf("set: %d %+v", code, s)
 	}
@@ -190,14 +190,14 @@ func TestSubscriptionsThroughTheAPI(t *testing.T) {
 	}
 }
 
-// Who looks at a subscription sees why nothing flows to it.
-func TestWhyNothingFlows(t *testing.T) {
+// The diagnosis follows a subscription through its states, and the subscription itself lists the same reason.
+func TestDiagnose(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "limits": {"maxInFlight": 2}}`, nil); code != 200 {
 		t.Fatalf("create: %d", code)
 	}
-	why := func(when, want string, texts ...string) {
+	wantReason := func(when, want string, texts ...string) {
 		t.Helper()
 		var d admin.Diagnosis
 		ok := func() bool {
@@ -212,10 +212,10 @@ func TestWhyNothingFlows(t *testing.T) {
 		}
 		var s admin.Subscription
 		if n.call("GET", admin.PathSubscriptions+"/billing", "", &s); len(s.BlockedReasons) != 1 || s.BlockedReasons[0].Reason != want {
-			t.Errorf("%s: show says %+v, why says %s", when, s.BlockedReasons, want)
+			t.Errorf("%s: the subscription lists %+v, want %s", when, s.BlockedReasons, want)
 		}
 	}
-	why("at first", "no-match", `nothing has been published to "orders" since`)
+	wantReason("at first", "no-match", `nothing has been published to "orders" since`)
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	session := n.dial(ctx, "billing-1")
@@ -239,13 +239,13 @@ func TestWhyNothingFlows(t *testing.T) {
 			}
 		}
 	}
-	why("attached", "no-match")
+	wantReason("attached", "no-match")
 	publish(3)
-	why("without credit", "no-credit", "the client grants no credit; the client is billing-1, user anonymous, at 127.0.0.1:")
+	wantReason("without credit", "no-credit", "the client grants no credit; the client is billing-1, user anonymous, at 127.0.0.1:")
 	credit(1)
-	why("after one delivery", "no-credit", "and has 1 message unacknowledged, the oldest (", " at node ")
+	wantReason("after one delivery", "no-credit", "and has 1 message unacknowledged, the oldest (", " at node ")
 	credit(5)
-	why("with two deliveries in flight", "unconfirmed", "max-in-flight is reached, with 2 messages unacknowledged, the oldest (")
+	wantReason("with two deliveries in flight", "unconfirmed", "max-in-flight is reached, with 2 messages unacknowledged, the oldest (")
 	for range 3 {
 		m, err := receiver.Receive(ctx, nil)
 		if err != nil {
@@ -255,15 +255,15 @@ func TestWhyNothingFlows(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	why("after all deliveries", "empty", "there is nothing to deliver")
+	wantReason("after all deliveries", "empty", "there is nothing to deliver")
 	publish(1)
-	why("with one delivery in flight", "unconfirmed", "everything is delivered, with 1 message unacknowledged")
+	wantReason("with one delivery in flight", "unconfirmed", "everything is delivered, with 1 message unacknowledged")
 }
 
 func TestBadRequests(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--limits.max.max-messages", "5000")
-	for range 2 { // a second time it is there already
+	for range 2 { // creation is idempotent
 		if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders"}`, nil); code != 200 {
 			t.Fatalf("create: %d", code)
 		}
@@ -273,53 +273,53 @@ func TestBadRequests(t *testing.T) {
 		status             int
 		want               string
 	}{
-		"no such path":        {"GET", "/v1/queues", "", 404, "no such operation"},
-		"other address":       {"POST", admin.PathSubscriptions, `{"name": "billing", "address": "invoices"}`, 409, "orders"},
-		"other owner":         {"POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "owner": "eve"}`, 403, "another user"},
-		"set an address":      {"PATCH", admin.PathSubscriptions + "/billing", `{"address": "invoices"}`, 400, "only limits"},
-		"wrong method":        {"PUT", admin.PathSubscriptions, "", 404, "no such operation"},
-		"no id":               {"DELETE", admin.PathSubscriptions + "/billing?id=x&now=true", "", 400, "id: "},
-		"no such name":        {"GET", admin.PathSubscriptions + "/nobody", "", 404, "nobody"},
-		"set no such name":    {"PATCH", admin.PathSubscriptions + "/nobody", `{"limits": {"maxMessages": 5}}`, 404, "nobody"},
-		"drop no such name":   {"DELETE", admin.PathSubscriptions + "/nobody", "", 404, "nobody"},
-		"unknown parameter":   {"DELETE", admin.PathSubscriptions + "/billing/messages?dryrun=true", "", 400, "accepts only owner, id, through, dry-run"},
-		"malformed query":     {"DELETE", admin.PathSubscriptions + "/billing/messages?dry-run=true;x", "", 400, "query string"},
-		"purge through 0":     {"DELETE", admin.PathSubscriptions + "/billing/messages?through=0", "", 400, "through: "},
-		"large body":          {"POST", admin.PathSubscriptions, strings.Repeat(" ", 64<<10+1), 400, "64KiB"},
-		"no JSON":             {"POST", admin.PathSubscriptions, `name=x`, 400, "body"},
-		"unknown field":       {"POST", admin.PathSubscriptions, `{"nmae": "x"}`, 400, "nmae"},
-		"no address":          {"POST", admin.PathSubscriptions, `{"name": "x"}`, 400, "address"},
-		"bad age":             {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"maxAge": "5"}}`, 400, "maxAge"},
-		"negative":            {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"maxMessages": -5}}`, 400, "maxMessages"},
-		"bad overflow":        {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"overflow": "explode"}}`, 400, "overflow"},
-		"above the cap":       {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"maxMessages": 5001}}`, 400, "5000"},
-		"peek at nothing":     {"GET", admin.PathSubscriptions + "/billing/messages?at=x", "", 400, "at: "},
-		"peek at nobody's":    {"GET", admin.PathSubscriptions + "/nobody/messages", "", 404, "nobody"},
-		"skip nothing":        {"DELETE", admin.PathSubscriptions + "/billing/messages/0", "", 400, "position"},
-		"reject by policy":    {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"overflow": "reject"}}`, 400, "reject"},
-		"bad dry run":         {"PATCH", admin.PathSubscriptions + "/billing?dry-run=maybe", `{"limits": {"maxMessages": 5}}`, 400, "dry-run"},
-		"dry above the cap":   {"PATCH", admin.PathSubscriptions + "/billing?dry-run=true", `{"limits": {"maxMessages": 5001}}`, 400, "5000"},
-		"try to pause":        {"POST", admin.PathSubscriptions + "/billing/pause?dry-run=true", "", 400, "does not support dry-run; nothing was changed"},
-		"try to create":       {"POST", admin.PathSubscriptions + "?dry-run", `{"name": "x", "address": "a"}`, 400, "does not support dry-run; nothing was changed"},
-		"try to close":        {"DELETE", admin.PathConnections + "/a/1?dry-run=true", "", 400, "does not support dry-run; nothing was changed"},
-		"bad try":             {"DELETE", admin.PathSubscriptions + "/billing?dry-run=maybe", "", 400, "dry-run"},
-		"bad try to purge":    {"DELETE", admin.PathSubscriptions + "/billing/messages?dry-run=maybe", "", 400, "dry-run"},
-		"resume no such name": {"POST", admin.PathSubscriptions + "/nobody/resume", "", 404, "nobody"},
+		"no such path":           {"GET", "/v1/queues", "", 404, "no such operation"},
+		"other address":          {"POST", admin.PathSubscriptions, `{"name": "billing", "address": "invoices"}`, 409, "orders"},
+		"other owner":            {"POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "owner": "eve"}`, 403, "another user"},
+		"set an address":         {"PATCH", admin.PathSubscriptions + "/billing", `{"address": "invoices"}`, 400, "only limits"},
+		"wrong method":           {"PUT", admin.PathSubscriptions, "", 404, "no such operation"},
+		"bad id":                 {"DELETE", admin.PathSubscriptions + "/billing?id=x&now=true", "", 400, "id: "},
+		"no such name":           {"GET", admin.PathSubscriptions + "/nobody", "", 404, "nobody"},
+		"set no such name":       {"PATCH", admin.PathSubscriptions + "/nobody", `{"limits": {"maxMessages": 5}}`, 404, "nobody"},
+		"drop no such name":      {"DELETE", admin.PathSubscriptions + "/nobody", "", 404, "nobody"},
+		"unknown parameter":      {"DELETE", admin.PathSubscriptions + "/billing/messages?dryrun=true", "", 400, "accepts only owner, id, through, dry-run"},
+		"malformed query":        {"DELETE", admin.PathSubscriptions + "/billing/messages?dry-run=true;x", "", 400, "query string"},
+		"purge through 0":        {"DELETE", admin.PathSubscriptions + "/billing/messages?through=0", "", 400, "through: "},
+		"large body":             {"POST", admin.PathSubscriptions, strings.Repeat(" ", 64<<10+1), 400, "64KiB"},
+		"not JSON":               {"POST", admin.PathSubscriptions, `name=x`, 400, "body"},
+		"unknown field":          {"POST", admin.PathSubscriptions, `{"nmae": "x"}`, 400, "nmae"},
+		"no address":             {"POST", admin.PathSubscriptions, `{"name": "x"}`, 400, "address"},
+		"bad age":                {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"maxAge": "5"}}`, 400, "maxAge"},
+		"negative":               {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"maxMessages": -5}}`, 400, "maxMessages"},
+		"bad overflow":           {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"overflow": "explode"}}`, 400, "overflow"},
+		"above the cap":          {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"maxMessages": 5001}}`, 400, "5000"},
+		"peek at a bad position": {"GET", admin.PathSubscriptions + "/billing/messages?at=x", "", 400, "at: "},
+		"peek at no such name":   {"GET", admin.PathSubscriptions + "/nobody/messages", "", 404, "nobody"},
+		"skip position 0":        {"DELETE", admin.PathSubscriptions + "/billing/messages/0", "", 400, "position"},
+		"reject by policy":       {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"overflow": "reject"}}`, 400, "reject"},
+		"bad dry run":            {"PATCH", admin.PathSubscriptions + "/billing?dry-run=maybe", `{"limits": {"maxMessages": 5}}`, 400, "dry-run"},
+		"dry above the cap":      {"PATCH", admin.PathSubscriptions + "/billing?dry-run=true", `{"limits": {"maxMessages": 5001}}`, 400, "5000"},
+		"dry run of pause":       {"POST", admin.PathSubscriptions + "/billing/pause?dry-run=true", "", 400, "does not support dry-run; nothing was changed"},
+		"dry run of create":      {"POST", admin.PathSubscriptions + "?dry-run", `{"name": "x", "address": "a"}`, 400, "does not support dry-run; nothing was changed"},
+		"dry run of close":       {"DELETE", admin.PathConnections + "/a/1?dry-run=true", "", 400, "does not support dry-run; nothing was changed"},
+		"bad dry run of delete":  {"DELETE", admin.PathSubscriptions + "/billing?dry-run=maybe", "", 400, "dry-run"},
+		"bad dry run of purge":   {"DELETE", admin.PathSubscriptions + "/billing/messages?dry-run=maybe", "", 400, "dry-run"},
+		"resume no such name":    {"POST", admin.PathSubscriptions + "/nobody/resume", "", 404, "nobody"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var e admin.Error
 			code := n.call(test.method, test.path, test.body, &e)
 			if test.status != 0 && code != test.status || code/100 != 4 {
-				t.Errorf("status %d, want %d", code, test.status)
+				t.Errorf("got status %d, want %d", code, test.status)
 			}
 			if !strings.Contains(e.Message, test.want) || e.Condition == "" {
-				t.Errorf("%+v does not say %q", e, test.want)
+				t.Errorf("got %+v, want a message with %q", e, test.want)
 			}
 		})
 	}
 }
 
-func TestViews(t *testing.T) {
+func TestNodeAndClusterStatus(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--node", "solo")
 	var node admin.Node
@@ -332,7 +332,7 @@ func TestViews(t *testing.T) {
 	}
 }
 
-// A password that anybody on the way could read is asked for only where the operator says so.
+// By default, PLAIN is offered only over TLS.
 func TestPlainNeedsTLS(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--users", "name=bob,password=secret")
@@ -345,7 +345,7 @@ func TestPlainNeedsTLS(t *testing.T) {
 	}
 }
 
-// With users, a password is asked for; without anonymous clients, of everybody.
+// With anonymous access off, only a known user with the right password gets in.
 func TestLogin(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--users", "name=bob,password=secret", "--amqp.anonymous=false", "--amqp.plain-without-tls=true")
@@ -365,13 +365,13 @@ func TestLogin(t *testing.T) {
 				conn.Close()
 			}
 			if (err == nil) != test.want {
-				t.Errorf("let in: %t (%v)", err == nil, err)
+				t.Errorf("authenticated: %t (%v)", err == nil, err)
 			}
 		})
 	}
 }
 
-func TestAPortThatIsTaken(t *testing.T) {
+func TestPortInUse(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	cfg := load(t, "--data", t.TempDir(), "--amqp.listen", n.clientListener.Addr().String(), "--admin.listen", "127.0.0.1:0")
@@ -381,8 +381,8 @@ func TestAPortThatIsTaken(t *testing.T) {
 	}
 }
 
-// What the configuration says of addresses is what a new cluster begins with, and what a rule does not say is said by the general limits.
-func TestPolicy(t *testing.T) {
+// The configured rules become the initial policy, and inherit unset limits from the limits section.
+func TestInitialPolicy(t *testing.T) {
 	cfg := load(t, "--policies", "pattern=#,max-messages=10", "--policies", "pattern=orders/#,max-messages=20", "--policies", "pattern=orders/*/eu,allow-reject=true,deduplicate=container,deduplicate-window=1h,deduplicate-messages=7", "--policies", "pattern=orders/new/eu,default-max-age=1d",
 		"--limits.default.max-bytes", "1MiB", "--limits.max.max-messages", "30", "--limits.max.max-age", "none")
 	p := initialPolicy(cfg)
@@ -401,12 +401,12 @@ func TestPolicy(t *testing.T) {
 		t.Errorf("orders/new/eu: %+v", a.Defaults)
 	}
 	if p := initialPolicy(load(t)); len(p.Rules) != 0 || p.Default != (model.Rule{}) {
-		t.Errorf("a configuration that says nothing says %+v", p)
+		t.Errorf("empty configuration: got %+v, want an empty policy", p)
 	}
 }
 
-// A node that finds its data damaged says so to who starts it, and tells that from what is only configured wrong.
-func TestDamagedDataIsToldFromAMistake(t *testing.T) {
+// Damaged is true for corrupt data, and false for another node's data directory.
+func TestDamagedDistinguishesMisconfiguration(t *testing.T) {
 	data := t.TempDir()
 	open := func(args ...string) error {
 		args = append([]string{"--data", data, "--amqp.listen", "127.0.0.1:0", "--admin.listen", "127.0.0.1:0", "--disk.reserve", "1MiB", "--disk.low", "2MiB", "--disk.full", "1MiB"}, args...)
@@ -420,12 +420,12 @@ func TestDamagedDataIsToldFromAMistake(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := open("--node", "b"); err == nil || Damaged(err) {
-		t.Errorf("the data of another node: %v", err)
+		t.Errorf("another node's data: got %v, want an error that is not Damaged", err)
 	}
 	if err := os.WriteFile(filepath.Join(data, "marks"), []byte("?"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if err := open("--node", "a"); !Damaged(err) {
-		t.Errorf("damaged marks: %v", err)
+		t.Errorf("corrupt marks file: got %v, want a Damaged error", err)
 	}
 }

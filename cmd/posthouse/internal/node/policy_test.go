@@ -14,8 +14,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// A policy is read, tried, put in force in place of the one that was seen, and explained; subscriptions that exist follow it.
-func TestPolicyThroughTheAPI(t *testing.T) {
+// A policy can be read, dry-run, replaced conditionally on its version, and explained. Existing subscriptions follow
+// it.
+func TestPolicyOperations(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--policies", "pattern=orders/#,max-messages=5000")
 	for _, name := range []string{"billing", "audit"} {
@@ -40,8 +41,8 @@ func TestPolicyThroughTheAPI(t *testing.T) {
 	if code := n.call("GET", admin.PathPolicy, "", &seen); code != 200 || seen.Version == "" || len(seen.Rules) != 1 || seen.Rules[0].Caps.MaxMessages != 5000 {
 		t.Fatalf("%d %+v", code, seen)
 	}
-	text := func(version string, most int) string {
-		return fmt.Sprintf("version: %q\naddresses:\n  - pattern: \"orders/#\"\n    max-messages: 4\n  - {pattern: orders/audit, max-messages: %d}\n", version, most)
+	text := func(version string, maxMessages int) string {
+		return fmt.Sprintf("version: %q\naddresses:\n  - pattern: \"orders/#\"\n    max-messages: 4\n  - {pattern: orders/audit, max-messages: %d}\n", version, maxMessages)
 	}
 	check := func(c *admin.PolicyChange) {
 		t.Helper()
@@ -59,7 +60,7 @@ func TestPolicyThroughTheAPI(t *testing.T) {
 	var change admin.PolicyChange
 	n.call("PUT", admin.PathPolicy+"?dry-run=true", `{"addresses": [{"pattern": "orders/billing", "default-expires-after": "1ms"}]}`, &change)
 	if all := change.Subscriptions; len(all) != 2 || !all[0].Expires || all[0].Drops != 10 || all[1].Expires {
-		t.Errorf("nobody is attached, and nobody may be away: %+v", change.Subscriptions)
+		t.Errorf("idle subscription with expires-after 1ms: got %+v, want it to expire", change.Subscriptions)
 	}
 	change = admin.PolicyChange{}
 	if code := n.call("PUT", admin.PathPolicy+"?dry-run=true", text(seen.Version, 6), &change); code != 200 || !change.DryRun || change.Version != seen.Version {
@@ -73,7 +74,7 @@ func TestPolicyThroughTheAPI(t *testing.T) {
 	check(&change)
 	var refused admin.Error
 	if code := n.call("PUT", admin.PathPolicy, text(seen.Version, 7), &refused); code != 409 || !strings.Contains(refused.Message, change.Version+" is in force, not "+seen.Version) {
-		t.Errorf("a policy made from an older one: %d %+v", code, refused)
+		t.Errorf("stale version: got %d %+v, want 409", code, refused)
 	}
 	for deadline := time.Now().Add(30 * time.Second); ; time.Sleep(5 * time.Millisecond) {
 		var s admin.Subscription
@@ -100,24 +101,24 @@ func TestBadPolicyRequests(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	for name, test := range map[string]struct{ method, path, body, want string }{
-		"unknown key":  {"PUT", admin.PathPolicy, "addresses:\n  - {pattern: a, max-size: 5}", "body:2:18: addresses: unknown field \"max-size\""},
-		"tie":          {"PUT", admin.PathPolicy, `{"addresses": [{"pattern": "a/*"}, {"pattern": "*/b"}]}`, "add a rule for \"a/b\""},
-		"nothing":      {"PUT", admin.PathPolicy, "", "it says nothing"},
-		"perhaps":      {"PUT", admin.PathPolicy + "?dry-run=perhaps", "addresses: []", "dry-run"},
-		"of what":      {"GET", admin.PathExplain, "", "address is required"},
-		"much too big": {"PUT", admin.PathPolicy, strings.Repeat("#", 8<<20+1), "8MiB"},
+		"unknown key": {"PUT", admin.PathPolicy, "addresses:\n  - {pattern: a, max-size: 5}", "body:2:18: addresses: unknown field \"max-size\""},
+		"tie":         {"PUT", admin.PathPolicy, `{"addresses": [{"pattern": "a/*"}, {"pattern": "*/b"}]}`, "add a rule for \"a/b\""},
+		"nothing":     {"PUT", admin.PathPolicy, "", "it says nothing"},
+		"perhaps":     {"PUT", admin.PathPolicy + "?dry-run=perhaps", "addresses: []", "dry-run"},
+		"no address":  {"GET", admin.PathExplain, "", "address is required"},
+		"too large":   {"PUT", admin.PathPolicy, strings.Repeat("#", 8<<20+1), "8MiB"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var e admin.Error
 			if code := n.call(test.method, test.path, test.body, &e); code != 400 || !strings.Contains(e.Message, test.want) {
-				t.Errorf("%d %+v does not say %q", code, e, test.want)
+				t.Errorf("got %d %+v, want 400 with %q", code, e, test.want)
 			}
 		})
 	}
 }
 
-// An operator sees what a user takes of its caps before it is refused.
-func TestUsersThroughTheAPI(t *testing.T) {
+// The API and the metrics show how much of its caps each user takes.
+func TestUserUsage(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	if code := n.call("PUT", admin.PathPolicy, `{"addresses": [], "users": [{"name": "bob", "max-subscriptions": 4, "max-bytes": "10MiB"}]}`, nil); code != 200 {
@@ -133,7 +134,7 @@ func TestUsersThroughTheAPI(t *testing.T) {
 		t.Errorf("%d %v", code, all)
 	}
 	var text bytes.Buffer
-	if n.call("GET", admin.PathMetrics, "", &text); lacks(text.String(), []string{`posthouse_meta_user_cap_used_ratio{cap="max-subscriptions",user="bob"} 0.25`}) != "" {
-		t.Error("no metric says so")
+	if n.call("GET", admin.PathMetrics, "", &text); firstMissing(text.String(), []string{`posthouse_meta_user_cap_used_ratio{cap="max-subscriptions",user="bob"} 0.25`}) != "" {
+		t.Error("the usage metric is missing")
 	}
 }

@@ -24,7 +24,7 @@ type amqpClient struct {
 	ctx context.Context
 }
 
-func connect(t *testing.T, n *running) amqpClient {
+func connect(t *testing.T, n *testNode) amqpClient {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	t.Cleanup(cancel)
@@ -107,14 +107,14 @@ func wantCondition(t *testing.T, what string, err error, want goamqp.ErrCond) {
 
 // atInteriorAndEdge runs each test with clients of a single node, and with clients of an edge router connected to it.
 // Addresses that begin with prefix belong to that run alone.
-func atInteriorAndEdge(t *testing.T, tests map[string]func(t *testing.T, interior *running, c amqpClient, prefix string)) {
+func atInteriorAndEdge(t *testing.T, tests map[string]func(t *testing.T, interior *testNode, c amqpClient, prefix string)) {
 	interior := start(t, "--listeners", "address=127.0.0.1:0,role=edge",
 		"--policies", "pattern=/*/news,distribution=multicast", "--policies", "pattern=*/calls,distribution=balanced",
 		"--policies", "pattern=*/locked,auto-create-queues=false")
 	edge := start(t, "--node", "edge", "--waypoint=false",
 		"--connectors", "role=edge,address="+interior.edgeListeners[0].Addr().String())
 	for name, test := range tests {
-		for where, n := range map[string]*running{"interior": interior, "edge": edge} {
+		for where, n := range map[string]*testNode{"interior": interior, "edge": edge} {
 			t.Run(name+" at "+where, func(t *testing.T) {
 				test(t, interior, connect(t, n), strings.ReplaceAll(name, " ", "-")+"-"+where+"/")
 			})
@@ -124,22 +124,22 @@ func atInteriorAndEdge(t *testing.T, tests map[string]func(t *testing.T, interio
 
 func TestG01AutoCreatedQueues(t *testing.T) {
 	t.Parallel()
-	atInteriorAndEdge(t, map[string]func(*testing.T, *running, amqpClient, string){
-		"send then receive": func(t *testing.T, _ *running, c amqpClient, p string) {
+	atInteriorAndEdge(t, map[string]func(*testing.T, *testNode, amqpClient, string){
+		"send then receive": func(t *testing.T, _ *testNode, c amqpClient, p string) {
 			c.send(c.sender(p+"work", "queue"), message("1"))
 			c.send(c.sender(p+"work"), message("2"))
 			r := c.receiver(p + "work")
 			c.expect(r, "1")
 			c.expect(r, "2")
 		},
-		"anonymous producer": func(t *testing.T, _ *running, c amqpClient, p string) {
+		"anonymous producer": func(t *testing.T, _ *testNode, c amqpClient, p string) {
 			relay, large := c.sender(""), strings.Repeat("x", 3<<20)
 			c.send(relay, jmsMessage(p+"small", jmsQueue, "1"))
 			c.send(relay, jmsMessage(p+"large", jmsQueue, large))
 			c.expect(c.receiver(p+"small"), "1")
 			c.expect(c.receiver(p+"large"), large)
 		},
-		"consumer sets limits": func(t *testing.T, _ *running, c amqpClient, p string) {
+		"consumer sets limits": func(t *testing.T, _ *testNode, c amqpClient, p string) {
 			for property, want := range map[string]goamqp.ErrCond{
 				"posthouse:max-deliveries": goamqp.ErrCondNotAllowed, "posthouse:typo": goamqp.ErrCondInvalidField,
 			} {
@@ -148,7 +148,7 @@ func TestG01AutoCreatedQueues(t *testing.T) {
 				wantCondition(t, property, err, want)
 			}
 		},
-		"refused presettled message": func(t *testing.T, _ *running, c amqpClient, p string) {
+		"refused presettled message": func(t *testing.T, _ *testNode, c amqpClient, p string) {
 			relay := c.sender("")
 			var err error
 			for err == nil { // until the detach arrives
@@ -157,7 +157,7 @@ func TestG01AutoCreatedQueues(t *testing.T) {
 			}
 			wantCondition(t, "the anonymous link", err, goamqp.ErrCondNotAllowed)
 		},
-		"workers share": func(t *testing.T, _ *running, c amqpClient, p string) {
+		"workers share": func(t *testing.T, _ *testNode, c amqpClient, p string) {
 			// Each worker has one credit and settles nothing, so each gets one of the two messages.
 			early := c.receiver(p + "work")
 			durable, err := c.NewReceiver(c.ctx, p+"work", &goamqp.ReceiverOptions{
@@ -180,7 +180,7 @@ func TestG01AutoCreatedQueues(t *testing.T) {
 				t.Errorf("the workers received %v", got)
 			}
 		},
-		"earlier links": func(t *testing.T, _ *running, c amqpClient, p string) {
+		"earlier links": func(t *testing.T, _ *testNode, c amqpClient, p string) {
 			plain, topic, topicSender := c.receiver(p+"a"), c.receiver(p+"a", "topic"), c.sender(p+"a", "topic")
 			receipt, err := topicSender.SendWithReceipt(c.ctx, message("direct"), nil)
 			if err != nil {
@@ -203,7 +203,7 @@ func TestG01AutoCreatedQueues(t *testing.T) {
 			}
 			c.expect(plain, "queued")
 		},
-		"contradictions": func(t *testing.T, interior *running, c amqpClient, p string) {
+		"contradictions": func(t *testing.T, interior *testNode, c amqpClient, p string) {
 			interior.call(http.MethodPost, admin.PathSubscriptions, fmt.Sprintf(`{"name": %q, "address": %q}`, p, p+"subscribed"), nil)
 			c.sender(p+"work", "queue")
 			relay := c.sender("")
@@ -226,7 +226,7 @@ func TestG01AutoCreatedQueues(t *testing.T) {
 			c.send(relay, jmsMessage(p+"work", jmsQueue, "copy"))
 			c.expect(audit, "copy")
 		},
-		"balanced": func(t *testing.T, interior *running, c amqpClient, p string) {
+		"balanced": func(t *testing.T, interior *testNode, c amqpClient, p string) {
 			r := c.receiver(p+"calls", "queue")
 			for _, capability := range []string{"queue", "topic"} {
 				if _, err := c.sender(p+"calls", capability).SendWithReceipt(c.ctx, message(capability), nil); err != nil {
@@ -238,7 +238,7 @@ func TestG01AutoCreatedQueues(t *testing.T) {
 				t.Errorf("looking for a queue: status %d, want 404", code)
 			}
 		},
-		"removal": func(t *testing.T, interior *running, c amqpClient, p string) {
+		"removal": func(t *testing.T, interior *testNode, c amqpClient, p string) {
 			s, path := c.sender(p+"work", "queue"), subscriptionURL("/"+p+"work")
 			c.send(s, message("old"))
 			var queue admin.Subscription
@@ -259,8 +259,8 @@ func subscriptionURL(name string) string { return admin.PathSubscriptions + "/" 
 
 func TestLeadingSlashIsStripped(t *testing.T) {
 	t.Parallel()
-	atInteriorAndEdge(t, map[string]func(*testing.T, *running, amqpClient, string){
-		"links": func(t *testing.T, interior *running, c amqpClient, p string) {
+	atInteriorAndEdge(t, map[string]func(*testing.T, *testNode, amqpClient, string){
+		"links": func(t *testing.T, interior *testNode, c amqpClient, p string) {
 			interior.call(http.MethodPost, admin.PathSubscriptions, fmt.Sprintf(`{"name": %q, "address": %q}`, p, "/"+p+"x"), nil)
 			durable, err := c.NewReceiver(c.ctx, "/"+p+"x", &goamqp.ReceiverOptions{
 				Properties: map[string]any{"posthouse:subscription": p}})
@@ -283,7 +283,7 @@ func TestLeadingSlashIsStripped(t *testing.T) {
 			_, err = c.NewSender(c.ctx, "/", nil)
 			wantCondition(t, "the address /", err, goamqp.ErrCondInvalidField)
 		},
-		"admin": func(t *testing.T, interior *running, c amqpClient, p string) {
+		"admin": func(t *testing.T, interior *testNode, c amqpClient, p string) {
 			c.receiver("/" + p + "news")
 			for path, want := range map[string]string{
 				admin.PathExplain: `"rule":"*/news"`, admin.PathNetworkPaths: `"address":"` + p + `news"`,

@@ -60,7 +60,7 @@ func (s *socketPools) pooled(p *socketPool) int {
 }
 
 // flood opens more connections to l than its pool holds, and waits until the node has closed the excess.
-func (r *running) flood(l net.Listener, pool *socketPool, hello string) {
+func (r *testNode) flood(l net.Listener, pool *socketPool, hello string) {
 	r.t.Helper()
 	r.sockets.mu.Lock()
 	capacity := pool.capacity()
@@ -88,7 +88,7 @@ func (r *running) flood(l net.Listener, pool *socketPool, hello string) {
 }
 
 // startLimited starts a node as if the process could open only that many files.
-func startLimited(t *testing.T, files int, args ...string) *running {
+func startLimited(t *testing.T, files int, args ...string) *testNode {
 	cfg := testConfig(t, args...)
 	cfg.OpenFiles = files
 	return startConfig(t, cfg)

@@ -12,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Who joins the network, as a router or an edge, shows a certificate of a name that is let in, whatever listener he comes to.
-func TestTheNetworkIsForThoseWithACertificate(t *testing.T) {
+// On every router listener, an interior or edge router must present a certificate for an allowed name.
+func TestRoutersNeedAnAllowedCertificate(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	if _, err := certs.InitAuthority(dir, "test", time.Hour); err != nil {
@@ -31,7 +31,7 @@ func TestTheNetworkIsForThoseWithACertificate(t *testing.T) {
 	start(t, secure("van-1", "--waypoint=false", "--connectors", "address="+edges+",role=edge")...)
 	var network admin.Network
 	if a.call(http.MethodGet, admin.PathNetwork, "", &network); len(network.Nodes) != 2 || !slices.Equal(network.Nodes[0].Edges, []string{"van-1"}) {
-		t.Errorf("the network is %+v", network.Nodes)
+		t.Errorf("got the nodes %+v, want 2 and the edge van-1", network.Nodes)
 	}
 	secure("eve")
 	secure("van-2")
@@ -41,7 +41,7 @@ func TestTheNetworkIsForThoseWithACertificate(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			// With TLS 1.2 the handshake tells whether the certificate is taken.
+			// With TLS 1.2, the handshake itself fails if the certificate is refused.
 			c, err := tls.Dial("tcp", address, &tls.Config{Certificates: []tls.Certificate{pair}, InsecureSkipVerify: true, MaxVersion: tls.VersionTLS12})
 			if err == nil {
 				c.Close()

@@ -10,13 +10,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// What clients send and get is counted, also of those that have gone.
+// The traffic counters include clients that have disconnected.
 func TestTrafficIsCounted(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
-	look := func() admin.NodeTraffic {
+	sample := func() admin.NodeTraffic {
 		t.Helper()
 		var all admin.NetworkTraffic
 		if code := n.call("GET", admin.PathTraffic, "", &all); code != 200 || len(all.Nodes) != 1 || len(all.Unreachable) > 0 {
@@ -49,7 +49,7 @@ func TestTrafficIsCounted(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	now := look()
+	now := sample()
 	if now.Connections != 2 || now.Links != 2 || now.In.Messages != 10 || now.Out.Messages != 10 || now.In.Bytes < 10_000 || now.Out.Bytes < 10_000 {
 		t.Errorf("%+v", now)
 	}
@@ -58,9 +58,9 @@ func TestTrafficIsCounted(t *testing.T) {
 	}
 	conn.Close()
 	for now.Connections != 1 && ctx.Err() == nil {
-		now = look()
+		now = sample()
 	}
 	if now.In.Messages != 10 || now.In.Bytes < 10_000 || !now.At.After(now.Started) {
-		t.Errorf("when the publisher has gone: %+v", now)
+		t.Errorf("after the publisher disconnected: got %+v", now)
 	}
 }

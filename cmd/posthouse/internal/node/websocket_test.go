@@ -14,15 +14,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Clients come by WebSocket to the listener of the API, with the path that is documented or none, and to one of their own, with any; nothing
-// else is served there.
+// The admin listener accepts WebSockets on /amqp and /. The dedicated listener accepts them on any path, and serves
+// nothing else.
 func TestWebSocketPaths(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--amqp.websocket.listen", "127.0.0.1:0")
-	adminAddr, own := n.adminListener.Addr().String(), n.webListener.Addr().String()
+	adminAddr, dedicated := n.adminListener.Addr().String(), n.webListener.Addr().String()
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
-	for _, url := range []string{"ws://" + adminAddr + admin.PathAMQP, "ws://" + adminAddr, "ws://" + own, "ws://" + own + "/amqp", "ws://" + own + "/any/other"} {
+	for _, url := range []string{"ws://" + adminAddr + admin.PathAMQP, "ws://" + adminAddr, "ws://" + dedicated, "ws://" + dedicated + "/amqp", "ws://" + dedicated + "/any/other"} {
 		ws, _, err := websocket.Dial(ctx, url, &websocket.DialOptions{Subprotocols: []string{"amqp"}})
 		if err != nil {
 			t.Errorf("%s: %v", url, err)
@@ -34,30 +34,30 @@ func TestWebSocketPaths(t *testing.T) {
 			continue
 		}
 		if conn.Properties()["posthouse:node"] != "posthouse" {
-			t.Errorf("%s: it says of itself %v", url, conn.Properties())
+			t.Errorf("%s: got the connection properties %v", url, conn.Properties())
 		}
 		conn.Close()
 	}
 	if _, resp, err := websocket.Dial(ctx, "ws://"+adminAddr+"/v1/amqp", &websocket.DialOptions{Subprotocols: []string{"amqp"}}); err == nil || resp.StatusCode != http.StatusNotFound {
-		t.Errorf("another path of the API is answered %v", resp)
+		t.Errorf("another API path: got %v, want 404", resp)
 	}
-	var said bytes.Buffer
-	if status := n.call(http.MethodGet, admin.PathAMQP, "", &said); status != http.StatusUpgradeRequired || !strings.Contains(said.String(), "over WebSocket") {
-		t.Errorf("who looks is told %d %s", status, said.String())
+	var body bytes.Buffer
+	if status := n.call(http.MethodGet, admin.PathAMQP, "", &body); status != http.StatusUpgradeRequired || !strings.Contains(body.String(), "over WebSocket") {
+		t.Errorf("a plain GET: got %d %s, want 426", status, body.String())
 	}
 	for _, path := range []string{admin.PathNode, admin.PathMetrics, admin.PathReady} {
-		resp, err := http.Get("http://" + own + path)
+		resp, err := http.Get("http://" + dedicated + path)
 		if err != nil {
 			t.Fatal(err)
 		}
 		resp.Body.Close()
 		if resp.StatusCode != http.StatusUpgradeRequired {
-			t.Errorf("%s is served to clients: %s", path, resp.Status)
+			t.Errorf("%s on the dedicated listener: got %s, want 426", path, resp.Status)
 		}
 	}
 }
 
-// A web page that the operator trusts may connect; others may not.
+// Only the configured origins, and the listener's own, may open a WebSocket.
 func TestWebSocketOrigins(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--amqp.websocket.origins", "https://app.example.com, *.example.org")
@@ -74,7 +74,7 @@ func TestWebSocketOrigins(t *testing.T) {
 
 func TestListenersRefuseReboundNames(t *testing.T) {
 	t.Parallel()
-	n := startAlone(t, "--amqp.websocket.listen", "127.0.0.1:0")
+	n := startUnready(t, "--amqp.websocket.listen", "127.0.0.1:0")
 	for _, url := range []string{n.adminListener.Addr().String() + "/v1/node", n.webListener.Addr().String() + "/amqp"} {
 		r, err := http.NewRequest(http.MethodGet, "http://"+url, nil)
 		if err != nil {

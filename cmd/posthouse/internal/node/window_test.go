@@ -11,8 +11,8 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 )
 
-// A client's publisher has no more messages unanswered than its window: with one, the next waits until the first is answered.
-func TestAPublisherKeepsToItsWindow(t *testing.T) {
+// An amqpclient.Publisher with a window of one sends the next message only after the previous one is settled.
+func TestPublisherWindow(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--policies", "pattern=news,settlement=end-to-end")
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
@@ -47,7 +47,7 @@ func TestAPublisherKeepsToItsWindow(t *testing.T) {
 	soon, stop := context.WithTimeout(ctx, 50*time.Millisecond)
 	defer stop()
 	if err := publish(soon); !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("a second message is sent before the first is answered: %v", err)
+		t.Errorf("second publish before the first was settled: got %v, want a timeout", err)
 	}
 	if err := screen.AcceptMessage(ctx, first); err != nil {
 		t.Fatal(err)

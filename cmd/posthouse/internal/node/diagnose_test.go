@@ -15,8 +15,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Whoever asks for subscriptions without a majority is told which group has none, and who is not heard of: by every request alike.
-func TestWithoutAMajority(t *testing.T) {
+// Without a quorum, every subscription request names the group and the missing nodes.
+func TestRequestsWithoutQuorum(t *testing.T) {
 	var addresses [6]any
 	for i := range addresses {
 		l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -26,7 +26,7 @@ func TestWithoutAMajority(t *testing.T) {
 		defer l.Close()
 		addresses[i] = l.Addr()
 		if i < 2 {
-			l.Close() // this node's own; at the others nobody answers
+			l.Close() // this node's ports; the others stay bound and silent
 		}
 	}
 	nodes := fmt.Sprintf("name=a,raft=%s,router=%s name=b,raft=%s,router=%s name=c,raft=%s,router=%s", addresses[:]...)
@@ -34,10 +34,10 @@ func TestWithoutAMajority(t *testing.T) {
 	for _, node := range strings.Fields(nodes) {
 		args = append(args, "--cluster.nodes", node)
 	}
-	n := startAlone(t, args...)
+	n := startUnready(t, args...)
 	for _, path := range []string{"", "/billing", "/billing/why"} {
 		t.Run("GET "+path, func(t *testing.T) {
-			t.Parallel() // each waits as long as an election may take
+			t.Parallel() // each waits for an election
 			var e admin.Error
 			if code := n.call("GET", admin.PathSubscriptions+path, "", &e); code != 503 || e.Message != "meta has no quorum: no contact with b, c" {
 				t.Errorf("%d %+v", code, e)
@@ -46,8 +46,9 @@ func TestWithoutAMajority(t *testing.T) {
 	}
 }
 
-// Where a policy stops to keep an address nobody gets what is left there. Whoever asks is told so, and not that nobody is attached alone.
-func TestWhyNoLongerKept(t *testing.T) {
+// The diagnosis of a queue that the policy has turned into a topic says so, and not only that no subscriber is
+// attached.
+func TestDiagnoseOrphanedQueue(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--policies", "pattern=jobs,type=queue")
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
@@ -69,7 +70,7 @@ func TestWhyNoLongerKept(t *testing.T) {
 		var reasons []string
 		for strings.Join(reasons, " ") != test.reasons {
 			if ctx.Err() != nil {
-				t.Fatalf("%s: nothing flows because of %v, want %s", test.policy, reasons, test.reasons)
+				t.Fatalf("%s: got the reasons %v, want %s", test.policy, reasons, test.reasons)
 			}
 			var d admin.Diagnosis
 			n.call("GET", admin.PathSubscriptions+"/jobs/why", "", &d)
@@ -84,7 +85,7 @@ func TestWhyNoLongerKept(t *testing.T) {
 		}
 		i := slices.IndexFunc(families, func(f *dto.MetricFamily) bool { return f.GetName() == "posthouse_meta_orphaned_queues" })
 		if got, want := families[i].Metric[0].GetGauge().GetValue(), float64(strings.Count(test.reasons, "not-kept")); got != want {
-			t.Errorf("%s: %v addresses are no longer kept, want %v", test.policy, got, want)
+			t.Errorf("%s: got %v orphaned queues, want %v", test.policy, got, want)
 		}
 	}
 }

@@ -8,11 +8,11 @@ import (
 	"time"
 )
 
-func TestGarbagePercent(t *testing.T) {
+func TestGCPercent(t *testing.T) {
 	const mib = 1 << 20
 	for _, c := range []struct {
-		used, looked uint64
-		want         int
+		live, scannable uint64
+		want            int
 	}{
 		{0, 0, 100},
 		{5 * mib, 2 * mib, 80},
@@ -21,14 +21,14 @@ func TestGarbagePercent(t *testing.T) {
 		{70 * mib, mib, 8},
 		{800 * mib, mib, 92},
 	} {
-		if got := gcPercent(c.used, c.looked); got != c.want {
-			t.Errorf("%d MiB in use, %d to be looked through: %d %%, not %d", c.used/mib, c.looked/mib, got, c.want)
+		if got := gcPercent(c.live, c.scannable); got != c.want {
+			t.Errorf("%d MiB live, %d MiB scannable: got %d%%, want %d%%", c.live/mib, c.scannable/mib, got, c.want)
 		}
 	}
 }
 
-// A heap of bytes has less garbage than one of pointers, also after many collections.
-func TestGarbageIsLimited(t *testing.T) {
+// GOGC falls while the heap is mostly payloads, and recovers when they are freed.
+func TestTuneGC(t *testing.T) {
 	before := debug.SetGCPercent(100)
 	defer debug.SetGCPercent(before)
 	percent := func() uint64 {
@@ -43,10 +43,10 @@ func TestGarbageIsLimited(t *testing.T) {
 		deadline := time.Now().Add(30 * time.Second)
 		for !ok(percent()) {
 			if time.Now().After(deadline) {
-				t.Fatalf("with %s in use it is %d %%", what, percent())
+				t.Fatalf("with %s in use, GOGC stays at %d", what, percent())
 			}
 			runtime.GC()
-			time.Sleep(time.Millisecond) // the finalizer has a goroutine of its own
+			time.Sleep(time.Millisecond) // the finalizer runs in another goroutine
 		}
 	}
 	payloads := make([]byte, 100<<20)
