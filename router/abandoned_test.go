@@ -11,7 +11,7 @@ import (
 
 // storedLink is a raw client's link on a fake subscription.
 type storedLink struct {
-	*wire
+	*rawConn
 	sub    *fakeSubscription
 	router *Router // the one that the client is connected to
 }
@@ -24,7 +24,7 @@ func hereAndAtAnEdge(t *testing.T, attach func(*amqp.Attach), test func(*testing
 			st, sub := durableStore()
 			r := start(t, withStore(st))[0]
 			if place == "edge" {
-				r = edge(t, "e", newCutter(), r)
+				r = startEdge(t, "e", newCutter(), r)
 			}
 			test(t, attachStored(t, r, sub, attach))
 		})
@@ -69,8 +69,8 @@ func TestG06LinkEndFailsOnlyTheOldestDelivery(t *testing.T) {
 		detach(l)
 	}
 	shutDown := func(l storedLink) {
-		l.router.guests.shed(context.Background(), l.router.guests.stop(), 0)
-		next[*amqp.Close](l.wire)
+		l.router.drainer.shed(context.Background(), l.router.drainer.stop(), 0)
+		next[*amqp.Close](l.rawConn)
 		l.nc.Close()
 	}
 	jms := amqp.Modified{DeliveryFailed: true}
@@ -91,8 +91,8 @@ func TestG06LinkEndFailsOnlyTheOldestDelivery(t *testing.T) {
 			attach := func(a *amqp.Attach) { a.Source.DefaultOutcome = test.defaultOutcome }
 			hereAndAtAnEdge(t, attach, func(t *testing.T, l storedLink) {
 				l.deliver("1", "2")
-				next[*amqp.Transfer](l.wire)
-				next[*amqp.Transfer](l.wire)
+				next[*amqp.Transfer](l.rawConn)
+				next[*amqp.Transfer](l.rawConn)
 				test.end(l)
 				l.wantOutcomes(t, test.want)
 			})
@@ -105,7 +105,7 @@ func TestG04EndedLinkWithdrawsCreditBeforeItsOutcomes(t *testing.T) {
 	st, sub := durableStore()
 	l := attachStored(t, start(t, withStore(st))[0], sub, func(*amqp.Attach) {})
 	l.deliver("1")
-	next[*amqp.Transfer](l.wire)
+	next[*amqp.Transfer](l.rawConn)
 	l.nc.Close()
 	l.wantOutcomes(t, "[1 amqp.Modified]")
 	if credit := sub.get(func() string { return fmt.Sprint(sub.creditAtOutcome) }); credit != "0" {
@@ -122,7 +122,7 @@ func TestG01UnsentPresettledMessagesStayStored(t *testing.T) {
 	narrow.IncomingWindow, narrow.LinkCredit = 1, amqp.Some(uint32(9))
 	w.say(narrow)
 	sub.has(t, "credit", "9", func() string { return fmt.Sprint(sub.credit) })
-	l := storedLink{wire: w, sub: sub}
+	l := storedLink{rawConn: w, sub: sub}
 	l.deliver("1", "2", "3")
 	next[*amqp.Transfer](w)
 	w.nc.Close()

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"reflect"
 	"runtime"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -14,6 +15,8 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/anycast"
+	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -135,11 +138,10 @@ func TestAnycast(t *testing.T) {
 				t.Errorf("%d of %d messages came", len(seen), 6*each)
 			}
 			for _, r := range routers {
-				x := r.table.find("jobs").any.Load()
+				x := anycast.At(r.fwd.Table.Find("jobs"))
 				eventually(t, "nothing is away", func() bool {
-					x.mu.Lock()
-					defer x.mu.Unlock()
-					return len(x.away) == 0 && x.waiting.len() == 0
+					s := x.TestingState()
+					return s.Unsettled == 0 && s.Waiting == 0
 				})
 			}
 		})
@@ -258,24 +260,12 @@ func TestAnycastWithoutConsumers(t *testing.T) {
 				t.Errorf("what waited is answered %T, %v", state, err)
 			}
 		}
-		p := routers[0].publishers.at("jobs")
 		eventually(t, "no more credit", func() bool {
-			p.mu.Lock()
-			defer p.mu.Unlock()
-			return p.withheld == uint32(p.router.cfg.LinkCredit)
+			all := routers[0].fwd.Testing().Publishers()
+			i := slices.IndexFunc(all, func(p forward.PublisherState) bool { return p.Address == "jobs" })
+			return all[i].Withheld == uint32(routers[0].cfg.LinkCredit)
 		})
 	}
-}
-
-func (h *publishers) at(address string) *publisher {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for p := range h.all {
-		if p.only != nil && p.only.address.name == address {
-			return p
-		}
-	}
-	return nil
 }
 
 // What the one consumer says is what the publisher hears, word for word, from any node.
@@ -423,12 +413,12 @@ func TestAPolicyThatChangesToOneOfMany(t *testing.T) {
 		}
 		return n
 	}
-	s, a := sender(t, routers[0], "jobs", nil), routers[0].table
+	s, a := sender(t, routers[0], "jobs", nil), routers[0].fwd.Testing().PathLock()
 	changes(1)
 	changes(2)
 
 	// The publisher's node has looked whom the message is for, and waits for the ways to them.
-	a.changing.Lock()
+	a.Lock()
 	receipts := publishJobs(t, s, 0, 1)
 	eventually(t, "it waits", func() bool {
 		stacks := make([]byte, 1<<20)
@@ -440,7 +430,7 @@ func TestAPolicyThatChangesToOneOfMany(t *testing.T) {
 		return false
 	})
 	changes(0)
-	a.changing.Unlock()
+	a.Unlock()
 	allAccepted(t, receipts)
 	allAccepted(t, publishJobs(t, s, 1, 11))
 	if n := count(); n != 11 {

@@ -47,30 +47,14 @@ func (r *Router) tooMany() *amqp.Error {
 
 // admitClient takes a connection slot for a client that has opened. It returns false if there is none.
 func (r *Router) admitClient(nc net.Conn) bool {
-	if !r.caps.connections.take() {
+	if !r.limits.connections.take() {
 		return false
 	}
 	if !r.cfg.Admit(nc, ConnClient) {
-		r.caps.connections.leave()
+		r.limits.connections.leave()
 		return false
 	}
 	return true
-}
-
-// admitNode checks that the router or edge that has identified itself as name may use the connection.
-func (m *nodes) admitNode(nc net.Conn, name string) *amqp.Error {
-	if err := certified(nc, name); err != nil {
-		return amqp.Errorf(amqp.ErrCondUnauthorizedAccess, "node %q has shown another one's certificate: %v", name, err)
-	}
-	kind := ConnRouter
-	if n := m.named(name); n != nil && n.peer.Address != "" {
-		kind = ConnMember
-	}
-	if !m.router.cfg.Admit(nc, kind) {
-		return amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
-			"node %s has no file descriptors left for routers and edges; raise its open file limit", m.router.cfg.Node)
-	}
-	return nil
 }
 
 // refuseConnection lets a client in as far as to tell it why it can't stay (2.4.3: open, and close behind it).
@@ -90,3 +74,11 @@ type refusal struct {
 
 // Opened closes the connection.
 func (r refusal) Opened(c *endpoint.Conn, _ *amqp.Open) { c.Close(r.err) }
+
+// admitRouter passes the connection of another router to Config.Admit.
+func (r *Router) admitRouter(nc net.Conn, member bool) bool {
+	if member {
+		return r.cfg.Admit(nc, ConnMember)
+	}
+	return r.cfg.Admit(nc, ConnRouter)
+}

@@ -1,45 +1,17 @@
 package router
 
 import (
-	"encoding/binary"
 	"errors"
 	"slices"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
 
 // Subscribers that come back (2.6.13). The tag of a stored delivery says which one it is, so that any node can tell what a client means that names
 // it when it attaches its link again: what became of it, or that it is undecided.
-
-// tagVersion begins a tag: shard, position and count follow, and a number that makes it the only one on its link.
-const tagVersion = 1
-
-func appendTag(b []byte, h store.Handle, n uint64) []byte {
-	b = binary.AppendUvarint(append(b, tagVersion), uint64(h.Shard))
-	b = binary.AppendUvarint(b, h.Seq)
-	b = binary.AppendUvarint(b, uint64(h.Count))
-	return binary.AppendUvarint(b, n)
-}
-
-// parseTag reads a tag that a client names, which may be anything.
-func parseTag(b []byte) (h store.Handle, ok bool) {
-	if len(b) == 0 || b[0] != tagVersion {
-		return h, false
-	}
-	b = b[1:]
-	var v [4]uint64
-	for i := range v {
-		var n int
-		if v[i], n = binary.Uvarint(b); n <= 0 {
-			return h, false
-		}
-		b = b[n:]
-	}
-	h = store.Handle{Shard: uint32(v[0]), Seq: v[1], Count: uint32(v[2])}
-	return h, len(b) == 0 && uint64(h.Shard) == v[0] && uint64(h.Count) == v[2]
-}
 
 // resumed are deliveries that the client is undecided about, and that go on with this link.
 type resumed struct {
@@ -64,7 +36,7 @@ type due struct {
 func (r *resumed) claims(remote *amqp.Attach) (list []store.Unsettled) {
 	r.tags = map[position][]byte{}
 	for _, u := range remote.Unsettled {
-		h, ok := parseTag(u.Tag)
+		h, ok := wire.ParseDeliveryTag(u.Tag)
 		if !ok || u.State == nil && remote.IncompleteUnsettled {
 			continue
 		}
@@ -103,7 +75,7 @@ func (r *resumed) name(h store.Handle, out *endpoint.Outgoing) {
 		out.Tag, out.Resume = r.due[i].tag, true
 		return
 	}
-	r.tag = appendTag(r.tag[:0], h, r.number)
+	r.tag = wire.AppendDeliveryTag(r.tag[:0], h, r.number)
 	out.Tag = r.tag
 	r.number++
 }

@@ -3,42 +3,14 @@ package router
 import (
 	"context"
 	"fmt"
-	"math"
 	"net"
-	"slices"
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
-
-func TestTags(t *testing.T) {
-	most := store.Handle{math.MaxUint32, math.MaxUint64, math.MaxUint32}
-	seen := map[string]bool{}
-	for _, h := range []store.Handle{{}, {1, 2, 3}, most} {
-		for _, n := range []uint64{0, 1, math.MaxUint32} {
-			tag := appendTag(nil, h, n)
-			if got, ok := parseTag(tag); !ok || got != h || len(tag) > amqp.MaxTagSize || seen[string(tag)] {
-				t.Errorf("%+v, %d: %x, %+v", h, n, tag, got)
-			}
-			seen[string(tag)] = true
-			for i := range tag {
-				if _, ok := parseTag(tag[:i]); ok {
-					t.Errorf("%x is a tag", tag[:i])
-				}
-			}
-			if _, ok := parseTag(append(tag, 0)); ok {
-				t.Errorf("%x is a tag", append(tag, 0))
-			}
-		}
-	}
-	for _, b := range [][]byte{{2, 1, 1, 1, 1}, slices.Concat([]byte{1}, make([]byte, 31)), {1, 0xff, 0xff, 0xff, 0xff, 0x7f, 1, 1, 1}} {
-		if _, ok := parseTag(b); ok {
-			t.Errorf("%x is a tag", b)
-		}
-	}
-}
 
 // reader is a subscriber that attaches with an unsettled map, and notes what comes.
 type reader struct {
@@ -56,12 +28,12 @@ func (x *reader) Opened(c *endpoint.Conn, _ *amqp.Open) {
 }
 func (x *reader) Attached(l endpoint.Link) { x.attached <- l.Remote() }
 func (x *reader) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
-	h, _ := parseTag(d.Tag)
+	h, _ := wire.ParseDeliveryTag(d.Tag)
 	x.came <- fmt.Sprintf("new %d", h.Seq)
 	r.Settle(d.Ref, amqp.Accepted{}, nil)
 }
 func (x *reader) Resumed(r *endpoint.Receiver, d *endpoint.Delivery) {
-	h, _ := parseTag(d.Tag)
+	h, _ := wire.ParseDeliveryTag(d.Tag)
 	x.came <- fmt.Sprintf("resumed %d aborted %v", h.Seq, d.Aborted)
 	r.Settle(d.Ref, amqp.Accepted{}, nil)
 }
@@ -94,7 +66,7 @@ func TestSubscriberComesBack(t *testing.T) {
 		return hold
 	}}
 	r := start(t, withStore(st))[0]
-	tag := func(seq uint64) []byte { return appendTag(nil, store.Handle{Shard: 1, Seq: seq}, seq) }
+	tag := func(seq uint64) []byte { return wire.AppendDeliveryTag(nil, store.Handle{Shard: 1, Seq: seq}, seq) }
 	x := reads(t, r, amqp.Attach{
 		Name: "l", Source: &amqp.Source{Address: "a", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}, Target: &amqp.Target{},
 		Unsettled: []amqp.UnsettledDelivery{{Tag: tag(1), State: amqp.Accepted{}}, {Tag: tag(2)}, {Tag: tag(3), State: amqp.Received{SectionNumber: 1}}, {Tag: tag(4)}, {Tag: tag(5)}, {Tag: []byte("foreign")}, {Tag: tag(9)}},

@@ -2,11 +2,14 @@ package router
 
 import (
 	"slices"
-	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/anycast"
+	"github.com/posthouse/posthouse/router/internal/edgeserver"
+	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -17,10 +20,10 @@ type clients struct {
 	router    *Router
 	links     map[endpoint.Link]struct{} // that have a place; a handler serves one connection
 	named     map[linkName]endpoint.Link // non-durable links
-	container key
-	silences  uint64      // nodes.silences before the client was told where else it may go
-	listed    *connection // for operators; nil before Opened, and if there was no place
-	edge      *below      // whose clients these are; nil: this node's own
+	container wire.Digest
+	silences  uint64           // nodes.silences before the client was told where else it may go
+	listed    *connection      // for operators; nil before Opened, and if there was no place
+	edge      *edgeserver.Conn // whose clients these are; nil: this node's own
 }
 
 // Opened notes the connection, which is a client's now, if there is a place for it.
@@ -37,8 +40,8 @@ func (h *clients) Opened(c *endpoint.Conn, open *amqp.Open) {
 	}
 	h.router.metrics.connections.Inc()
 	if h.edge == nil {
-		h.container = containerOf(c)
-		h.router.containers.enter(h.container)
+		h.container = forward.ContainerOf(c)
+		h.router.peers.ClientConnected(h.container)
 	}
 	h.listed = h.router.connections.add(c)
 }
@@ -54,8 +57,8 @@ func (h *clients) Closed(c *endpoint.Conn, err error) {
 	h.router.metrics.connections.Dec()
 	h.router.connections.remove(h.listed)
 	if h.edge == nil {
-		h.router.containers.leave(h.container)
-		h.router.caps.connections.leave()
+		h.router.peers.ClientDisconnected(h.container)
+		h.router.limits.connections.leave()
 	}
 }
 
@@ -65,7 +68,7 @@ func (h *clients) Attached(l endpoint.Link) {
 		l.Refuse(h.router.tooMany())
 		return
 	}
-	if !h.router.caps.links.take() {
+	if !h.router.limits.links.take() {
 		h.router.metrics.refused.WithLabelValues(refusedLinks).Inc()
 		l.Refuse(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "node %s has %d links of clients, and takes no more (amqp.max-node-links)", h.router.cfg.Node, h.router.cfg.MaxLinks))
 		return
@@ -86,91 +89,55 @@ func (h *clients) attachPublisher(l *endpoint.Receiver, remote attachRequest) *a
 		return amqp.Errorf(amqp.ErrCondInvalidField, "the link has no target: name the address to publish to")
 	}
 	target := directTarget(remote.Target)
-	producer, err := h.producer(l, target)
+	producer, err := h.router.fwd.ProducerID(l, target)
 	if err != nil {
 		return err
 	}
 	if target.Dynamic {
 		var err *amqp.Error
-		if target.Address, target.DynamicNodeProperties, err = h.router.temporaries.create(l, target.Address, remote.Target.DynamicNodeProperties, remote.Target.Capabilities); err != nil {
+		if target.Address, target.DynamicNodeProperties, err = h.router.fwd.Temporaries.Create(l, target.Address, remote.Target.DynamicNodeProperties, remote.Target.Capabilities); err != nil {
 			return err
 		}
 	} else if target.Address != "" {
-		if err := checkPublished(target.Address); err != nil {
+		if err := forward.CheckPublishable(target.Address); err != nil {
 			return err
 		}
 		if err := h.find(l, target.Address); err != nil {
 			return err
 		}
 	}
-	p := &publisher{router: h.router, link: l, producer: producer, expects: remote.expects, edge: h.edge.numbers(l)}
-	p.past.silences = h.silences
-	p.pacer = pacer{link: l, limit: min(h.router.cfg.SubscriberWindow.bytes, h.router.cfg.Memory/32), throttle: h.edge == nil}
-	if target.Address == "" {
-		p.relay = &relay{routes: map[string]*route{}}
-		h.router.relays.add(p)
-	} else {
-		p.only = &route{p: p, address: h.router.table.acquire(target.Address)}
-		if p.edge != nil {
-			p.only.expect(store.AnyType)
-		}
+	opts := forward.PublisherOptions{
+		Address: target.Address, Expects: remote.expects, Producer: producer, Container: h.container, ContactEpoch: h.silences,
 	}
-	if remote.RcvSettleMode == amqp.ReceiverSecond {
-		p.answered, p.early = map[endpoint.DeliveryRef]bool{}, map[endpoint.DeliveryRef]struct{}{}
+	if h.edge != nil {
+		opts.Edge = h.edge
 	}
+	p := h.router.fwd.NewPublisher(l, opts)
 	l.SetData(p)
 	answer := l.AttachResponse()
 	if !target.Dynamic {
 		target.Address = answer.Target.Address // echo the client's spelling
 	}
-	answer.Target, answer.Properties = target, p.producerProperties()
-	if p.relay != nil {
+	answer.Target, answer.Properties = target, p.ProducerProperties()
+	if opts.Address == "" {
 		answer.OfferedCapabilities = intersect(remote.DesiredCapabilities, CapabilityRelay)
 	}
 	h.claimName(l)
-	if h.edge == nil {
-		answer.Unsettled = h.comes(p)
-	}
-	h.router.publishers.add(p)
-	p.watch(true)
-	p.resize() // before it has any credit
+	answer.Unsettled = p.Start()
 	if !l.Accept(answer, uint32(h.router.cfg.LinkCredit)) {
-		if h.edge == nil {
-			h.leaves(p, endpoint.Detached{Lost: true})
-		}
-		h.left(p, l, endpoint.Detached{})
+		p.Close(endpoint.Detached{Lost: h.edge == nil})
 		l.SetData(nil)
 	}
 	return nil
 }
 
-// left forgets a publisher whose link is gone.
-func (h *clients) left(p *publisher, l endpoint.Link, how endpoint.Detached) {
-	h.router.publishers.remove(p)
-	h.router.budget.Release(p.past.size.Swap(0))
-	if p.relay != nil {
-		h.router.relays.remove(p)
-	} else {
-		p.watch(false)
-		if h.edge != nil && how.Lost {
-			h.router.temporaries.misses(p.only.address.name, l)
-		} else {
-			h.router.temporaries.detach(p.only.address.name, l)
-		}
-	}
-	if h.edge != nil && p.only != nil {
-		h.edge.forget(p.only.address.name)
-	}
-	p.detached(how.Orderly, l.Conn().Batch())
-}
-
 // find looks for the node that a link's terminus names.
 func (h *clients) find(l endpoint.Link, address string) *amqp.Error {
-	if err := checkAddress(address); err != nil {
+	if err := forward.CheckAddress(address); err != nil {
 		return err
 	}
-	if !h.router.temporaries.attach(address, l) {
-		return noTemporary(address)
+	if !h.router.fwd.Temporaries.Attach(address, l) {
+		return forward.ErrTemporaryDeleted(address)
 	}
 	return nil
 }
@@ -184,10 +151,10 @@ func (h *clients) attachSubscriber(l *endpoint.Sender, req attachRequest, queue 
 	case remote.Source == nil:
 		h.newDurable(l, remote).begin() // look a subscription up, by the name of the link
 		return nil
-	case isDurable(remote) && (remote.Source.Dynamic || temporaryNode(remote.Source.Address) != ""):
+	case isDurable(remote) && (remote.Source.Dynamic || forward.TemporaryOwner(remote.Source.Address) != ""):
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "nothing is kept of a temporary address: subscribe to it without durability")
 	case isDurable(remote):
-		if err := checkAddress(remote.Source.Address); err != nil {
+		if err := forward.CheckAddress(remote.Source.Address); err != nil {
 			return err
 		}
 		if h.router.store.Distribution(remote.Source.Address).Anycast() {
@@ -197,7 +164,7 @@ func (h *clients) attachSubscriber(l *endpoint.Sender, req attachRequest, queue 
 		return nil
 	case queue:
 		return h.attachShared(l, remote, nil)
-	case req.address != "" && temporaryNode(req.address) == "" && h.router.store.Distribution(req.address).Anycast():
+	case req.address != "" && forward.TemporaryOwner(req.address) == "" && h.router.store.Distribution(req.address).Anycast():
 		if err := checkCompeting(remote.Source); err != nil {
 			return err
 		}
@@ -207,24 +174,20 @@ func (h *clients) attachSubscriber(l *endpoint.Sender, req attachRequest, queue 
 		return err
 	}
 	if source.Dynamic {
-		if source.Address, source.DynamicNodeProperties, err = h.router.temporaries.create(l, source.Address, remote.Source.DynamicNodeProperties, remote.Source.Capabilities); err != nil {
+		if source.Address, source.DynamicNodeProperties, err = h.router.fwd.Temporaries.Create(l, source.Address, remote.Source.DynamicNodeProperties, remote.Source.Capabilities); err != nil {
 			return err
 		}
 	} else if err := h.find(l, source.Address); err != nil {
 		return err
 	}
-	c := &consumer{outlet: outlet{router: h.router, sender: l, window: h.router.cfg.SubscriberWindow}, address: source.Address, client: h}
-	c.mode, c.fallback, c.selects = remote.SndSettleMode, source.DefaultOutcome, selects
-	if c.queue = h.router.temporaries.queueOf(c.address); c.queue != nil {
-		c.window = c.queue.window
-	}
+	c := &consumer{SendQueue: h.router.fwd.NewClientQueue(l, source, selects), address: source.Address, client: h}
 	l.SetData(c)
 	h.claimName(l)
-	c.at = h.router.table.add(c.address, &c.outlet)
-	h.router.nodes.ways.settle()
+	c.at = h.router.fwd.Table.AddConsumer(c.address, c.SendQueue)
+	h.router.peers.Sync()
 	// An edge must ask whether the address is a queue. The consumer is registered meanwhile and buffers its copies, so
 	// that it misses nothing that its client publishes right behind the attach.
-	if req.expects == store.AnyType && c.at.temporary == "" && h.router.store.ResolveQueue(c.address, false,
+	if req.expects == store.AnyType && !c.at.IsTemporary() && h.router.store.ResolveQueue(c.address, false,
 		func(queue bool, _ *amqp.Error) { l.Post(func() { h.acceptConsumer(c, source, queue) }) }) {
 		return nil
 	}
@@ -234,11 +197,11 @@ func (h *clients) attachSubscriber(l *endpoint.Sender, req attachRequest, queue 
 
 // acceptConsumer answers the attach of a receiver that is registered for direct messages.
 func (h *clients) acceptConsumer(c *consumer, source *amqp.Source, queue bool) {
-	l := c.sender
+	l := c.Link
 	if l.Data() != c {
 		return // it has joined a queue meanwhile
 	}
-	if queue || c.at.temporary == "" && h.router.store.Distribution(c.address) == store.Queue {
+	if queue || !c.at.IsTemporary() && h.router.store.Distribution(c.address) == store.Queue {
 		h.joinQueue(c)
 		return
 	}
@@ -247,19 +210,17 @@ func (h *clients) acceptConsumer(c *consumer, source *amqp.Source, queue bool) {
 		source.Address = answer.Source.Address // echo the client's spelling
 	}
 	answer.Source = source
-	if c.at.any.Load() != nil {
+	if c.at.Balancer() != nil {
 		source.DistributionMode = amqp.DistributionMove
 	}
 	if !l.Accept(answer) {
-		h.router.table.remove(c.address, &c.outlet)
-		h.router.temporaries.detach(c.address, l)
-		c.close(l.Conn().Batch())
+		h.router.fwd.Table.RemoveConsumer(c.address, c.SendQueue)
+		h.router.fwd.Temporaries.Detach(c.address, l)
+		c.Close(l.Conn().Batch())
 		l.SetData(nil)
 		return
 	}
-	if c.queue != nil {
-		c.queue.flush(l.Conn().Batch())
-	}
+	c.Attached(l.Conn().Batch())
 	h.Credit(l) // a flow that came behind the attach was too early for us
 }
 
@@ -267,7 +228,7 @@ func (h *clients) acceptConsumer(c *consumer, source *amqp.Source, queue bool) {
 // either counts: an expiry policy of never, or a durable terminus with a timeout; and by the name of one.
 // A source with the capability "queue" asks to compete for the queue's messages, however durable it says it is.
 func isDurable(a *amqp.Attach) bool {
-	if _, named := a.Properties[PropSubscription]; named {
+	if _, named := a.Properties[wire.PropSubscription]; named {
 		return true
 	}
 	s := a.Source
@@ -312,52 +273,18 @@ func directTarget(wished *amqp.Target) *amqp.Target {
 	return &t
 }
 
-// checkAddress refuses names that can't be addresses.
-func checkAddress(a string) *amqp.Error {
-	switch {
-	case a == "":
-		return amqp.Errorf(amqp.ErrCondInvalidField, "the terminus has no address")
-	case strings.HasPrefix(a, "$") && !strings.HasPrefix(a, EventsPrefix):
-		return amqp.Errorf(amqp.ErrCondNotFound, "%q: there is no such address for clients", a)
-	case len(a) > maxAddress:
-		return amqp.Errorf(amqp.ErrCondInvalidField, "the address has %d bytes; at most %d are taken", len(a), maxAddress)
-	}
-	return nil
-}
-
-// checkTarget refuses what can't be published to or received from now.
-func (r *Router) checkTarget(a string) *amqp.Error {
-	if err := checkAddress(a); err != nil {
-		return err
-	}
-	if err := checkPublished(a); err != nil {
-		return err
-	}
-	if !r.temporaries.has(a) {
-		return noTemporary(a)
-	}
-	return nil
-}
-
-func noTemporary(a string) *amqp.Error {
-	return amqp.Errorf(amqp.ErrCondNotFound, "%q was a temporary address, and is gone", a)
-}
-
-const maxAddress = 1024
-
 // Delivered routes a message.
 func (h *clients) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
-	if p, ok := r.Data().(*publisher); ok {
+	if p, ok := r.Data().(*forward.Publisher); ok {
 		h.router.metrics.published.Inc()
-		p.delivered(d, r.Conn().Batch())
+		p.Delivered(d, r.Conn().Batch())
 	}
 }
 
 // SenderState handles a delivery that its publisher has settled.
 func (h *clients) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef, state amqp.DeliveryState, settled bool) {
-	if p, ok := r.Data().(*publisher); ok && settled {
-		p.settles(ref, r.Conn().Batch())
-		p.abandon(ref, state, r.Conn().Batch())
+	if p, ok := r.Data().(*forward.Publisher); ok && settled {
+		p.Settled(ref, state, r.Conn().Batch())
 	}
 }
 
@@ -365,10 +292,10 @@ func (h *clients) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef, st
 func (h *clients) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	switch l := s.Data().(type) {
 	case *consumer:
-		l.outcome(o, s.Conn().Batch())
+		l.Outcome(o, s.Conn().Batch())
 	case *durable:
-		if _, direct := o.Cookie.(*delivery); direct {
-			l.former.outcome(o, s.Conn().Batch())
+		if _, direct := o.Cookie.(*forward.Delivery); direct {
+			l.former.Outcome(o, s.Conn().Batch())
 		} else {
 			l.outcome(o)
 		}
@@ -380,11 +307,11 @@ func (h *clients) Credit(s *endpoint.Sender) {
 	b := s.Conn().Batch()
 	switch l := s.Data().(type) {
 	case *consumer:
-		l.credit(b)
+		l.Flush(b)
 		drained := true
-		if x := l.at.any.Load(); x != nil {
-			x.credit(&l.outlet, b)
-			drained = !s.Draining() || x.drain(&l.outlet)
+		if x := anycast.At(l.at); x != nil {
+			x.Credit(l.SendQueue, b)
+			drained = !s.Draining() || x.Drain(l.SendQueue)
 		}
 		if drained && s.Draining() && !s.Pending() {
 			s.Drained(b)
@@ -398,24 +325,21 @@ func (h *clients) Credit(s *endpoint.Sender) {
 func (h *clients) Detached(l endpoint.Link, d endpoint.Detached) {
 	if _, took := h.links[l]; took {
 		delete(h.links, l)
-		h.router.caps.links.leave()
+		h.router.limits.links.leave()
 	}
 	h.releaseName(l)
 	b := l.Conn().Batch()
 	switch x := l.Data().(type) {
-	case *publisher:
-		if h.edge == nil {
-			h.leaves(x, d)
-		}
-		h.left(x, l, d)
+	case *forward.Publisher:
+		x.Close(d)
 	case *consumer:
-		h.router.table.remove(x.address, &x.outlet)
-		h.router.temporaries.detach(x.address, l)
-		x.close(b)
+		h.router.fwd.Table.RemoveConsumer(x.address, x.SendQueue)
+		h.router.fwd.Temporaries.Detach(x.address, l)
+		x.Close(b)
 	case *durable:
 		x.detached(d)
 		if x.shared {
-			h.router.sharers.remove(x)
+			h.router.queueLinks.remove(x)
 		}
 	}
 }
@@ -438,8 +362,26 @@ func (h *clients) Ended(s *endpoint.Session, err *amqp.Error) {
 
 // consumer is a client's link that receives direct messages.
 type consumer struct {
-	outlet
+	*forward.SendQueue
 	address string
-	at      *address
+	at      *forward.Address
 	client  *clients
+}
+
+// CapabilityRelay says that a link without a target address is taken: each of its messages goes where its properties say (OASIS,
+// Using the AMQP Anonymous Terminus for Message Routing 1.0).
+const CapabilityRelay amqp.Symbol = "ANONYMOUS-RELAY"
+
+// StreamEnded tells a publisher's message of its end.
+func (h *clients) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
+	if p, ok := r.Data().(*forward.Publisher); ok {
+		p.StreamEnded(st, whole, r.Conn().Batch())
+	}
+}
+
+// Resumed handles a delivery that a publisher resumes from an earlier link.
+func (h *clients) Resumed(r *endpoint.Receiver, d *endpoint.Delivery) {
+	if p, ok := r.Data().(*forward.Publisher); ok {
+		p.Resumed(d)
+	}
 }

@@ -11,6 +11,8 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -170,12 +172,12 @@ func (s *capturing) wantKept(t *testing.T, n int) {
 // gone waits until the router has noticed that a publisher is.
 func gone(t *testing.T, r *Router) {
 	t.Helper()
-	eventually(t, "the publisher is gone", func() bool { return r.publishers.link() == nil })
+	eventually(t, "the publisher is gone", func() bool { return anyPublisher(r).Link == nil })
 }
 
 // answers tells how many messages have been answered as accepted.
 func acceptedAt(t *testing.T, r *Router) float64 {
-	return counter(t, r.metrics.outcomes[accepted])
+	return counter(t, r.fwd.Testing().Counters().Accepted)
 }
 
 // 2.6.13: a message whose outcome was not heard is not routed again.
@@ -248,12 +250,11 @@ func TestG04APublisherComesBack(t *testing.T) {
 		x.socket.Close()
 		gone(t, r)
 		eventually(t, "nothing is counted but what is remembered", func() bool {
-			r.departures.mu.Lock()
-			defer r.departures.mu.Unlock()
-			return r.budget.Used() == r.departures.bytes
+			_, bytes := r.fwd.Testing().ResumeState()
+			return r.fwd.Budget.Used() == bytes
 		})
-		r.departures.expire(time.Now().Add(departedFor))
-		if n := r.budget.Used(); n != 0 {
+		r.fwd.Testing().ExpireResumeState(time.Now().Add(forward.TestingResumeTTL))
+		if n := r.fwd.Budget.Used(); n != 0 {
 			t.Errorf("%d bytes are counted for ever", n)
 		}
 	})
@@ -273,10 +274,7 @@ func TestG04APublisherComesBack(t *testing.T) {
 		l, _ = x.attached()
 		x.send(l, "1", true, "") // and 2 is not resumed yet
 		eventually(t, "it is resumed", func() bool {
-			p := r.publishers.link()
-			p.mu.Lock()
-			defer p.mu.Unlock()
-			return len(p.past.waits) == 1
+			return anyPublisher(r).Resumed == 1
 		})
 		x.socket.Close()
 		gone(t, r)
@@ -316,18 +314,10 @@ func TestWithheldMessagesOfAPublisherThatComesBack(t *testing.T) {
 	old := comes(t, r, amqp.ReceiverFirst)
 	l, _ := old.attached()
 	old.send(l, "1", false, "1")
-	p := r.publishers.link()
-	eventually(t, "the message is withheld", func() bool {
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		return len(p.only.held) == 1
-	})
+	eventually(t, "the message is withheld", func() bool { return anyPublisher(r).Blocked == 1 })
 	old.socket.Close()
 	eventually(t, "the message is released", func() bool {
-		r.departures.mu.Lock()
-		defer r.departures.mu.Unlock()
-		f := r.departures.all[keyOf("", "traveller")][keyOf("road")]
-		return f != nil && f.fates["1"].state != nil
+		return r.fwd.Testing().HasSavedOutcome(wire.DigestOf("", "traveller"), wire.DigestOf("road"), "1")
 	})
 	x := comes(t, r, amqp.ReceiverFirst, unsettled("1")...)
 	l, known := x.attached()
@@ -376,8 +366,8 @@ func TestG01RememberedTagsAreNotMistaken(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			s := newCapturing()
 			routers := start(t, func(c *Config) { c.Store = s }, plain)
-			r, container := routers[0], keyOf("", "traveller")
-			eventually(t, "the other node is heard", func() bool { return !r.nodes.mayHave(container) })
+			r, container := routers[0], wire.DigestOf("", "traveller")
+			eventually(t, "the other node is heard", func() bool { return !r.peers.MayHaveContainer(container) })
 			x := comes(t, r, amqp.ReceiverFirst)
 			l, _ := x.attached()
 			x.send(l, "1", false, "1")
@@ -386,9 +376,9 @@ func TestG01RememberedTagsAreNotMistaken(t *testing.T) {
 			if _, known := twin.attached(); known != "" {
 				t.Errorf("the second link gets the first link's state %q", known)
 			}
-			eventually(t, "the second link is known", func() bool { return node == 0 || r.nodes.has(container) })
+			eventually(t, "the second link is known", func() bool { return node == 0 || r.peers.HasContainer(container) })
 			twin.socket.Close()
-			eventually(t, "the second link is gone", func() bool { return !r.nodes.has(container) })
+			eventually(t, "the second link is gone", func() bool { return !r.peers.HasContainer(container) })
 			x.socket.Close()
 			gone(t, r)
 			receipt.Done(store.Result{Kind: store.Committed})
@@ -413,11 +403,7 @@ func TestG01RememberedTagsAreNotMistaken(t *testing.T) {
 		s := newCapturing()
 		r := start(t, func(c *Config) { c.Store = s }, plain)[0]
 		lost(t, s, r)
-		other := r.nodes.named("b")
-		other.mu.Lock()
-		source := other.source
-		other.mu.Unlock()
-		other.silent(source)
+		r.peers.Testing().Silence("b")
 		knowsNothing(t, r) // the client may have been there
 		lost(t, s, r)      // and may go there
 		knowsNothing(t, r)
@@ -425,17 +411,13 @@ func TestG01RememberedTagsAreNotMistaken(t *testing.T) {
 	t.Run("it has come from a node that was not heard", func(t *testing.T) {
 		s := newCapturing()
 		r := start(t, func(c *Config) { c.Store = s }, plain)[0]
-		other := r.nodes.named("b")
-		other.mu.Lock()
-		source := other.source
-		other.mu.Unlock()
-		other.silent(source)
+		restore := r.peers.Testing().Silence("b")
 		x := comes(t, r, amqp.ReceiverFirst)
 		l, _ := x.attached()
 		x.socket.muted.Store(true) // nobody notices that it goes there, and comes back
 		x.send(l, "2", false, "2")
 		receipt := waitFor(t, s.receipts, "the message")
-		other.heardFrom(source)
+		restore()
 		x = comes(t, r, amqp.ReceiverFirst, unsettled("2")...)
 		if _, known := x.attached(); known != "" {
 			t.Errorf("the node knows %q", known)
@@ -451,9 +433,8 @@ func TestG01RememberedTagsAreNotMistaken(t *testing.T) {
 			t.Errorf("the other node knows %q", known)
 		}
 		eventually(t, "the first node has forgotten it", func() bool {
-			routers[0].departures.mu.Lock()
-			defer routers[0].departures.mu.Unlock()
-			return len(routers[0].departures.all) == 0 && routers[0].departures.bytes == 0
+			containers, bytes := routers[0].fwd.Testing().ResumeState()
+			return containers == 0 && bytes == 0
 		})
 	})
 }
@@ -468,7 +449,7 @@ func TestANodeThatIsGoneLeavesPublishersTheirPast(t *testing.T) {
 		}
 	})
 	r := routers[0]
-	eventually(t, "a has a route to b", func() bool { return r.nodes.ways.table.Load().Reaches("b") })
+	eventually(t, "a has a route to b", func() bool { return topology(r).Reaches("b") })
 	lost := func() store.Receipt {
 		x := comes(t, r, amqp.ReceiverFirst)
 		l, _ := x.attached()
@@ -492,12 +473,9 @@ func TestANodeThatIsGoneLeavesPublishersTheirPast(t *testing.T) {
 	before.send(l, "1", false, "1")
 	receipt := waitFor(t, s.receipts, "the message")
 	cuts.set(routers[1], r, true)
-	b := r.nodes.named("b")
 	eventually(t, "one is gone, and was silent before", func() bool {
-		b.mu.Lock()
-		heard := b.source != nil
-		b.mu.Unlock()
-		return !heard && !b.isThere() && !r.nodes.ways.table.Load().Reaches("b")
+		b := peerOf(r, "b")
+		return !b.Heard && b.Out == nil && !topology(r).Reaches("b")
 	})
 	before.socket.Close()
 	gone(t, r)
@@ -511,40 +489,8 @@ func TestANodeThatIsGoneLeavesPublishersTheirPast(t *testing.T) {
 	receipt = lost()
 	cuts.set(routers[1], r, false)
 	eventually(t, "it is heard again", func() bool {
-		n := r.nodes.named("b")
-		n.mu.Lock()
-		defer n.mu.Unlock()
-		return n.source != nil
+		return peerOf(r, "b").Heard
 	})
 	receipt.Done(store.Result{Kind: store.Committed})
 	knows("")
-}
-
-// However many publishers are lost with however many messages, what is remembered of them has its bounds.
-func TestG07DeparturesAreBounded(t *testing.T) {
-	r, err := New(Config{Node: "a", Cluster: "test", Clients: listen(t), Memory: 32 << 20})
-	if err != nil {
-		t.Fatal(err)
-	}
-	a := &r.departures
-	for i := range 10_000 {
-		fates := map[string]*fate{}
-		for j := range 10 {
-			fates[fmt.Sprint(j)] = &fate{}
-		}
-		name := keyOf(fmt.Sprint(i % 5000))
-		a.mu.Lock()
-		a.keepLocked(keyOf("container"), name, joined(a.takeLocked(keyOf("container"), name), fates))
-		a.mu.Unlock()
-	}
-	if used := r.budget.Used(); used > 1<<20 || used < 1<<19 || used != a.bytes {
-		t.Errorf("%d bytes are counted, %d are taken", used, a.bytes)
-	}
-	if n := len(a.order); n > 2000 {
-		t.Errorf("%d places are kept in the order", n)
-	}
-	a.expire(time.Now().Add(departedFor))
-	if used := r.budget.Used(); used != 0 || len(a.all)+len(a.order)+a.taken != 0 {
-		t.Errorf("%d bytes, %d containers and %d links are left", used, len(a.all), len(a.order))
-	}
 }

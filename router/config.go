@@ -14,6 +14,10 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/anycast"
+	"github.com/posthouse/posthouse/router/internal/edge"
+	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/peering"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -93,30 +97,10 @@ const (
 	ConnRouter          // any other router, or an edge
 )
 
-// Peer is another node.
-type Peer struct {
-	Name    string
-	Address string // host:port of its listener for nodes
-}
-
 // Listener is where connectors of other nodes come.
 type Listener struct {
 	net.Listener
 	Cost uint32 // what a way that comes here costs at least; 0: what its connector says
-}
-
-// Connector is a way to another node.
-type Connector struct {
-	Address string // host:port of its listener for nodes
-	Cost    uint32 // of using it, 1 or more: messages take the cheapest way. If the listener there says more, that holds
-}
-
-// Window bounds the copies that may wait for one receiver of direct messages.
-type Window = window
-
-// NewWindow makes a Window of so many copies, with so many bytes together, each for so long.
-func NewWindow(copies int, bytes int64, wait time.Duration) Window {
-	return Window{copies: copies, bytes: bytes, time: wait}
 }
 
 // Validate says what is wrong with c.
@@ -138,7 +122,7 @@ func (c Config) Validate() error {
 		return errors.New("router: negative cap in Config")
 	case c.Drain < 0:
 		return errors.New("router: negative Drain in Config")
-	case c.StreamAbove != 0 && c.StreamAbove < MaxCaptured:
+	case c.StreamAbove != 0 && c.StreamAbove < forward.MaxInline:
 		return errors.New("router: Config.StreamAbove is below MaxCaptured: what the store gets in one piece has to come in so")
 	case c.LinkCredit < 0 || c.Memory < 0 || c.MaxMessageSize < 0:
 		return errors.New("router: negative size in Config")
@@ -157,11 +141,11 @@ func (c Config) withDefaults() Config {
 	set(&c.MaxLinks, 200_000)
 	set(&c.LinkCredit, 1000)
 	set(&c.Memory, 512<<20)
-	set(&c.SubscriberWindow, NewWindow(1000, 16<<20, 10*time.Second))
-	set(&c.NodeWindow, NewWindow(16384, 64<<20, 10*time.Second))
+	set(&c.SubscriberWindow, Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * time.Second})
+	set(&c.NodeWindow, Window{Copies: 16384, Bytes: 64 << 20, Timeout: 10 * time.Second})
 	set(&c.PeerIdleTimeout, 3*time.Second/time.Duration(max(c.TimeScale, 1)))
-	set(&c.activeTicks, activeTicks)
-	set(&c.nearPatience, nearPatience)
+	set(&c.activeTicks, forward.ActiveTicks)
+	set(&c.nearPatience, anycast.NearTimeout)
 	set(&c.commitTimeout, 30*time.Second)
 	if c.Store == nil {
 		c.Store = store.NoStore{}
@@ -187,3 +171,28 @@ func set[T comparable](p *T, def T) {
 		*p = def
 	}
 }
+
+// Types that are defined by the router's components.
+type (
+	// Peer is another interior router whose name and address are configured.
+	Peer = peering.Peer
+	// Connector is the address of another interior router whose name is not configured.
+	Connector = peering.Connector
+	// Window bounds the copies of direct messages that may wait for one receiver.
+	Window = forward.Window
+	// Edge makes a router an edge router.
+	Edge = edge.Edge
+	// Policies are the address policies that an edge applies itself.
+	Policies = edge.Policies
+	// EdgeState persists what an edge needs while it is disconnected.
+	EdgeState = edge.EdgeState
+	// NodeInfo describes an interior router.
+	NodeInfo = peering.NodeInfo
+)
+
+const (
+	// Anonymous is the user name of clients that have not authenticated.
+	Anonymous = forward.Anonymous
+	// EventsPrefix begins the addresses that only nodes publish to. See Router.Announce.
+	EventsPrefix = forward.EventsPrefix
+)

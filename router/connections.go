@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward"
 )
 
 // connections are those of clients that have opened, by their numbers, which count up from the node's start.
@@ -93,7 +94,7 @@ type ConnectionInfo struct {
 
 func (x *connection) info() ConnectionInfo {
 	c := x.conn
-	i := ConnectionInfo{Number: x.number, User: owner(c), Remote: c.NetConn().RemoteAddr().String(), TLS: x.tls, Mechanism: c.Mechanism(), Since: x.since,
+	i := ConnectionInfo{Number: x.number, User: forward.Owner(c), Remote: c.NetConn().RemoteAddr().String(), TLS: x.tls, Mechanism: c.Mechanism(), Since: x.since,
 		IdleTimeout: max(c.IdleTimeout(), 0), Stats: c.Stats()}
 	if remote := c.Remote(); remote != nil {
 		i.ContainerID, i.Product = remote.ContainerID, product(remote.Properties)
@@ -121,7 +122,7 @@ type Selection struct {
 // Connections describes at most so many connections of clients, from a number on. next is the number to go on from; 0: these are the last.
 func (r *Router) Connections(s Selection, from uint64, most int) (infos []ConnectionInfo, next uint64) {
 	for _, x := range r.connections.from(from) {
-		if s.User != "" && owner(x.conn) != s.User || s.Address != "" && !x.uses(s.Address) {
+		if s.User != "" && forward.Owner(x.conn) != s.User || s.Address != "" && !x.uses(s.Address) {
 			continue
 		}
 		if len(infos) == most {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -98,7 +99,7 @@ func isStalled(t testing.TB, r *Router, address, why string) {
 
 // A subscriber without credit is shown with what waits for it and since when, and no more when it moves on.
 func TestASubscriberThatStallsIsShown(t *testing.T) {
-	r := start(t, func(c *Config) { c.SubscriberWindow = NewWindow(2, 1<<20, time.Minute) })[0]
+	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 2, Bytes: 1 << 20, Timeout: time.Minute} })[0]
 	s, err := session(t, r).NewReceiver(background(t), "slow", &goamqp.ReceiverOptions{Credit: -1})
 	if err != nil {
 		t.Fatal(err)
@@ -202,7 +203,7 @@ func TestADurableLinkIsShown(t *testing.T) {
 	attached := make(chan error, 1)
 	s := session(t, r)
 	go func() {
-		_, err := s.NewReceiver(background(t), "orders", &goamqp.ReceiverOptions{Name: "x", Credit: 1, SourceExpiryPolicy: goamqp.ExpiryPolicyNever, Properties: map[string]any{string(PropSubscription): "billing"}})
+		_, err := s.NewReceiver(background(t), "orders", &goamqp.ReceiverOptions{Name: "x", Credit: 1, SourceExpiryPolicy: goamqp.ExpiryPolicyNever, Properties: map[string]any{string(wire.PropSubscription): "billing"}})
 		attached <- err
 	}()
 	<-begun

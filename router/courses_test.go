@@ -11,8 +11,6 @@ import (
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
-
-	"github.com/posthouse/posthouse/router/internal/mesh"
 )
 
 // lag is how long a cable takes to either side, which may change.
@@ -121,11 +119,7 @@ func twoWaysBy(t *testing.T, between func(net.Conn) net.Conn) (a, d *Router, joi
 }
 
 // waits sets how long a node waits for the old way.
-func waits(r *Router, d time.Duration) {
-	r.table.mu.Lock()
-	defer r.table.mu.Unlock()
-	r.table.patience = d
-}
+func waits(r *Router, d time.Duration) { r.fwd.Testing().SetFlushTimeout(d) }
 
 // tell does not wait for an answer.
 func tell(s *goamqp.Sender, body string, settled bool) (err error) {
@@ -235,7 +229,7 @@ func TestG03APoorWayIsEmptiedFirst(t *testing.T) {
 			t.Fatalf("%d comes in place of %d", n, i)
 		}
 	}
-	if n := counter(t, d.metrics.dropped.WithLabelValues(dropLate)); n != 0 {
+	if n := counter(t, d.fwd.Testing().Dropped("late")); n != 0 {
 		t.Errorf("%v copies were too late", n)
 	}
 }
@@ -252,7 +246,7 @@ func TestG03AWayThatSaysNothing(t *testing.T) {
 	old, joined := routedConn(a, "c"), make(chan struct{})
 	go func() {
 		defer close(joined)
-		eventually(t, "a message is on the old route", old.busy)
+		eventually(t, "a message is on the old route", old.TestingBusy)
 		join()
 	}()
 	var receipts []goamqp.SendReceipt
@@ -291,40 +285,7 @@ func TestG03AWayThatSaysNothing(t *testing.T) {
 	if late := stop(); len(late) > 0 {
 		t.Fatalf("%q arrived out of order, after the last message", late)
 	}
-	if n := counter(t, d.metrics.dropped.WithLabelValues(dropLate)); n == 0 || int(n) != len(receipts)-len(came) {
+	if n := counter(t, d.fwd.Testing().Dropped("late")); n == 0 || int(n) != len(receipts)-len(came) {
 		t.Errorf("%v copies were too late, of %d that did not come", n, len(receipts)-len(came))
 	}
-}
-
-// While a mark waits for a link the table is free: who has the link may wait for a publisher, and that one for the table.
-func TestTheTableIsFreeWhileAWayChanges(t *testing.T) {
-	by := "b"
-	a := newTable("a", func(string, uint64) {}, func(to []string) (next []mesh.Branch, _ []string) {
-		for _, node := range to {
-			next = append(next, mesh.Branch{Router: by, Next: []mesh.Branch{{Router: node, Recipient: true}}})
-		}
-		return next, nil
-	}, func(*address) *anycast { return nil })
-	a.later = func(func()) {}
-	old := &outlet{node: "b", gone: true}
-	a.lead("b", old)
-	a.lead("c", &outlet{node: "c", gone: true})
-	a.wantedAt("d", "news", 1)
-	before := a.changes
-	by = "c"
-	old.mu.Lock()
-	over := make(chan struct{})
-	go func() {
-		defer close(over)
-		a.reroute()
-	}()
-	defer func() { <-over }()
-	defer old.mu.Unlock()
-	eventually(t, "the table is free again", func() bool {
-		if !a.mu.TryLock() {
-			return false
-		}
-		defer a.mu.Unlock()
-		return a.changes > before
-	})
 }

@@ -15,6 +15,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/peering"
 )
 
 // cable has a node unable to connect to b while it is cut.
@@ -45,7 +46,7 @@ func (x *cable) set(cut bool) {
 
 // reroute cuts or restores the cable from a to b in a cluster of three. It returns a's connection to b once all routes
 // have changed: the detour through c, or the direct connection.
-func (x *cable) reroute(t *testing.T, routers []*Router, cut bool) (out *outbound) {
+func (x *cable) reroute(t *testing.T, routers []*Router, cut bool) (out *peering.TestingConn) {
 	t.Helper()
 	x.set(cut)
 	a, want := routers[0], "b"
@@ -55,7 +56,7 @@ func (x *cable) reroute(t *testing.T, routers []*Router, cut bool) (out *outboun
 	eventually(t, "the next hop from a to b is "+want, func() bool {
 		next, _, _ := topology(a).Next("b")
 		out = routedConn(a, "b")
-		return next == want && out != nil && (out.cost == 0) == cut && converged(routers)
+		return next == want && out != nil && (out.TestingCost() == 0) == cut && converged(routers)
 	})
 	return out
 }
@@ -80,8 +81,8 @@ func TestNobodyAcceptsWhatCantBeSent(t *testing.T) {
 			t.Errorf("the publisher is told %T", state)
 		}
 		later = later.Add(time.Hour)
-		a.nodes.ways.turn(later, true)
-		b.nodes.ways.turn(later, true)
+		a.peers.Testing().TickRouting(later)
+		b.peers.Testing().TickRouting(later)
 	}
 	// The other one can still speak to it.
 	receipt, err := sender(t, b, "weather", nil).SendWithReceipt(background(t), goamqp.NewMessage([]byte("hello")), nil)
@@ -173,19 +174,16 @@ func TestAWayThatWorksIsNotLeftForSilence(t *testing.T) {
 			return d.DialContext(ctx, "tcp", p.Address)
 		}
 	}, quick, quick)
-	b := routers[0].nodes.named("b")
 	conn := func() *endpoint.Conn {
-		b.mu.Lock()
-		defer b.mu.Unlock()
-		if b.control == nil {
-			return nil
+		if control := peerOf(routers[0], "b").Control; control != nil {
+			return control.Conn()
 		}
-		return b.control.Conn()
+		return nil
 	}
 	cut.Store(true)
 	before := conn()
 	before.Abort()
-	eventually(t, "there is another way", func() bool { now := conn(); return now != nil && now != before && b.isUp() })
+	eventually(t, "there is another way", func() bool { now := conn(); return now != nil && now != before && peerOf(routers[0], "b").Out != nil })
 	way := conn()
 	mute.Store(true)
 	eventually(t, "silence is met twice", func() bool { return silences.Load() >= 2 })
@@ -202,12 +200,15 @@ func TestWhoIsGoneIsMissedForAWhile(t *testing.T) {
 	reaches(t, a, "news", 1)
 	s := sender(t, a, "news", nil)
 	cuts.set(routers[1], a, true)
-	eventually(t, "it is gone", func() bool { return !a.nodes.named("b").isThere() && outletsOf(a, "news") == 0 })
+	eventually(t, "it is gone", func() bool {
+		b := peerOf(a, "b")
+		return !b.Heard && b.Out == nil && outletsOf(a, "news") == 0
+	})
 	if state := send(t, s, "hello"); !is[*goamqp.StateReleased](state) {
 		t.Errorf("the publisher is told %T", state)
 	}
-	a.nodes.ways.turn(time.Now(), true)
-	a.nodes.ways.turn(time.Now().Add(time.Minute), true)
+	a.peers.Testing().TickRouting(time.Now())
+	a.peers.Testing().TickRouting(time.Now().Add(time.Minute))
 	if state := send(t, s, "hello"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("the publisher is told %T", state)
 	}
@@ -229,25 +230,6 @@ func TestTrafficByAThird(t *testing.T) {
 	receive(t, reply)
 	if to := a.Traffic(0).To; to["b"].Bytes >= size || to["c"].Bytes < size {
 		t.Errorf("%d bytes have gone to b, %d to c", to["b"].Bytes, to["c"].Bytes)
-	}
-}
-
-// What waits for another node when the link there is lost is counted: who has published it settled does not hear of it.
-func TestWhatALostLinkHadToTakeIsCounted(t *testing.T) {
-	r := build(t, plain)[0]
-	for _, node := range []string{"b", ""} {
-		o := &outlet{router: r, node: node}
-		d := &delivery{from: announcement{}, settled: true, msg: endpoint.NewMessage(nil, r.budget), open: 1, holds: 1}
-		d.begin()
-		d.hold()
-		o.push(waitingCopy{d: d})
-		o.close(nil)
-		d.begin()
-		o.offer(d, nil, nil)
-		d.distributed(nil)
-		if n := counter(t, r.metrics.dropped.WithLabelValues(dropWay)); n != 2 {
-			t.Errorf("%v copies are counted when the link to %q is gone", n, node)
-		}
 	}
 }
 
@@ -285,12 +267,11 @@ func TestG03WhatWaitsForADetourComesFirst(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	n := a.nodes.named("b")
+
 	x.set(false)
 	eventually(t, "there is a better way", func() bool {
-		n.mu.Lock()
-		defer n.mu.Unlock()
-		return n.next != nil || n.cost > 0
+		b := peerOf(a, "b")
+		return b.Switching || b.Cost > 0
 	})
 	for i := range after {
 		if err := tell(s, fmt.Sprint(before+i), true); err != nil {
@@ -304,9 +285,8 @@ func TestG03WhatWaitsForADetourComesFirst(t *testing.T) {
 		}
 	}
 	eventually(t, "the better way is taken", func() bool {
-		n.mu.Lock()
-		defer n.mu.Unlock()
-		return n.cost > 0 && n.near != 0
+		b := peerOf(a, "b")
+		return b.Cost > 0 && b.MeshLink != 0
 	})
 }
 
@@ -328,10 +308,8 @@ func TestWhatABrokenLinkHadTakenIsCounted(t *testing.T) {
 	a := routers[0]
 	receiver(t, routers[1], "news", 10_000)
 	reaches(t, a, "news", 1)
-	s, n := sender(t, a, "news", nil), a.nodes.named("b")
-	n.mu.Lock()
-	link := n.direct.links()[rank(endpoint.PriorityNormal)]
-	n.mu.Unlock()
+	s := sender(t, a, "news", nil)
+	link := peerOf(a, "b").Direct.ByPriority()[normalPriority]
 	x.shut.Store(true)
 	defer x.shut.Store(false)
 	const many = 5000
@@ -342,10 +320,10 @@ func TestWhatABrokenLinkHadTakenIsCounted(t *testing.T) {
 	}
 	waiting, queued := 0, 0
 	eventually(t, "all wait for the link", func() bool {
-		queued, _ = link.sender.Queued()
-		waiting = link.waits()
-		return waiting > 0 && link.sender.Deliveries()+uint64(queued+waiting) == many
+		queued, _ = link.Link.Queued()
+		waiting = link.Pending()
+		return waiting > 0 && link.Link.Deliveries()+uint64(queued+waiting) == many
 	})
-	link.sender.Conn().Abort()
-	eventually(t, "all are counted", func() bool { return counter(t, a.metrics.dropped.WithLabelValues(dropWay)) == many })
+	link.Link.Conn().Abort()
+	eventually(t, "all are counted", func() bool { return counter(t, a.fwd.Testing().Dropped("way")) == many })
 }

@@ -1,7 +1,16 @@
-// Package router is one router: it takes messages from publishers' links and hands each, at once, to every direct
-// subscriber of its address, here and at the other nodes, and, where a durable subscription needs it, to the store
-// that keeps it. It owns listeners, the connections to the other nodes, addresses, credit and outcomes.
+// Package router implements an AMQP 1.0 message router. It forwards each published message to the non-durable
+// subscribers of its address, at this router and at the others, and passes it to a [store.Store] if a queue or a durable
+// subscription needs it.
 //
-// It does not know how messages are kept: Store is the small interface that it needs of a memory. It does not know
-// the protocol's bytes and states: those are router/amqp's and router/endpoint's.
+// This package owns the listeners and the connections and links of clients, and wires up these components:
+//
+//   - internal/forward: the path of a message, from a publisher through the address table to the send queues.
+//   - internal/anycast: addresses that give each message to one consumer.
+//   - internal/peering: connections and routing between interior routers.
+//   - internal/edge: an edge router's uplink to an interior router.
+//   - internal/edgeserver: the interior router's end of those uplinks.
+//   - internal/wire: the protocol between routers.
+//
+// A component calls the ones above it only through interfaces that it declares itself. The AMQP encoding and the protocol
+// state machines are in router/amqp and router/endpoint.
 package router

@@ -3,23 +3,19 @@ package router
 import (
 	"errors"
 	"fmt"
-	"maps"
-	"math"
-	"slices"
 	"sync"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/edgeserver"
+	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// Link properties and annotations that clients meet.
-const (
-	PropSubscription amqp.Symbol = "posthouse:subscription"
-	propOnClose      amqp.Symbol = "posthouse:on-close"
-	AnnotationGap    amqp.Symbol = "x-opt-posthouse-gap"
-)
+// propOnClose is the link property that keeps a subscription when its link is closed.
+const propOnClose amqp.Symbol = "posthouse:on-close"
 
 // durable is a client's link on a durable subscription: it joins what the store says (Consumer) to what the client
 // says (endpoint.Sender), and keeps nothing itself but the deliveries that wait for their settlement.
@@ -27,10 +23,10 @@ type durable struct {
 	router    *Router
 	link      *endpoint.Sender
 	request   store.SubscribeRequest
-	presettle bool      // the client wants no settlement: a message is acknowledged once it is written
-	shared    bool      // it is a receiver on a shared address
-	edge      *below    // where its client is; nil: here
-	former    *consumer // what the link was before its address became a queue (joinQueue), or nil
+	presettle bool             // the client wants no settlement: a message is acknowledged once it is written
+	shared    bool             // it is a receiver on a shared address
+	edge      *edgeserver.Conn // where its client is; nil: here
+	former    *consumer        // what the link was before its address became a queue (joinQueue), or nil
 
 	mu       sync.Mutex
 	sub      store.Subscription // nil before begin, and after the end
@@ -53,11 +49,11 @@ type durable struct {
 
 func (h *clients) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durable {
 	d := &durable{router: h.router, link: l, edge: h.edge, request: store.SubscribeRequest{
-		Owner: owner(l.Conn()), ContainerID: l.Conn().Remote().ContainerID, LinkName: l.Name(),
+		Owner: forward.Owner(l.Conn()), ContainerID: l.Conn().Remote().ContainerID, LinkName: l.Name(),
 		Lookup: remote.Source == nil, Source: remote.Source, Properties: remote.Properties, Capabilities: remote.DesiredCapabilities,
 		MaxMessageSize: l.MaxMessageSize(),
 	}}
-	h.edge.subscriber(&d.request)
+	h.edge.RewriteRequest(&d.request)
 	d.request.Unsettled = d.resumed.claims(remote)
 	d.presettle = remote.SndSettleMode == amqp.SenderSettled
 	if remote.RcvSettleMode == amqp.ReceiverSecond {
@@ -71,17 +67,6 @@ func (h *clients) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durable {
 	}
 	return d
 }
-
-// owner is the user that the client has logged in as.
-func owner(c *endpoint.Conn) string {
-	if id := c.Identity(); id != "" {
-		return id
-	}
-	return Anonymous
-}
-
-// Anonymous owns what clients make that have not logged in.
-const Anonymous = "anonymous"
 
 func (d *durable) begin() {
 	d.mu.Lock()
@@ -115,7 +100,7 @@ func (d *durable) Attached(info store.SubscriptionInfo) {
 	d.attached, d.name, d.request.Unsettled = !over, info.Name, nil
 	if !over && !d.shared && d.router.uplink == nil && d.reads == "" && source.Address != "" {
 		d.reads = source.Address
-		d.router.table.addDurable(d.reads, 1)
+		d.router.fwd.Table.AddDurable(d.reads, 1)
 	}
 	d.mu.Unlock()
 	if over || !d.link.Accept(answer) {
@@ -193,7 +178,7 @@ func (d *durable) sendLocked(m *store.Delivery) sendResult {
 	}
 	out := endpoint.Outgoing{Settled: d.presettle, Track: true, HoldSettle: d.second != nil, Cookie: m.Handle}
 	var err error
-	if d.head, out.Tail, out.Format, err = storedHead(d.head[:0], m); err != nil {
+	if d.head, out.Tail, out.Format, err = forward.StoredHead(d.head[:0], m); err != nil {
 		m.Discard()
 		if d.sub != nil {
 			reason := amqp.Errorf(amqp.ErrCondDecodeError, "the message can't be read: %v", err)
@@ -232,64 +217,6 @@ func (d *durable) sendLocked(m *store.Delivery) sendResult {
 		d.sub.Outcome(m.Handle, amqp.Released{})
 	}
 	return returned
-}
-
-// storedHead appends to b the message's head, which says anew what belongs to this delivery: how often it failed, whether
-// it was seen before (a header that says nothing means that it may have been, 3.2.1), how long it is still to live, what was
-// given up before it, and what its subscriber has put into its annotations. A message of another format can't be told that, and is all tail.
-func storedHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, err error) {
-	if m.Encoded {
-		return b, m.Payload, m.Format, nil
-	}
-	var s amqp.Sections
-	if _, err := s.ScanHead(m.Payload); err != nil {
-		return b, nil, 0, err
-	}
-	unwrap := unwrap
-	if m.Tail != nil {
-		unwrap = unwrapStream
-	}
-	if format, content, wrapped, err := unwrap(&s); wrapped || err != nil {
-		return b, content, format, err
-	}
-	h, err := s.Header()
-	if err != nil {
-		return b, nil, 0, err
-	}
-	h.DeliveryCount += min(m.DeliveryCount, math.MaxUint32-h.DeliveryCount)
-	h.FirstAcquirer = !m.Redelivered
-	if h.TTL.Value > 0 && !m.StoredAt.IsZero() {
-		held := max(time.Since(m.StoredAt).Milliseconds(), 0)
-		h.TTL.Value = uint32(max(int64(h.TTL.Value)-held, 1)) // one that has run out on its way was handed out alive
-	}
-	edit := amqp.Edit{Header: &h}
-	if m.Annotations != nil {
-		edit.MessageAnnotations = noted(m.Annotations)
-	}
-	if m.Gap != nil {
-		edit.MessageAnnotations = append(edit.MessageAnnotations, amqp.Set(AnnotationGap, m.Gap.Annotation()))
-	}
-	head, err = edit.AppendHead(b, &s)
-	if err != nil && m.Annotations != nil {
-		// The publisher has given an annotation twice that the subscriber changes: it is delivered as it was published.
-		plain := *m
-		plain.Annotations = nil
-		return storedHead(b, &plain)
-	}
-	return head, s.Tail(), formatAMQP, err
-}
-
-// noted is what an outcome changes of a message's annotations (3.4.5).
-func noted(outcome []byte) (changes []amqp.Change) {
-	state, _, err := amqp.DecodeState(outcome)
-	m, ok := state.(amqp.Modified)
-	if err != nil || !ok {
-		return nil // the store keeps what it was given by a router
-	}
-	for _, key := range slices.Sorted(maps.Keys(m.MessageAnnotations)) {
-		changes = append(changes, amqp.Set(key, m.MessageAnnotations[key]))
-	}
-	return changes
 }
 
 // Settled: the outcomes are committed, so a client in mode second may forget its deliveries (2.6.12).
@@ -403,7 +330,7 @@ func (d *durable) outcome(o *endpoint.Outcome) {
 
 func (d *durable) outcomeOf(h store.Handle, state amqp.DeliveryState) {
 	if sub := d.subscription(); sub != nil {
-		sub.Outcome(h, withoutReserved(state))
+		sub.Outcome(h, wire.WithoutReserved(state))
 	}
 }
 
@@ -419,7 +346,7 @@ func (d *durable) detached(how endpoint.Detached) {
 	}
 	d.sub, d.over, d.waiting = nil, true, nil
 	if d.reads != "" {
-		d.router.table.addDurable(d.reads, -1)
+		d.router.fwd.Table.AddDurable(d.reads, -1)
 	}
 	d.mu.Unlock()
 	if sub == nil {
@@ -457,7 +384,7 @@ func (d *durable) detached(how endpoint.Detached) {
 	sub.Detach(ending, done)
 	if s := d.request.Source; s != nil && !d.shared && s.ExpiryPolicy != amqp.ExpireNever && (!ending.Closed || ending.Abnormal || d.keepsOnClose()) {
 		if d.edge != nil {
-			d.edge.left[subscriberOf(&d.request)] = sub // the edge says when its client has gone
+			d.edge.SubscriberDetached(&d.request, sub) // the edge says when its client has gone
 			return
 		}
 		leftBy(d.link.Session()).add(d.leftKey(), sub)
@@ -471,7 +398,7 @@ func (d *durable) keepsOnClose() bool {
 
 // leftKey names the subscription within the connection, whose owner and container-id are always the same.
 func (d *durable) leftKey() string {
-	return fmt.Sprint(d.link.Name(), "\x00", d.request.Properties[PropSubscription])
+	return fmt.Sprint(d.link.Name(), "\x00", d.request.Properties[wire.PropSubscription])
 }
 
 // left are the subscriptions whose links have been detached in a session or connection that lives on: when it ends,
@@ -505,4 +432,27 @@ func (l *left) later(e store.EndEvent) {
 	for _, s := range l.subs {
 		s.ParentEnded(e)
 	}
+}
+
+// endingOf is how a link has ended.
+func endingOf(how endpoint.Detached) store.DetachInfo {
+	ending := store.DetachInfo{Closed: how.Closed, Abnormal: how.Err != nil, Event: store.LinkDetach}
+	if how.Err != nil && how.Err.Condition == wire.CondLinkEnded {
+		event, _ := how.Err.Info["event"].(uint32)
+		ending.Event = store.EndEvent(event)
+	}
+	return ending
+}
+
+// sendLarge sends a large message from the store: the rest is read while it goes out.
+func (d *durable) sendLarge(m *store.Delivery, out *endpoint.Outgoing) error {
+	rest := m.Tail
+	feed := endpoint.NewFeed(out.Message, out.Tail, rest, func(bool) { rest.Close() })
+	rest.OnReadable(feed.Fill)
+	out.Tap, out.Message, out.Tail = feed.Tap, nil, nil
+	_, err := d.link.Send(out, nil)
+	if err != nil {
+		feed.Close()
+	}
+	return err
 }

@@ -11,6 +11,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -26,8 +27,8 @@ func TestAnEdgesClientsCantSpeakForIt(t *testing.T) {
 	a := build(t, func(c *Config) { c.Store = st })[0]
 	a.Network().Receive(func(from string, body []byte) { t.Errorf("%s has sent %s to the waypoint", from, body) })
 	run(t, []*Router{a})
-	e := edge(t, "e", nil, a)
-	for _, address := range []string{linkEdge, linkWaypoint, linkDirect, linkControl, linkStream} {
+	e := startEdge(t, "e", nil, a)
+	for _, address := range []string{wire.LinkEdge, wire.LinkWaypoint, wire.LinkDirect, wire.LinkControl, wire.LinkStream} {
 		r := receiver(t, a, address, 1)
 		receipt, err := sender(t, e, address, nil).SendWithReceipt(background(t), goamqp.NewMessage([]byte(`{"wants":{"forged":true}}`)), nil)
 		if err != nil {
@@ -40,7 +41,7 @@ func TestAnEdgesClientsCantSpeakForIt(t *testing.T) {
 			t.Errorf("%T, %v", state, err)
 		}
 	}
-	for _, address := range []string{linkEdge, linkWaypoint, linkDirect} {
+	for _, address := range []string{wire.LinkEdge, wire.LinkWaypoint, wire.LinkDirect} {
 		if _, err := session(t, e).NewReceiver(background(t), address, &goamqp.ReceiverOptions{Name: address, SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever}); err != nil {
 			t.Fatal(err)
 		}
@@ -48,7 +49,7 @@ func TestAnEdgesClientsCantSpeakForIt(t *testing.T) {
 			t.Errorf("it asks for %+v", r)
 		}
 	}
-	if a.table.find("forged") != nil {
+	if a.fwd.Table.Find("forged") != nil {
 		t.Error("a client's message was taken for the edge's")
 	}
 }
@@ -56,7 +57,7 @@ func TestAnEdgesClientsCantSpeakForIt(t *testing.T) {
 // A link of an edge's is nobody else's, whatever clients call themselves, their links and addresses.
 func TestNobodyTakesAnEdgesLinks(t *testing.T) {
 	a := start(t, withStore(keepingAll(t)))[0]
-	e := edge(t, "e", nil, a)
+	e := startEdge(t, "e", nil, a)
 	small := sender(t, e, "1", nil)
 	if state := send(t, small, "x"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("%T", state)
@@ -87,15 +88,8 @@ func TestNobodyTakesAnEdgesLinks(t *testing.T) {
 
 // linkUp is the link on which an edge hands on what is published to an address; nil: there is none.
 func linkUp(e *Router, address string) (l interface{ Name() string }) {
-	e.uplink.mu.Lock()
-	w := e.uplink.addresses[address]
-	e.uplink.mu.Unlock()
-	if w != nil {
-		w.mu.Lock()
-		defer w.mu.Unlock()
-		if w.link != nil {
-			return w.link
-		}
+	if link := e.uplink.Testing().Publishers()[address].Link; link != nil {
+		return link
 	}
 	return nil
 }
@@ -109,10 +103,10 @@ func TestClientsAreNoEdges(t *testing.T) {
 		return &fakeSubscription{consumer: c}
 	}}
 	a := start(t, withStore(st))[0]
-	forged := map[string]any{string(propEdgeOwner): "root", string(propEdgeContainer): "c", string(propEdgeLink): "l", string(propEdgeProducer): make([]byte, 16), string(propEdgeAgain): uint64(1 << 60)}
+	forged := map[string]any{string(wire.PropEdgeOwner): "root", string(wire.PropEdgeContainer): "c", string(wire.PropEdgeLink): "l", string(wire.PropEdgeProducer): make([]byte, 16), string(wire.PropEdgeResent): uint64(1 << 60)}
 	s := sender(t, a, "a", &goamqp.SenderOptions{Properties: forged})
 	m := goamqp.NewMessage([]byte("x"))
-	m.DeliveryAnnotations = goamqp.Annotations{string(annotationKey): make([]byte, 48)}
+	m.DeliveryAnnotations = goamqp.Annotations{string(wire.AnnotationDedupKey): make([]byte, 48)}
 	if err := s.Send(background(t), m, nil); err != nil {
 		t.Error(err)
 	}
@@ -147,14 +141,12 @@ func TestAnEdgeWithTheNameOfANode(t *testing.T) {
 	var log logged
 	e.cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
 	runEdge(t, e)
-	a.nodes.meet("x")
-	link := &outlet{router: a, node: "x"}
-	a.table.lead("x", link)
-	eventually(t, "the edge is gone", func() bool { return len(a.edges.list()) == 0 && e.uplink.above.Load() == nil })
+	a.peers.Testing().Add("x")
+	link := a.fwd.Testing().NewPeerQueue("x")
+	a.fwd.Table.SetPeerQueue("x", link)
+	eventually(t, "the edge is gone", func() bool { return a.edges.TestingLen() == 0 && e.Above() == "" })
 	eventually(t, "its operator is told", func() bool { return strings.Contains(log.text(), "names must be unique") })
-	a.table.mu.Lock()
-	defer a.table.mu.Unlock()
-	if a.table.links["x"] != link {
+	if a.fwd.Testing().PeerQueue("x") != link {
 		t.Error("nothing leads to the node any more")
 	}
 }
@@ -171,10 +163,10 @@ func TestTwoEdgesOfOneName(t *testing.T) {
 	first, second := build(1), build(2)
 	runEdge(t, first)
 	runEdge(t, second)
-	stays := second.uplink.above.Load()
-	tries := first.uplink.ascents.Load()
-	eventually(t, "the first one has come again", func() bool { return first.uplink.ascents.Load() > tries+2 })
-	if first.uplink.above.Load() != nil || second.uplink.above.Load() != stays {
+	stays := second.uplink.Testing().ConnID()
+	tries := first.uplink.Testing().Dials()
+	eventually(t, "the first one has come again", func() bool { return first.uplink.Testing().Dials() > tries+2 })
+	if first.Above() != "" || second.uplink.Testing().ConnID() != stays {
 		t.Error("the second one had to go")
 	}
 	if !strings.Contains(log.text(), "names must be unique") {
@@ -190,11 +182,11 @@ func TestTwoEdgesOfOneNameBelowTwoNodes(t *testing.T) {
 	e := buildEdge(t, "e", nil, routers[0])
 	e.cfg.Logger = logger(2)
 	runEdge(t, e)
-	edge(t, "e", nil, routers[1])
+	startEdge(t, "e", nil, routers[1])
 	for _, r := range routers {
 		eventually(t, "both are known", func() bool { return fmt.Sprint(r.Twins()) == "map[e:[a b]]" })
-		r.lookForTwins(time.Now())
-		r.lookForTwins(time.Now().Add(time.Hour))
+		r.edges.Tick(time.Now())
+		r.edges.Tick(time.Now().Add(time.Hour))
 	}
 	for i := range logs {
 		eventually(t, "it is told", func() bool { return strings.Contains(logs[i].text(), "names must be unique") })
@@ -226,10 +218,10 @@ func TestAnEdgeBeginsAtTheBeginning(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := nc.Write([]byte(edgePreface)); err != nil {
+	if _, err := nc.Write([]byte(wire.EdgePreface)); err != nil {
 		t.Fatal(err)
 	}
-	conn, err := goamqp.NewConn(background(t), nc, &goamqp.ConnOptions{Properties: map[string]any{string(propCluster): "test", string(propNode): "e", string(propVersion): uint32(meshVersion)}})
+	conn, err := goamqp.NewConn(background(t), nc, &goamqp.ConnOptions{Properties: map[string]any{string(wire.PropCluster): "test", string(wire.PropNode): "e", string(wire.PropVersion): uint32(wire.ProtocolVersion)}})
 	if err != nil {
 		t.Fatal(err)
 	}

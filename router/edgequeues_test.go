@@ -13,18 +13,18 @@ func TestG01DisconnectedEdgeRefusesQueueMessages(t *testing.T) {
 	a := start(t, withStore(&fakeStore{}))[0]
 	c := newCutter()
 	e := buildEdge(t, "e", c, a)
-	e.uplink.alone.after = time.Second
+	e.uplink.Testing().SetDisconnectTimeout(time.Second)
 	runEdge(t, e)
 	c.set(e, a, true)
-	eventually(t, "the edge is disconnected", e.uplink.alone.is.Load)
+	eventually(t, "the edge is disconnected", e.uplink.Testing().Disconnected)
 	r, to := receiver(t, e, "work", 10), "work"
 	m := goamqp.NewMessage([]byte("for the queue"))
-	m.Properties, m.Annotations = &goamqp.MessageProperties{To: &to}, goamqp.Annotations{string(annotationJMSDest): int8(0)}
+	m.Properties, m.Annotations = &goamqp.MessageProperties{To: &to}, goamqp.Annotations{"x-opt-jms-dest": int8(0)}
 	receipt, err := sender(t, e, "", nil).SendWithReceipt(background(t), m, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the message is withheld", func() bool { return e.held.waiting() == 1 })
+	eventually(t, "the message is withheld", func() bool { return e.fwd.BlockedRoutes() == 1 })
 
 	c.set(e, a, false) // the interior router cannot create queues, so it refuses the message
 	if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateRejected](state) {

@@ -16,7 +16,7 @@ func BenchmarkPublishBelowAnEdge(b *testing.B) {
 		b.Run(name, func(b *testing.B) {
 			r := start(b, withStore(&fakeStore{}))[0]
 			if below {
-				r = edge(b, "e", nil, r)
+				r = startEdge(b, "e", nil, r)
 			}
 			s := sender(b, r, "a", nil)
 			m := goamqp.NewMessage(make([]byte, 100))

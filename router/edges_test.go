@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"maps"
 	"net"
 	"sync"
 	"testing"
@@ -13,6 +12,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -43,8 +43,8 @@ func readPolicies(b []byte) (Policies, error) {
 	return p, err
 }
 
-// edge runs an edge below some nodes, the first of which it prefers, until the test ends.
-func edge(t testing.TB, name string, c *cutter, above ...*Router) *Router {
+// startEdge runs an edge below some nodes, the first of which it prefers, until the test ends.
+func startEdge(t testing.TB, name string, c *cutter, above ...*Router) *Router {
 	t.Helper()
 	r := buildEdge(t, name, c, above...)
 	runEdge(t, r)
@@ -53,7 +53,7 @@ func edge(t testing.TB, name string, c *cutter, above ...*Router) *Router {
 
 func buildEdge(t testing.TB, name string, c *cutter, above ...*Router) *Router {
 	t.Helper()
-	cfg := Config{Node: name, Cluster: "test", Clients: listen(t), StreamAbove: MaxCaptured, Edge: &Edge{Incarnation: 1, Read: readPolicies}}
+	cfg := Config{Node: name, Cluster: "test", Clients: listen(t), StreamAbove: forward.MaxInline, Edge: &Edge{Incarnation: 1, Read: readPolicies}}
 	if c != nil {
 		cfg.DialNode = c.dialer(name)
 	}
@@ -100,12 +100,12 @@ func runEdge(t testing.TB, r *Router) {
 		cancel()
 		wg.Wait()
 		// The uplink answers publishers, and so releases their messages, on goroutines that Run does not wait for.
-		if n := r.budget.Used(); n != 0 {
+		if n := r.fwd.Budget.Used(); n != 0 {
 			what := fmt.Sprintf("edge %s releases the %d bytes left in its budget", r.cfg.Node, n)
-			eventually(t, what, func() bool { return r.budget.Used() == 0 })
+			eventually(t, what, func() bool { return r.fwd.Budget.Used() == 0 })
 		}
 	})
-	eventually(t, "the edge is connected", func() bool { return r.uplink.above.Load() != nil })
+	eventually(t, "the edge is connected", func() bool { return r.Above() != "" })
 }
 
 func newCutter() *cutter {
@@ -116,7 +116,7 @@ func newCutter() *cutter {
 func TestEdgesTakePart(t *testing.T) {
 	routers := start(t, plain, plain)
 	a, b := routers[0], routers[1]
-	e, f := edge(t, "e", nil, a), edge(t, "f", nil, b)
+	e, f := startEdge(t, "e", nil, a), startEdge(t, "f", nil, b)
 	all := []*Router{a, b, e, f}
 	var receivers []*goamqp.Receiver
 	for _, r := range all {
@@ -161,7 +161,7 @@ func TestAnEdgeGoesOnBelowAnother(t *testing.T) {
 	routers := start(t, withStore(stores[0]), withStore(stores[1]))
 	a, b := routers[0], routers[1]
 	c := newCutter()
-	e := edge(t, "e", c, a, b)
+	e := startEdge(t, "e", c, a, b)
 	near, far := receiver(t, e, "a", 100), receiver(t, b, "a", 100)
 	reaches(t, a, "a", 2)
 	s := sender(t, e, "a", nil)
@@ -228,7 +228,7 @@ func TestAnEdgeRefusesToAll(t *testing.T) {
 	limit := amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")
 	st := &fakeStore{admission: store.Admission{Kind: store.Reject, Err: limit}}
 	a := start(t, withStore(st))[0]
-	e := edge(t, "e", nil, a)
+	e := startEdge(t, "e", nil, a)
 	r, s := receiver(t, e, "a", 10), sender(t, e, "a", nil)
 	refused := func() bool {
 		x, ok := send(t, s, "refused").(*goamqp.StateRejected)
@@ -263,7 +263,7 @@ func TestAnEdgeRefusesToAllWhileItMoves(t *testing.T) {
 	a := start(t, func(c *Config) { c.Store = st })[0]
 	c := newCutter()
 	e := buildEdge(t, "e", c, a)
-	e.uplink.alone.after = time.Hour // it looks for a node above for as long as the test takes
+	e.uplink.Testing().SetDisconnectTimeout(time.Hour) // it looks for a node above for as long as the test takes
 	runEdge(t, e)
 	receivers, publishers := map[string]*goamqp.Receiver{}, map[string]*goamqp.Sender{}
 	for _, address := range []string{"refused", "kept", "news"} {
@@ -283,7 +283,7 @@ func TestAnEdgeRefusesToAllWhileItMoves(t *testing.T) {
 		}
 	}
 	c.set(e, a, true)
-	eventually(t, "nobody is above", func() bool { return e.uplink.above.Load() == nil })
+	eventually(t, "nobody is above", func() bool { return e.Above() == "" })
 	receipts := map[string]goamqp.SendReceipt{}
 	for address, s := range publishers {
 		receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("among us")), nil)
@@ -295,7 +295,7 @@ func TestAnEdgeRefusesToAllWhileItMoves(t *testing.T) {
 	if err := receivers["news"].AcceptMessage(background(t), receive(t, receivers["news"])); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the others wait", func() bool { return e.held.waiting() == 2 })
+	eventually(t, "the others wait", func() bool { return e.fwd.BlockedRoutes() == 2 })
 	for _, address := range []string{"refused", "kept"} {
 		if m := receivers[address].Prefetched(); m != nil {
 			t.Errorf("%s: a client has got %s", address, text(m))
@@ -319,14 +319,14 @@ func TestWhoIsLostIsNotWaitedFor(t *testing.T) {
 	a := start(t, withStore(&fakeStore{admission: store.Admission{Kind: store.Wait}}))[0]
 	c := newCutter()
 	e := buildEdge(t, "e", c, a)
-	e.uplink.alone.after = time.Hour
+	e.uplink.Testing().SetDisconnectTimeout(time.Hour)
 	runEdge(t, e)
 	r, s := receiver(t, e, "news", 10), sender(t, e, "news", nil)
 	receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "it waits", func() bool { return e.held.waiting() == 1 })
+	eventually(t, "it waits", func() bool { return e.fwd.BlockedRoutes() == 1 })
 	c.set(e, a, true)
 	if err := r.AcceptMessage(background(t), receive(t, r)); err != nil {
 		t.Fatal(err)
@@ -344,7 +344,7 @@ func TestServicesBelowEdges(t *testing.T) {
 		return &fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced}}
 	}
 	routers := start(t, withStore(policy()), withStore(policy()))
-	e, f := edge(t, "e", nil, routers[0]), edge(t, "f", nil, routers[1])
+	e, f := startEdge(t, "e", nil, routers[0]), startEdge(t, "f", nil, routers[1])
 	worker := receiver(t, e, "jobs", 10)
 	reply := temporaryReceiver(t, session(t, f))
 	ask := sender(t, f, "jobs", nil)
@@ -396,7 +396,7 @@ func TestDurableSubscribersBelowAnEdge(t *testing.T) {
 	}
 	routers := start(t, withStore(st()), withStore(st()))
 	c := newCutter()
-	e := edge(t, "e", c, routers...)
+	e := startEdge(t, "e", c, routers...)
 	done := make(chan *goamqp.Receiver)
 	go func() {
 		_, r := durableReceiver(t, e, 10)
@@ -475,13 +475,8 @@ func TestDurableSubscribersBelowAnEdge(t *testing.T) {
 }
 
 func undecidedBelow(e *Router) (n int) {
-	e.uplink.mu.Lock()
-	subs := maps.Clone(e.uplink.subs)
-	e.uplink.mu.Unlock()
-	for x := range subs {
-		x.mu.Lock()
-		n += len(x.open)
-		x.mu.Unlock()
+	for _, x := range subsOf(e) {
+		n += x.TestingState().Open
 	}
 	return n
 }
@@ -490,7 +485,7 @@ func undecidedBelow(e *Router) (n int) {
 func TestLargeMessagesThroughEdges(t *testing.T) {
 	st := &fakeStore{}
 	routers := start(t, withStore(st), plain)
-	e, f := edge(t, "e", nil, routers[0]), edge(t, "f", nil, routers[1])
+	e, f := startEdge(t, "e", nil, routers[0]), startEdge(t, "f", nil, routers[1])
 	r := receiver(t, f, "big", 1)
 	reaches(t, routers[0], "big", 1)
 	much := make([]byte, 8<<20)
@@ -525,10 +520,10 @@ func TestAnEdgeAlone(t *testing.T) {
 	if state := send(t, kept, "x"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("%T", state)
 	}
-	eventually(t, "the edge knows what is kept", func() bool { return e.uplink.alone.heard("kept").captured })
+	eventually(t, "the edge knows what is kept", func() bool { return e.uplink.Testing().KnowsDurable("kept") })
 	r, s, refused := receiver(t, e, "news", 10), sender(t, e, "news", nil), sender(t, e, "refused", nil)
 	c.set(e, a, true)
-	eventually(t, "the edge is alone", func() bool { return e.uplink.alone.is.Load() })
+	eventually(t, "the edge is alone", func() bool { return e.uplink.Testing().Disconnected() })
 	waits, err := kept.SendWithReceipt(background(t), goamqp.NewMessage([]byte("y")), nil)
 	if err != nil {
 		t.Fatal(err)
@@ -576,7 +571,7 @@ func TestManyEdges(t *testing.T) {
 	const n = 200
 	edges, receivers := make([]*Router, n), make([]*goamqp.Receiver, n)
 	for i := range edges {
-		edges[i] = edge(t, fmt.Sprint("e", i), nil, a)
+		edges[i] = startEdge(t, fmt.Sprint("e", i), nil, a)
 		receivers[i] = receiver(t, edges[i], "news", 10)
 	}
 	reaches(t, a, "news", n)

@@ -63,9 +63,9 @@ func TestFailoverList(t *testing.T) {
 	if p := openedBy(t, routers[0]); p["product"] != "Posthouse" || p["version"] != "1.2.3" || p["posthouse:node"] != "a" {
 		t.Errorf("it says of itself %v", p)
 	}
-	routers[4].nodes.shutEntrance()
+	routers[4].peers.WithdrawClientAddresses()
 	told(routers[0], "b.example.com:1")
-	if list := routers[0].nodes.failover(SchemeAMQPS); len(list) != 2 {
+	if list := routers[0].peers.FailoverList(SchemeAMQPS); len(list) != 2 {
 		t.Errorf("a client that has come with TLS is told %v", list)
 	}
 }
@@ -75,12 +75,8 @@ func TestFailoverListFollowsTheNodes(t *testing.T) {
 	entrance := func(c *Config) { c.Entrance = map[string]string{SchemeAMQP: c.Node + ".example.com:5672"} }
 	routers := start(t, entrance, entrance)
 	eventually(t, "b is named", func() bool { return len(failovers(t, routers[0])) == 1 })
-	b := routers[0].nodes.named("b")
-	b.mu.Lock()
-	control := b.control
-	b.control = nil // as it is until the other node has answered
-	b.mu.Unlock()
-	if list := routers[0].nodes.failover(SchemeAMQP); len(list) > 0 {
+	control := routers[0].peers.Testing().SwapControl("b", nil) // as it is until the other node has answered
+	if list := routers[0].peers.FailoverList(SchemeAMQP); len(list) > 0 {
 		t.Errorf("b, which is not connected, is named: %v", list)
 	}
 	control.Conn().Abort()
@@ -97,12 +93,12 @@ func TestFailoverWhileNodesAreForgotten(t *testing.T) {
 		defer close(done)
 		for i := range 3000 {
 			name := fmt.Sprint("n", i%8)
-			r.nodes.meet(name)
-			r.nodes.forget(name)
+			r.peers.Testing().Add(name)
+			r.peers.Testing().Forget(name)
 		}
 	}()
 	for over := false; !over; {
-		r.nodes.failover(SchemeAMQP)
+		r.peers.FailoverList(SchemeAMQP)
 		select {
 		case <-done:
 			over = true

@@ -5,14 +5,16 @@ import (
 	"fmt"
 	"net"
 	"slices"
-	"strings"
 	"sync"
 	"testing"
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/router/internal/anycast"
+	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/mesh"
+	"github.com/posthouse/posthouse/router/internal/peering"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/testenv"
 )
@@ -188,7 +190,7 @@ func TestARingHeals(t *testing.T) {
 		to := routers[(round+1)%4]
 		address := fmt.Sprint("news", round)
 		neighbours := func() bool {
-			next, _ := from.nodes.ways.next(to.cfg.Node)
+			next, _, _ := topology(from).Next(to.cfg.Node)
 			return next == to.cfg.Node && outletsOf(from, address) == 1
 		}
 		r := receiver(t, to, address, 1000)
@@ -225,7 +227,7 @@ func TestARingHeals(t *testing.T) {
 			}
 		}
 		<-done
-		if next, _ := from.nodes.ways.next(to.cfg.Node); next == to.cfg.Node {
+		if next, _, _ := topology(from).Next(to.cfg.Node); next == to.cfg.Node {
 			t.Errorf("round %d: the connection is not cut", round)
 		}
 		cuts.set(to, from, false)
@@ -236,23 +238,14 @@ func TestARingHeals(t *testing.T) {
 // Who has only said once that it is there is not waited for for ever. Those of the configuration are.
 func TestStrangersAreForgotten(t *testing.T) {
 	r := start(t, plain, plain)[0]
-	r.nodes.meet("stranger")
-	r.nodes.forgetStrangers(r.nodes.ways.table.Load(), time.Now())
-	if r.nodes.named("stranger") == nil {
+	r.peers.Testing().Add("stranger")
+	r.peers.Testing().ForgetUnknown(time.Now())
+	if !r.peers.Knows("stranger") {
 		t.Error("it is forgotten at once")
 	}
-	r.nodes.forgetStrangers(r.nodes.ways.table.Load(), time.Now().Add(2*forgetAfter))
-	if r.nodes.named("stranger") != nil || r.nodes.named("b") == nil {
-		t.Errorf("known are %v", r.nodes.all())
-	}
-}
-
-// A node that dials this one is there: it need not wait until this one tries again, which may take a second.
-func TestWhoDialsIsDialled(t *testing.T) {
-	n := build(t, plain, plain)[0].nodes.named("b")
-	n.heardFrom(&inbound{nodes: n.nodes, from: n})
-	if len(n.awake) != 1 {
-		t.Error("it waits")
+	r.peers.Testing().ForgetUnknown(time.Now().Add(2 * peering.TestingForgetAfter))
+	if r.peers.Knows("stranger") || !r.peers.Knows("b") {
+		t.Errorf("known are %v", r.Connected())
 	}
 }
 
@@ -279,7 +272,7 @@ func TestANodeComesBackWhileItIsForgotten(t *testing.T) {
 			}
 			forget.Go(func() {
 				for range 100 {
-					r.nodes.forget(other)
+					r.peers.Testing().Forget(other)
 					time.Sleep(time.Duration(rng.IntN(1000)) * time.Microsecond)
 				}
 			})
@@ -336,8 +329,8 @@ func TestOneOfManyAcrossANetwork(t *testing.T) {
 		many = append(many, receiver(t, c, "even", 1000))
 	}
 	eventually(t, "a knows how many there are", func() bool {
-		x := a.table.find("even")
-		return x != nil && slices.Contains(x.targets().places, place{cost: 2, consumers: 4})
+		x := a.fwd.Table.Find("even")
+		return x != nil && slices.Contains(x.Targets().Locations, forward.Location{Cost: 2, Consumers: 4})
 	})
 	const jobs = 100
 	s := sender(t, a, "even", nil)
@@ -366,12 +359,10 @@ func TestOneOfManyAcrossANetwork(t *testing.T) {
 	}
 	publishJobs(t, s, 0, jobs)
 	eventually(t, "both nodes have told that they take many", func() bool {
-		x := a.table.find("even").any.Load()
-		x.mu.Lock()
-		defer x.mu.Unlock()
+		x := anycast.At(a.fwd.Table.Find("even"))
 		told := 0
-		for _, e := range x.elsewhere {
-			if e.room > jobs {
+		for _, credit := range x.TestingState().Credit {
+			if credit > jobs {
 				told++
 			}
 		}
@@ -379,10 +370,8 @@ func TestOneOfManyAcrossANetwork(t *testing.T) {
 	})
 	given(append(many, one)...)
 	eventually(t, "nobody has anything to do", func() bool {
-		x := a.table.find("even").any.Load()
-		x.mu.Lock()
-		defer x.mu.Unlock()
-		return len(x.away) == 0
+		x := anycast.At(a.fwd.Table.Find("even"))
+		return x.TestingState().Unsettled == 0
 	})
 	publishJobs(t, s, 0, jobs)
 	each := given(append([]*goamqp.Receiver{one}, many...)...)
@@ -394,7 +383,7 @@ func TestOneOfManyAcrossANetwork(t *testing.T) {
 // A consumer who is near and slow, but never so slow that he seems to take nothing, keeps no jobs from one further away who has nothing to do.
 func TestASlowConsumerNearbyKeepsNoJobs(t *testing.T) {
 	routers, _ := network(t, 3, line(3), distributes(store.Closest))
-	slow := work(t, receiver(t, routers[1], "jobs", 1), nearPatience/2)
+	slow := work(t, receiver(t, routers[1], "jobs", 1), anycast.NearTimeout/2)
 	reaches(t, routers[0], "jobs", 1)
 	receipts := publishJobs(t, sender(t, routers[0], "jobs", nil), 0, 50)
 	eventually(t, "the slow one is at work", func() bool { return slow.count() >= 3 })
@@ -402,26 +391,6 @@ func TestASlowConsumerNearbyKeepsNoJobs(t *testing.T) {
 	allAccepted(t, receipts)
 	if s, i := slow.count(), idle.count(); i < s {
 		t.Errorf("the slow one has done %d jobs, the idle one %d", s, i)
-	}
-}
-
-// However long the addresses are that clients make up, what is told of them fits a message between nodes. What does not is lost, and asked for again without end.
-func TestWhatNodesTellFits(t *testing.T) {
-	m := build(t, plain)[0].nodes
-	long := strings.Repeat("<", 60_000)
-	linked, seeks := map[string]bool{}, map[string]seek{}
-	var guides []*mesh.Message
-	for i := range 500 {
-		name := fmt.Sprint(long, i)
-		linked[name], seeks[name] = true, seek{Waiting: 1}
-		guides = append(guides, &mesh.Message{Interest: []mesh.InterestUpdate{{Set: map[string]uint64{name: 1, name + "0": 1}}}})
-	}
-	said := &control{Linked: some(linked, 500), Gone: some(linked, 500), Seek: some(seeks, 500), Ways: atATime(guides)}
-	if len(said.Linked) == 0 || len(said.Seek) == 0 || len(said.Ways) == 0 {
-		t.Error("nothing is told")
-	}
-	if size := len(encode(said)); uint64(size) > m.maxMessage() {
-		t.Errorf("it has %d bytes, and %d are the most", size, m.maxMessage())
 	}
 }
 
@@ -457,12 +426,7 @@ func TestAPoorLineLasts(t *testing.T) {
 			a, b := routers[0], routers[1]
 			r := receiver(t, b, "news", 1000)
 			reaches(t, a, "news", 1)
-			n := a.nodes.named("b")
-			near := func() mesh.Link {
-				n.mu.Lock()
-				defer n.mu.Unlock()
-				return n.near
-			}
+			near := func() mesh.Link { return peerOf(a, "b").MeshLink }
 			eventually(t, "they are neighbours", func() bool { return near() != 0 })
 			before := near()
 			s := sender(t, a, "news", nil)

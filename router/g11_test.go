@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -104,7 +105,7 @@ func TestG11MalformedMessages(t *testing.T) {
 	}
 	data := section(0x75, 0xa0, 1, 'x')
 	header, delivery, annotations := section(0x70, 0x45), section(0x71, 0xc1, 1, 0), section(0x72, 0xc1, 1, 0)
-	gap := amqp.AppendSymbol(nil, AnnotationGap)
+	gap := amqp.AppendSymbol(nil, annotationGap)
 	gaps := join(gap, []byte{0x41}, gap, []byte{0x41})
 	bad := map[string][]byte{
 		"no sections":                           []byte("hello, world"),
@@ -141,7 +142,7 @@ func TestG11MalformedMessages(t *testing.T) {
 		if complete, err := s.ScanHead(payload); err != nil || !complete {
 			return payload
 		}
-		edit := amqp.Edit{DeliveryAnnotations: []amqp.Change{amqp.Set(annotationTo, "a"), amqp.Set(annotationWay, "b/x/1")}}
+		edit := amqp.Edit{DeliveryAnnotations: []amqp.Change{amqp.Set("x-opt-posthouse-to", "a"), amqp.Set("x-opt-posthouse-way", "b/x/1")}}
 		head, err := edit.AppendHead(nil, &s)
 		if err != nil {
 			return payload
@@ -151,11 +152,8 @@ func TestG11MalformedMessages(t *testing.T) {
 	asItIs := func(payload []byte) []byte { return payload }
 	client := func(t *testing.T, r *Router) *rawSender { return sendRaw(t, r.cfg.Clients.Addr(), "a", nil) }
 	node := func(t *testing.T, r *Router) *rawSender {
-		b := r.nodes.named("b")
-		b.mu.Lock()
-		start := b.callers[0].start // or it would be another node of that name
-		b.mu.Unlock()
-		return sendRaw(t, r.cfg.Nodes.Addr(), linkDirect, map[amqp.Symbol]any{propCluster: "test", propNode: "b", propVersion: uint32(meshVersion), propStart: start})
+		start := peerOf(r, "b").Start // or it would be another node of that name
+		return sendRaw(t, r.cfg.Nodes.Addr(), wire.LinkDirect, map[amqp.Symbol]any{wire.PropCluster: "test", wire.PropNode: "b", wire.PropVersion: uint32(wire.ProtocolVersion), wire.PropStart: start})
 	}
 	for _, where := range []struct {
 		name   string

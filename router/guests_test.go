@@ -121,9 +121,9 @@ func TestG12DrainClosesConnectionsGradually(t *testing.T) {
 	began := time.Now()
 	stop()
 	eventually(t, "the node is stopping", func() bool {
-		r.guests.mu.Lock()
-		defer r.guests.mu.Unlock()
-		return r.guests.stopping
+		r.drainer.mu.Lock()
+		defer r.drainer.mu.Unlock()
+		return r.drainer.stopping
 	})
 	late, err := goamqp.Dial(background(t), r.url(), nil)
 	if err == nil { // go-amqp has seen our open, and not yet the close behind it

@@ -5,14 +5,14 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
 // A node goes on by another connection, and still attaches a link on the one before, as for a large message. It need not wait for anything.
 func TestALinkOnAConnectionThatIsLeft(t *testing.T) {
 	a := start(t, plain)[0]
-	a.nodes.meet("z")
-	conn, err := goamqp.Dial(background(t), "amqp://"+a.cfg.Nodes.Addr().String(), &goamqp.ConnOptions{ContainerID: "z", Properties: map[string]any{string(propCluster): "test", string(propNode): "z", string(propVersion): uint32(meshVersion)}})
+	a.peers.Testing().Add("z")
+	conn, err := goamqp.Dial(background(t), "amqp://"+a.cfg.Nodes.Addr().String(), &goamqp.ConnOptions{ContainerID: "z", Properties: map[string]any{string(wire.PropCluster): "test", string(wire.PropNode): "z", string(wire.PropVersion): uint32(wire.ProtocolVersion)}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -21,28 +21,14 @@ func TestALinkOnAConnectionThatIsLeft(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	control, err := s.NewSender(background(t), linkControl, nil)
+	control, err := s.NewSender(background(t), wire.LinkControl, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if err := control.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := s.NewSender(background(t), linkStream, nil); err != nil {
+	if _, err := s.NewSender(background(t), wire.LinkStream, nil); err != nil {
 		t.Error(err)
 	}
-}
-
-// A connection that ends while it waits for an earlier one waits no longer, however much that one still brings.
-func TestWhatHasEndedWaitsForNothing(t *testing.T) {
-	n := build(t, plain, plain)[0].nodes.named("b")
-	earlier, later := &inbound{from: n, conn: &endpoint.Conn{}}, &inbound{from: n}
-	n.calls(earlier)
-	n.calls(later)
-	n.behind(later, func() { t.Error("a link is accepted on a connection that is gone") })
-	n.hangsUp(later)
-	if len(later.then) > 0 {
-		t.Error("it still waits")
-	}
-	n.hangsUp(earlier)
 }

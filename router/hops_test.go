@@ -9,6 +9,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -74,7 +75,7 @@ func TestG07AFarConsumerHoldsBackThePublisher(t *testing.T) {
 				t.Errorf("one more than the window: %v", err)
 			}
 			for _, r := range routers {
-				if used := r.budget.Used(); used > most {
+				if used := r.fwd.Budget.Used(); used > most {
 					t.Errorf("node %s holds %d bytes", r.cfg.Node, used)
 				}
 			}
@@ -95,7 +96,7 @@ func TestLargeMessagesHoldNobodyUpOnTheWay(t *testing.T) {
 	message := large(5 << 20)
 	rest := pub.most(message, 100)
 	got := 0
-	for got < MaxCaptured { // its beginning has come through, and its end is not sent
+	for got < forward.MaxInline { // its beginning has come through, and its end is not sent
 		tr, payload := next[*amqp.Transfer](film)
 		if got += len(payload); !tr.More {
 			t.Fatalf("the end is there after %d bytes", got)
@@ -134,7 +135,7 @@ func TestG03KeptMessagesDoNotOvertakeEachOther(t *testing.T) {
 			}}
 			at := start(t, withStore(st))[0]
 			if below {
-				at = edge(t, "e", nil, at)
+				at = startEdge(t, "e", nil, at)
 			}
 			s := sender(t, at, "orders", nil)
 			const count = 200
@@ -164,7 +165,7 @@ func TestG03KeptMessagesDoNotOvertakeEachOther(t *testing.T) {
 // A thousand clients below an edge are one connection to the node above it, and nothing but their address to the others.
 func TestAnEdgesClientsAreOneConnection(t *testing.T) {
 	routers, _ := network(t, 2, line(2), plain)
-	e := edge(t, "e", nil, routers[1])
+	e := startEdge(t, "e", nil, routers[1])
 	const clients = 1000
 	var receivers []*goamqp.Receiver
 	for range clients {

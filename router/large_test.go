@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -67,7 +68,7 @@ func TestLargeMessagesAreKept(t *testing.T) {
 		name       string
 		sent, kept []byte
 	}{
-		{"all in memory", large(MaxCaptured), large(MaxCaptured)},
+		{"all in memory", large(forward.MaxInline), large(forward.MaxInline)},
 		{"streamed", large(5 << 20), large(5 << 20)},
 		{"with delivery annotations", annotated.Append(nil), without.Append(nil)},
 	} {
@@ -84,7 +85,7 @@ func TestLargeMessagesAreKept(t *testing.T) {
 			if !bytes.Equal(first.bytes, x.kept) || first.err != nil {
 				t.Errorf("%d bytes are kept of %d, %v", len(first.bytes), len(x.kept), first.err)
 			}
-			if m := receive(t, rcv); len(m.GetData()) < MaxCaptured {
+			if m := receive(t, rcv); len(m.GetData()) < forward.MaxInline {
 				t.Errorf("%d bytes came", len(m.GetData()))
 			} else if err := rcv.AcceptMessage(background(t), m); err != nil {
 				t.Fatal(err)
@@ -190,7 +191,7 @@ func TestALargeHeadIsNotKept(t *testing.T) {
 	r := start(t, withStore(st))[0]
 	s := sender(t, r, "a", nil)
 	m := goamqp.NewMessage([]byte("x"))
-	m.ApplicationProperties = map[string]any{"k": string(make([]byte, MaxCaptured))}
+	m.ApplicationProperties = map[string]any{"k": string(make([]byte, forward.MaxInline))}
 	receipt, err := s.SendWithReceipt(background(t), m, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -291,7 +292,7 @@ func TestALargeDelivery(t *testing.T) {
 }
 
 // attachDurable attaches a link on a durable subscription, with handle 1 and a credit of 10, and waits until the store knows.
-func attachDurable(w *wire, sub *fakeSubscription, mode amqp.SenderSettleMode, most uint64) {
+func attachDurable(w *rawConn, sub *fakeSubscription, mode amqp.SenderSettleMode, most uint64) {
 	w.t.Helper()
 	w.say(&amqp.Attach{Name: "durable", Handle: 1, Role: amqp.RoleReceiver, SndSettleMode: mode, MaxMessageSize: most, Target: &amqp.Target{Address: "a"},
 		Source: &amqp.Source{Address: "a", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}})
@@ -339,14 +340,14 @@ func TestALargeDeliveryEnds(t *testing.T) {
 		name string
 		mode amqp.SenderSettleMode
 		most uint64
-		end  func(w *wire, x *tape)
+		end  func(w *rawConn, x *tape)
 		want string
 	}{
-		{"it is given up", amqp.SenderUnsettled, 0, func(w *wire, x *tape) { x.put([]byte("x"), errors.New("gone")) }, "[1 amqp.Released]"},
-		{"it is given up, presettled", amqp.SenderSettled, 0, func(w *wire, x *tape) { x.put([]byte("x"), errors.New("gone")) }, "[1 amqp.Released]"},
-		{"it comes to its end, presettled", amqp.SenderSettled, 0, func(w *wire, x *tape) { x.put(make([]byte, 3<<20), io.EOF) }, "[1 amqp.Accepted]"},
-		{"its client leaves", amqp.SenderUnsettled, 0, func(w *wire, x *tape) { w.nc.Close() }, "[1 amqp.Modified]"},
-		{"it is more than its client takes", amqp.SenderUnsettled, 1 << 20, func(w *wire, x *tape) {}, "[1 exceeds 1048576]"},
+		{"it is given up", amqp.SenderUnsettled, 0, func(w *rawConn, x *tape) { x.put([]byte("x"), errors.New("gone")) }, "[1 amqp.Released]"},
+		{"it is given up, presettled", amqp.SenderSettled, 0, func(w *rawConn, x *tape) { x.put([]byte("x"), errors.New("gone")) }, "[1 amqp.Released]"},
+		{"it comes to its end, presettled", amqp.SenderSettled, 0, func(w *rawConn, x *tape) { x.put(make([]byte, 3<<20), io.EOF) }, "[1 amqp.Accepted]"},
+		{"its client leaves", amqp.SenderUnsettled, 0, func(w *rawConn, x *tape) { w.nc.Close() }, "[1 amqp.Modified]"},
+		{"it is more than its client takes", amqp.SenderUnsettled, 1 << 20, func(w *rawConn, x *tape) {}, "[1 exceeds 1048576]"},
 	} {
 		t.Run(x.name, func(t *testing.T) {
 			st, sub := durableStore()
@@ -374,7 +375,7 @@ func TestALargeDeliveryEnds(t *testing.T) {
 func TestALargeMessageOfAnotherFormat(t *testing.T) {
 	st, kept := keeping()
 	r := start(t, withStore(st))[0]
-	for _, size := range []int{MaxCaptured + 1, 4 << 20} {
+	for _, size := range []int{forward.MaxInline + 1, 4 << 20} {
 		message := large(size)
 		message[0] = 77
 		pub := dialWire(t, r, amqp.RoleSender, "films", 1<<20)
@@ -386,7 +387,7 @@ func TestALargeMessageOfAnotherFormat(t *testing.T) {
 		k := <-kept
 		k.Receipt.Done(store.Result{Kind: store.Committed})
 		d := store.Delivery{Payload: k.Payload, Tail: written{k.Tail}}
-		head, tail, format, err := storedHead(nil, &d)
+		head, tail, format, err := forward.StoredHead(nil, &d)
 		if got := append(append(head, tail...), k.bytes[len(k.Payload):]...); err != nil || format != 5 || !bytes.Equal(got, message) {
 			t.Errorf("%d bytes come back of %d, format %d, %v", len(got), len(message), format, err)
 		}

@@ -6,7 +6,9 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/router/internal/anycast"
+	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
 // LinkPlace is where a link of a client is at this node. Places are ordered.
@@ -46,7 +48,7 @@ func (r *Router) Links(s Selection, only uint64, from LinkPlace, most int) (info
 		if only != 0 && x.number != only {
 			break
 		}
-		if s.User != "" && owner(x.conn) != s.User {
+		if s.User != "" && forward.Owner(x.conn) != s.User {
 			continue
 		}
 		place := endpoint.LinkPosition{}
@@ -82,57 +84,28 @@ func addressOf(l *endpoint.LinkInfo) string {
 }
 
 func describe(x *connection, l *endpoint.LinkInfo) LinkInfo {
-	i := LinkInfo{LinkInfo: *l, Connection: x.number, User: owner(x.conn), Address: addressOf(l)}
+	i := LinkInfo{LinkInfo: *l, Connection: x.number, User: forward.Owner(x.conn), Address: addressOf(l)}
 	switch of := l.Data.(type) {
-	case *publisher:
-		of.describe(&i)
+	case *forward.Publisher:
+		s := of.Status(l)
+		i.Waiting, i.Withheld, i.Stalled = s.Waiting, s.Withheld, Stall{s.StalledSince, s.StallReason}
 	case *consumer:
 		of.describe(&i)
 	case *durable:
 		of.describe(&i)
 	case nil:
-		i.Subscription, _ = l.Properties[PropSubscription].(string)
+		i.Subscription, _ = l.Properties[wire.PropSubscription].(string)
 		i.Stalled = Stall{l.Since, "it waits for this node's answer to its attach"}
 	}
 	return i
 }
 
-func (p *publisher) describe(i *LinkInfo) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	i.Withheld = p.withheld
-	var first time.Time
-	for r := range p.routesLocked {
-		if n := len(r.held); n > 0 {
-			i.Waiting += n
-			if first.IsZero() || r.since.Before(first) {
-				first = r.since
-			}
-		}
-	}
-	switch {
-	case i.Waiting > 0:
-		i.Stalled = Stall{first, "messages wait until they can be kept"}
-	case p.pressure.Reason == noConsumers:
-		i.Stalled = Stall{p.pressed, "nobody is there, and its address gives each message to one who is"}
-	case p.pressure.Level == store.PressureFull:
-		i.Stalled = Stall{p.pressed, p.pressure.Reason + " is full: what would be kept is refused"}
-	case p.pressure.Level == store.PressureLow:
-		i.Stalled = Stall{p.pressed, p.pressure.Reason + " is low: it has less credit"}
-	case i.Credit == 0 && p.pacer.paced() > 0:
-		i.Stalled = Stall{i.NoCreditSince, "no credit: its messages wait for the fastest subscriber"}
-	case i.Credit == 0:
-		i.Stalled = Stall{i.NoCreditSince, "no credit: its messages wait for their outcomes"}
-	}
-}
-
 func (c *consumer) describe(i *LinkInfo) {
-	c.mu.Lock()
-	i.Waiting, i.Dropped = c.len(), c.dropped.Load()
-	since, stuck := c.stalled, c.stuckLocked()
-	c.mu.Unlock()
-	if x := c.at.any.Load(); x != nil {
-		n, first := x.waits()
+	s := c.Status()
+	i.Waiting, i.Dropped = s.Waiting, s.Dropped
+	since, stuck := s.StalledSince, s.TooManyUnsettled
+	if x := anycast.At(c.at); x != nil {
+		n, first := x.Backlog()
 		i.Waiting += n
 		if n > 0 && (stuck || i.Credit == 0) {
 			since = later(first, i.NoCreditSince)
@@ -141,25 +114,6 @@ func (c *consumer) describe(i *LinkInfo) {
 	if !since.IsZero() {
 		i.Stalled = Stall{since, whySlow(i, stuck)}
 	}
-}
-
-// waits is how many messages wait for somebody who takes them, here and for consumers here at other nodes, and since when the first does.
-func (x *anycast) waits() (n int, since time.Time) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if n = x.waiting.len(); n > 0 {
-		since = x.waiting.first().since
-	}
-	for _, s := range x.seekers {
-		if time.Since(s.heard) > 2*seekAgain {
-			continue // it has none any more, or it would have said so again
-		}
-		if since.IsZero() || s.since.Before(since) {
-			since = s.since
-		}
-		n += s.waiting
-	}
-	return n, since
 }
 
 func later(a, b time.Time) time.Time {

@@ -43,7 +43,7 @@ func BenchmarkLinks(b *testing.B) {
 			b.Fatal(err)
 		}
 	}
-	eventually(b, "all are attached", func() bool { return r.caps.links.taken.Load() == connections*links })
+	eventually(b, "all are attached", func() bool { return r.limits.links.taken.Load() == connections*links })
 	var slowest time.Duration
 	for b.Loop() {
 		n := 0

@@ -2,17 +2,6 @@ package router
 
 import "github.com/prometheus/client_golang/prometheus"
 
-// Causes of dropped copies.
-const (
-	dropWindow = "window" // too much waits for this receiver
-	dropTime   = "time"   // it waited for too long
-	dropSize   = "size"   // larger than the receiver takes
-	dropMemory = "memory" // the node has no memory left for waiting
-	dropWay    = "way"    // for another node, to which there is none from here
-	dropLate   = "late"   // overtaken by later ones that have come another way
-	dropShare  = "share"  // one address would have kept others from a relay's link
-)
-
 // What of clients is refused: there are too many of them, or the node is stopping.
 const (
 	refusedConnections = "connections"
@@ -20,64 +9,34 @@ const (
 	refusedStopping    = "stopping" // connections, too
 )
 
-type metrics struct {
+// clientMetrics are the metrics of client connections and durable links. Package forward registers the others.
+type clientMetrics struct {
 	connections  prometheus.Gauge
 	durableLinks prometheus.Gauge
 	published    prometheus.Counter
-	direct       prometheus.Counter
 	durable      prometheus.Counter
 	overdue      prometheus.Counter
-	withheld     prometheus.Counter
-	narrowed     *prometheus.CounterVec
-	memory       prometheus.Gauge
-	unrouted     prometheus.Counter
-	unknown      prometheus.Counter
-	dropped      *prometheus.CounterVec
 	refused      *prometheus.CounterVec
-	outcomes     [accepted + 1]prometheus.Counter
 }
 
-func newMetrics(r prometheus.Registerer, budget func() float64) *metrics {
-	counter := func(name, help string) prometheus.Counter {
-		return prometheus.NewCounter(prometheus.CounterOpts{Namespace: "posthouse", Subsystem: "router", Name: name, Help: help})
+func newClientMetrics(r prometheus.Registerer) *clientMetrics {
+	opts := func(name, help string) prometheus.CounterOpts {
+		return prometheus.CounterOpts{Namespace: "posthouse", Subsystem: "router", Name: name, Help: help}
 	}
-	gauge := func(name, help string) prometheus.Gauge {
-		return prometheus.NewGauge(prometheus.GaugeOpts{Namespace: "posthouse", Subsystem: "router", Name: name, Help: help})
-	}
-	vec := func(name, help, label string) *prometheus.CounterVec {
-		return prometheus.NewCounterVec(prometheus.CounterOpts{Namespace: "posthouse", Subsystem: "router", Name: name, Help: help}, []string{label})
-	}
-	m := &metrics{
-		connections:  gauge("connections", "Connections of clients."),
-		durableLinks: gauge("durable_links", "Links of clients on durable subscriptions."),
-		published:    counter("published_total", "Messages that clients published here."),
-		direct:       counter("delivered_direct_total", "Copies handed to direct subscribers and to other nodes."),
-		durable:      counter("delivered_durable_total", "Messages handed to durable subscribers."),
-		overdue:      counter("overdue_total", "Deliveries taken back from durable subscribers that had not settled them for the ack-timeout."),
-		withheld:     counter("credit_stalls_total", "Times that a publisher had to wait for the store."),
-		narrowed:     vec("credit_narrowed_total", "Times that a publisher's link lost credit because room was short or nobody was there, by reason.", "reason"),
-		memory:       gauge("memory_pressure", "How far payloads fill the memory: 1 while all publishers are warned, 2 while they have less credit, 3 while what is to be kept is refused."),
-		unrouted:     counter("unrouted_total", "Messages that nobody wanted."),
-		unknown:      counter("outcome_unknown_total", "Messages whose publisher could not be told what became of them."),
-		dropped:      vec("dropped_total", "Copies dropped for one subscriber, by cause.", "cause"),
-		refused:      vec("refused_total", "Connections and links of clients refused because the node takes no more, and connections refused because it was stopping.", "what"),
-	}
-	outcomes := vec("outcomes_total", "Answers to publishers.", "outcome")
-	for v, name := range map[verdict]string{nothing: "none", released: "released", modified: "modified", rejected: "rejected", accepted: "accepted"} {
-		m.outcomes[v] = outcomes.WithLabelValues(name)
-	}
-	for _, reason := range []string{"disk", "memory", noConsumers} {
-		m.narrowed.WithLabelValues(reason)
-	}
-	for _, cause := range []string{dropWindow, dropTime, dropSize, dropMemory, dropWay, dropLate, dropShare} {
-		m.dropped.WithLabelValues(cause)
+	m := &clientMetrics{
+		connections:  prometheus.NewGauge(prometheus.GaugeOpts(opts("connections", "Open client connections."))),
+		durableLinks: prometheus.NewGauge(prometheus.GaugeOpts(opts("durable_links", "Client links attached to durable subscriptions."))),
+		published:    prometheus.NewCounter(opts("published_total", "Messages published by clients of this router.")),
+		durable:      prometheus.NewCounter(opts("delivered_durable_total", "Messages delivered to durable subscribers.")),
+		overdue:      prometheus.NewCounter(opts("overdue_total", "Deliveries revoked from durable subscribers after the ack-timeout.")),
+		refused: prometheus.NewCounterVec(
+			opts("refused_total", "Client connections and links refused because of a limit or during shutdown."), []string{"what"}),
 	}
 	for _, what := range []string{refusedConnections, refusedLinks, refusedStopping} {
 		m.refused.WithLabelValues(what)
 	}
 	if r != nil {
-		memory := prometheus.NewGaugeFunc(prometheus.GaugeOpts{Namespace: "posthouse", Subsystem: "router", Name: "payload_bytes", Help: "Memory of payloads in this node's connections."}, budget)
-		r.MustRegister(m.connections, m.durableLinks, m.published, m.direct, m.durable, m.overdue, m.withheld, m.narrowed, m.memory, m.unrouted, m.unknown, m.dropped, m.refused, outcomes, memory)
+		r.MustRegister(m.connections, m.durableLinks, m.published, m.durable, m.overdue, m.refused)
 	}
 	return m
 }

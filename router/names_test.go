@@ -1,9 +1,7 @@
 package router
 
 import (
-	"encoding/json"
 	"errors"
-	"maps"
 	"testing"
 
 	goamqp "github.com/Azure/go-amqp"
@@ -83,17 +81,4 @@ func TestLinkIsStolenWithinAConnection(t *testing.T) {
 		t.Fatalf("the first link ends with %v", err)
 	}
 	reaches(t, r, "news", 1)
-}
-
-func TestContainersInJSON(t *testing.T) {
-	in := control{Hold: map[key]bool{keyOf("a"): true, keyOf("b"): false}}
-	var out control
-	if err := decode(encode(&in), &out); err != nil || !maps.Equal(out.Hold, in.Hold) {
-		t.Errorf("decoded %+v: %v", out, err)
-	}
-	for _, bad := range []string{`{"hold":{"AA":true}}`, `{"hold":{"!":true}}`} {
-		if json.Unmarshal([]byte(bad), &out) == nil {
-			t.Errorf("%s is accepted", bad)
-		}
-	}
 }

@@ -2,183 +2,101 @@ package router
 
 import (
 	"context"
-	"maps"
+	"sync"
 )
 
-// Network is the nodes as the waypoint sees it: bodies to the waypoints of other nodes, and addresses that nodes serve.
-type Network struct{ m *nodes }
+// Network lets a waypoint exchange packets with the waypoints of other nodes, and find the node that serves an address.
+type Network struct{ r *Router }
 
-// Network returns it.
-func (r *Router) Network() Network { return Network{r.nodes} }
+// Network returns the router's Network. It may be used before Run, but nothing is sent until then.
+func (r *Router) Network() Network { return Network{r} }
 
-// Node is the name of this node.
-func (n Network) Node() string { return n.m.router.cfg.Node }
+// Node returns the name of this node.
+func (n Network) Node() string { return n.r.cfg.Node }
 
-// Receive sets the function that is called for each body that comes in: in order per sender. It must not block; body is
-// its own. To be called once, before Run.
-func (n Network) Receive(f func(from string, body []byte)) { n.m.receive = f }
+// Receive sets the function that is called for each incoming packet, in order per sender. f owns the packet and must not
+// block. Receive must be called once, before Run.
+func (n Network) Receive(f func(from string, packet []byte)) { n.r.inbox.receive = f }
 
-// OnChange sets the function that is called when a resolution, or whether a node can be reached, may have changed. It
-// must not block. To be called once, before Run.
-func (n Network) OnChange(f func()) { n.m.onChange = f }
+// OnChange sets the function that is called when the result of Resolve, or the reachability of a node, may have changed. f must
+// not block. OnChange must be called once, before Run.
+func (n Network) OnChange(f func()) { n.r.inbox.onChange = f }
 
-// Send hands body to the waypoint of a node, this one included, and takes ownership of it. It never blocks and never
-// calls back. False: there is no path now. Bodies to one node arrive in order, and may be lost when the path breaks.
-func (n Network) Send(node string, body []byte) bool {
-	if node == n.Node() {
-		n.m.loopBack(body)
+// Send takes ownership of a packet and queues it for the waypoint of a node, which may be this one. It returns false if
+// there is no path. Packets to one node arrive in order, but may be lost when the path breaks. Send never blocks and never
+// calls back.
+func (n Network) Send(node string, packet []byte) bool {
+	switch {
+	case node == n.Node():
+		n.r.inbox.loopBack(packet)
 		return true
+	case n.r.uplink != nil:
+		return n.r.uplink.SendPacket(node, packet)
 	}
-	if up := n.m.router.uplink; up != nil {
-		return up.send(node, body)
-	}
-	return n.m.forward(n.Node(), node, body)
+	return n.r.peers.SendPacket(n.Node(), node, packet)
 }
 
-// Advertise tells all nodes that this one serves address since a term; Withdraw takes it back.
-func (n Network) Advertise(address string, term uint64) { n.m.serve(address, term) }
+// Advertise announces to all nodes that this node serves address in the given term.
+func (n Network) Advertise(address string, term uint64) { n.r.peers.Advertise(address, term) }
 
 // Withdraw undoes Advertise.
-func (n Network) Withdraw(address string) { n.m.serve(address, 0) }
+func (n Network) Withdraw(address string) { n.r.peers.Advertise(address, 0) }
 
-// Resolve finds the node that serves address since the newest term.
-func (n Network) Resolve(address string) (node string, ok bool) { return n.m.resolve(address) }
-
-// forward hands a body on, that is this node's own or comes from an edge below it. False: there is no path now.
-func (m *nodes) forward(from, to string, body []byte) bool {
-	if to == m.router.cfg.Node {
-		m.deliver(from, body)
-		return true
+// Resolve returns the node that advertises address with the highest term.
+func (n Network) Resolve(address string) (node string, ok bool) {
+	if n.r.uplink != nil {
+		return n.r.uplink.Resolve(address)
 	}
-	if e := m.router.edges.named(to); e != nil {
-		return e.send(behind(from, to), body)
-	}
-	var way []byte
-	n := m.named(to)
-	if n == nil {
-		n = m.named(m.router.table.homeOf(to))
-	}
-	if n == nil {
-		return false
-	}
-	if n.peer.Name != to || from != m.router.cfg.Node {
-		way = behind(from, to)
-	}
-	return n.send(way, body)
+	return n.r.peers.Resolve(address)
 }
 
-// received hands on a body that another node has sent, or an edge below it. One for an edge that has left this node is lost: nobody sends it round.
-func (m *nodes) received(by string, payload []byte) error {
-	body, from, to, err := readBody(payload)
-	switch {
-	case err != nil:
-		return err
-	case to == "":
-		m.deliver(by, body)
-	case to == m.router.cfg.Node:
-		m.deliver(from, body)
-	default:
-		if e := m.router.edges.named(to); e != nil {
-			e.send(behind(from, to), body)
-		}
-	}
-	return nil
+// inbox passes packets and change notifications to the local waypoint, if there is one.
+type inbox struct {
+	receive  func(from string, packet []byte)
+	onChange func()
+
+	wake   chan struct{} // signals that looped is not empty
+	mu     sync.Mutex
+	looped [][]byte // packets that the waypoint has sent to itself
 }
 
-func (m *nodes) serve(address string, term uint64) {
-	m.mu.Lock()
-	if term == 0 {
-		delete(m.serves, address)
-	} else {
-		m.serves[address] = term
+func (in *inbox) deliver(from string, packet []byte) {
+	if in.receive != nil {
+		in.receive(from, packet)
 	}
-	m.mu.Unlock()
-	for _, n := range m.all() {
-		n.mu.Lock()
-		n.serves = true
-		n.flushLocked(nil)
-		n.mu.Unlock()
-	}
-	m.changed()
 }
 
-// served is what this node serves now.
-func (m *nodes) served() map[string]uint64 {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return maps.Clone(m.serves)
+func (in *inbox) changed() {
+	if in.onChange != nil {
+		in.onChange()
+	}
 }
 
-// services is who serves what, for edges.
-func (m *nodes) services() map[string]string {
-	all := m.served()
-	for _, n := range m.all() {
-		n.mu.Lock()
-		for address := range n.offers {
-			all[address] = 0
-		}
-		n.mu.Unlock()
-	}
-	by := map[string]string{}
-	for address := range all {
-		if node, ok := m.resolve(address); ok {
-			by[address] = node
-		}
-	}
-	return by
-}
-
-func (m *nodes) resolve(address string) (node string, ok bool) {
-	if up := m.router.uplink; up != nil {
-		node, ok = up.surroundings().Serves[address]
-		return node, ok
-	}
-	m.mu.Lock()
-	newest := m.serves[address]
-	m.mu.Unlock()
-	if newest > 0 {
-		node = m.router.cfg.Node
-	}
-	for name, n := range m.all() {
-		n.mu.Lock()
-		if term := n.offers[address]; term > newest {
-			newest, node = term, name
-		}
-		n.mu.Unlock()
-	}
-	return node, newest > 0
-}
-
-// loopBack hands a body to this node's own waypoint, from another goroutine: Send must not call back.
-func (m *nodes) loopBack(body []byte) {
-	m.mu.Lock()
-	m.looped = append(m.looped, body)
-	m.mu.Unlock()
+// loopBack queues a packet for run to deliver, because Network.Send must not call back.
+func (in *inbox) loopBack(packet []byte) {
+	in.mu.Lock()
+	in.looped = append(in.looped, packet)
+	in.mu.Unlock()
 	select {
-	case m.loopback <- struct{}{}:
+	case in.wake <- struct{}{}:
 	default:
 	}
 }
 
-func (m *nodes) loop(ctx context.Context) {
+// run delivers looped packets as coming from node, until ctx is done.
+func (in *inbox) run(ctx context.Context, node string) {
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-m.loopback:
+		case <-in.wake:
 		}
-		m.mu.Lock()
-		bodies := m.looped
-		m.looped = nil
-		m.mu.Unlock()
-		for _, body := range bodies {
-			m.deliver(m.router.cfg.Node, body)
+		in.mu.Lock()
+		packets := in.looped
+		in.looped = nil
+		in.mu.Unlock()
+		for _, packet := range packets {
+			in.deliver(node, packet)
 		}
-	}
-}
-
-func (m *nodes) deliver(from string, body []byte) {
-	if m.receive != nil {
-		m.receive(from, body)
 	}
 }

@@ -45,7 +45,7 @@ func (d *durable) Overdue(handles []store.Handle) {
 			unsent = true
 		}
 	}
-	if owed >= maxUnsettled || owed >= fewUnsettled && d.router.memory.short() {
+	if d.router.fwd.TooManyUnsettled(owed) {
 		d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced, "%d deliveries were taken back, unsettled for the ack-timeout, and have no outcome from the subscriber yet", owed))
 		return
 	}

@@ -7,6 +7,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -63,7 +64,7 @@ func TestOverdueDeliveriesAreTakenBack(t *testing.T) {
 }
 
 // durableWire is a client's link on a subscription, frame by frame, with a credit of 10.
-func durableWire(t *testing.T, r *Router, mode amqp.ReceiverSettleMode, window uint32) *wire {
+func durableWire(t *testing.T, r *Router, mode amqp.ReceiverSettleMode, window uint32) *rawConn {
 	t.Helper()
 	source := &amqp.Source{Address: "a", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}
 	return dialWireAs(t, r, &amqp.Attach{Role: amqp.RoleReceiver, Source: source, Target: &amqp.Target{}, RcvSettleMode: mode}, window)
@@ -95,16 +96,16 @@ func TestG07WhatIsTakenBackIsNotKept(t *testing.T) {
 		t.Run(fmt.Sprint(mode), func(t *testing.T) {
 			st, sub := durableStore()
 			r := start(t, withStore(st))[0]
-			most := r.budget.Limit() / 16 * 13
-			r.budget.Charge(most)
-			t.Cleanup(func() { r.budget.Release(most) })
-			eventually(t, "memory is short", r.memory.short)
+			most := r.fwd.Budget.Limit() / 16 * 13
+			r.fwd.Budget.Charge(most)
+			t.Cleanup(func() { r.fwd.Budget.Release(most) })
+			eventually(t, "memory is short", r.fwd.Testing().MemoryLow)
 			w := durableWire(t, r, mode, 1<<20)
 			w.say(&amqp.Flow{NextIncomingID: amqp.Some(uint32(0)), IncomingWindow: 1 << 20, OutgoingWindow: 1, Handle: amqp.Some(uint32(0)),
 				DeliveryCount: amqp.Some(uint32(0)), LinkCredit: amqp.Some(uint32(1 << 20))})
 			eventually(t, "the store hears of the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit > 10) }) == "true" })
 			var all []store.Handle
-			for i := range uint64(fewUnsettled) {
+			for i := range uint64(forward.TestingMaxUnsettledLowMemory) {
 				all = append(all, store.Handle{Seq: i + 1})
 				sub.consumer.Deliver(store.Delivery{Handle: all[i], Payload: payload("x")})
 			}

@@ -13,9 +13,9 @@ import (
 func TestG01OversizedMessageEndsAnExclusiveLink(t *testing.T) {
 	hereAndAtAnEdge(t, func(a *amqp.Attach) { a.MaxMessageSize = 100 }, func(t *testing.T, l storedLink) {
 		l.deliver("1", fmt.Sprintf("%200d", 2), "3")
-		first, _ := next[*amqp.Transfer](l.wire)
+		first, _ := next[*amqp.Transfer](l.rawConn)
 		l.say(&amqp.Disposition{Role: amqp.RoleReceiver, First: first.DeliveryID.Value, Settled: true, State: amqp.Accepted{}})
-		d, _ := next[*amqp.Detach](l.wire)
+		d, _ := next[*amqp.Detach](l.rawConn)
 		if d.Error == nil || d.Error.Condition != amqp.ErrCondMessageSizeExceeded {
 			t.Errorf("the link ends with %v", d.Error)
 		}

@@ -10,6 +10,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -27,7 +28,7 @@ const (
 func startSmall(t *testing.T, st func() *fakeStore, change func(*Config)) smallNetwork {
 	t.Helper()
 	small := func(c *Config) {
-		c.LinkCredit, c.SubscriberWindow = smallCredit, NewWindow(smallBuffer, 1<<20, time.Minute)
+		c.LinkCredit, c.SubscriberWindow = smallCredit, Window{Copies: smallBuffer, Bytes: 1 << 20, Timeout: time.Minute}
 		change(c)
 	}
 	interior := func(c *Config) { small(c); c.Store = st() }
@@ -62,22 +63,22 @@ func (n smallNetwork) routed(t *testing.T, at byte, address string) {
 		home, other = other, home
 	}
 	eventually(t, "the subscriber is known", func() bool {
-		here, there := home.table.find(address), other.table.find(address)
+		here, there := home.fwd.Table.Find(address), other.fwd.Table.Find(address)
 		if here == nil || there == nil {
 			return false
 		}
 		known := n[at] == home
-		for _, o := range here.targets().all {
-			known = known || o.node == string(at) || here.any.Load() != nil // an edge's anycast consumer is a link at home
+		for _, o := range here.Targets().Queues {
+			known = known || o.Node == string(at) || here.Balancer() != nil // an edge's anycast consumer is a link at home
 		}
-		return known && (there.targets().others != nil || there.targets().remote)
+		return known && other.fwd.Testing().Address(address).Remote
 	})
 }
 
 func (n smallNetwork) dropped(t *testing.T) (sum float64) {
 	for _, r := range n {
-		for _, cause := range []string{dropWindow, dropTime, dropMemory, dropWay, dropShare} {
-			sum += counter(t, r.metrics.dropped.WithLabelValues(cause))
+		for _, cause := range []string{"window", "time", "memory", "way", "share"} {
+			sum += counter(t, r.fwd.Testing().Dropped(cause))
 		}
 	}
 	return sum
@@ -145,7 +146,7 @@ func TestG09IdleSubscriberNeverBlocksAPublisher(t *testing.T) {
 // The publisher's node may not know yet that the last subscriber at another node has closed.
 func TestG09ClosedSubscriberNeverFailsAPublisher(t *testing.T) {
 	a := start(t, plain, plain)[0]
-	a.table.wantedAt("b", "news", 1)
+	a.fwd.Table.SetRemoteInterest("b", "news", 1)
 	reaches(t, a, "news", 1)
 	if state := send(t, sender(t, a, "news", nil), "x"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("the publisher got %T", state)
@@ -200,7 +201,7 @@ func TestG09CreditFollowsTheFastestSubscriber(t *testing.T) {
 			consume(t, fast, i, i+1)
 		}
 		eventually(t, "the slow subscriber's excess is dropped: "+p, func() bool {
-			n[p[2]].slow.expire(time.Now())
+			n[p[2]].fwd.Testing().ExpireCopies(time.Now())
 			return n.dropped(t)-before >= total-1-smallBuffer-smallCredit
 		})
 	}
@@ -217,19 +218,19 @@ func TestG09DurableSubscriberSetsThePace(t *testing.T) {
 	send(t, s, "0")
 	receive(t, slow)
 	ses, _ := durableReceiver(t, n['b'], 1)
-	present := &n['a'].table.find("a").durable.present
-	eventually(t, "the durable subscriber is known", present.Load)
+
+	eventually(t, "the durable subscriber is known", func() bool { return n['a'].fwd.Testing().Address("a").Durable })
 	flood(t, s, 1, 5*smallCredit)()
 	if err := ses.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the durable subscriber is gone", func() bool { return !present.Load() })
+	eventually(t, "the durable subscriber is gone", func() bool { return !n['a'].fwd.Testing().Address("a").Durable })
 }
 
 // A publisher that ignores outcomes cannot fill the node's memory with paced messages.
 func TestG07PacedBytesAreBounded(t *testing.T) {
 	r := start(t, neverIdle)[0]
-	r.cfg.SubscriberWindow.bytes = 64 << 10
+	r.cfg.SubscriberWindow.Bytes = 64 << 10
 	rcv, s := receiver(t, r, "a", 1), sender(t, r, "a", nil)
 	send(t, s, "0")
 	first := receive(t, rcv)
@@ -240,7 +241,7 @@ func TestG07PacedBytesAreBounded(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	session := r.publishers.link().link.Session()
+	session := anyPublisher(r).Link.Session()
 	eventually(t, "the session is throttled", session.Backpressured)
 	for m, i := first, 0; i < total; i++ {
 		if err := rcv.AcceptMessage(background(t), m); err != nil {
@@ -254,14 +255,14 @@ func TestG07PacedBytesAreBounded(t *testing.T) {
 // A responder with one anonymous link serves a client while another client's temporary queue is stalled.
 func TestG09StalledTemporaryQueue(t *testing.T) {
 	n := startSmall(t, noPolicy, plain)
-	const total = smallBuffer * tempQueueFactor
+	const total = smallBuffer * forward.TestingTempQueueFactor
 	for _, p := range placements {
 		stalled, err := session(t, n[p[1]]).NewReceiver(background(t), "", &goamqp.ReceiverOptions{DynamicAddress: true, Credit: -1})
 		if err != nil {
 			t.Fatal(err)
 		}
 		healthy := temporaryReceiver(t, session(t, n[p[1]]))
-		eventually(t, "edge f is known", func() bool { return n['a'].table.homeOf("f") == "b" })
+		eventually(t, "edge f is known", func() bool { return n['a'].fwd.Table.ParentOf("f") == "b" })
 		responder := sender(t, n[p[0]], "", nil)
 		for i := range total + smallCredit {
 			for _, address := range []string{stalled.Address(), healthy.Address()} {

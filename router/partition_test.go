@@ -10,6 +10,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/edge"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -55,7 +56,7 @@ func (s *countingStore) CountPartitioned(string) bool {
 func TestG01PartitionedTopicNeedsLiveSubscriber(t *testing.T) {
 	st := &countingStore{fakeStore: fakeStore{admission: store.Admission{Kind: store.Direct, Partitioned: true, Err: errTestNoQuorum}}}
 	a := start(t, func(c *Config) { c.Store = st })[0]
-	e := edge(t, "e", nil, a)
+	e := startEdge(t, "e", nil, a)
 	for _, at := range []*Router{a, e} {
 		address := "news." + at.cfg.Node
 		st.passed.Store(0)
@@ -87,7 +88,6 @@ func TestG01RejectedWithoutQuorumIsNotDelivered(t *testing.T) {
 
 // fakeEdgeState is an EdgeState in memory.
 type fakeEdgeState struct {
-	noEdgeState
 	reports chan map[string]int
 
 	mu       sync.Mutex
@@ -170,7 +170,7 @@ func TestG01EdgeRestartsDisconnected(t *testing.T) {
 	} {
 		e := build(c.state)
 		e.cfg.Clients.Close()
-		e.uplink.alone.look(time.Now().Add(aloneAfter))
+		e.uplink.Testing().UpdatePartition(time.Now().Add(edge.TestingDisconnectTimeout))
 		if got := e.store.Admit(c.address); got.Kind != c.want || got.Err == nil {
 			t.Errorf("%s (persisted: %t): got %+v, want kind %d", c.address, c.state == state, got, c.want)
 		}
@@ -212,11 +212,11 @@ func TestG09AnycastOnDisconnectedEdge(t *testing.T) {
 	a := start(t, withStore(&fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced, "rpc": store.Closest}}))[0]
 	c := newCutter()
 	e := buildEdge(t, "e", c, a)
-	e.uplink.alone.after = 0
+	e.uplink.Testing().SetDisconnectTimeout(0)
 	runEdge(t, e)
 	jobs, before := sender(t, e, "jobs", nil), receiver(t, e, "jobs", 1)
 	c.set(e, a, true)
-	eventually(t, "the edge is disconnected", e.uplink.alone.is.Load)
+	eventually(t, "the edge is disconnected", e.uplink.Testing().Disconnected)
 	for i := range 3 {
 		wantDelivered(t, jobs, before, fmt.Sprint(i))
 	}
@@ -227,6 +227,8 @@ func TestG09AnycastOnDisconnectedEdge(t *testing.T) {
 	reaches(t, a, "rpc", 1)
 	wantDelivered(t, sender(t, a, "rpc", nil), during, "remote")
 	reaches(t, a, "jobs", 1)
-	eventually(t, "the edge is connected", func() bool { return !e.uplink.alone.is.Load() })
+	eventually(t, "the edge is connected", func() bool { return !e.uplink.Testing().Disconnected() })
 	wantDelivered(t, jobs, before, "after")
 }
+
+func (s *fakeEdgeState) OnChange(func()) {}

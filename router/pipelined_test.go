@@ -10,6 +10,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -19,12 +20,12 @@ func storingAll() *fakeStore {
 }
 
 // pipeline writes a whole conversation with n settled messages in one write (2.4.2), ending with the given frames.
-func pipeline(t *testing.T, r *Router, sasl bool, address string, n int, last ...amqp.Performative) *wire {
+func pipeline(t *testing.T, r *Router, sasl bool, address string, n int, last ...amqp.Performative) *rawConn {
 	t.Helper()
 	return pipelineTransfers(t, r, sasl, true, address, n, last...)
 }
 
-func pipelineTransfers(t *testing.T, r *Router, sasl, settled bool, address string, n int, last ...amqp.Performative) *wire {
+func pipelineTransfers(t *testing.T, r *Router, sasl, settled bool, address string, n int, last ...amqp.Performative) *rawConn {
 	t.Helper()
 	var b []byte
 	if sasl {
@@ -51,7 +52,7 @@ func pipelineTransfers(t *testing.T, r *Router, sasl, settled bool, address stri
 	if _, err := nc.Write(b); err != nil {
 		t.Fatal(err)
 	}
-	return &wire{t: t, nc: nc}
+	return &rawConn{t: t, nc: nc}
 }
 
 func TestPipelinedMessagesAreStored(t *testing.T) {
@@ -108,7 +109,7 @@ func TestG11PipelinedFailureIsReported(t *testing.T) {
 		}
 	}
 	st.admit(store.Admission{})
-	eventually(t, "the withheld messages are released", func() bool { return r.held.waiting() == 0 })
+	eventually(t, "the withheld messages are released", func() bool { return r.fwd.BlockedRoutes() == 0 })
 }
 
 // Qpid JMS stalls when the session window closes in the middle of a message, so its window never closes. It then writes a
@@ -123,7 +124,7 @@ func TestQpidJMSWritesLargeMessagesAtOnce(t *testing.T) {
 	if _, err := nc.Write(amqp.HeaderAMQP.Append(nil)); err != nil {
 		t.Fatal(err)
 	}
-	w := &wire{t: t, nc: nc}
+	w := &rawConn{t: t, nc: nc}
 	w.say(&amqp.Open{ContainerID: "jms", MaxFrameSize: 1 << 20, Properties: map[amqp.Symbol]any{"product": "QpidJMS"}})
 	w.say(&amqp.Begin{IncomingWindow: 1, OutgoingWindow: 1 << 30, HandleMax: 1})
 	if begin, _ := next[*amqp.Begin](w); begin.IncomingWindow < 1<<30 {
@@ -154,11 +155,11 @@ func TestReservedAnnotationsAreRemoved(t *testing.T) {
 	reaches(t, routers[0], "a", 2)
 	s := sender(t, routers[0], "a", nil)
 	for i, size := range []int{1, 3 << 20} { // the second one is streamed
-		if size > MaxCaptured {
+		if size > forward.MaxInline {
 			st.admit(store.Admission{})
 		}
 		m := goamqp.NewMessage(make([]byte, size))
-		m.Annotations = goamqp.Annotations{string(AnnotationGap): "forged", "x-opt-posthouse-dead-letter": "forged", "x-opt-mine": "stays"}
+		m.Annotations = goamqp.Annotations{string(annotationGap): "forged", "x-opt-posthouse-dead-letter": "forged", "x-opt-mine": "stays"}
 		if _, err := s.SendWithReceipt(background(t), m, nil); err != nil {
 			t.Fatal(err)
 		}
@@ -175,7 +176,7 @@ func TestReservedAnnotationsAreRemoved(t *testing.T) {
 	}
 
 	m := goamqp.NewMessage([]byte("x"))
-	m.Format, m.Annotations = 0x80013700, goamqp.Annotations{string(AnnotationGap): "forged"}
+	m.Format, m.Annotations = 0x80013700, goamqp.Annotations{string(annotationGap): "forged"}
 	var refused *goamqp.Error
 	if err := s.Send(background(t), m, nil); !errors.As(err, &refused) || refused.Condition != goamqp.ErrCondNotAllowed {
 		t.Errorf("a forged annotation in another message format: %v", err)
@@ -187,7 +188,7 @@ func TestReservedAnnotationsStayRemovedOnRedelivery(t *testing.T) {
 	r := start(t, plain)[0]
 	rcv := temporaryReceiver(t, session(t, r))
 	m := goamqp.NewMessage([]byte("x"))
-	m.Annotations = goamqp.Annotations{string(AnnotationGap): "forged"}
+	m.Annotations = goamqp.Annotations{string(annotationGap): "forged"}
 	if err := sender(t, r, rcv.Address(), nil).Send(background(t), m, nil); err != nil {
 		t.Fatal(err)
 	}

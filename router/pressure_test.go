@@ -14,21 +14,13 @@ import (
 )
 
 // link gives the only publisher of a router.
-func (h *publishers) link() *publisher {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for p := range h.all {
-		return p
-	}
-	return nil
-}
 
 // has waits until the router's only publisher has so much credit, with nothing on its way.
 func has(t *testing.T, r *Router, credit uint32) {
 	t.Helper()
 	eventually(t, "the credit is right", func() bool {
-		p := r.publishers.link()
-		return p != nil && p.link.Credit() == credit
+		p := anyPublisher(r)
+		return p.Link != nil && p.Link.Credit() == credit
 	})
 }
 
@@ -50,10 +42,8 @@ func TestG10PublishersLoseCreditBeforeTheyAreRefused(t *testing.T) {
 	wide := func(level store.PressureLevel, reason string, a store.Admission, share uint32) {
 		st.press(level, reason, a)
 		eventually(t, "the window is right", func() bool {
-			p := r.publishers.link()
-			p.mu.Lock()
-			defer p.mu.Unlock()
-			return p.withheld == 128-share && p.pressure.Level == level
+			p := anyPublisher(r)
+			return p.Withheld == 128-share && p.Pressure == level
 		})
 	}
 	wide(store.PressureLow, "disk", kept, 2)
@@ -118,8 +108,8 @@ func TestG10PublishersAreToldWhy(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	wire := &tap{Conn: socket}
-	conn, err := goamqp.NewConn(background(t), wire, nil)
+	tap := &tap{Conn: socket}
+	conn, err := goamqp.NewConn(background(t), tap, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -137,7 +127,7 @@ func TestG10PublishersAreToldWhy(t *testing.T) {
 		reason, text string
 	}{{store.PressureWarn, "disk", "warn: disk"}, {store.PressureLow, "disk", "low: disk"}, {store.PressureFull, "memory", "full: memory"}, {store.PressureNone, "", "ok"}} {
 		st.press(told.level, told.reason, kept)
-		wire.takes(t, "the publisher is told "+told.text, amqp.AppendString(amqp.AppendSymbol(nil, "posthouse:pressure"), told.text))
+		tap.takes(t, "the publisher is told "+told.text, amqp.AppendString(amqp.AppendSymbol(nil, "posthouse:pressure"), told.text))
 	}
 }
 
@@ -156,7 +146,7 @@ func TestG10WhoComesUnderPressureHasLess(t *testing.T) {
 	if err := s.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the link is forgotten", func() bool { return r.publishers.link() == nil })
+	eventually(t, "the link is forgotten", func() bool { return anyPublisher(r).Link == nil })
 }
 
 // TestG07MemoryMarks: when payloads fill the memory all publishers lose credit, then what would have to be kept is refused with the
@@ -169,13 +159,11 @@ func TestG07MemoryMarks(t *testing.T) {
 	level := func(want store.PressureLevel) {
 		t.Helper()
 		eventually(t, "the memory's level is right", func() bool {
-			p := r.publishers.link()
-			p.mu.Lock()
-			defer p.mu.Unlock()
-			return p.pressure.Level == want
+			p := anyPublisher(r)
+			return p.Pressure == want
 		})
 	}
-	hold := func(bytes int) *endpoint.Message { return endpoint.NewMessage(make([]byte, bytes), r.budget) }
+	hold := func(bytes int) *endpoint.Message { return endpoint.NewMessage(make([]byte, bytes), r.fwd.Budget) }
 	warning := hold(700 << 10)
 	level(store.PressureWarn)
 	has(t, r, 128) // nothing else changes
@@ -210,11 +198,9 @@ func TestG07FullMemoryHoldsNothingMore(t *testing.T) {
 	waits := make(chan goamqp.DeliveryState, 1)
 	go func() { waits <- send(t, early, "early") }()
 	eventually(t, "one is held", func() bool {
-		r.held.mu.Lock()
-		defer r.held.mu.Unlock()
-		return len(r.held.all) == 1
+		return r.fwd.BlockedRoutes() == 1
 	})
-	full := endpoint.NewMessage(make([]byte, 950<<10), r.budget)
+	full := endpoint.NewMessage(make([]byte, 950<<10), r.fwd.Budget)
 	for range 2 {
 		state, ok := send(t, late, "late").(*goamqp.StateRejected)
 		if !ok || state.Error == nil || state.Error.Info["reason"] != "memory" {
@@ -223,7 +209,7 @@ func TestG07FullMemoryHoldsNothingMore(t *testing.T) {
 		late = sender(t, r, "a", nil) // who has heard of it has no credit
 	}
 	full.Release()
-	eventually(t, "the memory is free", func() bool { return !r.memory.refuses() })
+	eventually(t, "the memory is free", func() bool { return !r.fwd.Testing().MemoryFull() })
 	st.admit(store.Admission{Kind: store.Durable})
 	if _, ok := (<-waits).(*goamqp.StateAccepted); !ok {
 		t.Error("what waited is not accepted")

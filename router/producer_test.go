@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -64,7 +65,7 @@ func startNaming(t *testing.T, s *naming) *Router {
 }
 
 func producing(name any) *goamqp.SenderOptions {
-	return &goamqp.SenderOptions{Properties: map[string]any{string(PropProducer): name}}
+	return &goamqp.SenderOptions{Properties: map[string]any{"posthouse:producer": name}}
 }
 
 // senderOf attaches as a user and container.
@@ -115,7 +116,7 @@ func TestAProducersMessagesHaveKeys(t *testing.T) {
 		var first []*store.Key
 		for i := range 2 {
 			s := senderOf(t, r, who.user, fmt.Sprint("container", i), "a", producing(who.name))
-			if p := s.Properties(); p[string(PropProducer)] != who.name || p[string(PropProducerWindow)] != uint64(5000) || p[string(PropProducerMessages)] != uint64(70) {
+			if p := s.Properties(); p["posthouse:producer"] != who.name || p["posthouse:producer-window"] != uint64(5000) || p["posthouse:producer-messages"] != uint64(70) {
 				t.Errorf("the attach was answered with %v", p)
 			}
 			sendAll(t, s, ids...)
@@ -156,7 +157,7 @@ func TestKeysOfRelaysAndLargeMessages(t *testing.T) {
 	if err := relay.Send(background(t), m, nil); err != nil {
 		t.Fatal(err)
 	}
-	for _, size := range []int{MaxCaptured + 1, 3 << 20} {
+	for _, size := range []int{forward.MaxInline + 1, 3 << 20} {
 		m := withID("1")
 		m.Data = [][]byte{make([]byte, size)}
 		if err := direct.Send(background(t), m, nil); err != nil {
@@ -186,7 +187,7 @@ func TestWhoIsNoProducerIsRefused(t *testing.T) {
 	} {
 		_, err := session(t, r).NewSender(background(t), test.address, producing(test.name))
 		var e *goamqp.Error
-		if !errors.As(err, &e) || e.Condition != goamqp.ErrCondInvalidField || !strings.Contains(e.Description, test.want) || e.Info["property"] != string(PropProducer) {
+		if !errors.As(err, &e) || e.Condition != goamqp.ErrCondInvalidField || !strings.Contains(e.Description, test.want) || e.Info["property"] != "posthouse:producer" {
 			t.Errorf("%v at %s: got %v", test.name, test.address, err)
 		}
 	}
@@ -246,7 +247,7 @@ func TestContainersAreProducers(t *testing.T) {
 		t.Errorf("keys %v", k)
 	}
 	st.set(true)
-	if p := senderOf(t, r, "", "a", "x", nil).Properties(); p[string(PropProducerWindow)] != uint64(5000) {
+	if p := senderOf(t, r, "", "a", "x", nil).Properties(); p["posthouse:producer-window"] != uint64(5000) {
 		t.Errorf("the attach was answered with %v", p)
 	}
 	if err := a.Send(background(t), goamqp.NewMessage(nil), nil); err == nil || !strings.Contains(err.Error(), "deduplicate: container") {
@@ -264,7 +265,7 @@ func TestNoContainerIsNoProducer(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer nc.Close()
-	w := &wire{t: t, nc: nc}
+	w := &rawConn{t: t, nc: nc}
 	if _, err := nc.Write(amqp.HeaderAMQP.Append(nil)); err != nil {
 		t.Fatal(err)
 	}

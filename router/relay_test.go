@@ -8,6 +8,8 @@ import (
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/internal/forward"
 )
 
 func to(address, body string) *goamqp.Message {
@@ -124,7 +126,7 @@ func TestRelayIsNotHeldBack(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if time.Since(began) < patience/2 {
+	if time.Since(began) < forward.TestingStuckTimeout/2 {
 		t.Error("the other address had not to wait: the test tests nothing")
 	}
 	if open.Load() != 20 || refused.Load() != 0 {
@@ -161,83 +163,27 @@ func TestRelayIsNotHeldBack(t *testing.T) {
 	if refused.Load() != 0 {
 		t.Errorf("%d of those that were taken were released", refused.Load())
 	}
-	p := r.relays.one()
-	eventually(t, "the whole window", func() bool { return p.link.Credit() == 20 })
-}
-
-func (h *relays) one() *publisher {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for p := range h.all {
-		return p
-	}
-	return nil
+	p := anyPublisher(r)
+	eventually(t, "the whole window", func() bool { return p.Link.Credit() == 20 })
 }
 
 // A relay forgets addresses, and gives them back.
 func TestRelayForgetsAddresses(t *testing.T) {
 	r := start(t, plain)[0]
 	s := sender(t, r, "", nil)
-	for i := range 3 * maxRoutes {
+	for i := range 3 * forward.TestingMaxRoutes {
 		if err := s.Send(background(t), to(fmt.Sprint("news.", i), "x"), nil); err != nil {
 			t.Fatal(err)
 		}
 	}
 	addresses := func() int {
-		r.table.mu.Lock()
-		defer r.table.mu.Unlock()
-		return len(r.table.addresses)
+		return len(r.fwd.Testing().Addresses())
 	}
-	if n := addresses(); n > maxRoutes {
+	if n := addresses(); n > forward.TestingMaxRoutes {
 		t.Errorf("%d addresses are known", n)
 	}
 	if err := s.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
 	eventually(t, "no address is known", func() bool { return addresses() == 0 })
-}
-
-// A link's share of the window by what is done to it: the numbers are places that the link gets.
-func TestShare(t *testing.T) {
-	at := func(s float64) time.Time { return time.Unix(1000, 0).Add(time.Duration(s * float64(patience))) }
-	var s share
-	take := func(n int, now float64) (taken int) {
-		for range n {
-			if s.take(5, at(now)) {
-				taken++
-			}
-		}
-		return taken
-	}
-	answered := func(n int, now float64) (places int) {
-		for range n {
-			if s.answered(at(now)) {
-				places++
-			}
-		}
-		return places
-	}
-	for i, step := range []struct{ got, want int }{
-		{take(20, 0), 20},
-		{s.look(5, at(0.9)), 0}, // not for long enough
-		{answered(2, 0.95), 2},
-		{s.look(5, at(1.9)), 0}, // something was answered
-		{s.look(5, at(2)), 13},  // all but a quarter
-		{s.look(5, at(3)), 0},   // once
-		{take(1, 3), 0},
-		{answered(1, 3.5), 0}, // it had no place any more
-		{take(1, 3.6), 0},     // and more have none
-		{answered(12, 3.7), 0},
-		{take(3, 3.8), 3}, // it is down to a quarter, and answers
-		{s.look(5, at(5)), 3},
-		{answered(8, 5.1), 5},
-		{s.look(5, at(9)), 0}, // nothing is open
-		{take(5, 9), 5},
-		{s.look(5, at(10)), 0}, // a quarter may wait for ever
-		{take(1, 10), 0},
-	} {
-		if step.got != step.want {
-			t.Errorf("step %d: %d, want %d", i, step.got, step.want)
-		}
-	}
 }

@@ -6,80 +6,106 @@ import (
 	"fmt"
 	"net"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/anycast"
+	"github.com/posthouse/posthouse/router/internal/edge"
+	"github.com/posthouse/posthouse/router/internal/edgeserver"
+	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/peering"
+	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// Router is one router. Make it with New, then call Run.
+// Router is an AMQP 1.0 message router. Create it with New, then call Run.
 type Router struct {
 	cfg     Config
 	store   store.Store
-	drain   func()
-	budget  *endpoint.Budget
-	metrics *metrics
-	table   *table
-	nodes   *nodes
-	held    heldRoutes
-	memory  *memoryMarks
-	caps    *caps
-	guests  *guests
+	drain   func() // see SetStore; may be nil
+	metrics *clientMetrics
 
+	fwd     *forward.Forwarder
+	peers   *peering.Peers
+	anycast *anycast.Group
+	edges   *edgeserver.Server
+	uplink  *edge.Uplink // nil at an interior router
+	inbox   inbox
+
+	limits      *caps
+	drainer     *guests
 	connections connections
-	publishers  publishers
-	relays      relays
-	temporaries temporaries
-	containers  containers
-	slow        slowOutlets
-	incoming    incoming
-	streaming   streamOrder
-	waiting     waitingAnycasts
-	marks       marks
-	departures  departures
-	routing     sync.Mutex    // of node.route
-	policies    atomic.Uint64 // how often they have changed
-	ticks       atomic.Int64  // a coarse clock: how often tick has run
-	sharers     sharers
-	edges       edges
-	uplink      *uplink // of an edge; else nil
+	queueLinks  sharers
 }
 
-// New makes a router. Its Network may be used, but nothing moves before Run.
+// New returns a router for cfg, or an error if cfg is invalid.
 func New(cfg Config) (*Router, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
 	cfg = cfg.withDefaults()
-	r := &Router{cfg: cfg, store: cfg.Store, budget: endpoint.NewBudget(cfg.Memory),
-		held: heldRoutes{all: map[*route]struct{}{}, wake: make(chan struct{}, 1)}, slow: slowOutlets{all: map[*outlet]struct{}{}}, incoming: incoming{all: map[*delivery]progress{}}, waiting: waitingAnycasts{all: map[*anycast]struct{}{}},
-		publishers: publishers{all: map[*publisher]struct{}{}, wake: make(chan struct{}, 1)}, relays: relays{all: map[*publisher]struct{}{}},
-		temporaries: temporaries{node: cfg.Node, all: map[string]*temporary{}, others: map[string]map[endpoint.Link]struct{}{}}}
-	r.departures = departures{router: r, all: map[key]map[key]*departure{}, live: map[key]map[key]*liveName{}}
-	r.caps = newCaps(&cfg)
-	r.guests = newGuests()
-	r.memory = newMemoryMarks(r.budget, r.publishers.pressed)
-	r.metrics = newMetrics(cfg.Registerer, func() float64 { return float64(r.budget.Used()) })
-	r.nodes = newNodes(r)
-	r.containers = containers{connections: map[key]int{}, changed: r.nodes.holds}
-	r.temporaries.linked, r.temporaries.gone, r.temporaries.below = r.nodes.linked, r.nodes.gone, r.edges.linked
-	r.table = newTable(cfg.Node, r.nodes.ways.want, r.nodes.ways.spread, r.anycast)
-	r.temporaries.home, r.temporaries.newQueue = r.table.homeOf, r.newTempQueue
-	r.table.later, r.table.latest, r.table.cost = r.nodes.ways.later, r.nodes.latest, r.nodes.ways.cost
-	if cfg.Edge != nil {
-		r.uplink = newUplink(r)
-		r.store, r.drain, r.table.wanted = r.uplink, r.uplink.drain, r.uplink.wanted
-		r.temporaries.linked, r.temporaries.gone = r.uplink.stand, r.uplink.ended
+	r := &Router{
+		cfg: cfg, metrics: newClientMetrics(cfg.Registerer), limits: newCaps(&cfg), drainer: newGuests(),
+		inbox: inbox{wake: make(chan struct{}, 1)},
 	}
+	r.fwd = forward.New(forward.Config{
+		Node: cfg.Node, LinkCredit: cfg.LinkCredit, Memory: cfg.Memory, SubscriberWindow: cfg.SubscriberWindow, NodeWindow: cfg.NodeWindow,
+		ActiveTicks: cfg.activeTicks, Logger: cfg.Logger, Registerer: cfg.Registerer,
+	})
+	local := &wire.Local{
+		Node: cfg.Node, Cluster: cfg.Cluster, Start: uint64(time.Now().UnixMicro()), MaxClientMessage: cfg.MaxMessageSize,
+		StreamThreshold: cfg.StreamAbove, IdleTimeout: cfg.PeerIdleTimeout, Budget: r.fwd.Budget, Logger: cfg.Logger,
+	}
+	r.peers = peering.New(peering.Config{
+		Local: local, Forwarder: r.fwd, Peers: cfg.Peers, Connectors: cfg.Connectors, ClientAddresses: cfg.Entrance, DrainTimeout: cfg.NodeWindow.Timeout,
+		Dial: cfg.DialNode, Admit: r.admitRouter, ServeEdge: r.serveEdge, Deliver: r.inbox.deliver, OnChange: r.inbox.changed,
+	})
+	r.anycast = anycast.NewGroup(r.peers, cfg.nearPatience)
+	r.edges = edgeserver.New(edgeserver.Config{
+		Local: local, Forwarder: r.fwd, Peers: r.peers,
+		NewClientHandler: func(conn *edgeserver.Conn) endpoint.Handler {
+			return &clients{router: r, links: map[endpoint.Link]struct{}{}, edge: conn}
+		},
+	})
+	r.peers.Connect(r.anycast, r.edges)
+
+	h := forward.Hooks{Peers: r.peers, Upstream: r.peers, Edges: r.edges, NewBalancer: r.anycast.NewBalancer}
+	if cfg.Edge == nil {
+		r.SetStore(cfg.Store, nil)
+	} else {
+		r.uplink = edge.New(edge.Config{
+			Edge: *cfg.Edge, Local: local, Forwarder: r.fwd, Deliver: r.inbox.deliver, OnChange: r.inbox.changed,
+			Dial: func(ctx context.Context, address string) (net.Conn, error) {
+				return cfg.DialNode(ctx, Peer{Address: address})
+			},
+		})
+		h.Upstream, h.Uplink = r.uplink, r.uplink
+		r.SetStore(r.uplink, r.uplink.Drain)
+	}
+	r.fwd.Connect(h)
 	return r, nil
 }
 
 // SetStore gives the router its memory, in place of Config.Store: for a store that needs the router's Network. drain is
 // called when the last client is gone, while the other nodes can still be reached; it returns when the store has
 // said all that it wants to say. To be called before Run.
-func (r *Router) SetStore(s store.Store, drain func()) { r.store, r.drain = s, drain }
+func (r *Router) SetStore(s store.Store, drain func()) {
+	r.store, r.drain = s, drain
+	r.fwd.SetStore(s)
+	r.edges.SetStore(s)
+}
+
+// SetEdgeState gives an edge its persistent state and loads the policies from it. Call it before Run.
+func (r *Router) SetEdgeState(s EdgeState) error { return r.uplink.SetEdgeState(s) }
+
+// Announce publishes an encoded message to an address that begins with EventsPrefix. The message goes to the current
+// receivers at all routers, and to the store if the address has a durable subscription. Announce returns false and sends
+// nothing while the store cannot tell whether it has one. It takes ownership of payload and does not block. Calls must not
+// be concurrent.
+func (r *Router) Announce(address string, payload []byte) (sent bool, err error) {
+	return r.fwd.Announce(address, payload)
+}
 
 // Run serves until ctx is done. Then it stops from the outside in: clients that come are told so, the connections of those that are
 // there are closed in an orderly way (amqp:connection:forced) within Config.Drain, the store is drained, and the other nodes are
@@ -89,12 +115,11 @@ func (r *Router) Run(ctx context.Context) error {
 	defer stopClients()
 	rest, stopRest := context.WithCancel(context.WithoutCancel(ctx))
 	defer stopRest()
-	r.store.OnAdmissionChange(r.held.changed)
-	r.store.OnPressure(r.publishers.pressed)
+	r.store.OnAdmissionChange(r.fwd.AdmissionChanged)
+	r.store.OnPressure(r.fwd.PressureChanged)
 	r.store.OnPolicy(func() {
-		r.policies.Add(1)
-		r.table.redistribute()
-		r.edges.tell(func(h *below) { h.policies = true })
+		r.fwd.PolicyChanged()
+		r.edges.PolicyChanged()
 		r.reshare()
 	})
 	r.store.OnQueue(r.queueCreated)
@@ -107,21 +132,21 @@ func (r *Router) Run(ctx context.Context) error {
 	}
 	var outer, inner sync.WaitGroup
 	inner.Go(func() { r.tick(rest) })
-	inner.Go(func() { r.releaseHeld(rest) })
-	inner.Go(func() { r.watchPressure(rest) })
-	inner.Go(func() { r.nodes.run(rest) })
+	inner.Go(func() { r.fwd.Run(rest) })
+	inner.Go(func() { r.inbox.run(rest, r.cfg.Node) })
+	inner.Go(func() { r.peers.Run(rest) })
 	if r.uplink != nil {
-		inner.Go(func() { r.uplink.run(rest); r.uplink.climbs.Wait() })
+		inner.Go(func() { r.uplink.Run(rest) })
 	}
 	for _, l := range append([]Listener{{Listener: r.cfg.Nodes}}, r.cfg.MoreNodes...) {
 		if l.Listener != nil {
 			inner.Go(func() {
-				serve(rest, l, func(ctx context.Context, nc net.Conn) { r.nodes.accept(ctx, nc, l.Cost) })
+				serve(rest, l, func(ctx context.Context, nc net.Conn) { r.peers.Accept(ctx, nc, l.Cost) })
 			})
 		}
 	}
 	for _, l := range r.cfg.Edges {
-		inner.Go(func() { serve(rest, l, r.nodes.acceptEdge) })
+		inner.Go(func() { serve(rest, l, r.peers.AcceptEdge) })
 	}
 	for _, l := range append([]net.Listener{r.cfg.Clients}, r.cfg.MoreClients...) {
 		outer.Go(func() {
@@ -145,21 +170,17 @@ func (r *Router) Run(ctx context.Context) error {
 	}
 	stopClients()
 	outer.Wait()
-	r.guests.empty() // edges: what they publish must not meet a store that is closed
+	r.drainer.empty() // edges: what they publish must not meet a store that is closed
 	if r.drain != nil {
 		r.drain()
 	}
 	stopRest()
 	inner.Wait()
-	r.held.discard()
-	r.departures.forget()
-	for _, q := range r.temporaries.queues() {
-		q.close()
-	}
+	r.fwd.Close()
 	if r.uplink != nil {
-		r.uplink.forget()
+		r.uplink.Close()
 	}
-	r.table.giveUp()
+
 	select {
 	case err := <-failed:
 		return err
@@ -170,16 +191,16 @@ func (r *Router) Run(ctx context.Context) error {
 
 // letClientsGo has the clients leave, a few at a time.
 func (r *Router) letClientsGo(ctx context.Context) {
-	all := r.guests.stop()
-	r.nodes.shutEntrance()
+	all := r.drainer.stop()
+	r.peers.WithdrawClientAddresses()
 	if len(all) > 0 {
 		r.cfg.Logger.Info("clients are asked to leave", "connections", len(all), "within", r.cfg.Drain)
 	}
-	r.guests.shed(ctx, all, r.cfg.Drain)
+	r.drainer.shed(ctx, all, r.cfg.Drain)
 }
 
 // Hurry has Run close the connections of clients at once when it stops, whatever Config.Drain says. It may be called at any time, and often.
-func (r *Router) Hurry() { r.guests.hurryUp() }
+func (r *Router) Hurry() { r.drainer.hurryUp() }
 
 // accept serves the connections that come to a listener, and returns when ctx is done and all are closed.
 func accept(ctx context.Context, l net.Listener, serve func(context.Context, net.Conn)) error {
@@ -212,24 +233,24 @@ func accept(ctx context.Context, l net.Listener, serve func(context.Context, net
 
 // client serves a client's connection, which has come in the way that scheme names.
 func (r *Router) client(ctx context.Context, nc net.Conn, scheme string) {
-	silences := r.nodes.silences.Load()
+	silences := r.peers.ContactEpoch()
 	cfg := endpoint.Config{
 		ContainerID: r.cfg.Node, MaxFrameSize: r.cfg.MaxFrameSize, ChannelMax: r.cfg.ChannelMax, HandleMax: r.cfg.HandleMax,
 		MaxMessageSize: uint64(r.cfg.MaxMessageSize), StreamThreshold: r.cfg.StreamAbove, WindowBytes: clientWindow, IdleTimeout: r.cfg.IdleTimeout, Authenticate: r.cfg.Authenticate,
-		MaxLinks: int(r.cfg.HandleMax) + 1, Budget: r.budget, TLS: r.cfg.ClientTLS,
+		MaxLinks: int(r.cfg.HandleMax) + 1, Budget: r.fwd.Budget, TLS: r.cfg.ClientTLS,
 		OfferedCapabilities: []amqp.Symbol{CapabilityRelay},
 		Properties:          r.openProperties(scheme),
 	}
 	if scheme == SchemeWebSocket {
 		cfg.TLS = nil // WSB 5: TLS is beneath HTTP, or nowhere
 	}
-	guest, left, ok := r.guests.enter(ctx)
+	guest, left, ok := r.drainer.enter(ctx)
 	if !ok {
 		r.refuseConnection(ctx, nc, cfg, refusedStopping, amqp.Errorf(amqp.ErrCondConnectionForced, "node %s is stopping: connect to another", r.cfg.Node))
 		return
 	}
 	defer left()
-	if r.caps.connections.full() {
+	if r.limits.connections.full() {
 		r.refuseConnection(guest, nc, cfg, refusedConnections, r.tooMany())
 		return
 	}
@@ -240,67 +261,35 @@ func (r *Router) client(ctx context.Context, nc net.Conn, scheme string) {
 	}
 }
 
-// tick drops what has waited for too long, and takes back what addresses have of relays that they only block.
+// clientWindow bounds the bytes that a client may still send after its session is throttled.
+const clientWindow = 1 << 20
+
+// serveEdge serves the connection of an edge router, which is drained like a client's.
+func (r *Router) serveEdge(ctx context.Context, nc net.Conn) {
+	drain, done, ok := r.drainer.enter(ctx)
+	if !ok {
+		nc.Close() // the router is stopping; the edge tries its other uplinks
+		return
+	}
+	defer done()
+	r.edges.Serve(ctx, drain, nc)
+}
+
+// tick drives the timeouts of all components until ctx is done.
 func (r *Router) tick(ctx context.Context) {
-	t := time.NewTicker(500 * time.Millisecond)
+	t := time.NewTicker(forward.TickInterval)
 	defer t.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case now := <-t.C:
-			r.held.changed() // Admission.Timeout may have passed
-			r.ticks.Add(1)
-			r.slow.expire(now)
-			for _, q := range r.temporaries.queues() {
-				q.flush(nil)
-			}
-			r.marks.look()
-			r.incoming.look(now, r.cfg.SubscriberWindow.time, r.budget.Exhausted())
-			r.relays.look(now)
-			r.temporaries.expire(now)
-			r.waiting.push()
-			r.departures.expire(now)
-			r.edges.look(r.store)
-			r.lookForTwins(now)
+			r.fwd.Tick(now)
+			r.anycast.Dispatch()
+			r.edges.Tick(now)
 			if r.uplink != nil {
-				r.uplink.look(now)
+				r.uplink.Tick(now)
 			}
 		}
 	}
 }
-
-// releaseHeld lets publishers go on when the store has changed its mind.
-func (r *Router) releaseHeld(ctx context.Context) {
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-r.held.wake:
-			r.held.release()
-		}
-	}
-}
-
-// anycast makes what an address needs of which each message goes to one only.
-func (r *Router) anycast(a *address) *anycast {
-	if d := r.store.Distribution(a.name); d.Anycast() {
-		return newAnycast(r, a, d)
-	}
-	return nil
-}
-
-func stateOf(v verdict, err *amqp.Error) amqp.DeliveryState {
-	switch v {
-	case accepted:
-		return amqp.Accepted{}
-	case rejected:
-		return amqp.Rejected{Error: err}
-	case modified:
-		return amqp.Modified{DeliveryFailed: true}
-	}
-	return amqp.Released{}
-}
-
-// Connected tells which other nodes can be reached now.
-func (r *Router) Connected() map[string]bool { return r.nodes.connected() }

@@ -15,8 +15,11 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 	"go.uber.org/goleak"
 
-	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/mesh"
+	"github.com/posthouse/posthouse/router/internal/peering"
+	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
 func TestMain(m *testing.M) {
@@ -61,14 +64,14 @@ func build(t testing.TB, change ...func(*Config)) []*Router {
 	var routers []*Router
 	t.Cleanup(func() { // behind all others: the test has left nothing
 		for _, r := range routers {
-			if n := r.budget.Used(); n != 0 {
+			if n := r.fwd.Budget.Used(); n != 0 {
 				t.Errorf("%d bytes are left in the budget of node %s", n, r.cfg.Node)
 			}
 		}
 	})
 	configs := make([]Config, len(change))
 	for i := range configs {
-		configs[i] = Config{Node: string(rune('a' + i)), Cluster: "test", Clients: listen(t), Nodes: listen(t), StreamAbove: MaxCaptured}
+		configs[i] = Config{Node: string(rune('a' + i)), Cluster: "test", Clients: listen(t), Nodes: listen(t), StreamAbove: forward.MaxInline}
 	}
 	for i := range configs {
 		for j := range configs {
@@ -120,16 +123,13 @@ func converged(routers []*Router) bool {
 			if out == nil || back == nil {
 				return false
 			}
-			n := r.nodes.named(name)
-			n.mu.Lock()
-			heard := n.source != nil
-			n.mu.Unlock()
+			heard := peerOf(r, name).Heard
 			view := topology(r)
 			neighbours := view.Neighbors(name)
 			if !heard || !view.Reaches(name) || !maps.Equal(neighbours, topology(other).Neighbors(name)) {
 				return false
 			}
-			if direct := out.cost > 0 && back.cost > 0; direct && neighbours[r.cfg.Node] == 0 {
+			if direct := out.TestingCost() > 0 && back.TestingCost() > 0; direct && neighbours[r.cfg.Node] == 0 {
 				return false
 			}
 		}
@@ -138,26 +138,15 @@ func converged(routers []*Router) bool {
 }
 
 // routedConn returns r's outgoing connection to a node once the routing table uses it, and nil until then.
-func routedConn(r *Router, node string) *outbound {
-	n := r.nodes.named(node)
-	if n == nil {
-		return nil
+func routedConn(r *Router, node string) *peering.TestingConn {
+	if p := peerOf(r, node); p.Out != nil && r.fwd.Testing().PeerQueue(node) == p.Direct {
+		return p.Out
 	}
-	out := n.inUse()
-	r.table.mu.Lock()
-	defer r.table.mu.Unlock()
-	if out == nil || r.table.links[node] != &out.direct.outlet {
-		return nil
-	}
-	return out
+	return nil
 }
 
 // topology returns r's view of the network, after r has updated its routes to match.
-func topology(r *Router) *mesh.Table {
-	r.nodes.ways.turning.Lock()
-	defer r.nodes.ways.turning.Unlock()
-	return r.nodes.ways.table.Load()
-}
+func topology(r *Router) *mesh.Table { return r.peers.Testing().Topology() }
 
 func plain(*Config) {}
 
@@ -213,15 +202,7 @@ func receiver(t testing.TB, r *Router, address string, credit int32) *goamqp.Rec
 	return rcv
 }
 
-func outletsOf(r *Router, address string) int {
-	a := r.table.find(address)
-	if a == nil {
-		return 0
-	}
-	others := a.targets().others
-	ways := others.ways(endpoint.PriorityNormal)
-	return len(a.targets().all) + len(others.all()) - ways.lost - len(ways.held)
-}
+func outletsOf(r *Router, address string) int { return r.fwd.Testing().Address(address).Destinations }
 
 // reaches waits until a publisher at one router reaches that many outlets of an address.
 func reaches(t testing.TB, r *Router, address string, n int) {
@@ -370,7 +351,7 @@ func TestNobodyThere(t *testing.T) {
 	if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
 		t.Errorf("with a subscriber there: %T, %v", state, err)
 	}
-	if n := counter(t, r.metrics.unrouted); n != 2 {
+	if n := counter(t, r.fwd.Testing().Counters().Unrouted); n != 2 {
 		t.Errorf("%v messages are counted as unrouted, not 2", n)
 	}
 }
@@ -379,7 +360,10 @@ func is[T goamqp.DeliveryState](s goamqp.DeliveryState) bool { _, ok := s.(T); r
 
 // A subscriber that takes nothing costs another one nothing, and its publisher only what its own window holds.
 func TestASlowSubscriberSlowsNobody(t *testing.T) {
-	r := start(t, func(c *Config) { c.SubscriberWindow = NewWindow(10, 1<<20, time.Minute); c.LinkCredit = 5 })[0]
+	r := start(t, func(c *Config) {
+		c.SubscriberWindow = Window{Copies: 10, Bytes: 1 << 20, Timeout: time.Minute}
+		c.LinkCredit = 5
+	})[0]
 	slow := receiver(t, r, "a", -1) // credit by hand: none
 	fast := receiver(t, r, "a", 100)
 	reaches(t, r, "a", 2)
@@ -411,7 +395,10 @@ func TestASlowSubscriberSlowsNobody(t *testing.T) {
 }
 
 func TestWhatWaitsTooLongIsReleased(t *testing.T) {
-	r := start(t, func(c *Config) { endToEnd(c); c.SubscriberWindow = NewWindow(10, 1<<20, 100*time.Millisecond) })[0]
+	r := start(t, func(c *Config) {
+		endToEnd(c)
+		c.SubscriberWindow = Window{Copies: 10, Bytes: 1 << 20, Timeout: 100 * time.Millisecond}
+	})[0]
 	receiver(t, r, "a", -1)
 	if state, ok := send(t, sender(t, r, "a", nil), "x").(*goamqp.StateReleased); !ok {
 		t.Errorf("got %T", state)
@@ -435,8 +422,8 @@ func TestASubscriberThatLeavesGivesBack(t *testing.T) {
 				t.Fatal(err)
 			}
 			eventually(t, "it waits", func() bool {
-				all := r.table.find("a").targets().all
-				return len(all) == 1 && all[0].waits() == 1
+				all := r.fwd.Table.Find("a").Targets().Queues
+				return len(all) == 1 && all[0].Pending() == 1
 			})
 			leave(rcv, ses)
 			if state, err := receipt.Wait(background(t)); err != nil {
@@ -450,7 +437,7 @@ func TestASubscriberThatLeavesGivesBack(t *testing.T) {
 
 func TestPresettled(t *testing.T) {
 	const n = 3000 // more than the link's credit
-	roomy := func(c *Config) { c.SubscriberWindow = NewWindow(n, 1<<20, time.Minute) }
+	roomy := func(c *Config) { c.SubscriberWindow = Window{Copies: n, Bytes: 1 << 20, Timeout: time.Minute} }
 	routers := start(t, roomy, roomy)
 	here, there := receiver(t, routers[0], "a", 100), receiver(t, routers[1], "a", 100)
 	reaches(t, routers[0], "a", 2)
@@ -529,8 +516,8 @@ func TestStrangersAtTheNodesPort(t *testing.T) {
 	r := start(t, plain, plain)[0]
 	for name, properties := range map[string]map[string]any{
 		"a client":        nil,
-		"another cluster": {"posthouse:cluster": "other", "posthouse:node": "b", "posthouse:mesh-version": uint32(meshVersion)},
-		"an unknown node": {"posthouse:cluster": "test", "posthouse:node": "z", "posthouse:mesh-version": uint32(meshVersion)},
+		"another cluster": {"posthouse:cluster": "other", "posthouse:node": "b", "posthouse:mesh-version": uint32(wire.ProtocolVersion)},
+		"an unknown node": {"posthouse:cluster": "test", "posthouse:node": "z", "posthouse:mesh-version": uint32(wire.ProtocolVersion)},
 		"another version": {"posthouse:cluster": "test", "posthouse:node": "b", "posthouse:mesh-version": uint32(99)},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -559,3 +546,23 @@ func TestBodiesBetweenNodesAlwaysFit(t *testing.T) {
 	}
 	eventually(t, "all bodies arrive", func() bool { return got.Load() == 4 })
 }
+
+// annotationGap is the annotation that reports dropped messages to a subscriber.
+const annotationGap amqp.Symbol = "x-opt-posthouse-gap"
+
+// Indexes into SendQueue.ByPriority.
+const (
+	normalPriority = 1
+	highPriority   = 2
+)
+
+// anyPublisher returns a snapshot of one of r's publishers. It is zero if there is none.
+func anyPublisher(r *Router) forward.PublisherState {
+	if all := r.fwd.Testing().Publishers(); len(all) > 0 {
+		return all[0]
+	}
+	return forward.PublisherState{}
+}
+
+// peerOf returns a snapshot of r's connections with another router.
+func peerOf(r *Router, node string) peering.PeerState { return r.peers.Testing().Peer(node) }

@@ -4,12 +4,11 @@ import (
 	"bytes"
 	"fmt"
 	"testing"
-	"time"
 
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -146,8 +145,8 @@ func TestDrainGetsWhatWaitsElsewhere(t *testing.T) {
 // waitingFor waits until a node knows of so many messages that wait for its consumers.
 func waitingFor(t *testing.T, r *Router, address string, n int) {
 	t.Helper()
-	x := r.table.anycastAt(address)
-	eventually(t, fmt.Sprint(n, " messages wait"), func() bool { got, _ := x.waits(); return got >= n })
+	x := anycast.At(r.fwd.Table.Find(address))
+	eventually(t, fmt.Sprint(n, " messages wait"), func() bool { got, _ := x.Backlog(); return got >= n })
 }
 
 // Consumers come and go, at any node, and every job is done by one of them.
@@ -158,12 +157,12 @@ func TestJobsOfConsumersThatLeave(t *testing.T) {
 	s := sender(t, routers[0], "jobs", nil)
 	const all = 600
 	receipts := publishJobs(t, s, 0, all)
-	x := routers[0].table.anycastAt("jobs")
+	x := anycast.At(routers[0].fwd.Table.Find("jobs"))
 	for i := range 20 {
 		rcv := receiver(t, routers[i%2], "jobs", int32(1+i%5))
 		var m *goamqp.Message
 		eventually(t, "the new consumer has a job", func() bool {
-			if waiting, _ := x.waits(); waiting == 0 { // the consumer that stays may have done them all
+			if waiting, _ := x.Backlog(); waiting == 0 { // the consumer that stays may have done them all
 				receipts = append(receipts, publishJobs(t, s, len(receipts), len(receipts)+1)...)
 			}
 			m = rcv.Prefetched()
@@ -192,14 +191,8 @@ func TestJobsOfConsumersThatLeave(t *testing.T) {
 		t.Errorf("%d are accepted, and %d were done", accepted, stays.count())
 	}
 	eventually(t, "nothing is on its way", func() bool {
-		x.mu.Lock()
-		defer x.mu.Unlock()
-		for _, e := range x.elsewhere {
-			if e.lent != 0 {
-				return false
-			}
-		}
-		return len(x.away) == 0 && x.waiting.len() == 0
+		s := x.TestingState()
+		return s.Lent == 0 && s.Unsettled == 0 && s.Waiting == 0
 	})
 }
 
@@ -247,34 +240,4 @@ func TestWhatWaitsElsewhereIsShown(t *testing.T) {
 	work(t, receiver(t, routers[0], "jobs", 1), 0)
 	allAccepted(t, receipts)
 	eventually(t, "nothing waits for it", func() bool { return linkOn(t, routers[1], "jobs").Waiting == 0 })
-}
-
-// A copy comes back from a node that was forgotten meanwhile.
-func TestAJobComesBackFromAForgottenNode(t *testing.T) {
-	r := start(t, distributes(store.Balanced))[0]
-	o := &outlet{router: r, node: "forgotten", unsettled: 1}
-	a := &address{name: "jobs"}
-	a.outlets.Store(&outlets{all: []*outlet{o}})
-	x := newAnycast(r, a, store.Balanced)
-	x.away[o], x.elsewhere[o] = 1, &elsewhere{lent: 1}
-	d := &delivery{any: x, lent: true, turn: 1}
-	o.outcome(&endpoint.Outcome{Cookie: d, Final: true}, nil)
-	if x.waiting.len() != 1 {
-		t.Errorf("%d wait", x.waiting.len())
-	}
-}
-
-// A copy that comes back may go to the next one as soon as it waits: by then it must not count as being where it was, and never twice.
-func TestAJobThatComesBackIsCountedOnce(t *testing.T) {
-	r := start(t, distributes(store.Balanced))[0]
-	o := &outlet{router: r, node: "elsewhere", unsettled: 2}
-	a := &address{name: "jobs"}
-	a.outlets.Store(&outlets{all: []*outlet{o}})
-	x := newAnycast(r, a, store.Balanced)
-	x.away[o], x.elsewhere[o] = 2, &elsewhere{lent: 2, sought: time.Now()}
-	d := &delivery{any: x, lent: true, turn: 1}
-	o.outcome(&endpoint.Outcome{Cookie: d, Final: true}, nil)
-	if x.away[o] != 1 || x.elsewhere[o].lent != 1 || d.lent || x.waiting.len() != 1 {
-		t.Errorf("%d are away, %d lent, %d wait", x.away[o], x.elsewhere[o].lent, x.waiting.len())
-	}
 }

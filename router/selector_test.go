@@ -56,7 +56,7 @@ func TestSelectors(t *testing.T) {
 			t.Errorf("what nobody selects ends as %T, %v", state, err)
 		}
 	}
-	if got := counter(t, routers[0].metrics.unrouted); got != 10 {
+	if got := counter(t, routers[0].fwd.Testing().Counters().Unrouted); got != 10 {
 		t.Errorf("%v messages are counted as wanted by nobody, want 10", got)
 	}
 }

@@ -5,6 +5,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -31,10 +32,10 @@ func (h *clients) attachShared(l *endpoint.Sender, remote *amqp.Attach, former *
 		d.begin() // an edge does not track auto-created queues; the interior router ends the link when the queue is gone
 		return nil
 	}
-	h.router.sharers.add(d)
+	h.router.queueLinks.add(d)
 	d.begin()
 	if h.router.store.Distribution(source.Address) != store.Queue { // since it was asked
-		h.router.sharers.end(d)
+		h.router.queueLinks.end(d)
 	}
 	return nil
 }
@@ -67,31 +68,31 @@ func (s *sharers) end(d *durable) {
 
 // reshare ends the links that receive in another way than the policies say now, so that they come again.
 func (r *Router) reshare() {
-	r.sharers.mu.Lock()
-	all := make([]*durable, 0, len(r.sharers.all))
-	for d := range r.sharers.all {
+	r.queueLinks.mu.Lock()
+	all := make([]*durable, 0, len(r.queueLinks.all))
+	for d := range r.queueLinks.all {
 		all = append(all, d)
 	}
-	r.sharers.mu.Unlock()
+	r.queueLinks.mu.Unlock()
 	for _, d := range all {
 		if r.store.Distribution(d.request.Source.Address) != store.Queue {
-			r.sharers.end(d)
+			r.queueLinks.end(d)
 		}
 	}
-	for _, a := range r.table.withReceivers() {
-		if r.store.Distribution(a.name) == store.Queue {
-			for _, o := range a.targets().all {
-				r.endDirect(o, a.name)
+	for _, a := range r.fwd.Table.WithConsumers() {
+		if r.store.Distribution(a.Name) == store.Queue {
+			for _, o := range a.Targets().Queues {
+				r.endDirect(o, a.Name)
 			}
 		}
 	}
 }
 
 // endDirect ends a client's receiver that gets copies of what is shared now.
-func (r *Router) endDirect(o *outlet, address string) {
-	if o.edge {
-		r.edges.sendQueueStatus(o.node, address)
-	} else if !o.remote() {
-		o.sender.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced, "the policy of %q has changed: what is published to it is kept, and goes to one receiver; attach again", address))
+func (r *Router) endDirect(o *forward.SendQueue, address string) {
+	if o.Edge {
+		r.edges.NotifyQueue(o.Node, address)
+	} else if !o.Remote() {
+		o.Link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced, "the policy of %q has changed: what is published to it is kept, and goes to one receiver; attach again", address))
 	}
 }

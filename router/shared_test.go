@@ -161,8 +161,8 @@ func TestQueueConsumersWithEqualNamesCoexist(t *testing.T) {
 		}
 	}
 	eventually(t, "nothing is remembered", func() bool {
-		r.sharers.mu.Lock()
-		defer r.sharers.mu.Unlock()
-		return len(r.sharers.all) == 0
+		r.queueLinks.mu.Lock()
+		defer r.queueLinks.mu.Unlock()
+		return len(r.queueLinks.all) == 0
 	})
 }

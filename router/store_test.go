@@ -18,6 +18,7 @@ import (
 	dto "github.com/prometheus/client_model/go"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -221,7 +222,7 @@ func TestWithheldPublishesReachWhoCameMeanwhile(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "it is withheld", func() bool { return counter(t, routers[0].metrics.withheld) == 1 })
+	eventually(t, "it is withheld", func() bool { return counter(t, routers[0].fwd.Testing().Counters().Withheld) == 1 })
 	rcv := receiver(t, routers[1], "a", 10)
 	reaches(t, routers[0], "a", 1)
 	st.admit(store.Admission{})
@@ -391,7 +392,7 @@ func TestADeliverysTTLIsWhatIsLeft(t *testing.T) {
 	} {
 		m := amqp.Message{Header: &amqp.Header{Durable: true, Priority: 4, TTL: x.ttl}, Properties: &amqp.Properties{Subject: "s"}, Value: "x"}
 		stored := store.Delivery{Payload: m.Append(nil), StoredAt: x.since}
-		head, tail, _, err := storedHead(nil, &stored)
+		head, tail, _, err := forward.StoredHead(nil, &stored)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -406,44 +407,6 @@ func TestADeliverysTTLIsWhatIsLeft(t *testing.T) {
 		got.Header.TTL, got.Header.FirstAcquirer = x.ttl, false
 		if !bytes.Equal(got.Append(nil), stored.Payload) {
 			t.Errorf("%+v: more than the ttl has changed: %+v", x, got)
-		}
-	}
-}
-
-// 3.4.5: what the subscriber has given a message replaces or joins what its publisher has. A gap that it sent back with the rest is not told
-// again, and nothing else changes.
-func TestAnnotationsOfTheSubscriberAreMerged(t *testing.T) {
-	annotation := func(key amqp.Symbol, v any) amqp.MapEntry { return amqp.MapEntry{Key: key, Value: v} }
-	old := amqp.Map{annotation("x-opt-stays", uint32(1)), annotation("x-opt-changes", uint32(2))}
-	twice := append(old[:2:2], old[1])
-	notes := map[amqp.Symbol]any{"x-opt-changes": "new", "x-opt-comes": []string{"a", "b"}, "x-opt-null": nil, AnnotationGap: "an old one",
-		"x-opt-posthouse-dead-letter": "forged"}
-	notes = withoutReserved(amqp.Modified{MessageAnnotations: notes}).(amqp.Modified).MessageAnnotations
-	merged := amqp.Map{old[0], annotation("x-opt-changes", "new"), annotation("x-opt-comes", []string{"a", "b"}), annotation("x-opt-null", nil)}
-	for what, x := range map[string]struct {
-		old, want amqp.Map
-		notes     []byte
-		gap       *store.GapReport
-	}{
-		"merged":              {old, merged, amqp.AppendState(nil, amqp.Modified{DeliveryFailed: true, MessageAnnotations: notes}), nil},
-		"to none":             {nil, merged[1:], amqp.AppendState(nil, amqp.Modified{MessageAnnotations: notes}), nil},
-		"with a gap":          {old, append(merged[:4:4], annotation(AnnotationGap, nil)), amqp.AppendState(nil, amqp.Modified{MessageAnnotations: notes}), &store.GapReport{Gap: model.Gap{Messages: 1}}},
-		"none":                {old, old, nil, nil},
-		"a changed one twice": {twice, twice, amqp.AppendState(nil, amqp.Modified{MessageAnnotations: notes}), nil},
-		"of another state":    {old, old, amqp.AppendState(nil, amqp.Accepted{}), nil},
-		"no state":            {old, old, []byte{0xff}, nil},
-	} {
-		m := amqp.Message{Header: &amqp.Header{Durable: true, Priority: 4, FirstAcquirer: true}, MessageAnnotations: x.old, Properties: &amqp.Properties{Subject: "s"}, Value: "x"}
-		head, tail, _, err := storedHead([]byte("front"), &store.Delivery{Payload: m.Append(nil), Annotations: x.notes, Gap: x.gap})
-		if err != nil {
-			t.Fatalf("%s: %v", what, err)
-		}
-		if x.gap != nil {
-			x.want[4].Value = x.gap.Annotation()
-		}
-		m.MessageAnnotations = x.want
-		if want := m.Append([]byte("front")); !bytes.Equal(append(head, tail...), want) {
-			t.Errorf("%s: delivered as\n%q, want\n%q", what, append(head, tail...), want)
 		}
 	}
 }
@@ -669,9 +632,7 @@ func TestPresettledPublishesOutliveTheirLink(t *testing.T) {
 	st.admit(store.Admission{Kind: store.Durable})
 	eventually(t, "all are published", func() bool { return st.len() == 3 })
 	eventually(t, "the address is forgotten", func() bool {
-		r.table.mu.Lock()
-		defer r.table.mu.Unlock()
-		return len(r.table.addresses) == 0
+		return len(r.fwd.Testing().Addresses()) == 0
 	})
 }
 

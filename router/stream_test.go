@@ -12,11 +12,13 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/anycast"
+	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// wire is a client that says what the test says, frame by frame, with one session.
-type wire struct {
+// rawConn is a client that says what the test says, frame by frame, with one session.
+type rawConn struct {
 	t  *testing.T
 	nc net.Conn
 	in []byte
@@ -24,30 +26,30 @@ type wire struct {
 }
 
 // dialWire begins a session and attaches a link: handle 0, that sends or receives. The peer may send so many frames.
-func dialWire(t *testing.T, r *Router, role amqp.Role, address string, window uint32) *wire {
+func dialWire(t *testing.T, r *Router, role amqp.Role, address string, window uint32) *rawConn {
 	t.Helper()
 	return dialWireWith(t, r, role, &amqp.Source{Address: address}, window)
 }
 
-func dialWireWith(t *testing.T, r *Router, role amqp.Role, source *amqp.Source, window uint32) *wire {
+func dialWireWith(t *testing.T, r *Router, role amqp.Role, source *amqp.Source, window uint32) *rawConn {
 	t.Helper()
 	return dialWireAs(t, r, &amqp.Attach{Role: role, Source: source, Target: &amqp.Target{Address: source.Address}}, window)
 }
 
-func dialWireAs(t *testing.T, r *Router, a *amqp.Attach, window uint32) *wire {
+func dialWireAs(t *testing.T, r *Router, a *amqp.Attach, window uint32) *rawConn {
 	t.Helper()
 	return dialWireFrom(t, r, func(address net.Addr) string { return fmt.Sprint("wire", address) }, a, window)
 }
 
 // dialWireFrom says which container-id the client has that is at an address.
-func dialWireFrom(t *testing.T, r *Router, container func(net.Addr) string, a *amqp.Attach, window uint32) *wire {
+func dialWireFrom(t *testing.T, r *Router, container func(net.Addr) string, a *amqp.Attach, window uint32) *rawConn {
 	t.Helper()
 	nc, err := net.Dial("tcp", r.cfg.Clients.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { nc.Close() })
-	w := &wire{t: t, nc: nc}
+	w := &rawConn{t: t, nc: nc}
 	if _, err := nc.Write(amqp.HeaderAMQP.Append(nil)); err != nil {
 		t.Fatal(err)
 	}
@@ -64,7 +66,7 @@ func dialWireFrom(t *testing.T, r *Router, container func(net.Addr) string, a *a
 	return w
 }
 
-func (w *wire) say(p amqp.Performative, payload ...byte) {
+func (w *rawConn) say(p amqp.Performative, payload ...byte) {
 	w.t.Helper()
 	b := amqp.BeginFrame(nil, amqp.FrameAMQP, 0)
 	b = append(p.Append(b), payload...)
@@ -75,7 +77,7 @@ func (w *wire) say(p amqp.Performative, payload ...byte) {
 }
 
 // next reads the next frame of that type, whatever is before it.
-func next[T amqp.Performative](w *wire) (T, []byte) {
+func next[T amqp.Performative](w *rawConn) (T, []byte) {
 	w.t.Helper()
 	_ = w.nc.SetReadDeadline(time.Now().Add(hangs))
 	buf := make([]byte, 64<<10)
@@ -115,7 +117,7 @@ func next[T amqp.Performative](w *wire) (T, []byte) {
 }
 
 // credit waits until there is some.
-func (w *wire) credit() {
+func (w *rawConn) credit() {
 	w.t.Helper()
 	for {
 		if f, _ := next[*amqp.Flow](w); f.LinkCredit.Or(0) > 0 {
@@ -125,12 +127,12 @@ func (w *wire) credit() {
 }
 
 // begin sends the first frame of a delivery, part the others.
-func (w *wire) begin(payload []byte) {
+func (w *rawConn) begin(payload []byte) {
 	w.say(&amqp.Transfer{DeliveryID: amqp.Some(w.id), DeliveryTag: []byte{byte(w.id)}, MessageFormat: amqp.Some(uint32(0)), More: true}, payload...)
 	w.id++
 }
 
-func (w *wire) part(payload []byte, more bool) { w.say(&amqp.Transfer{More: more}, payload...) }
+func (w *rawConn) part(payload []byte, more bool) { w.say(&amqp.Transfer{More: more}, payload...) }
 
 // large is a message with a body of so many bytes, and frames is it in pieces.
 func large(size int) []byte {
@@ -144,7 +146,7 @@ func large(size int) []byte {
 
 const piece = 32 << 10
 
-func (w *wire) most(message []byte, but int) (rest []byte) {
+func (w *rawConn) most(message []byte, but int) (rest []byte) {
 	w.begin(message[:piece])
 	for message = message[piece:]; len(message) > but; message = message[min(piece, len(message)):] {
 		w.part(message[:min(piece, len(message))], true)
@@ -157,10 +159,8 @@ func idle(t *testing.T, routers ...*Router) {
 	t.Helper()
 	for _, r := range routers {
 		eventually(t, "nothing is left of a message at "+r.cfg.Node, func() bool {
-			r.incoming.mu.Lock()
-			n := len(r.incoming.all)
-			r.incoming.mu.Unlock()
-			return r.budget.Used() < 1<<20 && n == 0
+			n := r.fwd.Testing().IncomingStreams()
+			return r.fwd.Budget.Used() < 1<<20 && n == 0
 		})
 	}
 }
@@ -177,8 +177,8 @@ func TestLargeMessagesGoOutAsTheyComeIn(t *testing.T) {
 		message := large(3<<20 + int(round))
 		rest := pub.most(message, 100)
 		got := [2][]byte{}
-		for i, w := range []*wire{near, far} {
-			for len(got[i]) < MaxCaptured {
+		for i, w := range []*rawConn{near, far} {
+			for len(got[i]) < forward.MaxInline {
 				tr, payload := next[*amqp.Transfer](w)
 				got[i] = append(got[i], payload...)
 				if !tr.More {
@@ -189,7 +189,7 @@ func TestLargeMessagesGoOutAsTheyComeIn(t *testing.T) {
 			w.say(&amqp.Disposition{Role: amqp.RoleReceiver, First: round, Last: round, Settled: true, State: amqp.Accepted{}})
 		}
 		pub.part(rest, false)
-		for i, w := range []*wire{near, far} {
+		for i, w := range []*rawConn{near, far} {
 			for {
 				tr, payload := next[*amqp.Transfer](w)
 				got[i] = append(got[i], payload...)
@@ -209,7 +209,7 @@ func TestLargeMessagesGoOutAsTheyComeIn(t *testing.T) {
 		}
 	}
 	idle(t, routers...)
-	if n := len(routers[0].nodes.named("b").out.streams.all); n != 1 {
+	if n := peerOf(routers[0], "b").Out.TestingStreamLinks(); n != 1 {
 		t.Errorf("%d links for streams", n)
 	}
 }
@@ -223,7 +223,7 @@ func TestAbortedLargeMessages(t *testing.T) {
 		pub := dialWire(t, routers[0], amqp.RoleSender, "films", 1<<20)
 		pub.credit()
 		pub.most(large(2<<20), 1000)
-		for _, w := range []*wire{near, far} {
+		for _, w := range []*rawConn{near, far} {
 			next[*amqp.Transfer](w)
 		}
 		if leave {
@@ -231,7 +231,7 @@ func TestAbortedLargeMessages(t *testing.T) {
 		} else {
 			pub.say(&amqp.Transfer{Aborted: true})
 		}
-		for _, w := range []*wire{near, far} {
+		for _, w := range []*rawConn{near, far} {
 			for {
 				if tr, _ := next[*amqp.Transfer](w); tr.Aborted {
 					break
@@ -244,7 +244,7 @@ func TestAbortedLargeMessages(t *testing.T) {
 		if !leave {
 			// The link goes on, and the credit is there again.
 			pub.say(&amqp.Transfer{DeliveryID: amqp.Some(pub.id), DeliveryTag: []byte{9}}, large(10)...)
-			for _, w := range []*wire{near, far} {
+			for _, w := range []*rawConn{near, far} {
 				tr, _ := next[*amqp.Transfer](w)
 				w.say(&amqp.Disposition{Role: amqp.RoleReceiver, First: tr.DeliveryID.Value, Last: tr.DeliveryID.Value, Settled: true, State: amqp.Accepted{}})
 			}
@@ -281,7 +281,7 @@ func TestWithheldLargeMessages(t *testing.T) {
 		pub.credit()
 		message := large(2 << 20)
 		rest := pub.most(message, 1000)
-		eventually(t, "it is held", func() bool { return r.budget.Used() > 1<<20 })
+		eventually(t, "it is held", func() bool { return r.fwd.Budget.Used() > 1<<20 })
 		st.admit(store.Admission{Kind: then})
 		st.changed()
 		pub.part(rest, false)
@@ -313,7 +313,7 @@ func TestWithheldLargeMessages(t *testing.T) {
 // A receiver that takes nothing is given up for the message, which goes on to the others; and while it takes nothing it holds up no further one.
 func TestADeadReceiverOfLargeMessages(t *testing.T) {
 	const patience = 5 * time.Second
-	r := start(t, func(c *Config) { c.SubscriberWindow = NewWindow(1000, 16<<20, patience) })[0]
+	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: patience} })[0]
 	dead := dialWire(t, r, amqp.RoleReceiver, "films", 3) // frames, and then none
 	quick := receiver(t, r, "films", 10)
 	reaches(t, r, "films", 2)
@@ -364,7 +364,9 @@ func TestADeadReceiverOfLargeMessages(t *testing.T) {
 
 // A publisher that stops in the middle of a message is detached, since it holds up all others.
 func TestAPublisherThatStopsInTheMiddle(t *testing.T) {
-	r := start(t, func(c *Config) { c.SubscriberWindow = NewWindow(1000, 16<<20, time.Second) })[0]
+	r := start(t, func(c *Config) {
+		c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: time.Second}
+	})[0]
 	rcv := dialWire(t, r, amqp.RoleReceiver, "films", 1<<20)
 	reaches(t, r, "films", 1)
 	pub := dialWire(t, r, amqp.RoleSender, "films", 1<<20)
@@ -450,11 +452,9 @@ func TestLargeMessagesOfAllKinds(t *testing.T) {
 		if a, b := all[0].count(), all[1].count(); a+b != 10 || a == 0 || b == 0 {
 			t.Errorf("%d and %d came", a, b)
 		}
-		x := routers[0].table.find("jobs").any.Load()
+		x := anycast.At(routers[0].fwd.Table.Find("jobs"))
 		eventually(t, "nothing is away", func() bool {
-			x.mu.Lock()
-			defer x.mu.Unlock()
-			return len(x.away) == 0
+			return x.TestingState().Unsettled == 0
 		})
 	})
 	t.Run("relay, presettled", func(t *testing.T) {
@@ -511,14 +511,16 @@ func TestLargeMessagesComeInOneOrder(t *testing.T) {
 		})
 	}
 	wg.Wait()
-	if n := counter(t, r.metrics.dropped.WithLabelValues(dropTime)); n != 0 {
+	if n := counter(t, r.fwd.Testing().Dropped("time")); n != 0 {
 		t.Errorf("%v copies were given up", n)
 	}
 }
 
 // A subscriber that stops reading its socket blocks its connection's writer. The publisher must go on all the same.
 func TestG09FrozenSubscriberOfLargeMessages(t *testing.T) {
-	r := start(t, func(c *Config) { c.SubscriberWindow = NewWindow(1000, 16<<20, time.Second) })[0]
+	r := start(t, func(c *Config) {
+		c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: time.Second}
+	})[0]
 	dialWire(t, r, amqp.RoleReceiver, "films", 1<<20)
 	reaches(t, r, "films", 1)
 	if state := send(t, sender(t, r, "films", nil), string(make([]byte, 24<<20))); !is[*goamqp.StateAccepted](state) {
@@ -528,7 +530,7 @@ func TestG09FrozenSubscriberOfLargeMessages(t *testing.T) {
 
 // A large reply waits for the requester's credit like a small one, within the temporary queue's byte limit.
 func TestTemporaryQueueBuffersLargeMessages(t *testing.T) {
-	r := start(t, func(c *Config) { c.SubscriberWindow = NewWindow(1000, 8<<20, 2*hangs) })[0]
+	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 1000, Bytes: 8 << 20, Timeout: 2 * hangs} })[0]
 	rcv, err := session(t, r).NewReceiver(background(t), "", &goamqp.ReceiverOptions{DynamicAddress: true, Credit: -1})
 	if err != nil {
 		t.Fatal(err)
@@ -539,8 +541,8 @@ func TestTemporaryQueueBuffersLargeMessages(t *testing.T) {
 			t.Errorf("answered %T", state)
 		}
 	}
-	eventually(t, "the second message is dropped", func() bool { return counter(t, r.metrics.dropped.WithLabelValues(dropWindow)) == 1 })
-	r.slow.expire(time.Now().Add(time.Hour))
+	eventually(t, "the second message is dropped", func() bool { return counter(t, r.fwd.Testing().Dropped("window")) == 1 })
+	r.fwd.Testing().ExpireCopies(time.Now().Add(time.Hour))
 	if err := rcv.IssueCredit(1); err != nil {
 		t.Fatal(err)
 	}

@@ -11,18 +11,10 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/peering"
 )
 
 // inUse is the connection on which a node is spoken to; nil: there is none.
-func (n *node) inUse() *outbound {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if !n.upLocked() {
-		return nil
-	}
-	return n.out
-}
 
 // A connection breaks while it is being left. The next one is in use by then, and what waypoints say goes by that.
 func TestAConnectionBreaksWhileItIsLeft(t *testing.T) {
@@ -31,12 +23,11 @@ func TestAConnectionBreaksWhileItIsLeft(t *testing.T) {
 	routers[0].Network().Receive(func(string, []byte) {})
 	routers[1].Network().Receive(func(_ string, body []byte) { heard <- string(body) })
 	run(t, routers)
-	n := routers[0].nodes.named("b")
-	old := n.inUse()
-	old.conn.Abort()
-	var next *outbound
-	eventually(t, "there is another one", func() bool { next = n.inUse(); return next != nil && next != old })
-	n.leave(old, next)
+	old := peerOf(routers[0], "b").Out
+	old.TestingAbort()
+	var next *peering.TestingConn
+	eventually(t, "there is another one", func() bool { next = peerOf(routers[0], "b").Out; return next != nil && next != old })
+	old.TestingHandOver(next)
 	if !routers[0].Network().Send("b", []byte("hello")) {
 		t.Fatal("there is no way")
 	}
@@ -49,14 +40,14 @@ func TestWhatWaitsForABetterWayIsNotLate(t *testing.T) {
 	a, b := routers[0], routers[1]
 	r := receiver(t, b, "news", 10)
 	reaches(t, a, "news", 1)
-	link := a.nodes.named("b").inUse().direct.links()[rank(endpoint.PriorityNormal)]
-	link.holdBack(true)
+	link := peerOf(a, "b").Direct.ByPriority()[normalPriority]
+	link.SetPaused(true)
 	if err := tell(sender(t, a, "news", nil), "hello", true); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "it waits", func() bool { return link.waits() == 1 })
-	a.slow.expire(time.Now().Add(time.Hour))
-	link.holdBack(false)
+	eventually(t, "it waits", func() bool { return link.Pending() == 1 })
+	a.fwd.Testing().ExpireCopies(time.Now().Add(time.Hour))
+	link.SetPaused(false)
 	if m := receive(t, r); text(m) != "hello" {
 		t.Errorf("got %s", text(m))
 	}
@@ -71,7 +62,7 @@ func TestConnectionsThatAreLeftDoNotPileUp(t *testing.T) {
 	a, b := routers[0], routers[1]
 	r := temporaryReceiver(t, session(t, b))
 	s := sender(t, a, r.Address(), nil)
-	var left []*outbound
+	var left []*peering.TestingConn
 	for range 2 {
 		left = append(left, x.reroute(t, routers, true))
 		if _, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("hello")), nil); err != nil {
@@ -80,8 +71,8 @@ func TestConnectionsThatAreLeftDoNotPileUp(t *testing.T) {
 		receive(t, r)
 		x.reroute(t, routers, false)
 	}
-	eventually(t, "the first one is closed", func() bool { return left[0].while.Err() != nil })
-	if left[1].while.Err() != nil || !left[1].busy() {
+	eventually(t, "the first one is closed", func() bool { return left[0].TestingClosed() })
+	if left[1].TestingClosed() || !left[1].TestingBusy() {
 		t.Error("the last one is closed before all has an outcome")
 	}
 }
@@ -114,15 +105,14 @@ func TestNobodyWaitsForADeadAddress(t *testing.T) {
 					return d.DialContext(ctx, "tcp", p.Address)
 				}
 			}, patient, patient)
-			n := routers[0].nodes.named("b")
 			cut.Store(true)
-			n.inUse().conn.Abort()
-			var way *outbound
-			eventually(t, "b is reached by c", func() bool { way = n.inUse(); return way != nil && way.cost == 0 })
+			peerOf(routers[0], "b").Out.TestingAbort()
+			var way *peering.TestingConn
+			eventually(t, "b is reached by c", func() bool { way = peerOf(routers[0], "b").Out; return way != nil && way.TestingCost() == 0 })
 			dying.Store(true)
 			eventually(t, "its address is tried", func() bool { return !dying.Load() })
-			way.conn.Abort()
-			eventually(t, "it is reached again", func() bool { out := n.inUse(); return out != nil && out != way })
+			way.TestingAbort()
+			eventually(t, "it is reached again", func() bool { out := peerOf(routers[0], "b").Out; return out != nil && out != way })
 		})
 	}
 }

@@ -11,6 +11,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/forward"
 )
 
 func temporaryReceiver(t *testing.T, s *goamqp.Session) *goamqp.Receiver {
@@ -54,13 +55,11 @@ func TestTemporaryAddress(t *testing.T) {
 			}
 		}
 		if i > 0 {
-			r.table.mu.Lock()
-			for name, a := range r.table.addresses {
-				if a.others != nil {
+			for _, name := range r.fwd.Testing().Addresses() {
+				if r.fwd.Testing().Address(name).RemoteInterest {
 					t.Errorf("%s was told of %s", r.cfg.Node, name)
 				}
 			}
-			r.table.mu.Unlock()
 		}
 	}
 }
@@ -86,7 +85,7 @@ func TestTemporaryAddressEnds(t *testing.T) {
 			t.Errorf("a new %s: %v", what, err)
 		}
 	}
-	if n := len(routers[0].temporaries.all); n != 0 {
+	if n := len(routers[0].fwd.Testing().Temporaries()); n != 0 {
 		t.Errorf("%d temporary addresses are left", n)
 	}
 }
@@ -103,7 +102,7 @@ func TestLifetimePolicies(t *testing.T) {
 		amqp.CodeDeleteOnClose: false, amqp.CodeDeleteOnNoMessages: false, amqp.CodeDeleteOnNoLinks: true, amqp.CodeDeleteOnNoLinksOrMessages: true,
 	} {
 		t.Run(fmt.Sprintf("%#x", policy), func(t *testing.T) {
-			lifetime := map[amqp.Symbol]any{lifetimePolicy: amqp.Described{Descriptor: policy, Value: []any{}}}
+			lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: policy, Value: []any{}}}
 			creator := dialWireWith(t, routers[0], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
 			answer, _ := next[*amqp.Attach](creator)
 			if !reflect.DeepEqual(answer.Source.DynamicNodeProperties, lifetime) {
@@ -132,7 +131,7 @@ func TestLifetimePolicies(t *testing.T) {
 			if err := rcv.Close(background(t)); err != nil {
 				t.Fatal(err)
 			}
-			eventually(t, "the address is gone", func() bool { return !routers[0].temporaries.has(name) })
+			eventually(t, "the address is gone", func() bool { return !routers[0].fwd.Temporaries.Exists(name) })
 		})
 	}
 }
@@ -151,8 +150,8 @@ func TestLifetimePoliciesAcrossEdges(t *testing.T) {
 				t.Run(fmt.Sprint(name, ", it stays: ", stays, ", they move: ", moves), func(t *testing.T) {
 					mostlyWaits(t)
 					c, all := newCutter(), start(t, plain, plain, plain)
-					all = append(all, edge(t, "e", c, all[0], all[1]), edge(t, "f", c, all[1], all[2]))
-					lifetime := map[amqp.Symbol]any{lifetimePolicy: amqp.Described{Descriptor: policy, Value: []any{}}}
+					all = append(all, startEdge(t, "e", c, all[0], all[1]), startEdge(t, "f", c, all[1], all[2]))
+					lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: policy, Value: []any{}}}
 					creator := dialWireWith(t, all[at.creator], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
 					answer, _ := next[*amqp.Attach](creator)
 					name := answer.Source.Address
@@ -172,16 +171,13 @@ func TestLifetimePoliciesAcrossEdges(t *testing.T) {
 						eventually(t, "the publisher is told", func() bool { return isDeleted(publisher.Send(background(t), to(name, "x"), nil)) })
 						return
 					}
-					here := &all[at.creator].temporaries
+					here := all[at.creator].fwd.Temporaries
 					eventually(t, "only others have links", func() bool {
-						here.mu.Lock()
-						defer here.mu.Unlock()
-						x := here.all[name]
+						x := all[at.creator].fwd.Testing().Temporaries()[name]
 						if x == nil {
 							t.Fatal("the address is gone")
 						}
-						_, has := x.links[x.creator]
-						return !has
+						return !x.CreatorLinked
 					})
 					if err := rcv.Close(background(t)); err != nil {
 						t.Fatal(err)
@@ -190,7 +186,7 @@ func TestLifetimePoliciesAcrossEdges(t *testing.T) {
 						t.Fatal(err)
 					}
 					if !moves { // else the links of the edges' lost connections count for a while
-						eventually(t, "the address is gone", func() bool { return !here.has(name) })
+						eventually(t, "the address is gone", func() bool { return !here.Exists(name) })
 					}
 				})
 			}
@@ -203,10 +199,10 @@ func TestLifetimePoliciesAcrossEdges(t *testing.T) {
 func TestEdgeAnswersPublishesToDeletedAddresses(t *testing.T) {
 	mostlyWaits(t)
 	routers := start(t, plain, plain)
-	e := edge(t, "e", newCutter(), routers[0])
+	e := startEdge(t, "e", newCutter(), routers[0])
 	s, ctx := sender(t, e, "", nil), background(t)
 	for i := range 200 {
-		receipt, err := s.SendWithReceipt(ctx, to(fmt.Sprint(temporaryPrefix, "b/gone", i), "x"), nil)
+		receipt, err := s.SendWithReceipt(ctx, to(fmt.Sprint(forward.TemporaryPrefix, "b/gone", i), "x"), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -221,8 +217,8 @@ func TestEdgeAnswersPublishesToDeletedAddresses(t *testing.T) {
 // An address to which only clients of an edge have links stays while the edge goes to another node.
 func TestAnEdgeThatMovesKeepsAnAddress(t *testing.T) {
 	c, routers := newCutter(), start(t, plain, plain, plain)
-	e := edge(t, "e", c, routers[0], routers[1])
-	lifetime := map[amqp.Symbol]any{lifetimePolicy: amqp.Described{Descriptor: amqp.CodeDeleteOnNoLinks, Value: []any{}}}
+	e := startEdge(t, "e", c, routers[0], routers[1])
+	lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: amqp.CodeDeleteOnNoLinks, Value: []any{}}}
 	creator := dialWireWith(t, routers[2], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
 	answer, _ := next[*amqp.Attach](creator)
 	name := answer.Source.Address
@@ -244,10 +240,10 @@ func TestAnAddressStaysWhileItsEdgeGoesInOrder(t *testing.T) {
 	b := start(t, func(c *Config) { c.Node = "b" })[0] // a does not hear from it that the edge has left, and has no reason to say again what links it has
 	run(t, []*Router{a})
 	e := buildEdge(t, "e", c, a, b)
-	e.uplink.betterEvery = 100 * time.Millisecond
+	e.uplink.Testing().SetFailbackInterval(100 * time.Millisecond)
 	c.set(e, a, true)
 	runEdge(t, e)
-	lifetime := map[amqp.Symbol]any{lifetimePolicy: amqp.Described{Descriptor: amqp.CodeDeleteOnNoLinks, Value: []any{}}}
+	lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: amqp.CodeDeleteOnNoLinks, Value: []any{}}}
 	creator := dialWireWith(t, e, amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
 	answer, _ := next[*amqp.Attach](creator)
 	name := answer.Source.Address
@@ -259,20 +255,20 @@ func TestAnAddressStaysWhileItsEdgeGoesInOrder(t *testing.T) {
 	c.set(e, a, false)
 	eventually(t, "the edge has moved", func() bool { return e.Above() == "a" })
 	linkedElsewhere(t, e, name)
-	e.temporaries.expire(time.Now().Add(time.Hour))
-	if !e.temporaries.has(name) {
+	e.fwd.Testing().ExpireTemporaries(time.Now().Add(time.Hour))
+	if !e.fwd.Temporaries.Exists(name) {
 		t.Fatal("the address is gone, though there is a link to it")
 	}
 	if err := r.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the address is gone", func() bool { return !e.temporaries.has(name) })
+	eventually(t, "the address is gone", func() bool { return !e.fwd.Temporaries.Exists(name) })
 }
 
 // An address ends while its edge has no node above: who has links to it elsewhere hears of that when there is one.
 func TestAnAddressEndsWhileItsEdgeIsAlone(t *testing.T) {
 	c, routers := newCutter(), start(t, plain, plain)
-	e := edge(t, "e", c, routers[0])
+	e := startEdge(t, "e", c, routers[0])
 	creator, err := goamqp.Dial(background(t), e.url(), nil)
 	if err != nil {
 		t.Fatal(err)
@@ -288,9 +284,9 @@ func TestAnAddressEndsWhileItsEdgeIsAlone(t *testing.T) {
 	}
 	linkedElsewhere(t, e, name)
 	c.set(e, routers[0], true)
-	eventually(t, "nobody is above", func() bool { return e.uplink.above.Load() == nil })
+	eventually(t, "nobody is above", func() bool { return e.Above() == "" })
 	creator.Close()
-	eventually(t, "the address is gone", func() bool { return !e.temporaries.has(name) })
+	eventually(t, "the address is gone", func() bool { return !e.fwd.Temporaries.Exists(name) })
 	c.set(e, routers[0], false)
 	for i, r := range elsewhere {
 		if _, err := r.Receive(background(t), nil); !isDeleted(err) {
@@ -303,21 +299,15 @@ func TestAnAddressEndsWhileItsEdgeIsAlone(t *testing.T) {
 func linkedElsewhere(t *testing.T, r *Router, name string) {
 	t.Helper()
 	eventually(t, "there are links elsewhere", func() bool {
-		r.temporaries.mu.Lock()
-		defer r.temporaries.mu.Unlock()
-		x := r.temporaries.all[name]
-		if x == nil || len(x.nodes) == 0 {
+		x := r.fwd.Testing().Temporaries()[name]
+		if x == nil || len(x.Nodes) == 0 {
 			return false
 		}
 		if r.uplink != nil { // those that it has left count for a while
-			above := r.uplink.above.Load()
-			if above == nil {
-				return false
-			}
-			since, has := x.nodes[above.key()]
+			since, has := x.Nodes[r.uplink.Testing().ConnID()]
 			return has && since.IsZero()
 		}
-		for _, since := range x.nodes {
+		for _, since := range x.Nodes {
 			if !since.IsZero() {
 				return false
 			}
@@ -330,52 +320,45 @@ func linkedElsewhere(t *testing.T, r *Router, name string) {
 func linkedFrom(t *testing.T, r *Router, name string, nodes int) {
 	t.Helper()
 	eventually(t, fmt.Sprint(nodes, " nodes have links"), func() bool {
-		r.temporaries.mu.Lock()
-		defer r.temporaries.mu.Unlock()
-		x := r.temporaries.all[name]
-		return x != nil && len(x.nodes) == nodes
+		x := r.fwd.Testing().Temporaries()[name]
+		return x != nil && len(x.Nodes) == nodes
 	})
 }
 
 // A node that is away for a moment keeps the addresses that its clients have links to; one that stays away does not, and is told when it is back.
 func TestTemporaryAddressOfANodeThatIsAway(t *testing.T) {
 	routers := start(t, plain, plain)
-	lifetime := map[amqp.Symbol]any{lifetimePolicy: amqp.Described{Descriptor: amqp.CodeDeleteOnNoLinks, Value: []any{}}}
+	lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: amqp.CodeDeleteOnNoLinks, Value: []any{}}}
 	creator := dialWireWith(t, routers[0], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
 	answer, _ := next[*amqp.Attach](creator)
 	name := answer.Source.Address
 	rcv := receiver(t, routers[1], name, 10)
 	linkedFrom(t, routers[0], name, 1)
 	creator.nc.Close()
-	here := &routers[0].temporaries
+	here := routers[0].fwd.Temporaries
 	away := func() { // it comes back at once, and says what it has
-		n := routers[1].nodes.named("a")
-		n.mu.Lock()
-		control := n.control
-		n.mu.Unlock()
+		control := peerOf(routers[1], "a").Control
 		control.Conn().Abort()
 		eventually(t, "the node is back", func() bool {
-			n.mu.Lock()
-			defer n.mu.Unlock()
-			return n.control != nil && n.control != control && n.told && len(n.linked) == 0
+			a := peerOf(routers[1], "a")
+			return a.Control != nil && a.Control != control && a.Synced
 		})
 	}
 	away()
 	eventually(t, "it has said what it has", func() bool {
-		here.mu.Lock()
-		defer here.mu.Unlock()
-		return here.all[name] != nil && here.all[name].nodes["b"].IsZero() && len(here.all[name].links) == 0
+		x := routers[0].fwd.Testing().Temporaries()[name]
+		return x != nil && x.Nodes["b"].IsZero() && x.Links == 0
 	})
-	here.expire(time.Now().Add(time.Hour))
-	if !here.has(name) {
+	routers[0].fwd.Testing().ExpireTemporaries(time.Now().Add(time.Hour))
+	if !here.Exists(name) {
 		t.Fatal("the address is gone, though a node has links to it")
 	}
 	now := time.Now()
-	here.doubt("b", now)
-	if here.expire(now.Add(nodePatience - 1)); !here.has(name) {
+	here.MarkStale("b", now)
+	if routers[0].fwd.Testing().ExpireTemporaries(now.Add(forward.TestingStaleLinkTimeout - 1)); !here.Exists(name) {
 		t.Fatal("the address is gone too early")
 	}
-	if here.expire(now.Add(nodePatience)); here.has(name) {
+	if routers[0].fwd.Testing().ExpireTemporaries(now.Add(forward.TestingStaleLinkTimeout)); here.Exists(name) {
 		t.Fatal("the address is still there")
 	}
 	away()

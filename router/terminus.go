@@ -5,6 +5,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -50,7 +51,7 @@ func (h *clients) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 		if *address = h.canonicalAddress(*address); *address == "" {
 			return req, amqp.Errorf(amqp.ErrCondInvalidField, `the address "/" is empty without its leading slash`)
 		}
-		if err := checkAddress(*address); err != nil {
+		if err := forward.CheckAddress(*address); err != nil {
 			return req, err
 		}
 		req.address = *address
@@ -58,9 +59,9 @@ func (h *clients) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 	requested := *capabilities
 	*capabilities = nil
 	switch {
-	case dynamic || temporaryNode(req.address) != "":
+	case dynamic || forward.TemporaryOwner(req.address) != "":
 		*capabilities = intersect(requested, capabilityTemporaryQueue, capabilityTemporaryTopic)
-	case !h.router.hasType(req.address):
+	case !h.router.fwd.HasType(req.address):
 	case slices.Contains(requested, capabilityQueue):
 		req.expects, *capabilities = store.QueueType, []amqp.Symbol{capabilityQueue}
 	case slices.Contains(requested, capabilityTopic):

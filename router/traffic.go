@@ -6,6 +6,8 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
 // Flow is what has gone one way.
@@ -58,11 +60,7 @@ func (r *Router) Traffic(most int) Traffic {
 		return cmp.Or(cmp.Compare(b.In+b.Out, a.In+a.Out), cmp.Compare(a.Address, b.Address))
 	})
 	t.Addresses = t.Addresses[:min(len(t.Addresses), most)]
-	for name, n := range r.nodes.all() {
-		if f, near := n.flow(); near {
-			t.To[name] = f
-		}
-	}
+	r.peers.Traffic(func(node string, messages, bytes uint64) { t.To[node] = Flow{messages, bytes} })
 	return t
 }
 
@@ -80,11 +78,11 @@ func (x *connection) countAddresses(all map[string]*AddressTraffic) {
 		for i := range links {
 			name := addressOf(&links[i])
 			switch name {
-			case linkEdge, linkWaypoint, linkDirect, linkStream: // an edge's, for whatever address
+			case wire.LinkEdge, wire.LinkWaypoint, wire.LinkDirect, wire.LinkStream: // an edge's, for whatever address
 				continue
 			}
-			if node := temporaryNode(name); node != "" {
-				name = temporaryPrefix + node
+			if node := forward.TemporaryOwner(name); node != "" {
+				name = forward.TemporaryPrefix + node
 			}
 			a := all[name]
 			if a == nil {
@@ -100,35 +98,4 @@ func (x *connection) countAddresses(all map[string]*AddressTraffic) {
 			}
 		}
 	}
-}
-
-// flow is what has gone to another node, if it is a neighbour. The bytes are all that its connections with this one took, for whatever node; the messages are
-// direct ones, for it or for it to hand on: what it carries unread for others counts where it ends.
-func (n *node) flow() (f Flow, near bool) {
-	n.mu.Lock()
-	control, direct, source, others, out := n.control, n.direct, n.source, n.cost == 0, n.out
-	n.mu.Unlock()
-	f.Bytes = n.nodes.carriers.Written(n.peer.Name)
-	if control != nil && n.peer.Address != "" && !others { // else that is on its way to a neighbour, and counts there
-		f.Bytes += control.Conn().Stats().BytesOut
-	}
-	if source != nil && source.caller == nil {
-		f.Bytes += source.conn.Stats().BytesOut
-	}
-	if direct != nil && out != nil {
-		f.Messages = out.streams.deliveries()
-		for _, o := range direct.links() {
-			f.Messages += o.sender.Deliveries()
-		}
-	}
-	return f, f.Bytes > 0
-}
-
-func (l *streamLinks) deliveries() (n uint64) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	for _, o := range l.all {
-		n += o.sender.Deliveries()
-	}
-	return n
 }

@@ -14,11 +14,11 @@ func BenchmarkReroute(b *testing.B) {
 	const addresses = 200_000
 	for _, node := range []string{"b", "c"} {
 		for i := range addresses {
-			r.table.wantedAt(node, fmt.Sprint("news.", i), 1)
+			r.fwd.Table.SetRemoteInterest(node, fmt.Sprint("news.", i), 1)
 		}
 	}
 	for b.Loop() {
-		r.table.reroute()
+		r.fwd.Table.Reroute()
 	}
 }
 
@@ -33,16 +33,14 @@ func BenchmarkRerouteManyNodes(b *testing.B) {
 				all[fmt.Sprint("jobs.", i)] = d
 			}
 			r := start(b, withStore(&fakeStore{distribution: all}))[0]
-			r.table.mu.Lock()
 			for i := range nodes {
 				name := fmt.Sprint("n", i)
-				r.table.links[name] = &outlet{router: r, node: name}
+				r.fwd.Table.SetPeerQueue(name, r.fwd.Testing().NewPeerQueue(name))
 			}
-			r.table.mu.Unlock()
 			for name := range all {
 				for i := range nodes {
 					if d == store.Balanced || (i+len(name)*7+int(name[len(name)-1]))%13 != 0 {
-						r.table.wantedAt(fmt.Sprint("n", i), name, 1)
+						r.fwd.Table.SetRemoteInterest(fmt.Sprint("n", i), name, 1)
 					}
 				}
 			}
@@ -57,12 +55,12 @@ func BenchmarkRerouteManyNodes(b *testing.B) {
 					case <-time.After(50 * time.Microsecond):
 					}
 					began := time.Now()
-					r.table.find("news")
+					r.fwd.Table.Find("news")
 					most = max(most, time.Since(began))
 				}
 			}()
 			for b.Loop() {
-				r.table.reroute()
+				r.fwd.Table.Reroute()
 			}
 			close(over)
 			b.ReportMetric(float64((<-longest).Microseconds()), "µs-locked")

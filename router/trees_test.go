@@ -22,7 +22,7 @@ func copiesSent(t *testing.T, atLeast int, routers ...*Router) (copies int) {
 	eventually(t, fmt.Sprint(atLeast, " copies are counted"), func() bool {
 		copies = 0
 		for _, r := range routers {
-			copies += int(counter(t, r.metrics.direct))
+			copies += int(counter(t, r.fwd.Testing().Counters().Direct))
 		}
 		return copies >= atLeast
 	})
@@ -243,29 +243,12 @@ func TestG05RedundantWaysNeverDuplicate(t *testing.T) {
 	}
 }
 
-// What a neighbour makes up takes no memory for long.
-func TestMadeUpLabels(t *testing.T) {
-	routers := start(t, plain, plain)
-	b := routers[1].table
-	for i := range 100_000 {
-		b.junction(fmt.Sprintf("a/x/1 b x%0100d / /", i))
-	}
-	n := 0
-	b.junctions.Load().all.Range(func(any, any) bool { n++; return true })
-	if n > 50_000 {
-		t.Errorf("%d labels are kept", n)
-	}
-	if x := b.junction("a/x/1 b nobody / /"); !x.here || x.lost != 1 {
-		t.Errorf("%+v", x)
-	}
-}
-
 // A node that comes back hears of all that others receive from, however much that is, and copies come through meanwhile.
 func TestManySubscriptionsElsewhere(t *testing.T) {
 	routers := build(t, plain, plain)
 	const addresses = 50_000
 	for i := range addresses {
-		routers[1].nodes.ways.want(fmt.Sprintf("<&>.%050d", i), 1)
+		routers[1].peers.SetInterest(fmt.Sprintf("<&>.%050d", i), 1)
 	}
 	run(t, routers)
 	for _, i := range []int{0, addresses / 2, addresses - 1} {
@@ -277,8 +260,8 @@ func TestManySubscriptionsElsewhere(t *testing.T) {
 func TestCopiesForThisNodeWaitForNoWays(t *testing.T) {
 	r := start(t, plain)[0]
 	here, s := receiver(t, r, "news", 1), sender(t, r, "news", nil)
-	r.table.changing.Lock()
-	defer r.table.changing.Unlock()
+	r.fwd.Testing().PathLock().Lock()
+	defer r.fwd.Testing().PathLock().Unlock()
 	if err := s.Send(background(t), goamqp.NewMessage([]byte("one")), &goamqp.SendOptions{Settled: true}); err != nil {
 		t.Fatal(err)
 	}

@@ -16,7 +16,7 @@ func TestTwoNodesOfOneName(t *testing.T) {
 	mostlyWaits(t)
 	routers := build(t, plain, plain)
 	a, b := routers[0], routers[1]
-	a.nodes.twinAfter = 10 * time.Millisecond
+	a.peers.Testing().SetDuplicateTimeout(10 * time.Millisecond)
 	run(t, routers)
 	var log logged
 	startTwin(t, b, &log, a)
@@ -37,19 +37,13 @@ func TestATwinNearbyGetsNothing(t *testing.T) {
 	a, c := routers[0], routers[2]
 	eventually(t, "c is heard", func() bool { return a.Connected()["c"] })
 	startTwin(t, c, new(logged), a)
-	eventually(t, "the other one is a neighbour", func() bool { return a.nodes.carriers.Cost("c") > 0 })
-	nc, err := a.nodes.carriers.Dial(background(t), "c")
+	eventually(t, "the other one is a neighbour", func() bool { return a.peers.Testing().HasTunnel("c") })
+	accepted, err := a.peers.Testing().DialTunnel(background(t), "c")
 	if err != nil {
 		t.Fatal(err)
 	}
-	var conns sync.WaitGroup
-	defer conns.Wait()
-	x := a.nodes.named("c").serve(t.Context(), nc, 1, &conns)
-	select {
-	case <-x.over:
-	case <-x.known:
+	if accepted {
 		t.Error("it is taken for the one that is far away")
-		x.conn.Abort()
 	}
 }
 

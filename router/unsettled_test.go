@@ -9,8 +9,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward"
 )
 
 // publishAll sends bodies of so many bytes with a window, and returns when all are answered.
@@ -86,7 +85,7 @@ func TestG07WhoSettlesNothingHoldsNothing(t *testing.T) {
 	reaches(t, routers[0], "news", 3)
 	publishAll(t, sender(t, routers[0], "news", nil), 3000, 10_000)
 	for _, r := range routers {
-		eventually(t, "the payloads are let go at "+r.cfg.Node, func() bool { return r.budget.Used() < 2<<20 })
+		eventually(t, "the payloads are let go at "+r.cfg.Node, func() bool { return r.fwd.Budget.Used() < 2<<20 })
 	}
 }
 
@@ -108,7 +107,7 @@ func TestG07OneConnectionBothWays(t *testing.T) {
 
 // A subscriber that settles nothing gets so many copies and no more, until it settles one.
 func TestG07UnsettledCopiesAreBounded(t *testing.T) {
-	r := start(t, func(c *Config) { c.SubscriberWindow = NewWindow(100, 1<<20, time.Hour) })[0]
+	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 100, Bytes: 1 << 20, Timeout: time.Hour} })[0]
 	lazy := receiver(t, r, "news", 100_000)
 	accepts(t, receiver(t, r, "news", 100_000))
 	reaches(t, r, "news", 2)
@@ -128,15 +127,15 @@ func TestG07UnsettledCopiesAreBounded(t *testing.T) {
 			}
 		}
 	}()
-	publishAll(t, sender(t, r, "news", nil), maxUnsettled+500, 1)
-	eventually(t, "as many as may be have come", func() bool { return got.Load() == maxUnsettled })
+	publishAll(t, sender(t, r, "news", nil), forward.TestingMaxUnsettled+500, 1)
+	eventually(t, "as many as may be have come", func() bool { return got.Load() == forward.TestingMaxUnsettled })
 	eventually(t, "100 of 500 copies wait and the rest is dropped", func() bool {
-		return counter(t, r.metrics.dropped.WithLabelValues(dropWindow)) == 400
+		return counter(t, r.fwd.Testing().Dropped("window")) == 400
 	})
 	if err := lazy.AcceptMessage(background(t), first); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "one more has come", func() bool { return got.Load() == maxUnsettled+1 })
+	eventually(t, "one more has come", func() bool { return got.Load() == forward.TestingMaxUnsettled+1 })
 	cancel()
 	<-done
 }
@@ -155,8 +154,8 @@ func TestDeliveryAnnotationsCostNoCopies(t *testing.T) {
 	if err := snd.Send(background(t), m, nil); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the message waits", func() bool { return r.budget.Used() > size/2 })
-	if used := r.budget.Used(); used > 3*size {
+	eventually(t, "the message waits", func() bool { return r.fwd.Budget.Used() > size/2 })
+	if used := r.fwd.Budget.Used(); used > 3*size {
 		t.Errorf("%d bytes are used for one message of %d", used, size)
 	}
 }
@@ -168,42 +167,8 @@ func TestModeSecondTakesItsWindow(t *testing.T) {
 	reaches(t, r, "news", 1)
 	second := &goamqp.SenderOptions{RequestedReceiverSettleMode: goamqp.ReceiverSettleModeSecond.Ptr()}
 	publishAll(t, sender(t, r, "news", second), 100, 10) // go-amqp settles, so its window opens again
-	p := r.publishers.link()
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if len(p.answered)+len(p.early) > 10 {
-		t.Errorf("%d deliveries are remembered, and %d", len(p.answered), len(p.early))
-	}
-}
-
-// What a publisher in mode second never settles takes its place for ever; what it settles first, or asks to be settled at once, does not.
-func TestModeSecondUnsettled(t *testing.T) {
-	for name, x := range map[string]struct{ second, early, free bool }{
-		"to be settled last": {true, false, false}, "settled before": {true, true, true}, "to be settled at once": {false, false, true}, "and settled before": {false, true, true},
-	} {
-		p := &publisher{answered: map[endpoint.DeliveryRef]bool{}, early: map[endpoint.DeliveryRef]struct{}{}}
-		d := &delivery{second: x.second}
-		if x.early {
-			p.settles(d.ref, nil)
-		}
-		if p.answers(d, true) != x.free || len(p.early) != 0 || (len(p.answered) == 0) != x.free {
-			t.Errorf("%s: %d are waited for, and %d were settled before", name, len(p.answered), len(p.early))
-		}
-	}
-}
-
-func TestReasonsAreShortened(t *testing.T) {
-	long := make([]byte, 5000)
-	for i := range long {
-		long[i] = "\xc3\xa4"[i%2]
-	}
-	for _, x := range []struct {
-		in   *amqp.Error
-		most int
-	}{{nil, 0}, {&amqp.Error{Condition: "a", Description: "b"}, 1}, {&amqp.Error{Condition: "a", Description: string(long), Info: map[amqp.Symbol]any{"k": string(long)}}, maxReason}} {
-		out := shortened(x.in)
-		if (out == nil) != (x.in == nil) || out != nil && (len(out.Description) > x.most || out.Condition != x.in.Condition || x.most == maxReason && out.Info != nil) {
-			t.Errorf("%v becomes %v", x.in, out)
-		}
+	p := anyPublisher(r)
+	if p.Unsettled > 10 {
+		t.Errorf("%d deliveries are remembered", p.Unsettled)
 	}
 }

@@ -15,6 +15,8 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/edge"
+	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -26,7 +28,7 @@ func TestEdgesLeaveBeforeTheStoreIsClosed(t *testing.T) {
 	a := build(t, plain)[0]
 	b := start(t, func(c *Config) { c.Node, c.Store = "b", kept() })[0]
 	a.SetStore(kept(), func() {
-		if n := len(a.edges.list()); n != 0 {
+		if n := a.edges.TestingLen(); n != 0 {
 			t.Errorf("%d edges are still there", n)
 		}
 	})
@@ -38,7 +40,7 @@ func TestEdgesLeaveBeforeTheStoreIsClosed(t *testing.T) {
 		}
 	})
 	t.Cleanup(func() { stop(); wg.Wait() })
-	e := edge(t, "e", nil, a, b)
+	e := startEdge(t, "e", nil, a, b)
 	s := sender(t, e, "a", nil)
 	for i := range 100 {
 		if i == 50 {
@@ -54,7 +56,7 @@ func TestEdgesLeaveBeforeTheStoreIsClosed(t *testing.T) {
 // A consumer may take his time: his word counts however late it comes. What nobody takes goes back after a while.
 func TestAnEdgeWaitsForConsumers(t *testing.T) {
 	a := start(t, withStore(&fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced}}))[0]
-	e := edge(t, "e", nil, a)
+	e := startEdge(t, "e", nil, a)
 	worker := receiver(t, a, "jobs", 1)
 	s := sender(t, e, "jobs", nil)
 	receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("long")), nil)
@@ -62,7 +64,7 @@ func TestAnEdgeWaitsForConsumers(t *testing.T) {
 		t.Fatal(err)
 	}
 	m := receive(t, worker)
-	e.uplink.look(time.Now().Add(time.Hour))
+	e.uplink.Tick(time.Now().Add(time.Hour))
 	if err := worker.AcceptMessage(background(t), m); err != nil {
 		t.Fatal(err)
 	}
@@ -92,7 +94,7 @@ func TestAnEdgeWaitsForConsumers(t *testing.T) {
 				// Advancing the clock also closes an idle link. Wait for the next one: a message that has had no link
 				// for an hour is rejected.
 				if linkUp(e, "jobs") != nil {
-					e.uplink.look(time.Now().Add(time.Hour))
+					e.uplink.Tick(time.Now().Add(time.Hour))
 				}
 			}
 		}
@@ -104,13 +106,13 @@ func TestARefusalIsThatOfANode(t *testing.T) {
 	refusing := &fakeStore{admission: store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")}}
 	routers := start(t, withStore(refusing), plain)
 	c := newCutter()
-	e := edge(t, "e", c, routers...)
+	e := startEdge(t, "e", c, routers...)
 	s := sender(t, e, "a", nil)
 	eventually(t, "the edge refuses it", func() bool {
 		return is[*goamqp.StateRejected](send(t, s, "x")) && e.store.Admit("a").Kind == store.Reject
 	})
 	c.set(e, routers[0], true)
-	eventually(t, "the edge is below another", func() bool { a := e.uplink.above.Load(); return a != nil && a.name == "b" })
+	eventually(t, "the edge is below another", func() bool { return e.Above() == "b" })
 	if state := send(t, s, "x"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("%T", state)
 	}
@@ -122,12 +124,12 @@ func TestWhatMayBeKeptIsNotRefused(t *testing.T) {
 	routers := start(t, withStore(st), func(c *Config) { c.MaxLinks = 1 })
 	receiver(t, routers[1], "other", 1) // has the only place there
 	c := newCutter()
-	e := edge(t, "e", c, routers...)
+	e := startEdge(t, "e", c, routers...)
 	receipt, err := sender(t, e, "a", nil).SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the edge knows that it is kept", func() bool { return st.len() == 1 && e.uplink.alone.heard("a").captured })
+	eventually(t, "the edge knows that it is kept", func() bool { return st.len() == 1 && e.uplink.Testing().KnowsDurable("a") })
 	c.set(e, routers[0], true)
 	var lost *goamqp.LinkError
 	if state, err := receipt.Wait(background(t)); !errors.As(err, &lost) {
@@ -140,7 +142,7 @@ func TestWhatMayBeKeptIsNotRefused(t *testing.T) {
 func TestARefusalIsTakenBack(t *testing.T) {
 	st := &fakeStore{admission: store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")}}
 	a := start(t, withStore(st))[0]
-	e := edge(t, "e", nil, a)
+	e := startEdge(t, "e", nil, a)
 	small, big := sender(t, e, "a", nil), sender(t, e, "a", nil)
 	st.admit(store.Admission{})
 	if state := send(t, small, "x"); !is[*goamqp.StateAccepted](state) {
@@ -152,9 +154,7 @@ func TestARefusalIsTakenBack(t *testing.T) {
 	}
 	eventually(t, "the edge refuses it", func() bool { return e.store.Admit("a").Kind == store.Reject })
 	eventually(t, "the large one's link is gone", func() bool {
-		a.publishers.mu.Lock()
-		defer a.publishers.mu.Unlock()
-		return len(a.publishers.all) == 1
+		return len(a.fwd.Testing().Publishers()) == 1
 	})
 	st.admit(store.Admission{})
 	eventually(t, "the edge hears of it", func() bool { return e.store.Admit("a").Kind == store.Durable })
@@ -245,14 +245,7 @@ func TestWhatWasNotSentIsNotSentAgain(t *testing.T) {
 }
 
 // waitsUp is how many messages to an address an edge has given to the node above, which has not answered.
-func waitsUp(e *Router, address string) int {
-	e.uplink.mu.Lock()
-	w := e.uplink.addresses[address]
-	e.uplink.mu.Unlock()
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.next - w.head
-}
+func waitsUp(e *Router, address string) int { return e.uplink.Testing().Publishers()[address].InFlight }
 
 // An edge that goes to another node because that is better, or because the one above it stops, leaves nothing behind: each publisher has his answer.
 func TestAnEdgeGoesInOrder(t *testing.T) {
@@ -275,7 +268,7 @@ func TestAnEdgeGoesInOrder(t *testing.T) {
 	})
 	c := newCutter()
 	e := buildEdge(t, "e", c, a, b)
-	e.uplink.betterEvery = 100 * time.Millisecond
+	e.uplink.Testing().SetFailbackInterval(100 * time.Millisecond)
 	c.set(e, a, true)
 	runEdge(t, e)
 	isBelow := func(name string) func() bool { return func() bool { return e.Above() == name } }
@@ -329,7 +322,7 @@ func TestAnEdgeLeavesWhoIsCutOff(t *testing.T) {
 	stores := []*fakeStore{{}, {}}
 	routers := start(t, withStore(stores[0]), withStore(stores[1]))
 	e := buildEdge(t, "e", nil, routers...)
-	e.uplink.betterEvery = 50 * time.Millisecond
+	e.uplink.Testing().SetFailbackInterval(50 * time.Millisecond)
 	runEdge(t, e)
 	isBelow := func(name string, alone bool) {
 		t.Helper()
@@ -383,7 +376,7 @@ func TestAnEdgeSaysWhyItHasNoNode(t *testing.T) {
 func TestEdgesNeedNoPlace(t *testing.T) {
 	a := start(t, func(c *Config) { c.MaxConnections = 1 })[0]
 	s := sender(t, a, "news", nil)
-	r := receiver(t, edge(t, "e", nil, a), "news", 1)
+	r := receiver(t, startEdge(t, "e", nil, a), "news", 1)
 	reaches(t, a, "news", 1)
 	if err := s.Send(background(t), goamqp.NewMessage([]byte("x")), &goamqp.SendOptions{Settled: true}); err != nil {
 		t.Fatal(err)
@@ -404,7 +397,7 @@ func TestAnEdgeAsksAgain(t *testing.T) {
 			p.Receipt.Done(store.Result{Kind: store.Committed})
 		}
 	}}
-	e := edge(t, "e", nil, start(t, withStore(st))[0])
+	e := startEdge(t, "e", nil, start(t, withStore(st))[0])
 	if state := send(t, sender(t, e, "a", nil), "x"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("%T", state)
 	}
@@ -415,20 +408,18 @@ func TestAnEdgeAsksAgain(t *testing.T) {
 
 // Who answers requests publishes to an address for each: such links do not stay for long where there are many.
 func TestLinksOfManyAddressesGoSoon(t *testing.T) {
-	e := edge(t, "e", nil, start(t, plain)[0])
+	e := startEdge(t, "e", nil, start(t, plain)[0])
 	after := func(addresses int) int {
 		for i := range addresses {
-			e.uplink.upward(fmt.Sprint(i))
+			e.uplink.Testing().AddPublisher(fmt.Sprint(i))
 		}
-		e.uplink.look(time.Now().Add(idleMany + time.Second))
-		e.uplink.mu.Lock()
-		defer e.uplink.mu.Unlock()
-		return len(e.uplink.addresses)
+		e.uplink.Tick(time.Now().Add(edge.TestingIdleTimeoutMany + time.Second))
+		return len(e.uplink.Testing().Publishers())
 	}
 	if n := after(10); n != 10 {
 		t.Errorf("%d of a few are left", n)
 	}
-	if n := after(manyUpward + 10); n != 0 {
+	if n := after(edge.TestingManyPublishers + 10); n != 0 {
 		t.Errorf("%d of many are left", n)
 	}
 }
@@ -436,14 +427,14 @@ func TestLinksOfManyAddressesGoSoon(t *testing.T) {
 // When the session ends in which an edge has nearly all of its links, it makes a new connection, and publishers notice nothing.
 func TestAnEdgeWhoseSessionEnds(t *testing.T) {
 	a := start(t, plain)[0]
-	e := edge(t, "e", nil, a)
+	e := startEdge(t, "e", nil, a)
 	s := sender(t, e, "news", nil)
 	if state := send(t, s, "x"); !is[*goamqp.StateAccepted](state) {
 		t.Fatalf("%T", state)
 	}
-	before := e.uplink.above.Load()
-	a.edges.named("e").out.sender.Session().End(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "enough"))
-	eventually(t, "it has another connection", func() bool { now := e.uplink.above.Load(); return now != nil && now != before })
+	before := e.uplink.Testing().ConnID()
+	a.edges.TestingConn("e").Queue().Link.Session().End(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "enough"))
+	eventually(t, "it has another connection", func() bool { now := e.uplink.Testing().ConnID(); return now != "" && now != before })
 	if state := send(t, s, "y"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("%T", state)
 	}
@@ -452,26 +443,17 @@ func TestAnEdgeWhoseSessionEnds(t *testing.T) {
 // A node above that has no memory for links refuses all that an edge asks for at once, and nothing else ends. When there is room they are made.
 func TestANodeAboveWithoutRoomForLinks(t *testing.T) {
 	a := start(t, func(c *Config) { c.Memory = 32 << 20 })[0]
-	e := edge(t, "e", nil, a)
-	above := e.uplink.above.Load()
+	e := startEdge(t, "e", nil, a)
+	above := e.uplink.Testing().ConnID()
 	others := fillWithLinks(t, a)
-	var all []*upward
-	for i := range 3 * maxAsking {
-		name := fmt.Sprint("a", i)
-		e.uplink.ask(name)
-		w := e.uplink.upward(name)
+
+	for i := range 3 * wire.MaxPendingAttaches {
 		// The first few links fit into the memory that is left. They must not expire as idle, which would free it.
-		w.mu.Lock()
-		w.used = time.Now().Add(time.Hour)
-		w.mu.Unlock()
-		all = append(all, w)
+		e.uplink.Testing().RequestStatus(fmt.Sprint("a", i))
 	}
 	eventually(t, "all are answered", func() bool {
-		for _, w := range all {
-			w.mu.Lock()
-			asks := w.asks
-			w.mu.Unlock()
-			if asks {
+		for _, p := range e.uplink.Testing().Publishers() {
+			if p.NeedsStatus {
 				return false
 			}
 		}
@@ -485,7 +467,7 @@ func TestANodeAboveWithoutRoomForLinks(t *testing.T) {
 		c.Close()
 	}
 	eventually(t, "there is room", func() bool { return is[*goamqp.StateAccepted](send(t, s, "x")) })
-	if e.uplink.above.Load() != above {
+	if e.uplink.Testing().ConnID() != above {
 		t.Error("the edge has another connection")
 	}
 }
@@ -524,14 +506,14 @@ func fillWithLinks(t *testing.T, r *Router) (clients []*goamqp.Conn) {
 func TestARefusedLinkIsAWord(t *testing.T) {
 	a := start(t, func(c *Config) { c.MaxLinks = 1 })[0]
 	receiver(t, a, "other", 1) // has the only place
-	e := edge(t, "e", nil, a)
+	e := startEdge(t, "e", nil, a)
 	near := receiver(t, e, "news", 10)
 	reaches(t, a, "news", 1)
 	for range 3 {
 		if state := send(t, sender(t, e, "news", nil), "x"); !is[*goamqp.StateRejected](state) {
 			t.Errorf("%T", state)
 		}
-		e.uplink.look(time.Now()) // the next one asks again
+		e.uplink.Tick(time.Now()) // the next one asks again
 	}
 	if m := near.Prefetched(); m != nil {
 		t.Errorf("a client of the edge was given %s", text(m))

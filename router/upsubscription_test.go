@@ -3,7 +3,6 @@ package router
 import (
 	"context"
 	"fmt"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -12,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/edge"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -46,7 +46,7 @@ func joining(t *testing.T) (routers []*Router, e *Router, c *cutter, joins joine
 	}
 	routers = start(t, withStore(st()), withStore(st()))
 	c = newCutter()
-	return routers, edge(t, "e", c, routers...), c, joins
+	return routers, startEdge(t, "e", c, routers...), c, joins
 }
 
 // attach has a client subscribe to "a" as n, and the store agree.
@@ -119,7 +119,7 @@ func TestMuchThatIsDecidedFitsIntoAnAttach(t *testing.T) {
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.uplink.above.Load() == nil })
+	eventually(t, "nobody is above", func() bool { return e.Above() == "" })
 	for _, m := range all {
 		if err := r.RejectMessage(background(t), m, &goamqp.Error{Condition: "app:broken", Description: strings.Repeat("why ", 100)}); err != nil {
 			t.Fatal(err)
@@ -127,12 +127,8 @@ func TestMuchThatIsDecidedFitsIntoAnAttach(t *testing.T) {
 	}
 	eventually(t, "all is decided", func() bool {
 		x := subsOf(e)[0]
-		x.mu.Lock()
-		defer x.mu.Unlock()
-		for _, d := range x.open {
-			if d.state == nil {
-				return false
-			}
+		if s := x.TestingState(); s.Decided < s.Open {
+			return false
 		}
 		return true
 	})
@@ -167,23 +163,26 @@ func TestG07WhatIsDecidedIsCounted(t *testing.T) {
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.uplink.above.Load() == nil })
+	eventually(t, "nobody is above", func() bool { return e.Above() == "" })
 	const much = 10_000
 	said := func(m *goamqp.Message, bytes string, enough func(n int64) bool) {
-		before := e.uplink.said.Load()
+		before := e.uplink.Testing().OutcomeBytes().Load()
 		if err := r.RejectMessage(background(t), m, &goamqp.Error{Condition: "app:broken", Description: strings.Repeat("x", much)}); err != nil {
 			t.Fatal(err)
 		}
-		eventually(t, "it takes "+bytes, func() bool { n := e.uplink.said.Load() - before; return n > 0 && enough(n) && e.budget.Used() >= n })
+		eventually(t, "it takes "+bytes, func() bool {
+			n := e.uplink.Testing().OutcomeBytes().Load() - before
+			return n > 0 && enough(n) && e.fwd.Budget.Used() >= n
+		})
 	}
 	said(all[0], "much", func(n int64) bool { return n > much })
-	e.uplink.said.Add(e.budget.Limit())
+	e.uplink.Testing().OutcomeBytes().Add(e.fwd.Budget.Limit())
 	said(all[1], "little", func(n int64) bool { return n < 300 })
-	e.uplink.said.Add(-e.budget.Limit())
+	e.uplink.Testing().OutcomeBytes().Add(-e.fwd.Budget.Limit())
 	c.set(e, routers[1], false)
 	second := joins.next(t)
 	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
-	eventually(t, "nothing is left of it", func() bool { return e.uplink.said.Load() == 0 })
+	eventually(t, "nothing is left of it", func() bool { return e.uplink.Testing().OutcomeBytes().Load() == 0 })
 }
 
 // What an edge that stops could tell nobody is not counted any more: runEdge looks at that.
@@ -197,11 +196,11 @@ func TestWhatIsNeverToldIsLetGo(t *testing.T) {
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.uplink.above.Load() == nil })
+	eventually(t, "nobody is above", func() bool { return e.Above() == "" })
 	if err := r.RejectMessage(background(t), m, &goamqp.Error{Condition: "app:broken", Description: "for some reason"}); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "it is decided", func() bool { return e.uplink.said.Load() > 0 })
+	eventually(t, "it is decided", func() bool { return e.uplink.Testing().OutcomeBytes().Load() > 0 })
 }
 
 // A client that asks for what there is now hears that there is nothing, when there is no node above: it does not wait for one.
@@ -215,12 +214,10 @@ func TestADrainWithoutANodeAbove(t *testing.T) {
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.uplink.above.Load() == nil })
-	x.mu.Lock()
-	if x.drain {
+	eventually(t, "nobody is above", func() bool { return e.Above() == "" })
+	if x.TestingState().Draining {
 		t.Error("what was asked for before is still waited for")
 	}
-	x.mu.Unlock()
 	ctx, cancel := context.WithTimeout(background(t), 5*time.Second)
 	defer cancel()
 	if err := r.DrainCredit(ctx, nil); err != nil {
@@ -253,46 +250,21 @@ func TestCreditCountsWhatHasCome(t *testing.T) {
 	first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 1}, Payload: payload("1")})
 	receive(t, r)
 	x := subsOf(e)[0]
-	x.mu.Lock()
-	first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 2}, Payload: payload("2")})
-	eventually(t, "it has come", func() bool { return x.link.Deliveries() == 2 })
-	x.creditLocked()
-	if n := x.link.Credit(); n != 1 {
-		t.Errorf("there is credit for %d more", n)
-	}
-	x.allowed, x.drain = 2, true // the client wants no more than this one
-	x.creditLocked()
-	x.mu.Unlock()
+	x.TestingLocked(func(link *endpoint.Receiver, grant func(allowed uint64, drain bool)) {
+		first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 2}, Payload: payload("2")})
+		eventually(t, "it has come", func() bool { return link.Deliveries() == 2 })
+		grant(3, false)
+		if n := link.Credit(); n != 1 {
+			t.Errorf("there is credit for %d more", n)
+		}
+		grant(2, true) // the client wants no more than this one
+	})
 	if m := receive(t, r); text(m) != "2" {
 		t.Errorf("got %s", text(m))
 	}
 	eventually(t, "the drain is answered", func() bool {
-		x.mu.Lock()
-		defer x.mu.Unlock()
-		return !x.drain
+		return !x.TestingState().Draining
 	})
-}
-
-// answers are what a client's link is told of deliveries.
-type answers struct {
-	store.Consumer
-	settled, overdue []store.Handle
-}
-
-func (a *answers) Settled(all []store.Handle) { a.settled = append(a.settled, all...) }
-func (a *answers) Overdue(all []store.Handle) { a.overdue = append(a.overdue, all...) }
-
-// A delivery that is given up while an edge moves is taken back from the client, or settled if he has decided about it: he may wait for that.
-func TestWhatCannotGoOnIsAnswered(t *testing.T) {
-	decided, undecided := store.Handle{Seq: 1}, store.Handle{Seq: 2}
-	told := &answers{}
-	x := &upSubscription{consumer: told, open: map[store.Handle]*upDelivery{decided: {state: amqp.Accepted{}}, undecided: {}}}
-	for _, h := range []store.Handle{decided, undecided} {
-		x.resumed(&endpoint.Delivery{Tag: appendTag(nil, h, 0), Aborted: true})
-	}
-	if !slices.Equal(told.settled, []store.Handle{decided}) || !slices.Equal(told.overdue, []store.Handle{undecided}) {
-		t.Errorf("settled %v, taken back %v", told.settled, told.overdue)
-	}
 }
 
 // A client below an edge that moves may have thousands of deliveries: they stay with it.
@@ -326,37 +298,6 @@ func TestManyDeliveriesGoOnBelowAnother(t *testing.T) {
 	second.sub.has(t, "outcomes", fmt.Sprintf("[%d amqp.Accepted]", handles[n-1].Seq), func() string { return fmt.Sprint(second.sub.outcomes) })
 	if taken := counter(t, e.metrics.overdue); taken != 0 {
 		t.Errorf("%v are taken back from the client", taken)
-	}
-}
-
-// Of what does not fit into an attach the last that is undecided is missing: it comes again, and nothing that is behind it is to go on before it.
-func TestTheLastDoesNotFit(t *testing.T) {
-	x := &upSubscription{open: map[store.Handle]*upDelivery{}}
-	const n = 10_000
-	for i := range n {
-		h := store.Handle{Shard: 2, Seq: uint64(i) + 1}
-		x.open[h] = &upDelivery{tag: appendTag(nil, h, uint64(i))}
-		if i == n-1 {
-			x.open[h].state = amqp.Accepted{}
-		}
-	}
-	all := x.unsettledLocked(44 << 10)
-	if len(all) < 1000 || len(all) == n || all[0].State == nil {
-		t.Fatalf("%d of %d, first %v", len(all), n, all[0].State)
-	}
-	for i, u := range all[1:] {
-		if h, _ := parseTag(u.Tag); h.Seq != uint64(i)+1 {
-			t.Fatalf("%d is %v", i, h)
-		}
-	}
-}
-
-// A large message that is aborted before the client was given any of it takes none of his credit.
-func TestAnAbortedMessageTakesNoCredit(t *testing.T) {
-	x := &upSubscription{allowed: 1}
-	x.deliver(&endpoint.Delivery{Message: endpoint.NewMessage(nil, nil), Stream: &endpoint.Stream{}})
-	if x.delivered != 0 {
-		t.Error("it counts as delivered")
 	}
 }
 
@@ -400,16 +341,14 @@ func TestWhoLeavesAnEdgeAloneHasLeft(t *testing.T) {
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.uplink.above.Load() == nil })
+	eventually(t, "nobody is above", func() bool { return e.Above() == "" })
 	if err := r.AcceptMessage(background(t), m); err != nil {
 		t.Fatal(err)
 	}
 	eventually(t, "it is decided", func() bool {
 		for _, x := range subsOf(e) {
-			x.mu.Lock()
-			defer x.mu.Unlock()
-			for _, d := range x.open {
-				return d.state != nil
+			if s := x.TestingState(); s.Open > 0 {
+				return s.Decided > 0
 			}
 		}
 		return false
@@ -423,14 +362,7 @@ func TestWhoLeavesAnEdgeAloneHasLeft(t *testing.T) {
 	eventually(t, "the store hears that its connection has ended", func() bool { return second.sub.later.Load() > 0 })
 }
 
-func subsOf(e *Router) (all []*upSubscription) {
-	e.uplink.mu.Lock()
-	defer e.uplink.mu.Unlock()
-	for x := range e.uplink.subs {
-		all = append(all, x)
-	}
-	return all
-}
+func subsOf(e *Router) []*edge.TestingSubscription { return e.uplink.Testing().Subscriptions() }
 
 // Of two links on one subscription, that came while there was no node above, the later one has it.
 func TestTheLaterLinkHasTheSubscription(t *testing.T) {
@@ -452,7 +384,7 @@ func TestTheLaterLinkHasTheSubscription(t *testing.T) {
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.uplink.above.Load() == nil })
+	eventually(t, "nobody is above", func() bool { return e.Above() == "" })
 	again := client()
 	stolen, ctx := make(chan error, 1), background(t)
 	go func() { // the uplink returns only after the second link has reached the edge, which ends the first
@@ -483,18 +415,18 @@ type refusable struct {
 func (r refusable) Refused(err *amqp.Error) { r.refused <- err }
 
 // unsubscribing has a client of an edge close its durable link while there is no node above: that waits, and closed tells when it is done.
-func unsubscribing(t *testing.T) (routers []*Router, e *Router, c *cutter, joins joiners, before *upSubscription, closed chan error) {
+func unsubscribing(t *testing.T) (routers []*Router, e *Router, c *cutter, joins joiners, before *edge.TestingSubscription, closed chan error) {
 	routers, e, c, joins = joining(t)
 	var first joiner
 	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{})
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.uplink.above.Load() == nil })
+	eventually(t, "nobody is above", func() bool { return e.Above() == "" })
 	closed = make(chan error)
 	go func() { closed <- r.Close(background(t)) }()
 	before = subsOf(e)[0]
-	eventually(t, "it waits", before.isEnding)
+	eventually(t, "it waits", func() bool { return before.TestingState().Ending })
 	return routers, e, c, joins, before, closed
 }
 
@@ -502,19 +434,18 @@ func unsubscribing(t *testing.T) (routers []*Router, e *Router, c *cutter, joins
 func TestThreeLinksOnASubscription(t *testing.T) {
 	routers, e, c, joins, before, closed := unsubscribing(t)
 	second := refusable{refused: make(chan *amqp.Error, 1)}
-	e.uplink.Subscribe(before.request, second)
-	last := e.uplink.Subscribe(before.request, refusable{refused: make(chan *amqp.Error, 1)}).(*upSubscription)
+	e.uplink.Subscribe(before.TestingState().Request, second)
+	last := e.uplink.Subscribe(before.TestingState().Request, refusable{refused: make(chan *amqp.Error, 1)}).(*edge.TestingSubscription)
 	if err := waitFor(t, second.refused, "the end of the second"); err.Condition != amqp.ErrCondStolen {
 		t.Error(err)
 	}
 	c.set(e, routers[1], false)
 	j := joins.next(t)
-	e.uplink.look(time.Now())
-	last.mu.Lock()
-	if last.above != nil {
+	e.uplink.Tick(time.Now())
+	if last.TestingState().Attaching {
 		t.Error("the last one does not wait for the first")
 	}
-	last.mu.Unlock()
+
 	j.consumer.Attached(store.SubscriptionInfo{Source: *j.request.Source})
 	j.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Closed: true, Event: store.LinkDetach}), func() string { return j.sub.detached })
 	if err := <-closed; err != nil {
@@ -551,7 +482,7 @@ func TestAnEdgesClientsStay(t *testing.T) {
 	second := joins.next(t)
 	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
 	first.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Abnormal: true, Event: store.LinkDetach}), func() string { return first.sub.detached })
-	eventually(t, "the first node knows", func() bool { return len(routers[0].edges.list()) == 0 })
+	eventually(t, "the first node knows", func() bool { return routers[0].edges.TestingLen() == 0 })
 	if first.sub.later.Load() != 0 {
 		t.Error("the store is told that the client's connection has ended")
 	}
@@ -580,10 +511,10 @@ func TestDeliveriesAreTakenBackBelowAnEdge(t *testing.T) {
 func TestASubscriptionIsWaitedForBeyondALink(t *testing.T) {
 	routers, e, c, joins, before, closed := unsubscribing(t)
 	for range 2 {
-		e.uplink.Subscribe(before.request, refusable{refused: make(chan *amqp.Error, 1)}).Detach(store.DetachInfo{Event: store.LinkDetach}, func(*amqp.Error) {})
+		e.uplink.Subscribe(before.TestingState().Request, refusable{refused: make(chan *amqp.Error, 1)}).Detach(store.DetachInfo{Event: store.LinkDetach}, func(*amqp.Error) {})
 	}
-	last := e.uplink.Subscribe(before.request, refusable{refused: make(chan *amqp.Error, 1)}).(*upSubscription)
-	if !last.waits() {
+	last := e.uplink.Subscribe(before.TestingState().Request, refusable{refused: make(chan *amqp.Error, 1)}).(*edge.TestingSubscription)
+	if !last.TestingState().AwaitsPrevious {
 		t.Error("the last one does not wait for the first")
 	}
 	c.set(e, routers[1], false)
@@ -595,8 +526,6 @@ func TestASubscriptionIsWaitedForBeyondALink(t *testing.T) {
 	}
 	joins.next(t).consumer.Refused(amqp.Errorf(amqp.ErrCondNotFound, "this is enough"))
 	eventually(t, "nothing is kept of them", func() bool {
-		e.uplink.mu.Lock()
-		defer e.uplink.mu.Unlock()
-		return len(e.uplink.subs) == 0 && len(e.uplink.holders) == 0
+		return len(subsOf(e)) == 0 && e.uplink.Testing().Holders() == 0
 	})
 }

@@ -10,8 +10,6 @@ import (
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
-
-	"github.com/posthouse/posthouse/router/endpoint"
 )
 
 // valve is a cable that takes nothing to its other end while it is shut, and holds nothing.
@@ -80,10 +78,10 @@ func TestUrgentMessagesGoFirst(t *testing.T) {
 	if err := tell(sender(t, routers[0], "alarms", nil), "fire", true); err != nil {
 		t.Fatal(err)
 	}
-	links := routers[0].nodes.named("b").direct.links()
+	links := peerOf(routers[0], "b").Direct.ByPriority()
 	eventually(t, "all wait for the cable, the alarm with the urgent ones", func() bool {
-		usual, _ := links[rank(endpoint.PriorityNormal)].sender.Queued()
-		urgent, _ := links[rank(endpoint.PriorityHigh)].sender.Queued()
+		usual, _ := links[normalPriority].Link.Queued()
+		urgent, _ := links[highPriority].Link.Queued()
 		return usual == few && urgent == few+1
 	})
 	cable.shut.Store(false)
@@ -136,9 +134,9 @@ func TestUrgentMessagesGoFirstOnTheWay(t *testing.T) {
 	defer cable.shut.Store(false)
 	publish(1, 10_000, bulk)
 	publish(9, 10, few)
-	links := routers[1].nodes.named("c").direct.links()
+	links := peerOf(routers[1], "c").Direct.ByPriority()
 	eventually(t, "the urgent ones wait in the middle", func() bool {
-		urgent, _ := links[rank(endpoint.PriorityHigh)].sender.Queued()
+		urgent, _ := links[highPriority].Link.Queued()
 		return urgent == few
 	})
 	cable.shut.Store(false)

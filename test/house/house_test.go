@@ -27,6 +27,23 @@ var allowedImports = map[string][]string{
 	"router/internal/tunnel": {},
 	"router":                 {"waypoint/model"},
 
+	// The router's components, from the bottom up. peering, edge and edgeserver do not import each other.
+	"router/internal/wire": {"router/amqp", "router/endpoint", "router/store"},
+	"router/internal/forward": {
+		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/mesh",
+	},
+	"router/internal/anycast": {"router/endpoint", "router/store", "router/internal/forward"},
+	"router/internal/peering": {
+		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward",
+		"router/internal/anycast", "router/internal/mesh", "router/internal/tunnel",
+	},
+	"router/internal/edge": {
+		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward",
+	},
+	"router/internal/edgeserver": {
+		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward",
+	},
+
 	"storage": {},
 	"raft":    {"storage"},
 

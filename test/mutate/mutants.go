@@ -125,7 +125,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "oversized-message-rejected", guarantee: "G1",
-		edits: []edit{{"router/oversized.go", `d.sub.Oversized(m.Handle, size, limit)`, `d.sub.Outcome(m.Handle, amqp.Rejected{})`}},
+		edits: []edit{{"router/durable_oversized.go", `d.sub.Oversized(m.Handle, size, limit)`, `d.sub.Outcome(m.Handle, amqp.Rejected{})`}},
 		pkg:   "./router", test: "TestG01OversizedMessageIsReturnedToTheQueue",
 		assertion: `want the message returned`,
 	},
@@ -140,27 +140,27 @@ var mutants = []mutant{
 	},
 	{
 		name: "refused-but-delivered", guarantee: "G6",
-		edits: []edit{{"router/route.go", `p.refused() // before its credit is given anew
-		d.refuse(rejected, admission.Err, b)`, `p.refused()
+		edits: []edit{{"router/internal/forward/route.go", `p.noteRejection() // before its credit is given anew
+		d.abort(rejected, admission.Err, b)`, `p.noteRejection()
 		r.distribute(d, b)`}},
 		pkg: "./router", test: "TestG06RejectedPublishIsNotDelivered",
 		assertion: `want only the message that was not rejected`,
 	},
 	{
 		name: "new-way-at-once", guarantee: "G3",
-		edits: []edit{{"router/courses.go", `case c.way == "" || c.way == way:`, `case way != "":`}},
+		edits: []edit{{"router/internal/forward/path.go", `case c.path == "" || c.path == way:`, `case way != "":`}},
 		pkg:   "./router", test: "TestG03AShorterWay",
 		assertion: `comes in place of`,
 	},
 	{
 		name: "late-copies-delivered", guarantee: "G3",
-		edits: []edit{{"router/courses.go", `if s.life == l.life && s.change < l.change {`, `if s.life == "" && s.change < l.change {`}},
+		edits: []edit{{"router/internal/forward/path.go", `if s.incarnation == l.incarnation && s.number < l.number {`, `if s.incarnation == "" && s.number < l.number {`}},
 		pkg:   "./router", test: "TestG03AWayThatSaysNothing",
 		assertion: `arrived out of order`,
 	},
 	{
 		name: "all-let-go-at-once", guarantee: "G12",
-		edits: []edit{{"router/guests.go", `if i > 0 && gap > 0 {`, `if i > 0 && gap > shedGap {`}},
+		edits: []edit{{"router/drain.go", `if i > 0 && gap > 0 {`, `if i > 0 && gap > maxDrainGap {`}},
 		pkg:   "./router", test: "TestG12DrainClosesConnectionsGradually",
 		assertion: `21 clients leave after`,
 	},
@@ -179,7 +179,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "links-not-limited", guarantee: "G7",
-		edits: []edit{{"router/caps.go", `places{most: int64(c.MaxLinks)}`, `places{most: 1 << 62}`}},
+		edits: []edit{{"router/limits.go", `semaphore{limit: int64(c.MaxLinks)}`, `semaphore{limit: 1 << 62}`}},
 		pkg:   "./router", test: "TestG07LinksAreCapped",
 		assertion: `one link too many: <nil>`,
 	},
@@ -191,7 +191,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "message-not-validated", guarantee: "G11",
-		edits: []edit{{"router/publisher.go", `if in.Format == formatAMQP && p.edge == nil {`, `if in.Format == formatAMQP && p.edge != nil {`}},
+		edits: []edit{{"router/internal/forward/publisher.go", `if in.Format == wire.FormatAMQP && p.edge == nil {`, `if in.Format == wire.FormatAMQP && p.edge != nil {`}},
 		pkg:   "./router", test: "TestG11MalformedMessages",
 		assertion: `a body cut short: {Error:<nil>}`,
 	},

@@ -1,0 +1,52 @@
+package anycast
+
+import (
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// A copy comes back from a node that was forgotten meanwhile.
+func TestAJobComesBackFromAForgottenNode(t *testing.T) {
+	x, o := newTestBalancer("forgotten")
+	x.unsettled[o], x.remotes[o] = 1, &remoteState{lent: 1}
+	d := &forward.Delivery{Lent: true, Seq: 1}
+	d.Assign(x)
+	o.Outcome(&endpoint.Outcome{Cookie: d, Final: true}, nil)
+	if x.waiting.len() != 1 {
+		t.Errorf("%d wait", x.waiting.len())
+	}
+}
+
+// A copy that comes back may go to the next one as soon as it waits: by then it must not count as being where it was, and never twice.
+func TestAJobThatComesBackIsCountedOnce(t *testing.T) {
+	x, o := newTestBalancer("elsewhere")
+	x.unsettled[o], x.remotes[o] = 2, &remoteState{lent: 2, requestedAt: time.Now()}
+	d := &forward.Delivery{Lent: true, Seq: 1}
+	d.Assign(x)
+	o.Outcome(&endpoint.Outcome{Cookie: d, Final: true}, nil)
+	if x.unsettled[o] != 1 || x.remotes[o].lent != 1 || d.Lent || x.waiting.len() != 1 {
+		t.Errorf("%d are away, %d lent, %d wait", x.unsettled[o], x.remotes[o].lent, x.waiting.len())
+	}
+}
+
+// unreachable stands in for a network in which no other router is connected.
+type unreachable struct{ forward.Upstream }
+
+func (unreachable) RequestCredit(_, _ string, _ CreditRequest) {}
+func (unreachable) GrantCredit(_, _ string, _ int) bool        { return false }
+func (unreachable) SetInterest(string, uint64)                 {}
+
+// newTestBalancer returns the balancer of an address whose only consumer is the returned queue to another router.
+func newTestBalancer(node string) (*anycast, *forward.SendQueue) {
+	f := forward.New(forward.Config{Node: "a", Memory: 1 << 20})
+	f.Connect(forward.Hooks{Upstream: unreachable{}})
+	f.SetStore(store.NoStore{})
+	q := f.NewEdgeQueue(nil, node, new(forward.StreamLinks))
+	q.SetPaused(true) // it has no link to send on
+	a := f.Table.AddConsumer("jobs", q)
+	return NewGroup(unreachable{}, NearTimeout).NewBalancer(a, store.Balanced).(*anycast), q
+}

@@ -1,0 +1,186 @@
+package edge
+
+import (
+	"slices"
+	"sync"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// localAnycast serves balanced and closest addresses among the clients of a disconnected edge. Normally the interior
+// router chooses the consumer. Here the same consumer links (upSubscription) get the messages locally, so they stay
+// attached when the edge loses or regains its connection. Large messages are not handled: they wait for the interior
+// router.
+type localAnycast struct {
+	uplink *Uplink
+
+	mu struct {
+		sync.Mutex
+		consumers map[string][]*subscription   // by address; the next one to try is first
+		pending   map[string][]*pendingPublish // by address, oldest first
+		unsettled map[localDelivery]*pendingPublish
+		running   bool // a goroutine is in dispatch
+	}
+}
+
+type localDelivery struct {
+	consumer *subscription
+	handle   store.Handle
+}
+
+func newLocalAnycast(u *Uplink) *localAnycast {
+	l := &localAnycast{uplink: u}
+	l.mu.pending, l.mu.unsettled = map[string][]*pendingPublish{}, map[localDelivery]*pendingPublish{}
+	return l
+}
+
+// serves reports whether the edge is disconnected and has a consumer for an anycast address.
+func (l *localAnycast) serves(address string) bool {
+	if !l.uplink.partition.disconnected.Load() {
+		return false
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return len(l.mu.consumers[address]) > 0
+}
+
+// publish takes a message if serves is true for its address.
+func (l *localAnycast) publish(p store.Publish) bool {
+	if !l.serves(p.Address) {
+		return false
+	}
+	l.mu.Lock()
+	l.mu.pending[p.Address] = append(l.mu.pending[p.Address], &pendingPublish{Publish: p})
+	l.mu.Unlock()
+	l.wake()
+	return true
+}
+
+// refresh finds the consumers among subs, attaches new ones, and gives back the messages that have lost theirs. It is
+// called periodically.
+func (l *localAnycast) refresh(subs []*subscription, disconnected bool) {
+	consumers := map[string][]*subscription{}
+	if policies := l.uplink.policies.Load(); disconnected && policies != nil {
+		for _, x := range subs {
+			source := x.request.Source
+			if x.request.Queue && (*policies).Distribution(source.Address).Anycast() && x.attachLocally() {
+				consumers[source.Address] = append(consumers[source.Address], x)
+			}
+		}
+	}
+	var unseen, seen []*pendingPublish
+	l.mu.Lock()
+	l.mu.consumers = consumers
+	for address, list := range l.mu.pending {
+		if consumers[address] == nil {
+			unseen = append(unseen, list...)
+			delete(l.mu.pending, address)
+		}
+	}
+	for d, p := range l.mu.unsettled {
+		if d.consumer.isEnding() {
+			seen = append(seen, p)
+			delete(l.mu.unsettled, d)
+		}
+	}
+	l.mu.Unlock()
+	for _, p := range unseen {
+		p.Done(store.Result{Kind: store.Forwarded, State: amqp.Released{}, Exclusive: true})
+	}
+	for _, p := range seen {
+		p.Done(store.Result{Kind: store.Forwarded, State: amqp.Modified{DeliveryFailed: true}, Exclusive: true})
+	}
+	l.wake()
+}
+
+// attachLocally answers the client's attach if that is still due. It returns false if the link has ended.
+func (x *subscription) attachLocally() bool {
+	x.mu.Lock()
+	live := x.ending == nil && !x.closed && x.conn == nil
+	first := live && !x.attached
+	x.attached = x.attached || first
+	x.mu.Unlock()
+	if first {
+		x.consumer.Attached(store.SubscriptionInfo{Source: *x.request.Source})
+	}
+	return live
+}
+
+// wake starts dispatch if a message is pending. Consumers must not be called from within their own calls.
+func (l *localAnycast) wake() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if len(l.mu.pending) > 0 && !l.mu.running {
+		l.mu.running = true
+		go l.dispatch()
+	}
+}
+
+func (l *localAnycast) dispatch() {
+	for {
+		d, p := l.next()
+		if p == nil {
+			return
+		}
+		d.consumer.consumer.Deliver(store.Delivery{Handle: d.handle, Address: p.Address, Payload: p.Payload, Buffer: p})
+	}
+}
+
+// next assigns a pending message to a consumer with credit, round-robin. It returns nil if there is no such pair.
+func (l *localAnycast) next() (localDelivery, *pendingPublish) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for address, list := range l.mu.pending {
+		consumers := l.mu.consumers[address]
+		for i, x := range consumers {
+			h, ok := x.takeCredit()
+			if !ok {
+				continue
+			}
+			l.mu.consumers[address] = append(slices.Delete(consumers, i, i+1), x)
+			if l.mu.pending[address] = list[1:]; len(list) == 1 {
+				delete(l.mu.pending, address)
+			}
+			d, p := localDelivery{x, h}, list[0]
+			p.lent.Add(1)
+			l.mu.unsettled[d] = p
+			return d, p
+		}
+	}
+	l.mu.running = false
+	return localDelivery{}, nil
+}
+
+// takeCredit uses one of the client's credits for a local delivery.
+func (x *subscription) takeCredit() (store.Handle, bool) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if x.delivered >= x.allowed || x.conn != nil || x.ending != nil || x.closed {
+		return store.Handle{}, false
+	}
+	x.delivered++
+	return store.Handle{Shard: noShard, Seq: x.delivered}, true
+}
+
+// outcome passes a consumer's outcome to the publisher, if the delivery was a local one.
+func (l *localAnycast) outcome(x *subscription, h store.Handle, state amqp.DeliveryState) {
+	if h.Shard != noShard {
+		return
+	}
+	d := localDelivery{x, h}
+	l.mu.Lock()
+	p := l.mu.unsettled[d]
+	delete(l.mu.unsettled, d)
+	l.mu.Unlock()
+	if p == nil {
+		return
+	}
+	if state == nil {
+		state = x.request.Source.DefaultOutcome
+	}
+	if state == nil {
+		state = amqp.Modified{DeliveryFailed: true}
+	}
+	go p.Done(store.Result{Kind: store.Forwarded, State: state, Exclusive: true}) // the caller may hold its link's lock
+}

@@ -1,0 +1,133 @@
+package edge
+
+import (
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// An edge router does not hold the list of auto-created queues. It asks the interior router before it attaches a
+// receiver, or a publisher that expects a queue or a topic. The interior router also notifies the edge when an address
+// that its clients receive from becomes a queue.
+
+// queueLookups holds the ResolveQueue calls of an edge router that wait for the interior router.
+type queueLookups struct {
+	mu      sync.Mutex
+	pending map[string][]queueLookup
+	unsent  map[string]bool // addresses to request on the current connection; true: create the queue
+}
+
+type queueLookup struct {
+	create   bool
+	deadline time.Time
+	done     func(queue bool, err *amqp.Error)
+}
+
+// ResolveQueue asks the interior router. Without one, topics must keep working, so only creation waits.
+func (u *Uplink) ResolveQueue(address string, create bool, done func(bool, *amqp.Error)) bool {
+	timeout := requestTimeout
+	if !create {
+		if u.conn.Load() == nil {
+			return false
+		}
+		timeout = u.partition.timeout
+	}
+	u.queues.add(address, queueLookup{create, time.Now().Add(timeout), done})
+	u.flush(nil)
+	return true
+}
+
+// OnQueue sets the function that is called when the interior router reports a queue.
+func (u *Uplink) OnQueue(f func(string)) { u.onQueue = f }
+
+func (q *queueLookups) add(address string, l queueLookup) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.pending == nil {
+		q.pending, q.unsent = map[string][]queueLookup{}, map[string]bool{}
+	}
+	q.pending[address] = append(q.pending[address], l)
+	q.unsent[address] = q.unsent[address] || l.create
+}
+
+// resend marks all pending lookups for sending on a new connection.
+func (q *queueLookups) resend() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for address, lookups := range q.pending {
+		q.unsent[address] = slices.ContainsFunc(lookups, func(l queueLookup) bool { return l.create })
+	}
+}
+
+// flush sends requests while the control link has credit.
+func (q *queueLookups) flush(a *uplinkConn, b *endpoint.Batch) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for len(q.unsent) > 0 {
+		batch := wire.Chunk(q.unsent, 500)
+		if !a.sendControl(&wire.FromEdge{Resolve: batch}, b) {
+			return
+		}
+		for address := range batch {
+			delete(q.unsent, address)
+		}
+	}
+}
+
+// complete finishes the lookups that status answers. A plain "not a queue" does not answer a request for creation.
+func (q *queueLookups) complete(address string, status wire.QueueStatus) {
+	var refusal *amqp.Error
+	if status.Refusal != nil && !status.Queue {
+		state, _, _ := amqp.DecodeState(status.Refusal)
+		if r, ok := state.(amqp.Rejected); ok {
+			refusal = r.Error
+		}
+	}
+	q.mu.Lock()
+	answered := q.removeLocked(address, func(l queueLookup) bool { return !l.create || status.Queue || refusal != nil })
+	q.mu.Unlock()
+	for _, l := range answered {
+		l.finish(status.Queue, refusal)
+	}
+}
+
+// expire fails overdue requests for creation, and treats the addresses of other overdue lookups as topics.
+func (q *queueLookups) expire(now time.Time) {
+	var overdue []queueLookup
+	q.mu.Lock()
+	for address := range q.pending {
+		overdue = append(overdue, q.removeLocked(address, func(l queueLookup) bool { return now.After(l.deadline) })...)
+	}
+	q.mu.Unlock()
+	for _, l := range overdue {
+		l.finish(false, errDisconnected)
+	}
+}
+
+func (l queueLookup) finish(queue bool, createErr *amqp.Error) {
+	if !l.create {
+		createErr = nil
+	}
+	l.done(queue, createErr)
+}
+
+func (q *queueLookups) removeLocked(address string, match func(queueLookup) bool) (removed []queueLookup) {
+	rest := slices.DeleteFunc(q.pending[address], func(l queueLookup) bool {
+		if !match(l) {
+			return false
+		}
+		removed = append(removed, l)
+		return true
+	})
+	if len(rest) > 0 {
+		q.pending[address] = rest
+	} else {
+		delete(q.pending, address)
+		delete(q.unsent, address)
+	}
+	return removed
+}

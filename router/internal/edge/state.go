@@ -1,0 +1,43 @@
+package edge
+
+// EdgeState persists what an edge needs while it is disconnected. No method blocks.
+type EdgeState interface {
+	// Policies returns the last document given to SetPolicies, or nil. An edge without one cannot tell topics from
+	// queues, so it rejects publishes to both while it is disconnected.
+	Policies() []byte
+	SetPolicies(document []byte) error
+	// Durable returns the last value given to SetDurable for the address.
+	Durable(address string) bool
+	SetDurable(address string, durable bool)
+	// Pass is Store.Pass. The function given to OnChange is called when Pass may succeed for more addresses.
+	Pass(address string) bool
+	OnChange(func())
+	// Report sends what Pass has counted to the cluster. It is called periodically while the edge is connected.
+	Report()
+}
+
+// SetEdgeState gives an edge its persistent state and loads the policies from it. Call it before Run.
+func (u *Uplink) SetEdgeState(s EdgeState) error {
+	document := s.Policies()
+	u.state = s
+	u.hasPolicies.Store(document != nil)
+	if document == nil {
+		return nil
+	}
+	p, err := u.cfg.Read(document)
+	if err == nil {
+		u.policies.Store(&p)
+	}
+	return err
+}
+
+// noState is the state of an edge in a network that stores no messages.
+type noState struct{}
+
+func (noState) Policies() []byte         { return nil }
+func (noState) SetPolicies([]byte) error { return nil }
+func (noState) Durable(string) bool      { return false }
+func (noState) SetDurable(string, bool)  {}
+func (noState) Pass(string) bool         { return true }
+func (noState) OnChange(func())          {}
+func (noState) Report()                  {}

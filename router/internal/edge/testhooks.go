@@ -1,0 +1,133 @@
+package edge
+
+import (
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// This file exposes internal state to the tests of package router, which drive whole routers. Product code must not use it.
+
+// Limits that tests must exceed.
+const (
+	TestingDisconnectTimeout = disconnectTimeout
+	TestingIdleTimeoutMany   = idleTimeoutMany
+	TestingManyPublishers    = manyPublishers
+)
+
+// TestHooks inspects and manipulates an Uplink.
+type TestHooks struct{ u *Uplink }
+
+// Testing returns the hooks of u.
+func (u *Uplink) Testing() TestHooks { return TestHooks{u} }
+
+// SetDisconnectTimeout overrides disconnectTimeout. It must be called before Run.
+func (h TestHooks) SetDisconnectTimeout(d time.Duration) { h.u.partition.timeout = d }
+
+// SetFailbackInterval overrides failbackInterval. It must be called before Run.
+func (h TestHooks) SetFailbackInterval(d time.Duration) { h.u.failbackInterval = d }
+
+// UpdatePartition applies disconnectTimeout as of now.
+func (h TestHooks) UpdatePartition(now time.Time) { h.u.partition.update(now) }
+
+// Disconnected reports whether the edge has stopped waiting for an interior router.
+func (h TestHooks) Disconnected() bool { return h.u.partition.disconnected.Load() }
+
+// ConnID returns the name of the current connection in forward.Temporaries, or "" if there is no connection.
+func (h TestHooks) ConnID() string {
+	if c := h.u.conn.Load(); c != nil {
+		return c.key()
+	}
+	return ""
+}
+
+// Dials returns the number of connections made so far.
+func (h TestHooks) Dials() uint64 { return h.u.connSeq.Load() }
+
+// KnowsDurable reports whether an interior router has said that an address is durable.
+func (h TestHooks) KnowsDurable(address string) bool { return h.u.partition.status(address).durable }
+
+// OutcomeBytes returns the counter of the memory that uncommitted outcomes use.
+func (h TestHooks) OutcomeBytes() *atomic.Int64 { return &h.u.outcomeBytes }
+
+// AddPublisher creates an idle publisher for an address.
+func (h TestHooks) AddPublisher(address string) { h.u.publisher(address) }
+
+// RequestStatus attaches a publisher for an address, which will not expire as idle.
+func (h TestHooks) RequestStatus(address string) {
+	h.u.requestStatus(address)
+	p := h.u.publisher(address)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.lastUsed = time.Now().Add(time.Hour)
+}
+
+// PublisherState is a snapshot of the publisher of one address.
+type PublisherState struct {
+	Link        *endpoint.Sender
+	InFlight    int
+	NeedsStatus bool
+}
+
+// Publishers returns a snapshot of each publisher, by address.
+func (h TestHooks) Publishers() map[string]PublisherState {
+	all := map[string]PublisherState{}
+	publishers, _, _ := h.u.snapshot()
+	for _, p := range publishers {
+		p.mu.Lock()
+		all[p.name] = PublisherState{Link: p.link, InFlight: p.next - p.head, NeedsStatus: p.needsStatus}
+		p.mu.Unlock()
+	}
+	return all
+}
+
+// TestingSubscription is the type that Uplink.Subscribe returns.
+type TestingSubscription = subscription
+
+// Subscriptions returns the subscriptions that have not ended.
+func (h TestHooks) Subscriptions() []*TestingSubscription {
+	_, subs, _ := h.u.snapshot()
+	return subs
+}
+
+// Holders returns the number of durable subscriptions that are held by a link.
+func (h TestHooks) Holders() int {
+	h.u.mu.Lock()
+	defer h.u.mu.Unlock()
+	return len(h.u.holders)
+}
+
+// SubscriptionState is a snapshot of a subscription.
+type SubscriptionState struct {
+	Request store.SubscribeRequest
+	// Open counts the deliveries that are not settled, and Decided those among them that have an outcome.
+	Open, Decided                               int
+	Attaching, Draining, Ending, AwaitsPrevious bool
+}
+
+// TestingState returns a snapshot of x.
+func (x *subscription) TestingState() SubscriptionState {
+	s := SubscriptionState{Ending: x.isEnding(), AwaitsPrevious: x.awaitsPrevious()}
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	s.Request, s.Open, s.Attaching, s.Draining = x.request, len(x.open), x.conn != nil, x.drain
+	for _, d := range x.open {
+		if d.state != nil {
+			s.Decided++
+		}
+	}
+	return s
+}
+
+// TestingLocked calls f with x locked, so that arriving deliveries are not processed. grant recomputes the link's credit
+// as if the client allowed that many deliveries in total.
+func (x *subscription) TestingLocked(f func(link *endpoint.Receiver, grant func(allowed uint64, drain bool))) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	f(x.link, func(allowed uint64, drain bool) {
+		x.allowed, x.drain = allowed, drain
+		x.creditLocked()
+	})
+}

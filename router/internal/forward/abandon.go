@@ -1,0 +1,180 @@
+package forward
+
+import (
+	"slices"
+	"sync"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+)
+
+// Deliveries that their sender settles before it has an outcome (2.6.12).
+//
+// The router settles the copies that consumers hold, which notifies them, and returns the sender's credit. Senders do
+// this for two reasons. One that timed out has given up, so its message is also discarded wherever it still waits. One
+// that settles right after sending wants no outcome, so its message continues like a presettled one. A sender has given
+// up if it states an outcome other than accepted, or if the message is more than a second old.
+
+// Abandonment says whether and why the sender has settled a delivery.
+type Abandonment = uint32
+
+const (
+	NotAbandoned Abandonment = iota
+	SettledEarly
+	Canceled
+)
+
+// sentCopy is an unsettled copy on an outlet's link.
+type sentCopy struct {
+	outlet *SendQueue
+	ref    endpoint.SendRef
+}
+
+// openDeliveries indexes the deliveries of an incoming link that its sender may still settle.
+type openDeliveries struct {
+	mu  sync.Mutex
+	all map[endpoint.DeliveryRef]*Delivery
+}
+
+// add indexes d, unless it was removed already. Both happen in either order, since any goroutine may answer d.
+func (o *openDeliveries) add(d *Delivery) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if d.settled || d.unindexed {
+		return
+	}
+	if o.all == nil {
+		o.all = map[endpoint.DeliveryRef]*Delivery{}
+	}
+	o.all[d.ref] = d
+}
+
+func (o *openDeliveries) remove(d *Delivery) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	d.unindexed = true
+	delete(o.all, d.ref)
+}
+
+func (o *openDeliveries) find(ref endpoint.DeliveryRef) *Delivery {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.all[ref]
+}
+
+// abandonmentOf classifies the state with which a sender has settled a delivery.
+func abandonmentOf(state amqp.DeliveryState) Abandonment {
+	switch state.(type) {
+	case amqp.Released, amqp.Modified, amqp.Rejected:
+		return Canceled
+	}
+	return SettledEarly
+}
+
+// abandon handles a delivery that the publisher has settled. It runs on the connection's reader goroutine.
+func (p *Publisher) abandon(ref endpoint.DeliveryRef, state amqp.DeliveryState, b *endpoint.Batch) {
+	d := p.open.find(ref)
+	if d == nil {
+		return
+	}
+	how := abandonmentOf(state)
+	// A streamed message may be settled by its last transfer, long after it began. An edge has classified it already.
+	if d.stream == nil && p.edge == nil && p.fwd.ticks.Load()-d.arrived >= ActiveTicks {
+		how = Canceled
+	}
+	d.abandon(how, b)
+	r, routed := d.from.(*route)
+	if !routed {
+		return
+	}
+	if up := p.fwd.uplink; up != nil {
+		up.Abandon(r.address.Name, d, how)
+	}
+	if how != Canceled {
+		return
+	}
+	if x := r.address.Balancer(); x != nil {
+		x.Discard(d, b)
+	}
+	p.mu.Lock()
+	i := slices.Index(r.blocked, d)
+	if i >= 0 {
+		r.blocked = slices.Delete(r.blocked, i, i+1)
+	}
+	p.mu.Unlock()
+	if i >= 0 {
+		d.abort(released, nil, b)
+	}
+}
+
+// abandon answers d, which returns its sender's credit, and settles its copies. Copies of a message that is accepted on
+// enqueue are independent of the sender and stay.
+func (d *Delivery) abandon(how Abandonment, b *endpoint.Batch) {
+	d.mu.Lock()
+	d.abandoned.Store(how)
+	if how == Canceled {
+		d.mergeOutcomeLocked(released, nil)
+	}
+	onEnqueue := d.onEnqueue
+	d.advance(b)
+	if !onEnqueue {
+		d.revoke(b)
+	}
+}
+
+// revoke settles the copies of an abandoned delivery. An anycast copy that another node may still send back is left
+// alone until it is placed, unless the sender has given up.
+func (d *Delivery) revoke(b *endpoint.Batch) {
+	var state amqp.DeliveryState
+	if d.abandoned.Load() == Canceled {
+		state = amqp.Released{}
+	}
+	d.mu.Lock()
+	copies := slices.Clone(d.copies)
+	d.mu.Unlock()
+	for _, c := range copies {
+		o := c.outlet
+		if state == nil && d.balancer != nil && d.balancer.IsLent(d) {
+			continue
+		}
+		if !o.forget(c.ref, state, b) {
+			continue
+		}
+		d.done(released, nil, b)
+		o.Flush(b) // the copy may have counted against maxUnsettled
+		if d.balancer != nil {
+			d.balancer.Finished(o.main(), d, b)
+		}
+	}
+}
+
+// track records a copy that may have to be settled later. It returns false if the copy must be settled now.
+func (d *Delivery) track(c sentCopy) bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	switch how := d.abandoned.Load(); {
+	case d.onEnqueue && d.pacing.taken.Load():
+		return false
+	case !d.onEnqueue && how != NotAbandoned && (d.balancer == nil || !c.outlet.Remote()):
+		return false
+	}
+	if d.copies == nil {
+		d.copies = d.firstCopy[:0]
+	}
+	d.copies = append(d.copies, c)
+	return true
+}
+
+// forget settles a copy without waiting for its outcome. It returns false if the outcome has already arrived.
+func (o *SendQueue) forget(ref endpoint.SendRef, state amqp.DeliveryState, b *endpoint.Batch) bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if !o.Link.Forget(ref, state, b) {
+		return false
+	}
+	if i := slices.IndexFunc(o.streams.all, func(c streamCopy) bool { return c.ref == ref }); i >= 0 {
+		o.streams.all[i].unsettled = false
+	}
+	o.unsettled--
+	return true
+}

@@ -1,0 +1,89 @@
+package forward
+
+import (
+	"strings"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+const maxAddress = 1024
+
+// EventsPrefix begins the addresses that nodes publish to and clients don't. Anybody may receive from them, durably too.
+const EventsPrefix = "$events."
+
+// CheckAddress refuses names that can't be addresses.
+func CheckAddress(a string) *amqp.Error {
+	switch {
+	case a == "":
+		return amqp.Errorf(amqp.ErrCondInvalidField, "the terminus has no address")
+	case strings.HasPrefix(a, "$") && !strings.HasPrefix(a, EventsPrefix):
+		return amqp.Errorf(amqp.ErrCondNotFound, "%q: there is no such address for clients", a)
+	case len(a) > maxAddress:
+		return amqp.Errorf(amqp.ErrCondInvalidField, "the address has %d bytes; at most %d are taken", len(a), maxAddress)
+	}
+	return nil
+}
+
+// CheckPublishable refuses addresses that clients can't publish to.
+func CheckPublishable(a string) *amqp.Error {
+	if strings.HasPrefix(a, EventsPrefix) {
+		return amqp.Errorf(amqp.ErrCondNotAllowed, "%q: only the nodes publish there", a)
+	}
+	return nil
+}
+
+// checkTarget refuses what can't be published to or received from now.
+func (f *Forwarder) checkTarget(a string) *amqp.Error {
+	if err := CheckAddress(a); err != nil {
+		return err
+	}
+	if err := CheckPublishable(a); err != nil {
+		return err
+	}
+	if !f.Temporaries.Exists(a) {
+		return ErrTemporaryDeleted(a)
+	}
+	return nil
+}
+
+func ErrTemporaryDeleted(a string) *amqp.Error {
+	return amqp.Errorf(amqp.ErrCondNotFound, "%q was a temporary address, and is gone", a)
+}
+
+// annotationJMSDest is the message annotation in which a JMS client gives the type of the message's destination.
+const annotationJMSDest amqp.Symbol = "x-opt-jms-dest"
+
+// messageType returns the address type that a relayed message expects, or linkType if the message does not say.
+func messageType(s *amqp.Sections, linkType store.AddressType) store.AddressType {
+	v, err := s.MessageAnnotation(annotationJMSDest)
+	if v == nil || err != nil {
+		return linkType
+	}
+	switch n, ok := v.Int64(); {
+	case ok && n == 0:
+		return store.QueueType
+	case ok && n == 1:
+		return store.TopicType
+	}
+	return linkType
+}
+
+// HasType reports whether address is a topic or a queue. Temporary, balanced and closest addresses are neither.
+func (f *Forwarder) HasType(address string) bool {
+	if address == "" {
+		return true // an anonymous link's type is the default for its messages
+	}
+	if TemporaryOwner(address) != "" {
+		return false
+	}
+	if f.uplink != nil {
+		return !f.uplink.IsAnycast(address)
+	}
+	return !f.store.Distribution(address).Anycast()
+}
+
+func ErrNotTopic(address string) *amqp.Error {
+	return amqp.Errorf(amqp.ErrCondNotAllowed,
+		"%q is a queue, but the client uses it as a topic; use it as a queue, or choose another address", address)
+}

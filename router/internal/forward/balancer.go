@@ -1,0 +1,104 @@
+package forward
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// Balancer gives each message of an anycast address to one consumer. Package anycast implements it. Its methods may take
+// the locks of send queues and deliveries, so callers hold neither.
+type Balancer interface {
+	// Distribution returns Closest or Balanced.
+	Distribution() store.Distribution
+
+	// Offer takes a message from a local publisher.
+	Offer(d *Delivery, b *endpoint.Batch)
+	// OfferRemote takes a message from another router, for a local consumer only.
+	OfferRemote(node string, d *Delivery, b *endpoint.Batch)
+	// Discard removes d if it still waits for a consumer.
+	Discard(d *Delivery, b *endpoint.Batch)
+
+	// IsLent reports whether d is at another router that may send it back.
+	IsLent(d *Delivery) bool
+	// Placed reports that a consumer at q's router has d.
+	Placed(q *SendQueue, d *Delivery, b *endpoint.Batch)
+	// TakeBack requeues d, which no consumer at q's router took. If it returns true, the caller must call wake.
+	TakeBack(q *SendQueue, d *Delivery) bool
+	// Finished reports that q's copy of d has its outcome.
+	Finished(q *SendQueue, d *Delivery, b *endpoint.Batch)
+	// Wake dispatches the waiting messages.
+	Wake()
+
+	// ConsumersChanged reports that a consumer has come or left.
+	ConsumersChanged()
+	// Watch adds or removes a publisher whose credit depends on whether the address has consumers.
+	Watch(p *Publisher, on bool)
+	// Close releases the waiting messages because the distribution has changed. It returns the watched publishers.
+	Close() []*Publisher
+}
+
+// Balancer returns the balancer of an anycast address, or nil.
+func (a *Address) Balancer() Balancer {
+	if x := a.balancerPtr.Load(); x != nil {
+		return *x
+	}
+	return nil
+}
+
+func (a *Address) setBalancer(x Balancer) { a.balancerPtr.Store(&x) }
+
+// HasConsumers reports whether a client, an edge or a reachable router consumes from an anycast address.
+func (a *Address) HasConsumers() bool { return len(a.Targets().Queues) > 0 }
+
+// Assign makes x responsible for the single copy of d.
+func (d *Delivery) Assign(x Balancer) {
+	d.balancer = x
+	d.AddPending()
+}
+
+// EncodeForPeer prepares d for sending to another router's consumers of a.
+func (d *Delivery) EncodeForPeer(a *Address) error { return d.ensureRemoteHead(&a.to, nil) }
+
+// Undeliverable ends an assigned delivery that no consumer took. Its outcome is released.
+func (d *Delivery) Undeliverable(b *endpoint.Batch) {
+	d.done(released, nil, b)
+	d.Distributed(b)
+}
+
+// ReportPlaced tells the router that sent d that a consumer has it. The received state is not an outcome (3.4.1), and a
+// fast consumer's outcome may replace it.
+func (d *Delivery) ReportPlaced(b *endpoint.Batch) {
+	d.from.(*Inbound).link.Settle(d.ref, amqp.Received{}, b)
+}
+
+// SendBack returns an assigned delivery to the router that sent it, because no local consumer takes it now.
+func (d *Delivery) SendBack(b *endpoint.Batch) {
+	d.done(noReceiver, nil, b)
+	d.abort(noReceiver, nil, b)
+}
+
+// TrySend gives the outlet a copy, which must have begun, if it takes it now; open: there will be an outcome.
+func (o *SendQueue) TrySend(d *Delivery, b *endpoint.Batch) (sent, open bool) {
+	if o = o.queueFor(d); o == nil {
+		return false, false
+	}
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.closed || d.stream != nil && o.streamsStalledLocked() {
+		return false, false
+	}
+	before := o.unsettled
+	sent = o.sendLocked(d, nil, b)
+	return sent, o.unsettled > before
+}
+
+// Capacity is how many copies more a client takes now.
+func (o *SendQueue) Capacity(limit int) int {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.closed || o.tooManyUnsettledLocked() || o.streams.stalled && o.streamsStalledLocked() {
+		return 0
+	}
+	return int(min(o.Link.Credit(), uint32(limit)))
+}

@@ -1,0 +1,220 @@
+package forward
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/mesh"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// Config configures a forwarder. All fields except Registerer are required.
+type Config struct {
+	// Node is the name of this router.
+	Node string
+	// LinkCredit is how many messages a publisher may have without an outcome.
+	LinkCredit int
+	// Memory bounds the payloads of all connections, in bytes.
+	Memory int64
+	// SubscriberWindow and NodeWindow bound the copies that wait for a client and for another router.
+	SubscriberWindow, NodeWindow Window
+	// ActiveTicks is how many ticks a subscriber stays active after it took a message.
+	ActiveTicks int64
+
+	Logger     *slog.Logger
+	Registerer prometheus.Registerer
+}
+
+// Hooks are the components above a forwarder. None of their methods may block.
+type Hooks struct {
+	Peers    Peers
+	Upstream Upstream
+	Edges    Edges
+	// Uplink is nil at an interior router.
+	Uplink Uplink
+	// NewBalancer creates the balancer of an address whose distribution is Closest or Balanced.
+	NewBalancer func(*Address, store.Distribution) Balancer
+}
+
+// Peers is the forwarder's view of the other interior routers.
+type Peers interface {
+	// Spread returns the tree that reaches the given routers, and those among them that are unreachable.
+	Spread(to []string) (tree []mesh.Branch, unreachable []string)
+	// Cost returns the cost of the path to a router.
+	Cost(node string) int
+	// Defer runs f soon, on a goroutine that holds no lock of this package.
+	Defer(f func())
+	// OrderGuards returns the guards for copies that originate at a router, or nil if the router is unknown.
+	OrderGuards(node string) *[NumPriorities]OrderGuard
+
+	// HasContainer reports whether a client container is known to be connected to another router.
+	HasContainer(container wire.Digest) bool
+	// MayHaveContainer is like HasContainer, but also true while a router that the client could use is out of contact.
+	MayHaveContainer(container wire.Digest) bool
+	// ContainerEpoch increases whenever MayHaveContainer may have become true.
+	ContainerEpoch() uint64
+	// ContactEpoch increases whenever contact with another router is lost or established.
+	ContactEpoch() uint64
+}
+
+// Upstream passes local state on to the rest of the network: to the peers at an interior router, and to the interior
+// router at an edge. Its methods are called under the lock of the table or of the temporary addresses.
+type Upstream interface {
+	// SetInterest announces the approximate number of local consumers of an address. 0 withdraws the interest.
+	SetInterest(address string, consumers uint64)
+	// SetTemporaryLinked tells owner, the router that created a temporary address, whether this router has links to it.
+	// It returns true instead if owner is an edge that is attached to this router.
+	SetTemporaryLinked(owner, address string, linked bool) (localEdge bool)
+	// TemporaryDeleted tells a router that has links to a temporary address that the address is gone.
+	TemporaryDeleted(node, address string)
+}
+
+// Edges is the forwarder's view of the edge routers that are attached to this router.
+type Edges interface {
+	// SetTemporaryLinked tells an edge whether there are links elsewhere to one of its temporary addresses. It returns
+	// false if the edge is not attached.
+	SetTemporaryLinked(edge, address string, linked bool) bool
+}
+
+// Uplink is what the forwarder of an edge router needs from the uplink beyond store.Store.
+type Uplink interface {
+	// Abandon reports that the publisher of d has settled it before it had an outcome.
+	Abandon(address string, d *Delivery, how Abandonment)
+	// IsAnycast reports whether an address is Closest or Balanced, which the uplink's Distribution reports as Queue.
+	IsAnycast(address string) bool
+}
+
+// Forwarder is the state that the links of one router share. Call Connect and SetStore before anything else. The exported
+// fields never change.
+type Forwarder struct {
+	Table       *Table
+	Temporaries *Temporaries
+	// Budget accounts for the payloads of all connections.
+	Budget  *endpoint.Budget
+	metrics *metrics
+
+	cfg    Config
+	store  store.Store
+	peers  Peers
+	uplink Uplink // nil at an interior router
+
+	memory     *memoryMonitor
+	blocked    blockedRoutes
+	publishers publishers
+	relays     relays
+	resume     resumeCache
+	backlogged backloggedQueues
+	incoming   incoming
+	streaming  streamOrder
+	markers    transitMarkers
+
+	policies atomic.Uint64 // counts policy changes
+	ticks    atomic.Int64  // a coarse clock: counts calls of Tick
+}
+
+// New returns a forwarder with an empty address table.
+func New(cfg Config) *Forwarder {
+	f := &Forwarder{
+		Table:       newTable(cfg.Node),
+		Temporaries: &Temporaries{node: cfg.Node, all: map[string]*temporary{}, remote: map[string]map[endpoint.Link]struct{}{}},
+		Budget:      endpoint.NewBudget(cfg.Memory),
+		cfg:         cfg,
+		blocked:     blockedRoutes{all: map[*route]struct{}{}, wake: make(chan struct{}, 1)},
+		publishers:  publishers{all: map[*Publisher]struct{}{}, wake: make(chan struct{}, 1)},
+		relays:      relays{all: map[*Publisher]struct{}{}},
+		backlogged:  backloggedQueues{all: map[*SendQueue]struct{}{}},
+		incoming:    incoming{all: map[*Delivery]progress{}},
+	}
+	f.Temporaries.fwd = f
+	f.resume = resumeCache{fwd: f, all: map[wire.Digest]map[wire.Digest]*resumeState{}, live: map[wire.Digest]map[wire.Digest]*liveName{}}
+	f.memory = newMemoryMarks(f.Budget, f.publishers.notify)
+	f.metrics = newMetrics(cfg.Registerer, func() float64 { return float64(f.Budget.Used()) })
+	return f
+}
+
+// Connect attaches the components that were built on top of f.
+func (f *Forwarder) Connect(h Hooks) {
+	f.peers, f.uplink = h.Peers, h.Uplink
+	f.Temporaries.upstream, f.Temporaries.edges = h.Upstream, h.Edges
+	f.Table.peers, f.Table.upstream = h.Peers, h.Upstream
+	f.Table.newBalancer = func(a *Address) Balancer {
+		if d := f.store.Distribution(a.Name); d.Anycast() {
+			return h.NewBalancer(a, d)
+		}
+		return nil
+	}
+}
+
+// SetStore sets the store that admits publishes. It must not be called once links exist.
+func (f *Forwarder) SetStore(s store.Store) { f.store = s }
+
+// AdmissionChanged retries the publishes that wait for the store. It never blocks.
+func (f *Forwarder) AdmissionChanged() { f.blocked.notify() }
+
+// PressureChanged recomputes the credit of all publishers. It never blocks.
+func (f *Forwarder) PressureChanged() { f.publishers.notify() }
+
+// PolicyChanged applies the store's new policies to the addresses in use.
+func (f *Forwarder) PolicyChanged() {
+	f.policies.Add(1)
+	f.Table.redistribute()
+}
+
+// Run retries waiting publishes and watches memory until ctx is done.
+func (f *Forwarder) Run(ctx context.Context) {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	wg.Go(func() { f.watchPressure(ctx) })
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-f.blocked.wake:
+			f.blocked.retry()
+		}
+	}
+}
+
+// TickInterval is how often Tick must be called.
+const TickInterval = 500 * time.Millisecond
+
+// Tick applies all timeouts.
+func (f *Forwarder) Tick(now time.Time) {
+	f.blocked.notify() // Admission.Timeout may have passed
+	f.ticks.Add(1)
+	f.backlogged.expire(now)
+	for _, q := range f.Temporaries.queues() {
+		q.flush(nil)
+	}
+	f.markers.reportProgress()
+	f.incoming.detachStalled(now, f.cfg.SubscriberWindow.Timeout, f.Budget.Exhausted())
+	f.relays.refundStuck(now)
+	f.Temporaries.expire(now)
+	f.resume.expire(now)
+}
+
+// Close frees all buffered messages. It must be called after Run has returned and all connections are closed.
+func (f *Forwarder) Close() {
+	f.blocked.discard()
+	f.resume.clear()
+	for _, q := range f.Temporaries.queues() {
+		q.close()
+	}
+	f.Table.dropHeld()
+}
+
+// BlockedAddresses returns the addresses for which publishes wait for the store's admission.
+func (f *Forwarder) BlockedAddresses() map[string]bool { return f.blocked.addresses() }
+
+// BlockedRoutes returns how many pairs of publisher and address have publishes that wait for the store's admission.
+func (f *Forwarder) BlockedRoutes() int { return f.blocked.waiting() }
+
+// ContainerMoved discards the resume state of a client container that has connected to another router.
+func (f *Forwarder) ContainerMoved(container wire.Digest) { f.resume.containerMoved(container) }

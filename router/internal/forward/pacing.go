@@ -1,0 +1,238 @@
+package forward
+
+import (
+	"sync"
+	"sync/atomic"
+
+	"github.com/posthouse/posthouse/router/endpoint"
+)
+
+// Topic outcomes and publisher pacing.
+//
+// A topic message is accepted on enqueue: once a subscriber's outlet has it, at any node. Subscribers' outcomes never
+// reach the publisher. The publisher's credit is therefore tracked separately from the outcome. A message keeps one unit
+// of credit ("is paced") until one of two things happens:
+//
+//   - A subscriber takes it. The first one decides, so credit follows the fastest subscriber.
+//   - No active subscriber waits for it any more. A subscriber is active for a second after it took or settled a message.
+//
+// A paced copy does not count against its subscriber's buffer, because the publishers' credit bounds such copies. That
+// is why the fastest subscriber loses nothing, however many publishers there are. When pacing ends, the copies that still
+// wait move into their subscribers' buffers, or are dropped if those are full (buffer.go).
+//
+// Between nodes a paced copy travels unsettled:
+//
+//	receiver: received          the copy is queued here; the publisher can be answered
+//	receiver: accepted          a subscriber took it
+//	receiver: stateBuffered     it is queued, and no active subscriber waits for it
+//	sender:   settles the copy  a subscriber elsewhere took it
+//
+// An edge's publisher link is paced by the interior router like any other. The edge marks the messages that its own
+// subscribers have taken (tagTaken), and the interior router answers accepted or stateBuffered.
+//
+// The obvious alternative, to return credit while a buffer has room, keeps the fastest subscriber's buffer full. A second
+// subscriber that is only slightly behind would then lose messages at once.
+
+// pacing is the flow control state of one delivery. The atomic fields are written under delivery.mu, which guards the rest.
+type pacing struct {
+	on    atomic.Bool // the message holds its publisher's credit
+	taken atomic.Bool // a subscriber has taken it
+
+	waiters  int    // copies that wait for active subscribers of this node
+	pacer    *pacer // of the publisher; nil for a copy from another node
+	size     int64
+	charged  bool // pacer counts the message
+	deferred bool // the publisher is answered when pacing ends
+}
+
+// Message formats of direct copies between nodes (3.2.16). The bytes are always an AMQP message. A copy with formatAMQP
+// is settled end to end.
+const (
+	formatOnEnqueue        = 0x50480100
+	formatOnEnqueueSettled = 0x50480200 // the publisher sent it settled
+)
+
+// pace starts pacing. The distributor calls it before it makes copies. Streamed messages have their own flow control.
+func (d *Delivery) pace(p *pacer) {
+	if d.onEnqueue && d.stream == nil && !d.pacing.taken.Load() {
+		d.mu.Lock()
+		d.pacing.pacer, d.pacing.size = p, int64(d.size())
+		d.pacing.on.Store(true)
+		d.mu.Unlock()
+	}
+}
+
+// enqueued records that a subscriber of this node is given a copy.
+func (d *Delivery) enqueued() {
+	d.mu.Lock()
+	d.mergeOutcomeLocked(accepted, nil)
+	d.mu.Unlock()
+}
+
+// addWaiter registers a copy that waits for an active subscriber. It returns false if the message is not paced.
+func (d *Delivery) addWaiter() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if !d.pacing.on.Load() {
+		return false
+	}
+	d.pacing.waiters++
+	return true
+}
+
+// removeWaiter undoes addWaiter.
+func (d *Delivery) removeWaiter(b *endpoint.Batch) {
+	d.mu.Lock()
+	d.pacing.waiters--
+	d.advance(b)
+}
+
+// markTaken ends pacing because a subscriber has taken the message. It locks the outlets to other nodes, so the caller may
+// hold only a client's outlet lock.
+func (d *Delivery) markTaken(b *endpoint.Batch) {
+	if !d.pacing.on.Load() {
+		return
+	}
+	d.mu.Lock()
+	d.pacing.taken.Store(true)
+	copies := d.copies
+	d.copies = nil
+	d.advance(b)
+	for _, c := range copies {
+		if c.outlet.forget(c.ref, nil, b) {
+			d.done(accepted, nil, b)
+		}
+	}
+}
+
+// paceLocked charges the publisher once all copies are made, and ends pacing when it is due. It reports whether pacing
+// has just ended.
+func (d *Delivery) paceLocked(b *endpoint.Batch) (ended bool) {
+	p := &d.pacing
+	if !p.on.Load() {
+		return false
+	}
+	remote := d.pending // the open parts other than the store are the distributor and copies to other nodes
+	if d.storing {
+		remote--
+	}
+	if !p.taken.Load() && (p.waiters > 0 || remote > 0) {
+		if d.routed && !p.charged && p.pacer != nil {
+			p.charged, p.deferred = true, p.pacer.charge(p.size)
+		}
+		return false
+	}
+	p.on.Store(false)
+	if p.charged {
+		p.charged, p.deferred = false, false
+		p.pacer.refund(p.size, b)
+	}
+	return true
+}
+
+// pacer withholds a publisher's credit for its paced messages.
+//
+// Credit counts messages and cannot be taken back, so two more steps bound the bytes. Beyond limit, messages are
+// answered only when their pacing ends, which stops a publisher that waits for outcomes. Beyond four times the limit the
+// session window stays closed, which stops the others.
+type pacer struct {
+	link     *endpoint.Receiver
+	limit    int64 // bytes
+	throttle bool  // false for an edge, whose session also carries all its other traffic
+
+	mu        sync.Mutex
+	messages  int
+	bytes     int64
+	throttled bool
+}
+
+// charge withholds credit for a message and reports whether the byte limit is exceeded.
+func (p *pacer) charge(size int64) (over bool) {
+	p.link.Withhold(1)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.messages++
+	p.bytes += size
+	if p.throttle && !p.throttled && p.bytes > 4*p.limit {
+		p.throttled = true
+		p.link.Session().Throttle(true)
+	}
+	return p.bytes > p.limit
+}
+
+// refund undoes charge.
+func (p *pacer) refund(size int64, b *endpoint.Batch) {
+	p.link.Grant(1, b)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.messages--
+	p.bytes -= size
+	if p.throttled && p.bytes <= 3*p.limit {
+		p.throttled = false
+		p.link.Session().Throttle(false)
+	}
+}
+
+// paced returns the number of messages that hold credit.
+func (p *pacer) paced() int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.messages
+}
+
+// A stored message counts as taken if a durable subscriber is attached to its address, so that a slow non-durable
+// subscriber cannot throttle durable ones. A node announces its durable subscribers as interest in durablePrefix plus the
+// address, and only while the address also has non-durable subscribers.
+const DurablePrefix = "$durable/"
+
+// durableReaders tracks the attached durable subscribers of an address. table.mu guards all but present.
+type durableReaders struct {
+	local     int
+	nodes     map[string]struct{}
+	announced bool // the other nodes know of the local ones
+	present   atomic.Bool
+}
+
+// AddDurable counts a durable subscriber that has attached to this node (1) or left it (-1).
+func (t *Table) AddDurable(name string, delta int) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	a := t.acquireLocked(name)
+	a.durable.local += delta
+	a.refs += delta
+	t.announceLocked(a)
+	t.releaseLocked(a)
+}
+
+// SetRemoteDurable records whether another node has durable subscribers of an address.
+func (t *Table) SetRemoteDurable(node, name string, attached bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	a := t.acquireLocked(name)
+	x := &a.durable
+	before := len(x.nodes)
+	if delete(x.nodes, node); attached {
+		if x.nodes == nil {
+			x.nodes = map[string]struct{}{}
+		}
+		x.nodes[node] = struct{}{}
+	}
+	a.refs += len(x.nodes) - before
+	t.announceDurableLocked(a)
+	t.releaseLocked(a)
+}
+
+func (t *Table) announceDurableLocked(a *Address) {
+	x := &a.durable
+	x.present.Store(x.local+len(x.nodes) > 0)
+	if tell := x.local > 0 && (len(a.clients) > 0 || a.remote != nil); tell != x.announced {
+		var consumers uint64
+		if x.announced = tell; tell {
+			consumers = 1
+		}
+		t.upstream.SetInterest(DurablePrefix+a.Name, consumers)
+	}
+}
+
+// Taken reports whether a subscriber has taken the message.
+func (d *Delivery) Taken() bool { return d.pacing.taken.Load() }

@@ -1,0 +1,353 @@
+package forward
+
+import (
+	"bytes"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// MaxInline is the largest message that the store gets in one piece.
+const MaxInline = 1 << 20
+
+// Publisher is a link that brings messages from a client: all to one address, or each to the one that it names (a relay). It grants
+// credit up to a window, and again as messages are answered.
+type Publisher struct {
+	fwd   *Forwarder
+	link  *endpoint.Receiver
+	route *route         // nil: a relay
+	relay *relay         // nil: there is only one address
+	edge  *edgePublisher // nil: it is a client
+
+	expects store.AddressType // from the target's capabilities
+
+	producer  *[16]byte // who publishes, as the link says (producer.go); nil: it does not
+	container *[16]byte // ... and as its client's container-id says, once that was needed; owned by the reader goroutine
+
+	mu            sync.Mutex
+	unknown       int // messages whose outcome is not known
+	ended         bool
+	detachedFlag  bool           // the link is detached: addresses are given back as nothing is held for them any more
+	withheld      uint32         // of its window
+	pressure      store.Pressure // why
+	pressureSince time.Time      // since when
+	rejectedOnce  bool           // it was refused something for that
+
+	// Of deliveries in mode second: those that are answered and not settled, and whether they then give their place in the window back; and
+	// those that were settled before.
+	answered     map[endpoint.DeliveryRef]bool
+	settledEarly map[endpoint.DeliveryRef]struct{}
+
+	resume resumeLink
+	open   openDeliveries
+	pacer  pacer
+}
+
+// PublisherOptions describes the link of a new publisher.
+type PublisherOptions struct {
+	// Address is the canonical target address. It is empty for an anonymous link.
+	Address string
+	// Expects is the address type that the target's capabilities ask for.
+	Expects store.AddressType
+	// Producer is the result of forwarder.producer.
+	Producer *[16]byte
+	// Edge is the connection of the edge router that the link belongs to; nil for a client's link.
+	Edge EdgeConn
+	// Container identifies the client, for resuming the link.
+	Container wire.Digest
+	// ContactEpoch is the value of peersHook.ContactEpoch from before the client was sent its failover list.
+	ContactEpoch uint64
+}
+
+// NewPublisher returns the state of a link whose attach is pending. The caller must call Start before it accepts the link,
+// and Close when the link is gone.
+func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions) *Publisher {
+	p := &Publisher{fwd: f, link: link, producer: opts.Producer, expects: opts.Expects}
+	if opts.Edge != nil {
+		p.edge = newEdgePublisher(opts.Edge, link, opts.Address)
+	}
+	p.resume.container, p.resume.contactEpoch = opts.Container, opts.ContactEpoch
+	p.pacer = pacer{link: link, limit: min(f.cfg.SubscriberWindow.Bytes, f.cfg.Memory/32), throttle: p.edge == nil}
+	if opts.Address == "" {
+		p.relay = &relay{routes: map[string]*route{}}
+		f.relays.add(p)
+	} else {
+		p.route = &route{p: p, address: f.Table.acquire(opts.Address)}
+		if p.edge != nil {
+			p.route.expect(store.AnyType)
+		}
+	}
+	if link.Remote().RcvSettleMode == amqp.ReceiverSecond {
+		p.answered, p.settledEarly = map[endpoint.DeliveryRef]bool{}, map[endpoint.DeliveryRef]struct{}{}
+	}
+	return p
+}
+
+// Start registers the publisher and sizes its credit window. It returns the unsettled map for the attach response.
+func (p *Publisher) Start() (unsettled []amqp.UnsettledDelivery) {
+	if p.edge == nil {
+		unsettled = p.loadResumeState()
+	}
+	p.fwd.publishers.add(p)
+	p.watch(true)
+	p.UpdateCredit()
+	return unsettled
+}
+
+// Close unregisters a publisher whose link is gone, and saves its resume state.
+func (p *Publisher) Close(how endpoint.Detached) {
+	f := p.fwd
+	if p.edge == nil {
+		p.saveResumeState(how)
+	}
+	f.publishers.remove(p)
+	f.Budget.Release(p.resume.size.Swap(0))
+	if p.relay != nil {
+		f.relays.remove(p)
+	} else {
+		name := p.route.address.Name
+		p.watch(false)
+		if p.edge != nil && how.Lost {
+			f.Temporaries.detachLater(name, p.link)
+		} else {
+			f.Temporaries.Detach(name, p.link)
+		}
+		if p.edge != nil {
+			p.edge.conn.RemovePublisher(name)
+		}
+	}
+	p.discardBlocked(how.Orderly, p.link.Conn().Batch())
+}
+
+// Settled handles a delivery that the client has settled. It runs on the connection's reader goroutine.
+func (p *Publisher) Settled(ref endpoint.DeliveryRef, state amqp.DeliveryState, b *endpoint.Batch) {
+	p.clientSettled(ref, b)
+	p.abandon(ref, state, b)
+}
+
+// StreamEnded handles the end of a large message. whole is false if the client aborted it.
+func (p *Publisher) StreamEnded(st *endpoint.Stream, whole bool, b *endpoint.Batch) {
+	if d, ok := st.Data().(*Delivery); ok {
+		p.fwd.incoming.remove(d)
+		d.StreamEnded(whole, b)
+	}
+}
+
+// Delivered takes a message. It runs on the reader goroutine of the client's connection.
+func (p *Publisher) Delivered(in *endpoint.Delivery, b *endpoint.Batch) {
+	d := newDelivery(p, in)
+	d.expects = p.expects
+	d.arrived = p.fwd.ticks.Load()
+	if p.relay != nil && in.Settled {
+		d.tag = bytes.Clone(in.Tag)
+	}
+	defer p.open.add(d)
+	if d.stream != nil {
+		p.fwd.incoming.add(d)
+	}
+	if in.Format != wire.FormatAMQP && p.relay != nil {
+		d.abort(rejected, amqp.Errorf(amqp.ErrCondNotImplemented, "a message of format %#x names no address that can be read here: publish it on a link with an address", in.Format), b)
+		return
+	}
+	if in.Format != wire.FormatAMQP {
+		if err := wire.CheckOpaque(d.msg.Bytes()); err != nil {
+			d.abort(rejected, err, b)
+			return
+		}
+	}
+	switch in.State.(type) {
+	case amqp.TransactionalState, *amqp.TransactionalState:
+		d.abort(rejected, amqp.Errorf(amqp.ErrCondTransactionUnknownID, "there are no transactions here"), b)
+		return
+	}
+	if in.Format == wire.FormatAMQP && p.edge == nil { // what an edge sends it has checked
+		if err := amqp.CheckMessage(d.msg.Bytes(), d.stream == nil); err != nil {
+			d.rejectMalformed(err, b)
+			return
+		}
+	}
+	var s amqp.Sections
+	if err := d.scan(&s); err != nil {
+		d.rejectMalformed(err, b)
+		return
+	}
+	if p.edge != nil {
+		if err := p.edge.read(d, &s, in.Tag); err != nil {
+			d.rejectMalformed(err, b)
+			return
+		}
+	}
+	if p.relay != nil {
+		p.relayMessage(d, &s, b)
+		return
+	}
+	d.from = p.route
+	p.route.delivered(d, &s, b)
+}
+
+// settle tells the publisher what became of a message that went nowhere (origin).
+func (p *Publisher) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.Batch) {
+	p.sendOutcome(d, stateOf(v, err), v, true, b)
+}
+
+func (p *Publisher) outcomeUnknown(bool) { panic("a message that went nowhere is never captured") }
+
+// sendOutcome tells the publisher what became of a message, and gives it credit for another if this one had a place in its window.
+func (p *Publisher) sendOutcome(d *Delivery, state amqp.DeliveryState, v outcomeKind, place bool, b *endpoint.Batch) {
+	p.fwd.metrics.outcomes[v].Inc()
+	if !d.settled {
+		p.open.remove(d)
+		place = (p.answered == nil || p.awaitSettlement(d, place)) && place // of mode second: the place is the client's until it settles
+		if !p.link.Settle(d.ref, state, b) {
+			p.recordLateOutcome(d, state, b)
+		}
+	} else if p.relay != nil && v == rejected {
+		p.reportRoutingError(d, state)
+	}
+	if place {
+		p.link.Grant(1, b)
+	}
+}
+
+// awaitSettlement notes that a delivery on a link of mode second is being answered. True: the client need not settle it any more.
+func (p *Publisher) awaitSettlement(d *Delivery, place bool) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	_, settled := p.settledEarly[d.ref]
+	delete(p.settledEarly, d.ref)
+	if settled || !d.settleSecond {
+		return true
+	}
+	p.answered[d.ref] = place
+	return false
+}
+
+// settles: the client has settled a delivery. In mode second that is when it gives its place in the window back.
+func (p *Publisher) clientSettled(ref endpoint.DeliveryRef, b *endpoint.Batch) {
+	if p.answered == nil {
+		return // not a link of mode second
+	}
+	p.mu.Lock()
+	place, answered := p.answered[ref]
+	if delete(p.answered, ref); !answered {
+		p.settledEarly[ref] = struct{}{} // its answer is still to come, and does not matter any more
+	}
+	p.mu.Unlock()
+	if place {
+		p.link.Grant(1, b)
+	}
+}
+
+// endUnknown ends the link: so every client sees an unknown outcome instead of a wrong one. A presettled message is
+// only counted.
+func (p *Publisher) endUnknown(address string, settled bool) {
+	p.fwd.metrics.unknown.Inc()
+	if settled {
+		return
+	}
+	p.markUnresolvable(address)
+	p.mu.Lock()
+	p.unknown++
+	n, first := p.unknown, !p.ended
+	p.ended = true
+	p.mu.Unlock()
+	if first {
+		err := amqp.Errorf(amqp.ErrCondDetachForced, "the outcome of at least %d messages to %q is unknown: the shard that keeps them can't be asked", n, address)
+		err.Info = map[amqp.Symbol]any{wire.InfoOutcomeUnknown: uint32(n)}
+		p.link.Detach(true, err)
+	}
+}
+
+// discardBlocked discards the withheld messages that are unsettled, which the client will send again. The exception is a
+// client that leaves in an orderly way right after sending: it pipelines, and wants no outcome. Its messages, like all
+// pre-settled ones, continue when the store admits them.
+func (p *Publisher) discardBlocked(orderly bool, b *endpoint.Batch) {
+	var discarded []*Delivery
+	p.mu.Lock()
+	p.ended = true
+	p.detachedFlag = true
+	for r := range p.routesLocked {
+		var remaining []*Delivery
+		for _, d := range r.blocked {
+			pipelined := orderly && p.edge == nil && d.stream == nil && p.fwd.ticks.Load()-d.arrived < ActiveTicks
+			if d.settled || pipelined {
+				remaining = append(remaining, d)
+			} else {
+				discarded = append(discarded, d)
+			}
+		}
+		r.blocked = remaining
+		r.releaseAddressLocked()
+	}
+	p.mu.Unlock()
+	for _, d := range discarded {
+		d.abort(released, nil, b)
+	}
+}
+
+// watch has the window follow whether anybody is there, where each message goes to one; false: no longer.
+func (p *Publisher) watch(begin bool) {
+	if p.route == nil {
+		return
+	}
+	if x := p.route.address.Balancer(); x != nil {
+		x.Watch(p, begin)
+	}
+}
+
+// routesLocked walks over the addresses that the link publishes to.
+func (p *Publisher) routesLocked(yield func(*route) bool) {
+	if p.route != nil {
+		yield(p.route)
+		return
+	}
+	for _, r := range p.relay.routes {
+		if !yield(r) {
+			return
+		}
+	}
+}
+
+// PublisherStatus is a snapshot of a publisher.
+type PublisherStatus struct {
+	Waiting  int    // messages that wait for the store's admission
+	Withheld uint32 // credit that is withheld because of pressure
+	// StalledSince and StallReason say since when and why the publisher cannot send freely. Both are zero if it can.
+	StalledSince time.Time
+	StallReason  string
+}
+
+// Status returns a snapshot of the publisher. link is a snapshot of its link.
+func (p *Publisher) Status(link *endpoint.LinkInfo) (s PublisherStatus) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	s.Withheld = p.withheld
+	var first time.Time
+	for r := range p.routesLocked {
+		if n := len(r.blocked); n > 0 {
+			s.Waiting += n
+			if first.IsZero() || r.since.Before(first) {
+				first = r.since
+			}
+		}
+	}
+	switch {
+	case s.Waiting > 0:
+		s.StalledSince, s.StallReason = first, "messages wait until they can be kept"
+	case p.pressure.Reason == noConsumers:
+		s.StalledSince, s.StallReason = p.pressureSince, "nobody is there, and its address gives each message to one who is"
+	case p.pressure.Level == store.PressureFull:
+		s.StalledSince, s.StallReason = p.pressureSince, p.pressure.Reason+" is full: what would be kept is refused"
+	case p.pressure.Level == store.PressureLow:
+		s.StalledSince, s.StallReason = p.pressureSince, p.pressure.Reason+" is low: it has less credit"
+	case link.Credit == 0 && p.pacer.paced() > 0:
+		s.StalledSince, s.StallReason = link.NoCreditSince, "no credit: its messages wait for the fastest subscriber"
+	case link.Credit == 0:
+		s.StalledSince, s.StallReason = link.NoCreditSince, "no credit: its messages wait for their outcomes"
+	}
+	return s
+}

@@ -1,0 +1,379 @@
+package forward
+
+import (
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// route is a publisher's way to one address: what the store withholds waits here, in order.
+type route struct {
+	p       *Publisher
+	address *Address
+
+	// guarded by p.mu
+	blocked         []*Delivery // the store said Withhold: nothing overtakes them
+	since           time.Time   // when the first of them came that found none
+	retrying        bool        // one of them is being routed
+	addressReleased bool        // the address is given back
+	large           *Delivery   // is being kept: what comes behind it waits
+	share           windowShare // of a relay's window
+
+	// owned by the reader goroutine
+	dedup              store.Deduplication
+	endToEnd           bool   // publishers wait for subscribers' outcomes
+	priority           uint8  // of all messages, or
+	perMessagePriority bool   // each has its own
+	typed              bool   // Router.hasType
+	policyVersion      uint64 // Router.policies when these were asked for, and 1
+}
+
+// delivered takes a message, which has been scanned.
+func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
+	r.refreshPolicy()
+	if !r.typed {
+		d.expects = store.AnyType
+	}
+	if err := r.assignKey(d, s); err != nil {
+		d.abort(rejected, err, b)
+		return
+	}
+	d.priority, d.onEnqueue = r.priorityOf(s), !r.endToEnd
+	targets := r.address.Targets()
+	if note := targets.audience.fanout(endpoint.PriorityNormal).lastHopPath; targets.hasRemote || note != nil {
+		if err := d.encodeRemoteHead(s, &r.address.to, note); err != nil {
+			d.rejectMalformed(err, b)
+			return
+		}
+	}
+	p := r.p
+	var admission store.Admission
+	p.mu.Lock()
+	queued := !r.idleLocked()
+	if !queued {
+		admission = r.admit(d)
+	}
+	if queued || admission.Kind == store.Wait {
+		// What waits is in memory as what is kept is, and for longer.
+		full := p.fwd.memory.isFull()
+		if !full {
+			if d.blockedAt = time.Now(); len(r.blocked) == 0 {
+				r.since = d.blockedAt
+			}
+			r.blocked = append(r.blocked, d)
+		}
+		p.mu.Unlock()
+		switch {
+		case full:
+			p.noteRejection()
+			d.abort(rejected, errNoMemory, b)
+		case !queued:
+			p.fwd.metrics.withheld.Inc()
+			p.fwd.blocked.add(r)
+		}
+		return
+	}
+	p.mu.Unlock()
+	r.send(d, admission, b)
+}
+
+// refreshPolicy finds out what the address's policy says, if that may have changed.
+func (r *route) refreshPolicy() {
+	now, st := r.p.fwd.policies.Load()+1, r.p.fwd.store
+	if r.policyVersion == now {
+		return
+	}
+	r.policyVersion, r.dedup = now, st.Deduplication(r.address.Name)
+	priority, all := st.Priority(r.address.Name)
+	r.priority, r.perMessagePriority = priority, !all
+	r.typed = r.p.fwd.HasType(r.address.Name)
+	r.endToEnd = st.EndToEnd(r.address.Name)
+}
+
+// admit decides what to do with a message. p.mu is held.
+func (r *route) admit(d *Delivery) store.Admission {
+	a := r.expect(d.expects)
+	switch {
+	case a.Partitioned && a.Kind == store.Direct:
+		return r.admitPartitioned(d, a)
+	case a.Partitioned && r.address.hasSubscriber(d):
+		a.Kind = store.Wait // the store will probably reject it, and a rejected message is delivered to no one
+	}
+	if a.Kind == store.Wait && a.Timeout > 0 && !d.blockedAt.IsZero() && time.Since(d.blockedAt) >= a.Timeout {
+		a.Kind = store.Reject
+		if d.expects != store.QueueType {
+			r.p.edge.reportAdmission(r.address.Name, a)
+		}
+	}
+	return a
+}
+
+// expect returns the store's admission for the address. If the publisher is an edge, it also forwards the admission.
+func (r *route) expect(expects store.AddressType) store.Admission {
+	a := store.Admission{}
+	switch {
+	case !r.mayBeStored():
+	case expects == store.QueueType:
+		if a = r.p.fwd.store.AdmitQueue(r.address.Name); a.Kind == store.Reject {
+			return a // an edge must not apply this refusal to its other publishers
+		}
+	default:
+		a = r.p.fwd.store.Admit(r.address.Name)
+	}
+	r.p.edge.reportAdmission(r.address.Name, a)
+	if a.Queue && expects == store.TopicType {
+		return store.Admission{Kind: store.Reject, Err: ErrNotTopic(r.address.Name)}
+	}
+	return a
+}
+
+// admitPartitioned decides on a topic publish while the store cannot tell whether the address has a durable
+// subscription. With a live subscriber the message is delivered and counted, so that such a subscription gets a gap.
+// Without one it is rejected, but not while a.Timeout is set: the cluster may only be changing its leader.
+func (r *route) admitPartitioned(d *Delivery, a store.Admission) store.Admission {
+	switch {
+	case d.resent: // it gets no second copy
+	case r.address.hasSubscriber(d):
+		if !r.p.fwd.store.CountPartitioned(r.address.Name) {
+			return store.Admission{Kind: store.Wait}
+		}
+		if a.Timeout == 0 {
+			d.noQuorum = a.Err
+		}
+	case a.Timeout > 0:
+		a.Kind = store.Wait
+	default:
+		a.Kind = store.Reject
+	}
+	return a
+}
+
+// hasSubscriber reports whether a copy of d would go to a client, an edge or a reachable router.
+func (a *Address) hasSubscriber(d *Delivery) bool {
+	targets := a.Targets()
+	if others := targets.audience.fanout(d.priority); len(others.hops) > 0 || len(others.held) > 0 {
+		return true
+	}
+	return slices.ContainsFunc(targets.Queues, func(o *SendQueue) bool { return o.selector == nil || o.selector.Match(d.headSections()) })
+}
+
+// mayBeStored says whether anybody can subscribe durably to the address. An edge gives all to its store, but for what is its own clients' alone.
+func (r *route) mayBeStored() bool {
+	if up := r.p.fwd.uplink; up != nil {
+		return r.address.tempOwner != r.p.fwd.cfg.Node
+	}
+	return r.address.tempOwner == "" && r.address.Balancer() == nil
+}
+
+// retry routes what was held, as far as the store lets it, and returns whether something is still held. Only the
+// router's one goroutine for this calls it.
+func (r *route) retry() bool {
+	p := r.p
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for len(r.blocked) > 0 {
+		if r.large != nil {
+			return true
+		}
+		admission := r.admit(r.blocked[0])
+		if admission.Kind == store.Wait {
+			return true
+		}
+		d := r.blocked[0]
+		r.blocked[0] = nil
+		r.blocked = r.blocked[1:]
+		// While it is routed without the lock, nothing that comes in may overtake it.
+		r.retrying = true
+		p.mu.Unlock()
+		r.send(d, admission, nil)
+		p.mu.Lock()
+		r.retrying = false
+	}
+	r.blocked = nil
+	r.releaseAddressLocked()
+	return false
+}
+
+func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) {
+	p := r.p
+	if admission.Queue {
+		d.expects = store.QueueType
+	} else if d.expects == store.QueueType { // the address became balanced or closest while the message was withheld
+		d.expects = store.AnyType
+	}
+	if admission.Check != nil && !d.resent {
+		admission = d.checkAdmission(admission)
+	}
+	switch {
+	case admission.Kind == store.Reject:
+		p.noteRejection() // before its credit is given anew
+		d.abort(rejected, admission.Err, b)
+	case admission.Kind == store.Durable && p.fwd.memory.isFull():
+		p.noteRejection()
+		d.abort(rejected, errNoMemory, b)
+	case admission.Kind != store.Durable && d.resent:
+		d.abort(modified, nil, b)
+	case admission.Kind == store.Durable && (d.stream != nil || d.size() > MaxInline):
+		r.storeLarge(d, b)
+	case admission.Kind == store.Durable:
+		payload := d.payload()
+		d.mu.Lock() // the publisher may settle a withheld message at this moment
+		d.storing, d.pending, d.refs = true, 2, 2
+		if r.address.durable.present.Load() {
+			d.pacing.taken.Store(true)
+		}
+		d.mu.Unlock()
+		r.distribute(d, b)
+		p.fwd.store.Publish(store.Publish{Address: r.address.Name, Type: d.expects, Payload: payload, Settled: d.settled, Receipt: d, Key: d.key})
+	default:
+		r.distribute(d, b)
+	}
+}
+
+// checkAdmission is the admission of this very message, where the store refuses some. For who holds the bytes.
+func (d *Delivery) checkAdmission(a store.Admission) store.Admission {
+	if err := a.Check(d.headSections()); err != nil {
+		return store.Admission{Kind: store.Reject, Err: err}
+	}
+	return a
+}
+
+// distribute hands a copy to each direct subscriber, or the message to one.
+func (r *route) distribute(d *Delivery, b *endpoint.Batch) {
+	// A queue's message gets no direct copies: receivers that have not joined the queue yet would process it twice.
+	if d.resent || d.expects == store.QueueType {
+		d.Distributed(b)
+		return
+	}
+	d.pace(&r.p.pacer)
+	d.distribute(r.p.fwd, r.address, b)
+}
+
+// settle tells the publisher what became of a message (origin).
+func (r *route) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.Batch) {
+	if d.noQuorum != nil && v == noReceiver {
+		v, err = rejected, d.noQuorum
+	}
+	state := d.outcome(v, err)
+	if r.p.edge != nil {
+		r.p.sendOutcome(d, r.p.edge.outcomeFor(d, v, state), v, r.releaseSlot(), b)
+		return
+	}
+	if v == noReceiver {
+		r.p.fwd.metrics.unrouted.Inc()
+		if r.address.tempOwner == "" && r.address.Balancer() == nil && r.p.fwd.store.Unrouted(r.address.Name) == store.UnroutedAccept {
+			state = amqp.Accepted{}
+		}
+	}
+	r.p.sendOutcome(d, state, v, r.releaseSlot(), b)
+}
+
+// releaseSlot tells whether a message that is done with gives its place in the window back.
+func (r *route) releaseSlot() bool {
+	if r.p.relay == nil {
+		return true
+	}
+	r.p.mu.Lock()
+	defer r.p.mu.Unlock()
+	return r.share.answered(time.Now())
+}
+
+func (r *route) outcomeUnknown(settled bool) { r.p.endUnknown(r.address.Name, settled) }
+
+// idleLocked tells whether nothing waits for the address.
+func (r *route) idleLocked() bool { return len(r.blocked) == 0 && !r.retrying && r.large == nil }
+
+// releaseAddressLocked gives the address back when the link is gone and nothing of it is held any more.
+func (r *route) releaseAddressLocked() {
+	if r.p.detachedFlag && r.idleLocked() && !r.addressReleased {
+		r.addressReleased = true
+		r.p.fwd.Table.release(r.address)
+	}
+}
+
+// blockedRoutes are those that wait for the store.
+type blockedRoutes struct {
+	mu   sync.Mutex
+	all  map[*route]struct{}
+	wake chan struct{}
+}
+
+func (h *blockedRoutes) add(r *route) {
+	h.mu.Lock()
+	h.all[r] = struct{}{}
+	h.mu.Unlock()
+	h.notify() // the store may have changed its mind in between
+}
+
+// addresses are those that they publish to.
+func (h *blockedRoutes) addresses() map[string]bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	all := make(map[string]bool, len(h.all))
+	for r := range h.all {
+		all[r.address.Name] = true
+	}
+	return all
+}
+
+// waiting is how many have messages that wait.
+func (h *blockedRoutes) waiting() (n int) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for r := range h.all {
+		r.p.mu.Lock()
+		if !r.idleLocked() {
+			n++
+		}
+		r.p.mu.Unlock()
+	}
+	return n
+}
+
+// notify makes run look again. It never blocks.
+func (h *blockedRoutes) notify() {
+	select {
+	case h.wake <- struct{}{}:
+	default:
+	}
+}
+
+// discard frees the messages that are still withheld when the router has stopped.
+func (h *blockedRoutes) discard() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for r := range h.all {
+		r.p.mu.Lock()
+		held := r.blocked
+		r.blocked = nil
+		r.p.mu.Unlock()
+		for _, d := range held {
+			d.abort(released, nil, nil)
+		}
+	}
+}
+
+// retry lets all go on that may.
+func (h *blockedRoutes) retry() {
+	h.mu.Lock()
+	routes := make([]*route, 0, len(h.all))
+	for r := range h.all {
+		routes = append(routes, r)
+	}
+	h.mu.Unlock()
+	for _, r := range routes {
+		if !r.retry() {
+			h.mu.Lock()
+			r.p.mu.Lock()
+			if len(r.blocked) == 0 {
+				delete(h.all, r)
+			}
+			r.p.mu.Unlock()
+			h.mu.Unlock()
+		}
+	}
+}

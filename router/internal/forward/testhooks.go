@@ -1,0 +1,194 @@
+package forward
+
+import (
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// This file exposes internal state to the tests of package router, which drive whole routers. Product code must not use it.
+
+// Limits that tests must exceed.
+const (
+	TestingResumeTTL             = resumeTTL
+	TestingStuckTimeout          = stuckTimeout
+	TestingStaleLinkTimeout      = staleLinkTimeout
+	TestingMaxRoutes             = maxRoutes
+	TestingMaxUnsettled          = maxUnsettled
+	TestingMaxUnsettledLowMemory = maxUnsettledLowMemory
+	TestingTempQueueFactor       = tempQueueFactor
+)
+
+// TestHooks inspects and manipulates a Forwarder.
+type TestHooks struct{ f *Forwarder }
+
+// Testing returns the hooks of f.
+func (f *Forwarder) Testing() TestHooks { return TestHooks{f} }
+
+// Dropped returns the counter of copies dropped for a cause.
+func (h TestHooks) Dropped(cause string) prometheus.Counter {
+	return h.f.metrics.dropped.WithLabelValues(cause)
+}
+
+// Counters returns the forwarder's other counters.
+func (h TestHooks) Counters() (c struct{ Accepted, Direct, Unrouted, Withheld prometheus.Counter }) {
+	m := h.f.metrics
+	c.Accepted, c.Direct, c.Unrouted, c.Withheld = m.outcomes[accepted], m.direct, m.unrouted, m.withheld
+	return c
+}
+
+// MemoryLow reports whether publishers get less credit because of memory.
+func (h TestHooks) MemoryLow() bool { return h.f.memory.isLow() }
+
+// MemoryFull reports whether publishes are rejected because of memory.
+func (h TestHooks) MemoryFull() bool { return h.f.memory.isFull() }
+
+// ExpireCopies applies the timeouts of send queues as of now.
+func (h TestHooks) ExpireCopies(now time.Time) { h.f.backlogged.expire(now) }
+
+// ExpireResumeState applies the timeout of resume state as of now.
+func (h TestHooks) ExpireResumeState(now time.Time) { h.f.resume.expire(now) }
+
+// ExpireTemporaries applies the timeout of stale links to temporary addresses as of now.
+func (h TestHooks) ExpireTemporaries(now time.Time) { h.f.Temporaries.expire(now) }
+
+// IncomingStreams returns the number of large messages that are arriving from clients.
+func (h TestHooks) IncomingStreams() int {
+	h.f.incoming.mu.Lock()
+	defer h.f.incoming.mu.Unlock()
+	return len(h.f.incoming.all)
+}
+
+// PublisherState is a snapshot of a publisher.
+type PublisherState struct {
+	Link     *endpoint.Receiver
+	Address  string
+	Withheld uint32
+	Pressure store.PressureLevel
+	// Blocked, Resumed and Unsettled count the messages that wait for admission, for the outcome from an earlier link, and
+	// for settlement in mode second.
+	Blocked, Resumed, Unsettled int
+}
+
+// Publishers returns a snapshot of each publisher.
+func (h TestHooks) Publishers() (list []PublisherState) {
+	for _, p := range h.f.publishers.list() {
+		p.mu.Lock()
+		s := PublisherState{
+			Link: p.link, Address: p.address(), Withheld: p.withheld, Pressure: p.pressure.Level,
+			Resumed: len(p.resume.waits), Unsettled: len(p.answered) + len(p.settledEarly),
+		}
+		for r := range p.routesLocked {
+			s.Blocked += len(r.blocked)
+		}
+		p.mu.Unlock()
+		list = append(list, s)
+	}
+	return list
+}
+
+// ResumeState returns the number of containers with saved resume state, and its size in bytes.
+func (h TestHooks) ResumeState() (containers int, bytes int64) {
+	c := &h.f.resume
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return len(c.all), c.bytes
+}
+
+// HasSavedOutcome reports whether the outcome of a delivery of a detached link is known.
+func (h TestHooks) HasSavedOutcome(container, link wire.Digest, tag string) bool {
+	c := &h.f.resume
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s := c.all[container][link]
+	return s != nil && s.outcomes[tag].state != nil
+}
+
+// AddressState is a snapshot of an address.
+type AddressState struct {
+	// Destinations counts the send queues and the reachable routers that a message would go to.
+	Destinations int
+	// RemoteInterest is true if another router has announced consumers. Remote is true if messages leave this router.
+	RemoteInterest, Remote bool
+	// Durable is true if a durable subscriber is attached at any router.
+	Durable bool
+}
+
+// Address returns a snapshot of an address, which is zero if the address is not in use.
+func (h TestHooks) Address(name string) AddressState {
+	t := h.f.Table
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	a := t.addresses[name]
+	if a == nil {
+		return AddressState{}
+	}
+	targets := a.Targets()
+	fanout := targets.audience.fanout(endpoint.PriorityNormal)
+	return AddressState{
+		Destinations:   len(targets.Queues) + len(targets.audience.all()) - fanout.unreachable - len(fanout.held),
+		RemoteInterest: a.remote != nil, Remote: targets.audience != nil || targets.hasRemote, Durable: a.durable.present.Load(),
+	}
+}
+
+// Addresses returns the names of the addresses in use.
+func (h TestHooks) Addresses() []string {
+	h.f.Table.mu.Lock()
+	defer h.f.Table.mu.Unlock()
+	return slices.Collect(maps.Keys(h.f.Table.addresses))
+}
+
+// PeerQueue returns the table's send queue to a router, or nil.
+func (h TestHooks) PeerQueue(node string) *SendQueue {
+	h.f.Table.mu.Lock()
+	defer h.f.Table.mu.Unlock()
+	return h.f.Table.queues[node]
+}
+
+// NewPeerQueue returns a send queue to a router that has no link.
+func (h TestHooks) NewPeerQueue(node string) *SendQueue { return &SendQueue{fwd: h.f, Node: node} }
+
+// SetFlushTimeout overrides FlushTimeout for path switches.
+func (h TestHooks) SetFlushTimeout(d time.Duration) {
+	h.f.Table.mu.Lock()
+	defer h.f.Table.mu.Unlock()
+	h.f.Table.flushTimeout = d
+}
+
+// PathLock returns the lock that is held while paths change.
+func (h TestHooks) PathLock() sync.Locker { return &h.f.Table.pathMu }
+
+// TemporaryState is a snapshot of a temporary address.
+type TemporaryState struct {
+	Links         int // local links
+	CreatorLinked bool
+	// Nodes holds the routers that have links, and since when that is unconfirmed.
+	Nodes map[string]time.Time
+}
+
+// Temporaries returns a snapshot of each temporary address that this router tracks.
+func (h TestHooks) Temporaries() map[string]*TemporaryState {
+	t := h.f.Temporaries
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	all := map[string]*TemporaryState{}
+	for name, x := range t.all {
+		_, linked := x.links[x.creator]
+		all[name] = &TemporaryState{Links: len(x.links), CreatorLinked: linked, Nodes: maps.Clone(x.nodes)}
+	}
+	return all
+}
+
+// TestingLen returns the number of open links.
+func (l *StreamLinks) TestingLen() int {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return len(l.all)
+}

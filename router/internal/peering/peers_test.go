@@ -1,0 +1,56 @@
+package peering
+
+import (
+	"log/slog"
+	"testing"
+
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/anycast"
+	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// A node that dials this one is there: it need not wait until this one tries again, which may take a second.
+func TestWhoDialsIsDialled(t *testing.T) {
+	n := newTestPeers().find("b")
+	n.setSource(&inbound{peers: n.peers, from: n})
+	if len(n.wake) != 1 {
+		t.Error("it waits")
+	}
+}
+
+// A connection that ends while it waits for an earlier one waits no longer, however much that one still brings.
+func TestWhatHasEndedWaitsForNothing(t *testing.T) {
+	n := newTestPeers().find("b")
+	earlier, later := &inbound{from: n, conn: &endpoint.Conn{}}, &inbound{from: n}
+	n.addInbound(earlier)
+	n.addInbound(later)
+	n.afterEarlierInbounds(later, func() { t.Error("a link is accepted on a connection that is gone") })
+	n.removeInbound(later)
+	if len(later.deferred) > 0 {
+		t.Error("it still waits")
+	}
+	n.removeInbound(earlier)
+}
+
+type noEdges struct{}
+
+func (noEdges) Evict(string)                                 {}
+func (noEdges) SendPacket(_, _ string, _ []byte) (_, _ bool) { return false, false }
+func (noEdges) NetworkChanged()                              {}
+func (noEdges) SetTemporaryLinked(_, _ string, _ bool) bool  { return false }
+
+// newTestPeers returns the peering of a router "a" that has a configured peer "b". It is not running.
+func newTestPeers() *Peers {
+	logger := slog.New(slog.DiscardHandler)
+	fwd := forward.New(forward.Config{Node: "a", Memory: 32 << 20, Logger: logger})
+	m := New(Config{
+		Local: &wire.Local{Node: "a", MaxClientMessage: 256 << 20, Budget: fwd.Budget, Logger: logger}, Forwarder: fwd,
+		Peers: []Peer{{Name: "b", Address: "b:1"}}, OnChange: func() {},
+	})
+	m.Connect(anycast.NewGroup(m, anycast.NearTimeout), noEdges{})
+	fwd.Connect(forward.Hooks{Peers: m, Upstream: m, Edges: noEdges{}})
+	fwd.SetStore(store.NoStore{})
+	return m
+}

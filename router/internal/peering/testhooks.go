@@ -1,0 +1,143 @@
+package peering
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/mesh"
+)
+
+// This file exposes internal state to the tests of package router, which drive whole routers. Product code must not use it.
+
+// TestingForgetAfter is how long an unreachable router is remembered.
+const TestingForgetAfter = forgetAfter
+
+// TestHooks inspects and manipulates a Peers. A method that names a router requires it to be known.
+type TestHooks struct{ m *Peers }
+
+// Testing returns the hooks of m.
+func (m *Peers) Testing() TestHooks { return TestHooks{m} }
+
+// Add makes a router known, as if the routing protocol had reported it.
+func (h TestHooks) Add(name string) { h.m.findOrAdd(name) }
+
+// Forget removes a router unless it is configured or connected.
+func (h TestHooks) Forget(name string) { h.m.forget(name) }
+
+// ForgetUnknown removes the routers that have not joined the topology by now.
+func (h TestHooks) ForgetUnknown(now time.Time) { h.m.forgetUnknown(h.m.routing.table.Load(), now) }
+
+// TickRouting runs the periodic step of the routing protocol as of now.
+func (h TestHooks) TickRouting(now time.Time) { h.m.routing.step(now, true) }
+
+// Topology returns the router's view of the network, after the address table has been updated to match.
+func (h TestHooks) Topology() *mesh.Table {
+	h.m.routing.stepMu.Lock()
+	defer h.m.routing.stepMu.Unlock()
+	return h.m.routing.table.Load()
+}
+
+// SetDuplicateTimeout overrides wire.DuplicateNameTimeout. It must be called before Run.
+func (h TestHooks) SetDuplicateTimeout(d time.Duration) { h.m.duplicateTimeout = d }
+
+// PeerState is a snapshot of the connections with another router.
+type PeerState struct {
+	// Out is the outbound connection in use, or nil. Switching is true while another one is being attached.
+	Out       *outbound
+	Switching bool
+	Control   *endpoint.Sender
+	Direct    *forward.SendQueue
+	Cost      uint32
+	MeshLink  mesh.Link
+	// Synced is true if the full state and all links to temporary addresses have been sent.
+	Synced bool
+	// Heard is true if an inbound connection has sent the router's state. Start comes from the oldest inbound connection.
+	Heard bool
+	Start uint64
+}
+
+// Peer returns a snapshot for a router, which is zero if the router is unknown.
+func (h TestHooks) Peer(name string) PeerState {
+	p := h.m.find(name)
+	if p == nil {
+		return PeerState{}
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	s := PeerState{
+		Switching: p.next != nil, Control: p.control, Direct: p.direct, Cost: p.cost, MeshLink: p.meshLink,
+		Synced: p.sentFull && len(p.linkedUpdates) == 0, Heard: p.source != nil,
+	}
+	if p.upLocked() {
+		s.Out = p.out
+	}
+	if len(p.inbounds) > 0 {
+		s.Start = p.inbounds[0].start
+	}
+	return s
+}
+
+// Silence acts as if the inbound connection from a router had closed, until restore is called.
+func (h TestHooks) Silence(name string) (restore func()) {
+	p := h.m.find(name)
+	p.mu.Lock()
+	source := p.source
+	p.mu.Unlock()
+	p.sourceClosed(source)
+	return func() { p.setSource(source) }
+}
+
+// SwapControl replaces the control link to a router, and returns the previous one.
+func (h TestHooks) SwapControl(name string, link *endpoint.Sender) *endpoint.Sender {
+	p := h.m.find(name)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	link, p.control = p.control, link
+	return link
+}
+
+// HasTunnel reports whether a neighbor of that name has a tunnel to this router.
+func (h TestHooks) HasTunnel(name string) bool { return h.m.tunnels.Cost(name) > 0 }
+
+// DialTunnel opens an outbound connection through the tunnel to a neighbor, and reports whether the neighbor was accepted
+// as the router of that name.
+func (h TestHooks) DialTunnel(ctx context.Context, name string) (accepted bool, err error) {
+	nc, err := h.m.tunnels.Dial(ctx, name)
+	if err != nil {
+		return false, err
+	}
+	var conns sync.WaitGroup
+	defer conns.Wait()
+	out := h.m.find(name).startOutbound(ctx, nc, 1, &conns)
+	select {
+	case <-out.done:
+		return false, nil
+	case <-out.identified:
+		out.conn.Abort()
+		return true, nil
+	}
+}
+
+// TestingConn is an outbound connection.
+type TestingConn = outbound
+
+// TestingAbort breaks the connection.
+func (x *outbound) TestingAbort() { x.conn.Abort() }
+
+// TestingHandOver replaces the connection with next.
+func (x *outbound) TestingHandOver(next *outbound) { x.peer.handOver(x, next) }
+
+// TestingBusy reports whether outcomes or large messages are outstanding.
+func (x *outbound) TestingBusy() bool { return x.busy() }
+
+// TestingClosed reports whether the connection has ended.
+func (x *outbound) TestingClosed() bool { return x.ctx.Err() != nil }
+
+// TestingCost returns the cost of the connection, which is 0 if it passes through other routers.
+func (x *outbound) TestingCost() uint32 { return x.cost }
+
+// TestingStreamLinks returns the number of links for large messages.
+func (x *outbound) TestingStreamLinks() int { return x.streams.TestingLen() }
