@@ -13,24 +13,24 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// clients handles a connection of a client. What a link is for is told by its data: a *publisher, a *consumer or
+// clientConn handles a connection of a client. What a link is for is told by its data: a *publisher, a *consumer or
 // a *durable.
-type clients struct {
+type clientConn struct {
 	endpoint.BaseHandler
-	router    *Router
-	links     map[endpoint.Link]struct{} // that have a place; a handler serves one connection
-	named     map[linkName]endpoint.Link // non-durable links
-	container wire.Digest
-	silences  uint64           // nodes.silences before the client was told where else it may go
-	listed    *connection      // for operators; nil before Opened, and if there was no place
-	edge      *edgeserver.Conn // whose clients these are; nil: this node's own
+	router       *Router
+	links        map[endpoint.Link]struct{} // that have a place; a handler serves one connection
+	named        map[linkName]endpoint.Link // non-durable links
+	container    wire.Digest
+	contactEpoch uint64           // nodes.silences before the client was told where else it may go
+	entry        *connectionEntry // for operators; nil before Opened, and if there was no place
+	edge         *edgeserver.Conn // whose clients these are; nil: this node's own
 }
 
 // Opened notes the connection, which is a client's now, if there is a place for it.
-func (h *clients) Opened(c *endpoint.Conn, open *amqp.Open) {
+func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 	if h.edge == nil && !h.router.admitClient(c.NetConn()) { // an edge stands for many, whom nobody's flood is to cut off
 		h.router.metrics.refused.WithLabelValues(refusedConnections).Inc()
-		c.Close(h.router.tooMany())
+		c.Close(h.router.errTooManyConnections())
 		return
 	}
 	if open.Properties["product"] == "QpidJMS" {
@@ -43,32 +43,32 @@ func (h *clients) Opened(c *endpoint.Conn, open *amqp.Open) {
 		h.container = forward.ContainerOf(c)
 		h.router.peers.ClientConnected(h.container)
 	}
-	h.listed = h.router.connections.add(c)
+	h.entry = h.router.connections.add(c)
 }
 
 // Closed forgets it.
-func (h *clients) Closed(c *endpoint.Conn, err error) {
-	if h.listed == nil {
+func (h *clientConn) Closed(c *endpoint.Conn, err error) {
+	if h.entry == nil {
 		return
 	}
-	if l, ok := c.Data().(*left); ok {
-		l.later(store.ConnectionClose)
+	if l, ok := c.Data().(*detachedSubs); ok {
+		l.parentEnded(store.ConnectionClose)
 	}
 	h.router.metrics.connections.Dec()
-	h.router.connections.remove(h.listed)
+	h.router.connections.remove(h.entry)
 	if h.edge == nil {
 		h.router.peers.ClientDisconnected(h.container)
-		h.router.limits.connections.leave()
+		h.router.limits.connections.release()
 	}
 }
 
 // Attached decides what a link is for.
-func (h *clients) Attached(l endpoint.Link) {
-	if h.listed == nil { // it came right behind the open of a connection that has no place
-		l.Refuse(h.router.tooMany())
+func (h *clientConn) Attached(l endpoint.Link) {
+	if h.entry == nil { // it came right behind the open of a connection that has no place
+		l.Refuse(h.router.errTooManyConnections())
 		return
 	}
-	if !h.router.limits.links.take() {
+	if !h.router.limits.links.tryAcquire() {
 		h.router.metrics.refused.WithLabelValues(refusedLinks).Inc()
 		l.Refuse(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "node %s has %d links of clients, and takes no more (amqp.max-node-links)", h.router.cfg.Node, h.router.cfg.MaxLinks))
 		return
@@ -79,7 +79,7 @@ func (h *clients) Attached(l endpoint.Link) {
 	}
 }
 
-func (h *clients) attachPublisher(l *endpoint.Receiver, remote attachRequest) *amqp.Error {
+func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest) *amqp.Error {
 	switch {
 	case remote.Coordinator != nil:
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "transactions are not supported")
@@ -102,12 +102,12 @@ func (h *clients) attachPublisher(l *endpoint.Receiver, remote attachRequest) *a
 		if err := forward.CheckPublishable(target.Address); err != nil {
 			return err
 		}
-		if err := h.find(l, target.Address); err != nil {
+		if err := h.attachAddress(l, target.Address); err != nil {
 			return err
 		}
 	}
 	opts := forward.PublisherOptions{
-		Address: target.Address, Expects: remote.expects, Producer: producer, Container: h.container, ContactEpoch: h.silences,
+		Address: target.Address, Expects: remote.expects, Producer: producer, Container: h.container, ContactEpoch: h.contactEpoch,
 	}
 	if h.edge != nil {
 		opts.Edge = h.edge
@@ -120,7 +120,7 @@ func (h *clients) attachPublisher(l *endpoint.Receiver, remote attachRequest) *a
 	}
 	answer.Target, answer.Properties = target, p.ProducerProperties()
 	if opts.Address == "" {
-		answer.OfferedCapabilities = intersect(remote.DesiredCapabilities, CapabilityRelay)
+		answer.OfferedCapabilities = intersect(remote.DesiredCapabilities, capabilityRelay)
 	}
 	h.claimName(l)
 	answer.Unsettled = p.Start()
@@ -131,8 +131,8 @@ func (h *clients) attachPublisher(l *endpoint.Receiver, remote attachRequest) *a
 	return nil
 }
 
-// find looks for the node that a link's terminus names.
-func (h *clients) find(l endpoint.Link, address string) *amqp.Error {
+// attachAddress looks for the node that a link's terminus names.
+func (h *clientConn) attachAddress(l endpoint.Link, address string) *amqp.Error {
 	if err := forward.CheckAddress(address); err != nil {
 		return err
 	}
@@ -143,13 +143,13 @@ func (h *clients) find(l endpoint.Link, address string) *amqp.Error {
 }
 
 // attachSubscriber attaches a receiver. queue reports that the address is known to be Shared.
-func (h *clients) attachSubscriber(l *endpoint.Sender, req attachRequest, queue bool) *amqp.Error {
+func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, queue bool) *amqp.Error {
 	remote := req.Attach
 	switch {
 	case remote.OtherSource != nil:
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "sources of this type are not supported")
 	case remote.Source == nil:
-		h.newDurable(l, remote).begin() // look a subscription up, by the name of the link
+		h.newDurable(l, remote).subscribe() // look a subscription up, by the name of the link
 		return nil
 	case isDurable(remote) && (remote.Source.Dynamic || forward.TemporaryOwner(remote.Source.Address) != ""):
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "nothing is kept of a temporary address: subscribe to it without durability")
@@ -160,10 +160,10 @@ func (h *clients) attachSubscriber(l *endpoint.Sender, req attachRequest, queue 
 		if h.router.store.Distribution(remote.Source.Address).Anycast() {
 			return amqp.Errorf(amqp.ErrCondNotAllowed, "each message to %q goes to one consumer, by the address's policy (distribution): nothing of it is kept", remote.Source.Address)
 		}
-		h.newDurable(l, remote).begin()
+		h.newDurable(l, remote).subscribe()
 		return nil
 	case queue:
-		return h.attachShared(l, remote, nil)
+		return h.attachQueue(l, remote, nil)
 	case req.address != "" && forward.TemporaryOwner(req.address) == "" && h.router.store.Distribution(req.address).Anycast():
 		if err := checkCompeting(remote.Source); err != nil {
 			return err
@@ -177,17 +177,17 @@ func (h *clients) attachSubscriber(l *endpoint.Sender, req attachRequest, queue 
 		if source.Address, source.DynamicNodeProperties, err = h.router.fwd.Temporaries.Create(l, source.Address, remote.Source.DynamicNodeProperties, remote.Source.Capabilities); err != nil {
 			return err
 		}
-	} else if err := h.find(l, source.Address); err != nil {
+	} else if err := h.attachAddress(l, source.Address); err != nil {
 		return err
 	}
 	c := &consumer{SendQueue: h.router.fwd.NewClientQueue(l, source, selects), address: source.Address, client: h}
 	l.SetData(c)
 	h.claimName(l)
-	c.at = h.router.fwd.Table.AddConsumer(c.address, c.SendQueue)
+	c.entry = h.router.fwd.Table.AddConsumer(c.address, c.SendQueue)
 	h.router.peers.Sync()
 	// An edge must ask whether the address is a queue. The consumer is registered meanwhile and buffers its copies, so
 	// that it misses nothing that its client publishes right behind the attach.
-	if req.expects == store.AnyType && !c.at.IsTemporary() && h.router.store.ResolveQueue(c.address, false,
+	if req.expects == store.AnyType && !c.entry.IsTemporary() && h.router.store.ResolveQueue(c.address, false,
 		func(queue bool, _ *amqp.Error) { l.Post(func() { h.acceptConsumer(c, source, queue) }) }) {
 		return nil
 	}
@@ -196,12 +196,12 @@ func (h *clients) attachSubscriber(l *endpoint.Sender, req attachRequest, queue 
 }
 
 // acceptConsumer answers the attach of a receiver that is registered for direct messages.
-func (h *clients) acceptConsumer(c *consumer, source *amqp.Source, queue bool) {
+func (h *clientConn) acceptConsumer(c *consumer, source *amqp.Source, queue bool) {
 	l := c.Link
 	if l.Data() != c {
 		return // it has joined a queue meanwhile
 	}
-	if queue || !c.at.IsTemporary() && h.router.store.Distribution(c.address) == store.Queue {
+	if queue || !c.entry.IsTemporary() && h.router.store.Distribution(c.address) == store.Queue {
 		h.joinQueue(c)
 		return
 	}
@@ -210,7 +210,7 @@ func (h *clients) acceptConsumer(c *consumer, source *amqp.Source, queue bool) {
 		source.Address = answer.Source.Address // echo the client's spelling
 	}
 	answer.Source = source
-	if c.at.Balancer() != nil {
+	if c.entry.Balancer() != nil {
 		source.DistributionMode = amqp.DistributionMove
 	}
 	if !l.Accept(answer) {
@@ -274,7 +274,7 @@ func directTarget(wished *amqp.Target) *amqp.Target {
 }
 
 // Delivered routes a message.
-func (h *clients) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
+func (h *clientConn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	if p, ok := r.Data().(*forward.Publisher); ok {
 		h.router.metrics.published.Inc()
 		p.Delivered(d, r.Conn().Batch())
@@ -282,18 +282,18 @@ func (h *clients) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 }
 
 // SenderState handles a delivery that its publisher has settled.
-func (h *clients) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef, state amqp.DeliveryState, settled bool) {
+func (h *clientConn) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef, state amqp.DeliveryState, settled bool) {
 	if p, ok := r.Data().(*forward.Publisher); ok && settled {
 		p.Settled(ref, state, r.Conn().Batch())
 	}
 }
 
 // Outcome hands on what a subscriber made of a delivery.
-func (h *clients) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
+func (h *clientConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	switch l := s.Data().(type) {
 	case *consumer:
 		l.Outcome(o, s.Conn().Batch())
-	case *durable:
+	case *durableLink:
 		if _, direct := o.Cookie.(*forward.Delivery); direct {
 			l.former.Outcome(o, s.Conn().Batch())
 		} else {
@@ -303,29 +303,29 @@ func (h *clients) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 }
 
 // Credit sends what has waited for it.
-func (h *clients) Credit(s *endpoint.Sender) {
+func (h *clientConn) Credit(s *endpoint.Sender) {
 	b := s.Conn().Batch()
 	switch l := s.Data().(type) {
 	case *consumer:
 		l.Flush(b)
 		drained := true
-		if x := anycast.At(l.at); x != nil {
+		if x := anycast.At(l.entry); x != nil {
 			x.Credit(l.SendQueue, b)
 			drained = !s.Draining() || x.Drain(l.SendQueue)
 		}
 		if drained && s.Draining() && !s.Pending() {
 			s.Drained(b)
 		}
-	case *durable:
+	case *durableLink:
 		l.credit()
 	}
 }
 
 // Detached cleans up after a link.
-func (h *clients) Detached(l endpoint.Link, d endpoint.Detached) {
+func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
 	if _, took := h.links[l]; took {
 		delete(h.links, l)
-		h.router.limits.links.leave()
+		h.router.limits.links.release()
 	}
 	h.releaseName(l)
 	b := l.Conn().Batch()
@@ -336,22 +336,22 @@ func (h *clients) Detached(l endpoint.Link, d endpoint.Detached) {
 		h.router.fwd.Table.RemoveConsumer(x.address, x.SendQueue)
 		h.router.fwd.Temporaries.Detach(x.address, l)
 		x.Close(b)
-	case *durable:
+	case *durableLink:
 		x.detached(d)
-		if x.shared {
+		if x.queue {
 			h.router.queueLinks.remove(x)
 		}
 	}
 }
 
 // Ended starts the time-outs of subscriptions that were left in the session.
-func (h *clients) Ended(s *endpoint.Session, err *amqp.Error) {
-	l, ok := s.Data().(*left)
+func (h *clientConn) Ended(s *endpoint.Session, err *amqp.Error) {
+	l, ok := s.Data().(*detachedSubs)
 	if !ok {
 		return
 	}
-	l.later(store.SessionEnd)
-	if all, ok := s.Conn().Data().(*left); ok {
+	l.parentEnded(store.SessionEnd)
+	if all, ok := s.Conn().Data().(*detachedSubs); ok {
 		for key, sub := range l.subs {
 			all.add(key, sub)
 		}
@@ -364,23 +364,23 @@ func (h *clients) Ended(s *endpoint.Session, err *amqp.Error) {
 type consumer struct {
 	*forward.SendQueue
 	address string
-	at      *forward.Address
-	client  *clients
+	entry   *forward.Address
+	client  *clientConn
 }
 
-// CapabilityRelay says that a link without a target address is taken: each of its messages goes where its properties say (OASIS,
+// capabilityRelay says that a link without a target address is taken: each of its messages goes where its properties say (OASIS,
 // Using the AMQP Anonymous Terminus for Message Routing 1.0).
-const CapabilityRelay amqp.Symbol = "ANONYMOUS-RELAY"
+const capabilityRelay amqp.Symbol = "ANONYMOUS-RELAY"
 
 // StreamEnded tells a publisher's message of its end.
-func (h *clients) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
+func (h *clientConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
 	if p, ok := r.Data().(*forward.Publisher); ok {
 		p.StreamEnded(st, whole, r.Conn().Batch())
 	}
 }
 
 // Resumed handles a delivery that a publisher resumes from an earlier link.
-func (h *clients) Resumed(r *endpoint.Receiver, d *endpoint.Delivery) {
+func (h *clientConn) Resumed(r *endpoint.Receiver, d *endpoint.Delivery) {
 	if p, ok := r.Data().(*forward.Publisher); ok {
 		p.Resumed(d)
 	}

@@ -40,9 +40,9 @@ type Config struct {
 
 	// SecureClients is where clients connect whose TLS begins before AMQP: its connections are *tls.Conn. nil: nowhere. Closed by Run.
 	SecureClients net.Listener
-	// Entrance is where clients reach this node, host:port by scheme (SchemeAMQP, ...): the other nodes name it to theirs, who may
+	// ClientAddresses is where clients reach this node, host:port by scheme (SchemeAMQP, ...): the other nodes name it to theirs, who may
 	// fail over to it. nil: they name it to nobody.
-	Entrance map[string]string
+	ClientAddresses map[string]string
 	// WebSocketClients is where clients come by WebSocket; those of its connections that have come by TLS have *tls.Conn's method
 	// ConnectionState. nil: nowhere. Closed by Run.
 	WebSocketClients net.Listener
@@ -60,16 +60,16 @@ type Config struct {
 
 	Authenticate *endpoint.Authentication // default: everybody, as anonymous
 
-	MaxFrameSize   uint32        // of clients; default 64 KiB
-	MaxMessageSize int64         // default 256 MiB
-	StreamAbove    int64         // of clients: larger messages are handed on while they come in; more than MaxCaptured, default 2 MiB
-	IdleTimeout    time.Duration // of clients; default 60 s
-	ChannelMax     uint16        // default 1023
-	HandleMax      uint32        // default 8191
-	MaxConnections int           // of clients; one more is closed with amqp:resource-limit-exceeded; default 10,000
-	MaxLinks       int           // of all clients; one more is refused likewise; default 200,000
-	LinkCredit     int           // messages that a publisher's link may have unanswered; default 1000
-	Memory         int64         // payloads of all connections; default 512 MiB
+	MaxFrameSize    uint32        // of clients; default 64 KiB
+	MaxMessageSize  int64         // default 256 MiB
+	StreamThreshold int64         // of clients: larger messages are handed on while they come in; more than MaxCaptured, default 2 MiB
+	IdleTimeout     time.Duration // of clients; default 60 s
+	ChannelMax      uint16        // default 1023
+	HandleMax       uint32        // default 8191
+	MaxConnections  int           // of clients; one more is closed with amqp:resource-limit-exceeded; default 10,000
+	MaxLinks        int           // of all clients; one more is refused likewise; default 200,000
+	LinkCredit      int           // messages that a publisher's link may have unanswered; default 1000
+	Memory          int64         // payloads of all connections; default 512 MiB
 
 	SubscriberWindow Window // what may wait for a client without credit; default 1000 messages, 16 MiB, 10 s
 	NodeWindow       Window // likewise for another node; default 16384 messages, 64 MiB, 10 s
@@ -80,7 +80,7 @@ type Config struct {
 	PeerIdleTimeout time.Duration // a node silent for so long is not there; default 3 s
 	TimeScale       int           // divides the default of PeerIdleTimeout, for tests; zero means 1
 	activeTicks     int64         // see there; other only in tests
-	nearPatience    time.Duration // see there; other only in tests
+	nearTimeout     time.Duration // see there; other only in tests
 	commitTimeout   time.Duration // see durable.watchCommitLocked; default 30 s
 
 	Logger     *slog.Logger          // default: discards
@@ -114,7 +114,7 @@ func (c Config) Validate() error {
 		return errors.New("router: a node with Peers needs a Cluster and a listener for Nodes")
 	case len(c.Connectors) > 0 && c.Cluster == "":
 		return errors.New("router: a node with Connectors needs a Cluster")
-	case c.Edge != nil && (c.Cluster == "" || len(c.Edge.Uplinks) == 0 || c.Edge.Read == nil || len(c.Peers)+len(c.Connectors) > 0 || c.Store != nil):
+	case c.Edge != nil && (c.Cluster == "" || len(c.Edge.Uplinks) == 0 || c.Edge.DecodePolicies == nil || len(c.Peers)+len(c.Connectors) > 0 || c.Store != nil):
 		return errors.New("router: an edge needs a Cluster, Edge.Uplinks and Edge.Read, and has no Peers, Connectors or Store")
 	case slices.ContainsFunc(c.Connectors, func(x Connector) bool { return x.Address == "" || x.Cost == 0 }):
 		return errors.New("router: a connector needs an Address and a Cost")
@@ -122,7 +122,7 @@ func (c Config) Validate() error {
 		return errors.New("router: negative cap in Config")
 	case c.Drain < 0:
 		return errors.New("router: negative Drain in Config")
-	case c.StreamAbove != 0 && c.StreamAbove < forward.MaxInline:
+	case c.StreamThreshold != 0 && c.StreamThreshold < forward.MaxInline:
 		return errors.New("router: Config.StreamAbove is below MaxCaptured: what the store gets in one piece has to come in so")
 	case c.LinkCredit < 0 || c.Memory < 0 || c.MaxMessageSize < 0:
 		return errors.New("router: negative size in Config")
@@ -131,22 +131,22 @@ func (c Config) Validate() error {
 }
 
 func (c Config) withDefaults() Config {
-	set(&c.MaxFrameSize, 64<<10)
-	set(&c.MaxMessageSize, 256<<20)
-	set(&c.StreamAbove, 2<<20)
-	set(&c.IdleTimeout, time.Minute)
-	set(&c.ChannelMax, 1023)
-	set(&c.HandleMax, 8191)
-	set(&c.MaxConnections, 10_000)
-	set(&c.MaxLinks, 200_000)
-	set(&c.LinkCredit, 1000)
-	set(&c.Memory, 512<<20)
-	set(&c.SubscriberWindow, Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * time.Second})
-	set(&c.NodeWindow, Window{Copies: 16384, Bytes: 64 << 20, Timeout: 10 * time.Second})
-	set(&c.PeerIdleTimeout, 3*time.Second/time.Duration(max(c.TimeScale, 1)))
-	set(&c.activeTicks, forward.ActiveTicks)
-	set(&c.nearPatience, anycast.NearTimeout)
-	set(&c.commitTimeout, 30*time.Second)
+	setDefault(&c.MaxFrameSize, 64<<10)
+	setDefault(&c.MaxMessageSize, 256<<20)
+	setDefault(&c.StreamThreshold, 2<<20)
+	setDefault(&c.IdleTimeout, time.Minute)
+	setDefault(&c.ChannelMax, 1023)
+	setDefault(&c.HandleMax, 8191)
+	setDefault(&c.MaxConnections, 10_000)
+	setDefault(&c.MaxLinks, 200_000)
+	setDefault(&c.LinkCredit, 1000)
+	setDefault(&c.Memory, 512<<20)
+	setDefault(&c.SubscriberWindow, Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * time.Second})
+	setDefault(&c.NodeWindow, Window{Copies: 16384, Bytes: 64 << 20, Timeout: 10 * time.Second})
+	setDefault(&c.PeerIdleTimeout, 3*time.Second/time.Duration(max(c.TimeScale, 1)))
+	setDefault(&c.activeTicks, forward.ActiveTicks)
+	setDefault(&c.nearTimeout, anycast.NearTimeout)
+	setDefault(&c.commitTimeout, 30*time.Second)
 	if c.Store == nil {
 		c.Store = store.NoStore{}
 	}
@@ -165,7 +165,7 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-func set[T comparable](p *T, def T) {
+func setDefault[T comparable](p *T, def T) {
 	var zero T
 	if *p == zero {
 		*p = def

@@ -31,13 +31,13 @@ func TestGuestsAreShed(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			testenv.Synctest(t, func(t *testing.T) {
-				g := newGuests()
+				g := newDrainer()
 				began := time.Now()
 				var mu sync.Mutex
 				var order []int
 				var times []time.Duration
 				for i := range x.guests {
-					ctx, left, ok := g.enter(t.Context())
+					ctx, left, ok := g.add(t.Context())
 					if !ok {
 						t.Fatal("a guest is not let in")
 					}
@@ -48,10 +48,10 @@ func TestGuestsAreShed(t *testing.T) {
 						left()
 					})
 				}
-				g.shed(t.Context(), g.stop(), x.within)
+				g.drain(t.Context(), g.stop(), x.within)
 				synctest.Wait()
-				if len(order) != x.guests || len(g.here) != 0 {
-					t.Fatalf("%d of %d have left, %d are here", len(order), x.guests, len(g.here))
+				if len(order) != x.guests || len(g.conns) != 0 {
+					t.Fatalf("%d of %d have left, %d are here", len(order), x.guests, len(g.conns))
 				}
 				if took := time.Since(began); took != x.last {
 					t.Errorf("the last one was asked after %v, want %v", took, x.last)
@@ -64,7 +64,7 @@ func TestGuestsAreShed(t *testing.T) {
 						t.Fatalf("%d leaves after %v, want %v", i, at, want)
 					}
 				}
-				if _, _, ok := g.enter(t.Context()); ok {
+				if _, _, ok := g.add(t.Context()); ok {
 					t.Error("one is let in while the others leave")
 				}
 			})
@@ -75,29 +75,29 @@ func TestGuestsAreShed(t *testing.T) {
 // Who has left by himself takes up no time, and hurry ends the waiting.
 func TestGuestsLeaveByThemselves(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
-		g := newGuests()
+		g := newDrainer()
 		for range 100 {
-			_, left, _ := g.enter(t.Context())
+			_, left, _ := g.add(t.Context())
 			time.AfterFunc(time.Second, left)
 		}
 		began := time.Now()
-		g.shed(t.Context(), g.stop(), time.Hour)
+		g.drain(t.Context(), g.stop(), time.Hour)
 		if took := time.Since(began); took > 1100*time.Millisecond {
 			t.Errorf("it takes %v to see that all have left", took)
 		}
 	})
 	testenv.Synctest(t, func(t *testing.T) {
-		g := newGuests()
+		g := newDrainer()
 		for range 100 {
-			g.enter(t.Context())
+			g.add(t.Context())
 		}
-		time.AfterFunc(time.Second, g.hurryUp)
+		time.AfterFunc(time.Second, g.skip)
 		began := time.Now()
-		g.shed(t.Context(), g.stop(), time.Hour)
+		g.drain(t.Context(), g.stop(), time.Hour)
 		if took := time.Since(began); took != time.Second {
 			t.Errorf("hurried after a second, it takes %v", took)
 		}
-		g.hurryUp() // again
+		g.skip() // again
 	})
 }
 
@@ -144,7 +144,7 @@ func TestG12DrainClosesConnectionsGradually(t *testing.T) {
 			t.Errorf("a client that was here is told %v", conn.Err())
 		}
 	}
-	if last := slices.Max(ends); last < 20*shedGap-10*time.Millisecond || last > 10*time.Second {
+	if last := slices.Max(ends); last < 20*maxDrainGap-10*time.Millisecond || last > 10*time.Second {
 		t.Errorf("21 clients leave after %v", ends)
 	}
 	if err := <-done; err != nil {

@@ -17,58 +17,58 @@ import (
 // propOnClose is the link property that keeps a subscription when its link is closed.
 const propOnClose amqp.Symbol = "posthouse:on-close"
 
-// durable is a client's link on a durable subscription: it joins what the store says (Consumer) to what the client
+// durableLink is a client's link on a durable subscription: it joins what the store says (Consumer) to what the client
 // says (endpoint.Sender), and keeps nothing itself but the deliveries that wait for their settlement.
-type durable struct {
+type durableLink struct {
 	router    *Router
 	link      *endpoint.Sender
 	request   store.SubscribeRequest
 	presettle bool             // the client wants no settlement: a message is acknowledged once it is written
-	shared    bool             // it is a receiver on a shared address
+	queue     bool             // it is a receiver on a shared address
 	edge      *edgeserver.Conn // where its client is; nil: here
 	former    *consumer        // what the link was before its address became a queue (joinQueue), or nil
 
-	mu       sync.Mutex
-	sub      store.Subscription // nil before begin, and after the end
-	attached bool
-	reads    string // the address at which table.addDurable counts the link
-	over     bool
-	blocked  bool                              // the link is about to end because of an oversized message, and sends nothing more
-	name     string                            // of the subscription, when it is attached
-	backlog  uint64                            // as told last
-	behind   time.Time                         // since when there is one
-	seen     uint64                            // calls of Deliver
-	head     []byte                            // scratch of sendLocked
-	waiting  []store.Delivery                  // what came on credit that the client has taken back
-	second   map[store.Handle]endpoint.SendRef // outcomes told, to be settled when they are committed (mode second)
-	commit   *time.Timer                       // runs while second is not empty; see watchCommitLocked
-	resumed  resumed
+	mu           sync.Mutex
+	sub          store.Subscription // nil before begin, and after the end
+	attached     bool
+	countedAt    string // the address at which table.addDurable counts the link
+	ended        bool
+	blocked      bool                              // the link is about to end because of an oversized message, and sends nothing more
+	name         string                            // of the subscription, when it is attached
+	backlog      uint64                            // as told last
+	backlogSince time.Time                         // since when there is one
+	delivered    uint64                            // calls of Deliver
+	head         []byte                            // scratch of sendLocked
+	waiting      []store.Delivery                  // what came on credit that the client has taken back
+	second       map[store.Handle]endpoint.SendRef // outcomes told, to be settled when they are committed (mode second)
+	commit       *time.Timer                       // runs while second is not empty; see watchCommitLocked
+	resumed      resumeState
 
 	abandoned abandoned // owned by the connection's reader goroutine
 }
 
-func (h *clients) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durable {
-	d := &durable{router: h.router, link: l, edge: h.edge, request: store.SubscribeRequest{
+func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durableLink {
+	d := &durableLink{router: h.router, link: l, edge: h.edge, request: store.SubscribeRequest{
 		Owner: forward.Owner(l.Conn()), ContainerID: l.Conn().Remote().ContainerID, LinkName: l.Name(),
 		Lookup: remote.Source == nil, Source: remote.Source, Properties: remote.Properties, Capabilities: remote.DesiredCapabilities,
 		MaxMessageSize: l.MaxMessageSize(),
 	}}
 	h.edge.RewriteRequest(&d.request)
-	d.request.Unsettled = d.resumed.claims(remote)
+	d.request.Unsettled = d.resumed.parseUnsettled(remote)
 	d.presettle = remote.SndSettleMode == amqp.SenderSettled
 	if remote.RcvSettleMode == amqp.ReceiverSecond {
 		d.second = map[store.Handle]endpoint.SendRef{}
 	}
 	l.SetData(d)
 	for _, data := range []any{l.Session().Data(), l.Conn().Data()} {
-		if before, ok := data.(*left); ok {
-			before.back(d.leftKey())
+		if before, ok := data.(*detachedSubs); ok {
+			before.remove(d.detachedKey())
 		}
 	}
 	return d
 }
 
-func (d *durable) begin() {
+func (d *durableLink) subscribe() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	// The store calls back only after Subscribe has returned, and then finds mu taken until sub is set.
@@ -77,10 +77,10 @@ func (d *durable) begin() {
 }
 
 // Attached answers the client: the subscription is there, and is like this.
-func (d *durable) Attached(info store.SubscriptionInfo) {
+func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	if d.former != nil { // the attach was answered long ago
 		d.mu.Lock()
-		d.attached, d.name = !d.over, info.Name
+		d.attached, d.name = !d.ended, info.Name
 		d.mu.Unlock()
 		d.credit()
 		return
@@ -94,13 +94,13 @@ func (d *durable) Attached(info store.SubscriptionInfo) {
 	answer.Properties = info.Properties
 	d.mu.Lock()
 	if d.link.Remote().Unsettled != nil {
-		answer.Unsettled = d.resumed.answer(info.Undecided, d.link.Conn().MaxAttachSize())
+		answer.Unsettled = d.resumed.responseMap(info.Undecided, d.link.Conn().MaxAttachSize())
 	}
-	over := d.over
+	over := d.ended
 	d.attached, d.name, d.request.Unsettled = !over, info.Name, nil
-	if !over && !d.shared && d.router.uplink == nil && d.reads == "" && source.Address != "" {
-		d.reads = source.Address
-		d.router.fwd.Table.AddDurable(d.reads, 1)
+	if !over && !d.queue && d.router.uplink == nil && d.countedAt == "" && source.Address != "" {
+		d.countedAt = source.Address
+		d.router.fwd.Table.AddDurable(d.countedAt, 1)
 	}
 	d.mu.Unlock()
 	if over || !d.link.Accept(answer) {
@@ -110,10 +110,10 @@ func (d *durable) Attached(info store.SubscriptionInfo) {
 }
 
 // Refused answers the client with the reason.
-func (d *durable) Refused(err *amqp.Error) { d.Ended(err) }
+func (d *durableLink) Refused(err *amqp.Error) { d.Ended(err) }
 
 // Ended ends the client's link: with closed=true, since some clients know no other detach.
-func (d *durable) Ended(err *amqp.Error) {
+func (d *durableLink) Ended(err *amqp.Error) {
 	d.end()
 	if !d.link.Refuse(err) {
 		d.link.Detach(true, err)
@@ -121,17 +121,17 @@ func (d *durable) Ended(err *amqp.Error) {
 }
 
 // end makes sure that nothing more is told to the store.
-func (d *durable) end() {
+func (d *durableLink) end() {
 	d.mu.Lock()
 	waiting := d.waiting
-	d.sub, d.over, d.waiting = nil, true, nil
+	d.sub, d.ended, d.waiting = nil, true, nil
 	d.mu.Unlock()
 	for i := range waiting {
 		waiting[i].Discard()
 	}
 }
 
-func (d *durable) subscription() store.Subscription {
+func (d *durableLink) subscription() store.Subscription {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.sub
@@ -139,10 +139,10 @@ func (d *durable) subscription() store.Subscription {
 
 // Deliver sends a message to the client. The store keeps within the credit that it was told of; if the client has taken
 // some back meanwhile, the message waits for the next.
-func (d *durable) Deliver(m store.Delivery) {
+func (d *durableLink) Deliver(m store.Delivery) {
 	d.mu.Lock()
-	d.seen++
-	over := d.over
+	d.delivered++
+	over := d.ended
 	switch {
 	case over:
 	case len(d.waiting) > 0:
@@ -172,8 +172,8 @@ const (
 
 // sendLocked tries to send a message. A pre-settled one is acknowledged only once it is written (see outcome), so that
 // the store keeps those that are still queued when the link ends.
-func (d *durable) sendLocked(m *store.Delivery) sendResult {
-	if d.blocked || !d.passLocked(m.Handle) {
+func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
+	if d.blocked || !d.abortSkippedLocked(m.Handle) {
 		return mustWait
 	}
 	out := endpoint.Outgoing{Settled: d.presettle, Track: true, HoldSettle: d.second != nil, Cookie: m.Handle}
@@ -194,7 +194,7 @@ func (d *durable) sendLocked(m *store.Delivery) sendResult {
 	}
 	message := endpoint.NewBorrowedMessage(m.Payload, m.Buffer)
 	out.Message = message
-	d.resumed.name(m.Handle, &out)
+	d.resumed.assignTag(m.Handle, &out)
 	if m.Tail != nil {
 		err = d.sendLarge(m, &out)
 	} else {
@@ -220,7 +220,7 @@ func (d *durable) sendLocked(m *store.Delivery) sendResult {
 }
 
 // Settled: the outcomes are committed, so a client in mode second may forget its deliveries (2.6.12).
-func (d *durable) Settled(handles []store.Handle) {
+func (d *durableLink) Settled(handles []store.Handle) {
 	if d.second == nil {
 		return
 	}
@@ -239,7 +239,7 @@ func (d *durable) Settled(handles []store.Handle) {
 // watchCommitLocked ends the link of a client in receiver settle mode second if none of its outcomes is committed for
 // Config.commitTimeout. Such a client waits for our settlement, and AMQP has no way to fail one disposition. An edge
 // applies the timeout to its own clients.
-func (d *durable) watchCommitLocked(progress bool) {
+func (d *durableLink) watchCommitLocked(progress bool) {
 	timeout := d.router.cfg.commitTimeout
 	switch {
 	case len(d.second) == 0:
@@ -259,13 +259,13 @@ func (d *durable) watchCommitLocked(progress bool) {
 }
 
 // Drained gives the client's credit back.
-func (d *durable) Drained() { d.link.Drained(nil) }
+func (d *durableLink) Drained() { d.link.Drained(nil) }
 
 // State tells the client of its backlog.
-func (d *durable) State(s store.SubscriptionState) {
+func (d *durableLink) State(s store.SubscriptionState) {
 	d.mu.Lock()
 	if d.backlog == 0 && s.Backlog > 0 {
-		d.behind = time.Now()
+		d.backlogSince = time.Now()
 	}
 	d.backlog = s.Backlog
 	d.mu.Unlock()
@@ -274,7 +274,7 @@ func (d *durable) State(s store.SubscriptionState) {
 }
 
 // credit hands on the client's credit. It is called on the reader goroutine, and by the store when the link is attached and when deliveries were taken back.
-func (d *durable) credit() {
+func (d *durableLink) credit() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for len(d.waiting) > 0 && d.sendLocked(&d.waiting[0]) != mustWait {
@@ -283,18 +283,18 @@ func (d *durable) credit() {
 	d.reportCreditLocked()
 }
 
-func (d *durable) reportCreditLocked() {
+func (d *durableLink) reportCreditLocked() {
 	switch {
 	case d.sub == nil || !d.attached:
 	case d.blocked:
-		d.sub.Credit(d.seen, 0, false)
+		d.sub.Credit(d.delivered, 0, false)
 	default:
-		d.sub.Credit(d.seen, d.link.Credit(), d.link.Draining())
+		d.sub.Credit(d.delivered, d.link.Credit(), d.link.Draining())
 	}
 }
 
 // outcome hands on what the client made of a delivery.
-func (d *durable) outcome(o *endpoint.Outcome) {
+func (d *durableLink) outcome(o *endpoint.Outcome) {
 	h := o.Cookie.(store.Handle)
 	d.abandoned.observe(h, o.State)
 	if !o.Final {
@@ -303,7 +303,7 @@ func (d *durable) outcome(o *endpoint.Outcome) {
 			d.second[h] = o.Ref
 			d.watchCommitLocked(false)
 			d.mu.Unlock()
-			d.outcomeOf(h, o.State)
+			d.reportOutcome(h, o.State)
 		}
 		return
 	}
@@ -315,38 +315,38 @@ func (d *durable) outcome(o *endpoint.Outcome) {
 	switch {
 	case told:
 	case o.Lost && (!o.Sent || o.Aborted):
-		d.outcomeOf(h, amqp.Released{})
+		d.reportOutcome(h, amqp.Released{})
 	case o.Lost:
 		d.abandoned.add(h, o.Partial) // detached follows, and knows which side ended the link
 	default:
 		switch o.State.(type) {
 		case amqp.Accepted, amqp.Rejected, amqp.Released, amqp.Modified:
-			d.outcomeOf(h, o.State)
+			d.reportOutcome(h, o.State)
 		default:
-			d.outcomeOf(h, nil) // settled without an outcome: the default one (2.6.12)
+			d.reportOutcome(h, nil) // settled without an outcome: the default one (2.6.12)
 		}
 	}
 }
 
-func (d *durable) outcomeOf(h store.Handle, state amqp.DeliveryState) {
+func (d *durableLink) reportOutcome(h store.Handle, state amqp.DeliveryState) {
 	if sub := d.subscription(); sub != nil {
 		sub.Outcome(h, wire.WithoutReserved(state))
 	}
 }
 
 // detached ends the store's part, and answers a client that asked for the detach when its outcomes are safe.
-func (d *durable) detached(how endpoint.Detached) {
+func (d *durableLink) detached(how endpoint.Detached) {
 	d.router.metrics.durableLinks.Dec()
 	d.mu.Lock()
 	sub, waiting := d.sub, d.waiting
 	if sub != nil && d.attached {
 		// Withdraw the credit first. Otherwise the leader could send a message that is returned below to this link again,
 		// which would raise its delivery-count twice.
-		sub.Credit(d.seen, 0, false)
+		sub.Credit(d.delivered, 0, false)
 	}
-	d.sub, d.over, d.waiting = nil, true, nil
-	if d.reads != "" {
-		d.router.fwd.Table.AddDurable(d.reads, -1)
+	d.sub, d.ended, d.waiting = nil, true, nil
+	if d.countedAt != "" {
+		d.router.fwd.Table.AddDurable(d.countedAt, -1)
 	}
 	d.mu.Unlock()
 	if sub == nil {
@@ -382,53 +382,53 @@ func (d *durable) detached(how endpoint.Detached) {
 		}
 	}
 	sub.Detach(ending, done)
-	if s := d.request.Source; s != nil && !d.shared && s.ExpiryPolicy != amqp.ExpireNever && (!ending.Closed || ending.Abnormal || d.keepsOnClose()) {
+	if s := d.request.Source; s != nil && !d.queue && s.ExpiryPolicy != amqp.ExpireNever && (!ending.Closed || ending.Abnormal || d.keepsOnClose()) {
 		if d.edge != nil {
 			d.edge.SubscriberDetached(&d.request, sub) // the edge says when its client has gone
 			return
 		}
-		leftBy(d.link.Session()).add(d.leftKey(), sub)
+		detachedSubsOf(d.link.Session()).add(d.detachedKey(), sub)
 	}
 }
 
-func (d *durable) keepsOnClose() bool {
+func (d *durableLink) keepsOnClose() bool {
 	_, ok := d.request.Properties[propOnClose]
 	return ok
 }
 
-// leftKey names the subscription within the connection, whose owner and container-id are always the same.
-func (d *durable) leftKey() string {
+// detachedKey names the subscription within the connection, whose owner and container-id are always the same.
+func (d *durableLink) detachedKey() string {
 	return fmt.Sprint(d.link.Name(), "\x00", d.request.Properties[wire.PropSubscription])
 }
 
-// left are the subscriptions whose links have been detached in a session or connection that lives on: when it ends,
+// detachedSubs are the subscriptions whose links have been detached in a session or connection that lives on: when it ends,
 // their time-outs may begin.
-type left struct{ subs map[string]store.Subscription }
+type detachedSubs struct{ subs map[string]store.Subscription }
 
-// maxLeft bounds what a connection remembers of links that it had.
-const maxLeft = 256
+// maxDetachedSubs bounds what a connection remembers of links that it had.
+const maxDetachedSubs = 256
 
-func leftBy(s *endpoint.Session) *left {
-	l, _ := s.Data().(*left)
+func detachedSubsOf(s *endpoint.Session) *detachedSubs {
+	l, _ := s.Data().(*detachedSubs)
 	if l == nil {
-		l = &left{subs: map[string]store.Subscription{}}
+		l = &detachedSubs{subs: map[string]store.Subscription{}}
 		s.SetData(l)
 	}
 	return l
 }
 
-func (l *left) add(key string, s store.Subscription) {
-	if _, known := l.subs[key]; !known && len(l.subs) >= maxLeft {
+func (l *detachedSubs) add(key string, s store.Subscription) {
+	if _, known := l.subs[key]; !known && len(l.subs) >= maxDetachedSubs {
 		s.ParentEnded(store.ConnectionClose) // it may expire a little early, but nobody can make the node remember without end
 		return
 	}
 	l.subs[key] = s
 }
 
-// back forgets a subscription that has a link again.
-func (l *left) back(key string) { delete(l.subs, key) }
+// remove forgets a subscription that has a link again.
+func (l *detachedSubs) remove(key string) { delete(l.subs, key) }
 
-func (l *left) later(e store.EndEvent) {
+func (l *detachedSubs) parentEnded(e store.EndEvent) {
 	for _, s := range l.subs {
 		s.ParentEnded(e)
 	}
@@ -445,7 +445,7 @@ func endingOf(how endpoint.Detached) store.DetachInfo {
 }
 
 // sendLarge sends a large message from the store: the rest is read while it goes out.
-func (d *durable) sendLarge(m *store.Delivery, out *endpoint.Outgoing) error {
+func (d *durableLink) sendLarge(m *store.Delivery, out *endpoint.Outgoing) error {
 	rest := m.Tail
 	feed := endpoint.NewFeed(out.Message, out.Tail, rest, func(bool) { rest.Close() })
 	rest.OnReadable(feed.Fill)

@@ -12,7 +12,7 @@ import (
 //
 // What was taken back counts to no limit of the subscription any more. In mode first nothing is left of it here; in mode second a record is, until the client
 // says something, and one who never does loses the link, as it would get no more if it were a direct one.
-func (d *durable) Overdue(handles []store.Handle) {
+func (d *durableLink) Overdue(handles []store.Handle) {
 	late := make(map[store.Handle]struct{}, len(handles))
 	for _, h := range handles {
 		late[h] = struct{}{}
@@ -39,9 +39,9 @@ func (d *durable) Overdue(handles []store.Handle) {
 	for _, x := range list {
 		if x.Sent {
 			d.router.metrics.overdue.Inc()
-			d.outcomeOf(x.Cookie.(store.Handle), failed)
+			d.reportOutcome(x.Cookie.(store.Handle), failed)
 		} else {
-			d.outcomeOf(x.Cookie.(store.Handle), amqp.Released{})
+			d.reportOutcome(x.Cookie.(store.Handle), amqp.Released{})
 			unsent = true
 		}
 	}

@@ -118,7 +118,7 @@ func TestG07WhatIsTakenBackIsNotKept(t *testing.T) {
 					t.Errorf("the link ends with %+v", d)
 				}
 			}
-			if _, out := sub.consumer.(*durable).link.Session().Unsettled(); out > 0 {
+			if _, out := sub.consumer.(*durableLink).link.Session().Unsettled(); out > 0 {
 				t.Errorf("%d are kept", out)
 			}
 		})

@@ -19,7 +19,7 @@ const (
 
 // returnOversizedLocked returns a message of the given size to the store. A queue's consumer goes on with the next
 // message. An exclusive subscriber must not skip one (G3), so its link ends.
-func (d *durable) returnOversizedLocked(m *store.Delivery, size uint64) {
+func (d *durableLink) returnOversizedLocked(m *store.Delivery, size uint64) {
 	m.Discard()
 	limit := d.request.MaxMessageSize
 	if d.sub != nil {
@@ -37,7 +37,7 @@ func (d *durable) returnOversizedLocked(m *store.Delivery, size uint64) {
 
 // detachWhenSettled ends the link once the client has settled the earlier deliveries, or has stopped making progress.
 // Ending it at once would discard them on every attach, and the subscriber would never advance.
-func (d *durable) detachWhenSettled(err *amqp.Error) {
+func (d *durableLink) detachWhenSettled(err *amqp.Error) {
 	var outstanding int
 	var frames uint64
 	var deadline time.Time

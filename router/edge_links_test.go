@@ -144,7 +144,7 @@ func TestAnEdgeWithTheNameOfANode(t *testing.T) {
 	a.peers.Testing().Add("x")
 	link := a.fwd.Testing().NewPeerQueue("x")
 	a.fwd.Table.SetPeerQueue("x", link)
-	eventually(t, "the edge is gone", func() bool { return a.edges.TestingLen() == 0 && e.Above() == "" })
+	eventually(t, "the edge is gone", func() bool { return a.edges.TestingLen() == 0 && e.Parent() == "" })
 	eventually(t, "its operator is told", func() bool { return strings.Contains(log.text(), "names must be unique") })
 	if a.fwd.Testing().PeerQueue("x") != link {
 		t.Error("nothing leads to the node any more")
@@ -166,7 +166,7 @@ func TestTwoEdgesOfOneName(t *testing.T) {
 	stays := second.uplink.Testing().ConnID()
 	tries := first.uplink.Testing().Dials()
 	eventually(t, "the first one has come again", func() bool { return first.uplink.Testing().Dials() > tries+2 })
-	if first.Above() != "" || second.uplink.Testing().ConnID() != stays {
+	if first.Parent() != "" || second.uplink.Testing().ConnID() != stays {
 		t.Error("the second one had to go")
 	}
 	if !strings.Contains(log.text(), "names must be unique") {
@@ -184,7 +184,7 @@ func TestTwoEdgesOfOneNameBelowTwoNodes(t *testing.T) {
 	runEdge(t, e)
 	startEdge(t, "e", nil, routers[1])
 	for _, r := range routers {
-		eventually(t, "both are known", func() bool { return fmt.Sprint(r.Twins()) == "map[e:[a b]]" })
+		eventually(t, "both are known", func() bool { return fmt.Sprint(r.DuplicateEdges()) == "map[e:[a b]]" })
 		r.edges.Tick(time.Now())
 		r.edges.Tick(time.Now().Add(time.Hour))
 	}

@@ -119,7 +119,7 @@ func TestMuchThatIsDecidedFitsIntoAnAttach(t *testing.T) {
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.Above() == "" })
+	eventually(t, "nobody is above", func() bool { return e.Parent() == "" })
 	for _, m := range all {
 		if err := r.RejectMessage(background(t), m, &goamqp.Error{Condition: "app:broken", Description: strings.Repeat("why ", 100)}); err != nil {
 			t.Fatal(err)
@@ -163,7 +163,7 @@ func TestG07WhatIsDecidedIsCounted(t *testing.T) {
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.Above() == "" })
+	eventually(t, "nobody is above", func() bool { return e.Parent() == "" })
 	const much = 10_000
 	said := func(m *goamqp.Message, bytes string, enough func(n int64) bool) {
 		before := e.uplink.Testing().OutcomeBytes().Load()
@@ -196,7 +196,7 @@ func TestWhatIsNeverToldIsLetGo(t *testing.T) {
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.Above() == "" })
+	eventually(t, "nobody is above", func() bool { return e.Parent() == "" })
 	if err := r.RejectMessage(background(t), m, &goamqp.Error{Condition: "app:broken", Description: "for some reason"}); err != nil {
 		t.Fatal(err)
 	}
@@ -214,7 +214,7 @@ func TestADrainWithoutANodeAbove(t *testing.T) {
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.Above() == "" })
+	eventually(t, "nobody is above", func() bool { return e.Parent() == "" })
 	if x.TestingState().Draining {
 		t.Error("what was asked for before is still waited for")
 	}
@@ -341,7 +341,7 @@ func TestWhoLeavesAnEdgeAloneHasLeft(t *testing.T) {
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.Above() == "" })
+	eventually(t, "nobody is above", func() bool { return e.Parent() == "" })
 	if err := r.AcceptMessage(background(t), m); err != nil {
 		t.Fatal(err)
 	}
@@ -384,7 +384,7 @@ func TestTheLaterLinkHasTheSubscription(t *testing.T) {
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.Above() == "" })
+	eventually(t, "nobody is above", func() bool { return e.Parent() == "" })
 	again := client()
 	stolen, ctx := make(chan error, 1), background(t)
 	go func() { // the uplink returns only after the second link has reached the edge, which ends the first
@@ -422,7 +422,7 @@ func unsubscribing(t *testing.T) (routers []*Router, e *Router, c *cutter, joins
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.Above() == "" })
+	eventually(t, "nobody is above", func() bool { return e.Parent() == "" })
 	closed = make(chan error)
 	go func() { closed <- r.Close(background(t)) }()
 	before = subsOf(e)[0]

@@ -34,8 +34,8 @@ type fakePolicies struct {
 func (p fakePolicies) Distribution(address string) store.Distribution {
 	return p.Distributions[address]
 }
-func (p fakePolicies) EndToEnd(string) bool        { return p.AllEndToEnd }
-func (p fakePolicies) Refuses(address string) bool { return address == "refused" }
+func (p fakePolicies) EndToEnd(string) bool                { return p.AllEndToEnd }
+func (p fakePolicies) RejectsIsolated(address string) bool { return address == "refused" }
 
 func readPolicies(b []byte) (Policies, error) {
 	var p fakePolicies
@@ -53,7 +53,7 @@ func startEdge(t testing.TB, name string, c *cutter, above ...*Router) *Router {
 
 func buildEdge(t testing.TB, name string, c *cutter, above ...*Router) *Router {
 	t.Helper()
-	cfg := Config{Node: name, Cluster: "test", Clients: listen(t), StreamAbove: forward.MaxInline, Edge: &Edge{Incarnation: 1, Read: readPolicies}}
+	cfg := Config{Node: name, Cluster: "test", Clients: listen(t), StreamThreshold: forward.MaxInline, Edge: &Edge{Incarnation: 1, DecodePolicies: readPolicies}}
 	if c != nil {
 		cfg.DialNode = c.dialer(name)
 	}
@@ -105,7 +105,7 @@ func runEdge(t testing.TB, r *Router) {
 			eventually(t, what, func() bool { return r.fwd.Budget.Used() == 0 })
 		}
 	})
-	eventually(t, "the edge is connected", func() bool { return r.Above() != "" })
+	eventually(t, "the edge is connected", func() bool { return r.Parent() != "" })
 }
 
 func newCutter() *cutter {
@@ -283,7 +283,7 @@ func TestAnEdgeRefusesToAllWhileItMoves(t *testing.T) {
 		}
 	}
 	c.set(e, a, true)
-	eventually(t, "nobody is above", func() bool { return e.Above() == "" })
+	eventually(t, "nobody is above", func() bool { return e.Parent() == "" })
 	receipts := map[string]goamqp.SendReceipt{}
 	for address, s := range publishers {
 		receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("among us")), nil)

@@ -112,7 +112,7 @@ func TestARefusalIsThatOfANode(t *testing.T) {
 		return is[*goamqp.StateRejected](send(t, s, "x")) && e.store.Admit("a").Kind == store.Reject
 	})
 	c.set(e, routers[0], true)
-	eventually(t, "the edge is below another", func() bool { return e.Above() == "b" })
+	eventually(t, "the edge is below another", func() bool { return e.Parent() == "b" })
 	if state := send(t, s, "x"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("%T", state)
 	}
@@ -271,7 +271,7 @@ func TestAnEdgeGoesInOrder(t *testing.T) {
 	e.uplink.Testing().SetFailbackInterval(100 * time.Millisecond)
 	c.set(e, a, true)
 	runEdge(t, e)
-	isBelow := func(name string) func() bool { return func() bool { return e.Above() == name } }
+	isBelow := func(name string) func() bool { return func() bool { return e.Parent() == name } }
 	eventually(t, "the edge is below b", isBelow("b"))
 	r := receiver(t, b, "news", 1000)
 	reaches(t, a, "news", 1)
@@ -326,14 +326,14 @@ func TestAnEdgeLeavesWhoIsCutOff(t *testing.T) {
 	runEdge(t, e)
 	isBelow := func(name string, alone bool) {
 		t.Helper()
-		eventually(t, fmt.Sprintf("the edge is below %s, and cut off: %t", name, alone), func() bool { return e.Above() == name && !e.Alone().IsZero() == alone })
+		eventually(t, fmt.Sprintf("the edge is below %s, and cut off: %t", name, alone), func() bool { return e.Parent() == name && !e.PartitionedSince().IsZero() == alone })
 	}
 	isBelow("a", false)
 	stores[0].cut.Store(true)
 	isBelow("b", false)
 	stores[1].cut.Store(true)
 	isBelow("a", true) // as it would rather be, since neither is better
-	if since := time.Since(e.Alone()); since < time.Minute || since > time.Minute+hangs {
+	if since := time.Since(e.PartitionedSince()); since < time.Minute || since > time.Minute+hangs {
 		t.Errorf("it is cut off for %v", since)
 	}
 	stores[1].cut.Store(false)
@@ -355,7 +355,7 @@ func TestAnEdgeSaysWhyItHasNoNode(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			mostlyWaits(t)
 			var log logged
-			e, err := New(Config{Node: "e", Cluster: x.cluster, Clients: listen(t), Edge: &Edge{Uplinks: []string{x.address}, Read: readPolicies}, Logger: slog.New(slog.NewTextHandler(&log, nil))})
+			e, err := New(Config{Node: "e", Cluster: x.cluster, Clients: listen(t), Edge: &Edge{Uplinks: []string{x.address}, DecodePolicies: readPolicies}, Logger: slog.New(slog.NewTextHandler(&log, nil))})
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -41,7 +41,7 @@ func failovers(t *testing.T, r *Router) []string {
 // that keeps it to itself.
 func TestFailoverList(t *testing.T) {
 	at := func(entrance map[string]string) func(*Config) {
-		return func(c *Config) { c.Entrance, c.Version = entrance, "1.2.3" }
+		return func(c *Config) { c.ClientAddresses, c.Version = entrance, "1.2.3" }
 	}
 	routers := start(t,
 		at(map[string]string{SchemeAMQP: "a.example.com:5672"}),
@@ -72,7 +72,7 @@ func TestFailoverList(t *testing.T) {
 
 // A node that is gone is named to nobody, and one that comes back, again.
 func TestFailoverListFollowsTheNodes(t *testing.T) {
-	entrance := func(c *Config) { c.Entrance = map[string]string{SchemeAMQP: c.Node + ".example.com:5672"} }
+	entrance := func(c *Config) { c.ClientAddresses = map[string]string{SchemeAMQP: c.Node + ".example.com:5672"} }
 	routers := start(t, entrance, entrance)
 	eventually(t, "b is named", func() bool { return len(failovers(t, routers[0])) == 1 })
 	control := routers[0].peers.Testing().SwapControl("b", nil) // as it is until the other node has answered
@@ -81,7 +81,7 @@ func TestFailoverListFollowsTheNodes(t *testing.T) {
 	}
 	control.Conn().Abort()
 	eventually(t, "b is named again", func() bool { return len(failovers(t, routers[0])) == 1 })
-	routers[1].letClientsGo(t.Context())
+	routers[1].drainClients(t.Context())
 	eventually(t, "b is stopping", func() bool { return len(failovers(t, routers[0])) == 0 })
 }
 

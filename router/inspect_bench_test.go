@@ -43,14 +43,14 @@ func BenchmarkLinks(b *testing.B) {
 			b.Fatal(err)
 		}
 	}
-	eventually(b, "all are attached", func() bool { return r.limits.links.taken.Load() == connections*links })
+	eventually(b, "all are attached", func() bool { return r.limits.links.used.Load() == connections*links })
 	var slowest time.Duration
 	for b.Loop() {
 		n := 0
-		for from, more := (LinkPlace{}), true; more; {
+		for from, more := (LinkPosition{}), true; more; {
 			began := time.Now()
 			var infos []LinkInfo
-			infos, from, more = r.Links(Selection{}, 0, from, page)
+			infos, from, more = r.Links(Filter{}, 0, from, page)
 			slowest = max(slowest, time.Since(began))
 			n += len(infos)
 		}

@@ -12,24 +12,24 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward"
 )
 
-// connections are those of clients that have opened, by their numbers, which count up from the node's start.
-type connections struct {
-	mu   sync.Mutex
-	last uint64
-	open []*connection // in the order of their numbers
-	over passage       // what went through those that are no more
+// connectionList are those of clients that have opened, by their numbers, which count up from the node's start.
+type connectionList struct {
+	mu     sync.Mutex
+	last   uint64
+	open   []*connectionEntry // in the order of their numbers
+	closed trafficTotals      // what went through those that are no more
 }
 
-// connection is a client's, for operators.
-type connection struct {
+// connectionEntry is a client's, for operators.
+type connectionEntry struct {
 	number uint64
 	conn   *endpoint.Conn
 	since  time.Time
 	tls    string // version; empty without
 }
 
-func (h *connections) add(c *endpoint.Conn) *connection {
-	x := &connection{conn: c, since: time.Now()}
+func (h *connectionList) add(c *endpoint.Conn) *connectionEntry {
+	x := &connectionEntry{conn: c, since: time.Now()}
 	if t, ok := c.NetConn().(interface{ ConnectionState() tls.ConnectionState }); ok { // a WebSocket's, too
 		x.tls = tls.VersionName(t.ConnectionState().Version)
 	}
@@ -42,7 +42,7 @@ func (h *connections) add(c *endpoint.Conn) *connection {
 }
 
 // remove forgets a connection; nil does nothing.
-func (h *connections) remove(x *connection) {
+func (h *connectionList) remove(x *connectionEntry) {
 	if x == nil {
 		return
 	}
@@ -51,16 +51,16 @@ func (h *connections) remove(x *connection) {
 	defer h.mu.Unlock()
 	if i, found := h.searchLocked(x.number); found {
 		h.open = slices.Delete(h.open, i, i+1)
-		h.over.add(&last)
+		h.closed.add(&last)
 	}
 }
 
-func (h *connections) searchLocked(number uint64) (int, bool) {
-	return slices.BinarySearchFunc(h.open, number, func(x *connection, n uint64) int { return cmp.Compare(x.number, n) })
+func (h *connectionList) searchLocked(number uint64) (int, bool) {
+	return slices.BinarySearchFunc(h.open, number, func(x *connectionEntry, n uint64) int { return cmp.Compare(x.number, n) })
 }
 
 // find returns the connection of a number; nil: there is none.
-func (h *connections) find(number uint64) *connection {
+func (h *connectionList) find(number uint64) *connectionEntry {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if i, found := h.searchLocked(number); found {
@@ -70,7 +70,7 @@ func (h *connections) find(number uint64) *connection {
 }
 
 // from returns all connections from a number on.
-func (h *connections) from(number uint64) []*connection {
+func (h *connectionList) from(number uint64) []*connectionEntry {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	i, _ := h.searchLocked(number)
@@ -92,7 +92,7 @@ type ConnectionInfo struct {
 	Stats           endpoint.Stats
 }
 
-func (x *connection) info() ConnectionInfo {
+func (x *connectionEntry) info() ConnectionInfo {
 	c := x.conn
 	i := ConnectionInfo{Number: x.number, User: forward.Owner(c), Remote: c.NetConn().RemoteAddr().String(), TLS: x.tls, Mechanism: c.Mechanism(), Since: x.since,
 		IdleTimeout: max(c.IdleTimeout(), 0), Stats: c.Stats()}
@@ -113,14 +113,14 @@ func product(properties map[amqp.Symbol]any) string {
 	return name + version
 }
 
-// Selection says which connections, or links, are meant. Empty fields mean all.
-type Selection struct {
+// Filter says which connections, or links, are meant. Empty fields mean all.
+type Filter struct {
 	User    string
 	Address string // that a link is on
 }
 
 // Connections describes at most so many connections of clients, from a number on. next is the number to go on from; 0: these are the last.
-func (r *Router) Connections(s Selection, from uint64, most int) (infos []ConnectionInfo, next uint64) {
+func (r *Router) Connections(s Filter, from uint64, most int) (infos []ConnectionInfo, next uint64) {
 	for _, x := range r.connections.from(from) {
 		if s.User != "" && forward.Owner(x.conn) != s.User || s.Address != "" && !x.uses(s.Address) {
 			continue
@@ -134,7 +134,7 @@ func (r *Router) Connections(s Selection, from uint64, most int) (infos []Connec
 }
 
 // uses tells whether a link is on an address.
-func (x *connection) uses(address string) bool {
+func (x *connectionEntry) uses(address string) bool {
 	for from, more := (endpoint.LinkPosition{}), true; more; {
 		var links []endpoint.LinkInfo
 		links, from, more = x.conn.Links(from)

@@ -39,12 +39,12 @@ func TestConnectionsAreListedAndClosed(t *testing.T) {
 	if _, err := s.NewSender(background(t), "orders", nil); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "all have opened", func() bool { all, _ := r.Connections(Selection{}, 0, 10); return len(all) == 5 })
+	eventually(t, "all have opened", func() bool { all, _ := r.Connections(Filter{}, 0, 10); return len(all) == 5 })
 	var seen []string
 	pages := 0
 	for from := uint64(0); from != 0 || pages == 0; pages++ {
 		var page []ConnectionInfo
-		page, from = r.Connections(Selection{}, from, 2)
+		page, from = r.Connections(Filter{}, from, 2)
 		for _, i := range page {
 			seen = append(seen, i.ContainerID)
 			if i.User != Anonymous || i.Product != "tester 1.0" || i.Remote == "" || i.TLS != "" || i.IdleTimeout != time.Minute || i.PeerIdleTimeout != 30*time.Second || i.Stats.FramesIn == 0 || time.Since(i.Since) > time.Minute {
@@ -55,10 +55,10 @@ func TestConnectionsAreListedAndClosed(t *testing.T) {
 	if pages != 3 || fmt.Sprint(seen) != "[client 0 client 1 client 2 client 3 client 4]" {
 		t.Errorf("%d pages with %q", pages, seen)
 	}
-	if found, _ := r.Connections(Selection{User: "nobody"}, 0, 10); len(found) != 0 {
+	if found, _ := r.Connections(Filter{User: "nobody"}, 0, 10); len(found) != 0 {
 		t.Errorf("nobody has %d connections", len(found))
 	}
-	found, _ := r.Connections(Selection{User: Anonymous, Address: "orders"}, 0, 10)
+	found, _ := r.Connections(Filter{User: Anonymous, Address: "orders"}, 0, 10)
 	if len(found) != 1 || found[0].ContainerID != "client 3" || found[0].Stats.Sessions != 1 || found[0].Stats.Links != 1 {
 		t.Fatalf("who has a link on orders: %+v", found)
 	}
@@ -82,7 +82,7 @@ func TestConnectionsAreListedAndClosed(t *testing.T) {
 // linkOn is the only link of an address.
 func linkOn(t testing.TB, r *Router, address string) LinkInfo {
 	t.Helper()
-	links, _, _ := r.Links(Selection{Address: address}, 0, LinkPlace{}, 10)
+	links, _, _ := r.Links(Filter{Address: address}, 0, LinkPosition{}, 10)
 	if len(links) != 1 {
 		t.Fatalf("%d links on %s", len(links), address)
 	}
@@ -93,7 +93,7 @@ func isStalled(t testing.TB, r *Router, address, why string) {
 	t.Helper()
 	eventually(t, address+" is stalled: "+why, func() bool {
 		s := linkOn(t, r, address).Stalled
-		return s.Why == why && s.Since.IsZero() == (why == "") && time.Since(s.Since) < time.Minute == (why != "")
+		return s.Reason == why && s.Since.IsZero() == (why == "") && time.Since(s.Since) < time.Minute == (why != "")
 	})
 }
 
@@ -112,7 +112,7 @@ func TestASubscriberThatStallsIsShown(t *testing.T) {
 		}
 	}
 	of := func(publisher bool) LinkInfo {
-		links, _, _ := r.Links(Selection{Address: "slow"}, 0, LinkPlace{}, 10)
+		links, _, _ := r.Links(Filter{Address: "slow"}, 0, LinkPosition{}, 10)
 		for _, l := range links {
 			if l.Publisher() == publisher {
 				return l
@@ -121,7 +121,7 @@ func TestASubscriberThatStallsIsShown(t *testing.T) {
 		return LinkInfo{}
 	}
 	eventually(t, "two wait and one is dropped", func() bool { l := of(false); return l.Waiting == 2 && l.Dropped == 1 })
-	if l := of(false); l.Stalled.Why != "the client gives no credit" || l.Credit != 0 || l.Subscription != "" || l.User != Anonymous {
+	if l := of(false); l.Stalled.Reason != "the client gives no credit" || l.Credit != 0 || l.Subscription != "" || l.User != Anonymous {
 		t.Errorf("the subscriber: %+v", l)
 	}
 	eventually(t, "the publisher is shown", func() bool {
@@ -184,9 +184,9 @@ func TestAQueueThatStallsIsShown(t *testing.T) {
 		t.Fatal(err)
 	}
 	eventually(t, "the consumer is shown", func() bool {
-		links, _, _ := r.Links(Selection{Address: "jobs"}, 0, LinkPlace{}, 10)
+		links, _, _ := r.Links(Filter{Address: "jobs"}, 0, LinkPosition{}, 10)
 		return len(links) == 2 && links[0].Publisher() && links[0].Stalled == (Stall{}) && links[0].Unsettled == 1 &&
-			links[1].Waiting == 1 && links[1].Stalled.Why == "the client gives no credit" && !links[1].Stalled.Since.IsZero()
+			links[1].Waiting == 1 && links[1].Stalled.Reason == "the client gives no credit" && !links[1].Stalled.Since.IsZero()
 	})
 }
 
@@ -207,8 +207,8 @@ func TestADurableLinkIsShown(t *testing.T) {
 		attached <- err
 	}()
 	<-begun
-	eventually(t, "it is there", func() bool { links, _, _ := r.Links(Selection{}, 0, LinkPlace{}, 10); return len(links) == 1 })
-	if l := linkOn(t, r, "orders"); !l.Pending || l.Subscription != "billing" || l.Stalled.Why == "" {
+	eventually(t, "it is there", func() bool { links, _, _ := r.Links(Filter{}, 0, LinkPosition{}, 10); return len(links) == 1 })
+	if l := linkOn(t, r, "orders"); !l.Pending || l.Subscription != "billing" || l.Stalled.Reason == "" {
 		t.Errorf("while the store has not answered: %+v", l)
 	}
 	consumer.Attached(store.SubscriptionInfo{Name: "billing", Source: amqp.Source{Address: "orders"}})
@@ -224,7 +224,7 @@ func TestADurableLinkIsShown(t *testing.T) {
 	consumer.Deliver(store.Delivery{Payload: m.Append(nil)})
 	eventually(t, "it stalls", func() bool {
 		l := linkOn(t, r, "orders")
-		return l.Stalled.Why == "the client gives no credit" && !l.Stalled.Since.IsZero() && l.Unsettled == 1
+		return l.Stalled.Reason == "the client gives no credit" && !l.Stalled.Since.IsZero() && l.Unsettled == 1
 	})
 }
 
@@ -264,8 +264,8 @@ func TestLinksAreListedWhileTheyChange(t *testing.T) {
 	}
 	seen, traced := 0, 0
 	for deadline := time.Now().Add(time.Second); time.Now().Before(deadline) || seen == 0 || traced == 0; {
-		all, _ := r.Connections(Selection{Address: "a1"}, 0, 10)
-		links, _, _ := r.Links(Selection{}, 0, LinkPlace{}, 100)
+		all, _ := r.Connections(Filter{Address: "a1"}, 0, 10)
+		links, _, _ := r.Links(Filter{}, 0, LinkPosition{}, 100)
 		for _, l := range links {
 			if l.Address == "" || l.User == "" {
 				t.Fatalf("half made: %+v", l)

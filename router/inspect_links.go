@@ -11,8 +11,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// LinkPlace is where a link of a client is at this node. Places are ordered.
-type LinkPlace struct {
+// LinkPosition is where a link of a client is at this node. Places are ordered.
+type LinkPosition struct {
 	Connection uint64
 	endpoint.LinkPosition
 }
@@ -34,8 +34,8 @@ type LinkInfo struct {
 
 // Stall is why nothing moves on a link on which something wants to.
 type Stall struct {
-	Since time.Time // zero: it is not stalled
-	Why   string
+	Since  time.Time // zero: it is not stalled
+	Reason string
 }
 
 // Publisher tells whether the client sends on the link.
@@ -43,7 +43,7 @@ func (i *LinkInfo) Publisher() bool { return i.Role == amqp.RoleReceiver }
 
 // Links describes at most so many links of clients, from a place on; of one connection, if only is not 0. next is the place to go on
 // from, if there is more.
-func (r *Router) Links(s Selection, only uint64, from LinkPlace, most int) (infos []LinkInfo, next LinkPlace, more bool) {
+func (r *Router) Links(s Filter, only uint64, from LinkPosition, most int) (infos []LinkInfo, next LinkPosition, more bool) {
 	for _, x := range r.connections.from(max(from.Connection, only)) {
 		if only != 0 && x.number != only {
 			break
@@ -63,13 +63,13 @@ func (r *Router) Links(s Selection, only uint64, from LinkPlace, most int) (info
 					continue
 				}
 				if len(infos) == most {
-					return infos, LinkPlace{x.number, links[i].LinkPosition}, true
+					return infos, LinkPosition{x.number, links[i].LinkPosition}, true
 				}
 				infos = append(infos, describe(x, &links[i]))
 			}
 		}
 	}
-	return infos, LinkPlace{}, false
+	return infos, LinkPosition{}, false
 }
 
 // addressOf returns the canonical address of a link.
@@ -83,7 +83,7 @@ func addressOf(l *endpoint.LinkInfo) string {
 	return ""
 }
 
-func describe(x *connection, l *endpoint.LinkInfo) LinkInfo {
+func describe(x *connectionEntry, l *endpoint.LinkInfo) LinkInfo {
 	i := LinkInfo{LinkInfo: *l, Connection: x.number, User: forward.Owner(x.conn), Address: addressOf(l)}
 	switch of := l.Data.(type) {
 	case *forward.Publisher:
@@ -91,7 +91,7 @@ func describe(x *connection, l *endpoint.LinkInfo) LinkInfo {
 		i.Waiting, i.Withheld, i.Stalled = s.Waiting, s.Withheld, Stall{s.StalledSince, s.StallReason}
 	case *consumer:
 		of.describe(&i)
-	case *durable:
+	case *durableLink:
 		of.describe(&i)
 	case nil:
 		i.Subscription, _ = l.Properties[wire.PropSubscription].(string)
@@ -104,27 +104,27 @@ func (c *consumer) describe(i *LinkInfo) {
 	s := c.Status()
 	i.Waiting, i.Dropped = s.Waiting, s.Dropped
 	since, stuck := s.StalledSince, s.TooManyUnsettled
-	if x := anycast.At(c.at); x != nil {
+	if x := anycast.At(c.entry); x != nil {
 		n, first := x.Backlog()
 		i.Waiting += n
 		if n > 0 && (stuck || i.Credit == 0) {
-			since = later(first, i.NoCreditSince)
+			since = latest(first, i.NoCreditSince)
 		}
 	}
 	if !since.IsZero() {
-		i.Stalled = Stall{since, whySlow(i, stuck)}
+		i.Stalled = Stall{since, stallReason(i, stuck)}
 	}
 }
 
-func later(a, b time.Time) time.Time {
+func latest(a, b time.Time) time.Time {
 	if b.After(a) {
 		return b
 	}
 	return a
 }
 
-// whySlow is why a client gets nothing.
-func whySlow(i *LinkInfo, stuck bool) string {
+// stallReason is why a client gets nothing.
+func stallReason(i *LinkInfo, stuck bool) string {
 	switch {
 	case stuck:
 		return fmt.Sprintf("the client has settled none of %d deliveries", i.Unsettled)
@@ -136,11 +136,11 @@ func whySlow(i *LinkInfo, stuck bool) string {
 	return "the client gives no credit"
 }
 
-func (d *durable) describe(i *LinkInfo) {
+func (d *durableLink) describe(i *LinkInfo) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	i.Subscription, i.Waiting, i.Backlog = d.name, len(d.waiting), d.backlog
 	if out := uint64(i.Unsettled + i.Queued); !i.NoCreditSince.IsZero() && (i.Waiting > 0 || d.backlog > out) {
-		i.Stalled = Stall{later(i.NoCreditSince, d.behind), whySlow(i, false)}
+		i.Stalled = Stall{latest(i.NoCreditSince, d.backlogSince), stallReason(i, false)}
 	}
 }

@@ -31,10 +31,10 @@ type AddressTraffic struct {
 	In, Out                 uint64 // messages
 }
 
-// passage is what connections of clients have brought and taken.
-type passage struct{ in, out Flow }
+// trafficTotals is what connections of clients have brought and taken.
+type trafficTotals struct{ in, out Flow }
 
-func (p *passage) add(s *endpoint.Stats) {
+func (p *trafficTotals) add(s *endpoint.Stats) {
 	p.in.Messages += s.DeliveriesIn
 	p.in.Bytes += s.BytesIn
 	p.out.Messages += s.DeliveriesOut
@@ -65,13 +65,13 @@ func (r *Router) Traffic(most int) Traffic {
 }
 
 // all is the connections that there are, and what went through the others: together nothing is missing, and nothing counts twice.
-func (h *connections) all() ([]*connection, passage) {
+func (h *connectionList) all() ([]*connectionEntry, trafficTotals) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return slices.Clone(h.open), h.over
+	return slices.Clone(h.open), h.closed
 }
 
-func (x *connection) countAddresses(all map[string]*AddressTraffic) {
+func (x *connectionEntry) countAddresses(all map[string]*AddressTraffic) {
 	for from, more := (endpoint.LinkPosition{}), true; more; {
 		var links []endpoint.LinkInfo
 		links, from, more = x.conn.Links(from)

@@ -48,7 +48,7 @@ func TestG07ConnectionsAreCapped(t *testing.T) {
 		t.Errorf("a connection that was taken: %v", err)
 	}
 	conns[0].Close()
-	eventually(t, "there is a place again", func() bool { return r.limits.connections.taken.Load() == 1 })
+	eventually(t, "there is a place again", func() bool { return r.limits.connections.used.Load() == 1 })
 	conn, err := dial(nil)
 	if err != nil {
 		t.Fatalf("after one has gone: %v", err)
@@ -103,7 +103,7 @@ func TestG07ConnectionsAreCappedWhenTheyOpen(t *testing.T) {
 	if n := counter(t, r.metrics.refused.WithLabelValues(refusedConnections)); n != 1 {
 		t.Errorf("%v refusals are counted, not 1", n)
 	}
-	eventually(t, "the links' places are free", func() bool { return r.limits.links.taken.Load() == 0 && r.limits.connections.taken.Load() == 1 })
+	eventually(t, "the links' places are free", func() bool { return r.limits.links.used.Load() == 0 && r.limits.connections.used.Load() == 1 })
 	if _, err := first.NewSession(background(t), nil); err != nil {
 		t.Errorf("the connection that was taken: %v", err)
 	}
@@ -146,14 +146,14 @@ func TestG07LinksAreCapped(t *testing.T) {
 	if err := senders[1].Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "there is a place again", func() bool { return r.limits.links.taken.Load() == most-1 })
+	eventually(t, "there is a place again", func() bool { return r.limits.links.used.Load() == most-1 })
 	if err := refused["receiver"](); err != nil {
 		t.Errorf("after one has gone: %v", err)
 	}
 	if err := eve.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "a session's end gives its links' places back", func() bool { return r.limits.links.taken.Load() == most/2 })
+	eventually(t, "a session's end gives its links' places back", func() bool { return r.limits.links.used.Load() == most/2 })
 }
 
 // linkError is the peer's error within an error of go-amqp's.
@@ -166,8 +166,8 @@ func linkError(err error) error {
 }
 
 // count returns the number of connections being served, including those that have not opened yet.
-func (g *guests) count() int {
+func (g *drainer) count() int {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return len(g.here)
+	return len(g.conns)
 }

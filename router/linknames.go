@@ -24,7 +24,7 @@ func nameOf(l endpoint.Link) linkName {
 }
 
 // claimName gives l its name and detaches the link of the same connection that had it.
-func (h *clients) claimName(l endpoint.Link) {
+func (h *clientConn) claimName(l endpoint.Link) {
 	name := nameOf(l)
 	if old := h.named[name]; old != nil && old != l { // a consumer claims its name again when it joins a queue
 		old.ForceDetach(amqp.Errorf(amqp.ErrCondStolen, "link %q was attached again on the same connection", l.Name()))
@@ -36,7 +36,7 @@ func (h *clients) claimName(l endpoint.Link) {
 }
 
 // releaseName frees the name of a detached link, unless another link has claimed it.
-func (h *clients) releaseName(l endpoint.Link) {
+func (h *clientConn) releaseName(l endpoint.Link) {
 	if name := nameOf(l); h.named[name] == l {
 		delete(h.named, name)
 	}

@@ -307,7 +307,7 @@ func TestANodeComesBackWhileItIsForgotten(t *testing.T) {
 func TestOneOfManyAcrossANetwork(t *testing.T) {
 	routers, _ := network(t, 3, line(3), func(c *Config) {
 		c.Store = &fakeStore{distribution: map[string]store.Distribution{"near": store.Closest, "even": store.Balanced}}
-		c.nearPatience = hangs
+		c.nearTimeout = hangs
 	})
 	a, b, c := routers[0], routers[1], routers[2]
 	far, near := receiver(t, c, "near", 100), receiver(t, b, "near", 100)

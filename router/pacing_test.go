@@ -187,7 +187,7 @@ func TestG09CreditFollowsTheFastestSubscriber(t *testing.T) {
 		receive(t, slow)
 		fast := n.subscribe(t, p[1], p, 2*total)
 		eventually(t, "the fast subscriber has credit", func() bool {
-			links, _, _ := n[p[1]].Links(Selection{Address: p}, 0, LinkPlace{}, 10)
+			links, _, _ := n[p[1]].Links(Filter{Address: p}, 0, LinkPosition{}, 10)
 			for _, l := range links {
 				if l.Credit == 2*total {
 					return true

@@ -125,7 +125,7 @@ func (s *fakeEdgeState) SetDurable(address string, durable bool) {
 	s.durable[address] = durable
 }
 
-func (s *fakeEdgeState) Pass(address string) bool {
+func (s *fakeEdgeState) CountPartitioned(address string) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.passed[address]++

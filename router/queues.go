@@ -16,7 +16,7 @@ import (
 
 // attach answers a client's attach, now or when the store has resolved the type of the address. It returns the reason
 // for an immediate refusal.
-func (h *clients) attach(l endpoint.Link) *amqp.Error {
+func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 	req, err := h.parseAttach(l)
 	if err != nil {
 		return err
@@ -79,7 +79,7 @@ func (r *Router) queueCreated(address string) {
 
 // joinQueue turns a topic receiver into a receiver of the queue at the same address. If the link could not
 // have attached to a queue, it is ended with the reason. joinQueue runs on the connection's reader goroutine.
-func (h *clients) joinQueue(c *consumer) {
+func (h *clientConn) joinQueue(c *consumer) {
 	l := c.Link
 	h.router.fwd.Table.RemoveConsumer(c.address, c.SendQueue)
 	c.Close(l.Conn().Batch())
@@ -89,9 +89,9 @@ func (h *clients) joinQueue(c *consumer) {
 	case req.expects == store.TopicType:
 		err = forward.ErrNotTopic(req.address)
 	case l.Pending():
-		err = h.attachShared(l, req.Attach, nil)
+		err = h.attachQueue(l, req.Attach, nil)
 	default:
-		err = h.attachShared(l, req.Attach, c)
+		err = h.attachQueue(l, req.Attach, c)
 	}
 	if err != nil {
 		l.ForceDetach(err)

@@ -13,9 +13,9 @@ import (
 // So its receivers are the store's, as durable subscribers are, and nobody gets a direct copy but those who were there before the address's policy said so,
 // and these are ended.
 
-// attachShared joins a receiver to the queue at its address. former is the topic receiver that the link has been until
+// attachQueue joins a receiver to the queue at its address. former is the topic receiver that the link has been until
 // now, or nil for a new link.
-func (h *clients) attachShared(l *endpoint.Sender, remote *amqp.Attach, former *consumer) *amqp.Error {
+func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, former *consumer) *amqp.Error {
 	if err := checkCompeting(remote.Source); err != nil {
 		return err
 	}
@@ -25,51 +25,51 @@ func (h *clients) attachShared(l *endpoint.Sender, remote *amqp.Attach, former *
 	}
 	source.DistributionMode = amqp.DistributionMove
 	d := h.newDurable(l, remote)
-	d.shared, d.former = true, former
+	d.queue, d.former = true, former
 	h.claimName(l)
 	d.request.Queue, d.request.Source, d.request.Unsettled = true, source, nil
 	if h.router.uplink != nil && h.router.store.Distribution(source.Address) != store.Queue {
-		d.begin() // an edge does not track auto-created queues; the interior router ends the link when the queue is gone
+		d.subscribe() // an edge does not track auto-created queues; the interior router ends the link when the queue is gone
 		return nil
 	}
 	h.router.queueLinks.add(d)
-	d.begin()
+	d.subscribe()
 	if h.router.store.Distribution(source.Address) != store.Queue { // since it was asked
 		h.router.queueLinks.end(d)
 	}
 	return nil
 }
 
-// sharers are the receivers on shared addresses.
-type sharers struct {
+// queueLinkSet are the receivers on shared addresses.
+type queueLinkSet struct {
 	mu  sync.Mutex
-	all map[*durable]struct{}
+	all map[*durableLink]struct{}
 }
 
-func (s *sharers) add(d *durable) {
+func (s *queueLinkSet) add(d *durableLink) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.all == nil {
-		s.all = map[*durable]struct{}{}
+		s.all = map[*durableLink]struct{}{}
 	}
 	s.all[d] = struct{}{}
 }
 
-func (s *sharers) remove(d *durable) {
+func (s *queueLinkSet) remove(d *durableLink) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.all, d)
 }
 
 // end ends a receiver whose address is shared no more.
-func (s *sharers) end(d *durable) {
+func (s *queueLinkSet) end(d *durableLink) {
 	d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced, "the policy of %q has changed: what is published to it is not kept any more for whoever comes; attach again", d.request.Source.Address))
 }
 
-// reshare ends the links that receive in another way than the policies say now, so that they come again.
-func (r *Router) reshare() {
+// detachStaleLinks ends the links that receive in another way than the policies say now, so that they come again.
+func (r *Router) detachStaleLinks() {
 	r.queueLinks.mu.Lock()
-	all := make([]*durable, 0, len(r.queueLinks.all))
+	all := make([]*durableLink, 0, len(r.queueLinks.all))
 	for d := range r.queueLinks.all {
 		all = append(all, d)
 	}

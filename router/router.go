@@ -21,10 +21,10 @@ import (
 
 // Router is an AMQP 1.0 message router. Create it with New, then call Run.
 type Router struct {
-	cfg     Config
-	store   store.Store
-	drain   func() // see SetStore; may be nil
-	metrics *clientMetrics
+	cfg        Config
+	store      store.Store
+	drainStore func() // see SetStore; may be nil
+	metrics    *clientMetrics
 
 	fwd     *forward.Forwarder
 	peers   *peering.Peers
@@ -33,10 +33,10 @@ type Router struct {
 	uplink  *edge.Uplink // nil at an interior router
 	inbox   inbox
 
-	limits      *caps
-	drainer     *guests
-	connections connections
-	queueLinks  sharers
+	limits      *clientLimits
+	drainer     *drainer
+	connections connectionList
+	queueLinks  queueLinkSet
 }
 
 // New returns a router for cfg, or an error if cfg is invalid.
@@ -46,7 +46,7 @@ func New(cfg Config) (*Router, error) {
 	}
 	cfg = cfg.withDefaults()
 	r := &Router{
-		cfg: cfg, metrics: newClientMetrics(cfg.Registerer), limits: newCaps(&cfg), drainer: newGuests(),
+		cfg: cfg, metrics: newClientMetrics(cfg.Registerer), limits: newClientLimits(&cfg), drainer: newDrainer(),
 		inbox: inbox{wake: make(chan struct{}, 1)},
 	}
 	r.fwd = forward.New(forward.Config{
@@ -55,17 +55,17 @@ func New(cfg Config) (*Router, error) {
 	})
 	local := &wire.Local{
 		Node: cfg.Node, Cluster: cfg.Cluster, Start: uint64(time.Now().UnixMicro()), MaxClientMessage: cfg.MaxMessageSize,
-		StreamThreshold: cfg.StreamAbove, IdleTimeout: cfg.PeerIdleTimeout, Budget: r.fwd.Budget, Logger: cfg.Logger,
+		StreamThreshold: cfg.StreamThreshold, IdleTimeout: cfg.PeerIdleTimeout, Budget: r.fwd.Budget, Logger: cfg.Logger,
 	}
 	r.peers = peering.New(peering.Config{
-		Local: local, Forwarder: r.fwd, Peers: cfg.Peers, Connectors: cfg.Connectors, ClientAddresses: cfg.Entrance, DrainTimeout: cfg.NodeWindow.Timeout,
+		Local: local, Forwarder: r.fwd, Peers: cfg.Peers, Connectors: cfg.Connectors, ClientAddresses: cfg.ClientAddresses, DrainTimeout: cfg.NodeWindow.Timeout,
 		Dial: cfg.DialNode, Admit: r.admitRouter, ServeEdge: r.serveEdge, Deliver: r.inbox.deliver, OnChange: r.inbox.changed,
 	})
-	r.anycast = anycast.NewGroup(r.peers, cfg.nearPatience)
+	r.anycast = anycast.NewGroup(r.peers, cfg.nearTimeout)
 	r.edges = edgeserver.New(edgeserver.Config{
 		Local: local, Forwarder: r.fwd, Peers: r.peers,
 		NewClientHandler: func(conn *edgeserver.Conn) endpoint.Handler {
-			return &clients{router: r, links: map[endpoint.Link]struct{}{}, edge: conn}
+			return &clientConn{router: r, links: map[endpoint.Link]struct{}{}, edge: conn}
 		},
 	})
 	r.peers.Connect(r.anycast, r.edges)
@@ -91,7 +91,7 @@ func New(cfg Config) (*Router, error) {
 // called when the last client is gone, while the other nodes can still be reached; it returns when the store has
 // said all that it wants to say. To be called before Run.
 func (r *Router) SetStore(s store.Store, drain func()) {
-	r.store, r.drain = s, drain
+	r.store, r.drainStore = s, drain
 	r.fwd.SetStore(s)
 	r.edges.SetStore(s)
 }
@@ -120,7 +120,7 @@ func (r *Router) Run(ctx context.Context) error {
 	r.store.OnPolicy(func() {
 		r.fwd.PolicyChanged()
 		r.edges.PolicyChanged()
-		r.reshare()
+		r.detachStaleLinks()
 	})
 	r.store.OnQueue(r.queueCreated)
 	failed := make(chan error, 4+len(r.cfg.MoreClients)+len(r.cfg.MoreNodes)+len(r.cfg.Edges))
@@ -150,29 +150,29 @@ func (r *Router) Run(ctx context.Context) error {
 	}
 	for _, l := range append([]net.Listener{r.cfg.Clients}, r.cfg.MoreClients...) {
 		outer.Go(func() {
-			serve(clients, l, func(ctx context.Context, nc net.Conn) { r.client(ctx, nc, SchemeAMQP) })
+			serve(clients, l, func(ctx context.Context, nc net.Conn) { r.serveClient(ctx, nc, SchemeAMQP) })
 		})
 	}
 	if r.cfg.SecureClients != nil {
 		outer.Go(func() {
-			serve(clients, r.cfg.SecureClients, func(ctx context.Context, nc net.Conn) { r.client(ctx, nc, SchemeAMQPS) })
+			serve(clients, r.cfg.SecureClients, func(ctx context.Context, nc net.Conn) { r.serveClient(ctx, nc, SchemeAMQPS) })
 		})
 	}
 	if r.cfg.WebSocketClients != nil {
 		outer.Go(func() {
-			serve(clients, r.cfg.WebSocketClients, func(ctx context.Context, nc net.Conn) { r.client(ctx, nc, webSocketScheme(nc)) })
+			serve(clients, r.cfg.WebSocketClients, func(ctx context.Context, nc net.Conn) { r.serveClient(ctx, nc, webSocketScheme(nc)) })
 		})
 	}
 	select {
 	case <-ctx.Done():
-		r.letClientsGo(clients)
+		r.drainClients(clients)
 	case <-clients.Done():
 	}
 	stopClients()
 	outer.Wait()
-	r.drainer.empty() // edges: what they publish must not meet a store that is closed
-	if r.drain != nil {
-		r.drain()
+	r.drainer.closeAll() // edges: what they publish must not meet a store that is closed
+	if r.drainStore != nil {
+		r.drainStore()
 	}
 	stopRest()
 	inner.Wait()
@@ -189,18 +189,18 @@ func (r *Router) Run(ctx context.Context) error {
 	}
 }
 
-// letClientsGo has the clients leave, a few at a time.
-func (r *Router) letClientsGo(ctx context.Context) {
+// drainClients has the clients leave, a few at a time.
+func (r *Router) drainClients(ctx context.Context) {
 	all := r.drainer.stop()
 	r.peers.WithdrawClientAddresses()
 	if len(all) > 0 {
 		r.cfg.Logger.Info("clients are asked to leave", "connections", len(all), "within", r.cfg.Drain)
 	}
-	r.drainer.shed(ctx, all, r.cfg.Drain)
+	r.drainer.drain(ctx, all, r.cfg.Drain)
 }
 
-// Hurry has Run close the connections of clients at once when it stops, whatever Config.Drain says. It may be called at any time, and often.
-func (r *Router) Hurry() { r.drainer.hurryUp() }
+// SkipDrain has Run close the connections of clients at once when it stops, whatever Config.Drain says. It may be called at any time, and often.
+func (r *Router) SkipDrain() { r.drainer.skip() }
 
 // accept serves the connections that come to a listener, and returns when ctx is done and all are closed.
 func accept(ctx context.Context, l net.Listener, serve func(context.Context, net.Conn)) error {
@@ -231,30 +231,30 @@ func accept(ctx context.Context, l net.Listener, serve func(context.Context, net
 	}
 }
 
-// client serves a client's connection, which has come in the way that scheme names.
-func (r *Router) client(ctx context.Context, nc net.Conn, scheme string) {
+// serveClient serves a client's connection, which has come in the way that scheme names.
+func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 	silences := r.peers.ContactEpoch()
 	cfg := endpoint.Config{
 		ContainerID: r.cfg.Node, MaxFrameSize: r.cfg.MaxFrameSize, ChannelMax: r.cfg.ChannelMax, HandleMax: r.cfg.HandleMax,
-		MaxMessageSize: uint64(r.cfg.MaxMessageSize), StreamThreshold: r.cfg.StreamAbove, WindowBytes: clientWindow, IdleTimeout: r.cfg.IdleTimeout, Authenticate: r.cfg.Authenticate,
+		MaxMessageSize: uint64(r.cfg.MaxMessageSize), StreamThreshold: r.cfg.StreamThreshold, WindowBytes: clientWindow, IdleTimeout: r.cfg.IdleTimeout, Authenticate: r.cfg.Authenticate,
 		MaxLinks: int(r.cfg.HandleMax) + 1, Budget: r.fwd.Budget, TLS: r.cfg.ClientTLS,
-		OfferedCapabilities: []amqp.Symbol{CapabilityRelay},
+		OfferedCapabilities: []amqp.Symbol{capabilityRelay},
 		Properties:          r.openProperties(scheme),
 	}
 	if scheme == SchemeWebSocket {
 		cfg.TLS = nil // WSB 5: TLS is beneath HTTP, or nowhere
 	}
-	guest, left, ok := r.drainer.enter(ctx)
+	guest, left, ok := r.drainer.add(ctx)
 	if !ok {
 		r.refuseConnection(ctx, nc, cfg, refusedStopping, amqp.Errorf(amqp.ErrCondConnectionForced, "node %s is stopping: connect to another", r.cfg.Node))
 		return
 	}
 	defer left()
 	if r.limits.connections.full() {
-		r.refuseConnection(guest, nc, cfg, refusedConnections, r.tooMany())
+		r.refuseConnection(guest, nc, cfg, refusedConnections, r.errTooManyConnections())
 		return
 	}
-	h := &clients{router: r, links: map[endpoint.Link]struct{}{}, silences: silences}
+	h := &clientConn{router: r, links: map[endpoint.Link]struct{}{}, contactEpoch: silences}
 	err := endpoint.Accept(nc, cfg, h).Run(guest)
 	if err != nil {
 		r.cfg.Logger.Debug("connection of a client ended", "remote", nc.RemoteAddr().String(), "error", err)
@@ -266,7 +266,7 @@ const clientWindow = 1 << 20
 
 // serveEdge serves the connection of an edge router, which is drained like a client's.
 func (r *Router) serveEdge(ctx context.Context, nc net.Conn) {
-	drain, done, ok := r.drainer.enter(ctx)
+	drain, done, ok := r.drainer.add(ctx)
 	if !ok {
 		nc.Close() // the router is stopping; the edge tries its other uplinks
 		return

@@ -160,7 +160,7 @@ func TestLifetimePoliciesAcrossEdges(t *testing.T) {
 					if moves {
 						c.set(all[e], all[0], true)
 						c.set(all[f], all[1], true)
-						eventually(t, "both have moved", func() bool { return all[e].Above() == "b" && all[f].Above() == "c" })
+						eventually(t, "both have moved", func() bool { return all[e].Parent() == "b" && all[f].Parent() == "c" })
 						linkedElsewhere(t, all[at.creator], name)
 					}
 					creator.nc.Close()
@@ -253,7 +253,7 @@ func TestAnAddressStaysWhileItsEdgeGoesInOrder(t *testing.T) {
 	creator.nc.Close()
 	eventually(t, "its creator is gone", func() bool { return len(e.connections.from(0)) == 0 })
 	c.set(e, a, false)
-	eventually(t, "the edge has moved", func() bool { return e.Above() == "a" })
+	eventually(t, "the edge has moved", func() bool { return e.Parent() == "a" })
 	linkedElsewhere(t, e, name)
 	e.fwd.Testing().ExpireTemporaries(time.Now().Add(time.Hour))
 	if !e.fwd.Temporaries.Exists(name) {
@@ -284,7 +284,7 @@ func TestAnAddressEndsWhileItsEdgeIsAlone(t *testing.T) {
 	}
 	linkedElsewhere(t, e, name)
 	c.set(e, routers[0], true)
-	eventually(t, "nobody is above", func() bool { return e.Above() == "" })
+	eventually(t, "nobody is above", func() bool { return e.Parent() == "" })
 	creator.Close()
 	eventually(t, "the address is gone", func() bool { return !e.fwd.Temporaries.Exists(name) })
 	c.set(e, routers[0], false)

@@ -28,7 +28,7 @@ type attachRequest struct {
 }
 
 // parseAttach normalizes the peer's attach, and refuses features that the router does not implement.
-func (h *clients) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
+func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 	a := *l.Remote()
 	req := attachRequest{Attach: &a}
 	var address *string
@@ -71,7 +71,7 @@ func (h *clients) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 }
 
 // canonicalAddress normalizes a terminus address. An edge router has already done so for its clients.
-func (h *clients) canonicalAddress(address string) string {
+func (h *clientConn) canonicalAddress(address string) string {
 	if h.edge != nil {
 		return address
 	}

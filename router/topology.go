@@ -10,8 +10,8 @@ func (r *Router) Edges() (all []string) {
 	return all
 }
 
-// Twins are edges that are below several nodes, which should pass within seconds: else there are two of their name.
-func (r *Router) Twins() map[string][]string { return r.fwd.Table.DuplicateEdges() }
+// DuplicateEdges are edges that are below several nodes, which should pass within seconds: else there are two of their name.
+func (r *Router) DuplicateEdges() map[string][]string { return r.fwd.Table.DuplicateEdges() }
 
 // Receivers returns the routers whose clients receive from an address, and the number of local receivers.
 func (r *Router) Receivers(address string) (nodes []string, here int) {
@@ -25,27 +25,27 @@ func (r *Router) Nodes() []NodeInfo { return r.peers.Nodes(r.Connected()) }
 // if no path is known.
 func (r *Router) Path(from, to string) (path []string, cost uint64) { return r.peers.Path(from, to) }
 
-// Alone returns since when this edge has been disconnected or its interior router has had no quorum. It returns the zero
+// PartitionedSince returns since when this edge has been disconnected or its interior router has had no quorum. It returns the zero
 // time if neither is the case, or if the router is not an edge.
-func (r *Router) Alone() time.Time {
+func (r *Router) PartitionedSince() time.Time {
 	if r.uplink == nil {
 		return time.Time{}
 	}
 	return r.uplink.PartitionedSince()
 }
 
-// Told returns the cluster's policies as this edge last received them. It returns nil if there are none, or if the router
+// EdgePolicies returns the cluster's policies as this edge last received them. It returns nil if there are none, or if the router
 // is not an edge.
-func (r *Router) Told() Policies {
+func (r *Router) EdgePolicies() Policies {
 	if r.uplink == nil {
 		return nil
 	}
 	return r.uplink.CurrentPolicies()
 }
 
-// Above returns the name of this edge's interior router. It returns "" if the edge is disconnected, or if the router is not
+// Parent returns the name of this edge's interior router. It returns "" if the edge is disconnected, or if the router is not
 // an edge.
-func (r *Router) Above() string {
+func (r *Router) Parent() string {
 	if r.uplink == nil {
 		return ""
 	}

@@ -108,7 +108,7 @@ func TestG07WebSocketsAreCapped(t *testing.T) {
 		t.Errorf("the one that was taken: %v", err)
 	}
 	conn.Close()
-	eventually(t, "there is a place again", func() bool { return r.limits.connections.taken.Load() == 0 })
+	eventually(t, "there is a place again", func() bool { return r.limits.connections.used.Load() == 0 })
 }
 
 // A router that stops lets clients by WebSocket go as it does others; their WebSockets are closed behind AMQP's connection.
@@ -123,7 +123,7 @@ func TestWebSocketsAreLetGo(t *testing.T) {
 		t.Fatal(err)
 	}
 	silent := dialWebSocket(t, url) // says nothing
-	eventually(t, "both are here", func() bool { return r.limits.connections.taken.Load() == 1 && r.drainer.count() == 2 })
+	eventually(t, "both are here", func() bool { return r.limits.connections.used.Load() == 1 && r.drainer.count() == 2 })
 	stop()
 	<-conn.Done()
 	if e := remoteError(conn.Err()); e == nil || e.Condition != goamqp.ErrCondConnectionForced {

@@ -38,7 +38,7 @@ func (p PolicyView) Deduplication(address string) Deduplication {
 	return Deduplication{All: rule.Deduplicate == model.DeduplicateContainer, Window: rule.DedupWindow()}
 }
 
-// Refuses reports whether a disconnected edge rejects publishes to address instead of delivering them to its own clients.
-func (p PolicyView) Refuses(address string) bool {
+// RejectsIsolated reports whether a disconnected edge rejects publishes to address instead of delivering them to its own clients.
+func (p PolicyView) RejectsIsolated(address string) bool {
 	return p.For(address).Isolated == model.IsolatedRefuse
 }

@@ -117,8 +117,8 @@ func (e *EdgeState) save() {
 	})
 }
 
-// Pass counts a publish that only the edge's own clients receive. If it returns false, the publish must wait.
-func (e *EdgeState) Pass(address string) bool {
+// CountPartitioned counts a publish that only the edge's own clients receive. If it returns false, the publish must wait.
+func (e *EdgeState) CountPartitioned(address string) bool {
 	e.loss.begin(0, 0, time.Now())
 	return e.loss.pass(address)
 }

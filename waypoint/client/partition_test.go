@@ -169,7 +169,7 @@ func TestG02EdgeStateSurvivesCrash(t *testing.T) {
 		e.SetDurable("orders", true)
 		e.SetDurable("news", true)
 		e.SetDurable("news", false)
-		w.wait("the first publish", func() bool { return e.Pass("news") })
+		w.wait("the first publish", func() bool { return e.CountPartitioned("news") })
 		synctest.Wait()
 		cfg.Dir, cfg.Incarnation = crashImage(t, dir), 2
 		e.Close()

@@ -159,7 +159,7 @@ func (u *Uplink) durable(address string) bool {
 
 // CountPartitioned counts a publish that only the edge's own clients receive.
 func (u *Uplink) CountPartitioned(address string) bool {
-	return forward.TemporaryOwner(address) != "" || u.state.Pass(address)
+	return forward.TemporaryOwner(address) != "" || u.state.CountPartitioned(address)
 }
 
 // hasLocalReceivers tells whether clients of this node get copies of what others of it publish to an address, that a node above may refuse.
@@ -220,7 +220,7 @@ var errInteriorPartitioned = &amqp.Error{Condition: amqp.ErrCondInternalError, I
 
 func (u *Uplink) refuses(address string) bool {
 	p := u.policies.Load()
-	return p != nil && (*p).Refuses(address)
+	return p != nil && (*p).RejectsIsolated(address)
 }
 
 // OnAdmissionChange notes what is called when Admit may answer differently.

@@ -9,8 +9,8 @@ type EdgeState interface {
 	// Durable returns the last value given to SetDurable for the address.
 	Durable(address string) bool
 	SetDurable(address string, durable bool)
-	// Pass is Store.Pass. The function given to OnChange is called when Pass may succeed for more addresses.
-	Pass(address string) bool
+	// CountPartitioned is Store.Pass. The function given to OnChange is called when Pass may succeed for more addresses.
+	CountPartitioned(address string) bool
 	OnChange(func())
 	// Report sends what Pass has counted to the cluster. It is called periodically while the edge is connected.
 	Report()
@@ -24,7 +24,7 @@ func (u *Uplink) SetEdgeState(s EdgeState) error {
 	if document == nil {
 		return nil
 	}
-	p, err := u.cfg.Read(document)
+	p, err := u.cfg.DecodePolicies(document)
 	if err == nil {
 		u.policies.Store(&p)
 	}
@@ -34,10 +34,10 @@ func (u *Uplink) SetEdgeState(s EdgeState) error {
 // noState is the state of an edge in a network that stores no messages.
 type noState struct{}
 
-func (noState) Policies() []byte         { return nil }
-func (noState) SetPolicies([]byte) error { return nil }
-func (noState) Durable(string) bool      { return false }
-func (noState) SetDurable(string, bool)  {}
-func (noState) Pass(string) bool         { return true }
-func (noState) OnChange(func())          {}
-func (noState) Report()                  {}
+func (noState) Policies() []byte             { return nil }
+func (noState) SetPolicies([]byte) error     { return nil }
+func (noState) Durable(string) bool          { return false }
+func (noState) SetDurable(string, bool)      {}
+func (noState) CountPartitioned(string) bool { return true }
+func (noState) OnChange(func())              {}
+func (noState) Report()                      {}

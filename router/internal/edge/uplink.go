@@ -22,8 +22,8 @@ type Edge struct {
 	Uplinks []string
 	// Incarnation is higher at each start of the node.
 	Incarnation uint64
-	// Read reads what the other side's Store.Policies gave.
-	Read func(policies []byte) (Policies, error)
+	// DecodePolicies reads what the other side's Store.Policies gave.
+	DecodePolicies func(policies []byte) (Policies, error)
 }
 
 // Config configures an uplink. All fields are required.
@@ -45,8 +45,8 @@ type Policies interface {
 	EndToEnd(address string) bool
 	Distribution(address string) store.Distribution
 	Deduplication(address string) store.Deduplication
-	// Refuses says that an edge which is cut off refuses what is published to address, in place of giving it to its own clients alone.
-	Refuses(address string) bool
+	// RejectsIsolated says that an edge which is cut off refuses what is published to address, in place of giving it to its own clients alone.
+	RejectsIsolated(address string) bool
 }
 
 // Uplink is what an edge has in place of other nodes and of a memory: the node above it. What its clients receive from, publish and subscribe to durably is told there, by
@@ -126,7 +126,7 @@ func (u *Uplink) setPolicies(document []byte, current bool) error {
 	if len(document) == 0 || !current && u.hasPolicies.Load() && u.policies.Load() != nil {
 		return nil
 	}
-	p, err := u.cfg.Read(document)
+	p, err := u.cfg.DecodePolicies(document)
 	if err != nil {
 		return err
 	}
