@@ -423,7 +423,7 @@ func TestAPolicyThatChangesToOneOfMany(t *testing.T) {
 	eventually(t, "it waits", func() bool {
 		stacks := make([]byte, 1<<20)
 		for _, g := range strings.Split(string(stacks[:runtime.Stack(stacks, true)]), "\n\n") {
-			if strings.Contains(g, "RLock") && strings.Contains(g, "spread") {
+			if strings.Contains(g, "RLock") && strings.Contains(g, "(*Delivery).multicast") {
 				return true
 			}
 		}
