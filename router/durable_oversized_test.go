@@ -21,7 +21,7 @@ func TestG01OversizedMessageEndsAnExclusiveLink(t *testing.T) {
 		}
 		l.say(&amqp.Detach{Handle: 1, Closed: true})
 		l.wantOutcomes(t, "[2 exceeds 100 1 amqp.Accepted 3 amqp.Released]")
-		if got := l.sub.get(func() string { return l.sub.detached }); got != "{Closed:false Mistaken:true Event:1}" {
+		if got := l.sub.get(func() string { return l.sub.detached }); got != "{Closed:false Abnormal:true Event:1}" {
 			t.Errorf("the ending %s may delete the subscription", got)
 		}
 	})

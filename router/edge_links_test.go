@@ -137,9 +137,8 @@ func keepingAll(t *testing.T) *fakeStore {
 // An edge that has the name of a node is told so, also if it came first, and takes nothing with it when it goes.
 func TestAnEdgeWithTheNameOfANode(t *testing.T) {
 	a := start(t, plain)[0]
-	e := buildEdge(t, "x", nil, a)
 	var log logged
-	e.cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
+	e := buildEdgeWith(t, "x", nil, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(&log, nil)) }, a)
 	runEdge(t, e)
 	a.peers.Testing().Add("x")
 	link := a.fwd.Testing().NewPeerQueue("x")
@@ -156,8 +155,7 @@ func TestTwoEdgesOfOneName(t *testing.T) {
 	a := start(t, plain)[0]
 	var log logged
 	build := func(start uint64) *Router {
-		e := buildEdge(t, "e", nil, a)
-		e.cfg.Edge.Incarnation, e.cfg.Logger = start, slog.New(slog.NewTextHandler(&log, nil))
+		e := buildEdgeWith(t, "e", nil, func(c *Config) { c.Edge.Incarnation, c.Logger = start, slog.New(slog.NewTextHandler(&log, nil)) }, a)
 		return e
 	}
 	first, second := build(1), build(2)
@@ -179,8 +177,7 @@ func TestTwoEdgesOfOneNameBelowTwoNodes(t *testing.T) {
 	var logs [3]logged
 	logger := func(i int) *slog.Logger { return slog.New(slog.NewTextHandler(&logs[i], nil)) }
 	routers := start(t, func(c *Config) { c.Logger = logger(0) }, func(c *Config) { c.Logger = logger(1) })
-	e := buildEdge(t, "e", nil, routers[0])
-	e.cfg.Logger = logger(2)
+	e := buildEdgeWith(t, "e", nil, func(c *Config) { c.Logger = logger(2) }, routers[0])
 	runEdge(t, e)
 	startEdge(t, "e", nil, routers[1])
 	for _, r := range routers {

@@ -53,6 +53,12 @@ func startEdge(t testing.TB, name string, c *cutter, above ...*Router) *Router {
 
 func buildEdge(t testing.TB, name string, c *cutter, above ...*Router) *Router {
 	t.Helper()
+	return buildEdgeWith(t, name, c, plain, above...)
+}
+
+// buildEdgeWith is buildEdge with a change to the configuration.
+func buildEdgeWith(t testing.TB, name string, c *cutter, change func(*Config), above ...*Router) *Router {
+	t.Helper()
 	cfg := Config{Node: name, Cluster: "test", Clients: listen(t), StreamThreshold: forward.MaxInline, Edge: &Edge{Incarnation: 1, DecodePolicies: readPolicies}}
 	if c != nil {
 		cfg.DialNode = c.dialer(name)
@@ -60,6 +66,7 @@ func buildEdge(t testing.TB, name string, c *cutter, above ...*Router) *Router {
 	for _, r := range above {
 		cfg.Edge.Uplinks = append(cfg.Edge.Uplinks, r.cfg.Nodes.Addr().String())
 	}
+	change(&cfg)
 	r, err := New(cfg)
 	if err != nil {
 		t.Fatal(err)

@@ -229,8 +229,10 @@ func TestG09DurableSubscriberSetsThePace(t *testing.T) {
 
 // A publisher that ignores outcomes cannot fill the node's memory with paced messages.
 func TestG07PacedBytesAreBounded(t *testing.T) {
-	r := start(t, neverIdle)[0]
-	r.cfg.SubscriberWindow.Bytes = 64 << 10
+	r := start(t, func(c *Config) {
+		neverIdle(c)
+		c.SubscriberWindow = Window{Copies: 1000, Bytes: 64 << 10, Timeout: 10 * time.Second}
+	})[0]
 	rcv, s := receiver(t, r, "a", 1), sender(t, r, "a", nil)
 	send(t, s, "0")
 	first := receive(t, rcv)

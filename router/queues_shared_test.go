@@ -156,7 +156,7 @@ func TestQueueConsumersWithEqualNamesCoexist(t *testing.T) {
 		}
 	}
 	for _, sub := range st.subs {
-		if got := sub.get(func() string { return sub.detached }); !strings.Contains(got, "Mistaken:false") {
+		if got := sub.get(func() string { return sub.detached }); !strings.Contains(got, "Abnormal:false") {
 			t.Errorf("the link ended as %q, want a close by its client", got)
 		}
 	}

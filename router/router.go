@@ -77,7 +77,7 @@ func New(cfg Config) (*Router, error) {
 		r.uplink = edge.New(edge.Config{
 			Edge: *cfg.Edge, Local: local, Forwarder: r.fwd, Deliver: r.inbox.deliver, OnChange: r.inbox.changed,
 			Dial: func(ctx context.Context, address string) (net.Conn, error) {
-				return cfg.DialNode(ctx, Peer{Address: address})
+				return r.cfg.DialNode(ctx, Peer{Address: address})
 			},
 		})
 		h.Upstream, h.Uplink = r.uplink, r.uplink

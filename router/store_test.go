@@ -477,8 +477,8 @@ func TestADurableLinksEnd(t *testing.T) {
 		leave func(rcv *goamqp.Receiver, s *goamqp.Session) error
 		want  string
 	}{
-		"close the receiver": {func(rcv *goamqp.Receiver, _ *goamqp.Session) error { return rcv.Close(background(t)) }, "{Closed:true Mistaken:false Event:1}"},
-		"end the session":    {func(_ *goamqp.Receiver, s *goamqp.Session) error { return s.Close(background(t)) }, "{Closed:false Mistaken:true Event:2}"},
+		"close the receiver": {func(rcv *goamqp.Receiver, _ *goamqp.Session) error { return rcv.Close(background(t)) }, "{Closed:true Abnormal:false Event:1}"},
+		"end the session":    {func(_ *goamqp.Receiver, s *goamqp.Session) error { return s.Close(background(t)) }, "{Closed:false Abnormal:true Event:2}"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			st, sub := durableStore()
