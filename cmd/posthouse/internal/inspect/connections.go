@@ -26,16 +26,16 @@ const (
 
 // pageQuery is the request of opConnections and opLinks.
 type pageQuery struct {
-	Filter     router.Selection
-	From       router.LinkPlace // for connections, only its Connection counts
-	Connection uint64           // if not 0, list only the links of this connection
+	Filter     router.Filter
+	From       router.LinkPosition // for connections, only its Connection counts
+	Connection uint64              // if not 0, list only the links of this connection
 	Limit      int
 }
 
 // page is the response to a pageQuery.
 type page[T any] struct {
 	Items []T
-	Next  *router.LinkPlace // nil on the node's last page
+	Next  *router.LinkPosition // nil on the node's last page
 }
 
 // Connections returns a page of the connections of all nodes.
@@ -62,7 +62,7 @@ func (s *Service) Links(ctx context.Context, req admin.ListLinksRequest) (out ad
 func listAll[T any](ctx context.Context, s *Service, op string, req admin.ListConnectionsRequest, connection uint64) (
 	items []T, next string, unreachable []admin.Unreachable, err error) {
 	q := pageQuery{
-		Filter:     router.Selection{User: req.User, Address: amqp.CanonicalAddress(req.Address)},
+		Filter:     router.Filter{User: req.User, Address: amqp.CanonicalAddress(req.Address)},
 		Connection: connection, Limit: cmp.Or(req.Limit, admin.MaxPageSize),
 	}
 	nodes := s.allNodes()
@@ -83,7 +83,7 @@ func listAll[T any](ctx context.Context, s *Service, op string, req admin.ListCo
 	items = []T{}
 	for _, node := range nodes {
 		if q.Limit == 0 {
-			return items, pageToken(node, router.LinkPlace{}), unreachable, nil
+			return items, pageToken(node, router.LinkPosition{}), unreachable, nil
 		}
 		p, err := call[page[T]](ctx, s, node, op, q)
 		if err != nil {
@@ -94,16 +94,16 @@ func listAll[T any](ctx context.Context, s *Service, op string, req admin.ListCo
 			return items, pageToken(node, *p.Next), unreachable, nil
 		}
 		q.Limit -= len(p.Items)
-		q.From = router.LinkPlace{}
+		q.From = router.LinkPosition{}
 	}
 	return items, "", unreachable, nil
 }
 
-func pageToken(node string, p router.LinkPlace) string {
+func pageToken(node string, p router.LinkPosition) string {
 	return fmt.Sprintf("%s/%d/%d/%d", node, p.Connection, p.Channel, p.Handle)
 }
 
-func parsePageToken(token string) (node string, p router.LinkPlace, ok bool) {
+func parsePageToken(token string) (node string, p router.LinkPosition, ok bool) {
 	parts := strings.Split(token, "/")
 	if len(parts) < 4 {
 		return "", p, false
@@ -131,7 +131,7 @@ func (s *Service) localConnections(_ context.Context, q pageQuery) (p page[admin
 		p.Items = append(p.Items, s.connectionView(&infos[i]))
 	}
 	if next != 0 {
-		p.Next = &router.LinkPlace{Connection: next}
+		p.Next = &router.LinkPosition{Connection: next}
 	}
 	return p, nil
 }
@@ -190,7 +190,7 @@ func (s *Service) closeLocalConnection(_ context.Context, q closeQuery) (admin.C
 
 // Subscriber implements waypoint.NodeView.
 func (s *Service) Subscriber(ctx context.Context, sub *admin.Subscription) *admin.ClientInfo {
-	q := pageQuery{Filter: router.Selection{User: sub.Owner, Address: sub.Address}, Limit: admin.MaxPageSize}
+	q := pageQuery{Filter: router.Filter{User: sub.Owner, Address: sub.Address}, Limit: admin.MaxPageSize}
 	for {
 		p, err := call[page[admin.Link]](ctx, s, sub.AttachedNode, opLinks, q)
 		for _, l := range p.Items {
@@ -266,7 +266,7 @@ func (s *Service) linkView(i *router.LinkInfo) admin.Link {
 		l.Role = admin.Publisher
 	}
 	if i.Stalled != (router.Stall{}) {
-		l.Stalled = &admin.LinkStall{Since: i.Stalled.Since.UTC().Truncate(time.Millisecond), Reason: i.Stalled.Why}
+		l.Stalled = &admin.LinkStall{Since: i.Stalled.Since.UTC().Truncate(time.Millisecond), Reason: i.Stalled.Reason}
 	}
 	return l
 }

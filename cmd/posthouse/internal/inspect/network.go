@@ -21,7 +21,7 @@ func atInterior[Request, Response any](ctx context.Context, s *Service, op strin
 	if !s.cfg.Node.Edge() {
 		return local(ctx, req)
 	}
-	upstream := s.router.Above()
+	upstream := s.router.Parent()
 	if upstream == "" {
 		return resp, admin.Errorf(admin.ErrUnavailable, noUpstream)
 	}
@@ -34,7 +34,7 @@ func (s *Service) Network(ctx context.Context) (admin.Network, error) {
 }
 
 func (s *Service) network(context.Context, none) (admin.Network, error) {
-	out := admin.Network{ID: s.cfg.Node.Cluster.ID, Node: s.name, StaleSince: s.staleSince(), DuplicateEdges: s.router.Twins()}
+	out := admin.Network{ID: s.cfg.Node.Cluster.ID, Node: s.name, StaleSince: s.staleSince(), DuplicateEdges: s.router.DuplicateEdges()}
 	for _, n := range s.router.Nodes() {
 		out.Nodes = append(out.Nodes, admin.NetworkNode{
 			Name: n.Name, Neighbors: n.Neighbours, Path: n.Path, Cost: n.Cost, Connected: n.Connected, Edges: n.Edges,

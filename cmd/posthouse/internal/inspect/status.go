@@ -27,10 +27,10 @@ func (s *Service) Node() admin.Node {
 		n.Reasons = append(n.Reasons, "the node is stopping")
 	}
 	if cfg.Edge() {
-		if n.Upstream = s.router.Above(); n.Upstream == "" {
+		if n.Upstream = s.router.Parent(); n.Upstream == "" {
 			n.Partitioned = true
 			n.Reasons = append(n.Reasons, noUpstream)
-		} else if !s.router.Alone().IsZero() {
+		} else if !s.router.PartitionedSince().IsZero() {
 			n.Partitioned = true
 			n.Reasons = append(n.Reasons, "interior router "+n.Upstream+" is partitioned from the cluster")
 		}
@@ -55,7 +55,7 @@ func (s *Service) formed() bool {
 
 // staleSince returns the time since which this node may have missed policy changes, or nil if it is up to date.
 func (s *Service) staleSince() *time.Time {
-	since := s.router.Alone()
+	since := s.router.PartitionedSince()
 	if stale := s.cfg.Waypoint.Status().Stale; stale > 0 {
 		since = time.Now().Add(-stale)
 	}
@@ -68,8 +68,8 @@ func (s *Service) staleSince() *time.Time {
 // CachedPolicy implements waypoint.NodeView.
 func (s *Service) CachedPolicy() (policy *model.Policy, staleSince *time.Time, err error) {
 	switch {
-	case s.cfg.Store == nil && !s.router.Alone().IsZero():
-		view, _ := s.router.Told().(store.PolicyView)
+	case s.cfg.Store == nil && !s.router.PartitionedSince().IsZero():
+		view, _ := s.router.EdgePolicies().(store.PolicyView)
 		policy = view.Policy
 	case s.cfg.Waypoint.Status().Partitioned:
 		policy, err = model.DecodePolicy(s.cfg.Store.Policies())

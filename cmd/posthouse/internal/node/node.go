@@ -179,7 +179,7 @@ func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fat
 func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (err error) {
 	cfg := n.cfg
 	rc := router.Config{
-		Node: cfg.Node, Cluster: cfg.Cluster.ID, Version: n.version, Clients: n.clientListener, SecureClients: n.tlsListener, WebSocketClients: n.web.listener, ClientTLS: n.clientTLS(), Entrance: n.advertisedAddresses(), Nodes: n.routerListener, MoreClients: n.extraClientListeners, MoreNodes: n.interRouterListeners, Edges: n.edgeListeners, DialNode: n.dialNode,
+		Node: cfg.Node, Cluster: cfg.Cluster.ID, Version: n.version, Clients: n.clientListener, SecureClients: n.tlsListener, WebSocketClients: n.web.listener, ClientTLS: n.clientTLS(), ClientAddresses: n.advertisedAddresses(), Nodes: n.routerListener, MoreClients: n.extraClientListeners, MoreNodes: n.interRouterListeners, Edges: n.edgeListeners, DialNode: n.dialNode,
 		MaxFrameSize: uint32(cfg.AMQP.MaxFrameSize), MaxMessageSize: cfg.AMQP.MaxMessageSize, IdleTimeout: cfg.AMQP.IdleTimeout,
 		ChannelMax: uint16(min(cfg.AMQP.MaxSessions, 65536) - 1), HandleMax: uint32(cfg.AMQP.MaxLinks - 1), LinkCredit: cfg.AMQP.LinkCredit,
 		MaxConnections: min(cfg.AMQP.MaxConnections, n.descriptors.clients), Admit: n.sockets.admitAMQP,
@@ -196,7 +196,7 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 		}
 	}
 	if cfg.Edge() {
-		rc.Edge = &router.Edge{Incarnation: incarnation, Read: decodeEdgePolicy}
+		rc.Edge = &router.Edge{Incarnation: incarnation, DecodePolicies: decodeEdgePolicy}
 	}
 	for _, c := range cfg.Connectors {
 		if rc.Edge != nil {
@@ -211,7 +211,7 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 
 // SkipDrain makes Run disconnect all clients at once when it stops, instead of over amqp.drain. It may be called at any
 // time, and more than once.
-func (n *Node) SkipDrain() { n.router.Hurry() }
+func (n *Node) SkipDrain() { n.router.SkipDrain() }
 
 // Run serves until ctx is done or a listener fails. It then disconnects the clients and waits for pending outcomes to
 // commit.
