@@ -35,8 +35,7 @@ func startSmall(t *testing.T, st func() *fakeStore, change func(*Config)) smallN
 	routers := start(t, interior, interior)
 	n := smallNetwork{'a': routers[0], 'b': routers[1]}
 	for i, name := range []byte("ef") {
-		e := buildEdge(t, string(name), nil, routers[i])
-		small(&e.cfg)
+		e := buildEdgeWith(t, string(name), nil, small, routers[i])
 		runEdge(t, e)
 		n[name] = e
 	}
