@@ -1,5 +1,5 @@
-// Package deadletter makes and reads dead letters: messages that a subscription has given up for their own sake, with a message annotation that says where
-// each comes from and why.
+// Package deadletter adds, reads and removes the message annotation that marks a dead letter: a message that a
+// subscription has dropped because it was rejected, reached max-deliveries or expired.
 package deadletter
 
 import (
@@ -10,66 +10,69 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Annotation is the message annotation of a dead letter: a map of the keys below.
+// Annotation is the key of the message annotation (AMQP 3.2.3). Its value is a map with the fields of an Origin.
 const Annotation amqp.Symbol = "x-opt-posthouse-dead-letter"
 
-// Letter says where a dead letter comes from, and why.
-type Letter struct {
-	Reason       string // rejected, max-deliveries or expired
-	Error        string // what its subscriber said when it rejected it, if anything
-	Address      string // it was published to
-	Shard        uint32 // ... that has the address
-	Sequence     uint64 // its place there
-	Subscription string // that has given it up
-	Owner        string // ... and whose that is
-	ID           uint64 // of the subscription
-	Deliveries   uint32 // that it has had
+// Origin describes where a dead letter comes from and why it was dropped.
+type Origin struct {
+	Reason       string // "rejected", "max-deliveries" or "expired"
+	Error        string // the error of the subscriber's rejected outcome, if any
+	Address      string // the address that the message was published to
+	Shard        uint32 // the shard of that address
+	Sequence     uint64 // the message's seq in that shard
+	Subscription string // the name of the subscription that dropped it
+	Owner        string // the subscription's owner
+	ID           uint64 // the subscription's ID
+	Deliveries   uint32 // the number of failed deliveries
 	Time         time.Time
-	TTL          uint32 // header.ttl, which it has no more; milliseconds, 0: none
+	TTL          uint32 // the original header.ttl in milliseconds; 0 if there was none
 }
 
-// ErrPlain says that a message is no dead letter.
-var ErrPlain = errors.New("it is no dead letter")
+// ErrNotDeadLetter is returned for a message that does not have the annotation.
+var ErrNotDeadLetter = errors.New("the message is not a dead letter")
 
-// Wrap appends what stands in front of the bare message of an encoded message, or of the beginning of a large one, as a dead letter, and returns what follows it
-// untouched. It loses its time to live, so that it doesn't expire again. changes are made to its annotations first.
-func Wrap(b, message []byte, changes []amqp.Change, l Letter) (head, rest []byte, err error) {
+// Wrap turns an encoded message, or the head of a large one, into a dead letter. It appends the new header and
+// annotations to b and returns them as head; body is the unchanged remainder and aliases message. changes are applied
+// to the message annotations first. The header's ttl moves into the annotation, so that the dead letter does not
+// expire.
+func Wrap(b, message []byte, changes []amqp.Change, origin Origin) (head, body []byte, err error) {
 	s, h, err := scan(message)
 	if err != nil {
 		return nil, nil, err
 	}
 	if h.TTL.Set {
-		l.TTL, h.TTL = h.TTL.Value, amqp.DefaultHeader().TTL
+		origin.TTL, h.TTL = h.TTL.Value, amqp.DefaultHeader().TTL
 	}
-	edit := amqp.Edit{Header: &h, MessageAnnotations: append(changes, amqp.Set(Annotation, l.encode()))}
+	edit := amqp.Edit{Header: &h, MessageAnnotations: append(changes, amqp.Set(Annotation, origin.encode()))}
 	head, err = edit.AppendHead(b, s)
 	return head, s.Tail(), err
 }
 
-// Unwrap is the other way: the message as it was before it was given up.
-func Unwrap(b, message []byte) (l Letter, head, rest []byte, err error) {
+// Unwrap reverses Wrap: it removes the annotation and restores the ttl.
+func Unwrap(b, message []byte) (origin Origin, head, body []byte, err error) {
 	s, h, err := scan(message)
 	if err != nil {
-		return l, nil, nil, err
+		return origin, nil, nil, err
 	}
-	if l, err = of(s); err != nil {
-		return l, nil, nil, err
+	if origin, err = readOrigin(s); err != nil {
+		return origin, nil, nil, err
 	}
-	if l.TTL > 0 {
-		h.TTL.Set, h.TTL.Value = true, l.TTL
+	if origin.TTL > 0 {
+		h.TTL.Set, h.TTL.Value = true, origin.TTL
 	}
 	edit := amqp.Edit{Header: &h, MessageAnnotations: []amqp.Change{amqp.Remove(Annotation)}}
 	head, err = edit.AppendHead(b, s)
-	return l, head, s.Tail(), err
+	return origin, head, s.Tail(), err
 }
 
-// Read reads what an encoded message, or its beginning, says of itself; ErrPlain if that is nothing.
-func Read(message []byte) (Letter, error) {
+// Read returns the origin of an encoded dead letter, of which the head is enough. It returns ErrNotDeadLetter for any
+// other message.
+func Read(message []byte) (Origin, error) {
 	s, _, err := scan(message)
 	if err != nil {
-		return Letter{}, err
+		return Origin{}, err
 	}
-	return of(s)
+	return readOrigin(s)
 }
 
 func scan(message []byte) (*amqp.Sections, amqp.Header, error) {
@@ -81,73 +84,74 @@ func scan(message []byte) (*amqp.Sections, amqp.Header, error) {
 	return s, h, err
 }
 
-func of(s *amqp.Sections) (l Letter, err error) {
+func readOrigin(s *amqp.Sections) (origin Origin, err error) {
 	v, err := s.MessageAnnotation(Annotation)
 	if err != nil {
-		return l, err
+		return origin, err
 	}
 	if v == nil {
-		return l, ErrPlain
+		return origin, ErrNotDeadLetter
 	}
-	if err = l.decode(v); err != nil {
+	if err = origin.decode(v); err != nil {
 		err = fmt.Errorf("annotation %s: %w", Annotation, err)
 	}
-	return l, err
+	return origin, err
 }
 
-func (l *Letter) encode() amqp.Map {
+func (origin *Origin) encode() amqp.Map {
 	m := amqp.Map{
-		{Key: "reason", Value: l.Reason}, {Key: "address", Value: l.Address}, {Key: "shard", Value: l.Shard}, {Key: "sequence", Value: l.Sequence},
-		{Key: "subscription", Value: l.Subscription}, {Key: "owner", Value: l.Owner}, {Key: "subscription-id", Value: l.ID},
-		{Key: "deliveries", Value: l.Deliveries}, {Key: "time", Value: l.Time},
+		{Key: "reason", Value: origin.Reason}, {Key: "address", Value: origin.Address},
+		{Key: "shard", Value: origin.Shard}, {Key: "sequence", Value: origin.Sequence},
+		{Key: "subscription", Value: origin.Subscription}, {Key: "owner", Value: origin.Owner}, {Key: "subscription-id", Value: origin.ID},
+		{Key: "deliveries", Value: origin.Deliveries}, {Key: "time", Value: origin.Time},
 	}
-	if l.Error != "" {
-		m = append(m, amqp.MapEntry{Key: "error", Value: l.Error})
+	if origin.Error != "" {
+		m = append(m, amqp.MapEntry{Key: "error", Value: origin.Error})
 	}
-	if l.TTL > 0 {
-		m = append(m, amqp.MapEntry{Key: "ttl", Value: l.TTL})
+	if origin.TTL > 0 {
+		m = append(m, amqp.MapEntry{Key: "ttl", Value: origin.TTL})
 	}
 	return m
 }
 
-func (l *Letter) decode(v amqp.Raw) error {
+func (origin *Origin) decode(v amqp.Raw) error {
 	value, err := v.Value()
 	if err != nil {
 		return err
 	}
 	m, ok := value.(amqp.Map)
 	if !ok {
-		return fmt.Errorf("it is a %T, not a map", value)
+		return errors.New("the value is not a map")
 	}
 	for _, e := range m {
 		switch e.Key {
 		case "reason":
-			l.Reason, ok = e.Value.(string)
+			origin.Reason, ok = e.Value.(string)
 		case "error":
-			l.Error, ok = e.Value.(string)
+			origin.Error, ok = e.Value.(string)
 		case "address":
-			l.Address, ok = e.Value.(string)
+			origin.Address, ok = e.Value.(string)
 		case "shard":
-			l.Shard, ok = e.Value.(uint32)
+			origin.Shard, ok = e.Value.(uint32)
 		case "sequence":
-			l.Sequence, ok = e.Value.(uint64)
+			origin.Sequence, ok = e.Value.(uint64)
 		case "subscription":
-			l.Subscription, ok = e.Value.(string)
+			origin.Subscription, ok = e.Value.(string)
 		case "owner":
-			l.Owner, ok = e.Value.(string)
+			origin.Owner, ok = e.Value.(string)
 		case "subscription-id":
-			l.ID, ok = e.Value.(uint64)
+			origin.ID, ok = e.Value.(uint64)
 		case "deliveries":
-			l.Deliveries, ok = e.Value.(uint32)
+			origin.Deliveries, ok = e.Value.(uint32)
 		case "time":
-			l.Time, ok = e.Value.(time.Time)
+			origin.Time, ok = e.Value.(time.Time)
 		case "ttl":
-			l.TTL, ok = e.Value.(uint32)
+			origin.TTL, ok = e.Value.(uint32)
 		default:
-			ok = true // of a later version
+			ok = true // ignore keys that a later version has added
 		}
 		if !ok {
-			return fmt.Errorf("%v is a %T", e.Key, e.Value)
+			return fmt.Errorf("key %v has a value of the wrong type", e.Key)
 		}
 	}
 	return nil

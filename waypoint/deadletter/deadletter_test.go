@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// A message that goes there and back is the same, byte for byte but for the order in which its header was written.
-func TestThereAndBack(t *testing.T) {
+// Unwrap restores the header and the bare message that Wrap was given.
+func TestWrapUnwrap(t *testing.T) {
 	for name, m := range map[string]amqp.Message{
 		"plain":     {Data: [][]byte{[]byte("body")}},
 		"annotated": {MessageAnnotations: amqp.Map{{Key: amqp.Symbol("x-opt-a"), Value: "b"}}, Data: [][]byte{[]byte("body")}},
@@ -18,55 +18,55 @@ func TestThereAndBack(t *testing.T) {
 			Properties: &amqp.Properties{MessageID: "id"}, Data: [][]byte{[]byte("body")}},
 	} {
 		before := m.Append(nil)
-		l := Letter{Reason: "rejected", Error: "no such customer", Address: "orders", Shard: 2, Sequence: 77, Subscription: "billing", Owner: "anna", ID: 1 << 40, Deliveries: 3,
+		origin := Origin{Reason: "rejected", Error: "no such customer", Address: "orders", Shard: 2, Sequence: 77, Subscription: "billing", Owner: "anna", ID: 1 << 40, Deliveries: 3,
 			Time: time.UnixMilli(1_800_000_000_000).UTC()}
-		head, rest, err := Wrap(nil, before, []amqp.Change{amqp.Set("x-opt-note", "seen")}, l)
+		head, body, err := Wrap(nil, before, []amqp.Change{amqp.Set("x-opt-note", "seen")}, origin)
 		if err != nil {
 			t.Fatal(err)
 		}
-		dead := append(head, rest...)
+		dead := append(head, body...)
 		var s amqp.Sections
 		if err := s.Scan(dead); err != nil {
 			t.Fatal(err)
 		}
 		if h, err := s.Header(); err != nil || h.TTL.Set {
-			t.Errorf("%s: it expires again: %+v, %v", name, h, err)
+			t.Errorf("%s: got header %+v, %v; want no ttl", name, h, err)
 		}
 		if v, err := s.MessageAnnotation("x-opt-note"); err != nil || v == nil {
-			t.Errorf("%s: what its subscriber has noted is gone: %v", name, err)
+			t.Errorf("%s: the subscriber's annotation is missing: %v", name, err)
 		}
-		got, head, rest, err := Unwrap(nil, dead)
+		got, head, body, err := Unwrap(nil, dead)
 		if err != nil {
 			t.Fatal(err)
 		}
 		if name == "with a ttl" {
-			l.TTL = 5000
+			origin.TTL = 5000
 		}
-		if got != l {
-			t.Errorf("%s:\n got %+v\nwant %+v", name, got, l)
+		if got != origin {
+			t.Errorf("%s:\n got %+v\nwant %+v", name, got, origin)
 		}
-		after, errAfter := amqp.DecodeMessage(append(head, rest...))
-		was, errWas := amqp.DecodeMessage(before)
-		if err := errors.Join(errAfter, errWas); err != nil {
+		after, errAfter := amqp.DecodeMessage(append(head, body...))
+		original, errOriginal := amqp.DecodeMessage(before)
+		if err := errors.Join(errAfter, errOriginal); err != nil {
 			t.Fatal(err)
 		}
-		if name == "with a ttl" && *after.Header != *was.Header {
-			t.Errorf("%s:\n got %+v\nwant %+v", name, after.Header, was.Header)
+		if name == "with a ttl" && *after.Header != *original.Header {
+			t.Errorf("%s:\n got %+v\nwant %+v", name, after.Header, original.Header)
 		}
-		if !bytes.HasSuffix(before, rest) {
-			t.Errorf("%s: the bare message has changed", name)
+		if !bytes.HasSuffix(before, body) {
+			t.Errorf("%s: the bare message was modified", name)
 		}
-		if _, err := Read(before); !errors.Is(err, ErrPlain) {
+		if _, err := Read(before); !errors.Is(err, ErrNotDeadLetter) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
 }
 
-func TestDamagedLetters(t *testing.T) {
+func TestMalformedAnnotation(t *testing.T) {
 	for _, v := range []any{"text", amqp.Map{{Key: "shard", Value: "two"}}, amqp.Map{{Key: "time", Value: uint32(1)}}} {
 		m := amqp.Message{MessageAnnotations: amqp.Map{{Key: Annotation, Value: v}}, Data: [][]byte{nil}}
-		if l, err := Read(m.Append(nil)); err == nil {
-			t.Errorf("%v is read as %+v", v, l)
+		if origin, err := Read(m.Append(nil)); err == nil {
+			t.Errorf("Read with annotation %v = %+v, want an error", v, origin)
 		}
 	}
 }

@@ -191,8 +191,8 @@ func (a *alarms) reportRaised(la *limitAlarm, budget int) int {
 		budget--
 		e := a.newEvent(rpc.EventLimitReached, &cur)
 		e.Limit, e.Max, e.Used, e.Overflow = la.describe(&cur)
-		a.log.Warn("a subscription has reached its limit",
-			"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address, "limit", e.Limit, "max", e.Max, "overflow", e.Overflow)
+		a.log.Warn("a subscription has reached its limit", "subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address,
+			"limit", e.Limit, "max", e.Max, "overflow", e.Overflow)
 		a.cfg.Events(e)
 		state.reported = true
 		la.raised[sub], la.unsaved[sub] = state, true

@@ -7,15 +7,17 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
+
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
-	"github.com/prometheus/client_golang/prometheus"
 )
 
 // Proposer is the part of the replica's raft.Group that a Leader uses. The methods are documented there.
 type Proposer interface {
-	Propose(turn uint64, data []byte, done func(result any, err error))
+	loop.Proposer
 	Clock
 	VerifyLeader(ctx context.Context) error
 }
@@ -158,7 +160,7 @@ func (c Config) Validate() error {
 	check(c.Machine == nil, "Machine is required")
 	check(c.Raft == nil, "Raft is required")
 	check(c.Serve == nil, "Serve is required")
-	check(c.CommandBytes < 0 || c.CacheBytes < 0 || c.ReadBytes < 0 || c.DedupBytes < 0 || c.InboxBytes < 0 || c.TrimBytes < 0, "a size is negative")
-	check(c.AuditInterval < 0 || c.StreamIdleTimeout < 0 || c.StatusInterval < 0 || c.TrimDelay < 0 || c.RetryAfter < 0, "a duration is negative")
+	check(min(int64(c.CommandBytes), c.CacheBytes, c.ReadBytes, c.DedupBytes, c.InboxBytes, c.TrimBytes) < 0, "a size is negative")
+	check(min(c.AuditInterval, c.StreamIdleTimeout, c.StatusInterval, c.TrimDelay, c.RetryAfter) < 0, "a duration is negative")
 	return errors.Join(errs...)
 }

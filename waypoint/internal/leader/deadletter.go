@@ -314,7 +314,8 @@ func (d *deadLetters) jobDone(s *moveState, job *moveJob) {
 	s.lastError = failure.Error()
 	if s.failingSince == 0 {
 		s.failingSince = d.epoch.Now().UnixMilli()
-		d.log.Warn("cannot move dead letters; they stay in the backlog", "subscription", c.name, "messages", c.moving(), "error", s.lastError)
+		d.log.Warn("cannot move dead letters; they stay in the backlog",
+			"subscription", c.name, "messages", c.moving(), "error", s.lastError)
 	}
 	s.backoff = min(max(2*s.backoff, minMoveBackoff), maxMoveBackoff)
 	s.retryAt = d.epoch.Now().Add(s.backoff)

@@ -84,12 +84,12 @@ func (j *moveJob) build(m *move) (MovedMessage, error) {
 	}
 	var head, body []byte
 	if m.reason == outcomeRequeued {
-		var origin deadletter.Letter
+		var origin deadletter.Origin
 		origin, head, body, err = deadletter.Unwrap(nil, stored.Payload)
 		switch {
 		case m.to == "":
 			out.Address, out.TargetSub = origin.Address, origin.ID
-		case errors.Is(err, deadletter.ErrPlain):
+		case errors.Is(err, deadletter.ErrNotDeadLetter):
 			head, body, err = nil, stored.Payload, nil
 		}
 		if err == nil && strings.HasPrefix(out.Address, "$") { // any publisher can forge the annotation
@@ -111,7 +111,7 @@ func (j *moveJob) wrap(m *move, payload []byte) (head, body []byte, err error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	origin := deadletter.Letter{
+	origin := deadletter.Origin{
 		Reason: m.reason.cause().String(), Address: j.cur.Address, Shard: j.shard, Sequence: m.seq,
 		Subscription: j.cur.Name, Owner: j.cur.Owner, ID: j.cur.Sub,
 		Deliveries: j.machine.Failures(j.cur.Sub, m.seq), Time: time.UnixMilli(j.now).UTC(),

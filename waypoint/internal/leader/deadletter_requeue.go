@@ -60,7 +60,8 @@ func findRequeueable(ctx context.Context, m *shard.Machine, req *rpc.RequeueRequ
 		}
 		scanned++
 		if filtered {
-			if origin, err := deadletter.Read(stored.Payload); err != nil || !droppedBy(origin.Subscription, origin.Address, req.Subscription) {
+			origin, err := deadletter.Read(stored.Payload)
+			if err != nil || !droppedBy(origin.Subscription, origin.Address, req.Subscription) {
 				return true
 			}
 		}

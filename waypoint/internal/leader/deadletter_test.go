@@ -280,7 +280,7 @@ func TestRequeue(t *testing.T) {
 		var bodies []string
 		for i, name := range []string{"billing", "audit", "billing", "billing"} {
 			plain := amqp.Message{Value: fmt.Sprint(i)}
-			head, tail, err := deadletter.Wrap(nil, plain.Append(nil), nil, deadletter.Letter{Reason: "rejected", Address: "jobs", Subscription: name, ID: uint64(70 + i)})
+			head, tail, err := deadletter.Wrap(nil, plain.Append(nil), nil, deadletter.Origin{Reason: "rejected", Address: "jobs", Subscription: name, ID: uint64(70 + i)})
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -59,7 +59,10 @@ type member struct {
 }
 
 func newConsumerGroup() *consumerGroup {
-	return &consumerGroup{members: map[uint32]*member{}, byKey: map[memberKey]*member{}, holders: map[routerID]*holder{}, excluded: map[uint64][]uint32{}}
+	return &consumerGroup{
+		members: map[uint32]*member{}, byKey: map[memberKey]*member{},
+		holders: map[routerID]*holder{}, excluded: map[uint64][]uint32{},
+	}
 }
 
 // memberHeap orders members for dispatch. A member that drains comes first, because its client waits for the response;

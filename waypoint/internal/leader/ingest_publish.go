@@ -403,8 +403,8 @@ func (in *ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard
 		if t.topic == nil || location.Topic == 0 {
 			continue
 		}
-		totals := location.At.Totals
-		m := message{seq: location.At.Seq, time: storedAt, expiry: op.Expiry, before: totals.Sub(size), after: totals, tailSize: op.TailSize}
+		at := location.At
+		m := message{seq: at.Seq, time: storedAt, expiry: op.Expiry, before: at.Totals.Sub(size), after: at.Totals, tailSize: op.TailSize}
 		if t.topic.hasLinks() {
 			if payload == nil {
 				payload = payloads.copy(p.item.Payload)

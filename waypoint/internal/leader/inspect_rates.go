@@ -79,7 +79,8 @@ func (x *rates) forecast(cur *shard.Cursor, now time.Time, oldest time.Duration)
 	rate := func(t shard.Totals) rpc.Rate {
 		return rpc.Rate{Messages: float64(t.Messages) / window.Seconds(), Bytes: float64(t.Bytes) / window.Seconds()}
 	}
-	f := &rpc.Forecast{WindowMs: uint64(window.Milliseconds()), In: rate(cur.Throughput.In.Sub(since.In)), Out: rate(cur.Throughput.Out.Sub(since.Out))}
+	f := &rpc.Forecast{WindowMs: uint64(window.Milliseconds()),
+		In: rate(cur.Throughput.In.Sub(since.In)), Out: rate(cur.Throughput.Out.Sub(since.Out))}
 	stuck := oldest >= window && cur.Throughput.Through == since.Through
 	if limit, remaining := nextLimit(cur, f, oldest, stuck); limit != 0 {
 		f.Limit, f.RemainingMs = limit.String(), uint64(remaining.Milliseconds())

@@ -58,26 +58,28 @@ func newMetrics(l *Leader) *metrics {
 	}
 	m := &metrics{
 		l: l, registerer: l.cfg.Registerer,
-		publishes:     vec("publishes_total", "Publishes processed, by result.", "verdict"),
-		deliveries:    counter("deliveries_total", "Messages sent to subscribers' routers."),
-		redeliveries:  counter("redeliveries_total", "Deliveries flagged as possibly seen before."),
-		outcomes:      vec("outcomes_total", "Outcomes received from subscribers.", "outcome"),
-		dropped:       vec("given_up_total", "Messages dropped, by cause, summed over subscriptions.", "cause"),
-		deadLetters:   vec("dead_letters_total", "Messages moved to a dead-letter address, by cause; `requeued` counts those moved back.", "cause"),
-		batchSeconds:  histogram("turn_seconds", "Time from proposing a batch until it is applied.", 0.0005, 2, 14),
-		batchMessages: histogram("turn_messages", "Publishes per batch.", 1, 4, 9),
-		batchBytes:    histogram("turn_bytes", "Encoded size of a batch.", 256, 4, 8),
+		publishes:    vec("publishes_total", "Publishes processed, by result.", "result"),
+		deliveries:   counter("deliveries_total", "Messages sent to subscribers' routers."),
+		redeliveries: counter("redeliveries_total", "Deliveries flagged as possibly seen before."),
+		outcomes:     vec("outcomes_total", "Outcomes received from subscribers.", "outcome"),
+		dropped:      vec("dropped_total", "Messages dropped, by cause, summed over subscriptions.", "cause"),
+		deadLetters: vec("dead_letters_total",
+			"Messages moved to a dead-letter address, by cause; `requeued` counts those moved back.", "cause"),
+		batchSeconds:  histogram("batch_seconds", "Time from proposing a batch until it is applied.", 0.0005, 2, 14),
+		batchMessages: histogram("batch_messages", "Publishes per batch.", 1, 4, 9),
+		batchBytes:    histogram("batch_bytes", "Encoded size of a batch.", 256, 4, 8),
 		overloads:     counter("overloads_total", "Proposals that were retried because Raft was overloaded."),
 		faults:        counter("faults_total", "Operations that the state machine skipped as inconsistent."),
 		trimmed:       counter("trimmed_bytes_total", "Bytes of messages deleted because no subscription needs them."),
 		pressure: prometheus.NewGauge(prometheus.GaugeOpts(opts("pressure",
 			"Disk or memory pressure: 0 none, 1 publishers are warned, 2 throttled, 3 refused."))),
 	}
-	m.full = prometheus.NewGauge(prometheus.GaugeOpts(opts("full_subscriptions", "Subscriptions that reached a backlog limit and have not yet fallen to 90% of it.")))
+	m.full = prometheus.NewGauge(prometheus.GaugeOpts(opts("full_subscriptions",
+		"Subscriptions that reached a backlog limit and have not yet fallen to 90% of it.")))
 	m.status.Store(new(Status))
-	m.stored, m.unmatched = m.publishes.WithLabelValues("kept"), m.publishes.WithLabelValues("no-view")
-	m.refused, m.canceled = m.publishes.WithLabelValues("refused"), m.publishes.WithLabelValues("void")
-	m.repeated, m.duplicate = m.publishes.WithLabelValues("repeated"), m.publishes.WithLabelValues("known")
+	m.stored, m.unmatched = m.publishes.WithLabelValues("stored"), m.publishes.WithLabelValues("unmatched")
+	m.refused, m.canceled = m.publishes.WithLabelValues("refused"), m.publishes.WithLabelValues("canceled")
+	m.repeated, m.duplicate = m.publishes.WithLabelValues("repeated"), m.publishes.WithLabelValues("duplicate")
 	gauge := func(s, help string, f func() float64) prometheus.Collector {
 		return prometheus.NewGaugeFunc(prometheus.GaugeOpts(opts(s, help)), func() float64 {
 			if !m.leading.Load() {
@@ -86,20 +88,27 @@ func newMetrics(l *Leader) *metrics {
 			return f()
 		})
 	}
+	stalls := newStallMetrics(l.cfg.Machine, l.cfg.Raft, &m.stalls, labels)
 	m.register(
-		m.publishes, m.deliveries, m.redeliveries, m.outcomes, m.dropped, m.deadLetters, m.batchSeconds, m.batchMessages, m.batchBytes, m.overloads, m.faults, m.trimmed, m.pressure, m.full,
+		m.publishes, m.deliveries, m.redeliveries, m.outcomes, m.dropped, m.deadLetters,
+		m.batchSeconds, m.batchMessages, m.batchBytes, m.overloads, m.faults, m.trimmed, m.pressure, m.full,
 		gauge("leading", "1 while this replica is the leader.", func() float64 { return 1 }),
-		newBacklogCollector(l.cfg.Machine, l.cfg.Raft, m.leading.Load, &l.rates, newStallMetrics(l.cfg.Machine, l.cfg.Raft, &m.stalls, labels), labels),
-		gauge("lanes", "Publish streams of routers.", func() float64 { return float64(len(l.cfg.Machine.Streams())) }),
+		newBacklogCollector(l.cfg.Machine, l.cfg.Raft, m.leading.Load, &l.rates, stalls, labels),
+		gauge("publish_streams", "Publish streams of routers.", func() float64 { return float64(len(l.cfg.Machine.Streams())) }),
 		gauge("sessions", "Open sessions with routers.", func() float64 { return float64(m.status.Load().Sessions) }),
 		gauge("attached", "Links attached to subscriptions.", func() float64 { return float64(m.status.Load().Attached) }),
-		gauge("waiting_bytes", "Bytes of publishes that wait for a batch.", func() float64 { return float64(m.status.Load().QueuedBytes) }),
-		gauge("uploads", "Large messages that are partly uploaded.", func() float64 { n, _ := l.cfg.Machine.UploadUsage(); return float64(n) }),
-		gauge("upload_bytes", "Stored bytes of partly uploaded messages.", func() float64 { _, bytes := l.cfg.Machine.UploadUsage(); return float64(bytes) }),
-		gauge("known_messages", "Message IDs remembered for deduplication.", func() float64 { n, _ := l.cfg.Machine.Dedup.Usage(); return float64(n) }),
-		gauge("known_bytes", "Approximate memory used for deduplication.", func() float64 { _, bytes := l.cfg.Machine.Dedup.Usage(); return float64(bytes) }),
+		gauge("queued_bytes", "Bytes of publishes that wait for a batch.", func() float64 { return float64(m.status.Load().QueuedBytes) }),
+		gauge("uploads", "Large messages that are partly uploaded.",
+			func() float64 { n, _ := l.cfg.Machine.UploadUsage(); return float64(n) }),
+		gauge("upload_bytes", "Stored bytes of partly uploaded messages.",
+			func() float64 { _, bytes := l.cfg.Machine.UploadUsage(); return float64(bytes) }),
+		gauge("dedup_messages", "Message IDs remembered for deduplication.",
+			func() float64 { n, _ := l.cfg.Machine.Dedup.Usage(); return float64(n) }),
+		gauge("dedup_bytes", "Approximate memory used for deduplication.",
+			func() float64 { _, bytes := l.cfg.Machine.Dedup.Usage(); return float64(bytes) }),
 		gauge("in_flight", "Deliveries that are not yet acknowledged.", func() float64 { return float64(m.status.Load().Unacked) }),
-		gauge("hot_bytes", "Size of the cache of recently stored messages.", func() float64 { return float64(m.status.Load().CacheBytes) }),
+		gauge("cache_bytes", "Size of the cache of recently stored messages.",
+			func() float64 { return float64(m.status.Load().CacheBytes) }),
 	)
 	return m
 }

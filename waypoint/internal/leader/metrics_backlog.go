@@ -25,17 +25,44 @@ type backlogCollector struct {
 	leading func() bool
 	rates   *rates
 
-	messages, bytes *prometheus.Desc // totals over all subscriptions
-	perSubscription []subscriptionMetric
+	messages, bytes *prometheus.Desc   // totals over all subscriptions
+	perSubscription []*prometheus.Desc // parallel to subscriptionMetrics
 	stalls          *stallMetrics
 }
 
-// subscriptionMetric is a metric with one series per subscription. If value returns false, the series is omitted.
-type subscriptionMetric struct {
-	desc  *prometheus.Desc
-	kind  prometheus.ValueType
-	value func(b *backlog) (v float64, ok bool)
+// subscriptionMetrics have one series per subscription. If value returns false, the series is omitted.
+var subscriptionMetrics = [...]struct {
+	name, help string
+	kind       prometheus.ValueType
+	value      func(*backlog) (float64, bool)
+}{
+	{"backlog_messages", "Messages in the backlog.", prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return always(b.Backlog.Messages) }},
+	{"backlog_bytes", "Size of the backlog.", prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return always(b.Backlog.Bytes) }},
+	{"pinned_bytes", "Bytes on disk from the oldest unacknowledged message on.", prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return always(b.pinned) }},
+	{"enqueued_messages_total", "Messages stored for the subscription since it was created.", prometheus.CounterValue,
+		func(b *backlog) (float64, bool) { return always(b.Throughput.In.Messages) }},
+	{"acknowledged_messages_total", "Messages acknowledged by the subscriber.", prometheus.CounterValue,
+		func(b *backlog) (float64, bool) { return always(b.Acked.Messages) }},
+	{"lost_messages_total", "Messages dropped by the subscription's limits.", prometheus.CounterValue,
+		func(b *backlog) (float64, bool) { return always(lostToLimits(&b.Cursor).Messages) }},
+	{"time_to_limit_seconds", "Time until a limit is reached at the rates of the last minute; absent if none is approached.",
+		prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return b.timeToLimit.Seconds(), b.approaching }},
+	{"dropped_messages_total", "Messages dropped for any cause.", prometheus.CounterValue,
+		func(b *backlog) (float64, bool) { return always(b.Dropped.Messages) }},
+	{"limit_messages", "Limit of the backlog; absent if unlimited.", prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return ifSet(float64(b.Limits.MaxMessages)) }},
+	{"limit_bytes", "Limit of the backlog; absent if unlimited.", prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return ifSet(float64(b.Limits.MaxBytes)) }},
+	{"limit_age_seconds", "The max-age limit; absent if unlimited.", prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return ifSet(b.Limits.MaxAge().Seconds()) }},
 }
+
+func always(v uint64) (float64, bool)     { return float64(v), true }
+func ifSet(limit float64) (float64, bool) { return limit, limit > 0 }
 
 // backlog is the data of one subscription in a scrape.
 type backlog struct {
@@ -46,28 +73,19 @@ type backlog struct {
 	exactAge    bool          // the forecast uses the oldest message's true age, not an upper bound
 }
 
-func newBacklogCollector(m *shard.Machine, clock Clock, leading func() bool, rates *rates, stalls *stallMetrics, labels prometheus.Labels) *backlogCollector {
+func newBacklogCollector(
+	m *shard.Machine, clock Clock, leading func() bool, rates *rates, stalls *stallMetrics, labels prometheus.Labels,
+) *backlogCollector {
 	desc := func(name, help string, variable ...string) *prometheus.Desc {
 		return prometheus.NewDesc("posthouse_leader_"+name, help, variable, labels)
 	}
 	b := &backlogCollector{machine: m, clock: clock, leading: leading, rates: rates, stalls: stalls,
-		messages: desc("backlog_messages", "Total backlog of all subscriptions."), bytes: desc("backlog_bytes", "Total backlog of all subscriptions.")}
-	add := func(name, help string, kind prometheus.ValueType, value func(b *backlog) (float64, bool)) {
-		b.perSubscription = append(b.perSubscription, subscriptionMetric{desc("subscription_"+name, help+" Only for the subscriptions that are closest to a limit or pin the most disk space.", "id", "owner", "subscription"), kind, value})
+		messages: desc("backlog_messages", "Total backlog of all subscriptions."),
+		bytes:    desc("backlog_bytes", "Total backlog of all subscriptions.")}
+	for _, m := range subscriptionMetrics {
+		help := m.help + " Only for the subscriptions that are closest to a limit or pin the most disk space."
+		b.perSubscription = append(b.perSubscription, desc("subscription_"+m.name, help, "id", "owner", "subscription"))
 	}
-	always := func(v uint64) (float64, bool) { return float64(v), true }
-	limit := func(v float64) (float64, bool) { return v, v > 0 }
-	add("backlog_messages", "Backlog.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return always(b.Backlog.Messages) })
-	add("backlog_bytes", "Backlog.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return always(b.Backlog.Bytes) })
-	add("pinned_bytes", "Bytes on disk from the oldest unacknowledged message on.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return always(b.pinned) })
-	add("captured_messages_total", "Messages stored for the subscription since it was created.", prometheus.CounterValue, func(b *backlog) (float64, bool) { return always(b.Throughput.In.Messages) })
-	add("confirmed_messages_total", "Messages acknowledged by the subscriber.", prometheus.CounterValue, func(b *backlog) (float64, bool) { return always(b.Acked.Messages) })
-	add("lost_messages_total", "Messages dropped by the subscription's limits.", prometheus.CounterValue, func(b *backlog) (float64, bool) { return always(lostToLimits(&b.Cursor).Messages) })
-	add("time_to_limit_seconds", "Time until a limit is reached at the rates of the last minute; absent if none is approached.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return b.timeToLimit.Seconds(), b.approaching })
-	add("given_up_messages_total", "Messages dropped for any cause.", prometheus.CounterValue, func(b *backlog) (float64, bool) { return always(b.Dropped.Messages) })
-	add("limit_messages", "Limit of the backlog; absent if unlimited.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return limit(float64(b.Limits.MaxMessages)) })
-	add("limit_bytes", "Limit of the backlog; absent if unlimited.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return limit(float64(b.Limits.MaxBytes)) })
-	add("limit_age_seconds", "The max-age limit; absent if unlimited.", prometheus.GaugeValue, func(b *backlog) (float64, bool) { return limit(b.Limits.MaxAge().Seconds()) })
 	return b
 }
 
@@ -75,8 +93,8 @@ func newBacklogCollector(m *shard.Machine, clock Clock, leading func() bool, rat
 func (b *backlogCollector) Describe(ch chan<- *prometheus.Desc) {
 	ch <- b.messages
 	ch <- b.bytes
-	for _, m := range b.perSubscription {
-		ch <- m.desc
+	for _, desc := range b.perSubscription {
+		ch <- desc
 	}
 	b.stalls.describe(ch)
 }
@@ -106,9 +124,9 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 	for i := range b.choose(all) {
 		x := &all[i]
 		labels := []string{strconv.FormatUint(x.Sub, 10), strings.ToValidUTF8(x.Owner, "?"), strings.ToValidUTF8(x.Name, "?")}
-		for _, m := range b.perSubscription {
+		for j, m := range subscriptionMetrics {
 			if v, ok := m.value(x); ok {
-				ch <- prometheus.MustNewConstMetric(m.desc, m.kind, v, labels...)
+				ch <- prometheus.MustNewConstMetric(b.perSubscription[j], m.kind, v, labels...)
 			}
 		}
 		stalls.collectSubscription(ch, &x.Cursor, labels)

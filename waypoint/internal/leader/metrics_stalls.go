@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"slices"
 	"sync/atomic"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -21,10 +22,14 @@ type stallMetrics struct {
 	counts map[rpc.StallReason]int // set only in the copy that newScrape returns
 }
 
-func newStallMetrics(m *shard.Machine, clock Clock, diagnosed *atomic.Pointer[map[uint64][]rpc.Stall], labels prometheus.Labels) *stallMetrics {
+func newStallMetrics(
+	m *shard.Machine, clock Clock, diagnosed *atomic.Pointer[map[uint64][]rpc.Stall], labels prometheus.Labels,
+) *stallMetrics {
 	return &stallMetrics{machine: m, clock: clock, diagnosed: diagnosed,
-		total: prometheus.NewDesc("posthouse_leader_stalled_subscriptions", "Subscriptions that get no messages, by reason. A subscription may have several reasons.", []string{"reason"}, labels),
-		perSubscription: prometheus.NewDesc("posthouse_leader_subscription_stalled", "1 while this reason applies. Only for the subscriptions that are closest to a limit or pin the most disk space.",
+		total: prometheus.NewDesc("posthouse_leader_stalled_subscriptions",
+			"Subscriptions that get no messages, by reason. A subscription may have several reasons.", []string{"reason"}, labels),
+		perSubscription: prometheus.NewDesc("posthouse_leader_subscription_stalled",
+			"1 while this reason applies. Only for the subscriptions that are closest to a limit or pin the most disk space.",
 			[]string{"id", "owner", "subscription", "reason"}, labels)}
 }
 
@@ -35,7 +40,9 @@ func (s *stallMetrics) describe(ch chan<- *prometheus.Desc) {
 
 // newScrape returns a copy for one scrape. The caller passes every subscription to its count method.
 func (s *stallMetrics) newScrape() *stallMetrics {
-	return &stallMetrics{machine: s.machine, clock: s.clock, diagnosed: s.diagnosed, total: s.total, perSubscription: s.perSubscription, counts: map[rpc.StallReason]int{}}
+	scrape := *s
+	scrape.counts = map[rpc.StallReason]int{}
+	return &scrape
 }
 
 func (s *stallMetrics) count(cur *shard.Cursor) {
@@ -66,6 +73,6 @@ func (s *stallMetrics) collect(ch chan<- prometheus.Metric) {
 
 func (s *stallMetrics) collectSubscription(ch chan<- prometheus.Metric, cur *shard.Cursor, labels []string) {
 	for _, x := range s.stallsOf(cur) {
-		ch <- prometheus.MustNewConstMetric(s.perSubscription, prometheus.GaugeValue, 1, append(labels[:len(labels):len(labels)], string(x.Reason))...)
+		ch <- prometheus.MustNewConstMetric(s.perSubscription, prometheus.GaugeValue, 1, append(slices.Clip(labels), string(x.Reason))...)
 	}
 }

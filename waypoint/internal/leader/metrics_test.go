@@ -64,16 +64,16 @@ func TestMetrics(t *testing.T) {
 			name, value string
 			want        float64
 		}{
-			{"publishes_total", "kept", 8}, {"publishes_total", "refused", 1}, {"publishes_total", "no-view", 1}, {"publishes_total", "void", 1},
+			{"publishes_total", "stored", 8}, {"publishes_total", "refused", 1}, {"publishes_total", "unmatched", 1}, {"publishes_total", "canceled", 1},
 			{"deliveries_total", "", 4}, {"redeliveries_total", "", 1}, {"outcomes_total", "released", 1}, {"outcomes_total", "accepted", 1},
-			{"given_up_total", "max-messages", 2}, {"backlog_messages", "", 5}, {"lanes", "", 2}, {"sessions", "", 2}, {"attached", "", 1},
-			{"in_flight", "", 2}, {"leading", "", 1}, {"turn_seconds", "", 2}, {"turn_messages", "", 11}, {"faults_total", "", 0},
+			{"dropped_total", "max-messages", 2}, {"backlog_messages", "", 5}, {"publish_streams", "", 2}, {"sessions", "", 2}, {"attached", "", 1},
+			{"in_flight", "", 2}, {"leading", "", 1}, {"batch_seconds", "", 2}, {"batch_messages", "", 11}, {"faults_total", "", 0},
 		} {
 			if got := metric(t, registry, x.name, x.value); got != x.want {
 				t.Errorf("%s{%s} is %v, want %v", x.name, x.value, got, x.want)
 			}
 		}
-		for name, want := range map[string]float64{"backlog_messages": 4, "limit_messages": 5, "given_up_messages_total": 2} {
+		for name, want := range map[string]float64{"backlog_messages": 4, "limit_messages": 5, "dropped_messages_total": 2} {
 			if got := metric(t, registry, "subscription_"+name, "s1"); got != want {
 				t.Errorf("%s of news is %v, want %v", name, got, want)
 			}

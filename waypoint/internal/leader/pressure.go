@@ -90,7 +90,8 @@ func (p *backpressure) topicRefusal(topic uint64) *pb.Refusal {
 // limitRefusal returns a refusal on behalf of a subscription that uses so much of a limit.
 func (p *backpressure) limitRefusal(cur *shard.Cursor, limit, used uint64) *pb.Refusal {
 	return &pb.Refusal{
-		Condition: condLimit, Subscription: cur.Name, Reason: uint32(model.ReasonLimit), Limit: limit, Used: used, RetryAfterMs: p.retryAfterMs(),
+		Condition: condLimit, Subscription: cur.Name, Reason: uint32(model.ReasonLimit),
+		Limit: limit, Used: used, RetryAfterMs: p.retryAfterMs(),
 	}
 }
 

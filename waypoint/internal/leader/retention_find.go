@@ -15,7 +15,8 @@ type target struct {
 }
 
 func (t *target) reachedBy(m *message) bool {
-	return m.after.Messages >= t.messages && m.after.Bytes >= t.bytes && (t.storedAfter == 0 || m.time > t.storedAfter) && m.seq > t.seqAbove
+	return m.after.Messages >= t.messages && m.after.Bytes >= t.bytes &&
+		(t.storedAfter == 0 || m.time > t.storedAfter) && m.seq > t.seqAbove
 }
 
 // finder searches the messages of one topic: on disk, in the cache, and among those that the batch appends. It returns

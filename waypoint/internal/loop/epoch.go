@@ -16,14 +16,15 @@ import (
 // Term, Started, Context, Post, PostOr and NotLeader are safe for concurrent use. All other methods must be called on the
 // loop's goroutine.
 type Epoch struct {
-	loop       owner
-	inbox      *inbox
-	stopwatch  *rpc.Stopwatch // times the proposal in flight
-	term, turn uint64
-	started    time.Time
-	ctx        context.Context
-	cancel     context.CancelFunc
-	wg         sync.WaitGroup
+	loop      owner
+	inbox     *inbox
+	stopwatch *rpc.Stopwatch // times the proposal in flight
+	term      uint64
+	id        uint64 // Leadership.Epoch
+	started   time.Time
+	ctx       context.Context
+	cancel    context.CancelFunc
+	wg        sync.WaitGroup
 
 	now   time.Time
 	ended bool
@@ -36,7 +37,7 @@ type Epoch struct {
 
 // owner is a Loop without its type parameter.
 type owner interface {
-	propose(turn uint64, data []byte, done func(any, error))
+	propose(epoch uint64, data []byte, done func(any, error))
 	overloaded()
 	endEpoch(reason string)
 	restartEpoch(reason string)
@@ -45,7 +46,7 @@ type owner interface {
 
 func newEpoch(loop owner, inbox *inbox, stopwatch *rpc.Stopwatch, leadership raft.Leadership) *Epoch {
 	now := time.Now()
-	e := &Epoch{loop: loop, inbox: inbox, stopwatch: stopwatch, term: leadership.Term, turn: leadership.Epoch, started: now, now: now}
+	e := &Epoch{loop: loop, inbox: inbox, stopwatch: stopwatch, term: leadership.Term, id: leadership.Epoch, started: now, now: now}
 	e.ctx, e.cancel = context.WithCancel(context.Background())
 	return e
 }
@@ -92,7 +93,7 @@ func (e *Epoch) PostOr(f, ended func()) {
 // canceled and must not wait for the loop.
 func (e *Epoch) Go(f func()) { e.wg.Go(f) }
 
-// End ends the epoch. The next one begins when Raft reports a new Leadership.Turn.
+// End ends the epoch. The next one begins when Raft reports a new Leadership.Epoch.
 func (e *Epoch) End(reason string) {
 	if !e.ended {
 		e.loop.endEpoch(reason)
@@ -126,7 +127,7 @@ const retryDelay = 5 * time.Millisecond
 
 func (e *Epoch) submit() {
 	e.retryAt = time.Time{}
-	e.loop.propose(e.turn, e.data, func(result any, err error) {
+	e.loop.propose(e.id, e.data, func(result any, err error) {
 		e.Post(func() { e.proposalDone(result, err) })
 	})
 }

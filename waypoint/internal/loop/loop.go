@@ -20,7 +20,7 @@ import (
 
 // Proposer is the part of raft.Group that a Loop uses.
 type Proposer interface {
-	Propose(turn uint64, data []byte, done func(result any, err error))
+	Propose(epoch uint64, data []byte, done func(result any, err error))
 }
 
 // State is a leader's in-memory state for one epoch. Its methods run on the loop's goroutine.
@@ -60,10 +60,10 @@ type Loop[S State] struct {
 	}
 
 	// Owned by the goroutine.
-	epoch    *Epoch // nil while this replica is not the leader
-	state    S
-	lastTurn uint64 // the highest Leadership.Turn that has had its epoch
-	closing  bool
+	epoch   *Epoch // nil while this replica is not the leader
+	state   S
+	lastID  uint64 // the highest Leadership.Epoch that has begun
+	closing bool
 }
 
 // New starts a loop, which sleeps until Lead reports that the replica is the leader. Close stops it.
@@ -173,11 +173,11 @@ func (l *Loop[S]) followLeadership() {
 	if l.closing {
 		return
 	}
-	if l.epoch != nil && (!leadership.Leader || leadership.Epoch != l.epoch.turn) {
+	if l.epoch != nil && (!leadership.Leader || leadership.Epoch != l.epoch.id) {
 		l.endEpoch("not the leader")
 	}
-	if l.epoch == nil && leadership.Leader && leadership.Epoch > l.lastTurn {
-		l.lastTurn = leadership.Epoch
+	if l.epoch == nil && leadership.Leader && leadership.Epoch > l.lastID {
+		l.lastID = leadership.Epoch
 		l.epoch = newEpoch(l, l.inbox, &l.proposal, leadership)
 		l.state = l.cfg.Begin(l.epoch)
 	}
@@ -199,12 +199,12 @@ func (l *Loop[S]) endEpoch(reason string) {
 
 func (l *Loop[S]) restartEpoch(reason string) {
 	l.endEpoch(reason)
-	l.lastTurn--
+	l.lastID--
 	l.inbox.put(l.followLeadership)
 }
 
-func (l *Loop[S]) propose(turn uint64, data []byte, done func(any, error)) {
-	l.cfg.Raft.Propose(turn, data, done)
+func (l *Loop[S]) propose(epoch uint64, data []byte, done func(any, error)) {
+	l.cfg.Raft.Propose(epoch, data, done)
 }
 
 func (l *Loop[S]) overloaded() {

@@ -131,7 +131,7 @@ func TestProposalIsRetriedWhileOverloaded(t *testing.T) {
 	})
 }
 
-func TestFailedProposalEndsEpochUntilNextTurn(t *testing.T) {
+func TestFailedProposalEndsEpoch(t *testing.T) {
 	runLeading(t, func(h *harness) {
 		h.propose("a")
 		h.done(nil, errors.New("lost"))
@@ -143,7 +143,7 @@ func TestFailedProposalEndsEpochUntilNextTurn(t *testing.T) {
 	})
 }
 
-func TestRestartBeginsEpochInSameTurn(t *testing.T) {
+func TestRestartBeginsNewEpoch(t *testing.T) {
 	runLeading(t, func(h *harness) {
 		h.do(func(e *Epoch) { e.Restart("inconsistent") })
 		h.want("end: inconsistent", "begin 1")
