@@ -335,4 +335,4 @@ func (h *Conn) flushLocked(b *endpoint.Batch) {
 }
 
 // Dropped counts what is lost with a link to an edge.
-func (h *Conn) Dropped(l *endpoint.Sender, copies int) { h.server.fwd.CountLost(l, copies) }
+func (h *Conn) Dropped(l *endpoint.Sender, copies int) { h.server.fwd.CountUnsent(l, copies) }

@@ -8,12 +8,12 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Deliveries that their sender settles before it has an outcome (2.6.12).
+// Deliveries that their sender settles before they have an outcome (2.6.12).
 //
 // The router settles the copies that consumers hold, which notifies them, and returns the sender's credit. Senders do
-// this for two reasons. One that timed out has given up, so its message is also discarded wherever it still waits. One
-// that settles right after sending wants no outcome, so its message continues like a presettled one. A sender has given
-// up if it states an outcome other than accepted, or if the message is more than a second old.
+// this for two reasons. A sender that timed out has canceled the message, so it is also discarded wherever it still
+// waits. A sender that settles right after sending wants no outcome, so its message continues like a presettled one. A
+// message counts as canceled if the sender states an outcome other than accepted, or if it is more than a second old.
 
 // Abandonment says whether and why the sender has settled a delivery.
 type Abandonment = uint32
@@ -24,10 +24,10 @@ const (
 	Canceled
 )
 
-// sentCopy is an unsettled copy on an outlet's link.
+// sentCopy is an unsettled copy on the link of a send queue.
 type sentCopy struct {
-	outlet *SendQueue
-	ref    endpoint.SendRef
+	queue *SendQueue
+	ref   endpoint.SendRef
 }
 
 // openDeliveries indexes the deliveries of an incoming link that its sender may still settle.
@@ -36,7 +36,7 @@ type openDeliveries struct {
 	all map[endpoint.DeliveryRef]*Delivery
 }
 
-// add indexes d, unless it was removed already. Both happen in either order, since any goroutine may answer d.
+// add indexes d, unless it was removed already. The two can happen in either order, since any goroutine may settle d.
 func (o *openDeliveries) add(d *Delivery) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -107,7 +107,7 @@ func (p *Publisher) abandon(ref endpoint.DeliveryRef, state amqp.DeliveryState, 
 	}
 }
 
-// abandon answers d, which returns its sender's credit, and settles its copies. Copies of a message that is accepted on
+// abandon settles d, which returns its sender's credit, and settles its copies. Copies of a message that is accepted on
 // enqueue are independent of the sender and stay.
 func (d *Delivery) abandon(how Abandonment, b *endpoint.Batch) {
 	d.mu.Lock()
@@ -122,8 +122,8 @@ func (d *Delivery) abandon(how Abandonment, b *endpoint.Batch) {
 	}
 }
 
-// revoke settles the copies of an abandoned delivery. An anycast copy that another node may still send back is left
-// alone until it is placed, unless the sender has given up.
+// revoke settles the copies of an abandoned delivery. An anycast copy that another router may still send back is left
+// alone until it is placed, unless the sender has canceled it.
 func (d *Delivery) revoke(b *endpoint.Batch) {
 	var state amqp.DeliveryState
 	if d.abandoned.Load() == Canceled {
@@ -133,7 +133,7 @@ func (d *Delivery) revoke(b *endpoint.Batch) {
 	copies := slices.Clone(d.copies)
 	d.mu.Unlock()
 	for _, c := range copies {
-		o := c.outlet
+		o := c.queue
 		if state == nil && d.balancer != nil && d.balancer.IsLent(d) {
 			continue
 		}
@@ -155,7 +155,7 @@ func (d *Delivery) track(c sentCopy) bool {
 	switch how := d.abandoned.Load(); {
 	case d.onEnqueue && d.pacing.taken.Load():
 		return false
-	case !d.onEnqueue && how != NotAbandoned && (d.balancer == nil || !c.outlet.Remote()):
+	case !d.onEnqueue && how != NotAbandoned && (d.balancer == nil || !c.queue.Remote()):
 		return false
 	}
 	if d.copies == nil {

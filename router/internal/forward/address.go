@@ -9,31 +9,31 @@ import (
 
 const maxAddress = 1024
 
-// EventsPrefix begins the addresses that nodes publish to and clients don't. Anybody may receive from them, durably too.
+// EventsPrefix begins the addresses that only nodes publish to. Clients may subscribe to them, also durably.
 const EventsPrefix = "$events."
 
-// CheckAddress refuses names that can't be addresses.
+// CheckAddress returns an error if a is empty, too long or reserved.
 func CheckAddress(a string) *amqp.Error {
 	switch {
 	case a == "":
 		return amqp.Errorf(amqp.ErrCondInvalidField, "the terminus has no address")
 	case strings.HasPrefix(a, "$") && !strings.HasPrefix(a, EventsPrefix):
-		return amqp.Errorf(amqp.ErrCondNotFound, "%q: there is no such address for clients", a)
+		return amqp.Errorf(amqp.ErrCondNotFound, "address %q is reserved: client addresses cannot begin with $", a)
 	case len(a) > maxAddress:
-		return amqp.Errorf(amqp.ErrCondInvalidField, "the address has %d bytes; at most %d are taken", len(a), maxAddress)
+		return amqp.Errorf(amqp.ErrCondInvalidField, "the address has %d bytes; the limit is %d", len(a), maxAddress)
 	}
 	return nil
 }
 
-// CheckPublishable refuses addresses that clients can't publish to.
+// CheckPublishable returns an error if clients may not publish to a.
 func CheckPublishable(a string) *amqp.Error {
 	if strings.HasPrefix(a, EventsPrefix) {
-		return amqp.Errorf(amqp.ErrCondNotAllowed, "%q: only the nodes publish there", a)
+		return amqp.Errorf(amqp.ErrCondNotAllowed, "cannot publish to %q: only nodes publish events", a)
 	}
 	return nil
 }
 
-// checkTarget refuses what can't be published to or received from now.
+// checkTarget returns an error if a client cannot publish to a now.
 func (f *Forwarder) checkTarget(a string) *amqp.Error {
 	if err := CheckAddress(a); err != nil {
 		return err
@@ -47,8 +47,9 @@ func (f *Forwarder) checkTarget(a string) *amqp.Error {
 	return nil
 }
 
+// ErrTemporaryDeleted returns the error for a temporary address that no longer exists.
 func ErrTemporaryDeleted(a string) *amqp.Error {
-	return amqp.Errorf(amqp.ErrCondNotFound, "%q was a temporary address, and is gone", a)
+	return amqp.Errorf(amqp.ErrCondNotFound, "temporary address %q no longer exists", a)
 }
 
 // annotationJMSDest is the message annotation in which a JMS client gives the type of the message's destination.
@@ -83,6 +84,7 @@ func (f *Forwarder) HasType(address string) bool {
 	return !f.store.Distribution(address).Anycast()
 }
 
+// ErrNotTopic returns the error for a client that expects a topic at the address of a queue.
 func ErrNotTopic(address string) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondNotAllowed,
 		"%q is a queue, but the client uses it as a topic; use it as a queue, or choose another address", address)

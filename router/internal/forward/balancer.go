@@ -23,7 +23,7 @@ type Balancer interface {
 	IsLent(d *Delivery) bool
 	// Placed reports that a consumer at q's router has d.
 	Placed(q *SendQueue, d *Delivery, b *endpoint.Batch)
-	// TakeBack requeues d, which no consumer at q's router took. If it returns true, the caller must call wake.
+	// TakeBack requeues d, which no consumer at q's router took. If it returns true, the caller must call Wake.
 	TakeBack(q *SendQueue, d *Delivery) bool
 	// Finished reports that q's copy of d has its outcome.
 	Finished(q *SendQueue, d *Delivery, b *endpoint.Batch)
@@ -78,8 +78,9 @@ func (d *Delivery) SendBack(b *endpoint.Batch) {
 	d.abort(noReceiver, nil, b)
 }
 
-// TrySend gives the outlet a copy, which must have begun, if it takes it now; open: there will be an outcome.
-func (o *SendQueue) TrySend(d *Delivery, b *endpoint.Batch) (sent, open bool) {
+// TrySend sends a copy of d if the link can take it now, and never buffers it. The caller must have added a pending
+// part for the copy. unsettled reports that an outcome will follow.
+func (o *SendQueue) TrySend(d *Delivery, b *endpoint.Batch) (sent, unsettled bool) {
 	if o = o.queueFor(d); o == nil {
 		return false, false
 	}
@@ -93,7 +94,7 @@ func (o *SendQueue) TrySend(d *Delivery, b *endpoint.Batch) (sent, open bool) {
 	return sent, o.unsettled > before
 }
 
-// Capacity is how many copies more a client takes now.
+// Capacity returns how many more copies a client can take now, up to limit.
 func (o *SendQueue) Capacity(limit int) int {
 	o.mu.Lock()
 	defer o.mu.Unlock()

@@ -6,7 +6,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// buffer holds the copies that wait for an outlet's credit, oldest first. The outlet's lock guards it.
+// buffer holds the copies that wait for a send queue's credit, oldest first. The queue's lock guards it.
 type buffer struct {
 	waiting []waitingCopy // from head on
 	head    int
@@ -14,7 +14,7 @@ type buffer struct {
 	counted usage // copies that count against the window
 	paced   usage // copies that publishers' credit bounds instead (pacing.go)
 	timed   int   // copies that expire
-	// Pacing ends without notice to the outlet, so sweepLocked reclassifies paced copies when they have grown to this.
+	// Pacing ends without notice to the queue, so sweepLocked reclassifies paced copies when they have grown to this.
 	sweepAt usage
 }
 
@@ -25,14 +25,14 @@ type usage struct {
 
 type waitingCopy struct {
 	d     *Delivery
-	head  []byte // see offer
+	head  []byte // see SendQueue.offer
 	size  int64
 	since time.Time
-	paced bool // at a client's outlet, the copy is one of the delivery's waiters
-	timed bool // it expires after window.time
+	paced bool // in a client's queue, the copy is one of the delivery's waiters
+	timed bool // it expires after Window.Timeout
 }
 
-// Window bounds what may wait for an outlet.
+// Window bounds the copies that may wait in one send queue: their number, their total size, and how long each waits.
 type Window struct {
 	Copies  int
 	Bytes   int64
@@ -80,14 +80,14 @@ const ActiveTicks = 3
 // touchLocked records that the subscriber has taken or settled a message.
 func (o *SendQueue) touchLocked() { o.activeUntil = o.fwd.ticks.Load() + o.fwd.cfg.ActiveTicks }
 
-// activeLocked reports whether publishers wait for the outlet. Another node decides that for its own subscribers.
+// activeLocked reports whether publishers wait for the queue. Another router decides that for its own subscribers.
 func (o *SendQueue) activeLocked() bool { return o.Remote() || o.fwd.ticks.Load() < o.activeUntil }
 
 func (o *SendQueue) fitsLocked(size int64) bool {
 	return o.counted.copies < o.window.Copies && o.counted.bytes+size <= o.window.Bytes
 }
 
-// enqueueLocked makes a copy wait. It returns the cause if the copy must be dropped instead.
+// enqueueLocked buffers a copy. It returns the cause if the copy must be dropped instead.
 func (o *SendQueue) enqueueLocked(d *Delivery, head []byte, b *endpoint.Batch) (cause string) {
 	if o.paced.copies > o.sweepAt.copies || o.paced.bytes > o.sweepAt.bytes {
 		o.sweepLocked(time.Now(), b)
@@ -115,7 +115,7 @@ func (o *SendQueue) enqueueLocked(d *Delivery, head []byte, b *endpoint.Batch) (
 	return ""
 }
 
-// releaseLocked lets go of a copy that has left the buffer.
+// releaseLocked releases a copy that has left the buffer.
 func (o *SendQueue) releaseLocked(w waitingCopy, b *endpoint.Batch) {
 	w.d.Release()
 	if w.paced && !o.Remote() {
@@ -133,8 +133,8 @@ func (o *SendQueue) unpaceLocked(w *waitingCopy, b *endpoint.Batch) {
 	}
 }
 
-// trickleLocked returns the credit of the oldest paced copy, if the window has room for it. The outlet calls it for each
-// message that the subscriber consumes, so that publishers keep moving while the subscriber works through its prefetch.
+// trickleLocked returns the credit of the oldest paced copy, if it fits into the window. It is called for each message
+// that the subscriber consumes, so that publishers keep moving while the subscriber works through its prefetch.
 func (o *SendQueue) trickleLocked(b *endpoint.Batch) {
 	if o.paced.copies == 0 || o.counted.copies >= o.window.Copies {
 		return
@@ -158,11 +158,11 @@ func (o *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
 		return
 	}
 	moving := o.stalled.IsZero() || now.Sub(o.stalled) < o.window.Timeout
-	kept := o.waiting[:0]
+	remaining := o.waiting[:0]
 	for _, w := range o.waiting[o.head:] {
 		cause := ""
 		if o.paused {
-			w.since = now // it waits for the other outlet, and then has all its time
+			w.since = now // the timeout starts when the successor takes over
 		}
 		if w.paced && !(active && w.d.pacing.on.Load()) {
 			if o.fitsLocked(w.size) {
@@ -183,14 +183,14 @@ func (o *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
 			cause = dropTime
 		}
 		if cause == "" {
-			kept = append(kept, w)
+			remaining = append(remaining, w)
 			continue
 		}
 		o.count(&w, -1)
 		o.releaseLocked(w, b)
 		o.drop(w.d, cause, b)
 	}
-	clear(o.waiting[len(kept):])
-	o.waiting, o.head = kept, 0
-	o.sweepAt = usage{o.paced.copies + len(kept)/8 + 16, o.paced.bytes + o.paced.bytes/4 + o.window.Bytes/8}
+	clear(o.waiting[len(remaining):])
+	o.waiting, o.head = remaining, 0
+	o.sweepAt = usage{o.paced.copies + len(remaining)/8 + 16, o.paced.bytes + o.paced.bytes/4 + o.window.Bytes/8}
 }

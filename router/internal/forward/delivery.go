@@ -11,83 +11,88 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// Delivery is a message on its way through this fwd: from one publisher's link to any number of outlets and
-// perhaps to the store. It answers the publisher once. It lets go of the bytes when nobody is to be given them any more: an outcome,
-// which a subscriber may never tell, keeps only this record.
+// Delivery tracks one message on its way through this router: from its origin to any number of send queues, and perhaps
+// to the store. It gives the origin exactly one outcome.
 //
-// A captured message is answered by the store alone. Any other is accepted as soon as one copy is: when the copy is
-// enqueued (onEnqueue, see pacing.go), or else when its receiver accepts it. If no copy is accepted, the best outcome
-// counts: rejected before modified before released.
+// The outcome of a stored message is the store's result. Any other message is accepted as soon as one copy is: when the
+// copy is enqueued (onEnqueue, see pacing.go), or else when its receiver accepts it. If no copy is accepted, the
+// highest outcome counts: rejected before modified before released.
+//
+// A delivery has two counters. pending counts the parts that have not finished: each copy, the store, an arriving
+// stream, and the distributor, which is the goroutine that creates the copies. refs counts the parts that still need
+// the bytes. The bytes are freed first, so a subscriber that never settles pins only this struct.
 type Delivery struct {
 	from         origin
-	ref          endpoint.DeliveryRef // void if settled
+	ref          endpoint.DeliveryRef // invalid if settled
 	settled      bool
-	settleSecond bool // the publisher settles last
+	settleSecond bool // the link uses receiver settle mode second
 	format       uint32
-	balancer     Balancer // whose one copy it is; nil: there is one for everybody
-	stream       *stream  // nil if all is in
-	marker       bool     // it is none, but says that others will not come this way (courses.go)
+	balancer     Balancer // set for an anycast message
+	stream       *stream  // nil if the message arrived whole
+	marker       bool     // a flush marker, not a message (path.go)
 	priority     endpoint.Priority
-	Seq          uint64     // among any's; guarded by any.mu
-	Lent         bool       // its copy is at another node, and may come back; likewise
-	key          *store.Key // of a producer's message
-	exclude      *SendQueue // gets no copy: that of the edge that the message comes from
-	resent       bool       // an edge has sent it before: direct subscribers may have it
+	Seq          uint64     // arrival order at the balancer, whose lock guards Seq and Lent
+	Lent         bool       // the copy is at another router, which may send it back
+	key          *store.Key // for deduplication; may be nil
+	exclude      *SendQueue // the queue of the edge that sent the message, which gets no copy
+	resent       bool       // an edge has sent it before, so direct subscribers may already have it
 
-	blockedAt  time.Time   // when its route began to withhold it; guarded by publisher.mu
+	blockedAt  time.Time   // when it began to wait for admission; guarded by Publisher.mu
 	noQuorum   *amqp.Error // rejects it if no subscriber gets it; set before it is distributed
 	onEnqueue  bool        // receivers' outcomes do not count; fixed before the first copy is made
 	presettled bool        // the publisher sent it settled, whatever the last hop did
 	queued     *queuedCopy // set if it is in a temporary queue
-	arrived    int64       // Router.ticks when a publisher sent it
+	arrived    int64       // Forwarder.ticks when a publisher sent it
 	tag        []byte      // kept only for a pre-settled message on an anonymous link
 	unindexed  bool        // guarded by openDeliveries.mu
 
 	expects store.AddressType // the publisher's expectation; once the message is admitted, QueueType if it goes to a queue
 
-	// The bytes: set by scan, used by who holds them, and gone with the last of those.
+	// The bytes are set by scan, and may be used only while holding a reference. Clients and the store get head
+	// followed by bare. Other routers get remoteHead followed by body.
 	msg        *endpoint.Message
-	head       []byte // what clients and the store get in front of bare, if the message had delivery annotations: it, without them
-	bare       []byte // what is not head, in msg's own bytes
-	remoteHead []byte // what other nodes get in front of behind, with remoteNote
+	head       []byte // the rewritten header and annotations; nil if msg needs no change
+	bare       []byte // all of msg if head is nil, and otherwise body
+	remoteHead []byte // the header and annotations for another router, encoded with remotePath
 	remotePath *amqp.Change
-	body       []byte         // what lies behind all annotations, likewise
-	sections   *amqp.Sections // see front
+	body       []byte         // the part of msg after the annotations
+	sections   *amqp.Sections // cache of headSections
 
 	mu          sync.Mutex
-	pending     int  // copies, the store and the distributor itself, that are not done
-	refs        int  // of these, those that want the bytes: copies that wait, the store, the distributor
-	storing     bool // the store's answer counts, and is still to come
-	routed      bool // all copies have begun
-	decided     bool // no copy's outcome counts any more
-	answered    bool
-	filtered    bool // by somebody who does not select it
+	pending     int  // unfinished parts
+	refs        int  // references to the bytes
+	storing     bool // the store's result is outstanding
+	routed      bool // the distributor has created all copies
+	decided     bool // the outcome is final, whatever the copies report
+	reported    bool
+	filtered    bool // a subscriber's selector did not match
 	best        outcomeKind
 	err         *amqp.Error
-	soleOutcome amqp.DeliveryState // what the one said who had any's copy; nil: nobody said anything
+	soleOutcome amqp.DeliveryState // the exact outcome of an anycast message's consumer, or nil
 
 	pacing    pacing
-	abandoned atomic.Uint32 // an abandonment; written under mu
+	abandoned atomic.Uint32 // an Abandonment; written under mu
 	copies    []sentCopy    // to be settled if pacing ends or the sender settles
 	firstCopy [1]sentCopy   // backs copies
 }
 
-// origin is where a message came from, and who is told what became of it.
+// origin is the source of a delivery, and receives its result through exactly one of these methods.
 type origin interface {
-	// settle is called once for each delivery, unless outcomeUnknown is; err goes with rejected.
+	// settle reports the outcome. err is set with rejected.
 	settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.Batch)
+	// outcomeUnknown reports that the store cannot tell whether it has stored the message.
 	outcomeUnknown(settled bool)
-	// aborted is called in place of both if the message is aborted while it comes in.
+	// aborted reports that the sender has aborted the message while it was arriving.
 	aborted(d *Delivery, b *endpoint.Batch)
 }
 
-// outcomeKind is what is known of the copies of a message, in rising order of what it means for the publisher.
+// outcomeKind summarizes the outcomes of a message's copies. A higher value overrides a lower one.
 type outcomeKind uint8
 
 const (
-	noReceiver outcomeKind = iota // nobody was there
-	released                      // nobody took it
-	modified                      // somebody may have seen it
+	noReceiver outcomeKind = iota // the address has no receivers
+	released                      // no receiver took the message
+	modified                      // a receiver may have seen it
 	rejected
 	accepted
 )
@@ -104,7 +109,8 @@ func outcomeKindOf(state amqp.DeliveryState) (outcomeKind, *amqp.Error) {
 	return released, nil
 }
 
-// newDelivery begins a delivery, of which its distributor holds the bytes until distributed or done.
+// newDelivery returns a delivery with one pending part and one reference, which the caller ends with Distributed or
+// abort.
 func newDelivery(from origin, in *endpoint.Delivery) *Delivery {
 	d := &Delivery{from: from, ref: in.Ref, settled: in.Settled, presettled: in.Settled, settleSecond: in.SettleSecond, format: in.Format, msg: in.Message.Retain(), pending: 1, refs: 1}
 	if in.Stream != nil {
@@ -113,30 +119,31 @@ func newDelivery(from origin, in *endpoint.Delivery) *Delivery {
 	return d
 }
 
-// Retain keeps the bytes for a copy that waits. To be called by who holds them.
+// Retain adds a reference to the bytes. The caller must already hold one.
 func (d *Delivery) Retain() {
 	d.mu.Lock()
 	d.refs++
 	d.mu.Unlock()
 }
 
-// Release ends a hold.
+// Release drops a reference to the bytes, and frees them with the last one.
 func (d *Delivery) Release() {
 	d.mu.Lock()
 	d.refs--
-	var over *endpoint.Message
+	var freed *endpoint.Message
 	if d.refs == 0 {
-		over = d.msg
+		freed = d.msg
 		d.msg, d.head, d.bare, d.remoteHead, d.body = nil, nil, nil, nil, nil
 	}
 	d.mu.Unlock()
-	if over != nil {
-		over.Release()
+	if freed != nil {
+		freed.Release()
 		d.stream.release()
 	}
 }
 
-// size is that of the payload, or of its beginning. For who holds the bytes.
+// size returns the size of the payload in bytes; for a stream, of the part that had arrived. The caller must hold a
+// reference.
 func (d *Delivery) size() int {
 	if d.format != wire.FormatAMQP {
 		return len(wire.AppendWrapper(nil, d.format, 0)) + len(d.bare)
@@ -144,7 +151,7 @@ func (d *Delivery) size() int {
 	return len(d.head) + len(d.bare)
 }
 
-// payload is the message as the store gets it, in one piece. For who holds the bytes.
+// payload returns the message in one piece, as the store gets it. The caller must hold a reference.
 func (d *Delivery) payload() []byte {
 	switch {
 	case d.format != wire.FormatAMQP:
@@ -155,39 +162,40 @@ func (d *Delivery) payload() []byte {
 	return append(d.head[:len(d.head):len(d.head)], d.bare...)
 }
 
-// headSections is what lies in front of the body, scanned; nothing, of a message that is not AMQP's. For the distributor, while it holds the bytes.
+// headSections returns the scanned sections before the body, which are empty for a message in another format. Only the
+// distributor may call it.
 func (d *Delivery) headSections() *amqp.Sections {
 	if d.sections == nil {
 		d.sections = new(amqp.Sections)
 		if d.format == wire.FormatAMQP {
-			_, _ = d.sections.ScanHead(d.msg.Bytes()) // it was scanned before
+			_, _ = d.sections.ScanHead(d.msg.Bytes()) // scan has validated it
 		}
 	}
 	return d.sections
 }
 
-// markFiltered notes that somebody is there who does not select the message.
+// markFiltered records that a subscriber's selector did not match.
 func (d *Delivery) markFiltered() {
 	d.mu.Lock()
 	d.filtered = true
 	d.mu.Unlock()
 }
 
-// AddPending adds a part that will be done later.
+// AddPending adds a part that must finish before the delivery is complete.
 func (d *Delivery) AddPending() {
 	d.mu.Lock()
 	d.pending++
 	d.mu.Unlock()
 }
 
-// done says what became of a part.
+// done finishes a part with an outcome.
 func (d *Delivery) done(v outcomeKind, err *amqp.Error, b *endpoint.Batch) {
 	d.mu.Lock()
 	d.mergeOutcomeLocked(v, err)
 	d.finish(b)
 }
 
-// doneWithState says how the one copy of an anycast message ended: the publisher hears just that.
+// doneWithState finishes the only copy of an anycast message. The publisher gets state unchanged.
 func (d *Delivery) doneWithState(state amqp.DeliveryState, b *endpoint.Batch) {
 	d.mu.Lock()
 	d.soleOutcome = state
@@ -195,7 +203,7 @@ func (d *Delivery) doneWithState(state amqp.DeliveryState, b *endpoint.Batch) {
 	d.finish(b)
 }
 
-// outcome is what the message's origin is told.
+// outcome returns the delivery state to send to the origin.
 func (d *Delivery) outcome(v outcomeKind, err *amqp.Error) amqp.DeliveryState {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -205,7 +213,7 @@ func (d *Delivery) outcome(v outcomeKind, err *amqp.Error) amqp.DeliveryState {
 	return stateOf(v, err)
 }
 
-// Distributed says that all copies have begun.
+// Distributed finishes the distributor's part and drops its reference, after all copies have been created.
 func (d *Delivery) Distributed(b *endpoint.Batch) {
 	d.Release()
 	d.mu.Lock()
@@ -213,11 +221,12 @@ func (d *Delivery) Distributed(b *endpoint.Batch) {
 	d.finish(b)
 }
 
-// abort is the end of a message that is not distributed at all.
+// abort is like Distributed for a message that gets no copies, and fixes its outcome.
 func (d *Delivery) abort(v outcomeKind, err *amqp.Error, b *endpoint.Batch) {
 	d.Release()
 	d.mu.Lock()
-	if _, node := d.from.(*Inbound); node && d.endStreamLocked() { // it need not send the rest to know; a client hears it at the end (stream.go)
+	// a router need not send the tail to get the outcome; a client must (stream.go)
+	if _, node := d.from.(*Inbound); node && d.endStreamLocked() {
 		d.pending--
 	}
 	d.decided = true
@@ -225,33 +234,33 @@ func (d *Delivery) abort(v outcomeKind, err *amqp.Error, b *endpoint.Batch) {
 	d.finish(b)
 }
 
-// Done is the store's word (Receipt).
-func (d *Delivery) Done(a store.Result) {
+// Done implements store.Receipt.
+func (d *Delivery) Done(result store.Result) {
 	d.Release()
-	d.storeDone(a)
+	d.storeDone(result)
 }
 
-func (d *Delivery) storeDone(a store.Result) {
-	if a.Taken {
+func (d *Delivery) storeDone(result store.Result) {
+	if result.Taken {
 		d.markTaken(nil)
 	}
 	d.mu.Lock()
 	d.storing = false
-	switch a.Kind {
+	switch result.Kind {
 	case store.Committed:
 		d.mergeOutcomeLocked(accepted, nil)
 	case store.Rejected:
-		d.best, d.err = rejected, a.Err
+		d.best, d.err = rejected, result.Err
 		d.decided = true
 	case store.Forwarded:
-		if a.Exclusive {
-			d.soleOutcome = a.State
+		if result.Exclusive {
+			d.soleOutcome = result.State
 		}
-		d.mergeOutcomeLocked(outcomeKindOf(a.State))
+		d.mergeOutcomeLocked(outcomeKindOf(result.State))
 	case store.Unknown:
 		settled := d.settled || d.abandoned.Load() != NotAbandoned
 		d.decided = settled
-		d.answered = d.answered || !settled // never: the link is ended instead
+		d.reported = d.reported || !settled // no outcome is sent; the link is detached instead
 		defer d.from.outcomeUnknown(settled)
 	}
 	d.finish(nil)
@@ -263,31 +272,31 @@ func (d *Delivery) mergeOutcomeLocked(v outcomeKind, err *amqp.Error) {
 	}
 }
 
-// finish ends a part; it is called with mu and gives it back.
+// finish finishes a part. It is called with mu held and unlocks it.
 func (d *Delivery) finish(b *endpoint.Batch) {
 	d.pending--
 	d.advance(b)
 }
 
-// advance answers the origin and ends pacing, if either is due. It is called with mu and releases it.
+// advance settles the origin and ends pacing, if either is due. It is called with mu held and unlocks it.
 func (d *Delivery) advance(b *endpoint.Batch) {
 	unpaced := d.paceLocked(b)
-	answer := !d.answered && d.answerableLocked()
-	d.answered = d.answered || answer
-	var in *Inbound // set if the first answer to another node only said that the copy was queued
-	if unpaced && d.answered && d.pacing.pacer == nil {
+	report := !d.reported && d.outcomeReadyLocked()
+	d.reported = d.reported || report
+	var in *Inbound // set if the other router has so far only been told that the copy was queued
+	if unpaced && d.reported && d.pacing.pacer == nil {
 		in, _ = d.from.(*Inbound)
 	}
 	best, err := d.best, d.err
 	d.mu.Unlock()
-	if answer {
+	if report {
 		d.from.settle(d, best, err, b)
 	} else if in != nil {
 		in.settle(d, best, err, b)
 	}
 }
 
-func (d *Delivery) answerableLocked() bool {
+func (d *Delivery) outcomeReadyLocked() bool {
 	abandoned := d.abandoned.Load()
 	switch {
 	case d.stream != nil && d.stream.arriving:
@@ -301,16 +310,16 @@ func (d *Delivery) answerableLocked() bool {
 	case d.best == accepted && !d.onEnqueue:
 		return true
 	}
-	// The answer returns the publisher's credit, so it waits until pacing has withheld its share.
+	// The outcome returns the publisher's credit, so it waits until pacing has withheld its share.
 	return d.routed && (d.best == accepted || d.settled || abandoned == SettledEarly)
 }
 
-// rejectMalformed is the end of a message that can't be read. The outcome says what is wrong; the link lives on.
+// rejectMalformed rejects a message that cannot be decoded. The link stays attached.
 func (d *Delivery) rejectMalformed(err error, b *endpoint.Batch) {
-	d.abort(rejected, amqp.Errorf(amqp.ErrCondDecodeError, "the message can't be read: %v", err), b)
+	d.abort(rejected, amqp.Errorf(amqp.ErrCondDecodeError, "malformed message: %v", err), b)
 }
 
-// scan looks at the head of the message and prepares what goes out to clients and the store.
+// scan validates the sections before the body into s, and sets head, bare and body.
 func (d *Delivery) scan(s *amqp.Sections) error {
 	if d.format != wire.FormatAMQP {
 		d.bare, d.body = d.msg.Bytes(), d.msg.Bytes()
@@ -332,33 +341,34 @@ func (d *Delivery) scan(s *amqp.Sections) error {
 	return err
 }
 
-// encodeRemoteHead makes what other nodes get in front, if they need to know nothing but the address and, unless it is nil, a note that all have alike.
-func (d *Delivery) encodeRemoteHead(s *amqp.Sections, to, note *amqp.Change) (err error) {
-	d.remotePath = note
-	if note == nil {
+// encodeRemoteHead sets remoteHead with the address annotation to and the optional path annotation. s may be nil.
+func (d *Delivery) encodeRemoteHead(s *amqp.Sections, to, path *amqp.Change) (err error) {
+	d.remotePath = path
+	if path == nil {
 		d.remoteHead, err = d.encodeHead(s, *to)
 	} else {
-		d.remoteHead, err = d.encodeHead(s, *to, *note)
+		d.remoteHead, err = d.encodeHead(s, *to, *path)
 	}
 	return err
 }
 
-// ensureRemoteHead does so for a message that was scanned when no other node wanted it, or when the ways were others.
-func (d *Delivery) ensureRemoteHead(to, note *amqp.Change) error {
-	if d.remoteHead != nil && d.remotePath == note {
+// ensureRemoteHead calls encodeRemoteHead unless remoteHead is already encoded for path.
+func (d *Delivery) ensureRemoteHead(to, path *amqp.Change) error {
+	if d.remoteHead != nil && d.remotePath == path {
 		return nil
 	}
-	return d.encodeRemoteHead(nil, to, note)
+	return d.encodeRemoteHead(nil, to, path)
 }
 
-// encodeHead is what another node gets in front of behind, with delivery annotations for it; s may be nil.
-func (d *Delivery) encodeHead(s *amqp.Sections, notes ...amqp.Change) ([]byte, error) {
+// encodeHead returns the bytes that precede body on a link to another router, with the given delivery annotations. s
+// may be nil.
+func (d *Delivery) encodeHead(s *amqp.Sections, annotations ...amqp.Change) ([]byte, error) {
 	if d.format != wire.FormatAMQP {
 		size := len(d.body)
 		if d.stream != nil {
-			size = 0 // see unwrapStream
+			size = 0 // see wire.UnwrapStream
 		}
-		return wire.AppendWrapper(nil, d.format, size, notes...), nil
+		return wire.AppendWrapper(nil, d.format, size, annotations...), nil
 	}
 	if s == nil {
 		s = &amqp.Sections{}
@@ -366,19 +376,19 @@ func (d *Delivery) encodeHead(s *amqp.Sections, notes ...amqp.Change) ([]byte, e
 			return nil, err
 		}
 	}
-	edit := amqp.Edit{DropDeliveryAnnotations: true, DeliveryAnnotations: notes}
+	edit := amqp.Edit{DropDeliveryAnnotations: true, DeliveryAnnotations: annotations}
 	if d.head != nil { // scan has changed the annotations
 		edit.MessageAnnotations = wire.RemoveReserved(s)
 	}
 	return edit.AppendHead(nil, s)
 }
 
-// scanHead scans what is in front of the bare message, of a whole message, and finds all that is wrong with it: what is taken must be
-// sound where a router or a waypoint has to read or to change it later. The bare message is checked where its publisher is (amqp.CheckMessage).
+// scanHead scans and fully validates the sections before the bare message, because routers and waypoints must later be
+// able to read and edit them. The bare message is validated once, at the publisher's router, by amqp.CheckMessage.
 func scanHead(s *amqp.Sections, payload []byte) error {
 	complete, err := s.ScanHead(payload)
 	if err == nil && !complete {
-		err = s.Scan(payload) // there is no body, or the head is cut short
+		err = s.Scan(payload) // there is no body, or the head is truncated
 	}
 	if err != nil {
 		return err

@@ -44,9 +44,9 @@ func TestWrapped(t *testing.T) {
 // FuzzHead has any message come in. What is taken can be handed to clients, to other nodes and, read back from a store, to a durable
 // subscriber; and its bare message stays as it is.
 func FuzzHead(f *testing.F) {
-	some := amqp.Message{Header: &amqp.Header{Durable: true, TTL: amqp.Some(uint32(7))}, DeliveryAnnotations: amqp.Map{{Key: amqp.Symbol("a"), Value: "b"}},
+	batch := amqp.Message{Header: &amqp.Header{Durable: true, TTL: amqp.Some(uint32(7))}, DeliveryAnnotations: amqp.Map{{Key: amqp.Symbol("a"), Value: "b"}},
 		MessageAnnotations: amqp.Map{{Key: annotationGap, Value: uint64(1)}}, Properties: &amqp.Properties{Subject: "s"}, Data: [][]byte{[]byte("body")}}
-	f.Add(some.Append(nil))
+	f.Add(batch.Append(nil))
 	f.Add((&amqp.Message{Value: "x"}).Append(nil))
 	f.Add([]byte{0, 0x53, 0x70, 0xc0, 1, 0})
 	f.Add([]byte{})
@@ -57,20 +57,20 @@ func FuzzHead(f *testing.F) {
 		if d.scan(&head) != nil || d.encodeRemoteHead(&head, &to, nil) != nil {
 			return
 		}
-		var in, kept, sent, stored amqp.Sections
+		var in, remaining, sent, stored amqp.Sections
 		for _, x := range []struct {
 			s *amqp.Sections
 			b []byte
-		}{{&in, payload}, {&kept, d.payload()}, {&sent, append(d.remoteHead, d.body...)}} {
+		}{{&in, payload}, {&remaining, d.payload()}, {&sent, append(d.remoteHead, d.body...)}} {
 			if err := scanHead(x.s, x.b); err != nil {
 				t.Fatalf("what was taken can't be read: %v", err)
 			}
 		}
-		if !bytes.Equal(in.Tail(), kept.Tail()) || !bytes.Equal(in.Tail(), sent.Tail()) {
+		if !bytes.Equal(in.Tail(), remaining.Tail()) || !bytes.Equal(in.Tail(), sent.Tail()) {
 			t.Fatal("the bare message has changed")
 		}
-		notes := amqp.AppendState(nil, amqp.Modified{MessageAnnotations: map[amqp.Symbol]any{"a": "b", "x-opt-a": nil}})
-		front, tail, _, err := StoredHead(nil, &store.Delivery{Payload: d.payload(), Redelivered: true, DeliveryCount: 3, StoredAt: time.Now(), Gap: &store.GapReport{Gap: model.Gap{Messages: 1}}, Annotations: notes})
+		annotations := amqp.AppendState(nil, amqp.Modified{MessageAnnotations: map[amqp.Symbol]any{"a": "b", "x-opt-a": nil}})
+		front, tail, _, err := StoredHead(nil, &store.Delivery{Payload: d.payload(), Redelivered: true, DeliveryCount: 3, StoredAt: time.Now(), Gap: &store.GapReport{Gap: model.Gap{Messages: 1}}, Annotations: annotations})
 		if err != nil {
 			t.Fatalf("what was taken can't be delivered: %v", err)
 		}
@@ -82,13 +82,13 @@ func FuzzHead(f *testing.F) {
 
 // FuzzArrive has another node send any copy. One that is taken goes on as it came, for the same address.
 func FuzzArrive(f *testing.F) {
-	message := func(notes ...amqp.Change) []byte {
+	message := func(annotations ...amqp.Change) []byte {
 		d := &Delivery{msg: endpoint.NewMessage((&amqp.Message{Data: [][]byte{[]byte("body")}}).Append(nil), nil)}
 		var s amqp.Sections
 		if err := d.scan(&s); err != nil {
 			f.Fatal(err)
 		}
-		head, err := d.encodeHead(&s, notes...)
+		head, err := d.encodeHead(&s, annotations...)
 		if err != nil {
 			f.Fatal(err)
 		}
@@ -103,11 +103,11 @@ func FuzzArrive(f *testing.F) {
 	}
 	f.Fuzz(func(tt *testing.T, payload []byte) {
 		d := &Delivery{msg: endpoint.NewMessage(bytes.Clone(payload), nil)}
-		to, note, err := d.parseInbound(false)
+		to, path, err := d.parseInbound(false)
 		if err != nil {
 			return
 		}
-		for _, w := range t.transit(string(note)).hops {
+		for _, w := range t.transit(string(path)).hops {
 			head, err := d.encodeHead(nil, to, *w.path)
 			if err != nil {
 				tt.Fatalf("what was taken can't go on: %v", err)

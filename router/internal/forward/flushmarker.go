@@ -7,28 +7,27 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// A mark (courses.go) that this node hands on may wait here behind much that a poor line takes slowly. Who has sent it waits for its answer only while something moves, and can't see that beyond
-// his own connection. So he is told.
-
-// transitMarkers are those that are on their way through this node.
+// transitMarkers tracks the flush markers (path.go) that this router is forwarding. A marker may wait here behind a
+// long backlog on a slow link. Its origin times out unless it sees progress, and it sees only the first hop, so transit
+// routers report progress.
 type transitMarkers struct {
 	mu  sync.Mutex
 	all map[*Delivery]*transitMarker
 }
 
-// transitMarker is one of them.
+// transitMarker is a flush marker that is being forwarded.
 type transitMarker struct {
 	hops  []hop
-	acked uint64 // by these, when it was looked at last
+	acked uint64 // bytes acknowledged on the hops' connections at the last check
 }
 
-func (m *transitMarkers) add(d *Delivery, ways []hop) {
+func (m *transitMarkers) add(d *Delivery, hops []hop) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.all == nil {
 		m.all = map[*Delivery]*transitMarker{}
 	}
-	m.all[d] = &transitMarker{ways, bytesAcked(ways)}
+	m.all[d] = &transitMarker{hops, bytesAcked(hops)}
 }
 
 func (m *transitMarkers) remove(d *Delivery) {
@@ -37,31 +36,31 @@ func (m *transitMarkers) remove(d *Delivery) {
 	delete(m.all, d)
 }
 
-func bytesAcked(ways []hop) (bytes uint64) {
-	for _, w := range ways {
+func bytesAcked(hops []hop) (bytes uint64) {
+	for _, w := range hops {
 		bytes += w.queue.bytesAcked()
 	}
 	return bytes
 }
 
-// reportProgress tells the senders of those in front of which something has moved.
+// reportProgress notifies the sender of each marker whose next hop has made progress since the last call.
 func (m *transitMarkers) reportProgress() {
-	var on []*Delivery
+	var moving []*Delivery
 	m.mu.Lock()
 	for d, x := range m.all {
-		passed := bytesAcked(x.hops)
-		if Progressed(x.acked, passed) {
-			on = append(on, d)
+		acked := bytesAcked(x.hops)
+		if Progressed(x.acked, acked) {
+			moving = append(moving, d)
 		}
-		x.acked = passed
+		x.acked = acked
 	}
 	m.mu.Unlock()
-	for _, d := range on {
+	for _, d := range moving {
 		d.from.(*Inbound).reportProgress(d, nil)
 	}
 }
 
-// reportProgress tells the node that has sent a mark that something moves in front of it.
+// reportProgress tells the router that sent a flush marker that the path ahead of it is still moving.
 func (in *Inbound) reportProgress(d *Delivery, b *endpoint.Batch) {
 	in.link.Settle(d.ref, amqp.Received{}, b)
 }

@@ -111,7 +111,7 @@ type Forwarder struct {
 	relays     relays
 	resume     resumeCache
 	backlogged backloggedQueues
-	incoming   incoming
+	incoming   incomingStreams
 	streaming  streamOrder
 	markers    transitMarkers
 
@@ -130,11 +130,11 @@ func New(cfg Config) *Forwarder {
 		publishers:  publishers{all: map[*Publisher]struct{}{}, wake: make(chan struct{}, 1)},
 		relays:      relays{all: map[*Publisher]struct{}{}},
 		backlogged:  backloggedQueues{all: map[*SendQueue]struct{}{}},
-		incoming:    incoming{all: map[*Delivery]progress{}},
+		incoming:    incomingStreams{all: map[*Delivery]progress{}},
 	}
 	f.Temporaries.fwd = f
 	f.resume = resumeCache{fwd: f, all: map[wire.Digest]map[wire.Digest]*resumeState{}, live: map[wire.Digest]map[wire.Digest]*liveName{}}
-	f.memory = newMemoryMarks(f.Budget, f.publishers.notify)
+	f.memory = newMemoryMonitor(f.Budget, f.publishers.notify)
 	f.metrics = newMetrics(cfg.Registerer, func() float64 { return float64(f.Budget.Used()) })
 	return f
 }

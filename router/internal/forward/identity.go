@@ -7,10 +7,10 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Anonymous owns what clients make that have not logged in.
+// Anonymous is the user name of clients that have not authenticated.
 const Anonymous = "anonymous"
 
-// Owner is the user that the client has logged in as.
+// Owner returns the authenticated user of a client's connection, or Anonymous.
 func Owner(c *endpoint.Conn) string {
 	if id := c.Identity(); id != "" {
 		return id
@@ -18,8 +18,8 @@ func Owner(c *endpoint.Conn) string {
 	return Anonymous
 }
 
-// ContainerOf names a client's container. A user can't take what another one has. Clients without a container-id, of which nobody knows whether they are
-// the same, get a name for each connection: another one at each call.
+// ContainerOf returns the identity of a client's container. It includes the user, so that one user cannot impersonate
+// another's container. A client without a container-id gets a new random identity on each call.
 func ContainerOf(c *endpoint.Conn) (k wire.Digest) {
 	if hasNoContainerID(c) {
 		rand.Read(k[:])
@@ -28,5 +28,5 @@ func ContainerOf(c *endpoint.Conn) (k wire.Digest) {
 	return wire.DigestOf(c.Identity(), c.Remote().ContainerID)
 }
 
-// hasNoContainerID tells whether a client has an empty container-id. Proton's C library does unless it is told one.
+// hasNoContainerID reports whether a client's container-id is empty, which is the default of Proton's C library.
 func hasNoContainerID(c *endpoint.Conn) bool { return c.Remote().ContainerID == "" }

@@ -8,21 +8,24 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Inbound is the link on which copies of direct messages come in from another node: for clients of this one, and for nodes that are reached by it.
+// Inbound is a link on which another router sends copies of direct messages, for local consumers or for forwarding.
 type Inbound struct {
 	fwd      *Forwarder
 	from     string // the sending router; empty at an edge
 	link     *endpoint.Receiver
-	streams  bool // it is for those that are streamed
+	streams  bool // the link carries large messages
 	priority endpoint.Priority
 	open     openDeliveries
 
-	// Of the last copy: the next one is mostly for the same nodes. Owned by the connection's reader goroutine.
+	// The last lookup in the transit cache, since consecutive copies mostly have the same path. Owned by the
+	// connection's reader goroutine.
 	lastPath    []byte
 	lastCache   *transitCache
 	lastTransit *transit
 }
 
+// Delivered gives a copy to the local consumers and forwards it along its path. It runs on the connection's reader
+// goroutine.
 func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 	d := newDelivery(in, m)
 	d.priority, d.format = in.priority, wire.FormatAMQP
@@ -30,27 +33,27 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 		d.onEnqueue, d.presettled = true, m.Format == formatOnEnqueueSettled
 	}
 	defer in.open.add(d)
-	to, note, err := d.parseInbound(in.streams)
+	to, path, err := d.parseInbound(in.streams)
 	if err != nil {
 		d.rejectMalformed(err, b)
 		return
 	}
-	at := localTransit
-	if note != nil {
-		at = in.transit(note)
+	transit := localTransit
+	if path != nil {
+		transit = in.transit(path)
 	}
 	var clients []*SendQueue
 	var queue *tempQueue
-	if at.local {
+	if transit.local {
 		name, _ := to.Value.Text()
 		if a := in.fwd.Table.Find(string(name)); a != nil {
 			switch x := a.Balancer(); {
-			case note != nil || a.tempOwner != "" || in.from == "":
+			case path != nil || a.tempOwner != "" || in.from == "":
 			case x != nil:
 				d.onEnqueue = false
 				x.OfferRemote(in.from, d, b)
 				return
-			default: // it is for one, which this node has not heard yet: it would give it to all
+			default: // the sender treats the address as anycast but this router does not yet, and would multicast it
 				d.abort(noReceiver, nil, b)
 				return
 			}
@@ -59,36 +62,37 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 			clients = []*SendQueue{o}
 		}
 	}
-	if name, _ := to.Value.Text(); len(name) == 0 && len(at.hops) > 0 {
+	if name, _ := to.Value.Text(); len(name) == 0 && len(transit.hops) > 0 {
 		d.marker = true
-		in.fwd.markers.add(d, at.hops)
+		in.fwd.markers.add(d, transit.hops)
 	}
 	if !d.settled {
 		d.pace(nil)
 	}
 	in.fwd.streaming.begin(d)
-	in.deliverLocally(d, at, clients, queue, &to, b)
-	d.sendToHops(at.hops, &to, b)
+	in.deliverLocally(d, transit, clients, queue, &to, b)
+	d.sendToHops(transit.hops, &to, b)
 	in.fwd.streaming.end(d)
-	d.countLost(in.fwd, dropNoPath, at.unreachable, b)
+	d.countLost(in.fwd, dropNoPath, transit.unreachable, b)
 	d.Distributed(b)
 }
 
-func (in *Inbound) transit(note []byte) *transit {
-	if known := in.fwd.Table.transits.Load(); in.lastCache != known || !bytes.Equal(note, in.lastPath) {
-		in.lastPath, in.lastCache = append(in.lastPath[:0], note...), known
-		in.lastTransit = in.fwd.Table.transit(string(note))
+func (in *Inbound) transit(path []byte) *transit {
+	if known := in.fwd.Table.transits.Load(); in.lastCache != known || !bytes.Equal(path, in.lastPath) {
+		in.lastPath, in.lastCache = append(in.lastPath[:0], path...), known
+		in.lastTransit = in.fwd.Table.transit(string(path))
 	}
 	return in.lastTransit
 }
 
-// deliverLocally gives a copy to clients of this node and to edges below it, unless it is late. Large ones come on several links, and have no order.
-func (in *Inbound) deliverLocally(d *Delivery, at *transit, clients []*SendQueue, queue *tempQueue, to *amqp.Change, b *endpoint.Batch) {
-	if at.local && at.guards != nil && !in.streams {
-		latest := &at.guards[priorityIndex(d.priority)]
-		latest.mu.Lock()
-		defer latest.mu.Unlock()
-		if !latest.admitLocked(&at.epoch) {
+// deliverLocally gives a copy to the local clients and attached edges, unless a later copy has overtaken it. Large
+// messages arrive on several links and are not ordered.
+func (in *Inbound) deliverLocally(d *Delivery, transit *transit, clients []*SendQueue, queue *tempQueue, to *amqp.Change, b *endpoint.Batch) {
+	if transit.local && transit.guards != nil && !in.streams {
+		guard := &transit.guards[priorityIndex(d.priority)]
+		guard.mu.Lock()
+		defer guard.mu.Unlock()
+		if !guard.admitLocked(&transit.epoch) {
 			if len(clients) > 0 {
 				d.countLost(in.fwd, dropLate, 1, b)
 			}
@@ -103,7 +107,8 @@ func (in *Inbound) deliverLocally(d *Delivery, at *transit, clients []*SendQueue
 	}
 }
 
-// settle tells the node that sent the copy. That nobody took it is no outcome: no consumer can say so.
+// settle implements origin. If there was no receiver it settles without a state, which no consumer's outcome can be
+// mistaken for.
 func (in *Inbound) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.Batch) {
 	if d.marker {
 		in.fwd.markers.remove(d)
@@ -122,7 +127,7 @@ func (in *Inbound) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoi
 	}
 	if v == noReceiver {
 		var state amqp.DeliveryState
-		if d.filtered { // nobody changes it any more
+		if d.filtered { // no longer written at this point
 			state = notSelected
 		}
 		in.link.Settle(d.ref, state, b)
@@ -131,11 +136,12 @@ func (in *Inbound) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoi
 	in.link.Settle(d.ref, d.outcome(v, err), b)
 }
 
-func (in *Inbound) outcomeUnknown(bool) { panic("a copy from another node is never captured") }
+func (in *Inbound) outcomeUnknown(bool) { panic("forward: a copy from another router is never stored") }
 
-func (in *Inbound) aborted(d *Delivery, _ *endpoint.Batch) { in.open.remove(d) } // it has got its credit at the beginning
+// its credit was returned when it began to arrive
+func (in *Inbound) aborted(d *Delivery, _ *endpoint.Batch) { in.open.remove(d) }
 
-// SenderSettled handles a copy that the sending node has settled.
+// SenderSettled handles a copy that the sending router has settled.
 func (in *Inbound) SenderSettled(ref endpoint.DeliveryRef, state amqp.DeliveryState, b *endpoint.Batch) {
 	switch d := in.open.find(ref); {
 	case d == nil:
@@ -146,29 +152,29 @@ func (in *Inbound) SenderSettled(ref endpoint.DeliveryRef, state amqp.DeliverySt
 	}
 }
 
-// parseInbound reads where a copy from another node goes, and prepares what goes out.
-func (d *Delivery) parseInbound(streamed bool) (to amqp.Change, note []byte, err error) {
+// parseInbound scans a copy from another router, and returns its address annotation and its path, which may be nil.
+func (d *Delivery) parseInbound(streamed bool) (to amqp.Change, path []byte, err error) {
 	var s amqp.Sections
 	if err := d.scan(&s); err != nil {
 		return to, nil, err
 	}
 	to.Key = annotationTo
 	foreign := false
-	for notes := s.Map(amqp.SectionDeliveryAnnotations); notes.Next(); {
-		switch key, _ := notes.Key().Text(); amqp.Symbol(key) {
+	for annotations := s.Map(amqp.SectionDeliveryAnnotations); annotations.Next(); {
+		switch key, _ := annotations.Key().Text(); amqp.Symbol(key) {
 		case annotationTo:
-			to.Value = notes.Value()
+			to.Value = annotations.Value()
 		case annotationPath:
-			note, _ = notes.Value().Text()
+			path, _ = annotations.Value().Text()
 		case wire.AnnotationFormat:
 			foreign = true
 		}
 	}
 	if _, ok := to.Value.Text(); !ok {
-		return to, nil, amqp.Errorf(amqp.ErrCondInvalidField, "%s is missing", annotationTo)
+		return to, nil, amqp.Errorf(amqp.ErrCondInvalidField, "annotation %s is missing", annotationTo)
 	}
 	if !foreign {
-		return to, note, nil
+		return to, path, nil
 	}
 	unwrap := wire.Unwrap
 	if streamed {
@@ -178,7 +184,7 @@ func (d *Delivery) parseInbound(streamed bool) (to amqp.Change, note []byte, err
 	if wrapped {
 		d.format, d.head, d.bare, d.body = format, nil, content, content
 	}
-	return to, note, err
+	return to, path, err
 }
 
 // NewInbound returns the state of a link on which the router named from sends copies of one priority. from is empty if

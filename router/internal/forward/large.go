@@ -10,33 +10,34 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// A captured message larger than MaxCaptured goes to the store in two: its beginning, which has all that a memory must know, and the rest, which the store reads as it
-// comes in and at its own pace. From the store it comes back the same way.
+// A message larger than MaxInline goes to the store in two parts: a head with every section that the store must read,
+// and a tail that the store reads at its own pace while it arrives. The store delivers it in the same two parts.
 
 const (
-	// minHeadSize is what the beginning has at least.
+	// minHeadSize is the minimum size of the head, in bytes.
 	minHeadSize = 64 << 10
-	// storeBuffer is how far a streamed message may come in ahead of the store, which has some of it in its own memory.
+	// storeBuffer is how many bytes a streamed message may arrive ahead of the store, which also has buffers of its
+	// own.
 	storeBuffer = 256 << 10
 )
 
-// storeLarge gives a large message to the store, and direct subscribers their copies. Until the store has answered, what comes on the same link to the address waits
-// in the route: it has its place behind.
+// storeLarge passes a large message to the store and gives direct subscribers their copies. To preserve order, later
+// messages on the route wait until the store has returned a result.
 func (r *route) storeLarge(d *Delivery, b *endpoint.Batch) {
-	beginning, from := d.copyHead()
-	if len(beginning) > MaxInline {
-		d.abort(rejected, amqp.Errorf(amqp.ErrCondMessageSizeExceeded, "what is in front of the body has more than %d bytes; a durable subscription on %q takes no more", MaxInline, r.address.Name), b)
+	head, from := d.copyHead()
+	if len(head) > MaxInline {
+		d.abort(rejected, amqp.Errorf(amqp.ErrCondMessageSizeExceeded, "the header, annotations and properties exceed %d bytes, the limit for messages stored for %q", MaxInline, r.address.Name), b)
 		return
 	}
 	r.p.mu.Lock()
 	r.large = d
 	r.p.mu.Unlock()
-	rest := d.tailFrom(from)
+	tail := d.tailFrom(from)
 	d.mu.Lock()
-	if aborted := d.answered; aborted || rest == nil { // while it was withheld
+	if aborted := d.reported; aborted || tail == nil { // aborted while it waited for admission
 		d.mu.Unlock()
-		if rest != nil {
-			rest.Close()
+		if tail != nil {
+			tail.Close()
 		}
 		r.largeDone(d)
 		d.abort(released, nil, b)
@@ -47,28 +48,29 @@ func (r *route) storeLarge(d *Delivery, b *endpoint.Batch) {
 	d.mu.Unlock()
 	settled, key := d.settled, d.key
 	r.distribute(d, b)
-	r.p.fwd.store.Publish(store.Publish{Address: r.address.Name, Type: d.expects, Payload: beginning, Tail: rest, Settled: settled, Receipt: largeReceipt{r, d}, Key: key})
+	r.p.fwd.store.Publish(store.Publish{Address: r.address.Name, Type: d.expects, Payload: head, Tail: tail, Settled: settled, Receipt: largeReceipt{r, d}, Key: key})
 }
 
-// copyHead copies the beginning of the message as the store gets it, and says where in its own bytes the rest begins. For who holds the bytes.
+// copyHead returns a copy of the message's head as the store gets it, and the offset in msg at which the tail begins.
+// The caller must hold a reference.
 func (d *Delivery) copyHead() (b []byte, from int) {
 	msg := d.msg.Bytes()
 	if d.format != wire.FormatAMQP {
 		from = min(minHeadSize, len(msg))
-		return append(wire.AppendWrapper(nil, d.format, 0), msg[:from]...), from // see unwrapStream
+		return append(wire.AppendWrapper(nil, d.format, 0), msg[:from]...), from // see wire.UnwrapStream
 	}
 	var s amqp.Sections
-	_, _ = s.ScanHead(msg) // it was scanned before
+	_, _ = s.ScanHead(msg) // scan has validated it
 	for x := range amqp.SectionBody {
 		from = max(from, s.Span(x).End)
 	}
-	const descriptor = 16 // at least so much of the body, so that it is seen where it begins
+	const descriptor = 16 // enough of the body to show where it begins
 	from = min(max(from+descriptor, minHeadSize), len(msg))
 	skipped := len(msg) - len(d.bare)
 	return append(d.head[:len(d.head):len(d.head)], msg[skipped:from]...), from
 }
 
-// tailFrom is the rest of the message; nil if it is aborted. For who holds the bytes.
+// tailFrom returns the message from an offset on, or nil if it was aborted. The caller must hold a reference.
 func (d *Delivery) tailFrom(from int) store.Tail {
 	if d.stream == nil {
 		d.Retain()
@@ -80,7 +82,7 @@ func (d *Delivery) tailFrom(from int) store.Tail {
 	return nil
 }
 
-// bufferedTail is the rest of a message that is all in memory.
+// bufferedTail is the store.Tail of a message that is entirely in memory.
 type bufferedTail struct {
 	d    *Delivery
 	b    []byte
@@ -104,29 +106,29 @@ func (h *bufferedTail) Close() {
 	})
 }
 
-// largeReceipt is told what became of a large message.
+// largeReceipt is the store.Receipt of a large message.
 type largeReceipt struct {
 	r *route
 	d *Delivery
 }
 
-func (l largeReceipt) Done(a store.Result) {
-	l.d.storeDone(a)
+func (l largeReceipt) Done(result store.Result) {
+	l.d.storeDone(result)
 	l.r.largeDone(l.d)
 }
 
-// largeDone lets those go on that wait behind a large message.
+// largeDone unblocks the messages that wait behind the large message d.
 func (r *route) largeDone(d *Delivery) {
 	p := r.p
 	p.mu.Lock()
-	waits := false
+	blocked := false
 	if r.large == d {
 		r.large = nil
-		waits = len(r.blocked) > 0
+		blocked = len(r.blocked) > 0
 		r.releaseAddressLocked()
 	}
 	p.mu.Unlock()
-	if waits {
+	if blocked {
 		p.fwd.blocked.add(r)
 	}
 }

@@ -12,39 +12,43 @@ import (
 	"github.com/posthouse/posthouse/router/internal/mesh"
 )
 
-// Where everybody gets a copy, one goes to each neighbour by whom others are reached, and says its whole way. That neighbour gives it to its own clients, if it is for
-// these, and sends it on as it says. So each node is in one copy, and nobody gets two, whatever nodes believe of the ways while those change; in a settled network copies follow
-// one tree for each origin, and no link carries a message twice. What can't go on is lost until its origin has heard of that: who made a way of his own would put it out of order.
+// Multicast between routers is source-routed. The origin computes a tree that reaches all interested routers, and sends
+// one copy to each neighbor in it, annotated with that neighbor's subtree. The neighbor delivers the copy locally if it
+// is a recipient, and forwards it as the subtree says.
+//
+// Each router appears in exactly one subtree, so it never gets a duplicate, even while routers disagree about the
+// topology (G5). A copy that cannot follow its path is dropped. A transit router never reroutes it, because that could
+// reorder messages.
 
-// annotationPath is a delivery annotation of these copies: where they have entered the network and since which change of the ways (courses.go), and, unless the copy is
-// for the neighbour alone, how it goes on from there (appendWay).
+// annotationPath is the delivery annotation that holds a copy's path epoch (see pathEpoch), followed by its subtree
+// (see appendPath). The subtree is omitted if the copy is only for the neighbor.
 const annotationPath amqp.Symbol = "x-opt-posthouse-way"
 
-// hop is where one copy goes.
+// hop is one copy of a message to a neighbor.
 type hop struct {
-	queue *SendQueue // to the neighbour
+	queue *SendQueue // to the neighbor
 	path  *amqp.Change
-	// alone: the copy is for the neighbour alone. All of these have the same note.
+	// last is set if the neighbor does not forward the copy. All such hops share one path annotation.
 	last bool
 }
 
-// audience is some nodes whose clients receive from the same addresses. These share it: so other ways are a matter of how many audiences there are, and not of how many
-// addresses.
+// audience is a set of routers that are interested in an address. Addresses with the same set share one audience, so
+// the cost of a topology change depends on the number of audiences and not on the number of addresses.
 type audience struct {
-	nodes   []string // sorted; never changed
-	refs    int      // addresses; guarded by table.mu
+	nodes   []string // sorted; immutable
+	refs    int      // addresses that use it; guarded by Table.mu
 	fanouts [NumPriorities]atomic.Pointer[fanout]
 }
 
-// fanout is how copies reach an audience. It is never changed.
+// fanout says how the copies of one priority reach an audience. It is immutable.
 type fanout struct {
 	hops        []hop
-	held        []*pathSwitch // copies for these nodes wait for a new way
-	lastHopPath *amqp.Change  // the note of copies for a neighbour alone; nil: there are none
-	unreachable int           // nodes to whom there is no way
+	held        []*pathSwitch // routers whose copies wait for a path switch
+	lastHopPath *amqp.Change  // the path annotation of last hops; nil if there are none
+	unreachable int           // routers without a path
 }
 
-// all is its nodes; nil has none.
+// all returns the routers of the audience. x may be nil.
 func (x *audience) all() []string {
 	if x == nil {
 		return nil
@@ -54,7 +58,7 @@ func (x *audience) all() []string {
 
 var emptyFanout = &fanout{}
 
-// fanout is how copies of an urgency reach it.
+// fanout returns the current fanout for a priority. x may be nil.
 func (x *audience) fanout(u endpoint.Priority) *fanout {
 	if x == nil {
 		return emptyFanout
@@ -62,10 +66,10 @@ func (x *audience) fanout(u endpoint.Priority) *fanout {
 	return x.fanouts[priorityIndex(u)].Load()
 }
 
-// updateAudienceLocked adds a node to an address's audience, or takes it out.
-func (t *Table) updateAudienceLocked(a *Address, node string, begin bool) {
+// updateAudienceLocked adds a router to the audience of an address, or removes it.
+func (t *Table) updateAudienceLocked(a *Address, node string, add bool) {
 	nodes := slices.DeleteFunc(slices.Clone(a.remote.all()), func(x string) bool { return x == node })
-	if begin {
+	if add {
 		nodes = append(nodes, node)
 		slices.Sort(nodes)
 	}
@@ -88,35 +92,35 @@ func (t *Table) updateAudienceLocked(a *Address, node string, begin bool) {
 	a.remote = x
 }
 
-// routeAudienceLocked finds anew how copies reach an audience.
+// routeAudienceLocked recomputes the fanouts of an audience.
 func (t *Table) routeAudienceLocked(x *audience) {
-	var all *fanout // of those who wait for nothing
-	for rank := range NumPriorities {
+	var all *fanout // shared by the priorities that have no path switch
+	for i := range NumPriorities {
 		var held []*pathSwitch
-		open := make([]string, 0, len(x.nodes))
+		ready := make([]string, 0, len(x.nodes))
 		for _, node := range x.nodes {
-			if c := t.pathsLocked(node)[rank].switching; c != nil {
+			if c := t.pathsLocked(node)[i].switching; c != nil {
 				held = append(held, c)
 			} else {
-				open = append(open, node)
+				ready = append(ready, node)
 			}
 		}
 		to := all
 		if to == nil || len(held) > 0 {
-			to = t.fanoutLocked(open, held)
+			to = t.fanoutLocked(ready, held)
 		}
 		if len(held) == 0 {
 			all = to
 		}
-		x.fanouts[rank].Store(to)
+		x.fanouts[i].Store(to)
 	}
 }
 
-func (t *Table) fanoutLocked(open []string, held []*pathSwitch) *fanout {
+func (t *Table) fanoutLocked(ready []string, held []*pathSwitch) *fanout {
 	to := &fanout{held: held}
-	next, none := t.treeLocked(open)
+	next, unreachable := t.treeLocked(ready)
 	to.hops, to.unreachable = t.hopsLocked(t.epochAnnotation, next)
-	to.unreachable += none
+	to.unreachable += unreachable
 	for _, w := range to.hops {
 		if w.last {
 			to.lastHopPath = w.path
@@ -125,34 +129,36 @@ func (t *Table) fanoutLocked(open []string, held []*pathSwitch) *fanout {
 	return to
 }
 
-// treeLocked says by what ways copies for some nodes go, and to how many there is none. A node that can't speak to this one is no neighbour, but this one may be able to speak to it.
-func (t *Table) treeLocked(nodes []string) (next []mesh.Branch, none int) {
+// treeLocked returns the tree that reaches nodes, and the number of them that are unreachable. A router that is not in
+// the topology is still reachable if the outbound connection to it works.
+func (t *Table) treeLocked(nodes []string) (next []mesh.Branch, unreachable int) {
 	next, lost := t.peers.Spread(nodes)
 	for _, node := range lost {
 		if t.queues[node] == nil {
-			none++
+			unreachable++
 		} else {
 			next = append(next, mesh.Branch{Router: node, Recipient: true})
 		}
 	}
-	return next, none
+	return next, unreachable
 }
 
-// hopsLocked finds the links for copies with this note. For whoever has none just now there is no copy: the network is about to change.
-func (t *Table) hopsLocked(alone *amqp.Change, next []mesh.Branch) (ways []hop, lost int) {
-	for i := range next {
-		b := &next[i]
+// hopsLocked returns the hops to the roots of tree, and the number of recipients behind roots that have no send queue.
+// In that case the topology is about to change.
+func (t *Table) hopsLocked(epoch *amqp.Change, tree []mesh.Branch) (hops []hop, lost int) {
+	for i := range tree {
+		b := &tree[i]
 		link := t.queues[b.Router]
 		switch {
 		case link == nil:
 			lost += recipients(b)
 		case b.Recipient && len(b.Next) == 0:
-			ways = append(ways, hop{link, alone, true})
+			hops = append(hops, hop{link, epoch, true})
 		default:
-			ways = append(ways, hop{link, pathAnnotation(alone, b), false})
+			hops = append(hops, hop{link, pathAnnotation(epoch, b), false})
 		}
 	}
-	return ways, lost
+	return hops, lost
 }
 
 func recipients(b *mesh.Branch) (n int) {
@@ -165,15 +171,16 @@ func recipients(b *mesh.Branch) (n int) {
 	return n
 }
 
-// pathAnnotation is that of a copy that goes on from the neighbour.
-func pathAnnotation(alone *amqp.Change, b *mesh.Branch) *amqp.Change {
-	since, _ := alone.Value.Text()
-	note := amqp.Set(annotationPath, string(appendPath(bytes.Clone(since), b)))
-	return &note
+// pathAnnotation returns the annotation of a copy that the neighbor must forward along b.
+func pathAnnotation(epoch *amqp.Change, b *mesh.Branch) *amqp.Change {
+	epochText, _ := epoch.Value.Text()
+	path := amqp.Set(annotationPath, string(appendPath(bytes.Clone(epochText), b)))
+	return &path
 }
 
-// appendPath writes down a node, with a slash in front if it only hands the copy on, then in the same way those that it hands one to, and a slash: "a/1 b c / /d e / /" is a way by b
-// to b, c and e. Names have no slashes and no blanks.
+// appendPath appends a subtree in preorder: the router's name, prefixed with a slash if it only forwards the copy, then
+// its children, then a slash. For example, " b c / /d e / / /" goes to b, from there to c, and through d to e. Names
+// contain neither slashes nor spaces.
 func appendPath(text []byte, b *mesh.Branch) []byte {
 	text = append(text, ' ')
 	if !b.Recipient {
@@ -186,55 +193,55 @@ func appendPath(text []byte, b *mesh.Branch) []byte {
 	return append(text, " /"...)
 }
 
-// transit is what to do with copies of one note.
+// transit is a parsed path annotation: what this router does with the copies that carry it.
 type transit struct {
 	epoch       pathEpoch
-	guards      *[NumPriorities]OrderGuard // of their origin; nil: they are not compared
-	local       bool                       // it is for this node, too
+	guards      *[NumPriorities]OrderGuard // of the origin; nil if order is not checked
+	local       bool                       // this router is a recipient
 	hops        []hop
-	unreachable int // nodes to whom there is no way from here
+	unreachable int // recipients without a path from here
 }
 
-// localTransit is that of copies without a note.
+// localTransit applies to copies without a path annotation.
 var localTransit = &transit{local: true}
 
-// transitCache are those of the copies that have come since the ways changed.
+// transitCache caches parsed path annotations until the topology changes.
 type transitCache struct {
-	all  sync.Map // by what the note says
+	all  sync.Map // annotation text -> *transit
 	size atomic.Int64
 }
 
-// maxTransitCacheBytes bounds the bytes of their notes. There is one for each audience of each origin, if nobody makes any up.
+// maxTransitCacheBytes bounds the cache. Well-behaved routers use one annotation per origin and audience.
 const maxTransitCacheBytes = 4 << 20
 
-// transit finds out what to do with a copy.
-func (t *Table) transit(note string) *transit {
+// transit returns the parsed form of a path annotation.
+func (t *Table) transit(path string) *transit {
 	known := t.transits.Load()
-	if r, ok := known.all.Load(note); ok {
+	if r, ok := known.all.Load(path); ok {
 		return r.(*transit)
 	}
 	r := &transit{}
-	if words := strings.Fields(note); len(words) > 0 {
+	if words := strings.Fields(path); len(words) > 0 {
 		r.epoch = parseEpoch(words[0])
 		r.guards = t.peers.OrderGuards(r.epoch.origin)
 		r.local = len(words) == 1 || words[1] == t.node
-		alone := amqp.Set(annotationPath, words[0])
+		epoch := amqp.Set(annotationPath, words[0])
 		next, _ := parsePath(words[min(2, len(words)):], 0)
 		t.mu.Lock()
-		r.hops, r.unreachable = t.hopsLocked(&alone, next)
+		r.hops, r.unreachable = t.hopsLocked(&epoch, next)
 		t.mu.Unlock()
 	}
-	known.all.Store(note, r)
-	if known.size.Add(int64(len(note))+100) > maxTransitCacheBytes {
+	known.all.Store(path, r)
+	if known.size.Add(int64(len(path))+100) > maxTransitCacheBytes {
 		t.transits.CompareAndSwap(known, &transitCache{})
 	}
 	return r
 }
 
-// maxHops is how many nodes a copy may go through.
+// maxHops bounds the depth of a path.
 const maxHops = 256
 
-// parsePath undoes appendWay, for all behind a node. It returns what is left.
+// parsePath parses the children of a router in the format of appendPath, and returns the remaining words.
 func parsePath(words []string, hops int) (next []mesh.Branch, rest []string) {
 	if hops > maxHops {
 		return nil, nil
@@ -248,7 +255,8 @@ func parsePath(words []string, hops int) (next []mesh.Branch, rest []string) {
 	return next, words[min(1, len(words)):]
 }
 
-// distribute hands a copy to each direct subscriber, or the message to one. Which of these is said by what says to whom: the address's policy may change meanwhile.
+// distribute gives a copy to each subscriber of a, or passes the message to its balancer. It ends the distributor's
+// part.
 func (d *Delivery) distribute(f *Forwarder, a *Address, b *endpoint.Batch) {
 	f.streaming.begin(d)
 	x := d.multicast(f, a, b)
@@ -260,11 +268,11 @@ func (d *Delivery) distribute(f *Forwarder, a *Address, b *endpoint.Batch) {
 	}
 }
 
-// multicast gives a copy to each of an address's clients, and one to each neighbour that leads to others. The distributor holds the bytes. If the message is for one of these
-// nobody has got it, and who is to choose is returned.
+// multicast gives a copy to each local subscriber and each next hop. For an anycast address it sends nothing and
+// returns the balancer. Both come from one snapshot of the targets, because the policy may change concurrently.
 func (d *Delivery) multicast(f *Forwarder, a *Address, b *endpoint.Batch) Balancer {
 	targets := a.Targets()
-	if targets.audience != nil { // else it has nothing to do with the ways, and does not wait for them
+	if targets.audience != nil { // purely local traffic must not wait for a topology change
 		f.Table.pathMu.RLock()
 		defer f.Table.pathMu.RUnlock()
 		targets = a.Targets()
@@ -291,7 +299,8 @@ func (d *Delivery) multicast(f *Forwarder, a *Address, b *endpoint.Batch) Balanc
 	return nil
 }
 
-// countLost notes copies that can't be sent: there is somebody who wants the message, so it is not as if nobody were there.
+// countLost counts copies that cannot be sent. They count as released, so the message is not treated as having no
+// receivers.
 func (d *Delivery) countLost(f *Forwarder, cause string, copies int, b *endpoint.Batch) {
 	if copies > 0 {
 		if !d.marker {
@@ -302,9 +311,9 @@ func (d *Delivery) countLost(f *Forwarder, cause string, copies int, b *endpoint
 	}
 }
 
-// sendToHops gives copies to neighbours.
-func (d *Delivery) sendToHops(ways []hop, to *amqp.Change, b *endpoint.Batch) {
-	for _, w := range ways {
+// sendToHops gives a copy to each hop.
+func (d *Delivery) sendToHops(hops []hop, to *amqp.Change, b *endpoint.Batch) {
+	for _, w := range hops {
 		var head []byte
 		var err error
 		if w.last {

@@ -9,7 +9,7 @@ import (
 
 // Topic outcomes and publisher pacing.
 //
-// A topic message is accepted on enqueue: once a subscriber's outlet has it, at any node. Subscribers' outcomes never
+// A topic message is accepted on enqueue: once a subscriber's queue has it, at any router. Subscribers' outcomes never
 // reach the publisher. The publisher's credit is therefore tracked separately from the outcome. A message keeps one unit
 // of credit ("is paced") until one of two things happens:
 //
@@ -24,16 +24,17 @@ import (
 //
 //	receiver: received          the copy is queued here; the publisher can be answered
 //	receiver: accepted          a subscriber took it
-//	receiver: stateBuffered     it is queued, and no active subscriber waits for it
+//	receiver: StateBuffered     it is queued, and no active subscriber waits for it
 //	sender:   settles the copy  a subscriber elsewhere took it
 //
 // An edge's publisher link is paced by the interior router like any other. The edge marks the messages that its own
-// subscribers have taken (tagTaken), and the interior router answers accepted or stateBuffered.
+// subscribers have taken (wire.TagTaken), and the interior router settles with accepted or wire.StateBuffered.
 //
 // The obvious alternative, to return credit while a buffer has room, keeps the fastest subscriber's buffer full. A second
 // subscriber that is only slightly behind would then lose messages at once.
 
-// pacing is the flow control state of one delivery. The atomic fields are written under delivery.mu, which guards the rest.
+// pacing is the flow control state of one delivery. The atomic fields are written under Delivery.mu, which guards the
+// rest.
 type pacing struct {
 	on    atomic.Bool // the message holds its publisher's credit
 	taken atomic.Bool // a subscriber has taken it
@@ -45,8 +46,8 @@ type pacing struct {
 	deferred bool // the publisher is answered when pacing ends
 }
 
-// Message formats of direct copies between nodes (3.2.16). The bytes are always an AMQP message. A copy with formatAMQP
-// is settled end to end.
+// Message formats of direct copies between routers (3.2.16). The bytes are always an AMQP message. A copy with
+// wire.FormatAMQP is settled end to end.
 const (
 	formatOnEnqueue        = 0x50480100
 	formatOnEnqueueSettled = 0x50480200 // the publisher sent it settled
@@ -87,8 +88,8 @@ func (d *Delivery) removeWaiter(b *endpoint.Batch) {
 	d.advance(b)
 }
 
-// markTaken ends pacing because a subscriber has taken the message. It locks the outlets to other nodes, so the caller may
-// hold only a client's outlet lock.
+// markTaken ends pacing because a subscriber has taken the message. It locks the queues to other routers, so the only
+// queue lock that the caller may hold is a client's.
 func (d *Delivery) markTaken(b *endpoint.Batch) {
 	if !d.pacing.on.Load() {
 		return
@@ -99,7 +100,7 @@ func (d *Delivery) markTaken(b *endpoint.Batch) {
 	d.copies = nil
 	d.advance(b)
 	for _, c := range copies {
-		if c.outlet.forget(c.ref, nil, b) {
+		if c.queue.forget(c.ref, nil, b) {
 			d.done(accepted, nil, b)
 		}
 	}
@@ -112,7 +113,7 @@ func (d *Delivery) paceLocked(b *endpoint.Batch) (ended bool) {
 	if !p.on.Load() {
 		return false
 	}
-	remote := d.pending // the open parts other than the store are the distributor and copies to other nodes
+	remote := d.pending // the pending parts other than the store are the distributor and the copies to other routers
 	if d.storing {
 		remote--
 	}
@@ -137,7 +138,7 @@ func (d *Delivery) paceLocked(b *endpoint.Batch) (ended bool) {
 // session window stays closed, which stops the others.
 type pacer struct {
 	link     *endpoint.Receiver
-	limit    int64 // bytes
+	limit    int64 // in bytes
 	throttle bool  // false for an edge, whose session also carries all its other traffic
 
 	mu        sync.Mutex
@@ -147,7 +148,7 @@ type pacer struct {
 }
 
 // charge withholds credit for a message and reports whether the byte limit is exceeded.
-func (p *pacer) charge(size int64) (over bool) {
+func (p *pacer) charge(size int64) (exceeded bool) {
 	p.link.Withhold(1)
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -180,12 +181,12 @@ func (p *pacer) paced() int {
 	return p.messages
 }
 
-// A stored message counts as taken if a durable subscriber is attached to its address, so that a slow non-durable
-// subscriber cannot throttle durable ones. A node announces its durable subscribers as interest in durablePrefix plus the
-// address, and only while the address also has non-durable subscribers.
+// DurablePrefix marks interest that announces durable subscribers. A stored message counts as taken if a durable
+// subscriber is attached to its address, so that a slow non-durable subscriber cannot throttle durable ones. A router
+// announces interest in DurablePrefix plus the address, but only while the address also has non-durable subscribers.
 const DurablePrefix = "$durable/"
 
-// durableReaders tracks the attached durable subscribers of an address. table.mu guards all but present.
+// durableReaders tracks the attached durable subscribers of an address. Table.mu guards all fields but present.
 type durableReaders struct {
 	local     int
 	nodes     map[string]struct{}
@@ -225,9 +226,9 @@ func (t *Table) SetRemoteDurable(node, name string, attached bool) {
 func (t *Table) announceDurableLocked(a *Address) {
 	x := &a.durable
 	x.present.Store(x.local+len(x.nodes) > 0)
-	if tell := x.local > 0 && (len(a.clients) > 0 || a.remote != nil); tell != x.announced {
+	if announce := x.local > 0 && (len(a.clients) > 0 || a.remote != nil); announce != x.announced {
 		var consumers uint64
-		if x.announced = tell; tell {
+		if x.announced = announce; announce {
 			consumers = 1
 		}
 		t.upstream.SetInterest(DurablePrefix+a.Name, consumers)

@@ -12,32 +12,39 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// All copies from one node to another go the same way, and so they stay in order. When that way changes, those that take the new one could overtake others that still travel
-// by the old one. So a mark goes behind the last of these, and until it has an answer copies for the node are held where they have come from. The mark is a copy that nobody
-// wants: the node itself answers it when it has all that was in front, or, if the way is broken, whoever can't hand it on. Copies of each urgency have a mark, and a wait, of their own.
+// Message order across path changes (G3).
 //
-// That loses nothing while the old way lasts, and is quick, but it is no proof: beyond a break there may still be some, and a node that has stopped answers nothing. So each copy says since
-// which change it goes its way, and the node where it is to go to its clients drops it if there have been later ones. Its publisher is told as of any that was lost.
+// All copies of one priority from one router to another follow the same path, so they stay in order. When the path
+// changes, new copies could overtake those still on the old path. The origin therefore sends a flush marker down the
+// old path, and holds new copies for that destination until the marker is settled. The marker is a copy with an empty
+// address. The destination settles it after everything before it; if the path is broken, the router that cannot forward
+// it does.
+//
+// This is fast and loses nothing while the old path works, but it is not sufficient: copies may still be in flight
+// beyond a break, and a hung router settles nothing. So each copy also carries its origin's path epoch, and the
+// destination drops a copy whose epoch is older than one that it has already seen (OrderGuard). The publisher sees that
+// like any other lost copy.
 
-// FlushTimeout is how long copies are held for an answer from an old way on which nothing moves.
+// FlushTimeout is how long an old path or connection may make no progress before the router stops waiting for it to
+// drain.
 const FlushTimeout = time.Second
 
-// pathState is how copies of one urgency reach another node.
+// pathState is the path that copies of one priority take to another router.
 type pathState struct {
 	node      string
-	queue     *SendQueue  // to the first on the way
-	path      string      // appendWay; empty: there was none yet
-	switching *pathSwitch // nil: copies go this way
+	queue     *SendQueue  // to the first hop
+	path      string      // in the format of appendPath; empty if there has been none
+	switching *pathSwitch // set while copies are held
 }
 
-// pathsLocked finds a node's, by the rank of urgency.
+// pathsLocked returns the paths to a router, indexed by priorityIndex.
 func (t *Table) pathsLocked(node string) *[NumPriorities]pathState {
 	all := t.paths[node]
 	if all == nil {
 		all = &[NumPriorities]pathState{}
-		link, way := t.currentPathLocked(node)
-		for rank := range all {
-			all[rank] = pathState{node: node, queue: link, path: way}
+		link, path := t.currentPathLocked(node)
+		for i := range all {
+			all[i] = pathState{node: node, queue: link, path: path}
 		}
 		t.paths[node] = all
 	}
@@ -52,54 +59,56 @@ func (t *Table) currentPathLocked(node string) (*SendQueue, string) {
 	return t.queues[next[0].Router], string(appendPath(nil, &next[0]))
 }
 
-// advanceEpochLocked takes the ways as they are now. With changing, no publisher is at work between. It returns the changes that are to begin as soon as mu is given back: that takes the locks of
-// links, and who has one of these may wait for somebody who waits for mu.
-func (t *Table) advanceEpochLocked() (begun []*pathSwitch) {
+// advanceEpochLocked starts a new epoch with the current topology. pathMu must be held, so that no publisher sends
+// meanwhile. It returns the new path switches, which the caller must begin after unlocking mu: begin takes the locks of
+// send queues, which come before mu in the lock order.
+func (t *Table) advanceEpochLocked() (switches []*pathSwitch) {
 	before := t.epochAnnotation
 	t.epoch++
-	since := amqp.Set(annotationPath, t.node+"/"+t.incarnation+"/"+strconv.FormatUint(t.epoch, 36))
-	t.epochAnnotation = &since
+	epoch := amqp.Set(annotationPath, t.node+"/"+t.incarnation+"/"+strconv.FormatUint(t.epoch, 36))
+	t.epochAnnotation = &epoch
 	for node, all := range t.paths {
-		link, way := t.currentPathLocked(node)
-		if way == "" && t.peers.OrderGuards(node) == nil && !slices.ContainsFunc(all[:], func(c pathState) bool { return c.switching != nil }) {
-			delete(t.paths, node) // it is forgotten
+		link, path := t.currentPathLocked(node)
+		if path == "" && t.peers.OrderGuards(node) == nil && !slices.ContainsFunc(all[:], func(c pathState) bool { return c.switching != nil }) {
+			delete(t.paths, node) // the router has been forgotten
 			continue
 		}
-		for rank := range all {
-			switch c := &all[rank]; {
-			case c.switching != nil: // it takes the way that there is when it is over
-			case way == "": // the last one stays known
-			case c.path == "" || c.path == way:
-				c.queue, c.path = link, way
+		for i := range all {
+			switch c := &all[i]; {
+			case c.switching != nil: // finishSwitch picks up the new path
+			case path == "": // remember the last path, which must be flushed before another is used
+			case c.path == "" || c.path == path:
+				c.queue, c.path = link, path
 			default:
-				c.switching = &pathSwitch{table: t, state: c, priority: endpoint.PriorityLow + endpoint.Priority(rank), old: c.queue, oldPath: c.path, epoch: before, timeout: t.flushTimeout}
-				begun = append(begun, c.switching)
+				c.switching = &pathSwitch{table: t, state: c, priority: endpoint.PriorityLow + endpoint.Priority(i), old: c.queue, oldPath: c.path, epoch: before, timeout: t.flushTimeout}
+				switches = append(switches, c.switching)
 			}
 		}
 	}
-	return begun
+	return switches
 }
 
-// pathSwitch is a course between two ways.
+// pathSwitch holds the copies for one pathState while its old path is being flushed. It is the origin of the flush
+// marker.
 type pathSwitch struct {
 	table    *Table
 	state    *pathState
 	priority endpoint.Priority
 	old      *SendQueue
 	oldPath  string
-	epoch    *amqp.Change // of the copies that have gone the old way
+	epoch    *amqp.Change // the epoch of the copies on the old path
 	timeout  time.Duration
-	timer    *time.Timer // set when it begins
+	timer    *time.Timer // set by begin
 	finished atomic.Bool
-	reports  atomic.Uint64 // how often nodes on the old way have said that something moves there
-	// When it was looked at last; owned by late.
-	lastReports uint64 // news
-	lastAcked   uint64 // what had gone out here
+	reports  atomic.Uint64 // progress reports from routers on the old path
+	// The values at the last checkProgress. Owned by the timer.
+	lastReports uint64
+	lastAcked   uint64
 
 	mu    sync.Mutex
 	held  []heldCopy
 	bytes int64
-	fwd   *Forwarder // of held
+	fwd   *Forwarder // set with the first held copy
 }
 
 type heldCopy struct {
@@ -107,19 +116,19 @@ type heldCopy struct {
 	to *amqp.Change
 }
 
-// begin sends the mark down the old way. changing is held, and mu is not.
+// begin sends the flush marker down the old path. Table.pathMu must be held, and Table.mu must not.
 func (x *pathSwitch) begin() {
-	since, _ := x.epoch.Value.Text()
+	epoch, _ := x.epoch.Value.Text()
 	empty := amqp.Message{Data: [][]byte{nil}}
 	d := &Delivery{from: x, marker: true, priority: x.priority, pending: 1, refs: 1, msg: endpoint.NewMessage(empty.Append(nil), nil)}
 	var s amqp.Sections
 	err := d.scan(&s)
 	var head []byte
 	if err == nil {
-		head, err = d.encodeHead(&s, amqp.Set(annotationTo, ""), amqp.Set(annotationPath, string(since)+x.oldPath))
+		head, err = d.encodeHead(&s, amqp.Set(annotationTo, ""), amqp.Set(annotationPath, string(epoch)+x.oldPath))
 	}
 	if err != nil {
-		panic("mark: " + err.Error()) // it is ours
+		panic("forward: encode flush marker: " + err.Error())
 	}
 	x.lastAcked = x.old.bytesAcked()
 	x.timer = time.AfterFunc(time.Hour, x.checkProgress)
@@ -129,21 +138,21 @@ func (x *pathSwitch) begin() {
 	d.Distributed(nil)
 }
 
-// checkProgress ends the wait if nothing has moved on the old way since it was looked at last.
+// checkProgress ends the switch if the old path has made no progress since the last check.
 func (x *pathSwitch) checkProgress() {
-	heard, passed := x.reports.Load(), x.old.bytesAcked()
-	moves := heard != x.lastReports || Progressed(x.lastAcked, passed)
-	x.lastReports, x.lastAcked = heard, passed
+	reports, acked := x.reports.Load(), x.old.bytesAcked()
+	progressed := reports != x.lastReports || Progressed(x.lastAcked, acked)
+	x.lastReports, x.lastAcked = reports, acked
 	switch {
 	case x.finished.Load():
-	case moves:
+	case progressed:
 		x.timer.Reset(x.timeout)
 	default:
 		x.end()
 	}
 }
 
-// bytesAcked is how many bytes the connection of a link has taken to its other end.
+// bytesAcked returns how many bytes the peer has acknowledged on the queue's connection.
 func (o *SendQueue) bytesAcked() uint64 {
 	if o.Link == nil {
 		return 0
@@ -151,22 +160,24 @@ func (o *SendQueue) bytesAcked() uint64 {
 	return o.Link.Conn().BytesAcked()
 }
 
-// Progressed tells whether more than heartbeats has gone over a connection between two looks.
+// Progressed reports whether two readings of a connection's byte count differ by more than heartbeats would explain.
 func Progressed(before, now uint64) bool { return now-before >= 1<<10 }
 
-// reportProgress notes that something moves on the old way behind the first node.
+// reportProgress records a progress report from a router on the old path.
 func (x *pathSwitch) reportProgress(*Delivery, *endpoint.Batch) { x.reports.Add(1) }
 
-// settle is that to the mark (origin): all in front of it is there, or lost. Whoever tells has locks.
+// settle implements origin: everything before the marker has arrived or is lost. The caller may hold locks.
 func (x *pathSwitch) settle(*Delivery, outcomeKind, *amqp.Error, *endpoint.Batch) { x.end() }
 
-func (x *pathSwitch) outcomeUnknown(bool) { panic("a mark is never captured") }
+func (x *pathSwitch) outcomeUnknown(bool) { panic("forward: a flush marker is never stored") }
 
-func (x *pathSwitch) aborted(*Delivery, *endpoint.Batch) { panic("a mark is never streamed") }
+func (x *pathSwitch) aborted(*Delivery, *endpoint.Batch) {
+	panic("forward: a flush marker is never streamed")
+}
 
 func (x *pathSwitch) end() { x.table.peers.Defer(func() { x.table.finishSwitch(x) }) }
 
-// hold keeps a copy until there is a way.
+// hold buffers a copy until the switch finishes, or drops it if Config.NodeWindow or memory is exhausted.
 func (x *pathSwitch) hold(f *Forwarder, d *Delivery, to *amqp.Change, b *endpoint.Batch) {
 	size, window := int64(d.size()), f.cfg.NodeWindow
 	x.mu.Lock()
@@ -188,7 +199,7 @@ func (x *pathSwitch) hold(f *Forwarder, d *Delivery, to *amqp.Change, b *endpoin
 	}
 }
 
-// finishSwitch ends a change: what was held goes first by the way that there is now.
+// finishSwitch moves to the current path and sends the held copies on it, ahead of any new ones.
 func (t *Table) finishSwitch(x *pathSwitch) {
 	t.pathMu.Lock()
 	defer t.pathMu.Unlock()
@@ -206,19 +217,19 @@ func (t *Table) finishSwitch(x *pathSwitch) {
 		t.routeAudienceLocked(a)
 	}
 	next, _ := t.treeLocked([]string{c.node})
-	ways, _ := t.hopsLocked(t.epochAnnotation, next)
+	hops, _ := t.hopsLocked(t.epochAnnotation, next)
 	t.mu.Unlock()
 	for _, h := range x.held {
-		x.release(h, ways)
+		x.release(h, hops)
 	}
 }
 
-// release sends a held copy on, or gives it up: there is no way any more.
-func (x *pathSwitch) release(h heldCopy, ways []hop) {
+// release sends a held copy, or drops it if there is no path.
+func (x *pathSwitch) release(h heldCopy, hops []hop) {
 	defer h.d.Release()
-	if len(ways) == 1 {
-		if head, err := h.d.encodeHead(nil, *h.to, *ways[0].path); err == nil {
-			ways[0].queue.offer(h.d, head, nil)
+	if len(hops) == 1 {
+		if head, err := h.d.encodeHead(nil, *h.to, *hops[0].path); err == nil {
+			hops[0].queue.offer(h.d, head, nil)
 			return
 		}
 	}
@@ -226,21 +237,21 @@ func (x *pathSwitch) release(h heldCopy, ways []hop) {
 	h.d.done(released, nil, nil)
 }
 
-// dropHeld lets go of all that is held: the router stops.
+// dropHeld drops all held copies at shutdown.
 func (t *Table) dropHeld() {
 	t.pathMu.Lock()
 	defer t.pathMu.Unlock()
-	var begun []*pathSwitch
+	var switches []*pathSwitch
 	t.mu.Lock()
 	for _, all := range t.paths {
 		for _, c := range all {
 			if c.switching != nil {
-				begun = append(begun, c.switching)
+				switches = append(switches, c.switching)
 			}
 		}
 	}
 	t.mu.Unlock()
-	for _, x := range begun {
+	for _, x := range switches {
 		x.finished.Store(true)
 		x.timer.Stop()
 		for _, h := range x.held {
@@ -250,7 +261,7 @@ func (t *Table) dropHeld() {
 	}
 }
 
-// pathEpoch says of a copy since when it goes its way: the origin, its start and the number of the change.
+// pathEpoch identifies the topology with which an origin routed a copy. Its text form is "origin/incarnation/number".
 type pathEpoch struct {
 	origin, incarnation string
 	number              uint64
@@ -258,19 +269,21 @@ type pathEpoch struct {
 
 func parseEpoch(word string) (s pathEpoch) {
 	origin, rest, _ := strings.Cut(word, "/")
-	life, number, _ := strings.Cut(rest, "/")
-	s.origin, s.incarnation = origin, life
+	incarnation, number, _ := strings.Cut(rest, "/")
+	s.origin, s.incarnation = origin, incarnation
 	s.number, _ = strconv.ParseUint(number, 36, 64)
 	return s
 }
 
-// OrderGuard is the last change of which copies have come from a node. Its lock is held until they are given to this one's clients.
+// OrderGuard holds the newest path epoch seen from one origin at one priority. Its lock is held while a copy is given
+// to the local consumers.
 type OrderGuard struct {
 	mu sync.Mutex
 	pathEpoch
 }
 
-// admitLocked notes a copy, and tells whether it has come in its turn. One from another start of its origin has no publisher in common with those before.
+// admitLocked records the epoch of a copy, and returns false if the copy has been overtaken. Copies from different
+// incarnations of the origin have no publisher in common, so they are not compared.
 func (l *OrderGuard) admitLocked(s *pathEpoch) bool {
 	if s.incarnation == l.incarnation && s.number < l.number {
 		return false

@@ -13,17 +13,18 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// noConsumers is why publishers have no credit to an address of which one gets each message, while nobody is there.
+// noConsumers is the pressure reason of an anycast address without consumers.
 const noConsumers = "no-consumers"
 
-// lowShare is the part of a publisher's window that it has at PressureLow.
+// lowShare divides a publisher's credit window at store.PressureLow.
 const lowShare = 64
 
-// propPressure tells a publisher, in the properties of a flow, why it is warned or has less credit; "ok" when that is over.
+// propPressure is the flow property that tells a publisher the pressure level and its reason, or "ok".
 const propPressure amqp.Symbol = "posthouse:pressure"
 
-// memoryMonitor watches the payloads in this node's memory: from warn on all publishers are told, from low on they have less
-// credit, from full on what would have to be kept, or to wait, is refused, and at the budget's limit, which lies above, the readers wait.
+// memoryMonitor derives the pressure level from the memory that payloads use. At warn, publishers are notified. At low,
+// their credit is reduced. At full, publishes that would be stored or wait for admission are rejected. At the budget's
+// limit, which is higher still, connections stop reading.
 type memoryMonitor struct {
 	budget          *endpoint.Budget
 	warn, low, full int64
@@ -31,11 +32,11 @@ type memoryMonitor struct {
 	changed         func()
 }
 
-func newMemoryMarks(b *endpoint.Budget, changed func()) *memoryMonitor {
+func newMemoryMonitor(b *endpoint.Budget, changed func()) *memoryMonitor {
 	return &memoryMonitor{budget: b, warn: b.Limit() / 8 * 5, low: b.Limit() / 4 * 3, full: b.Limit() / 8 * 7, changed: changed}
 }
 
-// isFull is asked for each publish that is captured or withheld.
+// isFull reports whether the level is store.PressureFull. It is called for each publish that is stored or must wait.
 func (m *memoryMonitor) isFull() bool {
 	used := m.budget.Used()
 	return used >= m.low && m.update(used) == store.PressureFull
@@ -45,10 +46,10 @@ func (m *memoryMonitor) isFull() bool {
 // the level to the point where publishers are affected.
 func (m *memoryMonitor) crowded() bool { return m.budget.Used() >= m.budget.Limit()/2 }
 
-// isLow tells whether publishers have less credit for it.
+// isLow reports whether the level is at least store.PressureLow.
 func (m *memoryMonitor) isLow() bool { return store.PressureLevel(m.level.Load()) >= store.PressureLow }
 
-// update finds the level. The way back is an eighth of the limit longer than the way there.
+// update recomputes the level, with a hysteresis of an eighth of the limit.
 func (m *memoryMonitor) update(used int64) store.PressureLevel {
 	before := store.PressureLevel(m.level.Load())
 	warn, low, full := m.warn, m.low, m.full
@@ -76,10 +77,10 @@ func (m *memoryMonitor) update(used int64) store.PressureLevel {
 	return level
 }
 
-var errNoMemory = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded, Description: "not kept: this node's memory is used up",
+var errNoMemory = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded, Description: "not stored: the node is out of memory",
 	Info: map[amqp.Symbol]any{"reason": "memory", "retry-after-ms": uint32(1000)}}
 
-// publishers are all links of clients that publish.
+// publishers is the set of attached publishers.
 type publishers struct {
 	mu   sync.Mutex
 	all  map[*Publisher]struct{}
@@ -104,7 +105,7 @@ func (h *publishers) remove(p *Publisher) {
 	h.mu.Unlock()
 }
 
-// notify makes watchPressure look again. It never blocks.
+// notify wakes watchPressure. It never blocks.
 func (h *publishers) notify() {
 	select {
 	case h.wake <- struct{}{}:
@@ -112,14 +113,14 @@ func (h *publishers) notify() {
 	}
 }
 
-// memoryPollInterval is how often the memory in use is looked at: it rises and falls where nobody could tell.
+// memoryPollInterval is how often the memory level is recomputed. The budget has no change notification.
 const memoryPollInterval = 100 * time.Millisecond
 
-// watchPressure gives publishers the credit that there is room for.
+// watchPressure updates the credit of all publishers whenever memory or store pressure changes, until ctx is done.
 func (f *Forwarder) watchPressure(ctx context.Context) {
 	t := time.NewTicker(memoryPollInterval)
 	defer t.Stop()
-	told := store.PressureNone
+	logged := store.PressureNone
 	for {
 		select {
 		case <-ctx.Done():
@@ -129,10 +130,10 @@ func (f *Forwarder) watchPressure(ctx context.Context) {
 			continue
 		case <-f.publishers.wake:
 		}
-		if level := store.PressureLevel(f.memory.level.Load()); level != told {
-			told = level
+		if level := store.PressureLevel(f.memory.level.Load()); level != logged {
+			logged = level
 			f.metrics.memory.Set(float64(level))
-			f.cfg.Logger.Warn("memory level changes", "to", level.String(), "used", f.Budget.Used(), "limit", f.Budget.Limit())
+			f.cfg.Logger.Warn("memory pressure changed", "to", level.String(), "used", f.Budget.Used(), "limit", f.Budget.Limit())
 		}
 		for _, p := range f.publishers.list() {
 			p.UpdateCredit()
@@ -140,19 +141,20 @@ func (f *Forwarder) watchPressure(ctx context.Context) {
 	}
 }
 
-// currentPressure is the worst that the publisher has to heed. A relay's is the node's alone: what one address can't take is refused.
+// currentPressure returns the higher of the memory pressure and the store's pressure for the address. An anonymous link
+// is subject only to the former: its messages to an address under pressure are rejected individually.
 func (p *Publisher) currentPressure() store.Pressure {
-	var now store.Pressure
+	var pressure store.Pressure
 	if p.route != nil && p.route.address.tempOwner == "" {
-		now = p.fwd.store.Pressure(p.route.address.Name)
+		pressure = p.fwd.store.Pressure(p.route.address.Name)
 	}
-	if level := store.PressureLevel(p.fwd.memory.level.Load()); level > now.Level {
+	if level := store.PressureLevel(p.fwd.memory.level.Load()); level > pressure.Level {
 		return store.Pressure{level, "memory"}
 	}
-	return now
+	return pressure
 }
 
-// UpdateCredit gives the link the window that there is room for now.
+// UpdateCredit resizes the publisher's credit window to match the current pressure.
 func (p *Publisher) UpdateCredit() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -161,21 +163,21 @@ func (p *Publisher) UpdateCredit() {
 
 func (p *Publisher) updateCreditLocked() {
 	whole := uint32(p.fwd.cfg.LinkCredit)
-	now := p.currentPressure()
+	pressure := p.currentPressure()
 	share := whole
 	if p.route != nil {
 		if a := p.route.address; a.Balancer() != nil && !a.HasConsumers() {
-			now, p.rejectedOnce = store.Pressure{store.PressureFull, noConsumers}, true
+			pressure, p.rejectedOnce = store.Pressure{store.PressureFull, noConsumers}, true
 		}
 	}
-	p.rejectedOnce = p.rejectedOnce && now.Level == store.PressureFull
+	p.rejectedOnce = p.rejectedOnce && pressure.Level == store.PressureFull
 	switch {
-	case now.Level == store.PressureLow:
+	case pressure.Level == store.PressureLow:
 		share = max(whole/lowShare, 1)
 	case p.rejectedOnce:
 		share = 0
-	case now.Level == store.PressureFull:
-		share = 1 // who has no credit can't be told why
+	case pressure.Level == store.PressureFull:
+		share = 1 // allow one message, so that its rejection tells the publisher why
 	}
 	before := whole - p.withheld
 	p.withheld = whole - share
@@ -185,17 +187,17 @@ func (p *Publisher) updateCreditLocked() {
 	case share > before:
 		p.link.Grant(share-before, nil)
 	}
-	if now == p.pressure {
+	if pressure == p.pressure {
 		return
 	}
-	p.pressure, p.pressureSince = now, time.Now()
-	if now.Level >= store.PressureLow {
-		p.fwd.metrics.narrowed.WithLabelValues(now.Reason).Inc()
+	p.pressure, p.pressureSince = pressure, time.Now()
+	if pressure.Level >= store.PressureLow {
+		p.fwd.metrics.creditReduced.WithLabelValues(pressure.Reason).Inc()
 	}
 	p.sendPressureLocked()
 }
 
-// sendPressureLocked tells the publisher why its credit is what it is.
+// sendPressureLocked sends the current pressure to the client in a flow frame.
 func (p *Publisher) sendPressureLocked() {
 	text := p.pressure.Level.String()
 	if p.pressure.Reason != "" {
@@ -204,7 +206,7 @@ func (p *Publisher) sendPressureLocked() {
 	p.link.SetFlowProperties(map[amqp.Symbol]any{propPressure: text}, nil)
 }
 
-// noteRejection notes that the publisher has heard a refusal: while nothing can be kept it gets no credit for more.
+// noteRejection records that a message is being rejected. Under full pressure the publisher then gets no more credit.
 func (p *Publisher) noteRejection() {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -6,19 +6,19 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Between nodes, copies of urgent messages go before others, and those of bulk behind them: each by a link of its own, in a session of its own, so that neither credit nor window that
-// one of them waits for holds up another. So order is kept among messages of one urgency.
+// Copies between routers fall into three priority classes. Each class has its own link and session, so that a class
+// that waits for credit or for its session window does not delay another. Order is preserved only within a class.
 
-// NumPriorities is how many there are.
+// NumPriorities is the number of priority classes.
 const NumPriorities = int(endpoint.PriorityHigh-endpoint.PriorityLow) + 1
 
-// DirectLinks are the names of the links, by urgency.
+// DirectLinks holds the names of the links for direct messages, from the lowest priority to the highest.
 var DirectLinks = [NumPriorities]string{wire.LinkDirect + ".bulk", wire.LinkDirect, wire.LinkDirect + ".urgent"}
 
-// priorityIndex is an urgency's place in arrays.
+// priorityIndex returns the index of a priority class in arrays such as DirectLinks.
 func priorityIndex(u endpoint.Priority) int { return int(u - endpoint.PriorityLow) }
 
-// priorityClass is that of a message with this priority (3.2.1). Most have none, which is 4.
+// priorityClass returns the class of an AMQP message priority (3.2.1), whose default is 4.
 func priorityClass(priority uint8) endpoint.Priority {
 	switch {
 	case priority < amqp.DefaultPriority:
@@ -29,7 +29,7 @@ func priorityClass(priority uint8) endpoint.Priority {
 	return endpoint.PriorityNormal
 }
 
-// priorityOf is that of a message: by the address's policy, or by its own header.
+// priorityOf returns the class of a message, from the address's policy or else from its header.
 func (r *route) priorityOf(s *amqp.Sections) endpoint.Priority {
 	if !r.perMessagePriority {
 		return priorityClass(r.priority)
@@ -37,10 +37,10 @@ func (r *route) priorityOf(s *amqp.Sections) endpoint.Priority {
 	if h, err := s.Header(); err == nil {
 		return priorityClass(h.Priority)
 	}
-	return endpoint.PriorityNormal // it has been read before, so this is never so
+	return endpoint.PriorityNormal // unreachable: scan has validated the header
 }
 
-// queueFor finds the link for a copy; nil: there is none.
+// queueFor returns the queue of this receiver that carries d, or nil if there is none.
 func (o *SendQueue) queueFor(d *Delivery) *SendQueue {
 	switch {
 	case d.stream != nil:
@@ -51,7 +51,7 @@ func (o *SendQueue) queueFor(d *Delivery) *SendQueue {
 	return o
 }
 
-// ByPriority are all those for copies that are not streamed.
+// ByPriority returns the receiver's queues for messages that are not streamed, from the lowest priority to the highest.
 func (o *SendQueue) ByPriority() []*SendQueue {
 	if o.byPriority == nil {
 		return []*SendQueue{o}
@@ -59,16 +59,17 @@ func (o *SendQueue) ByPriority() []*SendQueue {
 	return o.byPriority[:]
 }
 
-// OpenPeerQueues attaches the links for copies of direct messages, the usual one in this session. It returns that.
-func (f *Forwarder) OpenPeerQueues(usual *endpoint.Session, node string, streams *StreamLinks) (main *SendQueue, err error) {
+// OpenPeerQueues attaches the links for direct messages to another router, and returns the primary queue, which has
+// normal priority and uses the given session. The data of each link is its *SendQueue.
+func (f *Forwarder) OpenPeerQueues(session *endpoint.Session, node string, streams *StreamLinks) (main *SendQueue, err error) {
 
 	main = &SendQueue{}
-	ranks := &[NumPriorities]*SendQueue{}
+	queues := &[NumPriorities]*SendQueue{}
 	for u := endpoint.PriorityLow; u <= endpoint.PriorityHigh; u++ {
-		o, s := main, usual
+		o, s := main, session
 		if u != endpoint.PriorityNormal {
 			o = &SendQueue{primary: main}
-			if s, err = usual.Conn().Begin(); err != nil {
+			if s, err = session.Conn().Begin(); err != nil {
 				return nil, err
 			}
 		}
@@ -79,9 +80,9 @@ func (f *Forwarder) OpenPeerQueues(usual *endpoint.Session, node string, streams
 		}
 		o.Link.SetPriority(u)
 		o.fwd, o.Node, o.mode, o.window = f, node, amqp.SenderMixed, f.cfg.NodeWindow
-		ranks[priorityIndex(u)] = o
+		queues[priorityIndex(u)] = o
 	}
-	main.streamQueue, main.byPriority = streams.pick, ranks
+	main.streamQueue, main.byPriority = streams.pick, queues
 	streams.SetPrimary(main)
 	return main, nil
 }

@@ -10,18 +10,20 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// Producers. A publisher whose link is lost does not know what became of its last messages. If it has a name, and its messages have ids, it can send them again
-// over any link, at any node: what is kept is kept once. The link names it (propProducer), or the address's policy takes the client's container-id
-// for a name. Only the store remembers messages, so direct subscribers get each copy.
+// Producer deduplication. A publisher whose link is lost does not know the outcome of its last messages. If it has a
+// producer name and its messages have IDs, it can resend them on any link at any router, and the store keeps each once.
+// The name comes from the link property propProducer, or from the container-id if the address's policy says so. Only
+// the store deduplicates, so direct subscribers get every copy.
 
-// Link properties of a publisher: its name, and in the attach's answer for how long its messages are known.
+// Link properties: the producer's name, and, in the attach response, the deduplication window.
 const (
 	propProducer         amqp.Symbol = "posthouse:producer"
 	propProducerWindow   amqp.Symbol = "posthouse:producer-window"   // milliseconds
-	propProducerMessages amqp.Symbol = "posthouse:producer-messages" // to the same address
+	propProducerMessages amqp.Symbol = "posthouse:producer-messages" // messages to the same address
 )
 
-// ProducerID reads who publishes over a link; nil: the link does not say.
+// ProducerID returns the identity of the producer that a link names, or nil if it names none. It returns an error if
+// the link cannot be deduplicated as the client or the policy requires.
 func (f *Forwarder) ProducerID(l *endpoint.Receiver, target *amqp.Target) (*[16]byte, *amqp.Error) {
 	v, named := l.Remote().Properties[propProducer]
 	if !named {
@@ -34,41 +36,41 @@ func (f *Forwarder) ProducerID(l *endpoint.Receiver, target *amqp.Target) (*[16]
 	if s, is := v.(amqp.Symbol); is {
 		name, ok = string(s), true
 	}
-	wrong := ""
+	problem := ""
 	switch {
 	case !ok:
-		wrong = "must be a string"
+		problem = "must be a string"
 	case name == "":
-		wrong = "is empty: name the producer, and give it the same name each time"
+		problem = "must not be empty; use a name that stays the same across reconnects"
 	case target.Dynamic || TemporaryOwner(target.Address) != "":
-		wrong = "what is sent to a temporary address is not kept, so nobody would know it again"
+		problem = "messages to a temporary address are not stored, so they cannot be deduplicated"
 	case target.Address != "" && f.store.Distribution(target.Address).Anycast():
-		wrong = fmt.Sprintf("each message to %q goes to one consumer, and none is kept, so nobody would know it again", target.Address)
+		problem = fmt.Sprintf("messages to the anycast address %q are not stored, so they cannot be deduplicated", target.Address)
 	default:
 		id := [16]byte(wire.DigestOf("producer", Owner(l.Conn()), name))
 		return &id, nil
 	}
-	err := amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: %s", propProducer, wrong)
+	err := amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: %s", propProducer, problem)
 	err.Info = map[amqp.Symbol]any{"property": string(propProducer)}
 	return nil, err
 }
 
 func errNoContainer(address string) *amqp.Error {
-	return amqp.Errorf(amqp.ErrCondInvalidField, "messages to %q are known by their client's container-id, and that is empty: set one, or the link property %s", address, propProducer)
+	return amqp.Errorf(amqp.ErrCondInvalidField, "messages to %q are deduplicated by container-id, which is empty; set one, or set the link property %s", address, propProducer)
 }
 
-// ProducerProperties tell for how long messages are known, if they are.
+// ProducerProperties returns the link properties for the attach response that describe deduplication, or nil.
 func (p *Publisher) ProducerProperties() map[amqp.Symbol]any {
-	of := store.Deduplication{}
+	dedup := store.Deduplication{}
 	if p.route != nil {
-		of = p.fwd.store.Deduplication(p.route.address.Name)
+		dedup = p.fwd.store.Deduplication(p.route.address.Name)
 	}
 	out := map[amqp.Symbol]any{}
 	if p.producer != nil {
 		out[propProducer] = p.link.Remote().Properties[propProducer]
 	}
-	if p.route != nil && (p.producer != nil || of.All) && p.route.mayBeStored() {
-		out[propProducerWindow], out[propProducerMessages] = of.Window.Millis, of.Window.Messages
+	if p.route != nil && (p.producer != nil || dedup.All) && p.route.mayBeStored() {
+		out[propProducerWindow], out[propProducerMessages] = dedup.Window.Millis, dedup.Window.Messages
 	}
 	if len(out) == 0 {
 		return nil
@@ -76,20 +78,20 @@ func (p *Publisher) ProducerProperties() map[amqp.Symbol]any {
 	return out
 }
 
-// assignKey gives a message its key, if it is a producer's. It runs on the reader goroutine of the publisher's connection.
+// assignKey sets the deduplication key of a message, if it needs one. It runs on the connection's reader goroutine.
 func (r *route) assignKey(d *Delivery, s *amqp.Sections) *amqp.Error {
 	p := r.p
 	if p.edge != nil {
-		return nil // it was named there
+		return nil // the edge has assigned it
 	}
 	if p.producer == nil && !r.dedup.All || !r.mayBeStored() {
 		return nil
 	}
-	who := p.producerID()
-	if who == nil {
+	producer := p.producerID()
+	if producer == nil {
 		return errNoContainer(r.address.Name)
 	}
-	key := &store.Key{Producer: *who, Window: r.dedup.Window}
+	key := &store.Key{Producer: *producer, Window: r.dedup.Window}
 	id, err := s.Property(amqp.PropertyMessageID)
 	if err != nil {
 		return amqp.Errorf(amqp.ErrCondDecodeError, "the message can't be read: %v", err)
@@ -102,7 +104,7 @@ func (r *route) assignKey(d *Delivery, s *amqp.Sections) *amqp.Error {
 	return nil
 }
 
-// producerID is who publishes, by the link's word or else the container-id; nil: there is neither.
+// producerID returns the producer that the link names, or else the one derived from the container-id, or nil.
 func (p *Publisher) producerID() *[16]byte {
 	if p.producer != nil {
 		return p.producer
@@ -115,16 +117,17 @@ func (p *Publisher) producerID() *[16]byte {
 }
 
 func (p *Publisher) errNoID() *amqp.Error {
-	why := fmt.Sprintf("set one, or attach without the link property %s", propProducer)
+	hint := fmt.Sprintf("set one, or attach without the link property %s", propProducer)
 	if p.producer == nil {
-		why = "the address's policy asks for one (deduplicate: container)"
+		hint = "the address's policy requires one (deduplicate: container)"
 	}
-	err := amqp.Errorf(amqp.ErrCondInvalidField, "the message has no message-id, by which it would be known if it came again: %s", why)
+	err := amqp.Errorf(amqp.ErrCondInvalidField, "the message has no message-id for deduplication: %s", hint)
 	err.Info = map[amqp.Symbol]any{"field": "message-id"}
 	return err
 }
 
-// idDigest stands for a message-id: a ulong 1, a string "1" and a binary "1" are three (3.2.4). False: it is none.
+// idDigest hashes a message-id with its type, so that ulong 1, string "1" and binary "1" differ (3.2.4). It returns
+// false if id is absent or has an invalid type.
 func idDigest(id amqp.Raw) (out [16]byte, ok bool) {
 	v, err := id.Value()
 	if err != nil {

@@ -11,35 +11,36 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// MaxInline is the largest message that the store gets in one piece.
+// MaxInline is the size in bytes of the largest message that the store gets in one piece.
 const MaxInline = 1 << 20
 
-// Publisher is a link that brings messages from a client: all to one address, or each to the one that it names (a relay). It grants
-// credit up to a window, and again as messages are answered.
+// Publisher is a link on which a client or an edge publishes: to one address, or, on an anonymous link, to the address
+// in each message. It has a window of Config.LinkCredit messages, and regains a credit with each outcome.
 type Publisher struct {
 	fwd   *Forwarder
 	link  *endpoint.Receiver
-	route *route         // nil: a relay
-	relay *relay         // nil: there is only one address
-	edge  *edgePublisher // nil: it is a client
+	route *route         // nil for an anonymous link
+	relay *relay         // set for an anonymous link
+	edge  *edgePublisher // nil for a client's link
 
 	expects store.AddressType // from the target's capabilities
 
-	producer  *[16]byte // who publishes, as the link says (producer.go); nil: it does not
-	container *[16]byte // ... and as its client's container-id says, once that was needed; owned by the reader goroutine
+	producer  *[16]byte // from the link property (producer.go); may be nil
+	container *[16]byte // from the container-id, computed on first use; owned by the reader goroutine
 
 	mu            sync.Mutex
-	unknown       int // messages whose outcome is not known
+	unknown       int // messages whose outcome is unknown
 	ended         bool
-	detachedFlag  bool           // the link is detached: addresses are given back as nothing is held for them any more
-	withheld      uint32         // of its window
-	pressure      store.Pressure // why
-	pressureSince time.Time      // since when
-	rejectedOnce  bool           // it was refused something for that
+	closed        bool   // the link is gone; each route releases its address once it is idle
+	withheld      uint32 // credit withheld because of pressure
+	pressure      store.Pressure
+	pressureSince time.Time
+	rejectedOnce  bool // under full pressure, the client has been told why and gets no credit
 
-	// Of deliveries in mode second: those that are answered and not settled, and whether they then give their place in the window back; and
-	// those that were settled before.
-	answered     map[endpoint.DeliveryRef]bool
+	// Both maps are nil unless the link uses receiver settle mode second. answered holds the deliveries that have an
+	// outcome but are not settled, and whether settling returns a credit. settledEarly holds those that the client
+	// settled before they had an outcome.
+	awaiting     map[endpoint.DeliveryRef]bool
 	settledEarly map[endpoint.DeliveryRef]struct{}
 
 	resume resumeLink
@@ -53,13 +54,13 @@ type PublisherOptions struct {
 	Address string
 	// Expects is the address type that the target's capabilities ask for.
 	Expects store.AddressType
-	// Producer is the result of forwarder.producer.
+	// Producer is the result of Forwarder.ProducerID.
 	Producer *[16]byte
 	// Edge is the connection of the edge router that the link belongs to; nil for a client's link.
 	Edge EdgeConn
 	// Container identifies the client, for resuming the link.
 	Container wire.Digest
-	// ContactEpoch is the value of peersHook.ContactEpoch from before the client was sent its failover list.
+	// ContactEpoch is the value of Peers.ContactEpoch from before the client was sent its failover list.
 	ContactEpoch uint64
 }
 
@@ -82,7 +83,7 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 		}
 	}
 	if link.Remote().RcvSettleMode == amqp.ReceiverSecond {
-		p.answered, p.settledEarly = map[endpoint.DeliveryRef]bool{}, map[endpoint.DeliveryRef]struct{}{}
+		p.awaiting, p.settledEarly = map[endpoint.DeliveryRef]bool{}, map[endpoint.DeliveryRef]struct{}{}
 	}
 	return p
 }
@@ -137,7 +138,7 @@ func (p *Publisher) StreamEnded(st *endpoint.Stream, whole bool, b *endpoint.Bat
 	}
 }
 
-// Delivered takes a message. It runs on the reader goroutine of the client's connection.
+// Delivered validates and routes a message. It runs on the connection's reader goroutine.
 func (p *Publisher) Delivered(in *endpoint.Delivery, b *endpoint.Batch) {
 	d := newDelivery(p, in)
 	d.expects = p.expects
@@ -150,7 +151,7 @@ func (p *Publisher) Delivered(in *endpoint.Delivery, b *endpoint.Batch) {
 		p.fwd.incoming.add(d)
 	}
 	if in.Format != wire.FormatAMQP && p.relay != nil {
-		d.abort(rejected, amqp.Errorf(amqp.ErrCondNotImplemented, "a message of format %#x names no address that can be read here: publish it on a link with an address", in.Format), b)
+		d.abort(rejected, amqp.Errorf(amqp.ErrCondNotImplemented, "cannot read the address of a message with format %#x; publish it on a link with a target address", in.Format), b)
 		return
 	}
 	if in.Format != wire.FormatAMQP {
@@ -161,10 +162,10 @@ func (p *Publisher) Delivered(in *endpoint.Delivery, b *endpoint.Batch) {
 	}
 	switch in.State.(type) {
 	case amqp.TransactionalState, *amqp.TransactionalState:
-		d.abort(rejected, amqp.Errorf(amqp.ErrCondTransactionUnknownID, "there are no transactions here"), b)
+		d.abort(rejected, amqp.Errorf(amqp.ErrCondTransactionUnknownID, "transactions are not supported"), b)
 		return
 	}
-	if in.Format == wire.FormatAMQP && p.edge == nil { // what an edge sends it has checked
+	if in.Format == wire.FormatAMQP && p.edge == nil { // an edge has validated its messages
 		if err := amqp.CheckMessage(d.msg.Bytes(), d.stream == nil); err != nil {
 			d.rejectMalformed(err, b)
 			return
@@ -189,32 +190,34 @@ func (p *Publisher) Delivered(in *endpoint.Delivery, b *endpoint.Batch) {
 	p.route.delivered(d, &s, b)
 }
 
-// settle tells the publisher what became of a message that went nowhere (origin).
+// settle implements origin for a message that was rejected before it had a route.
 func (p *Publisher) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.Batch) {
 	p.sendOutcome(d, stateOf(v, err), v, true, b)
 }
 
-func (p *Publisher) outcomeUnknown(bool) { panic("a message that went nowhere is never captured") }
+func (p *Publisher) outcomeUnknown(bool) { panic("forward: a message without a route is never stored") }
 
-// sendOutcome tells the publisher what became of a message, and gives it credit for another if this one had a place in its window.
-func (p *Publisher) sendOutcome(d *Delivery, state amqp.DeliveryState, v outcomeKind, place bool, b *endpoint.Batch) {
+// sendOutcome sends the outcome of a message to the client. If refund is set, it also returns the message's credit.
+func (p *Publisher) sendOutcome(d *Delivery, state amqp.DeliveryState, v outcomeKind, refund bool, b *endpoint.Batch) {
 	p.fwd.metrics.outcomes[v].Inc()
 	if !d.settled {
 		p.open.remove(d)
-		place = (p.answered == nil || p.awaitSettlement(d, place)) && place // of mode second: the place is the client's until it settles
+		// in mode second, credit returns when the client settles
+		refund = (p.awaiting == nil || p.awaitSettlement(d, refund)) && refund
 		if !p.link.Settle(d.ref, state, b) {
 			p.recordLateOutcome(d, state, b)
 		}
 	} else if p.relay != nil && v == rejected {
 		p.reportRoutingError(d, state)
 	}
-	if place {
+	if refund {
 		p.link.Grant(1, b)
 	}
 }
 
-// awaitSettlement notes that a delivery on a link of mode second is being answered. True: the client need not settle it any more.
-func (p *Publisher) awaitSettlement(d *Delivery, place bool) bool {
+// awaitSettlement records that a delivery on a link in mode second has its outcome. It returns true if no settlement by
+// the client is outstanding.
+func (p *Publisher) awaitSettlement(d *Delivery, refund bool) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	_, settled := p.settledEarly[d.ref]
@@ -222,28 +225,28 @@ func (p *Publisher) awaitSettlement(d *Delivery, place bool) bool {
 	if settled || !d.settleSecond {
 		return true
 	}
-	p.answered[d.ref] = place
+	p.awaiting[d.ref] = refund
 	return false
 }
 
-// settles: the client has settled a delivery. In mode second that is when it gives its place in the window back.
+// clientSettled records that the client has settled a delivery. In mode second that returns its credit.
 func (p *Publisher) clientSettled(ref endpoint.DeliveryRef, b *endpoint.Batch) {
-	if p.answered == nil {
-		return // not a link of mode second
+	if p.awaiting == nil {
+		return // mode first
 	}
 	p.mu.Lock()
-	place, answered := p.answered[ref]
-	if delete(p.answered, ref); !answered {
-		p.settledEarly[ref] = struct{}{} // its answer is still to come, and does not matter any more
+	refund, answered := p.awaiting[ref]
+	if delete(p.awaiting, ref); !answered {
+		p.settledEarly[ref] = struct{}{} // the outcome is still to come
 	}
 	p.mu.Unlock()
-	if place {
+	if refund {
 		p.link.Grant(1, b)
 	}
 }
 
-// endUnknown ends the link: so every client sees an unknown outcome instead of a wrong one. A presettled message is
-// only counted.
+// endUnknown detaches the link because a message's outcome is unknown. AMQP has no such outcome, and any other might be
+// wrong. A presettled message is only counted.
 func (p *Publisher) endUnknown(address string, settled bool) {
 	p.fwd.metrics.unknown.Inc()
 	if settled {
@@ -256,20 +259,20 @@ func (p *Publisher) endUnknown(address string, settled bool) {
 	p.ended = true
 	p.mu.Unlock()
 	if first {
-		err := amqp.Errorf(amqp.ErrCondDetachForced, "the outcome of at least %d messages to %q is unknown: the shard that keeps them can't be asked", n, address)
+		err := amqp.Errorf(amqp.ErrCondDetachForced, "the outcome of at least %d messages to %q is unknown: their shard cannot be reached", n, address)
 		err.Info = map[amqp.Symbol]any{wire.InfoOutcomeUnknown: uint32(n)}
 		p.link.Detach(true, err)
 	}
 }
 
-// discardBlocked discards the withheld messages that are unsettled, which the client will send again. The exception is a
-// client that leaves in an orderly way right after sending: it pipelines, and wants no outcome. Its messages, like all
-// pre-settled ones, continue when the store admits them.
+// discardBlocked discards the unsettled messages that wait for admission, which the client will send again. The
+// exception is a client that leaves in an orderly way right after sending: it pipelines, and wants no outcome. Its
+// messages, like all presettled ones, continue when the store admits them.
 func (p *Publisher) discardBlocked(orderly bool, b *endpoint.Batch) {
 	var discarded []*Delivery
 	p.mu.Lock()
 	p.ended = true
-	p.detachedFlag = true
+	p.closed = true
 	for r := range p.routesLocked {
 		var remaining []*Delivery
 		for _, d := range r.blocked {
@@ -289,17 +292,17 @@ func (p *Publisher) discardBlocked(orderly bool, b *endpoint.Batch) {
 	}
 }
 
-// watch has the window follow whether anybody is there, where each message goes to one; false: no longer.
-func (p *Publisher) watch(begin bool) {
+// watch starts or stops following whether an anycast address has consumers.
+func (p *Publisher) watch(on bool) {
 	if p.route == nil {
 		return
 	}
 	if x := p.route.address.Balancer(); x != nil {
-		x.Watch(p, begin)
+		x.Watch(p, on)
 	}
 }
 
-// routesLocked walks over the addresses that the link publishes to.
+// routesLocked iterates over the link's routes.
 func (p *Publisher) routesLocked(yield func(*route) bool) {
 	if p.route != nil {
 		yield(p.route)
@@ -337,13 +340,13 @@ func (p *Publisher) Status(link *endpoint.LinkInfo) (s PublisherStatus) {
 	}
 	switch {
 	case s.Waiting > 0:
-		s.StalledSince, s.StallReason = first, "messages wait until they can be kept"
+		s.StalledSince, s.StallReason = first, "messages are waiting for admission by the store"
 	case p.pressure.Reason == noConsumers:
-		s.StalledSince, s.StallReason = p.pressureSince, "nobody is there, and its address gives each message to one who is"
+		s.StalledSince, s.StallReason = p.pressureSince, "the anycast address has no consumers"
 	case p.pressure.Level == store.PressureFull:
-		s.StalledSince, s.StallReason = p.pressureSince, p.pressure.Reason+" is full: what would be kept is refused"
+		s.StalledSince, s.StallReason = p.pressureSince, p.pressure.Reason+" is full: durable publishes are rejected"
 	case p.pressure.Level == store.PressureLow:
-		s.StalledSince, s.StallReason = p.pressureSince, p.pressure.Reason+" is low: it has less credit"
+		s.StalledSince, s.StallReason = p.pressureSince, p.pressure.Reason+" is low: credit is reduced"
 	case link.Credit == 0 && p.pacer.paced() > 0:
 		s.StalledSince, s.StallReason = link.NoCreditSince, "no credit: its messages wait for the fastest subscriber"
 	case link.Credit == 0:

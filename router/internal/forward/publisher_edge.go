@@ -10,23 +10,25 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// edgeDedupWindow is for how long what an edge has numbered is known: it asks again within seconds, for as many as its links may have unanswered.
+// edgeDedupWindow is the deduplication window for an edge's sequence numbers. An edge resends within seconds, and at
+// most as many messages as its links may have outstanding.
 var edgeDedupWindow = store.KeyWindow{Millis: 120_000, Messages: 20_000}
 
-// edgePublisher is what a link of an edge's has that publishes.
+// edgePublisher is the additional state of a publisher that is an edge router's link. Package wire describes the
+// protocol.
 type edgePublisher struct {
 	conn       EdgeConn
 	producer   [16]byte
 	resentUpTo uint64
 	large      bool
-	reported   store.AdmissionKind // what the edge was told of its address; Withhold: nothing yet. Guarded by publisher.mu
+	reported   store.AdmissionKind // the last admission sent to the edge, or store.Wait; guarded by Publisher.mu
 }
 
 // EdgeConn is the connection of an edge router, as seen by the publishers on it.
 type EdgeConn interface {
 	// Queue returns the send queue for the edge's clients.
 	Queue() *SendQueue
-	// AddPublisher and forget count the edge's links that publish to an address.
+	// AddPublisher and RemovePublisher count the edge's links that publish to an address.
 	AddPublisher(address string)
 	RemovePublisher(address string)
 	// ReportAdmission sends the store's admission for an address to the edge, if it has changed.
@@ -45,9 +47,9 @@ func newEdgePublisher(conn EdgeConn, link *endpoint.Receiver, address string) *e
 	return e
 }
 
-// read reads what the edge says of a message, which has been scanned.
+// read applies the edge's delivery tag and annotations to a scanned message.
 func (e *edgePublisher) read(d *Delivery, s *amqp.Sections, tag []byte) error {
-	d.exclude = e.conn.Queue() // its clients there have got their copies from the edge
+	d.exclude = e.conn.Queue() // the edge has already served its own clients
 	number, n := binary.Uvarint(tag)
 	if n > 0 && n < len(tag) {
 		d.expects = store.AddressType(tag[n])
@@ -62,13 +64,13 @@ func (e *edgePublisher) read(d *Delivery, s *amqp.Sections, tag []byte) error {
 		b, _ := named.Binary()
 		var ok bool
 		if d.key, ok = wire.ParseDedupKey(b); !ok {
-			return amqp.Errorf(amqp.ErrCondInvalidField, "%s has %d bytes", wire.AnnotationDedupKey, len(b))
+			return amqp.Errorf(amqp.ErrCondInvalidField, "annotation %s has an invalid length of %d bytes", wire.AnnotationDedupKey, len(b))
 		}
 	} else {
 		d.key = &store.Key{Producer: e.producer, Window: edgeDedupWindow}
 		binary.BigEndian.PutUint64(d.key.ID[8:], number)
 		if e.large {
-			d.key.ID[0] = 1 // it is in no order with others, and never comes again
+			d.key.ID[0] = 1 // not a sequence number: large messages are unordered and never resent
 		}
 	}
 	unwrap := wire.Unwrap
@@ -82,34 +84,36 @@ func (e *edgePublisher) read(d *Delivery, s *amqp.Sections, tag []byte) error {
 	return err
 }
 
-// outcomeFor is what the edge is told of a message. It may know of others who have taken it, so it hears that nobody has here (no state), and that a refusal is not everybody's.
+// outcomeFor returns the state to send to the edge. The edge merges it with the outcomes of its own subscribers, so the
+// state distinguishes "no receiver" (nil) and a subscriber's rejection from the store's.
 func (e *edgePublisher) outcomeFor(d *Delivery, v outcomeKind, state amqp.DeliveryState) amqp.DeliveryState {
 	d.mu.Lock()
-	everybody, onEnqueue := d.decided, d.onEnqueue
+	final, onEnqueue := d.decided, d.onEnqueue
 	d.mu.Unlock()
 	switch {
 	case v == noReceiver && d.resent:
-		return amqp.Modified{DeliveryFailed: true} // subscriberOf is to say what it met the first time?
+		return amqp.Modified{DeliveryFailed: true} // the outcome of the first attempt is unknown
 	case v == noReceiver:
 		return nil
 	case v == accepted && onEnqueue && !d.pacing.taken.Load():
 		return wire.StateBuffered
-	case v == rejected && !everybody:
-		said := amqp.Error{}
+	case v == rejected && !final:
+		rejection := amqp.Error{}
 		if r, ok := state.(amqp.Rejected); ok && r.Error != nil {
-			said = *r.Error
+			rejection = *r.Error
 		}
-		said.Info = maps.Clone(said.Info)
-		if said.Info == nil {
-			said.Info = map[amqp.Symbol]any{}
+		rejection.Info = maps.Clone(rejection.Info)
+		if rejection.Info == nil {
+			rejection.Info = map[amqp.Symbol]any{}
 		}
-		said.Info[wire.InfoBySubscriber] = true
-		return amqp.Rejected{Error: &said}
+		rejection.Info[wire.InfoBySubscriber] = true
+		return amqp.Rejected{Error: &rejection}
 	}
 	return state
 }
 
-// reportAdmission notes what the store says of an address that the edge publishes to, and tells the edge if that is new. nil does nothing: it is a client. publisher.mu is held.
+// reportAdmission sends the store's admission for an address to the edge if it may have changed. e is nil for a
+// client's link. Publisher.mu must be held.
 func (e *edgePublisher) reportAdmission(address string, a store.Admission) {
 	if e == nil {
 		return

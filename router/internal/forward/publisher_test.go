@@ -21,13 +21,13 @@ func TestShare(t *testing.T) {
 		}
 		return taken
 	}
-	answered := func(n int, now float64) (places int) {
+	answered := func(n int, now float64) (locations int) {
 		for range n {
-			if s.answered(at(now)) {
-				places++
+			if s.finish(at(now)) {
+				locations++
 			}
 		}
-		return places
+		return locations
 	}
 	for i, step := range []struct{ got, want int }{
 		{take(20, 0), 20},
@@ -59,13 +59,13 @@ func TestModeSecondUnsettled(t *testing.T) {
 	for name, x := range map[string]struct{ second, early, free bool }{
 		"to be settled last": {true, false, false}, "settled before": {true, true, true}, "to be settled at once": {false, false, true}, "and settled before": {false, true, true},
 	} {
-		p := &Publisher{answered: map[endpoint.DeliveryRef]bool{}, settledEarly: map[endpoint.DeliveryRef]struct{}{}}
+		p := &Publisher{awaiting: map[endpoint.DeliveryRef]bool{}, settledEarly: map[endpoint.DeliveryRef]struct{}{}}
 		d := &Delivery{settleSecond: x.second}
 		if x.early {
 			p.clientSettled(d.ref, nil)
 		}
-		if p.awaitSettlement(d, true) != x.free || len(p.settledEarly) != 0 || (len(p.answered) == 0) != x.free {
-			t.Errorf("%s: %d are waited for, and %d were settled before", name, len(p.answered), len(p.settledEarly))
+		if p.awaitSettlement(d, true) != x.free || len(p.settledEarly) != 0 || (len(p.awaiting) == 0) != x.free {
+			t.Errorf("%s: %d are waited for, and %d were settled before", name, len(p.awaiting), len(p.settledEarly))
 		}
 	}
 }

@@ -10,15 +10,16 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// relay is what a publisher has that names the address in each message. It is never held back for one address's sake: see share.
+// relay is the state of an anonymous link, on which each message names its own address. One stuck address must not
+// block the link; see windowShare.
 type relay struct {
-	routes map[string]*route // guarded by publisher.mu
+	routes map[string]*route // guarded by Publisher.mu
 }
 
-// maxRoutes is how many addresses a relay remembers that it has nothing under way to.
+// maxRoutes is the number of routes at which an anonymous link drops its idle ones.
 const maxRoutes = 256
 
-// relayMessage takes a message to the address that it names.
+// relayMessage routes a message to the address in its properties.
 func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 	to, err := s.To()
 	if err != nil {
@@ -37,7 +38,7 @@ func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batc
 		if !r.mayBeStored() || d.expects != store.QueueType && p.fwd.store.Admit(r.address.Name).Kind == store.Direct {
 			d.abort(released, nil, b)
 		} else {
-			d.abort(rejected, amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "%q takes no more at present: a quarter of the link's window waits for it", r.address.Name), b)
+			d.abort(rejected, amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "%q is not accepting messages: a quarter of the link's window is already waiting for it", r.address.Name), b)
 		}
 		return
 	}
@@ -60,7 +61,7 @@ func (p *Publisher) reportRoutingError(d *Delivery, state amqp.DeliveryState) {
 	}
 }
 
-// routeTo finds the way to an address, and a place in the window for a message to it.
+// routeTo returns the route to an address, and whether the message fits into the route's share of the window.
 func (p *Publisher) routeTo(to []byte) (r *route, taken bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -75,7 +76,7 @@ func (p *Publisher) routeTo(to []byte) (r *route, taken bool) {
 	return r, r.share.take(p.quarter(), time.Now())
 }
 
-// forgetRoutesLocked forgets the addresses that nothing is under way to.
+// forgetRoutesLocked drops the routes that have no outstanding messages.
 func (p *Publisher) forgetRoutesLocked() {
 	for name, r := range p.relay.routes {
 		if r.share.outstanding == 0 && r.idleLocked() {
@@ -86,23 +87,24 @@ func (p *Publisher) forgetRoutesLocked() {
 	}
 }
 
-// quarter is the most of a relay's window that may wait for one address.
+// quarter returns how much of an anonymous link's window a stuck address may occupy.
 func (p *Publisher) quarter() int { return max(p.fwd.cfg.LinkCredit/4, 1) }
 
-// windowShare is what of a relay's window one address has. While its messages are answered it may have all of it; when none was for a while, its
-// part beyond a quarter is given back to the link, for other addresses, and it takes no more until it is down to that.
+// windowShare tracks how much of an anonymous link's window one address uses. An address that produces outcomes may use
+// all of it. Once it is stuck, its use beyond a quarter is refunded to the link for other addresses, and it takes no
+// more messages until it is back down to a quarter.
 type windowShare struct {
-	outstanding  int       // messages that are not answered
-	refunded     int       // of these, those whose places have been given back
-	lastProgress time.Time // when one was answered, or the first was sent
+	outstanding  int       // messages without an outcome
+	refunded     int       // those among them whose credit has been refunded
+	lastProgress time.Time // time of the last outcome, or of the first message
 	stuck        bool
 }
 
-// stuckTimeout is how long an address may answer nothing. It exceeds the time for which a subscriber that has just stopped
-// can delay answers (activeTicks).
+// stuckTimeout is how long an address may produce no outcome. It exceeds the time for which a subscriber that has just
+// stopped can delay outcomes (ActiveTicks).
 const stuckTimeout = 2 * time.Second
 
-// take takes a place for a message, or says that there is none.
+// take counts a new message. It returns false if the address may have no more.
 func (s *windowShare) take(quarter int, now time.Time) bool {
 	if s.outstanding >= quarter && (s.stuck || s.refunded > 0) {
 		return false
@@ -114,8 +116,8 @@ func (s *windowShare) take(quarter int, now time.Time) bool {
 	return true
 }
 
-// answered ends a message's stay, and tells whether its place is given back to the link now.
-func (s *windowShare) answered(now time.Time) bool {
+// finish counts an outcome, and reports whether its credit is still to be returned.
+func (s *windowShare) finish(now time.Time) bool {
 	s.outstanding--
 	s.lastProgress, s.stuck = now, false
 	if s.refunded > 0 {
@@ -125,7 +127,7 @@ func (s *windowShare) answered(now time.Time) bool {
 	return true
 }
 
-// refundIfStuck finds an address that is stuck, and returns how many places it gives back.
+// refundIfStuck marks an address as stuck after stuckTimeout, and returns how much credit to refund to the link.
 func (s *windowShare) refundIfStuck(quarter int, now time.Time) int {
 	if s.outstanding == 0 || now.Sub(s.lastProgress) < stuckTimeout {
 		return 0
@@ -136,7 +138,7 @@ func (s *windowShare) refundIfStuck(quarter int, now time.Time) int {
 	return more
 }
 
-// relays are all publishers that are relays; a ticker looks at them.
+// relays is the set of anonymous publishers.
 type relays struct {
 	mu  sync.Mutex
 	all map[*Publisher]struct{}
@@ -154,7 +156,7 @@ func (h *relays) remove(p *Publisher) {
 	delete(h.all, p)
 }
 
-// refundStuck gives relays back what addresses have of their windows that answer nothing.
+// refundStuck refunds the credit that stuck addresses occupy. It is called periodically.
 func (h *relays) refundStuck(now time.Time) {
 	h.mu.Lock()
 	all := make([]*Publisher, 0, len(h.all))

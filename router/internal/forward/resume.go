@@ -12,29 +12,31 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Publishers that come back (2.6.13). A client whose link is lost does not know what became of the messages that were not settled. If it attaches the
-// link again and names them, this node says what it knows: their outcomes, or that they are still on their way. What had been settled here is
-// forgotten, though the client may not have read it: it sends that again, as it does at a node that knows nothing, and it may be there twice.
+// Resuming a publisher's link (2.6.13). A client whose link is lost does not know the outcomes of its unsettled
+// messages. If it reattaches and lists them, the router responds with what it knows: the outcome, or that the message
+// is still in progress. Deliveries that the router had already settled are forgotten, although the client may not have
+// read the settlement. The client resends those, as it would at a router that knows nothing, and they may be
+// duplicated.
 //
 // Delivery tags mean something only to the client that chose them. So resume state is neither kept nor used for a name
-// that two live links have shared, until no link has used that name for departedFor.
+// that two live links have shared, until no link has used that name for resumeTTL.
 
-// resumeCache are the links of publishers that are gone and may come back, by container and name.
+// resumeCache holds the resume state of detached publishers, by container and link name.
 type resumeCache struct {
 	fwd *Forwarder
 
 	mu         sync.Mutex
 	all        map[wire.Digest]map[wire.Digest]*resumeState
 	live       map[wire.Digest]map[wire.Digest]*liveName // attached publishers, also by container and name
-	order      []*resumeState                            // by age; of those that are taken nothing is left but their place
-	tombstones int                                       // such places
-	bytes      int64                                     // counted in the node's memory
+	order      []*resumeState                            // oldest first; a removed entry stays as a tombstone
+	tombstones int                                       // in order
+	bytes      int64                                     // charged to the memory budget
 }
 
 const (
-	// resumeTTL is how long a link is remembered: a client that is still there tries again much sooner.
+	// resumeTTL is how long resume state is kept. A live client reconnects much sooner.
 	resumeTTL = 2 * time.Minute
-	// resumeMemoryShare is the part of the node's memory that they may take. The oldest are forgotten first.
+	// resumeMemoryShare divides the memory budget to bound the cache. The oldest entries are evicted first.
 	resumeMemoryShare = 32
 )
 
@@ -44,60 +46,61 @@ type liveName struct {
 	shared bool // two live links have had it, or its container was connected to another node meanwhile
 }
 
-// resumeState is what is known of a link's messages.
+// resumeState holds the outcomes of the unsettled messages of a detached link.
 type resumeState struct {
 	container, name wire.Digest
 	since           time.Time
-	outcomes        map[string]*savedOutcome // by tag
-	shared          bool                     // only records that the name was shared; fates is empty
-	size            int64                    // counted; 0: it is taken
+	outcomes        map[string]*savedOutcome // by delivery tag
+	shared          bool                     // only records that the name was shared; outcomes is empty
+	size            int64                    // bytes charged; 0 for a tombstone
 }
 
-// savedOutcome is what becomes of a message whose link is gone.
+// savedOutcome is the outcome, known or future, of a message whose link is gone.
 type savedOutcome struct {
-	// guarded by departures.mu
-	state        amqp.DeliveryState // nil: not known yet
-	unresolvable bool               // it never will be
-	waiter       *Publisher         // who has resumed it, and waits
+	// Guarded by resumeCache.mu.
+	state        amqp.DeliveryState // nil while the outcome is pending
+	unresolvable bool               // the outcome will never be known
+	waiter       *Publisher         // the publisher that has resumed the delivery, as waiting
 	waiting      *Delivery
 }
 
-// resumeLink is what a publisher has to do with links before or behind it.
+// resumeLink connects a publisher to the earlier and later links of the same name.
 type resumeLink struct {
 	container    wire.Digest
-	contactEpoch uint64       // nodes.silences when its connection began
-	size         atomic.Int64 // counted for resumes and waits
+	contactEpoch uint64       // Peers.ContactEpoch when the connection began
+	size         atomic.Int64 // bytes charged for offered and waits
 
-	// guarded by publisher.mu
-	offered map[string]*savedOutcome               // by tag: told by our attach, and not resumed yet
-	waits   map[endpoint.DeliveryRef]*savedOutcome // resumed, and not answered yet
-	saved   map[endpoint.DeliveryRef]*savedOutcome // of its own messages, once it is gone
+	// Guarded by Publisher.mu.
+	offered map[string]*savedOutcome               // by tag: listed in the attach response, and not resumed yet
+	waits   map[endpoint.DeliveryRef]*savedOutcome // resumed, and without an outcome yet
+	saved   map[endpoint.DeliveryRef]*savedOutcome // this link's own messages, once it is detached
 }
 
 // loadResumeState registers the name of a publisher's link, and returns the unsettled map for the attach response.
 func (p *Publisher) loadResumeState() []amqp.UnsettledDelivery {
-	all, remote, name := &p.fwd.resume, p.link.Remote(), wire.DigestOf(p.link.Name())
-	all.mu.Lock()
-	live := all.attachLocked(p.resume.container, name)
-	all.mu.Unlock()
-	elsewhere := p.fwd.peers.HasContainer(p.resume.container) // after attachLocked, so that moved sees any later connection
-	all.mu.Lock()
-	defer all.mu.Unlock()
-	known := all.takeLocked(p.resume.container, name)
+	cache, remote, name := &p.fwd.resume, p.link.Remote(), wire.DigestOf(p.link.Name())
+	cache.mu.Lock()
+	live := cache.attachLocked(p.resume.container, name)
+	cache.mu.Unlock()
+	// after attachLocked, so that containerMoved sees any later connection
+	elsewhere := p.fwd.peers.HasContainer(p.resume.container)
+	cache.mu.Lock()
+	defer cache.mu.Unlock()
+	known := cache.takeLocked(p.resume.container, name)
 	if live.shared = live.shared || elsewhere; live.shared {
 		known = nil
 	}
 	if remote.Unsettled == nil {
-		return nil // a client that names none has begun anew, perhaps with the same tags
+		return nil // the client has started afresh, and may reuse its tags
 	}
 	list := p.matchUnsettled(known, remote.Unsettled)
 	if remote.IncompleteUnsettled {
-		all.saveLocked(p.resume.container, name, known) // it names the rest when it attaches again
+		cache.saveLocked(p.resume.container, name, known) // the client lists the remainder in its next attach
 	}
 	return list
 }
 
-// mergeOutcomes is what is known of two links of one name. The later one has the last word.
+// mergeOutcomes merges the outcomes of two links of one name. Those of the later link win.
 func mergeOutcomes(before, later map[string]*savedOutcome) map[string]*savedOutcome {
 	if len(before) == 0 {
 		return later
@@ -106,7 +109,8 @@ func mergeOutcomes(before, later map[string]*savedOutcome) map[string]*savedOutc
 	return before
 }
 
-// matchUnsettled takes the messages that the client names out of what is known, and returns our map of them.
+// matchUnsettled moves the deliveries that the client lists from known to the link, and returns the router's unsettled
+// map.
 func (p *Publisher) matchUnsettled(known map[string]*savedOutcome, unsettled []amqp.UnsettledDelivery) []amqp.UnsettledDelivery {
 	list := []amqp.UnsettledDelivery{}
 	p.mu.Lock()
@@ -119,8 +123,8 @@ func (p *Publisher) matchUnsettled(known map[string]*savedOutcome, unsettled []a
 			continue
 		}
 		delete(known, string(u.Tag))
-		if _, back := f.state.(amqp.Released); back || f.unresolvable {
-			continue // it went nowhere, or nobody will ever know: the client sends it again
+		if _, requeued := f.state.(amqp.Released); requeued || f.unresolvable {
+			continue // left out of the map, so that the client resends it
 		}
 		p.resume.offered[string(u.Tag)] = f
 		list = append(list, amqp.UnsettledDelivery{Tag: u.Tag, State: f.state})
@@ -131,13 +135,13 @@ func (p *Publisher) matchUnsettled(known map[string]*savedOutcome, unsettled []a
 	return list
 }
 
-// settleResumed tells the publisher what became of a message of an earlier link.
-func (p *Publisher) settleResumed(as *Delivery, state amqp.DeliveryState, b *endpoint.Batch) {
+// settleResumed sends the outcome of a resumed delivery.
+func (p *Publisher) settleResumed(resumed *Delivery, state amqp.DeliveryState, b *endpoint.Batch) {
 	p.mu.Lock()
-	delete(p.resume.waits, as.ref)
+	delete(p.resume.waits, resumed.ref)
 	p.mu.Unlock()
 	v, _ := outcomeKindOf(state)
-	p.sendOutcome(as, state, v, true, b)
+	p.sendOutcome(resumed, state, v, true, b)
 }
 
 func (p *Publisher) address() string {
@@ -147,24 +151,25 @@ func (p *Publisher) address() string {
 	return p.route.address.Name
 }
 
-// saveResumeState remembers what a publisher's link knew that is gone, unless its client has closed it, is or may be at another node, or could not be known again.
+// saveResumeState saves the unsettled deliveries of a detached link. It saves nothing if the client closed the link,
+// has no container-id, or may have used another router.
 func (p *Publisher) saveResumeState(d endpoint.Detached) {
-	nodes := p.fwd.peers
-	news := nodes.ContainerEpoch()
-	elsewhere := nodes.MayHaveContainer(p.resume.container) || nodes.ContactEpoch() != p.resume.contactEpoch
-	all := &p.fwd.resume
-	all.mu.Lock()
-	defer all.mu.Unlock()
+	peers := p.fwd.peers
+	epoch := peers.ContainerEpoch()
+	elsewhere := peers.MayHaveContainer(p.resume.container) || peers.ContactEpoch() != p.resume.contactEpoch
+	cache := &p.fwd.resume
+	cache.mu.Lock()
+	defer cache.mu.Unlock()
 	name := wire.DigestOf(p.link.Name())
-	shared := all.detachLocked(p.resume.container, name)
-	before := all.takeLocked(p.resume.container, name)
+	shared := cache.detachLocked(p.resume.container, name)
+	before := cache.takeLocked(p.resume.container, name)
 	switch {
 	case hasNoContainerID(p.link.Conn()):
 	case shared:
-		all.addLocked(&resumeState{container: p.resume.container, name: name, shared: true})
-	case d.Closed && !d.Response && d.Err == nil || elsewhere || nodes.ContainerEpoch() != news:
+		cache.addLocked(&resumeState{container: p.resume.container, name: name, shared: true})
+	case d.Closed && !d.Response && d.Err == nil || elsewhere || peers.ContainerEpoch() != epoch:
 	default:
-		all.saveLocked(p.resume.container, name, mergeOutcomes(before, p.takeUnsettled()))
+		cache.saveLocked(p.resume.container, name, mergeOutcomes(before, p.takeUnsettled()))
 	}
 }
 
@@ -195,18 +200,19 @@ func (a *resumeCache) detachLocked(container, name wire.Digest) (shared bool) {
 	return x.shared
 }
 
-// takeUnsettled takes what the link knows of its messages. From now on their outcomes go to their fates. departures.mu is held.
+// takeUnsettled returns the link's unsettled deliveries by tag, and redirects their future outcomes there.
+// resumeCache.mu must be held.
 func (p *Publisher) takeUnsettled() map[string]*savedOutcome {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	known := map[string]*savedOutcome{}
-	maps.Copy(known, p.resume.offered) // named, and not resumed
+	maps.Copy(known, p.resume.offered) // offered, but never resumed
 	p.resume.saved = map[endpoint.DeliveryRef]*savedOutcome{}
 	for _, o := range p.link.TakeUnsettled() {
 		var f *savedOutcome
 		if o.Resumed {
 			if f = p.resume.waits[o.Ref]; f == nil {
-				f = known[string(o.Tag)] // Resumed is still to be called
+				f = known[string(o.Tag)] // Resumed has not been called yet
 			}
 		}
 		if f == nil {
@@ -216,14 +222,16 @@ func (p *Publisher) takeUnsettled() map[string]*savedOutcome {
 		if f.state == nil {
 			f.state = o.State
 		}
-		f.unresolvable = f.unresolvable || f.state == nil && p.unknown > 0 // it may be one of those
+		// it may be one of the messages with an unknown outcome
+		f.unresolvable = f.unresolvable || f.state == nil && p.unknown > 0
 		known[string(o.Tag)], p.resume.saved[o.Ref] = f, f
 	}
 	p.resume.offered, p.resume.waits = nil, nil
 	return known
 }
 
-// recordLateOutcome is an outcome that the link can't tell any more.
+// recordLateOutcome saves an outcome that arrived after the link was detached, and passes it to a link that has resumed
+// the delivery.
 func (p *Publisher) recordLateOutcome(d *Delivery, state amqp.DeliveryState, b *endpoint.Batch) {
 	p.mu.Lock()
 	f := p.resume.saved[d.ref]
@@ -231,24 +239,25 @@ func (p *Publisher) recordLateOutcome(d *Delivery, state amqp.DeliveryState, b *
 	if f == nil {
 		return
 	}
-	all := &p.fwd.resume
-	all.mu.Lock()
+	cache := &p.fwd.resume
+	cache.mu.Lock()
 	if f.state == nil {
 		f.state = endpoint.CompactState(state)
 	}
-	to, as := f.waiter, f.waiting
+	to, resumed := f.waiter, f.waiting
 	f.waiter, f.waiting = nil, nil
-	all.mu.Unlock()
+	cache.mu.Unlock()
 	if to != nil {
-		to.settleResumed(as, state, b)
+		to.settleResumed(resumed, state, b)
 	}
 }
 
-// lateUnknown: what is not answered of the messages of a link that is gone may never be. A client that has resumed one has its link ended for it.
+// markUnresolvable records that the pending outcomes of a detached link may never be known. It detaches the links that
+// have resumed one of them.
 func (p *Publisher) markUnresolvable(address string) {
 	var waiting []*Publisher
-	all := &p.fwd.resume
-	all.mu.Lock()
+	cache := &p.fwd.resume
+	cache.mu.Lock()
 	p.mu.Lock()
 	for _, f := range p.resume.saved {
 		if f.state == nil {
@@ -260,20 +269,20 @@ func (p *Publisher) markUnresolvable(address string) {
 		}
 	}
 	p.mu.Unlock()
-	all.mu.Unlock()
+	cache.mu.Unlock()
 	for _, to := range waiting {
 		to.endUnknown(address, false)
 	}
 }
 
-// saveLocked remembers what is known of a link.
-func (a *resumeCache) saveLocked(container, name wire.Digest, fates map[string]*savedOutcome) {
-	if len(fates) > 0 {
-		a.addLocked(&resumeState{container: container, name: name, outcomes: fates})
+// saveLocked adds the outcomes of a link, if there are any.
+func (a *resumeCache) saveLocked(container, name wire.Digest, outcomes map[string]*savedOutcome) {
+	if len(outcomes) > 0 {
+		a.addLocked(&resumeState{container: container, name: name, outcomes: outcomes})
 	}
 }
 
-// addLocked stores x and evicts the oldest departures that exceed the memory bound.
+// addLocked stores x and evicts the oldest entries that exceed the memory bound.
 func (a *resumeCache) addLocked(x *resumeState) {
 	container, name := x.container, x.name
 	x.since, x.size = time.Now(), resumeStateSize+int64(len(x.outcomes))*savedOutcomeSize
@@ -288,12 +297,12 @@ func (a *resumeCache) addLocked(x *resumeState) {
 		a.order = slices.DeleteFunc(a.order, func(x *resumeState) bool { return x.size == 0 })
 		a.tombstones = 0
 	}
-	for most := a.fwd.Budget.Limit() / resumeMemoryShare; a.bytes > most && len(a.order) > 0; {
+	for limit := a.fwd.Budget.Limit() / resumeMemoryShare; a.bytes > limit && len(a.order) > 0; {
 		a.dropOldestLocked()
 	}
 }
 
-// What a departure and a fate take, about.
+// Approximate memory use, in bytes.
 const (
 	resumeStateSize  = 300
 	savedOutcomeSize = 500
@@ -309,7 +318,7 @@ func (a *resumeCache) dropOldestLocked() {
 	a.tombstones--
 }
 
-// takeLocked forgets a link, and returns what was known of it.
+// takeLocked removes the entry of a link and returns its outcomes.
 func (a *resumeCache) takeLocked(container, name wire.Digest) map[string]*savedOutcome {
 	x := a.all[container][name]
 	if x == nil {
@@ -327,7 +336,7 @@ func (a *resumeCache) takeLocked(container, name wire.Digest) map[string]*savedO
 	return known
 }
 
-// expire forgets links that won't come back.
+// expire removes the entries that are older than resumeTTL.
 func (a *resumeCache) expire(now time.Time) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -336,7 +345,8 @@ func (a *resumeCache) expire(now time.Time) {
 	}
 }
 
-// containerMoved forgets the links of a container that is at another node: it may attach them there, and use the same tags for other messages.
+// containerMoved discards the state of a container that has connected to another router, where it may reuse its tags
+// for other messages.
 func (a *resumeCache) containerMoved(container wire.Digest) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -355,7 +365,7 @@ func (a *resumeCache) forgetLocked(container wire.Digest) {
 	}
 }
 
-// clear forgets all links.
+// clear removes all entries.
 func (a *resumeCache) clear() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -375,7 +385,8 @@ func (f *Forwarder) DiscardResumeState() {
 	}
 }
 
-// Resumed answers a message of an earlier link, at once or when its outcome is known.
+// Resumed handles a delivery that the client resumes from an earlier link. It sends the outcome now, or when it is
+// known.
 func (p *Publisher) Resumed(in *endpoint.Delivery) {
 	p.mu.Lock()
 	f := p.resume.offered[string(in.Tag)]
@@ -392,18 +403,18 @@ func (p *Publisher) Resumed(in *endpoint.Delivery) {
 		p.link.Grant(1, p.link.Conn().Batch())
 		return
 	}
-	as := &Delivery{ref: in.Ref, settleSecond: in.SettleSecond}
-	all := &p.fwd.resume
-	all.mu.Lock()
-	state, void := f.state, f.unresolvable
+	resumed := &Delivery{ref: in.Ref, settleSecond: in.SettleSecond}
+	cache := &p.fwd.resume
+	cache.mu.Lock()
+	state, unresolvable := f.state, f.unresolvable
 	if state == nil {
-		f.waiter, f.waiting = p, as
+		f.waiter, f.waiting = p, resumed
 	}
-	all.mu.Unlock()
+	cache.mu.Unlock()
 	switch {
 	case state != nil:
-		p.settleResumed(as, state, p.link.Conn().Batch())
-	case void:
+		p.settleResumed(resumed, state, p.link.Conn().Batch())
+	case unresolvable:
 		p.endUnknown(p.address(), false)
 	}
 }

@@ -13,13 +13,13 @@ func TestG07DeparturesAreBounded(t *testing.T) {
 	f := newTestForwarder("a", fakeNetwork{})
 	a := &f.resume
 	for i := range 10_000 {
-		fates := map[string]*savedOutcome{}
+		outcomes := map[string]*savedOutcome{}
 		for j := range 10 {
-			fates[fmt.Sprint(j)] = &savedOutcome{}
+			outcomes[fmt.Sprint(j)] = &savedOutcome{}
 		}
 		name := wire.DigestOf(fmt.Sprint(i % 5000))
 		a.mu.Lock()
-		a.saveLocked(wire.DigestOf("container"), name, mergeOutcomes(a.takeLocked(wire.DigestOf("container"), name), fates))
+		a.saveLocked(wire.DigestOf("container"), name, mergeOutcomes(a.takeLocked(wire.DigestOf("container"), name), outcomes))
 		a.mu.Unlock()
 	}
 	if used := f.Budget.Used(); used > 1<<20 || used < 1<<19 || used != a.bytes {

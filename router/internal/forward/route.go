@@ -10,29 +10,30 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// route is a publisher's way to one address: what the store withholds waits here, in order.
+// route carries one publisher's messages to one address. It asks the store to admit each message, and queues them in
+// order while the store says store.Wait.
 type route struct {
 	p       *Publisher
 	address *Address
 
-	// guarded by p.mu
-	blocked         []*Delivery // the store said Withhold: nothing overtakes them
-	since           time.Time   // when the first of them came that found none
-	retrying        bool        // one of them is being routed
-	addressReleased bool        // the address is given back
-	large           *Delivery   // is being kept: what comes behind it waits
-	share           windowShare // of a relay's window
+	// Guarded by p.mu.
+	blocked         []*Delivery // waiting for admission; later messages queue behind them
+	since           time.Time   // when blocked became non-empty
+	retrying        bool        // a message from blocked is being sent
+	addressReleased bool
+	large           *Delivery   // a large message that is being stored; later messages wait
+	share           windowShare // used only on an anonymous link
 
-	// owned by the reader goroutine
+	// The address's cached policy. Owned by the reader goroutine.
 	dedup              store.Deduplication
-	endToEnd           bool   // publishers wait for subscribers' outcomes
-	priority           uint8  // of all messages, or
-	perMessagePriority bool   // each has its own
-	typed              bool   // Router.hasType
-	policyVersion      uint64 // Router.policies when these were asked for, and 1
+	endToEnd           bool  // publishers wait for subscribers' outcomes
+	priority           uint8 // of all messages, unless perMessagePriority
+	perMessagePriority bool
+	typed              bool   // Forwarder.HasType
+	policyVersion      uint64 // Forwarder.policies plus 1 at the time of caching
 }
 
-// delivered takes a message, which has been scanned.
+// delivered admits and sends a scanned message, or queues it.
 func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 	r.refreshPolicy()
 	if !r.typed {
@@ -44,8 +45,8 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 	}
 	d.priority, d.onEnqueue = r.priorityOf(s), !r.endToEnd
 	targets := r.address.Targets()
-	if note := targets.audience.fanout(endpoint.PriorityNormal).lastHopPath; targets.hasRemote || note != nil {
-		if err := d.encodeRemoteHead(s, &r.address.to, note); err != nil {
+	if path := targets.audience.fanout(endpoint.PriorityNormal).lastHopPath; targets.hasRemote || path != nil {
+		if err := d.encodeRemoteHead(s, &r.address.to, path); err != nil {
 			d.rejectMalformed(err, b)
 			return
 		}
@@ -58,7 +59,7 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 		admission = r.admit(d)
 	}
 	if queued || admission.Kind == store.Wait {
-		// What waits is in memory as what is kept is, and for longer.
+		// A waiting message uses memory just like one that is being stored, and for longer.
 		full := p.fwd.memory.isFull()
 		if !full {
 			if d.blockedAt = time.Now(); len(r.blocked) == 0 {
@@ -72,7 +73,7 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 			p.noteRejection()
 			d.abort(rejected, errNoMemory, b)
 		case !queued:
-			p.fwd.metrics.withheld.Inc()
+			p.fwd.metrics.blocked.Inc()
 			p.fwd.blocked.add(r)
 		}
 		return
@@ -81,13 +82,13 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 	r.send(d, admission, b)
 }
 
-// refreshPolicy finds out what the address's policy says, if that may have changed.
+// refreshPolicy reloads the cached policy if the policies have changed.
 func (r *route) refreshPolicy() {
-	now, st := r.p.fwd.policies.Load()+1, r.p.fwd.store
-	if r.policyVersion == now {
+	version, st := r.p.fwd.policies.Load()+1, r.p.fwd.store
+	if r.policyVersion == version {
 		return
 	}
-	r.policyVersion, r.dedup = now, st.Deduplication(r.address.Name)
+	r.policyVersion, r.dedup = version, st.Deduplication(r.address.Name)
 	priority, all := st.Priority(r.address.Name)
 	r.priority, r.perMessagePriority = priority, !all
 	r.typed = r.p.fwd.HasType(r.address.Name)
@@ -161,7 +162,8 @@ func (a *Address) hasSubscriber(d *Delivery) bool {
 	return slices.ContainsFunc(targets.Queues, func(o *SendQueue) bool { return o.selector == nil || o.selector.Match(d.headSections()) })
 }
 
-// mayBeStored says whether anybody can subscribe durably to the address. An edge gives all to its store, but for what is its own clients' alone.
+// mayBeStored reports whether the store must be asked about the address. At an edge the store is the uplink, which gets
+// everything except messages to the edge's own temporary addresses.
 func (r *route) mayBeStored() bool {
 	if up := r.p.fwd.uplink; up != nil {
 		return r.address.tempOwner != r.p.fwd.cfg.Node
@@ -169,8 +171,8 @@ func (r *route) mayBeStored() bool {
 	return r.address.tempOwner == "" && r.address.Balancer() == nil
 }
 
-// retry routes what was held, as far as the store lets it, and returns whether something is still held. Only the
-// router's one goroutine for this calls it.
+// retry sends the blocked messages that the store now admits, and reports whether any remain. Only Forwarder.Run calls
+// it.
 func (r *route) retry() bool {
 	p := r.p
 	p.mu.Lock()
@@ -186,7 +188,7 @@ func (r *route) retry() bool {
 		d := r.blocked[0]
 		r.blocked[0] = nil
 		r.blocked = r.blocked[1:]
-		// While it is routed without the lock, nothing that comes in may overtake it.
+		// The message is sent without the lock, and new messages must not overtake it.
 		r.retrying = true
 		p.mu.Unlock()
 		r.send(d, admission, nil)
@@ -198,11 +200,12 @@ func (r *route) retry() bool {
 	return false
 }
 
+// send acts on an admission other than store.Wait.
 func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) {
 	p := r.p
 	if admission.Queue {
 		d.expects = store.QueueType
-	} else if d.expects == store.QueueType { // the address became balanced or closest while the message was withheld
+	} else if d.expects == store.QueueType { // the address became balanced or closest while the message waited
 		d.expects = store.AnyType
 	}
 	if admission.Check != nil && !d.resent {
@@ -210,7 +213,7 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 	}
 	switch {
 	case admission.Kind == store.Reject:
-		p.noteRejection() // before its credit is given anew
+		p.noteRejection() // before the outcome returns its credit
 		d.abort(rejected, admission.Err, b)
 	case admission.Kind == store.Durable && p.fwd.memory.isFull():
 		p.noteRejection()
@@ -221,7 +224,7 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 		r.storeLarge(d, b)
 	case admission.Kind == store.Durable:
 		payload := d.payload()
-		d.mu.Lock() // the publisher may settle a withheld message at this moment
+		d.mu.Lock() // the publisher may settle a blocked message at this moment
 		d.storing, d.pending, d.refs = true, 2, 2
 		if r.address.durable.present.Load() {
 			d.pacing.taken.Store(true)
@@ -234,7 +237,7 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 	}
 }
 
-// checkAdmission is the admission of this very message, where the store refuses some. For who holds the bytes.
+// checkAdmission applies the store's per-message check. The caller must hold a reference.
 func (d *Delivery) checkAdmission(a store.Admission) store.Admission {
 	if err := a.Check(d.headSections()); err != nil {
 		return store.Admission{Kind: store.Reject, Err: err}
@@ -242,7 +245,7 @@ func (d *Delivery) checkAdmission(a store.Admission) store.Admission {
 	return a
 }
 
-// distribute hands a copy to each direct subscriber, or the message to one.
+// distribute gives the message to the direct subscribers.
 func (r *route) distribute(d *Delivery, b *endpoint.Batch) {
 	// A queue's message gets no direct copies: receivers that have not joined the queue yet would process it twice.
 	if d.resent || d.expects == store.QueueType {
@@ -253,7 +256,7 @@ func (r *route) distribute(d *Delivery, b *endpoint.Batch) {
 	d.distribute(r.p.fwd, r.address, b)
 }
 
-// settle tells the publisher what became of a message (origin).
+// settle implements origin.
 func (r *route) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.Batch) {
 	if d.noQuorum != nil && v == noReceiver {
 		v, err = rejected, d.noQuorum
@@ -272,30 +275,30 @@ func (r *route) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.
 	r.p.sendOutcome(d, state, v, r.releaseSlot(), b)
 }
 
-// releaseSlot tells whether a message that is done with gives its place in the window back.
+// releaseSlot accounts for a finished message, and reports whether its credit is still to be returned.
 func (r *route) releaseSlot() bool {
 	if r.p.relay == nil {
 		return true
 	}
 	r.p.mu.Lock()
 	defer r.p.mu.Unlock()
-	return r.share.answered(time.Now())
+	return r.share.finish(time.Now())
 }
 
 func (r *route) outcomeUnknown(settled bool) { r.p.endUnknown(r.address.Name, settled) }
 
-// idleLocked tells whether nothing waits for the address.
+// idleLocked reports whether a new message may be sent at once.
 func (r *route) idleLocked() bool { return len(r.blocked) == 0 && !r.retrying && r.large == nil }
 
-// releaseAddressLocked gives the address back when the link is gone and nothing of it is held any more.
+// releaseAddressLocked releases the address once the link is gone and the route is idle.
 func (r *route) releaseAddressLocked() {
-	if r.p.detachedFlag && r.idleLocked() && !r.addressReleased {
+	if r.p.closed && r.idleLocked() && !r.addressReleased {
 		r.addressReleased = true
 		r.p.fwd.Table.release(r.address)
 	}
 }
 
-// blockedRoutes are those that wait for the store.
+// blockedRoutes is the set of routes with messages that wait for admission.
 type blockedRoutes struct {
 	mu   sync.Mutex
 	all  map[*route]struct{}
@@ -306,10 +309,10 @@ func (h *blockedRoutes) add(r *route) {
 	h.mu.Lock()
 	h.all[r] = struct{}{}
 	h.mu.Unlock()
-	h.notify() // the store may have changed its mind in between
+	h.notify() // the admission may have changed since it was checked
 }
 
-// addresses are those that they publish to.
+// addresses returns the addresses of the blocked routes.
 func (h *blockedRoutes) addresses() map[string]bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -320,7 +323,7 @@ func (h *blockedRoutes) addresses() map[string]bool {
 	return all
 }
 
-// waiting is how many have messages that wait.
+// waiting returns the number of routes that are not idle.
 func (h *blockedRoutes) waiting() (n int) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -334,7 +337,7 @@ func (h *blockedRoutes) waiting() (n int) {
 	return n
 }
 
-// notify makes run look again. It never blocks.
+// notify makes Forwarder.Run retry the routes. It never blocks.
 func (h *blockedRoutes) notify() {
 	select {
 	case h.wake <- struct{}{}:
@@ -342,7 +345,7 @@ func (h *blockedRoutes) notify() {
 	}
 }
 
-// discard frees the messages that are still withheld when the router has stopped.
+// discard frees the messages that are still blocked when the router has stopped.
 func (h *blockedRoutes) discard() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -357,7 +360,7 @@ func (h *blockedRoutes) discard() {
 	}
 }
 
-// retry lets all go on that may.
+// retry retries all routes, and removes those that are no longer blocked.
 func (h *blockedRoutes) retry() {
 	h.mu.Lock()
 	routes := make([]*route, 0, len(h.all))

@@ -13,50 +13,55 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// SendQueue is where direct copies of messages go: a client's receiving link, or another node. Copies for which it has no
-// credit wait in its buffer. Those that exceed its window are dropped for this outlet alone, and counted.
+// SendQueue sends copies of direct messages on one link: to a client, an edge or another router. Copies for which the
+// link has no credit wait in its buffer. Those that exceed its window are dropped for this receiver only, and counted.
+//
+// Another router has several queues, by priority and for large messages. The primary one represents them all in the
+// address table, and passes each copy to the right one. The exported fields are immutable.
 type SendQueue struct {
 	fwd         *Forwarder
 	Link        *endpoint.Sender
 	mode        amqp.SenderSettleMode
-	Node        string // of another node's; empty for a client's
-	Edge        bool   // that node is below this one: its clients are as good as this one's
+	Node        string // the receiving router; empty for a client
+	Edge        bool   // Node is an edge attached to this router, and is served like a local client
 	window      Window
-	streamQueue func() *SendQueue          // finds a link for a streamed message; nil: this one
-	byPriority  *[NumPriorities]*SendQueue // links by urgency, this one among them; nil: it is for all
-	primary     *SendQueue                 // which this is one of several links of; nil: it is the one that stands for all
-	// defaultOutcome is the outcome of what the receiver had and said nothing of (3.5.3: default-outcome); nil: it has none.
+	streamQueue func() *SendQueue          // picks the queue for a streamed message; nil to use this one
+	byPriority  *[NumPriorities]*SendQueue // includes this one; nil if this one carries all priorities
+	primary     *SendQueue                 // nil if this is the primary queue
+	// defaultOutcome applies to deliveries that the receiver leaves without an outcome (3.5.3). It may be nil.
 	defaultOutcome amqp.DeliveryState
-	// selector is which messages a client wants; nil: all. The others are not for it, as if it were not there.
+	// selector filters the messages for a client, and may be nil. For a message that does not match, the client does
+	// not count as a receiver.
 	selector  *selector.Selector
 	tempQueue *tempQueue // set for a consumer of a temporary queue of this node
 
 	mu        sync.Mutex
 	closed    bool
-	paused    bool       // nothing more is to go out, since another outlet is to take over
-	successor *SendQueue // which has done so
+	paused    bool       // copies are buffered because another queue is about to take over
+	successor *SendQueue // the queue that has taken over
 	buffer
-	unsettled int       // copies that went out and have no outcome yet
-	stalled   time.Time // since when nothing went out, though something waited; else zero
+	unsettled int       // copies sent and without an outcome
+	stalled   time.Time // since when copies have waited without any being sent; zero otherwise
 	streams   streamCopies
 
-	activeUntil  int64 // in Router.ticks
+	activeUntil  int64 // in Forwarder.ticks
 	sinceOutcome int   // unsettled copies sent since the receiver's last outcome
 
 	dropped atomic.Uint64
 }
 
-// A client that settles nothing costs a record for each copy, whatever credit it gives: beyond so many it is taken to have none, and
-// beyond the fewer while the node's memory is short. (The publishers of other nodes' copies bound those between nodes.)
+// Each unsettled copy costs memory, so a client with this many is treated as having no credit. Copies to other routers
+// are bounded by their publishers' credit instead.
 const (
 	maxUnsettled          = 16384
 	maxUnsettledLowMemory = 1024
 )
 
+// Remote reports whether the receiver is another router, interior or edge.
 func (o *SendQueue) Remote() bool { return o.Node != "" }
 
-// acceptsOnEnqueue reports whether the outlet's copy of d counts as accepted when it is enqueued. Such a copy is not an open part
-// of d.
+// acceptsOnEnqueue reports whether this queue's copy of d counts as accepted when it is enqueued. Such a copy is not a
+// pending part of d.
 func (o *SendQueue) acceptsOnEnqueue(d *Delivery) bool { return d.onEnqueue && !o.Remote() }
 
 // done reports the end of a copy to its delivery.
@@ -66,12 +71,13 @@ func (o *SendQueue) done(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoin
 	}
 }
 
-// tooManyUnsettledLocked tells whether nothing more goes out before something is settled.
+// tooManyUnsettledLocked reports whether sending must wait until the client settles a delivery.
 func (o *SendQueue) tooManyUnsettledLocked() bool {
 	return !o.Remote() && o.fwd.TooManyUnsettled(o.unsettled)
 }
 
-// offerLastHop gives the outlet a copy that goes no further than there, or, at another node, than to that node's clients.
+// offerLastHop offers a copy that is not forwarded further: it is for a client, or for the consumers of the receiving
+// router.
 func (o *SendQueue) offerLastHop(d *Delivery, to *amqp.Change, b *endpoint.Batch) {
 	if o.selector != nil && !o.selector.Match(d.headSections()) {
 		d.markFiltered()
@@ -80,9 +86,9 @@ func (o *SendQueue) offerLastHop(d *Delivery, to *amqp.Change, b *endpoint.Batch
 	var head []byte
 	if o.Remote() {
 		if d.ensureRemoteHead(to, nil) != nil {
-			return // it was read once, so this is never so
+			return // unreachable: scan has validated the message
 		}
-		head = d.remoteHead // others may need another one
+		head = d.remoteHead // remoteHead may be re-encoded for other hops while this copy waits
 	}
 	if o.acceptsOnEnqueue(d) {
 		d.enqueued()
@@ -92,7 +98,8 @@ func (o *SendQueue) offerLastHop(d *Delivery, to *amqp.Change, b *endpoint.Batch
 	o.offer(d, head, b)
 }
 
-// offer gives the outlet a copy, which must have begun. head is what another node gets in front of it, nil: the address alone. It never blocks.
+// offer sends, buffers or drops a copy, and never blocks. The caller must have accounted for the copy in d. head
+// precedes the body on a link to another router; nil means d.remoteHead.
 func (o *SendQueue) offer(d *Delivery, head []byte, b *endpoint.Batch) {
 	link := o.queueFor(d)
 	if link == nil {
@@ -101,9 +108,9 @@ func (o *SendQueue) offer(d *Delivery, head []byte, b *endpoint.Batch) {
 	}
 	o = link
 	o.mu.Lock()
-	if heir := o.successor; heir != nil {
+	if successor := o.successor; successor != nil {
 		o.mu.Unlock()
-		heir.offer(d, head, b)
+		successor.offer(d, head, b)
 		return
 	}
 	if d.stream != nil && o.streamsStalledLocked() {
@@ -130,7 +137,7 @@ func (o *SendQueue) offer(d *Delivery, head []byte, b *endpoint.Batch) {
 	}
 }
 
-// presettles reports whether the outlet sends its copy of d settled.
+// presettles reports whether the queue sends its copy of d settled.
 func (o *SendQueue) presettles(d *Delivery) bool {
 	switch {
 	case o.mode != amqp.SenderMixed:
@@ -143,7 +150,7 @@ func (o *SendQueue) presettles(d *Delivery) bool {
 	return d.settled && d.balancer == nil // the other node reports whether a consumer took an anycast copy
 }
 
-// sendLocked sends a copy, or says that it must wait. A settled copy is done with it; of another Outcome tells.
+// sendLocked sends a copy. It returns false if the copy must wait. A copy that is sent unsettled finishes in Outcome.
 func (o *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool {
 	if !d.onEnqueue && d.abandoned.Load() == Canceled {
 		d.done(released, nil, b)
@@ -181,7 +188,7 @@ func (o *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 	case errors.Is(err, endpoint.ErrTooLarge):
 		o.dropped.Add(1)
 		o.fwd.metrics.dropped.WithLabelValues(dropSize).Inc()
-		o.done(d, rejected, amqp.Errorf(amqp.ErrCondMessageSizeExceeded, "the message is larger than the subscriber takes"), b)
+		o.done(d, rejected, amqp.Errorf(amqp.ErrCondMessageSizeExceeded, "the message exceeds the subscriber's max-message-size"), b)
 	case err != nil:
 		return false
 	default:
@@ -228,7 +235,7 @@ func (o *SendQueue) sentLocked(d *Delivery, settled bool, b *endpoint.Batch) {
 	}
 }
 
-// Flush sends what has waited.
+// Flush sends buffered copies while the link has credit.
 func (o *SendQueue) Flush(b *endpoint.Batch) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -245,29 +252,29 @@ func (o *SendQueue) Flush(b *endpoint.Batch) {
 	}
 }
 
-// stallLocked notes since when something waits and nothing goes out.
+// stallLocked records the start of a stall.
 func (o *SendQueue) stallLocked() {
 	if o.stalled.IsZero() {
 		o.stalled = time.Now()
 	}
 }
 
-// expire drops what has waited for too long. It returns whether anything still waits.
+// expire drops the copies that have waited too long, and reports whether any copies remain.
 func (o *SendQueue) expire(now time.Time) bool {
 	o.mu.Lock()
 	o.sweepLocked(now, nil)
-	waits := o.len() > 0
+	buffered := o.len() > 0
 	stalled := o.cancelStalledLocked(now)
 	streams := len(o.streams.all) > 0
 	o.mu.Unlock()
 	o.dropStreams(stalled)
-	if waits {
-		o.Flush(nil) // what it waited for may have been memory
+	if buffered {
+		o.Flush(nil) // they may have been waiting for memory, which sends no notification
 	}
-	return waits || streams
+	return buffered || streams
 }
 
-// Close gives back what waits: the link is gone.
+// Close releases the buffered copies because the link is gone.
 func (o *SendQueue) Close(b *endpoint.Batch) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -279,29 +286,30 @@ func (o *SendQueue) Close(b *endpoint.Batch) {
 	}
 }
 
-// SetPaused has copies wait, or no longer.
-func (o *SendQueue) SetPaused(begin bool) {
+// SetPaused stops or resumes sending. While the queue is paused, copies are buffered and do not expire.
+func (o *SendQueue) SetPaused(paused bool) {
 	o.mu.Lock()
-	o.paused = begin
+	o.paused = paused
 	o.mu.Unlock()
-	if !begin {
+	if !paused {
 		o.Flush(nil)
 	}
 }
 
-// HandOver has another outlet, which nobody has given a copy yet, take over: it gets what waits here, and what will still come.
-func (o *SendQueue) HandOver(heir *SendQueue) {
+// HandOver passes the buffered copies, and all future ones, to a queue that has not been offered any yet.
+func (o *SendQueue) HandOver(successor *SendQueue) {
 	o.mu.Lock()
-	heir.mu.Lock()
-	o.successor = heir
-	heir.buffer, o.buffer = o.buffer, buffer{}
-	heir.mu.Unlock()
+	successor.mu.Lock()
+	o.successor = successor
+	successor.buffer, o.buffer = o.buffer, buffer{}
+	successor.mu.Unlock()
 	o.mu.Unlock()
-	heir.fwd.backlogged.add(heir)
-	heir.Flush(nil)
+	successor.fwd.backlogged.add(successor)
+	successor.Flush(nil)
 }
 
-// undeliverable gives back a copy for which there is no link any more. A client has gone with its link, but at another node somebody wants it, and if its publisher has settled it nobody else is told.
+// undeliverable releases a copy whose link is gone. A copy for another router is counted as dropped, because that
+// router still has subscribers and the publisher of a presettled message gets no outcome.
 func (o *SendQueue) undeliverable(d *Delivery, b *endpoint.Batch) {
 	if o.Remote() && !d.marker {
 		o.fwd.metrics.dropped.WithLabelValues(dropNoPath).Inc()
@@ -312,8 +320,8 @@ func (o *SendQueue) undeliverable(d *Delivery, b *endpoint.Batch) {
 	o.done(d, released, nil, b)
 }
 
-// CountLost counts copies for another node, or an edge, that were given to its link settled and have not gone out. A client has gone with its own.
-func (f *Forwarder) CountLost(l *endpoint.Sender, copies int) {
+// CountUnsent counts presettled copies that were still unsent when a link to another router ended.
+func (f *Forwarder) CountUnsent(l *endpoint.Sender, copies int) {
 	switch l.Data().(type) {
 	case *SendQueue, *StreamQueue:
 		f.metrics.dropped.WithLabelValues(dropNoPath).Add(float64(copies))
@@ -326,14 +334,14 @@ func (o *SendQueue) drop(d *Delivery, cause string, b *endpoint.Batch) {
 	o.done(d, released, nil, b)
 }
 
-// Pending is how many copies wait, or are streamed.
+// Pending returns the number of copies that are buffered or being streamed.
 func (o *SendQueue) Pending() int {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return o.len() + len(o.streams.all)
 }
 
-// Outcome is the news of a copy that went out unsettled.
+// Outcome handles a state change of a copy that was sent unsettled.
 func (o *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 	d := out.Cookie.(*Delivery)
 	lent := o.Remote() && d.balancer != nil
@@ -354,17 +362,17 @@ func (o *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 		}
 		return
 	}
-	// Another node settles without a state what nobody there took.
-	nobody := o.Remote() && out.State == nil && (!out.Lost || !out.Sent)
-	back := nobody && lent && d.balancer.TakeBack(o.main(), d)
+	// Another router settles without a state if none of its consumers took the copy.
+	untaken := o.Remote() && out.State == nil && (!out.Lost || !out.Sent)
+	requeued := untaken && lent && d.balancer.TakeBack(o.main(), d)
 	switch state := o.outcomeOf(out); {
-	case back, o.acceptsOnEnqueue(d):
+	case requeued, o.acceptsOnEnqueue(d):
 	case d.balancer != nil:
 		d.doneWithState(state, b)
 	case o.Remote() && isNotSelected(out.State):
 		d.markFiltered()
 		d.done(noReceiver, nil, b)
-	case nobody && d.onEnqueue && !out.Lost:
+	case untaken && d.onEnqueue && !out.Lost:
 		d.done(noReceiver, nil, b) // its last subscriber has just left, which must not fail the publisher
 	case o.Remote() && d.onEnqueue && wire.IsBuffered(state):
 		d.done(accepted, nil, b)
@@ -397,14 +405,15 @@ func (o *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 		o.Flush(b)
 	}
 	switch {
-	case back:
+	case requeued:
 		d.balancer.Wake()
 	case d.balancer != nil:
 		d.balancer.Finished(o.main(), d, b)
 	}
 }
 
-// notSelected is how a node settles a copy that none of its clients selects: to the publisher it is as if nobody were there, and not as if somebody had gone.
+// notSelected is the state with which a router settles a copy that matched none of its clients' selectors. It counts as
+// "no receiver", whereas settling without a state means that the receivers have left.
 var notSelected = amqp.Rejected{Error: &amqp.Error{Condition: "posthouse:not-selected"}}
 
 func isNotSelected(state amqp.DeliveryState) bool {
@@ -412,7 +421,7 @@ func isNotSelected(state amqp.DeliveryState) bool {
 	return is && r.Error != nil && r.Error.Condition == notSelected.Error.Condition
 }
 
-// outcomeOf is how a copy ended.
+// outcomeOf returns the effective outcome of a settled or lost copy.
 func (o *SendQueue) outcomeOf(out *endpoint.Outcome) amqp.DeliveryState {
 	switch out.State.(type) {
 	case amqp.Accepted, amqp.Rejected, amqp.Released, amqp.Modified:
@@ -424,14 +433,15 @@ func (o *SendQueue) outcomeOf(out *endpoint.Outcome) amqp.DeliveryState {
 	case o.defaultOutcome != nil:
 		return o.defaultOutcome
 	case out.Lost:
-		return amqp.Modified{DeliveryFailed: true} // somebody may have seen it
+		return amqp.Modified{DeliveryFailed: true} // the receiver may have seen it
 	case out.State != nil:
-		return amqp.Released{} // it is none that a subscriber can say
+		return amqp.Released{} // not a valid outcome for a subscriber
 	}
 	return amqp.Accepted{} // settled without a state: the receiver has it
 }
 
-// maxReasonBytes bounds what is kept of a subscriber's reason to reject, while others have not answered.
+// maxReasonBytes bounds the description of a subscriber's rejection, which is held until the other copies have
+// finished.
 const maxReasonBytes = 1024
 
 func truncateReason(err *amqp.Error) *amqp.Error {
@@ -441,7 +451,7 @@ func truncateReason(err *amqp.Error) *amqp.Error {
 	return &amqp.Error{Condition: err.Condition, Description: strings.ToValidUTF8(err.Description[:min(len(err.Description), maxReasonBytes)], "")}
 }
 
-// backloggedQueues are those for which something waits; a ticker looks at them.
+// backloggedQueues is the set of queues that have buffered or streamed copies, whose timeouts Forwarder.Tick applies.
 type backloggedQueues struct {
 	mu  sync.Mutex
 	all map[*SendQueue]struct{}
@@ -455,12 +465,12 @@ func (s *backloggedQueues) add(o *SendQueue) {
 
 func (s *backloggedQueues) expire(now time.Time) {
 	s.mu.Lock()
-	outlets := make([]*SendQueue, 0, len(s.all))
+	queues := make([]*SendQueue, 0, len(s.all))
 	for o := range s.all {
-		outlets = append(outlets, o)
+		queues = append(queues, o)
 	}
 	s.mu.Unlock()
-	for _, o := range outlets {
+	for _, o := range queues {
 		if !o.expire(now) {
 			s.mu.Lock()
 			if o.Pending() == 0 {
@@ -471,11 +481,11 @@ func (s *backloggedQueues) expire(now time.Time) {
 	}
 }
 
-// NewClientQueue returns the send queue of a client's receiver. source is the terminus in force, and selects may be nil.
-func (f *Forwarder) NewClientQueue(link *endpoint.Sender, source *amqp.Source, selects *selector.Selector) *SendQueue {
+// NewClientQueue returns the send queue of a client's receiver. source is the terminus in force, and filter may be nil.
+func (f *Forwarder) NewClientQueue(link *endpoint.Sender, source *amqp.Source, filter *selector.Selector) *SendQueue {
 	o := &SendQueue{
 		fwd: f, Link: link, mode: link.Remote().SndSettleMode, window: f.cfg.SubscriberWindow,
-		defaultOutcome: source.DefaultOutcome, selector: selects, tempQueue: f.Temporaries.queueOf(source.Address),
+		defaultOutcome: source.DefaultOutcome, selector: filter, tempQueue: f.Temporaries.queueOf(source.Address),
 	}
 	if o.tempQueue != nil {
 		o.window = o.tempQueue.window

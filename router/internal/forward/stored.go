@@ -14,9 +14,10 @@ import (
 // annotationGap is the message annotation that reports the messages dropped before a delivery.
 const annotationGap amqp.Symbol = "x-opt-posthouse-gap"
 
-// StoredHead appends to b the message's head, which says anew what belongs to this delivery: how often it failed, whether
-// it was seen before (a header that says nothing means that it may have been, 3.2.1), how long it is still to live, what was
-// given up before it, and what its subscriber has put into its annotations. A message of another format can't be told that, and is all tail.
+// StoredHead prepares a stored message for delivery: the client gets head followed by tail, in the given message
+// format. head is appended to b. It is the message's header and annotations, updated with the delivery-count,
+// first-acquirer (3.2.1), the remaining TTL, the gap, and the annotations from earlier modified outcomes. A message in
+// another format cannot be edited, and is all tail.
 func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, err error) {
 	if m.Encoded {
 		return b, m.Payload, m.Format, nil
@@ -40,18 +41,18 @@ func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, 
 	h.FirstAcquirer = !m.Redelivered
 	if h.TTL.Value > 0 && !m.StoredAt.IsZero() {
 		held := max(time.Since(m.StoredAt).Milliseconds(), 0)
-		h.TTL.Value = uint32(max(int64(h.TTL.Value)-held, 1)) // one that has run out on its way was handed out alive
+		h.TTL.Value = uint32(max(int64(h.TTL.Value)-held, 1)) // the store handed it out before it expired
 	}
 	edit := amqp.Edit{Header: &h}
 	if m.Annotations != nil {
-		edit.MessageAnnotations = noted(m.Annotations)
+		edit.MessageAnnotations = modifiedAnnotations(m.Annotations)
 	}
 	if m.Gap != nil {
 		edit.MessageAnnotations = append(edit.MessageAnnotations, amqp.Set(annotationGap, m.Gap.Annotation()))
 	}
 	head, err = edit.AppendHead(b, &s)
 	if err != nil && m.Annotations != nil {
-		// The publisher has given an annotation twice that the subscriber changes: it is delivered as it was published.
+		// The subscriber modified an annotation that the publisher set twice. Deliver the annotations as published.
 		plain := *m
 		plain.Annotations = nil
 		return StoredHead(b, &plain)
@@ -59,12 +60,12 @@ func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, 
 	return head, s.Tail(), wire.FormatAMQP, err
 }
 
-// noted is what an outcome changes of a message's annotations (3.4.5).
-func noted(outcome []byte) (changes []amqp.Change) {
+// modifiedAnnotations returns the annotation changes of an encoded modified outcome (3.4.5).
+func modifiedAnnotations(outcome []byte) (changes []amqp.Change) {
 	state, _, err := amqp.DecodeState(outcome)
 	m, ok := state.(amqp.Modified)
 	if err != nil || !ok {
-		return nil // the store keeps what it was given by a router
+		return nil // unreachable: a router encoded it
 	}
 	for _, key := range slices.Sorted(maps.Keys(m.MessageAnnotations)) {
 		changes = append(changes, amqp.Set(key, m.MessageAnnotations[key]))

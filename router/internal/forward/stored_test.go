@@ -16,20 +16,20 @@ func TestAnnotationsOfTheSubscriberAreMerged(t *testing.T) {
 	annotation := func(key amqp.Symbol, v any) amqp.MapEntry { return amqp.MapEntry{Key: key, Value: v} }
 	old := amqp.Map{annotation("x-opt-stays", uint32(1)), annotation("x-opt-changes", uint32(2))}
 	twice := append(old[:2:2], old[1])
-	notes := map[amqp.Symbol]any{"x-opt-changes": "new", "x-opt-comes": []string{"a", "b"}, "x-opt-null": nil, annotationGap: "an old one",
+	annotations := map[amqp.Symbol]any{"x-opt-changes": "new", "x-opt-comes": []string{"a", "b"}, "x-opt-null": nil, annotationGap: "an old one",
 		"x-opt-posthouse-dead-letter": "forged"}
-	notes = wire.WithoutReserved(amqp.Modified{MessageAnnotations: notes}).(amqp.Modified).MessageAnnotations
+	annotations = wire.WithoutReserved(amqp.Modified{MessageAnnotations: annotations}).(amqp.Modified).MessageAnnotations
 	merged := amqp.Map{old[0], annotation("x-opt-changes", "new"), annotation("x-opt-comes", []string{"a", "b"}), annotation("x-opt-null", nil)}
 	for what, x := range map[string]struct {
 		old, want amqp.Map
 		notes     []byte
 		gap       *store.GapReport
 	}{
-		"merged":              {old, merged, amqp.AppendState(nil, amqp.Modified{DeliveryFailed: true, MessageAnnotations: notes}), nil},
-		"to none":             {nil, merged[1:], amqp.AppendState(nil, amqp.Modified{MessageAnnotations: notes}), nil},
-		"with a gap":          {old, append(merged[:4:4], annotation(annotationGap, nil)), amqp.AppendState(nil, amqp.Modified{MessageAnnotations: notes}), &store.GapReport{Gap: model.Gap{Messages: 1}}},
+		"merged":              {old, merged, amqp.AppendState(nil, amqp.Modified{DeliveryFailed: true, MessageAnnotations: annotations}), nil},
+		"to none":             {nil, merged[1:], amqp.AppendState(nil, amqp.Modified{MessageAnnotations: annotations}), nil},
+		"with a gap":          {old, append(merged[:4:4], annotation(annotationGap, nil)), amqp.AppendState(nil, amqp.Modified{MessageAnnotations: annotations}), &store.GapReport{Gap: model.Gap{Messages: 1}}},
 		"none":                {old, old, nil, nil},
-		"a changed one twice": {twice, twice, amqp.AppendState(nil, amqp.Modified{MessageAnnotations: notes}), nil},
+		"a changed one twice": {twice, twice, amqp.AppendState(nil, amqp.Modified{MessageAnnotations: annotations}), nil},
 		"of another state":    {old, old, amqp.AppendState(nil, amqp.Accepted{}), nil},
 		"no state":            {old, old, []byte{0xff}, nil},
 	} {

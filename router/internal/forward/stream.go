@@ -8,33 +8,36 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// A message larger than Config.StreamAbove is handed on while it comes in. It is a delivery like others, but its
-// bytes are the beginning, from which it is routed, and a stream, which each outlet's copy reads by itself. It is answered when all is in, also one
-// that is refused at its beginning: go-amqp, for one, looks for no answer before it has sent all, and would wait for ever. One that its publisher aborts
-// is not answered at all, and its copies are aborted, too.
+// A message above the connection's stream threshold is forwarded while it arrives. Its Delivery holds the first part,
+// by which it is routed, and a stream that each copy reads independently. A client gets the outcome only after the last
+// byte, even if the message was rejected at its start: go-amqp does not look for an outcome before it has sent
+// everything, and would wait forever. If the publisher aborts the message, it gets no outcome and the copies are
+// aborted too.
 
 const (
-	// StreamBuffer is how far a streamed message may come in while a copy of it waits for credit: a quarter of a subscriber's usual window.
+	// StreamBuffer is how many bytes of a streamed message may arrive while a copy waits for credit. It is a quarter of
+	// the default subscriber window.
 	StreamBuffer = 4 << 20
 )
 
-// stream is what a delivery has more that is not all in.
+// stream is the additional state of a delivery that is forwarded while it arrives.
 type stream struct {
 	in       *endpoint.Stream
-	retained *endpoint.Tap // holds all bytes for copies that wait; nil if there are none to be held
-	arriving bool          // neither all in nor aborted, nor refused to another node; guarded by delivery.mu
+	retained *endpoint.Tap // pins the bytes for copies that wait; may be nil
+	arriving bool          // not yet complete, aborted, or refused to another router; guarded by Delivery.mu
 }
 
-// startStream makes a delivery of one that is not all in.
+// startStream adds the arriving stream as a pending part of d.
 func (d *Delivery) startStream(in *endpoint.Stream) {
 	in.SetData(d)
 	d.stream = &stream{in: in, retained: in.Tap(0, StreamBuffer), arriving: true}
 	d.pending++
 }
 
-// streamOrder has streams handed to their outlets one after the other. Two that two outlets have in different orders would each wait for the end
-// of the other (see the engine's package comment), so all outlets of this node have them in one order. Between nodes there is none: there it is
-// the time that a copy may wait that ends it, which is one reason not to stream what can be held whole.
+// streamOrder serializes the distribution of streamed messages, so that all queues of this router have them in the same
+// order. Two streams that two queues had in opposite orders would each wait for the other to end (see package
+// endpoint). There is no such order between routers, where only Window.Timeout breaks the deadlock. That is one reason
+// to stream only what is too large to buffer.
 type streamOrder struct{ mu sync.Mutex }
 
 func (o *streamOrder) begin(d *Delivery) {
@@ -51,9 +54,9 @@ func (o *streamOrder) end(d *Delivery) {
 
 // bufferUpTo lets n bytes of the message arrive while its copies wait for credit. Only the distributor may call it.
 func (s *stream) bufferUpTo(n int64) {
-	if keep := s.in.Tap(0, max(n, StreamBuffer)); keep != nil {
+	if tap := s.in.Tap(0, max(n, StreamBuffer)); tap != nil {
 		s.release()
-		s.retained = keep
+		s.retained = tap
 	}
 }
 
@@ -64,14 +67,14 @@ func (d *Delivery) streamComplete() bool {
 	return d.stream != nil && !d.stream.arriving
 }
 
-// release ends what is held for copies that wait.
+// release unpins the bytes. s may be nil.
 func (s *stream) release() {
 	if s != nil && s.retained != nil {
 		s.retained.Close()
 	}
 }
 
-// endStreamLocked says that a delivery does not wait for its stream any more. It returns false if it did not.
+// endStreamLocked stops waiting for the stream. It returns false if the delivery was not waiting for one.
 func (d *Delivery) endStreamLocked() bool {
 	if d.stream == nil || !d.stream.arriving {
 		return false
@@ -80,7 +83,7 @@ func (d *Delivery) endStreamLocked() bool {
 	return true
 }
 
-// StreamEnded takes in the end of a streamed message.
+// StreamEnded handles the end of a streamed message. whole is false if the sender aborted it.
 func (d *Delivery) StreamEnded(whole bool, b *endpoint.Batch) {
 	d.mu.Lock()
 	switch {
@@ -90,8 +93,8 @@ func (d *Delivery) StreamEnded(whole bool, b *endpoint.Batch) {
 		d.finish(b)
 	default:
 		d.pending--
-		first := !d.answered
-		d.answered = true // never: the publisher has settled it by aborting
+		first := !d.reported
+		d.reported = true // aborting has settled it, so no outcome is sent
 		d.mu.Unlock()
 		if first {
 			d.from.aborted(d, b)
@@ -99,7 +102,7 @@ func (d *Delivery) StreamEnded(whole bool, b *endpoint.Batch) {
 	}
 }
 
-// aborted gives the publisher credit for another message in place of one that it has aborted.
+// aborted implements origin: it returns the credit of the aborted message.
 func (p *Publisher) aborted(d *Delivery, b *endpoint.Batch) { p.returnCredit(d, true, b) }
 
 func (r *route) aborted(d *Delivery, b *endpoint.Batch) {
@@ -107,33 +110,34 @@ func (r *route) aborted(d *Delivery, b *endpoint.Batch) {
 	r.largeDone(d)
 }
 
-func (p *Publisher) returnCredit(d *Delivery, place bool, b *endpoint.Batch) {
+func (p *Publisher) returnCredit(d *Delivery, refund bool, b *endpoint.Batch) {
 	p.open.remove(d)
 	p.mu.Lock()
 	delete(p.settledEarly, d.ref)
 	p.mu.Unlock()
-	if place {
+	if refund {
 		p.link.Grant(1, b)
 	}
 }
 
-// streamCopy is a copy of a streamed message that is on its way out.
+// streamCopy is a copy of a streamed message that is being sent.
 type streamCopy struct {
 	d         *Delivery
 	tap       *endpoint.Tap
 	ref       endpoint.SendRef
-	unsettled bool // an outcome is due
+	unsettled bool
 }
 
-// streamCopies are those of an outlet. All is guarded by outlet.mu.
+// streamCopies tracks the streamed copies of a send queue, whose lock guards it.
 type streamCopies struct {
 	all     []streamCopy
-	frames  uint64    // Sender.Moved when it was looked at
-	since   time.Time // when that had changed, or there was nothing to send
-	stalled bool      // since then one was given up
+	frames  uint64    // Sender.FramesWritten at the last check
+	since   time.Time // when frames last changed, or there was nothing to send
+	stalled bool      // a copy has been dropped since then
 }
 
-// tapLocked opens a copy's way to the bytes: what goes in front, and where the rest begins. It returns nil if there are none any more.
+// tapLocked returns a reader for the part of the stream that follows the copy's rewritten head, or nil if the bytes are
+// gone.
 func (o *SendQueue) tapLocked(d *Delivery) *endpoint.Tap {
 	rest := d.bare
 	if o.Remote() {
@@ -142,14 +146,14 @@ func (o *SendQueue) tapLocked(d *Delivery) *endpoint.Tap {
 	return d.stream.in.Tap(int64(len(d.msg.Bytes())-len(rest)), 0)
 }
 
-// checkProgressLocked notes whether the receiver has taken anything since the last time.
+// checkProgressLocked records whether the link has written anything since the last check.
 func (o *SendQueue) checkProgressLocked(now time.Time) {
 	if n := o.Link.FramesWritten(); n != o.streams.frames || o.streams.since.IsZero() {
 		o.streams.frames, o.streams.since, o.streams.stalled = n, now, false
 	}
 }
 
-// startedLocked notes a copy that is on its way.
+// startedLocked starts tracking a streamed copy.
 func (o *SendQueue) startedLocked(c streamCopy) {
 	now := time.Now()
 	o.checkProgressLocked(now)
@@ -159,7 +163,7 @@ func (o *SendQueue) startedLocked(c streamCopy) {
 	o.streams.all = append(o.streams.all, c)
 }
 
-// pruneStreamsLocked forgets the copies that are done, and tells whether there is something to send of another.
+// pruneStreamsLocked removes the finished copies, and reports whether any of the others has bytes to send.
 func (o *SendQueue) pruneStreamsLocked() (lag bool) {
 	left := o.streams.all[:0]
 	for _, c := range o.streams.all {
@@ -173,31 +177,33 @@ func (o *SendQueue) pruneStreamsLocked() (lag bool) {
 	return lag
 }
 
-// streamsStalledLocked tells whether the receiver has taken nothing since copies were given up for that: no others need wait for it.
+// streamsStalledLocked reports whether the receiver has taken nothing since a streamed copy timed out. Further streams
+// are then dropped at once.
 func (o *SendQueue) streamsStalledLocked() bool {
 	o.checkProgressLocked(time.Now())
 	return o.streams.stalled
 }
 
-// cancelStalledLocked takes out the copies of a receiver that has taken nothing for too long, though there is something: they hold up their publishers.
-// Another node's may wait for a receiver of its own, which it gives up itself.
+// cancelStalledLocked cancels and returns the streamed copies of a receiver that has taken nothing for Window.Timeout,
+// because they hold up their publishers. Another router gets twice as long, since it may be waiting to time out a
+// receiver of its own.
 func (o *SendQueue) cancelStalledLocked(now time.Time) (stalled []streamCopy) {
 	lag := o.pruneStreamsLocked()
 	if o.checkProgressLocked(now); !lag {
 		o.streams.since = now
 	}
-	patience := o.window.Timeout
+	timeout := o.window.Timeout
 	if o.Remote() {
-		patience *= 2
+		timeout *= 2
 	}
-	if now.Sub(o.streams.since) < patience {
+	if now.Sub(o.streams.since) < timeout {
 		return nil
 	}
 	o.streams.stalled = true
 	for _, c := range o.streams.all {
 		switch {
 		case c.tap.Lag() == 0:
-			o.streams.stalled = false // it is not the receiver's fault: this one, in front of others, gets no more from its publisher
+			o.streams.stalled = false // not the receiver's fault: this copy is waiting for its publisher, and blocks the others
 		case o.Link.Cancel(c.ref):
 			stalled = append(stalled, c)
 			if c.unsettled {
@@ -208,7 +214,7 @@ func (o *SendQueue) cancelStalledLocked(now time.Time) (stalled []streamCopy) {
 	return stalled
 }
 
-// dropStreams ends copies of which a receiver takes nothing.
+// dropStreams counts and finishes the copies that cancelStalledLocked returned.
 func (o *SendQueue) dropStreams(stalled []streamCopy) {
 	for _, c := range stalled {
 		o.fwd.metrics.dropped.WithLabelValues(dropTime).Inc()
@@ -222,8 +228,8 @@ func (o *SendQueue) dropStreams(stalled []streamCopy) {
 	}
 }
 
-// incoming are the streamed messages that are coming in from clients; a ticker looks at them.
-type incoming struct {
+// incomingStreams tracks the progress of the streamed messages that clients are sending.
+type incomingStreams struct {
 	mu  sync.Mutex
 	all map[*Delivery]progress
 }
@@ -233,20 +239,21 @@ type progress struct {
 	since time.Time
 }
 
-func (h *incoming) add(d *Delivery) {
+func (h *incomingStreams) add(d *Delivery) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.all[d] = progress{since: time.Now()}
 }
 
-func (h *incoming) remove(d *Delivery) {
+func (h *incomingStreams) remove(d *Delivery) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	delete(h.all, d)
 }
 
-// detachStalled detaches publishers that stop in the middle of a message: it keeps all others from the links that it goes out on.
-func (h *incoming) detachStalled(now time.Time, patience time.Duration, full bool) {
+// detachStalled detaches publishers that have stopped in the middle of a message, because the message blocks every link
+// on which it is being sent. Time during which the router itself applies backpressure does not count.
+func (h *incomingStreams) detachStalled(now time.Time, timeout time.Duration, full bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for d, was := range h.all {
@@ -254,8 +261,8 @@ func (h *incoming) detachStalled(now time.Time, patience time.Duration, full boo
 		link := in.Receiver()
 		if size := in.Size(); size != was.size || full || link.Session().Backpressured() {
 			h.all[d] = progress{size, now}
-		} else if now.Sub(was.since) >= patience {
-			link.Detach(true, amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "nothing has come of the rest of a message for %v", patience))
+		} else if now.Sub(was.since) >= timeout {
+			link.Detach(true, amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no data received for %v in the middle of a message", timeout))
 		}
 	}
 }

@@ -9,16 +9,13 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Streamed messages go to another node on links of their own, since transfers of one link can't interleave, and in sessions of their own, since it
-// is a session's window that holds them back. There are a few of these, opened as they are needed and kept.
-
-// maxStreamLinks is how many streamed messages go to another node at once; more wait their turn behind others.
+// maxStreamLinks is how many streamed messages go to one router at once. Further ones queue behind them.
 const maxStreamLinks = 8
 
-// StreamQueue is such a link.
+// StreamQueue is the send queue of one of the StreamLinks, and the data of its link.
 type StreamQueue struct{ SendQueue }
 
-// main is the outlet that stands for the receiver.
+// main returns the receiver's primary queue.
 func (o *SendQueue) main() *SendQueue {
 	if o.primary != nil {
 		return o.primary
@@ -26,7 +23,7 @@ func (o *SendQueue) main() *SendQueue {
 	return o
 }
 
-// forStreams is where streamed messages go; nil if they can't.
+// forStreams returns the queue for a streamed message, or nil if there is none.
 func (o *SendQueue) forStreams() *SendQueue {
 	if o.streamQueue == nil {
 		return o
@@ -35,29 +32,32 @@ func (o *SendQueue) forStreams() *SendQueue {
 		return link
 	}
 	o.mu.Lock()
-	heir := o.successor
+	successor := o.successor
 	o.mu.Unlock()
-	if heir == nil {
+	if successor == nil {
 		return nil
 	}
-	return heir.forStreams()
+	return successor.forStreams()
 }
 
-// StreamLinks are those to one node.
+// StreamLinks is the pool of links for streamed messages to one router. Each such message needs a link of its own,
+// because transfers on a link cannot interleave, and a session of its own, because the session window provides its
+// backpressure. Links are opened on demand and then reused. The zero value is ready to use.
 type StreamLinks struct {
 	mu      sync.Mutex
-	primary *SendQueue // its other copies go there; nil: there is no connection
+	primary *SendQueue // nil while there is no connection
 	all     []*StreamQueue
 }
 
-// SetPrimary notes where the node's copies go that are not streamed; nil: it is not there any more.
+// SetPrimary sets the router's primary queue, on whose connection links are opened. nil means that the connection is
+// gone.
 func (l *StreamLinks) SetPrimary(to *SendQueue) {
 	l.mu.Lock()
 	l.primary = to
 	l.mu.Unlock()
 }
 
-// pick finds the one that has the least to do, or opens one.
+// pick returns the least busy queue, opening a new one if all are busy. It returns nil if there is no connection.
 func (l *StreamLinks) pick() *SendQueue {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -103,7 +103,7 @@ func (l *StreamLinks) openLocked() *StreamQueue {
 	return o
 }
 
-// Remove forgets a link, of which the others live on.
+// Remove closes the queue of a link that has been detached.
 func (l *StreamLinks) Remove(o *StreamQueue, b *endpoint.Batch) {
 	l.mu.Lock()
 	for i, x := range l.all {
@@ -116,7 +116,7 @@ func (l *StreamLinks) Remove(o *StreamQueue, b *endpoint.Batch) {
 	o.Close(b)
 }
 
-// Busy tells whether any large message is on its way.
+// Busy reports whether any streamed message is buffered, being sent or unsettled.
 func (l *StreamLinks) Busy() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -128,14 +128,14 @@ func (l *StreamLinks) Busy() bool {
 	return false
 }
 
-// HasUnsettled tells whether outcomes are due of copies that have gone out.
+// HasUnsettled reports whether any copy that was sent has no outcome yet.
 func (o *SendQueue) HasUnsettled() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return o.unsettled > 0
 }
 
-// busy is how many copies are on their way or wait.
+// busy is like Pending, but first removes the finished streams.
 func (o *SendQueue) busy() int {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -143,6 +143,7 @@ func (o *SendQueue) busy() int {
 	return len(o.streams.all) + len(o.waiting) - o.head
 }
 
+// Deliveries returns the number of messages sent on the current links.
 func (l *StreamLinks) Deliveries() (n uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

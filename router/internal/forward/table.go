@@ -13,44 +13,45 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// annotationTo carries the address of a message between nodes, as a delivery annotation.
+// annotationTo is the delivery annotation that carries a message's address between routers.
 const annotationTo amqp.Symbol = "x-opt-posthouse-to"
 
-// Address is one address and where its direct messages go. A publisher holds on to it, so that publishing looks
-// nothing up.
+// Address is an entry of the Table. A publisher keeps a reference to it, so publishing needs no lookup and no table
+// lock.
 type Address struct {
 	Name        string
-	tempOwner   string                    // the node that it was made at; empty: it is none of temporary.go
-	to          amqp.Change               // the delivery annotation that tells another node the address
-	balancerPtr atomic.Pointer[Balancer]  // nil: everybody gets a copy
-	targets     atomic.Pointer[Targets]   // replaced when it changes; read without a lock
+	tempOwner   string                    // the router that created it, if it is temporary
+	to          amqp.Change               // the encoded annotationTo
+	balancerPtr atomic.Pointer[Balancer]  // see Balancer
+	targets     atomic.Pointer[Targets]   // see Targets
 	queue       atomic.Pointer[tempQueue] // set while it is a temporary address of this node
 	durable     durableReaders
 
-	// guarded by table.mu
-	refs            int            // publishers, clients' outlets, and other nodes that hold it
-	clients         []*SendQueue   // of this node
-	remote          *audience      // nodes whose clients receive from it; nil: there are none
-	remoteConsumers map[string]int // of these, those with several consumers, about; of anycast
-	announced       uint64         // what the others know of ours
+	// Guarded by Table.mu.
+	refs            int            // publishers, consumers and interested routers
+	clients         []*SendQueue   // local consumers, including attached edges
+	remote          *audience      // interested routers; nil if there are none
+	remoteConsumers map[string]int // approximate anycast consumers by router, if more than one
+	announced       uint64         // the last value passed to Upstream.SetInterest
 }
 
-// Targets are where an address's direct messages go. They are never changed.
+// Targets is an immutable snapshot of where the direct messages of an address go.
 type Targets struct {
-	Queues    []*SendQueue // the nearest first: clients' and, where a message goes to one consumer or its node is known by the address, other nodes'
-	balancer  Balancer     // who gives each message to one of them; nil: everybody gets a copy
-	audience  *audience    // other nodes, if everybody gets a copy; nil: none
-	hasRemote bool         // there are other nodes' links in all
-	Locations []Location   // of all, where a message goes to one consumer and there are some at other nodes; else nil
+	// Queues holds the local consumers. For an anycast or temporary address, the other routers follow, nearest first.
+	Queues    []*SendQueue
+	balancer  Balancer   // nil for multicast
+	audience  *audience  // the other routers, for multicast; may be nil
+	hasRemote bool       // Queues includes another router
+	Locations []Location // parallel to Queues; nil unless an anycast address has remote consumers
 }
 
-// Location is where consumers are.
+// Location describes the anycast consumers behind one send queue.
 type Location struct {
-	Cost      int // of the way there
-	Consumers int // about
+	Cost      int // of the path to their router
+	Consumers int // approximate number
 }
 
-// Location is that of one in all.
+// Location returns the location of Queues[i].
 func (o *Targets) Location(i int) Location {
 	if o.Locations == nil {
 		return Location{Consumers: 1}
@@ -60,6 +61,7 @@ func (o *Targets) Location(i int) Location {
 
 var noTargets = &Targets{}
 
+// Targets returns the current targets, without locking.
 func (a *Address) Targets() *Targets {
 	if o := a.targets.Load(); o != nil {
 		return o
@@ -67,31 +69,32 @@ func (a *Address) Targets() *Targets {
 	return noTargets
 }
 
-// Table is all addresses in use.
+// Table maps the addresses in use to their consumers, and other routers to the send queues that lead to them.
 type Table struct {
-	node string // this one
+	node string // this router
 
 	mu         sync.Mutex
 	addresses  map[string]*Address
-	peerLinked map[*Address]struct{} // of these, those with links to other nodes of their own (address.alone)
-	audiences  map[string]*audience  // by their nodes, with blanks between
-	queues     map[string]*SendQueue // to the other nodes, and to edges below this one
-	parents    map[string][]parent   // where edges are, by their names; the likeliest is the last
-	stale      []*Address            // for refresh, since there are other ways
+	peerLinked map[*Address]struct{} // the addresses to reroute individually; see usesPeerLinks
+	audiences  map[string]*audience  // by their space-separated routers
+	queues     map[string]*SendQueue // to other interior routers and attached edges
+	parents    map[string][]parent   // by edge name; the most recent is last
+	stale      []*Address            // anycast addresses that refresh has yet to reroute
 	peers      Peers
 	upstream   Upstream
 	// newBalancer returns a new balancer for an address, or nil if the address is not anycast.
 	newBalancer func(*Address) Balancer
 
-	transits atomic.Pointer[transitCache] // replaced when there are other ways
+	transits atomic.Pointer[transitCache] // replaced when the topology changes
 
-	// pathMu is held for reading by whoever sends copies to other nodes, and for writing while the ways for these change. It is to be taken before mu.
+	// pathMu is held for reading while copies are multicast to other routers, and for writing while paths change. It is
+	// taken before mu.
 	pathMu          sync.RWMutex
-	paths           map[string]*[NumPriorities]pathState // guarded by mu, as are the two below
-	incarnation     string                               // names this start of the node
-	epoch           uint64                               // of the ways
-	epochAnnotation *amqp.Change                         // the note of copies for neighbours alone; never changed, but replaced
-	flushTimeout    time.Duration                        // holdAtMost
+	paths           map[string]*[NumPriorities]pathState // guarded by mu, as are epoch and epochAnnotation
+	incarnation     string                               // identifies this run of the router
+	epoch           uint64                               // counts topology changes
+	epochAnnotation *amqp.Change                         // the annotationPath of last hops; replaced, never modified
+	flushTimeout    time.Duration                        // FlushTimeout, except in tests
 }
 
 func newTable(node string) *Table {
@@ -105,7 +108,7 @@ func newTable(node string) *Table {
 	return t
 }
 
-// acquire returns the address of that name and keeps it in the table until release.
+// acquire returns the address of that name, creating it if necessary. It stays in the table until release.
 func (t *Table) acquire(name string) *Address {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -139,14 +142,14 @@ func (t *Table) releaseLocked(a *Address) {
 	}
 }
 
-// routeLocked finds anew where an address's messages go.
+// routeLocked recomputes the targets of an address.
 func (t *Table) routeLocked(a *Address) {
-	now := &Targets{Queues: a.clients[:len(a.clients):len(a.clients)], balancer: a.Balancer()}
-	now.hasRemote = slices.ContainsFunc(now.Queues, (*SendQueue).Remote) // edges
+	targets := &Targets{Queues: a.clients[:len(a.clients):len(a.clients)], balancer: a.Balancer()}
+	targets.hasRemote = slices.ContainsFunc(targets.Queues, (*SendQueue).Remote) // attached edges
 	link := func(node string) {
 		if o := t.queueLocked(node); o != nil {
-			now.Queues = append(now.Queues, o)
-			now.hasRemote = true
+			targets.Queues = append(targets.Queues, o)
+			targets.hasRemote = true
 		}
 	}
 	if a.usesPeerLinks() {
@@ -158,64 +161,64 @@ func (t *Table) routeLocked(a *Address) {
 		for _, node := range others {
 			link(node)
 		}
-		if a.Balancer() != nil && len(now.Queues) > len(a.clients) {
-			now.Locations = t.locationsLocked(a, now.Queues)
+		if a.Balancer() != nil && len(targets.Queues) > len(a.clients) {
+			targets.Locations = t.locationsLocked(a, targets.Queues)
 		}
 	} else {
-		now.audience = a.remote
+		targets.audience = a.remote
 	}
 	if a.usesPeerLinks() && (a.remote != nil || a.tempOwner != "") {
 		t.peerLinked[a] = struct{}{}
 	} else {
 		delete(t.peerLinked, a)
 	}
-	a.targets.Store(now)
+	a.targets.Store(targets)
 }
 
 func (t *Table) locationsLocked(a *Address, all []*SendQueue) []Location {
-	places := make([]Location, len(all))
+	locations := make([]Location, len(all))
 	for i, o := range all {
-		places[i].Consumers = 1
+		locations[i].Consumers = 1
 		if i >= len(a.clients) {
-			places[i] = Location{t.peers.Cost(o.Node), max(a.remoteConsumers[o.Node], 1)}
+			locations[i] = Location{t.peers.Cost(o.Node), max(a.remoteConsumers[o.Node], 1)}
 		}
 	}
-	return places
+	return locations
 }
 
-// announceLocked tells the others what they are to know of this node's clients at an address.
+// announceLocked announces the local interest in an address, if it has changed.
 func (t *Table) announceLocked(a *Address) {
 	t.announceDurableLocked(a)
-	now := uint64(min(len(a.clients), 1))
+	consumers := uint64(min(len(a.clients), 1))
 	if a.tempOwner == t.node {
-		now = 0 // every node knows the way to those
-	} else if a.Balancer() != nil && now > 0 {
-		now = 1 << bits.Len(uint(len(a.clients)-1)) // not each one that comes and goes
+		consumers = 0 // other routers route a temporary address by its name
+	} else if a.Balancer() != nil && consumers > 0 {
+		consumers = 1 << bits.Len(uint(len(a.clients)-1)) // round up to a power of two, to limit updates
 	}
-	if now != a.announced {
-		a.announced = now
-		t.upstream.SetInterest(a.Name, now)
+	if consumers != a.announced {
+		a.announced = consumers
+		t.upstream.SetInterest(a.Name, consumers)
 	}
 }
 
-// usesPeerLinks tells whether the address has its own links to other nodes, and not those of an audience.
+// usesPeerLinks reports whether messages go end to end on the links to each router, instead of along a multicast tree.
 func (a *Address) usesPeerLinks() bool { return a.tempOwner != "" || a.Balancer() != nil }
 
-// AddConsumer makes messages to an address go to a client as well.
+// AddConsumer adds the queue of a client or an edge to an address, and returns the address.
 func (t *Table) AddConsumer(name string, o *SendQueue) *Address {
-	a := t.insert(name, o)
+	a := t.link(name, o)
 	a.notifyBalancer()
 	return a
 }
 
-// notifyBalancer is to be called without the table's lock when somebody has come or gone.
+// notifyBalancer reports a change of consumers. Table.mu must not be held.
 func (a *Address) notifyBalancer() {
 	if x := a.Balancer(); x != nil {
 		x.ConsumersChanged()
 	}
 }
 
-func (t *Table) insert(name string, o *SendQueue) *Address {
+func (t *Table) link(name string, o *SendQueue) *Address {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	a := t.acquireLocked(name)
@@ -225,7 +228,7 @@ func (t *Table) insert(name string, o *SendQueue) *Address {
 	return a
 }
 
-// RemoveConsumer undoes add.
+// RemoveConsumer undoes AddConsumer. It does nothing if the queue is not a consumer of the address.
 func (t *Table) RemoveConsumer(name string, o *SendQueue) {
 	if a := t.unlink(name, o); a != nil {
 		a.notifyBalancer()
@@ -246,17 +249,18 @@ func (t *Table) unlink(name string, o *SendQueue) *Address {
 	return a
 }
 
-// SetRemoteInterest notes how many of another node's clients receive from an address, about; 0: none.
+// SetRemoteInterest records the approximate number of consumers of an address at another router. 0 removes its
+// interest.
 func (t *Table) SetRemoteInterest(node, name string, consumers uint64) {
-	begin := consumers > 0
+	interested := consumers > 0
 	t.mu.Lock()
 	a := t.addresses[name]
 	had := a != nil && slices.Contains(a.remote.all(), node)
-	if had == begin && (!had || max(a.remoteConsumers[node], 1) == int(consumers)) {
+	if had == interested && (!had || max(a.remoteConsumers[node], 1) == int(consumers)) {
 		t.mu.Unlock()
 		return
 	}
-	if begin && !had {
+	if interested && !had {
 		a = t.acquireLocked(name)
 	}
 	if delete(a.remoteConsumers, node); consumers > 1 {
@@ -265,19 +269,19 @@ func (t *Table) SetRemoteInterest(node, name string, consumers uint64) {
 		}
 		a.remoteConsumers[node] = int(min(consumers, math.MaxInt32))
 	}
-	if had != begin {
-		t.updateAudienceLocked(a, node, begin)
+	if had != interested {
+		t.updateAudienceLocked(a, node, interested)
 		t.announceDurableLocked(a)
 	}
 	t.routeLocked(a)
-	if !begin {
+	if !interested {
 		t.releaseLocked(a)
 	}
 	t.mu.Unlock()
 	a.notifyBalancer()
 }
 
-// SetPeerQueue sets the link to another node; nil: there is none.
+// SetPeerQueue sets the primary queue to another interior router. nil removes it.
 func (t *Table) SetPeerQueue(node string, link *SendQueue) {
 	t.pathMu.Lock()
 	t.mu.Lock()
@@ -292,16 +296,16 @@ func (t *Table) SetPeerQueue(node string, link *SendQueue) {
 	t.rerouteLocked()
 }
 
-// Reroute is to be called when there are other ways between nodes.
+// Reroute recomputes all paths after the topology has changed.
 func (t *Table) Reroute() {
 	t.pathMu.Lock()
 	t.mu.Lock()
 	t.rerouteLocked()
 }
 
-// rerouteLocked gives both locks back.
+// rerouteLocked is called with pathMu and mu held, and unlocks both.
 func (t *Table) rerouteLocked() {
-	begun := t.advanceEpochLocked()
+	switches := t.advanceEpochLocked()
 	for _, x := range t.audiences {
 		t.routeAudienceLocked(x)
 	}
@@ -317,7 +321,7 @@ func (t *Table) rerouteLocked() {
 	refresh := !busy && len(t.stale) > 0
 	t.transits.Store(&transitCache{})
 	t.mu.Unlock()
-	for _, x := range begun {
+	for _, x := range switches {
 		x.begin()
 	}
 	t.pathMu.Unlock()
@@ -326,23 +330,24 @@ func (t *Table) rerouteLocked() {
 	}
 }
 
-// refresh finds anew where the messages of addresses go of which each is for one consumer, a few at a time: others need the table meanwhile, and the protocol the
-// goroutine. Until it is an address's turn its messages go by links that there were, and wait if these are gone.
+// refresh reroutes the stale anycast addresses in small batches, because others need the table, and the routing
+// protocol needs the goroutine. Until an address is refreshed, its messages use the old queues, and wait if those are
+// closed.
 func (t *Table) refresh() {
-	const atATime = 50
+	const batchSize = 50
 	t.mu.Lock()
-	some := t.stale[max(len(t.stale)-atATime, 0):]
-	for _, a := range some {
+	batch := t.stale[max(len(t.stale)-batchSize, 0):]
+	for _, a := range batch {
 		if a.refs > 0 {
 			t.routeLocked(a)
 		}
 	}
-	some = slices.Clone(some)
-	clear(t.stale[len(t.stale)-len(some):])
-	t.stale = t.stale[:len(t.stale)-len(some)]
+	batch = slices.Clone(batch)
+	clear(t.stale[len(t.stale)-len(batch):])
+	t.stale = t.stale[:len(t.stale)-len(batch)]
 	more := len(t.stale) > 0
 	t.mu.Unlock()
-	for _, a := range some {
+	for _, a := range batch {
 		a.notifyBalancer()
 	}
 	if more {
@@ -350,7 +355,7 @@ func (t *Table) refresh() {
 	}
 }
 
-// WithConsumers lists the addresses that clients of this node receive from, but temporary ones.
+// WithConsumers returns the addresses that have local consumers, except temporary ones.
 func (t *Table) WithConsumers() (list []*Address) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -362,14 +367,14 @@ func (t *Table) WithConsumers() (list []*Address) {
 	return list
 }
 
-// Find looks for an address in use; nil if it is not.
+// Find returns the address of that name, or nil if it is not in use.
 func (t *Table) Find(name string) *Address {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.addresses[name]
 }
 
-// redistribute looks again who gets the messages of each address: the policies have changed.
+// redistribute replaces the balancers of the addresses whose distribution has changed.
 func (t *Table) redistribute() {
 	type change struct{ before, after Balancer }
 	var changes []change
@@ -405,8 +410,8 @@ func (t *Table) redistribute() {
 // IsTemporary reports whether a is a temporary address of any router.
 func (a *Address) IsTemporary() bool { return a.tempOwner != "" }
 
-// Receivers are the nodes whose clients receive from an address now, and how many of this one's do.
-func (t *Table) Receivers(address string) (nodes []string, here int) {
+// Receivers returns the routers that have consumers of an address, sorted, and the number of local consumers.
+func (t *Table) Receivers(address string) (nodes []string, local int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	a := t.addresses[address]
@@ -414,9 +419,9 @@ func (t *Table) Receivers(address string) (nodes []string, here int) {
 		return nil, 0
 	}
 	nodes = slices.Clone(a.remote.all())
-	if here = len(a.clients); here > 0 {
+	if local = len(a.clients); local > 0 {
 		nodes = append(nodes, t.node)
 	}
 	slices.Sort(nodes)
-	return nodes, here
+	return nodes, local
 }

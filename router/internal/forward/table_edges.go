@@ -5,13 +5,13 @@ import (
 	"slices"
 )
 
-// parent is a node that says that an edge is below it.
+// parent is an interior router that claims an edge.
 type parent struct {
 	node  string
-	since uint64 // by the edge's clock: the latest is right, and the others have not noticed yet that it has left
+	since uint64 // attach time by the edge's clock; routers with earlier claims have not noticed yet that it left
 }
 
-// SetParent notes that an edge is below another node since then; 0: it is not.
+// SetParent records that an edge attached to another router at since. 0 removes that router's claim.
 func (t *Table) SetParent(edge, node string, since uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -30,7 +30,8 @@ func (t *Table) setParentLocked(edge, node string, since uint64) {
 	}
 }
 
-// SetEdgeQueue sets the link to an edge below this node since then; 0: it is no longer there, but there may be another one under its name.
+// SetEdgeQueue records that an edge attached to this router at since, with its send queue. 0 removes the edge, but
+// keeps the queue of an interior router that has taken its name.
 func (t *Table) SetEdgeQueue(edge string, link *SendQueue, since uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -43,7 +44,7 @@ func (t *Table) SetEdgeQueue(edge string, link *SendQueue, since uint64) {
 	t.redirectLocked(edge)
 }
 
-// redirectLocked finds anew where temporary addresses of an edge are.
+// redirectLocked reroutes the temporary addresses of an edge.
 func (t *Table) redirectLocked(edge string) {
 	for _, a := range t.addresses {
 		if a.tempOwner == edge {
@@ -52,7 +53,7 @@ func (t *Table) redirectLocked(edge string) {
 	}
 }
 
-// queueLocked is the link to another node, or to the node that it is below; nil: there is none.
+// queueLocked returns the queue to a router, or to its parent if it is an edge attached elsewhere. It may return nil.
 func (t *Table) queueLocked(node string) *SendQueue {
 	if o := t.queues[node]; o != nil {
 		return o
@@ -60,14 +61,14 @@ func (t *Table) queueLocked(node string) *SendQueue {
 	return t.queues[t.parentLocked(node)]
 }
 
-// ParentOf is the node that an edge is below; "": there is none, as far as is known.
+// ParentOf returns the interior router that an edge is attached to, or "" if none is known.
 func (t *Table) ParentOf(edge string) string {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.parentLocked(edge)
 }
 
-// EdgesByParent lists the edges of the network, by the node that each is below, in order.
+// EdgesByParent returns the sorted names of the network's edges, by interior router.
 func (t *Table) EdgesByParent() map[string][]string {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -82,14 +83,15 @@ func (t *Table) EdgesByParent() map[string][]string {
 	return by
 }
 
-// DuplicateEdges lists edges that are below several nodes, all of which can be reached from here: they are moving at this moment, or two of them have one name.
+// DuplicateEdges returns the edges that several reachable routers claim, with those routers. Either the edge is failing
+// over, or two edges have the same name.
 func (t *Table) DuplicateEdges() map[string][]string {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	all := map[string][]string{}
-	for edge, homes := range t.parents {
+	for edge, parents := range t.parents {
 		var nodes []string
-		for _, h := range homes {
+		for _, h := range parents {
 			if h.node == t.node || t.queues[h.node] != nil {
 				nodes = append(nodes, h.node)
 			}
@@ -109,7 +111,7 @@ func (t *Table) parentLocked(edge string) string {
 	return ""
 }
 
-// edgeQueueFor is the link to the edge below this node at which a temporary address was made; nil: it is none of these.
+// edgeQueueFor returns the queue to the attached edge that created a temporary address, or nil.
 func (t *Table) edgeQueueFor(name string) *SendQueue {
 	edge := TemporaryOwner(name)
 	if edge == "" {

@@ -11,15 +11,16 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Temporary addresses are made for a client's link that asks for a dynamic node (3.5.3, 3.5.4), to be replied to. They say which node they
-// were made at, so that messages find it from any other before it could have told them; none of them is kept.
-//
-// Their node hears from each other one whether there are links to them, and tells it when one ends (3.5.10 to 3.5.13).
+// TemporaryPrefix begins the name of a temporary address, which is created for a link with a dynamic terminus (3.5.3,
+// 3.5.4):
 //
 //	_temp/<node>/<random>
+//
+// The name includes the router that owns the address, so every router can route a reply to it without waiting for an
+// announcement. Messages to temporary addresses are never stored.
 const TemporaryPrefix = "_temp/"
 
-// TemporaryOwner is the node that a temporary address was made at; "" of another address.
+// TemporaryOwner returns the router that created a temporary address, or "" if name is not a temporary address.
 func TemporaryOwner(name string) string {
 	rest, ok := strings.CutPrefix(name, TemporaryPrefix)
 	if !ok {
@@ -32,7 +33,10 @@ func TemporaryOwner(name string) string {
 	return node
 }
 
-// Temporaries are the temporary addresses that were made here, and the links here to those of other nodes.
+// Temporaries implements the lifetime of temporary addresses (3.5.10 to 3.5.13). It tracks the addresses that this
+// router owns, and the local links to those of other routers. Each router tells an address's owner whether it has links
+// to it, and the owner tells those routers when the address is deleted. An interior router does both on behalf of its
+// edges.
 type Temporaries struct {
 	node     string
 	fwd      *Forwarder
@@ -42,33 +46,35 @@ type Temporaries struct {
 	mu       sync.Mutex
 	all      map[string]*temporary
 	remote   map[string]map[endpoint.Link]struct{}
-	anyStale bool // of a node in one's nodes it is not known whether it is there
+	anyStale bool // some entry of a temporary's nodes is unconfirmed
 }
 
-// temporary is one of them: with it end the links to it. Or it stands for one of an edge below this node, for as long as other nodes have links to that.
+// temporary is a temporary address of this router. It can also be a proxy for the address of an attached edge, for as
+// long as other routers have links to that.
 type temporary struct {
 	creator endpoint.Link
-	queue   *tempQueue // nil if it stands for an address of an edge
-	noLinks bool       // it ends with the last link to it, not with the one that it was made for (3.5.11, 3.5.13)
+	queue   *tempQueue // nil for a proxy
+	noLinks bool       // it is deleted with its last link, and not with creator (3.5.11, 3.5.13)
 	links   map[endpoint.Link]struct{}
-	nodes   map[string]time.Time // that have links to it, too; and since when they have not confirmed it, if they are to
+	nodes   map[string]time.Time // routers that have links to it, and since when that is unconfirmed
 }
 
-// staleLinkTimeout is how long a node that is not there counts as one that has links.
+// staleLinkTimeout is how long the links of an unreachable router keep an address alive.
 const staleLinkTimeout = 10 * time.Second
 
 // lifetimePolicy is a key of dynamic-node-properties (3.5.9).
 const lifetimePolicy amqp.Symbol = "lifetime-policy"
 
-// Create makes an address for a link whose terminus has, and wishes, that. It returns what to say of it in the attach answer.
-func (t *Temporaries) Create(l endpoint.Link, has string, wished map[amqp.Symbol]any, capabilities []amqp.Symbol) (name string, properties map[amqp.Symbol]any, err *amqp.Error) {
-	if has != "" {
-		return "", nil, amqp.Errorf(amqp.ErrCondInvalidField, "a dynamic terminus has no address before one is made for it, and this one has %q", has)
+// Create creates a temporary address for a link, given the address, dynamic-node-properties and capabilities of its
+// dynamic terminus. It returns the name and the properties for the attach response.
+func (t *Temporaries) Create(l endpoint.Link, address string, requested map[amqp.Symbol]any, capabilities []amqp.Symbol) (name string, properties map[amqp.Symbol]any, err *amqp.Error) {
+	if address != "" {
+		return "", nil, amqp.Errorf(amqp.ErrCondInvalidField, "a dynamic terminus must not have an address, but has %q", address)
 	}
 	policy := amqp.CodeDeleteOnClose
-	if v, ok := wished[lifetimePolicy]; ok {
+	if v, ok := requested[lifetimePolicy]; ok {
 		if policy = lifetime(v); policy == 0 {
-			return "", nil, amqp.Errorf(amqp.ErrCondInvalidField, "the lifetime-policy of a dynamic node is not one of delete-on-close, -no-links, -no-messages and -no-links-or-messages")
+			return "", nil, amqp.Errorf(amqp.ErrCondInvalidField, "invalid lifetime-policy: want delete-on-close, delete-on-no-links, delete-on-no-messages or delete-on-no-links-or-messages")
 		}
 	}
 	name = TemporaryPrefix + t.node + "/" + strings.ToLower(rand.Text())
@@ -80,7 +86,8 @@ func (t *Temporaries) Create(l endpoint.Link, has string, wished map[amqp.Symbol
 	return name, map[amqp.Symbol]any{lifetimePolicy: amqp.Described{Descriptor: policy, Value: []any{}}}, nil
 }
 
-// lifetime is the code of a lifetime policy, 0 of anything else. Buffered messages do not keep an address alive, so two of them mean what the others do.
+// lifetime returns the descriptor code of a lifetime policy, or 0 if v is not one. Buffered messages do not keep an
+// address alive, so the two policies that mention messages behave like the other two.
 func lifetime(v any) uint64 {
 	d, ok := v.(amqp.Described)
 	for code, name := range map[uint64]amqp.Symbol{
@@ -94,7 +101,8 @@ func lifetime(v any) uint64 {
 	return 0
 }
 
-// Exists tells whether there is such an address, as far as this node can know: those of other nodes are taken to be.
+// Exists returns false if name is a temporary address of this router that does not exist. Any other name is assumed to
+// exist.
 func (t *Temporaries) Exists(name string) bool {
 	if TemporaryOwner(name) != t.node {
 		return true
@@ -104,7 +112,8 @@ func (t *Temporaries) Exists(name string) bool {
 	return t.all[name] != nil
 }
 
-// Attach notes a link to an address, and tells whether it is still there. Another node's is taken to be: else that node says so.
+// Attach registers a link to an address, and reports whether the address exists. If another router's address does not,
+// that router says so later.
 func (t *Temporaries) Attach(name string, l endpoint.Link) bool {
 	node := TemporaryOwner(name)
 	if node == "" {
@@ -127,7 +136,7 @@ func (t *Temporaries) Attach(name string, l endpoint.Link) bool {
 	return x != nil
 }
 
-// Detach notes that a link to an address is gone, and ends the address if it was for that.
+// Detach unregisters a link, and deletes the address if its lifetime ends with that link.
 func (t *Temporaries) Detach(name string, l endpoint.Link) {
 	node := TemporaryOwner(name)
 	if node == "" {
@@ -150,21 +159,21 @@ func (t *Temporaries) Detach(name string, l endpoint.Link) {
 		return
 	}
 	delete(x.links, l)
-	left := t.deleteLocked(name, x, l == x.creator && !x.noLinks)
+	orphans := t.deleteLocked(name, x, l == x.creator && !x.noLinks)
 	t.mu.Unlock()
-	detachDeleted(name, left)
+	detachDeleted(name, orphans)
 }
 
-// deleteLocked ends an address, if it is to end now or has no links any more, and returns the links that end with it.
-func (t *Temporaries) deleteLocked(name string, x *temporary, now bool) map[endpoint.Link]struct{} {
-	if !now && len(x.links)+len(x.nodes) > 0 {
+// deleteLocked deletes an address if force is set or it has no links left. It returns the links that must be detached.
+func (t *Temporaries) deleteLocked(name string, x *temporary, force bool) map[endpoint.Link]struct{} {
+	if !force && len(x.links)+len(x.nodes) > 0 {
 		return nil
 	}
 	delete(t.all, name)
 	if x.queue != nil {
 		x.queue.close()
 	}
-	if edge := TemporaryOwner(name); edge != t.node && !now {
+	if edge := TemporaryOwner(name); edge != t.node && !force {
 		t.edges.SetTemporaryLinked(edge, name, false)
 	}
 	for node := range x.nodes {
@@ -175,38 +184,38 @@ func (t *Temporaries) deleteLocked(name string, x *temporary, now bool) map[endp
 
 func detachDeleted(name string, links map[endpoint.Link]struct{}) {
 	for l := range links {
-		l.Detach(true, amqp.Errorf(amqp.ErrCondResourceDeleted, "%q was a temporary address, and is gone", name))
+		l.Detach(true, amqp.Errorf(amqp.ErrCondResourceDeleted, "temporary address %q no longer exists", name))
 	}
 }
 
-// SetRemoteLinked takes in that another node has links to an address of this one, or has none any more.
-func (t *Temporaries) SetRemoteLinked(node, name string, begin bool) {
+// SetRemoteLinked records whether another router has links to an address of this router or of an attached edge.
+func (t *Temporaries) SetRemoteLinked(node, name string, linked bool) {
 	t.mu.Lock()
-	left := t.setRemoteLinkedLocked(node, name, begin)
+	orphans := t.setRemoteLinkedLocked(node, name, linked)
 	t.mu.Unlock()
-	detachDeleted(name, left)
+	detachDeleted(name, orphans)
 }
 
-func (t *Temporaries) setRemoteLinkedLocked(node, name string, begin bool) (left map[endpoint.Link]struct{}) {
+func (t *Temporaries) setRemoteLinkedLocked(node, name string, linked bool) (orphans map[endpoint.Link]struct{}) {
 	x := t.all[name]
 	switch edge := TemporaryOwner(name); {
-	case x == nil && begin && edge != t.node:
-		if t.edges.SetTemporaryLinked(edge, name, true) { // else it has gone on, and its next node is told
+	case x == nil && linked && edge != t.node:
+		if t.edges.SetTemporaryLinked(edge, name, true) { // otherwise the edge has moved, and its new parent will be told
 			t.all[name] = &temporary{noLinks: true, nodes: map[string]time.Time{node: {}}}
 		}
-	case x == nil && begin:
+	case x == nil && linked:
 		t.upstream.TemporaryDeleted(node, name)
 	case x == nil:
-	case begin:
+	case linked:
 		x.nodes[node] = time.Time{}
 	default:
 		delete(x.nodes, node)
-		left = t.deleteLocked(name, x, false)
+		orphans = t.deleteLocked(name, x, false)
 	}
-	return left
+	return orphans
 }
 
-// RemoteDeleted takes in that an address of another node has ended.
+// RemoteDeleted detaches the local links to another router's address, which has been deleted.
 func (t *Temporaries) RemoteDeleted(name string) {
 	t.mu.Lock()
 	links := t.remote[name]
@@ -215,7 +224,7 @@ func (t *Temporaries) RemoteDeleted(name string) {
 	detachDeleted(name, links)
 }
 
-// MarkStale notes that a node has still to say, now or when it is there again, which addresses it has links to.
+// MarkStale marks the links of a router as unconfirmed. They expire unless the router reports them again.
 func (t *Temporaries) MarkStale(node string, now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -227,7 +236,8 @@ func (t *Temporaries) MarkStale(node string, now time.Time) {
 	}
 }
 
-// expire ends addresses that only nodes have links to which have not been there for too long.
+// expire drops the links that have been unconfirmed for staleLinkTimeout, and deletes the addresses that have no
+// others.
 func (t *Temporaries) expire(now time.Time) {
 	ended := map[string]map[endpoint.Link]struct{}{}
 	t.mu.Lock()
@@ -254,7 +264,8 @@ func (t *Temporaries) expire(now time.Time) {
 	}
 }
 
-// WithLinksTo calls f with the addresses of a node, and of edges below it, that there are links to here, while none comes or goes.
+// WithLinksTo calls f with the addresses of a router and its edges to which there are local links. The set does not
+// change until f returns.
 func (t *Temporaries) WithLinksTo(node string, f func(names []string)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -289,14 +300,15 @@ func (t *Temporaries) queues() (list []*tempQueue) {
 	return list
 }
 
-// detachLater notes that a link of an edge is lost, which clients may have to the address still: it counts for as long as a node that is not there.
+// detachLater calls Detach after staleLinkTimeout. It is for the lost link of an edge, whose clients may still use the
+// address.
 func (t *Temporaries) detachLater(name string, l endpoint.Link) {
 	if TemporaryOwner(name) != "" {
 		time.AfterFunc(staleLinkTimeout, func() { t.Detach(name, l) })
 	}
 }
 
-// EdgeDeleted takes in that an address of an edge below this node has ended.
+// EdgeDeleted handles the deletion of an attached edge's address.
 func (t *Temporaries) EdgeDeleted(name string) {
 	t.mu.Lock()
 	if x := t.all[name]; x != nil {
@@ -306,7 +318,7 @@ func (t *Temporaries) EdgeDeleted(name string) {
 	t.RemoteDeleted(name)
 }
 
-// EdgeAttached tells an edge that has come below this node, or the node that it is below now, of the links here to its addresses.
+// EdgeAttached reports the links to an edge's addresses again, after the edge has attached to this or another router.
 func (t *Temporaries) EdgeAttached(edge string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -322,7 +334,8 @@ func (t *Temporaries) EdgeAttached(edge string) {
 	}
 }
 
-// EdgeDetached forgets who has links to addresses of an edge that is not below this node any more: they tell the next one.
+// EdgeDetached drops the proxies for the addresses of an edge that has left. Other routers report their links to its
+// next parent.
 func (t *Temporaries) EdgeDetached(edge string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

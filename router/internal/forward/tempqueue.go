@@ -14,22 +14,22 @@ import (
 // the same.
 const tempQueueFactor = 10
 
-// tempQueue holds the messages of a temporary address at the node that created it. Each message goes to the outlet of one
-// local consumer. It is parked here while no consumer selects it, and again if the consumer leaves or returns it.
-// Consumers at other nodes get a copy of each message, like topic subscribers.
+// tempQueue holds the messages of a temporary address at the router that created it. Each message goes to the send
+// queue of one local consumer. It is parked here while no consumer selects it, and again if the consumer leaves or
+// returns it. Consumers at other routers get a copy of each message, like topic subscribers.
 type tempQueue struct {
 	fwd     *Forwarder
 	address *Address
 	topic   bool   // a temporary topic, which parks nothing and copies to all subscribers
 	window  Window // bounds the parked messages, and each consumer's buffer
 
-	// dispatch orders the hand-over to outlets. It is taken before an outlet's lock.
+	// dispatch orders the hand-over to consumers. It is taken before a send queue's lock.
 	dispatch sync.Mutex
 	targets  *Targets // the consumers that were last offered the parked messages
 	lastSeq  uint64
 
-	mu       sync.Mutex  // may be taken under an outlet's lock
-	parked   []*Delivery // ordered by turn
+	mu       sync.Mutex  // may be taken under a send queue's lock
+	parked   []*Delivery // ordered by queuedCopy.seq
 	bytes    int64
 	retained int64 // bytes of messages that consumers have and may return
 	returned bool  // a message was parked again since the last flush
@@ -77,7 +77,7 @@ type queuedCopy struct {
 	queue    *tempQueue
 	seq      uint64
 	failures uint32
-	retained bool // the bytes are held until the consumer's outcome; guarded by the outlet's lock
+	retained bool // the bytes are held until the consumer's outcome; guarded by the send queue's lock
 }
 
 // consumerLocked picks the least loaded local consumer that selects d and accepts its size, or nil.
@@ -136,7 +136,7 @@ func (q *tempQueue) flushLocked(b *endpoint.Batch) {
 func (q *tempQueue) park(d *Delivery, again, failed bool) {
 	limit := 1
 	if again {
-		limit = 2 // it had room before
+		limit = 2 // it has already been admitted once
 	} else if q.fwd.memory.crowded() {
 		q.fwd.metrics.dropped.WithLabelValues(dropMemory).Inc()
 		return
@@ -145,7 +145,7 @@ func (q *tempQueue) park(d *Delivery, again, failed bool) {
 	state := *d.queued
 	state.retained = false
 	c := &Delivery{
-		from: noOrigin{}, answered: true, onEnqueue: true, presettled: d.presettled, format: d.format, queued: &state,
+		from: noOrigin{}, reported: true, onEnqueue: true, presettled: d.presettled, format: d.format, queued: &state,
 		msg: d.msg.Retain(), head: d.head, bare: d.bare, body: d.body, refs: 1,
 	}
 	if failed {
@@ -178,7 +178,7 @@ func (d *Delivery) markRedelivered() {
 	}
 }
 
-// insert takes over the caller's hold on d. It drops d if the queue holds more than limit times its window.
+// insert takes over the caller's reference to d. It drops d if the queue holds more than limit times its window.
 func (q *tempQueue) insert(d *Delivery, limit int, returned bool) {
 	size := int64(d.size())
 	q.mu.Lock()
@@ -190,8 +190,8 @@ func (q *tempQueue) insert(d *Delivery, limit int, returned bool) {
 		d.Release()
 		return
 	}
-	i, _ := slices.BinarySearchFunc(q.parked, d.queued.seq, func(x *Delivery, turn uint64) int {
-		return cmp.Compare(x.queued.seq, turn)
+	i, _ := slices.BinarySearchFunc(q.parked, d.queued.seq, func(x *Delivery, seq uint64) int {
+		return cmp.Compare(x.queued.seq, seq)
 	})
 	q.parked = slices.Insert(q.parked, i, d)
 	q.bytes += size

@@ -40,7 +40,7 @@ func (h TestHooks) Dropped(cause string) prometheus.Counter {
 // Counters returns the forwarder's other counters.
 func (h TestHooks) Counters() (c struct{ Accepted, Direct, Unrouted, Withheld prometheus.Counter }) {
 	m := h.f.metrics
-	c.Accepted, c.Direct, c.Unrouted, c.Withheld = m.outcomes[accepted], m.direct, m.unrouted, m.withheld
+	c.Accepted, c.Direct, c.Unrouted, c.Withheld = m.outcomes[accepted], m.direct, m.unrouted, m.blocked
 	return c
 }
 
@@ -83,7 +83,7 @@ func (h TestHooks) Publishers() (list []PublisherState) {
 		p.mu.Lock()
 		s := PublisherState{
 			Link: p.link, Address: p.address(), Withheld: p.withheld, Pressure: p.pressure.Level,
-			Resumed: len(p.resume.waits), Unsettled: len(p.answered) + len(p.settledEarly),
+			Resumed: len(p.resume.waits), Unsettled: len(p.awaiting) + len(p.settledEarly),
 		}
 		for r := range p.routesLocked {
 			s.Blocked += len(r.blocked)

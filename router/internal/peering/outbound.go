@@ -244,4 +244,4 @@ func (n *peer) deactivate() {
 }
 
 // Dropped counts what is lost with a link to another node.
-func (x *outbound) Dropped(l *endpoint.Sender, copies int) { x.peer.peers.fwd.CountLost(l, copies) }
+func (x *outbound) Dropped(l *endpoint.Sender, copies int) { x.peer.peers.fwd.CountUnsent(l, copies) }
