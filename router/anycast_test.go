@@ -153,14 +153,14 @@ func TestClosest(t *testing.T) {
 	routers := start(t, distributes(store.Closest), distributes(store.Closest))
 	near := receiver(t, routers[0], "jobs", 100)
 	waitForCredit(t, routers[0], "jobs")
-	here, there := work(t, near, 0), work(t, receiver(t, routers[1], "jobs", 100), 0)
+	open, there := work(t, near, 0), work(t, receiver(t, routers[1], "jobs", 100), 0)
 	reaches(t, routers[0], "jobs", 2)
 	s := sender(t, routers[0], "jobs", nil)
 	publishAll(t, s, 50, 10)
-	if here.count() != 50 || there.count() != 0 {
-		t.Errorf("%d came here, %d there", here.count(), there.count())
+	if open.count() != 50 || there.count() != 0 {
+		t.Errorf("%d came here, %d there", open.count(), there.count())
 	}
-	here.stop()
+	open.stop()
 	if err := near.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}

@@ -13,22 +13,23 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// clientConn handles a connection of a client. What a link is for is told by its data: a *publisher, a *consumer or
-// a *durable.
+// clientConn is the endpoint.Handler of a client's connection, or of the links that an edge attaches for its clients.
+// The data of each link is a *forward.Publisher, a *consumer or a *durableLink.
 type clientConn struct {
 	endpoint.BaseHandler
 	router       *Router
-	links        map[endpoint.Link]struct{} // that have a place; a handler serves one connection
+	links        map[endpoint.Link]struct{} // those that count against Config.MaxLinks
 	named        map[linkName]endpoint.Link // non-durable links
 	container    wire.Digest
-	contactEpoch uint64           // nodes.silences before the client was told where else it may go
-	entry        *connectionEntry // for operators; nil before Opened, and if there was no place
-	edge         *edgeserver.Conn // whose clients these are; nil: this node's own
+	contactEpoch uint64           // see forward.PublisherOptions
+	entry        *connectionEntry // nil before Opened, and if the connection was refused
+	edge         *edgeserver.Conn // nil for a client's connection
 }
 
-// Opened notes the connection, which is a client's now, if there is a place for it.
+// Opened registers the connection, or closes it if the connection limit is reached.
 func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
-	if h.edge == nil && !h.router.admitClient(c.NetConn()) { // an edge stands for many, whom nobody's flood is to cut off
+	// edges are exempt, so that a flood of clients cannot disconnect them
+	if h.edge == nil && !h.router.admitClient(c.NetConn()) {
 		h.router.metrics.refused.WithLabelValues(refusedConnections).Inc()
 		c.Close(h.router.errTooManyConnections())
 		return
@@ -46,7 +47,7 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 	h.entry = h.router.connections.add(c)
 }
 
-// Closed forgets it.
+// Closed unregisters the connection.
 func (h *clientConn) Closed(c *endpoint.Conn, err error) {
 	if h.entry == nil {
 		return
@@ -62,15 +63,16 @@ func (h *clientConn) Closed(c *endpoint.Conn, err error) {
 	}
 }
 
-// Attached decides what a link is for.
+// Attached accepts or refuses a link.
 func (h *clientConn) Attached(l endpoint.Link) {
-	if h.entry == nil { // it came right behind the open of a connection that has no place
+	if h.entry == nil { // pipelined behind the open of a refused connection
 		l.Refuse(h.router.errTooManyConnections())
 		return
 	}
 	if !h.router.limits.links.tryAcquire() {
 		h.router.metrics.refused.WithLabelValues(refusedLinks).Inc()
-		l.Refuse(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "node %s has %d links of clients, and takes no more (amqp.max-node-links)", h.router.cfg.Node, h.router.cfg.MaxLinks))
+		l.Refuse(amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+			"node %s has reached its limit of %d client links (amqp.max-node-links)", h.router.cfg.Node, h.router.cfg.MaxLinks))
 		return
 	}
 	h.links[l] = struct{}{}
@@ -86,7 +88,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	case remote.OtherTarget != nil:
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "targets of this type are not supported")
 	case remote.Target == nil:
-		return amqp.Errorf(amqp.ErrCondInvalidField, "the link has no target: name the address to publish to")
+		return amqp.Errorf(amqp.ErrCondInvalidField, "the link has no target; set the address to publish to")
 	}
 	target := directTarget(remote.Target)
 	producer, err := h.router.fwd.ProducerID(l, target)
@@ -95,7 +97,8 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	}
 	if target.Dynamic {
 		var err *amqp.Error
-		if target.Address, target.DynamicNodeProperties, err = h.router.fwd.Temporaries.Create(l, target.Address, remote.Target.DynamicNodeProperties, remote.Target.Capabilities); err != nil {
+		if target.Address, target.DynamicNodeProperties, err = h.router.fwd.Temporaries.Create(l,
+			target.Address, remote.Target.DynamicNodeProperties, remote.Target.Capabilities); err != nil {
 			return err
 		}
 	} else if target.Address != "" {
@@ -114,24 +117,24 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	}
 	p := h.router.fwd.NewPublisher(l, opts)
 	l.SetData(p)
-	answer := l.AttachResponse()
+	response := l.AttachResponse()
 	if !target.Dynamic {
-		target.Address = answer.Target.Address // echo the client's spelling
+		target.Address = response.Target.Address // echo the client's spelling
 	}
-	answer.Target, answer.Properties = target, p.ProducerProperties()
+	response.Target, response.Properties = target, p.ProducerProperties()
 	if opts.Address == "" {
-		answer.OfferedCapabilities = intersect(remote.DesiredCapabilities, capabilityRelay)
+		response.OfferedCapabilities = intersect(remote.DesiredCapabilities, capabilityRelay)
 	}
 	h.claimName(l)
-	answer.Unsettled = p.Start()
-	if !l.Accept(answer, uint32(h.router.cfg.LinkCredit)) {
+	response.Unsettled = p.Start()
+	if !l.Accept(response, uint32(h.router.cfg.LinkCredit)) {
 		p.Close(endpoint.Detached{Lost: h.edge == nil})
 		l.SetData(nil)
 	}
 	return nil
 }
 
-// attachAddress looks for the node that a link's terminus names.
+// attachAddress validates the address of a terminus, and registers the link if the address is temporary.
 func (h *clientConn) attachAddress(l endpoint.Link, address string) *amqp.Error {
 	if err := forward.CheckAddress(address); err != nil {
 		return err
@@ -142,23 +145,25 @@ func (h *clientConn) attachAddress(l endpoint.Link, address string) *amqp.Error 
 	return nil
 }
 
-// attachSubscriber attaches a receiver. queue reports that the address is known to be Shared.
+// attachSubscriber attaches a receiver. queue reports that the address is known to be a queue.
 func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, queue bool) *amqp.Error {
 	remote := req.Attach
 	switch {
 	case remote.OtherSource != nil:
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "sources of this type are not supported")
 	case remote.Source == nil:
-		h.newDurable(l, remote).subscribe() // look a subscription up, by the name of the link
+		h.newDurable(l, remote).subscribe() // a null source looks up an existing subscription by link name
 		return nil
 	case isDurable(remote) && (remote.Source.Dynamic || forward.TemporaryOwner(remote.Source.Address) != ""):
-		return amqp.Errorf(amqp.ErrCondNotAllowed, "nothing is kept of a temporary address: subscribe to it without durability")
+		return amqp.Errorf(amqp.ErrCondNotAllowed, "a temporary address cannot have a durable subscription; attach without durability")
 	case isDurable(remote):
 		if err := forward.CheckAddress(remote.Source.Address); err != nil {
 			return err
 		}
 		if h.router.store.Distribution(remote.Source.Address).Anycast() {
-			return amqp.Errorf(amqp.ErrCondNotAllowed, "each message to %q goes to one consumer, by the address's policy (distribution): nothing of it is kept", remote.Source.Address)
+			return amqp.Errorf(amqp.ErrCondNotAllowed,
+				"%q cannot have a durable subscription: its policy (distribution) gives each message to one consumer",
+				remote.Source.Address)
 		}
 		h.newDurable(l, remote).subscribe()
 		return nil
@@ -169,18 +174,19 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 			return err
 		}
 	}
-	source, selects, err := directSource(remote.Source)
+	source, filter, err := directSource(remote.Source)
 	if err != nil {
 		return err
 	}
 	if source.Dynamic {
-		if source.Address, source.DynamicNodeProperties, err = h.router.fwd.Temporaries.Create(l, source.Address, remote.Source.DynamicNodeProperties, remote.Source.Capabilities); err != nil {
+		if source.Address, source.DynamicNodeProperties, err = h.router.fwd.Temporaries.Create(l,
+			source.Address, remote.Source.DynamicNodeProperties, remote.Source.Capabilities); err != nil {
 			return err
 		}
 	} else if err := h.attachAddress(l, source.Address); err != nil {
 		return err
 	}
-	c := &consumer{SendQueue: h.router.fwd.NewClientQueue(l, source, selects), address: source.Address, client: h}
+	c := &consumer{SendQueue: h.router.fwd.NewClientQueue(l, source, filter), address: source.Address, client: h}
 	l.SetData(c)
 	h.claimName(l)
 	c.entry = h.router.fwd.Table.AddConsumer(c.address, c.SendQueue)
@@ -205,15 +211,15 @@ func (h *clientConn) acceptConsumer(c *consumer, source *amqp.Source, queue bool
 		h.joinQueue(c)
 		return
 	}
-	answer := l.AttachResponse()
+	response := l.AttachResponse()
 	if !source.Dynamic {
-		source.Address = answer.Source.Address // echo the client's spelling
+		source.Address = response.Source.Address // echo the client's spelling
 	}
-	answer.Source = source
+	response.Source = source
 	if c.entry.Balancer() != nil {
 		source.DistributionMode = amqp.DistributionMove
 	}
-	if !l.Accept(answer) {
+	if !l.Accept(response) {
 		h.router.fwd.Table.RemoveConsumer(c.address, c.SendQueue)
 		h.router.fwd.Temporaries.Detach(c.address, l)
 		c.Close(l.Conn().Batch())
@@ -221,12 +227,12 @@ func (h *clientConn) acceptConsumer(c *consumer, source *amqp.Source, queue bool
 		return
 	}
 	c.Attached(l.Conn().Batch())
-	h.Credit(l) // a flow that came behind the attach was too early for us
+	h.Credit(l) // a flow may have arrived before the link was accepted
 }
 
-// isDurable tells whether the link asks for a subscription that outlives it. Clients say it in two ways, of which
-// either counts: an expiry policy of never, or a durable terminus with a timeout; and by the name of one.
-// A source with the capability "queue" asks to compete for the queue's messages, however durable it says it is.
+// isDurable reports whether a link asks for a subscription that outlives it. Clients ask in three ways: with the expiry
+// policy never, with a durable terminus that has a timeout, or by naming a subscription. A source with the capability
+// "queue" asks to compete for the queue's messages, however durable it says it is.
 func isDurable(a *amqp.Attach) bool {
 	if _, named := a.Properties[wire.PropSubscription]; named {
 		return true
@@ -236,15 +242,15 @@ func isDurable(a *amqp.Attach) bool {
 	return outlivesLink && !slices.Contains(s.Capabilities, capabilityQueue)
 }
 
-// directSource is the source that a link really has that outlives nothing (2.6.3: the sending end says what is in
-// force): each receiver gets a copy of what it selects, unless its address is one of anycast.go; there is no durability, and there are no other filters.
-func directSource(wished *amqp.Source) (source *amqp.Source, selects *selector.Selector, err *amqp.Error) {
-	s := *wished
+// directSource returns the source in force for a non-durable receiver (2.6.3), and its selector, which may be nil. It
+// leaves out what the router does not honor: durability, other filters and unknown outcomes.
+func directSource(requested *amqp.Source) (source *amqp.Source, filter *selector.Selector, err *amqp.Error) {
+	s := *requested
 	text, _, err := selector.FromFilters(s.Filter)
 	if err == nil && text != "" {
-		var wrong error
-		if selects, wrong = selector.Parse(text); wrong != nil {
-			err = amqp.Errorf(amqp.ErrCondInvalidField, "the selector %q can't be read: %v", text, wrong)
+		var parseErr error
+		if filter, parseErr = selector.Parse(text); parseErr != nil {
+			err = amqp.Errorf(amqp.ErrCondInvalidField, "invalid selector %q: %v", text, parseErr)
 		}
 	}
 	if err != nil {
@@ -255,25 +261,25 @@ func directSource(wished *amqp.Source) (source *amqp.Source, selects *selector.S
 	switch s.DefaultOutcome.(type) {
 	case amqp.Accepted, amqp.Rejected, amqp.Released, amqp.Modified:
 	default:
-		s.DefaultOutcome = nil // no other can be told to a publisher
+		s.DefaultOutcome = nil // no other state can be passed on to a publisher
 	}
 	s.DistributionMode, s.ExpiryPolicy = amqp.DistributionCopy, linkExpiry(s.ExpiryPolicy)
-	s.Outcomes = slices.DeleteFunc(slices.Clone(wished.Outcomes), func(o amqp.Symbol) bool { return !slices.Contains(outcomes, o) })
-	return &s, selects, nil
+	s.Outcomes = slices.DeleteFunc(slices.Clone(requested.Outcomes), func(o amqp.Symbol) bool { return !slices.Contains(outcomes, o) })
+	return &s, filter, nil
 }
 
-// outcomes are those that a subscriber may choose (3.5.3).
+// outcomes are the outcomes that a subscriber may use (3.5.3).
 var outcomes = []amqp.Symbol{"amqp:accepted:list", "amqp:rejected:list", "amqp:released:list", "amqp:modified:list"}
 
-// directTarget is the target that a link really has: nothing of it outlives the link.
-func directTarget(wished *amqp.Target) *amqp.Target {
-	t := *wished
+// directTarget returns the target in force for a publisher. It is never durable.
+func directTarget(requested *amqp.Target) *amqp.Target {
+	t := *requested
 	t.Durable, t.Timeout, t.DynamicNodeProperties = amqp.DurabilityNone, 0, nil
 	t.ExpiryPolicy = linkExpiry(t.ExpiryPolicy)
 	return &t
 }
 
-// Delivered routes a message.
+// Delivered routes a published message.
 func (h *clientConn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	if p, ok := r.Data().(*forward.Publisher); ok {
 		h.router.metrics.published.Inc()
@@ -288,7 +294,7 @@ func (h *clientConn) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef,
 	}
 }
 
-// Outcome hands on what a subscriber made of a delivery.
+// Outcome handles a subscriber's disposition.
 func (h *clientConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	switch l := s.Data().(type) {
 	case *consumer:
@@ -302,7 +308,7 @@ func (h *clientConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	}
 }
 
-// Credit sends what has waited for it.
+// Credit sends the messages that were waiting for credit, and completes a drain.
 func (h *clientConn) Credit(s *endpoint.Sender) {
 	b := s.Conn().Batch()
 	switch l := s.Data().(type) {
@@ -321,9 +327,9 @@ func (h *clientConn) Credit(s *endpoint.Sender) {
 	}
 }
 
-// Detached cleans up after a link.
+// Detached releases the state of a link.
 func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
-	if _, took := h.links[l]; took {
+	if _, counted := h.links[l]; counted {
 		delete(h.links, l)
 		h.router.limits.links.release()
 	}
@@ -344,7 +350,7 @@ func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
 	}
 }
 
-// Ended starts the time-outs of subscriptions that were left in the session.
+// Ended starts the expiry of the subscriptions whose links were detached in the session.
 func (h *clientConn) Ended(s *endpoint.Session, err *amqp.Error) {
 	l, ok := s.Data().(*detachedSubs)
 	if !ok {
@@ -360,7 +366,7 @@ func (h *clientConn) Ended(s *endpoint.Session, err *amqp.Error) {
 	}
 }
 
-// consumer is a client's link that receives direct messages.
+// consumer is a client's non-durable receiver.
 type consumer struct {
 	*forward.SendQueue
 	address string
@@ -368,11 +374,11 @@ type consumer struct {
 	client  *clientConn
 }
 
-// capabilityRelay says that a link without a target address is taken: each of its messages goes where its properties say (OASIS,
-// Using the AMQP Anonymous Terminus for Message Routing 1.0).
+// capabilityRelay offers links without a target address, on which each message names its own (OASIS, "Using the AMQP
+// Anonymous Terminus for Message Routing 1.0").
 const capabilityRelay amqp.Symbol = "ANONYMOUS-RELAY"
 
-// StreamEnded tells a publisher's message of its end.
+// StreamEnded handles the end of a large published message.
 func (h *clientConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
 	if p, ok := r.Data().(*forward.Publisher); ok {
 		p.StreamEnded(st, whole, r.Conn().Batch())

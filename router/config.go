@@ -21,34 +21,35 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// Config is what New needs. Zero fields other than Node and Clients take the defaults named.
+// Config configures a Router. Node and Clients are required. Run closes all listeners.
 type Config struct {
-	Node    string // this node's name: its container-id, and how other nodes know it
+	Node    string // this node's name in the network, and its container-id
 	Cluster string // nodes of other clusters are refused
-	Version string // told to clients in the open's properties
+	Version string // sent to clients in the open frame
 
-	Clients net.Listener // where clients connect; closed by Run
-	Nodes   net.Listener // where other nodes connect; nil for a node that is alone
-	Peers   []Peer       // other nodes that this one reaches by itself
-	// Connectors are where other nodes are reached whose names are not known, and through these all that those reach.
+	Clients net.Listener // accepts clients
+	Nodes   net.Listener // accepts other routers and edges; nil for a standalone node
+	Peers   []Peer       // routers that this one dials directly
+	// Connectors are the addresses of further routers, through which all routers behind them are reached.
 	Connectors []Connector
-	// Edge makes it an edge, which has neither Peers nor Connectors nor a Store. nil: it is none.
+	// Edge, if set, makes this an edge router. An edge has no Peers, Connectors or Store.
 	Edge *Edge
-	// MoreClients and MoreNodes are listeners like Clients and Nodes, Edges is one for edges alone. Closed by Run.
+	// MoreClients and MoreNodes are additional listeners like Clients and Nodes. Edges are listeners only for edge
+	// routers.
 	MoreClients, Edges []net.Listener
 	MoreNodes          []Listener
 
-	// SecureClients is where clients connect whose TLS begins before AMQP: its connections are *tls.Conn. nil: nowhere. Closed by Run.
+	// SecureClients accepts clients that start TLS before AMQP. It must return *tls.Conn, and may be nil.
 	SecureClients net.Listener
-	// ClientAddresses is where clients reach this node, host:port by scheme (SchemeAMQP, ...): the other nodes name it to theirs, who may
-	// fail over to it. nil: they name it to nobody.
+	// ClientAddresses holds the host:port at which clients reach this node, by scheme such as SchemeAMQP. The other
+	// nodes give it to their clients for failover. It may be nil.
 	ClientAddresses map[string]string
-	// WebSocketClients is where clients come by WebSocket; those of its connections that have come by TLS have *tls.Conn's method
-	// ConnectionState. nil: nowhere. Closed by Run.
+	// WebSocketClients accepts clients over WebSocket, and may be nil. Its TLS connections must have a ConnectionState
+	// method like *tls.Conn.
 	WebSocketClients net.Listener
-	// ClientTLS lets clients of Clients begin TLS with AMQP's header for it; nil: they can't.
+	// ClientTLS, if set, lets a client of Clients upgrade to TLS with AMQP's TLS protocol header.
 	ClientTLS *tls.Config
-	// DialNode connects to another node, within Config.PeerIdleTimeout. Default: TCP.
+	// DialNode connects to another router, within PeerIdleTimeout. Default: plain TCP.
 	DialNode func(ctx context.Context, p Peer) (net.Conn, error)
 
 	// Admit is called when a connection has completed its handshake; if it returns false, the router refuses the
@@ -56,34 +57,34 @@ type Config struct {
 	// must. nc may wrap the listener's connection, which its NetConn method then returns. Default: admits all.
 	Admit func(nc net.Conn, kind ConnKind) bool
 
-	Store store.Store // default: NoStore
+	Store store.Store // default store.NoStore
 
-	Authenticate *endpoint.Authentication // default: everybody, as anonymous
+	Authenticate *endpoint.Authentication // default: all clients are accepted as anonymous
 
-	MaxFrameSize    uint32        // of clients; default 64 KiB
+	MaxFrameSize    uint32        // for clients; default 64 KiB
 	MaxMessageSize  int64         // default 256 MiB
-	StreamThreshold int64         // of clients: larger messages are handed on while they come in; more than MaxCaptured, default 2 MiB
-	IdleTimeout     time.Duration // of clients; default 60 s
+	StreamThreshold int64         // larger messages are forwarded while they arrive; at least 1 MiB, default 2 MiB
+	IdleTimeout     time.Duration // for clients; default 60 s
 	ChannelMax      uint16        // default 1023
 	HandleMax       uint32        // default 8191
-	MaxConnections  int           // of clients; one more is closed with amqp:resource-limit-exceeded; default 10,000
-	MaxLinks        int           // of all clients; one more is refused likewise; default 200,000
-	LinkCredit      int           // messages that a publisher's link may have unanswered; default 1000
-	Memory          int64         // payloads of all connections; default 512 MiB
+	MaxConnections  int           // client connections; default 10,000
+	MaxLinks        int           // links of all clients together; default 200,000
+	LinkCredit      int           // messages that a publisher may have without an outcome; default 1,000
+	Memory          int64         // bytes of payloads in all connections; default 512 MiB
 
-	SubscriberWindow Window // what may wait for a client without credit; default 1000 messages, 16 MiB, 10 s
-	NodeWindow       Window // likewise for another node; default 16384 messages, 64 MiB, 10 s
+	SubscriberWindow Window // buffer for a client without credit; default 1,000 messages, 16 MiB, 10 s
+	NodeWindow       Window // buffer for another router; default 16,384 messages, 64 MiB, 10 s
 
-	// Drain is how long clients may be asked to leave, one after another, when the node stops. Default: all at once.
+	// Drain is the period over which client connections are closed at shutdown. Default: all at once.
 	Drain time.Duration
 
-	PeerIdleTimeout time.Duration // a node silent for so long is not there; default 3 s
+	PeerIdleTimeout time.Duration // a router that is silent for this long is down; default 3 s
 	TimeScale       int           // divides the default of PeerIdleTimeout, for tests; zero means 1
-	activeTicks     int64         // see there; other only in tests
-	nearTimeout     time.Duration // see there; other only in tests
-	commitTimeout   time.Duration // see durable.watchCommitLocked; default 30 s
+	activeTicks     int64         // overrides the package default, for tests
+	nearTimeout     time.Duration // overrides the package default, for tests
+	commitTimeout   time.Duration // see durableLink.watchCommitLocked; default 30 s
 
-	Logger     *slog.Logger          // default: discards
+	Logger     *slog.Logger          // default: discard
 	Registerer prometheus.Registerer // default: no metrics
 }
 
@@ -97,35 +98,37 @@ const (
 	ConnRouter          // any other router, or an edge
 )
 
-// Listener is where connectors of other nodes come.
+// Listener accepts the connections of other routers.
 type Listener struct {
 	net.Listener
-	Cost uint32 // what a way that comes here costs at least; 0: what its connector says
+	Cost uint32 // minimum routing cost of these connections; 0 leaves it to the connector
 }
 
-// Validate says what is wrong with c.
+// Validate returns an error if c is invalid.
 func (c Config) Validate() error {
 	switch {
 	case c.Node == "" || strings.ContainsAny(c.Node, " \t\n/"):
-		return fmt.Errorf("router: Config.Node is %q: it must be a name without blanks and slashes", c.Node)
+		return fmt.Errorf("router: invalid Config.Node %q: must be non-empty and contain no whitespace or slashes", c.Node)
 	case c.Clients == nil:
 		return errors.New("router: Config.Clients is nil")
 	case len(c.Peers) > 0 && (c.Cluster == "" || c.Nodes == nil):
-		return errors.New("router: a node with Peers needs a Cluster and a listener for Nodes")
+		return errors.New("router: Config.Peers requires Cluster and Nodes")
 	case len(c.Connectors) > 0 && c.Cluster == "":
-		return errors.New("router: a node with Connectors needs a Cluster")
-	case c.Edge != nil && (c.Cluster == "" || len(c.Edge.Uplinks) == 0 || c.Edge.DecodePolicies == nil || len(c.Peers)+len(c.Connectors) > 0 || c.Store != nil):
-		return errors.New("router: an edge needs a Cluster, Edge.Uplinks and Edge.Read, and has no Peers, Connectors or Store")
+		return errors.New("router: Config.Connectors requires Cluster")
+	case c.Edge != nil && (c.Cluster == "" || len(c.Edge.Uplinks) == 0 || c.Edge.DecodePolicies == nil ||
+		len(c.Peers)+len(c.Connectors) > 0 || c.Store != nil):
+		return errors.New("router: an edge requires Cluster, Edge.Uplinks and Edge.DecodePolicies, " +
+			"and cannot have Peers, Connectors or Store")
 	case slices.ContainsFunc(c.Connectors, func(x Connector) bool { return x.Address == "" || x.Cost == 0 }):
-		return errors.New("router: a connector needs an Address and a Cost")
+		return errors.New("router: a connector requires Address and Cost")
 	case c.MaxConnections < 0 || c.MaxLinks < 0:
-		return errors.New("router: negative cap in Config")
+		return errors.New("router: Config.MaxConnections and MaxLinks must not be negative")
 	case c.Drain < 0:
-		return errors.New("router: negative Drain in Config")
+		return errors.New("router: Config.Drain must not be negative")
 	case c.StreamThreshold != 0 && c.StreamThreshold < forward.MaxInline:
-		return errors.New("router: Config.StreamAbove is below MaxCaptured: what the store gets in one piece has to come in so")
+		return errors.New("router: Config.StreamThreshold must be at least 1 MiB")
 	case c.LinkCredit < 0 || c.Memory < 0 || c.MaxMessageSize < 0:
-		return errors.New("router: negative size in Config")
+		return errors.New("router: Config.LinkCredit, Memory and MaxMessageSize must not be negative")
 	}
 	return nil
 }

@@ -7,75 +7,77 @@ import (
 	"time"
 )
 
-// drainer are the connections of clients, and of edges with theirs, that have been let in. When the node stops they are asked to leave one after another, so
-// that the other nodes are not met by all of them at once.
+// drainer tracks the connections of clients and edges. At shutdown it closes them one by one, so that they do not all
+// reconnect to the other nodes at once.
 type drainer struct {
-	skipped  chan struct{} // closed when there is no time left for that
+	skipped  chan struct{} // closed by skip
 	skipOnce sync.Once
 
 	mu       sync.Mutex
 	conns    map[*drainedConn]struct{}
-	stopping bool           // nobody is let in any more
-	wg       sync.WaitGroup // as many as are here
+	stopping bool           // new connections are refused
+	wg       sync.WaitGroup // counts conns
 }
 
-// drainedConn is one connection: leave closes it with amqp:connection:forced.
+// drainedConn is a tracked connection. close ends it with amqp:connection:forced.
 type drainedConn struct{ close context.CancelFunc }
 
-// maxDrainGap is the longest pause between two connections: ten reconnects a second burden nobody, so a node with few clients stops soon.
+// maxDrainGap is the longest pause between closing two connections. Ten reconnects a second are harmless, and a node
+// with few clients should stop quickly.
 const maxDrainGap = 100 * time.Millisecond
 
 func newDrainer() *drainer {
 	return &drainer{skipped: make(chan struct{}), conns: map[*drainedConn]struct{}{}}
 }
 
-// add lets a connection in, whose context the returned one is to be; false if the node is stopping. Who was let in calls left.
-func (g *drainer) add(ctx context.Context) (_ context.Context, left func(), ok bool) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if g.stopping {
+// add registers a connection, and returns the context with which to run it. The caller must call done when the
+// connection has ended. ok is false if the node is stopping.
+func (dr *drainer) add(ctx context.Context) (_ context.Context, done func(), ok bool) {
+	dr.mu.Lock()
+	defer dr.mu.Unlock()
+	if dr.stopping {
 		return nil, nil, false
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	x := &drainedConn{cancel}
-	g.conns[x] = struct{}{}
-	g.wg.Add(1)
+	dr.conns[x] = struct{}{}
+	dr.wg.Add(1)
 	return ctx, func() {
-		g.mu.Lock()
-		delete(g.conns, x)
-		g.mu.Unlock()
+		dr.mu.Lock()
+		delete(dr.conns, x)
+		dr.mu.Unlock()
 		cancel()
-		g.wg.Done()
+		dr.wg.Done()
 	}, true
 }
 
-// stop lets nobody in any more, and returns who is here, in random order.
-func (g *drainer) stop() []*drainedConn {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	g.stopping = true
-	all := make([]*drainedConn, 0, len(g.conns))
-	for x := range g.conns {
+// stop refuses new connections from now on, and returns the open ones in random order.
+func (dr *drainer) stop() []*drainedConn {
+	dr.mu.Lock()
+	defer dr.mu.Unlock()
+	dr.stopping = true
+	all := make([]*drainedConn, 0, len(dr.conns))
+	for x := range dr.conns {
 		all = append(all, x)
 	}
 	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	return all
 }
 
-// drain asks all who are here to leave, spread over d at most, and returns when all have been asked, or ctx is done, or there is no time left.
-func (g *drainer) drain(ctx context.Context, all []*drainedConn, d time.Duration) {
+// drain closes the connections, spread over at most d. It returns early if ctx is done or skip is called.
+func (dr *drainer) drain(ctx context.Context, all []*drainedConn, d time.Duration) {
 	gap := min(d/time.Duration(max(1, len(all))), maxDrainGap)
 	next := time.NewTicker(max(gap, 1))
 	defer next.Stop()
 	for i, x := range all {
-		if !g.isOpen(x) {
+		if !dr.isOpen(x) {
 			continue
 		}
 		if i > 0 && gap > 0 {
 			select {
 			case <-ctx.Done():
 				return
-			case <-g.skipped:
+			case <-dr.skipped:
 				return
 			case <-next.C:
 			}
@@ -84,20 +86,20 @@ func (g *drainer) drain(ctx context.Context, all []*drainedConn, d time.Duration
 	}
 }
 
-// closeAll has all leave at once who are still here, and returns when they have.
-func (g *drainer) closeAll() {
-	for _, x := range g.stop() {
+// closeAll closes all remaining connections and waits until they have ended.
+func (dr *drainer) closeAll() {
+	for _, x := range dr.stop() {
 		x.close()
 	}
-	g.wg.Wait()
+	dr.wg.Wait()
 }
 
-func (g *drainer) isOpen(x *drainedConn) bool {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	_, here := g.conns[x]
-	return here
+func (dr *drainer) isOpen(x *drainedConn) bool {
+	dr.mu.Lock()
+	defer dr.mu.Unlock()
+	_, open := dr.conns[x]
+	return open
 }
 
-// skip ends shed.
-func (g *drainer) skip() { g.skipOnce.Do(func() { close(g.skipped) }) }
+// skip makes drain return.
+func (dr *drainer) skip() { dr.skipOnce.Do(func() { close(dr.skipped) }) }

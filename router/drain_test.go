@@ -37,7 +37,7 @@ func TestGuestsAreShed(t *testing.T) {
 				var order []int
 				var times []time.Duration
 				for i := range x.guests {
-					ctx, left, ok := g.add(t.Context())
+					ctx, done, ok := g.add(t.Context())
 					if !ok {
 						t.Fatal("a guest is not let in")
 					}
@@ -45,7 +45,7 @@ func TestGuestsAreShed(t *testing.T) {
 						mu.Lock()
 						defer mu.Unlock()
 						order, times = append(order, i), append(times, time.Since(began))
-						left()
+						done()
 					})
 				}
 				g.drain(t.Context(), g.stop(), x.within)
@@ -53,8 +53,8 @@ func TestGuestsAreShed(t *testing.T) {
 				if len(order) != x.guests || len(g.conns) != 0 {
 					t.Fatalf("%d of %d have left, %d are here", len(order), x.guests, len(g.conns))
 				}
-				if took := time.Since(began); took != x.last {
-					t.Errorf("the last one was asked after %v, want %v", took, x.last)
+				if counted := time.Since(began); counted != x.last {
+					t.Errorf("the last one was asked after %v, want %v", counted, x.last)
 				}
 				if x.guests > 100 && slices.IsSorted(order) {
 					t.Error("they leave in the order in which they came")
@@ -77,13 +77,13 @@ func TestGuestsLeaveByThemselves(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		g := newDrainer()
 		for range 100 {
-			_, left, _ := g.add(t.Context())
-			time.AfterFunc(time.Second, left)
+			_, done, _ := g.add(t.Context())
+			time.AfterFunc(time.Second, done)
 		}
 		began := time.Now()
 		g.drain(t.Context(), g.stop(), time.Hour)
-		if took := time.Since(began); took > 1100*time.Millisecond {
-			t.Errorf("it takes %v to see that all have left", took)
+		if counted := time.Since(began); counted > 1100*time.Millisecond {
+			t.Errorf("it takes %v to see that all have left", counted)
 		}
 	})
 	testenv.Synctest(t, func(t *testing.T) {
@@ -94,8 +94,8 @@ func TestGuestsLeaveByThemselves(t *testing.T) {
 		time.AfterFunc(time.Second, g.skip)
 		began := time.Now()
 		g.drain(t.Context(), g.stop(), time.Hour)
-		if took := time.Since(began); took != time.Second {
-			t.Errorf("hurried after a second, it takes %v", took)
+		if counted := time.Since(began); counted != time.Second {
+			t.Errorf("hurried after a second, it takes %v", counted)
 		}
 		g.skip() // again
 	})

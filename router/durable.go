@@ -17,30 +17,30 @@ import (
 // propOnClose is the link property that keeps a subscription when its link is closed.
 const propOnClose amqp.Symbol = "posthouse:on-close"
 
-// durableLink is a client's link on a durable subscription: it joins what the store says (Consumer) to what the client
-// says (endpoint.Sender), and keeps nothing itself but the deliveries that wait for their settlement.
+// durableLink is a client's receiver on a durable subscription or a queue. It implements store.Consumer, and translates
+// between the store and the AMQP link. The subscription's state is in the store.
 type durableLink struct {
 	router    *Router
 	link      *endpoint.Sender
 	request   store.SubscribeRequest
 	presettle bool             // the client wants no settlement: a message is acknowledged once it is written
-	queue     bool             // it is a receiver on a shared address
-	edge      *edgeserver.Conn // where its client is; nil: here
+	queue     bool             // the link is one of the competing receivers of a queue
+	edge      *edgeserver.Conn // set if the client is attached to an edge
 	former    *consumer        // what the link was before its address became a queue (joinQueue), or nil
 
 	mu           sync.Mutex
-	sub          store.Subscription // nil before begin, and after the end
+	sub          store.Subscription // nil before subscribe, and after the link has ended
 	attached     bool
-	countedAt    string // the address at which table.addDurable counts the link
+	countedAt    string // the address at which Table.AddDurable counts the link
 	ended        bool
 	blocked      bool                              // the link is about to end because of an oversized message, and sends nothing more
-	name         string                            // of the subscription, when it is attached
-	backlog      uint64                            // as told last
-	backlogSince time.Time                         // since when there is one
+	name         string                            // of the subscription, once attached
+	backlog      uint64                            // as last reported by the store
+	backlogSince time.Time                         // when the backlog became non-empty
 	delivered    uint64                            // calls of Deliver
-	head         []byte                            // scratch of sendLocked
-	waiting      []store.Delivery                  // what came on credit that the client has taken back
-	second       map[store.Handle]endpoint.SendRef // outcomes told, to be settled when they are committed (mode second)
+	head         []byte                            // scratch buffer of sendLocked
+	waiting      []store.Delivery                  // deliveries for credit that the client has since withdrawn
+	second       map[store.Handle]endpoint.SendRef // in mode second, the outcomes to settle once they are committed
 	commit       *time.Timer                       // runs while second is not empty; see watchCommitLocked
 	resumed      resumeState
 
@@ -71,12 +71,12 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 func (d *durableLink) subscribe() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	// The store calls back only after Subscribe has returned, and then finds mu taken until sub is set.
+	// The store calls back only after Subscribe has returned, and mu makes it wait until sub is set.
 	d.sub = d.router.store.Subscribe(d.request, d)
 	d.router.metrics.durableLinks.Inc()
 }
 
-// Attached answers the client: the subscription is there, and is like this.
+// Attached accepts the link with the subscription's actual source and limits.
 func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	if d.former != nil { // the attach was answered long ago
 		d.mu.Lock()
@@ -85,34 +85,34 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 		d.credit()
 		return
 	}
-	answer := d.link.AttachResponse()
+	response := d.link.AttachResponse()
 	source := info.Source
-	if answer.Source != nil {
-		source.Address = answer.Source.Address // echo the client's spelling
+	if response.Source != nil {
+		source.Address = response.Source.Address // echo the client's spelling
 	}
-	answer.Source = &source
-	answer.Properties = info.Properties
+	response.Source = &source
+	response.Properties = info.Properties
 	d.mu.Lock()
 	if d.link.Remote().Unsettled != nil {
-		answer.Unsettled = d.resumed.responseMap(info.Undecided, d.link.Conn().MaxAttachSize())
+		response.Unsettled = d.resumed.responseMap(info.Undecided, d.link.Conn().MaxAttachSize())
 	}
-	over := d.ended
-	d.attached, d.name, d.request.Unsettled = !over, info.Name, nil
-	if !over && !d.queue && d.router.uplink == nil && d.countedAt == "" && source.Address != "" {
+	ended := d.ended
+	d.attached, d.name, d.request.Unsettled = !ended, info.Name, nil
+	if !ended && !d.queue && d.router.uplink == nil && d.countedAt == "" && source.Address != "" {
 		d.countedAt = source.Address
 		d.router.fwd.Table.AddDurable(d.countedAt, 1)
 	}
 	d.mu.Unlock()
-	if over || !d.link.Accept(answer) {
-		return // Detached has told, or will tell, the store
+	if ended || !d.link.Accept(response) {
+		return // clientConn.Detached notifies the store
 	}
 	d.credit()
 }
 
-// Refused answers the client with the reason.
+// Refused refuses the link.
 func (d *durableLink) Refused(err *amqp.Error) { d.Ended(err) }
 
-// Ended ends the client's link: with closed=true, since some clients know no other detach.
+// Ended closes the link. It always sets closed, because some clients handle no other kind of detach.
 func (d *durableLink) Ended(err *amqp.Error) {
 	d.end()
 	if !d.link.Refuse(err) {
@@ -120,7 +120,7 @@ func (d *durableLink) Ended(err *amqp.Error) {
 	}
 }
 
-// end makes sure that nothing more is told to the store.
+// end stops all further calls to the store, and discards the waiting deliveries.
 func (d *durableLink) end() {
 	d.mu.Lock()
 	waiting := d.waiting
@@ -137,14 +137,14 @@ func (d *durableLink) subscription() store.Subscription {
 	return d.sub
 }
 
-// Deliver sends a message to the client. The store keeps within the credit that it was told of; if the client has taken
-// some back meanwhile, the message waits for the next.
+// Deliver sends a stored message to the client. The store stays within the credit that it was given, but the client may
+// have withdrawn some since. The message then waits for new credit.
 func (d *durableLink) Deliver(m store.Delivery) {
 	d.mu.Lock()
 	d.delivered++
-	over := d.ended
+	ended := d.ended
 	switch {
-	case over:
+	case ended:
 	case len(d.waiting) > 0:
 		d.waiting = append(d.waiting, m)
 	default:
@@ -156,7 +156,7 @@ func (d *durableLink) Deliver(m store.Delivery) {
 		}
 	}
 	d.mu.Unlock()
-	if over {
+	if ended {
 		m.Discard()
 	}
 }
@@ -181,7 +181,7 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	if d.head, out.Tail, out.Format, err = forward.StoredHead(d.head[:0], m); err != nil {
 		m.Discard()
 		if d.sub != nil {
-			reason := amqp.Errorf(amqp.ErrCondDecodeError, "the message can't be read: %v", err)
+			reason := amqp.Errorf(amqp.ErrCondDecodeError, "malformed message: %v", err)
 			d.sub.Outcome(m.Handle, amqp.Rejected{Error: reason})
 		}
 		return returned
@@ -201,7 +201,7 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 		_, err = d.link.Send(&out, nil)
 	}
 	if errors.Is(err, endpoint.ErrNoCredit) {
-		return mustWait // and the payload stays lent
+		return mustWait // the payload stays borrowed from the store
 	}
 	message.Release()
 	if err == nil {
@@ -209,7 +209,7 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 		d.router.metrics.durable.Inc()
 		return handedOver
 	}
-	// The link is gone, or the rest of a large message will not come. Neither is the message's fault.
+	// The link is gone, or the tail of a large message will not come. Neither is the message's fault.
 	if m.Tail != nil {
 		m.Tail.Close()
 	}
@@ -219,7 +219,7 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	return returned
 }
 
-// Settled: the outcomes are committed, so a client in mode second may forget its deliveries (2.6.12).
+// Settled settles deliveries whose outcomes are committed, so that a client in mode second may forget them (2.6.12).
 func (d *durableLink) Settled(handles []store.Handle) {
 	if d.second == nil {
 		return
@@ -251,17 +251,18 @@ func (d *durableLink) watchCommitLocked(progress bool) {
 	case d.commit == nil:
 		d.commit = time.AfterFunc(timeout, func() {
 			d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced,
-				"no acknowledgement was committed for %v, and the messages may be delivered again; attach again when the cluster has a quorum", timeout))
+				"no acknowledgement was committed for %v, and the messages may be delivered again; "+
+					"attach again when the cluster has a quorum", timeout))
 		})
 	case progress:
 		d.commit.Reset(timeout)
 	}
 }
 
-// Drained gives the client's credit back.
+// Drained completes the client's drain request.
 func (d *durableLink) Drained() { d.link.Drained(nil) }
 
-// State tells the client of its backlog.
+// State sends the subscription's backlog and properties to the client.
 func (d *durableLink) State(s store.SubscriptionState) {
 	d.mu.Lock()
 	if d.backlog == 0 && s.Backlog > 0 {
@@ -273,7 +274,8 @@ func (d *durableLink) State(s store.SubscriptionState) {
 	d.link.SetFlowProperties(s.Properties, nil)
 }
 
-// credit hands on the client's credit. It is called on the reader goroutine, and by the store when the link is attached and when deliveries were taken back.
+// credit sends the waiting deliveries and reports the link's credit to the store. It is called on the reader goroutine,
+// and by the store after an attach or an ack timeout.
 func (d *durableLink) credit() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -293,12 +295,12 @@ func (d *durableLink) reportCreditLocked() {
 	}
 }
 
-// outcome hands on what the client made of a delivery.
+// outcome passes a client's disposition to the store.
 func (d *durableLink) outcome(o *endpoint.Outcome) {
 	h := o.Cookie.(store.Handle)
 	d.abandoned.observe(h, o.State)
 	if !o.Final {
-		if amqp.IsOutcome(o.State) { // mode second: it is settled when it is committed
+		if amqp.IsOutcome(o.State) { // mode second: Settled settles it after the commit
 			d.mu.Lock()
 			d.second[h] = o.Ref
 			d.watchCommitLocked(false)
@@ -308,12 +310,12 @@ func (d *durableLink) outcome(o *endpoint.Outcome) {
 		return
 	}
 	d.mu.Lock()
-	_, told := d.second[h]
+	_, reported := d.second[h]
 	delete(d.second, h)
 	d.watchCommitLocked(false)
 	d.mu.Unlock()
 	switch {
-	case told:
+	case reported:
 	case o.Lost && (!o.Sent || o.Aborted):
 		d.reportOutcome(h, amqp.Released{})
 	case o.Lost:
@@ -334,7 +336,8 @@ func (d *durableLink) reportOutcome(h store.Handle, state amqp.DeliveryState) {
 	}
 }
 
-// detached ends the store's part, and answers a client that asked for the detach when its outcomes are safe.
+// detached detaches from the store. If the client initiated the detach, the response waits until its outcomes are
+// committed.
 func (d *durableLink) detached(how endpoint.Detached) {
 	d.router.metrics.durableLinks.Dec()
 	d.mu.Lock()
@@ -360,31 +363,33 @@ func (d *durableLink) detached(how endpoint.Detached) {
 	if !how.Local && d.edge == nil && d.request.Source != nil {
 		d.abandoned.settle(sub, d.request.Source.DefaultOutcome)
 	}
-	// However a client leaves, by a detach, an end, a close or all at once: it has no answer before its outcomes are safe, and may come back then.
-	safe := func() {}
+	// Whether the client sent a detach, an end or a close, the response waits for the commit. It can then reattach at
+	// any node without getting acknowledged messages again.
+	releaseEnd := func() {}
 	if d.edge == nil {
-		safe = d.link.Session().HoldEnd()
+		releaseEnd = d.link.Session().HoldEnd()
 	}
-	ending, done := endingOf(how), func(*amqp.Error) { safe() }
+	info, done := detachInfoOf(how), func(*amqp.Error) { releaseEnd() }
 	switch {
-	case how.Lost: // its session is gone, and perhaps the connection: that is told by Closed
-		ending = store.DetachInfo{Abnormal: true, Event: store.SessionEnd}
+	case how.Lost: // the session is gone; clientConn.Closed reports whether the connection is too
+		info = store.DetachInfo{Abnormal: true, Event: store.SessionEnd}
 		if d.edge != nil {
-			ending.Event = store.LinkDetach // its client has lost nothing, as far as is known here: see below.Closed
+			info.Event = store.LinkDetach // the edge's client may still be attached; see edgeserver.Conn.Closed
 		}
 	case how.Response:
-		ending = store.DetachInfo{Abnormal: true, Event: store.LinkDetach}
+		info = store.DetachInfo{Abnormal: true, Event: store.LinkDetach}
 	default:
 		d.link.HoldDetach()
 		done = func(err *amqp.Error) {
 			d.link.Detach(how.Closed, err)
-			safe()
+			releaseEnd()
 		}
 	}
-	sub.Detach(ending, done)
-	if s := d.request.Source; s != nil && !d.queue && s.ExpiryPolicy != amqp.ExpireNever && (!ending.Closed || ending.Abnormal || d.keepsOnClose()) {
+	sub.Detach(info, done)
+	if s := d.request.Source; s != nil && !d.queue && s.ExpiryPolicy != amqp.ExpireNever &&
+		(!info.Closed || info.Abnormal || d.keepsOnClose()) {
 		if d.edge != nil {
-			d.edge.SubscriberDetached(&d.request, sub) // the edge says when its client has gone
+			d.edge.SubscriberDetached(&d.request, sub) // the edge reports when its client's session or connection ends
 			return
 		}
 		detachedSubsOf(d.link.Session()).add(d.detachedKey(), sub)
@@ -396,16 +401,16 @@ func (d *durableLink) keepsOnClose() bool {
 	return ok
 }
 
-// detachedKey names the subscription within the connection, whose owner and container-id are always the same.
+// detachedKey identifies the subscription within a connection, in which the user and the container-id are fixed.
 func (d *durableLink) detachedKey() string {
 	return fmt.Sprint(d.link.Name(), "\x00", d.request.Properties[wire.PropSubscription])
 }
 
-// detachedSubs are the subscriptions whose links have been detached in a session or connection that lives on: when it ends,
-// their time-outs may begin.
+// detachedSubs holds the subscriptions whose links were detached in a session or connection that is still open.
+// Depending on their expiry policy, its end starts their timeouts (3.5.6).
 type detachedSubs struct{ subs map[string]store.Subscription }
 
-// maxDetachedSubs bounds what a connection remembers of links that it had.
+// maxDetachedSubs bounds detachedSubs.
 const maxDetachedSubs = 256
 
 func detachedSubsOf(s *endpoint.Session) *detachedSubs {
@@ -419,13 +424,13 @@ func detachedSubsOf(s *endpoint.Session) *detachedSubs {
 
 func (l *detachedSubs) add(key string, s store.Subscription) {
 	if _, known := l.subs[key]; !known && len(l.subs) >= maxDetachedSubs {
-		s.ParentEnded(store.ConnectionClose) // it may expire a little early, but nobody can make the node remember without end
+		s.ParentEnded(store.ConnectionClose) // it may expire early, but a client must not be able to use unbounded memory
 		return
 	}
 	l.subs[key] = s
 }
 
-// remove forgets a subscription that has a link again.
+// remove drops a subscription that has been attached again.
 func (l *detachedSubs) remove(key string) { delete(l.subs, key) }
 
 func (l *detachedSubs) parentEnded(e store.EndEvent) {
@@ -434,21 +439,21 @@ func (l *detachedSubs) parentEnded(e store.EndEvent) {
 	}
 }
 
-// endingOf is how a link has ended.
-func endingOf(how endpoint.Detached) store.DetachInfo {
-	ending := store.DetachInfo{Closed: how.Closed, Abnormal: how.Err != nil, Event: store.LinkDetach}
+// detachInfoOf converts a detach for the store. An edge passes on how its client's link ended in the error.
+func detachInfoOf(how endpoint.Detached) store.DetachInfo {
+	info := store.DetachInfo{Closed: how.Closed, Abnormal: how.Err != nil, Event: store.LinkDetach}
 	if how.Err != nil && how.Err.Condition == wire.CondLinkEnded {
 		event, _ := how.Err.Info["event"].(uint32)
-		ending.Event = store.EndEvent(event)
+		info.Event = store.EndEvent(event)
 	}
-	return ending
+	return info
 }
 
-// sendLarge sends a large message from the store: the rest is read while it goes out.
+// sendLarge sends a large stored message, whose tail is read from the store as the link takes it.
 func (d *durableLink) sendLarge(m *store.Delivery, out *endpoint.Outgoing) error {
-	rest := m.Tail
-	feed := endpoint.NewFeed(out.Message, out.Tail, rest, func(bool) { rest.Close() })
-	rest.OnReadable(feed.Fill)
+	tail := m.Tail
+	feed := endpoint.NewFeed(out.Message, out.Tail, tail, func(bool) { tail.Close() })
+	tail.OnReadable(feed.Fill)
 	out.Tap, out.Message, out.Tail = feed.Tap, nil, nil
 	_, err := d.link.Send(out, nil)
 	if err != nil {

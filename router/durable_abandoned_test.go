@@ -19,11 +19,11 @@ type storedLink struct {
 // hereAndAtAnEdge runs test with a client of the store's own router, and with a client of an edge. attach changes the
 // link's attach frame.
 func hereAndAtAnEdge(t *testing.T, attach func(*amqp.Attach), test func(*testing.T, storedLink)) {
-	for _, place := range []string{"interior", "edge"} {
-		t.Run(place, func(t *testing.T) {
+	for _, pos := range []string{"interior", "edge"} {
+		t.Run(pos, func(t *testing.T) {
 			st, sub := durableStore()
 			r := start(t, withStore(st))[0]
-			if place == "edge" {
+			if pos == "edge" {
 				r = startEdge(t, "e", newCutter(), r)
 			}
 			test(t, attachStored(t, r, sub, attach))

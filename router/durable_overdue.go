@@ -7,24 +7,24 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// Overdue takes back what the client has had for longer than its subscription allows: the attempt has failed (3.4.5 has this very case). What never got
-// to the client is released.
+// Overdue revokes deliveries that the client has not settled within the ack timeout. Each counts as a failed attempt
+// (3.4.5), unless it was never sent, in which case it is released.
 //
-// What was taken back counts to no limit of the subscription any more. In mode first nothing is left of it here; in mode second a record is, until the client
-// says something, and one who never does loses the link, as it would get no more if it were a direct one.
+// A revoked delivery no longer counts against the subscription's limits. In mode second it still occupies memory until
+// the client responds, so a client that never does eventually loses its link.
 func (d *durableLink) Overdue(handles []store.Handle) {
 	late := make(map[store.Handle]struct{}, len(handles))
 	for _, h := range handles {
 		late[h] = struct{}{}
 	}
-	is := func(cookie any) bool {
+	isOverdue := func(cookie any) bool {
 		h, ok := cookie.(store.Handle)
 		_, overdue := late[h]
 		return ok && overdue
 	}
 	d.mu.Lock()
 	d.waiting = slices.DeleteFunc(d.waiting, func(m store.Delivery) bool {
-		if !is(m.Handle) {
+		if !isOverdue(m.Handle) {
 			return false
 		}
 		if d.sub != nil {
@@ -35,7 +35,7 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 	})
 	d.mu.Unlock()
 	failed, unsent := amqp.Modified{DeliveryFailed: true}, false
-	list, owed := d.link.Revoke(is, failed, d.edge != nil, nil)
+	list, unsettled := d.link.Revoke(isOverdue, failed, d.edge != nil, nil)
 	for _, x := range list {
 		if x.Sent {
 			d.router.metrics.overdue.Inc()
@@ -45,11 +45,12 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 			unsent = true
 		}
 	}
-	if d.router.fwd.TooManyUnsettled(owed) {
-		d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced, "%d deliveries were taken back, unsettled for the ack-timeout, and have no outcome from the subscriber yet", owed))
+	if d.router.fwd.TooManyUnsettled(unsettled) {
+		d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced,
+			"%d deliveries exceeded the ack-timeout and the subscriber has still not settled them", unsettled))
 		return
 	}
 	if unsent {
-		d.credit() // what did not go out took none of the client's, who may have nothing to say until more comes
+		d.credit() // unsent deliveries used no credit, and the client may send no further flow
 	}
 }

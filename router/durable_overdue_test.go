@@ -17,10 +17,10 @@ func TestOverdueDeliveriesAreTakenBack(t *testing.T) {
 		t.Run(fmt.Sprint(mode), func(t *testing.T) {
 			st, sub := durableStore()
 			r := start(t, withStore(st))[0]
-			told := make(chan goamqp.DeliveryState, 10)
+			reported := make(chan goamqp.DeliveryState, 10)
 			rcv, err := session(t, r).NewReceiver(background(t), "a", &goamqp.ReceiverOptions{
 				Name: "sub", SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever, Credit: 3, SettlementMode: &mode,
-				OnDeliveryStateChanged: func(_ *goamqp.Message, state goamqp.DeliveryState) { told <- state },
+				OnDeliveryStateChanged: func(_ *goamqp.Message, state goamqp.DeliveryState) { reported <- state },
 			})
 			if err != nil {
 				t.Fatal(err)
@@ -37,7 +37,7 @@ func TestOverdueDeliveriesAreTakenBack(t *testing.T) {
 			}
 			if mode == goamqp.ReceiverSettleModeFirst {
 				for range late {
-					if state, ok := (<-told).(*goamqp.StateModified); !ok || !state.DeliveryFailed {
+					if state, ok := (<-reported).(*goamqp.StateModified); !ok || !state.DeliveryFailed {
 						t.Errorf("the client is told %v", state)
 					}
 				}

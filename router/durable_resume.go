@@ -10,15 +10,14 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// Subscribers that come back (2.6.13). The tag of a stored delivery says which one it is, so that any node can tell what a client means that names
-// it when it attaches its link again: what became of it, or that it is undecided.
-
-// resumeState are deliveries that the client is undecided about, and that go on with this link.
+// resumeState resumes the deliveries of a durable subscriber that reattaches with an unsettled map (2.6.13). The tag of
+// a stored delivery encodes its store.Handle, so any node can interpret the map. Outcomes in it are committed before
+// the attach is accepted. Undecided deliveries are sent again with their old tag and the resume flag.
 type resumeState struct {
-	nextTag uint64 // of the next tag
+	nextTag uint64 // makes each tag unique on the link
 	tag     []byte // scratch
 	tags    map[position][]byte
-	pending []pendingResume // in order; those that come are taken off
+	pending []pendingResume // undecided deliveries that the store has yet to redeliver, in order
 }
 
 type position struct {
@@ -31,8 +30,10 @@ type pendingResume struct {
 	tag []byte
 }
 
-// parseUnsettled reads the client's unsettled map. 2.6.13: what is not in ours it takes for settled; so what a message lacks that came in part comes again as a
-// new one, whose sections may be others. That goes for all where the map is incomplete: such a link is there to make it smaller.
+// parseUnsettled returns the deliveries in the client's unsettled map that the store must look at. It leaves out
+// partially received ones, whose sections may differ on redelivery, and all undecided ones if the map is incomplete,
+// since such a link exists only to shrink the map. The client treats those as settled (2.6.13), and gets them again as
+// new deliveries.
 func (r *resumeState) parseUnsettled(remote *amqp.Attach) (list []store.Unsettled) {
 	r.tags = map[position][]byte{}
 	for _, u := range remote.Unsettled {
@@ -52,14 +53,15 @@ func (r *resumeState) parseUnsettled(remote *amqp.Attach) (list []store.Unsettle
 	return list
 }
 
-// responseMap makes our unsettled map of what is still to be confirmed, as far as it fits into an attach beside the rest.
-func (r *resumeState) responseMap(undecided []store.Handle, attach int) []amqp.UnsettledDelivery {
+// responseMap returns the router's unsettled map: the undecided deliveries, as many as fit into an attach of maxAttach
+// bytes.
+func (r *resumeState) responseMap(undecided []store.Handle, maxAttach int) []amqp.UnsettledDelivery {
 	list := []amqp.UnsettledDelivery{}
-	room := max(attach/4, attach-48<<10)
+	space := max(maxAttach/4, maxAttach-48<<10)
 	for _, h := range undecided {
 		p := position{h.Shard, h.Seq}
 		tag := r.tags[p]
-		if room -= len(tag) + 3; tag == nil || room < 0 {
+		if space -= len(tag) + 3; tag == nil || space < 0 {
 			break
 		}
 		list = append(list, amqp.UnsettledDelivery{Tag: tag})
@@ -69,7 +71,7 @@ func (r *resumeState) responseMap(undecided []store.Handle, attach int) []amqp.U
 	return list
 }
 
-// assignTag gives a delivery its tag: the one that it had, if it goes on with this link.
+// assignTag sets the tag of a delivery. A resumed delivery keeps its old one.
 func (r *resumeState) assignTag(h store.Handle, out *endpoint.Outgoing) {
 	if i := r.find(h); i >= 0 {
 		out.Tag, out.Resume = r.pending[i].tag, true
@@ -80,7 +82,7 @@ func (r *resumeState) assignTag(h store.Handle, out *endpoint.Outgoing) {
 	r.nextTag++
 }
 
-// sent takes a delivery off that has gone on.
+// sent records that a delivery has been sent, and is no longer pending.
 func (r *resumeState) sent(h store.Handle) {
 	if i := r.find(h); i >= 0 {
 		r.pending = slices.Delete(r.pending, i, i+1)
@@ -91,12 +93,13 @@ func (r *resumeState) find(h store.Handle) int {
 	return slices.IndexFunc(r.pending, func(d pendingResume) bool { return d.position == position{h.Shard, h.Seq} })
 }
 
-// abortSkippedLocked tells the client of the deliveries that can't go on any more, now that a later one comes: they have been given up. The store keeps to
-// the order, but for what has failed. False: there is no credit to say so.
+// abortSkippedLocked aborts the pending deliveries that precede h. The store delivers in order, except for failed
+// messages, so it must have dropped them. It returns false if there is no credit for the aborts.
 func (d *durableLink) abortSkippedLocked(h store.Handle) bool {
 	r := &d.resumed
 	for len(r.pending) > 0 && r.pending[0].seq < h.Seq && (h.Count == 0 || r.find(h) >= 0) {
-		if _, err := d.link.Send(&endpoint.Outgoing{Tag: r.pending[0].tag, Resume: true, Abort: true}, nil); errors.Is(err, endpoint.ErrNoCredit) {
+		if _, err := d.link.Send(&endpoint.Outgoing{Tag: r.pending[0].tag, Resume: true, Abort: true},
+			nil); errors.Is(err, endpoint.ErrNoCredit) {
 			return false
 		}
 		r.pending = r.pending[1:]

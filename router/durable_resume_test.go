@@ -76,8 +76,8 @@ func TestSubscriberComesBack(t *testing.T) {
 	}
 	c := waitFor(t, consumers, "the consumer")
 	c.Attached(store.SubscriptionInfo{Source: *x.attach.Source, Undecided: []store.Handle{{1, 2, 0}, {1, 4, 0}, {1, 5, 0}}})
-	answer := waitFor(t, x.attached, "the answer")
-	if u := answer.Unsettled; len(u) != 3 || string(u[0].Tag) != string(tag(2)) || u[0].State != nil || answer.IncompleteUnsettled {
+	response := waitFor(t, x.attached, "the answer")
+	if u := response.Unsettled; len(u) != 3 || string(u[0].Tag) != string(tag(2)) || u[0].State != nil || response.IncompleteUnsettled {
 		t.Errorf("our map is %v", u)
 	}
 	payload := (&amqp.Message{Data: [][]byte{[]byte("x")}}).Append(nil)

@@ -30,7 +30,7 @@ func TestAnEdgesClientsCantSpeakForIt(t *testing.T) {
 	e := startEdge(t, "e", nil, a)
 	for _, address := range []string{wire.LinkEdge, wire.LinkWaypoint, wire.LinkDirect, wire.LinkControl, wire.LinkStream} {
 		r := receiver(t, a, address, 1)
-		receipt, err := sender(t, e, address, nil).SendWithReceipt(background(t), goamqp.NewMessage([]byte(`{"wants":{"forged":true}}`)), nil)
+		receipt, err := sender(t, e, address, nil).SendWithReceipt(background(t), goamqp.NewMessage([]byte(`{"interest":{"forged":true}}`)), nil)
 		if err != nil {
 			t.Fatal(err)
 		}

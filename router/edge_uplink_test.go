@@ -277,7 +277,7 @@ func TestAnEdgeGoesInOrder(t *testing.T) {
 	reaches(t, a, "news", 1)
 	s := sender(t, e, "news", nil)
 	var sending sync.WaitGroup
-	over := make(chan struct{})
+	ended := make(chan struct{})
 	sending.Go(func() {
 		for {
 			m, err := r.Receive(other, nil)
@@ -291,7 +291,7 @@ func TestAnEdgeGoesInOrder(t *testing.T) {
 		publishing.Go(func() {
 			for {
 				select {
-				case <-over:
+				case <-ended:
 					return
 				default:
 				}
@@ -310,7 +310,7 @@ func TestAnEdgeGoesInOrder(t *testing.T) {
 	eventually(t, "the edge is below a, which it prefers", isBelow("a"))
 	stop()
 	eventually(t, "the edge is below b again", isBelow("b"))
-	close(over)
+	close(ended)
 	publishing.Wait()
 	stopOther()
 	sending.Wait()

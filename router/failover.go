@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Schemes of the ways in which clients connect, as Qpid JMS and others write them in URLs.
+// URL schemes of the client transports, as Qpid JMS and other clients spell them.
 const (
 	SchemeAMQP            = "amqp"
 	SchemeAMQPS           = "amqps"
@@ -16,10 +16,10 @@ const (
 	SchemeSecureWebSocket = "amqpwss"
 )
 
-// propFailover is a property of the open to clients: where else the same can be had. Qpid JMS replaces its own list of servers with it.
+// propFailover is the open property that lists the other nodes. Qpid JMS replaces its own server list with it.
 const propFailover amqp.Symbol = "failover-server-list"
 
-// openProperties are what a client is told in our open that came in a way.
+// openProperties returns the properties of the open frame for a client that connected with the given scheme.
 func (r *Router) openProperties(scheme string) map[amqp.Symbol]any {
 	p := map[amqp.Symbol]any{"product": "Posthouse", "version": r.cfg.Version, wire.PropNode: r.cfg.Node}
 	if list := r.peers.FailoverList(scheme); len(list) > 0 {
@@ -28,7 +28,7 @@ func (r *Router) openProperties(scheme string) map[amqp.Symbol]any {
 	return p
 }
 
-// webSocketScheme is how a client has come that came by WebSocket.
+// webSocketScheme returns the scheme of a WebSocket connection.
 func webSocketScheme(nc net.Conn) string {
 	if _, secure := nc.(interface{ ConnectionState() tls.ConnectionState }); secure {
 		return SchemeSecureWebSocket

@@ -49,7 +49,7 @@ func TestFailoverList(t *testing.T) {
 		at(map[string]string{SchemeAMQPS: "c.example.com:5671"}),
 		at(nil),
 		at(map[string]string{SchemeAMQP: "[::1]:5672"}))
-	told := func(r *Router, want ...string) {
+	reported := func(r *Router, want ...string) {
 		t.Helper()
 		var got []string
 		eventually(t, fmt.Sprint("the list is ", want), func() bool {
@@ -57,14 +57,14 @@ func TestFailoverList(t *testing.T) {
 			return reflect.DeepEqual(got, want)
 		})
 	}
-	told(routers[0], "b.example.com:1", "::1:5672")
-	told(routers[1], "a.example.com:5672", "::1:5672")
-	told(routers[3], "a.example.com:5672", "b.example.com:1", "::1:5672")
+	reported(routers[0], "b.example.com:1", "::1:5672")
+	reported(routers[1], "a.example.com:5672", "::1:5672")
+	reported(routers[3], "a.example.com:5672", "b.example.com:1", "::1:5672")
 	if p := openedBy(t, routers[0]); p["product"] != "Posthouse" || p["version"] != "1.2.3" || p["posthouse:node"] != "a" {
 		t.Errorf("it says of itself %v", p)
 	}
 	routers[4].peers.WithdrawClientAddresses()
-	told(routers[0], "b.example.com:1")
+	reported(routers[0], "b.example.com:1")
 	if list := routers[0].peers.FailoverList(SchemeAMQPS); len(list) != 2 {
 		t.Errorf("a client that has come with TLS is told %v", list)
 	}
@@ -97,11 +97,11 @@ func TestFailoverWhileNodesAreForgotten(t *testing.T) {
 			r.peers.Testing().Forget(name)
 		}
 	}()
-	for over := false; !over; {
+	for ended := false; !ended; {
 		r.peers.FailoverList(SchemeAMQP)
 		select {
 		case <-done:
-			over = true
+			ended = true
 		default:
 		}
 	}

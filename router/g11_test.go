@@ -142,7 +142,7 @@ func TestG11MalformedMessages(t *testing.T) {
 		if complete, err := s.ScanHead(payload); err != nil || !complete {
 			return payload
 		}
-		edit := amqp.Edit{DeliveryAnnotations: []amqp.Change{amqp.Set("x-opt-posthouse-to", "a"), amqp.Set("x-opt-posthouse-way", "b/x/1")}}
+		edit := amqp.Edit{DeliveryAnnotations: []amqp.Change{amqp.Set("x-opt-posthouse-to", "a"), amqp.Set("x-opt-posthouse-path", "b/x/1")}}
 		head, err := edit.AppendHead(nil, &s)
 		if err != nil {
 			return payload
@@ -167,10 +167,10 @@ func TestG11MalformedMessages(t *testing.T) {
 	} {
 		t.Run(where.name, func(t *testing.T) {
 			routers := start(t, withStore(where.store), plain)
-			here, there := receiver(t, routers[0], "a", 100), receiver(t, routers[1], "a", 100)
+			open, there := receiver(t, routers[0], "a", 100), receiver(t, routers[1], "a", 100)
 			reaches(t, routers[0], "a", 2)
 			s := where.sender(t, routers[0])
-			for _, r := range []*goamqp.Receiver{here, there} {
+			for _, r := range []*goamqp.Receiver{open, there} {
 				go func() {
 					for {
 						m, err := r.Receive(t.Context(), nil)

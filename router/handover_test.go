@@ -62,17 +62,17 @@ func TestConnectionsThatAreLeftDoNotPileUp(t *testing.T) {
 	a, b := routers[0], routers[1]
 	r := temporaryReceiver(t, session(t, b))
 	s := sender(t, a, r.Address(), nil)
-	var left []*peering.TestingConn
+	var done []*peering.TestingConn
 	for range 2 {
-		left = append(left, x.reroute(t, routers, true))
+		done = append(done, x.reroute(t, routers, true))
 		if _, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("hello")), nil); err != nil {
 			t.Fatal(err)
 		}
 		receive(t, r)
 		x.reroute(t, routers, false)
 	}
-	eventually(t, "the first one is closed", func() bool { return left[0].TestingClosed() })
-	if left[1].TestingClosed() || !left[1].TestingBusy() {
+	eventually(t, "the first one is closed", func() bool { return done[0].TestingClosed() })
+	if done[1].TestingClosed() || !done[1].TestingBusy() {
 		t.Error("the last one is closed before all has an outcome")
 	}
 }
@@ -83,9 +83,9 @@ func TestNobodyWaitsForADeadAddress(t *testing.T) {
 	for name, dead := range map[string]func(context.Context) (net.Conn, error){
 		"no answer": func(ctx context.Context) (net.Conn, error) { <-ctx.Done(); return nil, ctx.Err() },
 		"silence": func(context.Context) (net.Conn, error) {
-			here, there := net.Pipe()
+			open, there := net.Pipe()
 			go func() { _, _ = io.Copy(io.Discard, there) }()
-			return here, nil
+			return open, nil
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

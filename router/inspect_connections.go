@@ -12,89 +12,90 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward"
 )
 
-// connectionList are those of clients that have opened, by their numbers, which count up from the node's start.
+// connectionList holds the open client connections for inspection. They are numbered from 1 since the node started.
 type connectionList struct {
 	mu     sync.Mutex
 	last   uint64
-	open   []*connectionEntry // in the order of their numbers
-	closed trafficTotals      // what went through those that are no more
+	open   []*connectionEntry // sorted by number
+	closed trafficTotals      // the traffic of connections that have closed
 }
 
-// connectionEntry is a client's, for operators.
+// connectionEntry is an entry of a connectionList.
 type connectionEntry struct {
 	number uint64
 	conn   *endpoint.Conn
 	since  time.Time
-	tls    string // version; empty without
+	tls    string // the TLS version; empty without TLS
 }
 
-func (h *connectionList) add(c *endpoint.Conn) *connectionEntry {
+func (l *connectionList) add(c *endpoint.Conn) *connectionEntry {
 	x := &connectionEntry{conn: c, since: time.Now()}
-	if t, ok := c.NetConn().(interface{ ConnectionState() tls.ConnectionState }); ok { // a WebSocket's, too
+	if t, ok := c.NetConn().(interface{ ConnectionState() tls.ConnectionState }); ok { // also implemented by secure WebSockets
 		x.tls = tls.VersionName(t.ConnectionState().Version)
 	}
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.last++
-	x.number = h.last
-	h.open = append(h.open, x)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.last++
+	x.number = l.last
+	l.open = append(l.open, x)
 	return x
 }
 
-// remove forgets a connection; nil does nothing.
-func (h *connectionList) remove(x *connectionEntry) {
+// remove removes a connection and adds its traffic to the totals. x may be nil.
+func (l *connectionList) remove(x *connectionEntry) {
 	if x == nil {
 		return
 	}
 	last := x.conn.Stats()
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if i, found := h.searchLocked(x.number); found {
-		h.open = slices.Delete(h.open, i, i+1)
-		h.closed.add(&last)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if i, found := l.searchLocked(x.number); found {
+		l.open = slices.Delete(l.open, i, i+1)
+		l.closed.add(&last)
 	}
 }
 
-func (h *connectionList) searchLocked(number uint64) (int, bool) {
-	return slices.BinarySearchFunc(h.open, number, func(x *connectionEntry, n uint64) int { return cmp.Compare(x.number, n) })
+func (l *connectionList) searchLocked(number uint64) (int, bool) {
+	return slices.BinarySearchFunc(l.open, number, func(x *connectionEntry, n uint64) int { return cmp.Compare(x.number, n) })
 }
 
-// find returns the connection of a number; nil: there is none.
-func (h *connectionList) find(number uint64) *connectionEntry {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if i, found := h.searchLocked(number); found {
-		return h.open[i]
+// find returns the connection with that number, or nil.
+func (l *connectionList) find(number uint64) *connectionEntry {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if i, found := l.searchLocked(number); found {
+		return l.open[i]
 	}
 	return nil
 }
 
-// from returns all connections from a number on.
-func (h *connectionList) from(number uint64) []*connectionEntry {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	i, _ := h.searchLocked(number)
-	return slices.Clone(h.open[i:])
+// from returns the connections with that number or a higher one.
+func (l *connectionList) from(number uint64) []*connectionEntry {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	i, _ := l.searchLocked(number)
+	return slices.Clone(l.open[i:])
 }
 
-// ConnectionInfo is a connection of a client at one moment, for operators.
+// ConnectionInfo is a snapshot of a client connection.
 type ConnectionInfo struct {
-	Number          uint64 // unique at this node until it starts again
+	Number          uint64 // unique until the node restarts
 	User            string
 	ContainerID     string
-	Product         string // and version, as the client says
-	Remote          string // address
-	TLS             string // version; empty without
-	Mechanism       string // of SASL; empty without
+	Product         string // product and version, as the client reports them
+	Remote          string // the client's network address
+	TLS             string // the TLS version; empty without TLS
+	Mechanism       string // the SASL mechanism; empty without SASL
 	Since           time.Time
-	IdleTimeout     time.Duration // how long the client may be silent; 0: for ever
-	PeerIdleTimeout time.Duration // how long it bears silence of ours, by half of which it is told that we live; 0: for ever
+	IdleTimeout     time.Duration // how long the client may be silent; 0 means no limit
+	PeerIdleTimeout time.Duration // how long the client lets the router be silent; 0 means no limit
 	Stats           endpoint.Stats
 }
 
-func (x *connectionEntry) info() ConnectionInfo {
-	c := x.conn
-	i := ConnectionInfo{Number: x.number, User: forward.Owner(c), Remote: c.NetConn().RemoteAddr().String(), TLS: x.tls, Mechanism: c.Mechanism(), Since: x.since,
+func (e *connectionEntry) info() ConnectionInfo {
+	c := e.conn
+	i := ConnectionInfo{Number: e.number, User: forward.Owner(c), Remote: c.NetConn().RemoteAddr().String(),
+		TLS: e.tls, Mechanism: c.Mechanism(), Since: e.since,
 		IdleTimeout: max(c.IdleTimeout(), 0), Stats: c.Stats()}
 	if remote := c.Remote(); remote != nil {
 		i.ContainerID, i.Product = remote.ContainerID, product(remote.Properties)
@@ -103,7 +104,7 @@ func (x *connectionEntry) info() ConnectionInfo {
 	return i
 }
 
-// product is what a client says that it is.
+// product returns the product and version in a client's open properties.
 func product(properties map[amqp.Symbol]any) string {
 	name, _ := properties["product"].(string)
 	version, _ := properties["version"].(string)
@@ -113,19 +114,20 @@ func product(properties map[amqp.Symbol]any) string {
 	return name + version
 }
 
-// Filter says which connections, or links, are meant. Empty fields mean all.
+// Filter selects connections or links. An empty field matches everything.
 type Filter struct {
 	User    string
-	Address string // that a link is on
+	Address string // the address of a link
 }
 
-// Connections describes at most so many connections of clients, from a number on. next is the number to go on from; 0: these are the last.
-func (r *Router) Connections(s Filter, from uint64, most int) (infos []ConnectionInfo, next uint64) {
+// Connections returns up to limit client connections, starting at the number from. next is the value of from for the
+// next page, or 0 after the last.
+func (r *Router) Connections(filter Filter, from uint64, limit int) (infos []ConnectionInfo, next uint64) {
 	for _, x := range r.connections.from(from) {
-		if s.User != "" && forward.Owner(x.conn) != s.User || s.Address != "" && !x.uses(s.Address) {
+		if filter.User != "" && forward.Owner(x.conn) != filter.User || filter.Address != "" && !x.uses(filter.Address) {
 			continue
 		}
-		if len(infos) == most {
+		if len(infos) == limit {
 			return infos, x.number
 		}
 		infos = append(infos, x.info())
@@ -133,11 +135,11 @@ func (r *Router) Connections(s Filter, from uint64, most int) (infos []Connectio
 	return infos, 0
 }
 
-// uses tells whether a link is on an address.
-func (x *connectionEntry) uses(address string) bool {
+// uses reports whether the connection has a link to an address.
+func (e *connectionEntry) uses(address string) bool {
 	for from, more := (endpoint.LinkPosition{}), true; more; {
 		var links []endpoint.LinkInfo
-		links, from, more = x.conn.Links(from)
+		links, from, more = e.conn.Links(from)
 		for i := range links {
 			if addressOf(&links[i]) == address {
 				return true
@@ -147,7 +149,7 @@ func (x *connectionEntry) uses(address string) bool {
 	return false
 }
 
-// Connection describes one connection; false: there is none of that number.
+// Connection returns the client connection with that number, and whether it exists.
 func (r *Router) Connection(number uint64) (ConnectionInfo, bool) {
 	x := r.connections.find(number)
 	if x == nil {
@@ -156,7 +158,8 @@ func (r *Router) Connection(number uint64) (ConnectionInfo, bool) {
 	return x.info(), true
 }
 
-// CloseConnection ends a client's connection (amqp:connection:forced) and returns what it was. It does not wait for the client's close.
+// CloseConnection closes a client connection with amqp:connection:forced, and returns its last state and whether it
+// existed. It does not wait for the client's close.
 func (r *Router) CloseConnection(number uint64, reason string) (ConnectionInfo, bool) {
 	x := r.connections.find(number)
 	if x == nil {
@@ -164,16 +167,17 @@ func (r *Router) CloseConnection(number uint64, reason string) (ConnectionInfo, 
 	}
 	i := x.info()
 	x.conn.Close(amqp.Errorf(amqp.ErrCondConnectionForced, "%s", reason))
-	r.cfg.Logger.Info("an operator closed a connection", "connection", number, "user", i.User, "container-id", i.ContainerID, "remote", i.Remote, "reason", reason)
+	r.cfg.Logger.Info("connection closed by an operator", "connection", number, "user", i.User,
+		"container-id", i.ContainerID, "remote", i.Remote, "reason", reason)
 	return i, true
 }
 
-// TraceConnection begins to trace a client's connection, with so many first bytes of payloads; the caller closes the trace. The error is
-// endpoint.ErrGone or endpoint.ErrLimit.
-func (r *Router) TraceConnection(number uint64, payload int) (*endpoint.Trace, error) {
+// TraceConnection starts to trace the frames of a client connection, including the first payloadBytes of each payload.
+// The caller must close the trace. The error is endpoint.ErrClosed or endpoint.ErrLimit.
+func (r *Router) TraceConnection(number uint64, payloadBytes int) (*endpoint.Trace, error) {
 	x := r.connections.find(number)
 	if x == nil {
 		return nil, endpoint.ErrClosed
 	}
-	return x.conn.Trace(payload)
+	return x.conn.Trace(payloadBytes)
 }

@@ -89,11 +89,11 @@ func linkOn(t testing.TB, r *Router, address string) LinkInfo {
 	return links[0]
 }
 
-func isStalled(t testing.TB, r *Router, address, why string) {
+func isStalled(t testing.TB, r *Router, address, reason string) {
 	t.Helper()
-	eventually(t, address+" is stalled: "+why, func() bool {
+	eventually(t, address+" is stalled: "+reason, func() bool {
 		s := linkOn(t, r, address).Stalled
-		return s.Reason == why && s.Since.IsZero() == (why == "") && time.Since(s.Since) < time.Minute == (why != "")
+		return s.Reason == reason && s.Since.IsZero() == (reason == "") && time.Since(s.Since) < time.Minute == (reason != "")
 	})
 }
 
@@ -154,7 +154,7 @@ func TestAPublisherThatStallsIsShown(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	isStalled(t, r, "a", "messages wait until they can be kept")
+	isStalled(t, r, "a", "messages are waiting for admission by the store")
 	eventually(t, "both wait", func() bool { l := linkOn(t, r, "a"); return l.Waiting == 2 && l.Credit == 0 })
 	st.admit(kept)
 	isStalled(t, r, "a", "no credit: its messages wait for their outcomes")
@@ -176,7 +176,7 @@ func TestAPublisherThatStallsIsShown(t *testing.T) {
 func TestAQueueThatStallsIsShown(t *testing.T) {
 	r := start(t, distributes(store.Balanced))[0]
 	p := sender(t, r, "jobs", nil)
-	isStalled(t, r, "jobs", "nobody is there, and its address gives each message to one who is")
+	isStalled(t, r, "jobs", "the anycast address has no consumers")
 	if _, err := session(t, r).NewReceiver(background(t), "jobs", &goamqp.ReceiverOptions{Credit: -1}); err != nil {
 		t.Fatal(err)
 	}

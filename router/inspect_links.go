@@ -11,58 +11,60 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// LinkPosition is where a link of a client is at this node. Places are ordered.
+// LinkPosition is the position of a link in the listing of Router.Links.
 type LinkPosition struct {
 	Connection uint64
 	endpoint.LinkPosition
 }
 
-// LinkInfo is a link of a client at one moment, for operators.
+// LinkInfo is a snapshot of a client's link.
 type LinkInfo struct {
 	endpoint.LinkInfo
 	Connection   uint64
 	User         string
-	Address      string // empty: each message names its own
-	Subscription string // durable; else empty
+	Address      string // empty for an anonymous link
+	Subscription string // the name of the durable subscription, if any
 
-	Waiting  int    // of a subscriber: copies that wait for it here, or for any of those that share an anycast address; of a publisher: messages that the store withholds
-	Dropped  uint64 // copies dropped for it
-	Backlog  uint64 // of a durable subscription: messages that it has not confirmed, as told last
-	Withheld uint32 // of a publisher: credit that it would have
+	// Waiting counts the copies buffered for a subscriber or its anycast address, or a publisher's messages that wait
+	// for admission.
+	Waiting  int
+	Dropped  uint64 // copies dropped for this subscriber
+	Backlog  uint64 // unacknowledged messages of a durable subscription, as last reported
+	Withheld uint32 // a publisher's credit that is withheld because of pressure
 	Stalled  Stall
 }
 
-// Stall is why nothing moves on a link on which something wants to.
+// Stall says since when and why a link that has messages to transfer cannot transfer them.
 type Stall struct {
-	Since  time.Time // zero: it is not stalled
+	Since  time.Time // zero if the link is not stalled
 	Reason string
 }
 
-// Publisher tells whether the client sends on the link.
+// Publisher reports whether the client is the sender.
 func (i *LinkInfo) Publisher() bool { return i.Role == amqp.RoleReceiver }
 
-// Links describes at most so many links of clients, from a place on; of one connection, if only is not 0. next is the place to go on
-// from, if there is more.
-func (r *Router) Links(s Filter, only uint64, from LinkPosition, most int) (infos []LinkInfo, next LinkPosition, more bool) {
-	for _, x := range r.connections.from(max(from.Connection, only)) {
-		if only != 0 && x.number != only {
+// Links returns up to limit client links, starting at from. If conn is not 0, it lists only that connection. If more is
+// true, next is the value of from for the next page.
+func (r *Router) Links(filter Filter, conn uint64, from LinkPosition, limit int) (infos []LinkInfo, next LinkPosition, more bool) {
+	for _, x := range r.connections.from(max(from.Connection, conn)) {
+		if conn != 0 && x.number != conn {
 			break
 		}
-		if s.User != "" && forward.Owner(x.conn) != s.User {
+		if filter.User != "" && forward.Owner(x.conn) != filter.User {
 			continue
 		}
-		place := endpoint.LinkPosition{}
+		pos := endpoint.LinkPosition{}
 		if x.number == from.Connection {
-			place = from.LinkPosition
+			pos = from.LinkPosition
 		}
 		for again := true; again; {
 			var links []endpoint.LinkInfo
-			links, place, again = x.conn.Links(place)
+			links, pos, again = x.conn.Links(pos)
 			for i := range links {
-				if s.Address != "" && addressOf(&links[i]) != s.Address {
+				if filter.Address != "" && addressOf(&links[i]) != filter.Address {
 					continue
 				}
-				if len(infos) == most {
+				if len(infos) == limit {
 					return infos, LinkPosition{x.number, links[i].LinkPosition}, true
 				}
 				infos = append(infos, describe(x, &links[i]))
@@ -85,17 +87,17 @@ func addressOf(l *endpoint.LinkInfo) string {
 
 func describe(x *connectionEntry, l *endpoint.LinkInfo) LinkInfo {
 	i := LinkInfo{LinkInfo: *l, Connection: x.number, User: forward.Owner(x.conn), Address: addressOf(l)}
-	switch of := l.Data.(type) {
+	switch data := l.Data.(type) {
 	case *forward.Publisher:
-		s := of.Status(l)
+		s := data.Status(l)
 		i.Waiting, i.Withheld, i.Stalled = s.Waiting, s.Withheld, Stall{s.StalledSince, s.StallReason}
 	case *consumer:
-		of.describe(&i)
+		data.describe(&i)
 	case *durableLink:
-		of.describe(&i)
+		data.describe(&i)
 	case nil:
 		i.Subscription, _ = l.Properties[wire.PropSubscription].(string)
-		i.Stalled = Stall{l.Since, "it waits for this node's answer to its attach"}
+		i.Stalled = Stall{l.Since, "the attach is waiting for this node's response"}
 	}
 	return i
 }
@@ -123,7 +125,7 @@ func latest(a, b time.Time) time.Time {
 	return a
 }
 
-// stallReason is why a client gets nothing.
+// stallReason explains why a subscriber is not receiving.
 func stallReason(i *LinkInfo, stuck bool) string {
 	switch {
 	case stuck:

@@ -10,39 +10,40 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Flow is what has gone one way.
+// Flow counts the traffic in one direction.
 type Flow struct {
 	Messages uint64
-	Bytes    uint64 // of everything, not of messages alone
+	Bytes    uint64 // all frames, not only payloads
 }
 
-// Traffic is what has gone through this node. Nothing is counted for it that connections do not count anyway: the work is done when somebody asks.
+// Traffic summarizes the traffic through a node. It is computed on request from the connections' own counters.
 type Traffic struct {
-	Connections, Links int              // of clients, now; an edge below this node is one of them
-	In, Out            Flow             // from clients and to them, since the node's start
-	To                 map[string]Flow  // to neighbours, on the connections that there are now
-	Addresses          []AddressTraffic // the busiest first
+	Connections, Links int              // current client connections and links; an edge counts as one client
+	In, Out            Flow             // from and to clients, since the node started
+	To                 map[string]Flow  // to each neighbor, on the current connections
+	Addresses          []AddressTraffic // busiest first
 }
 
-// AddressTraffic is what has gone on the links that clients have to an address now. Copies for an edge's clients are not in it: they share one link.
+// AddressTraffic counts the messages on the current client links to an address. It excludes copies for edges, which
+// share one link for all addresses.
 type AddressTraffic struct {
-	Address                 string // empty: of links whose messages name their own; temporary ones count as one for each node that has made them
+	Address                 string // empty for anonymous links; temporary addresses are grouped by owner
 	Publishers, Subscribers int
 	In, Out                 uint64 // messages
 }
 
-// trafficTotals is what connections of clients have brought and taken.
+// trafficTotals sums the traffic of client connections.
 type trafficTotals struct{ in, out Flow }
 
-func (p *trafficTotals) add(s *endpoint.Stats) {
-	p.in.Messages += s.DeliveriesIn
-	p.in.Bytes += s.BytesIn
-	p.out.Messages += s.DeliveriesOut
-	p.out.Bytes += s.BytesOut
+func (t *trafficTotals) add(s *endpoint.Stats) {
+	t.in.Messages += s.DeliveriesIn
+	t.in.Bytes += s.BytesIn
+	t.out.Messages += s.DeliveriesOut
+	t.out.Bytes += s.BytesOut
 }
 
-// Traffic tells it, with so many addresses at most.
-func (r *Router) Traffic(most int) Traffic {
+// Traffic returns the node's traffic, with at most maxAddresses addresses.
+func (r *Router) Traffic(maxAddresses int) Traffic {
 	open, sum := r.connections.all()
 	t := Traffic{Connections: len(open), To: map[string]Flow{}}
 	addresses := map[string]*AddressTraffic{}
@@ -59,26 +60,26 @@ func (r *Router) Traffic(most int) Traffic {
 	slices.SortFunc(t.Addresses, func(a, b AddressTraffic) int {
 		return cmp.Or(cmp.Compare(b.In+b.Out, a.In+a.Out), cmp.Compare(a.Address, b.Address))
 	})
-	t.Addresses = t.Addresses[:min(len(t.Addresses), most)]
+	t.Addresses = t.Addresses[:min(len(t.Addresses), maxAddresses)]
 	r.peers.Traffic(func(node string, messages, bytes uint64) { t.To[node] = Flow{messages, bytes} })
 	return t
 }
 
-// all is the connections that there are, and what went through the others: together nothing is missing, and nothing counts twice.
-func (h *connectionList) all() ([]*connectionEntry, trafficTotals) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	return slices.Clone(h.open), h.closed
+// all returns the open connections and the totals of the closed ones atomically, so that each counts exactly once.
+func (l *connectionList) all() ([]*connectionEntry, trafficTotals) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return slices.Clone(l.open), l.closed
 }
 
-func (x *connectionEntry) countAddresses(all map[string]*AddressTraffic) {
+func (e *connectionEntry) countAddresses(all map[string]*AddressTraffic) {
 	for from, more := (endpoint.LinkPosition{}), true; more; {
 		var links []endpoint.LinkInfo
-		links, from, more = x.conn.Links(from)
+		links, from, more = e.conn.Links(from)
 		for i := range links {
 			name := addressOf(&links[i])
 			switch name {
-			case wire.LinkEdge, wire.LinkWaypoint, wire.LinkDirect, wire.LinkStream: // an edge's, for whatever address
+			case wire.LinkEdge, wire.LinkWaypoint, wire.LinkDirect, wire.LinkStream: // an edge's internal links
 				continue
 			}
 			if node := forward.TemporaryOwner(name); node != "" {

@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// clientLimits are what the clients of this node may have together.
+// clientLimits bounds the connections and links of all clients together.
 type clientLimits struct {
 	connections, links semaphore
 }
@@ -18,31 +18,31 @@ func newClientLimits(c *Config) *clientLimits {
 	return &clientLimits{connections: semaphore{limit: int64(c.MaxConnections)}, links: semaphore{limit: int64(c.MaxLinks)}}
 }
 
-// semaphore are so many places, of which some are taken.
+// semaphore is a counting semaphore that never blocks.
 type semaphore struct {
 	limit int64
 	used  atomic.Int64
 }
 
-// tryAcquire takes a place if there is one.
-func (p *semaphore) tryAcquire() bool {
-	if p.used.Add(1) > p.limit {
-		p.used.Add(-1)
+// tryAcquire takes a slot, and returns false if none is free.
+func (s *semaphore) tryAcquire() bool {
+	if s.used.Add(1) > s.limit {
+		s.used.Add(-1)
 		return false
 	}
 	return true
 }
 
-// full tells whether there is none.
-func (p *semaphore) full() bool { return p.used.Load() >= p.limit }
+// full reports whether no slot is free.
+func (s *semaphore) full() bool { return s.used.Load() >= s.limit }
 
-// release gives a place back.
-func (p *semaphore) release() { p.used.Add(-1) }
+// release frees a slot.
+func (s *semaphore) release() { s.used.Add(-1) }
 
-// errTooManyConnections is what one connection too many is told.
+// errTooManyConnections returns the error for a connection beyond Config.MaxConnections.
 func (r *Router) errTooManyConnections() *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
-		"node %s has %d connections of clients, and takes no more (amqp.max-connections)", r.cfg.Node, r.cfg.MaxConnections)
+		"node %s has reached its limit of %d client connections (amqp.max-connections)", r.cfg.Node, r.cfg.MaxConnections)
 }
 
 // admitClient takes a connection slot for a client that has opened. It returns false if there is none.
@@ -57,22 +57,23 @@ func (r *Router) admitClient(nc net.Conn) bool {
 	return true
 }
 
-// refuseConnection lets a client in as far as to tell it why it can't stay (2.4.3: open, and close behind it).
-func (r *Router) refuseConnection(ctx context.Context, nc net.Conn, cfg endpoint.Config, what string, why *amqp.Error) {
+// refuseConnection completes the handshake only to send the client an error: an open, followed by a close (2.4.3).
+func (r *Router) refuseConnection(ctx context.Context, nc net.Conn, cfg endpoint.Config, what string, reason *amqp.Error) {
 	r.metrics.refused.WithLabelValues(what).Inc()
-	// What it says of itself does not matter.
-	cfg.Authenticate = &endpoint.Authentication{Anonymous: true, AllowNoSASL: true, Check: func(_, user, _ string) (string, error) { return user, nil }}
-	err := endpoint.Accept(nc, cfg, refusingHandler{err: why}).Run(ctx)
-	r.cfg.Logger.Debug("a client's connection was refused", "what", what, "remote", nc.RemoteAddr().String(), "error", err)
+	// The credentials do not matter.
+	cfg.Authenticate = &endpoint.Authentication{Anonymous: true, AllowNoSASL: true,
+		Check: func(_, user, _ string) (string, error) { return user, nil }}
+	err := endpoint.Accept(nc, cfg, refusingHandler{err: reason}).Run(ctx)
+	r.cfg.Logger.Debug("client connection refused", "what", what, "remote", nc.RemoteAddr().String(), "error", err)
 }
 
-// refusingHandler is the handler of connections that are refused.
+// refusingHandler closes a connection with an error as soon as it opens.
 type refusingHandler struct {
 	endpoint.BaseHandler
 	err *amqp.Error
 }
 
-// Opened closes the connection.
+// Opened implements endpoint.Handler.
 func (r refusingHandler) Opened(c *endpoint.Conn, _ *amqp.Open) { c.Close(r.err) }
 
 // admitRouter passes the connection of another router to Config.Admit.

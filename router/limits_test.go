@@ -88,17 +88,17 @@ func TestG07ConnectionsAreCappedWhenTheyOpen(t *testing.T) {
 		t.Fatal(err)
 	}
 	_ = sockets[1].SetReadDeadline(time.Now().Add(hangs))
-	var answer []byte
-	for told := []byte("(amqp.max-connections)"); !bytes.Contains(answer, told); {
+	var response []byte
+	for reported := []byte("(amqp.max-connections)"); !bytes.Contains(response, reported); {
 		b := make([]byte, 1024)
 		n, err := sockets[1].Read(b)
-		if answer = append(answer, b[:n]...); err != nil {
-			t.Fatalf("one connection too many is not told so: %v, %q", err, answer)
+		if response = append(response, b[:n]...); err != nil {
+			t.Fatalf("one connection too many is not told so: %v, %q", err, response)
 		}
 	}
 	sockets[1].Close()
-	if !bytes.Contains(answer, []byte(amqp.ErrCondResourceLimitExceeded)) {
-		t.Errorf("one connection too many: %q", answer)
+	if !bytes.Contains(response, []byte(amqp.ErrCondResourceLimitExceeded)) {
+		t.Errorf("one connection too many: %q", response)
 	}
 	if n := counter(t, r.metrics.refused.WithLabelValues(refusedConnections)); n != 1 {
 		t.Errorf("%v refusals are counted, not 1", n)
@@ -166,8 +166,8 @@ func linkError(err error) error {
 }
 
 // count returns the number of connections being served, including those that have not opened yet.
-func (g *drainer) count() int {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	return len(g.conns)
+func (dr *drainer) count() int {
+	dr.mu.Lock()
+	defer dr.mu.Unlock()
+	return len(dr.conns)
 }

@@ -67,7 +67,7 @@ func TestNobodyAcceptsWhatCantBeSent(t *testing.T) {
 	var x cable
 	routers := start(t, x.from, plain)
 	a, b := routers[0], routers[1]
-	there, here := receiver(t, b, "news", 10), receiver(t, a, "weather", 10)
+	there, open := receiver(t, b, "news", 10), receiver(t, a, "weather", 10)
 	reaches(t, a, "news", 1)
 	reaches(t, b, "weather", 1)
 	x.set(true)
@@ -89,7 +89,7 @@ func TestNobodyAcceptsWhatCantBeSent(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := here.AcceptMessage(background(t), receive(t, here)); err != nil {
+	if err := open.AcceptMessage(background(t), receive(t, open)); err != nil {
 		t.Fatal(err)
 	}
 	if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
@@ -156,17 +156,17 @@ func TestAWayThatWorksIsNotLeftForSilence(t *testing.T) {
 	mostlyWaits(t)
 	const patience = time.Second
 	var cut, mute atomic.Bool
-	var silences atomic.Int64
+	var contactEpoch atomic.Int64
 	quick := func(c *Config) { c.PeerIdleTimeout = patience }
 	routers := start(t, func(c *Config) {
 		quick(c)
 		c.DialNode = func(ctx context.Context, p Peer) (net.Conn, error) {
 			switch {
 			case p.Name == "b" && mute.Load():
-				silences.Add(1)
-				here, there := net.Pipe()
+				contactEpoch.Add(1)
+				open, there := net.Pipe()
 				go func() { _, _ = io.Copy(io.Discard, there) }()
-				return here, nil
+				return open, nil
 			case p.Name == "b" && cut.Load():
 				return nil, errors.New("the cable is cut")
 			}
@@ -186,7 +186,7 @@ func TestAWayThatWorksIsNotLeftForSilence(t *testing.T) {
 	eventually(t, "there is another way", func() bool { now := conn(); return now != nil && now != before && peerOf(routers[0], "b").Out != nil })
 	way := conn()
 	mute.Store(true)
-	eventually(t, "silence is met twice", func() bool { return silences.Load() >= 2 })
+	eventually(t, "silence is met twice", func() bool { return contactEpoch.Load() >= 2 })
 	if conn() != way {
 		t.Error("the way that works was left")
 	}
@@ -325,5 +325,5 @@ func TestWhatABrokenLinkHadTakenIsCounted(t *testing.T) {
 		return waiting > 0 && link.Link.Deliveries()+uint64(queued+waiting) == many
 	})
 	link.Link.Conn().Abort()
-	eventually(t, "all are counted", func() bool { return counter(t, a.fwd.Testing().Dropped("way")) == many })
+	eventually(t, "all are counted", func() bool { return counter(t, a.fwd.Testing().Dropped("no-path")) == many })
 }

@@ -10,7 +10,7 @@ import (
 // their container-id and link names too. Within one connection a name still identifies one link in each direction.
 //
 // Nodes tell each other which containers are connected to them, because a publisher's resume state is valid only while
-// its container uses one node (comeback.go).
+// its container uses one node (internal/forward/resume.go).
 
 // linkName identifies a link within its connection.
 type linkName struct {

@@ -44,12 +44,12 @@ func BenchmarkRerouteManyNodes(b *testing.B) {
 					}
 				}
 			}
-			over, longest := make(chan struct{}), make(chan time.Duration)
+			ended, longest := make(chan struct{}), make(chan time.Duration)
 			go func() {
 				most := time.Duration(0)
 				for {
 					select {
-					case <-over:
+					case <-ended:
 						longest <- most
 						return
 					case <-time.After(50 * time.Microsecond):
@@ -62,7 +62,7 @@ func BenchmarkRerouteManyNodes(b *testing.B) {
 			for b.Loop() {
 				r.fwd.Table.Reroute()
 			}
-			close(over)
+			close(ended)
 			b.ReportMetric(float64((<-longest).Microseconds()), "µs-locked")
 		})
 	}

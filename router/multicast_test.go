@@ -168,7 +168,7 @@ func TestG05RedundantWaysNeverDuplicate(t *testing.T) {
 			}
 			publish, end := context.WithCancel(context.Background())
 			var publishers sync.WaitGroup
-			told := make([][]string, size) // accepted, as publishers were told
+			reported := make([][]string, size) // accepted, as publishers were told
 			for i, r := range routers {
 				settled, unsettled := sender(t, r, "news", nil), sender(t, r, "news", nil)
 				publishers.Go(func() {
@@ -184,7 +184,7 @@ func TestG05RedundantWaysNeverDuplicate(t *testing.T) {
 					for n := 0; publish.Err() == nil; n++ {
 						name := fmt.Sprintf("unsettled %d: %d", i, n)
 						if is[*goamqp.StateAccepted](send(t, unsettled, name)) {
-							told[i] = append(told[i], name)
+							reported[i] = append(reported[i], name)
 						}
 						time.Sleep(time.Millisecond)
 					}
@@ -231,7 +231,7 @@ func TestG05RedundantWaysNeverDuplicate(t *testing.T) {
 					}
 				}
 			}
-			for _, names := range told {
+			for _, names := range reported {
 				for _, name := range names {
 					if !accepted[name] {
 						t.Errorf("%q was accepted by nobody", name)
@@ -259,11 +259,11 @@ func TestManySubscriptionsElsewhere(t *testing.T) {
 // Who publishes to clients of this node alone has nothing to do with the ways between nodes.
 func TestCopiesForThisNodeWaitForNoWays(t *testing.T) {
 	r := start(t, plain)[0]
-	here, s := receiver(t, r, "news", 1), sender(t, r, "news", nil)
+	open, s := receiver(t, r, "news", 1), sender(t, r, "news", nil)
 	r.fwd.Testing().PathLock().Lock()
 	defer r.fwd.Testing().PathLock().Unlock()
 	if err := s.Send(background(t), goamqp.NewMessage([]byte("one")), &goamqp.SendOptions{Settled: true}); err != nil {
 		t.Fatal(err)
 	}
-	receive(t, here)
+	receive(t, open)
 }

@@ -360,13 +360,13 @@ func TestOneOfManyAcrossANetwork(t *testing.T) {
 	publishJobs(t, s, 0, jobs)
 	eventually(t, "both nodes have told that they take many", func() bool {
 		x := anycast.At(a.fwd.Table.Find("even"))
-		told := 0
+		reported := 0
 		for _, credit := range x.TestingState().Credit {
 			if credit > jobs {
-				told++
+				reported++
 			}
 		}
-		return told == 2
+		return reported == 2
 	})
 	given(append(many, one)...)
 	eventually(t, "nobody has anything to do", func() bool {

@@ -62,13 +62,13 @@ func (n smallNetwork) routed(t *testing.T, at byte, address string) {
 		home, other = other, home
 	}
 	eventually(t, "the subscriber is known", func() bool {
-		here, there := home.fwd.Table.Find(address), other.fwd.Table.Find(address)
-		if here == nil || there == nil {
+		open, there := home.fwd.Table.Find(address), other.fwd.Table.Find(address)
+		if open == nil || there == nil {
 			return false
 		}
 		known := n[at] == home
-		for _, o := range here.Targets().Queues {
-			known = known || o.Node == string(at) || here.Balancer() != nil // an edge's anycast consumer is a link at home
+		for _, o := range open.Targets().Queues {
+			known = known || o.Node == string(at) || open.Balancer() != nil // an edge's anycast consumer is a link at home
 		}
 		return known && other.fwd.Testing().Address(address).Remote
 	})
@@ -76,7 +76,7 @@ func (n smallNetwork) routed(t *testing.T, at byte, address string) {
 
 func (n smallNetwork) dropped(t *testing.T) (sum float64) {
 	for _, r := range n {
-		for _, cause := range []string{"window", "time", "memory", "way", "share"} {
+		for _, cause := range []string{"window", "time", "memory", "no-path", "share"} {
 			sum += counter(t, r.fwd.Testing().Dropped(cause))
 		}
 	}

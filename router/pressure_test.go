@@ -122,12 +122,12 @@ func TestG10PublishersAreToldWhy(t *testing.T) {
 		t.Fatal(err)
 	}
 	has(t, r, 128)
-	for _, told := range []struct {
+	for _, reported := range []struct {
 		level        store.PressureLevel
 		reason, text string
 	}{{store.PressureWarn, "disk", "warn: disk"}, {store.PressureLow, "disk", "low: disk"}, {store.PressureFull, "memory", "full: memory"}, {store.PressureNone, "", "ok"}} {
-		st.press(told.level, told.reason, kept)
-		tap.takes(t, "the publisher is told "+told.text, amqp.AppendString(amqp.AppendSymbol(nil, "posthouse:pressure"), told.text))
+		st.press(reported.level, reported.reason, kept)
+		tap.takes(t, "the publisher is told "+reported.text, amqp.AppendString(amqp.AppendSymbol(nil, "posthouse:pressure"), reported.text))
 	}
 }
 

@@ -181,9 +181,9 @@ func TestWhoIsNoProducerIsRefused(t *testing.T) {
 		address string
 		want    string
 	}{
-		{"", "a", "is empty"},
+		{"", "a", "must not be empty"},
 		{int64(1), "a", "must be a string"},
-		{"p", "jobs", "goes to one consumer"},
+		{"p", "jobs", "anycast address"},
 	} {
 		_, err := session(t, r).NewSender(background(t), test.address, producing(test.name))
 		var e *goamqp.Error

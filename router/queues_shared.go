@@ -9,9 +9,9 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// An address may be Shared: what is published to it the store keeps, and whoever receives from it, without asking for anything durable, competes for that with all others, at any node.
-// So its receivers are the store's, as durable subscribers are, and nobody gets a direct copy but those who were there before the address's policy said so,
-// and these are ended.
+// Receivers of a queue. The store holds a queue's messages, and its receivers at all nodes compete for them. They are
+// therefore served by the store like durable subscribers, and get no direct copies. When a policy turns a topic into a
+// queue or the reverse, the existing receivers are detached, so that their clients attach again as the right kind.
 
 // attachQueue joins a receiver to the queue at its address. former is the topic receiver that the link has been until
 // now, or nil for a new link.
@@ -34,13 +34,13 @@ func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, former
 	}
 	h.router.queueLinks.add(d)
 	d.subscribe()
-	if h.router.store.Distribution(source.Address) != store.Queue { // since it was asked
+	if h.router.store.Distribution(source.Address) != store.Queue { // the policy changed during the attach
 		h.router.queueLinks.end(d)
 	}
 	return nil
 }
 
-// queueLinkSet are the receivers on shared addresses.
+// queueLinkSet is the set of receivers of queues.
 type queueLinkSet struct {
 	mu  sync.Mutex
 	all map[*durableLink]struct{}
@@ -61,12 +61,13 @@ func (s *queueLinkSet) remove(d *durableLink) {
 	delete(s.all, d)
 }
 
-// end ends a receiver whose address is shared no more.
+// end detaches a receiver whose address is no longer a queue.
 func (s *queueLinkSet) end(d *durableLink) {
-	d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced, "the policy of %q has changed: what is published to it is not kept any more for whoever comes; attach again", d.request.Source.Address))
+	d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced,
+		"the policy of %q has changed: it is no longer a queue; attach again", d.request.Source.Address))
 }
 
-// detachStaleLinks ends the links that receive in another way than the policies say now, so that they come again.
+// detachStaleLinks detaches the receivers whose address has changed between topic and queue.
 func (r *Router) detachStaleLinks() {
 	r.queueLinks.mu.Lock()
 	all := make([]*durableLink, 0, len(r.queueLinks.all))
@@ -88,11 +89,11 @@ func (r *Router) detachStaleLinks() {
 	}
 }
 
-// endDirect ends a client's receiver that gets copies of what is shared now.
+// endDirect detaches a non-durable receiver of an address that has become a queue. An edge is told to do so itself.
 func (r *Router) endDirect(o *forward.SendQueue, address string) {
 	if o.Edge {
 		r.edges.NotifyQueue(o.Node, address)
 	} else if !o.Remote() {
-		o.Link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced, "the policy of %q has changed: what is published to it is kept, and goes to one receiver; attach again", address))
+		o.Link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced, "the policy of %q has changed: it is now a queue; attach again", address))
 	}
 }

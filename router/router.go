@@ -58,7 +58,8 @@ func New(cfg Config) (*Router, error) {
 		StreamThreshold: cfg.StreamThreshold, IdleTimeout: cfg.PeerIdleTimeout, Budget: r.fwd.Budget, Logger: cfg.Logger,
 	}
 	r.peers = peering.New(peering.Config{
-		Local: local, Forwarder: r.fwd, Peers: cfg.Peers, Connectors: cfg.Connectors, ClientAddresses: cfg.ClientAddresses, DrainTimeout: cfg.NodeWindow.Timeout,
+		Local: local, Forwarder: r.fwd, Peers: cfg.Peers, Connectors: cfg.Connectors,
+		ClientAddresses: cfg.ClientAddresses, DrainTimeout: cfg.NodeWindow.Timeout,
 		Dial: cfg.DialNode, Admit: r.admitRouter, ServeEdge: r.serveEdge, Deliver: r.inbox.deliver, OnChange: r.inbox.changed,
 	})
 	r.anycast = anycast.NewGroup(r.peers, cfg.nearTimeout)
@@ -87,9 +88,9 @@ func New(cfg Config) (*Router, error) {
 	return r, nil
 }
 
-// SetStore gives the router its memory, in place of Config.Store: for a store that needs the router's Network. drain is
-// called when the last client is gone, while the other nodes can still be reached; it returns when the store has
-// said all that it wants to say. To be called before Run.
+// SetStore replaces Config.Store, for a store that needs the router's Network to be built. It must be called before
+// Run. drain may be nil. Run calls it at shutdown, after the last client has gone and while the other nodes are still
+// reachable, and it should return when the store has flushed its outstanding work.
 func (r *Router) SetStore(s store.Store, drain func()) {
 	r.store, r.drainStore = s, drain
 	r.fwd.SetStore(s)
@@ -107,14 +108,14 @@ func (r *Router) Announce(address string, payload []byte) (sent bool, err error)
 	return r.fwd.Announce(address, payload)
 }
 
-// Run serves until ctx is done. Then it stops from the outside in: clients that come are told so, the connections of those that are
-// there are closed in an orderly way (amqp:connection:forced) within Config.Drain, the store is drained, and the other nodes are
-// left. To be called once.
+// Run serves until ctx is done or a listener fails, and must be called only once. It then shuts down from the outside
+// in: it refuses new clients, closes the existing ones with amqp:connection:forced over Config.Drain, drains the store,
+// and disconnects from the other nodes.
 func (r *Router) Run(ctx context.Context) error {
 	clients, stopClients := context.WithCancel(context.WithoutCancel(ctx))
 	defer stopClients()
-	rest, stopRest := context.WithCancel(context.WithoutCancel(ctx))
-	defer stopRest()
+	internal, stopInternal := context.WithCancel(context.WithoutCancel(ctx))
+	defer stopInternal()
 	r.store.OnAdmissionChange(r.fwd.AdmissionChanged)
 	r.store.OnPressure(r.fwd.PressureChanged)
 	r.store.OnPolicy(func() {
@@ -126,27 +127,27 @@ func (r *Router) Run(ctx context.Context) error {
 	failed := make(chan error, 4+len(r.cfg.MoreClients)+len(r.cfg.MoreNodes)+len(r.cfg.Edges))
 	serve := func(ctx context.Context, l net.Listener, conn func(context.Context, net.Conn)) {
 		if err := accept(ctx, l, conn); err != nil {
-			failed <- fmt.Errorf("accept at %s: %w", l.Addr(), err)
+			failed <- fmt.Errorf("accept on %s: %w", l.Addr(), err)
 			stopClients()
 		}
 	}
 	var outer, inner sync.WaitGroup
-	inner.Go(func() { r.tick(rest) })
-	inner.Go(func() { r.fwd.Run(rest) })
-	inner.Go(func() { r.inbox.run(rest, r.cfg.Node) })
-	inner.Go(func() { r.peers.Run(rest) })
+	inner.Go(func() { r.tick(internal) })
+	inner.Go(func() { r.fwd.Run(internal) })
+	inner.Go(func() { r.inbox.run(internal, r.cfg.Node) })
+	inner.Go(func() { r.peers.Run(internal) })
 	if r.uplink != nil {
-		inner.Go(func() { r.uplink.Run(rest) })
+		inner.Go(func() { r.uplink.Run(internal) })
 	}
 	for _, l := range append([]Listener{{Listener: r.cfg.Nodes}}, r.cfg.MoreNodes...) {
 		if l.Listener != nil {
 			inner.Go(func() {
-				serve(rest, l, func(ctx context.Context, nc net.Conn) { r.peers.Accept(ctx, nc, l.Cost) })
+				serve(internal, l, func(ctx context.Context, nc net.Conn) { r.peers.Accept(ctx, nc, l.Cost) })
 			})
 		}
 	}
 	for _, l := range r.cfg.Edges {
-		inner.Go(func() { serve(rest, l, r.peers.AcceptEdge) })
+		inner.Go(func() { serve(internal, l, r.peers.AcceptEdge) })
 	}
 	for _, l := range append([]net.Listener{r.cfg.Clients}, r.cfg.MoreClients...) {
 		outer.Go(func() {
@@ -170,11 +171,11 @@ func (r *Router) Run(ctx context.Context) error {
 	}
 	stopClients()
 	outer.Wait()
-	r.drainer.closeAll() // edges: what they publish must not meet a store that is closed
+	r.drainer.closeAll() // including edges, whose publishes must not reach a closed store
 	if r.drainStore != nil {
 		r.drainStore()
 	}
-	stopRest()
+	stopInternal()
 	inner.Wait()
 	r.fwd.Close()
 	if r.uplink != nil {
@@ -189,20 +190,21 @@ func (r *Router) Run(ctx context.Context) error {
 	}
 }
 
-// drainClients has the clients leave, a few at a time.
+// drainClients closes the client connections gradually.
 func (r *Router) drainClients(ctx context.Context) {
 	all := r.drainer.stop()
 	r.peers.WithdrawClientAddresses()
 	if len(all) > 0 {
-		r.cfg.Logger.Info("clients are asked to leave", "connections", len(all), "within", r.cfg.Drain)
+		r.cfg.Logger.Info("draining client connections", "connections", len(all), "within", r.cfg.Drain)
 	}
 	r.drainer.drain(ctx, all, r.cfg.Drain)
 }
 
-// SkipDrain has Run close the connections of clients at once when it stops, whatever Config.Drain says. It may be called at any time, and often.
+// SkipDrain makes Run close all client connections at once at shutdown, regardless of Config.Drain. It may be called at
+// any time, and repeatedly.
 func (r *Router) SkipDrain() { r.drainer.skip() }
 
-// accept serves the connections that come to a listener, and returns when ctx is done and all are closed.
+// accept serves each connection of a listener on its own goroutine. It returns when ctx is done and all have ended.
 func accept(ctx context.Context, l net.Listener, serve func(context.Context, net.Conn)) error {
 	stop := context.AfterFunc(ctx, func() { l.Close() })
 	defer stop()
@@ -218,7 +220,7 @@ func accept(ctx context.Context, l net.Listener, serve func(context.Context, net
 			return nil
 		case errors.Is(err, net.ErrClosed):
 			return err
-		case err != nil: // out of files, say: it may pass
+		case err != nil: // probably temporary, such as running out of file descriptors
 			pause = min(max(2*pause, 5*time.Millisecond), time.Second)
 			select {
 			case <-ctx.Done():
@@ -231,33 +233,35 @@ func accept(ctx context.Context, l net.Listener, serve func(context.Context, net
 	}
 }
 
-// serveClient serves a client's connection, which has come in the way that scheme names.
+// serveClient serves a client's connection until it ends.
 func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
-	silences := r.peers.ContactEpoch()
+	contactEpoch := r.peers.ContactEpoch()
 	cfg := endpoint.Config{
 		ContainerID: r.cfg.Node, MaxFrameSize: r.cfg.MaxFrameSize, ChannelMax: r.cfg.ChannelMax, HandleMax: r.cfg.HandleMax,
-		MaxMessageSize: uint64(r.cfg.MaxMessageSize), StreamThreshold: r.cfg.StreamThreshold, WindowBytes: clientWindow, IdleTimeout: r.cfg.IdleTimeout, Authenticate: r.cfg.Authenticate,
+		MaxMessageSize: uint64(r.cfg.MaxMessageSize), StreamThreshold: r.cfg.StreamThreshold,
+		WindowBytes: clientWindow, IdleTimeout: r.cfg.IdleTimeout, Authenticate: r.cfg.Authenticate,
 		MaxLinks: int(r.cfg.HandleMax) + 1, Budget: r.fwd.Budget, TLS: r.cfg.ClientTLS,
 		OfferedCapabilities: []amqp.Symbol{capabilityRelay},
 		Properties:          r.openProperties(scheme),
 	}
 	if scheme == SchemeWebSocket {
-		cfg.TLS = nil // WSB 5: TLS is beneath HTTP, or nowhere
+		cfg.TLS = nil // AMQP WebSocket Binding, section 5: TLS is only allowed below HTTP
 	}
-	guest, left, ok := r.drainer.add(ctx)
+	connCtx, done, ok := r.drainer.add(ctx)
 	if !ok {
-		r.refuseConnection(ctx, nc, cfg, refusedStopping, amqp.Errorf(amqp.ErrCondConnectionForced, "node %s is stopping: connect to another", r.cfg.Node))
+		r.refuseConnection(ctx, nc, cfg, refusedStopping,
+			amqp.Errorf(amqp.ErrCondConnectionForced, "node %s is stopping; connect to another node", r.cfg.Node))
 		return
 	}
-	defer left()
+	defer done()
 	if r.limits.connections.full() {
-		r.refuseConnection(guest, nc, cfg, refusedConnections, r.errTooManyConnections())
+		r.refuseConnection(connCtx, nc, cfg, refusedConnections, r.errTooManyConnections())
 		return
 	}
-	h := &clientConn{router: r, links: map[endpoint.Link]struct{}{}, contactEpoch: silences}
-	err := endpoint.Accept(nc, cfg, h).Run(guest)
+	h := &clientConn{router: r, links: map[endpoint.Link]struct{}{}, contactEpoch: contactEpoch}
+	err := endpoint.Accept(nc, cfg, h).Run(connCtx)
 	if err != nil {
-		r.cfg.Logger.Debug("connection of a client ended", "remote", nc.RemoteAddr().String(), "error", err)
+		r.cfg.Logger.Debug("client connection ended", "remote", nc.RemoteAddr().String(), "error", err)
 	}
 }
 

@@ -439,7 +439,7 @@ func TestPresettled(t *testing.T) {
 	const n = 3000 // more than the link's credit
 	roomy := func(c *Config) { c.SubscriberWindow = Window{Copies: n, Bytes: 1 << 20, Timeout: time.Minute} }
 	routers := start(t, roomy, roomy)
-	here, there := receiver(t, routers[0], "a", 100), receiver(t, routers[1], "a", 100)
+	open, there := receiver(t, routers[0], "a", 100), receiver(t, routers[1], "a", 100)
 	reaches(t, routers[0], "a", 2)
 	settled := goamqp.SenderSettleModeSettled
 	s := sender(t, routers[0], "a", &goamqp.SenderOptions{SettlementMode: &settled})
@@ -451,7 +451,7 @@ func TestPresettled(t *testing.T) {
 			}
 		}
 	}()
-	for _, r := range []*goamqp.Receiver{here, there} {
+	for _, r := range []*goamqp.Receiver{open, there} {
 		for i := range n {
 			m := receive(t, r)
 			if text(m) != fmt.Sprint(i) {

@@ -112,10 +112,10 @@ func (s *fakeStore) Publish(p store.Publish) {
 	s.mu.Lock()
 	p.Payload = append([]byte(nil), p.Payload...)
 	s.published = append(s.published, p)
-	answer := s.answer
+	response := s.answer
 	s.mu.Unlock()
-	if answer != nil {
-		answer(p)
+	if response != nil {
+		response(p)
 	}
 }
 
@@ -400,9 +400,9 @@ func TestADeliverysTTLIsWhatIsLeft(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		left := got.Header.TTL
-		if left.Set != x.ttl.Set || left.Value < x.min || left.Value > x.max {
-			t.Errorf("%+v: %+v is left", x, left)
+		done := got.Header.TTL
+		if done.Set != x.ttl.Set || done.Value < x.min || done.Value > x.max {
+			t.Errorf("%+v: %+v is left", x, done)
 		}
 		got.Header.TTL, got.Header.FirstAcquirer = x.ttl, false
 		if !bytes.Equal(got.Append(nil), stored.Payload) {
@@ -456,8 +456,8 @@ func TestADurableLink(t *testing.T) {
 	if text(two) != "two" || two.Header.DeliveryCount != 2 || two.Header.FirstAcquirer || !two.Header.Durable {
 		t.Errorf("second: %q %+v", text(two), two.Header)
 	}
-	told, _ := two.Annotations["x-opt-posthouse-gap"].(map[string]any)
-	if told["messages"] != uint64(12) || fmt.Sprint(told["causes"]) != "map[max-messages:12]" || told["partitioned-unknown"] != uint64(2) {
+	reported, _ := two.Annotations["x-opt-posthouse-gap"].(map[string]any)
+	if reported["messages"] != uint64(12) || fmt.Sprint(reported["causes"]) != "map[max-messages:12]" || reported["partitioned-unknown"] != uint64(2) {
 		t.Errorf("gap: %v", two.Annotations)
 	}
 	if err := rcv.AcceptMessage(background(t), two); err != nil {
@@ -488,19 +488,19 @@ func TestADurableLinksEnd(t *testing.T) {
 			eventually(t, "credit is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
 			sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 15}, Payload: payload("one")})
 			receive(t, rcv)
-			left := make(chan error, 1)
-			go func() { left <- test.leave(rcv, s) }()
+			done := make(chan error, 1)
+			go func() { done <- test.leave(rcv, s) }()
 			eventually(t, "the detach is told", func() bool { return sub.get(func() string { return sub.detached }) == test.want })
 			if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != "[15 amqp.Modified]" {
 				t.Errorf("outcomes before the detach: %s", got)
 			}
 			select {
-			case err := <-left:
+			case err := <-done:
 				t.Errorf("it was answered too early: %v", err)
 			case <-time.After(20 * time.Millisecond):
 			}
 			sub.held(nil)
-			if err := <-left; err != nil {
+			if err := <-done; err != nil {
 				t.Error(err)
 			}
 			if err := s.Close(background(t)); err != nil {

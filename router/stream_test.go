@@ -338,8 +338,8 @@ func TestADeadReceiverOfLargeMessages(t *testing.T) {
 		if m := <-got; text(m) != body {
 			t.Error("another message came")
 		}
-		if took := time.Since(began); (i == 0) != (took >= patience) {
-			t.Errorf("message %d took %v: the first alone waits for the dead one", i, took)
+		if counted := time.Since(began); (i == 0) != (counted >= patience) {
+			t.Errorf("message %d took %v: the first alone waits for the dead one", i, counted)
 		}
 	}
 	// It lives, and gets what is sent from now on.

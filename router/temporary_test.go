@@ -104,11 +104,11 @@ func TestLifetimePolicies(t *testing.T) {
 		t.Run(fmt.Sprintf("%#x", policy), func(t *testing.T) {
 			lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: policy, Value: []any{}}}
 			creator := dialWireWith(t, routers[0], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
-			answer, _ := next[*amqp.Attach](creator)
-			if !reflect.DeepEqual(answer.Source.DynamicNodeProperties, lifetime) {
-				t.Errorf("the answer has %v", answer.Source.DynamicNodeProperties)
+			response, _ := next[*amqp.Attach](creator)
+			if !reflect.DeepEqual(response.Source.DynamicNodeProperties, lifetime) {
+				t.Errorf("the answer has %v", response.Source.DynamicNodeProperties)
 			}
-			name := answer.Source.Address
+			name := response.Source.Address
 			rcv, publisher := receiver(t, routers[1], name, 10), sender(t, routers[2], name, nil)
 			linkedFrom(t, routers[0], name, 2)
 			creator.nc.Close()
@@ -153,8 +153,8 @@ func TestLifetimePoliciesAcrossEdges(t *testing.T) {
 					all = append(all, startEdge(t, "e", c, all[0], all[1]), startEdge(t, "f", c, all[1], all[2]))
 					lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: policy, Value: []any{}}}
 					creator := dialWireWith(t, all[at.creator], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
-					answer, _ := next[*amqp.Attach](creator)
-					name := answer.Source.Address
+					response, _ := next[*amqp.Attach](creator)
+					name := response.Source.Address
 					rcv, publisher := receiver(t, all[at.subscriber], name, 10), sender(t, all[at.publisher], name, nil)
 					linkedElsewhere(t, all[at.creator], name)
 					if moves {
@@ -171,7 +171,7 @@ func TestLifetimePoliciesAcrossEdges(t *testing.T) {
 						eventually(t, "the publisher is told", func() bool { return isDeleted(publisher.Send(background(t), to(name, "x"), nil)) })
 						return
 					}
-					here := all[at.creator].fwd.Temporaries
+					open := all[at.creator].fwd.Temporaries
 					eventually(t, "only others have links", func() bool {
 						x := all[at.creator].fwd.Testing().Temporaries()[name]
 						if x == nil {
@@ -186,7 +186,7 @@ func TestLifetimePoliciesAcrossEdges(t *testing.T) {
 						t.Fatal(err)
 					}
 					if !moves { // else the links of the edges' lost connections count for a while
-						eventually(t, "the address is gone", func() bool { return !here.Exists(name) })
+						eventually(t, "the address is gone", func() bool { return !open.Exists(name) })
 					}
 				})
 			}
@@ -220,8 +220,8 @@ func TestAnEdgeThatMovesKeepsAnAddress(t *testing.T) {
 	e := startEdge(t, "e", c, routers[0], routers[1])
 	lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: amqp.CodeDeleteOnNoLinks, Value: []any{}}}
 	creator := dialWireWith(t, routers[2], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
-	answer, _ := next[*amqp.Attach](creator)
-	name := answer.Source.Address
+	response, _ := next[*amqp.Attach](creator)
+	name := response.Source.Address
 	s := sender(t, e, name, nil)
 	linkedFrom(t, routers[2], name, 1)
 	creator.nc.Close()
@@ -245,8 +245,8 @@ func TestAnAddressStaysWhileItsEdgeGoesInOrder(t *testing.T) {
 	runEdge(t, e)
 	lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: amqp.CodeDeleteOnNoLinks, Value: []any{}}}
 	creator := dialWireWith(t, e, amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
-	answer, _ := next[*amqp.Attach](creator)
-	name := answer.Source.Address
+	response, _ := next[*amqp.Attach](creator)
+	name := response.Source.Address
 	r := receiver(t, a, name, 10)
 	receiver(t, b, name, 10)
 	linkedElsewhere(t, e, name)
@@ -330,12 +330,12 @@ func TestTemporaryAddressOfANodeThatIsAway(t *testing.T) {
 	routers := start(t, plain, plain)
 	lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: amqp.CodeDeleteOnNoLinks, Value: []any{}}}
 	creator := dialWireWith(t, routers[0], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
-	answer, _ := next[*amqp.Attach](creator)
-	name := answer.Source.Address
+	response, _ := next[*amqp.Attach](creator)
+	name := response.Source.Address
 	rcv := receiver(t, routers[1], name, 10)
 	linkedFrom(t, routers[0], name, 1)
 	creator.nc.Close()
-	here := routers[0].fwd.Temporaries
+	open := routers[0].fwd.Temporaries
 	away := func() { // it comes back at once, and says what it has
 		control := peerOf(routers[1], "a").Control
 		control.Conn().Abort()
@@ -350,15 +350,15 @@ func TestTemporaryAddressOfANodeThatIsAway(t *testing.T) {
 		return x != nil && x.Nodes["b"].IsZero() && x.Links == 0
 	})
 	routers[0].fwd.Testing().ExpireTemporaries(time.Now().Add(time.Hour))
-	if !here.Exists(name) {
+	if !open.Exists(name) {
 		t.Fatal("the address is gone, though a node has links to it")
 	}
 	now := time.Now()
-	here.MarkStale("b", now)
-	if routers[0].fwd.Testing().ExpireTemporaries(now.Add(forward.TestingStaleLinkTimeout - 1)); !here.Exists(name) {
+	open.MarkStale("b", now)
+	if routers[0].fwd.Testing().ExpireTemporaries(now.Add(forward.TestingStaleLinkTimeout - 1)); !open.Exists(name) {
 		t.Fatal("the address is gone too early")
 	}
-	if routers[0].fwd.Testing().ExpireTemporaries(now.Add(forward.TestingStaleLinkTimeout)); here.Exists(name) {
+	if routers[0].fwd.Testing().ExpireTemporaries(now.Add(forward.TestingStaleLinkTimeout)); open.Exists(name) {
 		t.Fatal("the address is still there")
 	}
 	away()

@@ -18,8 +18,8 @@ func TestADirectLinksTerminusIsWhatItHas(t *testing.T) {
 		DynamicNodeProperties: map[amqp.Symbol]any{"lifetime-policy": 1}, Filter: amqp.FilterSet{{}}, DefaultOutcome: amqp.Released{}, Outcomes: []amqp.Symbol{"amqp:accepted:list"},
 		Capabilities: []amqp.Symbol{"topic"}}
 	want := amqp.Source{Address: "news", ExpiryPolicy: amqp.ExpireLinkDetach, DistributionMode: "copy", DefaultOutcome: amqp.Released{}, Outcomes: []amqp.Symbol{"amqp:accepted:list"}, Capabilities: []amqp.Symbol{"topic"}}
-	if got, selects, err := directSource(&source); err != nil || selects != nil || !reflect.DeepEqual(*got, want) {
-		t.Errorf("source %+v, selector %v, %v", got, selects, err)
+	if got, filter, err := directSource(&source); err != nil || filter != nil || !reflect.DeepEqual(*got, want) {
+		t.Errorf("source %+v, selector %v, %v", got, filter, err)
 	}
 	source.DefaultOutcome = amqp.Declared{}
 	if got, _, _ := directSource(&source); got.DefaultOutcome != nil {
@@ -29,13 +29,13 @@ func TestADirectLinksTerminusIsWhatItHas(t *testing.T) {
 		return amqp.FilterSet{{Name: "other"}, {Name: "mine", Described: amqp.Described{Descriptor: amqp.FilterSelectorName, Value: v}}}
 	}
 	source.Filter = selector("a = 1")
-	if got, selects, err := directSource(&source); err != nil || selects.String() != "a = 1" || !reflect.DeepEqual(got.Filter, source.Filter[1:]) {
-		t.Errorf("filters %v, selector %v, %v", got.Filter, selects, err)
+	if got, filter, err := directSource(&source); err != nil || filter.String() != "a = 1" || !reflect.DeepEqual(got.Filter, source.Filter[1:]) {
+		t.Errorf("filters %v, selector %v, %v", got.Filter, filter, err)
 	}
-	for _, wrong := range []any{"a =", 1} {
-		source.Filter = selector(wrong)
+	for _, parseErr := range []any{"a =", 1} {
+		source.Filter = selector(parseErr)
 		if _, _, err := directSource(&source); err == nil || err.Condition != amqp.ErrCondInvalidField {
-			t.Errorf("the selector %v is answered with %v", wrong, err)
+			t.Errorf("the selector %v is answered with %v", parseErr, err)
 		}
 	}
 	target := amqp.Target{Address: "news", Durable: amqp.DurabilityConfiguration, ExpiryPolicy: amqp.ExpireNever, Timeout: 60, Capabilities: []amqp.Symbol{"topic"}}

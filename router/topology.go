@@ -2,7 +2,7 @@ package router
 
 import "time"
 
-// Edges are those of the whole network.
+// Edges returns the names of all edge routers in the network.
 func (r *Router) Edges() (all []string) {
 	for _, edges := range r.fwd.Table.EdgesByParent() {
 		all = append(all, edges...)
@@ -10,11 +10,12 @@ func (r *Router) Edges() (all []string) {
 	return all
 }
 
-// DuplicateEdges are edges that are below several nodes, which should pass within seconds: else there are two of their name.
+// DuplicateEdges returns the edges that several interior routers claim, with those routers. A failover causes that for
+// a few seconds. If it lasts, two edges have the same name.
 func (r *Router) DuplicateEdges() map[string][]string { return r.fwd.Table.DuplicateEdges() }
 
 // Receivers returns the routers whose clients receive from an address, and the number of local receivers.
-func (r *Router) Receivers(address string) (nodes []string, here int) {
+func (r *Router) Receivers(address string) (nodes []string, open int) {
 	return r.fwd.Table.Receivers(address)
 }
 

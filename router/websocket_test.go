@@ -69,10 +69,10 @@ func TestWebSocketClient(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	here, out := receiver(t, r, "back", 10), sender(t, r, "there", nil)
+	open, out := receiver(t, r, "back", 10), sender(t, r, "there", nil)
 	for i, size := range []int{0, 1, 4095, 64 << 10, 3 << 20} {
 		body := strings.Repeat(string(rune('a'+i)), size)
-		for to, from := range map[*goamqp.Receiver]*goamqp.Sender{there: out, here: back} {
+		for to, from := range map[*goamqp.Receiver]*goamqp.Sender{there: out, open: back} {
 			sent := make(chan error, 1)
 			go func() { sent <- from.Send(background(t), goamqp.NewMessage([]byte(body)), nil) }()
 			m := receive(t, to)

@@ -35,7 +35,7 @@ func TestG10DiskLow(t *testing.T) {
 	shop := s.Publish("shop", nodes[1], orders, actor.Load{Window: 200})
 	shop.More(300)
 	narrowed := func() float64 {
-		n, _ := nodes[1].Metric(`posthouse_router_credit_narrowed_total{reason="disk"}`)
+		n, _ := nodes[1].Metric(`posthouse_router_credit_reduced_total{reason="disk"}`)
 		return n
 	}
 	before := narrowed()

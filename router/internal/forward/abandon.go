@@ -166,15 +166,15 @@ func (d *Delivery) track(c sentCopy) bool {
 }
 
 // forget settles a copy without waiting for its outcome. It returns false if the outcome has already arrived.
-func (o *SendQueue) forget(ref endpoint.SendRef, state amqp.DeliveryState, b *endpoint.Batch) bool {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	if !o.Link.Forget(ref, state, b) {
+func (q *SendQueue) forget(ref endpoint.SendRef, state amqp.DeliveryState, b *endpoint.Batch) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if !q.Link.Forget(ref, state, b) {
 		return false
 	}
-	if i := slices.IndexFunc(o.streams.all, func(c streamCopy) bool { return c.ref == ref }); i >= 0 {
-		o.streams.all[i].unsettled = false
+	if i := slices.IndexFunc(q.streams.all, func(c streamCopy) bool { return c.ref == ref }); i >= 0 {
+		q.streams.all[i].unsettled = false
 	}
-	o.unsettled--
+	q.unsettled--
 	return true
 }

@@ -32,7 +32,8 @@ func (f *Forwarder) Announce(address string, payload []byte) (sent bool, err err
 	}
 	a := f.Table.acquire(address)
 	defer f.Table.release(a)
-	d := &Delivery{from: noOrigin{}, settled: true, presettled: true, onEnqueue: true, msg: endpoint.NewMessage(payload, f.Budget), pending: 1, refs: 1}
+	d := &Delivery{from: noOrigin{}, settled: true, presettled: true, onEnqueue: true,
+		msg: endpoint.NewMessage(payload, f.Budget), pending: 1, refs: 1}
 	var s amqp.Sections
 	if err := d.scan(&s); err != nil {
 		d.abort(rejected, nil, nil)

@@ -80,26 +80,26 @@ func (d *Delivery) SendBack(b *endpoint.Batch) {
 
 // TrySend sends a copy of d if the link can take it now, and never buffers it. The caller must have added a pending
 // part for the copy. unsettled reports that an outcome will follow.
-func (o *SendQueue) TrySend(d *Delivery, b *endpoint.Batch) (sent, unsettled bool) {
-	if o = o.queueFor(d); o == nil {
+func (q *SendQueue) TrySend(d *Delivery, b *endpoint.Batch) (sent, unsettled bool) {
+	if q = q.queueFor(d); q == nil {
 		return false, false
 	}
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	if o.closed || d.stream != nil && o.streamsStalledLocked() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.closed || d.stream != nil && q.streamsStalledLocked() {
 		return false, false
 	}
-	before := o.unsettled
-	sent = o.sendLocked(d, nil, b)
-	return sent, o.unsettled > before
+	before := q.unsettled
+	sent = q.sendLocked(d, nil, b)
+	return sent, q.unsettled > before
 }
 
 // Capacity returns how many more copies a client can take now, up to limit.
-func (o *SendQueue) Capacity(limit int) int {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	if o.closed || o.tooManyUnsettledLocked() || o.streams.stalled && o.streamsStalledLocked() {
+func (q *SendQueue) Capacity(limit int) int {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.closed || q.tooManyUnsettledLocked() || q.streams.stalled && q.streamsStalledLocked() {
 		return 0
 	}
-	return int(min(o.Link.Credit(), uint32(limit)))
+	return int(min(q.Link.Credit(), uint32(limit)))
 }

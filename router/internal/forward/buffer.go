@@ -78,71 +78,71 @@ func (q *buffer) pop() waitingCopy {
 const ActiveTicks = 3
 
 // touchLocked records that the subscriber has taken or settled a message.
-func (o *SendQueue) touchLocked() { o.activeUntil = o.fwd.ticks.Load() + o.fwd.cfg.ActiveTicks }
+func (q *SendQueue) touchLocked() { q.activeUntil = q.fwd.ticks.Load() + q.fwd.cfg.ActiveTicks }
 
 // activeLocked reports whether publishers wait for the queue. Another router decides that for its own subscribers.
-func (o *SendQueue) activeLocked() bool { return o.Remote() || o.fwd.ticks.Load() < o.activeUntil }
+func (q *SendQueue) activeLocked() bool { return q.Remote() || q.fwd.ticks.Load() < q.activeUntil }
 
-func (o *SendQueue) fitsLocked(size int64) bool {
-	return o.counted.copies < o.window.Copies && o.counted.bytes+size <= o.window.Bytes
+func (q *SendQueue) fitsLocked(size int64) bool {
+	return q.counted.copies < q.window.Copies && q.counted.bytes+size <= q.window.Bytes
 }
 
 // enqueueLocked buffers a copy. It returns the cause if the copy must be dropped instead.
-func (o *SendQueue) enqueueLocked(d *Delivery, head []byte, b *endpoint.Batch) (cause string) {
-	if o.paced.copies > o.sweepAt.copies || o.paced.bytes > o.sweepAt.bytes {
-		o.sweepLocked(time.Now(), b)
+func (q *SendQueue) enqueueLocked(d *Delivery, head []byte, b *endpoint.Batch) (cause string) {
+	if q.paced.copies > q.sweepAt.copies || q.paced.bytes > q.sweepAt.bytes {
+		q.sweepLocked(time.Now(), b)
 	}
-	w := waitingCopy{d: d, head: head, size: int64(d.size()), since: time.Now(), timed: !o.acceptsOnEnqueue(d) || d.stream != nil}
-	active, memory := o.activeLocked(), o.fwd.memory
+	w := waitingCopy{d: d, head: head, size: int64(d.size()), since: time.Now(), timed: !q.acceptsOnEnqueue(d) || d.stream != nil}
+	active, memory := q.activeLocked(), q.fwd.memory
 	switch {
-	case o.fwd.Budget.Exhausted(), !w.timed && !active && memory.crowded():
+	case q.fwd.Budget.Exhausted(), !w.timed && !active && memory.crowded():
 		return dropMemory
-	case o.Remote():
+	case q.Remote():
 		w.paced = d.pacing.on.Load()
-	case o.paced.bytes > o.window.Bytes && memory.isLow():
+	case q.paced.bytes > q.window.Bytes && memory.isLow():
 		return dropMemory
-	case o.tempQueue != nil && o.counted.copies < o.window.Copies/2 && o.counted.bytes+w.size <= o.window.Bytes/2:
+	case q.tempQueue != nil && q.counted.copies < q.window.Copies/2 && q.counted.bytes+w.size <= q.window.Bytes/2:
 		// A responder serves many temporary queues, so one of them paces it only when its buffer is half full.
 	case active:
 		w.paced = d.addWaiter()
 	}
-	if !w.paced && !o.fitsLocked(w.size) {
+	if !w.paced && !q.fitsLocked(w.size) {
 		return dropWindow
 	}
 	d.Retain()
-	o.push(w)
-	o.stallLocked()
+	q.push(w)
+	q.stallLocked()
 	return ""
 }
 
 // releaseLocked releases a copy that has left the buffer.
-func (o *SendQueue) releaseLocked(w waitingCopy, b *endpoint.Batch) {
+func (q *SendQueue) releaseLocked(w waitingCopy, b *endpoint.Batch) {
 	w.d.Release()
-	if w.paced && !o.Remote() {
+	if w.paced && !q.Remote() {
 		w.d.removeWaiter(b)
 	}
 }
 
 // unpaceLocked counts a paced copy against the window from now on.
-func (o *SendQueue) unpaceLocked(w *waitingCopy, b *endpoint.Batch) {
-	o.count(w, -1)
+func (q *SendQueue) unpaceLocked(w *waitingCopy, b *endpoint.Batch) {
+	q.count(w, -1)
 	w.paced = false
-	o.count(w, 1)
-	if !o.Remote() {
+	q.count(w, 1)
+	if !q.Remote() {
 		w.d.removeWaiter(b)
 	}
 }
 
 // trickleLocked returns the credit of the oldest paced copy, if it fits into the window. It is called for each message
 // that the subscriber consumes, so that publishers keep moving while the subscriber works through its prefetch.
-func (o *SendQueue) trickleLocked(b *endpoint.Batch) {
-	if o.paced.copies == 0 || o.counted.copies >= o.window.Copies {
+func (q *SendQueue) trickleLocked(b *endpoint.Batch) {
+	if q.paced.copies == 0 || q.counted.copies >= q.window.Copies {
 		return
 	}
-	for i := o.head; i < len(o.waiting); i++ {
-		if w := &o.waiting[i]; w.paced {
-			if o.fitsLocked(w.size) {
-				o.unpaceLocked(w, b)
+	for i := q.head; i < len(q.waiting); i++ {
+		if w := &q.waiting[i]; w.paced {
+			if q.fitsLocked(w.size) {
+				q.unpaceLocked(w, b)
 			}
 			return
 		}
@@ -151,46 +151,46 @@ func (o *SendQueue) trickleLocked(b *endpoint.Batch) {
 
 // sweepLocked moves copies that are no longer paced into the window, and drops those that do not fit or have expired.
 // Accepted copies expire only if their subscriber is idle, its address is a topic, and the node needs the memory.
-func (o *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
-	active := o.activeLocked()
-	reclaim := !active && o.tempQueue == nil && o.fwd.memory.crowded()
-	if o.paced.copies == 0 && o.timed == 0 && !reclaim {
+func (q *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
+	active := q.activeLocked()
+	reclaim := !active && q.tempQueue == nil && q.fwd.memory.crowded()
+	if q.paced.copies == 0 && q.timed == 0 && !reclaim {
 		return
 	}
-	moving := o.stalled.IsZero() || now.Sub(o.stalled) < o.window.Timeout
-	remaining := o.waiting[:0]
-	for _, w := range o.waiting[o.head:] {
+	moving := q.stalled.IsZero() || now.Sub(q.stalled) < q.window.Timeout
+	remaining := q.waiting[:0]
+	for _, w := range q.waiting[q.head:] {
 		cause := ""
-		if o.paused {
+		if q.paused {
 			w.since = now // the timeout starts when the successor takes over
 		}
 		if w.paced && !(active && w.d.pacing.on.Load()) {
-			if o.fitsLocked(w.size) {
-				o.unpaceLocked(&w, b)
+			if q.fitsLocked(w.size) {
+				q.unpaceLocked(&w, b)
 			} else {
 				cause = dropWindow
 			}
 		}
-		if w.timed && o.tempQueue != nil && o.acceptsOnEnqueue(w.d) && w.d.streamComplete() {
+		if w.timed && q.tempQueue != nil && q.acceptsOnEnqueue(w.d) && w.d.streamComplete() {
 			// A temporary queue's large message no longer holds up its publisher. It stays if its full size fits.
-			o.count(&w, -1)
-			if w.timed, w.size = false, w.d.stream.in.Size(); !o.fitsLocked(w.size) {
+			q.count(&w, -1)
+			if w.timed, w.size = false, w.d.stream.in.Size(); !q.fitsLocked(w.size) {
 				cause = dropWindow
 			}
-			o.count(&w, 1)
+			q.count(&w, 1)
 		}
-		if cause == "" && (w.timed || reclaim) && now.Sub(w.since) >= o.window.Timeout && !(w.paced && moving) {
+		if cause == "" && (w.timed || reclaim) && now.Sub(w.since) >= q.window.Timeout && !(w.paced && moving) {
 			cause = dropTime
 		}
 		if cause == "" {
 			remaining = append(remaining, w)
 			continue
 		}
-		o.count(&w, -1)
-		o.releaseLocked(w, b)
-		o.drop(w.d, cause, b)
+		q.count(&w, -1)
+		q.releaseLocked(w, b)
+		q.drop(w.d, cause, b)
 	}
-	clear(o.waiting[len(remaining):])
-	o.waiting, o.head = remaining, 0
-	o.sweepAt = usage{o.paced.copies + len(remaining)/8 + 16, o.paced.bytes + o.paced.bytes/4 + o.window.Bytes/8}
+	clear(q.waiting[len(remaining):])
+	q.waiting, q.head = remaining, 0
+	q.sweepAt = usage{q.paced.copies + len(remaining)/8 + 16, q.paced.bytes + q.paced.bytes/4 + q.window.Bytes/8}
 }

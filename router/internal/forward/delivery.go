@@ -112,7 +112,8 @@ func outcomeKindOf(state amqp.DeliveryState) (outcomeKind, *amqp.Error) {
 // newDelivery returns a delivery with one pending part and one reference, which the caller ends with Distributed or
 // abort.
 func newDelivery(from origin, in *endpoint.Delivery) *Delivery {
-	d := &Delivery{from: from, ref: in.Ref, settled: in.Settled, presettled: in.Settled, settleSecond: in.SettleSecond, format: in.Format, msg: in.Message.Retain(), pending: 1, refs: 1}
+	d := &Delivery{from: from, ref: in.Ref, settled: in.Settled, presettled: in.Settled,
+		settleSecond: in.SettleSecond, format: in.Format, msg: in.Message.Retain(), pending: 1, refs: 1}
 	if in.Stream != nil {
 		d.startStream(in.Stream)
 	}

@@ -58,8 +58,8 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 				return
 			}
 			clients, queue = a.Targets().Queues, a.queue.Load()
-		} else if o := in.fwd.Table.edgeQueueFor(string(name)); o != nil {
-			clients = []*SendQueue{o}
+		} else if q := in.fwd.Table.edgeQueueFor(string(name)); q != nil {
+			clients = []*SendQueue{q}
 		}
 	}
 	if name, _ := to.Value.Text(); len(name) == 0 && len(transit.hops) > 0 {
@@ -87,7 +87,8 @@ func (in *Inbound) transit(path []byte) *transit {
 
 // deliverLocally gives a copy to the local clients and attached edges, unless a later copy has overtaken it. Large
 // messages arrive on several links and are not ordered.
-func (in *Inbound) deliverLocally(d *Delivery, transit *transit, clients []*SendQueue, queue *tempQueue, to *amqp.Change, b *endpoint.Batch) {
+func (in *Inbound) deliverLocally(d *Delivery, transit *transit, clients []*SendQueue,
+	queue *tempQueue, to *amqp.Change, b *endpoint.Batch) {
 	if transit.local && transit.guards != nil && !in.streams {
 		guard := &transit.guards[priorityIndex(d.priority)]
 		guard.mu.Lock()
@@ -100,9 +101,9 @@ func (in *Inbound) deliverLocally(d *Delivery, transit *transit, clients []*Send
 		}
 	}
 	queued := queue.offer(d, b)
-	for _, o := range clients {
-		if !o.Remote() && !queued || o.Edge {
-			o.offerLastHop(d, to, b)
+	for _, q := range clients {
+		if !q.Remote() && !queued || q.Edge {
+			q.offerLastHop(d, to, b)
 		}
 	}
 }
@@ -139,6 +140,7 @@ func (in *Inbound) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoi
 func (in *Inbound) outcomeUnknown(bool) { panic("forward: a copy from another router is never stored") }
 
 // its credit was returned when it began to arrive
+// aborted implements origin. The message's credit was returned when it began to arrive.
 func (in *Inbound) aborted(d *Delivery, _ *endpoint.Batch) { in.open.remove(d) }
 
 // SenderSettled handles a copy that the sending router has settled.

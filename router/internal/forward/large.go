@@ -26,7 +26,8 @@ const (
 func (r *route) storeLarge(d *Delivery, b *endpoint.Batch) {
 	head, from := d.copyHead()
 	if len(head) > MaxInline {
-		d.abort(rejected, amqp.Errorf(amqp.ErrCondMessageSizeExceeded, "the header, annotations and properties exceed %d bytes, the limit for messages stored for %q", MaxInline, r.address.Name), b)
+		d.abort(rejected, amqp.Errorf(amqp.ErrCondMessageSizeExceeded,
+			"the header, annotations and properties exceed %d bytes, the limit for messages stored for %q", MaxInline, r.address.Name), b)
 		return
 	}
 	r.p.mu.Lock()
@@ -48,7 +49,8 @@ func (r *route) storeLarge(d *Delivery, b *endpoint.Batch) {
 	d.mu.Unlock()
 	settled, key := d.settled, d.key
 	r.distribute(d, b)
-	r.p.fwd.store.Publish(store.Publish{Address: r.address.Name, Type: d.expects, Payload: head, Tail: tail, Settled: settled, Receipt: largeReceipt{r, d}, Key: key})
+	r.p.fwd.store.Publish(store.Publish{Address: r.address.Name, Type: d.expects, Payload: head,
+		Tail: tail, Settled: settled, Receipt: largeReceipt{r, d}, Key: key})
 }
 
 // copyHead returns a copy of the message's head as the store gets it, and the offset in msg at which the tail begins.
@@ -89,20 +91,20 @@ type bufferedTail struct {
 	once sync.Once
 }
 
-func (h *bufferedTail) Read(b []byte) (int, error) {
-	n := copy(b, h.b)
-	if h.b = h.b[n:]; len(h.b) == 0 {
+func (t *bufferedTail) Read(b []byte) (int, error) {
+	n := copy(b, t.b)
+	if t.b = t.b[n:]; len(t.b) == 0 {
 		return n, io.EOF
 	}
 	return n, nil
 }
 
-func (h *bufferedTail) OnReadable(func()) {}
+func (t *bufferedTail) OnReadable(func()) {}
 
-func (h *bufferedTail) Close() {
-	h.once.Do(func() {
-		h.b = nil
-		h.d.Release()
+func (t *bufferedTail) Close() {
+	t.once.Do(func() {
+		t.b = nil
+		t.d.Release()
 	})
 }
 

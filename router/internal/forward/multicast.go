@@ -22,7 +22,7 @@ import (
 
 // annotationPath is the delivery annotation that holds a copy's path epoch (see pathEpoch), followed by its subtree
 // (see appendPath). The subtree is omitted if the copy is only for the neighbor.
-const annotationPath amqp.Symbol = "x-opt-posthouse-way"
+const annotationPath amqp.Symbol = "x-opt-posthouse-path"
 
 // hop is one copy of a message to a neighbor.
 type hop struct {
@@ -286,9 +286,9 @@ func (d *Delivery) multicast(f *Forwarder, a *Address, b *endpoint.Batch) Balanc
 	}
 	others := targets.audience.fanout(d.priority)
 	queued := a.queue.Load().offer(d, b)
-	for _, o := range targets.Queues {
-		if o != d.exclude && (!queued || o.Remote()) {
-			o.offerLastHop(d, &a.to, b)
+	for _, q := range targets.Queues {
+		if q != d.exclude && (!queued || q.Remote()) {
+			q.offerLastHop(d, &a.to, b)
 		}
 	}
 	d.sendToHops(others.hops, &a.to, b)

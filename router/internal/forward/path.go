@@ -69,7 +69,8 @@ func (t *Table) advanceEpochLocked() (switches []*pathSwitch) {
 	t.epochAnnotation = &epoch
 	for node, all := range t.paths {
 		link, path := t.currentPathLocked(node)
-		if path == "" && t.peers.OrderGuards(node) == nil && !slices.ContainsFunc(all[:], func(c pathState) bool { return c.switching != nil }) {
+		if path == "" && t.peers.OrderGuards(node) == nil &&
+			!slices.ContainsFunc(all[:], func(c pathState) bool { return c.switching != nil }) {
 			delete(t.paths, node) // the router has been forgotten
 			continue
 		}
@@ -80,7 +81,8 @@ func (t *Table) advanceEpochLocked() (switches []*pathSwitch) {
 			case c.path == "" || c.path == path:
 				c.queue, c.path = link, path
 			default:
-				c.switching = &pathSwitch{table: t, state: c, priority: endpoint.PriorityLow + endpoint.Priority(i), old: c.queue, oldPath: c.path, epoch: before, timeout: t.flushTimeout}
+				c.switching = &pathSwitch{table: t, state: c, priority: endpoint.PriorityLow + endpoint.Priority(i),
+					old: c.queue, oldPath: c.path, epoch: before, timeout: t.flushTimeout}
 				switches = append(switches, c.switching)
 			}
 		}
@@ -117,83 +119,83 @@ type heldCopy struct {
 }
 
 // begin sends the flush marker down the old path. Table.pathMu must be held, and Table.mu must not.
-func (x *pathSwitch) begin() {
-	epoch, _ := x.epoch.Value.Text()
+func (sw *pathSwitch) begin() {
+	epoch, _ := sw.epoch.Value.Text()
 	empty := amqp.Message{Data: [][]byte{nil}}
-	d := &Delivery{from: x, marker: true, priority: x.priority, pending: 1, refs: 1, msg: endpoint.NewMessage(empty.Append(nil), nil)}
+	d := &Delivery{from: sw, marker: true, priority: sw.priority, pending: 1, refs: 1, msg: endpoint.NewMessage(empty.Append(nil), nil)}
 	var s amqp.Sections
 	err := d.scan(&s)
 	var head []byte
 	if err == nil {
-		head, err = d.encodeHead(&s, amqp.Set(annotationTo, ""), amqp.Set(annotationPath, string(epoch)+x.oldPath))
+		head, err = d.encodeHead(&s, amqp.Set(annotationTo, ""), amqp.Set(annotationPath, string(epoch)+sw.oldPath))
 	}
 	if err != nil {
 		panic("forward: encode flush marker: " + err.Error())
 	}
-	x.lastAcked = x.old.bytesAcked()
-	x.timer = time.AfterFunc(time.Hour, x.checkProgress)
-	x.timer.Reset(x.timeout)
+	sw.lastAcked = sw.old.bytesAcked()
+	sw.timer = time.AfterFunc(time.Hour, sw.checkProgress)
+	sw.timer.Reset(sw.timeout)
 	d.AddPending()
-	x.old.offer(d, head, nil)
+	sw.old.offer(d, head, nil)
 	d.Distributed(nil)
 }
 
 // checkProgress ends the switch if the old path has made no progress since the last check.
-func (x *pathSwitch) checkProgress() {
-	reports, acked := x.reports.Load(), x.old.bytesAcked()
-	progressed := reports != x.lastReports || Progressed(x.lastAcked, acked)
-	x.lastReports, x.lastAcked = reports, acked
+func (sw *pathSwitch) checkProgress() {
+	reports, acked := sw.reports.Load(), sw.old.bytesAcked()
+	progressed := reports != sw.lastReports || Progressed(sw.lastAcked, acked)
+	sw.lastReports, sw.lastAcked = reports, acked
 	switch {
-	case x.finished.Load():
+	case sw.finished.Load():
 	case progressed:
-		x.timer.Reset(x.timeout)
+		sw.timer.Reset(sw.timeout)
 	default:
-		x.end()
+		sw.end()
 	}
 }
 
 // bytesAcked returns how many bytes the peer has acknowledged on the queue's connection.
-func (o *SendQueue) bytesAcked() uint64 {
-	if o.Link == nil {
+func (q *SendQueue) bytesAcked() uint64 {
+	if q.Link == nil {
 		return 0
 	}
-	return o.Link.Conn().BytesAcked()
+	return q.Link.Conn().BytesAcked()
 }
 
 // Progressed reports whether two readings of a connection's byte count differ by more than heartbeats would explain.
 func Progressed(before, now uint64) bool { return now-before >= 1<<10 }
 
 // reportProgress records a progress report from a router on the old path.
-func (x *pathSwitch) reportProgress(*Delivery, *endpoint.Batch) { x.reports.Add(1) }
+func (sw *pathSwitch) reportProgress(*Delivery, *endpoint.Batch) { sw.reports.Add(1) }
 
 // settle implements origin: everything before the marker has arrived or is lost. The caller may hold locks.
-func (x *pathSwitch) settle(*Delivery, outcomeKind, *amqp.Error, *endpoint.Batch) { x.end() }
+func (sw *pathSwitch) settle(*Delivery, outcomeKind, *amqp.Error, *endpoint.Batch) { sw.end() }
 
-func (x *pathSwitch) outcomeUnknown(bool) { panic("forward: a flush marker is never stored") }
+func (sw *pathSwitch) outcomeUnknown(bool) { panic("forward: a flush marker is never stored") }
 
-func (x *pathSwitch) aborted(*Delivery, *endpoint.Batch) {
+func (sw *pathSwitch) aborted(*Delivery, *endpoint.Batch) {
 	panic("forward: a flush marker is never streamed")
 }
 
-func (x *pathSwitch) end() { x.table.peers.Defer(func() { x.table.finishSwitch(x) }) }
+func (sw *pathSwitch) end() { sw.table.peers.Defer(func() { sw.table.finishSwitch(sw) }) }
 
 // hold buffers a copy until the switch finishes, or drops it if Config.NodeWindow or memory is exhausted.
-func (x *pathSwitch) hold(f *Forwarder, d *Delivery, to *amqp.Change, b *endpoint.Batch) {
+func (sw *pathSwitch) hold(f *Forwarder, d *Delivery, to *amqp.Change, b *endpoint.Batch) {
 	size, window := int64(d.size()), f.cfg.NodeWindow
-	x.mu.Lock()
+	sw.mu.Lock()
 	cause := ""
 	switch {
-	case len(x.held) >= window.Copies || x.bytes+size > window.Bytes:
+	case len(sw.held) >= window.Copies || sw.bytes+size > window.Bytes:
 		cause = dropWindow
 	case f.Budget.Exhausted():
 		cause = dropMemory
 	default:
 		d.AddPending()
 		d.Retain()
-		x.held, x.fwd = append(x.held, heldCopy{d, to}), f
-		x.bytes += size
+		sw.held, sw.fwd = append(sw.held, heldCopy{d, to}), f
+		sw.bytes += size
 	}
-	x.mu.Unlock()
+	sw.mu.Unlock()
 	if cause != "" {
 		d.countLost(f, cause, 1, b)
 	}
@@ -225,7 +227,7 @@ func (t *Table) finishSwitch(x *pathSwitch) {
 }
 
 // release sends a held copy, or drops it if there is no path.
-func (x *pathSwitch) release(h heldCopy, hops []hop) {
+func (sw *pathSwitch) release(h heldCopy, hops []hop) {
 	defer h.d.Release()
 	if len(hops) == 1 {
 		if head, err := h.d.encodeHead(nil, *h.to, *hops[0].path); err == nil {
@@ -233,7 +235,7 @@ func (x *pathSwitch) release(h heldCopy, hops []hop) {
 			return
 		}
 	}
-	x.fwd.metrics.dropped.WithLabelValues(dropNoPath).Inc()
+	sw.fwd.metrics.dropped.WithLabelValues(dropNoPath).Inc()
 	h.d.done(released, nil, nil)
 }
 
@@ -284,10 +286,10 @@ type OrderGuard struct {
 
 // admitLocked records the epoch of a copy, and returns false if the copy has been overtaken. Copies from different
 // incarnations of the origin have no publisher in common, so they are not compared.
-func (l *OrderGuard) admitLocked(s *pathEpoch) bool {
-	if s.incarnation == l.incarnation && s.number < l.number {
+func (g *OrderGuard) admitLocked(s *pathEpoch) bool {
+	if s.incarnation == g.incarnation && s.number < g.number {
 		return false
 	}
-	l.pathEpoch = *s
+	g.pathEpoch = *s
 	return true
 }

@@ -87,28 +87,28 @@ type publishers struct {
 	wake chan struct{}
 }
 
-func (h *publishers) add(p *Publisher) {
-	h.mu.Lock()
-	h.all[p] = struct{}{}
-	h.mu.Unlock()
+func (s *publishers) add(p *Publisher) {
+	s.mu.Lock()
+	s.all[p] = struct{}{}
+	s.mu.Unlock()
 }
 
-func (h *publishers) list() []*Publisher {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	return slices.Collect(maps.Keys(h.all))
+func (s *publishers) list() []*Publisher {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Collect(maps.Keys(s.all))
 }
 
-func (h *publishers) remove(p *Publisher) {
-	h.mu.Lock()
-	delete(h.all, p)
-	h.mu.Unlock()
+func (s *publishers) remove(p *Publisher) {
+	s.mu.Lock()
+	delete(s.all, p)
+	s.mu.Unlock()
 }
 
 // notify wakes watchPressure. It never blocks.
-func (h *publishers) notify() {
+func (s *publishers) notify() {
 	select {
-	case h.wake <- struct{}{}:
+	case s.wake <- struct{}{}:
 	default:
 	}
 }

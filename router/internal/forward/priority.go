@@ -41,22 +41,22 @@ func (r *route) priorityOf(s *amqp.Sections) endpoint.Priority {
 }
 
 // queueFor returns the queue of this receiver that carries d, or nil if there is none.
-func (o *SendQueue) queueFor(d *Delivery) *SendQueue {
+func (q *SendQueue) queueFor(d *Delivery) *SendQueue {
 	switch {
 	case d.stream != nil:
-		return o.forStreams()
-	case o.byPriority != nil:
-		return o.byPriority[priorityIndex(d.priority)]
+		return q.forStreams()
+	case q.byPriority != nil:
+		return q.byPriority[priorityIndex(d.priority)]
 	}
-	return o
+	return q
 }
 
 // ByPriority returns the receiver's queues for messages that are not streamed, from the lowest priority to the highest.
-func (o *SendQueue) ByPriority() []*SendQueue {
-	if o.byPriority == nil {
-		return []*SendQueue{o}
+func (q *SendQueue) ByPriority() []*SendQueue {
+	if q.byPriority == nil {
+		return []*SendQueue{q}
 	}
-	return o.byPriority[:]
+	return q.byPriority[:]
 }
 
 // OpenPeerQueues attaches the links for direct messages to another router, and returns the primary queue, which has
@@ -66,21 +66,22 @@ func (f *Forwarder) OpenPeerQueues(session *endpoint.Session, node string, strea
 	main = &SendQueue{}
 	queues := &[NumPriorities]*SendQueue{}
 	for u := endpoint.PriorityLow; u <= endpoint.PriorityHigh; u++ {
-		o, s := main, session
+		q, s := main, session
 		if u != endpoint.PriorityNormal {
-			o = &SendQueue{primary: main}
+			q = &SendQueue{primary: main}
 			if s, err = session.Conn().Begin(); err != nil {
 				return nil, err
 			}
 		}
 		name := DirectLinks[priorityIndex(u)]
-		attach := amqp.Attach{Name: name, SndSettleMode: amqp.SenderMixed, Source: &amqp.Source{Address: f.cfg.Node}, Target: &amqp.Target{Address: name}}
-		if o.Link, err = s.NewSender(attach, o); err != nil {
+		attach := amqp.Attach{Name: name, SndSettleMode: amqp.SenderMixed,
+			Source: &amqp.Source{Address: f.cfg.Node}, Target: &amqp.Target{Address: name}}
+		if q.Link, err = s.NewSender(attach, q); err != nil {
 			return nil, err
 		}
-		o.Link.SetPriority(u)
-		o.fwd, o.Node, o.mode, o.window = f, node, amqp.SenderMixed, f.cfg.NodeWindow
-		queues[priorityIndex(u)] = o
+		q.Link.SetPriority(u)
+		q.fwd, q.Node, q.mode, q.window = f, node, amqp.SenderMixed, f.cfg.NodeWindow
+		queues[priorityIndex(u)] = q
 	}
 	main.streamQueue, main.byPriority = streams.pick, queues
 	streams.SetPrimary(main)

@@ -56,7 +56,8 @@ func (f *Forwarder) ProducerID(l *endpoint.Receiver, target *amqp.Target) (*[16]
 }
 
 func errNoContainer(address string) *amqp.Error {
-	return amqp.Errorf(amqp.ErrCondInvalidField, "messages to %q are deduplicated by container-id, which is empty; set one, or set the link property %s", address, propProducer)
+	return amqp.Errorf(amqp.ErrCondInvalidField,
+		"messages to %q are deduplicated by container-id, which is empty; set one, or set the link property %s", address, propProducer)
 }
 
 // ProducerProperties returns the link properties for the attach response that describe deduplication, or nil.

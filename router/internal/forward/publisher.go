@@ -151,7 +151,8 @@ func (p *Publisher) Delivered(in *endpoint.Delivery, b *endpoint.Batch) {
 		p.fwd.incoming.add(d)
 	}
 	if in.Format != wire.FormatAMQP && p.relay != nil {
-		d.abort(rejected, amqp.Errorf(amqp.ErrCondNotImplemented, "cannot read the address of a message with format %#x; publish it on a link with a target address", in.Format), b)
+		d.abort(rejected, amqp.Errorf(amqp.ErrCondNotImplemented,
+			"cannot read the address of a message with format %#x; publish it on a link with a target address", in.Format), b)
 		return
 	}
 	if in.Format != wire.FormatAMQP {
@@ -259,7 +260,8 @@ func (p *Publisher) endUnknown(address string, settled bool) {
 	p.ended = true
 	p.mu.Unlock()
 	if first {
-		err := amqp.Errorf(amqp.ErrCondDetachForced, "the outcome of at least %d messages to %q is unknown: their shard cannot be reached", n, address)
+		err := amqp.Errorf(amqp.ErrCondDetachForced,
+			"the outcome of at least %d messages to %q is unknown: their shard cannot be reached", n, address)
 		err.Info = map[amqp.Symbol]any{wire.InfoOutcomeUnknown: uint32(n)}
 		p.link.Detach(true, err)
 	}

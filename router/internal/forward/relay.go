@@ -38,7 +38,8 @@ func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batc
 		if !r.mayBeStored() || d.expects != store.QueueType && p.fwd.store.Admit(r.address.Name).Kind == store.Direct {
 			d.abort(released, nil, b)
 		} else {
-			d.abort(rejected, amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "%q is not accepting messages: a quarter of the link's window is already waiting for it", r.address.Name), b)
+			d.abort(rejected, amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+				"%q is not accepting messages: a quarter of the link's window is already waiting for it", r.address.Name), b)
 		}
 		return
 	}
@@ -144,26 +145,26 @@ type relays struct {
 	all map[*Publisher]struct{}
 }
 
-func (h *relays) add(p *Publisher) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.all[p] = struct{}{}
+func (s *relays) add(p *Publisher) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.all[p] = struct{}{}
 }
 
-func (h *relays) remove(p *Publisher) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	delete(h.all, p)
+func (s *relays) remove(p *Publisher) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.all, p)
 }
 
 // refundStuck refunds the credit that stuck addresses occupy. It is called periodically.
-func (h *relays) refundStuck(now time.Time) {
-	h.mu.Lock()
-	all := make([]*Publisher, 0, len(h.all))
-	for p := range h.all {
+func (s *relays) refundStuck(now time.Time) {
+	s.mu.Lock()
+	all := make([]*Publisher, 0, len(s.all))
+	for p := range s.all {
 		all = append(all, p)
 	}
-	h.mu.Unlock()
+	s.mu.Unlock()
 	for _, p := range all {
 		more := 0
 		p.mu.Lock()

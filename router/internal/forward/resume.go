@@ -174,15 +174,15 @@ func (p *Publisher) saveResumeState(d endpoint.Detached) {
 }
 
 // attachLocked counts a link that uses a name.
-func (a *resumeCache) attachLocked(container, name wire.Digest) *liveName {
-	if a.live[container] == nil {
-		a.live[container] = map[wire.Digest]*liveName{}
+func (c *resumeCache) attachLocked(container, name wire.Digest) *liveName {
+	if c.live[container] == nil {
+		c.live[container] = map[wire.Digest]*liveName{}
 	}
-	x := a.live[container][name]
+	x := c.live[container][name]
 	if x == nil {
-		old := a.all[container][name]
+		old := c.all[container][name]
 		x = &liveName{shared: old != nil && old.shared}
-		a.live[container][name] = x
+		c.live[container][name] = x
 	}
 	x.links++
 	x.shared = x.shared || x.links > 1
@@ -190,11 +190,11 @@ func (a *resumeCache) attachLocked(container, name wire.Digest) *liveName {
 }
 
 // detachLocked undoes attachLocked and reports whether the name was shared.
-func (a *resumeCache) detachLocked(container, name wire.Digest) (shared bool) {
-	x := a.live[container][name]
+func (c *resumeCache) detachLocked(container, name wire.Digest) (shared bool) {
+	x := c.live[container][name]
 	if x.links--; x.links == 0 {
-		if delete(a.live[container], name); len(a.live[container]) == 0 {
-			delete(a.live, container)
+		if delete(c.live[container], name); len(c.live[container]) == 0 {
+			delete(c.live, container)
 		}
 	}
 	return x.shared
@@ -276,29 +276,29 @@ func (p *Publisher) markUnresolvable(address string) {
 }
 
 // saveLocked adds the outcomes of a link, if there are any.
-func (a *resumeCache) saveLocked(container, name wire.Digest, outcomes map[string]*savedOutcome) {
+func (c *resumeCache) saveLocked(container, name wire.Digest, outcomes map[string]*savedOutcome) {
 	if len(outcomes) > 0 {
-		a.addLocked(&resumeState{container: container, name: name, outcomes: outcomes})
+		c.addLocked(&resumeState{container: container, name: name, outcomes: outcomes})
 	}
 }
 
 // addLocked stores x and evicts the oldest entries that exceed the memory bound.
-func (a *resumeCache) addLocked(x *resumeState) {
+func (c *resumeCache) addLocked(x *resumeState) {
 	container, name := x.container, x.name
 	x.since, x.size = time.Now(), resumeStateSize+int64(len(x.outcomes))*savedOutcomeSize
-	if a.all[container] == nil {
-		a.all[container] = map[wire.Digest]*resumeState{}
+	if c.all[container] == nil {
+		c.all[container] = map[wire.Digest]*resumeState{}
 	}
-	a.all[container][name] = x
-	a.order = append(a.order, x)
-	a.bytes += x.size
-	a.fwd.Budget.Charge(x.size)
-	if a.tombstones > len(a.order)/2 {
-		a.order = slices.DeleteFunc(a.order, func(x *resumeState) bool { return x.size == 0 })
-		a.tombstones = 0
+	c.all[container][name] = x
+	c.order = append(c.order, x)
+	c.bytes += x.size
+	c.fwd.Budget.Charge(x.size)
+	if c.tombstones > len(c.order)/2 {
+		c.order = slices.DeleteFunc(c.order, func(x *resumeState) bool { return x.size == 0 })
+		c.tombstones = 0
 	}
-	for limit := a.fwd.Budget.Limit() / resumeMemoryShare; a.bytes > limit && len(a.order) > 0; {
-		a.dropOldestLocked()
+	for limit := c.fwd.Budget.Limit() / resumeMemoryShare; c.bytes > limit && len(c.order) > 0; {
+		c.dropOldestLocked()
 	}
 }
 
@@ -308,69 +308,69 @@ const (
 	savedOutcomeSize = 500
 )
 
-func (a *resumeCache) dropOldestLocked() {
-	x := a.order[0]
-	a.order[0] = nil
-	a.order = a.order[1:]
+func (c *resumeCache) dropOldestLocked() {
+	x := c.order[0]
+	c.order[0] = nil
+	c.order = c.order[1:]
 	if x.size > 0 {
-		a.takeLocked(x.container, x.name)
+		c.takeLocked(x.container, x.name)
 	}
-	a.tombstones--
+	c.tombstones--
 }
 
 // takeLocked removes the entry of a link and returns its outcomes.
-func (a *resumeCache) takeLocked(container, name wire.Digest) map[string]*savedOutcome {
-	x := a.all[container][name]
+func (c *resumeCache) takeLocked(container, name wire.Digest) map[string]*savedOutcome {
+	x := c.all[container][name]
 	if x == nil {
 		return nil
 	}
-	delete(a.all[container], name)
-	if len(a.all[container]) == 0 {
-		delete(a.all, container)
+	delete(c.all[container], name)
+	if len(c.all[container]) == 0 {
+		delete(c.all, container)
 	}
-	a.bytes -= x.size
-	a.fwd.Budget.Release(x.size)
+	c.bytes -= x.size
+	c.fwd.Budget.Release(x.size)
 	known := x.outcomes
 	*x = resumeState{}
-	a.tombstones++
+	c.tombstones++
 	return known
 }
 
 // expire removes the entries that are older than resumeTTL.
-func (a *resumeCache) expire(now time.Time) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	for len(a.order) > 0 && (a.order[0].size == 0 || now.Sub(a.order[0].since) >= resumeTTL) {
-		a.dropOldestLocked()
+func (c *resumeCache) expire(now time.Time) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for len(c.order) > 0 && (c.order[0].size == 0 || now.Sub(c.order[0].since) >= resumeTTL) {
+		c.dropOldestLocked()
 	}
 }
 
 // containerMoved discards the state of a container that has connected to another router, where it may reuse its tags
 // for other messages.
-func (a *resumeCache) containerMoved(container wire.Digest) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	for _, x := range a.live[container] {
+func (c *resumeCache) containerMoved(container wire.Digest) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, x := range c.live[container] {
 		x.shared = true
 	}
-	a.forgetLocked(container)
+	c.forgetLocked(container)
 }
 
 // forgetLocked drops the resume state of a container's links, but not the record of which names were shared.
-func (a *resumeCache) forgetLocked(container wire.Digest) {
-	for name, x := range a.all[container] {
+func (c *resumeCache) forgetLocked(container wire.Digest) {
+	for name, x := range c.all[container] {
 		if !x.shared {
-			a.takeLocked(container, name)
+			c.takeLocked(container, name)
 		}
 	}
 }
 
 // clear removes all entries.
-func (a *resumeCache) clear() {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	for len(a.order) > 0 {
-		a.dropOldestLocked()
+func (c *resumeCache) clear() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for len(c.order) > 0 {
+		c.dropOldestLocked()
 	}
 }
 

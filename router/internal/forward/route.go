@@ -159,7 +159,7 @@ func (a *Address) hasSubscriber(d *Delivery) bool {
 	if others := targets.audience.fanout(d.priority); len(others.hops) > 0 || len(others.held) > 0 {
 		return true
 	}
-	return slices.ContainsFunc(targets.Queues, func(o *SendQueue) bool { return o.selector == nil || o.selector.Match(d.headSections()) })
+	return slices.ContainsFunc(targets.Queues, func(q *SendQueue) bool { return q.selector == nil || q.selector.Match(d.headSections()) })
 }
 
 // mayBeStored reports whether the store must be asked about the address. At an edge the store is the uplink, which gets
@@ -231,7 +231,8 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 		}
 		d.mu.Unlock()
 		r.distribute(d, b)
-		p.fwd.store.Publish(store.Publish{Address: r.address.Name, Type: d.expects, Payload: payload, Settled: d.settled, Receipt: d, Key: d.key})
+		p.fwd.store.Publish(store.Publish{Address: r.address.Name, Type: d.expects, Payload: payload,
+			Settled: d.settled, Receipt: d, Key: d.key})
 	default:
 		r.distribute(d, b)
 	}
@@ -305,29 +306,29 @@ type blockedRoutes struct {
 	wake chan struct{}
 }
 
-func (h *blockedRoutes) add(r *route) {
-	h.mu.Lock()
-	h.all[r] = struct{}{}
-	h.mu.Unlock()
-	h.notify() // the admission may have changed since it was checked
+func (s *blockedRoutes) add(r *route) {
+	s.mu.Lock()
+	s.all[r] = struct{}{}
+	s.mu.Unlock()
+	s.notify() // the admission may have changed since it was checked
 }
 
 // addresses returns the addresses of the blocked routes.
-func (h *blockedRoutes) addresses() map[string]bool {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	all := make(map[string]bool, len(h.all))
-	for r := range h.all {
+func (s *blockedRoutes) addresses() map[string]bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	all := make(map[string]bool, len(s.all))
+	for r := range s.all {
 		all[r.address.Name] = true
 	}
 	return all
 }
 
 // waiting returns the number of routes that are not idle.
-func (h *blockedRoutes) waiting() (n int) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for r := range h.all {
+func (s *blockedRoutes) waiting() (n int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for r := range s.all {
 		r.p.mu.Lock()
 		if !r.idleLocked() {
 			n++
@@ -338,18 +339,18 @@ func (h *blockedRoutes) waiting() (n int) {
 }
 
 // notify makes Forwarder.Run retry the routes. It never blocks.
-func (h *blockedRoutes) notify() {
+func (s *blockedRoutes) notify() {
 	select {
-	case h.wake <- struct{}{}:
+	case s.wake <- struct{}{}:
 	default:
 	}
 }
 
 // discard frees the messages that are still blocked when the router has stopped.
-func (h *blockedRoutes) discard() {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for r := range h.all {
+func (s *blockedRoutes) discard() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for r := range s.all {
 		r.p.mu.Lock()
 		held := r.blocked
 		r.blocked = nil
@@ -361,22 +362,22 @@ func (h *blockedRoutes) discard() {
 }
 
 // retry retries all routes, and removes those that are no longer blocked.
-func (h *blockedRoutes) retry() {
-	h.mu.Lock()
-	routes := make([]*route, 0, len(h.all))
-	for r := range h.all {
+func (s *blockedRoutes) retry() {
+	s.mu.Lock()
+	routes := make([]*route, 0, len(s.all))
+	for r := range s.all {
 		routes = append(routes, r)
 	}
-	h.mu.Unlock()
+	s.mu.Unlock()
 	for _, r := range routes {
 		if !r.retry() {
-			h.mu.Lock()
+			s.mu.Lock()
 			r.p.mu.Lock()
 			if len(r.blocked) == 0 {
-				delete(h.all, r)
+				delete(s.all, r)
 			}
 			r.p.mu.Unlock()
-			h.mu.Unlock()
+			s.mu.Unlock()
 		}
 	}
 }

@@ -58,91 +58,91 @@ const (
 )
 
 // Remote reports whether the receiver is another router, interior or edge.
-func (o *SendQueue) Remote() bool { return o.Node != "" }
+func (q *SendQueue) Remote() bool { return q.Node != "" }
 
 // acceptsOnEnqueue reports whether this queue's copy of d counts as accepted when it is enqueued. Such a copy is not a
 // pending part of d.
-func (o *SendQueue) acceptsOnEnqueue(d *Delivery) bool { return d.onEnqueue && !o.Remote() }
+func (q *SendQueue) acceptsOnEnqueue(d *Delivery) bool { return d.onEnqueue && !q.Remote() }
 
 // done reports the end of a copy to its delivery.
-func (o *SendQueue) done(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.Batch) {
-	if !o.acceptsOnEnqueue(d) {
+func (q *SendQueue) done(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.Batch) {
+	if !q.acceptsOnEnqueue(d) {
 		d.done(v, err, b)
 	}
 }
 
 // tooManyUnsettledLocked reports whether sending must wait until the client settles a delivery.
-func (o *SendQueue) tooManyUnsettledLocked() bool {
-	return !o.Remote() && o.fwd.TooManyUnsettled(o.unsettled)
+func (q *SendQueue) tooManyUnsettledLocked() bool {
+	return !q.Remote() && q.fwd.TooManyUnsettled(q.unsettled)
 }
 
 // offerLastHop offers a copy that is not forwarded further: it is for a client, or for the consumers of the receiving
 // router.
-func (o *SendQueue) offerLastHop(d *Delivery, to *amqp.Change, b *endpoint.Batch) {
-	if o.selector != nil && !o.selector.Match(d.headSections()) {
+func (q *SendQueue) offerLastHop(d *Delivery, to *amqp.Change, b *endpoint.Batch) {
+	if q.selector != nil && !q.selector.Match(d.headSections()) {
 		d.markFiltered()
 		return
 	}
 	var head []byte
-	if o.Remote() {
+	if q.Remote() {
 		if d.ensureRemoteHead(to, nil) != nil {
 			return // unreachable: scan has validated the message
 		}
 		head = d.remoteHead // remoteHead may be re-encoded for other hops while this copy waits
 	}
-	if o.acceptsOnEnqueue(d) {
+	if q.acceptsOnEnqueue(d) {
 		d.enqueued()
 	} else {
 		d.AddPending()
 	}
-	o.offer(d, head, b)
+	q.offer(d, head, b)
 }
 
 // offer sends, buffers or drops a copy, and never blocks. The caller must have accounted for the copy in d. head
 // precedes the body on a link to another router; nil means d.remoteHead.
-func (o *SendQueue) offer(d *Delivery, head []byte, b *endpoint.Batch) {
-	link := o.queueFor(d)
+func (q *SendQueue) offer(d *Delivery, head []byte, b *endpoint.Batch) {
+	link := q.queueFor(d)
 	if link == nil {
-		o.undeliverable(d, b)
+		q.undeliverable(d, b)
 		return
 	}
-	o = link
-	o.mu.Lock()
-	if successor := o.successor; successor != nil {
-		o.mu.Unlock()
+	q = link
+	q.mu.Lock()
+	if successor := q.successor; successor != nil {
+		q.mu.Unlock()
 		successor.offer(d, head, b)
 		return
 	}
-	if d.stream != nil && o.streamsStalledLocked() {
-		o.mu.Unlock()
-		o.drop(d, dropTime, b)
+	if d.stream != nil && q.streamsStalledLocked() {
+		q.mu.Unlock()
+		q.drop(d, dropTime, b)
 		return
 	}
-	if o.closed {
-		o.mu.Unlock()
-		o.undeliverable(d, b)
+	if q.closed {
+		q.mu.Unlock()
+		q.undeliverable(d, b)
 		return
 	}
-	first := o.len() == 0
-	if first && o.sendLocked(d, head, b) {
-		o.mu.Unlock()
+	first := q.len() == 0
+	if first && q.sendLocked(d, head, b) {
+		q.mu.Unlock()
 		return
 	}
-	cause := o.enqueueLocked(d, head, b)
-	o.mu.Unlock()
+	cause := q.enqueueLocked(d, head, b)
+	q.mu.Unlock()
 	if cause != "" {
-		o.drop(d, cause, b)
+		q.drop(d, cause, b)
 	} else if first {
-		o.fwd.backlogged.add(o)
+		q.fwd.backlogged.add(q)
 	}
 }
 
 // presettles reports whether the queue sends its copy of d settled.
-func (o *SendQueue) presettles(d *Delivery) bool {
+func (q *SendQueue) presettles(d *Delivery) bool {
 	switch {
-	case o.mode != amqp.SenderMixed:
-		return o.mode == amqp.SenderSettled
-	case !o.Remote():
+	case q.mode != amqp.SenderMixed:
+		return q.mode == amqp.SenderSettled
+	case !q.Remote():
 		return d.presettled
 	case d.onEnqueue:
 		return d.pacing.taken.Load() || d.settled && !d.pacing.on.Load()
@@ -151,17 +151,17 @@ func (o *SendQueue) presettles(d *Delivery) bool {
 }
 
 // sendLocked sends a copy. It returns false if the copy must wait. A copy that is sent unsettled finishes in Outcome.
-func (o *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool {
+func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool {
 	if !d.onEnqueue && d.abandoned.Load() == Canceled {
 		d.done(released, nil, b)
 		return true
 	}
-	settled := o.presettles(d)
-	if o.paused || !settled && o.tooManyUnsettledLocked() {
+	settled := q.presettles(d)
+	if q.paused || !settled && q.tooManyUnsettledLocked() {
 		return false
 	}
 	out := endpoint.Outgoing{Message: d.msg, Prefix: d.head, Tail: d.bare, Settled: settled, Format: d.format, Cookie: d}
-	if o.Remote() {
+	if q.Remote() {
 		if head == nil {
 			head = d.remoteHead
 		}
@@ -173,45 +173,45 @@ func (o *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 		}
 	}
 	if d.stream != nil {
-		if out.Tap = o.tapLocked(d); out.Tap == nil {
-			o.done(d, released, nil, b)
+		if out.Tap = q.tapLocked(d); out.Tap == nil {
+			q.done(d, released, nil, b)
 			return true
 		}
 	}
-	ref, err := o.Link.Send(&out, b)
+	ref, err := q.Link.Send(&out, b)
 	if err != nil && out.Tap != nil {
 		out.Tap.Close()
 	}
 	switch {
 	case errors.Is(err, endpoint.ErrAborted):
-		o.done(d, released, nil, b)
+		q.done(d, released, nil, b)
 	case errors.Is(err, endpoint.ErrTooLarge):
-		o.dropped.Add(1)
-		o.fwd.metrics.dropped.WithLabelValues(dropSize).Inc()
-		o.done(d, rejected, amqp.Errorf(amqp.ErrCondMessageSizeExceeded, "the message exceeds the subscriber's max-message-size"), b)
+		q.dropped.Add(1)
+		q.fwd.metrics.dropped.WithLabelValues(dropSize).Inc()
+		q.done(d, rejected, amqp.Errorf(amqp.ErrCondMessageSizeExceeded, "the message exceeds the subscriber's max-message-size"), b)
 	case err != nil:
 		return false
 	default:
 		if !d.marker {
-			o.fwd.metrics.direct.Inc()
+			q.fwd.metrics.direct.Inc()
 		}
-		if !o.stalled.IsZero() {
-			o.stalled = time.Time{}
+		if !q.stalled.IsZero() {
+			q.stalled = time.Time{}
 		}
-		if !settled && (d.onEnqueue && o.Remote() || !d.onEnqueue && !d.settled) {
-			settled = !d.track(sentCopy{o, ref}) && o.Link.Forget(ref, nil, b)
+		if !settled && (d.onEnqueue && q.Remote() || !d.onEnqueue && !d.settled) {
+			settled = !d.track(sentCopy{q, ref}) && q.Link.Forget(ref, nil, b)
 		}
 		if out.Tap != nil {
-			o.startedLocked(streamCopy{d, out.Tap, ref, !settled})
-			o.fwd.backlogged.add(o)
+			q.startedLocked(streamCopy{d, out.Tap, ref, !settled})
+			q.fwd.backlogged.add(q)
 		}
 		if settled {
-			o.done(d, accepted, nil, b)
+			q.done(d, accepted, nil, b)
 		} else {
-			o.unsettled++
+			q.unsettled++
 		}
-		if o.acceptsOnEnqueue(d) {
-			o.sentLocked(d, settled, b)
+		if q.acceptsOnEnqueue(d) {
+			q.sentLocked(d, settled, b)
 		}
 	}
 	return true
@@ -221,103 +221,103 @@ func (o *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 const maxPrefetch = 250
 
 // sentLocked updates the pacing for a copy that went to a subscriber.
-func (o *SendQueue) sentLocked(d *Delivery, settled bool, b *endpoint.Batch) {
-	o.touchLocked()
+func (q *SendQueue) sentLocked(d *Delivery, settled bool, b *endpoint.Batch) {
+	q.touchLocked()
 	if !settled {
-		o.sinceOutcome++
+		q.sinceOutcome++
 		if d.queued != nil {
 			d.queued.queue.retain(d)
 		}
 	}
 	// A client that only fills its prefetch and settles nothing must not set the pace for subscribers that do read.
-	if settled || o.sinceOutcome <= maxPrefetch {
+	if settled || q.sinceOutcome <= maxPrefetch {
 		d.markTaken(b)
 	}
 }
 
 // Flush sends buffered copies while the link has credit.
-func (o *SendQueue) Flush(b *endpoint.Batch) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	for o.len() > 0 {
-		w := o.waiting[o.head]
-		if !o.sendLocked(w.d, w.head, b) {
-			o.stallLocked()
+func (q *SendQueue) Flush(b *endpoint.Batch) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for q.len() > 0 {
+		w := q.waiting[q.head]
+		if !q.sendLocked(w.d, w.head, b) {
+			q.stallLocked()
 			return
 		}
-		o.releaseLocked(o.pop(), b)
-		if !w.paced && o.acceptsOnEnqueue(w.d) && o.presettles(w.d) {
-			o.trickleLocked(b) // no outcome will do so
+		q.releaseLocked(q.pop(), b)
+		if !w.paced && q.acceptsOnEnqueue(w.d) && q.presettles(w.d) {
+			q.trickleLocked(b) // no outcome will do so
 		}
 	}
 }
 
 // stallLocked records the start of a stall.
-func (o *SendQueue) stallLocked() {
-	if o.stalled.IsZero() {
-		o.stalled = time.Now()
+func (q *SendQueue) stallLocked() {
+	if q.stalled.IsZero() {
+		q.stalled = time.Now()
 	}
 }
 
 // expire drops the copies that have waited too long, and reports whether any copies remain.
-func (o *SendQueue) expire(now time.Time) bool {
-	o.mu.Lock()
-	o.sweepLocked(now, nil)
-	buffered := o.len() > 0
-	stalled := o.cancelStalledLocked(now)
-	streams := len(o.streams.all) > 0
-	o.mu.Unlock()
-	o.dropStreams(stalled)
+func (q *SendQueue) expire(now time.Time) bool {
+	q.mu.Lock()
+	q.sweepLocked(now, nil)
+	buffered := q.len() > 0
+	stalled := q.cancelStalledLocked(now)
+	streams := len(q.streams.all) > 0
+	q.mu.Unlock()
+	q.dropStreams(stalled)
 	if buffered {
-		o.Flush(nil) // they may have been waiting for memory, which sends no notification
+		q.Flush(nil) // they may have been waiting for memory, which sends no notification
 	}
 	return buffered || streams
 }
 
 // Close releases the buffered copies because the link is gone.
-func (o *SendQueue) Close(b *endpoint.Batch) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	o.closed = true
-	for o.len() > 0 {
-		w := o.pop()
-		o.undeliverable(w.d, b)
-		o.releaseLocked(w, b)
+func (q *SendQueue) Close(b *endpoint.Batch) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.closed = true
+	for q.len() > 0 {
+		w := q.pop()
+		q.undeliverable(w.d, b)
+		q.releaseLocked(w, b)
 	}
 }
 
 // SetPaused stops or resumes sending. While the queue is paused, copies are buffered and do not expire.
-func (o *SendQueue) SetPaused(paused bool) {
-	o.mu.Lock()
-	o.paused = paused
-	o.mu.Unlock()
+func (q *SendQueue) SetPaused(paused bool) {
+	q.mu.Lock()
+	q.paused = paused
+	q.mu.Unlock()
 	if !paused {
-		o.Flush(nil)
+		q.Flush(nil)
 	}
 }
 
 // HandOver passes the buffered copies, and all future ones, to a queue that has not been offered any yet.
-func (o *SendQueue) HandOver(successor *SendQueue) {
-	o.mu.Lock()
+func (q *SendQueue) HandOver(successor *SendQueue) {
+	q.mu.Lock()
 	successor.mu.Lock()
-	o.successor = successor
-	successor.buffer, o.buffer = o.buffer, buffer{}
+	q.successor = successor
+	successor.buffer, q.buffer = q.buffer, buffer{}
 	successor.mu.Unlock()
-	o.mu.Unlock()
+	q.mu.Unlock()
 	successor.fwd.backlogged.add(successor)
 	successor.Flush(nil)
 }
 
 // undeliverable releases a copy whose link is gone. A copy for another router is counted as dropped, because that
 // router still has subscribers and the publisher of a presettled message gets no outcome.
-func (o *SendQueue) undeliverable(d *Delivery, b *endpoint.Batch) {
-	if o.Remote() && !d.marker {
-		o.fwd.metrics.dropped.WithLabelValues(dropNoPath).Inc()
+func (q *SendQueue) undeliverable(d *Delivery, b *endpoint.Batch) {
+	if q.Remote() && !d.marker {
+		q.fwd.metrics.dropped.WithLabelValues(dropNoPath).Inc()
 	}
-	if !o.Remote() && d.queued != nil {
+	if !q.Remote() && d.queued != nil {
 		d.queued.queue.park(d, true, false)
 	}
-	o.done(d, released, nil, b)
+	q.done(d, released, nil, b)
 }
 
 // CountUnsent counts presettled copies that were still unsent when a link to another router ended.
@@ -328,30 +328,30 @@ func (f *Forwarder) CountUnsent(l *endpoint.Sender, copies int) {
 	}
 }
 
-func (o *SendQueue) drop(d *Delivery, cause string, b *endpoint.Batch) {
-	o.dropped.Add(1)
-	o.fwd.metrics.dropped.WithLabelValues(cause).Inc()
-	o.done(d, released, nil, b)
+func (q *SendQueue) drop(d *Delivery, cause string, b *endpoint.Batch) {
+	q.dropped.Add(1)
+	q.fwd.metrics.dropped.WithLabelValues(cause).Inc()
+	q.done(d, released, nil, b)
 }
 
 // Pending returns the number of copies that are buffered or being streamed.
-func (o *SendQueue) Pending() int {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.len() + len(o.streams.all)
+func (q *SendQueue) Pending() int {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.len() + len(q.streams.all)
 }
 
 // Outcome handles a state change of a copy that was sent unsettled.
-func (o *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
+func (q *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 	d := out.Cookie.(*Delivery)
-	lent := o.Remote() && d.balancer != nil
+	lent := q.Remote() && d.balancer != nil
 	if !out.Final {
 		if _, placed := out.State.(amqp.Received); placed && lent {
-			d.balancer.Placed(o.main(), d, b)
+			d.balancer.Placed(q.main(), d, b)
 			if d.abandoned.Load() != NotAbandoned {
 				d.revoke(b)
 			}
-		} else if placed && d.onEnqueue && o.Remote() {
+		} else if placed && d.onEnqueue && q.Remote() {
 			d.mu.Lock()
 			d.mergeOutcomeLocked(accepted, nil)
 			d.advance(b)
@@ -363,52 +363,52 @@ func (o *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 		return
 	}
 	// Another router settles without a state if none of its consumers took the copy.
-	untaken := o.Remote() && out.State == nil && (!out.Lost || !out.Sent)
-	requeued := untaken && lent && d.balancer.TakeBack(o.main(), d)
-	switch state := o.outcomeOf(out); {
-	case requeued, o.acceptsOnEnqueue(d):
+	untaken := q.Remote() && out.State == nil && (!out.Lost || !out.Sent)
+	requeued := untaken && lent && d.balancer.TakeBack(q.main(), d)
+	switch state := q.outcomeOf(out); {
+	case requeued, q.acceptsOnEnqueue(d):
 	case d.balancer != nil:
 		d.doneWithState(state, b)
-	case o.Remote() && isNotSelected(out.State):
+	case q.Remote() && isNotSelected(out.State):
 		d.markFiltered()
 		d.done(noReceiver, nil, b)
 	case untaken && d.onEnqueue && !out.Lost:
 		d.done(noReceiver, nil, b) // its last subscriber has just left, which must not fail the publisher
-	case o.Remote() && d.onEnqueue && wire.IsBuffered(state):
+	case q.Remote() && d.onEnqueue && wire.IsBuffered(state):
 		d.done(accepted, nil, b)
 	default:
 		v, err := outcomeKindOf(state)
 		if d.onEnqueue && v == accepted {
 			d.markTaken(b)
 		} else if d.onEnqueue && out.Lost {
-			o.fwd.metrics.dropped.WithLabelValues(dropNoPath).Inc()
+			q.fwd.metrics.dropped.WithLabelValues(dropNoPath).Inc()
 		}
 		d.done(v, truncateReason(err), b)
 	}
-	o.mu.Lock()
-	stuck := o.tooManyUnsettledLocked()
-	o.unsettled--
-	freed := stuck && !o.tooManyUnsettledLocked() && o.len() > 0
-	if o.acceptsOnEnqueue(d) {
+	q.mu.Lock()
+	stuck := q.tooManyUnsettledLocked()
+	q.unsettled--
+	freed := stuck && !q.tooManyUnsettledLocked() && q.len() > 0
+	if q.acceptsOnEnqueue(d) {
 		if d.queued != nil {
-			d.queued.queue.settled(d, o.outcomeOf(out))
+			d.queued.queue.settled(d, q.outcomeOf(out))
 		}
 		if !out.Lost {
-			o.sinceOutcome = 0
-			o.touchLocked()
-			o.trickleLocked(b)
+			q.sinceOutcome = 0
+			q.touchLocked()
+			q.trickleLocked(b)
 			d.markTaken(b)
 		}
 	}
-	o.mu.Unlock()
+	q.mu.Unlock()
 	if freed {
-		o.Flush(b)
+		q.Flush(b)
 	}
 	switch {
 	case requeued:
 		d.balancer.Wake()
 	case d.balancer != nil:
-		d.balancer.Finished(o.main(), d, b)
+		d.balancer.Finished(q.main(), d, b)
 	}
 }
 
@@ -422,16 +422,16 @@ func isNotSelected(state amqp.DeliveryState) bool {
 }
 
 // outcomeOf returns the effective outcome of a settled or lost copy.
-func (o *SendQueue) outcomeOf(out *endpoint.Outcome) amqp.DeliveryState {
+func (q *SendQueue) outcomeOf(out *endpoint.Outcome) amqp.DeliveryState {
 	switch out.State.(type) {
 	case amqp.Accepted, amqp.Rejected, amqp.Released, amqp.Modified:
 		return out.State
 	}
 	switch {
-	case out.Lost && !out.Sent, o.Remote() && !out.Lost:
+	case out.Lost && !out.Sent, q.Remote() && !out.Lost:
 		return amqp.Released{}
-	case o.defaultOutcome != nil:
-		return o.defaultOutcome
+	case q.defaultOutcome != nil:
+		return q.defaultOutcome
 	case out.Lost:
 		return amqp.Modified{DeliveryFailed: true} // the receiver may have seen it
 	case out.State != nil:
@@ -448,7 +448,8 @@ func truncateReason(err *amqp.Error) *amqp.Error {
 	if err == nil || len(err.Description) <= maxReasonBytes && err.Info == nil {
 		return err
 	}
-	return &amqp.Error{Condition: err.Condition, Description: strings.ToValidUTF8(err.Description[:min(len(err.Description), maxReasonBytes)], "")}
+	return &amqp.Error{Condition: err.Condition,
+		Description: strings.ToValidUTF8(err.Description[:min(len(err.Description), maxReasonBytes)], "")}
 }
 
 // backloggedQueues is the set of queues that have buffered or streamed copies, whose timeouts Forwarder.Tick applies.
@@ -457,24 +458,24 @@ type backloggedQueues struct {
 	all map[*SendQueue]struct{}
 }
 
-func (s *backloggedQueues) add(o *SendQueue) {
+func (s *backloggedQueues) add(q *SendQueue) {
 	s.mu.Lock()
-	s.all[o] = struct{}{}
+	s.all[q] = struct{}{}
 	s.mu.Unlock()
 }
 
 func (s *backloggedQueues) expire(now time.Time) {
 	s.mu.Lock()
 	queues := make([]*SendQueue, 0, len(s.all))
-	for o := range s.all {
-		queues = append(queues, o)
+	for q := range s.all {
+		queues = append(queues, q)
 	}
 	s.mu.Unlock()
-	for _, o := range queues {
-		if !o.expire(now) {
+	for _, q := range queues {
+		if !q.expire(now) {
 			s.mu.Lock()
-			if o.Pending() == 0 {
-				delete(s.all, o)
+			if q.Pending() == 0 {
+				delete(s.all, q)
 			}
 			s.mu.Unlock()
 		}
@@ -483,27 +484,27 @@ func (s *backloggedQueues) expire(now time.Time) {
 
 // NewClientQueue returns the send queue of a client's receiver. source is the terminus in force, and filter may be nil.
 func (f *Forwarder) NewClientQueue(link *endpoint.Sender, source *amqp.Source, filter *selector.Selector) *SendQueue {
-	o := &SendQueue{
+	q := &SendQueue{
 		fwd: f, Link: link, mode: link.Remote().SndSettleMode, window: f.cfg.SubscriberWindow,
 		defaultOutcome: source.DefaultOutcome, selector: filter, tempQueue: f.Temporaries.queueOf(source.Address),
 	}
-	if o.tempQueue != nil {
-		o.window = o.tempQueue.window
+	if q.tempQueue != nil {
+		q.window = q.tempQueue.window
 	}
-	return o
+	return q
 }
 
 // NewEdgeQueue returns the send queue for the clients of an edge router. Large messages use links that streams opens.
 func (f *Forwarder) NewEdgeQueue(link *endpoint.Sender, edge string, streams *StreamLinks) *SendQueue {
-	o := &SendQueue{fwd: f, Link: link, Node: edge, Edge: true, mode: amqp.SenderMixed, window: f.cfg.NodeWindow, streamQueue: streams.pick}
-	streams.SetPrimary(o)
-	return o
+	q := &SendQueue{fwd: f, Link: link, Node: edge, Edge: true, mode: amqp.SenderMixed, window: f.cfg.NodeWindow, streamQueue: streams.pick}
+	streams.SetPrimary(q)
+	return q
 }
 
 // Attached must be called when a client's link has been accepted. A consumer of a temporary queue then gets the parked messages.
-func (o *SendQueue) Attached(b *endpoint.Batch) {
-	if o.tempQueue != nil {
-		o.tempQueue.flush(b)
+func (q *SendQueue) Attached(b *endpoint.Batch) {
+	if q.tempQueue != nil {
+		q.tempQueue.flush(b)
 	}
 }
 
@@ -518,10 +519,11 @@ type SendQueueStatus struct {
 }
 
 // Status returns a snapshot of the queue.
-func (o *SendQueue) Status() SendQueueStatus {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return SendQueueStatus{Waiting: o.len(), Dropped: o.dropped.Load(), StalledSince: o.stalled, TooManyUnsettled: o.tooManyUnsettledLocked()}
+func (q *SendQueue) Status() SendQueueStatus {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return SendQueueStatus{Waiting: q.len(), Dropped: q.dropped.Load(), StalledSince: q.stalled,
+		TooManyUnsettled: q.tooManyUnsettledLocked()}
 }
 
 // TooManyUnsettled reports whether a client with n unsettled deliveries must get no more.

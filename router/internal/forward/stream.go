@@ -138,76 +138,76 @@ type streamCopies struct {
 
 // tapLocked returns a reader for the part of the stream that follows the copy's rewritten head, or nil if the bytes are
 // gone.
-func (o *SendQueue) tapLocked(d *Delivery) *endpoint.Tap {
+func (q *SendQueue) tapLocked(d *Delivery) *endpoint.Tap {
 	rest := d.bare
-	if o.Remote() {
+	if q.Remote() {
 		rest = d.body
 	}
 	return d.stream.in.Tap(int64(len(d.msg.Bytes())-len(rest)), 0)
 }
 
 // checkProgressLocked records whether the link has written anything since the last check.
-func (o *SendQueue) checkProgressLocked(now time.Time) {
-	if n := o.Link.FramesWritten(); n != o.streams.frames || o.streams.since.IsZero() {
-		o.streams.frames, o.streams.since, o.streams.stalled = n, now, false
+func (q *SendQueue) checkProgressLocked(now time.Time) {
+	if n := q.Link.FramesWritten(); n != q.streams.frames || q.streams.since.IsZero() {
+		q.streams.frames, q.streams.since, q.streams.stalled = n, now, false
 	}
 }
 
 // startedLocked starts tracking a streamed copy.
-func (o *SendQueue) startedLocked(c streamCopy) {
+func (q *SendQueue) startedLocked(c streamCopy) {
 	now := time.Now()
-	o.checkProgressLocked(now)
-	if len(o.streams.all) == 0 {
-		o.streams.since = now
+	q.checkProgressLocked(now)
+	if len(q.streams.all) == 0 {
+		q.streams.since = now
 	}
-	o.streams.all = append(o.streams.all, c)
+	q.streams.all = append(q.streams.all, c)
 }
 
 // pruneStreamsLocked removes the finished copies, and reports whether any of the others has bytes to send.
-func (o *SendQueue) pruneStreamsLocked() (lag bool) {
-	left := o.streams.all[:0]
-	for _, c := range o.streams.all {
+func (q *SendQueue) pruneStreamsLocked() (lag bool) {
+	left := q.streams.all[:0]
+	for _, c := range q.streams.all {
 		if !c.tap.Done() {
 			left = append(left, c)
 			lag = lag || c.tap.Lag() > 0
 		}
 	}
-	clear(o.streams.all[len(left):])
-	o.streams.all = left
+	clear(q.streams.all[len(left):])
+	q.streams.all = left
 	return lag
 }
 
 // streamsStalledLocked reports whether the receiver has taken nothing since a streamed copy timed out. Further streams
 // are then dropped at once.
-func (o *SendQueue) streamsStalledLocked() bool {
-	o.checkProgressLocked(time.Now())
-	return o.streams.stalled
+func (q *SendQueue) streamsStalledLocked() bool {
+	q.checkProgressLocked(time.Now())
+	return q.streams.stalled
 }
 
 // cancelStalledLocked cancels and returns the streamed copies of a receiver that has taken nothing for Window.Timeout,
 // because they hold up their publishers. Another router gets twice as long, since it may be waiting to time out a
 // receiver of its own.
-func (o *SendQueue) cancelStalledLocked(now time.Time) (stalled []streamCopy) {
-	lag := o.pruneStreamsLocked()
-	if o.checkProgressLocked(now); !lag {
-		o.streams.since = now
+func (q *SendQueue) cancelStalledLocked(now time.Time) (stalled []streamCopy) {
+	lag := q.pruneStreamsLocked()
+	if q.checkProgressLocked(now); !lag {
+		q.streams.since = now
 	}
-	timeout := o.window.Timeout
-	if o.Remote() {
+	timeout := q.window.Timeout
+	if q.Remote() {
 		timeout *= 2
 	}
-	if now.Sub(o.streams.since) < timeout {
+	if now.Sub(q.streams.since) < timeout {
 		return nil
 	}
-	o.streams.stalled = true
-	for _, c := range o.streams.all {
+	q.streams.stalled = true
+	for _, c := range q.streams.all {
 		switch {
 		case c.tap.Lag() == 0:
-			o.streams.stalled = false // not the receiver's fault: this copy is waiting for its publisher, and blocks the others
-		case o.Link.Cancel(c.ref):
+			q.streams.stalled = false // not the receiver's fault: this copy is waiting for its publisher, and blocks the others
+		case q.Link.Cancel(c.ref):
 			stalled = append(stalled, c)
 			if c.unsettled {
-				o.unsettled--
+				q.unsettled--
 			}
 		}
 	}
@@ -215,15 +215,15 @@ func (o *SendQueue) cancelStalledLocked(now time.Time) (stalled []streamCopy) {
 }
 
 // dropStreams counts and finishes the copies that cancelStalledLocked returned.
-func (o *SendQueue) dropStreams(stalled []streamCopy) {
+func (q *SendQueue) dropStreams(stalled []streamCopy) {
 	for _, c := range stalled {
-		o.fwd.metrics.dropped.WithLabelValues(dropTime).Inc()
+		q.fwd.metrics.dropped.WithLabelValues(dropTime).Inc()
 		if !c.unsettled {
 			continue
 		}
-		o.done(c.d, modified, nil, nil)
+		q.done(c.d, modified, nil, nil)
 		if c.d.balancer != nil {
-			c.d.balancer.Finished(o.main(), c.d, nil)
+			c.d.balancer.Finished(q.main(), c.d, nil)
 		}
 	}
 }
@@ -239,28 +239,28 @@ type progress struct {
 	since time.Time
 }
 
-func (h *incomingStreams) add(d *Delivery) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.all[d] = progress{since: time.Now()}
+func (s *incomingStreams) add(d *Delivery) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.all[d] = progress{since: time.Now()}
 }
 
-func (h *incomingStreams) remove(d *Delivery) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	delete(h.all, d)
+func (s *incomingStreams) remove(d *Delivery) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.all, d)
 }
 
 // detachStalled detaches publishers that have stopped in the middle of a message, because the message blocks every link
 // on which it is being sent. Time during which the router itself applies backpressure does not count.
-func (h *incomingStreams) detachStalled(now time.Time, timeout time.Duration, full bool) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for d, was := range h.all {
+func (s *incomingStreams) detachStalled(now time.Time, timeout time.Duration, full bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for d, was := range s.all {
 		in := d.stream.in
 		link := in.Receiver()
 		if size := in.Size(); size != was.size || full || link.Session().Backpressured() {
-			h.all[d] = progress{size, now}
+			s.all[d] = progress{size, now}
 		} else if now.Sub(was.since) >= timeout {
 			link.Detach(true, amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no data received for %v in the middle of a message", timeout))
 		}

@@ -16,24 +16,24 @@ const maxStreamLinks = 8
 type StreamQueue struct{ SendQueue }
 
 // main returns the receiver's primary queue.
-func (o *SendQueue) main() *SendQueue {
-	if o.primary != nil {
-		return o.primary
+func (q *SendQueue) main() *SendQueue {
+	if q.primary != nil {
+		return q.primary
 	}
-	return o
+	return q
 }
 
 // forStreams returns the queue for a streamed message, or nil if there is none.
-func (o *SendQueue) forStreams() *SendQueue {
-	if o.streamQueue == nil {
-		return o
+func (q *SendQueue) forStreams() *SendQueue {
+	if q.streamQueue == nil {
+		return q
 	}
-	if link := o.streamQueue(); link != nil {
+	if link := q.streamQueue(); link != nil {
 		return link
 	}
-	o.mu.Lock()
-	successor := o.successor
-	o.mu.Unlock()
+	q.mu.Lock()
+	successor := q.successor
+	q.mu.Unlock()
 	if successor == nil {
 		return nil
 	}
@@ -66,14 +66,14 @@ func (l *StreamLinks) pick() *SendQueue {
 	}
 	var best *StreamQueue
 	least := 0
-	for _, o := range l.all {
-		if busy := o.busy(); best == nil || busy < least {
-			best, least = o, busy
+	for _, q := range l.all {
+		if busy := q.busy(); best == nil || busy < least {
+			best, least = q, busy
 		}
 	}
 	if best == nil || least > 0 && len(l.all) < maxStreamLinks {
-		if o := l.openLocked(); o != nil {
-			best = o
+		if q := l.openLocked(); q != nil {
+			best = q
 		}
 	}
 	if best == nil {
@@ -88,40 +88,41 @@ func (l *StreamLinks) openLocked() *StreamQueue {
 		return nil
 	}
 	f := l.primary.fwd
-	o := &StreamQueue{SendQueue{fwd: f, primary: l.primary, Node: l.primary.Node, Edge: l.primary.Edge, mode: amqp.SenderMixed, window: f.cfg.NodeWindow}}
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	o.Link, err = s.NewSender(amqp.Attach{
+	q := &StreamQueue{SendQueue{fwd: f, primary: l.primary, Node: l.primary.Node, Edge: l.primary.Edge,
+		mode: amqp.SenderMixed, window: f.cfg.NodeWindow}}
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.Link, err = s.NewSender(amqp.Attach{
 		Name: fmt.Sprint(wire.LinkStream, ".", len(l.all)), SndSettleMode: amqp.SenderMixed,
 		Source: &amqp.Source{Address: f.cfg.Node}, Target: &amqp.Target{Address: wire.LinkStream},
-	}, o)
+	}, q)
 	if err != nil {
 		s.End(nil)
 		return nil
 	}
-	l.all = append(l.all, o)
-	return o
+	l.all = append(l.all, q)
+	return q
 }
 
 // Remove closes the queue of a link that has been detached.
-func (l *StreamLinks) Remove(o *StreamQueue, b *endpoint.Batch) {
+func (l *StreamLinks) Remove(q *StreamQueue, b *endpoint.Batch) {
 	l.mu.Lock()
 	for i, x := range l.all {
-		if x == o {
+		if x == q {
 			l.all = append(l.all[:i:i], l.all[i+1:]...)
 			break
 		}
 	}
 	l.mu.Unlock()
-	o.Close(b)
+	q.Close(b)
 }
 
 // Busy reports whether any streamed message is buffered, being sent or unsettled.
 func (l *StreamLinks) Busy() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, o := range l.all {
-		if o.HasUnsettled() || o.busy() > 0 {
+	for _, q := range l.all {
+		if q.HasUnsettled() || q.busy() > 0 {
 			return true
 		}
 	}
@@ -129,26 +130,26 @@ func (l *StreamLinks) Busy() bool {
 }
 
 // HasUnsettled reports whether any copy that was sent has no outcome yet.
-func (o *SendQueue) HasUnsettled() bool {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.unsettled > 0
+func (q *SendQueue) HasUnsettled() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.unsettled > 0
 }
 
 // busy is like Pending, but first removes the finished streams.
-func (o *SendQueue) busy() int {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	o.pruneStreamsLocked()
-	return len(o.streams.all) + len(o.waiting) - o.head
+func (q *SendQueue) busy() int {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.pruneStreamsLocked()
+	return len(q.streams.all) + len(q.waiting) - q.head
 }
 
 // Deliveries returns the number of messages sent on the current links.
 func (l *StreamLinks) Deliveries() (n uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, o := range l.all {
-		n += o.Link.Deliveries()
+	for _, q := range l.all {
+		n += q.Link.Deliveries()
 	}
 	return n
 }

@@ -52,19 +52,19 @@ type Location struct {
 }
 
 // Location returns the location of Queues[i].
-func (o *Targets) Location(i int) Location {
-	if o.Locations == nil {
+func (t *Targets) Location(i int) Location {
+	if t.Locations == nil {
 		return Location{Consumers: 1}
 	}
-	return o.Locations[i]
+	return t.Locations[i]
 }
 
 var noTargets = &Targets{}
 
 // Targets returns the current targets, without locking.
 func (a *Address) Targets() *Targets {
-	if o := a.targets.Load(); o != nil {
-		return o
+	if q := a.targets.Load(); q != nil {
+		return q
 	}
 	return noTargets
 }
@@ -147,8 +147,8 @@ func (t *Table) routeLocked(a *Address) {
 	targets := &Targets{Queues: a.clients[:len(a.clients):len(a.clients)], balancer: a.Balancer()}
 	targets.hasRemote = slices.ContainsFunc(targets.Queues, (*SendQueue).Remote) // attached edges
 	link := func(node string) {
-		if o := t.queueLocked(node); o != nil {
-			targets.Queues = append(targets.Queues, o)
+		if q := t.queueLocked(node); q != nil {
+			targets.Queues = append(targets.Queues, q)
 			targets.hasRemote = true
 		}
 	}
@@ -156,7 +156,8 @@ func (t *Table) routeLocked(a *Address) {
 		link(a.tempOwner)
 		others := a.remote.all()
 		if a.Balancer() != nil {
-			others = slices.SortedStableFunc(slices.Values(others), func(a, b string) int { return cmp.Compare(t.peers.Cost(a), t.peers.Cost(b)) })
+			others = slices.SortedStableFunc(slices.Values(others),
+				func(a, b string) int { return cmp.Compare(t.peers.Cost(a), t.peers.Cost(b)) })
 		}
 		for _, node := range others {
 			link(node)
@@ -177,10 +178,10 @@ func (t *Table) routeLocked(a *Address) {
 
 func (t *Table) locationsLocked(a *Address, all []*SendQueue) []Location {
 	locations := make([]Location, len(all))
-	for i, o := range all {
+	for i, q := range all {
 		locations[i].Consumers = 1
 		if i >= len(a.clients) {
-			locations[i] = Location{t.peers.Cost(o.Node), max(a.remoteConsumers[o.Node], 1)}
+			locations[i] = Location{t.peers.Cost(q.Node), max(a.remoteConsumers[q.Node], 1)}
 		}
 	}
 	return locations
@@ -205,8 +206,8 @@ func (t *Table) announceLocked(a *Address) {
 func (a *Address) usesPeerLinks() bool { return a.tempOwner != "" || a.Balancer() != nil }
 
 // AddConsumer adds the queue of a client or an edge to an address, and returns the address.
-func (t *Table) AddConsumer(name string, o *SendQueue) *Address {
-	a := t.link(name, o)
+func (t *Table) AddConsumer(name string, q *SendQueue) *Address {
+	a := t.link(name, q)
 	a.notifyBalancer()
 	return a
 }
@@ -218,31 +219,31 @@ func (a *Address) notifyBalancer() {
 	}
 }
 
-func (t *Table) link(name string, o *SendQueue) *Address {
+func (t *Table) link(name string, q *SendQueue) *Address {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	a := t.acquireLocked(name)
-	a.clients = append(a.clients[:len(a.clients):len(a.clients)], o)
+	a.clients = append(a.clients[:len(a.clients):len(a.clients)], q)
 	t.routeLocked(a)
 	t.announceLocked(a)
 	return a
 }
 
 // RemoveConsumer undoes AddConsumer. It does nothing if the queue is not a consumer of the address.
-func (t *Table) RemoveConsumer(name string, o *SendQueue) {
-	if a := t.unlink(name, o); a != nil {
+func (t *Table) RemoveConsumer(name string, q *SendQueue) {
+	if a := t.unlink(name, q); a != nil {
 		a.notifyBalancer()
 	}
 }
 
-func (t *Table) unlink(name string, o *SendQueue) *Address {
+func (t *Table) unlink(name string, q *SendQueue) *Address {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	a := t.addresses[name]
-	if a == nil || !slices.Contains(a.clients, o) {
+	if a == nil || !slices.Contains(a.clients, q) {
 		return nil
 	}
-	a.clients = slices.DeleteFunc(slices.Clone(a.clients), func(x *SendQueue) bool { return x == o })
+	a.clients = slices.DeleteFunc(slices.Clone(a.clients), func(x *SendQueue) bool { return x == q })
 	t.routeLocked(a)
 	t.announceLocked(a)
 	t.releaseLocked(a)

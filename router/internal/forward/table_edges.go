@@ -55,8 +55,8 @@ func (t *Table) redirectLocked(edge string) {
 
 // queueLocked returns the queue to a router, or to its parent if it is an edge attached elsewhere. It may return nil.
 func (t *Table) queueLocked(node string) *SendQueue {
-	if o := t.queues[node]; o != nil {
-		return o
+	if q := t.queues[node]; q != nil {
+		return q
 	}
 	return t.queues[t.parentLocked(node)]
 }
@@ -119,8 +119,8 @@ func (t *Table) edgeQueueFor(name string) *SendQueue {
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if o := t.queues[edge]; o != nil && o.Edge {
-		return o
+	if q := t.queues[edge]; q != nil && q.Edge {
+		return q
 	}
 	return nil
 }

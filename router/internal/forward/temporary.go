@@ -67,21 +67,26 @@ const lifetimePolicy amqp.Symbol = "lifetime-policy"
 
 // Create creates a temporary address for a link, given the address, dynamic-node-properties and capabilities of its
 // dynamic terminus. It returns the name and the properties for the attach response.
-func (t *Temporaries) Create(l endpoint.Link, address string, requested map[amqp.Symbol]any, capabilities []amqp.Symbol) (name string, properties map[amqp.Symbol]any, err *amqp.Error) {
+func (t *Temporaries) Create(l endpoint.Link, address string, requested map[amqp.Symbol]any,
+	capabilities []amqp.Symbol) (name string, properties map[amqp.Symbol]any, err *amqp.Error) {
 	if address != "" {
 		return "", nil, amqp.Errorf(amqp.ErrCondInvalidField, "a dynamic terminus must not have an address, but has %q", address)
 	}
 	policy := amqp.CodeDeleteOnClose
 	if v, ok := requested[lifetimePolicy]; ok {
 		if policy = lifetime(v); policy == 0 {
-			return "", nil, amqp.Errorf(amqp.ErrCondInvalidField, "invalid lifetime-policy: want delete-on-close, delete-on-no-links, delete-on-no-messages or delete-on-no-links-or-messages")
+			return "", nil,
+				amqp.Errorf(amqp.ErrCondInvalidField,
+					"invalid lifetime-policy: want delete-on-close, delete-on-no-links, "+
+						"delete-on-no-messages or delete-on-no-links-or-messages")
 		}
 	}
 	name = TemporaryPrefix + t.node + "/" + strings.ToLower(rand.Text())
 	noLinks := policy == amqp.CodeDeleteOnNoLinks || policy == amqp.CodeDeleteOnNoLinksOrMessages
 	queue := t.fwd.newTempQueue(name, slices.Contains(capabilities, "temporary-topic"))
 	t.mu.Lock()
-	t.all[name] = &temporary{creator: l, queue: queue, noLinks: noLinks, links: map[endpoint.Link]struct{}{l: {}}, nodes: map[string]time.Time{}}
+	t.all[name] = &temporary{creator: l, queue: queue, noLinks: noLinks, links: map[endpoint.Link]struct{}{l: {}},
+		nodes: map[string]time.Time{}}
 	t.mu.Unlock()
 	return name, map[amqp.Symbol]any{lifetimePolicy: amqp.Described{Descriptor: policy, Value: []any{}}}, nil
 }
@@ -92,7 +97,8 @@ func lifetime(v any) uint64 {
 	d, ok := v.(amqp.Described)
 	for code, name := range map[uint64]amqp.Symbol{
 		amqp.CodeDeleteOnClose: "amqp:delete-on-close:list", amqp.CodeDeleteOnNoLinks: "amqp:delete-on-no-links:list",
-		amqp.CodeDeleteOnNoMessages: "amqp:delete-on-no-messages:list", amqp.CodeDeleteOnNoLinksOrMessages: "amqp:delete-on-no-links-or-messages:list",
+		amqp.CodeDeleteOnNoMessages:        "amqp:delete-on-no-messages:list",
+		amqp.CodeDeleteOnNoLinksOrMessages: "amqp:delete-on-no-links-or-messages:list",
 	} {
 		if ok && d.Is(code, name) {
 			return code

@@ -250,23 +250,23 @@ func (q *tempQueue) close() {
 }
 
 // load is the number of messages that a consumer has not finished.
-func (o *SendQueue) load() int {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.len() + o.unsettled
+func (q *SendQueue) load() int {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.len() + q.unsettled
 }
 
 // adopt gives a consumer a parked message. The queue has already admitted the message, so the window does not apply.
-func (o *SendQueue) adopt(d *Delivery, b *endpoint.Batch) {
-	o.mu.Lock()
+func (q *SendQueue) adopt(d *Delivery, b *endpoint.Batch) {
+	q.mu.Lock()
 	switch {
-	case o.closed:
-		o.undeliverable(d, b)
-	case o.len() > 0 || !o.sendLocked(d, nil, b):
+	case q.closed:
+		q.undeliverable(d, b)
+	case q.len() > 0 || !q.sendLocked(d, nil, b):
 		d.Retain()
-		o.push(waitingCopy{d: d, size: int64(d.size())})
-		o.stallLocked()
-		defer o.fwd.backlogged.add(o)
+		q.push(waitingCopy{d: d, size: int64(d.size())})
+		q.stallLocked()
+		defer q.fwd.backlogged.add(q)
 	}
-	o.mu.Unlock()
+	q.mu.Unlock()
 }

@@ -6,17 +6,17 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// EncodeControl makes a message of what nodes tell each other.
+// EncodeControl encodes a control message as JSON in the data section of an AMQP message.
 func EncodeControl(c any) []byte {
 	data, err := json.Marshal(c)
 	if err != nil {
-		panic("control: " + err.Error()) // strings and numbers always marshal
+		panic("wire: encode control message: " + err.Error()) // unreachable: control messages hold only strings and numbers
 	}
 	m := amqp.Message{Data: [][]byte{data}}
 	return m.Append(nil)
 }
 
-// DecodeControl undoes it.
+// DecodeControl decodes the result of EncodeControl into c.
 func DecodeControl(payload []byte, c any) error {
 	content, _, _, err := DecodePacket(payload)
 	if err == nil {
@@ -25,18 +25,19 @@ func DecodeControl(payload []byte, c any) error {
 	return err
 }
 
-// MaxNameBytes is how many bytes of addresses there are of each kind in a message, about. In JSON they may be six times as many, and clients make them up.
+// MaxNameBytes roughly bounds the total length of the addresses in each field of a control message. Clients choose
+// addresses, and JSON escaping can make them six times as long.
 const MaxNameBytes = 256 << 10
 
-// Chunk are at most so many of them.
-func Chunk[K comparable, V any](all map[K]V, most int) map[K]V {
-	part, size := make(map[K]V, min(len(all), most)), 0
+// Chunk returns up to limit arbitrary entries of all, and stops early once their string keys exceed MaxNameBytes.
+func Chunk[K comparable, V any](all map[K]V, limit int) map[K]V {
+	part, size := make(map[K]V, min(len(all), limit)), 0
 	for k, v := range all {
 		part[k] = v
 		if name, ok := any(k).(string); ok {
 			size += len(name)
 		}
-		if len(part) == most || size > MaxNameBytes {
+		if len(part) == limit || size > MaxNameBytes {
 			break
 		}
 	}

@@ -8,86 +8,99 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// The links of an edge stand for those of its clients, and say for whose. One that subscribes is one client's. One that publishes is that of all who publish to an
-// address there; its messages are numbered, so that an edge that has lost its connection can send again, to any node, what it has heard nothing of: what is
-// kept is kept once, and direct subscribers are not given a copy again.
+// The protocol between an edge router and its interior router.
+//
+// Besides its control, packet and direct links, an edge attaches links on behalf of its clients. Each subscription link
+// belongs to one client, which its properties name. Each publish link carries the messages of all clients to one
+// address. Those are numbered, so that after a failover the edge can resend the unacknowledged ones to any interior
+// router: the store keeps each once, and direct subscribers get no second copy.
 
-// EdgePreface is what an edge's connection begins with.
+// EdgePreface is sent by an edge before the AMQP protocol header.
 const EdgePreface = "PHED"
 
-// LinkEdge carries what an edge and the node above it tell each other, in either direction.
+// LinkEdge names the two control links, which carry FromEdge and ToEdge.
 const LinkEdge = "posthouse.edge"
 
-// propEdgeStart, in an edge's open, is Edge.Incarnation.
-const PropEdgeIncarnation amqp.Symbol = "posthouse:edge-start"
+// PropEdgeIncarnation is the open property that holds the edge's incarnation, which increases with each start.
+const PropEdgeIncarnation amqp.Symbol = "posthouse:edge-incarnation"
 
-// propEdgeSince, in an edge's open, is when it came, by its own clock in microseconds: of two nodes that have an edge below them it is below the later one.
+// PropEdgeSince is the open property that holds the connection time in Unix microseconds, by the edge's clock. If two
+// interior routers claim an edge, the one with the later time is right.
 const PropEdgeSince amqp.Symbol = "posthouse:edge-since"
 
-// propEdgeChoice, in an edge's open, says that it has somewhere else to be: a node that is cut off from the cluster itself does not take it.
-const PropEdgeNeedsQuorum amqp.Symbol = "posthouse:edge-choice"
+// PropEdgeNeedsQuorum is the open property of an edge that has an alternative. A partitioned interior router refuses
+// it.
+const PropEdgeNeedsQuorum amqp.Symbol = "posthouse:edge-needs-quorum"
 
-// An edge's links are known by their names, which it makes up itself: of those that stand for its clients' they begin with one of these, and go on with an address or a number.
+// Prefixes of the names of the links that an edge attaches for its clients. An address or a number follows. Links are
+// recognized by name, because clients choose the addresses.
 const (
 	LinkPrefixPublish   = "publish "
 	LinkPrefixLarge     = "large "
 	LinkPrefixSubscribe = "subscribe "
 )
 
-// Link properties of an edge's.
+// Properties of those links.
 const (
-	PropEdgeOwner     amqp.Symbol = "posthouse:edge-owner" // whose durable subscription it is, as a client's login, container-id and link name would say
+	// these three identify the client of a subscription: user, container-id and link name
+	PropEdgeOwner     amqp.Symbol = "posthouse:edge-owner"
 	PropEdgeContainer amqp.Symbol = "posthouse:edge-container"
 	PropEdgeLink      amqp.Symbol = "posthouse:edge-link"
-	PropEdgeProducer  amqp.Symbol = "posthouse:edge-producer" // whose numbers the delivery-tags are: 16 bytes
-	PropEdgeResent    amqp.Symbol = "posthouse:edge-again"    // the last of them that may have been sent before
-	PropEdgeLarge     amqp.Symbol = "posthouse:edge-large"    // it is for one large message
+	// 16 bytes: the producer whose sequence numbers the delivery tags hold
+	PropEdgeProducer amqp.Symbol = "posthouse:edge-producer"
+	PropEdgeResent   amqp.Symbol = "posthouse:edge-resent" // the highest sequence number that may have been sent before
+	PropEdgeLarge    amqp.Symbol = "posthouse:edge-large"  // the link carries a single large message
 )
 
-// AnnotationDedupKey is a delivery annotation of a message that its producer has named: Key, as appendKey writes it.
+// AnnotationDedupKey is the delivery annotation with the key of a named producer's message, encoded by AppendDedupKey.
 const AnnotationDedupKey amqp.Symbol = "x-opt-posthouse-key"
 
-// CondLinkEnded is the condition of a detach that says how the client's link has ended; Info has Event.
-const CondLinkEnded amqp.Symbol = "posthouse:ending"
+// CondLinkEnded is the error condition with which an edge reports that its client's link ended abnormally. The info
+// field "event" holds the store.EndEvent.
+const CondLinkEnded amqp.Symbol = "posthouse:link-ended"
 
-// InfoBySubscriber is in the info of a rejection that is a subscriber's word and not the store's.
+// InfoBySubscriber is the info field that marks a rejection as a subscriber's, and not the store's.
 const InfoBySubscriber amqp.Symbol = "posthouse:by-subscriber"
 
-// InfoOutcomeUnknown is in the info of the error that ends a link for that reason: how many messages it goes for.
+// InfoOutcomeUnknown is the info field of a detach that holds the number of messages whose outcome is unknown.
 const InfoOutcomeUnknown amqp.Symbol = "outcome-unknown"
 
-// FromEdge is what an edge tells.
+// FromEdge is a control message from an edge. Each field holds changes since the previous message.
 type FromEdge struct {
-	Interest map[string]bool           `json:"wants,omitempty"` // what its clients receive from, or no longer
-	Ended    map[Digest]store.EndEvent `json:"later,omitempty"` // sessions and connections of detached durable subscribers that have ended
-	Deleted  map[string]bool           `json:"gone,omitempty"`  // temporary addresses of its own, to which there were links elsewhere
+	Interest map[string]bool `json:"interest,omitempty"` // whether its clients receive from each address
+	// detached subscriptions whose session or connection has ended, by SubscriptionID
+	Ended   map[Digest]store.EndEvent `json:"ended,omitempty"`
+	Deleted map[string]bool           `json:"deleted,omitempty"` // its temporary addresses that had links elsewhere, and are gone
 	// Resolve asks whether addresses are queues; true also asks to auto-create the queue.
 	Resolve map[string]bool `json:"resolve,omitempty"`
 }
 
-// ToEdge is what it is told.
+// ToEdge is a control message to an edge.
 type ToEdge struct {
-	Policies       []byte                   `json:"policies"`        // Store.Policies; null: as before, but the first message has them
-	Addresses      map[string]AddressStatus `json:"words,omitempty"` // of the addresses that it publishes to
-	Network        *NetworkView             `json:"around,omitempty"`
-	Linked         map[string]bool          `json:"linked,omitempty"` // temporary addresses of its own, to which there are links elsewhere, or no longer
-	Leave          bool                     `json:"leave,omitempty"`  // the node above stops
-	DuplicateAt    string                   `json:"twin,omitempty"`   // another edge of this name is below these nodes
-	PartitionedFor time.Duration            `json:"cut,omitempty"`    // the node above is itself cut off from the cluster, for so long
+	// from store.Store.Policies; nil if unchanged, but always set in the first message
+	Policies  []byte                   `json:"policies"`
+	Addresses map[string]AddressStatus `json:"addresses,omitempty"` // the addresses that it publishes to
+	Network   *NetworkView             `json:"network,omitempty"`
+	Linked    map[string]bool          `json:"linked,omitempty"` // whether its temporary addresses have links elsewhere
+	Leave     bool                     `json:"leave,omitempty"`  // the interior router is stopping
+	// the routers to which another edge of this name is attached
+	DuplicateAt    string        `json:"duplicate_at,omitempty"`
+	PartitionedFor time.Duration `json:"partitioned_for,omitempty"` // how long the interior router has had no quorum
 
-	Queues map[string]QueueStatus `json:"queues,omitempty"` // see edgequeues.go
+	Queues map[string]QueueStatus `json:"queues,omitempty"` // responses to FromEdge.Resolve, and new queues
 }
 
-// NetworkView is what an edge knows of the network.
+// NetworkView is what an edge knows about the interior network.
 type NetworkView struct {
-	Serves map[string]string `json:"serves"` // by whom addresses are served (Network)
-	Nodes  []string          `json:"nodes"`  // that can be reached
+	Serves map[string]string `json:"serves"` // the router that serves each advertised address
+	Nodes  []string          `json:"nodes"`  // the reachable routers
 }
 
-// AddressStatus is what an edge is to know of an address.
+// AddressStatus is the store's admission for an address that an edge publishes to.
 type AddressStatus struct {
-	Durable bool   `json:"captured,omitempty"`
-	Refusal []byte `json:"refusal,omitempty"` // amqp.Rejected, encoded: nobody is to have copies of what is refused anyway
+	Durable bool `json:"durable,omitempty"`
+	// an encoded amqp.Rejected, so that the edge gives its own clients no copies of rejected messages
+	Refusal []byte `json:"refusal,omitempty"`
 }
 
 // QueueStatus is the interior router's statement about one address.
@@ -96,16 +109,19 @@ type QueueStatus struct {
 	Refusal []byte `json:"refusal,omitempty"` // an encoded amqp.Rejected: why the queue was not created
 }
 
+// AppendDedupKey appends the 48-byte encoding of k.
 func AppendDedupKey(b []byte, k *store.Key) []byte {
 	b = append(append(b, k.Producer[:]...), k.ID[:]...)
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, k.Window.Millis), k.Window.Messages)
 }
 
+// ParseDedupKey decodes the result of AppendDedupKey.
 func ParseDedupKey(b []byte) (*store.Key, bool) {
 	if len(b) != 48 {
 		return nil, false
 	}
-	return &store.Key{Producer: [16]byte(b), ID: [16]byte(b[16:]), Window: store.KeyWindow{Millis: binary.BigEndian.Uint64(b[32:]), Messages: binary.BigEndian.Uint64(b[40:])}}, true
+	return &store.Key{Producer: [16]byte(b), ID: [16]byte(b[16:]),
+		Window: store.KeyWindow{Millis: binary.BigEndian.Uint64(b[32:]), Messages: binary.BigEndian.Uint64(b[40:])}}, true
 }
 
 // AppendPublishTag appends the delivery tag of an edge's publish: its number and the address type that it expects.
@@ -121,6 +137,7 @@ var StateBuffered amqp.DeliveryState = amqp.Rejected{Error: &amqp.Error{Conditio
 
 const conditionBuffered amqp.Symbol = "posthouse:buffered"
 
+// IsBuffered reports whether state is StateBuffered.
 func IsBuffered(state amqp.DeliveryState) bool {
 	r, ok := state.(amqp.Rejected)
 	return ok && r.Error != nil && r.Error.Condition == conditionBuffered

@@ -11,28 +11,27 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Each node of a network has a connection to each other one, dials it by itself, and sends on those that it has dialled. Where they are no neighbours the connection
-// goes through the nodes between (carriers.go), and nothing here knows the difference.
-// On such a connection a node has links named for what they carry.
+// Names of the links between routers.
 const (
-	LinkControl  = "posthouse.control"  // what the node wants and serves: control messages
-	LinkWaypoint = "posthouse.waypoint" // bodies between waypoints
-	LinkDirect   = "posthouse.direct"   // copies of direct messages; there are two more of these (urgency.go)
-	LinkStream   = "posthouse.stream"   // copies of large ones, one at a time; there are more of these, each in a session of its own
+	LinkControl  = "posthouse.control"  // control messages
+	LinkWaypoint = "posthouse.waypoint" // packets between waypoints
+	LinkDirect   = "posthouse.direct"   // direct messages of normal priority; other priorities add a suffix
+	LinkStream   = "posthouse.stream"   // streamed messages; several links, each in its own session
 )
 
-// Properties of the open frame between nodes.
+// Properties of the open frame between routers.
 const (
 	PropCluster amqp.Symbol = "posthouse:cluster"
 	PropNode    amqp.Symbol = "posthouse:node"
 	PropVersion amqp.Symbol = "posthouse:mesh-version"
-	PropStart   amqp.Symbol = "posthouse:start" // when the node was started: of two with one name it is not the same
+	PropStart   amqp.Symbol = "posthouse:start" // Local.Start
 )
 
+// ProtocolVersion must be equal at both ends of a connection between routers.
 const ProtocolVersion = 6
 
-// InboundCredit is what each link from another node is given, and given again as soon as a message is in: what
-// waits for slow clients waits in their windows and not in this link, so that no address holds up another.
+// InboundCredit is the credit of a link from another router. It is replenished as soon as a message arrives: messages
+// for slow clients wait in those clients' send queues and not on this link, so that no address blocks another.
 const InboundCredit = 4096
 
 // Local describes this router to the routers that it connects to. It is immutable.
@@ -80,28 +79,33 @@ func (l *Local) MaxMessageSize() uint64 {
 	return uint64(max(l.MaxClientMessage, 16<<20)) + 64<<10
 }
 
-// CheckOpen reads the other end's name, or why it can't be one of ours.
+// CheckOpen returns the name of the router that sent an open frame, or an error if it is not a compatible router of
+// this cluster.
 func (l *Local) CheckOpen(remote *amqp.Open) (name string, err *amqp.Error) {
 	cluster, _ := remote.Properties[PropCluster].(string)
 	name, _ = remote.Properties[PropNode].(string)
 	version, _ := remote.Properties[PropVersion].(uint32)
 	switch {
 	case name == "":
-		return "", amqp.Errorf(amqp.ErrCondNotAllowed, "this port is for the nodes of cluster %q; clients connect to another", l.Cluster)
+		return "", amqp.Errorf(amqp.ErrCondNotAllowed,
+			"this port is for the nodes of cluster %q; clients must use the client port", l.Cluster)
 	case cluster != l.Cluster:
-		return "", amqp.Errorf(amqp.ErrCondNotAllowed, "node %q is of cluster %q, this one is of %q", name, cluster, l.Cluster)
+		return "", amqp.Errorf(amqp.ErrCondNotAllowed,
+			"node %q belongs to cluster %q, but this node belongs to %q", name, cluster, l.Cluster)
 	case version != ProtocolVersion:
-		return "", amqp.Errorf(amqp.ErrCondNotImplemented, "node %q speaks version %d between nodes, this one %d", name, version, ProtocolVersion)
+		return "", amqp.Errorf(amqp.ErrCondNotImplemented,
+			"node %q uses router protocol version %d, but this node uses %d", name, version, ProtocolVersion)
 	}
 	return name, nil
 }
 
-// VerifyName checks that who has shown a certificate calls itself by a name in it.
+// VerifyName checks that the peer's TLS certificate is valid for the name node. It accepts a connection without a
+// certificate.
 func VerifyName(nc net.Conn, node string) error {
 	for {
 		if s, ok := nc.(interface{ ConnectionState() tls.ConnectionState }); ok {
-			if shown := s.ConnectionState().PeerCertificates; len(shown) > 0 {
-				return shown[0].VerifyHostname(node)
+			if certs := s.ConnectionState().PeerCertificates; len(certs) > 0 {
+				return certs[0].VerifyHostname(node)
 			}
 			return nil
 		}
@@ -113,10 +117,11 @@ func VerifyName(nc net.Conn, node string) error {
 	}
 }
 
-// DuplicateNameHint ends what is said about it.
-const DuplicateNameHint = "names must be unique in a network: give one of them another name (node), and start it again"
+// DuplicateNameHint ends every message about two routers with the same name.
+const DuplicateNameHint = "names must be unique in a network: rename one of them (setting node) and restart it"
 
-// DuplicateNameTimeout is how long a node may have connections from two of its starts, and an edge be below two nodes. One that moves, or whose connection is lost without a word, is so for a few seconds.
+// DuplicateNameTimeout is how long a name may appear to belong to two routers before that is reported. A restart or a
+// failover looks the same for a few seconds, until the old connection times out.
 const DuplicateNameTimeout = 15 * time.Second
 
 // LogLimiter suppresses a repeated log message, such as the refusal of a router that keeps reconnecting.

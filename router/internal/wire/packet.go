@@ -8,11 +8,12 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// PacketQueue are the waypoints' on their way to another node: settled, one data section each, on one link. Its owner's lock guards it.
+// PacketQueue sends waypoint packets on one link to another router, each as a presettled message with one data section.
+// The zero value has no link. It is guarded by its owner's lock.
 type PacketQueue struct {
 	link    *endpoint.Sender // nil while there is none
-	paused  bool             // another link is to take over: nothing more goes out by this one
-	waiting []queuedPacket   // for that, or for credit
+	paused  bool             // another link is about to take over
+	waiting []queuedPacket   // packets that wait for credit or for the end of a pause
 	size    int64
 }
 
@@ -21,50 +22,51 @@ type queuedPacket struct {
 	header []byte
 }
 
-// maxQueuedBytes bounds the bytes of bodies that wait for a neighbour's credit. Waypoints bound what they have on the way;
-// more than this means that the neighbour does not read.
+// maxQueuedBytes bounds the waiting packets. Waypoints limit their own data in flight, so reaching it means that the
+// other router is not reading.
 const maxQueuedBytes = 64 << 20
 
-// annotationEndpoints is a delivery annotation of a body that comes from an edge, or is for one: which node it is from, and for which.
-const annotationEndpoints amqp.Symbol = "x-opt-posthouse-behind"
+// annotationEndpoints is the delivery annotation with the source and destination of a packet to or from an edge.
+const annotationEndpoints amqp.Symbol = "x-opt-posthouse-endpoints"
 
-// PacketHeader says that a body is of other nodes than the two ends of its link.
+// PacketHeader returns the header for a packet whose source or destination is not an end of the link.
 func PacketHeader(from, to string) []byte {
 	edit := amqp.Edit{DeliveryAnnotations: []amqp.Change{amqp.Set(annotationEndpoints, from+" "+to)}}
 	b, err := edit.AppendHead(nil, &amqp.Sections{})
 	if err != nil {
-		panic("router: address a body: " + err.Error()) // there is nothing in it that could be wrong
+		panic("wire: encode packet header: " + err.Error()) // unreachable: the router built the annotation
 	}
 	return b
 }
 
-// DecodePacket reads a body, and whose it is if it is not that of the link's two ends.
+// DecodePacket returns a copy of a packet's content. from and to are empty unless it has a PacketHeader.
 func DecodePacket(payload []byte) (content []byte, from, to string, err error) {
 	var s amqp.Sections
 	if err := s.Scan(payload); err != nil {
 		return nil, "", "", err
 	}
 	if s.BodyKind() != amqp.BodyData {
-		return nil, "", "", amqp.Errorf(amqp.ErrCondInvalidField, "no data section")
+		return nil, "", "", amqp.Errorf(amqp.ErrCondInvalidField, "packet has no data section")
 	}
 	if s.Has(amqp.SectionDeliveryAnnotations) {
-		way, err := s.DeliveryAnnotation(annotationEndpoints)
+		header, err := s.DeliveryAnnotation(annotationEndpoints)
 		if err != nil {
 			return nil, "", "", err
 		}
-		if text, ok := way.Text(); ok {
+		if text, ok := header.Text(); ok {
 			from, to, _ = strings.Cut(string(text), " ")
 		}
 	}
 	return s.AppendData(nil), from, to, nil
 }
 
-// Send takes ownership of content. way is what behind makes, or nil. False: there is no link, or too much waits for it.
-func (q *PacketQueue) Send(local *Local, way, content []byte) bool {
+// Send takes ownership of content, and sends or queues it. header is nil or the result of PacketHeader. Send returns
+// false if there is no link or the queue is full.
+func (q *PacketQueue) Send(local *Local, header, content []byte) bool {
 	if q.link == nil || q.size+int64(len(content)) > maxQueuedBytes {
 		return false
 	}
-	x := queuedPacket{endpoint.NewMessage(content, local.Budget), way}
+	x := queuedPacket{endpoint.NewMessage(content, local.Budget), header}
 	if !q.paused && len(q.waiting) == 0 && q.sendOne(local, x, nil) {
 		x.msg.Release()
 		return true
@@ -75,7 +77,7 @@ func (q *PacketQueue) Send(local *Local, way, content []byte) bool {
 }
 
 func (q *PacketQueue) sendOne(local *Local, x queuedPacket, b *endpoint.Batch) bool {
-	// 3.2.6: one data section around the body.
+	// One data section (3.2.6).
 	size := len(x.msg.Bytes())
 	head := [8]byte{0x00, 0x53, byte(amqp.CodeData), 0xb0, byte(size >> 24), byte(size >> 16), byte(size >> 8), byte(size)}
 	out := endpoint.Outgoing{Prefix: head[:], Tail: x.msg.Bytes(), Message: x.msg, Settled: true}
@@ -86,16 +88,18 @@ func (q *PacketQueue) sendOne(local *Local, x queuedPacket, b *endpoint.Batch) b
 	return local.SentOrDropped(q.link, err)
 }
 
-// SentOrDropped tells whether something between nodes need not wait: it went out, or never can.
+// SentOrDropped reports whether a send that returned err needs no retry. It logs a message that is too large to ever be
+// sent.
 func (l *Local) SentOrDropped(link *endpoint.Sender, err error) bool {
 	if errors.Is(err, endpoint.ErrTooLarge) {
-		l.Logger.Error("a message between nodes is larger than the other node takes, and was dropped", "node", link.Conn().Remote().ContainerID, "error", err)
+		l.Logger.Error("dropped a message that exceeds the other router's size limit",
+			"node", link.Conn().Remote().ContainerID, "error", err)
 		return true
 	}
 	return err == nil
 }
 
-// Flush sends what there is credit for.
+// Flush sends waiting packets while the link has credit.
 func (q *PacketQueue) Flush(local *Local, b *endpoint.Batch) {
 	for q.link != nil && !q.paused && len(q.waiting) > 0 && q.sendOne(local, q.waiting[0], b) {
 		q.size -= int64(len(q.waiting[0].msg.Bytes()))
@@ -104,7 +108,7 @@ func (q *PacketQueue) Flush(local *Local, b *endpoint.Batch) {
 	}
 }
 
-// Close drops what waits: the link is gone.
+// Close drops the waiting packets and the link.
 func (q *PacketQueue) Close() {
 	for _, x := range q.waiting {
 		x.msg.Release()

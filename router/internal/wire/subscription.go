@@ -10,9 +10,11 @@ import (
 // PropSubscription is the link property that names a durable subscription.
 const PropSubscription amqp.Symbol = "posthouse:subscription"
 
-// tagVersion begins a tag: shard, position and count follow, and a number that makes it the only one on its link.
+// tagVersion is the first byte of the tag of a stored delivery.
 const tagVersion = 1
 
+// AppendDeliveryTag appends the tag of a stored delivery: its handle, and a number n that makes the tag unique on its
+// link.
 func AppendDeliveryTag(b []byte, h store.Handle, n uint64) []byte {
 	b = binary.AppendUvarint(append(b, tagVersion), uint64(h.Shard))
 	b = binary.AppendUvarint(b, h.Seq)
@@ -20,7 +22,7 @@ func AppendDeliveryTag(b []byte, h store.Handle, n uint64) []byte {
 	return binary.AppendUvarint(b, n)
 }
 
-// ParseDeliveryTag reads a tag that a client names, which may be anything.
+// ParseDeliveryTag returns the handle in a tag. b comes from a client, and may hold anything.
 func ParseDeliveryTag(b []byte) (h store.Handle, ok bool) {
 	if len(b) == 0 || b[0] != tagVersion {
 		return h, false
@@ -38,6 +40,7 @@ func ParseDeliveryTag(b []byte) (h store.Handle, ok bool) {
 	return h, len(b) == 0 && uint64(h.Shard) == v[0] && uint64(h.Count) == v[2]
 }
 
+// PropertyText returns the value of a link property that is a string or a symbol, and otherwise "".
 func PropertyText(v any) string {
 	switch v := v.(type) {
 	case string:
@@ -48,7 +51,8 @@ func PropertyText(v any) string {
 	return ""
 }
 
-// who names a client's subscription in the whole network: by the name that it has, or else by its container's and link's.
+// SubscriptionID identifies a durable subscription in the whole network: by its owner and its name, or else by its
+// owner, container-id and link name.
 func SubscriptionID(r *store.SubscribeRequest) Digest {
 	if name := PropertyText(r.Properties[PropSubscription]); name != "" {
 		return DigestOf(r.Owner, name)

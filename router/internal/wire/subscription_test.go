@@ -10,9 +10,9 @@ import (
 )
 
 func TestTags(t *testing.T) {
-	most := store.Handle{math.MaxUint32, math.MaxUint64, math.MaxUint32}
+	limit := store.Handle{math.MaxUint32, math.MaxUint64, math.MaxUint32}
 	seen := map[string]bool{}
-	for _, h := range []store.Handle{{}, {1, 2, 3}, most} {
+	for _, h := range []store.Handle{{}, {1, 2, 3}, limit} {
 		for _, n := range []uint64{0, 1, math.MaxUint32} {
 			tag := AppendDeliveryTag(nil, h, n)
 			if got, ok := ParseDeliveryTag(tag); !ok || got != h || len(tag) > amqp.MaxTagSize || seen[string(tag)] {

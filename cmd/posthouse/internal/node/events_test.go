@@ -86,7 +86,7 @@ func TestEvents(t *testing.T) {
 	to := admin.EventsAddress
 	forged := goamqp.NewMessage([]byte("{}"))
 	forged.Properties = &goamqp.MessageProperties{To: &to}
-	if err := relay.Send(ctx, forged, nil); err == nil || !strings.Contains(err.Error(), "only the nodes publish there") {
+	if err := relay.Send(ctx, forged, nil); err == nil || !strings.Contains(err.Error(), "only nodes publish events") {
 		t.Errorf("publish an event on an anonymous link: got %v, want a rejection", err)
 	}
 }

@@ -7,12 +7,13 @@ import (
 	"fmt"
 )
 
-// Digest is a name: a hash, of one size, whatever a client calls itself or its links.
+// Digest is a fixed-size hash of names that clients choose, such as container-ids and link names.
 type Digest [16]byte
 
+// DigestOf returns the digest of a sequence of strings.
 func DigestOf(parts ...string) Digest {
-	var room [256]byte // enough for most, so that nothing is allocated
-	b := room[:0]
+	var buf [256]byte // avoids an allocation in most cases
+	b := buf[:0]
 	for _, p := range parts {
 		b = append(binary.BigEndian.AppendUint32(b, uint32(len(p))), p...)
 	}
@@ -20,16 +21,16 @@ func DigestOf(parts ...string) Digest {
 	return Digest(sum[:len(Digest{})])
 }
 
-// MarshalText makes a key short in JSON.
+// MarshalText encodes the digest in base64, for JSON.
 func (k Digest) MarshalText() ([]byte, error) {
 	return base64.RawURLEncoding.AppendEncode(nil, k[:]), nil
 }
 
-// UnmarshalText reads a key.
+// UnmarshalText decodes the result of MarshalText.
 func (k *Digest) UnmarshalText(b []byte) error {
 	v, err := base64.RawURLEncoding.DecodeString(string(b))
 	if err == nil && len(v) != len(k) {
-		err = fmt.Errorf("%d bytes of a key of %d", len(v), len(k))
+		err = fmt.Errorf("digest has %d bytes, want %d", len(v), len(k))
 	}
 	copy(k[:], v)
 	return err
